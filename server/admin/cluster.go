@@ -96,10 +96,10 @@ func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (
 		out.FailureTolerance = uint32(max(0, votes.Tolerance()))
 	}
 
-	for _, id := range votes.Silent {
+	for _, id := range votes.Unhealthy {
 		out.Problems = append(out.Problems, fmt.Sprintf("voter %s (%s) is not working", d.NodeName(id), id.Short()))
 	}
-	if change := node.PendingVoteChange(votes); change != "" && len(votes.Silent) == 0 {
+	if change := node.PendingVoteChange(votes); change != "" && len(votes.Unhealthy) == 0 {
 		out.Problems = append(out.Problems, change)
 	}
 	addNodeHealth(out, nodes)

@@ -19,13 +19,13 @@ const (
 	maxProbeBytes  = 2 << 20
 )
 
-// EstimateBandwidth returns the bandwidth to a peer in bytes per second, or 0 if unknown. It takes
-// the higher of a fresh probe and the recent page throughput, which is too low after small
-// requests.
+// EstimateBandwidth returns the bandwidth to a peer in bytes per second, or 0 if unknown. It
+// returns the higher of a fresh probe and the page throughput that the peer has measured. That
+// throughput alone would underestimate the link if recent requests were small.
 func (n *Node) EstimateBandwidth(ctx context.Context, to placement.NodeID) (speed float64) {
 	bytes := minProbeBytes
 
-	// The first probe sizes the second.
+	// The result of the first probe determines the size of the second.
 	for range 2 {
 		start := time.Now()
 		reported, err := n.probeBandwidth(ctx, to, bytes)

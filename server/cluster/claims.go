@@ -29,6 +29,7 @@ const (
 )
 
 // claimPublisher decides which local blocks this node claims, and passes the changes to a Claimer.
+// A claim is a directory record that lets peers find a block on this node.
 //
 // A large cluster stores more blocks than the directory can list, so each node claims only its most
 // recently used blocks, within a fair share that its tenants divide equally. A new block displaces
@@ -64,7 +65,8 @@ func (p *claimPublisher) start(
 ) (stop func(), err error) {
 	p.claimed = claimset.New(0, func(k placement.BlockKey) { p.claimer.Set(k, paging.PartSet{}) })
 
-	// The claimer's first scan must wait for the subscription, or a change in between would be lost.
+	// Holding scanMu delays the claimer's first scan until the feed is subscribed. Otherwise a
+	// change between the scan and the subscription would be lost.
 	p.scanMu.Lock()
 	defer p.scanMu.Unlock()
 
@@ -81,11 +83,13 @@ func (p *claimPublisher) start(
 	return feed.Subscribe(p.publishChanges), nil
 }
 
+// rankOf returns the rank by which a block competes for a claim.
 func rankOf(b *tier.HeldBlock) claimset.Rank {
 	return claimset.Rank{Tenant: b.Tenant, Used: b.Used, Position: b.Position}
 }
 
-// publishChanges is the changefeed.Handler.
+// publishChanges is the changefeed.Handler. It claims new blocks that fit this node's share and
+// releases the claims of removed blocks. missed reports that the feed has dropped changes.
 func (p *claimPublisher) publishChanges(changes []tier.HeldBlock, missed bool) {
 	p.updateLimit()
 
@@ -192,7 +196,7 @@ func (p *claimPublisher) rescan(admitted func(placement.BlockKey, paging.BlockID
 	p.overflowed = false
 	p.mu.Unlock()
 
-	// Blocks come in no particular order. Without a cutoff, many cold ones would be claimed only to
+	// Blocks are listed in any order. Without a cutoff, many cold blocks would be claimed only to
 	// be displaced a moment later.
 	cutoffs, blocks := p.findCutoffs(limit)
 	p.hier.HeldBlocks(func(b tier.HeldBlock) {
@@ -214,6 +218,7 @@ func (p *claimPublisher) rescan(admitted func(placement.BlockKey, paging.BlockID
 	p.checkOverflowLocked()
 	p.claimed.RemoveStale()
 
+	// Count the blocks that did not fit, and warn when there first are any.
 	var unclaimed int64
 	if len(cutoffs) > 0 && !p.drained {
 		unclaimed = max(0, blocks-int64(p.claimed.Len()))
@@ -250,7 +255,8 @@ func (p *claimPublisher) claimLocked(key placement.BlockKey, id paging.BlockID) 
 
 // Held implements directory.Inventory.
 func (p *claimPublisher) Held(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet)) {
-	// A reconciliation starts by listing every bucket, and itself sends what the directory lacks.
+	// A request for every bucket starts a reconciliation, so refresh the claimed set first. The
+	// rescan need not publish new claims, because the reconciliation sends them.
 	if !slices.Contains(buckets[:], false) {
 		p.rescan(func(placement.BlockKey, paging.BlockID) {})
 	}
@@ -295,6 +301,9 @@ func fairShare(budget int64, others []int64) int64 {
 	slices.Sort(others)
 	share := budget / int64(len(others)+1)
 	headroom := max(share/headroomDivisor, 1)
+
+	// From the smallest node up: a node below the equal share keeps its claims plus headroom, and
+	// the remaining nodes divide the rest.
 	for i, claims := range others {
 		claims += headroom
 		if claims >= share {

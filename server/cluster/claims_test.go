@@ -4,7 +4,7 @@ import "testing"
 
 // Budget that some nodes do not use is divided equally among the rest.
 func TestFairShare(t *testing.T) {
-	for _, x := range []struct {
+	for _, test := range []struct {
 		budget int64
 		others []int64
 		want   int64
@@ -16,8 +16,8 @@ func TestFairShare(t *testing.T) {
 		{600, []int64{500, 50}, 250},  // the node above its share must shrink
 		{600, []int64{600, 0}, 275},
 	} {
-		if got := fairShare(x.budget, x.others); got != x.want {
-			t.Errorf("fairShare(%d, %v) = %d, want %d", x.budget, x.others, got, x.want)
+		if got := fairShare(test.budget, test.others); got != test.want {
+			t.Errorf("fairShare(%d, %v) = %d, want %d", test.budget, test.others, got, test.want)
 		}
 	}
 }

@@ -107,7 +107,14 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// Node is the local member of a cluster. It is safe for concurrent use.
+// Node is the local member of a cluster. It owns the peer port (the listener for all traffic
+// between nodes except gossip), the gossip layer, the local directory replica and the page
+// transport.
+//
+// Startup has two steps, because the tiers need the Node for remote fetches and the Node needs the
+// tiers to serve pages: New opens the network and the replica, and Start attaches the tiers.
+//
+// A Node is safe for concurrent use.
 type Node struct {
 	cfg  Config
 	log  *slog.Logger
@@ -123,7 +130,7 @@ type Node struct {
 	claimer            atomic.Pointer[directory.Claimer] // set by Start; peers may request pages earlier
 	claims             *claimPublisher                   // set by Start
 	hints              *hints
-	expected           pullSources
+	pullSources        pullSources
 	limiter            *RateLimiter
 	migrationBandwidth atomic.Int64 // bytes per second
 
@@ -131,11 +138,11 @@ type Node struct {
 	ctx               context.Context // ends with Close
 	cancel            context.CancelFunc
 	loops             sync.WaitGroup
-	suspectPages      chan paging.PageID
+	suspectPages      chan paging.PageID // pages that peers reported as corrupt; read by verifyLoop
 	announcer         announcer
 	lastNamespaceScan time.Time // owned by maintenanceLoop
 
-	placement atomic.Pointer[PlacementFunc]
+	placement atomic.Pointer[PlacementFunc] // see SetPlacement
 }
 
 // New opens the peer port, gossip and the local directory replica. The node serves no pages until
@@ -156,6 +163,8 @@ func New(cfg Config) (_ *Node, err error) {
 	if n.hints, err = newHints(); err != nil {
 		return nil, err
 	}
+
+	// Take over the caller's peer port, or open a new one.
 	if n.mux = cfg.Port; n.mux != nil {
 		n.mux.Join(peer.Membership{Cluster: cfg.Cluster, Resolve: n.resolve, Gossip: n.gossipAddress})
 	} else if n.mux, err = peer.OpenMux(peer.MuxConfig{
@@ -175,9 +184,11 @@ func New(cfg Config) (_ *Node, err error) {
 	if err = n.checkDuplicateID(); err != nil {
 		return nil, err
 	}
+
+	// Start the page transport and the peer RPCs, which the directory needs to reach the leader.
 	pages := transport.Config{
 		Mux:          n.mux,
-		Source:       (*source)(n),
+		Source:       (*pageSource)(n),
 		BulkConns:    cfg.PeerConnections,
 		StallTimeout: cfg.PeerTimeout,
 		Logger:       n.log,
@@ -348,6 +359,7 @@ func (n *Node) resolve(id placement.NodeID) (string, bool) {
 	return "", false
 }
 
+// gossipAddress returns this node's gossip address, or "" until gossip has started.
 func (n *Node) gossipAddress() string {
 	if m := n.gossip.Load(); m != nil {
 		return (*m).Address()
@@ -355,6 +367,7 @@ func (n *Node) gossipAddress() string {
 	return ""
 }
 
+// nodeRecord looks a node up in the local directory replica.
 func (n *Node) nodeRecord(id placement.NodeID) (rec dirstate.Node, ok bool) {
 	n.Directory().Read(func(s *dirstate.State) { rec, ok = s.Node(id) })
 	return rec, ok

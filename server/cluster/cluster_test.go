@@ -22,6 +22,8 @@ import (
 )
 
 var (
+	// Part sets of the two test namespaces: the default one has a single part, and twoRank has one
+	// part per tensor-parallel rank.
 	onePart   = paging.PartsOf(0)
 	rank0     = paging.PartsOf(0)
 	rank1     = paging.PartsOf(1)
@@ -40,12 +42,16 @@ func TestNodesAreOneCache(t *testing.T) {
 		}
 
 		tc.waitForClaims()
-		for _, m := range tc.Nodes {
-			if got := m.fetchablePrefix(tc.NamespaceID, hashes); got != 20 {
-				t.Errorf("node %d: got %d blocks of a chain spread over three nodes", m.Index, got)
+		for _, node := range tc.Nodes {
+			if got := node.fetchablePrefix(tc.NamespaceID, hashes); got != 20 {
+				t.Errorf("node %d: got %d blocks of a chain spread over three nodes, want 20", node.Index, got)
 			}
-			if got := m.fetchablePrefix(tc.twoRankID, hashes); got != 20 {
-				t.Errorf("node %d: got %d blocks of a chain whose parts are on different nodes", m.Index, got)
+			if got := node.fetchablePrefix(tc.twoRankID, hashes); got != 20 {
+				t.Errorf(
+					"node %d: got %d blocks of a chain whose parts are on different nodes, want 20",
+					node.Index,
+					got,
+				)
 			}
 		}
 		tc.waitForClaims()
@@ -66,7 +72,7 @@ func TestCloseIsolatedLeader(t *testing.T) {
 				defer cancel()
 				_, err := leader.Cluster.Directory().Propose(ctx, joinCommand(9))
 				if !errors.Is(err, paging.ErrUnavailable) && !errors.Is(err, paging.ErrClosed) {
-					t.Errorf("proposal to a closed leader: %v", err)
+					t.Errorf("proposal to a closed leader: got %v, want ErrUnavailable or ErrClosed", err)
 				}
 			})
 		}
@@ -77,7 +83,7 @@ func TestCloseIsolatedLeader(t *testing.T) {
 			t.Error(err)
 		}
 		if took := time.Since(start); took > 2*time.Second {
-			t.Errorf("Close took %v", took)
+			t.Errorf("Close took %v, want at most 2s", took)
 		}
 		waiting.Wait()
 	})
@@ -134,7 +140,7 @@ func TestBrokenDataPort(t *testing.T) {
 				if got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: replicated},
 					time.Second); got.usable != len(replicated) ||
 					got.took > 50*time.Millisecond {
-					t.Errorf("%d of %d blocks that another node has, in %v: %v",
+					t.Errorf("got %d of %d replicated blocks in %v, want all within 50ms; misses: %v",
 						got.usable, len(replicated), got.took, got.misses)
 				}
 
@@ -163,7 +169,7 @@ func TestDivergentCopies(t *testing.T) {
 			time.AfterFunc(time.Duration(c)*time.Millisecond+100*time.Microsecond, func() { tc.Net.Reset(0, 1+c%2) })
 			got, _ := tc.Nodes[0].fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes}, 5*time.Second)
 			if got.usable != 20 {
-				t.Errorf("chain %d: %d blocks, %v", c, got.usable, got.misses)
+				t.Errorf("chain %d: got %d blocks, want 20; misses: %v", c, got.usable, got.misses)
 			}
 			time.Sleep(500 * time.Millisecond) // let the prober reconnect
 		}
@@ -175,16 +181,17 @@ func TestMinority(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 5, nil, func(t *testing.T, tc *testCluster) {
 		var minority, majority []*testNode // minority has one voter and one non-voter
-		for _, m := range tc.Nodes {
-			voter := m.Cluster.Directory().Status().Voter
+		for _, node := range tc.Nodes {
+			voter := node.Cluster.Directory().Status().Voter
 			needsVoter, needsNonVoter := len(minority) == 0, len(minority) == 1
 			if (needsVoter && voter) || (needsNonVoter && !voter) {
-				minority = append(minority, m)
+				minority = append(minority, node)
 			} else {
-				majority = append(majority, m)
+				majority = append(majority, node)
 			}
 		}
 
+		// Store a chain on each minority node and one in the majority, then partition the cluster.
 		own := chain(1, 0, 8)
 		reachable := chain(2, 0, 8)
 		unreachable := chain(3, 0, 8)
@@ -202,7 +209,7 @@ func TestMinority(t *testing.T) {
 
 		// Once gossip has noticed the partition, fetches do not wait for the other side.
 		time.Sleep(2 * clustertest.MaxFailureDelay)
-		m := minority[0]
+		node := minority[0]
 		for _, x := range []struct {
 			what   string
 			hashes []paging.BlockHash
@@ -212,7 +219,7 @@ func TestMinority(t *testing.T) {
 			{"on a reachable node", reachable, 8},
 			{"on an unreachable node", unreachable, 0},
 		} {
-			got, _ := m.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: x.hashes}, time.Second)
+			got, _ := node.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: x.hashes}, time.Second)
 			if got.usable != x.want || got.took > 100*time.Millisecond {
 				t.Errorf("blocks %s: %d in %v, want %d", x.what, got.usable, got.took, x.want)
 			}
@@ -222,19 +229,19 @@ func TestMinority(t *testing.T) {
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 		defer cancel()
 
-		if _, err := m.Cluster.Directory().Propose(ctx, joinCommand(9)); !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("proposal in the minority: %v", err)
+		if _, err := node.Cluster.Directory().Propose(ctx, joinCommand(9)); !errors.Is(err, paging.ErrUnavailable) {
+			t.Errorf("proposal in the minority: got %v, want ErrUnavailable", err)
 		}
-		err := m.Cluster.Directory().ReadLatest(ctx, func(*dirstate.State) {})
+		err := node.Cluster.Directory().ReadLatest(ctx, func(*dirstate.State) {})
 		if !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("linearizable read in the minority: %v", err)
+			t.Errorf("linearizable read in the minority: got %v, want ErrUnavailable", err)
 		}
 
 		// Both sides keep caching. The minority's new claims are published after the partition
 		// heals.
-		m.put(tc.NamespaceID, fresh, 0, onePart)
-		if got := m.fetchablePrefix(tc.NamespaceID, fresh); got != 8 {
-			t.Errorf("%d of 8 blocks that were stored without a quorum", got)
+		node.put(tc.NamespaceID, fresh, 0, onePart)
+		if got := node.fetchablePrefix(tc.NamespaceID, fresh); got != 8 {
+			t.Errorf("minority: got %d of 8 blocks that were stored without a quorum", got)
 		}
 		if got := majority[0].fetchablePrefix(tc.NamespaceID, unreachable); got != 8 {
 			t.Errorf("majority: got %d of 8 blocks", got)
@@ -258,28 +265,29 @@ func TestRollingRestart(t *testing.T) {
 
 		// Each node keeps a third of one chain pinned on its disk.
 		kept := chain(500, 0, 60)
-		for i, m := range tc.Nodes {
-			m.put(tc.NamespaceID, kept[20*i:20*i+20], 20*i, onePart)
-			m.withTiers(func(h *tier.Hierarchy) error {
+		for i, node := range tc.Nodes {
+			node.put(tc.NamespaceID, kept[20*i:20*i+20], 20*i, onePart)
+			node.withTiers(func(h *tier.Hierarchy) error {
 				_, err := h.Demote(tc.NamespaceID, kept[20*i:20*i+20], paging.TierRAM)
 				return err
 			})
-			m.withTiers(func(h *tier.Hierarchy) error {
+			node.withTiers(func(h *tier.Hierarchy) error {
 				_, err := h.Pin(tc.NamespaceID, kept[20*i:20*i+20], time.Hour)
 				return err
 			})
 		}
 
 		tc.waitForClaims()
-		for _, m := range tc.Nodes {
-			rng := rand.New(rand.NewPCG(7, uint64(m.Index)))
-			load.Go(func() { m.runLoad(rng, stop) })
+		for _, node := range tc.Nodes {
+			rng := rand.New(rand.NewPCG(7, uint64(node.Index)))
+			load.Go(func() { node.runLoad(rng, stop) })
 		}
 
-		for _, m := range tc.Nodes {
-			m.Shutdown()
+		// Restart the nodes one at a time. After each restart, the whole chain must be available.
+		for _, node := range tc.Nodes {
+			node.Shutdown()
 			time.Sleep(time.Second)
-			m.Start()
+			node.Start()
 			tc.Leader()
 			tc.Eventually(repairPeriod, "every node to fetch all blocks", func() bool {
 				for _, x := range tc.Nodes {
@@ -331,8 +339,8 @@ func TestGraceTime(t *testing.T) {
 		victim.Start()
 		checkNever("claims were dropped despite a timely restart", 20*time.Second,
 			func() bool { n, _ := claims(); return n != 50 })
-		if m := victim.Cluster.Claimer().Metrics(); m.Compares == 0 || m.RepairedBuckets > 0 {
-			t.Errorf("after a restart: %+v", m)
+		if metrics := victim.Cluster.Claimer().Metrics(); metrics.Compares == 0 || metrics.RepairedBuckets > 0 {
+			t.Errorf("after a restart: got claimer metrics %+v, want a comparison and no repairs", metrics)
 		}
 
 		// After a crash, fetches skip the node at once, but its claims stay for the grace time.
@@ -376,11 +384,11 @@ func TestGossipFailureAloneDoesNotMarkDown(t *testing.T) {
 		time.Sleep(time.Minute)
 		info, _ := leader.Cluster.Members().View().Find(follower.ID)
 		if info.Seen || state() != kvtierv1.NodeState_NODE_STATE_UP {
-			t.Errorf("seen by gossip: %v, recorded as %v", info.Seen, state())
+			t.Errorf("muted node: seen by gossip: %v, recorded as %v; want false and UP", info.Seen, state())
 		}
 
 		follower.Crash()
-		tc.Eventually(8*time.Second, "it is recorded as down",
+		tc.Eventually(8*time.Second, "the crashed node to be marked down",
 			func() bool { return state() == kvtierv1.NodeState_NODE_STATE_DOWN })
 	})
 }
@@ -399,14 +407,15 @@ func TestRemovedNodeRejoins(t *testing.T) {
 				3,
 				func(tc *testCluster) { tc.GraceTime = time.Minute },
 				func(t *testing.T, tc *testCluster) {
+					// Isolate a node, and advance the clocks until the leader gives up on it.
 					lost := tc.Nodes[2]
 					lost.put(tc.NamespaceID, chain(1, 0, 50), 0, onePart)
 					tc.waitForClaims()
 					tc.Net.Isolate(lost.Index, 3, true)
 					time.Sleep(15 * time.Second)
 					for range 2 { // first the claims go, then the record
-						for _, m := range tc.Nodes {
-							m.SetSkew(time.Until(m.Now()) + scenario.jump)
+						for _, node := range tc.Nodes {
+							node.SetSkew(time.Until(node.Now()) + scenario.jump)
 						}
 						time.Sleep(15 * time.Second)
 					}
@@ -419,6 +428,7 @@ func TestRemovedNodeRejoins(t *testing.T) {
 						})
 					}
 
+					// After the partition heals, the node publishes its blocks again.
 					tc.Net.Heal()
 					tc.Leader()
 					tc.waitForClaims()
@@ -435,12 +445,12 @@ func TestLostNodeIsRemoved(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, func(tc *testCluster) { tc.GraceTime = time.Minute }, func(t *testing.T, tc *testCluster) {
 		tc.waitForClaims()
-		i := slices.IndexFunc(tc.Nodes, func(m *testNode) bool { return !m.Cluster.Directory().Status().Voter })
+		i := slices.IndexFunc(tc.Nodes, func(node *testNode) bool { return !node.Cluster.Directory().Status().Voter })
 		tc.Nodes[i].Crash()
 		time.Sleep(15 * time.Second)
 		for range 2 { // first its claims go, then the record
-			for _, m := range tc.Running() {
-				m.SetSkew(time.Until(m.Now()) + 25*time.Hour)
+			for _, node := range tc.Running() {
+				node.SetSkew(time.Until(node.Now()) + 25*time.Hour)
 			}
 			time.Sleep(15 * time.Second)
 		}
@@ -460,9 +470,9 @@ func TestRefusedCommandIsNotRetried(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		huge := tiertest.Namespace(8)
 		huge.Salt = make([]byte, 1<<20)
-		for _, m := range tc.Nodes {
+		for _, node := range tc.Nodes {
 			for _, c := range []*kvtierv1.DirectoryCommand{dirstate.PutNamespaceCommand(huge), {}} {
-				_, err := m.Cluster.Directory().Propose(t.Context(), c)
+				_, err := node.Cluster.Directory().Propose(t.Context(), c)
 				if !errors.Is(err, paging.ErrInvalid) || errors.Is(err, paging.ErrUnavailable) {
 					t.Errorf("got %v, want only ErrInvalid", err)
 				}
@@ -511,11 +521,11 @@ func TestNamespaceExpiry(t *testing.T) {
 
 		// Advance the clocks by 26 hours in steps of two, announcing only one namespace.
 		for range 13 {
-			for _, m := range tc.Nodes {
-				m.SetSkew(time.Until(m.Now()) + 2*time.Hour)
+			for _, node := range tc.Nodes {
+				node.SetSkew(time.Until(node.Now()) + 2*time.Hour)
 			}
-			for _, m := range tc.Nodes {
-				m.Cluster.Announce(tc.Namespace)
+			for _, node := range tc.Nodes {
+				node.Cluster.Announce(tc.Namespace)
 			}
 			time.Sleep(2 * time.Second)
 		}
@@ -569,16 +579,16 @@ func TestDuplicateIDAfterStartup(t *testing.T) {
 			func() bool { return leader.Cluster.Directory().Err() != nil })
 		var reason *cluster.DuplicateNodeIDError
 		if err := leader.Cluster.Directory().Err(); !errors.As(err, &reason) || reason.Address != duplicateAddr {
-			t.Errorf("replica error: %v", err)
+			t.Errorf("got replica error %v, want a DuplicateNodeIDError with the duplicate's address", err)
 		}
 
 		if n := duplicate.Metrics().Refused["same_node"]; n != 1 {
-			t.Errorf("%d refusals, want 1", n)
+			t.Errorf("the duplicate refused %d connections from its own ID, want 1", n)
 		}
 
 		// The other nodes elect a new leader. The old one refuses proposals but serves its own
 		// blocks.
-		rest := slices.DeleteFunc(tc.Running(), func(m *testNode) bool { return m == leader })
+		rest := slices.DeleteFunc(tc.Running(), func(node *testNode) bool { return node == leader })
 		tc.Eventually(10*time.Second, "a new leader", func() bool {
 			next, ok := rest[0].Cluster.Directory().Leader()
 			return ok && next != leader.ID
@@ -592,11 +602,11 @@ func TestDuplicateIDAfterStartup(t *testing.T) {
 		}
 		_, err = leader.Cluster.Directory().Propose(ctx, joinCommand(10))
 		if !errors.Is(err, paging.ErrUnavailable) || !errors.As(err, &reason) {
-			t.Errorf("proposal on the duplicate: %v", err)
+			t.Errorf("proposal on the old leader: got %v, want ErrUnavailable and a DuplicateNodeIDError", err)
 		}
 
 		if got := leader.fetchablePrefix(tc.NamespaceID, hashes); got != len(hashes) {
-			t.Errorf("%d of its own blocks, want %d", got, len(hashes))
+			t.Errorf("the old leader served %d of its own blocks, want %d", got, len(hashes))
 		}
 	})
 }

@@ -8,33 +8,42 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// When the nodes store more blocks than the claim budget allows, the directory lists each node's
+// most recently used blocks, and the nodes share the budget equally.
 func TestFullDirectoryListsTheHottestBlocks(t *testing.T) {
 	withCluster(t, 2, func(tc *testCluster) { tc.MaxClaims = 64 }, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
-		sees := func(n *testNode, prompt int) bool {
+		first, second := tc.Nodes[0], tc.Nodes[1]
+
+		// canLocate reports whether a node finds all five blocks of a prompt, locally or on a peer.
+		canLocate := func(n *testNode, prompt int) bool {
 			p, err := n.Tiers.Lookup(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: chain(prompt, 0, 5)})
 			return err == nil && p.Usable == 5
 		}
+
+		// writePrompts stores prompts on writer, and checks that reader finds each one promptly.
 		writePrompts := func(writer, reader *testNode, from, to int) {
 			for prompt := from; prompt < to; prompt++ {
 				writer.Write(chain(prompt, 0, 5), 0, clustertest.Page)
 				time.Sleep(300 * time.Millisecond)
-				if !sees(reader, prompt) {
+				if !canLocate(reader, prompt) {
 					t.Fatalf("prompt %d is not visible to the other node", prompt)
 				}
 			}
 		}
 
-		writePrompts(a, b, 0, 30)
-		if sees(b, 0) || !sees(b, 22) || a.Cluster.Unclaimed() == 0 {
+		// The first node stores 150 blocks, so its oldest prompts lose their claims.
+		writePrompts(first, second, 0, 30)
+		if canLocate(second, 0) || !canLocate(second, 22) || first.Cluster.Unclaimed() == 0 {
 			t.Fatal("the claims are not those of the newest prompts")
 		}
 
-		a.ReadLocal(chain(0, 0, 5))
-		tc.Eventually(5*time.Second, "a hit restores a claim", func() bool { return sees(b, 0) })
+		// Reading an old prompt makes it hot again.
+		first.ReadLocal(chain(0, 0, 5))
+		tc.Eventually(5*time.Second, "a hit restores a claim", func() bool { return canLocate(second, 0) })
 
-		writePrompts(b, a, 100, 130)
-		if !sees(a, 125) || !sees(b, 0) {
+		// The second node gains its share without displacing the first node's hottest prompt.
+		writePrompts(second, first, 100, 130)
+		if !canLocate(first, 125) || !canLocate(second, 0) {
 			t.Error("the nodes do not share the budget equally")
 		}
 		for _, n := range tc.Nodes {

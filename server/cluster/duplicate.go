@@ -51,7 +51,7 @@ func (n *Node) checkDuplicateID() error {
 }
 
 // watchDuplicateID stops the local replica if a duplicate appears later, for example when a
-// partition heals. The process that the rest of the cluster does not know is the one that stops.
+// partition heals. Of the two processes, the one that gossip did not accept stops.
 func (n *Node) watchDuplicateID() {
 	tick := time.NewTicker(duplicateCheckInterval)
 	defer tick.Stop()

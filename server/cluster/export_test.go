@@ -18,7 +18,7 @@ func (n *Node) Claimer() *directory.Claimer { return n.claimer.Load() }
 func (n *Node) NodeRecord(id placement.NodeID) (dirstate.Node, bool) { return n.nodeRecord(id) }
 
 func (n *Node) PullSourceCount() int {
-	n.expected.mu.RLock()
-	defer n.expected.mu.RUnlock()
-	return len(n.expected.holders)
+	n.pullSources.mu.RLock()
+	defer n.pullSources.mu.RUnlock()
+	return len(n.pullSources.holders)
 }

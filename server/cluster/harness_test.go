@@ -36,6 +36,7 @@ type testCluster struct {
 	twoRankID paging.NamespaceID
 }
 
+// testNode adds this package's read and write helpers to a clustertest.Node.
 type testNode struct {
 	*clustertest.Node
 	tc *testCluster
@@ -75,10 +76,10 @@ func withCluster(t *testing.T, nodes int, configure func(*testCluster), test fun
 }
 
 // claimDiff describes how this node's replica differs from what owner holds, or returns "".
-func (m *testNode) claimDiff(owner *testNode) (difference string) {
+func (node *testNode) claimDiff(owner *testNode) (difference string) {
 	var held []tier.HeldBlock
 	owner.Tiers.HeldBlocks(func(b tier.HeldBlock) { held = append(held, b) })
-	m.Cluster.Directory().Read(func(s *dirstate.State) {
+	node.Cluster.Directory().Read(func(s *dirstate.State) {
 		var rec dirstate.Node
 		for _, x := range s.Nodes() {
 			if x.ID == owner.ID {
@@ -88,15 +89,15 @@ func (m *testNode) claimDiff(owner *testNode) (difference string) {
 
 		if rec.Claims != int64(len(held)) || rec.Incarnation != owner.Incarnation {
 			difference = fmt.Sprintf(
-				"node %d has %d claims of node %d in incarnation %d, which holds %d in incarnation %d",
-				m.Index, rec.Claims, owner.Index, rec.Incarnation, len(held), owner.Incarnation)
+				"node %d's replica lists %d claims of node %d in incarnation %d, want %d in incarnation %d",
+				node.Index, rec.Claims, owner.Index, rec.Incarnation, len(held), owner.Incarnation)
 			return
 		}
 
 		for _, b := range held {
 			if claimed := claimOf(s, cluster.ClaimKey(b.ID.Namespace, b.ID.Hash), owner.ID); claimed != b.Parts {
-				difference = fmt.Sprintf("node %d has parts %v of block %s claimed by node %d, which holds %v",
-					m.Index, claimed, b.ID.Hash.Short(), owner.Index, b.Parts)
+				difference = fmt.Sprintf("node %d's replica lists parts %v of block %s for node %d, want %v",
+					node.Index, claimed, b.ID.Hash.Short(), owner.Index, b.Parts)
 				return
 			}
 		}
@@ -124,9 +125,9 @@ func (tc *testCluster) waitForClaims() {
 	start := time.Now()
 	for {
 		last = ""
-		for _, m := range tc.Running() {
+		for _, node := range tc.Running() {
 			for _, owner := range tc.Running() {
-				if d := m.claimDiff(owner); d != "" {
+				if d := node.claimDiff(owner); d != "" {
 					last = d
 				}
 			}
@@ -157,7 +158,7 @@ func pageNumber(hash paging.BlockHash, part, writer int) uint64 {
 // verifyPage checks that b is a complete copy from a single writer.
 func (tc *testCluster) verifyPage(ns paging.NamespaceID, hash paging.BlockHash, part int, b []byte) error {
 	if len(b) != pageBytes {
-		return fmt.Errorf("%d bytes", len(b))
+		return fmt.Errorf("the page has %d bytes, want %d", len(b), pageBytes)
 	}
 	writer := int(binary.LittleEndian.Uint64(b) & 15)
 	if string(b) != string(tc.page(ns, hash, part, writer)) {
@@ -168,8 +169,8 @@ func (tc *testCluster) verifyPage(ns paging.NamespaceID, hash paging.BlockHash, 
 
 // put writes the given parts of blocks, the first of which is at position first of its chain. It
 // returns how many of the blocks the node now holds, or 0 if the node is down.
-func (m *testNode) put(ns paging.NamespaceID, hashes []paging.BlockHash, first int, parts paging.PartSet) int {
-	tiers, release, ok := m.Acquire()
+func (node *testNode) put(ns paging.NamespaceID, hashes []paging.BlockHash, first int, parts paging.PartSet) int {
+	tiers, release, ok := node.Acquire()
 	if !ok {
 		return 0
 	}
@@ -213,7 +214,7 @@ func (m *testNode) put(ns paging.NamespaceID, hashes []paging.BlockHash, first i
 			}
 			var b []byte
 			if reservation.Parts(i).Has(part) {
-				b = m.tc.page(ns, hashes[i], part, m.Index)
+				b = node.tc.page(ns, hashes[i], part, node.Index)
 			}
 			r.Src = append(r.Src, b)
 		}
@@ -236,15 +237,15 @@ func (m *testNode) put(ns paging.NamespaceID, hashes []paging.BlockHash, first i
 
 // fetchResult summarizes a fetch.
 type fetchResult struct {
-	usable int
+	usable int // length of the prefix that was fetched
 	tiers  []paging.Tier
 	misses []paging.MissRange
 	took   time.Duration
 }
 
 // fetch fetches, verifies and releases blocks. It returns false if the node is down.
-func (m *testNode) fetch(req tier.FetchRequest, within time.Duration) (fetchResult, bool) {
-	h, release, ok := m.Acquire()
+func (node *testNode) fetch(req tier.FetchRequest, within time.Duration) (fetchResult, bool) {
+	tiers, release, ok := node.Acquire()
 	if !ok {
 		return fetchResult{}, false
 	}
@@ -254,48 +255,48 @@ func (m *testNode) fetch(req tier.FetchRequest, within time.Duration) (fetchResu
 	defer cancel()
 
 	start := time.Now()
-	hold, err := h.Fetch(ctx, req)
+	pinned, err := tiers.Fetch(ctx, req)
 	took := time.Since(start)
 	if err != nil {
-		if m.IsUp() {
-			m.tc.T.Errorf("a Fetch at node %d failed: %v", m.Index, err)
+		if node.IsUp() {
+			node.tc.T.Errorf("a Fetch at node %d failed: %v", node.Index, err)
 		}
 		return fetchResult{}, false
 	}
-	defer hold.Release()
+	defer pinned.Release()
 
 	// Every returned page must be one writer's complete copy, with a matching checksum.
-	for row := range hold.Tiers {
+	for row := range pinned.Tiers {
 		col := 0
 		for part := range 2 {
-			if !hold.Parts.Has(part) {
+			if !pinned.Parts.Has(part) {
 				continue
 			}
-			if b := hold.Page(row, col); b != nil {
-				if err := m.tc.verifyPage(req.Namespace, req.Hashes[row], part, b); err != nil {
-					m.tc.T.Errorf("node %d, row %d: %v", m.Index, row, err)
+			if b := pinned.Page(row, col); b != nil {
+				if err := node.tc.verifyPage(req.Namespace, req.Hashes[row], part, b); err != nil {
+					node.tc.T.Errorf("node %d, row %d: %v", node.Index, row, err)
 				}
-				if slot := hold.Slots[row*hold.Columns+col]; slot.Sum != paging.Checksum(b) {
-					m.tc.T.Errorf("node %d, row %d: the slot's checksum is not that of its page", m.Index, row)
+				if slot := pinned.Slots[row*pinned.Columns+col]; slot.Sum != paging.Checksum(b) {
+					node.tc.T.Errorf("node %d, row %d: the slot's checksum does not match its page", node.Index, row)
 				}
 			}
 			col++
 		}
 	}
-	return fetchResult{hold.Usable, hold.Tiers, hold.Misses, took}, true
+	return fetchResult{pinned.Usable, pinned.Tiers, pinned.Misses, took}, true
 }
 
 // fetchablePrefix returns the length of the prefix that the node can fetch.
-func (m *testNode) fetchablePrefix(ns paging.NamespaceID, hashes []paging.BlockHash) int {
-	got, _ := m.fetch(tier.FetchRequest{Namespace: ns, Hashes: hashes}, 5*time.Second)
+func (node *testNode) fetchablePrefix(ns paging.NamespaceID, hashes []paging.BlockHash) int {
+	got, _ := node.fetch(tier.FetchRequest{Namespace: ns, Hashes: hashes}, 5*time.Second)
 	return got.usable
 }
 
 // clusterWidePrefix returns the length of the prefix that the running nodes hold together.
 func (tc *testCluster) clusterWidePrefix(ns paging.NamespaceID, hashes []paging.BlockHash, all paging.PartSet) int {
 	parts := make([]paging.PartSet, len(hashes))
-	for _, m := range tc.Running() {
-		held, _, err := m.Tiers.Held(ns, hashes, paging.PartSet{})
+	for _, node := range tc.Running() {
+		held, _, err := node.Tiers.Held(ns, hashes, paging.PartSet{})
 		if err != nil {
 			tc.T.Fatal(err)
 		}

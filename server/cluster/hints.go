@@ -18,8 +18,11 @@ const (
 	maxHints        = 1 << 16
 )
 
-// hints caches recent misses. Ristretto may drop or delay writes, which is fine: a lost hint costs
-// one extra request.
+// hints caches recent misses in both directions. A peer miss means that a peer lacked a block that
+// it claims; fetches then skip that peer for the block. A local miss means that a peer requested a
+// block that this node lacks, which suggests a stale claim if it repeats.
+//
+// Ristretto may drop or delay writes, which is harmless: a lost hint costs one extra request.
 type hints struct {
 	mu          sync.RWMutex // Ristretto panics if used during Close
 	closed      bool
@@ -55,6 +58,7 @@ func newHints() (*hints, error) {
 	return &hints{peerMisses: peerMisses, localMisses: localMisses}, nil
 }
 
+// close releases the caches. Afterwards the other methods record and find nothing.
 func (h *hints) close() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -66,6 +70,7 @@ func (h *hints) close() {
 	h.localMisses.Close()
 }
 
+// hintKey combines a block and a node into a key of peerMisses.
 func hintKey(k placement.BlockKey, node placement.NodeID) uint64 {
 	return binary.LittleEndian.Uint64(k[:]) ^ binary.LittleEndian.Uint64(node[:])*0x9e3779b97f4a7c15
 }
@@ -80,6 +85,7 @@ func (h *hints) recordPeerMiss(k placement.BlockKey, node placement.NodeID) {
 	h.peerMisses.SetWithTTL(hintKey(k, node), struct{}{}, 1, peerMissTTL)
 }
 
+// hasPeerMiss reports whether a node recently lacked a block.
 func (h *hints) hasPeerMiss(k placement.BlockKey, node placement.NodeID) bool {
 	h.mu.RLock()
 	defer h.mu.RUnlock()

@@ -8,6 +8,8 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// Peer misses apply to one block and node and then expire. Local misses flag a stale claim only
+// when they repeat after staleClaimDelay.
 func TestHints(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -17,34 +19,34 @@ func TestHints(t *testing.T) {
 		}
 		defer h.close()
 
-		k := placement.BlockKey{1}
-		other := placement.BlockKey{2}
-		a := placement.NodeID{1}
-		b := placement.NodeID{2}
-		h.recordPeerMiss(k, a)
+		block := placement.BlockKey{1}
+		otherBlock := placement.BlockKey{2}
+		node := placement.NodeID{1}
+		otherNode := placement.NodeID{2}
+		h.recordPeerMiss(block, node)
 		h.peerMisses.Wait()
-		if !h.hasPeerMiss(k, a) || h.hasPeerMiss(k, b) || h.hasPeerMiss(other, a) {
+		if !h.hasPeerMiss(block, node) || h.hasPeerMiss(block, otherNode) || h.hasPeerMiss(otherBlock, node) {
 			t.Error("a peer miss must apply to exactly one block and node")
 		}
 
 		time.Sleep(peerMissTTL + time.Second)
-		if h.hasPeerMiss(k, a) {
+		if h.hasPeerMiss(block, node) {
 			t.Error("the peer miss did not expire")
 		}
-		if h.recordLocalMiss(k, time.Now()) {
+		if h.recordLocalMiss(block, time.Now()) {
 			t.Error("the first local miss flagged a stale claim")
 		}
 
 		h.localMisses.Wait()
-		if h.recordLocalMiss(k, time.Now().Add(staleClaimDelay-time.Millisecond)) ||
-			!h.recordLocalMiss(k, time.Now().Add(staleClaimDelay)) ||
-			h.recordLocalMiss(other, time.Now().Add(staleClaimDelay)) {
+		if h.recordLocalMiss(block, time.Now().Add(staleClaimDelay-time.Millisecond)) ||
+			!h.recordLocalMiss(block, time.Now().Add(staleClaimDelay)) ||
+			h.recordLocalMiss(otherBlock, time.Now().Add(staleClaimDelay)) {
 			t.Error("a repeated local miss did not flag a stale claim")
 		}
 
 		h.close() // late calls must be harmless
-		h.recordPeerMiss(k, a)
-		if h.hasPeerMiss(k, a) || h.recordLocalMiss(k, time.Now()) {
+		h.recordPeerMiss(block, node)
+		if h.hasPeerMiss(block, node) || h.recordLocalMiss(block, time.Now()) {
 			t.Error("got a hint after close")
 		}
 	})

@@ -12,6 +12,9 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// This file holds a Node's periodic work: every node announces its namespaces to the directory, and
+// the leader updates the records of failed nodes and removes expired namespaces.
+
 const (
 	maintenanceInterval   = time.Second
 	proposeTimeout        = 5 * time.Second
@@ -20,7 +23,7 @@ const (
 	announceRetryDelay    = 10 * time.Second
 	namespaceScanInterval = time.Minute
 	namespaceTTL          = 24 * time.Hour // since the last announcement by any node
-	dropShards            = 16             // per log entry, to keep each Apply short
+	shardsPerDrop         = 16             // claim shards per DropClaims command, to keep each Apply short
 	maxPendingNamespaces  = 1024
 )
 
@@ -69,7 +72,8 @@ func (n *Node) announceLoop() {
 			if renew {
 				n.announcer.next = now.Add(announceInterval)
 			}
-			if (renew || now.Sub(n.announcer.lastCheck) >= namespaceScanInterval) && n.announceAll(renew) != nil {
+			checkDue := now.Sub(n.announcer.lastCheck) >= namespaceScanInterval
+			if (renew || checkDue) && n.announceAll(renew) != nil {
 				n.announcer.scheduleRetry(time.Now(), announceRetryDelay)
 			}
 		}
@@ -94,6 +98,7 @@ func (n *Node) maintenanceLoop() {
 	}
 }
 
+// propose commits a directory command, waiting at most proposeTimeout.
 func (n *Node) propose(c *kvtierv1.DirectoryCommand) (dirstate.Result, error) {
 	ctx, cancel := context.WithTimeout(n.ctx, proposeTimeout)
 	defer cancel()
@@ -141,6 +146,7 @@ func (n *Node) announceAll(renew bool) error {
 
 // runLeaderTasks updates node states and removes expired namespaces.
 func (n *Node) runLeaderTasks(now time.Time) {
+	// Collect the node records and the expired namespaces under one read lock.
 	var records []placement.NodeRecord
 	var stale []paging.NamespaceID
 	var expiredBefore int64
@@ -171,12 +177,14 @@ func (n *Node) runLeaderTasks(now time.Time) {
 		})
 	})
 
+	// Stop at the first failed proposal. The remaining work is found again on a later tick.
 	timeouts := placement.NodeTimeouts{
 		DownAfter:   n.cfg.DownAfter,
 		GraceTime:   n.cfg.GraceTime,
 		ForgetAfter: nodeRecordTTL,
 	}
-	for _, action := range placement.NextNodeActions(records, n.members.View().Members(now), n.cfg.ID, now.Sub(n.opened), timeouts) {
+	members, uptime := n.members.View().Members(now), now.Sub(n.opened)
+	for _, action := range placement.NextNodeActions(records, members, n.cfg.ID, uptime, timeouts) {
 		if !n.applyNodeAction(action) {
 			return
 		}
@@ -195,10 +203,10 @@ func (n *Node) runLeaderTasks(now time.Time) {
 func (n *Node) applyNodeAction(action placement.NodeAction) bool {
 	id := action.Node.ID
 	name := n.Directory().NodeName(id)
-	inc := uint64(action.Node.Incarnation)
+	incarnation := uint64(action.Node.Incarnation)
 	setState := func(s kvtierv1.NodeState) []*kvtierv1.DirectoryCommand {
 		return []*kvtierv1.DirectoryCommand{{Command: &kvtierv1.DirectoryCommand_SetNodeState{
-			SetNodeState: &kvtierv1.SetNodeState{Node: id[:], Incarnation: inc, State: s}}}}
+			SetNodeState: &kvtierv1.SetNodeState{Node: id[:], Incarnation: incarnation, State: s}}}}
 	}
 
 	var commands []*kvtierv1.DirectoryCommand
@@ -210,13 +218,13 @@ func (n *Node) applyNodeAction(action placement.NodeAction) bool {
 	case placement.MarkDeparted:
 		commands = setState(kvtierv1.NodeState_NODE_STATE_LEFT)
 	case placement.DropClaims:
-		for from := uint32(0); from < dirstate.Shards; from += dropShards {
+		for from := uint32(0); from < dirstate.Shards; from += shardsPerDrop {
 			commands = append(commands, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_DropClaims{
 				DropClaims: &kvtierv1.DropClaims{
 					Node:        id[:],
-					Incarnation: inc,
+					Incarnation: incarnation,
 					FromShard:   from,
-					ToShard:     from + dropShards,
+					ToShard:     from + shardsPerDrop,
 				},
 			}})
 		}

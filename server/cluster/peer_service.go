@@ -24,6 +24,7 @@ type peerService struct {
 	node *Node
 }
 
+// Propose commits a directory command that a follower has forwarded to this node.
 func (s peerService) Propose(ctx context.Context, req *kvtierv1.ProposeRequest) (*kvtierv1.ProposeResponse, error) {
 	d := s.node.Directory()
 	if d == nil {
@@ -33,6 +34,7 @@ func (s peerService) Propose(ctx context.Context, req *kvtierv1.ProposeRequest) 
 	return &kvtierv1.ProposeResponse{Result: uint32(result)}, err
 }
 
+// GetReplicaStatus describes the local directory replica.
 func (s peerService) GetReplicaStatus(
 	ctx context.Context,
 	req *kvtierv1.GetReplicaStatusRequest,
@@ -44,6 +46,8 @@ func (s peerService) GetReplicaStatus(
 	return d.ReplicaStatus(ctx, req.GetConfirmQuorum()), nil
 }
 
+// ProbeBandwidth discards the request's padding and returns the recent page throughput from the
+// caller.
 func (s peerService) ProbeBandwidth(
 	ctx context.Context,
 	_ *kvtierv1.ProbeBandwidthRequest,
@@ -57,6 +61,7 @@ func (s peerService) ProbeBandwidth(
 	return resp, nil
 }
 
+// GetHeldBlocks returns the parts of each block that this node holds, and their tier.
 func (s peerService) GetHeldBlocks(
 	_ context.Context,
 	req *kvtierv1.GetHeldBlocksRequest,
@@ -86,6 +91,8 @@ func (s peerService) GetHeldBlocks(
 	return resp, nil
 }
 
+// GetMissingParts returns which of the offered parts this node lacks. If the request names the NVMe
+// tier, it also starts flushing the parts that are only in memory.
 func (s peerService) GetMissingParts(
 	_ context.Context,
 	req *kvtierv1.GetMissingPartsRequest,
@@ -120,6 +127,7 @@ func (s peerService) GetMissingParts(
 	return &kvtierv1.GetMissingPartsResponse{Parts: paging.EncodePartSets(missing)}, nil
 }
 
+// PullBlocks fetches blocks from the calling node.
 func (s peerService) PullBlocks(
 	ctx context.Context,
 	req *kvtierv1.PullBlocksRequest,
@@ -127,6 +135,8 @@ func (s peerService) PullBlocks(
 	return s.pullBlocks(ctx, peer.Caller(ctx), req)
 }
 
+// pullBlocks fetches the requested blocks from source. The response has a miss reason for each
+// block, and the number of bytes that this call transferred.
 func (s peerService) pullBlocks(
 	ctx context.Context,
 	source placement.NodeID,
@@ -156,7 +166,7 @@ func (s peerService) pullBlocks(
 	}
 
 	p := &pull{
-		h:         h,
+		hier:      h,
 		namespace: ns.ID(),
 		hashes:    hashes,
 		positions: req.GetPositions(),
@@ -177,7 +187,7 @@ func (s peerService) pullBlocks(
 	// The source's blocks may be too new to be in the directory, so register it as a holder for the
 	// duration of the call. Only then look at what is already here: otherwise a concurrent pull that
 	// finishes in between would be counted twice.
-	firstPull, unregister := s.node.expected.add(p.namespace, hashes, dirstate.Holder{Node: source, Parts: p.parts})
+	firstPull, unregister := s.node.pullSources.add(p.namespace, hashes, dirstate.Holder{Node: source, Parts: p.parts})
 	defer unregister()
 
 	heldBefore, _, err := h.Held(p.namespace, hashes, p.parts)
@@ -195,9 +205,10 @@ func (s peerService) pullBlocks(
 		}
 	}
 
+	// Count only the pages that were not already here and that no concurrent pull counts.
 	resp := &kvtierv1.PullBlocksResponse{Reasons: p.reasons}
 	for i, reason := range p.reasons {
-		if reason == 0 && firstPull[i] {
+		if paging.Reason(reason) == paging.ReasonNone && firstPull[i] {
 			resp.Bytes += ns.Layout.BytesOf(pagesOf(i).Minus(heldBefore[i]))
 		}
 	}
@@ -218,6 +229,7 @@ func (s peerService) registerNamespace(encoded []byte) (*tier.Hierarchy, *paging
 	return h, ns, err
 }
 
+// decodeHashes unpacks at most MaxCallBlocks block hashes.
 func decodeHashes(packed []byte) ([]paging.BlockHash, error) {
 	if len(packed) > MaxCallBlocks*len(paging.BlockHash{}) {
 		return nil, fmt.Errorf("request has more than %d block hashes: %w", MaxCallBlocks, paging.ErrInvalid)

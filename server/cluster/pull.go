@@ -19,12 +19,13 @@ const (
 	spaceRetryInterval = 20 * time.Millisecond
 )
 
-// pull is the target's side of ReplicateTo.
+// pull is the receiving side of ReplicateTo: it fetches a list of blocks from a peer into the local
+// tiers, and records for each block why it did not arrive.
 type pull struct {
-	h         *tier.Hierarchy
+	hier      *tier.Hierarchy
 	namespace paging.NamespaceID
 	hashes    []paging.BlockHash
-	positions []uint32
+	positions []uint32 // of each block in its chain
 	parts     paging.PartSet
 	target    paging.Tier
 	placement tier.Placement
@@ -34,22 +35,22 @@ type pull struct {
 // run fetches the blocks in chunks that fit this node's RAM. Once a chunk runs out of space, the
 // remaining blocks fail with the same reason.
 func (p *pull) run(ctx context.Context, size func(i int) int64) error {
-	limit := p.h.RAMBytes() / pullRAMDivisor
+	limit := p.hier.RAMBytes() / pullRAMDivisor
 	var chunk []int
 	var bytes int64
-	full := paging.ReasonNone
+	noSpaceReason := paging.ReasonNone
 	for i := range p.hashes {
 		if len(chunk) > 0 && bytes+size(i) > limit {
 			var err error
-			if full, err = p.fetchChunk(ctx, chunk); err != nil {
+			if noSpaceReason, err = p.fetchChunk(ctx, chunk); err != nil {
 				return err
 			}
 			chunk = chunk[:0]
 			bytes = 0
 		}
 
-		if full != paging.ReasonNone {
-			p.reasons[i] = byte(full)
+		if noSpaceReason != paging.ReasonNone {
+			p.reasons[i] = byte(noSpaceReason)
 			continue
 		}
 		chunk = append(chunk, i)
@@ -64,39 +65,39 @@ func (p *pull) run(ctx context.Context, size func(i int) int64) error {
 }
 
 // fetchChunk fetches the given blocks, retrying as long as space keeps appearing. If it gives up,
-// full is the reason.
-func (p *pull) fetchChunk(ctx context.Context, rows []int) (full paging.Reason, err error) {
+// noSpaceReason is ReasonNoSpace or ReasonOverQuota. blocks holds indexes into p.hashes.
+func (p *pull) fetchChunk(ctx context.Context, blocks []int) (noSpaceReason paging.Reason, err error) {
 	var refused []int
 	deadline := time.Now().Add(spaceTimeout)
 	for {
-		refused, full, err = p.tryFetch(ctx, rows)
+		refused, noSpaceReason, err = p.tryFetch(ctx, blocks)
 		switch {
 		case err != nil:
-			return full, err
+			return noSpaceReason, err
 		case len(refused) == 0:
 			return paging.ReasonNone, nil
-		case len(refused) < len(rows):
+		case len(refused) < len(blocks):
 			deadline = time.Now().Add(spaceTimeout)
 		case time.Now().After(deadline):
-			return full, nil
+			return noSpaceReason, nil
 		}
 
-		rows = refused
+		blocks = refused
 		timer := time.NewTimer(spaceRetryInterval)
 		select {
 		case <-timer.C:
 		case <-ctx.Done():
 			timer.Stop()
-			return full, nil // report the partial result
+			return noSpaceReason, nil // report the partial result
 		}
 	}
 }
 
 // tryFetch makes one attempt and returns the blocks that did not fit.
-func (p *pull) tryFetch(ctx context.Context, rows []int) (refused []int, full paging.Reason, err error) {
-	hashes := make([]paging.BlockHash, len(rows))
-	positions := make([]uint32, len(rows))
-	for k, i := range rows {
+func (p *pull) tryFetch(ctx context.Context, blocks []int) (refused []int, noSpaceReason paging.Reason, err error) {
+	hashes := make([]paging.BlockHash, len(blocks))
+	positions := make([]uint32, len(blocks))
+	for k, i := range blocks {
 		hashes[k], positions[k] = p.hashes[i], p.positions[i]
 		p.reasons[i] = byte(paging.ReasonNone)
 	}
@@ -111,12 +112,14 @@ func (p *pull) tryFetch(ctx context.Context, rows []int) (refused []int, full pa
 	}
 	fetch := func(target paging.Tier, to tier.DeviceParts) (*tier.PinnedPages, error) {
 		req.Target, req.Device, req.Parts = target, to.Device, to.Parts
-		return p.h.Fetch(ctx, req)
+		return p.hier.Fetch(ctx, req)
 	}
 
 	if p.target == paging.TierHBM && len(p.placement.Devices) == 0 {
 		return nil, 0, fmt.Errorf("the target has no HBM tier for these pages: %w", paging.ErrInvalid)
 	}
+
+	// Pages from a peer always arrive in RAM first.
 	inRAM, err := fetch(paging.TierRAM, tier.DeviceParts{Parts: p.parts})
 	if err != nil {
 		return nil, 0, err
@@ -125,15 +128,15 @@ func (p *pull) tryFetch(ctx context.Context, rows []int) (refused []int, full pa
 
 	for _, miss := range inRAM.Misses {
 		for k := miss.Block; k < miss.Block+miss.Count; k++ {
-			p.reasons[rows[k]] = byte(miss.Reason)
+			p.reasons[blocks[k]] = byte(miss.Reason)
 			if miss.Reason == paging.ReasonNoSpace || miss.Reason == paging.ReasonOverQuota {
-				refused = append(refused, rows[k])
-				full = miss.Reason
+				refused = append(refused, blocks[k])
+				noSpaceReason = miss.Reason
 			}
 		}
 	}
 	if p.target != paging.TierHBM {
-		return refused, full, nil
+		return refused, noSpaceReason, nil
 	}
 
 	// The blocks have arrived either way, so a full or failed device does not fail the pull.
@@ -144,7 +147,7 @@ func (p *pull) tryFetch(ctx context.Context, rows []int) (refused []int, full pa
 		}
 		promoted.Release()
 	}
-	return refused, full, nil
+	return refused, noSpaceReason, nil
 }
 
 // PlacementFunc returns where parts of a namespace are needed on this node.

@@ -36,6 +36,7 @@ func NewRateLimiter(bytesPerSecond int64) *RateLimiter {
 	return newDynamicLimiter(func() int64 { return bytesPerSecond })
 }
 
+// newDynamicLimiter returns a limiter that calls rate for the current limit.
 func newDynamicLimiter(rate func() int64) *RateLimiter {
 	l := &RateLimiter{rate: rate, turn: make(chan struct{}, 1)}
 	l.bucket.Init(0, 0)
@@ -131,6 +132,8 @@ func (n *Node) SetMigrationBandwidth(bytesPerSecond int64) {
 	n.migrationBandwidth.Store(bytesPerSecond)
 }
 
+// migrationRate returns the current rate of the limiter that RateLimiter returns, or 0 if it is
+// unlimited.
 func (n *Node) migrationRate() int64 {
 	rate := n.migrationBandwidth.Load()
 	if d := n.Directory(); d != nil {

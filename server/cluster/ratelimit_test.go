@@ -11,8 +11,8 @@ import (
 )
 
 // consume takes bytes from a limiter until ctx ends, adding them to sum.
-func consume(ctx context.Context, p *RateLimiter, bytes int64, sum *atomic.Int64) {
-	for p.Wait(ctx, bytes) == nil {
+func consume(ctx context.Context, limiter *RateLimiter, bytes int64, sum *atomic.Int64) {
+	for limiter.Wait(ctx, bytes) == nil {
 		sum.Add(bytes)
 	}
 }
@@ -22,29 +22,30 @@ func TestRateLimiterIsShared(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var rate, sum atomic.Int64
-		p := newDynamicLimiter(rate.Load)
+		limiter := newDynamicLimiter(rate.Load)
 		rate.Store(1000)
 		ctx, cancel := context.WithCancel(t.Context())
 		var consumers sync.WaitGroup
 		for i := range 4 {
-			consumers.Go(func() { consume(ctx, p, int64(30+i), &sum) })
+			consumers.Go(func() { consume(ctx, limiter, int64(30+i), &sum) })
 		}
 
-		for _, x := range []struct {
-			rate int64
-			took time.Duration
+		for _, phase := range []struct {
+			rate     int64
+			duration time.Duration
 		}{{1000, 20 * time.Second}, {100_000, 20 * time.Second}, {500, 60 * time.Second}} {
-			rate.Store(x.rate)
+			rate.Store(phase.rate)
 			time.Sleep(time.Second) // let the change take effect
 			before := sum.Load()
-			time.Sleep(x.took)
-			got := float64(sum.Load()-before) / x.took.Seconds()
-			want := float64(x.rate)
+			time.Sleep(phase.duration)
+			got := float64(sum.Load()-before) / phase.duration.Seconds()
+			want := float64(phase.rate)
 			if got < 0.95*want || got > 1.05*want {
 				t.Errorf("got %.0f B/s, want %.0f", got, want)
 			}
 		}
 
+		// After an idle hour, the burst is worth at most a second.
 		cancel()
 		consumers.Wait()
 		time.Sleep(time.Hour)
@@ -52,9 +53,9 @@ func TestRateLimiterIsShared(t *testing.T) {
 		ctx, cancel = context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
 
-		consume(ctx, p, 10, &sum)
+		consume(ctx, limiter, 10, &sum)
 		if got := sum.Load(); got > 500*11 || got < 500*10 {
-			t.Errorf("got %d bytes in 10 s after idling at 500 B/s", got)
+			t.Errorf("got %d bytes in 10 s after idling at 500 B/s, want 5000 to 5500", got)
 		}
 	})
 }
@@ -64,38 +65,41 @@ func TestRateLimiterCancelAndRateChange(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var rate atomic.Int64
-		p := newDynamicLimiter(rate.Load)
+		limiter := newDynamicLimiter(rate.Load)
 		wait := func(within time.Duration, bytes int64) (time.Duration, error) {
 			ctx, cancel := context.WithTimeout(t.Context(), within)
 			defer cancel()
 			start := time.Now()
-			err := p.Wait(ctx, bytes)
+			err := limiter.Wait(ctx, bytes)
 			return time.Since(start), err
 		}
 
+		// A request that times out leaves no debt for the next caller.
 		rate.Store(1)
 		if _, err := wait(2*time.Second, 1<<20); !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("1 MiB at 1 B/s: %v", err)
+			t.Errorf("1 MiB at 1 B/s: got %v, want DeadlineExceeded", err)
 		}
 		if took, err := wait(time.Minute, 10); err != nil || took > 11*time.Second {
-			t.Errorf("10 bytes after a cancellation: %v, %v", took, err)
+			t.Errorf("10 bytes after a cancellation: took %v, %v; want at most 11s", took, err)
 		}
 
+		// Raising or removing the limit speeds up a caller that is already waiting.
 		time.AfterFunc(3*time.Second, func() { rate.Store(1 << 20) })
 		if took, err := wait(time.Minute, 1<<20); err != nil || took < 3*time.Second || took > 5*time.Second {
-			t.Errorf("a MiB at a rate that rises after 3 s: %v, %v", took, err)
+			t.Errorf("1 MiB at a rate that rises after 3 s: took %v, %v; want 3s to 5s", took, err)
 		}
 
 		rate.Store(1)
 		time.AfterFunc(3*time.Second, func() { rate.Store(0) })
 		if took, err := wait(time.Minute, 1<<20); err != nil || took > 4*time.Second {
-			t.Errorf("1 MiB while the limit is removed: %v, %v", took, err)
+			t.Errorf("1 MiB while the limit is removed: took %v, %v; want at most 4s", took, err)
 		}
 
+		// A new limit applies after a period without one.
 		rate.Store(1000)
 		took, err := wait(time.Minute, 1000)
 		if err != nil || took < 500*time.Millisecond || took > 1100*time.Millisecond {
-			t.Errorf("1000 bytes at 1000 B/s: %v, %v", took, err)
+			t.Errorf("1000 bytes at 1000 B/s: took %v, %v; want 0.5s to 1.1s", took, err)
 		}
 
 		var none *RateLimiter
@@ -105,22 +109,23 @@ func TestRateLimiterCancelAndRateChange(t *testing.T) {
 	})
 }
 
+// Refunded bytes are credited to the next caller.
 func TestRateLimiterRefund(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		p := NewRateLimiter(100)
+		limiter := NewRateLimiter(100)
 		start := time.Now()
 		for _, bytes := range []int64{100, 50, 100} {
-			if err := p.Wait(t.Context(), bytes); err != nil {
+			if err := limiter.Wait(t.Context(), bytes); err != nil {
 				t.Fatal(err)
 			}
 			if bytes == 100 {
-				p.Refund(50)
+				limiter.Refund(50)
 			}
 		}
 
 		if took := time.Since(start); took < 1950*time.Millisecond || took > 2050*time.Millisecond {
-			t.Errorf("net 200 bytes at 100 B/s took %v", took)
+			t.Errorf("net 200 bytes at 100 B/s took %v, want 2s", took)
 		}
 	})
 }

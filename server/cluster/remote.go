@@ -13,20 +13,23 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// This file implements tier.Peers, through which the local tiers find and fetch blocks on other
+// nodes. The holders of a block are the nodes that claim it in the directory.
+
 // ClaimKey returns a block's key in the directory: the first 16 bytes of the storage key of part 0.
 func ClaimKey(ns paging.NamespaceID, hash paging.BlockHash) placement.BlockKey {
 	k := paging.StorageKey(ns, hash, 0)
 	return placement.BlockKey(k[:16])
 }
 
-// reachCache memoizes Reachable for the duration of one call.
-type reachCache struct {
+// reachabilityCache memoizes Reachable for the duration of one call.
+type reachabilityCache struct {
 	n     *Node
 	known map[placement.NodeID]bool
 }
 
 // isReachablePeer reports whether id is a reachable node other than this one.
-func (r *reachCache) isReachablePeer(id placement.NodeID) bool {
+func (r *reachabilityCache) isReachablePeer(id placement.NodeID) bool {
 	ok, known := r.known[id]
 	if !known {
 		ok = id != r.n.cfg.ID && r.n.Reachable(id)
@@ -49,10 +52,10 @@ func (n *Node) Reachable(id placement.NodeID) bool {
 
 // Locate implements tier.Peers: it reads the local replica of the directory.
 func (n *Node) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, peerParts []paging.PartSet) {
-	r := reachCache{n: n}
+	reachability := reachabilityCache{n: n}
 	n.visitHolders(ns, hashes, func(i int, k placement.BlockKey, holders []dirstate.Holder) {
 		for _, h := range holders {
-			if r.isReachablePeer(h.Node) && !n.hints.hasPeerMiss(k, h.Node) {
+			if reachability.isReachablePeer(h.Node) && !n.hints.hasPeerMiss(k, h.Node) {
 				peerParts[i] = peerParts[i].Union(h.Parts)
 			}
 		}
@@ -94,7 +97,7 @@ func (n *Node) visitHolders(
 		counts, all = n.Directory().Locate(chunk, counts[:0], all[:0])
 		rest := all
 		for i, count := range counts {
-			f(first+i, chunk[i], n.expected.prepend(chunk[i], rest[:count]))
+			f(first+i, chunk[i], n.pullSources.prepend(chunk[i], rest[:count]))
 			rest = rest[count:]
 		}
 	}
@@ -118,21 +121,26 @@ func (n *Node) FetchRemote(
 	}
 
 	firsts = append(firsts, len(pages))
-	s := &sink{n: n, pages: pages, keys: make([]placement.BlockKey, len(pages)), done: done}
-	req := transport.FetchRequest{Namespace: ns, Pages: make([]transport.WantedPage, len(pages)), Sink: s}
+	sink := &fetchSink{n: n, pages: pages, keys: make([]placement.BlockKey, len(pages)), done: done}
+	req := transport.FetchRequest{Namespace: ns, Pages: make([]transport.WantedPage, len(pages)), Sink: sink}
 	req.Generation = n.tier.Load().Generation(ns)
-	r := reachCache{n: n}
+	reachability := reachabilityCache{n: n}
+
+	// List the possible sources of each page: the reachable holders of its part that have not
+	// recently missed.
 	n.visitHolders(ns, hashes, func(block int, k placement.BlockKey, holders []dirstate.Holder) {
 		holders = slices.DeleteFunc(slices.Clone(holders),
-			func(h dirstate.Holder) bool { return !r.isReachablePeer(h.Node) || n.hints.hasPeerMiss(k, h.Node) })
+			func(h dirstate.Holder) bool {
+				return !reachability.isReachablePeer(h.Node) || n.hints.hasPeerMiss(k, h.Node)
+			})
 		for i := firsts[block]; i < firsts[block+1]; i++ {
-			p := &pages[i]
-			s.keys[i] = k
-			w := &req.Pages[i]
-			*w = transport.WantedPage{Hash: p.Hash, Part: p.Part, Bytes: uint32(len(p.Dst))}
+			page := &pages[i]
+			sink.keys[i] = k
+			wanted := &req.Pages[i]
+			*wanted = transport.WantedPage{Hash: page.Hash, Part: page.Part, Bytes: uint32(len(page.Dst))}
 			for _, h := range holders {
-				if h.Parts.Has(p.Part) {
-					w.Owners = append(w.Owners, h.Node)
+				if h.Parts.Has(page.Part) {
+					wanted.Owners = append(wanted.Owners, h.Node)
 				}
 			}
 		}
@@ -145,8 +153,8 @@ func (n *Node) FetchRemote(
 	}
 }
 
-// sink receives the pages of one FetchRemote.
-type sink struct {
+// fetchSink receives the pages of one FetchRemote.
+type fetchSink struct {
 	n     *Node
 	pages []tier.RemotePage
 	keys  []placement.BlockKey
@@ -154,14 +162,17 @@ type sink struct {
 }
 
 // Slot implements transport.Sink.
-func (s *sink) Slot(i int) ([]byte, error) { return s.pages[i].Dst, nil }
+func (s *fetchSink) Slot(i int) ([]byte, error) { return s.pages[i].Dst, nil }
 
 // Done implements transport.Sink.
-func (s *sink) Done(i int, r transport.Result) {
-	// Our slot was not filled. This is rare, because the Hierarchy deduplicates loads itself.
+func (s *fetchSink) Done(i int, r transport.Result) {
+	// The transport merged this request with another fetch of the page, so it did not fill our
+	// buffer. This is rare, because the Hierarchy deduplicates loads itself.
 	if r.Err == nil && r.Joined {
 		r.Err = &transport.PageError{Reason: paging.ReasonInFlight, From: r.From}
 	}
+
+	// Skip a holder for a while if it turned out not to have the page.
 	var pageErr *transport.PageError
 	if errors.As(r.Err, &pageErr) &&
 		(pageErr.Reason == paging.ReasonNotFound || pageErr.Reason == transport.ReasonMismatch) {

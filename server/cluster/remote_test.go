@@ -2,6 +2,7 @@ package cluster_test
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -22,6 +23,8 @@ func TestStaleClaimIsWithdrawn(t *testing.T) {
 		owner.put(tc.NamespaceID, chain(2, 0, 10), 0, onePart)
 		tc.waitForClaims()
 		time.Sleep(10 * time.Second) // let the last reconciliation finish
+
+		// Claim a block that the owner does not store, and request it until the claim disappears.
 		owner.Cluster.Claimer().Set(cluster.ClaimKey(tc.NamespaceID, hashes[0]), onePart)
 		tc.Eventually(time.Second, "the claim is seen", func() bool { return local.claimDiff(owner) != "" })
 		for start := time.Now(); local.claimDiff(owner) != ""; time.Sleep(100 * time.Millisecond) {
@@ -53,14 +56,15 @@ func TestCorruptSourcePage(t *testing.T) {
 			func(h *tier.Hierarchy) error { _, err := h.Demote(tc.NamespaceID, onDisk, paging.TierRAM); return err },
 		)
 		tc.waitForClaims()
-		hold, err := owner.Tiers.Fetch(context.Background(),
+		pinned, err := owner.Tiers.Fetch(context.Background(),
 			tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: inRAM})
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		hold.Page(1, 0)[100] ^= 1
-		hold.Release()
+		// Corrupt the middle block of each chain: one in RAM and one on disk.
+		pinned.Page(1, 0)[100] ^= 1
+		pinned.Release()
 		owner.FaultyDisk.SetLoad(func(_ context.Context, p tier.Page) error {
 			if p.ID.Hash == onDisk[1] {
 				return paging.ErrCorrupt
@@ -73,7 +77,7 @@ func TestCorruptSourcePage(t *testing.T) {
 			if got.usable != 1 || len(got.misses) == 0 || got.misses[0].Reason != paging.ReasonCorrupt {
 				t.Errorf("got %d blocks and misses %v, want 1 block and a corrupt miss", got.usable, got.misses)
 			}
-			tc.Eventually(2*time.Second, "the damaged copy is dropped, and no other", func() bool {
+			tc.Eventually(2*time.Second, "only the corrupt block to be dropped", func() bool {
 				local.fetchablePrefix(tc.NamespaceID, hashes) // the first report may find no control connection
 				held, _, err := owner.Tiers.Held(tc.NamespaceID, hashes, paging.PartSet{})
 				return err == nil && held[0] == onePart && held[1].IsEmpty() && held[2] == onePart
@@ -95,14 +99,14 @@ func TestCorruptRAMCopyFallsBackToDisk(t *testing.T) {
 			func(h *tier.Hierarchy) error { _, err := h.Demote(tc.NamespaceID, hashes, paging.TierRAM); return err },
 		)
 		tc.waitForClaims()
-		hold, err := owner.Tiers.Fetch(context.Background(),
+		pinned, err := owner.Tiers.Fetch(context.Background(),
 			tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes})
-		if err != nil || hold.Usable != 3 {
-			t.Fatalf("Fetch: got %d blocks, %v; want 3", hold.Usable, err)
+		if err != nil || pinned.Usable != 3 {
+			t.Fatalf("Fetch: got %d blocks, %v; want 3", pinned.Usable, err)
 		}
 
-		hold.Page(1, 0)[100] ^= 1
-		hold.Release()
+		pinned.Page(1, 0)[100] ^= 1
+		pinned.Release()
 		local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes}, time.Second)
 		tc.Eventually(2*time.Second, "the page comes from the disk", func() bool {
 			got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes}, time.Second)
@@ -196,11 +200,13 @@ func TestDiskHangsUnderARemoteRead(t *testing.T) {
 		}
 
 		tc.waitForClaims()
+
+		// Disk reads of the first chain hang until the test ends.
 		unblock := make(chan struct{})
 		defer close(unblock)
 
 		owner.FaultyDisk.SetLoad(func(ctx context.Context, p tier.Page) error {
-			if p.ID.Hash[4] != 1 {
+			if !slices.Contains(hung, p.ID.Hash) {
 				return nil
 			}
 			<-ctx.Done()
@@ -210,7 +216,7 @@ func TestDiskHangsUnderARemoteRead(t *testing.T) {
 		for range 3 {
 			got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hung}, 500*time.Millisecond)
 			if got.usable != 0 || got.took > 600*time.Millisecond {
-				t.Errorf("%d blocks from a disk that hangs, in %v", got.usable, got.took)
+				t.Errorf("got %d blocks from a hung disk in %v, want none within 600ms", got.usable, got.took)
 			}
 		}
 
@@ -222,7 +228,7 @@ func TestDiskHangsUnderARemoteRead(t *testing.T) {
 		}
 
 		if took := time.Since(start); took > 3*time.Second {
-			t.Errorf("Close took %v", took)
+			t.Errorf("Close took %v, want at most 3s", took)
 		}
 	})
 }

@@ -16,8 +16,12 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// This file handles nodes that are permanently gone. An operator can remove such a node, or a new
+// node that starts under the same name replaces it. The replaced node is called the new node's
+// predecessor.
+
 const (
-	// stopCheckTimeout is how long gossip gets to confirm that a silent node has stopped.
+	// stopCheckTimeout is how long gossip gets to confirm that an unresponsive node has stopped.
 	stopCheckTimeout  = 20 * time.Second
 	stopCheckInterval = 250 * time.Millisecond
 )
@@ -148,14 +152,14 @@ func (n *Node) RemoveNode(ctx context.Context, id placement.NodeID, requester st
 func (n *Node) PendingVoteChange(votes directory.Votes) (change string) {
 	var running, undrained int
 	n.Directory().Read(func(s *dirstate.State) {
-		for _, id := range votes.Silent {
+		for _, id := range votes.Unhealthy {
 			if rec, _ := s.Node(id); id == n.cfg.ID || rec.Successor == n.cfg.ID {
 				change = "the vote of this node's predecessor has not been replaced yet"
 			}
 		}
 
 		for _, m := range n.members.View().Nodes {
-			if !m.Seen || s.NodeRemoved(m.ID) || slices.Contains(votes.Silent, m.ID) {
+			if !m.Seen || s.NodeRemoved(m.ID) || slices.Contains(votes.Unhealthy, m.ID) {
 				continue
 			}
 			running++

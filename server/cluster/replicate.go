@@ -13,6 +13,10 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// This file copies blocks between nodes for migrations and drains. The source asks which parts the
+// target lacks (MissingParts) and then makes the target fetch them (ReplicateTo). The target's side
+// is called a pull; see pull.go.
+
 // MaxCallBlocks is the most blocks in one ReplicateTo call. The query methods split larger inputs
 // themselves.
 const MaxCallBlocks = 8192
@@ -49,6 +53,7 @@ func (n *Node) UnflushedParts(
 	return n.queryMissing(ctx, node, ns, blocks, paging.TierNVMe, missing)
 }
 
+// queryMissing implements MissingParts and UnflushedParts.
 func (n *Node) queryMissing(
 	ctx context.Context,
 	node placement.NodeID,
@@ -180,6 +185,7 @@ func (n *Node) HeldBy(
 	return parts, tiers, nil
 }
 
+// resultCountError reports a peer response with the wrong number of results.
 func resultCountError(node placement.NodeID, got, want int) error {
 	return fmt.Errorf("node %s returned %d results for %d blocks: %w", node.Short(), got, want, paging.ErrIncompatible)
 }
@@ -191,53 +197,53 @@ type pullSources struct {
 	holders map[placement.BlockKey][]dirstate.Holder
 }
 
-// add registers h as a holder until remove is called. first[i] reports that no other running pull
-// covers block i, so that a block shared by concurrent migrations is counted once.
-func (e *pullSources) add(
+// add registers holder for the blocks until remove is called. first[i] reports that no other
+// running pull covers block i, so that a block shared by concurrent migrations is counted once.
+func (s *pullSources) add(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
-	h dirstate.Holder,
+	holder dirstate.Holder,
 ) (first []bool, remove func()) {
 	keys := make([]placement.BlockKey, len(hashes))
 	first = make([]bool, len(hashes))
-	e.mu.Lock()
-	defer e.mu.Unlock()
+	s.mu.Lock()
+	defer s.mu.Unlock()
 
-	if e.holders == nil {
-		e.holders = map[placement.BlockKey][]dirstate.Holder{}
+	if s.holders == nil {
+		s.holders = map[placement.BlockKey][]dirstate.Holder{}
 	}
 
 	for i := range hashes {
 		keys[i] = ClaimKey(ns, hashes[i])
-		first[i] = !slices.ContainsFunc(e.holders[keys[i]],
-			func(o dirstate.Holder) bool { return o.Parts.Contains(h.Parts) })
-		e.holders[keys[i]] = append(e.holders[keys[i]], h)
+		first[i] = !slices.ContainsFunc(s.holders[keys[i]],
+			func(o dirstate.Holder) bool { return o.Parts.Contains(holder.Parts) })
+		s.holders[keys[i]] = append(s.holders[keys[i]], holder)
 	}
 
 	return first, func() {
-		e.mu.Lock()
-		defer e.mu.Unlock()
+		s.mu.Lock()
+		defer s.mu.Unlock()
 
 		for _, k := range keys {
-			rest := e.holders[k]
-			if i := slices.Index(rest, h); i >= 0 {
+			rest := s.holders[k]
+			if i := slices.Index(rest, holder); i >= 0 {
 				rest = slices.Delete(slices.Clone(rest), i, i+1)
 			}
 			if len(rest) == 0 {
-				delete(e.holders, k)
+				delete(s.holders, k)
 			} else {
-				e.holders[k] = rest
+				s.holders[k] = rest
 			}
 		}
 	}
 }
 
 // prepend returns a block's pull sources followed by holders, which it does not modify.
-func (e *pullSources) prepend(k placement.BlockKey, holders []dirstate.Holder) []dirstate.Holder {
-	e.mu.RLock()
-	defer e.mu.RUnlock()
+func (s *pullSources) prepend(k placement.BlockKey, holders []dirstate.Holder) []dirstate.Holder {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
 
-	sources := e.holders[k]
+	sources := s.holders[k]
 	if len(sources) == 0 {
 		return holders
 	}

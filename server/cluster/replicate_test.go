@@ -15,6 +15,8 @@ import (
 func TestReplicateTo(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
+		// Of six blocks, the source holds the first four. The target holds block 0 and half of
+		// block 1.
 		hashes := chain(1, 0, 6)
 		for i := range hashes[:4] {
 			tc.Nodes[0].put(tc.twoRankID, hashes[i:i+1], i, bothRanks)
@@ -40,8 +42,9 @@ func TestReplicateTo(t *testing.T) {
 			}
 		}
 
+		// Replicating blocks 1 to 5 copies one page of block 1 and both pages of blocks 2 and 3.
 		before := target.Tiers.Metrics()
-		bytes, reason, err := source.ReplicateTo(
+		bytes, reasons, err := source.ReplicateTo(
 			t.Context(),
 			target.ID,
 			tc.twoRank,
@@ -56,7 +59,7 @@ func TestReplicateTo(t *testing.T) {
 		for i, want := range []paging.Reason{
 			paging.ReasonNone, paging.ReasonNone, paging.ReasonNone, paging.ReasonNotFound, paging.ReasonNotFound,
 		} {
-			if got := reason[i]; got != want && (want == paging.ReasonNone || got == paging.ReasonNone) {
+			if got := reasons[i]; got != want && (want == paging.ReasonNone || got == paging.ReasonNone) {
 				t.Errorf("block %d: %v, want %v", i+1, got, want)
 			}
 		}
@@ -80,12 +83,13 @@ func TestReplicateTo(t *testing.T) {
 		}
 		err = source.MissingParts(t.Context(), placement.NodeID{77}, tc.twoRank, blocks, missing)
 		if !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("unknown node: %v", err)
+			t.Errorf("unknown node: got %v, want ErrUnavailable", err)
 		}
 		tc.waitForClaims()
 	})
 }
 
+// HeldBy reports a peer's parts and tier for each block, even if the query needs several calls.
 func TestHeldBy(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
@@ -116,21 +120,16 @@ func TestHeldBy(t *testing.T) {
 
 		_, _, err = caller.Cluster.HeldBy(t.Context(), holder.ID, paging.NamespaceID{}, hashes)
 		if !errors.Is(err, paging.ErrUnknownNamespace) {
-			t.Errorf("unknown namespace: %v", err)
+			t.Errorf("unknown namespace: got %v, want ErrUnknownNamespace", err)
 		}
 
-		if parts, _, err := caller.Cluster.HeldBy(
-			t.Context(),
-			holder.ID,
-			tc.twoRankID,
-			nil,
-		); err != nil ||
-			len(parts) != 0 {
-			t.Errorf("no hashes: %v, %v", parts, err)
+		parts, _, err = caller.Cluster.HeldBy(t.Context(), holder.ID, tc.twoRankID, nil)
+		if err != nil || len(parts) != 0 {
+			t.Errorf("no hashes: got %v, %v; want an empty result", parts, err)
 		}
 		_, _, err = caller.Cluster.HeldBy(t.Context(), placement.NodeID{88}, tc.twoRankID, hashes)
 		if !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("unknown node: %v", err)
+			t.Errorf("unknown node: got %v, want ErrUnavailable", err)
 		}
 	})
 }

@@ -54,6 +54,7 @@ func (n *Node) CopySettings(
 	return remaining
 }
 
+// MergeBlockSettings is the receiving side of CopySettings.
 func (s peerService) MergeBlockSettings(
 	_ context.Context,
 	req *kvtierv1.MergeBlockSettingsRequest,

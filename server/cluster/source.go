@@ -13,11 +13,12 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// source adapts a Node to transport.Source.
-type source Node
+// pageSource adapts a Node to transport.Source, through which the page transport serves local pages
+// to peers.
+type pageSource Node
 
 // Open implements transport.Source.
-func (s *source) Open(_ context.Context, _ placement.NodeID, r *transport.PageRequest) (transport.Pages, error) {
+func (s *pageSource) Open(_ context.Context, _ placement.NodeID, r *transport.PageRequest) (transport.Pages, error) {
 	n := (*Node)(s)
 	h := n.tier.Load()
 	if h == nil {
@@ -78,7 +79,7 @@ func (n *Node) checkStaleClaims(r *transport.PageRequest, p *servedPages) {
 const maxSuspectPages = 64
 
 // ReportCorruption implements transport.Source.
-func (s *source) ReportCorruption(_ placement.NodeID, p paging.PageID) {
+func (s *pageSource) ReportCorruption(_ placement.NodeID, p paging.PageID) {
 	select {
 	case s.suspectPages <- p:
 	default:
@@ -97,7 +98,7 @@ func (n *Node) verifyLoop() {
 	}
 }
 
-// servedPages implements transport.Pages.
+// servedPages gives the transport the pages of one peer request. It implements transport.Pages.
 type servedPages struct {
 	request *transport.PageRequest
 	reader  *tier.PeerReader

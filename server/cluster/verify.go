@@ -44,9 +44,9 @@ type ClaimReport struct {
 	Repaired      int
 }
 
-// VerifyClaims compares this node's claims in the directory with the blocks that it stores. It is
-// exact under load: changes that are still being published are not reported, and neither are blocks
-// beyond the claim budget. Only with repair does it change the directory.
+// VerifyClaims compares this node's claims in the directory with the blocks that it stores. It
+// reports no false discrepancies under load: it ignores changes that are still being published and
+// blocks beyond the claim budget. It changes the directory only if repair is set.
 //
 // It returns paging.ErrUnavailable without a quorum, or while another call is running.
 func (n *Node) VerifyClaims(ctx context.Context, repair bool) (ClaimReport, error) {
@@ -102,7 +102,8 @@ func (p *claimPublisher) findSuspects() (blocks int, suspects map[placement.Bloc
 		}
 	}
 
-	// Keys are uniform hashes, so 8 bytes are enough to remember a block.
+	// Find the stored blocks whose claim is wrong. Keys are uniform hashes, so 8 bytes are enough
+	// to remember a block for the second pass.
 	var stored []uint64
 	p.hier.HeldBlocks(func(b tier.HeldBlock) {
 		key := ClaimKey(b.ID.Namespace, b.ID.Hash)
@@ -115,6 +116,7 @@ func (p *claimPublisher) findSuspects() (blocks int, suspects map[placement.Bloc
 	})
 	slices.Sort(stored)
 
+	// Find the claims of blocks that are not stored.
 	var keys []placement.BlockKey
 	for shard := range dirstate.Shards {
 		keys = keys[:0]
@@ -138,7 +140,7 @@ func (p *claimPublisher) confirm(ctx context.Context, suspects map[placement.Blo
 			return err
 		}
 
-		// Check the claims on both sides of the scan, so that a block that comes and goes during the
+		// Check the claims before and after the scan, so that a block added and removed during the
 		// scan is not mistaken for one that never changed.
 		claimChanged := func(key placement.BlockKey, d Discrepancy) bool { return p.claimedParts(key) != d.Claimed }
 		maps.DeleteFunc(suspects, claimChanged)
@@ -161,6 +163,7 @@ func (p *claimPublisher) confirm(ctx context.Context, suspects map[placement.Blo
 	return nil
 }
 
+// claimedParts returns the parts of a block that this node claims in the local replica.
 func (p *claimPublisher) claimedParts(key placement.BlockKey) (parts paging.PartSet) {
 	p.directory.Read(func(s *dirstate.State) { parts = s.ClaimedParts(p.self, key) })
 	return parts

@@ -11,8 +11,14 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 )
 
+// claimCounts holds the expected counts of a cluster.ClaimReport.
+type claimCounts struct{ missing, stale, repaired int }
+
+// Values for the repair parameter of checkClaims.
+const withRepair, reportOnly = true, false
+
 // checkClaims verifies a node's claims and compares the counts in the report.
-func (m *testNode) checkClaims(t *testing.T, repair bool, missing, stale, repaired int) {
+func (m *testNode) checkClaims(t *testing.T, repair bool, want claimCounts) {
 	t.Helper()
 	report, err := m.Cluster.VerifyClaims(t.Context(), repair)
 
@@ -22,31 +28,33 @@ func (m *testNode) checkClaims(t *testing.T, repair bool, missing, stale, repair
 			gotStale++
 		}
 	}
-	if err != nil || len(report.Discrepancies) != missing+stale || gotStale != stale || report.Repaired != repaired {
-		t.Errorf("got %+v, %v; want %d missing, %d stale and %d repaired", report, err, missing, stale, repaired)
+	got := claimCounts{missing: len(report.Discrepancies) - gotStale, stale: gotStale, repaired: report.Repaired}
+	if err != nil || got != want {
+		t.Errorf("got %+v, %v; want %+v", report, err, want)
 	}
 }
 
+// VerifyClaims finds missing and stale claims, and leaves them alone unless a repair is requested.
 func TestVerifyClaimsRepairsOnlyOnRequest(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		n := tc.Follower()
+		node := tc.Follower()
 		hashes := chain(1, 0, 10)
-		n.Write(hashes, 0, clustertest.Page)
-		n.checkClaims(t, false, 0, 0, 0)
+		node.Write(hashes, 0, clustertest.Page)
+		node.checkClaims(t, reportOnly, claimCounts{})
 		time.Sleep(time.Minute) // write-back publishes the blocks again
 
 		// Withdraw two claims, widen one, and claim a block that was never stored.
-		claimer := n.Cluster.Claimer()
+		claimer := node.Cluster.Claimer()
 		claimer.Set(cluster.ClaimKey(tc.NamespaceID, hashes[0]), paging.PartSet{})
 		claimer.Set(cluster.ClaimKey(tc.NamespaceID, hashes[1]), paging.PartSet{})
 		claimer.Set(cluster.ClaimKey(tc.NamespaceID, hashes[2]), paging.PartsOf(0, 1))
 		claimer.Set(cluster.ClaimKey(tc.NamespaceID, chain(2, 0, 1)[0]), paging.PartsOf(0, 100))
 
-		n.checkClaims(t, false, 2, 2, 0)
+		node.checkClaims(t, reportOnly, claimCounts{missing: 2, stale: 2})
 		time.Sleep(time.Minute)
-		n.checkClaims(t, false, 2, 2, 0)
-		n.checkClaims(t, true, 2, 2, 4)
-		if diff := n.claimDiff(n); diff != "" {
+		node.checkClaims(t, reportOnly, claimCounts{missing: 2, stale: 2})
+		node.checkClaims(t, withRepair, claimCounts{missing: 2, stale: 2, repaired: 4})
+		if diff := node.claimDiff(node); diff != "" {
 			t.Error(diff)
 		}
 	})
@@ -56,18 +64,18 @@ func TestVerifyClaimsRepairsOnlyOnRequest(t *testing.T) {
 func TestVerifyClaimsUnderLoad(t *testing.T) {
 	for _, maxClaims := range []int64{0, 64} {
 		withCluster(t, 3, func(tc *testCluster) { tc.MaxClaims = maxClaims }, func(t *testing.T, tc *testCluster) {
-			n := tc.Follower()
-			tc.Net.SetDelay(n.Index, tc.Leader().Index, 80*time.Millisecond)
+			node := tc.Follower()
+			tc.Net.SetDelay(node.Index, tc.Leader().Index, 80*time.Millisecond)
 
 			var writer sync.WaitGroup
 			writer.Go(func() {
 				for prompt := range 100 {
-					n.Write(chain(prompt, 0, 16), 0, clustertest.Page)
+					node.Write(chain(prompt, 0, 16), 0, clustertest.Page)
 					time.Sleep(30 * time.Millisecond)
 				}
 			})
 			for range 5 {
-				n.checkClaims(t, false, 0, 0, 0)
+				node.checkClaims(t, reportOnly, claimCounts{})
 			}
 			writer.Wait()
 		})
@@ -76,10 +84,10 @@ func TestVerifyClaimsUnderLoad(t *testing.T) {
 
 func TestVerifyClaimsNeedsAQuorum(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		n := tc.Follower()
-		tc.Net.Isolate(n.Index, len(tc.Nodes), true)
-		n.Write(chain(1, 0, 1), 0, clustertest.Page)
-		if report, err := n.Cluster.VerifyClaims(t.Context(), false); !errors.Is(err, paging.ErrUnavailable) {
+		node := tc.Follower()
+		tc.Net.Isolate(node.Index, len(tc.Nodes), true)
+		node.Write(chain(1, 0, 1), 0, clustertest.Page)
+		if report, err := node.Cluster.VerifyClaims(t.Context(), false); !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("got %+v, %v; want ErrUnavailable", report, err)
 		}
 	})

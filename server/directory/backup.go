@@ -136,6 +136,7 @@ func (d *Directory) RestoreSnapshot(ctx context.Context, r io.Reader) error {
 		return err
 	}
 
+	// Hold current.restoring during the restore, so that Raft is not shut down in the middle of it.
 	restored := d.awaitRaft(ctx, current, func() outcome {
 		select {
 		case current.restoring <- struct{}{}:
@@ -206,7 +207,7 @@ func (d *Directory) spool(ctx context.Context, r io.Reader) (_ *os.File, size in
 	return f, size, err
 }
 
-// contextReader fails once its context ends.
+// contextReader is a reader that fails once its context ends.
 type contextReader struct {
 	ctx context.Context
 	r   io.Reader

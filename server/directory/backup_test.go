@@ -22,8 +22,8 @@ import (
 func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
-		w.awaitVoters(t, 3)
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
 		r := rand.New(rand.NewPCG(testutil.Seed(t), 6))
 		steady := statetest.NodeID(1)
 		restarted := statetest.NodeID(2)
@@ -36,18 +36,18 @@ func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 			for range 500 {
 				inventories[id].set(statetest.RandomKey(r, 100_000), paging.PartsOf(0))
 			}
-			claimers[id] = startClaimer(t, w, id, 1, inventories[id])
-			w.waitForClaims(t, id, inventories[id], 10*time.Second)
+			claimers[id] = startClaimer(t, tc, id, 1, inventories[id])
+			tc.waitForClaims(t, id, inventories[id], 10*time.Second)
 		}
 
 		var saved bytes.Buffer
-		if err := w.node(steady).SaveSnapshot(t.Context(), &saved); err != nil {
+		if err := tc.node(steady).SaveSnapshot(t.Context(), &saved); err != nil {
 			t.Fatal(err)
 		}
 
 		// After the snapshot, one node restarts and both change their inventories.
 		claimers[restarted].Close()
-		claimers[restarted] = startClaimer(t, w, restarted, 2, inventories[restarted])
+		claimers[restarted] = startClaimer(t, tc, restarted, 2, inventories[restarted])
 		for id, inventory := range inventories {
 			for range 300 {
 				k := statetest.RandomKey(r, 100_000)
@@ -61,21 +61,21 @@ func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 				claimers[id].Set(k, paging.PartSet{})
 				break
 			}
-			w.waitForClaims(t, id, inventory, 10*time.Second)
+			tc.waitForClaims(t, id, inventory, 10*time.Second)
 		}
 
 		// The restore discards those changes, so the nodes must publish them again.
-		leader := w.leader(t, 5*time.Second)
-		if err := w.node(leader).RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes())); err != nil {
+		leader := tc.leader(t, 5*time.Second)
+		if err := tc.node(leader).RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes())); err != nil {
 			t.Fatal(err)
 		}
 
 		for id, inventory := range inventories {
-			w.waitForClaims(t, id, inventory, 15*time.Second)
+			tc.waitForClaims(t, id, inventory, 15*time.Second)
 		}
 
-		w.awaitSameState(t, 10*time.Second)
-		w.upNodes()[0].dir.Read(func(s *dirstate.State) {
+		tc.awaitSameState(t, 10*time.Second)
+		tc.upNodes()[0].dir.Read(func(s *dirstate.State) {
 			if got := nodeRecord(s, restarted).Incarnation; got != 2 {
 				t.Errorf("the restarted node has incarnation %d, want 2", got)
 			}
@@ -86,10 +86,10 @@ func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 			k := statetest.RandomKey(r, 100_000)
 			inventory.set(k, paging.PartMask(3))
 			claimers[id].Set(k, paging.PartMask(3))
-			w.waitForClaims(t, id, inventory, 5*time.Second)
+			tc.waitForClaims(t, id, inventory, 5*time.Second)
 		}
 
-		if voters := w.node(leader).Status().Voters; voters != 3 {
+		if voters := tc.node(leader).Status().Voters; voters != 3 {
 			t.Errorf("got %d voters after the restore, want 3", voters)
 		}
 	})
@@ -99,28 +99,30 @@ func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 func TestRestoreRefused(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
-		w.awaitVoters(t, 3)
-		leader := w.leader(t, 5*time.Second)
-		w.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "before"), 5*time.Second)
-		var saved, big, newerVersion bytes.Buffer
-		if err := w.node(leader).SaveSnapshot(t.Context(), &saved); err != nil {
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
+		leader := tc.leader(t, 5*time.Second)
+		tc.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "before"), 5*time.Second)
+		var saved, oversized, newerVersion bytes.Buffer
+		if err := tc.node(leader).SaveSnapshot(t.Context(), &saved); err != nil {
 			t.Fatal(err)
 		}
 
-		if err := stateWithClaims(t, 1000).Snapshot().Write(&big); err != nil {
+		// Besides the valid snapshot, prepare one that exceeds the claim budget and one of a newer
+		// version.
+		if err := stateWithClaims(t, 1000).Snapshot().Write(&oversized); err != nil {
 			t.Fatal(err)
 		}
 
 		newerVersion.Write(editSnapshot(dirstate.New(1), func(h *kvtierv1.SnapshotHeader) { h.Version++ }))
-		w.propose(t, leader, statetest.Join(statetest.NodeID(51), 1, "after"), 5*time.Second)
-		w.awaitSameState(t, 5*time.Second)
+		tc.propose(t, leader, statetest.Join(statetest.NodeID(51), 1, "after"), 5*time.Second)
+		tc.awaitSameState(t, 5*time.Second)
 
 		// Each restore fails with its own error.
 		intact := saved.Bytes()
 		flipped := slices.Clone(intact)
 		flipped[len(flipped)/2] ^= 4
-		d := w.node(leader)
+		d := tc.node(leader)
 		d.cfg.MaxClaims = 999 // nothing was claimed yet
 		cancelled, cancel := context.WithCancel(t.Context())
 		cancel()
@@ -130,13 +132,13 @@ func TestRestoreRefused(t *testing.T) {
 			data []byte
 			want error
 		}{
-			"on a follower":         {t.Context(), w.otherRunning(leader), intact, paging.ErrUnavailable},
+			"on a follower":         {t.Context(), tc.otherRunning(leader), intact, paging.ErrUnavailable},
 			"flipped bit":           {t.Context(), d, flipped, paging.ErrCorrupt},
 			"truncated":             {t.Context(), d, intact[:len(intact)-1], paging.ErrCorrupt},
 			"trailing data":         {t.Context(), d, append(slices.Clone(intact), 0), paging.ErrCorrupt},
 			"empty":                 {t.Context(), d, nil, paging.ErrCorrupt},
 			"newer version":         {t.Context(), d, newerVersion.Bytes(), paging.ErrIncompatible},
-			"over the claim budget": {t.Context(), d, big.Bytes(), paging.ErrNoSpace},
+			"over the claim budget": {t.Context(), d, oversized.Bytes(), paging.ErrNoSpace},
 			"cancelled context":     {cancelled, d, intact, context.Canceled},
 		} {
 			if err := c.node.RestoreSnapshot(c.ctx, bytes.NewReader(c.data)); !errors.Is(err, c.want) {
@@ -145,7 +147,7 @@ func TestRestoreRefused(t *testing.T) {
 		}
 
 		// The command committed after the snapshot is still there.
-		for _, n := range w.upNodes() {
+		for _, n := range tc.upNodes() {
 			n.dir.Read(func(s *dirstate.State) {
 				if !hasNode(s, statetest.NodeID(51)) {
 					t.Errorf("node %s reverted to an older state", n.id.Short())
@@ -156,8 +158,8 @@ func TestRestoreRefused(t *testing.T) {
 }
 
 // otherRunning returns a running node other than id.
-func (w *network) otherRunning(id placement.NodeID) *Directory {
-	for _, n := range w.upNodes() {
+func (tc *testCluster) otherRunning(id placement.NodeID) *Directory {
+	for _, n := range tc.upNodes() {
 		if n.id != id {
 			return n.dir
 		}

@@ -45,54 +45,49 @@ func TestLongRestore(t *testing.T) {
 	for what, stopped := range map[string]bool{"runs to completion": false, "node is stopped": true} {
 		t.Run(what, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				w := newCluster(t, 3)
-				w.awaitVoters(t, 3)
+				tc := newCluster(t, 3)
+				tc.awaitVoters(t, 3)
 
 				// Give a follower a snapshot store that takes 5 seconds to read, and make it the
 				// leader.
-				old := w.leader(t, 5*time.Second)
+				old := tc.leader(t, 5*time.Second)
 				leader := nodeAfter(old)
-				w.kill(t, leader)
-				slow := &slowSnapshots{SnapshotStore: w.disk(leader).snapshots}
+				tc.kill(t, leader)
+				slow := &slowSnapshots{SnapshotStore: tc.disk(leader).snapshots}
 				slow.delay.Store(int64(5 * time.Second))
-				w.disk(leader).snapshots = slow
-				w.start(t, leader, joinExisting)
-				w.awaitVoters(t, 3)
-				w.awaitSameState(t, 5*time.Second)
-				err := w.node(
-					old,
-				).applyChange(
-					w.node(old).current.Load(),
-					w.configChange(placement.HandOver, leader),
-					0,
-				)
+				tc.disk(leader).snapshots = slow
+				tc.start(t, leader, joinExisting)
+				tc.awaitVoters(t, 3)
+				tc.awaitSameState(t, 5*time.Second)
+				transfer := tc.configChange(placement.TransferLeadership, leader)
+				err := tc.node(old).applyChange(tc.node(old).current.Load(), transfer, 0)
 				if err != nil {
 					t.Fatal(err)
 				}
 
 				testutil.EventuallyWithin(t, 5*time.Second, "the next leader",
-					func() bool { return w.leader(t, 5*time.Second) == leader })
+					func() bool { return tc.leader(t, 5*time.Second) == leader })
 
 				// Save a snapshot, commit one more command, and restore the snapshot.
-				d := w.node(leader)
-				w.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "saved"), 5*time.Second)
+				d := tc.node(leader)
+				tc.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "saved"), 5*time.Second)
 				var saved bytes.Buffer
 				if err := d.SaveSnapshot(t.Context(), &saved); err != nil {
 					t.Fatal(err)
 				}
 
-				w.propose(t, leader, statetest.Join(statetest.NodeID(51), 1, "later"), 5*time.Second)
+				tc.propose(t, leader, statetest.Join(statetest.NodeID(51), 1, "later"), 5*time.Second)
 				done := make(chan error)
 				start := time.Now()
 				go func() { done <- d.RestoreSnapshot(t.Context(), &saved) }()
 				if stopped {
 					time.Sleep(time.Second)
-					w.kill(t, leader)
+					tc.kill(t, leader)
 				}
 
 				err = <-done
 				if took := time.Since(start); took < 5*time.Second {
-					t.Errorf("test setup: restored in %v", took)
+					t.Errorf("test setup: the restore took %v, want at least 5s", took)
 				}
 				if stopped {
 					return
@@ -101,7 +96,7 @@ func TestLongRestore(t *testing.T) {
 					t.Errorf("got restore error %v and Stalled() = %q, want neither", err, d.Stalled())
 				}
 
-				w.awaitSameState(t, 10*time.Second)
+				tc.awaitSameState(t, 10*time.Second)
 				d.Read(func(s *dirstate.State) {
 					if !hasNode(s, statetest.NodeID(50)) || hasNode(s, statetest.NodeID(51)) {
 						t.Error("the state is not the one that was saved")
@@ -116,17 +111,17 @@ func TestLongRestore(t *testing.T) {
 func TestLongReplay(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 1)
+		tc := newCluster(t, 1)
 		id := statetest.NodeID(1)
 		const entries = 4 * maxAppendEntries
 		for i := range entries {
-			w.propose(t, id, statetest.Join(statetest.NodeID(50), uint64(i+1), "n"), 5*time.Second)
+			tc.propose(t, id, statetest.Join(statetest.NodeID(50), uint64(i+1), "n"), 5*time.Second)
 		}
 
-		w.kill(t, id)
-		w.disk(id).onRead = func() { time.Sleep(3 * time.Millisecond) } // slow but steady progress
-		w.start(t, id, joinExisting)
-		d := w.node(id)
+		tc.kill(t, id)
+		tc.disk(id).onRead = func() { time.Sleep(3 * time.Millisecond) } // slow but steady progress
+		tc.start(t, id, joinExisting)
+		d := tc.node(id)
 		took := testutil.EventuallyWithin(t, time.Minute, "the log to be replayed", func() (replayed bool) {
 			if reason := d.Stalled(); reason != "" {
 				t.Fatal(reason)
@@ -139,7 +134,7 @@ func TestLongReplay(t *testing.T) {
 		})
 
 		if took < 2*d.cfg.StallTimeout {
-			t.Errorf("test setup: applied in %v", took)
+			t.Errorf("test setup: the replay took %v, want at least twice the stall timeout", took)
 		}
 	})
 }

@@ -58,14 +58,16 @@ const (
 // maxProposalChanges is the number of encoded entries in one proposal.
 const maxProposalChanges = maxBatchesPerProposal * dirstate.MaxBatchChanges
 
-// Claimer keeps this node's claims in the directory equal to its inventory.
+// Claimer keeps this node's claims (its block location records in the directory) equal to its
+// inventory.
 //
 // Changes are coalesced per block and sent in sequenced batches. One proposal is in flight at a
 // time and is retried unchanged until its outcome is known. Throughput is thus bound by commit
 // latency, which is why a proposal can carry several batches.
 //
 // After a restart, a gap or an overflow, the Claimer reconciles: it compares per-bucket digests
-// with the directory and resends the buckets that differ.
+// with the directory and resends the buckets that differ. A gap is a batch that the directory never
+// applied. A bucket is a fixed range of block keys, and its digest is a hash of the claims in it.
 //
 // Set and RequestReconcile are safe for concurrent use and never block.
 type Claimer struct {
@@ -79,7 +81,7 @@ type Claimer struct {
 	// Owned by the loop.
 	joined        bool
 	sequence      uint64
-	gapped        bool // the directory missed a batch; the next repair resets the sequence
+	sequenceGap   bool // the directory missed a batch; the next repair resets the sequence
 	lastReconcile time.Time
 	lastBatch     time.Time
 
@@ -87,7 +89,7 @@ type Claimer struct {
 	pending            map[placement.BlockKey]paging.PartSet
 	pendingGrew        bool // pending has exceeded one proposal
 	reconcileRequested bool
-	recordSuspect      bool // the directory may have an outdated record of this node
+	recordMayBeStale   bool // the directory may have an outdated record of this node
 	metrics            ClaimerMetrics
 
 	// For Flush.
@@ -208,19 +210,19 @@ func (c *Claimer) Flush(ctx context.Context) error {
 func (c *Claimer) onStateReplaced() {
 	c.mu.Lock()
 	c.reconcileRequested = true
-	c.recordSuspect = true
+	c.recordMayBeStale = true
 	c.mu.Unlock()
 	c.signal()
 }
 
-// verifyRecord checks a suspect record by sending an empty batch. The directory accepts it only if
-// the incarnation and the sequence still match.
+// verifyRecord checks a possibly stale record of this node by sending an empty batch. The directory
+// accepts it only if the incarnation and the sequence still match.
 func (c *Claimer) verifyRecord() error {
 	c.mu.Lock()
-	recordSuspect := c.recordSuspect
-	c.recordSuspect = false
+	recordMayBeStale := c.recordMayBeStale
+	c.recordMayBeStale = false
 	c.mu.Unlock()
-	if !recordSuspect || !c.joined {
+	if !recordMayBeStale || !c.joined {
 		return nil
 	}
 	return c.sendBatch(nil, 0)
@@ -243,9 +245,9 @@ func (c *Claimer) checkOwnRecord() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	c.recordSuspect = c.recordSuspect || removed
+	c.recordMayBeStale = c.recordMayBeStale || removed
 	if dropped {
-		c.gapped = true
+		c.sequenceGap = true
 		c.reconcileRequested = true
 	}
 }
@@ -259,6 +261,7 @@ func (c *Claimer) Metrics() ClaimerMetrics {
 	return m
 }
 
+// signal wakes the loop without blocking.
 func (c *Claimer) signal() {
 	select {
 	case c.wake <- struct{}{}:
@@ -266,6 +269,7 @@ func (c *Claimer) signal() {
 	}
 }
 
+// run publishes claims until Close, and pauses after errors.
 func (c *Claimer) run() {
 	for c.ctx.Err() == nil {
 		err := c.syncClaims()
@@ -354,12 +358,13 @@ func (c *Claimer) join() (err error) {
 
 	c.joined = true
 	c.sequence = 0
-	c.gapped = false
+	c.sequenceGap = false
 	c.RequestReconcile()
 	c.lastReconcile = time.Time{}
 	return nil
 }
 
+// propose commits a command, waiting at most claimProposeTimeout.
 func (c *Claimer) propose(cmd *kvtierv1.DirectoryCommand) (dirstate.Result, error) {
 	ctx, cancel := context.WithTimeout(c.ctx, claimProposeTimeout)
 	defer cancel()
@@ -372,9 +377,9 @@ func (c *Claimer) updateMetrics(f func(*ClaimerMetrics)) {
 	f(&c.metrics)
 }
 
-// takePending removes and encodes up to one proposal of changes. Releases come first, because
-// in a full directory they make the room for the claims. If no changes remain, it also returns the
-// number of requests so far.
+// takePending removes and encodes up to one proposal of changes, and returns their number n.
+// Releases come first, so that they make room for the new claims in a full directory. If no changes
+// remain, it also returns the number of requests so far.
 func (c *Claimer) takePending() (changes []byte, n int, requests uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -395,10 +400,11 @@ func (c *Claimer) takePending() (changes []byte, n int, requests uint64) {
 		n++
 	}
 
+	// A Go map never shrinks, so replace one that has grown large once it is empty.
 	c.pendingGrew = c.pendingGrew || len(c.pending) > 0
 	if c.pendingGrew && len(c.pending) == 0 {
 		c.pending = map[placement.BlockKey]paging.PartSet{}
-		c.pendingGrew = false // a map does not shrink
+		c.pendingGrew = false
 	}
 	if len(c.pending) == 0 {
 		requests = c.requests
@@ -406,7 +412,7 @@ func (c *Claimer) takePending() (changes []byte, n int, requests uint64) {
 	return append(changes, claims...), n, requests
 }
 
-// sendBatch proposes changes until the outcome is known.
+// sendBatch proposes n encoded changes, and retries until the outcome is known.
 func (c *Claimer) sendBatch(changes []byte, n int) error {
 	cmd := &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_ClaimBatch{ClaimBatch: &kvtierv1.ClaimBatch{
 		Node: c.self[:], Incarnation: c.cfg.Self.GetIncarnation(), Sequence: c.sequence + 1, Changes: changes,
@@ -452,7 +458,7 @@ func (c *Claimer) handleResult(r dirstate.Result, entries, n int) error {
 		return nil
 	case dirstate.Gap:
 		c.updateMetrics(func(m *ClaimerMetrics) { m.Gaps++ })
-		c.gapped = true
+		c.sequenceGap = true
 		c.RequestReconcile() // reconciliation recovers the rejected changes
 		c.lastReconcile = time.Time{}
 		return nil
@@ -488,7 +494,10 @@ func (c *Claimer) reconcile() error {
 	}
 
 	c.lastReconcile = time.Now()
-	var all, localDigests = dirstate.Buckets{}, [dirstate.BucketCount]uint64{}
+
+	// Compute the digests that the directory should have.
+	var all dirstate.Buckets
+	var localDigests [dirstate.BucketCount]uint64
 	for i := range all {
 		all[i] = true
 	}
@@ -499,19 +508,20 @@ func (c *Claimer) reconcile() error {
 	})
 
 	c.updateMetrics(func(m *ClaimerMetrics) { m.Compares++ })
-	var differ []int
+	var differing []int
 	for i := range localDigests {
 		if directoryDigests == nil || localDigests[i] != directoryDigests[i] {
-			differ = append(differ, i)
+			differing = append(differing, i)
 		}
 	}
 
-	for (len(differ) > 0 || c.gapped) && c.ctx.Err() == nil && c.joined {
-		n, err := c.repair(differ)
+	// After a gap, send a repair even if no bucket differs, because only a repair clears the gap.
+	for (len(differing) > 0 || c.sequenceGap) && c.ctx.Err() == nil && c.joined {
+		n, err := c.repair(differing)
 		if err != nil {
 			return err
 		}
-		differ = differ[n:]
+		differing = differing[n:]
 
 		// A repair of many buckets takes long, and must not hide new blocks until it ends.
 		if changes, n, _ := c.takePending(); n > 0 {
@@ -519,7 +529,7 @@ func (c *Claimer) reconcile() error {
 				return err
 			}
 		}
-		if len(differ) > 0 {
+		if len(differing) > 0 {
 			c.sleep(repairDelay) // leave Raft capacity for other work
 		}
 	}
@@ -536,15 +546,15 @@ func (c *Claimer) awaitDigests() (*[dirstate.BucketCount]uint64, error) {
 	start := time.Now()
 	for time.Since(start) < claimProposeTimeout {
 		var digests *[dirstate.BucketCount]uint64
-		gap, last := false, uint64(0)
+		gap, appliedSequence := false, uint64(0)
 		c.cfg.Directory.Read(func(s *dirstate.State) {
 			n, ok := s.Node(c.self)
 			if !ok || uint64(n.Incarnation) != c.cfg.Self.GetIncarnation() {
 				return
 			}
 			gap = n.Gap
-			last = n.Sequence
-			if last == c.sequence {
+			appliedSequence = n.Sequence
+			if appliedSequence == c.sequence {
 				digests, _ = s.Digests(c.self)
 			}
 		})
@@ -552,11 +562,13 @@ func (c *Claimer) awaitDigests() (*[dirstate.BucketCount]uint64, error) {
 		if digests != nil {
 			return digests, nil
 		}
-		if ahead := last > c.sequence; time.Since(start) >= sequenceWaitTimeout && (ahead || (c.gapped && gap)) {
+		ahead := appliedSequence > c.sequence
+		diverged := ahead || (c.sequenceGap && gap)
+		if diverged && time.Since(start) >= sequenceWaitTimeout {
 			// Continue from the directory's sequence, or new batches would be ignored as retries.
 			if ahead {
-				c.sequence = last
-				c.gapped = true
+				c.sequence = appliedSequence
+				c.sequenceGap = true
 			}
 			return nil, nil
 		}
@@ -629,12 +641,12 @@ func (c *Claimer) sendRepair(buckets []int, perBucket map[int][]byte) (int, erro
 			continue
 		}
 		if err == nil {
-			c.gapped = false // the repair has reset the sequence
+			c.sequenceGap = false // the repair has reset the sequence
 			err = c.handleResult(r, 1, len(entry.Claims)/dirstate.ChangeBytes)
 			c.updateMetrics(func(m *ClaimerMetrics) { m.RepairedBuckets += int64(n) })
 		}
 
-		for err == nil && len(rest) > 0 && c.joined && !c.gapped && c.ctx.Err() == nil {
+		for err == nil && len(rest) > 0 && c.joined && !c.sequenceGap && c.ctx.Err() == nil {
 			more, _ := dirstate.CutChanges(rest, maxProposalChanges)
 			err = c.sendBatch(more, len(more)/dirstate.ChangeBytes)
 			rest = rest[len(more):]
@@ -664,6 +676,7 @@ func (c *Claimer) waitForWork() {
 	}
 }
 
+// sleep waits for d, or until Close.
 func (c *Claimer) sleep(d time.Duration) {
 	timer := time.NewTimer(d)
 	defer timer.Stop()

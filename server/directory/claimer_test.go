@@ -28,10 +28,10 @@ func newFakeInventory() *fakeInventory {
 	return &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}
 }
 
-func (s *fakeInventory) Held(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet)) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for k, parts := range s.held {
+func (inventory *fakeInventory) Held(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet)) {
+	inventory.mu.Lock()
+	defer inventory.mu.Unlock()
+	for k, parts := range inventory.held {
 		if buckets[bucketOf(&k)] {
 			f(k, parts)
 		}
@@ -39,27 +39,27 @@ func (s *fakeInventory) Held(buckets *dirstate.Buckets, f func(placement.BlockKe
 }
 
 // set records the parts held of a block, without notifying the claimer. Empty parts delete it.
-func (s *fakeInventory) set(k placement.BlockKey, parts paging.PartSet) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
+func (inventory *fakeInventory) set(k placement.BlockKey, parts paging.PartSet) {
+	inventory.mu.Lock()
+	defer inventory.mu.Unlock()
 	if parts.IsEmpty() {
-		delete(s.held, k)
+		delete(inventory.held, k)
 	} else {
-		s.held[k] = parts
+		inventory.held[k] = parts
 	}
 }
 
 // matchesDirectory reports whether node id's claims in st are exactly this inventory.
-func (s *fakeInventory) matchesDirectory(st *dirstate.State, id placement.NodeID) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
+func (inventory *fakeInventory) matchesDirectory(st *dirstate.State, id placement.NodeID) bool {
+	inventory.mu.Lock()
+	defer inventory.mu.Unlock()
 
 	n, ok := st.Node(id)
-	if !ok || n.Claims != int64(len(s.held)) {
+	if !ok || n.Claims != int64(len(inventory.held)) {
 		return false
 	}
 
-	for k, parts := range s.held {
+	for k, parts := range inventory.held {
 		if claimedParts(st, k, id) != parts {
 			return false
 		}
@@ -67,11 +67,17 @@ func (s *fakeInventory) matchesDirectory(st *dirstate.State, id placement.NodeID
 	return true
 }
 
-// startClaimer starts a Claimer that publishes inventory s as the given incarnation of node id.
-func startClaimer(t *testing.T, w *network, id placement.NodeID, incarnation uint64, s *fakeInventory) *Claimer {
+// startClaimer starts a Claimer that publishes an inventory as the given incarnation of node id.
+func startClaimer(
+	t *testing.T,
+	tc *testCluster,
+	id placement.NodeID,
+	incarnation uint64,
+	inventory *fakeInventory,
+) *Claimer {
 	t.Helper()
 	c, err := NewClaimer(ClaimerConfig{
-		Directory: w.node(id), Inventory: s,
+		Directory: tc.node(id), Inventory: inventory,
 		Self: &kvtierv1.JoinNode{Node: id[:], Incarnation: incarnation, Name: "n", PeerAddress: "127.0.0.1:1"},
 	})
 	if err != nil {
@@ -82,12 +88,17 @@ func startClaimer(t *testing.T, w *network, id placement.NodeID, incarnation uin
 }
 
 // waitForClaims waits until every replica matches the inventory.
-func (w *network) waitForClaims(t *testing.T, id placement.NodeID, s *fakeInventory, within time.Duration) {
+func (tc *testCluster) waitForClaims(
+	t *testing.T,
+	id placement.NodeID,
+	inventory *fakeInventory,
+	within time.Duration,
+) {
 	t.Helper()
-	testutil.EventuallyWithin(t, within, "directory that equals the inventory", func() bool {
+	testutil.EventuallyWithin(t, within, "the claims to match the inventory", func() bool {
 		equal := true
-		for _, n := range w.upNodes() {
-			n.dir.Read(func(st *dirstate.State) { equal = equal && s.matchesDirectory(st, id) })
+		for _, n := range tc.upNodes() {
+			n.dir.Read(func(st *dirstate.State) { equal = equal && inventory.matchesDirectory(st, id) })
 		}
 		return equal
 	})
@@ -97,8 +108,8 @@ func (w *network) waitForClaims(t *testing.T, id placement.NodeID, s *fakeInvent
 func TestClaimsFollowTheInventory(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
-		w.awaitVoters(t, 3)
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
 		r := rand.New(rand.NewPCG(testutil.Seed(t), 5))
 		id := statetest.NodeID(2)
 		inventory := newFakeInventory()
@@ -106,8 +117,8 @@ func TestClaimsFollowTheInventory(t *testing.T) {
 			inventory.set(statetest.RandomKey(r, 100_000), paging.PartsOf(0)) // from an earlier run
 		}
 
-		claimer := startClaimer(t, w, id, 1, inventory)
-		w.waitForClaims(t, id, inventory, 10*time.Second)
+		claimer := startClaimer(t, tc, id, 1, inventory)
+		tc.waitForClaims(t, id, inventory, 10*time.Second)
 
 		// Change the inventory, and drop some of the notifications.
 		lost := 0
@@ -126,17 +137,17 @@ func TestClaimsFollowTheInventory(t *testing.T) {
 		}
 
 		// Crash the leader. Reconciliation must still repair the dropped updates.
-		leader := w.leader(t, 10*time.Second)
+		leader := tc.leader(t, 10*time.Second)
 		if leader != id {
-			w.kill(t, leader)
-			w.leader(t, 10*time.Second)
-			w.start(t, leader, joinExisting)
+			tc.kill(t, leader)
+			tc.leader(t, 10*time.Second)
+			tc.start(t, leader, joinExisting)
 		}
 
 		claimer.RequestReconcile() // a peer asked for a block that was claimed and is not held
-		w.waitForClaims(t, id, inventory, 20*time.Second)
+		tc.waitForClaims(t, id, inventory, 20*time.Second)
 		if m := claimer.Metrics(); (lost > 0 && m.RepairedBuckets == 0) || m.Pending != 0 {
-			t.Errorf("%d updates lost, metrics %+v", lost, m)
+			t.Errorf("%d updates were lost; got metrics %+v, want repaired buckets and nothing pending", lost, m)
 		}
 
 		// A new incarnation releases the blocks that were evicted while the node was down.
@@ -144,8 +155,8 @@ func TestClaimsFollowTheInventory(t *testing.T) {
 		for range 100 {
 			inventory.set(statetest.RandomKey(r, 5000), paging.PartSet{}) // evicted while the node was down
 		}
-		startClaimer(t, w, id, 2, inventory)
-		w.waitForClaims(t, id, inventory, 20*time.Second)
+		startClaimer(t, tc, id, 2, inventory)
+		tc.waitForClaims(t, id, inventory, 20*time.Second)
 	})
 }
 
@@ -153,22 +164,22 @@ func TestClaimsFollowTheInventory(t *testing.T) {
 func TestManyClaimsAtOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
-		w.awaitVoters(t, 3)
-		leader := w.leader(t, 10*time.Second)
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
+		leader := tc.leader(t, 10*time.Second)
 		for i := range 2 { // on the leader, then on a follower
 			id := statetest.NodeID((int(leader[0])-1+i)%3 + 1)
 			inventory := newFakeInventory()
-			claimer := startClaimer(t, w, id, 1, inventory)
+			claimer := startClaimer(t, tc, id, 1, inventory)
 			for claimer.Metrics().Compares == 0 { // otherwise reconciliation would publish some of the claims
 				time.Sleep(time.Millisecond)
 			}
 
 			// Drop every other response to a forwarded proposal.
-			w.mu.Lock()
+			tc.mu.Lock()
 			responses := 0
-			w.dropResponse = func() bool { responses++; return responses%2 == 1 }
-			w.mu.Unlock()
+			tc.dropResponse = func() bool { responses++; return responses%2 == 1 }
+			tc.mu.Unlock()
 
 			const claims = 3*maxBatchesPerProposal*dirstate.MaxBatchChanges/2 + 1
 			for j := range claims {
@@ -177,7 +188,7 @@ func TestManyClaimsAtOnce(t *testing.T) {
 				claimer.Set(k, paging.PartsOf(0))
 			}
 
-			w.waitForClaims(t, id, inventory, 20*time.Second)
+			tc.waitForClaims(t, id, inventory, 20*time.Second)
 
 			// The last response may be lost, so the metrics can lag behind the replicas.
 			for start := time.Now(); claimer.Metrics().Changes < claims && time.Since(start) < 20*time.Second; {
@@ -188,9 +199,9 @@ func TestManyClaimsAtOnce(t *testing.T) {
 				t.Errorf("got metrics %+v, want no gaps, 1 comparison and %d changes", m, claims)
 			}
 
-			w.mu.Lock()
-			w.dropResponse = nil
-			w.mu.Unlock()
+			tc.mu.Lock()
+			tc.dropResponse = nil
+			tc.mu.Unlock()
 		}
 	})
 }
@@ -202,8 +213,8 @@ func TestProposalSplitting(t *testing.T) {
 		changes = dirstate.AppendChange(changes, statetest.SpreadKey(i), paging.PartsOf(0))
 	}
 
-	o := &owner{id: statetest.NodeID(1), incarnation: 1}
-	entries, err := entriesOf(statetest.ClaimBatch(o.id, o.incarnation, 7, changes))
+	o := &claimingNode{id: statetest.NodeID(1), incarnation: 1}
+	entries, err := encodeEntries(statetest.ClaimBatch(o.id, o.incarnation, 7, changes))
 	if err != nil || len(entries) != 3 {
 		t.Fatalf("got %d entries, %v; want 3", len(entries), err)
 	}
@@ -224,29 +235,29 @@ func TestProposalSplitting(t *testing.T) {
 	if !bytes.Equal(got, changes) {
 		t.Error("the entries do not add up to the original changes")
 	}
-	if entries, err := entriesOf(statetest.Join(o.id, 1, "n")); err != nil || len(entries) != 1 {
-		t.Errorf("a join takes %d entries: %v", len(entries), err)
+	if entries, err := encodeEntries(statetest.Join(o.id, 1, "n")); err != nil || len(entries) != 1 {
+		t.Errorf("a join takes %d entries, %v; want 1", len(entries), err)
 	}
 }
 
-// A commit on one node is seen on another within 50 ms.
+// A new claim is visible on every replica within 60 ms.
 func TestClaimPropagationDelay(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
-		w.awaitVoters(t, 3)
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
 		id := statetest.NodeID(1)
-		s := newFakeInventory()
-		c := startClaimer(t, w, id, 1, s)
-		w.waitForClaims(t, id, s, 10*time.Second)
+		inventory := newFakeInventory()
+		c := startClaimer(t, tc, id, 1, inventory)
+		tc.waitForClaims(t, id, inventory, 10*time.Second)
 		for i := range 50 {
 			k := statetest.SpreadKey(i)
-			s.set(k, paging.PartsOf(0))
+			inventory.set(k, paging.PartsOf(0))
 			c.Set(k, paging.PartsOf(0))
 			start := time.Now()
-			w.waitForClaims(t, id, s, time.Second)
+			tc.waitForClaims(t, id, inventory, time.Second)
 			if took := time.Since(start); took > 60*time.Millisecond {
-				t.Errorf("claim %d was seen everywhere after %v", i, took)
+				t.Errorf("claim %d was seen everywhere after %v, want at most 60ms", i, took)
 			}
 		}
 	})
@@ -256,14 +267,16 @@ func TestClaimPropagationDelay(t *testing.T) {
 func TestOlderIncarnationIsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
-		w.awaitVoters(t, 3)
-		s := &fakeInventory{held: map[placement.BlockKey]paging.PartSet{statetest.SpreadKey(1): paging.PartsOf(0)}}
-		startClaimer(t, w, statetest.NodeID(1), 7, s)
-		w.waitForClaims(t, statetest.NodeID(1), s, 10*time.Second)
-		old := startClaimer(t, w, statetest.NodeID(1), 6, newFakeInventory())
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
+		inventory := &fakeInventory{
+			held: map[placement.BlockKey]paging.PartSet{statetest.SpreadKey(1): paging.PartsOf(0)},
+		}
+		startClaimer(t, tc, statetest.NodeID(1), 7, inventory)
+		tc.waitForClaims(t, statetest.NodeID(1), inventory, 10*time.Second)
+		old := startClaimer(t, tc, statetest.NodeID(1), 6, newFakeInventory())
 		testutil.EventuallyWithin(t, 10*time.Second, "refusal", func() bool { return old.Metrics().Refused > 0 })
-		w.waitForClaims(t, statetest.NodeID(1), s, 10*time.Second)
+		tc.waitForClaims(t, statetest.NodeID(1), inventory, 10*time.Second)
 	})
 }
 
@@ -272,11 +285,11 @@ func TestOlderIncarnationIsRejected(t *testing.T) {
 func TestReconcileWaitsForBatchInFlight(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 1)
+		tc := newCluster(t, 1)
 		id := statetest.NodeID(1)
 		other := statetest.NodeID(9)
 		proposeBatch := func(sequence uint64, k placement.BlockKey) {
-			w.propose(
+			tc.propose(
 				t,
 				id,
 				&kvtierv1.DirectoryCommand{
@@ -293,11 +306,11 @@ func TestReconcileWaitsForBatchInFlight(t *testing.T) {
 
 		// A node joins and claims a block. It is then marked down and its claims are dropped.
 		self := &kvtierv1.JoinNode{Node: other[:], Incarnation: 1}
-		w.propose(t, id, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_JoinNode{JoinNode: self}},
+		tc.propose(t, id, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_JoinNode{JoinNode: self}},
 			5*time.Second)
 		r := rand.New(rand.NewPCG(1, 1))
 		proposeBatch(1, statetest.RandomKey(r, 1000))
-		w.propose(
+		tc.propose(
 			t,
 			id,
 			&kvtierv1.DirectoryCommand{
@@ -306,7 +319,7 @@ func TestReconcileWaitsForBatchInFlight(t *testing.T) {
 			},
 			5*time.Second,
 		)
-		w.propose(
+		tc.propose(
 			t,
 			id,
 			&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_DropClaims{DropClaims: &kvtierv1.DropClaims{
@@ -316,12 +329,12 @@ func TestReconcileWaitsForBatchInFlight(t *testing.T) {
 
 		// Its claimer has sent batch 2, which commits only while awaitDigests is waiting.
 		c := &Claimer{
-			cfg:      ClaimerConfig{Directory: w.node(id), Self: self},
-			self:     other,
-			ctx:      t.Context(),
-			joined:   true,
-			sequence: 2,
-			gapped:   true,
+			cfg:         ClaimerConfig{Directory: tc.node(id), Self: self},
+			self:        other,
+			ctx:         t.Context(),
+			joined:      true,
+			sequence:    2,
+			sequenceGap: true,
 		}
 
 		late := statetest.RandomKey(r, 1000)
@@ -349,56 +362,56 @@ func TestReconcileWaitsForBatchInFlight(t *testing.T) {
 func TestClaimsOutliveAFailedAppend(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
-		w.awaitVoters(t, 3)
-		leader := w.leader(t, 5*time.Second)
-		s := newFakeInventory()
-		c := startClaimer(t, w, leader, 1, s)
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
+		leader := tc.leader(t, 5*time.Second)
+		inventory := newFakeInventory()
+		c := startClaimer(t, tc, leader, 1, inventory)
 		for c.Metrics().Compares == 0 {
 			time.Sleep(time.Millisecond)
 		}
 
-		w.disk(leader).failAppends(1)
+		tc.disk(leader).failAppends(1)
 		for i := range 3 * dirstate.MaxBatchChanges {
-			s.set(statetest.SpreadKey(i), paging.PartsOf(0))
+			inventory.set(statetest.SpreadKey(i), paging.PartsOf(0))
 			c.Set(statetest.SpreadKey(i), paging.PartsOf(0))
 		}
-		w.waitForClaims(t, leader, s, 20*time.Second)
+		tc.waitForClaims(t, leader, inventory, 20*time.Second)
 	})
 }
 
-// The first restore makes the node rejoin and reset its sequence. The second brings back a higher
-// sequence.
+// Claims converge after two snapshot restores. The first snapshot predates the node's join, so the
+// node must rejoin and reset its sequence number. The second brings back a higher sequence number.
 func TestClaimsAfterTwoRestores(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
-		w.awaitVoters(t, 3)
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
 		id := statetest.NodeID(2)
 		save := func() *bytes.Buffer {
 			b := &bytes.Buffer{}
-			if err := w.node(w.leader(t, 5*time.Second)).SaveSnapshot(t.Context(), b); err != nil {
+			if err := tc.node(tc.leader(t, 5*time.Second)).SaveSnapshot(t.Context(), b); err != nil {
 				t.Fatal(err)
 			}
 			return b
 		}
 
 		restore := func(b *bytes.Buffer) {
-			if err := w.node(w.leader(t, 5*time.Second)).RestoreSnapshot(t.Context(), b); err != nil {
+			if err := tc.node(tc.leader(t, 5*time.Second)).RestoreSnapshot(t.Context(), b); err != nil {
 				t.Fatal(err)
 			}
 		}
 
 		before := save()
 		inventory := newFakeInventory()
-		claimer := startClaimer(t, w, id, 1, inventory)
+		claimer := startClaimer(t, tc, id, 1, inventory)
 		claimKeys := func(from, to int) {
 			for i := from; i < to; i++ {
 				inventory.set(statetest.SpreadKey(i), paging.PartsOf(0))
 				claimer.Set(statetest.SpreadKey(i), paging.PartsOf(0))
 				time.Sleep(10 * time.Millisecond) // a batch each
 			}
-			w.waitForClaims(t, id, inventory, 20*time.Second)
+			tc.waitForClaims(t, id, inventory, 20*time.Second)
 		}
 
 		claimKeys(0, 200)
@@ -414,16 +427,16 @@ func TestClaimsAfterTwoRestores(t *testing.T) {
 func TestRepairOfALargeBucket(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 1)
-		s := newFakeInventory()
+		tc := newCluster(t, 1)
+		inventory := newFakeInventory()
 		for i := range dirstate.MaxBatchBytes/dirstate.ChangeBytes + maxBatchesPerProposal*dirstate.MaxBatchChanges + 1 {
 			k := statetest.SpreadKey(i)
 			k[14], k[15] = 0, 0 // put every key in one bucket
-			s.set(k, paging.PartsOf(0))
+			inventory.set(k, paging.PartsOf(0))
 		}
 
-		c := startClaimer(t, w, statetest.NodeID(1), 1, s)
-		w.waitForClaims(t, statetest.NodeID(1), s, 20*time.Second)
+		c := startClaimer(t, tc, statetest.NodeID(1), 1, inventory)
+		tc.waitForClaims(t, statetest.NodeID(1), inventory, 20*time.Second)
 		if m := c.Metrics(); m.RepairedBuckets > 1 || m.Compares != 1 || m.Gaps != 0 {
 			t.Errorf("got metrics %+v, want no gaps, 1 comparison and at most 1 repaired bucket", m)
 		}

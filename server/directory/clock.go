@@ -12,7 +12,7 @@ import (
 // most 25%, so a wrong clock shortens a TTL by at most a fifth.
 //
 // The exception is a node that has seen no other leader since it started. The whole cluster may
-// have been off for days, so it jumps to its wall clock.
+// have been off for days, so such a node jumps to its wall clock.
 type clock struct {
 	mu     sync.Mutex
 	last   time.Time // latest directory time observed or issued
@@ -46,6 +46,8 @@ func (c *clock) next(now time.Time) int64 {
 
 	wall := now.Round(0)             // strip the monotonic reading
 	elapsed := max(0, now.Sub(c.at)) // concurrent callers may arrive out of order
+
+	// Use the wall clock if it is within 25% of the elapsed time, and otherwise the nearer limit.
 	switch earliest, latest := c.last.Add(elapsed-elapsed/4), c.last.Add(elapsed+elapsed/4); {
 	case !c.synced && wall.After(c.last), wall.After(earliest) && wall.Before(latest):
 		c.last = wall

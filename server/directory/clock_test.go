@@ -8,7 +8,7 @@ import (
 // The directory's clock converges gradually on a skewed leader's clock, and never runs backwards.
 func TestLeaderClock(t *testing.T) {
 	start := time.UnixMilli(1_700_000_000_000)
-	for what, c := range map[string]struct {
+	for what, test := range map[string]struct {
 		ahead  time.Duration // offset of the local clock from the directory's
 		live   bool          // the last observed command was committed after this process started
 		passed time.Duration // local time since that command
@@ -23,21 +23,21 @@ func TestLeaderClock(t *testing.T) {
 		"a day ahead, many commands":       {24 * time.Hour, true, 100 * time.Microsecond, 0},
 		"long partition":                   {0, true, time.Hour, time.Hour},
 	} {
-		var k clock
-		now := start.Add(c.ahead)
-		k.observe(now, start.UnixMilli(), c.live)
-		if got := k.next(now.Add(c.passed)) - start.UnixMilli(); got != c.want.Milliseconds() {
-			t.Errorf("%s: %d ms after the start, want %v", what, got, c.want)
+		var leaderClock clock
+		now := start.Add(test.ahead)
+		leaderClock.observe(now, start.UnixMilli(), test.live)
+		if got := leaderClock.next(now.Add(test.passed)) - start.UnixMilli(); got != test.want.Milliseconds() {
+			t.Errorf("%s: the clock advanced by %d ms, want %v", what, got, test.want)
 		}
 	}
 
 	// Tiny intervals must not be lost to rounding.
-	var k clock
+	var leaderClock clock
 	ahead := start.Add(24 * time.Hour)
-	k.observe(ahead, start.UnixMilli(), true)
+	leaderClock.observe(ahead, start.UnixMilli(), true)
 	var got int64
 	for i := range 10_000 {
-		got = k.next(ahead.Add(time.Duration(i+1) * 100 * time.Microsecond))
+		got = leaderClock.next(ahead.Add(time.Duration(i+1) * 100 * time.Microsecond))
 	}
 
 	if got != start.UnixMilli()+1250 {

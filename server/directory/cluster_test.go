@@ -26,10 +26,10 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// network connects directory replicas with in-memory pipes and injects faults. These tests cannot
-// use clustertest, which is built on this package. Most of them write to the log by proposing joins
-// of made-up nodes, numbered from 50.
-type network struct {
+// testCluster runs directory replicas, connects them with in-memory pipes and injects faults. These
+// tests cannot use clustertest, which is built on this package. Most of them write to the log by
+// proposing joins of made-up nodes, numbered from 50.
+type testCluster struct {
 	mu            sync.Mutex
 	nodes         map[placement.NodeID]*testNode
 	linkDown      map[[2]placement.NodeID]bool
@@ -45,12 +45,12 @@ type network struct {
 
 // testNode is a replica with a disk that survives restarts. It implements Peers.
 type testNode struct {
-	id     placement.NodeID
-	net    *network
-	accept chan net.Conn
-	disk   *testDisk
-	dir    *Directory
-	up     bool
+	id      placement.NodeID
+	cluster *testCluster
+	accept  chan net.Conn
+	disk    *testDisk
+	dir     *Directory
+	up      bool
 }
 
 func (n *testNode) Accept(ctx context.Context) (net.Conn, error) {
@@ -63,12 +63,12 @@ func (n *testNode) Accept(ctx context.Context) (net.Conn, error) {
 }
 
 func (n *testNode) Dial(ctx context.Context, id placement.NodeID) (net.Conn, error) {
-	w := n.net
-	w.mu.Lock()
-	peer := w.nodes[id]
-	reachable := peer != nil && peer.up && n.up && !w.linkDown[linkBetween(n.id, id)] && !w.raftBlocked[id]
-	blackhole := w.blackhole[linkBetween(n.id, id)]
-	w.mu.Unlock()
+	tc := n.cluster
+	tc.mu.Lock()
+	peer := tc.nodes[id]
+	reachable := peer != nil && peer.up && n.up && !tc.linkDown[linkBetween(n.id, id)] && !tc.raftBlocked[id]
+	blackhole := tc.blackhole[linkBetween(n.id, id)]
+	tc.mu.Unlock()
 
 	if !reachable {
 		return nil, fmt.Errorf("%s cannot reach %s", n.id.Short(), id.Short())
@@ -83,18 +83,18 @@ func (n *testNode) Dial(ctx context.Context, id placement.NodeID) (net.Conn, err
 		}
 	}
 
-	w.mu.Lock()
-	w.conns[clientEnd], w.conns[serverEnd] = linkBetween(n.id, id), linkBetween(n.id, id)
-	w.mu.Unlock()
+	tc.mu.Lock()
+	tc.conns[clientEnd], tc.conns[serverEnd] = linkBetween(n.id, id), linkBetween(n.id, id)
+	tc.mu.Unlock()
 	return clientEnd, nil
 }
 
 func (n *testNode) Forward(ctx context.Context, leader placement.NodeID, command []byte) (dirstate.Result, error) {
-	n.net.mu.Lock()
-	peer := n.net.nodes[leader]
-	reachable := peer.up && !n.net.linkDown[linkBetween(n.id, leader)]
-	d, dropResponse := peer.dir, n.net.dropResponse
-	n.net.mu.Unlock()
+	n.cluster.mu.Lock()
+	peer := n.cluster.nodes[leader]
+	reachable := peer.up && !n.cluster.linkDown[linkBetween(n.id, leader)]
+	d, dropResponse := peer.dir, n.cluster.dropResponse
+	n.cluster.mu.Unlock()
 
 	if !reachable {
 		return dirstate.Invalid, errors.New("unreachable")
@@ -102,17 +102,17 @@ func (n *testNode) Forward(ctx context.Context, leader placement.NodeID, command
 
 	r, err := d.ProposeHere(ctx, command)
 	if dropResponse != nil && dropResponse() {
-		return dirstate.Invalid, errors.New("the answer was lost")
+		return dirstate.Invalid, errors.New("the response was lost")
 	}
 	return r, err
 }
 
 func (n *testNode) ReplicaStatus(ctx context.Context, id placement.NodeID, confirm bool) (*ReplicaStatus, error) {
-	n.net.mu.Lock()
-	peer := n.net.nodes[id]
-	reachable := peer.up && n.up && !n.net.linkDown[linkBetween(n.id, id)]
+	n.cluster.mu.Lock()
+	peer := n.cluster.nodes[id]
+	reachable := peer.up && n.up && !n.cluster.linkDown[linkBetween(n.id, id)]
 	d := peer.dir
-	n.net.mu.Unlock()
+	n.cluster.mu.Unlock()
 
 	if !reachable {
 		return nil, errors.New("unreachable")
@@ -121,19 +121,19 @@ func (n *testNode) ReplicaStatus(ctx context.Context, id placement.NodeID, confi
 }
 
 func (n *testNode) Members() []placement.Member {
-	n.net.mu.Lock()
-	slow := n.net.membersDelay
-	n.net.mu.Unlock()
+	n.cluster.mu.Lock()
+	slow := n.cluster.membersDelay
+	n.cluster.mu.Unlock()
 
 	time.Sleep(slow)
-	n.net.mu.Lock()
-	defer n.net.mu.Unlock()
+	n.cluster.mu.Lock()
+	defer n.cluster.mu.Unlock()
 
 	var out []placement.Member
-	for id, peer := range n.net.nodes {
-		m := placement.Member{ID: id, Seen: peer.up && !n.net.linkDown[linkBetween(n.id, id)]}
+	for id, peer := range n.cluster.nodes {
+		m := placement.Member{ID: id, Seen: peer.up && !n.cluster.linkDown[linkBetween(n.id, id)]}
 		if !m.Seen {
-			m.Gone = n.net.downtime
+			m.Gone = n.cluster.downtime
 		}
 		out = append(out, m)
 	}
@@ -149,54 +149,54 @@ func linkBetween(a, b placement.NodeID) [2]placement.NodeID {
 }
 
 // setLinkDown cuts or restores the link between two nodes.
-func (w *network) setLinkDown(a, b placement.NodeID, down bool) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.linkDown[linkBetween(a, b)] = down
-	w.closeConnsLocked(func(p [2]placement.NodeID) bool { return p == linkBetween(a, b) })
+func (tc *testCluster) setLinkDown(a, b placement.NodeID, down bool) {
+	tc.mu.Lock()
+	defer tc.mu.Unlock()
+	tc.linkDown[linkBetween(a, b)] = down
+	tc.closeConnsLocked(func(p [2]placement.NodeID) bool { return p == linkBetween(a, b) })
 }
 
 // setRaftBlocked blocks or unblocks Raft traffic to a node, without affecting gossip.
-func (w *network) setRaftBlocked(id placement.NodeID, blocked bool) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.raftBlocked[id] = blocked
-	w.closeConnsLocked(func(p [2]placement.NodeID) bool { return p[0] == id || p[1] == id })
+func (tc *testCluster) setRaftBlocked(id placement.NodeID, blocked bool) {
+	tc.mu.Lock()
+	defer tc.mu.Unlock()
+	tc.raftBlocked[id] = blocked
+	tc.closeConnsLocked(func(p [2]placement.NodeID) bool { return p[0] == id || p[1] == id })
 }
 
 // setBlackhole makes a link swallow data, or restores it.
-func (w *network) setBlackhole(a, b placement.NodeID, blackhole bool) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.blackhole[linkBetween(a, b)] = blackhole
-	w.closeConnsLocked(func(p [2]placement.NodeID) bool { return p == linkBetween(a, b) })
+func (tc *testCluster) setBlackhole(a, b placement.NodeID, blackhole bool) {
+	tc.mu.Lock()
+	defer tc.mu.Unlock()
+	tc.blackhole[linkBetween(a, b)] = blackhole
+	tc.closeConnsLocked(func(p [2]placement.NodeID) bool { return p == linkBetween(a, b) })
 }
 
 // closeConnsLocked closes the connections of every link that matches. w.mu must be held.
-func (w *network) closeConnsLocked(match func([2]placement.NodeID) bool) {
-	for c, p := range w.conns {
+func (tc *testCluster) closeConnsLocked(match func([2]placement.NodeID) bool) {
+	for c, p := range tc.conns {
 		if match(p) {
 			c.Close()
-			delete(w.conns, c)
+			delete(tc.conns, c)
 		}
 	}
 }
 
 // newCluster starts n nodes with in-memory disks. Node 1 bootstraps the cluster.
-func newCluster(t *testing.T, n int) *network {
+func newCluster(t *testing.T, n int) *testCluster {
 	t.Helper()
 	return newClusterIn(t, n, "")
 }
 
 // dirOf returns the path of a node's Raft files.
-func (w *network) dirOf(id placement.NodeID) string {
-	return filepath.Join(w.root, id.String(), "directory")
+func (tc *testCluster) dirOf(id placement.NodeID) string {
+	return filepath.Join(tc.root, id.String(), "directory")
 }
 
 // newClusterIn starts n nodes that keep their files under root, or in memory if root is empty.
-func newClusterIn(t *testing.T, n int, root string) *network {
+func newClusterIn(t *testing.T, n int, root string) *testCluster {
 	t.Helper()
-	w := &network{
+	tc := &testCluster{
 		root:        root,
 		downtime:    time.Hour,
 		nodes:       map[placement.NodeID]*testNode{},
@@ -208,45 +208,45 @@ func newClusterIn(t *testing.T, n int, root string) *network {
 
 	for i := range n {
 		id := statetest.NodeID(i + 1)
-		w.add(t)
+		tc.add(t)
 		if i == 0 {
 			testutil.EventuallyWithin(t, 5*time.Second, "a first leader",
-				func() bool { _, ok := w.node(id).Leader(); return ok })
+				func() bool { _, ok := tc.node(id).Leader(); return ok })
 		}
 	}
 
 	t.Cleanup(func() {
-		for id := range w.nodes {
-			w.kill(t, id)
+		for id := range tc.nodes {
+			tc.kill(t, id)
 		}
 	})
-	return w
+	return tc
 }
 
 // add starts another node. The first one bootstraps the cluster.
-func (w *network) add(t *testing.T) placement.NodeID {
+func (tc *testCluster) add(t *testing.T) placement.NodeID {
 	t.Helper()
-	w.mu.Lock()
-	id := statetest.NodeID(len(w.nodes) + 1)
-	w.nodes[id] = &testNode{
-		id: id, net: w, accept: make(chan net.Conn, 16),
+	tc.mu.Lock()
+	id := statetest.NodeID(len(tc.nodes) + 1)
+	tc.nodes[id] = &testNode{
+		id: id, cluster: tc, accept: make(chan net.Conn, 16),
 		disk: newTestDisk(),
 	}
-	w.mu.Unlock()
-	w.start(t, id, id == statetest.NodeID(1))
+	tc.mu.Unlock()
+	tc.start(t, id, id == statetest.NodeID(1))
 	return id
 }
 
 // node returns the replica that a node runs.
-func (w *network) node(id placement.NodeID) *Directory {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.nodes[id].dir
+func (tc *testCluster) node(id placement.NodeID) *Directory {
+	tc.mu.Lock()
+	defer tc.mu.Unlock()
+	return tc.nodes[id].dir
 }
 
 // configChange returns a configuration change for the replica that a node runs.
-func (w *network) configChange(kind placement.ChangeKind, id placement.NodeID) placement.Change {
-	return placement.Change{Kind: kind, Node: id, Instance: w.node(id).current.Load().id.instance}
+func (tc *testCluster) configChange(kind placement.ChangeKind, id placement.NodeID) placement.Change {
+	return placement.Change{Kind: kind, Node: id, Instance: tc.node(id).current.Load().id.instance}
 }
 
 // Values for the bootstrap parameter of start.
@@ -256,14 +256,14 @@ const bootstrapCluster, joinExisting = true, false
 func nodeAfter(id placement.NodeID) placement.NodeID { return statetest.NodeID(1 + int(id[0])%3) }
 
 // start opens a node's replica on its existing disk.
-func (w *network) start(t *testing.T, id placement.NodeID, bootstrap bool) {
+func (tc *testCluster) start(t *testing.T, id placement.NodeID, bootstrap bool) {
 	t.Helper()
-	w.mu.Lock()
-	n := w.nodes[id]
-	w.mu.Unlock()
+	tc.mu.Lock()
+	n := tc.nodes[id]
+	tc.mu.Unlock()
 
-	cfg := Config{ID: id, Dir: w.dirOf(id), Peers: n, Bootstrap: bootstrap, snapshotBytes: w.snapshotBytes}
-	if w.root == "" {
+	cfg := Config{ID: id, Dir: tc.dirOf(id), Peers: n, Bootstrap: bootstrap, snapshotBytes: tc.snapshotBytes}
+	if tc.root == "" {
 		cfg.Dir = t.TempDir()
 		cfg.OpenStores = func(string) (*Stores, error) { return n.disk.open() }
 	}
@@ -272,21 +272,21 @@ func (w *network) start(t *testing.T, id placement.NodeID, bootstrap bool) {
 		t.Fatal(err)
 	}
 
-	w.mu.Lock()
+	tc.mu.Lock()
 	n.dir = d
 	n.up = true
-	w.mu.Unlock()
+	tc.mu.Unlock()
 }
 
 // kill stops a node abruptly and keeps its disk.
-func (w *network) kill(t *testing.T, id placement.NodeID) {
+func (tc *testCluster) kill(t *testing.T, id placement.NodeID) {
 	t.Helper()
-	w.mu.Lock()
-	n := w.nodes[id]
+	tc.mu.Lock()
+	n := tc.nodes[id]
 	wasUp := n.up
 	n.up = false
-	w.closeConnsLocked(func(p [2]placement.NodeID) bool { return p[0] == id || p[1] == id })
-	w.mu.Unlock()
+	tc.closeConnsLocked(func(p [2]placement.NodeID) bool { return p[0] == id || p[1] == id })
+	tc.mu.Unlock()
 
 	if !wasUp {
 		return
@@ -297,6 +297,7 @@ func (w *network) kill(t *testing.T, id placement.NodeID) {
 		t.Errorf("close node %s: %v", id.Short(), err)
 	}
 
+	// Close the connections that the node never accepted.
 	for {
 		select {
 		case c := <-n.accept:
@@ -309,12 +310,12 @@ func (w *network) kill(t *testing.T, id placement.NodeID) {
 }
 
 // leader waits until all running, unstalled nodes agree on a leader, and returns it.
-func (w *network) leader(t *testing.T, within time.Duration) placement.NodeID {
+func (tc *testCluster) leader(t *testing.T, within time.Duration) placement.NodeID {
 	t.Helper()
 	var leader placement.NodeID
 	testutil.EventuallyWithin(t, within, "leader", func() bool {
 		seen := map[placement.NodeID]bool{}
-		for _, n := range w.upNodes() {
+		for _, n := range tc.upNodes() {
 			if n.dir.Stalled() != "" {
 				continue
 			}
@@ -325,23 +326,23 @@ func (w *network) leader(t *testing.T, within time.Duration) placement.NodeID {
 			seen[l] = true
 			leader = l
 		}
-		return len(seen) == 1 && w.isUp(leader)
+		return len(seen) == 1 && tc.isUp(leader)
 	})
 	return leader
 }
 
-func (w *network) isUp(id placement.NodeID) bool {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.nodes[id].up
+func (tc *testCluster) isUp(id placement.NodeID) bool {
+	tc.mu.Lock()
+	defer tc.mu.Unlock()
+	return tc.nodes[id].up
 }
 
 // upNodes returns the running nodes in random order.
-func (w *network) upNodes() []*testNode {
-	w.mu.Lock()
-	defer w.mu.Unlock()
+func (tc *testCluster) upNodes() []*testNode {
+	tc.mu.Lock()
+	defer tc.mu.Unlock()
 	var out []*testNode
-	for _, n := range w.nodes {
+	for _, n := range tc.nodes {
 		if n.up {
 			out = append(out, n)
 		}
@@ -351,16 +352,16 @@ func (w *network) upNodes() []*testNode {
 
 // awaitVoters waits until every node sees the given number of voters. Before that, a crash could lose
 // the quorum.
-func (w *network) awaitVoters(t *testing.T, want int) {
+func (tc *testCluster) awaitVoters(t *testing.T, want int) {
 	t.Helper()
 	testutil.EventuallyWithin(t, 20*time.Second, fmt.Sprintf("%d voters", want), func() bool {
-		w.leader(t, 10*time.Second)
-		return !slices.ContainsFunc(w.upNodes(), func(n *testNode) bool { return n.dir.Status().Voters != want })
+		tc.leader(t, 10*time.Second)
+		return !slices.ContainsFunc(tc.upNodes(), func(n *testNode) bool { return n.dir.Status().Voters != want })
 	})
 }
 
 // propose commits c through the node via, and fails the test if that takes longer than within.
-func (w *network) propose(
+func (tc *testCluster) propose(
 	t *testing.T,
 	via placement.NodeID,
 	c *kvtierv1.DirectoryCommand,
@@ -369,7 +370,7 @@ func (w *network) propose(
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), within)
 	defer cancel()
-	r, err := w.node(via).Propose(ctx, c)
+	r, err := tc.node(via).Propose(ctx, c)
 	if err != nil {
 		t.Fatalf("propose at %s: %v", via.Short(), err)
 	}
@@ -377,11 +378,11 @@ func (w *network) propose(
 }
 
 // awaitSameState waits until all nodes that are up hold the same state.
-func (w *network) awaitSameState(t *testing.T, within time.Duration) {
+func (tc *testCluster) awaitSameState(t *testing.T, within time.Duration) {
 	t.Helper()
 	testutil.EventuallyWithin(t, within, "agreement of all replicas", func() bool {
 		hashes := map[[32]byte]bool{}
-		for _, n := range w.upNodes() {
+		for _, n := range tc.upNodes() {
 			n.dir.Read(func(s *dirstate.State) { hashes[hashWithoutClock(s)] = true })
 		}
 		return len(hashes) == 1
@@ -445,21 +446,21 @@ func claimedParts(s *dirstate.State, k placement.BlockKey, id placement.NodeID) 
 func TestLeaderKilled(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
-		w.awaitVoters(t, 3)
-		old := w.leader(t, 5*time.Second)
-		w.kill(t, old)
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
+		old := tc.leader(t, 5*time.Second)
+		tc.kill(t, old)
 		start := time.Now()
-		other := w.upNodes()[0].id
-		if r := w.propose(t, other, statetest.Join(other, 1, "after"), 5*time.Second); r != dirstate.OK {
+		other := tc.upNodes()[0].id
+		if r := tc.propose(t, other, statetest.Join(other, 1, "after"), 5*time.Second); r != dirstate.OK {
 			t.Fatalf("got result %v, want OK", r)
 		}
 
 		if took := time.Since(start); took > 2*time.Second {
-			t.Errorf("ownership writes resumed after %v, more than 2 s", took)
+			t.Errorf("writes resumed after %v, more than 2 s", took)
 		}
-		w.start(t, old, joinExisting)
-		w.awaitSameState(t, 10*time.Second)
+		tc.start(t, old, joinExisting)
+		tc.awaitSameState(t, 10*time.Second)
 	})
 }
 
@@ -468,39 +469,39 @@ func TestLeaderKilled(t *testing.T) {
 func TestLeaderDiskHangs(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
-		w.awaitVoters(t, 3)
-		old := w.leader(t, 5*time.Second)
-		w.nodes[old].disk.blockWrites()
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
+		old := tc.leader(t, 5*time.Second)
+		tc.nodes[old].disk.blockWrites()
 		start := time.Now()
 		var other placement.NodeID
-		for _, n := range w.upNodes() {
+		for _, n := range tc.upNodes() {
 			if n.id != old {
 				other = n.id
 			}
 		}
 
 		// Another node takes over. The old leader reports the stall and refuses linearizable reads.
-		if r := w.propose(t, other, statetest.Join(other, 1, "after"), 10*time.Second); r != dirstate.OK {
+		if r := tc.propose(t, other, statetest.Join(other, 1, "after"), 10*time.Second); r != dirstate.OK {
 			t.Fatalf("got result %v, want OK", r)
 		}
 		if took := time.Since(start); took > 5*time.Second {
 			t.Errorf("another leader committed after %v, more than 5 s", took)
 		}
-		if w.node(old).Stalled() == "" {
+		if tc.node(old).Stalled() == "" {
 			t.Error("the old leader does not report a stalled disk")
 		}
 
-		err := w.node(old).ReadLatest(t.Context(), func(*dirstate.State) {})
+		err := tc.node(old).ReadLatest(t.Context(), func(*dirstate.State) {})
 		if !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("a cut-off leader answered a linearizable read: %v", err)
+			t.Errorf("linearizable read on the isolated leader: got %v, want ErrUnavailable", err)
 		}
 
 		// The old leader rejoins once its disk responds.
-		w.nodes[old].disk.unblockWrites()
+		tc.nodes[old].disk.unblockWrites()
 		testutil.EventuallyWithin(t, 10*time.Second, "the old leader to rejoin",
-			func() bool { return w.node(old).Stalled() == "" })
-		w.awaitSameState(t, 10*time.Second)
+			func() bool { return tc.node(old).Stalled() == "" })
+		tc.awaitSameState(t, 10*time.Second)
 	})
 }
 
@@ -509,20 +510,20 @@ func TestLeaderDiskHangs(t *testing.T) {
 func TestFollowerRefusesOneAppend(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
-		w.awaitVoters(t, 3)
-		leader := w.leader(t, 5*time.Second)
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
+		leader := tc.leader(t, 5*time.Second)
 		for round := range 30 {
-			for _, n := range w.upNodes() {
+			for _, n := range tc.upNodes() {
 				if n.id != leader {
 					n.disk.failAppends(1)
 					break
 				}
 			}
 			for i := range 5 {
-				w.propose(t, leader, statetest.Join(statetest.NodeID(50+i), uint64(round+1), "n"), 5*time.Second)
+				tc.propose(t, leader, statetest.Join(statetest.NodeID(50+i), uint64(round+1), "n"), 5*time.Second)
 			}
-			w.awaitSameState(t, 5*time.Second)
+			tc.awaitSameState(t, 5*time.Second)
 		}
 	})
 }
@@ -532,10 +533,10 @@ func TestFollowerRefusesOneAppend(t *testing.T) {
 func TestInterruptedHandOver(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
-		w.awaitVoters(t, 3)
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
 		for round := range 5 {
-			old := w.leader(t, 10*time.Second)
+			old := tc.leader(t, 10*time.Second)
 			var others []placement.NodeID
 			for i := range 3 {
 				if id := statetest.NodeID(i + 1); id != old {
@@ -543,10 +544,10 @@ func TestInterruptedHandOver(t *testing.T) {
 				}
 			}
 
-			w.setBlackhole(old, others[0], true)
-			d := w.node(old)
-			for range 1 + connPool { // use up the stale pooled connections
-				err := d.applyChange(d.current.Load(), w.configChange(placement.HandOver, others[0]), 0)
+			tc.setBlackhole(old, others[0], true)
+			d := tc.node(old)
+			for range 1 + connPoolSize { // use up the stale pooled connections
+				err := d.applyChange(d.current.Load(), tc.configChange(placement.TransferLeadership, others[0]), 0)
 				if err == nil {
 					t.Error("leadership was transferred to an unresponsive node")
 				}
@@ -554,13 +555,13 @@ func TestInterruptedHandOver(t *testing.T) {
 
 			// Commands must resume while the target is still unresponsive.
 			start := time.Now()
-			w.propose(t, others[1], statetest.Join(statetest.NodeID(50), uint64(round+1), "n"), 10*time.Second)
+			tc.propose(t, others[1], statetest.Join(statetest.NodeID(50), uint64(round+1), "n"), 10*time.Second)
 			t.Logf("resumed after %v", time.Since(start))
-			w.setBlackhole(old, others[0], false)
+			tc.setBlackhole(old, others[0], false)
 			testutil.EventuallyWithin(t, 20*time.Second, "the old leader to rejoin",
-				func() bool { return w.node(old).Stalled() == "" })
-			w.propose(t, old, statetest.Join(statetest.NodeID(51), uint64(round+1), "n"), 10*time.Second)
-			w.awaitSameState(t, 10*time.Second)
+				func() bool { return tc.node(old).Stalled() == "" })
+			tc.propose(t, old, statetest.Join(statetest.NodeID(51), uint64(round+1), "n"), 10*time.Second)
+			tc.awaitSameState(t, 10*time.Second)
 		}
 	})
 }
@@ -570,36 +571,41 @@ func TestInterruptedHandOver(t *testing.T) {
 func TestLeadershipFlaps(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
-		w.awaitVoters(t, 3)
-		w.mu.Lock()
-		w.membersDelay = time.Second
-		w.mu.Unlock()
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
+		tc.mu.Lock()
+		tc.membersDelay = time.Second
+		tc.mu.Unlock()
 
 		// Transfer leadership 100 times, faster than the leader can list the members.
 		start, changes := time.Now(), 0
-		for last := w.leader(t, 5*time.Second); changes < 100; changes++ {
-			d := w.node(last)
+		for last := tc.leader(t, 5*time.Second); changes < 100; changes++ {
+			d := tc.node(last)
 			to := statetest.NodeID(1 + changes%3)
 			if to == last {
 				to = statetest.NodeID(1 + (changes+1)%3)
 			}
-			err := d.applyChange(d.current.Load(), w.configChange(placement.HandOver, to), 0)
+			err := d.applyChange(d.current.Load(), tc.configChange(placement.TransferLeadership, to), 0)
 			if err != nil {
 				t.Fatal(err)
 			}
 
 			testutil.EventuallyWithin(t, time.Second, "other leader",
-				func() bool { last = w.leader(t, time.Second); return last == to })
+				func() bool { last = tc.leader(t, time.Second); return last == to })
 		}
 
 		t.Logf("%d leaders in %v", changes, time.Since(start))
-		w.propose(t, statetest.NodeID(1), statetest.Join(statetest.NodeID(50), 1, "n"), 2*time.Second)
-		w.awaitSameState(t, 5*time.Second)
-		leader := w.leader(t, time.Second)
-		for _, n := range w.upNodes() {
+		tc.propose(t, statetest.NodeID(1), statetest.Join(statetest.NodeID(50), 1, "n"), 2*time.Second)
+		tc.awaitSameState(t, 5*time.Second)
+		leader := tc.leader(t, time.Second)
+		for _, n := range tc.upNodes() {
 			if want := map[bool]string{true: "leader", false: "follower"}[n.id == leader]; n.dir.Status().Role != want {
-				t.Errorf("node %s is %s, and %s leads", n.id.Short(), n.dir.Status().Role, leader.Short())
+				t.Errorf(
+					"node %s has the role %s, but the leader is %s",
+					n.id.Short(),
+					n.dir.Status().Role,
+					leader.Short(),
+				)
 			}
 		}
 	})
@@ -609,24 +615,24 @@ func TestLeadershipFlaps(t *testing.T) {
 func TestReturningReplicaCatchesUpPromptly(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
-		w.awaitVoters(t, 3)
-		w.mu.Lock()
-		w.downtime = time.Second // too short to be replaced
-		w.mu.Unlock()
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
+		tc.mu.Lock()
+		tc.downtime = time.Second // too short to be replaced
+		tc.mu.Unlock()
 
-		leader := w.leader(t, 5*time.Second)
+		leader := tc.leader(t, 5*time.Second)
 		offline := statetest.NodeID(1)
 		if offline == leader {
 			offline = statetest.NodeID(2)
 		}
 
 		for _, d := range []time.Duration{3 * time.Second, 15 * time.Second, 5 * time.Minute} {
-			w.kill(t, offline)
+			tc.kill(t, offline)
 			time.Sleep(d)
-			w.propose(t, leader, statetest.Join(statetest.NodeID(50), uint64(d), "n"), 5*time.Second)
-			w.start(t, offline, joinExisting)
-			w.awaitSameState(t, 2*time.Second)
+			tc.propose(t, leader, statetest.Join(statetest.NodeID(50), uint64(d), "n"), 5*time.Second)
+			tc.start(t, offline, joinExisting)
+			tc.awaitSameState(t, 2*time.Second)
 		}
 	})
 }
@@ -635,38 +641,38 @@ func TestReturningReplicaCatchesUpPromptly(t *testing.T) {
 func TestMinorityRefuses(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
-		w.awaitVoters(t, 3)
-		old := w.leader(t, 5*time.Second)
-		for _, n := range w.upNodes() {
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
+		old := tc.leader(t, 5*time.Second)
+		for _, n := range tc.upNodes() {
 			if n.id != old {
-				w.setLinkDown(old, n.id, true)
+				tc.setLinkDown(old, n.id, true)
 			}
 		}
 
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 		defer cancel()
 
-		_, err := w.node(old).Propose(ctx, statetest.Join(old, 9, "minority"))
+		_, err := tc.node(old).Propose(ctx, statetest.Join(old, 9, "minority"))
 		if !errors.Is(err, paging.ErrUnavailable) {
-			t.Fatalf("the minority accepted an ownership change: %v", err)
+			t.Fatalf("proposal in the minority: got %v, want ErrUnavailable", err)
 		}
 
-		err = w.node(old).ReadLatest(t.Context(), func(*dirstate.State) {})
+		err = tc.node(old).ReadLatest(t.Context(), func(*dirstate.State) {})
 		if !errors.Is(err, paging.ErrUnavailable) {
-			t.Fatalf("the minority answered a linearizable read: %v", err)
+			t.Fatalf("linearizable read in the minority: got %v, want ErrUnavailable", err)
 		}
 
 		// After the partition heals, writes succeed and all replicas agree.
 		var other placement.NodeID
-		for _, n := range w.upNodes() {
+		for _, n := range tc.upNodes() {
 			if n.id != old {
 				other = n.id
-				w.setLinkDown(old, n.id, false)
+				tc.setLinkDown(old, n.id, false)
 			}
 		}
-		w.propose(t, other, statetest.Join(other, 9, "majority"), 10*time.Second)
-		w.awaitSameState(t, 10*time.Second)
+		tc.propose(t, other, statetest.Join(other, 9, "majority"), 10*time.Second)
+		tc.awaitSameState(t, 10*time.Second)
 	})
 }
 
@@ -675,33 +681,34 @@ func TestMinorityRefuses(t *testing.T) {
 func TestRetriedCommandsApplyOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
-		w.awaitVoters(t, 3)
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
 		r := rand.New(rand.NewPCG(testutil.Seed(t), 3))
 		id := statetest.NodeID(40)
-		w.propose(t, statetest.NodeID(1), statetest.Join(id, 1, "claimer"), 10*time.Second)
-		o := &owner{id: id, incarnation: 1}
+		tc.propose(t, statetest.NodeID(1), statetest.Join(id, 1, "claimer"), 10*time.Second)
+		o := &claimingNode{id: id, incarnation: 1}
 		want := map[placement.BlockKey]paging.PartSet{}
 		for i := range 500 {
+			// Crash and restart the leader every 60 batches.
 			if i%60 == 30 {
-				victim := w.leader(t, 10*time.Second)
-				w.kill(t, victim)
-				w.leader(t, 10*time.Second)
-				w.start(t, victim, joinExisting)
+				victim := tc.leader(t, 10*time.Second)
+				tc.kill(t, victim)
+				tc.leader(t, 10*time.Second)
+				tc.start(t, victim, joinExisting)
 			}
 
 			k := statetest.RandomKey(r, 50)
 			want[k] = paging.PartsOf(0).Minus(want[k])
-			up := w.upNodes()
+			up := tc.upNodes()
 			c := statetest.ClaimBatch(o.id, o.incarnation, o.sequence+1, dirstate.AppendChange(nil, k, want[k]))
-			if res := w.propose(t, up[r.IntN(len(up))].id, c, 20*time.Second); res != dirstate.OK {
-				t.Fatalf("batch %d: %v", i, res)
+			if res := tc.propose(t, up[r.IntN(len(up))].id, c, 20*time.Second); res != dirstate.OK {
+				t.Fatalf("batch %d: got %v, want OK", i, res)
 			}
 			o.sequence++
 		}
 
-		w.awaitSameState(t, 10*time.Second)
-		w.upNodes()[0].dir.Read(func(s *dirstate.State) {
+		tc.awaitSameState(t, 10*time.Second)
+		tc.upNodes()[0].dir.Read(func(s *dirstate.State) {
 			for k, parts := range want {
 				if got := claimedParts(s, k, id); got != parts {
 					t.Errorf("claim %v: %v, want %v", k, got, parts)
@@ -715,12 +722,12 @@ func TestRetriedCommandsApplyOnce(t *testing.T) {
 func TestLeaderRefusesUnknownCommands(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 1)
-		d := w.node(statetest.NodeID(1))
+		tc := newCluster(t, 1)
+		d := tc.node(statetest.NodeID(1))
 		before := d.current.Load().raft.LastIndex()
-		later := protowire.AppendTag(nil, 99, protowire.BytesType)
-		later = protowire.AppendBytes(later, []byte("of a later version"))
-		if _, err := d.ProposeHere(t.Context(), later); !errors.Is(err, paging.ErrInvalid) {
+		unknownCommand := protowire.AppendTag(nil, 99, protowire.BytesType)
+		unknownCommand = protowire.AppendBytes(unknownCommand, []byte("of a later version"))
+		if _, err := d.ProposeHere(t.Context(), unknownCommand); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("proposed: %v, want %v", err, paging.ErrInvalid)
 		}
 		if last := d.current.Load().raft.LastIndex(); last != before {
@@ -729,8 +736,8 @@ func TestLeaderRefusesUnknownCommands(t *testing.T) {
 	})
 }
 
-// owner is a simulated node's side of the claim protocol.
-type owner struct {
+// claimingNode is a simulated node's side of the claim protocol.
+type claimingNode struct {
 	id          placement.NodeID
 	incarnation uint64
 	sequence    uint64

@@ -18,17 +18,17 @@ import (
 func TestFollowerFarBehindCatchesUp(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
-		w.awaitVoters(t, 3)
-		leader := w.leader(t, 5*time.Second)
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
+		leader := tc.leader(t, 5*time.Second)
 		var offline = statetest.NodeID(1)
 		if offline == leader {
 			offline = statetest.NodeID(2)
 		}
 
-		w.kill(t, offline)
-		w.leader(t, 5*time.Second)
-		w.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "before"), 5*time.Second)
+		tc.kill(t, offline)
+		tc.leader(t, 5*time.Second)
+		tc.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "before"), 5*time.Second)
 
 		// Write more entries than the leader retains, and compact its log.
 		const writers, entries = 64, trailingLogs + 1000
@@ -36,34 +36,34 @@ func TestFollowerFarBehindCatchesUp(t *testing.T) {
 		for i := range writers {
 			done.Go(func() {
 				for n := range entries / writers {
-					w.propose(t, leader, statetest.Join(statetest.NodeID(100+i), uint64(n+1), "n"), 10*time.Second)
+					tc.propose(t, leader, statetest.Join(statetest.NodeID(100+i), uint64(n+1), "n"), 10*time.Second)
 				}
 			})
 		}
 
 		done.Wait()
-		if err := w.node(leader).current.Load().raft.Snapshot().Error(); err != nil {
+		if err := tc.node(leader).current.Load().raft.Snapshot().Error(); err != nil {
 			t.Fatal(err)
 		}
-		if first, err := w.disk(leader).FirstIndex(); err != nil || first < 500 {
+		if first, err := tc.disk(leader).FirstIndex(); err != nil || first < 500 {
 			t.Fatalf("the leader's log starts at %d (%v) and was not compacted", first, err)
 		}
 
-		w.start(t, offline, joinExisting)
-		w.awaitSameState(t, 10*time.Second)
-		snapshots, err := w.disk(offline).snapshots.List()
+		tc.start(t, offline, joinExisting)
+		tc.awaitSameState(t, 10*time.Second)
+		snapshots, err := tc.disk(offline).snapshots.List()
 		if err != nil || len(snapshots) == 0 || snapshots[0].Index < 500 {
 			t.Fatalf("the follower caught up without a snapshot: %+v, %v", snapshots, err)
 		}
 
-		// The node is a voter and forms a quorum with the leader.
-		for _, n := range w.upNodes() {
+		// The follower is still a voter, so it forms a quorum with the leader alone.
+		for _, n := range tc.upNodes() {
 			if n.id != leader && n.id != offline {
-				w.kill(t, n.id)
+				tc.kill(t, n.id)
 			}
 		}
-		w.propose(t, offline, statetest.Join(statetest.NodeID(51), 1, "after"), 10*time.Second)
-		w.awaitSameState(t, 10*time.Second)
+		tc.propose(t, offline, statetest.Join(statetest.NodeID(51), 1, "after"), 10*time.Second)
+		tc.awaitSameState(t, 10*time.Second)
 	})
 }
 
@@ -71,14 +71,14 @@ func TestFollowerFarBehindCatchesUp(t *testing.T) {
 func TestLogIsBoundedInBytes(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 1)
+		tc := newCluster(t, 1)
 		id := statetest.NodeID(1)
-		w.kill(t, id)
-		w.snapshotBytes = 1 << 20
-		w.start(t, id, joinExisting)
-		w.leader(t, 10*time.Second)
-		o := &owner{id: id, incarnation: 1}
-		w.propose(t, id, statetest.Join(id, 1, "n"), 5*time.Second)
+		tc.kill(t, id)
+		tc.snapshotBytes = 1 << 20
+		tc.start(t, id, joinExisting)
+		tc.leader(t, 10*time.Second)
+		o := &claimingNode{id: id, incarnation: 1}
+		tc.propose(t, id, statetest.Join(id, 1, "n"), 5*time.Second)
 		const entries = 60 // of 96 KiB
 		for i := range entries {
 			var changes []byte
@@ -87,11 +87,11 @@ func TestLogIsBoundedInBytes(t *testing.T) {
 					paging.PartsOf(0))
 			}
 			o.sequence++
-			w.propose(t, id, statetest.ClaimBatch(o.id, o.incarnation, o.sequence, changes), 5*time.Second)
+			tc.propose(t, id, statetest.ClaimBatch(o.id, o.incarnation, o.sequence, changes), 5*time.Second)
 		}
 
 		// The log shrinks to the limit.
-		log := w.nodes[id].disk
+		log := tc.nodes[id].disk
 		testutil.EventuallyWithin(t, 3*snapshotCheckInterval, "shorter log", func() bool {
 			first, err := log.FirstIndex()
 			if err != nil {
@@ -110,10 +110,10 @@ func TestLogIsBoundedInBytes(t *testing.T) {
 		})
 
 		// The compaction loses no claim.
-		w.kill(t, id)
-		w.start(t, id, joinExisting)
+		tc.kill(t, id)
+		tc.start(t, id, joinExisting)
 		testutil.EventuallyWithin(t, 10*time.Second, "all claims after a restart", func() (all bool) {
-			w.node(id).Read(func(s *dirstate.State) { all = s.Claims() == entries*dirstate.MaxBatchChanges })
+			tc.node(id).Read(func(s *dirstate.State) { all = s.Claims() == entries*dirstate.MaxBatchChanges })
 			return all
 		})
 	})

@@ -55,14 +55,14 @@ type Config struct {
 	StallTimeout time.Duration
 	// OpenTimeout limits opening the log and loading the last snapshot. The default is 1 minute.
 	OpenTimeout time.Duration
-	// ReplaceAfter is how long a voter must be unreachable before it is replaced. The default is 10
-	// s.
+	// ReplaceAfter is how long a voter must be unreachable before it is replaced. The default is
+	// 10 s.
 	ReplaceAfter time.Duration
 
 	Logger *slog.Logger // nil disables logging
 
 	// For tests.
-	snapshotBytes int64 // overrides the constant
+	snapshotBytes int64 // overrides the snapshotBytes constant
 }
 
 // DefaultElectionTimeout suits nodes in one data centre.
@@ -71,6 +71,7 @@ const DefaultElectionTimeout = 250 * time.Millisecond
 // DefaultMaxClaims is the default claim budget, which takes about 800 MiB.
 const DefaultMaxClaims = 16 << 20
 
+// withDefaults validates c and fills in the defaults.
 func (c Config) withDefaults() (Config, error) {
 	var problems []error
 	if c.ID == (placement.NodeID{}) {
@@ -119,7 +120,7 @@ const (
 	maxAppendEntries      = 512
 	rpcsInFlight          = 1
 	rpcTimeout            = 5 * time.Second
-	connPool              = 2
+	connPoolSize          = 2
 	trailingLogs          = 4096
 	snapshotEntries       = 16384
 	snapshotCheckInterval = 5 * time.Second
@@ -131,6 +132,7 @@ const (
 	commitTimeout = 10 * time.Millisecond
 )
 
+// raft returns the hashicorp/raft configuration of replica self.
 func (c *Config) raft(self replicaID) *raft.Config {
 	rc := raft.DefaultConfig()
 	rc.LocalID = self.raftID()

@@ -18,16 +18,17 @@ import (
 
 // Checksums cannot detect an entry that changed in memory or in transit, or a bug in the state
 // machine. So the leader marks some of its ticks, each replica hashes its state at those entries in
-// the background, and then compares the result with the voters'.
+// the background, and then compares that hash, its digest, with the voters' digests. A tick is an
+// empty command that the leader commits every second.
 const (
 	minDigestInterval = 5 * time.Second
 	maxDigestInterval = 10 * time.Minute
-	digestCostFactor  = 100 // in between, digests take 1% of one CPU
+	digestCostFactor  = 100 // between those limits, digests take 1% of one CPU
 	compareInterval   = time.Second
 	retainedDigests   = 4 // replicas finish at different times
 )
 
-// ReplicaStatus is what replicas tell each other about themselves.
+// ReplicaStatus is the status that a replica reports to other replicas.
 type ReplicaStatus = kvtierv1.GetReplicaStatusResponse
 
 // checkpoint is a state whose digest is to be computed.
@@ -60,7 +61,7 @@ func (d *Directory) digestInterval() time.Duration {
 	return min(max(minDigestInterval, digestCostFactor*time.Duration(d.digestCost.Load())), maxDigestInterval)
 }
 
-// ReplicaStatus describes this replica to another. With confirmQuorum, a leader first commits an
+// ReplicaStatus returns this replica's status. With confirmQuorum, a leader first commits an
 // entry and, if that succeeds, sets the confirmed index.
 func (d *Directory) ReplicaStatus(ctx context.Context, confirmQuorum bool) *ReplicaStatus {
 	r := d.current.Load()
@@ -78,6 +79,9 @@ func (d *Directory) ReplicaStatus(ctx context.Context, confirmQuorum bool) *Repl
 	}
 	return status
 }
+
+// Values for the confirmQuorum parameter of pollReplicas.
+const withQuorumCheck, statusOnly = true, false
 
 // pollReplicas asks the selected live nodes for their status in parallel, and returns the responses
 // that arrive in time.
@@ -149,7 +153,7 @@ func (d *Directory) compareDigests() (verified uint64) {
 	}
 
 	own := r.fsm.digests.all()
-	statuses := d.pollReplicas(d.ctx, isVoter, false, d.cfg.StallTimeout)
+	statuses := d.pollReplicas(d.ctx, isVoter, statusOnly, d.cfg.StallTimeout)
 	statuses[d.cfg.ID] = &ReplicaStatus{Instance: r.id.instance, Digests: own}
 	byVoter := map[placement.NodeID][]*kvtierv1.StateDigest{}
 	for _, voter := range voters {
@@ -158,7 +162,7 @@ func (d *Directory) compareDigests() (verified uint64) {
 		}
 	}
 
-	result := judgeDigests(own, byVoter, len(voters))
+	result := compareWithVoters(own, byVoter, len(voters))
 	if r != d.current.Load() {
 		return 0
 	}
@@ -182,6 +186,7 @@ func (d *Directory) compareDigests() (verified uint64) {
 	return 0
 }
 
+// nodeNames returns the sorted, comma-separated display names of nodes.
 func (d *Directory) nodeNames(nodes []placement.NodeID) string {
 	var names []string
 	for _, node := range nodes {
@@ -201,15 +206,16 @@ const (
 	disputed                 // a voter differs, but there is no majority
 )
 
+// comparison is a verdict, the log index at which it was reached, and the voters that differ there.
 type comparison struct {
 	verdict   verdict
 	index     uint64
 	differing []placement.NodeID
 }
 
-// judgeDigests compares a replica's digests with those of the voters that responded, which include
-// the replica itself if it votes. The latest index with a majority decides.
-func judgeDigests(
+// compareWithVoters compares a replica's digests with those of the voters that responded, which
+// include the replica itself if it votes. The latest index with a majority decides.
+func compareWithVoters(
 	own []*kvtierv1.StateDigest,
 	byVoter map[placement.NodeID][]*kvtierv1.StateDigest,
 	voters int,

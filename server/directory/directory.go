@@ -19,6 +19,11 @@ import (
 )
 
 // Directory is the local replica of the cluster directory. It is safe for concurrent use.
+//
+// It outlives the Raft instance that it runs (see replica), which is replaced after a disk failure
+// or when its data is damaged. Three goroutines run until Close: watchdogLoop isolates and restarts
+// Raft, leaderLoop manages the voters, and digestLoop compares this replica with the others. An
+// isolated replica neither sends nor answers Raft messages, but still serves Read.
 type Directory struct {
 	cfg    Config
 	log    *slog.Logger
@@ -27,7 +32,7 @@ type Directory struct {
 	loops  sync.WaitGroup
 
 	// One permit per goroutine that is waiting for Raft.
-	slots chan struct{}
+	raftCallPermits chan struct{}
 
 	// Each tenant's share of the proposals that start here, and of those that this node commits.
 	nodeGate, leaderGate proposalGate
@@ -60,7 +65,12 @@ func Open(cfg Config) (*Directory, error) {
 		return nil, err
 	}
 
-	d := &Directory{cfg: cfg, log: cfg.Logger, slots: make(chan struct{}, maxProposals), feed: newSessionFeed()}
+	d := &Directory{
+		cfg:             cfg,
+		log:             cfg.Logger,
+		raftCallPermits: make(chan struct{}, maxProposals),
+		feed:            newSessionFeed(),
+	}
 	d.nodeGate.contendedLimit = contendedOnNode
 	d.leaderGate.contendedLimit = contendedOnLeader
 	d.checkpoints = make(chan checkpoint, 1)
@@ -223,7 +233,7 @@ func (d *Directory) LastContact(node placement.NodeID) (last time.Time) {
 // NoQuorum describes the missing voters and the remedy if there is no leader and too few voters are
 // alive to elect one. Otherwise it returns "".
 func (d *Directory) NoQuorum() string {
-	if _, led := d.Leader(); led {
+	if _, hasLeader := d.Leader(); hasLeader {
 		return ""
 	}
 
@@ -232,7 +242,7 @@ func (d *Directory) NoQuorum() string {
 		seen[m.ID] = m.Seen
 	}
 
-	voters, gone := 0, []string{}
+	voters, unreachable := 0, []string{}
 	servers, _ := d.current.Load().configuration()
 	for _, s := range servers {
 		if !s.voter {
@@ -241,21 +251,21 @@ func (d *Directory) NoQuorum() string {
 
 		voters++
 		if !seen[s.node] && s.node != d.cfg.ID {
-			gone = append(gone, d.NodeName(s.node))
+			unreachable = append(unreachable, d.NodeName(s.node))
 		}
 	}
 
-	if 2*len(gone) < voters || len(gone) == 0 {
+	if 2*len(unreachable) < voters || len(unreachable) == 0 {
 		return ""
 	}
 
-	slices.Sort(gone)
+	slices.Sort(unreachable)
 	return fmt.Sprintf(
 		"no quorum: %d of %d voters are unreachable: %s; "+
 			"start them or, if they are permanently lost, %s",
-		len(gone),
+		len(unreachable),
 		voters,
-		strings.Join(gone, ", "),
+		strings.Join(unreachable, ", "),
 		RecoveryAdvice,
 	)
 }

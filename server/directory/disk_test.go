@@ -147,7 +147,7 @@ func (s *testDisk) failRead(n int) {
 	s.readsUntilFailure = n
 }
 
-// unreadableSnapshots are snapshots that are written and cannot be opened.
+// unreadableSnapshots is a snapshot store that accepts writes but fails every Open.
 type unreadableSnapshots struct{ raft.SnapshotStore }
 
 func (unreadableSnapshots) Open(string) (*raft.SnapshotMeta, io.ReadCloser, error) {

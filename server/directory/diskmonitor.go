@@ -27,64 +27,66 @@ type diskMonitor struct {
 
 	appended atomic.Bool // at least one append has succeeded
 
-	mu    sync.Mutex
-	next  uint64
-	since map[uint64]time.Time // start times of running calls
+	mu         sync.Mutex
+	nextCallID uint64
+	startTimes map[uint64]time.Time // of running calls, by call ID
 }
 
 func newDiskMonitor(onFailure func(error)) *diskMonitor {
-	return &diskMonitor{onFailure: onFailure, since: map[uint64]time.Time{}}
+	return &diskMonitor{onFailure: onFailure, startTimes: map[uint64]time.Time{}}
 }
 
 // failure returns the first error, if any.
-func (w *diskMonitor) failure() error {
-	if err := w.err.Load(); err != nil {
+func (m *diskMonitor) failure() error {
+	if err := m.err.Load(); err != nil {
 		return *err
 	}
 	return nil
 }
 
-func (w *diskMonitor) fail(err error) error {
-	w.once.Do(func() {
+// fail records err if it is the first failure, and returns the first failure.
+func (m *diskMonitor) fail(err error) error {
+	m.once.Do(func() {
 		err = fmt.Errorf("directory log I/O failed: %w: %w", err, paging.ErrIO)
-		w.onFailure(err)
-		w.err.Store(&err)
+		m.onFailure(err)
+		m.err.Store(&err)
 	})
-	return w.failure()
+	return m.failure()
 }
 
 // write runs a write, unless an earlier call has failed.
-func (w *diskMonitor) write(do func() error) error {
-	if err := w.failure(); err != nil {
+func (m *diskMonitor) write(do func() error) error {
+	if err := m.failure(); err != nil {
 		return err
 	}
-	defer w.begin()()
+	defer m.trackCall()()
 	if err := do(); err != nil {
-		return w.fail(err)
+		return m.fail(err)
 	}
 	return nil
 }
 
-func (w *diskMonitor) begin() (end func()) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	id := w.next
-	w.next++
-	w.since[id] = time.Now()
+// trackCall records the start of a storage call. The caller calls end when it returns.
+func (m *diskMonitor) trackCall() (end func()) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	id := m.nextCallID
+	m.nextCallID++
+	m.startTimes[id] = time.Now()
 	return func() {
-		w.mu.Lock()
-		defer w.mu.Unlock()
-		delete(w.since, id)
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		delete(m.startTimes, id)
 	}
 }
 
-// oldest returns the age of the oldest running call, or 0.
-func (w *diskMonitor) oldest() time.Duration {
-	w.mu.Lock()
-	defer w.mu.Unlock()
+// longestRunningCall returns the age of the oldest running call, or 0.
+func (m *diskMonitor) longestRunningCall() time.Duration {
+	m.mu.Lock()
+	defer m.mu.Unlock()
 	var longest time.Duration
-	for _, since := range w.since {
-		longest = max(longest, time.Since(since))
+	for _, start := range m.startTimes {
+		longest = max(longest, time.Since(start))
 	}
 	return longest
 }

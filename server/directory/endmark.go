@@ -38,6 +38,7 @@ type markedLog struct {
 
 func endMarkPath(dir string) string { return filepath.Join(dir, logDir, endMarkFile) }
 
+// encodeEndMark returns the contents of the end mark file: index followed by its checksum.
 func encodeEndMark(index uint64) []byte {
 	b := binary.LittleEndian.AppendUint64(make([]byte, 0, endMarkBytes), index)
 	return binary.LittleEndian.AppendUint64(b, xxh3.Hash(b))
@@ -47,6 +48,7 @@ func createEndMark(dir string) error {
 	return atomicfile.WriteBytes(endMarkPath(dir), encodeEndMark(0), true)
 }
 
+// readEndMark returns the index in the end mark, or paging.ErrCorrupt.
 func readEndMark(dir string) (uint64, error) {
 	b, err := os.ReadFile(endMarkPath(dir))
 	if err != nil {
@@ -58,7 +60,7 @@ func readEndMark(dir string) (uint64, error) {
 	return binary.LittleEndian.Uint64(b), nil
 }
 
-// openMarkedLog takes ownership of log, unless it fails.
+// openMarkedLog adds the end mark in dir to log. On success, the result owns log.
 func openMarkedLog(dir string, log *wal.WAL) (*markedLog, error) {
 	end, err := readEndMark(dir)
 	if err != nil {
@@ -107,6 +109,7 @@ func (l *markedLog) lowerEnd(low, high uint64) error {
 	return l.file.Sync()
 }
 
+// setEndLocked overwrites the mark without syncing it.
 func (l *markedLog) setEndLocked(index uint64) error {
 	l.end = index
 	_, err := l.file.WriteAt(encodeEndMark(index), 0)

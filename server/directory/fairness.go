@@ -25,16 +25,18 @@ const (
 	tenantIdleTimeout = 10 * time.Second
 )
 
-// proposalGate limits each tenant's concurrent proposals. A tenant that has the log to itself may
-// use all of maxTenantProposals. It is safe for concurrent use.
+// proposalGate limits each tenant's concurrent proposals, so that a busy tenant cannot delay the
+// others. While only one tenant is active, it may use all of maxTenantProposals. It is safe for
+// concurrent use.
 type proposalGate struct {
-	contendedLimit int
+	contendedLimit int // proposals per tenant while several tenants are active
 
 	mu        sync.Mutex
 	tenants   map[string]*tenantProposals
 	nextSweep time.Time
 }
 
+// tenantProposals holds one tenant's running and waiting proposals.
 type tenantProposals struct {
 	inFlight int
 	waiters  []chan struct{} // first in, first out; closed on admission
@@ -92,6 +94,8 @@ func (g *proposalGate) enter(ctx context.Context, tenant string) (leave func(), 
 	return nil, fmt.Errorf("tenant %q has too many directory changes pending: %w", tenant, paging.ErrUnavailable)
 }
 
+// tenantLocked returns a tenant's entry and marks it as active. At most once a second, it also
+// removes idle tenants.
 func (g *proposalGate) tenantLocked(name string, now time.Time) *tenantProposals {
 	if now.After(g.nextSweep) {
 		g.nextSweep = now.Add(time.Second)
@@ -112,6 +116,7 @@ func (g *proposalGate) tenantLocked(name string, now time.Time) *tenantProposals
 	return g.tenants[name]
 }
 
+// admitLocked admits a tenant's waiters in order, up to its current limit.
 func (g *proposalGate) admitLocked(t *tenantProposals) {
 	limit := maxTenantProposals
 	if n := len(g.tenants); n > 1 {

@@ -18,7 +18,7 @@ func TestProposalGate(t *testing.T) {
 		g := &proposalGate{contendedLimit: contendedOnNode}
 
 		// flood makes many proposals that take a second each, and returns how many start at once.
-		flood := func(during func()) int64 {
+		flood := func(whileFlooding func()) int64 {
 			var started atomic.Int64
 			var calls sync.WaitGroup
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second/2)
@@ -36,11 +36,11 @@ func TestProposalGate(t *testing.T) {
 				})
 			}
 			synctest.Wait()
-			during()
+			whileFlooding()
 			calls.Wait()
 			return started.Load()
 		}
-		proposeAtOnce := func() {
+		checkOtherTenantNotDelayed := func() {
 			start := time.Now()
 			leave, err := g.enter(t.Context(), "other")
 			if err != nil || time.Since(start) > 0 {
@@ -49,10 +49,11 @@ func TestProposalGate(t *testing.T) {
 			leave()
 		}
 
-		if got := flood(proposeAtOnce); got != maxTenantProposals {
+		// The first flood starts before the other tenant appears, so only the second is throttled.
+		if got := flood(checkOtherTenantNotDelayed); got != maxTenantProposals {
 			t.Errorf("a sole tenant had %d proposals in flight, want %d", got, maxTenantProposals)
 		}
-		if got := flood(proposeAtOnce); got != contendedOnNode {
+		if got := flood(checkOtherTenantNotDelayed); got != contendedOnNode {
 			t.Errorf("a competing tenant had %d proposals in flight, want %d", got, contendedOnNode)
 		}
 		time.Sleep(2 * tenantIdleTimeout)

@@ -19,10 +19,11 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// repairAndAwaitRejoin repairs a node's disk and waits until the node has caught up.
-func (w *network) repairAndAwaitRejoin(t *testing.T, id placement.NodeID, repair func()) {
+// repairAndAwaitRejoin waits until a node reports a disk failure, calls repair, and waits until the
+// node has caught up.
+func (tc *testCluster) repairAndAwaitRejoin(t *testing.T, id placement.NodeID, repair func()) {
 	t.Helper()
-	d := w.node(id)
+	d := tc.node(id)
 	testutil.EventuallyWithin(t, 10*time.Second, "the disk failure to be reported",
 		func() bool { return d.Stalled() != "" })
 	if !strings.Contains(d.Stalled(), "disk") {
@@ -35,7 +36,7 @@ func (w *network) repairAndAwaitRejoin(t *testing.T, id placement.NodeID, repair
 
 	repair()
 	testutil.EventuallyWithin(t, 10*time.Second, "the replica to rejoin", func() bool { return d.Stalled() == "" })
-	w.awaitSameState(t, 10*time.Second)
+	tc.awaitSameState(t, 10*time.Second)
 }
 
 // A follower that cannot save a new term isolates itself, keeps serving reads, and rejoins when its
@@ -43,23 +44,29 @@ func (w *network) repairAndAwaitRejoin(t *testing.T, id placement.NodeID, repair
 func TestFollowerCannotSaveItsTerm(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
-		w.awaitVoters(t, 3)
-		old := w.leader(t, 5*time.Second)
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
+		old := tc.leader(t, 5*time.Second)
 		var others []placement.NodeID
-		for _, n := range w.upNodes() {
+		for _, n := range tc.upNodes() {
 			if n.id != old {
 				others = append(others, n.id)
 			}
 		}
 
-		w.disk(others[0]).setBroken(syscall.EROFS)
-		err := w.node(old).applyChange(w.node(old).current.Load(), w.configChange(placement.HandOver, others[1]), 0)
+		tc.disk(others[0]).setBroken(syscall.EROFS)
+		err := tc.node(
+			old,
+		).applyChange(
+			tc.node(old).current.Load(),
+			tc.configChange(placement.TransferLeadership, others[1]),
+			0,
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
-		w.propose(t, others[1], statetest.Join(statetest.NodeID(50), 1, "after"), 5*time.Second)
-		w.repairAndAwaitRejoin(t, others[0], func() { w.disk(others[0]).setBroken(nil) })
+		tc.propose(t, others[1], statetest.Join(statetest.NodeID(50), 1, "after"), 5*time.Second)
+		tc.repairAndAwaitRejoin(t, others[0], func() { tc.disk(others[0]).setBroken(nil) })
 	})
 }
 
@@ -68,21 +75,21 @@ func TestLeaderDiskFails(t *testing.T) {
 	t.Parallel()
 	for _, fault := range []error{syscall.ENOSPC, syscall.EIO} {
 		synctest.Test(t, func(t *testing.T) {
-			w := newCluster(t, 3)
-			w.awaitVoters(t, 3)
-			old := w.leader(t, 5*time.Second)
-			w.disk(old).setBroken(fault)
+			tc := newCluster(t, 3)
+			tc.awaitVoters(t, 3)
+			old := tc.leader(t, 5*time.Second)
+			tc.disk(old).setBroken(fault)
 			start := time.Now()
-			w.propose(t, nodeAfter(old), statetest.Join(statetest.NodeID(50), 1, "after"),
+			tc.propose(t, nodeAfter(old), statetest.Join(statetest.NodeID(50), 1, "after"),
 				10*time.Second)
 			if took := time.Since(start); took > 2*time.Second {
 				t.Errorf("%v: committed after %v, more than 2 s", fault, took)
 			}
 
-			if current := w.leader(t, time.Second); current == old {
-				t.Errorf("%v: the node with the broken disk leads", fault)
+			if current := tc.leader(t, time.Second); current == old {
+				t.Errorf("%v: the node with the broken disk is still the leader", fault)
 			}
-			w.repairAndAwaitRejoin(t, old, func() { w.disk(old).setBroken(nil) })
+			tc.repairAndAwaitRejoin(t, old, func() { tc.disk(old).setBroken(nil) })
 		})
 	}
 }
@@ -91,15 +98,15 @@ func TestLeaderDiskFails(t *testing.T) {
 func TestLeaderRefusesOneAppend(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
-		w.awaitVoters(t, 3)
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
 		for round := range 20 {
-			leader := w.leader(t, 10*time.Second)
-			w.disk(leader).failAppends(1)
-			w.propose(t, leader, statetest.Join(statetest.NodeID(50), uint64(round+1), "n"), 10*time.Second)
+			leader := tc.leader(t, 10*time.Second)
+			tc.disk(leader).failAppends(1)
+			tc.propose(t, leader, statetest.Join(statetest.NodeID(50), uint64(round+1), "n"), 10*time.Second)
 			testutil.EventuallyWithin(t, 10*time.Second, "the replica to rejoin",
-				func() bool { return w.node(leader).Stalled() == "" })
-			w.awaitSameState(t, 10*time.Second)
+				func() bool { return tc.node(leader).Stalled() == "" })
+			tc.awaitSameState(t, 10*time.Second)
 		}
 	})
 }
@@ -108,25 +115,25 @@ func TestLeaderRefusesOneAppend(t *testing.T) {
 func TestEntryCannotBeRead(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
-		w.awaitVoters(t, 3)
-		leader := w.leader(t, 5*time.Second)
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
+		leader := tc.leader(t, 5*time.Second)
 		id := nodeAfter(leader)
 		for i := range 50 {
-			w.propose(t, leader, statetest.Join(statetest.NodeID(50+i), 1, "n"), 5*time.Second)
+			tc.propose(t, leader, statetest.Join(statetest.NodeID(50+i), 1, "n"), 5*time.Second)
 		}
 
-		w.awaitSameState(t, 5*time.Second)
-		w.kill(t, id)
-		last, err := w.disk(id).LastIndex()
+		tc.awaitSameState(t, 5*time.Second)
+		tc.kill(t, id)
+		last, err := tc.disk(id).LastIndex()
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		w.disk(id).failRead(1 + int(last) + 20) // skip Raft's startup reads
-		w.start(t, id, joinExisting)
-		w.repairAndAwaitRejoin(t, id, func() {
-			w.node(id).Read(func(s *dirstate.State) {
+		tc.disk(id).failRead(1 + int(last) + 20) // skip Raft's startup reads
+		tc.start(t, id, joinExisting)
+		tc.repairAndAwaitRejoin(t, id, func() {
+			tc.node(id).Read(func(s *dirstate.State) {
 				if len(s.Nodes()) > 20 {
 					t.Errorf("%d nodes are known: entries after the unreadable one were applied", len(s.Nodes()))
 				}
@@ -139,10 +146,10 @@ func TestEntryCannotBeRead(t *testing.T) {
 func TestStartOnABrokenDisk(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 1)
+		tc := newCluster(t, 1)
 		id := statetest.NodeID(1)
-		w.kill(t, id)
-		n := w.nodes[id]
+		tc.kill(t, id)
+		n := tc.nodes[id]
 		for what, fault := range map[string]func(){
 			"no writes": func() { n.disk.setBroken(syscall.EROFS) },
 			"no reads":  func() { n.disk.failRead(3) },
@@ -157,13 +164,13 @@ func TestStartOnABrokenDisk(t *testing.T) {
 				},
 			)
 			if err == nil {
-				t.Errorf("%s: opened, closed with %v", what, d.Close())
+				t.Errorf("%s: Open succeeded, want an error; Close returned %v", what, d.Close())
 			} else if !strings.Contains(err.Error(), "restart the node") {
 				t.Errorf("%s: %q does not say what to do", what, err)
 			}
 
 			if what == "no writes" && !errors.Is(err, syscall.EROFS) {
-				t.Errorf("%s: %v", what, err)
+				t.Errorf("%s: got %v, want EROFS", what, err)
 			}
 			n.disk.setBroken(nil)
 		}
@@ -175,9 +182,9 @@ func TestStartOnABrokenDisk(t *testing.T) {
 func TestRealLogAfterAFailedWrite(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 1)
+		tc := newCluster(t, 1)
 		id := statetest.NodeID(1)
-		w.kill(t, id)
+		tc.kill(t, id)
 		files := &fakePageCache{files: map[string]*cachedFile{}}
 		open := func(dir string) *Directory {
 			t.Helper()
@@ -185,7 +192,7 @@ func TestRealLogAfterAFailedWrite(t *testing.T) {
 				Config{
 					ID:         id,
 					Dir:        dir,
-					Peers:      w.nodes[id],
+					Peers:      tc.nodes[id],
 					Bootstrap:  true,
 					OpenStores: func(dir string) (*Stores, error) { return openStoresOn(files, dir) },
 				},
@@ -239,26 +246,26 @@ func TestRealLogAfterAFailedWrite(t *testing.T) {
 func TestReadsAreMonotonicAcrossRaftRestart(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
-		w.awaitVoters(t, 3)
-		leader := w.leader(t, 5*time.Second)
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
+		leader := tc.leader(t, 5*time.Second)
 		id := nodeAfter(leader)
-		w.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "before"), 5*time.Second)
-		w.awaitSameState(t, 5*time.Second)
-		d := w.node(id)
-		knows := func(want placement.NodeID) (known bool) {
+		tc.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "before"), 5*time.Second)
+		tc.awaitSameState(t, 5*time.Second)
+		d := tc.node(id)
+		hasNodeRecord := func(want placement.NodeID) (known bool) {
 			d.Read(func(s *dirstate.State) { _, known = s.Node(want) })
 			return known
 		}
 
 		// A failed append makes the follower restart Raft.
 		first := d.current.Load()
-		w.disk(id).failAppends(1)
+		tc.disk(id).failAppends(1)
 		testutil.EventuallyWithin(t, 5*time.Second, "broken disk", func() bool { return d.Stalled() != "" })
-		w.setRaftBlocked(id, true) // keep the new instance from learning the commit index
+		tc.setRaftBlocked(id, true) // keep the new instance from learning the commit index
 		testutil.EventuallyWithin(t, 5*time.Second, "Raft to restart", func() bool { return d.current.Load() != first })
 		for range 100 {
-			if !knows(statetest.NodeID(50)) {
+			if !hasNodeRecord(statetest.NodeID(50)) {
 				t.Fatal("Read went back to an older state")
 			}
 			time.Sleep(10 * time.Millisecond)
@@ -269,12 +276,12 @@ func TestReadsAreMonotonicAcrossRaftRestart(t *testing.T) {
 		}
 
 		// Once it can reach the leader, it switches to the new state.
-		w.setRaftBlocked(id, false)
-		w.propose(t, w.leader(t, 10*time.Second), statetest.Join(statetest.NodeID(51), 1, "after"), 10*time.Second)
+		tc.setRaftBlocked(id, false)
+		tc.propose(t, tc.leader(t, 10*time.Second), statetest.Join(statetest.NodeID(51), 1, "after"), 10*time.Second)
 		testutil.EventuallyWithin(t, 10*time.Second, "the later state",
-			func() bool { return knows(statetest.NodeID(51)) })
+			func() bool { return hasNodeRecord(statetest.NodeID(51)) })
 		if _, all, err := d.SessionFeed().Next(t.Context()); err != nil || !all {
-			t.Errorf("feed reported all = %v, %v", all, err)
+			t.Errorf("the feed reported all = %v, %v; want true", all, err)
 		}
 	})
 }
@@ -283,11 +290,11 @@ func TestReadsAreMonotonicAcrossRaftRestart(t *testing.T) {
 func TestDiskThatOnlyRefusesAppends(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 1)
+		tc := newCluster(t, 1)
 		id := statetest.NodeID(1)
-		d := w.node(id)
+		d := tc.node(id)
 		replicas := map[*replica]bool{}
-		w.disk(id).failAppends(1 << 30)
+		tc.disk(id).failAppends(1 << 30)
 		for range 1200 {
 			replicas[d.current.Load()] = true
 			time.Sleep(100 * time.Millisecond)
@@ -296,8 +303,8 @@ func TestDiskThatOnlyRefusesAppends(t *testing.T) {
 		if len(replicas) < 5 || len(replicas) > 10 {
 			t.Errorf("the log was opened %d times in 2 minutes, want 5 to 10", len(replicas))
 		}
-		w.disk(id).failAppends(0)
-		w.propose(t, id, statetest.Join(statetest.NodeID(50), 1, "after"), maxReopenDelay+5*time.Second)
+		tc.disk(id).failAppends(0)
+		tc.propose(t, id, statetest.Join(statetest.NodeID(50), 1, "after"), maxReopenDelay+5*time.Second)
 	})
 }
 
@@ -305,10 +312,10 @@ func TestDiskThatOnlyRefusesAppends(t *testing.T) {
 func TestFailedLogReopenIsRetried(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
-		w.awaitVoters(t, 3)
-		leader := w.leader(t, 5*time.Second)
-		disk := w.disk(leader)
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
+		leader := tc.leader(t, 5*time.Second)
+		disk := tc.disk(leader)
 		disk.mu.Lock()
 		disk.failOpens = 10
 		disk.mu.Unlock()
@@ -317,10 +324,10 @@ func TestFailedLogReopenIsRetried(t *testing.T) {
 		time.Sleep(3 * time.Second)
 		disk.unblockWrites()
 		time.Sleep(3 * time.Second)
-		if reason := w.node(leader).Stalled(); !strings.Contains(reason, "open refused by the test") {
+		if reason := tc.node(leader).Stalled(); !strings.Contains(reason, "open refused by the test") {
 			t.Errorf("Stalled() = %q, want the open error", reason)
 		}
-		w.repairAndAwaitRejoin(t, leader, func() { time.Sleep(5 * time.Second) })
+		tc.repairAndAwaitRejoin(t, leader, func() { time.Sleep(5 * time.Second) })
 	})
 }
 
@@ -328,38 +335,38 @@ func TestFailedLogReopenIsRetried(t *testing.T) {
 func TestRestoredSnapshotCannotBeRead(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
-		w.awaitVoters(t, 3)
-		leader := w.leader(t, 5*time.Second)
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
+		leader := tc.leader(t, 5*time.Second)
 		var saved bytes.Buffer
-		if err := w.node(leader).SaveSnapshot(t.Context(), &saved); err != nil {
+		if err := tc.node(leader).SaveSnapshot(t.Context(), &saved); err != nil {
 			t.Fatal(err)
 		}
 
 		// Restart the node with a snapshot store that cannot be read, and make it the leader again.
-		w.kill(t, leader)
-		disk := w.disk(leader)
+		tc.kill(t, leader)
+		disk := tc.disk(leader)
 		healthy := disk.snapshots
 		disk.snapshots = unreadableSnapshots{healthy}
-		w.start(t, leader, joinExisting)
-		w.awaitSameState(t, 10*time.Second)
-		to := w.configChange(placement.HandOver, leader)
-		if current := w.node(w.leader(t, 5*time.Second)); current != w.node(leader) {
+		tc.start(t, leader, joinExisting)
+		tc.awaitSameState(t, 10*time.Second)
+		to := tc.configChange(placement.TransferLeadership, leader)
+		if current := tc.node(tc.leader(t, 5*time.Second)); current != tc.node(leader) {
 			testutil.EventuallyWithin(t, 10*time.Second, "the handover to the node with the bad disk",
 				func() bool { return current.applyChange(current.current.Load(), to, 0) == nil })
 		}
 
 		testutil.EventuallyWithin(t, 5*time.Second, "the node to become leader",
-			func() bool { return w.leader(t, 5*time.Second) == leader })
+			func() bool { return tc.leader(t, 5*time.Second) == leader })
 
 		// The restore fails, another node takes over, and the node rejoins after a repair.
-		if err := w.node(leader).RestoreSnapshot(t.Context(), &saved); !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("restore: %v", err)
+		if err := tc.node(leader).RestoreSnapshot(t.Context(), &saved); !errors.Is(err, paging.ErrUnavailable) {
+			t.Errorf("RestoreSnapshot: got %v, want ErrUnavailable", err)
 		}
 
-		w.propose(t, nodeAfter(leader), statetest.Join(statetest.NodeID(50), 1, "after"),
+		tc.propose(t, nodeAfter(leader), statetest.Join(statetest.NodeID(50), 1, "after"),
 			5*time.Second)
-		w.repairAndAwaitRejoin(t, leader, func() {
+		tc.repairAndAwaitRejoin(t, leader, func() {
 			disk.mu.Lock()
 			defer disk.mu.Unlock()
 			disk.snapshots = healthy
@@ -371,17 +378,17 @@ func TestRestoredSnapshotCannotBeRead(t *testing.T) {
 func TestReadLatestHonorsDeadline(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 1)
-		w.disk(statetest.NodeID(1)).blockWrites()
-		defer w.disk(statetest.NodeID(1)).unblockWrites()
+		tc := newCluster(t, 1)
+		tc.disk(statetest.NodeID(1)).blockWrites()
+		defer tc.disk(statetest.NodeID(1)).unblockWrites()
 
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 
 		start := time.Now()
-		err := w.node(statetest.NodeID(1)).ReadLatest(ctx, func(*dirstate.State) {})
+		err := tc.node(statetest.NodeID(1)).ReadLatest(ctx, func(*dirstate.State) {})
 		if !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("read: %v", err)
+			t.Errorf("ReadLatest: got %v, want ErrUnavailable", err)
 		}
 
 		if took := time.Since(start); took > time.Second {
@@ -390,7 +397,7 @@ func TestReadLatestHonorsDeadline(t *testing.T) {
 	})
 }
 
-// No response is sent after isolation, because it may rest on an unsaved term.
+// No response is sent after isolation, because it may depend on an unsaved term.
 func TestNoResponseAfterIsolation(t *testing.T) {
 	for _, isolated := range []bool{false, true} {
 		transport := &raftTransport{done: make(chan struct{})}

@@ -28,6 +28,7 @@ func newSessionFeed() *SessionFeed {
 // SessionFeed returns the replica's feed, which supports a single reader.
 func (d *Directory) SessionFeed() *SessionFeed { return d.feed }
 
+// add reports that the named sessions have changed.
 func (f *SessionFeed) add(names []string) {
 	f.mu.Lock()
 	for _, name := range names {
@@ -51,6 +52,7 @@ func (f *SessionFeed) addAll() {
 	f.wake()
 }
 
+// wake unblocks Next.
 func (f *SessionFeed) wake() {
 	select {
 	case f.signal <- struct{}{}:

@@ -18,7 +18,9 @@ import (
 	dirstate "github.com/kvtier/kvtier/server/directory/state"
 )
 
-// fsm adapts the state machine to raft.FSM and locks it for readers.
+// fsm adapts the state machine to raft.FSM. Raft applies commands under the write lock, and readers
+// take the read lock. The first command that cannot be applied stops the fsm permanently, because
+// skipping it would make this replica diverge.
 type fsm struct {
 	maxClaims  int64
 	onFailure  func(error) // called once on a permanent failure
@@ -30,9 +32,10 @@ type fsm struct {
 	// written under mu. Raft's AppliedIndex is no substitute: it counts entries that are only
 	// queued.
 	index atomic.Uint64
-	// reached is like index, but includes snapshots. snapshotIndex belongs to the snapshot opened
-	// last.
-	reached, snapshotIndex atomic.Uint64
+	// reached is like index, but after a snapshot it is that snapshot's log index.
+	reached atomic.Uint64
+	// snapshotIndex is the log index of the most recently opened snapshot.
+	snapshotIndex atomic.Uint64
 
 	digests     digestHistory
 	checkpoints chan<- checkpoint // nil disables digests
@@ -40,7 +43,7 @@ type fsm struct {
 	millis atomic.Int64 // the state machine's clock
 
 	disk       *diskMonitor
-	started    atomic.Bool // until then, Raft tolerates a snapshot that fails to load
+	started    atomic.Bool // startup is over; before that, Raft tolerates a failed restore
 	restoreErr error       // why a snapshot failed to load during startup
 
 	applied struct { // since the last snapshot
@@ -73,6 +76,8 @@ func (f *fsm) ApplyBatch(logs []*raft.Log) []any {
 	return out
 }
 
+// apply applies one log entry. It returns a dirstate.Result, an error if the state machine has
+// stopped, or nil for an entry that is not a command.
 func (f *fsm) apply(l *raft.Log) any {
 	if l.Type != raft.LogCommand {
 		return nil
@@ -80,45 +85,49 @@ func (f *fsm) apply(l *raft.Log) any {
 
 	f.applied.entries.Add(1)
 	f.applied.bytes.Add(int64(len(l.Data)))
-	var c kvtierv1.DirectoryCommand
-	err := proto.Unmarshal(l.Data, &c)
-	var r dirstate.Result
-	var touched []string
+	var command kvtierv1.DirectoryCommand
+	err := proto.Unmarshal(l.Data, &command)
+	var result dirstate.Result
+	var changedSessions []string
+
+	// Apply the command, unless an earlier one has failed.
 	start := time.Now()
 	f.mu.Lock()
-	healthy := f.mu.err == nil
-	if err == nil && healthy {
-		r, err = f.mu.state.Apply(&c)
+	wasRunning := f.mu.err == nil
+	if err == nil && wasRunning {
+		result, err = f.mu.state.Apply(&command)
 		f.mu.term = l.Term
 		f.millis.Store(f.mu.state.NowMillis())
 		f.index.Store(l.Index)
 		f.reached.Store(l.Index)
-		touched = f.mu.state.TakeChangedSessions()
+		changedSessions = f.mu.state.TakeChangedSessions()
 
 		// Skip the digest while the last one is waiting, as happens when a log is replayed.
-		if c.GetTick().GetDigest() && len(f.checkpoints) < cap(f.checkpoints) {
+		if command.GetTick().GetDigest() && len(f.checkpoints) < cap(f.checkpoints) {
 			f.checkpoints <- checkpoint{fsm: f, index: l.Index, state: f.mu.state.Checkpoint()}
 		}
 	}
-	if err != nil && healthy {
+	if err != nil && wasRunning {
 		f.mu.err = fmt.Errorf("directory entry %d: %w", l.Index, err)
 	}
 
 	err = f.mu.err
 	f.mu.Unlock()
+
+	// Run the notifications outside the lock.
 	if took := int64(time.Since(start)); took > f.longest.Load() {
 		f.longest.Store(took) // Apply is called by one goroutine
 	}
-	if len(touched) > 0 {
-		f.feed.add(touched)
+	if len(changedSessions) > 0 {
+		f.feed.add(changedSessions)
 	}
 	if err != nil {
-		if healthy {
+		if wasRunning {
 			f.onFailure(err)
 		}
 		return err
 	}
-	return r
+	return result
 }
 
 // stop prevents further commands from being applied.
@@ -146,7 +155,7 @@ func (f *fsm) Snapshot() (raft.FSMSnapshot, error) {
 	}
 	f.applied.entries.Store(0)
 	f.applied.bytes.Store(0)
-	return persister{snap}, nil
+	return fsmSnapshot{snap}, nil
 }
 
 // snapshot captures the state and returns its log position.
@@ -212,11 +221,11 @@ func (f *fsm) read(fn func(*dirstate.State)) {
 
 const snapshotBuffer = 256 << 10
 
-// persister implements raft.FSMSnapshot.
-type persister struct{ snap *dirstate.Snapshot }
+// fsmSnapshot implements raft.FSMSnapshot.
+type fsmSnapshot struct{ snap *dirstate.Snapshot }
 
 // Persist implements raft.FSMSnapshot. It runs concurrently with Apply.
-func (p persister) Persist(sink raft.SnapshotSink) error {
+func (p fsmSnapshot) Persist(sink raft.SnapshotSink) error {
 	w := bufio.NewWriterSize(sink, snapshotBuffer)
 	err := p.snap.Write(w)
 	if err == nil {
@@ -232,4 +241,4 @@ func (p persister) Persist(sink raft.SnapshotSink) error {
 }
 
 // Release implements raft.FSMSnapshot.
-func (p persister) Release() { p.snap.Close() }
+func (p fsmSnapshot) Release() { p.snap.Close() }

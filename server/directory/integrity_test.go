@@ -68,7 +68,9 @@ func writeSmallStores(t *testing.T, dir string) {
 	}
 
 	_, transport := raft.NewInmemTransport("")
-	sink, err := st.Snapshots.Create(1, 2, 7, replicaID{statetest.NodeID(1), 1}.asOnlyVoter(), 1, transport)
+	const version, snapshotIndex, term, configurationIndex = 1, 2, 7, 1
+	configuration := replicaID{node: statetest.NodeID(1), instance: 1}.asOnlyVoter()
+	sink, err := st.Snapshots.Create(version, snapshotIndex, term, configuration, configurationIndex, transport)
 	must(t, err)
 	_, err = sink.Write([]byte("the state"))
 	must(t, errors.Join(err, sink.Close(), st.Log.DeleteRange(1, 1), st.Close()))
@@ -111,8 +113,8 @@ func describeStores(dir string) (_ string, err error) {
 	return out, err
 }
 
-// Whichever byte is flipped, wherever a file is cut and whichever is deleted, the stores either
-// report damage or return exactly what was written.
+// After any single bit flip, truncation or file deletion, the stores either report damage or return
+// exactly what was written.
 func TestDamagedStoresNeverReturnWrongData(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
@@ -128,7 +130,7 @@ func TestDamagedStoresNeverReturnWrongData(t *testing.T) {
 		check := func(what string, mustDetect bool) {
 			got, err := describeStores(dir)
 			if !isDamage(err) && (mustDetect || err != nil || got != want) {
-				t.Fatalf("%s, %s: %v\n%s", path, what, err, got)
+				t.Fatalf("%s, %s: the damage was not detected: error %v, contents:\n%s", path, what, err, got)
 			}
 		}
 
@@ -161,21 +163,22 @@ func TestDamagedStoresNeverReturnWrongData(t *testing.T) {
 	}
 }
 
-// newClusterOnDisk returns n replicas with real files, whose logs contain the node name "needle".
-func newClusterOnDisk(t *testing.T, n int) *network {
+// newClusterOnDisk returns n replicas with real files. Their logs contain a node named "needle", a
+// marker that flipInLog can find and corrupt.
+func newClusterOnDisk(t *testing.T, n int) *testCluster {
 	t.Helper()
-	w := newClusterIn(t, n, t.TempDir())
-	w.awaitVoters(t, 1+2*(n/3))
-	w.propose(t, statetest.NodeID(1), statetest.Join(statetest.NodeID(50), 1, "needle"), 5*time.Second)
-	w.awaitSameState(t, 10*time.Second)
-	return w
+	tc := newClusterIn(t, n, t.TempDir())
+	tc.awaitVoters(t, 1+2*(n/3)) // one voter for two nodes, three for three
+	tc.propose(t, statetest.NodeID(1), statetest.Join(statetest.NodeID(50), 1, "needle"), 5*time.Second)
+	tc.awaitSameState(t, 10*time.Second)
+	return tc
 }
 
-// flipInLog flips a bit of the name "needle" in a replica's log, and returns a function that reports
-// whether the damaged segment exists under a directory.
-func (w *network) flipInLog(t *testing.T, id placement.NodeID) (existsUnder func(pattern string) bool) {
+// flipInLog corrupts the marker "needle" in a replica's log. The returned function reports whether
+// the damaged segment exists under a glob pattern, relative to the node's data directory.
+func (tc *testCluster) flipInLog(t *testing.T, id placement.NodeID) (existsUnder func(pattern string) bool) {
 	t.Helper()
-	head := func(path string) []byte {
+	readStart := func(path string) []byte {
 		f, err := os.Open(path)
 		must(t, err)
 		defer f.Close()
@@ -184,28 +187,28 @@ func (w *network) flipInLog(t *testing.T, id placement.NodeID) (existsUnder func
 		return b
 	}
 
-	segments, _ := filepath.Glob(filepath.Join(w.dirOf(id), logDir, "*.wal"))
+	segments, _ := filepath.Glob(filepath.Join(tc.dirOf(id), logDir, "*.wal"))
 	f, err := os.OpenFile(segments[0], os.O_WRONLY, 0)
 	must(t, err)
-	_, err = f.WriteAt([]byte("o"), int64(bytes.Index(head(segments[0]), []byte("needle"))))
+	_, err = f.WriteAt([]byte("o"), int64(bytes.Index(readStart(segments[0]), []byte("needle"))))
 	must(t, errors.Join(err, f.Close()))
 
 	return func(pattern string) bool {
-		found, _ := filepath.Glob(filepath.Join(w.dirOf(id), "..", pattern, logDir, "*.wal"))
-		return len(found) > 0 && bytes.Contains(head(found[0]), []byte("oeedle"))
+		found, _ := filepath.Glob(filepath.Join(tc.dirOf(id), "..", pattern, logDir, "*.wal"))
+		return len(found) > 0 && bytes.Contains(readStart(found[0]), []byte("oeedle"))
 	}
 }
 
 // awaitReplaced waits until a node's new replica has taken over the vote of its old one.
-func (w *network) awaitReplaced(t *testing.T, old replicaID) {
+func (tc *testCluster) awaitReplaced(t *testing.T, old replicaID) {
 	t.Helper()
-	d := w.node(old.node)
+	d := tc.node(old.node)
 	testutil.EventuallyWithin(t, time.Minute, "a new replica that votes", func() bool {
 		s := d.Status()
 		return d.current.Load().id != old && !s.Rebuilding && s.Voter && s.Replicas == 3
 	})
 
-	// The log shows how it joined.
+	// The configuration entries in the log must show that it joined as a non-voter.
 	r := d.current.Load()
 	var suffrages []raft.ServerSuffrage
 	for index := range r.raft.LastIndex() {
@@ -223,14 +226,14 @@ func (w *network) awaitReplaced(t *testing.T, old replicaID) {
 	if suffrages[0] != raft.Nonvoter {
 		t.Errorf("got suffrage history %v, want the new replica to start as a non-voter", suffrages)
 	}
-	w.awaitVoters(t, 3)
-	w.awaitSameState(t, 10*time.Second)
+	tc.awaitVoters(t, 3)
+	tc.awaitSameState(t, 10*time.Second)
 }
 
-// corruptState changes a replica's state behind Raft's back, as a memory error would.
-func (w *network) corruptState(t *testing.T, id placement.NodeID, name string) {
+// corruptState changes a replica's state without going through Raft, as a memory error would.
+func (tc *testCluster) corruptState(t *testing.T, id placement.NodeID, name string) {
 	t.Helper()
-	f := w.node(id).current.Load().fsm
+	f := tc.node(id).current.Load().fsm
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	changed := editSnapshot(f.mu.state, func(*kvtierv1.SnapshotHeader) {})
@@ -250,32 +253,32 @@ func TestDamagedReplicaIsRebuilt(t *testing.T) {
 	t.Parallel()
 
 	// Each fault damages a node and returns a check of what the rebuild must leave behind.
-	faults := map[string]func(*testing.T, *network, placement.NodeID) (check func() bool){
-		"flipped bit": func(t *testing.T, w *network, id placement.NodeID) func() bool {
-			w.kill(t, id)
-			existsUnder := w.flipInLog(t, id)
-			w.start(t, id, bootstrapCluster)
-			return func() bool { return existsUnder("quarantine/*") && w.node(id).Status().Rebuilds == 1 }
+	faults := map[string]func(*testing.T, *testCluster, placement.NodeID) (check func() bool){
+		"flipped bit": func(t *testing.T, tc *testCluster, id placement.NodeID) func() bool {
+			tc.kill(t, id)
+			existsUnder := tc.flipInLog(t, id)
+			tc.start(t, id, bootstrapCluster)
+			return func() bool { return existsUnder("quarantine/*") && tc.node(id).Status().Rebuilds == 1 }
 		},
-		"flipped bit while running": func(t *testing.T, w *network, id placement.NodeID) func() bool {
-			existsUnder := w.flipInLog(t, id)
-			r := w.node(id).current.Load()
+		"flipped bit while running": func(t *testing.T, tc *testCluster, id placement.NodeID) func() bool {
+			existsUnder := tc.flipInLog(t, id)
+			r := tc.node(id).current.Load()
 			for index := range r.raft.LastIndex() { // as if a follower needed the old entries
 				must(t, monitoredLog{r.stores.Log, r.disk}.GetLog(index+1, &raft.Log{}))
 			}
 			return func() bool { return existsUnder("quarantine/*") }
 		},
-		"diverged state": func(t *testing.T, w *network, id placement.NodeID) func() bool {
-			w.corruptState(t, id, "other")
+		"diverged state": func(t *testing.T, tc *testCluster, id placement.NodeID) func() bool {
+			tc.corruptState(t, id, "other")
 			return func() bool {
-				kept, _ := filepath.Glob(filepath.Join(w.dirOf(id), "../quarantine/*"))
-				return len(kept) == 1 && w.node(id).Status().Rebuilds == 1
+				kept, _ := filepath.Glob(filepath.Join(tc.dirOf(id), "../quarantine/*"))
+				return len(kept) == 1 && tc.node(id).Status().Rebuilds == 1
 			}
 		},
-		"deleted replica": func(t *testing.T, w *network, id placement.NodeID) func() bool {
-			w.kill(t, id)
-			must(t, os.RemoveAll(w.dirOf(id)))
-			w.start(t, id, joinExisting)
+		"deleted replica": func(t *testing.T, tc *testCluster, id placement.NodeID) func() bool {
+			tc.kill(t, id)
+			must(t, os.RemoveAll(tc.dirOf(id)))
+			tc.start(t, id, joinExisting)
 			return func() bool { return true }
 		},
 	}
@@ -285,30 +288,30 @@ func TestDamagedReplicaIsRebuilt(t *testing.T) {
 			t.Run(name+"/"+role, func(t *testing.T) {
 				t.Parallel()
 				synctest.Test(t, func(t *testing.T) {
-					w := newClusterOnDisk(t, 3)
-					id := w.leader(t, 5*time.Second)
+					tc := newClusterOnDisk(t, 3)
+					id := tc.leader(t, 5*time.Second)
 					if role == "follower" {
-						id = w.otherRunning(id).cfg.ID
+						id = tc.otherRunning(id).cfg.ID
 					}
 
-					old := w.node(id).current.Load().id
-					check := inject(t, w, id)
-					w.awaitReplaced(t, old)
+					old := tc.node(id).current.Load().id
+					check := inject(t, tc, id)
+					tc.awaitReplaced(t, old)
 					if !check() {
 						t.Errorf(
 							"the damaged files were not kept, or the rebuild not counted: %+v",
-							w.node(id).Status(),
+							tc.node(id).Status(),
 						)
 					}
 
 					// The healthy replicas stay as they are, also in later comparisons.
 					time.Sleep(3 * minDigestInterval)
-					for _, n := range w.upNodes() {
+					for _, n := range tc.upNodes() {
 						if s := n.dir.Status(); s.Dispute != "" || s.Rebuilding || (n.id != id && s.Rebuilds > 0) {
-							t.Errorf("node %s: %+v", n.id.Short(), s)
+							t.Errorf("node %s: got status %+v, want no dispute and no further rebuild", n.id.Short(), s)
 						}
 					}
-					if got := w.node(id).NodeName(statetest.NodeID(50)); got != "needle" {
+					if got := tc.node(id).NodeName(statetest.NodeID(50)); got != "needle" {
 						t.Errorf("the rebuilt replica has the node name %q, want needle", got)
 					}
 				})
@@ -321,29 +324,29 @@ func TestDamagedReplicaIsRebuilt(t *testing.T) {
 func TestDamagedReplicaWaitsForAMajority(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newClusterOnDisk(t, 3)
+		tc := newClusterOnDisk(t, 3)
 		damaged, stopped := statetest.NodeID(2), statetest.NodeID(3)
-		old := w.node(damaged).current.Load().id
-		w.kill(t, damaged)
-		w.kill(t, stopped)
-		existsUnder := w.flipInLog(t, damaged)
-		w.start(t, damaged, joinExisting)
+		old := tc.node(damaged).current.Load().id
+		tc.kill(t, damaged)
+		tc.kill(t, stopped)
+		existsUnder := tc.flipInLog(t, damaged)
+		tc.start(t, damaged, joinExisting)
 
 		time.Sleep(time.Minute)
-		d := w.node(damaged)
+		d := tc.node(damaged)
 		if reason := d.Stalled(); !d.Rebuilding() || !strings.Contains(reason, "kvtier cluster recover") ||
 			!strings.Contains(reason, "corrupt") {
-			t.Errorf("Stalled() = %q", reason)
+			t.Errorf("Stalled() = %q, want a pending rebuild with its cause and recovery advice", reason)
 		}
 		if !existsUnder("directory") || existsUnder("quarantine/*") {
 			t.Error("the replica was reset")
 		}
-		if _, err := PlanRecovery(w.dirOf(damaged), damaged); !errors.Is(err, paging.ErrCorrupt) {
-			t.Errorf("recovery from the damaged replica: %v", err)
+		if _, err := PlanRecovery(tc.dirOf(damaged), damaged); !errors.Is(err, paging.ErrCorrupt) {
+			t.Errorf("recovery from the damaged replica: got %v, want ErrCorrupt", err)
 		}
 
-		w.start(t, stopped, joinExisting)
-		w.awaitReplaced(t, old)
+		tc.start(t, stopped, joinExisting)
+		tc.awaitReplaced(t, old)
 	})
 }
 
@@ -352,44 +355,44 @@ func TestDamagedReplicaWaitsForAMajority(t *testing.T) {
 func TestEmptyReplicaCannotElectAStaleLeader(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newClusterOnDisk(t, 3)
+		tc := newClusterOnDisk(t, 3)
 		leader, wiped, stale := statetest.NodeID(1), statetest.NodeID(2), statetest.NodeID(3)
-		w.kill(t, stale)
-		w.propose(t, leader, statetest.Join(statetest.NodeID(51), 1, "acknowledged"), 5*time.Second)
-		w.kill(t, leader)
-		w.kill(t, wiped)
-		must(t, os.RemoveAll(w.dirOf(wiped)))
+		tc.kill(t, stale)
+		tc.propose(t, leader, statetest.Join(statetest.NodeID(51), 1, "acknowledged"), 5*time.Second)
+		tc.kill(t, leader)
+		tc.kill(t, wiped)
+		must(t, os.RemoveAll(tc.dirOf(wiped)))
 
-		w.start(t, wiped, joinExisting)
-		w.start(t, stale, joinExisting)
+		tc.start(t, wiped, joinExisting)
+		tc.start(t, stale, joinExisting)
 		time.Sleep(10 * time.Second)
-		if _, elected := w.node(stale).Leader(); elected {
+		if _, elected := tc.node(stale).Leader(); elected {
 			t.Fatal("a leader was elected without the committed entry")
 		}
 
-		w.start(t, leader, joinExisting)
+		tc.start(t, leader, joinExisting)
 		testutil.EventuallyWithin(t, 20*time.Second, "the entry on the new replica",
-			func() bool { return w.node(wiped).NodeName(statetest.NodeID(51)) == "acknowledged" })
+			func() bool { return tc.node(wiped).NodeName(statetest.NodeID(51)) == "acknowledged" })
 	})
 }
 
-// If all replicas differ, none is reset and the operator is told how to recover.
+// If all replicas differ, none is reset, and Status.Dispute explains how to recover.
 func TestDisagreementWithoutAMajorityResetsNothing(t *testing.T) {
 	t.Parallel()
 	for _, nodes := range []int{2, 3} {
 		synctest.Test(t, func(t *testing.T) {
-			w := newClusterOnDisk(t, nodes)
+			tc := newClusterOnDisk(t, nodes)
 			for i := 2; i <= nodes; i++ {
-				w.corruptState(t, statetest.NodeID(i), fmt.Sprint("version", i))
+				tc.corruptState(t, statetest.NodeID(i), fmt.Sprint("version", i))
 			}
 
 			time.Sleep(4 * minDigestInterval)
-			for _, n := range w.upNodes() {
+			for _, n := range tc.upNodes() {
 				if s := n.dir.Status(); s.Rebuilding || s.Rebuilds > 0 {
 					t.Errorf("node %s of %d was reset", n.id.Short(), nodes)
 				}
 			}
-			if dispute := w.node(statetest.NodeID(2)).Status().Dispute; !strings.Contains(dispute, "cluster recover") {
+			if dispute := tc.node(statetest.NodeID(2)).Status().Dispute; !strings.Contains(dispute, "cluster recover") {
 				t.Errorf("%d nodes: got dispute %q, want recovery advice", nodes, dispute)
 			}
 		})
@@ -413,7 +416,7 @@ func TestOnlyComparableDigestsAreJudged(t *testing.T) {
 		"another version":                {digest(10, 2, "b"), digest(10, 2, "b"), undecided},
 	} {
 		byVoter := map[placement.NodeID][]*kvtierv1.StateDigest{{1}: own, {2}: c.second, {3}: c.third}
-		if got := judgeDigests(own, byVoter, 3); got.verdict != c.want {
+		if got := compareWithVoters(own, byVoter, 3); got.verdict != c.want {
 			t.Errorf("%s: verdict %d, want %d", name, got.verdict, c.want)
 		}
 	}
@@ -423,36 +426,36 @@ func TestOnlyComparableDigestsAreJudged(t *testing.T) {
 func TestSaveSnapshotOmitsNothing(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
-		w.awaitVoters(t, 3)
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
 		leader, follower := statetest.NodeID(1), statetest.NodeID(3)
 		checkSaveFails := func(when, want string) {
 			t.Helper()
 			var saved bytes.Buffer
-			err := w.node(follower).SaveSnapshot(context.Background(), &saved)
+			err := tc.node(follower).SaveSnapshot(context.Background(), &saved)
 			if !errors.Is(err, paging.ErrUnavailable) || !strings.Contains(err.Error(), want) || saved.Len() > 0 {
-				t.Errorf("%s: wrote %d bytes: %v", when, saved.Len(), err)
+				t.Errorf("%s: wrote %d bytes, %v; want none and ErrUnavailable with %q", when, saved.Len(), err, want)
 			}
 		}
 
 		// A follower's snapshot includes a command that has just been committed.
-		w.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "just now"), 5*time.Second)
+		tc.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "just now"), 5*time.Second)
 		var saved bytes.Buffer
-		must(t, w.node(follower).SaveSnapshot(t.Context(), &saved))
+		must(t, tc.node(follower).SaveSnapshot(t.Context(), &saved))
 		if summary, err := dirstate.InspectSnapshot(&saved); err != nil || len(summary.Nodes) != 1 {
-			t.Errorf("a follower saved %+v, %v", summary, err)
+			t.Errorf("a follower saved %+v, %v; want a snapshot with 1 node", summary, err)
 		}
 
 		// A follower that cannot confirm that it is current writes nothing.
-		w.setRaftBlocked(follower, true)
+		tc.setRaftBlocked(follower, true)
 		checkSaveFails("behind the leader", "would omit")
-		w.setRaftBlocked(follower, false)
+		tc.setRaftBlocked(follower, false)
 
-		w.kill(t, leader)
-		w.kill(t, statetest.NodeID(2))
+		tc.kill(t, leader)
+		tc.kill(t, statetest.NodeID(2))
 		checkSaveFails("without a quorum", "kvtier cluster recover")
-		w.kill(t, follower)
-		w.start(t, follower, joinExisting)
+		tc.kill(t, follower)
+		tc.start(t, follower, joinExisting)
 		checkSaveFails("after a restart", "kvtier cluster recover")
 	})
 }
@@ -461,39 +464,40 @@ func TestSaveSnapshotOmitsNothing(t *testing.T) {
 func TestRecoverKeepsTheWholeLog(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newClusterOnDisk(t, 3)
+		tc := newClusterOnDisk(t, 3)
 		survivor := statetest.NodeID(3)
-		must(t, w.node(survivor).current.Load().raft.Snapshot().Error())
-		w.propose(t, survivor, statetest.Join(statetest.NodeID(51), 1, "after the snapshot"), 5*time.Second)
-		w.awaitSameState(t, 5*time.Second)
-		for _, n := range w.upNodes() {
-			w.kill(t, n.id)
+		must(t, tc.node(survivor).current.Load().raft.Snapshot().Error())
+		tc.propose(t, survivor, statetest.Join(statetest.NodeID(51), 1, "after the snapshot"), 5*time.Second)
+		tc.awaitSameState(t, 5*time.Second)
+		for _, n := range tc.upNodes() {
+			tc.kill(t, n.id)
 		}
 
-		dir := w.dirOf(survivor)
+		dir := tc.dirOf(survivor)
 		before := readFiles(t, dir)
 		plan, err := PlanRecovery(dir, survivor)
 		must(t, err)
-		if want := w.node(survivor).current.Load().raft.LastIndex(); plan.LastIndex != want || len(plan.Nodes) != 2 {
+		if want := tc.node(survivor).current.Load().raft.LastIndex(); plan.LastIndex != want || len(plan.Nodes) != 2 {
 			t.Errorf("planned %+v, want index %d and 2 nodes", plan, want)
 		}
 		if !maps.Equal(before, readFiles(t, dir)) {
 			t.Error("the dry run changed the files")
 		}
 
-		// Repeating it, as after a crash, is harmless.
+		// Repeating the recovery, as after a crash, is harmless.
 		for range 2 {
 			time.Sleep(time.Second) // snapshots are named after the time
 			if done, err := Recover(dir, survivor, "test"); err != nil || done.LastIndex != plan.LastIndex {
-				t.Fatalf("recovered %+v, %v", done, err)
+				t.Fatalf("Recover() = %+v, %v; want last index %d", done, err, plan.LastIndex)
 			}
 		}
 
-		w.start(t, survivor, joinExisting)
-		w.propose(t, survivor, statetest.Join(statetest.NodeID(52), 1, "alone"), 5*time.Second)
-		w.node(survivor).Read(func(s *dirstate.State) {
+		tc.start(t, survivor, joinExisting)
+		tc.propose(t, survivor, statetest.Join(statetest.NodeID(52), 1, "alone"), 5*time.Second)
+		tc.node(survivor).Read(func(s *dirstate.State) {
 			if len(s.Nodes()) != 3 || s.ClosedEpoch() <= plan.Epoch {
-				t.Errorf("%d nodes, closed epoch %d", len(s.Nodes()), s.ClosedEpoch())
+				t.Errorf("got %d nodes and closed epoch %d, want 3 and above %d",
+					len(s.Nodes()), s.ClosedEpoch(), plan.Epoch)
 			}
 		})
 	})

@@ -15,7 +15,8 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// leaderInterval is how often the leader commits a tick and reviews the Raft configuration.
+// leaderInterval is how often the leader commits a tick (an empty command) and reviews the Raft
+// configuration.
 const leaderInterval = time.Second
 
 // maxChangesPerTick limits consecutive configuration changes.
@@ -83,7 +84,8 @@ func (l *leaderState) advance(r *raft.Raft) {
 	l.lastIndex = last
 }
 
-// digestDue reports whether the next tick should request a digest, and assumes that it does.
+// digestDue reports whether the next tick should request a state digest. If so, it restarts the
+// interval.
 func (l *leaderState) digestDue(interval time.Duration) bool {
 	due := time.Since(l.lastDigest) >= interval
 	if due {
@@ -92,8 +94,9 @@ func (l *leaderState) digestDue(interval time.Duration) bool {
 	return due
 }
 
-// runningInstances returns the instance of each node's replica, as far as it is known. A replica
-// that responds to Raft is evidently running. Other live nodes are asked.
+// runningInstances returns the instance (see replicaID) of the replica that each node runs, as far
+// as it is known. A replica that responds to Raft is evidently running. Other live nodes are
+// polled.
 func (d *Directory) runningInstances(r *replica) map[placement.NodeID]uint64 {
 	running := map[placement.NodeID]uint64{}
 	responding := map[placement.NodeID]bool{}
@@ -106,7 +109,7 @@ func (d *Directory) runningInstances(r *replica) map[placement.NodeID]uint64 {
 		}
 	}
 
-	// A removed node loses its replica at once, unless it proves to be alive.
+	// The replica of a removed node counts as gone, unless it still responds.
 	d.Read(func(s *dirstate.State) {
 		maps.DeleteFunc(
 			running,
@@ -116,7 +119,8 @@ func (d *Directory) runningInstances(r *replica) map[placement.NodeID]uint64 {
 	running[d.cfg.ID] = r.id.instance
 
 	unresponsive := func(node placement.NodeID) bool { return !responding[node] }
-	for node, status := range d.pollReplicas(d.ctx, unresponsive, false, max(d.cfg.ElectionTimeout, leaderInterval/2)) {
+	timeout := max(d.cfg.ElectionTimeout, leaderInterval/2)
+	for node, status := range d.pollReplicas(d.ctx, unresponsive, statusOnly, timeout) {
 		if status.GetInstance() != 0 {
 			running[node] = status.GetInstance()
 		}
@@ -156,18 +160,21 @@ func (d *Directory) commitTick(r *replica, digest bool) bool {
 	return err == nil
 }
 
+// tickCommand returns a tick. If digest is set, every replica hashes its state at that entry.
 func tickCommand(digest bool) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_Tick{Tick: &kvtierv1.Tick{Digest: digest}}}
 }
 
 // reconfigure makes at most one configuration change and reports whether more may be needed.
 // running is the result of runningInstances.
-func (d *Directory) reconfigure(r *replica, l *leaderState, running map[placement.NodeID]uint64) bool {
+func (d *Directory) reconfigure(r *replica, leader *leaderState, running map[placement.NodeID]uint64) bool {
 	servers, index := r.configuration()
+
+	// Describe the current configuration for placement.NextChange.
 	var replicas []placement.Replica
 	caughtUpAt := map[replicaID]time.Time{}
 	for _, s := range servers {
-		follower := d.followerStatus(r, l, s.replicaID)
+		follower := d.followerStatus(r, leader, s.replicaID)
 		follower.Voter = s.voter
 		follower.Superseded = running[s.node] != s.instance
 		follower.Drained = d.retiring.isRetiring(s.node)
@@ -183,7 +190,7 @@ func (d *Directory) reconfigure(r *replica, l *leaderState, running map[placemen
 		}
 	}
 
-	l.caughtUpAt = caughtUpAt
+	leader.caughtUpAt = caughtUpAt
 	d.Read(func(s *dirstate.State) {
 		for i := range replicas {
 			_, drained := s.NodeCordoned(replicas[i].ID)
@@ -207,7 +214,7 @@ func (d *Directory) reconfigure(r *replica, l *leaderState, running map[placemen
 	d.log.Info("directory configuration changed",
 		"change", change.Kind.String(), "name", d.NodeName(change.Node), "node", change.Node.Short(),
 		"instance", fmt.Sprintf("%016x", change.Instance), "reason", change.Reason)
-	return change.Kind != placement.HandOver
+	return change.Kind != placement.TransferLeadership
 }
 
 // applyChange makes a change, provided that the configuration is still at index.
@@ -223,7 +230,7 @@ func (d *Directory) applyChange(r *replica, c placement.Change, index uint64) er
 		return r.raft.DemoteVoter(id, index, d.cfg.StallTimeout).Error()
 	case placement.RemoveReplica:
 		return r.raft.RemoveServer(id, index, d.cfg.StallTimeout).Error()
-	case placement.HandOver:
+	case placement.TransferLeadership:
 		return r.raft.LeadershipTransferToServer(id, address).Error()
 	}
 	return fmt.Errorf("directory: unknown change kind %d", c.Kind)
@@ -239,20 +246,22 @@ type retiringVoters struct {
 	nodes map[placement.NodeID]*retirement
 }
 
+// retirement records when RetireVoter was last called for a node, and when the node was last found
+// safe to stop.
 type retirement struct{ requested, done time.Time }
 
 // RetireVoter asks the leader to move a node's vote and leadership elsewhere. It reports whether
 // the node can now be stopped without an election or a loss of quorum. Callers must poll: the
 // request expires after a few seconds. It always returns false on a follower.
 func (d *Directory) RetireVoter(id placement.NodeID) bool {
-	l := &d.retiring
-	l.mu.Lock()
-	defer l.mu.Unlock()
+	retiring := &d.retiring
+	retiring.mu.Lock()
+	defer retiring.mu.Unlock()
 
-	entry := l.nodes[id]
+	entry := retiring.nodes[id]
 	if entry == nil {
 		entry = &retirement{}
-		l.nodes[id] = entry
+		retiring.nodes[id] = entry
 	}
 
 	entry.requested = time.Now()
@@ -261,28 +270,29 @@ func (d *Directory) RetireVoter(id placement.NodeID) bool {
 	}
 
 	select {
-	case l.wake <- struct{}{}:
+	case retiring.wake <- struct{}{}:
 	default:
 	}
 	return false
 }
 
-func (l *retiringVoters) isRetiring(id placement.NodeID) bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	entry := l.nodes[id]
+// isRetiring reports whether a node has an unexpired RetireVoter request.
+func (v *retiringVoters) isRetiring(id placement.NodeID) bool {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	entry := v.nodes[id]
 	return entry != nil && time.Since(entry.requested) < retireTTL
 }
 
 // markRetired records which nodes are safe to stop, once the configuration is stable.
-func (l *retiringVoters) markRetired(replicas []placement.Replica, self placement.NodeID) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	for id, entry := range l.nodes {
+func (v *retiringVoters) markRetired(replicas []placement.Replica, self placement.NodeID) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	for id, entry := range v.nodes {
 		i := slices.IndexFunc(replicas, func(r placement.Replica) bool { return r.ID == id })
 		switch {
 		case time.Since(entry.requested) >= retireTTL:
-			delete(l.nodes, id)
+			delete(v.nodes, id)
 		case (i < 0 || replicas[i].Drained) && placement.CanStopDrained(replicas, self):
 			entry.done = time.Now()
 		}

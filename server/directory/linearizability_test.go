@@ -20,12 +20,19 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// These tests record a history of concurrent claim writes and linearizable reads while faults are
+// injected, and check it with the porcupine linearizability checker. An owner is a simulated node
+// that writes claims.
+
 // Sizes of a history.
 const (
 	historyOwners  = 4
 	historyReaders = 3
 	historyKeys    = 24
 )
+
+// firstOwnerID is the node number of owner 0.
+const firstOwnerID = 60
 
 // blockClaims is what each owner claims of one block.
 type blockClaims [historyOwners]paging.PartSet
@@ -73,7 +80,7 @@ func countViolations(history []porcupine.Operation) int {
 
 // recorder collects a history. Its logical clock also orders events at the same fake time.
 type recorder struct {
-	w     *network
+	tc    *testCluster
 	seed  uint64
 	until int // number of operations to record
 
@@ -118,7 +125,7 @@ func historyKey(i int) placement.BlockKey { return statetest.SpreadKey(1000 + i)
 
 // anyNode returns a random running node.
 func (r *recorder) anyNode(random *rand.Rand) *Directory {
-	up := r.w.upNodes()
+	up := r.tc.upNodes()
 	if len(up) == 0 {
 		return nil
 	}
@@ -148,13 +155,13 @@ func (r *recorder) proposeUntilKnown(random *rand.Rand, c *kvtierv1.DirectoryCom
 // restart.
 func (r *recorder) runOwner(t *testing.T, i int) {
 	random := rand.New(rand.NewPCG(r.seed, uint64(100+i)))
-	o := &owner{id: statetest.NodeID(60 + i), incarnation: 1}
+	o := &claimingNode{id: statetest.NodeID(firstOwnerID + i), incarnation: 1}
 	if res := r.proposeUntilKnown(random, statetest.Join(o.id, 1, "owner")); res != dirstate.OK {
-		t.Errorf("join: %v", res)
+		t.Errorf("join: got %v, want OK", res)
 		return
 	}
 
-	var before *kvtierv1.DirectoryCommand // the second-to-last batch
+	var previous *kvtierv1.DirectoryCommand // the second-to-last batch
 	var last *kvtierv1.DirectoryCommand
 	for !r.done() {
 		time.Sleep(time.Duration(random.IntN(12)) * time.Millisecond)
@@ -164,7 +171,7 @@ func (r *recorder) runOwner(t *testing.T, i int) {
 			o.incarnation++
 			o.sequence = 0
 			if res := r.proposeUntilKnown(random, statetest.Join(o.id, o.incarnation, "owner")); res != dirstate.OK {
-				t.Errorf("start %d: %v", o.incarnation, res)
+				t.Errorf("join of incarnation %d: got %v, want OK", o.incarnation, res)
 			}
 			if last != nil {
 				if res := r.proposeUntilKnown(random, last); res != dirstate.Stale {
@@ -172,14 +179,14 @@ func (r *recorder) runOwner(t *testing.T, i int) {
 				}
 			}
 
-			before = nil
+			previous = nil
 			last = nil
 			continue
 		}
 
 		// Sometimes replay an old batch, which must succeed without any effect.
-		if before != nil && random.IntN(10) == 0 {
-			if res := r.proposeUntilKnown(random, before); res != dirstate.OK {
+		if previous != nil && random.IntN(10) == 0 {
+			if res := r.proposeUntilKnown(random, previous); res != dirstate.OK {
 				t.Errorf("replayed batch: %v, want %v", res, dirstate.OK)
 			}
 			continue
@@ -204,13 +211,13 @@ func (r *recorder) runOwner(t *testing.T, i int) {
 		c := statetest.ClaimBatch(o.id, o.incarnation, o.sequence+1, changes)
 		call := r.tick()
 		if res := r.proposeUntilKnown(random, c); res != dirstate.OK {
-			t.Errorf("batch %d: %v", o.sequence+1, res)
+			t.Errorf("batch %d: got %v, want OK", o.sequence+1, res)
 			return
 		}
 
 		r.add(i, call, accesses, nil)
 		o.sequence++
-		before = last
+		previous = last
 		last = c
 	}
 }
@@ -232,7 +239,7 @@ func (r *recorder) runReader(i int) {
 		err := d.ReadLatest(ctx, func(s *dirstate.State) {
 			outputs[0] = blockClaims{}
 			for _, h := range s.Locate(historyKey(accesses[0].key), nil) {
-				outputs[0][int(h.Node[0])-60] = h.Parts
+				outputs[0][int(h.Node[0])-firstOwnerID] = h.Parts
 			}
 		})
 
@@ -261,32 +268,32 @@ func (r *recorder) injectFaults(t *testing.T) {
 		r.faults[kind]++
 		switch kind {
 		case 0: // crash the node
-			r.w.kill(t, victim)
+			r.tc.kill(t, victim)
 			pause(300)
-			r.w.start(t, victim, joinExisting)
+			r.tc.start(t, victim, joinExisting)
 		case 1: // isolate the node
 			for _, id := range others {
-				r.w.setLinkDown(victim, id, true)
+				r.tc.setLinkDown(victim, id, true)
 			}
 			pause(500)
 			for _, id := range others {
-				r.w.setLinkDown(victim, id, false)
+				r.tc.setLinkDown(victim, id, false)
 			}
 		case 2: // cut one link
-			r.w.setLinkDown(victim, others[0], true)
+			r.tc.setLinkDown(victim, others[0], true)
 			pause(500)
-			r.w.setLinkDown(victim, others[0], false)
+			r.tc.setLinkDown(victim, others[0], false)
 		case 3: // hang its disk
-			r.w.disk(victim).blockWrites()
+			r.tc.disk(victim).blockWrites()
 			pause(3000)
-			r.w.disk(victim).unblockWrites()
+			r.tc.disk(victim).unblockWrites()
 		}
 	}
 }
 
 // pickVictim picks a node, usually the leader.
 func (r *recorder) pickVictim(random *rand.Rand) placement.NodeID {
-	for _, n := range r.w.upNodes() {
+	for _, n := range r.tc.upNodes() {
 		if random.IntN(4) > 0 && n.dir.Status().Role == "leader" {
 			return n.id
 		}
@@ -295,29 +302,29 @@ func (r *recorder) pickVictim(random *rand.Rand) placement.NodeID {
 }
 
 // disk returns a node's in-memory disk.
-func (w *network) disk(id placement.NodeID) *testDisk {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.nodes[id].disk
+func (tc *testCluster) disk(id placement.NodeID) *testDisk {
+	tc.mu.Lock()
+	defer tc.mu.Unlock()
+	return tc.nodes[id].disk
 }
 
 // recordHistory records a history under faults.
 func recordHistory(t *testing.T, operations int) (history []porcupine.Operation) {
 	seed := testutil.Seed(t)
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
-		w.awaitVoters(t, 3)
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
 		lost := rand.New(rand.NewPCG(seed, 400))
 		var mu sync.Mutex
-		w.mu.Lock()
-		w.dropResponse = func() bool {
+		tc.mu.Lock()
+		tc.dropResponse = func() bool {
 			mu.Lock()
 			defer mu.Unlock()
 			return lost.IntN(20) == 0
 		}
-		w.mu.Unlock()
+		tc.mu.Unlock()
 
-		r := &recorder{w: w, seed: seed, until: operations}
+		r := &recorder{tc: tc, seed: seed, until: operations}
 		var clients sync.WaitGroup
 		for i := range historyOwners {
 			clients.Go(func() { r.runOwner(t, i) })
@@ -350,7 +357,7 @@ func TestLinearizable(t *testing.T) {
 
 	t.Logf("%d operations, %d of them reads", len(history), reads)
 	if reads < len(history)/10 || reads > len(history)*9/10 {
-		t.Errorf("only %d of %d operations are reads", reads, len(history))
+		t.Errorf("%d of %d operations are reads, want 10%% to 90%%", reads, len(history))
 	}
 	if n := countViolations(history); n != 0 {
 		t.Errorf("%d of %d blocks are not linearizable", n, historyKeys)

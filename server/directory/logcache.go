@@ -55,11 +55,12 @@ func (s *logCache) StoreLogs(logs []*raft.Log) error {
 		s.bytes += sizeOf(log)
 	}
 
-	extra := 0
-	for remaining := s.bytes; remaining > logCacheBytes && extra < len(s.entries)-1; extra++ {
-		remaining -= sizeOf(s.entries[extra])
+	// Evict the oldest entries until the cache is within its limit.
+	toEvict := 0
+	for remaining := s.bytes; remaining > logCacheBytes && toEvict < len(s.entries)-1; toEvict++ {
+		remaining -= sizeOf(s.entries[toEvict])
 	}
-	s.evictLocked(extra)
+	s.evictLocked(toEvict)
 	return nil
 }
 
@@ -82,4 +83,5 @@ func (s *logCache) evictLocked(n int) {
 	s.entries = s.entries[n:]
 }
 
+// sizeOf estimates the memory that a cached entry takes.
 func sizeOf(log *raft.Log) int { return len(log.Data) + len(log.Extensions) + entryBytes }

@@ -16,7 +16,7 @@ func TestLogCache(t *testing.T) {
 	seed := testutil.Seed(t)
 	rng := rand.New(rand.NewPCG(seed, 0))
 	store := raft.NewInmemStore()
-	s := &logCache{monitoredLog: monitoredLog{store, newDiskMonitor(func(error) {})}}
+	cache := &logCache{monitoredLog: monitoredLog{store, newDiskMonitor(func(error) {})}}
 	first := uint64(1)
 	last := uint64(0)
 	term := uint64(1)
@@ -26,7 +26,7 @@ func TestLogCache(t *testing.T) {
 		case 0: // a new leader replaces the tail
 			if last > first {
 				from := first + 1 + rng.Uint64N(last-first)
-				if err := s.DeleteRange(from, last); err != nil {
+				if err := cache.DeleteRange(from, last); err != nil {
 					t.Fatal(err)
 				}
 				last = from - 1
@@ -35,7 +35,7 @@ func TestLogCache(t *testing.T) {
 		case 1: // a snapshot was written
 			if last > first {
 				to := first + rng.Uint64N(last-first)
-				if err := s.DeleteRange(first, to); err != nil {
+				if err := cache.DeleteRange(first, to); err != nil {
 					t.Fatal(err)
 				}
 				first = to + 1
@@ -46,25 +46,34 @@ func TestLogCache(t *testing.T) {
 				last++
 				logs[i] = &raft.Log{Index: last, Term: term, Data: make([]byte, rng.IntN(logCacheBytes/8))}
 			}
-			if err := s.StoreLogs(logs); err != nil {
+			if err := cache.StoreLogs(logs); err != nil {
 				t.Fatal(err)
 			}
 		}
 
-		if s.bytes > logCacheBytes && len(s.entries) > 1 {
-			t.Fatalf("seed %d: %d bytes in memory", seed, s.bytes)
+		if cache.bytes > logCacheBytes && len(cache.entries) > 1 {
+			t.Fatalf("seed %d: the cache holds %d bytes, more than its limit", seed, cache.bytes)
 		}
 
+		// Read a random entry, or the one past the end, through the cache and from the store.
 		var got, want raft.Log
 		index := first + rng.Uint64N(last-first+2)
-		err := s.GetLog(index, &got)
+		err := cache.GetLog(index, &got)
 		wantErr := store.GetLog(index, &want)
 		if !errors.Is(err, wantErr) || got.Index != want.Index || got.Term != want.Term ||
 			len(got.Data) != len(want.Data) {
-			t.Fatalf("seed %d: entry %d: %v, %v, want %v, %v", seed, index, got.Term, err, want.Term, wantErr)
+			t.Fatalf(
+				"seed %d: entry %d: got term %v, %v; want term %v, %v",
+				seed,
+				index,
+				got.Term,
+				err,
+				want.Term,
+				wantErr,
+			)
 		}
 
-		if n := len(s.entries); n > 0 && err == nil && index >= s.entries[0].Index {
+		if n := len(cache.entries); n > 0 && err == nil && index >= cache.entries[0].Index {
 			fromMemory++
 		}
 	}

@@ -20,9 +20,12 @@ const (
 	manifestFormat = 1
 )
 
-// manifest holds a replica's small, rarely changing state in one checksummed file. It implements
-// types.MetaStore. raft-wal's own store uses bbolt, which has no checksum on its data, and which
-// silently returns to an earlier term and vote if its latest header is damaged.
+// manifest holds a replica's small, rarely changing state in one checksummed file: the list of log
+// segments, Raft's term and vote, and the list of snapshots.
+//
+// It implements types.MetaStore in place of raft-wal's own store. That store uses bbolt, which has
+// no checksum on its data, and which silently returns to an earlier term and vote if its latest
+// header is damaged.
 type manifest struct {
 	path     string
 	readOnly bool // changes are not written
@@ -41,16 +44,18 @@ type manifestRecord struct {
 
 func manifestPath(dir string) string { return filepath.Join(dir, logDir, manifestFile) }
 
+// createManifest durably writes an empty manifest.
 func createManifest(dir string) error {
 	record := manifestRecord{Format: manifestFormat, Stable: map[string][]byte{}}
 	if err := atomicfile.WriteJSON(manifestPath(dir), record); err != nil {
 		return fmt.Errorf("directory log: %w", err)
 	}
 
-	// The directories are new as well.
+	// The parent directories may be new too, so sync them.
 	return errors.Join(atomicfile.Sync(dir), atomicfile.Sync(filepath.Dir(dir)))
 }
 
+// readManifest loads and verifies the manifest in dir.
 func readManifest(dir string) (*manifest, error) {
 	m := &manifest{path: manifestPath(dir)}
 	if err := atomicfile.ReadJSON(m.path, &m.record); err != nil {
@@ -63,6 +68,7 @@ func readManifest(dir string) (*manifest, error) {
 	return m, nil
 }
 
+// get returns the current record, which the caller must not modify.
 func (m *manifest) get() manifestRecord {
 	m.mu.Lock()
 	defer m.mu.Unlock()

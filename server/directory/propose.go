@@ -26,13 +26,13 @@ const (
 )
 
 // Propose commits a command through the leader and returns its result. It retries while the outcome
-// is unknown. To make that safe, it sets a request ID on c unless c has one or is sequenced.
+// is unknown. To make that safe, it sets a request ID on c unless c has one or is idempotent.
 //
 // It returns paging.ErrUnavailable if there is no quorum or ctx ends. The command may then still
 // take effect. A command that the leader can never accept fails at once, with paging.ErrInvalid or
 // paging.ErrIncompatible.
 func (d *Directory) Propose(ctx context.Context, c *kvtierv1.DirectoryCommand) (dirstate.Result, error) {
-	if !sequenced(c) && len(c.GetRequestId()) == 0 {
+	if !isIdempotent(c) && len(c.GetRequestId()) == 0 {
 		c.RequestId = make([]byte, len(dirstate.RequestID{}))
 		_, _ = rand.Read(c.RequestId) // never fails
 	}
@@ -58,7 +58,7 @@ func (d *Directory) Propose(ctx context.Context, c *kvtierv1.DirectoryCommand) (
 	start := time.Now()
 	delays := backoff.ExponentialBackOff{InitialInterval: minRetryDelay, Multiplier: 2, MaxInterval: maxRetryDelay}
 	for {
-		r, err := d.attempt(ctx, b)
+		r, err := d.proposeWithTimeout(ctx, b)
 		if err == nil || !errors.Is(err, paging.ErrUnavailable) {
 			return r, err
 		}
@@ -87,15 +87,17 @@ func (d *Directory) Audit(ctx context.Context, requester, what, subject, outcome
 	return err
 }
 
-// attempt limits one try, so that a hung leader cannot use up the caller's deadline.
-func (d *Directory) attempt(ctx context.Context, command []byte) (dirstate.Result, error) {
+// proposeWithTimeout makes one attempt with its own timeout, so that a hung leader cannot use up
+// the caller's deadline.
+func (d *Directory) proposeWithTimeout(ctx context.Context, command []byte) (dirstate.Result, error) {
 	ctx, cancel := context.WithTimeout(ctx, d.cfg.StallTimeout/2)
 	defer cancel()
-	return d.propose(ctx, command)
+	return d.proposeOnce(ctx, command)
 }
 
-// sequenced reports whether the command is idempotent inherently or by sequence number.
-func sequenced(c *kvtierv1.DirectoryCommand) bool {
+// isIdempotent reports whether a command is safe to retry without a request ID: it is a tick, or it
+// has a sequence number.
+func isIdempotent(c *kvtierv1.DirectoryCommand) bool {
 	switch c.GetCommand().(type) {
 	case *kvtierv1.DirectoryCommand_ClaimBatch, *kvtierv1.DirectoryCommand_ClaimRepair, *kvtierv1.DirectoryCommand_Tick:
 		return true
@@ -103,8 +105,8 @@ func sequenced(c *kvtierv1.DirectoryCommand) bool {
 	return false
 }
 
-// propose makes one attempt, locally or through the leader.
-func (d *Directory) propose(ctx context.Context, command []byte) (dirstate.Result, error) {
+// proposeOnce makes one attempt, locally or through the leader.
+func (d *Directory) proposeOnce(ctx context.Context, command []byte) (dirstate.Result, error) {
 	if err := d.Err(); err != nil {
 		return dirstate.Invalid, fmt.Errorf("this replica stopped: %w: %w", err, paging.ErrUnavailable)
 	}
@@ -127,6 +129,7 @@ func (d *Directory) propose(ctx context.Context, command []byte) (dirstate.Resul
 	return d.ProposeHere(ctx, command)
 }
 
+// checkCommandSize returns paging.ErrInvalid if an encoded command is too large.
 func checkCommandSize(command []byte) error {
 	if len(command) > maxCommandBytes {
 		return fmt.Errorf("directory command of %d bytes, more than %d: %w",
@@ -162,19 +165,20 @@ func (d *Directory) ProposeHere(ctx context.Context, command []byte) (dirstate.R
 		return dirstate.Invalid, raftError(raft.ErrNotLeader)
 	}
 
+	// The state machine must be deterministic, so the command carries the leader's time and budget.
 	d.syncClock(r)
 	c.NowUnixMs = d.clock.next(d.cfg.Clock())
 	c.MaxClaims = d.cfg.MaxClaims
-	entries, err := entriesOf(&c)
+	entries, err := encodeEntries(&c)
 	if err != nil {
 		return dirstate.Invalid, fmt.Errorf("directory command: %w", err)
 	}
 	return d.commit(ctx, entries)
 }
 
-// entriesOf encodes a command as log entries. A large claim batch is split into entries with
+// encodeEntries encodes a command as log entries. A large claim batch is split into entries with
 // consecutive sequence numbers, so that each is quick to apply. c is modified.
-func entriesOf(c *kvtierv1.DirectoryCommand) ([][]byte, error) {
+func encodeEntries(c *kvtierv1.DirectoryCommand) ([][]byte, error) {
 	batch := c.GetClaimBatch()
 	var entries [][]byte
 	for {
@@ -197,15 +201,17 @@ func entriesOf(c *kvtierv1.DirectoryCommand) ([][]byte, error) {
 	}
 }
 
+// outcome is the result of a Raft call.
 type outcome struct {
 	result dirstate.Result
 	err    error
 }
 
-// combine merges the outcomes of two entries, preferring one that the proposer must act on.
+// combine merges the outcomes of two consecutive entries. It prefers the first error, then the
+// first result that rejects an entry, then Full, then OK.
 func (o outcome) combine(next outcome) outcome {
-	if o.err != nil ||
-		(next.err == nil && (next.result == dirstate.OK || (o.result != dirstate.OK && o.result != dirstate.Full))) {
+	rejected := o.result != dirstate.OK && o.result != dirstate.Full
+	if o.err != nil || (next.err == nil && (rejected || next.result == dirstate.OK)) {
 		return o
 	}
 	return next
@@ -222,7 +228,7 @@ func (d *Directory) commit(ctx context.Context, entries [][]byte) (dirstate.Resu
 // and never complete on a hung disk, so call may outlive awaitRaft.
 func (d *Directory) awaitRaft(ctx context.Context, r *replica, call func() outcome) outcome {
 	select {
-	case d.slots <- struct{}{}:
+	case d.raftCallPermits <- struct{}{}:
 	default:
 		return outcome{
 			err: fmt.Errorf("%d directory commands are already pending: %w", maxProposals, paging.ErrUnavailable),
@@ -231,12 +237,12 @@ func (d *Directory) awaitRaft(ctx context.Context, r *replica, call func() outco
 
 	done := make(chan outcome, 1)
 	if !r.beginCall() {
-		<-d.slots
+		<-d.raftCallPermits
 		return outcome{err: fmt.Errorf("the replica is shutting down: %w", paging.ErrUnavailable)}
 	}
 
 	go func() {
-		defer func() { <-d.slots }()
+		defer func() { <-d.raftCallPermits }()
 		defer r.endCall()
 		done <- call()
 	}()
@@ -268,6 +274,7 @@ func (r *replica) apply(entries [][]byte, timeout time.Duration) outcome {
 	return combined
 }
 
+// outcomeOf waits until an entry is applied and returns its outcome.
 func outcomeOf(f raft.ApplyFuture) outcome {
 	if err := f.Error(); err != nil {
 		return outcome{err: raftError(err)}

@@ -29,7 +29,7 @@ func newLogWriter(log *slog.Logger) *logWriter {
 // Write implements io.Writer. Each call is one line.
 func (w *logWriter) Write(line []byte) (int, error) {
 	w.mu.Lock()
-	suppressed, allowed := w.limiter.Allow(kindOf(line), time.Now())
+	suppressed, allowed := w.limiter.Allow(throttleKey(line), time.Now())
 	w.mu.Unlock()
 	if allowed {
 		w.log.Warn("raft", "line", string(bytes.TrimSpace(line)), "suppressed", suppressed)
@@ -37,8 +37,8 @@ func (w *logWriter) Write(line []byte) (int, error) {
 	return len(line), nil
 }
 
-// kindOf returns a line's throttling key: its message and its peer.
-func kindOf(line []byte) string {
+// throttleKey returns the key by which a line is throttled: its message and its peer.
+func throttleKey(line []byte) string {
 	text, _, _ := bytes.Cut(line, []byte("="))
 	if i := bytes.LastIndexByte(text, ':'); i >= 0 {
 		text = text[:i]

@@ -31,6 +31,8 @@ func TestRaftLogLinesAreRateLimited(t *testing.T) {
 			time.Sleep(time.Second)
 		}
 
+		// Each peer's line appears at 0, 30 and 60 s. Its last two appearances each suppress 29
+		// lines.
 		got := out.String()
 		for text, want := range map[string]int{"peer=aa": 3, "peer=bb": 3, "failed to commit": 1, "suppressed=29": 4, "\n": 7} {
 			if n := strings.Count(got, text); n != want {

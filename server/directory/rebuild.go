@@ -14,25 +14,26 @@ import (
 // resetInterval is how often a damaged replica looks for a healthy majority.
 const resetInterval = 500 * time.Millisecond
 
-// damage tracks the repair of a replica that failed a checksum or was outvoted. It is immutable.
+// damage tracks the repair of a replica that failed a checksum or whose state differs from that of
+// a majority. It is immutable. The repair has three steps, of which the second is called the reset:
 //
 //  1. The replica isolates itself, and its files stay in place.
 //  2. Once a leader has committed an entry without it, the files are quarantined and an empty
-//     replica starts. The leader adds that like any new replica, as a non-voter (see replicaID).
+//     replica starts. The leader adds it as a non-voter, like any new replica (see replicaID).
 //  3. Reads switch to the new replica when it has applied that entry.
 type damage struct {
-	cause    string
-	obstacle string    // why the last reset attempt failed
-	tried    time.Time // time of that attempt
-	target   uint64    // index of the entry in step 2; 0 until then
+	cause       string
+	resetError  string    // why the last reset attempt failed
+	lastAttempt time.Time // time of the last reset attempt
+	target      uint64    // index of the entry in step 2; 0 until then
 }
 
 // String describes the damage for operators.
 func (m *damage) String() string {
-	if m.obstacle == "" {
+	if m.resetError == "" {
 		return "this replica is damaged and will be rebuilt: " + m.cause
 	}
-	return fmt.Sprintf("this replica is damaged (%s) and was not reset: %s", m.cause, m.obstacle)
+	return fmt.Sprintf("this replica is damaged (%s) and was not reset: %s", m.cause, m.resetError)
 }
 
 // repairedAt reports whether a new replica that has applied index has caught up.
@@ -42,7 +43,7 @@ func (m *damage) repairedAt(index uint64) bool { return m.target != 0 && index >
 // yet. Read then shows an empty, stale or wrong state, which is good enough only for hints.
 func (d *Directory) Rebuilding() bool { return d.damage.Load() != nil }
 
-// awaitsReset reports whether the current Raft instance is damaged, or stands in for one that is.
+// awaitsReset reports whether the replica is damaged and has not been replaced by an empty one yet.
 func (d *Directory) awaitsReset() bool {
 	damage := d.damage.Load()
 	return damage != nil && damage.target == 0
@@ -58,21 +59,22 @@ func (d *Directory) markDamaged(cause error) {
 	d.log.Error("directory replica is damaged; the local cache keeps serving", "cause", cause)
 }
 
-// resetDamaged replaces a damaged replica with an empty one, if the cluster can refill it.
+// resetDamaged replaces a damaged replica with an empty one, if a healthy majority exists to
+// rebuild it from.
 func (d *Directory) resetDamaged(old *replica) {
 	next := *d.damage.Load()
-	if time.Since(next.tried) < resetInterval {
+	if time.Since(next.lastAttempt) < resetInterval {
 		return
 	}
 
 	target, quarantinePath, err := d.quarantineIfSafe(old)
 	if err != nil {
 		// Gossip and the election need a moment after a start, so the first failure is not logged.
-		if !next.tried.IsZero() && next.obstacle != err.Error() && d.ctx.Err() == nil {
-			next.obstacle = err.Error()
+		if !next.lastAttempt.IsZero() && next.resetError != err.Error() && d.ctx.Err() == nil {
+			next.resetError = err.Error()
 			d.log.Error("damaged directory replica was not reset", "reason", err)
 		}
-		next.tried = time.Now()
+		next.lastAttempt = time.Now()
 		d.damage.Store(&next)
 		return
 	}
@@ -95,7 +97,7 @@ var errNoHealthyMajority = errors.New("no healthy majority is reachable; start t
 // majority exists without it. It returns that majority's commit index and the files' new path.
 func (d *Directory) quarantineIfSafe(old *replica) (target uint64, quarantinePath string, err error) {
 	everyNode := func(placement.NodeID) bool { return true }
-	for _, status := range d.pollReplicas(d.ctx, everyNode, true, d.cfg.StallTimeout) {
+	for _, status := range d.pollReplicas(d.ctx, everyNode, withQuorumCheck, d.cfg.StallTimeout) {
 		if !status.GetDisputed() {
 			target = max(target, status.GetConfirmedIndex())
 		}

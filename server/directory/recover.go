@@ -101,7 +101,9 @@ func lastPosition(stores *Stores) (index, term uint64, err error) {
 	return last, entry.Term, err
 }
 
-// fencingFSM fences the sessions between raft.RecoverCluster's replay and its snapshot.
+// fencingFSM is the state machine that raft.RecoverCluster replays the log into. Just before the
+// final snapshot, it raises every session's epoch, which fences off commands from before the
+// recovery.
 type fencingFSM struct {
 	*fsm
 	requester string

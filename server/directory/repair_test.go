@@ -27,24 +27,25 @@ func (l *countingInventory) Held(buckets *dirstate.Buckets, f func(placement.Blo
 func TestRepairLimitsInventoryScans(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 1)
+		tc := newCluster(t, 1)
 		id := statetest.NodeID(1)
-		s := &countingInventory{fakeInventory: newFakeInventory()}
+		inventory := &countingInventory{fakeInventory: newFakeInventory()}
 		for i := range 400_000 {
-			s.set(statetest.SpreadKey(i), paging.PartsOf(0))
+			inventory.set(statetest.SpreadKey(i), paging.PartsOf(0))
 		}
 
-		c, err := NewClaimer(
-			ClaimerConfig{Directory: w.node(id), Inventory: s, Self: statetest.Join(id, 1, "n").GetJoinNode()},
+		claimer, err := NewClaimer(
+			ClaimerConfig{Directory: tc.node(id), Inventory: inventory, Self: statetest.Join(id, 1, "n").GetJoinNode()},
 		)
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer c.Close()
+		defer claimer.Close()
 
-		w.waitForClaims(t, id, s.fakeInventory, time.Minute)
-		if m, scans := c.Metrics(), s.scans.Load(); m.Batches < 30 || scans > 1+dirstate.BucketCount/bucketsPerScan {
-			t.Errorf("%d entries, the inventory was read %d times", m.Batches, scans)
+		tc.waitForClaims(t, id, inventory.fakeInventory, time.Minute)
+		if m, scans := claimer.Metrics(), inventory.scans.Load(); m.Batches < 30 ||
+			scans > 1+dirstate.BucketCount/bucketsPerScan {
+			t.Errorf("got %d batches and %d inventory scans, want at least 30 and at most 17", m.Batches, scans)
 		}
 	})
 }

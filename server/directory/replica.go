@@ -14,7 +14,8 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// replica is one Raft instance. After a disk failure, the Directory closes it and opens a new one.
+// replica is one Raft instance with its state machine, transport and storage. After a disk failure,
+// the Directory closes it and opens a new one.
 type replica struct {
 	id              replicaID
 	raft            *raft.Raft
@@ -33,9 +34,9 @@ type replica struct {
 	// Outstanding Raft futures.
 	calls struct {
 		sync.Mutex
-		refused bool // the replica is closing
+		closing bool // new calls are rejected
 		running int
-		ended   chan struct{} // closed when refused is set and running reaches zero
+		ended   chan struct{} // closed when closing is set and running reaches zero
 	}
 }
 
@@ -43,18 +44,19 @@ type replica struct {
 func (r *replica) beginCall() bool {
 	r.calls.Lock()
 	defer r.calls.Unlock()
-	if r.calls.refused {
+	if r.calls.closing {
 		return false
 	}
 	r.calls.running++
 	return true
 }
 
+// endCall ends a call that beginCall registered.
 func (r *replica) endCall() {
 	r.calls.Lock()
 	defer r.calls.Unlock()
 	r.calls.running--
-	if r.calls.running == 0 && r.calls.refused {
+	if r.calls.running == 0 && r.calls.closing {
 		close(r.calls.ended)
 	}
 }
@@ -64,8 +66,8 @@ func (r *replica) endCall() {
 func (r *replica) drainCalls() <-chan struct{} {
 	r.calls.Lock()
 	defer r.calls.Unlock()
-	if !r.calls.refused {
-		r.calls.refused = true
+	if !r.calls.closing {
+		r.calls.closing = true
 		if r.calls.running == 0 {
 			close(r.calls.ended)
 		}
@@ -110,6 +112,8 @@ func (d *Directory) openWithTimeout(bootstrap bool) (*replica, error) {
 
 const diskAdvice = "check the kernel log (dmesg), then restart the node or rejoin with another data directory"
 
+// openFirst opens the Raft instance at startup. If the storage is damaged, it returns an isolated
+// in-memory instance instead.
 func (d *Directory) openFirst(bootstrap bool) (*replica, error) {
 	if d.cfg.Dir != "" {
 		if err := os.MkdirAll(d.cfg.Dir, 0o700); err != nil {
@@ -118,7 +122,7 @@ func (d *Directory) openFirst(bootstrap bool) (*replica, error) {
 	}
 	r, err := d.open(bootstrap)
 	if isDamage(err) {
-		// The node must still serve its cache. An empty replica stands in until the rebuild.
+		// The node must still serve its cache. Run an empty placeholder until the rebuild.
 		d.markDamaged(err)
 		memory := raft.NewInmemStore()
 		noClose := func() error { return nil }
@@ -133,6 +137,7 @@ func (d *Directory) openFirst(bootstrap bool) (*replica, error) {
 	return r, err
 }
 
+// open opens the storage and starts a Raft instance on it.
 func (d *Directory) open(bootstrap bool) (*replica, error) {
 	st, err := d.cfg.OpenStores(d.cfg.Dir)
 	if err != nil {
@@ -176,6 +181,8 @@ func (d *Directory) openOn(st *Stores, bootstrap bool) (*replica, error) {
 	return r, nil
 }
 
+// start wraps r's stores in its diskMonitor and starts Raft. With bootstrap, empty storage is first
+// initialized as a cluster of one.
 func (d *Directory) start(r *replica, bootstrap bool) error {
 	conf := d.cfg.raft(r.id)
 	log := &logCache{monitoredLog: monitoredLog{r.stores.Log, r.disk}}
@@ -282,8 +289,8 @@ func (d *Directory) watchdogLoop() {
 			d.log.Error("failed to update the snapshot threshold", "err", err)
 		}
 
-		switch blockedFor, failure := r.disk.oldest(), r.disk.failure(); {
-		case d.Err() != nil:
+		switch blockedFor, failure := r.disk.longestRunningCall(), r.disk.failure(); {
+		case d.Err() != nil: // a permanent failure; there is nothing to repair
 		case d.awaitsReset():
 			d.resetDamaged(r)
 		case blockedFor > d.cfg.StallTimeout:
@@ -294,6 +301,7 @@ func (d *Directory) watchdogLoop() {
 		case failure != nil && d.stalled.Load() == nil:
 			d.isolate(fmt.Sprintf("failing disk: in %s %v", d.cfg.Dir, failure))
 		case d.stalled.Load() != nil && blockedFor == 0 && !time.Now().Before(nextRestart):
+			// No call is blocked any more, so restart Raft. Back off while restarts do not help.
 			switch {
 			case r.closed: // the last reopen failed; keep the delay
 			case r.disk.appended.Load() || time.Since(r.opened) > maxReopenDelay:

@@ -35,6 +35,7 @@ func loadReplicaID(node placement.NodeID, stable raft.StableStore) (replicaID, e
 	return replicaID{node, instance}, err
 }
 
+// parseReplicaID is the inverse of replicaID.raftID.
 func parseReplicaID(id raft.ServerID) (replicaID, error) {
 	nodeText, instanceText, _ := strings.Cut(string(id), "/")
 	node, nodeErr := placement.ParseNodeID(nodeText)
@@ -51,6 +52,7 @@ func (id replicaID) String() string { return fmt.Sprintf("%s/%016x", id.node, id
 // Network implements net.Addr.
 func (replicaID) Network() string { return "kvtier" }
 
+// raftID returns the ID in the form that Raft uses.
 func (id replicaID) raftID() raft.ServerID { return raft.ServerID(id.String()) }
 
 // asOnlyVoter returns the configuration of a cluster that consists of this replica.

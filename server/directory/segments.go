@@ -15,13 +15,13 @@ import (
 	"github.com/zeebo/xxh3"
 )
 
-// segments adds a checksum to every entry. raft-wal checks only its last batch, and only when it
-// opens; its verifier package merely reports mismatches, and v0.4.0 cannot reopen a log that has a
-// custom codec.
+// segments manages the log's segment files for raft-wal, and adds a checksum to every entry.
+// raft-wal itself checks only its last batch, and only when it opens. Its verifier package merely
+// reports mismatches, and v0.4.0 cannot reopen a log that has a custom codec.
 //
-// It also works around a bug in v0.4.0, which seals a truncated segment without writing its index.
-// The segment would be unreadable after a restart, so a deposed leader could never start again.
-// Such a segment is scanned like an unsealed one instead.
+// segments also works around a bug in v0.4.0, which seals a truncated segment without writing its
+// index. The segment would be unreadable after a restart, so a deposed leader could never start
+// again. Such a segment is scanned like an unsealed one instead.
 type segments struct {
 	*segment.Filer
 	files types.VFS
@@ -96,7 +96,7 @@ func (w checksumWriter) GetLog(index uint64) (*types.PooledBuffer, error) {
 // repairWAL prepares the log for opening.
 //
 // After a failed fsync, the page cache keeps data that will never reach the disk, and a power loss
-// would take all later entries with it. So the tail segment and the metadata are rewritten.
+// would then lose all later entries too. So the tail segment and the metadata are rewritten.
 //
 // It also rotates a tail segment that filled up just before a crash, which raft-wal v0.4.0 fails to
 // do.
@@ -113,6 +113,7 @@ func (s segments) repairWAL(meta types.MetaStore) error {
 		case errors.Is(err, fs.ErrNotExist): // the node stopped before creating it
 		case err != nil:
 			return err
+		// Start a new tail segment. The full one is sealed, or replaced if it has no valid entry.
 		case full:
 			next := types.SegmentInfo{
 				ID:         state.NextSegmentID,
@@ -157,21 +158,21 @@ func (s segments) rewriteFile(name string) (err error) {
 	}
 	defer func() { err = errors.Join(err, f.Close()) }()
 
-	const step = 1 << 20
-	buf := make([]byte, step)
-	zeros := make([]byte, step)
-	for at := int64(0); ; at += step {
-		n, err := f.ReadAt(buf, at)
+	const chunkBytes = 1 << 20
+	buf := make([]byte, chunkBytes)
+	zeros := make([]byte, chunkBytes)
+	for offset := int64(0); ; offset += chunkBytes {
+		n, err := f.ReadAt(buf, offset)
 		if err != nil && !errors.Is(err, io.EOF) {
 			return err
 		}
 		if !bytes.Equal(buf[:n], zeros[:n]) {
-			if _, err := f.WriteAt(buf[:n], at); err != nil {
+			if _, err := f.WriteAt(buf[:n], offset); err != nil {
 				return err
 			}
 		}
 
-		if n < step {
+		if n < chunkBytes {
 			return f.Sync()
 		}
 	}

@@ -20,8 +20,9 @@ import (
 // the leader's.
 const retainedSnapshots = 2
 
-// snapshotStore lists snapshots in the manifest. raft.FileSnapshotStore verifies a snapshot's
-// contents, but not its log position and configuration, and it ignores one that has gone missing.
+// snapshotStore is a raft.SnapshotStore that also lists its snapshots in the checksummed manifest.
+// raft.FileSnapshotStore alone verifies a snapshot's contents, but not its log position and
+// configuration, and it ignores a snapshot that has gone missing.
 //
 // A snapshot exists once the manifest lists it. Raft acts on it only after that.
 type snapshotStore struct {
@@ -29,7 +30,7 @@ type snapshotStore struct {
 	dir      string
 	manifest *manifest
 
-	finishing sync.Mutex // keeps removeUnlisted from a snapshot that is about to be listed
+	finishing sync.Mutex // stops removeUnlisted from deleting a snapshot about to be listed
 }
 
 func openSnapshots(dir string, manifest *manifest) (*snapshotStore, error) {
@@ -41,7 +42,7 @@ func openSnapshots(dir string, manifest *manifest) (*snapshotStore, error) {
 }
 
 // List implements raft.SnapshotStore. It returns only the latest snapshot. Raft would otherwise
-// fall back to an older one, which the log no longer continues.
+// fall back to an older one, whose following log entries may have been compacted away.
 func (s *snapshotStore) List() ([]*raft.SnapshotMeta, error) {
 	listed := s.manifest.get().Snapshots
 	if len(listed) == 0 {
@@ -58,7 +59,7 @@ func (s *snapshotStore) verifyLatest() (index uint64, err error) {
 		return 0, nil
 	}
 
-	// List skips a file that it cannot read, without telling an I/O error from damage.
+	// List skips a file that it cannot read, so read it first to distinguish I/O errors from damage.
 	want := listed[0]
 	path := filepath.Join(s.dir, want.ID, "meta.json")
 	if _, err := os.ReadFile(path); err != nil {
@@ -92,11 +93,12 @@ func (s *snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, erro
 		}
 		return nil, nil, fmt.Errorf("snapshot %s: %w", id, paging.ErrNotFound)
 	case err != nil:
-		return nil, nil, markDamage(fmt.Errorf("open snapshot %s: %w", filepath.Join(s.dir, id), err))
+		return nil, nil, classifyReadError(fmt.Errorf("open snapshot %s: %w", filepath.Join(s.dir, id), err))
 	}
 	return &meta, contents, nil
 }
 
+// find looks a snapshot up in the manifest.
 func (s *snapshotStore) find(id string) (raft.SnapshotMeta, bool) {
 	for _, meta := range s.manifest.get().Snapshots {
 		if meta.ID == id {

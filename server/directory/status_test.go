@@ -20,16 +20,16 @@ import (
 func TestAppliedIndexMatchesReads(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 1)
+		tc := newCluster(t, 1)
 		id := statetest.NodeID(1)
-		d := w.node(id)
-		w.propose(t, id, statetest.Join(statetest.NodeID(7), 1, "a"), 5*time.Second)
+		d := tc.node(id)
+		tc.propose(t, id, statetest.Join(statetest.NodeID(7), 1, "a"), 5*time.Second)
 		var proposing sync.WaitGroup
-		d.Read(func(*dirstate.State) { // nothing is applied meanwhile
+		d.Read(func(*dirstate.State) { // holding the read lock blocks Apply
 			raft := d.current.Load().raft
 			visible := d.Status().Applied
 			dispatched := raft.AppliedIndex()
-			proposing.Go(func() { w.propose(t, id, statetest.Join(statetest.NodeID(8), 1, "b"), 5*time.Second) })
+			proposing.Go(func() { tc.propose(t, id, statetest.Join(statetest.NodeID(8), 1, "b"), 5*time.Second) })
 			for raft.AppliedIndex() == dispatched {
 				runtime.Gosched()
 			}
@@ -51,18 +51,18 @@ func TestAppliedIndexMatchesReads(t *testing.T) {
 func TestFailDuringARestart(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 1)
-		d := w.node(statetest.NodeID(1))
+		tc := newCluster(t, 1)
+		d := tc.node(statetest.NodeID(1))
 		open := d.cfg.OpenStores
 		d.cfg.OpenStores = func(dir string) (*Stores, error) {
-			d.Fail(errors.New("its identity runs elsewhere"))
+			d.Fail(errors.New("another process has this node's ID"))
 			return open(dir)
 		}
 
-		w.disk(statetest.NodeID(1)).blockWrites()
-		testutil.EventuallyWithin(t, 10*time.Second, "a replica that is cut off",
+		tc.disk(statetest.NodeID(1)).blockWrites()
+		testutil.EventuallyWithin(t, 10*time.Second, "the replica to be isolated",
 			func() bool { return d.Stalled() != "" })
-		w.disk(statetest.NodeID(1)).unblockWrites()
+		tc.disk(statetest.NodeID(1)).unblockWrites()
 		testutil.EventuallyWithin(t, 10*time.Second, "Raft to restart", func() bool { return d.Stalled() == "" })
 		if !d.current.Load().transport.isolated.Load() {
 			t.Error("the failed replica rejoined the cluster")
@@ -75,17 +75,17 @@ func TestFailDuringARestart(t *testing.T) {
 func TestLostQuorumIsReported(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 3)
+		tc := newCluster(t, 3)
 		first := statetest.NodeID(1)
-		w.awaitVoters(t, 3)
+		tc.awaitVoters(t, 3)
 		for i, name := range []string{"gpu-1", "gpu-2", "gpu-3"} {
-			w.propose(t, first, statetest.Join(statetest.NodeID(i+1), 1, name), time.Second)
+			tc.propose(t, first, statetest.Join(statetest.NodeID(i+1), 1, name), time.Second)
 		}
 
-		w.kill(t, statetest.NodeID(3))
-		w.propose(t, first, statetest.Join(statetest.NodeID(50), 1, "by two"), 5*time.Second)
-		w.kill(t, statetest.NodeID(2))
-		d := w.node(first)
+		tc.kill(t, statetest.NodeID(3))
+		tc.propose(t, first, statetest.Join(statetest.NodeID(50), 1, "by two"), 5*time.Second)
+		tc.kill(t, statetest.NodeID(2))
+		d := tc.node(first)
 		testutil.EventuallyWithin(t, 5*time.Second, "no leader",
 			func() bool { _, hasLeader := d.Leader(); return !hasLeader })
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
@@ -97,13 +97,13 @@ func TestLostQuorumIsReported(t *testing.T) {
 		if !errors.Is(err, paging.ErrUnavailable) ||
 			!strings.Contains(err.Error(), "2 of 3 voters are unreachable: gpu-2, gpu-3;") ||
 			took > 2*time.Second {
-			t.Errorf("after %v: %v", took, err)
+			t.Errorf("after %v: got %v; want ErrUnavailable naming gpu-2 and gpu-3 within 2s", took, err)
 		}
 
-		w.start(t, statetest.NodeID(2), joinExisting)
-		w.propose(t, first, statetest.Join(statetest.NodeID(52), 1, "by two again"), 10*time.Second)
+		tc.start(t, statetest.NodeID(2), joinExisting)
+		tc.propose(t, first, statetest.Join(statetest.NodeID(52), 1, "by two again"), 10*time.Second)
 		if reason := d.NoQuorum(); reason != "" {
-			t.Errorf("with two of three: %s", reason)
+			t.Errorf("NoQuorum() = %q with two of three voters, want it empty", reason)
 		}
 	})
 }

@@ -20,12 +20,12 @@ import (
 // Stores is Raft's persistent storage.
 //
 // Raft is safe only if a replica never forgets or alters what it has acknowledged, and raft-wal
-// trusts the file system with that. The stores on disk therefore add these checks:
+// relies on the file system for that. The stores on disk therefore add these checks:
 //
 //   - Each log entry has a checksum (segments.go).
 //   - A checksummed manifest holds the stable state and lists the segments and snapshots
 //     (manifest.go, snapshots.go).
-//   - A mark records where the log ends, so that lost entries do not pass for a torn write
+//   - A mark records where the log ends, so that lost entries are not mistaken for a torn write
 //     (endmark.go).
 type Stores struct {
 	Log       raft.LogStore
@@ -84,6 +84,7 @@ func openStoresOn(files types.VFS, dir string) (*Stores, error) {
 	return &Stores{Log: marked, Stable: log, Snapshots: snapshots, Close: closeAll}, nil
 }
 
+// openWAL opens raft-wal with this package's segment files and manifest.
 func openWAL(segments segments, manifest *manifest) (*wal.WAL, error) {
 	log, err := wal.Open(segments.dir, wal.WithMetaStore(manifest), wal.WithSegmentFiler(segments),
 		wal.WithLogger(hclog.NewNullLogger())) // errors are returned anyway
@@ -93,7 +94,8 @@ func openWAL(segments segments, manifest *manifest) (*wal.WAL, error) {
 	return log, nil
 }
 
-// createStores writes the manifest last, so that an interrupted attempt is simply repeated.
+// createStores creates empty stores. It writes the manifest last, so that an interrupted attempt is
+// simply repeated.
 func createStores(dir string) error {
 	if err := os.MkdirAll(filepath.Join(dir, logDir), 0o700); err != nil {
 		return fmt.Errorf("directory log: %w", err)
@@ -115,7 +117,7 @@ func openReadOnly(files types.VFS, dir string) (*Stores, error) {
 		return nil, errNoStores
 	}
 	if err != nil {
-		return nil, markDamage(err)
+		return nil, classifyReadError(err)
 	}
 	manifest.readOnly = true
 
@@ -125,15 +127,15 @@ func openReadOnly(files types.VFS, dir string) (*Stores, error) {
 	}
 	snapshotIndex, err := snapshots.verifyLatest()
 	if err != nil {
-		return nil, markDamage(err)
+		return nil, classifyReadError(err)
 	}
 
 	log, err := openWAL(openSegments(filepath.Join(dir, logDir), readOnlyFiles{files}), manifest)
 	if err != nil {
-		return nil, markDamage(err)
+		return nil, classifyReadError(err)
 	}
 	if err := verifyLog(dir, log, snapshotIndex); err != nil {
-		return nil, errors.Join(markDamage(err), log.Close())
+		return nil, errors.Join(classifyReadError(err), log.Close())
 	}
 	return &Stores{Log: log, Stable: log, Snapshots: readOnlySnapshots{snapshots}, Close: log.Close}, nil
 }
@@ -192,9 +194,10 @@ func isDamage(err error) bool {
 	return errors.Is(err, paging.ErrCorrupt) && (!failedCall || errno == syscall.ENOENT)
 }
 
-// markDamage classifies an error from reading existing files. The libraries do not mark most of
-// their validation errors, so everything but a failed system call or a newer format is damage.
-func markDamage(err error) error {
+// classifyReadError wraps an error from reading existing files in paging.ErrCorrupt if it indicates
+// damage. The libraries do not mark most of their validation errors, so everything but a failed
+// system call or a newer format counts as damage.
+func classifyReadError(err error) error {
 	marked := fmt.Errorf("%w: %w", err, paging.ErrCorrupt)
 	if errors.Is(err, paging.ErrCorrupt) || errors.Is(err, paging.ErrIncompatible) || !isDamage(marked) {
 		return err
@@ -220,6 +223,7 @@ func (f readOnlyFiles) OpenWriter(dir, name string) (types.WritableFile, error) 
 	return readOnlyFile{file}, err
 }
 
+// readOnlyFile discards writes.
 type readOnlyFile struct{ types.ReadableFile }
 
 // WriteAt implements types.WritableFile.

@@ -27,7 +27,7 @@ func TestStoresCanBeReopened(t *testing.T) {
 
 		last, err := st.Log.LastIndex()
 		if err != nil || last != i {
-			t.Errorf("opened %d times: last entry %d, %v", i, last, err)
+			t.Errorf("LastIndex() = %d, %v after reopening; want %d", last, err, i)
 		}
 		if err := st.Log.StoreLog(&raft.Log{Index: i + 1, Term: 1}); err != nil {
 			t.Fatal(err)
@@ -54,6 +54,7 @@ func TestTruncatedLogIsReadAfterARestart(t *testing.T) {
 		}
 	}
 
+	// Write ten entries in term 1, then replace the last five with one entry of term 2.
 	for i := uint64(1); i <= truncated; i++ {
 		store(i, 1)
 	}
@@ -75,12 +76,12 @@ func TestTruncatedLogIsReadAfterARestart(t *testing.T) {
 			var l raft.Log
 			err := st.Log.GetLog(i, &l)
 			if err != nil || l.Index != i || l.Term != 1+i/(kept+1) || l.Data[0] != byte(i) {
-				t.Errorf("entry %d: %+v, %v", i, l, err)
+				t.Errorf("entry %d: got %+v, %v; want the entry that was stored last", i, l, err)
 			}
 		}
 
 		if last, err := st.Log.LastIndex(); err != nil || last != kept+1 {
-			t.Errorf("last entry %d, %v", last, err)
+			t.Errorf("LastIndex() = %d, %v; want %d", last, err, kept+1)
 		}
 	}
 
@@ -181,7 +182,7 @@ func TestOpenOnAHungDiskIsBounded(t *testing.T) {
 			unblock := make(chan struct{})
 			var closed atomic.Int64
 			n := &testNode{
-				id: statetest.NodeID(1), net: &network{}, accept: make(chan net.Conn), up: true,
+				id: statetest.NodeID(1), cluster: &testCluster{}, accept: make(chan net.Conn), up: true,
 				disk: newTestDisk(),
 			}
 
@@ -214,7 +215,7 @@ func TestOpenOnAHungDiskIsBounded(t *testing.T) {
 			took := time.Since(start)
 			if scenario == slow {
 				if err != nil || took < openDelay {
-					t.Errorf("%s: %v after %v", scenario, err, took)
+					t.Errorf("%s: got %v after %v, want success after %v", scenario, err, took, openDelay)
 				} else if err := d.Close(); err != nil {
 					t.Error(err)
 				}

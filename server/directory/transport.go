@@ -30,12 +30,12 @@ type raftTransport struct {
 	contacts sync.Map // raft.ServerID -> *contact
 	consumer chan raft.RPC
 	done     chan struct{}
-	pump     sync.WaitGroup
+	receiver sync.WaitGroup
 }
 
 // contact is what AppendEntries responses reveal about a follower.
 type contact struct {
-	at         atomic.Int64  // time of the last response, relative to raftTransport.began
+	at         atomic.Int64  // time of the last response, relative to raftTransport.start
 	matchIndex atomic.Uint64 // last log entry that the follower is known to have
 }
 
@@ -44,14 +44,14 @@ func newRaftTransport(peers Peers, self replicaID) *raftTransport {
 	layer := &streamLayer{peers: peers, ctx: ctx, cancel: cancel, self: self, dialed: map[*dialedConn]struct{}{}}
 	t := &raftTransport{
 		NetworkTransport: raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
-			ServerAddressProvider: byID{}, Logger: hclog.NewNullLogger(), Stream: layer,
-			MaxPool: connPool, MaxRPCsInFlight: rpcsInFlight, Timeout: rpcTimeout,
+			ServerAddressProvider: idAddressProvider{}, Logger: hclog.NewNullLogger(), Stream: layer,
+			MaxPool: connPoolSize, MaxRPCsInFlight: rpcsInFlight, Timeout: rpcTimeout,
 		}),
 		start:    time.Now(),
 		consumer: make(chan raft.RPC),
 		done:     make(chan struct{}),
 	}
-	t.pump.Go(t.receiveLoop)
+	t.receiver.Go(t.receiveLoop)
 	return t
 }
 
@@ -86,7 +86,7 @@ func (t *raftTransport) dispatch(rpc raft.RPC, deliver func(raft.RPC)) {
 		}
 	}
 
-	// Check again: the response may rest on a term or an entry that the disk failed to store.
+	// Check again: the response may depend on a term or an entry that the disk failed to store.
 	if t.isolated.Load() {
 		resp = raft.RPCResponse{Error: errIsolated}
 	}
@@ -122,7 +122,7 @@ func (t *raftTransport) AppendEntries(
 		if err == nil {
 			break
 		}
-		if heartbeat || tries > connPool || !t.awaitContact(id) {
+		if heartbeat || tries > connPoolSize || !t.awaitContact(id) {
 			return err
 		}
 	}
@@ -134,7 +134,7 @@ func (t *raftTransport) AppendEntries(
 
 	c := known.(*contact)
 	c.at.Store(int64(time.Since(t.start)))
-	if resp.Success && args.LeaderCommitIndex > 0 { // heartbeats say nothing about the log
+	if resp.Success && args.LeaderCommitIndex > 0 { // a heartbeat does not reveal the match index
 		c.matchIndex.Store(args.PrevLogEntry + uint64(len(args.Entries)))
 	}
 	return nil
@@ -224,23 +224,24 @@ func (t *raftTransport) Close() error {
 	}
 	close(t.done)
 	err := t.NetworkTransport.Close()
-	t.pump.Wait()
+	t.receiver.Wait()
 	return err
 }
 
-// byID uses Raft IDs as Raft addresses. Peers resolves them, so a cluster recovers even if all its
-// addresses change.
-type byID struct{}
+// idAddressProvider uses Raft IDs as Raft addresses. Peers resolves them, so a cluster recovers even
+// if all its addresses change.
+type idAddressProvider struct{}
 
 // ServerAddr implements raft.ServerAddressProvider.
-func (byID) ServerAddr(id raft.ServerID) (raft.ServerAddress, error) {
+func (idAddressProvider) ServerAddr(id raft.ServerID) (raft.ServerAddress, error) {
 	return raft.ServerAddress(id), nil
 }
 
 // streamLayer implements raft.StreamLayer on Peers.
 //
-// Raft's messages do not name their receiver, so a connection starts with the instance that it is
-// meant for. Otherwise a new replica would vote and acknowledge entries as its predecessor.
+// Raft's messages do not name their receiver, so each connection starts with a preface: the
+// instance (see replicaID) of the replica that it is meant for. Otherwise a new replica would vote
+// and acknowledge entries in place of the one that it replaced.
 type streamLayer struct {
 	peers  Peers
 	ctx    context.Context // ends with Close
@@ -279,6 +280,7 @@ func (c *dialedConn) Close() error {
 	return c.Conn.Close()
 }
 
+// track registers an outgoing connection to a replica, so that Close can close it.
 func (s *streamLayer) track(c net.Conn, to replicaID) (net.Conn, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

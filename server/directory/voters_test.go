@@ -15,16 +15,16 @@ import (
 func TestVotersGrowWithTheCluster(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 2)
+		tc := newCluster(t, 2)
 		testutil.EventuallyWithin(t, 10*time.Second, "a second replica",
-			func() bool { return w.node(statetest.NodeID(1)).Status().Replicas == 2 })
-		w.awaitVoters(t, 1)
-		id := w.add(t)
-		w.awaitVoters(t, 3)
-		if r := w.propose(t, id, statetest.Join(id, 1, "third"), time.Second); r != dirstate.OK {
+			func() bool { return tc.node(statetest.NodeID(1)).Status().Replicas == 2 })
+		tc.awaitVoters(t, 1)
+		id := tc.add(t)
+		tc.awaitVoters(t, 3)
+		if r := tc.propose(t, id, statetest.Join(id, 1, "third"), time.Second); r != dirstate.OK {
 			t.Fatalf("got result %v, want OK", r)
 		}
-		w.awaitSameState(t, 5*time.Second)
+		tc.awaitSameState(t, 5*time.Second)
 	})
 }
 
@@ -32,19 +32,19 @@ func TestVotersGrowWithTheCluster(t *testing.T) {
 func TestUnreachableReplicasGetNoVote(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 1)
+		tc := newCluster(t, 1)
 		first := statetest.NodeID(1)
-		w.mu.Lock()
-		w.raftBlocked[statetest.NodeID(2)], w.raftBlocked[statetest.NodeID(3)] = true, true
-		w.mu.Unlock()
+		tc.mu.Lock()
+		tc.raftBlocked[statetest.NodeID(2)], tc.raftBlocked[statetest.NodeID(3)] = true, true
+		tc.mu.Unlock()
 
-		w.add(t)
-		w.add(t)
+		tc.add(t)
+		tc.add(t)
 		checkCommitsWithOneVoter := func(when string) {
 			t.Helper()
 			for i := range 60 {
-				w.propose(t, first, statetest.Join(statetest.NodeID(50), uint64(time.Now().Unix()), when), time.Second)
-				if s := w.node(first).Status(); s.Voters != 1 {
+				tc.propose(t, first, statetest.Join(statetest.NodeID(50), uint64(time.Now().Unix()), when), time.Second)
+				if s := tc.node(first).Status(); s.Voters != 1 {
 					t.Fatalf("%s: %d voters after %d s", when, s.Voters, i)
 				}
 				time.Sleep(time.Second)
@@ -52,15 +52,15 @@ func TestUnreachableReplicasGetNoVote(t *testing.T) {
 		}
 
 		checkCommitsWithOneVoter("no replica is reachable")
-		w.setRaftBlocked(statetest.NodeID(2), false)
+		tc.setRaftBlocked(statetest.NodeID(2), false)
 		checkCommitsWithOneVoter("one replica is reachable")
-		w.kill(t, statetest.NodeID(2))
-		w.kill(t, statetest.NodeID(3))
+		tc.kill(t, statetest.NodeID(2))
+		tc.kill(t, statetest.NodeID(3))
 		checkCommitsWithOneVoter("both replicas are down")
-		w.setRaftBlocked(statetest.NodeID(3), false)
-		w.start(t, statetest.NodeID(2), joinExisting)
-		w.start(t, statetest.NodeID(3), joinExisting)
-		w.awaitVoters(t, 3)
+		tc.setRaftBlocked(statetest.NodeID(3), false)
+		tc.start(t, statetest.NodeID(2), joinExisting)
+		tc.start(t, statetest.NodeID(3), joinExisting)
+		tc.awaitVoters(t, 3)
 	})
 }
 
@@ -68,21 +68,21 @@ func TestUnreachableReplicasGetNoVote(t *testing.T) {
 func TestReplicaWithoutTheLogGetsNoVote(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 2)
+		tc := newCluster(t, 2)
 		testutil.EventuallyWithin(t, 10*time.Second, "a second replica",
-			func() bool { return w.node(statetest.NodeID(1)).Status().Replicas == 2 })
-		disk := w.nodes[statetest.NodeID(2)].disk
+			func() bool { return tc.node(statetest.NodeID(1)).Status().Replicas == 2 })
+		disk := tc.nodes[statetest.NodeID(2)].disk
 		disk.failAppends(1 << 30)
 		time.Sleep(3 * time.Second)
-		w.add(t)
+		tc.add(t)
 		time.Sleep(30 * time.Second)
-		if s := w.node(statetest.NodeID(1)).Status(); s.Replicas != 3 || s.Voters != 1 {
+		if s := tc.node(statetest.NodeID(1)).Status(); s.Replicas != 3 || s.Voters != 1 {
 			t.Errorf("%d voters of %d replicas, want 1 of 3", s.Voters, s.Replicas)
 		}
 
 		disk.failAppends(0)
 		testutil.EventuallyWithin(t, 2*maxReopenDelay, "three voters",
-			func() bool { return w.node(statetest.NodeID(1)).Status().Voters == 3 })
+			func() bool { return tc.node(statetest.NodeID(1)).Status().Voters == 3 })
 	})
 }
 
@@ -90,23 +90,23 @@ func TestReplicaWithoutTheLogGetsNoVote(t *testing.T) {
 func TestTwoVotersShrinkToOne(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 2)
+		tc := newCluster(t, 2)
 		first := statetest.NodeID(1)
-		w.mu.Lock()
-		w.raftBlocked[statetest.NodeID(3)] = true
-		w.mu.Unlock()
+		tc.mu.Lock()
+		tc.raftBlocked[statetest.NodeID(3)] = true
+		tc.mu.Unlock()
 
-		w.propose(t, first, statetest.Join(w.add(t), 1, "third"), time.Second)
+		tc.propose(t, first, statetest.Join(tc.add(t), 1, "third"), time.Second)
 		testutil.EventuallyWithin(t, 10*time.Second, "a third replica",
-			func() bool { return w.node(first).Status().Replicas == 3 })
-		d := w.node(first)
-		err := d.applyChange(d.current.Load(), w.configChange(placement.Promote, statetest.NodeID(2)), 0)
+			func() bool { return tc.node(first).Status().Replicas == 3 })
+		d := tc.node(first)
+		err := d.applyChange(d.current.Load(), tc.configChange(placement.Promote, statetest.NodeID(2)), 0)
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		testutil.EventuallyWithin(t, 5*time.Second, "one voter", func() bool { return d.Status().Voters == 1 })
-		w.kill(t, statetest.NodeID(2))
-		w.propose(t, first, statetest.Join(statetest.NodeID(50), 1, "alone"), time.Second)
+		tc.kill(t, statetest.NodeID(2))
+		tc.propose(t, first, statetest.Join(statetest.NodeID(50), 1, "alone"), time.Second)
 	})
 }

@@ -18,6 +18,7 @@ func (d *Directory) Barrier(ctx context.Context) error {
 	ctx, cancel := withDeadline(ctx)
 	defer cancel()
 
+	// Commit an empty command, and wait until its request ID appears in the local replica.
 	var id dirstate.RequestID
 	_, _ = rand.Read(id[:]) // never fails
 	tick := tickCommand(false)
@@ -44,18 +45,18 @@ func (d *Directory) Barrier(ctx context.Context) error {
 // Votes lists the voters of the Raft configuration. A node that has lost its replica can be in both
 // lists.
 type Votes struct {
-	Healthy []placement.NodeID
-	Silent  []placement.NodeID // they did not respond, or their replica is isolated or gone
+	Healthy   []placement.NodeID
+	Unhealthy []placement.NodeID // voters that did not respond, or whose replica is isolated or gone
 }
 
 // Total returns the number of voters.
-func (v Votes) Total() int { return len(v.Healthy) + len(v.Silent) }
+func (v Votes) Total() int { return len(v.Healthy) + len(v.Unhealthy) }
 
 // Tolerance returns how many more voters can fail without a loss of quorum. It is negative if the
 // quorum is lost.
 func (v Votes) Tolerance() int { return len(v.Healthy) - (v.Total()/2 + 1) }
 
-// PollVotes asks every voter whether it works. Gossip would take seconds to notice a failure.
+// PollVotes asks every voter for its status, because gossip would take seconds to notice a failure.
 func (d *Directory) PollVotes(ctx context.Context) (v Votes) {
 	r := d.current.Load()
 	servers, _ := r.configuration()
@@ -64,7 +65,7 @@ func (d *Directory) PollVotes(ctx context.Context) (v Votes) {
 	isVoter := func(node placement.NodeID) bool {
 		return slices.ContainsFunc(servers, func(s server) bool { return s.node == node })
 	}
-	statuses := d.pollReplicas(ctx, isVoter, false, d.cfg.StallTimeout)
+	statuses := d.pollReplicas(ctx, isVoter, statusOnly, d.cfg.StallTimeout)
 
 	for _, s := range servers {
 		healthy := statuses[s.node].GetInstance() == s.instance && !statuses[s.node].GetIsolated()
@@ -75,7 +76,7 @@ func (d *Directory) PollVotes(ctx context.Context) (v Votes) {
 		if healthy {
 			v.Healthy = append(v.Healthy, s.node)
 		} else {
-			v.Silent = append(v.Silent, s.node)
+			v.Unhealthy = append(v.Unhealthy, s.node)
 		}
 	}
 	return v
@@ -87,21 +88,21 @@ type leaderLog struct {
 	name   string
 }
 
-// observe logs the current leader if it is news. A new replica learns the leader's name later than its
-// ID, and then logs it again.
+// observe logs the current leader if it has changed. A new replica learns the leader's ID before
+// its name, so it logs the leader a second time once it has the name.
 func (l *leaderLog) observe(d *Directory, r *replica) {
-	var now leaderLog
+	var current leaderLog
 	if leader, ok := d.Leader(); ok {
-		now = leaderLog{leader, d.NodeName(leader)}
+		current = leaderLog{leader, d.NodeName(leader)}
 	}
 
 	switch {
-	case now == *l:
-	case now.name == "":
+	case current == *l:
+	case current.name == "":
 		d.log.Warn("directory has no leader", "previous", l.name)
 	default:
-		d.log.Info("directory has a new leader", "leader", now.name, "node", now.leader.Short(),
+		d.log.Info("directory has a new leader", "leader", current.name, "node", current.leader.Short(),
 			"term", r.raft.CurrentTerm())
 	}
-	*l = now
+	*l = current
 }

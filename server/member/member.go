@@ -26,7 +26,7 @@ const (
 	probeInterval     = 500 * time.Millisecond
 	probeTimeout      = 200 * time.Millisecond
 	gossipInterval    = 100 * time.Millisecond
-	pushPull          = 10 * time.Second
+	pushPullInterval  = 10 * time.Second
 	suspicionMult     = 3
 	suspicionMaxMult  = 2
 	reclaimAfter      = 100 * time.Millisecond // after this, a dead node may return with a new address
@@ -34,7 +34,7 @@ const (
 	rejoinInterval    = time.Second
 	startupJoinWindow = 15 * time.Second // peers keep our old address until they declare it dead
 	lostRetryInterval = 5 * time.Second
-	maxLostPerRetry   = 4 // round-robin
+	maxLostPerRetry   = 4 // failed nodes contacted per retry, in rotation
 	leaveTimeout      = 2 * time.Second
 	warnInterval      = time.Minute
 	maxAwareness      = 2 // a slow machine may probe this much slower
@@ -64,18 +64,19 @@ type Config struct {
 	transport memberlist.Transport // for tests
 }
 
-// Members is the local gossip agent. It is safe for concurrent use.
+// Members is the local gossip agent. viewLoop turns memberlist's events into immutable views, and
+// rejoinLoop contacts the seeds and failed nodes. It is safe for concurrent use.
 type Members struct {
 	cfg           Config
 	list          *memberlist.Memberlist
-	own           *delegate
+	delegate      *delegate
 	events        *events
 	view          atomic.Pointer[placement.View]
 	ctx           context.Context // ends with Close
 	cancel        context.CancelFunc
 	loops         sync.WaitGroup
 	conflicts     *conflicts
-	lines         *logWriter
+	logWriter     *logWriter
 	joinAttempted chan struct{}
 	lastWarning   time.Time // owned by rejoinLoop
 
@@ -92,10 +93,16 @@ func Open(cfg Config) (*Members, error) {
 		cfg.Logger = slog.New(slog.DiscardHandler)
 	}
 
-	own := meta{id: cfg.ID, incarnation: cfg.Incarnation, name: cfg.Name, peer: cfg.PeerAddress, rpc: cfg.RPCAddress}
-	_, metaErr := own.encode()
-	lines := &logWriter{log: cfg.Logger, limiter: loglimit.Limiter{Interval: warnInterval}}
-	conf, err := memberlistConfig(&cfg, lines)
+	ownMeta := meta{
+		id:          cfg.ID,
+		incarnation: cfg.Incarnation,
+		name:        cfg.Name,
+		peer:        cfg.PeerAddress,
+		rpc:         cfg.RPCAddress,
+	}
+	_, metaErr := ownMeta.encode()
+	writer := &logWriter{log: cfg.Logger, limiter: loglimit.Limiter{Interval: warnInterval}}
+	conf, err := memberlistConfig(&cfg, writer)
 	if err := errors.Join(metaErr, err); err != nil {
 		return nil, fmt.Errorf("gossip: %w", err)
 	}
@@ -108,18 +115,18 @@ func Open(cfg Config) (*Members, error) {
 
 	m := &Members{
 		cfg:           cfg,
-		own:           &delegate{},
+		delegate:      &delegate{},
 		events:        newEvents(),
 		changed:       make(chan struct{}),
 		joinAttempted: make(chan struct{}),
-		lines:         lines,
+		logWriter:     writer,
 	}
 
 	m.conflicts = &conflicts{self: cfg.ID.String(), duplicates: make(chan string, 1)}
-	m.own.meta.Store(&own)
+	m.delegate.meta.Store(&ownMeta)
 	m.ctx, m.cancel = context.WithCancel(context.Background())
 	m.view.Store(&placement.View{})
-	conf.Delegate = m.own
+	conf.Delegate = m.delegate
 	conf.Events = m.events
 	conf.Conflict = m.conflicts
 	if m.list, err = memberlist.Create(conf); err != nil {
@@ -132,7 +139,8 @@ func Open(cfg Config) (*Members, error) {
 	return m, nil
 }
 
-func memberlistConfig(cfg *Config, lines *logWriter) (*memberlist.Config, error) {
+// memberlistConfig validates cfg and converts it to memberlist's configuration.
+func memberlistConfig(cfg *Config, writer *logWriter) (*memberlist.Config, error) {
 	conf := memberlist.DefaultLANConfig()
 	var problems []error
 	if cfg.Cluster == "" || len(cfg.Cluster) > maxClusterBytes {
@@ -171,14 +179,14 @@ func memberlistConfig(cfg *Config, lines *logWriter) (*memberlist.Config, error)
 	conf.ProbeInterval = probeInterval
 	conf.ProbeTimeout = probeTimeout
 	conf.GossipInterval = gossipInterval
-	conf.PushPullInterval = pushPull
+	conf.PushPullInterval = pushPullInterval
 	conf.SuspicionMult = suspicionMult
 	conf.SuspicionMaxTimeoutMult = suspicionMaxMult
 	conf.AwarenessMaxMultiplier = maxAwareness
 	conf.DeadNodeReclaimTime = reclaimAfter
 	conf.TCPTimeout = streamTimeout
 	conf.Transport = cfg.transport
-	conf.Logger = log.New(lines, "", 0)
+	conf.Logger = log.New(writer, "", 0)
 	return conf, nil
 }
 
@@ -257,15 +265,17 @@ type events struct {
 	pending map[string]change // the latest change per node
 }
 
+// change is the latest membership event of one node.
 type change struct {
 	meta []byte
-	seen bool
+	seen bool // the node is alive
 }
 
 func newEvents() *events {
 	return &events{wake: make(chan struct{}, 1), pending: map[string]change{}}
 }
 
+// record stores a node's latest event and wakes viewLoop.
 func (e *events) record(n *memberlist.Node, seen bool) {
 	c := change{meta: slices.Clone(n.Meta), seen: seen}
 	e.mu.Lock()
@@ -286,6 +296,7 @@ func (e *events) NotifyUpdate(n *memberlist.Node) { e.record(n, true) }
 // NotifyLeave implements memberlist.EventDelegate.
 func (e *events) NotifyLeave(n *memberlist.Node) { e.record(n, false) }
 
+// drain returns and clears the pending changes.
 func (e *events) drain() map[string]change {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -308,7 +319,7 @@ func (c *conflicts) NotifyConflict(_, other *memberlist.Node) {
 	if info, err := decodeMeta(other.Meta); err == nil && other.Name == c.self && !info.leaving {
 		select {
 		case c.duplicates <- info.peer:
-		default: // one is enough
+		default: // an earlier report is still unread
 		}
 	}
 }
@@ -325,6 +336,7 @@ func (m *Members) viewLoop() {
 	}
 }
 
+// publish replaces the view and notifies the callers of Changed.
 func (m *Members) publish(v *placement.View) {
 	m.view.Store(v)
 	m.mu.Lock()
@@ -354,6 +366,7 @@ func nextView(old *placement.View, changes map[string]change, now time.Time) *pl
 			continue
 		}
 
+		// Ignore metadata that is malformed or from an older incarnation.
 		left := false
 		if info, err := decodeMeta(c.meta); err == nil && info.id == id && info.incarnation >= n.Incarnation {
 			n.Incarnation = info.incarnation
@@ -389,7 +402,7 @@ func (m *Members) rejoinLoop() {
 	defer tick.Stop()
 
 	start := time.Now()
-	lastRetry, turn := start, 0
+	lastRetry, nextLost := start, 0
 	for first := true; ; first = false {
 		var peers []string
 		lost, alone := m.lostPeers()
@@ -398,10 +411,10 @@ func (m *Members) rejoinLoop() {
 		}
 		if len(lost) > 0 && time.Since(lastRetry) >= lostRetryInterval {
 			for i := range min(maxLostPerRetry, len(lost)) {
-				peers = append(peers, lost[(turn+i)%len(lost)])
+				peers = append(peers, lost[(nextLost+i)%len(lost)])
 			}
 			lastRetry = time.Now()
-			turn += maxLostPerRetry
+			nextLost += maxLostPerRetry
 		}
 
 		if time.Since(start) < startupJoinWindow || alone {
@@ -453,7 +466,7 @@ func (m *Members) join(gossip []string) {
 }
 
 // lostPeers returns the peer addresses of failed nodes, except addresses that a live node has taken
-// over.
+// over. alone reports that no other node is alive.
 func (m *Members) lostPeers() (peers []string, alone bool) {
 	alone = true
 	taken := map[string]bool{}
@@ -494,7 +507,7 @@ func (m *Members) Conflicts() int64 { return m.conflicts.count.Load() }
 func (m *Members) GossipBlocked() bool { return m.gossipBlocked.Load() }
 
 // Refused counts packets that were not valid gossip of this cluster.
-func (m *Members) Refused() int64 { return m.lines.refused.Load() }
+func (m *Members) Refused() int64 { return m.logWriter.refused.Load() }
 
 // Address returns the advertised gossip address.
 func (m *Members) Address() string { return m.list.LocalNode().Address() }
@@ -506,6 +519,7 @@ func (m *Members) Leave() error { return m.stop(true) }
 // Close stops gossip without an announcement. It is idempotent.
 func (m *Members) Close() error { return m.stop(false) }
 
+// stop shuts gossip down. If leave is set, it first announces the departure.
 func (m *Members) stop(leave bool) error {
 	m.mu.Lock()
 	closed := m.closed
@@ -519,9 +533,9 @@ func (m *Members) stop(leave bool) error {
 	m.cancel()
 	var err error
 	if leave { // memberlist panics if Leave follows Shutdown
-		info := *m.own.meta.Load()
+		info := *m.delegate.meta.Load()
 		info.leaving = true
-		m.own.meta.Store(&info)
+		m.delegate.meta.Store(&info)
 		err = errors.Join(m.list.UpdateNode(leaveTimeout/2), m.list.Leave(leaveTimeout/2))
 	}
 

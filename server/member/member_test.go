@@ -52,12 +52,12 @@ func (f *fakeNetwork) newTransport() *fakeTransport {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.lastHost++
-	w := &fakeTransport{
+	transport := &fakeTransport{
 		f: f, addr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, byte(f.lastHost)), Port: 7442},
 		packets: make(chan *memberlist.Packet, 1024), streams: make(chan net.Conn, 64),
 	}
-	f.transports[w.addr.String()] = w
-	return w
+	f.transports[transport.addr.String()] = transport
+	return transport
 }
 
 // route returns the transport at address to, or nil if from cannot reach it.
@@ -77,7 +77,7 @@ func (f *fakeNetwork) setUnreachable(addr string, unreachable bool) {
 	f.unreachable[addr] = unreachable
 }
 
-// partition partitions the given addresses from the rest. nil heals the partition.
+// partition separates the given addresses from the rest. nil heals the partition.
 func (f *fakeNetwork) partition(side []string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -87,25 +87,25 @@ func (f *fakeNetwork) partition(side []string) {
 	}
 }
 
-func (w *fakeTransport) FinalAdvertiseAddr(string, int) (net.IP, int, error) {
-	return w.addr.IP, w.addr.Port, nil
+func (tr *fakeTransport) FinalAdvertiseAddr(string, int) (net.IP, int, error) {
+	return tr.addr.IP, tr.addr.Port, nil
 }
-func (w *fakeTransport) PacketCh() <-chan *memberlist.Packet { return w.packets }
-func (w *fakeTransport) StreamCh() <-chan net.Conn           { return w.streams }
+func (tr *fakeTransport) PacketCh() <-chan *memberlist.Packet { return tr.packets }
+func (tr *fakeTransport) StreamCh() <-chan net.Conn           { return tr.streams }
 
-func (w *fakeTransport) WriteTo(b []byte, to string) (time.Time, error) {
+func (tr *fakeTransport) WriteTo(b []byte, to string) (time.Time, error) {
 	now := time.Now()
-	if peer := w.f.route(w.addr.String(), to); peer != nil {
+	if peer := tr.f.route(tr.addr.String(), to); peer != nil {
 		select {
-		case peer.packets <- &memberlist.Packet{Buf: bytes.Clone(b), From: w.addr, Timestamp: now}:
+		case peer.packets <- &memberlist.Packet{Buf: bytes.Clone(b), From: tr.addr, Timestamp: now}:
 		default: // a full socket buffer drops
 		}
 	}
 	return now, nil
 }
 
-func (w *fakeTransport) DialTimeout(to string, _ time.Duration) (net.Conn, error) {
-	peer := w.f.route(w.addr.String(), to)
+func (tr *fakeTransport) DialTimeout(to string, _ time.Duration) (net.Conn, error) {
+	peer := tr.f.route(tr.addr.String(), to)
 	if peer == nil {
 		return nil, fmt.Errorf("%s is not reachable", to)
 	}
@@ -118,10 +118,10 @@ func (w *fakeTransport) DialTimeout(to string, _ time.Duration) (net.Conn, error
 	}
 }
 
-func (w *fakeTransport) Shutdown() error {
-	w.f.mu.Lock()
-	defer w.f.mu.Unlock()
-	delete(w.f.transports, w.addr.String())
+func (tr *fakeTransport) Shutdown() error {
+	tr.f.mu.Lock()
+	defer tr.f.mu.Unlock()
+	delete(tr.f.transports, tr.addr.String())
 	return nil
 }
 
@@ -147,7 +147,7 @@ func startMemberWithLog(
 	seeds ...string,
 ) (*Members, string) {
 	t.Helper()
-	w := f.newTransport()
+	tr := f.newTransport()
 	m, err := Open(Config{
 		ID:          placement.NodeID{byte(spec.id)},
 		Incarnation: spec.incarnation,
@@ -155,8 +155,8 @@ func startMemberWithLog(
 		Cluster:     spec.cluster,
 		Key:         bytes.Repeat([]byte{f.key}, 32),
 		Bind:        "127.0.0.1:7442",
-		PeerAddress: w.addr.String(),
-		transport:   w,
+		PeerAddress: tr.addr.String(),
+		transport:   tr,
 		Logger:      log,
 		Seeds:       seeds,
 		Find:        func(_ context.Context, peers []string) []string { return peers },
@@ -170,7 +170,7 @@ func startMemberWithLog(
 			t.Errorf("close: %v", err)
 		}
 	})
-	return m, w.addr.String()
+	return m, tr.addr.String()
 }
 
 // countSeen returns how many nodes m considers alive, including itself.
@@ -208,7 +208,7 @@ func TestNodesJoinAndDetectFailure(t *testing.T) {
 
 		dead, ok := first.View().Find(placement.NodeID{5})
 		if !ok || dead.Left || dead.Seen {
-			t.Errorf("the dead node is %+v in the view", dead)
+			t.Errorf("got view entry %+v for the failed node, want it listed as neither seen nor left", dead)
 		}
 
 		f.setUnreachable(last, false)
@@ -219,7 +219,7 @@ func TestNodesJoinAndDetectFailure(t *testing.T) {
 
 // A partition heals even without seeds and after memberlist has forgotten the other side.
 func TestLongSplitHeals(t *testing.T) {
-	for _, side := range []int{1, 2} {
+	for _, side := range []int{1, 2} { // how many of the four nodes are split off
 		synctest.Test(t, func(t *testing.T) {
 			f := newFakeNetwork(t)
 			first, addr := startMember(t, f, memberSpec{id: 1, cluster: "c", incarnation: 1})
@@ -335,8 +335,8 @@ func TestLeaveDiffersFromFailure(t *testing.T) {
 	})
 }
 
-// A node killed and started at once on another address under its name is
-// routable soon, with its new incarnation.
+// A node that is killed and immediately restarted at another address is soon listed there, with its
+// new incarnation.
 func TestRestartOnAnotherAddress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFakeNetwork(t)
@@ -357,7 +357,8 @@ func TestRestartOnAnotherAddress(t *testing.T) {
 	})
 }
 
-// A duplicate with a higher incarnation does not displace the running node, and learns of it.
+// A second process with the same ID and a higher incarnation does not displace the running node.
+// Only the second process is notified of the conflict.
 func TestDuplicateDoesNotDisplaceNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFakeNetwork(t)
@@ -366,7 +367,7 @@ func TestDuplicateDoesNotDisplaceNode(t *testing.T) {
 		testutil.EventuallyWithin(t, 10*time.Second, "view of two",
 			func() bool { return countSeen(first) == 2 && countSeen(third) == 2 })
 		before, _ := third.View().Find(placement.NodeID{1})
-		for range 2 { // it is started again
+		for range 2 { // a restart of the duplicate changes nothing
 			duplicate, _ := startMember(t, f, memberSpec{id: 1, cluster: "c", incarnation: 9}, thirdAddr)
 			<-duplicate.JoinAttempted()
 			select {
@@ -387,7 +388,7 @@ func TestDuplicateDoesNotDisplaceNode(t *testing.T) {
 
 		for _, m := range []*Members{first, third} {
 			if n, _ := m.View().Find(placement.NodeID{1}); !n.Seen || n.Incarnation != 1 || n.PeerAddress != addr {
-				t.Errorf("the original node is %+v", n)
+				t.Errorf("got view entry %+v for the original node, want it alive at its own address", n)
 			}
 		}
 
@@ -395,7 +396,7 @@ func TestDuplicateDoesNotDisplaceNode(t *testing.T) {
 			t.Errorf("the original node's entry changed: got %+v, want %+v", after, before)
 		}
 		if third.Conflicts() == 0 || len(first.Duplicates()) != 0 {
-			t.Errorf("%d conflicts on a peer, %d duplicates on the original",
+			t.Errorf("%d conflicts on a peer, %d duplicates on the original; want some and none",
 				third.Conflicts(), len(first.Duplicates()))
 		}
 	})
@@ -419,16 +420,16 @@ func TestOtherClusterIsNeverListed(t *testing.T) {
 		}
 
 		synctest.Wait()
-		if n := a.Refused(); n < 50 { // it tries every second
+		if n := a.Refused(); n < 50 { // the other node tries to join every second
 			t.Errorf("got %d refused packets, want at least 50", n)
 		}
 		if n := strings.Count(out.String(), "dropped gossip packet"); n < 1 || n > 2 {
-			t.Errorf("logged %d times in a minute:\n%s", n, &out)
+			t.Errorf("logged %d times in a minute, want 1 or 2:\n%s", n, &out)
 		}
 	})
 }
 
-// A node with the wrong key neither sees nor is seen.
+// A node with the wrong key cannot join, and reports that its gossip is blocked.
 func TestWrongGossipKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFakeNetwork(t)
@@ -438,14 +439,14 @@ func TestWrongGossipKey(t *testing.T) {
 		time.Sleep(time.Minute)
 		if countSeen(a) != 1 || countSeen(b) != 1 || a.Refused() == 0 {
 			t.Errorf(
-				"nodes with different keys see %d and %d nodes; %d were refused",
+				"nodes with different keys see %d and %d nodes; %d packets were refused; want 1, 1 and some",
 				countSeen(a),
 				countSeen(b),
 				a.Refused(),
 			)
 		}
 		if a.GossipBlocked() || !b.GossipBlocked() {
-			t.Errorf("GossipBlocked: seed %v, joiner %v", a.GossipBlocked(), b.GossipBlocked())
+			t.Errorf("GossipBlocked: seed %v, joiner %v; want false and true", a.GossipBlocked(), b.GossipBlocked())
 		}
 	})
 }
@@ -485,7 +486,7 @@ func TestCloseWithUnreachableSeeds(t *testing.T) {
 			t.Error(err)
 		}
 		if took := time.Since(start); took > streamTimeout {
-			t.Errorf("Close took %v", took)
+			t.Errorf("Close took %v, want at most %v", took, streamTimeout)
 		}
 	})
 }

@@ -52,17 +52,19 @@ func (m *meta) encode() ([]byte, error) {
 	return b, nil
 }
 
+// decodeMeta is the inverse of encode. It ignores trailing bytes, so that a later version can add
+// fields.
 func decodeMeta(b []byte) (meta, error) {
 	var m meta
-	const fixed = 2 + len(m.id) + 8
-	if len(b) < fixed || b[0] != metaVersion {
+	const headerBytes = 2 + len(m.id) + 8 // version, flags, ID and incarnation
+	if len(b) < headerBytes || b[0] != metaVersion {
 		return m, fmt.Errorf("gossip metadata of %d bytes: %w", len(b), paging.ErrIncompatible)
 	}
 
 	m.leaving = b[1]&flagLeaving != 0
 	copy(m.id[:], b[2:])
 	m.incarnation = placement.Incarnation(binary.LittleEndian.Uint64(b[2+len(m.id):]))
-	rest := b[fixed:]
+	rest := b[headerBytes:]
 	for _, s := range []*string{&m.name, &m.peer, &m.rpc} {
 		if len(rest) == 0 || len(rest) < 1+int(rest[0]) {
 			return m, fmt.Errorf("truncated gossip metadata: %w", paging.ErrIncompatible)

@@ -13,7 +13,8 @@ import (
 // 20 MB of each before it checks their key. A 64-node cluster exchanges about 16 KiB.
 var streamLimits = admission.Limits{Conns: 16, Timeout: streamTimeout, HandshakeBytes: 192 << 10}
 
-// maxBindAttempts is for port 0: the TCP port that the kernel picks may be taken for UDP.
+// maxBindAttempts limits the retries for port 0, where the TCP port that the kernel picks may
+// already be in use for UDP.
 const maxBindAttempts = 10
 
 // gatedTransport is memberlist's network transport with streamLimits applied.
@@ -47,6 +48,7 @@ func listen(conf *memberlist.Config) (_ *gatedTransport, err error) {
 	return t, nil
 }
 
+// admitLoop applies streamLimits to each incoming stream and passes it on to memberlist.
 func (t *gatedTransport) admitLoop() {
 	gate := admission.NewGate(streamLimits)
 	for {

@@ -18,7 +18,7 @@ func PlanRebalance(u *Usage, o Options) (*Plan, error) {
 		return nil, err
 	}
 
-	b := balance{l: l, c: chooser{l: l}, plan: &Plan{}, moved: make([]bool, len(u.Sessions))}
+	b := rebalancer{ledger: l, chooser: chooser{ledger: l}, plan: &Plan{}, moved: make([]bool, len(u.Sessions))}
 	for range maxPasses {
 		if !b.runPass() {
 			break
@@ -39,15 +39,19 @@ func PlanRebalance(u *Usage, o Options) (*Plan, error) {
 // duplicated.
 const maxPasses = 32
 
-type balance struct {
-	l          *ledger
-	c          chooser
+// rebalancer holds the state of one PlanRebalance call. It works in passes: each pass recomputes
+// the fair shares and then greedily moves sessions off the overloaded nodes. A node's load is its
+// relative excess over its fair share.
+type rebalancer struct {
+	ledger     *ledger
+	chooser    chooser
 	plan       *Plan
 	moved      []bool // sessions that the plan moves
-	movedTwice bool
+	movedTwice bool   // some session has several moves, which collapseMoves merges
 }
 
-// candidate is a session on an overloaded node.
+// candidate is a session on an overloaded node. Loads are rounded to powers of two, so that similar
+// values tie and the idle time decides.
 type candidate struct {
 	session int
 	load    int // binary exponent of the node's load
@@ -56,9 +60,9 @@ type candidate struct {
 }
 
 // runPass moves sessions off overloaded nodes and reports whether any moved.
-func (b *balance) runPass() (moved bool) {
-	l := b.l
-	l.newPass()
+func (b *rebalancer) runPass() (moved bool) {
+	l := b.ledger
+	l.recomputeShares()
 	overloaded := make([]bool, len(l.nodes))
 	anyOverloaded := false
 	for i := range l.nodes {
@@ -89,29 +93,34 @@ func (b *balance) runPass() (moved bool) {
 // candidates orders the sessions to consider. The most overloaded nodes go first, because space is
 // limited. Large sessions precede small ones, which can fill the remainder. Among similar sizes,
 // the idlest is the least disruptive.
-func (b *balance) candidates(over []bool) []candidate {
-	l := b.l
+func (b *rebalancer) candidates(overloaded []bool) []candidate {
+	l := b.ledger
 	var out []candidate
-	for i, at := range l.owner {
-		if at < 0 || !over[at] {
+	for i, owner := range l.owner {
+		if owner < 0 || !overloaded[owner] {
 			continue
 		}
 
-		s := &l.usage.Sessions[i]
-		e := &l.nodes[at]
-		hot := e.hot
-		if l.hot(s) {
+		session := &l.usage.Sessions[i]
+		node := &l.nodes[owner]
+		hot := node.hot
+		if l.hot(session) {
 			hot--
 		}
 
-		relief := e.load - l.loadWith(e, e.bytes-s.Bytes.Sum(), hot, e.traffic-s.HitBytesPerSecond)
+		relief := node.load - l.loadWith(
+			node,
+			node.bytes-session.Bytes.Sum(),
+			hot,
+			node.traffic-session.HitBytesPerSecond,
+		)
 		if relief <= 0 {
 			continue
 		}
 
-		_, load := math.Frexp(e.load)
+		_, load := math.Frexp(node.load)
 		_, size := math.Frexp(relief)
-		out = append(out, candidate{i, load, size, s.Idle})
+		out = append(out, candidate{i, load, size, session.Idle})
 	}
 
 	slices.SortFunc(out, func(x, y candidate) int {
@@ -128,32 +137,41 @@ func (b *balance) candidates(over []bool) []candidate {
 	return out
 }
 
-// tryMove moves a session if some target would end up near its share, or no more loaded than the
+// tryMove moves session i if some target would end up near its share, or no more loaded than the
 // source.
-func (b *balance) tryMove(i int) bool {
-	l := b.l
+func (b *rebalancer) tryMove(i int) bool {
+	l := b.ledger
 	from := l.owner[i]
 	source := &l.nodes[from]
-	s := &l.usage.Sessions[i]
+	session := &l.usage.Sessions[i]
 	hot := source.hot
-	if l.hot(s) {
+	if l.hot(session) {
 		hot--
 	}
 
-	after := l.loadWith(source, source.bytes-s.Bytes.Sum(), hot, source.traffic-s.HitBytesPerSecond)
+	sourceLoadAfter := l.loadWith(
+		source,
+		source.bytes-session.Bytes.Sum(),
+		hot,
+		source.traffic-session.HitBytesPerSecond,
+	)
 
 	// Require a margin for small sessions, or a slight change in usage would move them back.
-	margin := max(0, l.opts.Slack/4*(1+max(0, after))-2*(source.load-after))
-	maxLoad := max(l.opts.Slack/2, after-margin)
-	chosen, ok := b.c.choose(i, false, func(load float64) bool { return load <= maxLoad && load < source.load })
+	margin := max(0, l.opts.Slack/4*(1+max(0, sourceLoadAfter))-2*(source.load-sourceLoadAfter))
+	maxLoad := max(l.opts.Slack/2, sourceLoadAfter-margin)
+	chosen, ok := b.chooser.choose(
+		i,
+		quickSearch,
+		func(load float64) bool { return load <= maxLoad && load < source.load },
+	)
 	if !ok {
 		return false
 	}
 
 	reason := l.name(from) + " is " + loadText(source.load) + ", " +
 		l.name(chosen.node) + " " + loadText(l.nodes[chosen.node].load)
-	if s.Idle >= time.Second {
-		reason += "; idle for " + s.Idle.Truncate(time.Second).String()
+	if session.Idle >= time.Second {
+		reason += "; idle for " + session.Idle.Truncate(time.Second).String()
 	}
 
 	l.move(i, chosen.node, chosen.tiers)

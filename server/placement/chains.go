@@ -12,10 +12,12 @@ import (
 // so the chains form a radix tree whose edges are runs of blocks. The zero value is empty. It is
 // not safe for concurrent use.
 type Chains struct {
-	runs  []ChainRun
-	ends  []chainEnd
-	index map[paging.NamespaceID]map[uint64]int // hash prefix to the last run of the session that added the block
-	room  int                                   // remaining capacity of index
+	runs []ChainRun
+	ends []chainEnd
+
+	// index maps the first 8 bytes of a block's hash to the last run of the session that added it.
+	index map[paging.NamespaceID]map[uint64]int
+	room  int // blocks that can still be added to index
 }
 
 // chainEnd links a session to its last run.
@@ -56,6 +58,7 @@ func (c *Chains) Add(
 		c.index[ns] = index
 	}
 
+	// The known blocks form a prefix of the chain, so a binary search finds where it branches off.
 	key := func(i int) uint64 { return binary.LittleEndian.Uint64(hashes[i][:]) }
 	common := sort.Search(len(hashes), func(i int) bool { _, known := index[key(i)]; return !known })
 	run := ChainRun{Parent: -1, first: common, end: len(hashes)}
@@ -108,6 +111,7 @@ func (c *Chains) Bytes() (sum TierBytes) {
 
 // Shared returns up to limit shared runs, parents first. Parent indexes refer to the result.
 func (c *Chains) Shared(limit int) (out []ChainRun) {
+	// A run is shared exactly if another run continues it.
 	hasChild := make([]bool, len(c.runs))
 	for i := range c.runs {
 		if parent := c.runs[i].Parent; parent >= 0 {

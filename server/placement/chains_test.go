@@ -17,6 +17,7 @@ func blockBytes(hash paging.BlockHash) (b TierBytes) {
 	return b
 }
 
+// sumOf returns the total size of blocks.
 func sumOf(hashes []paging.BlockHash) (sum TierBytes) {
 	for _, hash := range hashes {
 		sum = sum.plus(blockBytes(hash))
@@ -47,50 +48,58 @@ func randomChains(r *rand.Rand, sessions int) (namespaces []paging.NamespaceID, 
 
 // Chains agrees with a block-by-block computation of the total and shared bytes.
 func TestChains(t *testing.T) {
-	shared := 0
+	totalSharedRuns := 0
 	for seed := range uint64(500) {
 		r := rand.New(rand.NewPCG(seed, 1))
 		namespaces, chains := randomChains(r, 1+r.IntN(30))
-		c := &Chains{}
-		users := map[paging.BlockID]int{}
+		tree := &Chains{}
+		sessionsPerBlock := map[paging.BlockID]int{}
 		for i, hashes := range chains {
-			c.Add(fmt.Sprint(i), namespaces[i], hashes, func(from, to int) TierBytes { return sumOf(hashes[from:to]) })
+			tree.Add(
+				fmt.Sprint(i),
+				namespaces[i],
+				hashes,
+				func(from, to int) TierBytes { return sumOf(hashes[from:to]) },
+			)
 			for _, hash := range hashes {
-				users[paging.BlockID{Namespace: namespaces[i], Hash: hash}]++
+				sessionsPerBlock[paging.BlockID{Namespace: namespaces[i], Hash: hash}]++
 			}
 		}
 
+		// The total counts each distinct block once.
 		var all TierBytes
-		for id := range users {
+		for id := range sessionsPerBlock {
 			all = all.plus(blockBytes(id.Hash))
 		}
 
-		if got := c.Bytes(); got != all {
+		if got := tree.Bytes(); got != all {
 			t.Fatalf("seed %d: Bytes() = %v, want %v", seed, got, all)
 		}
 
+		// Add up each session's shared bytes along its path to the root.
 		got := make([]TierBytes, len(chains))
-		runs := c.Shared(1000)
-		for k, x := range runs {
-			if x.Parent >= k {
-				t.Fatalf("seed %d: run %d has parent %d", seed, k, x.Parent)
+		runs := tree.Shared(1000)
+		for k, sharedRun := range runs {
+			if sharedRun.Parent >= k {
+				t.Fatalf("seed %d: run %d has parent %d", seed, k, sharedRun.Parent)
 			}
 
-			for _, session := range x.Sessions {
+			for _, session := range sharedRun.Sessions {
 				var i int
 				_, _ = fmt.Sscan(session, &i)
 				for run := k; run >= 0; run = runs[run].Parent {
 					got[i] = got[i].plus(runs[run].Bytes)
 				}
-				if n := slices.Index(chains[i], x.Tip.Hash); n < 0 || namespaces[i] != x.Tip.Namespace {
+				if n := slices.Index(chains[i], sharedRun.Tip.Hash); n < 0 || namespaces[i] != sharedRun.Tip.Namespace {
 					t.Errorf("seed %d: session %d does not contain the tip of its run", seed, i)
 				}
 			}
 		}
 
+		// That sum must equal the size of the prefix that the session has in common with any other.
 		for i, hashes := range chains {
 			n := 0
-			for n < len(hashes) && users[paging.BlockID{Namespace: namespaces[i], Hash: hashes[n]}] > 1 {
+			for n < len(hashes) && sessionsPerBlock[paging.BlockID{Namespace: namespaces[i], Hash: hashes[n]}] > 1 {
 				n++
 			}
 			if want := sumOf(hashes[:n]); got[i] != want {
@@ -98,17 +107,17 @@ func TestChains(t *testing.T) {
 			}
 		}
 
-		shared += len(runs)
-		if limited := c.Shared(len(runs) / 2); len(limited) != len(runs)/2 {
-			t.Errorf("seed %d: %d runs of at most %d", seed, len(limited), len(runs)/2)
+		totalSharedRuns += len(runs)
+		if limited := tree.Shared(len(runs) / 2); len(limited) != len(runs)/2 {
+			t.Errorf("seed %d: got %d runs with a limit, want %d", seed, len(limited), len(runs)/2)
 		}
 		if t.Failed() {
 			return
 		}
 	}
 
-	if shared < 1000 {
-		t.Errorf("%d shared runs: too few to test anything", shared)
+	if totalSharedRuns < 1000 {
+		t.Errorf("%d shared runs: too few to test anything", totalSharedRuns)
 	}
 }
 

@@ -7,50 +7,58 @@ import (
 // maxTries limits the targets examined per session before falling back to a full scan.
 const maxTries = 16
 
+// Values for the exhaustive parameter of choose.
+const exhaustiveSearch, quickSearch = true, false
+
 // choice is a target for a session.
 type choice struct {
-	node    int32
-	missing int64
-	tiers   TierBytes
-	score   float64
+	node    int32     // index into ledger.nodes
+	missing int64     // bytes to copy
+	tiers   TierBytes // those bytes by destination tier
+	score   float64   // lower is better
 }
 
-// chooser finds targets.
+// chooser picks the target node of a session's migration. It prefers nodes with a low load and
+// nodes that already hold the session's shared blocks. Sessions and nodes are identified by their
+// indexes in the ledger.
 type chooser struct {
-	l *ledger
-	// No session of this size fits anywhere. Valid during a drain, where free space only shrinks.
+	ledger *ledger
+	// tooLarge, if not 0, is a session size known to fit on no target. It is used only during a
+	// drain, where free space never grows.
 	tooLarge int64
-	popped   []int32
+	popped   []int32 // scratch space for leastLoaded
 }
 
-// evaluate scores a node as a session's target. accepts can veto the node's resulting load.
+// evaluate scores node to as the target of session i. It returns false if the session does not fit
+// there, or if accepts rejects the node's resulting load.
 func (c *chooser) evaluate(i int, to int32, accepts func(load float64) bool) (choice, bool) {
-	l := c.l
-	s := &l.usage.Sessions[i]
+	l := c.ledger
+	session := &l.usage.Sessions[i]
 	from := l.owner[i]
-	e := &l.nodes[to]
-	if !e.target || to == from {
+	target := &l.nodes[to]
+	if !target.target || to == from {
 		return choice{}, false
 	}
 
-	missing := l.missingBytes(s, from, to)
-	tiers, fits := e.fit(missing)
+	missing := l.missingBytes(session, from, to)
+	tiers, fits := target.fit(missing)
 	if !fits {
 		return choice{}, false
 	}
 
-	load := l.loadAfter(s, to, missing.Sum())
+	load := l.loadAfter(session, to, missing.Sum())
 	if !accepts(load) {
 		return choice{}, false
 	}
 
-	total := max(1, s.Bytes.Sum()+l.sharedBytes(s))
+	total := max(1, session.Bytes.Sum()+l.sharedBytes(session))
 
 	// Prefer targets that already have the data, by up to one Slack of load.
 	score := load + l.opts.Slack*float64(missing.Sum())/float64(total)
 	return choice{node: to, missing: missing.Sum(), tiers: tiers, score: score}, true
 }
 
+// sharedBytes returns the size of the prefix that a session shares with others.
 func (l *ledger) sharedBytes(s *SessionUsage) (sum int64) {
 	for _, r := range s.Shared {
 		sum += l.usage.Shared[r].Bytes
@@ -58,6 +66,8 @@ func (l *ledger) sharedBytes(s *SessionUsage) (sum int64) {
 	return sum
 }
 
+// loadAfter returns the load that node to would have after receiving a session, of which it lacks
+// missing bytes.
 func (l *ledger) loadAfter(s *SessionUsage, to int32, missing int64) float64 {
 	e := &l.nodes[to]
 	hot := e.hot
@@ -70,7 +80,7 @@ func (l *ledger) loadAfter(s *SessionUsage, to int32, missing int64) float64 {
 // choose picks the best target among the nodes that hold the session's shared blocks and the least
 // loaded node that fits. With exhaustive, it finds a target whenever one exists.
 func (c *chooser) choose(i int, exhaustive bool, accepts func(load float64) bool) (best choice, ok bool) {
-	l := c.l
+	l := c.ledger
 	s := &l.usage.Sessions[i]
 	if ownBytes := s.Bytes.Sum(); exhaustive && c.tooLarge > 0 && ownBytes >= c.tooLarge {
 		return choice{}, false
@@ -85,6 +95,7 @@ func (c *chooser) choose(i int, exhaustive bool, accepts func(load float64) bool
 		return fits
 	}
 
+	// Try the nodes that already hold part of the session.
 	for _, r := range s.Shared {
 		at := l.usage.Shared[r].At
 		for k := 0; k < len(at) && k < maxTries; k++ {
@@ -94,6 +105,7 @@ func (c *chooser) choose(i int, exhaustive bool, accepts func(load float64) bool
 		}
 	}
 
+	// Try the least loaded nodes and, as a last resort, every node.
 	if !c.leastLoaded(consider) && !ok && exhaustive {
 		var maxRoom int64
 		for to := range l.nodes {
@@ -111,7 +123,7 @@ func (c *chooser) choose(i int, exhaustive bool, accepts func(load float64) bool
 
 // leastLoaded considers targets in order of load until one fits.
 func (c *chooser) leastLoaded(consider func(to int32) bool) (found bool) {
-	h := &c.l.order
+	h := &c.ledger.order
 	c.popped = c.popped[:0]
 	for range maxTries {
 		if h.Len() == 0 {

@@ -8,26 +8,28 @@ func collapseMoves(u *Usage, o Options, p *Plan) (direct *Plan, l *ledger, ok bo
 		return nil, nil, false
 	}
 
-	byID := make(map[SessionID]int, len(p.Moves))
-	last := make(map[SessionID]int, len(p.Moves))
+	// Find each moved session's index in the usage, and its last move in the plan.
+	sessionIndex := make(map[SessionID]int, len(p.Moves))
+	lastMove := make(map[SessionID]int, len(p.Moves))
 	for k := range p.Moves {
-		byID[p.Moves[k].Session] = -1
-		last[p.Moves[k].Session] = k
+		sessionIndex[p.Moves[k].Session] = -1
+		lastMove[p.Moves[k].Session] = k
 	}
 
 	for i := range u.Sessions {
-		if _, moves := byID[u.Sessions[i].ID]; moves {
-			byID[u.Sessions[i].ID] = i
+		if _, moves := sessionIndex[u.Sessions[i].ID]; moves {
+			sessionIndex[u.Sessions[i].ID] = i
 		}
 	}
 
-	l.newPass()
+	// Replay only the last moves on a fresh ledger.
+	l.recomputeShares()
 	direct = &Plan{More: p.More}
 	for k := range p.Moves {
 		m := &p.Moves[k]
-		i := byID[m.Session]
+		i := sessionIndex[m.Session]
 		from, to := l.owner[i], l.index[m.To]
-		if last[m.Session] != k || from == to {
+		if lastMove[m.Session] != k || from == to {
 			continue // not its last move, or it ends where it started
 		}
 

@@ -28,55 +28,60 @@ func PlanDrain(u *Usage, nodes []NodeID, o Options) (*Plan, error) {
 
 	if !slices.ContainsFunc(l.nodes, func(e nodeEntry) bool { return e.target }) {
 		return nil, fmt.Errorf("drain of %s: no live node would remain to take %d sessions: %w",
-			namesOf(l, drained), countAt(l, drained), ErrNoTarget)
+			joinNodeNames(l, drained), countSessionsOn(l, drained), ErrNoTarget)
 	}
 
-	d := drain{l: l, c: chooser{l: l}, plan: &Plan{}, drained: drained}
+	d := drainPlanner{ledger: l, chooser: chooser{ledger: l}, plan: &Plan{}, drained: drained}
 	d.placeSessions()
 	for i := range u.Nodes {
+		// After the sessions, plan the unreplicated blocks, or leave them to the next plan if this
+		// one is full.
 		switch n := &u.Nodes[i]; {
 		case drained[i] && !d.atLimit():
 			d.placeUnreplicated(int32(i))
 		case drained[i]:
-			d.plan.More = d.plan.More || n.SoleHotBytes+n.SoleColdBytes > 0
+			d.plan.More = d.plan.More || n.UnreplicatedHotBytes+n.UnreplicatedColdBytes > 0
 		}
 	}
 	d.plan.estimateDuration(l)
 	return d.plan, nil
 }
 
-func namesOf(l *ledger, in []bool) (s string) {
-	for i, yes := range in {
-		if yes && s != "" {
+// joinNodeNames returns the comma-separated names of the selected nodes.
+func joinNodeNames(l *ledger, selected []bool) (s string) {
+	for i, isSelected := range selected {
+		if isSelected && s != "" {
 			s += ", "
 		}
-		if yes {
+		if isSelected {
 			s += l.name(int32(i))
 		}
 	}
 	return s
 }
 
-func countAt(l *ledger, in []bool) (n int) {
+// countSessionsOn counts the sessions that the selected nodes own.
+func countSessionsOn(l *ledger, selected []bool) (n int) {
 	for _, at := range l.owner {
-		if at >= 0 && in[at] {
+		if at >= 0 && selected[at] {
 			n++
 		}
 	}
 	return n
 }
 
-type drain struct {
-	l       *ledger
-	c       chooser
+// drainPlanner holds the state of one PlanDrain call.
+type drainPlanner struct {
+	ledger  *ledger
+	chooser chooser
 	plan    *Plan
-	drained []bool
+	drained []bool // by node index
 }
 
 // placeSessions assigns targets to the drained nodes' sessions. It retries those that do not fit
 // after any progress, because their shared blocks may have reached a target.
-func (d *drain) placeSessions() {
-	l := d.l
+func (d *drainPlanner) placeSessions() {
+	l := d.ledger
 	var pending []int
 	for i, at := range l.owner {
 		if at >= 0 && d.drained[at] {
@@ -87,11 +92,11 @@ func (d *drain) placeSessions() {
 	slices.SortFunc(pending, func(a, b int) int { return byImportance(&l.usage.Sessions[a], &l.usage.Sessions[b]) })
 	for placed := true; placed && len(pending) > 0; {
 		placed = false
-		d.c.tooLarge = 0
-		l.newPass()
+		d.chooser.tooLarge = 0
+		l.recomputeShares()
 		var rest []int
 		for _, i := range pending {
-			if d.atLimit() || !d.place(i) {
+			if d.atLimit() || !d.placeSession(i) {
 				rest = append(rest, i)
 			} else {
 				placed = true
@@ -113,6 +118,7 @@ func (d *drain) placeSessions() {
 	}
 }
 
+// byImportance orders sessions by descending priority, then most recently used first.
 func byImportance(a, b *SessionUsage) int {
 	switch {
 	case a.Priority != b.Priority:
@@ -123,16 +129,17 @@ func byImportance(a, b *SessionUsage) int {
 	return cmp.Compare(a.ID, b.ID)
 }
 
-func (d *drain) atLimit() bool { return d.plan.atLimit(&d.l.opts) }
+func (d *drainPlanner) atLimit() bool { return d.plan.atLimit(&d.ledger.opts) }
 
 // atLimit reports whether the plan has reached MaxMoves or MaxBytes.
 func (p *Plan) atLimit(o *Options) bool {
 	return (o.MaxMoves > 0 && len(p.Moves) >= o.MaxMoves) || (o.MaxBytes > 0 && p.Bytes >= o.MaxBytes)
 }
 
-func (d *drain) place(i int) bool {
-	l := d.l
-	chosen, ok := d.c.choose(i, true, func(float64) bool { return true })
+// placeSession plans the migration of session i. It returns false if no target has room.
+func (d *drainPlanner) placeSession(i int) bool {
+	l := d.ledger
+	chosen, ok := d.chooser.choose(i, exhaustiveSearch, func(float64) bool { return true })
 	if !ok {
 		return false
 	}
@@ -149,40 +156,41 @@ func (d *drain) place(i int) bool {
 	return true
 }
 
-func (p *Plan) add(l *ledger, i int, from int32, x choice, reason string) {
+// add appends the migration of session i to the plan.
+func (p *Plan) add(l *ledger, i int, from int32, target choice, reason string) {
 	s := &l.usage.Sessions[i]
-	p.Bytes += x.missing
+	p.Bytes += target.missing
 	p.Moves = append(p.Moves, Move{
 		Session: s.ID,
 		From:    l.nodes[from].usage.ID,
-		To:      l.nodes[x.node].usage.ID,
+		To:      l.nodes[target.node].usage.ID,
 		Epoch:   s.Epoch,
-		Bytes:   x.missing,
-		Tiers:   x.tiers,
+		Bytes:   target.missing,
+		Tiers:   target.tiers,
 		Reason:  reason,
 	})
 }
 
 // placeUnreplicated plans copies or drops of the blocks that only this node holds.
-func (d *drain) placeUnreplicated(from int32) {
-	n := d.l.nodes[from].usage
-	d.spreadCopies(from, n.SoleHotBytes, true)
-	if n.SoleColdBytes > 0 && d.l.opts.DropCold {
-		d.plan.Drops = append(d.plan.Drops, BlockDrop{Node: n.ID, Bytes: n.SoleColdBytes,
-			Reason: units.FormatBytes(n.SoleColdBytes) + " of cold blocks are dropped as requested"})
+func (d *drainPlanner) placeUnreplicated(from int32) {
+	n := d.ledger.nodes[from].usage
+	d.spreadCopies(from, n.UnreplicatedHotBytes, true)
+	if n.UnreplicatedColdBytes > 0 && d.ledger.opts.DropCold {
+		d.plan.Drops = append(d.plan.Drops, BlockDrop{Node: n.ID, Bytes: n.UnreplicatedColdBytes,
+			Reason: units.FormatBytes(n.UnreplicatedColdBytes) + " of cold blocks are dropped as requested"})
 		return
 	}
-	d.spreadCopies(from, n.SoleColdBytes, false)
+	d.spreadCopies(from, n.UnreplicatedColdBytes, false)
 }
 
 // spreadCopies divides bytes as evenly as possible among the targets.
-func (d *drain) spreadCopies(from int32, bytes int64, hot bool) {
-	l := d.l
+func (d *drainPlanner) spreadCopies(from int32, bytes int64, hot bool) {
+	l := d.ledger
 	if bytes <= 0 {
 		return
 	}
 
-	l.newPass()
+	l.recomputeShares()
 	targets := make([]int32, 0, l.order.Len())
 	for i := range l.nodes {
 		if l.nodes[i].target && l.nodes[i].room() > 0 {
@@ -193,21 +201,21 @@ func (d *drain) spreadCopies(from int32, bytes int64, hot bool) {
 	// Fill the smallest target first, so that the others absorb what it cannot take.
 	slices.SortStableFunc(targets, func(a, b int32) int { return cmp.Compare(l.nodes[a].room(), l.nodes[b].room()) })
 	for k, to := range targets {
-		e := &l.nodes[to]
-		part := min(e.room(), (bytes+int64(len(targets)-k)-1)/int64(len(targets)-k))
-		tiers := e.fitBlocks(part, hot)
+		target := &l.nodes[to]
+		part := min(target.room(), (bytes+int64(len(targets)-k)-1)/int64(len(targets)-k))
+		tiers := target.fitBlocks(part, hot)
 		part = tiers.Sum()
 		if part == 0 {
 			continue
 		}
 
-		e.held = e.held.plus(tiers)
-		e.bytes += part
+		target.held = target.held.plus(tiers)
+		target.bytes += part
 		bytes -= part
 		d.plan.Bytes += part
 		d.plan.Copies = append(d.plan.Copies, BlockCopy{
 			From:   l.nodes[from].usage.ID,
-			To:     e.usage.ID,
+			To:     target.usage.ID,
 			Hot:    hot,
 			Bytes:  part,
 			Tiers:  tiers,

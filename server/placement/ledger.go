@@ -5,7 +5,11 @@ import (
 	"fmt"
 )
 
-// ledger is the projected state of the cluster after the steps planned so far.
+// ledger is the planner's projection of the cluster after the steps planned so far. It refers to
+// nodes, sessions and shared runs (see SharedRun) by their indexes in the Usage.
+//
+// A target is a node that may receive data. Each target has a fair share of the cluster's bytes,
+// hot sessions and hit traffic, and its load is its relative excess over that share.
 type ledger struct {
 	usage *Usage
 	opts  Options
@@ -15,29 +19,33 @@ type ledger struct {
 	runs  map[runKey]runEntry
 	order targetHeap
 
-	// Totals over the eligible targets, computed by newPass.
+	// Totals over the eligible targets, computed by recomputeShares.
 	total struct{ bytes, hot, traffic, budget, speed int64 }
 }
 
+// nodeEntry is the projected state of one node.
 type nodeEntry struct {
 	usage     *NodeUsage
 	target    bool      // may receive data
 	held      TierBytes // bytes that cannot be evicted
 	limit     TierBytes // maximum for held
-	bytes     int64     // of sessions
-	hot       int64
-	traffic   int64
-	load      float64 // excess over the fair share; 0.2 is 20%
-	heapIndex int     // -1 if not in the heap
+	bytes     int64     // bytes that belong to sessions
+	hot       int64     // sessions used within Options.HotWindow
+	traffic   int64     // hit throughput in bytes per second
+	load      float64   // excess over the fair share; 0.2 is 20%
+	heapIndex int       // -1 if not in the heap
 }
 
+// runKey identifies the copy of a shared run on one node.
 type runKey struct{ run, node int32 }
 
+// runEntry describes the copy of a shared run on one node.
 type runEntry struct {
-	users int32
-	at    TierBytes
+	users int32     // the node's sessions that include the run
+	at    TierBytes // the run's size in each tier
 }
 
+// newLedger returns the ledger before any step. It fails if the usage is inconsistent.
 func newLedger(u *Usage, o Options) (*ledger, error) {
 	l := &ledger{
 		usage: u,
@@ -86,6 +94,7 @@ func newLedger(u *Usage, o Options) (*ledger, error) {
 	return l, nil
 }
 
+// addSession counts session i on its owner.
 func (l *ledger) addSession(i int) error {
 	s := &l.usage.Sessions[i]
 	n, known := l.index[s.Owner]
@@ -111,8 +120,10 @@ func (l *ledger) addSession(i int) error {
 	return nil
 }
 
+// hot reports whether a session was used recently.
 func (l *ledger) hot(s *SessionUsage) bool { return s.Idle < l.opts.HotWindow }
 
+// name returns the display name of node i.
 func (l *ledger) name(i int32) string {
 	if n := l.nodes[i].usage; n.Name != "" {
 		return n.Name
@@ -120,8 +131,8 @@ func (l *ledger) name(i int32) string {
 	return l.nodes[i].usage.ID.Short()
 }
 
-// newPass recomputes the shares and rebuilds the target heap.
-func (l *ledger) newPass() {
+// recomputeShares recomputes the shares and rebuilds the target heap.
+func (l *ledger) recomputeShares() {
 	l.total.bytes = 0
 	l.total.hot = 0
 	l.total.traffic = 0
@@ -133,7 +144,7 @@ func (l *ledger) newPass() {
 			l.total.hot += e.hot
 			l.total.traffic += e.traffic
 			l.total.budget += e.usage.Budget.Sum()
-			l.total.speed += speedOf(e.usage)
+			l.total.speed += bandwidthOf(e.usage)
 		}
 	}
 
@@ -148,7 +159,8 @@ func (l *ledger) newPass() {
 	heap.Init(&l.order)
 }
 
-func speedOf(n *NodeUsage) int64 {
+// bandwidthOf returns a node's bandwidth in bytes per second, or a default if it is unknown.
+func bandwidthOf(n *NodeUsage) int64 {
 	if n.BytesPerSecond > 0 {
 		return n.BytesPerSecond
 	}
@@ -157,24 +169,25 @@ func speedOf(n *NodeUsage) int64 {
 
 // Minimum denominators for load, so that tiny shares do not turn noise into imbalance.
 const (
-	floorFill    = 0.02 // of a node's budget
-	floorHot     = 5    // sessions
-	floorTraffic = 0.01 // of a node's bandwidth
+	minFairFill        = 0.02 // of a node's budget
+	minFairHotSessions = 5    // sessions
+	minFairTraffic     = 0.01 // of a node's bandwidth
 )
 
 // loadWith returns a node's weighted excess over its share for the given usage.
 func (l *ledger) loadWith(e *nodeEntry, bytes, hot, traffic int64) float64 {
 	w := &l.opts.Weights
 	budget := float64(e.usage.Budget.Sum())
-	speed := float64(speedOf(e.usage))
+	speed := float64(bandwidthOf(e.usage))
 	share := budget / max(1, float64(l.total.budget))
 	speedShare := speed / max(1, float64(l.total.speed))
-	load := w.Bytes*excess(bytes, float64(l.total.bytes)*share, floorFill*budget) +
-		w.HotSessions*excess(hot, float64(l.total.hot)*share, floorHot) +
-		w.HitTraffic*excess(traffic, float64(l.total.traffic)*speedShare, floorTraffic*speed)
+	load := w.Bytes*excess(bytes, float64(l.total.bytes)*share, minFairFill*budget) +
+		w.HotSessions*excess(hot, float64(l.total.hot)*share, minFairHotSessions) +
+		w.HitTraffic*excess(traffic, float64(l.total.traffic)*speedShare, minFairTraffic*speed)
 	return load / (w.Bytes + w.HotSessions + w.HitTraffic)
 }
 
+// excess returns by what fraction amount exceeds fair. floor is the smallest denominator.
 func excess(amount int64, fair, floor float64) float64 {
 	return (float64(amount) - fair) / max(fair, floor, 1)
 }
@@ -193,17 +206,18 @@ func (l *ledger) missingBytes(s *SessionUsage, from, to int32) TierBytes {
 // fit assigns bytes to a node's tiers: the source tier if possible, then a slower one, then RAM. It
 // returns false if they do not fit.
 func (e *nodeEntry) fit(b TierBytes) (tiers TierBytes, ok bool) {
-	var over int64
+	var unassigned int64
 	for t := HBM; t <= NVMe; t++ {
-		over += b[t]
-		tiers[t] = min(over, max(0, e.limit[t]-e.held[t]))
-		over -= tiers[t]
+		unassigned += b[t]
+		tiers[t] = min(unassigned, max(0, e.limit[t]-e.held[t]))
+		unassigned -= tiers[t]
 	}
-	more := min(over, max(0, e.limit[RAM]-e.held[RAM]-tiers[RAM]))
-	tiers[RAM] += more
-	return tiers, over == more
+	extraRAM := min(unassigned, max(0, e.limit[RAM]-e.held[RAM]-tiers[RAM]))
+	tiers[RAM] += extraRAM
+	return tiers, unassigned == extraRAM
 }
 
+// room returns the node's free bytes over all tiers.
 func (e *nodeEntry) room() (sum int64) {
 	for t := range e.limit {
 		sum += max(0, e.limit[t]-e.held[t])
@@ -268,6 +282,7 @@ func takeSlowest(from *TierBytes, bytes int64) (b TierBytes) {
 	return b
 }
 
+// updateLoad recomputes the load of node i and its position in the heap.
 func (l *ledger) updateLoad(i int32) {
 	if e := &l.nodes[i]; e.target {
 		e.load = l.loadWith(e, e.bytes, e.hot, e.traffic)

@@ -60,14 +60,15 @@ type NodeAction struct {
 	Node NodeRecord
 }
 
-// NextNodeActions returns the leader's due actions, at most one per node. uptime is the leader's,
-// and counts as the downtime of nodes that it has never seen.
+// NextNodeActions returns the changes that the leader self should make to the node records now, at
+// most one per node. uptime is how long the leader has been running, and counts as the downtime of
+// nodes that it has never seen.
 func NextNodeActions(
 	records []NodeRecord,
 	members []Member,
 	self NodeID,
 	uptime time.Duration,
-	p NodeTimeouts,
+	timeouts NodeTimeouts,
 ) (out []NodeAction) {
 	byID := make(map[NodeID]Member, len(members))
 	for _, m := range members {
@@ -79,7 +80,7 @@ func NextNodeActions(
 		if !known {
 			m = Member{ID: r.ID, Gone: uptime}
 		}
-		if kind := actionFor(&r, m, r.ID == self, p); kind != 0 {
+		if kind := nextNodeAction(&r, m, r.ID == self, timeouts); kind != 0 {
 			out = append(out, NodeAction{kind, r})
 		}
 	}
@@ -108,13 +109,15 @@ func keepCordoned(actions []NodeAction) (out []NodeAction) {
 	return append(out, stopped[:max(0, len(stopped)-maxStoppedCordoned)]...)
 }
 
-func actionFor(r *NodeRecord, m Member, self bool, p NodeTimeouts) NodeActionKind {
+// nextNodeAction returns the action that is due for one node, or 0 if there is none. r is the
+// directory's record, m is gossip's view, and self reports that the node is the leader.
+func nextNodeAction(r *NodeRecord, m Member, self bool, timeouts NodeTimeouts) NodeActionKind {
 	alive := self || (!m.Left && (m.Seen || r.Responsive))
-	serves := r.Status == Up || r.Status == Draining
+	inService := r.Status == Up || r.Status == Draining
 	switch {
 	case r.Removed && r.Claims > 0:
 		return DropClaims
-	case r.Removed && r.For >= p.GraceTime: // until then, the record names the heir of its sessions
+	case r.Removed && r.For >= timeouts.GraceTime: // until then, the record names the node's successor
 		return Forget
 	case r.Removed:
 		return 0
@@ -122,15 +125,16 @@ func actionFor(r *NodeRecord, m Member, self bool, p NodeTimeouts) NodeActionKin
 		return MarkUp
 	case alive:
 		return 0
-	case serves && m.Left:
+	case inService && m.Left:
 		return MarkDeparted
-	case serves && m.Gone >= p.DownAfter:
+	case inService && m.Gone >= timeouts.DownAfter:
 		return MarkDown
-	case serves, !m.Left && m.Gone < p.DownAfter: // it may have just returned, or a new leader may not know it yet
+	case inService, !m.Left && m.Gone < timeouts.DownAfter:
+		// The node may have just returned, or a new leader may not have heard from it yet.
 		return 0
-	case r.Claims > 0 && r.For >= p.GraceTime:
+	case r.Claims > 0 && r.For >= timeouts.GraceTime:
 		return DropClaims
-	case r.Claims == 0 && r.For >= p.ForgetAfter:
+	case r.Claims == 0 && r.For >= timeouts.ForgetAfter:
 		return Forget
 	}
 	return 0

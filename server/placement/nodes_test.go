@@ -12,7 +12,8 @@ import (
 
 // TestNodes runs scripts with one node per line, such as "3 down 61s claims 5". Optional flags are
 // "seen" (the default), "gone 12s", "left", "unseen" (unknown to gossip), "drained" and "responsive"
-// (reachable by Raft). Node 1 leads, by default for an hour. The timeouts are 5 s, 1 min and 24 h.
+// (reachable by Raft). Node 1 is the leader, and the argument "watched" is its uptime, by default
+// an hour. Each script prints the actions that NextNodeActions returns.
 func TestNodes(t *testing.T) {
 	timeouts := NodeTimeouts{DownAfter: 5 * time.Second, GraceTime: time.Minute, ForgetAfter: 24 * time.Hour}
 	statuses := map[string]NodeStatus{"up": Up, "down": Down, "draining": Draining, "left": Departed}
@@ -30,42 +31,47 @@ func TestNodes(t *testing.T) {
 		var records []NodeRecord
 		var members []Member
 		for line := range strings.Lines(d.Input) {
-			f := strings.Fields(line)
-			n, err := strconv.Atoi(f[0])
-			if err != nil || statuses[f[1]] == 0 {
+			fields := strings.Fields(line)
+			n, err := strconv.Atoi(fields[0])
+			if err != nil || statuses[fields[1]] == 0 {
 				d.Fatalf(t, "%q: %v", line, err)
 			}
 
-			r := NodeRecord{ID: NodeID{byte(n)}, Incarnation: 1, Status: statuses[f[1]], For: duration(f[2])}
-			m := Member{ID: r.ID, Seen: true}
+			record := NodeRecord{
+				ID:          NodeID{byte(n)},
+				Incarnation: 1,
+				Status:      statuses[fields[1]],
+				For:         duration(fields[2]),
+			}
+			member := Member{ID: record.ID, Seen: true}
 			inGossip := true
-			for i := 3; i < len(f); i++ {
-				switch f[i] {
+			for i := 3; i < len(fields); i++ {
+				switch fields[i] {
 				case "drained":
-					r.Drained = true
-					r.Cordoned = true
+					record.Drained = true
+					record.Cordoned = true
 				case "responsive":
-					r.Responsive = true
+					record.Responsive = true
 				case "claims":
 					i++
-					if r.Claims, err = strconv.ParseInt(f[i], 10, 64); err != nil {
+					if record.Claims, err = strconv.ParseInt(fields[i], 10, 64); err != nil {
 						d.Fatalf(t, "%v", err)
 					}
 				case "gone":
 					i++
-					m.Seen = false
-					m.Gone = duration(f[i])
+					member.Seen = false
+					member.Gone = duration(fields[i])
 				case "left":
-					m.Seen = false
-					m.Left = true
+					member.Seen = false
+					member.Left = true
 				case "unseen":
 					inGossip = false
 				}
 			}
 
-			records = append(records, r)
+			records = append(records, record)
 			if inGossip {
-				members = append(members, m)
+				members = append(members, member)
 			}
 		}
 

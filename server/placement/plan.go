@@ -2,7 +2,7 @@ package placement
 
 import "time"
 
-// Plan is an ordered list of steps. Each fits the tier budgets once the earlier ones are done.
+// Plan is an ordered list of steps. Each step fits the tier budgets once the earlier ones are done.
 type Plan struct {
 	Moves  []Move
 	Copies []BlockCopy

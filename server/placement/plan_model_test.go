@@ -6,12 +6,14 @@ import (
 	"testing"
 )
 
-// clusterModel is an independent model for checking plans.
+// clusterModel executes plans on a copy of a Usage. It shares no logic with the planner's ledger,
+// so it can check the planner's accounting.
 type clusterModel struct {
 	u    *Usage
 	node map[NodeID]*NodeUsage
 }
 
+// cloneUsage copies everything in u that the model modifies.
 func cloneUsage(u *Usage) *Usage {
 	c := &Usage{Nodes: slices.Clone(u.Nodes), Sessions: slices.Clone(u.Sessions), Shared: slices.Clone(u.Shared)}
 	for i := range c.Shared {
@@ -21,37 +23,40 @@ func cloneUsage(u *Usage) *Usage {
 }
 
 func newModel(u *Usage) *clusterModel {
-	w := &clusterModel{u: cloneUsage(u), node: map[NodeID]*NodeUsage{}}
-	for i := range w.u.Nodes {
-		w.node[w.u.Nodes[i].ID] = &w.u.Nodes[i]
+	model := &clusterModel{u: cloneUsage(u), node: map[NodeID]*NodeUsage{}}
+	for i := range model.u.Nodes {
+		model.node[model.u.Nodes[i].ID] = &model.u.Nodes[i]
 	}
-	return w
+	return model
 }
 
-func (w *clusterModel) session(id SessionID) *SessionUsage {
-	i := slices.IndexFunc(w.u.Sessions, func(s SessionUsage) bool { return s.ID == id })
-	return &w.u.Sessions[i]
+// session returns the session with the given ID, which must exist.
+func (model *clusterModel) session(id SessionID) *SessionUsage {
+	i := slices.IndexFunc(model.u.Sessions, func(s SessionUsage) bool { return s.ID == id })
+	return &model.u.Sessions[i]
 }
 
-func (w *clusterModel) runAt(r int32, node NodeID) int {
-	return slices.IndexFunc(w.u.Shared[r].At, func(a RunAt) bool { return a.Node == node })
+// runAt returns the index of node among the holders of shared run r, or -1.
+func (model *clusterModel) runAt(r int32, node NodeID) int {
+	return slices.IndexFunc(model.u.Shared[r].At, func(a RunAt) bool { return a.Node == node })
 }
 
-func (w *clusterModel) users(r int32, node NodeID) (n int) {
-	for i := range w.u.Sessions {
-		if s := &w.u.Sessions[i]; s.Owner == node && slices.Contains(s.Shared, r) {
+// countRunUsers counts a node's sessions that include shared run r.
+func (model *clusterModel) countRunUsers(r int32, node NodeID) (n int) {
+	for i := range model.u.Sessions {
+		if s := &model.u.Sessions[i]; s.Owner == node && slices.Contains(s.Shared, r) {
 			n++
 		}
 	}
 	return n
 }
 
-// lacks returns the bytes of a session that a node is missing.
-func (w *clusterModel) lacks(s *SessionUsage, to NodeID) (sum int64) {
+// missingBytes returns the bytes of a session that a node is missing.
+func (model *clusterModel) missingBytes(s *SessionUsage, to NodeID) (sum int64) {
 	sum = s.Bytes.Sum()
 	for _, r := range s.Shared {
-		if w.runAt(r, to) < 0 && w.runAt(r, s.Owner) >= 0 {
-			sum += w.u.Shared[r].Bytes
+		if model.runAt(r, to) < 0 && model.runAt(r, s.Owner) >= 0 {
+			sum += model.u.Shared[r].Bytes
 		}
 	}
 	return sum
@@ -67,74 +72,78 @@ func (n *NodeUsage) put(b TierBytes) {
 }
 
 // move applies a migration. The source's copy becomes evictable.
-func (w *clusterModel) move(m *Move) {
-	s := w.session(m.Session)
-	a, b := w.node[m.From], w.node[m.To]
+func (model *clusterModel) move(m *Move) {
+	s := model.session(m.Session)
+	source, target := model.node[m.From], model.node[m.To]
 	freed, targetTiers := s.Bytes, m.Tiers
-	b.put(m.Tiers)
+	target.put(m.Tiers)
 	s.Owner = m.To
 	s.Epoch++
+
+	// A shared run is copied into the target's slowest tiers, and freed on the source when its last
+	// session leaves.
 	for _, r := range s.Shared {
-		x := w.runAt(r, m.From)
-		if x >= 0 && w.runAt(r, m.To) < 0 {
+		sourceCopy := model.runAt(r, m.From)
+		if sourceCopy >= 0 && model.runAt(r, m.To) < 0 {
 			var runBytes TierBytes
-			size := w.u.Shared[r].Bytes
+			size := model.u.Shared[r].Bytes
 			for _, t := range []int{NVMe, RAM, HBM} {
 				runBytes[t] = min(size, targetTiers[t])
 				size -= runBytes[t]
 			}
 			targetTiers = targetTiers.minus(runBytes)
-			w.u.Shared[r].At = append(w.u.Shared[r].At, RunAt{m.To, runBytes})
+			model.u.Shared[r].At = append(model.u.Shared[r].At, RunAt{m.To, runBytes})
 		}
 
-		if x >= 0 && w.users(r, m.From) == 0 {
-			freed = freed.plus(w.u.Shared[r].At[x].Bytes)
-			w.u.Shared[r].At = slices.Delete(w.u.Shared[r].At, x, x+1)
+		if sourceCopy >= 0 && model.countRunUsers(r, m.From) == 0 {
+			freed = freed.plus(model.u.Shared[r].At[sourceCopy].Bytes)
+			model.u.Shared[r].At = slices.Delete(model.u.Shared[r].At, sourceCopy, sourceCopy+1)
 		}
 	}
 
 	s.Bytes = targetTiers
-	a.Evictable = a.Evictable.plus(freed)
-	a.HitBytesPerSecond -= s.HitBytesPerSecond
-	b.HitBytesPerSecond += s.HitBytesPerSecond
+	source.Evictable = source.Evictable.plus(freed)
+	source.HitBytesPerSecond -= s.HitBytesPerSecond
+	target.HitBytesPerSecond += s.HitBytesPerSecond
 }
 
+// applyPlan returns the usage after all steps of p. It does not modify u.
 func applyPlan(u *Usage, p *Plan) *Usage {
-	w := newModel(u)
+	model := newModel(u)
 	for i := range p.Moves {
-		w.move(&p.Moves[i])
+		model.move(&p.Moves[i])
 	}
 
 	for _, c := range p.Copies {
-		w.node[c.To].put(c.Tiers)
-		if n := w.node[c.From]; c.Hot {
-			n.SoleHotBytes -= c.Bytes
+		model.node[c.To].put(c.Tiers)
+		if n := model.node[c.From]; c.Hot {
+			n.UnreplicatedHotBytes -= c.Bytes
 		} else {
-			n.SoleColdBytes -= c.Bytes
+			n.UnreplicatedColdBytes -= c.Bytes
 		}
 	}
 
 	for _, d := range p.Drops {
-		w.node[d.Node].SoleColdBytes -= d.Bytes
+		model.node[d.Node].UnreplicatedColdBytes -= d.Bytes
 	}
-	return w.u
+	return model.u
 }
 
 // checkPlan executes a plan and checks each step.
 func checkPlan(t *testing.T, u *Usage, p *Plan, o Options) {
 	t.Helper()
 	o = o.withDefaults()
-	w := newModel(u)
-	oneLine := func(reason string) {
+	model := newModel(u)
+	checkReason := func(reason string) {
 		t.Helper()
 		if reason == "" || strings.Contains(reason, "\n") || len(reason) > 200 {
 			t.Errorf("got reason %q, want one non-empty line of at most 200 bytes", reason)
 		}
 	}
 
-	fits := func(id NodeID, targetTiers TierBytes) {
+	checkFits := func(id NodeID, targetTiers TierBytes) {
 		t.Helper()
-		n := w.node[id]
+		n := model.node[id]
 		if n.Status != Up {
 			t.Errorf("target %d is not up", id[0])
 		}
@@ -149,17 +158,17 @@ func checkPlan(t *testing.T, u *Usage, p *Plan, o Options) {
 	var bytes int64
 	for i := range p.Moves {
 		m := &p.Moves[i]
-		s := w.session(m.Session)
+		s := model.session(m.Session)
 		if m.From != s.Owner || m.From == m.To || m.Epoch != s.Epoch {
 			t.Fatalf("move %+v does not match session %+v", m, s)
 		}
-		if want := w.lacks(s, m.To); m.Bytes != want || m.Tiers.Sum() != want {
+		if want := model.missingBytes(s, m.To); m.Bytes != want || m.Tiers.Sum() != want {
 			t.Fatalf("move of %d bytes into tiers %v, want %d", m.Bytes, m.Tiers, want)
 		}
 
-		fits(m.To, m.Tiers)
-		oneLine(m.Reason)
-		w.move(m)
+		checkFits(m.To, m.Tiers)
+		checkReason(m.Reason)
+		model.move(m)
 		bytes += m.Bytes
 	}
 
@@ -167,18 +176,18 @@ func checkPlan(t *testing.T, u *Usage, p *Plan, o Options) {
 		if c.Tiers.Sum() != c.Bytes || c.Bytes <= 0 || c.From == c.To {
 			t.Errorf("invalid copy %+v", c)
 		}
-		fits(c.To, c.Tiers)
-		w.node[c.To].put(c.Tiers)
-		oneLine(c.Reason)
+		checkFits(c.To, c.Tiers)
+		model.node[c.To].put(c.Tiers)
+		checkReason(c.Reason)
 		bytes += c.Bytes
 	}
 
 	for _, x := range p.Unplaced {
-		oneLine(x.Reason)
+		checkReason(x.Reason)
 	}
 
 	for _, x := range p.Drops {
-		oneLine(x.Reason)
+		checkReason(x.Reason)
 	}
 
 	if p.Bytes != bytes {

@@ -19,21 +19,21 @@ func randomUsage(r *rand.Rand, nodes, sessions int) *Usage {
 		if r.IntN(10) == 0 {
 			n.Status = []NodeStatus{Draining, Down, Departed}[r.IntN(3)]
 		}
-		n.SoleHotBytes = r.Int64N(1 << 18)
-		n.SoleColdBytes = r.Int64N(1 << 20)
-		n.Used[RAM] = n.SoleHotBytes + n.SoleColdBytes
+		n.UnreplicatedHotBytes = r.Int64N(1 << 18)
+		n.UnreplicatedColdBytes = r.Int64N(1 << 20)
+		n.Used[RAM] = n.UnreplicatedHotBytes + n.UnreplicatedColdBytes
 		u.Nodes = append(u.Nodes, n)
 	}
 
 	// Concentrate the sessions on a range of nodes.
-	favourite := r.IntN(nodes)
+	firstOwner := r.IntN(nodes)
 	spread := 1 + r.IntN(nodes)
 	for range r.IntN(6) {
 		u.Shared = append(u.Shared, SharedRun{Bytes: 1 + r.Int64N(1<<17)})
 	}
 
 	for i := range sessions {
-		owner := (favourite + r.IntN(spread)) % nodes
+		owner := (firstOwner + r.IntN(spread)) % nodes
 		s := SessionUsage{
 			ID:    SessionID(fmt.Sprint("s", i)),
 			Owner: u.Nodes[owner].ID,
@@ -86,20 +86,20 @@ func randomOptions(r *rand.Rand) (o Options) {
 	case 0:
 		o.Weights = Weights{HotSessions: 1}
 	case 1:
-		o.Weights = Weights{1, 0.5, 0.5}
+		o.Weights = Weights{Bytes: 1, HotSessions: 0.5, HitTraffic: 0.5}
 	}
 	o.Slack = []float64{0, 0.05, 0.3}[r.IntN(3)]
 	return o
 }
 
-// loads returns the planner's load for each node that can receive sessions.
-func loads(t *testing.T, u *Usage, o Options) map[NodeID]float64 {
+// nodeLoads returns the planner's load for each node that can receive sessions.
+func nodeLoads(t *testing.T, u *Usage, o Options) map[NodeID]float64 {
 	l, err := newLedger(u, o)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	l.newPass()
+	l.recomputeShares()
 	out := map[NodeID]float64{}
 	for i := range l.nodes {
 		if l.nodes[i].target {
@@ -128,7 +128,7 @@ func TestRandomRebalance(t *testing.T) {
 		}
 
 		highestLoad := func(usage *Usage) (x float64) {
-			for _, load := range loads(t, usage, options) {
+			for _, load := range nodeLoads(t, usage, options) {
 				x = max(x, load)
 			}
 			return x
@@ -138,7 +138,7 @@ func TestRandomRebalance(t *testing.T) {
 		before, now := highestLoad(usage), highestLoad(after)
 		gotWorse := now > max(before+1e-9, options.withDefaults().Slack)
 		if gotWorse && len(usage.Shared) == 0 {
-			t.Errorf("seed %d: the most loaded node was %.2f above its share and is %.2f", seed, before, now)
+			t.Errorf("seed %d: the highest load rose from %.2f to %.2f", seed, before, now)
 		}
 		if followUp, _ := PlanRebalance(after, options); !followUp.Empty() {
 			t.Fatalf("seed %d: a plan of %d moves is followed by one of %d: %s",
@@ -243,12 +243,12 @@ func TestRandomDrain(t *testing.T) {
 func checkDrained(t *testing.T, before, after *Usage, drained map[NodeID]bool, p *Plan) {
 	t.Helper()
 	unplacedSessions := map[SessionID]bool{}
-	sole := map[NodeID]int64{}
+	unplacedBytes := map[NodeID]int64{}
 	for _, x := range p.Unplaced {
 		if x.Session != "" {
 			unplacedSessions[x.Session] = true
 		} else {
-			sole[x.Node] += x.Bytes
+			unplacedBytes[x.Node] += x.Bytes
 		}
 	}
 
@@ -259,9 +259,10 @@ func checkDrained(t *testing.T, before, after *Usage, drained map[NodeID]bool, p
 	}
 
 	for i := range after.Nodes {
-		if n := &after.Nodes[i]; drained[n.ID] && n.SoleHotBytes+n.SoleColdBytes != sole[n.ID] {
+		if n := &after.Nodes[i]; drained[n.ID] &&
+			n.UnreplicatedHotBytes+n.UnreplicatedColdBytes != unplacedBytes[n.ID] {
 			t.Errorf("node %d has %d unreplicated bytes; the plan reports %d",
-				n.ID[0], n.SoleHotBytes+n.SoleColdBytes, sole[n.ID])
+				n.ID[0], n.UnreplicatedHotBytes+n.UnreplicatedColdBytes, unplacedBytes[n.ID])
 		}
 	}
 }
@@ -330,7 +331,7 @@ func BenchmarkPlan(b *testing.B) {
 		b.ReportMetric(float64(b.Elapsed())/float64(b.N)/float64(planGoal), "of-goal")
 	}
 	u := bigUsage(1000, 1_000_000)
-	o := Options{Weights: Weights{1, 0.5, 0.5}}
+	o := Options{Weights: Weights{Bytes: 1, HotSessions: 0.5, HitTraffic: 0.5}}
 	b.Run("rebalance", func(b *testing.B) {
 		b.ReportAllocs()
 		for b.Loop() {

@@ -11,11 +11,15 @@ import (
 	"github.com/cockroachdb/datadriven"
 )
 
-// TestPlans replays scripts. Lines: "node 1 budget=0/100/1000 used=0/50/0
-// evictable=0/10/0 up|draining|down speed=N hits=N hot=N cold=N" (bytes by tier are
-// HBM/RAM/NVMe), "run a=1:0/10/0 a=2:0/10/0", "session s at=1 bytes=0/10/0 runs=0,1
-// idle=5m prio=50 hits=N". Commands: "drain nodes=1,2" and "rebalance", with
-// options slack, fill, moves, bytes, speed, drop-cold, weights=B/S/T.
+// TestPlans runs the scripts in testdata/plans. The "usage" command describes a cluster with lines
+// like these, in which sizes are given as HBM/RAM/NVMe:
+//
+//	node 1 budget=0/100/1000 used=0/50/0 evictable=0/10/0 [draining|down] speed=N hits=N hot=N cold=N
+//	run 1:0/10/0 2:0/10/0
+//	session s at=1 bytes=0/10/0 runs=0,1 idle=5m prio=50 hits=N
+//
+// The commands "drain nodes=1" and "rebalance" print a plan. See parseOptions for their
+// arguments. With "apply", later commands see the cluster after the plan.
 func TestPlans(t *testing.T) {
 	datadriven.Walk(t, "testdata/plans", func(t *testing.T, path string) {
 		var u *Usage
@@ -66,6 +70,7 @@ func atoi(t *testing.T, s string) int64 {
 	return n
 }
 
+// parseTiers parses three numbers separated by slashes.
 func parseTiers(t *testing.T, s string) (b TierBytes) {
 	for i, f := range strings.Split(s, "/") {
 		b[i] = atoi(t, f)
@@ -73,6 +78,7 @@ func parseTiers(t *testing.T, s string) (b TierBytes) {
 	return b
 }
 
+// parseOptions converts a command's arguments to planner options.
 func parseOptions(t *testing.T, d *datadriven.TestData) (o Options) {
 	o.Fill = 1 // so that numbers are round
 	for _, a := range d.CmdArgs {
@@ -97,69 +103,70 @@ func parseOptions(t *testing.T, d *datadriven.TestData) (o Options) {
 	return o
 }
 
+// parseUsage parses the input of a "usage" command; see TestPlans.
 func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
 	u := &Usage{}
 	for line := range strings.Lines(d.Input) {
-		f := strings.Fields(line)
-		switch f[0] {
+		fields := strings.Fields(line)
+		switch fields[0] {
 		case "node":
-			n := NodeUsage{ID: NodeID{byte(atoi(t, f[1]))}, Name: "n" + f[1], Status: Up}
-			for _, w := range f[2:] {
-				k, v, _ := strings.Cut(w, "=")
-				switch k {
+			n := NodeUsage{ID: NodeID{byte(atoi(t, fields[1]))}, Name: "n" + fields[1], Status: Up}
+			for _, word := range fields[2:] {
+				key, value, _ := strings.Cut(word, "=")
+				switch key {
 				case "budget":
-					n.Budget = parseTiers(t, v)
+					n.Budget = parseTiers(t, value)
 				case "used":
-					n.Used = parseTiers(t, v)
+					n.Used = parseTiers(t, value)
 				case "evictable":
-					n.Evictable = parseTiers(t, v)
+					n.Evictable = parseTiers(t, value)
 				case "draining":
 					n.Status = Draining
 				case "down":
 					n.Status = Down
 				case "speed":
-					n.BytesPerSecond = atoi(t, v)
+					n.BytesPerSecond = atoi(t, value)
 				case "hits":
-					n.HitBytesPerSecond = atoi(t, v)
+					n.HitBytesPerSecond = atoi(t, value)
 				case "hot":
-					n.SoleHotBytes = atoi(t, v)
+					n.UnreplicatedHotBytes = atoi(t, value)
 				case "cold":
-					n.SoleColdBytes = atoi(t, v)
+					n.UnreplicatedColdBytes = atoi(t, value)
 				default:
-					t.Fatalf("unknown node attribute %q", w)
+					t.Fatalf("unknown node attribute %q", word)
 				}
 			}
 			u.Nodes = append(u.Nodes, n)
 		case "run":
 			var r SharedRun
-			for _, w := range f[1:] {
-				node, bytes, _ := strings.Cut(w, ":")
+			for _, word := range fields[1:] {
+				node, bytes, _ := strings.Cut(word, ":")
 				location := RunAt{NodeID{byte(atoi(t, node))}, parseTiers(t, bytes)}
 				r.Bytes = location.Bytes.Sum()
 				r.At = append(r.At, location)
 			}
 			u.Shared = append(u.Shared, r)
 		case "session":
-			s := SessionUsage{ID: SessionID(f[1]), Epoch: 1}
-			for _, w := range f[2:] {
-				k, v, _ := strings.Cut(w, "=")
-				switch k {
+			s := SessionUsage{ID: SessionID(fields[1]), Epoch: 1}
+			for _, word := range fields[2:] {
+				key, value, _ := strings.Cut(word, "=")
+				switch key {
 				case "at":
-					s.Owner = NodeID{byte(atoi(t, v))}
+					s.Owner = NodeID{byte(atoi(t, value))}
 				case "bytes":
-					s.Bytes = parseTiers(t, v)
+					s.Bytes = parseTiers(t, value)
 				case "runs":
-					for _, r := range strings.Split(v, ",") {
+					for _, r := range strings.Split(value, ",") {
 						s.Shared = append(s.Shared, int32(atoi(t, r)))
 					}
 				case "idle":
-					s.Idle, _ = time.ParseDuration(v)
+					s.Idle, _ = time.ParseDuration(value)
 				case "prio":
-					s.Priority = int(atoi(t, v))
+					s.Priority = int(atoi(t, value))
 				case "hits":
-					s.HitBytesPerSecond = atoi(t, v)
+					s.HitBytesPerSecond = atoi(t, value)
 				default:
-					t.Fatalf("unknown session attribute %q", w)
+					t.Fatalf("unknown session attribute %q", word)
 				}
 			}
 			u.Sessions = append(u.Sessions, s)
@@ -170,6 +177,7 @@ func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
 	return u
 }
 
+// planText formats a plan with one line per step.
 func planText(p *Plan) string {
 	var b strings.Builder
 	for _, m := range p.Moves {

@@ -2,6 +2,9 @@ package placement
 
 import "time"
 
+// This file holds the page transport's policies: which peer to fetch a page from, and when to stop
+// using a failing peer.
+
 // Copy is a candidate source for a page.
 type Copy struct {
 	Node NodeID

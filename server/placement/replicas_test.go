@@ -9,10 +9,7 @@ import (
 	"github.com/cockroachdb/datadriven"
 )
 
-// TestCopies replays scripts. "choose bytes=N" has a line per copy, such as
-// "7 distance=1ms queued=1000000 speed=1000000000 out", and prints the order in
-// which the copies are tried. "health" has a line per event, "fail", "reach"
-// or "serve", at a time.
+// TestCopies runs the scripts in testdata/copies, which cover ChooseCopy and Health.
 func TestCopies(t *testing.T) {
 	datadriven.RunTest(t, "testdata/copies", func(t *testing.T, d *datadriven.TestData) string {
 		switch d.Cmd {
@@ -25,6 +22,8 @@ func TestCopies(t *testing.T) {
 	})
 }
 
+// chooseScript reads one source per line, such as "7 distance=1ms queued=1000000 speed=1000000000",
+// where "out" excludes the source. It prints the order in which the sources would be tried.
 func chooseScript(t *testing.T, d *datadriven.TestData) string {
 	var bytes int64
 	d.ScanArgs(t, "bytes", &bytes)
@@ -64,6 +63,9 @@ func chooseScript(t *testing.T, d *datadriven.TestData) string {
 	}
 }
 
+// healthScript reads one event per line: "fail", "reach" (a successful probe) or "serve" (a
+// successful request), followed by its time. After each, it prints whether the peer is skipped
+// ("out") and whether a probe is due.
 func healthScript(t *testing.T, d *datadriven.TestData) string {
 	start := time.Unix(1000, 0)
 	var h Health

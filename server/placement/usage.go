@@ -46,14 +46,15 @@ type NodeUsage struct {
 	Evictable TierBytes
 
 	// Stationary is the part of Used that is not evictable and belongs to no session. It takes up
-	// room, but is no load to balance: it cools within minutes, and the sessions would move back.
+	// room but does not count as load: it becomes evictable within minutes, and sessions that were
+	// moved because of it would then move back.
 	Stationary int64
 
 	BytesPerSecond    int64 // link bandwidth; 0 if unknown
 	HitBytesPerSecond int64 // hit throughput, including that of its sessions
 
 	// Bytes of unreplicated blocks outside sessions.
-	SoleHotBytes, SoleColdBytes int64
+	UnreplicatedHotBytes, UnreplicatedColdBytes int64
 }
 
 // SessionUsage is the planner's view of a session. Each block counts in its fastest tier.

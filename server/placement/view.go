@@ -9,12 +9,12 @@ import (
 type NodeInfo struct {
 	ID          NodeID
 	Incarnation Incarnation
-	Name        string // display name
-	PeerAddress string // host:port of its peer port
-	RPCAddress  string // host:port of its gRPC port, if any
-	Seen        bool   // currently alive
-	Left        bool   // announced its departure
-	Since       time.Time
+	Name        string    // display name
+	PeerAddress string    // host:port of its peer port
+	RPCAddress  string    // host:port of its gRPC port, if any
+	Seen        bool      // currently alive
+	Left        bool      // announced its departure
+	Since       time.Time // when Seen or Left last changed
 }
 
 // View is an immutable snapshot of gossip membership. It is only a hint.

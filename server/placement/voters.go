@@ -14,7 +14,7 @@ type Member struct {
 	Gone time.Duration // downtime; 0 while Seen
 	Left bool          // announced its departure
 
-	Instance uint64 // of the replica that it runs; see Replica
+	Instance uint64 // identifies the replica that the node runs; see Replica
 }
 
 // Replica is a member of the Raft configuration. A node that loses its Raft state returns as a new
@@ -40,7 +40,7 @@ const (
 	Promote                          // a follower becomes a voter
 	Demote                           // a voter becomes a follower
 	RemoveReplica
-	HandOver // transfer leadership
+	TransferLeadership
 )
 
 // String is the lower-case verb.
@@ -56,12 +56,13 @@ type Change struct {
 	Reason   string
 }
 
+// change returns a Change that applies to r.
 func (r Replica) change(kind ChangeKind, reason string) Change {
 	return Change{Kind: kind, Node: r.ID, Instance: r.Instance, Reason: reason}
 }
 
-// is reports whether r is the replica that a node runs.
-func (r Replica) is(node NodeID) bool { return r.ID == node && !r.Superseded }
+// isCurrentOn reports whether r is the replica that a node runs.
+func (r Replica) isCurrentOn(node NodeID) bool { return r.ID == node && !r.Superseded }
 
 // votersFor returns the desired number of voters for n nodes. Two nodes get one voter, because two
 // voters would tolerate no failure either.
@@ -77,8 +78,8 @@ func votersFor(n int) int {
 	return 0
 }
 
-// ExpectedVoters returns how many healthy voters NextChange arrives at, at least, with some running
-// nodes of which some are not drained.
+// ExpectedVoters returns the minimum number of healthy voters that NextChange converges to, given
+// the number of running nodes and how many of them are not drained.
 func ExpectedVoters(running, undrained int) int {
 	if want := votersFor(running); undrained >= quorum(want) {
 		return want
@@ -89,107 +90,108 @@ func ExpectedVoters(running, undrained int) int {
 // NextChange returns the next Raft configuration change for the leader self, if any. The caller
 // applies it and asks again. The rules are:
 //
-//   - Only a replica that follows the log gets a vote or the leadership.
+//   - Only a replica that is following (responsive and caught up) gets a vote or the leadership.
 //   - No change may leave the following voters without a quorum.
 //   - An even number of voters adds no fault tolerance, so it is only a transitional step.
 //   - A voter that has been away for replaceAfter is demoted once its replacement is promoted, or
 //     if another voter is drained.
 //   - A superseded replica is treated like one whose node has left.
 //   - A drained node hands over the leadership, then its vote. Without a replacement it keeps the
-//     vote, unless stopping all drained nodes would lose the quorum. On the same terms, it fills a
-//     vacancy that no other node can.
+//     vote, unless stopping all drained nodes would lose the quorum. Under the same condition, it
+//     is promoted if no other node can fill a vacancy.
 func NextChange(replicas []Replica, members []Member, self NodeID, replaceAfter time.Duration) (Change, bool) {
 	byID := make(map[NodeID]Member, len(members))
-	known := 0
+	clusterSize := 0
 	for _, m := range members {
 		byID[m.ID] = m
 	}
 
 	replicas = slices.SortedFunc(slices.Values(replicas),
 		func(a, b Replica) int { return bytes.Compare(a.ID[:], b.ID[:]) })
-	in := make(map[NodeID]bool, len(replicas))
+	hasReplica := make(map[NodeID]bool, len(replicas))
 	for _, r := range replicas {
-		in[r.ID] = in[r.ID] || !r.Superseded
+		hasReplica[r.ID] = hasReplica[r.ID] || !r.Superseded
 	}
 
-	if c, ok := addNewMember(members, in); ok {
+	if c, ok := addNewMember(members, hasReplica); ok {
 		return c, true
 	}
 
-	v := electorate{byID: byID, self: self, replaceAfter: replaceAfter}
+	v := voterTally{byID: byID, self: self, replaceAfter: replaceAfter}
 	for _, r := range replicas {
 		// Nodes that will not come back do not count towards the cluster size.
-		if v.hasLeft(r) || ((r.Drained || r.Unknown) && v.lost(r)) {
+		if v.hasLeft(r) || ((r.Drained || r.Unknown) && v.isLost(r)) {
 			continue
 		}
-		known++
+		clusterSize++
 	}
 
-	v.want = votersFor(known)
-	v.count(replicas)
+	v.want = votersFor(clusterSize)
+	v.countReplicas(replicas)
 	v.addDrainedCandidates(replicas)
-	c, ok := v.next(replicas)
+	c, ok := v.nextChange(replicas)
 	return c, ok && v.keepsQuorum(c, replicas)
 }
 
 // addNewMember adds the first live member that is not a replica yet.
-func addNewMember(members []Member, in map[NodeID]bool) (Change, bool) {
+func addNewMember(members []Member, hasReplica map[NodeID]bool) (Change, bool) {
 	members = slices.SortedFunc(slices.Values(members),
 		func(a, b Member) int { return bytes.Compare(a.ID[:], b.ID[:]) })
 	for _, m := range members {
-		if m.Seen && !m.Left && !in[m.ID] {
+		if m.Seen && !m.Left && !hasReplica[m.ID] {
 			return Replica{ID: m.ID, Instance: m.Instance}.change(AddReplica, "it joined"), true
 		}
 	}
 	return Change{}, false
 }
 
-// electorate summarizes the configuration for one decision.
-type electorate struct {
+// voterTally summarizes the configuration for one decision.
+type voterTally struct {
 	byID         map[NodeID]Member
 	self         NodeID
 	replaceAfter time.Duration
-	want         int
+	want         int // desired number of voters
 
 	voters        int // in the configuration
-	gone          int // lost voters
+	lost          int // lost voters
 	drained       int // drained voters that are not lost
 	following     int // voters that follow the log, including the leader
 	leaderDrained bool
 	candidates    []Replica // non-voters eligible for promotion
 }
 
-// hasLeft reports whether a replica is gone for good.
-func (v *electorate) hasLeft(r Replica) bool { return r.Superseded || v.byID[r.ID].Left }
+// hasLeft reports whether a replica is permanently gone.
+func (v *voterTally) hasLeft(r Replica) bool { return r.Superseded || v.byID[r.ID].Left }
 
-// follows reports whether a replica is currently following the log.
-func (v *electorate) follows(r Replica) bool {
-	return r.is(v.self) || (r.CaughtUp && !v.hasLeft(r))
+// isFollowing reports whether a replica is currently following the log.
+func (v *voterTally) isFollowing(r Replica) bool {
+	return r.isCurrentOn(v.self) || (r.CaughtUp && !v.hasLeft(r))
 }
 
-// lost reports whether a replica has left or has been away for too long.
-func (v *electorate) lost(r Replica) bool {
-	return !v.follows(r) && (v.hasLeft(r) || r.BehindFor >= v.replaceAfter)
+// isLost reports whether a replica has left or has been away for too long.
+func (v *voterTally) isLost(r Replica) bool {
+	return !v.isFollowing(r) && (v.hasLeft(r) || r.BehindFor >= v.replaceAfter)
 }
 
-func (v *electorate) count(replicas []Replica) {
+// countReplicas tallies the voters and collects the candidates for promotion.
+func (v *voterTally) countReplicas(replicas []Replica) {
 	for _, r := range replicas {
 		if !r.Voter {
-			if v.follows(r) && v.byID[r.ID].Seen && !r.Drained {
+			if v.isFollowing(r) && v.byID[r.ID].Seen && !r.Drained {
 				v.candidates = append(v.candidates, r)
 			}
 			continue
 		}
 
 		v.voters++
-		v.leaderDrained = v.leaderDrained || (r.is(v.self) && r.Drained)
-		if v.follows(r) {
+		v.leaderDrained = v.leaderDrained || (r.isCurrentOn(v.self) && r.Drained)
+		if v.isFollowing(r) {
 			v.following++
 		}
 
 		switch {
-		case v.lost(r):
-			v.gone++
+		case v.isLost(r):
+			v.lost++
 		case r.Drained:
 			v.drained++
 		}
@@ -198,14 +200,14 @@ func (v *electorate) count(replicas []Replica) {
 
 // addDrainedCandidates lets drained nodes fill the vacancies that remain after all other candidates.
 // Otherwise three nodes, of which one is drained and replaced, could never tolerate a failure again.
-func (v *electorate) addDrainedCandidates(replicas []Replica) {
-	if undrained := v.voters - v.gone - v.drained + len(v.candidates); undrained < quorum(v.want) {
+func (v *voterTally) addDrainedCandidates(replicas []Replica) {
+	if undrained := v.voters - v.lost - v.drained + len(v.candidates); undrained < quorum(v.want) {
 		return
 	}
 
 	for _, r := range replicas {
-		vacant := v.voters-v.gone+len(v.candidates) < v.want
-		if vacant && !r.Voter && r.Drained && v.follows(r) && v.byID[r.ID].Seen {
+		vacant := v.voters-v.lost+len(v.candidates) < v.want
+		if vacant && !r.Voter && r.Drained && v.isFollowing(r) && v.byID[r.ID].Seen {
 			v.candidates = append(v.candidates, r)
 		}
 	}
@@ -214,18 +216,18 @@ func (v *electorate) addDrainedCandidates(replicas []Replica) {
 func quorum(voters int) int { return voters/2 + 1 }
 
 // keepsQuorum reports whether the caught-up voters form a quorum after a change.
-func (v *electorate) keepsQuorum(c Change, replicas []Replica) bool {
+func (v *voterTally) keepsQuorum(c Change, replicas []Replica) bool {
 	switch c.Kind {
 	case Promote:
 		return v.following+1 >= quorum(v.voters+1)
 	case Demote:
 		rest := v.following
 		i := slices.IndexFunc(replicas, func(r Replica) bool { return r.ID == c.Node && r.Instance == c.Instance })
-		if v.follows(replicas[i]) {
+		if v.isFollowing(replicas[i]) {
 			rest--
 		}
 		return rest >= quorum(v.voters-1)
-	case AddReplica, RemoveReplica, HandOver:
+	case AddReplica, RemoveReplica, TransferLeadership:
 	}
 	return true
 }
@@ -233,31 +235,38 @@ func (v *electorate) keepsQuorum(c Change, replicas []Replica) bool {
 // CanStopDrained reports whether all drained nodes can stop without losing the quorum or the
 // leader.
 func CanStopDrained(replicas []Replica, self NodeID) bool {
-	voters, stay := 0, 0
+	voters, remaining := 0, 0
 	for _, r := range replicas {
-		if r.is(self) && r.Drained {
+		if r.isCurrentOn(self) && r.Drained {
 			return false
 		}
 		if r.Voter {
 			voters++
-			if !r.Drained && (r.CaughtUp || r.is(self)) {
-				stay++
+			if !r.Drained && (r.CaughtUp || r.isCurrentOn(self)) {
+				remaining++
 			}
 		}
 	}
-	return stay >= quorum(voters)
+	return remaining >= quorum(voters)
 }
 
-func (v *electorate) next(replicas []Replica) (Change, bool) {
-	healthy := v.voters - v.gone - v.drained
+// nextChange picks the most urgent change: a promotion, then the demotion of a lost, drained or
+// surplus voter, then the removal of a departed non-voter. The caller checks that it keeps the
+// quorum.
+func (v *voterTally) nextChange(replicas []Replica) (Change, bool) {
+	healthy := v.voters - v.lost - v.drained
 	even := v.voters%2 == 0
 
-	// Promote first, but a lone candidate only if the result can end up odd.
-	if healthy < v.want && (len(v.candidates) > 1 || (len(v.candidates) == 1 && (even || v.gone+v.drained > 0))) {
+	// Promote first. A single candidate is promoted only if the number of voters can end up odd:
+	// it is even now, or another voter is about to be demoted.
+	canEndOdd := len(v.candidates) > 1 || (len(v.candidates) == 1 && (even || v.lost+v.drained > 0))
+	if healthy < v.want && canEndOdd {
 		return v.candidates[0].change(Promote, "more responsive voters are needed"), true
 	}
+
+	// Demote a lost voter if the count is even or too high, or to let a drained voter retire.
 	if even || v.voters > v.want || (v.drained > 0 && healthy > 0) {
-		if i := slices.IndexFunc(replicas, func(r Replica) bool { return r.Voter && v.lost(r) }); i >= 0 {
+		if i := slices.IndexFunc(replicas, func(r Replica) bool { return r.Voter && v.isLost(r) }); i >= 0 {
 			return replicas[i].change(Demote, "it is unresponsive"), true
 		}
 	}
@@ -266,16 +275,18 @@ func (v *electorate) next(replicas []Replica) (Change, bool) {
 		return c, true
 	}
 
-	// A drained leader is about to hand over, and its vote goes next.
+	// Demote a surplus voter. An even count is left alone if the leader is drained, because the
+	// leader will transfer its leadership and then lose its own vote.
 	if healthy > v.want || (even && (healthy == 0 || !v.leaderDrained)) {
 		if c, ok := v.demoteSurplus(replicas); ok {
 			return c, true
 		}
 	}
 
+	// Remove a non-voter whose node will not return.
 	for _, r := range replicas {
-		stopped := !v.byID[r.ID].Seen && (r.Unknown || (r.Drained && v.lost(r)))
-		if !r.Voter && !r.is(v.self) && (v.hasLeft(r) || stopped) {
+		stopped := !v.byID[r.ID].Seen && (r.Unknown || (r.Drained && v.isLost(r)))
+		if !r.Voter && !r.isCurrentOn(v.self) && (v.hasLeft(r) || stopped) {
 			return r.change(RemoveReplica, "it has left permanently"), true
 		}
 	}
@@ -284,15 +295,15 @@ func (v *electorate) next(replicas []Replica) (Change, bool) {
 
 // demoteSurplus demotes the least useful voter: an unresponsive one, else a drained one, else the
 // highest ID.
-func (v *electorate) demoteSurplus(replicas []Replica) (Change, bool) {
-	rest := slices.DeleteFunc(slices.Clone(replicas), func(r Replica) bool { return !r.Voter || r.is(v.self) })
+func (v *voterTally) demoteSurplus(replicas []Replica) (Change, bool) {
+	rest := slices.DeleteFunc(slices.Clone(replicas), func(r Replica) bool { return !r.Voter || r.isCurrentOn(v.self) })
 	if len(rest) == 0 {
 		return Change{}, false
 	}
 
 	usefulness := func(r Replica) int {
 		switch {
-		case !v.follows(r):
+		case !v.isFollowing(r):
 			return 0
 		case r.Drained:
 			return 1
@@ -307,26 +318,28 @@ func (v *electorate) demoteSurplus(replicas []Replica) (Change, bool) {
 }
 
 // retireDrained moves the leadership off a drained leader, or demotes a drained voter.
-func (v *electorate) retireDrained(replicas []Replica, healthy int) (Change, bool) {
+func (v *voterTally) retireDrained(replicas []Replica, healthy int) (Change, bool) {
 	if healthy == 0 {
 		return Change{}, false
 	}
 	if v.leaderDrained {
-		i := slices.IndexFunc(replicas, func(to Replica) bool { return to.Voter && !to.Drained && v.follows(to) })
+		i := slices.IndexFunc(replicas, func(to Replica) bool { return to.Voter && !to.Drained && v.isFollowing(to) })
 		if i < 0 {
 			return Change{}, false
 		}
-		return replicas[i].change(HandOver, "the leader is drained"), true
+		return replicas[i].change(TransferLeadership, "the leader is drained"), true
 	}
 
-	// Keep the vote if it has no replacement and losing it is harmless, or if it is needed right
-	// now.
-	if (healthy < v.want && v.voters <= v.want && healthy >= quorum(v.voters)) || v.following-1 < quorum(v.voters-1) {
+	// A drained voter keeps its vote if it has no replacement and the healthy voters form a quorum
+	// without it, or if demoting it now would lose the quorum.
+	noReplacement := healthy < v.want && v.voters <= v.want
+	neededNow := v.following-1 < quorum(v.voters-1)
+	if (noReplacement && healthy >= quorum(v.voters)) || neededNow {
 		return Change{}, false
 	}
 
 	for _, r := range replicas {
-		if r.Voter && r.Drained && !v.lost(r) {
+		if r.Voter && r.Drained && !v.isLost(r) {
 			return r.change(Demote, "it is drained and can be stopped"), true
 		}
 	}

@@ -13,8 +13,8 @@ import (
 
 // TestVoters runs scripts with one node per line: "1 voter", "2 follower", or "3" for a member that
 // is not a replica. Optional flags are "seen" (the default), "gone 12s", "left", "silent 12s"
-// (gossip only), "unseen" (Raft only), "drained", "forgotten" (no node record) and "superseded"
-// (the node now runs another replica). Node 1 leads by default.
+// (only gossip reaches it), "unseen" (only Raft reaches it), "drained", "forgotten" (no node record)
+// and "superseded" (the node now runs another replica). Node 1 leads by default.
 func TestVoters(t *testing.T) {
 	datadriven.RunTest(t, "testdata/voters", func(t *testing.T, d *datadriven.TestData) string {
 		leader := 1
@@ -22,15 +22,15 @@ func TestVoters(t *testing.T) {
 		var replicas []Replica
 		var members []Member
 		for line := range strings.Lines(d.Input) {
-			f := strings.Fields(line)
+			fields := strings.Fields(line)
 			var n byte
-			if _, err := fmt.Sscan(f[0], &n); err != nil {
+			if _, err := fmt.Sscan(fields[0], &n); err != nil {
 				d.Fatalf(t, "%q: %v", line, err)
 			}
 
 			m := Member{ID: NodeID{n}, Seen: true}
 			r := Replica{ID: NodeID{n}, CaughtUp: true}
-			for i, word := range f[1:] {
+			for i, word := range fields[1:] {
 				switch word {
 				case "voter":
 					r.Voter = true
@@ -49,7 +49,7 @@ func TestVoters(t *testing.T) {
 					m.Seen = false
 					m.Gone = time.Hour
 				case "gone", "silent":
-					since, err := time.ParseDuration(f[i+2])
+					since, err := time.ParseDuration(fields[i+2])
 					if err != nil {
 						d.Fatalf(t, "%q: %v", line, err)
 					}
@@ -63,11 +63,11 @@ func TestVoters(t *testing.T) {
 			}
 
 			members = append(members, m)
-			if len(f) > 1 {
+			if len(fields) > 1 {
 				replicas = append(replicas, r)
 			}
 		}
-		return decide(replicas, members, NodeID{byte(leader)})
+		return runToCompletion(replicas, members, NodeID{byte(leader)})
 	})
 }
 
@@ -75,40 +75,44 @@ func TestVoters(t *testing.T) {
 // nodes can be stopped together.
 func TestVotersKeepTheQuorum(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
-	settled := 0
+	casesWithFailure := 0
 	for range 20_000 {
+		// Build a random configuration. Node 1 is the leader, and any other node may have failed.
 		var replicas []Replica
 		var members []Member
 		down := 0
 		for i := range 1 + r.IntN(9) {
 			id := NodeID{byte(i + 1)}
 			m := Member{ID: id, Seen: true}
-			x := Replica{ID: id, Voter: i == 0 || i < 5 && r.IntN(3) > 0, CaughtUp: true, Drained: r.IntN(3) == 0}
+			replica := Replica{ID: id, Voter: i == 0 || i < 5 && r.IntN(3) > 0, CaughtUp: true, Drained: r.IntN(3) == 0}
 			if i > 0 && r.IntN(4) == 0 {
 				m.Seen = r.IntN(2) == 0
 				if !m.Seen {
 					m.Gone = time.Minute
 					m.Left = r.IntN(3) == 0
 				}
-				x.CaughtUp = false
-				x.BehindFor = []time.Duration{time.Second, time.Minute}[r.IntN(2)]
+				replica.CaughtUp = false
+				replica.BehindFor = []time.Duration{time.Second, time.Minute}[r.IntN(2)]
 				down++
 			}
 			members = append(members, m)
-			replicas = append(replicas, x)
+			replicas = append(replicas, replica)
 		}
 
 		self := NodeID{1}
+
+		// counts returns the number of voters, of responsive voters, of responsive voters that are
+		// not drained, and of responsive replicas that are not drained.
 		counts := func() (voters, responsive, healthy, undrained int) {
-			for _, x := range replicas {
-				if x.CaughtUp && !x.Drained {
+			for _, replica := range replicas {
+				if replica.CaughtUp && !replica.Drained {
 					undrained++
 				}
-				if x.Voter {
+				if replica.Voter {
 					voters++
-					if x.CaughtUp {
+					if replica.CaughtUp {
 						responsive++
-						if !x.Drained {
+						if !replica.Drained {
 							healthy++
 						}
 					}
@@ -117,83 +121,92 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 			return voters, responsive, healthy, undrained
 		}
 
-		before := describe(replicas)
+		// Apply changes until none is left, checking each one.
+		before := describeReplicas(replicas)
 		votersBefore, responsiveBefore, _, _ := counts()
-		ended := false
+		converged := false
 		for range 40 {
 			c, ok := NextChange(replicas, members, self, 10*time.Second)
 			if !ok {
-				ended = true
+				converged = true
 				break
 			}
 
 			voters, responsive, _, _ := counts()
-			if to := replicas[slices.IndexFunc(replicas, func(x Replica) bool { return x.ID == c.Node })]; (c.Kind == Promote || c.Kind == HandOver) &&
-				(!to.CaughtUp) {
+			to := replicas[slices.IndexFunc(replicas, func(replica Replica) bool { return replica.ID == c.Node })]
+			if (c.Kind == Promote || c.Kind == TransferLeadership) && !to.CaughtUp {
 				t.Fatalf("%s %d, which is not following the leader: %s", c.Kind, c.Node[0], before)
 			}
-			if c.Kind == HandOver {
+			if c.Kind == TransferLeadership {
 				self = c.Node
 			}
 
-			replicas = changed(replicas, c)
-			if v, a, _, _ := counts(); responsive > voters/2 && a <= v/2 {
+			replicas = applyChange(replicas, c)
+			votersAfter, responsiveAfter, _, _ := counts()
+			if responsive > voters/2 && responsiveAfter <= votersAfter/2 {
 				t.Fatalf("%s %d loses the quorum: %s", c.Kind, c.Node[0], before)
 			}
-			if slices.ContainsFunc(replicas, func(x Replica) bool { return x.ID == self && !x.Voter }) {
+			if slices.ContainsFunc(
+				replicas,
+				func(replica Replica) bool { return replica.ID == self && !replica.Voter },
+			) {
 				t.Fatalf("the leader has no vote: %s", before)
 			}
 		}
 
-		if !ended {
+		if !converged {
 			t.Fatalf("never settles: %s", before)
 		}
 
 		voters, responsive, healthy, undrained := counts()
 
 		// A replica that failed only recently will recover or be replaced.
-		wait := slices.ContainsFunc(replicas, func(x Replica) bool { return x.BehindFor == time.Second })
-		if !wait && voters%2 == 0 && responsive > voters/2 {
-			t.Fatalf("%s becomes %s: an even number of voters", before, describe(replicas))
+		recentFailure := slices.ContainsFunc(
+			replicas,
+			func(replica Replica) bool { return replica.BehindFor == time.Second },
+		)
+		if !recentFailure && voters%2 == 0 && responsive > voters/2 {
+			t.Fatalf("%s becomes %s: an even number of voters", before, describeReplicas(replicas))
 		}
-		if wait || undrained == 0 || responsiveBefore <= votersBefore/2 {
+		if recentFailure || undrained == 0 || responsiveBefore <= votersBefore/2 {
 			continue
 		}
 		if down > 0 {
-			settled++
+			casesWithFailure++
 		}
 
+		// Neither the quorum nor the leadership may depend on a drained node any more.
 		if healthy <= voters/2 ||
-			slices.ContainsFunc(replicas, func(x Replica) bool { return x.ID == self && x.Drained }) {
+			slices.ContainsFunc(replicas, func(replica Replica) bool { return replica.ID == self && replica.Drained }) {
 			t.Fatalf("%s, drained %v, becomes %s, led by %d: the drained nodes are still needed",
-				before, replicas, describe(replicas), self[0])
+				before, replicas, describeReplicas(replicas), self[0])
 		}
 	}
 
-	if settled < 1000 {
-		t.Errorf("only %d cases had a failed node", settled)
+	if casesWithFailure < 1000 {
+		t.Errorf("only %d cases had a failed node", casesWithFailure)
 	}
 }
 
-// decide applies changes, as a leader does, until none is needed.
-func decide(replicas []Replica, members []Member, self NodeID) string {
+// runToCompletion applies changes, as a leader does, until none is needed, and returns a transcript.
+func runToCompletion(replicas []Replica, members []Member, self NodeID) string {
 	var out strings.Builder
 	for range 40 {
 		c, ok := NextChange(replicas, members, self, 10*time.Second)
 		if !ok {
-			return out.String() + "settled: " + describe(replicas) + "\n"
+			return out.String() + "settled: " + describeReplicas(replicas) + "\n"
 		}
 		fmt.Fprintf(&out, "%s %d: %s\n", c.Kind, c.Node[0], c.Reason)
-		if c.Kind == HandOver {
+		if c.Kind == TransferLeadership {
 			self = c.Node
 		}
-		replicas = changed(replicas, c)
+		replicas = applyChange(replicas, c)
 	}
 	return out.String() + "never settles\n"
 }
 
-// changed returns the replicas after applying c.
-func changed(replicas []Replica, c Change) []Replica {
+// applyChange returns the replicas after applying c.
+func applyChange(replicas []Replica, c Change) []Replica {
 	var out []Replica
 	for _, r := range replicas {
 		switch {
@@ -201,7 +214,7 @@ func changed(replicas []Replica, c Change) []Replica {
 			out = append(out, r)
 		case c.Kind == RemoveReplica:
 		default:
-			r.Voter = c.Kind == Promote || c.Kind == HandOver
+			r.Voter = c.Kind == Promote || c.Kind == TransferLeadership
 			out = append(out, r)
 		}
 	}
@@ -212,7 +225,8 @@ func changed(replicas []Replica, c Change) []Replica {
 	return out
 }
 
-func describe(replicas []Replica) string {
+// describeReplicas lists the voters and the non-voters.
+func describeReplicas(replicas []Replica) string {
 	var voters, followers []string
 	for _, r := range replicas {
 		if r.Voter {

@@ -337,10 +337,10 @@ func unresponsiveNote(n *dirstate.Node, drained bool) placement.Unplaced {
 
 // decodeUsage fills in a node's usage from its report.
 func decodeUsage(node *placement.NodeUsage, resp *kvtierv1.GetNodeUsageResponse) {
-	node.SoleHotBytes = int64(resp.GetUnreplicatedHotBytes())
-	node.SoleColdBytes = int64(resp.GetUnreplicatedColdBytes())
+	node.UnreplicatedHotBytes = int64(resp.GetUnreplicatedHotBytes())
+	node.UnreplicatedColdBytes = int64(resp.GetUnreplicatedColdBytes())
 	node.HitBytesPerSecond = int64(resp.GetHitBytesPerSecond())
-	hot := node.SoleHotBytes
+	hot := node.UnreplicatedHotBytes
 	for _, use := range resp.GetTiers() {
 		t, ok := tierIndex(use.GetTier())
 		if !ok {

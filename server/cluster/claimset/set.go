@@ -13,7 +13,7 @@ import (
 
 // Rank orders the blocks of one tenant from cold to hot.
 type Rank struct {
-	Tenant   uint32 // a small number
+	Tenant   uint32 // a small number, used as a slice index
 	Used     uint32 // time of the last use
 	Batch    uint32 // orders uses at the same time; higher is later
 	Position uint32 // in the chain; a block is useless without those before it
@@ -28,8 +28,9 @@ func (r Rank) colderThan(other Rank) bool {
 }
 
 // Set holds the hottest blocks whose total cost is within a limit. When it is full, the tenant with
-// the highest cost gives way, so a busy tenant cannot displace a quiet one below an equal share. It
-// is not safe for concurrent use.
+// the highest total cost loses its coldest block, so a busy tenant cannot push a quiet one below an
+// equal share. A block in the set is called a member, and its cost is the number of directory
+// claims that it takes. A Set is not safe for concurrent use.
 type Set struct {
 	tenants  []*rankHeap // by Rank.Tenant
 	index    map[placement.BlockKey]position
@@ -38,7 +39,7 @@ type Set struct {
 	released func(placement.BlockKey)
 }
 
-// position locates a member.
+// position locates a member: its tenant's heap and its index in that heap.
 type position struct{ tenant, at uint32 }
 
 // New returns an empty set. It calls released for each block that stops being a member.
@@ -54,8 +55,9 @@ func (s *Set) membersOf(tenant uint32) *rankHeap {
 	return s.tenants[tenant]
 }
 
-// largest returns the members of the tenant with the highest cost. The given ones win a tie.
-func (s *Set) largest(members *rankHeap) *rankHeap {
+// largestTenant returns the members of the tenant with the highest cost. On a tie, it prefers the
+// members passed in.
+func (s *Set) largestTenant(members *rankHeap) *rankHeap {
 	for _, other := range s.tenants {
 		if other.cost > members.cost {
 			members = other
@@ -105,7 +107,9 @@ func (s *Set) Admits(rank Rank, cost int64) bool {
 		return cost <= s.limit
 	}
 	own := s.membersOf(rank.Tenant)
-	return own.cost+cost < s.largest(own).cost || (own.Len() > 0 && own.entries[0].rank.colderThan(rank))
+	displacesOtherTenant := own.cost+cost < s.largestTenant(own).cost
+	displacesOwnBlock := own.Len() > 0 && own.entries[0].rank.colderThan(rank)
+	return displacesOtherTenant || displacesOwnBlock
 }
 
 // Offer adds or updates a block, displacing others, and reports whether it is now a member. A
@@ -117,7 +121,7 @@ func (s *Set) Offer(key placement.BlockKey, rank Rank, cost int64) bool {
 	case isMember:
 		members = s.tenants[pos.tenant]
 		e := &members.entries[pos.at]
-		s.charge(members, cost-int64(e.cost))
+		s.addCost(members, cost-int64(e.cost))
 		e.cost = uint8(cost)
 		e.stale = false
 		if e.rank.colderThan(rank) {
@@ -126,7 +130,7 @@ func (s *Set) Offer(key placement.BlockKey, rank Rank, cost int64) bool {
 			heap.Fix(members, int(pos.at))
 		}
 	case s.Admits(rank, cost):
-		s.charge(members, cost)
+		s.addCost(members, cost)
 		heap.Push(members, entry{key: key, rank: rank, cost: uint8(cost)})
 	default:
 		return false
@@ -136,7 +140,8 @@ func (s *Set) Offer(key placement.BlockKey, rank Rank, cost int64) bool {
 	return s.Has(key)
 }
 
-func (s *Set) charge(members *rankHeap, cost int64) {
+// addCost adds cost, which may be negative, to the totals of the set and of one tenant.
+func (s *Set) addCost(members *rankHeap, cost int64) {
 	s.cost += cost
 	members.cost += cost
 }
@@ -145,7 +150,7 @@ func (s *Set) charge(members *rankHeap, cost int64) {
 func (s *Set) Remove(key placement.BlockKey) {
 	if pos, ok := s.index[key]; ok {
 		members := s.tenants[pos.tenant]
-		s.charge(members, -int64(members.entries[pos.at].cost))
+		s.addCost(members, -int64(members.entries[pos.at].cost))
 		heap.Remove(members, int(pos.at))
 		s.released(key)
 	}
@@ -180,7 +185,7 @@ func (s *Set) RemoveStale() {
 // trim releases the largest tenant's coldest members until the set is within its limit.
 func (s *Set) trim(grown *rankHeap) {
 	for s.cost > s.limit {
-		s.Remove(s.largest(grown).entries[0].key)
+		s.Remove(s.largestTenant(grown).entries[0].key)
 	}
 }
 
@@ -221,18 +226,19 @@ func (c Census) Cutoffs(limit int64) Cutoffs {
 	return cutoffs
 }
 
+// entry is a member of the set.
 type entry struct {
 	key   placement.BlockKey
 	rank  Rank
 	cost  uint8
-	stale bool
+	stale bool // see MarkStale
 }
 
 // rankHeap is a heap.Interface of one tenant's members, with the coldest first.
 type rankHeap struct {
 	entries []entry
 	cost    int64
-	index   map[placement.BlockKey]position // that of the Set
+	index   map[placement.BlockKey]position // shared with the Set
 }
 
 func (h *rankHeap) Len() int { return len(h.entries) }

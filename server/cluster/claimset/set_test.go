@@ -7,6 +7,7 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// A full set releases its coldest members to admit a hotter block. Each key is one letter.
 func TestColdestMembersAreReleased(t *testing.T) {
 	var released string
 	s := New(4, func(k placement.BlockKey) { released += string(k[:1]) })
@@ -14,14 +15,14 @@ func TestColdestMembersAreReleased(t *testing.T) {
 		key      byte
 		rank     Rank
 		cost     int64
-		member   bool
-		released string
+		member   bool   // expected result of Offer
+		released string // expected keys released by this step
 	}{
 		{'a', Rank{Used: 1}, 1, true, ""},
 		{'b', Rank{Used: 1, Position: 1}, 1, true, ""},
 		{'c', Rank{Used: 2}, 2, true, ""},
 		{'d', Rank{Used: 1, Position: 1}, 1, false, ""},           // a tie displaces nothing
-		{'e', Rank{Used: 1, Batch: 1, Position: 9}, 1, true, "b"}, // a chain loses its end first
+		{'e', Rank{Used: 1, Batch: 1, Position: 9}, 1, true, "b"}, // the later block of a chain goes first
 		{'a', Rank{Used: 5}, 1, true, ""},
 		{'a', Rank{Used: 1}, 1, true, ""}, // an outdated rank is ignored
 		{'f', Rank{Used: 3}, 2, true, "ec"},
@@ -46,6 +47,7 @@ func TestColdestMembersAreReleased(t *testing.T) {
 	}
 }
 
+// A tenant with many hot blocks gets no more than an equal share of what smaller tenants leave.
 func TestBusyTenantKeepsToAnEqualShare(t *testing.T) {
 	s, census := New(100, func(placement.BlockKey) {}), Census{}
 	offer := func(tenant uint32, from, blocks int) {

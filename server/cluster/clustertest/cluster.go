@@ -136,7 +136,7 @@ func (c *Cluster[N]) WaitForLeader(timeout time.Duration) (leader N) {
 			if !ok || (i > 0 && id != leader.base().ID) {
 				return false
 			}
-			leader = c.Nodes[id[0]-1]
+			leader = c.Nodes[id[0]-1] // an ID's first byte is the node's index plus one
 		}
 		return slices.Contains(running, leader)
 	})

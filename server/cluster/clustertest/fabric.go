@@ -18,7 +18,7 @@ import (
 type Fabric struct {
 	mu        sync.Mutex
 	listeners map[string]*listener
-	cut       map[[2]int]bool // from, to
+	cut       map[[2]int]bool // by {from, to} node index, like delays
 	delays    map[[2]int]time.Duration
 	flows     map[*flow]struct{}
 	changed   chan struct{} // closed and replaced when a cut changes
@@ -79,9 +79,9 @@ func (f *Fabric) SetDelay(from, to int, d time.Duration) {
 func (f *Fabric) Reset(a, b int) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	for w := range f.flows {
-		if (w.from == a && w.to == b) || (w.from == b && w.to == a) {
-			w.broken = true
+	for fl := range f.flows {
+		if (fl.from == a && fl.to == b) || (fl.from == b && fl.to == a) {
+			fl.broken = true
 		}
 	}
 	f.wakeLocked()
@@ -89,8 +89,8 @@ func (f *Fabric) Reset(a, b int) {
 
 // wakeLocked makes all blocked reads and writes check their conditions again.
 func (f *Fabric) wakeLocked() {
-	for w := range f.flows {
-		w.changed.Broadcast()
+	for fl := range f.flows {
+		fl.changed.Broadcast()
 	}
 }
 
@@ -119,10 +119,11 @@ type listener struct {
 	once    sync.Once
 }
 
-type plainAddr string
+// memoryAddr is the net.Addr of an in-memory endpoint.
+type memoryAddr string
 
-func (a plainAddr) Network() string { return "memory" }
-func (a plainAddr) String() string  { return string(a) }
+func (a memoryAddr) Network() string { return "memory" }
+func (a memoryAddr) String() string  { return string(a) }
 
 func (p port) Listen(_ context.Context, address string) (net.Listener, error) {
 	p.f.mu.Lock()
@@ -183,7 +184,7 @@ func (l *listener) Accept() (net.Conn, error) {
 	}
 }
 
-func (l *listener) Addr() net.Addr { return plainAddr(l.address) }
+func (l *listener) Addr() net.Addr { return memoryAddr(l.address) }
 
 func (l *listener) Close() error {
 	l.once.Do(func() {
@@ -226,15 +227,16 @@ type packet struct {
 	b  []byte
 }
 
+// newFlowLocked creates and registers one direction of a connection.
 func (f *Fabric) newFlowLocked(from, to int) *flow {
-	w := &flow{f: f, from: from, to: to}
-	w.changed = sync.NewCond(&f.mu)
-	f.flows[w] = struct{}{}
-	return w
+	fl := &flow{f: f, from: from, to: to}
+	fl.changed = sync.NewCond(&f.mu)
+	f.flows[fl] = struct{}{}
+	return fl
 }
 
 // waitLocked blocks until the flow changes or the earliest non-zero time arrives.
-func (w *flow) waitLocked(times ...time.Time) {
+func (fl *flow) waitLocked(times ...time.Time) {
 	var first time.Time
 	for _, t := range times {
 		if !t.IsZero() && (first.IsZero() || t.Before(first)) {
@@ -243,93 +245,94 @@ func (w *flow) waitLocked(times ...time.Time) {
 	}
 
 	if first.IsZero() {
-		w.changed.Wait()
+		fl.changed.Wait()
 		return
 	}
 
 	timer := time.AfterFunc(time.Until(first), func() {
-		w.f.mu.Lock()
-		defer w.f.mu.Unlock()
-		w.changed.Broadcast()
+		fl.f.mu.Lock()
+		defer fl.f.mu.Unlock()
+		fl.changed.Broadcast()
 	})
-	w.changed.Wait()
+	fl.changed.Wait()
 	timer.Stop()
 }
 
 var errReset = errors.New("connection reset by peer")
 
 // read blocks until a packet has arrived, the deadline passes or the connection ends.
-func (w *flow) read(b []byte) (int, error) {
-	w.f.mu.Lock()
-	defer w.f.mu.Unlock()
+func (fl *flow) read(b []byte) (int, error) {
+	fl.f.mu.Lock()
+	defer fl.f.mu.Unlock()
 
 	for {
 		now := time.Now()
-		cut := w.f.cut[[2]int{w.from, w.to}]
+		cut := fl.f.cut[[2]int{fl.from, fl.to}]
 		var next time.Time
 		switch {
-		case w.readClosed:
+		case fl.readClosed:
 			return 0, net.ErrClosed
-		case w.broken:
+		case fl.broken:
 			return 0, errReset
-		case !w.readDeadline.IsZero() && !now.Before(w.readDeadline):
+		case !fl.readDeadline.IsZero() && !now.Before(fl.readDeadline):
 			return 0, os.ErrDeadlineExceeded
 		case cut: // nothing arrives until the link is restored
-		case len(w.queue) > 0 && !now.Before(w.queue[0].at):
-			return w.dequeueLocked(b), nil
-		case len(w.queue) > 0:
-			next = w.queue[0].at
-		case w.writeClosed:
+		case len(fl.queue) > 0 && !now.Before(fl.queue[0].at):
+			return fl.dequeueLocked(b), nil
+		case len(fl.queue) > 0:
+			next = fl.queue[0].at
+		case fl.writeClosed:
 			return 0, io.EOF
 		}
-		w.waitLocked(w.readDeadline, next)
+		fl.waitLocked(fl.readDeadline, next)
 	}
 }
 
-func (w *flow) dequeueLocked(b []byte) int {
-	n := copy(b, w.queue[0].b)
-	w.queue[0].b = w.queue[0].b[n:]
-	if len(w.queue[0].b) == 0 {
-		w.queue = w.queue[1:]
+// dequeueLocked moves data from the first queued packet into b and returns its length.
+func (fl *flow) dequeueLocked(b []byte) int {
+	n := copy(b, fl.queue[0].b)
+	fl.queue[0].b = fl.queue[0].b[n:]
+	if len(fl.queue[0].b) == 0 {
+		fl.queue = fl.queue[1:]
 	}
-	w.bytes -= n
-	w.changed.Broadcast()
+	fl.bytes -= n
+	fl.changed.Broadcast()
 	return n
 }
 
 // write queues b for delivery after the link's delay. It blocks while the buffer is full.
-func (w *flow) write(b []byte) (n int, err error) {
-	w.f.mu.Lock()
-	defer w.f.mu.Unlock()
+func (fl *flow) write(b []byte) (n int, err error) {
+	fl.f.mu.Lock()
+	defer fl.f.mu.Unlock()
 
 	for len(b) > 0 {
 		now := time.Now()
 		switch {
-		case w.writeClosed:
+		case fl.writeClosed:
 			return n, net.ErrClosed
-		case w.broken || (w.readClosed && !w.f.cut[[2]int{w.to, w.from}]):
+		case fl.broken || (fl.readClosed && !fl.f.cut[[2]int{fl.to, fl.from}]):
 			return n, errReset
-		case !w.writeDeadline.IsZero() && !now.Before(w.writeDeadline):
+		case !fl.writeDeadline.IsZero() && !now.Before(fl.writeDeadline):
 			return n, os.ErrDeadlineExceeded
-		case w.bytes == flowBytes:
-			w.waitLocked(w.writeDeadline)
+		case fl.bytes == flowBytes:
+			fl.waitLocked(fl.writeDeadline)
 			continue
 		}
 
-		step := min(len(b), flowBytes-w.bytes)
-		delay := max(w.f.delays[[2]int{w.from, w.to}], baseDelay)
+		step := min(len(b), flowBytes-fl.bytes)
+		delay := max(fl.f.delays[[2]int{fl.from, fl.to}], baseDelay)
 
 		// Keep packets in order when the delay shrinks.
-		w.last = now.Add(delay)
-		if len(w.queue) > 0 && w.queue[len(w.queue)-1].at.After(w.last) {
-			w.last = w.queue[len(w.queue)-1].at
+		fl.last = now.Add(delay)
+		if len(fl.queue) > 0 && fl.queue[len(fl.queue)-1].at.After(fl.last) {
+			fl.last = fl.queue[len(fl.queue)-1].at
 		}
 
-		w.queue = append(w.queue, packet{w.last, slices.Clone(b[:step])})
-		w.bytes += step
+		fl.queue = append(fl.queue, packet{fl.last, slices.Clone(b[:step])})
+		fl.bytes += step
 		n += step
 		b = b[step:]
-		w.changed.Broadcast()
+		fl.changed.Broadcast()
 	}
 	return n, nil
 }
@@ -342,8 +345,8 @@ type fabricConn struct {
 
 func (c *fabricConn) Read(b []byte) (int, error)  { return c.in.read(b) }
 func (c *fabricConn) Write(b []byte) (int, error) { return c.out.write(b) }
-func (c *fabricConn) LocalAddr() net.Addr         { return plainAddr(c.address) }
-func (c *fabricConn) RemoteAddr() net.Addr        { return plainAddr(c.address) }
+func (c *fabricConn) LocalAddr() net.Addr         { return memoryAddr(c.address) }
+func (c *fabricConn) RemoteAddr() net.Addr        { return memoryAddr(c.address) }
 
 func (c *fabricConn) Close() error {
 	f := c.in.f
@@ -356,9 +359,9 @@ func (c *fabricConn) Close() error {
 	c.in.bytes = 0
 	c.in.changed.Broadcast()
 	c.out.changed.Broadcast()
-	for _, w := range []*flow{c.in, c.out} {
-		if w.writeClosed && w.readClosed {
-			delete(f.flows, w)
+	for _, fl := range []*flow{c.in, c.out} {
+		if fl.writeClosed && fl.readClosed {
+			delete(f.flows, fl)
 		}
 	}
 	return nil

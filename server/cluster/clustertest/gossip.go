@@ -9,7 +9,8 @@ import (
 )
 
 // Gossip simulates membership on a Fabric. A node sees the nodes that it can reach, directly or
-// through others, and learns of each change after a random delay.
+// through others, and learns of each change after a random delay. Nodes are identified by their
+// index in the cluster.
 type Gossip struct {
 	f    *Fabric
 	seed uint64
@@ -106,6 +107,7 @@ func (g *Gossip) Join(i int, info placement.NodeInfo) *Member {
 	return m
 }
 
+// run updates the view every GossipInterval until Close.
 func (m *Member) run() {
 	tick := time.NewTicker(GossipInterval)
 	defer tick.Stop()
@@ -119,7 +121,8 @@ func (m *Member) run() {
 	}
 }
 
-// updateView applies the changes that are due.
+// updateView compares the view with the true state of the network, and publishes the differences
+// whose random delay has passed.
 func (m *Member) updateView() {
 	m.g.mu.Lock()
 	defer m.g.mu.Unlock()
@@ -135,7 +138,8 @@ func (m *Member) updateView() {
 
 	next := &placement.View{Version: m.view.Version + 1}
 	viewChanged := false
-	for i := range len(m.g.nodes) + 16 { // index order is also ID order
+	const maxIndexGap = 16                        // allows for unused indexes
+	for i := range len(m.g.nodes) + maxIndexGap { // index order is also ID order
 		info, known := m.g.nodes[i]
 		if !known {
 			continue

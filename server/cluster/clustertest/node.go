@@ -54,13 +54,14 @@ type Node struct {
 	services  []Service
 	cleanup   func() error
 	stopTicks context.CancelFunc
-	users     sync.WaitGroup // of Tiers; see Acquire
+	users     sync.WaitGroup // goroutines that use Tiers; see Acquire
 	skew      atomic.Int64
 
 	mu sync.Mutex
 	up bool
 }
 
+// newNode returns a stopped node with empty storage.
 func newNode(env *Env, index int) *Node {
 	n := &Node{
 		env:   env,
@@ -93,6 +94,7 @@ func (n *Node) Start() {
 	n.up = true
 }
 
+// open builds a new incarnation of the node in this order: RAM, cluster, tiers, services.
 func (n *Node) open() (err error) {
 	ctx := context.Background()
 	n.Incarnation++
@@ -142,6 +144,7 @@ func (n *Node) open() (err error) {
 	return nil
 }
 
+// clusterConfig connects the node to the simulated network, gossip and Raft storage.
 func (n *Node) clusterConfig() cluster.Config {
 	name := fmt.Sprint("node", n.Index)
 	cfg := cluster.Config{
@@ -170,6 +173,7 @@ func (n *Node) clusterConfig() cluster.Config {
 	return cfg
 }
 
+// tickLoop runs the tiers' periodic maintenance until ctx ends.
 func tickLoop(ctx context.Context, h *tier.Hierarchy) {
 	for {
 		select {
@@ -187,6 +191,7 @@ func (n *Node) Crash() { n.stop(0) }
 // Shutdown stops the node after flushing its dirty pages.
 func (n *Node) Shutdown() { n.stop(10 * time.Second) }
 
+// stop closes the node, allowing flushTimeout for flushing dirty pages.
 func (n *Node) stop(flushTimeout time.Duration) {
 	n.mu.Lock()
 	wasUp := n.up

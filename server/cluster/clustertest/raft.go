@@ -100,10 +100,11 @@ func (m *RaftStorage) SetUint64(key []byte, value uint64) error {
 	return m.InmemStore.SetUint64(key, value)
 }
 
-// memorySnapshots publishes a snapshot only when it is complete. raft.InmemSnapshotStore does so
-// when it is created.
+// memorySnapshots is a raft.SnapshotStore that publishes a snapshot only when it is complete.
+// raft.InmemSnapshotStore would publish it as soon as it is created.
 type memorySnapshots struct{ m *RaftStorage }
 
+// memorySnapshot is a snapshot, and the raft.SnapshotSink that writes it.
 type memorySnapshot struct {
 	m       *RaftStorage
 	meta    raft.SnapshotMeta

@@ -9,18 +9,21 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
+// The audit log records operator actions, node state changes and changes of session ownership. It
+// is part of the replicated state, so every node shows the same history.
+
 // Audit log limits and fixed strings. They are part of the replicated state and must not change.
 const (
-	maxAudit         = 5_000 // records per ring
-	auditPerRecord   = 1024  // per snapshot record
-	maxAuditWho      = 128   // field lengths in bytes; longer text is truncated
-	maxAuditWhat     = 64
-	maxAuditSubject  = 160
-	maxAuditOutcome  = 256
-	byCluster        = "cluster" // the actor of automatic changes
-	sessionMigrated  = "session moved"
-	sessionTakenOver = "session taken over"
-	sessionClosed    = "session closed by force"
+	maxAuditRecords   = 5_000 // records per ring
+	auditPerRecord    = 1024  // per snapshot record
+	maxAuditRequester = 128   // field lengths in bytes; longer text is truncated
+	maxAuditAction    = 64
+	maxAuditSubject   = 160
+	maxAuditOutcome   = 256
+	clusterRequester  = "cluster" // the actor of automatic changes
+	sessionMigrated   = "session moved"
+	sessionTakenOver  = "session taken over"
+	sessionClosed     = "session closed by force"
 )
 
 // AuditRecord is an immutable entry of the audit log.
@@ -33,7 +36,7 @@ type auditLog struct {
 	last            uint64 // number of the last record
 }
 
-// auditRing holds up to maxAudit records.
+// auditRing holds up to maxAuditRecords records.
 type auditRing struct {
 	ring []*AuditRecord // once full, next indexes the oldest entry
 	next int
@@ -47,12 +50,13 @@ func (l *auditLog) ringFor(r *AuditRecord) *auditRing {
 	return &l.actions
 }
 
+// add appends a record to its ring, overwriting the oldest one if the ring is full.
 func (l *auditLog) add(r *AuditRecord) {
-	if ring := l.ringFor(r); len(ring.ring) < maxAudit {
+	if ring := l.ringFor(r); len(ring.ring) < maxAuditRecords {
 		ring.ring = append(ring.ring, r)
 	} else {
 		ring.ring[ring.next] = r
-		ring.next = (ring.next + 1) % maxAudit
+		ring.next = (ring.next + 1) % maxAuditRecords
 	}
 	l.last = r.Number
 }
@@ -84,12 +88,12 @@ func (l *auditLog) each(f func(*AuditRecord)) {
 }
 
 // audit appends a record with the current command's time.
-func (s *State) audit(requester, what, subject, outcome string) {
+func (s *State) audit(requester, action, subject, outcome string) {
 	s.auditLog.add(&AuditRecord{
 		Number:    s.auditLog.last + 1,
 		UnixMs:    s.nowMillis,
-		Requester: truncate(requester, maxAuditWho),
-		Action:    truncate(what, maxAuditWhat),
+		Requester: truncate(requester, maxAuditRequester),
+		Action:    truncate(action, maxAuditAction),
 		Subject:   truncate(subject, maxAuditSubject),
 		Outcome:   truncate(outcome, maxAuditOutcome),
 	})
@@ -103,6 +107,7 @@ func truncate(text string, limit int) string {
 // Audit calls f with each audit record, oldest first. f must not modify it.
 func (s *State) Audit(f func(*AuditRecord)) { s.auditLog.each(f) }
 
+// appendAudit applies an AppendAudit command.
 func (s *State) appendAudit(c *kvtierv1.AppendAudit) Result {
 	if c.GetRequester() == "" || c.GetAction() == "" {
 		return Invalid
@@ -111,8 +116,8 @@ func (s *State) appendAudit(c *kvtierv1.AppendAudit) Result {
 	return OK
 }
 
-// nameOf returns a node's display name.
-func (s *State) nameOf(node []byte) string {
+// nodeDisplayName returns a node's display name.
+func (s *State) nodeDisplayName(node []byte) string {
 	id, ok := DecodeNodeID(node)
 	if n := s.nodes[id]; ok && n != nil && n.Name != "" {
 		return n.Name
@@ -121,18 +126,18 @@ func (s *State) nameOf(node []byte) string {
 }
 
 // auditOwner records an ownership change.
-func (s *State) auditOwner(requester, what, reason string, from, to *Session) {
+func (s *State) auditOwner(requester, action, reason string, from, to *Session) {
 	s.audit(
 		requester,
-		what,
+		action,
 		to.GetSession(),
 		fmt.Sprintf("from %s to %s, epoch %d%s",
-			s.nameOf(from.GetOwner()), s.nameOf(to.GetOwner()), to.GetEpoch(), reason),
+			s.nodeDisplayName(from.GetOwner()), s.nodeDisplayName(to.GetOwner()), to.GetEpoch(), reason),
 	)
 }
 
-// migrationRequester returns who requested a session's migration. If it is a step of a plan, that
-// is the plan's author, and why describes the plan.
+// migrationRequester returns who requested a session's migration. If the migration is a step of a
+// plan, it returns the plan's requester, and reason describes the plan.
 func (s *State) migrationRequester(rec *Session) (requester, reason string) {
 	if rec.GetMigrationRequester() != "" {
 		return rec.GetMigrationRequester(), ""
@@ -153,19 +158,20 @@ func (s *State) migrationRequester(rec *Session) (requester, reason string) {
 	}
 
 	if plan == nil {
-		return byCluster, ""
+		return clusterRequester, ""
 	}
 
 	reason = ", " + planKindName(plan.GetKind())
 	if len(plan.GetNode()) > 0 {
-		reason += " of " + s.nameOf(plan.GetNode())
+		reason += " of " + s.nodeDisplayName(plan.GetNode())
 	}
 	return plan.GetRequester(), reason
 }
 
+// restoreAudit loads audit records from a snapshot. It returns false if they are invalid.
 func (s *State) restoreAudit(r *kvtierv1.AuditRecords) bool {
 	for _, rec := range r.GetRecords() {
-		if rec.GetNumber() <= s.auditLog.last || len(s.auditLog.ringFor(rec).ring) == maxAudit {
+		if rec.GetNumber() <= s.auditLog.last || len(s.auditLog.ringFor(rec).ring) == maxAuditRecords {
 			return false
 		}
 		s.auditLog.add(rec)
@@ -187,11 +193,11 @@ func (l *auditLog) records() (out []*kvtierv1.AuditRecords) {
 }
 
 // AuditCommand returns a command that appends a record to the audit log.
-func AuditCommand(requester, what, subject, outcome string) *kvtierv1.DirectoryCommand {
+func AuditCommand(requester, action, subject, outcome string) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{
 		Command: &kvtierv1.DirectoryCommand_AppendAudit{AppendAudit: &kvtierv1.AppendAudit{
-			Requester: truncate(requester, maxAuditWho),
-			Action:    truncate(what, maxAuditWhat),
+			Requester: truncate(requester, maxAuditRequester),
+			Action:    truncate(action, maxAuditAction),
 			Subject:   truncate(subject, maxAuditSubject),
 			Outcome:   truncate(outcome, maxAuditOutcome),
 		}},

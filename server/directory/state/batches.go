@@ -9,6 +9,10 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// A node publishes its claims in batches of changes, which it numbers consecutively in each
+// incarnation. If the directory misses a batch, it flags a gap. The node then sends a repair, which
+// replaces all its claims in some digest buckets (see BucketCount).
+
 // ChangeBytes is the encoded size of a claim change: a block key and one word of a part set. Each
 // further word repeats the key.
 const ChangeBytes = 24
@@ -152,8 +156,9 @@ func (s *State) setClaim(n *Node, k placement.BlockKey, word int, parts uint64) 
 // batch, and may skip a gap.
 func (s *State) claimRepair(c *kvtierv1.ClaimRepair) Result {
 	var selected [BucketCount]bool
-	if len(c.GetBuckets())%2 != 0 || len(c.GetBuckets()) > 2*BucketCount || len(c.GetClaims())%ChangeBytes != 0 ||
-		len(c.GetClaims()) > MaxBatchBytes {
+	validBuckets := len(c.GetBuckets())%2 == 0 && len(c.GetBuckets()) <= 2*BucketCount // 2 bytes each
+	validClaims := len(c.GetClaims())%ChangeBytes == 0 && len(c.GetClaims()) <= MaxBatchBytes
+	if !validBuckets || !validClaims {
 		return Invalid
 	}
 
@@ -165,6 +170,7 @@ func (s *State) claimRepair(c *kvtierv1.ClaimRepair) Result {
 		selected[i] = true
 	}
 
+	// Every claim must be non-empty and belong to a selected bucket.
 	for b := c.GetClaims(); len(b) > 0; {
 		k, parts, rest := nextChange(b)
 		if !selected[bucketOf(&k)] || parts.IsEmpty() {
@@ -217,6 +223,7 @@ func (s *State) clearBuckets(n *Node, selected *[BucketCount]bool) {
 	}
 }
 
+// dropClaims removes the claims of a node that is not up, in a range of shards.
 func (s *State) dropClaims(c *kvtierv1.DropClaims) Result {
 	if c.GetFromShard() > c.GetToShard() || c.GetToShard() > Shards {
 		return Invalid

@@ -12,6 +12,7 @@ type capture struct {
 	shards [Shards]capturedShard
 }
 
+// capturedShard is a capture's view of one shard.
 type capturedShard struct {
 	read   bool
 	claims []claim // the shard's contents when it was read
@@ -27,7 +28,7 @@ func (t *claimTable) capture() *capture {
 
 // end unregisters the capture. It is idempotent.
 func (c *capture) end() {
-	c.table.captures = slices.DeleteFunc(c.table.captures, func(shard *capture) bool { return shard == c })
+	c.table.captures = slices.DeleteFunc(c.table.captures, func(other *capture) bool { return other == c })
 }
 
 // recordUndo logs a claim's old value before shard i changes.
@@ -62,9 +63,9 @@ func (c *capture) read(i int, into []claim) {
 	}
 }
 
-// take returns the sorted claims that shard i had when the capture started. The shard must have
-// been read. It may run concurrently with writes.
-func (c *capture) take(i int) []claim {
+// finishShard returns the sorted claims that shard i had when the capture started, and releases its
+// copy. The shard must have been read. It may run concurrently with writes.
+func (c *capture) finishShard(i int) []claim {
 	current := c.shards[i].claims
 	undo := c.shards[i].undo
 	c.shards[i].claims = nil
@@ -73,6 +74,7 @@ func (c *capture) take(i int) []claim {
 		return current
 	}
 
+	// Merge the two sorted lists, replacing each changed claim with its old value.
 	slices.SortStableFunc(undo, compareClaims) // stable, because each claim's oldest value wins
 	out := make([]claim, 0, len(current)+len(undo))
 	for k, old := range undo {
@@ -94,4 +96,5 @@ func (c *capture) take(i int) []claim {
 	return append(out, current...)
 }
 
+// compareClaims orders claims by key, then by node.
 func compareClaims(a, b claim) int { return a.compare(&b.key, b.node) }

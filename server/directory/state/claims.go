@@ -13,7 +13,9 @@ import (
 // and of snapshot locking. With 5 million claims, copying one takes well under a millisecond.
 const Shards = 256
 
-// BucketCount is the number of digests that a node and the directory compare.
+// BucketCount is the number of buckets that block keys are divided into. The directory keeps a
+// digest (a hash) of each node's claims per bucket, so a node can find the buckets in which its
+// claims are wrong without transferring them.
 const BucketCount = 1024
 
 // Buckets is a set of digest buckets.
@@ -24,8 +26,8 @@ const bucketsPerShard = BucketCount / Shards
 // claim records that a node holds parts of a block. It has no pointers, so the garbage collector
 // does not scan the table.
 //
-// A claim covers one word of a part set. A block of more than 64 parts takes one claim for each
-// word that is not zero, so that narrower layouts do not pay for the width.
+// A claim covers one 64-bit word of a part set. A block of more than 64 parts takes one claim for
+// each non-zero word, so that layouts with few parts do not need larger claims.
 type claim struct {
 	key   placement.BlockKey
 	parts uint64
@@ -51,22 +53,22 @@ type claimTable struct {
 }
 
 // claimShard is an ordered hash table with linear probing: a sorted array with gaps. A claim is in
-// its home slot or follows it without a gap. At load 0.7, both hits and misses take about two
-// probes.
+// its home slot (the first one probed) or follows it without a gap. At load 0.7, both hits and
+// misses take about two probes.
 type claimShard struct {
-	slots []claim // the home slots plus an overflow tail; the last slot is always empty
-	homes int
-	used  int
+	slots     []claim // the home slots plus an overflow tail; the last slot is always empty
+	homeSlots int
+	used      int
 }
 
 // shardTail is the initial overflow space. At load 0.8, about one shard in a thousand must extend
 // it.
 const shardTail = 16
 
-// shardOf uses key bits that home does not.
+// shardOf returns a block's shard. It uses key bits that homeSlot does not.
 //
-// Keys are passed by pointer here and in home and compare. A stack copy that straddles two cache
-// lines defeats store forwarding, which made batch lookups three times slower.
+// Keys are passed by pointer here and in homeSlot and compare. A stack copy that straddles two
+// cache lines defeats store forwarding, which made batch lookups three times slower.
 func shardOf(k *placement.BlockKey) int { return int(k[15]) }
 
 // bucketOf returns a block's digest bucket. Buckets nest within shards, so a repair scans only the
@@ -75,9 +77,9 @@ func bucketOf(k *placement.BlockKey) int {
 	return shardOf(k)*bucketsPerShard + int(k[14])%bucketsPerShard
 }
 
-// home returns the first slot to probe. It is monotonic in the key.
-func (s *claimShard) home(k *placement.BlockKey) int {
-	hi, _ := bits.Mul64(binary.BigEndian.Uint64(k[:]), uint64(s.homes))
+// homeSlot returns the first slot to probe. It is monotonic in the key.
+func (s *claimShard) homeSlot(k *placement.BlockKey) int {
+	hi, _ := bits.Mul64(binary.BigEndian.Uint64(k[:]), uint64(s.homeSlots))
 	return int(hi)
 }
 
@@ -89,8 +91,8 @@ func (t *claimTable) prefetch(
 	keys []placement.BlockKey,
 ) (sum uint16) { //nolint:unparam // the result keeps the loads alive
 	for i := range keys {
-		if s := &t.shards[shardOf(&keys[i])]; s.homes > 0 {
-			at := s.home(&keys[i])
+		if s := &t.shards[shardOf(&keys[i])]; s.homeSlots > 0 {
+			at := s.homeSlot(&keys[i])
 			sum += s.slots[at].node + s.slots[at+2].node + s.slots[at+4].node
 		}
 	}
@@ -102,7 +104,7 @@ const prefetchKeys = 128
 
 // find returns the slot of (k, node), or its insertion point.
 func (s *claimShard) find(k *placement.BlockKey, node uint16) (int, bool) {
-	i := s.home(k)
+	i := s.homeSlot(k)
 	for ; s.slots[i].node != 0; i++ {
 		if order := s.slots[i].compare(k, node); order >= 0 {
 			return i, order == 0
@@ -117,8 +119,8 @@ func (t *claimTable) put(k placement.BlockKey, node uint16, parts uint64) (befor
 	if parts == 0 {
 		return t.remove(s, k, node)
 	}
-	if (s.used+1)*5 > s.homes*4 {
-		s.resize(max(12, s.homes+s.homes/3)) // keeps the load between 0.6 and 0.8: 40 to 53 bytes a claim
+	if (s.used+1)*5 > s.homeSlots*4 {
+		s.resize(max(12, s.homeSlots+s.homeSlots/3)) // keeps the load between 0.6 and 0.8: 40 to 53 bytes a claim
 	}
 
 	i, ok := s.find(&k, node)
@@ -163,15 +165,15 @@ func (s *claimShard) extend() {
 }
 
 // resize rehashes the shard in one pass.
-func (s *claimShard) resize(homes int) {
+func (s *claimShard) resize(homeSlots int) {
 	old := s.slots
-	s.homes, s.slots = homes, make([]claim, homes+shardTail)
+	s.homeSlots, s.slots = homeSlots, make([]claim, homeSlots+shardTail)
 	next := 0
 	for i := range old {
 		if old[i].node == 0 {
 			continue
 		}
-		next = max(next, s.home(&old[i].key))
+		next = max(next, s.homeSlot(&old[i].key))
 		s.slots[next] = old[i]
 		next++
 		if next == len(s.slots) {
@@ -206,6 +208,7 @@ func (t *claimTable) load(shard int, claims []claim) bool {
 	return true
 }
 
+// remove deletes a claim from shard s and returns its previous parts.
 func (t *claimTable) remove(s *claimShard, k placement.BlockKey, node uint16) uint64 {
 	if s.used == 0 {
 		return 0
@@ -222,7 +225,7 @@ func (t *claimTable) remove(s *claimShard, k placement.BlockKey, node uint16) ui
 	t.count--
 
 	// Shift displaced claims back towards their home slots.
-	for ; s.slots[i+1].node != 0 && s.home(&s.slots[i+1].key) <= i; i++ {
+	for ; s.slots[i+1].node != 0 && s.homeSlot(&s.slots[i+1].key) <= i; i++ {
 		s.slots[i] = s.slots[i+1]
 	}
 	s.slots[i] = claim{}
@@ -253,15 +256,16 @@ func (t *claimTable) partsOf(k *placement.BlockKey, node uint16) (parts paging.P
 // compare orders claims by key, then by node.
 func (c *claim) compare(k *placement.BlockKey, node uint16) int {
 	if a, b := binary.BigEndian.Uint64(c.key[:]), binary.BigEndian.Uint64(k[:]); a != b {
-		return order(a < b)
+		return compareResult(a < b)
 	}
 	if a, b := binary.BigEndian.Uint64(c.key[8:]), binary.BigEndian.Uint64(k[8:]); a != b {
-		return order(a < b)
+		return compareResult(a < b)
 	}
 	return int(c.node) - int(node)
 }
 
-func order(less bool) int {
+// compareResult converts the outcome of comparing two unequal values to -1 or 1.
+func compareResult(less bool) int {
 	if less {
 		return -1
 	}

@@ -17,26 +17,27 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// A batch adds claims only up to the budget.
 func TestClaimBudget(t *testing.T) {
 	s := New(10)
-	o := &claimingNode{id: statetest.NodeID(1), incarnation: 1}
-	w := &modelTest{owners: []*claimingNode{o}, replicas: []*State{s}, r: rand.New(rand.NewPCG(1, 1))}
-	w.apply(w.joinCommand(0))
+	node := &claimingNode{id: statetest.NodeID(1), incarnation: 1}
+	mt := &modelTest{owners: []*claimingNode{node}, replicas: []*State{s}, r: rand.New(rand.NewPCG(1, 1))}
+	mt.apply(mt.joinCommand(0))
 	var b []byte
 	for i := range 12 {
 		b = AppendChange(b, placement.BlockKey{0: byte(i)}, paging.PartMask(1))
 	}
 
-	if r := w.apply(statetest.ClaimBatch(o.id, o.incarnation, 1, b)); r != Full || s.Claims() != 10 {
-		t.Fatalf("12 claims in a budget of 10: %v, %d held", r, s.Claims())
+	if r := mt.apply(statetest.ClaimBatch(node.id, node.incarnation, 1, b)); r != Full || s.Claims() != 10 {
+		t.Fatalf("12 claims in a budget of 10: got %v with %d claims, want Full with 10", r, s.Claims())
 	}
 
 	// A release makes room in the same batch, and a change of parts needs none.
 	b = AppendChange(nil, placement.BlockKey{0: 0}, paging.PartMask(0))
 	b = AppendChange(b, placement.BlockKey{0: 11}, paging.PartMask(1))
 	b = AppendChange(b, placement.BlockKey{0: 5}, paging.PartMask(3))
-	if r := w.apply(statetest.ClaimBatch(o.id, o.incarnation, 2, b)); r != OK || s.Claims() != 10 {
-		t.Fatalf("one released, one claimed: %v, %d held", r, s.Claims())
+	if r := mt.apply(statetest.ClaimBatch(node.id, node.incarnation, 2, b)); r != OK || s.Claims() != 10 {
+		t.Fatalf("one released, one claimed: got %v with %d claims, want OK with 10", r, s.Claims())
 	}
 }
 
@@ -64,7 +65,7 @@ func TestClaimTable(t *testing.T) {
 			i := r.IntN(len(views))
 			view := views[i]
 			view.capture.read(view.next, nil)
-			claims := view.capture.take(view.next)
+			claims := view.capture.finishShard(view.next)
 			if !slices.IsSortedFunc(claims, compareClaims) {
 				t.Fatalf("shard %d is not in order", view.next)
 			}
@@ -86,6 +87,7 @@ func TestClaimTable(t *testing.T) {
 			}
 		}
 
+		// Change one claim in both the table and the model. Empty parts delete it.
 		if got := table.put(claimKey.key, uint16(claimKey.node), parts); got != model[claimKey] {
 			t.Fatalf("put returned %b, want %b", got, model[claimKey])
 		}
@@ -163,15 +165,15 @@ func TestPopularBlocks(t *testing.T) {
 // stateWithClaims returns a state in which one node has n claims.
 func stateWithClaims(n int) *State {
 	s := New(1 << 40)
-	o := &claimingNode{id: statetest.NodeID(1), incarnation: 1}
-	w := &modelTest{owners: []*claimingNode{o}, replicas: []*State{s}, r: rand.New(rand.NewPCG(1, 1))}
-	w.apply(w.joinCommand(0))
+	node := &claimingNode{id: statetest.NodeID(1), incarnation: 1}
+	mt := &modelTest{owners: []*claimingNode{node}, replicas: []*State{s}, r: rand.New(rand.NewPCG(1, 1))}
+	mt.apply(mt.joinCommand(0))
 	var b []byte
 	for i := range n {
 		b = AppendChange(b, statetest.SpreadKey(i), paging.PartMask(1))
 		if len(b) == MaxBatchChanges*ChangeBytes || i == n-1 {
-			o.sequence++
-			w.apply(statetest.ClaimBatch(o.id, o.incarnation, o.sequence, b))
+			node.sequence++
+			mt.apply(statetest.ClaimBatch(node.id, node.incarnation, node.sequence, b))
 			b = b[:0]
 		}
 	}
@@ -221,7 +223,7 @@ func BenchmarkApplyBatch4096(b *testing.B) {
 // benchmarkApply measures full batches. If captured is set, a snapshot is open during each one.
 func benchmarkApply(b *testing.B, claims int, captured bool) {
 	s := stateWithClaims(claims)
-	o := &claimingNode{id: statetest.NodeID(1), incarnation: 1, sequence: s.Nodes()[0].Sequence}
+	node := &claimingNode{id: statetest.NodeID(1), incarnation: 1, sequence: s.Nodes()[0].Sequence}
 	r := rand.New(rand.NewPCG(1, 2))
 	var batches [2][]byte // alternating batches that overwrite each other
 	for range MaxBatchChanges {
@@ -238,8 +240,8 @@ func benchmarkApply(b *testing.B, claims int, captured bool) {
 			snap = s.Snapshot()
 		}
 
-		o.sequence++
-		r, err := s.Apply(statetest.ClaimBatch(o.id, o.incarnation, o.sequence, batches[o.sequence%2]))
+		node.sequence++
+		r, err := s.Apply(statetest.ClaimBatch(node.id, node.incarnation, node.sequence, batches[node.sequence%2]))
 		if r != OK || err != nil {
 			b.Fatal(r, err)
 		}
@@ -266,6 +268,7 @@ func TestRestoreTakesNoLongerThanClaiming(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// The fastest of ten restores must take at most ten times as long as the inserts, plus 100 ms.
 	took := time.Duration(math.MaxInt64)
 	for try := 0; took > 10*claimTime+100*time.Millisecond; try++ {
 		if try == 10 { // allow for garbage collection
@@ -275,7 +278,7 @@ func TestRestoreTakesNoLongerThanClaiming(t *testing.T) {
 		restored, err := Restore(bytes.NewReader(b.Bytes()), s.MaxClaims())
 		took = min(took, cpuTime(t)-start)
 		if err != nil || restored.Claims() != s.Claims() || restored.Hash() != s.Hash() {
-			t.Fatalf("%v, %d claims of %d", err, restored.Claims(), s.Claims())
+			t.Fatalf("the restored state differs: error %v, %d claims, want %d", err, restored.Claims(), s.Claims())
 		}
 	}
 }

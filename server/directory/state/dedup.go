@@ -3,6 +3,7 @@ package state
 // RequestID identifies a command across retries.
 type RequestID [16]byte
 
+// toRequestID converts a request ID from its wire form. ok is false if the length is wrong.
 func toRequestID(b []byte) (id RequestID, ok bool) {
 	return id, copy(id[:], b) == len(id) && len(b) == len(id)
 }
@@ -15,11 +16,13 @@ type dedupTable struct {
 	next    int
 }
 
+// request is an applied command's ID and result.
 type request struct {
 	id     RequestID
 	result Result
 }
 
+// add records a result, evicting the oldest one if the table is full.
 func (l *dedupTable) add(id RequestID, r Result) {
 	if len(l.ring) < maxRequests {
 		l.ring = append(l.ring, request{id, r})

@@ -7,7 +7,7 @@ import (
 )
 
 // DigestVersion identifies what a digest covers and how it is encoded. Raise it with every change
-// to the snapshot records, or replicas of different versions would take each other for damaged.
+// to the snapshot records, or replicas of different versions would consider each other damaged.
 const DigestVersion = 1
 
 // Checkpoint is a point-in-time view of a State, for comparing replicas.
@@ -15,8 +15,8 @@ const DigestVersion = 1
 // It covers the same records as a snapshot, except that each node's claims are represented by the
 // digests that Apply maintains. Its cost therefore does not depend on the number of claims.
 type Checkpoint struct {
-	rest   *Snapshot
-	claims []byte
+	rest   *Snapshot // everything except the claims
+	claims []byte    // a combined digest and a claim count per node
 }
 
 // Checkpoint captures the state cheaply. Like Snapshot, it must not run concurrently with reads.

@@ -39,14 +39,14 @@ func TestDigestSurvivesASnapshot(t *testing.T) {
 
 func TestDigestCoversSessionsAndClaims(t *testing.T) {
 	digestWith := func(session string, key int) string {
-		w := newSessionFixture(t)
-		open := w.openSession(node1)
+		f := newSessionFixture(t)
+		open := f.openSession(node1)
 		open.GetSession().Session = session
 		changes := AppendChange(nil, statetest.SpreadKey(key), paging.PartsOf(0))
 		for _, c := range []*kvtierv1.DirectoryCommand{open, statetest.ClaimBatch(placement.NodeID{1}, 1, 1, changes)} {
-			w.mustApply(OK, c)
+			f.mustApply(OK, c)
 		}
-		return digestOf(t, w.s.Checkpoint())
+		return digestOf(t, f.s.Checkpoint())
 	}
 
 	base := digestWith("s", 1)

@@ -37,7 +37,7 @@ type NodeSummary struct {
 	Name        string
 	PeerAddress string
 	State       kvtierv1.NodeState
-	Gap         bool
+	Gap         bool // see Node.Gap
 	Claims      int64
 
 	number uint16
@@ -76,6 +76,7 @@ func InspectSnapshot(r io.Reader) (*Summary, error) {
 	return &in.Summary, err
 }
 
+// countingReader counts the bytes read.
 type countingReader struct {
 	r *bufio.Reader
 	n int64
@@ -87,11 +88,13 @@ func (c *countingReader) Read(p []byte) (int, error) {
 	return n, err
 }
 
+// inspection accumulates a Summary.
 type inspection struct {
 	Summary
 	claims map[uint16]int64 // by node number
 }
 
+// visit adds one snapshot record to the summary.
 func (in *inspection) visit(_ int, record *kvtierv1.DirectoryRecord) error {
 	switch r := record.GetRecord().(type) {
 	case *kvtierv1.DirectoryRecord_Header:

@@ -15,6 +15,7 @@ import (
 	"github.com/kvtier/kvtier/server/directory/statetest"
 )
 
+// InspectSnapshot summarizes an intact snapshot exactly, and a corrupt one up to the damage.
 func TestInspectSnapshot(t *testing.T) {
 	s := New(1 << 40)
 	for _, c := range everyCommand() {
@@ -87,7 +88,7 @@ func TestInspectSnapshot(t *testing.T) {
 	} {
 		partial, err := InspectSnapshot(bytes.NewReader(data))
 		if !errors.Is(err, paging.ErrCorrupt) || partial == nil {
-			t.Errorf("%s: %+v, %v", what, partial, err)
+			t.Errorf("%s: got %+v, %v; want a partial summary and ErrCorrupt", what, partial, err)
 		}
 		if what == "truncated" && partial.Claims != want.Claims {
 			t.Errorf("%s: %d claims found, want %d", what, partial.Claims, want.Claims)

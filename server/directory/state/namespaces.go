@@ -11,7 +11,8 @@ import (
 // namespaceRenewInterval is the granularity of namespace announcement times.
 const namespaceRenewInterval = time.Hour
 
-// namespaceTotals is derived from the namespace records, so snapshots omit it.
+// namespaceTotals tracks the number and size of namespaces, for enforcing each tenant's share. It
+// is derived from the namespace records, so snapshots omit it.
 type namespaceTotals struct {
 	all      paging.NamespaceUsage
 	byTenant map[string]paging.NamespaceUsage
@@ -32,6 +33,7 @@ func (t *namespaceTotals) add(tenant string, n int64, encoded []byte) {
 	}
 }
 
+// admits reports whether another namespace fits the tenant's share.
 func (t *namespaceTotals) admits(tenant string, encoded []byte) bool {
 	return t.all.Admits(t.byTenant[tenant], int64(len(encoded)), paging.MaxNamespaces)
 }
@@ -50,6 +52,7 @@ func (s *State) AdmitsNamespace(ns *paging.Namespace) bool {
 	return known || s.namespaceTotals.admits(ns.Tenant, paging.EncodeNamespace(ns))
 }
 
+// putNamespace adds a namespace, or renews the announcement time of a known one.
 func (s *State) putNamespace(c *kvtierv1.PutNamespace) Result {
 	ns, err := paging.DecodeNamespace(c.GetNamespace())
 	if err != nil || len(c.GetNamespace()) > paging.MaxNamespaceBytes {
@@ -72,6 +75,7 @@ func (s *State) putNamespace(c *kvtierv1.PutNamespace) Result {
 	return OK
 }
 
+// removeNamespace deletes a namespace, unless it was announced after the command's cutoff time.
 func (s *State) removeNamespace(c *kvtierv1.RemoveNamespace) Result {
 	var id paging.NamespaceID
 	if len(c.GetNamespaceId()) != len(id) {

@@ -14,6 +14,10 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// A plan is the replicated record of a drain or a rebalance, so that a new leader can continue it.
+// It proceeds in rounds, each of which replaces the list of steps. A drain also cordons its node:
+// the node accepts no new sessions until it is undrained.
+
 // Plan limits.
 const (
 	MaxPlanSteps  = 2048      // per round
@@ -78,8 +82,8 @@ func validSteps(kind kvtierv1.PlanKind, steps []*kvtierv1.PlanStep) bool {
 		_, validTo := DecodeNodeID(step.GetTo())
 		switch step.GetKind() {
 		case kvtierv1.StepKind_STEP_KIND_MOVE:
-			if step.GetSession() == "" || len(step.GetSession()) > MaxSessionBytes || sessions[step.GetSession()] ||
-				!validTo || bytes.Equal(step.GetFrom(), step.GetTo()) {
+			validSession := step.GetSession() != "" && len(step.GetSession()) <= MaxSessionBytes
+			if !validSession || sessions[step.GetSession()] || !validTo || bytes.Equal(step.GetFrom(), step.GetTo()) {
 				return false
 			}
 			sessions[step.GetSession()] = true
@@ -114,8 +118,8 @@ func FitSteps(steps []*kvtierv1.PlanStep) int {
 	return min(len(steps), MaxPlanSteps)
 }
 
-// freshSteps returns pending copies of steps.
-func freshSteps(steps []*kvtierv1.PlanStep) []*kvtierv1.PlanStep {
+// pendingCopies returns pending copies of steps.
+func pendingCopies(steps []*kvtierv1.PlanStep) []*kvtierv1.PlanStep {
 	out := make([]*kvtierv1.PlanStep, len(steps))
 	for i, step := range steps {
 		out[i] = proto.CloneOf(step)
@@ -126,6 +130,7 @@ func freshSteps(steps []*kvtierv1.PlanStep) []*kvtierv1.PlanStep {
 	return out
 }
 
+// startPlan adds a plan. For a drain, it also cordons the node.
 func (s *State) startPlan(c *kvtierv1.StartPlan) Result {
 	p := c.GetPlan()
 	id, ok := toPlanID(p.GetPlan())
@@ -136,6 +141,7 @@ func (s *State) startPlan(c *kvtierv1.StartPlan) Result {
 		return OK // a retry
 	}
 
+	// Allow only one rebalance, and one drain per node, at a time.
 	running := 0
 	for _, other := range s.plans {
 		if PlanEnded(other) {
@@ -178,8 +184,8 @@ func (s *State) startPlan(c *kvtierv1.StartPlan) Result {
 		Kind:          p.GetKind(),
 		Node:          slices.Clone(p.GetNode()),
 		Options:       proto.CloneOf(p.GetOptions()),
-		Requester:     truncate(p.GetRequester(), maxAuditWho),
-		Steps:         freshSteps(p.GetSteps()),
+		Requester:     truncate(p.GetRequester(), maxAuditRequester),
+		Steps:         pendingCopies(p.GetSteps()),
 		State:         planRunning,
 		Round:         1,
 		StartedUnixMs: s.nowMillis,
@@ -190,6 +196,7 @@ func (s *State) startPlan(c *kvtierv1.StartPlan) Result {
 	return OK
 }
 
+// planKindName returns the name of a plan kind in the audit log.
 func planKindName(k kvtierv1.PlanKind) string {
 	if k == drainPlan {
 		return "drain"
@@ -197,8 +204,8 @@ func planKindName(k kvtierv1.PlanKind) string {
 	return "rebalance"
 }
 
-// runningPlan looks up an active plan.
-func (s *State) runningPlan(b []byte) (planID, *Plan, Result) {
+// activePlan looks up a running or paused plan. If there is none, the Result gives the reason.
+func (s *State) activePlan(b []byte) (planID, *Plan, Result) {
 	id, ok := toPlanID(b)
 	switch p := s.plans[id]; {
 	case !ok:
@@ -233,8 +240,9 @@ func copyPlan(p *Plan) *Plan {
 	}
 }
 
+// updateSteps records the progress of steps in a plan's current round.
 func (s *State) updateSteps(c *kvtierv1.UpdatePlanSteps) Result {
-	id, p, r := s.runningPlan(c.GetPlan())
+	id, p, r := s.activePlan(c.GetPlan())
 	if p == nil {
 		return r
 	}
@@ -264,8 +272,9 @@ func (s *State) updateSteps(c *kvtierv1.UpdatePlanSteps) Result {
 	return OK
 }
 
+// startRound adds the finished round to a plan's totals and replaces its steps.
 func (s *State) startRound(c *kvtierv1.StartPlanRound) Result {
-	id, p, r := s.runningPlan(c.GetPlan())
+	id, p, r := s.activePlan(c.GetPlan())
 	if p == nil {
 		return r
 	}
@@ -283,13 +292,13 @@ func (s *State) startRound(c *kvtierv1.StartPlanRound) Result {
 	next.MigratedSessions, next.CopiedBytes = PlanTotals(p)
 	next.CopiedBytes += c.GetCopiedBytes()
 	next.Round = c.GetRound()
-	next.Steps = freshSteps(c.GetSteps())
+	next.Steps = pendingCopies(c.GetSteps())
 	s.plans[id] = next
 	return OK
 }
 
-// PlanTotals returns the sessions migrated and the bytes copied so far. Evacuated blocks count only
-// once their round has ended.
+// PlanTotals returns the sessions migrated and the bytes copied so far. Blocks copied outside
+// sessions count only once their round has ended.
 func PlanTotals(p *Plan) (sessions, bytes uint64) {
 	sessions = p.GetMigratedSessions()
 	bytes = p.GetCopiedBytes()
@@ -305,8 +314,9 @@ func PlanTotals(p *Plan) (sessions, bytes uint64) {
 	return sessions, bytes
 }
 
+// setPlanState pauses, resumes or ends a plan.
 func (s *State) setPlanState(c *kvtierv1.SetPlanState) Result {
-	id, p, r := s.runningPlan(c.GetPlan())
+	id, p, r := s.activePlan(c.GetPlan())
 	if p == nil {
 		return r
 	}
@@ -322,7 +332,7 @@ func (s *State) setPlanState(c *kvtierv1.SetPlanState) Result {
 	next.CopiedBytes += c.GetCopiedBytes()
 	requester := c.GetRequester()
 	if requester == "" {
-		requester = byCluster
+		requester = clusterRequester
 	}
 
 	if PlanEnded(next) {
@@ -336,7 +346,7 @@ func (s *State) setPlanState(c *kvtierv1.SetPlanState) Result {
 
 // updatePlanOptions replaces an active plan's options.
 func (s *State) updatePlanOptions(c *kvtierv1.SetPlanOptions) Result {
-	id, p, r := s.runningPlan(c.GetPlan())
+	id, p, r := s.activePlan(c.GetPlan())
 	if p == nil {
 		return r
 	}
@@ -354,7 +364,7 @@ func (s *State) updatePlanOptions(c *kvtierv1.SetPlanOptions) Result {
 // planSubject returns a plan's subject for the audit log.
 func (s *State) planSubject(p *Plan) string {
 	if p.GetKind() == drainPlan {
-		return s.nameOf(p.GetNode())
+		return s.nodeDisplayName(p.GetNode())
 	}
 	return "rebalance"
 }
@@ -414,6 +424,7 @@ func (s *State) cancelDrain(id placement.NodeID, requester, reason string) {
 	s.prunePlans()
 }
 
+// undrainNode cancels a node's drain and lifts its cordon.
 func (s *State) undrainNode(c *kvtierv1.UndrainNode) Result {
 	id, ok := DecodeNodeID(c.GetNode())
 	if !ok || c.GetRequester() == "" {
@@ -435,7 +446,7 @@ func (s *State) undrainNode(c *kvtierv1.UndrainNode) Result {
 	if n.State == kvtierv1.NodeState_NODE_STATE_DRAINING || n.State == kvtierv1.NodeState_NODE_STATE_LEFT {
 		s.transition(n, kvtierv1.NodeState_NODE_STATE_UP)
 	}
-	s.audit(c.GetRequester(), "node undrained", s.nameOf(id[:]), "")
+	s.audit(c.GetRequester(), "node undrained", s.nodeDisplayName(id[:]), "")
 	return OK
 }
 
@@ -445,6 +456,7 @@ func (s *State) undrainNode(c *kvtierv1.UndrainNode) Result {
 // them. Splitting the per-node limit protects a target that several plans send to. A plan's share
 // of the total limit is divided among its senders.
 func (s *State) MigrationRate(node placement.NodeID) (bytesPerSecond int64) {
+	// Find the strictest limits. 0 means unlimited.
 	var perNode, total, plans int64
 	tighten := func(limit *int64, value uint64) {
 		if n := int64(min(value, math.MaxInt64)); n > 0 && (*limit == 0 || n < *limit) {
@@ -464,6 +476,7 @@ func (s *State) MigrationRate(node placement.NodeID) (bytesPerSecond int64) {
 		return 0
 	}
 
+	// Add up the node's share of each plan in which it sends.
 	for _, p := range s.plans {
 		if PlanEnded(p) {
 			continue
@@ -501,6 +514,7 @@ func countSenders(p *Plan, node placement.NodeID) (senders int, sends bool) {
 	return len(seen), seen[string(node[:])]
 }
 
+// restorePlan loads a plan from a snapshot. It returns false if the plan is invalid.
 func (s *State) restorePlan(p *Plan) bool {
 	id, ok := toPlanID(p.GetPlan())
 	if !ok || s.plans[id] != nil || len(s.plans) >= maxPlans+maxEndedPlans || p.GetRound() == 0 ||

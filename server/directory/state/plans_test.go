@@ -143,50 +143,50 @@ func everyPlanCommand(a, b *claimingNode) []*kvtierv1.DirectoryCommand {
 }
 
 // node returns the record of node i, which must exist.
-func (w *sessionFixture) node(i byte) Node {
-	w.t.Helper()
-	n, ok := w.s.Node([16]byte{i})
+func (f *sessionFixture) node(i byte) Node {
+	f.t.Helper()
+	n, ok := f.s.Node([16]byte{i})
 	if !ok {
-		w.t.Fatalf("node %d is not known", i)
+		f.t.Fatalf("node %d is not known", i)
 	}
 	return n
 }
 
 // plan returns the record of plan i, which must exist.
-func (w *sessionFixture) plan(i byte) *Plan {
-	w.t.Helper()
-	p, ok := w.s.Plan(testPlanID(i))
+func (f *sessionFixture) plan(i byte) *Plan {
+	f.t.Helper()
+	p, ok := f.s.Plan(testPlanID(i))
 	if !ok {
-		w.t.Fatalf("plan %d is not known", i)
+		f.t.Fatalf("plan %d is not known", i)
 	}
 	return p
 }
 
 // auditTrail returns the audit trail as text.
-func (w *sessionFixture) auditTrail() (out []string) {
-	w.s.Audit(func(r *AuditRecord) { out = append(out, r.GetRequester()+": "+r.GetAction()) })
+func (f *sessionFixture) auditTrail() (out []string) {
+	f.s.Audit(func(r *AuditRecord) { out = append(out, r.GetRequester()+": "+r.GetAction()) })
 	return out
 }
 
 // A plan's options can change only while it runs, and the change is audited.
 func TestUpdatePlanOptions(t *testing.T) {
-	w := newSessionFixture(t)
-	w.mustApply(Unknown, setPlanDeadline(plan1, 5000))
-	w.mustApply(OK, startDrain(plan1, node1))
-	w.mustApply(OK, setPlanDeadline(plan1, 5000))
-	if got := w.plan(plan1).GetOptions().GetDeadlineMs(); got != 5000 {
+	f := newSessionFixture(t)
+	f.mustApply(Unknown, setPlanDeadline(plan1, 5000))
+	f.mustApply(OK, startDrain(plan1, node1))
+	f.mustApply(OK, setPlanDeadline(plan1, 5000))
+	if got := f.plan(plan1).GetOptions().GetDeadlineMs(); got != 5000 {
 		t.Errorf("got a deadline of %d ms, want 5000", got)
 	}
-	if trail := w.auditTrail(); trail[len(trail)-1] != "operator: drain bounds changed" {
+	if trail := f.auditTrail(); trail[len(trail)-1] != "operator: drain bounds changed" {
 		t.Errorf("got audit trail %q, want it to end with the option change", trail)
 	}
-	w.mustApply(OK, setPlanState(plan1, planCancelled))
-	w.mustApply(Stale, setPlanDeadline(plan1, 6000))
+	f.mustApply(OK, setPlanState(plan1, planCancelled))
+	f.mustApply(Stale, setPlanDeadline(plan1, 6000))
 }
 
 // FitSteps agrees with the state machine's limits for any name length.
 func TestFitSteps(t *testing.T) {
-	w := newSessionFixture(t)
+	f := newSessionFixture(t)
 	for plan, length := range map[byte]int{1: 4, 2: MaxSessionBytes / 2, 3: MaxSessionBytes - 2} {
 		var steps []*kvtierv1.PlanStep
 		for i := range 2 * MaxPlanSteps {
@@ -196,15 +196,22 @@ func TestFitSteps(t *testing.T) {
 
 		n := FitSteps(steps)
 		if n < 1000 || n > MaxPlanSteps {
-			t.Errorf("%d steps of sessions with names of %d bytes fit", n, length)
+			t.Errorf("%d steps fit with session names of %d bytes, want 1000 to %d", n, length, MaxPlanSteps)
 		}
 
 		for _, c := range []struct {
 			steps int
 			want  Result
 		}{{n + 40, Invalid}, {n, OK}} {
-			if r, err := w.s.Apply(startDrain(plan, plan, steps[:c.steps]...)); r != c.want || err != nil {
-				t.Errorf("%d steps of sessions with names of %d bytes: %v, %v", c.steps, length, r, err)
+			if r, err := f.s.Apply(startDrain(plan, plan, steps[:c.steps]...)); r != c.want || err != nil {
+				t.Errorf(
+					"%d steps with session names of %d bytes: got %v, %v; want %v",
+					c.steps,
+					length,
+					r,
+					err,
+					c.want,
+				)
 			}
 		}
 	}
@@ -212,83 +219,83 @@ func TestFitSteps(t *testing.T) {
 
 // A drain cordons its node until an undrain, whatever happens to the node or the plan meanwhile.
 func TestDrainOfANode(t *testing.T) {
-	w := newSessionFixture(t)
+	f := newSessionFixture(t)
 	up := kvtierv1.NodeState_NODE_STATE_UP
 	down := kvtierv1.NodeState_NODE_STATE_DOWN
 	draining := kvtierv1.NodeState_NODE_STATE_DRAINING
 	left := kvtierv1.NodeState_NODE_STATE_LEFT
 
 	// A drain needs a known node that is up and not already draining.
-	w.mustApply(Unknown, startDrain(plan1, unknownNode))
-	w.mustApply(OK, setNodeState(node4, down))
-	w.mustApply(Stale, startDrain(plan1, node4)) // the node is down
-	w.mustApply(OK, startDrain(plan1, node1, moveStep("t/a", node1, node2), moveStep("t/b", node1, node3)))
-	w.mustApply(OK, startDrain(plan1, node1)) // a retry
-	w.mustApply(Full, startDrain(plan2, node1))
-	w.mustApply(OK, startDrain(plan3, node2)) // another node
-	if n := w.node(node1); n.State != draining || !n.Cordoned() {
+	f.mustApply(Unknown, startDrain(plan1, unknownNode))
+	f.mustApply(OK, setNodeState(node4, down))
+	f.mustApply(Stale, startDrain(plan1, node4)) // the node is down
+	f.mustApply(OK, startDrain(plan1, node1, moveStep("t/a", node1, node2), moveStep("t/b", node1, node3)))
+	f.mustApply(OK, startDrain(plan1, node1)) // a retry
+	f.mustApply(Full, startDrain(plan2, node1))
+	f.mustApply(OK, startDrain(plan3, node2)) // another node
+	if n := f.node(node1); n.State != draining || !n.Cordoned() {
 		t.Fatalf("got node %+v, want it draining and cordoned", n)
 	}
 
 	// The draining node accepts no sessions, and liveness updates do not undo the drain.
-	w.mustApply(Full, w.openSession(node1))
-	w.mustApply(OK, w.openSession(node3))
-	w.mustApply(Full, prepareCommand(node3, epoch1, migration1, node1))
+	f.mustApply(Full, f.openSession(node1))
+	f.mustApply(OK, f.openSession(node3))
+	f.mustApply(Full, prepareCommand(node3, epoch1, migration1, node1))
 	for _, seen := range []kvtierv1.NodeState{down, up, left, up} {
-		w.mustApply(OK, setNodeState(node1, seen))
+		f.mustApply(OK, setNodeState(node1, seen))
 	}
 
-	w.mustApply(OK, joinNode(node1, incarnation1))
-	w.s = snapshotAndRestore(t, w.s)
-	if n := w.node(node1); n.State != draining {
+	f.mustApply(OK, joinNode(node1, incarnation1))
+	f.s = snapshotAndRestore(t, f.s)
+	if n := f.node(node1); n.State != draining {
 		t.Fatalf("got node %+v, want it still draining", n)
 	}
 
 	// Rounds advance one at a time, and results apply only to the current round.
-	w.mustApply(OK, stepResult(plan1, round1, step0, stepDone))
-	w.mustApply(OK, stepResult(plan1, round1, step0, stepRunning)) // a delayed update is ignored
-	w.mustApply(Invalid, stepResult(plan1, round1, step2, stepDone))
-	w.mustApply(Stale, nextRound(plan1, round1))
-	w.mustApply(Gap, nextRound(plan1, round3))
-	w.mustApply(Invalid, nextRound(plan1, round2, moveStep("t/b", node1, node1)))
-	w.mustApply(OK, nextRound(plan1, round2, moveStep("t/b", node1, node4)))
-	w.mustApply(Stale, stepResult(plan1, round1, step1, stepDone))
-	w.mustApply(OK, stepResult(plan1, round2, step0, stepRunning))
+	f.mustApply(OK, stepResult(plan1, round1, step0, stepDone))
+	f.mustApply(OK, stepResult(plan1, round1, step0, stepRunning)) // a delayed update is ignored
+	f.mustApply(Invalid, stepResult(plan1, round1, step2, stepDone))
+	f.mustApply(Stale, nextRound(plan1, round1))
+	f.mustApply(Gap, nextRound(plan1, round3))
+	f.mustApply(Invalid, nextRound(plan1, round2, moveStep("t/b", node1, node1)))
+	f.mustApply(OK, nextRound(plan1, round2, moveStep("t/b", node1, node4)))
+	f.mustApply(Stale, stepResult(plan1, round1, step1, stepDone))
+	f.mustApply(OK, stepResult(plan1, round2, step0, stepRunning))
 
 	// Ending the plan skips its unfinished step and marks the node as left.
-	w.mustApply(OK, setPlanState(plan1, planPaused))
-	w.mustApply(OK, setPlanState(plan1, planDone))
-	w.mustApply(Stale, setPlanState(plan1, planFailed))
-	p := w.plan(plan1)
+	f.mustApply(OK, setPlanState(plan1, planPaused))
+	f.mustApply(OK, setPlanState(plan1, planDone))
+	f.mustApply(Stale, setPlanState(plan1, planFailed))
+	p := f.plan(plan1)
 	if p.GetState() != planDone || p.GetMigratedSessions() != 1 || p.GetCopiedBytes() != 7 ||
 		p.GetSteps()[0].GetState() != stepSkipped {
 		t.Errorf("got plan %v, want it done with 1 session, 7 bytes and a skipped step", p)
 	}
 
-	if n := w.node(node1); n.State != left || !n.Drained() {
+	if n := f.node(node1); n.State != left || !n.Drained() {
 		t.Fatalf("got node %+v, want it drained and left", n)
 	}
 
 	// The node stays drained although gossip still sees it, and even after a restart.
-	w.mustApply(OK, setNodeState(node1, up))
-	w.mustApply(OK, joinNode(node1, incarnation2))
-	if n := w.node(node1); n.State != left {
+	f.mustApply(OK, setNodeState(node1, up))
+	f.mustApply(OK, joinNode(node1, incarnation2))
+	if n := f.node(node1); n.State != left {
 		t.Fatalf("a drained node is %v after a restart", n.State)
 	}
 
 	// An undrain is idempotent, and cancels a drain that is still running.
-	w.mustApply(OK, undrain(node1))
-	w.mustApply(OK, undrain(node1))
-	if n := w.node(node1); n.State != up || n.Cordoned() {
+	f.mustApply(OK, undrain(node1))
+	f.mustApply(OK, undrain(node1))
+	if n := f.node(node1); n.State != up || n.Cordoned() {
 		t.Fatalf("got node %+v, want it up and not cordoned", n)
 	}
 
-	w.mustApply(OK, undrain(node2)) // during the drain
-	if n := w.node(node2); n.State != up || w.plan(plan3).GetState() != planCancelled {
-		t.Fatalf("got node %+v and plan %v, want up and cancelled", n, w.plan(plan3))
+	f.mustApply(OK, undrain(node2)) // during the drain
+	if n := f.node(node2); n.State != up || f.plan(plan3).GetState() != planCancelled {
+		t.Fatalf("got node %+v and plan %v, want up and cancelled", n, f.plan(plan3))
 	}
 
-	w.mustApply(Unknown, undrain(unknownNode))
+	f.mustApply(Unknown, undrain(unknownNode))
 	want := []string{
 		"cluster: node up", "cluster: node up", "cluster: node up", "cluster: node up", "cluster: node down",
 		"cluster: node draining", "operator: drain started", "cluster: node draining", "operator: drain started",
@@ -297,46 +304,47 @@ func TestDrainOfANode(t *testing.T) {
 		"operator: drain cancelled", "cluster: node up", "operator: node undrained",
 	}
 
-	if got := w.auditTrail(); !slices.Equal(got, want) {
+	if got := f.auditTrail(); !slices.Equal(got, want) {
 		t.Errorf("trail %s\nwant %s", strings.Join(got, "; "), strings.Join(want, "; "))
 	}
 }
 
 // A rebalance needs valid steps, only one runs at a time, and few ended ones are kept.
 func TestOnlyOneRebalance(t *testing.T) {
-	w := newSessionFixture(t)
-	w.mustApply(
-		Invalid,
-		startRebalance(plan1, moveStep("t/a", node1, node2), moveStep("t/a", node1, node3)),
-	) // duplicate session
-	w.mustApply(
+	f := newSessionFixture(t)
+
+	// A rebalance may not move a session twice, copy blocks or exceed the step limit.
+	f.mustApply(Invalid, startRebalance(plan1, moveStep("t/a", node1, node2), moveStep("t/a", node1, node3)))
+	f.mustApply(
 		Invalid,
 		startRebalance(
 			plan1,
 			&kvtierv1.PlanStep{Kind: kvtierv1.StepKind_STEP_KIND_COPY, From: nodeID(node1), To: nodeID(node2)},
 		),
 	)
-	w.mustApply(Invalid, startRebalance(plan1, make([]*kvtierv1.PlanStep, MaxPlanSteps+1)...))
-	w.mustApply(OK, startRebalance(plan1, moveStep("t/a", node1, node2)))
-	w.mustApply(Full, startRebalance(plan2))
-	w.mustApply(Unknown, setPlanState(plan2, planDone))
-	w.mustApply(OK, setPlanState(plan1, planCancelled))
+	f.mustApply(Invalid, startRebalance(plan1, make([]*kvtierv1.PlanStep, MaxPlanSteps+1)...))
+
+	// A second rebalance can start only after the first has ended.
+	f.mustApply(OK, startRebalance(plan1, moveStep("t/a", node1, node2)))
+	f.mustApply(Full, startRebalance(plan2))
+	f.mustApply(Unknown, setPlanState(plan2, planDone))
+	f.mustApply(OK, setPlanState(plan1, planCancelled))
 	for i := range byte(2 * maxEndedPlans) { // only the last ones are remembered
-		w.mustApply(OK, startRebalance(10+i))
-		w.mustApply(OK, setPlanState(10+i, planDone))
+		f.mustApply(OK, startRebalance(10+i))
+		f.mustApply(OK, setPlanState(10+i, planDone))
 	}
 
-	if n := len(w.s.Plans()); n != maxEndedPlans {
+	if n := len(f.s.Plans()); n != maxEndedPlans {
 		t.Errorf("%d plans are remembered, want %d", n, maxEndedPlans)
 	}
-	w.s = snapshotAndRestore(t, w.s)
+	f.s = snapshotAndRestore(t, f.s)
 }
 
 // The audit log truncates long fields and keeps only the newest records.
 func TestAuditIsBounded(t *testing.T) {
-	w := newSessionFixture(t)
+	f := newSessionFixture(t)
 	long := strings.Repeat("é", 400)
-	w.mustApply(
+	f.mustApply(
 		OK,
 		&kvtierv1.DirectoryCommand{
 			Command: &kvtierv1.DirectoryCommand_AppendAudit{
@@ -349,22 +357,22 @@ func TestAuditIsBounded(t *testing.T) {
 			},
 		},
 	)
-	w.mustApply(
+	f.mustApply(
 		Invalid,
 		&kvtierv1.DirectoryCommand{
 			Command: &kvtierv1.DirectoryCommand_AppendAudit{AppendAudit: &kvtierv1.AppendAudit{Action: "no name"}},
 		},
 	)
-	w.s = snapshotAndRestore(t, w.s)
-	for i := range maxAudit + 10 {
-		w.mustApply(OK, auditEntry(fmt.Sprint(i)))
+	f.s = snapshotAndRestore(t, f.s)
+	for i := range maxAuditRecords + 10 {
+		f.mustApply(OK, auditEntry(fmt.Sprint(i)))
 	}
 
-	w.s = snapshotAndRestore(t, w.s)
+	f.s = snapshotAndRestore(t, f.s)
 	n := 0
 	first := uint64(0)
 	last := ""
-	w.s.Audit(func(r *AuditRecord) {
+	f.s.Audit(func(r *AuditRecord) {
 		n++
 		if n == 1 {
 			first = r.GetNumber()
@@ -372,25 +380,31 @@ func TestAuditIsBounded(t *testing.T) {
 		last = r.GetAction()
 	})
 
-	if n != maxAudit || first != 16 || last != fmt.Sprint(maxAudit+9) {
-		t.Errorf("%d records from number %d to %q", n, first, last)
+	if n != maxAuditRecords || first != 16 || last != fmt.Sprint(maxAuditRecords+9) {
+		t.Errorf(
+			"got %d records, from number %d to action %q; want only the newest %d",
+			n,
+			first,
+			last,
+			maxAuditRecords,
+		)
 	}
 }
 
 // Ownership changes do not push operator actions out of the audit log, and order is preserved.
 func TestMigrationsDoNotEvictAuditActions(t *testing.T) {
-	w := newSessionFixture(t)
-	w.mustApply(OK, auditEntry("drain started"))
-	for range maxAudit + 10 {
-		w.mustApply(OK, auditEntry(sessionMigrated))
+	f := newSessionFixture(t)
+	f.mustApply(OK, auditEntry("drain started"))
+	for range maxAuditRecords + 10 {
+		f.mustApply(OK, auditEntry(sessionMigrated))
 	}
 
-	w.mustApply(OK, auditEntry("node undrained"))
-	w.s = snapshotAndRestore(t, w.s)
-	w.mustApply(OK, auditEntry("drain started again"))
+	f.mustApply(OK, auditEntry("node undrained"))
+	f.s = snapshotAndRestore(t, f.s)
+	f.mustApply(OK, auditEntry("drain started again"))
 	var got []string
 	moves, last := 0, uint64(0)
-	w.s.Audit(func(r *AuditRecord) {
+	f.s.Audit(func(r *AuditRecord) {
 		if r.GetNumber() <= last {
 			t.Errorf("record %d comes after %d", r.GetNumber(), last)
 		}
@@ -403,8 +417,8 @@ func TestMigrationsDoNotEvictAuditActions(t *testing.T) {
 	})
 
 	want := []string{"drain started", "node undrained", "drain started again"}
-	if moves != maxAudit || !slices.Equal(got[len(got)-3:], want) {
-		t.Errorf("got %d moves and actions %q, want %d moves and last actions %q", moves, got, maxAudit, want)
+	if moves != maxAuditRecords || !slices.Equal(got[len(got)-3:], want) {
+		t.Errorf("got %d moves and actions %q, want %d moves and last actions %q", moves, got, maxAuditRecords, want)
 	}
 }
 
@@ -413,7 +427,7 @@ func TestMigrationsDoNotEvictAuditActions(t *testing.T) {
 func TestRandomPlanCommands(t *testing.T) {
 	seed := testutil.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 0))
-	w := newSessionFixture(t)
+	f := newSessionFixture(t)
 	other := newSessionFixture(t)
 	results := map[Result]int{}
 	for i := range 6000 {
@@ -439,18 +453,26 @@ func TestRandomPlanCommands(t *testing.T) {
 				[]kvtierv1.NodeState{kvtierv1.NodeState_NODE_STATE_UP, kvtierv1.NodeState_NODE_STATE_DOWN}[r.IntN(2)])
 		}
 
+		// Apply the command to both replicas. Only f is restored from snapshots.
 		c.NowUnixMs = int64(i)
-		before, existed := w.s.Plan(testPlanID(plan))
-		nodeBefore := w.node(node)
-		got, err := w.s.Apply(c)
+		before, existed := f.s.Plan(testPlanID(plan))
+		nodeBefore := f.node(node)
+		got, err := f.s.Apply(c)
 		otherResult, otherErr := other.s.Apply(c)
 		if err != nil || otherErr != nil || got != otherResult {
-			t.Fatalf("step %d: %v, %v and %v, %v", i, got, err, otherResult, otherErr)
+			t.Fatalf(
+				"step %d: the replicas returned %v, %v and %v, %v; want equal results",
+				i,
+				got,
+				err,
+				otherResult,
+				otherErr,
+			)
 		}
 
 		// Within a round, a step that has ended keeps its state.
 		results[got]++
-		if after, exists := w.s.Plan(testPlanID(plan)); existed && exists && after.GetRound() == before.GetRound() {
+		if after, exists := f.s.Plan(testPlanID(plan)); existed && exists && after.GetRound() == before.GetRound() {
 			for k, x := range before.GetSteps() {
 				if y := after.GetSteps()[k]; StepEnded(x) && y.GetState() != x.GetState() {
 					t.Fatalf("step %d: %v became %v by %v", i, x, y, c)
@@ -459,7 +481,7 @@ func TestRandomPlanCommands(t *testing.T) {
 		}
 
 		// Only an undrain brings a cordoned node back up.
-		nodeAfter := w.node(node)
+		nodeAfter := f.node(node)
 		if nodeBefore.Cordoned() && nodeAfter.State == kvtierv1.NodeState_NODE_STATE_UP &&
 			c.GetUndrainNode() == nil {
 			t.Fatalf("step %d: cordoned node %d was marked up by %v", i, node, c)
@@ -467,7 +489,7 @@ func TestRandomPlanCommands(t *testing.T) {
 
 		// At most one rebalance, and one drain per node, runs at a time.
 		running := map[string]bool{}
-		for _, p := range w.s.Plans() {
+		for _, p := range f.s.Plans() {
 			key := p.GetKind().String() + string(p.GetNode())
 			if !PlanEnded(p) && running[key] {
 				t.Fatalf("step %d: two plans of %s", i, key)
@@ -476,8 +498,8 @@ func TestRandomPlanCommands(t *testing.T) {
 		}
 
 		if i%500 == 0 {
-			w.s = snapshotAndRestore(t, w.s)
-			if w.s.Hash() != other.s.Hash() {
+			f.s = snapshotAndRestore(t, f.s)
+			if f.s.Hash() != other.s.Hash() {
 				t.Fatalf("step %d: the replicas differ", i)
 			}
 		}
@@ -492,12 +514,12 @@ func TestRandomPlanCommands(t *testing.T) {
 
 // The strictest limits are shared equally by all plans, and each plan's total by its senders.
 func TestMigrationRate(t *testing.T) {
-	w := newSessionFixture(t)
+	f := newSessionFixture(t)
 	// checkRates checks the rates of nodes 1 to 4, in bytes per second. 0 means unlimited.
 	checkRates := func(want ...int64) {
 		t.Helper()
 		for i, want := range want {
-			if got := w.s.MigrationRate(placement.NodeID{byte(i + 1)}); got != want {
+			if got := f.s.MigrationRate(placement.NodeID{byte(i + 1)}); got != want {
 				t.Errorf("node %d: %d bytes a second, want %d", i+1, got, want)
 			}
 		}
@@ -513,19 +535,19 @@ func TestMigrationRate(t *testing.T) {
 	startSteps := func(plan byte, steps ...uint32) {
 		t.Helper()
 		for _, i := range steps {
-			w.mustApply(OK, stepResult(plan, round1, i, kvtierv1.StepState_STEP_STATE_RUNNING))
+			f.mustApply(OK, stepResult(plan, round1, i, kvtierv1.StepState_STEP_STATE_RUNNING))
 		}
 	}
 
 	// Two drains share the only limit that is set.
 	checkRates(0, 0, 0, 0)
-	w.mustApply(OK, withLimits(startDrain(plan1, node1), 0, 0))
+	f.mustApply(OK, withLimits(startDrain(plan1, node1), 0, 0))
 	checkRates(0, 0, 0, 0) // no limit at all
-	w.mustApply(OK, withLimits(startDrain(plan2, node2), 1000, 0))
+	f.mustApply(OK, withLimits(startDrain(plan2, node2), 1000, 0))
 	checkRates(500, 500, 0, 0)
 
 	// A rebalance is a third plan. Its share is divided among the nodes that are sending.
-	w.mustApply(
+	f.mustApply(
 		OK,
 		withLimits(
 			startRebalance(
@@ -545,24 +567,24 @@ func TestMigrationRate(t *testing.T) {
 	checkRates(333, 333, 200, 200)
 
 	// Each plan that ends leaves its share to the others.
-	w.mustApply(OK, setPlanState(plan2, planDone))
+	f.mustApply(OK, setPlanState(plan2, planDone))
 	checkRates(600, 0, 300, 300)
-	w.mustApply(OK, setPlanState(plan1, planPaused))
+	f.mustApply(OK, setPlanState(plan1, planPaused))
 	checkRates(600, 0, 300, 300) // running steps keep their share
-	w.mustApply(OK, setPlanState(plan1, planDone))
+	f.mustApply(OK, setPlanState(plan1, planDone))
 	checkRates(0, 0, 600, 600)
-	w.mustApply(OK, stepResult(plan3, round1, step0, stepDone))
+	f.mustApply(OK, stepResult(plan3, round1, step0, stepDone))
 	checkRates(0, 0, 0, 1200)
-	w.mustApply(OK, setPlanState(plan3, planDone))
+	f.mustApply(OK, setPlanState(plan3, planDone))
 	checkRates(0, 0, 0, 0)
 
 	// Extreme limits neither round down to zero nor overflow.
-	w.mustApply(OK, withLimits(startDrain(plan4, node3), 1, 0))
-	w.mustApply(OK, withLimits(startDrain(plan5, node4), 1, 0))
+	f.mustApply(OK, withLimits(startDrain(plan4, node3), 1, 0))
+	f.mustApply(OK, withLimits(startDrain(plan5, node4), 1, 0))
 	checkRates(0, 0, 1, 1) // never rounds down to unlimited
-	w.mustApply(OK, setPlanState(plan4, planDone))
-	w.mustApply(OK, setPlanState(plan5, planDone))
-	w.mustApply(OK, undrain(node3))
-	w.mustApply(OK, withLimits(startDrain(plan6, node3), math.MaxUint64, 0))
+	f.mustApply(OK, setPlanState(plan4, planDone))
+	f.mustApply(OK, setPlanState(plan5, planDone))
+	f.mustApply(OK, undrain(node3))
+	f.mustApply(OK, withLimits(startDrain(plan6, node3), math.MaxUint64, 0))
 	checkRates(0, 0, math.MaxInt64, 0)
 }

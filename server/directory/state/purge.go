@@ -8,6 +8,9 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
+// A purge invalidates the pages of the namespaces that match a selector, by raising their
+// generation. The directory keeps the list of purges, and each node enforces it on its own tiers.
+
 // maxSelectorBytes keeps a full PurgeList within one snapshot record and one message between peers.
 const maxSelectorBytes = 768
 

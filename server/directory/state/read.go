@@ -12,6 +12,7 @@ import (
 // Locate appends the up or draining nodes that claim a block to out, sorted by ID.
 func (s *State) Locate(k placement.BlockKey, out []Holder) []Holder { return s.locate(&k, out) }
 
+// locate is Locate with the key passed by pointer; see shardOf.
 func (s *State) locate(k *placement.BlockKey, out []Holder) []Holder {
 	first := len(out)
 	s.claims.each(k, func(tag uint16, mask uint64) {
@@ -161,7 +162,7 @@ func (s *State) ClaimedParts(id placement.NodeID, k placement.BlockKey) paging.P
 	return s.claims.partsOf(&k, n.number)
 }
 
-// ClaimsOf calls f with each block that a node claims in one of the Shards.
+// ClaimsOf calls f with each block that a node claims in the given shard.
 func (s *State) ClaimsOf(id placement.NodeID, shard int, f func(placement.BlockKey)) {
 	n := s.nodes[id]
 	if n == nil {

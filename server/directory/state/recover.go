@@ -7,10 +7,11 @@ import "fmt"
 const epochsPerRecovery = 1 << 32
 
 // FenceSessions moves every session to an epoch above all earlier ones, and returns that epoch.
-// Owners stay and migrations end. It is for a replica that is about to found a new cluster.
+// Sessions keep their owners, and migrations are aborted. It is called during quorum recovery, on
+// the replica from which the new cluster starts.
 func (s *State) FenceSessions(requester string, lastIndex uint64) (epoch uint64) {
 	var sessions []*Session
-	highest := s.sessions.closed
+	highest := s.sessions.closedEpoch
 	s.EachSession(func(rec *Session) bool {
 		sessions = append(sessions, rec)
 		highest = max(highest, rec.GetEpoch())
@@ -19,7 +20,7 @@ func (s *State) FenceSessions(requester string, lastIndex uint64) (epoch uint64)
 
 	epoch = highest + epochsPerRecovery
 	for _, rec := range sessions {
-		next := clone(rec)
+		next := cloneSession(rec)
 		clearMigration(next)
 		next.Epoch = epoch
 		next.Sequence = 0
@@ -27,7 +28,7 @@ func (s *State) FenceSessions(requester string, lastIndex uint64) (epoch uint64)
 	}
 
 	// This also covers sessions that only the lost voters knew, if their names are used again.
-	s.sessions.closed = epoch
+	s.sessions.closedEpoch = epoch
 	s.audit(requester, "cluster recovered", "directory",
 		fmt.Sprintf("kept the log up to index %d; sessions continue at epoch %d", lastIndex, epoch))
 	return epoch

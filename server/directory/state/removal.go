@@ -5,9 +5,10 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// A node that is gone for good is first marked as removed, by an operator or by its successor. That
-// frees its name at once. The leader then drops its claims and its vote, other nodes adopt its
-// sessions, and finally the record is deleted. If the node turns out to be alive, it joins again.
+// A node that is permanently gone is first marked as removed, by an operator or by its successor (a
+// new node with the same name). That frees its name at once. The leader then drops its claims and
+// its vote, other nodes take over its sessions, and finally the record is deleted. If the node
+// turns out to be alive, it joins again.
 
 // replacePredecessors removes the nodes that n succeeds, and passes their drain state on to n.
 func (s *State) replacePredecessors(n *Node, predecessors []*kvtierv1.Predecessor) {
@@ -22,11 +23,12 @@ func (s *State) replacePredecessors(n *Node, predecessors []*kvtierv1.Predecesso
 			n.Cordon = old.Cordon
 		}
 		old.Successor = n.ID
-		s.markRemoved(old, byCluster)
-		s.audit(byCluster, "node replaced", s.nameOf(n.ID[:]), old.ID.Short()+" by "+n.ID.Short())
+		s.markRemoved(old, clusterRequester)
+		s.audit(clusterRequester, "node replaced", s.nodeDisplayName(n.ID[:]), old.ID.Short()+" by "+n.ID.Short())
 	}
 }
 
+// markRemoved marks a node as removed and cancels its drain.
 func (s *State) markRemoved(n *Node, requester string) {
 	s.cancelDrain(n.ID, requester, "the node was removed")
 	n.Removed = true
@@ -43,7 +45,7 @@ func (s *State) removeOnRequest(c *kvtierv1.RemoveNode) Result {
 
 	s.markRemoved(n, c.GetRequester())
 	n.Cordon = kvtierv1.Cordon_CORDON_UNSPECIFIED
-	s.audit(c.GetRequester(), "node removed", s.nameOf(n.ID[:]), n.ID.Short())
+	s.audit(c.GetRequester(), "node removed", s.nodeDisplayName(n.ID[:]), n.ID.Short())
 	return OK
 }
 

@@ -40,16 +40,16 @@ func TestSuccessorReplacesItsPredecessor(t *testing.T) {
 	apply(replace(2), OK)
 	s = snapshotAndRestore(t, s)
 	if nodes := s.Nodes(); len(nodes) != 1 || nodes[0].ID != successor || !nodes[0].Cordoned() {
-		t.Errorf("nodes: %+v", nodes)
+		t.Errorf("got nodes %+v, want only the successor, cordoned", nodes)
 	}
 	if n, _ := s.Node(old); n.Successor != successor {
-		t.Errorf("predecessor: %+v", n)
+		t.Errorf("got predecessor %+v, want it to name its successor", n)
 	}
 
 	// Outdated gossip cannot bring the node back, but the node itself can.
 	apply(setState(kvtierv1.NodeState_NODE_STATE_UP), Stale)
 	apply(statetest.Join(old, 2, "a"), OK)
 	if len(s.Nodes()) != 2 {
-		t.Errorf("nodes: %+v", s.Nodes())
+		t.Errorf("got nodes %+v, want both after the predecessor rejoined", s.Nodes())
 	}
 }

@@ -16,6 +16,11 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// A session is a named, append-only chain of blocks with one owner node. Its epoch increases with
+// every change of owner, and commands from an older epoch are rejected. Ownership changes in one of
+// two ways. In a migration, the owner prepares (active to migrating), freezes (no more appends) and
+// then commits or aborts. In a takeover, another node replaces an owner that is down.
+
 // Results of session commands. See directory.proto.
 const (
 	Frozen     = kvtierv1.DirectoryResult_DIRECTORY_RESULT_FROZEN
@@ -25,12 +30,12 @@ const (
 
 // Session limits.
 const (
-	maxSessions       = 4 << 20
-	MaxSessionBytes   = 96 // length of a full name
-	maxPriority       = 100
-	maxRequesterBytes = 64
-	maxMoveMillis     = 366 * 24 * 3600 * 1000
-	rejoinMillis      = 10_000 // a returning node is marked up within this time
+	maxSessions        = 4 << 20
+	MaxSessionBytes    = 96 // length of a full name
+	maxPriority        = 100
+	maxRequesterBytes  = 64
+	maxMigrationMillis = 366 * 24 * 3600 * 1000
+	rejoinMillis       = 10_000 // a returning node is marked up within this time
 )
 
 // Session is an immutable session record. Updates replace it, so readers and snapshots can share
@@ -45,12 +50,12 @@ const (
 
 // sessionTable holds sessions by name, in copy-on-write shards.
 type sessionTable struct {
-	shards  [Shards]map[string]*Session
-	shared  [Shards]bool
-	count   int
-	tenants map[string]tenantSessions
-	closed  uint64   // see State.ClosedEpoch
-	touched []string // see State.TakeChangedSessions; not replicated
+	shards      [Shards]map[string]*Session
+	shared      [Shards]bool // a snapshot refers to the shard, so it must be copied before a write
+	count       int
+	tenants     map[string]tenantSessions
+	closedEpoch uint64   // see State.ClosedEpoch
+	changed     []string // see State.TakeChangedSessions; not replicated
 }
 
 // tenantSessions holds a tenant's totals.
@@ -59,6 +64,7 @@ type tenantSessions struct {
 	blocks   uint64
 }
 
+// sessionShard returns the shard of a session name.
 func sessionShard(name string) int {
 	h := uint32(2166136261) // FNV-1a: the same on every replica
 	for i := range len(name) {
@@ -69,7 +75,8 @@ func sessionShard(name string) int {
 
 func (t *sessionTable) get(name string) *Session { return t.shards[sessionShard(name)][name] }
 
-func (t *sessionTable) writable(shard int) map[string]*Session {
+// writableShard returns a shard that may be modified, copying it first if a snapshot shares it.
+func (t *sessionTable) writableShard(shard int) map[string]*Session {
 	switch {
 	case t.shards[shard] == nil:
 		t.shards[shard] = map[string]*Session{}
@@ -80,8 +87,9 @@ func (t *sessionTable) writable(shard int) map[string]*Session {
 	return t.shards[shard]
 }
 
+// put adds or replaces a session and updates its tenant's totals.
 func (t *sessionTable) put(s *Session) {
-	m := t.writable(sessionShard(s.Session))
+	m := t.writableShard(sessionShard(s.Session))
 	tenant := TenantOf(s.Session)
 	totals := t.tenants[tenant]
 	if m[s.Session] == nil {
@@ -94,17 +102,18 @@ func (t *sessionTable) put(s *Session) {
 		t.tenants = map[string]tenantSessions{}
 	}
 	t.tenants[tenant], m[s.Session] = totals, s
-	t.touched = append(t.touched, s.Session)
+	t.changed = append(t.changed, s.Session)
 }
 
+// remove deletes a session, if it exists, and updates its tenant's totals.
 func (t *sessionTable) remove(name string) {
 	rec := t.get(name)
 	if rec == nil {
 		return
 	}
 
-	t.closed = max(t.closed, rec.Epoch+1) // a migration target may already store hashes for the next epoch
-	delete(t.writable(sessionShard(name)), name)
+	t.closedEpoch = max(t.closedEpoch, rec.Epoch+1) // a migration target may already store hashes for the next epoch
+	delete(t.writableShard(sessionShard(name)), name)
 	t.count--
 	tenant := TenantOf(name)
 	totals := t.tenants[tenant]
@@ -113,7 +122,7 @@ func (t *sessionTable) remove(name string) {
 	if totals.sessions == 0 {
 		delete(t.tenants, tenant)
 	}
-	t.touched = append(t.touched, name)
+	t.changed = append(t.changed, name)
 }
 
 // TenantOf returns the tenant of a session named "tenant/name".
@@ -124,8 +133,8 @@ func TenantOf(session string) string {
 
 // TakeChangedSessions returns the names of the sessions changed since the last call.
 func (s *State) TakeChangedSessions() []string {
-	out := s.sessions.touched
-	s.sessions.touched = nil
+	out := s.sessions.changed
+	s.sessions.changed = nil
 	return out
 }
 
@@ -148,7 +157,7 @@ func (s *State) Session(name string) (*Session, bool) {
 func (s *State) Sessions() int { return s.sessions.count }
 
 // ClosedEpoch returns the highest epoch that a removed session may have used, or 0.
-func (s *State) ClosedEpoch() uint64 { return s.sessions.closed }
+func (s *State) ClosedEpoch() uint64 { return s.sessions.closedEpoch }
 
 // SessionBlocks returns the total length of a tenant's sessions. Shared blocks count once per
 // session, because each stores its own hashes.
@@ -197,7 +206,7 @@ func (s *State) applySession(c *kvtierv1.SessionCommand) Result {
 			}
 		case change.Close.GetRequester() != "":
 			s.audit(change.Close.GetRequester(), sessionClosed, c.GetSession(),
-				fmt.Sprintf("owner %s, epoch %d", s.nameOf(rec.GetOwner()), rec.GetEpoch()))
+				fmt.Sprintf("owner %s, epoch %d", s.nodeDisplayName(rec.GetOwner()), rec.GetEpoch()))
 		}
 		s.sessions.remove(c.GetSession())
 		return OK
@@ -215,7 +224,7 @@ func (s *State) applySession(c *kvtierv1.SessionCommand) Result {
 		return r
 	}
 
-	next := clone(rec)
+	next := cloneSession(rec)
 	var r Result
 	switch change := c.GetChange().(type) {
 	case *kvtierv1.SessionCommand_Append:
@@ -229,7 +238,7 @@ func (s *State) applySession(c *kvtierv1.SessionCommand) Result {
 	case *kvtierv1.SessionCommand_Abort:
 		r = abortMigration(rec, next, change.Abort)
 	case nil:
-		return OK // the owner only wants to know that it still is
+		return OK // an empty command only confirms ownership
 	default:
 		return Invalid
 	}
@@ -240,11 +249,11 @@ func (s *State) applySession(c *kvtierv1.SessionCommand) Result {
 	return r
 }
 
-func clone(rec *Session) *Session { return proto.CloneOf(rec) }
+func cloneSession(rec *Session) *Session { return proto.CloneOf(rec) }
 
 // NextOwner returns a session's record after an ownership change.
 func NextOwner(rec *Session, owner placement.NodeID) *Session {
-	next := clone(rec)
+	next := cloneSession(rec)
 	clearMigration(next)
 	next.Owner = slices.Clone(owner[:])
 	next.Epoch = rec.GetEpoch() + 1
@@ -282,15 +291,18 @@ func checkOwner(rec *Session, c *kvtierv1.SessionCommand, node placement.NodeID)
 
 func validRetention(r *kvtierv1.RetainSession) bool { return r.GetPriority() <= maxPriority }
 
+// validChain reports whether a chain summary has exactly the hashes that its length requires. It
+// has a segment hash once it contains a full segment of paging.SegmentBlocks blocks.
 func validChain(c *kvtierv1.SessionChain) bool {
 	if c.GetBlocks() == 0 {
 		return c.GetTokens() == 0 && len(c.GetTip()) == 0 && len(c.GetHash()) == 0 && len(c.GetSegmentHash()) == 0
 	}
-	full := c.GetBlocks() >= paging.SegmentBlocks
-	return len(c.GetTip()) == 32 && len(c.GetHash()) == 32 && full == (len(c.GetSegmentHash()) == 32) &&
-		(full || len(c.GetSegmentHash()) == 0)
+	hasSegment := c.GetBlocks() >= paging.SegmentBlocks
+	return len(c.GetTip()) == 32 && len(c.GetHash()) == 32 && hasSegment == (len(c.GetSegmentHash()) == 32) &&
+		(hasSegment || len(c.GetSegmentHash()) == 0)
 }
 
+// openSession creates a session that node owns. rec is the existing session of that name, if any.
 func (s *State) openSession(name string, node placement.NodeID, rec *Session, c *kvtierv1.OpenSession) Result {
 	var ns paging.NamespaceID
 	if len(c.GetNamespaceId()) != len(ns) || !validRetention(c.GetRetention()) || !validChain(c.GetChain()) ||
@@ -317,11 +329,13 @@ func (s *State) openSession(name string, node placement.NodeID, rec *Session, c 
 		return Unknown
 	}
 
+	// Enforce the tenant's own limit and its share of the session table.
 	own, limit := int64(s.sessions.tenants[TenantOf(name)].sessions), int64(c.GetMaxSessions())
 	if (limit > 0 && own >= limit) || !paging.WithinShare(own, int64(s.sessions.count), 1, maxSessions) {
 		return Full
 	}
 
+	// A fork starts with a prefix of its parent's chain. Any other session starts empty.
 	if c.GetParent() != "" {
 		parent := s.sessions.get(c.GetParent())
 		switch {
@@ -340,7 +354,7 @@ func (s *State) openSession(name string, node placement.NodeID, rec *Session, c 
 		Session:      name,
 		NamespaceId:  slices.Clone(ns[:]),
 		Owner:        slices.Clone(node[:]),
-		Epoch:        s.sessions.closed + 1,
+		Epoch:        s.sessions.closedEpoch + 1,
 		State:        active,
 		Chain:        proto.CloneOf(c.GetChain()),
 		Retention:    proto.CloneOf(c.GetRetention()),
@@ -352,6 +366,8 @@ func (s *State) openSession(name string, node placement.NodeID, rec *Session, c 
 	return OK
 }
 
+// appendSession extends the chain. Like the other owner commands, it reads the current record rec
+// and edits its copy next, which the caller stores if the result is OK.
 func (s *State) appendSession(rec, next *Session, c *kvtierv1.AppendSession) Result {
 	if !validChain(c.GetChain()) || (len(c.GetBackup()) != 0 && len(c.GetBackup()) != len(placement.NodeID{})) {
 		return Invalid
@@ -379,6 +395,7 @@ func (s *State) appendSession(rec, next *Session, c *kvtierv1.AppendSession) Res
 	return OK
 }
 
+// retainSession replaces the session's priority and TTL.
 func retainSession(next *Session, c *kvtierv1.RetainSession) Result {
 	if !validRetention(c) {
 		return Invalid
@@ -387,6 +404,7 @@ func retainSession(next *Session, c *kvtierv1.RetainSession) Result {
 	return OK
 }
 
+// prepareMigration starts a migration. The owner can still append.
 func (s *State) prepareMigration(rec, next *Session, c *kvtierv1.PrepareMigration) Result {
 	target, ok := DecodeNodeID(c.GetTarget())
 	if !ok || len(c.GetMigration()) != len(RequestID{}) || bytes.Equal(rec.GetOwner(), target[:]) {
@@ -415,11 +433,12 @@ func (s *State) prepareMigration(rec, next *Session, c *kvtierv1.PrepareMigratio
 	next.MigrationTier = c.GetTier()
 	next.MigrationPins = c.GetPin()
 	if within := c.GetTimeoutMs(); within > 0 {
-		next.MigrationDeadlineUnixMs = s.nowMillis + int64(min(within, maxMoveMillis))
+		next.MigrationDeadlineUnixMs = s.nowMillis + int64(min(within, maxMigrationMillis))
 	}
 	return OK
 }
 
+// freezeMigration blocks appends, so that the target can copy the final blocks.
 func freezeMigration(rec, next *Session, c *kvtierv1.FreezeMigration) Result {
 	if rec.GetState() == active || !bytes.Equal(rec.GetMigration(), c.GetMigration()) {
 		return NotOwner
@@ -428,6 +447,7 @@ func freezeMigration(rec, next *Session, c *kvtierv1.FreezeMigration) Result {
 	return OK
 }
 
+// abortMigration returns the session to the active state under the same owner.
 func abortMigration(rec, next *Session, c *kvtierv1.AbortMigration) Result {
 	if rec.GetState() == active {
 		return OK // already aborted, or never started
@@ -497,6 +517,7 @@ func (s *State) takeOver(c *kvtierv1.SessionCommand, node placement.NodeID, rec 
 		return Stale // the owner has committed an append since
 	}
 
+	// The owner must be down, and the new owner must accept sessions.
 	if owner, _ := DecodeNodeID(rec.GetOwner()); owner == node || s.ownerAlive(rec, s.nodes[owner]) {
 		return OwnerAlive
 	}
@@ -507,14 +528,14 @@ func (s *State) takeOver(c *kvtierv1.SessionCommand, node placement.NodeID, rec 
 	next := NextOwner(rec, node)
 	next.Chain = proto.CloneOf(t.GetChain())
 	if owner, _ := DecodeNodeID(rec.GetOwner()); s.nodes[owner] != nil && s.nodes[owner].Successor == node {
-		next.Pinned = next.Pinned || rec.GetPinned() // to the operator, it is the same node
+		next.Pinned = next.Pinned || rec.GetPinned() // a replacement node inherits the pin
 	}
 	if t.GetRequester() != "" { // an automatic takeover is not a use
 		next.UsedUnixMs = s.nowMillis
 	}
 
 	s.sessions.put(next)
-	s.auditOwner(cmp.Or(t.GetRequester(), byCluster), sessionTakenOver, "", rec, next)
+	s.auditOwner(cmp.Or(t.GetRequester(), clusterRequester), sessionTakenOver, "", rec, next)
 	return OK
 }
 
@@ -543,6 +564,7 @@ func (s *State) expireSessions(c *kvtierv1.ExpireSessions) Result {
 	return OK
 }
 
+// restoreSession loads a session from a snapshot. It returns false if the record is invalid.
 func (s *State) restoreSession(rec *Session) bool {
 	if rec.GetSession() == "" || len(rec.GetSession()) > MaxSessionBytes || s.sessions.get(rec.GetSession()) != nil ||
 		rec.GetEpoch() == 0 {

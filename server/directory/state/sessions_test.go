@@ -40,7 +40,7 @@ type sessionFixture struct {
 }
 
 func newSessionFixture(t *testing.T) *sessionFixture {
-	w := &sessionFixture{t: t, s: New(1000)}
+	f := &sessionFixture{t: t, s: New(1000)}
 	ns := paging.Namespace{Tenant: "t", Layout: paging.Layout{
 		Model:         "m",
 		DType:         "bf16",
@@ -58,14 +58,14 @@ func newSessionFixture(t *testing.T) *sessionFixture {
 		Parts:         []paging.Part{{Name: "kv", PageBytes: 4096, BlocksPerPage: 1}},
 	}}
 
-	w.ns = ns.ID()
-	w.mustApply(OK, &kvtierv1.DirectoryCommand{NowUnixMs: 1, Command: &kvtierv1.DirectoryCommand_PutNamespace{
+	f.ns = ns.ID()
+	f.mustApply(OK, &kvtierv1.DirectoryCommand{NowUnixMs: 1, Command: &kvtierv1.DirectoryCommand_PutNamespace{
 		PutNamespace: &kvtierv1.PutNamespace{Namespace: paging.EncodeNamespace(&ns)}}})
 
 	for i := byte(1); i <= 4; i++ {
-		w.mustApply(OK, joinNode(i, incarnation1))
+		f.mustApply(OK, joinNode(i, incarnation1))
 	}
-	return w
+	return f
 }
 
 // nodeID returns the ID of test node i.
@@ -93,11 +93,11 @@ func setNodeState(i byte, state kvtierv1.NodeState) *kvtierv1.DirectoryCommand {
 }
 
 // mustApply applies a command and checks its result.
-func (w *sessionFixture) mustApply(want Result, c *kvtierv1.DirectoryCommand) {
-	w.t.Helper()
-	got, err := w.s.Apply(c)
+func (f *sessionFixture) mustApply(want Result, c *kvtierv1.DirectoryCommand) {
+	f.t.Helper()
+	got, err := f.s.Apply(c)
 	if err != nil || got != want {
-		w.t.Fatalf("Apply(%v) = %v, %v; want %v", c, got, err, want)
+		f.t.Fatalf("Apply(%v) = %v, %v; want %v", c, got, err, want)
 	}
 }
 
@@ -132,12 +132,12 @@ func sessionCommand(node byte, epoch uint64, c *kvtierv1.SessionCommand) *kvtier
 }
 
 // openSession returns the command with which node opens an empty session.
-func (w *sessionFixture) openSession(node byte) *kvtierv1.DirectoryCommand {
+func (f *sessionFixture) openSession(node byte) *kvtierv1.DirectoryCommand {
 	return sessionCommand(
 		node,
 		noEpoch,
 		&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Open{Open: &kvtierv1.OpenSession{
-			NamespaceId: w.ns[:], Chain: &kvtierv1.SessionChain{}, Retention: &kvtierv1.RetainSession{Priority: 10}}}},
+			NamespaceId: f.ns[:], Chain: &kvtierv1.SessionChain{}, Retention: &kvtierv1.RetainSession{Priority: 10}}}},
 	)
 }
 
@@ -229,65 +229,65 @@ func closeSession(node byte, epoch uint64, options *kvtierv1.CloseSession) *kvti
 // One session goes through appends, a committed migration, an aborted one, a takeover and a close.
 // At each stage, commands from the wrong node, epoch or sequence are rejected.
 func TestSessionMoves(t *testing.T) {
-	w := newSessionFixture(t)
+	f := newSessionFixture(t)
 
 	// The first node to open the session owns it.
-	w.mustApply(Unknown, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 1}))
-	w.mustApply(OK, w.openSession(node1))
-	w.mustApply(OK, w.openSession(node1))       // a retry
-	w.mustApply(NotOwner, w.openSession(node2)) // owned by another node
+	f.mustApply(Unknown, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 1}))
+	f.mustApply(OK, f.openSession(node1))
+	f.mustApply(OK, f.openSession(node1))       // a retry
+	f.mustApply(NotOwner, f.openSession(node2)) // owned by another node
 
 	// Only the owner appends, in sequence, and the chain never shrinks.
-	w.mustApply(OK, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 1}))
-	w.mustApply(OK, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 1})) // a retry
-	w.mustApply(Stale, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 2}))
-	w.mustApply(Gap, appendBlocks(node1, epoch1, position{sequence: 3, blocks: 3}))
-	w.mustApply(NotOwner, appendBlocks(node2, epoch1, position{sequence: 2, blocks: 2}))
-	w.mustApply(NotOwner, appendBlocks(node1, epoch2, position{sequence: 2, blocks: 2}))
-	w.mustApply(Invalid, appendBlocks(node1, epoch1, position{sequence: 2, blocks: 0})) // would shorten the chain
+	f.mustApply(OK, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 1}))
+	f.mustApply(OK, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 1})) // a retry
+	f.mustApply(Stale, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 2}))
+	f.mustApply(Gap, appendBlocks(node1, epoch1, position{sequence: 3, blocks: 3}))
+	f.mustApply(NotOwner, appendBlocks(node2, epoch1, position{sequence: 2, blocks: 2}))
+	f.mustApply(NotOwner, appendBlocks(node1, epoch2, position{sequence: 2, blocks: 2}))
+	f.mustApply(Invalid, appendBlocks(node1, epoch1, position{sequence: 2, blocks: 0})) // would shorten the chain
 
 	// A migration needs another node that is known and accepts sessions. Only one runs at a time.
-	w.mustApply(Invalid, prepareCommand(node1, epoch1, migration1, node1)) // to itself
-	w.mustApply(Unknown, prepareCommand(node1, epoch1, migration1, unknownNode))
-	w.mustApply(OK, setNodeState(node3, kvtierv1.NodeState_NODE_STATE_DRAINING))
-	w.mustApply(Full, prepareCommand(node1, epoch1, migration1, node3)) // to a node that drains
-	w.mustApply(OK, prepareCommand(node1, epoch1, migration1, node2))
-	w.mustApply(OK, prepareCommand(node1, epoch1, migration1, node2))       // a retry
-	w.mustApply(NotOwner, prepareCommand(node1, epoch1, migration2, node4)) // two at once
+	f.mustApply(Invalid, prepareCommand(node1, epoch1, migration1, node1)) // to itself
+	f.mustApply(Unknown, prepareCommand(node1, epoch1, migration1, unknownNode))
+	f.mustApply(OK, setNodeState(node3, kvtierv1.NodeState_NODE_STATE_DRAINING))
+	f.mustApply(Full, prepareCommand(node1, epoch1, migration1, node3)) // to a node that drains
+	f.mustApply(OK, prepareCommand(node1, epoch1, migration1, node2))
+	f.mustApply(OK, prepareCommand(node1, epoch1, migration1, node2))       // a retry
+	f.mustApply(NotOwner, prepareCommand(node1, epoch1, migration2, node4)) // two at once
 
 	// Appends continue until the freeze, which must precede the commit.
-	w.mustApply(NotOwner, commitCommand(node1, epoch1, migration1)) // not frozen
-	w.mustApply(OK, appendBlocks(node1, epoch1, position{sequence: 2, blocks: 2}))
-	w.mustApply(OK, freezeCommand(node1, epoch1, migration1))
-	w.mustApply(Frozen, appendBlocks(node1, epoch1, position{sequence: 3, blocks: 3}))
-	w.mustApply(OK, appendBlocks(node1, epoch1, position{sequence: 2, blocks: 2})) // a retry still succeeds
+	f.mustApply(NotOwner, commitCommand(node1, epoch1, migration1)) // not frozen
+	f.mustApply(OK, appendBlocks(node1, epoch1, position{sequence: 2, blocks: 2}))
+	f.mustApply(OK, freezeCommand(node1, epoch1, migration1))
+	f.mustApply(Frozen, appendBlocks(node1, epoch1, position{sequence: 3, blocks: 3}))
+	f.mustApply(OK, appendBlocks(node1, epoch1, position{sequence: 2, blocks: 2})) // a retry still succeeds
 
 	// The commit makes node 2 the owner in a new epoch, which fences node 1.
-	w.mustApply(NotOwner, commitCommand(node1, epoch1, migration2))
-	w.mustApply(OK, commitCommand(node1, epoch1, migration1))
-	w.mustApply(Stale, commitCommand(node1, epoch1, migration1)) // the epoch has moved on
-	w.mustApply(Stale, appendBlocks(node1, epoch1, position{sequence: 3, blocks: 3}))
-	w.mustApply(Stale, abortCommand(node1, epoch1, migration1))
-	w.mustApply(OK, appendBlocks(node2, epoch2, position{sequence: 1, blocks: 3}))
+	f.mustApply(NotOwner, commitCommand(node1, epoch1, migration2))
+	f.mustApply(OK, commitCommand(node1, epoch1, migration1))
+	f.mustApply(Stale, commitCommand(node1, epoch1, migration1)) // the epoch has moved on
+	f.mustApply(Stale, appendBlocks(node1, epoch1, position{sequence: 3, blocks: 3}))
+	f.mustApply(Stale, abortCommand(node1, epoch1, migration1))
+	f.mustApply(OK, appendBlocks(node2, epoch2, position{sequence: 1, blocks: 3}))
 
 	// An abort ends the freeze and keeps the owner and the epoch.
-	w.mustApply(OK, prepareCommand(node2, epoch2, migration3, node4))
-	w.mustApply(OK, freezeCommand(node2, epoch2, migration3))
-	w.mustApply(OK, abortCommand(node2, epoch2, migration3))
-	w.mustApply(OK, abortCommand(node2, epoch2, migration3)) // a retry
-	w.mustApply(OK, appendBlocks(node2, epoch2, position{sequence: 2, blocks: 4}))
+	f.mustApply(OK, prepareCommand(node2, epoch2, migration3, node4))
+	f.mustApply(OK, freezeCommand(node2, epoch2, migration3))
+	f.mustApply(OK, abortCommand(node2, epoch2, migration3))
+	f.mustApply(OK, abortCommand(node2, epoch2, migration3)) // a retry
+	f.mustApply(OK, appendBlocks(node2, epoch2, position{sequence: 2, blocks: 4}))
 
 	// A takeover needs an owner that is down and the latest sequence. It may shorten the chain.
-	w.mustApply(OwnerAlive, takeOver(node4, epoch2, position{sequence: 2, blocks: 4}))
-	w.mustApply(OK, setNodeState(node2, kvtierv1.NodeState_NODE_STATE_DOWN))
-	w.mustApply(Invalid, takeOver(node4, epoch2, position{sequence: 2, blocks: 5})) // would lengthen the chain
-	w.mustApply(OK, appendBlocks(node2, epoch2, position{sequence: 3, blocks: 5}))
-	w.mustApply(Stale, takeOver(node4, epoch2, position{sequence: 2, blocks: 4}))
-	w.mustApply(OK, takeOver(node4, epoch2, position{sequence: 3, blocks: 3}))
-	w.mustApply(Stale, takeOver(node1, epoch2, position{sequence: 3, blocks: 3}))
-	w.mustApply(Stale, appendBlocks(node2, epoch2, position{sequence: 4, blocks: 6}))
+	f.mustApply(OwnerAlive, takeOver(node4, epoch2, position{sequence: 2, blocks: 4}))
+	f.mustApply(OK, setNodeState(node2, kvtierv1.NodeState_NODE_STATE_DOWN))
+	f.mustApply(Invalid, takeOver(node4, epoch2, position{sequence: 2, blocks: 5})) // would lengthen the chain
+	f.mustApply(OK, appendBlocks(node2, epoch2, position{sequence: 3, blocks: 5}))
+	f.mustApply(Stale, takeOver(node4, epoch2, position{sequence: 2, blocks: 4}))
+	f.mustApply(OK, takeOver(node4, epoch2, position{sequence: 3, blocks: 3}))
+	f.mustApply(Stale, takeOver(node1, epoch2, position{sequence: 3, blocks: 3}))
+	f.mustApply(Stale, appendBlocks(node2, epoch2, position{sequence: 4, blocks: 6}))
 
-	record, _ := w.s.Session("s")
+	record, _ := f.s.Session("s")
 	takenOver := record.GetEpoch() == epoch3 && bytes.Equal(record.GetOwner(), nodeID(node4)) &&
 		record.GetState() == active
 	if !takenOver || record.GetChain().GetBlocks() != 3 || record.GetMigrations() != 2 {
@@ -295,91 +295,91 @@ func TestSessionMoves(t *testing.T) {
 	}
 
 	// Another node can close the session only by force, and only at the current epoch.
-	w.mustApply(NotOwner, closeSession(node1, epoch3, &kvtierv1.CloseSession{}))
-	w.mustApply(Stale, closeSession(node1, epoch2, &kvtierv1.CloseSession{Forced: true}))
-	w.mustApply(OK, closeSession(node1, epoch3, &kvtierv1.CloseSession{Forced: true}))
-	if w.s.Sessions() != 0 {
+	f.mustApply(NotOwner, closeSession(node1, epoch3, &kvtierv1.CloseSession{}))
+	f.mustApply(Stale, closeSession(node1, epoch2, &kvtierv1.CloseSession{Forced: true}))
+	f.mustApply(OK, closeSession(node1, epoch3, &kvtierv1.CloseSession{Forced: true}))
+	if f.s.Sessions() != 0 {
 		t.Error("the session still exists after a forced close")
 	}
 }
 
 // A draining node can take over only a session that was migrating to it.
 func TestDrainedTargetTakesOver(t *testing.T) {
-	w := newSessionFixture(t)
-	w.mustApply(OK, w.openSession(node1))
-	w.mustApply(OK, prepareCommand(node1, epoch1, migration1, node2))
-	w.mustApply(OK, startDrain(plan1, node2))
-	w.mustApply(OK, startDrain(plan2, node3))
-	w.mustApply(OK, setNodeState(node1, kvtierv1.NodeState_NODE_STATE_DOWN))
-	w.mustApply(Full, takeOver(node3, epoch1, position{sequence: 0, blocks: 0}))
-	w.mustApply(OK, takeOver(node2, epoch1, position{sequence: 0, blocks: 0}))
+	f := newSessionFixture(t)
+	f.mustApply(OK, f.openSession(node1))
+	f.mustApply(OK, prepareCommand(node1, epoch1, migration1, node2))
+	f.mustApply(OK, startDrain(plan1, node2))
+	f.mustApply(OK, startDrain(plan2, node3))
+	f.mustApply(OK, setNodeState(node1, kvtierv1.NodeState_NODE_STATE_DOWN))
+	f.mustApply(Full, takeOver(node3, epoch1, position{sequence: 0, blocks: 0}))
+	f.mustApply(OK, takeOver(node2, epoch1, position{sequence: 0, blocks: 0}))
 }
 
 // A recent append protects a session from takeover, even if its owner is marked down.
 func TestNoTakeOverFromActiveOwner(t *testing.T) {
-	w := newSessionFixture(t)
+	f := newSessionFixture(t)
 	atMillis := func(ms int64, c *kvtierv1.DirectoryCommand) *kvtierv1.DirectoryCommand {
 		c.NowUnixMs = ms
 		return c
 	}
 
-	w.mustApply(OK, atMillis(1000, w.openSession(node1)))
-	w.mustApply(OK, atMillis(2000, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 10})))
-	w.mustApply(OK, atMillis(7000, setNodeState(node1, kvtierv1.NodeState_NODE_STATE_DOWN)))
-	w.mustApply(OK, atMillis(9000, appendBlocks(node1, epoch1, position{sequence: 2, blocks: 13})))
+	f.mustApply(OK, atMillis(1000, f.openSession(node1)))
+	f.mustApply(OK, atMillis(2000, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 10})))
+	f.mustApply(OK, atMillis(7000, setNodeState(node1, kvtierv1.NodeState_NODE_STATE_DOWN)))
+	f.mustApply(OK, atMillis(9000, appendBlocks(node1, epoch1, position{sequence: 2, blocks: 13})))
 
 	// A takeover must be based on that last append, and wait rejoinMillis after it.
-	w.mustApply(Stale, atMillis(9001, takeOver(node2, epoch1, position{sequence: 1, blocks: 10})))
-	w.mustApply(OwnerAlive, atMillis(9002, takeOver(node2, epoch1, position{sequence: 2, blocks: 13})))
-	w.mustApply(OwnerAlive, atMillis(9000+rejoinMillis-1, takeOver(node2, epoch1, position{sequence: 2, blocks: 13})))
-	w.mustApply(OK, atMillis(9000+rejoinMillis, takeOver(node2, epoch1, position{sequence: 2, blocks: 13})))
+	f.mustApply(Stale, atMillis(9001, takeOver(node2, epoch1, position{sequence: 1, blocks: 10})))
+	f.mustApply(OwnerAlive, atMillis(9002, takeOver(node2, epoch1, position{sequence: 2, blocks: 13})))
+	f.mustApply(OwnerAlive, atMillis(9000+rejoinMillis-1, takeOver(node2, epoch1, position{sequence: 2, blocks: 13})))
+	f.mustApply(OK, atMillis(9000+rejoinMillis, takeOver(node2, epoch1, position{sequence: 2, blocks: 13})))
 }
 
 // After a recovery, no command of an earlier epoch is accepted, including epochs that only the lost
 // voters knew.
 func TestRecoveryFencesEarlierEpochs(t *testing.T) {
-	w := newSessionFixture(t)
-	w.mustApply(OK, w.openSession(node1))
-	w.mustApply(OK, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 5}))
-	w.mustApply(OK, prepareCommand(node1, epoch1, migration1, node2))
-	w.mustApply(OK, freezeCommand(node1, epoch1, migration1))
+	f := newSessionFixture(t)
+	f.mustApply(OK, f.openSession(node1))
+	f.mustApply(OK, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 5}))
+	f.mustApply(OK, prepareCommand(node1, epoch1, migration1, node2))
+	f.mustApply(OK, freezeCommand(node1, epoch1, migration1))
 
 	// The recovery interrupts a frozen migration.
-	epoch := w.s.FenceSessions("test", 9)
-	w.mustApply(Stale, appendBlocks(node1, epoch1, position{sequence: 2, blocks: 6}))
-	w.mustApply(Stale, commitCommand(node1, epoch1, migration1))
-	w.mustApply(Stale, appendBlocks(node2, 1000, position{sequence: 1, blocks: 6}))
-	w.mustApply(Invalid, appendBlocks(node1, epoch, position{sequence: 1, blocks: 4})) // the blocks are kept
-	w.mustApply(OK, appendBlocks(node1, epoch, position{sequence: 1, blocks: 6}))      // and the freeze has ended
+	epoch := f.s.FenceSessions("test", 9)
+	f.mustApply(Stale, appendBlocks(node1, epoch1, position{sequence: 2, blocks: 6}))
+	f.mustApply(Stale, commitCommand(node1, epoch1, migration1))
+	f.mustApply(Stale, appendBlocks(node2, 1000, position{sequence: 1, blocks: 6}))
+	f.mustApply(Invalid, appendBlocks(node1, epoch, position{sequence: 1, blocks: 4})) // the blocks are kept
+	f.mustApply(OK, appendBlocks(node1, epoch, position{sequence: 1, blocks: 6}))      // and the freeze has ended
 
 	// A new session also starts above the fence, because the lost voters may have known its name.
-	unknown := w.openSession(node2)
+	unknown := f.openSession(node2)
 	unknown.GetSession().Session = "known only to the lost voters"
-	w.mustApply(OK, unknown)
-	if rec, _ := w.s.Session(unknown.GetSession().GetSession()); rec.GetEpoch() <= epoch {
+	f.mustApply(OK, unknown)
+	if rec, _ := f.s.Session(unknown.GetSession().GetSession()); rec.GetEpoch() <= epoch {
 		t.Errorf("a new session has epoch %d, the fence is %d", rec.GetEpoch(), epoch)
 	}
 }
 
 // A fork starts at epoch 1 with a prefix of an existing parent's chain.
 func TestForkedSession(t *testing.T) {
-	w := newSessionFixture(t)
-	w.mustApply(OK, w.openSession(node1))
-	w.mustApply(OK, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 5}))
+	f := newSessionFixture(t)
+	f.mustApply(OK, f.openSession(node1))
+	f.mustApply(OK, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 5}))
 	fork := func(blocks uint64, parent string) *kvtierv1.DirectoryCommand {
 		return sessionCommand(
 			node2,
 			noEpoch,
 			&kvtierv1.SessionCommand{Session: "fork", Change: &kvtierv1.SessionCommand_Open{Open: &kvtierv1.OpenSession{
-				NamespaceId: w.ns[:], Parent: parent, Chain: chainOf(blocks, 1)}}},
+				NamespaceId: f.ns[:], Parent: parent, Chain: chainOf(blocks, 1)}}},
 		)
 	}
 
-	w.mustApply(Unknown, fork(3, "missing"))
-	w.mustApply(Invalid, fork(6, "s")) // longer than its parent
-	w.mustApply(Invalid, fork(3, ""))  // a chain without a parent
-	w.mustApply(OK, fork(3, "s"))
-	record, _ := w.s.Session("fork")
+	f.mustApply(Unknown, fork(3, "missing"))
+	f.mustApply(Invalid, fork(6, "s")) // longer than its parent
+	f.mustApply(Invalid, fork(3, ""))  // a chain without a parent
+	f.mustApply(OK, fork(3, "s"))
+	record, _ := f.s.Session("fork")
 	if record.GetChain().GetBlocks() != 3 || record.GetParent() != "s" || record.GetEpoch() != 1 {
 		t.Errorf("got fork %v, want 3 blocks, parent s and epoch 1", record)
 	}
@@ -387,9 +387,9 @@ func TestForkedSession(t *testing.T) {
 
 // An expiry deletes a session only if the session was not used after the leader chose it.
 func TestSessionsExpire(t *testing.T) {
-	w := newSessionFixture(t)
-	w.mustApply(OK, w.openSession(node1))
-	record, _ := w.s.Session("s")
+	f := newSessionFixture(t)
+	f.mustApply(OK, f.openSession(node1))
+	record, _ := f.s.Session("s")
 	expire := &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_ExpireSessions{
 		ExpireSessions: &kvtierv1.ExpireSessions{
 			Sessions:   []string{"s", "missing"},
@@ -399,15 +399,15 @@ func TestSessionsExpire(t *testing.T) {
 
 	used := appendBlocks(node1, epoch1, position{sequence: 1, blocks: 1})
 	used.NowUnixMs = 100
-	w.mustApply(OK, used)
-	w.mustApply(OK, expire)
-	if w.s.Sessions() != 1 {
+	f.mustApply(OK, used)
+	f.mustApply(OK, expire)
+	if f.s.Sessions() != 1 {
 		t.Fatal("a session that was used in the meantime was expired")
 	}
 
 	expire.GetExpireSessions().UsedUnixMs[0] = 100
-	w.mustApply(OK, expire)
-	if w.s.Sessions() != 0 {
+	f.mustApply(OK, expire)
+	if f.s.Sessions() != 0 {
 		t.Error("an expired session still exists")
 	}
 }
@@ -436,8 +436,8 @@ func TestSessionRecordIsSmall(t *testing.T) {
 	}
 
 	// Add the fields of a migration whose requester and timeout exceed their limits.
-	w := newSessionFixture(t)
-	w.mustApply(OK, w.openSession(node1))
+	f := newSessionFixture(t)
+	f.mustApply(OK, f.openSession(node1))
 	request := prepareCommand(node1, epoch1, migration1, node2)
 	p := request.GetSession().GetPrepare()
 	p.Requester = strings.Repeat("m", 200)
@@ -445,16 +445,17 @@ func TestSessionRecordIsSmall(t *testing.T) {
 	p.Tier = kvtierv1.Tier_TIER_HBM
 	p.TimeoutMs = 1 << 62
 	request.NowUnixMs = 1 << 41
-	w.mustApply(OK, request)
-	migrating, _ := w.s.Session("s")
+	f.mustApply(OK, request)
+	migrating, _ := f.s.Session("s")
 	record.MigrationRequester = migrating.GetMigrationRequester()
 	record.MigrationBytesPerSecond = migrating.GetMigrationBytesPerSecond()
 	record.MigrationTier = migrating.GetMigrationTier()
 	record.MigrationDeadlineUnixMs = migrating.GetMigrationDeadlineUnixMs()
 	n := proto.Size(record)
 	if n > 490 || len(record.GetMigrationRequester()) != maxRequesterBytes ||
-		record.GetMigrationDeadlineUnixMs() != 1<<41+maxMoveMillis {
-		t.Errorf("%d bytes while migrating, with a requester of %d bytes", n, len(record.GetMigrationRequester()))
+		record.GetMigrationDeadlineUnixMs() != 1<<41+maxMigrationMillis {
+		t.Errorf("got %d bytes with a requester of %d; want at most 490, and a capped requester and deadline",
+			n, len(record.GetMigrationRequester()))
 	}
 }
 
@@ -463,12 +464,12 @@ func TestSessionRecordIsSmall(t *testing.T) {
 func TestRandomSessionCommands(t *testing.T) {
 	const seed = 1
 	r := rand.New(rand.NewPCG(seed, 0))
-	w := newSessionFixture(t)
+	f := newSessionFixture(t)
 	results := map[Result]int{}
 	for i := range 60_000 {
 		// Choose arguments close to the session's current values, so that many commands succeed.
 		name := fmt.Sprint("s", r.IntN(5))
-		before, existed := w.s.Session(name)
+		before, existed := f.s.Session(name)
 		epoch := uint64(1)
 		sequence := uint64(1)
 		blocks := uint64(0)
@@ -486,7 +487,7 @@ func TestRandomSessionCommands(t *testing.T) {
 		var c *kvtierv1.DirectoryCommand
 		switch r.IntN(12) {
 		case 0:
-			c = w.openSession(node)
+			c = f.openSession(node)
 		case 1, 2, 3:
 			c = appendBlocks(node, epoch, position{sequence: sequence, blocks: blocks})
 		case 4, 5:
@@ -511,13 +512,13 @@ func TestRandomSessionCommands(t *testing.T) {
 			command.Session = name
 		}
 
-		got, err := w.s.Apply(c)
+		got, err := f.s.Apply(c)
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		results[got]++
-		after, exists := w.s.Session(name)
+		after, exists := f.s.Session(name)
 		switch {
 		case existed && !exists:
 			t.Fatalf("seed %d, step %d: session deleted by %v", seed, i, c)
@@ -529,7 +530,7 @@ func TestRandomSessionCommands(t *testing.T) {
 		}
 
 		if i%5000 == 0 {
-			w.checkSnapshotIsPointInTime()
+			f.checkSnapshotIsPointInTime()
 		}
 	}
 
@@ -559,32 +560,32 @@ func isLegalTransition(before, after *Session, sender []byte) bool {
 
 // checkSnapshotIsPointInTime checks that a snapshot restores the state at the moment it was taken,
 // and continues with the restored state.
-func (w *sessionFixture) checkSnapshotIsPointInTime() {
-	w.t.Helper()
+func (f *sessionFixture) checkSnapshotIsPointInTime() {
+	f.t.Helper()
 	var b bytes.Buffer
-	snap := w.s.Snapshot()
-	hash := w.s.Hash()
-	checkpoint := w.s.Checkpoint()
+	snap := f.s.Snapshot()
+	hash := f.s.Hash()
+	checkpoint := f.s.Checkpoint()
 
 	// This session is opened after the snapshot was taken, so it must not appear in it.
-	openLater := w.openSession(node1)
+	openLater := f.openSession(node1)
 	openLater.GetSession().Session = "while-it-is-written"
-	w.mustApply(OK, openLater)
+	f.mustApply(OK, openLater)
 	if err := snap.Write(&b); err != nil {
-		w.t.Fatal(err)
+		f.t.Fatal(err)
 	}
 
 	s, err := Restore(&b, 1000)
 	if err != nil {
-		w.t.Fatal(err)
+		f.t.Fatal(err)
 	}
 	if s.Hash() != hash {
-		w.t.Fatal("the restored state differs")
+		f.t.Fatal("the restored state differs")
 	}
-	if digestOf(w.t, checkpoint) != digestOf(w.t, s.Checkpoint()) {
-		w.t.Fatal("the restored state has another digest")
+	if digestOf(f.t, checkpoint) != digestOf(f.t, s.Checkpoint()) {
+		f.t.Fatal("the restored state has another digest")
 	}
-	w.s = s
+	f.s = s
 }
 
 // All replicas use the leader's claim budget, whatever their own configuration.
@@ -616,20 +617,20 @@ func TestReplicasUseLeadersClaimBudget(t *testing.T) {
 		t.Fatal(err)
 	}
 	if s, err := Restore(&b, 7); err != nil || s.MaxClaims() != 5 {
-		t.Errorf("through a snapshot: %v", err)
+		t.Errorf("the leader's budget of 5 did not survive a snapshot (error: %v)", err)
 	}
 }
 
 // A reused name gets a higher epoch, also after a snapshot.
 func TestReusedNameGetsHigherEpoch(t *testing.T) {
-	w := newSessionFixture(t)
-	w.mustApply(OK, w.openSession(node1))
-	w.mustApply(OK, prepareCommand(node1, epoch1, migration1, node2))
-	w.mustApply(OK, freezeCommand(node1, epoch1, migration1))
-	w.mustApply(OK, commitCommand(node1, epoch1, migration1))
-	w.mustApply(OK, closeSession(node1, epoch2, &kvtierv1.CloseSession{Forced: true}))
+	f := newSessionFixture(t)
+	f.mustApply(OK, f.openSession(node1))
+	f.mustApply(OK, prepareCommand(node1, epoch1, migration1, node2))
+	f.mustApply(OK, freezeCommand(node1, epoch1, migration1))
+	f.mustApply(OK, commitCommand(node1, epoch1, migration1))
+	f.mustApply(OK, closeSession(node1, epoch2, &kvtierv1.CloseSession{Forced: true}))
 	var b bytes.Buffer
-	if err := w.s.Snapshot().Write(&b); err != nil {
+	if err := f.s.Snapshot().Write(&b); err != nil {
 		t.Fatal(err)
 	}
 
@@ -640,25 +641,25 @@ func TestReusedNameGetsHigherEpoch(t *testing.T) {
 
 	// The session was closed at epoch 2. The target of an unfinished migration could have stored
 	// hashes under epoch 3, so the new session skips that epoch too.
-	for _, s := range []*State{w.s, restored} {
-		w.s = s
-		w.mustApply(OK, w.openSession(node1))
+	for _, s := range []*State{f.s, restored} {
+		f.s = s
+		f.mustApply(OK, f.openSession(node1))
 		if record, _ := s.Session("s"); record.GetEpoch() != 4 {
 			t.Errorf("epoch %d, want 4: a migration of the closed session could have used epoch 3", record.GetEpoch())
 		}
-		w.mustApply(Stale, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 1}))
-		w.mustApply(OK, appendBlocks(node1, epoch4, position{sequence: 1, blocks: 1}))
+		f.mustApply(Stale, appendBlocks(node1, epoch1, position{sequence: 1, blocks: 1}))
+		f.mustApply(OK, appendBlocks(node1, epoch4, position{sequence: 1, blocks: 1}))
 	}
 }
 
 // The audit log names a migration's requester or its plan's author, also across a snapshot. An
 // aborted migration's requester is cleared, and an engine's own close is not audited.
 func TestAuditNamesRequester(t *testing.T) {
-	w := newSessionFixture(t)
+	f := newSessionFixture(t)
 	checkLastAudit := func(want string) {
 		t.Helper()
 		var got string
-		w.s.Audit(func(r *AuditRecord) { got = r.GetRequester() + ": " + r.GetAction() + " " + r.GetOutcome() })
+		f.s.Audit(func(r *AuditRecord) { got = r.GetRequester() + ": " + r.GetAction() + " " + r.GetOutcome() })
 		if got != want {
 			t.Errorf("last audit record: got %q, want %q", got, want)
 		}
@@ -669,47 +670,47 @@ func TestAuditNamesRequester(t *testing.T) {
 		return c
 	}
 
-	nodeName := func(i byte) string { return w.s.nameOf(nodeID(i)) }
+	nodeName := func(i byte) string { return f.s.nodeDisplayName(nodeID(i)) }
 
 	// The requester survives a snapshot taken during the migration.
-	w.mustApply(OK, w.openSession(node1))
-	w.mustApply(OK, requestedBy("maria", prepareCommand(node1, epoch1, migration1, node2)))
+	f.mustApply(OK, f.openSession(node1))
+	f.mustApply(OK, requestedBy("maria", prepareCommand(node1, epoch1, migration1, node2)))
 	var b bytes.Buffer
-	if err := w.s.Snapshot().Write(&b); err != nil {
+	if err := f.s.Snapshot().Write(&b); err != nil {
 		t.Fatal(err)
 	}
 
 	var err error
-	if w.s, err = Restore(&b, 1000); err != nil {
+	if f.s, err = Restore(&b, 1000); err != nil {
 		t.Fatal(err)
 	}
 
-	w.mustApply(OK, freezeCommand(node1, epoch1, migration1))
-	w.mustApply(OK, commitCommand(node1, epoch1, migration1))
+	f.mustApply(OK, freezeCommand(node1, epoch1, migration1))
+	f.mustApply(OK, commitCommand(node1, epoch1, migration1))
 	checkLastAudit("maria: session moved from " + nodeName(node1) + " to " + nodeName(node2) + ", epoch 2")
 
 	// A migration without a requester does not inherit that of an aborted one.
-	w.mustApply(OK, requestedBy("maria", prepareCommand(node2, epoch2, migration2, node3)))
-	w.mustApply(OK, abortCommand(node2, epoch2, migration2))
-	w.mustApply(OK, prepareCommand(node2, epoch2, migration3, node3))
-	w.mustApply(OK, freezeCommand(node2, epoch2, migration3))
-	w.mustApply(OK, commitCommand(node2, epoch2, migration3))
+	f.mustApply(OK, requestedBy("maria", prepareCommand(node2, epoch2, migration2, node3)))
+	f.mustApply(OK, abortCommand(node2, epoch2, migration2))
+	f.mustApply(OK, prepareCommand(node2, epoch2, migration3, node3))
+	f.mustApply(OK, freezeCommand(node2, epoch2, migration3))
+	f.mustApply(OK, commitCommand(node2, epoch2, migration3))
 	checkLastAudit("cluster: session moved from " + nodeName(node2) + " to " + nodeName(node3) + ", epoch 3")
 
 	// Two plans list this session. The record names the drain, whose step matches the migration.
-	w.mustApply(OK, startDrain(plan9, node3, moveStep("s", node3, node4)))
-	w.mustApply(OK, startRebalance(plan5, moveStep("s", node1, node2), moveStep("other", node3, node4)))
-	w.mustApply(OK, prepareCommand(node3, epoch3, migration4, node4))
-	w.mustApply(OK, freezeCommand(node3, epoch3, migration4))
-	w.mustApply(OK, commitCommand(node3, epoch3, migration4))
+	f.mustApply(OK, startDrain(plan9, node3, moveStep("s", node3, node4)))
+	f.mustApply(OK, startRebalance(plan5, moveStep("s", node1, node2), moveStep("other", node3, node4)))
+	f.mustApply(OK, prepareCommand(node3, epoch3, migration4, node4))
+	f.mustApply(OK, freezeCommand(node3, epoch3, migration4))
+	f.mustApply(OK, commitCommand(node3, epoch3, migration4))
 	checkLastAudit("operator: session moved from " + nodeName(node3) + " to " + nodeName(node4) +
 		", epoch 4, drain of " + nodeName(node3))
 
 	// A takeover names its requester.
-	w.mustApply(OK, setNodeState(node4, kvtierv1.NodeState_NODE_STATE_DOWN))
+	f.mustApply(OK, setNodeState(node4, kvtierv1.NodeState_NODE_STATE_DOWN))
 	takeover := takeOver(node1, epoch4, position{sequence: 0, blocks: 0})
 	takeover.GetSession().GetTakeOver().Requester = "engine of tenant t"
-	w.mustApply(OK, takeover)
+	f.mustApply(OK, takeover)
 	checkLastAudit(
 		"engine of tenant t: session taken over from " + nodeName(node4) + " to " + nodeName(node1) + ", epoch 5",
 	)
@@ -719,10 +720,10 @@ func TestAuditNamesRequester(t *testing.T) {
 	}
 
 	// A forced close is audited only if it deletes the session and has a requester.
-	w.mustApply(OK, forceClose(5, "maria"))
+	f.mustApply(OK, forceClose(5, "maria"))
 	checkLastAudit("maria: session closed by force owner " + nodeName(node1) + ", epoch 5")
-	w.mustApply(OK, forceClose(5, "paul")) // already closed
-	w.mustApply(OK, w.openSession(node1))
-	w.mustApply(OK, forceClose(7, ""))
+	f.mustApply(OK, forceClose(5, "paul")) // already closed
+	f.mustApply(OK, f.openSession(node1))
+	f.mustApply(OK, forceClose(7, ""))
 	checkLastAudit("maria: session closed by force owner " + nodeName(node1) + ", epoch 5")
 }

@@ -18,6 +18,9 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// A snapshot is a stream of length-prefixed DirectoryRecord messages: a header, the records of each
+// table in a fixed order, and a trailer with the SHA-256 hash of everything before it.
+
 // snapshotVersion is the format that Write writes and Restore reads.
 const snapshotVersion = 1
 
@@ -53,13 +56,14 @@ func (s *State) Snapshot() *Snapshot {
 	return snap
 }
 
+// snapshotWithoutClaims captures everything except the claim table.
 func (s *State) snapshotWithoutClaims() *Snapshot {
 	snap := &Snapshot{
 		header: &kvtierv1.SnapshotHeader{
 			Version:     snapshotVersion,
 			NowUnixMs:   s.nowMillis,
 			Applied:     s.applied,
-			ClosedEpoch: s.sessions.closed,
+			ClosedEpoch: s.sessions.closedEpoch,
 			Purges:      EncodePurges(s.purges),
 		},
 		sessions:  s.sessions.freeze(),
@@ -95,6 +99,7 @@ func (snap *Snapshot) SetLogPosition(index, term uint64) {
 // Close releases the snapshot. It is idempotent.
 func (snap *Snapshot) Close() { snap.Exclusive(snap.claims.end) }
 
+// record returns the node's snapshot record.
 func (n *Node) record() *kvtierv1.NodeRecord {
 	joined := &kvtierv1.JoinNode{
 		Node: slices.Clone(n.ID[:]), Incarnation: uint64(n.Incarnation), Name: n.Name,
@@ -215,10 +220,11 @@ func (snap *Snapshot) records() func(yield func(*kvtierv1.DirectoryRecord) bool)
 			return
 		}
 
+		// Commands are blocked only while one shard is copied.
 		var claims []claim
 		for shard := range Shards {
 			snap.Exclusive(func() { snap.claims.read(shard, claims) })
-			claims = snap.claims.take(shard)
+			claims = snap.claims.finishShard(shard)
 			for part := range slices.Chunk(claims, claimsPerRecord) {
 				if !yield(
 					&kvtierv1.DirectoryRecord{
@@ -232,6 +238,7 @@ func (snap *Snapshot) records() func(yield func(*kvtierv1.DirectoryRecord) bool)
 	}
 }
 
+// encodeRequests packs entries of the deduplication table into a record.
 func encodeRequests(requests []request) *kvtierv1.RequestsRecord {
 	r := &kvtierv1.RequestsRecord{}
 	for i := range requests {
@@ -241,6 +248,7 @@ func encodeRequests(requests []request) *kvtierv1.RequestsRecord {
 	return r
 }
 
+// encodeClaims packs claims of one shard into a record, at claimRecordBytes each.
 func encodeClaims(shard int, claims []claim) *kvtierv1.ClaimsRecord {
 	b := make([]byte, 0, len(claims)*claimRecordBytes)
 	for i := range claims {
@@ -320,12 +328,13 @@ func readRecords(r io.Reader, visit func(i int, record *kvtierv1.DirectoryRecord
 	return fmt.Errorf("directory snapshot has no trailer: %w", paging.ErrCorrupt)
 }
 
+// restore loads one snapshot record into s.
 func (s *State) restore(_ int, record *kvtierv1.DirectoryRecord) error {
 	switch r := record.GetRecord().(type) {
 	case *kvtierv1.DirectoryRecord_Header:
 		s.nowMillis = r.Header.GetNowUnixMs()
 		s.applied = r.Header.GetApplied()
-		s.sessions.closed = r.Header.GetClosedEpoch()
+		s.sessions.closedEpoch = r.Header.GetClosedEpoch()
 		if r.Header.GetMaxClaims() > 0 {
 			s.maxClaims = r.Header.GetMaxClaims()
 			s.maxClaimsFromLeader = true
@@ -367,6 +376,7 @@ func (s *State) restore(_ int, record *kvtierv1.DirectoryRecord) error {
 	return fmt.Errorf("unknown record type; upgrade this node: %w", paging.ErrIncompatible)
 }
 
+// restoreNode loads a node under its recorded number, by which claims refer to it.
 func (s *State) restoreNode(r *kvtierv1.NodeRecord) error {
 	id, ok := DecodeNodeID(r.GetJoined().GetNode())
 	number := int(r.GetNumber())
@@ -404,6 +414,7 @@ func (s *State) restoreNode(r *kvtierv1.NodeRecord) error {
 	return nil
 }
 
+// restoreRequests loads entries of the deduplication table.
 func (s *State) restoreRequests(r *kvtierv1.RequestsRecord) error {
 	ids := r.GetRequestIds()
 	if len(ids) != len(RequestID{})*len(r.GetResults()) || len(s.requests.ring)+len(r.GetResults()) > maxRequests {
@@ -415,6 +426,7 @@ func (s *State) restoreRequests(r *kvtierv1.RequestsRecord) error {
 	return nil
 }
 
+// restoreClaims loads claims of one shard, and rebuilds their nodes' digests and counts.
 func (s *State) restoreClaims(r *kvtierv1.ClaimsRecord) error {
 	b := r.GetClaims()
 	if len(b)%claimRecordBytes != 0 {

@@ -15,6 +15,7 @@ const (
 	maxRequests  = 65536 // entries in the dedupTable
 	maxNameBytes = 64
 	maxAddrBytes = 256
+	maxTiers     = 8 // entries in a node's capacity
 )
 
 // Result is the outcome of a command.
@@ -39,16 +40,16 @@ type Node struct {
 	RPCAddress  string
 	Capacity    []TierBytes // sorted by tier
 	State       kvtierv1.NodeState
-	SinceMillis int64  // when State was entered
-	Sequence    uint64 // last claim sequence applied in this incarnation
-	Gap         bool   // claims may be missing; the node must repair them
-	Claims      int64  // claims held
-	Cordon      kvtierv1.Cordon
-	Removed     bool             // gone for good; see removal.go
+	SinceMillis int64            // when State was entered
+	Sequence    uint64           // last claim sequence applied in this incarnation
+	Gap         bool             // claims may be missing; the node must repair them
+	Claims      int64            // claims held
+	Cordon      kvtierv1.Cordon  // set while the node is draining or drained
+	Removed     bool             // permanently gone; see removal.go
 	Successor   placement.NodeID // the node that replaced it, if any
 
-	number  uint16
-	digests *[BucketCount]uint64
+	number  uint16               // a compact stand-in for ID in the claim table
+	digests *[BucketCount]uint64 // hash of the node's claims in each bucket
 }
 
 // TierBytes is the budget of one tier.
@@ -69,8 +70,8 @@ type State struct {
 	maxClaims           int64
 	maxClaimsFromLeader bool
 
-	nowMillis  int64
-	applied    uint64
+	nowMillis  int64  // latest timestamp of any command
+	applied    uint64 // number of commands applied
 	nodes      map[placement.NodeID]*Node
 	numbers    []*Node                                          // by node number, starting at 1; nil entries are free
 	namespaces map[paging.NamespaceID]*kvtierv1.NamespaceRecord // records are immutable, because snapshots share them
@@ -122,6 +123,7 @@ func (s *State) Apply(c *kvtierv1.DirectoryCommand) (Result, error) {
 	return r, err
 }
 
+// apply dispatches a command by its type.
 func (s *State) apply(c *kvtierv1.DirectoryCommand) (Result, error) {
 	switch c := c.GetCommand().(type) {
 	case *kvtierv1.DirectoryCommand_ClaimBatch:
@@ -171,10 +173,13 @@ func DecodeNodeID(b []byte) (id placement.NodeID, ok bool) {
 	return id, copy(id[:], b) == len(id) && len(b) == len(id)
 }
 
+// joinNode adds a node or updates its record. It rejects an older incarnation.
 func (s *State) joinNode(c *kvtierv1.JoinNode) Result {
 	id, ok := DecodeNodeID(c.GetNode())
 	if !ok || c.GetIncarnation() == 0 || len(c.GetName()) > maxNameBytes ||
-		len(c.GetPeerAddress()) > maxAddrBytes || len(c.GetRpcAddress()) > maxAddrBytes || len(c.GetCapacity()) > 8 {
+		len(
+			c.GetPeerAddress(),
+		) > maxAddrBytes || len(c.GetRpcAddress()) > maxAddrBytes || len(c.GetCapacity()) > maxTiers {
 		return Invalid
 	}
 
@@ -211,15 +216,17 @@ func (s *State) joinNode(c *kvtierv1.JoinNode) Result {
 	return OK
 }
 
+// transition changes a node's state and records the change in the audit log.
 func (s *State) transition(n *Node, state kvtierv1.NodeState) {
 	if n.State != state {
-		s.audit(byCluster, "node "+NodeStateName(state), s.nameOf(n.ID[:]), "")
+		s.audit(clusterRequester, "node "+NodeStateName(state), s.nodeDisplayName(n.ID[:]), "")
 		n.State = state
 		n.SinceMillis = s.nowMillis
 	}
 }
 
-// addNode gives the node the smallest free number, so that all replicas agree.
+// addNode creates a node's record under the smallest free number, so that all replicas agree on it.
+// It returns nil if the table is full.
 func (s *State) addNode(id placement.NodeID) *Node {
 	if len(s.nodes) >= maxNodes {
 		return nil
@@ -256,6 +263,7 @@ func (s *State) lookupIncarnation(node []byte, incarnation uint64) (*Node, Resul
 	return n, OK
 }
 
+// setNodeState applies the leader's report of a node's state.
 func (s *State) setNodeState(c *kvtierv1.SetNodeState) Result {
 	n, r := s.lookupIncarnation(c.GetNode(), c.GetIncarnation())
 	if n == nil {
@@ -266,7 +274,7 @@ func (s *State) setNodeState(c *kvtierv1.SetNodeState) Result {
 		return Invalid
 	}
 	if n.Removed {
-		return Stale // only the node itself can show that it is alive
+		return Stale // only a new join brings a removed node back
 	}
 
 	switch c.GetState() {
@@ -281,6 +289,8 @@ func (s *State) setNodeState(c *kvtierv1.SetNodeState) Result {
 	return OK
 }
 
+// removeNode marks a node as removed at an operator's request. Without a requester, it deletes the
+// record of a stopped node that has no claims.
 func (s *State) removeNode(c *kvtierv1.RemoveNode) Result {
 	if c.GetRequester() != "" {
 		return s.removeOnRequest(c)

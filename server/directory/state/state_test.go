@@ -38,25 +38,25 @@ type modelTest struct {
 
 // newModelTest returns a modelTest in which all nodes have joined.
 func newModelTest(seed uint64, nodes, replicas int) *modelTest {
-	w := &modelTest{r: rand.New(rand.NewPCG(seed, 1)), model: map[modelKey]paging.PartSet{}}
+	mt := &modelTest{r: rand.New(rand.NewPCG(seed, 1)), model: map[modelKey]paging.PartSet{}}
 	for i := range nodes {
-		w.owners = append(w.owners, &claimingNode{id: statetest.NodeID(i + 1), incarnation: 1})
+		mt.owners = append(mt.owners, &claimingNode{id: statetest.NodeID(i + 1), incarnation: 1})
 	}
 	for range replicas {
-		w.replicas = append(w.replicas, New(1<<40))
+		mt.replicas = append(mt.replicas, New(1<<40))
 	}
 	for i := range nodes {
-		w.apply(w.joinCommand(i))
+		mt.apply(mt.joinCommand(i))
 	}
-	return w
+	return mt
 }
 
 // apply stamps c with a time and applies it to every replica. It panics if their results differ.
-func (w *modelTest) apply(c *kvtierv1.DirectoryCommand) Result {
-	w.millis += int64(w.r.IntN(10)) - 2 // a leader's clock may be behind
-	c.NowUnixMs = w.millis
+func (mt *modelTest) apply(c *kvtierv1.DirectoryCommand) Result {
+	mt.millis += int64(mt.r.IntN(10)) - 2 // a leader's clock may be behind
+	c.NowUnixMs = mt.millis
 	var first Result
-	for i, s := range w.replicas {
+	for i, s := range mt.replicas {
 		r, err := s.Apply(c)
 		if err != nil {
 			panic(err)
@@ -64,34 +64,34 @@ func (w *modelTest) apply(c *kvtierv1.DirectoryCommand) Result {
 		if i == 0 {
 			first = r
 		} else if r != first {
-			panic("replicas answer differently")
+			panic("the replicas returned different results")
 		}
 	}
 	return first
 }
 
 // joinCommand returns the command with which node i joins in its current incarnation.
-func (w *modelTest) joinCommand(i int) *kvtierv1.DirectoryCommand {
-	o := w.owners[i]
+func (mt *modelTest) joinCommand(i int) *kvtierv1.DirectoryCommand {
+	node := mt.owners[i]
 	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_JoinNode{JoinNode: &kvtierv1.JoinNode{
-		Node: o.id[:], Incarnation: o.incarnation, Name: "n", PeerAddress: "127.0.0.1:1",
+		Node: node.id[:], Incarnation: node.incarnation, Name: "n", PeerAddress: "127.0.0.1:1",
 	}}}
 }
 
 // randomBatch returns node i's next claim batch, with up to the given number of changes, and a
 // function that applies the batch to the model.
-func (w *modelTest) randomBatch(i, changes int) (*kvtierv1.DirectoryCommand, func()) {
-	o := w.owners[i]
+func (mt *modelTest) randomBatch(i, changes int) (*kvtierv1.DirectoryCommand, func()) {
+	node := mt.owners[i]
 	var b []byte
 	seen := map[placement.BlockKey]paging.PartSet{}
 	for range changes {
-		k := statetest.RandomKey(w.r, 5000)
+		k := statetest.RandomKey(mt.r, 5000)
 		if _, dup := seen[k]; dup {
 			continue
 		}
-		parts := paging.PartMask(w.r.Uint64N(4)) // 0 releases
-		if w.r.IntN(4) == 0 {
-			parts = parts.With(w.r.IntN(paging.MaxParts))
+		parts := paging.PartMask(mt.r.Uint64N(4)) // 0 releases
+		if mt.r.IntN(4) == 0 {
+			parts = parts.With(mt.r.IntN(paging.MaxParts))
 		}
 		seen[k] = parts
 		b = AppendChange(b, k, parts)
@@ -100,26 +100,26 @@ func (w *modelTest) randomBatch(i, changes int) (*kvtierv1.DirectoryCommand, fun
 	commit := func() {
 		for k, parts := range seen {
 			if parts.IsEmpty() {
-				delete(w.model, modelKey{i, k})
+				delete(mt.model, modelKey{i, k})
 			} else {
-				w.model[modelKey{i, k}] = parts
+				mt.model[modelKey{i, k}] = parts
 			}
 		}
 	}
-	return statetest.ClaimBatch(o.id, o.incarnation, o.sequence+1, b), commit
+	return statetest.ClaimBatch(node.id, node.incarnation, node.sequence+1, b), commit
 }
 
 // checkAgainstModel compares the replicas with each other, and their claims and digests with the
 // model.
-func (w *modelTest) checkAgainstModel(t *testing.T) {
+func (mt *modelTest) checkAgainstModel(t *testing.T) {
 	t.Helper()
 	var claims int64
-	for _, parts := range w.model {
+	for _, parts := range mt.model {
 		claims += ClaimCost(parts)
 	}
 
-	hash := w.replicas[0].Hash()
-	for i, s := range w.replicas {
+	hash := mt.replicas[0].Hash()
+	for i, s := range mt.replicas {
 		if got := s.Hash(); got != hash {
 			t.Fatalf("replica %d has state %x, replica 0 %x", i, got, hash)
 		}
@@ -129,119 +129,121 @@ func (w *modelTest) checkAgainstModel(t *testing.T) {
 	}
 
 	var digests [64][BucketCount]uint64
-	for mk, parts := range w.model {
+	for mk, parts := range mt.model {
 		bucket, c := ClaimDigest(mk.key, parts)
 		digests[mk.node][bucket] ^= c
-		holders := w.replicas[0].Locate(mk.key, nil)
+		holders := mt.replicas[0].Locate(mk.key, nil)
 		found := false
 		for _, h := range holders {
-			found = found || (h.Node == w.owners[mk.node].id && h.Parts == parts)
+			found = found || (h.Node == mt.owners[mk.node].id && h.Parts == parts)
 		}
 		if !found {
 			t.Fatalf("block %v of node %d with parts %v is not among %v", mk.key, mk.node, parts, holders)
 		}
 	}
 
-	for i, o := range w.owners {
-		if got, ok := w.replicas[0].Digests(o.id); !ok || *got != digests[i] {
+	for i, node := range mt.owners {
+		if got, ok := mt.replicas[0].Digests(node.id); !ok || *got != digests[i] {
 			t.Fatalf("digests of node %d differ from its inventory", i)
 		}
 	}
 }
 
 // applyRandomCommand applies one random command and updates the model.
-func (w *modelTest) applyRandomCommand(t *testing.T) {
-	i := w.r.IntN(len(w.owners))
-	o := w.owners[i]
-	switch p := w.r.IntN(100); {
+func (mt *modelTest) applyRandomCommand(t *testing.T) {
+	i := mt.r.IntN(len(mt.owners))
+	node := mt.owners[i]
+	switch p := mt.r.IntN(100); {
 	case p < 80: // the next batch
-		c, commit := w.randomBatch(i, 1+w.r.IntN(40))
-		if r := w.apply(c); r != OK {
-			t.Fatalf("batch %d of node %d: %v", o.sequence+1, i, r)
+		c, commit := mt.randomBatch(i, 1+mt.r.IntN(40))
+		if r := mt.apply(c); r != OK {
+			t.Fatalf("batch %d of node %d: got %v, want OK", node.sequence+1, i, r)
 		}
-		o.sequence++
+		node.sequence++
 		commit()
 		if p < 10 { // a retry changes nothing
-			if r := w.apply(c); r != OK {
-				t.Fatalf("retried batch: %v", r)
+			if r := mt.apply(c); r != OK {
+				t.Fatalf("retried batch: got %v, want OK", r)
 			}
 		}
 	case p < 85: // a batch that skips sequence numbers
-		c, _ := w.randomBatch(i, 5)
-		c.GetClaimBatch().Sequence += 1 + uint64(w.r.IntN(3))
-		if r := w.apply(c); r != Gap {
-			t.Fatalf("batch after a sequence gap: %v", r)
+		c, _ := mt.randomBatch(i, 5)
+		c.GetClaimBatch().Sequence += 1 + uint64(mt.r.IntN(3))
+		if r := mt.apply(c); r != Gap {
+			t.Fatalf("batch after a sequence gap: got %v, want Gap", r)
 		}
-		w.repair(t, i)
+		mt.repair(t, i)
 	case p < 90: // a batch from before a restart
-		c, _ := w.randomBatch(i, 5)
+		c, _ := mt.randomBatch(i, 5)
 		c.GetClaimBatch().Incarnation--
-		if r := w.apply(c); r != Stale && r != Invalid {
-			t.Fatalf("batch of an older incarnation: %v", r)
+		if r := mt.apply(c); r != Stale && r != Invalid {
+			t.Fatalf("batch of an older incarnation: got %v, want Stale or Invalid", r)
 		}
 	case p < 94: // a restart
-		o.incarnation++
-		o.sequence = 0
-		w.apply(w.joinCommand(i))
-		w.repair(t, i)
+		node.incarnation++
+		node.sequence = 0
+		mt.apply(mt.joinCommand(i))
+		mt.repair(t, i)
 	case p < 97: // a drain
-		w.apply(
+		mt.apply(
 			&kvtierv1.DirectoryCommand{
 				Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{
-					Node: o.id[:], Incarnation: o.incarnation, State: kvtierv1.NodeState_NODE_STATE_DRAINING,
+					Node: node.id[:], Incarnation: node.incarnation, State: kvtierv1.NodeState_NODE_STATE_DRAINING,
 				}},
 			},
 		)
 	default:
-		w.repair(t, i)
+		mt.repair(t, i)
 	}
 }
 
 // repair sends a node's full inventory for some buckets.
-func (w *modelTest) repair(t *testing.T, i int) {
-	o := w.owners[i]
-	from := w.r.IntN(BucketCount)
-	to := min(BucketCount, from+1+w.r.IntN(200))
+func (mt *modelTest) repair(t *testing.T, i int) {
+	node := mt.owners[i]
+	from := mt.r.IntN(BucketCount)
+	to := min(BucketCount, from+1+mt.r.IntN(200))
 	var buckets, claims []byte
 	for b := from; b < to; b++ {
 		buckets = binary.LittleEndian.AppendUint16(buckets, uint16(b))
 	}
 
-	for mk, parts := range w.model {
+	for mk, parts := range mt.model {
 		if b := bucketOf(&mk.key); mk.node == i && from <= b && b < to {
 			claims = AppendChange(claims, mk.key, parts)
 		}
 	}
 
 	c := &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_ClaimRepair{ClaimRepair: &kvtierv1.ClaimRepair{
-		Node:           o.id[:],
-		Incarnation:    o.incarnation,
-		Sequence:       o.sequence + 1,
+		Node:           node.id[:],
+		Incarnation:    node.incarnation,
+		Sequence:       node.sequence + 1,
 		Buckets:        buckets,
 		Claims:         claims,
 		ResetsSequence: true,
 	}}}
 
-	if r := w.apply(c); r != OK {
-		t.Fatalf("repair: %v", r)
+	if r := mt.apply(c); r != OK {
+		t.Fatalf("repair: got %v, want OK", r)
 	}
-	o.sequence++
+	node.sequence++
 }
 
+// Under random claim commands, replicas agree with each other and with the model, even if they are
+// restored from snapshots along the way.
 func TestReplicasAgreeThroughSnapshots(t *testing.T) {
 	seed := testutil.Seed(t)
-	w := newModelTest(seed, 5, 3)
+	mt := newModelTest(seed, 5, 3)
 	for i := range randomSteps() {
-		w.applyRandomCommand(t)
-		if w.r.IntN(randomSteps()/40) == 0 { // one replica goes through a snapshot
-			victim := w.r.IntN(3)
-			w.replicas[victim] = snapshotAndRestore(t, w.replicas[victim])
+		mt.applyRandomCommand(t)
+		if mt.r.IntN(randomSteps()/40) == 0 { // one replica goes through a snapshot
+			victim := mt.r.IntN(3)
+			mt.replicas[victim] = snapshotAndRestore(t, mt.replicas[victim])
 		}
 		if i%(randomSteps()/4) == 0 {
-			w.checkAgainstModel(t)
+			mt.checkAgainstModel(t)
 		}
 	}
-	w.checkAgainstModel(t)
+	mt.checkAgainstModel(t)
 }
 
 // snapshotAndRestore writes a snapshot of s and returns the state restored from it.
@@ -260,20 +262,20 @@ func snapshotAndRestore(t *testing.T, s *State) *State {
 
 // A snapshot is unaffected by commands applied while it is written.
 func TestSnapshotIsPointInTime(t *testing.T) {
-	w := newModelTest(testutil.Seed(t), 3, 1)
+	mt := newModelTest(testutil.Seed(t), 3, 1)
 	for range 300 {
-		w.applyRandomCommand(t)
+		mt.applyRandomCommand(t)
 	}
 
 	var claims int64
-	for _, parts := range w.model {
+	for _, parts := range mt.model {
 		claims += ClaimCost(parts)
 	}
 
-	hash := w.replicas[0].Hash()
-	snap := w.replicas[0].Snapshot()
+	hash := mt.replicas[0].Hash()
+	snap := mt.replicas[0].Snapshot()
 	for range 300 {
-		w.applyRandomCommand(t)
+		mt.applyRandomCommand(t)
 	}
 
 	var buf bytes.Buffer
@@ -288,39 +290,41 @@ func TestSnapshotIsPointInTime(t *testing.T) {
 	if restored.Hash() != hash {
 		t.Fatal("the snapshot is not the state at the moment it was taken")
 	}
-	w.checkAgainstModel(t)
+	mt.checkAgainstModel(t)
 }
 
+// Restore rejects a snapshot that is truncated or has a flipped bit.
 func TestDamagedSnapshotIsRefused(t *testing.T) {
-	w := newModelTest(testutil.Seed(t), 3, 1)
+	mt := newModelTest(testutil.Seed(t), 3, 1)
 	for range 100 {
-		w.applyRandomCommand(t)
+		mt.applyRandomCommand(t)
 	}
 
 	var buf bytes.Buffer
-	if err := w.replicas[0].Snapshot().Write(&buf); err != nil {
+	if err := mt.replicas[0].Snapshot().Write(&buf); err != nil {
 		t.Fatal(err)
 	}
 
 	intact := buf.Bytes()
 	for range 200 {
 		b := bytes.Clone(intact)
-		if w.r.IntN(2) == 0 {
-			b = b[:w.r.IntN(len(b))]
+		if mt.r.IntN(2) == 0 {
+			b = b[:mt.r.IntN(len(b))]
 		} else {
-			b[w.r.IntN(len(b))] ^= 1 << w.r.IntN(8)
+			b[mt.r.IntN(len(b))] ^= 1 << mt.r.IntN(8)
 		}
 		_, err := Restore(bytes.NewReader(b), 1<<40)
 		if !errors.Is(err, paging.ErrCorrupt) && !errors.Is(err, paging.ErrIncompatible) {
-			t.Fatalf("damaged snapshot: %v", err)
+			t.Fatalf("damaged snapshot: got %v, want ErrCorrupt or ErrIncompatible", err)
 		}
 	}
 }
 
+// FuzzRestore checks that any input that Restore accepts can be saved and restored again.
 func FuzzRestore(f *testing.F) {
-	w := newModelTest(7, 2, 1)
+	mt := newModelTest(7, 2, 1)
 	var buf bytes.Buffer
-	if err := w.replicas[0].Snapshot().Write(&buf); err != nil {
+	if err := mt.replicas[0].Snapshot().Write(&buf); err != nil {
 		f.Fatal(err)
 	}
 
@@ -335,43 +339,44 @@ func FuzzRestore(f *testing.F) {
 
 // A command with a known request ID is not applied again, even after a snapshot.
 func TestRequestAppliesOnce(t *testing.T) {
-	w := newModelTest(testutil.Seed(t), 1, 1)
-	c := w.joinCommand(0)
+	mt := newModelTest(testutil.Seed(t), 1, 1)
+	c := mt.joinCommand(0)
 	c.GetJoinNode().Incarnation = 2
 	c.RequestId = bytes.Repeat([]byte{9}, 16)
-	if r := w.apply(c); r != OK {
+	if r := mt.apply(c); r != OK {
 		t.Fatal(r)
 	}
 
 	c.GetJoinNode().Name = "changed by a retry"
-	if r := w.apply(c); r != OK {
+	if r := mt.apply(c); r != OK {
 		t.Fatal(r)
 	}
-	if got := w.replicas[0].Nodes()[0].Name; got != "n" {
+	if got := mt.replicas[0].Nodes()[0].Name; got != "n" {
 		t.Fatalf("a retry was applied: name %q", got)
 	}
 
-	w.replicas[0] = snapshotAndRestore(t, w.replicas[0])
-	w.apply(c)
-	if got := w.replicas[0].Nodes()[0].Name; got != "n" {
+	mt.replicas[0] = snapshotAndRestore(t, mt.replicas[0])
+	mt.apply(c)
+	if got := mt.replicas[0].Nodes()[0].Name; got != "n" {
 		t.Fatalf("a retry was applied after a snapshot: name %q", got)
 	}
 }
 
+// Lookups skip a node that is down. The leader can then drop its claims and delete its record.
 func TestDeadNodeIsSkippedThenForgotten(t *testing.T) {
-	w := newModelTest(testutil.Seed(t), 2, 1)
-	s := w.replicas[0]
+	mt := newModelTest(testutil.Seed(t), 2, 1)
+	s := mt.replicas[0]
 	k := placement.BlockKey{1}
-	for i, o := range w.owners {
-		w.apply(statetest.ClaimBatch(o.id, o.incarnation, 1, AppendChange(nil, k, paging.PartMask(uint64(i+1)))))
+	for i, node := range mt.owners {
+		mt.apply(statetest.ClaimBatch(node.id, node.incarnation, 1, AppendChange(nil, k, paging.PartMask(uint64(i+1)))))
 	}
 
-	o := w.owners[0]
+	node := mt.owners[0]
 	setState := func(state kvtierv1.NodeState) Result {
-		return w.apply(
+		return mt.apply(
 			&kvtierv1.DirectoryCommand{
 				Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{
-					Node: o.id[:], Incarnation: o.incarnation, State: state,
+					Node: node.id[:], Incarnation: node.incarnation, State: state,
 				}},
 			},
 		)
@@ -379,22 +384,22 @@ func TestDeadNodeIsSkippedThenForgotten(t *testing.T) {
 
 	// Lookups skip a node that is down.
 	setState(kvtierv1.NodeState_NODE_STATE_DOWN)
-	if got := s.Locate(k, nil); len(got) != 1 || got[0].Node != w.owners[1].id {
-		t.Fatalf("holders while node 0 is down: %v", got)
+	if got := s.Locate(k, nil); len(got) != 1 || got[0].Node != mt.owners[1].id {
+		t.Fatalf("holders while node 0 is down: got %v, want only node 1", got)
 	}
 
 	drop := func() Result {
-		return w.apply(
+		return mt.apply(
 			&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_DropClaims{DropClaims: &kvtierv1.DropClaims{
-				Node: o.id[:], Incarnation: o.incarnation, ToShard: Shards,
+				Node: node.id[:], Incarnation: node.incarnation, ToShard: Shards,
 			}}},
 		)
 	}
 
 	remove := func() Result {
-		return w.apply(
+		return mt.apply(
 			&kvtierv1.DirectoryCommand{
-				Command: &kvtierv1.DirectoryCommand_RemoveNode{RemoveNode: &kvtierv1.RemoveNode{Node: o.id[:]}},
+				Command: &kvtierv1.DirectoryCommand_RemoveNode{RemoveNode: &kvtierv1.RemoveNode{Node: node.id[:]}},
 			},
 		)
 	}
@@ -411,16 +416,16 @@ func TestDeadNodeIsSkippedThenForgotten(t *testing.T) {
 
 	setState(kvtierv1.NodeState_NODE_STATE_DOWN)
 	if r := drop(); r != OK || s.Claims() != 1 {
-		t.Fatalf("drop: %v, %d claims left", r, s.Claims())
+		t.Fatalf("drop: got %v with %d claims left, want OK with 1", r, s.Claims())
 	}
 	if r := remove(); r != OK || len(s.Nodes()) != 1 {
-		t.Fatalf("remove: %v, %d nodes left", r, len(s.Nodes()))
+		t.Fatalf("remove: got %v with %d nodes left, want OK with 1", r, len(s.Nodes()))
 	}
 }
 
 func TestUnknownCommandStopsTheReplica(t *testing.T) {
 	if _, err := New(1).Apply(&kvtierv1.DirectoryCommand{}); !errors.Is(err, paging.ErrIncompatible) {
-		t.Fatalf("empty command: %v", err)
+		t.Fatalf("empty command: got %v, want ErrIncompatible", err)
 	}
 }
 
@@ -447,10 +452,10 @@ func TestTenantCannotTakeAllNamespaces(t *testing.T) {
 	}
 	s = snapshotAndRestore(t, s)
 	if got := put("hostile", n); got != Full || s.AdmitsNamespace(namespace("hostile", n)) {
-		t.Fatalf("namespace %d of one tenant: %v", n, got)
+		t.Fatalf("namespace %d of one tenant: got %v, want Full and no admission", n, got)
 	}
 	if got := put("hostile", 0); got != OK {
-		t.Errorf("renewing at the limit: %v", got)
+		t.Errorf("renewing at the limit: got %v, want OK", got)
 	}
 
 	// A removal frees room for the tenant, and other tenants are unaffected.
@@ -459,6 +464,6 @@ func TestTenantCannotTakeAllNamespaces(t *testing.T) {
 		RemoveNamespace: &kvtierv1.RemoveNamespace{NamespaceId: id[:]},
 	}})
 	if again, other := put("hostile", n), put("other", 0); again != OK || other != OK {
-		t.Errorf("after a removal: %v; another tenant: %v", again, other)
+		t.Errorf("after a removal: %v; another tenant: %v; want OK for both", again, other)
 	}
 }

@@ -25,7 +25,8 @@ var rewrite = flag.Bool("rewrite", false, "regenerate this version's fixtures; a
 // change.
 const fixtures = "testdata/v1"
 
-// everyCommand is a history with each kind of command.
+// everyCommand returns a history of node, namespace, claim, plan and audit commands. The fixtures
+// were generated from it.
 func everyCommand() []*kvtierv1.DirectoryCommand {
 	a := &claimingNode{id: statetest.NodeID(1), incarnation: 3}
 	b := &claimingNode{id: statetest.NodeID(2), incarnation: 1}
@@ -63,6 +64,7 @@ func everyCommand() []*kvtierv1.DirectoryCommand {
 		return b
 	}
 
+	// Three nodes join. Two of them claim blocks, and the third is marked down and removed.
 	bucket := bucketOf(new(statetest.SpreadKey(70)))
 	commands := []*kvtierv1.DirectoryCommand{
 		joinA,
@@ -178,7 +180,7 @@ func TestRecordsOfVersion1(t *testing.T) {
 	s, results := applyLog(t, read(commands))
 	for i, r := range results {
 		if r != OK {
-			t.Errorf("command %d: %v", i, r)
+			t.Errorf("command %d: got %v, want OK", i, r)
 		}
 	}
 
@@ -213,10 +215,10 @@ func TestLaterVersionIsRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := Restore(&b, 1); !errors.Is(err, paging.ErrIncompatible) {
-		t.Errorf("%v, want %v", err, paging.ErrIncompatible)
+		t.Errorf("newer version: got %v, want %v", err, paging.ErrIncompatible)
 	}
 
-	// So is an unknown record type (field 99).
+	// A record of an unknown type (field 99) is rejected too.
 	var unknown bytes.Buffer
 	w := &recordWriter{w: &unknown, hash: sha256.New()}
 	header := &kvtierv1.DirectoryRecord{
@@ -249,11 +251,11 @@ func FuzzApply(f *testing.F) {
 
 	f.Add(log.Bytes(), int64(1<<40))
 	f.Add(log.Bytes(), int64(20))
-	w := newModelTest(3, 3, 1)
+	mt := newModelTest(3, 3, 1)
 	var history bytes.Buffer
 	for i := range 12 {
-		c, _ := w.randomBatch(i%3, 20)
-		w.owners[i%3].sequence++
+		c, _ := mt.randomBatch(i%3, 20)
+		mt.owners[i%3].sequence++
 		if _, err := protodelim.MarshalTo(&history, c); err != nil {
 			f.Fatal(err)
 		}
@@ -262,7 +264,7 @@ func FuzzApply(f *testing.F) {
 	f.Add(history.Bytes(), int64(1000))
 	f.Fuzz(func(t *testing.T, log []byte, budget int64) {
 		budget = min(max(budget, 0), 1<<40)
-		one, two := New(budget), New(budget)
+		replayed, restored := New(budget), New(budget)
 		in := bytes.NewReader(log)
 		for range 64 {
 			c := &kvtierv1.DirectoryCommand{}
@@ -270,22 +272,22 @@ func FuzzApply(f *testing.F) {
 				break
 			}
 
-			r1, err1 := one.Apply(proto.CloneOf(c))
-			r2, err2 := two.Apply(c)
+			r1, err1 := replayed.Apply(proto.CloneOf(c))
+			r2, err2 := restored.Apply(c)
 			if r1 != r2 || (err1 == nil) != (err2 == nil) {
 				t.Fatalf("one replica returned %v, %v, the other %v, %v", r1, err1, r2, err2)
 			}
 			if err1 != nil {
 				return // both stop
 			}
-			two = snapshotAndRestore(t, two)
+			restored = snapshotAndRestore(t, restored)
 		}
 
-		if one.Hash() != two.Hash() {
+		if replayed.Hash() != restored.Hash() {
 			t.Fatal("two replicas of one log differ")
 		}
-		checkCounts(t, one)
-		checkCounts(t, two)
+		checkCounts(t, replayed)
+		checkCounts(t, restored)
 	})
 }
 

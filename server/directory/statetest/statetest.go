@@ -29,7 +29,7 @@ func NodeID(i int) placement.NodeID { return placement.NodeID{0: byte(i), 15: 0x
 
 // RandomKey returns one of space distinct block keys.
 func RandomKey(r *rand.Rand, space int) (k placement.BlockKey) {
-	// A small space, spread like hashes are.
+	// Multiply by large odd constants, so that the few keys are spread out like real hashes.
 	x := uint64(r.IntN(space)+1) * 0x9e3779b97f4a7c15
 	binary.LittleEndian.PutUint64(k[:], x)
 	binary.LittleEndian.PutUint64(k[8:], x*0xbf58476d1ce4e5b9)
