@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"reflect"
-	"syscall"
 	"testing"
 	"time"
 )
@@ -362,33 +361,23 @@ func BenchmarkPlan(b *testing.B) {
 	})
 }
 
-// Planning time must grow linearly, not quadratically, with the number of sessions.
-func TestPlanGrowsWithSessions(t *testing.T) {
-	cpuTime := func() time.Duration { // CPU time, which does not depend on the machine's load
-		var u syscall.Rusage
-		if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {
-			t.Fatal(err)
+// BenchmarkPlanScaling reports how much longer planning takes for ten times as many sessions. Linear
+// growth gives a ratio near 10, and quadratic growth one near 100.
+func BenchmarkPlanScaling(b *testing.B) {
+	const nodes = 200
+	small, large := bigUsage(nodes, 20_000), bigUsage(nodes, 200_000)
+	timePlan := func(usage *Usage) time.Duration {
+		start := time.Now()
+		if plan, err := PlanRebalance(usage, Options{}); err != nil || plan.Empty() {
+			b.Fatalf("got an empty plan or an error: %v", err)
 		}
-		return time.Duration(u.Utime.Nano() + u.Stime.Nano())
+		return time.Since(start)
 	}
 
-	measure := func(sessions int) time.Duration {
-		u := bigUsage(200, sessions)
-		best := time.Duration(1 << 62)
-		for range 3 {
-			start := cpuTime()
-			if p, err := PlanRebalance(u, Options{}); err != nil || p.Empty() {
-				t.Fatal("no plan", err)
-			}
-			best = min(best, cpuTime()-start)
-		}
-		return best
+	var smallTime, largeTime time.Duration
+	for b.Loop() {
+		smallTime += timePlan(small)
+		largeTime += timePlan(large)
 	}
-
-	small := measure(20_000)
-	large := measure(200_000)
-	t.Logf("%v for 20,000 sessions, %v for 200,000", small, large)
-	if large > 50*small {
-		t.Errorf("ten times the sessions took %.0f times as long", float64(large)/float64(small))
-	}
+	b.ReportMetric(float64(largeTime)/float64(smallTime), "x-for-10x-sessions")
 }

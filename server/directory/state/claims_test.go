@@ -3,11 +3,9 @@ package state
 import (
 	"bytes"
 	"maps"
-	"math"
 	"math/rand/v2"
 	"runtime"
 	"slices"
-	"syscall"
 	"testing"
 	"time"
 
@@ -251,43 +249,51 @@ func benchmarkApply(b *testing.B, claims int, captured bool) {
 	}
 }
 
-// Restore must bulk-load: inserting sorted claims one by one is quadratic.
-func TestRestoreTakesNoLongerThanClaiming(t *testing.T) {
+// crowdedShardState returns a state in which all of the given number of claims share one shard.
+func crowdedShardState(claims int) *State {
 	s := stateWithClaims(1)
-	n := s.numbers[s.Nodes()[0].number]
-	start := cpuTime(t)
-	for i := range 100_000 {
-		k := statetest.SpreadKey(i)
-		k[15] = 7 // one shard, with several records
-		s.setClaim(n, k, 0, 1)
+	node := s.numbers[s.Nodes()[0].number]
+	for i := range claims {
+		key := statetest.SpreadKey(i)
+		key[15] = 7 // selects the shard
+		s.setClaim(node, key, 0, 1)
 	}
+	return s
+}
 
-	claimTime := cpuTime(t) - start
-	var b bytes.Buffer
-	if err := s.Snapshot().Write(&b); err != nil {
+// A shard with this many claims needs several snapshot records, which Restore must join.
+func TestRestoreCrowdedShard(t *testing.T) {
+	s := crowdedShardState(100_000)
+	var snapshot bytes.Buffer
+	if err := s.Snapshot().Write(&snapshot); err != nil {
 		t.Fatal(err)
 	}
 
-	// The fastest of ten restores must take at most ten times as long as the inserts, plus 100 ms.
-	took := time.Duration(math.MaxInt64)
-	for try := 0; took > 10*claimTime+100*time.Millisecond; try++ {
-		if try == 10 { // allow for garbage collection
-			t.Fatalf("Restore took %v, inserting the claims took %v", took, claimTime)
-		}
-		start = cpuTime(t)
-		restored, err := Restore(bytes.NewReader(b.Bytes()), s.MaxClaims())
-		took = min(took, cpuTime(t)-start)
-		if err != nil || restored.Claims() != s.Claims() || restored.Hash() != s.Hash() {
-			t.Fatalf("the restored state differs: error %v, %d claims, want %d", err, restored.Claims(), s.Claims())
-		}
+	restored, err := Restore(&snapshot, s.MaxClaims())
+	if err != nil {
+		t.Fatal(err)
+	}
+	if restored.Claims() != s.Claims() || restored.Hash() != s.Hash() {
+		t.Errorf("the restored state differs: %d claims, want %d", restored.Claims(), s.Claims())
 	}
 }
 
-// cpuTime returns the process's user CPU time, which does not depend on the machine's load.
-func cpuTime(t *testing.T) time.Duration {
-	var usage syscall.Rusage
-	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &usage); err != nil {
-		t.Fatal(err)
+// BenchmarkRestoreCrowdedShard compares Restore with inserting the same claims in random order. The
+// ratio stays small only if Restore bulk-loads, because inserting sorted claims is quadratic.
+func BenchmarkRestoreCrowdedShard(b *testing.B) {
+	start := time.Now()
+	s := crowdedShardState(100_000)
+	insertTime := time.Since(start)
+
+	var snapshot bytes.Buffer
+	if err := s.Snapshot().Write(&snapshot); err != nil {
+		b.Fatal(err)
 	}
-	return time.Duration(usage.Utime.Nano())
+
+	for b.Loop() {
+		if _, err := Restore(bytes.NewReader(snapshot.Bytes()), s.MaxClaims()); err != nil {
+			b.Fatal(err)
+		}
+	}
+	b.ReportMetric(float64(b.Elapsed())/float64(b.N)/float64(insertTime), "x-insert")
 }

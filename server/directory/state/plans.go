@@ -437,7 +437,7 @@ func (s *State) undrainNode(c *kvtierv1.UndrainNode) Result {
 	}
 
 	// This text is replicated state; changing it needs a new snapshot version.
-	s.cancelDrain(id, c.GetRequester(), "the node is to take part again")
+	s.cancelDrain(id, c.GetRequester(), "the node was undrained")
 	if n.Cordon == kvtierv1.Cordon_CORDON_UNSPECIFIED {
 		return OK
 	}
