@@ -78,9 +78,9 @@ func (r *readiness) check(ctx context.Context, node *cluster.Node, service *sess
 	}
 
 	if r.scanned {
-		r.singleCopies = service.StillSingleCopies(r.singleCopies)
+		r.singleCopies = service.FilterSingleCopySessions(r.singleCopies)
 	} else {
-		r.singleCopies, r.scanned = service.SingleCopies(), true
+		r.singleCopies, r.scanned = service.SingleCopySessions(), true
 	}
 	if len(r.singleCopies) > 0 {
 		return fmt.Sprintf("the block hashes of %s have only one copy", units.Count(len(r.singleCopies), "session"))

@@ -103,7 +103,7 @@ func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (
 		out.Problems = append(out.Problems, change)
 	}
 	addNodeHealth(out, nodes)
-	if n := len(s.Sessions.SingleCopies()); n > 0 {
+	if n := len(s.Sessions.SingleCopySessions()); n > 0 {
 		out.Problems = append(out.Problems,
 			fmt.Sprintf("the block hashes of %s have only one copy", units.Count(n, "session")))
 	}

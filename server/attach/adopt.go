@@ -9,6 +9,10 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// An engine with several ranks (worker processes) fetches a prompt once. Its scheduler calls Fetch
+// for the whole group and passes the returned adopt token to the ranks. Each rank then adopts the
+// fetch: it exchanges the token for a lease on the parts that it reads.
+
 // minTokenTTL is the minimum lifetime of an adopt token. A token alone grants no access to pages,
 // so expiring it never takes memory from a reader.
 const minTokenTTL = 10 * time.Minute
@@ -26,7 +30,8 @@ func (s *sharedPins) ref() *sharedPins {
 	return s
 }
 
-// Release drops one reference and unpins the pages with the last one.
+// Release drops one reference, and unpins the pages if it was the last. It reports whether all
+// slots stayed valid while they were pinned.
 func (s *sharedPins) Release() (intact bool) {
 	intact = s.Intact()
 	if s.refs.Add(-1) == 0 {
@@ -45,13 +50,13 @@ type groupFetch struct {
 	namespace paging.NamespaceID
 	layout    *paging.Layout
 	first     int // position of the first block
-	usable    int
+	usable    int // number of leading blocks that were fetched
 	deadline  time.Time
 	pages     int                       // charged against the group's page limit
 	pending   map[uint32]paging.PartSet // parts each rank has yet to adopt; guarded by group.mu
 }
 
-// anyRank is the only reader in a group whose members declared no ranks.
+// anyRank is the only key of groupFetch.pending in a group whose members declared no ranks.
 const anyRank = ^uint32(0)
 
 // partsByRankLocked returns the subset of parts that each rank reads. A replicated part must be
@@ -70,15 +75,15 @@ func (g *group) partsByRankLocked(l *paging.Layout, parts paging.PartSet) map[ui
 }
 
 // markAdopted records that ranks have adopted parts. An empty list means all ranks.
-func (d *groupFetch) markAdopted(parts paging.PartSet, ranks []uint32) {
+func (f *groupFetch) markAdopted(parts paging.PartSet, ranks []uint32) {
 	clearParts := func(rank uint32) {
-		d.pending[rank] = d.pending[rank].Minus(parts)
-		if d.pending[rank].IsEmpty() {
-			delete(d.pending, rank)
+		f.pending[rank] = f.pending[rank].Minus(parts)
+		if f.pending[rank].IsEmpty() {
+			delete(f.pending, rank)
 		}
 	}
 
-	if _, unranked := d.pending[anyRank]; unranked {
+	if _, unranked := f.pending[anyRank]; unranked {
 		clearParts(anyRank)
 		return
 	}
@@ -89,7 +94,7 @@ func (d *groupFetch) markAdopted(parts paging.PartSet, ranks []uint32) {
 		return
 	}
 
-	for rank := range d.pending {
+	for rank := range f.pending {
 		clearParts(rank)
 	}
 }
@@ -141,15 +146,17 @@ var errUnknownToken = fmt.Errorf("adopt token was fully adopted, released or has
 func (g *group) markAdopted(token ID, parts paging.PartSet, ranks []uint32) {
 	g.mu.Lock()
 	fetch, ok := g.fetches[token]
+	fullyAdopted := false
 	if ok {
 		fetch.markAdopted(parts, ranks)
-		if ok = len(fetch.pending) == 0; ok {
+		fullyAdopted = len(fetch.pending) == 0
+		if fullyAdopted {
 			g.removeTokenLocked(token, fetch)
 		}
 	}
 	g.mu.Unlock()
 
-	if ok {
+	if fullyAdopted {
 		fetch.pins.Release()
 	}
 }

@@ -40,6 +40,10 @@ const MaxKeptNamespaces = 1024
 // Attachment is the server-side state of one engine process. It coordinates the lifetimes of the
 // tables below, each of which owns one kind of resource. Its methods are safe for concurrent use,
 // and borrow the slices in a request only until they return.
+//
+// An engine has two connections to the node: the gRPC Attach stream, and the fd socket, a Unix
+// socket that passes memory descriptors. Memory that the engine can read is freed only after both
+// have ended; see attachState.
 type Attachment struct {
 	mgr        *Manager
 	id         ID
@@ -87,6 +91,7 @@ type Attachment struct {
 	namespaces   []paging.NamespaceID // protected from expiry while attached
 }
 
+// namespaceEntry caches the layout of a namespace that the tenant is allowed to use.
 type namespaceEntry struct {
 	id     paging.NamespaceID
 	layout *paging.Layout
@@ -97,7 +102,7 @@ func (a *Attachment) Events() <-chan struct{} { return a.outbox.signal }
 
 // TakeEvents removes and returns the notifications waiting to be sent to the engine.
 func (a *Attachment) TakeEvents() []*kvtierv1.AttachResponse {
-	return a.outbox.drain(a.prefetches.takeProgress())
+	return a.outbox.takeMessages(a.prefetches.takeProgress())
 }
 
 // WatchSession adds the events of one of the tenant's sessions to the attachment's notifications.
@@ -118,6 +123,7 @@ func (a *Attachment) Err() error {
 // activeLocked reports whether the attachment may acquire new resources.
 func (a *Attachment) activeLocked() bool { return a.state == attached && a.err == nil }
 
+// hasFDConnLocked reports whether the engine is connected to the fd socket.
 func (a *Attachment) hasFDConnLocked() bool { return a.wakeSender != nil }
 
 // endStream asks the stream handler to return with the given error. Only the first call counts.
@@ -147,7 +153,7 @@ func (a *Attachment) Detach() {
 	a.namespaces = nil
 	for _, rsv := range reservations {
 		rsv.dropRegionRef()
-		a.recordQuota().release(rsv.pages)
+		a.bookkeepingQuota().release(rsv.pages)
 	}
 	a.mu.Unlock()
 
@@ -227,19 +233,20 @@ func (a *Attachment) discard() {
 	a.maybeFree()
 }
 
-// sweep requests the return of overdue leases and expires reservations and prefetches.
+// sweep asks the engine to return the leases that are past their deadline, and expires reservations
+// and prefetches.
 func (a *Attachment) sweep(now time.Time) {
 	a.mu.Lock()
 	overdue := a.leases.sweep(now)
 	if len(overdue) > 0 && a.state == attached {
-		a.outbox.addRevocations(overdue, a.leases.allOverdue)
+		a.outbox.addRevocations(overdue, a.leases.overdueIDs)
 	}
 
 	var expired []*reservation
-	for _, t := range a.reservations {
-		if !t.expired && !now.Before(t.deadline) {
-			t.expired = true
-			expired = append(expired, t)
+	for _, rsv := range a.reservations {
+		if !rsv.expired && !now.Before(rsv.deadline) {
+			rsv.expired = true
+			expired = append(expired, rsv)
 		}
 	}
 	a.mu.Unlock()
@@ -247,8 +254,8 @@ func (a *Attachment) sweep(now time.Time) {
 	a.prefetches.sweep(now)
 
 	// Only the space in the tier is returned. The engine may still be writing to its staging slots.
-	for _, t := range expired {
-		t.space.Abort()
+	for _, rsv := range expired {
+		rsv.space.Abort()
 		a.mgr.counters.reservationsExpired.Add(1)
 	}
 }

@@ -15,28 +15,29 @@ import (
 // countingContext counts its live child contexts.
 type countingContext struct {
 	context.Context
-	waiting int
+	children int
 }
 
 func (c *countingContext) Done() <-chan struct{} { return make(chan struct{}) }
 
 // AfterFunc is how package context registers a child with a custom parent.
 func (c *countingContext) AfterFunc(func()) (stop func() bool) {
-	c.waiting++
-	return func() bool { c.waiting--; return true }
+	c.children++
+	return func() bool { c.children--; return true }
 }
 
+// An Attach that fails, here on a wrong group secret, leaves no child of the manager's context.
 func TestRefusedAttachLeaksNoContext(t *testing.T) {
 	ctx := &countingContext{Context: context.Background()}
-	n := &Manager{ctx: ctx, serving: ctx}
-	if _, err := n.groups.join(groupKey{"t", "g"}, []byte("right"), nil); err != nil {
+	mgr := &Manager{ctx: ctx, serving: ctx}
+	if _, err := mgr.groups.join(groupKey{"t", "g"}, []byte("right"), nil); err != nil {
 		t.Fatal(err)
 	}
 
-	_, _, err := n.Attach(t.Context(), auth.Caller{Tenant: "t"},
+	_, _, err := mgr.Attach(t.Context(), auth.Caller{Tenant: "t"},
 		&kvtierv1.Hello{GroupId: "g", GroupSecret: []byte("wrong")})
-	if !errors.Is(err, paging.ErrDenied) || ctx.waiting != 0 {
-		t.Errorf("Attach = %v with %d leaked contexts, want ErrDenied and 0", err, ctx.waiting)
+	if !errors.Is(err, paging.ErrDenied) || ctx.children != 0 {
+		t.Errorf("Attach = %v with %d leaked contexts, want ErrDenied and 0", err, ctx.children)
 	}
 }
 
@@ -48,8 +49,8 @@ type observedRAM struct {
 
 func (w *observedRAM) ReleaseStaging(int64) { w.onRelease() }
 
-// When the last commit frees staging, it must exclude descriptor sends: the number can be reused
-// immediately.
+// When the last commit frees the staging memory, it must hold sendFDMu. Otherwise the closed
+// descriptor's number could be reused for other memory while it is being sent to the engine.
 func TestStagingCloseExcludesDescriptorSends(t *testing.T) {
 	mem, err := shm.CreateStaging("kvtier-test", paging.UnitBytes)
 	if err != nil {
@@ -70,6 +71,7 @@ func TestStagingCloseExcludesDescriptorSends(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// A running commit keeps the memory alive, and frees it when it ends.
 	a.staging.commits = 1
 	if unused := a.staging.takeExtents(); unused != nil {
 		t.Fatal("staging was taken during a commit")
@@ -95,7 +97,7 @@ func TestFreedStagingIsEmpty(t *testing.T) {
 	defer func() { _ = syscall.Close(dupFD) }()
 
 	mem.Bytes()[0] = 1
-	blocks := func() int64 {
+	allocatedBlocks := func() int64 {
 		var s syscall.Stat_t
 		if err := syscall.Fstat(dupFD, &s); err != nil {
 			t.Fatal(err)
@@ -103,13 +105,13 @@ func TestFreedStagingIsEmpty(t *testing.T) {
 		return s.Blocks
 	}
 
-	if blocks() == 0 {
+	if allocatedBlocks() == 0 {
 		t.Fatal("no blocks are allocated after a write to staging")
 	}
 
-	n := &memoryPool{stagingLimiter: auth.NewAccounts(nil, 0).NewLimiter(0), ram: &observedRAM{onRelease: func() {}}}
-	n.freeStaging([]stagingExtent{{id: 1, mem: mem}})
-	if got := blocks(); got != 0 {
+	pool := &memoryPool{stagingLimiter: auth.NewAccounts(nil, 0).NewLimiter(0), ram: &observedRAM{onRelease: func() {}}}
+	pool.freeStaging([]stagingExtent{{id: 1, mem: mem}})
+	if got := allocatedBlocks(); got != 0 {
 		t.Errorf("%d blocks are still allocated", got)
 	}
 }

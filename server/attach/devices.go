@@ -11,18 +11,19 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// Device is one of the node's GPUs. It does not change once the node serves.
+// Device is one of the node's GPUs. It is immutable after startup.
 type Device struct {
 	config.Device
 	UUID     [16]byte
 	NUMANode int // the nearest one, or tier.AnyNUMANode
 
 	HBM     HBM    // nil without an HBM tier, or if the device could not be opened
-	Index   int    // of HBM in tier.Config.Devices
+	Index   int    // position of HBM in tier.Config.Devices
 	Failure string // why the device could not be opened
 }
 
-// Usage returns the usage of the device's HBM tier. A device that could not be opened is bypassed.
+// Usage returns the usage of the device's HBM tier. A device that could not be opened reports the
+// state tier.Bypass.
 func (d *Device) Usage() tier.Usage {
 	if d.HBM == nil {
 		return tier.Usage{State: tier.Bypass, Reason: d.Failure}
@@ -87,8 +88,9 @@ func (ds Devices) ofRank(rank uint32) *Device {
 	return ds[int(rank)%len(ds)]
 }
 
-// chooseDevice sets the device that the engine runs on. A process that names no device or rank and
-// maps no pool, such as a scheduler, has none.
+// chooseDevice sets the device that the engine runs on. wantsPool means that the engine wants to
+// map the device pool, the memory of the HBM tier. A process that names no device or rank and does
+// not want the pool, such as a scheduler, gets no device.
 func (a *Attachment) chooseDevice(name string, wantsPool bool) (err error) {
 	devices := a.mgr.devices
 	switch {
@@ -131,8 +133,8 @@ func (a *Attachment) noHBMError() error {
 	return fmt.Errorf("cannot use HBM: attach with device_pool: %w", paging.ErrInvalid)
 }
 
-// placement returns where the pages that the engine requests belong: on its own device, or on those
-// of the ranks that read them if it has none.
+// placement returns the devices and NUMA nodes on which to put the pages that the engine requests.
+// That is the engine's own device or, if it has none, the devices of the ranks that read the pages.
 func (a *Attachment) placement(ns paging.NamespaceID, layout *paging.Layout, parts paging.PartSet) tier.Placement {
 	if a.gpu == nil {
 		return a.mgr.placeByRank(ns, layout, parts, a.group)
@@ -145,7 +147,8 @@ func (a *Attachment) placement(ns paging.NamespaceID, layout *paging.Layout, par
 	return p
 }
 
-// preferredNUMANodes returns the NUMANodes of the engine's placement, cheaply on most nodes.
+// preferredNUMANodes returns the NUMA node for each part, as placement does. It skips computing the
+// placement if the engine has its own device or no device has a known NUMA node.
 func (a *Attachment) preferredNUMANodes(ns paging.NamespaceID, layout *paging.Layout) []int {
 	known := func(d *Device) bool { return d.NUMANode != tier.AnyNUMANode }
 	if a.gpu != nil || !slices.ContainsFunc(a.mgr.devices, known) {
@@ -160,8 +163,9 @@ func (m *Manager) Placement(ns *paging.Namespace, parts paging.PartSet) tier.Pla
 	return m.placeByRank(ns.ID(), &ns.Layout, parts, nil)
 }
 
-// placeByRank assigns each part to the devices of the ranks that read it. A rank's device is that of
-// its oldest attachment, in group g unless that is nil, and otherwise follows from its number.
+// placeByRank assigns each part to the devices of the ranks that read it. A rank's device is the
+// device of its oldest attachment that uses the namespace. If g is not nil, only attachments in
+// that group count. A rank without such an attachment is mapped to a device by its number.
 func (m *Manager) placeByRank(
 	ns paging.NamespaceID,
 	layout *paging.Layout,
@@ -215,6 +219,7 @@ func (m *Manager) placeByRank(
 	return p
 }
 
+// usesNamespace reports whether the engine has registered a namespace.
 func (a *Attachment) usesNamespace(id paging.NamespaceID) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()

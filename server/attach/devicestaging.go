@@ -9,7 +9,9 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// deviceStaging is engine-writable memory on the HBM tier's device. It is guarded by Attachment.mu.
+// deviceStaging is engine-writable GPU memory in which an engine prepares pages before committing
+// them to the HBM tier. It is the device counterpart of hostStaging, and is guarded by
+// Attachment.mu.
 type deviceStaging struct {
 	mem   tier.SharedMemory // nil if the engine requested none
 	id    paging.ExtentID
@@ -84,6 +86,7 @@ func (d *deviceStaging) takeMemory() (all []tier.SharedMemory) {
 	return all
 }
 
+// freeDevice closes device staging or region memory, and logs any error.
 func (p *memoryPool) freeDevice(all []tier.SharedMemory) {
 	for _, m := range all {
 		if err := m.Close(); err != nil {

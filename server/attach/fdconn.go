@@ -11,6 +11,9 @@ import (
 	"github.com/kvtier/kvtier/tier/arena"
 )
 
+// This file tracks an attachment's connection to the fd socket: the Unix socket over which the node
+// sends memory descriptors to the engine, and whose closing shows that the engine has exited.
+
 // newMappers returns a Mapper for each arena that the engine is allowed to map.
 func (a *Attachment) newMappers() []arena.Mapper {
 	mappers := []arena.Mapper{a.mgr.memory.ram.NewMapper(a.caller.Tenant)}
@@ -21,7 +24,7 @@ func (a *Attachment) newMappers() []arena.Mapper {
 }
 
 // connectFD registers the attachment's only fd socket connection. The returned channel is signaled
-// whenever there may be extents to send or recall.
+// whenever there may be extents to send, or extents that the engine should unmap.
 func (a *Attachment) connectFD() (<-chan struct{}, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -65,6 +68,8 @@ const deviceIdlePollInterval = 10 * time.Millisecond
 func (a *Attachment) awaitDeviceIdle(conn *shm.FDConn) error {
 	a.endStream(errFDConnClosed)
 	for {
+		// Wait for the process to exit. If only fences are outstanding, wake up periodically to
+		// check them again.
 		ctx := a.ctx
 		cancel := context.CancelFunc(func() {})
 		if a.hbm == nil || conn.Finished() {
@@ -85,6 +90,7 @@ func (a *Attachment) awaitDeviceIdle(conn *shm.FDConn) error {
 	}
 }
 
+// fencedLeases returns the number of released leases that still wait for their fence.
 func (a *Attachment) fencedLeases() int {
 	a.mu.Lock()
 	defer a.mu.Unlock()

@@ -71,7 +71,7 @@ func (s *fdServer) serve(l *shm.Listener, workers *sync.WaitGroup) {
 func (s *fdServer) serveConn(conn *shm.FDConn, handshakeDone func()) {
 	defer s.closeConn(conn)
 
-	a, deliver, err := s.handshake(conn)
+	a, wakeSender, err := s.handshake(conn)
 	handshakeDone()
 	if err != nil {
 		s.refused.Add(1)
@@ -80,6 +80,7 @@ func (s *fdServer) serveConn(conn *shm.FDConn, handshakeDone func()) {
 	}
 	defer s.conns.Release(a.caller.Tenant, 1)
 
+	// GPU work can outlive the socket, so also watch for the exit of the process.
 	if a.hbm != nil || a.fences.id != 0 {
 		if err := conn.WatchProcess(); err != nil {
 			s.log.Warn("cannot watch the engine process; its device is assumed idle once its fd socket closes",
@@ -94,11 +95,12 @@ func (s *fdServer) serveConn(conn *shm.FDConn, handshakeDone func()) {
 		}
 	}
 
+	// Send descriptors in the background, while this goroutine reads from the socket.
 	ctx, cancel := context.WithCancel(a.ctx)
-	sent := make(chan struct{})
+	senderDone := make(chan struct{})
 	go func() {
-		defer close(sent)
-		s.sendExtentsLoop(ctx, a, conn, mappers, deliver)
+		defer close(senderDone)
+		s.sendExtentsLoop(ctx, a, conn, mappers, wakeSender)
 	}()
 
 	for {
@@ -112,7 +114,7 @@ func (s *fdServer) serveConn(conn *shm.FDConn, handshakeDone func()) {
 		}
 
 		cancel()
-		<-sent
+		<-senderDone
 		if err == nil {
 			err = a.awaitDeviceIdle(conn)
 		}
@@ -135,23 +137,14 @@ func (s *fdServer) logRefusal(process shm.Peer, err error) {
 	suppressed, allowed := s.logLimiter.Allow("", time.Now())
 	s.logMu.Unlock()
 	if allowed {
-		s.log.Warn(
-			"refused fd socket connection",
-			"pid",
-			process.PID,
-			"uid",
-			process.UID,
-			"error",
-			err,
-			"suppressed",
-			suppressed,
-		)
+		s.log.Warn("refused fd socket connection",
+			"pid", process.PID, "uid", process.UID, "error", err, "suppressed", suppressed)
 	}
 }
 
 // closeConn closes conn and logs any error.
-func (s *fdServer) closeConn(t *shm.FDConn) {
-	if err := t.Close(); err != nil {
+func (s *fdServer) closeConn(conn *shm.FDConn) {
+	if err := conn.Close(); err != nil {
 		s.log.Error("failed to close fd socket connection", "error", err)
 	}
 }
@@ -171,27 +164,27 @@ func (s *fdServer) handshake(conn *shm.FDConn) (*Attachment, <-chan struct{}, er
 		return nil, nil, fmt.Errorf("too many fd socket connections: %w", err)
 	}
 
-	deliver, err := a.connectFD()
+	wakeSender, err := a.connectFD()
 	if err != nil {
 		s.conns.Release(a.caller.Tenant, 1)
 	}
-	return a, deliver, err
+	return a, wakeSender, err
 }
 
-// sendExtentsLoop updates the engine's extents each time deliver is signaled.
+// sendExtentsLoop updates the engine's extents each time wakeSender is signaled.
 func (s *fdServer) sendExtentsLoop(
 	ctx context.Context,
 	a *Attachment,
 	conn *shm.FDConn,
 	mappers []arena.Mapper,
-	deliver <-chan struct{},
+	wakeSender <-chan struct{},
 ) {
 	sentPrivate := map[paging.ExtentID]bool{}
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-deliver:
+		case <-wakeSender:
 		}
 
 		// The stream may have ended because the engine's credentials were revoked.
@@ -207,8 +200,9 @@ func (s *fdServer) sendExtentsLoop(
 	}
 }
 
-// sendUpdates asks the engine to unmap recalled extents. It also sends new descriptors, and then
-// announces those on the Attach stream.
+// sendUpdates asks the engine to unmap the extents that an arena wants back. It also sends new
+// descriptors, and then announces those on the Attach stream. sentPrivate records which of the
+// engine's own extents (staging and fences) were already sent.
 func (s *fdServer) sendUpdates(
 	ctx context.Context,
 	a *Attachment,
@@ -264,6 +258,7 @@ const (
 	deviceStagingArena = 4
 )
 
+// arenaOf returns the wire ID of the arena that holds extents of the given kind.
 func arenaOf(k shm.Kind) uint32 {
 	switch k {
 	case shm.KindStaging:

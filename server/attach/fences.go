@@ -29,9 +29,9 @@ const fencePollInterval = 2 * time.Millisecond
 type fenceTable struct {
 	mem     *shm.Memory // nil if not requested, or already freed
 	id      paging.ExtentID
-	polling bool
-	users   int // references to the mapping
-	calls   int // users that may also access the engine's memory
+	polling bool // a pollFences goroutine is running
+	users   int  // references to the mapping
+	calls   int  // users that may also access the engine's memory
 }
 
 // open allocates the slots.
@@ -43,6 +43,7 @@ func (f *fenceTable) open(id paging.ExtentID) (err error) {
 	return nil
 }
 
+// extents returns the descriptor to send to the engine, if it requested fences.
 func (f *fenceTable) extents() []shm.Extent {
 	if f.mem == nil {
 		return nil
@@ -98,6 +99,7 @@ func (a *Attachment) beginCall() error {
 	return nil
 }
 
+// endCall undoes beginCall and acquireFences.
 func (a *Attachment) endCall() {
 	a.mu.Lock()
 	a.fences.calls--
@@ -125,6 +127,7 @@ func (f *fenceTable) takeIfUnused(s attachState) *shm.Memory {
 	return mem
 }
 
+// freeFences unmaps fence slots. mem may be nil.
 func (p *memoryPool) freeFences(mem *shm.Memory) {
 	if mem == nil {
 		return
@@ -134,13 +137,13 @@ func (p *memoryPool) freeFences(mem *shm.Memory) {
 	}
 }
 
-// notReached returns a function that reports whether the fence is still unreached, or nil for a nil
-// fence.
-func (f *fencedCall) notReached(unless *Fence) func() bool {
-	if unless == nil {
+// notReached returns a function that reports whether the engine has not yet signaled abort. It
+// returns nil if abort is nil.
+func (f *fencedCall) notReached(abort *Fence) func() bool {
+	if abort == nil {
 		return nil
 	}
-	return func() bool { return f.slots.Load(int(unless.Slot)) < unless.Value }
+	return func() bool { return f.slots.Load(int(abort.Slot)) < abort.Value }
 }
 
 // fencedCall is a call that waits for one fence and signals another. Either may be nil.
@@ -151,9 +154,10 @@ type fencedCall struct {
 	abandoned    bool // shutdown interrupted a device write to the engine's memory
 }
 
-// beginFencedCall validates the fences and starts a call. On success the caller must call end.
-func (a *Attachment) beginFencedCall(wait, signal, unless *Fence) (fencedCall, error) {
-	slots, err := a.acquireFences(wait, signal, unless)
+// beginFencedCall validates the fences and starts a call. abort is the fence that the caller will
+// pass to notReached. Any fence may be nil. On success the caller must call end.
+func (a *Attachment) beginFencedCall(wait, signal, abort *Fence) (fencedCall, error) {
+	slots, err := a.acquireFences(wait, signal, abort)
 	if err != nil {
 		return fencedCall{}, err
 	}
@@ -237,8 +241,8 @@ func (a *Attachment) pollFences() {
 		waiting := a.fences.polling
 		a.mu.Unlock()
 
-		for _, h := range ended {
-			if !h.Release() {
+		for _, pins := range ended {
+			if !pins.Release() {
 				a.mgr.counters.leasesLost.Add(1)
 			}
 		}

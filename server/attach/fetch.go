@@ -72,7 +72,7 @@ func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layou
 		return req, nil, a.noHBMError()
 	}
 	req.Device = a.deviceIndex()
-	req.Uncounted = r.Uncounted || (a.followsRankZero() && !r.ForGroup)
+	req.Uncounted = r.Uncounted || (a.duplicatesRankZero() && !r.ForGroup)
 
 	if layout, err = a.resolveLayout(r.Namespace); err != nil {
 		return req, nil, err
@@ -95,9 +95,11 @@ func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layou
 	return req, layout, err
 }
 
-// followsRankZero reports whether the attachment has ranks, none of which is rank 0. Their reads
-// repeat those of rank 0, so they are left out of the hit rate.
-func (a *Attachment) followsRankZero() bool { return len(a.ranks) > 0 && !slices.Contains(a.ranks, 0) }
+// duplicatesRankZero reports whether the attachment has ranks, none of which is rank 0. Such ranks
+// read the same blocks as rank 0, so their reads are left out of the hit rate.
+func (a *Attachment) duplicatesRankZero() bool {
+	return len(a.ranks) > 0 && !slices.Contains(a.ranks, 0)
+}
 
 // prefixLeaseEnd returns the chain position after the last block of r.PrefixLease.
 func (a *Attachment) prefixLeaseEnd(r *FetchRequest) (int, error) {
@@ -184,7 +186,7 @@ func (a *Attachment) grantLease(
 		table:     table,
 		namespace: r.Namespace,
 		endBlock:  resolved.First + pages.Usable,
-		pages:     recordPages + len(pages.Slots),
+		pages:     entryCostPages + len(pages.Slots),
 		bytes:     bytes,
 	}, ttl)
 	if err != nil && resp.AdoptToken != nil {
@@ -210,7 +212,8 @@ func (a *Attachment) addLease(l *lease, ttl time.Duration) (uint64, error) {
 	return id, nil
 }
 
-// Adopt leases parts of a group fetch. Zero parts means those of the attachment's ranks.
+// Adopt exchanges an adopt token for a lease on parts of the scheduler's fetch; see groupFetch.
+// Empty parts selects the parts of the attachment's ranks.
 func (a *Attachment) Adopt(token ID, parts paging.PartSet) (*kvtierv1.AdoptResponse, error) {
 	if a.group == nil {
 		return nil, fmt.Errorf("adopt requires an attachment with a group: %w", paging.ErrInvalid)
@@ -225,7 +228,7 @@ func (a *Attachment) Adopt(token ID, parts paging.PartSet) (*kvtierv1.AdoptRespo
 		return nil, err
 	}
 
-	// Extent ids are per device, so these slots would name other pages in another pool.
+	// Extent ids are per device, so these slots would refer to other pages on another device.
 	if pins.pool != nil && pins.pool != a.hbm {
 		pins.Release()
 		return nil, fmt.Errorf("the group fetch is in the HBM of a device that this rank does not map; "+
@@ -245,7 +248,7 @@ func (a *Attachment) Adopt(token ID, parts paging.PartSet) (*kvtierv1.AdoptRespo
 		table:     table,
 		namespace: fetch.namespace,
 		endBlock:  fetch.first + fetch.usable,
-		pages:     recordPages + table.rows()*parts.Len(),
+		pages:     entryCostPages + table.rows()*parts.Len(),
 		bytes:     table.pageBytes(),
 	}, a.mgr.cfg.LeaseTTL)
 	if err != nil {

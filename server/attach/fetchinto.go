@@ -14,7 +14,8 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// FetchIntoRequest asks for pages to be copied into a region. Zero Parts means the region's parts.
+// FetchIntoRequest asks for pages to be copied into a region, which is engine memory that was
+// registered with the node. Empty Parts selects all parts of the region.
 type FetchIntoRequest struct {
 	tier.FetchRequest
 	Region  uint32
@@ -63,8 +64,8 @@ func (a *Attachment) FetchInto(ctx context.Context, r *FetchIntoRequest) (*kvtie
 		return nil, err
 	}
 
-	// Chunks overlap, so only the final result counts.
-	r.Parts, r.Uncounted = transfer.parts, a.followsRankZero()
+	// Several chunks may request the same block, so count hits and misses once, from the final result.
+	r.Parts, r.Uncounted = transfer.parts, a.duplicatesRankZero()
 	a.mgr.hier.CountDelivery(&r.FetchRequest, transfer.tiers[:transfer.done], transfer.misses)
 
 	return &kvtierv1.FetchIntoResponse{
@@ -105,25 +106,26 @@ type regionCopy struct {
 	misses []paging.MissRange // from the latest chunk
 }
 
-func (x *regionCopy) run(ctx context.Context) error {
+// run copies as many leading blocks as are available, and records the result in c.
+func (c *regionCopy) run(ctx context.Context) error {
 	// Leading blocks that are already in HBM are copied within the device.
-	hashes := x.request.Hashes
-	inHBM, err := x.countLeadingInHBM()
+	hashes := c.request.Hashes
+	inHBM, err := c.countLeadingInHBM()
 	if err == nil && inHBM > 0 {
-		err = x.copyChunk(ctx, paging.TierHBM, hashes[:inHBM])
+		err = c.copyChunk(ctx, paging.TierHBM, hashes[:inHBM])
 	}
 	if err != nil {
 		return err
 	}
 
 	// The rest passes through RAM, in several chunks if it does not fit at once.
-	for x.done < len(hashes) {
-		before := x.done
-		if err := x.copyChunk(ctx, paging.TierRAM, hashes[x.done:]); err != nil {
+	for c.done < len(hashes) {
+		before := c.done
+		if err := c.copyChunk(ctx, paging.TierRAM, hashes[c.done:]); err != nil {
 			return err
 		}
-		ramFull := len(x.misses) > 0 && x.misses[0].Reason == paging.ReasonNoSpace
-		if x.done == before || !ramFull || !x.splittable() {
+		ramFull := len(c.misses) > 0 && c.misses[0].Reason == paging.ReasonNoSpace
+		if c.done == before || !ramFull || !c.splittable() {
 			break
 		}
 	}
@@ -132,9 +134,9 @@ func (x *regionCopy) run(ctx context.Context) error {
 
 // splittable reports whether the prefix can be cut at any block. That is not the case with
 // sliding-window parts or pages that span several blocks.
-func (x *regionCopy) splittable() bool {
-	for _, part := range x.parts.All() {
-		if p := &x.layout.Parts[part]; p.LastBlocks != 0 || p.BlocksPerPage > 1 {
+func (c *regionCopy) splittable() bool {
+	for _, part := range c.parts.All() {
+		if p := &c.layout.Parts[part]; p.LastBlocks != 0 || p.BlocksPerPage > 1 {
 			return false
 		}
 	}
@@ -142,21 +144,21 @@ func (x *regionCopy) splittable() bool {
 }
 
 // countLeadingInHBM returns the number of leading blocks that can be copied within the device.
-func (x *regionCopy) countLeadingInHBM() (int, error) {
-	r := x.request
-	if x.region.file != nil {
+func (c *regionCopy) countLeadingInHBM() (int, error) {
+	r := c.request
+	if c.region.file != nil {
 		return 0, nil
 	}
 
 	// Which pages a sliding window needs depends on the final prefix length, not yet known here.
-	for _, part := range x.parts.All() {
-		if x.layout.Parts[part].LastBlocks != 0 {
+	for _, part := range c.parts.All() {
+		if c.layout.Parts[part].LastBlocks != 0 {
 			return 0, nil
 		}
 	}
 
-	p, err := x.hier.Lookup(
-		tier.FetchRequest{Namespace: r.Namespace, Hashes: r.Hashes, Parts: x.parts, Uncounted: true},
+	p, err := c.hier.Lookup(
+		tier.FetchRequest{Namespace: r.Namespace, Hashes: r.Hashes, Parts: c.parts, Uncounted: true},
 	)
 	if err != nil || r.First != 0 {
 		return 0, err
@@ -170,26 +172,26 @@ func (x *regionCopy) countLeadingInHBM() (int, error) {
 }
 
 // copyChunk fetches the next blocks into the given tier, copies them to the region and advances
-// x.done.
-func (x *regionCopy) copyChunk(ctx context.Context, via paging.Tier, hashes []paging.BlockHash) error {
+// c.done.
+func (c *regionCopy) copyChunk(ctx context.Context, via paging.Tier, hashes []paging.BlockHash) error {
 	loadCtx := ctx
-	if x.request.Timeout > 0 {
+	if c.request.Timeout > 0 {
 		var cancel context.CancelFunc
-		loadCtx, cancel = context.WithDeadline(ctx, x.deadline)
+		loadCtx, cancel = context.WithDeadline(ctx, c.deadline)
 		defer cancel()
 	}
 
-	pinned, err := x.hier.Fetch(loadCtx, tier.FetchRequest{
-		Namespace:   x.request.Namespace,
+	pinned, err := c.hier.Fetch(loadCtx, tier.FetchRequest{
+		Namespace:   c.request.Namespace,
 		Hashes:      hashes,
-		First:       x.request.First + x.done,
-		Parts:       x.parts,
+		First:       c.request.First + c.done,
+		Parts:       c.parts,
 		Target:      via,
-		Device:      x.request.Device,
-		NUMANodes:   x.request.NUMANodes,
-		PrefillRate: x.request.PrefillRate,
+		Device:      c.request.Device,
+		NUMANodes:   c.request.NUMANodes,
+		PrefillRate: c.request.PrefillRate,
 		Uncounted:   true,
-		Resident:    via == paging.TierHBM || x.request.Timeout <= 0,
+		Resident:    via == paging.TierHBM || c.request.Timeout <= 0,
 	})
 	if err != nil {
 		return err
@@ -197,33 +199,33 @@ func (x *regionCopy) copyChunk(ctx context.Context, via paging.Tier, hashes []pa
 	defer pinned.Release()
 
 	// Wait only now, so that loading overlaps with the engine's device work.
-	if err := x.fence.await(ctx); err != nil {
+	if err := c.fence.await(ctx); err != nil {
 		return err
 	}
 
-	x.tiers = append(x.tiers[:min(x.done, len(x.tiers))], pinned.Tiers...)
-	x.misses = slices.Clone(pinned.Misses)
-	for i := range x.misses {
-		x.misses[i].Block += x.done
+	c.tiers = append(c.tiers[:min(c.done, len(c.tiers))], pinned.Tiers...)
+	c.misses = slices.Clone(pinned.Misses)
+	for i := range c.misses {
+		c.misses[i].Block += c.done
 	}
-	if x.region.file != nil {
-		x.writeToFile(ctx, pinned)
+	if c.region.file != nil {
+		c.writeToFile(ctx, pinned)
 		return nil
 	}
 
-	firstCorrupt, err := x.scatter(pinned, via == paging.TierHBM)
+	firstCorrupt, err := c.scatter(pinned, via == paging.TierHBM)
 	if firstCorrupt < pinned.Usable {
 		// If the HBM copy was corrupt, run retries the block through RAM.
-		x.truncate(firstCorrupt, paging.ReasonCorrupt)
+		c.truncate(firstCorrupt, paging.ReasonCorrupt)
 	} else {
-		x.done += pinned.Usable
+		c.done += pinned.Usable
 	}
 	return err
 }
 
 // scatter copies pinned pages into a device region. It returns the first row with a corrupt source
 // page, or the number of rows if there is none.
-func (x *regionCopy) scatter(pinned *tier.PinnedPages, fromHBM bool) (firstBad int, err error) {
+func (c *regionCopy) scatter(pinned *tier.PinnedPages, fromHBM bool) (firstBad int, err error) {
 	var b scatterBatch
 	for i, s := range pinned.Slots {
 		row, column := i/pinned.Columns, i%pinned.Columns
@@ -241,15 +243,15 @@ func (x *regionCopy) scatter(pinned *tier.PinnedPages, fromHBM bool) (firstBad i
 		b.pages = append(b.pages, tier.Page{Bytes: s.Bytes, Sum: s.Sum})
 		b.refs = append(b.refs, ref)
 		b.host = append(b.host, page)
-		b.dst = append(b.dst, x.region.spans(x.request.Blocks[x.done+row], pinned.Parts.PartAt(column)))
+		b.dst = append(b.dst, c.region.spans(c.request.Blocks[c.done+row], pinned.Parts.PartAt(column)))
 		b.slotIndex = append(b.slotIndex, i)
 	}
 
 	errs := make([]error, len(b.pages))
 	if len(b.pages) > 0 {
 		start := time.Now()
-		x.hbm.Scatter(b.pages, b.refs, b.host, b.dst, errs)
-		x.hier.CountReadWait(x.request.Namespace, tier.StageDevice, time.Since(start))
+		c.hbm.Scatter(b.pages, b.refs, b.host, b.dst, errs)
+		c.hier.CountReadWait(c.request.Namespace, tier.StageDevice, time.Since(start))
 	}
 
 	firstBad = len(pinned.Tiers)
@@ -258,8 +260,8 @@ func (x *regionCopy) scatter(pinned *tier.PinnedPages, fromHBM bool) (firstBad i
 			// The device may still be copying, so neither side's memory can be released yet.
 			select {
 			case <-done:
-			case <-x.shutdown:
-				x.fence.abandoned = true
+			case <-c.shutdown:
+				c.fence.abandoned = true
 			}
 		}
 
@@ -272,25 +274,25 @@ func (x *regionCopy) scatter(pinned *tier.PinnedPages, fromHBM bool) (firstBad i
 }
 
 // writeToFile copies pinned pages into a memory file. The first failed row ends the prefix.
-func (x *regionCopy) writeToFile(ctx context.Context, pinned *tier.PinnedPages) {
+func (c *regionCopy) writeToFile(ctx context.Context, pinned *tier.PinnedPages) {
 	reasons := pinned.WriteTo(ctx, func(row, part int) io.WriterAt {
-		return hostPage{x.region.file, x.region.spans(x.request.Blocks[x.done+row], part)}
+		return hostPage{c.region.file, c.region.spans(c.request.Blocks[c.done+row], part)}
 	})
 	firstBad := slices.IndexFunc(reasons, func(r paging.Reason) bool { return r != paging.ReasonNone })
 	if firstBad < 0 {
-		x.done += pinned.Usable
+		c.done += pinned.Usable
 		return
 	}
-	x.truncate(firstBad, reasons[firstBad])
+	c.truncate(firstBad, reasons[firstBad])
 }
 
 // truncate keeps the first rows of the current chunk and reports all later blocks as misses.
-func (x *regionCopy) truncate(rows int, reason paging.Reason) {
-	if x.splittable() {
-		x.done += rows
+func (c *regionCopy) truncate(rows int, reason paging.Reason) {
+	if c.splittable() {
+		c.done += rows
 	}
-	x.tiers = x.tiers[:x.done]
-	x.misses = []paging.MissRange{{Block: x.done, Count: len(x.request.Blocks) - x.done, Reason: reason}}
+	c.tiers = c.tiers[:c.done]
+	c.misses = []paging.MissRange{{Block: c.done, Count: len(c.request.Blocks) - c.done, Reason: reason}}
 }
 
 // scatterBatch holds the parallel argument slices of one Scatter call.

@@ -16,20 +16,22 @@ import (
 // scheduled but not yet read.
 const maxAdoptTokens = 16384
 
+// groupKey identifies a group. Names are scoped to a tenant.
 type groupKey struct{ tenant, name string }
 
-// group is the set of attachments that make up one engine. It ends when its last member detaches,
-// after which the name can be reused with a different secret.
+// group is the set of attachments that make up one engine: its scheduler and its ranks (worker
+// processes). The members share fetches through adopt tokens; see groupFetch. A group ends when its
+// last member detaches, after which the name can be reused with a different secret.
 type group struct {
 	key    groupKey
 	secret []byte
 
 	mu      sync.Mutex
-	members int            // attachments with an open stream
-	ranks   map[uint32]int // number of members that declared each rank
-	fetches map[ID]*groupFetch
-	pages   int // pages held by adopt tokens
-	quota   leaseQuota
+	members int                // attachments with an open stream
+	ranks   map[uint32]int     // number of members that declared each rank
+	fetches map[ID]*groupFetch // by adopt token; nil once the group has ended
+	pages   int                // pages held by adopt tokens
+	quota   pageQuota
 }
 
 // groupTable holds the groups of a node.
@@ -52,7 +54,7 @@ func (gs *groupTable) join(key groupKey, secret []byte, ranks []uint32) (*group,
 			secret:  append([]byte(nil), secret...),
 			ranks:   map[uint32]int{},
 			fetches: map[ID]*groupFetch{},
-			quota:   leaseQuota{gs.pageLimiter, key.tenant},
+			quota:   pageQuota{gs.pageLimiter, key.tenant},
 		}
 		if gs.byKey == nil {
 			gs.byKey = map[groupKey]*group{}

@@ -30,19 +30,19 @@ func (h hostPage) WriteAt(p []byte, off int64) (int, error) {
 	return h.forEachSpan(p, off, h.file.WriteAt)
 }
 
-// forEachSpan maps p, at page offset off, to file ranges and calls do for each one.
-func (h hostPage) forEachSpan(p []byte, off int64, do func([]byte, int64) (int, error)) (n int, err error) {
-	piece := h.spans[0].Bytes
+// forEachSpan maps p, at page offset off, to file ranges and calls access for each one.
+func (h hostPage) forEachSpan(p []byte, off int64, access func([]byte, int64) (int, error)) (n int, err error) {
+	spanBytes := h.spans[0].Bytes
 	for n < len(p) && err == nil {
-		i := (off + int64(n)) / piece
-		skip := (off + int64(n)) % piece
+		i := (off + int64(n)) / spanBytes
+		offsetInSpan := (off + int64(n)) % spanBytes
 		if i >= int64(len(h.spans)) {
 			return n, fmt.Errorf("offset %d is outside a page of %d bytes: %w",
-				off+int64(n), piece*int64(len(h.spans)), paging.ErrInvalid)
+				off+int64(n), spanBytes*int64(len(h.spans)), paging.ErrInvalid)
 		}
 
 		var done int
-		done, err = do(p[n:min(len(p), n+int(piece-skip))], int64(h.spans[i].Addr)+skip)
+		done, err = access(p[n:min(len(p), n+int(spanBytes-offsetInSpan))], int64(h.spans[i].Addr)+offsetInSpan)
 		n += done
 	}
 	return n, err

@@ -15,54 +15,57 @@ const maxLeases = 65536
 // costs about 50 bytes of bookkeeping even when the page itself is shared.
 const maxLeasedPages = 2 * paging.MaxCallPages
 
-// The bookkeeping for leases, adopt tokens, reservations and prefetches is also measured in pages.
-// Node-wide, it is limited to about a fifth of the RAM tier's size, clamped to between 100 MB and 3 GB.
+// Leases, adopt tokens, reservations and prefetches all take heap memory for bookkeeping, which one
+// node-wide quota limits. Its unit is the bookkeeping for one leased page, so every cost is given
+// in pages. The quota is about a fifth of the RAM tier's size, clamped to between 100 MB and 3 GB.
 const (
-	ramBytesPerRecordPage = 256
-	minNodePages          = 1 << 21
-	maxNodePages          = 2 * maxLeasedPages
+	// One page of quota is granted for this many bytes of RAM.
+	ramBytesPerQuotaPage = 256
+	minNodePages         = 1 << 21
+	maxNodePages         = 2 * maxLeasedPages
 
-	recordPages = 16 // the fixed cost of a record
-	rowPages    = 3  // the cost of a block in a reservation or prefetch
+	entryCostPages = 16 // the fixed cost of a lease, reservation or prefetch
+	blockCostPages = 3  // the cost of a block in a reservation or prefetch
 )
 
-// nodePageLimit returns the node-wide limit on pages in records.
+// nodePageLimit returns the size of the node-wide bookkeeping quota, in pages.
 func nodePageLimit(ramBytes int64) int64 {
-	return min(max(ramBytes/ramBytesPerRecordPage, minNodePages), maxNodePages)
+	return min(max(ramBytes/ramBytesPerQuotaPage, minNodePages), maxNodePages)
 }
 
-// requestPages returns the cost of a reservation or prefetch. It is capped, so that even a small
+// requestCostPages returns the cost of a reservation or prefetch. It is capped, so that even a small
 // node accepts the longest prompt.
-func requestPages(blocks int) int { return min(recordPages+rowPages*blocks, minNodePages/2) }
+func requestCostPages(blocks int) int {
+	return min(entryCostPages+blockCostPages*blocks, minNodePages/2)
+}
 
-// leaseQuota charges a tenant's leased pages against the node-wide limit. The zero value is
-// unlimited.
-type leaseQuota struct {
+// pageQuota charges pages to one tenant's share of a node-wide limit. The zero value is unlimited.
+type pageQuota struct {
 	limiter *auth.FairLimiter
 	tenant  string
 }
 
 // acquire charges pages to the tenant, or returns paging.ErrUnavailable without waiting.
-func (b leaseQuota) acquire(pages int) error {
-	if b.limiter == nil {
+func (q pageQuota) acquire(pages int) error {
+	if q.limiter == nil {
 		return nil
 	}
-	if err := b.limiter.TryAcquire(b.tenant, int64(pages)); err != nil {
+	if err := q.limiter.TryAcquire(q.tenant, int64(pages)); err != nil {
 		return fmt.Errorf("too many pages in leases, adopt tokens and reservations; release some: %w", err)
 	}
 	return nil
 }
 
 // release undoes acquire.
-func (b leaseQuota) release(pages int) {
-	if b.limiter != nil {
-		b.limiter.Release(b.tenant, int64(pages))
+func (q pageQuota) release(pages int) {
+	if q.limiter != nil {
+		q.limiter.Release(q.tenant, int64(pages))
 	}
 }
 
-// recordQuota returns the share of the node's records that belongs to the attachment's tenant.
-func (a *Attachment) recordQuota() leaseQuota {
-	return leaseQuota{a.mgr.groups.pageLimiter, a.caller.Tenant}
+// bookkeepingQuota returns the tenant's share of the node-wide bookkeeping quota.
+func (a *Attachment) bookkeepingQuota() pageQuota {
+	return pageQuota{a.mgr.groups.pageLimiter, a.caller.Tenant}
 }
 
 // AdmitFetch checks the size of a fetch. It charges a large one to the tenant until
@@ -77,7 +80,7 @@ func (m *Manager) AdmitFetch(tenant string, blocks int, parts paging.PartSet) (d
 	}
 
 	pages := blocks * parts.Len()
-	quota := leaseQuota{limiter: m.fetchLimiter, tenant: tenant}
+	quota := pageQuota{limiter: m.fetchLimiter, tenant: tenant}
 	if err := quota.acquire(pages); err != nil {
 		return nil, err
 	}
@@ -99,9 +102,9 @@ type lease struct {
 	namespace paging.NamespaceID
 	endBlock  int // chain position after the last leased block
 	deadline  time.Time
-	pages     int
-	bytes     int64
-	overdue   bool
+	pages     int   // cost charged to the bookkeeping quota
+	bytes     int64 // total size of the leased pages
+	overdue   bool  // the deadline has passed, so the node wants the lease back
 }
 
 // leaseTable holds the leases of one attachment. It is not safe for concurrent use and never reads
@@ -109,10 +112,10 @@ type lease struct {
 type leaseTable struct {
 	held     map[uint64]*lease
 	fenced   map[uint64]Fence // leases that end when a fence is reached
-	quota    leaseQuota
-	pages    int
-	bytes    int64
-	overdue  int
+	quota    pageQuota
+	pages    int       // total over held
+	bytes    int64     // total over held
+	overdue  int       // number of overdue leases
 	earliest time.Time // lower bound of the pending deadlines; zero if none
 }
 
@@ -193,15 +196,15 @@ func (t *leaseTable) releaseAfter(id uint64, f Fence) {
 func (t *leaseTable) removeSignaled(reached func(Fence) bool) (pins []pinSet) {
 	for id, f := range t.fenced {
 		if reached(f) {
-			h, _ := t.remove(id)
-			pins = append(pins, h)
+			leasePins, _ := t.remove(id)
+			pins = append(pins, leasePins)
 		}
 	}
 	return pins
 }
 
-// allOverdue returns the IDs of all overdue leases.
-func (t *leaseTable) allOverdue() []uint64 {
+// overdueIDs returns the IDs of all overdue leases.
+func (t *leaseTable) overdueIDs() []uint64 {
 	ids := make([]uint64, 0, t.overdue)
 	for id, l := range t.held {
 		if l.overdue {

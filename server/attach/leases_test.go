@@ -14,17 +14,18 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// fakePins counts its releases.
+// fakePins is a pinSet that counts its releases. With lost, it reports that its slots were reused.
 type fakePins struct {
 	released int
 	lost     bool
 }
 
-func (h *fakePins) Release() bool {
-	h.released++
-	return !h.lost
+func (pins *fakePins) Release() bool {
+	pins.released++
+	return !pins.lost
 }
 
+// Release reports the leases whose slots were reused, and ignores unknown IDs.
 func TestReleaseReportsLostLeases(t *testing.T) {
 	a := &Attachment{mgr: &Manager{}}
 	a.leases.add(1, &lease{pins: &fakePins{}})
@@ -158,27 +159,27 @@ func TestLeasesAgreeWithModel(t *testing.T) {
 	}
 
 	if pins := table.removeAll(); len(pins) != len(model) || table.bytes != 0 {
-		t.Errorf("removeAll returned %d holds, want %d", len(pins), len(model))
+		t.Errorf("removeAll returned %d pin sets, want %d", len(pins), len(model))
 	}
 }
 
 // A client releases an overdue lease with a fence just before the revocation arrives. Confirming
 // that revocation must not unpin pages that its device is still reading.
 func TestRevocationDoesNotEndFencedLease(t *testing.T) {
-	n := &Manager{}
-	a := &Attachment{mgr: n}
+	mgr := &Manager{}
+	a := &Attachment{mgr: mgr}
 	a.ctx, a.cancel = context.WithCancel(t.Context())
 	if err := a.fences.open(1); err != nil {
 		t.Fatal(err)
 	}
 	defer a.fences.mem.Close()
-	defer n.workers.Wait()
+	defer mgr.workers.Wait()
 	defer a.cancel()
 
-	read := &fakePins{}
-	unread := &fakePins{}
-	a.leases.add(7, &lease{pins: read, deadline: atSecond(0)})
-	a.leases.add(8, &lease{pins: unread, deadline: atSecond(0)})
+	fencedPins := &fakePins{}
+	unfencedPins := &fakePins{}
+	a.leases.add(7, &lease{pins: fencedPins, deadline: atSecond(0)})
+	a.leases.add(8, &lease{pins: unfencedPins, deadline: atSecond(0)})
 	a.sweep(atSecond(1))
 	if err := a.ReleaseAfter([]uint64{7}, &Fence{Value: 1}); err != nil {
 		t.Fatal(err)
@@ -186,15 +187,15 @@ func TestRevocationDoesNotEndFencedLease(t *testing.T) {
 
 	revoked := a.TakeEvents()[0].GetRevocation().GetLeaseIds()
 	a.ConfirmRevoked(revoked)
-	if len(revoked) != 2 || a.fencedLeases() != 1 || read.released != 0 || unread.released != 1 {
+	if len(revoked) != 2 || a.fencedLeases() != 1 || fencedPins.released != 0 || unfencedPins.released != 1 {
 		t.Errorf("%d revoked, %d fenced, released %d and %d times; want 2, 1, 0 and 1",
-			len(revoked), a.fencedLeases(), read.released, unread.released)
+			len(revoked), a.fencedLeases(), fencedPins.released, unfencedPins.released)
 	}
 
 	a.Release([]uint64{7}, nil, nil) // a plain release overrides the fence
-	if a.fencedLeases() != 0 || read.released != 1 {
+	if a.fencedLeases() != 0 || fencedPins.released != 1 {
 		t.Errorf("after a plain release: %d fenced leases, released %d times; want 0 and 1",
-			a.fencedLeases(), read.released)
+			a.fencedLeases(), fencedPins.released)
 	}
 }
 
@@ -224,12 +225,12 @@ func TestUnreadRevocationsAreBounded(t *testing.T) {
 
 // An attachment is limited in leased pages as well as in leases.
 func TestLeasedPagesAreBounded(t *testing.T) {
-	n := &Manager{}
-	a := &Attachment{mgr: n}
+	mgr := &Manager{}
+	a := &Attachment{mgr: mgr}
 	lease := func() (*fakePins, uint64, error) {
-		h := &fakePins{}
-		id, err := a.addLease(&lease{pins: h, pages: maxLeasedPages / 2, bytes: 1}, time.Minute)
-		return h, id, err
+		pins := &fakePins{}
+		id, err := a.addLease(&lease{pins: pins, pages: maxLeasedPages / 2, bytes: 1}, time.Minute)
+		return pins, id, err
 	}
 
 	_, first, err := lease()
@@ -239,8 +240,8 @@ func TestLeasedPagesAreBounded(t *testing.T) {
 	if _, _, err := lease(); err != nil {
 		t.Fatal(err)
 	}
-	if h, _, err := lease(); !errors.Is(err, paging.ErrUnavailable) || h.released != 1 {
-		t.Errorf("lease over the page limit: %v, pins released %d times", err, h.released)
+	if pins, _, err := lease(); !errors.Is(err, paging.ErrUnavailable) || pins.released != 1 {
+		t.Errorf("lease over the page limit: %v, pins released %d times", err, pins.released)
 	}
 
 	a.leases.remove(first)
@@ -251,22 +252,23 @@ func TestLeasedPagesAreBounded(t *testing.T) {
 
 // Leases and adopt tokens share one node-wide page limit.
 func TestLeasedPagesOfANodeAreBounded(t *testing.T) {
-	n := &Manager{}
-	n.groups.pageLimiter = auth.NewAccounts(nil, 0).NewLimiter(10)
-	g, err := n.groups.join(groupKey{"t", "g"}, []byte("0123456789abcdef"), nil)
+	mgr := &Manager{}
+	mgr.groups.pageLimiter = auth.NewAccounts(nil, 0).NewLimiter(10)
+	g, err := mgr.groups.join(groupKey{"t", "g"}, []byte("0123456789abcdef"), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	engine := func() *Attachment {
-		return &Attachment{mgr: n, leases: leaseTable{quota: leaseQuota{n.groups.pageLimiter, "t"}}}
+	newAttachment := func() *Attachment {
+		return &Attachment{mgr: mgr, leases: leaseTable{quota: pageQuota{mgr.groups.pageLimiter, "t"}}}
 	}
 
-	a, b := engine(), engine()
+	a, b := newAttachment(), newAttachment()
 	lease := func(attachment *Attachment, pages int) (id uint64, err error) {
 		return attachment.addLease(&lease{pins: &fakePins{}, pages: pages}, time.Minute)
 	}
 
+	// Two attachments lease 9 of the node's 10 pages, so 2 more do not fit.
 	if _, err := lease(a, 6); err != nil {
 		t.Fatal(err)
 	}
@@ -279,6 +281,7 @@ func TestLeasedPagesOfANodeAreBounded(t *testing.T) {
 		t.Errorf("11 pages with a limit of 10: got %v, want ErrUnavailable", err)
 	}
 
+	// A group fetch costs 3 pages: 2 slots and 1 pending rank.
 	register := func() error {
 		_, err := g.registerFetch(
 			&groupFetch{
@@ -300,8 +303,8 @@ func TestLeasedPagesOfANodeAreBounded(t *testing.T) {
 	}
 
 	a.leases.removeAll()
-	n.groups.leave(g, nil)
-	if used := n.groups.pageLimiter.Used(); used != 0 {
+	mgr.groups.leave(g, nil)
+	if used := mgr.groups.pageLimiter.Used(); used != 0 {
 		t.Errorf("%d pages are still charged", used)
 	}
 }

@@ -64,15 +64,15 @@ type Manager struct {
 // the tiers.
 func NewManager(o Options) *Manager {
 	maxAttachments := int64(o.Config.MaxAttachments)
-	recordLimit := nodePageLimit(int64(o.Config.RAMBytes))
+	pageLimit := nodePageLimit(int64(o.Config.RAMBytes))
 	m := &Manager{
 		cfg:             o.Config,
 		log:             o.Logger,
 		hier:            o.Hierarchy,
 		devices:         o.Devices,
 		attachments:     registry{limiter: o.Accounts.NewLimiter(maxAttachments), byID: map[ID]*Attachment{}},
-		groups:          groupTable{pageLimiter: o.Accounts.NewLimiter(recordLimit)},
-		fetchLimiter:    o.Accounts.NewLimiter(max(recordLimit, paging.MaxCallPages)),
+		groups:          groupTable{pageLimiter: o.Accounts.NewLimiter(pageLimit)},
+		fetchLimiter:    o.Accounts.NewLimiter(max(pageLimit, paging.MaxCallPages)),
 		prefetchLimiter: o.Accounts.NewLimiter(int64(o.Config.PrefetchBytes)),
 		memory: memoryPool{
 			ram:            o.RAM,
@@ -149,7 +149,7 @@ func (m *Manager) Attach(
 		outbox:       outbox{signal: make(chan struct{}, 1)},
 		prefetches:   prefetchTable{byTicket: map[uint64]*prefetch{}},
 		reservations: map[ID]*reservation{},
-		leases:       leaseTable{quota: leaseQuota{m.groups.pageLimiter, caller.Tenant}},
+		leases:       leaseTable{quota: pageQuota{m.groups.pageLimiter, caller.Tenant}},
 	}
 
 	if a.instance = proto.CloneOf(hello.GetInstance()); a.instance != nil {
@@ -196,6 +196,7 @@ func (m *Manager) Attach(
 	return a, m.newWelcome(a), nil
 }
 
+// newWelcome builds the first message of the Attach stream, which describes the engine's memory.
 func (m *Manager) newWelcome(a *Attachment) *kvtierv1.Welcome {
 	w := &kvtierv1.Welcome{
 		Attachment:      a.id[:],
@@ -259,7 +260,8 @@ func (m *Manager) FindActive(caller auth.Caller, id ID) (*Attachment, error) {
 	return a, nil
 }
 
-// Instances returns the router registrations of a tenant's attached engines. They are read-only.
+// Instances returns the registrations by which request routers find a tenant's attached engines.
+// The caller must not modify them.
 func (m *Manager) Instances(tenant string) (out []*kvtierv1.EngineInstance) {
 	for _, a := range m.attachments.all() {
 		if a.instance != nil && a.caller.Tenant == tenant && a.Err() == nil {
@@ -279,7 +281,8 @@ func (m *Manager) ChargeStaging(tenant string, bytes int64) (release func(), err
 	return func() { m.memory.releaseRAM(tenant, bytes) }, nil
 }
 
-// ExtentsChanged sends a tenant's new arena memory to its engines, and recalls retired memory.
+// ExtentsChanged sends a tenant's new arena extents to its engines, and asks them to unmap the
+// extents that the arena wants back.
 func (m *Manager) ExtentsChanged(tenant string) {
 	for _, a := range m.attachments.all() {
 		if a.caller.Tenant == tenant {

@@ -56,11 +56,12 @@ type memoryPool struct {
 	stagingLimiter *auth.FairLimiter         // bytes of the RAM budget used outside the arena
 	stagingBudget  int64                     // the total of stagingLimiter
 	deviceLimiters map[HBM]*auth.FairLimiter // bytes of device staging
-	defaultStaging int64
-	maxStaging     int64 // per attachment
+	defaultStaging int64                     // bytes for an engine that requests no size
+	maxStaging     int64                     // bytes per attachment
 	extentCount    atomic.Uint32
 }
 
+// nextExtentID returns an unused ID for memory that belongs to one attachment.
 func (p *memoryPool) nextExtentID() paging.ExtentID {
 	return firstStagingID + paging.ExtentID(p.extentCount.Add(1))
 }

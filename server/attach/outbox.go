@@ -10,22 +10,27 @@ import (
 	"github.com/kvtier/kvtier/server/sessions"
 )
 
-// maxAnnouncedExtents limits the announcements kept for an engine that is not reading its stream.
+// maxAnnouncedExtents limits how many new-extent notifications are kept for an engine that is not
+// reading its stream.
 const maxAnnouncedExtents = 1 << 14
 
-// outbox buffers notifications for an engine until its stream handler sends them. Its size is
-// bounded even if the engine stops reading.
+// outbox buffers the notifications for one engine until the handler of its Attach stream sends
+// them. It holds newly mapped extents (shared memory allocations), revocations (requests to return
+// leases that are past their deadline), changes to watched sessions, and the shutdown notice.
+//
+// Producers never wait for the engine: they add a notification and wake the handler, which calls
+// takeMessages. The outbox stays bounded even if the engine stops reading.
 type outbox struct {
-	signal chan struct{} // capacity 1
+	signal chan struct{} // wakes the stream handler; capacity 1
 
-	mu              sync.Mutex // acquired after Attachment.mu
-	extents         []*kvtierv1.Extent
-	revoked         []uint64
-	shutdownTimeout time.Duration // nonzero if a shutdown notice is pending
+	mu              sync.Mutex         // acquired after Attachment.mu
+	extents         []*kvtierv1.Extent // extents whose descriptors were sent; oldest first
+	revoked         []uint64           // IDs of the leases that the engine should return
+	shutdownTimeout time.Duration      // nonzero if a shutdown notice is pending
 
 	watchMu     sync.Mutex      // separate from mu because it is held across calls into package sessions
 	watch       *sessions.Watch // created on first use
-	watchClosed bool
+	watchClosed bool            // the engine has detached, so no watch may be created
 }
 
 // wake signals ch unless it is nil or already signaled.
@@ -36,6 +41,7 @@ func wake(ch chan<- struct{}) {
 	}
 }
 
+// addExtents queues notifications of new extents, dropping the oldest beyond maxAnnouncedExtents.
 func (o *outbox) addExtents(extents []*kvtierv1.Extent) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -44,17 +50,21 @@ func (o *outbox) addExtents(extents []*kvtierv1.Extent) {
 	wake(o.signal)
 }
 
-func (o *outbox) addRevocations(ids []uint64, allOverdue func() []uint64) {
+// addRevocations queues requests to return the given leases. If the queue outgrows maxLeases, it is
+// replaced with the result of listOverdueLeases, which must return the ID of every lease that is
+// currently past its deadline.
+func (o *outbox) addRevocations(leaseIDs []uint64, listOverdueLeases func() []uint64) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	o.revoked = append(o.revoked, ids...)
+	o.revoked = append(o.revoked, leaseIDs...)
 	if len(o.revoked) > maxLeases {
 		// The engine is not reading its stream. Drop duplicates and leases that have since ended.
-		o.revoked = allOverdue()
+		o.revoked = listOverdueLeases()
 	}
 	wake(o.signal)
 }
 
+// addShutdownNotice queues a notice that the node will stop within timeout.
 func (o *outbox) addShutdownNotice(timeout time.Duration) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -62,20 +72,23 @@ func (o *outbox) addShutdownNotice(timeout time.Duration) {
 	wake(o.signal)
 }
 
-func (o *outbox) watchSession(source *sessions.Service, tenant, session string) (err error) {
+// watchSession subscribes the engine to changes of one session. All subscriptions share one
+// sessions.Watch, which wakes the stream handler through o.signal.
+func (o *outbox) watchSession(service *sessions.Service, tenant, session string) (err error) {
 	o.watchMu.Lock()
 	defer o.watchMu.Unlock()
 	if o.watchClosed {
 		return errDetached
 	}
 	if o.watch == nil {
-		if o.watch, err = source.Follow(tenant, o.signal); err != nil {
+		if o.watch, err = service.NewDynamicWatch(tenant, o.signal); err != nil {
 			return err
 		}
 	}
 	return o.watch.Add(session)
 }
 
+// closeWatch ends all session subscriptions and makes later calls to watchSession fail.
 func (o *outbox) closeWatch() {
 	o.watchMu.Lock()
 	defer o.watchMu.Unlock()
@@ -86,6 +99,7 @@ func (o *outbox) closeWatch() {
 	o.watchClosed = true
 }
 
+// takeSessionEvents returns an event for each watched session that changed since the last call.
 func (o *outbox) takeSessionEvents() []*kvtierv1.SessionEvent {
 	o.watchMu.Lock()
 	defer o.watchMu.Unlock()
@@ -95,8 +109,9 @@ func (o *outbox) takeSessionEvents() []*kvtierv1.SessionEvent {
 	return o.watch.Take()
 }
 
-// drain empties the outbox and returns its messages, merged with progress, in sending order.
-func (o *outbox) drain(progress []*kvtierv1.PrefetchProgress) (out []*kvtierv1.AttachResponse) {
+// takeMessages empties the outbox and returns its notifications in sending order. The caller passes
+// in the prefetch progress, which prefetchTable buffers.
+func (o *outbox) takeMessages(progress []*kvtierv1.PrefetchProgress) (out []*kvtierv1.AttachResponse) {
 	sessionEvents := o.takeSessionEvents()
 	o.mu.Lock()
 	defer o.mu.Unlock()

@@ -53,11 +53,11 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 	}
 
 	req.MaxLoadingBytes = int64(blocks) * blockBytes
-	unused := int64(blocks) * blockBytes
-	defer func() { budget.Release(tenant, unused) }()
+	unusedBudget := int64(blocks) * blockBytes
+	defer func() { budget.Release(tenant, unusedBudget) }()
 
 	// The request itself is kept in memory until it has loaded.
-	quota, pages := a.recordQuota(), requestPages(len(req.Hashes))
+	quota, pages := a.bookkeepingQuota(), requestCostPages(len(req.Hashes))
 	if quota.acquire(pages) != nil {
 		return resp, nil
 	}
@@ -88,7 +88,7 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 
 	// The admitted blocks stay charged to the budget until they have been loaded.
 	inFlight := int64(min(handle.admitted, blocks)) * blockBytes
-	unused -= inFlight
+	unusedBudget -= inFlight
 	loading = true
 	a.mgr.workers.Go(func() {
 		a.prefetches.trackProgress(ctx, p, a.outbox.signal)
@@ -116,17 +116,20 @@ func meanBlockBytes(l *paging.Layout, parts paging.PartSet, blocks int) int64 {
 	return max(1, total/int64(max(blocks, 1)))
 }
 
-// prefetchGroup combines the prefetches of one request, of which there is one per device for HBM.
+// prefetchGroup combines the hierarchy's prefetches for one request. A request for HBM has one per
+// device, and any other request has exactly one.
 type prefetchGroup struct {
 	handles           []*tier.PrefetchHandle
-	admitted, refused int // blocks, on the device that has the most
+	admitted, refused int // numbers of blocks; each is the maximum over the handles
 
 	// Used only by next.
-	finished int     // handles
+	finished int     // number of handles that are done
 	arrivals []uint8 // per block: handles that have reported it
 	reason   paging.Reason
 }
 
+// startPrefetch starts one prefetch in the hierarchy for each device that needs the pages, or a
+// single one if the target is not HBM.
 func (a *Attachment) startPrefetch(req tier.PrefetchRequest, layout *paging.Layout) (*prefetchGroup, error) {
 	placement := a.placement(req.Namespace, layout, req.Parts)
 	req.NUMANodes = placement.NUMANodes
@@ -175,6 +178,7 @@ func (g *prefetchGroup) next(ctx context.Context) (ready []int, done bool, reaso
 	return ready, g.finished == len(g.handles), g.reason, nil
 }
 
+// cancel cancels the prefetch on every device.
 func (g *prefetchGroup) cancel() {
 	for _, handle := range g.handles {
 		handle.Cancel()
@@ -188,7 +192,8 @@ func (a *Attachment) CancelPrefetch(ticket uint64) {
 	}
 }
 
-// prefetch is one ticket. The hierarchy pins its pages until they are used or the deadline passes.
+// prefetch is the state of one Prefetch call, which the engine identifies by a number called its
+// ticket. The hierarchy pins the loaded pages until they are used or the deadline passes.
 type prefetch struct {
 	handle   *prefetchGroup
 	cancel   context.CancelFunc
@@ -220,6 +225,8 @@ func (t *prefetchTable) len() int {
 	return len(t.byTicket)
 }
 
+// checkLimit returns paging.ErrUnavailable if the table is full and no finished prefetch can be
+// removed to make room.
 func (t *prefetchTable) checkLimit() error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -253,6 +260,7 @@ func (t *prefetchTable) add(ticket uint64, p *prefetch) bool {
 	return true
 }
 
+// get returns the prefetch with the given ticket, or nil.
 func (t *prefetchTable) get(ticket uint64) *prefetch {
 	t.mu.Lock()
 	defer t.mu.Unlock()

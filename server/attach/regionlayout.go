@@ -13,6 +13,9 @@ import (
 
 // region is engine-owned memory, on the device or in a memory file, that holds pages of one
 // namespace in a layout the engine chose.
+//
+// A page may be split into equally sized pieces, such as one per layer. Piece k of a part's page in
+// block b starts at byte Offset + b*BlockStride + k*PieceStride of the region.
 type region struct {
 	mem        tier.SharedMemory
 	file       *shm.File // same as mem for a memory file; nil for device memory
@@ -119,12 +122,12 @@ type stridedRange struct {
 
 // checkPartsDisjoint rejects parts that share bytes, for example because an offset was omitted.
 func (r *region) checkPartsDisjoint() error {
-	var runs []stridedRange
+	var ranges []stridedRange
 	for _, part := range r.parts.All() {
 		p := r.placements[part]
 		for k := range uint64(p.Pieces) {
-			runs = append(
-				runs,
+			ranges = append(
+				ranges,
 				stridedRange{
 					part,
 					int64(p.Offset + k*p.PieceStride),
@@ -135,14 +138,14 @@ func (r *region) checkPartsDisjoint() error {
 		}
 	}
 
-	if len(runs) > maxTotalPieces {
+	if len(ranges) > maxTotalPieces {
 		return fmt.Errorf("region has %d pieces in total, the limit is %d: %w",
-			len(runs), maxTotalPieces, paging.ErrInvalid)
+			len(ranges), maxTotalPieces, paging.ErrInvalid)
 	}
 
-	for i := range runs {
-		for k := range runs[i+1:] {
-			if a, b := &runs[i], &runs[i+1+k]; a.part != b.part && a.overlaps(b, int64(r.blocks)) {
+	for i := range ranges {
+		for k := range ranges[i+1:] {
+			if a, b := &ranges[i], &ranges[i+1+k]; a.part != b.part && a.overlaps(b, int64(r.blocks)) {
 				return fmt.Errorf("parts %d and %d overlap: %w", a.part, b.part, paging.ErrInvalid)
 			}
 		}
@@ -169,9 +172,12 @@ func (a *stridedRange) overlaps(b *stridedRange, blocks int64) bool {
 }
 
 // piecesDisjoint reports whether a part's pieces do not overlap. The layout must be either
-// piece-major (planes) or block-major (rows).
-func piecesDisjoint(p *kvtierv1.RegionPart, piece, blocks uint64) bool {
-	planes := p.Pieces == 1 || p.PieceStride >= (blocks-1)*p.BlockStride+piece
-	rows := blocks == 1 || p.BlockStride >= uint64(p.Pieces-1)*p.PieceStride+piece
-	return (blocks == 1 || p.BlockStride >= piece) && (p.Pieces == 1 || p.PieceStride >= piece) && (planes || rows)
+// piece-major (piece 0 of every block, then piece 1) or block-major (all pieces of block 0, then
+// block 1).
+func piecesDisjoint(p *kvtierv1.RegionPart, pieceBytes, blocks uint64) bool {
+	pieceMajor := p.Pieces == 1 || p.PieceStride >= (blocks-1)*p.BlockStride+pieceBytes
+	blockMajor := blocks == 1 || p.BlockStride >= uint64(p.Pieces-1)*p.PieceStride+pieceBytes
+	blockStrideFits := blocks == 1 || p.BlockStride >= pieceBytes
+	pieceStrideFits := p.Pieces == 1 || p.PieceStride >= pieceBytes
+	return blockStrideFits && pieceStrideFits && (pieceMajor || blockMajor)
 }

@@ -25,7 +25,9 @@ const (
 	regionFDTimeout = 5 * time.Second // the descriptor travels on a different socket than the call
 )
 
-// regionTable holds the memory that an engine has exported to the node. It is guarded by
+// regionTable holds an engine's regions: the memory that it has exported so that the node can copy
+// pages to or from it. The engine first sends a descriptor over the fd socket, labeled with a
+// handle, and then calls RegisterRegion with the same handle. The table is guarded by
 // Attachment.mu.
 type regionTable struct {
 	byID    map[uint32]*region
@@ -42,10 +44,11 @@ type regionFD struct {
 	kind   shm.Kind
 }
 
-// withLivenessCheck extends an optional source check to require that the engine is still running.
-// Exported device memory is freed with its process, and its contents are undefined afterwards.
-func (a *Attachment) withLivenessCheck(still func() bool) func() bool {
-	return func() bool { return (still == nil || still()) && processAlive(a.caller.PID) }
+// withLivenessCheck returns a check that passes if sourceUnchanged, which may be nil, passes and
+// the engine is still running. Exported device memory is freed with its process, and its contents
+// are undefined afterwards.
+func (a *Attachment) withLivenessCheck(sourceUnchanged func() bool) func() bool {
+	return func() bool { return (sourceUnchanged == nil || sourceUnchanged()) && processAlive(a.caller.PID) }
 }
 
 // processAlive reports whether a process has not started to exit. It returns false for pid 0, which
@@ -109,6 +112,7 @@ func (t *regionTable) addPending(fd regionFD) (unwanted *os.File) {
 	return unwanted
 }
 
+// pendingIndex returns the index in t.pending of the descriptor with the given handle, or -1.
 func (t *regionTable) pendingIndex(handle uint32) int {
 	return slices.IndexFunc(t.pending, func(fd regionFD) bool { return fd.handle == handle })
 }

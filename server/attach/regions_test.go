@@ -83,31 +83,32 @@ func TestRegionFromInvisibleProcess(t *testing.T) {
 	}
 }
 
-// A zombie counts as dead.
+// processAlive is true only for a running process. A zombie, a reaped process and one in another
+// PID namespace (pid 0) all count as dead.
 func TestProcessAlive(t *testing.T) {
-	c := exec.CommandContext(t.Context(), "sleep", "60")
-	if err := c.Start(); err != nil {
+	cmd := exec.CommandContext(t.Context(), "sleep", "60")
+	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
 
-	pid := int32(c.Process.Pid)
+	pid := int32(cmd.Process.Pid)
 	if !processAlive(pid) {
 		t.Error("running process reported dead")
 	}
 	if processAlive(0) {
 		t.Error("invisible process reported alive")
 	}
-	if err := c.Process.Kill(); err != nil {
+	if err := cmd.Process.Kill(); err != nil {
 		t.Fatal(err)
 	}
 
-	if err := unix.Waitid(unix.P_PID, c.Process.Pid, nil, unix.WEXITED|unix.WNOWAIT, nil); err != nil {
+	if err := unix.Waitid(unix.P_PID, cmd.Process.Pid, nil, unix.WEXITED|unix.WNOWAIT, nil); err != nil {
 		t.Fatal(err)
 	}
 	if processAlive(pid) {
 		t.Error("zombie reported alive")
 	}
-	if err := c.Wait(); err == nil {
+	if err := cmd.Wait(); err == nil {
 		t.Error("process exited normally, want it killed")
 	}
 

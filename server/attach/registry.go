@@ -19,6 +19,7 @@ type registry struct {
 	closed bool
 }
 
+// add registers an attachment. It fails during shutdown or if the tenant has too many.
 func (r *registry) add(a *Attachment) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -32,6 +33,7 @@ func (r *registry) add(a *Attachment) error {
 	return nil
 }
 
+// remove unregisters an attachment. It is idempotent.
 func (r *registry) remove(a *Attachment) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

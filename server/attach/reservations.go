@@ -25,20 +25,21 @@ type reservation struct {
 	rows           []reservationRow
 	open           int // rows not yet committed or aborted
 	space          *tier.Reservation
-	pages          int      // charged to the tenant's records while it is in Attachment.reservations
+	pages          int      // cost charged to the bookkeeping quota while it is in Attachment.reservations
 	onDevice       bool     // staged in device memory
 	region         *region  // region that already holds the pages; nil if they are staged
 	blocks         []uint32 // region block for each block hash
 	regionReleased bool     // the region reference has been dropped
 }
 
-// reservationRow is one granted block.
+// reservationRow is one block that the client was allowed to write.
 type reservationRow struct {
 	stagedRow
-	row   int // index of the block in the Reserve
+	row   int // index of the block in the Reserve request
 	state rowState
 }
 
+// rowState is the progress of one row's commit.
 type rowState uint8
 
 const (
@@ -192,7 +193,7 @@ func (a *Attachment) Reserve(ctx context.Context, r *ReserveRequest) (*kvtierv1.
 		return nil, err
 	}
 
-	rsv := &reservation{parts: req.Parts, deadline: r.Deadline, pages: requestPages(len(req.Hashes))}
+	rsv := &reservation{parts: req.Parts, deadline: r.Deadline, pages: requestCostPages(len(req.Hashes))}
 	if err := a.acquireSource(rsv, r); err != nil {
 		return nil, err
 	}
@@ -260,12 +261,12 @@ func (a *Attachment) admitReservation(l *paging.Layout, rsv *reservation) (int, 
 func (a *Attachment) openReservation(
 	l *paging.Layout,
 	rsv *reservation,
-	chosen *ID,
+	clientToken *ID,
 	outcomes []paging.Outcome,
 ) ([]byte, error) {
 	token := randomID()
-	if chosen != nil {
-		token = *chosen
+	if clientToken != nil {
+		token = *clientToken
 	}
 
 	a.mu.Lock()
@@ -279,7 +280,7 @@ func (a *Attachment) openReservation(
 			token.Short(), paging.ErrInvalid)
 	}
 
-	if err := a.recordQuota().acquire(rsv.pages); err != nil {
+	if err := a.bookkeepingQuota().acquire(rsv.pages); err != nil {
 		return nil, err
 	}
 
@@ -307,7 +308,7 @@ func (a *Attachment) openReservation(
 
 	if len(rsv.rows) == 0 {
 		rsv.space.Abort()
-		a.recordQuota().release(rsv.pages)
+		a.bookkeepingQuota().release(rsv.pages)
 		return nil, nil
 	}
 
@@ -407,12 +408,12 @@ func (a *Attachment) checkReservation(token ID) error {
 		return errDetached
 	}
 	if _, ok := a.reservations[token]; !ok {
-		return errReservation
+		return errUnknownReservation
 	}
 	return nil
 }
 
-var errReservation = fmt.Errorf("reservation has ended or belongs to another attachment: %w", paging.ErrNotFound)
+var errUnknownReservation = fmt.Errorf("reservation has ended or belongs to another attachment: %w", paging.ErrNotFound)
 
 // beginCommit marks the rows as being committed, which keeps their source memory mapped until
 // endCommit. If the reservation has expired, it frees the rows and returns them with a nil
@@ -427,7 +428,7 @@ func (a *Attachment) beginCommit(r *CommitRequest) (*reservation, []uint32, erro
 
 	rsv, ok := a.reservations[r.Reservation]
 	if !ok {
-		return nil, nil, errReservation
+		return nil, nil, errUnknownReservation
 	}
 
 	rows := r.Rows
@@ -449,6 +450,7 @@ func (a *Attachment) beginCommit(r *CommitRequest) (*reservation, []uint32, erro
 	return rsv, rows, nil
 }
 
+// openRows returns the indexes of the rows that are neither finished nor being committed.
 func (rsv *reservation) openRows() []uint32 {
 	rows := make([]uint32, 0, len(rsv.rows))
 	for i := range rsv.rows {
@@ -522,9 +524,10 @@ func (a *Attachment) finishRowsLocked(token ID, rsv *reservation, rows []uint32)
 	}
 }
 
+// removeReservationLocked unregisters a reservation and returns its cost to the quota.
 func (a *Attachment) removeReservationLocked(token ID, rsv *reservation) {
 	delete(a.reservations, token)
-	a.recordQuota().release(rsv.pages)
+	a.bookkeepingQuota().release(rsv.pages)
 }
 
 // Abort discards the uncommitted rows of a reservation. Unknown tokens are ignored.

@@ -8,11 +8,12 @@ import (
 	"github.com/kvtier/kvtier/proto/wire"
 )
 
-// slotTable is the columns of a fetch that one lease may read.
+// slotTable lists the slots (page locations) that one lease may read, with a row per block and a
+// column per part.
 //
 // A prompt of any length gets a single lease, because which sliding-window pages are needed depends
-// on where the whole prefix ends. Only the table is split into messages: the grant carries its
-// first rows, and the client reads the others with ListSlots.
+// on where the whole prefix ends. Only the table is split into messages: the Fetch or Adopt
+// response carries its first rows, and the client reads the others with ListSlots.
 type slotTable struct {
 	slots  []paging.Slot  // row-major, with one column for each pinned part
 	pinned paging.PartSet // the parts that the fetch pinned

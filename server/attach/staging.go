@@ -30,6 +30,8 @@ type hostStaging struct {
 	closing bool // free the memory when the last commit finishes
 }
 
+// stagingExtent is one shared memory allocation of hostStaging, and the tenant that is charged for
+// it.
 type stagingExtent struct {
 	id     paging.ExtentID
 	mem    *shm.Memory
@@ -68,12 +70,14 @@ func (s *hostStaging) takeExtents() []stagingExtent {
 	return extents
 }
 
-// plannedAttachments is the number of engine processes for which half of the staging budget is
-// held back.
+// plannedAttachments is the number of engine processes that can still get a default share of
+// staging once half of the budget is in use.
 const plannedAttachments = 32
 
-// stagingShare returns the most staging that an attachment gets without asking for it. Staging is
-// never taken back, so only the first half of the budget is handed out generously.
+// stagingShare returns the most staging that an attachment gets without asking for a size. Staging
+// is never taken back from a running engine, so half of the budget is held back for later engines.
+// An attachment gets half of what is available beyond that reserve, or a small fixed share of the
+// reserve if that is more.
 func (p *memoryPool) stagingShare(tenant string) int64 {
 	available := p.stagingLimiter.Available(tenant)
 	heldBack := p.stagingBudget / 2
@@ -103,6 +107,7 @@ func (p *memoryPool) stagingGrowth(tenant string, s *hostStaging, page int64) in
 	return max(slot, want-s.bytes)
 }
 
+// roundUpToUnit rounds a size up to the slot alignment, paging.UnitBytes.
 func roundUpToUnit[T int64 | uint64](n T) T {
 	return (n + paging.UnitBytes - 1) / paging.UnitBytes * paging.UnitBytes
 }

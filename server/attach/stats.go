@@ -11,9 +11,11 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// orphanThreshold is how long an fd socket may outlive its stream before it is reported.
+// orphanThreshold is how long a process may keep its fd socket open after its Attach stream has
+// ended before it is reported as an orphan. Its leased pages stay pinned all that time.
 const orphanThreshold = time.Minute
 
+// counters holds the totals since startup that Stats reports.
 type counters struct {
 	leasesLost          atomic.Uint64
 	reservationsExpired atomic.Uint64
@@ -59,6 +61,7 @@ func (m *Manager) Stats() Stats {
 	return s
 }
 
+// addStats adds the attachment's resources to s.
 func (a *Attachment) addStats(s *Stats) {
 	s.Prefetches += a.prefetches.len()
 	a.mu.Lock()
@@ -90,6 +93,7 @@ func (m *Manager) List() (out []*kvtierv1.AttachmentInfo) {
 	return out
 }
 
+// describe returns the attachment's entry for List.
 func (a *Attachment) describe(now time.Time) *kvtierv1.AttachmentInfo {
 	a.mu.Lock()
 	defer a.mu.Unlock()

@@ -28,6 +28,8 @@ func ResolveParts(l *paging.Layout, parts paging.PartSet) (paging.PartSet, error
 	return resolvePartsOr(l, parts, l.AllParts())
 }
 
+// resolvePartsOr validates a requested part set against the layout, and returns fallback if it is
+// empty.
 func resolvePartsOr(l *paging.Layout, parts, fallback paging.PartSet) (paging.PartSet, error) {
 	if !l.AllParts().Contains(parts) {
 		return paging.PartSet{}, fmt.Errorf("part set %v: the layout has %d parts: %w",

@@ -17,7 +17,7 @@
 //   - After a restart, call Resume for each owned session that is migrating. If such a record
 //     appears later without a Machine, it comes from a delayed Prepare: resume and cancel it.
 //
-// If the source fails, TakesOver determines which node continues.
+// If the source fails, ShouldTakeOver determines which node continues.
 //
 // # Invariants
 //

@@ -11,10 +11,10 @@ type Phase uint8
 
 // Phases.
 const (
-	Gone Phase = iota // closed or unknown
-	Active
-	Moving
-	Frozen
+	Gone   Phase = iota // closed or unknown
+	Active              // not migrating
+	Moving              // migrating; appends are still accepted
+	Frozen              // in the last stage of a migration; appends are rejected
 )
 
 // Record is the part of a session's directory record that the Machine needs.
@@ -22,7 +22,7 @@ type Record struct {
 	Phase  Phase
 	Owner  placement.NodeID
 	Epoch  placement.Epoch
-	Move   placement.MigrationID // while Moving or Frozen
+	Move   placement.MigrationID // ID of the migration; set while Moving or Frozen
 	Target placement.NodeID      // while Moving or Frozen
 }
 
@@ -45,8 +45,8 @@ const (
 	Copied
 	// Failed reports a failed Query or Copy: Number, Failure and the Bytes transferred.
 	Failed
-	// TargetUnfit reports that the target is down or cordoned, as described in Text.
-	TargetUnfit
+	// TargetIneligible reports that the target is down or being drained, as described in Text.
+	TargetIneligible
 	// Cancel requests an abort, for the reason in Text.
 	Cancel
 )

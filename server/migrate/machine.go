@@ -95,16 +95,16 @@ type Machine struct {
 	workStart         time.Time // start of the running Query or Copy
 	workBytes         int64     // bytes that it has transferred
 	lastProgress      time.Time // when it last made progress
-	pages             int       // of the session, at the latest Query
+	pages             int       // number of pages in the session at the latest Query
 	frozenAt          time.Time // zero until the freeze
-	number            int
-	waiting           bool // a Query or Copy is running
-	failures          int
-	rounds            int // complete rounds
-	lastRoundComplete bool
-	lastRoundBytes    int64 // size of the latest round
-	pending           int64 // bytes of that round not yet transferred
-	speed             float64
+	number            int       // identifies the latest Query or Copy
+	waiting           bool      // a Query or Copy is running
+	failures          int       // consecutive failures without progress
+	rounds            int       // complete rounds
+	lastRoundComplete bool      // the latest round's Copy succeeded
+	lastRoundBytes    int64     // size of the latest round
+	pending           int64     // bytes of that round not yet transferred
+	speed             float64   // bytes per second of the latest Copy; 0 if unknown
 
 	progress Progress
 }
@@ -113,13 +113,13 @@ type Machine struct {
 type Progress struct {
 	State       State
 	Round       int
-	Missing     int64 // total bytes found missing, including later appends
-	Sent        int64 // bytes
-	Left        int64 // bytes missing at the latest Query
-	Unavailable int   // blocks that no node has
-	Pause       time.Duration
-	Speed       float64 // bytes per second of the latest Copy; 0 if unknown
-	Reason      string  // set if the migration did not succeed
+	Missing     int64         // total bytes found missing, including later appends
+	Sent        int64         // bytes
+	Left        int64         // bytes missing at the latest Query
+	Unavailable int           // blocks that no node has
+	Pause       time.Duration // how long the session was frozen
+	Speed       float64       // bytes per second of the latest Copy; 0 if unknown
+	Reason      string        // set if the migration did not succeed
 }
 
 // Start begins migrating an active session from its owner to target.
@@ -143,9 +143,9 @@ func Resume(r Record, self placement.NodeID, l Limits, now time.Time) (m Machine
 	return m, m.startQuery(Checking, now), true
 }
 
-// TakesOver reports whether self should take over from a failed owner on its own. Only a
+// ShouldTakeOver reports whether self should take over from a failed owner on its own. Only a
 // migration's target does: it has most of the blocks, and the session would otherwise stay stuck.
-func TakesOver(r Record, self placement.NodeID, ownerDown bool) bool {
+func ShouldTakeOver(r Record, self placement.NodeID, ownerDown bool) bool {
 	return ownerDown && (r.Phase == Moving || r.Phase == Frozen) && r.Target == self && r.Owner != self
 }
 
@@ -160,6 +160,7 @@ func (m *Machine) Progress() Progress {
 // ID returns the migration's ID.
 func (m *Machine) ID() placement.MigrationID { return m.id }
 
+// newAction returns an action that carries the migration's epoch, ID and target.
 func (m *Machine) newAction(k ActionKind) Action {
 	return Action{Kind: k, Epoch: m.epoch, Move: m.id, Target: m.target}
 }
@@ -172,6 +173,7 @@ func (m *Machine) enter(s State) Action {
 	return a
 }
 
+// proposals maps each state that waits for the directory to the action that it proposes.
 var proposals = map[State]ActionKind{Preparing: Prepare, Freezing: Freeze, Committing: Commit, Aborting: Abort}
 
 // propose enters a state that waits for the directory, or repeats its proposal.
@@ -184,10 +186,13 @@ func (m *Machine) propose(s State, now time.Time) []Action {
 	return []Action{m.enter(s), m.newAction(proposals[s])}
 }
 
+// startQuery enters state s and asks the target which blocks it is missing.
 func (m *Machine) startQuery(s State, now time.Time) []Action {
 	return m.startWork(s, Query, now)
 }
 
+// startWork enters state s and starts a Query or Copy under a new number, so that late results of
+// earlier ones are ignored.
 func (m *Machine) startWork(s State, k ActionKind, now time.Time) (out []Action) {
 	if m.state != s {
 		out = append(out, m.enter(s))

@@ -18,7 +18,7 @@ var (
 	start = time.Unix(1000, 0)
 )
 
-func node(t *testing.T, s string) placement.NodeID {
+func parseNode(t *testing.T, s string) placement.NodeID {
 	id, ok := map[string]placement.NodeID{"a": nodeA, "b": nodeB, "c": nodeC}[s]
 	if !ok {
 		t.Fatalf("unknown node %q", s)
@@ -49,8 +49,8 @@ func TestMachine(t *testing.T) {
 			var out strings.Builder
 			for line := range strings.Lines(d.Input) {
 				line = strings.TrimSpace(line)
-				actions := scriptLine(t, &m, &now, strings.Fields(line))
-				fmt.Fprintf(&out, "%s\n%s", line, actionsText(actions))
+				actions := runScriptLine(t, &m, &now, strings.Fields(line))
+				fmt.Fprintf(&out, "%s\n%s", line, formatActions(actions))
 			}
 
 			p := m.Progress()
@@ -66,9 +66,11 @@ func TestMachine(t *testing.T) {
 	})
 }
 
-func scriptLine(t *testing.T, m *Machine, now *time.Time, f []string) (actions []Action) {
+// runScriptLine parses the fields of one script line, applies it to m and returns the resulting
+// actions.
+func runScriptLine(t *testing.T, m *Machine, now *time.Time, fields []string) (actions []Action) {
 	t.Helper()
-	if d, ok := strings.CutPrefix(f[0], "+"); ok {
+	if d, ok := strings.CutPrefix(fields[0], "+"); ok {
 		after, err := time.ParseDuration(d)
 		if err != nil {
 			t.Fatal(err)
@@ -76,26 +78,28 @@ func scriptLine(t *testing.T, m *Machine, now *time.Time, f []string) (actions [
 
 		*now = now.Add(after)
 		tick := Event{Kind: Tick, Now: *now}
-		if len(f) > 1 {
-			if _, err := fmt.Sscan(f[1], &tick.Bytes); err != nil {
+		if len(fields) > 1 {
+			if _, err := fmt.Sscan(fields[1], &tick.Bytes); err != nil {
 				t.Fatal(err)
 			}
 		}
 		return m.Step(tick)
 	}
 
-	e := Event{Now: *now, Number: m.number}
-	r := Record{Owner: nodeA, Epoch: 7, Move: placement.MigrationID{1}, Target: nodeB}
+	event := Event{Now: *now, Number: m.number}
+	record := Record{Owner: nodeA, Epoch: 7, Move: placement.MigrationID{1}, Target: nodeB}
+
+	// Options of the form key=value override the defaults. The other words are arguments.
 	var words []string
 	var limits Limits
-	for _, w := range f[1:] {
+	for _, field := range fields[1:] {
 		var n int
-		switch k, v, named := strings.Cut(w, "="); {
+		switch k, v, named := strings.Cut(field, "="); {
 		case !named:
-			words = append(words, w)
+			words = append(words, field)
 			continue
 		case k == "owner":
-			r.Owner = node(t, v)
+			record.Owner = parseNode(t, v)
 		default:
 			if _, err := fmt.Sscan(v, &n); err != nil {
 				t.Fatal(err)
@@ -103,15 +107,15 @@ func scriptLine(t *testing.T, m *Machine, now *time.Time, f []string) (actions [
 
 			switch k {
 			case "epoch":
-				r.Epoch = placement.Epoch(n)
+				record.Epoch = placement.Epoch(n)
 			case "move":
-				r.Move[0] = byte(n)
+				record.Move[0] = byte(n)
 			case "number":
-				e.Number = n
+				event.Number = n
 			case "pages":
-				e.Pages = n
+				event.Pages = n
 			case "unavailable":
-				e.Unavailable = n
+				event.Unavailable = n
 			case "minutes":
 				limits.Timeout = time.Duration(n) * time.Minute
 			}
@@ -125,54 +129,58 @@ func scriptLine(t *testing.T, m *Machine, now *time.Time, f []string) (actions [
 		return n
 	}
 
-	switch f[0] {
+	switch fields[0] {
 	case "start":
-		*m, actions = Start(r.Move, r, nodeB, limits, *now)
+		*m, actions = Start(record.Move, record, nodeB, limits, *now)
 		return actions
 	case "resume":
-		r.Phase = phases[words[0]]
-		next, actions, ok := Resume(r, nodeA, Limits{}, *now)
+		record.Phase = phases[words[0]]
+		next, actions, ok := Resume(record, nodeA, Limits{}, *now)
 		if !ok {
 			return []Action{{Text: "nothing to resume"}}
 		}
 		*m = next
 		return actions
 	case "record":
-		e.Kind = Recorded
-		e.Record = r
-		e.Record.Phase = phases[words[0]]
+		event.Kind = Recorded
+		event.Record = record
+		event.Record.Phase = phases[words[0]]
 	case "missing":
-		e.Kind = QueryResult
-		e.Blocks = int(number(0))
-		e.Bytes = number(1)
+		event.Kind = QueryResult
+		event.Blocks = int(number(0))
+		event.Bytes = number(1)
 	case "copied":
-		e.Kind = Copied
-		e.Bytes = number(0)
+		event.Kind = Copied
+		event.Bytes = number(0)
 	case "failed":
-		e.Kind = Failed
-		e.Bytes = number(1)
-		e.Failure = map[string]Failure{"unreachable": Unreachable, "unreadable": Unreadable, "noroom": NoRoom, "incompatible": Incompatible, "notier": NoTier}[words[0]]
+		event.Kind = Failed
+		event.Bytes = number(1)
+		event.Failure = map[string]Failure{
+			"unreachable": Unreachable, "unreadable": Unreadable, "noroom": NoRoom,
+			"incompatible": Incompatible, "notier": NoTier,
+		}[words[0]]
 	case "refused", "unknown":
-		e.Kind = map[string]EventKind{"refused": Refused, "unknown": OutcomeUnknown}[f[0]]
+		event.Kind = map[string]EventKind{"refused": Refused, "unknown": OutcomeUnknown}[fields[0]]
 		for k, name := range actionNames {
 			if name == words[0] {
-				e.Proposal = ActionKind(k)
+				event.Proposal = ActionKind(k)
 			}
 		}
-		e.Text = "precondition failed"
+		event.Text = "precondition failed"
 	case "unfit":
-		e.Kind = TargetUnfit
-		e.Text = "is down"
+		event.Kind = TargetIneligible
+		event.Text = "is down"
 	case "cancel":
-		e.Kind = Cancel
-		e.Text = "cancelled by an operator"
+		event.Kind = Cancel
+		event.Text = "cancelled by an operator"
 	default:
-		t.Fatalf("unknown event %q", f)
+		t.Fatalf("unknown event %q", fields)
 	}
-	return m.Step(e)
+	return m.Step(event)
 }
 
-func actionsText(actions []Action) string {
+// formatActions prints one indented line per action, as in the expected output of the scripts.
+func formatActions(actions []Action) string {
 	var b strings.Builder
 	for _, a := range actions {
 		fmt.Fprintf(&b, "    %v", a.Kind)
@@ -193,21 +201,23 @@ func actionsText(actions []Action) string {
 	return b.String()
 }
 
-func TestTakesOver(t *testing.T) {
+// Only the target of a running migration takes over, and only if the owner is down.
+func TestShouldTakeOver(t *testing.T) {
 	for _, phase := range []Phase{Gone, Active, Moving, Frozen} {
 		for _, down := range []bool{false, true} {
 			r := Record{Phase: phase, Owner: nodeA, Target: nodeB}
 			want := down && phase >= Moving
-			if got := TakesOver(r, nodeB, down); got != want {
-				t.Errorf("phase %d, owner down %v: TakesOver = %v, want %v", phase, down, got, want)
+			if got := ShouldTakeOver(r, nodeB, down); got != want {
+				t.Errorf("phase %d, owner down %v: ShouldTakeOver = %v, want %v", phase, down, got, want)
 			}
-			if TakesOver(r, nodeC, down) || TakesOver(r, nodeA, down) {
+			if ShouldTakeOver(r, nodeC, down) || ShouldTakeOver(r, nodeA, down) {
 				t.Error("a node that is not the target takes it over")
 			}
 		}
 	}
 }
 
+// Advise recommends recomputing only if both rates are known and recomputing is faster.
 func TestAdvise(t *testing.T) {
 	for _, c := range []struct {
 		bytes, tokens int64

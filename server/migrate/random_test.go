@@ -12,32 +12,33 @@ import (
 // blocks, and a source that can crash at any time.
 type cluster struct {
 	t    *testing.T
-	r    *rand.Rand
+	rng  *rand.Rand
 	seed uint64
 	now  time.Time
 
-	record   Record
+	record   Record // the directory's record of the session
 	owners   map[placement.Epoch]placement.NodeID
 	inFlight []Action // proposals that are not in the log yet
 	quorum   bool
 	sourceUp bool
 	targetUp bool
 
-	chain  int // blocks of the session
-	has    map[int]bool
-	query  *Action
-	copies []int // blocks of the running copy
-	copy   Action
+	chain    int          // blocks of the session
+	onTarget map[int]bool // blocks that the target has
+	query    *Action      // the running Query, or nil
+	copies   []int        // blocks of the running copy
+	copy     Action       // the running Copy
 
 	m              Machine
-	running        bool
-	moved          int // blocks that were sent
-	dropsResponses bool
+	running        bool // the source is running m
+	sentBlocks     int  // blocks that were sent
+	dropsResponses bool // responses to proposals may be lost
 }
 
 const blockBytes = 1000
 
-func (c *cluster) do(actions []Action) {
+// execute starts the machine's actions. It fails the test on a commit before the copy is complete.
+func (c *cluster) execute(actions []Action) {
 	for _, a := range actions {
 		switch a.Kind {
 		case Prepare, Freeze, Commit, Abort:
@@ -57,9 +58,10 @@ func (c *cluster) do(actions []Action) {
 	}
 }
 
+// missing returns the blocks that the target does not have.
 func (c *cluster) missing() (out []int) {
 	for b := range c.chain {
-		if !c.has[b] {
+		if !c.onTarget[b] {
 			out = append(out, b)
 		}
 	}
@@ -70,42 +72,42 @@ func (c *cluster) missing() (out []int) {
 func (c *cluster) step(e Event) {
 	if c.running {
 		e.Now = c.now
-		c.do(c.m.Step(e))
+		c.execute(c.m.Step(e))
 	}
 }
 
 // apply models the directory's state machine.
 func (c *cluster) apply(a Action) {
-	x := &c.record
-	legal := a.Epoch == x.Epoch && x.Owner == nodeA
+	rec := &c.record
+	legal := a.Epoch == rec.Epoch && rec.Owner == nodeA
 	switch {
 	case !legal:
-	case a.Kind == Prepare && (x.Phase == Active || (x.Phase == Moving && x.Move == a.Move)):
-		x.Phase = Moving
-		x.Move = a.Move
-		x.Target = a.Target
-	case a.Kind == Freeze && x.Phase >= Moving && x.Move == a.Move:
-		x.Phase = Frozen
-	case a.Kind == Commit && x.Phase == Frozen && x.Move == a.Move:
-		*x = Record{Phase: Active, Owner: x.Target, Epoch: x.Epoch + 1}
-	case a.Kind == Abort && (x.Phase == Active || x.Move == a.Move):
-		*x = Record{Phase: Active, Owner: x.Owner, Epoch: x.Epoch}
+	case a.Kind == Prepare && (rec.Phase == Active || (rec.Phase == Moving && rec.Move == a.Move)):
+		rec.Phase = Moving
+		rec.Move = a.Move
+		rec.Target = a.Target
+	case a.Kind == Freeze && rec.Phase >= Moving && rec.Move == a.Move:
+		rec.Phase = Frozen
+	case a.Kind == Commit && rec.Phase == Frozen && rec.Move == a.Move:
+		*rec = Record{Phase: Active, Owner: rec.Target, Epoch: rec.Epoch + 1}
+	case a.Kind == Abort && (rec.Phase == Active || rec.Move == a.Move):
+		*rec = Record{Phase: Active, Owner: rec.Owner, Epoch: rec.Epoch}
 	default:
 		legal = false
 	}
 
-	if previous, seen := c.owners[x.Epoch]; seen && previous != x.Owner {
-		c.t.Fatalf("seed %d: two owners at epoch %d", c.seed, x.Epoch)
+	if previous, seen := c.owners[rec.Epoch]; seen && previous != rec.Owner {
+		c.t.Fatalf("seed %d: two owners at epoch %d", c.seed, rec.Epoch)
 	}
 
-	c.owners[x.Epoch] = x.Owner
+	c.owners[rec.Epoch] = rec.Owner
 	switch {
-	case c.dropsResponses && c.r.IntN(2) == 0: // the response is lost
+	case c.dropsResponses && c.rng.IntN(2) == 0: // the response is lost
 		c.step(Event{Kind: OutcomeUnknown, Proposal: a.Kind})
 	case !legal:
 		c.step(Event{Kind: Refused, Proposal: a.Kind, Text: "by the directory"})
 	}
-	c.step(Event{Kind: Recorded, Record: *x})
+	c.step(Event{Kind: Recorded, Record: *rec})
 }
 
 // restart simulates the source's recovery.
@@ -116,7 +118,7 @@ func (c *cluster) restart() {
 	c.query = nil
 	c.copies = nil
 	c.copy = Action{}
-	c.do(actions)
+	c.execute(actions)
 }
 
 // Values for the faults parameter of randomStep.
@@ -124,10 +126,10 @@ const withFaults, withoutFaults = true, false
 
 // randomStep performs one random step, optionally with faults.
 func (c *cluster) randomStep(faults bool) {
-	r := c.r
+	r := c.rng
 	c.now = c.now.Add(time.Duration(r.IntN(40)) * time.Millisecond)
 	switch n := r.IntN(12); {
-	case n < 3 && c.quorum && len(c.inFlight) > 0:
+	case n < 3 && c.quorum && len(c.inFlight) > 0: // the directory receives a proposal
 		k := r.IntN(len(c.inFlight))
 		a := c.inFlight[k]
 		if !faults || r.IntN(4) > 0 { // otherwise it is delivered twice
@@ -136,7 +138,7 @@ func (c *cluster) randomStep(faults bool) {
 		if !faults || r.IntN(8) > 0 { // else it is lost
 			c.apply(a)
 		}
-	case n < 5 && c.query != nil:
+	case n < 5 && c.query != nil: // the running query ends
 		a := *c.query
 		c.query = nil
 		if !c.targetUp {
@@ -147,15 +149,15 @@ func (c *cluster) randomStep(faults bool) {
 		c.step(
 			Event{Kind: QueryResult, Number: a.Number, Blocks: missingBlocks, Bytes: int64(missingBlocks) * blockBytes},
 		)
-	case n < 8 && len(c.copies) > 0 && c.targetUp:
+	case n < 8 && len(c.copies) > 0 && c.targetUp: // the running copy delivers up to 20 blocks
 		for range min(20, len(c.copies)) {
-			c.has[c.copies[0]] = true
+			c.onTarget[c.copies[0]] = true
 			c.copies = c.copies[1:]
-			c.moved++
+			c.sentBlocks++
 		}
 		if len(c.copies) == 0 {
 			a := c.copy
-			sent := int64(c.moved) * blockBytes
+			sent := int64(c.sentBlocks) * blockBytes
 			c.step(Event{Kind: Copied, Number: a.Number, Bytes: sent - c.m.progress.Sent})
 		}
 	case n == 8 && c.record.Phase != Frozen && c.record.Owner == nodeA && c.sourceUp && c.quorum:
@@ -163,8 +165,11 @@ func (c *cluster) randomStep(faults bool) {
 	case n == 9 && faults:
 		c.injectFault()
 	default:
-		if (c.running && c.record.Phase >= Moving && c.record.Move != c.m.id) ||
-			(c.sourceUp && !c.running && c.record.Phase >= Moving && c.record.Owner == nodeA) {
+		// Time passes. As package sessions does, first cancel a migration that the record shows
+		// but that no machine is running.
+		otherMigration := c.running && c.record.Move != c.m.id
+		noMachine := c.sourceUp && !c.running && c.record.Owner == nodeA
+		if c.record.Phase >= Moving && (otherMigration || noMachine) {
 			c.restart()
 			c.step(Event{Kind: Cancel, Text: "orphaned"})
 		}
@@ -177,65 +182,71 @@ func (c *cluster) randomStep(faults bool) {
 
 // injectFault starts or ends one random fault.
 func (c *cluster) injectFault() {
-	switch c.r.IntN(8) {
+	switch c.rng.IntN(8) {
 	case 0: // the source is killed
 		c.sourceUp = false
 		c.running = false
 		c.query = nil
 		c.copies = nil
-	case 1:
+	case 1: // the source restarts
 		if !c.sourceUp {
 			c.sourceUp = true
 			c.restart()
 		}
-	case 2:
+	case 2: // the target fails or recovers
 		c.targetUp = !c.targetUp
-		if !c.targetUp && c.r.IntN(2) == 0 {
-			c.step(Event{Kind: TargetUnfit, Text: "is down"})
+		if !c.targetUp && c.rng.IntN(2) == 0 {
+			c.step(Event{Kind: TargetIneligible, Text: "is down"})
 		}
 	case 3: // leader failure: proposals in flight may or may not survive
 		c.quorum = !c.quorum
-	case 4:
-		if c.r.IntN(4) == 0 {
+	case 4: // an operator may cancel the migration
+		if c.rng.IntN(4) == 0 {
 			c.step(Event{Kind: Cancel, Text: "by an operator"})
 		}
 	case 5: // another node takes over from a dead owner
-		if !c.sourceUp && c.quorum && TakesOver(c.record, nodeB, true) {
+		if !c.sourceUp && c.quorum && ShouldTakeOver(c.record, nodeB, true) {
 			c.record = Record{Phase: Active, Owner: nodeB, Epoch: c.record.Epoch + 1}
 			c.owners[c.record.Epoch] = nodeB
 		}
 	case 6: // a delayed response
 		c.step(
-			Event{Kind: []EventKind{QueryResult, Copied, Failed}[c.r.IntN(3)], Number: c.m.number - 1, Failure: NoRoom},
+			Event{
+				Kind:    []EventKind{QueryResult, Copied, Failed}[c.rng.IntN(3)],
+				Number:  c.m.number - 1,
+				Failure: NoRoom,
+			},
 		)
-	case 7:
+	case 7: // the network starts or stops losing responses
 		c.dropsResponses = !c.dropsResponses
 	}
 }
 
+// newCluster starts migrating a session of 200 blocks from node A to node B, which has about a
+// third of them.
 func newCluster(t *testing.T, seed uint64) *cluster {
 	c := &cluster{
 		t:        t,
 		seed:     seed,
-		r:        rand.New(rand.NewPCG(seed, 3)),
+		rng:      rand.New(rand.NewPCG(seed, 3)),
 		now:      start,
 		quorum:   true,
 		sourceUp: true,
 		targetUp: true,
 		owners:   map[placement.Epoch]placement.NodeID{1: nodeA},
-		has:      map[int]bool{},
+		onTarget: map[int]bool{},
 		chain:    200,
 		running:  true,
 	}
 
 	c.record = Record{Phase: Active, Owner: nodeA, Epoch: 1}
 	for b := range c.chain {
-		c.has[b] = c.r.IntN(3) == 0 // shared with others, or from an earlier migration
+		c.onTarget[b] = c.rng.IntN(3) == 0 // shared with others, or from an earlier migration
 	}
 
 	var actions []Action
 	c.m, actions = Start(placement.MigrationID{1}, c.record, nodeB, Limits{}, c.now)
-	c.do(actions)
+	c.execute(actions)
 	return c
 }
 
@@ -245,7 +256,7 @@ func TestRandomMigrations(t *testing.T) {
 	finalOwners := map[placement.NodeID]int{}
 	for seed := range uint64(3000) {
 		c := newCluster(t, seed)
-		for range c.r.IntN(300) {
+		for range c.rng.IntN(300) {
 			c.randomStep(withFaults)
 		}
 
@@ -263,13 +274,13 @@ func TestRandomMigrations(t *testing.T) {
 			c.randomStep(withoutFaults)
 		}
 
-		x := c.record
-		stayed := x.Owner == nodeA && x.Epoch == 1
-		moved := x.Owner == nodeB && x.Epoch == 2
-		if x.Phase != Active || c.running || (!stayed && !moved) {
-			t.Fatalf("seed %d: after %d turns without a fault: %+v, machine %v", seed, turns, x, c.m.Progress())
+		rec := c.record
+		stayed := rec.Owner == nodeA && rec.Epoch == 1
+		moved := rec.Owner == nodeB && rec.Epoch == 2
+		if rec.Phase != Active || c.running || (!stayed && !moved) {
+			t.Fatalf("seed %d: after %d turns without a fault: %+v, machine %v", seed, turns, rec, c.m.Progress())
 		}
-		finalOwners[x.Owner]++
+		finalOwners[rec.Owner]++
 	}
 
 	if finalOwners[nodeA] < 300 || finalOwners[nodeB] < 300 {
@@ -283,15 +294,15 @@ func TestRandomMigrationsSendOnce(t *testing.T) {
 	for seed := range uint64(300) {
 		c := newCluster(t, seed)
 		missing := len(c.missing())
-		first := c.chain
+		initialBlocks := c.chain
 		for turns := 0; c.running && turns < 5000; turns++ {
 			c.randomStep(withoutFaults)
 		}
 
 		p := c.m.Progress()
-		missing += c.chain - first
-		if p.State == Done && (c.moved != missing || p.Sent != int64(missing)*blockBytes || p.Missing != p.Sent) {
-			t.Errorf("seed %d: %d blocks were missing, %d were sent; %+v", seed, missing, c.moved, p)
+		missing += c.chain - initialBlocks
+		if p.State == Done && (c.sentBlocks != missing || p.Sent != int64(missing)*blockBytes || p.Missing != p.Sent) {
+			t.Errorf("seed %d: %d blocks were missing, %d were sent; %+v", seed, missing, c.sentBlocks, p)
 		}
 		if p.State != Done && p.State != Aborted {
 			t.Fatalf("seed %d: got %+v, want Done or Aborted", seed, p)

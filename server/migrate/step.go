@@ -31,7 +31,7 @@ func (m *Machine) Step(e Event) []Action {
 		if m.isCurrent(e) {
 			return m.onFailure(e)
 		}
-	case TargetUnfit:
+	case TargetIneligible:
 		// This may race with a commit. The log order decides.
 		return m.abort("the target "+e.Text, e.Now)
 	case Cancel:
@@ -91,12 +91,15 @@ func (m *Machine) mayHaveCommitted() bool {
 		m.state == FinalCopy
 }
 
+// recordPause records how long the session has been frozen, if it was frozen at all.
 func (m *Machine) recordPause(now time.Time) {
 	if !m.frozenAt.IsZero() {
 		m.progress.Pause = now.Sub(m.frozenAt)
 	}
 }
 
+// onRefused aborts the migration if the directory rejected the current state's proposal. A rejected
+// Abort is retried instead.
 func (m *Machine) onRefused(e Event) []Action {
 	if m.state != Aborting && e.Proposal == proposals[m.state] {
 		if m.state == Preparing {
@@ -150,6 +153,7 @@ func (m *Machine) onQueryResult(e Event) []Action {
 	return m.startRound(Copying, e)
 }
 
+// startRound starts copying the blocks that the query result e found missing.
 func (m *Machine) startRound(s State, e Event) []Action {
 	m.progress.Round++
 	m.progress.Missing += max(0, e.Bytes-m.pending) // a failed round's remainder is already counted
@@ -175,6 +179,8 @@ func (m *Machine) queryState() State {
 	return Final
 }
 
+// recordTransfer adds the bytes of a finished or failed Copy to the progress, and updates the
+// speed.
 func (m *Machine) recordTransfer(e Event) {
 	m.progress.Sent += e.Bytes
 	m.pending = max(0, m.pending-e.Bytes)
@@ -193,6 +199,8 @@ func (m *Machine) onCopied(e Event) []Action {
 	return m.startQuery(m.queryState(), e.Now)
 }
 
+// onFailure aborts after a permanent failure or too many consecutive ones. Otherwise the target is
+// queried again: at once if pages were unreadable, or else after Limits.RetryDelay.
 func (m *Machine) onFailure(e Event) []Action {
 	if m.state == Copying || m.state == FinalCopy {
 		m.recordTransfer(e)
@@ -228,11 +236,11 @@ func (m *Machine) onTick(e Event) []Action {
 		m.lastProgress = now
 	}
 
-	committing := m.state == Committing || m.state == Aborting
+	ending := m.state == Committing || m.state == Aborting
 	switch {
-	case !committing && !now.Before(m.deadline):
+	case !ending && !now.Before(m.deadline):
 		return m.abort("the migration timed out", now)
-	case !committing && !m.frozenAt.IsZero() && now.Sub(m.frozenAt) >= m.pauseLimit():
+	case !ending && !m.frozenAt.IsZero() && now.Sub(m.frozenAt) >= m.pauseLimit():
 		return m.abort("appends were blocked for too long", now)
 	case m.waiting && now.Sub(m.lastProgress) >= m.stallTimeout():
 		return append(

@@ -18,9 +18,14 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// This file is the operator's API. A drain or rebalance takes two calls: ProposeDrain or
+// ProposeRebalance computes the steps without changing anything, and Drain or Apply commits them to
+// the directory as a plan, which the leader then executes.
+
 // maxOptionDuration limits the durations in PlanOptions.
 const maxOptionDuration = 30 * 24 * time.Hour
 
+// checkOptions returns paging.ErrInvalid if an option is out of range.
 func checkOptions(opts *kvtierv1.PlanOptions) error {
 	limit := uint64(maxOptionDuration.Milliseconds())
 	if opts.GetDeadlineMs() > limit || opts.GetHotWindowMs() > limit {
@@ -32,14 +37,16 @@ func checkOptions(opts *kvtierv1.PlanOptions) error {
 	return nil
 }
 
-func toOptions(opts *kvtierv1.PlanOptions) placement.Options {
+// toPlannerOptions converts API options to the input of package placement.
+func toPlannerOptions(opts *kvtierv1.PlanOptions) placement.Options {
 	return placement.Options{
 		DropCold: opts.GetDropCold(), HotWindow: hotWindow(opts.GetHotWindowMs()),
 		MaxMoves: dirstate.MaxPlanSteps / 2, // the other half is for copies
 	}
 }
 
-func stepsOf(p *kvtierv1.PlanProposal) []*kvtierv1.PlanStep {
+// proposalSteps returns the steps of a proposal in the form that a plan record stores.
+func proposalSteps(p *kvtierv1.PlanProposal) []*kvtierv1.PlanStep {
 	out := make([]*kvtierv1.PlanStep, len(p.GetSteps()))
 	for i, x := range p.GetSteps() {
 		out[i] = x.GetStep()
@@ -111,7 +118,7 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 	}
 
 	// Cut off the steps that do not fit in a plan record.
-	steps := stepsOf(out)
+	steps := proposalSteps(out)
 	fit := dirstate.FitSteps(steps)
 	for _, step := range steps[fit:] {
 		out.Bytes -= min(out.Bytes, step.GetBytes())
@@ -151,7 +158,7 @@ func (r *Runner) ProposeDrain(
 		return nil, err
 	}
 
-	options := toOptions(opts)
+	options := toPlannerOptions(opts)
 	options.BytesPerSecond = r.copySpeed(ctx, usage, node, opts)
 	p, err := placement.PlanDrain(usage, []placement.NodeID{node}, options)
 	switch {
@@ -208,8 +215,16 @@ func (r *Runner) Drain(
 		return id, r.updateOptions(ctx, id, opts, requester)
 	}
 
-	id, err := r.startPlan(ctx,
-		&kvtierv1.PlanRecord{Kind: drainKind, Node: node[:], Options: opts, Requester: requester, Steps: stepsOf(p)})
+	id, err := r.startPlan(
+		ctx,
+		&kvtierv1.PlanRecord{
+			Kind:      drainKind,
+			Node:      node[:],
+			Options:   opts,
+			Requester: requester,
+			Steps:     proposalSteps(p),
+		},
+	)
 	if errors.Is(err, paging.ErrNoSpace) {
 		if other := r.activePlan(drainKind, node); other != nil {
 			return other, r.updateOptions(ctx, other, opts, requester) // a concurrent request started it
@@ -254,7 +269,7 @@ func (r *Runner) updateOptions(ctx context.Context, id []byte, opts *kvtierv1.Pl
 func (r *Runner) activePlan(kind kvtierv1.PlanKind, node placement.NodeID) (id []byte) {
 	r.directory().Read(func(s *dirstate.State) {
 		for _, p := range s.Plans() {
-			if !dirstate.PlanEnded(p) && p.GetKind() == kind && (kind != drainKind || idOf(p.GetNode()) == node) {
+			if !dirstate.PlanEnded(p) && p.GetKind() == kind && (kind != drainKind || toNodeID(p.GetNode()) == node) {
 				id = p.GetPlan()
 			}
 		}
@@ -262,6 +277,8 @@ func (r *Runner) activePlan(kind kvtierv1.PlanKind, node placement.NodeID) (id [
 	return id
 }
 
+// startPlan gives p a random ID, commits it to the directory and waits until the local replica
+// shows it.
 func (r *Runner) startPlan(ctx context.Context, p *kvtierv1.PlanRecord) ([]byte, error) {
 	p.Plan = make([]byte, 16)
 	_, _ = rand.Read(p.Plan) // never fails
@@ -350,7 +367,7 @@ func (r *Runner) ProposeRebalance(
 		return nil, err
 	}
 
-	options := toOptions(opts)
+	options := toPlannerOptions(opts)
 	options.BytesPerSecond = r.copySpeed(ctx, usage, r.cfg.Self, opts)
 	options.Weights = placement.Weights{
 		Bytes:       req.GetWeightBytes(),
@@ -408,6 +425,7 @@ func (r *Runner) Status(ctx context.Context, id []byte) (*kvtierv1.PlanStatus, e
 		if len(id) > 0 {
 			p, _ = s.Plan(id)
 		} else {
+			// Prefer a running rebalance, and otherwise take the last one.
 			for _, plan := range s.Plans() {
 				if plan.GetKind() != drainKind && (p == nil || dirstate.PlanEnded(p) || !dirstate.PlanEnded(plan)) {
 					p = plan
@@ -415,7 +433,7 @@ func (r *Runner) Status(ctx context.Context, id []byte) (*kvtierv1.PlanStatus, e
 			}
 		}
 
-		if n, ok := s.Node(idOf(p.GetNode())); ok {
+		if n, ok := s.Node(toNodeID(p.GetNode())); ok {
 			out.NodeName = n.Name
 		}
 	})
@@ -431,7 +449,11 @@ func (r *Runner) Status(ctx context.Context, id []byte) (*kvtierv1.PlanStatus, e
 
 	// Only the leader has live progress. The record is still useful without it.
 	if leader, ok := r.directory().Leader(); ok {
-		if live, err := r.progressAt(ctx, leader, &kvtierv1.GetPlanProgressRequest{Plan: p.GetPlan()}); err == nil {
+		if live, err := r.getPlanProgress(
+			ctx,
+			leader,
+			&kvtierv1.GetPlanProgressRequest{Plan: p.GetPlan()},
+		); err == nil {
 			out.Live = live
 		}
 	}
@@ -447,7 +469,7 @@ func (r *Runner) DrainStatus(ctx context.Context, node placement.NodeID) (*kvtie
 	var id []byte
 	r.directory().Read(func(s *dirstate.State) {
 		for _, p := range s.Plans() {
-			if p.GetKind() == drainKind && idOf(p.GetNode()) == node {
+			if p.GetKind() == drainKind && toNodeID(p.GetNode()) == node {
 				id = p.GetPlan()
 			}
 		}

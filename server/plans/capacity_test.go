@@ -32,9 +32,9 @@ func (m *testNode) restartWithDisk(bytes int64) {
 }
 
 // countHeld counts how many of a chain's first n blocks the node holds.
-func (m *testNode) countHeld(c, n int) (held int) {
+func (m *testNode) countHeld(chainID, n int) (held int) {
 	m.tc.T.Helper()
-	parts, _, err := m.Tiers.Held(m.tc.NamespaceID, chain(c, n), paging.PartSet{})
+	parts, _, err := m.Tiers.Held(m.tc.NamespaceID, chain(chainID, n), paging.PartSet{})
 	if err != nil {
 		m.tc.T.Fatal(err)
 	}
@@ -59,7 +59,8 @@ func TestDrainWithoutRoom(t *testing.T) {
 		p := target.waitForPlan(target.startDrain(drained, nil), 10*time.Minute)
 		if p.GetState() != failed || !strings.Contains(p.GetReason(), "room") ||
 			p.GetRemainingBytes() < 3000*pageBytes-(4<<20)-uint64(tc.RAMMiB<<20) {
-			t.Errorf("the drain is %v, %d bytes are left: %s", p.GetState(), p.GetRemainingBytes(), p.GetReason())
+			t.Errorf("the drain is %v with %d bytes left (%s), want it to fail for lack of room",
+				p.GetState(), p.GetRemainingBytes(), p.GetReason())
 		}
 
 		t.Logf("%v: %s; the other node has %d", p.GetState(), p.GetReason(), target.countHeld(3, 3000))
@@ -93,7 +94,7 @@ func TestDrainWaitsForDisks(t *testing.T) {
 	})
 }
 
-// A drain moves session backups off the node.
+// A drain moves the backups of session hashes off the node.
 func TestDrainOfTheBackup(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
@@ -105,11 +106,13 @@ func TestDrainOfTheBackup(t *testing.T) {
 		backupOf := func(name string) (id [16]byte) {
 			a.Cluster.Directory().Read(func(s *dirstate.State) {
 				rec, _ := s.Session("t/" + name)
-				id = idOf(rec.GetBackup())
+				id = toNodeID(rec.GetBackup())
 			})
 			return id
 		}
 
+		// Let every session get a backup, then drain the node that backs up s0. The first byte of a
+		// test node's ID is its index plus 1.
 		time.Sleep(40 * time.Second)
 		drained := tc.Nodes[backupOf("s0")[0]-1]
 		a.waitForPlanState(a.startDrain(drained, &kvtierv1.PlanOptions{}), done)
@@ -138,7 +141,7 @@ func TestDrainToAFullNode(t *testing.T) {
 		drained.put(3, 2500)
 		time.Sleep(5 * time.Minute)
 		p := target.waitForPlan(target.startDrain(drained, nil), 10*time.Minute)
-		t.Logf("%v: %s; y has %d", p.GetState(), p.GetReason(), target.countHeld(3, 2500))
+		t.Logf("%v: %s; the target has %d blocks", p.GetState(), p.GetReason(), target.countHeld(3, 2500))
 		if p.GetState() != done || target.countHeld(3, 2500) != 2500 {
 			t.Errorf("the drain is %v (%s), want done with all 2500 blocks copied", p.GetState(), p.GetReason())
 		}
@@ -225,7 +228,7 @@ func TestDescribeLost(t *testing.T) {
 		{nil, "2 blocks (8 KiB)"},
 	} {
 		if got := e.describeLost(c.left); !strings.HasPrefix(got, c.want) || (c.want == "" && got != "") {
-			t.Errorf("%d are left: %q, want %q", len(c.left), got, c.want)
+			t.Errorf("describeLost with %d blocks remaining = %q, want %q", len(c.left), got, c.want)
 		}
 	}
 }

@@ -13,6 +13,11 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// This file holds the decision logic of a plan, free of I/O. A drain proceeds in rounds: each round
+// migrates the node's sessions, and then evacuates it, which means copying the blocks that no other
+// node holds. A round that leaves work behind is followed by a new one. A rebalance has only
+// migrations.
+
 // Concurrency limits and timeouts of plan execution.
 const (
 	maxMovesPerNode = 2
@@ -45,11 +50,11 @@ type observation struct {
 	moves map[int]*kvtierv1.MigrationProgress
 	// sessions counts the sessions that block a drain.
 	sessions sessionCount
-	// evacuated is the progress of the latest evacuation attempt, if known.
-	evacuated *kvtierv1.EvacuateResponse
-	stalls    int    // consecutive rounds without progress
-	reason    string // the last migration failure of an earlier round
-	// blockedFor is the time since sessions.backups plus sessions.stranded last decreased.
+	// evacuationStatus is the progress of the latest evacuation attempt, if known.
+	evacuationStatus *kvtierv1.EvacuateResponse
+	stalls           int    // consecutive rounds without progress
+	reason           string // the last migration failure of an earlier round
+	// blockedFor is the time since sessions.backups plus sessions.awaitingTakeover last decreased.
 	blockedFor time.Duration
 }
 
@@ -58,11 +63,13 @@ type sessionCount struct {
 	owned int // owned by the node or migrating to it
 	// moving counts the owned sessions that are migrating in either direction.
 	moving int
-	// stranded counts the moving sessions whose source is down. The node must take them over.
-	stranded int
-	// backups counts the sessions whose backup should move off the node. orphans counts the subset
-	// whose owner is down and so cannot move it.
-	backups, orphans int
+
+	// awaitingTakeover counts the moving sessions whose source is down. The node must take them
+	// over.
+	awaitingTakeover int
+	// backups counts the sessions whose backup should move off the node. ownerDownBackups counts
+	// the subset whose owner is down and so cannot move it.
+	backups, ownerDownBackups int
 }
 
 // decision is the output of decide.
@@ -79,10 +86,12 @@ type decision struct {
 }
 
 const (
-	running   = kvtierv1.PlanState_PLAN_STATE_RUNNING
-	paused    = kvtierv1.PlanState_PLAN_STATE_PAUSED
-	done      = kvtierv1.PlanState_PLAN_STATE_DONE
-	failed    = kvtierv1.PlanState_PLAN_STATE_FAILED
+	// Short names for protobuf enum values.
+	running = kvtierv1.PlanState_PLAN_STATE_RUNNING
+	paused  = kvtierv1.PlanState_PLAN_STATE_PAUSED
+	done    = kvtierv1.PlanState_PLAN_STATE_DONE
+	failed  = kvtierv1.PlanState_PLAN_STATE_FAILED
+
 	drainKind = kvtierv1.PlanKind_PLAN_KIND_DRAIN
 	moveKind  = kvtierv1.StepKind_STEP_KIND_MOVE
 	copyKind  = kvtierv1.StepKind_STEP_KIND_COPY
@@ -107,24 +116,24 @@ func decide(p *dirstate.Plan, obs *observation) decision {
 	}
 
 	// Evaluate every unfinished migration step, and add up what is running on each node.
-	busy := map[placement.NodeID]*inFlight{}
-	all := &inFlight{}
-	unfinished, wait := 0, ""
+	perNode := map[placement.NodeID]*inFlight{}
+	total := &inFlight{}
+	unfinished, pauseReason := 0, ""
 	var startable []int
 	for i, step := range p.GetSteps() {
 		if step.GetKind() != moveKind || dirstate.StepEnded(step) {
 			continue
 		}
 
-		from := idOf(step.GetFrom())
-		to := idOf(step.GetTo())
+		from := toNodeID(step.GetFrom())
+		to := toNodeID(step.GetTo())
 		for _, id := range []placement.NodeID{from, to} {
-			if busy[id] == nil {
-				busy[id] = &inFlight{}
+			if perNode[id] == nil {
+				perNode[id] = &inFlight{}
 			}
 		}
 
-		state, reason, stepWait := evaluateStep(p, step, obs.moves[i], obs)
+		state, reason, stepPauseReason := evaluateStep(p, step, obs.moves[i], obs)
 		if state != step.GetState() {
 			d.results = append(
 				d.results,
@@ -138,12 +147,12 @@ func decide(p *dirstate.Plan, obs *observation) decision {
 		}
 
 		switch {
-		case stepWait != "":
-			wait = stepWait
+		case stepPauseReason != "":
+			pauseReason = stepPauseReason
 			unfinished++
 		case state == stepRunning:
 			unfinished++
-			for _, l := range []*inFlight{all, busy[from], busy[to]} {
+			for _, l := range []*inFlight{total, perNode[from], perNode[to]} {
 				l.add(step)
 			}
 		case state == stepPending:
@@ -152,25 +161,25 @@ func decide(p *dirstate.Plan, obs *observation) decision {
 		}
 	}
 
-	if wait == "" && p.GetKind() == drainKind {
-		if state, name, _ := obs.node(idOf(p.GetNode())); state == nodeDown {
-			wait = "draining node " + name + " is down"
+	if pauseReason == "" && p.GetKind() == drainKind {
+		if state, name, _ := obs.node(toNodeID(p.GetNode())); state == nodeDown {
+			pauseReason = "draining node " + name + " is down"
 		}
 	}
 
 	switch {
-	case wait != "":
-		d.status = wait
+	case pauseReason != "":
+		d.status = pauseReason
 		if p.GetState() == running {
 			d.newState = paused
-			d.reason = wait
+			d.reason = pauseReason
 		}
 		return d
 	case p.GetState() == paused:
 		d.newState = running
 		return d
 	case unfinished > 0:
-		d.selectSteps(p, startable, all, busy)
+		d.selectSteps(p, startable, total, perNode)
 		d.status = fmt.Sprintf("moving sessions, %d left in this round", unfinished)
 		return d
 	case len(d.results) > 0:
@@ -186,19 +195,19 @@ func decide(p *dirstate.Plan, obs *observation) decision {
 	return d
 }
 
-// evaluateStep returns a migration step's new state and the reason for it. A non-empty wait pauses
-// the plan.
+// evaluateStep returns a migration step's new state and the reason for it. If the plan must pause,
+// for example because a node is down, pauseReason says why.
 func evaluateStep(
 	p *dirstate.Plan,
 	step *kvtierv1.PlanStep,
 	progress *kvtierv1.MigrationProgress,
 	obs *observation,
-) (state kvtierv1.StepState, reason, wait string) {
+) (state kvtierv1.StepState, reason, pauseReason string) {
 	current, known := obs.session(step.GetSession())
-	from := idOf(step.GetFrom())
-	to := idOf(step.GetTo())
+	from := toNodeID(step.GetFrom())
+	to := toNodeID(step.GetTo())
 	_, ownerName, _ := obs.node(current.owner)
-	target, targetName, since := obs.node(to)
+	target, targetName, targetStateAge := obs.node(to)
 	switch {
 	case !known:
 		return stepSkipped, "the session was closed or has expired", ""
@@ -215,12 +224,12 @@ func evaluateStep(
 		return stepSkipped, "the session has migrated since the plan was made", ""
 	case progress.GetEpoch() > current.epoch:
 		return step.GetState(), "", "" // the local replica is behind the source
-	case progress.GetEnded() && target == nodeDown && since < nodeDownTimeout && p.GetKind() != drainKind:
+	case progress.GetEnded() && target == nodeDown && targetStateAge < nodeDownTimeout && p.GetKind() != drainKind:
 		// A rebalance retries when the target is back. A drain picks another target instead.
 		return stepPending, "", "target node " + targetName + " is down"
 	case progress.GetEnded():
 		return stepFailed, "migration failed: " + progress.GetReason(), ""
-	case target == nodeDown && since < nodeDownTimeout:
+	case target == nodeDown && targetStateAge < nodeDownTimeout:
 		return step.GetState(), "", "target node " + targetName + " is down"
 	case target != nodeUp:
 		return stepFailed, targetName + " is down or cordoned", ""
@@ -241,6 +250,7 @@ type inFlight struct {
 	bytes uint64
 }
 
+// add counts a step's migration as running.
 func (l *inFlight) add(step *kvtierv1.PlanStep) {
 	l.moves++
 	l.bytes += step.GetBytes()
@@ -281,8 +291,8 @@ func (d *decision) selectSteps(p *dirstate.Plan, startable []int, all *inFlight,
 
 	for _, i := range startable {
 		step := p.GetSteps()[i]
-		from := busy[idOf(step.GetFrom())]
-		to := busy[idOf(step.GetTo())]
+		from := busy[toNodeID(step.GetFrom())]
+		to := busy[toNodeID(step.GetTo())]
 		if !all.admits(step, limit, smallLimit) || !from.admits(step, perNode, smallLimit) ||
 			!to.admits(step, perNode, smallLimit) {
 			continue
@@ -294,6 +304,7 @@ func (d *decision) selectSteps(p *dirstate.Plan, startable []int, all *inFlight,
 	}
 }
 
+// finishRebalance ends a rebalance whose steps have all ended. It fails if any step failed.
 func (d *decision) finishRebalance(p *dirstate.Plan) {
 	failures, reason := 0, ""
 	for _, step := range p.GetSteps() {
@@ -316,7 +327,7 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 		// Migrations started outside the drain finish on their own, unless their source is down.
 		if n == obs.sessions.moving {
 			d.status = "waiting for " + units.Count(n, "migration") + " started outside the drain (see kvtier sessions)"
-			if n == obs.sessions.stranded && obs.blockedFor >= handoverTimeout {
+			if n == obs.sessions.awaitingTakeover && obs.blockedFor >= handoverTimeout {
 				d.newState = failed
 				d.reason = fmt.Sprintf(
 					"the node cannot take over %s from failed sources (see its log); start those nodes or open the sessions elsewhere",
@@ -329,24 +340,25 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 		if obs.stalls >= maxStalls {
 			d.newState = failed
 			d.reason = fmt.Sprintf("%s could not be moved: %s",
-				units.Count(n, "session"), lastReason(p, cmp.Or(obs.reason, "no live node has room")))
+				units.Count(n, "session"), lastFailureReason(p, cmp.Or(obs.reason, "no live node has room")))
 			return
 		}
 		d.replan, d.status = true, fmt.Sprintf("replanning, %d sessions left", n)
 		return
 	}
 
-	evacuated := obs.evacuated
+	// No sessions are left, so the evacuation and the session backups decide the outcome.
+	result := obs.evacuationStatus
 	switch {
-	case evacuated == nil || !evacuated.GetEnded():
+	case result == nil || !result.GetEnded():
 		d.evacuate = true
 		d.status = "copying unreplicated blocks"
-	case evacuated.GetRemainingBlocks() == 0 && obs.sessions.backups > 0:
+	case result.GetRemainingBlocks() == 0 && obs.sessions.backups > 0:
 		d.awaitBackups(obs)
-	case evacuated.GetRemainingBlocks() == 0:
+	case result.GetRemainingBlocks() == 0:
 		d.newState = done
 		var reason []string
-		if n := evacuated.GetDroppedBlocks(); n > 0 {
+		if n := result.GetDroppedBlocks(); n > 0 {
 			reason = append(reason, fmt.Sprintf("%d cold blocks were dropped as requested", n))
 		}
 
@@ -361,27 +373,27 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 			reason = append(reason,
 				"blocks of "+units.Count(incomplete, "session")+" could not be read or had been evicted")
 		}
-		if evacuated.GetReason() != "" {
-			reason = append(reason, evacuated.GetReason())
+		if result.GetReason() != "" {
+			reason = append(reason, result.GetReason())
 		}
 
 		d.reason = strings.Join(reason, "; ")
 		d.status = "transferring the node's Raft vote"
-		d.recordCopyResults(p, evacuated)
+		d.recordCopyResults(p, result)
 	case obs.stalls >= maxStalls:
 		d.newState = failed
 		d.reason = fmt.Sprintf(
 			"%s (%s) could not be copied: %s",
-			units.Count(int(evacuated.GetRemainingBlocks()),
+			units.Count(int(result.GetRemainingBlocks()),
 				"block"),
-			units.FormatBytes(int64(evacuated.GetRemainingBytes())),
-			evacuated.GetReason(),
+			units.FormatBytes(int64(result.GetRemainingBytes())),
+			result.GetReason(),
 		)
-		d.recordCopyResults(p, evacuated)
+		d.recordCopyResults(p, result)
 	default:
-		d.replan, d.status = true, fmt.Sprintf("replanning, %d blocks left", evacuated.GetRemainingBlocks())
+		d.replan, d.status = true, fmt.Sprintf("replanning, %d blocks left", result.GetRemainingBlocks())
 	}
-	d.bytesRemaining = evacuated.GetRemainingBytes()
+	d.bytesRemaining = result.GetRemainingBytes()
 }
 
 // awaitBackups waits for the node's session backups to move. Without them, losing an owner would
@@ -396,7 +408,7 @@ func (d *decision) awaitBackups(obs *observation) {
 	d.newState = failed
 	d.reason = fmt.Sprintf("no other node accepts the backups of %s; see the owners' logs",
 		units.Count(n.backups, "session"))
-	if n.orphans == n.backups {
+	if n.ownerDownBackups == n.backups {
 		d.reason = fmt.Sprintf(
 			"the node has the only record of %s whose owners are down; start the owners, open the sessions elsewhere, or discard them with --drop-cold",
 			units.Count(n.backups, "session"),
@@ -405,13 +417,13 @@ func (d *decision) awaitBackups(obs *observation) {
 }
 
 // recordCopyResults sets the results of the round's copy and drop steps.
-func (d *decision) recordCopyResults(p *dirstate.Plan, evacuated *kvtierv1.EvacuateResponse) {
+func (d *decision) recordCopyResults(p *dirstate.Plan, result *kvtierv1.EvacuateResponse) {
 	copied := map[placement.NodeID]uint64{}
-	for _, t := range evacuated.GetTargets() {
-		copied[idOf(t.GetNode())] += t.GetBytes()
+	for _, t := range result.GetTargets() {
+		copied[toNodeID(t.GetNode())] += t.GetBytes()
 	}
 
-	dropped := evacuated.GetDroppedBytes()
+	dropped := result.GetDroppedBytes()
 	for i, step := range p.GetSteps() {
 		if step.GetKind() == moveKind || dirstate.StepEnded(step) {
 			continue
@@ -419,23 +431,23 @@ func (d *decision) recordCopyResults(p *dirstate.Plan, evacuated *kvtierv1.Evacu
 
 		r := &kvtierv1.StepResult{Step: uint32(i), State: stepDone}
 		if step.GetKind() == copyKind {
-			to := idOf(step.GetTo())
+			to := toNodeID(step.GetTo())
 			r.DoneBytes, copied[to] = copied[to], 0
 		} else {
 			r.DoneBytes = dropped
 			dropped = 0
 		}
 
-		if evacuated.GetRemainingBlocks() > 0 {
+		if result.GetRemainingBlocks() > 0 {
 			r.State = stepFailed
-			r.Reason = evacuated.GetReason()
+			r.Reason = result.GetReason()
 		}
 		d.results = append(d.results, r)
 	}
 }
 
-// lastReason returns the reason of the round's last failed step, or fallback.
-func lastReason(p *dirstate.Plan, fallback string) string {
+// lastFailureReason returns the reason of the round's last failed step, or fallback.
+func lastFailureReason(p *dirstate.Plan, fallback string) string {
 	reason := fallback
 	for _, step := range p.GetSteps() {
 		if step.GetState() == stepFailed {

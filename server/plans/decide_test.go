@@ -20,18 +20,18 @@ func TestDecideWithLaggingReplica(t *testing.T) {
 	}}
 
 	current := ownership{from, 3}
-	v := &observation{
+	obs := &observation{
 		node:    func(placement.NodeID) (kvtierv1.NodeState, string, time.Duration) { return nodeUp, "n", time.Hour },
 		session: func(string) (ownership, bool) { return current, true },
 		moves:   map[int]*kvtierv1.MigrationProgress{0: {Ended: true, State: "done", Owner: to[:], Epoch: 4}},
 	}
 
-	if d := decide(p, v); len(d.results) != 0 || d.newState != 0 {
+	if d := decide(p, obs); len(d.results) != 0 || d.newState != 0 {
 		t.Errorf("before the replica shows the migration: got %+v, want no change", d)
 	}
 
 	current = ownership{to, 4}
-	if d := decide(p, v); len(d.results) != 1 || d.results[0].GetState() != stepDone {
+	if d := decide(p, obs); len(d.results) != 1 || d.results[0].GetState() != stepDone {
 		t.Errorf("after the replica shows the migration: got %+v, want the step done", d)
 	}
 }
@@ -40,22 +40,22 @@ func TestDecideWithLaggingReplica(t *testing.T) {
 func TestLastMigrationFails(t *testing.T) {
 	from := placement.NodeID{1}
 	to := placement.NodeID{2}
-	x := &kvtierv1.PlanStep{Kind: moveKind, Session: "t/s", Epoch: 3, From: from[:], To: to[:], State: stepRunning}
-	p := &dirstate.Plan{Kind: kvtierv1.PlanKind_PLAN_KIND_REBALANCE, State: running, Steps: []*kvtierv1.PlanStep{x}}
-	v := &observation{
+	step := &kvtierv1.PlanStep{Kind: moveKind, Session: "t/s", Epoch: 3, From: from[:], To: to[:], State: stepRunning}
+	p := &dirstate.Plan{Kind: kvtierv1.PlanKind_PLAN_KIND_REBALANCE, State: running, Steps: []*kvtierv1.PlanStep{step}}
+	obs := &observation{
 		node:    func(placement.NodeID) (kvtierv1.NodeState, string, time.Duration) { return nodeUp, "n", time.Hour },
 		session: func(string) (ownership, bool) { return ownership{from, 3}, true },
 		moves:   map[int]*kvtierv1.MigrationProgress{0: {Ended: true, Reason: "the disk is full"}},
 	}
 
-	d := decide(p, v)
+	d := decide(p, obs)
 	if len(d.results) != 1 || d.results[0].GetState() != stepFailed || d.newState != 0 {
 		t.Fatalf("after the migration fails: got %+v, want only the step to fail", d)
 	}
 
-	x.State = d.results[0].GetState()
-	x.Reason = d.results[0].GetReason()
-	d = decide(p, v)
+	step.State = d.results[0].GetState()
+	step.Reason = d.results[0].GetReason()
+	d = decide(p, obs)
 	if d.newState != failed ||
 		d.reason != "1 of 1 sessions were not migrated: t/s: migration failed: the disk is full" {
 		t.Errorf("after the step's failure is recorded: got %+v, want the plan to fail", d)
@@ -89,24 +89,24 @@ func TestBackupsBlockDrain(t *testing.T) {
 	node := placement.NodeID{1}
 	p := &dirstate.Plan{Kind: drainKind, Node: node[:], State: running}
 	for _, c := range []struct {
-		sessions sessionCount
-		stall    time.Duration
-		state    kvtierv1.PlanState
-		reason   string
+		sessions   sessionCount
+		blockedFor time.Duration
+		state      kvtierv1.PlanState
+		reason     string
 	}{
 		{sessionCount{backups: 3}, 0, 0, ""},
-		{sessionCount{backups: 3, orphans: 2}, handoverTimeout, failed, "no other node accepts"},
-		{sessionCount{backups: 2, orphans: 2}, handoverTimeout, failed, "whose owners are down"},
+		{sessionCount{backups: 3, ownerDownBackups: 2}, handoverTimeout, failed, "no other node accepts"},
+		{sessionCount{backups: 2, ownerDownBackups: 2}, handoverTimeout, failed, "whose owners are down"},
 		{sessionCount{}, time.Hour, done, ""},
 	} {
 		d := decide(p, &observation{
-			node:       func(placement.NodeID) (kvtierv1.NodeState, string, time.Duration) { return nodeUp, "n", time.Hour },
-			sessions:   c.sessions,
-			blockedFor: c.stall,
-			evacuated:  &kvtierv1.EvacuateResponse{Ended: true},
+			node:             func(placement.NodeID) (kvtierv1.NodeState, string, time.Duration) { return nodeUp, "n", time.Hour },
+			sessions:         c.sessions,
+			blockedFor:       c.blockedFor,
+			evacuationStatus: &kvtierv1.EvacuateResponse{Ended: true},
 		})
 		if d.newState != c.state || !strings.Contains(d.reason, c.reason) || d.replan || d.evacuate {
-			t.Errorf("%+v after %v: got %+v, want state %v with %q", c.sessions, c.stall, d, c.state, c.reason)
+			t.Errorf("%+v after %v: got %+v, want state %v with %q", c.sessions, c.blockedFor, d, c.state, c.reason)
 		}
 	}
 }

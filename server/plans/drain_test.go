@@ -85,7 +85,7 @@ func checkDrained(t *testing.T, tc *testCluster, drained *testNode) {
 	rest := tc.Running(drained)
 	tc.Eventually(10*time.Second, "the node has left", func() bool { return rest[0].StateOf(drained.ID) == left })
 	if n := rest[0].runner.countSessions(drained.ID, false).owned; n != 0 {
-		t.Errorf("%d sessions are left", n)
+		t.Errorf("the drained node still owns %d sessions, want 0", n)
 	}
 
 	tc.Eventually(20*time.Second, "the claims of the node are gone", func() bool {
@@ -107,8 +107,8 @@ func TestDrain(t *testing.T) {
 		stop := startReaders(tc, rest)
 		id := rest[0].startDrain(drained, nil)
 		p := rest[1].waitForPlanState(id, done)
-		if fetches, bad := stop(); bad > 0 || fetches == 0 {
-			t.Errorf("%d of %d fetches failed", bad, fetches)
+		if fetches, incomplete := stop(); incomplete > 0 || fetches == 0 {
+			t.Errorf("%d of %d fetches failed", incomplete, fetches)
 		}
 
 		if p.GetRemainingBytes() != 0 {
@@ -165,6 +165,7 @@ func TestDrain(t *testing.T) {
 	})
 }
 
+// The directory's leader can drive its own drain.
 func TestDrainOfTheLeader(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
@@ -201,7 +202,7 @@ func TestDrainOfTheLastNode(t *testing.T) {
 		a.waitForPlanState(a.startDrain(b, nil), done) // nothing to do
 		_, err := a.runner.ProposeDrain(t.Context(), a.ID, nil)
 		if !errors.Is(err, paging.ErrUnavailable) {
-			t.Fatalf("drain of the last node: %v", err)
+			t.Fatalf("drain of the last node: got %v, want ErrUnavailable", err)
 		}
 		if s := b.StateOf(a.ID); s != nodeUp {
 			t.Errorf("a drain that was refused made the node %v", s)
@@ -488,7 +489,7 @@ func TestRebalance(t *testing.T) {
 		}
 
 		if _, err := rest[0].runner.Apply(t.Context(), steps, nil, "operator"); !errors.Is(err, paging.ErrNoSpace) {
-			t.Errorf("a second plan: %v", err)
+			t.Errorf("Apply during another rebalance = %v, want ErrNoSpace", err)
 		}
 
 		// The two stale steps are skipped, and every other session is on its target.
@@ -499,7 +500,7 @@ func TestRebalance(t *testing.T) {
 			if i < 2 {
 				want = stepSkipped
 			}
-			if s.GetState() != want || (i > 1 && (!known || current.owner != idOf(s.GetTo()))) {
+			if s.GetState() != want || (i > 1 && (!known || current.owner != toNodeID(s.GetTo()))) {
 				t.Errorf("step %d: got %v, want state %v", i, s, want)
 			}
 		}
@@ -508,17 +509,14 @@ func TestRebalance(t *testing.T) {
 		// its copies of the migrated blocks as unreplicated and so still looks overloaded.
 		tc.Eventually(time.Second, "the source to see the targets' claims", func() bool {
 			unreplicated := 0
-			overloaded.runner.holdings().eachUnreplicated(func(unreplicatedBlock) { unreplicated++ })
+			overloaded.runner.newReplicaFinder().eachUnreplicated(func(unreplicatedBlock) { unreplicated++ })
 
 			// Only its remaining sessions and the closed one stay unreplicated.
 			return unreplicated == 20*(len(overloaded.runner.sessionsOf(overloaded.ID))+1)
 		})
 
-		if again, err := rest[0].runner.ProposeRebalance(
-			t.Context(),
-			request,
-		); err != nil ||
-			len(again.GetSteps()) > 2 {
+		again, err := rest[0].runner.ProposeRebalance(t.Context(), request)
+		if err != nil || len(again.GetSteps()) > 2 {
 			t.Errorf("follow-up plan, want at most the two skipped steps: %v, %v", again, err)
 		}
 
@@ -532,7 +530,7 @@ func TestRebalance(t *testing.T) {
 // uninvolvedNode returns a node that is neither the step's source nor its target.
 func uninvolvedNode(nodes []*testNode, s *kvtierv1.PlanStep) *testNode {
 	for _, m := range nodes {
-		if m.ID != idOf(s.GetTo()) && m.ID != idOf(s.GetFrom()) {
+		if m.ID != toNodeID(s.GetTo()) && m.ID != toNodeID(s.GetFrom()) {
 			return m
 		}
 	}
@@ -555,7 +553,7 @@ func TestStopBeginsNoEvacuation(t *testing.T) {
 		drained.runner.Close()
 		_, err := drained.runner.ensureEvacuation(t.Context(), &kvtierv1.EvacuateRequest{Plan: id, Attempt: 100})
 		if !errors.Is(err, paging.ErrClosed) {
-			t.Errorf("%v, want %v", err, paging.ErrClosed)
+			t.Errorf("ensureEvacuation after Close = %v, want %v", err, paging.ErrClosed)
 		}
 	})
 }
@@ -575,9 +573,9 @@ func TestInterruptedEvacuationRestarts(t *testing.T) {
 		}
 
 		tc.Eventually(10*time.Second, "the node copies", func() bool { return job() != nil })
-		broken := job()
-		broken.cancel()
-		<-broken.ended
+		interrupted := job()
+		interrupted.cancel()
+		<-interrupted.ended
 		rest[0].waitForPlanState(id, done)
 		drained.Crash()
 		if n := rest[0].fetch(3, 300); n != 300 {
@@ -651,16 +649,15 @@ func TestDrainedNodeDies(t *testing.T) {
 
 		drained.Start()
 		rest[0].waitForPlanState(id, done)
-		if s := rest[0].StateOf(
-			drained.ID,
-		); s != left || rest[0].owner("a") == drained ||
-			rest[0].owner("b") == drained {
-			t.Errorf("the node is %v, or owns sessions", s)
+		ownsSessions := rest[0].owner("a") == drained || rest[0].owner("b") == drained
+		if s := rest[0].StateOf(drained.ID); s != left || ownsSessions {
+			t.Errorf("the node is %v (owns sessions: %v), want it to have left without sessions", s, ownsSessions)
 		}
 	})
 }
 
-// A drain completes even if the directory has no room for the claims of the copies.
+// A drain completes even if the directory has no room for the claims (location records) of the
+// copies. Here it holds 12 claims, and the drain copies 60 blocks.
 func TestDrainConfirmsCopiesBeyondTheClaimBudget(t *testing.T) {
 	t.Parallel()
 	withClusterAndClaimBudget(t, 3, 12, func(t *testing.T, tc *testCluster) {
@@ -701,11 +698,8 @@ func TestDrainAndMigrationPreserveBlockSettings(t *testing.T) {
 		target.waitForPlanState(id, done)
 		tc.Eventually(time.Minute, "the settings follow the session", func() bool { return hasSettings(1) })
 
-		if p := target.waitForPlanState(
-			target.startDrain(drained, nil),
-			done,
-		); p.GetReason() != "" || !hasSettings(3) ||
-			!hasSettings(4) {
+		p := target.waitForPlanState(target.startDrain(drained, nil), done)
+		if p.GetReason() != "" || !hasSettings(3) || !hasSettings(4) {
 			t.Errorf("the settings did not follow the drain: %q", p.GetReason())
 		}
 	})
@@ -723,7 +717,7 @@ func TestDrainReportsLostBlockSettings(t *testing.T) {
 
 		p := target.waitForPlanState(target.startDrain(drained, &kvtierv1.PlanOptions{DropCold: true}), done)
 		if !strings.Contains(p.GetReason(), "priority or pin of 2 blocks") {
-			t.Errorf("reason: %q", p.GetReason())
+			t.Errorf("the drain ended with %q, want it to report the lost settings of 2 blocks", p.GetReason())
 		}
 	})
 }

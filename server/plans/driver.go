@@ -34,29 +34,34 @@ const (
 	finalCopyMargin = 3 * time.Second
 )
 
-// driver executes one plan while this node is the leader.
+// driver executes one plan while this node is the leader. Its loop observes the cluster, calls
+// decide and acts on the decision.
+//
+// A drain has rounds and attempts. A round is one list of steps in the plan's record. An attempt is
+// one run of the evacuation, in which the draining node copies the blocks that no other node holds.
+// The driver's own state is not replicated; a new leader continues from the record.
 type driver struct {
 	r    *Runner
 	plan []byte
 
 	// Owned by run.
-	attempt          uint32 // current evacuation attempt
-	stalls           int
-	reason           string    // the last migration failure of an earlier round
-	moved            int64     // sessions migrated when the round began
-	minRemaining     uint64    // fewest blocks that any attempt left
-	copied           int64     // bytes copied by this round's earlier attempts
-	retireStart      time.Time // when retiring the voter was first requested
-	last             *kvtierv1.EvacuateResponse
-	lastReport       time.Time // time of the last evacuation report known to be fresh
-	samples          []rateSample
-	count            sessionCount
-	countedAt        time.Time           // zero if count is stale
-	countDecreasedAt time.Time           // when the backups and takeovers in count last decreased
-	failingSince     map[route]time.Time // since when migrations on a route have failed to start
+	attempt          uint32                     // current evacuation attempt
+	stalls           int                        // consecutive rounds without progress
+	reason           string                     // the last migration failure of an earlier round
+	moved            int64                      // sessions migrated when the round began
+	minRemaining     uint64                     // fewest blocks that any attempt left
+	copied           int64                      // bytes copied by this round's earlier attempts
+	retireStart      time.Time                  // when the transfer of the node's Raft vote was first requested
+	evacuationStatus *kvtierv1.EvacuateResponse // latest report of the current attempt, or nil
+	lastReport       time.Time                  // time of the last evacuation report known to be fresh
+	samples          []rateSample               // for the reported throughput
+	count            sessionCount               // cached by blockingSessions
+	countedAt        time.Time                  // zero if count is stale
+	countDecreasedAt time.Time                  // when the backups and takeovers in count last decreased
+	failingSince     map[route]time.Time        // since when migrations on a route have failed to start
 
 	mu   sync.Mutex
-	live *kvtierv1.PlanProgress
+	live *kvtierv1.PlanProgress // the latest progress, for Status
 }
 
 // route is a source and a target.
@@ -68,6 +73,7 @@ type rateSample struct {
 	bytes int64
 }
 
+// run drives the plan until it ends, this node loses leadership or the Runner closes.
 func (d *driver) run() {
 	d.attempt = 1
 	d.minRemaining = math.MaxUint64
@@ -114,7 +120,7 @@ func (d *driver) abortMigrations(p *dirstate.Plan) {
 // abortMigration cancels a step's migration if it is running.
 func (d *driver) abortMigration(step *kvtierv1.PlanStep) error {
 	current, known := d.r.session(step.GetSession())
-	if !known || current.owner != idOf(step.GetFrom()) {
+	if !known || current.owner != toNodeID(step.GetFrom()) {
 		return nil
 	}
 
@@ -168,11 +174,12 @@ func (d *driver) iterate(p *dirstate.Plan) (moving bool) {
 // changeState proposes the plan's new state. Before a drain is marked done, it makes sure that the
 // node is safe to stop.
 func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decision) {
-	c := &kvtierv1.SetPlanState{
+	change := &kvtierv1.SetPlanState{
 		Plan: d.plan, State: dec.newState, Reason: dec.reason, RemainingBytes: dec.bytesRemaining,
 	}
 	if dec.newState == done && p.GetKind() == drainKind {
-		retired := d.r.directory().RetireVoter(idOf(p.GetNode()))
+		// Move the node's Raft vote elsewhere, so that stopping the node cannot cost the quorum.
+		retired := d.r.directory().RetireVoter(toNodeID(p.GetNode()))
 		if d.retireStart.IsZero() {
 			d.retireStart = time.Now()
 		}
@@ -180,7 +187,7 @@ func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decisio
 		switch {
 		case !retired && time.Since(d.retireStart) < retireVoterTimeout && d.stepTimeout(p) > finalCopyMargin:
 			return // retry on the next iteration
-		case time.Since(d.lastReport) > quickPass: // engines may have written more since the last copy
+		case time.Since(d.lastReport) > quickPassDuration: // engines may have written more since the last copy
 			d.nextAttempt()
 			return
 		case !d.confirmNoSessions(ctx, p):
@@ -188,33 +195,33 @@ func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decisio
 		}
 
 		if !retired {
-			c.Reason = strings.TrimSuffix(
-				"stopping the node now may lose the directory's quorum (see kvtier nodes); "+c.Reason, "; ")
+			change.Reason = strings.TrimSuffix(
+				"stopping the node now may lose the directory's quorum (see kvtier nodes); "+change.Reason, "; ")
 		}
 	}
 
 	if dec.newState == done || dec.newState == failed {
-		c.CopiedBytes = uint64(d.copied) + d.last.GetCopiedBytes()
+		change.CopiedBytes = uint64(d.copied) + d.evacuationStatus.GetCopiedBytes()
 	}
 	if dec.newState == failed {
 		if p.GetKind() == drainKind {
 			var known bool
-			c.RemainingSessions, c.RemainingBytes, known = d.r.remainingWork(ctx, p)
-			blocks := units.FormatBytes(int64(c.GetRemainingBytes())) + " that no other node holds"
+			change.RemainingSessions, change.RemainingBytes, known = d.r.remainingWork(ctx, p)
+			blocks := units.FormatBytes(int64(change.GetRemainingBytes())) + " that no other node holds"
 			if !known {
 				blocks = "an unknown amount of unreplicated data (the node is not responding)"
 			}
 
-			c.Reason = fmt.Sprintf("%s; left: %s, and %s",
-				dec.reason, units.Count(int(c.GetRemainingSessions()), "session"), blocks)
+			change.Reason = fmt.Sprintf("%s; left: %s, and %s",
+				dec.reason, units.Count(int(change.GetRemainingSessions()), "session"), blocks)
 		}
 	}
 
 	_, err := d.r.propose(ctx,
-		&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetPlanState{SetPlanState: c}})
+		&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetPlanState{SetPlanState: change}})
 	if err == nil {
 		d.r.log.Info("plan changed",
-			"plan", fmt.Sprintf("%x", d.plan[:4]), "state", dec.newState.String(), "reason", c.GetReason())
+			"plan", fmt.Sprintf("%x", d.plan[:4]), "state", dec.newState.String(), "reason", change.GetReason())
 	}
 }
 
@@ -234,8 +241,8 @@ func (d *driver) confirmNoSessions(ctx context.Context, p *dirstate.Plan) bool {
 // remainingWork returns the sessions and unreplicated bytes left on a draining node. known is false
 // if the node did not report its bytes.
 func (r *Runner) remainingWork(ctx context.Context, p *dirstate.Plan) (sessions, bytes uint64, known bool) {
-	node := idOf(p.GetNode())
-	resp, err := r.usageAt(ctx, node, &kvtierv1.GetNodeUsageRequest{HotWindowMs: p.GetOptions().GetHotWindowMs()})
+	node := toNodeID(p.GetNode())
+	resp, err := r.getNodeUsage(ctx, node, &kvtierv1.GetNodeUsageRequest{HotWindowMs: p.GetOptions().GetHotWindowMs()})
 	if err == nil {
 		known = true
 		bytes = resp.GetUnreplicatedHotBytes()
@@ -243,14 +250,14 @@ func (r *Runner) remainingWork(ctx context.Context, p *dirstate.Plan) (sessions,
 			bytes += resp.GetUnreplicatedColdBytes()
 		}
 	}
-	return uint64(r.countSessions(node, false).owned), bytes, known
+	return uint64(r.countSessions(node, false /* ignoreOwnerDown */).owned), bytes, known
 }
 
 // session returns a session's ownership from the local replica.
 func (r *Runner) session(name string) (at ownership, known bool) {
 	r.directory().Read(func(s *dirstate.State) {
 		if rec, ok := s.Session(name); ok {
-			at = ownership{idOf(rec.GetOwner()), rec.GetEpoch()}
+			at = ownership{toNodeID(rec.GetOwner()), rec.GetEpoch()}
 			known = true
 		}
 	})
@@ -261,11 +268,11 @@ func (r *Runner) session(name string) (at ownership, known bool) {
 func (d *driver) observe(ctx context.Context, p *dirstate.Plan) *observation {
 	r := d.r
 	obs := &observation{
-		moves:     map[int]*kvtierv1.MigrationProgress{},
-		session:   r.session,
-		stalls:    d.stalls,
-		reason:    d.reason,
-		evacuated: d.last,
+		moves:            map[int]*kvtierv1.MigrationProgress{},
+		session:          r.session,
+		stalls:           d.stalls,
+		reason:           d.reason,
+		evacuationStatus: d.evacuationStatus,
 	}
 
 	nodes := map[placement.NodeID]dirstate.Node{}
@@ -284,6 +291,8 @@ func (d *driver) observe(ctx context.Context, p *dirstate.Plan) *observation {
 		return n.State, n.Name, time.Duration(obs.nowMillis-n.SinceMillis) * time.Millisecond
 	}
 
+	// Ask the sources for the progress of the running migrations. After a source times out, skip
+	// its other migrations.
 	getProgress := r.cfg.Sessions.AwaitMigration
 	timedOut := map[placement.NodeID]bool{}
 	unfinished := false
@@ -293,7 +302,7 @@ func (d *driver) observe(ctx context.Context, p *dirstate.Plan) *observation {
 		}
 
 		unfinished = true
-		from := idOf(step.GetFrom())
+		from := toNodeID(step.GetFrom())
 		if step.GetState() != stepRunning || timedOut[from] {
 			continue
 		}
@@ -326,21 +335,21 @@ func (d *driver) observe(ctx context.Context, p *dirstate.Plan) *observation {
 // whole directory, so it is rate-limited and skipped during the evacuation, when the node gets no
 // new sessions anyway.
 func (d *driver) blockingSessions(p *dirstate.Plan) sessionCount {
-	copying := d.last != nil && !d.last.GetEnded()
+	copying := d.evacuationStatus != nil && !d.evacuationStatus.GetEnded()
 	if now := time.Now(); d.countedAt.IsZero() || (!copying && now.Sub(d.countedAt) >= countInterval) {
-		before := d.count.backups + d.count.stranded
-		d.count = d.r.countSessions(idOf(p.GetNode()), p.GetOptions().GetDropCold())
+		before := d.count.backups + d.count.awaitingTakeover
+		d.count = d.r.countSessions(toNodeID(p.GetNode()), p.GetOptions().GetDropCold())
 		d.countedAt = now
-		if d.count.backups+d.count.stranded < before || before == 0 || d.countDecreasedAt.IsZero() {
+		if d.count.backups+d.count.awaitingTakeover < before || before == 0 || d.countDecreasedAt.IsZero() {
 			d.countDecreasedAt = now
 		}
 	}
 	return d.count
 }
 
-// countSessions counts the sessions that block draining a node. With dropOrphans, it ignores
+// countSessions counts the sessions that block draining a node. With ignoreOwnerDown, it ignores
 // backups whose owner is down.
-func (r *Runner) countSessions(node placement.NodeID, dropOrphans bool) (n sessionCount) {
+func (r *Runner) countSessions(node placement.NodeID, ignoreOwnerDown bool) (n sessionCount) {
 	states := map[placement.NodeID]kvtierv1.NodeState{}
 	up := 0
 	r.directory().Read(func(s *dirstate.State) {
@@ -353,23 +362,23 @@ func (r *Runner) countSessions(node placement.NodeID, dropOrphans bool) (n sessi
 	})
 
 	r.eachSession(func(rec *dirstate.Session, _ int64) {
-		owner := idOf(rec.GetOwner())
+		owner := toNodeID(rec.GetOwner())
 		state := states[owner]
 		switch {
-		case owner == node || (len(rec.GetTarget()) > 0 && idOf(rec.GetTarget()) == node):
+		case owner == node || (len(rec.GetTarget()) > 0 && toNodeID(rec.GetTarget()) == node):
 			n.owned++
 			if rec.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
 				n.moving++
 				if state == nodeDown || state == 0 {
-					n.stranded++
+					n.awaitingTakeover++
 				}
 			}
-		case len(rec.GetBackup()) == 0 || idOf(rec.GetBackup()) != node:
+		case len(rec.GetBackup()) == 0 || toNodeID(rec.GetBackup()) != node:
 			// The session does not involve the node.
 		case state == nodeDown || state == 0: // 0 means removed
-			if !dropOrphans {
+			if !ignoreOwnerDown {
 				n.backups++
-				n.orphans++
+				n.ownerDownBackups++
 			}
 		case up > 1 || (up == 1 && state != nodeUp): // only if another node could hold the backup
 			n.backups++
@@ -432,7 +441,9 @@ func (d *driver) startSteps(ctx context.Context, p *dirstate.Plan, dec *decision
 	return true
 }
 
-func routeOf(step *kvtierv1.PlanStep) route { return route{idOf(step.GetFrom()), idOf(step.GetTo())} }
+func routeOf(step *kvtierv1.PlanStep) route {
+	return route{toNodeID(step.GetFrom()), toNodeID(step.GetTo())}
+}
 
 // recordRouteFailure notes that a migration could not start, for example because of a partial
 // partition. After nodeDownTimeout it fails all pending steps on the route together.
@@ -482,9 +493,9 @@ func (d *driver) madeProgress(p *dirstate.Plan) bool {
 
 	progressed := moved > d.moved
 	d.moved = max(d.moved, moved)
-	if d.last.GetEnded() && d.last.GetRemainingBlocks() < d.minRemaining {
+	if d.evacuationStatus.GetEnded() && d.evacuationStatus.GetRemainingBlocks() < d.minRemaining {
 		progressed = true
-		d.minRemaining = d.last.GetRemainingBlocks()
+		d.minRemaining = d.evacuationStatus.GetRemainingBlocks()
 	}
 	return progressed
 }
@@ -500,22 +511,22 @@ func (d *driver) nextRound(ctx context.Context, p *dirstate.Plan) {
 		}
 	}
 
-	d.reason = lastReason(p, d.reason)
-	u, _, err := d.r.gatherUsage(ctx, p.GetOptions(), idOf(p.GetNode()))
+	d.reason = lastFailureReason(p, d.reason)
+	usage, _, err := d.r.gatherUsage(ctx, p.GetOptions(), toNodeID(p.GetNode()))
 	if err != nil {
 		d.r.log.Warn("cannot replan drain: collecting usage failed", "err", err)
 		return
 	}
 
 	// Exclude targets that the draining node cannot reach, even if the leader can.
-	for i := range u.Nodes {
-		if since, ok := d.failingSince[route{idOf(p.GetNode()), u.Nodes[i].ID}]; ok &&
+	for i := range usage.Nodes {
+		if since, ok := d.failingSince[route{toNodeID(p.GetNode()), usage.Nodes[i].ID}]; ok &&
 			time.Since(since) >= nodeDownTimeout {
-			u.Nodes[i].Status = placement.Down
+			usage.Nodes[i].Status = placement.Down
 		}
 	}
 
-	plan, err := placement.PlanDrain(u, []placement.NodeID{idOf(p.GetNode())}, toOptions(p.GetOptions()))
+	plan, err := placement.PlanDrain(usage, []placement.NodeID{toNodeID(p.GetNode())}, toPlannerOptions(p.GetOptions()))
 	if err != nil {
 		d.r.log.Warn("cannot replan drain: planning failed", "err", err)
 		return
@@ -526,7 +537,7 @@ func (d *driver) nextRound(ctx context.Context, p *dirstate.Plan) {
 		StartPlanRound: &kvtierv1.StartPlanRound{
 			Plan:        d.plan,
 			Round:       p.GetRound() + 1,
-			Steps:       stepsOf(toProposal(plan)),
+			Steps:       proposalSteps(toProposal(plan)),
 			CopiedBytes: uint64(d.copied),
 		},
 	}})
@@ -540,30 +551,30 @@ func (d *driver) nextRound(ctx context.Context, p *dirstate.Plan) {
 
 // nextAttempt arranges a new evacuation attempt if the last one has ended.
 func (d *driver) nextAttempt() {
-	d.copied += int64(d.last.GetCopiedBytes())
-	if d.last.GetEnded() {
+	d.copied += int64(d.evacuationStatus.GetCopiedBytes())
+	if d.evacuationStatus.GetEnded() {
 		d.attempt++
 		d.lastReport = time.Now()
 	}
-	d.last = nil
+	d.evacuationStatus = nil
 }
 
 // evacuate starts or polls the evacuation on the draining node.
 func (d *driver) evacuate(ctx context.Context, p *dirstate.Plan) {
 	if !d.retireStart.IsZero() {
-		d.r.directory().RetireVoter(idOf(p.GetNode())) // renew the request, or the vote is restored
+		d.r.directory().RetireVoter(toNodeID(p.GetNode())) // renew the request, or the vote is restored
 	}
 
-	o := p.GetOptions()
+	opts := p.GetOptions()
 	req := &kvtierv1.EvacuateRequest{
 		Plan:           d.plan,
 		Attempt:        d.attempt,
-		BytesPerSecond: o.GetNodeBytesPerSecond(),
-		DropCold:       o.GetDropCold(),
-		HotWindowMs:    o.GetHotWindowMs(),
+		BytesPerSecond: opts.GetNodeBytesPerSecond(),
+		DropCold:       opts.GetDropCold(),
+		HotWindowMs:    opts.GetHotWindowMs(),
 	}
 
-	if total := o.GetTotalBytesPerSecond(); total > 0 && (req.BytesPerSecond == 0 || total < req.BytesPerSecond) {
+	if total := opts.GetTotalBytesPerSecond(); total > 0 && (req.BytesPerSecond == 0 || total < req.BytesPerSecond) {
 		req.BytesPerSecond = total
 	}
 
@@ -573,12 +584,12 @@ func (d *driver) evacuate(ctx context.Context, p *dirstate.Plan) {
 		}
 	}
 
-	if resp, err := d.r.evacuateAt(ctx, idOf(p.GetNode()), req); err == nil {
+	if resp, err := d.r.requestEvacuation(ctx, toNodeID(p.GetNode()), req); err == nil {
 		if resp.GetAttempt() > d.attempt { // started by a previous leader, or restarted with new options
-			d.copied += int64(d.last.GetCopiedBytes())
+			d.copied += int64(d.evacuationStatus.GetCopiedBytes())
 			d.attempt = resp.GetAttempt()
 		}
-		d.last = resp
+		d.evacuationStatus = resp
 		if !d.lastReport.IsZero() || !resp.GetEnded() { // an attempt first seen as ended may be arbitrarily old
 			d.lastReport = time.Now()
 		}
@@ -600,9 +611,9 @@ func (d *driver) publishProgress(p *dirstate.Plan, obs *observation, dec *decisi
 		}
 	}
 
-	live.DoneBytes += d.last.GetCopiedBytes()
-	if d.last != nil {
-		live.Bytes += d.last.GetCopiedBytes() + d.last.GetRemainingBytes()
+	live.DoneBytes += d.evacuationStatus.GetCopiedBytes()
+	if d.evacuationStatus != nil {
+		live.Bytes += d.evacuationStatus.GetCopiedBytes() + d.evacuationStatus.GetRemainingBytes()
 	} else {
 		for _, step := range p.GetSteps() {
 			if step.GetKind() == copyKind {

@@ -25,18 +25,22 @@ import (
 )
 
 const (
-	maxBatchBytes     = 64 << 20
-	batchTimeout      = 20 * time.Second
-	maxBatchAttempts  = 60 // per batch, while no target has room
-	batchRetryDelay   = 250 * time.Millisecond
-	claimTimeout      = 5 * time.Second // for the targets' claims to reach the local replica
-	claimPollInterval = 50 * time.Millisecond
-	groupDivisor      = 16              // a group may take this fraction of the largest target's capacity
-	maxPasses         = 8               // scans of the local blocks per attempt
-	quickPass         = 2 * time.Second // a pass this short misses few new writes
+	maxBatchBytes        = 64 << 20
+	batchTimeout         = 20 * time.Second
+	maxBatchAttempts     = 60 // per batch, while no target has room
+	batchRetryDelay      = 250 * time.Millisecond
+	claimTimeout         = 5 * time.Second // for the targets' claims to reach the local replica
+	claimPollInterval    = 50 * time.Millisecond
+	groupCapacityDivisor = 16              // a group may take this fraction of the largest target's capacity
+	maxPasses            = 8               // scans of the local blocks per attempt
+	quickPassDuration    = 2 * time.Second // a pass this short misses few new writes
 )
 
 // evacuation is one attempt by a draining node to copy its unreplicated blocks to other nodes.
+//
+// It works in passes. A pass scans the local tiers for blocks that no live peer claims in the
+// directory, copies them hottest first, and asks the peers to confirm that they hold them. The
+// leader's driver starts the attempt and polls its progress.
 type evacuation struct {
 	r       *Runner
 	plan    []byte
@@ -49,13 +53,13 @@ type evacuation struct {
 	// Owned by run.
 	capacity     map[placement.NodeID]int64 // bytes that each target can still accept
 	failingDisks map[placement.NodeID]bool  // targets that fail to flush
-	groupTarget  placement.NodeID           // target of the current group, if chosen
-	blocked      string                     // set once no target can accept more
+	groupTarget  placement.NodeID           // target of the current group of blocks, if chosen; see groupBlocks
+	blocked      string                     // why no target can accept more; empty until then
 	unreadable   map[paging.BlockID]int64   // sizes of blocks that could not be read, across attempts
 
 	mu       sync.Mutex
 	progress *kvtierv1.EvacuateResponse
-	sent     map[placement.NodeID]int64
+	sent     map[placement.NodeID]int64 // bytes copied to each target
 }
 
 // evacuateLocal starts the requested attempt if necessary and returns its progress.
@@ -75,7 +79,7 @@ func (r *Runner) evacuateLocal(ctx context.Context, req *kvtierv1.EvacuateReques
 //
 //nolint:contextcheck // the attempt outlives the call
 func (r *Runner) ensureEvacuation(ctx context.Context, req *kvtierv1.EvacuateRequest) (*evacuation, error) {
-	if p := r.plan(req.GetPlan()); p == nil || dirstate.PlanEnded(p) || idOf(p.GetNode()) != r.cfg.Self {
+	if p := r.plan(req.GetPlan()); p == nil || dirstate.PlanEnded(p) || toNodeID(p.GetNode()) != r.cfg.Self {
 		return nil, fmt.Errorf("no active drain for this node in the local directory replica: %w",
 			paging.ErrUnavailable)
 	}
@@ -157,6 +161,7 @@ func (e *evacuation) interrupted() bool {
 	}
 }
 
+// snapshot returns a copy of the attempt's progress.
 func (e *evacuation) snapshot() *kvtierv1.EvacuateResponse {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -169,6 +174,7 @@ func (e *evacuation) snapshot() *kvtierv1.EvacuateResponse {
 	return p
 }
 
+// updateProgress calls f to modify the progress under the lock.
 func (e *evacuation) updateProgress(f func(p *kvtierv1.EvacuateResponse)) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -189,8 +195,8 @@ func (e *evacuation) run(ctx context.Context) {
 	remaining := []unreplicatedBlock(nil)
 	for range maxPasses {
 		start := time.Now()
-		backlog, h := e.scan(ctx)
-		backlog = merge(backlog, remaining)
+		backlog, finder := e.scan(ctx)
+		backlog = appendMissing(backlog, remaining)
 
 		// Copy the hottest blocks first, and each chain from its start.
 		slices.SortFunc(backlog, func(a, b unreplicatedBlock) int {
@@ -199,32 +205,33 @@ func (e *evacuation) run(ctx context.Context) {
 		})
 
 		if e.capacity == nil && len(backlog) > 0 {
-			e.capacity = e.queryCapacity(ctx, h)
+			e.capacity = e.queryCapacity(ctx, finder)
 		}
-		if len(backlog) > 0 && len(h.up) == 0 {
+		if len(backlog) > 0 && len(finder.up) == 0 {
 			reason = "no other node is up"
 			break
 		}
 
-		copied, problem := e.copyPass(ctx, backlog, h)
+		copied, problem := e.copyPass(ctx, backlog, finder)
 		if ctx.Err() != nil || !e.planActive() {
 			return
 		}
 
-		var fresh int
-		remaining, fresh = e.verifyReplicated(ctx, h.seen)
+		// Ask the peers what they really hold, and decide whether another pass can help.
+		var newlyWritten int
+		remaining, newlyWritten = e.verifyReplicated(ctx, finder.seen)
 		e.reportRemaining(remaining)
 		switch {
 		case len(remaining) > 0:
 			reason = cmp.Or(e.blocked, problem,
 				"other nodes did not keep the copied blocks: they are full or went down")
-		case fresh > 0:
+		case newlyWritten > 0:
 			reason = "engines are still writing to the node; their latest blocks were not copied"
 		default:
 			reason = ""
 		}
 
-		complete := len(remaining) == 0 && (fresh == 0 || time.Since(start) < quickPass)
+		complete := len(remaining) == 0 && (newlyWritten == 0 || time.Since(start) < quickPassDuration)
 		stuck := len(remaining) > 0 && (e.blocked != "" || (len(backlog) > 0 && copied == 0))
 		if complete || stuck {
 			break
@@ -250,7 +257,7 @@ func (e *evacuation) run(ctx context.Context) {
 // the nodes themselves, because a full directory does not list every copy. It describes what could
 // not be passed on, or returns "".
 func (e *evacuation) copySettings(ctx context.Context) string {
-	peers := e.r.holdings().up
+	peers := e.r.newReplicaFinder().up
 	lost := 0
 	for ns, settings := range e.r.tier.AllSettings() {
 		for peer := range peers {
@@ -291,8 +298,8 @@ func (e *evacuation) describeLost(remaining []unreplicatedBlock) string {
 		units.Count(blocks, "block"), units.FormatBytes(bytes))
 }
 
-// merge appends the blocks of more that are not in backlog.
-func merge(backlog, more []unreplicatedBlock) []unreplicatedBlock {
+// appendMissing appends the blocks of more that are not in backlog.
+func appendMissing(backlog, more []unreplicatedBlock) []unreplicatedBlock {
 	if len(more) == 0 {
 		return backlog
 	}
@@ -323,14 +330,14 @@ func (e *evacuation) reportRemaining(remaining []unreplicatedBlock) {
 }
 
 // scan returns the blocks to copy, according to the local tiers and the directory.
-func (e *evacuation) scan(ctx context.Context) ([]unreplicatedBlock, *holdings) {
-	h := e.r.holdings()
-	h.dropUnresponsive(ctx)
-	h.seen = &blockSet{}
+func (e *evacuation) scan(ctx context.Context) ([]unreplicatedBlock, *replicaFinder) {
+	finder := e.r.newReplicaFinder()
+	finder.dropUnresponsive(ctx)
+	finder.seen = &blockSet{}
 	var backlog []unreplicatedBlock
 	var remaining, remainingBytes, dropped, droppedBytes uint64
 	cold := e.coldBefore()
-	h.eachUnreplicated(func(b unreplicatedBlock) {
+	finder.eachUnreplicated(func(b unreplicatedBlock) {
 		if int64(b.lastUsed) < cold {
 			dropped++
 			droppedBytes += uint64(b.bytes)
@@ -347,7 +354,7 @@ func (e *evacuation) scan(ctx context.Context) ([]unreplicatedBlock, *holdings) 
 		p.DroppedBlocks = dropped
 		p.DroppedBytes = droppedBytes
 	})
-	return backlog, h
+	return backlog, finder
 }
 
 // coldBefore returns the Unix time before which a block's last use makes it droppable. The cutoff
@@ -378,9 +385,9 @@ type batch struct {
 
 // groupBlocks splits blocks, sorted hottest first, into groups that each go to one node.
 //
-// A prompt's blocks are most useful together, and they share a last-use second. Groups are
-// therefore cut between seconds, at about batchLimit bytes. A single second is split only above
-// groupLimit.
+// A prompt's blocks are most useful together, and they have the same last-use time, which is kept
+// in whole seconds. A group therefore ends where that time changes, at about batchLimit bytes.
+// Blocks with the same time are split only if they exceed groupLimit.
 func groupBlocks(backlog []unreplicatedBlock, batchLimit, groupLimit int64) (out [][]unreplicatedBlock) {
 	groupStart, secondStart := 0, 0   // where the open group and its latest last-use second begin
 	var groupBytes, secondBytes int64 // bytes since each of those indexes
@@ -408,20 +415,23 @@ func groupBlocks(backlog []unreplicatedBlock, batchLimit, groupLimit int64) (out
 }
 
 // makeBatches splits each group into batches with one namespace and part set.
-func makeBatches(h *holdings, backlog []unreplicatedBlock, batchLimit, groupLimit int64) (out []batch) {
-	type kind struct {
+func makeBatches(finder *replicaFinder, backlog []unreplicatedBlock, batchLimit, groupLimit int64) (out []batch) {
+	type batchKey struct {
 		ns    paging.NamespaceID
 		parts paging.PartSet
 	}
 
 	for _, blocks := range groupBlocks(backlog, batchLimit, groupLimit) {
-		open := map[kind]int{}
+		open := map[batchKey]int{}
 		for _, b := range blocks {
-			k := kind{b.id.Namespace, b.parts}
+			k := batchKey{b.id.Namespace, b.parts}
 			i, ok := open[k]
 			if !ok || out[i].bytes+b.bytes > batchLimit || len(out[i].blocks) == cluster.MaxCallBlocks {
 				i = len(out)
-				out = append(out, batch{ns: h.namespaces[b.id.Namespace], parts: b.parts, startsGroup: len(open) == 0})
+				out = append(
+					out,
+					batch{ns: finder.namespaces[b.id.Namespace], parts: b.parts, startsGroup: len(open) == 0},
+				)
 				open[k] = i
 			}
 			out[i].blocks = append(out[i].blocks, b)
@@ -435,30 +445,30 @@ func makeBatches(h *holdings, backlog []unreplicatedBlock, batchLimit, groupLimi
 func (e *evacuation) copyPass(
 	ctx context.Context,
 	backlog []unreplicatedBlock,
-	h *holdings,
+	finder *replicaFinder,
 ) (copied int, reason string) {
 	var arrived []unreplicatedBlock
 	nodeLimiter := e.r.cluster.RateLimiter()
 	groupLimit := int64(maxBatchBytes)
 	if capacities := slices.Collect(maps.Values(e.capacity)); len(capacities) > 0 {
-		groupLimit = slices.Max(capacities)/groupDivisor + 1
+		groupLimit = slices.Max(capacities)/groupCapacityDivisor + 1
 	}
 
 	batchLimit := min(groupLimit, e.limiter.ChunkBytes(maxBatchBytes), nodeLimiter.ChunkBytes(maxBatchBytes))
-	for _, c := range makeBatches(h, backlog, batchLimit, groupLimit) {
+	for _, next := range makeBatches(finder, backlog, batchLimit, groupLimit) {
 		if !e.planActive() || e.blocked != "" { // do not let colder blocks take the remaining space
 			break
 		}
-		if c.startsGroup {
+		if next.startsGroup {
 			e.groupTarget = placement.NodeID{}
 		}
 
-		got, sent, problem := e.sendBatch(ctx, c, h)
+		delivered, sent, problem := e.sendBatch(ctx, next, finder)
 		if problem != "" {
 			reason = problem
 		}
 
-		arrived = append(arrived, got...)
+		arrived = append(arrived, delivered...)
 		if e.limiter.Wait(ctx, sent) != nil || nodeLimiter.Wait(ctx, sent) != nil {
 			break
 		}
@@ -471,12 +481,12 @@ func (e *evacuation) copyPass(
 // that the target already had.
 func (e *evacuation) sendBatch(
 	ctx context.Context,
-	c batch,
-	h *holdings,
+	work batch,
+	finder *replicaFinder,
 ) (arrived []unreplicatedBlock, sent int64, lastFailure string) {
-	blocks := make([]cluster.Block, len(c.blocks))
-	for i, b := range c.blocks {
-		blocks[i] = cluster.Block{Hash: b.id.Hash, Parts: c.parts, Position: b.position}
+	blocks := make([]cluster.Block, len(work.blocks))
+	for i, b := range work.blocks {
+		blocks[i] = cluster.Block{Hash: b.id.Hash, Parts: work.parts, Position: b.position}
 	}
 
 	full := map[placement.NodeID]bool{}
@@ -485,7 +495,7 @@ func (e *evacuation) sendBatch(
 			return arrived, sent, ""
 		}
 
-		to, ok := e.chooseTarget(h, full, c.bytes)
+		to, ok := e.chooseTarget(finder, full, work.bytes)
 		if e.blocked != "" {
 			return arrived, sent, e.blocked
 		}
@@ -498,7 +508,7 @@ func (e *evacuation) sendBatch(
 		}
 
 		callCtx, cancel := context.WithTimeout(ctx, batchTimeout)
-		n, reasons, err := e.r.cluster.ReplicateTo(callCtx, to, c.ns, blocks, c.parts, paging.TierNVMe)
+		n, reasons, err := e.r.cluster.ReplicateTo(callCtx, to, work.ns, blocks, work.parts, paging.TierNVMe)
 		cancel()
 		if err != nil {
 			full[to], lastFailure = true, err.Error()
@@ -511,10 +521,10 @@ func (e *evacuation) sendBatch(
 		for i, reason := range reasons {
 			switch reason {
 			case paging.ReasonNone:
-				arrived = append(arrived, c.blocks[i])
-				delete(e.unreadable, c.blocks[i].id)
+				arrived = append(arrived, work.blocks[i])
+				delete(e.unreadable, work.blocks[i].id)
 			case paging.ReasonCorrupt, paging.ReasonIdentity, paging.ReasonIO:
-				e.unreadable[c.blocks[i].id] = c.blocks[i].bytes
+				e.unreadable[work.blocks[i].id] = work.blocks[i].bytes
 				fallthrough
 			default:
 				lastFailure = fmt.Sprintf("node %s: %s", to.Short(), reason)
@@ -556,13 +566,13 @@ func sleep(ctx context.Context, d time.Duration) bool {
 // chooseTarget returns the current group's target if it is usable, and otherwise the node furthest
 // below its planned share. If no reachable node can ever accept the batch, it sets e.blocked.
 func (e *evacuation) chooseTarget(
-	h *holdings,
+	finder *replicaFinder,
 	full map[placement.NodeID]bool,
 	size int64,
 ) (best placement.NodeID, ok bool) {
 	planned := map[placement.NodeID]int64{}
 	for _, t := range e.request.GetTargets() {
-		planned[idOf(t.GetNode())] += int64(t.GetBytes())
+		planned[toNodeID(t.GetNode())] += int64(t.GetBytes())
 	}
 
 	e.mu.Lock()
@@ -571,15 +581,15 @@ func (e *evacuation) chooseTarget(
 	var maxDeficit int64
 	reached := 0
 	eligible := 0
-	blocked := noRoom
-	for id := range h.up {
+	blocked := reasonNoRoom
+	for id := range finder.up {
 		if !e.r.cluster.Reachable(id) {
 			continue
 		}
 
 		reached++
 		if e.failingDisks[id] {
-			blocked = noDisks
+			blocked = reasonFailingDisks
 			continue
 		}
 		if room, known := e.capacity[id]; known && room < size {
@@ -606,8 +616,8 @@ func (e *evacuation) chooseTarget(
 
 // Reasons why no target can accept more blocks.
 const (
-	noRoom  = "the other nodes have no room; add a node, or discard cold blocks with --drop-cold"
-	noDisks = "the other nodes cannot write to their disks (see kvtier tiers); fix the disks or add a node"
+	reasonNoRoom       = "the other nodes have no room; add a node, or discard cold blocks with --drop-cold"
+	reasonFailingDisks = "the other nodes cannot write to their disks (see kvtier tiers); fix the disks or add a node"
 )
 
 // awaitClaims waits until the local replica shows the targets' claims, so that the next pass does
@@ -619,9 +629,9 @@ func (e *evacuation) awaitClaims(ctx context.Context, arrived []unreplicatedBloc
 	}
 
 	for deadline := time.Now().Add(claimTimeout); len(held) > 0 && time.Now().Before(deadline); {
-		h, rest := e.r.holdings(), held[:0]
+		finder, rest := e.r.newReplicaFinder(), held[:0]
 		for chunk := range slices.Chunk(held, lookupChunk) {
-			for _, b := range h.filterUnreplicated(chunk) {
+			for _, b := range finder.filterUnreplicated(chunk) {
 				rest = append(rest, tier.HeldBlock{ID: b.id, Parts: b.parts, Used: b.lastUsed, Position: b.position})
 			}
 		}

@@ -13,11 +13,11 @@ func TestFailpointIsFound(t *testing.T) {
 	failpoint.Set("drain-copies-nothing")
 	t.Cleanup(func() { failpoint.Set() })
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		rest := tc.Running(x)
-		x.put(3, 100)
-		rest[0].waitForPlanState(rest[0].startDrain(x, nil), done)
-		x.Crash()
+		drained := tc.Follower()
+		rest := tc.Running(drained)
+		drained.put(3, 100)
+		rest[0].waitForPlanState(rest[0].startDrain(drained, nil), done)
+		drained.Crash()
 		if got := rest[0].fetch(3, 100); got == 100 {
 			t.Error("no block was lost despite the failpoint")
 		}

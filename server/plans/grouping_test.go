@@ -6,15 +6,17 @@ import (
 	"time"
 )
 
+// groupBlocks keeps blocks with the same last-use time together. In each case a digit is one block
+// with that time, and a space in want separates two groups.
 func TestGroupBlocks(t *testing.T) {
-	for _, x := range []struct {
+	for _, test := range []struct {
 		seconds                string // last-use second of each 10-byte block
 		batchLimit, groupLimit int64
 		want                   string
 	}{
 		{"", 20, 50, ""},
-		{"9999", 10, 50, "9999"},                   // a prompt
-		{"999988877", 10, 50, "9999 888 77"},       // one after another
+		{"9999", 10, 50, "9999"},                   // one prompt stays whole
+		{"999988877", 10, 50, "9999 888 77"},       // each prompt gets its own group
 		{"998877665", 40, 50, "9988 7766 5"},       // small prompts share a batch
 		{"9888777", 40, 50, "9888 777"},            // but are not split to fill one
 		{"999999999999", 10, 50, "99999 99999 99"}, // over the group limit
@@ -22,12 +24,12 @@ func TestGroupBlocks(t *testing.T) {
 		{"98765", 5, 5, "9 8 7 6 5"}, // a block is never split
 	} {
 		var backlog []unreplicatedBlock
-		for _, used := range x.seconds {
+		for _, used := range test.seconds {
 			backlog = append(backlog, unreplicatedBlock{lastUsed: uint32(used), bytes: 10})
 		}
 
 		var got []string
-		for _, blocks := range groupBlocks(backlog, x.batchLimit, x.groupLimit) {
+		for _, blocks := range groupBlocks(backlog, test.batchLimit, test.groupLimit) {
 			s := ""
 			for _, b := range blocks {
 				s += string(rune(b.lastUsed))
@@ -35,8 +37,15 @@ func TestGroupBlocks(t *testing.T) {
 			got = append(got, s)
 		}
 
-		if s := strings.Join(got, " "); s != x.want {
-			t.Errorf("%s with limits %d and %d: got %s, want %s", x.seconds, x.batchLimit, x.groupLimit, s, x.want)
+		if s := strings.Join(got, " "); s != test.want {
+			t.Errorf(
+				"%s with limits %d and %d: got %s, want %s",
+				test.seconds,
+				test.batchLimit,
+				test.groupLimit,
+				s,
+				test.want,
+			)
 		}
 	}
 }
@@ -45,32 +54,37 @@ func TestGroupBlocks(t *testing.T) {
 func TestDrainKeepsPromptsWhole(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		rest := tc.Running(x)
+		drained := tc.Follower()
+		rest := tc.Running(drained)
 		const prompts, blocks = 12, 30
-		for c := range prompts {
-			x.put(10+c, blocks)
+		for prompt := range prompts {
+			drained.put(10+prompt, blocks)
 		}
 
-		for c := range prompts {
+		// Give each prompt a different last-use time.
+		for prompt := range prompts {
 			time.Sleep(time.Second)
-			x.fetch(10+c, blocks)
+			drained.fetch(10+prompt, blocks)
 		}
 
-		rest[0].waitForPlanState(rest[0].startDrain(x, throttled), done)
-		first := 0
-		for c := range prompts {
-			a := rest[0].countHeld(10+c, blocks)
-			b := rest[1].countHeld(10+c, blocks)
-			if a != blocks && b != blocks {
-				t.Errorf("prompt %d: the nodes have %d and %d of %d blocks", c, a, b, blocks)
-			} else if a == blocks {
-				first++
+		rest[0].waitForPlanState(rest[0].startDrain(drained, throttled), done)
+		wholeOnFirst := 0
+		for prompt := range prompts {
+			onFirst := rest[0].countHeld(10+prompt, blocks)
+			onSecond := rest[1].countHeld(10+prompt, blocks)
+			if onFirst != blocks && onSecond != blocks {
+				t.Errorf("prompt %d: the nodes have %d and %d of %d blocks", prompt, onFirst, onSecond, blocks)
+			} else if onFirst == blocks {
+				wholeOnFirst++
 			}
 		}
 
-		if first < prompts/3 || first > prompts-prompts/3 {
-			t.Errorf("one of two nodes has %d of %d prompts", first, prompts)
+		if wholeOnFirst < prompts/3 || wholeOnFirst > prompts-prompts/3 {
+			t.Errorf(
+				"the first of two targets has %d of %d prompts, want between one and two thirds",
+				wholeOnFirst,
+				prompts,
+			)
 		}
 	})
 }

@@ -85,7 +85,8 @@ func (m *testNode) tierBytes() (budget, used placement.TierBytes) {
 // blocks.
 func chain(chainID, n int) []paging.BlockHash { return clustertest.Chain(chainID, 0, n) }
 
-// put writes the first n blocks of a chain and waits until every running node sees their claims.
+// put writes the first n blocks of a chain and waits until every running node sees their claims,
+// the directory's records of which node holds them.
 func (m *testNode) put(chainID, n int) {
 	m.tc.T.Helper()
 	hashes := chain(chainID, n)

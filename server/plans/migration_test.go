@@ -17,21 +17,21 @@ import (
 // Small sessions migrate back to back, with or without a generous rate limit.
 func TestDrainOfManySmallSessions(t *testing.T) {
 	t.Parallel()
-	for _, o := range []*kvtierv1.PlanOptions{nil, {NodeBytesPerSecond: 1 << 30}} {
+	for _, opts := range []*kvtierv1.PlanOptions{nil, {NodeBytesPerSecond: 1 << 30}} {
 		withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-			x := tc.Follower()
+			drained := tc.Follower()
 			for i := range 200 {
-				x.createSession(fmt.Sprint("s", i), 10+i, 2)
+				drained.createSession(fmt.Sprint("s", i), 10+i, 2)
 			}
 
 			start := time.Now()
-			id := tc.Running(x)[0].startDrain(x, o)
+			id := tc.Running(drained)[0].startDrain(drained, opts)
 			tc.Eventually(time.Minute, "all sessions have moved",
-				func() bool { return tc.Leader().runner.countSessions(x.ID, false).owned == 0 })
+				func() bool { return tc.Leader().runner.countSessions(drained.ID, false).owned == 0 })
 			if took := time.Since(start); took > 3*time.Second {
-				t.Errorf("options %v: 200 sessions moved in %v", o, took)
+				t.Errorf("options %v: 200 sessions moved in %v, want at most 3 s", opts, took)
 			}
-			tc.Running(x)[0].waitForPlanState(id, done)
+			tc.Running(drained)[0].waitForPlanState(id, done)
 		})
 	}
 }
@@ -94,18 +94,28 @@ func TestMigrationConcurrency(t *testing.T) {
 func TestDrainWhileASessionLeaves(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		rest := tc.Running(x)
-		x.createSession("slow", 1, 400)
-		x.createSession("other", 2, 40)
-		if err := x.svc.StartMigration(t.Context(), "t/slow", rest[1].ID, 40<<10, 10*time.Minute); err != nil { // 40 s
+		drained := tc.Follower()
+		rest := tc.Running(drained)
+		drained.createSession("slow", 1, 400)
+		drained.createSession("other", 2, 40)
+		if err := drained.svc.StartMigration(
+			t.Context(),
+			"t/slow",
+			rest[1].ID,
+			40<<10,
+			10*time.Minute,
+		); err != nil { // 40 s
 			t.Fatal(err)
 		}
 
 		time.Sleep(time.Second)
-		id := rest[0].startDrain(x, nil)
-		tc.Eventually(10*time.Second, "the other session has moved", func() bool { return rest[0].owner("other") != x })
-		if rest[0].owner("slow") != x {
+		id := rest[0].startDrain(drained, nil)
+		tc.Eventually(
+			10*time.Second,
+			"the other session has moved",
+			func() bool { return rest[0].owner("other") != drained },
+		)
+		if rest[0].owner("slow") != drained {
 			t.Error("the slow migration finished too early")
 		}
 
@@ -120,18 +130,18 @@ func TestDrainWhileASessionLeaves(t *testing.T) {
 func TestDrainOfATargetWhoseSourceDied(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
-		leader, x := tc.Leader(), tc.Follower()
-		y := tc.Running(x, leader)[0]
-		x.createSession("a", 1, 400)
-		if err := x.svc.StartMigration(t.Context(), "t/a", y.ID, 40<<10, 10*time.Minute); err != nil {
+		leader, source := tc.Leader(), tc.Follower()
+		target := tc.Running(source, leader)[0]
+		source.createSession("a", 1, 400)
+		if err := source.svc.StartMigration(t.Context(), "t/a", target.ID, 40<<10, 10*time.Minute); err != nil {
 			t.Fatal(err)
 		}
 
 		time.Sleep(time.Second)
-		x.Crash()
-		leader.waitForPlanState(leader.startDrain(y, nil), done)
-		if o := leader.owner("a"); o == x || o == y {
-			t.Errorf("the session is at node %d", o.Index)
+		source.Crash()
+		leader.waitForPlanState(leader.startDrain(target, nil), done)
+		if o := leader.owner("a"); o == source || o == target {
+			t.Errorf("the session is at node %d, want neither the failed source nor the drained target", o.Index)
 		}
 	})
 }
@@ -140,25 +150,25 @@ func TestDrainOfATargetWhoseSourceDied(t *testing.T) {
 func TestDrainWithUnreachableTarget(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
-		leader, x := tc.Leader(), tc.Follower()
-		rest := tc.Running(leader, x)
+		leader, drained := tc.Leader(), tc.Follower()
+		rest := tc.Running(leader, drained)
 		for i := range 9 {
-			x.createSession(fmt.Sprint("s", i), 10+i, 20)
+			drained.createSession(fmt.Sprint("s", i), 10+i, 20)
 		}
 
-		tc.Net.SetCut(x.Index, rest[0].Index, true)
-		tc.Net.SetCut(rest[0].Index, x.Index, true)
-		id := leader.startDrain(x, nil)
+		tc.Net.SetCut(drained.Index, rest[0].Index, true)
+		tc.Net.SetCut(rest[0].Index, drained.Index, true)
+		id := leader.startDrain(drained, nil)
 		if !slices.ContainsFunc(leader.runner.plan(id).GetSteps(),
-			func(s *kvtierv1.PlanStep) bool { return s.GetKind() == moveKind && idOf(s.GetTo()) == rest[0].ID }) {
+			func(s *kvtierv1.PlanStep) bool { return s.GetKind() == moveKind && toNodeID(s.GetTo()) == rest[0].ID }) {
 			t.Fatal("no step uses the unreachable target")
 		}
 
 		p := leader.waitForPlanState(id, done)
 		t.Logf("%v: %q", time.Duration(p.GetEndedUnixMs()-p.GetStartedUnixMs())*time.Millisecond, p.GetReason())
 		for i := range 9 {
-			if o := leader.owner(fmt.Sprint("s", i)); o == x || o == rest[0] {
-				t.Errorf("session %d is at node %d", i, o.Index)
+			if o := leader.owner(fmt.Sprint("s", i)); o == drained || o == rest[0] {
+				t.Errorf("session %d is at node %d, want neither the drained nor the unreachable node", i, o.Index)
 			}
 		}
 	})
@@ -168,26 +178,29 @@ func TestDrainWithUnreachableTarget(t *testing.T) {
 func TestDrainWithBlockedTakeover(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
-		leader, x := tc.Leader(), tc.Follower()
-		x.createSession("a", 1, 400)
-		y := tc.Running(x, leader)[0]
-		if err := x.svc.StartMigration(t.Context(), "t/a", y.ID, 40<<10, 10*time.Minute); err != nil {
+		leader, source := tc.Leader(), tc.Follower()
+		source.createSession("a", 1, 400)
+		target := tc.Running(source, leader)[0]
+		if err := source.svc.StartMigration(t.Context(), "t/a", target.ID, 40<<10, 10*time.Minute); err != nil {
 			t.Fatal(err)
 		}
 
 		time.Sleep(time.Second)
-		for _, m := range tc.Running(x, y, leader) {
-			tc.Net.SetCut(m.Index, y.Index, true)
+
+		// Cut the target off from the remaining follower and delete its own copy of the hashes, so
+		// that it cannot recover them after the source crashes.
+		for _, m := range tc.Running(source, target, leader) {
+			tc.Net.SetCut(m.Index, target.Index, true)
 		}
 
-		if err := y.store.Drop("t/a", math.MaxUint64); err != nil {
+		if err := target.store.Drop("t/a", math.MaxUint64); err != nil {
 			t.Fatal(err)
 		}
 
-		x.Crash()
-		p := leader.waitForPlanState(leader.startDrain(y, nil), failed)
+		source.Crash()
+		p := leader.waitForPlanState(leader.startDrain(target, nil), failed)
 		if !strings.Contains(p.GetReason(), "cannot take over 1 session") {
-			t.Errorf("the drain ended with %q", p.GetReason())
+			t.Errorf("the drain ended with %q, want it to report the blocked takeover", p.GetReason())
 		}
 	})
 }

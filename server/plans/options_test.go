@@ -16,27 +16,33 @@ import (
 func TestUpdateRunningDrain(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		rest := tc.Running(x)
-		x.put(3, 1000)
+		drained := tc.Follower()
+		rest := tc.Running(drained)
+		drained.put(3, 1000)
 		start := time.Now()
 		id := rest[0].startDrain(
-			x,
+			drained,
 			&kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10, DeadlineMs: 600_000},
 		) // takes 200 s
 		time.Sleep(10 * time.Second)
-		again := rest[1].startDrain(x, nil)
+		again := rest[1].startDrain(drained, nil)
 		if string(again) != string(id) ||
 			rest[0].runner.plan(id).GetOptions().GetNodeBytesPerSecond() != 20<<10 {
 			t.Errorf("a request without options changed the plan: %v", rest[0].runner.plan(id))
 		}
 
-		_, err := rest[0].runner.Drain(t.Context(), x.ID, nil, &kvtierv1.PlanOptions{DeadlineMs: 5000}, "operator")
+		_, err := rest[0].runner.Drain(
+			t.Context(),
+			drained.ID,
+			nil,
+			&kvtierv1.PlanOptions{DeadlineMs: 5000},
+			"operator",
+		)
 		if !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("a deadline that has passed: %v", err)
+			t.Errorf("setting a deadline that has passed: got %v, want ErrInvalid", err)
 		}
 
-		rest[1].startDrain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 1 << 20})
+		rest[1].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 1 << 20})
 		p := rest[0].waitForPlanState(id, done)
 		if o := p.GetOptions(); o.GetDeadlineMs() != 600_000 || o.GetNodeBytesPerSecond() != 1<<20 {
 			t.Errorf("got options %v, want the old deadline and the new rate", o)
@@ -47,16 +53,17 @@ func TestUpdateRunningDrain(t *testing.T) {
 	})
 }
 
+// Enabling DropCold on a slow drain of cold blocks ends it promptly, without copying the rest.
 func TestEnableDropColdDuringDrain(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		rest := tc.Running(x)
-		x.put(3, 1000)
+		drained := tc.Follower()
+		rest := tc.Running(drained)
+		drained.put(3, 1000)
 		time.Sleep(2 * time.Minute)
-		id := rest[0].startDrain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10})
+		id := rest[0].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10})
 		time.Sleep(10 * time.Second)
-		_, err := rest[0].runner.Drain(context.Background(), x.ID, nil, &kvtierv1.PlanOptions{DropCold: true},
+		_, err := rest[0].runner.Drain(context.Background(), drained.ID, nil, &kvtierv1.PlanOptions{DropCold: true},
 			"operator")
 		if err != nil {
 			t.Fatal(err)
@@ -66,7 +73,7 @@ func TestEnableDropColdDuringDrain(t *testing.T) {
 		p := rest[0].waitForPlanState(id, done)
 		if took := time.Since(start); took > 10*time.Second ||
 			rest[0].countHeld(3, 1000)+rest[1].countHeld(3, 1000) == 1000 {
-			t.Errorf("the drain took %v: %v", took, p.GetReason())
+			t.Errorf("the drain took %v (%s), want at most 10 s and some blocks dropped", took, p.GetReason())
 		}
 	})
 }
@@ -77,18 +84,18 @@ func TestUpdateDrainAfterLeaderChange(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
 		leader := tc.Leader()
-		x := tc.Follower()
-		rest := tc.Running(x, leader)
-		x.put(3, 1000)
-		id := rest[0].startDrain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 19 << 10})
+		drained := tc.Follower()
+		rest := tc.Running(drained, leader)
+		drained.put(3, 1000)
+		id := rest[0].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 19 << 10})
 		time.Sleep(5 * time.Second)
-		rest[0].startDrain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10})
+		rest[0].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10})
 		time.Sleep(5 * time.Second)
 		leader.Crash()
-		tc.Leader()
+		tc.Leader() // waits for the election
 		time.Sleep(5 * time.Second)
 		start := time.Now()
-		rest[0].startDrain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 1 << 20})
+		rest[0].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 1 << 20})
 		rest[0].waitForPlanState(id, done)
 		if took := time.Since(start); took > 20*time.Second {
 			t.Errorf("a drain whose limit was raised took another %v", took)
@@ -101,18 +108,18 @@ func TestUpdateDrainAfterLeaderChange(t *testing.T) {
 func TestDrainOfANodeThatWentDown(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		rest := tc.Running(x)
-		x.put(3, 300)
-		id := rest[0].startDrain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 64 << 10})
+		drained := tc.Follower()
+		rest := tc.Running(drained)
+		drained.put(3, 300)
+		id := rest[0].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 64 << 10})
 		time.Sleep(time.Second)
-		x.Crash()
+		drained.Crash()
 		tc.Eventually(20*time.Second, "the node is recorded as down",
-			func() bool { return rest[0].StateOf(x.ID) == nodeDown })
-		if again := rest[0].startDrain(x, &kvtierv1.PlanOptions{}); !bytes.Equal(again, id) {
+			func() bool { return rest[0].StateOf(drained.ID) == nodeDown })
+		if again := rest[0].startDrain(drained, &kvtierv1.PlanOptions{}); !bytes.Equal(again, id) {
 			t.Errorf("plan %x, want %x", again, id)
 		}
-		x.Start()
+		drained.Start()
 		rest[0].waitForPlanState(id, done)
 	})
 }
@@ -121,21 +128,22 @@ func TestDrainOfANodeThatWentDown(t *testing.T) {
 func TestDropColdOfALongDrain(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
-		x := tc.Follower()
-		y := tc.Running(x)[0]
-		x.restartWithDisk(tc.DiskMiB << 20)
-		y.restartWithDisk(4 << 20)
-		x.put(3, 3000)
+		drained := tc.Follower()
+		target := tc.Running(drained)[0]
+		drained.restartWithDisk(tc.DiskMiB << 20)
+		target.restartWithDisk(4 << 20)
+		drained.put(3, 3000)
 		time.Sleep(20 * time.Second) // wait for write-back
-		p := y.waitForPlan(
-			y.startDrain(
-				x,
+		p := target.waitForPlan(
+			target.startDrain(
+				drained,
 				&kvtierv1.PlanOptions{DropCold: true, HotWindowMs: 25_000, NodeBytesPerSecond: 30 * pageBytes},
 			),
 			10*time.Minute,
 		)
 		if p.GetState() != failed || !strings.Contains(p.GetReason(), "room") {
-			t.Errorf("%v: %s; the other node has %d of 3000", p.GetState(), p.GetReason(), y.countHeld(3, 3000))
+			t.Errorf("the drain is %v (%s) with %d of 3000 blocks copied, want it to fail for lack of room",
+				p.GetState(), p.GetReason(), target.countHeld(3, 3000))
 		}
 	})
 }

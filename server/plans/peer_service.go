@@ -13,6 +13,8 @@ func (r *Runner) PeerService(next kvtierv1.PeerServiceServer) kvtierv1.PeerServi
 	return peerService{PeerServiceServer: next, runner: r}
 }
 
+// peerService serves the plan RPCs that nodes send to each other. The embedded server handles all
+// other methods.
 type peerService struct {
 	kvtierv1.PeerServiceServer
 	runner *Runner
@@ -36,8 +38,8 @@ func (p peerService) GetPlanProgress(
 	return p.runner.localProgress(req)
 }
 
-// usageAt returns the usage of node, which may be the local node.
-func (r *Runner) usageAt(
+// getNodeUsage returns the usage of node, which may be the local node.
+func (r *Runner) getNodeUsage(
 	ctx context.Context,
 	node placement.NodeID,
 	req *kvtierv1.GetNodeUsageRequest,
@@ -51,8 +53,8 @@ func (r *Runner) usageAt(
 	return r.cluster.Peer(node).GetNodeUsage(ctx, req)
 }
 
-// evacuateAt starts or polls the evacuation of node, which may be the local node.
-func (r *Runner) evacuateAt(
+// requestEvacuation starts or polls the evacuation of node, which may be the local node.
+func (r *Runner) requestEvacuation(
 	ctx context.Context,
 	node placement.NodeID,
 	req *kvtierv1.EvacuateRequest,
@@ -66,8 +68,8 @@ func (r *Runner) evacuateAt(
 	return r.cluster.Peer(node).Evacuate(ctx, req)
 }
 
-// progressAt returns a plan's progress from node, which may be the local node.
-func (r *Runner) progressAt(
+// getPlanProgress returns a plan's progress from node, which may be the local node.
+func (r *Runner) getPlanProgress(
 	ctx context.Context,
 	node placement.NodeID,
 	req *kvtierv1.GetPlanProgressRequest,

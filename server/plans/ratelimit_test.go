@@ -11,38 +11,42 @@ import (
 // trafficMeter samples the bytes that nodes have received from peers.
 type trafficMeter struct {
 	nodes []*testNode
-	base  []int64
+	base  []int64 // per node: bytes received before the first sample
 	times []time.Time
 	bytes [][]int64 // per sample and node
 }
 
 func newTrafficMeter(nodes []*testNode) *trafficMeter {
-	f := &trafficMeter{nodes: nodes}
+	meter := &trafficMeter{nodes: nodes}
 	for _, m := range nodes {
-		f.base = append(f.base, m.Tiers.Metrics().RemoteBytes)
+		meter.base = append(meter.base, m.Tiers.Metrics().RemoteBytes)
 	}
-	f.sample()
-	return f
+	meter.sample()
+	return meter
 }
 
-func (f *trafficMeter) sample() {
-	row := make([]int64, len(f.nodes))
-	for i, m := range f.nodes {
-		row[i] = m.Tiers.Metrics().RemoteBytes - f.base[i]
+// sample records how many bytes each node has received since the meter was created.
+func (meter *trafficMeter) sample() {
+	row := make([]int64, len(meter.nodes))
+	for i, m := range meter.nodes {
+		row[i] = m.Tiers.Metrics().RemoteBytes - meter.base[i]
 	}
-	f.times = append(f.times, time.Now())
-	f.bytes = append(f.bytes, row)
+	meter.times = append(meter.times, time.Now())
+	meter.bytes = append(meter.bytes, row)
 }
 
 // sampleUntil takes samples until ok returns true.
-func (f *trafficMeter) sampleUntil(tc *testCluster, what string, ok func() bool) {
+func (meter *trafficMeter) sampleUntil(tc *testCluster, what string, ok func() bool) {
 	tc.T.Helper()
-	tc.Eventually(10*time.Minute, what, func() bool { f.sample(); return ok() })
-	f.sample()
+	tc.Eventually(10*time.Minute, what, func() bool { meter.sample(); return ok() })
+	meter.sample()
 }
 
-// peakRate returns the highest rate over any window, for one node or, with -1, all.
-func (f *trafficMeter) peakRate(node int, window time.Duration) (peak float64) {
+// allNodes selects the total over all of a meter's nodes instead of one node's index.
+const allNodes = -1
+
+// peakRate returns the highest bytes per second over any window, for one node or for allNodes.
+func (meter *trafficMeter) peakRate(node int, window time.Duration) (peak float64) {
 	sum := func(row []int64) (n int64) {
 		for i, b := range row {
 			if node < 0 || i == node {
@@ -52,12 +56,12 @@ func (f *trafficMeter) peakRate(node int, window time.Duration) (peak float64) {
 		return n
 	}
 
-	for i, j := 0, 0; j < len(f.times); j++ {
-		for f.times[j].Sub(f.times[i+1]) >= window {
+	for i, j := 0, 0; j < len(meter.times); j++ {
+		for meter.times[j].Sub(meter.times[i+1]) >= window {
 			i++
 		}
-		if took := f.times[j].Sub(f.times[i]); took >= window {
-			peak = max(peak, float64(sum(f.bytes[j])-sum(f.bytes[i]))/took.Seconds())
+		if took := meter.times[j].Sub(meter.times[i]); took >= window {
+			peak = max(peak, float64(sum(meter.bytes[j])-sum(meter.bytes[i]))/took.Seconds())
 		}
 	}
 	return peak
@@ -66,9 +70,10 @@ func (f *trafficMeter) peakRate(node int, window time.Duration) (peak float64) {
 // rateTestWindow is long enough that the limiter's burst adds less than 5%.
 const rateTestWindow = 15 * time.Second
 
-func (f *trafficMeter) checkLimit(t *testing.T, what string, node int, limit float64) {
+// checkLimit checks that the peak rate is between 90% and 105% of limit.
+func (meter *trafficMeter) checkLimit(t *testing.T, what string, node int, limit float64) {
 	t.Helper()
-	switch got := f.peakRate(node, rateTestWindow); {
+	switch got := meter.peakRate(node, rateTestWindow); {
 	case got > 1.05*limit:
 		t.Errorf("%s: %.0f B/s, the limit is %.0f", what, got, limit)
 	case got < 0.9*limit:
@@ -92,22 +97,22 @@ func TestTwoDrainsKeepOneLimit(t *testing.T) {
 		a.put(3, 500)
 		b.put(4, 200)
 		const limit = 200 << 10
-		f := newTrafficMeter(rest)
-		o := &kvtierv1.PlanOptions{TotalBytesPerSecond: limit}
-		first := rest[0].startDrain(a, o)
-		second := rest[1].startDrain(b, o)
+		meter := newTrafficMeter(rest)
+		opts := &kvtierv1.PlanOptions{TotalBytesPerSecond: limit}
+		first := rest[0].startDrain(a, opts)
+		second := rest[1].startDrain(b, opts)
 		ended := func(id []byte) bool {
 			p := rest[0].runner.plan(id)
 			return p.GetState() == done || p.GetState() == failed
 		}
 
-		f.sampleUntil(tc, "the sessions have moved", func() bool {
+		meter.sampleUntil(tc, "the sessions have moved", func() bool {
 			return rest[0].runner.countSessions(a.ID, false).owned+rest[0].runner.countSessions(b.ID, false).owned == 0
 		})
 
-		f.checkLimit(t, "migrations of two drains", -1, limit)
-		f.sampleUntil(tc, "both are drained", func() bool { return ended(first) && ended(second) })
-		f.checkLimit(t, "two drains", -1, limit)
+		meter.checkLimit(t, "migrations of two drains", allNodes, limit)
+		meter.sampleUntil(tc, "both are drained", func() bool { return ended(first) && ended(second) })
+		meter.checkLimit(t, "two drains", allNodes, limit)
 		for _, id := range [][]byte{first, second} {
 			rest[0].waitForPlanState(id, done)
 		}
@@ -129,14 +134,14 @@ func TestTwoDrainsToOneNode(t *testing.T) {
 		a.put(3, 200)
 		b.put(4, 200)
 		const limit = 100 << 10
-		f := newTrafficMeter([]*testNode{target})
-		o := &kvtierv1.PlanOptions{NodeBytesPerSecond: limit}
-		first := target.startDrain(a, o)
-		second := target.startDrain(b, o)
-		f.sampleUntil(tc, "both are drained", func() bool {
+		meter := newTrafficMeter([]*testNode{target})
+		opts := &kvtierv1.PlanOptions{NodeBytesPerSecond: limit}
+		first := target.startDrain(a, opts)
+		second := target.startDrain(b, opts)
+		meter.sampleUntil(tc, "both are drained", func() bool {
 			return target.runner.plan(first).GetState() == done && target.runner.plan(second).GetState() == done
 		})
-		f.checkLimit(t, "two drains to one node", 0, limit)
+		meter.checkLimit(t, "two drains to one node", 0, limit)
 	})
 }
 
@@ -145,29 +150,31 @@ func TestNodeBandwidthLimitIsShared(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		const limit = 100 << 10
-		x := tc.Follower()
-		x.Crash()
+		limited := tc.Follower()
+		limited.Crash()
 		tc.MigrationBandwidth = limit
-		x.Start()
+		limited.Start()
 		tc.Eventually(20*time.Second, "the node to rejoin",
-			func() bool { return tc.Leader().StateOf(x.ID) == nodeUp && x.Cluster.Reachable(tc.Leader().ID) })
-		rest := tc.Running(x)
+			func() bool {
+				return tc.Leader().StateOf(limited.ID) == nodeUp && limited.Cluster.Reachable(tc.Leader().ID)
+			})
+		rest := tc.Running(limited)
 		var names []string
 		for i := range 8 {
 			names = append(names, fmt.Sprint("s", i))
-			x.createSession(names[i], 100+i, 100)
+			limited.createSession(names[i], 100+i, 100)
 		}
 
-		x.put(3, 300)
-		f := newTrafficMeter(rest)
+		limited.put(3, 300)
+		meter := newTrafficMeter(rest)
 		to := rest[0].ID
 		for _, name := range names[:6] {
-			if err := x.svc.StartMigration(t.Context(), "t/"+name, to, 0, 10*time.Minute); err != nil {
+			if err := limited.svc.StartMigration(t.Context(), "t/"+name, to, 0, 10*time.Minute); err != nil {
 				t.Fatal(err)
 			}
 		}
 
-		f.sampleUntil(tc, "five sessions to move", func() bool {
+		meter.sampleUntil(tc, "five sessions to move", func() bool {
 			n := 0
 			for _, name := range names[:6] {
 				if current, _ := rest[0].runner.session("t/" + name); current.owner == to {
@@ -177,13 +184,17 @@ func TestNodeBandwidthLimitIsShared(t *testing.T) {
 			return n >= 5
 		})
 
-		f.checkLimit(t, "migrations", -1, limit)
-		id := rest[0].startDrain(x, nil)
-		f.sampleUntil(tc, "the drain to finish", func() bool { return rest[0].runner.plan(id).GetState() == done })
-		f.checkLimit(t, "migrations and a drain", -1, limit)
-		rate := tc.Nodes[0].Cluster.RateLimiter().ChunkBytes(1 << 30)
-		if x.Cluster.RateLimiter().ChunkBytes(1<<30) != limit/10 || (tc.Nodes[0] != x && rate != 1<<30) {
-			t.Errorf("want small chunks only on the limited node; node 0 uses %d bytes", rate)
+		meter.checkLimit(t, "migrations", allNodes, limit)
+		id := rest[0].startDrain(limited, nil)
+		meter.sampleUntil(tc, "the drain to finish", func() bool { return rest[0].runner.plan(id).GetState() == done })
+		meter.checkLimit(t, "migrations and a drain", allNodes, limit)
+
+		// A limited node sends a tenth of a second's bytes at a time. Other nodes do not split
+		// batches.
+		chunkBytes := tc.Nodes[0].Cluster.RateLimiter().ChunkBytes(1 << 30)
+		if limited.Cluster.RateLimiter().ChunkBytes(1<<30) != limit/10 ||
+			(tc.Nodes[0] != limited && chunkBytes != 1<<30) {
+			t.Errorf("want small chunks only on the limited node; node 0 uses %d bytes", chunkBytes)
 		}
 	})
 }

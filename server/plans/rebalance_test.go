@@ -13,8 +13,8 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// startSlowRebalance puts twelve sessions on one node and starts a throttled rebalance through via.
-// It returns once the first session has moved.
+// startSlowRebalance puts twelve sessions on the node overloaded, and requests a throttled
+// rebalance from the node via. It returns once the first session has moved.
 func startSlowRebalance(tc *testCluster, overloaded, via *testNode) (id []byte, steps []*kvtierv1.PlanStep) {
 	tc.T.Helper()
 	for i := range 12 {
@@ -69,7 +69,7 @@ func TestRebalanceIsCancelled(t *testing.T) {
 		all, err := rest[0].runner.List(t.Context(), false)
 		if err != nil || len(all) != 1 || all[0].GetRecord().GetMigratedSessions() == 0 ||
 			len(all[0].GetRecord().GetSteps()) != 0 {
-			t.Errorf("running plans: %v, %v", all, err)
+			t.Errorf("List = %v, %v; want one running plan with totals but no steps", all, err)
 		}
 
 		if _, err := rest[0].runner.Cancel(t.Context(), nil, "operator"); err != nil {
@@ -86,7 +86,7 @@ func TestRebalanceIsCancelled(t *testing.T) {
 			if s.GetState() == stepDone {
 				moved++
 			}
-			want := idOf(steps[i].GetFrom())
+			want := toNodeID(steps[i].GetFrom())
 			if (s.GetState() == stepSkipped && current.owner != want) ||
 				(s.GetState() == stepDone && current.owner == want) {
 				t.Errorf("step %d is %v, and the session at node %d", i, s.GetState(), current.owner[0]-1)
@@ -108,7 +108,8 @@ func TestRebalanceIsCancelled(t *testing.T) {
 	})
 }
 
-// The cancellation commits before the new leader has started to drive the plan.
+// A plan's migration is aborted even if the cancellation commits before the new leader has started
+// to drive the plan.
 func TestRebalanceIsCancelledDuringFailover(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
@@ -152,7 +153,7 @@ func TestLeaderDiesDuringRebalance(t *testing.T) {
 		p := rest[0].waitForPlan(id, 10*time.Minute)
 		for i, s := range p.GetSteps() {
 			current, _ := rest[0].runner.session(s.GetSession())
-			to := idOf(steps[i].GetTo())
+			to := toNodeID(steps[i].GetTo())
 
 			// Only steps that target the failed node may fail.
 			finished := s.GetState() == stepDone
@@ -202,7 +203,7 @@ func TestPlanPauses(t *testing.T) {
 			func() bool { s := tc.Leader().runner.plan(id).GetState(); return s == running || s == done })
 		p := tc.Leader().waitForPlan(id, 10*time.Minute)
 		for i, s := range p.GetSteps() {
-			if s.GetState() != stepDone && idOf(s.GetTo()) != victim.ID {
+			if s.GetState() != stepDone && toNodeID(s.GetTo()) != victim.ID {
 				t.Errorf("step %d is %v: %s", i, s.GetState(), s.GetReason())
 			}
 		}
@@ -265,14 +266,14 @@ func TestPlanOmitsUnresponsiveNode(t *testing.T) {
 		}
 
 		for _, s := range plan.GetSteps() {
-			if idOf(s.GetStep().GetTo()) != via.ID {
+			if toNodeID(s.GetStep().GetTo()) != via.ID {
 				t.Errorf("got step %v, want only the responsive node as a target", s)
 			}
 		}
 
-		if out := plan.GetUnplaced(); len(out) != 1 || idOf(out[0].GetNode()) != silent.ID ||
+		if out := plan.GetUnplaced(); len(out) != 1 || toNodeID(out[0].GetNode()) != silent.ID ||
 			!strings.Contains(out[0].GetReason(), "did not report its usage in time") {
-			t.Errorf("left out: %v", out)
+			t.Errorf("got unplaced entries %v, want one for the unresponsive node", out)
 		}
 		tc.Net.Heal()
 	})

@@ -55,8 +55,8 @@ type Runner struct {
 	mu struct {
 		sync.Mutex
 		drivers map[string]*driver // by plan
-		job     *evacuation        // the latest attempt, if any
-		traffic traffic
+		job     *evacuation        // the latest evacuation attempt of this node, if any
+		traffic traffic            // hit throughput, for the planner
 	}
 }
 
@@ -88,6 +88,7 @@ func (r *Runner) Close() {
 	r.loops.Wait()
 }
 
+// ready returns an error unless the Runner has started and is not closed.
 func (r *Runner) ready() error {
 	select {
 	case <-r.started:
@@ -179,7 +180,8 @@ func (r *Runner) plan(id []byte) (p *dirstate.Plan) {
 	return p
 }
 
-func idOf(b []byte) (id placement.NodeID) {
+// toNodeID converts a node ID from a message. An empty slice gives the zero ID.
+func toNodeID(b []byte) (id placement.NodeID) {
 	copy(id[:], b)
 	return id
 }

@@ -10,14 +10,20 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// Sessions often share a prefix, for example after a fork. So that the planner counts those blocks
+// once, each node reports its shared runs: stretches of consecutive blocks that the same sessions
+// have in common. The runs form a prefix tree. encodeShared builds a node's report, and applyShared
+// merges the reports into the planner's input.
+
 // These limits keep a node's report of shared blocks within one message. Blocks beyond them are
 // counted once per session.
 const (
-	maxSharedRuns  = 8192
-	maxSharing     = 32768 // sessions
-	maxSharedDepth = 64    // runs per session
+	maxSharedRuns      = 8192
+	maxSharingSessions = 32768 // sessions
+	maxSharedDepth     = 64    // runs per session
 )
 
+// sessionHash identifies a session in a report, in less space than its name.
 func sessionHash(fullName string) uint64 {
 	h := fnv.New64a()
 	_, _ = h.Write([]byte(fullName))
@@ -39,7 +45,7 @@ func encodeShared(c *placement.Chains) (out []*kvtierv1.SharedRun) {
 
 		for _, fullName := range shared.Sessions {
 			sessions++
-			if sessions <= maxSharing {
+			if sessions <= maxSharingSessions {
 				run.Sessions = append(run.Sessions, sessionHash(fullName))
 			}
 		}
@@ -50,62 +56,66 @@ func encodeShared(c *placement.Chains) (out []*kvtierv1.SharedRun) {
 
 // sharedRun identifies a run across nodes.
 type sharedRun struct {
-	parent int32 // parent's index in Usage.Shared, or -1
-	tip    uint64
+	parent int32  // parent's index in Usage.Shared, or -1
+	tip    uint64 // identifies the run's last block
 	bytes  int64
 }
 
-// applyShared adds the nodes' shared runs to u and subtracts them from each session's own bytes.
-func applyShared(u *placement.Usage, reports map[placement.NodeID][]*kvtierv1.SharedRun) {
-	sessions := make(map[uint64]*placement.SessionUsage, len(u.Sessions))
-	for i := range u.Sessions {
-		sessions[sessionHash(string(u.Sessions[i].ID))] = &u.Sessions[i]
+// applyShared adds the nodes' shared runs to usage and subtracts them from each session's own bytes.
+func applyShared(usage *placement.Usage, reports map[placement.NodeID][]*kvtierv1.SharedRun) {
+	sessions := make(map[uint64]*placement.SessionUsage, len(usage.Sessions))
+	for i := range usage.Sessions {
+		sessions[sessionHash(string(usage.Sessions[i].ID))] = &usage.Sessions[i]
 	}
 
-	known := map[sharedRun]int32{}
+	indexOf := map[sharedRun]int32{}
 	type path struct { // from the start of a chain
 		runs  []int32
 		bytes placement.TierBytes
 	}
 
-	for i := range u.Nodes {
-		node := u.Nodes[i].ID
+	for i := range usage.Nodes {
+		node := usage.Nodes[i].ID
+
+		// paths[n] leads to the node's nth reported run, and paths[0] is empty. A run gives its
+		// parent's n in the field Before.
 		paths := []path{{}}
 		for _, reported := range reports[node] {
 			if int(reported.GetBefore()) >= len(paths) {
 				break // malformed report
 			}
 
-			p := paths[reported.GetBefore()]
-			if len(p.runs) < maxSharedDepth {
+			current := paths[reported.GetBefore()]
+			if len(current.runs) < maxSharedDepth {
 				perTier := placement.TierBytes{
 					int64(reported.GetHbmBytes()), int64(reported.GetRamBytes()), int64(reported.GetNvmeBytes()),
 				}
 				run := sharedRun{-1, reported.GetTip(), perTier.Sum()}
-				if n := len(p.runs); n > 0 {
-					run.parent = p.runs[n-1]
+				if n := len(current.runs); n > 0 {
+					run.parent = current.runs[n-1]
 				}
 
-				k, ok := known[run]
+				index, ok := indexOf[run]
 				if !ok {
-					k = int32(len(u.Shared))
-					known[run] = k
-					u.Shared = append(u.Shared, placement.SharedRun{Bytes: run.bytes})
+					index = int32(len(usage.Shared))
+					indexOf[run] = index
+					usage.Shared = append(usage.Shared, placement.SharedRun{Bytes: run.bytes})
 				}
 
-				u.Shared[k].At = append(u.Shared[k].At, placement.RunAt{Node: node, Bytes: perTier})
-				p.runs = append(slices.Clip(p.runs), k)
+				usage.Shared[index].At = append(usage.Shared[index].At, placement.RunAt{Node: node, Bytes: perTier})
+				current.runs = append(slices.Clip(current.runs), index)
 				for t := range perTier {
-					p.bytes[t] += perTier[t]
+					current.bytes[t] += perTier[t]
 				}
 			}
 
-			paths = append(paths, p)
+			// The sessions listed with this run share every run on its path.
+			paths = append(paths, current)
 			for _, h := range reported.GetSessions() {
 				if s := sessions[h]; s != nil && s.Owner == node {
-					s.Shared = p.runs
+					s.Shared = current.runs
 					for t := range s.Bytes {
-						s.Bytes[t] = max(0, s.Bytes[t]-p.bytes[t])
+						s.Bytes[t] = max(0, s.Bytes[t]-current.bytes[t])
 					}
 				}
 			}

@@ -15,25 +15,25 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// createWithPrefix opens a session whose chain is the first blocks of chain c, followed by n blocks
-// of suffixChain. It stores only the suffix, and appends whatever the session lacks.
-func (m *testNode) createWithPrefix(name string, c, first, suffixChain, n int) {
+// createWithPrefix opens a session whose chain is prefixBlocks blocks of prefixChain, followed by n
+// blocks of suffixChain. It stores only the suffix, and appends whatever the session lacks.
+func (m *testNode) createWithPrefix(name string, prefixChain, prefixBlocks, suffixChain, n int) {
 	m.tc.T.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 	defer cancel()
 
-	m.write(suffixChain, first, n)
-	a, err := m.svc.Open(ctx,
+	m.write(suffixChain, prefixBlocks, n)
+	opened, err := m.svc.Open(ctx,
 		&kvtierv1.OpenSessionRequest{Session: name, Tenant: "t", NamespaceId: m.tc.NamespaceID[:]})
 	if err != nil {
 		m.tc.T.Fatal(err)
 	}
 
-	hashes := append(chain(c, first), chain(suffixChain, first+n)[first:]...)
+	hashes := append(chain(prefixChain, prefixBlocks), chain(suffixChain, prefixBlocks+n)[prefixBlocks:]...)
 	var packed []byte
-	existing := a.GetSession().GetBlocks()
-	for _, x := range hashes[existing:] {
-		packed = append(packed, x[:]...)
+	existing := opened.GetSession().GetBlocks()
+	for _, hash := range hashes[existing:] {
+		packed = append(packed, hash[:]...)
 	}
 
 	_, err = m.svc.Append(
@@ -48,11 +48,14 @@ func (m *testNode) createWithPrefix(name string, c, first, suffixChain, n int) {
 // fork creates the session fork from the first blocks of session name.
 func (m *testNode) fork(name, fork string, blocks uint64) {
 	m.tc.T.Helper()
-	m.tc.Eventually(10*time.Second, "the append to be applied", func() (existing bool) {
+	m.tc.Eventually(10*time.Second, "the append to be applied", func() (applied bool) {
 		m.Cluster.Directory().Read(
-			func(s *dirstate.State) { x, _ := s.Session("t/" + name); existing = x.GetChain().GetBlocks() >= blocks },
+			func(s *dirstate.State) {
+				rec, _ := s.Session("t/" + name)
+				applied = rec.GetChain().GetBlocks() >= blocks
+			},
 		)
-		return existing
+		return applied
 	})
 
 	_, err := m.svc.Share(m.tc.T.Context(),
@@ -65,27 +68,28 @@ func (m *testNode) fork(name, fork string, blocks uint64) {
 // sessionBytes returns the session bytes that a node reports.
 func (m *testNode) sessionBytes() (sum int64) {
 	m.tc.T.Helper()
-	a, err := m.runner.usageAt(m.tc.T.Context(), m.ID, &kvtierv1.GetNodeUsageRequest{})
+	usage, err := m.runner.getNodeUsage(m.tc.T.Context(), m.ID, &kvtierv1.GetNodeUsageRequest{})
 	if err != nil {
 		m.tc.T.Fatal(err)
 	}
-	for _, use := range a.GetTiers() {
+	for _, use := range usage.GetTiers() {
 		sum += int64(use.GetSessionBytes())
 	}
 	return sum
 }
 
-// createForks creates sessions with 300 shared and 130 unshared blocks.
-func createForks(x *testNode) (blocks int64) {
-	x.createSession("a", 1, 300)
+// createForks creates eight sessions that share prefixes of one 300-block chain, and returns the
+// number of distinct blocks.
+func createForks(node *testNode) (blocks int64) {
+	node.createSession("a", 1, 300)
 	for i, fork := range []string{"b", "c", "d", "e"} {
-		x.fork("a", fork, 300)
-		x.createWithPrefix(fork, 1, 300, 10+i, 20)
+		node.fork("a", fork, 300)
+		node.createWithPrefix(fork, 1, 300, 10+i, 20)
 	}
-	x.fork("b", "f", 310) // 300 of a, and 10 of b
-	x.fork("a", "g", 100)
-	x.createWithPrefix("g", 1, 100, 20, 30)
-	x.createWithPrefix("h", 1, 200, 21, 20) // same prefix, but not a fork
+	node.fork("b", "f", 310) // 300 of a, and 10 of b
+	node.fork("a", "g", 100)
+	node.createWithPrefix("g", 1, 100, 20, 30)
+	node.createWithPrefix("h", 1, 200, 21, 20) // same prefix, but not a fork
 	time.Sleep(5 * time.Second)
 	return 300 + 4*20 + 30 + 20
 }
@@ -157,7 +161,7 @@ func TestRebalanceOfForks(t *testing.T) {
 		}
 		again, err := target.runner.ProposeRebalance(t.Context(), &kvtierv1.PlanRebalanceRequest{WeightBytes: 1})
 		if err != nil || len(again.GetSteps()) != 0 {
-			t.Errorf("the next plan: %v, %v", again, err)
+			t.Errorf("the next plan = %v, %v; want no steps", again, err)
 		}
 	})
 }
@@ -183,22 +187,22 @@ func usageOfChains(chains [][]paging.BlockHash) (*placement.Usage, []*kvtierv1.S
 
 // The report always fits in one message. Omitted runs count once per session.
 func TestSharedRunReportIsBounded(t *testing.T) {
-	var families, generations [][]paging.BlockHash
+	var identical, nested [][]paging.BlockHash
 
 	// Many groups of four identical sessions exceed the limit on runs.
-	for i := range 2 * maxSharing {
-		families = append(families, chain(i/4, 10))
+	for i := range 2 * maxSharingSessions {
+		identical = append(identical, chain(i/4, 10))
 	}
 
-	u, report := usageOfChains(families)
-	for _, x := range report { // as large as they can be
-		x.HbmBytes = 1 << 48
-		x.RamBytes = 1 << 48
-		x.NvmeBytes = 1 << 48
+	u, report := usageOfChains(identical)
+	for _, run := range report { // as large as they can be
+		run.HbmBytes = 1 << 48
+		run.RamBytes = 1 << 48
+		run.NvmeBytes = 1 << 48
 	}
 
 	if n := proto.Size(&kvtierv1.GetNodeUsageResponse{Shared: report}); n > 900<<10 || len(report) != maxSharedRuns {
-		t.Errorf("%d runs in %d bytes", len(report), n)
+		t.Errorf("the report has %d runs in %d bytes, want %d in at most 900 KiB", len(report), n, maxSharedRuns)
 	}
 
 	sharing := 0
@@ -211,18 +215,22 @@ func TestSharedRunReportIsBounded(t *testing.T) {
 		}
 	}
 
-	if sharing != maxSharing {
-		t.Errorf("got %d sessions with shared runs, want %d", sharing, maxSharing)
+	if sharing != maxSharingSessions {
+		t.Errorf("got %d sessions with shared runs, want %d", sharing, maxSharingSessions)
 	}
 
 	// Sessions that each extend the previous one exceed the limit on depth.
 	for i := range 100 {
-		generations = append(generations, chain(1, i+1))
+		nested = append(nested, chain(1, i+1))
 	}
 
-	u, _ = usageOfChains(generations)
+	u, _ = usageOfChains(nested)
 	if last := u.Sessions[99]; len(last.Shared) != maxSharedDepth || last.Bytes.Sum() != 100-maxSharedDepth {
-		t.Errorf("the last of 100 generations has %d runs, and %d unshared blocks", len(last.Shared), last.Bytes.Sum())
+		t.Errorf(
+			"the last of 100 nested sessions has %d runs, and %d unshared blocks",
+			len(last.Shared),
+			last.Bytes.Sum(),
+		)
 	}
 	applyShared(u, map[placement.NodeID][]*kvtierv1.SharedRun{{1}: {{Before: 7}}}) // a malformed report must not panic
 }

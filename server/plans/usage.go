@@ -18,9 +18,13 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// This file collects the planner's input: each node's capacity, sessions, hit throughput and
+// unreplicated blocks, which are the blocks that no other live node holds.
+
 // defaultHotWindow is how long a block or session stays hot after its last use.
 const defaultHotWindow = time.Minute
 
+// hotWindow converts the hot window option to a duration. 0 selects the default.
 func hotWindow(ms uint64) time.Duration {
 	if ms == 0 {
 		return defaultHotWindow
@@ -35,6 +39,8 @@ type traffic struct {
 	bytesPerSecond int64
 }
 
+// sampleTraffic updates the hit throughput from the hits since the last sample and the mean block
+// size.
 func (r *Runner) sampleTraffic(now time.Time) {
 	m := r.tier.Metrics()
 	_, used := r.cfg.Tiers()
@@ -49,8 +55,9 @@ func (r *Runner) sampleTraffic(now time.Time) {
 	t.blocks = hits
 }
 
-// holdings finds the local blocks that no other live node holds.
-type holdings struct {
+// replicaFinder works out which local blocks have no copy on another live node. It relies on
+// claims, the directory's records of which node holds which block.
+type replicaFinder struct {
 	r          *Runner
 	up         map[placement.NodeID]bool // peers that accept copies
 	trusted    map[placement.NodeID]bool // peers whose claims count
@@ -58,8 +65,9 @@ type holdings struct {
 	seen       *blockSet // if set, collects the blocks that eachUnreplicated visits
 }
 
-func (r *Runner) holdings() *holdings {
-	h := &holdings{
+// newReplicaFinder takes a snapshot of the live peers and the local namespaces.
+func (r *Runner) newReplicaFinder() *replicaFinder {
+	finder := &replicaFinder{
 		r:          r,
 		up:         map[placement.NodeID]bool{},
 		trusted:    map[placement.NodeID]bool{},
@@ -69,30 +77,30 @@ func (r *Runner) holdings() *holdings {
 	r.directory().Read(func(s *dirstate.State) {
 		for _, n := range s.Nodes() {
 			if n.ID != r.cfg.Self && n.State == nodeUp {
-				h.up[n.ID] = true
-				h.trusted[n.ID] = !n.Gap // after a gap, its claims may be stale
+				finder.up[n.ID] = true
+				finder.trusted[n.ID] = !n.Gap // Gap means that the directory missed claim updates
 			}
 		}
 	})
 
 	for _, ns := range r.tier.Namespaces() {
-		h.namespaces[ns.ID()] = ns
+		finder.namespaces[ns.ID()] = ns
 	}
-	return h
+	return finder
 }
 
 // dropUnresponsive excludes peers that do not respond now, because the directory needs several
 // seconds to mark a node down.
-func (h *holdings) dropUnresponsive(ctx context.Context) {
+func (finder *replicaFinder) dropUnresponsive(ctx context.Context) {
 	var mu sync.Mutex
 	var calls sync.WaitGroup
 	var unresponsive []placement.NodeID
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 
-	for id := range h.up {
+	for id := range finder.up {
 		calls.Go(func() {
-			_, err := h.r.progressAt(ctx, id, &kvtierv1.GetPlanProgressRequest{})
+			_, err := finder.r.getPlanProgress(ctx, id, &kvtierv1.GetPlanProgressRequest{})
 			if err != nil && !errors.Is(err, paging.ErrNotFound) { // the call is just a ping
 				mu.Lock()
 				defer mu.Unlock()
@@ -103,8 +111,8 @@ func (h *holdings) dropUnresponsive(ctx context.Context) {
 
 	calls.Wait()
 	for _, id := range unresponsive {
-		delete(h.up, id)
-		delete(h.trusted, id)
+		delete(finder.up, id)
+		delete(finder.trusted, id)
 	}
 }
 
@@ -117,6 +125,7 @@ type unreplicatedBlock struct {
 	bytes    int64          // of those parts
 }
 
+// newUnreplicatedBlock describes the given parts of a local block.
 func newUnreplicatedBlock(ns *paging.Namespace, b *tier.HeldBlock, parts paging.PartSet) unreplicatedBlock {
 	return unreplicatedBlock{
 		b.ID,
@@ -131,19 +140,19 @@ func newUnreplicatedBlock(ns *paging.Namespace, b *tier.HeldBlock, parts paging.
 const lookupChunk = 2048
 
 // eachUnreplicated calls f with every local block that has parts no trusted peer claims.
-func (h *holdings) eachUnreplicated(f func(unreplicatedBlock)) {
+func (finder *replicaFinder) eachUnreplicated(f func(unreplicatedBlock)) {
 	chunk := make([]tier.HeldBlock, 0, lookupChunk)
 	flush := func() {
-		for _, b := range h.filterUnreplicated(chunk) {
+		for _, b := range finder.filterUnreplicated(chunk) {
 			f(b)
 		}
-		if h.seen != nil {
-			h.seen.add(chunk)
+		if finder.seen != nil {
+			finder.seen.add(chunk)
 		}
 		chunk = chunk[:0]
 	}
 
-	h.r.tier.HeldBlocks(func(b tier.HeldBlock) {
+	finder.r.tier.HeldBlocks(func(b tier.HeldBlock) {
 		chunk = append(chunk, b)
 		if len(chunk) == lookupChunk {
 			flush()
@@ -153,11 +162,11 @@ func (h *holdings) eachUnreplicated(f func(unreplicatedBlock)) {
 }
 
 // filterUnreplicated returns the blocks that have parts no trusted peer claims.
-func (h *holdings) filterUnreplicated(blocks []tier.HeldBlock) (out []unreplicatedBlock) {
+func (finder *replicaFinder) filterUnreplicated(blocks []tier.HeldBlock) (out []unreplicatedBlock) {
 	var holders []dirstate.Holder
-	h.r.directory().Read(func(s *dirstate.State) {
+	finder.r.directory().Read(func(s *dirstate.State) {
 		for _, b := range blocks {
-			ns := h.namespaces[b.ID.Namespace]
+			ns := finder.namespaces[b.ID.Namespace]
 			if ns == nil {
 				continue // the namespace was just registered; the next scan sees it
 			}
@@ -165,7 +174,7 @@ func (h *holdings) filterUnreplicated(blocks []tier.HeldBlock) (out []unreplicat
 			parts := b.Parts
 			holders = s.Locate(cluster.ClaimKey(b.ID.Namespace, b.ID.Hash), holders[:0])
 			for _, holder := range holders {
-				if h.trusted[holder.Node] {
+				if finder.trusted[holder.Node] {
 					parts = parts.Minus(holder.Parts)
 				}
 			}
@@ -198,7 +207,7 @@ func (r *Runner) localUsage(
 	sessionBytes := chains.Bytes()
 	resp := &kvtierv1.GetNodeUsageResponse{Shared: encodeShared(chains)}
 	hotSince := time.Now().Add(-hotWindow(req.GetHotWindowMs())).Unix()
-	r.holdings().eachUnreplicated(func(b unreplicatedBlock) {
+	r.newReplicaFinder().eachUnreplicated(func(b unreplicatedBlock) {
 		if int64(b.lastUsed) >= hotSince {
 			resp.UnreplicatedHotBytes += uint64(b.bytes)
 		} else {
@@ -232,6 +241,7 @@ func (r *Runner) localUsage(
 	return resp, nil
 }
 
+// tierIndex returns a tier's index in placement.TierBytes, or false if the tier is unknown.
 func tierIndex(t kvtierv1.Tier) (int, bool) {
 	switch t {
 	case kvtierv1.Tier_TIER_HBM:
@@ -245,6 +255,7 @@ func tierIndex(t kvtierv1.Tier) (int, bool) {
 	}
 }
 
+// tierBytes returns a session's bytes per tier.
 func tierBytes(u *kvtierv1.SessionUsage) (b placement.TierBytes) {
 	for _, use := range u.GetTiers() {
 		if t, ok := tierIndex(use.GetTier()); ok {
@@ -269,7 +280,7 @@ func (r *Runner) eachSession(f func(rec *dirstate.Session, now int64)) {
 // sessionsOf returns the sorted names of a node's sessions.
 func (r *Runner) sessionsOf(node placement.NodeID) (out []string) {
 	r.eachSession(func(rec *dirstate.Session, _ int64) {
-		if idOf(rec.GetOwner()) == node {
+		if toNodeID(rec.GetOwner()) == node {
 			out = append(out, rec.GetSession())
 		}
 	})
@@ -299,7 +310,7 @@ func (r *Runner) gatherUsage(
 		}
 
 		calls.Go(func() {
-			resp, err := r.usageAt(ctx, n.ID, &kvtierv1.GetNodeUsageRequest{HotWindowMs: o.GetHotWindowMs()})
+			resp, err := r.getNodeUsage(ctx, n.ID, &kvtierv1.GetNodeUsageRequest{HotWindowMs: o.GetHotWindowMs()})
 			node := placement.NodeUsage{ID: n.ID, Name: n.Name, Status: placement.NodeStatus(n.State)}
 			decodeUsage(&node, resp)
 			mu.Lock()
@@ -365,7 +376,7 @@ func (r *Runner) gatherSessions(
 ) (out []placement.SessionUsage, usage map[string]*kvtierv1.SessionUsage, err error) {
 	var names []string
 	r.eachSession(func(rec *dirstate.Session, now int64) {
-		owner := idOf(rec.GetOwner())
+		owner := toNodeID(rec.GetOwner())
 		if (len(only) > 0 && !slices.Contains(only, owner)) ||
 			rec.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
 			return

@@ -18,8 +18,9 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// Claims are only hints and do not name tiers, so a drain finishes only after the other nodes have
-// confirmed directly that they hold the blocks.
+// Claims, the directory's records of which node holds which block, are only hints and do not name
+// tiers. A drain therefore finishes only after the other nodes have confirmed directly that they
+// hold the blocks. This file implements that check.
 
 const (
 	verifyChunk  = 65536            // blocks per round of queries
@@ -57,17 +58,20 @@ func (s *blockSet) has(id *paging.BlockID) bool {
 // verifyReplicated confirms that peers hold every local block, waiting for their flushes. It
 // returns the unconfirmed blocks that are in seen, and the number of unconfirmed blocks written
 // since.
-func (e *evacuation) verifyReplicated(ctx context.Context, seen *blockSet) (remaining []unreplicatedBlock, fresh int) {
+func (e *evacuation) verifyReplicated(
+	ctx context.Context,
+	seen *blockSet,
+) (remaining []unreplicatedBlock, newlyWritten int) {
 	e.mu.Lock()
 	targets := slices.Collect(maps.Keys(e.sent))
 	e.mu.Unlock()
 
-	h := e.r.holdings()
+	finder := e.r.newReplicaFinder()
 	cold := e.coldBefore()
 	var pending, unclaimed []tier.HeldBlock
 	chunk := make([]tier.HeldBlock, 0, verifyChunk)
 	flush := func() {
-		chunkPending, chunkUnclaimed := h.queryHolders(ctx, chunk, targets)
+		chunkPending, chunkUnclaimed := finder.queryHolders(ctx, chunk, targets)
 		pending = append(pending, chunkPending...)
 		unclaimed = append(unclaimed, chunkUnclaimed...)
 		chunk = chunk[:0]
@@ -88,8 +92,8 @@ func (e *evacuation) verifyReplicated(ctx context.Context, seen *blockSet) (rema
 	interval := claimPollInterval
 	for until := time.Now().Add(flushTimeout); len(pending) > 0 && time.Now().Before(until) && sleep(ctx, interval); {
 		start := time.Now()
-		h = e.r.holdings()
-		stillPending, lost := h.queryHolders(ctx, pending, targets)
+		finder = e.r.newReplicaFinder()
+		stillPending, lost := finder.queryHolders(ctx, pending, targets)
 		if len(stillPending) < len(pending) {
 			until = time.Now().Add(flushTimeout)
 		}
@@ -98,22 +102,22 @@ func (e *evacuation) verifyReplicated(ctx context.Context, seen *blockSet) (rema
 		interval = max(claimPollInterval, 4*time.Since(start)) // back off if a poll is expensive
 	}
 
-	e.markFailingDisks(h, pending)
+	e.markFailingDisks(finder, pending)
 	for _, b := range append(unclaimed, pending...) {
-		if ns := h.namespaces[b.ID.Namespace]; ns == nil || !seen.has(&b.ID) {
-			fresh++
+		if ns := finder.namespaces[b.ID.Namespace]; ns == nil || !seen.has(&b.ID) {
+			newlyWritten++
 		} else {
 			remaining = append(remaining, newUnreplicatedBlock(ns, &b, b.Parts))
 		}
 	}
-	return remaining, fresh
+	return remaining, newlyWritten
 }
 
 // queryHolders asks the nodes that claim the blocks to confirm them, and to flush those that are on
 // disk here. It returns the claimed parts that are not confirmed yet, and the unclaimed parts.
 //
 // A full directory does not list every copy, so what the targets of the drain hold counts as claimed.
-func (h *holdings) queryHolders(
+func (finder *replicaFinder) queryHolders(
 	ctx context.Context,
 	blocks []tier.HeldBlock,
 	targets []placement.NodeID,
@@ -122,14 +126,14 @@ func (h *holdings) queryHolders(
 	claimed := make([]paging.PartSet, len(blocks))
 	unconfirmed := make([]paging.PartSet, len(blocks))
 	for first := 0; first < len(blocks); first += lookupChunk {
-		h.r.directory().Read(func(s *dirstate.State) {
+		finder.r.directory().Read(func(s *dirstate.State) {
 			var holders []dirstate.Holder
 			for i := first; i < min(first+lookupChunk, len(blocks)); i++ {
 				b := &blocks[i]
 				unconfirmed[i] = b.Parts
 				holders = s.Locate(cluster.ClaimKey(b.ID.Namespace, b.ID.Hash), holders[:0])
 				for _, holder := range holders {
-					if h.trusted[holder.Node] && holder.Parts.Overlaps(b.Parts) {
+					if finder.trusted[holder.Node] && holder.Parts.Overlaps(b.Parts) {
 						claimed[i] = claimed[i].Union(holder.Parts)
 						claims[holder.Node] = append(claims[holder.Node], i)
 					}
@@ -139,11 +143,11 @@ func (h *holdings) queryHolders(
 	}
 
 	for _, node := range targets {
-		claims[node] = append(claims[node], h.findUnlisted(ctx, node, blocks, claimed)...)
+		claims[node] = append(claims[node], finder.findUnlisted(ctx, node, blocks, claimed)...)
 	}
 
 	for node, rows := range claims {
-		h.queryNode(ctx, node, blocks, rows, unconfirmed)
+		finder.queryNode(ctx, node, blocks, rows, unconfirmed)
 	}
 
 	for i := range blocks {
@@ -161,13 +165,13 @@ func (h *holdings) queryHolders(
 
 // findUnlisted asks a node about the blocks that are not fully claimed. It adds the parts that the
 // node holds to claimed, and returns the indexes of those blocks.
-func (h *holdings) findUnlisted(
+func (finder *replicaFinder) findUnlisted(
 	ctx context.Context,
 	node placement.NodeID,
 	blocks []tier.HeldBlock,
 	claimed []paging.PartSet,
 ) (found []int) {
-	if !h.trusted[node] {
+	if !finder.trusted[node] {
 		return nil
 	}
 
@@ -184,7 +188,7 @@ func (h *holdings) findUnlisted(
 	defer cancel()
 
 	for ns := range rows {
-		held, _, err := h.r.cluster.HeldBy(ctx, node, ns, hashes[ns])
+		held, _, err := finder.r.cluster.HeldBy(ctx, node, ns, hashes[ns])
 		if err != nil {
 			continue // the blocks stay unconfirmed
 		}
@@ -200,28 +204,28 @@ func (h *holdings) findUnlisted(
 
 // queryNode removes the parts that a node confirms from unconfirmed. The claims of a node that does
 // not respond are ignored from then on.
-func (h *holdings) queryNode(
+func (finder *replicaFinder) queryNode(
 	ctx context.Context,
 	node placement.NodeID,
 	blocks []tier.HeldBlock,
 	rows []int,
 	unconfirmed []paging.PartSet,
 ) {
-	type kind struct {
+	type queryKey struct {
 		ns   paging.NamespaceID
 		disk bool
 	}
 
-	kinds := map[kind][]int{}
+	rowsByQuery := map[queryKey][]int{}
 	for _, i := range rows {
 		if !unconfirmed[i].IsEmpty() { // skip blocks that another node confirmed
-			k := kind{blocks[i].ID.Namespace, !blocks[i].Disk.IsEmpty()}
-			kinds[k] = append(kinds[k], i)
+			k := queryKey{blocks[i].ID.Namespace, !blocks[i].Disk.IsEmpty()}
+			rowsByQuery[k] = append(rowsByQuery[k], i)
 		}
 	}
 
-	for k, rows := range kinds {
-		ns := h.namespaces[k.ns]
+	for k, rows := range rowsByQuery {
+		ns := finder.namespaces[k.ns]
 		if ns == nil {
 			continue // the namespace was just registered
 		}
@@ -233,27 +237,27 @@ func (h *holdings) queryNode(
 		}
 
 		callCtx, cancel := context.WithTimeout(ctx, callTimeout)
-		query := h.r.cluster.MissingParts
+		query := finder.r.cluster.MissingParts
 		if k.disk {
-			query = h.r.cluster.UnflushedParts
+			query = finder.r.cluster.UnflushedParts
 		}
 		if query(callCtx, node, ns, batch, missing) == nil {
 			for j, i := range rows {
 				unconfirmed[i] = missing[j]
 			}
 		} else {
-			delete(h.trusted, node)
+			delete(finder.trusted, node)
 		}
 		cancel()
 	}
 }
 
 // markFailingDisks excludes, as targets, responsive nodes that did not flush the given blocks.
-func (e *evacuation) markFailingDisks(h *holdings, blocks []tier.HeldBlock) {
-	h.r.directory().Read(func(s *dirstate.State) {
+func (e *evacuation) markFailingDisks(finder *replicaFinder, blocks []tier.HeldBlock) {
+	finder.r.directory().Read(func(s *dirstate.State) {
 		for i := range blocks[:min(len(blocks), lookupChunk)] {
 			for _, holder := range s.Locate(cluster.ClaimKey(blocks[i].ID.Namespace, blocks[i].ID.Hash), nil) {
-				if h.trusted[holder.Node] {
+				if finder.trusted[holder.Node] {
 					e.failingDisks[holder.Node] = true
 				}
 			}
@@ -263,14 +267,14 @@ func (e *evacuation) markFailingDisks(h *holdings, blocks []tier.HeldBlock) {
 
 // queryCapacity returns how many bytes each responsive peer can accept. Sessions and unreplicated
 // hot blocks, including those that this drain has already delivered, must not be displaced.
-func (e *evacuation) queryCapacity(ctx context.Context, h *holdings) map[placement.NodeID]int64 {
+func (e *evacuation) queryCapacity(ctx context.Context, finder *replicaFinder) map[placement.NodeID]int64 {
 	hotAge := e.maxHotAge()
 	var mu sync.Mutex
 	var calls sync.WaitGroup
 	capacities := map[placement.NodeID]int64{}
-	for id := range h.up {
+	for id := range finder.up {
 		calls.Go(func() {
-			usage, err := e.r.usageAt(ctx, id,
+			usage, err := e.r.getNodeUsage(ctx, id,
 				&kvtierv1.GetNodeUsageRequest{HotWindowMs: uint64(hotAge.Milliseconds())})
 			if err == nil {
 				mu.Lock()

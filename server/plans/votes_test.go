@@ -13,7 +13,7 @@ import (
 func (m *testNode) canCommit(within time.Duration) bool {
 	ctx, cancel := context.WithTimeout(context.Background(), within)
 	defer cancel()
-	return m.Cluster.Directory().Audit(ctx, "test", "looked", "", "") == nil
+	return m.Cluster.Directory().Audit(ctx, "test", "probe", "", "") == nil
 }
 
 // stopDrained stops drained nodes at once and checks that the rest keep their quorum and leader.
@@ -116,7 +116,7 @@ func TestDrainedVoterWithoutReplacement(t *testing.T) {
 		rest := tc.Running(drained)
 		rest[0].waitForPlanState(rest[0].startDrain(drained, nil), done)
 		if s := rest[0].Cluster.Directory().Status(); s.Voters != 3 {
-			t.Errorf("%d voters while all run", s.Voters)
+			t.Errorf("got %d voters while the drained node still runs, want 3", s.Voters)
 		}
 
 		tc.stopDrained(drained)
@@ -148,7 +148,8 @@ func TestDrainWhileAnotherVoterIsDown(t *testing.T) {
 	})
 }
 
-// If the only other node cannot become a voter, the drain ends with a quorum warning.
+// If the only other node cannot become a Raft voter, here because its log disk hangs, the drain
+// ends with a quorum warning. Blocks written while it waits for the vote to move are still copied.
 func TestDrainOfAVoterThatIsNeeded(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
@@ -185,7 +186,7 @@ func TestDeadlineWhileAVoteIsNeeded(t *testing.T) {
 
 		p := drained.waitForPlanState(drained.startDrain(drained, &kvtierv1.PlanOptions{DeadlineMs: 12_000}), done)
 		if !strings.Contains(p.GetReason(), "quorum") {
-			t.Errorf("the drain ended with %q", p.GetReason())
+			t.Errorf("the drain ended with %q, want a quorum warning", p.GetReason())
 		}
 	})
 }
@@ -203,8 +204,8 @@ func TestVoteTransferIsRetried(t *testing.T) {
 			time.Sleep(5 * time.Second)
 			id := drained.startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 16 << 10})
 			time.Sleep(retireVoterTimeout - time.Second)
-			drained.write(1, 0, 40) // takes 10 s
-			tc.Net.Isolate(drained.Index, 2, partitioned)
+			drained.write(1, 0, 40) // copying these takes 10 s
+			tc.Net.Isolate(drained.Index, len(tc.Nodes), partitioned)
 			time.Sleep(4 * time.Second)
 			tc.Net.Heal()
 			if partitioned {
@@ -213,12 +214,12 @@ func TestVoteTransferIsRetried(t *testing.T) {
 
 			other.Raft.Hang(false)
 			if p := other.waitForPlanState(id, done); p.GetReason() != "" {
-				t.Errorf("cut %v: the drain ended with %q", partitioned, p.GetReason())
+				t.Errorf("partitioned %v: the drain ended with %q", partitioned, p.GetReason())
 			}
 
 			tc.stopDrained(drained)
 			if n := other.countHeld(1, 40); n != 40 {
-				t.Errorf("cut %v: %d of 40 blocks were copied", partitioned, n)
+				t.Errorf("partitioned %v: %d of 40 blocks were copied", partitioned, n)
 			}
 		})
 	}

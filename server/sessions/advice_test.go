@@ -16,17 +16,17 @@ func TestDryRunEstimate(t *testing.T) {
 	withCluster(t, 3, func(tc *testCluster) {
 		tc.configure = func(c *Config) { c.PrefillRate = func(paging.NamespaceID) float64 { return prefill } }
 	}, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
+		source, target := tc.Nodes[0], tc.Nodes[1]
 		const n = 500
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, n)
-		for _, x := range [][2]int{{0, 1}, {1, 0}} {
-			tc.Net.SetDelay(x[0], x[1], time.Millisecond)
+		source.mustOpen("s", nil)
+		source.writeAndAppend("s", chainA, 0, n)
+		for _, link := range [][2]int{{0, 1}, {1, 0}} {
+			tc.Net.SetDelay(link[0], link[1], time.Millisecond)
 		}
 
 		dryRun := func(limit uint64) *kvtierv1.MigrationPlan {
 			t.Helper()
-			_, plan, err := tc.Nodes[2].migrate("s", b, func(r *kvtierv1.MigrateSessionRequest) {
+			_, plan, err := tc.Nodes[2].migrate("s", target, func(r *kvtierv1.MigrateSessionRequest) {
 				r.DryRun = true
 				r.MaxBytesPerSecond = limit
 			})
@@ -37,37 +37,39 @@ func TestDryRunEstimate(t *testing.T) {
 		}
 
 		recompute := time.Duration(n*tc.Namespace.Layout.BlockTokens) * time.Second / prefill
-		first := dryRun(0)
-		if first.GetCopyTime().AsDuration() <= 0 || first.GetCopyTime().AsDuration() > time.Second ||
-			first.GetRecomputeTime().AsDuration() != recompute ||
-			first.GetRecomputeIsCheaper() {
-			t.Errorf("before anything was copied: %v", first)
+		unlimited := dryRun(0)
+		if unlimited.GetCopyTime().AsDuration() <= 0 || unlimited.GetCopyTime().AsDuration() > time.Second ||
+			unlimited.GetRecomputeTime().AsDuration() != recompute ||
+			unlimited.GetRecomputeIsCheaper() {
+			t.Errorf("first dry run: got %v, want a copy time of at most 1 s that beats recomputing", unlimited)
 		}
 
 		const slow = 100 * pageBytes // five seconds
 		if p := dryRun(slow); p.GetCopyTime().AsDuration() != n/100*time.Second || !p.GetRecomputeIsCheaper() {
-			t.Errorf("with a limit: %v", p)
+			t.Errorf("dry run with a rate limit: got %v, want a copy time of 5 s that loses to recomputing", p)
 		}
-		if got := b.Tiers.Metrics(); got.RemotePages != 0 || got.MigratedBlocks != 0 {
+		if got := target.Tiers.Metrics(); got.RemotePages != 0 || got.MigratedBlocks != 0 {
 			t.Errorf("a dry run copied %d pages", got.RemotePages)
 		}
 
-		p, _, err := a.migrate("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = slow })
+		// Migrate slowly, then empty the target and move the session back, so that the last dry run
+		// has the same work as the first.
+		p, _, err := source.migrate("s", target, func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = slow })
 		if err != nil || p.GetState() != "done" {
 			t.Fatalf("migrate = %v, %v; want state done", p, err)
 		}
 
-		tc.awaitOwner("s", b)
-		if _, err := b.Tiers.Drop(tc.NamespaceID, chain(chainA, 0, n)); err != nil {
+		tc.awaitOwner("s", target)
+		if _, err := target.Tiers.Drop(tc.NamespaceID, chain(chainA, 0, n)); err != nil {
 			t.Fatal(err)
 		}
 
-		b.mustMigrate("s", a)
-		tc.awaitOwner("s", a)
+		target.mustMigrate("s", source)
+		tc.awaitOwner("s", source)
 		again := dryRun(0)
 		if again.GetMissingBlocks() != n || again.GetCopyTime().AsDuration() > time.Second ||
 			again.GetRecomputeIsCheaper() {
-			t.Errorf("after a throttled migration: %v", again)
+			t.Errorf("dry run after a throttled migration: got %v, want the estimate of the first dry run", again)
 		}
 	})
 }

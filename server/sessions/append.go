@@ -35,6 +35,7 @@ func (s *Service) Append(
 		return nil, fmt.Errorf("session %q: %w", req.GetSession(), err)
 	}
 
+	// The session lock serializes appends, and is held until this one has committed.
 	rec, state, release, err := s.hashes.lockOwned(ctx, fullName)
 	if err != nil {
 		return nil, err
@@ -91,7 +92,8 @@ func (s *Service) Append(
 		s.appendedBlocks.Add(int64(len(added)))
 		s.retainBlocks(rec, added)
 	} else if len(hashes) > 0 {
-		// A pure repeat still goes through the log: another node may have just closed the session.
+		// An append that only repeats known hashes still goes through the log, because another node
+		// may have just closed the session.
 		state.stageAppend(completeBackup(state))
 		if err := s.hashes.commitPendingLocked(ctx, fullName, state); err != nil {
 			return nil, err

@@ -26,15 +26,15 @@ type auditLimiter struct {
 }
 
 // allow reports whether another failure may be audited, and whether it is the last one this hour.
-func (f *auditLimiter) allow(requester string, now time.Time) (ok, last bool) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if now.Sub(f.since) >= time.Hour {
-		f.since = now
-		f.counts = map[string]int{}
+func (l *auditLimiter) allow(requester string, now time.Time) (ok, last bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if now.Sub(l.since) >= time.Hour {
+		l.since = now
+		l.counts = map[string]int{}
 	}
-	f.counts[requester]++
-	return f.counts[requester] <= maxAuditedFailures, f.counts[requester] == maxAuditedFailures
+	l.counts[requester]++
+	return l.counts[requester] <= maxAuditedFailures, l.counts[requester] == maxAuditedFailures
 }
 
 // auditFailure records a failed migration in the audit log. It does nothing without a requester;

@@ -17,6 +17,8 @@ func TestRequesterIsAudited(t *testing.T) {
 		a := tc.Nodes[0]
 		b := tc.Nodes[1]
 		c := tc.Nodes[2]
+
+		// requesterOf returns the requester in the latest audit record of an action.
 		requesterOf := func(action string) string {
 			t.Helper()
 			var requester string
@@ -33,7 +35,7 @@ func TestRequesterIsAudited(t *testing.T) {
 			return requester
 		}
 
-		want := func(action, requester string) {
+		awaitAudited := func(action, requester string) {
 			t.Helper()
 			tc.Eventually(10*time.Second, action+" by "+requester,
 				func() bool { return requesterOf(action) == requester })
@@ -44,16 +46,16 @@ func TestRequesterIsAudited(t *testing.T) {
 		p, _, err := a.migrate("s", c,
 			func(r *kvtierv1.MigrateSessionRequest) { r.Requester, r.FollowsRequest = "maria", true })
 		if err != nil || p.GetOwner() == nil {
-			t.Fatal(p, err)
+			t.Fatalf("migrate = %v, %v; want a new owner", p, err)
 		}
 
-		want("session moved", "maria")
+		awaitAudited("session moved", "maria")
 		b.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
 			r.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_MIGRATE
 			r.Requester = "engine of t"
 		})
 
-		want("session moved", "engine of t")
+		awaitAudited("session moved", "engine of t")
 		tc.awaitOwner("s", b)
 		b.Crash()
 		tc.Eventually(30*time.Second, "the takeover", func() bool {
@@ -61,12 +63,12 @@ func TestRequesterIsAudited(t *testing.T) {
 			return err == nil
 		})
 
-		want("session taken over", "another engine of t")
+		awaitAudited("session taken over", "another engine of t")
 		_, err = a.svc.CloseSession(t.Context(),
 			&kvtierv1.CloseSessionRequest{Session: "s", Tenant: "t", Requester: "paul"})
 		if err != nil {
 			t.Fatal(err)
 		}
-		want("session closed by force", "paul")
+		awaitAudited("session closed by force", "paul")
 	})
 }

@@ -17,26 +17,26 @@ func TestLeaderWithAWrongClock(t *testing.T) {
 		3,
 		func(tc *testCluster) { tc.ClockSkew = map[int]time.Duration{1: 24 * time.Hour} },
 		func(t *testing.T, tc *testCluster) {
-			a, wrong := tc.Nodes[2], tc.Nodes[1]
-			a.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
+			owner, skewed := tc.Nodes[2], tc.Nodes[1]
+			owner.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
 				r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(time.Hour)}
 			})
 
-			a.writeAndAppend("s", chainA, 0, 10)
+			owner.writeAndAppend("s", chainA, 0, 10)
 			tc.Eventually(time.Minute, "the node with the wrong clock leads", func() bool {
 				leader := tc.Leader()
-				if leader != wrong {
+				if leader != skewed {
 					leader.Cluster.Directory().RetireVoter(leader.ID)
 				}
-				return leader == wrong
+				return leader == skewed
 			})
 
 			time.Sleep(20 * time.Second)
-			if hashes, err := a.hashes("s"); err != nil || len(hashes) != 10 {
+			if hashes, err := owner.hashes("s"); err != nil || len(hashes) != 10 {
 				t.Errorf("got %d hashes, %v; want 10", len(hashes), err)
 			}
-			if idle := a.get("s").GetIdle().AsDuration(); idle > time.Minute+time.Minute/4 {
-				t.Errorf("idle time is %v", idle)
+			if idle := owner.get("s").GetIdle().AsDuration(); idle > time.Minute+time.Minute/4 {
+				t.Errorf("idle time is %v, want at most 75 s despite the leader's clock", idle)
 			}
 		},
 	)

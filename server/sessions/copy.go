@@ -34,7 +34,7 @@ const (
 	maxConcurrentBatches = 2 // overlaps one batch's round trip with the next one's transfer
 )
 
-// batch is the blocks of one ReplicateTo call. They all miss the same parts.
+// batch is the blocks of one ReplicateTo call. The target is missing the same parts of each.
 type batch struct {
 	blocks []cluster.Block
 	parts  paging.PartSet
@@ -68,7 +68,7 @@ func nextBatchBytes(bytes int64, took time.Duration) int64 {
 }
 
 // copyMissing copies the blocks that the latest query found missing and reports the outcome to the
-// state machine.
+// state machine. It adds the bytes to arrived as they reach the target.
 func (mg *migration) copyMissing(ctx context.Context, action migrate.Action, arrived *atomic.Int64) {
 	m := mg.migrator
 	mg.mu.Lock()
@@ -84,7 +84,7 @@ func (mg *migration) copyMissing(ctx context.Context, action migrate.Action, arr
 	if err != nil {
 		m.log.Warn("failed to copy session blocks", "session", mg.fullName, "to", mg.to.Short(), "err", err)
 		event.Kind = migrate.Failed
-		event.Failure = failureOf(err)
+		event.Failure = classifyFailure(err)
 		if errors.Is(err, errUnreadable) || errors.Is(err, errTemporarilyUnreadable) {
 			mg.mu.Lock()
 			mg.skipUnreadable = true
@@ -193,9 +193,9 @@ func replicationError(r paging.Reason) error {
 
 // missingBlocks describes the blocks of a session that a target does not have.
 type missingBlocks struct {
-	blocks []cluster.Block // the whole chain
-	rows   []int           // ascending indexes of the missing blocks that can be copied
-	parts  []paging.PartSet
+	blocks []cluster.Block  // the whole chain
+	rows   []int            // ascending indexes of the missing blocks that can be copied
+	parts  []paging.PartSet // per block of the chain: the parts to copy
 	bytes  int64
 	pages  int // blocks times parts of the whole chain
 	// unavailable counts the missing blocks that no node has.
@@ -234,6 +234,7 @@ func (m *migrator) findMissing(
 		return missing, err
 	}
 
+	// Split the blocks that the target needs into those that this node has and those that it lacks.
 	var absent []int
 	for i := range missing.blocks {
 		switch {

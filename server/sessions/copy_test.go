@@ -32,16 +32,18 @@ func TestCopyBatches(t *testing.T) {
 		t.Errorf("batch size after a hundred slow calls: got %d, want 1", bytes)
 	}
 
+	// Part 0 has 100 bytes and part 1 has 10. The target has block 3, lacks both parts of blocks 4
+	// and 5, and lacks part 0 of the others. A batch ends at 220 bytes or where the parts change.
 	ns := &paging.Namespace{Layout: paging.Layout{Parts: []paging.Part{{PageBytes: 100}, {PageBytes: 10}}}}
-	state := &missingBlocks{
+	missing := &missingBlocks{
 		blocks: make([]cluster.Block, 9),
 		parts: []paging.PartSet{
 			paging.PartsOf(0),
 			paging.PartsOf(0),
 			paging.PartsOf(0),
 			{},
-			paging.PartMask(3),
-			paging.PartMask(3),
+			paging.PartsOf(0, 1),
+			paging.PartsOf(0, 1),
 			paging.PartsOf(0),
 			paging.PartsOf(0),
 			paging.PartsOf(0),
@@ -49,28 +51,32 @@ func TestCopyBatches(t *testing.T) {
 		rows: []int{0, 1, 2, 4, 5, 6, 7, 8},
 	}
 
-	for i := range state.blocks {
-		state.blocks[i].Position = uint32(i)
+	for i := range missing.blocks {
+		missing.blocks[i].Position = uint32(i)
 	}
 
 	var next int
 	var sizes []int64
-	for rows := state.rows; len(rows) > 0; {
+	for rows := missing.rows; len(rows) > 0; {
 		var b batch
-		b, rows = state.nextBatch(ns, rows, 220)
-		for _, x := range b.blocks {
-			if int(x.Position) != state.rows[next] || state.parts[x.Position] != b.parts {
-				t.Errorf("block %d with parts %x, want block %d", x.Position, b.parts, state.rows[next])
+		b, rows = missing.nextBatch(ns, rows, 220)
+		for _, block := range b.blocks {
+			if int(block.Position) != missing.rows[next] || missing.parts[block.Position] != b.parts {
+				t.Errorf("block %d with parts %x, want block %d", block.Position, b.parts, missing.rows[next])
 			}
 			next++
 		}
 		sizes = append(sizes, b.bytes)
 	}
 
-	if next != len(state.rows) || len(sizes) != 5 || sizes[0] != 200 || sizes[1] != 100 || sizes[2] != 220 {
-		t.Errorf("%d blocks in calls of %v bytes", next, sizes)
+	if next != len(missing.rows) || len(sizes) != 5 || sizes[0] != 200 || sizes[1] != 100 || sizes[2] != 220 {
+		t.Errorf(
+			"got %d blocks in batches of %v bytes, want 8 in 5 batches, starting with 200, 100 and 220",
+			next,
+			sizes,
+		)
 	}
-	if b, rest := state.nextBatch(ns, state.rows, 1); len(b.blocks) != 1 || len(rest) != len(state.rows)-1 {
+	if b, rest := missing.nextBatch(ns, missing.rows, 1); len(b.blocks) != 1 || len(rest) != len(missing.rows)-1 {
 		t.Errorf("a batch with a tiny limit has %d blocks, want 1", len(b.blocks))
 	}
 }
@@ -101,7 +107,7 @@ func TestForksMigrateTogether(t *testing.T) {
 			p := a.waitForMigration(s)
 			sent += p.GetSentBytes()
 			if p.GetState() != migrate.Done.String() {
-				t.Errorf("%s: %v", s, p)
+				t.Errorf("migration of %s: got %v, want state done", s, p)
 			}
 		}
 

@@ -25,12 +25,12 @@ func TestDrainingNodeTakesNoSession(t *testing.T) {
 		}
 		_, err := b.open("new", nil)
 		if !errors.Is(err, paging.ErrUnavailable) || !strings.Contains(err.Error(), "drained") {
-			t.Errorf("open on a draining node: %v", err)
+			t.Errorf("open on a draining node: got %v, want ErrUnavailable that mentions the drain", err)
 		}
 		_, _, err = a.migrate("s", b, nil)
 		if !errors.Is(err, paging.ErrUnavailable) ||
 			!strings.Contains(err.Error(), "(draining) accepts no sessions; choose another or") {
-			t.Errorf("migrate to a draining node: %v", err)
+			t.Errorf("migrate to a draining node: got %v, want ErrUnavailable that mentions the drain", err)
 		}
 
 		if _, err := b.append("own", 0, chain(chainB, 0, 1)); err != nil {

@@ -32,14 +32,16 @@ type env struct {
 	cluster *cluster.Node
 	tier    *tier.Hierarchy
 
-	caught atomic.Bool // caches caughtUp
+	hasCaughtUp atomic.Bool // set once the replica has caught up after the start; see caughtUp
 }
 
+// ownerOf returns the node that owns a session, or the zero ID if rec is nil.
 func ownerOf(rec *dirstate.Session) (id placement.NodeID) {
 	copy(id[:], rec.GetOwner())
 	return id
 }
 
+// targetOf returns the node that a session is migrating to, or the zero ID.
 func targetOf(rec *dirstate.Session) (id placement.NodeID) {
 	copy(id[:], rec.GetTarget())
 	return id
@@ -50,6 +52,7 @@ func namespaceOf(rec *dirstate.Session) (id paging.NamespaceID) {
 	return id
 }
 
+// notFound returns the paging.ErrNotFound error for a session.
 func notFound(fullName string) error {
 	_, name := splitName(fullName)
 	return fmt.Errorf("session %q does not exist or has expired: %w", name, paging.ErrNotFound)
@@ -76,15 +79,18 @@ func (e *env) nodeRecord(id placement.NodeID) (node dirstate.Node, ok bool) {
 	return node, ok
 }
 
+// isServing reports whether the directory records a node as up or draining.
 func (e *env) isServing(id placement.NodeID) bool {
 	node, ok := e.nodeRecord(id)
 	return ok &&
 		(node.State == kvtierv1.NodeState_NODE_STATE_UP || node.State == kvtierv1.NodeState_NODE_STATE_DRAINING)
 }
 
-// mayFollowRequest reports whether a session may migrate to a node because a request arrived there.
-// That must not undo an operator's placement, whether it is complete or still in progress.
-func (e *env) mayFollowRequest(rec *dirstate.Session, to placement.NodeID) bool {
+// mayMigrateOnRequest reports whether a session may migrate to a node because an engine there
+// received a request for it. That must not undo an operator's placement, whether it is in progress
+// or complete. A complete one leaves the session pinned to its owner for as long as the owner is
+// up.
+func (e *env) mayMigrateOnRequest(rec *dirstate.Session, to placement.NodeID) bool {
 	if len(rec.GetTarget()) > 0 {
 		return targetOf(rec) == to
 	}
@@ -98,10 +104,10 @@ func (e *env) mayFollowRequest(rec *dirstate.Session, to placement.NodeID) bool 
 // caughtUp reports whether the replica has applied everything committed before this process
 // started, or before it was last rebuilt.
 func (e *env) caughtUp() bool {
-	if !e.caught.Load() && e.cluster.CaughtUp() {
-		e.caught.Store(true)
+	if !e.hasCaughtUp.Load() && e.cluster.CaughtUp() {
+		e.hasCaughtUp.Store(true)
 	}
-	return e.caught.Load() && !e.directory().Rebuilding()
+	return e.hasCaughtUp.Load() && !e.directory().Rebuilding()
 }
 
 // awaitCaughtUp waits for the replica to replay its log after a restart. Until then it shows stale
@@ -154,7 +160,7 @@ func (e *env) tokensOf(rec *dirstate.Session, blocks int) (uint64, error) {
 func (e *env) sessionInfo(rec *dirstate.Session) *kvtierv1.SessionInfo {
 	tenant, name := splitName(rec.GetSession())
 	_, parent := splitName(rec.GetParent())
-	i := &kvtierv1.SessionInfo{
+	info := &kvtierv1.SessionInfo{
 		Session:     name,
 		Tenant:      tenant,
 		NamespaceId: rec.GetNamespaceId(),
@@ -164,7 +170,7 @@ func (e *env) sessionInfo(rec *dirstate.Session) *kvtierv1.SessionInfo {
 		Target:      rec.GetTarget(),
 		Blocks:      rec.GetChain().GetBlocks(),
 		Tokens:      rec.GetChain().GetTokens(),
-		Retention:   fromRetain(rec.GetRetention()),
+		Retention:   decodeRetention(rec.GetRetention()),
 		Opened:      timestamppb.New(time.UnixMilli(rec.GetOpenedUnixMs())),
 		Parent:      parent,
 		Migrations:  rec.GetMigrations(),
@@ -172,10 +178,10 @@ func (e *env) sessionInfo(rec *dirstate.Session) *kvtierv1.SessionInfo {
 	}
 
 	if ns, err := e.namespace(namespaceOf(rec)); err == nil {
-		i.Model = ns.Layout.Model
+		info.Model = ns.Layout.Model
 	}
 
-	nameOf := func(dir *dirstate.State, b []byte) (node dirstate.Node) {
+	findNode := func(dir *dirstate.State, b []byte) (node dirstate.Node) {
 		var id placement.NodeID
 		if copy(id[:], b) == len(id) {
 			node, _ = dir.Node(id)
@@ -187,16 +193,16 @@ func (e *env) sessionInfo(rec *dirstate.Session) *kvtierv1.SessionInfo {
 	}
 
 	e.directory().Read(func(dir *dirstate.State) {
-		owner := nameOf(dir, rec.GetOwner())
-		i.OwnerName = owner.Name
-		i.OwnerAddress = owner.RPCAddress
-		i.OwnerUp = owner.State == kvtierv1.NodeState_NODE_STATE_UP ||
+		owner := findNode(dir, rec.GetOwner())
+		info.OwnerName = owner.Name
+		info.OwnerAddress = owner.RPCAddress
+		info.OwnerUp = owner.State == kvtierv1.NodeState_NODE_STATE_UP ||
 			owner.State == kvtierv1.NodeState_NODE_STATE_DRAINING
-		i.TargetName = nameOf(dir, rec.GetTarget()).Name
-		i.BackupName = nameOf(dir, rec.GetBackup()).Name
-		i.Idle = durationpb.New(millis(uint64(max(0, dir.NowMillis()-rec.GetUsedUnixMs()))))
+		info.TargetName = findNode(dir, rec.GetTarget()).Name
+		info.BackupName = findNode(dir, rec.GetBackup()).Name
+		info.Idle = durationpb.New(millis(uint64(max(0, dir.NowMillis()-rec.GetUsedUnixMs()))))
 	})
-	return i
+	return info
 }
 
 // unknownSessionError returns paging.ErrNotFound, or paging.ErrUnavailable while the replica is

@@ -16,11 +16,11 @@ import (
 func TestFailpointIsFound(t *testing.T) {
 	t.Cleanup(func() { failpoint.Set() })
 	for name, measure := range map[string]func(*testing.T) int{
-		"skip-target-check":   blocksAbsentAfterMove,
-		"skip-receive-verify": wrongPagesAfterMove,
+		"skip-target-check":   countMissingAfterMigration,
+		"skip-receive-verify": countWrongPagesAfterMigration,
 		"drop-freeze":         countMissingAfterLateAppends,
 		"drop-epoch-check":    countAcceptedStaleAppends,
-		"lose-segment":        hashesLostByTakeOver,
+		"lose-segment":        countLostInTakeover,
 	} {
 		failpoint.Set()
 		if n := measure(t); n != 0 {
@@ -35,8 +35,8 @@ func TestFailpointIsFound(t *testing.T) {
 	}
 }
 
-// blocksAbsentAfterMove counts the blocks that the target is missing after a migration.
-func blocksAbsentAfterMove(t *testing.T) (n int) {
+// countMissingAfterMigration counts the blocks that the target is missing after a migration.
+func countMissingAfterMigration(t *testing.T) (n int) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		a.mustOpen("s", nil)
@@ -47,34 +47,34 @@ func blocksAbsentAfterMove(t *testing.T) (n int) {
 	return n
 }
 
-// wrongPagesAfterMove corrupts pages on the source, migrates, and counts wrong pages on the target.
-func wrongPagesAfterMove(t *testing.T) (wrong int) {
+// countWrongPagesAfterMigration corrupts pages on the source, migrates, and counts wrong pages on the target.
+func countWrongPagesAfterMigration(t *testing.T) (wrong int) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		hashes := chain(chainA, 0, 100)
 		a.mustOpen("s", nil)
 		a.writeAndAppend("s", chainA, 0, 100)
 		fetch := func(m *testNode) *tier.PinnedPages {
-			hold, err := m.Tiers.Fetch(t.Context(),
+			pinned, err := m.Tiers.Fetch(t.Context(),
 				tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes, Mode: tier.ModeSet})
 			if err != nil {
 				t.Fatal(err)
 			}
-			return hold
+			return pinned
 		}
 
-		hold := fetch(a)
+		pinned := fetch(a)
 		for row := 10; row < 100; row += 10 {
-			hold.Page(row, 0)[row] ^= 1
+			pinned.Page(row, 0)[row] ^= 1
 		}
 
-		hold.Release()
+		pinned.Release()
 		a.mustMigrate("s", b)
-		hold = fetch(b)
-		defer hold.Release()
+		pinned = fetch(b)
+		defer pinned.Release()
 
 		for row := range hashes {
-			if p := hold.Page(row, 0); p != nil && !bytes.Equal(p, clustertest.Page(tc.NamespaceID, hashes[row])) {
+			if p := pinned.Page(row, 0); p != nil && !bytes.Equal(p, clustertest.Page(tc.NamespaceID, hashes[row])) {
 				wrong++
 			}
 		}
@@ -82,8 +82,8 @@ func wrongPagesAfterMove(t *testing.T) (wrong int) {
 	return wrong
 }
 
-// hashesLostByTakeOver counts the blocks lost in a takeover.
-func hashesLostByTakeOver(t *testing.T) (lost int) {
+// countLostInTakeover counts the blocks lost in a takeover.
+func countLostInTakeover(t *testing.T) (lost int) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[2], tc.Nodes[1]
 		a.mustOpen("s", nil)

@@ -49,8 +49,8 @@ func (s *stateHook) Handle(_ context.Context, r slog.Record) error {
 }
 
 // checkConverged checks that all nodes agree on one owner, that the chain and its pages are
-// correct, and that no migration resources leaked. taker opens the session if its owner is down.
-func (tc *testCluster) checkConverged(session string, taker *testNode, want []paging.BlockHash) *testNode {
+// correct, and that no migration resources leaked. successor opens the session if its owner is down.
+func (tc *testCluster) checkConverged(session string, successor *testNode, want []paging.BlockHash) *testNode {
 	tc.T.Helper()
 	var owner *testNode
 
@@ -77,15 +77,15 @@ func (tc *testCluster) checkConverged(session string, taker *testNode, want []pa
 			}
 		}
 		owner = candidate
-		return candidate.IsUp() || !taker.svc.isServing(candidate.ID)
+		return candidate.IsUp() || !successor.svc.isServing(candidate.ID)
 	}
 
 	tc.Eventually(40*time.Second, "one owner of "+session, agreed)
 	if !owner.IsUp() {
 		tc.Eventually(40*time.Second, session+" is taken over", func() bool {
-			a, err := taker.open(session, nil)
-			if err == nil && a.GetLostBlocks() != 0 {
-				tc.T.Errorf("%s: %d blocks are lost", session, a.GetLostBlocks())
+			opened, err := successor.open(session, nil)
+			if err == nil && opened.GetLostBlocks() != 0 {
+				tc.T.Errorf("%s: %d blocks are lost", session, opened.GetLostBlocks())
 			}
 			return err == nil
 		})
@@ -94,7 +94,7 @@ func (tc *testCluster) checkConverged(session string, taker *testNode, want []pa
 
 	// The owner has the expected chain and accepts another append.
 	tc.Eventually(40*time.Second, "the chain of "+session,
-		func() bool { n, err := owner.hashes(session); return err == nil && slices.Equal(n, want) })
+		func() bool { hashes, err := owner.hashes(session); return err == nil && slices.Equal(hashes, want) })
 	owner.ReadLocal(want)
 	var err error
 	for range 20 {
@@ -166,11 +166,13 @@ func TestKilledAtEachState(t *testing.T) {
 		"target": {"checking", "freezing", "final"},
 	}
 
+	// The full matrix is slow, so it runs only with KVTIER_TORTURE. By default, one of each victim's
+	// two variants is limited to defaultStates. With -short, a variant uses a single state.
 	for v, victim := range []string{"source", "target", "leader", "requester"} {
 		for _, comesBack := range []bool{false, true} {
 			states := allStates
 			if os.Getenv("KVTIER_TORTURE") == "" && comesBack == (v%2 == 0) {
-				states = defaultStates[victim] // the full matrix is too slow
+				states = defaultStates[victim]
 			}
 			if testing.Short() && len(states) > 0 {
 				states = states[(2*v+1)%len(states):][:1]
@@ -194,10 +196,10 @@ func crashInEachState(t *testing.T, victim string, comesBack bool, states []stri
 
 	// Each session is named after the state to crash in. The hook steers the migration into the two
 	// states that it would otherwise skip, and reports every transition.
-	setup := func(x *testCluster) {
-		tc = x
+	setup := func(starting *testCluster) {
+		tc = starting
 		transitions = make(chan transition, 256)
-		x.configure = func(c *Config) {
+		starting.configure = func(c *Config) {
 			c.Logger = slog.New(&stateHook{hook: func(session, state string) {
 				source := tc.Nodes[slices.IndexFunc(tc.Nodes, func(m *testNode) bool { return m.ID == c.Self })]
 				crashState, _, _ := strings.Cut(strings.TrimPrefix(session, "at-"), ".")
@@ -238,7 +240,7 @@ func crashInEachState(t *testing.T, victim string, comesBack bool, states []stri
 			source := followers[i%4]
 			target := followers[(i+1)%4]
 			requester := followers[(i+2)%4]
-			taker := followers[(i+3)%4]
+			successor := followers[(i+3)%4]
 			session := "at-" + state
 			source.mustOpen(session, nil)
 			source.writeAndAppend(session, 1+i, 0, 80) // the hook relies on "final copy" using chain 6
@@ -258,8 +260,8 @@ func crashInEachState(t *testing.T, victim string, comesBack bool, states []stri
 			deadline := time.After(20 * time.Second)
 			for reached := false; !reached; {
 				select {
-				case h := <-transitions:
-					reached = h.session == session && h.state == state
+				case got := <-transitions:
+					reached = got.session == session && got.state == state
 				case <-deadline:
 					p, err := source.svc.MigrationProgress(t.Context(), source.ID, "t/"+session)
 					t.Fatalf("the migration never reached state %s: %v, %v", state, p, err)
@@ -276,7 +278,7 @@ func crashInEachState(t *testing.T, victim string, comesBack bool, states []stri
 				dead.waitCaughtUp(session)
 			}
 
-			tc.checkConverged(session, taker, chain(1+i, 0, 80+appended[session]))
+			tc.checkConverged(session, successor, chain(1+i, 0, 80+appended[session]))
 			<-migrateErr
 			if !comesBack {
 				dead.Start()
@@ -290,12 +292,12 @@ func crashInEachState(t *testing.T, victim string, comesBack bool, states []stri
 // is missing.
 func countMissingAfterLateAppends(t *testing.T) (absent int) {
 	var tc *testCluster
-	var late []error
+	var rejections []error
 	seen := map[string]bool{}
 	n := 100
-	withCluster(t, 3, func(x *testCluster) {
-		tc = x
-		x.configure = func(c *Config) {
+	withCluster(t, 3, func(starting *testCluster) {
+		tc = starting
+		starting.configure = func(c *Config) {
 			c.Logger = slog.New(&stateHook{hook: func(session, state string) {
 				if seen[state] || state == "done" {
 					return
@@ -306,7 +308,7 @@ func countMissingAfterLateAppends(t *testing.T) (absent int) {
 				if _, err := a.append(session, n, chain(chainA, n, 1)); err == nil {
 					n++
 				} else {
-					late = append(late, err)
+					rejections = append(rejections, err)
 				}
 			}})
 		}
@@ -319,7 +321,7 @@ func countMissingAfterLateAppends(t *testing.T) (absent int) {
 		absent = n - b.ReadLocal(chain(chainA, 0, n))
 	})
 
-	for _, err := range late {
+	for _, err := range rejections {
 		if !errors.Is(err, paging.ErrFrozen) {
 			t.Error(err)
 		}
@@ -330,7 +332,7 @@ func countMissingAfterLateAppends(t *testing.T) (absent int) {
 // An append during a migration either reaches the target or is rejected.
 func TestAppendInEachState(t *testing.T) {
 	if n := countMissingAfterLateAppends(t); n != 0 {
-		t.Errorf("%d blocks are absent", n)
+		t.Errorf("the new owner is missing %d acknowledged blocks, want 0", n)
 	}
 }
 
@@ -347,18 +349,18 @@ func countAcceptedStaleAppends(t *testing.T) (accepted int) {
 		b.writeAndAppend("s", chainA, 20, 1)
 		b.mustMigrate("s", c)
 		tc.awaitOwner("s", c)
-		for _, late := range []*testNode{a, b} {
-			x := late.svc.records.get("t/s")
+		for _, formerOwner := range []*testNode{a, b} {
+			rec := formerOwner.svc.records.get("t/s")
 			extended := paging.NewSessionChain()
-			extended.Append(chain(chainA, 0, 21), x.GetChain().GetTokens())
+			extended.Append(chain(chainA, 0, 21), rec.GetChain().GetTokens())
 			end := extended.Append(chain(9, 21, 1), uint64(tc.Namespace.Layout.BlockTokens))
-			_, err := late.svc.records.propose(
+			_, err := formerOwner.svc.records.propose(
 				t.Context(),
 				"t/s",
-				late.ID,
-				uint64(1+late.Index),
+				formerOwner.ID,
+				uint64(1+formerOwner.Index), // the epoch in which it owned the session
 				&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Append{
-					Append: &kvtierv1.AppendSession{Sequence: x.GetSequence() + 1, Chain: chainOf(end)}}},
+					Append: &kvtierv1.AppendSession{Sequence: rec.GetSequence() + 1, Chain: encodeChainEnd(end)}}},
 			)
 			if err == nil {
 				accepted++
@@ -467,16 +469,8 @@ func TestInvalidMigrationsAreRejected(t *testing.T) {
 			want error
 		}{{a.ID, paging.ErrInvalid}, {down.ID, paging.ErrUnavailable}, {placement.NodeID{9}, paging.ErrNotFound}} {
 			for _, via := range []*testNode{a, b} {
-				if err := via.svc.StartMigration(
-					t.Context(),
-					"t/s",
-					c.to,
-					noRateLimit,
-					time.Minute,
-				); !errors.Is(
-					err,
-					c.want,
-				) {
+				err := via.svc.StartMigration(t.Context(), "t/s", c.to, noRateLimit, time.Minute)
+				if !errors.Is(err, c.want) {
 					t.Errorf("to %s, requested via node %d: %v, want %v", c.to.Short(), via.Index, err, c.want)
 				}
 			}
@@ -493,7 +487,7 @@ func TestTargetIsFull(t *testing.T) {
 		a.mustOpen("s", nil)
 		a.writeAndAppend("s", chainA, 0, 400)
 		var releases []func()
-		for c, n := range []int{1022, 2} { // every page
+		for c, n := range []int{1022, 2} { // together they fill the target's RAM
 			other := chain(2+c, 0, n)
 			b.put(other, 0)
 			releases = append(releases, b.pin(other))
@@ -541,7 +535,7 @@ func TestCloseDuringMigration(t *testing.T) {
 			})
 
 			if _, err := a.append(session, 100, chain(1+i, 100, 1)); !errors.Is(err, paging.ErrNotFound) {
-				t.Errorf("closed after %v: an append: %v", pause, err)
+				t.Errorf("append to a session closed after %v: got %v, want ErrNotFound", pause, err)
 			}
 		}
 	})
@@ -576,7 +570,7 @@ func TestQuorumIsLost(t *testing.T) {
 				if state == "append" {
 					tc.Net.Isolate(1, len(tc.Nodes), true)
 					if _, err := a.append("s", 50, chain(chainA, 50, 2)); !errors.Is(err, paging.ErrUnavailable) {
-						t.Errorf("without a quorum: %v", err)
+						t.Errorf("append without a quorum: got %v, want ErrUnavailable", err)
 					}
 					n = 52 // the append is still pending and will be applied first
 				} else {
@@ -658,7 +652,7 @@ func TestAbortWithoutAQuorum(t *testing.T) {
 		b.Crash() // before it takes the session over from a node that seems down
 		time.Sleep(2 * callTimeout)
 		if a.svc.records.get("t/s").GetState() == kvtierv1.SessionState_SESSION_STATE_ACTIVE {
-			t.Fatal("test setup: the migration was not ended while there was no quorum")
+			t.Fatal("test setup: the abort committed although there was no quorum")
 		}
 
 		tc.Net.Reset(a.Index, 0) // drop in-flight data

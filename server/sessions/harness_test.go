@@ -90,7 +90,8 @@ func (m *testNode) newServices(clusterCfg *cluster.Config) ([]clustertest.Servic
 	return []clustertest.Service{m.svc}, m.store.Close
 }
 
-// put writes blocks with their standard contents.
+// put stores the pages of blocks, the first of which is at position first of its chain. The pages
+// have the standard test contents.
 func (m *testNode) put(hashes []paging.BlockHash, first int) {
 	m.Write(hashes, first, clustertest.Page)
 }
@@ -121,11 +122,11 @@ func (m *testNode) mustOpen(
 	configure func(*kvtierv1.OpenSessionRequest),
 ) *kvtierv1.OpenSessionResponse {
 	m.tc.T.Helper()
-	a, err := m.open(session, configure)
+	resp, err := m.open(session, configure)
 	if err != nil {
 		m.tc.T.Fatal(err)
 	}
-	return a
+	return resp
 }
 
 // append appends hashes to a session, starting at block first, without storing their pages.
@@ -153,19 +154,19 @@ func (m *testNode) writeAndAppend(session string, chainID, first, n int) {
 	m.tc.T.Helper()
 	hashes := chain(chainID, first, n)
 	m.put(hashes, first)
-	if a, err := m.append(session, first, hashes); err != nil || a.GetBlocks() != uint64(first+n) {
-		m.tc.T.Fatalf("append of blocks %d to %d: %v, %v", first, first+n, a, err)
+	if resp, err := m.append(session, first, hashes); err != nil || resp.GetBlocks() != uint64(first+n) {
+		m.tc.T.Fatalf("append of blocks %d to %d: %v, %v", first, first+n, resp, err)
 	}
 }
 
 // get returns this node's view of a session.
 func (m *testNode) get(session string) *kvtierv1.SessionInfo {
 	m.tc.T.Helper()
-	a, err := m.svc.Get(context.Background(), &kvtierv1.GetSessionRequest{Session: session, Tenant: "t"})
+	resp, err := m.svc.Get(context.Background(), &kvtierv1.GetSessionRequest{Session: session, Tenant: "t"})
 	if err != nil {
 		m.tc.T.Fatal(err)
 	}
-	return a.GetSession()
+	return resp.GetSession()
 }
 
 // migrate migrates a session and returns the final progress.
@@ -177,16 +178,16 @@ func (m *testNode) migrate(
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
-	r := &kvtierv1.MigrateSessionRequest{Session: session, Tenant: "t", To: fmt.Sprint("node", to.Index)}
+	req := &kvtierv1.MigrateSessionRequest{Session: session, Tenant: "t", To: fmt.Sprint("node", to.Index)}
 	if configure != nil {
-		configure(r)
+		configure(req)
 	}
 
-	err = m.svc.Migrate(ctx, r, func(a *kvtierv1.MigrateSessionResponse) error {
-		if p := a.GetPlan(); p != nil {
+	err = m.svc.Migrate(ctx, req, func(resp *kvtierv1.MigrateSessionResponse) error {
+		if p := resp.GetPlan(); p != nil {
 			plan = p
 		} else {
-			last = a.GetProgress()
+			last = resp.GetProgress()
 		}
 		return nil
 	})
@@ -211,11 +212,11 @@ func (tc *testCluster) awaitOwner(session string, want *testNode) (epoch uint64)
 			if !m.IsUp() {
 				continue
 			}
-			x := m.svc.records.get("t/" + session)
-			if x == nil || ownerOf(x) != want.ID || x.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
+			rec := m.svc.records.get("t/" + session)
+			if rec == nil || ownerOf(rec) != want.ID || rec.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
 				return false
 			}
-			epoch = x.GetEpoch()
+			epoch = rec.GetEpoch()
 		}
 		return true
 	})

@@ -22,13 +22,18 @@ import (
 
 // hashStore manages block hashes. It caches the chains of owned sessions in memory, persists them
 // in the Store and on a backup node, and recovers them from other nodes when they are missing.
+//
+// An append takes three steps under the session's lock. persistAndReplicateLocked writes the new
+// hashes to the Store and the backup, stageAppend marks the append as pending, and
+// commitPendingLocked proposes it to the directory. If the outcome is unknown, the append stays
+// pending and is proposed again before any later one.
 type hashStore struct {
 	*env
 	records *recordView
 
-	needsRepair atomic.Bool // some sessions may have no backup
-	takenOver   atomic.Int64
-	lostBlocks  atomic.Int64
+	needsRepair atomic.Bool  // some sessions may have no backup
+	takenOver   atomic.Int64 // sessions taken over from failed owners
+	lostBlocks  atomic.Int64 // blocks lost in those takeovers
 
 	mu struct {
 		sync.Mutex
@@ -44,6 +49,7 @@ func newHashStore(e *env, records *recordView) *hashStore {
 	return h
 }
 
+// cachedSessions returns the full names of the sessions that have in-memory state.
 func (h *hashStore) cachedSessions() []string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -119,7 +125,7 @@ func (h *hashStore) loadLocked(ctx context.Context, state *sessionState, rec *di
 	}
 
 	fullName := rec.GetSession()
-	end := endOf(rec.GetChain())
+	end := decodeChainEnd(rec.GetChain())
 	stored, err := h.cfg.Store.Hashes(fullName, rec.GetEpoch())
 	if err != nil {
 		return err
@@ -185,7 +191,7 @@ func (h *hashStore) loadLocked(ctx context.Context, state *sessionState, rec *di
 // publishLocked makes the committed prefix visible to lock-free readers.
 func (state *sessionState) publishLocked() {
 	hashes, _ := state.chain.Hashes(0, state.applied.Blocks) // never fails: the chain has them
-	state.committed.Store(&committed{state.epoch, state.sequence, state.applied, hashes})
+	state.committed.Store(&committedChain{state.epoch, state.sequence, state.applied, hashes})
 }
 
 // committedHashes returns the cached, committed hashes of an owned session, and whether they are up
@@ -295,11 +301,11 @@ type sessionState struct {
 	lastUsed time.Time // guarded by hashStore.mu
 	size     int       // number of hashes; guarded by hashStore.mu
 
-	committed atomic.Pointer[committed] // written under lock, read without it
+	committed atomic.Pointer[committedChain] // written under lock, read without it
 }
 
-// committed is an immutable snapshot of a chain's committed prefix.
-type committed struct {
+// committedChain is an immutable snapshot of a chain's committed prefix.
+type committedChain struct {
 	epoch, sequence uint64
 	end             paging.SessionEnd
 	hashes          []paging.BlockHash
@@ -316,14 +322,14 @@ func (h *hashStore) acknowledgedEnd(rec *dirstate.Session) paging.SessionEnd {
 			return c.end
 		}
 	}
-	return endOf(rec.GetChain())
+	return decodeChainEnd(rec.GetChain())
 }
 
 // stageAppend makes the current chain the pending append, under a new request ID.
 func (state *sessionState) stageAppend(backup []byte) {
 	state.pending = &kvtierv1.AppendSession{
 		Sequence: state.sequence + 1,
-		Chain:    chainOf(state.chain.End()),
+		Chain:    encodeChainEnd(state.chain.End()),
 		Backup:   backup,
 	}
 	state.requestID = make([]byte, 16)
@@ -343,8 +349,8 @@ func completeBackup(state *sessionState) []byte {
 // append stays pending. The session must be locked.
 func (h *hashStore) commitPendingLocked(ctx context.Context, fullName string, state *sessionState) error {
 	for state.pending != nil {
-		if len(state.pending.GetBackup()) > 0 && time.Since(state.backedUpAt) > sweepGrace/2 {
-			// No record names the backup yet, so it may have swept the hashes. Send them again.
+		if len(state.pending.GetBackup()) > 0 && time.Since(state.backedUpAt) > sweepGracePeriod/2 {
+			// No record names the backup yet, so its sweep may have deleted the hashes. Resend them.
 			state.backupLen = 0
 			if err := h.persistAndReplicateLocked(ctx, state, fullName, state.chain.End().Blocks); err != nil {
 				return err

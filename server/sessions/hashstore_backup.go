@@ -14,6 +14,9 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// This file keeps a second copy of each session's hashes on a backup node, and uses the copies to
+// take a session over from a failed owner.
+
 // hashesPerCall limits the hashes in one peer call.
 const hashesPerCall = 16 << 10
 
@@ -33,6 +36,7 @@ func (h *hashStore) persistAndReplicateLocked(
 		state.backupLen = 0
 	}
 
+	// Send the backup every hash that it lacks, while this goroutine writes the local copy.
 	backupDone := make(chan error, 1)
 	if backup == (placement.NodeID{}) {
 		backupDone <- nil
@@ -156,9 +160,11 @@ func (h *hashStore) storeBackup(ctx context.Context, req *kvtierv1.PutSessionHas
 		}
 	}()
 
-	if len(hashes) == 0 ||
-		(rec != nil && (rec.GetEpoch() > req.GetEpoch() || (rec.GetEpoch() == req.GetEpoch() && ownerOf(rec) == h.cfg.Self))) {
-		return nil // the epoch is over, or this node owns it and has the authoritative copy
+	// Ignore writes for a past epoch, and for one in which this node has the authoritative copy.
+	epochEnded := rec != nil && rec.GetEpoch() > req.GetEpoch()
+	ownsEpoch := rec != nil && rec.GetEpoch() == req.GetEpoch() && ownerOf(rec) == h.cfg.Self
+	if len(hashes) == 0 || epochEnded || ownsEpoch {
+		return nil
 	}
 	h.markWritten(req.GetSession())
 	return h.cfg.Store.PutIfChanged(req.GetSession(), req.GetEpoch(), req.GetFirstBlock(), hashes)
@@ -192,9 +198,10 @@ func (h *hashStore) takeOver(
 		return h.movedError(latest)
 	}
 
+	// Find the longest verified prefix of the chain, in the cluster or in the engine's request.
 	rec = latest
 	state.chain = nil
-	end := endOf(rec.GetChain())
+	end := decodeChainEnd(rec.GetChain())
 	found, unreachable, err := h.recoverHashes(ctx, rec)
 	if err != nil {
 		return err
@@ -217,6 +224,7 @@ func (h *hashStore) takeOver(
 		return err
 	}
 
+	// Store the hashes under the new epoch before proposing the takeover.
 	epoch := rec.GetEpoch() + 1
 	chain := paging.NewSessionChain()
 	newEnd := chain.Append(found, tokens)
@@ -236,16 +244,22 @@ func (h *hashStore) takeOver(
 		h.cfg.Self,
 		rec.GetEpoch(),
 		&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_TakeOver{
-			TakeOver: &kvtierv1.TakeOver{Chain: chainOf(newEnd), Requester: requester, Sequence: rec.GetSequence()}}},
+			TakeOver: &kvtierv1.TakeOver{
+				Chain:     encodeChainEnd(newEnd),
+				Requester: requester,
+				Sequence:  rec.GetSequence(),
+			},
+		}},
 	)
 	if err != nil {
 		return err
 	}
 
+	// The takeover has committed. Publish the new owner without waiting for the replica.
 	h.takenOver.Add(1)
 	h.lostBlocks.Add(int64(lost))
 	latest = dirstate.NextOwner(rec, h.cfg.Self)
-	latest.Chain = chainOf(newEnd)
+	latest.Chain = encodeChainEnd(newEnd)
 	h.records.setProvisional(latest)
 	h.log.Info("took over session from a failed owner",
 		"session", fullName, "epoch", epoch, "blocks", newEnd.Blocks, "lost", lost)
@@ -272,7 +286,7 @@ func (h *hashStore) restoreFromEngine(
 	defer release()
 
 	rec := h.records.get(fullName)
-	end := endOf(rec.GetChain())
+	end := decodeChainEnd(rec.GetChain())
 	if rec == nil || ownerOf(rec) != h.cfg.Self || end.Blocks == 0 ||
 		paging.VerifiedPrefix(engineHashes, end) != end.Blocks {
 		return lostErr
@@ -286,7 +300,7 @@ func (h *hashStore) recoverHashes(
 	ctx context.Context,
 	rec *dirstate.Session,
 ) (hashes []paging.BlockHash, unreachable placement.NodeID, err error) {
-	end := endOf(rec.GetChain())
+	end := decodeChainEnd(rec.GetChain())
 	found, verified, err := h.cfg.Store.longestVerified(rec.GetSession(), end)
 	if err != nil {
 		return nil, unreachable, err

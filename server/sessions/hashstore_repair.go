@@ -24,24 +24,24 @@ const (
 // hashRepairer restores the hashes that this node should have, as a session's owner or backup, but
 // has lost.
 //
-// Not all damage causes an error: Pebble takes a truncated or deleted log for a crash. So the Store
-// is compared with the directory after every start, and after either of them has been replaced.
+// Not all damage causes an error: Pebble treats a truncated or deleted log as an ordinary crash. So
+// the Store is compared with the directory after every start, and after either has been replaced.
 type hashRepairer struct {
 	*hashStore
 
 	compared atomic.Bool            // the Store has been compared with the directory since the start
-	restored atomic.Int64           // sessions
+	restored atomic.Int64           // number of sessions restored
 	missing  atomic.Int64           // sessions that are yet to be restored
 	storeErr atomic.Pointer[string] // why the Store is unusable, if it is
 }
 
-// repairLoop runs until the service closes.
+// repairLoop looks for missing hashes and restores them, with backoff, until the service closes.
 func (r *hashRepairer) repairLoop() {
 	tick := time.NewTicker(maintenanceInterval)
 	defer tick.Stop()
 
 	delays := backoff.ExponentialBackOff{InitialInterval: time.Second, Multiplier: 2, MaxInterval: maxRestoreRetryDelay}
-	compared := int64(-1) // the number of replacements at the last comparison
+	comparedAt := int64(-1) // the number of replacements at the last comparison
 	var missing []string
 	var retryAt time.Time
 	for {
@@ -60,8 +60,8 @@ func (r *hashRepairer) repairLoop() {
 			continue
 		}
 
-		if replacements := r.cfg.Store.resets.Load() + r.directory().Status().Rebuilds; replacements != compared {
-			compared = replacements
+		if replacements := r.cfg.Store.resets.Load() + r.directory().Status().Rebuilds; replacements != comparedAt {
+			comparedAt = replacements
 			missing = r.findMissing()
 			retryAt = time.Time{}
 			delays.Reset()
@@ -83,7 +83,7 @@ func (r *hashRepairer) mustHold(rec *dirstate.Session) bool {
 
 // isStored reports whether the Store has all hashes of a record.
 func (r *hashRepairer) isStored(rec *dirstate.Session) bool {
-	end := endOf(rec.GetChain())
+	end := decodeChainEnd(rec.GetChain())
 	stored, err := r.cfg.Store.Hashes(rec.GetSession(), rec.GetEpoch())
 	return err == nil && paging.VerifiedPrefix(stored, end) == end.Blocks
 }
@@ -151,9 +151,9 @@ func (r *hashRepairer) restore(fullName string) error {
 	if err != nil {
 		return err
 	}
-	end := endOf(rec.GetChain())
+	end := decodeChainEnd(rec.GetChain())
 	if paging.VerifiedPrefix(hashes, end) < end.Blocks {
-		return errChanged
+		return errSessionChanged
 	}
 
 	_, release, err := r.lockSession(ctx, fullName)
@@ -172,13 +172,13 @@ func (r *hashRepairer) restore(fullName string) error {
 
 	// The write has replaced any hashes that were appended in the meantime.
 	if latest := r.records.get(fullName); r.mustHold(latest) && !sameChain(rec, latest) && !r.isStored(latest) {
-		return errChanged
+		return errSessionChanged
 	}
 	r.restored.Add(1)
 	return nil
 }
 
-var errChanged = errors.New("the session changed while its hashes were restored")
+var errSessionChanged = errors.New("the session changed while its hashes were restored")
 
 // Problems describes damage to the stored hashes that has not been repaired yet.
 func (s *Service) Problems() (out []string) {

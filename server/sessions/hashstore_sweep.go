@@ -20,26 +20,27 @@ func (h *hashStore) markWritten(fullName string) {
 // sweep deletes stored hashes that this node no longer needs.
 //
 // The replica can lag by hours after a restart without a quorum, so deletion takes two passes. The
-// first notes the end of the log. A later one deletes the hashes if the replica has applied that
-// much and they are still unneeded. sweep takes and returns these candidates.
+// first makes the session a candidate and notes the index of the end of the Raft log. A later one
+// deletes the hashes if the replica has applied that index and they are still unneeded. sweep takes
+// the previous pass's candidates and returns the new ones, as a map from session to log index.
 func (h *hashStore) sweep(now time.Time, previous map[string]uint64) map[string]uint64 {
 	h.mu.Lock()
-	for fullName, at := range h.mu.written {
-		if now.Sub(at) > sweepGrace {
+	for fullName, writtenAt := range h.mu.written {
+		if now.Sub(writtenAt) > sweepGracePeriod {
 			delete(h.mu.written, fullName)
 		}
 	}
 	h.mu.Unlock()
 
-	st := h.directory().Status()
+	status := h.directory().Status()
 	candidates := map[string]uint64{}
-	old := map[string]uint64{}
+	dropBefore := map[string]uint64{}
 	err := h.cfg.Store.Each(func(fullName string, epoch uint64) {
 		if epoch < h.obsoleteBefore(fullName) {
-			if at, seenBefore := previous[fullName]; seenBefore {
-				candidates[fullName] = at
+			if logIndex, seenBefore := previous[fullName]; seenBefore {
+				candidates[fullName] = logIndex
 			} else {
-				candidates[fullName] = st.Applied + st.ApplyLag
+				candidates[fullName] = status.Applied + status.ApplyLag
 			}
 			return
 		}
@@ -48,16 +49,16 @@ func (h *hashStore) sweep(now time.Time, previous map[string]uint64) map[string]
 		rec := h.records.get(fullName)
 		if end := rec.GetChain().GetBlocks(); rec != nil && h.isResponsible(rec) && epoch < rec.GetEpoch() &&
 			(end == 0 || h.cfg.Store.has(fullName, rec.GetEpoch(), end-1)) {
-			old[fullName] = rec.GetEpoch()
+			dropBefore[fullName] = rec.GetEpoch()
 		}
 	})
 
-	for fullName, before := range old {
+	for fullName, before := range dropBefore {
 		err = errors.Join(err, h.cfg.Store.Drop(fullName, before))
 	}
 
-	for fullName, at := range candidates {
-		if _, seenBefore := previous[fullName]; seenBefore && st.Applied >= at {
+	for fullName, logIndex := range candidates {
+		if _, seenBefore := previous[fullName]; seenBefore && status.Applied >= logIndex {
 			err = errors.Join(err, h.deleteObsolete(fullName))
 		}
 	}
@@ -71,19 +72,20 @@ func (h *hashStore) sweep(now time.Time, previous map[string]uint64) map[string]
 // everything.
 func (h *hashStore) obsoleteBefore(fullName string) (before uint64) {
 	h.mu.Lock()
-	_, fresh := h.mu.written[fullName]
+	_, recentlyWritten := h.mu.written[fullName]
 	h.mu.Unlock()
 
 	rec := h.records.get(fullName)
 	switch {
-	case fresh || (rec != nil && (h.isResponsible(rec) || !h.isReplicatedElsewhere(rec))):
+	case recentlyWritten || (rec != nil && (h.isResponsible(rec) || !h.isReplicatedElsewhere(rec))):
 		return 0
 	case rec != nil:
 		return math.MaxUint64
 	}
 
-	// There is no record. Keep epochs that no closed session has reached: the directory may have
-	// been rebuilt and be waiting for a snapshot, and snapshots contain no hashes.
+	// There is no record. Delete only the epochs that a closed session may have used. A higher
+	// epoch means that the directory was recreated empty and awaits a snapshot restore, and
+	// snapshots contain no hashes.
 	h.directory().Read(func(dir *dirstate.State) { before = dir.ClosedEpoch() + 1 })
 	return before
 }
@@ -110,15 +112,15 @@ func (h *hashStore) deleteObsolete(fullName string) error {
 
 // isResponsible reports whether this node is a session's owner, backup or migration target.
 func (h *hashStore) isResponsible(rec *dirstate.Session) bool {
-	var second placement.NodeID
-	copy(second[:], rec.GetBackup())
-	return ownerOf(rec) == h.cfg.Self || second == h.cfg.Self || targetOf(rec) == h.cfg.Self
+	var backup placement.NodeID
+	copy(backup[:], rec.GetBackup())
+	return ownerOf(rec) == h.cfg.Self || backup == h.cfg.Self || targetOf(rec) == h.cfg.Self
 }
 
 // isReplicatedElsewhere reports whether both the owner and the backup are serving, which makes a
 // former owner's copy unnecessary.
 func (h *hashStore) isReplicatedElsewhere(rec *dirstate.Session) bool {
-	var second placement.NodeID
+	var backup placement.NodeID
 	return rec.GetChain().GetBlocks() == 0 ||
-		(copy(second[:], rec.GetBackup()) > 0 && h.isServing(second) && h.isServing(ownerOf(rec)))
+		(copy(backup[:], rec.GetBackup()) > 0 && h.isServing(backup) && h.isServing(ownerOf(rec)))
 }

@@ -28,17 +28,17 @@ func TestBackups(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
 		a := tc.Nodes[0]
-		kept := map[*testNode]int{}
+		backupCounts := map[*testNode]int{}
 		for i := range 60 {
 			name := fmt.Sprint("chat-", i)
 			a.mustOpen(name, nil)
 			a.writeAndAppend(name, i, 0, 2)
-			kept[a.backup(name)]++
+			backupCounts[a.backup(name)]++
 		}
 
 		for _, m := range tc.Nodes[1:] {
-			if kept[m] < 8 {
-				t.Errorf("node %d backs up %d of 60 sessions", m.Index, kept[m])
+			if backupCounts[m] < 8 {
+				t.Errorf("node %d backs up %d of 60 sessions", m.Index, backupCounts[m])
 			}
 		}
 
@@ -70,30 +70,41 @@ func TestHashesOfARange(t *testing.T) {
 				b.svc.records.get("t/s").GetChain().GetBlocks() == blocks
 		})
 
-		for _, x := range []struct{ from, to, want uint64 }{
+		for _, span := range []struct{ from, to, want uint64 }{
 			{0, 10, 10}, {59_990, 0, 10}, {30_000, 30_001, 1}, {0, 0, blocks}, {blocks, 0, 0},
 		} {
 			for _, m := range tc.Nodes {
-				ns, hashes, err := m.svc.Hashes(t.Context(), "t", "s", x.from, x.to)
-				if err != nil || ns != tc.NamespaceID || uint64(len(hashes)) != x.want {
-					t.Fatalf("node %d, blocks %d to %d: %d hashes, %v", m.Index, x.from, x.to, len(hashes), err)
+				ns, hashes, err := m.svc.Hashes(t.Context(), "t", "s", span.from, span.to)
+				if err != nil || ns != tc.NamespaceID || uint64(len(hashes)) != span.want {
+					t.Fatalf("node %d, blocks %d to %d: %d hashes, %v", m.Index, span.from, span.to, len(hashes), err)
 				}
 				for i := range hashes {
-					if hashes[i] != all[x.from+uint64(i)] {
-						t.Fatalf("node %d, blocks %d to %d: wrong hash at %d", m.Index, x.from, x.to, i)
+					if hashes[i] != all[span.from+uint64(i)] {
+						t.Fatalf("node %d, blocks %d to %d: wrong hash at %d", m.Index, span.from, span.to, i)
 					}
 				}
 			}
 		}
 
 		for _, m := range []*testNode{a, b} {
-			for _, x := range [][2]uint64{{0, blocks + 1}, {5, 4}, {blocks + 1, 0}} {
-				if _, _, err := m.svc.Hashes(t.Context(), "t", "s", x[0], x[1]); !errors.Is(err, paging.ErrInvalid) {
-					t.Errorf("node %d, blocks %d to %d: %v", m.Index, x[0], x[1], err)
+			// Ranges that are reversed or extend beyond the chain are invalid.
+			for _, span := range [][2]uint64{{0, blocks + 1}, {5, 4}, {blocks + 1, 0}} {
+				if _, _, err := m.svc.Hashes(
+					t.Context(),
+					"t",
+					"s",
+					span[0],
+					span[1],
+				); !errors.Is(
+					err,
+					paging.ErrInvalid,
+				) {
+					t.Errorf("node %d, blocks %d to %d: %v", m.Index, span[0], span[1], err)
 				}
 			}
 		}
 
+		// Reading 10 hashes must allocate less than a tenth of the chain, at 32 bytes per hash.
 		var before, after runtime.MemStats
 		runtime.ReadMemStats(&before)
 		const calls = 50
@@ -139,10 +150,10 @@ func TestHashesDuringAnAppend(t *testing.T) {
 		}
 
 		if _, err := hashes(10, 52); !errors.Is(err, paging.ErrExpired) {
-			t.Errorf("blocks that are being appended: %v", err)
+			t.Errorf("reading blocks that are being appended: got %v, want ErrExpired", err)
 		}
 		if err := <-appended; !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("the append: %v", err)
+			t.Errorf("append without a quorum: got %v, want ErrUnavailable", err)
 		}
 
 		tc.Net.Heal()
@@ -176,7 +187,7 @@ func TestBackupAfterLongPartition(t *testing.T) {
 
 		tc.Eventually(30*time.Second, "node a to choose b as its backup",
 			func() bool { return a.svc.hashes.chooseBackup("t/s", placement.NodeID{}) == b.ID })
-		kept := func() int {
+		hashesOnBackup := func() int {
 			hashes, err := b.store.Hashes("t/s", 1)
 			if err != nil {
 				t.Fatal(err)
@@ -184,12 +195,17 @@ func TestBackupAfterLongPartition(t *testing.T) {
 			return len(hashes)
 		}
 
-		if _, err := a.append("s", 0, chain(chainA, 0, 10)); !errors.Is(err, paging.ErrUnavailable) || kept() != 10 {
-			t.Fatalf("without a quorum: %v, %d hashes at the backup", err, kept())
+		if _, err := a.append(
+			"s",
+			0,
+			chain(chainA, 0, 10),
+		); !errors.Is(err, paging.ErrUnavailable) ||
+			hashesOnBackup() != 10 {
+			t.Fatalf("without a quorum: %v, %d hashes at the backup", err, hashesOnBackup())
 		}
 
 		time.Sleep(3 * time.Minute)
-		if kept() != 0 {
+		if hashesOnBackup() != 0 {
 			t.Fatal("test setup: the backup still has the hashes")
 		}
 
@@ -197,7 +213,7 @@ func TestBackupAfterLongPartition(t *testing.T) {
 		tc.Eventually(30*time.Second, "an append",
 			func() bool { _, err := a.append("s", 0, chain(chainA, 0, 10)); return err == nil })
 		if backup := a.backup("s"); backup == nil {
-			t.Error("no backup")
+			t.Error("the session has no backup after the append committed")
 		} else if hashes, err := backup.store.Hashes("t/s", 1); err != nil || len(hashes) != 10 {
 			t.Errorf("recorded backup %d has %d hashes, %v", backup.Index, len(hashes), err)
 		}

@@ -24,7 +24,11 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// process is one incarnation of a node.
+// This file records histories for the linearizability tests. Concurrent clients issue random
+// session operations while faults are injected, and each call is logged with its start, its end and
+// its result. linearizability_test.go has the model that checks them.
+
+// process is one run of a node, from a start to the next crash.
 type process struct {
 	svc   *Service
 	node  *cluster.Node
@@ -37,7 +41,7 @@ type recorder struct {
 	seed      uint64
 	until     int                                   // number of operations to record
 	processes [historyNodes]atomic.Pointer[process] // nil while the node is down
-	lastTag   atomic.Uint32                         // source of unique block tags
+	lastTag   atomic.Uint32                         // source of the unique numbers that identify appended blocks
 
 	mu     sync.Mutex
 	clock  int64
@@ -63,16 +67,19 @@ func (r *recorder) done() bool {
 }
 
 // add records a finished operation.
-func (r *recorder) add(client int, call int64, input opInput, a opOutput) {
+func (r *recorder) add(client int, call int64, input opInput, output opOutput) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.clock++
 	column := 0
-	if !a.known {
+	if !output.known {
 		column = 1
 	}
 	r.counts[input.kind][column]++
-	r.ops = append(r.ops, porcupine.Operation{ClientId: client, Input: input, Output: a, Call: call, Return: r.clock})
+	r.ops = append(
+		r.ops,
+		porcupine.Operation{ClientId: client, Input: input, Output: output, Call: call, Return: r.clock},
+	)
 }
 
 // client issues random operations on one session.
@@ -103,36 +110,36 @@ func hadNoEffect(err error) bool {
 	return false
 }
 
-// callUntilKnown repeats a call up to n times, until its outcome is known.
+// callUntilKnown repeats a call up to attempts times, until its outcome is known.
 func (c *client) callUntilKnown(
-	n int,
+	attempts int,
 	input opInput,
 	do func(ctx context.Context, p *process) (opOutput, error),
-) (a opOutput, err error) {
-	for range n {
+) (output opOutput, err error) {
+	for range attempts {
 		p := c.processes[input.node].Load()
 		if p == nil {
-			return a, paging.ErrClosed
+			return output, paging.ErrClosed
 		}
 
 		ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
 		call := c.tick()
-		a, err = do(ctx, p)
+		output, err = do(ctx, p)
 		cancel()
 		switch {
 		case err == nil:
-			c.add(c.id, call, input, a)
-			return a, nil
+			c.add(c.id, call, input, output)
+			return output, nil
 		case hadNoEffect(err):
 			if input.kind == opOpen || input.kind == opOpenMigrate { // another node may have taken the session since
 				c.add(c.id, call, input, opOutput{})
 			}
-			return a, err
+			return output, err
 		}
 		c.unknown = append(c.unknown, unknownOp{call, input})
 		time.Sleep(time.Duration(c.random.IntN(300)) * time.Millisecond)
 	}
-	return a, err
+	return output, err
 }
 
 // run issues random operations until the history is complete. It usually follows the session's
@@ -156,11 +163,11 @@ func (c *client) run() {
 		case n < 60:
 			c.append(node, p)
 		case n < 80:
-			v := opOpen
+			kind := opOpen
 			if c.random.IntN(3) == 0 {
-				v = opOpenMigrate
+				kind = opOpenMigrate
 			}
-			c.openAt(node, v)
+			c.openAt(node, kind)
 		case n < 98:
 			c.migrate(p, c.random.IntN(historyNodes))
 		default:
@@ -171,8 +178,8 @@ func (c *client) run() {
 			})
 		}
 
-		if x := p.svc.records.get("t/" + c.name); x != nil && c.random.IntN(3) > 0 {
-			node = c.tc.ownerIndex(x)
+		if rec := p.svc.records.get("t/" + c.name); rec != nil && c.random.IntN(3) > 0 {
+			node = c.tc.ownerIndex(rec)
 		}
 	}
 	c.flushUnknown()
@@ -181,16 +188,16 @@ func (c *client) run() {
 // flushUnknown records the operations with unknown outcomes. The faults are over, so they can no
 // longer take effect.
 func (c *client) flushUnknown() {
-	for _, x := range c.unknown {
+	for _, op := range c.unknown {
 		c.mu.Lock()
-		c.counts[x.input.kind][1]++
+		c.counts[op.input.kind][1]++
 		c.ops = append(
 			c.ops,
 			porcupine.Operation{
 				ClientId: c.id,
-				Input:    x.input,
+				Input:    op.input,
 				Output:   opOutput{},
-				Call:     x.call,
+				Call:     op.call,
 				Return:   math.MaxInt64,
 			},
 		)
@@ -218,19 +225,19 @@ func (c *client) append(node int, p *process) {
 		input.blocks = tagsOf(hashes[input.first:]) + input.blocks
 	}
 
-	fresh := hashesOfTags(input.first, input.blocks)
-	c.tc.Nodes[node].storeBestEffort(p, fresh, input.first)
+	toAppend := hashesOfTags(input.first, input.blocks)
+	c.tc.Nodes[node].storeBestEffort(p, toAppend, input.first)
 	_, _ = c.callUntilKnown(1+c.random.IntN(3), input, func(ctx context.Context, p *process) (opOutput, error) {
-		a, err := p.svc.Append(
+		resp, err := p.svc.Append(
 			ctx,
 			&kvtierv1.AppendSessionRequest{
 				Session:     c.name,
 				Tenant:      "t",
 				FirstBlock:  uint64(input.first),
-				BlockHashes: paging.PackHashes(fresh),
+				BlockHashes: paging.PackHashes(toAppend),
 			},
 		)
-		return opOutput{known: true, blocks: int(a.GetBlocks()), epoch: a.GetEpoch()}, err
+		return opOutput{known: true, blocks: int(resp.GetBlocks()), epoch: resp.GetEpoch()}, err
 	})
 }
 
@@ -239,7 +246,7 @@ func (m *testNode) storeBestEffort(p *process, hashes []paging.BlockHash, first 
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 
-	a, out, _, err := p.tiers.Reserve(
+	reservation, outcomes, _, err := p.tiers.Reserve(
 		ctx,
 		tier.ReserveRequest{
 			Namespace: m.tc.NamespaceID,
@@ -248,42 +255,42 @@ func (m *testNode) storeBestEffort(p *process, hashes []paging.BlockHash, first 
 			Deadline:  time.Now().Add(time.Second),
 		},
 	)
-	if err != nil || a == nil {
+	if err != nil || reservation == nil {
 		return
 	}
-	defer a.Abort()
+	defer reservation.Abort()
 
 	var rows []tier.CommitRow
-	for i, o := range out {
+	for i, o := range outcomes {
 		if o == paging.OutcomeGranted {
 			rows = append(rows, tier.CommitRow{Row: i, Src: [][]byte{clustertest.Page(m.tc.NamespaceID, hashes[i])}})
 		}
 	}
-	_, _ = a.Commit(ctx, rows, tier.CommitOptions{}) // best effort
+	_, _ = reservation.Commit(ctx, rows, tier.CommitOptions{}) // best effort
 }
 
-// openAt opens the session at a node. v is opOpen or opOpenMigrate.
-func (c *client) openAt(node int, v opKind) {
-	input := opInput{session: c.session, kind: v, node: node}
-	if v == opOpenMigrate && !c.migrationLocks[c.session].TryLock() {
+// openAt opens the session at a node. kind is opOpen or opOpenMigrate.
+func (c *client) openAt(node int, kind opKind) {
+	input := opInput{session: c.session, kind: kind, node: node}
+	if kind == opOpenMigrate && !c.migrationLocks[c.session].TryLock() {
 		return
 	}
 
 	_, _ = c.callUntilKnown(2, input, func(ctx context.Context, p *process) (opOutput, error) {
 		r := &kvtierv1.OpenSessionRequest{Session: c.name, Tenant: "t", NamespaceId: c.tc.NamespaceID[:]}
-		if v == opOpenMigrate {
+		if kind == opOpenMigrate {
 			r.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_MIGRATE
 		}
-		a, err := p.svc.Open(ctx, r)
+		resp, err := p.svc.Open(ctx, r)
 		return opOutput{
 			known:     true,
-			epoch:     a.GetSession().GetEpoch(),
-			takenOver: a.GetTakenOver(),
-			lost:      int(a.GetLostBlocks()),
+			epoch:     resp.GetSession().GetEpoch(),
+			takenOver: resp.GetTakenOver(),
+			lost:      int(resp.GetLostBlocks()),
 		}, err
 	})
 
-	if v == opOpenMigrate {
+	if kind == opOpenMigrate {
 		c.migrationLocks[c.session].Unlock()
 	}
 }
@@ -311,9 +318,9 @@ func (c *client) migrate(p *process, to int) {
 			To:             fmt.Sprint("node", to),
 			FollowsRequest: to != 0,
 		},
-		func(a *kvtierv1.MigrateSessionResponse) error {
+		func(resp *kvtierv1.MigrateSessionResponse) error {
 			started = true
-			last = a.GetProgress()
+			last = resp.GetProgress()
 			if c.random.IntN(8) == 0 {
 				_, _ = p.svc.CancelMigration(ctx, &kvtierv1.CancelMigrationRequest{Session: c.name, Tenant: "t"})
 			}
@@ -337,30 +344,30 @@ func (c *client) read() {
 		return
 	}
 
-	a := opOutput{known: true}
+	output := opOutput{known: true}
 	call := c.tick()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 
 	err := p.node.Directory().ReadLatest(ctx, func(s *dirstate.State) {
-		x, ok := s.Session("t/" + c.name)
-		a.exists = ok
+		rec, ok := s.Session("t/" + c.name)
+		output.exists = ok
 		if ok {
-			end := endOf(x.GetChain())
-			a.owner = c.tc.ownerIndex(x)
-			a.epoch = x.GetEpoch()
-			a.blocks = int(end.Blocks)
-			a.hash = end.Hash
+			end := decodeChainEnd(rec.GetChain())
+			output.owner = c.tc.ownerIndex(rec)
+			output.epoch = rec.GetEpoch()
+			output.blocks = int(end.Blocks)
+			output.hash = end.Hash
 		}
 	})
 
 	if err == nil {
-		c.add(c.id, call, opInput{session: c.session, kind: opRead}, a)
+		c.add(c.id, call, opInput{session: c.session, kind: opRead}, output)
 	}
 }
 
 // ownerIndex returns the index of the node that owns a session.
-func (tc *testCluster) ownerIndex(x *dirstate.Session) int { return int(x.GetOwner()[0]) - 1 }
+func (tc *testCluster) ownerIndex(rec *dirstate.Session) int { return int(rec.GetOwner()[0]) - 1 }
 
 // injectFaults crashes nodes, disrupts links and hangs disks, one fault at a time.
 func (r *recorder) injectFaults() {
@@ -485,10 +492,10 @@ func (r *recorder) checkFinalState(t *testing.T) {
 				return true
 			}
 			owner = r.tc.Nodes[r.tc.ownerIndex(record)]
-			n, err := owner.hashes(name)
-			hashes = n
-			return err == nil && uint64(len(n)) == record.GetChain().GetBlocks() &&
-				hashOf(tagsOf(n)) == endOf(record.GetChain()).Hash
+			got, err := owner.hashes(name)
+			hashes = got
+			return err == nil && uint64(len(got)) == record.GetChain().GetBlocks() &&
+				hashOf(tagsOf(got)) == decodeChainEnd(record.GetChain()).Hash
 		})
 
 		if owner == nil {

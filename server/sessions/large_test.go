@@ -29,11 +29,11 @@ func TestTargetBecomesFullHalfWay(t *testing.T) {
 			return err == nil && !p.GetEnded() && b.Tiers.Metrics().MigratedBlocks >= n/2
 		})
 
-		holds := []func(){b.pin(chain(chainA, 0, n/2))}
-		for c, size := 2, 256; size > 0; c++ { // fill the remaining space
+		releases := []func(){b.pin(chain(chainA, 0, n/2))}
+		for chainID, size := 2, 256; size > 0; chainID++ { // fill the remaining space
 			before := b.Tiers.Metrics().LeasedBytes
-			b.put(chain(c, 0, size), 0)
-			holds = append(holds, b.pin(chain(c, 0, size)))
+			b.put(chain(chainID, 0, size), 0)
+			releases = append(releases, b.pin(chain(chainID, 0, size)))
 			if b.Tiers.Metrics().LeasedBytes < before+int64(size)*pageBytes {
 				size /= 4
 			}
@@ -46,7 +46,7 @@ func TestTargetBecomesFullHalfWay(t *testing.T) {
 
 		tc.awaitOwner("s", a)
 		a.writeAndAppend("s", chainA, n, 1)
-		for _, release := range holds {
+		for _, release := range releases {
 			release()
 		}
 
@@ -72,11 +72,11 @@ func TestTwoMigrationsOfOneSession(t *testing.T) {
 			})
 
 			var calls sync.WaitGroup
-			ends := make([]*kvtierv1.MigrationProgress, 2)
+			results := make([]*kvtierv1.MigrationProgress, 2)
 			errs := make([]error, 2)
-			for k := range ends {
+			for k := range results {
 				calls.Go(func() {
-					ends[k], _, errs[k] = tc.Nodes[2+k].migrate(session, tc.Nodes[1+k],
+					results[k], _, errs[k] = tc.Nodes[2+k].migrate(session, tc.Nodes[1+k],
 						func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = rate })
 				})
 			}
@@ -85,10 +85,10 @@ func TestTwoMigrationsOfOneSession(t *testing.T) {
 			moved := 0
 			for k, err := range errs {
 				switch {
-				case err == nil && ends[k].GetState() == migrate.Done.String():
+				case err == nil && results[k].GetState() == migrate.Done.String():
 					moved++
 				case !errors.Is(err, paging.ErrInvalid) && !errors.Is(err, paging.ErrMoved):
-					t.Errorf("%s to node %d: %v, %v", session, 1+k, ends[k], err)
+					t.Errorf("%s to node %d: %v, %v", session, 1+k, results[k], err)
 				}
 			}
 
@@ -112,12 +112,12 @@ func TestMillionTokensMigration(t *testing.T) {
 		hashes := chain(chainA, 0, blocks)
 		a.mustOpen("s", nil)
 		a.put(hashes[:stored], 0)
-		if got, err := a.append("s", 0,
-			hashes); err != nil ||
-			got.GetTokens() != uint64(blocks*tc.Namespace.Layout.BlockTokens) {
-			t.Fatalf("append = %v, %v; want a million tokens", got, err)
+		appended, err := a.append("s", 0, hashes)
+		if err != nil || appended.GetTokens() != uint64(blocks*tc.Namespace.Layout.BlockTokens) {
+			t.Fatalf("append = %v, %v; want a million tokens", appended, err)
 		}
 
+		// Only the first 700 blocks have pages, and the target already has 100 of those.
 		b.put(hashes[:100], 0)
 		p := a.mustMigrate("s", b)
 		if p.GetSentBytes() != (stored-100)*pageBytes || p.GetLostBlocks() != blocks-stored ||
@@ -130,6 +130,7 @@ func TestMillionTokensMigration(t *testing.T) {
 			t.Errorf("%d of %d blocks are at the target", n, stored)
 		}
 
+		// The new owner appends and crashes. A third node takes over with every hash.
 		b.writeAndAppend("s", chainA, blocks, 1)
 		b.Crash()
 		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !c.svc.isServing(b.ID) })

@@ -71,7 +71,7 @@ func TestSessionIDReuse(t *testing.T) {
 		for i, owner := range []*testNode{a, a, b, a} {
 			got := owner.mustOpen("s", nil).GetSession()
 			if got.GetBlocks() != 0 || got.GetEpoch() <= epoch {
-				t.Fatalf("open number %d: %v", i+1, got)
+				t.Fatalf("open number %d: got %v, want an empty session with a higher epoch", i+1, got)
 			}
 			if i == 1 {
 				owner.Crash()
@@ -141,7 +141,7 @@ func TestLateClose(t *testing.T) {
 		b.mustOpen("s", nil)
 
 		// A close of the first session arrives after the name was reused.
-		r, _ := a.svc.records.propose(
+		result, _ := a.svc.records.propose(
 			t.Context(),
 			"t/s",
 			a.ID,
@@ -150,8 +150,8 @@ func TestLateClose(t *testing.T) {
 				Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{Forced: true}},
 			},
 		)
-		if r != dirstate.Stale {
-			t.Errorf("a late close: %v", r)
+		if result != dirstate.Stale {
+			t.Errorf("close with the old epoch: got %v, want Stale", result)
 		}
 
 		b.writeAndAppend("s", chainA, 0, 1)
@@ -219,7 +219,7 @@ func TestRefusedAppendIsNotKept(t *testing.T) {
 			},
 		)
 		if err := a.svc.hashes.commitPendingLocked(t.Context(), "t/s", state); !errors.Is(err, paging.ErrFrozen) {
-			t.Fatalf("an append of a frozen session: %v", err)
+			t.Fatalf("append to a frozen session: got %v, want ErrFrozen", err)
 		}
 
 		// After a restart, different blocks can be appended at the same position.
@@ -247,12 +247,12 @@ func TestLatePrepare(t *testing.T) {
 		a.writeAndAppend("s", chainA, 0, 50)
 		proposeStrayPrepare := func(to *testNode) {
 			t.Helper()
-			x := a.svc.records.get("t/s")
+			rec := a.svc.records.get("t/s")
 			_, err := a.svc.records.propose(
 				t.Context(),
 				"t/s",
 				a.ID,
-				x.GetEpoch(),
+				rec.GetEpoch(),
 				&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Prepare{
 					Prepare: &kvtierv1.PrepareMigration{Migration: make([]byte, 16), Target: to.ID[:]}}},
 			)
@@ -344,7 +344,7 @@ func TestHashesAreLost(t *testing.T) {
 		a.Start()
 		a.waitCaughtUp("s")
 		if hashes, err := a.hashes("s"); err != nil || len(hashes) != 1501 {
-			t.Fatalf("lost at the backup, then at the owner: %d, %v", len(hashes), err)
+			t.Fatalf("after wiping the backup and then the owner: got %d hashes, %v; want 1501", len(hashes), err)
 		}
 
 		// With both copies lost, only an open that supplies the matching hashes repairs the
@@ -361,17 +361,16 @@ func TestHashesAreLost(t *testing.T) {
 			t.Fatalf("open with a different chain: %v", err)
 		}
 
-		if got, err := a.open(
-			"s",
-			func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = paging.PackHashes(chain(chainA, 0, 1501)) },
-		); err != nil ||
-			got.GetSession().GetBlocks() != 1501 {
-			t.Fatalf("open with the engine's hashes: %v, %v", got, err)
+		repaired, err := a.open("s",
+			func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = paging.PackHashes(chain(chainA, 0, 1501)) })
+		if err != nil || repaired.GetSession().GetBlocks() != 1501 {
+			t.Fatalf("open with the engine's hashes = %v, %v; want 1501 blocks", repaired, err)
 		}
 
 		a.writeAndAppend("s", chainA, 1501, 1)
 
-		// The owner is permanently down, and the engine has only part of the chain.
+		// The owner is permanently down, and the engine has only part of the chain. A partial chain
+		// can be verified only in whole segments of 1024 hashes.
 		a.Crash()
 		backup.Crash()
 		backup.wipeStore()
@@ -422,30 +421,30 @@ func TestTakeOverWaitsForHashes(t *testing.T) {
 		a.writeAndAppend("s", chainA, 0, 100)
 
 		// Find the node that holds the backup, and another one to take the session over.
-		var backup, taker *testNode
+		var backup, successor *testNode
 		tc.Eventually(time.Second, "a backup", func() bool { return a.get("s").GetBackupName() != "" })
 		for _, m := range tc.Nodes[:3] {
 			switch n, _ := m.svc.cfg.Store.Hashes("t/s", 1); {
 			case len(n) == 100:
 				backup = m
 			default:
-				taker = m
+				successor = m
 			}
 		}
 
 		// The takeover fails while the backup is unreachable, and loses nothing afterwards.
 		a.Crash()
-		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !taker.svc.isServing(a.ID) })
-		tc.Net.SetCut(taker.Index, backup.Index, true)
-		_, err := taker.open("s", nil)
+		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !successor.svc.isServing(a.ID) })
+		tc.Net.SetCut(successor.Index, backup.Index, true)
+		_, err := successor.open("s", nil)
 		if !errors.Is(err, paging.ErrUnavailable) && !errors.Is(err, paging.ErrExpired) {
-			t.Errorf("while the other backup is cut off: %v", err)
+			t.Errorf("takeover while the backup is unreachable: got %v, want ErrUnavailable or ErrExpired", err)
 		}
 
 		tc.Net.Heal()
 		tc.Eventually(30*time.Second, "the nodes to reconnect",
-			func() bool { return taker.Cluster.Reachable(backup.ID) && taker.svc.isServing(backup.ID) })
-		if got := taker.mustOpen("s", nil); got.GetLostBlocks() != 0 || got.GetSession().GetBlocks() != 100 {
+			func() bool { return successor.Cluster.Reachable(backup.ID) && successor.svc.isServing(backup.ID) })
+		if got := successor.mustOpen("s", nil); got.GetLostBlocks() != 0 || got.GetSession().GetBlocks() != 100 {
 			t.Errorf("open: got %v, want 100 blocks and none lost", got)
 		}
 	})
@@ -475,7 +474,8 @@ func TestTakeOverFromAnOwnerThatIsBack(t *testing.T) {
 		}
 
 		// Neither the stale record nor the current one allows a takeover.
-		if err := b.svc.hashes.takeOver(t.Context(), before, nil, "", false); !errors.Is(err, paging.ErrMoved) {
+		err := b.svc.hashes.takeOver(t.Context(), before, nil, "", false /* waitForRestart */)
+		if !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("takeover with a stale record: %v", err)
 		}
 		if got, err := b.open("s", nil); !errors.Is(err, paging.ErrUnavailable) {
@@ -660,7 +660,7 @@ func TestHashesAreSwept(t *testing.T) {
 		a.mustOpen("s", nil)
 		a.writeAndAppend("s", chainB, 0, 5)
 		if err := a.svc.hashes.deleteObsolete("t/s"); err != nil || storedEpochs() != 2 {
-			t.Errorf("hashes of %d epochs are left, %v", storedEpochs(), err)
+			t.Errorf("after the name was reused: %d epochs are stored, %v; want 2", storedEpochs(), err)
 		}
 
 		a.writeAndAppend("s", chainB, 5, 5)

@@ -39,7 +39,7 @@ func TestBlockQuotas(t *testing.T) {
 				t.Helper()
 				_, err := a.append(session, first, chain(chainA, first, 1))
 				if !errors.Is(err, paging.ErrOverQuota) || !strings.Contains(err.Error(), reason) {
-					t.Errorf("one more block of %s: %v", session, err)
+					t.Errorf("append to %s over the quota: got %v, want ErrOverQuota", session, err)
 				}
 			}
 
@@ -50,7 +50,7 @@ func TestBlockQuotas(t *testing.T) {
 				&kvtierv1.ShareSessionRequest{Tenant: "t", Session: "long", Fork: "fork", Blocks: 1},
 			)
 			if !errors.Is(err, paging.ErrOverQuota) {
-				t.Errorf("a fork: %v", err)
+				t.Errorf("fork over the tenant's quota: got %v, want ErrOverQuota", err)
 			}
 
 			// Repeating an append needs no quota, and closing a session frees its quota.
@@ -94,10 +94,10 @@ func TestLongCopy(t *testing.T) {
 }
 
 // startMigration starts a migration at the owner.
-func (m *testNode) startMigration(session string, to *testNode, q *kvtierv1.MigrateSessionRequest) {
+func (m *testNode) startMigration(session string, to *testNode, req *kvtierv1.MigrateSessionRequest) {
 	m.tc.T.Helper()
-	q.To = to.ID.String()
-	if _, err := m.svc.migrator.startLocal(m.tc.T.Context(), "t/"+session, q); err != nil {
+	req.To = to.ID.String()
+	if _, err := m.svc.migrator.startLocal(m.tc.T.Context(), "t/"+session, req); err != nil {
 		m.tc.T.Fatal(err)
 	}
 }
@@ -138,7 +138,7 @@ func TestMigrationKeepsItsLimits(t *testing.T) {
 
 		drift := opts.deadline.Sub(start.Add(40 * time.Second)).Abs()
 		if opts.rate != 1 || opts.tier != paging.TierHBM || opts.requester != "maria" || drift > 2*time.Second {
-			t.Errorf("%+v, %v off its deadline", opts, drift)
+			t.Errorf("resumed with options %+v and a deadline that is %v off, want the original options", opts, drift)
 		}
 
 		tc.Eventually(time.Minute, "the migration to end", func() bool { return !a.svc.migrator.isRunning("t/s") })
@@ -218,7 +218,7 @@ func TestFailedMigrationsAreAudited(t *testing.T) {
 			t.Helper()
 			tc.Eventually(time.Second, line, func() bool { return len(auditTrail()) >= n })
 			if got := auditTrail(); len(got) != n || !strings.HasPrefix(got[n-1], line) {
-				t.Errorf("%q, want %d, the last %q", got, n, line)
+				t.Errorf("got audit records %q, want %d of which the last starts with %q", got, n, line)
 			}
 		}
 
@@ -259,24 +259,24 @@ func TestFailedMigrationsAreAudited(t *testing.T) {
 	})
 }
 
-// The limit is per requester and hour.
+// The limit on audited failures applies to each requester separately, and resets after an hour.
 func TestAuditLimiter(t *testing.T) {
-	var f auditLimiter
+	var limiter auditLimiter
 	start := time.Now()
 	for i := 1; i <= maxAuditedFailures+2; i++ {
-		ok, last := f.allow("maria", start.Add(time.Duration(i)*time.Second))
+		ok, last := limiter.allow("maria", start.Add(time.Duration(i)*time.Second))
 		if ok != (i <= maxAuditedFailures) || last != (i == maxAuditedFailures) {
 			t.Errorf("failure %d: allowed %v, last %v", i, ok, last)
 		}
 	}
 
-	if ok, _ := f.allow("joe", start.Add(time.Minute)); !ok {
+	if ok, _ := limiter.allow("joe", start.Add(time.Minute)); !ok {
 		t.Error("requesters share a limit")
 	}
 
 	for after, want := range map[time.Duration]bool{time.Hour: false, time.Hour + time.Second: true} {
-		g := auditLimiter{since: f.since, counts: map[string]int{"maria": maxAuditedFailures}}
-		if ok, _ := g.allow("maria", start.Add(after)); ok != want {
+		exhausted := auditLimiter{since: limiter.since, counts: map[string]int{"maria": maxAuditedFailures}}
+		if ok, _ := exhausted.allow("maria", start.Add(after)); ok != want {
 			t.Errorf("after %v: allowed %v, want %v", after, ok, want)
 		}
 	}

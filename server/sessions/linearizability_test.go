@@ -17,11 +17,15 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 )
 
+// This file checks that session operations are linearizable. It defines a sequential model of a
+// session and uses Porcupine to check the histories that history_test.go records. In the model, a
+// block is a tag (a unique 4-byte number) and a chain is a string of tags.
+
 // Sizes of a history.
 const (
 	historyNodes      = 4 // of which three vote
 	historySessions   = 5
-	clientsPerSession = 3 // per session
+	clientsPerSession = 3
 	checkTimeout      = 2 * time.Minute
 )
 
@@ -114,7 +118,7 @@ type modelState struct {
 // The model represents a block by a unique tag of tagBytes, and a chain by a string of tags.
 const tagBytes = 4
 
-// atEpoch returns the state with epoch e, if that is possible.
+// atEpoch returns the state with epoch e, and whether e is consistent with the state.
 func (state modelState) atEpoch(e uint64) (modelState, bool) {
 	if state.epochIsLowerBound && e >= state.epoch {
 		state.epoch = e
@@ -129,9 +133,9 @@ func (state modelState) withOwner(to, blocks int) modelState {
 	return state
 }
 
-// withBlocks returns the state after an append. fresh reports whether it adds a block, and ok is
+// withBlocks returns the state after an append. grows reports whether it adds a block, and ok is
 // false on divergence or a gap.
-func (state modelState) withBlocks(first int, blocks string) (next modelState, fresh, ok bool) {
+func (state modelState) withBlocks(first int, blocks string) (next modelState, grows, ok bool) {
 	offset := first * tagBytes
 	if !state.exists || offset > len(state.blocks) {
 		return state, false, false
@@ -151,15 +155,15 @@ func (state modelState) step(in opInput, out opOutput) (next []modelState) {
 	n := len(state.blocks) / tagBytes
 	switch in.kind {
 	case opAppend:
-		x, fresh, ok := state.withBlocks(in.first, in.blocks)
+		updated, grows, ok := state.withBlocks(in.first, in.blocks)
 		switch {
-		case !out.known && ok && fresh:
-			return []modelState{state, x}
-		case !out.known || (ok && !fresh): // a former owner may acknowledge a pure repeat
+		case !out.known && ok && grows:
+			return []modelState{state, updated}
+		case !out.known || (ok && !grows): // a former owner may acknowledge an append that adds nothing
 			return []modelState{state}
-		case ok && state.owner == in.node && out.blocks == len(x.blocks)/tagBytes:
-			if x, ok = x.atEpoch(out.epoch); ok {
-				return []modelState{x}
+		case ok && state.owner == in.node && out.blocks == len(updated.blocks)/tagBytes:
+			if updated, ok = updated.atEpoch(out.epoch); ok {
+				return []modelState{updated}
 			}
 		}
 		return nil
@@ -205,9 +209,9 @@ func (state modelState) step(in opInput, out opOutput) (next []modelState) {
 	if !state.exists {
 		return []modelState{state}
 	}
-	x, ok := state.atEpoch(out.epoch)
+	updated, ok := state.atEpoch(out.epoch)
 	if ok && state.owner == out.owner && out.blocks == n && (n == 0 || hashOf(state.blocks) == out.hash) {
-		return []modelState{x}
+		return []modelState{updated}
 	}
 	return nil
 }

@@ -37,13 +37,13 @@ func (s *Service) Metrics() Metrics {
 		StoreResets: s.cfg.Store.resets.Load(), Restored: s.repairer.restored.Load(),
 	}
 
-	e, running := s.migrator.stats()
+	outcomes, running := s.migrator.stats()
 	out.Migrating = running
-	out.MigrationsDone = e.done
-	out.MigrationsAborted = e.aborted
-	out.MigrationsSuperseded = e.superseded
-	out.MigratedBytes = e.bytes
-	out.Paused = e.paused
+	out.MigrationsDone = outcomes.done
+	out.MigrationsAborted = outcomes.aborted
+	out.MigrationsSuperseded = outcomes.superseded
+	out.MigratedBytes = outcomes.bytes
+	out.Paused = outcomes.paused
 	if s.ready() != nil {
 		return out
 	}
@@ -57,6 +57,7 @@ func (s *Service) Metrics() Metrics {
 	return out
 }
 
+// stats returns the totals of finished migrations and the number that are running or queued.
 func (m *migrator) stats() (outcomes outcomeCounts, running int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -69,15 +70,16 @@ type outcomeCounts struct {
 	paused                           time.Duration
 }
 
-func (e *outcomeCounts) count(p *kvtierv1.MigrationProgress) {
+// count adds a finished migration, given its final progress.
+func (c *outcomeCounts) count(p *kvtierv1.MigrationProgress) {
 	switch p.GetState() {
 	case migrate.Done.String():
-		e.done++
-		e.paused += p.GetPause().AsDuration()
+		c.done++
+		c.paused += p.GetPause().AsDuration()
 	case migrate.Aborted.String():
-		e.aborted++
+		c.aborted++
 	case migrate.Superseded.String():
-		e.superseded++
+		c.superseded++
 	}
-	e.bytes += int64(p.GetSentBytes())
+	c.bytes += int64(p.GetSentBytes())
 }

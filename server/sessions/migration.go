@@ -21,6 +21,7 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// tickInterval is how often the state machine checks its timeouts.
 const tickInterval = 50 * time.Millisecond
 
 // migration executes one session migration. Its run loop feeds events to a migrate.Machine and
@@ -60,6 +61,7 @@ type migration struct {
 	progress *kvtierv1.MigrationProgress // replaced, never modified; guarded by migrator.mu
 }
 
+// newMigration returns a migration with a random ID. It does not register or start it.
 func newMigration(m *migrator, fullName string, to placement.NodeID, o migrationOptions) *migration {
 	mg := &migration{
 		migrator:    m,
@@ -79,6 +81,7 @@ func newMigration(m *migrator, fullName string, to placement.NodeID, o migration
 	return mg
 }
 
+// wake notifies run that the session's record may have changed.
 func (mg *migration) wake() {
 	select {
 	case mg.changed <- struct{}{}:
@@ -129,9 +132,9 @@ func (mg *migration) run(fsm migrate.Machine, actions []migrate.Action) {
 		close(mg.stopped)
 		mg.workers.Wait()
 		p := mg.currentProgress()
-		s := mg.fsm.Progress().State
-		p.Ended = s.Ended() // false on shutdown: the migration resumes later, or the target takes over
-		if (s == migrate.Aborted || s == migrate.Superseded) && !mg.orphan {
+		state := mg.fsm.Progress().State
+		p.Ended = state.Ended() // false on shutdown: the migration resumes later, or the target takes over
+		if (state == migrate.Aborted || state == migrate.Superseded) && !mg.orphan {
 			mg.migrator.auditFailure(mg.opts.requester, auditAborted, mg.fullName, mg.auditDetail(p.GetReason()))
 		}
 		mg.migrator.finish(mg, p)
@@ -153,7 +156,7 @@ func (mg *migration) run(fsm migrate.Machine, actions []migrate.Action) {
 		case <-tick.C:
 			// The tick is still delivered afterwards, because the abort may need a retry.
 			if reason := mg.targetProblem(); reason != "" {
-				mg.execute(mg.fsm.Step(migrate.Event{Kind: migrate.TargetUnfit, Now: time.Now(), Text: reason}))
+				mg.execute(mg.fsm.Step(migrate.Event{Kind: migrate.TargetIneligible, Now: time.Now(), Text: reason}))
 			}
 		case <-mg.migrator.ctx.Done():
 			return
@@ -230,6 +233,7 @@ func (mg *migration) newWorkContext() context.Context {
 	return ctx
 }
 
+// stopWork cancels the running query or copy, if any.
 func (mg *migration) stopWork() {
 	if mg.cancelWork != nil {
 		mg.cancelWork()
@@ -251,14 +255,14 @@ func (mg *migration) propose(action migrate.Action) {
 	defer cancel()
 
 	self := mg.migrator.cfg.Self
-	c := &kvtierv1.SessionCommand{}
+	command := &kvtierv1.SessionCommand{}
 
 	// On success, report the record that the change produces, without waiting for the replica.
-	r := migrate.Record{Owner: self, Epoch: action.Epoch, Move: mg.id, Target: mg.to}
+	record := migrate.Record{Owner: self, Epoch: action.Epoch, Move: mg.id, Target: mg.to}
 	switch action.Kind {
 	case migrate.Prepare:
-		r.Phase = migrate.Moving
-		c.Change = &kvtierv1.SessionCommand_Prepare{Prepare: &kvtierv1.PrepareMigration{
+		record.Phase = migrate.Moving
+		command.Change = &kvtierv1.SessionCommand_Prepare{Prepare: &kvtierv1.PrepareMigration{
 			Migration:      mg.id[:],
 			Target:         mg.to[:],
 			Requester:      mg.opts.requester,
@@ -268,18 +272,18 @@ func (mg *migration) propose(action migrate.Action) {
 			TimeoutMs:      uint64(mg.opts.remaining().Milliseconds()),
 		}}
 	case migrate.Freeze:
-		r.Phase = migrate.Frozen
-		c.Change = &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMigration{Migration: mg.id[:]}}
+		record.Phase = migrate.Frozen
+		command.Change = &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMigration{Migration: mg.id[:]}}
 	case migrate.Commit:
-		r = migrate.Record{Phase: migrate.Active, Owner: mg.to, Epoch: action.Epoch + 1}
-		c.Change = &kvtierv1.SessionCommand_Commit{Commit: &kvtierv1.CommitMigration{Migration: mg.id[:]}}
+		record = migrate.Record{Phase: migrate.Active, Owner: mg.to, Epoch: action.Epoch + 1}
+		command.Change = &kvtierv1.SessionCommand_Commit{Commit: &kvtierv1.CommitMigration{Migration: mg.id[:]}}
 	default:
-		r = migrate.Record{Phase: migrate.Active, Owner: self, Epoch: action.Epoch}
-		c.Change = &kvtierv1.SessionCommand_Abort{Abort: &kvtierv1.AbortMigration{Migration: mg.id[:]}}
+		record = migrate.Record{Phase: migrate.Active, Owner: self, Epoch: action.Epoch}
+		command.Change = &kvtierv1.SessionCommand_Abort{Abort: &kvtierv1.AbortMigration{Migration: mg.id[:]}}
 	}
 
-	event := migrate.Event{Kind: migrate.Recorded, Record: r, Proposal: action.Kind}
-	result, err := mg.migrator.records.propose(ctx, mg.fullName, self, uint64(action.Epoch), c)
+	event := migrate.Event{Kind: migrate.Recorded, Record: record, Proposal: action.Kind}
+	result, err := mg.migrator.records.propose(ctx, mg.fullName, self, uint64(action.Epoch), command)
 	switch {
 	case err == nil && action.Kind == migrate.Commit:
 		mg.handOver(uint64(action.Epoch) + 1)
@@ -304,7 +308,7 @@ func (mg *migration) handOver(epoch uint64) {
 		next.Epoch = epoch
 		next.Pinned = mg.opts.pin
 		mg.mu.Lock()
-		next.Chain = chainOf(mg.end)
+		next.Chain = encodeChainEnd(mg.end)
 		mg.mu.Unlock()
 	}
 
@@ -331,7 +335,7 @@ func (mg *migration) queryTarget(ctx context.Context, action migrate.Action) {
 		mg.migrator.log.Warn("failed to query the migration target",
 			"session", mg.fullName, "to", mg.to.Short(), "err", err)
 		event.Kind = migrate.Failed
-		event.Failure = failureOf(err)
+		event.Failure = classifyFailure(err)
 	default:
 		mg.mu.Lock()
 		mg.missing = missing
@@ -423,8 +427,8 @@ func (mg *migration) committedChain(ctx context.Context) (hashes []paging.BlockH
 	return nil, end, fmt.Errorf("session %q: %w", mg.fullName, paging.ErrFrozen)
 }
 
-// failureOf classifies an error for the state machine.
-func failureOf(err error) migrate.Failure {
+// classifyFailure classifies an error for the state machine.
+func classifyFailure(err error) migrate.Failure {
 	switch {
 	case errors.Is(err, paging.ErrNoSpace), errors.Is(err, paging.ErrOverQuota):
 		return migrate.NoRoom
@@ -467,6 +471,8 @@ func (mg *migration) currentProgress() *kvtierv1.MigrationProgress {
 	return out
 }
 
+// publish makes the current progress visible to pollers. The final progress is published by
+// migrator.finish instead.
 func (mg *migration) publish() {
 	p := mg.currentProgress()
 	mg.migrator.mu.Lock()

@@ -35,8 +35,8 @@ func TestExpiryWaitsForMigration(t *testing.T) {
 		}
 
 		time.Sleep(30 * time.Second)
-		if x := b.svc.records.get("t/s"); x.GetState() != kvtierv1.SessionState_SESSION_STATE_MIGRATING {
-			t.Fatalf("after three TTLs: %v", x)
+		if rec := b.svc.records.get("t/s"); rec.GetState() != kvtierv1.SessionState_SESSION_STATE_MIGRATING {
+			t.Fatalf("after three TTLs: got record %v, want the session still migrating", rec)
 		}
 		if p := a.waitForMigration("s"); p.GetState() != migrate.Done.String() {
 			t.Errorf("got progress %v, want state done", p)
@@ -66,7 +66,7 @@ func TestExpiryAfterSourceAndTargetFail(t *testing.T) {
 			}
 		}
 
-		a, b := voters[0], others[0] // without them there is a quorum
+		a, b := voters[0], others[0] // the other two nodes still form a quorum
 		a.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
 			r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(30 * time.Second)}
 		})
@@ -91,7 +91,7 @@ func TestMassExpiry(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 1, nil, func(t *testing.T, tc *testCluster) {
 		a := tc.Nodes[0]
-		const n = 3*maxExpire + 1
+		const n = 3*maxExpiriesPerCommand + 1
 		a.mustOpen("stays", nil) // registers the namespace
 		for i := range n {
 			_, err := a.svc.records.propose(
@@ -143,14 +143,14 @@ func TestDivergentCopiesAreNotMixed(t *testing.T) {
 
 		for _, m := range []*testNode{b, c, a} { // c fetches everything remotely
 			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
-			hold, err := m.Tiers.Fetch(ctx, tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes})
+			pinned, err := m.Tiers.Fetch(ctx, tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes})
 			cancel()
-			if err != nil || hold.Usable != 100 {
-				t.Fatalf("node %d: %v", m.Index, err)
+			if err != nil || pinned.Usable != 100 {
+				t.Fatalf("fetch on node %d: %v; want all 100 blocks", m.Index, err)
 			}
 
 			for row := range hashes {
-				page := hold.Page(row, 0)
+				page := pinned.Page(row, 0)
 				want := clustertest.Page(tc.NamespaceID, hashes[row])
 				other := divergentPage(tc.NamespaceID, hashes[row])
 				isOriginal, isDivergent := bytes.Equal(page, want), bytes.Equal(page, other)
@@ -167,7 +167,7 @@ func TestDivergentCopiesAreNotMixed(t *testing.T) {
 					t.Errorf("node %d: wrong bytes of block %d", m.Index, row)
 				}
 			}
-			hold.Release()
+			pinned.Release()
 		}
 	})
 }
@@ -246,7 +246,7 @@ func TestMigrationResumesAfterRestart(t *testing.T) {
 			a.Start()
 			tc.awaitOwner(session, b)
 			if b.svc.records.get("t/"+session).GetEpoch() != 2 {
-				t.Errorf("node %d: %v", i, b.svc.records.get("t/"+session))
+				t.Errorf("source node %d: got record %v, want epoch 2", i, b.svc.records.get("t/"+session))
 			}
 			tc.checkConverged(session, b, chain(1+i, 0, 300))
 		}
@@ -283,7 +283,7 @@ func TestStopBeforeProposal(t *testing.T) {
 			if sameChain {
 				a.writeAndAppend(session, 1+i, 50, 7)
 			} else if _, err := a.append(session, 50, chain(9, 50, 2)); !errors.Is(err, paging.ErrInvalid) {
-				t.Errorf("divergent append: %v", err)
+				t.Errorf("divergent append: got %v, want ErrInvalid", err)
 			}
 
 			want := chain(1+i, 0, 55)

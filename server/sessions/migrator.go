@@ -21,13 +21,13 @@ import (
 )
 
 const (
-	maxRunning              = 1024 // running or queued
-	maxEnded                = 1024 // finished migrations whose result is kept
+	maxRunningMigrations    = 1024 // running or queued
+	maxEndedMigrations      = 1024 // finished migrations whose result is kept
 	defaultMigrationTimeout = 10 * time.Minute
 	maxMigrationTimeout     = 24 * time.Hour
 	pollInterval            = 100 * time.Millisecond
 	minPollInterval         = 2 * time.Millisecond
-	maxAwaiting             = 16 // concurrent long polls; further ones return immediately
+	maxLongPolls            = 16 // concurrent long polls; further ones return immediately
 
 	// If the source stops responding, progress is inferred from the record after sourceSilentAfter.
 	// By sourceSilentTimeout, the target has taken over from a failed source.
@@ -41,29 +41,29 @@ type migrator struct {
 	records *recordView
 	hashes  *hashStore
 
-	slots    chan struct{} // one permit per running migration
-	awaiting chan struct{} // one permit per long poll
-	wg       sync.WaitGroup
+	slots     chan struct{} // one permit per running migration
+	longPolls chan struct{} // one permit per long poll
+	wg        sync.WaitGroup
 
-	mu       sync.Mutex
-	closed   bool
-	running  map[string]*migration
-	ended    map[string]*kvtierv1.MigrationProgress
-	order    []string // keys of ended, oldest first
-	outcomes outcomeCounts
+	mu         sync.Mutex
+	closed     bool
+	running    map[string]*migration                  // running or queued, by session
+	ended      map[string]*kvtierv1.MigrationProgress // final progress, by session
+	endedOrder []string                               // keys of ended, oldest first
+	outcomes   outcomeCounts
 
 	auditLimit auditLimiter
 }
 
 func newMigrator(e *env, records *recordView, hashes *hashStore) *migrator {
 	return &migrator{
-		env:      e,
-		records:  records,
-		hashes:   hashes,
-		slots:    make(chan struct{}, e.cfg.MaxMigrations),
-		awaiting: make(chan struct{}, maxAwaiting),
-		running:  map[string]*migration{},
-		ended:    map[string]*kvtierv1.MigrationProgress{},
+		env:       e,
+		records:   records,
+		hashes:    hashes,
+		slots:     make(chan struct{}, e.cfg.MaxMigrations),
+		longPolls: make(chan struct{}, maxLongPolls),
+		running:   map[string]*migration{},
+		ended:     map[string]*kvtierv1.MigrationProgress{},
 	}
 }
 
@@ -93,6 +93,7 @@ func (m *migrator) isRunning(fullName string) bool {
 	return m.running[fullName] != nil
 }
 
+// notifyAll wakes every migration, after a change that may affect any record.
 func (m *migrator) notifyAll() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -113,19 +114,21 @@ func (m *migrator) finish(mg *migration, p *kvtierv1.MigrationProgress) {
 
 	m.outcomes.count(p)
 	if _, exists := m.ended[mg.fullName]; !exists {
-		m.order = append(m.order, mg.fullName)
+		m.endedOrder = append(m.endedOrder, mg.fullName)
 	}
 	if mg.orphan && m.ended[mg.fullName] != nil {
 		return // keep the result of the migration that was actually requested
 	}
 
 	m.ended[mg.fullName] = p
-	if len(m.order) > maxEnded {
-		delete(m.ended, m.order[0])
-		m.order = m.order[1:]
+	if len(m.endedOrder) > maxEndedMigrations {
+		delete(m.ended, m.endedOrder[0])
+		m.endedOrder = m.endedOrder[1:]
 	}
 }
 
+// migrationOptions holds the settings of one migration. They are also stored in the session's
+// record, so that they survive a restart.
 type migrationOptions struct {
 	rate      int64       // bytes per second; 0 means only the node's limit applies
 	deadline  time.Time   // aborts the migration, unless it is already committing
@@ -139,9 +142,9 @@ func (opts *migrationOptions) remaining() time.Duration {
 	return max(time.Until(opts.deadline), time.Millisecond)
 }
 
-// progressAt gets a migration's progress from its source, which may be this node. With awaitEnd it
+// getProgress gets a migration's progress from its source, which may be this node. With awaitEnd it
 // is a long poll.
-func (m *migrator) progressAt(
+func (m *migrator) getProgress(
 	ctx context.Context,
 	source placement.NodeID,
 	fullName string,
@@ -170,11 +173,11 @@ func (m *migrator) awaitEnd(ctx context.Context, fullName string) {
 	}
 
 	select {
-	case m.awaiting <- struct{}{}:
+	case m.longPolls <- struct{}{}:
 	default:
 		return
 	}
-	defer func() { <-m.awaiting }()
+	defer func() { <-m.longPolls }()
 
 	wait := time.NewTimer(pollInterval)
 	defer wait.Stop()
@@ -187,6 +190,7 @@ func (m *migrator) awaitEnd(ctx context.Context, fullName string) {
 	}
 }
 
+// abortLocal cancels this node's migration of a session, if there is one.
 func (m *migrator) abortLocal(fullName string) {
 	m.mu.Lock()
 	mg := m.running[fullName]
@@ -257,6 +261,7 @@ func (m *migrator) migrateToSelf(ctx context.Context, rec *dirstate.Session, req
 	}
 
 	for {
+		// Wait for a new epoch, and check at intervals that the migration has not failed.
 		wait, cancel := context.WithTimeout(ctx, pollInterval)
 		latest, err := m.records.await(wait, fullName,
 			func(latest *dirstate.Session) bool { return latest == nil || latest.GetEpoch() > rec.GetEpoch() })
@@ -275,7 +280,7 @@ func (m *migrator) migrateToSelf(ctx context.Context, rec *dirstate.Session, req
 			return nil // the caller takes it over instead
 		}
 
-		p, err := m.progressAt(ctx, owner, fullName, false)
+		p, err := m.getProgress(ctx, owner, fullName, false /* awaitEnd */)
 		if errors.Is(err, paging.ErrNotFound) && targetOf(m.records.get(fullName)) != m.cfg.Self {
 			p = &kvtierv1.MigrationProgress{Ended: true, Reason: "the owner restarted before the migration began"}
 			err = nil
@@ -307,8 +312,8 @@ func (m *migrator) startLocal(
 		pin:       !req.GetFollowsRequest(),
 	}
 
-	if timeout < 0 || timeout > maxMigrationTimeout || opts.rate < 0 ||
-		(opts.tier != paging.TierNone && opts.tier != paging.TierRAM && opts.tier != paging.TierHBM) {
+	validTier := opts.tier == paging.TierNone || opts.tier == paging.TierRAM || opts.tier == paging.TierHBM
+	if timeout < 0 || timeout > maxMigrationTimeout || opts.rate < 0 || !validTier {
 		return nil, fmt.Errorf(
 			"invalid migration deadline %v or tier %v: the limit is %v, and the tier must be RAM or HBM: %w",
 			timeout, opts.tier, maxMigrationTimeout, paging.ErrInvalid)
@@ -332,7 +337,7 @@ func (m *migrator) startLocal(
 	if rec == nil {
 		return nil, notFound(fullName)
 	}
-	if req.GetFollowsRequest() && !m.mayFollowRequest(rec, to) {
+	if req.GetFollowsRequest() && !m.mayMigrateOnRequest(rec, to) {
 		return nil, m.movedError(rec) // the requesting node's replica may not show the pin yet
 	}
 
@@ -375,7 +380,7 @@ func (m *migrator) estimate(
 		return nil, err
 	}
 
-	missing, err := m.findMissing(ctx, ns, hashes, to, false)
+	missing, err := m.findMissing(ctx, ns, hashes, to, false /* skipUnreadable */)
 	if errors.Is(err, paging.ErrUnavailable) {
 		return nil, fmt.Errorf("%w: %w", errTargetUnresponsive, err)
 	} else if err != nil {
@@ -441,7 +446,7 @@ func (m *migrator) register(mg *migration) error {
 			name, other.to.Short(), paging.ErrInvalid)
 	}
 
-	if len(m.running) >= maxRunning || m.closed {
+	if len(m.running) >= maxRunningMigrations || m.closed {
 		return fmt.Errorf("%d migrations are already running or queued: %w", len(m.running), paging.ErrUnavailable)
 	}
 
@@ -449,7 +454,7 @@ func (m *migrator) register(mg *migration) error {
 	m.wg.Add(1)
 	if !mg.orphan && m.ended[mg.fullName] != nil {
 		delete(m.ended, mg.fullName)
-		m.order = slices.DeleteFunc(m.order, func(fullName string) bool { return fullName == mg.fullName })
+		m.endedOrder = slices.DeleteFunc(m.endedOrder, func(fullName string) bool { return fullName == mg.fullName })
 	}
 	return nil
 }

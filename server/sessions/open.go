@@ -60,7 +60,7 @@ func (s *Service) Open(ctx context.Context, req *kvtierv1.OpenSessionRequest) (*
 		case ownerOf(rec) == s.cfg.Self:
 			return s.reopen(ctx, rec, engineHashes, req)
 		case !s.isServing(ownerOf(rec)):
-			err := s.hashes.takeOver(ctx, rec, engineHashes, req.GetRequester(), false)
+			err := s.hashes.takeOver(ctx, rec, engineHashes, req.GetRequester(), false /* waitForRestart */)
 			if errors.Is(err, paging.ErrMoved) || errors.Is(err, paging.ErrNotFound) {
 				_, err := s.records.await(ctx, fullName,
 					func(latest *dirstate.Session) bool { return !sameChain(rec, latest) })
@@ -71,7 +71,7 @@ func (s *Service) Open(ctx context.Context, req *kvtierv1.OpenSessionRequest) (*
 			} else if err != nil {
 				return nil, err
 			}
-		case req.GetElsewhere() == kvtierv1.Elsewhere_ELSEWHERE_MIGRATE && s.mayFollowRequest(rec, s.cfg.Self):
+		case req.GetElsewhere() == kvtierv1.Elsewhere_ELSEWHERE_MIGRATE && s.mayMigrateOnRequest(rec, s.cfg.Self):
 			if err := s.migrator.migrateToSelf(ctx, rec, req.GetRequester()); err != nil {
 				return nil, err
 			}
@@ -110,6 +110,7 @@ func (s *Service) awaitNewerOwner(ctx context.Context, rec *dirstate.Session) bo
 	return errors.Is(err, paging.ErrMoved) && waitForEpoch(directoryTimeout)
 }
 
+// namespaceID validates and converts a namespace ID from a request.
 func namespaceID(b []byte) (id paging.NamespaceID, err error) {
 	if len(b) != len(id) {
 		return id, fmt.Errorf("namespace id of %d bytes: %w", len(b), paging.ErrInvalid)
@@ -125,15 +126,15 @@ func (s *Service) create(
 	ns paging.NamespaceID,
 	req *kvtierv1.OpenSessionRequest,
 ) error {
-	retention, err := toRetain(req.GetRetention())
+	retention, err := encodeRetention(req.GetRetention())
 	if err != nil {
 		return err
 	}
 
 	// Namespace IDs can be computed, so knowing one proves nothing. Another tenant's namespace
 	// must look exactly like an unknown one.
-	known, ok := s.tier.Namespace(ns)
-	if !ok || known.Tenant != req.GetTenant() {
+	namespace, ok := s.tier.Namespace(ns)
+	if !ok || namespace.Tenant != req.GetTenant() {
 		return fmt.Errorf("session %q: namespace %s is not registered at this node: %w",
 			req.GetSession(), ns.Short(), paging.ErrUnknownNamespace)
 	}
@@ -158,7 +159,7 @@ func (s *Service) create(
 			return s.sessionLimitError(req.GetSession())
 		case dirstate.Unknown: // the namespace, or this node, is not in the directory yet
 			if !announced {
-				if err := s.announce(ctx, known); err != nil {
+				if err := s.announce(ctx, namespace); err != nil {
 					return fmt.Errorf("session %q: %w", req.GetSession(), err)
 				}
 				continue
@@ -286,12 +287,12 @@ func (s *Service) Share(
 		return nil, err
 	}
 
-	hashes, c, err := s.forkChainLocked(rec, state, req)
+	hashes, forkChain, err := s.forkChainLocked(rec, state, req)
 	release()
 	if err != nil {
 		return nil, err
 	}
-	info, err := s.createFork(ctx, rec, req, hashes, c)
+	info, err := s.createFork(ctx, rec, req, hashes, forkChain)
 	return &kvtierv1.ShareSessionResponse{Session: info}, err
 }
 
@@ -301,7 +302,7 @@ func (s *Service) forkChainLocked(
 	state *sessionState,
 	req *kvtierv1.ShareSessionRequest,
 ) ([]paging.BlockHash, *paging.SessionChain, error) {
-	end := endOf(rec.GetChain()) // committed blocks only
+	end := decodeChainEnd(rec.GetChain()) // committed blocks only
 	blocks := req.GetBlocks()
 	if blocks == 0 {
 		blocks = end.Blocks
@@ -333,7 +334,7 @@ func (s *Service) createFork(
 	chain *paging.SessionChain,
 ) (*kvtierv1.SessionInfo, error) {
 	fork, _ := joinName(req.GetTenant(), req.GetFork())
-	exists := fmt.Errorf("session %q exists: %w", req.GetFork(), paging.ErrInvalid)
+	errExists := fmt.Errorf("session %q exists: %w", req.GetFork(), paging.ErrInvalid)
 	state, release, err := s.hashes.lockSession(ctx, fork)
 	if err != nil {
 		return nil, err
@@ -341,7 +342,7 @@ func (s *Service) createFork(
 	defer release()
 
 	if latest := s.records.get(fork); latest != nil {
-		return nil, exists
+		return nil, errExists
 	}
 	if err := s.checkBlockQuota(fork, 0, uint64(len(hashes))); err != nil {
 		return nil, err
@@ -349,7 +350,7 @@ func (s *Service) createFork(
 
 	retention := rec.GetRetention()
 	if req.GetRetention() != nil {
-		if retention, err = toRetain(req.GetRetention()); err != nil {
+		if retention, err = encodeRetention(req.GetRetention()); err != nil {
 			return nil, err
 		}
 	}
@@ -370,7 +371,7 @@ func (s *Service) createFork(
 			NamespaceId: rec.GetNamespaceId(),
 			Retention:   retention,
 			Parent:      rec.GetSession(),
-			Chain:       chainOf(chain.End()),
+			Chain:       encodeChainEnd(chain.End()),
 			MaxSessions: uint32(s.cfg.MaxPerTenant),
 		}}},
 	)
@@ -384,8 +385,8 @@ func (s *Service) createFork(
 	if err != nil {
 		return nil, err
 	}
-	if ownerOf(latest) != s.cfg.Self || endOf(latest.GetChain()) != chain.End() {
-		return nil, exists // a concurrent call created it
+	if ownerOf(latest) != s.cfg.Self || decodeChainEnd(latest.GetChain()) != chain.End() {
+		return nil, errExists // a concurrent call created it
 	}
 
 	s.hashes.needsRepair.Store(true) // the fork has no backup yet

@@ -15,11 +15,14 @@ func (s *Service) PeerService(next kvtierv1.PeerServiceServer) kvtierv1.PeerServ
 	return peerService{PeerServiceServer: next, service: s}
 }
 
+// peerService serves the session RPCs that nodes send to each other. The embedded server handles
+// all other methods.
 type peerService struct {
 	kvtierv1.PeerServiceServer
 	service *Service
 }
 
+// PutSessionHashes stores hashes for which this node is the backup or the migration target.
 func (p peerService) PutSessionHashes(
 	ctx context.Context,
 	req *kvtierv1.PutSessionHashesRequest,
@@ -30,6 +33,8 @@ func (p peerService) PutSessionHashes(
 	return &kvtierv1.PutSessionHashesResponse{}, p.service.hashes.storeBackup(ctx, req)
 }
 
+// GetSessionHashes returns a range of the stored hashes, limited to those that verify against the
+// chain in the request.
 func (p peerService) GetSessionHashes(
 	_ context.Context,
 	req *kvtierv1.GetSessionHashesRequest,
@@ -38,7 +43,7 @@ func (p peerService) GetSessionHashes(
 		return nil, err
 	}
 
-	hashes, verified, err := p.service.cfg.Store.longestVerified(req.GetSession(), endOf(req.GetChain()))
+	hashes, verified, err := p.service.cfg.Store.longestVerified(req.GetSession(), decodeChainEnd(req.GetChain()))
 	if err != nil {
 		return nil, err
 	}
@@ -51,6 +56,8 @@ func (p peerService) GetSessionHashes(
 	return &kvtierv1.GetSessionHashesResponse{BlockHashes: paging.PackHashes(hashes[from:to])}, nil
 }
 
+// NotifyOwner is called by a migration's source to report that this node is now the owner, before
+// the local replica shows it.
 func (p peerService) NotifyOwner(
 	ctx context.Context,
 	req *kvtierv1.NotifyOwnerRequest,
@@ -59,17 +66,18 @@ func (p peerService) NotifyOwner(
 		return nil, err
 	}
 
-	node := req.GetRecord()
-	if ownerOf(node) != p.service.cfg.Self || node.GetSession() == "" {
+	rec := req.GetRecord()
+	if ownerOf(rec) != p.service.cfg.Self || rec.GetSession() == "" {
 		return nil, fmt.Errorf("node %s handed over a session that belongs to another node: %w",
 			peer.Caller(ctx).Short(), paging.ErrInvalid)
 	}
 
-	p.service.records.setProvisional(node)
-	p.service.reconciler.onArrival(node)
+	p.service.records.setProvisional(rec)
+	p.service.reconciler.onArrival(rec)
 	return &kvtierv1.NotifyOwnerResponse{}, nil
 }
 
+// GetSessionUsage reports which tiers hold the blocks of sessions that this node owns.
 func (p peerService) GetSessionUsage(
 	ctx context.Context,
 	req *kvtierv1.GetSessionUsageRequest,
@@ -77,8 +85,8 @@ func (p peerService) GetSessionUsage(
 	if err := p.service.ready(); err != nil {
 		return nil, err
 	}
-	if n := len(req.GetSessions()); n > maxList {
-		return nil, fmt.Errorf("request names %d sessions, limit is %d: %w", n, maxList, paging.ErrInvalid)
+	if n := len(req.GetSessions()); n > maxPageSize {
+		return nil, fmt.Errorf("request names %d sessions, limit is %d: %w", n, maxPageSize, paging.ErrInvalid)
 	}
 	return &kvtierv1.GetSessionUsageResponse{Sessions: p.service.localUsages(ctx, req.GetSessions())}, nil
 }
@@ -91,9 +99,10 @@ func (p peerService) GetMigration(
 	if err := p.service.ready(); err != nil {
 		return nil, err
 	}
-	return p.service.migrator.progressAt(ctx, p.service.cfg.Self, req.GetSession(), req.GetAwaitEnd())
+	return p.service.migrator.getProgress(ctx, p.service.cfg.Self, req.GetSession(), req.GetAwaitEnd())
 }
 
+// GetSession and the methods below serve calls that another node forwarded to the session's owner.
 func (p peerService) GetSession(
 	ctx context.Context,
 	req *kvtierv1.GetSessionRequest,
@@ -155,11 +164,11 @@ func (p peerService) checkOwner(tenant, session string) (string, error) {
 		return "", err
 	}
 
-	switch node := p.service.records.get(fullName); {
-	case node == nil:
+	switch rec := p.service.records.get(fullName); {
+	case rec == nil:
 		return "", p.service.unknownSessionError(fullName)
-	case ownerOf(node) != p.service.cfg.Self:
-		return "", p.service.movedError(node)
+	case ownerOf(rec) != p.service.cfg.Self:
+		return "", p.service.movedError(rec)
 	}
 	return fullName, nil
 }

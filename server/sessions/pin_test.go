@@ -9,13 +9,17 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
+// migrateOnOpen makes an open migrate the session to the node if another node owns it.
 func migrateOnOpen(r *kvtierv1.OpenSessionRequest) {
 	r.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_MIGRATE
 }
 
-func followRequest(r *kvtierv1.MigrateSessionRequest) { r.FollowsRequest = true }
+// markAsEngineRequest marks a migration as caused by an engine's request instead of an operator.
+// Such a migration must respect a pin.
+func markAsEngineRequest(r *kvtierv1.MigrateSessionRequest) { r.FollowsRequest = true }
 
-// An operator's placement holds until its target fails or is drained.
+// A session that an operator migrated is pinned to its new owner: engine requests cannot move it
+// until that node fails or is drained.
 func TestPinHoldsWhileOwnerIsHealthy(t *testing.T) {
 	t.Parallel()
 	for name, disable := range map[string]func(*testNode){
@@ -32,20 +36,20 @@ func TestPinHoldsWhileOwnerIsHealthy(t *testing.T) {
 				b.writeAndAppend("s", chainA, 10, 1)
 
 				if _, err := a.open("s", migrateOnOpen); !errors.Is(err, paging.ErrMoved) {
-					t.Fatalf("open at the former owner: %v", err)
+					t.Fatalf("open at the former owner: got %v, want ErrMoved", err)
 				}
-				if _, _, err := a.migrate("s", a, followRequest); !errors.Is(err, paging.ErrMoved) {
+				if _, _, err := a.migrate("s", a, markAsEngineRequest); !errors.Is(err, paging.ErrMoved) {
 					t.Fatalf("request from a node that does not know of the pin: %v", err)
 				}
 
 				disable(b)
-				tc.Eventually(time.Minute, "the pin to yield", func() bool {
+				tc.Eventually(time.Minute, "the session to become movable", func() bool {
 					_, err := a.open("s", migrateOnOpen)
 					return err == nil
 				})
 				tc.awaitOwner("s", a)
 
-				// The session follows its requests again.
+				// The pin is gone, so an open can move the session again.
 				if info := c.mustOpen("s", migrateOnOpen).GetSession(); info.GetPinned() {
 					t.Errorf("still pinned: %v", info)
 				}

@@ -201,10 +201,10 @@ func (s *Service) tierUsage(ns paging.NamespaceID, hashes []paging.BlockHash) *k
 // placementRuns groups a session's blocks into runs that are stored in the same places.
 func (s *Service) placementRuns(rec *dirstate.Session, hashes []paging.BlockHash) (out []*kvtierv1.SessionRun) {
 	ns := namespaceOf(rec)
-	nodes := map[placement.NodeID]string{}
+	nodeNames := map[placement.NodeID]string{}
 	s.directory().Read(func(dir *dirstate.State) {
 		for _, n := range dir.Nodes() {
-			nodes[n.ID] = n.Name
+			nodeNames[n.ID] = n.Name
 		}
 	})
 
@@ -214,12 +214,12 @@ func (s *Service) placementRuns(rec *dirstate.Session, hashes []paging.BlockHash
 	s.cluster.Holders(ns, hashes, func(i int, holders []dirstate.Holder) {
 		locations = locations[:0]
 		if localTiers[i] != paging.TierNone {
-			locations = append(locations, nodes[s.cfg.Self]+" "+strings.ToUpper(localTiers[i].String()))
+			locations = append(locations, nodeNames[s.cfg.Self]+" "+strings.ToUpper(localTiers[i].String()))
 		}
 
 		for _, h := range holders {
 			if h.Node != s.cfg.Self {
-				locations = append(locations, nodes[h.Node])
+				locations = append(locations, nodeNames[h.Node])
 			}
 		}
 
@@ -234,8 +234,8 @@ func (s *Service) placementRuns(rec *dirstate.Session, hashes []paging.BlockHash
 }
 
 const (
-	defaultList = 100
-	maxList     = 1000
+	defaultPageSize = 100
+	maxPageSize     = 1000
 )
 
 // List lists sessions in order of tenant and name. An empty tenant means all.
@@ -252,10 +252,10 @@ func (s *Service) List(ctx context.Context, req *kvtierv1.ListSessionsRequest) (
 
 	limit := int(req.GetPageSize())
 	if limit == 0 {
-		limit = defaultList
+		limit = defaultPageSize
 	}
-	if limit > maxList {
-		return nil, fmt.Errorf("page size %d exceeds the limit of %d: %w", limit, maxList, paging.ErrInvalid)
+	if limit > maxPageSize {
+		return nil, fmt.Errorf("page size %d exceeds the limit of %d: %w", limit, maxPageSize, paging.ErrInvalid)
 	}
 
 	var owner *placement.NodeID
@@ -327,6 +327,7 @@ func (s *Service) List(ctx context.Context, req *kvtierv1.ListSessionsRequest) (
 	return out, nil
 }
 
+// firstSessions sorts found by full name and returns its first limit records.
 func firstSessions(found []*dirstate.Session, limit int) []*dirstate.Session {
 	slices.SortFunc(found, func(a, b *dirstate.Session) int { return strings.Compare(a.GetSession(), b.GetSession()) })
 	return found[:min(limit, len(found))]
@@ -387,8 +388,8 @@ func (s *Service) SessionUsage(ctx context.Context, sessions []string) (map[stri
 	var calls sync.WaitGroup
 	for owner, all := range byOwner {
 		calls.Go(func() {
-			for chunk := range slices.Chunk(all, maxList) {
-				usages := s.usageAt(ctx, owner, chunk)
+			for chunk := range slices.Chunk(all, maxPageSize) {
+				usages := s.getOwnerUsage(ctx, owner, chunk)
 				mu.Lock()
 				for i, fullName := range chunk {
 					if i < len(usages) && usages[i].GetKnown() {
@@ -405,8 +406,12 @@ func (s *Service) SessionUsage(ctx context.Context, sessions []string) (map[stri
 	return out, nil
 }
 
-// usageAt gets the usage of up to maxList sessions from their owner. It returns nil on failure.
-func (s *Service) usageAt(ctx context.Context, owner placement.NodeID, sessions []string) []*kvtierv1.SessionUsage {
+// getOwnerUsage gets the usage of up to maxPageSize sessions from their owner. It returns nil on failure.
+func (s *Service) getOwnerUsage(
+	ctx context.Context,
+	owner placement.NodeID,
+	sessions []string,
+) []*kvtierv1.SessionUsage {
 	switch {
 	case ctx.Err() != nil:
 		return nil
@@ -491,6 +496,8 @@ func (s *Service) Chains(ctx context.Context, sessions []string) (*placement.Cha
 	return out, nil
 }
 
+// localUsage returns the tier usage of an owned session, or nil if this node does not own it or
+// cannot read its hashes.
 func (s *Service) localUsage(ctx context.Context, fullName string) *kvtierv1.SessionUsage {
 	rec := s.records.get(fullName)
 	if rec == nil || !bytes.Equal(rec.GetOwner(), s.cfg.Self[:]) {

@@ -21,19 +21,19 @@ import (
 )
 
 const (
-	maintenanceInterval  = 250 * time.Millisecond
-	expireInterval       = 10 * time.Second
-	sweepInterval        = 30 * time.Second
-	repairInterval       = time.Second     // while some sessions have no backup
-	repairRetryDelay     = 3 * time.Second // after no node accepted a backup
-	sweepGrace           = time.Minute     // newer hashes may not be in any record yet
-	takeOverTimeout      = 10 * time.Second
-	takeOverRetryDelay   = 2 * time.Second        // each attempt reads all of a session's hashes
-	maxExpire            = 1024                   // sessions per command
-	expireTimeSlice      = 100 * time.Millisecond // then other maintenance gets a turn
-	maxRepairsPerPass    = 512                    // sessions per pass
-	maxConcurrentRepairs = 16
-	touchInterval        = time.Minute
+	maintenanceInterval   = 250 * time.Millisecond
+	expireInterval        = 10 * time.Second
+	sweepInterval         = 30 * time.Second
+	repairInterval        = time.Second     // while some sessions have no backup
+	repairRetryDelay      = 3 * time.Second // after no node accepted a backup
+	sweepGracePeriod      = time.Minute     // newer hashes may not be in any record yet
+	takeOverTimeout       = 10 * time.Second
+	takeOverRetryDelay    = 2 * time.Second        // each attempt reads all of a session's hashes
+	maxExpiriesPerCommand = 1024                   // sessions per command
+	expireTimeSlice       = 100 * time.Millisecond // then other maintenance gets a turn
+	maxRepairsPerPass     = 512                    // sessions per pass
+	maxConcurrentRepairs  = 16
+	touchInterval         = time.Minute
 )
 
 // reconciler keeps this node's state consistent with the directory. It follows record changes,
@@ -58,16 +58,16 @@ func newReconciler(e *env, records *recordView, hashes *hashStore, migrations *m
 	return r
 }
 
-// followLoop reconciles sessions as their records change.
-func (r *reconciler) followLoop() {
-	r.reconcile(nil, true, false)
+// reconcileLoop reconciles sessions as their records change.
+func (r *reconciler) reconcileLoop() {
+	r.reconcile(nil, true /* all */, false /* startup */)
 	feed := r.directory().SessionFeed()
 	for {
 		sessionNames, all, err := feed.Next(r.ctx)
 		if err != nil {
 			return
 		}
-		r.reconcile(sessionNames, all, false)
+		r.reconcile(sessionNames, all, false /* startup */)
 	}
 }
 
@@ -138,7 +138,7 @@ func (r *reconciler) reconcileSession(fullName string, startup bool) {
 	}
 
 	if running := r.migrator.notifyChanged(fullName); startup && owned && moving && !running {
-		r.migrator.resume(rec, true)
+		r.migrator.resume(rec, true /* startup */)
 	}
 }
 
@@ -161,7 +161,7 @@ func (r *reconciler) abortOrphanedMigrations(now time.Time) {
 		}
 		r.mu.Unlock()
 		if rec := r.records.get(fullName); tracked && !running && rec != nil && now.Sub(since) >= orphanDelay {
-			r.migrator.resume(rec, false)
+			r.migrator.resume(rec, false /* startup */)
 		}
 	}
 }
@@ -177,7 +177,7 @@ func (r *reconciler) onArrival(rec *dirstate.Session) {
 	// Merge, because the previous owner may already have passed on higher priorities of single blocks.
 	settings := make([]tier.BlockSettings, len(hashes))
 	for i := range hashes {
-		settings[i] = tier.BlockSettings{Hash: hashes[i], Retention: retentionOf(rec.GetRetention())}
+		settings[i] = tier.BlockSettings{Hash: hashes[i], Retention: toTierRetention(rec.GetRetention())}
 	}
 	_, _ = r.tier.MergeSettings(namespaceOf(rec), settings) // fails only if no block is here
 }
@@ -214,9 +214,9 @@ func (r *reconciler) maintenanceLoop() {
 	lastSweep := start
 	lastRepair := start
 	resumed := false
-	var candidates map[string]uint64
+	var sweepCandidates map[string]uint64
 	repairShard, expireShard := 0, 0 // next shard for each incremental scan
-	more := false                    // the expiry scan is unfinished
+	expiryUnfinished := false
 	var members map[placement.NodeID]bool
 	var retryRepairAt time.Time // zero unless a repair has failed
 	for {
@@ -232,36 +232,38 @@ func (r *reconciler) maintenanceLoop() {
 			if !resumed && r.caughtUp() {
 				resumed = true
 				r.hashes.needsRepair.Store(true)
-				r.reconcile(nil, true, true)
+				r.reconcile(nil, true /* all */, true /* startup */)
 			}
 
-			due := now.Sub(lastExpiry) >= expireInterval
-			r.takeOverIncoming(due)
+			expiryDue := now.Sub(lastExpiry) >= expireInterval
+			r.takeOverIncoming(expiryDue)
 			if resumed {
 				r.abortOrphanedMigrations(now)
 			}
-			if due {
+			if expiryDue {
 				lastExpiry = now
 				r.hashes.shrinkCache()
 				r.records.expireProvisional(now)
 			}
 
-			if leader, ok := r.directory().Leader(); ok && leader == r.cfg.Self && (due || more) {
-				expireShard, more = r.expireSessions(expireShard)
+			// Only the leader expires sessions, but every node sweeps its own Store.
+			if leader, ok := r.directory().Leader(); ok && leader == r.cfg.Self && (expiryDue || expiryUnfinished) {
+				expireShard, expiryUnfinished = r.expireSessions(expireShard)
 			}
 			if now.Sub(lastSweep) >= sweepInterval {
 				lastSweep = now
-				candidates = r.hashes.sweep(now, candidates)
+				sweepCandidates = r.hashes.sweep(now, sweepCandidates)
 				r.hashes.needsRepair.Store(true)
 			}
 
+			// Repair backups on request, after a membership change, or to retry a failed repair.
 			retry := !retryRepairAt.IsZero() && now.After(retryRepairAt)
 			if resumed && now.Sub(lastRepair) >= repairInterval &&
 				(r.hashes.needsRepair.Swap(false) || r.membersChanged(&members) || retry) {
 				lastRepair = now
-				shard, more, blocked := r.repairBackups(repairShard)
+				shard, moreRepairs, blocked := r.repairBackups(repairShard)
 				repairShard, retryRepairAt = shard, time.Time{}
-				if more {
+				if moreRepairs {
 					r.hashes.needsRepair.Store(true)
 				} else if blocked {
 					retryRepairAt = time.Now().Add(repairRetryDelay)
@@ -285,12 +287,12 @@ func (r *reconciler) takeOverIncoming(logErrors bool) {
 
 	for _, fullName := range sessionNames {
 		rec := r.records.get(fullName)
-		if rec == nil || !migrate.TakesOver(toRecord(rec), r.cfg.Self, !r.isServing(ownerOf(rec))) {
+		if rec == nil || !migrate.ShouldTakeOver(toRecord(rec), r.cfg.Self, !r.isServing(ownerOf(rec))) {
 			continue
 		}
 
 		ctx, cancel := context.WithTimeout(r.ctx, takeOverTimeout)
-		if err := r.hashes.takeOver(ctx, rec, nil, "", true); err != nil {
+		if err := r.hashes.takeOver(ctx, rec, nil, "", true /* waitForRestart */); err != nil {
 			r.mu.Lock()
 			if _, moving := r.mu.incoming[fullName]; moving {
 				r.mu.incoming[fullName] = time.Now().Add(takeOverRetryDelay)
@@ -311,14 +313,14 @@ func (r *reconciler) takeOverIncoming(logErrors bool) {
 func (r *reconciler) expireSessions(shard int) (next int, more bool) {
 	for start := time.Now(); shard < dirstate.Shards && time.Since(start) < expireTimeSlice; {
 		expire := &kvtierv1.ExpireSessions{}
-		for shard < dirstate.Shards && len(expire.GetSessions()) < maxExpire {
+		for shard < dirstate.Shards && len(expire.GetSessions()) < maxExpiriesPerCommand {
 			r.directory().Read(func(dir *dirstate.State) {
 				if dir.SessionShard(shard, func(rec *dirstate.Session) bool {
 					if dir.Expired(rec) {
 						expire.Sessions = append(expire.Sessions, rec.GetSession())
 						expire.UsedUnixMs = append(expire.UsedUnixMs, rec.GetUsedUnixMs())
 					}
-					return len(expire.GetSessions()) < maxExpire
+					return len(expire.GetSessions()) < maxExpiriesPerCommand
 				}) {
 					shard++
 				}
@@ -343,8 +345,9 @@ func (r *reconciler) expireSessions(shard int) (next int, more bool) {
 	return shard % dirstate.Shards, shard < dirstate.Shards
 }
 
-// membersChanged updates the set of nodes, with whether each is cordoned, and reports whether it
-// changed. Backups must leave removed and cordoned nodes, and may now find a place on a new one.
+// membersChanged reports whether a node was added, removed, cordoned (marked as draining or
+// drained) or uncordoned since previous, which it updates. Backups must leave removed and cordoned
+// nodes, and a new node can take the backups that had no place.
 func (r *reconciler) membersChanged(previous *map[placement.NodeID]bool) bool {
 	current := map[placement.NodeID]bool{}
 	r.directory().Read(func(dir *dirstate.State) {
@@ -361,7 +364,7 @@ func (r *reconciler) membersChanged(previous *map[placement.NodeID]bool) bool {
 // to those that this node inherits from a removed owner. It starts at a shard, and returns where to
 // resume, whether more work is waiting and whether some of it needs a node that is unavailable.
 func (r *reconciler) repairBackups(from int) (next int, more, blocked bool) {
-	nodes := r.roster()
+	nodes := r.nodeSnapshot()
 	var toRepair []string
 	for i := range dirstate.Shards {
 		next = (from + i) % dirstate.Shards
@@ -417,9 +420,9 @@ func (r *reconciler) repairBackup(ctx context.Context, fullName string) error {
 		if r.isServing(ownerOf(rec)) {
 			return paging.ErrMoved
 		}
-		if err := r.hashes.takeOver(ctx, rec, nil, "", true); err != nil {
+		if err := r.hashes.takeOver(ctx, rec, nil, "", true /* waitForRestart */); err != nil {
 			return err
 		}
 	}
-	return r.hashes.refresh(ctx, fullName, false)
+	return r.hashes.refresh(ctx, fullName, false /* used */)
 }

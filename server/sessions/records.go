@@ -54,8 +54,9 @@ func (v *recordView) get(fullName string) (rec *dirstate.Session) {
 	v.directory().Read(func(dir *dirstate.State) { rec, _ = dir.Session(fullName) })
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if a := v.mu.provisional[fullName].record; a != nil && rec != nil && rec.GetEpoch() < a.GetEpoch() {
-		return a
+	if provisional := v.mu.provisional[fullName].record; provisional != nil && rec != nil &&
+		rec.GetEpoch() < provisional.GetEpoch() {
+		return provisional
 	}
 	return rec
 }
@@ -126,8 +127,9 @@ func (v *recordView) awaitChange(ctx context.Context, rec *dirstate.Session) boo
 // confirmTimeout limits each step of finding out whether the replica's record is out of date.
 const confirmTimeout = time.Second
 
-// isOutdated asks the leader whether this node has lost a session that rec says it owns. Without a
-// quorum nothing can have changed recently, so it returns false.
+// isOutdated reports whether this node has lost a session that rec says it owns. It finds out by
+// proposing an empty command, which the directory checks against the current owner and epoch.
+// Without a leader nothing can have changed recently, so it returns false.
 func (v *recordView) isOutdated(ctx context.Context, rec *dirstate.Session) bool {
 	if !v.directory().Status().HasLeader {
 		return false
@@ -156,41 +158,45 @@ func (v *recordView) proposeWithID(
 	fullName string,
 	node placement.NodeID,
 	epoch uint64,
-	request []byte,
+	requestID []byte,
 	c *kvtierv1.SessionCommand,
 ) (dirstate.Result, error) {
 	c.Session = fullName
 	c.Node = node[:]
 	c.Epoch = epoch
-	r, err := v.directory().Propose(ctx,
-		&kvtierv1.DirectoryCommand{RequestId: request, Command: &kvtierv1.DirectoryCommand_Session{Session: c}})
+	result, err := v.directory().Propose(ctx,
+		&kvtierv1.DirectoryCommand{RequestId: requestID, Command: &kvtierv1.DirectoryCommand_Session{Session: c}})
 	if err != nil {
-		return r, err
+		return result, err
 	}
 
 	_, name := splitName(fullName)
-	switch r {
+	switch result {
 	case dirstate.OK:
-		return r, nil
+		return result, nil
 	case dirstate.Unknown:
-		return r, notFound(fullName)
+		return result, notFound(fullName)
 	case dirstate.Frozen:
-		return r, fmt.Errorf("session %q is being handed over: %w", name, paging.ErrFrozen)
+		return result, fmt.Errorf("session %q is being handed over: %w", name, paging.ErrFrozen)
 	case dirstate.Full:
-		return r, fmt.Errorf("session %q: %w", name, paging.ErrNoSpace)
+		return result, fmt.Errorf("session %q: %w", name, paging.ErrNoSpace)
 	case dirstate.NotOwner, dirstate.Stale:
 		if rec := v.get(fullName); rec != nil && (ownerOf(rec) != v.cfg.Self || rec.GetEpoch() > epoch) {
-			return r, v.movedError(rec)
+			return result, v.movedError(rec)
 		}
-		return r, fmt.Errorf("session %q is owned by another node, or is in another state: %w", name, paging.ErrMoved)
+		return result, fmt.Errorf(
+			"session %q is owned by another node, or is in another state: %w",
+			name,
+			paging.ErrMoved,
+		)
 	case dirstate.Gap:
-		return r, fmt.Errorf("session %q: the directory is at an earlier state than this node; try again: %w",
+		return result, fmt.Errorf("session %q: the directory is at an earlier state than this node; try again: %w",
 			name, paging.ErrUnavailable)
 	case dirstate.OwnerAlive:
-		return r, fmt.Errorf("session %q: cannot take it over because its owner is not marked down; try again: %w",
+		return result, fmt.Errorf("session %q: cannot take it over because its owner is not marked down; try again: %w",
 			name, paging.ErrUnavailable)
 	}
-	return r, fmt.Errorf("session %q: directory rejected the change (%v): %w", name, r, paging.ErrInvalid)
+	return result, fmt.Errorf("session %q: directory rejected the change (%v): %w", name, result, paging.ErrInvalid)
 }
 
 // setProvisional records a committed ownership change ahead of the replica.
@@ -203,16 +209,18 @@ func (v *recordView) setProvisional(rec *dirstate.Session) {
 	v.notify([]string{rec.GetSession()}, false)
 }
 
+// expireProvisional removes the provisional records that are older than provisionalTTL.
 func (v *recordView) expireProvisional(now time.Time) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	for fullName, a := range v.mu.provisional {
-		if now.Sub(a.at) > provisionalTTL {
+	for fullName, provisional := range v.mu.provisional {
+		if now.Sub(provisional.at) > provisionalTTL {
 			delete(v.mu.provisional, fullName)
 		}
 	}
 }
 
+// provisionalSessions returns the full names of the sessions that have a provisional record.
 func (v *recordView) provisionalSessions() []string {
 	v.mu.Lock()
 	defer v.mu.Unlock()

@@ -8,96 +8,101 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// roster is a snapshot of the node records. It decides who restores the second copy of a session's
-// hashes.
-type roster struct {
+// nodeSnapshot is a copy of the directory's node records. A session's hashes should have two
+// copies, on its owner and its backup. When one is lost, the snapshot's methods determine which
+// node must make a new one.
+type nodeSnapshot struct {
 	nodes map[placement.NodeID]dirstate.Node // including removed ones
 	up    []placement.NodeID                 // those that accept sessions and backups, sorted
 }
 
-func (e *env) roster() roster {
+// nodeSnapshot copies the node records from the local replica.
+func (e *env) nodeSnapshot() nodeSnapshot {
 	var nodes []dirstate.Node
 	e.directory().Read(func(dir *dirstate.State) { nodes = dir.AllNodes() })
 
-	r := roster{nodes: make(map[placement.NodeID]dirstate.Node, len(nodes))}
+	snap := nodeSnapshot{nodes: make(map[placement.NodeID]dirstate.Node, len(nodes))}
 	for _, n := range nodes {
-		r.nodes[n.ID] = n
+		snap.nodes[n.ID] = n
 		if n.State == kvtierv1.NodeState_NODE_STATE_UP {
-			r.up = append(r.up, n.ID)
+			snap.up = append(snap.up, n.ID)
 		}
 	}
-	return r
+	return snap
 }
 
+// backupOf returns a session's backup node, or the zero ID.
 func backupOf(rec *dirstate.Session) (id placement.NodeID) {
 	copy(id[:], rec.GetBackup())
 	return id
 }
 
-// isGone reports whether a node will never return.
-func (r roster) isGone(id placement.NodeID) bool {
-	n, known := r.nodes[id]
+// isRemoved reports whether a node was removed from the cluster or is unknown, and so will never
+// return.
+func (snap nodeSnapshot) isRemoved(id placement.NodeID) bool {
+	n, known := snap.nodes[id]
 	return !known || n.Removed
 }
 
-// isAbsent reports whether a node is gone or down.
-func (r roster) isAbsent(id placement.NodeID) bool {
-	return r.isGone(id) || r.nodes[id].State == kvtierv1.NodeState_NODE_STATE_DOWN
+// isRemovedOrDown reports whether a node is removed, unknown or down.
+func (snap nodeSnapshot) isRemovedOrDown(id placement.NodeID) bool {
+	return snap.isRemoved(id) || snap.nodes[id].State == kvtierv1.NodeState_NODE_STATE_DOWN
 }
 
-func (r roster) isUp(id placement.NodeID) bool {
-	return r.nodes[id].State == kvtierv1.NodeState_NODE_STATE_UP
+func (snap nodeSnapshot) isUp(id placement.NodeID) bool {
+	return snap.nodes[id].State == kvtierv1.NodeState_NODE_STATE_UP
 }
 
-// heirOf returns the node that adopts a session whose owner is gone, if any. Without a backup the
-// hashes are probably lost, so the session is left for an engine to reopen with its chain.
-func (r roster) heirOf(rec *dirstate.Session) (placement.NodeID, bool) {
-	if !r.isGone(ownerOf(rec)) || r.isAbsent(backupOf(rec)) || len(r.up) == 0 {
+// successorOf returns the node that should take over a session whose owner was removed, if any.
+// Without a live backup the hashes are probably lost, so the session is left for an engine to
+// reopen with its chain.
+func (snap nodeSnapshot) successorOf(rec *dirstate.Session) (placement.NodeID, bool) {
+	if !snap.isRemoved(ownerOf(rec)) || snap.isRemovedOrDown(backupOf(rec)) || len(snap.up) == 0 {
 		return placement.NodeID{}, false
 	}
 
-	for _, id := range []placement.NodeID{targetOf(rec), r.nodes[ownerOf(rec)].Successor, backupOf(rec)} {
-		if r.isUp(id) {
+	for _, id := range []placement.NodeID{targetOf(rec), snap.nodes[ownerOf(rec)].Successor, backupOf(rec)} {
+		if snap.isUp(id) {
 			return id, true
 		}
 	}
-	return r.up[0], true
+	return snap.up[0], true
 }
 
-// mustRepair reports whether a node has to adopt a session or give it a new backup.
-func (r roster) mustRepair(rec *dirstate.Session, node placement.NodeID) bool {
+// mustRepair reports whether a node has to take a session over or give it a new backup.
+func (snap nodeSnapshot) mustRepair(rec *dirstate.Session, node placement.NodeID) bool {
 	if rec.GetChain().GetBlocks() == 0 {
 		return false
 	}
 	if ownerOf(rec) == node {
-		return rec.GetState() == kvtierv1.SessionState_SESSION_STATE_ACTIVE && !r.isUp(backupOf(rec))
+		return rec.GetState() == kvtierv1.SessionState_SESSION_STATE_ACTIVE && !snap.isUp(backupOf(rec))
 	}
-	heir, ok := r.heirOf(rec)
-	return ok && heir == node
+	successor, ok := snap.successorOf(rec)
+	return ok && successor == node
 }
 
 // awaitsSecondCopy reports whether a session's hashes have one copy, and running nodes can make
 // another. rec may be nil.
-func (r roster) awaitsSecondCopy(rec *dirstate.Session) bool {
+func (snap nodeSnapshot) awaitsSecondCopy(rec *dirstate.Session) bool {
 	if rec.GetChain().GetBlocks() == 0 {
 		return false
 	}
 
-	holder, orphaned := r.heirOf(rec)
+	holder, orphaned := snap.successorOf(rec)
 	if !orphaned {
 		holder = ownerOf(rec)
-		serving := r.isUp(holder) || r.nodes[holder].State == kvtierv1.NodeState_NODE_STATE_DRAINING
-		if !serving || !r.isAbsent(backupOf(rec)) {
+		serving := snap.isUp(holder) || snap.nodes[holder].State == kvtierv1.NodeState_NODE_STATE_DRAINING
+		if !serving || !snap.isRemovedOrDown(backupOf(rec)) {
 			return false
 		}
 	}
-	return len(r.up) > 1 || (len(r.up) == 1 && r.up[0] != holder)
+	return len(snap.up) > 1 || (len(snap.up) == 1 && snap.up[0] != holder)
 }
 
-// SingleCopies returns the full names of the sessions whose block hashes are waiting for a second
-// copy. It omits those that the running nodes cannot repair. Call it only after Start.
-func (s *Service) SingleCopies() (sessionNames []string) {
-	nodes := s.roster()
+// SingleCopySessions returns the full names of the sessions whose block hashes are waiting for a
+// second copy. It omits those that the running nodes cannot repair. Call it only after Start.
+func (s *Service) SingleCopySessions() (sessionNames []string) {
+	nodes := s.nodeSnapshot()
 	s.eachSession(func(rec *dirstate.Session) {
 		if nodes.awaitsSecondCopy(rec) {
 			sessionNames = append(sessionNames, rec.GetSession())
@@ -106,9 +111,10 @@ func (s *Service) SingleCopies() (sessionNames []string) {
 	return sessionNames
 }
 
-// StillSingleCopies filters, in place, an earlier result of SingleCopies.
-func (s *Service) StillSingleCopies(sessionNames []string) []string {
-	nodes := s.roster()
+// FilterSingleCopySessions filters an earlier result of SingleCopySessions in place, keeping the
+// sessions that still wait for a second copy.
+func (s *Service) FilterSingleCopySessions(sessionNames []string) []string {
+	nodes := s.nodeSnapshot()
 	return slices.DeleteFunc(sessionNames, func(fullName string) bool {
 		var rec *dirstate.Session
 		s.directory().Read(func(dir *dirstate.State) { rec, _ = dir.Session(fullName) })
@@ -119,5 +125,5 @@ func (s *Service) StillSingleCopies(sessionNames []string) []string {
 // StoreComplete reports whether this node is known to have all the hashes that the directory expects
 // of it, or has no other node to get them from. Call it only after Start.
 func (s *Service) StoreComplete() bool {
-	return s.repairer.compared.Load() && (s.repairer.missing.Load() == 0 || len(s.roster().nodes) == 1)
+	return s.repairer.compared.Load() && (s.repairer.missing.Load() == 0 || len(s.nodeSnapshot().nodes) == 1)
 }

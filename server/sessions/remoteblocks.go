@@ -17,7 +17,7 @@ import (
 const (
 	maxRunningPulls     = 4
 	maxQueuedPullBlocks = 1 << 20
-	minPullWeight       = 256 // in blocks, so that the number of small pulls is bounded too
+	minPullWeight       = 256 // blocks charged for a smaller pull, so that the number of pulls is bounded too
 	pullTimeout         = time.Minute
 )
 
@@ -60,6 +60,7 @@ func (p *blockPuller) pull(rec *dirstate.Session, source placement.NodeID, first
 	}
 }
 
+// tryPull waits for a permit and copies the blocks. It fails at once if the queue is full.
 func (p *blockPuller) tryPull(
 	id paging.NamespaceID,
 	source placement.NodeID,

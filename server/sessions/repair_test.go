@@ -24,7 +24,7 @@ func TestDamagedStoreIsReplaced(t *testing.T) {
 
 	const sessions, blocks = 20, 200
 	name := func(i int) string { return fmt.Sprintf("t/s%02d", i) }
-	check := func(err error) {
+	must := func(err error) {
 		t.Helper()
 		if err != nil {
 			t.Fatal(err)
@@ -35,18 +35,19 @@ func TestDamagedStoreIsReplaced(t *testing.T) {
 	original := filepath.Join(t.TempDir(), "sessions")
 	for half := range 2 {
 		s, err := OpenStore(original, nil, nil)
-		check(err)
+		must(err)
 		for i := half; i < sessions; i += 2 {
-			check(s.Put(name(i), 1, 0, testHashes(byte(i), 0, blocks)))
+			must(s.Put(name(i), 1, 0, testHashes(byte(i), 0, blocks)))
 		}
-		check(s.Close())
+		must(s.Close())
 	}
 
+	// Damage each file in several ways, each time in a fresh copy of the store.
 	files, err := os.ReadDir(original)
-	check(err)
+	must(err)
 	for _, file := range files {
 		intact, err := os.ReadFile(filepath.Join(original, file.Name()))
-		check(err)
+		must(err)
 		versions := map[string][]byte{"deleted": nil}
 		if len(intact) > 0 {
 			versions["truncated"] = intact[:len(intact)/2]
@@ -66,10 +67,10 @@ func TestDamagedStoreIsReplaced(t *testing.T) {
 
 		for fault, contents := range versions {
 			dir := filepath.Join(t.TempDir(), "sessions")
-			check(os.CopyFS(dir, os.DirFS(original)))
-			check(os.Remove(filepath.Join(dir, file.Name())))
+			must(os.CopyFS(dir, os.DirFS(original)))
+			must(os.Remove(filepath.Join(dir, file.Name())))
 			if contents != nil {
-				check(os.WriteFile(filepath.Join(dir, file.Name()), contents, 0o600))
+				must(os.WriteFile(filepath.Join(dir, file.Name()), contents, 0o600))
 			}
 
 			s, err := OpenStore(dir, nil, nil)
@@ -86,21 +87,22 @@ func TestDamagedStoreIsReplaced(t *testing.T) {
 				kept += len(got) / blocks
 			}
 
-			// One bad block must not cost the sessions in other blocks, which may have no backup.
-			oneBlock := strings.HasSuffix(file.Name(), ".sst") &&
+			// One bad sstable block must not lose the sessions in other blocks, which may have
+			// no backup.
+			oneBadTableBlock := strings.HasSuffix(file.Name(), ".sst") &&
 				strings.HasSuffix(fault, fmt.Sprint(" ", len(intact)/2))
 			quarantined, _ := filepath.Glob(filepath.Join(dir, "../quarantine/*", file.Name()))
-			if oneBlock && (kept < sessions*2/3 || len(quarantined) != 1) {
+			if oneBadTableBlock && (kept < sessions*2/3 || len(quarantined) != 1) {
 				t.Errorf("%s %s: kept %d sessions, quarantined %v", file.Name(), fault, kept, quarantined)
 			}
-			check(s.Put("t/new", 1, 0, testHashes(1, 0, 1)))
-			check(s.Close())
+			must(s.Put("t/new", 1, 0, testHashes(1, 0, 1)))
+			must(s.Close())
 		}
 	}
 }
 
-// stored reports whether a node's own store has a session's whole chain.
-func (m *testNode) stored(session string, want []paging.BlockHash) bool {
+// hasStoredChain reports whether a node's own store has a session's whole chain.
+func (m *testNode) hasStoredChain(session string, want []paging.BlockHash) bool {
 	hashes, err := m.store.Hashes("t/"+session, m.svc.records.get("t/"+session).GetEpoch())
 	return err == nil && slices.Equal(hashes, want)
 }
@@ -119,16 +121,16 @@ func TestLostStoresAreRestoredInTurn(t *testing.T) {
 			m.wipeStore()
 			m.Start()
 			tc.Eventually(20*time.Second, "the restored hashes",
-				func() bool { return m.stored("s", chain(chainA, 0, 100)) && len(m.svc.Problems()) == 0 })
+				func() bool { return m.hasStoredChain("s", chain(chainA, 0, 100)) && len(m.svc.Problems()) == 0 })
 		}
 
-		// An append fills a store that was emptied under a cached session.
+		// If the store is emptied while the session is cached in memory, an append refills it.
 		owner.writeAndAppend("s", chainA, 100, 1)
 		if err := owner.store.Drop("t/s", 1<<62); err != nil {
 			t.Fatal(err)
 		}
 		owner.writeAndAppend("s", chainA, 101, 1)
-		if !owner.stored("s", chain(chainA, 0, 102)) {
+		if !owner.hasStoredChain("s", chain(chainA, 0, 102)) {
 			t.Error("the append did not restore the earlier hashes")
 		}
 	})
@@ -148,12 +150,12 @@ func TestMissingHashesAreReported(t *testing.T) {
 
 		time.Sleep(time.Minute)
 		if problems := owner.svc.Problems(); len(problems) != 1 || !strings.Contains(problems[0], "of 1 session") {
-			t.Errorf("problems: %q", problems)
+			t.Errorf("got problems %q, want one that reports the missing hashes of 1 session", problems)
 		}
 
 		backup.Start()
 		tc.Eventually(2*time.Minute, "the restored hashes",
-			func() bool { return owner.stored("s", chain(chainA, 0, 100)) && len(owner.svc.Problems()) == 0 })
+			func() bool { return owner.hasStoredChain("s", chain(chainA, 0, 100)) && len(owner.svc.Problems()) == 0 })
 	})
 }
 
@@ -171,7 +173,7 @@ func TestListFailsBeforeTheLogIsReplayed(t *testing.T) {
 		survivor.Start()
 		resp, err := survivor.svc.List(t.Context(), &kvtierv1.ListSessionsRequest{})
 		if !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("listed %v, %v", resp, err)
+			t.Errorf("List = %v, %v; want ErrUnavailable", resp, err)
 		}
 	})
 }

@@ -30,7 +30,7 @@ func TestAppendDuringLogReplayIsRetryable(t *testing.T) {
 		appended := func() bool {
 			_, err := a.append("s", 10, chain(chainA, 10, 1))
 			if errors.Is(err, paging.ErrNotFound) || (err != nil && !errors.Is(err, paging.ErrUnavailable)) {
-				t.Fatalf("after the start: %v", err)
+				t.Fatalf("append after the restart: got %v, want success or ErrUnavailable", err)
 			}
 			return err == nil
 		}
@@ -57,8 +57,8 @@ func TestRepeatedAppendToAClosedSession(t *testing.T) {
 		tc.Net.SetCut(0, 2, true)
 		tc.Net.SetCut(2, 0, true)
 		tc.Nodes[1].closeSession("s")
-		if a, err := owner.append("s", 0, chain(chainA, 0, 10)); err == nil {
-			t.Errorf("append succeeded with %d blocks", a.GetBlocks())
+		if resp, err := owner.append("s", 0, chain(chainA, 0, 10)); err == nil {
+			t.Errorf("append succeeded with %d blocks", resp.GetBlocks())
 		}
 	})
 }
@@ -75,7 +75,7 @@ func TestOpenOnLaggingTarget(t *testing.T) {
 		tc.configure = func(c *Config) {
 			c.Logger = slog.New(&stateHook{hook: func(_, s string) {
 				if s == "freezing" {
-					cut(tc, true) // between the leader and the new node
+					cut(tc, true) // between the leader and the target
 				}
 			}})
 		}
@@ -113,35 +113,38 @@ func TestTakeOverFromLaggingBackup(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 5, nil, func(t *testing.T, tc *testCluster) {
 		leader := tc.Nodes[0]
-		taker := tc.Nodes[1]
-		a := tc.Nodes[3]
+		successor := tc.Nodes[1]
+		owner := tc.Nodes[3]
 		backupNode := tc.Nodes[4]
 		if tc.Leader() != leader {
 			t.Fatal("test setup: another node leads")
 		}
 
+		// Find a session name whose backup is backupNode.
 		session := ""
 		for i := 0; session == ""; i++ {
 			name := fmt.Sprint("s", i)
-			a.mustOpen(name, nil)
-			if a.svc.hashes.chooseBackup("t/"+name, placement.NodeID{}) == backupNode.ID {
+			owner.mustOpen(name, nil)
+			if owner.svc.hashes.chooseBackup("t/"+name, placement.NodeID{}) == backupNode.ID {
 				session = name
 			}
 		}
 
-		a.writeAndAppend(session, chainA, 0, 10)
+		owner.writeAndAppend(session, chainA, 0, 10)
 		tc.Eventually(time.Second, "the backup shows the first append",
 			func() bool { return backupNode.svc.records.get("t/"+session).GetSequence() == 1 })
+
+		// Cut off from the leader, the backup receives the next hashes but not their record.
 		tc.Net.SetCut(leader.Index, backupNode.Index, true)
 		tc.Net.SetCut(backupNode.Index, leader.Index, true)
-		a.writeAndAppend(session, chainA, 10, 10)
-		a.Crash()
-		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !taker.svc.isServing(a.ID) })
+		owner.writeAndAppend(session, chainA, 10, 10)
+		owner.Crash()
+		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !successor.svc.isServing(owner.ID) })
 		if backupNode.svc.records.get("t/"+session).GetSequence() != 1 {
 			t.Fatal("test setup: the backup is not behind")
 		}
 
-		got, err := taker.open(session, nil)
+		got, err := successor.open(session, nil)
 		if got.GetLostBlocks() != 0 || (err != nil && !errors.Is(err, paging.ErrUnavailable)) {
 			t.Errorf("open = %v, %v; want no lost blocks and no error other than ErrUnavailable", got, err)
 		}
@@ -188,7 +191,7 @@ func TestOpenRightAfterCloseElsewhere(t *testing.T) {
 			t.Fatal("test setup: the owner's replica shows the close already")
 		}
 		if blocks := owner.mustOpen("s", nil).GetSession().GetBlocks(); blocks != 0 {
-			t.Errorf("the session has %d blocks", blocks)
+			t.Errorf("the reopened session has %d blocks, want 0", blocks)
 		}
 	})
 }

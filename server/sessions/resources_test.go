@@ -15,20 +15,24 @@ import (
 func TestMigrationToASmallTarget(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[2]
-		b.Crash()
+		source, target := tc.Nodes[0], tc.Nodes[2]
+		target.Crash()
 		tc.RAMMiB = 1 // 256 pages
-		b.Start()
+		target.Start()
 		tc.Eventually(20*time.Second, "the small node is back",
-			func() bool { return a.svc.isServing(b.ID) && a.Cluster.Reachable(b.ID) && b.Cluster.Reachable(a.ID) })
+			func() bool {
+				return source.svc.isServing(target.ID) && source.Cluster.Reachable(target.ID) &&
+					target.Cluster.Reachable(source.ID)
+			})
 		const n = 900
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, n)
-		used := chain(chainB, 0, 200)
-		b.put(used, 0)
-		release := b.pin(used)
+		source.mustOpen("s", nil)
+		source.writeAndAppend("s", chainA, 0, n)
+		pinnedBlocks := chain(chainB, 0, 200)
+		target.put(pinnedBlocks, 0)
+		release := target.pin(pinnedBlocks)
 		defer release()
 
+		// Simulate the target's own engine, which writes a block every 20 ms during the migration.
 		stop := make(chan struct{})
 		ended := make(chan struct{})
 		written := 0
@@ -39,14 +43,14 @@ func TestMigrationToASmallTarget(t *testing.T) {
 				case <-stop:
 					return
 				case <-time.After(20 * time.Millisecond):
-					b.put(chain(chainC, written, 1), written)
+					target.put(chain(chainC, written, 1), written)
 					written++
 				}
 			}
 		}()
 
 		start := time.Now()
-		a.mustMigrate("s", b)
+		source.mustMigrate("s", target)
 		took := time.Since(start)
 		close(stop)
 		<-ended
@@ -54,23 +58,28 @@ func TestMigrationToASmallTarget(t *testing.T) {
 			t.Error("the engine of the target found no room while the session moved")
 		}
 
-		tc.awaitOwner("s", b)
+		tc.awaitOwner("s", target)
 		have := 0
-		b.svc.eachLocalBlock(tc.NamespaceID, chain(chainA, 0, n), func(_ int, parts paging.PartSet, _ paging.Tier) {
-			if !parts.IsEmpty() {
-				have++
-			}
-		})
+		target.svc.eachLocalBlock(
+			tc.NamespaceID,
+			chain(chainA, 0, n),
+			func(_ int, parts paging.PartSet, _ paging.Tier) {
+				if !parts.IsEmpty() {
+					have++
+				}
+			},
+		)
 
 		if have != n {
 			t.Errorf("%d of %d blocks are at the target", have, n)
 		}
-		if m := b.Tiers.Metrics(); m.Holds != 1 {
-			t.Errorf("%d holds, want the one of this test", m.Holds)
+		if m := target.Tiers.Metrics(); m.Holds != 1 {
+			t.Errorf("%d sets of pages are pinned, want only the one that this test pinned", m.Holds)
 		}
 	})
 }
 
+// A node without peers accepts appends and records no backup.
 func TestSingleNodeHasNoBackup(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 1, nil, func(t *testing.T, tc *testCluster) {
@@ -85,29 +94,29 @@ func TestSingleNodeHasNoBackup(t *testing.T) {
 
 // Repeating a session's migration refreshes its place in the bounded result history.
 func TestMigrationHistoryIsBounded(t *testing.T) {
-	m := New(Config{})
-	defer m.Close()
+	svc := New(Config{})
+	defer svc.Close()
 
-	end := func(fullName string) {
-		v := newMigration(m.migrator, fullName, placement.NodeID{}, migrationOptions{})
-		if err := m.migrator.register(v); err != nil {
+	finishMigration := func(fullName string) {
+		mg := newMigration(svc.migrator, fullName, placement.NodeID{}, migrationOptions{})
+		if err := svc.migrator.register(mg); err != nil {
 			t.Fatal(err)
 		}
-		m.migrator.finish(v, &kvtierv1.MigrationProgress{Ended: true})
-		m.migrator.wg.Done()
+		svc.migrator.finish(mg, &kvtierv1.MigrationProgress{Ended: true})
+		svc.migrator.wg.Done()
 	}
 
-	end("t/again")
-	for i := range maxEnded - 1 {
-		end(fmt.Sprint("t/", i))
+	finishMigration("t/again")
+	for i := range maxEndedMigrations - 1 {
+		finishMigration(fmt.Sprint("t/", i))
 	}
 
-	end("t/again")
-	if _, err := m.migrator.localProgress("t/again"); err != nil {
+	finishMigration("t/again")
+	if _, err := svc.migrator.localProgress("t/again"); err != nil {
 		t.Errorf("progress of the most recent migration: %v", err)
 	}
-	if n := len(m.migrator.ended); n != maxEnded || len(m.migrator.order) != n {
-		t.Errorf("%d results and %d order entries, want %d", n, len(m.migrator.order), maxEnded)
+	if n := len(svc.migrator.ended); n != maxEndedMigrations || len(svc.migrator.endedOrder) != n {
+		t.Errorf("%d results and %d order entries, want %d", n, len(svc.migrator.endedOrder), maxEndedMigrations)
 	}
 }
 

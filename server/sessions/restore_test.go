@@ -30,6 +30,7 @@ func TestHashesOutliveTheDirectory(t *testing.T) {
 			m.Crash()
 		}
 
+		// Restart one node with an empty Raft log, and give its sweep time to run.
 		a.Raft = clustertest.NewRaftStorage()
 		a.Start()
 		time.Sleep(2 * time.Minute)
@@ -71,7 +72,7 @@ func TestAppendAfterARestore(t *testing.T) {
 			start := time.Now()
 			owner.writeAndAppend(session, chainA, 13, 1)
 			if took := time.Since(start); took > time.Second {
-				t.Errorf("appended after %v", took)
+				t.Errorf("the append took %v, want at most 1 s", took)
 			}
 			if hashes, err := owner.hashes(session); err != nil || !slices.Equal(hashes, chain(chainA, 0, 14)) {
 				t.Errorf("got %d hashes, %v; want 14", len(hashes), err)

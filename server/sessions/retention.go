@@ -16,14 +16,20 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// A session's retention is the eviction priority and TTL of its blocks. The directory stores it in
+// the session's record, and the owner applies it to the blocks in its tiers.
+
+// retainChunk limits the blocks updated per hold of the tier lock.
 const retainChunk = 4096
 
 // residualRetentionTTL is how long blocks keep their priority after their session is closed or
 // migrates away. Other sessions may share them, so hits extend it.
 const residualRetentionTTL = time.Hour
 
+// maxPriority is the highest retention priority.
 const maxPriority = 100
 
+// maxTouches limits the concurrent background updates of last-use times; see Service.touch.
 const maxTouches = 16
 
 // residualRetention returns the retention for blocks that a session leaves behind, or nil if r
@@ -39,11 +45,14 @@ func residualRetention(r *kvtierv1.RetainSession) *kvtierv1.RetainSession {
 	}
 }
 
-func retentionOf(r *kvtierv1.RetainSession) paging.Retention {
+// toTierRetention converts a record's retention to the form that the tiers use.
+func toTierRetention(r *kvtierv1.RetainSession) paging.Retention {
 	return paging.Retention{Priority: uint8(r.GetPriority()), TTL: millis(r.GetTtlMs()), RefreshOnHit: r.GetRefresh()}
 }
 
-func toRetain(r *kvtierv1.Retention) (*kvtierv1.RetainSession, error) {
+// encodeRetention validates a retention from the API and converts it to the form that a record
+// stores.
+func encodeRetention(r *kvtierv1.Retention) (*kvtierv1.RetainSession, error) {
 	ttl := r.GetTtl().AsDuration()
 	if r.GetPriority() > maxPriority || ttl < 0 || (ttl > 0 && ttl < time.Millisecond) {
 		return nil, fmt.Errorf(
@@ -58,7 +67,8 @@ func toRetain(r *kvtierv1.Retention) (*kvtierv1.RetainSession, error) {
 	}, nil
 }
 
-func fromRetain(r *kvtierv1.RetainSession) *kvtierv1.Retention {
+// decodeRetention is the inverse of encodeRetention.
+func decodeRetention(r *kvtierv1.RetainSession) *kvtierv1.Retention {
 	out := &kvtierv1.Retention{Priority: r.GetPriority(), RefreshOnHit: r.GetRefresh()}
 	if r.GetTtlMs() > 0 {
 		out.Ttl = durationpb.New(millis(r.GetTtlMs()))
@@ -77,7 +87,7 @@ func (e *env) retainBlocks(rec *dirstate.Session, hashes []paging.BlockHash) {
 func (e *env) applyRetention(rec *dirstate.Session, r *kvtierv1.RetainSession, hashes []paging.BlockHash) {
 	for chunk := range slices.Chunk(hashes, retainChunk) {
 		// This fails only for an unknown namespace, which has no local blocks.
-		_, _ = e.tier.Retain(namespaceOf(rec), chunk, retentionOf(r))
+		_, _ = e.tier.Retain(namespaceOf(rec), chunk, toTierRetention(r))
 	}
 }
 
@@ -111,7 +121,7 @@ func (s *Service) Retain(
 		return nil, err
 	}
 
-	retention, err := toRetain(req.GetRetention())
+	retention, err := encodeRetention(req.GetRetention())
 	if err != nil {
 		return nil, err
 	}
@@ -138,7 +148,7 @@ func (s *Service) Retain(
 
 // setRetention commits a new retention for an owned session.
 func (s *Service) setRetention(ctx context.Context, rec *dirstate.Session, r *kvtierv1.Retention) error {
-	retention, err := toRetain(r)
+	retention, err := encodeRetention(r)
 	if err != nil {
 		return err
 	}
@@ -151,7 +161,7 @@ func (s *Service) setRetention(ctx context.Context, rec *dirstate.Session, r *kv
 // expireRetention gives the blocks of a closing session a TTL. It is best effort: on a failed or
 // busy owner, they keep their priority.
 func (s *Service) expireRetention(ctx context.Context, req *kvtierv1.CloseSessionRequest, rec *dirstate.Session) {
-	if f := residualRetention(rec.GetRetention()); f != nil {
+	if residual := residualRetention(rec.GetRetention()); residual != nil {
 		ctx, cancel := context.WithTimeout(ctx, replicaLagTimeout)
 		defer cancel()
 		_, _ = s.Retain(
@@ -159,7 +169,7 @@ func (s *Service) expireRetention(ctx context.Context, req *kvtierv1.CloseSessio
 			&kvtierv1.RetainSessionRequest{
 				Tenant:    req.GetTenant(),
 				Session:   req.GetSession(),
-				Retention: fromRetain(f),
+				Retention: decodeRetention(residual),
 			},
 		)
 	}
@@ -191,7 +201,7 @@ func (s *Service) touch(rec *dirstate.Session) {
 		defer func() { <-s.touches }()
 		ctx, cancel := context.WithTimeout(s.ctx, callTimeout)
 		defer cancel()
-		_ = s.hashes.refresh(ctx, fullName, true) // the next hit tries again
+		_ = s.hashes.refresh(ctx, fullName, true /* used */) // the next hit tries again
 	})
 }
 

@@ -14,14 +14,18 @@ func TestPrioritiesEndWithTheirSession(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
+
+		// hasPriority returns a condition: all 10 blocks on m have the priority, with or without a
+		// TTL.
 		hasPriority := func(m *testNode, priority int, hasTTL bool) func() bool {
 			return func() bool {
 				all, err := m.Tiers.Blocks(tier.BlockQuery{Limit: 100})
 				if err != nil || len(all) != 10 {
-					t.Fatalf("%d blocks: %v", len(all), err)
+					t.Fatalf("Blocks returned %d blocks, %v; want 10", len(all), err)
 				}
-				for _, x := range all {
-					if x.Priority != priority || (x.Retained > 0) != hasTTL || x.Retained > residualRetentionTTL {
+				for _, block := range all {
+					if block.Priority != priority || (block.Retained > 0) != hasTTL ||
+						block.Retained > residualRetentionTTL {
 						return false
 					}
 				}
@@ -38,6 +42,7 @@ func TestPrioritiesEndWithTheirSession(t *testing.T) {
 		tc.Nodes[2].closeSession("s")
 		tc.Eventually(time.Second, "a TTL after the close", hasPriority(b, 70, true))
 
+		// A new session on the same blocks sets a permanent priority again, and Retain clears it.
 		b.mustOpen("other", func(r *kvtierv1.OpenSessionRequest) { r.Retention = &kvtierv1.Retention{Priority: 60} })
 		b.writeAndAppend("other", chainA, 0, 10)
 		tc.Eventually(time.Second, "a priority again", hasPriority(b, 60, false))

@@ -107,7 +107,7 @@ func (s *Service) Start(c *cluster.Node, h *tier.Hierarchy) {
 	s.cluster = c
 	s.tier = h
 	close(s.started)
-	s.loops.Go(s.reconciler.followLoop)
+	s.loops.Go(s.reconciler.reconcileLoop)
 	s.loops.Go(s.reconciler.maintenanceLoop)
 	s.loops.Go(s.repairer.repairLoop)
 }
@@ -148,10 +148,11 @@ var errRebuilding = fmt.Errorf("the local directory replica is damaged and not y
 // awaitRebuild waits briefly for a damaged replica to be rebuilt, which usually takes seconds.
 func (s *Service) awaitRebuild(ctx context.Context) {
 	if errors.Is(s.ready(), errRebuilding) {
-		_ = s.awaitCaughtUp(ctx) // ready reports a failure
+		_ = s.awaitCaughtUp(ctx) // the caller's next check of ready reports any failure
 	}
 }
 
+// running returns an error unless the service has started and is not closed.
 func (s *Service) running() error {
 	select {
 	case <-s.started:
@@ -197,8 +198,9 @@ func decodeHashes(b []byte) ([]paging.BlockHash, error) {
 	return paging.UnpackHashes(b)
 }
 
-// endOf decodes the end of a chain from a record.
-func endOf(c *kvtierv1.SessionChain) (e paging.SessionEnd) {
+// decodeChainEnd converts the summary of a chain in a record (its length and running hashes) to a
+// paging.SessionEnd.
+func decodeChainEnd(c *kvtierv1.SessionChain) (e paging.SessionEnd) {
 	e.Blocks = c.GetBlocks()
 	e.Tokens = c.GetTokens()
 	copy(e.Tip[:], c.GetTip())
@@ -207,8 +209,8 @@ func endOf(c *kvtierv1.SessionChain) (e paging.SessionEnd) {
 	return e
 }
 
-// chainOf is the inverse of endOf.
-func chainOf(e paging.SessionEnd) *kvtierv1.SessionChain {
+// encodeChainEnd is the inverse of decodeChainEnd.
+func encodeChainEnd(e paging.SessionEnd) *kvtierv1.SessionChain {
 	c := &kvtierv1.SessionChain{Blocks: e.Blocks, Tokens: e.Tokens}
 	if e.Blocks > 0 {
 		c.Tip = e.Tip[:]

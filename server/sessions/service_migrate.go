@@ -49,18 +49,20 @@ func (s *Service) Migrate(
 		return err
 	}
 
+	// Poll the source and forward its progress. If it stays silent, infer the outcome from the
+	// session's record.
 	start := time.Now()
 	lastResponse := time.Now()
-	last := time.Time{}
+	lastSent := time.Time{}
 	epoch := plan.GetSession().GetEpoch()
-	var before *kvtierv1.MigrationProgress
+	var lastProgress *kvtierv1.MigrationProgress
 	for {
 		polledAt := time.Now()
-		p, err := s.migrator.progressAt(ctx, source, fullName, true)
+		p, err := s.migrator.getProgress(ctx, source, fullName, true /* awaitEnd */)
 		if err == nil {
 			lastResponse = time.Now()
 		} else if time.Since(lastResponse) >= sourceSilentAfter {
-			p, err = s.inferOutcome(ctx, fullName, epoch, to, before, err)
+			p, err = s.inferOutcome(ctx, fullName, epoch, to, lastProgress, err)
 		}
 		if err != nil && time.Since(lastResponse) >= sourceSilentTimeout {
 			return fmt.Errorf(
@@ -70,10 +72,10 @@ func (s *Service) Migrate(
 			)
 		}
 
-		changed := time.Since(last) >= pollInterval && !proto.Equal(p, before)
-		if err == nil && (p.GetEnded() || changed || time.Since(last) >= time.Second) {
-			last = time.Now()
-			before = p
+		changed := time.Since(lastSent) >= pollInterval && !proto.Equal(p, lastProgress)
+		if err == nil && (p.GetEnded() || changed || time.Since(lastSent) >= time.Second) {
+			lastSent = time.Now()
+			lastProgress = p
 			err := send(
 				&kvtierv1.MigrateSessionResponse{Message: &kvtierv1.MigrateSessionResponse_Progress{Progress: p}},
 			)
@@ -82,7 +84,8 @@ func (s *Service) Migrate(
 			}
 		}
 
-		// If the source did not hold the poll, pace it so that the end is reported at most 3% late.
+		// If the long poll returned early, wait before the next one. Waiting 1/32 of the elapsed
+		// time reports the end at most about 3% late.
 		interval := min(max(polledAt.Sub(start)/32, minPollInterval), pollInterval)
 		select {
 		case <-time.After(interval - time.Since(polledAt)):
@@ -94,14 +97,14 @@ func (s *Service) Migrate(
 	}
 }
 
-// inferOutcome works out how a migration ended when its source does not respond. before is the last
-// known progress. It returns sourceErr if the outcome is still unknown.
+// inferOutcome works out how a migration ended when its source does not respond. lastProgress is
+// the source's last report. It returns sourceErr if the outcome is still unknown.
 func (s *Service) inferOutcome(
 	ctx context.Context,
 	fullName string,
 	epoch uint64,
 	to placement.NodeID,
-	before *kvtierv1.MigrationProgress,
+	lastProgress *kvtierv1.MigrationProgress,
 	sourceErr error,
 ) (*kvtierv1.MigrationProgress, error) {
 	rec := s.records.get(fullName)
@@ -110,8 +113,8 @@ func (s *Service) inferOutcome(
 		Ended:     true,
 		Owner:     rec.GetOwner(),
 		Epoch:     rec.GetEpoch(),
-		Round:     before.GetRound(),
-		SentBytes: before.GetSentBytes(),
+		Round:     lastProgress.GetRound(),
+		SentBytes: lastProgress.GetSentBytes(),
 	}
 
 	switch {
@@ -122,13 +125,13 @@ func (s *Service) inferOutcome(
 	case ownerOf(rec) == to:
 		// The migration committed, or the target took over and may be missing blocks.
 		tenant, session := splitName(fullName)
-		at, err := s.Get(ctx, &kvtierv1.GetSessionRequest{Tenant: tenant, Session: session, Usage: true})
-		if err != nil ||
-			(at.GetSession().GetAtOwner() == nil && at.GetSession().GetAbsentBlocks() == 0 && rec.GetChain().GetBlocks() > 0) {
+		resp, err := s.Get(ctx, &kvtierv1.GetSessionRequest{Tenant: tenant, Session: session, Usage: true})
+		hasUsage := resp.GetSession().GetAtOwner() != nil || resp.GetSession().GetAbsentBlocks() > 0
+		if err != nil || (!hasUsage && rec.GetChain().GetBlocks() > 0) {
 			return nil, sourceErr // the new owner has not reported its usage yet
 		}
 		p.State = migrate.Done.String()
-		p.LostBlocks = at.GetSession().GetAbsentBlocks()
+		p.LostBlocks = resp.GetSession().GetAbsentBlocks()
 	default:
 		node, _ := s.nodeRecord(ownerOf(rec))
 		p.Reason = "the owner is down; node " + node.Name + " took the session over"
@@ -146,19 +149,19 @@ func (s *Service) CancelMigration(
 		return nil, err
 	}
 
-	a := &kvtierv1.CancelMigrationResponse{}
+	resp := &kvtierv1.CancelMigrationResponse{}
 	rec := s.records.lookup(ctx, fullName)
 	if rec == nil {
 		return nil, s.unknownSessionError(fullName)
 	}
 
-	progress, err := s.migrator.progressAt(ctx, ownerOf(rec), fullName, false)
+	progress, err := s.migrator.getProgress(ctx, ownerOf(rec), fullName, false /* awaitEnd */)
 	if err != nil && !errors.Is(err, paging.ErrNotFound) {
 		return nil, err
 	}
 	err = s.AbortMigration(ctx, fullName)
 	if err != nil || progress == nil || progress.GetEnded() || req.GetRequester() == "" {
-		return a, err
+		return resp, err
 	}
 
 	err = s.cluster.Directory().Audit(ctx, req.GetRequester(), "session migration cancelled", fullName, "")
@@ -166,7 +169,7 @@ func (s *Service) CancelMigration(
 		return nil, fmt.Errorf("migration of session %q was cancelled, but writing the audit log failed: %w",
 			req.GetSession(), err)
 	}
-	return a, nil
+	return resp, nil
 }
 
 // StartMigration starts migrating a session, named "tenant/name", from its owner to a node. The
@@ -198,25 +201,25 @@ func (s *Service) StartMigration(
 // node, or paging.ErrNotFound if that node knows of none.
 func (s *Service) MigrationProgress(
 	ctx context.Context,
-	at placement.NodeID,
+	source placement.NodeID,
 	fullName string,
 ) (*kvtierv1.MigrationProgress, error) {
 	if err := s.ready(); err != nil {
 		return nil, err
 	}
-	return s.migrator.progressAt(ctx, at, fullName, false)
+	return s.migrator.getProgress(ctx, source, fullName, false /* awaitEnd */)
 }
 
 // AwaitMigration is like MigrationProgress, but first waits up to 100 ms for the migration to end.
 func (s *Service) AwaitMigration(
 	ctx context.Context,
-	at placement.NodeID,
+	source placement.NodeID,
 	fullName string,
 ) (*kvtierv1.MigrationProgress, error) {
 	if err := s.ready(); err != nil {
 		return nil, err
 	}
-	return s.migrator.progressAt(ctx, at, fullName, true)
+	return s.migrator.getProgress(ctx, source, fullName, true /* awaitEnd */)
 }
 
 // AbortMigration cancels a session's migration, if there is one.
@@ -235,11 +238,7 @@ func (s *Service) AbortMigration(ctx context.Context, fullName string) error {
 	}
 
 	tenant, name := splitName(fullName)
-	_, err := s.cluster.Peer(
-		ownerOf(rec),
-	).CancelMigration(
-		ctx,
-		&kvtierv1.CancelMigrationRequest{Tenant: tenant, Session: name},
-	)
+	_, err := s.cluster.Peer(ownerOf(rec)).CancelMigration(ctx,
+		&kvtierv1.CancelMigrationRequest{Tenant: tenant, Session: name})
 	return s.forwardError(ownerOf(rec), fullName, err)
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/kvtier/kvtier/server/migrate"
 )
 
-// A session's life on one owner: appends, reads through another node, a restart and a close.
+// One session on one owner goes through appends, reads from another node, a restart and a close.
 func TestSessionGrows(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(tc *testCluster) { tc.RAMMiB = 8 }, func(t *testing.T, tc *testCluster) {
@@ -49,7 +49,7 @@ func TestSessionGrows(t *testing.T) {
 			t.Errorf("append at a non-owner: got %v, want ErrMoved", err)
 		}
 		if _, err := b.open("s", nil); !errors.Is(err, paging.ErrMoved) {
-			t.Errorf("opened at another node: %v", err)
+			t.Errorf("open at a non-owner: got %v, want ErrMoved", err)
 		}
 
 		// It can read the session, though. The last 50 blocks were appended without their pages.
@@ -91,7 +91,7 @@ func TestSessionGrows(t *testing.T) {
 			t.Fatal(err)
 		}
 		if _, err := a.append("s", 1151, chain(chainA, 1151, 1)); !errors.Is(err, paging.ErrNotFound) {
-			t.Errorf("after it was closed: %v", err)
+			t.Errorf("append after the close: got %v, want ErrNotFound", err)
 		}
 	})
 }
@@ -123,14 +123,14 @@ func TestSessionMigrates(t *testing.T) {
 		}
 
 		if _, err := a.append("s", 300, chain(chainA, 300, 1)); !errors.Is(err, paging.ErrMoved) {
-			t.Errorf("a late append at the source: %v", err)
+			t.Errorf("append at the former owner: got %v, want ErrMoved", err)
 		}
 
 		b.writeAndAppend("s", chainA, 300, 5)
 
 		// Migrating back copies only the new blocks.
 		if p := b.mustMigrate("s", a); p.GetSentBytes() != 5*pageBytes {
-			t.Errorf("migration back: %v", p)
+			t.Errorf("migration back: got %v, want 5 pages sent", p)
 		}
 
 		a.writeAndAppend("s", chainA, 305, 1)
@@ -183,12 +183,12 @@ func TestAppendsDuringMigration(t *testing.T) {
 
 		t.Logf("pause %v, longest time without an append %v", p.GetPause().AsDuration(), longest)
 		if longest > 50*time.Millisecond {
-			t.Errorf("%v without an append", longest)
+			t.Errorf("the longest gap between appends was %v, want at most 50 ms", longest)
 		}
 
 		tc.awaitOwner("s", b)
 		if got := b.ReadLocal(chain(chainA, 0, n)); got != n {
-			t.Errorf("%d of %d blocks", got, n)
+			t.Errorf("%d of %d blocks are at the target", got, n)
 		}
 	})
 }
@@ -206,7 +206,7 @@ func TestTakeOver(t *testing.T) {
 			func() bool { backup = tc.Nodes[0].get("s").GetBackupName(); return backup != "" })
 		a.Crash()
 		if _, err := b.open("s", nil); !errors.Is(err, paging.ErrMoved) {
-			t.Errorf("while its owner is not known to be down: %v", err)
+			t.Errorf("open before the owner is marked down: got %v, want ErrMoved", err)
 		}
 
 		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !b.svc.isServing(a.ID) })
@@ -225,7 +225,7 @@ func TestTakeOver(t *testing.T) {
 		})
 
 		if _, err := a.append("s", 1500, chain(9, 1500, 1)); !errors.Is(err, paging.ErrMoved) {
-			t.Errorf("the former owner: %v", err)
+			t.Errorf("append at the former owner: got %v, want ErrMoved", err)
 		}
 
 		// The former owner still has the blocks.
@@ -403,17 +403,9 @@ func TestMigrationIsCancelled(t *testing.T) {
 		if err := a.svc.StartMigration(t.Context(), "t/s", b.ID, 100*pageBytes, time.Minute); err != nil {
 			t.Fatal(err)
 		}
-		if err := b.svc.StartMigration(
-			t.Context(),
-			"t/s",
-			b.ID,
-			noRateLimit,
-			time.Minute,
-		); !errors.Is(
-			err,
-			paging.ErrInvalid,
-		) {
-			t.Errorf("concurrent second migration: %v", err)
+		err := b.svc.StartMigration(t.Context(), "t/s", b.ID, noRateLimit, time.Minute)
+		if !errors.Is(err, paging.ErrInvalid) {
+			t.Errorf("concurrent second migration: got %v, want ErrInvalid", err)
 		}
 
 		time.Sleep(time.Second)

@@ -77,16 +77,24 @@ func (s *Store) Close() error {
 	return db.Close(closeTimeout)
 }
 
+// chunkKeySuffixBytes is the size of a key after the session name: a zero byte and two integers.
+const chunkKeySuffixBytes = 1 + 8 + 8
+
+// hashBytes is the size of a packed block hash.
+const hashBytes = len(paging.BlockHash{})
+
+// chunkKey returns the key of the chunk that starts at position first. See Store for the format.
 func chunkKey(session string, epoch, first uint64) []byte {
-	k := make([]byte, 0, len(session)+17)
+	k := make([]byte, 0, len(session)+chunkKeySuffixBytes)
 	k = append(append(k, session...), 0)
 	k = binary.BigEndian.AppendUint64(k, epoch)
 	return binary.BigEndian.AppendUint64(k, first)
 }
 
+// parseKey is the inverse of chunkKey. ok is false for a malformed key.
 func parseKey(k []byte) (session string, epoch, first uint64, ok bool) {
 	at := bytes.IndexByte(k, 0)
-	if at < 0 || len(k) != at+17 {
+	if at < 0 || len(k) != at+chunkKeySuffixBytes {
 		return "", 0, 0, false
 	}
 	return string(k[:at]), binary.BigEndian.Uint64(k[at+1:]), binary.BigEndian.Uint64(k[at+9:]), true
@@ -145,6 +153,7 @@ func (s *Store) write(session string, op func(p chunkDB) error) error {
 	return err
 }
 
+// storeError wraps a database error as paging.ErrIO.
 func storeError(session string, err error) error {
 	return fmt.Errorf("hash store of session %q: %w: %w", session, paging.ErrIO, err)
 }
@@ -186,6 +195,7 @@ func (s *Store) Epochs(session string) (epochs []uint64, err error) {
 // Each calls f for every stored session and epoch.
 func (s *Store) Each(f func(session string, epoch uint64)) error { return s.each(nil, nil, f) }
 
+// each is like Each, for a range of keys. A nil bound is open.
 func (s *Store) each(lower, upper []byte, f func(session string, epoch uint64)) error {
 	// Collect first, because f may use the Store.
 	var chains []storedChain
@@ -232,6 +242,7 @@ func (s *Store) longestVerified(
 // chunkDB implements the chunk layout on one Pebble instance.
 type chunkDB struct{ *pebble.DB }
 
+// storedChain identifies one copy of a session's hashes.
 type storedChain struct {
 	session string
 	epoch   uint64
@@ -256,6 +267,8 @@ func (p chunkDB) chains(lower, upper []byte) (chains []storedChain, err error) {
 	return chains, it.Close() // includes any read error
 }
 
+// put implements Store.Put. If the write completes a segment, the small chunks of that segment are
+// merged into one.
 func (p chunkDB) put(session string, epoch, first uint64, hashes []paging.BlockHash) error {
 	from := first / paging.SegmentBlocks * paging.SegmentBlocks
 	head, err := p.read(session, epoch, from, first)
@@ -311,6 +324,7 @@ func (p chunkDB) hasChunkFrom(session string, epoch, from uint64) (bool, error) 
 	return found, it.Close()
 }
 
+// has reports whether a chunk covers position at. It returns false after a read error.
 func (p chunkDB) has(session string, epoch, at uint64) bool {
 	it, err := p.NewIter(
 		&pebble.IterOptions{LowerBound: chunkKey(session, epoch, 0), UpperBound: chunkKey(session, epoch, at+1)},
@@ -324,7 +338,7 @@ func (p chunkDB) has(session string, epoch, at uint64) bool {
 		return false
 	}
 	_, _, first, ok := parseKey(it.Key())
-	return ok && first+uint64(len(it.Value())/32) > at
+	return ok && first+uint64(len(it.Value())/hashBytes) > at
 }
 
 // read returns the hashes in [from, to). from must be a chunk boundary.
@@ -344,12 +358,12 @@ func (p chunkDB) read(session string, epoch, from, to uint64) (hashes []paging.B
 	for ok := it.First(); ok; ok = it.Next() {
 		_, _, first, valid := parseKey(it.Key())
 		v := it.Value()
-		if !valid || len(v)%32 != 0 || first < from || first-from > uint64(len(hashes)) {
+		if !valid || len(v)%hashBytes != 0 || first < from || first-from > uint64(len(hashes)) {
 			return hashes, nil // everything after a gap is unusable
 		}
 		hashes = hashes[:first-from]
-		for ; len(v) > 0; v = v[32:] {
-			hashes = append(hashes, paging.BlockHash(v[:32]))
+		for ; len(v) > 0; v = v[hashBytes:] {
+			hashes = append(hashes, paging.BlockHash(v[:hashBytes]))
 		}
 	}
 	return hashes[:min(uint64(len(hashes)), to-from)], it.Error()

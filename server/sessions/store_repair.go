@@ -56,8 +56,8 @@ func (s *Store) check() error {
 	return err
 }
 
-// replace swaps a damaged database for a new one, unless another caller already has. A nil damaged
-// repeats an attempt that failed.
+// replace swaps a damaged database for a new one, unless another caller already has. If damaged is
+// nil, it retries an earlier replacement that failed.
 func (s *Store) replace(damaged *pebbledb.DB, cause error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -76,7 +76,7 @@ func (s *Store) replace(damaged *pebbledb.DB, cause error) {
 // could still be read. The rest is restored from other nodes; see hashRepairer.
 func (s *Store) openLocked() (*pebbledb.DB, error) {
 	if s.damage == nil {
-		// Without its manifest, Pebble would take the database for a new one.
+		// Without its manifest, Pebble would treat the database as a new one.
 		cfg := s.cfg
 		names, _ := cfg.FS.List(cfg.Dir)
 		cfg.MustExist = slices.ContainsFunc(names, func(name string) bool { return strings.HasSuffix(name, ".sst") })
@@ -88,17 +88,12 @@ func (s *Store) openLocked() (*pebbledb.DB, error) {
 		s.damage = err
 	}
 
-	kept, err := datadir.Quarantine(s.cfg.Dir)
+	quarantineDir, err := datadir.Quarantine(s.cfg.Dir)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("it is damaged (%w); stop the node and move %s elsewhere: %w", s.damage, s.cfg.Dir, err)
 	}
-	s.cfg.Log.Error(
-		"session store is damaged; rebuilding it from other nodes",
-		"cause",
-		s.damage,
-		"damaged_files",
-		kept,
-	)
+	s.cfg.Log.Error("session store is damaged; rebuilding it from other nodes",
+		"cause", s.damage, "damaged_files", quarantineDir)
 	s.damage = nil
 	s.resets.Add(1)
 
@@ -106,14 +101,15 @@ func (s *Store) openLocked() (*pebbledb.DB, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := s.salvage(kept, db); err != nil {
+	if err := s.salvage(quarantineDir, db); err != nil {
 		s.cfg.Log.Warn("could not salvage the damaged session store", "err", err)
 	}
 	return db, nil
 }
 
-// salvage copies the chunks before the first unreadable block of a database, and those after the
-// last. They may be the only copy, and are verified before use like any other.
+// salvage copies what is readable from a damaged database: the chunks before its first unreadable
+// sstable block, and those after the last. They may be the only copy of those hashes. Like all
+// stored hashes, they are verified before use.
 func (s *Store) salvage(from string, to *pebbledb.DB) error {
 	damaged, err := pebbledb.Open(nil, pebbledb.Config{FS: s.cfg.FS, Dir: from, MustExist: true, ReadOnly: true})
 	if err != nil {

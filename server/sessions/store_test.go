@@ -30,10 +30,10 @@ func testHashes(salt byte, from, to int) (out []paging.BlockHash) {
 	return out
 }
 
-// mustOpenStore opens the store in the directory "names" of fs.
+// mustOpenStore opens the store in the directory "hashes" of fs.
 func mustOpenStore(t *testing.T, fs vfs.FS) *Store {
 	t.Helper()
-	s, err := OpenStore("names", fs, nil)
+	s, err := OpenStore("hashes", fs, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -55,26 +55,26 @@ func TestStoreKeepsHashes(t *testing.T) {
 	for step := range 400 {
 		// Write at or near the end of a random chain, or occasionally anywhere in it.
 		k := key{fmt.Sprintf("t/s%d", rng.IntN(3)), 1 + rng.Uint64N(2)}
-		kept := want[k]
-		first := max(0, len(kept)-rng.IntN(40))
+		stored := want[k]
+		first := max(0, len(stored)-rng.IntN(40))
 		if rng.IntN(10) == 0 {
-			first = rng.IntN(len(kept) + 1)
+			first = rng.IntN(len(stored) + 1)
 		}
 
-		add := testHashes(byte(step), first, first+1+rng.IntN([]int{3, 300, 2500}[rng.IntN(3)]))
-		if len(kept) > 8000 {
+		added := testHashes(byte(step), first, first+1+rng.IntN([]int{3, 300, 2500}[rng.IntN(3)]))
+		if len(stored) > 8000 {
 			first = 0
-			add = add[:1]
+			added = added[:1]
 		}
-		if err := s.Put(k.session, k.epoch, uint64(len(kept)+1), add); !errors.Is(err, paging.ErrNotFound) {
-			t.Fatalf("a gap: %v", err)
+		if err := s.Put(k.session, k.epoch, uint64(len(stored)+1), added); !errors.Is(err, paging.ErrNotFound) {
+			t.Fatalf("Put after a gap: got %v, want ErrNotFound", err)
 		}
 
-		if err := s.Put(k.session, k.epoch, uint64(first), add); err != nil {
+		if err := s.Put(k.session, k.epoch, uint64(first), added); err != nil {
 			t.Fatal(err)
 		}
 
-		want[k] = append(slices.Clone(kept[:first]), add...)
+		want[k] = append(slices.Clone(stored[:first]), added...)
 
 		// Occasionally truncate the chain, drop an epoch or reopen the store.
 		if rng.IntN(20) == 0 {
@@ -101,9 +101,9 @@ func TestStoreKeepsHashes(t *testing.T) {
 			s = mustOpenStore(t, fs)
 		}
 
-		for k, kept := range want {
-			if got, err := s.Hashes(k.session, k.epoch); err != nil || !slices.Equal(got, kept) {
-				t.Fatalf("step %d: %v: %d hashes, want %d, %v", step, k, len(got), len(kept), err)
+		for k, stored := range want {
+			if got, err := s.Hashes(k.session, k.epoch); err != nil || !slices.Equal(got, stored) {
+				t.Fatalf("step %d: %v: %d hashes, want %d, %v", step, k, len(got), len(stored), err)
 			}
 		}
 	}
@@ -112,11 +112,11 @@ func TestStoreKeepsHashes(t *testing.T) {
 	seen := 0
 	if err := s.Each(func(session string, epoch uint64) {
 		if _, ok := want[key{session, epoch}]; !ok {
-			t.Errorf("%s of epoch %d is kept", session, epoch)
+			t.Errorf("Each listed %s at epoch %d, which is not in the model", session, epoch)
 		}
 		seen++
 	}); err != nil || seen != len(want) {
-		t.Errorf("%d of %d, %v", seen, len(want), err)
+		t.Errorf("Each listed %d chains, want %d: %v", seen, len(want), err)
 	}
 
 	if err := s.Drop("t/s0", math.MaxUint64); err != nil {
@@ -130,8 +130,7 @@ func TestStoreKeepsHashes(t *testing.T) {
 	}
 }
 
-// TestLongestVerifiedAcrossEpochs longestVerified picks the epoch whose hashes match the longest
-// prefix of the recorded chain.
+// longestVerified picks the epoch whose hashes match the longest prefix of the recorded chain.
 func TestLongestVerifiedAcrossEpochs(t *testing.T) {
 	s := mustOpenStore(t, vfs.NewMem())
 	defer s.Close()
@@ -155,7 +154,7 @@ func TestLongestVerifiedAcrossEpochs(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, verified, err := s.longestVerified("t/s", end); err != nil || verified != 1024 {
-		t.Errorf("%d verified, %v", verified, err)
+		t.Errorf("%d hashes verified, %v; want 1024", verified, err)
 	}
 }
 
@@ -175,7 +174,7 @@ func TestDamagedHashes(t *testing.T) {
 	}
 
 	reopen()
-	files, err := fs.List("names")
+	files, err := fs.List("hashes")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -183,7 +182,7 @@ func TestDamagedHashes(t *testing.T) {
 	// Flip one bit in every table file.
 	damaged := 0
 	for _, name := range files {
-		name = "names/" + name
+		name = "hashes/" + name
 		if !strings.HasSuffix(name, ".sst") {
 			continue
 		}
@@ -325,7 +324,7 @@ func TestOpenStoreOnFullDisk(t *testing.T) {
 	crashed := mem.CrashClone(vfs.CrashCloneCfg{}) // drops the file lock
 	opened := make(chan error, 1)
 	go func() {
-		_, err := OpenStore("names", errorfs.Wrap(crashed, errorfs.InjectorFunc(func(op errorfs.Op) error {
+		_, err := OpenStore("hashes", errorfs.Wrap(crashed, errorfs.InjectorFunc(func(op errorfs.Op) error {
 			if op.Kind.ReadOrWrite() == errorfs.OpIsWrite && strings.HasSuffix(op.Path, ".sst") {
 				return syscall.ENOSPC
 			}
@@ -340,7 +339,7 @@ func TestOpenStoreOnFullDisk(t *testing.T) {
 			t.Errorf("got %v, want ErrIO with ENOSPC", err)
 		}
 	case <-time.After(20 * time.Second):
-		t.Fatal("no answer after 20 s")
+		t.Fatal("OpenStore did not return within 20 s")
 	}
 
 	s := mustOpenStore(t, cloneFS(t, crashed))
@@ -366,8 +365,8 @@ func runInSubprocess(t *testing.T) {
 func cloneFS(t *testing.T, from vfs.FS) vfs.FS {
 	t.Helper()
 	to := vfs.NewMem()
-	if ok, err := vfs.Clone(from, to, "names", "names"); err != nil || !ok {
-		t.Fatal(ok, err)
+	if ok, err := vfs.Clone(from, to, "hashes", "hashes"); err != nil || !ok {
+		t.Fatalf("Clone = %v, %v; want success", ok, err)
 	}
 	return to
 }

@@ -8,8 +8,8 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// A session on another tenant's namespace would let its owner probe, retain and migrate that
-// tenant's blocks.
+// Open rejects another tenant's namespace. A session on it would let the caller probe, retain and
+// migrate that tenant's blocks.
 func TestOpenRejectsForeignNamespace(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 1, nil, func(t *testing.T, tc *testCluster) {

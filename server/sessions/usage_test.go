@@ -37,20 +37,21 @@ func TestUsageWithUnresponsiveOwner(t *testing.T) {
 
 		got, err := caller.svc.SessionUsage(ctx, all)
 		if err != nil || len(got) != 4 {
-			t.Fatalf("%d sessions, %v", len(got), err)
+			t.Fatalf("SessionUsage returned %d sessions, %v; want 4", len(got), err)
 		}
 
 		for fullName, u := range got {
-			if u.GetKnown() == (fullName == "t/b") || len(u.GetTiers()) != 1 ||
-				u.GetTiers()[0].GetBytes() != 100*pageBytes {
-				t.Errorf("%s: %v", fullName, u)
+			wantKnown := fullName != "t/b" // its owner is unreachable
+			if u.GetKnown() != wantKnown || len(u.GetTiers()) != 1 || u.GetTiers()[0].GetBytes() != 100*pageBytes {
+				t.Errorf("usage of %s = %v, want 100 pages in one tier and Known = %v", fullName, u, wantKnown)
 			}
 		}
 		tc.Net.Heal()
 	})
 }
 
-// Shared blocks count once, or once per session if the context has ended.
+// Chains counts the blocks that forks share once. If its context has ended, it falls back to an
+// estimate that counts them once per session.
 func TestChainsOfForks(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 1, nil, func(t *testing.T, tc *testCluster) {
@@ -73,7 +74,7 @@ func TestChainsOfForks(t *testing.T) {
 		check := func(ctx context.Context, want int64) {
 			got, err := m.svc.Chains(ctx, []string{"t/a", "t/b", "t/missing"})
 			if err != nil || got.Bytes().Sum() != want*pageBytes {
-				t.Errorf("%v, %v, want %d blocks", got.Bytes(), err, want)
+				t.Errorf("Chains = %v bytes, %v; want %d blocks", got.Bytes(), err, want)
 			}
 		}
 		check(t.Context(), 110)

@@ -12,9 +12,9 @@ import (
 )
 
 const (
-	maxWatched  = 1024  // sessions per Watch
-	maxFollowed = 65536 // sessions per Follow
-	maxPending  = 4096  // queued changes; on overflow, every watched session is reported
+	maxWatched        = 1024  // sessions per Watch
+	maxDynamicWatched = 65536 // sessions per NewDynamicWatch
+	maxPending        = 4096  // queued changes; on overflow, every watched session is reported
 )
 
 // Watch reports changes to sessions. Each event carries the current state, so consecutive changes
@@ -23,11 +23,11 @@ const (
 type Watch struct {
 	records      *recordView
 	sessionNames map[string]struct{} // full names; nil watches the whole tenant
-	limit        int                 // maximum size of names
-	follows      bool                // stop watching sessions once they are gone
+	limit        int                 // maximum size of sessionNames
+	removeGone   bool                // stop watching sessions once they are gone
 	tenant       string              // empty means all tenants
-	signal       chan struct{}
-	pending      map[string]struct{} // guarded by recordView.mu
+	signal       chan struct{}       // fires when Take has events
+	pending      map[string]struct{} // sessions changed since the last Take; guarded by recordView.mu
 	all          bool                // report every session; guarded by recordView.mu
 }
 
@@ -51,9 +51,10 @@ func (s *Service) Watch(tenant string, sessions []string) (*Watch, error) {
 	return w, s.records.addWatch(w, sessions)
 }
 
-// Follow returns an empty Watch to which up to 65,536 sessions can be added. Each is watched until
-// it is gone. signal must have capacity 1 and may be shared; it fires when Take has events.
-func (s *Service) Follow(tenant string, signal chan struct{}) (*Watch, error) {
+// NewDynamicWatch returns a Watch that starts with no sessions. The caller adds up to 65,536 with
+// Add, and each is removed again when it is closed or expires. signal fires when Take has events.
+// It must have capacity 1, and may be shared with other event sources.
+func (s *Service) NewDynamicWatch(tenant string, signal chan struct{}) (*Watch, error) {
 	if err := s.ready(); err != nil {
 		return nil, err
 	}
@@ -62,8 +63,8 @@ func (s *Service) Follow(tenant string, signal chan struct{}) (*Watch, error) {
 		records:      s.records,
 		tenant:       tenant,
 		signal:       signal,
-		limit:        maxFollowed,
-		follows:      true,
+		limit:        maxDynamicWatched,
+		removeGone:   true,
 		sessionNames: map[string]struct{}{},
 		pending:      map[string]struct{}{},
 	}
@@ -118,6 +119,7 @@ func (w *Watch) Close() {
 	delete(w.records.mu.watchers, w)
 }
 
+// wake signals the Watch's reader without blocking.
 func (w *Watch) wake() {
 	select {
 	case w.signal <- struct{}{}:
@@ -140,6 +142,9 @@ func (w *Watch) Take() (events []*kvtierv1.SessionEvent) {
 	}
 
 	clear(w.pending)
+
+	// To report every session, use the watched names if there are any, and otherwise scan the
+	// replica below.
 	if all && w.sessionNames != nil {
 		sessionNames = sessionNames[:0]
 		for name := range w.sessionNames {
@@ -161,7 +166,7 @@ func (w *Watch) Take() (events []*kvtierv1.SessionEvent) {
 	for _, fullName := range sessionNames {
 		e := records.event(fullName)
 		events = append(events, e)
-		if e.GetGone() && w.follows {
+		if e.GetGone() && w.removeGone {
 			gone = append(gone, fullName)
 		}
 	}
