@@ -72,12 +72,8 @@ func (ds Devices) find(name string) (*Device, error) {
 			return d, nil
 		}
 	}
-	return nil, fmt.Errorf(
-		"device %q is not among this node's devices %v (see --device): %w",
-		name,
-		ds,
-		paging.ErrInvalid,
-	)
+	return nil, fmt.Errorf("device %q is not among this node's devices %v (see --device): %w", name, ds,
+		paging.ErrInvalid)
 }
 
 // ofRank returns the device of a rank that has not named one, or nil if there are no devices.

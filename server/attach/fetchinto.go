@@ -158,8 +158,7 @@ func (c *regionCopy) countLeadingInHBM() (int, error) {
 	}
 
 	p, err := c.hier.Lookup(
-		tier.FetchRequest{Namespace: r.Namespace, Hashes: r.Hashes, Parts: c.parts, Uncounted: true},
-	)
+		tier.FetchRequest{Namespace: r.Namespace, Hashes: r.Hashes, Parts: c.parts, Uncounted: true})
 	if err != nil || r.First != 0 {
 		return 0, err
 	}

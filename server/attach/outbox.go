@@ -15,8 +15,9 @@ import (
 const maxAnnouncedExtents = 1 << 14
 
 // outbox buffers the notifications for one engine until the handler of its Attach stream sends
-// them. It holds newly mapped extents (shared memory allocations), revocations (requests to return
-// leases that are past their deadline), changes to watched sessions, and the shutdown notice.
+// them. It holds announcements of new extents (shared memory allocations), revocations (requests
+// to return leases that are past their deadline), changes to watched sessions, and the shutdown
+// notice.
 //
 // Producers never wait for the engine: they add a notification and wake the handler, which calls
 // takeMessages. The outbox stays bounded even if the engine stops reading.

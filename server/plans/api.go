@@ -449,11 +449,8 @@ func (r *Runner) Status(ctx context.Context, id []byte) (*kvtierv1.PlanStatus, e
 
 	// Only the leader has live progress. The record is still useful without it.
 	if leader, ok := r.directory().Leader(); ok {
-		if live, err := r.getPlanProgress(
-			ctx,
-			leader,
-			&kvtierv1.GetPlanProgressRequest{Plan: p.GetPlan()},
-		); err == nil {
+		live, err := r.getPlanProgress(ctx, leader, &kvtierv1.GetPlanProgressRequest{Plan: p.GetPlan()})
+		if err == nil {
 			out.Live = live
 		}
 	}

@@ -214,8 +214,8 @@ func evaluateStep(
 	case current.owner == to && step.GetState() == stepPending:
 		return stepSkipped, "the session is already on " + ownerName, ""
 	case current.owner == to && progress.GetLostBlocks() > 0:
-		return stepDone, units.Count(int(progress.GetLostBlocks()),
-			"block") + " could not be read or had been evicted", ""
+		lost := units.Count(int(progress.GetLostBlocks()), "block")
+		return stepDone, lost + " could not be read or had been evicted", ""
 	case current.owner == to:
 		return stepDone, "", ""
 	case current.owner != from:
@@ -384,8 +384,7 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 		d.newState = failed
 		d.reason = fmt.Sprintf(
 			"%s (%s) could not be copied: %s",
-			units.Count(int(result.GetRemainingBlocks()),
-				"block"),
+			units.Count(int(result.GetRemainingBlocks()), "block"),
 			units.FormatBytes(int64(result.GetRemainingBytes())),
 			result.GetReason(),
 		)

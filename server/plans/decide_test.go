@@ -11,6 +11,11 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// allNodesUp is an observation.node function for which every node has been up for an hour.
+func allNodesUp(placement.NodeID) (kvtierv1.NodeState, string, time.Duration) {
+	return nodeUp, "n", time.Hour
+}
+
 // A migration that finished before the leader's replica shows it is not a failure.
 func TestDecideWithLaggingReplica(t *testing.T) {
 	from := placement.NodeID{1}
@@ -21,7 +26,7 @@ func TestDecideWithLaggingReplica(t *testing.T) {
 
 	current := ownership{from, 3}
 	obs := &observation{
-		node:    func(placement.NodeID) (kvtierv1.NodeState, string, time.Duration) { return nodeUp, "n", time.Hour },
+		node:    allNodesUp,
 		session: func(string) (ownership, bool) { return current, true },
 		moves:   map[int]*kvtierv1.MigrationProgress{0: {Ended: true, State: "done", Owner: to[:], Epoch: 4}},
 	}
@@ -43,7 +48,7 @@ func TestLastMigrationFails(t *testing.T) {
 	step := &kvtierv1.PlanStep{Kind: moveKind, Session: "t/s", Epoch: 3, From: from[:], To: to[:], State: stepRunning}
 	p := &dirstate.Plan{Kind: kvtierv1.PlanKind_PLAN_KIND_REBALANCE, State: running, Steps: []*kvtierv1.PlanStep{step}}
 	obs := &observation{
-		node:    func(placement.NodeID) (kvtierv1.NodeState, string, time.Duration) { return nodeUp, "n", time.Hour },
+		node:    allNodesUp,
 		session: func(string) (ownership, bool) { return ownership{from, 3}, true },
 		moves:   map[int]*kvtierv1.MigrationProgress{0: {Ended: true, Reason: "the disk is full"}},
 	}
@@ -100,7 +105,7 @@ func TestBackupsBlockDrain(t *testing.T) {
 		{sessionCount{}, time.Hour, done, ""},
 	} {
 		d := decide(p, &observation{
-			node:             func(placement.NodeID) (kvtierv1.NodeState, string, time.Duration) { return nodeUp, "n", time.Hour },
+			node:             allNodesUp,
 			sessions:         c.sessions,
 			blockedFor:       c.blockedFor,
 			evacuationStatus: &kvtierv1.EvacuateResponse{Ended: true},

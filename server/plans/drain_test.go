@@ -145,11 +145,8 @@ func TestDrain(t *testing.T) {
 
 		// The node stays drained after a restart, until an operator undrains it.
 		drained.Start()
-		tc.Eventually(
-			20*time.Second,
-			"the node is seen again",
-			func() bool { return rest[0].Cluster.Reachable(drained.ID) },
-		)
+		tc.Eventually(20*time.Second, "the node is seen again",
+			func() bool { return rest[0].Cluster.Reachable(drained.ID) })
 		if s := rest[0].StateOf(drained.ID); s != left {
 			t.Errorf("the drained node is %v after a restart", s)
 		}
@@ -405,9 +402,7 @@ func TestDropCold(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		writeTestChains(drained, rest[0])
 		p := rest[0].waitForPlanState(
-			rest[0].startDrain(drained, &kvtierv1.PlanOptions{DropCold: true, HotWindowMs: 5000}),
-			done,
-		)
+			rest[0].startDrain(drained, &kvtierv1.PlanOptions{DropCold: true, HotWindowMs: 5000}), done)
 		if !strings.Contains(p.GetReason(), "50 cold blocks were dropped") {
 			t.Errorf("got plan %v, want it to report 50 dropped cold blocks", p)
 		}
@@ -464,13 +459,8 @@ func TestRebalance(t *testing.T) {
 		}
 
 		// Sessions that migrate or close in the meantime are skipped.
-		err = overloaded.svc.StartMigration(
-			t.Context(),
-			steps[0].GetSession(),
-			uninvolvedNode(rest, steps[0]).ID,
-			0,
-			time.Minute,
-		)
+		err = overloaded.svc.StartMigration(t.Context(), steps[0].GetSession(), uninvolvedNode(rest, steps[0]).ID, 0,
+			time.Minute)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -545,11 +535,8 @@ func TestStopBeginsNoEvacuation(t *testing.T) {
 		rest := tc.Running(drained)
 		writeTestChains(drained, rest[0])
 		id := rest[0].startDrain(drained, throttled)
-		tc.Eventually(
-			5*time.Second,
-			"the node knows of its drain",
-			func() bool { return drained.runner.plan(id) != nil },
-		)
+		tc.Eventually(5*time.Second, "the node knows of its drain",
+			func() bool { return drained.runner.plan(id) != nil })
 		drained.runner.Close()
 		_, err := drained.runner.ensureEvacuation(t.Context(), &kvtierv1.EvacuateRequest{Plan: id, Attempt: 100})
 		if !errors.Is(err, paging.ErrClosed) {

@@ -635,8 +635,7 @@ func (d *driver) publishProgress(p *dirstate.Plan, obs *observation, dec *decisi
 	remaining := int64(live.GetBytes()) - int64(live.GetDoneBytes()-p.GetCopiedBytes()-uint64(d.copied))
 	if remaining > 0 && live.GetBytesPerSecond() > 0 {
 		live.TimeRemaining = durationpb.New(
-			time.Duration(float64(remaining) / float64(live.GetBytesPerSecond()) * float64(time.Second)),
-		)
+			time.Duration(float64(remaining) / float64(live.GetBytesPerSecond()) * float64(time.Second)))
 	}
 
 	d.mu.Lock()

@@ -428,10 +428,8 @@ func makeBatches(finder *replicaFinder, backlog []unreplicatedBlock, batchLimit,
 			i, ok := open[k]
 			if !ok || out[i].bytes+b.bytes > batchLimit || len(out[i].blocks) == cluster.MaxCallBlocks {
 				i = len(out)
-				out = append(
-					out,
-					batch{ns: finder.namespaces[b.id.Namespace], parts: b.parts, startsGroup: len(open) == 0},
-				)
+				out = append(out,
+					batch{ns: finder.namespaces[b.id.Namespace], parts: b.parts, startsGroup: len(open) == 0})
 				open[k] = i
 			}
 			out[i].blocks = append(out[i].blocks, b)

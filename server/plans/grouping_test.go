@@ -38,14 +38,8 @@ func TestGroupBlocks(t *testing.T) {
 		}
 
 		if s := strings.Join(got, " "); s != test.want {
-			t.Errorf(
-				"%s with limits %d and %d: got %s, want %s",
-				test.seconds,
-				test.batchLimit,
-				test.groupLimit,
-				s,
-				test.want,
-			)
+			t.Errorf("%s with limits %d and %d: got %s, want %s", test.seconds, test.batchLimit, test.groupLimit, s,
+				test.want)
 		}
 	}
 }
@@ -80,11 +74,8 @@ func TestDrainKeepsPromptsWhole(t *testing.T) {
 		}
 
 		if wholeOnFirst < prompts/3 || wholeOnFirst > prompts-prompts/3 {
-			t.Errorf(
-				"the first of two targets has %d of %d prompts, want between one and two thirds",
-				wholeOnFirst,
-				prompts,
-			)
+			t.Errorf("the first of two targets has %d of %d prompts, want between one and two thirds", wholeOnFirst,
+				prompts)
 		}
 	})
 }

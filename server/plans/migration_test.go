@@ -76,11 +76,7 @@ func TestMigrationConcurrency(t *testing.T) {
 		}
 
 		d := decide(p, &observation{
-			node: func(placement.NodeID) (
-				kvtierv1.NodeState, string, time.Duration,
-			) {
-				return nodeUp, "n", time.Hour
-			},
+			node:    allNodesUp,
 			session: func(string) (ownership, bool) { return ownership{from, 1}, true },
 		})
 
@@ -98,23 +94,15 @@ func TestDrainWhileASessionLeaves(t *testing.T) {
 		rest := tc.Running(drained)
 		drained.createSession("slow", 1, 400)
 		drained.createSession("other", 2, 40)
-		if err := drained.svc.StartMigration(
-			t.Context(),
-			"t/slow",
-			rest[1].ID,
-			40<<10,
-			10*time.Minute,
-		); err != nil { // 40 s
+		err := drained.svc.StartMigration(t.Context(), "t/slow", rest[1].ID, 40<<10, 10*time.Minute)
+		if err != nil { // 40 s
 			t.Fatal(err)
 		}
 
 		time.Sleep(time.Second)
 		id := rest[0].startDrain(drained, nil)
-		tc.Eventually(
-			10*time.Second,
-			"the other session has moved",
-			func() bool { return rest[0].owner("other") != drained },
-		)
+		tc.Eventually(10*time.Second, "the other session has moved",
+			func() bool { return rest[0].owner("other") != drained })
 		if rest[0].owner("slow") != drained {
 			t.Error("the slow migration finished too early")
 		}

@@ -31,13 +31,8 @@ func TestUpdateRunningDrain(t *testing.T) {
 			t.Errorf("a request without options changed the plan: %v", rest[0].runner.plan(id))
 		}
 
-		_, err := rest[0].runner.Drain(
-			t.Context(),
-			drained.ID,
-			nil,
-			&kvtierv1.PlanOptions{DeadlineMs: 5000},
-			"operator",
-		)
+		_, err := rest[0].runner.Drain(t.Context(), drained.ID, nil, &kvtierv1.PlanOptions{DeadlineMs: 5000},
+			"operator")
 		if !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("setting a deadline that has passed: got %v, want ErrInvalid", err)
 		}

@@ -86,28 +86,30 @@ func (meter *trafficMeter) checkLimit(t *testing.T, what string, node int, limit
 func TestTwoDrainsKeepOneLimit(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
-		a := tc.Follower()
-		b := tc.Running(a, tc.Leader())[0]
-		rest := tc.Running(a, b)
+		sourceA := tc.Follower()
+		sourceB := tc.Running(sourceA, tc.Leader())[0]
+		rest := tc.Running(sourceA, sourceB)
 		for i := range 8 {
-			a.createSession(fmt.Sprint("a", i), 100+i, 120)
-			b.createSession(fmt.Sprint("b", i), 200+i, 80)
+			sourceA.createSession(fmt.Sprint("a", i), 100+i, 120)
+			sourceB.createSession(fmt.Sprint("b", i), 200+i, 80)
 		}
 
-		a.put(3, 500)
-		b.put(4, 200)
+		sourceA.put(3, 500)
+		sourceB.put(4, 200)
 		const limit = 200 << 10
 		meter := newTrafficMeter(rest)
 		opts := &kvtierv1.PlanOptions{TotalBytesPerSecond: limit}
-		first := rest[0].startDrain(a, opts)
-		second := rest[1].startDrain(b, opts)
+		first := rest[0].startDrain(sourceA, opts)
+		second := rest[1].startDrain(sourceB, opts)
 		ended := func(id []byte) bool {
 			p := rest[0].runner.plan(id)
 			return p.GetState() == done || p.GetState() == failed
 		}
 
 		meter.sampleUntil(tc, "the sessions have moved", func() bool {
-			return rest[0].runner.countSessions(a.ID, false).owned+rest[0].runner.countSessions(b.ID, false).owned == 0
+			ownedByA := rest[0].runner.countSessions(sourceA.ID, false /* ignoreOwnerDown */).owned
+			ownedByB := rest[0].runner.countSessions(sourceB.ID, false /* ignoreOwnerDown */).owned
+			return ownedByA+ownedByB == 0
 		})
 
 		meter.checkLimit(t, "migrations of two drains", allNodes, limit)
@@ -125,19 +127,19 @@ func TestTwoDrainsToOneNode(t *testing.T) {
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		target := tc.Leader()
 		rest := tc.Running(target)
-		a, b := rest[0], rest[1]
+		sourceA, sourceB := rest[0], rest[1]
 		for i := range 4 {
-			a.createSession(fmt.Sprint("a", i), 100+i, 60)
-			b.createSession(fmt.Sprint("b", i), 200+i, 60)
+			sourceA.createSession(fmt.Sprint("a", i), 100+i, 60)
+			sourceB.createSession(fmt.Sprint("b", i), 200+i, 60)
 		}
 
-		a.put(3, 200)
-		b.put(4, 200)
+		sourceA.put(3, 200)
+		sourceB.put(4, 200)
 		const limit = 100 << 10
 		meter := newTrafficMeter([]*testNode{target})
 		opts := &kvtierv1.PlanOptions{NodeBytesPerSecond: limit}
-		first := target.startDrain(a, opts)
-		second := target.startDrain(b, opts)
+		first := target.startDrain(sourceA, opts)
+		second := target.startDrain(sourceB, opts)
 		meter.sampleUntil(tc, "both are drained", func() bool {
 			return target.runner.plan(first).GetState() == done && target.runner.plan(second).GetState() == done
 		})

@@ -223,7 +223,7 @@ func TestDriverIgnoresItsEarlierMigration(t *testing.T) {
 		}
 
 		tc.Eventually(time.Minute, "the migration to finish", func() bool { return leader.owner("a") == rest[0] })
-		time.Sleep(5 * time.Second) // let the miss hints expire
+		time.Sleep(5 * time.Second) // let the nodes' cached peer misses expire; see cluster.PeerMissTTL
 		current, _ := leader.runner.session("t/a")
 		id, err := leader.runner.Apply(t.Context(), []*kvtierv1.PlanStep{
 			{

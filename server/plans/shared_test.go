@@ -36,10 +36,8 @@ func (m *testNode) createWithPrefix(name string, prefixChain, prefixBlocks, suff
 		packed = append(packed, hash[:]...)
 	}
 
-	_, err = m.svc.Append(
-		ctx,
-		&kvtierv1.AppendSessionRequest{Session: name, Tenant: "t", FirstBlock: existing, BlockHashes: packed},
-	)
+	_, err = m.svc.Append(ctx,
+		&kvtierv1.AppendSessionRequest{Session: name, Tenant: "t", FirstBlock: existing, BlockHashes: packed})
 	if err != nil {
 		m.tc.T.Fatal(err)
 	}
@@ -226,11 +224,8 @@ func TestSharedRunReportIsBounded(t *testing.T) {
 
 	u, _ = usageOfChains(nested)
 	if last := u.Sessions[99]; len(last.Shared) != maxSharedDepth || last.Bytes.Sum() != 100-maxSharedDepth {
-		t.Errorf(
-			"the last of 100 nested sessions has %d runs, and %d unshared blocks",
-			len(last.Shared),
-			last.Bytes.Sum(),
-		)
+		t.Errorf("the last of 100 nested sessions has %d runs, and %d unshared blocks", len(last.Shared),
+			last.Bytes.Sum())
 	}
 	applyShared(u, map[placement.NodeID][]*kvtierv1.SharedRun{{1}: {{Before: 7}}}) // a malformed report must not panic
 }

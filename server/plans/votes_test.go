@@ -53,11 +53,8 @@ func TestDrainedLeaderHandsOverVote(t *testing.T) {
 
 		tc.stopDrained(drained)
 		drained.Start()
-		tc.Eventually(
-			20*time.Second,
-			"the node is seen again",
-			func() bool { return rest[0].Cluster.Reachable(drained.ID) },
-		)
+		tc.Eventually(20*time.Second, "the node is seen again",
+			func() bool { return rest[0].Cluster.Reachable(drained.ID) })
 		time.Sleep(15 * time.Second)
 		if s := drained.Cluster.Directory().Status(); s.Voter {
 			t.Error("a drained node that is back has a vote again")

@@ -14,16 +14,16 @@ import (
 func TestRequesterIsAudited(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a := tc.Nodes[0]
-		b := tc.Nodes[1]
-		c := tc.Nodes[2]
+		nodeA := tc.Nodes[0]
+		nodeB := tc.Nodes[1]
+		nodeC := tc.Nodes[2]
 
 		// requesterOf returns the requester in the latest audit record of an action.
 		requesterOf := func(action string) string {
 			t.Helper()
 			var requester string
 			tc.Eventually(10*time.Second, action, func() bool {
-				a.Cluster.Directory().Read(func(s *dirstate.State) {
+				nodeA.Cluster.Directory().Read(func(s *dirstate.State) {
 					s.Audit(func(r *dirstate.AuditRecord) {
 						if r.GetAction() == action {
 							requester = r.GetRequester()
@@ -41,30 +41,30 @@ func TestRequesterIsAudited(t *testing.T) {
 				func() bool { return requesterOf(action) == requester })
 		}
 
-		b.mustOpen("s", nil)
-		b.writeAndAppend("s", chainA, 0, 20)
-		p, _, err := a.migrate("s", c,
+		nodeB.mustOpen("s", nil)
+		nodeB.writeAndAppend("s", chainA, 0, 20)
+		p, _, err := nodeA.migrate("s", nodeC,
 			func(r *kvtierv1.MigrateSessionRequest) { r.Requester, r.FollowsRequest = "maria", true })
 		if err != nil || p.GetOwner() == nil {
 			t.Fatalf("migrate = %v, %v; want a new owner", p, err)
 		}
 
 		awaitAudited("session moved", "maria")
-		b.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
+		nodeB.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
 			r.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_MIGRATE
 			r.Requester = "engine of t"
 		})
 
 		awaitAudited("session moved", "engine of t")
-		tc.awaitOwner("s", b)
-		b.Crash()
+		tc.awaitOwner("s", nodeB)
+		nodeB.Crash()
 		tc.Eventually(30*time.Second, "the takeover", func() bool {
-			_, err := c.open("s", func(r *kvtierv1.OpenSessionRequest) { r.Requester = "another engine of t" })
+			_, err := nodeC.open("s", func(r *kvtierv1.OpenSessionRequest) { r.Requester = "another engine of t" })
 			return err == nil
 		})
 
 		awaitAudited("session taken over", "another engine of t")
-		_, err = a.svc.CloseSession(t.Context(),
+		_, err = nodeA.svc.CloseSession(t.Context(),
 			&kvtierv1.CloseSessionRequest{Session: "s", Tenant: "t", Requester: "paul"})
 		if err != nil {
 			t.Fatal(err)

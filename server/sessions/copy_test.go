@@ -70,11 +70,8 @@ func TestCopyBatches(t *testing.T) {
 	}
 
 	if next != len(missing.rows) || len(sizes) != 5 || sizes[0] != 200 || sizes[1] != 100 || sizes[2] != 220 {
-		t.Errorf(
-			"got %d blocks in batches of %v bytes, want 8 in 5 batches, starting with 200, 100 and 220",
-			next,
-			sizes,
-		)
+		t.Errorf("got %d blocks in batches of %v bytes, want 8 in 5 batches, starting with 200, 100 and 220", next,
+			sizes)
 	}
 	if b, rest := missing.nextBatch(ns, missing.rows, 1); len(b.blocks) != 1 || len(rest) != len(missing.rows)-1 {
 		t.Errorf("a batch with a tiny limit has %d blocks, want 1", len(b.blocks))
@@ -85,26 +82,27 @@ func TestCopyBatches(t *testing.T) {
 func TestForksMigrateTogether(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
-		tc.Net.SetDelay(a.Index, b.Index, 5*time.Millisecond)
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 300)
+		source, target := tc.Nodes[0], tc.Nodes[1]
+		tc.Net.SetDelay(source.Index, target.Index, 5*time.Millisecond)
+		source.mustOpen("s", nil)
+		source.writeAndAppend("s", chainA, 0, 300)
 		all := []string{"s", "f1", "f2", "f3"}
 		for i, fork := range all[1:] {
-			_, err := a.svc.Share(t.Context(), &kvtierv1.ShareSessionRequest{Tenant: "t", Session: "s", Fork: fork})
+			_, err := source.svc.Share(t.Context(),
+				&kvtierv1.ShareSessionRequest{Tenant: "t", Session: "s", Fork: fork})
 			if err != nil {
 				t.Fatal(err)
 			}
-			a.writeAndAppend(fork, 2+i, 300, 10)
+			source.writeAndAppend(fork, 2+i, 300, 10)
 		}
 
 		for _, s := range all {
-			a.startMigration(s, b, &kvtierv1.MigrateSessionRequest{})
+			source.startMigration(s, target, &kvtierv1.MigrateSessionRequest{})
 		}
 
 		var sent uint64
 		for _, s := range all {
-			p := a.waitForMigration(s)
+			p := source.waitForMigration(s)
 			sent += p.GetSentBytes()
 			if p.GetState() != migrate.Done.String() {
 				t.Errorf("migration of %s: got %v, want state done", s, p)

@@ -14,29 +14,29 @@ import (
 func TestDrainingNodeTakesNoSession(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 10)
-		b.mustOpen("own", nil)
-		b.cordon()
+		source, target := tc.Nodes[0], tc.Nodes[1]
+		source.mustOpen("s", nil)
+		source.writeAndAppend("s", chainA, 0, 10)
+		target.mustOpen("own", nil)
+		target.cordon()
 
-		if _, err := b.open("s", migrateOnOpen); !errors.Is(err, paging.ErrMoved) {
+		if _, err := target.open("s", migrateOnOpen); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("a request on a draining node must be referred to the owner: %v", err)
 		}
-		_, err := b.open("new", nil)
+		_, err := target.open("new", nil)
 		if !errors.Is(err, paging.ErrUnavailable) || !strings.Contains(err.Error(), "drained") {
 			t.Errorf("open on a draining node: got %v, want ErrUnavailable that mentions the drain", err)
 		}
-		_, _, err = a.migrate("s", b, nil)
+		_, _, err = source.migrate("s", target, nil)
 		if !errors.Is(err, paging.ErrUnavailable) ||
 			!strings.Contains(err.Error(), "(draining) accepts no sessions; choose another or") {
 			t.Errorf("migrate to a draining node: got %v, want ErrUnavailable that mentions the drain", err)
 		}
 
-		if _, err := b.append("own", 0, chain(chainB, 0, 1)); err != nil {
+		if _, err := target.append("own", 0, chain(chainB, 0, 1)); err != nil {
 			t.Errorf("append to an existing session: %v", err)
 		}
-		tc.awaitOwner("s", a)
+		tc.awaitOwner("s", source)
 	})
 }
 

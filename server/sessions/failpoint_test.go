@@ -38,22 +38,23 @@ func TestFailpointIsFound(t *testing.T) {
 // countMissingAfterMigration counts the blocks that the target is missing after a migration.
 func countMissingAfterMigration(t *testing.T) (n int) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 100)
-		a.mustMigrate("s", b)
-		n = 100 - b.ReadLocal(chain(chainA, 0, 100))
+		source, target := tc.Nodes[0], tc.Nodes[1]
+		source.mustOpen("s", nil)
+		source.writeAndAppend("s", chainA, 0, 100)
+		source.mustMigrate("s", target)
+		n = 100 - target.ReadLocal(chain(chainA, 0, 100))
 	})
 	return n
 }
 
-// countWrongPagesAfterMigration corrupts pages on the source, migrates, and counts wrong pages on the target.
+// countWrongPagesAfterMigration corrupts pages on the source, migrates, and counts wrong pages on
+// the target.
 func countWrongPagesAfterMigration(t *testing.T) (wrong int) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
+		source, target := tc.Nodes[0], tc.Nodes[1]
 		hashes := chain(chainA, 0, 100)
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 100)
+		source.mustOpen("s", nil)
+		source.writeAndAppend("s", chainA, 0, 100)
 		fetch := func(m *testNode) *tier.PinnedPages {
 			pinned, err := m.Tiers.Fetch(t.Context(),
 				tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes, Mode: tier.ModeSet})
@@ -63,14 +64,14 @@ func countWrongPagesAfterMigration(t *testing.T) (wrong int) {
 			return pinned
 		}
 
-		pinned := fetch(a)
+		pinned := fetch(source)
 		for row := 10; row < 100; row += 10 {
 			pinned.Page(row, 0)[row] ^= 1
 		}
 
 		pinned.Release()
-		a.mustMigrate("s", b)
-		pinned = fetch(b)
+		source.mustMigrate("s", target)
+		pinned = fetch(target)
 		defer pinned.Release()
 
 		for row := range hashes {
@@ -85,13 +86,13 @@ func countWrongPagesAfterMigration(t *testing.T) (wrong int) {
 // countLostInTakeover counts the blocks lost in a takeover.
 func countLostInTakeover(t *testing.T) (lost int) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[2], tc.Nodes[1]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 600)
-		a.writeAndAppend("s", chainA, 600, 600) // a segment becomes full
-		a.Crash()
-		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !b.svc.isServing(a.ID) })
-		lost = int(b.mustOpen("s", nil).GetLostBlocks())
+		nodeA, nodeB := tc.Nodes[2], tc.Nodes[1]
+		nodeA.mustOpen("s", nil)
+		nodeA.writeAndAppend("s", chainA, 0, 600)
+		nodeA.writeAndAppend("s", chainA, 600, 600) // a segment becomes full
+		nodeA.Crash()
+		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !nodeB.svc.isServing(nodeA.ID) })
+		lost = int(nodeB.mustOpen("s", nil).GetLostBlocks())
 	})
 	return lost
 }

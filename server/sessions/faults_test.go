@@ -49,7 +49,8 @@ func (s *stateHook) Handle(_ context.Context, r slog.Record) error {
 }
 
 // checkConverged checks that all nodes agree on one owner, that the chain and its pages are
-// correct, and that no migration resources leaked. successor opens the session if its owner is down.
+// correct, and that no migration resources leaked. If the owner is down, the node successor takes
+// the session over. It returns the final owner.
 func (tc *testCluster) checkConverged(session string, successor *testNode, want []paging.BlockHash) *testNode {
 	tc.T.Helper()
 	var owner *testNode
@@ -303,9 +304,9 @@ func countMissingAfterLateAppends(t *testing.T) (absent int) {
 					return
 				}
 				seen[state] = true
-				a := tc.Nodes[0]
-				a.put(chain(chainA, n, 1), n)
-				if _, err := a.append(session, n, chain(chainA, n, 1)); err == nil {
+				source := tc.Nodes[0]
+				source.put(chain(chainA, n, 1), n)
+				if _, err := source.append(session, n, chain(chainA, n, 1)); err == nil {
 					n++
 				} else {
 					rejections = append(rejections, err)
@@ -313,12 +314,12 @@ func countMissingAfterLateAppends(t *testing.T) (absent int) {
 			}})
 		}
 	}, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, n)
-		a.mustMigrate("s", b)
-		tc.awaitOwner("s", b)
-		absent = n - b.ReadLocal(chain(chainA, 0, n))
+		source, target := tc.Nodes[0], tc.Nodes[1]
+		source.mustOpen("s", nil)
+		source.writeAndAppend("s", chainA, 0, n)
+		source.mustMigrate("s", target)
+		tc.awaitOwner("s", target)
+		absent = n - target.ReadLocal(chain(chainA, 0, n))
 	})
 
 	for _, err := range rejections {
@@ -339,17 +340,17 @@ func TestAppendInEachState(t *testing.T) {
 // countAcceptedStaleAppends makes former owners propose appends and counts how many are accepted.
 func countAcceptedStaleAppends(t *testing.T) (accepted int) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a := tc.Nodes[0]
-		b := tc.Nodes[1]
-		c := tc.Nodes[2]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 20)
-		a.mustMigrate("s", b)
-		tc.awaitOwner("s", b)
-		b.writeAndAppend("s", chainA, 20, 1)
-		b.mustMigrate("s", c)
-		tc.awaitOwner("s", c)
-		for _, formerOwner := range []*testNode{a, b} {
+		nodeA := tc.Nodes[0]
+		nodeB := tc.Nodes[1]
+		nodeC := tc.Nodes[2]
+		nodeA.mustOpen("s", nil)
+		nodeA.writeAndAppend("s", chainA, 0, 20)
+		nodeA.mustMigrate("s", nodeB)
+		tc.awaitOwner("s", nodeB)
+		nodeB.writeAndAppend("s", chainA, 20, 1)
+		nodeB.mustMigrate("s", nodeC)
+		tc.awaitOwner("s", nodeC)
+		for _, formerOwner := range []*testNode{nodeA, nodeB} {
 			rec := formerOwner.svc.records.get("t/s")
 			extended := paging.NewSessionChain()
 			extended.Append(chain(chainA, 0, 21), rec.GetChain().GetTokens())
@@ -405,10 +406,10 @@ func (m *testNode) waitForMigration(session string) (p *kvtierv1.MigrationProgre
 func TestLinkDuringCopy(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, shortTimeouts, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[1], tc.Nodes[2]
+		nodeA, nodeB := tc.Nodes[1], tc.Nodes[2]
 		n := 200
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, n)
+		nodeA.mustOpen("s", nil)
+		nodeA.writeAndAppend("s", chainA, 0, n)
 		startSlowMigration := func(from, to *testNode) {
 			t.Helper()
 			if err := from.svc.StartMigration(t.Context(), "t/s", to.ID, 100*pageBytes, 20*time.Second); err != nil {
@@ -418,30 +419,31 @@ func TestLinkDuringCopy(t *testing.T) {
 		}
 
 		// A link that stays cut aborts the migration.
-		startSlowMigration(a, b)
+		startSlowMigration(nodeA, nodeB)
 		tc.Net.SetCut(1, 2, true)
 		tc.Net.SetCut(2, 1, true)
-		p := a.waitForMigration("s")
+		p := nodeA.waitForMigration("s")
 		if p.GetState() != migrate.Aborted.String() || p.GetReason() == "" {
 			t.Errorf("got progress %v, want an abort with a reason", p)
 		}
 
 		tc.Net.Heal()
 		tc.Eventually(30*time.Second, "the nodes to reconnect", func() bool {
-			return a.Cluster.Reachable(b.ID) && b.Cluster.Reachable(a.ID) && a.svc.isServing(b.ID) &&
-				b.svc.isServing(a.ID)
+			return nodeA.Cluster.Reachable(nodeB.ID) && nodeB.Cluster.Reachable(nodeA.ID) &&
+				nodeA.svc.isServing(nodeB.ID) &&
+				nodeB.svc.isServing(nodeA.ID)
 		})
 
-		tc.awaitOwner("s", a)
+		tc.awaitOwner("s", nodeA)
 
 		// With a slow link and a connection reset, either outcome must leave one owner.
-		startSlowMigration(a, b)
+		startSlowMigration(nodeA, nodeB)
 		tc.Net.SetDelay(1, 2, 30*time.Millisecond)
 		tc.Net.SetDelay(2, 1, 30*time.Millisecond)
 		tc.Net.Reset(1, 2)
-		a.waitForMigration("s")
+		nodeA.waitForMigration("s")
 		tc.Net.Heal()
-		tc.checkConverged("s", a, chain(chainA, 0, n))
+		tc.checkConverged("s", nodeA, chain(chainA, 0, n))
 	})
 }
 
@@ -449,16 +451,16 @@ func TestLinkDuringCopy(t *testing.T) {
 func TestInvalidMigrationsAreRejected(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
-		a := tc.Nodes[0]
-		b := tc.Nodes[1]
+		nodeA := tc.Nodes[0]
+		nodeB := tc.Nodes[1]
 		down := tc.Nodes[3]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 20)
+		nodeA.mustOpen("s", nil)
+		nodeA.writeAndAppend("s", chainA, 0, 20)
 		down.mustOpen("lost", nil)
 		down.Crash()
 		tc.Eventually(30*time.Second, "the node to be marked down",
-			func() bool { return !a.svc.isServing(down.ID) && !b.svc.isServing(down.ID) })
-		err := a.svc.StartMigration(t.Context(), "t/lost", b.ID, noRateLimit, time.Minute)
+			func() bool { return !nodeA.svc.isServing(down.ID) && !nodeB.svc.isServing(down.ID) })
+		err := nodeA.svc.StartMigration(t.Context(), "t/lost", nodeB.ID, noRateLimit, time.Minute)
 		if !errors.Is(err, paging.ErrUnavailable) ||
 			!strings.Contains(err.Error(), "is down; open the session on another node") {
 			t.Errorf("a session whose owner is down: %v", err)
@@ -467,15 +469,15 @@ func TestInvalidMigrationsAreRejected(t *testing.T) {
 		for _, c := range []struct {
 			to   placement.NodeID
 			want error
-		}{{a.ID, paging.ErrInvalid}, {down.ID, paging.ErrUnavailable}, {placement.NodeID{9}, paging.ErrNotFound}} {
-			for _, via := range []*testNode{a, b} {
+		}{{nodeA.ID, paging.ErrInvalid}, {down.ID, paging.ErrUnavailable}, {placement.NodeID{9}, paging.ErrNotFound}} {
+			for _, via := range []*testNode{nodeA, nodeB} {
 				err := via.svc.StartMigration(t.Context(), "t/s", c.to, noRateLimit, time.Minute)
 				if !errors.Is(err, c.want) {
 					t.Errorf("to %s, requested via node %d: %v, want %v", c.to.Short(), via.Index, err, c.want)
 				}
 			}
 		}
-		tc.checkConverged("s", b, chain(chainA, 0, 20))
+		tc.checkConverged("s", nodeB, chain(chainA, 0, 20))
 	})
 }
 
@@ -483,26 +485,26 @@ func TestInvalidMigrationsAreRejected(t *testing.T) {
 func TestTargetIsFull(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 400)
+		source, target := tc.Nodes[0], tc.Nodes[1]
+		source.mustOpen("s", nil)
+		source.writeAndAppend("s", chainA, 0, 400)
 		var releases []func()
 		for c, n := range []int{1022, 2} { // together they fill the target's RAM
 			other := chain(2+c, 0, n)
-			b.put(other, 0)
-			releases = append(releases, b.pin(other))
+			target.put(other, 0)
+			releases = append(releases, target.pin(other))
 		}
 
-		p, _, err := a.migrate("s", b, nil)
+		p, _, err := source.migrate("s", target, nil)
 		if err != nil || p.GetState() != migrate.Aborted.String() || p.GetReason() != "the target has no room" {
 			t.Errorf("migrate = %v, %v; want an abort because the target has no room", p, err)
 		}
 
-		tc.awaitOwner("s", a)
+		tc.awaitOwner("s", source)
 		for _, release := range releases {
 			release()
 		}
-		tc.checkConverged("s", b, chain(chainA, 0, 400))
+		tc.checkConverged("s", target, chain(chainA, 0, 400))
 	})
 }
 
@@ -510,19 +512,19 @@ func TestTargetIsFull(t *testing.T) {
 func TestCloseDuringMigration(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
+		source, target := tc.Nodes[0], tc.Nodes[1]
 		pauses := []time.Duration{
 			0, 500 * time.Microsecond, time.Millisecond, 2 * time.Millisecond, 300 * time.Millisecond,
 		}
 		for i, pause := range pauses {
 			session := fmt.Sprint("s", i)
-			a.mustOpen(session, nil)
-			a.writeAndAppend(session, 1+i, 0, 100)
+			source.mustOpen(session, nil)
+			source.writeAndAppend(session, 1+i, 0, 100)
 			rate := int64(0)
 			if pause > 100*time.Millisecond {
 				rate = 100 * pageBytes
 			}
-			if err := a.svc.StartMigration(t.Context(), "t/"+session, b.ID, rate, time.Minute); err != nil {
+			if err := source.svc.StartMigration(t.Context(), "t/"+session, target.ID, rate, time.Minute); err != nil {
 				t.Fatal(err)
 			}
 
@@ -534,7 +536,7 @@ func TestCloseDuringMigration(t *testing.T) {
 					func(m *testNode) bool { return m.svc.records.get("t/"+session) != nil })
 			})
 
-			if _, err := a.append(session, 100, chain(1+i, 100, 1)); !errors.Is(err, paging.ErrNotFound) {
+			if _, err := source.append(session, 100, chain(1+i, 100, 1)); !errors.Is(err, paging.ErrNotFound) {
 				t.Errorf("append to a session closed after %v: got %v, want ErrNotFound", pause, err)
 			}
 		}
@@ -561,20 +563,21 @@ func TestQuorumIsLost(t *testing.T) {
 					}})
 				}
 			}, func(t *testing.T, tc *testCluster) {
-				a, b := tc.Nodes[1], tc.Nodes[2]
-				a.mustOpen("s", nil)
-				a.writeAndAppend("s", chainA, 0, 50)
+				source, target := tc.Nodes[1], tc.Nodes[2]
+				source.mustOpen("s", nil)
+				source.writeAndAppend("s", chainA, 0, 50)
 				n := 50
 
 				// Isolate the owner before an append, or let the hook do so during the migration.
 				if state == "append" {
 					tc.Net.Isolate(1, len(tc.Nodes), true)
-					if _, err := a.append("s", 50, chain(chainA, 50, 2)); !errors.Is(err, paging.ErrUnavailable) {
+					if _, err := source.append("s", 50, chain(chainA, 50, 2)); !errors.Is(err, paging.ErrUnavailable) {
 						t.Errorf("append without a quorum: got %v, want ErrUnavailable", err)
 					}
 					n = 52 // the append is still pending and will be applied first
 				} else {
-					if err := a.svc.StartMigration(t.Context(), "t/s", b.ID, noRateLimit, time.Minute); err != nil {
+					err := source.svc.StartMigration(t.Context(), "t/s", target.ID, noRateLimit, time.Minute)
+					if err != nil {
 						t.Fatal(err)
 					}
 					<-reached
@@ -598,12 +601,12 @@ func TestQuorumIsLost(t *testing.T) {
 						10*time.Second,
 						"the append",
 						func() bool {
-							r, err := a.append("s", 50, chain(chainA, 50, 2))
+							r, err := source.append("s", 50, chain(chainA, 50, 2))
 							return err == nil && r.GetBlocks() == 52
 						},
 					)
 				}
-				tc.checkConverged("s", b, chain(chainA, 0, n))
+				tc.checkConverged("s", target, chain(chainA, 0, n))
 			})
 		})
 	}
@@ -622,24 +625,24 @@ func TestAbortWithoutAQuorum(t *testing.T) {
 			}})
 		}
 	}, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[1], tc.Nodes[2]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 50)
-		if err := a.svc.StartMigration(t.Context(), "t/s", b.ID, pageBytes, time.Minute); err != nil {
+		source, target := tc.Nodes[1], tc.Nodes[2]
+		source.mustOpen("s", nil)
+		source.writeAndAppend("s", chainA, 0, 50)
+		if err := source.svc.StartMigration(t.Context(), "t/s", target.ID, pageBytes, time.Minute); err != nil {
 			t.Fatal(err)
 		}
 
 		tc.Eventually(5*time.Second, "the migration to start", func() bool {
-			return a.svc.records.get("t/s").GetState() == kvtierv1.SessionState_SESSION_STATE_MIGRATING
+			return source.svc.records.get("t/s").GetState() == kvtierv1.SessionState_SESSION_STATE_MIGRATING
 		})
 
 		// Draining the target triggers the abort, at which point the hook isolates the owner.
-		_, err := a.Cluster.Directory().Propose(
+		_, err := source.Cluster.Directory().Propose(
 			t.Context(),
 			&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetNodeState{
 				SetNodeState: &kvtierv1.SetNodeState{
-					Node:        b.ID[:],
-					Incarnation: uint64(b.Incarnation),
+					Node:        target.ID[:],
+					Incarnation: uint64(target.Incarnation),
 					State:       kvtierv1.NodeState_NODE_STATE_DRAINING,
 				},
 			}},
@@ -649,15 +652,15 @@ func TestAbortWithoutAQuorum(t *testing.T) {
 		}
 
 		tc.Eventually(5*time.Second, "the abort to start", isolated.Load)
-		b.Crash() // before it takes the session over from a node that seems down
+		target.Crash() // before it takes the session over from a node that seems down
 		time.Sleep(2 * callTimeout)
-		if a.svc.records.get("t/s").GetState() == kvtierv1.SessionState_SESSION_STATE_ACTIVE {
+		if source.svc.records.get("t/s").GetState() == kvtierv1.SessionState_SESSION_STATE_ACTIVE {
 			t.Fatal("test setup: the abort committed although there was no quorum")
 		}
 
-		tc.Net.Reset(a.Index, 0) // drop in-flight data
+		tc.Net.Reset(source.Index, 0) // drop in-flight data
 		tc.Net.Heal()
-		tc.awaitOwner("s", a)
+		tc.awaitOwner("s", source)
 	})
 }
 
@@ -676,12 +679,12 @@ func TestMigrateOnOpenSurvivesOwnerRestart(t *testing.T) {
 			}})
 		}
 	}, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[1], tc.Nodes[2]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 50)
+		nodeA, nodeB := tc.Nodes[1], tc.Nodes[2]
+		nodeA.mustOpen("s", nil)
+		nodeA.writeAndAppend("s", chainA, 0, 50)
 		ended := make(chan error, 1)
 		go func() {
-			_, err := b.svc.Open(
+			_, err := nodeB.svc.Open(
 				context.Background(),
 				&kvtierv1.OpenSessionRequest{
 					Session:     "s",
@@ -695,10 +698,10 @@ func TestMigrateOnOpenSurvivesOwnerRestart(t *testing.T) {
 
 		tc.Eventually(5*time.Second, "the migration begins", func() bool { return len(reached) > 0 })
 		time.Sleep(300 * time.Millisecond) // let the response arrive
-		a.Crash()
-		tc.Net.Reset(a.Index, 0) // drop in-flight data
+		nodeA.Crash()
+		tc.Net.Reset(nodeA.Index, 0) // drop in-flight data
 		tc.Net.Heal()
-		a.Start()
+		nodeA.Start()
 		select {
 		case err := <-ended:
 			if err != nil && !errors.Is(err, paging.ErrUnavailable) {
@@ -706,9 +709,9 @@ func TestMigrateOnOpenSurvivesOwnerRestart(t *testing.T) {
 			}
 		case <-time.After(time.Minute):
 			t.Error("Open hangs")
-			a.Crash()
+			nodeA.Crash()
 			<-ended
 		}
-		tc.checkConverged("s", b, chain(chainA, 0, 50))
+		tc.checkConverged("s", nodeB, chain(chainA, 0, 50))
 	})
 }

@@ -84,7 +84,7 @@ func (h *hashStore) obsoleteBefore(fullName string) (before uint64) {
 	}
 
 	// There is no record. Delete only the epochs that a closed session may have used. A higher
-	// epoch means that the directory was recreated empty and awaits a snapshot restore, and
+	// epoch may mean that the directory was recreated empty and awaits a snapshot restore, and
 	// snapshots contain no hashes.
 	h.directory().Read(func(dir *dirstate.State) { before = dir.ClosedEpoch() + 1 })
 	return before

@@ -27,13 +27,13 @@ func (m *testNode) backup(session string) *testNode {
 func TestBackups(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
-		a := tc.Nodes[0]
+		owner := tc.Nodes[0]
 		backupCounts := map[*testNode]int{}
 		for i := range 60 {
 			name := fmt.Sprint("chat-", i)
-			a.mustOpen(name, nil)
-			a.writeAndAppend(name, i, 0, 2)
-			backupCounts[a.backup(name)]++
+			owner.mustOpen(name, nil)
+			owner.writeAndAppend(name, i, 0, 2)
+			backupCounts[owner.backup(name)]++
 		}
 
 		for _, m := range tc.Nodes[1:] {
@@ -42,12 +42,12 @@ func TestBackups(t *testing.T) {
 			}
 		}
 
-		_, err := a.svc.Share(t.Context(),
+		_, err := owner.svc.Share(t.Context(),
 			&kvtierv1.ShareSessionRequest{Tenant: "t", Session: "chat-1", Fork: "fork"})
 		if err != nil {
 			t.Fatal(err)
 		}
-		tc.Eventually(3*time.Second, "another node backs up a fork", func() bool { return a.backup("fork") != nil })
+		tc.Eventually(3*time.Second, "another node backs up a fork", func() bool { return owner.backup("fork") != nil })
 	})
 }
 
@@ -55,19 +55,19 @@ func TestBackups(t *testing.T) {
 // the disk and another node.
 func TestHashesOfARange(t *testing.T) {
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
+		nodeA, nodeB := tc.Nodes[0], tc.Nodes[1]
 		const blocks = 60_000
 		all := chain(chainA, 0, blocks)
-		a.mustOpen("s", nil)
+		nodeA.mustOpen("s", nil)
 		for first := 0; first < blocks; first += 20_000 {
-			if _, err := a.append("s", first, all[first:first+20_000]); err != nil {
+			if _, err := nodeA.append("s", first, all[first:first+20_000]); err != nil {
 				t.Fatal(err)
 			}
 		}
 
 		tc.Eventually(10*time.Second, "both replicas to show all blocks", func() bool {
-			return a.svc.records.get("t/s").GetChain().GetBlocks() == blocks &&
-				b.svc.records.get("t/s").GetChain().GetBlocks() == blocks
+			return nodeA.svc.records.get("t/s").GetChain().GetBlocks() == blocks &&
+				nodeB.svc.records.get("t/s").GetChain().GetBlocks() == blocks
 		})
 
 		for _, span := range []struct{ from, to, want uint64 }{
@@ -86,19 +86,11 @@ func TestHashesOfARange(t *testing.T) {
 			}
 		}
 
-		for _, m := range []*testNode{a, b} {
+		for _, m := range []*testNode{nodeA, nodeB} {
 			// Ranges that are reversed or extend beyond the chain are invalid.
 			for _, span := range [][2]uint64{{0, blocks + 1}, {5, 4}, {blocks + 1, 0}} {
-				if _, _, err := m.svc.Hashes(
-					t.Context(),
-					"t",
-					"s",
-					span[0],
-					span[1],
-				); !errors.Is(
-					err,
-					paging.ErrInvalid,
-				) {
+				_, _, err := m.svc.Hashes(t.Context(), "t", "s", span[0], span[1])
+				if !errors.Is(err, paging.ErrInvalid) {
 					t.Errorf("node %d, blocks %d to %d: %v", m.Index, span[0], span[1], err)
 				}
 			}
@@ -109,7 +101,7 @@ func TestHashesOfARange(t *testing.T) {
 		runtime.ReadMemStats(&before)
 		const calls = 50
 		for range calls {
-			if _, _, err := a.svc.Hashes(t.Context(), "t", "s", 100, 110); err != nil {
+			if _, _, err := nodeA.svc.Hashes(t.Context(), "t", "s", 100, 110); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -125,13 +117,13 @@ func TestHashesOfARange(t *testing.T) {
 func TestHashesDuringAnAppend(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a := tc.Nodes[1]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 50)
+		owner := tc.Nodes[1]
+		owner.mustOpen("s", nil)
+		owner.writeAndAppend("s", chainA, 0, 50)
 		tc.Net.Isolate(1, 3, true)
 		appended := make(chan error, 1)
 		go func() {
-			_, err := a.append("s", 50, chain(chainA, 50, 2))
+			_, err := owner.append("s", 50, chain(chainA, 50, 2))
 			appended <- err
 		}()
 
@@ -139,7 +131,7 @@ func TestHashesDuringAnAppend(t *testing.T) {
 		hashes := func(from, to uint64) ([]paging.BlockHash, error) {
 			ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 			defer cancel()
-			_, hashes, err := a.svc.Hashes(ctx, "t", "s", from, to)
+			_, hashes, err := owner.svc.Hashes(ctx, "t", "s", from, to)
 			return hashes, err
 		}
 
@@ -158,7 +150,7 @@ func TestHashesDuringAnAppend(t *testing.T) {
 
 		tc.Net.Heal()
 		tc.Eventually(30*time.Second, "the append",
-			func() bool { _, err := a.append("s", 50, chain(chainA, 50, 2)); return err == nil })
+			func() bool { _, err := owner.append("s", 50, chain(chainA, 50, 2)); return err == nil })
 		if got, err := hashes(0, 0); err != nil || !slices.Equal(got, chain(chainA, 0, 52)) {
 			t.Errorf("got %d hashes, %v; want all 52", len(got), err)
 		}
@@ -170,36 +162,35 @@ func TestHashesDuringAnAppend(t *testing.T) {
 func TestBackupAfterLongPartition(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 5, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[3], tc.Nodes[4]
-		if leader := tc.Leader(); leader == a || leader == b {
+		owner, peer := tc.Nodes[3], tc.Nodes[4]
+		if leader := tc.Leader(); leader == owner || leader == peer {
 			t.Fatal("test setup: the leader is in the minority partition")
 		}
 
-		a.mustOpen("s", nil)
-		tc.Eventually(time.Second, "b has applied its log",
-			func() bool { return b.svc.records.get("t/s") != nil && b.Cluster.Directory().Status().ApplyLag == 0 })
+		owner.mustOpen("s", nil)
+		tc.Eventually(time.Second, "the peer has applied its log",
+			func() bool {
+				return peer.svc.records.get("t/s") != nil && peer.Cluster.Directory().Status().ApplyLag == 0
+			})
 		for _, m := range tc.Nodes[:3] {
-			for _, cut := range []*testNode{a, b} {
+			for _, cut := range []*testNode{owner, peer} {
 				tc.Net.SetCut(m.Index, cut.Index, true)
 				tc.Net.SetCut(cut.Index, m.Index, true)
 			}
 		}
 
-		tc.Eventually(30*time.Second, "node a to choose b as its backup",
-			func() bool { return a.svc.hashes.chooseBackup("t/s", placement.NodeID{}) == b.ID })
+		tc.Eventually(30*time.Second, "the owner to choose the peer as its backup",
+			func() bool { return owner.svc.hashes.chooseBackup("t/s", placement.NodeID{}) == peer.ID })
 		hashesOnBackup := func() int {
-			hashes, err := b.store.Hashes("t/s", 1)
+			hashes, err := peer.store.Hashes("t/s", 1)
 			if err != nil {
 				t.Fatal(err)
 			}
 			return len(hashes)
 		}
 
-		if _, err := a.append(
-			"s",
-			0,
-			chain(chainA, 0, 10),
-		); !errors.Is(err, paging.ErrUnavailable) ||
+		_, err := owner.append("s", 0, chain(chainA, 0, 10))
+		if !errors.Is(err, paging.ErrUnavailable) ||
 			hashesOnBackup() != 10 {
 			t.Fatalf("without a quorum: %v, %d hashes at the backup", err, hashesOnBackup())
 		}
@@ -211,8 +202,8 @@ func TestBackupAfterLongPartition(t *testing.T) {
 
 		tc.Net.Heal()
 		tc.Eventually(30*time.Second, "an append",
-			func() bool { _, err := a.append("s", 0, chain(chainA, 0, 10)); return err == nil })
-		if backup := a.backup("s"); backup == nil {
+			func() bool { _, err := owner.append("s", 0, chain(chainA, 0, 10)); return err == nil })
+		if backup := owner.backup("s"); backup == nil {
 			t.Error("the session has no backup after the append committed")
 		} else if hashes, err := backup.store.Hashes("t/s", 1); err != nil || len(hashes) != 10 {
 			t.Errorf("recorded backup %d has %d hashes, %v", backup.Index, len(hashes), err)

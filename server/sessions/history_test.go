@@ -76,10 +76,8 @@ func (r *recorder) add(client int, call int64, input opInput, output opOutput) {
 		column = 1
 	}
 	r.counts[input.kind][column]++
-	r.ops = append(
-		r.ops,
-		porcupine.Operation{ClientId: client, Input: input, Output: output, Call: call, Return: r.clock},
-	)
+	r.ops = append(r.ops,
+		porcupine.Operation{ClientId: client, Input: input, Output: output, Call: call, Return: r.clock})
 }
 
 // client issues random operations on one session.

@@ -16,44 +16,44 @@ import (
 func TestTargetBecomesFullHalfWay(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
+		source, target := tc.Nodes[0], tc.Nodes[1]
 		const n = 400
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, n)
-		if err := a.svc.StartMigration(t.Context(), "t/s", b.ID, 100*pageBytes, time.Minute); err != nil {
+		source.mustOpen("s", nil)
+		source.writeAndAppend("s", chainA, 0, n)
+		if err := source.svc.StartMigration(t.Context(), "t/s", target.ID, 100*pageBytes, time.Minute); err != nil {
 			t.Fatal(err)
 		}
 
 		tc.Eventually(10*time.Second, "half of the session to be copied", func() bool {
-			p, err := a.svc.MigrationProgress(t.Context(), a.ID, "t/s")
-			return err == nil && !p.GetEnded() && b.Tiers.Metrics().MigratedBlocks >= n/2
+			p, err := source.svc.MigrationProgress(t.Context(), source.ID, "t/s")
+			return err == nil && !p.GetEnded() && target.Tiers.Metrics().MigratedBlocks >= n/2
 		})
 
-		releases := []func(){b.pin(chain(chainA, 0, n/2))}
+		releases := []func(){target.pin(chain(chainA, 0, n/2))}
 		for chainID, size := 2, 256; size > 0; chainID++ { // fill the remaining space
-			before := b.Tiers.Metrics().LeasedBytes
-			b.put(chain(chainID, 0, size), 0)
-			releases = append(releases, b.pin(chain(chainID, 0, size)))
-			if b.Tiers.Metrics().LeasedBytes < before+int64(size)*pageBytes {
+			before := target.Tiers.Metrics().LeasedBytes
+			target.put(chain(chainID, 0, size), 0)
+			releases = append(releases, target.pin(chain(chainID, 0, size)))
+			if target.Tiers.Metrics().LeasedBytes < before+int64(size)*pageBytes {
 				size /= 4
 			}
 		}
 
-		p := a.waitForMigration("s")
+		p := source.waitForMigration("s")
 		if p.GetState() != migrate.Aborted.String() || p.GetReason() != "the target has no room" {
 			t.Errorf("got progress %v, want an abort because the target has no room", p)
 		}
 
-		tc.awaitOwner("s", a)
-		a.writeAndAppend("s", chainA, n, 1)
+		tc.awaitOwner("s", source)
+		source.writeAndAppend("s", chainA, n, 1)
 		for _, release := range releases {
 			release()
 		}
 
-		if p := a.mustMigrate("s", b); p.GetSentBytes() > (n/2+1)*pageBytes {
+		if p := source.mustMigrate("s", target); p.GetSentBytes() > (n/2+1)*pageBytes {
 			t.Errorf("the retry copied blocks again: %v", p)
 		}
-		tc.checkConverged("s", b, chain(chainA, 0, n+1))
+		tc.checkConverged("s", target, chain(chainA, 0, n+1))
 	})
 }
 
@@ -61,11 +61,11 @@ func TestTargetBecomesFullHalfWay(t *testing.T) {
 func TestTwoMigrationsOfOneSession(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
-		a := tc.Nodes[0]
+		owner := tc.Nodes[0]
 		for i, rate := range []uint64{0, 200 * pageBytes} {
 			session := string(rune('p' + i))
-			a.mustOpen(session, nil)
-			a.writeAndAppend(session, 1+i, 0, 100)
+			owner.mustOpen(session, nil)
+			owner.writeAndAppend(session, 1+i, 0, 100)
 			tc.Eventually(time.Second, "all replicas to show the session", func() bool {
 				return tc.Nodes[2].svc.records.get("t/"+session) != nil &&
 					tc.Nodes[3].svc.records.get("t/"+session) != nil
@@ -105,40 +105,40 @@ func TestTwoMigrationsOfOneSession(t *testing.T) {
 func TestMillionTokensMigration(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a := tc.Nodes[0]
-		b := tc.Nodes[1]
-		c := tc.Nodes[2]
+		nodeA := tc.Nodes[0]
+		nodeB := tc.Nodes[1]
+		nodeC := tc.Nodes[2]
 		const blocks, stored = 62_500, 700
 		hashes := chain(chainA, 0, blocks)
-		a.mustOpen("s", nil)
-		a.put(hashes[:stored], 0)
-		appended, err := a.append("s", 0, hashes)
+		nodeA.mustOpen("s", nil)
+		nodeA.put(hashes[:stored], 0)
+		appended, err := nodeA.append("s", 0, hashes)
 		if err != nil || appended.GetTokens() != uint64(blocks*tc.Namespace.Layout.BlockTokens) {
 			t.Fatalf("append = %v, %v; want a million tokens", appended, err)
 		}
 
 		// Only the first 700 blocks have pages, and the target already has 100 of those.
-		b.put(hashes[:100], 0)
-		p := a.mustMigrate("s", b)
+		nodeB.put(hashes[:100], 0)
+		p := nodeA.mustMigrate("s", nodeB)
 		if p.GetSentBytes() != (stored-100)*pageBytes || p.GetLostBlocks() != blocks-stored ||
 			p.GetPause().AsDuration() > 50*time.Millisecond {
 			t.Errorf("got progress %v, want only the missing stored blocks sent and a pause of at most 50 ms", p)
 		}
 
-		tc.awaitOwner("s", b)
-		if n := b.ReadLocal(hashes[:stored]); n != stored {
+		tc.awaitOwner("s", nodeB)
+		if n := nodeB.ReadLocal(hashes[:stored]); n != stored {
 			t.Errorf("%d of %d blocks are at the target", n, stored)
 		}
 
 		// The new owner appends and crashes. A third node takes over with every hash.
-		b.writeAndAppend("s", chainA, blocks, 1)
-		b.Crash()
-		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !c.svc.isServing(b.ID) })
-		got := c.mustOpen("s", nil)
+		nodeB.writeAndAppend("s", chainA, blocks, 1)
+		nodeB.Crash()
+		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !nodeC.svc.isServing(nodeB.ID) })
+		got := nodeC.mustOpen("s", nil)
 		if got.GetLostBlocks() != 0 || got.GetSession().GetBlocks() != blocks+1 {
 			t.Errorf("takeover: got %v, want every block and none lost", got)
 		}
-		c.writeAndAppend("s", chainA, blocks+1, 1)
+		nodeC.writeAndAppend("s", chainA, blocks+1, 1)
 		tc.waitIdle()
 	})
 }

@@ -63,12 +63,12 @@ func (m *testNode) waitCaughtUp(session string) {
 func TestSessionIDReuse(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(tc *testCluster) { tc.RAMMiB = 16 }, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
+		nodeA, nodeB := tc.Nodes[0], tc.Nodes[1]
 		epoch := uint64(0)
 
 		// Open, fill and close the name four times. The second round includes a restart and the
 		// third a migration.
-		for i, owner := range []*testNode{a, a, b, a} {
+		for i, owner := range []*testNode{nodeA, nodeA, nodeB, nodeA} {
 			got := owner.mustOpen("s", nil).GetSession()
 			if got.GetBlocks() != 0 || got.GetEpoch() <= epoch {
 				t.Fatalf("open number %d: got %v, want an empty session with a higher epoch", i+1, got)
@@ -86,9 +86,9 @@ func TestSessionIDReuse(t *testing.T) {
 			epoch = got.GetEpoch()
 			owner.writeAndAppend("s", 1+i, 0, 1100-i)
 			if i == 2 {
-				b.mustMigrate("s", a)
+				nodeB.mustMigrate("s", nodeA)
 				epoch++
-				owner = a
+				owner = nodeA
 			}
 
 			owner.closeSession("s")
@@ -103,25 +103,25 @@ func TestSessionIDReuse(t *testing.T) {
 func TestClosedMigrationLeavesNothing(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 100)
-		if err := a.svc.StartMigration(t.Context(), "t/s", b.ID, 50*pageBytes, time.Minute); err != nil {
+		source, target := tc.Nodes[0], tc.Nodes[1]
+		source.mustOpen("s", nil)
+		source.writeAndAppend("s", chainA, 0, 100)
+		if err := source.svc.StartMigration(t.Context(), "t/s", target.ID, 50*pageBytes, time.Minute); err != nil {
 			t.Fatal(err)
 		}
 
 		tc.Eventually(5*time.Second, "the copy to start", func() bool {
-			p, err := a.svc.MigrationProgress(t.Context(), a.ID, "t/s")
+			p, err := source.svc.MigrationProgress(t.Context(), source.ID, "t/s")
 			return err == nil && p.GetState() == migrate.Copying.String()
 		})
 
 		time.Sleep(300 * time.Millisecond)
-		a.closeSession("s")
+		source.closeSession("s")
 		tc.Eventually(time.Second, "all replicas to show the close",
-			func() bool { return b.svc.records.get("t/s") == nil })
-		b.mustOpen("s", nil)
-		b.writeAndAppend("s", chainB, 0, 3)
-		if hashes, err := b.hashes("s"); err != nil || !slices.Equal(hashes, chain(chainB, 0, 3)) {
+			func() bool { return target.svc.records.get("t/s") == nil })
+		target.mustOpen("s", nil)
+		target.writeAndAppend("s", chainB, 0, 3)
+		if hashes, err := target.hashes("s"); err != nil || !slices.Equal(hashes, chain(chainB, 0, 3)) {
 			t.Errorf("got %d hashes, %v; want the new session's 3", len(hashes), err)
 		}
 	})
@@ -132,19 +132,19 @@ func TestClosedMigrationLeavesNothing(t *testing.T) {
 func TestLateClose(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
-		a.mustOpen("s", nil)
-		oldEpoch := a.svc.records.get("t/s").GetEpoch()
-		a.closeSession("s")
+		nodeA, nodeB := tc.Nodes[0], tc.Nodes[1]
+		nodeA.mustOpen("s", nil)
+		oldEpoch := nodeA.svc.records.get("t/s").GetEpoch()
+		nodeA.closeSession("s")
 		tc.Eventually(time.Second, "all replicas to show the close",
-			func() bool { return b.svc.records.get("t/s") == nil })
-		b.mustOpen("s", nil)
+			func() bool { return nodeB.svc.records.get("t/s") == nil })
+		nodeB.mustOpen("s", nil)
 
 		// A close of the first session arrives after the name was reused.
-		result, _ := a.svc.records.propose(
+		result, _ := nodeA.svc.records.propose(
 			t.Context(),
 			"t/s",
-			a.ID,
+			nodeA.ID,
 			oldEpoch,
 			&kvtierv1.SessionCommand{
 				Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{Forced: true}},
@@ -154,7 +154,7 @@ func TestLateClose(t *testing.T) {
 			t.Errorf("close with the old epoch: got %v, want Stale", result)
 		}
 
-		b.writeAndAppend("s", chainA, 0, 1)
+		nodeB.writeAndAppend("s", chainA, 0, 1)
 
 		// Close a session through a node whose replica has not seen it yet.
 		lagging := tc.Nodes[2]
@@ -164,14 +164,14 @@ func TestLateClose(t *testing.T) {
 			tc.Net.SetDelay(m.Index, lagging.Index, 300*time.Millisecond)
 		}
 
-		b.mustOpen("new", nil)
+		nodeB.mustOpen("new", nil)
 		if lagging.svc.records.get("t/new") != nil {
 			t.Fatal("the replica is not lagging")
 		}
 
 		lagging.closeSession("new")
-		if b.svc.records.get("t/new") != nil {
-			if _, err := b.append("new", 0, chain(chainC, 0, 1)); !errors.Is(err, paging.ErrNotFound) {
+		if nodeB.svc.records.get("t/new") != nil {
+			if _, err := nodeB.append("new", 0, chain(chainC, 0, 1)); !errors.Is(err, paging.ErrNotFound) {
 				t.Error("close succeeded but the session exists")
 			}
 		}
@@ -182,26 +182,26 @@ func TestLateClose(t *testing.T) {
 func TestRefusedAppendIsNotKept(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 1020)
-		record := a.svc.records.get("t/s")
+		nodeA, nodeB := tc.Nodes[0], tc.Nodes[1]
+		nodeA.mustOpen("s", nil)
+		nodeA.writeAndAppend("s", chainA, 0, 1020)
+		record := nodeA.svc.records.get("t/s")
 		migrationID := make([]byte, 16)
 		propose := func(c *kvtierv1.SessionCommand) {
 			t.Helper()
-			if _, err := a.svc.records.propose(t.Context(), "t/s", a.ID, record.GetEpoch(), c); err != nil {
+			if _, err := nodeA.svc.records.propose(t.Context(), "t/s", nodeA.ID, record.GetEpoch(), c); err != nil {
 				t.Fatal(err)
 			}
 		}
 
 		// Run an append by hand: store its hashes, then freeze the session before it commits.
-		_, state, release, err := a.svc.hashes.lockOwned(t.Context(), "t/s")
+		_, state, release, err := nodeA.svc.hashes.lockOwned(t.Context(), "t/s")
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		state.chain.Append(chain(chainB, 1020, 10), 160) // crosses a segment boundary
-		if err := a.svc.hashes.persistAndReplicateLocked(t.Context(), state, "t/s", 1020); err != nil {
+		if err := nodeA.svc.hashes.persistAndReplicateLocked(t.Context(), state, "t/s", 1020); err != nil {
 			t.Fatal(err)
 		}
 
@@ -209,7 +209,7 @@ func TestRefusedAppendIsNotKept(t *testing.T) {
 		propose(
 			&kvtierv1.SessionCommand{
 				Change: &kvtierv1.SessionCommand_Prepare{
-					Prepare: &kvtierv1.PrepareMigration{Migration: migrationID, Target: b.ID[:]},
+					Prepare: &kvtierv1.PrepareMigration{Migration: migrationID, Target: nodeB.ID[:]},
 				},
 			},
 		)
@@ -218,18 +218,18 @@ func TestRefusedAppendIsNotKept(t *testing.T) {
 				Change: &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMigration{Migration: migrationID}},
 			},
 		)
-		if err := a.svc.hashes.commitPendingLocked(t.Context(), "t/s", state); !errors.Is(err, paging.ErrFrozen) {
+		if err := nodeA.svc.hashes.commitPendingLocked(t.Context(), "t/s", state); !errors.Is(err, paging.ErrFrozen) {
 			t.Fatalf("append to a frozen session: got %v, want ErrFrozen", err)
 		}
 
 		// After a restart, different blocks can be appended at the same position.
 		release()
-		tc.awaitOwner("s", a) // the orphaned migration is aborted
-		a.Crash()
-		a.Start()
-		a.waitCaughtUp("s")
-		a.writeAndAppend("s", chainA, 1020, 10)
-		if hashes, err := a.hashes("s"); err != nil || !slices.Equal(hashes, chain(chainA, 0, 1030)) {
+		tc.awaitOwner("s", nodeA) // the orphaned migration is aborted
+		nodeA.Crash()
+		nodeA.Start()
+		nodeA.waitCaughtUp("s")
+		nodeA.writeAndAppend("s", chainA, 1020, 10)
+		if hashes, err := nodeA.hashes("s"); err != nil || !slices.Equal(hashes, chain(chainA, 0, 1030)) {
 			t.Errorf("got %d hashes, %v; want the 1030 acknowledged ones", len(hashes), err)
 		}
 	})
@@ -240,18 +240,18 @@ func TestRefusedAppendIsNotKept(t *testing.T) {
 func TestLatePrepare(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a := tc.Nodes[0]
-		b := tc.Nodes[1]
-		c := tc.Nodes[2]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 50)
+		source := tc.Nodes[0]
+		target := tc.Nodes[1]
+		other := tc.Nodes[2]
+		source.mustOpen("s", nil)
+		source.writeAndAppend("s", chainA, 0, 50)
 		proposeStrayPrepare := func(to *testNode) {
 			t.Helper()
-			rec := a.svc.records.get("t/s")
-			_, err := a.svc.records.propose(
+			rec := source.svc.records.get("t/s")
+			_, err := source.svc.records.propose(
 				t.Context(),
 				"t/s",
-				a.ID,
+				source.ID,
 				rec.GetEpoch(),
 				&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Prepare{
 					Prepare: &kvtierv1.PrepareMigration{Migration: make([]byte, 16), Target: to.ID[:]}}},
@@ -262,38 +262,38 @@ func TestLatePrepare(t *testing.T) {
 		}
 
 		// The owner aborts a migration that it did not start.
-		proposeStrayPrepare(c)
-		tc.awaitOwner("s", a)
-		a.writeAndAppend("s", chainA, 50, 1)
+		proposeStrayPrepare(other)
+		tc.awaitOwner("s", source)
+		source.writeAndAppend("s", chainA, 50, 1)
 
 		// Occupy every slot, so that the stray prepare arrives while a requested migration is
 		// queued.
-		for range cap(a.svc.migrator.slots) {
-			a.svc.migrator.slots <- struct{}{}
+		for range cap(source.svc.migrator.slots) {
+			source.svc.migrator.slots <- struct{}{}
 		}
 
-		if err := a.svc.StartMigration(t.Context(), "t/s", b.ID, noRateLimit, time.Minute); err != nil {
+		if err := source.svc.StartMigration(t.Context(), "t/s", target.ID, noRateLimit, time.Minute); err != nil {
 			t.Fatal(err)
 		}
 
-		proposeStrayPrepare(c)
+		proposeStrayPrepare(other)
 		time.Sleep(100 * time.Millisecond)
-		for range cap(a.svc.migrator.slots) {
-			<-a.svc.migrator.slots
+		for range cap(source.svc.migrator.slots) {
+			<-source.svc.migrator.slots
 		}
 
 		tc.Eventually(10*time.Second, "the migration ended", func() bool {
-			p, err := a.svc.MigrationProgress(t.Context(), a.ID, "t/s")
+			p, err := source.svc.MigrationProgress(t.Context(), source.ID, "t/s")
 			return err == nil && p.GetEnded()
 		})
 
-		tc.awaitOwner("s", a)
-		p, err := a.svc.MigrationProgress(t.Context(), a.ID, "t/s")
+		tc.awaitOwner("s", source)
+		p, err := source.svc.MigrationProgress(t.Context(), source.ID, "t/s")
 		if err != nil || p.GetState() == migrate.Done.String() || p.GetReason() == "orphaned migration" {
 			t.Errorf("got progress %v, %v; want the requested migration's own failure", p, err)
 		}
-		a.mustMigrate("s", b)
-		b.writeAndAppend("s", chainA, 51, 1)
+		source.mustMigrate("s", target)
+		target.writeAndAppend("s", chainA, 51, 1)
 	})
 }
 
@@ -304,13 +304,13 @@ func (m *testNode) wipeStore() { m.fs = vfs.NewMem() }
 func TestHashesAreLost(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a := tc.Nodes[2]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 1500)
+		owner := tc.Nodes[2]
+		owner.mustOpen("s", nil)
+		owner.writeAndAppend("s", chainA, 0, 1500)
 		var backup *testNode
 		tc.Eventually(time.Second, "a backup", func() bool {
 			for _, m := range tc.Nodes {
-				if a.get("s").GetBackupName() == "node"+string(rune('0'+m.Index)) {
+				if owner.get("s").GetBackupName() == "node"+string(rune('0'+m.Index)) {
 					backup = m
 				}
 			}
@@ -331,51 +331,49 @@ func TestHashesAreLost(t *testing.T) {
 		}
 
 		// The owner recovers its hashes from the backup.
-		restartWithEmptyStore(a)
-		if hashes, err := a.hashes("s"); err != nil || !slices.Equal(hashes, chain(chainA, 0, 1500)) {
+		restartWithEmptyStore(owner)
+		if hashes, err := owner.hashes("s"); err != nil || !slices.Equal(hashes, chain(chainA, 0, 1500)) {
 			t.Fatalf("after wiping the owner's store: got %d hashes, %v; want 1500", len(hashes), err)
 		}
 
 		// The next append refills a wiped backup, so the owner can recover from it again.
 		restartWithEmptyStore(backup)
-		a.writeAndAppend("s", chainA, 1500, 1)
-		a.Crash()
-		a.wipeStore()
-		a.Start()
-		a.waitCaughtUp("s")
-		if hashes, err := a.hashes("s"); err != nil || len(hashes) != 1501 {
+		owner.writeAndAppend("s", chainA, 1500, 1)
+		owner.Crash()
+		owner.wipeStore()
+		owner.Start()
+		owner.waitCaughtUp("s")
+		if hashes, err := owner.hashes("s"); err != nil || len(hashes) != 1501 {
 			t.Fatalf("after wiping the backup and then the owner: got %d hashes, %v; want 1501", len(hashes), err)
 		}
 
 		// With both copies lost, only an open that supplies the matching hashes repairs the
 		// session.
-		restartWithEmptyStore(a, backup)
-		if _, err := a.append("s", 1501, chain(chainA, 1501, 1)); !errors.Is(err, paging.ErrLost) {
+		restartWithEmptyStore(owner, backup)
+		if _, err := owner.append("s", 1501, chain(chainA, 1501, 1)); !errors.Is(err, paging.ErrLost) {
 			t.Fatalf("append after wiping both stores: got %v, want ErrLost", err)
 		}
-		_, err := a.open(
-			"s",
-			func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = paging.PackHashes(chain(chainB, 0, 1501)) },
-		)
+		_, err := owner.open("s",
+			func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = paging.PackHashes(chain(chainB, 0, 1501)) })
 		if !errors.Is(err, paging.ErrLost) {
 			t.Fatalf("open with a different chain: %v", err)
 		}
 
-		repaired, err := a.open("s",
+		repaired, err := owner.open("s",
 			func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = paging.PackHashes(chain(chainA, 0, 1501)) })
 		if err != nil || repaired.GetSession().GetBlocks() != 1501 {
 			t.Fatalf("open with the engine's hashes = %v, %v; want 1501 blocks", repaired, err)
 		}
 
-		a.writeAndAppend("s", chainA, 1501, 1)
+		owner.writeAndAppend("s", chainA, 1501, 1)
 
 		// The owner is permanently down, and the engine has only part of the chain. A partial chain
 		// can be verified only in whole segments of 1024 hashes.
-		a.Crash()
+		owner.Crash()
 		backup.Crash()
 		backup.wipeStore()
 		backup.Start()
-		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !other.svc.isServing(a.ID) })
+		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !other.svc.isServing(owner.ID) })
 		got := other.mustOpen("s",
 			func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = paging.PackHashes(chain(chainA, 0, 1100)) })
 		if !got.GetTakenOver() || got.GetLostBlocks() != 1502-1024 || got.GetSession().GetBlocks() != 1024 {
@@ -389,23 +387,23 @@ func TestHashesAreLost(t *testing.T) {
 func TestFormerOwnerKeepsHashes(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
-		a := tc.Nodes[1]
-		b := tc.Nodes[3]
-		c := tc.Nodes[2]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 700)
+		source := tc.Nodes[1]
+		target := tc.Nodes[3]
+		successor := tc.Nodes[2]
+		source.mustOpen("s", nil)
+		source.writeAndAppend("s", chainA, 0, 700)
 
 		// Delete the backup's copy.
 		for _, m := range tc.Nodes {
-			if m != a && m.svc.cfg.Store.Drop("t/s", ^uint64(0)) != nil {
+			if m != source && m.svc.cfg.Store.Drop("t/s", ^uint64(0)) != nil {
 				t.Fatal("cannot drop the stored hashes")
 			}
 		}
 
-		a.mustMigrate("s", b)
-		b.Crash()
-		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !c.svc.isServing(b.ID) })
-		got := c.mustOpen("s", nil)
+		source.mustMigrate("s", target)
+		target.Crash()
+		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !successor.svc.isServing(target.ID) })
+		got := successor.mustOpen("s", nil)
 		if !got.GetTakenOver() || got.GetLostBlocks() != 0 || got.GetSession().GetBlocks() != 700 {
 			t.Errorf("got %v, want a takeover that keeps all 700 blocks", got)
 		}
@@ -416,16 +414,16 @@ func TestFormerOwnerKeepsHashes(t *testing.T) {
 func TestTakeOverWaitsForHashes(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
-		a := tc.Nodes[3]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 100)
+		owner := tc.Nodes[3]
+		owner.mustOpen("s", nil)
+		owner.writeAndAppend("s", chainA, 0, 100)
 
 		// Find the node that holds the backup, and another one to take the session over.
 		var backup, successor *testNode
-		tc.Eventually(time.Second, "a backup", func() bool { return a.get("s").GetBackupName() != "" })
+		tc.Eventually(time.Second, "a backup", func() bool { return owner.get("s").GetBackupName() != "" })
 		for _, m := range tc.Nodes[:3] {
-			switch n, _ := m.svc.cfg.Store.Hashes("t/s", 1); {
-			case len(n) == 100:
+			switch hashes, _ := m.svc.cfg.Store.Hashes("t/s", 1); {
+			case len(hashes) == 100:
 				backup = m
 			default:
 				successor = m
@@ -433,8 +431,8 @@ func TestTakeOverWaitsForHashes(t *testing.T) {
 		}
 
 		// The takeover fails while the backup is unreachable, and loses nothing afterwards.
-		a.Crash()
-		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !successor.svc.isServing(a.ID) })
+		owner.Crash()
+		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !successor.svc.isServing(owner.ID) })
 		tc.Net.SetCut(successor.Index, backup.Index, true)
 		_, err := successor.open("s", nil)
 		if !errors.Is(err, paging.ErrUnavailable) && !errors.Is(err, paging.ErrExpired) {
@@ -454,38 +452,39 @@ func TestTakeOverWaitsForHashes(t *testing.T) {
 func TestTakeOverFromAnOwnerThatIsBack(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[3], tc.Nodes[1]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 10)
-		tc.awaitOwner("s", a)
+		owner, other := tc.Nodes[3], tc.Nodes[1]
+		owner.mustOpen("s", nil)
+		owner.writeAndAppend("s", chainA, 0, 10)
+		tc.awaitOwner("s", owner)
 
 		// The owner is partitioned, is marked down, and then appends again while still marked down.
-		tc.Net.Isolate(a.Index, len(tc.Nodes), true)
-		tc.Eventually(30*time.Second, "the owner is recorded as down", func() bool { return !b.svc.isServing(a.ID) })
-		before := b.svc.records.get("t/s")
+		tc.Net.Isolate(owner.Index, len(tc.Nodes), true)
+		tc.Eventually(30*time.Second, "the owner is recorded as down",
+			func() bool { return !other.svc.isServing(owner.ID) })
+		before := other.svc.records.get("t/s")
 		tc.Gossip.Freeze(true) // keep it marked down
 		tc.Net.Heal()
 		tc.Eventually(10*time.Second, "the owner to append",
-			func() bool { _, err := a.append("s", 10, chain(chainA, 10, 3)); return err == nil })
+			func() bool { _, err := owner.append("s", 10, chain(chainA, 10, 3)); return err == nil })
 		tc.Eventually(time.Second, "the append to replicate",
-			func() bool { return b.svc.records.get("t/s").GetChain().GetBlocks() == 13 })
-		if b.svc.isServing(a.ID) {
+			func() bool { return other.svc.records.get("t/s").GetChain().GetBlocks() == 13 })
+		if other.svc.isServing(owner.ID) {
 			t.Fatal("test setup: the owner is recorded as up")
 		}
 
 		// Neither the stale record nor the current one allows a takeover.
-		err := b.svc.hashes.takeOver(t.Context(), before, nil, "", false /* waitForRestart */)
+		err := other.svc.hashes.takeOver(t.Context(), before, nil, "", false /* waitForRestart */)
 		if !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("takeover with a stale record: %v", err)
 		}
-		if got, err := b.open("s", nil); !errors.Is(err, paging.ErrUnavailable) {
+		if got, err := other.open("s", nil); !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("taken over from an owner that is back: %v, %v", got, err)
 		}
 
 		tc.Gossip.Freeze(false)
 		tc.Eventually(10*time.Second, "the owner to be marked up",
-			func() bool { _, err := b.open("s", nil); return errors.Is(err, paging.ErrMoved) })
-		a.writeAndAppend("s", chainA, 13, 1)
+			func() bool { _, err := other.open("s", nil); return errors.Is(err, paging.ErrMoved) })
+		owner.writeAndAppend("s", chainA, 13, 1)
 	})
 }
 
@@ -494,20 +493,22 @@ func TestTakeOverFromAnOwnerThatIsBack(t *testing.T) {
 func TestOpenReportsCommittedBlocksOnly(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a := tc.Nodes[2]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 10)
-		tc.Net.Isolate(a.Index, len(tc.Nodes), true)
-		if _, err := a.append("s", 10, chain(chainA, 10, 3)); err == nil {
+		owner := tc.Nodes[2]
+		owner.mustOpen("s", nil)
+		owner.writeAndAppend("s", chainA, 0, 10)
+		tc.Net.Isolate(owner.Index, len(tc.Nodes), true)
+		if _, err := owner.append("s", 10, chain(chainA, 10, 3)); err == nil {
 			t.Fatal("an append without a quorum is acknowledged")
 		}
-		if got := a.mustOpen("s", nil); got.GetSession().GetBlocks() != 10 || got.GetSession().GetTokens() != 10*16 {
+		got := owner.mustOpen("s", nil)
+		if got.GetSession().GetBlocks() != 10 ||
+			got.GetSession().GetTokens() != 10*16 {
 			t.Errorf("open: got %v, want only the 10 committed blocks", got)
 		}
 
 		tc.Net.Heal()
 		tc.Eventually(30*time.Second, "the append to succeed", func() bool {
-			got, err := a.append("s", 10, chain(chainA, 10, 4))
+			got, err := owner.append("s", 10, chain(chainA, 10, 4))
 			return err == nil && got.GetBlocks() == 14
 		})
 	})
@@ -517,18 +518,18 @@ func TestOpenReportsCommittedBlocksOnly(t *testing.T) {
 func TestConcurrentCalls(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[2], tc.Nodes[1]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 60)
-		a.mustOpen("p", nil)
-		a.writeAndAppend("p", chainB, 0, 60)
+		nodeA, nodeB := tc.Nodes[2], tc.Nodes[1]
+		nodeA.mustOpen("s", nil)
+		nodeA.writeAndAppend("s", chainA, 0, 60)
+		nodeA.mustOpen("p", nil)
+		nodeA.writeAndAppend("p", chainB, 0, 60)
 
 		// Four calls race to create fork "f". One wins, and its chain survives a restart.
 		var calls sync.WaitGroup
 		forkErrs := make([]error, 4)
 		for i := range forkErrs {
 			calls.Go(func() {
-				_, forkErrs[i] = a.svc.Share(
+				_, forkErrs[i] = nodeA.svc.Share(
 					t.Context(),
 					&kvtierv1.ShareSessionRequest{
 						Session: []string{"s", "p"}[i%2],
@@ -550,22 +551,22 @@ func TestConcurrentCalls(t *testing.T) {
 			}
 		}
 
-		a.Crash()
-		a.Start()
-		a.waitCaughtUp("f")
-		if hashes, err := a.hashes("f"); err != nil || !slices.Equal(hashes, chain(1+winner%2, 0, 30+winner)) {
+		nodeA.Crash()
+		nodeA.Start()
+		nodeA.waitCaughtUp("f")
+		if hashes, err := nodeA.hashes("f"); err != nil || !slices.Equal(hashes, chain(1+winner%2, 0, 30+winner)) {
 			t.Errorf("fork %d: %d hashes, %v", winner, len(hashes), err)
 		}
 
 		// Five calls race to take the session over and repeat the same append.
-		a.Crash()
-		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !b.svc.isServing(a.ID) })
+		nodeA.Crash()
+		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !nodeB.svc.isServing(nodeA.ID) })
 		for range 5 {
 			calls.Go(func() {
-				if _, err := b.open("s", nil); err != nil {
+				if _, err := nodeB.open("s", nil); err != nil {
 					t.Error(err)
 				}
-				if _, err := b.append("s", 60, chain(chainA, 60, 3)); err != nil {
+				if _, err := nodeB.append("s", 60, chain(chainA, 60, 3)); err != nil {
 					t.Error(err)
 				}
 			})
@@ -576,14 +577,14 @@ func TestConcurrentCalls(t *testing.T) {
 		// A delayed write from the former owner is ignored.
 		req := &kvtierv1.PutSessionHashesRequest{
 			Session:     "t/s",
-			Epoch:       b.svc.records.get("t/s").GetEpoch(),
+			Epoch:       nodeB.svc.records.get("t/s").GetEpoch(),
 			BlockHashes: paging.PackHashes(chain(9, 0, 2)),
 		}
 
-		if err := b.svc.hashes.storeBackup(t.Context(), req); err != nil {
+		if err := nodeB.svc.hashes.storeBackup(t.Context(), req); err != nil {
 			t.Error(err)
 		}
-		hashes, err := b.svc.cfg.Store.Hashes("t/s", b.svc.records.get("t/s").GetEpoch())
+		hashes, err := nodeB.svc.cfg.Store.Hashes("t/s", nodeB.svc.records.get("t/s").GetEpoch())
 		if err != nil || !slices.Equal(hashes, chain(chainA, 0, 63)) {
 			t.Errorf("%d hashes are stored, %v", len(hashes), err)
 		}
@@ -620,24 +621,24 @@ func TestDelayedBackupWriteDoesNotTruncate(t *testing.T) {
 func TestHashesOutliveTheQuorum(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a := tc.Nodes[2]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 100)
+		owner := tc.Nodes[2]
+		owner.mustOpen("s", nil)
+		owner.writeAndAppend("s", chainA, 0, 100)
 		for _, m := range tc.Nodes {
 			m.Crash()
 		}
 
-		a.Start()
+		owner.Start()
 		time.Sleep(10 * time.Minute)
-		if kept, err := a.store.Hashes("t/s", 1); err != nil || len(kept) != 100 {
+		if kept, err := owner.store.Hashes("t/s", 1); err != nil || len(kept) != 100 {
 			t.Errorf("%d hashes are stored, %v", len(kept), err)
 		}
 
 		for _, m := range tc.Nodes[:2] {
 			m.Start()
 		}
-		a.waitCaughtUp("s")
-		a.writeAndAppend("s", chainA, 100, 1)
+		owner.waitCaughtUp("s")
+		owner.writeAndAppend("s", chainA, 100, 1)
 	})
 }
 
@@ -645,26 +646,26 @@ func TestHashesOutliveTheQuorum(t *testing.T) {
 func TestHashesAreSwept(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 1, nil, func(t *testing.T, tc *testCluster) {
-		a := tc.Nodes[0]
+		owner := tc.Nodes[0]
 		storedEpochs := func() int {
-			epochs, err := a.store.Epochs("t/s")
+			epochs, err := owner.store.Epochs("t/s")
 			if err != nil {
 				t.Fatal(err)
 			}
 			return len(epochs)
 		}
 
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 10)
-		a.closeSession("s")
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainB, 0, 5)
-		if err := a.svc.hashes.deleteObsolete("t/s"); err != nil || storedEpochs() != 2 {
+		owner.mustOpen("s", nil)
+		owner.writeAndAppend("s", chainA, 0, 10)
+		owner.closeSession("s")
+		owner.mustOpen("s", nil)
+		owner.writeAndAppend("s", chainB, 0, 5)
+		if err := owner.svc.hashes.deleteObsolete("t/s"); err != nil || storedEpochs() != 2 {
 			t.Errorf("after the name was reused: %d epochs are stored, %v; want 2", storedEpochs(), err)
 		}
 
-		a.writeAndAppend("s", chainB, 5, 5)
-		a.closeSession("s")
+		owner.writeAndAppend("s", chainB, 5, 5)
+		owner.closeSession("s")
 		tc.Eventually(3*time.Minute, "the hashes are gone", func() bool { return storedEpochs() == 0 })
 	})
 }
@@ -673,18 +674,18 @@ func TestHashesAreSwept(t *testing.T) {
 func TestBackupRejectsWrites(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
-		b.svc.Close()
+		nodeA, nodeB := tc.Nodes[0], tc.Nodes[1]
+		nodeB.svc.Close()
 		for i := range maxRepairsPerPass + 1 {
 			name := fmt.Sprint("s", i)
-			a.mustOpen(name, nil)
-			a.writeAndAppend(name, i, 0, 1)
+			nodeA.mustOpen(name, nil)
+			nodeA.writeAndAppend(name, i, 0, 1)
 		}
 
 		time.Sleep(sweepInterval + 5*time.Second)
-		before := a.Cluster.Directory().Status().Applied
+		before := nodeA.Cluster.Directory().Status().Applied
 		time.Sleep(sweepInterval)
-		if added := a.Cluster.Directory().Status().Applied - before; added > maxRepairsPerPass/2 {
+		if added := nodeA.Cluster.Directory().Status().Applied - before; added > maxRepairsPerPass/2 {
 			t.Errorf("%d log entries in %v while idle", added, sweepInterval)
 		}
 	})
@@ -694,21 +695,21 @@ func TestBackupRejectsWrites(t *testing.T) {
 func TestUseRestartsSessionTTL(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 1, nil, func(t *testing.T, tc *testCluster) { // no backup
-		a := tc.Nodes[0]
-		a.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
+		owner := tc.Nodes[0]
+		owner.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
 			r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(20 * time.Second), RefreshOnHit: true}
 		})
 
-		a.writeAndAppend("s", chainA, 0, 3)
+		owner.writeAndAppend("s", chainA, 0, 3)
 		for range 18 {
 			time.Sleep(5 * time.Second)
-			if hashes, err := a.hashes("s"); err != nil || len(hashes) != 3 {
+			if hashes, err := owner.hashes("s"); err != nil || len(hashes) != 3 {
 				t.Fatalf("a session that is used: %d hashes, %v", len(hashes), err)
 			}
 		}
 
 		time.Sleep(20*time.Second + 2*expireInterval)
-		if hashes, err := a.hashes("s"); !errors.Is(err, paging.ErrNotFound) {
+		if hashes, err := owner.hashes("s"); !errors.Is(err, paging.ErrNotFound) {
 			t.Errorf("unused session: %d hashes, %v", len(hashes), err)
 		}
 	})

@@ -25,19 +25,19 @@ func TestBlockQuotas(t *testing.T) {
 		1,
 		func(tc *testCluster) { tc.configure = func(c *Config) { c.MaxPerTenant = 3 } },
 		func(t *testing.T, tc *testCluster) {
-			a := tc.Nodes[0]
-			a.mustOpen("long", nil)
-			a.mustOpen("short", nil)
+			owner := tc.Nodes[0]
+			owner.mustOpen("long", nil)
+			owner.mustOpen("short", nil)
 			hashes := chain(chainA, 0, maxBlocks)
 			for first := 0; first < maxBlocks; first += maxCallHashes {
-				if _, err := a.append("long", first, hashes[first:first+maxCallHashes]); err != nil {
+				if _, err := owner.append("long", first, hashes[first:first+maxCallHashes]); err != nil {
 					t.Fatal(err)
 				}
 			}
 
 			checkOverQuota := func(session string, first int, reason string) {
 				t.Helper()
-				_, err := a.append(session, first, chain(chainA, first, 1))
+				_, err := owner.append(session, first, chain(chainA, first, 1))
 				if !errors.Is(err, paging.ErrOverQuota) || !strings.Contains(err.Error(), reason) {
 					t.Errorf("append to %s over the quota: got %v, want ErrOverQuota", session, err)
 				}
@@ -45,25 +45,23 @@ func TestBlockQuotas(t *testing.T) {
 
 			checkOverQuota("long", maxBlocks, `session "long" has 1048576 blocks and the limit is 1048576`)
 			checkOverQuota("short", 0, "the tenant's sessions have 1048576 blocks and the limit is 1048576")
-			_, err := a.svc.Share(
-				t.Context(),
-				&kvtierv1.ShareSessionRequest{Tenant: "t", Session: "long", Fork: "fork", Blocks: 1},
-			)
+			_, err := owner.svc.Share(t.Context(),
+				&kvtierv1.ShareSessionRequest{Tenant: "t", Session: "long", Fork: "fork", Blocks: 1})
 			if !errors.Is(err, paging.ErrOverQuota) {
 				t.Errorf("fork over the tenant's quota: got %v, want ErrOverQuota", err)
 			}
 
 			// Repeating an append needs no quota, and closing a session frees its quota.
-			got, err := a.append("long", maxBlocks-1, hashes[maxBlocks-1:])
+			got, err := owner.append("long", maxBlocks-1, hashes[maxBlocks-1:])
 			if err != nil || got.GetBlocks() != maxBlocks {
 				t.Errorf("repeated append: %v, %v", got, err)
 			}
 
-			_, err = a.svc.CloseSession(t.Context(), &kvtierv1.CloseSessionRequest{Tenant: "t", Session: "long"})
+			_, err = owner.svc.CloseSession(t.Context(), &kvtierv1.CloseSessionRequest{Tenant: "t", Session: "long"})
 			if err != nil {
 				t.Fatal(err)
 			}
-			a.writeAndAppend("short", chainA, 0, 1)
+			owner.writeAndAppend("short", chainA, 0, 1)
 		},
 	)
 }
@@ -75,11 +73,12 @@ func TestLongCopy(t *testing.T) {
 	withCluster(t, 2, func(tc *testCluster) {
 		tc.configure = func(c *Config) { c.Limits.CopyStallTimeout = time.Second }
 	}, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 900)
+		source, target := tc.Nodes[0], tc.Nodes[1]
+		source.mustOpen("s", nil)
+		source.writeAndAppend("s", chainA, 0, 900)
 		start := time.Now()
-		p, _, err := a.migrate("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = 45 * pageBytes })
+		p, _, err := source.migrate("s", target,
+			func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = 45 * pageBytes })
 		if err != nil || p.GetState() != migrate.Done.String() || p.GetRound() != 1 ||
 			p.GetSentBytes() != 900*pageBytes ||
 			p.GetPause().AsDuration() > 100*time.Millisecond {
@@ -89,7 +88,7 @@ func TestLongCopy(t *testing.T) {
 		if took := time.Since(start); took < 15*time.Second {
 			t.Errorf("test setup: the migration took only %v", took)
 		}
-		tc.awaitOwner("s", b)
+		tc.awaitOwner("s", target)
 	})
 }
 
@@ -106,15 +105,15 @@ func (m *testNode) startMigration(session string, to *testNode, req *kvtierv1.Mi
 func TestMigrationKeepsItsLimits(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(tc *testCluster) { tc.RAMMiB = 1 }, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[1], tc.Nodes[2]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 600) // most of it is on disk
+		source, target := tc.Nodes[1], tc.Nodes[2]
+		source.mustOpen("s", nil)
+		source.writeAndAppend("s", chainA, 0, 600) // most of it is on disk
 		start := time.Now()
 
 		// So slow that no page reaches the target, which has no HBM.
-		a.startMigration(
+		source.startMigration(
 			"s",
-			b,
+			target,
 			&kvtierv1.MigrateSessionRequest{
 				MaxBytesPerSecond: 1,
 				Tier:              kvtierv1.Tier_TIER_HBM,
@@ -123,13 +122,13 @@ func TestMigrationKeepsItsLimits(t *testing.T) {
 			},
 		)
 		time.Sleep(2 * time.Second)
-		a.Crash()
-		a.Start()
+		source.Crash()
+		source.Start()
 		var opts migrationOptions
 		tc.Eventually(10*time.Second, "the migration to resume", func() bool {
-			a.svc.migrator.mu.Lock()
-			defer a.svc.migrator.mu.Unlock()
-			migration := a.svc.migrator.running["t/s"]
+			source.svc.migrator.mu.Lock()
+			defer source.svc.migrator.mu.Unlock()
+			migration := source.svc.migrator.running["t/s"]
 			if migration != nil {
 				opts = migration.opts
 			}
@@ -141,11 +140,11 @@ func TestMigrationKeepsItsLimits(t *testing.T) {
 			t.Errorf("resumed with options %+v and a deadline that is %v off, want the original options", opts, drift)
 		}
 
-		tc.Eventually(time.Minute, "the migration to end", func() bool { return !a.svc.migrator.isRunning("t/s") })
+		tc.Eventually(time.Minute, "the migration to end", func() bool { return !source.svc.migrator.isRunning("t/s") })
 		if took := time.Since(start); took < 38*time.Second || took > 43*time.Second {
 			t.Errorf("the migration was aborted after %v, not 40 s", took)
 		}
-		tc.awaitOwner("s", a)
+		tc.awaitOwner("s", source)
 	})
 }
 
@@ -153,15 +152,16 @@ func TestMigrationKeepsItsLimits(t *testing.T) {
 func TestMigrationToMissingTier(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 10)
-		p, _, err := a.migrate("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.Tier = kvtierv1.Tier_TIER_HBM })
+		source, target := tc.Nodes[0], tc.Nodes[1]
+		source.mustOpen("s", nil)
+		source.writeAndAppend("s", chainA, 0, 10)
+		p, _, err := source.migrate("s", target,
+			func(r *kvtierv1.MigrateSessionRequest) { r.Tier = kvtierv1.Tier_TIER_HBM })
 		if err != nil || p.GetState() != migrate.Aborted.String() ||
 			p.GetReason() != "the target does not have the requested tier" {
 			t.Errorf("migrate = %v, %v; want an abort because the tier is missing", p, err)
 		}
-		tc.awaitOwner("s", a)
+		tc.awaitOwner("s", source)
 	})
 }
 
@@ -171,23 +171,25 @@ func TestDeadlineIncludesQueueTime(t *testing.T) {
 	withCluster(t, 2, func(tc *testCluster) {
 		tc.configure = func(c *Config) { c.MaxMigrations = 1 }
 	}, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
+		source, target := tc.Nodes[0], tc.Nodes[1]
 		for i, s := range []string{"first", "second"} {
-			a.mustOpen(s, nil)
-			a.writeAndAppend(s, 1+i, 0, 300)
+			source.mustOpen(s, nil)
+			source.writeAndAppend(s, 1+i, 0, 300)
 		}
 
 		start := time.Now()
-		a.startMigration("first", b, &kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: 15 * pageBytes})
-		a.startMigration("second", b,
+		source.startMigration("first", target, &kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: 15 * pageBytes})
+		source.startMigration("second", target,
 			&kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: pageBytes, Deadline: durationpb.New(30 * time.Second)})
 		tc.Eventually(2*time.Minute, "both migrations to end",
-			func() bool { return !a.svc.migrator.isRunning("t/first") && !a.svc.migrator.isRunning("t/second") })
+			func() bool {
+				return !source.svc.migrator.isRunning("t/first") && !source.svc.migrator.isRunning("t/second")
+			})
 		if took := time.Since(start); took < 29*time.Second || took > 32*time.Second {
 			t.Errorf("the second was aborted after %v, not 30 s", took)
 		}
-		tc.awaitOwner("first", b)
-		tc.awaitOwner("second", a)
+		tc.awaitOwner("first", target)
+		tc.awaitOwner("second", source)
 	})
 }
 
@@ -195,11 +197,11 @@ func TestDeadlineIncludesQueueTime(t *testing.T) {
 func TestFailedMigrationsAreAudited(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a := tc.Nodes[0]
-		b := tc.Nodes[1]
-		c := tc.Nodes[2]
+		target := tc.Nodes[0]
+		owner := tc.Nodes[1]
+		via := tc.Nodes[2]
 		auditTrail := func() (lines []string) {
-			a.Cluster.Directory().Read(func(s *dirstate.State) {
+			target.Cluster.Directory().Read(func(s *dirstate.State) {
 				s.Audit(func(r *dirstate.AuditRecord) {
 					if strings.HasPrefix(r.GetAction(), "session") {
 						lines = append(
@@ -222,10 +224,10 @@ func TestFailedMigrationsAreAudited(t *testing.T) {
 			}
 		}
 
-		// mustFailToMigrate requests a migration as maria through node c.
+		// mustFailToMigrate requests a migration as maria through the node via.
 		mustFailToMigrate := func(session string, to *testNode, configure func(*kvtierv1.MigrateSessionRequest)) {
 			t.Helper()
-			p, _, err := c.migrate(session, to, func(r *kvtierv1.MigrateSessionRequest) {
+			p, _, err := via.migrate(session, to, func(r *kvtierv1.MigrateSessionRequest) {
 				r.Requester = "maria"
 				configure(r)
 			})
@@ -235,16 +237,16 @@ func TestFailedMigrationsAreAudited(t *testing.T) {
 		}
 
 		unchanged := func(*kvtierv1.MigrateSessionRequest) {}
-		b.mustOpen("s", nil)
-		b.writeAndAppend("s", chainA, 0, 300)
-		mustFailToMigrate("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.DryRun = true })
-		mustFailToMigrate("s", b, unchanged)
+		owner.mustOpen("s", nil)
+		owner.writeAndAppend("s", chainA, 0, 300)
+		mustFailToMigrate("s", owner, func(r *kvtierv1.MigrateSessionRequest) { r.DryRun = true })
+		mustFailToMigrate("s", owner, unchanged)
 		checkAudit(1, `maria: session migration refused t/s to node1: session "s" is already on node node1`)
-		mustFailToMigrate("s", a, func(r *kvtierv1.MigrateSessionRequest) { r.To = "node9" })
+		mustFailToMigrate("s", target, func(r *kvtierv1.MigrateSessionRequest) { r.To = "node9" })
 		checkAudit(2, "maria: session migration refused t/s to node9: ")
-		mustFailToMigrate("missing", a, unchanged)
+		mustFailToMigrate("missing", target, unchanged)
 		checkAudit(3, "maria: session migration refused t/missing to node0: ")
-		mustFailToMigrate("s", a, func(r *kvtierv1.MigrateSessionRequest) {
+		mustFailToMigrate("s", target, func(r *kvtierv1.MigrateSessionRequest) {
 			r.MaxBytesPerSecond = pageBytes
 			r.Deadline = durationpb.New(3 * time.Second)
 		})
@@ -253,7 +255,7 @@ func TestFailedMigrationsAreAudited(t *testing.T) {
 
 		// Further failures stop being audited at the limit.
 		for range maxAuditedFailures {
-			mustFailToMigrate("s", b, unchanged)
+			mustFailToMigrate("s", owner, unchanged)
 		}
 		checkAudit(maxAuditedFailures+1, "maria: ") // this node's limit plus one from the owner
 	})

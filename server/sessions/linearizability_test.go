@@ -84,15 +84,8 @@ func (out opOutput) String() string {
 }
 
 func (state modelState) String() string {
-	return fmt.Sprintf(
-		"{exists %v, owner %d, epoch %d (at least: %v), %d blocks: %s}",
-		state.exists,
-		state.owner,
-		state.epoch,
-		state.epochIsLowerBound,
-		len(state.blocks)/tagBytes,
-		formatTags(state.blocks),
-	)
+	return fmt.Sprintf("{exists %v, owner %d, epoch %d (at least: %v), %d blocks: %s}", state.exists, state.owner,
+		state.epoch, state.epochIsLowerBound, len(state.blocks)/tagBytes, formatTags(state.blocks))
 }
 
 // opOutput is an operation's result. If known is false, it may or may not have taken effect.

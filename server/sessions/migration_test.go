@@ -24,21 +24,21 @@ import (
 func TestExpiryWaitsForMigration(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
-		a.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
+		source, target := tc.Nodes[0], tc.Nodes[1]
+		source.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
 			r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(10 * time.Second)}
 		})
 
-		a.writeAndAppend("s", chainA, 0, 200)
-		if err := a.svc.StartMigration(t.Context(), "t/s", b.ID, 4*pageBytes, 2*time.Minute); err != nil {
+		source.writeAndAppend("s", chainA, 0, 200)
+		if err := source.svc.StartMigration(t.Context(), "t/s", target.ID, 4*pageBytes, 2*time.Minute); err != nil {
 			t.Fatal(err)
 		}
 
 		time.Sleep(30 * time.Second)
-		if rec := b.svc.records.get("t/s"); rec.GetState() != kvtierv1.SessionState_SESSION_STATE_MIGRATING {
+		if rec := target.svc.records.get("t/s"); rec.GetState() != kvtierv1.SessionState_SESSION_STATE_MIGRATING {
 			t.Fatalf("after three TTLs: got record %v, want the session still migrating", rec)
 		}
-		if p := a.waitForMigration("s"); p.GetState() != migrate.Done.String() {
+		if p := source.waitForMigration("s"); p.GetState() != migrate.Done.String() {
 			t.Errorf("got progress %v, want state done", p)
 		}
 
@@ -46,7 +46,7 @@ func TestExpiryWaitsForMigration(t *testing.T) {
 			return !slices.ContainsFunc(tc.Nodes, func(m *testNode) bool { return m.svc.records.get("t/s") != nil })
 		})
 
-		if _, err := b.append("s", 200, chain(chainA, 200, 1)); !errors.Is(err, paging.ErrNotFound) {
+		if _, err := target.append("s", 200, chain(chainA, 200, 1)); !errors.Is(err, paging.ErrNotFound) {
 			t.Errorf("append after expiry: %v", err)
 		}
 		tc.waitIdle()
@@ -66,23 +66,24 @@ func TestExpiryAfterSourceAndTargetFail(t *testing.T) {
 			}
 		}
 
-		a, b := voters[0], others[0] // the other two nodes still form a quorum
-		a.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
+		source, target := voters[0], others[0] // the other two nodes still form a quorum
+		source.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
 			r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(30 * time.Second)}
 		})
 
-		a.writeAndAppend("s", chainA, 0, 200)
-		a.startMigration("s", b, &kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: pageBytes})
-		c := voters[1]
+		source.writeAndAppend("s", chainA, 0, 200)
+		source.startMigration("s", target, &kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: pageBytes})
+		observer := voters[1]
 		tc.Eventually(10*time.Second, "the migration to start",
-			func() bool { return targetOf(c.svc.records.get("t/s")) == b.ID })
-		a.Crash()
-		b.Crash()
+			func() bool { return targetOf(observer.svc.records.get("t/s")) == target.ID })
+		source.Crash()
+		target.Crash()
 		time.Sleep(20 * time.Second)
-		if c.svc.records.get("t/s") == nil {
+		if observer.svc.records.get("t/s") == nil {
 			t.Error("the session expired early")
 		}
-		tc.Eventually(30*time.Second, "the session to expire", func() bool { return c.svc.records.get("t/s") == nil })
+		tc.Eventually(30*time.Second, "the session to expire",
+			func() bool { return observer.svc.records.get("t/s") == nil })
 	})
 }
 
@@ -90,14 +91,14 @@ func TestExpiryAfterSourceAndTargetFail(t *testing.T) {
 func TestMassExpiry(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 1, nil, func(t *testing.T, tc *testCluster) {
-		a := tc.Nodes[0]
+		owner := tc.Nodes[0]
 		const n = 3*maxExpiriesPerCommand + 1
-		a.mustOpen("stays", nil) // registers the namespace
+		owner.mustOpen("stays", nil) // registers the namespace
 		for i := range n {
-			_, err := a.svc.records.propose(
+			_, err := owner.svc.records.propose(
 				t.Context(),
 				fmt.Sprint("t/s", i),
-				a.ID,
+				owner.ID,
 				0,
 				&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Open{Open: &kvtierv1.OpenSession{
 					NamespaceId: tc.NamespaceID[:], Retention: &kvtierv1.RetainSession{TtlMs: 5000}}}},
@@ -108,7 +109,7 @@ func TestMassExpiry(t *testing.T) {
 		}
 
 		sessionCount := func() (n int) {
-			a.Cluster.Directory().Read(func(s *dirstate.State) { n = s.Sessions() })
+			owner.Cluster.Directory().Read(func(s *dirstate.State) { n = s.Sessions() })
 			return n
 		}
 		tc.Eventually(20*time.Second, "the first session to expire", func() bool { return sessionCount() < 1+n })
@@ -130,18 +131,18 @@ func divergentPage(ns paging.NamespaceID, hash paging.BlockHash) []byte {
 func TestDivergentCopiesAreNotMixed(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a := tc.Nodes[0]
-		b := tc.Nodes[1]
-		c := tc.Nodes[2]
+		source := tc.Nodes[0]
+		target := tc.Nodes[1]
+		reader := tc.Nodes[2]
 		hashes := chain(chainA, 0, 100)
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 100)
-		b.Write(hashes[:60], 0, divergentPage)
-		if p := a.mustMigrate("s", b); p.GetSentBytes() != 40*pageBytes {
+		source.mustOpen("s", nil)
+		source.writeAndAppend("s", chainA, 0, 100)
+		target.Write(hashes[:60], 0, divergentPage)
+		if p := source.mustMigrate("s", target); p.GetSentBytes() != 40*pageBytes {
 			t.Errorf("got progress %v, want 40 pages sent", p)
 		}
 
-		for _, m := range []*testNode{b, c, a} { // c fetches everything remotely
+		for _, m := range []*testNode{target, reader, source} { // reader fetches everything remotely
 			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 			pinned, err := m.Tiers.Fetch(ctx, tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes})
 			cancel()
@@ -156,11 +157,11 @@ func TestDivergentCopiesAreNotMixed(t *testing.T) {
 				isOriginal, isDivergent := bytes.Equal(page, want), bytes.Equal(page, other)
 				var correct bool
 				switch {
-				case m == a || row >= 60: // only the source's copy is possible
+				case m == source || row >= 60: // only the source's copy is possible
 					correct = isOriginal
-				case m == b: // the target keeps its own copy
+				case m == target: // the target keeps its own copy
 					correct = isDivergent
-				default: // c may get either copy, but not a mixture
+				default: // reader may get either copy, but not a mixture
 					correct = isOriginal || isDivergent
 				}
 				if !correct {
@@ -202,27 +203,27 @@ func TestDiskFailsAtTheSource(t *testing.T) {
 	} {
 		t.Run(what, func(t *testing.T) {
 			withCluster(t, 3, func(tc *testCluster) { tc.RAMMiB = 1 }, func(t *testing.T, tc *testCluster) {
-				a, b := tc.Nodes[0], tc.Nodes[1]
+				source, target := tc.Nodes[0], tc.Nodes[1]
 
 				// Restart the target with more RAM. The source has so little that most blocks are
 				// on its disk.
-				b.Crash()
+				target.Crash()
 				tc.RAMMiB = 8
-				b.Start()
-				b.waitCaughtUp("s")
+				target.Start()
+				target.waitCaughtUp("s")
 				hashes := chain(chainA, 0, 600)
-				a.mustOpen("s", nil)
-				a.writeAndAppend("s", chainA, 0, 600)
-				a.FaultyDisk.SetLoad(load)
-				p := a.mustMigrate("s", b)
-				have := b.countHeld(hashes)
+				source.mustOpen("s", nil)
+				source.writeAndAppend("s", chainA, 0, 600)
+				source.FaultyDisk.SetLoad(load)
+				p := source.mustMigrate("s", target)
+				have := target.countHeld(hashes)
 				partlyCopied := have > 0 && p.GetLostBlocks() > 0
 				accountedFor := have+int(p.GetLostBlocks()) == len(hashes) && p.GetSentBytes() == uint64(have)*pageBytes
 				if !partlyCopied || !accountedFor {
 					t.Errorf("%d of %d blocks are at the target, %v", have, len(hashes), p)
 				}
-				a.FaultyDisk.SetLoad(nil)
-				tc.checkConverged("s", b, hashes)
+				source.FaultyDisk.SetLoad(nil)
+				tc.checkConverged("s", target, hashes)
 			})
 		})
 	}
@@ -232,23 +233,24 @@ func TestDiskFailsAtTheSource(t *testing.T) {
 func TestMigrationResumesAfterRestart(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		for i, a := range tc.Nodes { // the leader too
-			b := tc.Nodes[(i+1)%3]
+		for i, source := range tc.Nodes { // the leader too
+			target := tc.Nodes[(i+1)%3]
 			session := string(rune('p' + i))
-			a.mustOpen(session, nil)
-			a.writeAndAppend(session, 1+i, 0, 300)
-			if err := a.svc.StartMigration(t.Context(), "t/"+session, b.ID, 100*pageBytes, time.Minute); err != nil {
+			source.mustOpen(session, nil)
+			source.writeAndAppend(session, 1+i, 0, 300)
+			err := source.svc.StartMigration(t.Context(), "t/"+session, target.ID, 100*pageBytes, time.Minute)
+			if err != nil {
 				t.Fatal(err)
 			}
 
 			time.Sleep(time.Second)
-			a.Crash()
-			a.Start()
-			tc.awaitOwner(session, b)
-			if b.svc.records.get("t/"+session).GetEpoch() != 2 {
-				t.Errorf("source node %d: got record %v, want epoch 2", i, b.svc.records.get("t/"+session))
+			source.Crash()
+			source.Start()
+			tc.awaitOwner(session, target)
+			if target.svc.records.get("t/"+session).GetEpoch() != 2 {
+				t.Errorf("source node %d: got record %v, want epoch 2", i, target.svc.records.get("t/"+session))
 			}
-			tc.checkConverged(session, b, chain(1+i, 0, 300))
+			tc.checkConverged(session, target, chain(1+i, 0, 300))
 		}
 	})
 }
@@ -258,31 +260,31 @@ func TestStopBeforeProposal(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		for i, sameChain := range []bool{true, false} {
-			a := tc.Nodes[0]
+			owner := tc.Nodes[0]
 			session := string(rune('p' + i))
-			a.mustOpen(session, nil)
-			a.writeAndAppend(session, 1+i, 0, 50)
+			owner.mustOpen(session, nil)
+			owner.writeAndAppend(session, 1+i, 0, 50)
 
 			// Store five more hashes, as an append does, but crash before proposing them.
-			_, state, release, err := a.svc.hashes.lockOwned(t.Context(), "t/"+session)
+			_, state, release, err := owner.svc.hashes.lockOwned(t.Context(), "t/"+session)
 			if err != nil {
 				t.Fatal(err)
 			}
 
 			state.chain.Append(chain(1+i, 50, 5), 80)
-			if err := a.svc.hashes.persistAndReplicateLocked(t.Context(), state, "t/"+session, 50); err != nil {
+			if err := owner.svc.hashes.persistAndReplicateLocked(t.Context(), state, "t/"+session, 50); err != nil {
 				t.Fatal(err)
 			}
 
 			release()
-			a.Crash()
-			a.Start()
-			a.waitCaughtUp(session)
+			owner.Crash()
+			owner.Start()
+			owner.waitCaughtUp(session)
 
 			// The engine can continue that chain, but not replace the five hashes.
 			if sameChain {
-				a.writeAndAppend(session, 1+i, 50, 7)
-			} else if _, err := a.append(session, 50, chain(9, 50, 2)); !errors.Is(err, paging.ErrInvalid) {
+				owner.writeAndAppend(session, 1+i, 50, 7)
+			} else if _, err := owner.append(session, 50, chain(9, 50, 2)); !errors.Is(err, paging.ErrInvalid) {
 				t.Errorf("divergent append: got %v, want ErrInvalid", err)
 			}
 

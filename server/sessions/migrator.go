@@ -464,8 +464,7 @@ func (m *migrator) optionsOf(rec *dirstate.Session) migrationOptions {
 	timeout := defaultMigrationTimeout
 	if until := rec.GetMigrationDeadlineUnixMs(); until != 0 {
 		m.directory().Read(
-			func(dir *dirstate.State) { timeout = time.Duration(until-dir.NowMillis()) * time.Millisecond },
-		)
+			func(dir *dirstate.State) { timeout = time.Duration(until-dir.NowMillis()) * time.Millisecond })
 	}
 
 	return migrationOptions{

@@ -28,29 +28,29 @@ func TestPinHoldsWhileOwnerIsHealthy(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
-				a, b, c := tc.Nodes[0], tc.Nodes[3], tc.Nodes[2]
-				a.mustOpen("s", nil)
-				a.writeAndAppend("s", chainA, 0, 10)
-				a.mustMigrate("s", b)
-				tc.awaitOwner("s", b)
-				b.writeAndAppend("s", chainA, 10, 1)
+				nodeA, nodeB, nodeC := tc.Nodes[0], tc.Nodes[3], tc.Nodes[2]
+				nodeA.mustOpen("s", nil)
+				nodeA.writeAndAppend("s", chainA, 0, 10)
+				nodeA.mustMigrate("s", nodeB)
+				tc.awaitOwner("s", nodeB)
+				nodeB.writeAndAppend("s", chainA, 10, 1)
 
-				if _, err := a.open("s", migrateOnOpen); !errors.Is(err, paging.ErrMoved) {
+				if _, err := nodeA.open("s", migrateOnOpen); !errors.Is(err, paging.ErrMoved) {
 					t.Fatalf("open at the former owner: got %v, want ErrMoved", err)
 				}
-				if _, _, err := a.migrate("s", a, markAsEngineRequest); !errors.Is(err, paging.ErrMoved) {
+				if _, _, err := nodeA.migrate("s", nodeA, markAsEngineRequest); !errors.Is(err, paging.ErrMoved) {
 					t.Fatalf("request from a node that does not know of the pin: %v", err)
 				}
 
-				disable(b)
+				disable(nodeB)
 				tc.Eventually(time.Minute, "the session to become movable", func() bool {
-					_, err := a.open("s", migrateOnOpen)
+					_, err := nodeA.open("s", migrateOnOpen)
 					return err == nil
 				})
-				tc.awaitOwner("s", a)
+				tc.awaitOwner("s", nodeA)
 
 				// The pin is gone, so an open can move the session again.
-				if info := c.mustOpen("s", migrateOnOpen).GetSession(); info.GetPinned() {
+				if info := nodeC.mustOpen("s", migrateOnOpen).GetSession(); info.GetPinned() {
 					t.Errorf("still pinned: %v", info)
 				}
 			})

@@ -406,7 +406,8 @@ func (s *Service) SessionUsage(ctx context.Context, sessions []string) (map[stri
 	return out, nil
 }
 
-// getOwnerUsage gets the usage of up to maxPageSize sessions from their owner. It returns nil on failure.
+// getOwnerUsage gets the usage of up to maxPageSize sessions from their owner. It returns nil on
+// failure.
 func (s *Service) getOwnerUsage(
 	ctx context.Context,
 	owner placement.NodeID,

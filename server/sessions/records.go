@@ -184,11 +184,8 @@ func (v *recordView) proposeWithID(
 		if rec := v.get(fullName); rec != nil && (ownerOf(rec) != v.cfg.Self || rec.GetEpoch() > epoch) {
 			return result, v.movedError(rec)
 		}
-		return result, fmt.Errorf(
-			"session %q is owned by another node, or is in another state: %w",
-			name,
-			paging.ErrMoved,
-		)
+		return result, fmt.Errorf("session %q is owned by another node, or is in another state: %w", name,
+			paging.ErrMoved)
 	case dirstate.Gap:
 		return result, fmt.Errorf("session %q: the directory is at an earlier state than this node; try again: %w",
 			name, paging.ErrUnavailable)

@@ -19,16 +19,16 @@ import (
 func TestAppendDuringLogReplayIsRetryable(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a := tc.Nodes[0]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 10)
-		a.Crash()
+		owner := tc.Nodes[0]
+		owner.mustOpen("s", nil)
+		owner.writeAndAppend("s", chainA, 0, 10)
+		owner.Crash()
 
 		// A replica applies its log only once it hears from a leader.
-		tc.Net.Isolate(a.Index, len(tc.Nodes), true)
-		a.Start()
+		tc.Net.Isolate(owner.Index, len(tc.Nodes), true)
+		owner.Start()
 		appended := func() bool {
-			_, err := a.append("s", 10, chain(chainA, 10, 1))
+			_, err := owner.append("s", 10, chain(chainA, 10, 1))
 			if errors.Is(err, paging.ErrNotFound) || (err != nil && !errors.Is(err, paging.ErrUnavailable)) {
 				t.Fatalf("append after the restart: got %v, want success or ErrUnavailable", err)
 			}
@@ -80,19 +80,19 @@ func TestOpenOnLaggingTarget(t *testing.T) {
 			}})
 		}
 	}, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[1], tc.Nodes[2]
+		source, target := tc.Nodes[1], tc.Nodes[2]
 		if tc.Leader() != tc.Nodes[0] {
 			t.Fatal("test setup: another node leads")
 		}
 
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 50)
-		a.mustMigrate("s", b)
-		b.svc.records.mu.Lock()
-		delete(b.svc.records.mu.provisional, "t/s") // simulate a lost NotifyOwner
-		b.svc.records.mu.Unlock()
+		source.mustOpen("s", nil)
+		source.writeAndAppend("s", chainA, 0, 50)
+		source.mustMigrate("s", target)
+		target.svc.records.mu.Lock()
+		delete(target.svc.records.mu.provisional, "t/s") // simulate a lost NotifyOwner
+		target.svc.records.mu.Unlock()
 
-		if b.svc.records.get("t/s").GetEpoch() != 1 {
+		if target.svc.records.get("t/s").GetEpoch() != 1 {
 			t.Fatal("test setup: the replica already shows the migration")
 		}
 
@@ -101,10 +101,10 @@ func TestOpenOnLaggingTarget(t *testing.T) {
 			cut(tc, false)
 		}()
 
-		if _, err := b.open("s", nil); err != nil {
+		if _, err := target.open("s", nil); err != nil {
 			t.Error(err)
 		}
-		tc.awaitOwner("s", b)
+		tc.awaitOwner("s", target)
 	})
 }
 

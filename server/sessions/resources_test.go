@@ -83,10 +83,10 @@ func TestMigrationToASmallTarget(t *testing.T) {
 func TestSingleNodeHasNoBackup(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 1, nil, func(t *testing.T, tc *testCluster) {
-		a := tc.Nodes[0]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 3)
-		if backup := a.get("s").GetBackupName(); backup != "" {
+		owner := tc.Nodes[0]
+		owner.mustOpen("s", nil)
+		owner.writeAndAppend("s", chainA, 0, 3)
+		if backup := owner.get("s").GetBackupName(); backup != "" {
 			t.Errorf("got backup %q, want none", backup)
 		}
 	})
@@ -124,21 +124,21 @@ func TestMigrationHistoryIsBounded(t *testing.T) {
 func TestTouchIsRateLimited(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 1, nil, func(t *testing.T, tc *testCluster) {
-		a := tc.Nodes[0]
-		a.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
+		owner := tc.Nodes[0]
+		owner.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
 			r.Retention = &kvtierv1.Retention{Priority: 60, RefreshOnHit: true}
 		})
 
-		a.writeAndAppend("s", chainA, 0, 3)
-		before := a.svc.records.get("t/s").GetSequence()
+		owner.writeAndAppend("s", chainA, 0, 3)
+		before := owner.svc.records.get("t/s").GetSequence()
 		for range 600 { // a minute
-			if _, err := a.hashes("s"); err != nil {
+			if _, err := owner.hashes("s"); err != nil {
 				t.Fatal(err)
 			}
 			time.Sleep(100 * time.Millisecond)
 		}
 
-		if after := a.svc.records.get("t/s").GetSequence(); after > before+1 {
+		if after := owner.svc.records.get("t/s").GetSequence(); after > before+1 {
 			t.Errorf("%d commands for 600 hits in a minute", after-before)
 		}
 	})

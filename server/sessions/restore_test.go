@@ -15,14 +15,14 @@ import (
 func TestHashesOutliveTheDirectory(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a := tc.Nodes[0]
-		a.mustOpen("closed", nil)
-		a.writeAndAppend("closed", chainB, 0, 10)
-		a.closeSession("closed") // later sessions get higher epochs
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 100)
+		owner := tc.Nodes[0]
+		owner.mustOpen("closed", nil)
+		owner.writeAndAppend("closed", chainB, 0, 10)
+		owner.closeSession("closed") // later sessions get higher epochs
+		owner.mustOpen("s", nil)
+		owner.writeAndAppend("s", chainA, 0, 100)
 		var saved bytes.Buffer
-		if err := a.Cluster.Directory().SaveSnapshot(t.Context(), &saved); err != nil {
+		if err := owner.Cluster.Directory().SaveSnapshot(t.Context(), &saved); err != nil {
 			t.Fatal(err)
 		}
 
@@ -31,20 +31,20 @@ func TestHashesOutliveTheDirectory(t *testing.T) {
 		}
 
 		// Restart one node with an empty Raft log, and give its sweep time to run.
-		a.Raft = clustertest.NewRaftStorage()
-		a.Start()
+		owner.Raft = clustertest.NewRaftStorage()
+		owner.Start()
 		time.Sleep(2 * time.Minute)
-		if a.svc.records.get("t/s") != nil {
+		if owner.svc.records.get("t/s") != nil {
 			t.Fatal("test setup: the directory did not start empty")
 		}
-		if err := a.Cluster.Directory().RestoreSnapshot(t.Context(), &saved); err != nil {
+		if err := owner.Cluster.Directory().RestoreSnapshot(t.Context(), &saved); err != nil {
 			t.Fatal(err)
 		}
 
-		if got := a.mustOpen("s", nil); got.GetSession().GetBlocks() != 100 || got.GetLostBlocks() != 0 {
+		if got := owner.mustOpen("s", nil); got.GetSession().GetBlocks() != 100 || got.GetLostBlocks() != 0 {
 			t.Errorf("open: got %v, want 100 blocks and none lost", got)
 		}
-		a.writeAndAppend("s", chainA, 100, 1)
+		owner.writeAndAppend("s", chainA, 100, 1)
 	})
 }
 

@@ -131,13 +131,8 @@ func (s *Service) Retain(
 		s.applyRetention(rec, retention, hashes)
 	}
 	if requester := req.GetRequester(); requester != "" && err == nil {
-		err := s.directory().Audit(
-			ctx,
-			requester,
-			"session retention changed",
-			fullName,
-			fmt.Sprintf("priority %d, time to live %v", retention.GetPriority(), millis(retention.GetTtlMs())),
-		)
+		err := s.directory().Audit(ctx, requester, "session retention changed", fullName,
+			fmt.Sprintf("priority %d, time to live %v", retention.GetPriority(), millis(retention.GetTtlMs())))
 		if err != nil {
 			return nil, fmt.Errorf("retention of session %q was changed, but writing the audit log failed: %w",
 				req.GetSession(), err)
@@ -179,8 +174,7 @@ func (s *Service) expireRetention(ctx context.Context, req *kvtierv1.CloseSessio
 func (s *Service) touch(rec *dirstate.Session) {
 	var idle time.Duration
 	s.directory().Read(
-		func(dir *dirstate.State) { idle = millis(uint64(max(0, dir.NowMillis()-rec.GetUsedUnixMs()))) },
-	)
+		func(dir *dirstate.State) { idle = millis(uint64(max(0, dir.NowMillis()-rec.GetUsedUnixMs()))) })
 	interval := touchInterval
 	if ttl := rec.GetRetention().GetTtlMs(); ttl > 0 {
 		interval = min(interval, millis(ttl)/4)

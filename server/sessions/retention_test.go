@@ -13,7 +13,7 @@ import (
 func TestPrioritiesEndWithTheirSession(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
+		source, target := tc.Nodes[0], tc.Nodes[1]
 
 		// hasPriority returns a condition: all 10 blocks on m have the priority, with or without a
 		// TTL.
@@ -33,26 +33,25 @@ func TestPrioritiesEndWithTheirSession(t *testing.T) {
 			}
 		}
 
-		a.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) { r.Retention = &kvtierv1.Retention{Priority: 70} })
-		a.writeAndAppend("s", chainA, 0, 10)
-		tc.Eventually(time.Second, "blocks with the priority of their session", hasPriority(a, 70, false))
-		a.mustMigrate("s", b)
-		tc.Eventually(5*time.Second, "the priority on the new owner", hasPriority(b, 70, false))
-		tc.Eventually(5*time.Second, "a TTL on the old owner", hasPriority(a, 70, true))
+		source.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) { r.Retention = &kvtierv1.Retention{Priority: 70} })
+		source.writeAndAppend("s", chainA, 0, 10)
+		tc.Eventually(time.Second, "blocks with the priority of their session", hasPriority(source, 70, false))
+		source.mustMigrate("s", target)
+		tc.Eventually(5*time.Second, "the priority on the new owner", hasPriority(target, 70, false))
+		tc.Eventually(5*time.Second, "a TTL on the old owner", hasPriority(source, 70, true))
 		tc.Nodes[2].closeSession("s")
-		tc.Eventually(time.Second, "a TTL after the close", hasPriority(b, 70, true))
+		tc.Eventually(time.Second, "a TTL after the close", hasPriority(target, 70, true))
 
 		// A new session on the same blocks sets a permanent priority again, and Retain clears it.
-		b.mustOpen("other", func(r *kvtierv1.OpenSessionRequest) { r.Retention = &kvtierv1.Retention{Priority: 60} })
-		b.writeAndAppend("other", chainA, 0, 10)
-		tc.Eventually(time.Second, "a priority again", hasPriority(b, 60, false))
-		_, err := b.svc.Retain(
-			t.Context(),
-			&kvtierv1.RetainSessionRequest{Session: "other", Tenant: "t", Retention: &kvtierv1.Retention{}},
-		)
+		target.mustOpen("other",
+			func(r *kvtierv1.OpenSessionRequest) { r.Retention = &kvtierv1.Retention{Priority: 60} })
+		target.writeAndAppend("other", chainA, 0, 10)
+		tc.Eventually(time.Second, "a priority again", hasPriority(target, 60, false))
+		_, err := target.svc.Retain(t.Context(),
+			&kvtierv1.RetainSessionRequest{Session: "other", Tenant: "t", Retention: &kvtierv1.Retention{}})
 		if err != nil {
 			t.Fatal(err)
 		}
-		tc.Eventually(time.Second, "the priority to be reset", hasPriority(b, 0, false))
+		tc.Eventually(time.Second, "the priority to be reset", hasPriority(target, 0, false))
 	})
 }

@@ -77,8 +77,7 @@ func (s *Service) Migrate(
 			lastSent = time.Now()
 			lastProgress = p
 			err := send(
-				&kvtierv1.MigrateSessionResponse{Message: &kvtierv1.MigrateSessionResponse_Progress{Progress: p}},
-			)
+				&kvtierv1.MigrateSessionResponse{Message: &kvtierv1.MigrateSessionResponse_Progress{Progress: p}})
 			if err != nil || p.GetEnded() {
 				return err
 			}

@@ -19,48 +19,48 @@ import (
 func TestSessionGrows(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(tc *testCluster) { tc.RAMMiB = 8 }, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
-		opened := a.mustOpen("s", nil).GetSession()
+		nodeA, nodeB := tc.Nodes[0], tc.Nodes[1]
+		opened := nodeA.mustOpen("s", nil).GetSession()
 		if opened.GetEpoch() != 1 || opened.GetBlocks() != 0 || opened.GetOwnerName() != "node0" {
 			t.Errorf("got session %v, want an empty one on node0 at epoch 1", opened)
 		}
 
 		// An append may overlap or repeat the chain, but may not leave a gap or diverge from it.
-		a.writeAndAppend("s", chainA, 0, 100)
-		a.writeAndAppend("s", chainA, 100, 1000) // a segment becomes full
-		r, err := a.append("s", 50, chain(chainA, 50, 1100))
+		nodeA.writeAndAppend("s", chainA, 0, 100)
+		nodeA.writeAndAppend("s", chainA, 100, 1000) // a segment becomes full
+		r, err := nodeA.append("s", 50, chain(chainA, 50, 1100))
 		if err != nil || r.GetBlocks() != 1150 ||
 			r.GetTokens() != 1150*uint64(tc.Namespace.Layout.BlockTokens) {
 			t.Errorf("an append that overlaps: %v, %v", r, err)
 		}
 
-		if r, err := a.append("s", 0, chain(chainA, 0, 1150)); err != nil || r.GetBlocks() != 1150 {
+		if r, err := nodeA.append("s", 0, chain(chainA, 0, 1150)); err != nil || r.GetBlocks() != 1150 {
 			t.Errorf("repeated append: %v, %v", r, err)
 		}
-		if _, err := a.append("s", 1151, chain(chainA, 1151, 1)); !errors.Is(err, paging.ErrInvalid) {
+		if _, err := nodeA.append("s", 1151, chain(chainA, 1151, 1)); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("append after a gap: got %v, want ErrInvalid", err)
 		}
-		if _, err := a.append("s", 1149, chain(chainB, 1149, 2)); !errors.Is(err, paging.ErrInvalid) {
+		if _, err := nodeA.append("s", 1149, chain(chainB, 1149, 2)); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("divergent append: got %v, want ErrInvalid", err)
 		}
 
 		// Another node can neither append nor open.
-		if _, err := b.append("s", 1150, chain(chainA, 1150, 1)); !errors.Is(err, paging.ErrMoved) {
+		if _, err := nodeB.append("s", 1150, chain(chainA, 1150, 1)); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("append at a non-owner: got %v, want ErrMoved", err)
 		}
-		if _, err := b.open("s", nil); !errors.Is(err, paging.ErrMoved) {
+		if _, err := nodeB.open("s", nil); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("open at a non-owner: got %v, want ErrMoved", err)
 		}
 
 		// It can read the session, though. The last 50 blocks were appended without their pages.
 		tc.Eventually(time.Second, "a backup to be recorded",
-			func() bool { return b.get("s").GetBackupName() != "" && b.get("s").GetBlocks() == 1150 })
-		ns, hashes, err := b.svc.Hashes(t.Context(), "t", "s", 1000, 1100)
+			func() bool { return nodeB.get("s").GetBackupName() != "" && nodeB.get("s").GetBlocks() == 1150 })
+		ns, hashes, err := nodeB.svc.Hashes(t.Context(), "t", "s", 1000, 1100)
 		if err != nil || ns != tc.NamespaceID || !slices.Equal(hashes, chain(chainA, 1000, 100)) {
 			t.Errorf("hashes at another node: %d, %v", len(hashes), err)
 		}
 
-		got, err := b.svc.Get(
+		got, err := nodeB.svc.Get(
 			t.Context(),
 			&kvtierv1.GetSessionRequest{
 				Session:   "s",
@@ -77,20 +77,20 @@ func TestSessionGrows(t *testing.T) {
 		}
 
 		// The session and its last append survive a restart.
-		a.Crash()
-		a.Start()
+		nodeA.Crash()
+		nodeA.Start()
 		tc.Eventually(20*time.Second, "the owner is back",
-			func() bool { return a.svc.records.get("t/s") != nil && a.svc.isServing(a.ID) })
-		if got := a.mustOpen("s", nil).GetSession(); got.GetBlocks() != 1150 || got.GetEpoch() != 1 {
+			func() bool { return nodeA.svc.records.get("t/s") != nil && nodeA.svc.isServing(nodeA.ID) })
+		if got := nodeA.mustOpen("s", nil).GetSession(); got.GetBlocks() != 1150 || got.GetEpoch() != 1 {
 			t.Errorf("after a restart: %v", got)
 		}
 
-		a.writeAndAppend("s", chainA, 1150, 1)
-		_, err = a.svc.CloseSession(t.Context(), &kvtierv1.CloseSessionRequest{Session: "s", Tenant: "t"})
+		nodeA.writeAndAppend("s", chainA, 1150, 1)
+		_, err = nodeA.svc.CloseSession(t.Context(), &kvtierv1.CloseSessionRequest{Session: "s", Tenant: "t"})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := a.append("s", 1151, chain(chainA, 1151, 1)); !errors.Is(err, paging.ErrNotFound) {
+		if _, err := nodeA.append("s", 1151, chain(chainA, 1151, 1)); !errors.Is(err, paging.ErrNotFound) {
 			t.Errorf("append after the close: got %v, want ErrNotFound", err)
 		}
 	})
@@ -100,49 +100,49 @@ func TestSessionGrows(t *testing.T) {
 func TestSessionMigrates(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
-		a.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) { r.Retention = &kvtierv1.Retention{Priority: 70} })
-		a.writeAndAppend("s", chainA, 0, 300)
+		nodeA, nodeB := tc.Nodes[0], tc.Nodes[1]
+		nodeA.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) { r.Retention = &kvtierv1.Retention{Priority: 70} })
+		nodeA.writeAndAppend("s", chainA, 0, 300)
 
 		// The target already has the first 100 of the 300 blocks.
-		b.put(chain(chainA, 0, 100), 0)
-		_, plan, err := tc.Nodes[2].migrate("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.DryRun = true })
+		nodeB.put(chain(chainA, 0, 100), 0)
+		_, plan, err := tc.Nodes[2].migrate("s", nodeB, func(r *kvtierv1.MigrateSessionRequest) { r.DryRun = true })
 		if err != nil || plan.GetMissingBlocks() != 200 || plan.GetMissingBytes() != 200*pageBytes {
 			t.Fatalf("dry run = %v, %v; want 200 missing blocks", plan, err)
 		}
 
-		p := tc.Nodes[2].mustMigrate("s", b)
+		p := tc.Nodes[2].mustMigrate("s", nodeB)
 		if p.GetSentBytes() != 200*pageBytes || p.GetMissingBytes() != p.GetSentBytes() {
 			t.Errorf("got progress %v, want 200 pages missing and sent", p)
 		}
-		if epoch := tc.awaitOwner("s", b); epoch != 2 {
+		if epoch := tc.awaitOwner("s", nodeB); epoch != 2 {
 			t.Errorf("unexpected epoch %d after the migration", epoch)
 		}
-		if got := b.ReadLocal(chain(chainA, 0, 300)); got != 300 {
+		if got := nodeB.ReadLocal(chain(chainA, 0, 300)); got != 300 {
 			t.Errorf("%d of 300 blocks are at the target", got)
 		}
 
-		if _, err := a.append("s", 300, chain(chainA, 300, 1)); !errors.Is(err, paging.ErrMoved) {
+		if _, err := nodeA.append("s", 300, chain(chainA, 300, 1)); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("append at the former owner: got %v, want ErrMoved", err)
 		}
 
-		b.writeAndAppend("s", chainA, 300, 5)
+		nodeB.writeAndAppend("s", chainA, 300, 5)
 
 		// Migrating back copies only the new blocks.
-		if p := b.mustMigrate("s", a); p.GetSentBytes() != 5*pageBytes {
+		if p := nodeB.mustMigrate("s", nodeA); p.GetSentBytes() != 5*pageBytes {
 			t.Errorf("migration back: got %v, want 5 pages sent", p)
 		}
 
-		a.writeAndAppend("s", chainA, 305, 1)
-		if epoch := tc.awaitOwner("s", a); epoch != 3 {
+		nodeA.writeAndAppend("s", chainA, 305, 1)
+		if epoch := tc.awaitOwner("s", nodeA); epoch != 3 {
 			t.Errorf("unexpected epoch %d after the migration", epoch)
 		}
-		if _, _, err := a.migrate("s", a, nil); !errors.Is(err, paging.ErrInvalid) {
+		if _, _, err := nodeA.migrate("s", nodeA, nil); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("migration to the owner: got %v, want ErrInvalid", err)
 		}
-		a.mustMigrate("s", b)
-		tc.awaitOwner("s", b)
-		b.writeAndAppend("s", chainA, 306, 1)
+		nodeA.mustMigrate("s", nodeB)
+		tc.awaitOwner("s", nodeB)
+		nodeB.writeAndAppend("s", chainA, 306, 1)
 	})
 }
 
@@ -150,14 +150,14 @@ func TestSessionMigrates(t *testing.T) {
 func TestAppendsDuringMigration(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 200)
+		source, target := tc.Nodes[0], tc.Nodes[1]
+		source.mustOpen("s", nil)
+		source.writeAndAppend("s", chainA, 0, 200)
 		done := make(chan *kvtierv1.MigrationProgress)
-		go func() { done <- a.mustMigrate("s", b) }()
+		go func() { done <- source.mustMigrate("s", target) }()
 
 		// Append every 5 ms, following the owner, and measure the longest gap between successes.
-		owner, n := a, 200
+		owner, n := source, 200
 		var longest time.Duration
 		last := time.Now()
 		for range 200 {
@@ -169,7 +169,7 @@ func TestAppendsDuringMigration(t *testing.T) {
 				longest = max(longest, time.Since(last))
 				last = time.Now()
 			case errors.Is(err, paging.ErrMoved):
-				owner = b
+				owner = target
 			case !errors.Is(err, paging.ErrFrozen):
 				t.Fatal(err)
 			}
@@ -177,7 +177,7 @@ func TestAppendsDuringMigration(t *testing.T) {
 		}
 
 		p := <-done
-		if owner != b {
+		if owner != target {
 			t.Fatal("the session did not migrate")
 		}
 
@@ -186,8 +186,8 @@ func TestAppendsDuringMigration(t *testing.T) {
 			t.Errorf("the longest gap between appends was %v, want at most 50 ms", longest)
 		}
 
-		tc.awaitOwner("s", b)
-		if got := b.ReadLocal(chain(chainA, 0, n)); got != n {
+		tc.awaitOwner("s", target)
+		if got := target.ReadLocal(chain(chainA, 0, n)); got != n {
 			t.Errorf("%d of %d blocks are at the target", got, n)
 		}
 	})
@@ -198,41 +198,42 @@ func TestAppendsDuringMigration(t *testing.T) {
 func TestTakeOver(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[2], tc.Nodes[1]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 1500)
+		nodeA, nodeB := tc.Nodes[2], tc.Nodes[1]
+		nodeA.mustOpen("s", nil)
+		nodeA.writeAndAppend("s", chainA, 0, 1500)
 		backup := tc.Nodes[0].get("s").GetBackupName()
 		tc.Eventually(time.Second, "a backup to be recorded",
 			func() bool { backup = tc.Nodes[0].get("s").GetBackupName(); return backup != "" })
-		a.Crash()
-		if _, err := b.open("s", nil); !errors.Is(err, paging.ErrMoved) {
+		nodeA.Crash()
+		if _, err := nodeB.open("s", nil); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("open before the owner is marked down: got %v, want ErrMoved", err)
 		}
 
-		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !b.svc.isServing(a.ID) })
-		got := b.mustOpen("s", nil)
+		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !nodeB.svc.isServing(nodeA.ID) })
+		got := nodeB.mustOpen("s", nil)
 		if !got.GetTakenOver() || got.GetLostBlocks() != 0 || got.GetSession().GetBlocks() != 1500 ||
 			got.GetSession().GetEpoch() != 2 {
 			t.Errorf("got %v, want a takeover at epoch 2 that keeps all 1500 blocks", got)
 		}
 
-		b.writeAndAppend("s", chainA, 1500, 3)
+		nodeB.writeAndAppend("s", chainA, 1500, 3)
 
 		// The former owner comes back and is fenced.
-		a.Start()
+		nodeA.Start()
 		tc.Eventually(30*time.Second, "the node to rejoin", func() bool {
-			return a.svc.records.get("t/s").GetEpoch() == 2 && b.svc.isServing(a.ID) && b.Cluster.Reachable(a.ID)
+			return nodeA.svc.records.get("t/s").GetEpoch() == 2 && nodeB.svc.isServing(nodeA.ID) &&
+				nodeB.Cluster.Reachable(nodeA.ID)
 		})
 
-		if _, err := a.append("s", 1500, chain(9, 1500, 1)); !errors.Is(err, paging.ErrMoved) {
+		if _, err := nodeA.append("s", 1500, chain(9, 1500, 1)); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("append at the former owner: got %v, want ErrMoved", err)
 		}
 
 		// The former owner still has the blocks.
-		if p := b.mustMigrate("s", a); p.GetSentBytes() > 1503*pageBytes {
+		if p := nodeB.mustMigrate("s", nodeA); p.GetSentBytes() > 1503*pageBytes {
 			t.Errorf("got progress %v, want at most 1503 pages sent", p)
 		}
-		a.writeAndAppend("s", chainA, 1503, 1)
+		nodeA.writeAndAppend("s", chainA, 1503, 1)
 	})
 }
 
@@ -243,45 +244,47 @@ func TestTakenOverByTheTarget(t *testing.T) {
 	for _, scenario := range []string{"owner returns", "owner stays down", "engine opens the session"} {
 		t.Run(scenario, func(t *testing.T) {
 			withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-				a, b := tc.Nodes[2], tc.Nodes[1]
-				a.mustOpen("s", nil)
-				a.writeAndAppend("s", chainA, 0, 300)
-				if err := a.svc.StartMigration(t.Context(), "t/s", b.ID, 5*pageBytes, time.Minute); err != nil {
+				source, target := tc.Nodes[2], tc.Nodes[1]
+				source.mustOpen("s", nil)
+				source.writeAndAppend("s", chainA, 0, 300)
+				err := source.svc.StartMigration(t.Context(), "t/s", target.ID, 5*pageBytes, time.Minute)
+				if err != nil {
 					t.Fatal(err)
 				}
 
 				// Crash the source mid-copy and delete every other copy of the hashes.
 				time.Sleep(2 * time.Second)
-				a.Crash()
+				source.Crash()
 				for _, m := range tc.Nodes[:2] {
 					if err := m.store.Drop("t/s", math.MaxUint64); err != nil {
 						t.Fatal(err)
 					}
 				}
 
-				tc.Eventually(20*time.Second, "the owner is down", func() bool { return !b.svc.isServing(a.ID) })
+				tc.Eventually(20*time.Second, "the owner is down",
+					func() bool { return !target.svc.isServing(source.ID) })
 				switch scenario {
 				case "owner returns":
 					time.Sleep(time.Minute)
-					a.Start()
-					a.waitCaughtUp("s")
-					tc.checkConverged("s", b, chain(chainA, 0, 300))
+					source.Start()
+					source.waitCaughtUp("s")
+					tc.checkConverged("s", target, chain(chainA, 0, 300))
 					return
 				case "owner stays down":
 					time.Sleep(9 * time.Minute)
-					if x := b.svc.records.get("t/s"); ownerOf(x) != a.ID || x.GetChain().GetBlocks() != 300 {
+					if x := target.svc.records.get("t/s"); ownerOf(x) != source.ID || x.GetChain().GetBlocks() != 300 {
 						t.Errorf("taken over without its hashes: %v", x)
 					}
 					time.Sleep(time.Minute)
-					tc.awaitOwner("s", b)
+					tc.awaitOwner("s", target)
 				}
 
 				// The loss is reported to the first open only.
-				got := b.mustOpen("s", nil)
+				got := target.mustOpen("s", nil)
 				if !got.GetTakenOver() || got.GetLostBlocks() != 300 || got.GetSession().GetBlocks() != 0 {
 					t.Errorf("got %v, want a takeover that loses all 300 blocks", got)
 				}
-				if got := b.mustOpen("s", nil); got.GetTakenOver() || got.GetLostBlocks() != 0 {
+				if got := target.mustOpen("s", nil); got.GetTakenOver() || got.GetLostBlocks() != 0 {
 					t.Errorf("the takeover was reported twice: %v", got)
 				}
 			})
@@ -293,32 +296,32 @@ func TestTakenOverByTheTarget(t *testing.T) {
 func TestShare(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 30)
-		before := a.Tiers.Metrics()
-		r, err := b.svc.Share(t.Context(),
+		source, target := tc.Nodes[0], tc.Nodes[1]
+		source.mustOpen("s", nil)
+		source.writeAndAppend("s", chainA, 0, 30)
+		before := source.Tiers.Metrics()
+		r, err := target.svc.Share(t.Context(),
 			&kvtierv1.ShareSessionRequest{Session: "s", Tenant: "t", Fork: "f", Blocks: 20})
 		if err != nil || r.GetSession().GetBlocks() != 20 || r.GetSession().GetParent() != "s" ||
 			r.GetSession().GetOwnerName() != "node0" {
 			t.Fatalf("Share = %v, %v; want a fork of s with 20 blocks on node0", r, err)
 		}
 
-		a.put(chain(chainB, 20, 5), 20)
-		if got, err := a.append("f", 20, chain(chainB, 20, 5)); err != nil || got.GetBlocks() != 25 {
+		source.put(chain(chainB, 20, 5), 20)
+		if got, err := source.append("f", 20, chain(chainB, 20, 5)); err != nil || got.GetBlocks() != 25 {
 			t.Errorf("append to the fork = %v, %v; want 25 blocks", got, err)
 		}
 
-		a.writeAndAppend("s", chainA, 30, 1)
-		if after := a.Tiers.Metrics(); after.MigratedBlocks != before.MigratedBlocks {
+		source.writeAndAppend("s", chainA, 30, 1)
+		if after := source.Tiers.Metrics(); after.MigratedBlocks != before.MigratedBlocks {
 			t.Error("blocks were copied")
 		}
 
 		// The prefix that both have is sent once.
-		if p := a.mustMigrate("s", b); p.GetSentBytes() != 31*pageBytes {
+		if p := source.mustMigrate("s", target); p.GetSentBytes() != 31*pageBytes {
 			t.Errorf("got progress %v, want 31 pages sent", p)
 		}
-		if p := a.mustMigrate("f", b); p.GetSentBytes() != 5*pageBytes {
+		if p := source.mustMigrate("f", target); p.GetSentBytes() != 5*pageBytes {
 			t.Errorf("got progress %v, want only the fork's own 5 pages sent", p)
 		}
 	})
@@ -332,18 +335,18 @@ func TestSessionLimitAndExpiry(t *testing.T) {
 		2,
 		func(tc *testCluster) { tc.configure = func(c *Config) { c.MaxPerTenant = 2 } },
 		func(t *testing.T, tc *testCluster) {
-			a := tc.Nodes[0]
-			a.mustOpen("short", func(r *kvtierv1.OpenSessionRequest) {
+			owner := tc.Nodes[0]
+			owner.mustOpen("short", func(r *kvtierv1.OpenSessionRequest) {
 				r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(20 * time.Second)}
 			})
 
-			a.mustOpen("long", nil)
-			if _, err := a.open("more", nil); !errors.Is(err, paging.ErrOverQuota) {
+			owner.mustOpen("long", nil)
+			if _, err := owner.open("more", nil); !errors.Is(err, paging.ErrOverQuota) {
 				t.Errorf("over the tenant's limit: %v", err)
 			}
 
 			// Watch from another node until the short session expires.
-			tc.awaitOwner("short", a)
+			tc.awaitOwner("short", owner)
 			watch, err := tc.Nodes[1].svc.Watch("t", []string{"short"})
 			if err != nil {
 				t.Fatal(err)
@@ -361,8 +364,8 @@ func TestSessionLimitAndExpiry(t *testing.T) {
 				gone = events[0].GetGone()
 			}
 
-			a.mustOpen("more", nil)
-			tc.awaitOwner("more", a)
+			owner.mustOpen("more", nil)
+			tc.awaitOwner("more", owner)
 
 			// List returns the two remaining sessions, one per page.
 			list, err := tc.Nodes[1].svc.List(t.Context(), &kvtierv1.ListSessionsRequest{Tenant: "t", PageSize: 1})
@@ -385,11 +388,12 @@ func TestSessionLimitAndExpiry(t *testing.T) {
 func TestBackupAfterMigration(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 5)
-		a.mustMigrate("s", b)
-		tc.Eventually(4*time.Second, "a backup to be recorded", func() bool { return b.get("s").GetBackupName() != "" })
+		source, target := tc.Nodes[0], tc.Nodes[1]
+		source.mustOpen("s", nil)
+		source.writeAndAppend("s", chainA, 0, 5)
+		source.mustMigrate("s", target)
+		tc.Eventually(4*time.Second, "a backup to be recorded",
+			func() bool { return target.get("s").GetBackupName() != "" })
 	})
 }
 
@@ -397,30 +401,30 @@ func TestBackupAfterMigration(t *testing.T) {
 func TestMigrationIsCancelled(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
-		a, b := tc.Nodes[0], tc.Nodes[1]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 500)
-		if err := a.svc.StartMigration(t.Context(), "t/s", b.ID, 100*pageBytes, time.Minute); err != nil {
+		nodeA, nodeB := tc.Nodes[0], tc.Nodes[1]
+		nodeA.mustOpen("s", nil)
+		nodeA.writeAndAppend("s", chainA, 0, 500)
+		if err := nodeA.svc.StartMigration(t.Context(), "t/s", nodeB.ID, 100*pageBytes, time.Minute); err != nil {
 			t.Fatal(err)
 		}
-		err := b.svc.StartMigration(t.Context(), "t/s", b.ID, noRateLimit, time.Minute)
+		err := nodeB.svc.StartMigration(t.Context(), "t/s", nodeB.ID, noRateLimit, time.Minute)
 		if !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("concurrent second migration: got %v, want ErrInvalid", err)
 		}
 
 		time.Sleep(time.Second)
-		p, err := b.svc.MigrationProgress(t.Context(), a.ID, "t/s")
+		p, err := nodeB.svc.MigrationProgress(t.Context(), nodeA.ID, "t/s")
 		if err != nil || p.GetState() != migrate.Copying.String() || p.GetSentBytes() == 0 ||
 			p.GetSentBytes()+p.GetRemainingBytes() != 500*pageBytes ||
 			p.GetBytesPerSecond() == 0 {
 			t.Errorf("got progress %v, %v; want a running copy of 500 pages", p, err)
 		}
-		if err := b.svc.AbortMigration(t.Context(), "t/s"); err != nil {
+		if err := nodeB.svc.AbortMigration(t.Context(), "t/s"); err != nil {
 			t.Fatal(err)
 		}
 
 		tc.Eventually(5*time.Second, "the migration to end", func() bool {
-			p, err = b.svc.MigrationProgress(t.Context(), a.ID, "t/s")
+			p, err = nodeB.svc.MigrationProgress(t.Context(), nodeA.ID, "t/s")
 			return err == nil && p.GetEnded()
 		})
 
@@ -428,9 +432,9 @@ func TestMigrationIsCancelled(t *testing.T) {
 			t.Errorf("got progress %v, want an abort with the reason cancelled", p)
 		}
 
-		tc.awaitOwner("s", a)
-		a.writeAndAppend("s", chainA, 500, 1)
-		if p := a.mustMigrate("s", b); p.GetSentBytes() >= 501*pageBytes {
+		tc.awaitOwner("s", nodeA)
+		nodeA.writeAndAppend("s", chainA, 500, 1)
+		if p := nodeA.mustMigrate("s", nodeB); p.GetSentBytes() >= 501*pageBytes {
 			t.Errorf("the retry copied blocks again: %v", p)
 		}
 	})

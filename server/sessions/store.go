@@ -327,8 +327,7 @@ func (p chunkDB) hasChunkFrom(session string, epoch, from uint64) (bool, error) 
 // has reports whether a chunk covers position at. It returns false after a read error.
 func (p chunkDB) has(session string, epoch, at uint64) bool {
 	it, err := p.NewIter(
-		&pebble.IterOptions{LowerBound: chunkKey(session, epoch, 0), UpperBound: chunkKey(session, epoch, at+1)},
-	)
+		&pebble.IterOptions{LowerBound: chunkKey(session, epoch, 0), UpperBound: chunkKey(session, epoch, at+1)})
 	if err != nil {
 		return false
 	}
@@ -348,8 +347,7 @@ func (p chunkDB) read(session string, epoch, from, to uint64) (hashes []paging.B
 	}
 
 	it, err := p.NewIter(
-		&pebble.IterOptions{LowerBound: chunkKey(session, epoch, from), UpperBound: chunkKey(session, epoch, to)},
-	)
+		&pebble.IterOptions{LowerBound: chunkKey(session, epoch, from), UpperBound: chunkKey(session, epoch, to)})
 	if err != nil {
 		return nil, err
 	}

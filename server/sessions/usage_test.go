@@ -86,11 +86,11 @@ func TestChainsOfForks(t *testing.T) {
 func TestMigrationDoesNotResetIdleTime(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		a := tc.Nodes[1]
-		b := tc.Nodes[2]
-		c := tc.Nodes[0]
-		a.mustOpen("s", nil)
-		a.writeAndAppend("s", chainA, 0, 40)
+		nodeA := tc.Nodes[1]
+		nodeB := tc.Nodes[2]
+		nodeC := tc.Nodes[0]
+		nodeA.mustOpen("s", nil)
+		nodeA.writeAndAppend("s", chainA, 0, 40)
 		used := time.Now()
 		checkIdle := func(owner *testNode) {
 			t.Helper()
@@ -103,14 +103,14 @@ func TestMigrationDoesNotResetIdleTime(t *testing.T) {
 		}
 
 		time.Sleep(time.Minute)
-		a.mustMigrate("s", b)
-		checkIdle(b)
-		b.startMigration("s", c, &kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: pageBytes})
+		nodeA.mustMigrate("s", nodeB)
+		checkIdle(nodeB)
+		nodeB.startMigration("s", nodeC, &kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: pageBytes})
 		time.Sleep(2 * time.Second)
-		b.Crash()
-		checkIdle(c)
-		c.writeAndAppend("s", chainA, 40, 1)
+		nodeB.Crash()
+		checkIdle(nodeC)
+		nodeC.writeAndAppend("s", chainA, 40, 1)
 		tc.Eventually(time.Second, "an append counts as an access",
-			func() bool { return c.get("s").GetIdle().AsDuration() < 2*time.Second })
+			func() bool { return nodeC.get("s").GetIdle().AsDuration() < 2*time.Second })
 	})
 }

@@ -13,7 +13,7 @@ import (
 
 const (
 	maxWatched        = 1024  // sessions per Watch
-	maxDynamicWatched = 65536 // sessions per NewDynamicWatch
+	maxDynamicWatched = 65536 // sessions per Watch created by NewDynamicWatch
 	maxPending        = 4096  // queued changes; on overflow, every watched session is reported
 )
 
