@@ -20,23 +20,25 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// Each AdminService call reports a node with 30 blocks, 3 of them leased by one engine.
+// The AdminService calls correctly describe a node that stores 30 blocks, 3 of which one engine has
+// leased.
 func TestAdmin(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
 	cfg.Origins = map[string]string{"ram": "flag"}
 	n := startNode(t, cfg)
-	e := n.attachRaw(
+	engine := n.attachRaw(
 		t,
 		noToken,
 		&kvtierv1.Hello{Engine: "vllm", EngineVersion: "1.2", GroupId: "g", GroupSecret: secret},
 	)
-	ns := e.register(4096, onePart)
+	ns := engine.register(4096, onePart)
 	hashes := blockHashes(0, 30)
-	e.put(ns, hashes)
-	l := e.fetch(ns, hashes[:3], time.Minute)
-	admin := kvtierv1.NewAdminServiceClient(e.conn)
+	engine.put(ns, hashes)
+	lease := engine.fetch(ns, hashes[:3], time.Minute)
+	admin := kvtierv1.NewAdminServiceClient(engine.conn)
 
+	// GetStatus reports the node's state, its counters and the origin of each setting.
 	status, err := admin.GetStatus(t.Context(), &kvtierv1.GetStatusRequest{})
 	if err != nil {
 		t.Fatal(err)
@@ -44,7 +46,7 @@ func TestAdmin(t *testing.T) {
 	if status.GetState() != "ready" || status.GetVersion() != "test" || status.GetAttachments() != 1 ||
 		status.GetLeases() != 1 ||
 		len(status.GetProblems()) != 0 {
-		t.Errorf("status: %v", status)
+		t.Errorf("GetStatus = %v, want a ready node with 1 attachment, 1 lease and no problems", status)
 	}
 
 	if got := status.GetCounters()["kvtier_tier_committed_blocks_total"]; got != 30 {
@@ -62,11 +64,12 @@ func TestAdmin(t *testing.T) {
 		t.Errorf("ram setting: got %q, want 32MiB from flag", origin)
 	}
 
+	// ListTiers reports the stored and leased bytes of the only tier.
 	tiers, err := admin.ListTiers(t.Context(), &kvtierv1.ListTiersRequest{})
 	if err != nil || len(tiers.GetTiers()) != 1 || tiers.GetTiers()[0].GetPageBytes() != 30*4096 ||
 		tiers.GetTiers()[0].GetLeasedBytes() != 3*4096 ||
 		tiers.GetTiers()[0].GetBlocks() != 30 {
-		t.Errorf("tiers: %v, %v", tiers, err)
+		t.Errorf("ListTiers = %v, %v; want one tier with 30 blocks, 3 of them leased", tiers, err)
 	}
 
 	// ListBlocks pages through all blocks in order.
@@ -87,7 +90,7 @@ func TestAdmin(t *testing.T) {
 	}
 
 	if len(listed) != 30 || !bytes.Equal(listed[0].GetNamespaceId(), ns) || listed[0].GetTenant() != "default" {
-		t.Errorf("%d blocks listed, the first %v", len(listed), listed[0])
+		t.Errorf("listed %d blocks starting with %v, want 30 of the default tenant", len(listed), listed[0])
 	}
 
 	// GetBlock accepts a prefix of a hash, and can verify the page.
@@ -95,7 +98,7 @@ func TestAdmin(t *testing.T) {
 		&kvtierv1.GetBlockRequest{BlockHash: hashes[4].String()[:20], Verify: true})
 	if err != nil || len(block.GetPages()) != 1 || block.GetPages()[0].GetVerdict() != "ok" ||
 		block.GetBlock().GetPosition() != 4 {
-		t.Errorf("block: %v, %v", block, err)
+		t.Errorf("GetBlock = %v, %v; want position 4 and one intact page", block, err)
 	}
 
 	for hashPrefix, want := range map[string]error{
@@ -116,9 +119,9 @@ func TestAdmin(t *testing.T) {
 		a.GetState() != "attached" ||
 		a.GetLeasedBytes() != 3*4096 ||
 		a.GetPid() == 0 {
-		t.Errorf("attachment: %v", a)
+		t.Errorf("got attachment %v, want the attached vllm 1.2 engine with 3 leased pages", a)
 	}
-	e.release(l.GetLeaseId())
+	engine.release(lease.GetLeaseId())
 }
 
 // After each of ten requests with known overlap, the counters have their expected values and
@@ -166,7 +169,7 @@ func TestCountersAreConsistent(t *testing.T) {
 	}
 }
 
-// scrape parses Prometheus text into a map.
+// scrape fetches Prometheus metrics from url and returns the value of each series.
 func scrape(t testing.TB, url string) map[string]string {
 	t.Helper()
 	res, err := http.Get(url)
@@ -236,7 +239,7 @@ func TestIDPrefixes(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
 	c := n.client(t, client.Config{Engine: "test"})
-	a := n.adminClient(t)
+	adminClient := n.adminClient(t)
 
 	// Find and register two namespaces whose IDs share their first four digits.
 	byPrefix := map[string]paging.Namespace{}
@@ -263,36 +266,37 @@ func TestIDPrefixes(t *testing.T) {
 		}
 	}
 
-	// A longer prefix identifies each of them, in either case.
+	// A longer prefix identifies each of them, in upper or lower case.
 	hash := blockHashes(0, 1)[0].String()
 	for _, id := range ids {
 		for _, prefix := range []string{id, id[:16], strings.ToUpper(id[:17])} {
-			if got, err := a.Namespace(t.Context(), prefix); err != nil || got.String() != id {
+			if got, err := adminClient.Namespace(t.Context(), prefix); err != nil || got.String() != id {
 				t.Errorf("Namespace(%s) = %s, %v; want %s", prefix, got, err, id)
 			}
 		}
-		if b, _, err := a.Block(t.Context(), id[:16]+"/"+hash[:16], false); err != nil || b.Namespace != id {
+		if b, _, err := adminClient.Block(t.Context(), id[:16]+"/"+hash[:16], false); err != nil || b.Namespace != id {
 			t.Errorf("block by ID prefix: %+v, %v", b, err)
 		}
 	}
 
+	// An ambiguous prefix or hash gives an error that lists both namespaces.
 	listsCandidates := func(err error) bool {
 		return errors.Is(err, paging.ErrInvalid) && strings.Contains(err.Error(), ids[0][:16]) &&
 			strings.Contains(err.Error(), ids[1][:16])
 	}
 
-	if _, err := a.Namespace(t.Context(), digits); !listsCandidates(err) {
+	if _, err := adminClient.Namespace(t.Context(), digits); !listsCandidates(err) {
 		t.Errorf("ambiguous namespace prefix: got %v, want ErrInvalid listing both", err)
 	}
-	if _, _, err := a.Block(t.Context(), hash, false); !listsCandidates(err) {
+	if _, _, err := adminClient.Block(t.Context(), hash, false); !listsCandidates(err) {
 		t.Errorf("same hash in two namespaces: %v", err)
 	}
-	if _, err := a.Namespace(t.Context(), ids[0][:16]+"0000"); !errors.Is(err, paging.ErrUnknownNamespace) {
+	if _, err := adminClient.Namespace(t.Context(), ids[0][:16]+"0000"); !errors.Is(err, paging.ErrUnknownNamespace) {
 		t.Errorf("prefix without a match: %v", err)
 	}
 
 	for _, bad := range []string{"", "abc", "wxyz", hash + "00"} {
-		if _, err := a.Namespace(t.Context(), bad); !errors.Is(err, paging.ErrInvalid) {
+		if _, err := adminClient.Namespace(t.Context(), bad); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("Namespace(%q): got %v, want ErrInvalid", bad, err)
 		}
 	}

@@ -21,7 +21,7 @@ type auditor struct {
 	seen  int
 }
 
-// expectRecord runs an operation and checks that it is audited with the right actor.
+// expectRecord runs do, and checks that it adds an audit record with the given actor and action.
 func (a *auditor) expectRecord(actor, action string, do func() error) {
 	a.t.Helper()
 	if err := do(); err != nil {
@@ -54,6 +54,8 @@ func (a *auditor) expectRecord(actor, action string, do func() error) {
 func TestAuditRecordsTokenName(t *testing.T) {
 	t.Parallel()
 	tenants := twoTenantsConfig(t).Tenants
+
+	// Start three nodes, and store blocks of tenant a on the first.
 	nodeConfig := func(name, join string) config.Config {
 		cfg := clusterConfig(t, join)
 		cfg.Name = name
@@ -95,8 +97,9 @@ func TestAuditRecordsTokenName(t *testing.T) {
 			nodes[2].State == "up"
 	})
 
+	// Every operation below uses the operator token, so every record must name it.
 	const operator = "token on-call (operator of tenant b)"
-	a := &auditor{t: t, admin: adminClient}
+	audit := &auditor{t: t, admin: adminClient}
 	migrate := func(session, to string, rate int64) error {
 		_, err := adminClient.MigrateSession(t.Context(),
 			client.MigrateRequest{Session: session, Tenant: "a", To: to, MaxBytesPerSecond: rate},
@@ -104,7 +107,8 @@ func TestAuditRecordsTokenName(t *testing.T) {
 		return err
 	}
 
-	applyMovePlan := func(from, to testNode, session string, rate int64) (string, error) {
+	// applyMovePlan starts a plan that moves one session to another node.
+	applyMovePlan := func(to testNode, session string, rate int64) (string, error) {
 		detail, err := adminClient.Session(t.Context(), "a", session)
 		if err != nil {
 			return "", err
@@ -128,9 +132,9 @@ func TestAuditRecordsTokenName(t *testing.T) {
 	// Session operations. A rate of 10,000 bytes per second leaves time to cancel, and 0 is
 	// unlimited.
 	openSession("moved", 10)
-	a.expectRecord(operator, "session moved", func() error { return migrate("moved", "second", 0) })
+	audit.expectRecord(operator, "session moved", func() error { return migrate("moved", "second", 0) })
 	openSession("slow", 100)
-	a.expectRecord(operator, "session migration cancelled", func() error {
+	audit.expectRecord(operator, "session migration cancelled", func() error {
 		ended := make(chan error, 1)
 		go func() { ended <- migrate("slow", "third", 10_000) }()
 		testutil.Eventually(t, "the migration is running", func() bool {
@@ -142,37 +146,37 @@ func TestAuditRecordsTokenName(t *testing.T) {
 		return err
 	})
 
-	a.expectRecord(operator, "session closed by force",
+	audit.expectRecord(operator, "session closed by force",
 		func() error { return adminClient.CloseSession(t.Context(), "a", "moved") })
 
-	a.expectRecord(operator, "session retention changed", func() error {
+	audit.expectRecord(operator, "session retention changed", func() error {
 		return adminClient.RetainSession(t.Context(), "a", "slow", client.Retention{Priority: 70, TTL: time.Hour})
 	})
 
 	// Plans and snapshots.
-	a.expectRecord(operator, "rebalance started",
-		func() error { _, err := applyMovePlan(first, third, "slow", 10_000); return err })
-	a.expectRecord(operator, "rebalance cancelled",
+	audit.expectRecord(operator, "rebalance started",
+		func() error { _, err := applyMovePlan(third, "slow", 10_000); return err })
+	audit.expectRecord(operator, "rebalance cancelled",
 		func() error { _, err := adminClient.CancelPlan(t.Context(), ""); return err })
 	testutil.Eventually(t, "the migration ends", func() bool {
 		s, err := adminClient.Session(t.Context(), "a", "slow")
 		return err == nil && s.State == "active"
 	})
 
-	a.expectRecord(
+	audit.expectRecord(
 		operator,
 		"session moved",
-		func() error { _, err := applyMovePlan(first, third, "slow", 0); return err },
+		func() error { _, err := applyMovePlan(third, "slow", 0); return err },
 	)
 
 	drain := func() error {
-		_, err := adminClient.Drain(t.Context(), "third", admin.PlanOptions{}, false,
+		_, err := adminClient.Drain(t.Context(), "third", admin.PlanOptions{}, false, /* dryRun */
 			func(*admin.Proposal, *admin.PlanStatus) {})
 		return err
 	}
 
-	a.expectRecord(operator, "drain started", drain)
-	a.expectRecord(operator, "node undrained",
+	audit.expectRecord(operator, "drain started", drain)
+	audit.expectRecord(operator, "node undrained",
 		func() error { _, _, err := adminClient.Undrain(t.Context(), "third"); return err })
 
 	var saved bytes.Buffer
@@ -180,7 +184,7 @@ func TestAuditRecordsTokenName(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	a.expectRecord(operator, "directory restored",
+	audit.expectRecord(operator, "directory restored",
 		func() error { _, _, err := adminClient.RestoreSnapshot(t.Context(), &saved); return err })
 }
 
@@ -205,7 +209,7 @@ func nodeID(t *testing.T, adminClient *admin.Client, n testNode) string {
 // audit.
 func TestAuditRecordsCertificateName(t *testing.T) {
 	t.Parallel()
-	ca := newAuthority(t, "c")
+	ca := newTestCA(t, "c")
 	cfg := clusterConfig(t, "")
 	cfg.Tenants = twoTenantsConfig(t).Tenants
 	cfg.Name = "one"
@@ -237,6 +241,7 @@ func TestAuditRecordsCertificateName(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// The engine closes the session "own" itself, and the operator closes "theirs".
 	for _, name := range []string{"own", "theirs"} {
 		s, err := engine.OpenSession(t.Context(), client.SessionOptions{Name: name, Namespace: ns})
 		if err != nil {
@@ -249,8 +254,8 @@ func TestAuditRecordsCertificateName(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	a := &auditor{t: t, admin: adminClient}
-	a.expectRecord("client maria (operator)", "session closed by force",
+	audit := &auditor{t: t, admin: adminClient}
+	audit.expectRecord("client maria (operator)", "session closed by force",
 		func() error { return adminClient.CloseSession(t.Context(), "", "theirs") })
 	records, err := adminClient.Audit(t.Context(), time.Time{}, 100)
 	if err != nil {

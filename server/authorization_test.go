@@ -35,6 +35,11 @@ import (
 	"github.com/kvtier/kvtier/server/console"
 )
 
+// This file checks authorization exhaustively. It finds every RPC by protobuf reflection, and every
+// HTTP route from the server, so that a new call cannot be added without an access rule. One test
+// checks which roles may make each call. The other checks that no call reveals or changes the
+// resources of another tenant.
+
 // roles is a set of kinds of caller.
 type roles uint16
 
@@ -45,7 +50,7 @@ const (
 	asEngine
 	asReadOnly
 	asOperator
-	asOwner // the socket's owner, who has no tenant
+	asOwner // the user that owns the Unix socket; it has no tenant
 
 	noReply // not a role: marks a stream message that gets no response
 
@@ -234,7 +239,7 @@ func (m rpcMethod) call(ctx context.Context, conn *grpc.ClientConn, requests ...
 const tokenC = "the-token-of-tenant-c"
 
 // startNodeWithAuth starts a cluster of one with three tenants and every listener.
-func startNodeWithAuth(t testing.TB) (testNode, *authority) {
+func startNodeWithAuth(t testing.TB) (testNode, *testCA) {
 	t.Helper()
 	cfg := clusterConfig(t, "")
 	cfg.RAMBytes = 64 << 20
@@ -244,16 +249,17 @@ func startNodeWithAuth(t testing.TB) (testNode, *authority) {
 	cfg.Pprof = true
 	cfg.ElectionTimeout = 200 * time.Millisecond // a sole voter cannot lose its leadership
 
-	ca := newAuthority(t, "guarded")
+	ca := newTestCA(t, "test-cluster")
 	cfg.TLS = tlsFiles(t)
 	ca.writeNodeFiles(cfg.TLS, "n0")
 	return startNode(t, cfg), ca
 }
 
+// anyPort is a loopback listen address on which the kernel picks a free port.
 const anyPort = "127.0.0.1:0"
 
-// request sends an HTTP request and returns the status and the body.
-func request(t testing.TB, c *http.Client, method, url, token, body string) (int, string) {
+// sendHTTP sends an HTTP request and returns the status and the body.
+func sendHTTP(t testing.TB, c *http.Client, method, url, token, body string) (int, string) {
 	t.Helper()
 	req, err := http.NewRequestWithContext(t.Context(), method, url, strings.NewReader(body))
 	if err != nil {
@@ -281,7 +287,7 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 	t.Parallel()
 	n, ca := startNodeWithAuth(t)
 	testutil.Eventually(t, "the node is ready", func() bool {
-		code, _ := request(t, http.DefaultClient, http.MethodGet, "http://"+n.MetricsAddr().String()+"/readyz", "", "")
+		code, _ := sendHTTP(t, http.DefaultClient, http.MethodGet, "http://"+n.MetricsAddr().String()+"/readyz", "", "")
 		return code == http.StatusOK
 	})
 	nodeCert := ca.issue(auth.Identity{Kind: auth.Node, Name: "n1"}, issuedNow)
@@ -297,7 +303,8 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 		return allowedCallers[key]&role != 0
 	}
 
-	// A malformed request shows whether a caller was let in, and cannot change anything.
+	// A malformed request fails with ErrDenied only if the caller is not authorized, and cannot
+	// change any state.
 	malformed := &emptypb.Empty{}
 	malformed.ProtoReflect().SetUnknown([]byte{0xff})
 
@@ -362,11 +369,11 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 		}
 
 		if c.role == asOwner {
-			continue // HTTP has no local users
+			continue // the socket's owner is identified only on the Unix socket
 		}
 
-		// Request every HTTP route on each listener. Profiles take seconds, so only denials are
-		// tried.
+		// Request every HTTP route on each listener. Profiles take seconds, so they are requested
+		// only by callers that must be denied.
 		https := &http.Client{Transport: &http.Transport{TLSClientConfig: ca.clientConfig(c.cert)}}
 		for _, pattern := range n.HTTPPatterns() {
 			method, path, _ := strings.Cut(pattern, " ")
@@ -375,10 +382,10 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 				continue
 			}
 
-			code, body := request(t, https, method, "https://"+n.HTTPSAddr().String()+path, c.token, "")
+			code, body := sendHTTP(t, https, method, "https://"+n.HTTPSAddr().String()+path, c.token, "")
 			check(routeKey(pattern), c.name, c.role, code == http.StatusForbidden, body)
 			if c.cert == nil {
-				code, body = request(t, http.DefaultClient, method, "http://"+n.HTTPAddr().String()+path, c.token, "")
+				code, body = sendHTTP(t, http.DefaultClient, method, "http://"+n.HTTPAddr().String()+path, c.token, "")
 				check(routeKey(pattern), c.name, c.role, code == http.StatusForbidden, body)
 			}
 
@@ -387,7 +394,7 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 			if path == "/metrics" || path == "/healthz" || path == "/readyz" {
 				want = http.StatusOK
 			}
-			code, body = request(t, http.DefaultClient, method, "http://"+n.MetricsAddr().String()+path, c.token, "")
+			code, body = sendHTTP(t, http.DefaultClient, method, "http://"+n.MetricsAddr().String()+path, c.token, "")
 			hasRuntimeMetrics := strings.Contains(body, "\nprocess_open_fds ") &&
 				strings.Contains(body, "\ngo_goroutines ")
 			if code != want || (path == "/metrics" && !hasRuntimeMetrics) {
@@ -404,7 +411,8 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 	}
 }
 
-// tenantResources is an engine that owns one resource of every kind that has an ID.
+// tenantResources is an engine that owns one resource of every kind that has an ID, such as a
+// lease, a reservation and a session.
 type tenantResources struct {
 	*rawEngine
 	fields map[protoreflect.Name]any // a valid value for each request field, by name
@@ -441,6 +449,7 @@ func newTenantResources(t testing.TB, n testNode, tenant, token, session string,
 	ticket := must(e.pages.Prefetch(e.ctx,
 		&kvtierv1.PrefetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: hashes})).GetTicket()
 
+	// Register the regions, and keep the ID of the last one.
 	var region uint32
 	for handle := range regions {
 		mem := must(shm.CreateStaging("region", 4*4096))
@@ -455,7 +464,7 @@ func newTenantResources(t testing.TB, n testNode, tenant, token, session string,
 		})).GetRegionId()
 	}
 
-	h := &tenantResources{
+	res := &tenantResources{
 		e,
 		map[protoreflect.Name]any{
 			"tenant":              tenant,
@@ -474,6 +483,7 @@ func newTenantResources(t testing.TB, n testNode, tenant, token, session string,
 			"region_id":           region,
 			"reservation":         e.reserve(ns, blockHashes(4, 1), 10*time.Minute).GetReservation(),
 
+			// The remaining fields are not IDs, but requests need them to be valid.
 			"block_hashes":     hashes,
 			"protocol_version": uint32(wire.ProtocolVersion),
 			"fork":             "fork",
@@ -489,23 +499,23 @@ func newTenantResources(t testing.TB, n testNode, tenant, token, session string,
 			"layout": wireLayout(4096, onePart),
 		},
 	}
-	h.openSession()
-	return h
+	res.openSession()
+	return res
 }
 
 // openSession opens the tenant's session and appends tenantBlocks to it.
-func (h *tenantResources) openSession() {
-	sessions := kvtierv1.NewSessionsServiceClient(h.conn)
-	name := h.fields["session"].(string)
+func (res *tenantResources) openSession() {
+	sessions := kvtierv1.NewSessionsServiceClient(res.conn)
+	name := res.fields["session"].(string)
 	must(
 		sessions.OpenSession(
-			h.ctx,
-			&kvtierv1.OpenSessionRequest{Session: name, NamespaceId: h.fields["namespace_id"].([]byte)},
+			res.ctx,
+			&kvtierv1.OpenSessionRequest{Session: name, NamespaceId: res.fields["namespace_id"].([]byte)},
 		),
 	)
 	must(
 		sessions.AppendSession(
-			h.ctx,
+			res.ctx,
 			&kvtierv1.AppendSessionRequest{Session: name, BlockHashes: packHashes(tenantBlocks)},
 		),
 	)
@@ -525,9 +535,9 @@ func setField(m protoreflect.Message, field protoreflect.FieldDescriptor, value 
 }
 
 // validRequest returns a request that refers to the engine's own resources.
-func (h *tenantResources) validRequest(d protoreflect.MessageDescriptor) *dynamicpb.Message {
+func (res *tenantResources) validRequest(d protoreflect.MessageDescriptor) *dynamicpb.Message {
 	m := dynamicpb.NewMessage(d)
-	for name, value := range h.fields {
+	for name, value := range res.fields {
 		// These fields change what a request does, so only a probe of that field sets them.
 		optional := name == "previous_attachment" || name == "prefix_lease" || name == "group_id" ||
 			(d.Name() == "ReserveRequest" && (name == "reservation" || name == "region_id")) ||
@@ -550,10 +560,11 @@ func fitsField(field protoreflect.FieldDescriptor, value any) bool {
 	return field.Kind().String() == fmt.Sprintf("%T", value)
 }
 
-// probe sends a valid request of method m in which field holds id, and describes the outcome. kind
-// selects the message of a client stream, and is nil for other methods.
-func (h *tenantResources) probe(m rpcMethod, kind, field protoreflect.FieldDescriptor, id any) string {
-	req := h.validRequest(field.ContainingMessage())
+// probe sends a request of method m that is valid except that field holds id. It returns a
+// description of the outcome that can be compared between tenants. kind selects the message of a
+// client stream, and is nil for other methods.
+func (res *tenantResources) probe(m rpcMethod, kind, field protoreflect.FieldDescriptor, id any) string {
+	req := res.validRequest(field.ContainingMessage())
 	if field.Name() == "session_range" {
 		req.Clear(req.Descriptor().Fields().ByName("block_hashes"))
 		req.Clear(req.Descriptor().Fields().ByName("namespace_id"))
@@ -568,7 +579,7 @@ func (h *tenantResources) probe(m rpcMethod, kind, field protoreflect.FieldDescr
 
 	// Everything except a message on the open Attach stream is a call of its own.
 	if m.Name() != "Attach" || kind.Name() == "hello" {
-		response, err := m.call(h.ctx, h.conn, req)
+		response, err := m.call(res.ctx, res.conn, req)
 		if err != nil {
 			return describeResponse(kvstatus.Detail(kvstatus.Err(err)).ProtoReflect())
 		}
@@ -580,19 +591,20 @@ func (h *tenantResources) probe(m rpcMethod, kind, field protoreflect.FieldDescr
 
 	// Some messages get no response. Follow those with an empty renew, whose response shows that
 	// they have been handled.
+	const requestID = 7
 	messages := []proto.Message{req}
 	if allowedCallers[m.key()+"."+string(kind.Name())]&noReply != 0 {
 		messages = append(messages, &kvtierv1.AttachRequest{
-			RequestId: 7, Message: &kvtierv1.AttachRequest_Renew{Renew: &kvtierv1.RenewRequest{}},
+			RequestId: requestID, Message: &kvtierv1.AttachRequest_Renew{Renew: &kvtierv1.RenewRequest{}},
 		})
 	} else {
-		setField(req, m.Input().Fields().ByName("request_id"), uint64(7))
+		setField(req, m.Input().Fields().ByName("request_id"), uint64(requestID))
 	}
 	for _, message := range messages {
-		_ = h.stream.SendMsg(message) // Recv reports why it failed
+		_ = res.stream.SendMsg(message) // Recv reports why it failed
 	}
 	for {
-		if response := must(h.stream.Recv()); response.GetRequestId() == 7 {
+		if response := must(res.stream.Recv()); response.GetRequestId() == requestID {
 			return describeResponse(response.ProtoReflect())
 		}
 	}
@@ -704,7 +716,7 @@ func TestForeignIDsLookUnknown(t *testing.T) {
 	for _, pattern := range n.HTTPPatterns() {
 		method, path, _ := strings.Cut(pattern, " ")
 		send := func(token, tenant, session string) string {
-			code, body := request(t, http.DefaultClient, method,
+			code, body := sendHTTP(t, http.DefaultClient, method,
 				fmt.Sprintf("http://%s%s?model=m&tenant_id=%s&session=%s", n.HTTPAddr(), path, tenant, session), token,
 				fmt.Sprintf(`{"model": "m", "tenant_id": %q, "session": %q, "seq_hashes": [1]}`, tenant, session))
 			return tenantSpecificText.ReplaceAllString(fmt.Sprint(code, body), "#")
@@ -721,11 +733,11 @@ func TestForeignIDsLookUnknown(t *testing.T) {
 
 	// Tenant a's resources are unchanged and still usable.
 	if after := victim.describeState(n); after != before || probes < 80 {
-		t.Errorf("after %d probes, tenant a has\n%s\ninstead of\n%s", probes, after, before)
+		t.Errorf("after %d probes (want at least 80), tenant a has\n%s\nwant\n%s", probes, after, before)
 	}
 	if outcomes := victim.commit(victim.fields["reservation"].([]byte)); len(outcomes) != 1 ||
 		outcomes[0] != byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_COMMITTED) {
-		t.Errorf("tenant a's reservation: %v", outcomes)
+		t.Errorf("commit of tenant a's reservation: got outcomes %v, want one committed block", outcomes)
 	}
 	must(victim.pages.DropRegion(victim.ctx,
 		&kvtierv1.DropRegionRequest{Attachment: victim.id, RegionId: victim.fields["region_id"].(uint32)}))
@@ -734,16 +746,16 @@ func TestForeignIDsLookUnknown(t *testing.T) {
 }
 
 // describeState describes the engine's session, lease and blocks.
-func (h *tenantResources) describeState(n testNode) string {
-	session := must(kvtierv1.NewSessionsServiceClient(h.conn).GetSession(h.ctx,
-		&kvtierv1.GetSessionRequest{Session: h.fields["session"].(string)})).GetSession()
-	renewed := must(h.pages.Renew(h.ctx,
-		&kvtierv1.RenewRequest{Attachment: h.id, LeaseIds: []uint64{h.fields["lease_id"].(uint64)}}))
+func (res *tenantResources) describeState(n testNode) string {
+	session := must(kvtierv1.NewSessionsServiceClient(res.conn).GetSession(res.ctx,
+		&kvtierv1.GetSessionRequest{Session: res.fields["session"].(string)})).GetSession()
+	renewed := must(res.pages.Renew(res.ctx,
+		&kvtierv1.RenewRequest{Attachment: res.id, LeaseIds: []uint64{res.fields["lease_id"].(uint64)}}))
 	out := fmt.Sprintln(session.GetEpoch(), session.GetBlocks(), session.GetRetention(), renewed.GetUnknown())
 
 	for _, hash := range tenantBlocks {
-		id := paging.BlockID{Namespace: paging.NamespaceID(h.fields["namespace_id"].([]byte)), Hash: hash}
-		info, _, err := n.Hierarchy().Block(h.ctx, id, false)
+		id := paging.BlockID{Namespace: paging.NamespaceID(res.fields["namespace_id"].([]byte)), Hash: hash}
+		info, _, err := n.Hierarchy().Block(res.ctx, id, false)
 		out += fmt.Sprintln(info.Priority, info.Hits, info.Leases, info.RAM, err)
 	}
 	return out

@@ -11,7 +11,7 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// BenchmarkFetch64 compares a 64-block hit on a node in another process with an empty call. Each
+// BenchmarkFetch64 compares a 64-block hit on a node in another process with a no-op call. Each
 // fetch uses a different prefix, and releases are not timed.
 func BenchmarkFetch64(b *testing.B) {
 	for name, unary := range map[string]bool{"stream": false, "unary": true} {
@@ -19,6 +19,7 @@ func BenchmarkFetch64(b *testing.B) {
 	}
 }
 
+// benchmarkFetch sends its calls as unary RPCs if unary is set, and otherwise on the Attach stream.
 func benchmarkFetch(b *testing.B, unary bool) {
 	cfg := servertest.Config(b)
 	startChild(b, "node", cfg.Socket)
@@ -48,7 +49,7 @@ func benchmarkFetch(b *testing.B, unary bool) {
 	b.ReportAllocs()
 	for b.Loop() {
 		start := time.Now()
-		if err := c.Renew(b.Context(), 0); err != nil {
+		if err := c.Renew(b.Context(), 0); err != nil { // renews no leases
 			b.Fatal(err)
 		}
 
@@ -65,8 +66,8 @@ func benchmarkFetch(b *testing.B, unary bool) {
 	}
 
 	median := func(d []time.Duration) time.Duration { slices.Sort(d); return d[len(d)/2] }
-	e, f := median(empty), median(fetch)
-	b.ReportMetric(float64(e.Nanoseconds())/1e3, "empty-us")
-	b.ReportMetric(float64(f.Nanoseconds())/1e3, "fetch-us")
-	b.ReportMetric(float64(f)/float64(e), "ratio")
+	medianEmpty, medianFetch := median(empty), median(fetch)
+	b.ReportMetric(float64(medianEmpty.Nanoseconds())/1e3, "empty-us")
+	b.ReportMetric(float64(medianFetch.Nanoseconds())/1e3, "fetch-us")
+	b.ReportMetric(float64(medianFetch)/float64(medianEmpty), "ratio")
 }

@@ -9,12 +9,15 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// BenchmarkClaimVisibility measures the time from a commit until a peer finds the whole prompt.
+// BenchmarkClaimVisibility measures the time from a commit until a peer finds the whole prompt. A
+// peer finds blocks through claims, the directory's records of which node holds them. The "full"
+// case starts with more blocks than the directory has room to claim.
 func BenchmarkClaimVisibility(b *testing.B) {
 	b.Run("empty", func(b *testing.B) { benchmarkClaimVisibility(b, 0) })
 	b.Run("full", func(b *testing.B) { benchmarkClaimVisibility(b, 75_000) })
 }
 
+// benchmarkClaimVisibility runs the benchmark on a node that already holds stored blocks.
 func benchmarkClaimVisibility(b *testing.B, stored int) {
 	const promptBlocks = 64
 
@@ -33,6 +36,7 @@ func benchmarkClaimVisibility(b *testing.B, stored int) {
 		}
 	}
 
+	// publish writes a new prompt and returns how long the peer took to find it.
 	publish := func() time.Duration {
 		hashes := blockHashes(stored, promptBlocks)
 		stored += promptBlocks

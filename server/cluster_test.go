@@ -84,27 +84,28 @@ func TestThreeNodesAreOneCache(t *testing.T) {
 	}
 
 	// These blocks exist only on the second node's disk.
-	own := blockHashes(5000, 20)
-	write(t, clients[1], ns, own)
-	if _, err := clients[1].Demote(t.Context(), ns, own, client.TierRAM); err != nil {
+	diskOnly := blockHashes(5000, 20)
+	write(t, clients[1], ns, diskOnly)
+	if _, err := clients[1].Demote(t.Context(), ns, diskOnly, client.TierRAM); err != nil {
 		t.Fatal(err)
 	}
 	if err := clients[1].Close(); err != nil {
 		t.Error(err)
 	}
 
+	// The blocks miss while that node is stopped, and hit again after its restart.
 	if err := nodes[1].Stop(); err != nil {
 		t.Fatal(err)
 	}
-	if got := fetchPrefix(t, clients[2], ns, own, twoParts); got != 0 {
+	if got := fetchPrefix(t, clients[2], ns, diskOnly, twoParts); got != 0 {
 		t.Errorf("fetched %d blocks from a stopped node", got)
 	}
 
-	again := nodes[1].Config
-	again.Join = ""
-	nodes[1] = startNode(t, again)
+	restartConfig := nodes[1].Config
+	restartConfig.Join = ""
+	nodes[1] = startNode(t, restartConfig)
 	testutil.Eventually(t, "the restarted node's blocks are available",
-		func() bool { return fetchPrefix(t, clients[2], ns, own, twoParts) == 20 })
+		func() bool { return fetchPrefix(t, clients[2], ns, diskOnly, twoParts) == 20 })
 }
 
 // adminClient connects to the node's AdminService.
@@ -122,47 +123,48 @@ func (n testNode) adminClient(t testing.TB) *admin.Client {
 	return a
 }
 
-// Explain gives the right verdict for each kind of hit and miss.
+// Explain gives the right verdict for each kind of hit and miss. Several verdicts depend on claims,
+// the directory's records of which node holds a block.
 func TestExplain(t *testing.T) {
 	t.Parallel()
 	cfg := clusterConfig(t, "")
 	cfg.ClaimsGrace = 5 * time.Second
 	first := startNode(t, cfg)
 	second := startNode(t, clusterConfig(t, first.PeerAddr()))
-	c1 := first.client(t, client.Config{Engine: "test"})
-	c2 := second.client(t, client.Config{Engine: "test"})
-	ns, err := c1.RegisterNamespace(t.Context(), testNamespace(10000, twoParts))
+	firstClient := first.client(t, client.Config{Engine: "test"})
+	secondClient := second.client(t, client.Config{Engine: "test"})
+	ns, err := firstClient.RegisterNamespace(t.Context(), testNamespace(10000, twoParts))
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	if _, err := c2.RegisterNamespace(t.Context(), testNamespace(10000, twoParts)); err != nil {
+	if _, err := secondClient.RegisterNamespace(t.Context(), testNamespace(10000, twoParts)); err != nil {
 		t.Fatal(err)
 	}
 
 	other := testNamespace(10000, twoParts)
 	other.Layout.Model = "another"
-	otherNS, err := c2.RegisterNamespace(t.Context(), other)
+	otherNS, err := secondClient.RegisterNamespace(t.Context(), other)
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	// Prepare one block for each verdict in want below. Block 5 is never written.
 	hashes := blockHashes(0, 7)
-	write(t, c1, ns, hashes[:1])
-	write(t, c1, ns, hashes[1:2])
-	write(t, c2, ns, hashes[2:3])
-	write(t, c2, ns, hashes[3:4])
-	write(t, c2, otherNS, hashes[4:5])
-	demoted, err := c1.Demote(t.Context(), ns, hashes[1:2], client.TierRAM)
+	write(t, firstClient, ns, hashes[:1])
+	write(t, firstClient, ns, hashes[1:2])
+	write(t, secondClient, ns, hashes[2:3])
+	write(t, secondClient, ns, hashes[3:4])
+	write(t, secondClient, otherNS, hashes[4:5])
+	demoted, err := firstClient.Demote(t.Context(), ns, hashes[1:2], client.TierRAM)
 	if err != nil {
 		t.Fatal(demoted, err)
 	}
 
-	if _, err := c2.Drop(t.Context(), ns, hashes[3:4]); err != nil {
+	if _, err := secondClient.Drop(t.Context(), ns, hashes[3:4]); err != nil {
 		t.Fatal(err)
 	}
-	_, err = c1.WriteBlocks(
+	_, err = firstClient.WriteBlocks(
 		t.Context(),
 		client.ReserveRequest{Namespace: ns, Hashes: hashes[6:7], Parts: paging.PartsOf(0)},
 		client.CommitOptions{},
@@ -188,14 +190,9 @@ func TestExplain(t *testing.T) {
 			strings.Contains(explanation.Blocks[4].Text, "model: ")
 	})
 
-	if _, err := adminClient.Explain(
-		t.Context(),
-		admin.ExplainRequest{Tokens: []uint32{1}},
-	); !errors.Is(
-		err,
-		paging.ErrInvalid,
-	) {
-		t.Errorf("tokens without a namespace: %v", err)
+	_, err = adminClient.Explain(t.Context(), admin.ExplainRequest{Tokens: []uint32{1}})
+	if !errors.Is(err, paging.ErrInvalid) {
+		t.Errorf("Explain of tokens without a namespace: got %v, want ErrInvalid", err)
 	}
 
 	// A slow peer is omitted from a response, so retry.
@@ -209,11 +206,11 @@ func TestExplain(t *testing.T) {
 	// Status and Locate agree with those verdicts.
 	s, err := adminClient.Status(t.Context())
 	if err != nil || s.Cluster == nil || s.Cluster.Leader == "" || s.Cluster.NodesSeen != 2 || s.Cluster.Claims == 0 {
-		t.Errorf("status: %+v, %v", s.Cluster, err)
+		t.Errorf("cluster status = %+v, %v; want a leader, 2 nodes and some claims", s.Cluster, err)
 	}
 
 	testutil.Eventually(t, "every block is located", func() bool {
-		locations, usable, err := c2.Locate(t.Context(), ns, hashes[:3], false)
+		locations, usable, err := secondClient.Locate(t.Context(), ns, hashes[:3], false)
 		return err == nil && usable == 3 && len(locations) == 2 && locations[0].Usable == 2 &&
 			locations[0].Tiers[client.TierRAM] == 1 && locations[0].Tiers[client.TierNVMe] == 2
 	})
@@ -232,9 +229,9 @@ func TestExplain(t *testing.T) {
 	// A dropped block's claim is stale for only milliseconds, so retry until one is observed.
 	for i, seen := 0, false; !seen; i++ {
 		stale := blockHashes(1000+i, 1)
-		write(t, c2, ns, stale)
+		write(t, secondClient, ns, stale)
 		testutil.Eventually(t, "the block is claimed", func() bool { return verdict(stale[0]) == "hit_remote" })
-		if _, err := c2.Drop(t.Context(), ns, stale); err != nil {
+		if _, err := secondClient.Drop(t.Context(), ns, stale); err != nil {
 			t.Fatal(err)
 		}
 		seen = verdict(stale[0]) == "claim_outdated"
@@ -244,7 +241,7 @@ func TestExplain(t *testing.T) {
 	}
 
 	// Stop the second node. Its blocks are unreachable until its claims are dropped.
-	if err := c2.Close(); err != nil {
+	if err := secondClient.Close(); err != nil {
 		t.Error(err)
 	}
 	if err := second.Stop(); err != nil {
@@ -254,7 +251,7 @@ func TestExplain(t *testing.T) {
 	testutil.Eventually(t, "the owner is reported unreachable",
 		func() bool { return verdict(hashes[2]) == "owner_unreachable" })
 	for range 2 { // the second fetch already knows that the peer has failed
-		l, err := c1.Fetch(t.Context(),
+		l, err := firstClient.Fetch(t.Context(),
 			client.FetchRequest{Namespace: ns, Hashes: hashes[2:3], First: 2, Timeout: time.Minute})
 		if err != nil {
 			t.Fatal(err)
@@ -279,12 +276,12 @@ func TestExplain(t *testing.T) {
 
 	testutil.Eventually(t, "the directory marks the node down", func() bool { return isDownWithClaims(0) })
 	if got := verdict(hashes[2]); got != "owner_unreachable" && isDownWithClaims(1) { // its claims are dropped soon
-		t.Errorf("verdict for a block on a down node: %s", got)
+		t.Errorf("verdict for a block on a down node: got %s, want owner_unreachable", got)
 	}
 
 	testutil.Eventually(t, "its claims are dropped", func() bool { return verdict(hashes[2]) != "owner_unreachable" })
 	if got := verdict(hashes[2]); got != "unknown" {
-		t.Errorf("verdict after the claims were dropped: %s", got)
+		t.Errorf("verdict after the claims were dropped: got %s, want unknown", got)
 	}
 }
 
@@ -293,13 +290,8 @@ func TestExplainNamespaceOnOneNode(t *testing.T) {
 	t.Parallel()
 	first := startNode(t, clusterConfig(t, ""))
 	second := startNode(t, clusterConfig(t, first.PeerAddr()))
-	ns, err := first.client(
-		t,
-		client.Config{Engine: "test"},
-	).RegisterNamespace(
-		t.Context(),
-		testNamespace(10000, onePart),
-	)
+	c := first.client(t, client.Config{Engine: "test"})
+	ns, err := c.RegisterNamespace(t.Context(), testNamespace(10000, onePart))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -313,41 +305,42 @@ func TestExplainNamespaceOnOneNode(t *testing.T) {
 	}
 }
 
-// An unclaimed block is a miss on other nodes, but is not reported as never stored.
+// When the directory is full, a stored block gets no claim. It is then a miss on other nodes, but
+// is reported as not claimed instead of never stored.
 func TestExplainUnclaimedBlock(t *testing.T) {
 	t.Parallel()
 	cfg := clusterConfig(t, "")
 	cfg.MaxClaims = 20
 	first := startNode(t, cfg)
 	second := startNode(t, clusterConfig(t, first.PeerAddr()))
-	c1 := first.client(t, client.Config{Engine: "test"})
-	c2 := second.client(t, client.Config{Engine: "test"})
-	ns, err := c1.RegisterNamespace(t.Context(), testNamespace(10000, twoParts))
+	firstClient := first.client(t, client.Config{Engine: "test"})
+	secondClient := second.client(t, client.Config{Engine: "test"})
+	ns, err := firstClient.RegisterNamespace(t.Context(), testNamespace(10000, twoParts))
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	if _, err := c2.RegisterNamespace(t.Context(), testNamespace(10000, twoParts)); err != nil {
+	if _, err := secondClient.RegisterNamespace(t.Context(), testNamespace(10000, twoParts)); err != nil {
 		t.Fatal(err)
 	}
 
 	hashes := blockHashes(0, 60)
-	write(t, c2, ns, hashes)
-	a := first.adminClient(t)
+	write(t, secondClient, ns, hashes)
+	adminClient := first.adminClient(t)
 	testutil.Eventually(t, "the directory is full, and every block is explained", func() bool {
-		x, err := a.Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: hashes})
+		explanation, err := adminClient.Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: hashes})
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		count, full := map[string]int{}, 0
-		for _, b := range x.Blocks {
+		count, overBudget := map[string]int{}, 0
+		for _, b := range explanation.Blocks {
 			count[b.Verdict]++
 			if strings.Contains(b.Text, "claim budget") {
-				full++
+				overBudget++
 			}
 		}
-		return count["hit_remote"] > 0 && count["not_claimed"] >= 40 && full >= 40 &&
+		return count["hit_remote"] > 0 && count["not_claimed"] >= 40 && overBudget >= 40 &&
 			count["hit_remote"]+count["not_claimed"] == len(hashes)
 	})
 }
@@ -416,10 +409,10 @@ func TestDirectorySnapshot(t *testing.T) {
 	t.Parallel()
 	first := startNode(t, clusterConfig(t, ""))
 	second := startNode(t, clusterConfig(t, first.PeerAddr()))
-	c1 := first.client(t, client.Config{Engine: "test"})
-	c2 := second.client(t, client.Config{Engine: "test"})
+	firstClient := first.client(t, client.Config{Engine: "test"})
+	secondClient := second.client(t, client.Config{Engine: "test"})
 	var ns paging.NamespaceID
-	for _, c := range []*client.Client{c1, c2} {
+	for _, c := range []*client.Client{firstClient, secondClient} {
 		var err error
 		if ns, err = c.RegisterNamespace(t.Context(), testNamespace(10000, onePart)); err != nil {
 			t.Fatal(err)
@@ -427,27 +420,27 @@ func TestDirectorySnapshot(t *testing.T) {
 	}
 
 	hashes := blockHashes(0, 20)
-	write(t, c1, ns, hashes[:10])
+	write(t, firstClient, ns, hashes[:10])
 	testutil.Eventually(t, "the second node sees the blocks",
-		func() bool { return fetchPrefix(t, c2, ns, hashes[:10], onePart) == 10 })
+		func() bool { return fetchPrefix(t, secondClient, ns, hashes[:10], onePart) == 10 })
 	var saved bytes.Buffer
 	if n, err := second.adminClient(t).SaveSnapshot(t.Context(), &saved); err != nil || n == 0 {
 		t.Fatalf("SaveSnapshot = %d, %v; want a non-empty snapshot", n, err)
 	}
 
-	write(t, c1, ns, hashes[10:]) // not in the snapshot
+	write(t, firstClient, ns, hashes[10:]) // not in the snapshot
 
 	// A restore needs the leader and an intact snapshot.
 	_, _, err := second.adminClient(t).RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes()))
 	if !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("restore on a follower: %v", err)
+		t.Errorf("restore on a follower: got %v, want ErrUnavailable", err)
 	}
 
 	damaged := slices.Clone(saved.Bytes())
 	damaged[len(damaged)/2] ^= 1
 	_, _, err = first.adminClient(t).RestoreSnapshot(t.Context(), bytes.NewReader(damaged))
 	if !errors.Is(err, paging.ErrCorrupt) {
-		t.Errorf("restore of a corrupt snapshot: %v", err)
+		t.Errorf("restore of a corrupt snapshot: got %v, want ErrCorrupt", err)
 	}
 
 	nodes, _, err := first.adminClient(t).RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes()))
@@ -456,7 +449,7 @@ func TestDirectorySnapshot(t *testing.T) {
 	}
 
 	testutil.Eventually(t, "blocks newer than the snapshot are claimed again",
-		func() bool { return fetchPrefix(t, c2, ns, hashes, onePart) == 20 })
+		func() bool { return fetchPrefix(t, secondClient, ns, hashes, onePart) == 20 })
 }
 
 // A node with a replica but neither copy of cluster.json may neither bootstrap nor join, until the
@@ -660,9 +653,9 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	again := original.Config
-	again.Bootstrap = false
-	original = startNode(t, again)
+	restartConfig := original.Config
+	restartConfig.Bootstrap = false
+	original = startNode(t, restartConfig)
 	reader := third.client(t, client.Config{Engine: "test"})
 	if _, err := reader.RegisterNamespace(t.Context(), testNamespace(10000, twoParts)); err != nil {
 		t.Fatal(err)
@@ -699,7 +692,7 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 			}
 		}
 
-		testutil.Eventually(t, "the counter is updated",
+		testutil.Eventually(t, "the original counts the refused connection",
 			func() bool { return original.Metrics().Cluster.Port.Refused["same_node"] > refused })
 	}
 
@@ -710,7 +703,8 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 	// A busy node can briefly drop out of gossip.
 	testutil.Eventually(t, "the original's record is unchanged", func() bool { return listed(original, 2, 20) })
 
-	// A restarted peer is skipped as a source until a probe reaches it, which the list does not show.
+	// Nodes do not fetch from a restarted peer until a health probe has reached it. The list of
+	// nodes does not show that state, so retry.
 	testutil.Eventually(t, "the original serves its blocks",
 		func() bool { return fetchPrefix(t, reader, ns, hashes, twoParts) == len(hashes) })
 

@@ -19,8 +19,9 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// rounds returns n, reduced with -short or raised by KVTIER_TORTURE.
-func rounds(t testing.TB, n int) int {
+// testRounds returns how often a stress test repeats: normally n, fewer with -short, or more if the
+// environment variable KVTIER_TORTURE holds a larger number.
+func testRounds(t testing.TB, n int) int {
 	t.Helper()
 	if s := os.Getenv("KVTIER_TORTURE"); s != "" {
 		override, err := strconv.Atoi(s)
@@ -42,7 +43,9 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 	var wg sync.WaitGroup
 	errs := make(chan error, writers+readers)
 	hits := make(chan int, readers)
-	run := func(f func(c *client.Client, ns paging.NamespaceID) error) {
+
+	// startClient runs f on its own client and goroutine.
+	startClient := func(f func(c *client.Client, ns paging.NamespaceID) error) {
 		c := n.client(t, client.Config{StagingBytes: 256 << 10})
 		wg.Go(func() {
 			ns, err := c.RegisterNamespace(t.Context(), testNamespace(16<<10, twoParts))
@@ -53,15 +56,16 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 		})
 	}
 
-	iterations := rounds(t, 60)
-	for k := range writers {
-		run(func(c *client.Client, ns paging.NamespaceID) error {
+	// All writers store the same three blocks. The first also drops them in every third iteration.
+	iterations := testRounds(t, 60)
+	for writer := range writers {
+		startClient(func(c *client.Client, ns paging.NamespaceID) error {
 			for i := range iterations {
 				_, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes},
 					client.CommitOptions{},
 					func(row, part int, dst []byte) error { fillPage(dst, hashes[row], part); return nil })
-				if err == nil && k == 0 && i%3 == 0 {
-					_, err = c.Drop(t.Context(), ns, hashes[i%3:])
+				if err == nil && writer == 0 && i%3 == 0 {
+					_, err = c.Drop(t.Context(), ns, hashes)
 				}
 				if err != nil {
 					return err
@@ -71,8 +75,9 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 		})
 	}
 
+	// The readers verify every page that they get.
 	for range readers {
-		run(func(c *client.Client, ns paging.NamespaceID) error {
+		startClient(func(c *client.Client, ns paging.NamespaceID) error {
 			found := 0
 			defer func() { hits <- found }()
 
@@ -115,6 +120,7 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 		total += <-hits
 	}
 
+	// Some reads must have hit, and nothing may stay leased or reserved.
 	if total == 0 {
 		t.Error("test is ineffective: no read was a hit")
 	}
@@ -125,7 +131,7 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 	}
 }
 
-// Parallel page streams: every page arrives with the checksum that was announced.
+// With many concurrent ReadPages streams, every page arrives with the checksum that was announced.
 func TestParallelPageStreams(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)

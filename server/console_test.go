@@ -19,6 +19,8 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
+// These tests cover the JSON form of the gRPC methods, which the web console calls over HTTP.
+
 // jsonRequest returns a request for the JSON form of a method such as "AdminService/ListNodes".
 func (n testNode) jsonRequest(t testing.TB, method, token, body string) *http.Request {
 	url := "http://" + n.HTTPAddr().String() + console.APIPath + method
@@ -31,7 +33,9 @@ func (n testNode) jsonRequest(t testing.TB, method, token, body string) *http.Re
 	return req
 }
 
-func send(t testing.TB, c *http.Client, req *http.Request) (code int, body string) {
+// doRequest sends req and returns the response. It fails the test if the response allows
+// cross-origin access.
+func doRequest(t testing.TB, c *http.Client, req *http.Request) (code int, body string) {
 	t.Helper()
 	resp, err := c.Do(req)
 	if err != nil {
@@ -48,31 +52,32 @@ func send(t testing.TB, c *http.Client, req *http.Request) (code int, body strin
 // callJSON calls a method through the HTTP listener, and expects it to succeed.
 func (n testNode) callJSON(t testing.TB, method, token string, request, response proto.Message) {
 	t.Helper()
-	code, body := send(t, http.DefaultClient, n.jsonRequest(t, method, token, protojson.Format(request)))
+	code, body := doRequest(t, http.DefaultClient, n.jsonRequest(t, method, token, protojson.Format(request)))
 	if err := protojson.Unmarshal([]byte(body), response); code != http.StatusOK || err != nil {
 		t.Fatalf("%s: %d %s (%v)", method, code, body, err)
 	}
 }
 
-// Not even an operator reaches a method that the read-only role may not call, or that streams.
+// The JSON API serves only unary methods that the read-only role may call, even to an operator. A
+// served method rejects the malformed body with 400, and any other method gives 405.
 func TestJSONServesOnlyReadMethods(t *testing.T) {
 	t.Parallel()
 	n, _ := startNodeWithAuth(t)
 	for _, m := range methodsOf("kvtier.v1") {
 		want := allowedCallers[m.key()]&asReadOnly != 0 && !m.IsStreamingServer() && !m.IsStreamingClient()
-		code, body := send(
+		code, body := doRequest(
 			t,
 			http.DefaultClient,
 			n.jsonRequest(t, strings.Replace(m.key(), ".", "/", 1), tokenOps, "?"),
 		)
 		if served := code != http.StatusMethodNotAllowed; served != want || (served && code != http.StatusBadRequest) {
-			t.Errorf("%s: %d %s", m.key(), code, body)
+			t.Errorf("%s: got %d %s, want served=%v", m.key(), code, body, want)
 		}
 	}
 }
 
-// Without tenants, the JSON API admits those who may use the admin API on the Unix socket, and gives
-// other web sites no way to act in their name.
+// Without tenants, the JSON API admits the same users as the admin API on the Unix socket. Other
+// web sites cannot make a browser call it on behalf of those users.
 func TestJSONWithoutTenants(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
@@ -102,7 +107,7 @@ func TestJSONWithoutTenants(t *testing.T) {
 	} {
 		req := n.jsonRequest(t, "AdminService/GetStatus", "", "{}")
 		c.change(req)
-		if code, body := send(t, http.DefaultClient, req); code != c.want {
+		if code, body := doRequest(t, http.DefaultClient, req); code != c.want {
 			t.Errorf("%s: %d %.200s, want %d", c.name, code, body, c.want)
 		}
 	}
@@ -114,13 +119,13 @@ func TestJSONWithoutTenants(t *testing.T) {
 		dial := func(ctx context.Context, network, address string) (net.Conn, error) {
 			return dialAs(network, 61001)(ctx, address)
 		}
-		stranger := &http.Client{Transport: &http.Transport{DialContext: dial}}
-		if code, body := send(
+		otherUser := &http.Client{Transport: &http.Transport{DialContext: dial}}
+		if code, body := doRequest(
 			t,
-			stranger,
+			otherUser,
 			n.jsonRequest(t, "AdminService/GetStatus", "", "{}"),
 		); code != http.StatusForbidden {
-			t.Errorf("%d %.200s", code, body)
+			t.Errorf("request by another user: got %d %.200s, want 403", code, body)
 		}
 	})
 }
@@ -132,6 +137,7 @@ func TestJSONSessionSearch(t *testing.T) {
 	newTenantResources(t, n, "a", tokenA, "Session-a", 1)
 	newTenantResources(t, n, "b", tokenB, "Session-b", 1)
 
+	// want is the first session, followed by the total number of matches.
 	for _, c := range []struct{ token, tenant, search, want string }{
 		{tokenRead, "", "", "Session-a of 2"},
 		{tokenRead, "", "sESSION-B", "Session-b of 1"},
@@ -166,8 +172,9 @@ func TestJSONCallsShareTheCallLimit(t *testing.T) {
 		return err == nil
 	}
 
-	// Each of these calls waits for a body that never comes. Some lose their permit to a probe, so
-	// every probe adds another.
+	// Each of these JSON calls holds a permit while it waits for a body that never comes. A call
+	// can be refused because the gRPC check holds the last permit, so each attempt opens another
+	// one.
 	var stalled []net.Conn
 	testutil.Eventually(t, "gRPC calls are refused", func() bool {
 		conn := must(net.Dial("tcp", n.HTTPAddr().String()))
@@ -202,6 +209,8 @@ func TestExplainRecentMisses(t *testing.T) {
 		string(foreign[0][:]): kvtierv1.Verdict_VERDICT_LAYOUT_DIFFERS,
 		string(fresh[0][:]):   kvtierv1.Verdict_VERDICT_NEVER_STORED,
 	}
+
+	// Look the blocks up while they are missing, and then store them.
 	for _, prompt := range [][]byte{packHashes(dropped), packHashes(foreign), packHashes(fresh), packHashes(fresh)} {
 		must(e.pages.Lookup(e.ctx, &kvtierv1.LookupRequest{NamespaceId: ns, BlockHashes: prompt}))
 	}
@@ -209,18 +218,19 @@ func TestExplainRecentMisses(t *testing.T) {
 	e.put(ns, foreign)
 	e.put(ns, fresh)
 
+	// Each block is a hit now, but Explain still gives the cause of the earlier miss.
 	list := &kvtierv1.ListMissesResponse{}
 	n.callJSON(t, "AdminService/ListMisses", "", &kvtierv1.ListMissesRequest{}, list)
 	if len(list.GetMisses()) != len(want) {
 		t.Fatalf("want %d misses, got %v", len(want), list)
 	}
 	for _, miss := range list.GetMisses() {
-		x := &kvtierv1.ExplainResponse{}
+		explanation := &kvtierv1.ExplainResponse{}
 		n.callJSON(t, "AdminService/Explain", "", &kvtierv1.ExplainRequest{
 			NamespaceId: miss.GetNamespaceId(), BlockHashes: miss.GetBlockHash(), MissedAt: miss.GetAt(),
-		}, x)
+		}, explanation)
 
-		block := x.GetBlocks()[0]
+		block := explanation.GetBlocks()[0]
 		if block.GetVerdict() != kvtierv1.Verdict_VERDICT_HIT_HERE ||
 			block.GetAtMiss().GetVerdict() != want[string(miss.GetBlockHash())] ||
 			miss.GetPosition() != miss.GetPromptBlocks()-1 {
@@ -228,7 +238,8 @@ func TestExplainRecentMisses(t *testing.T) {
 		}
 	}
 
-	// A flood of misses keeps only the last few of its namespace.
+	// The node keeps only the last 8 misses of each namespace, so many misses in one namespace do
+	// not displace those of another.
 	for i := range 20 {
 		must(
 			e.pages.Lookup(

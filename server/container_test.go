@@ -19,7 +19,8 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// An engine sees the socket directory at another path than the node, and the group has no name.
+// In a container, an engine sees the socket directory at a different path than the node does, and
+// the socket group is a numeric ID without a name.
 func TestSocketsInAContainer(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
@@ -36,26 +37,31 @@ func TestSocketsInAContainer(t *testing.T) {
 		}
 	}
 
+	// Renaming the directory simulates a mount at another path.
 	dir := filepath.Dir(cfg.Socket)
-	if err := os.Rename(dir, dir+"m"); err != nil {
+	mountPath := dir + "m"
+	if err := os.Rename(dir, mountPath); err != nil {
 		t.Fatal(err)
 	}
-	defer os.Rename(dir+"m", dir)
+	defer os.Rename(mountPath, dir)
 	c := must(
 		client.Open(
 			t.Context(),
-			withLongTimeouts(client.Config{Socket: filepath.Join(dir+"m", filepath.Base(cfg.Socket))}),
+			withLongTimeouts(client.Config{Socket: filepath.Join(mountPath, filepath.Base(cfg.Socket))}),
 		),
 	)
 	defer c.Close()
 	write(t, c, must(c.RegisterNamespace(t.Context(), testNamespace(4096, onePart))), blockHashes(0, 4))
 }
 
-// The kubelet keeps a Secret's files behind a symbolic link, which it swaps to rotate them.
+// The kubelet keeps a Secret's files behind a symbolic link, which it swaps to rotate them. The
+// node must pick up the new certificate.
 func TestCertificateFromAMountedSecret(t *testing.T) {
 	t.Parallel()
-	ca := newAuthority(t, "c")
+	ca := newTestCA(t, "c")
 	dir := t.TempDir()
+
+	// mount writes a new version of the Secret and points the link at it, as the kubelet does.
 	mount := func(version string) {
 		pair := must(ca.ca.Issue(auth.CertRequest{
 			Identity: auth.Identity{
@@ -67,7 +73,8 @@ func TestCertificateFromAMountedSecret(t *testing.T) {
 		}, time.Now()))
 		errs := []error{os.Mkdir(filepath.Join(dir, version), 0o755)}
 		for name, data := range map[string][]byte{
-			"tls.crt": pair.Cert, "tls.key": pair.Key, "ca.crt": ca.pair.Cert, "gossip.key": []byte(auth.NewGossipKey()),
+			"tls.crt": pair.Cert, "tls.key": pair.Key, "ca.crt": ca.pair.Cert,
+			"gossip.key": []byte(auth.NewGossipKey()),
 		} {
 			errs = append(errs, os.WriteFile(filepath.Join(dir, version, name), data, 0o440))
 			_ = os.Symlink(filepath.Join("..data", name), filepath.Join(dir, name)) // exists the second time
@@ -88,6 +95,8 @@ func TestCertificateFromAMountedSecret(t *testing.T) {
 	testutil.Eventually(t, "the certificate is rotated",
 		func() bool { return n.Metrics().TLS.Identity.Name == "second" })
 
+	// A client can connect under a name that matches the wildcard. The node warns that the
+	// certificate does not cover its advertised IP address.
 	conf := ca.clientConfig(nil)
 	conf.ServerName = "pod-7.kvtier.svc"
 	if err := callGetStatus(t, dialTCP(t, n, credentials.NewTLS(conf), tokenOps)); err != nil {
@@ -95,13 +104,13 @@ func TestCertificateFromAMountedSecret(t *testing.T) {
 	}
 	if warnings := must(n.adminClient(t).Status(t.Context())).Warnings; len(warnings) != 1 ||
 		!strings.Contains(warnings[0], "not valid for 127.0.0.1") {
-		t.Errorf("warnings: %q", warnings)
+		t.Errorf("got warnings %q, want only one about the advertised address", warnings)
 	}
 }
 
 func TestNodeAdvertisesTheNameInItsCertificate(t *testing.T) {
 	t.Parallel()
-	ca := newAuthority(t, "c")
+	ca := newTestCA(t, "c")
 	pair := must(ca.ca.Issue(auth.CertRequest{
 		Identity: auth.Identity{Kind: auth.Node, Name: "a"},
 		Hosts:    []string{"localhost"},

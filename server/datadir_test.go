@@ -13,7 +13,8 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// A file named like a lock is foreign unless it is regular and empty.
+// A data directory may contain socket lock files, which are empty regular files. Any other entry
+// named *.lock belongs to another program, and the node refuses to start.
 func TestForeignLockFileIsRefused(t *testing.T) {
 	t.Parallel()
 	for what, create := range map[string]func(path string) error{
@@ -57,6 +58,7 @@ func TestSocketsInTheDataDirectory(t *testing.T) {
 			t.Fatal(err)
 		}
 
+		// Leave sockets behind, as a crash would.
 		for _, staleSocket := range []string{"k.sock", "kvtier-fd.sock", "kvtier-fd.sock~"} {
 			l, err := net.ListenUnix("unixpacket",
 				&net.UnixAddr{Name: filepath.Join(filepath.Dir(cfg.Socket), staleSocket), Net: "unixpacket"})
@@ -70,13 +72,14 @@ func TestSocketsInTheDataDirectory(t *testing.T) {
 		}
 	}
 
-	// The advice is to move the foreign file, not to abandon the directory.
+	// With an unrelated file in a directory that the node has used, the error advises moving that
+	// file instead of choosing another directory.
 	if err := os.WriteFile(filepath.Join(cfg.Dir, "notes"), []byte("text"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	_, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})
 	if !errors.Is(err, paging.ErrIncompatible) ||
 		!strings.Contains(err.Error(), "contains foreign file notes; move it elsewhere") {
-		t.Error(err)
+		t.Errorf("Open with a foreign file: got %v, want ErrIncompatible with advice to move it", err)
 	}
 }

@@ -18,6 +18,9 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
+// An engine registers a region of its own memory by first sending the node a file descriptor for
+// it. These tests check that the node handles hostile or unused descriptors safely.
+
 // lingeringFD returns the only descriptor of a socket whose close blocks for a minute, or until the
 // test ends.
 func lingeringFD(t *testing.T) int {
@@ -44,6 +47,7 @@ func lingeringFD(t *testing.T) int {
 		t.Fatal(err)
 	}
 
+	// Fill the send buffer. With SO_LINGER set, close then waits for the peer, which never reads.
 	for err == nil {
 		_, err = conn.Write(make([]byte, 1<<20))
 	}
@@ -71,7 +75,7 @@ func TestRegionFDWithBlockingClose(t *testing.T) {
 		shm.KindRegion, // rejected on arrival, because there is no device
 		shm.KindFile,   // closed when the engine detaches
 	} {
-		a, _, err := n.Server.Attachments().Attach(t.Context(),
+		attachment, _, err := n.Server.Attachments().Attach(t.Context(),
 			auth.Caller{Tenant: auth.DefaultTenant, Role: auth.RoleEngine, Local: true},
 			&kvtierv1.Hello{StagingBytes: 4096})
 		if err != nil {
@@ -80,8 +84,8 @@ func TestRegionFDWithBlockingClose(t *testing.T) {
 
 		fd := lingeringFD(t)
 		go func() {
-			a.ReceiveRegionFD(shm.Extent{ID: 1, Kind: kind, Bytes: 4096, FD: fd})
-			a.Detach()
+			attachment.ReceiveRegionFD(shm.Extent{ID: 1, Kind: kind, Bytes: 4096, FD: fd})
+			attachment.Detach()
 			detached <- struct{}{}
 		}()
 	}
@@ -101,13 +105,15 @@ func TestRegionFDWithBlockingClose(t *testing.T) {
 func TestUnregisteredRegionFDsAreEvicted(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	a, _, err := n.Server.Attachments().Attach(t.Context(),
+	attachment, _, err := n.Server.Attachments().Attach(t.Context(),
 		auth.Caller{Tenant: auth.DefaultTenant, Role: auth.RoleEngine, Local: true},
 		&kvtierv1.Hello{StagingBytes: 4096})
 	if err != nil {
 		t.Fatal(err)
 	}
 
+	// Send one descriptor more than the node keeps. Each is a pipe, so that the test sees when the
+	// node closes it.
 	const regions = 17
 	var readEnds [regions]*os.File // read ends; the node has the write ends
 	for i := range readEnds {
@@ -117,14 +123,19 @@ func TestUnregisteredRegionFDsAreEvicted(t *testing.T) {
 		}
 		readEnds[i] = os.NewFile(uintptr(fds[0]), "pipe")
 		defer readEnds[i].Close()
-		a.ReceiveRegionFD(shm.Extent{ID: paging.ExtentID(i + 1), Kind: shm.KindFile, Bytes: 4096, FD: fds[1]})
+		attachment.ReceiveRegionFD(shm.Extent{ID: paging.ExtentID(i + 1), Kind: shm.KindFile, Bytes: 4096, FD: fds[1]})
 	}
 
-	_, err = a.RegisterRegion(t.Context(), paging.NamespaceID{}, &kvtierv1.RegisterRegionRequest{Handle: regions})
+	_, err = attachment.RegisterRegion(
+		t.Context(),
+		paging.NamespaceID{},
+		&kvtierv1.RegisterRegionRequest{Handle: regions},
+	)
 	if !errors.Is(err, paging.ErrUnknownNamespace) {
-		t.Errorf("registering the last descriptor with an unknown namespace: %v", err)
+		t.Errorf("registering the last descriptor with an unknown namespace: got %v, want ErrUnknownNamespace", err)
 	}
 
+	// The first descriptor was evicted, and the last was closed by the failed registration.
 	for _, i := range []int{0, regions - 1} {
 		if err := readEnds[i].SetReadDeadline(time.Now().Add(time.Minute)); err != nil {
 			t.Fatal(err)
@@ -133,5 +144,5 @@ func TestUnregisteredRegionFDsAreEvicted(t *testing.T) {
 			t.Errorf("region %d is still open: %v", i+1, err)
 		}
 	}
-	a.Detach()
+	attachment.Detach()
 }

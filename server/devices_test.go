@@ -21,8 +21,8 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// tpEngine is a tensor-parallel engine on a node with one host device per rank. The ranks use the
-// devices in reverse order, so a placement that follows the rank numbers fails the tests.
+// tpEngine is a tensor-parallel engine on a node with one emulated GPU per rank. The ranks use the
+// devices in reverse order, so the tests fail if the node assumes that rank i uses device i.
 type tpEngine struct {
 	node      testNode
 	ns        paging.NamespaceID
@@ -139,7 +139,8 @@ func TestPrefetchSendsEachRankToItsDevice(t *testing.T) {
 	}
 	e.checkResident(t, hashes)
 
-	// The slots of one device would refer to different pages on another device.
+	// Another rank cannot adopt (share) a lease on HBM pages, because their slots are valid only on
+	// the device that holds them.
 	lease, err := e.ranks[0].Fetch(
 		t.Context(),
 		client.FetchRequest{
@@ -155,7 +156,7 @@ func TestPrefetchSendsEachRankToItsDevice(t *testing.T) {
 	}
 	defer lease.Release(t.Context())
 	if _, err := e.ranks[1].Adopt(t.Context(), lease.AdoptToken, paging.PartSet{}); !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("adopting pages on another device: %v", err)
+		t.Errorf("adopting pages on another device: got %v, want ErrInvalid", err)
 	}
 }
 
@@ -213,6 +214,8 @@ func TestFailedDeviceLeavesTheOthersServing(t *testing.T) {
 	var failed atomic.Bool
 	drivers := servertest.Drivers()
 	open := drivers.HBM
+
+	// Device 0 fails to open, and device 1 fails once failed is set.
 	drivers.HBM = func(
 		ctx context.Context, cfg config.Config, d config.Device, log *slog.Logger, added func(string),
 	) (attach.HBM, error) {
@@ -232,7 +235,8 @@ func TestFailedDeviceLeavesTheOthersServing(t *testing.T) {
 	write(t, e.scheduler, e.ns, hashes)
 	e.read(t, 1, hashes, client.TierHBM, time.Minute)
 	failed.Store(true)
-	testutil.Eventually(t, "its pages are gone", func() bool { return e.node.Metrics().Hierarchy.DeviceBlocks == 0 })
+	testutil.Eventually(t, "the failed device's pages are dropped",
+		func() bool { return e.node.Metrics().Hierarchy.DeviceBlocks == 0 })
 
 	// The failed device serves nothing, but every rank can still read from some tier.
 	if got := e.read(t, 1, hashes, client.TierHBM, time.Minute); got != 0 {
@@ -247,7 +251,7 @@ func TestFailedDeviceLeavesTheOthersServing(t *testing.T) {
 	status, err := e.node.adminClient(t).Status(t.Context())
 	problems := strings.Join(status.Problems, "\n")
 	if err != nil || !strings.Contains(problems, "host:0") || !strings.Contains(problems, "host:1: fell off") {
-		t.Errorf("problems: %q, %v", problems, err)
+		t.Errorf("got problems %q, %v; want both failed devices named", problems, err)
 	}
 }
 
@@ -267,6 +271,9 @@ func (r *numaRecorder) Alloc(tenant string, bytes, owner uint32, node int) (tier
 
 func TestPagesPreferTheNUMANodeOfTheirRank(t *testing.T) {
 	t.Parallel()
+
+	// Devices 0 and 1 are on NUMA node 0, and devices 2 and 3 on node 1. The ranks use them in
+	// reverse order.
 	var recorder numaRecorder
 	base := servertest.Drivers()
 	drivers := base

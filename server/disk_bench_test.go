@@ -23,8 +23,11 @@ type diskRun struct {
 	amplification float64 // bytes written by the process, according to the kernel, per page byte
 }
 
+// diskRunBytes is the size of the prompt.
 const diskRunBytes = 160 << 20
 
+// measureDisks starts a node with count disks, and times writing a prompt to them and reading it
+// back.
 func measureDisks(b *testing.B, count, pageBytes int, open disks.OpenFunc) (run diskRun) {
 	must := func(err error) {
 		b.Helper()
@@ -53,12 +56,14 @@ func measureDisks(b *testing.B, count, pageBytes int, open disks.OpenFunc) (run 
 	ns, err := c.RegisterNamespace(b.Context(), testNamespace(uint64(pageBytes), onePart))
 	must(err)
 
+	// Time the writes until all pages are on disk.
 	hashes := blockHashes(0, diskRunBytes/pageBytes)
 	start := time.Now()
 	write(b, c, ns, hashes)
 	awaitOnDisk(b, n)
 	run.write = time.Since(start)
 
+	// Evict the pages from RAM, and time fetching them from disk.
 	_, err = c.Demote(b.Context(), ns, hashes, client.TierRAM)
 	must(err)
 	start = time.Now()

@@ -42,7 +42,7 @@ func TestPrefetchEndsAtItsDeadline(t *testing.T) {
 
 	n := testNode{servertest.Start(t, ramAndDiskConfig(t), drivers)}
 	c := n.client(t, client.Config{})
-	ns, hashes := overfillRAM(t, n, c, 300)
+	ns, hashes := writeAndFlush(t, n, c, 300)
 	dropResidentBlocks(t, c, ns, hashes)
 	unblock := make(chan struct{})
 	disk.SetLoad(func(context.Context, tier.Page) error { <-unblock; return nil })
@@ -61,29 +61,31 @@ func TestPrefetchEndsAtItsDeadline(t *testing.T) {
 	testutil.Eventually(t, "the queued loads are cancelled",
 		func() bool { return n.Metrics().Hierarchy.LoadQueuePages == 0 })
 	if m := n.Metrics().Hierarchy; m.PrefetchWasted != int64(ticket.Admitted) || m.PrefetchPinnedBytes != 0 {
-		t.Errorf("wasted %d of %d, %d bytes held", m.PrefetchWasted, ticket.Admitted, m.PrefetchPinnedBytes)
+		t.Errorf("%d of %d prefetched blocks wasted and %d bytes pinned, want all and 0",
+			m.PrefetchWasted, ticket.Admitted, m.PrefetchPinnedBytes)
 	}
 }
 
-// manualDeadline is a context that the test can expire.
-type manualDeadline struct {
+// expirableContext is a context that the test can expire.
+type expirableContext struct {
 	context.Context
 	expiredCh chan struct{}
 }
 
-func (l *manualDeadline) Done() <-chan struct{} { return l.expiredCh }
+func (c *expirableContext) Done() <-chan struct{} { return c.expiredCh }
 
-func (l *manualDeadline) Err() error {
+func (c *expirableContext) Err() error {
 	select {
-	case <-l.expiredCh:
+	case <-c.expiredCh:
 		return context.DeadlineExceeded
 	default:
 		return nil
 	}
 }
 
-// A commit that timed out may still have succeeded and its staging slot been reused, so the client
-// must not write to the slot again.
+// A commit that timed out may still have succeeded, and the node may have reused its staging slot
+// (the shared memory in which the client prepares a page). So the client must not write to that
+// slot again.
 func TestCommitTimeoutInvalidatesStaging(t *testing.T) {
 	t.Parallel()
 	unblock := make(chan struct{})
@@ -108,18 +110,21 @@ func TestCommitTimeoutInvalidatesStaging(t *testing.T) {
 
 	hashes := blockHashes(0, 2)
 	reserve := func(hash paging.BlockHash) *client.Reservation {
-		a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: []paging.BlockHash{hash}})
-		if err != nil || a.Rows() != 1 {
-			t.Fatalf("reserve: %+v, %v", a, err)
+		reservation, err := c.Reserve(
+			t.Context(),
+			client.ReserveRequest{Namespace: ns, Hashes: []paging.BlockHash{hash}},
+		)
+		if err != nil || reservation.Rows() != 1 {
+			t.Fatalf("reserve: %+v, %v", reservation, err)
 		}
-		fillPage(a.Page(0, 0), hash, 0)
-		return a
+		fillPage(reservation.Page(0, 0), hash, 0)
+		return reservation
 	}
 
 	// The node commits the first block, but the response waits for the disk until the client gives
 	// up.
 	first := reserve(hashes[0])
-	ctx := &manualDeadline{t.Context(), make(chan struct{})}
+	ctx := &expirableContext{t.Context(), make(chan struct{})}
 	ended := make(chan error, 1)
 	go func() {
 		_, err := first.Commit(ctx, client.CommitOptions{Durable: true})
@@ -165,7 +170,7 @@ func TestDiskMetrics(t *testing.T) {
 	cfg.HTTPListen = "127.0.0.1:0"
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
-	ns, hashes := overfillRAM(t, n, c, 300)
+	ns, hashes := writeAndFlush(t, n, c, 300)
 	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[:50], Timeout: 10 * time.Second})
 	if err != nil || l.Usable != 50 {
 		t.Fatalf("fetch: %+v, %v", l, err)
@@ -212,7 +217,7 @@ func TestUnknownDiskFormatIsNotModified(t *testing.T) {
 	cfg := ramAndDiskConfig(t)
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
-	overfillRAM(t, n, c, 20)
+	writeAndFlush(t, n, c, 20)
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
 	}
@@ -221,7 +226,7 @@ func TestUnknownDiskFormatIsNotModified(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	// As in a copied directory; it must not be recreated.
+	// Remove the lock file too. The failed Open must not recreate it.
 	if err := os.Remove(filepath.Join(cfg.Dir, "nvme", "LOCK")); err != nil {
 		t.Fatal(err)
 	}
@@ -277,6 +282,7 @@ func TestShutdownWithHungDisk(t *testing.T) {
 		return disk, err
 	}
 
+	// Run the node without servertest.Start, which would fail the test on an unclean shutdown.
 	s, err := server.Open(t.Context(), cfg, server.Options{Drivers: drivers})
 	if err != nil {
 		t.Fatal(err)
@@ -292,6 +298,7 @@ func TestShutdownWithHungDisk(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// Stop the node while a write is hung.
 	write(t, c, ns, blockHashes(0, 4))
 	testutil.Eventually(t, "a write hangs", hangs.Load)
 	start := time.Now()
@@ -310,21 +317,21 @@ func TestShutdownWithHungDisk(t *testing.T) {
 	}
 
 	close(unblock) // let the abandoned shutdown finish
-	testutil.Eventually(t, "the directory is free", func() bool {
+	testutil.Eventually(t, "the data directory is unlocked", func() bool {
 		again, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})
 		return err == nil && again.Close() == nil
 	})
 }
 
-// absentRAM is a RAM tier whose methods panic if they are called.
-type absentRAM struct{ attach.RAM }
+// unusableRAM is a RAM tier whose methods panic if they are called.
+type unusableRAM struct{ attach.RAM }
 
 // A typed nil pointer returned with a driver's error must not be closed.
 func TestDriverOpenFailure(t *testing.T) {
 	t.Parallel()
 	drivers := servertest.Drivers()
 	drivers.RAM = func(context.Context, config.Config, *slog.Logger, func(string)) (attach.RAM, error) {
-		return (*absentRAM)(nil), paging.ErrIncompatible
+		return (*unusableRAM)(nil), paging.ErrIncompatible
 	}
 	_, err := server.Open(t.Context(), ramAndDiskConfig(t), server.Options{Drivers: drivers})
 	if !errors.Is(err, paging.ErrIncompatible) {
@@ -351,7 +358,7 @@ func TestStartWithHungDisk(t *testing.T) {
 
 	n := testNode{servertest.Start(t, ramAndDiskConfig(t), drivers)}
 	if m := n.Metrics(); m.NVMe.State != tier.Bypass || !strings.Contains(m.NVMe.Reason, "RAM only") {
-		t.Errorf("NVMe usage with a hung disk: %+v", m.NVMe)
+		t.Errorf("NVMe usage with a hung disk: got %+v, want the tier bypassed", m.NVMe)
 	}
 	c := n.client(t, client.Config{})
 	ns, err := c.RegisterNamespace(t.Context(), testNamespace(diskPageBytes, onePart))
@@ -375,7 +382,7 @@ func TestStartWithADamagedIndex(t *testing.T) {
 			cfg := ramAndDiskConfig(t)
 			n := startNode(t, cfg)
 			c := n.client(t, client.Config{})
-			overfillRAM(t, n, c, 100)
+			writeAndFlush(t, n, c, 100)
 			if err := errors.Join(c.Close(), n.Stop()); err != nil {
 				t.Fatal(err)
 			}
@@ -406,7 +413,8 @@ func TestStartWithADamagedIndex(t *testing.T) {
 					m.NVMe, m.NVMe.Resets, m.Hierarchy.Blocks)
 			}
 
-			_, hashes := overfillRAM(t, n, c, 100)
+			// The reset disk keeps new blocks across a restart.
+			_, hashes := writeAndFlush(t, n, c, 100)
 			if err := errors.Join(c.Close(), n.Stop()); err != nil {
 				t.Fatal(err)
 			}

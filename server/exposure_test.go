@@ -18,21 +18,23 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
+// allowPlaintextPeers lets a cluster with tenants run without TLS and without a gossip key.
 func allowPlaintextPeers(cfg *config.Config) {
 	cfg.InsecureListeners = []string{config.PeerListener, config.GossipListener}
 }
 
 // A single node with tenants needs no certificates, and admits no local user to its peer port.
-func TestPeerPortOfALoneNodeIsClosed(t *testing.T) {
+func TestSingleNodeRejectsAllPeers(t *testing.T) {
 	t.Parallel()
 	n := startPlaintextNode(t, func(*config.Config) {})
-	ca := newAuthority(t, "stranger")
+	ca := newTestCA(t, "stranger")
 	files := tlsFiles(t)
 	ca.writeNodeFiles(files, "n1")
 	certs := must(
 		auth.LoadCerts(auth.CertFiles{Cert: files.Cert, Key: files.Key, CA: files.CA}, slog.New(slog.DiscardHandler)),
 	)
 
+	// The peer port rejects both plaintext and a certificate from an unrelated CA.
 	for _, tls := range []*peer.TLS{nil, certs.PeerConfig()} {
 		intro, err := peer.Discover(
 			t.Context(),
@@ -45,7 +47,7 @@ func TestPeerPortOfALoneNodeIsClosed(t *testing.T) {
 
 	// Gossip is closed even to a caller that knows the cluster ID.
 	status := must(n.adminClient(t).Status(t.Context()))
-	stranger := must(member.Open(member.Config{
+	outsider := must(member.Open(member.Config{
 		ID:          placement.NodeID{1},
 		Incarnation: 1,
 		Cluster:     status.Cluster.Cluster,
@@ -54,19 +56,20 @@ func TestPeerPortOfALoneNodeIsClosed(t *testing.T) {
 		Seeds:       []string{n.PeerAddr()},
 		Find:        func(context.Context, []string) []string { return []string{n.GossipAddr()} },
 	}))
-	defer stranger.Close()
-	testutil.Eventually(t, "the stranger's gossip is refused",
+	defer outsider.Close()
+	testutil.Eventually(t, "the outsider's gossip is refused",
 		func() bool { return n.Metrics().Cluster.GossipRefused > 0 })
 	if seen := n.Metrics().Cluster.NodesSeen; seen != 1 {
 		t.Errorf("got %d nodes in gossip, want 1", seen)
 	}
 	if warnings := strings.Join(status.Warnings, "\n"); strings.Count(warnings, "admits no other node") != 2 {
-		t.Errorf("warnings: %s", warnings)
+		t.Errorf("got warnings %q, want one each for the peer port and gossip", warnings)
 	}
 }
 
-// A cluster with tenants needs TLS and a gossip key, or an opt-out for each, even on loopback and even
-// if only its data directory says that it has peers.
+// A cluster with tenants needs TLS and a gossip key, or an opt-out for each. That applies even on
+// loopback, and even if the node has no join address and knows its peers only from its data
+// directory.
 func TestLoopbackClusterWithTenantsMustOptOut(t *testing.T) {
 	t.Parallel()
 	first := startPlaintextNode(t, allowPlaintextPeers)
@@ -79,12 +82,13 @@ func TestLoopbackClusterWithTenantsMustOptOut(t *testing.T) {
 	warnings := strings.Join(must(second.adminClient(t).Status(t.Context())).Warnings, "\n")
 	if !strings.Contains(warnings, "(insecure-listener: peer)") ||
 		!strings.Contains(warnings, "(insecure-listener: gossip)") {
-		t.Errorf("warnings: %s", warnings)
+		t.Errorf("got warnings %q, want one for each opted-out listener", warnings)
 	}
 	if err := second.Stop(); err != nil {
 		t.Fatal(err)
 	}
 
+	// With only one listener opted out, the node refuses to restart and names the other one.
 	for _, join := range []string{first.PeerAddr(), ""} {
 		for allowed, refused := range map[string]string{
 			config.PeerListener: "gossip-listen", config.GossipListener: "peer-listen",
@@ -93,7 +97,7 @@ func TestLoopbackClusterWithTenantsMustOptOut(t *testing.T) {
 			cfg.Join, cfg.InsecureListeners = join, []string{allowed}
 			_, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})
 			if !errors.Is(err, paging.ErrInvalid) || !strings.HasPrefix(err.Error(), refused) {
-				t.Errorf("join %q with only %s opted out: %v", join, allowed, err)
+				t.Errorf("join %q with only %s opted out: got %v, want an error about %s", join, allowed, err, refused)
 			}
 		}
 	}

@@ -28,6 +28,9 @@ import (
 	"github.com/kvtier/kvtier/server/config"
 )
 
+// These tests attack a node with floods of connections and requests. They check that its memory
+// stays bounded and that other tenants can still use it.
+
 // liveMemoryBytes returns the live heap and the stacks of this process.
 func liveMemoryBytes() int64 {
 	var m runtime.MemStats
@@ -40,6 +43,7 @@ func liveMemoryBytes() int64 {
 // unfinishedCalls returns the bytes of a gRPC connection that starts calls with 4 MiB requests and
 // sends only the given number of bytes of each.
 func unfinishedCalls(method, token string, calls, sent int) []byte {
+	// A gRPC message starts with a compression flag and a 4-byte length.
 	body := make([]byte, max(sent, 5))
 	binary.BigEndian.PutUint32(body[1:], 4<<20)
 	return rawCalls(method, token, calls, body[:sent], false)
@@ -111,15 +115,16 @@ func startPlaintextNode(t *testing.T, configure func(*config.Config)) testNode {
 	return startNode(t, cfg)
 }
 
-// Whatever anonymous callers send, on all listeners at once, they hold under 32 MiB, and a tenant can
-// still connect. The measurement includes the attackers' side, and so this test runs alone.
+// Unauthenticated callers that attack all listeners at once can occupy at most 32 MiB, and a tenant
+// can still connect. The test measures the whole process, including the attackers, so it does not
+// run in parallel.
 func TestAnonymousCallersHoldLittleMemory(t *testing.T) {
 	tlsNode := startPlaintextNode(t, func(cfg *config.Config) {
 		cfg.TLS = tlsFiles(t)
-		newAuthority(t, "flood").writeNodeFiles(cfg.TLS, "n0")
+		newTestCA(t, "flood").writeNodeFiles(cfg.TLS, "n0")
 		cfg.HTTPSListen = anyPort
 	})
-	plain := startPlaintextNode(t, func(*config.Config) {})
+	plaintextNode := startPlaintextNode(t, func(*config.Config) {})
 
 	// Build one unfinished message for each protocol: HTTP headers, a TLS hello and a gossip
 	// stream.
@@ -130,15 +135,19 @@ func TestAnonymousCallersHoldLittleMemory(t *testing.T) {
 	}
 	var tlsHello []byte // a 64 KiB ClientHello without its end
 	for i := range 4 {
+		// Each TLS record has type 22 (handshake), version 3.1 and a 2-byte length.
 		tlsHello = append(append(tlsHello, 22, 3, 1, 11_000>>8, 11_000&0xff), make([]byte, 11_000)...)
 		if i == 0 {
-			copy(tlsHello[5:], []byte{1, 0, 0xff, 0xff})
+			copy(tlsHello[5:], []byte{1, 0, 0xff, 0xff}) // message type 1 (ClientHello) and its length
 		}
 	}
+
+	// The gossip stream has the cluster's label, and announces an encrypted message of 16 MiB.
 	cluster := must(tlsNode.adminClient(t).Status(t.Context())).Cluster.Cluster
 	gossip := append([]byte("\xf4"+string(rune(len(cluster)))+cluster+"\x0a\x01\x00\x00\x00"), make([]byte, 190<<10)...)
 
 	const lookup, check = "/kvtier.v1.PagesService/Lookup", "/grpc.health.v1.Health/Check"
+	grpcAddr := plaintextNode.Addr().String()
 	for _, attack := range []struct {
 		name             string
 		node             testNode
@@ -146,10 +155,10 @@ func TestAnonymousCallersHoldLittleMemory(t *testing.T) {
 		conns            int
 		payload          []byte
 	}{
-		{"large requests", plain, "tcp", plain.Addr().String(), 8, unfinishedCalls(lookup, "", 24, 2<<20)},
-		{"many calls", plain, "tcp", plain.Addr().String(), 100, unfinishedCalls(lookup, "", 100, 1000)},
-		{"health checks", plain, "tcp", plain.Addr().String(), 100, unfinishedCalls(check, "", 20, 900)},
-		{"HTTP headers", plain, "tcp", plain.MetricsAddr().String(), 100, []byte(header.String())},
+		{"large requests", plaintextNode, "tcp", grpcAddr, 8, unfinishedCalls(lookup, "", 24, 2<<20)},
+		{"many calls", plaintextNode, "tcp", grpcAddr, 100, unfinishedCalls(lookup, "", 100, 1000)},
+		{"health checks", plaintextNode, "tcp", grpcAddr, 100, unfinishedCalls(check, "", 20, 900)},
+		{"HTTP headers", plaintextNode, "tcp", plaintextNode.MetricsAddr().String(), 100, []byte(header.String())},
 		{"TLS handshakes", tlsNode, "tcp", tlsNode.HTTPSAddr().String(), 100, tlsHello},
 	} {
 		// Run each attack together with floods of the peer port, the gossip port and the fd socket.
@@ -161,9 +170,9 @@ func TestAnonymousCallersHoldLittleMemory(t *testing.T) {
 		f.add(t, "unixpacket", tlsNode.Config.FDSocket, 100, nil)
 		f.writers.Wait()
 
-		// This connection is accepted after those of the flood.
-		if attack.node == plain {
-			conn := dialTCP(t, plain, insecure.NewCredentials(), tokenA)
+		// A tenant's connection is accepted even though it arrives after the flood.
+		if attack.node == plaintextNode {
+			conn := dialTCP(t, plaintextNode, insecure.NewCredentials(), tokenA)
 			if err := callLookup(t, conn); !errors.Is(err, paging.ErrUnknownNamespace) {
 				t.Errorf("%s: a tenant's call: %v", attack.name, err)
 			}
@@ -199,27 +208,27 @@ func TestTenantCannotTakeAllRequestMemory(t *testing.T) {
 		t.Errorf("tenant a holds %d bytes, want at most 16 MiB (the shared half plus its reserved sixth)", held)
 	}
 
-	b := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
+	tenantB := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
 	large := &kvtierv1.LookupRequest{
-		NamespaceId: b.register(4096, onePart),
+		NamespaceId: tenantB.register(4096, onePart),
 		BlockHashes: packHashes(blockHashes(0, 100_000)),
 	}
-	if _, err := b.pages.Lookup(b.ctx, large); err != nil {
+	if _, err := tenantB.pages.Lookup(tenantB.ctx, large); err != nil {
 		t.Errorf("3 MiB request of tenant b: %v", err)
 	}
 
-	// Compression would get around the accounting.
-	_, err := b.pages.Lookup(b.ctx, large, grpc.UseCompressor(gzip.Name))
+	// Compressed requests are rejected, because they would bypass the memory accounting.
+	_, err := tenantB.pages.Lookup(tenantB.ctx, large, grpc.UseCompressor(gzip.Name))
 	if !errors.Is(kvstatus.Err(err), paging.ErrIncompatible) {
-		t.Errorf("compressed request: %v", err)
+		t.Errorf("compressed request: got %v, want ErrIncompatible", err)
 	}
 
 	// A request that can never fit gets a typed error, and its connection stays usable.
 	large.BlockHashes = make([]byte, 20<<20)
-	if _, err := b.pages.Lookup(b.ctx, large); !strings.Contains(fmt.Sprint(err), "request-memory") {
-		t.Errorf("request beyond the share: %v", err)
+	if _, err := tenantB.pages.Lookup(tenantB.ctx, large); !strings.Contains(fmt.Sprint(err), "request-memory") {
+		t.Errorf("request larger than the tenant's share: got %v, want an error naming request-memory", err)
 	}
-	b.put(large.GetNamespaceId(), blockHashes(0, 4))
+	tenantB.put(large.GetNamespaceId(), blockHashes(0, 4))
 
 	f.stop()
 	testutil.Eventually(t, "all request memory is released", func() bool {
@@ -251,7 +260,8 @@ func TestUnreadResponsesAreBounded(t *testing.T) {
 		t.Errorf("tenant a is charged %d bytes, want 1 to 16 MiB", held)
 	}
 
-	// The node closes the connection after 30 seconds.
+	// The node closes the connection after 30 seconds. With -short, close it here instead of
+	// waiting.
 	if testing.Short() {
 		f.stop()
 	}
@@ -275,6 +285,7 @@ func TestTenantCannotTakeAllConnections(t *testing.T) {
 	}
 }
 
+// One tenant's stalled requests to the router API do not block another tenant's requests.
 func TestTenantCannotTakeAllRouterSlots(t *testing.T) {
 	t.Parallel()
 	n := startPlaintextNode(t, func(*config.Config) {})
@@ -307,7 +318,7 @@ func TestDeniedCallsKeepTheirConnection(t *testing.T) {
 		}
 		_, err := pages.Lookup(t.Context(), &kvtierv1.LookupRequest{BlockHashes: make([]byte, size)})
 		if !errors.Is(kvstatus.Err(err), paging.ErrDenied) {
-			t.Fatalf("call %d: %v", i, err)
+			t.Fatalf("call %d: got %v, want ErrDenied", i, err)
 		}
 	}
 }

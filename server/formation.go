@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	// firstSurveyTimeout is the least time that startup allows the join addresses to respond.
+	// firstSurveyTimeout is the minimum time that startup waits for the join addresses to respond.
 	firstSurveyTimeout = 2 * time.Second
 
 	joinRetryInterval = 500 * time.Millisecond
@@ -28,20 +28,25 @@ const (
 	joinRetryPerNode = 20 * time.Millisecond
 )
 
-// formation brings a new node into its first cluster. It joins as soon as a cluster appears at the
-// join addresses, or creates one on request.
+// formation handles cluster formation for a node that has never been in a cluster.
+//
+// The node serves its local cache in the meantime, and periodically runs a survey: it queries all
+// of its join addresses to learn which cluster, if any, each node there belongs to. As soon as a
+// survey finds a cluster, the node joins it. If there is none, an operator runs "kvtier cluster
+// init", and package discovery elects one node, the founder, to create it.
 type formation struct {
 	joiner *joiner
 	ref    *cluster.Ref
 	finder *discovery.Finder
 	port   *peer.Mux
 
-	// enter starts the node's cluster components, which take over the port.
-	enter func(ctx context.Context, port *peer.Mux) error
-	// failed receives the error if enter fails. That error is fatal to the node.
+	// startMember starts the node's cluster components, which take ownership of the peer port.
+	startMember func(ctx context.Context, port *peer.Mux) error
+	// failed receives the error if startMember fails. That error is fatal to the node.
 	failed chan error
 
-	// lock is held while the node enters a cluster. It is a channel so that waiting can be cancelled.
+	// lock is held while the node joins or creates a cluster. It is a channel so that waiting for
+	// it can be cancelled.
 	lock    chan struct{}
 	stopped bool // guarded by lock
 
@@ -49,7 +54,11 @@ type formation struct {
 }
 
 // openFormation opens the peer port, on which the node answers other nodes that look for a cluster.
-func openFormation(j *joiner, ref *cluster.Ref, enter func(context.Context, *peer.Mux) error) (*formation, error) {
+func openFormation(
+	j *joiner,
+	ref *cluster.Ref,
+	startMember func(context.Context, *peer.Mux) error,
+) (*formation, error) {
 	finder := &discovery.Finder{Join: j.cfg.Seeds(), Resolver: j.resolver()}
 	port, err := peer.OpenMux(peer.MuxConfig{
 		ID:       j.identity.Node,
@@ -63,21 +72,21 @@ func openFormation(j *joiner, ref *cluster.Ref, enter func(context.Context, *pee
 		return nil, fmt.Errorf("cluster: %w", err)
 	}
 
-	finder.Ask = port.Discover
+	finder.Probe = port.Discover
 	return &formation{
-		joiner: j,
-		ref:    ref,
-		finder: finder,
-		port:   port,
-		enter:  enter,
-		failed: make(chan error, 1),
-		lock:   make(chan struct{}, 1),
+		joiner:      j,
+		ref:         ref,
+		finder:      finder,
+		port:        port,
+		startMember: startMember,
+		failed:      make(chan error, 1),
+		lock:        make(chan struct{}, 1),
 	}, nil
 }
 
-// tryFirst makes one attempt to join, so that a node whose cluster exists is a member from its first
-// request.
-func (f *formation) tryFirst(ctx context.Context) error {
+// tryJoinAtStartup makes one attempt to join before the node starts serving. If the cluster already
+// exists, the node is therefore a member when its first request arrives.
+func (f *formation) tryJoinAtStartup(ctx context.Context) error {
 	surveyCtx, cancel := context.WithTimeout(ctx, max(firstSurveyTimeout, f.joiner.cfg.PeerTimeout))
 	defer cancel()
 	f.tryJoin(ctx, f.finder.Survey(surveyCtx))
@@ -108,8 +117,8 @@ func (f *formation) joinLoop(ctx context.Context) {
 	}
 }
 
-// acquire takes the lock. It fails if ctx ends first or the node is stopping.
-func (f *formation) acquire(ctx context.Context) (release func(), err error) {
+// acquireLock takes the lock. It fails if ctx ends first or the node is stopping.
+func (f *formation) acquireLock(ctx context.Context) (release func(), err error) {
 	select {
 	case f.lock <- struct{}{}:
 	case <-ctx.Done():
@@ -125,7 +134,7 @@ func (f *formation) acquire(ctx context.Context) (release func(), err error) {
 
 // tryJoin joins the cluster that a survey has found, or records why it cannot.
 func (f *formation) tryJoin(ctx context.Context, survey discovery.Survey) {
-	release, err := f.acquire(ctx)
+	release, err := f.acquireLock(ctx)
 	if err != nil {
 		return
 	}
@@ -143,24 +152,33 @@ func (f *formation) tryJoin(ctx context.Context, survey discovery.Survey) {
 	}
 }
 
+// joinLocked joins the cluster that the survey found. It fails if the survey found no cluster, or
+// more than one.
 func (f *formation) joinLocked(ctx context.Context, survey discovery.Survey) error {
 	seed, err := survey.Seed()
 	if err != nil {
 		return err
 	}
 
-	// The seed may advertise a different address than the one it was reached at, so resolve again.
+	// The seed is the member through which this node joins. Its gossip address was unknown at
+	// startup and may be on another network, so choose this node's advertised addresses again.
 	record := &datadir.ClusterRecord{Cluster: seed.Cluster, Peers: []string{seed.Address}}
 	addresses, err := f.joiner.cfg.ResolveAddresses(ctx, record, seed.Gossip)
 	if err != nil {
 		return err
 	}
-	return f.enterLocked(ctx, record, addresses)
+	return f.startMemberLocked(ctx, record, addresses)
 }
 
-func (f *formation) enterLocked(ctx context.Context, record *datadir.ClusterRecord, addresses config.Addresses) error {
+// startMemberLocked starts the node as a member of the cluster in record. A failure is fatal: it is
+// reported on f.failed and prevents further attempts.
+func (f *formation) startMemberLocked(
+	ctx context.Context,
+	record *datadir.ClusterRecord,
+	addresses config.Addresses,
+) error {
 	f.joiner.record, f.joiner.addresses = record, addresses
-	err := f.enter(context.WithoutCancel(ctx), f.port)
+	err := f.startMember(context.WithoutCancel(ctx), f.port)
 	if err != nil {
 		f.stopped = true
 		f.failed <- err
@@ -173,7 +191,7 @@ func (f *formation) initCluster(
 	ctx context.Context,
 	req *kvtierv1.InitClusterRequest,
 ) (*kvtierv1.InitClusterResponse, error) {
-	release, err := f.acquire(ctx)
+	release, err := f.acquireLock(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -183,6 +201,7 @@ func (f *formation) initCluster(
 		return &kvtierv1.InitClusterResponse{Cluster: node.ID()}, nil
 	}
 
+	// If a cluster already exists at the join addresses, join it instead of creating another.
 	survey := f.finder.Survey(ctx)
 	if len(survey.Members) > 0 {
 		if err := f.joinLocked(ctx, survey); err != nil {
@@ -191,7 +210,8 @@ func (f *formation) initCluster(
 		return &kvtierv1.InitClusterResponse{Cluster: f.ref.Node().ID()}, nil
 	}
 
-	// A cancelled survey finds no nodes. With --force, that would wrongly elect this node.
+	// Choose addresses that the other waiting nodes can reach. Also check ctx: a cancelled survey
+	// finds no nodes, which with --force would wrongly elect this node.
 	var others []string
 	for _, n := range survey.Waiting {
 		others = append(others, n.Address)
@@ -201,6 +221,7 @@ func (f *formation) initCluster(
 		return nil, err
 	}
 
+	// The election ensures that concurrent calls on different nodes create only one cluster.
 	election := discovery.Election{
 		Self:   cluster.Advertised(addresses.Peer, f.port.Addr()),
 		Expect: int(req.GetExpect()),
@@ -211,7 +232,7 @@ func (f *formation) initCluster(
 	}
 
 	record := &datadir.ClusterRecord{Cluster: uuid.NewString()}
-	if err := f.enterLocked(ctx, record, addresses); err != nil {
+	if err := f.startMemberLocked(ctx, record, addresses); err != nil {
 		return nil, err
 	}
 	return &kvtierv1.InitClusterResponse{Cluster: record.Cluster, Created: true, Nodes: uint32(survey.Size())}, nil

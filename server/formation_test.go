@@ -19,45 +19,49 @@ import (
 func TestNodeServesWhileItWaitsForACluster(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, clusterConfig(t, "127.0.0.1:1"))
-	a, c := n.adminClient(t), n.client(t, client.Config{Engine: "test"})
+	adminClient, c := n.adminClient(t), n.client(t, client.Config{Engine: "test"})
 	ns := must(c.RegisterNamespace(t.Context(), testNamespace(10000, onePart)))
 	write(t, c, ns, blockHashes(0, 5))
 	if got := fetchPrefix(t, c, ns, blockHashes(0, 5), onePart); got != 5 {
 		t.Errorf("fetched %d blocks, want 5", got)
 	}
 
-	status := must(a.Status(t.Context()))
+	status := must(adminClient.Status(t.Context()))
 	if status.State != "joining" || !strings.Contains(fmt.Sprint(status.Problems), "kvtier cluster init") {
 		t.Errorf("got state %s, problems %q; want joining with init advice", status.State, status.Problems)
 	}
-	if _, _, err := a.Sessions(t.Context(), client.SessionFilter{}); !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("sessions: %v", err)
+	if _, _, err := adminClient.Sessions(t.Context(), client.SessionFilter{}); !errors.Is(err, paging.ErrUnavailable) {
+		t.Errorf("listing sessions without a cluster: got %v, want ErrUnavailable", err)
 	}
 
+	// InitCluster refuses while a join address is unreachable, or fewer nodes than expected are
+	// found.
 	for want, options := range map[string]admin.InitOptions{
 		"not every join address responded": {},
 		"found 1 of 2":                     {Force: true, Expect: 2},
 	} {
-		_, err := a.InitCluster(t.Context(), options)
+		_, err := adminClient.InitCluster(t.Context(), options)
 		if !errors.Is(err, paging.ErrUnavailable) || !strings.Contains(err.Error(), want) {
 			t.Errorf("%+v: %v, want %q", options, err, want)
 		}
 	}
 	if _, err := os.Stat(filepath.Join(n.Config.Dir, "cluster.json")); !os.IsNotExist(err) {
-		t.Errorf("cluster.json: %v", err)
+		t.Errorf("stat cluster.json: got %v, want it not to exist", err)
 	}
 
-	// Blocks cached before InitCluster are claimed in the new cluster.
-	if result := must(a.InitCluster(t.Context(), admin.InitOptions{Force: true})); !result.Created {
+	// After a forced InitCluster, the new cluster's directory lists the blocks that were cached
+	// before.
+	if result := must(adminClient.InitCluster(t.Context(), admin.InitOptions{Force: true})); !result.Created {
 		t.Errorf("forced InitCluster = %+v, want a new cluster", result)
 	}
 	testutil.Eventually(t, "the blocks are claimed", func() bool { return n.Metrics().Cluster.DirectoryClaims == 5 })
-	if result := must(a.InitCluster(t.Context(), admin.InitOptions{})); result.Created {
+	if result := must(adminClient.InitCluster(t.Context(), admin.InitOptions{})); result.Created {
 		t.Errorf("repeated InitCluster = %+v, want the existing cluster", result)
 	}
 }
 
-// The founders do not list each other, only a third node, which lists neither of them.
+// Two nodes run InitCluster at the same time, and only one cluster may result. Their only join
+// address is a third node, which knows neither of them.
 func TestSimultaneousInitsCreateOneCluster(t *testing.T) {
 	t.Parallel()
 	shared := startNode(t, clusterConfig(t, "127.0.0.1:1"))

@@ -35,19 +35,19 @@ import (
 const fuzzCallTimeout = 100 * time.Millisecond
 
 // mutate replaces about one field in three with a boundary value or a random one.
-func (h *tenantResources) mutate(r *rand.Rand, m protoreflect.Message, depth int) {
+func (res *tenantResources) mutate(r *rand.Rand, m protoreflect.Message, depth int) {
 	fields := m.Descriptor().Fields()
 	for i := range fields.Len() {
 		switch field := fields.Get(i); {
-		case r.IntN(3) > 0 || field.IsMap() || (field.Message() != nil && depth == 0):
+		case r.IntN(3) > 0 || field.IsMap() || (field.Message() != nil && depth == 0): // leave it unchanged
 		case r.IntN(8) == 0:
 			m.Clear(field)
 		case field.IsList():
 			for range 1 + r.IntN(3) {
-				m.Mutable(field).List().Append(h.randomValue(r, field, depth))
+				m.Mutable(field).List().Append(res.randomValue(r, field, depth))
 			}
 		default:
-			m.Set(field, h.randomValue(r, field, depth))
+			m.Set(field, res.randomValue(r, field, depth))
 		}
 	}
 }
@@ -56,12 +56,16 @@ func (h *tenantResources) mutate(r *rand.Rand, m protoreflect.Message, depth int
 func pick[T any](r *rand.Rand, from ...T) T { return from[r.IntN(len(from))] }
 
 // randomValue returns a boundary or random value for a field. depth limits nested messages.
-func (h *tenantResources) randomValue(r *rand.Rand, field protoreflect.FieldDescriptor, depth int) protoreflect.Value {
+func (res *tenantResources) randomValue(
+	r *rand.Rand,
+	field protoreflect.FieldDescriptor,
+	depth int,
+) protoreflect.Value {
 	n := pick(r, 0, 1, 2, 4, 100, 4096, 1<<20, math.MaxInt32, math.MaxUint32, math.MaxInt64, math.MaxUint64, r.Uint64())
 	switch field.Kind() {
 	case protoreflect.MessageKind:
-		m := h.validRequest(field.Message())
-		h.mutate(r, m, depth-1)
+		m := res.validRequest(field.Message())
+		res.mutate(r, m, depth-1)
 		return protoreflect.ValueOf(m)
 	case protoreflect.BoolKind:
 		return protoreflect.ValueOf(n&1 == 1)
@@ -90,20 +94,23 @@ func (h *tenantResources) randomValue(r *rand.Rand, field protoreflect.FieldDesc
 }
 
 // randomRequests returns the requests of one call: valid ones with some fields replaced.
-func (h *tenantResources) randomRequests(r *rand.Rand, m rpcMethod) (requests []proto.Message) {
+func (res *tenantResources) randomRequests(r *rand.Rand, m rpcMethod) (requests []proto.Message) {
 	kinds := m.messageKinds()
 	if kinds == nil {
-		req := h.validRequest(m.Input())
-		h.mutate(r, req, 4)
+		req := res.validRequest(m.Input())
+		res.mutate(r, req, 4)
 		return []proto.Message{req}
 	}
 
 	// A stream starts with its first kind of message, usually a valid one.
 	for i := range 1 + r.IntN(5) {
-		kind := kinds[min(i, 1)*r.IntN(len(kinds))]
-		body := h.validRequest(kind.Message())
+		kind := kinds[r.IntN(len(kinds))]
+		if i == 0 {
+			kind = kinds[0]
+		}
+		body := res.validRequest(kind.Message())
 		if i > 0 || r.IntN(3) == 0 {
-			h.mutate(r, body, 3)
+			res.mutate(r, body, 3)
 		}
 
 		req := dynamicpb.NewMessage(m.Input())
@@ -140,19 +147,22 @@ func FuzzServices(f *testing.F) {
 	}
 
 	n, ca := startNodeWithAuth(f)
-	h := newTenantResources(f, n, "b", tokenOps, "session-b", 1)
+	res := newTenantResources(f, n, "b", tokenOps, "session-b", 1)
 	peerConn := dialPeerService(f, n, ca)
 
 	f.Fuzz(func(t *testing.T, method uint8, seed uint64, raw []byte) {
 		m := methods[int(method)%len(methods)]
-		requests := h.randomRequests(rand.New(rand.NewPCG(seed, uint64(method))), m)
+		requests := res.randomRequests(rand.New(rand.NewPCG(seed, uint64(method))), m)
 		if seed%2 == 0 {
 			raw = nil
 		}
+
+		// Send the last request as unknown fields of an empty message, so that its bytes need not
+		// be valid.
 		last := &emptypb.Empty{}
 		last.ProtoReflect().SetUnknown(append(must(proto.Marshal(requests[len(requests)-1])), raw...))
 
-		conn := h.conn
+		conn := res.conn
 		if m.isPeerRPC() {
 			// Peers are trusted to send messages that parse and fit.
 			conn = peerConn
@@ -165,6 +175,9 @@ func FuzzServices(f *testing.F) {
 		ctx, cancel := context.WithTimeout(t.Context(), fuzzCallTimeout)
 		defer cancel()
 		err := m.callAndReadAll(ctx, conn, requests)
+
+		// A call that ran into the timeout may fail in any way. Any other error must be one that
+		// the node has classified, and must not be an I/O error.
 		deadline, _ := ctx.Deadline()
 		if err == nil || !time.Now().Before(deadline) {
 			return
@@ -173,7 +186,7 @@ func FuzzServices(f *testing.F) {
 		if typed := kvstatus.Err(err); !kvstatus.FromNode(typed) || status.Code(err) == codes.Unknown {
 			t.Errorf("%s: untyped error %v", m.key(), err)
 		} else if errors.Is(typed, paging.ErrIO) {
-			t.Errorf("%s: %v", m.key(), err)
+			t.Errorf("%s: the request caused an I/O error: %v", m.key(), err)
 		}
 	})
 }
@@ -194,16 +207,22 @@ func FuzzRouterAPI(f *testing.F) {
 
 	f.Fuzz(func(t *testing.T, route uint8, body string) {
 		method, path, _ := strings.Cut(routes[int(route)%len(routes)], " ")
-		code, reply := request(t, http.DefaultClient, method, "http://"+n.HTTPAddr().String()+path+"?model=m", tokenOps,
-			body)
+		code, reply := sendHTTP(
+			t,
+			http.DefaultClient,
+			method,
+			"http://"+n.HTTPAddr().String()+path+"?model=m",
+			tokenOps,
+			body,
+		)
 		if code == http.StatusInternalServerError {
-			t.Errorf("%s: %s", path, reply)
+			t.Errorf("%s: internal server error: %s", path, reply)
 		}
 	})
 }
 
 // dialPeerService connects to n's PeerService as another node of its cluster.
-func dialPeerService(t testing.TB, n testNode, ca *authority) *grpc.ClientConn {
+func dialPeerService(t testing.TB, n testNode, ca *testCA) *grpc.ClientConn {
 	files := tlsFiles(t)
 	ca.writeNodeFiles(files, "n1")
 	certs := must(

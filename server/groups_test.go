@@ -14,6 +14,10 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
+// A group is the processes of one engine: a scheduler and one worker per tensor-parallel rank. The
+// scheduler fetches blocks for the whole group and gets an adopt token. With that token, each
+// worker adopts (takes its own lease on) the parts of the blocks that its rank needs.
+
 // secret authenticates the members of the test groups.
 var secret = bytes.Repeat([]byte("s"), 16)
 
@@ -72,7 +76,7 @@ func TestAdopt(t *testing.T) {
 	var adopted []*client.Lease
 	for rank, w := range []*client.Client{worker0, worker1} {
 		workerLease, err := w.Adopt(t.Context(), l.AdoptToken, paging.PartSet{})
-		if err != nil || workerLease.Usable != 4 || workerLease.Parts != paging.PartMask(4|1<<rank) {
+		if err != nil || workerLease.Usable != 4 || workerLease.Parts != paging.PartMask(1<<2|1<<rank) {
 			t.Fatalf("rank %d adopts: %+v, %v", rank, workerLease, err)
 		}
 
@@ -92,12 +96,12 @@ func TestAdopt(t *testing.T) {
 	}
 
 	if m := n.Metrics(); m.AdoptTokens != 0 || m.Hierarchy.LeasedBytes != pinned {
-		t.Errorf("adopted by all: %d tokens, %d bytes pinned, want 0 and %d",
+		t.Errorf("after all ranks adopted: %d tokens, %d bytes pinned, want 0 and %d",
 			m.AdoptTokens, m.Hierarchy.LeasedBytes, pinned)
 	}
 
 	if _, err := worker0.Adopt(t.Context(), l.AdoptToken, paging.PartSet{}); !errors.Is(err, paging.ErrNotFound) {
-		t.Errorf("adopt after every rank has adopted: %v", err)
+		t.Errorf("adopt after every rank has adopted: got %v, want ErrNotFound", err)
 	}
 
 	for _, workerLease := range adopted {
@@ -107,7 +111,8 @@ func TestAdopt(t *testing.T) {
 	}
 
 	if m := n.Metrics(); m.Hierarchy.LeasedBytes != 0 || m.Leases != 0 {
-		t.Errorf("released by all: %d bytes pinned, %d leases", m.Hierarchy.LeasedBytes, m.Leases)
+		t.Errorf("after all ranks released: %d bytes pinned and %d leases, want none",
+			m.Hierarchy.LeasedBytes, m.Leases)
 	}
 }
 
@@ -203,14 +208,16 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 		return res
 	}
 
-	dropped := fetchForGroup()
+	// Releasing a token unpins its pages.
+	released := fetchForGroup()
 	_, err := e.pages.Release(e.ctx,
-		&kvtierv1.ReleaseRequest{Attachment: e.id, AdoptTokens: [][]byte{dropped.GetAdoptToken()}})
+		&kvtierv1.ReleaseRequest{Attachment: e.id, AdoptTokens: [][]byte{released.GetAdoptToken()}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	if m := n.Metrics(); m.AdoptTokens != 0 || m.Hierarchy.LeasedBytes != 0 {
-		t.Errorf("dropped: %d tokens, %d bytes", m.AdoptTokens, m.Hierarchy.LeasedBytes)
+		t.Errorf("after releasing the token: %d tokens and %d bytes pinned, want none",
+			m.AdoptTokens, m.Hierarchy.LeasedBytes)
 	}
 
 	kept := fetchForGroup()
@@ -222,12 +229,12 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 		&kvtierv1.AdoptRequest{Attachment: other.id, AdoptToken: kept.GetAdoptToken()},
 	)
 	if !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
-		t.Errorf("adopt by another group: %v", err)
+		t.Errorf("adopt by another group: got %v, want ErrNotFound", err)
 	}
 
-	wrong, err := other.pages.Attach(t.Context())
+	wrongSecretStream, err := other.pages.Attach(t.Context())
 	if err == nil {
-		err = wrong.Send(&kvtierv1.AttachRequest{RequestId: 1, Message: &kvtierv1.AttachRequest_Hello{
+		err = wrongSecretStream.Send(&kvtierv1.AttachRequest{RequestId: 1, Message: &kvtierv1.AttachRequest_Hello{
 			Hello: &kvtierv1.Hello{ProtocolVersion: 1, GroupId: "g", GroupSecret: bytes.Repeat([]byte("x"), 16)},
 		}})
 	}
@@ -235,12 +242,14 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	if _, err := wrong.Recv(); !errors.Is(kvstatus.Err(err), paging.ErrDenied) {
-		t.Errorf("join with a wrong secret: %v", err)
+	if _, err := wrongSecretStream.Recv(); !errors.Is(kvstatus.Err(err), paging.ErrDenied) {
+		t.Errorf("join with a wrong secret: got %v, want ErrDenied", err)
 	}
 	if m := n.Metrics(); m.AdoptTokens != 1 || m.Hierarchy.LeasedBytes == 0 {
-		t.Errorf("%d tokens, %d bytes pinned", m.AdoptTokens, m.Hierarchy.LeasedBytes)
+		t.Errorf("%d tokens and %d bytes pinned, want the token to remain", m.AdoptTokens, m.Hierarchy.LeasedBytes)
 	}
+
+	// The token ends when the group's only member detaches.
 	if err := e.stream.CloseSend(); err != nil {
 		t.Fatal(err)
 	}

@@ -11,10 +11,11 @@ import (
 	"github.com/kvtier/kvtier/paging/testutil"
 )
 
+// hotBlocks is the number of blocks that are kept only in HBM.
 const hotBlocks = 16
 
-// startWithHBMOnlyBlocks starts two nodes. The first has blocks only in HBM, because they stayed
-// leased while other blocks evicted them from RAM and disk.
+// startWithHBMOnlyBlocks starts two nodes and returns the hot blocks, which exist only in the first
+// node's HBM.
 func startWithHBMOnlyBlocks(
 	t *testing.T,
 ) (nodes [2]testNode, clients [2]*client.Client, ns paging.NamespaceID, hot []paging.BlockHash) {
@@ -35,6 +36,7 @@ func startWithHBMOnlyBlocks(
 		}
 	}
 
+	// Lease the hot blocks in HBM, so that they stay there.
 	c := clients[0]
 	adminClient := nodes[0].adminClient(t)
 	hot = blockHashes(0, hotBlocks)
@@ -45,6 +47,7 @@ func startWithHBMOnlyBlocks(
 		t.Fatalf("Fetch = %+v, %v; want %d usable blocks", lease, err, hotBlocks)
 	}
 
+	// Write other blocks until they have evicted the hot blocks from RAM and disk.
 	from := 1000
 	testutil.Eventually(t, "RAM and disk hold only other blocks", func() bool {
 		others := blockHashes(from, 500)
@@ -80,13 +83,13 @@ func TestHBMOnlyBlocksAreShared(t *testing.T) {
 	for _, n := range nodes {
 		x, err := n.adminClient(t).Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: hot})
 		if err != nil || x.Usable != hotBlocks {
-			t.Errorf("explain: %+v, %v", x, err)
+			t.Errorf("Explain = %+v, %v; want all hot blocks usable", x, err)
 		}
 	}
 
 	locations, usable, err := clients[1].Locate(t.Context(), ns, hot, true)
 	if err != nil || usable != hotBlocks {
-		t.Errorf("locate: %+v, %d, %v", locations, usable, err)
+		t.Errorf("Locate = %+v, %d, %v; want all hot blocks usable", locations, usable, err)
 	}
 	if err := clients[0].Close(); err != nil {
 		t.Error(err)
@@ -95,6 +98,7 @@ func TestHBMOnlyBlocksAreShared(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// Shutdown flushed the blocks to disk, so the restarted node needs no pages from its peer.
 	restarted := startNode(t, nodes[0].Config)
 	c := restarted.client(t, client.Config{Engine: "test"})
 	if _, err := c.RegisterNamespace(t.Context(), testNamespace(64<<10, onePart)); err != nil {
@@ -120,7 +124,7 @@ func TestDrainCopiesHBMOnlyBlocks(t *testing.T) {
 		return err == nil && len(nodes) == 2 && nodes[0].State == "up" && nodes[1].State == "up"
 	})
 
-	last, err := adminClient.Drain(t.Context(), "first", admin.PlanOptions{}, false,
+	last, err := adminClient.Drain(t.Context(), "first", admin.PlanOptions{}, false, /* dryRun */
 		func(*admin.Proposal, *admin.PlanStatus) {})
 	if err != nil || last.State != "done" {
 		t.Fatalf("Drain = %+v, %v; want state done", last, err)

@@ -23,6 +23,8 @@ func TestHitPathAllocations(t *testing.T) {
 	ns := paging.NamespaceID(e.register(4096, onePart))
 	hashes := blockHashes(0, 64)
 	e.put(ns[:], hashes)
+
+	// Attach directly, without gRPC, so that only the node's allocations are counted.
 	caller := auth.Caller{Tenant: auth.DefaultTenant, Role: auth.RoleEngine, Local: true}
 	att, _, err := n.Server.Attachments().Attach(t.Context(), caller, &kvtierv1.Hello{StagingBytes: 4096})
 	if err != nil {
@@ -31,6 +33,8 @@ func TestHitPathAllocations(t *testing.T) {
 	defer att.Detach()
 
 	before := n.Metrics().Hierarchy
+
+	// allocs returns the allocations of one fetch and release of that many blocks.
 	allocs := func(blocks int) float64 {
 		r := attach.FetchRequest{
 			FetchRequest: tier.FetchRequest{Namespace: ns, Hashes: hashes[:blocks]},
@@ -48,7 +52,7 @@ func TestHitPathAllocations(t *testing.T) {
 	}
 
 	if one, many := allocs(1), allocs(64); many > one || many > 10 {
-		t.Errorf("%v allocations for 64 blocks, %v for one", many, one)
+		t.Errorf("%v allocations for 64 blocks and %v for one, want no growth and at most 10", many, one)
 	}
 
 	after := n.Metrics().Hierarchy

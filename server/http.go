@@ -22,8 +22,9 @@ type httpServer struct {
 	server   *http.Server
 }
 
-// newHTTPServer takes ownership of l, whose connections must come from a gate. It counts those that
-// do not speak HTTP in refused.
+// newHTTPServer returns a server that takes ownership of l. The connections of l must have passed
+// through an admission.Gate, which limits unauthenticated connections. refused is incremented for
+// each connection that sends data but no valid HTTP request.
 func newHTTPServer(l net.Listener, refused *atomic.Uint64, log *slog.Logger) *httpServer {
 	mux := http.NewServeMux()
 	tracker := &httpConnTracker{open: map[net.Conn]*connActivity{}, refused: refused}
@@ -36,7 +37,7 @@ func newHTTPServer(l net.Listener, refused *atomic.Uint64, log *slog.Logger) *ht
 		WriteTimeout:      30 * time.Second,
 		IdleTimeout:       2 * time.Minute,
 		MaxHeaderBytes:    4 << 10,                                           // net/http allows 4 KiB more
-		ErrorLog:          slog.NewLogLogger(log.Handler(), slog.LevelDebug), // any stranger can fail a TLS handshake
+		ErrorLog:          slog.NewLogLogger(log.Handler(), slog.LevelDebug), // any client can cause TLS errors
 	}}
 }
 
@@ -57,52 +58,55 @@ type connActivity struct {
 	sentRequest atomic.Bool
 }
 
+// activityKey is the context key of a request's *connActivity.
 type activityKey struct{}
 
 // onConnect starts tracking a connection.
-func (r *httpConnTracker) onConnect(ctx context.Context, c net.Conn) context.Context {
+func (t *httpConnTracker) onConnect(ctx context.Context, c net.Conn) context.Context {
 	socket := c
 	if secure, ok := c.(*tls.Conn); ok {
 		socket = secure.NetConn()
 	}
-	t := &connActivity{socket: socket.(*admission.Conn)}
-	t.localUser = sync.OnceValues(func() (uint32, bool) { return auth.LoopbackUser(socket) })
+	activity := &connActivity{socket: socket.(*admission.Conn)}
+	activity.localUser = sync.OnceValues(func() (uint32, bool) { return auth.LoopbackUser(socket) })
 
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.open[c] = t
-	return context.WithValue(ctx, activityKey{}, t)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.open[c] = activity
+	return context.WithValue(ctx, activityKey{}, activity)
 }
 
 // markRequests wraps h to record that a connection delivered a valid request.
-func (r *httpConnTracker) markRequests(h http.Handler) http.Handler {
+func (t *httpConnTracker) markRequests(h http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
-		t := req.Context().Value(activityKey{}).(*connActivity)
-		t.sentRequest.Store(true)
-		t.socket.EndHandshake() // net/http bounds the rest
+		activity := req.Context().Value(activityKey{}).(*connActivity)
+		activity.sentRequest.Store(true)
+		activity.socket.EndHandshake() // from here on, the limits of net/http apply
 
-		// An anonymous connection serves one request. httpGuard undoes this if it authenticates.
-		if t.socket.Anonymous() {
+		// Close an unauthenticated connection after one request. httpGuard removes this header if
+		// the request authenticates.
+		if activity.socket.Anonymous() {
 			w.Header().Set("Connection", "close")
 		}
 		h.ServeHTTP(w, req)
 	})
 }
 
-// onStateChange counts a closed connection as refused, unless it was a silent port probe.
-func (r *httpConnTracker) onStateChange(c net.Conn, state http.ConnState) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
+// onStateChange counts a connection as refused if it closes after sending data but no valid
+// request. Connections that send nothing, such as port probes, are not counted.
+func (t *httpConnTracker) onStateChange(c net.Conn, state http.ConnState) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
 
-	t := r.open[c]
+	activity := t.open[c]
 	switch {
-	case t == nil:
+	case activity == nil:
 	case state == http.StateActive:
-		t.sentData = true
+		activity.sentData = true
 	case state == http.StateClosed:
-		delete(r.open, c)
-		if t.sentData && !t.sentRequest.Load() {
-			r.refused.Add(1)
+		delete(t.open, c)
+		if activity.sentData && !activity.sentRequest.Load() {
+			t.refused.Add(1)
 		}
 	}
 }

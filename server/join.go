@@ -32,7 +32,9 @@ const (
 	maxRecordedPeers          = 16 // one reachable peer is enough to rejoin
 )
 
-// joiner holds what a node needs to reach its cluster, and keeps the cluster record up to date.
+// joiner holds the identity, credentials and addresses that a node needs to join or rejoin its
+// cluster. It also maintains the cluster record: the file in the data directory that stores the
+// cluster's ID and the last known addresses of peers.
 type joiner struct {
 	cfg       config.Config
 	log       *slog.Logger
@@ -44,20 +46,20 @@ type joiner struct {
 	record    *datadir.ClusterRecord // nil until a new node has found its cluster
 }
 
-// loadSecrets sets up the protection of the peer port and of gossip. A listener that must reject
-// all connections gets a secret that exists only in this process.
+// loadSecrets loads the gossip key and the TLS settings of the peer port. If one of these listeners
+// must reject all connections, it gets a random secret that no other process knows.
 func (j *joiner) loadSecrets(certs *auth.CertReloader, m config.Membership) (err error) {
 	switch {
 	case j.cfg.GossipKey != "":
 		j.gossipKey, err = auth.ReadGossipKey(j.cfg.GossipKey)
-	case j.cfg.IsClosed(config.GossipListener, m):
+	case j.cfg.RejectsAllConnections(config.GossipListener, m):
 		j.gossipKey, err = auth.ParseGossipKey(auth.NewGossipKey())
 	}
 	if err != nil {
 		return fmt.Errorf("gossip-key: %w", err)
 	}
 
-	if j.cfg.IsClosed(config.PeerListener, m) {
+	if j.cfg.RejectsAllConnections(config.PeerListener, m) {
 		j.tls, err = auth.ClosedPeerConfig()
 		return err
 	}
@@ -72,7 +74,8 @@ func (j *joiner) useCertificates(certs *auth.CertReloader) error {
 	}
 	if id := certs.Identity(); id.Kind != auth.Node {
 		return fmt.Errorf(
-			"tls.cert %s identifies %s, but a cluster member needs a node certificate (kvtier cert issue --node NAME): %w",
+			"tls.cert %s identifies %s, but a cluster member needs a node certificate "+
+				"(kvtier cert issue --node NAME): %w",
 			j.cfg.TLS.Cert,
 			id,
 			paging.ErrInvalid,
@@ -82,18 +85,19 @@ func (j *joiner) useCertificates(certs *auth.CertReloader) error {
 	return nil
 }
 
-// resolver prefers IPv6 if the node's peer address is an IPv6 one.
+// resolver returns a DNS resolver that prefers IPv6 if the node's own peer address is IPv6.
 func (j *joiner) resolver() discovery.Resolver {
 	own, _ := netip.ParseAddrPort(cmp.Or(j.cfg.PeerAdvertise, j.cfg.PeerListen))
 	return discovery.Resolver{PreferIPv6: own.Addr().Is6() && !own.Addr().IsUnspecified()}
 }
 
-// findOwnName returns one of names that resolves to ip and to no other node, or "".
+// findOwnName returns the first of names that resolves to ip and to no other address, or "".
 func (j *joiner) findOwnName(ctx context.Context, names []string, ip string) string {
 	ctx, cancel := context.WithTimeout(ctx, nameLookupTimeout)
 	defer cancel()
 
-	// A single join name stands for all nodes, even while it lists only this one.
+	// A single join address is the DNS name of the whole cluster, such as a Kubernetes Service.
+	// Skip that name even if it currently resolves only to this node.
 	var service string
 	if seeds := j.cfg.Seeds(); len(seeds) == 1 {
 		host, _, _ := net.SplitHostPort(seeds[0])
@@ -112,7 +116,8 @@ func (j *joiner) findOwnName(ctx context.Context, names []string, ip string) str
 	return ""
 }
 
-// checkRestart checks a node that belongs to a cluster already.
+// checkRestart runs the startup checks for a node that is already a cluster member. It fails if a
+// running node has the same ID, and warns if the directory replica is missing.
 func (j *joiner) checkRestart(ctx context.Context) error {
 	if err := j.checkDuplicateID(ctx); err != nil {
 		return err
@@ -124,6 +129,7 @@ func (j *joiner) checkRestart(ctx context.Context) error {
 	return nil
 }
 
+// knownPeers returns the configured join addresses and the peer addresses in the cluster record.
 func (j *joiner) knownPeers() []string { return slices.Concat(j.cfg.Seeds(), j.record.Peers) }
 
 // checkDuplicateID fails if a known peer has this node's ID. It is best effort, because a node must
@@ -140,6 +146,7 @@ func (j *joiner) checkDuplicateID(ctx context.Context) error {
 	return nil
 }
 
+// explainDuplicateID wraps a duplicate node ID error with its likely cause and the fix.
 func (j *joiner) explainDuplicateID(err error) error {
 	return fmt.Errorf("data directory %s is a copy of a running node's; stop that node, or give this one a new "+
 		"identity: remove %s, %s, %s/ and %s/ and start with --join (its disks are then reset): %w",
@@ -153,6 +160,7 @@ type probeResult struct {
 	err     error
 }
 
+// probe sends a discovery request to the peer port at address.
 func (j *joiner) probe(ctx context.Context, address string) probeResult {
 	intro, err := peer.Discover(
 		ctx,
@@ -220,7 +228,8 @@ func (j *joiner) persistPeersLoop(members cluster.Members, stop <-chan struct{})
 
 		slices.Sort(live)
 
-		// Never record an empty list: that would allow the node to bootstrap again.
+		// Never record an empty list, because a node without recorded peers bootstraps a new Raft
+		// group at its next start.
 		if len(live) > 0 && !slices.Equal(live, recorded) {
 			if err := j.dir.WriteCluster(j.record.Cluster, live); err != nil {
 				j.log.Warn("failed to persist peer addresses", "err", err)

@@ -22,6 +22,11 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
+// These tests cover how leases and attachments end. An attachment is a local engine's connection to
+// its node, and consists of a gRPC stream and an fd socket, which passes shared memory descriptors.
+// If only the stream closes, the engine may still be reading its pages. The attachment is then
+// quarantined: its leased pages stay pinned until the fd socket closes too.
+
 func TestReleaseIsIdempotent(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
@@ -35,7 +40,7 @@ func TestReleaseIsIdempotent(t *testing.T) {
 			t.Errorf("release %d: lost %v", round, lost)
 		}
 		if m := n.Metrics(); m.Leases != 0 || m.LeasedBytes != 0 || m.Hierarchy.LeasedBytes != 0 {
-			t.Errorf("release %d: %d leases, %d and %d bytes leased",
+			t.Errorf("release %d: %d leases, %d and %d bytes leased; want none",
 				round, m.Leases, m.LeasedBytes, m.Hierarchy.LeasedBytes)
 		}
 	}
@@ -94,8 +99,8 @@ func churnRAM(t testing.TB, e *rawEngine, ns []byte, bytesPerBlock, total int) {
 	}
 }
 
-// If the stream breaks while the process lives, the attachment is quarantined: its leased pages
-// stay pinned until the fd socket closes.
+// If the stream breaks while the process is alive, its reservations are freed but its leased pages
+// stay intact until the fd socket closes.
 func TestStreamBreaksWhileProcessLives(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
@@ -132,7 +137,7 @@ func TestStreamBreaksWhileProcessLives(t *testing.T) {
 		&kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(hashes)},
 	)
 	if !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
-		t.Errorf("fetch by an attachment without stream: %v", err)
+		t.Errorf("fetch by a quarantined attachment: got %v, want ErrUnknownAttachment", err)
 	}
 
 	e.fdConn.Close()
@@ -140,7 +145,7 @@ func TestStreamBreaksWhileProcessLives(t *testing.T) {
 		func() bool { m := n.Metrics(); return m.Leases == 0 && m.OrphanedClients == 0 })
 }
 
-// Only the same client may end an old attachment's quarantine by reattaching.
+// A client can end the quarantine of its previous attachment by reattaching. Another tenant cannot.
 func TestReattachEndsQuarantine(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
@@ -158,7 +163,7 @@ func TestReattachEndsQuarantine(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	testutil.Eventually(t, "quarantine", func() bool { return n.Metrics().OrphanedClients == 1 })
+	testutil.Eventually(t, "the attachment is quarantined", func() bool { return n.Metrics().OrphanedClients == 1 })
 	n.attachRaw(t, tokenB, &kvtierv1.Hello{PreviousAttachment: e.id})
 	if m := n.Metrics(); m.Leases != 1 {
 		t.Errorf("another tenant ended the quarantine: %d leases", m.Leases)
@@ -167,7 +172,7 @@ func TestReattachEndsQuarantine(t *testing.T) {
 	testutil.Eventually(t, "the quarantine ends", func() bool { return n.Metrics().Leases == 0 })
 }
 
-// Closing the fd socket promises that nothing is read any more, and ends the attachment.
+// By closing the fd socket, an engine promises to read no more pages. That ends its attachment.
 func TestClosingFDConnEndsAttachment(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
@@ -182,7 +187,7 @@ func TestClosingFDConnEndsAttachment(t *testing.T) {
 	}
 
 	if err := kvstatus.Err(err); !errors.Is(err, paging.ErrUnknownAttachment) {
-		t.Errorf("the stream ended with %v", err)
+		t.Errorf("the stream ended with %v, want ErrUnknownAttachment", err)
 	}
 
 	testutil.Eventually(t, "nothing is pinned",
@@ -195,6 +200,8 @@ func TestRAMFullOfLeases(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	e := n.attachRaw(t, noToken, &kvtierv1.Hello{StagingBytes: 4 << 20})
 	ns := e.register(256<<10, onePart)
+
+	// Store and lease blocks until RAM is full.
 	var leases []uint64
 	full := false
 	for first := 0; !full && first < 1000; first++ {
@@ -221,17 +228,17 @@ func TestRAMFullOfLeases(t *testing.T) {
 	}
 
 	var res *kvtierv1.ReserveResponse
-	err := withoutWaiting(t, func() (err error) {
+	err := runWithoutBlocking(t, func() (err error) {
 		res, err = e.pages.Reserve(e.ctx, r)
 		return err
 	})
 	if err != nil || res.GetOutcomes()[0] != noSpace || res.GetOutcomes()[1] != 0 {
-		t.Errorf("reserve: %v, %v", res, err)
+		t.Errorf("Reserve with all RAM leased = %v, %v; want no space", res, err)
 	}
 
 	e.release(leases...)
 	if o := e.put(ns, blockHashes(5000, 1)); !bytes.Equal(o, []byte{committed}) {
-		t.Errorf("after the leases ended: %v", o)
+		t.Errorf("write after the leases ended: got outcomes %v, want committed", o)
 	}
 }
 
@@ -247,7 +254,7 @@ func TestShutdownNotifiesEngines(t *testing.T) {
 		engines = append(engines, n.attachRaw(t, noToken, &kvtierv1.Hello{StagingBytes: 4096}))
 	}
 
-	if err := withoutWaiting(t, n.Stop); err != nil {
+	if err := runWithoutBlocking(t, n.Stop); err != nil {
 		t.Errorf("stop: %v", err)
 	}
 
@@ -287,12 +294,13 @@ func TestStopEndsStreams(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 
+	// Open streams that read one message and then stall.
 	var streams []grpc.ServerStreamingClient[kvtierv1.ReadPagesResponse]
 	for range 10 {
 		pages := kvtierv1.NewPagesServiceClient(dialTCP(t, n, insecure.NewCredentials(), noToken))
 		s, err := pages.ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockHashes: packHashes(hashes)})
 		if err == nil {
-			_, err = s.Recv() // then stall, so that the node blocks on flow control
+			_, err = s.Recv() // the node then blocks on flow control
 		}
 		if err != nil {
 			t.Fatal(err)
@@ -369,21 +377,23 @@ func TestSlotReuseChangesGeneration(t *testing.T) {
 	e.put(ns, hashes)
 	slots := e.slots(e.fetch(ns, hashes, time.Minute).GetSlots())
 	e.slotBytes(slots[0])                                              // map the extent
-	n.attachRaw(t, noToken, &kvtierv1.Hello{PreviousAttachment: e.id}) // a false claim: e is still reading
+	n.attachRaw(t, noToken, &kvtierv1.Hello{PreviousAttachment: e.id}) // wrongly declares that e has stopped reading
 	testutil.Eventually(t, "the lease ends", func() bool { return n.Metrics().Leases == 0 })
 	churnRAM(t, other, ns, childPageBytes, 64<<20)
-	lost := 0
+
+	// Every slot whose contents changed must have a new generation.
+	reused := 0
 	for i, s := range slots {
 		intact := bytes.Equal(e.slotBytes(s), expectedPage(childPageBytes, hashes[i], 0))
 		sameGeneration := shm.GenerationsOf(e.awaitExtent(uint32(s.Extent)).Bytes()).Load(s.Offset) == s.Generation
 		if !sameGeneration {
-			lost++
+			reused++
 		} else if !intact {
 			t.Errorf("page %d changed without a new generation", i)
 		}
 	}
 
-	if lost == 0 {
+	if reused == 0 {
 		t.Error("test is ineffective: no slot was reused")
 	}
 }

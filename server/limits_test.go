@@ -14,6 +14,9 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
+// These tests run a node at the limits of scale: very long prompts, layouts with many parts, and
+// many engines.
+
 const (
 	hybridRanks  = 8
 	hybridWindow = 4 // blocks
@@ -33,7 +36,7 @@ func hybridNamespace() paging.Namespace {
 	return ns
 }
 
-// The slot table of this prompt takes three messages.
+// The prompt is long enough that the list of its page locations needs three gRPC messages.
 func TestLongPromptOfWideLayout(t *testing.T) {
 	t.Parallel()
 	checkLongPrompt(t, 1900)
@@ -69,7 +72,8 @@ func checkLongPrompt(t testing.TB, blocks int) {
 	source := start("source", "")
 	target := start("target", source.PeerAddr())
 
-	// The remote client's budget fits the prompt only if each window is counted once.
+	// The remote client's memory limit fits the prompt only if sliding-window parts are counted for
+	// the last window alone, and not for every block.
 	secret := bytes.Repeat([]byte{1}, 16)
 	scheduler := source.client(t, client.Config{Group: "g", GroupSecret: secret})
 	worker := source.client(t, client.Config{Group: "g", GroupSecret: secret, Ranks: []uint32{0, 1, 2, 3, 4, 5, 6, 7}})
@@ -84,8 +88,9 @@ func checkLongPrompt(t testing.TB, blocks int) {
 		must("register", err)
 	}
 
-	// Only the last window is stored, so no shorter prefix is usable. The writer is outside the
-	// group, whose blocks are incomplete without all parts.
+	// Write the full-attention parts for all blocks, and the sliding-window parts only for the last
+	// window, so that no shorter prefix is usable. The writer is not in the group, because a
+	// group's blocks count as incomplete until they have all parts.
 	writer := source.client(t, client.Config{})
 	_, err = writer.RegisterNamespace(ctx, namespace)
 	must("register", err)
@@ -104,6 +109,8 @@ func checkLongPrompt(t testing.TB, blocks int) {
 		must("write", err)
 	}
 
+	// Look up, prefetch and fetch the prompt. The worker then takes its leases in two sets of
+	// parts.
 	if p, err := scheduler.Lookup(ctx, ns, hashes, paging.PartSet{}); err != nil || p.Usable != blocks {
 		t.Fatalf("lookup: %d usable blocks, %v", p.Usable, err)
 	}
@@ -129,6 +136,8 @@ func checkLongPrompt(t testing.TB, blocks int) {
 		return err == nil && p.Usable == blocks
 	})
 
+	// Migrate the prompt as a session. Once the source has dropped its copy, the target serves it
+	// over TCP.
 	session, err := scheduler.OpenSession(ctx, client.SessionOptions{Name: "s", Namespace: ns})
 	must("open session", err)
 	defer session.Close()
@@ -171,7 +180,8 @@ func checkNeededPages(t testing.TB, l *client.Lease, layout *paging.Layout, hash
 	}
 }
 
-// RAM and pages are 1/32 of the default 4 GiB and of 2 MiB.
+// 32 engines can each write a block with the default share of staging memory. The test scales a
+// node with 4 GiB of RAM and 2 MiB pages down by a factor of 32.
 func TestManyEnginesWriteWithDefaultStaging(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)

@@ -15,7 +15,8 @@ import (
 	"github.com/kvtier/kvtier/server/config"
 )
 
-// These keep the connections without credentials to about 10 MiB.
+// Limits on unauthenticated connections. Together they keep the memory of those connections to
+// about 10 MiB.
 const (
 	maxAnonymousConns = 64
 	maxHandshakeBytes = 48 << 10
@@ -23,15 +24,15 @@ const (
 
 // listeners owns the client-facing sockets.
 type listeners struct {
-	unix    *unixSocket
-	fd      *shm.Listener
-	tcp     net.Listener // optional
-	http    *httpServer  // optional
-	https   *httpServer  // optional
-	metrics *httpServer  // optional
+	unix    *unixSocket   // gRPC for local clients
+	fd      *shm.Listener // passes shared memory descriptors to local engines
+	tcp     net.Listener  // gRPC for remote clients; optional
+	http    *httpServer   // optional
+	https   *httpServer   // optional
+	metrics *httpServer   // optional
 
-	gate        *admission.Gate // holds the anonymous connections of all the gRPC and HTTP listeners
-	httpRefused atomic.Uint64
+	gate        *admission.Gate // limits the unauthenticated connections of all gRPC and HTTP listeners
+	httpRefused atomic.Uint64   // HTTP connections that sent data but no valid request
 }
 
 // open binds all sockets. The caller must call close even if open fails.
@@ -74,8 +75,8 @@ func (l *listeners) open(
 			return fmt.Errorf("https-listen: %w", err)
 		}
 
-		// An anonymous connection is closed after one request. Under HTTP/2, that would fail the others
-		// that a browser has sent along with it.
+		// Offer only HTTP/1.1. An unauthenticated connection is closed after one request, which
+		// under HTTP/2 would fail the other requests that a browser has multiplexed on it.
 		secure := tls.NewListener(l.gate.Listen(tcp), certs.ServerConfig(cfg.TLS.ClientAuth, "http/1.1"))
 		l.https = newHTTPServer(secure, &l.httpRefused, log)
 	}
@@ -89,6 +90,7 @@ func (l *listeners) open(
 	return nil
 }
 
+// close closes every socket that open bound. Running HTTP requests may finish until ctx ends.
 func (l *listeners) close(ctx context.Context) error {
 	var errs []error
 	for _, h := range []*httpServer{l.http, l.https, l.metrics} {

@@ -20,8 +20,12 @@ import (
 	"github.com/kvtier/kvtier/server/sessions"
 )
 
-// membership owns the components that only a cluster member has. They exist from the start, but the
-// cluster itself may be joined much later.
+// membership owns the components that only a cluster member has: the cluster node itself, the
+// session service and the runner of drain and rebalance plans.
+//
+// Startup has two steps, because a new node may wait a long time for its cluster. open creates the
+// services so that the APIs can refer to them, and start connects them to the cluster once it is
+// known. Until then, they reject calls.
 type membership struct {
 	ref          *cluster.Ref // nil on a standalone node
 	joiner       *joiner
@@ -30,7 +34,7 @@ type membership struct {
 	sessions     *sessions.Service
 	sessionStore *sessions.Store
 	plans        *plans.Runner
-	cluster      *cluster.Node // for close; everything else uses ref
+	cluster      *cluster.Node // used only by start and close; other code goes through ref
 
 	peers     deferredPeers
 	queries   peerQueries
@@ -38,8 +42,8 @@ type membership struct {
 	readiness readiness
 }
 
-// open creates the services, which refuse calls until enter. The caller must call close even if open
-// fails.
+// open creates the services, which reject calls until start has run. The caller must call close
+// even if open fails.
 func (m *membership) open(j *joiner, tiers *tierSet) (err error) {
 	m.ref, m.joiner = &m.peers.cluster, j
 	if m.sessionStore, err = sessions.OpenStore(j.dir.Path(datadir.SessionsDir), nil, j.log); err != nil {
@@ -59,17 +63,19 @@ func (m *membership) open(j *joiner, tiers *tierSet) (err error) {
 	return nil
 }
 
-// enter records the joiner's cluster and starts this node in it. port is the peer port if it is open
-// already, and rpcListener the address of the gRPC TCP listener, if any.
-func (m *membership) enter(port *peer.Mux, tiers *tierSet, rpcListener net.Addr) (err error) {
+// start writes the cluster record and starts this node as a member of that cluster. port is the
+// peer port if it is already open, and rpcListener is the address of the gRPC TCP listener, if any.
+func (m *membership) start(port *peer.Mux, tiers *tierSet, rpcListener net.Addr) (err error) {
 	j := m.joiner
 	firstStart := !j.dir.Has(datadir.ClusterFile)
 	if err := j.dir.WriteCluster(j.record.Cluster, j.record.Peers); err != nil {
 		return err
 	}
 	defer func() {
-		// A node that never got a replica has not joined, and may be pointed at another cluster next
-		// time. An elected founder must keep the cluster's ID, which others may have learned.
+		// If the first start fails before a directory replica exists, the node has not joined.
+		// Remove the record so that the node can be pointed at another cluster. The exception is a
+		// node that was elected to create the cluster, because other nodes may already have learned
+		// the cluster's ID.
 		elected := port != nil && len(j.record.Peers) == 0
 		if err != nil && firstStart && !elected && !j.dir.Has(datadir.DirectoryDir) {
 			err = errors.Join(err, os.Remove(j.dir.Path(datadir.ClusterFile)))
@@ -103,6 +109,7 @@ func (m *membership) initCluster(
 	return m.formation.initCluster(ctx, req)
 }
 
+// newClusterNode configures gossip and creates the cluster node, without starting it.
 func (m *membership) newClusterNode(port *peer.Mux, tiers *tierSet, rpcListener net.Addr) (*cluster.Node, error) {
 	j := m.joiner
 	gossip := member.Config{
@@ -122,8 +129,8 @@ func (m *membership) newClusterNode(port *peer.Mux, tiers *tierSet, rpcListener 
 		gossip.RPCAddress = cluster.Advertised(j.addresses.RPC, rpcListener)
 	}
 
-	// Only a founder has no peers on record. Once it has seen one, it must not bootstrap again: that
-	// would fork the cluster's Raft history.
+	// Only the node that created the cluster has no recorded peers. Once it has seen a peer, it
+	// must not bootstrap again, because that would fork the cluster's Raft history.
 	bootstrap := len(j.record.Peers) == 0
 	return cluster.New(cluster.Config{
 		ID:                 gossip.ID,
@@ -170,6 +177,7 @@ func (m *membership) announceNamespace(ns *paging.Namespace, prefillRate float64
 	}
 }
 
+// close stops the components that exist, each before the components that it depends on.
 func (m *membership) close() (err error) {
 	if m.plans != nil {
 		m.plans.Close()
@@ -212,6 +220,7 @@ func (p *prefillRates) set(id paging.NamespaceID, rate float64) {
 	}
 }
 
+// get returns the rate of a namespace, or zero if it is unknown.
 func (p *prefillRates) get(id paging.NamespaceID) float64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -16,6 +16,7 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
+// The node warns about traffic patterns that indicate a misconfigured engine, and about no others.
 func TestStatusNamesMisconfiguredEngines(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
@@ -23,9 +24,10 @@ func TestStatusNamesMisconfiguredEngines(t *testing.T) {
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
 
-	// serve sends 40 prompts. The hashes of prompt i are those of prompt(i), and its KV data is that of
-	// data(i). A nil data stores nothing.
-	serve := func(model string, tp uint32, prompt, data func(i int) int) {
+	// sendPrompts acts as an engine that handles 40 prompts and stores those that miss. For prompt
+	// i, hashSeed(i) selects the block hashes and dataSeed(i) selects the KV data. If dataSeed is
+	// nil, nothing is stored.
+	sendPrompts := func(model string, tp uint32, hashSeed, dataSeed func(i int) int) {
 		layout := testNamespace(4096, 1)
 		layout.Layout.Model, layout.Layout.TP = model, tp
 		ns, err := c.RegisterNamespace(t.Context(), layout)
@@ -34,12 +36,12 @@ func TestStatusNamesMisconfiguredEngines(t *testing.T) {
 		}
 
 		for i := range 40 {
-			hashes := blockHashes(10*prompt(i), 2)
-			if fetchPrefix(t, c, ns, hashes, 1) > 0 || data == nil {
+			hashes := blockHashes(10*hashSeed(i), 2)
+			if fetchPrefix(t, c, ns, hashes, 1) > 0 || dataSeed == nil {
 				continue
 			}
 			fill := func(row, part int, dst []byte) error {
-				fillPage(dst, blockHashes(10*data(i), 2)[row], part)
+				fillPage(dst, blockHashes(10*dataSeed(i), 2)[row], part)
 				return nil
 			}
 			req := client.ReserveRequest{Namespace: ns, Hashes: hashes}
@@ -48,13 +50,16 @@ func TestStatusNamesMisconfiguredEngines(t *testing.T) {
 			}
 		}
 	}
+
+	// The first two models are fine. "consumer" never stores, "mixed" runs with two parallelism
+	// settings, and "unseeded" gives the same data different hashes.
 	same, unique := func(int) int { return 0 }, func(i int) int { return i }
-	serve("healthy", 1, same, same)
-	serve("cold", 1, unique, unique)
-	serve("consumer", 1, same, nil)
-	serve("mixed", 1, same, same)
-	serve("mixed", 2, unique, unique)
-	serve("unseeded", 1, unique, same)
+	sendPrompts("healthy", 1, same, same)
+	sendPrompts("cold", 1, unique, unique)
+	sendPrompts("consumer", 1, same, nil)
+	sendPrompts("mixed", 1, same, same)
+	sendPrompts("mixed", 2, unique, unique)
+	sendPrompts("unseeded", 1, unique, same)
 
 	expectWarnings := func(want ...string) {
 		t.Helper()
@@ -84,6 +89,8 @@ func TestStatusNamesMisconfiguredEngines(t *testing.T) {
 	expectWarnings()
 }
 
+// The node recalls memory from a tenant by asking its engines to unmap it. If an engine ignores the
+// request, the status names its tenant.
 func TestStatusNamesTenantThatKeepsRecalledMemory(t *testing.T) {
 	if testing.Short() {
 		t.Skip("the node waits 5 s before it reports the tenant")
@@ -92,16 +99,16 @@ func TestStatusNamesTenantThatKeepsRecalledMemory(t *testing.T) {
 	n := startNode(t, configWithQuotas(t, 32<<20, 0, 0))
 
 	// The raw engine maps the extents that it reads, and ignores recalls.
-	hog := n.attachRaw(t, tokenOf(0), &kvtierv1.Hello{})
-	ns := hog.register(sharePage, 1)
+	greedy := n.attachRaw(t, tokenOf(0), &kvtierv1.Hello{})
+	ns := greedy.register(tenantPageBytes, 1)
 	for i := range 512 {
 		hashes := blockHashes(i, 1)
-		hog.put(ns, hashes)
-		fetched := hog.fetch(ns, hashes, time.Minute)
-		for _, slot := range hog.slots(fetched.GetSlots()) {
-			hog.slotBytes(slot)
+		greedy.put(ns, hashes)
+		fetched := greedy.fetch(ns, hashes, time.Minute)
+		for _, slot := range greedy.slots(fetched.GetSlots()) {
+			greedy.slotBytes(slot)
 		}
-		hog.release(fetched.GetLeaseId())
+		greedy.release(fetched.GetLeaseId())
 	}
 
 	victim, admin, next := n.tenantClient(t, 1, client.Config{}), n.adminClient(t), 0
@@ -113,6 +120,7 @@ func TestStatusNamesTenantThatKeepsRecalledMemory(t *testing.T) {
 	})
 }
 
+// A prompt that four ranks look up and fetch is counted once in the token metrics.
 func TestRanksCountTokensOnce(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
@@ -160,6 +168,7 @@ func TestCallMetricsHaveCodesAndNoUnusedMethods(t *testing.T) {
 	}
 }
 
+// FetchInto, which copies pages into the engine's own memory, counts each token once.
 func TestFetchIntoCountsTokensOnce(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
@@ -171,16 +180,16 @@ func TestFetchIntoCountsTokensOnce(t *testing.T) {
 	hashes := blockHashes(0, 3)
 	write(t, c, ns, hashes[:2])
 
-	rows, err := os.CreateTemp("/dev/shm", "kvtier-counted")
+	memoryFile, err := os.CreateTemp("/dev/shm", "kvtier-counted")
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer rows.Close()
-	if err := errors.Join(os.Remove(rows.Name()), rows.Truncate(3*4096)); err != nil {
+	defer memoryFile.Close()
+	if err := errors.Join(os.Remove(memoryFile.Name()), memoryFile.Truncate(3*4096)); err != nil {
 		t.Fatal(err)
 	}
 	region, err := c.RegisterRegion(t.Context(), client.RegionRequest{
-		Namespace: ns, File: rows, Host: true, Bytes: 3 * 4096, Blocks: 3,
+		Namespace: ns, File: memoryFile, Host: true, Bytes: 3 * 4096, Blocks: 3,
 		Parts: []client.RegionPart{{BlockStride: 4096}},
 	})
 	if err != nil {

@@ -38,13 +38,14 @@ func awaitProblem(t *testing.T, n testNode, text string) (status *admin.Status) 
 	return status
 }
 
-func TestBadDiskPathsAreRefusedUntouched(t *testing.T) {
+// A node refuses to start if its disk paths overlap or are in use, and modifies no files.
+func TestInvalidDiskPathsAreRejected(t *testing.T) {
 	t.Parallel()
 	other := ramAndDiskConfig(t)
 	other.NVMeDirs = []string{t.TempDir()}
 	startNode(t, other)
 
-	// Opening this disk would reset it.
+	// This disk belongs to another owner, so opening it would reset it and change its files.
 	disk := t.TempDir()
 	earlier, err := nvme.Open(t.Context(), nvme.Config{Dir: disk, BudgetBytes: 1 << 20, Owner: "earlier"})
 	link := filepath.Join(t.TempDir(), "link")
@@ -74,29 +75,30 @@ func TestBadDiskPathsAreRefusedUntouched(t *testing.T) {
 	}
 }
 
-// gatedDisk runs a hook before it loads its index.
-type gatedDisk struct {
+// hookedDisk runs a hook before it loads its index.
+type hookedDisk struct {
 	tier.Durable
-	gate func(ctx context.Context) error
+	beforeRecover func(ctx context.Context) error
 }
 
-func (d gatedDisk) Recover(
+func (d hookedDisk) Recover(
 	ctx context.Context,
 	keep func(tier.Record) (uint32, bool),
 	progress func(_, _ int64),
 ) error {
-	if err := d.gate(ctx); err != nil {
+	if err := d.beforeRecover(ctx); err != nil {
 		return err
 	}
 	return d.Durable.Recover(ctx, keep, progress)
 }
 
-// The first attempt to load the index stalls and then fails with a transient error.
+// A node serves new blocks while its disk index loads, and the old blocks once it has loaded. The
+// first attempt to load the index stalls and then fails with a transient error.
 func TestNodeServesWhileItsIndexLoads(t *testing.T) {
 	t.Parallel()
 	cfg := ramAndDiskConfig(t)
 	n := startNode(t, cfg)
-	ns, old := overfillRAM(t, n, n.client(t, client.Config{}), 20)
+	ns, old := writeAndFlush(t, n, n.client(t, client.Config{}), 20)
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
 	}
@@ -110,7 +112,7 @@ func TestNodeServesWhileItsIndexLoads(t *testing.T) {
 		if attempts.Add(1) > 1 {
 			return d, err
 		}
-		return gatedDisk{d, func(context.Context) error { <-stalled.Done(); return paging.ErrIO }}, err
+		return hookedDisk{d, func(context.Context) error { <-stalled.Done(); return paging.ErrIO }}, err
 	}
 
 	n = testNode{servertest.StartLoading(t, cfg, drivers)}
@@ -119,7 +121,7 @@ func TestNodeServesWhileItsIndexLoads(t *testing.T) {
 	if _, err := c.RegisterNamespace(t.Context(), testNamespace(diskPageBytes, onePart)); err != nil {
 		t.Fatal(err)
 	}
-	wantHits := func(hashes []paging.BlockHash) {
+	checkHits := func(hashes []paging.BlockHash) {
 		t.Helper()
 		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: longTimeout})
 		if err != nil || l.Usable != len(hashes) {
@@ -130,16 +132,17 @@ func TestNodeServesWhileItsIndexLoads(t *testing.T) {
 
 	fresh := blockHashes(100, 5)
 	write(t, c, ns, fresh)
-	wantHits(fresh)
+	checkHits(fresh)
 
 	endStall()
 	testutil.Eventually(t, "the disk is retried", func() bool { return n.Metrics().NVMe.State == tier.Ready })
-	wantHits(old)
+	checkHits(old)
 	if d := n.Metrics().Disks[0]; d.Failures != 1 || d.Resets != 0 {
 		t.Errorf("%d failures and %d resets, want 1 and 0", d.Failures, d.Resets)
 	}
 }
 
+// The daily write budget allows 32 pages. The first run spends it, and a restart does not renew it.
 func TestWriteBudgetIsReportedAndSurvivesARestart(t *testing.T) {
 	t.Parallel()
 	cfg := ramAndDiskConfig(t)
@@ -185,6 +188,7 @@ func TestWriteBudgetIsReportedAndSurvivesARestart(t *testing.T) {
 	}
 }
 
+// The status reports a problem when the block index reaches its memory limit.
 func TestIndexMemoryLimitIsReported(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)

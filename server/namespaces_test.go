@@ -16,7 +16,8 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// An idle engine's namespaces do not expire, up to a limit. They expire a day after it detaches.
+// The namespaces of an attached engine do not expire while it is idle, up to a limit on their
+// number. After the engine detaches, they are kept for at least a day and then expire.
 func TestIdleEngineKeepsNamespaces(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -36,6 +37,7 @@ func TestIdleEngineKeepsNamespaces(t *testing.T) {
 			t.Fatal(err)
 		}
 
+		// Register one namespace more than the limit.
 		var ids []paging.NamespaceID
 		for i := range attach.MaxKeptNamespaces + 1 {
 			ns := tiertest.Namespace(i)
@@ -50,35 +52,37 @@ func TestIdleEngineKeepsNamespaces(t *testing.T) {
 			ids = append(ids, id)
 		}
 
-		known := func(id paging.NamespaceID) error {
+		lookup := func(id paging.NamespaceID) error {
 			_, err := s.Hierarchy().Lookup(tier.FetchRequest{Namespace: id, Hashes: blockHashes(0, 1)})
 			return err
 		}
 
+		// After three idle days, only the namespace over the limit has expired.
 		time.Sleep(75 * time.Hour)
 		s.Sweep()
 		req := tier.ReserveRequest{Namespace: ids[0], Hashes: blockHashes(0, 1), Deadline: time.Now().Add(time.Minute)}
 		if _, err := att.Reserve(t.Context(), &attach.ReserveRequest{ReserveRequest: req}); err != nil {
 			t.Errorf("reserve after three days: %v", err)
 		}
-		if err := errors.Join(known(ids[1]), known(ids[attach.MaxKeptNamespaces-1])); err != nil {
+		if err := errors.Join(lookup(ids[1]), lookup(ids[attach.MaxKeptNamespaces-1])); err != nil {
 			t.Error(err)
 		}
 
-		if err := known(ids[attach.MaxKeptNamespaces]); !errors.Is(err, paging.ErrUnknownNamespace) {
+		if err := lookup(ids[attach.MaxKeptNamespaces]); !errors.Is(err, paging.ErrUnknownNamespace) {
 			t.Errorf("first namespace over the limit: %v, want %v", err, paging.ErrUnknownNamespace)
 		}
 
+		// The other namespaces expire once the engine has been detached for long enough.
 		att.Detach()
 		time.Sleep(23 * time.Hour)
 		s.Sweep()
-		if err := known(ids[1]); err != nil {
-			t.Errorf("a day later: %v", err)
+		if err := lookup(ids[1]); err != nil {
+			t.Errorf("lookup 23 hours after detaching: %v", err)
 		}
 
 		time.Sleep(25 * time.Hour)
 		s.Sweep()
-		if err := known(ids[1]); !errors.Is(err, paging.ErrUnknownNamespace) {
+		if err := lookup(ids[1]); !errors.Is(err, paging.ErrUnknownNamespace) {
 			t.Errorf("two days after detaching: %v, want %v", err, paging.ErrUnknownNamespace)
 		}
 	})

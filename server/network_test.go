@@ -139,7 +139,7 @@ func TestStreamedClient(t *testing.T) {
 	// Pins are released shortly after the last page is sent.
 	testutil.Eventually(t, "nothing is pinned", func() bool { return n.Metrics().Hierarchy.Holds == 0 })
 	if read := n.Metrics().RPC.ReadPageBytes; read != 3*2*(1<<20+4096+17) {
-		t.Errorf("%d bytes read", read)
+		t.Errorf("streamed %d page bytes, want those of 3 blocks with 2 parts each", read)
 	}
 }
 
@@ -172,7 +172,7 @@ func TestTCPAuthorization(t *testing.T) {
 		creds credentials.TransportCredentials
 		token string
 		pages error // expected from a Lookup in an unknown namespace
-		admin error
+		admin error // expected from GetStatus
 	}{
 		{"engine", secure, tokenA, paging.ErrUnknownNamespace, paging.ErrDenied},
 		{"operator", secure, tokenOps, paging.ErrUnknownNamespace, nil},
@@ -197,18 +197,14 @@ func TestTCPAuthorization(t *testing.T) {
 		_, err = s.Recv()
 	}
 	if err := kvstatus.Err(err); !errors.Is(err, paging.ErrIncompatible) {
-		t.Errorf("attach over TCP: %v", err)
+		t.Errorf("attach over TCP: got %v, want ErrIncompatible", err)
 	}
 
 	// Health checks need no token.
-	h, err := healthv1.NewHealthClient(
-		dialTCP(t, n, secure, noToken),
-	).Check(
-		t.Context(),
-		&healthv1.HealthCheckRequest{},
-	)
+	healthClient := healthv1.NewHealthClient(dialTCP(t, n, secure, noToken))
+	h, err := healthClient.Check(t.Context(), &healthv1.HealthCheckRequest{})
 	if err != nil || h.GetStatus() != healthv1.HealthCheckResponse_SERVING {
-		t.Errorf("health: %v, %v", h, err)
+		t.Errorf("health check = %v, %v; want SERVING", h, err)
 	}
 }
 
@@ -270,7 +266,7 @@ func TestStalledReaderIsCancelledAtDeadline(t *testing.T) {
 		t.Fatalf("header: %v, %v", m, err)
 	}
 	if m := n.Metrics(); m.Hierarchy.Holds != 1 {
-		t.Errorf("%d holds while streaming", m.Hierarchy.Holds)
+		t.Errorf("%d sets of pages are pinned while streaming, want 1", m.Hierarchy.Holds)
 	}
 
 	// The reader stalls here while a local engine continues.
@@ -333,7 +329,7 @@ func TestBrokenUploads(t *testing.T) {
 		chunk(2, 0, 0, page(2)[:100], checksum(2)), chunk(2, 0, 100, page(2)[100:], checksum(2)))
 	corrupt := byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_CORRUPT)
 	if err != nil || !bytes.Equal(got, []byte{committed, corrupt, committed}) {
-		t.Errorf("one page with a wrong checksum: %v, %v", got, err)
+		t.Errorf("upload with one wrong checksum: got outcomes %v, %v; want only block 1 corrupt", got, err)
 	}
 
 	// A malformed sequence of chunks fails the whole upload.
@@ -355,13 +351,15 @@ func TestBrokenUploads(t *testing.T) {
 	}
 
 	if m := n.Metrics(); m.Hierarchy.Reservations != 0 || m.RPC.CorruptUploads != 1 {
-		t.Errorf("%d reservations open, %d corrupt uploads", m.Hierarchy.Reservations, m.RPC.CorruptUploads)
+		t.Errorf("%d reservations open and %d corrupt uploads, want 0 and 1",
+			m.Hierarchy.Reservations, m.RPC.CorruptUploads)
 	}
 
-	// Only the two intact blocks were stored. Tier 2 is RAM.
+	// Only the two intact blocks were stored.
+	const absent, inRAM = 0, byte(kvtierv1.Tier_TIER_RAM)
 	res, err := e.pages.Lookup(e.ctx,
 		&kvtierv1.LookupRequest{NamespaceId: ns, BlockHashes: packHashes(append(hashes, more[0]))})
-	if err != nil || !bytes.Equal(res.GetTiers(), []byte{2, 0, 2, 0}) {
-		t.Errorf("stored: %v, %v", res.GetTiers(), err)
+	if err != nil || !bytes.Equal(res.GetTiers(), []byte{inRAM, absent, inRAM, absent}) {
+		t.Errorf("got tiers %v, %v; want only blocks 0 and 2 in RAM", res.GetTiers(), err)
 	}
 }

@@ -14,11 +14,16 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// longTimeout is for operations that must not wait for their timeout. See withoutWaiting.
+// This file holds the helpers that most tests in this package share, and a basic write and read
+// test.
+
+// longTimeout is a timeout that no test reaches. An operation that wrongly waits for it fails the
+// test; see runWithoutBlocking.
 const longTimeout = 10 * time.Minute
 
-// withoutWaiting runs op, which uses longTimeout, and fails the test if op blocks.
-func withoutWaiting(t *testing.T, op func() error) error {
+// runWithoutBlocking runs op and returns its error. op must use longTimeout. The test fails if op
+// waits for that timeout instead of returning promptly.
+func runWithoutBlocking(t *testing.T, op func() error) error {
 	t.Helper()
 	done := make(chan error, 1)
 	go func() { done <- op() }()
@@ -89,7 +94,8 @@ func blockHashes(from, n int) []paging.BlockHash {
 	return hashes
 }
 
-// fillPage writes the expected contents of a page.
+// fillPage fills dst with pseudo-random bytes derived from the block hash and the part, so that a
+// reader can verify them.
 func fillPage(dst []byte, hash paging.BlockHash, part int) {
 	seed := binary.LittleEndian.Uint64(hash[:]) + uint64(part)*7919
 	for i := range dst {
@@ -175,7 +181,7 @@ func TestWriteAndReadInPlace(t *testing.T) {
 		t.Fatalf("fetch: %+v, %v", l, err)
 	}
 	if m := n.Metrics(); m.Leases != 1 || m.LeasedBytes != 64*2*10000 || m.Attachments != 1 {
-		t.Errorf("metrics while leased: %+v", m)
+		t.Errorf("got metrics %+v, want 1 attachment with 1 lease on all pages", m)
 	}
 
 	checkLease(t, l, hashes, twoParts)
@@ -184,7 +190,7 @@ func TestWriteAndReadInPlace(t *testing.T) {
 	}
 	_, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: paging.NamespaceID{1}, Hashes: hashes})
 	if !errors.Is(err, paging.ErrUnknownNamespace) {
-		t.Errorf("fetch from an unknown namespace: %v", err)
+		t.Errorf("fetch from an unknown namespace: got %v, want ErrUnknownNamespace", err)
 	}
 }
 

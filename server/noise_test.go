@@ -22,6 +22,10 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
+// This file sends noise, meaning random bytes, to every listener of a node. The noise may follow a
+// preface: the valid first bytes of the listener's protocol, which let it reach deeper into the
+// parser.
+
 // noise returns n deterministic random bytes.
 func noise(seed uint64, n int) []byte {
 	var key [32]byte
@@ -32,17 +36,18 @@ func noise(seed uint64, n int) []byte {
 }
 
 const (
-	maxNoise = 64 << 10
-	// The longest handshake timeout is 10 s.
+	maxNoiseBytes = 64 << 10
+	// closeTimeout is how long the node may take to close a connection. It is far above the longest
+	// handshake timeout, which is 10 s.
 	closeTimeout = 2 * time.Minute
 )
 
-// noiseBytes returns the noise length for a round, favoring short lengths.
-func noiseBytes(round int) int {
+// noiseLength returns the noise length for a round, favoring short lengths.
+func noiseLength(round int) int {
 	if round%4 == 1 {
 		return 1 + round/4
 	}
-	return 1 + round*997%maxNoise
+	return 1 + round*997%maxNoiseBytes
 }
 
 // sendNoise opens connections, writes a preface and noise to each, and waits for the server to
@@ -52,7 +57,7 @@ func sendNoise(t *testing.T, network, address, preface string, seed uint64, roun
 	t.Helper()
 	var wg sync.WaitGroup
 	for round := range rounds {
-		b := append([]byte(preface), noise(seed+uint64(round), noiseBytes(round))...)
+		b := append([]byte(preface), noise(seed+uint64(round), noiseLength(round))...)
 		wg.Go(func() {
 			conn, err := net.Dial(network, address)
 			if err != nil {
@@ -100,7 +105,7 @@ func sendNoiseUDP(t *testing.T, address, preface string, seed uint64, rounds int
 	defer tick.Stop()
 
 	for round := range rounds {
-		_, err := conn.Write(append([]byte(preface), noise(seed+uint64(round), min(noiseBytes(round), 32<<10))...))
+		_, err := conn.Write(append([]byte(preface), noise(seed+uint64(round), min(noiseLength(round), 32<<10))...))
 		if err != nil {
 			t.Error(err)
 		}
@@ -137,6 +142,8 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 	write(t, c, ns, hashes)
 	testutil.Eventually(t, "the other node sees the blocks",
 		func() bool { return fetchPrefix(t, remote, ns, hashes, twoParts) == len(hashes) })
+
+	// Gossip messages are labeled with the cluster ID, so read that from the data directory.
 	var record struct{ Cluster string }
 	if b, err := os.ReadFile(filepath.Join(cfg.Dir, "cluster.json")); err != nil || json.Unmarshal(b, &record) != nil {
 		t.Fatal(err)
@@ -159,6 +166,7 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 		return out.String()
 	}
 
+	// Wait until the summary shows both nodes up, each listed as the holder of 20 blocks.
 	var before string
 	testutil.Eventually(t, "both nodes have claimed their blocks", func() bool {
 		before = describeCluster()
@@ -181,7 +189,7 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 		return sum
 	}
 
-	rounds := rounds(t, 20)
+	rounds := testRounds(t, 20)
 	type target struct{ network, address, preface string }
 	var wg sync.WaitGroup
 	for i, port := range []struct {
@@ -249,6 +257,7 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 
 	wg.Wait()
 
+	// Afterwards, memory is bounded and the node and its cluster still work.
 	const allowed = 256 << 20
 	if more := processBytes() - memory; more > allowed {
 		t.Errorf("memory grew by %d bytes, want at most %d", more, allowed)
@@ -260,7 +269,7 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 	testutil.Eventually(t, "the cluster state is unchanged", func() bool { return describeCluster() == before })
 	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
 	if o := e.put(e.register(4096, onePart), blockHashes(0, 1)); !bytes.Equal(o, []byte{committed}) {
-		t.Errorf("after the noise: %v", o)
+		t.Errorf("write after the noise: got outcomes %v, want committed", o)
 	}
 
 	more := blockHashes(100, 10)

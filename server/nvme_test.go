@@ -27,10 +27,12 @@ func ramAndDiskConfig(t testing.TB) config.Config {
 	return cfg
 }
 
+// diskPageBytes is the page size in the disk tests.
 const diskPageBytes = 64 << 10
 
-// overfillRAM writes more blocks than fit in RAM and waits until they are flushed.
-func overfillRAM(t testing.TB, n testNode, c *client.Client, blocks int) (paging.NamespaceID, []paging.BlockHash) {
+// writeAndFlush writes the given number of blocks and waits until they are on disk. With
+// ramAndDiskConfig, RAM holds at most 256 of them, and the earlier ones are evicted.
+func writeAndFlush(t testing.TB, n testNode, c *client.Client, blocks int) (paging.NamespaceID, []paging.BlockHash) {
 	t.Helper()
 	ns, err := c.RegisterNamespace(t.Context(), testNamespace(diskPageBytes, onePart))
 	if err != nil {
@@ -61,7 +63,7 @@ func TestDiskPagesAreReadableAndSurviveRestart(t *testing.T) {
 	cfg := ramAndDiskConfig(t)
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
-	ns, hashes := overfillRAM(t, n, c, 400) // 25 MiB
+	ns, hashes := writeAndFlush(t, n, c, 400) // 25 MiB
 	readAll := func(n testNode) {
 		t.Helper()
 		fromDisk := n.Metrics().Hierarchy.DiskHitBlocks
@@ -110,14 +112,14 @@ func TestFetchFromDiskOnTheStream(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, ramAndDiskConfig(t))
 	c := n.client(t, client.Config{})
-	ns, hashes := overfillRAM(t, n, c, 300)
+	ns, hashes := writeAndFlush(t, n, c, 300)
 	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Mode: client.ModeSet})
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	if l.Usable == 0 || l.Usable == len(hashes) || l.Misses[0].Reason != client.ReasonTimeout {
-		t.Errorf("zero timeout: %d usable, %v", l.Usable, l.Misses)
+		t.Errorf("fetch with zero timeout: %d usable, misses %v; want some hits and timeout misses", l.Usable, l.Misses)
 	}
 
 	for _, tier := range l.Tiers {
@@ -131,7 +133,7 @@ func TestFetchFromDiskOnTheStream(t *testing.T) {
 	}
 	if m := n.Metrics().Hierarchy; m.RequestedBlocks != m.RAMHitBlocks+m.DiskHitBlocks+m.MissedBlocks ||
 		m.Fetches != 1 {
-		t.Errorf("%d fetches, requested %d = %d + %d + %d",
+		t.Errorf("got %d fetches, want 1; requested %d blocks, want RAM hits %d + disk hits %d + misses %d",
 			m.Fetches, m.RequestedBlocks, m.RAMHitBlocks, m.DiskHitBlocks, m.MissedBlocks)
 	}
 
@@ -219,7 +221,8 @@ func TestDurableWriteFlushesExistingBlock(t *testing.T) {
 	}
 }
 
-// dropResidentBlocks drops the blocks in RAM, because a prefetch does not evict recently used ones.
+// dropResidentBlocks drops those of the blocks that are in RAM. That makes room for a prefetch,
+// which does not evict recently used blocks.
 func dropResidentBlocks(t testing.TB, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) {
 	t.Helper()
 	p, err := c.Lookup(t.Context(), ns, hashes, paging.PartSet{})
@@ -239,12 +242,12 @@ func dropResidentBlocks(t testing.TB, c *client.Client, ns paging.NamespaceID, h
 	}
 }
 
-// A prefetch reports each block once when it is ready, and then completion.
+// Once a prefetch has completed, its blocks can be fetched without waiting for the disk.
 func TestPrefetch(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, ramAndDiskConfig(t))
 	c := n.client(t, client.Config{})
-	ns, hashes := overfillRAM(t, n, c, 300)
+	ns, hashes := writeAndFlush(t, n, c, 300)
 	cold := hashes[:20] // written first, evicted first
 	dropResidentBlocks(t, c, ns, hashes)
 	p, err := c.Lookup(t.Context(), ns, cold, paging.PartSet{})
@@ -268,7 +271,8 @@ func TestPrefetch(t *testing.T) {
 
 	checkLease(t, l, cold, onePart)
 	if m := n.Metrics().Hierarchy; m.PrefetchUseful != int64(ticket.Admitted) || m.PrefetchWasted != 0 {
-		t.Errorf("useful %d of %d, wasted %d", m.PrefetchUseful, ticket.Admitted, m.PrefetchWasted)
+		t.Errorf("%d of %d prefetched blocks were used and %d wasted, want all used",
+			m.PrefetchUseful, ticket.Admitted, m.PrefetchWasted)
 	}
 }
 
@@ -277,7 +281,7 @@ func TestPrefetchEnds(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, ramAndDiskConfig(t))
 	c := n.client(t, client.Config{})
-	ns, hashes := overfillRAM(t, n, c, 300)
+	ns, hashes := writeAndFlush(t, n, c, 300)
 	dropResidentBlocks(t, c, ns, hashes)
 	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
 	startPrefetch := func() uint64 {
@@ -318,7 +322,7 @@ func TestRetentionCalls(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, ramAndDiskConfig(t))
 	c := n.client(t, client.Config{})
-	ns, hashes := overfillRAM(t, n, c, 20)
+	ns, hashes := writeAndFlush(t, n, c, 20)
 	absent := blockHashes(9000, 1)
 	check := func(what string, got []client.ItemOutcome, err error, want ...client.ItemOutcome) {
 		t.Helper()
@@ -373,7 +377,7 @@ func TestFetchIntoFullRAM(t *testing.T) {
 	cfg := ramAndDiskConfig(t)
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
-	ns, hashes := overfillRAM(t, n, c, 400)
+	ns, hashes := writeAndFlush(t, n, c, 400)
 
 	// Lease blocks until RAM is full.
 	var leases []*client.Lease
@@ -400,13 +404,13 @@ func TestFetchIntoFullRAM(t *testing.T) {
 	}
 
 	var l *client.Lease
-	err := withoutWaiting(t, func() (err error) {
+	err := runWithoutBlocking(t, func() (err error) {
 		l, err = c.Fetch(t.Context(),
 			client.FetchRequest{Namespace: ns, Hashes: hashes[395:], Mode: client.ModeSet, Timeout: longTimeout})
 		return err
 	})
 	if err != nil || l.Usable != 0 || l.Misses[0].Reason != client.ReasonNoSpace {
-		t.Errorf("fetch into full RAM: %+v, %v", l, err)
+		t.Errorf("fetch into full RAM = %+v, %v; want a miss for lack of space", l, err)
 	}
 
 	for _, l := range append(leases, l) {
@@ -436,7 +440,7 @@ func TestSaltsAndLayoutsAreIsolated(t *testing.T) {
 	otherLayout := salted
 	otherSalt.Salt = []byte("s2")
 	otherLayout.Layout.KVDType += "_scaled"
-	usable := func(namespace paging.Namespace) int {
+	countHits := func(namespace paging.Namespace) int {
 		t.Helper()
 		id, err := c.RegisterNamespace(t.Context(), namespace)
 		if err != nil {
@@ -452,7 +456,7 @@ func TestSaltsAndLayoutsAreIsolated(t *testing.T) {
 
 	check := func(when string) {
 		t.Helper()
-		own, salt, layout := usable(salted), usable(otherSalt), usable(otherLayout)
+		own, salt, layout := countHits(salted), countHits(otherSalt), countHits(otherLayout)
 		if own != len(hashes) || salt != 0 || layout != 0 {
 			t.Errorf("%s: %d of %d blocks under their own salt, %d under another, %d under another layout",
 				when, own, len(hashes), salt, layout)

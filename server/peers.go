@@ -13,8 +13,9 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// deferredPeers lets the hierarchy be opened before the cluster, so that a node that cannot read
-// its data directory never joins. Until the cluster is set, it finds nothing.
+// deferredPeers implements tier.Peers by forwarding to a cluster that is set later. This lets a
+// node open its tiers before it joins, so a node that cannot read its data directory never joins.
+// Until the cluster is set, no block is found on any peer.
 type deferredPeers struct{ cluster cluster.Ref }
 
 // Locate implements tier.Peers.
@@ -48,8 +49,9 @@ func (p *deferredPeers) FetchRemote(
 
 var errStarting = fmt.Errorf("node is starting: %w", paging.ErrUnavailable)
 
-// peerQueries routes the admin and router methods of the PeerService. The peer port opens before
-// those services know the cluster, so calls fail until ready is set.
+// peerQueries implements the PeerService methods with which other nodes collect data for their
+// admin and router APIs. Each method forwards to the local service. The peer port opens before
+// those services are connected to the cluster, so calls fail with errStarting until ready is set.
 type peerQueries struct {
 	kvtierv1.UnimplementedPeerServiceServer
 	ready  atomic.Bool

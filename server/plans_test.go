@@ -13,7 +13,8 @@ import (
 	"github.com/kvtier/kvtier/paging/testutil"
 )
 
-// An operator drains a node through its peer's AdminService, checks the audit log and undrains it.
+// An operator drains a node, which moves its sessions and blocks elsewhere. The operator does so
+// through another node's AdminService, then checks the audit log and returns the node to service.
 func TestDrainByAnOperator(t *testing.T) {
 	t.Parallel()
 	cfg := clusterConfig(t, "")
@@ -32,6 +33,7 @@ func TestDrainByAnOperator(t *testing.T) {
 		}
 	}
 
+	// The second node holds 200 blocks, 50 of which belong to a session.
 	hashes := blockHashes(0, 200)
 	write(t, remote, ns, hashes)
 	s, err := remote.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns})
@@ -54,6 +56,8 @@ func TestDrainByAnOperator(t *testing.T) {
 			nodes[0].Claims+nodes[1].Claims >= 200
 	})
 
+	// A migration dry run estimates the time to recompute the session from the engine's prefill
+	// rate.
 	var move *client.MigrationPlan
 	_, err = adminClient.MigrateSession(t.Context(),
 		client.MigrateRequest{Session: "s", To: "first", DryRun: true},
@@ -65,19 +69,22 @@ func TestDrainByAnOperator(t *testing.T) {
 	if move.MissingTokens == 0 || move.RecomputeS != float64(move.MissingTokens)/1000 {
 		t.Errorf("plan with a prefill rate of 1000 tokens/s: %+v", move)
 	}
-	_, err = adminClient.Drain(t.Context(), "missing", admin.PlanOptions{}, false,
+
+	// Draining an unknown node fails.
+	_, err = adminClient.Drain(t.Context(), "missing", admin.PlanOptions{}, false, /* dryRun */
 		func(*admin.Proposal, *admin.PlanStatus) {})
 	if !errors.Is(err, paging.ErrNotFound) {
-		t.Errorf("drain of an unknown node: %v", err)
+		t.Errorf("drain of an unknown node: got %v, want ErrNotFound", err)
 	}
 
+	// Drain the second node, first as a dry run. Both runs propose to move the session.
 	var plan *admin.Proposal
-	for _, dry := range []bool{true, false} {
-		last, err := adminClient.Drain(
+	for _, dryRun := range []bool{true, false} {
+		finalStatus, err := adminClient.Drain(
 			t.Context(),
 			"second",
 			admin.PlanOptions{},
-			dry,
+			dryRun,
 			func(p *admin.Proposal, _ *admin.PlanStatus) {
 				if p != nil {
 					plan = p
@@ -88,16 +95,18 @@ func TestDrainByAnOperator(t *testing.T) {
 		case err != nil:
 			t.Fatal(err)
 		case len(plan.Steps) == 0 || plan.Steps[0].Kind != "move" || plan.Steps[0].Session != "default/s":
-			t.Errorf("proposal: %+v", plan)
+			t.Errorf("got proposal %+v, want it to start by moving session default/s", plan)
 		case plan.ExpectedS <= 0:
 			t.Errorf("no duration estimate: %+v", plan)
-		case dry != (last == nil):
-			t.Errorf("after a dry run (%v): %+v", dry, last)
-		case !dry && (last.State != "done" || last.Moved != 1 || last.CopiedBytes < 150*2*10000):
-			t.Errorf("got %+v, want a finished drain with 1 move and at least 150 blocks copied", last)
+		case dryRun != (finalStatus == nil):
+			t.Errorf("dry run %v: got final status %+v, want one only for a real drain", dryRun, finalStatus)
+		case !dryRun && (finalStatus.State != "done" || finalStatus.Moved != 1 ||
+			finalStatus.CopiedBytes < 150*2*10000):
+			t.Errorf("got %+v, want a finished drain with 1 move and at least 150 blocks copied", finalStatus)
 		}
 	}
 
+	// Both nodes can still serve every block.
 	if n := fetchPrefix(t, local, ns, hashes, twoParts); n != 200 {
 		t.Errorf("%d of 200 blocks after the drain", n)
 	}
@@ -105,6 +114,7 @@ func TestDrainByAnOperator(t *testing.T) {
 		t.Errorf("the drained node serves %d of 200 blocks", n)
 	}
 
+	// The audit log names the user that started the drain.
 	records, err := adminClient.Audit(t.Context(), time.Now().Add(-time.Hour), 0)
 	if err != nil {
 		t.Fatal(err)
@@ -119,6 +129,8 @@ func TestDrainByAnOperator(t *testing.T) {
 	if !started {
 		t.Errorf("the audit log lacks the drain's actor: %+v", records)
 	}
+
+	// Return the node to service.
 	if name, drained, err := adminClient.Undrain(t.Context(), "second"); err != nil || !drained || name != "second" {
 		t.Errorf("undrain: %q, %v", name, err)
 	}
@@ -128,10 +140,11 @@ func TestDrainByAnOperator(t *testing.T) {
 		return err == nil && nodes[0].State == "up" && nodes[1].State == "up"
 	})
 
+	// Proposing a rebalance does not start one.
 	if _, err := adminClient.PlanRebalance(t.Context(), admin.RebalanceRequest{Bytes: 1}); err != nil {
 		t.Error(err)
 	}
 	if _, err := adminClient.Plan(t.Context(), ""); !errors.Is(err, paging.ErrNotFound) {
-		t.Errorf("status without any rebalance: %v", err)
+		t.Errorf("plan status without a rebalance: got %v, want ErrNotFound", err)
 	}
 }

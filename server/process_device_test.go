@@ -25,7 +25,8 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// In these tests, engine processes run paged attention in place on the node's HBM pool.
+// In these tests, engine processes run paged attention directly on the device pool: the node's HBM
+// tier, which they map into their own address space. The GPU is emulated in host memory.
 
 const (
 	devicePoolBytes = 16 << 20
@@ -103,8 +104,8 @@ func leaseInHBM(ctx context.Context, c *client.Client, hashes []paging.BlockHash
 		return nil, fmt.Errorf("fetched %+v: %w", lease, err)
 	}
 
-	h := &leasedPages{lease: lease}
-	if h.pool, err = c.Pool(); err != nil {
+	leased := &leasedPages{lease: lease}
+	if leased.pool, err = c.Pool(); err != nil {
 		return nil, err
 	}
 
@@ -114,32 +115,33 @@ func leaseInHBM(ctx context.Context, c *client.Client, hashes []paging.BlockHash
 		if !ok || !hasPage {
 			return nil, fmt.Errorf("row %d has no page: %w", row, lease.Err())
 		}
-		h.table = append(h.table, int32(h.pool.Offset(slot)/h.pool.UnitBytes))
-		h.views = append(h.views, view)
+		leased.table = append(leased.table, int32(leased.pool.Offset(slot)/leased.pool.UnitBytes))
+		leased.views = append(leased.views, view)
 	}
-	return h, nil
+	return leased, nil
 }
 
 // decode repeatedly runs attention and compares each result with a float64 reference.
-func (d *decoder) decode(ctx context.Context, h *leasedPages, hashes []paging.BlockHash) error {
-	mapped, err := d.device.Register(h.pool.Memory)
+func (d *decoder) decode(ctx context.Context, leased *leasedPages, hashes []paging.BlockHash) error {
+	mapped, err := d.device.Register(leased.pool.Memory)
 	if err != nil {
 		return err
 	}
 	defer mapped.Free()
 
+	// Attend over the leased pages in place. The query and the output each use half of scratch.
 	attention := gpu.Attention{
 		Layout:   decodeLayout,
 		QHeads:   8,
 		QType:    gpu.FP32,
 		MaxPages: len(hashes),
-		Table:    h.table,
+		Table:    leased.table,
 		SeqLens:  []int32{int32(16*len(hashes) - 5)},
 	}
 
 	attention.PageBytes = decodeLayout.PageStride
-	attention.PageStride = h.pool.UnitBytes
-	attention.Pages = int(int64(len(h.pool.Memory)) / h.pool.UnitBytes)
+	attention.PageStride = leased.pool.UnitBytes
+	attention.Pages = int(int64(len(leased.pool.Memory)) / leased.pool.UnitBytes)
 	attention.Pool = mapped.Addr()
 	attention.Q = d.scratch.Addr()
 	attention.Out = d.scratch.Addr() + 32<<10
@@ -149,7 +151,8 @@ func (d *decoder) decode(ctx context.Context, h *leasedPages, hashes []paging.Bl
 		gpu.FP32.Store(q[i:], float32(r.NormFloat64()))
 	}
 
-	reference := attention // the same pages, stored contiguously
+	// Compute the expected output from a private, contiguous copy of the same pages.
+	reference := attention
 	reference.Layout = decodeLayout
 	reference.Table = nil
 	reference.Pages = len(hashes)
@@ -184,36 +187,36 @@ type decodingEngine struct {
 }
 
 // execute runs one command from the parent. "attach" first leases the pages in the node's current
-// pool. Every command then decodes over all leases and prints "right" and their number.
+// pool. Every command then decodes over all leases and prints "correct" and their number.
 func (e *decodingEngine) execute(ctx context.Context, line string) error {
 	if strings.TrimSpace(line) == "attach" {
 		if err := e.Ready(ctx); err != nil {
 			return err
 		}
-		h, err := leaseInHBM(ctx, e.Client, blockHashes(0, decodeBlocks))
+		leased, err := leaseInHBM(ctx, e.Client, blockHashes(0, decodeBlocks))
 		if err != nil {
 			return err
 		}
-		e.leases = append(e.leases, h)
+		e.leases = append(e.leases, leased)
 	}
 
-	for i, h := range e.leases {
-		if err := e.decode(ctx, h, blockHashes(0, decodeBlocks)); err != nil {
+	for i, leased := range e.leases {
+		if err := e.decode(ctx, leased, blockHashes(0, decodeBlocks)); err != nil {
 			return fmt.Errorf("pool %d: %w", i, err)
 		}
-		for _, v := range h.views {
+		for _, v := range leased.views {
 			if err := v.Check(); err != nil {
 				return fmt.Errorf("pool %d: %w", i, err)
 			}
 		}
 	}
-	fmt.Println("right", len(e.leases))
+	fmt.Println("correct", len(e.leases))
 	return nil
 }
 
 // runDecoding runs a decodingEngine that executes commands from standard input until it closes.
 func runDecoding(socket string) error {
-	ctx, cancel := context.WithTimeout(context.Background(), childLife)
+	ctx, cancel := context.WithTimeout(context.Background(), maxChildLifetime)
 	defer cancel()
 
 	c, err := client.Open(ctx,
@@ -228,12 +231,12 @@ func runDecoding(socket string) error {
 		return err
 	}
 
-	h, err := leaseInHBM(ctx, c, blockHashes(0, decodeBlocks))
+	leased, err := leaseInHBM(ctx, c, blockHashes(0, decodeBlocks))
 	if err != nil {
 		return err
 	}
 
-	e := &decodingEngine{c, d, []*leasedPages{h}}
+	e := &decodingEngine{c, d, []*leasedPages{leased}}
 	fmt.Println("ready")
 	for in := bufio.NewReader(os.Stdin); ; {
 		line, err := in.ReadString('\n')
@@ -249,10 +252,11 @@ func runDecoding(socket string) error {
 	}
 }
 
-// runFenced keeps a process alive with a lease whose release is deferred. In mode "fenced", it
-// waits for a fence that never fires. In mode "unfinished", the process has closed its sockets.
+// runFenced keeps a process alive with a lease that the node must not release yet. In mode
+// "fenced", the release waits for a fence (a signal that the device has finished reading), which
+// never fires. In mode "unfinished", the process has closed its sockets but has not exited.
 func runFenced(mode, socket string) error {
-	ctx, cancel := context.WithTimeout(context.Background(), childLife)
+	ctx, cancel := context.WithTimeout(context.Background(), maxChildLifetime)
 	defer cancel()
 
 	c, err := client.Open(
@@ -265,19 +269,19 @@ func runFenced(mode, socket string) error {
 	}
 	defer c.Close()
 
-	h, err := leaseInHBM(ctx, c, blockHashes(0, decodeBlocks))
+	leased, err := leaseInHBM(ctx, c, blockHashes(0, decodeBlocks))
 	if err != nil {
 		return err
 	}
 	if mode == "unfinished" {
 		err = closeSockets()
 	} else {
-		for _, v := range h.views {
+		for _, v := range leased.views {
 			err = errors.Join(err, v.Close())
 		}
 		fences, fencesErr := c.Fences(ctx)
 		if err = errors.Join(err, fencesErr); err == nil {
-			err = h.lease.ReleaseAfter(ctx, fences.At(0, 1))
+			err = leased.lease.ReleaseAfter(ctx, fences.At(0, 1))
 		}
 	}
 	if err != nil {
@@ -307,7 +311,7 @@ func closeSockets() error {
 	return nil
 }
 
-// broadcast sends a command to all engines, then waits for their responses.
+// broadcast sends a command to all engines, and checks that each responds with want.
 func broadcast(t *testing.T, command, want string, engines ...*child) {
 	t.Helper()
 	for _, e := range engines {
@@ -344,7 +348,7 @@ func TestEnginesSurviveNodeKill(t *testing.T) {
 		engines = append(engines, startChild(t, "decoding", cfg.Socket))
 	}
 
-	broadcast(t, "decode", "right 1", engines...)
+	broadcast(t, "decode", "correct 1", engines...)
 
 	// Each restart adds one pool to those that the engines decode over.
 	for round := range 2 {
@@ -353,7 +357,7 @@ func TestEnginesSurviveNodeKill(t *testing.T) {
 			t.Error("the node was not killed")
 		}
 
-		broadcast(t, "decode", fmt.Sprint("right ", round+1), engines...)
+		broadcast(t, "decode", fmt.Sprint("correct ", round+1), engines...)
 		node = startChild(t, "device-node", cfg.Socket)
 		if err := writer.Ready(t.Context()); err != nil {
 			t.Fatal(err)
@@ -365,7 +369,7 @@ func TestEnginesSurviveNodeKill(t *testing.T) {
 		if err := writeKV(t.Context(), writer, ns, blockHashes(0, decodeBlocks)); err != nil {
 			t.Fatal(err)
 		}
-		broadcast(t, "attach", fmt.Sprint("right ", round+2), engines...)
+		broadcast(t, "attach", fmt.Sprint("correct ", round+2), engines...)
 	}
 }
 
@@ -387,8 +391,10 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 
 	victim := n.startEngine(t, "decoding")
 	survivor := n.startEngine(t, "decoding")
-	broadcast(t, "decode", "right 1", victim, survivor)
-	churnPool := func(from int) { // more than fits in the pool
+	broadcast(t, "decode", "correct 1", victim, survivor)
+
+	// churnPool passes twice the pool's size through HBM, which evicts every page that is not leased.
+	churnPool := func(from int) {
 		t.Helper()
 		for first := from; first < from+2*devicePoolBytes/int(decodeLayout.PageStride); first += 256 {
 			hashes := blockHashes(first, 256)
@@ -418,8 +424,8 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 			n.Metrics().Hierarchy.DeviceBlocks, n.Metrics().Leases)
 	}
 
-	if line := survivor.readLine(t); line != "right 1" {
-		t.Errorf("second engine: %q", line)
+	if line := survivor.readLine(t); line != "correct 1" {
+		t.Errorf("second engine printed %q, want correct 1", line)
 	}
 
 	// Kill one engine in the middle of decoding.
@@ -432,8 +438,8 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 
 	fmt.Fprintln(survivor.in, "decode")
 	churnPool(10000)
-	if line := survivor.readLine(t); line != "right 1" {
-		t.Errorf("surviving engine: %q", line)
+	if line := survivor.readLine(t); line != "correct 1" {
+		t.Errorf("surviving engine printed %q, want correct 1", line)
 	}
 }
 

@@ -19,11 +19,14 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-const rowsFile = "kvtier-test-rows"
+// regionFileName identifies the engine's memory file among the node's descriptors.
+const regionFileName = "kvtier-test-region"
 
-// copyRows starts copying pages into and out of a memory file in an endless background loop.
-func copyRows(ctx context.Context, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) error {
-	f, err := os.CreateTemp("/dev/shm", rowsFile)
+// startRegionCopies registers a memory file as a region, which is engine memory that the node
+// copies pages to and from. It then keeps the node copying in both directions until the process is
+// killed.
+func startRegionCopies(ctx context.Context, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) error {
+	f, err := os.CreateTemp("/dev/shm", regionFileName)
 	if err != nil {
 		return err
 	}
@@ -48,6 +51,8 @@ func copyRows(ctx context.Context, c *client.Client, ns paging.NamespaceID, hash
 		blocks[i] = i
 	}
 
+	// copyOnce fetches the blocks into the region, and then stores the region's contents as new
+	// blocks.
 	copyOnce := func(round int) error {
 		got, err := c.FetchInto(ctx,
 			client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: blocks})
@@ -55,7 +60,7 @@ func copyRows(ctx context.Context, c *client.Client, ns paging.NamespaceID, hash
 			return fmt.Errorf("copied %+v: %w", got, err)
 		}
 
-		a, err := c.Reserve(
+		reservation, err := c.Reserve(
 			ctx,
 			client.ReserveRequest{
 				Namespace: ns,
@@ -67,8 +72,8 @@ func copyRows(ctx context.Context, c *client.Client, ns paging.NamespaceID, hash
 		if err != nil {
 			return err
 		}
-		defer a.Abort(ctx)
-		_, err = a.Commit(ctx, client.CommitOptions{})
+		defer reservation.Abort(ctx)
+		_, err = reservation.Commit(ctx, client.CommitOptions{})
 		return err
 	}
 
@@ -83,8 +88,8 @@ func copyRows(ctx context.Context, c *client.Client, ns paging.NamespaceID, hash
 	return nil
 }
 
-// rowsOpen counts this process's descriptors for the files that copyRows creates.
-func rowsOpen(t *testing.T) (n int) {
+// countRegionFDs counts this process's descriptors for the files that startRegionCopies creates.
+func countRegionFDs(t *testing.T) (n int) {
 	t.Helper()
 	fds, err := os.ReadDir("/proc/self/fd")
 	if err != nil {
@@ -93,7 +98,7 @@ func rowsOpen(t *testing.T) (n int) {
 
 	for _, fd := range fds {
 		target, err := os.Readlink(filepath.Join("/proc/self/fd", fd.Name()))
-		if err == nil && strings.Contains(target, rowsFile) {
+		if err == nil && strings.Contains(target, regionFileName) {
 			n++
 		}
 	}
@@ -101,26 +106,27 @@ func rowsOpen(t *testing.T) (n int) {
 }
 
 // Killing an engine during a region copy frees all its resources, including its memory file.
-func TestEngineKilledWhileRowsAreCopied(t *testing.T) {
+func TestEngineKilledDuringRegionCopy(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
 	ns := e.register(childPageBytes, onePart)
 	e.put(ns, blockHashes(0, 16))
-	for range rounds(t, 5) {
+	for range testRounds(t, 5) {
 		c := n.startEngine(t, "copying")
-		if rowsOpen(t) != 1 {
-			t.Errorf("the node has %d descriptors of the engine's memory", rowsOpen(t))
+		if countRegionFDs(t) != 1 {
+			t.Errorf("the node has %d descriptors of the engine's memory, want 1", countRegionFDs(t))
 		}
 
 		before := n.Metrics().Hierarchy.CommittedPages
-		testutil.Eventually(t, "rows are copied", func() bool { return n.Metrics().Hierarchy.CommittedPages > before })
+		testutil.Eventually(t, "the node copies pages from the region",
+			func() bool { return n.Metrics().Hierarchy.CommittedPages > before })
 		c.signal(t, syscall.SIGKILL)
 		testutil.Eventually(t, "all resources are released", func() bool {
 			m := n.Metrics()
 			return m.Attachments == 1 && m.OrphanedClients == 0 && m.Reservations == 0 &&
 				m.Hierarchy.Reservations == 0 &&
 				m.Hierarchy.LeasedBytes == 0 &&
-				rowsOpen(t) == 0
+				countRegionFDs(t) == 0
 		})
 	}
 }

@@ -19,12 +19,13 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// killedRegion is the memfd name by which the node's mapping is found.
-const killedRegion = "kvtier-region-of-the-killed"
+// regionMemfdName identifies the engine's region among the node's memory mappings.
+const regionMemfdName = "kvtier-killed-engine-region"
 
-// runRegion holds a lease, device staging and a region until it is killed.
+// runRegion acts as an engine that holds three resources until it is killed: a lease, staging
+// memory in HBM, and a region (engine memory that the node maps in order to copy pages into it).
 func runRegion(socket string) error {
-	ctx, cancel := context.WithTimeout(context.Background(), childLife)
+	ctx, cancel := context.WithTimeout(context.Background(), maxChildLifetime)
 	defer cancel()
 
 	c, err := client.Open(
@@ -53,8 +54,8 @@ func runRegion(socket string) error {
 		return err
 	}
 
-	page := decodeLayout.PageStride
-	memory, err := shm.CreateStaging(killedRegion, 16*page)
+	pageBytes := decodeLayout.PageStride
+	memory, err := shm.CreateStaging(regionMemfdName, 16*pageBytes)
 	if err != nil {
 		return err
 	}
@@ -73,7 +74,7 @@ func runRegion(socket string) error {
 			File:      f,
 			Bytes:     memory.Size(),
 			Blocks:    16,
-			Parts:     []client.RegionPart{{BlockStride: page}},
+			Parts:     []client.RegionPart{{BlockStride: pageBytes}},
 		},
 	)
 	if err != nil {
@@ -111,23 +112,24 @@ func TestDeviceMemoryOfAKilledEngine(t *testing.T) {
 	}
 
 	testutil.Eventually(t, "the pool has grown", func() bool { return !n.Metrics().HBM.Growing })
-	mapped := func() bool {
+	regionIsMapped := func() bool {
 		maps, err := os.ReadFile("/proc/self/maps")
 		if err != nil {
 			t.Fatal(err)
 		}
-		return strings.Contains(string(maps), killedRegion)
+		return strings.Contains(string(maps), regionMemfdName)
 	}
 
 	before := n.Metrics().HBM.HeldBytes
 	engine := n.startEngine(t, "region")
-	if held := n.Metrics().HBM.HeldBytes; held != before+1<<20 || !mapped() {
-		t.Fatalf("%d bytes held with device staging, %d before; region mapped: %v", held, before, mapped())
+	if held := n.Metrics().HBM.HeldBytes; held != before+1<<20 || !regionIsMapped() {
+		t.Fatalf("%d bytes held with device staging, %d before; region mapped: %v", held, before, regionIsMapped())
 	}
 
 	engine.signal(t, syscall.SIGKILL)
 	testutil.Eventually(t, "all resources are released", func() bool {
 		m := n.Metrics()
-		return m.Leases == 0 && m.Attachments == 1 && m.OrphanedClients == 0 && m.HBM.HeldBytes == before && !mapped()
+		return m.Leases == 0 && m.Attachments == 1 && m.OrphanedClients == 0 && m.HBM.HeldBytes == before &&
+			!regionIsMapped()
 	})
 }

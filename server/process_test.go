@@ -31,12 +31,16 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// The process tests run engines and nodes as child processes, so that they can be killed or
+// suspended. A child is this test binary, started with childEnv set to one of the modes in
+// runChild.
+
 // childEnv makes the test binary act as a helper process. Its value is a mode and a socket path.
 const childEnv = "KVTIER_TEST_ENGINE"
 
 func TestMain(m *testing.M) {
-	if what := os.Getenv(childEnv); what != "" {
-		if err := runChild(what); err != nil {
+	if spec := os.Getenv(childEnv); spec != "" {
+		if err := runChild(spec); err != nil {
 			fmt.Println("error:", err)
 			os.Exit(1)
 		}
@@ -71,9 +75,8 @@ func inSubprocess(t *testing.T) bool {
 	return false
 }
 
-const (
-	childLife = 10 * time.Minute // upper bound; the test normally kills the child
-)
+// maxChildLifetime bounds the calls of a helper process. The test normally kills it much earlier.
+const maxChildLifetime = 10 * time.Minute
 
 // runNode runs a node, optionally with an HBM tier, until standard input closes.
 func runNode(socket string, hbmBytes units.Size) error {
@@ -93,11 +96,14 @@ func runNode(socket string, hbmBytes units.Size) error {
 	return s.Serve(ctx)
 }
 
-// runChild runs a helper process. what is the value of childEnv. In the modes that have no function
-// of their own, it attaches as an engine, takes the mode's leases or reservations and prints
-// "ready". After a line of input it verifies the pages it holds.
-func runChild(what string) error {
-	mode, socket, _ := strings.Cut(what, " ")
+// runChild runs a helper process. spec is the value of childEnv.
+//
+// The modes in the first switch have their own functions. In the other modes, the process attaches
+// as an engine and then holds a lease ("reading" and "stopped"), holds a reservation ("filling"),
+// copies pages in a loop ("copying") or stays idle ("mapped"). It prints "ready", waits for a line
+// of input, and reports how many of its leased pages are correct, lost or wrong.
+func runChild(spec string) error {
+	mode, socket, _ := strings.Cut(spec, " ")
 	switch mode {
 	case "node":
 		return runNode(socket, 0)
@@ -113,7 +119,7 @@ func runChild(what string) error {
 		return runFenced(mode, socket)
 	}
 
-	ctx, cancel := context.WithTimeout(context.Background(), childLife)
+	ctx, cancel := context.WithTimeout(context.Background(), maxChildLifetime)
 	defer cancel()
 
 	c, err := client.Open(ctx, withLongTimeouts(client.Config{Socket: socket, Engine: mode, MaxHold: time.Nanosecond}))
@@ -150,7 +156,7 @@ func runChild(what string) error {
 		}
 		fillPage(a.Page(0, 0), hashes[0], 0)
 	case "copying":
-		if err := copyRows(ctx, c, ns, hashes); err != nil {
+		if err := startRegionCopies(ctx, c, ns, hashes); err != nil {
 			return err
 		}
 	}
@@ -160,7 +166,7 @@ func runChild(what string) error {
 		return err
 	}
 
-	right := 0
+	correct := 0
 	lost := 0
 	wrong := 0
 	for i, v := range views {
@@ -169,12 +175,12 @@ func runChild(what string) error {
 		case errors.Is(err, paging.ErrLost):
 			lost++
 		case same && err == nil:
-			right++
+			correct++
 		default:
 			wrong++
 		}
 	}
-	fmt.Println("right", right, "lost", lost, "wrong", wrong)
+	fmt.Println("correct", correct, "lost", lost, "wrong", wrong)
 	return nil
 }
 
@@ -248,8 +254,8 @@ func TestEngineKilled(t *testing.T) {
 	ns := e.register(childPageBytes, onePart)
 	e.put(ns, blockHashes(0, 16))
 	base := n.Metrics()
-	maps := stagingMaps(t)
-	for range rounds(t, 3) {
+	maps := countStagingMappings(t)
+	for range testRounds(t, 3) {
 		for _, mode := range []string{"reading", "filling", "mapped"} {
 			c := n.startEngine(t, mode)
 			held := n.Metrics()
@@ -269,14 +275,14 @@ func TestEngineKilled(t *testing.T) {
 		}
 	}
 
-	testutil.Eventually(t, "their staging memory is unmapped", func() bool { return stagingMaps(t) == maps })
+	testutil.Eventually(t, "their staging memory is unmapped", func() bool { return countStagingMappings(t) == maps })
 	if o := e.put(ns, blockHashes(1000, 4)); !bytes.Equal(o, bytes.Repeat([]byte{committed}, 4)) {
-		t.Errorf("the blocks that were being filled: %v", o)
+		t.Errorf("writing the blocks that the killed engines had reserved: got outcomes %v, want all committed", o)
 	}
 }
 
-// stagingMaps counts the staging extents mapped by this process.
-func stagingMaps(t testing.TB) int {
+// countStagingMappings counts the staging extents mapped by this process.
+func countStagingMappings(t testing.TB) int {
 	t.Helper()
 	b, err := os.ReadFile("/proc/self/maps")
 	if err != nil {
@@ -303,8 +309,8 @@ func TestEngineStopped(t *testing.T) {
 
 	c.signal(t, syscall.SIGCONT)
 	fmt.Fprintln(c.in)
-	if line := c.readLine(t); line != "right 16 lost 0 wrong 0" {
-		t.Errorf("the engine printed %q", line)
+	if line := c.readLine(t); line != "correct 16 lost 0 wrong 0" {
+		t.Errorf("the engine printed %q, want all 16 pages correct", line)
 	}
 	testutil.Eventually(t, "the lease ends", func() bool { return n.Metrics().Leases == 0 })
 }
@@ -313,7 +319,7 @@ func TestEngineStopped(t *testing.T) {
 func TestNodeKilled(t *testing.T) {
 	cfg := servertest.Config(t)
 	dir := filepath.Dir(cfg.Socket)
-	for round := range rounds(t, 4) {
+	for round := range testRounds(t, 4) {
 		node := startChild(t, "node", cfg.Socket)
 		c, err := client.Open(t.Context(), withLongTimeouts(client.Config{Socket: cfg.Socket}))
 		if err != nil {
@@ -339,6 +345,7 @@ func TestNodeKilled(t *testing.T) {
 			t.Error(err)
 		}
 
+		// Only the sockets and the lock file may remain.
 		entries, err := os.ReadDir(dir)
 		if err != nil {
 			t.Fatal(err)
@@ -385,6 +392,7 @@ func TestLockHeldByAnotherProcess(t *testing.T) {
 		}
 	}
 
+	// Another process locks the data directory, and then the socket's lock file.
 	for _, f := range files {
 		before := readTree(t, cfg.Dir)
 		locker := startChild(t, "locker", f)
@@ -414,7 +422,7 @@ func TestLockHeldByAnotherProcess(t *testing.T) {
 	again.Dir = cfg.Dir
 	_, err := server.Open(t.Context(), again, server.Options{Drivers: servertest.Drivers()})
 	if !errors.Is(err, paging.ErrUnavailable) || !strings.Contains(err.Error(), fmt.Sprintf("(pid %d)", os.Getpid())) {
-		t.Errorf("a second node: %v", err)
+		t.Errorf("second node on the directory: got %v, want ErrUnavailable naming this process", err)
 	}
 	if err := n.Stop(); err != nil {
 		t.Error(err)
@@ -440,7 +448,7 @@ func TestStartOnAFullDisk(t *testing.T) {
 	t.Cleanup(func() { unix.Unmount(cfg.Dir, unix.MNT_DETACH) })
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
-	ns, hashes := overfillRAM(t, n, c, 50)
+	ns, hashes := writeAndFlush(t, n, c, 50)
 	if err := errors.Join(c.Close(), n.Stop()); err != nil {
 		t.Fatal(err)
 	}
@@ -472,12 +480,9 @@ func TestStartOnAFullDisk(t *testing.T) {
 	}
 
 	c = n.client(t, client.Config{})
-	if again, err := c.RegisterNamespace(
-		t.Context(),
-		testNamespace(diskPageBytes, onePart),
-	); err != nil ||
-		again != ns {
-		t.Fatal(again, err)
+	again, err := c.RegisterNamespace(t.Context(), testNamespace(diskPageBytes, onePart))
+	if err != nil || again != ns {
+		t.Fatalf("RegisterNamespace = %v, %v; want %v", again, err, ns)
 	}
 
 	more := blockHashes(1000, 4)

@@ -21,15 +21,17 @@ import (
 
 const purgedPageBytes = 10000
 
-// purgeEngine connects a client and registers both namespaces.
-type purgeEngine struct {
+// twoModelEngine is a client with two namespaces, of the models "purged" and "kept". The tests
+// purge only the first.
+type twoModelEngine struct {
 	*client.Client
 	purged, kept paging.NamespaceID
 }
 
-func (n testNode) purgeEngine(t *testing.T) purgeEngine {
+// connectTwoModelEngine connects a client and registers both of its namespaces.
+func (n testNode) connectTwoModelEngine(t *testing.T) twoModelEngine {
 	t.Helper()
-	e := purgeEngine{Client: n.client(t, client.Config{Engine: "test"})}
+	e := twoModelEngine{Client: n.client(t, client.Config{Engine: "test"})}
 	for model, id := range map[string]*paging.NamespaceID{"purged": &e.purged, "kept": &e.kept} {
 		ns := testNamespace(purgedPageBytes, onePart)
 		ns.Layout.Model = model
@@ -43,7 +45,7 @@ func (n testNode) purgeEngine(t *testing.T) purgeEngine {
 }
 
 // writeDurably stores new blocks and waits until they are on disk.
-func (e purgeEngine) writeDurably(t *testing.T, ns paging.NamespaceID, hashes []paging.BlockHash) {
+func (e twoModelEngine) writeDurably(t *testing.T, ns paging.NamespaceID, hashes []paging.BlockHash) {
 	t.Helper()
 	fill := func(row, part int, dst []byte) error { fillPage(dst, hashes[row], part); return nil }
 	out, err := e.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes},
@@ -53,7 +55,8 @@ func (e purgeEngine) writeDurably(t *testing.T, ns paging.NamespaceID, hashes []
 	}
 }
 
-// segmentsContain reports whether the node's segment files contain the page of any of the blocks.
+// segmentsContain reports whether the data files of the node's disk tier contain the page of
+// any of the blocks.
 func (n testNode) segmentsContain(t *testing.T, hashes []paging.BlockHash) (found bool) {
 	t.Helper()
 	segments, _ := filepath.Glob(filepath.Join(n.Config.Dir, datadir.NVMeDir, "segments", "*.seg"))
@@ -70,10 +73,10 @@ func (n testNode) segmentsContain(t *testing.T, hashes []paging.BlockHash) (foun
 }
 
 // awaitPurge waits until the nodes, in order of name, are in the given states.
-func awaitPurge(t *testing.T, a *admin.Client, states ...string) {
+func awaitPurge(t *testing.T, adminClient *admin.Client, states ...string) {
 	t.Helper()
 	testutil.Eventually(t, "the purge has progressed", func() bool {
-		status, err := a.PurgeStatus(t.Context(), 0)
+		status, err := adminClient.PurgeStatus(t.Context(), 0)
 		return err == nil && slices.EqualFunc(status.Nodes, states,
 			func(n admin.NodePurgeStatus, state string) bool { return n.State == state })
 	})
@@ -85,40 +88,42 @@ func TestPurgeOnAStandaloneNode(t *testing.T) {
 	cfg := clusterConfig(t, "")
 	cfg.Bootstrap = false
 	n := startNode(t, cfg)
-	e, a := n.purgeEngine(t), n.adminClient(t)
+	e, adminClient := n.connectTwoModelEngine(t), n.adminClient(t)
 
 	// A dropped block is in no index, but its bytes are still on the disk.
 	stored, dropped, kept, later := blockHashes(0, 4), blockHashes(10, 1), blockHashes(20, 4), blockHashes(30, 4)
 	e.writeDurably(t, e.purged, slices.Concat(stored, dropped))
 	e.writeDurably(t, e.kept, kept)
 	if _, err := e.Drop(t.Context(), e.purged, dropped); err != nil || !n.segmentsContain(t, dropped) {
-		t.Fatalf("drop: %v", err)
+		t.Fatalf("Drop = %v; want success, with the bytes still on disk", err)
 	}
 
-	if _, err := a.Purge(t.Context(), paging.Selector{Model: "unknown"}); !errors.Is(err, paging.ErrNotFound) {
-		t.Errorf("purge of an unknown model: %v", err)
+	_, err := adminClient.Purge(t.Context(), paging.Selector{Model: "unknown"})
+	if !errors.Is(err, paging.ErrNotFound) {
+		t.Errorf("purge of an unknown model: got %v, want ErrNotFound", err)
 	}
-	if _, err := a.Purge(t.Context(), paging.Selector{Model: "purged"}); err != nil {
+	if _, err := adminClient.Purge(t.Context(), paging.Selector{Model: "purged"}); err != nil {
 		t.Fatal(err)
 	}
-	awaitPurge(t, a, admin.PurgeDone)
+	awaitPurge(t, adminClient, admin.PurgeDone)
 	if n.segmentsContain(t, slices.Concat(stored, dropped)) {
 		t.Error("purged bytes remain in the segments")
 	}
 
+	// Blocks that are written after the purge are valid, even in the purged namespace.
 	e.writeDurably(t, e.purged, later)
 	if err := errors.Join(e.Close(), n.Stop()); err != nil {
 		t.Fatal(err)
 	}
 
-	e = startNode(t, cfg).purgeEngine(t)
+	e = startNode(t, cfg).connectTwoModelEngine(t)
 	hits := []int{
 		fetchPrefix(t, e.Client, e.purged, stored, onePart),
 		fetchPrefix(t, e.Client, e.purged, later, onePart),
 		fetchPrefix(t, e.Client, e.kept, kept, onePart),
 	}
 	if !slices.Equal(hits, []int{0, 4, 4}) {
-		t.Errorf("purged, later and unrelated blocks have %v hits after a restart", hits)
+		t.Errorf("purged, later and unrelated blocks have %v hits after a restart, want [0 4 4]", hits)
 	}
 }
 
@@ -133,8 +138,10 @@ func TestPurgeReachesANodeThatReturns(t *testing.T) {
 		nodes = append(nodes, startNode(t, cfg))
 		join = nodes[0].PeerAddr()
 	}
-	a := nodes[0].adminClient(t)
-	first, second, third := nodes[0].purgeEngine(t), nodes[1].purgeEngine(t), nodes[2].purgeEngine(t)
+	adminClient := nodes[0].adminClient(t)
+	first := nodes[0].connectTwoModelEngine(t)
+	second := nodes[1].connectTwoModelEngine(t)
+	third := nodes[2].connectTwoModelEngine(t)
 
 	// Nodes b and c hold blocks of the purged model, and each model has one session.
 	hashes := blockHashes(0, 4)
@@ -151,34 +158,34 @@ func TestPurgeReachesANodeThatReturns(t *testing.T) {
 
 	// Purge while node c is stopped.
 	testutil.Eventually(t, "the cluster tolerates a failure", func() bool {
-		status, err := a.Status(t.Context())
+		status, err := adminClient.Status(t.Context())
 		return err == nil && status.Cluster.Voters == 3
 	})
 	if err := errors.Join(third.Close(), nodes[2].Stop()); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := a.Purge(t.Context(), paging.Selector{Model: "purged"}); err != nil {
+	if _, err := adminClient.Purge(t.Context(), paging.Selector{Model: "purged"}); err != nil {
 		t.Fatal(err)
 	}
-	awaitPurge(t, a, admin.PurgeDone, admin.PurgeDone, admin.PurgePending)
+	awaitPurge(t, adminClient, admin.PurgeDone, admin.PurgeDone, admin.PurgePending)
 
-	list, err := a.Namespaces(t.Context(), paging.Selector{})
+	// Only the kept model still has usage and a session, and the purge is audited.
+	list, err := adminClient.Namespaces(t.Context(), paging.Selector{})
 	if err != nil || len(list.Namespaces) != 2 || list.Namespaces[0].Sessions != 1 ||
-		list.Namespaces[1].StorageUsage != (admin.StorageUsage{}) || !slices.Equal(
-		list.UnreachableNodes, []string{"c"},
-	) {
+		list.Namespaces[1].StorageUsage != (admin.StorageUsage{}) ||
+		!slices.Equal(list.UnreachableNodes, []string{"c"}) {
 		t.Errorf("namespaces after the purge: %+v, %v", list, err)
 	}
-	records, err := a.Audit(t.Context(), time.Time{}, 100)
+	records, err := adminClient.Audit(t.Context(), time.Time{}, 100)
 	if err != nil || !slices.ContainsFunc(records, func(r admin.AuditRecord) bool { return r.Action == "purge" }) {
 		t.Errorf("audit log: %+v, %v", records, err)
 	}
 
 	// Node c purges on its return. The same blocks can then be cached again.
 	nodes[2] = startNode(t, nodes[2].Config)
-	third = nodes[2].purgeEngine(t)
-	awaitPurge(t, a, admin.PurgeDone, admin.PurgeDone, admin.PurgeDone)
-	for i, e := range []purgeEngine{first, second, third} {
+	third = nodes[2].connectTwoModelEngine(t)
+	awaitPurge(t, adminClient, admin.PurgeDone, admin.PurgeDone, admin.PurgeDone)
+	for i, e := range []twoModelEngine{first, second, third} {
 		if got := fetchPrefix(t, e.Client, e.purged, hashes, onePart); got != 0 || nodes[i].segmentsContain(t, hashes) {
 			t.Errorf("node %d has %d purged blocks, or their bytes", i, got)
 		}
@@ -188,7 +195,8 @@ func TestPurgeReachesANodeThatReturns(t *testing.T) {
 	testutil.Eventually(t, "the nodes share the new generation",
 		func() bool { return fetchPrefix(t, first.Client, first.purged, hashes, onePart) == 4 })
 
-	// A node that restarts without a quorum does not know the other nodes, so it cannot vouch for them.
+	// A node that restarts without a quorum cannot know which nodes exist, so cluster-wide queries
+	// must fail instead of returning partial results.
 	for _, n := range nodes {
 		if err := n.Stop(); err != nil {
 			t.Fatal(err)

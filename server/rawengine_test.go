@@ -15,8 +15,11 @@ import (
 	"github.com/kvtier/kvtier/proto/wire"
 )
 
-// rawEngine uses the wire protocol directly, so that tests can misbehave in ways package client
-// cannot.
+// rawEngine is an engine that uses the wire protocol directly, so that tests can misbehave in ways
+// that package client does not allow.
+//
+// It attaches with a gRPC stream, and receives extents (shared memory allocations) as descriptors
+// on the fd socket. Responses refer to pages by slot: a location within an extent.
 type rawEngine struct {
 	t      testing.TB
 	token  string

@@ -14,19 +14,22 @@ import (
 
 const readinessInterval = 250 * time.Millisecond
 
-// readiness decides when a rollout may go on to the next node: once the cluster has made up for
-// everything that it lost when this node stopped.
+// readiness tracks whether a restarted cluster member is ready, which tells a rolling update that
+// it may stop the next node. The node is ready once the cluster has regained the redundancy that it
+// lost when this node stopped: the directory replica has caught up, the Raft voters are restored,
+// and the block hashes of sessions have a backup copy again.
 //
-// A ready node stays ready. Otherwise a lost quorum or a drain would take nodes out of their Service
-// while they still serve their caches.
+// A ready node stays ready. Otherwise a lost quorum or a drain would take nodes out of their
+// Kubernetes Service while they still serve their caches.
 type readiness struct {
-	ready    atomic.Bool
-	obstacle atomic.Pointer[string]
+	ready  atomic.Bool
+	reason atomic.Pointer[string] // why the node was not ready at the last check
 
-	// Owned by run. Only the sessions found at the first scan count, because in a busy cluster some
-	// session has always just migrated and is waiting for its backup.
-	scanned      bool
-	singleCopies []string
+	// Only run uses these. awaitingBackup lists the sessions that lacked a backup at the first scan
+	// and still do. Later sessions are ignored, because in a busy cluster some session has always
+	// just migrated and is waiting for its backup.
+	scanned        bool
+	awaitingBackup []string
 }
 
 // notReady returns why a cluster member is not ready yet, or "". A standalone node is always ready.
@@ -37,24 +40,24 @@ func (m *membership) notReady() string {
 	if reason := m.ref.Waiting(); reason != "" {
 		return reason
 	}
-	if obstacle := m.readiness.obstacle.Load(); obstacle != nil {
-		return *obstacle
+	if reason := m.readiness.reason.Load(); reason != nil {
+		return *reason
 	}
-	return reasonBehind
+	return reasonReplicaBehind
 }
 
-const reasonBehind = "the directory replica has not caught up yet"
+const reasonReplicaBehind = "the directory replica has not caught up yet"
 
 // run checks the node until it is ready or ctx ends.
 func (r *readiness) run(ctx context.Context, node *cluster.Node, service *sessions.Service, log *slog.Logger) {
 	for {
-		obstacle := r.check(ctx, node, service)
-		if obstacle == "" {
+		reason := r.check(ctx, node, service)
+		if reason == "" {
 			r.ready.Store(true)
 			log.Info("node is ready")
 			return
 		}
-		r.obstacle.Store(&obstacle)
+		r.reason.Store(&reason)
 
 		select {
 		case <-ctx.Done():
@@ -64,11 +67,12 @@ func (r *readiness) run(ctx context.Context, node *cluster.Node, service *sessio
 	}
 }
 
-// check returns what the node still waits for, or "".
+// check returns why the node is not ready, or "" if it is.
 func (r *readiness) check(ctx context.Context, node *cluster.Node, service *sessions.Service) string {
-	// From here on, the replica shows this node's predecessor as removed.
+	// The checks below read the local replica. Once it has caught up, it shows whether this node
+	// has replaced an earlier one.
 	if !node.CaughtUp() {
-		return reasonBehind
+		return reasonReplicaBehind
 	}
 	if change := node.PendingVoteChange(node.Directory().PollVotes(ctx)); change != "" {
 		return change
@@ -78,17 +82,17 @@ func (r *readiness) check(ctx context.Context, node *cluster.Node, service *sess
 	}
 
 	if r.scanned {
-		r.singleCopies = service.FilterSingleCopySessions(r.singleCopies)
+		r.awaitingBackup = service.FilterSingleCopySessions(r.awaitingBackup)
 	} else {
-		r.singleCopies, r.scanned = service.SingleCopySessions(), true
+		r.awaitingBackup, r.scanned = service.SingleCopySessions(), true
 	}
-	if len(r.singleCopies) > 0 {
-		return fmt.Sprintf("the block hashes of %s have only one copy", units.Count(len(r.singleCopies), "session"))
+	if len(r.awaitingBackup) > 0 {
+		return fmt.Sprintf("the block hashes of %s have only one copy", units.Count(len(r.awaitingBackup), "session"))
 	}
 
-	// A replica shows a change of voters before it is committed.
+	// A replica shows a change of voters before that change is committed, so wait for the commit.
 	if err := node.Directory().Barrier(ctx); err != nil {
-		return reasonBehind
+		return reasonReplicaBehind
 	}
 	return ""
 }

@@ -18,7 +18,7 @@ import (
 
 // RecoverOptions configures RecoverCluster.
 type RecoverOptions struct {
-	Dir       string // the survivor's data directory
+	Dir       string // data directory of the surviving node
 	BackupDir string // receives the backup; the default is inside Dir
 	Requester string // recorded in the audit log
 	DryRun    bool   // verify and report, but change nothing
@@ -37,19 +37,20 @@ type Recovery struct {
 // that node's Raft log. Use it only if the quorum is permanently lost.
 //
 // It changes nothing if it returns paging.ErrUnavailable because the node is running,
-// paging.ErrNotFound because there is no replica, or paging.ErrCorrupt because that is damaged.
-func RecoverCluster(o RecoverOptions) (*Recovery, error) {
+// paging.ErrNotFound because there is no replica, or paging.ErrCorrupt because the replica is
+// damaged.
+func RecoverCluster(opts RecoverOptions) (*Recovery, error) {
 	// Check first, because Open would create the directory.
-	record, err := datadir.ReadCluster(o.Dir)
+	record, err := datadir.ReadCluster(opts.Dir)
 	if err != nil {
 		return nil, err
 	}
 	if record == nil {
 		return nil, fmt.Errorf("%s is not the data directory of a cluster member; check --dir: %w",
-			o.Dir, paging.ErrNotFound)
+			opts.Dir, paging.ErrNotFound)
 	}
 
-	dir, err := datadir.Open(o.Dir)
+	dir, err := datadir.Open(opts.Dir)
 	if errors.Is(err, paging.ErrUnavailable) {
 		return nil, fmt.Errorf("the node must be stopped first: %w", err)
 	} else if err != nil {
@@ -68,33 +69,34 @@ func RecoverCluster(o RecoverOptions) (*Recovery, error) {
 		return nil, fmt.Errorf("cannot recover from %s, and nothing was changed; use another node or, if no "+
 			"replica is intact, restore a saved snapshot (see docs/guides/cluster.md): %w", replica, err)
 	}
-	if o.DryRun {
+	if opts.DryRun {
 		return result, nil
 	}
 
-	if err := checkOwnership(o.Dir); err != nil {
+	if err := checkOwnership(opts.Dir); err != nil {
 		return nil, err
 	}
-	if result.Backup, err = dir.BackUpCluster(o.BackupDir); err != nil {
+	if result.Backup, err = dir.BackUpCluster(opts.BackupDir); err != nil {
 		return nil, fmt.Errorf("nothing was changed: %w", err)
 	}
 
-	// Change the cluster ID first. After a crash in between, the node is merely alone. In the other
-	// order, it would lead the old cluster with a forked log.
+	// Change the cluster ID before rewriting the replica. If the process crashes between the two
+	// steps, the node is only cut off from its former peers. In the opposite order, it would lead
+	// the old cluster with a forked log.
 	dir.RepairRecords(slog.New(slog.DiscardHandler))
 	result.NewCluster = uuid.NewString()
 	if err = dir.WriteCluster(result.NewCluster, nil); err == nil {
-		result.Recovery, err = directory.Recover(replica, identity.Node, o.Requester)
+		result.Recovery, err = directory.Recover(replica, identity.Node, opts.Requester)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("recovery is incomplete; run it again, or restore the backup in %s: %w",
-			result.Backup, datadir.WithRemediation(o.Dir, err))
+			result.Backup, datadir.WithRemediation(opts.Dir, err))
 	}
 	return result, nil
 }
 
-// checkOwnership refuses to write files that the node could not read afterwards, as would happen
-// under sudo.
+// checkOwnership fails unless the current user owns the replica. Otherwise, for example under sudo,
+// recovery would write files that the node cannot read.
 func checkOwnership(dir string) error {
 	info, err := os.Stat(filepath.Join(dir, datadir.DirectoryDir))
 	if err != nil {

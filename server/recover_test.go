@@ -15,16 +15,16 @@ import (
 	"github.com/kvtier/kvtier/server/directory"
 )
 
-// threeVoters is a cluster in which each node has unique blocks on disk.
-type threeVoters struct {
+// threeNodeCluster is a cluster of three Raft voters, each of which has its own blocks on disk.
+type threeNodeCluster struct {
 	nodes  [3]testNode
 	ns     paging.NamespaceID
 	hashes []paging.BlockHash // 10 per node
 }
 
-func startThreeVoters(t *testing.T) *threeVoters {
+func startThreeNodeCluster(t *testing.T) *threeNodeCluster {
 	t.Helper()
-	cluster := &threeVoters{hashes: blockHashes(0, 30)}
+	cluster := &threeNodeCluster{hashes: blockHashes(0, 30)}
 	join := ""
 	for i := range cluster.nodes {
 		cluster.nodes[i] = startNode(t, clusterConfig(t, join))
@@ -48,7 +48,7 @@ func startThreeVoters(t *testing.T) *threeVoters {
 }
 
 // register registers the test namespace through c and stores its ID.
-func (cluster *threeVoters) register(t *testing.T, c *client.Client) {
+func (cluster *threeNodeCluster) register(t *testing.T, c *client.Client) {
 	t.Helper()
 	var err error
 	if cluster.ns, err = c.RegisterNamespace(t.Context(), testNamespace(10000, twoParts)); err != nil {
@@ -57,7 +57,7 @@ func (cluster *threeVoters) register(t *testing.T, c *client.Client) {
 }
 
 // awaitHealthy waits until every node sees three voters, a leader and all blocks.
-func (cluster *threeVoters) awaitHealthy(t *testing.T) {
+func (cluster *threeNodeCluster) awaitHealthy(t *testing.T) {
 	t.Helper()
 	for _, n := range cluster.nodes {
 		a := n.adminClient(t)
@@ -74,7 +74,7 @@ func (cluster *threeVoters) awaitHealthy(t *testing.T) {
 }
 
 // stop stops the nodes with the given indexes, in order.
-func (cluster *threeVoters) stop(t *testing.T, nodes ...int) {
+func (cluster *threeNodeCluster) stop(t *testing.T, nodes ...int) {
 	t.Helper()
 	for _, i := range nodes {
 		if err := cluster.nodes[i].Stop(); err != nil {
@@ -84,7 +84,7 @@ func (cluster *threeVoters) stop(t *testing.T, nodes ...int) {
 }
 
 // restart starts node i again, after applying configure to its configuration.
-func (cluster *threeVoters) restart(t *testing.T, i int, configure func(*config.Config)) {
+func (cluster *threeNodeCluster) restart(t *testing.T, i int, configure func(*config.Config)) {
 	t.Helper()
 	cfg := cluster.nodes[i].Config
 	cfg.Bootstrap = false
@@ -93,7 +93,7 @@ func (cluster *threeVoters) restart(t *testing.T, i int, configure func(*config.
 	cluster.nodes[i] = startNode(t, cfg)
 }
 
-// keepConfig restarts a node without further changes.
+// keepConfig is the argument to restart that changes nothing.
 func keepConfig(*config.Config) {}
 
 // wipeClusterState removes a node's cluster record and replica.
@@ -108,11 +108,11 @@ func wipeClusterState(t *testing.T, cfg *config.Config) {
 }
 
 // After two of three voters are lost, the documented procedure turns the survivor into a new
-// cluster that the others can join. It keeps the sessions, even though the survivor has restarted
-// and so has not applied its log, and every block on disk.
+// cluster that the others can join. Every block on disk is kept. So are the sessions, even though
+// the survivor has restarted without a quorum and so has not applied its Raft log.
 func TestRecoveryFromLostQuorum(t *testing.T) {
 	t.Parallel()
-	cluster := startThreeVoters(t)
+	cluster := startThreeNodeCluster(t)
 	before := cluster.appendToSession(t, 0, 10)
 
 	// Stop all nodes and restart only node 0, which then has no quorum.
@@ -130,7 +130,7 @@ func TestRecoveryFromLostQuorum(t *testing.T) {
 	// Recovery needs a stopped node, and keeps a backup of the old replica.
 	options := server.RecoverOptions{Dir: cluster.nodes[0].Config.Dir, Requester: "test"}
 	if _, err := server.RecoverCluster(options); !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("recovery of a running node: %v", err)
+		t.Errorf("recovery of a running node: got %v, want ErrUnavailable", err)
 	}
 
 	cluster.stop(t, 0)
@@ -140,7 +140,7 @@ func TestRecoveryFromLostQuorum(t *testing.T) {
 	}
 	if saved, err := directory.PlanRecovery(filepath.Join(r.Backup, "directory"), r.Node); err != nil ||
 		saved.LastIndex != r.LastIndex || saved.Epoch != r.Epoch {
-		t.Errorf("the backup holds %+v, %v", saved, err)
+		t.Errorf("the backup holds %+v, %v; want the same log index and epoch as the recovery", saved, err)
 	}
 
 	// The other nodes join the new cluster after removing their old state.
@@ -154,7 +154,8 @@ func TestRecoveryFromLostQuorum(t *testing.T) {
 	}
 	cluster.awaitHealthy(t)
 
-	// The lost voters could have granted any number of epochs in the meantime.
+	// The session's epoch (its ownership counter) must jump far ahead, because the lost voters
+	// could have raised it any number of times.
 	if after := cluster.appendToSession(t, 10, 20); after.Blocks != 10 || after.Epoch < before.Epoch+1<<30 {
 		t.Errorf("got session %+v, want 10 blocks and an epoch at least 2^30 above that of %+v", after, before)
 	}
@@ -162,7 +163,7 @@ func TestRecoveryFromLostQuorum(t *testing.T) {
 
 // appendToSession opens a session at node 0, appends a range of blocks and returns the session as
 // it was opened.
-func (cluster *threeVoters) appendToSession(t *testing.T, from, to int) client.SessionInfo {
+func (cluster *threeNodeCluster) appendToSession(t *testing.T, from, to int) client.SessionInfo {
 	t.Helper()
 	c := cluster.nodes[0].client(t, client.Config{Engine: "test"})
 	cluster.register(t, c)
@@ -183,7 +184,7 @@ func (cluster *threeVoters) appendToSession(t *testing.T, from, to int) client.S
 // All nodes restart at new addresses and find each other through one seed.
 func TestAllAddressesChange(t *testing.T) {
 	t.Parallel()
-	cluster := startThreeVoters(t)
+	cluster := startThreeNodeCluster(t)
 	cluster.stop(t, 0, 1, 2)
 	cluster.restart(t, 0, keepConfig)
 	for _, i := range []int{1, 2} {
@@ -214,11 +215,12 @@ func TestAddressReusedByAnotherCluster(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// A node of a new cluster takes over both of the stopped node's ports.
 	cfg = clusterConfig(t, "")
 	cfg.PeerListen, cfg.GossipListen = peers, gossip
-	stranger := startNode(t, cfg)
+	otherCluster := startNode(t, cfg)
 	testutil.Eventually(t, "traffic for the stopped node is refused", func() bool {
-		m := stranger.Metrics().Cluster
+		m := otherCluster.Metrics().Cluster
 		refused := m.GossipRefused
 		for _, n := range m.Port.Refused {
 			refused += n
@@ -226,6 +228,7 @@ func TestAddressReusedByAnotherCluster(t *testing.T) {
 		return refused > 0
 	})
 
+	// The stopped node returns on other ports.
 	cfg = moved.Config
 	cfg.PeerListen, cfg.GossipListen = anyPort, anyPort
 	cfg.Bootstrap = false
@@ -235,7 +238,7 @@ func TestAddressReusedByAnotherCluster(t *testing.T) {
 	testutil.Eventually(t, "the node finds the first node", seesNodes(moved, 2))
 
 	// A busy node may drop out of gossip for a moment, so only too many nodes are an error.
-	for want, n := range map[uint32]testNode{1: stranger, 2: first} {
+	for want, n := range map[uint32]testNode{1: otherCluster, 2: first} {
 		if s, err := n.adminClient(t).Status(t.Context()); err != nil || s.Cluster.NodesSeen > want {
 			t.Errorf("a cluster of %d nodes has the status %+v, %v", want, s.Cluster, err)
 		}
@@ -243,7 +246,7 @@ func TestAddressReusedByAnotherCluster(t *testing.T) {
 
 	nodes, err := first.adminClient(t).Nodes(t.Context())
 	if err != nil || len(nodes) != 2 {
-		t.Errorf("nodes %+v, %v", nodes, err)
+		t.Errorf("got nodes %+v, %v; want 2", nodes, err)
 	}
 }
 

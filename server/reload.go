@@ -13,11 +13,13 @@ import (
 	"github.com/kvtier/kvtier/server/metrics"
 )
 
-// configPollInterval is how often the configuration is read to detect changes. Polling sees through
-// the symbolic links that Kubernetes swaps, and covers the files that hold secrets too.
+// configPollInterval is how often the configuration is read to detect changes. Unlike file
+// notifications, polling detects the symbolic link swaps with which Kubernetes updates mounted
+// files, and also covers secret files.
 const configPollInterval = 500 * time.Millisecond
 
-// liveConfig holds the configuration in effect. Server.cfg remains the one from startup.
+// liveConfig holds the configuration in effect, and the outcome of the last reload. Server.cfg
+// keeps the configuration from startup.
 type liveConfig struct {
 	reloading sync.Mutex // held throughout a reload
 
@@ -39,8 +41,9 @@ func (l *liveConfig) currentStatus() metrics.ConfigStatus {
 }
 
 // Reload applies the settings of next that can change while the node runs, and ends the calls whose
-// credentials it revokes. Other changes are reported in the status as needing a restart. If next is
-// invalid, Reload changes nothing, and reports the error there too.
+// credentials are no longer valid. The node's status lists other changed settings as needing a
+// restart. If next is invalid, Reload changes nothing, and both returns the error and shows it in
+// the status.
 func (s *Server) Reload(next config.Config) error {
 	s.live.reloading.Lock()
 	defer s.live.reloading.Unlock()
@@ -94,6 +97,7 @@ func (s *Server) apply(cfg *config.Config) error {
 	return nil
 }
 
+// rejectConfig logs a failed reload and records it for the node's status.
 func (s *Server) rejectConfig(err error) {
 	s.live.mu.Lock()
 	s.live.status.Failures++
@@ -105,11 +109,13 @@ func (s *Server) rejectConfig(err error) {
 // WatchConfig reloads the configuration on each signal, and when the result of load has changed,
 // until ctx ends.
 func (s *Server) WatchConfig(ctx context.Context, load func() (*config.Config, error), signals <-chan os.Signal) {
-	type reading struct {
-		cfg     config.Config
-		problem string
+	type loadResult struct {
+		cfg       config.Config
+		loadError string
 	}
-	applied := reading{cfg: s.cfg}
+
+	// applied is the result that was last acted on, and previous is the result of the last poll.
+	applied := loadResult{cfg: s.cfg}
 	previous := applied
 
 	tick := time.NewTicker(configPollInterval)
@@ -124,27 +130,27 @@ func (s *Server) WatchConfig(ctx context.Context, load func() (*config.Config, e
 		case <-tick.C:
 		}
 
-		var now reading
+		var latest loadResult
 		cfg, err := load()
 		if err != nil {
-			now.problem = err.Error()
+			latest.loadError = err.Error()
 		} else {
-			now.cfg = cfg.WithDefaults()
+			latest.cfg = cfg.WithDefaults()
 		}
 
-		// A half-written file can be valid, and would revoke the tokens in its other half. So a change
-		// counts only once two readings agree.
-		settled := reflect.DeepEqual(now, previous)
-		previous = now
-		if !signaled && (!settled || reflect.DeepEqual(now, applied)) {
+		// A half-written file can be valid, and applying it would revoke the tokens in the missing
+		// half. So without a signal, a change is applied only once two consecutive polls agree.
+		stable := reflect.DeepEqual(latest, previous)
+		previous = latest
+		if !signaled && (!stable || reflect.DeepEqual(latest, applied)) {
 			continue
 		}
 
-		applied = now
+		applied = latest
 		if err != nil {
 			s.rejectConfig(err)
 		} else {
-			_ = s.Reload(*cfg) // it reports the error
+			_ = s.Reload(*cfg) // Reload logs the error and records it in the status
 		}
 	}
 }

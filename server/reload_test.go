@@ -34,11 +34,12 @@ func (n testNode) reload(change func(*config.Config)) error {
 func TestRevokingATokenEndsItsStreams(t *testing.T) {
 	t.Parallel()
 	n := startPlaintextNode(t, func(*config.Config) {})
-	a := n.attachRaw(t, tokenA, &kvtierv1.Hello{})
-	b := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
-	ns := a.register(4096, onePart)
-	a.put(ns, blockHashes(0, 4))
+	engineA := n.attachRaw(t, tokenA, &kvtierv1.Hello{})
+	engineB := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
+	ns := engineA.register(4096, onePart)
+	engineA.put(ns, blockHashes(0, 4))
 
+	// In addition to its Attach stream, tenant a opens a watch and an upload.
 	remote := dialTCP(t, n, insecure.NewCredentials(), tokenA)
 	watch := must(
 		kvtierv1.NewSessionsServiceClient(remote).WatchSessions(t.Context(), &kvtierv1.WatchSessionsRequest{}),
@@ -48,21 +49,22 @@ func TestRevokingATokenEndsItsStreams(t *testing.T) {
 	upload := must(kvtierv1.NewPagesServiceClient(remote).WritePages(ctx))
 	testutil.Eventually(t, "the upload waits for its header", func() bool { return n.Metrics().RPC.InFlight == 1 })
 
+	// Replace the token of tenant a.
 	const rotated = "the-new-token-of-tenant-a"
 	err := n.reload(func(cfg *config.Config) { cfg.Tenants[0].Tokens = []config.Token{{Secret: rotated}} })
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	for name, stream := range map[string]grpc.ClientStream{"attach": a.stream, "watch": watch, "upload": upload} {
-		err := withoutWaiting(t, func() (err error) {
+	for name, stream := range map[string]grpc.ClientStream{"attach": engineA.stream, "watch": watch, "upload": upload} {
+		err := runWithoutBlocking(t, func() (err error) {
 			for err == nil {
 				err = stream.RecvMsg(&emptypb.Empty{})
 			}
 			return err
 		})
 		if !errors.Is(kvstatus.Err(err), paging.ErrDenied) {
-			t.Errorf("%s stream: %v", name, err)
+			t.Errorf("%s stream ended with %v, want ErrDenied", name, err)
 		}
 	}
 	testutil.Eventually(t, "only tenant b is attached and connected", func() bool {
@@ -70,15 +72,18 @@ func TestRevokingATokenEndsItsStreams(t *testing.T) {
 		return m.Attachments == 1 && m.RPC.Connections == 1 && m.RPC.InFlight == 0
 	})
 
+	// The old token is denied, tenant b is unaffected, and the new token finds the blocks of tenant
+	// a.
 	if err := callLookup(t, dialTCP(t, n, insecure.NewCredentials(), tokenA)); !errors.Is(err, paging.ErrDenied) {
-		t.Errorf("the old token: %v", err)
+		t.Errorf("lookup with the old token: got %v, want ErrDenied", err)
 	}
 	if status, _ := n.post(t, "/query", map[string]any{"model": "m"}, tokenA); status != http.StatusForbidden {
-		t.Errorf("the old token over HTTP: %d", status)
+		t.Errorf("HTTP query with the old token: got status %d, want 403", status)
 	}
-	b.put(b.register(4096, onePart), blockHashes(0, 4))
-	again := n.attachRaw(t, rotated, &kvtierv1.Hello{})
-	if hits := again.fetch(again.register(4096, onePart), blockHashes(0, 4), time.Minute).GetUsableBlocks(); hits != 4 {
+	engineB.put(engineB.register(4096, onePart), blockHashes(0, 4))
+	newEngineA := n.attachRaw(t, rotated, &kvtierv1.Hello{})
+	lease := newEngineA.fetch(newEngineA.register(4096, onePart), blockHashes(0, 4), time.Minute)
+	if hits := lease.GetUsableBlocks(); hits != 4 {
 		t.Errorf("the new token finds %d of the tenant's 4 blocks", hits)
 	}
 }
@@ -87,7 +92,7 @@ func TestRevokingATokenEndsItsStreams(t *testing.T) {
 func TestReloadTenantsAndQuotas(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, twoTenantsConfig(t))
-	withQuota := func(ram units.Size) {
+	setQuota := func(ram units.Size) {
 		t.Helper()
 		if err := n.reload(func(cfg *config.Config) {
 			cfg.Tenants = append(
@@ -99,10 +104,12 @@ func TestReloadTenantsAndQuotas(t *testing.T) {
 		}
 	}
 
-	withQuota(1 << 20)
+	setQuota(1 << 20)
 	c := n.client(t, client.Config{Token: tokenC})
 	ns := must(c.RegisterNamespace(t.Context(), testNamespace(64<<10, onePart)))
-	fill := func(from int) (stored int) {
+
+	// writeAndCount writes 3 MiB of blocks and returns how many of them remain stored.
+	writeAndCount := func(from int) (stored int) {
 		hashes := blockHashes(from, 48)
 		for hash := range slices.Chunk(hashes, 1) {
 			write(t, c, ns, hash)
@@ -113,13 +120,14 @@ func TestReloadTenantsAndQuotas(t *testing.T) {
 		return stored
 	}
 
-	if stored := fill(0); stored == 0 || stored > 16 {
+	if stored := writeAndCount(0); stored == 0 || stored > 16 {
 		t.Errorf("stored %d blocks of 64 KiB under a 1 MiB quota, want 1 to 16", stored)
 	}
-	withQuota(4 << 20)
-	testutil.Eventually(t, "3 MiB fit within 4 MiB", func() bool { return fill(0) == 48 })
+	setQuota(4 << 20)
+	testutil.Eventually(t, "3 MiB fit within 4 MiB", func() bool { return writeAndCount(0) == 48 })
 }
 
+// The write budget, the migration bandwidth and the connection limit change without a restart.
 func TestReloadLimits(t *testing.T) {
 	t.Parallel()
 	n := startPlaintextNode(t, func(cfg *config.Config) { cfg.NVMeWriteBudget = 1 << 30 })
@@ -130,14 +138,14 @@ func TestReloadLimits(t *testing.T) {
 	}
 
 	if budget, rate := n.Metrics().Disks[0].WriteBudgetBytes, n.MigrationRate(); budget != 2<<30 || rate != 5<<20 {
-		t.Errorf("write budget %d, migration rate %d", budget, rate)
+		t.Errorf("got write budget %d and migration rate %d, want 2 GiB and 5 MiB", budget, rate)
 	}
 	var err error
 	for range 5 {
 		err = callLookup(t, dialTCP(t, n, insecure.NewCredentials(), tokenA))
 	}
 	if !strings.Contains(err.Error(), "max-connections") {
-		t.Errorf("the fifth connection of a tenant: %v", err)
+		t.Errorf("fifth connection of a tenant: got %v, want an error naming max-connections", err)
 	}
 }
 
@@ -150,8 +158,8 @@ func TestReloadReportsWhatItCannotApply(t *testing.T) {
 	for _, c := range []struct {
 		name     string
 		change   func(*config.Config)
-		rejected bool
-		problem  string
+		rejected bool   // whether Reload must fail
+		problem  string // expected in the status
 	}{
 		{
 			"short token",

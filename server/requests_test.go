@@ -23,9 +23,9 @@ func TestInvalidRequests(t *testing.T) {
 	ns := e.register(4096, twoParts)
 	hashes := packHashes(blockHashes(0, 3))
 	tooMany := make([]byte, (paging.MaxCallBlocks+1)*32)
-	twice := append(append([]byte(nil), hashes...), hashes[:32]...)
-	other := append([]byte(nil), ns...)
-	other[0] ^= 1
+	withDuplicate := append(append([]byte(nil), hashes...), hashes[:32]...)
+	unknownNS := append([]byte(nil), ns...)
+	unknownNS[0] ^= 1
 
 	fetch := func(m *kvtierv1.FetchRequest) func(context.Context) error {
 		m.Attachment = e.id
@@ -41,11 +41,11 @@ func TestInvalidRequests(t *testing.T) {
 		name string
 		do   func(context.Context) error
 		want error
-		text string
+		text string // expected in the error message
 	}{
 		{
 			"unknown namespace",
-			fetch(&kvtierv1.FetchRequest{NamespaceId: other, BlockHashes: hashes}),
+			fetch(&kvtierv1.FetchRequest{NamespaceId: unknownNS, BlockHashes: hashes}),
 			paging.ErrUnknownNamespace,
 			"register",
 		},
@@ -70,7 +70,8 @@ func TestInvalidRequests(t *testing.T) {
 			paging.ErrInvalid,
 			"1048576",
 		},
-		{"duplicate block", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: twice}), paging.ErrInvalid,
+		{"duplicate block", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: withDuplicate}),
+			paging.ErrInvalid,
 			"block 3 repeats block 0"},
 		{
 			"unknown lease",
@@ -149,7 +150,7 @@ func TestInvalidRequests(t *testing.T) {
 	}
 
 	if m := n.Metrics(); m.Leases+m.Reservations != 0 || m.Hierarchy.Holds+m.Hierarchy.Reservations != 0 {
-		t.Errorf("invalid requests leaked %d leases, %d reservations, %d pin sets",
+		t.Errorf("invalid requests leaked %d leases, %d reservations, %d sets of pinned pages",
 			m.Leases, m.Reservations, m.Hierarchy.Holds)
 	}
 }

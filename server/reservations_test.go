@@ -19,6 +19,10 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
+// A write has two phases. Reserve grants the engine a slot in its staging memory (shared memory
+// that it can write) for each page. The engine fills the slots, and Commit then publishes the
+// pages. These tests cover late, concurrent and misbehaving writers.
+
 // Wire values of the outcomes.
 const (
 	granted     = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_GRANTED)
@@ -35,41 +39,43 @@ const (
 func TestCommitAfterDeadline(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	a := n.attachRaw(t, noToken, &kvtierv1.Hello{})
-	b := n.attachRaw(t, noToken, &kvtierv1.Hello{})
-	ns := a.register(4096, onePart)
+	slowWriter := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	otherWriter := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := slowWriter.register(4096, onePart)
 	inProgress := blockHashes(10, 4)
-	a.reserve(ns, inProgress, time.Minute)
-	if o := b.reserve(ns, inProgress, time.Minute); !bytes.Equal(o.GetOutcomes(), bytes.Repeat([]byte{inFlight}, 4)) ||
+	slowWriter.reserve(ns, inProgress, time.Minute)
+	o := otherWriter.reserve(ns, inProgress, time.Minute)
+	if !bytes.Equal(o.GetOutcomes(), bytes.Repeat([]byte{inFlight}, 4)) ||
 		o.GetInFlightFor().AsDuration() <= 0 {
 		t.Errorf("reserve during another engine's write: %v, in flight for %v",
 			o.GetOutcomes(), o.GetInFlightFor().AsDuration())
 	}
 
 	hashes := blockHashes(0, 4)
-	r := a.reserve(ns, hashes, 50*time.Millisecond)
+	reservation := slowWriter.reserve(ns, hashes, 50*time.Millisecond)
 
 	// The reserved space is freed at the deadline, so another client can write the blocks.
 	testutil.Eventually(t, "the blocks are free again", func() bool {
-		return bytes.Equal(b.put(ns, hashes), bytes.Repeat([]byte{committed}, 4))
+		return bytes.Equal(otherWriter.put(ns, hashes), bytes.Repeat([]byte{committed}, 4))
 	})
 
-	if got := a.commit(r.GetReservation()); !bytes.Equal(got, bytes.Repeat([]byte{expired}, 4)) {
+	if got := slowWriter.commit(reservation.GetReservation()); !bytes.Equal(got, bytes.Repeat([]byte{expired}, 4)) {
 		t.Errorf("late commit: %v, want all expired", got)
 	}
-	_, err := a.pages.Commit(a.ctx, &kvtierv1.CommitRequest{Attachment: a.id, Reservation: r.GetReservation()})
+	_, err := slowWriter.pages.Commit(slowWriter.ctx,
+		&kvtierv1.CommitRequest{Attachment: slowWriter.id, Reservation: reservation.GetReservation()})
 	if !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
 		t.Errorf("the reservation is still open after its commit: %v", err)
 	}
 
-	l := a.fetch(ns, hashes, time.Minute)
-	for i, s := range a.slots(l.GetSlots()) {
-		if !bytes.Equal(a.slotBytes(s), expectedPage(4096, hashes[i], 0)) {
+	l := slowWriter.fetch(ns, hashes, time.Minute)
+	for i, s := range slowWriter.slots(l.GetSlots()) {
+		if !bytes.Equal(slowWriter.slotBytes(s), expectedPage(4096, hashes[i], 0)) {
 			t.Errorf("block %d: wrong bytes", i)
 		}
 	}
 
-	a.release(l.GetLeaseId())
+	slowWriter.release(l.GetLeaseId())
 	if m := n.Metrics(); m.ReservationsExpired+uint64(m.Hierarchy.ExpiredReservations) == 0 || m.Reservations != 1 {
 		t.Errorf("%d expired and %d open reservations, want only the one in flight",
 			m.ReservationsExpired, m.Reservations)
@@ -80,21 +86,22 @@ func TestCommitAfterDeadline(t *testing.T) {
 func TestCommitByAnotherAttachment(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	a := n.attachRaw(t, noToken, &kvtierv1.Hello{})
-	b := n.attachRaw(t, noToken, &kvtierv1.Hello{})
-	ns := a.register(4096, onePart)
-	r := a.reserve(ns, blockHashes(0, 1), time.Minute)
-	_, err := b.pages.Commit(b.ctx, &kvtierv1.CommitRequest{Attachment: b.id, Reservation: r.GetReservation()})
+	owner := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	other := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := owner.register(4096, onePart)
+	r := owner.reserve(ns, blockHashes(0, 1), time.Minute)
+	_, err := other.pages.Commit(other.ctx,
+		&kvtierv1.CommitRequest{Attachment: other.id, Reservation: r.GetReservation()})
 	if !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
 		t.Errorf("commit by another attachment: %v, want not found", err)
 	}
 
-	_, err = b.pages.Abort(b.ctx, &kvtierv1.AbortRequest{Attachment: b.id, Reservation: r.GetReservation()})
+	_, err = other.pages.Abort(other.ctx, &kvtierv1.AbortRequest{Attachment: other.id, Reservation: r.GetReservation()})
 	if err != nil {
 		t.Errorf("abort of an unknown reservation: %v, want success", err)
 	}
-	if got := a.commit(r.GetReservation()); !bytes.Equal(got, []byte{committed}) {
-		t.Errorf("own commit: %v", got)
+	if got := owner.commit(r.GetReservation()); !bytes.Equal(got, []byte{committed}) {
+		t.Errorf("commit by the owner: got outcomes %v, want committed", got)
 	}
 }
 
@@ -110,6 +117,8 @@ func TestWriteIntoStagingDuringAndAfterCommit(t *testing.T) {
 		hashes := blockHashes(round, 1)
 		r := e.reserve(ns, hashes, time.Minute)
 		staging := e.slotBytes(e.slots(r.GetSlots())[0])
+
+		// Keep overwriting the staging slot while the node commits it.
 		stop := make(chan struct{})
 		var overwriter sync.WaitGroup
 		overwriter.Go(func() {
@@ -154,17 +163,18 @@ func TestLateFillOfAnExpiredReservation(t *testing.T) {
 	late := e.reserve(ns, blockHashes(0, 2), 20*time.Millisecond)
 	testutil.Eventually(t, "the reservation expires", func() bool { return n.Metrics().ReservationsExpired == 1 })
 
-	seen := map[paging.Slot]bool{}
+	isLateSlot := map[paging.Slot]bool{}
 	lateSlots := e.slots(late.GetSlots())
 	for _, s := range lateSlots {
-		seen[s] = true
+		isLateSlot[s] = true
 	}
 
+	// New reservations must get other slots, so that late writes do not affect them.
 	for round := 1; round < 30; round++ {
 		hashes := blockHashes(10*round, 2)
 		r := e.reserve(ns, hashes, time.Minute)
 		for i, s := range e.slots(r.GetSlots()) {
-			if seen[s] {
+			if isLateSlot[s] {
 				t.Fatalf("round %d: the expired reservation's staging was reused", round)
 			}
 			fillPage(e.slotBytes(s), hashes[i], 0)
@@ -185,7 +195,7 @@ func TestLateFillOfAnExpiredReservation(t *testing.T) {
 	}
 
 	if got := e.commit(late.GetReservation()); !bytes.Equal(got, []byte{expired, expired}) {
-		t.Errorf("late commit: %v", got)
+		t.Errorf("late commit: got outcomes %v, want all expired", got)
 	}
 
 	// Once the client ends the reservation, its staging memory is reused.
@@ -193,7 +203,7 @@ func TestLateFillOfAnExpiredReservation(t *testing.T) {
 	for round := 100; round < 130 && !reused; round++ {
 		r := e.reserve(ns, blockHashes(10*round, 16), time.Minute)
 		for _, s := range e.slots(r.GetSlots()) {
-			reused = reused || seen[s]
+			reused = reused || isLateSlot[s]
 		}
 		_, err := e.pages.Abort(e.ctx, &kvtierv1.AbortRequest{Attachment: e.id, Reservation: r.GetReservation()})
 		if err != nil {
@@ -242,10 +252,10 @@ func TestStagingOfOnePage(t *testing.T) {
 	const pageBytes, shared, own, clients = 4096, 800, 200, 8
 	var wg sync.WaitGroup
 	errs := make(chan error, clients)
-	for k := range clients {
+	for i := range clients {
 		c := n.client(t, client.Config{StagingBytes: pageBytes})
 		wg.Go(func() {
-			errs <- writeInRounds(t, c, pageBytes, append(blockHashes(0, shared), blockHashes(10000*(k+1), own)...))
+			errs <- writeInRounds(t, c, pageBytes, append(blockHashes(0, shared), blockHashes(10000*(i+1), own)...))
 		})
 	}
 
@@ -262,14 +272,14 @@ func TestStagingOfOnePage(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for k := range clients + 1 {
-		hashes := blockHashes(10000*k, own)
-		if k == 0 {
+	for i := range clients + 1 {
+		hashes := blockHashes(10000*i, own)
+		if i == 0 {
 			hashes = blockHashes(0, shared)
 		}
 		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 		if err != nil || l.Usable != len(hashes) {
-			t.Fatalf("set %d: %d usable, %v", k, l.Usable, err)
+			t.Fatalf("set %d: %d usable, %v", i, l.Usable, err)
 		}
 		checkLease(t, l, hashes, onePart)
 	}
@@ -326,14 +336,15 @@ func TestReserveOutcomes(t *testing.T) {
 	r := e.reserve(ns, hashes, time.Minute)
 	o := r.GetOutcomes()
 	if o[0] != exists || o[1] != exists || o[2] != granted || o[4] != repeated || o[len(o)-1] != stagingFull {
-		t.Errorf("outcomes %v", o)
+		t.Errorf("got outcomes %v, want 2 existing, then granted, 1 repeated and finally staging full", o)
 	}
 
 	if got := len(r.GetSlots()) / paging.SlotBytes; got != bytes.Count(o, []byte{granted}) {
 		t.Errorf("%d slots for %d granted blocks", got, bytes.Count(o, []byte{granted}))
 	}
 
-	// Rows may be committed one by one.
+	// The granted blocks may be committed one at a time. Rows holds little-endian uint32 indexes
+	// into them.
 	for row := range len(r.GetSlots()) / paging.SlotBytes {
 		res, err := e.pages.Commit(
 			e.ctx,
@@ -370,7 +381,7 @@ func TestAbortOnTheStream(t *testing.T) {
 	}
 
 	// The first round aborts with request ID 0, which gets no response. The second uses ID 7.
-	for request := range uint64(2) {
+	for _, requestID := range []uint64{0, 7} {
 		if r, err := reserve(token); err != nil || !bytes.Equal(r.GetReservation(), token) {
 			t.Fatalf("reserve with a client-chosen token: %x, %v", r.GetReservation(), err)
 		}
@@ -384,7 +395,7 @@ func TestAbortOnTheStream(t *testing.T) {
 		}
 
 		abort := &kvtierv1.AttachRequest{
-			RequestId: request * 7,
+			RequestId: requestID,
 			Message:   &kvtierv1.AttachRequest_Abort{Abort: &kvtierv1.AbortRequest{Reservation: token}},
 		}
 
@@ -392,20 +403,20 @@ func TestAbortOnTheStream(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		for request > 0 {
+		for requestID != 0 {
 			m, err := e.stream.Recv()
 			if err != nil {
 				t.Fatal(err)
 			}
-			if m.GetRequestId() == 7 && m.GetAbort() != nil {
+			if m.GetRequestId() == requestID && m.GetAbort() != nil {
 				break
 			}
 		}
-		testutil.Eventually(t, "no reservation", func() bool { return n.Metrics().Reservations == 0 })
+		testutil.Eventually(t, "the reservation is aborted", func() bool { return n.Metrics().Reservations == 0 })
 	}
 
 	if _, err := reserve(token[:15]); !errors.Is(kvstatus.Err(err), paging.ErrInvalid) {
-		t.Errorf("a token of 15 bytes: %v", err)
+		t.Errorf("reserve with a 15-byte token: got %v, want ErrInvalid", err)
 	}
 	if got := e.put(ns, blockHashes(0, 4)); !bytes.Equal(got, bytes.Repeat([]byte{committed}, 4)) {
 		t.Errorf("write after the abort: got %v, want all committed", got)

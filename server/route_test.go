@@ -16,6 +16,9 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
+// These tests cover GET /route, which tells a request router which engine should serve a model or a
+// session.
+
 // getRoute calls /route, over HTTPS if conf is set. The status is 0 if the connection fails.
 func (n testNode) getRoute(t testing.TB, conf *tls.Config, token, params string) (status int, body string) {
 	t.Helper()
@@ -53,10 +56,12 @@ func TestRouteIsScopedByTenantAndModel(t *testing.T) {
 	cfg.Tenants = twoTenantsConfig(t).Tenants
 	n := startNode(t, cfg)
 
+	// Tenant a registers an engine for each of two models. An engine of tenant b claims to belong
+	// to tenant a, which the node must ignore.
 	for model, url := range map[string]string{"m": "http://a", "other": "http://a-other"} {
 		body := map[string]any{"instance_id": model, "modelname": model, "type": "SGLang", "url": url}
 		if status, reply := n.post(t, "/register", body, tokenA); status != http.StatusOK {
-			t.Fatal(status, reply)
+			t.Fatalf("register: got %d %s, want 200", status, reply)
 		}
 	}
 	forged := &kvtierv1.EngineInstance{Id: "m", Model: "m", Tenant: "a", Url: "http://b"}
@@ -76,6 +81,7 @@ func TestRouteIsScopedByTenantAndModel(t *testing.T) {
 		return strings.Contains(reply, "epoch")
 	})
 
+	// route returns the expected response for an engine and the session's owner.
 	route := func(url, id, owner string) string {
 		return `{"url":"` + url + `","instance_id":"` + id + `","node":"n","draining":false,"owner":` + owner + `}`
 	}
@@ -112,12 +118,12 @@ func TestRouteIsScopedByTenantAndModel(t *testing.T) {
 // If gRPC requires a client certificate, so does the router API, even without configured tenants.
 func TestRouterRequiresClientCertificate(t *testing.T) {
 	t.Parallel()
-	ca := newAuthority(t, "c")
+	ca := newTestCA(t, "c")
 	cfg := servertest.Config(t)
 	cfg.HTTPListen = "127.0.0.1:0"
 	cfg.HTTPSListen = "127.0.0.1:0"
 	if err := cfg.Validate(); !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("https-listen without a certificate: %v", err)
+		t.Errorf("https-listen without a certificate: got %v, want ErrInvalid", err)
 	}
 	cfg.TLS = tlsFiles(t)
 	cfg.TLS.ClientAuth = true
@@ -131,13 +137,14 @@ func TestRouterRequiresClientCertificate(t *testing.T) {
 		}
 	}
 
-	engineOf := func(issuer *authority, tenant string) *tls.Config {
+	// engineOf returns the TLS settings of an engine whose certificate comes from issuer.
+	engineOf := func(issuer *testCA, tenant string) *tls.Config {
 		id := auth.Identity{Kind: auth.Client, Name: "x", Role: auth.RoleNameEngine, Tenant: tenant}
 		return ca.clientConfig(issuer.issue(id, issuedNow))
 	}
 	for name, c := range map[string]struct {
 		conf   *tls.Config
-		status int
+		status int // 0 if the handshake must fail
 	}{
 		"same tenant":    {engineOf(ca, auth.DefaultTenant), http.StatusOK},
 		"another tenant": {engineOf(ca, "other"), http.StatusNotFound},
@@ -145,7 +152,7 @@ func TestRouterRequiresClientCertificate(t *testing.T) {
 			http.StatusForbidden},
 		"plain HTTP":     {nil, http.StatusForbidden},
 		"no certificate": {ca.clientConfig(nil), 0},
-		"another CA":     {engineOf(newAuthority(t, "c"), auth.DefaultTenant), 0},
+		"another CA":     {engineOf(newTestCA(t, "c"), auth.DefaultTenant), 0},
 	} {
 		// On a busy machine, the handshake can time out.
 		testutil.Eventually(t, name+" gets its status", func() bool {

@@ -19,6 +19,10 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
+// These tests cover the HTTP API for request routers. A router registers engine instances, and asks
+// how many tokens of a prompt are cached for each. It identifies the prompt by its tokens, or by
+// the block hashes that engines publish in their KV events (event hashes).
+
 // post sends JSON to the node's HTTP API and returns the status and body.
 func (n testNode) post(t testing.TB, path string, body any, token string) (int, string) {
 	t.Helper()
@@ -131,7 +135,7 @@ func TestRouterAPI(t *testing.T) {
 	}
 
 	if status, reply := second.post(t, "/register", register, noToken); status != http.StatusOK {
-		t.Fatal(status, reply)
+		t.Fatalf("register: got %d %s, want 200", status, reply)
 	}
 
 	eventHashes := make([]uint64, len(hashes))
@@ -164,7 +168,7 @@ func TestRouterAPI(t *testing.T) {
 		maps.Copy(registration, other)
 		registration["instance_id"] = id
 		if status, reply := first.post(t, "/register", registration, noToken); status != http.StatusOK {
-			t.Fatal(status, reply)
+			t.Fatalf("register: got %d %s, want 200", status, reply)
 		}
 	}
 
@@ -211,17 +215,17 @@ func TestRouterAPI(t *testing.T) {
 
 	// Malformed requests are rejected.
 	if status, _ := first.post(t, "/query", "no object", noToken); status != http.StatusBadRequest {
-		t.Errorf("malformed query: status %d", status)
+		t.Errorf("malformed query: got status %d, want 400", status)
 	}
 
 	register["instance_id"] = ""
 	if status, _ := first.post(t, "/register", register, noToken); status != http.StatusBadRequest {
-		t.Errorf("an instance without an id: %d", status)
+		t.Errorf("registering an instance without an ID: got status %d, want 400", status)
 	}
 
 	register["instance_id"] = strings.Repeat("x", 1<<20)
 	if status, _ := first.post(t, "/register", register, noToken); status != http.StatusBadRequest {
-		t.Errorf("an instance of 1 MiB: %d", status)
+		t.Errorf("registering an instance with a 1 MiB ID: got status %d, want 400", status)
 	}
 
 	register["instance_id"] = "vllm-1"
@@ -256,13 +260,14 @@ func TestRouterEngineHashFormats(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		eventHashes, err := paging.HashTokens(&layout.Layout, tokens, salt...)
+		hashes, err := paging.HashTokens(&layout.Layout, tokens, salt...)
 		if err != nil {
 			t.Fatal(err)
 		}
-		write(t, c, ns, eventHashes[:1+i])
+		write(t, c, ns, hashes[:1+i])
 	}
 
+	// Store three blocks of another model with SGLang's hashes, at least one of which is negative.
 	layout := testNamespace(10000, onePart)
 	layout.Layout.HashAlgorithm = paging.HashSGLang
 	layout.Layout.Model = "s"
@@ -271,21 +276,22 @@ func TestRouterEngineHashFormats(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	eventHashes, err := paging.HashTokens(&layout.Layout, tokens)
+	hashes, err := paging.HashTokens(&layout.Layout, tokens)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	write(t, c, ns, eventHashes)
-	signed := make([]int64, len(eventHashes))
-	for i := range eventHashes {
-		signed[i] = paging.SGLangEventHash(eventHashes[i])
+	write(t, c, ns, hashes)
+	signed := make([]int64, len(hashes))
+	for i := range hashes {
+		signed[i] = paging.SGLangEventHash(hashes[i])
 	}
 
 	if !slices.ContainsFunc(signed, func(h int64) bool { return h < 0 }) {
 		t.Fatal("no hash is negative: choose other tokens")
 	}
 
+	// The keys are the expected numbers of matched tokens.
 	for want, q := range map[uint64]map[string]any{
 		0:  {"model": "m", "token_ids": tokens, "cache_salt": "another"},
 		16: {"model": "m", "token_ids": tokens},
@@ -343,7 +349,7 @@ func TestRouterRequiresToken(t *testing.T) {
 	n := startNode(t, cfg)
 	query := map[string]any{"model": "m", "tenant_id": "a", "token_ids": []int{1}}
 	if status, _ := n.post(t, "/query", query, noToken); status != http.StatusForbidden {
-		t.Errorf("without a token: %d", status)
+		t.Errorf("query without a token: got status %d, want 403", status)
 	}
 
 	if status, reply := n.post(t, "/query", query, secret); status != http.StatusOK {
@@ -358,7 +364,7 @@ func TestRouterRequiresToken(t *testing.T) {
 
 	query["tenant_id"] = "b"
 	if status, _ := n.post(t, "/query", query, secret); status != http.StatusForbidden {
-		t.Errorf("query for another tenant: %d", status)
+		t.Errorf("query for another tenant: got status %d, want 403", status)
 	}
 }
 
@@ -407,7 +413,7 @@ func TestRouterReadOnlyCannotRegister(t *testing.T) {
 			"/query": http.StatusOK, "/register": http.StatusForbidden, "/unregister": http.StatusForbidden,
 		} {
 			if status, reply := n.post(t, path, body, tokenRead); status != want {
-				t.Errorf("%s of tenant %s: %d %s", path, tenant, status, reply)
+				t.Errorf("%s of tenant %s: got %d %s, want %d", path, tenant, status, reply, want)
 			}
 		}
 	}
@@ -436,6 +442,7 @@ func TestRouterInstanceLimitIsFair(t *testing.T) {
 		return status
 	}
 
+	// Tenant a registers instances until it is refused. Tenant b can still register one.
 	registered := 0
 	for register(tokenA, fmt.Sprint(registered)) == http.StatusOK {
 		registered++
@@ -445,6 +452,7 @@ func TestRouterInstanceLimitIsFair(t *testing.T) {
 		t.Errorf("tenant a registered %d instances, want at least 100 and room left for b", registered)
 	}
 
+	// A peer can still list the instance of tenant b.
 	cfg = clusterConfig(t, n.PeerAddr())
 	cfg.HTTPListen = "127.0.0.1:0"
 	cfg.Tenants = twoTenantsConfig(t).Tenants

@@ -45,15 +45,14 @@ func (s *Server) httpRoutes() (api, metrics []auth.Route) {
 	return api, metrics
 }
 
-// httpGuard is the one place where HTTP requests are authorized. It decides before their bodies are
-// read.
+// httpGuard authorizes all HTTP requests, before their bodies are read.
 type httpGuard struct {
 	authenticator auth.HTTPAuthenticator
 	denials       *auth.Denials
-	connections   *auth.FairLimiter
+	connections   *auth.FairLimiter // authenticated connections, per tenant
 }
 
-// register adds routes to h, which may be nil.
+// register adds routes to h, each behind an authorization check. It does nothing if h is nil.
 func (g *httpGuard) register(h *httpServer, routes []auth.Route) {
 	if h == nil {
 		return
@@ -71,8 +70,9 @@ func (g *httpGuard) register(h *httpServer, routes []auth.Route) {
 	}
 }
 
-// admit authorizes a request. The first one that needs credentials charges its connection to the
-// caller's tenant.
+// admit authorizes a request and returns its caller. The first authenticated request on a
+// connection moves the connection out of the admission gate and counts it against the caller's
+// tenant.
 func (g *httpGuard) admit(w http.ResponseWriter, r *http.Request, route auth.Route) (auth.Caller, error) {
 	conn := r.Context().Value(activityKey{}).(*connActivity)
 	socket := conn.socket
@@ -87,7 +87,7 @@ func (g *httpGuard) admit(w http.ResponseWriter, r *http.Request, route auth.Rou
 			return caller, fmt.Errorf("too many HTTP connections: %w", err)
 		}
 		socket.Promote(func() { g.connections.Release(caller.Tenant, 1) })
-		w.Header().Del("Connection")
+		w.Header().Del("Connection") // allow keep-alive; see markRequests
 	}
 	return caller, nil
 }

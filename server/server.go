@@ -57,12 +57,16 @@ type Options struct {
 	LoadStarted chan<- struct{}
 }
 
-// Server is a kvtier node.
+// Server is a kvtier node. It owns the node's resources (data directory, storage tiers, sockets and
+// cluster membership) and wires the API services on top of them.
+//
+// Open acquires the resources, Serve handles requests, and Close releases everything. The order of
+// the steps matters in both directions; see open and release.
 type Server struct {
 	cfg      config.Config
 	log      *slog.Logger
 	live     liveConfig
-	warnings []string // about the listeners
+	warnings []string // configuration warnings about the listeners, shown in the status
 
 	// Resources, in the order that Open acquires them.
 	dir       *datadir.Dir
@@ -73,7 +77,8 @@ type Server struct {
 	listeners listeners
 	member    membership // zero on a standalone node
 
-	// Services. The arenas call back into attachments from their own goroutines, which start earlier.
+	// Services. attachments, which manages the local engines, is atomic because the RAM and HBM
+	// tiers call extentsChanged from goroutines that start before it is set.
 	attachments atomic.Pointer[attach.Manager]
 	purges      *purge.Manager
 	accounts    *auth.Accounts
@@ -107,6 +112,9 @@ func Open(ctx context.Context, cfg config.Config, o Options) (*Server, error) {
 	return s, nil
 }
 
+// open runs the steps of startup in order. Validation comes first, and steps that are hard to undo,
+// such as opening the disks and joining the cluster, come last. The caller must call release if
+// open fails.
 func (s *Server) open(ctx context.Context, o Options) (err error) {
 	started := time.Now()
 	s.tiers = tierSet{cfg: s.cfg, opts: o}
@@ -115,6 +123,8 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 			return err
 		}
 	}
+
+	// Check the disks and lock the data directory.
 	if err := disks.CheckExplicit(s.cfg); err != nil {
 		return err
 	}
@@ -156,6 +166,7 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 		peers = &s.member.peers
 	}
 
+	// Open the memory tiers. The disks are attached further down.
 	if err := s.tiers.open(ctx, peers, s.extentsChanged); err != nil {
 		return err
 	}
@@ -163,7 +174,9 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 		return err
 	}
 
-	// A temporary identity does not claim the disks, which would reset them.
+	// Start a new incarnation of this node. If the data directory's disk is failing, a standalone
+	// node uses a temporary identity instead. It then leaves diskOwner empty, because a disk is
+	// reset when its owner changes.
 	var diskOwner string
 	if s.identity, err = s.dir.BumpIncarnation(); err != nil {
 		if clustered || !isDiskFault(err) {
@@ -174,6 +187,8 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 	} else {
 		diskOwner = s.identity.Node.String()
 	}
+
+	// Load the certificates and start tracing.
 	if files := s.cfg.TLS; files.Cert != "" {
 		s.certs, err = auth.LoadCerts(auth.CertFiles{Cert: files.Cert, Key: files.Key, CA: files.CA}, s.log)
 		if err != nil {
@@ -185,7 +200,7 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 		return err
 	}
 
-	// Bind before joining, so that peers never count on a node that cannot serve.
+	// Bind the sockets before joining, so that peers never depend on a node that cannot serve.
 	if err := s.listeners.open(ctx, &s.cfg, s.certs, s.log); err != nil {
 		return err
 	}
@@ -196,6 +211,7 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 	s.AwaitDisks(loading)
 	cancel()
 
+	// Build the services and join the cluster. Only then make the Unix socket visible to clients.
 	if clustered {
 		j := &joiner{cfg: s.cfg, log: s.log, dir: s.dir, identity: s.identity, addresses: addresses, record: record}
 		if err := j.loadSecrets(s.certs, membership); err != nil {
@@ -224,19 +240,19 @@ func (s *Server) findCluster(ctx context.Context) error {
 		if err := j.checkRestart(ctx); err != nil {
 			return err
 		}
-		return s.enterCluster(ctx, nil)
+		return s.startClusterMember(ctx, nil)
 	case s.cfg.Bootstrap:
 		j.record = &datadir.ClusterRecord{Cluster: uuid.NewString()}
-		return s.enterCluster(ctx, nil)
+		return s.startClusterMember(ctx, nil)
 	}
 
-	f, err := openFormation(j, s.member.ref, s.enterCluster)
+	f, err := openFormation(j, s.member.ref, s.startClusterMember)
 	if err != nil {
 		return err
 	}
 	s.member.formation = f
 	s.member.peerAddress = cluster.Advertised(j.addresses.Peer, f.port.Addr())
-	if err := f.tryFirst(ctx); err != nil {
+	if err := f.tryJoinAtStartup(ctx); err != nil {
 		return err
 	}
 
@@ -244,9 +260,10 @@ func (s *Server) findCluster(ctx context.Context) error {
 	return nil
 }
 
-// enterCluster starts the node in the joiner's cluster. port is the peer port if it is open already.
-func (s *Server) enterCluster(ctx context.Context, port *peer.Mux) error {
-	if err := s.member.enter(port, &s.tiers, s.Addr()); err != nil {
+// startClusterMember starts the node as a member of the cluster in the joiner's record, along with
+// the background workers that a member needs. port is the peer port if it is already open.
+func (s *Server) startClusterMember(ctx context.Context, port *peer.Mux) error {
+	if err := s.member.start(port, &s.tiers, s.Addr()); err != nil {
 		return datadir.WithRemediation(s.cfg.Dir, err)
 	}
 
@@ -261,12 +278,13 @@ func (s *Server) enterCluster(ctx context.Context, port *peer.Mux) error {
 	return nil
 }
 
-// openPurges applies the saved purges. It must precede the loading of the disks.
+// openPurges applies the purges saved in the data directory. It must run before the disks load
+// their indexes, so that purged pages are never served.
 func (s *Server) openPurges() error {
 	saved, err := s.dir.LoadPurges(s.log)
 	if errors.Is(err, paging.ErrCorrupt) {
-		// Pages stored since a purge now have an unknown generation, and are dropped. A cluster supplies
-		// the list again.
+		// Without the list, pages stored since a purge have an unknown generation and are dropped.
+		// A cluster member gets the list back from the directory.
 		s.log.Warn("the list of purges is lost; on a standalone node, repeat any purge that a disk has missed",
 			"error", err)
 	} else if err != nil {
@@ -325,6 +343,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 		QueryTimeout: s.cfg.PeerTimeout / 2,
 	}
 
+	// Local engines.
 	attachments := attach.NewManager(attach.Options{
 		Config:    s.cfg,
 		Hierarchy: hier,
@@ -336,6 +355,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 
 	s.attachments.Store(attachments)
 
+	// Metrics, health and the AdminService.
 	s.monitor = &metrics.Monitor{
 		NodeID:      s.identity.Node,
 		Name:        locator.NodeName,
@@ -374,6 +394,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 		CreateCluster: s.member.initCluster,
 	}
 
+	// The gRPC server and the HTTP API for request routers.
 	s.rpc = rpc.New(rpc.Config{
 		Identity:          s.identity,
 		Hierarchy:         hier,
@@ -398,6 +419,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 	s.monitor.RPC = s.rpc
 	s.router = routerapi.New(accounts, requestBytes, locator, attachments, s.tiers.changes)
 
+	// Register the HTTP routes behind authorization.
 	guard := &httpGuard{
 		authenticator: auth.HTTPAuthenticator{
 			Accounts:          accounts,
@@ -414,6 +436,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 	s.member.queries.admin, s.member.queries.router = adminService, s.router
 }
 
+// accountsOf converts the configured tenants to their credentials.
 func accountsOf(tenants []config.Tenant) (accounts []auth.Account) {
 	for _, t := range tenants {
 		a := auth.Account{Tenant: t.Name, UIDs: t.UIDs}
@@ -426,6 +449,8 @@ func accountsOf(tenants []config.Tenant) (accounts []auth.Account) {
 	return accounts
 }
 
+// extentsChanged notifies a tenant's attached engines that the tenant has gained or lost an extent
+// of shared memory. It does nothing before the attachment manager exists.
 func (s *Server) extentsChanged(tenant string) {
 	if m := s.attachments.Load(); m != nil {
 		m.ExtentsChanged(tenant)
@@ -537,6 +562,7 @@ func (s *Server) Serve(ctx context.Context) error {
 	return errors.Join(err, s.Close()) //nolint:contextcheck // shutdown has its own timeout
 }
 
+// sweepLoop calls sweep periodically until the workers are stopped.
 func (s *Server) sweepLoop() {
 	tick := time.NewTicker(sweepInterval)
 	defer tick.Stop()
@@ -572,6 +598,7 @@ func (s *Server) Close() error {
 	return s.closeErr
 }
 
+// shutdown implements Close.
 func (s *Server) shutdown(timeout time.Duration) error {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
@@ -604,7 +631,7 @@ func (s *Server) release(ctx context.Context) error {
 		s.rpc.Stop(ctx)
 	}
 
-	// Entering a cluster starts workers, so it must end first.
+	// Joining a cluster starts more workers, so stop formation before waiting for them.
 	s.stopWorkers()
 	if s.member.formation != nil {
 		s.member.formation.stop()

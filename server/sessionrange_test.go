@@ -13,6 +13,9 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
+// A session is a named chain of blocks. A request can name a range of a session's blocks instead of
+// listing their hashes.
+
 // Every call that takes block hashes gives the same result for the equivalent session range.
 func TestSessionRangeOfAMillionTokens(t *testing.T) {
 	t.Parallel()
@@ -24,26 +27,27 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// The session has all the blocks, but only the first 3,000 are stored.
 	hashes := blockHashes(0, blocks)
 	write(t, c, ns, hashes[:stored])
-	s, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "long", Namespace: ns})
+	session, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "long", Namespace: ns})
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer s.Close()
+	defer session.Close()
 
 	ctx, cancel := context.WithTimeout(t.Context(), 60*time.Second)
 	defer cancel()
 
-	if err := errors.Join(s.Append(0, hashes), s.Wait(ctx)); err != nil {
+	if err := errors.Join(session.Append(0, hashes), session.Wait(ctx)); err != nil {
 		t.Fatal(err)
 	}
 
 	all := client.SessionRange{Session: "long"}
-	d, err := c.Session(ctx, "", "long")
-	if err != nil || d.Blocks != blocks || d.Tokens != 1_000_000 || d.AbsentBlocks != blocks-stored ||
-		len(d.Runs) != 2 {
-		t.Errorf("Session = %+v, %v; want %d blocks, %d of them stored", d, err, blocks, stored)
+	detail, err := c.Session(ctx, "", "long")
+	if err != nil || detail.Blocks != blocks || detail.Tokens != 1_000_000 || detail.AbsentBlocks != blocks-stored ||
+		len(detail.Runs) != 2 {
+		t.Errorf("Session = %+v, %v; want %d blocks, %d of them stored", detail, err, blocks, stored)
 	}
 
 	p, err := c.LookupSession(ctx, all, paging.PartSet{})
@@ -51,6 +55,7 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 		t.Errorf("lookup: %d usable of %d, %v", p.Usable, len(p.Tiers), err)
 	}
 
+	// Fetch the whole session, for which To may be 0, and then a range in the middle.
 	for _, to := range []uint64{0, blocks} {
 		l, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "long", To: to})
 		if err != nil || l.Rows != stored {
@@ -66,7 +71,8 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 
 	checkLease(t, l, hashes[1000:], onePart)
 
-	part := client.SessionRange{Session: "long", From: stored - 1, To: stored + 1}
+	// The boundary range has one stored block and one missing block.
+	boundary := client.SessionRange{Session: "long", From: stored - 1, To: stored + 1}
 	for verb, do := range map[string]func(client.SessionRange) ([]client.ItemOutcome, error){
 		"retain": func(r client.SessionRange) ([]client.ItemOutcome, error) {
 			return c.RetainRange(ctx, r, client.Retention{Priority: 70, TTL: time.Hour})
@@ -76,15 +82,16 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 			return c.DemoteRange(ctx, r, client.TierRAM)
 		},
 	} {
-		out, err := do(part)
+		out, err := do(boundary)
 		if err != nil || len(out) != 2 || out[0] == client.ItemMissing || out[1] != client.ItemMissing {
-			t.Errorf("%s: %v, %v", verb, out, err)
+			t.Errorf("%s of the boundary range: got %v, %v; want only the second block missing", verb, out, err)
 		}
 		if out, err := do(all); err != nil || len(out) != blocks {
 			t.Errorf("%s of all: %d outcomes, %v", verb, len(out), err)
 		}
 	}
 
+	// Prefetch the first 200 blocks.
 	ticket, err := c.Prefetch(ctx, client.PrefetchRequest{Session: "long", To: 200})
 	if err != nil {
 		t.Fatal(err)
@@ -101,6 +108,8 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 	if ready != 200 && ticket.ID != 0 {
 		t.Errorf("%d of 200 blocks became ready", ready)
 	}
+
+	// Dropping a range ends the cached prefix there.
 	if out, err := c.DropRange(ctx, client.SessionRange{Session: "long", From: 2000, To: 2500}); err != nil ||
 		slices.Contains(out, client.ItemMissing) {
 		t.Errorf("drop: %v, %v", out, err)
@@ -109,12 +118,13 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 	if l, err := c.Fetch(ctx,
 		client.FetchRequest{Namespace: ns, Session: "long", Timeout: 10 * time.Second}); err != nil ||
 		l.Rows != 2000 {
-		t.Errorf("after the drop: %v, %v", l, err)
+		t.Errorf("fetch after the drop = %v, %v; want 2000 blocks", l, err)
 	} else {
 		checkLease(t, l, hashes, onePart)
 	}
 }
 
+// An invalid range gives the same error in a unary call and on the Attach stream.
 func TestInvalidSessionRanges(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, clusterConfig(t, ""))
@@ -131,39 +141,38 @@ func TestInvalidSessionRanges(t *testing.T) {
 	}
 
 	other := e.register(8192, onePart)
-	span := func(session string, from, to uint64) *kvtierv1.SessionRange {
-		return &kvtierv1.SessionRange{Session: session, FromBlock: from, ToBlock: to}
-	}
-
-	for name, x := range map[string]struct {
-		request *kvtierv1.FetchRequest
-		want    error
+	for _, tc := range []struct {
+		name      string
+		namespace []byte
+		hashes    []byte
+		session   string
+		from, to  uint64
+		want      error
 	}{
-		"both hashes and a range": {&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes,
-			SessionRange: span("s", 0, 0)}, paging.ErrInvalid},
-		"another namespace": {&kvtierv1.FetchRequest{NamespaceId: other, SessionRange: span("s", 0, 0)},
-			paging.ErrInvalid},
-		"range past the end": {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: span("s", 0, 11)},
-			paging.ErrInvalid},
-		"reversed range": {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: span("s", 5, 4)},
-			paging.ErrInvalid},
-		"empty range": {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: span("s", 10, 0)},
-			paging.ErrNotFound},
-		"no such session": {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: span("t", 0, 0)},
-			paging.ErrNotFound},
-		"invalid session name": {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: span("a/b", 0, 0)},
-			paging.ErrInvalid},
+		{name: "both hashes and a range", namespace: ns, hashes: hashes, session: "s", want: paging.ErrInvalid},
+		{name: "another namespace", namespace: other, session: "s", want: paging.ErrInvalid},
+		{name: "range past the end", namespace: ns, session: "s", to: 11, want: paging.ErrInvalid},
+		{name: "reversed range", namespace: ns, session: "s", from: 5, to: 4, want: paging.ErrInvalid},
+		{name: "empty range", namespace: ns, session: "s", from: 10, want: paging.ErrNotFound},
+		{name: "no such session", namespace: ns, session: "t", want: paging.ErrNotFound},
+		{name: "invalid session name", namespace: ns, session: "a/b", want: paging.ErrInvalid},
 	} {
-		x.request.Attachment = e.id
-		if _, err := e.pages.Fetch(e.ctx, x.request); !errors.Is(kvstatus.Err(err), x.want) {
-			t.Errorf("%s: %v, want %v", name, err, x.want)
+		request := &kvtierv1.FetchRequest{
+			Attachment:   e.id,
+			NamespaceId:  tc.namespace,
+			BlockHashes:  tc.hashes,
+			SessionRange: &kvtierv1.SessionRange{Session: tc.session, FromBlock: tc.from, ToBlock: tc.to},
+		}
+		if _, err := e.pages.Fetch(e.ctx, request); !errors.Is(kvstatus.Err(err), tc.want) {
+			t.Errorf("%s: %v, want %v", tc.name, err, tc.want)
 		}
 
-		x.request.Attachment = nil
+		// On the stream, the attachment is implied.
+		request.Attachment = nil
 		err := e.stream.Send(
 			&kvtierv1.AttachRequest{
 				RequestId: 7,
-				Message:   &kvtierv1.AttachRequest_Fetch{Fetch: x.request},
+				Message:   &kvtierv1.AttachRequest_Fetch{Fetch: request},
 			},
 		)
 		if err != nil {
@@ -174,13 +183,14 @@ func TestInvalidSessionRanges(t *testing.T) {
 		for err == nil && m.GetRequestId() == 0 { // skip events
 			m, err = e.stream.Recv()
 		}
-		if err != nil || !errors.Is(kvstatus.FromDetail(m.GetError()), x.want) {
-			t.Errorf("%s, on the stream: %v, %v, want %v", name, m, err, x.want)
+		if err != nil || !errors.Is(kvstatus.FromDetail(m.GetError()), tc.want) {
+			t.Errorf("%s, on the stream: %v, %v, want %v", tc.name, m, err, tc.want)
 		}
 	}
 
-	_, err := e.pages.Lookup(e.ctx, &kvtierv1.LookupRequest{SessionRange: span("s", 1, 0)})
+	fromSecondBlock := &kvtierv1.SessionRange{Session: "s", FromBlock: 1}
+	_, err := e.pages.Lookup(e.ctx, &kvtierv1.LookupRequest{SessionRange: fromSecondBlock})
 	if !errors.Is(kvstatus.Err(err), paging.ErrInvalid) {
-		t.Errorf("lookup not starting at block 0: %v", err)
+		t.Errorf("lookup not starting at block 0: got %v, want ErrInvalid", err)
 	}
 }

@@ -17,6 +17,9 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
+// A session is a named, append-only chain of blocks, typically a conversation. One node owns it at
+// a time, and its epoch increases whenever the owner changes.
+
 // An engine opens a session, the session migrates to another node, and an engine there resumes it.
 func TestSessionLifecycle(t *testing.T) {
 	t.Parallel()
@@ -45,14 +48,14 @@ func TestSessionLifecycle(t *testing.T) {
 	// The first engine stores 200 blocks and appends them to a session.
 	hashes := blockHashes(0, 300)
 	write(t, engines["first"], ns, hashes[:200])
-	s, err := engines["first"].OpenSession(t.Context(),
+	session, err := engines["first"].OpenSession(t.Context(),
 		client.SessionOptions{Name: "s", Namespace: ns, Retention: &client.Retention{Priority: 50}})
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer s.Close()
+	defer session.Close()
 
-	appendAll(t, s, hashes[:200])
+	appendAll(t, session, hashes[:200])
 	testutil.Eventually(t, "the other node sees the session", func() bool {
 		_, err := engines["second"].Fetch(t.Context(), client.FetchRequest{Namespace: ns, Session: "s"})
 		return err == nil
@@ -89,7 +92,7 @@ func TestSessionLifecycle(t *testing.T) {
 
 	_, err = engines["first"].Fetch(t.Context(), client.FetchRequest{Namespace: ns, Session: "missing"})
 	if !errors.Is(err, paging.ErrNotFound) {
-		t.Errorf("unknown session: %v", err)
+		t.Errorf("fetch of an unknown session: got %v, want ErrNotFound", err)
 	}
 
 	// Migrate the session to the second node.
@@ -121,7 +124,7 @@ func TestSessionLifecycle(t *testing.T) {
 
 	// The first engine's next append is rejected, and an event names the new owner.
 	write(t, engines["first"], ns, hashes[200:210])
-	appendErr := s.Append(200, hashes[200:210])
+	appendErr := session.Append(200, hashes[200:210])
 	if appendErr != nil && !errors.Is(appendErr, paging.ErrMoved) {
 		t.Fatal(appendErr)
 	}
@@ -129,14 +132,14 @@ func TestSessionLifecycle(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 
-	if err := s.Wait(ctx); !errors.Is(err, paging.ErrMoved) {
-		t.Errorf("an append at the former owner: %v", err)
+	if err := session.Wait(ctx); !errors.Is(err, paging.ErrMoved) {
+		t.Errorf("append at the former owner: got %v, want ErrMoved", err)
 	}
 
 	moved := false
 	for !moved {
 		select {
-		case e := <-s.Events():
+		case e := <-session.Events():
 			moved = e.Epoch == 2 && e.OwnerAddress == second.Addr().String()
 		case <-ctx.Done():
 			t.Fatal("no migration event")
@@ -144,7 +147,7 @@ func TestSessionLifecycle(t *testing.T) {
 	}
 
 	// The second engine resumes the session with the rejected blocks.
-	position, pending := s.Pending()
+	position, pending := session.Pending()
 	if appendErr != nil && position == 200 && len(pending) == 0 { // the event arrived before the append
 		pending = hashes[200:210]
 	}
@@ -181,7 +184,7 @@ func TestSessionLifecycle(t *testing.T) {
 	}
 	if l, err := remote.Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "s", From: 190}); err != nil ||
 		l.Rows < 10 {
-		t.Errorf("streamed: %v, %v", l, err)
+		t.Errorf("fetch over TCP = %v, %v; want at least 10 blocks", l, err)
 	} else {
 		checkLease(t, l, hashes[190:], twoParts)
 	}
@@ -204,7 +207,7 @@ func TestSessionLifecycle(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := resumed.Wait(ctx); !errors.Is(err, paging.ErrNotFound) {
-		t.Errorf("after it was closed: %v", err)
+		t.Errorf("append to a closed session: got %v, want ErrNotFound", err)
 	}
 }
 
@@ -262,8 +265,8 @@ func TestSessionEvents(t *testing.T) {
 	n := startNode(t, clusterConfig(t, ""))
 	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
 	ns := e.register(4096, onePart)
-	c := kvtierv1.NewSessionsServiceClient(e.conn)
-	_, err := c.OpenSession(
+	sessions := kvtierv1.NewSessionsServiceClient(e.conn)
+	_, err := sessions.OpenSession(
 		t.Context(),
 		&kvtierv1.OpenSessionRequest{Session: "s", NamespaceId: ns, Attachment: make([]byte, 16)},
 	)
@@ -271,20 +274,23 @@ func TestSessionEvents(t *testing.T) {
 		t.Errorf("open with an unknown attachment: %v", err)
 	}
 
-	a, err := c.OpenSession(t.Context(), &kvtierv1.OpenSessionRequest{Session: "s", NamespaceId: ns, Attachment: e.id})
+	opened, err := sessions.OpenSession(
+		t.Context(),
+		&kvtierv1.OpenSessionRequest{Session: "s", NamespaceId: ns, Attachment: e.id},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if s := a.GetSession(); s.GetSession() != "s" || s.GetTenant() != "default" || s.GetEpoch() != 1 ||
+	if s := opened.GetSession(); s.GetSession() != "s" || s.GetTenant() != "default" || s.GetEpoch() != 1 ||
 		s.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
-		t.Errorf("opened: %v", s)
+		t.Errorf("opened session %v, want default/s, active at epoch 1", s)
 	}
 
 	e.awaitSessionEvent("initial state",
 		func(ev *kvtierv1.SessionEvent) bool { return ev.GetSession() == "s" && ev.GetEpoch() == 1 })
 
 	// A watch starts with the current state of each session, whether it exists or not.
-	watch, err := c.WatchSessions(t.Context(), &kvtierv1.WatchSessionsRequest{Sessions: []string{"s", "other"}})
+	watch, err := sessions.WatchSessions(t.Context(), &kvtierv1.WatchSessionsRequest{Sessions: []string{"s", "other"}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -304,32 +310,33 @@ func TestSessionEvents(t *testing.T) {
 
 	// An append and a close each produce an event.
 	hashes := blockHashes(0, 40)
-	r, err := c.AppendSession(t.Context(),
+	r, err := sessions.AppendSession(t.Context(),
 		&kvtierv1.AppendSessionRequest{Session: "s", BlockHashes: packHashes(hashes), Epoch: 1})
 	if err != nil || r.GetBlocks() != 40 || r.GetTokens() != 640 {
 		t.Fatalf("append: %v, %v", r, err)
 	}
 
 	e.awaitSessionEvent("append event", func(ev *kvtierv1.SessionEvent) bool { return ev.GetBlocks() == 40 })
-	got, err := c.GetSession(t.Context(),
+	got, err := sessions.GetSession(t.Context(),
 		&kvtierv1.GetSessionRequest{Session: "s", FromBlock: 10, ToBlock: 20, Usage: true, Placement: true})
 	if err != nil || string(got.GetBlockHashes()) != string(packHashes(hashes[10:20])) ||
 		got.GetSession().GetAbsentBlocks() != 40 {
-		t.Errorf("get: %v, %v", got, err)
+		t.Errorf("GetSession = %v, %v; want hashes 10 to 19 and 40 absent blocks", got, err)
 	}
 
-	list, err := c.ListSessions(t.Context(), &kvtierv1.ListSessionsRequest{})
+	list, err := sessions.ListSessions(t.Context(), &kvtierv1.ListSessionsRequest{})
 	if err != nil || len(list.GetSessions()) != 1 || list.GetSessions()[0].GetBlocks() != 40 {
-		t.Errorf("list: %v, %v", list, err)
+		t.Errorf("ListSessions = %v, %v; want one session of 40 blocks", list, err)
 	}
-	if _, err := c.CloseSession(t.Context(), &kvtierv1.CloseSessionRequest{Session: "s"}); err != nil {
+	if _, err := sessions.CloseSession(t.Context(), &kvtierv1.CloseSessionRequest{Session: "s"}); err != nil {
 		t.Error(err)
 	}
 
 	e.awaitSessionEvent("close event", func(ev *kvtierv1.SessionEvent) bool { return ev.GetGone() })
 
-	// An idle watch is ended by shutdown itself, not by the later forced close.
-	idle, err := c.WatchSessions(t.Context(), &kvtierv1.WatchSessionsRequest{Sessions: []string{"other"}})
+	// Shutdown ends an idle watch with an explicit error, without waiting to close its connection
+	// by force.
+	idle, err := sessions.WatchSessions(t.Context(), &kvtierv1.WatchSessionsRequest{Sessions: []string{"other"}})
 	if err != nil {
 		t.Fatal(err)
 	}

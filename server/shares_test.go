@@ -20,13 +20,18 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// sharePage is the page size of a tenantClient.
-const sharePage = 64 << 10
+// These tests check that tenants get fair shares of a node's memory, even if one of them is
+// hostile. Memory moves between tenants in extents (shared memory allocations). To move one, the
+// node recalls it: it asks the current tenant's engines to unmap it.
+
+// tenantPageBytes is the page size of a tenantClient.
+const tenantPageBytes = 64 << 10
 
 // tokenOf returns the token of a tenant of configWithQuotas.
 func tokenOf(tenant int) string { return fmt.Sprintf("the-token-of-tenant-%d", tenant) }
 
-// configWithQuotas returns a node with one tenant per RAM quota, named t0, t1 and so on.
+// configWithQuotas returns the configuration of a node with one tenant per RAM quota, named t0, t1
+// and so on. A quota of 0 means a fair share.
 func configWithQuotas(t testing.TB, ram units.Size, quotas ...units.Size) config.Config {
 	t.Helper()
 	cfg := servertest.Config(t)
@@ -38,17 +43,18 @@ func configWithQuotas(t testing.TB, ram units.Size, quotas ...units.Size) config
 	return cfg
 }
 
-// tenantClient connects as a tenant and registers its namespace.
+// tenantClient is a client of one tenant, with a registered namespace.
 type tenantClient struct {
 	*client.Client
 	ns paging.NamespaceID
 }
 
+// tenantClient connects as the tenant with the given index in configWithQuotas.
 func (n testNode) tenantClient(t testing.TB, tenant int, cfg client.Config) tenantClient {
 	t.Helper()
 	cfg.Token = tokenOf(tenant)
 	c := n.client(t, cfg)
-	ns, err := c.RegisterNamespace(t.Context(), testNamespace(sharePage, onePart))
+	ns, err := c.RegisterNamespace(t.Context(), testNamespace(tenantPageBytes, onePart))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -87,6 +93,7 @@ func TestFiftyTenantsCanStore(t *testing.T) {
 			}
 			n := startNode(t, configWithQuotas(t, 512<<20, quotas...))
 
+			// The first tenant writes as much as it can, and ignores recalls.
 			greedy := n.attachRaw(t, tokenOf(0), &kvtierv1.Hello{StagingBytes: 16 << 20})
 			greedyNS := greedy.register(1<<20, onePart)
 			testutil.Eventually(t, "all extents exist", func() bool { return !n.Metrics().RAM.Growing })
@@ -111,6 +118,7 @@ func TestFiftyTenantsCanStore(t *testing.T) {
 	}
 }
 
+// A node refuses to start if a tier is too small to guarantee all quotas.
 func TestImpossibleGuaranteesAreRefused(t *testing.T) {
 	t.Parallel()
 	for name, configure := range map[string]func(*config.Config){
@@ -169,13 +177,13 @@ func TestEqualTenantsGetEqualShares(t *testing.T) {
 	})
 }
 
-// A hostile tenant costs another less than 1% of its hits. The victim's working set is twice its
-// quota, so every byte taken from it would cost hits.
+// A hostile tenant lowers another tenant's hits by less than 1%. The victim's working set is twice
+// its quota, so any memory taken from it would cost hits.
 func TestHostileTenantBarelyChangesHitRate(t *testing.T) {
 	t.Parallel()
 	const quotaBlocks, requests = 128, 1200
 	countHits := func(attack bool) (hits int) {
-		cfg := configWithQuotas(t, 32<<20, quotaBlocks*sharePage, 0)
+		cfg := configWithQuotas(t, 32<<20, quotaBlocks*tenantPageBytes, 0)
 		cfg.Policy = "lru" // its choices do not depend on the clock
 		n := startNode(t, cfg)
 		victim := n.tenantClient(t, 0, client.Config{})
@@ -199,6 +207,7 @@ func TestHostileTenantBarelyChangesHitRate(t *testing.T) {
 			}
 		}
 
+		// The victim reads blocks with a skewed distribution, and stores those that miss.
 		r := rand.New(rand.NewPCG(1, 2))
 		for i := range requests {
 			block := blockHashes(min(r.IntN(2*quotaBlocks), r.IntN(2*quotaBlocks)), 1)
@@ -232,7 +241,8 @@ func TestTenantCannotTakeAllRecords(t *testing.T) {
 	ns := hostile.register(4096, 16)
 	hostile.put(ns, blockHashes(0, 1))
 
-	// One hit keeps a table of 65,536 slots alive.
+	// Although only one block hits, each lease keeps a table of 65,536 slots (4,096 blocks of 16
+	// parts) in memory.
 	request := &kvtierv1.FetchRequest{
 		Attachment:  hostile.id,
 		NamespaceId: ns,
@@ -247,7 +257,7 @@ func TestTenantCannotTakeAllRecords(t *testing.T) {
 		_, err = hostile.pages.Fetch(hostile.ctx, request)
 	}
 	if !errors.Is(kvstatus.Err(err), paging.ErrUnavailable) {
-		t.Fatalf("fetch beyond the share: %v", err)
+		t.Fatalf("fetch beyond the tenant's share: got %v, want ErrUnavailable", err)
 	}
 
 	other := n.tenantClient(t, 1, client.Config{})
@@ -271,7 +281,7 @@ func TestTenantCannotTakeAllDeviceStaging(t *testing.T) {
 		err = n.attachError(t, tokenOf(0), hello())
 	}
 	if !errors.Is(err, paging.ErrNoSpace) {
-		t.Errorf("attach beyond the share: %v", err)
+		t.Errorf("attach beyond the tenant's share: got %v, want ErrNoSpace", err)
 	}
 	if err := n.attachError(t, tokenOf(1), hello()); err != nil {
 		t.Errorf("the other tenant: %v", err)

@@ -17,8 +17,8 @@ import (
 // socketMode lets the owner and the group use a socket.
 const socketMode = 0o660
 
-// unixSocket is a listener with a lock file, which distinguishes a socket in use from one left by a
-// crash.
+// unixSocket is the gRPC listener for local clients. It holds a lock file next to the socket, which
+// distinguishes a socket that is in use from one left behind by a crash.
 type unixSocket struct {
 	net.Listener
 	path      string // the public path
@@ -46,6 +46,8 @@ func listenUnix(path string, gid int) (*unixSocket, error) {
 	return s, nil
 }
 
+// bind listens on the temporary path and sets its permissions. A negative gid keeps the process's
+// group.
 func (s *unixSocket) bind(gid int) error {
 	if info, err := os.Lstat(s.path); err == nil && info.Mode().Type() != fs.ModeSocket {
 		return fmt.Errorf("path exists and is not a socket: %w", paging.ErrInvalid)
@@ -91,7 +93,7 @@ func (s *unixSocket) Close() error {
 	return errors.Join(err, s.lock.Close())
 }
 
-// listenTCP opens a TCP listener with a connection limit.
+// listenTCP opens a TCP listener that uses CUBIC congestion control if the kernel allows it.
 func listenTCP(ctx context.Context, addr string) (net.Listener, error) {
 	// On loopback and local networks, page streams are 1.2 times faster with CUBIC than with BBR.
 	lc := net.ListenConfig{Control: func(_, _ string, c syscall.RawConn) error {

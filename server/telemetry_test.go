@@ -61,7 +61,7 @@ func TestNoCollector(t *testing.T) {
 	n := startNode(t, cfg)
 	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
 	e.put(e.register(4096, onePart), blockHashes(0, 1))
-	if err := withoutWaiting(t, n.Stop); err != nil {
+	if err := runWithoutBlocking(t, n.Stop); err != nil {
 		t.Errorf("stop: %v", err)
 	}
 }

@@ -52,29 +52,30 @@ func twoTenantsConfig(t testing.TB) config.Config {
 func TestTenantIsolation(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, twoTenantsConfig(t))
-	a := n.attachRaw(t, tokenA, &kvtierv1.Hello{})
-	b := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
-	nsA := a.register(4096, onePart)
-	nsB := b.register(4096, onePart)
+	engineA := n.attachRaw(t, tokenA, &kvtierv1.Hello{})
+	engineB := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
+	nsA := engineA.register(4096, onePart)
+	nsB := engineB.register(4096, onePart)
 	if bytes.Equal(nsA, nsB) {
 		t.Fatal("two tenants share a namespace")
 	}
 
 	hashes := blockHashes(0, 64)
-	a.put(nsA, hashes)
-	lease := a.fetch(nsA, hashes, time.Minute)
-	reservation := a.reserve(nsA, blockHashes(1000, 1), time.Minute)
-	b.put(nsB, blockHashes(2000, 64))
+	engineA.put(nsA, hashes)
+	lease := engineA.fetch(nsA, hashes, time.Minute)
+	reservation := engineA.reserve(nsA, blockHashes(1000, 1), time.Minute)
+	engineB.put(nsB, blockHashes(2000, 64))
 
 	// To B, A's namespace is indistinguishable from an unknown one.
-	random := bytes.Repeat([]byte{7}, 32)
+	unknownNS := bytes.Repeat([]byte{7}, 32)
 	errorText := func(ns []byte) string {
-		_, err := b.pages.Lookup(b.ctx, &kvtierv1.LookupRequest{NamespaceId: ns, BlockHashes: packHashes(hashes)})
+		_, err := engineB.pages.Lookup(engineB.ctx,
+			&kvtierv1.LookupRequest{NamespaceId: ns, BlockHashes: packHashes(hashes)})
 		if err := kvstatus.Err(err); !errors.Is(err, paging.ErrUnknownNamespace) {
 			t.Errorf("lookup: %v, want unknown namespace", err)
 		}
 
-		_, locateErr := kvtierv1.NewClusterServiceClient(b.conn).Locate(b.ctx,
+		_, locateErr := kvtierv1.NewClusterServiceClient(engineB.conn).Locate(engineB.ctx,
 			&kvtierv1.LocateRequest{NamespaceId: ns, BlockHashes: packHashes(hashes)})
 		if err := kvstatus.Err(locateErr); !errors.Is(err, paging.ErrUnknownNamespace) {
 			t.Errorf("locate: %v, want unknown namespace", err)
@@ -82,19 +83,23 @@ func TestTenantIsolation(t *testing.T) {
 		return strings.ReplaceAll(errors.Join(err, locateErr).Error(), paging.NamespaceID(ns).Short(), "X")
 	}
 
-	if own, other := errorText(nsA), errorText(random); own != other {
-		t.Errorf("A's namespace: %q, unknown namespace: %q", own, other)
+	if foreignErr, unknownErr := errorText(nsA), errorText(unknownNS); foreignErr != unknownErr {
+		t.Errorf("A's namespace: %q, unknown namespace: %q", foreignErr, unknownErr)
 	}
 
 	// The same hashes miss in B's own namespace.
-	res, err := b.pages.Lookup(b.ctx, &kvtierv1.LookupRequest{NamespaceId: nsB, BlockHashes: packHashes(hashes)})
-	if err != nil || res.GetUsableBlocks() != 0 || bytes.Contains(res.GetTiers(), []byte{2}) {
+	res, err := engineB.pages.Lookup(engineB.ctx,
+		&kvtierv1.LookupRequest{NamespaceId: nsB, BlockHashes: packHashes(hashes)})
+	if err != nil || res.GetUsableBlocks() != 0 ||
+		bytes.Contains(res.GetTiers(), []byte{byte(kvtierv1.Tier_TIER_RAM)}) {
 		t.Errorf("A's hashes in B's namespace: %v, %v", res, err)
 	}
 
 	// B can neither look up nor drop A's blocks.
-	_, lookupErr := b.pages.Lookup(b.ctx, &kvtierv1.LookupRequest{NamespaceId: nsA, BlockHashes: packHashes(hashes)})
-	_, dropErr := b.pages.Drop(b.ctx, &kvtierv1.DropRequest{NamespaceId: nsA, BlockHashes: packHashes(hashes)})
+	_, lookupErr := engineB.pages.Lookup(engineB.ctx,
+		&kvtierv1.LookupRequest{NamespaceId: nsA, BlockHashes: packHashes(hashes)})
+	_, dropErr := engineB.pages.Drop(engineB.ctx,
+		&kvtierv1.DropRequest{NamespaceId: nsA, BlockHashes: packHashes(hashes)})
 	for what, err := range map[string]error{"lookup": lookupErr, "drop": dropErr} {
 		if !errors.Is(kvstatus.Err(err), paging.ErrUnknownNamespace) {
 			t.Errorf("%s of A's blocks: got %v, want ErrUnknownNamespace", what, err)
@@ -102,27 +107,28 @@ func TestTenantIsolation(t *testing.T) {
 	}
 
 	// B tries to use A's attachment, lease and reservation IDs.
-	_, err = b.pages.Fetch(
-		b.ctx,
-		&kvtierv1.FetchRequest{Attachment: a.id, NamespaceId: nsA, BlockHashes: packHashes(hashes)},
+	_, err = engineB.pages.Fetch(
+		engineB.ctx,
+		&kvtierv1.FetchRequest{Attachment: engineA.id, NamespaceId: nsA, BlockHashes: packHashes(hashes)},
 	)
 	if !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
-		t.Errorf("fetch with A's attachment: %v", err)
+		t.Errorf("fetch with A's attachment: got %v, want ErrUnknownAttachment", err)
 	}
 
-	b.release(lease.GetLeaseId())
+	engineB.release(lease.GetLeaseId())
 	if m := n.Metrics(); m.Leases != 1 {
 		t.Errorf("B released A's lease: %d held", m.Leases)
 	}
-	_, err = b.pages.Commit(b.ctx, &kvtierv1.CommitRequest{Attachment: b.id, Reservation: reservation.GetReservation()})
+	_, err = engineB.pages.Commit(engineB.ctx,
+		&kvtierv1.CommitRequest{Attachment: engineB.id, Reservation: reservation.GetReservation()})
 	if !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
-		t.Errorf("commit of A's reservation: %v", err)
+		t.Errorf("commit of A's reservation: got %v, want ErrNotFound", err)
 	}
 
 	// Neither tenant's pages are in memory that the other can map.
-	checkNotMapped(t, b, expectedPage(4096, hashes[0], 0)[:64])
-	checkNotMapped(t, a, expectedPage(4096, blockHashes(2000, 1)[0], 0)[:64])
-	if !bytes.Contains(mappedMemory(t, a), expectedPage(4096, hashes[0], 0)[:64]) {
+	checkNotMapped(t, engineB, expectedPage(4096, hashes[0], 0)[:64])
+	checkNotMapped(t, engineA, expectedPage(4096, blockHashes(2000, 1)[0], 0)[:64])
+	if !bytes.Contains(mappedMemory(t, engineA), expectedPage(4096, hashes[0], 0)[:64]) {
 		t.Error("test is ineffective: the scan does not find A's own data")
 	}
 }
@@ -132,7 +138,7 @@ func mappedMemory(t testing.TB, e *rawEngine) []byte {
 	t.Helper()
 
 	// Read one of the tenant's own pages, so that its RAM extent is mapped.
-	lease := e.fetch(e.register(4096, onePart), blockHashes(lastWritten(e), 1), time.Minute)
+	lease := e.fetch(e.register(4096, onePart), blockHashes(storedBlockNumber(e), 1), time.Minute)
 	e.slotBytes(e.slots(lease.GetSlots())[0])
 
 	var all []byte
@@ -142,8 +148,8 @@ func mappedMemory(t testing.TB, e *rawEngine) []byte {
 	return all
 }
 
-// lastWritten returns the number of a block that the engine's tenant stored in TestTenantIsolation.
-func lastWritten(e *rawEngine) int {
+// storedBlockNumber returns the number of a block that the engine's tenant stored in TestTenantIsolation.
+func storedBlockNumber(e *rawEngine) int {
 	if e.token == tokenB {
 		return 2000
 	}
@@ -158,7 +164,8 @@ func checkNotMapped(t testing.TB, e *rawEngine, secret []byte) {
 	}
 }
 
-// The fd socket rejects another user's attachment and an unknown one.
+// The fd socket, which hands out shared memory, closes a connection that names an unknown
+// attachment.
 func TestFDConnNeedsTheAttachment(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
@@ -199,7 +206,7 @@ func TestTenantQuota(t *testing.T) {
 		t.Errorf("a tenant at its quota, all leased: outcome %d, want %d", outcome, want)
 	}
 	if o := b.put(nsB, blockHashes(0, 1)); !bytes.Equal(o, []byte{committed}) {
-		t.Errorf("another tenant meanwhile: %v", o)
+		t.Errorf("write by another tenant: got outcomes %v, want committed", o)
 	}
 }
 
@@ -244,8 +251,8 @@ func TestTenantCannotTakeAllAttachments(t *testing.T) {
 	}
 }
 
-// One tenant's calls, blocked on fences, cannot use up all call permits. A commit of an unknown
-// reservation fails without waiting for its fence.
+// One tenant's blocked calls cannot use up max-calls-in-flight. The test blocks commits by making
+// them wait for a fence (a signal from the engine's device) that never fires.
 func TestTenantCannotTakeAllCalls(t *testing.T) {
 	t.Parallel()
 	cfg := twoTenantsConfig(t)
@@ -255,6 +262,8 @@ func TestTenantCannotTakeAllCalls(t *testing.T) {
 	b := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
 	nsA := a.register(4096, onePart)
 	nsB := b.register(4096, onePart)
+
+	// A commit of an unknown reservation fails without waiting for its fence.
 	unsignalled := &kvtierv1.Fence{Value: 1, Timeout: durationpb.New(time.Minute)}
 	_, err := a.pages.Commit(a.ctx,
 		&kvtierv1.CommitRequest{Attachment: a.id, Reservation: make([]byte, 16), Wait: unsignalled})

@@ -21,7 +21,8 @@ import (
 
 // Drivers open the storage tiers. The server closes what they return.
 //
-// An arena must call changed whenever a tenant gains or loses memory, without holding its own locks.
+// The RAM and HBM drivers must call changed whenever a tenant gains or loses memory, without
+// holding their own locks.
 type Drivers struct {
 	// RAM is required.
 	RAM func(ctx context.Context, cfg config.Config, log *slog.Logger, changed func(tenant string)) (attach.RAM, error)
@@ -29,7 +30,9 @@ type Drivers struct {
 	Devices func(cfg config.Config) (attach.Devices, error)
 	// HBM opens the tier on one device, if Config.HBMBytes is set. It is opened before RAM and closed
 	// after it.
-	HBM func(ctx context.Context, cfg config.Config, device config.Device, log *slog.Logger, changed func(tenant string)) (attach.HBM, error)
+	HBM func(
+		ctx context.Context, cfg config.Config, device config.Device, log *slog.Logger, changed func(tenant string),
+	) (attach.HBM, error)
 	// NVMe is used if Config.NVMeBytes is set.
 	NVMe disks.OpenFunc
 }
@@ -44,7 +47,7 @@ type tierSet struct {
 	devices attach.Devices
 	disks   *disks.Manager
 
-	changes *changefeed.Feed // of hier
+	changes *changefeed.Feed // distributes the block changes of hier
 }
 
 // open opens the memory tiers and the hierarchy, but does not start the disks. peers is nil on a
@@ -57,7 +60,7 @@ func (t *tierSet) open(ctx context.Context, peers tier.Peers, extentsChanged fun
 
 	ram, err := t.opts.Drivers.RAM(ctx, t.cfg, t.opts.Logger, extentsChanged)
 	if err != nil {
-		return err // names the tier
+		return err // the driver's error already names the tier
 	}
 
 	t.ram = ram
@@ -159,7 +162,8 @@ func (t *tierSet) close(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// isDiskFault distinguishes a failing disk from a misconfiguration, which should abort startup.
+// isDiskFault reports whether err comes from a full or failing disk, which a node can tolerate, as
+// opposed to a misconfiguration, which should abort startup.
 func isDiskFault(err error) bool {
 	isAny := func(targets ...error) bool {
 		return slices.ContainsFunc(targets, func(target error) bool { return errors.Is(err, target) })

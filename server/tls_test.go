@@ -26,27 +26,29 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// authority is a test CA.
-type authority struct {
+// testCA is a certificate authority that issues certificates for tests.
+type testCA struct {
 	t    testing.TB
 	ca   *auth.Authority
 	pair *auth.KeyPair
 }
 
-func newAuthority(t testing.TB, cluster string) *authority {
+// newTestCA creates a CA for the named cluster. Two CAs with the same cluster name do not trust
+// each other.
+func newTestCA(t testing.TB, cluster string) *testCA {
 	t.Helper()
 	ca, pair, err := auth.NewAuthority(cluster, time.Now(), 24*time.Hour)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return &authority{t, ca, pair}
+	return &testCA{t, ca, pair}
 }
 
 // issuedNow is the age of a fresh certificate.
 const issuedNow = 0
 
 // issue returns a certificate that was issued age ago and is valid for an hour.
-func (a *authority) issue(id auth.Identity, age time.Duration) *auth.KeyPair {
+func (a *testCA) issue(id auth.Identity, age time.Duration) *auth.KeyPair {
 	a.t.Helper()
 	r := auth.CertRequest{Identity: id, Validity: time.Hour}
 	if id.Kind == auth.Node {
@@ -60,7 +62,7 @@ func (a *authority) issue(id auth.Identity, age time.Duration) *auth.KeyPair {
 }
 
 // writeNodeFiles issues a node certificate and writes it, its key and the CA to files.
-func (a *authority) writeNodeFiles(files config.TLS, name string) {
+func (a *testCA) writeNodeFiles(files config.TLS, name string) {
 	a.t.Helper()
 	pair := a.issue(auth.Identity{Kind: auth.Node, Name: name}, issuedNow)
 	err := auth.WriteFiles(
@@ -69,7 +71,7 @@ func (a *authority) writeNodeFiles(files config.TLS, name string) {
 			{Path: files.Cert, Bytes: pair.Cert},
 			{Path: files.CA, Bytes: a.pair.Cert},
 		},
-		true,
+		true, // replace
 	)
 	if err != nil {
 		a.t.Fatal(err)
@@ -77,13 +79,13 @@ func (a *authority) writeNodeFiles(files config.TLS, name string) {
 }
 
 // creds returns client credentials that present pair, which may be nil.
-func (a *authority) creds(pair *auth.KeyPair) credentials.TransportCredentials {
+func (a *testCA) creds(pair *auth.KeyPair) credentials.TransportCredentials {
 	a.t.Helper()
 	return credentials.NewTLS(a.clientConfig(pair))
 }
 
 // clientConfig returns a TLS configuration that trusts this CA and presents pair, which may be nil.
-func (a *authority) clientConfig(pair *auth.KeyPair) *tls.Config {
+func (a *testCA) clientConfig(pair *auth.KeyPair) *tls.Config {
 	a.t.Helper()
 	conf := &tls.Config{RootCAs: x509.NewCertPool()}
 	conf.RootCAs.AddCert(a.pair.Leaf)
@@ -108,9 +110,9 @@ func tlsFiles(t testing.TB) config.TLS {
 // Access is determined by the certificate's identity, unless a token overrides it.
 func TestCertificateAuthorization(t *testing.T) {
 	t.Parallel()
-	ca := newAuthority(t, "c")
-	foreign := newAuthority(t, "c")
-	otherCluster := newAuthority(t, "d")
+	ca := newTestCA(t, "c")
+	foreign := newTestCA(t, "c")
+	otherCluster := newTestCA(t, "d")
 	cfg := twoTenantsConfig(t)
 	cfg.TLS = tlsFiles(t)
 	cfg.Listen = "127.0.0.1:0"
@@ -244,8 +246,8 @@ func callGetStatus(t testing.TB, conn *grpc.ClientConn) error {
 // New certificate files take effect without a restart, and without closing open connections.
 func TestCertificatesAreReloadedWhileConnected(t *testing.T) {
 	t.Parallel()
-	ca := newAuthority(t, "c")
-	next := newAuthority(t, "c")
+	ca := newTestCA(t, "c")
+	next := newTestCA(t, "c")
 	cfg := twoTenantsConfig(t)
 	cfg.TLS = tlsFiles(t)
 	cfg.Listen = "127.0.0.1:0"
@@ -266,7 +268,7 @@ func TestCertificatesAreReloadedWhileConnected(t *testing.T) {
 	testutil.Eventually(t, "the reload failure is reported", func() bool { return n.Metrics().TLS.Failures == 1 })
 	res, err := kvtierv1.NewAdminServiceClient(oldConn).GetStatus(t.Context(), &kvtierv1.GetStatusRequest{})
 	if err != nil || !strings.Contains(strings.Join(res.GetProblems(), "\n"), "tls: reload failed") {
-		t.Errorf("problems: %v, %v", res.GetProblems(), err)
+		t.Errorf("got problems %v, %v; want a failed TLS reload", res.GetProblems(), err)
 	}
 	if err := callGetStatus(t, dialTCP(t, n, ca.creds(ca.issue(operator, issuedNow)), noToken)); err != nil {
 		t.Errorf("with a bad file in place: %v", err)
@@ -284,7 +286,7 @@ func TestCertificatesAreReloadedWhileConnected(t *testing.T) {
 
 	err = callGetStatus(t, dialTCP(t, n, next.creds(ca.issue(operator, issuedNow)), noToken))
 	if !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("client certificate from the old CA: %v", err)
+		t.Errorf("client certificate from the old CA: got %v, want ErrUnavailable", err)
 	}
 
 	if err := callGetStatus(t, oldConn); err != nil {
@@ -292,10 +294,11 @@ func TestCertificatesAreReloadedWhileConnected(t *testing.T) {
 	}
 }
 
-// Noise on a TLS listener is refused and counted without affecting clients.
+// Connections that send random bytes to a TLS listener are refused and counted, without affecting
+// clients.
 func TestRandomBytesIntoTLS(t *testing.T) {
 	t.Parallel()
-	ca := newAuthority(t, "c")
+	ca := newTestCA(t, "c")
 	cfg := twoTenantsConfig(t)
 	cfg.TLS = tlsFiles(t)
 	cfg.Listen = "127.0.0.1:0"
@@ -303,7 +306,10 @@ func TestRandomBytesIntoTLS(t *testing.T) {
 	n := startNode(t, cfg)
 	var all sync.WaitGroup
 	before := n.Metrics().RPC.RefusedPeers
-	rounds := rounds(t, 20)
+	rounds := testRounds(t, 20)
+
+	// The random bytes follow nothing, the start of a TLS ClientHello, or the plaintext HTTP/2
+	// preface.
 	prefaces := []string{"", "\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"}
 	for i, preface := range prefaces {
 		all.Go(func() { sendNoise(t, "tcp", n.Addr().String(), preface, uint64(i), rounds) })
@@ -315,22 +321,22 @@ func TestRandomBytesIntoTLS(t *testing.T) {
 	conn := dialTCP(t, n, ca.creds(nil), noToken)
 	h, err := healthv1.NewHealthClient(conn).Check(t.Context(), &healthv1.HealthCheckRequest{})
 	if err != nil || h.GetStatus() != healthv1.HealthCheckResponse_SERVING {
-		t.Errorf("health: %v, %v", h, err)
+		t.Errorf("health check = %v, %v; want SERVING", h, err)
 	}
 }
 
 // A cluster with mutual TLS and encrypted gossip rejects misconfigured nodes with a specific error.
 func TestClusterMutualTLS(t *testing.T) {
 	t.Parallel()
-	ca := newAuthority(t, "c")
-	foreign := newAuthority(t, "c")
-	otherCluster := newAuthority(t, "d")
+	ca := newTestCA(t, "c")
+	foreign := newTestCA(t, "c")
+	otherCluster := newTestCA(t, "d")
 	key := filepath.Join(t.TempDir(), "gossip.key")
 	if err := os.WriteFile(key, []byte(auth.NewGossipKey()), 0o600); err != nil {
 		t.Fatal(err)
 	}
 
-	nodeConfig := func(issuer *authority, name, join string) config.Config {
+	nodeConfig := func(issuer *testCA, name, join string) config.Config {
 		cfg := clusterConfig(t, join)
 		cfg.TLS = tlsFiles(t)
 		cfg.GossipKey = key
@@ -360,12 +366,12 @@ func TestClusterMutualTLS(t *testing.T) {
 	pair := ca.issue(auth.Identity{Kind: auth.Client, Name: "three", Role: auth.RoleNameOperator}, issuedNow)
 	err := auth.WriteFiles(
 		[]auth.File{{Path: clientCert.TLS.Key, Bytes: pair.Key}, {Path: clientCert.TLS.Cert, Bytes: pair.Cert}},
-		true)
+		true /* replace */)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	// Trusts the right CA but presents a foreign certificate.
+	// This node trusts the right CA, but presents a certificate from another one.
 	foreignCert := nodeConfig(foreign, "three", first.PeerAddr())
 	if err := os.WriteFile(foreignCert.TLS.CA, ca.pair.Cert, 0o600); err != nil {
 		t.Fatal(err)
@@ -373,7 +379,9 @@ func TestClusterMutualTLS(t *testing.T) {
 
 	noTLS := clusterConfig(t, first.PeerAddr())
 	noTLS.GossipKey = key
-	plain := startNode(t, clusterConfig(t, ""))
+	plaintextNode := startNode(t, clusterConfig(t, ""))
+
+	// Each node must fail to start or to join, with an error that names the cause.
 	var joins sync.WaitGroup
 	for what, c := range map[string]struct {
 		cfg  config.Config
@@ -385,7 +393,7 @@ func TestClusterMutualTLS(t *testing.T) {
 		"another cluster": {nodeConfig(otherCluster, "three", first.PeerAddr()),
 			"it may belong to another cluster"},
 		"no certificate": {noTLS, "it uses TLS and this node does not"},
-		"plaintext seed": {nodeConfig(ca, "three", plain.PeerAddr()),
+		"plaintext seed": {nodeConfig(ca, "three", plaintextNode.PeerAddr()),
 			"this node uses TLS and it does not"},
 		"client certificate": {clientCert, "needs a node certificate"},
 		"closed port":        {nodeConfig(ca, "three", "127.0.0.1:1"), "not every join address responded"},

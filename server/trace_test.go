@@ -12,32 +12,38 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
+// A trace contains only the lookups of the selected model, with blocks replaced by sequence
+// numbers.
 func TestRecordTrace(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e, a := n.purgeEngine(t), n.adminClient(t)
+	engine, adminClient := n.connectTwoModelEngine(t), n.adminClient(t)
 
 	options := admin.TraceOptions{Selector: paging.Selector{Model: "kept"}, Duration: time.Hour, MaxRequests: 3}
+
+	// Once the recording has started, a second one is refused. Of the four lookups, the one for the
+	// other model must be skipped.
 	options.Started = func() {
 		second := admin.TraceOptions{Duration: time.Hour, MaxRequests: 1}
-		if _, err := a.RecordTrace(t.Context(), second, nil); !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("a second recording: %v", err)
+		if _, err := adminClient.RecordTrace(t.Context(), second, nil); !errors.Is(err, paging.ErrUnavailable) {
+			t.Errorf("second concurrent recording: got %v, want ErrUnavailable", err)
 		}
 
 		for _, r := range []client.FetchRequest{
-			{Namespace: e.kept, Hashes: blockHashes(70, 2)},
-			{Namespace: e.purged, Hashes: blockHashes(70, 2)},
-			{Namespace: e.kept, Hashes: blockHashes(70, 3)},
-			{Namespace: e.kept, Hashes: blockHashes(10, 1)},
+			{Namespace: engine.kept, Hashes: blockHashes(70, 2)},
+			{Namespace: engine.purged, Hashes: blockHashes(70, 2)},
+			{Namespace: engine.kept, Hashes: blockHashes(70, 3)},
+			{Namespace: engine.kept, Hashes: blockHashes(10, 1)},
 		} {
-			if _, err := e.Lookup(t.Context(), r.Namespace, r.Hashes, paging.PartSet{}); err != nil {
+			if _, err := engine.Lookup(t.Context(), r.Namespace, r.Hashes, paging.PartSet{}); err != nil {
 				t.Error(err)
 			}
 		}
 	}
 
+	// Each request is formatted as its token count and its block numbers.
 	var got []string
-	summary, err := a.RecordTrace(t.Context(), options, func(r *admin.TraceRequest) error {
+	summary, err := adminClient.RecordTrace(t.Context(), options, func(r *admin.TraceRequest) error {
 		got = append(got, fmt.Sprint(r.InputTokens, r.Blocks))
 		return nil
 	})

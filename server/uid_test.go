@@ -6,6 +6,7 @@ import (
 	"io"
 	"net"
 	"os"
+	"path/filepath"
 	"runtime"
 	"syscall"
 	"testing"
@@ -47,14 +48,18 @@ func TestTenantByUser(t *testing.T) {
 
 	cfg := servertest.Config(t)
 	cfg.Tenants = []config.Tenant{{Name: "a", UIDs: []uint32{61001}}, {Name: "b", UIDs: []uint32{61002}}}
-	n := startNode(t, cfg)
+	startNode(t, cfg)
+
+	// Let other users reach the socket.
 	if err := os.Chmod(cfg.Socket, 0o666); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.Chmod(cfg.Socket[:len(cfg.Socket)-2], 0o755); err != nil {
+	if err := os.Chmod(filepath.Dir(cfg.Socket), 0o755); err != nil {
 		t.Fatal(err)
 	}
 
+	// tenantOf connects as uid. It returns the tenant that the node assigns, the error of Attach
+	// and the error of GetStatus.
 	tenantOf := func(uid int) (string, error, error) {
 		conn, err := grpc.NewClient("passthrough:///"+cfg.Socket,
 			grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(dialAs("unix", uid)))
@@ -71,7 +76,8 @@ func TestTenantByUser(t *testing.T) {
 
 		hello := &kvtierv1.Hello{ProtocolVersion: 1, StagingBytes: 4096}
 
-		// If already refused, Recv returns the reason.
+		// Send returns io.EOF if the node has already refused the stream. Recv then returns the
+		// reason.
 		err = s.Send(&kvtierv1.AttachRequest{RequestId: 1, Message: &kvtierv1.AttachRequest_Hello{Hello: hello}})
 		if err != nil && !errors.Is(err, io.EOF) {
 			t.Fatal(err)
@@ -89,5 +95,4 @@ func TestTenantByUser(t *testing.T) {
 			t.Errorf("GetStatus as uid %d: got %v, want success only for root", uid, adminErr)
 		}
 	}
-	_ = n
 }

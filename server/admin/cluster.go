@@ -29,7 +29,7 @@ func (s *Service) InitCluster(
 
 	resp, err := s.CreateCluster(ctx, req)
 	if resp.GetCreated() {
-		// The cluster exists even if this fails.
+		// Ignore a failure to write the audit record, because the cluster exists regardless.
 		_ = s.Cluster.Node().Directory().Audit(
 			ctx,
 			auth.CallerFrom(ctx).String(),
@@ -59,10 +59,10 @@ func (s *Service) RemoveNode(
 	return resp, node.RemoveNode(ctx, id, auth.CallerFrom(ctx).String())
 }
 
-// healthTimeout is the least time that nodes and the quorum get to respond to a health check.
+// healthTimeout is the minimum time that nodes and the quorum get to respond to a health check.
 const healthTimeout = 3 * time.Second
 
-// GetHealth reports whether the cluster is whole, and how many failures it can tolerate.
+// GetHealth reports whether all nodes are ready, and how many failures it can tolerate.
 func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (*kvtierv1.GetHealthResponse, error) {
 	node := s.Cluster.Node()
 	if node == nil {
@@ -72,17 +72,18 @@ func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (
 		return &kvtierv1.GetHealthResponse{Nodes: 1, ReadyNodes: 1}, nil
 	}
 
-	// A dead node makes each of these wait, so they run together.
+	// Poll the voters, query the nodes and test the quorum. A dead node can make each of these wait
+	// for its timeout, so they run concurrently.
 	timeout := max(healthTimeout, s.Locator.QueryTimeout)
-	d := node.Directory()
+	dir := node.Directory()
 	nodes := s.knownNodes()
 	var votes directory.Votes
 	var checks sync.WaitGroup
-	checks.Go(func() { votes = d.PollVotes(ctx) })
+	checks.Go(func() { votes = dir.PollVotes(ctx) })
 	checks.Go(func() { s.collectUsage(ctx, nodes, timeout) })
 	barrierCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	quorumErr := d.Barrier(barrierCtx)
+	quorumErr := dir.Barrier(barrierCtx)
 	checks.Wait()
 
 	out := &kvtierv1.GetHealthResponse{
@@ -96,8 +97,10 @@ func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (
 		out.FailureTolerance = uint32(max(0, votes.Tolerance()))
 	}
 
+	// List the other problems: unhealthy voters, nodes that are not ready, and sessions without
+	// a backup.
 	for _, id := range votes.Unhealthy {
-		out.Problems = append(out.Problems, fmt.Sprintf("voter %s (%s) is not working", d.NodeName(id), id.Short()))
+		out.Problems = append(out.Problems, fmt.Sprintf("voter %s (%s) is not working", dir.NodeName(id), id.Short()))
 	}
 	if change := node.PendingVoteChange(votes); change != "" && len(votes.Unhealthy) == 0 {
 		out.Problems = append(out.Problems, change)
@@ -110,7 +113,8 @@ func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (
 	return out, nil
 }
 
-// addNodeHealth counts the nodes and lists those that are not ready. A drained node may be stopped.
+// addNodeHealth counts the nodes and adds a problem for each one that is not ready. It skips a
+// drained node that does not respond, because such a node is allowed to be stopped.
 func addNodeHealth(out *kvtierv1.GetHealthResponse, nodes map[placement.NodeID]*kvtierv1.NodeStatus) {
 	var problems []string
 	for _, n := range nodes {

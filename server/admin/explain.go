@@ -22,6 +22,12 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// This file implements Explain, which tells an operator why each block of a prompt hits or misses.
+//
+// It gathers evidence from three sources: the local tiers, the directory's claims (records that a
+// node holds a block, which may be stale), and each node's history of removed blocks. From that
+// evidence it derives one verdict per block, such as "hit on disk" or "evicted".
+
 // BlockHistory serves a peer's request for the history of blocks on this node.
 func (s *Service) BlockHistory(req *kvtierv1.GetBlockHistoryRequest) (*kvtierv1.GetBlockHistoryResponse, error) {
 	ns, hashes, err := decodeBlocks(req.GetNamespaceId(), req.GetBlockHashes())
@@ -57,7 +63,8 @@ func (s *Service) localHistory(
 	return resp, nil
 }
 
-// maxExplainBlocks limits the blocks in one Explain call, so that a peer's answer fits in a message.
+// maxExplainBlocks limits the blocks in one Explain call, so that a peer's response fits in one
+// message.
 const maxExplainBlocks = 8192
 
 // decodeBlocks decodes a namespace ID and packed block hashes.
@@ -97,6 +104,7 @@ func (s *Service) Explain(ctx context.Context, req *kvtierv1.ExplainRequest) (*k
 		id = found[:]
 	}
 
+	// The blocks may be given as hashes or as tokens.
 	packed := req.GetBlockHashes()
 	if len(req.GetTokens()) > 0 {
 		var err error
@@ -110,31 +118,32 @@ func (s *Service) Explain(ctx context.Context, req *kvtierv1.ExplainRequest) (*k
 		return nil, err
 	}
 
-	known, err := s.Locator.Namespace(ns)
+	namespace, err := s.Locator.Namespace(ns)
 	if err != nil {
 		return nil, err
 	}
 
-	x := explanation{svc: s, id: ns, ns: known, hashes: hashes, nodes: map[placement.NodeID]string{}}
+	// Gather the evidence, then derive the verdicts.
+	evidence := blockEvidence{svc: s, id: ns, ns: namespace, hashes: hashes, nodes: map[placement.NodeID]string{}}
 	if req.GetMissedAt() != nil {
-		x.missedAt = req.GetMissedAt().AsTime()
+		evidence.missedAt = req.GetMissedAt().AsTime()
 	}
-	x.collect(ctx)
-	x.searchOtherNamespaces(ctx)
+	evidence.collect(ctx)
+	evidence.searchOtherNamespaces(ctx)
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
 
-	out := &kvtierv1.ExplainResponse{NamespaceId: ns[:], Tenant: known.Tenant, Model: known.Layout.Model}
+	out := &kvtierv1.ExplainResponse{NamespaceId: ns[:], Tenant: namespace.Tenant, Model: namespace.Layout.Model}
 	out.UsableBlocks = uint32(
-		known.Layout.UsablePrefix(0, len(hashes), known.Layout.AllParts(),
-			func(i int) paging.PartSet { return x.reachable[i] }),
+		namespace.Layout.UsablePrefix(0, len(hashes), namespace.Layout.AllParts(),
+			func(i int) paging.PartSet { return evidence.reachable[i] }),
 	)
 	for i := range hashes {
-		b := x.verdict(i)
+		b := evidence.verdict(i)
 		b.BlockHash = hashes[i][:]
-		if !x.missedAt.IsZero() {
-			b.AtMiss = x.verdictAtMiss(i, b)
+		if !evidence.missedAt.IsZero() {
+			b.AtMiss = evidence.verdictAtMiss(i, b)
 		}
 		out.Blocks = append(out.Blocks, b)
 	}
@@ -186,6 +195,7 @@ func (s *Service) namespaceByPrefix(digits string) (paging.NamespaceID, error) {
 	return paging.NamespaceID{}, ambiguousPrefix(digits, "namespaces", found, paging.NamespaceID.String)
 }
 
+// isClaimed reports whether the directory lists a holder of the block.
 func (s *Service) isClaimed(id paging.NamespaceID, hash paging.BlockHash) (claimed bool) {
 	if s.Cluster.Node() != nil {
 		s.Cluster.Node().Holders(id, []paging.BlockHash{hash},
@@ -223,8 +233,8 @@ func (s *Service) hashTokens(id, tokens []byte) ([]byte, error) {
 	return paging.PackHashes(hashes[:min(len(hashes), maxExplainBlocks)]), nil
 }
 
-// explanation collects the evidence for one Explain call. Its slices are indexed by block.
-type explanation struct {
+// blockEvidence holds the evidence for one Explain call. Its slices are indexed like hashes.
+type blockEvidence struct {
 	svc    *Service
 	id     paging.NamespaceID
 	ns     *paging.Namespace
@@ -232,20 +242,22 @@ type explanation struct {
 
 	missedAt time.Time // zero unless an earlier miss is to be explained too
 
-	local        []paging.PartSet
-	tiers        []paging.Tier
-	reachable    []paging.PartSet // parts on reachable nodes, including this one
-	holders      [][]string       // node names; unreachable ones are in parentheses
-	claims       [][]dirstate.Holder
-	stale        []string // a node whose claim is out of date
-	unreachable  []string // an unreachable node that claims the block
-	unclaimed    []unclaimedCopy
-	removals     []*kvtierv1.BlockHistory    // the most recent removal on any node
-	removedOn    []string                    // the node of that removal
+	local       []paging.PartSet         // parts on this node
+	tiers       []paging.Tier            // where this node stores them
+	reachable   []paging.PartSet         // parts on reachable nodes, including this one
+	holders     [][]string               // node names; unreachable ones are in parentheses
+	claims      [][]dirstate.Holder      // the directory's claims
+	stale       []string                 // a node whose claim is out of date
+	unreachable []string                 // an unreachable node that claims the block
+	unclaimed   []unclaimedCopy          // parts on peers that the directory does not list
+	removals    []*kvtierv1.BlockHistory // the most recent removal on any node
+	removedOn   []string                 // the node of that removal
+
+	// These describe the call as a whole.
 	since        time.Time                   // all nodes' histories go back to this time
 	complete     bool                        // every node responded with its full history
 	unresponsive string                      // a node that did not respond
-	others       map[int]*paging.Namespace   // another namespace that contains the same hash
+	others       map[int]*paging.Namespace   // by block: another namespace with the same hash
 	nodes        map[placement.NodeID]string // cache of display names
 }
 
@@ -256,60 +268,61 @@ type unclaimedCopy struct {
 	permanent bool // no claim is pending
 }
 
-func (x *explanation) nameOf(id placement.NodeID) string {
-	name, ok := x.nodes[id]
+// nodeName returns the display name of a node, or its short ID if it has none.
+func (e *blockEvidence) nodeName(id placement.NodeID) string {
+	name, ok := e.nodes[id]
 	if !ok {
 		name = id.Short()
-		if info, known := x.svc.Cluster.Node().Members().View().Find(id); known && info.Name != "" {
+		if info, known := e.svc.Cluster.Node().Members().View().Find(id); known && info.Name != "" {
 			name = info.Name
 		}
-		x.nodes[id] = name
+		e.nodes[id] = name
 	}
 	return name
 }
 
 // collect queries this node, the directory and the peers.
-func (x *explanation) collect(ctx context.Context) {
-	s, count := x.svc, len(x.hashes)
-	x.local = make([]paging.PartSet, count)
-	x.tiers = make([]paging.Tier, count)
-	if held, tiers, err := s.Hierarchy.Held(x.id, x.hashes, paging.PartSet{}); err == nil {
-		x.local = held
-		x.tiers = tiers
+func (e *blockEvidence) collect(ctx context.Context) {
+	s, count := e.svc, len(e.hashes)
+	e.local = make([]paging.PartSet, count)
+	e.tiers = make([]paging.Tier, count)
+	if held, tiers, err := s.Hierarchy.Held(e.id, e.hashes, paging.PartSet{}); err == nil {
+		e.local = held
+		e.tiers = tiers
 	}
 
-	x.reachable = slices.Clone(x.local)
-	x.holders = make([][]string, count)
-	x.claims = make([][]dirstate.Holder, count)
-	x.stale = make([]string, count)
-	x.unreachable = make([]string, count)
-	x.unclaimed = make([]unclaimedCopy, count)
-	x.removals = make([]*kvtierv1.BlockHistory, count)
-	x.removedOn = make([]string, count)
+	e.reachable = slices.Clone(e.local)
+	e.holders = make([][]string, count)
+	e.claims = make([][]dirstate.Holder, count)
+	e.stale = make([]string, count)
+	e.unreachable = make([]string, count)
+	e.unclaimed = make([]unclaimedCopy, count)
+	e.removals = make([]*kvtierv1.BlockHistory, count)
+	e.removedOn = make([]string, count)
 	self := s.Locator.Self()
-	for i := range x.local {
-		if !x.local[i].IsEmpty() {
-			x.holders[i] = append(x.holders[i], self.Name)
+	for i := range e.local {
+		if !e.local[i].IsEmpty() {
+			e.holders[i] = append(e.holders[i], self.Name)
 		}
 	}
 
-	x.complete = true
-	if history, err := s.localHistory(x.id, x.hashes); err == nil {
-		x.recordHistory(self.Name, history)
+	e.complete = true
+	if history, err := s.localHistory(e.id, e.hashes); err == nil {
+		e.recordHistory(self.Name, history)
 	}
 	if s.Cluster.Node() != nil {
-		x.collectFromPeers(ctx)
+		e.collectFromPeers(ctx)
 	}
 }
 
 // searchOtherNamespaces looks for otherwise unknown blocks in other namespaces, which points to a
 // layout or tenant mismatch.
-func (x *explanation) searchOtherNamespaces(ctx context.Context) {
-	var indexes []int // indexes into x.hashes
+func (e *blockEvidence) searchOtherNamespaces(ctx context.Context) {
+	var indexes []int // indexes into e.hashes
 	var hashes []paging.BlockHash
-	for i, hash := range x.hashes {
-		absent := len(x.holders[i]) == 0 && x.unclaimed[i].parts.IsEmpty() && x.stale[i] == ""
-		if x.removals[i] == nil && (absent || !x.missedAt.IsZero()) {
+	for i, hash := range e.hashes {
+		absent := len(e.holders[i]) == 0 && e.unclaimed[i].parts.IsEmpty() && e.stale[i] == ""
+		if e.removals[i] == nil && (absent || !e.missedAt.IsZero()) {
 			indexes = append(indexes, i)
 			hashes = append(hashes, hash)
 		}
@@ -319,26 +332,26 @@ func (x *explanation) searchOtherNamespaces(ctx context.Context) {
 		return
 	}
 
-	x.others = map[int]*paging.Namespace{}
-	for id, ns := range x.svc.Locator.Namespaces() {
-		if len(x.others) == len(hashes) || ctx.Err() != nil {
+	e.others = map[int]*paging.Namespace{}
+	for id, ns := range e.svc.Locator.Namespaces() {
+		if len(e.others) == len(hashes) || ctx.Err() != nil {
 			return
 		}
-		if id == x.id {
+		if id == e.id {
 			continue
 		}
-		if held, _, err := x.svc.Hierarchy.Held(id, hashes, paging.PartSet{}); err == nil {
+		if held, _, err := e.svc.Hierarchy.Held(id, hashes, paging.PartSet{}); err == nil {
 			for i, parts := range held {
 				if !parts.IsEmpty() {
-					x.others[indexes[i]] = ns
+					e.others[indexes[i]] = ns
 				}
 			}
 		}
 
-		if x.svc.Cluster.Node() != nil {
-			x.svc.Cluster.Node().Holders(id, hashes, func(i int, holders []dirstate.Holder) {
+		if e.svc.Cluster.Node() != nil {
+			e.svc.Cluster.Node().Holders(id, hashes, func(i int, holders []dirstate.Holder) {
 				if len(holders) > 0 {
-					x.others[indexes[i]] = ns
+					e.others[indexes[i]] = ns
 				}
 			})
 		}
@@ -346,50 +359,51 @@ func (x *explanation) searchOtherNamespaces(ctx context.Context) {
 }
 
 // collectFromPeers compares the directory's claims with what the peers actually hold.
-func (x *explanation) collectFromPeers(ctx context.Context) {
-	s := x.svc
+func (e *blockEvidence) collectFromPeers(ctx context.Context) {
+	s := e.svc
 	s.Cluster.Node().Holders(
-		x.id,
-		x.hashes,
-		func(i int, holders []dirstate.Holder) { x.claims[i] = slices.Clone(holders) },
+		e.id,
+		e.hashes,
+		func(i int, holders []dirstate.Holder) { e.claims[i] = slices.Clone(holders) },
 	)
 	actual := map[placement.NodeID]*locate.Holding{}
-	for _, p := range s.Locator.VerifiedHoldings(ctx, x.id, x.hashes) {
-		actual[p.Node.ID] = p
+	for _, holding := range s.Locator.VerifiedHoldings(ctx, e.id, e.hashes) {
+		actual[holding.Node.ID] = holding
 	}
 
-	for i, holders := range x.claims {
-		for _, h := range holders {
-			switch p := actual[h.Node]; {
-			case h.Node == s.Identity.Node:
-			case p == nil:
-				x.unreachable[i] = x.nameOf(h.Node)
-				x.holders[i] = append(x.holders[i], "("+x.nameOf(h.Node)+")")
-			case p.Parts[i].IsEmpty():
-				x.stale[i] = x.nameOf(h.Node)
+	// Classify each claim. A node that is missing from actual did not respond.
+	for i, holders := range e.claims {
+		for _, claim := range holders {
+			switch holding := actual[claim.Node]; {
+			case claim.Node == s.Identity.Node:
+			case holding == nil:
+				e.unreachable[i] = e.nodeName(claim.Node)
+				e.holders[i] = append(e.holders[i], "("+e.nodeName(claim.Node)+")")
+			case holding.Parts[i].IsEmpty():
+				e.stale[i] = e.nodeName(claim.Node)
 			default:
-				x.reachable[i] = x.reachable[i].Union(p.Parts[i])
-				x.holders[i] = append(x.holders[i], x.nameOf(h.Node))
+				e.reachable[i] = e.reachable[i].Union(holding.Parts[i])
+				e.holders[i] = append(e.holders[i], e.nodeName(claim.Node))
 			}
 		}
 	}
 
-	// Holders omits nodes that are marked down.
+	// Holders omits the claims of nodes that are marked down, so read those separately.
 	s.Cluster.Node().Directory().Read(func(state *dirstate.State) {
-		for i := range x.hashes {
-			state.ClaimedByDown(cluster.ClaimKey(x.id, x.hashes[i]), func(node placement.NodeID) {
-				x.unreachable[i] = x.nameOf(node)
-				x.holders[i] = append(x.holders[i], "("+x.unreachable[i]+")")
+		for i := range e.hashes {
+			state.ClaimedByDown(cluster.ClaimKey(e.id, e.hashes[i]), func(node placement.NodeID) {
+				e.unreachable[i] = e.nodeName(node)
+				e.holders[i] = append(e.holders[i], "("+e.unreachable[i]+")")
 			})
 		}
 	})
-	x.collectPeerHistory(ctx)
+	e.collectPeerHistory(ctx)
 }
 
 // collectPeerHistory asks every peer for its history of the blocks.
-func (x *explanation) collectPeerHistory(ctx context.Context) {
-	s := x.svc
-	req := &kvtierv1.GetBlockHistoryRequest{NamespaceId: x.id[:], BlockHashes: paging.PackHashes(x.hashes)}
+func (e *blockEvidence) collectPeerHistory(ctx context.Context) {
+	s := e.svc
+	req := &kvtierv1.GetBlockHistoryRequest{NamespaceId: e.id[:], BlockHashes: paging.PackHashes(e.hashes)}
 	ctx, cancel := context.WithTimeout(ctx, s.Locator.QueryTimeout)
 	defer cancel()
 
@@ -405,7 +419,7 @@ func (x *explanation) collectPeerHistory(ctx context.Context) {
 	for k, info := range others {
 		wg.Go(func() {
 			history, err := s.Cluster.Node().Peer(info.ID).GetBlockHistory(ctx, req)
-			if err == nil && len(history.GetBlocks()) == len(x.hashes) {
+			if err == nil && len(history.GetBlocks()) == len(e.hashes) {
 				responses[k] = history
 			}
 		})
@@ -413,37 +427,37 @@ func (x *explanation) collectPeerHistory(ctx context.Context) {
 
 	wg.Wait()
 
-	// A member missing from gossip was not asked, so the history is incomplete.
+	// A member that is missing from gossip was not queried, so the history is incomplete.
 	s.Cluster.Node().Directory().Read(func(state *dirstate.State) {
 		for _, r := range state.Nodes() {
 			if r.ID != s.Identity.Node &&
 				!slices.ContainsFunc(others, func(o placement.NodeInfo) bool { return o.ID == r.ID }) {
-				x.complete = false
-				x.unresponsive = cmp.Or(r.Name, r.ID.Short())
+				e.complete = false
+				e.unresponsive = cmp.Or(r.Name, r.ID.Short())
 			}
 		}
 	})
 
 	for k, history := range responses {
 		if history == nil {
-			x.complete, x.unresponsive = false, x.nameOf(others[k].ID)
+			e.complete, e.unresponsive = false, e.nodeName(others[k].ID)
 			continue
 		}
-		x.recordHistory(x.nameOf(others[k].ID), history)
+		e.recordHistory(e.nodeName(others[k].ID), history)
 		for i, b := range history.GetBlocks() {
-			x.recordUnclaimed(i, others[k].ID, b)
+			e.recordUnclaimed(i, others[k].ID, b)
 		}
 	}
 }
 
 // recordUnclaimed records the parts of block i that a node holds beyond its claim.
-func (x *explanation) recordUnclaimed(i int, node placement.NodeID, b *kvtierv1.BlockHistory) {
+func (e *blockEvidence) recordUnclaimed(i int, node placement.NodeID, b *kvtierv1.BlockHistory) {
 	parts, err := paging.PartSetFromWords(b.GetParts())
 	if err != nil {
-		return // a malformed answer explains nothing
+		return // ignore a malformed response
 	}
 
-	for _, h := range x.claims[i] {
+	for _, h := range e.claims[i] {
 		if h.Node == node {
 			parts = parts.Minus(h.Parts)
 		}
@@ -453,34 +467,34 @@ func (x *explanation) recordUnclaimed(i int, node placement.NodeID, b *kvtierv1.
 		return
 	}
 
-	u := &x.unclaimed[i]
+	u := &e.unclaimed[i]
 	u.parts = u.parts.Union(parts)
-	u.nodes = append(u.nodes, x.nameOf(node))
+	u.nodes = append(u.nodes, e.nodeName(node))
 	u.permanent = u.permanent || b.GetUnclaimed()
 }
 
 // recordHistory merges one node's history, keeping the latest removal of each block.
-func (x *explanation) recordHistory(nodeName string, history *kvtierv1.GetBlockHistoryResponse) {
+func (e *blockEvidence) recordHistory(node string, history *kvtierv1.GetBlockHistoryResponse) {
 	if history.GetSince() == nil {
-		x.complete = false
-	} else if t := history.GetSince().AsTime(); t.After(x.since) {
-		x.since = t
+		e.complete = false
+	} else if t := history.GetSince().AsTime(); t.After(e.since) {
+		e.since = t
 	}
 
 	for i, b := range history.GetBlocks() {
 		if b.GetCause() == kvtierv1.AbsenceCause_ABSENCE_CAUSE_UNSPECIFIED {
 			continue
 		}
-		if x.removals[i] == nil || b.GetAt().AsTime().After(x.removals[i].GetAt().AsTime()) {
-			x.removals[i], x.removedOn[i] = b, nodeName
+		if e.removals[i] == nil || b.GetAt().AsTime().After(e.removals[i].GetAt().AsTime()) {
+			e.removals[i], e.removedOn[i] = b, node
 		}
 	}
 }
 
 // verdict explains block i. The cases are ordered from best to worst.
-func (x *explanation) verdict(i int) *kvtierv1.BlockExplanation {
-	required := x.ns.Layout.PagesAt(i, x.ns.Layout.AllParts())
-	b := &kvtierv1.BlockExplanation{Nodes: x.holders[i]}
+func (e *blockEvidence) verdict(i int) *kvtierv1.BlockExplanation {
+	required := e.ns.Layout.PagesAt(i, e.ns.Layout.AllParts())
+	b := &kvtierv1.BlockExplanation{Nodes: e.holders[i]}
 	result := func(v kvtierv1.Verdict, format string, args ...any) *kvtierv1.BlockExplanation {
 		b.Verdict = v
 		b.Text = fmt.Sprintf(format, args...)
@@ -488,36 +502,36 @@ func (x *explanation) verdict(i int) *kvtierv1.BlockExplanation {
 	}
 
 	switch {
-	case x.local[i].Contains(required) && !x.local[i].IsEmpty() && x.tiers[i] == paging.TierNVMe:
+	case e.local[i].Contains(required) && !e.local[i].IsEmpty() && e.tiers[i] == paging.TierNVMe:
 		return result(kvtierv1.Verdict_VERDICT_HIT_DISK, "on this node's disk")
-	case x.local[i].Contains(required) && !x.local[i].IsEmpty():
-		return result(kvtierv1.Verdict_VERDICT_HIT_HERE, "in this node's %v", x.tiers[i])
-	case x.reachable[i].Contains(required) && !x.reachable[i].IsEmpty():
-		return result(kvtierv1.Verdict_VERDICT_HIT_REMOTE, "on %s", strings.Join(x.holders[i], " and "))
-	case !x.unclaimed[i].parts.IsEmpty() && x.reachable[i].Union(x.unclaimed[i].parts).Contains(required):
+	case e.local[i].Contains(required) && !e.local[i].IsEmpty():
+		return result(kvtierv1.Verdict_VERDICT_HIT_HERE, "in this node's %v", e.tiers[i])
+	case e.reachable[i].Contains(required) && !e.reachable[i].IsEmpty():
+		return result(kvtierv1.Verdict_VERDICT_HIT_REMOTE, "on %s", strings.Join(e.holders[i], " and "))
+	case !e.unclaimed[i].parts.IsEmpty() && e.reachable[i].Union(e.unclaimed[i].parts).Contains(required):
 		reason := "the claim is pending"
-		if x.unclaimed[i].permanent {
+		if e.unclaimed[i].permanent {
 			reason = "the claim budget is full or the node is drained"
 		}
 		return result(kvtierv1.Verdict_VERDICT_NOT_CLAIMED, "on %s but not in the directory: %s",
-			strings.Join(x.unclaimed[i].nodes, " and "), reason)
-	case !x.reachable[i].IsEmpty():
+			strings.Join(e.unclaimed[i].nodes, " and "), reason)
+	case !e.reachable[i].IsEmpty():
 		return result(
 			kvtierv1.Verdict_VERDICT_PART_MISSING,
 			"missing parts: %s",
-			x.partNames(required.Minus(x.reachable[i])),
+			e.partNames(required.Minus(e.reachable[i])),
 		)
-	case x.unreachable[i] != "":
-		return result(kvtierv1.Verdict_VERDICT_OWNER_UNREACHABLE, "on %s, which is unreachable", x.unreachable[i])
-	case x.stale[i] != "":
+	case e.unreachable[i] != "":
+		return result(kvtierv1.Verdict_VERDICT_OWNER_UNREACHABLE, "on %s, which is unreachable", e.unreachable[i])
+	case e.stale[i] != "":
 		return result(kvtierv1.Verdict_VERDICT_CLAIM_OUTDATED,
-			"claimed by %s, which no longer has it; the claim is being repaired", x.stale[i])
+			"claimed by %s, which no longer has it; the claim is being repaired", e.stale[i])
 	}
-	return x.explainAbsent(i, result)
+	return e.explainAbsent(i, result)
 }
 
-// verdictAtMiss explains why block i was absent at x.missedAt, given its verdict now.
-func (x *explanation) verdictAtMiss(i int, now *kvtierv1.BlockExplanation) *kvtierv1.BlockExplanation {
+// verdictAtMiss explains why block i was absent at e.missedAt, given its verdict now.
+func (e *blockEvidence) verdictAtMiss(i int, now *kvtierv1.BlockExplanation) *kvtierv1.BlockExplanation {
 	result := func(v kvtierv1.Verdict, format string, args ...any) *kvtierv1.BlockExplanation {
 		return &kvtierv1.BlockExplanation{Verdict: v, Text: fmt.Sprintf(format, args...)}
 	}
@@ -529,47 +543,49 @@ func (x *explanation) verdictAtMiss(i int, now *kvtierv1.BlockExplanation) *kvti
 	}
 
 	// Only the last removal is recorded. If it happened after the miss, it cannot explain the miss.
-	if removal := x.removals[i]; removal != nil && removal.GetAt().AsTime().After(x.missedAt) {
+	if removal := e.removals[i]; removal != nil && removal.GetAt().AsTime().After(e.missedAt) {
 		return result(kvtierv1.Verdict_VERDICT_UNKNOWN, "it has been written again since, which replaced its history")
 	}
 
-	b := x.explainAbsent(i, result)
+	b := e.explainAbsent(i, result)
 	if b.GetVerdict() == kvtierv1.Verdict_VERDICT_NEVER_STORED {
-		b.Text = "no node has a record of an earlier copy since " + x.since.UTC().Format(time.RFC3339)
+		b.Text = "no node has a record of an earlier copy since " + e.since.UTC().Format(time.RFC3339)
 	}
 	return b
 }
 
-// explainAbsent explains a block that no node holds or claims.
-func (x *explanation) explainAbsent(
+// explainAbsent explains a block that no node holds or claims. result builds the return value from
+// a verdict and its text.
+func (e *blockEvidence) explainAbsent(
 	i int,
 	result func(kvtierv1.Verdict, string, ...any) *kvtierv1.BlockExplanation,
 ) *kvtierv1.BlockExplanation {
-	if removal := x.removals[i]; removal != nil {
+	if removal := e.removals[i]; removal != nil {
 		when := removal.GetAt().AsTime().UTC().Format(time.RFC3339)
 		switch removal.GetCause() {
 		case kvtierv1.AbsenceCause_ABSENCE_CAUSE_DROPPED:
-			return result(kvtierv1.Verdict_VERDICT_DROPPED, "dropped by %s at %s", x.removedOn[i], when)
+			return result(kvtierv1.Verdict_VERDICT_DROPPED, "dropped by %s at %s", e.removedOn[i], when)
 		case kvtierv1.AbsenceCause_ABSENCE_CAUSE_BEING_WRITTEN:
-			return result(kvtierv1.Verdict_VERDICT_IN_FLIGHT, "being written on %s", x.removedOn[i])
+			return result(kvtierv1.Verdict_VERDICT_IN_FLIGHT, "being written on %s", e.removedOn[i])
 		case kvtierv1.AbsenceCause_ABSENCE_CAUSE_LEASE_LOST:
 			return result(kvtierv1.Verdict_VERDICT_LEASE_LOST,
-				"evicted by %s at %s, after an overdue lease was revoked", x.removedOn[i], when)
+				"evicted by %s at %s, after an overdue lease was revoked", e.removedOn[i], when)
 		case kvtierv1.AbsenceCause_ABSENCE_CAUSE_UNFINISHED:
 			return result(kvtierv1.Verdict_VERDICT_PART_MISSING,
-				"dropped by %s at %s because some parts were not committed in time", x.removedOn[i], when)
+				"dropped by %s at %s because some parts were not committed in time", e.removedOn[i], when)
 		default:
-			return result(kvtierv1.Verdict_VERDICT_EVICTED, "evicted by %s at %s", x.removedOn[i], when)
+			return result(kvtierv1.Verdict_VERDICT_EVICTED, "evicted by %s at %s", e.removedOn[i], when)
 		}
 	}
 
-	if other := x.others[i]; other != nil {
-		if other.Tenant != x.ns.Tenant {
+	// No removal is recorded. The block may have been stored under another tenant, layout or salt.
+	if other := e.others[i]; other != nil {
+		if other.Tenant != e.ns.Tenant {
 			return result(kvtierv1.Verdict_VERDICT_OTHER_TENANT,
 				"stored only for tenant %s; tenants do not share blocks", other.Tenant)
 		}
 
-		differs := paging.DiffLayouts(&x.ns.Layout, &other.Layout)
+		differs := paging.DiffLayouts(&e.ns.Layout, &other.Layout)
 		if differs == "" {
 			differs = "the cache salt"
 		}
@@ -578,22 +594,24 @@ func (x *explanation) explainAbsent(
 			other.ID().Short(), differs)
 	}
 
-	if x.complete {
+	// "Never stored" is certain only if every node supplied its full history.
+	if e.complete {
 		return result(kvtierv1.Verdict_VERDICT_NEVER_STORED, "not stored on any node since %s",
-			x.since.UTC().Format(time.RFC3339))
+			e.since.UTC().Format(time.RFC3339))
 	}
-	if x.unresponsive != "" {
+	if e.unresponsive != "" {
 		return result(kvtierv1.Verdict_VERDICT_UNKNOWN, "not on any responding node; no history available from %s",
-			x.unresponsive)
+			e.unresponsive)
 	}
 	return result(kvtierv1.Verdict_VERDICT_UNKNOWN, "not on any node; the removal history is incomplete")
 }
 
-func (x *explanation) partNames(parts paging.PartSet) string {
+// partNames returns the names of parts as a comma-separated list.
+func (e *blockEvidence) partNames(parts paging.PartSet) string {
 	var names []string
-	for i := range x.ns.Layout.Parts {
+	for i := range e.ns.Layout.Parts {
 		if parts.Has(i) {
-			names = append(names, x.ns.Layout.Parts[i].Name)
+			names = append(names, e.ns.Layout.Parts[i].Name)
 		}
 	}
 	return strings.Join(names, ", ")

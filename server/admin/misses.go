@@ -10,6 +10,7 @@ import (
 	dirstate "github.com/kvtier/kvtier/server/directory/state"
 )
 
+// maxListedMisses limits the misses in one response.
 const maxListedMisses = 100
 
 // newestMisses sorts misses, newest first, and returns as many as a response may hold.
@@ -20,7 +21,7 @@ func newestMisses(all []*kvtierv1.PromptMiss) []*kvtierv1.PromptMiss {
 	return all[:min(len(all), maxListedMisses)]
 }
 
-// ListLocalMisses is ListMisses for this node alone.
+// ListLocalMisses lists the recent misses of the selected namespaces on this node only.
 func (s *Service) ListLocalMisses(req *kvtierv1.ListMissesRequest) (*kvtierv1.ListMissesResponse, error) {
 	selector, err := dirstate.DecodeSelector(req.GetSelector())
 	if err != nil {

@@ -22,6 +22,7 @@ const (
 	// peerScanTimeout allows a peer to scan an index with millions of blocks.
 	peerScanTimeout = 5 * time.Second
 
+	// Timing of awaitCaughtUp.
 	catchUpTimeout      = 5 * time.Second
 	catchUpPollInterval = 20 * time.Millisecond
 )
@@ -81,6 +82,7 @@ func (s *Service) awaitCaughtUp(ctx context.Context) error {
 	return nil
 }
 
+// addUsage adds u to total.
 func addUsage(total, u *kvtierv1.StorageUsage) {
 	total.Blocks += u.GetBlocks()
 	total.HbmBytes += u.GetHbmBytes()
@@ -89,6 +91,7 @@ func addUsage(total, u *kvtierv1.StorageUsage) {
 	total.Sessions += u.GetSessions()
 }
 
+// describeNamespace returns the status of a namespace, with zero usage.
 func describeNamespace(id paging.NamespaceID, ns *paging.Namespace) *kvtierv1.NamespaceStatus {
 	return &kvtierv1.NamespaceStatus{
 		NamespaceId: id[:],
@@ -115,8 +118,9 @@ func (s *Service) localNamespaces(selector paging.Selector) (all []*kvtierv1.Nam
 	return all
 }
 
-// setNamespaces stores the largest of all in out, sorted for display.
-func setNamespaces(out *kvtierv1.ListNamespacesResponse, all []*kvtierv1.NamespaceStatus) {
+// setLargestNamespaces stores the namespaces in out, sorted for display. If there are more than
+// maxListedNamespaces, it keeps those with the most blocks and marks out as truncated.
+func setLargestNamespaces(out *kvtierv1.ListNamespacesResponse, all []*kvtierv1.NamespaceStatus) {
 	if len(all) > maxListedNamespaces {
 		slices.SortFunc(all, func(a, b *kvtierv1.NamespaceStatus) int {
 			return cmp.Compare(b.GetUsage().GetBlocks(), a.GetUsage().GetBlocks())
@@ -131,7 +135,8 @@ func setNamespaces(out *kvtierv1.ListNamespacesResponse, all []*kvtierv1.Namespa
 	out.Namespaces = all
 }
 
-// ListLocalNamespaces is ListNamespaces for this node alone, without sessions.
+// ListLocalNamespaces lists the selected namespaces with their usage on this node only. It does not
+// count sessions.
 func (s *Service) ListLocalNamespaces(req *kvtierv1.ListNamespacesRequest) (*kvtierv1.ListNamespacesResponse, error) {
 	selector, err := dirstate.DecodeSelector(req.GetSelector())
 	if err != nil {
@@ -139,7 +144,7 @@ func (s *Service) ListLocalNamespaces(req *kvtierv1.ListNamespacesRequest) (*kvt
 	}
 
 	out := &kvtierv1.ListNamespacesResponse{}
-	setNamespaces(out, s.localNamespaces(selector))
+	setLargestNamespaces(out, s.localNamespaces(selector))
 	return out, nil
 }
 
@@ -156,7 +161,8 @@ func (s *Service) ListNamespaces(
 		return nil, err
 	}
 
-	// The directory also knows the namespaces of nodes that are down.
+	// Start from all known namespaces, because the directory also lists those of nodes that are
+	// down.
 	byID := map[string]*kvtierv1.NamespaceStatus{}
 	for id, ns := range s.Locator.Namespaces() {
 		if selector.Matches(id, ns) {
@@ -173,6 +179,7 @@ func (s *Service) ListNamespaces(
 		}
 	}
 
+	// Add the usage of this node and of each peer.
 	out := &kvtierv1.ListNamespacesResponse{}
 	merge(s.localNamespaces(selector))
 	list := func(ctx context.Context, peer kvtierv1.PeerServiceClient) (*kvtierv1.ListNamespacesResponse, error) {
@@ -186,18 +193,18 @@ func (s *Service) ListNamespaces(
 		merge(r.value.GetNamespaces())
 	}
 
-	s.eachSession(func(rec *dirstate.Session) {
+	s.forEachSession(func(rec *dirstate.Session) {
 		if ns := byID[string(rec.GetNamespaceId())]; ns != nil {
 			ns.Usage.Sessions++
 		}
 	})
 	slices.Sort(out.UnreachableNodes)
-	setNamespaces(out, slices.Collect(maps.Values(byID)))
+	setLargestNamespaces(out, slices.Collect(maps.Values(byID)))
 	return out, nil
 }
 
-// eachSession visits the sessions in the local replica, releasing its lock after each shard.
-func (s *Service) eachSession(visit func(*dirstate.Session)) {
+// forEachSession visits the sessions in the local replica, releasing its lock after each shard.
+func (s *Service) forEachSession(visit func(*dirstate.Session)) {
 	for shard := 0; s.Cluster.Node() != nil && shard < dirstate.Shards; shard++ {
 		s.Cluster.Node().Directory().Read(func(state *dirstate.State) {
 			state.SessionShard(shard, func(rec *dirstate.Session) bool {
@@ -208,9 +215,10 @@ func (s *Service) eachSession(visit func(*dirstate.Session)) {
 	}
 }
 
-// tenantTotals holds tenants by name.
+// tenantTotals accumulates the usage of each tenant, by name.
 type tenantTotals map[string]*kvtierv1.TenantStatus
 
+// get returns the entry of a tenant, creating it if necessary.
 func (t tenantTotals) get(name string) *kvtierv1.TenantStatus {
 	if t[name] == nil {
 		t[name] = &kvtierv1.TenantStatus{Name: name, Usage: &kvtierv1.StorageUsage{}}
@@ -224,6 +232,7 @@ func (t tenantTotals) sorted() []*kvtierv1.TenantStatus {
 	})
 }
 
+// localTenants returns each tenant's usage on this node.
 func (s *Service) localTenants() tenantTotals {
 	totals := tenantTotals{}
 	for _, ns := range s.localNamespaces(paging.Selector{}) {
@@ -232,7 +241,7 @@ func (s *Service) localTenants() tenantTotals {
 	return totals
 }
 
-// ListLocalTenants is ListTenants for this node alone, without sessions and quotas.
+// ListLocalTenants lists each tenant's usage on this node only, without sessions and quotas.
 func (s *Service) ListLocalTenants() *kvtierv1.ListTenantsResponse {
 	return &kvtierv1.ListTenantsResponse{Tenants: s.localTenants().sorted()}
 }
@@ -259,8 +268,9 @@ func (s *Service) ListTenants(
 			addUsage(totals.get(t.GetName()).GetUsage(), t.GetUsage())
 		}
 	}
-	s.eachSession(func(rec *dirstate.Session) { totals.get(dirstate.TenantOf(rec.GetSession())).Usage.Sessions++ })
+	s.forEachSession(func(rec *dirstate.Session) { totals.get(dirstate.TenantOf(rec.GetSession())).Usage.Sessions++ })
 
+	// Add the tenants and quotas of this node's configuration.
 	configured := s.Config().Tenants
 	if len(configured) == 0 {
 		totals.get(auth.DefaultTenant).Configured = true

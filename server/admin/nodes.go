@@ -23,28 +23,28 @@ func (s *Service) clusterStatus() *kvtierv1.ClusterStatus {
 		return nil
 	}
 
-	d := s.Cluster.Node().Directory()
-	st := d.Status()
+	dir := s.Cluster.Node().Directory()
+	raftStatus := dir.Status()
 	claims := s.Cluster.Node().Claims()
 	self := s.Locator.Self()
 	out := &kvtierv1.ClusterStatus{
 		Cluster:             s.Cluster.Node().ID(),
 		Name:                self.Name,
-		Role:                st.Role,
-		Voter:               st.Voter,
-		Voters:              uint32(st.Voters),
-		Replicas:            uint32(st.Replicas),
-		Applied:             st.Applied,
-		ApplyLag:            st.ApplyLag,
-		Stalled:             st.Stalled,
+		Role:                raftStatus.Role,
+		Voter:               raftStatus.Voter,
+		Voters:              uint32(raftStatus.Voters),
+		Replicas:            uint32(raftStatus.Replicas),
+		Applied:             raftStatus.Applied,
+		ApplyLag:            raftStatus.ApplyLag,
+		Stalled:             raftStatus.Stalled,
 		PendingClaims:       uint64(claims.Pending),
 		RefusedClaimBatches: uint64(claims.Full),
 		PeerAddress:         s.Cluster.Node().PeerAddress(),
 		UnclaimedBlocks:     uint64(s.Cluster.Node().Unclaimed()),
 	}
 
-	if st.HasLeader {
-		out.Leader = st.Leader[:]
+	if raftStatus.HasLeader {
+		out.Leader = raftStatus.Leader[:]
 	}
 
 	for _, m := range s.Cluster.Node().Members().View().Nodes {
@@ -59,7 +59,7 @@ func (s *Service) clusterStatus() *kvtierv1.ClusterStatus {
 		}
 	}
 
-	d.Read(func(state *dirstate.State) {
+	dir.Read(func(state *dirstate.State) {
 		out.Claims = uint64(state.Claims())
 		out.MaxClaims = uint64(state.MaxClaims())
 		out.Nodes = uint32(len(state.Nodes()))
@@ -98,8 +98,8 @@ func (s *Service) ListNodes(ctx context.Context, _ *kvtierv1.ListNodesRequest) (
 func (s *Service) knownNodes() map[placement.NodeID]*kvtierv1.NodeStatus {
 	out := map[placement.NodeID]*kvtierv1.NodeStatus{}
 	removed := map[placement.NodeID]bool{}
-	d := s.Cluster.Node().Directory()
-	d.Read(func(state *dirstate.State) {
+	dir := s.Cluster.Node().Directory()
+	dir.Read(func(state *dirstate.State) {
 		for _, node := range state.AllNodes() {
 			if removed[node.ID] = node.Removed; node.Removed {
 				continue
@@ -118,31 +118,33 @@ func (s *Service) knownNodes() map[placement.NodeID]*kvtierv1.NodeStatus {
 		}
 	})
 
-	for _, m := range s.Cluster.Node().Members().View().Nodes {
-		node := out[m.ID]
-		if node == nil && m.ID != s.Identity.Node && (!m.Seen || removed[m.ID]) {
-			continue // gossip remembers nodes that the cluster has forgotten
+	// Add what gossip knows: which nodes are alive, and their current addresses.
+	for _, member := range s.Cluster.Node().Members().View().Nodes {
+		node := out[member.ID]
+		if node == nil && member.ID != s.Identity.Node && (!member.Seen || removed[member.ID]) {
+			continue // gossip can still list nodes that are no longer in the directory
 		}
 		if node == nil {
 			node = &kvtierv1.NodeStatus{
-				Node: m.ID[:], Name: m.Name, Incarnation: uint64(m.Incarnation), State: "unknown",
+				Node: member.ID[:], Name: member.Name, Incarnation: uint64(member.Incarnation), State: "unknown",
 			}
-			out[m.ID] = node
+			out[member.ID] = node
 		}
-		node.Seen = m.Seen
-		if m.Seen {
-			node.PeerAddress = m.PeerAddress
-			node.RpcAddress = m.RPCAddress
+		node.Seen = member.Seen
+		if member.Seen {
+			node.PeerAddress = member.PeerAddress
+			node.RpcAddress = member.RPCAddress
 		}
 	}
 
+	// Add each node's Raft role, reachability and round-trip time.
 	peers := map[placement.NodeID]transport.PeerState{}
 	for _, p := range s.Cluster.Node().Pages().Peers() {
 		peers[p.Node] = p
 	}
 
-	leader, hasLeader := d.Leader()
-	voters := d.Status().VoterIDs
+	leader, hasLeader := dir.Leader()
+	voters := dir.Status().VoterIDs
 	for id, node := range out {
 		node.Self = id == s.Identity.Node
 		node.Voter = slices.Contains(voters, id)
@@ -155,14 +157,14 @@ func (s *Service) knownNodes() map[placement.NodeID]*kvtierv1.NodeStatus {
 	return out
 }
 
-// FillUsage sets x's tier usage, traffic and problems to those of this node.
-func (s *Service) FillUsage(x *kvtierv1.NodeStatus) {
-	m := s.Monitor.Snapshot()
-	x.Version = s.Monitor.Version
-	x.NotReady = s.Monitor.NotReady()
-	x.Tiers = s.tierStatus(&m)
-	_, x.Problems = s.Monitor.Health()
-	x.Traffic = s.nodeTraffic(&m)
+// FillUsage fills status with this node's version, readiness, tier usage, problems and traffic.
+func (s *Service) FillUsage(status *kvtierv1.NodeStatus) {
+	snapshot := s.Monitor.Snapshot()
+	status.Version = s.Monitor.Version
+	status.NotReady = s.Monitor.NotReady()
+	status.Tiers = s.tierStatus(&snapshot)
+	_, status.Problems = s.Monitor.Health()
+	status.Traffic = s.nodeTraffic(&snapshot)
 }
 
 // collectUsage fills in the usage of every node that responds in time.

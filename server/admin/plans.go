@@ -14,9 +14,13 @@ import (
 	"github.com/kvtier/kvtier/server/plans"
 )
 
+// This file serves the calls for plans, and the audit log. A plan is the recorded steps and
+// progress of a drain or a rebalance. Package plans does the work.
+
 const (
+	// planPollInterval is how often DrainNode checks the progress of its plan.
 	planPollInterval = 200 * time.Millisecond
-	// minimum update rate when nothing changes
+	// planReportInterval is how often DrainNode sends the status even if it has not changed.
 	planReportInterval = time.Second
 )
 
@@ -29,67 +33,69 @@ func (s *Service) planRunner() (*plans.Runner, error) {
 }
 
 // DrainNode moves all sessions and blocks off a node and streams the progress.
-func (s *Service) DrainNode(m *kvtierv1.DrainNodeRequest, stream kvtierv1.AdminService_DrainNodeServer) error {
+func (s *Service) DrainNode(req *kvtierv1.DrainNodeRequest, stream kvtierv1.AdminService_DrainNodeServer) error {
 	return s.Attachments.RunUntilShutdown(stream.Context(), func(ctx context.Context) error {
-		return s.drain(ctx, m, stream)
+		return s.drain(ctx, req, stream)
 	})
 }
 
+// drain sends the proposed plan and, unless the request is a dry run, starts the plan and streams
+// its status.
 func (s *Service) drain(
 	ctx context.Context,
-	m *kvtierv1.DrainNodeRequest,
+	req *kvtierv1.DrainNodeRequest,
 	stream kvtierv1.AdminService_DrainNodeServer,
 ) error {
-	r, err := s.planRunner()
+	runner, err := s.planRunner()
 	if err != nil {
 		return err
 	}
 
-	node, err := s.Sessions.FindNode(m.GetNode())
+	node, err := s.Sessions.FindNode(req.GetNode())
 	if err != nil {
 		return err
 	}
 
-	p, err := r.ProposeDrain(ctx, node, m.GetOptions())
+	p, err := runner.ProposeDrain(ctx, node, req.GetOptions())
 	if err != nil {
 		return err
 	}
 
 	proposal := &kvtierv1.DrainNodeResponse{Message: &kvtierv1.DrainNodeResponse_Proposal{Proposal: p}}
-	if err := stream.Send(proposal); err != nil || m.GetDryRun() {
+	if err := stream.Send(proposal); err != nil || req.GetDryRun() {
 		return err
 	}
 
-	id, err := r.Drain(ctx, node, p, m.GetOptions(), auth.CallerFrom(ctx).String())
+	id, err := runner.Drain(ctx, node, p, req.GetOptions(), auth.CallerFrom(ctx).String())
 	if err != nil {
 		return err
 	}
-	return streamPlanStatus(ctx, r, id, stream)
+	return streamPlanStatus(ctx, runner, id, stream)
 }
 
 // streamPlanStatus sends a plan's status until it finishes.
 func streamPlanStatus(
 	ctx context.Context,
-	r *plans.Runner,
+	runner *plans.Runner,
 	id []byte,
 	stream kvtierv1.AdminService_DrainNodeServer,
 ) error {
 	tick := time.NewTicker(planPollInterval)
 	defer tick.Stop()
 
-	var last time.Time
-	var before *kvtierv1.PlanStatus
+	var lastSentAt time.Time
+	var lastSent *kvtierv1.PlanStatus
 	for {
-		st, err := r.Status(ctx, id)
+		status, err := runner.Status(ctx, id)
 		if err != nil {
 			return err
 		}
 
-		ended := dirstate.PlanEnded(st.GetRecord())
-		if ended || time.Since(last) >= planReportInterval || !proto.Equal(st, before) {
-			last = time.Now()
-			before = st
-			update := &kvtierv1.DrainNodeResponse{Message: &kvtierv1.DrainNodeResponse_Status{Status: st}}
+		ended := dirstate.PlanEnded(status.GetRecord())
+		if ended || time.Since(lastSentAt) >= planReportInterval || !proto.Equal(status, lastSent) {
+			lastSentAt = time.Now()
+			lastSent = status
+			update := &kvtierv1.DrainNodeResponse{Message: &kvtierv1.DrainNodeResponse_Status{Status: status}}
 			if err := stream.Send(update); err != nil || ended {
 				return err
 			}
@@ -106,95 +112,98 @@ func streamPlanStatus(
 // UndrainNode returns a draining or drained node to service.
 func (s *Service) UndrainNode(
 	ctx context.Context,
-	m *kvtierv1.UndrainNodeRequest,
+	req *kvtierv1.UndrainNodeRequest,
 ) (*kvtierv1.UndrainNodeResponse, error) {
-	r, err := s.planRunner()
+	runner, err := s.planRunner()
 	if err != nil {
 		return nil, err
 	}
 
-	node, err := s.Sessions.FindNode(m.GetNode())
+	node, err := s.Sessions.FindNode(req.GetNode())
 	if err != nil {
 		return nil, err
 	}
 
-	// The drain may have been started through another node just now.
+	// Bring the local replica up to date, because another node may have just started the drain.
 	if err := s.Cluster.Node().Directory().Barrier(ctx); err != nil {
 		return nil, err
 	}
 
 	out := &kvtierv1.UndrainNodeResponse{Node: node[:], Name: node.Short()}
-	s.Cluster.Node().Directory().Read(func(st *dirstate.State) {
-		if n, ok := st.Node(node); ok && n.Name != "" {
+	s.Cluster.Node().Directory().Read(func(state *dirstate.State) {
+		if n, ok := state.Node(node); ok && n.Name != "" {
 			out.Name = n.Name
 		}
-		out.WasCordoned, _ = st.NodeCordoned(node)
+		out.WasCordoned, _ = state.NodeCordoned(node)
 	})
-	return out, r.Undrain(ctx, node, auth.CallerFrom(ctx).String())
+	return out, runner.Undrain(ctx, node, auth.CallerFrom(ctx).String())
 }
 
 // PlanRebalance proposes session migrations without starting them.
 func (s *Service) PlanRebalance(
 	ctx context.Context,
-	m *kvtierv1.PlanRebalanceRequest,
+	req *kvtierv1.PlanRebalanceRequest,
 ) (*kvtierv1.PlanRebalanceResponse, error) {
-	r, err := s.planRunner()
+	runner, err := s.planRunner()
 	if err != nil {
 		return nil, err
 	}
-	p, err := r.ProposeRebalance(ctx, m)
+	p, err := runner.ProposeRebalance(ctx, req)
 	return &kvtierv1.PlanRebalanceResponse{Proposal: p}, err
 }
 
 // ApplyPlan starts a plan.
-func (s *Service) ApplyPlan(ctx context.Context, m *kvtierv1.ApplyPlanRequest) (*kvtierv1.ApplyPlanResponse, error) {
-	r, err := s.planRunner()
+func (s *Service) ApplyPlan(ctx context.Context, req *kvtierv1.ApplyPlanRequest) (*kvtierv1.ApplyPlanResponse, error) {
+	runner, err := s.planRunner()
 	if err != nil {
 		return nil, err
 	}
-	id, err := r.Apply(ctx, m.GetSteps(), m.GetOptions(), auth.CallerFrom(ctx).String())
+	id, err := runner.Apply(ctx, req.GetSteps(), req.GetOptions(), auth.CallerFrom(ctx).String())
 	return &kvtierv1.ApplyPlanResponse{Plan: id}, err
 }
 
 // GetPlan returns the status of a plan, or of a node's drain.
-func (s *Service) GetPlan(ctx context.Context, m *kvtierv1.GetPlanRequest) (*kvtierv1.GetPlanResponse, error) {
-	r, err := s.planRunner()
+func (s *Service) GetPlan(ctx context.Context, req *kvtierv1.GetPlanRequest) (*kvtierv1.GetPlanResponse, error) {
+	runner, err := s.planRunner()
 	if err != nil {
 		return nil, err
 	}
-	if m.GetNode() != "" {
-		node, err := s.Sessions.FindNode(m.GetNode())
+	if req.GetNode() != "" {
+		node, err := s.Sessions.FindNode(req.GetNode())
 		if err != nil {
 			return nil, err
 		}
-		st, err := r.DrainStatus(ctx, node)
-		return &kvtierv1.GetPlanResponse{Status: st}, err
+		status, err := runner.DrainStatus(ctx, node)
+		return &kvtierv1.GetPlanResponse{Status: status}, err
 	}
-	st, err := r.Status(ctx, m.GetPlan())
-	return &kvtierv1.GetPlanResponse{Status: st}, err
+	status, err := runner.Status(ctx, req.GetPlan())
+	return &kvtierv1.GetPlanResponse{Status: status}, err
 }
 
 // ListPlans lists the running plans and, on request, those that ended recently.
-func (s *Service) ListPlans(ctx context.Context, m *kvtierv1.ListPlansRequest) (*kvtierv1.ListPlansResponse, error) {
-	r, err := s.planRunner()
+func (s *Service) ListPlans(ctx context.Context, req *kvtierv1.ListPlansRequest) (*kvtierv1.ListPlansResponse, error) {
+	runner, err := s.planRunner()
 	if err != nil {
 		return nil, err
 	}
 	if err := s.awaitCaughtUp(ctx); err != nil {
 		return nil, err
 	}
-	all, err := r.List(ctx, m.GetIncludeEnded())
+	all, err := runner.List(ctx, req.GetIncludeEnded())
 	return &kvtierv1.ListPlansResponse{Plans: all}, err
 }
 
 // CancelPlan stops a plan.
-func (s *Service) CancelPlan(ctx context.Context, m *kvtierv1.CancelPlanRequest) (*kvtierv1.CancelPlanResponse, error) {
-	r, err := s.planRunner()
+func (s *Service) CancelPlan(
+	ctx context.Context,
+	req *kvtierv1.CancelPlanRequest,
+) (*kvtierv1.CancelPlanResponse, error) {
+	runner, err := s.planRunner()
 	if err != nil {
 		return nil, err
 	}
-	st, err := r.Cancel(ctx, m.GetPlan(), auth.CallerFrom(ctx).String())
-	return &kvtierv1.CancelPlanResponse{Status: st}, err
+	status, err := runner.Cancel(ctx, req.GetPlan(), auth.CallerFrom(ctx).String())
+	return &kvtierv1.CancelPlanResponse{Status: status}, err
 }
 
 // Limits of ListAudit.
@@ -204,8 +213,8 @@ const (
 )
 
 // ListAudit returns audit log records.
-func (s *Service) ListAudit(ctx context.Context, m *kvtierv1.ListAuditRequest) (*kvtierv1.ListAuditResponse, error) {
-	r, err := s.planRunner()
+func (s *Service) ListAudit(ctx context.Context, req *kvtierv1.ListAuditRequest) (*kvtierv1.ListAuditResponse, error) {
+	runner, err := s.planRunner()
 	if err != nil {
 		return nil, err
 	}
@@ -213,7 +222,7 @@ func (s *Service) ListAudit(ctx context.Context, m *kvtierv1.ListAuditRequest) (
 		return nil, err
 	}
 
-	limit := int(m.GetLimit())
+	limit := int(req.GetLimit())
 	if limit == 0 {
 		limit = defaultAuditPage
 	}
@@ -222,9 +231,9 @@ func (s *Service) ListAudit(ctx context.Context, m *kvtierv1.ListAuditRequest) (
 	}
 
 	var since time.Time
-	if m.GetSince() != nil {
-		since = m.GetSince().AsTime()
+	if req.GetSince() != nil {
+		since = req.GetSince().AsTime()
 	}
-	records, err := r.Audit(since, limit)
+	records, err := runner.Audit(since, limit)
 	return &kvtierv1.ListAuditResponse{Records: records}, err
 }

@@ -12,7 +12,8 @@ import (
 	dirstate "github.com/kvtier/kvtier/server/directory/state"
 )
 
-// Purge records a purge, unless its selector matches nothing.
+// Purge invalidates the cached pages of the selected namespaces on all nodes. It fails if the
+// selector matches no namespace.
 func (s *Service) Purge(ctx context.Context, req *kvtierv1.PurgeRequest) (*kvtierv1.PurgeResponse, error) {
 	selector, err := dirstate.DecodeSelector(req.GetSelector())
 	if err != nil {
@@ -22,7 +23,8 @@ func (s *Service) Purge(ctx context.Context, req *kvtierv1.PurgeRequest) (*kvtie
 		return nil, invalid("a purge needs either a selector or all")
 	}
 
-	// A purge that only this node knew of would be forgotten when it joins.
+	// Refuse while the node is waiting to join. The cluster's list of purges would replace the
+	// local one, and this purge would be lost.
 	if reason := s.Cluster.Waiting(); reason != "" {
 		return nil, fmt.Errorf("%s: %w", reason, paging.ErrUnavailable)
 	}
@@ -41,7 +43,7 @@ func (s *Service) Purge(ctx context.Context, req *kvtierv1.PurgeRequest) (*kvtie
 	return &kvtierv1.PurgeResponse{Generation: generation}, err
 }
 
-// GetPurgeStatus returns the progress of every node.
+// GetPurgeStatus returns every node's progress in carrying out the purges.
 func (s *Service) GetPurgeStatus(
 	ctx context.Context,
 	_ *kvtierv1.GetPurgeStatusRequest,

@@ -33,8 +33,8 @@ import (
 type Service struct {
 	kvtierv1.UnimplementedAdminServiceServer
 
-	Config      func() config.Config // returns the one in effect
-	Warnings    []string             // about the configuration
+	Config      func() config.Config // returns the configuration in effect
+	Warnings    []string             // configuration warnings from startup
 	Identity    datadir.Identity
 	Hierarchy   *tier.Hierarchy
 	Attachments *attach.Manager
@@ -104,40 +104,41 @@ const (
 	minPrefixDigits  = 4
 )
 
+// invalid returns a formatted error that wraps paging.ErrInvalid.
 func invalid(format string, args ...any) error {
 	return fmt.Errorf(format+": %w", append(args, paging.ErrInvalid)...)
 }
 
 // ListBlocks lists blocks in index order. The page token is the cursor of the previous page's last
 // block.
-func (s *Service) ListBlocks(_ context.Context, m *kvtierv1.ListBlocksRequest) (*kvtierv1.ListBlocksResponse, error) {
-	q := tier.BlockQuery{
-		Tenant: m.GetTenant(),
-		Model:  m.GetModel(),
-		Tier:   paging.Tier(m.GetTier()),
-		Limit:  int(m.GetPageSize()),
+func (s *Service) ListBlocks(_ context.Context, req *kvtierv1.ListBlocksRequest) (*kvtierv1.ListBlocksResponse, error) {
+	query := tier.BlockQuery{
+		Tenant: req.GetTenant(),
+		Model:  req.GetModel(),
+		Tier:   paging.Tier(req.GetTier()),
+		Limit:  int(req.GetPageSize()),
 	}
-	if b := m.GetNamespaceId(); len(b) > 0 {
+	if b := req.GetNamespaceId(); len(b) > 0 {
 		if len(b) != len(paging.NamespaceID{}) {
 			return nil, invalid("namespace_id has %d bytes, want 32", len(b))
 		}
 		ns := paging.NamespaceID(b)
-		q.Namespace = &ns
+		query.Namespace = &ns
 	}
 
-	if q.Limit == 0 {
-		q.Limit = defaultBlockPage
+	if query.Limit == 0 {
+		query.Limit = defaultBlockPage
 	}
-	if q.Limit > maxBlockPage {
-		return nil, invalid("page_size is %d, at most %d", q.Limit, maxBlockPage)
+	if query.Limit > maxBlockPage {
+		return nil, invalid("page_size is %d, at most %d", query.Limit, maxBlockPage)
 	}
 
 	var err error
-	if q.After, err = strconv.ParseUint(cmp.Or(m.GetPageToken(), "0"), 10, 64); err != nil {
+	if query.After, err = strconv.ParseUint(cmp.Or(req.GetPageToken(), "0"), 10, 64); err != nil {
 		return nil, invalid("malformed page_token")
 	}
 
-	blocks, err := s.Hierarchy.Blocks(q)
+	blocks, err := s.Hierarchy.Blocks(query)
 	if err != nil {
 		return nil, err
 	}
@@ -147,12 +148,13 @@ func (s *Service) ListBlocks(_ context.Context, m *kvtierv1.ListBlocksRequest) (
 		out.Blocks = append(out.Blocks, encodeBlock(&blocks[i]))
 	}
 
-	if len(blocks) == q.Limit {
+	if len(blocks) == query.Limit {
 		out.NextPageToken = strconv.FormatUint(blocks[len(blocks)-1].Cursor, 10)
 	}
 	return out, nil
 }
 
+// encodeBlock converts a block's description to its protobuf form.
 func encodeBlock(b *tier.BlockInfo) *kvtierv1.BlockInfo {
 	out := &kvtierv1.BlockInfo{
 		NamespaceId: b.ID.Namespace[:],
@@ -179,13 +181,13 @@ func encodeBlock(b *tier.BlockInfo) *kvtierv1.BlockInfo {
 }
 
 // GetBlock describes the block with a given hash prefix, and its pages.
-func (s *Service) GetBlock(ctx context.Context, m *kvtierv1.GetBlockRequest) (*kvtierv1.GetBlockResponse, error) {
-	id, err := s.findBlock(m.GetBlockHash())
+func (s *Service) GetBlock(ctx context.Context, req *kvtierv1.GetBlockRequest) (*kvtierv1.GetBlockResponse, error) {
+	id, err := s.findBlock(req.GetBlockHash())
 	if err != nil {
 		return nil, err
 	}
 
-	info, pages, err := s.Hierarchy.Block(ctx, id, m.GetVerify())
+	info, pages, err := s.Hierarchy.Block(ctx, id, req.GetVerify())
 	if err != nil {
 		return nil, err
 	}
@@ -202,13 +204,13 @@ func (s *Service) GetBlock(ctx context.Context, m *kvtierv1.GetBlockRequest) (*k
 
 // findBlock resolves "HASH" or "NAMESPACE/HASH", where both are unique hex prefixes.
 func (s *Service) findBlock(ref string) (paging.BlockID, error) {
-	q := tier.BlockQuery{Limit: maxBlockPage}
-	if namespace, rest, both := strings.Cut(ref, "/"); both {
+	query := tier.BlockQuery{Limit: maxBlockPage}
+	if namespace, rest, hasNamespace := strings.Cut(ref, "/"); hasNamespace {
 		id, err := s.namespaceByPrefix(namespace)
 		if err != nil {
 			return paging.BlockID{}, err
 		}
-		q.Namespace = &id
+		query.Namespace = &id
 		ref = rest
 	}
 
@@ -222,8 +224,8 @@ func (s *Service) findBlock(ref string) (paging.BlockID, error) {
 		return paging.BlockID{}, invalid("block hash %q is not hexadecimal", ref)
 	}
 
-	q.Prefix = prefix
-	blocks, err := s.Hierarchy.Blocks(q)
+	query.Prefix = prefix
+	blocks, err := s.Hierarchy.Blocks(query)
 	if err != nil {
 		return paging.BlockID{}, err
 	}
@@ -262,15 +264,17 @@ func ambiguousPrefix[T any](prefix, what string, found []T, name func(T) string)
 
 // tierStatus returns the status of each tier, fastest first.
 func (s *Service) tierStatus(m *metrics.Snapshot) []*kvtierv1.TierStatus {
-	h := &m.Hierarchy
+	stats := &m.Hierarchy
 	ram := usageStatus(kvtierv1.Tier_TIER_RAM, &m.RAM)
-	ram.LeasedBytes = uint64(h.LeasedBytes)
-	ram.HitBlocks = uint64(h.RAMHitBlocks)
-	ram.EvictedBlocks = uint64(h.EvictedBlocks)
+	ram.LeasedBytes = uint64(stats.LeasedBytes)
+	ram.HitBlocks = uint64(stats.RAMHitBlocks)
+	ram.EvictedBlocks = uint64(stats.EvictedBlocks)
 	ram.InFlightBytes += uint64(m.StagingBytes)
-	ram.Blocks = uint64(h.RAMBlocks)
-	ram.Policy = h.RAMPolicy
-	ram.Queue = uint64(h.LoadQueuePages)
+	ram.Blocks = uint64(stats.RAMBlocks)
+	ram.Policy = stats.RAMPolicy
+	ram.Queue = uint64(stats.LoadQueuePages)
+
+	// The HBM tier is optional, and has an entry for each device.
 	var all []*kvtierv1.TierStatus
 	if m.HBM != nil {
 		hbm := usageStatus(kvtierv1.Tier_TIER_HBM, m.HBM)
@@ -280,11 +284,11 @@ func (s *Service) tierStatus(m *metrics.Snapshot) []*kvtierv1.TierStatus {
 			device.Device = d.String()
 			hbm.Devices = append(hbm.Devices, device)
 		}
-		hbm.HitBlocks = uint64(h.DeviceHitBlocks)
-		hbm.EvictedBlocks = uint64(h.DeviceEvictedBlocks)
-		hbm.Blocks = uint64(h.DeviceBlocks)
-		hbm.Policy = h.RAMPolicy
-		hbm.Queue = uint64(h.DeviceQueuePages)
+		hbm.HitBlocks = uint64(stats.DeviceHitBlocks)
+		hbm.EvictedBlocks = uint64(stats.DeviceEvictedBlocks)
+		hbm.Blocks = uint64(stats.DeviceBlocks)
+		hbm.Policy = stats.RAMPolicy
+		hbm.Queue = uint64(stats.DeviceQueuePages)
 		all = append(all, hbm)
 	}
 
@@ -293,16 +297,17 @@ func (s *Service) tierStatus(m *metrics.Snapshot) []*kvtierv1.TierStatus {
 		return all
 	}
 
+	// The NVMe tier has an entry for each disk.
 	nvme := usageStatus(kvtierv1.Tier_TIER_NVME, &m.NVMe.Usage)
 	nvme.Loaded = m.NVMe.Loaded
-	nvme.HitBlocks = uint64(h.DiskHitBlocks)
-	nvme.EvictedBlocks = uint64(h.DiskEvictedBlocks)
-	nvme.Blocks = uint64(h.DiskBlocks)
-	nvme.Policy = h.DiskPolicy
-	nvme.Queue = uint64(h.WritebackQueueBlocks)
-	nvme.CorruptPages = uint64(h.CorruptPages + h.IdentityPages)
-	nvme.IoErrors = uint64(h.LoadErrors + h.StoreErrors)
-	nvme.DroppedWritebacks = uint64(h.DroppedWritebacks)
+	nvme.HitBlocks = uint64(stats.DiskHitBlocks)
+	nvme.EvictedBlocks = uint64(stats.DiskEvictedBlocks)
+	nvme.Blocks = uint64(stats.DiskBlocks)
+	nvme.Policy = stats.DiskPolicy
+	nvme.Queue = uint64(stats.WritebackQueueBlocks)
+	nvme.CorruptPages = uint64(stats.CorruptPages + stats.IdentityPages)
+	nvme.IoErrors = uint64(stats.LoadErrors + stats.StoreErrors)
+	nvme.DroppedWritebacks = uint64(stats.DroppedWritebacks)
 	for i, scheduled := range s.Hierarchy.Disks() {
 		d := &m.Disks[i]
 		nvme.Disks = append(nvme.Disks, &kvtierv1.DiskStatus{
@@ -326,6 +331,7 @@ func (s *Service) tierStatus(m *metrics.Snapshot) []*kvtierv1.TierStatus {
 	return append(all, nvme)
 }
 
+// usageStatus returns the status fields that all tiers have in common.
 func usageStatus(kind kvtierv1.Tier, u *tier.Usage) *kvtierv1.TierStatus {
 	out := &kvtierv1.TierStatus{
 		Tier:          kind,

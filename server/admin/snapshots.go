@@ -47,10 +47,10 @@ func (s *Service) RestoreSnapshot(stream kvtierv1.AdminService_RestoreSnapshotSe
 		return err
 	}
 
-	d := s.Cluster.Node().Directory()
-	awaitLeader(stream.Context(), d)
-	err := d.RestoreSnapshot(stream.Context(), &snapshotReader{stream: stream})
-	if leader, hasLeader := d.Leader(); errors.Is(err, paging.ErrUnavailable) && hasLeader {
+	dir := s.Cluster.Node().Directory()
+	awaitLeader(stream.Context(), dir)
+	err := dir.RestoreSnapshot(stream.Context(), &snapshotReader{stream: stream})
+	if leader, hasLeader := dir.Leader(); errors.Is(err, paging.ErrUnavailable) && hasLeader {
 		info, _ := s.Cluster.Node().Members().View().Find(leader)
 		return fmt.Errorf("%w; retry on the leader, %s (%s)", err, info.Name, leader.Short())
 	}
@@ -58,7 +58,7 @@ func (s *Service) RestoreSnapshot(stream kvtierv1.AdminService_RestoreSnapshotSe
 		return err
 	}
 
-	err = d.Audit(
+	err = dir.Audit(
 		stream.Context(),
 		auth.CallerFrom(stream.Context()).String(),
 		"directory restored",
@@ -70,14 +70,14 @@ func (s *Service) RestoreSnapshot(stream kvtierv1.AdminService_RestoreSnapshotSe
 	}
 
 	out := &kvtierv1.RestoreSnapshotResponse{}
-	d.Read(func(state *dirstate.State) {
+	dir.Read(func(state *dirstate.State) {
 		out.Nodes = uint32(len(state.Nodes()))
 		out.Claims = uint64(state.Claims())
 	})
 	return stream.SendAndClose(out)
 }
 
-// A node that has just started needs time to elect a leader.
+// Timing of awaitLeader. A cluster that has just started needs time to elect a leader.
 const (
 	leaderTimeout      = 5 * time.Second
 	leaderPollInterval = 50 * time.Millisecond
@@ -106,7 +106,7 @@ func awaitLeader(ctx context.Context, d *directory.Directory) {
 // snapshotReader adapts a RestoreSnapshot stream to io.Reader.
 type snapshotReader struct {
 	stream kvtierv1.AdminService_RestoreSnapshotServer
-	rest   []byte
+	rest   []byte // unread part of the last message
 }
 
 // Read implements io.Reader.

@@ -8,22 +8,22 @@ import (
 	"github.com/kvtier/kvtier/server/tracerecord"
 )
 
-// RecordTrace streams the prompts that this node is asked for, anonymized.
+// RecordTrace streams an anonymized trace of the prompts that engines look up on this node.
 func (s *Service) RecordTrace(req *kvtierv1.RecordTraceRequest, stream kvtierv1.AdminService_RecordTraceServer) error {
 	selector, err := dirstate.DecodeSelector(req.GetSelector())
 	if err != nil {
 		return err
 	}
 
-	o := tracerecord.Options{
+	opts := tracerecord.Options{
 		Selector:    selector,
 		Duration:    req.GetDuration().AsDuration(),
 		MaxRequests: req.GetMaxRequests(),
 	}
-	if o.Duration <= 0 || o.Duration > tracerecord.MaxDuration || o.MaxRequests == 0 {
+	if opts.Duration <= 0 || opts.Duration > tracerecord.MaxDuration || opts.MaxRequests == 0 {
 		return invalid("a trace needs a duration of at most %v and a positive request limit", tracerecord.MaxDuration)
 	}
 	return s.Attachments.RunUntilShutdown(stream.Context(), func(ctx context.Context) error {
-		return tracerecord.Record(ctx, s.Hierarchy, o, stream.Send)
+		return tracerecord.Record(ctx, s.Hierarchy, opts, stream.Send)
 	})
 }

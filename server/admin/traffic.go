@@ -30,6 +30,7 @@ func (s *Service) nodeTraffic(m *metrics.Snapshot) *kvtierv1.NodeTraffic {
 	return out
 }
 
+// encodeTraffic converts cache counters to their protobuf form.
 func encodeTraffic(t *tier.Traffic) *kvtierv1.CacheUsage {
 	out := &kvtierv1.CacheUsage{
 		RequestedTokens:     uint64(t.Requested()),
@@ -52,6 +53,7 @@ func encodeTraffic(t *tier.Traffic) *kvtierv1.CacheUsage {
 	return out
 }
 
+// encodeWaitTimes converts the time spent waiting in each stage to its protobuf form.
 func encodeWaitTimes(w *tier.WaitTimes) *kvtierv1.WaitTimes {
 	return &kvtierv1.WaitTimes{
 		Queue:   durationpb.New(w[tier.StageQueue]),

@@ -15,7 +15,8 @@ import (
 // maxVerifyDetails limits the discrepancies that one response describes.
 const maxVerifyDetails = 10
 
-// VerifyClaims compares the claims of any node with the blocks that it stores.
+// VerifyClaims compares a node's claims, which are the directory's records of the blocks it holds,
+// with the blocks that it actually stores. A request for another node is forwarded to that node.
 func (s *Service) VerifyClaims(
 	ctx context.Context,
 	req *kvtierv1.VerifyClaimsRequest,
@@ -30,7 +31,8 @@ func (s *Service) VerifyClaims(
 	return s.VerifyLocalClaims(ctx, req)
 }
 
-// ScrubPages verifies the next pages of any node.
+// ScrubPages verifies the checksums of one batch of a node's pages, starting at the request's
+// cursor. A request for another node is forwarded to that node.
 func (s *Service) ScrubPages(
 	ctx context.Context,
 	req *kvtierv1.ScrubPagesRequest,
@@ -61,8 +63,8 @@ func (s *Service) peerFor(node []byte) (kvtierv1.PeerServiceClient, error) {
 	return s.Cluster.Node().Peer(id), nil
 }
 
-// checkDisksLoaded fails while the inventory is incomplete, which would make a verification pass
-// without covering everything.
+// checkDisksLoaded fails while a disk is loading its index. A verification at that time would pass
+// without covering all pages.
 func (s *Service) checkDisksLoaded() error {
 	m := s.Monitor.Snapshot()
 	for i := range m.Disks {

@@ -13,7 +13,9 @@ var (
 	errNotReading    = errors.New("the anonymous peer is not reading")
 )
 
-// Conn is a connection that a Gate has admitted.
+// Conn is a connection that a Gate has admitted. It starts out anonymous (unauthenticated) and
+// subject to the gate's limits. The protocol on top of it calls Promote once the client has
+// authenticated, which lifts those limits.
 type Conn struct {
 	net.Conn // the socket
 
@@ -21,17 +23,17 @@ type Conn struct {
 	source   string
 	admitted time.Time
 
-	handshakeBytes atomic.Int64 // still allowed
+	handshakeBytes atomic.Int64 // bytes that may still be read before EndHandshake
 	handshakeEnded atomic.Bool
 	promoted       atomic.Bool
-	neverBlock     bool
+	neverBlock     bool // see NeverBlockWrites
 
 	// Guarded by gate.mu.
-	expiry  *time.Timer
-	release func()
+	expiry  *time.Timer // closes the connection after Limits.Timeout
+	release func()      // set by Promote and called by Close
 }
 
-// Source names who opened the connection: an IP address or a local user.
+// Source identifies the origin of the connection: an IP address or a local user.
 func (c *Conn) Source() string { return c.source }
 
 // EndHandshake lifts Limits.HandshakeBytes. From now on the protocol must bound what it buffers.
@@ -42,27 +44,27 @@ func (c *Conn) EndHandshake() { c.handshakeEnded.Store(true) }
 // responses are small, and must be called before the first write.
 func (c *Conn) NeverBlockWrites() { c.neverBlock = true }
 
-// Anonymous reports whether Promote has yet to succeed.
+// Anonymous reports whether the connection has not been promoted yet.
 func (c *Conn) Anonymous() bool { return !c.promoted.Load() }
 
 // Promote takes an authenticated connection out of the gate. release is called once: when the
 // connection is closed, or at once if it is already closed or promoted.
 func (c *Conn) Promote(release func()) {
 	c.gate.mu.Lock()
-	waiting := c.gate.removeLocked(c)
-	if waiting {
+	wasInGate := c.gate.removeLocked(c)
+	if wasInGate {
 		c.release = release
 		c.promoted.Store(true)
 		c.EndHandshake()
 	}
 	c.gate.mu.Unlock()
 
-	if !waiting {
+	if !wasInGate {
 		release()
 	}
 }
 
-// Read implements io.Reader.
+// Read implements io.Reader. It closes a connection whose handshake exceeds Limits.HandshakeBytes.
 func (c *Conn) Read(b []byte) (int, error) {
 	if c.handshakeEnded.Load() {
 		return c.Conn.Read(b)
@@ -70,7 +72,7 @@ func (c *Conn) Read(b []byte) (int, error) {
 
 	remaining := c.handshakeBytes.Load()
 	if remaining <= 0 {
-		c.drop()
+		c.evict()
 		return 0, errLongHandshake
 	}
 	n, err := c.Conn.Read(b[:min(int64(len(b)), remaining)])
@@ -84,6 +86,8 @@ func (c *Conn) Write(b []byte) (int, error) {
 		return c.Conn.Write(b)
 	}
 
+	// Try a single non-blocking write. If the socket buffer cannot take all of b, the peer is not
+	// reading.
 	var n int
 	err := Control(c.Conn, func(fd int) (err error) {
 		n, err = syscall.Write(fd, b) // Go's sockets are non-blocking
@@ -95,7 +99,7 @@ func (c *Conn) Write(b []byte) (int, error) {
 	case err != nil && !errors.Is(err, syscall.EAGAIN):
 		return n, err
 	}
-	c.drop()
+	c.evict()
 	return n, errNotReading
 }
 
@@ -122,13 +126,13 @@ func (c *Conn) Close() error {
 	return c.Conn.Close()
 }
 
-// drop closes the connection if it is still in the gate.
-func (c *Conn) drop() {
+// evict closes the connection and counts it as dropped, unless it has already left the gate.
+func (c *Conn) evict() {
 	c.gate.mu.Lock()
-	waiting := c.gate.removeLocked(c)
+	wasInGate := c.gate.removeLocked(c)
 	c.gate.mu.Unlock()
 
-	if waiting {
+	if wasInGate {
 		c.gate.dropped.Add(1)
 		_ = c.Conn.Close() // its reader sees the error
 	}

@@ -1,9 +1,10 @@
 // Package admission bounds what connections can consume before they have authenticated.
 //
-// A [Gate] holds a fixed number of anonymous connections, each for a limited time. When it is full,
-// a new connection replaces the oldest one of the source that holds the most, so idle connections
-// cannot block new clients, and a flood mostly closes its own connections. A connection leaves the
-// gate when its protocol has authenticated it; from then on it counts against its tenant instead.
+// A [Gate] holds a fixed number of anonymous (unauthenticated) connections, each for a limited
+// time. When it is full, a new connection evicts the oldest connection of the source (IP address or
+// local user) that has the most connections in the gate. So idle connections cannot block new
+// clients, and a flood mostly evicts its own connections. A connection leaves the gate when its
+// protocol has authenticated it; from then on it counts against its tenant instead.
 package admission
 
 import (
@@ -59,7 +60,8 @@ func (g *Gate) Metrics() Metrics {
 	return Metrics{len(g.conns), g.dropped.Load()}
 }
 
-// Listen returns a listener that admits the connections of l, which it owns. They have type *Conn.
+// Listen returns a listener that takes ownership of l and passes each accepted connection through
+// the gate. Its connections have type *Conn.
 func (g *Gate) Listen(l net.Listener) net.Listener { return listener{l, g} }
 
 type listener struct {
@@ -76,8 +78,8 @@ func (l listener) Accept() (net.Conn, error) {
 	return l.gate.Admit(raw), nil
 }
 
-// Admit takes ownership of a new connection. If the gate is full of other new ones, it waits for one
-// to leave or to become old enough for eviction.
+// Admit takes ownership of a new connection. If the gate is full, Admit waits until another
+// connection leaves or is old enough to be evicted.
 func (g *Gate) Admit(raw net.Conn) *Conn {
 	c := &Conn{Conn: raw, gate: g, source: sourceOf(raw)}
 	c.handshakeBytes.Store(g.limits.HandshakeBytes)
@@ -90,36 +92,39 @@ func (g *Gate) Admit(raw net.Conn) *Conn {
 		select {
 		case <-g.vacancy:
 		case <-time.After(time.Until(victim.admitted.Add(evictionGrace))):
-			victim.drop()
+			victim.evict()
 		}
 	}
 }
 
-// tryAdd adds c and returns nil, or returns the connection that is next to be evicted.
+// tryAdd adds c to the gate and returns nil. If the gate is full, it instead returns the connection
+// to evict.
 func (g *Gate) tryAdd(c *Conn) (victim *Conn) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
 	if len(g.conns) < g.limits.Conns {
 		c.admitted = time.Now()
-		c.expiry = time.AfterFunc(g.limits.Timeout, c.drop)
+		c.expiry = time.AfterFunc(g.limits.Timeout, c.evict)
 		g.conns = append(g.conns, c)
 		return nil
 	}
 
-	held := map[string]int{}
+	// Choose the oldest connection of the source that has the most.
+	perSource := map[string]int{}
 	for _, other := range g.conns {
-		held[other.source]++
+		perSource[other.source]++
 	}
 	for _, other := range g.conns {
-		if victim == nil || held[other.source] > held[victim.source] {
+		if victim == nil || perSource[other.source] > perSource[victim.source] {
 			victim = other
 		}
 	}
 	return victim
 }
 
-// removeLocked reports whether c was in the gate.
+// removeLocked takes c out of the gate and wakes a waiting Admit. It reports whether c was in the
+// gate.
 func (g *Gate) removeLocked(c *Conn) bool {
 	i := slices.Index(g.conns, c)
 	if i < 0 {

@@ -9,14 +9,15 @@ import (
 	"time"
 )
 
-// fakeConn comes from an IP address and sends zeros.
+// fakeConn is a connection from the address 10.0.0.ip. Its reads always succeed.
 type fakeConn struct {
 	net.Conn
 	ip     byte
 	closed chan struct{}
 }
 
-func from(ip byte) *fakeConn { return &fakeConn{ip: ip, closed: make(chan struct{}, 8)} }
+// connFrom returns a new connection from 10.0.0.ip.
+func connFrom(ip byte) *fakeConn { return &fakeConn{ip: ip, closed: make(chan struct{}, 8)} }
 
 func (c *fakeConn) RemoteAddr() net.Addr       { return &net.TCPAddr{IP: net.IPv4(10, 0, 0, c.ip)} }
 func (c *fakeConn) Read(b []byte) (int, error) { return len(b), nil }
@@ -27,25 +28,28 @@ func (c *fakeConn) Close() error {
 	return nil
 }
 
-func TestFloodDisplacesOnlyItself(t *testing.T) {
+func TestFloodEvictsOnlyItsOwnConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := NewGate(Limits{Conns: 4, Timeout: time.Hour})
-		client := from(1)
+		client := connFrom(1)
 		g.Admit(client)
 		for range 100 {
-			g.Admit(from(2))
+			g.Admit(connFrom(2))
 		}
 		if m := g.Metrics(); client.isClosed() || m.Conns != 4 || m.Dropped != 97 {
-			t.Errorf("the client was closed: %v; %+v", client.isClosed(), m)
+			t.Errorf("got client closed=%v, metrics %+v; want it open, 4 connections and 97 dropped",
+				client.isClosed(), m)
 		}
 	})
 }
 
+// Clients that authenticate within the grace period are never evicted, even if they outnumber the
+// gate's limit.
 func TestBurstOfClientsIsNotDropped(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := NewGate(Limits{Conns: 4, Timeout: time.Hour})
 		for range 100 {
-			c := g.Admit(from(1))
+			c := g.Admit(connFrom(1))
 			time.AfterFunc(evictionGrace/2, func() { c.Promote(func() {}) })
 		}
 		time.Sleep(evictionGrace)
@@ -58,23 +62,27 @@ func TestBurstOfClientsIsNotDropped(t *testing.T) {
 func TestOnlyAnonymousConnectionsAreLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := NewGate(Limits{Conns: 4, Timeout: time.Minute, HandshakeBytes: 100})
-		idle, talkative, known := from(1), from(1), from(1)
+		idle, longHandshake, authenticated := connFrom(1), connFrom(1), connFrom(1)
 		released := 0
-		late, promoted := g.Admit(idle), g.Admit(known)
+		late, promoted := g.Admit(idle), g.Admit(authenticated)
 		promoted.Promote(func() { released++ })
 
-		if n, err := io.CopyN(io.Discard, g.Admit(talkative), 1000); n != 100 || err == nil || !talkative.isClosed() {
-			t.Errorf("a long handshake: read %d bytes, %v", n, err)
+		// The handshake limit and the timeout close anonymous connections, but not the promoted
+		// one.
+		n, err := io.CopyN(io.Discard, g.Admit(longHandshake), 1000)
+		if n != 100 || err == nil || !longHandshake.isClosed() {
+			t.Errorf("long handshake: read %d bytes, %v; want 100 bytes, an error and a closed connection", n, err)
 		}
 		time.Sleep(2 * time.Minute)
-		if _, err := io.CopyN(io.Discard, promoted, 1000); err != nil || known.isClosed() || !idle.isClosed() {
-			t.Errorf("after the timeout: %v; closed: promoted %v, idle %v", err, known.isClosed(), idle.isClosed())
+		if _, err := io.CopyN(io.Discard, promoted, 1000); err != nil || authenticated.isClosed() || !idle.isClosed() {
+			t.Errorf("after the timeout: %v; closed: promoted %v, idle %v",
+				err, authenticated.isClosed(), idle.isClosed())
 		}
 
 		// Each permit is released once, even if the promotion came too late.
 		late.Promote(func() { released++ })
 		if err := errors.Join(promoted.Close(), promoted.Close(), late.Close()); err != nil || released != 2 {
-			t.Errorf("%d releases, %v", released, err)
+			t.Errorf("got %d releases, %v; want 2", released, err)
 		}
 	})
 }
@@ -100,6 +108,6 @@ func TestAnonymousPeerThatDoesNotReadIsDropped(t *testing.T) {
 		_, err = c.Write(make([]byte, 1<<20))
 	}
 	if !errors.Is(err, errNotReading) {
-		t.Error(err)
+		t.Errorf("write to a peer that does not read: got %v, want errNotReading", err)
 	}
 }

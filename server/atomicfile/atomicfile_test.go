@@ -32,6 +32,6 @@ func TestFailedWriteLeavesFileUnchanged(t *testing.T) {
 
 	got, _ := os.ReadFile(path)
 	if entries, _ := os.ReadDir(dir); string(got) != "new" || len(entries) != 1 {
-		t.Errorf("file holds %q, directory holds %v", got, entries)
+		t.Errorf("file holds %q and directory holds %v, want \"new\" and no temporary file", got, entries)
 	}
 }

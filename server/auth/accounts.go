@@ -35,7 +35,7 @@ type Credentials struct {
 
 // Accounts maps credentials to callers. It is safe for concurrent use.
 type Accounts struct {
-	owner uint32
+	owner uint32 // UID that owns the Unix socket
 	table atomic.Pointer[accountTable]
 
 	mu       sync.Mutex // guards limiters, so that none misses an Update
@@ -83,7 +83,7 @@ func (a *Accounts) Update(accounts []Account) {
 	defer a.mu.Unlock()
 	a.table.Store(t)
 	for _, l := range a.limiters {
-		l.divide(t.tenants)
+		l.setTenants(t.tenants)
 	}
 }
 
@@ -100,9 +100,9 @@ func (a *Accounts) TenantOfUID(uid uint32) string {
 // token overrides the connection's identity. It returns paging.ErrDenied for an unknown token, and
 // for a certificate of a tenant that is not configured.
 func (a *Accounts) Authenticate(creds Credentials) (Caller, error) {
-	t := a.table.Load()
-	c, err := a.connectionCaller(t, creds)
-	if err != nil || creds.Authorization == "" || len(t.tenants) == 0 {
+	table := a.table.Load()
+	c, err := a.connectionCaller(table, creds)
+	if err != nil || creds.Authorization == "" || len(table.tenants) == 0 {
 		return c, err
 	}
 
@@ -110,15 +110,16 @@ func (a *Accounts) Authenticate(creds Credentials) (Caller, error) {
 	if !ok {
 		return Caller{}, denied(`authorization header: want "Bearer <token>"`)
 	}
-	holder, ok := t.byToken[sha256.Sum256([]byte(secret))]
+	tokenCaller, ok := table.byToken[sha256.Sum256([]byte(secret))]
 	if !ok {
 		return Caller{}, denied("unknown token")
 	}
-	holder.Local, holder.UID, holder.PID = c.Local, c.UID, c.PID
-	return holder, nil
+	tokenCaller.Local, tokenCaller.UID, tokenCaller.PID = c.Local, c.UID, c.PID
+	return tokenCaller, nil
 }
 
-// connectionCaller returns the caller that a connection's user or certificate stands for.
+// connectionCaller returns the caller identified by a connection's certificate or local user,
+// ignoring any token.
 func (a *Accounts) connectionCaller(t *accountTable, creds Credentials) (c Caller, err error) {
 	switch id := creds.Identity; {
 	case id.Kind == Node:

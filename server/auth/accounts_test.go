@@ -17,6 +17,8 @@ const (
 	readToken     = "read-only-token-of-b"
 )
 
+// testAccounts returns tenant a with an engine token, and tenant b with an operator and a read-only
+// token. UID 500 owns the socket.
 func testAccounts() *Accounts {
 	return NewAccounts([]Account{
 		{Tenant: "a", UIDs: []uint32{1000}, Tokens: []Token{{Secret: engineToken, Role: RoleEngine}}},
@@ -31,9 +33,10 @@ func testAccounts() *Accounts {
 	}, 500)
 }
 
+// Each combination of UID, certificate and token gives the expected tenant and admin rights.
 func TestAuthenticate(t *testing.T) {
 	a := testAccounts()
-	open := NewAccounts(nil, 500)
+	noTenants := NewAccounts(nil, 500)
 	local := func(uid uint32) Credentials { return Credentials{Local: true, UID: uid} }
 	engineOf := func(tenant string) Credentials {
 		return Credentials{Identity: Identity{Kind: Client, Name: "e", Role: RoleNameEngine, Tenant: tenant}}
@@ -45,7 +48,7 @@ func TestAuthenticate(t *testing.T) {
 		creds    Credentials
 		header   string
 		tenant   string // expected for page access; empty if denied
-		admin    bool
+		admin    bool   // whether admin calls are expected to be allowed
 	}{
 		{"uid of a", a, local(1000), "", "a", false},
 		{"unknown uid", a, local(3000), "", "", false},
@@ -61,9 +64,9 @@ func TestAuthenticate(t *testing.T) {
 		{"certificate of an unknown tenant", a, engineOf("c"), "", "", false},
 		{"wrong token", a, local(0), "Bearer " + engineToken + "x", "", false},
 		{"no scheme", a, local(1000), engineToken, "", false},
-		{"no tenants, unix", open, local(3000), "", DefaultTenant, false},
-		{"no tenants, tcp", open, Credentials{}, "", DefaultTenant, false},
-		{"no tenants, arbitrary token", open, Credentials{}, "Bearer anything-at-all", DefaultTenant, false},
+		{"no tenants, unix", noTenants, local(3000), "", DefaultTenant, false},
+		{"no tenants, tcp", noTenants, Credentials{}, "", DefaultTenant, false},
+		{"no tenants, arbitrary token", noTenants, Credentials{}, "Bearer anything-at-all", DefaultTenant, false},
 	} {
 		c.creds.Authorization = c.header
 		got, _ := c.accounts.Authenticate(c.creds) // on error the caller must have no rights
@@ -84,7 +87,9 @@ func TestAuthenticate(t *testing.T) {
 
 func TestCallerString(t *testing.T) {
 	for want, c := range map[string]Caller{
-		"uid 1000":                        {Local: true, UID: 1000, Admin: true, Tenant: DefaultTenant, Role: RoleEngine},
+		"uid 1000": {
+			Local: true, UID: 1000, Admin: true, Tenant: DefaultTenant, Role: RoleEngine,
+		},
 		"engine of tenant chat, uid 7":    {Local: true, UID: 7, Tenant: "chat", Role: RoleEngine},
 		"operator of tenant chat, uid 7":  {Local: true, UID: 7, Tenant: "chat", Role: RoleOperator, Admin: true},
 		"operator of tenant chat":         {Tenant: "chat", Role: RoleOperator, Admin: true},
@@ -113,7 +118,7 @@ func TestDenialsAreCountedAndRateLimited(t *testing.T) {
 
 		lines := strings.Split(strings.TrimSpace(log.String()), "\n")
 		if len(lines) != 3 || !strings.Contains(lines[1], "tenant a") || !strings.Contains(lines[2], "suppressed=999") {
-			t.Errorf("log:\n%s", &log)
+			t.Errorf("want 3 log lines, the last with 999 suppressed; got:\n%s", &log)
 		}
 		if all, admin := d.Counts(); all != 1003 || admin != 1002 {
 			t.Errorf("got %d denials, %d administrative; want 1003 and 1002", all, admin)
@@ -123,7 +128,7 @@ func TestDenialsAreCountedAndRateLimited(t *testing.T) {
 
 // Update recomputes the tenants' shares and keeps counting the permits in use.
 func TestLimiterFollowsUpdate(t *testing.T) {
-	a := tenantsOf("a")
+	a := accountsWithTenants("a")
 	l := a.NewLimiter(120)
 	if err := l.TryAcquire("a", 30); err != nil {
 		t.Fatal(err)

@@ -28,7 +28,8 @@ const (
 	clockSkew           = 5 * time.Minute // certificates are backdated by this much
 )
 
-// Authority signs the certificates of one cluster.
+// Authority is the certificate authority (CA) of one cluster. It issues node and client
+// certificates.
 type Authority struct {
 	cluster string
 	cert    *x509.Certificate
@@ -112,46 +113,48 @@ type CertRequest struct {
 }
 
 // Issue creates and signs a certificate. It returns paging.ErrInvalid for an invalid request.
-func (a *Authority) Issue(r CertRequest, now time.Time) (*KeyPair, error) {
-	r.Identity.Cluster = a.cluster
-	if err := r.Identity.Validate(); err != nil {
+func (a *Authority) Issue(req CertRequest, now time.Time) (*KeyPair, error) {
+	req.Identity.Cluster = a.cluster
+	if err := req.Identity.Validate(); err != nil {
 		return nil, err
 	}
-	if r.Validity == 0 {
-		r.Validity = CertificateValidity
+	if req.Validity == 0 {
+		req.Validity = CertificateValidity
 	}
-	if r.Validity < time.Minute {
-		return nil, invalid("validity %v is shorter than one minute", r.Validity)
+	if req.Validity < time.Minute {
+		return nil, invalid("validity %v is shorter than one minute", req.Validity)
 	}
 
 	template := &x509.Certificate{
 		Subject: pkix.Name{
-			CommonName:         r.Identity.Name,
+			CommonName:         req.Identity.Name,
 			Organization:       []string{a.cluster},
-			OrganizationalUnit: []string{string(r.Identity.Kind)},
+			OrganizationalUnit: []string{string(req.Identity.Kind)},
 		},
 		NotBefore:             now.Add(-clockSkew),
-		NotAfter:              now.Add(r.Validity),
+		NotAfter:              now.Add(req.Validity),
 		BasicConstraintsValid: true,
 		KeyUsage:              x509.KeyUsageDigitalSignature,
 		ExtKeyUsage:           []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
-		DNSNames:              r.Names,
+		DNSNames:              req.Names,
 	}
 
-	template.URIs = append(template.URIs, r.Identity.URI())
+	template.URIs = append(template.URIs, req.Identity.URI())
 	if template.NotAfter.After(a.cert.NotAfter) {
 		template.NotAfter = a.cert.NotAfter
 	}
 	if !template.NotAfter.After(now) {
 		return nil, invalid("the CA expired on %s; create a new one", a.cert.NotAfter.Format(time.DateOnly))
 	}
-	if r.Identity.Kind == Node {
+
+	// Only a node acts as a TLS server, so only its certificate may name hosts.
+	if req.Identity.Kind == Node {
 		template.ExtKeyUsage = append(template.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
-	} else if len(r.Hosts)+len(r.Names) > 0 {
+	} else if len(req.Hosts)+len(req.Names) > 0 {
 		return nil, invalid("hosts apply only to node certificates")
 	}
 
-	for _, h := range r.Hosts {
+	for _, h := range req.Hosts {
 		if ip := net.ParseIP(h); ip != nil {
 			template.IPAddresses = append(template.IPAddresses, ip)
 		} else if validName(strings.TrimPrefix(h, "*."), 253, "-.") {
@@ -168,6 +171,8 @@ func (a *Authority) Issue(r CertRequest, now time.Time) (*KeyPair, error) {
 	return sign(template, a.cert, key, a.key)
 }
 
+// sign completes template with a random serial number and the public half of key, and signs it with
+// signer, the private key of parent.
 func sign(template, parent *x509.Certificate, key *ecdsa.PrivateKey, signer crypto.Signer) (*KeyPair, error) {
 	serial, err := rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), 127))
 	if err != nil {
@@ -197,6 +202,8 @@ func sign(template, parent *x509.Certificate, key *ecdsa.PrivateKey, signer cryp
 	}, nil
 }
 
+// parseCertificates returns the certificates in PEM data, skipping other blocks. It fails if there
+// are none.
 func parseCertificates(b []byte) ([]*x509.Certificate, error) {
 	var certs []*x509.Certificate
 	for {
@@ -258,7 +265,8 @@ func ParseGossipKey(s string) ([]byte, error) {
 	return key, nil
 }
 
-// ReadGossipKey reads a gossip key from a file that only its owner can access.
+// ReadGossipKey reads a gossip key from a file. It rejects a file that other users can access;
+// see readSecret.
 func ReadGossipKey(path string) ([]byte, error) {
 	b, err := readSecret(path)
 	if err != nil {

@@ -32,6 +32,7 @@ func ParseRole(s string) (Role, error) {
 	return 0, fmt.Errorf("role %q: use engine, operator or read-only: %w", s, paging.ErrInvalid)
 }
 
+// isAdmin reports whether the role may use the AdminService.
 func (r Role) isAdmin() bool { return r == RoleOperator || r == RoleReadOnly }
 
 // DefaultTenant is the tenant of every caller when no tenant is configured.

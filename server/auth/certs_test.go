@@ -49,6 +49,7 @@ func TestIdentityRoundTrip(t *testing.T) {
 	}
 }
 
+// A malformed kvtier URI is rejected. A URI with another scheme leaves the certificate anonymous.
 func TestInvalidIdentities(t *testing.T) {
 	for _, uris := range []string{
 		"kvtier://c/node/",
@@ -86,7 +87,7 @@ func TestInvalidIdentities(t *testing.T) {
 
 	other := &x509.Certificate{URIs: []*url.URL{{Scheme: "spiffe", Host: "c", Path: "/node/a"}}}
 	if id, err := Identify(other); err != nil || id.Kind != Anonymous {
-		t.Errorf("foreign URI: %v, %v", id, err)
+		t.Errorf("URI with another scheme: got %v, %v; want an anonymous identity", id, err)
 	}
 }
 
@@ -152,6 +153,7 @@ func TestAuthorityRoundTrip(t *testing.T) {
 	}
 }
 
+// WriteFiles writes nothing if any file exists, unless it is asked to replace them.
 func TestFilesAreNotReplacedByAccident(t *testing.T) {
 	dir := t.TempDir()
 	key := filepath.Join(dir, "k")
@@ -182,7 +184,7 @@ func TestFilesAreNotReplacedByAccident(t *testing.T) {
 	}
 
 	if entries, err := os.ReadDir(dir); err != nil || len(entries) != 2 {
-		t.Errorf("left behind: %v (%v)", entries, err)
+		t.Errorf("directory holds %v (%v), want only the key and the certificate", entries, err)
 	}
 }
 
@@ -212,12 +214,12 @@ func TestGossipKey(t *testing.T) {
 	}
 
 	if got, err := ReadGossipKey(path); err != nil || !bytes.Equal(got, key) {
-		t.Errorf("%x, %v; want %x", got, err, key)
+		t.Errorf("ReadGossipKey = %x, %v; want %x", got, err, key)
 	}
 }
 
-// fixture holds a node's certificate files and a fake clock.
-type fixture struct {
+// certFixture holds a node's certificate files and a fake clock.
+type certFixture struct {
 	t     *testing.T
 	files CertFiles
 	start time.Time
@@ -225,9 +227,9 @@ type fixture struct {
 	log   bytes.Buffer
 }
 
-func newFixture(t *testing.T) *fixture {
+func newCertFixture(t *testing.T) *certFixture {
 	dir := t.TempDir()
-	return &fixture{
+	return &certFixture{
 		t:     t,
 		start: time.Now(),
 		files: CertFiles{
@@ -248,10 +250,10 @@ func newCA(t testing.TB, cluster string) (*Authority, *KeyPair) {
 	return ca, pair
 }
 
-func (f *fixture) clock() time.Time         { return f.start.Add(time.Duration(f.ahead.Load())) }
-func (f *fixture) advance(by time.Duration) { f.ahead.Add(int64(by)) }
+func (f *certFixture) clock() time.Time         { return f.start.Add(time.Duration(f.ahead.Load())) }
+func (f *certFixture) advance(by time.Duration) { f.ahead.Add(int64(by)) }
 
-func (f *fixture) writeFile(path string, b []byte) {
+func (f *certFixture) writeFile(path string, b []byte) {
 	f.t.Helper()
 	if err := os.WriteFile(path, b, 0o600); err != nil {
 		f.t.Fatal(err)
@@ -259,7 +261,7 @@ func (f *fixture) writeFile(path string, b []byte) {
 }
 
 // installCert issues a certificate and writes it, its key and the CA to the fixture's files.
-func (f *fixture) installCert(ca *Authority, caPair *KeyPair, r CertRequest) *KeyPair {
+func (f *certFixture) installCert(ca *Authority, caPair *KeyPair, r CertRequest) *KeyPair {
 	f.t.Helper()
 	pair, err := ca.Issue(r, f.clock())
 	if err != nil {
@@ -272,7 +274,7 @@ func (f *fixture) installCert(ca *Authority, caPair *KeyPair, r CertRequest) *Ke
 }
 
 // newReloader loads the fixture's files into a reloader that uses the fake clock.
-func (f *fixture) newReloader() *CertReloader {
+func (f *certFixture) newReloader() *CertReloader {
 	f.t.Helper()
 	s, err := loadCerts(f.files, slog.New(slog.NewTextHandler(&f.log, nil)), f.clock)
 	if err != nil {
@@ -282,14 +284,14 @@ func (f *fixture) newReloader() *CertReloader {
 	return s
 }
 
-// inUse reports whether pair is the current certificate.
-func inUse(s *CertReloader, pair *KeyPair) bool {
+// isCurrentCert reports whether pair is the current certificate.
+func isCurrentCert(s *CertReloader, pair *KeyPair) bool {
 	c, err := s.Certificate()
 	return err == nil && bytes.Equal(c.Certificate[0], pair.Leaf.Raw)
 }
 
 func TestReloadAcceptsOnlyValidFiles(t *testing.T) {
-	f := newFixture(t)
+	f := newCertFixture(t)
 	ca, caPair := newCA(t, "c")
 	node := func(name string) CertRequest {
 		return CertRequest{Identity: Identity{Kind: Node, Name: name}, Validity: 24 * time.Hour}
@@ -297,21 +299,22 @@ func TestReloadAcceptsOnlyValidFiles(t *testing.T) {
 
 	first := f.installCert(ca, caPair, node("first"))
 	reloader := f.newReloader()
-	reloadStatus := func() CertStatus {
+	statusAfterInterval := func() CertStatus {
 		f.advance(ReloadInterval)
 		return reloader.Status()
 	}
 
 	// New files are loaded once, after the reload interval.
 	second := f.installCert(ca, caPair, node("second"))
-	if reloader.Status().Identity.Name != "first" || !inUse(reloader, first) {
+	if reloader.Status().Identity.Name != "first" || !isCurrentCert(reloader, first) {
 		t.Error("files were reloaded before the interval passed")
 	}
-	if st := reloadStatus(); st.Identity.Name != "second" || st.Reloads != 1 || !inUse(reloader, second) {
-		t.Errorf("new files: %+v", st)
+	if st := statusAfterInterval(); st.Identity.Name != "second" || st.Reloads != 1 ||
+		!isCurrentCert(reloader, second) {
+		t.Errorf("after installing new files: got %+v, want the second certificate and 1 reload", st)
 	}
-	if st := reloadStatus(); st.Reloads != 1 {
-		t.Errorf("the same files again: %+v", st)
+	if st := statusAfterInterval(); st.Reloads != 1 {
+		t.Errorf("with unchanged files: got %+v, want no further reload", st)
 	}
 
 	// A half-replaced pair is not reported as a failure.
@@ -321,13 +324,13 @@ func TestReloadAcceptsOnlyValidFiles(t *testing.T) {
 	}
 
 	f.writeFile(f.files.Key, third.Key)
-	if st := reloadStatus(); st.Failures != 0 || st.Reason != "" || !inUse(reloader, second) {
-		t.Errorf("half of a pair: %+v", st)
+	if st := statusAfterInterval(); st.Failures != 0 || st.Reason != "" || !isCurrentCert(reloader, second) {
+		t.Errorf("after replacing only the key: got %+v, want the second certificate and no failure", st)
 	}
 
 	f.writeFile(f.files.Cert, third.Cert)
-	if st := reloadStatus(); st.Identity.Name != "third" || st.Failures != 0 || st.Reloads != 2 {
-		t.Errorf("both halves: %+v", st)
+	if st := statusAfterInterval(); st.Identity.Name != "third" || st.Failures != 0 || st.Reloads != 2 {
+		t.Errorf("after replacing key and certificate: got %+v, want the third certificate and 2 reloads", st)
 	}
 
 	// Each invalid set of files is rejected, counted and logged once, and the good one stays in
@@ -356,15 +359,15 @@ func TestReloadAcceptsOnlyValidFiles(t *testing.T) {
 		"unknown URI parameter": func() { f.writeFile(f.files.Cert, certWithUnknownParam(t, ca, third)) },
 	} {
 		f.installCert(ca, caPair, node("good"))
-		before := reloadStatus()
+		before := statusAfterInterval()
 		if before.Reason != "" || before.Identity.Name != "good" {
-			t.Fatalf("%s: before: %+v", what, before)
+			t.Fatalf("%s: before corrupting the files: got %+v, want the good certificate", what, before)
 		}
 
 		f.log.Reset()
 		corrupt()
 		for range 4 {
-			reloadStatus()
+			statusAfterInterval()
 		}
 
 		st := reloader.Status()
@@ -387,11 +390,11 @@ func certWithUnknownParam(t *testing.T, ca *Authority, pair *KeyPair) []byte {
 	if err != nil {
 		t.Fatal(err)
 	}
-	return pemOf(p)
+	return encodeCertPEM(p)
 }
 
 func TestLoadCertsRejectsInvalidFiles(t *testing.T) {
-	f := newFixture(t)
+	f := newCertFixture(t)
 	if _, err := LoadCerts(f.files, nil); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("no files: %v", err)
 	}
@@ -415,13 +418,13 @@ func TestLoadCertsRejectsInvalidFiles(t *testing.T) {
 
 	conf, err := s.ServerConfig(false).GetConfigForClient(&tls.ClientHelloInfo{})
 	if err != nil || conf.ClientAuth != tls.NoClientCert {
-		t.Errorf("without an authority: %v, %v", conf, err)
+		t.Errorf("server config without a CA: got %v, %v; want no client certificate request", conf, err)
 	}
 }
 
 // A hung file system does not block callers, and the current certificate stays in use.
 func TestReloadWithHungFileSystem(t *testing.T) {
-	f := newFixture(t)
+	f := newCertFixture(t)
 	ca, caPair := newCA(t, "c")
 	current := f.installCert(
 		ca,
@@ -430,13 +433,15 @@ func TestReloadWithHungFileSystem(t *testing.T) {
 	)
 	s := f.newReloader()
 	s.timeout = reloadTimeout
+
+	// Opening a FIFO blocks until it has a writer, which simulates the hung file system.
 	if err := errors.Join(os.Remove(f.files.CA), unix.Mkfifo(f.files.CA, 0o600)); err != nil {
 		t.Fatal(err)
 	}
 
 	for range 20 {
 		f.advance(ReloadInterval)
-		if !inUse(s, current) {
+		if !isCurrentCert(s, current) {
 			t.Fatal("the certificate in use has changed")
 		}
 

@@ -17,7 +17,7 @@ type File struct {
 }
 
 // WriteFiles writes each file atomically with mode 0600, in order. List a key before its
-// certificate, so that a reader who sees the certificate finds both. Unless replace is set, it
+// certificate, so that a reader that sees the certificate finds both. Unless replace is set, it
 // writes nothing and returns fs.ErrExist if any file exists.
 func WriteFiles(files []File, replace bool) error {
 	if !replace {
@@ -57,8 +57,9 @@ func ReadAuthority(certPath, keyPath string) (*Authority, error) {
 	return a, nil
 }
 
-// readSecret reads a file, or returns paging.ErrInvalid if everyone can access it. Its group may
-// read it, which is how Kubernetes gives a Secret to a pod that does not run as root.
+// readSecret reads a file, or returns paging.ErrInvalid if its group can write it or other users
+// have any access. The group may read it, because that is how Kubernetes gives a Secret to a pod
+// that does not run as root.
 func readSecret(path string) ([]byte, error) {
 	info, err := os.Stat(path)
 	if err != nil {

@@ -9,14 +9,15 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Route is an HTTP endpoint. Its handler runs only for callers that have the permission, and gets
-// them from CallerFrom.
+// Route is an HTTP endpoint. Its handler runs only for callers that have the permission, and can
+// get the caller from CallerFrom.
 type Route struct {
 	Pattern    string // as for http.ServeMux
 	Permission Permission
 	Handler    http.Handler
 
-	// MirrorsRPC marks the HTTP form of a gRPC method. It admits no caller that gRPC would deny.
+	// MirrorsRPC marks the HTTP form of a gRPC method. Such a route denies every caller that gRPC
+	// would deny.
 	MirrorsRPC bool
 }
 
@@ -30,15 +31,15 @@ type HTTPAuthenticator struct {
 // Authorize returns the caller of a request, and paging.ErrDenied unless it may use the route.
 // localUser identifies the user at the other end of the connection; see LoopbackUser.
 func (h HTTPAuthenticator) Authorize(r *http.Request, route Route, localUser func() (uint32, bool)) (Caller, error) {
-	p := route.Permission
+	permission := route.Permission
 
 	// Without tenants or client certificates no caller can authenticate, so the metrics are open.
-	open := !h.Accounts.HasTenants() && !h.RequireClientCert
-	if p == Public || (p == ReadAdmin && open && !route.MirrorsRPC) {
+	noAuthConfigured := !h.Accounts.HasTenants() && !h.RequireClientCert
+	if permission == Public || (permission == ReadAdmin && noAuthConfigured && !route.MirrorsRPC) {
 		return Caller{}, nil
 	}
 
-	admitsLocalUsers := open && (route.MirrorsRPC || p.isAdmin())
+	admitsLocalUsers := noAuthConfigured && (route.MirrorsRPC || permission.isAdmin())
 	creds := Credentials{Authorization: r.Header.Get("Authorization")}
 	switch {
 	case r.TLS != nil && len(r.TLS.VerifiedChains) > 0:
@@ -58,7 +59,7 @@ func (h HTTPAuthenticator) Authorize(r *http.Request, route Route, localUser fun
 	if err != nil {
 		return Caller{}, err
 	}
-	err = caller.Check(p)
+	err = caller.Check(permission)
 	if err != nil && admitsLocalUsers {
 		err = denied("this node has no tokens, so it admits only root and its own user, at localhost; " +
 			"to admit others, configure a token with the read-only or operator role")
@@ -66,13 +67,14 @@ func (h HTTPAuthenticator) Authorize(r *http.Request, route Route, localUser fun
 	return caller, err
 }
 
-// WriteHTTPError responds with err as JSON, under the status that matches its sentinel.
+// WriteHTTPError responds with err as JSON, with the status code that matches the error.
 func WriteHTTPError(w http.ResponseWriter, err error) {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(httpStatus(err))
 	_ = json.NewEncoder(w).Encode(map[string]string{"error": err.Error()}) // fails only if the client has gone
 }
 
+// httpStatus returns the HTTP status code for the sentinel error that err wraps.
 func httpStatus(err error) int {
 	switch {
 	case errors.Is(err, paging.ErrInvalid):

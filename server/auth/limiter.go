@@ -12,114 +12,120 @@ import (
 // and the other half are first come, first served, so no tenant can starve the others. A sole
 // tenant can use all permits. It is safe for concurrent use.
 type FairLimiter struct {
-	more []string // names that get a share without being tenants
+	extraNames []string // names that get a share without being tenants
 
 	mu           sync.Mutex
-	configured   int64 // permits asked for
-	total        int64
-	share        int64           // permits reserved per tenant
-	hasShare     map[string]bool // nil with a single tenant
-	used         int64
-	unusedShares int64 // reserved permits that their tenants are not using
-	usedBy       map[string]int64
+	configured   int64            // the limit that the caller set
+	total        int64            // configured, raised if necessary so that no share is zero
+	share        int64            // permits reserved per tenant
+	hasShare     map[string]bool  // nil with a single tenant
+	used         int64            // permits held by all tenants
+	unusedShares int64            // reserved permits that their tenants are not using
+	usedBy       map[string]int64 // permits held, by tenant
 }
 
 // NewLimiter returns a limiter with total permits, or more if a tenant's share would otherwise be
-// zero. If there are several tenants, each name in more gets a reserved share too. The shares follow
-// Update, so a keeps the limiter for its whole life.
-func (a *Accounts) NewLimiter(total int64, more ...string) *FairLimiter {
+// zero. If there are several tenants, each of extraNames gets a reserved share too.
+//
+// Accounts keeps a permanent reference to the limiter, so that Update can recompute its shares.
+func (a *Accounts) NewLimiter(total int64, extraNames ...string) *FairLimiter {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 
-	s := &FairLimiter{configured: total, more: more, usedBy: map[string]int64{}}
-	s.divide(a.table.Load().tenants)
-	a.limiters = append(a.limiters, s)
-	return s
+	l := &FairLimiter{configured: total, extraNames: extraNames, usedBy: map[string]int64{}}
+	l.setTenants(a.table.Load().tenants)
+	a.limiters = append(a.limiters, l)
+	return l
 }
 
-// divide recomputes the shares. Permits that are in use stay with their holders.
-func (s *FairLimiter) divide(tenants map[string]bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
+// setTenants replaces the set of tenants and recomputes their shares. Permits that are in use stay
+// with their holders.
+func (l *FairLimiter) setTenants(tenants map[string]bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
 
-	s.hasShare = nil
+	l.hasShare = nil
 	if len(tenants) > 1 {
-		s.hasShare = maps.Clone(tenants)
-		for _, name := range s.more {
-			s.hasShare[name] = true
+		l.hasShare = maps.Clone(tenants)
+		for _, name := range l.extraNames {
+			l.hasShare[name] = true
 		}
 	}
-	s.divideLocked()
+	l.recomputeSharesLocked()
 }
 
 // SetTotal changes the number of permits. Those in use stay with their holders.
-func (s *FairLimiter) SetTotal(total int64) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.configured = total
-	s.divideLocked()
+func (l *FairLimiter) SetTotal(total int64) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.configured = total
+	l.recomputeSharesLocked()
 }
 
-func (s *FairLimiter) divideLocked() {
-	s.unusedShares = 0
-	s.total = max(s.configured, 2*int64(len(s.hasShare)))
-	s.share = s.total / 2 / max(1, int64(len(s.hasShare)))
-	for name := range s.hasShare {
-		s.unusedShares += s.unusedShareLocked(name)
+// recomputeSharesLocked derives total, share and unusedShares from the limit and the tenants.
+func (l *FairLimiter) recomputeSharesLocked() {
+	l.unusedShares = 0
+	l.total = max(l.configured, 2*int64(len(l.hasShare)))
+	l.share = l.total / 2 / max(1, int64(len(l.hasShare)))
+	for name := range l.hasShare {
+		l.unusedShares += l.unusedShareLocked(name)
 	}
 }
 
 // TryAcquire takes n permits, or returns paging.ErrUnavailable without waiting.
-func (s *FairLimiter) TryAcquire(tenant string, n int64) error {
-	s.mu.Lock()
-	defer s.mu.Unlock()
+func (l *FairLimiter) TryAcquire(tenant string, n int64) error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
 
-	if room := s.roomLocked(tenant); n > room {
+	if available := l.availableLocked(tenant); n > available {
 		return fmt.Errorf("%d of %d in use, %d available to tenant %q: %w",
-			s.used, s.total, max(0, room), tenant, paging.ErrUnavailable)
+			l.used, l.total, max(0, available), tenant, paging.ErrUnavailable)
 	}
-	s.addLocked(tenant, n)
+	l.addLocked(tenant, n)
 	return nil
 }
 
 // Release returns n permits.
-func (s *FairLimiter) Release(tenant string, n int64) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.addLocked(tenant, -n)
+func (l *FairLimiter) Release(tenant string, n int64) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.addLocked(tenant, -n)
 }
 
 // Available returns how many permits the tenant could acquire now.
-func (s *FairLimiter) Available(tenant string) int64 {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return max(0, s.roomLocked(tenant))
+func (l *FairLimiter) Available(tenant string) int64 {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return max(0, l.availableLocked(tenant))
 }
 
 // Used returns the number of permits held by all tenants.
-func (s *FairLimiter) Used() int64 {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.used
+func (l *FairLimiter) Used() int64 {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.used
 }
 
-func (s *FairLimiter) roomLocked(tenant string) int64 {
-	return s.total - s.used - s.unusedShares + s.unusedShareLocked(tenant)
+// availableLocked returns the free permits minus those reserved for other tenants. The result can
+// be negative after the limit or the tenants have changed.
+func (l *FairLimiter) availableLocked(tenant string) int64 {
+	return l.total - l.used - l.unusedShares + l.unusedShareLocked(tenant)
 }
 
 // unusedShareLocked returns how much of its reserved share the tenant is not using.
-func (s *FairLimiter) unusedShareLocked(tenant string) int64 {
-	if !s.hasShare[tenant] {
+func (l *FairLimiter) unusedShareLocked(tenant string) int64 {
+	if !l.hasShare[tenant] {
 		return 0
 	}
-	return max(0, s.share-s.usedBy[tenant])
+	return max(0, l.share-l.usedBy[tenant])
 }
 
-func (s *FairLimiter) addLocked(tenant string, n int64) {
-	s.used += n
-	s.unusedShares -= s.unusedShareLocked(tenant)
-	if s.usedBy[tenant] += n; s.usedBy[tenant] == 0 {
-		delete(s.usedBy, tenant)
+// addLocked adds n, which may be negative, to the permits that the tenant holds.
+func (l *FairLimiter) addLocked(tenant string, n int64) {
+	l.used += n
+	l.unusedShares -= l.unusedShareLocked(tenant)
+	if l.usedBy[tenant] += n; l.usedBy[tenant] == 0 {
+		delete(l.usedBy, tenant)
 	}
-	s.unusedShares += s.unusedShareLocked(tenant)
+	l.unusedShares += l.unusedShareLocked(tenant)
 }

@@ -12,11 +12,13 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-func pemOf(der []byte) []byte {
+// encodeCertPEM converts a DER certificate to PEM.
+func encodeCertPEM(der []byte) []byte {
 	return pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
 }
 
-// openPeerPort opens a node's peer port.
+// openPeerPort opens a node's peer port until the test ends. resolve maps the other nodes to their
+// addresses.
 func openPeerPort(t *testing.T, id placement.NodeID, s *peer.TLS, resolve map[placement.NodeID]string) *peer.Mux {
 	t.Helper()
 	m, err := peer.OpenMux(peer.MuxConfig{
@@ -42,16 +44,18 @@ func TestPeerPortAcceptsOnlyClusterNodes(t *testing.T) {
 	ca, caPair := newCA(t, "c")
 	foreign, _ := newCA(t, "c")
 	otherCA, otherPair := newCA(t, "d")
-	localFiles := newFixture(t)
+
+	// Node one always has a valid certificate. Each case gives node two a different one.
+	localFiles := newCertFixture(t)
 	localFiles.installCert(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "one"}})
 	for _, c := range []struct {
 		what    string
-		issuer  *Authority
-		trusted *KeyPair // the CA that it trusts
-		request CertRequest
-		age     time.Duration // age of the certificate
-		refusal peer.Refusal
-		dialed  bool // by node one
+		issuer  *Authority    // signs the certificate of node two
+		trusted *KeyPair      // the CA that node two trusts
+		request CertRequest   // the certificate of node two
+		age     time.Duration // age of that certificate
+		refusal peer.Refusal  // expected when node two dials node one
+		canDial bool          // whether node one is expected to dial node two successfully
 	}{
 		{"node certificate", ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}}, 0, peer.NotRefused,
 			true},
@@ -82,7 +86,7 @@ func TestPeerPortAcceptsOnlyClusterNodes(t *testing.T) {
 		},
 	} {
 		t.Run(c.what, func(t *testing.T) {
-			f := newFixture(t)
+			f := newCertFixture(t)
 			f.advance(-c.age)
 			f.installCert(c.issuer, c.trusted, c.request)
 			remoteCerts, err := LoadCerts(f.files, nil)
@@ -93,24 +97,27 @@ func TestPeerPortAcceptsOnlyClusterNodes(t *testing.T) {
 			permissive := remoteCerts.PeerConfig() // accepts anything, so that every refusal comes from node one
 			permissive.IsNode = func(*x509.Certificate) error { return nil }
 			addresses := map[placement.NodeID]string{}
-			a := openPeerPort(t, one, localFiles.newReloader().PeerConfig(), addresses)
-			b := openPeerPort(t, two, permissive, addresses)
-			addresses[one], addresses[two] = a.Addr().String(), b.Addr().String()
-			conn, err := b.Dial(t.Context(), one)
+			portOne := openPeerPort(t, one, localFiles.newReloader().PeerConfig(), addresses)
+			portTwo := openPeerPort(t, two, permissive, addresses)
+			addresses[one], addresses[two] = portOne.Addr().String(), portTwo.Addr().String()
+
+			// Node two dials node one.
+			conn, err := portTwo.Dial(t.Context(), one)
 			if (err == nil) != (c.refusal == peer.NotRefused) {
-				t.Fatalf("dial to node one: %v", err)
+				t.Fatalf("dial to node one: got %v, want refusal %v", err, c.refusal)
 			}
 
 			if err == nil {
 				closeAll(t, conn)
 			} else {
 				testutil.Eventually(t, "the refusal is counted",
-					func() bool { return a.Metrics().Refused[c.refusal.String()] == 1 })
+					func() bool { return portOne.Metrics().Refused[c.refusal.String()] == 1 })
 			}
 
-			conn, err = a.Dial(t.Context(), two)
-			if (err == nil) != c.dialed {
-				t.Fatalf("dial from node one: %v", err)
+			// Node one dials node two.
+			conn, err = portOne.Dial(t.Context(), two)
+			if (err == nil) != c.canDial {
+				t.Fatalf("dial from node one: got %v, want success=%v", err, c.canDial)
 			}
 			if err == nil {
 				closeAll(t, conn)
@@ -137,19 +144,19 @@ func TestOneAuthorityTwoClusters(t *testing.T) {
 	}
 
 	sharedCA.cluster = "d"
-	f, g := newFixture(t), newFixture(t)
-	f.installCert(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "one"}})
-	g.installCert(sharedCA, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}})
+	filesOne, filesTwo := newCertFixture(t), newCertFixture(t)
+	filesOne.installCert(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "one"}})
+	filesTwo.installCert(sharedCA, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}})
 	addresses := map[placement.NodeID]string{}
 	one := placement.NodeID{1}
 	two := placement.NodeID{2}
-	a := openPeerPort(t, one, f.newReloader().PeerConfig(), addresses)
-	b := openPeerPort(t, two, g.newReloader().PeerConfig(), addresses)
-	addresses[one], addresses[two] = a.Addr().String(), b.Addr().String()
+	portOne := openPeerPort(t, one, filesOne.newReloader().PeerConfig(), addresses)
+	portTwo := openPeerPort(t, two, filesTwo.newReloader().PeerConfig(), addresses)
+	addresses[one], addresses[two] = portOne.Addr().String(), portTwo.Addr().String()
 	for _, d := range []struct {
 		mux *peer.Mux
 		to  placement.NodeID
-	}{{a, two}, {b, one}} {
+	}{{portOne, two}, {portTwo, one}} {
 		if conn, err := d.mux.Dial(t.Context(), d.to); err == nil {
 			closeAll(t, conn)
 			t.Errorf("dial to node %v of another cluster succeeded", d.to)
@@ -164,10 +171,10 @@ func TestAuthorityChangesWhileConnected(t *testing.T) {
 	both := &KeyPair{Cert: append(append([]byte{}, oldPair.Cert...), nextPair.Cert...)}
 	ids := []placement.NodeID{{1}, {2}}
 	addresses := map[placement.NodeID]string{}
-	var files []*fixture
+	var files []*certFixture
 	var ports []*peer.Mux
 	for i, id := range ids {
-		f := newFixture(t)
+		f := newCertFixture(t)
 		f.installCert(old, oldPair, CertRequest{Identity: Identity{Kind: Node, Name: "n" + string(rune('a'+i))}})
 		files = append(files, f)
 		ports = append(ports, openPeerPort(t, id, f.newReloader().PeerConfig(), addresses))
@@ -191,9 +198,10 @@ func TestAuthorityChangesWhileConnected(t *testing.T) {
 		return c, s
 	}
 
-	c0, s0 := connect()
-	defer closeAll(t, c0, s0)
+	firstDialed, firstAccepted := connect()
+	defer closeAll(t, firstDialed, firstAccepted)
 
+	// New connections must succeed after each step of the rotation.
 	for _, step := range []struct {
 		issuer  *Authority
 		trusted *KeyPair
@@ -207,15 +215,15 @@ func TestAuthorityChangesWhileConnected(t *testing.T) {
 	}
 
 	// The original connection still works.
-	if _, err := c0.Write([]byte("x")); err != nil {
+	if _, err := firstDialed.Write([]byte("x")); err != nil {
 		t.Fatal(err)
 	}
 
 	var b [1]byte
-	if err := s0.SetReadDeadline(time.Now().Add(time.Minute)); err != nil {
+	if err := firstAccepted.SetReadDeadline(time.Now().Add(time.Minute)); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := s0.Read(b[:]); err != nil || b[0] != 'x' {
+	if _, err := firstAccepted.Read(b[:]); err != nil || b[0] != 'x' {
 		t.Errorf("the first connection: %q, %v", b, err)
 	}
 

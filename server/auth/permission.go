@@ -25,7 +25,8 @@ const (
 	WriteAdmin                          // like ReadAdmin, except for the read-only role
 )
 
-// Check returns paging.ErrDenied, with the remedy, unless the caller has a permission.
+// Check returns paging.ErrDenied, with advice on how to get access, unless the caller has
+// permission p.
 func (c Caller) Check(p Permission) error {
 	switch {
 	case p == Public, p == Authenticated && !c.Anonymous():
@@ -48,6 +49,7 @@ func (c Caller) Check(p Permission) error {
 	return denied("this call requires a token or a client certificate with a tenant")
 }
 
+// isAdmin reports whether only administrators have the permission.
 func (p Permission) isAdmin() bool { return p == ReadAdmin || p == WriteAdmin }
 
 // denialLogInterval is how often the denied administrative calls of one caller are logged.
@@ -75,8 +77,8 @@ func (d *Denials) Record(c Caller, source, call string, p Permission, reason err
 	}
 	d.admin.Add(1)
 
-	// The limit is per caller, so that one flood hides no other caller. It ignores the source and the
-	// call, which a caller can vary at will.
+	// Rate-limit the log per caller, so that a flood from one caller does not hide the others. The
+	// key excludes the source and the call, which a caller can vary at will.
 	d.mu.Lock()
 	suppressed, allowed := d.limiter.Allow(c.String(), time.Now())
 	d.mu.Unlock()

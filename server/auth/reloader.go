@@ -23,6 +23,7 @@ const ReloadInterval = time.Second
 // reloadTimeout is how long a handshake waits for the files to be read.
 const reloadTimeout = 100 * time.Millisecond
 
+// maxFileBytes limits the size of a certificate or key file.
 const maxFileBytes = 1 << 20
 
 // CertFiles holds the paths of a node's PEM files.
@@ -37,11 +38,15 @@ type certBundle struct {
 	cert     *tls.Certificate
 	roots    *x509.CertPool // nil without a CA
 	identity Identity
-	sum      [sha256.Size]byte
+	sum      [sha256.Size]byte // digest of the files, to detect changes
 }
 
-// CertReloader provides a node's current certificate, key and CA. It is safe for concurrent use and
-// needs no closing.
+// CertReloader provides a node's current certificate, key and CA, and picks up changes to their
+// files without a restart.
+//
+// It has no background loop, and so needs no closing. Instead, a call that needs the certificate
+// rereads the files if ReloadInterval has passed since the last check. If the new files are
+// invalid, the previous ones stay in use. It is safe for concurrent use.
 type CertReloader struct {
 	files   CertFiles
 	log     *slog.Logger
@@ -82,25 +87,27 @@ func loadCerts(files CertFiles, log *slog.Logger, clock func() time.Time) (*Cert
 		log = slog.New(slog.DiscardHandler)
 	}
 
-	s := &CertReloader{files: files, log: log, clock: clock, timeout: reloadTimeout}
-	b, sum, err := s.readFiles()
+	r := &CertReloader{files: files, log: log, clock: clock, timeout: reloadTimeout}
+	contents, sum, err := r.readFiles()
 	if err != nil {
 		return nil, err
 	}
 
-	m, err := s.parseFiles(b)
+	bundle, err := r.parseFiles(contents)
 	if err != nil {
 		return nil, err
 	}
 
-	m.sum = sum
-	s.bundle.Store(m)
-	s.lastCheck.Store(clock().UnixNano())
-	return s, nil
+	bundle.sum = sum
+	r.bundle.Store(bundle)
+	r.lastCheck.Store(clock().UnixNano())
+	return r, nil
 }
 
+// fileContents holds the unparsed PEM files.
 type fileContents struct{ cert, key, ca []byte }
 
+// readSmallFile reads a file of at most maxFileBytes.
 func readSmallFile(path string) ([]byte, error) {
 	f, err := os.Open(path)
 	if err != nil {
@@ -116,12 +123,12 @@ func readSmallFile(path string) ([]byte, error) {
 
 // readFiles returns the files' contents and digest. Modification times are too coarse to detect
 // every change.
-func (s *CertReloader) readFiles() (c fileContents, sum [sha256.Size]byte, err error) {
+func (r *CertReloader) readFiles() (c fileContents, sum [sha256.Size]byte, err error) {
 	h := sha256.New()
 	for _, f := range [...]struct {
 		path string
 		to   *[]byte
-	}{{s.files.Cert, &c.cert}, {s.files.Key, &c.key}, {s.files.CA, &c.ca}} {
+	}{{r.files.Cert, &c.cert}, {r.files.Key, &c.key}, {r.files.CA, &c.ca}} {
 		if f.path != "" {
 			if *f.to, err = readSmallFile(f.path); err != nil {
 				return c, sum, err
@@ -134,50 +141,51 @@ func (s *CertReloader) readFiles() (c fileContents, sum [sha256.Size]byte, err e
 }
 
 // parseFiles validates the contents of the files.
-func (s *CertReloader) parseFiles(c fileContents) (*certBundle, error) {
+func (r *CertReloader) parseFiles(c fileContents) (*certBundle, error) {
 	cert, err := tls.X509KeyPair(c.cert, c.key)
 	if err != nil {
-		return nil, fmt.Errorf("certificate %s and key %s: %w: %w", s.files.Cert, s.files.Key, err, paging.ErrInvalid)
+		return nil, fmt.Errorf("certificate %s and key %s: %w: %w", r.files.Cert, r.files.Key, err, paging.ErrInvalid)
 	}
 
-	m := &certBundle{cert: &cert}
-	if m.identity, err = Identify(cert.Leaf); err != nil {
-		return nil, fmt.Errorf("%s: %w", s.files.Cert, err)
+	bundle := &certBundle{cert: &cert}
+	if bundle.identity, err = Identify(cert.Leaf); err != nil {
+		return nil, fmt.Errorf("%s: %w", r.files.Cert, err)
 	}
-	if s.files.CA == "" {
-		return m, nil
+	if r.files.CA == "" {
+		return bundle, nil
 	}
 
 	roots, err := parseCertificates(c.ca)
 	if err != nil {
-		return nil, fmt.Errorf("%s: %w", s.files.CA, err)
+		return nil, fmt.Errorf("%s: %w", r.files.CA, err)
 	}
 
-	m.roots = x509.NewCertPool()
-	for _, r := range roots {
-		m.roots.AddCert(r)
+	bundle.roots = x509.NewCertPool()
+	for _, root := range roots {
+		bundle.roots.AddCert(root)
 	}
-	return m, nil
+	return bundle, nil
 }
 
 // current returns the certificates in use, reloading them first if a check is due.
-func (s *CertReloader) current() *certBundle {
-	now := s.clock().UnixNano()
-	last := s.lastCheck.Load()
+func (r *CertReloader) current() *certBundle {
+	now := r.clock().UnixNano()
+	last := r.lastCheck.Load()
 
-	// Now < last if the clock was set back.
-	if (now-last >= int64(ReloadInterval) || now < last) && s.reloading.CompareAndSwap(false, true) {
-		s.lastCheck.Store(now)
+	// A check is also due if the clock has been set back.
+	due := now-last >= int64(ReloadInterval) || now < last
+	if due && r.reloading.CompareAndSwap(false, true) {
+		r.lastCheck.Store(now)
 
 		// Read on another goroutine, so that a hung file system cannot block handshakes.
 		done := make(chan struct{})
 		go func() {
 			defer close(done)
-			defer s.reloading.Store(false)
-			s.reload()
+			defer r.reloading.Store(false)
+			r.reload()
 		}()
 
-		timer := time.NewTimer(s.timeout)
+		timer := time.NewTimer(r.timeout)
 		defer timer.Stop()
 
 		select {
@@ -185,99 +193,100 @@ func (s *CertReloader) current() *certBundle {
 		case <-timer.C:
 		}
 	}
-	return s.bundle.Load()
+	return r.bundle.Load()
 }
 
 // reload switches to the files' contents if they have changed and are acceptable.
-func (s *CertReloader) reload() {
-	c, sum, err := s.readFiles()
-	old := s.bundle.Load()
-	var m *certBundle
+func (r *CertReloader) reload() {
+	c, sum, err := r.readFiles()
+	old := r.bundle.Load()
+	var bundle *certBundle
 	if err == nil && sum != old.sum {
-		m, err = s.parseFiles(c)
+		bundle, err = r.parseFiles(c)
 	}
 
 	// Never replace a working certificate with one that would cut the node off from its cluster.
 	switch {
-	case err != nil || m == nil:
-	case m.expired(s.clock()) && !old.expired(s.clock()):
-		err = invalid("%s expired on %s", s.files.Cert, m.cert.Leaf.NotAfter.Format(time.RFC3339))
-	case old.identity.Kind == Node && (m.identity.Kind != Node || m.identity.Cluster != old.identity.Cluster):
-		err = invalid("%s identifies %s, not a node of cluster %s", s.files.Cert, m.identity, old.identity.Cluster)
+	case err != nil || bundle == nil: // the files are invalid or unchanged
+	case bundle.expired(r.clock()) && !old.expired(r.clock()):
+		err = invalid("%s expired on %s", r.files.Cert, bundle.cert.Leaf.NotAfter.Format(time.RFC3339))
+	case old.identity.Kind == Node && (bundle.identity.Kind != Node || bundle.identity.Cluster != old.identity.Cluster):
+		err = invalid("%s identifies %s, not a node of cluster %s", r.files.Cert, bundle.identity, old.identity.Cluster)
 	}
 
-	s.mu.Lock()
-	defer s.mu.Unlock()
+	r.mu.Lock()
+	defer r.mu.Unlock()
 
 	switch {
 	case err != nil:
-		s.rejectLocked(sum, err)
+		r.rejectLocked(sum, err)
 		return
-	case m != nil:
-		m.sum = sum
-		s.bundle.Store(m)
-		s.reloads.Add(1)
-		s.log.Info("certificates reloaded", "identity", m.identity.String(), "expires", m.cert.Leaf.NotAfter)
+	case bundle != nil:
+		bundle.sum = sum
+		r.bundle.Store(bundle)
+		r.reloads.Add(1)
+		r.log.Info("certificates reloaded", "identity", bundle.identity.String(), "expires", bundle.cert.Leaf.NotAfter)
 	}
 
-	s.mu.failed = [sha256.Size]byte{}
-	s.mu.pending = false
-	s.mu.reason = ""
+	r.mu.failed = [sha256.Size]byte{}
+	r.mu.pending = false
+	r.mu.reason = ""
 }
 
 // rejectLocked records invalid files. A rotation replaces them one by one, so a failure is reported
 // only when the same contents are seen twice, and then only once.
-func (s *CertReloader) rejectLocked(sum [sha256.Size]byte, err error) {
-	if sum != s.mu.failed || (!s.mu.pending && s.mu.reason == "") {
-		s.mu.failed = sum
-		s.mu.pending = true
+func (r *CertReloader) rejectLocked(sum [sha256.Size]byte, err error) {
+	firstSeen := sum != r.mu.failed || (!r.mu.pending && r.mu.reason == "")
+	if firstSeen {
+		r.mu.failed = sum
+		r.mu.pending = true
 		return
 	}
-	if !s.mu.pending {
-		return
+	if !r.mu.pending {
+		return // already reported
 	}
 
-	s.mu.pending = false
-	s.mu.reason = err.Error()
-	s.failures.Add(1)
-	s.log.Warn("rejected new certificates; keeping the previous ones", "err", err)
+	r.mu.pending = false
+	r.mu.reason = err.Error()
+	r.failures.Add(1)
+	r.log.Warn("rejected new certificates; keeping the previous ones", "err", err)
 }
 
-func (m *certBundle) expired(now time.Time) bool { return now.After(m.cert.Leaf.NotAfter) }
+func (b *certBundle) expired(now time.Time) bool { return now.After(b.cert.Leaf.NotAfter) }
 
 // Status returns the current status, reloading first if a check is due.
-func (s *CertReloader) Status() CertStatus {
-	m := s.current()
-	s.mu.Lock()
-	defer s.mu.Unlock()
+func (r *CertReloader) Status() CertStatus {
+	bundle := r.current()
+	r.mu.Lock()
+	defer r.mu.Unlock()
 	return CertStatus{
-		Identity: m.identity,
-		NotAfter: m.cert.Leaf.NotAfter,
-		Reloads:  s.reloads.Load(),
-		Failures: s.failures.Load(),
-		Reason:   s.mu.reason,
+		Identity: bundle.identity,
+		NotAfter: bundle.cert.Leaf.NotAfter,
+		Reloads:  r.reloads.Load(),
+		Failures: r.failures.Load(),
+		Reason:   r.mu.reason,
 	}
 }
 
 // Identity returns the identity in the node's certificate.
-func (s *CertReloader) Identity() Identity { return s.current().identity }
+func (r *CertReloader) Identity() Identity { return r.current().identity }
 
 // Certificate returns the certificate in use.
-func (s *CertReloader) Certificate() (*tls.Certificate, error) { return s.current().cert, nil }
+func (r *CertReloader) Certificate() (*tls.Certificate, error) { return r.current().cert, nil }
 
 var errNoCA = errors.New("no CA file is configured")
 
 // Roots returns the CAs that verify other parties.
-func (s *CertReloader) Roots() (*x509.CertPool, error) {
-	if r := s.current().roots; r != nil {
-		return r, nil
+func (r *CertReloader) Roots() (*x509.CertPool, error) {
+	if roots := r.current().roots; roots != nil {
+		return roots, nil
 	}
 	return nil, errNoCA
 }
 
 // ServerConfig returns the TLS configuration for a client listener that offers the given ALPN protocols.
 // If require is set, clients must present a certificate. Without a CA, none is requested.
-func (s *CertReloader) ServerConfig(require bool, protocols ...string) *tls.Config {
+func (r *CertReloader) ServerConfig(require bool, protocols ...string) *tls.Config {
 	base := &tls.Config{
 		MinVersion:             tls.VersionTLS13,
 		NextProtos:             protocols,
@@ -285,10 +294,10 @@ func (s *CertReloader) ServerConfig(require bool, protocols ...string) *tls.Conf
 	}
 	conf := base.Clone()
 	conf.GetConfigForClient = func(*tls.ClientHelloInfo) (*tls.Config, error) {
-		m, c := s.current(), base.Clone()
-		c.Certificates = []tls.Certificate{*m.cert}
-		if m.roots != nil {
-			c.ClientCAs = m.roots
+		bundle, c := r.current(), base.Clone()
+		c.Certificates = []tls.Certificate{*bundle.cert}
+		if bundle.roots != nil {
+			c.ClientCAs = bundle.roots
 			c.ClientAuth = tls.VerifyClientCertIfGiven
 			if require {
 				c.ClientAuth = tls.RequireAndVerifyClientCert
@@ -298,26 +307,26 @@ func (s *CertReloader) ServerConfig(require bool, protocols ...string) *tls.Conf
 	}
 
 	// The base configuration must have a certificate source too.
-	conf.GetCertificate = func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return s.Certificate() }
+	conf.GetCertificate = func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return r.Certificate() }
 	return conf
 }
 
 // PeerConfig returns the mutual TLS configuration for connections between cluster members.
-func (s *CertReloader) PeerConfig() *peer.TLS {
-	return &peer.TLS{Certificate: s.Certificate, Roots: s.Roots, IsNode: s.verifyPeer}
+func (r *CertReloader) PeerConfig() *peer.TLS {
+	return &peer.TLS{Certificate: r.Certificate, Roots: r.Roots, IsNode: r.verifyPeer}
 }
 
 // verifyPeer returns paging.ErrDenied unless cert identifies a node of this cluster.
-func (s *CertReloader) verifyPeer(cert *x509.Certificate) error {
+func (r *CertReloader) verifyPeer(cert *x509.Certificate) error {
 	id, err := Identify(cert)
 	if err != nil {
 		return fmt.Errorf("%w: %w", err, paging.ErrDenied)
 	}
 
-	own := s.Identity()
+	own := r.Identity()
 	switch {
 	case own.Kind != Node:
-		return fmt.Errorf("local certificate %s identifies %s, not a node: %w", s.files.Cert, own, paging.ErrDenied)
+		return fmt.Errorf("local certificate %s identifies %s, not a node: %w", r.files.Cert, own, paging.ErrDenied)
 	case id.Kind != Node || id.Cluster != own.Cluster:
 		return fmt.Errorf("certificate identifies %s, not a node of cluster %s: %w", id, own.Cluster, paging.ErrDenied)
 	}
@@ -326,12 +335,12 @@ func (s *CertReloader) verifyPeer(cert *x509.Certificate) error {
 
 // ClientIdentity returns the possibly anonymous identity in a client's certificate. It returns
 // paging.ErrDenied for another cluster or an unknown format.
-func (s *CertReloader) ClientIdentity(cert *x509.Certificate) (Identity, error) {
+func (r *CertReloader) ClientIdentity(cert *x509.Certificate) (Identity, error) {
 	id, err := Identify(cert)
 	if err != nil {
 		return Identity{}, fmt.Errorf("%w: %w", err, paging.ErrDenied)
 	}
-	if own := s.Identity(); id.Kind != Anonymous && id.Cluster != own.Cluster {
+	if own := r.Identity(); id.Kind != Anonymous && id.Cluster != own.Cluster {
 		return Identity{}, fmt.Errorf("certificate identifies %s, but this node belongs to cluster %q: %w",
 			id, own.Cluster, paging.ErrDenied)
 	}

@@ -1,5 +1,6 @@
-// Package changefeed distributes the tiers' change feed, which supports one reader, to several
-// subscribers.
+// Package changefeed distributes notifications about stored and removed blocks to several
+// subscribers. The tier hierarchy supports only one reader of its changes, so a Feed acts as that
+// reader and passes each batch on.
 package changefeed
 
 import (
@@ -43,7 +44,7 @@ func New(h *tier.Hierarchy) *Feed {
 // Subscribe calls handler for every later change, until unsubscribe returns. Both functions wait
 // for running handlers, so their caller must not hold a lock that a handler needs.
 //
-//nolint:contextcheck,nolintlint // the feed runs until Close, not until its first subscriber returns
+//nolint:contextcheck,nolintlint // the reader runs until the last subscriber unsubscribes
 func (f *Feed) Subscribe(handler Handler) (unsubscribe func()) {
 	f.readerMu.Lock()
 	defer f.readerMu.Unlock()
@@ -59,6 +60,7 @@ func (f *Feed) Subscribe(handler Handler) (unsubscribe func()) {
 	return func() { f.remove(&handler) }
 }
 
+// remove unsubscribes a handler, and stops the reader if it was the last one.
 func (f *Feed) remove(handler *Handler) {
 	f.readerMu.Lock()
 	defer f.readerMu.Unlock()
@@ -74,6 +76,7 @@ func (f *Feed) remove(handler *Handler) {
 	}
 }
 
+// readLoop passes each batch of changes to all handlers, until ctx ends or the hierarchy closes.
 func (f *Feed) readLoop(ctx context.Context) {
 	var buffer []tier.HeldBlock
 	for {

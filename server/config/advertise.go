@@ -11,6 +11,12 @@ import (
 	"github.com/kvtier/kvtier/server/datadir"
 )
 
+// This file chooses the addresses that a node advertises to other nodes and to clients.
+//
+// An explicit advertise setting always wins, and a listener on a specific host advertises that
+// host. A wildcard listener, such as 0.0.0.0, needs a concrete address, which is taken from the
+// kernel's routes to the known nodes or else from the machine's own addresses.
+
 // Addresses holds the host:port addresses that a node advertises. Port 0 means the listener's port,
 // and an empty string means the listener's own address.
 type Addresses struct {
@@ -21,7 +27,7 @@ type Addresses struct {
 
 // route is how this machine reaches a node.
 type route struct {
-	to     string
+	to     string     // the node's host:port
 	from   netip.Addr // local source address
 	remote bool       // the node is on another machine
 }
@@ -50,8 +56,9 @@ func (c *Config) chooseAddresses(routes []route, primary []netip.Addr) (Addresse
 	return Addresses{peer, gossip, c.chooseRPCAddress(peerHost)}, errors.Join(p...)
 }
 
-// chooseAddress returns the advertised host of one listener, and its value for Addresses. A
-// wildcard listener advertises preferred if it accepts that address.
+// chooseAddress returns the advertised host of the listener called name, and its value for
+// Addresses. A wildcard listener advertises the host in preferred if it accepts connections on that
+// address. Errors are added to p.
 func (c *Config) chooseAddress(
 	p *problems,
 	name, listen, advertise, preferred string,
@@ -109,13 +116,14 @@ func sourceAddress(listen string, routes []route, primary []netip.Addr) netip.Ad
 		}
 	}
 
-	if i := slices.IndexFunc(primary, func(ip netip.Addr) bool { return wildcardAccepts(listen, ip) }); i >= 0 &&
-		!loopback.IsValid() {
+	i := slices.IndexFunc(primary, func(ip netip.Addr) bool { return wildcardAccepts(listen, ip) })
+	if i >= 0 && !loopback.IsValid() {
 		return primary[i]
 	}
 	return loopback
 }
 
+// hostOf returns the host of a host:port address.
 func hostOf(addr string) string {
 	host, _, _ := net.SplitHostPort(addr) // checked by Validate
 	return host
@@ -139,7 +147,8 @@ func wildcardAccepts(listen string, ip netip.Addr) bool { return listen != "0.0.
 // resolveTimeout limits DNS lookups.
 const resolveTimeout = time.Second
 
-// routesTo returns the routes to the reachable ones among the given addresses.
+// routesTo returns the route to each of the given addresses. It omits addresses that do not resolve
+// or have no route.
 func routesTo(ctx context.Context, nodes []string) (out []route) {
 	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
 	defer cancel()
@@ -153,27 +162,31 @@ func routesTo(ctx context.Context, nodes []string) (out []route) {
 		from := addrOf(conn.LocalAddr())
 		to := addrOf(conn.RemoteAddr())
 		_ = conn.Close()
-		out = append(out, route{node, from, !from.IsLoopback() && from != to})
+		out = append(out, route{to: node, from: from, remote: !from.IsLoopback() && from != to})
 	}
 	return out
 }
 
+// addrOf returns the IP address of a UDP endpoint.
 func addrOf(a net.Addr) netip.Addr { return a.(*net.UDPAddr).AddrPort().Addr().Unmap() }
 
 // machineAddresses returns the machine's primary IPv4 and IPv6 addresses: the source of the default
 // route if it is private, or else the only global address, if there is exactly one.
 func machineAddresses(ctx context.Context) (primary []netip.Addr) {
-	all, _ := net.InterfaceAddrs()                                           // on error there are no candidates
-	for _, probe := range [...]string{"198.51.100.1:9", "[2001:db8::1]:9"} { // reserved for documentation
+	all, _ := net.InterfaceAddrs() // on error there are no candidates
+
+	// These addresses are reserved for documentation, so they follow the default route.
+	for _, probe := range [...]string{"198.51.100.1:9", "[2001:db8::1]:9"} {
 		if r := routesTo(ctx, []string{probe}); len(r) > 0 && r[0].from.IsPrivate() {
 			primary = append(primary, r[0].from)
 			continue
 		}
 
+		wantIPv4 := probe[0] != '['
 		var candidates []netip.Addr
 		for _, a := range all {
 			p, err := netip.ParsePrefix(a.String())
-			if err == nil && p.Addr().IsGlobalUnicast() && p.Addr().Is4() == (probe[0] != '[') {
+			if err == nil && p.Addr().IsGlobalUnicast() && p.Addr().Is4() == wantIPv4 {
 				candidates = append(candidates, p.Addr())
 			}
 		}
@@ -185,8 +198,8 @@ func machineAddresses(ctx context.Context) (primary []netip.Addr) {
 	return primary
 }
 
-// ResolveAddresses picks addresses that the seeds, the recorded peers and others can reach. record
-// may be nil.
+// ResolveAddresses chooses addresses to advertise that are reachable from the join addresses, from
+// the peers in record and from the addresses in others. record may be nil.
 func (c *Config) ResolveAddresses(
 	ctx context.Context,
 	record *datadir.ClusterRecord,
@@ -229,8 +242,8 @@ func resolveHost(ctx context.Context, addr string) string {
 	return net.JoinHostPort(ips[0].Unmap().String(), port)
 }
 
-// Advertised returns the complete peer, gossip and gRPC addresses that the node would advertise, or
-// "" for those it would not.
+// Advertised returns the peer, gossip and gRPC addresses that the node would advertise, with their
+// ports filled in. An address that would not be advertised is "".
 func (c Config) Advertised(ctx context.Context) (peer, gossip, rpc string, err error) {
 	c = c.WithDefaults()
 	record, err := datadir.ReadCluster(c.Dir)

@@ -11,9 +11,9 @@ import (
 
 // The advertised addresses follow from the listeners and the routes to other nodes.
 func TestAdvertised(t *testing.T) {
-	remoteRoute := route{"10.0.0.1:7441", netip.MustParseAddr("10.0.0.2"), true}
-	remoteRoute6 := route{"[fd00::1]:7441", netip.MustParseAddr("fd00::2"), true}
-	localRoute := route{"127.0.0.1:7451", netip.MustParseAddr("127.0.0.1"), false}
+	remoteRoute := route{to: "10.0.0.1:7441", from: netip.MustParseAddr("10.0.0.2"), remote: true}
+	remoteRoute6 := route{to: "[fd00::1]:7441", from: netip.MustParseAddr("fd00::2"), remote: true}
+	localRoute := route{to: "127.0.0.1:7451", from: netip.MustParseAddr("127.0.0.1")}
 	primary := []netip.Addr{netip.MustParseAddr("fd00::5"), netip.MustParseAddr("192.168.1.5")}
 	for name, c := range map[string]struct {
 		cfg     Config
@@ -27,7 +27,8 @@ func TestAdvertised(t *testing.T) {
 			cfg: Config{Listen: "127.0.0.1:7440"}, routes: []route{localRoute}, primary: primary, want: Addresses{},
 		},
 		"loopback, remote peers": {routes: []route{localRoute, remoteRoute}, primary: primary,
-			err: "peer-listen: loopback address 127.0.0.1 is unreachable from the node at 10.0.0.1:7441; listen on an address such as 10.0.0.2"},
+			err: "peer-listen: loopback address 127.0.0.1 is unreachable from the node at 10.0.0.1:7441; " +
+				"listen on an address such as 10.0.0.2"},
 		"loopback gossip, remote peers": {
 			cfg:    Config{PeerListen: "10.0.0.2:7441"},
 			routes: []route{remoteRoute},
@@ -77,12 +78,18 @@ func TestAdvertised(t *testing.T) {
 			err: "peer-listen: cannot choose an address to advertise for wildcard 0.0.0.0:7441; set peer-advertise",
 		},
 		"explicit addresses": {
-			cfg:    Config{PeerListen: ":7441", PeerAdvertise: "gpu-7:17441", GossipListen: "0.0.0.0:7442", GossipAdvertise: "203.0.113.7:0", Listen: ":7440"},
+			cfg: Config{
+				PeerListen: ":7441", PeerAdvertise: "gpu-7:17441",
+				GossipListen: "0.0.0.0:7442", GossipAdvertise: "203.0.113.7:0", Listen: ":7440",
+			},
 			routes: []route{remoteRoute},
 			want:   Addresses{"gpu-7:17441", "203.0.113.7:0", "gpu-7:0"},
 		},
 		"gRPC behind another address": {
-			cfg:    Config{PeerListen: "10.0.0.2:7441", GossipListen: "10.0.0.2:7442", Listen: "127.0.0.1:7440", Advertise: "gpu-7.example:443"},
+			cfg: Config{
+				PeerListen: "10.0.0.2:7441", GossipListen: "10.0.0.2:7442",
+				Listen: "127.0.0.1:7440", Advertise: "gpu-7.example:443",
+			},
 			routes: []route{remoteRoute},
 			want:   Addresses{RPC: "gpu-7.example:443"},
 		},
@@ -113,13 +120,19 @@ func TestRoutes(t *testing.T) {
 		}
 		if got := routesTo(t.Context(), []string{netip.AddrPortFrom(primary, 7441).String()}); len(got) != 1 ||
 			got[0].remote {
-			t.Errorf("the machine's own address: %+v", got)
+			t.Errorf("routes to the machine's own address: got %+v, want one local route", got)
 		}
 	}
 }
 
 func TestResolveHost(t *testing.T) {
-	for addr, want := range map[string]string{"localhost:7441": "127.0.0.1:7441", "0.0.0.0:7441": "0.0.0.0:7441", ":7441": ":7441", "[::1]:7441": "[::1]:7441", Off: Off} {
+	for addr, want := range map[string]string{
+		"localhost:7441": "127.0.0.1:7441",
+		"0.0.0.0:7441":   "0.0.0.0:7441",
+		":7441":          ":7441",
+		"[::1]:7441":     "[::1]:7441",
+		Off:              Off,
+	} {
 		if got := resolveHost(t.Context(), addr); got != want {
 			t.Errorf("%s: %s, want %s", addr, got, want)
 		}

@@ -17,40 +17,48 @@ func TestDefaultsAreValid(t *testing.T) {
 		t.Errorf("with a directory: %v", err)
 	}
 	if got := (Config{Dir: "x"}).WithDefaults(); got.NVMeBytes == 0 || got.FDSocket != "/run/kvtier/kvtier-fd.sock" {
-		t.Errorf("nvme %v, fd-socket %q", got.NVMeBytes, got.FDSocket)
+		t.Errorf("got nvme %v and fd-socket %q, want a default size and a path next to the socket",
+			got.NVMeBytes, got.FDSocket)
 	}
 }
 
 func TestValidateReportsEveryProblem(t *testing.T) {
-	long := "/" + strings.Repeat("d/", 60) + "s"
+	longPath := "/" + strings.Repeat("d/", 60) + "s"
 	secret := "a-secret-of-some-length"
 	for _, c := range []struct {
 		name string
 		cfg  Config
-		want []string
+		want []string // substrings of the error
 	}{
 		{"several problems",
-			Config{RAMBytes: 5, NVMeBytes: 1 << 30, Socket: long, LeaseTTL: 1, MaxAttachments: -1,
+			Config{RAMBytes: 5, NVMeBytes: 1 << 30, Socket: longPath, LeaseTTL: 1, MaxAttachments: -1,
 				NUMANodes: []int{-1}},
 			[]string{"ram:", "nvme:", "socket:", "lease-ttl:", "max-attachments:", "numa-node:", "staging:"}},
 		{"same socket", Config{Socket: "/a", FDSocket: "/a"}, []string{"fd-socket:"}},
 		{"tls cert without key", Config{TLS: TLS{Cert: "c"}}, []string{"tls: cert and key"}},
-		{"client auth without ca", Config{TLS: TLS{Cert: "c", Key: "k", ClientAuth: true}}, []string{"tls.client-auth:"}},
+		{"client auth without ca", Config{TLS: TLS{Cert: "c", Key: "k", ClientAuth: true}},
+			[]string{"tls.client-auth:"}},
 		{"bad address", Config{Listen: "nowhere"}, []string{"listen:"}},
 		{"advertised wildcards",
 			Config{Listen: "127.0.0.1:7440", Advertise: ":7440", PeerAdvertise: "0.0.0.0:7441",
 				GossipAdvertise: "[::]:7442"}, []string{"advertise:", "peer-advertise:", "gossip-advertise:"}},
 		{"advertise without listen", Config{Advertise: "10.0.0.1:7440"}, []string{"advertise: requires listen"}},
 		{"bad port", Config{HTTPListen: "127.0.0.1:99999"}, []string{"http-listen:"}},
-		{"all interfaces", Config{Listen: ":7440", HTTPListen: "0.0.0.0:7445"}, []string{"listen: :7440", "http-listen: 0.0.0.0:7445"}},
+		{"all interfaces", Config{Listen: ":7440", HTTPListen: "0.0.0.0:7445"},
+			[]string{"listen: :7440", "http-listen: 0.0.0.0:7445"}},
 		{"tls without client authentication", Config{Listen: "10.0.0.1:7440", TLS: TLS{Cert: "c", Key: "k"}},
 			[]string{"listen:"}},
 		{"plaintext on a host name", Config{Listen: "node1.example:7440"}, []string{"listen:"}},
 		{"invalid tenants", Config{Tenants: []Tenant{
-			{Name: "a", UIDs: []uint32{1}, Tokens: []Token{{Secret: "short", Name: "x y"}, {Secret: secret, Role: "king"}}},
+			{Name: "a", UIDs: []uint32{1}, Tokens: []Token{
+				{Secret: "short", Name: "x y"}, {Secret: secret, Role: "king"},
+			}},
 			{Name: "a", UIDs: []uint32{1}, Tokens: []Token{{Secret: secret}}},
 			{Name: "x y"},
-		}}, []string{"tenants[0].tokens[0]:", "tenants[0].tokens[0].name:", "tenants[0].tokens[1].role:", "tenants[1].name:", "tenants[1].uids:", "tenants[1].tokens[0]:", "tenants[2].name:"}},
+		}}, []string{
+			"tenants[0].tokens[0]:", "tenants[0].tokens[0].name:", "tenants[0].tokens[1].role:",
+			"tenants[1].name:", "tenants[1].uids:", "tenants[1].tokens[0]:", "tenants[2].name:",
+		}},
 	} {
 		err := c.cfg.Validate()
 		if !errors.Is(err, paging.ErrInvalid) {

@@ -18,7 +18,7 @@ import (
 func ProcessDefaults() Config {
 	c := Config{Dir: DefaultDir(), Socket: DefaultSocket()}.WithDefaults()
 
-	// These are derived from settings that may still be overridden.
+	// Clear the defaults that are derived from other settings, which the user may still override.
 	c.FDSocket = ""
 	c.StagingBytes = 0
 	c.PrefetchBytes = 0
@@ -63,7 +63,8 @@ func CheckSocketDir(socket string) error {
 		return fmt.Errorf("%s: %w", dir, err)
 	case st.Mode&unix.S_IFMT != unix.S_IFDIR || int(st.Uid) != os.Geteuid() || st.Mode&0o022 != 0:
 		return fmt.Errorf(
-			"socket directory %s is unsafe (owner %d, mode %#o); set XDG_RUNTIME_DIR, or point --socket to a directory you own",
+			"socket directory %s is unsafe (owner %d, mode %#o); "+
+				"set XDG_RUNTIME_DIR, or point --socket to a directory you own",
 			dir,
 			st.Uid,
 			st.Mode&0o7777,
@@ -72,7 +73,8 @@ func CheckSocketDir(socket string) error {
 	return nil
 }
 
-// defaultGroup may use the sockets, if it exists.
+// defaultGroup is the group that may use the sockets if socket-group is not set and the group
+// exists.
 const defaultGroup = "kvtier"
 
 // SocketGID returns the group ID for the sockets, or -1 to keep that of the process. A numeric

@@ -6,6 +6,10 @@ import (
 	"slices"
 )
 
+// This file decides whether each listener is adequately protected. A listener is exposed if it
+// lacks the TLS, authentication or encryption that its address and the tenants require. An exposed
+// listener is a configuration error, unless the operator opts it out with insecure-listener.
+
 // Listener names, as in the insecure-listener setting.
 const (
 	GRPCListener   = "grpc"
@@ -19,17 +23,20 @@ var listenerNames = []string{GRPCListener, HTTPListener, HTTPSListener, PeerList
 
 // Membership is what is known about a node's cluster, from its settings or its data directory.
 type Membership struct {
-	Member   bool
-	HasPeers bool // it joins other nodes, or has seen some
+	Member   bool // the node is, or is configured to become, a cluster member
+	HasPeers bool // the node has join addresses, or has recorded peers
 }
 
 // exposure is a listener that lacks the protection it needs.
 type exposure struct {
-	listener, setting, address string
-	lacks, remedy              string
+	listener string // one of listenerNames
+	setting  string // the setting that holds its address
+	address  string
+	missing  string // the protection that it lacks, for messages
+	remedy   string // how to add that protection, for messages
 
-	// local means that only this machine can reach it. That still bypasses the tenants, because any
-	// local user can connect.
+	// local means that only this machine can reach the listener. It can still break tenant
+	// isolation, because any local user can connect.
 	local bool
 }
 
@@ -41,54 +48,59 @@ func (c *Config) AllowsInsecure(listener string) bool {
 // exposures lists the unprotected listeners, whether or not they are opted out. Malformed addresses
 // are left to Validate.
 func (c *Config) exposures(m Membership) (all []exposure) {
+	// check records e unless it is protected, or is on loopback and that is sufficient.
 	check := func(e exposure, protected, trustsLoopback bool) {
 		local, err := IsLoopback(e.address)
-		if e.local = local; err == nil && !protected && (!local || !trustsLoopback) {
+		e.local = local
+		safe := protected || (local && trustsLoopback)
+		if err == nil && !safe {
 			all = append(all, e)
 		}
 	}
 
-	// The client APIs check tokens on loopback too.
+	// Loopback is always sufficient for the client APIs, because they check tokens there too.
 	secure := c.TLS.Cert != "" && (c.hasTokens() || c.TLS.ClientAuth)
 	check(exposure{
-		listener: GRPCListener, setting: "listen", address: c.Listen, lacks: "TLS and authentication",
+		listener: GRPCListener, setting: "listen", address: c.Listen, missing: "TLS and authentication",
 		remedy: "set tls.cert and tls.key, and tokens or tls.client-auth",
 	}, secure, true)
 	check(exposure{
-		listener: HTTPSListener, setting: "https-listen", address: c.HTTPSListen, lacks: "authentication",
+		listener: HTTPSListener, setting: "https-listen", address: c.HTTPSListen, missing: "authentication",
 		remedy: "set tokens or tls.client-auth",
 	}, secure, true)
 	check(exposure{
-		listener: HTTPListener, setting: "http-listen", address: c.HTTPListen, lacks: "TLS",
+		listener: HTTPListener, setting: "http-listen", address: c.HTTPListen, missing: "TLS",
 		remedy: "expose metrics-listen or https-listen instead",
 	}, false, true)
 	if !m.Member {
 		return all
 	}
 
+	// The peer port and gossip check no tokens, so loopback is sufficient only if there are no
+	// tenants to isolate.
 	oneTenant := len(c.Tenants) == 0 && !c.TLS.ClientAuth
 	check(exposure{
-		listener: PeerListener, setting: "peer-listen", address: c.PeerListen, lacks: "mutual TLS",
+		listener: PeerListener, setting: "peer-listen", address: c.PeerListen, missing: "mutual TLS",
 		remedy: "set tls.cert, tls.key and tls.ca",
 	}, c.TLS.Cert != "" && c.TLS.CA != "", oneTenant)
 	check(exposure{
-		listener: GossipListener, setting: "gossip-listen", address: c.GossipListen, lacks: "encryption",
+		listener: GossipListener, setting: "gossip-listen", address: c.GossipListen, missing: "encryption",
 		remedy: "set gossip-key",
 	}, c.GossipKey != "", oneTenant)
 	return all
 }
 
-// closes reports whether the node protects an exposed listener by rejecting all connections. A
-// single-node cluster does that, so that it needs no certificates.
-func (c *Config) closes(e exposure, m Membership) bool {
+// mustRejectAll reports whether the node protects an exposed listener by rejecting all connections.
+// A single-node cluster on loopback does that, so that it needs no certificates.
+func (c *Config) mustRejectAll(e exposure, m Membership) bool {
 	return e.local && !m.HasPeers && !c.AllowsInsecure(e.listener)
 }
 
-// IsClosed reports whether PeerListener or GossipListener must reject all connections.
-func (c *Config) IsClosed(listener string, m Membership) bool {
+// RejectsAllConnections reports whether PeerListener or GossipListener must reject all connections.
+func (c *Config) RejectsAllConnections(listener string, m Membership) bool {
 	return slices.ContainsFunc(
 		c.exposures(m),
-		func(e exposure) bool { return e.listener == listener && c.closes(e, m) },
+		func(e exposure) bool { return e.listener == listener && c.mustRejectAll(e, m) },
 	)
 }
 
@@ -97,17 +109,18 @@ func (c *Config) IsClosed(listener string, m Membership) bool {
 func (c *Config) CheckExposure(m Membership) error {
 	var p problems
 	for _, e := range c.exposures(m) {
-		if !c.AllowsInsecure(e.listener) && !c.closes(e, m) {
+		if !c.AllowsInsecure(e.listener) && !c.mustRejectAll(e, m) {
 			p.add(e.setting, "%s; %s, or set insecure-listener: %s", e.describe(), e.remedy, e.listener)
 		}
 	}
 	return errors.Join(p...)
 }
 
-// ExposureWarnings returns one line for each listener that is opted out or closed.
+// ExposureWarnings returns one line for each listener that is opted out or rejects all
+// connections.
 func (c *Config) ExposureWarnings(m Membership) (lines []string) {
 	for _, e := range c.exposures(m) {
-		if c.closes(e, m) {
+		if c.mustRejectAll(e, m) {
 			lines = append(lines, fmt.Sprintf("%s: admits no other node, to protect the tenants; to add nodes, %s",
 				e.setting, e.remedy))
 		} else {
@@ -117,9 +130,10 @@ func (c *Config) ExposureWarnings(m Membership) (lines []string) {
 	return lines
 }
 
+// describe states the risk, for errors and warnings.
 func (e exposure) describe() string {
 	if e.local {
-		return fmt.Sprintf("%s lets any local user bypass the tenants without %s", e.address, e.lacks)
+		return fmt.Sprintf("%s lets any local user bypass the tenants without %s", e.address, e.missing)
 	}
-	return fmt.Sprintf("%s is exposed to the network without %s", e.address, e.lacks)
+	return fmt.Sprintf("%s is exposed to the network without %s", e.address, e.missing)
 }

@@ -7,11 +7,11 @@ import (
 )
 
 // ListType is the flag type of a setting with several values. Its flag can be repeated, the file
-// can give a YAML list, and all sources accept comma-separated text. A source replaces the whole
-// list of the sources below it.
+// can give a YAML list, and all sources accept comma-separated text. Lists are not merged: the
+// source with the highest precedence supplies the whole list.
 const ListType = "list"
 
-// list is the pflag.Value of such a setting.
+// list implements pflag.Value for a setting of ListType. It stores the parsed items in field.
 type list[T any] struct {
 	field *[]T
 	parse func(string) (T, error)

@@ -54,8 +54,8 @@ type Loader struct {
 // together.
 func (l Loader) Load() (*Config, error) {
 	c := new(ProcessDefaults())
-	all := c.Settings()
-	errs := slices.Concat(l.readFile(c, all), l.readEnv(c, all), l.readFlags(c, all))
+	settings := c.Settings()
+	errs := slices.Concat(l.readFile(c, settings), l.readEnv(c, settings), l.readFlags(c, settings))
 	if len(errs) == 0 {
 		errs = c.validateLoaded()
 	}
@@ -103,7 +103,8 @@ func (c *Config) validateLoaded() []error {
 
 var logFormats = []string{"text", "json"}
 
-func (l Loader) readFile(c *Config, all []Setting) []error {
+// readFile applies the configuration file, if any, and the secret files that it refers to.
+func (l Loader) readFile(c *Config, settings []Setting) []error {
 	if l.File == "" {
 		return nil
 	}
@@ -111,7 +112,7 @@ func (l Loader) readFile(c *Config, all []Setting) []error {
 	if err != nil {
 		return []error{fmt.Errorf("configuration file: %w", err)}
 	}
-	return append(readYAML(c, all, l.File, data), c.readSecrets(filepath.Dir(l.File))...)
+	return append(readYAML(c, settings, l.File, data), c.readSecrets(filepath.Dir(l.File))...)
 }
 
 // maxSecretFileBytes guards against a secret-file that names the wrong file.
@@ -139,6 +140,8 @@ func (c *Config) readSecrets(dir string) []error {
 	return p
 }
 
+// readSecretFile returns the token in a file, without surrounding whitespace. A relative path
+// starts at dir.
 func readSecretFile(dir, path string) (string, error) {
 	if !filepath.IsAbs(path) {
 		path = filepath.Join(dir, path)
@@ -155,7 +158,7 @@ func readSecretFile(dir, path string) (string, error) {
 }
 
 // readYAML applies the contents of a configuration file.
-func readYAML(c *Config, all []Setting, file string, data []byte) []error {
+func readYAML(c *Config, settings []Setting, file string, data []byte) []error {
 	var doc yaml.Node
 	dec := yaml.NewDecoder(strings.NewReader(string(data)))
 	if err := dec.Decode(&doc); err != nil {
@@ -171,11 +174,11 @@ func readYAML(c *Config, all []Setting, file string, data []byte) []error {
 	if err := dec.Decode(&yaml.Node{}); !errors.Is(err, io.EOF) {
 		return []error{fmt.Errorf("%s: more than one document", file)}
 	}
-	return readMapping(c, all, file, "", doc.Content[0])
+	return readMapping(c, settings, file, "", doc.Content[0])
 }
 
 // readMapping applies one YAML mapping. prefix is its path, such as "tls.".
-func readMapping(c *Config, all []Setting, file, prefix string, mapping *yaml.Node) []error {
+func readMapping(c *Config, settings []Setting, file, prefix string, mapping *yaml.Node) []error {
 	var errs []error
 	seen := map[string]bool{}
 	for i := 0; i+1 < len(mapping.Content); i += 2 {
@@ -189,17 +192,18 @@ func readMapping(c *Config, all []Setting, file, prefix string, mapping *yaml.No
 		}
 
 		seen[name] = true
-		nested := slices.ContainsFunc(all, func(s Setting) bool { return strings.HasPrefix(s.Name, name+".") })
+		nested := slices.ContainsFunc(settings, func(s Setting) bool { return strings.HasPrefix(s.Name, name+".") })
 		if nested && value.Kind == yaml.MappingNode {
-			errs = append(errs, readMapping(c, all, file, name+".", value)...)
-		} else if err := readPair(c, all, name, value); err != nil {
+			errs = append(errs, readMapping(c, settings, file, name+".", value)...)
+		} else if err := readKeyValue(c, settings, name, value); err != nil {
 			errs = append(errs, fmt.Errorf("%s: %w", where, err))
 		}
 	}
 	return errs
 }
 
-func readPair(c *Config, all []Setting, key string, value *yaml.Node) error {
+// readKeyValue applies one entry of the configuration file.
+func readKeyValue(c *Config, settings []Setting, key string, value *yaml.Node) error {
 	if key == tenantsKey {
 		c.Origins[key] = originFile
 		if err := decodeStrict(value, &c.Tenants); err != nil {
@@ -208,21 +212,21 @@ func readPair(c *Config, all []Setting, key string, value *yaml.Node) error {
 		return nil
 	}
 
-	i := slices.IndexFunc(all, func(s Setting) bool { return s.Name == key })
+	i := slices.IndexFunc(settings, func(s Setting) bool { return s.Name == key })
 	if i < 0 {
-		return unknownSetting(key, append(names(all), tenantsKey))
+		return unknownSetting(key, append(settingNames(settings), tenantsKey))
 	}
-	if value.Kind == yaml.SequenceNode && all[i].Value.Type() == ListType {
+	if value.Kind == yaml.SequenceNode && settings[i].Value.Type() == ListType {
 		var items []string
 		if err := value.Decode(&items); err != nil {
 			return fmt.Errorf("%s: want a list of plain values", key)
 		}
-		return assign(c, all[i], strings.Join(items, ","), originFile)
+		return applySetting(c, settings[i], strings.Join(items, ","), originFile)
 	}
 	if value.Kind != yaml.ScalarNode {
 		return fmt.Errorf("%s: want one value", key)
 	}
-	return assign(c, all[i], value.Value, originFile)
+	return applySetting(c, settings[i], value.Value, originFile)
 }
 
 // decodeStrict decodes a YAML node and rejects unknown keys.
@@ -240,10 +244,11 @@ func decodeStrict(node *yaml.Node, target any) error {
 	return err
 }
 
-func (l Loader) readEnv(c *Config, all []Setting) []error {
+// readEnv applies the KVTIER_ environment variables. An unknown one is an error, to catch typos.
+func (l Loader) readEnv(c *Config, settings []Setting) []error {
 	var errs []error
 	var known []string
-	for _, s := range all {
+	for _, s := range settings {
 		known = append(known, s.EnvName())
 	}
 
@@ -258,25 +263,26 @@ func (l Loader) readEnv(c *Config, all []Setting) []error {
 			errs = append(errs, fmt.Errorf("environment: %w", unknownSetting(name, known)))
 			continue
 		}
-		if err := assign(c, all[i], value, originEnv); err != nil {
+		if err := applySetting(c, settings[i], value, originEnv); err != nil {
 			errs = append(errs, fmt.Errorf("environment %s: %w", name, err))
 		}
 	}
 	return errs
 }
 
-func (l Loader) readFlags(c *Config, all []Setting) []error {
+// readFlags applies the flags that were given on the command line.
+func (l Loader) readFlags(c *Config, settings []Setting) []error {
 	var errs []error
 	if l.Flags == nil {
 		return nil
 	}
 
 	l.Flags.Visit(func(f *pflag.Flag) {
-		i := slices.IndexFunc(all, func(s Setting) bool { return s.FlagName() == f.Name })
+		i := slices.IndexFunc(settings, func(s Setting) bool { return s.FlagName() == f.Name })
 		if i < 0 {
 			return
 		}
-		if err := assign(c, all[i], f.Value.String(), originFlag); err != nil {
+		if err := applySetting(c, settings[i], f.Value.String(), originFlag); err != nil {
 			errs = append(errs, fmt.Errorf("flag --%w", err))
 		}
 	})
@@ -299,7 +305,7 @@ func BindFlags(flags *pflag.FlagSet) {
 // textValue is a pflag.Value that accepts any text. A list collects the text of repeated flags.
 type textValue struct {
 	text, kind string
-	given      bool
+	given      bool // Set has been called, so text is no longer the default
 }
 
 func (v *textValue) String() string { return v.text }
@@ -314,7 +320,8 @@ func (v *textValue) Set(text string) error {
 	return nil
 }
 
-func assign(c *Config, s Setting, text, origin string) error {
+// applySetting parses text into a setting and records where the value came from.
+func applySetting(c *Config, s Setting, text, origin string) error {
 	if err := s.Value.Set(text); err != nil {
 		if hint, ok := syntaxHints[s.Value.Type()]; ok {
 			return fmt.Errorf("%s: %q is not %s", s.Name, text, hint)
@@ -346,9 +353,9 @@ func Nearest(word string, candidates []string) string {
 	return best
 }
 
-func names(all []Setting) []string {
-	out := make([]string, len(all))
-	for i, s := range all {
+func settingNames(settings []Setting) []string {
+	out := make([]string, len(settings))
+	for i, s := range settings {
 		out[i] = s.Name
 	}
 	return out

@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/pflag"
 )
 
+// writeConfig writes a temporary configuration file and returns its path.
 func writeConfig(t *testing.T, text string) string {
 	t.Helper()
 	file := filepath.Join(t.TempDir(), "kvtier.yaml")
@@ -22,6 +23,7 @@ func writeConfig(t *testing.T, text string) string {
 	return file
 }
 
+// parsedFlags returns the node's flags after parsing args.
 func parsedFlags(t *testing.T, args ...string) *pflag.FlagSet {
 	t.Helper()
 	flags := pflag.NewFlagSet("serve", pflag.ContinueOnError)
@@ -32,6 +34,7 @@ func parsedFlags(t *testing.T, args ...string) *pflag.FlagSet {
 	return flags
 }
 
+// Flags override the environment, which overrides the file, which overrides the defaults.
 func TestPrecedence(t *testing.T) {
 	l := Loader{
 		File:  writeConfig(t, "ram: 2GiB\nnvme: 3GiB\nflush-after: 1s\nsocket: /from/file.sock\n"),
@@ -48,7 +51,9 @@ func TestPrecedence(t *testing.T) {
 			c.RAMBytes, c.NVMeBytes, c.FlushAfter, c.LeaseTTL)
 	}
 
-	for name, want := range map[string]string{"ram": originFile, "nvme": originEnv, "flush-after": originFlag, "lease-ttl": ""} {
+	for name, want := range map[string]string{
+		"ram": originFile, "nvme": originEnv, "flush-after": originFlag, "lease-ttl": "",
+	} {
 		if c.Origins[name] != want {
 			t.Errorf("origin of %s: %s, want %s", name, c.Origins[name], want)
 		}
@@ -108,6 +113,7 @@ func TestEverySetting(t *testing.T) {
 	}
 }
 
+// yamlPair returns the YAML that sets one setting, nested if its name has a dot.
 func yamlPair(name, value string) string {
 	outer, inner, nested := strings.Cut(name, ".")
 	if nested {
@@ -118,7 +124,7 @@ func yamlPair(name, value string) string {
 
 func TestEveryFieldIsASetting(t *testing.T) {
 	c := ProcessDefaults()
-	known := append(names(c.Settings()), tenantsKey, "tls", "-")
+	known := append(settingNames(c.Settings()), tenantsKey, "tls", "-")
 	for prefix, typ := range map[string]reflect.Type{"": reflect.TypeFor[Config](), "tls.": reflect.TypeFor[TLS]()} {
 		for f := range typ.Fields() {
 			if !slices.Contains(known, prefix+f.Tag.Get("yaml")) {
@@ -134,9 +140,11 @@ func TestConfigErrors(t *testing.T) {
 		env, args  []string
 		want       []string // substrings of the error
 	}{
-		{name: "typo in the file", yaml: "ram: 1GiB\nnmve: 1GiB\n", want: []string{":2: unknown setting nmve: did you mean nvme?"}},
+		{name: "typo in the file", yaml: "ram: 1GiB\nnmve: 1GiB\n",
+			want: []string{":2: unknown setting nmve: did you mean nvme?"}},
 		{name: "underscore", yaml: "flush_after: 1s\n", want: []string{"did you mean flush-after?"}},
-		{name: "typo in the environment", env: []string{"KVTIER_SOKET=/x"}, want: []string{"unknown setting KVTIER_SOKET: did you mean KVTIER_SOCKET?"}},
+		{name: "typo in the environment", env: []string{"KVTIER_SOKET=/x"},
+			want: []string{"unknown setting KVTIER_SOKET: did you mean KVTIER_SOCKET?"}},
 		{name: "no similar setting", yaml: "completely-else: 1\n",
 			want: []string{"unknown setting completely-else: see kvtier serve --help"}},
 		{name: "too many connections", yaml: "peer-connections: 17\n", want: []string{"17: want 1 to 16"}},
@@ -153,23 +161,30 @@ func TestConfigErrors(t *testing.T) {
 			yaml: "ram: 1KiB\nlog-level: loud\nmax-attachments: -1\nlisten: 0.0.0.0:7440\ntls:\n  cert: /x\n",
 			want: []string{"ram: 1KiB", "log-level", "max-attachments", "listen: 0.0.0.0:7440", "tls: cert and key"},
 		},
-		{name: "typo in a nested key", yaml: "tls:\n  crt: /x\n", want: []string{":2: unknown setting tls.crt: did you mean tls.cert?"}},
+		{name: "typo in a nested key", yaml: "tls:\n  crt: /x\n",
+			want: []string{":2: unknown setting tls.crt: did you mean tls.cert?"}},
 		{name: "invalid tenant quota",
 			yaml: "tenants:\n- name: a\n  uids: [1]\n- name: b\n  uids: [1]\n  ram: 1 parsec\n",
 			want: []string{"parsec"}},
-		{name: "missing secret", yaml: "tenants:\n- name: a\n  tokens: [{secret-file: nowhere}]\n", want: []string{"tokens[0].secret-file", "nowhere"}},
-		{name: "two secrets", yaml: "tenants:\n- name: a\n  tokens: [{secret-file: f, secret: s}]\n", want: []string{"either secret or secret-file"}},
-		{name: "unknown listener", args: []string{"--insecure-listener", "all"}, want: []string{"insecure-listener", "gossip"}},
+		{name: "missing secret", yaml: "tenants:\n- name: a\n  tokens: [{secret-file: nowhere}]\n",
+			want: []string{"tokens[0].secret-file", "nowhere"}},
+		{name: "two secrets", yaml: "tenants:\n- name: a\n  tokens: [{secret-file: f, secret: s}]\n",
+			want: []string{"either secret or secret-file"}},
+		{name: "unknown listener", args: []string{"--insecure-listener", "all"},
+			want: []string{"insecure-listener", "gossip"}},
 		{name: "opt-out for the wrong listener", args: []string{"--listen", ":7440", "--insecure-listener", "http"},
 			want: []string{"insecure-listener: grpc"}},
 		{name: "exposed metrics", args: []string{"--http-listen", "0.0.0.0:7445"}, want: []string{"http-listen"}},
 		{name: "newline in the name", args: []string{"--name", "a\nb"}, want: []string{"name: "}},
-		{name: "a cluster without a data directory", args: []string{"--bootstrap", "--nvme", "0"}, want: []string{"nvme: 0 disables the data directory"}},
-		{name: "long socket", args: []string{"--socket", "/" + strings.Repeat("x", 120)}, want: []string{"socket: the path has 121 bytes"}},
+		{name: "a cluster without a data directory", args: []string{"--bootstrap", "--nvme", "0"},
+			want: []string{"nvme: 0 disables the data directory"}},
+		{name: "long socket", args: []string{"--socket", "/" + strings.Repeat("x", 120)},
+			want: []string{"socket: the path has 121 bytes"}},
 		{name: "several data directories", args: []string{"--dir", "/a,/b"}, want: []string{"use nvme-dir"}},
 		{name: "nvme-dir with zero size", args: []string{"--nvme-dir", "/a", "--nvme", "0"},
 			want: []string{"nvme-dir is set"}},
-		{name: "empty disk path", args: []string{"--nvme-dir", "/a", "--nvme-dir="}, want: []string{"nvme-dir", "invalid item"}},
+		{name: "empty disk path", args: []string{"--nvme-dir", "/a", "--nvme-dir="},
+			want: []string{"nvme-dir", "invalid item"}},
 		{name: "read depth too high", args: []string{"--nvme-read-depth", "999"},
 			want: []string{"nvme-read-depth: 999"}},
 		{name: "unknown policy", args: []string{"--policy", "lfru"}, want: []string{`policy: "lfru": want one of`}},
@@ -194,6 +209,7 @@ func TestConfigErrors(t *testing.T) {
 	}
 }
 
+// Variables that belong to clients, tests or Kubernetes are not reported as unknown settings.
 func TestForeignEnvironmentIsIgnored(t *testing.T) {
 	_, err := Loader{Env: []string{
 		"KVTIER_PORT=tcp://10.0.0.1:7440", "KVTIER_SERVICE_HOST=10.0.0.1", "KVTIER_SERVICE_PORT_GRPC=7440",
@@ -204,6 +220,7 @@ func TestForeignEnvironmentIsIgnored(t *testing.T) {
 	}
 }
 
+// FuzzConfig checks that no configuration file makes parsing or validation panic.
 func FuzzConfig(f *testing.F) {
 	f.Add("ram: 1GiB\ntenants:\n- name: a\n  uids: [1]\n")
 	f.Add("ram: {a: 1}\n? [x]\n: y\n")
@@ -218,13 +235,16 @@ func FuzzConfig(f *testing.F) {
 }
 
 func TestNearest(t *testing.T) {
-	for word, want := range map[string]string{"ramm": "ram", "nmve": "nvme", "flush_after": "flush-after", "xyz": "", "soket": "socket"} {
+	for word, want := range map[string]string{
+		"ramm": "ram", "nmve": "nvme", "flush_after": "flush-after", "xyz": "", "soket": "socket",
+	} {
 		if got := Nearest(word, []string{"ram", "nvme", "flush-after", "socket"}); got != want {
-			t.Errorf("%q: %q, want %q", word, got, want)
+			t.Errorf("Nearest(%q) = %q, want %q", word, got, want)
 		}
 	}
 }
 
+// A list can come from any source, and replaces the list of a source with lower precedence.
 func TestListSettings(t *testing.T) {
 	other := writeConfig(t, "numa-node: [5, 6, 7]\n")
 	for name, l := range map[string]Loader{

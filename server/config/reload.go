@@ -5,21 +5,26 @@ import (
 	"slices"
 )
 
-// liveSettings can change while a node runs, and so can the tenants.
+// liveSettings lists the settings that take effect without a restart. The tenants do too; see
+// Reload.
 var liveSettings = []string{
 	"log-level", "migration-bandwidth", "nvme-write-budget", "max-calls-in-flight", "max-connections", "request-memory",
 }
 
-// Reload returns the configuration that a node running with c has after it has loaded next. restart
-// lists the changed settings that keep their old values until a restart. The result has its defaults
-// applied, but needs validation: new quotas, for example, may depend on a new size of the tier.
+// Reload merges next into c, the configuration of a running node. merged takes the tenants and the
+// live settings from next, and keeps the rest. restart lists the changed settings that keep their
+// old values until a restart.
+//
+// merged has its defaults applied, but the caller must validate it: for example, new quotas may
+// need a larger tier, which takes a restart.
 func (c Config) Reload(next Config) (merged Config, restart []string) {
 	c, next = c.WithDefaults(), next.WithDefaults()
 	merged = c
 	merged.Origins = map[string]string{}
 	maps.Copy(merged.Origins, c.Origins)
 
-	// Whether there are tenants at all decides how the listeners are protected.
+	// Adding the first tenant or removing the last one needs a restart, because it changes how the
+	// listeners must be protected.
 	if (len(c.Tenants) == 0) == (len(next.Tenants) == 0) {
 		merged.Tenants = next.Tenants
 	} else {
@@ -30,16 +35,18 @@ func (c Config) Reload(next Config) (merged Config, restart []string) {
 	for i, s := range merged.Settings() {
 		value := wanted[i].Value.String()
 
-		// A default can follow another setting, such as ram. Only that setting is reported.
+		// A default value can change because it is derived from another setting, such as ram.
+		// Report only that other setting.
 		derived := next.Origins != nil && c.Origins[s.Name] == "" && next.Origins[s.Name] == ""
 
-		// Without a write budget, the disks keep no record of their writes.
+		// Turning the write budget on or off needs a restart, because disks without a budget do not
+		// track their writes.
 		switchesBudget := s.Name == "nvme-write-budget" && (c.NVMeWriteBudget == 0) != (next.NVMeWriteBudget == 0)
 
 		switch {
 		case value == s.Value.String() || derived:
 		case slices.Contains(liveSettings, s.Name) && !switchesBudget:
-			_ = s.Value.Set(value) // a value's own text is valid
+			_ = s.Value.Set(value) // cannot fail: value came from String
 			merged.Origins[s.Name] = next.Origins[s.Name]
 		default:
 			restart = append(restart, s.Name)

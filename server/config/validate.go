@@ -62,7 +62,7 @@ func (c Config) Validate() error {
 	c.validateSizes(&p)
 	c.validateDisks(&p)
 	c.validateSockets(&p)
-	c.validateTimes(&p)
+	c.validateTimeoutsAndLimits(&p)
 	c.validateListeners(&p)
 	c.validateTenants(&p)
 	c.validateCluster(&p)
@@ -153,7 +153,7 @@ func (c *Config) validateSockets(p *problems) {
 	}
 }
 
-func (c *Config) validateTimes(p *problems) {
+func (c *Config) validateTimeoutsAndLimits(p *problems) {
 	for _, t := range [...]struct {
 		name            string
 		d               time.Duration
@@ -233,7 +233,8 @@ func (c *Config) validateCluster(p *problems) {
 		p.add("bootstrap", "cannot be combined with join")
 	}
 
-	// As a permanent setting, it would split the cluster when the node loses its data directory.
+	// If bootstrap stayed in the configuration of a real cluster, a node that lost its data
+	// directory would create a second cluster.
 	if local, err := IsLoopback(cmp.Or(c.PeerAdvertise, c.PeerListen)); c.Bootstrap && err == nil && !local {
 		p.add("bootstrap", "is only for loopback clusters; give every node the same join addresses and run "+
 			"kvtier cluster init once")
@@ -246,8 +247,11 @@ func (c *Config) validateCluster(p *problems) {
 		p.add("name", "%q contains unprintable characters", c.Name)
 	}
 
+	// Collect the cluster addresses by setting name, then check the syntax of each.
 	addresses := map[string]string{"peer-listen": c.PeerListen, "gossip-listen": c.GossipListen}
-	for name, addr := range map[string]string{"advertise": c.Advertise, "peer-advertise": c.PeerAdvertise, "gossip-advertise": c.GossipAdvertise} {
+	for name, addr := range map[string]string{
+		"advertise": c.Advertise, "peer-advertise": c.PeerAdvertise, "gossip-advertise": c.GossipAdvertise,
+	} {
 		if addr == "" {
 			continue
 		}
@@ -271,7 +275,7 @@ func (c *Config) validateCluster(p *problems) {
 		switch {
 		case err != nil:
 			p.add(name, "%q: %v", addresses[name], err)
-		case strings.HasPrefix(name, "gossip-") && !ipLiteral(addresses[name]):
+		case strings.HasPrefix(name, "gossip-") && !hasIPHost(addresses[name]):
 			p.add(name, "%q: want an IP address and a port", addresses[name])
 		}
 	}
@@ -308,7 +312,8 @@ func (c *Config) Seeds() []string {
 	return seeds
 }
 
-func ipLiteral(addr string) bool {
+// hasIPHost reports whether addr is a host:port whose host is an IP address.
+func hasIPHost(addr string) bool {
 	host, _, err := net.SplitHostPort(addr)
 	return err == nil && net.ParseIP(host) != nil
 }
@@ -332,6 +337,7 @@ func IsLoopback(addr string) (bool, error) {
 	return ip != nil && ip.IsLoopback(), nil
 }
 
+// hasTokens reports whether any tenant has a token.
 func (c *Config) hasTokens() bool {
 	for _, t := range c.Tenants {
 		if len(t.Tokens) > 0 {
@@ -349,50 +355,55 @@ func (c *Config) validateTenants(p *problems) {
 
 	// auth.FairLimiter reserves half of each limit in equal shares, and no share may be zero.
 	if lowest := 2 * (len(c.Tenants) + 1); len(c.Tenants) > 1 {
-		for name, n := range map[string]int{"max-attachments": c.MaxAttachments, "max-calls-in-flight": c.MaxCallsInFlight} {
+		for name, n := range map[string]int{
+			"max-attachments": c.MaxAttachments, "max-calls-in-flight": c.MaxCallsInFlight,
+		} {
 			if n < lowest {
 				p.add(name, "%d is too low for %d tenants: want at least %d", n, len(c.Tenants), lowest)
 			}
 		}
 	}
 
+	// Tenant names, UIDs and token secrets must be unique across all tenants.
 	names := map[string]bool{}
 	uids := map[uint32]string{}
 	secrets := map[string]bool{}
 	for i := range c.Tenants {
 		t := &c.Tenants[i]
-		at := fmt.Sprintf("tenants[%d]", i)
+		path := fmt.Sprintf("tenants[%d]", i)
 		if !validName(t.Name) {
-			p.add(at+".name", "%q: want 1 to %d letters, digits, '-', '_' or '.'", t.Name, maxTenantName)
+			p.add(path+".name", "%q: want 1 to %d letters, digits, '-', '_' or '.'", t.Name, maxTenantName)
 		}
 		if names[t.Name] {
-			p.add(at+".name", "duplicate tenant %q", t.Name)
+			p.add(path+".name", "duplicate tenant %q", t.Name)
 		}
 
 		names[t.Name] = true
 		for _, uid := range t.UIDs {
 			if other, taken := uids[uid]; taken {
-				p.add(at+".uids", "uid %d already belongs to tenant %q", uid, other)
+				p.add(path+".uids", "uid %d already belongs to tenant %q", uid, other)
 			}
 			uids[uid] = t.Name
 		}
 
-		t.validateTokens(p, at, secrets)
+		t.validateTokens(p, path, secrets)
 		if t.RAMBytes < 0 || t.RAMBytes > c.RAMBytes {
-			p.add(at+".ram", "%v is more than ram, %v", t.RAMBytes, c.RAMBytes)
+			p.add(path+".ram", "%v is more than ram, %v", t.RAMBytes, c.RAMBytes)
 		}
 		if t.HBMBytes < 0 || t.HBMBytes > c.HBMBytes {
-			p.add(at+".hbm", "%v is more than hbm, %v", t.HBMBytes, c.HBMBytes)
+			p.add(path+".hbm", "%v is more than hbm, %v", t.HBMBytes, c.HBMBytes)
 		}
 		if t.NVMeBytes < 0 || t.NVMeBytes > c.TotalDiskBytes() {
-			p.add(at+".nvme", "%v is more than nvme, %v", t.NVMeBytes, c.TotalDiskBytes())
+			p.add(path+".nvme", "%v is more than nvme, %v", t.NVMeBytes, c.TotalDiskBytes())
 		}
 	}
 }
 
-func (t *Tenant) validateTokens(p *problems, at string, secrets map[string]bool) {
+// validateTokens checks the tenant's tokens. path names the tenant in errors. secrets holds the
+// secrets seen so far, and this tenant's are added to it.
+func (t *Tenant) validateTokens(p *problems, path string, secrets map[string]bool) {
 	for j, tok := range t.Tokens {
-		name := fmt.Sprintf("%s.tokens[%d]", at, j)
+		name := fmt.Sprintf("%s.tokens[%d]", path, j)
 		if len(tok.Secret) < minTokenBytes || strings.TrimSpace(tok.Secret) != tok.Secret {
 			p.add(name, "the secret must have at least %d characters and no surrounding whitespace", minTokenBytes)
 		}

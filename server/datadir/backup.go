@@ -10,7 +10,7 @@ import (
 )
 
 // BackUpCluster durably copies ClusterFile and DirectoryDir into a new directory under parent, and
-// returns its path. An empty parent means BackupDir. No replica may be running.
+// returns its path. An empty parent means BackupDir. The node must be stopped.
 func (d *Dir) BackUpCluster(parent string) (path string, err error) {
 	if parent == "" {
 		parent = d.Path(BackupDir)
@@ -23,6 +23,8 @@ func (d *Dir) BackUpCluster(parent string) (path string, err error) {
 	return path, nil
 }
 
+// copyCluster copies the cluster record and the directory replica into the directory to, and syncs
+// the copies.
 func (d *Dir) copyCluster(to string) error {
 	record, err := ReadCluster(d.path)
 	if err != nil {

@@ -9,9 +9,10 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+// clusterFormat is the version of ClusterFile.
 const clusterFormat = 1
 
-// ClusterRecord is the contents of ClusterFile.
+// ClusterRecord is the contents of ClusterFile. It lets a node rejoin its cluster after a restart.
 type ClusterRecord struct {
 	Format  int      `json:"format"`
 	Cluster string   `json:"cluster"` // cluster ID

@@ -19,15 +19,15 @@ import (
 
 // Entries of the data directory.
 const (
-	IdentityFile    = "node.json"
-	ClusterFile     = "cluster.json"
-	PurgeFile       = "purges.json"
-	WriteBudgetFile = "write-budget.json"
-	NVMeDir         = "nvme"
-	DirectoryDir    = "directory"
-	SessionsDir     = "sessions"
-	QuarantineDir   = "quarantine"
-	BackupDir       = "backup"
+	IdentityFile    = "node.json"         // node ID and incarnation
+	ClusterFile     = "cluster.json"      // cluster ID and peer addresses
+	PurgeFile       = "purges.json"       // the purges that the node has applied
+	WriteBudgetFile = "write-budget.json" // recent writes to each disk
+	NVMeDir         = "nvme"              // the default cache disk
+	DirectoryDir    = "directory"         // Raft replica of the cluster's directory
+	SessionsDir     = "sessions"          // block hashes of sessions
+	QuarantineDir   = "quarantine"        // damaged files, kept for inspection
+	BackupDir       = "backup"            // backups made before a cluster recovery
 )
 
 // SocketLockSuffix is appended to a socket's path to name its lock file.
@@ -106,9 +106,8 @@ func checkContents(path string) error {
 		return fmt.Errorf("data directory: %w", err)
 	}
 
+	// If a node has used the directory, advise moving the foreign file, so that the cache is kept.
 	remedy := "use an empty directory"
-
-	// Do not suggest abandoning cached pages.
 	if slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return e.Name() == IdentityFile }) {
 		remedy = "move it elsewhere"
 	}
@@ -127,7 +126,8 @@ func checkContents(path string) error {
 	return err
 }
 
-// isOwnEntry reports whether a node creates an entry, if only during an interrupted write.
+// isOwnEntry reports whether name belongs in a data directory. That includes temporary files left
+// by an interrupted write.
 func isOwnEntry(name string) bool {
 	dirs := []string{NVMeDir, DirectoryDir, SessionsDir, QuarantineDir, BackupDir, "lost+found"}
 	files := []string{
@@ -155,6 +155,7 @@ func isSocketEntry(path string, e fs.DirEntry) bool {
 			func(x fs.DirEntry) bool { return !isSocketEntry(filepath.Join(path, x.Name()), x) })
 }
 
+// readIdentity reads and validates IdentityFile. It returns fs.ErrNotExist for a new node.
 func readIdentity(dir string) (Identity, error) {
 	path := filepath.Join(dir, IdentityFile)
 	var r identityRecord
@@ -176,8 +177,9 @@ func readIdentity(dir string) (Identity, error) {
 // Identity returns the identity of the last run, or fs.ErrNotExist if there was none.
 func (d *Dir) Identity() (Identity, error) { return readIdentity(d.path) }
 
-// BumpIncarnation returns the identity for this run. It is persisted first, so that no two runs
-// share an incarnation.
+// BumpIncarnation increments the stored incarnation, or creates a new identity, and returns the
+// identity for this run. It persists the identity before returning, so that no two runs share an
+// incarnation.
 func (d *Dir) BumpIncarnation() (Identity, error) {
 	if d.path == "" {
 		return NewIdentity(), nil

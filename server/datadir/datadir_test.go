@@ -42,7 +42,7 @@ func TestIdentitySurvivesRestart(t *testing.T) {
 		t.Fatal(err)
 	}
 	if after.Node != before.Node || after.Incarnation != before.Incarnation+1 {
-		t.Errorf("identity after restart = %+v, before = %+v", after, before)
+		t.Errorf("identity after restart = %+v, want the next incarnation of %+v", after, before)
 	}
 }
 
@@ -80,7 +80,9 @@ func TestPurgesSurviveTheLossOfOneCopy(t *testing.T) {
 	}
 }
 
+// Open rejects a directory with unknown or unreadable files, and leaves it unchanged.
 func TestForeignDirectoriesAreNotModified(t *testing.T) {
+	// checksummed completes a JSON object as atomicfile.WriteJSON does.
 	checksummed := func(fields string) string {
 		sum := crc32.Checksum([]byte(fields), crc32.MakeTable(crc32.Castagnoli))
 		return fmt.Sprintf("%s,\"checksum\":\"%08x\"}\n", fields, sum)
@@ -89,9 +91,11 @@ func TestForeignDirectoriesAreNotModified(t *testing.T) {
 	for name, files := range map[string]map[string]string{
 		"foreign files": {"thesis.tex": "text"},
 		"foreign lock":  {"their.lock": "17"},
-		"newer format":  {IdentityFile: checksummed(`{"format":2,"node":"00112233445566778899aabbccddeeff","incarnation":3`)},
-		"damaged":       {IdentityFile: `{"format":`},
-		"short id":      {IdentityFile: checksummed(`{"format":1,"node":"0011","incarnation":3`)},
+		"newer format": {
+			IdentityFile: checksummed(`{"format":2,"node":"00112233445566778899aabbccddeeff","incarnation":3`),
+		},
+		"damaged":  {IdentityFile: `{"format":`},
+		"short id": {IdentityFile: checksummed(`{"format":1,"node":"0011","incarnation":3`)},
 	} {
 		dir := t.TempDir()
 		for file, text := range files {
@@ -120,8 +124,10 @@ func TestForeignDirectoriesAreNotModified(t *testing.T) {
 // A damaged identity file is restored from its copy. With both damaged, the error gives the remedy.
 func TestDamagedRecordsAreRestored(t *testing.T) {
 	faults := map[string]func(path string, intact []byte) error{
-		"deleted":   func(path string, _ []byte) error { return os.Remove(path) },
-		"truncated": func(path string, intact []byte) error { return os.WriteFile(path, intact[:len(intact)/2], 0o600) },
+		"deleted": func(path string, _ []byte) error { return os.Remove(path) },
+		"truncated": func(path string, intact []byte) error {
+			return os.WriteFile(path, intact[:len(intact)/2], 0o600)
+		},
 		"changed digit": func(path string, intact []byte) error {
 			return os.WriteFile(path, bytes.Replace(intact, []byte("1"), []byte("3"), 1), 0o600)
 		},
@@ -142,19 +148,22 @@ func TestDamagedRecordsAreRestored(t *testing.T) {
 			check(errors.Join(err, dir.WriteCluster("cluster", nil), os.Mkdir(dir.Path(DirectoryDir), 0o700)))
 			dir.Close()
 
+			// With one copy damaged, the file is restored. The damaged version, if any, is
+			// quarantined.
 			intact, err := os.ReadFile(dir.Path(name))
 			check(errors.Join(err, damage(dir.Path(name), intact)))
 			dir, err = Open(path)
 			check(err)
 			dir.RepairRecords(slog.New(slog.DiscardHandler))
 			dir.Close()
-			kept, _ := os.ReadDir(dir.Path(QuarantineDir))
+			quarantined, _ := os.ReadDir(dir.Path(QuarantineDir))
 			got, _ := os.ReadFile(dir.Path(name))
 			if !bytes.Equal(got, intact) ||
-				(len(kept) == 0) != (fault == "deleted") {
-				t.Errorf("%s %s: restored %q, kept %v", name, fault, got, kept)
+				(len(quarantined) == 0) != (fault == "deleted") {
+				t.Errorf("%s %s: restored %q and quarantined %v, want the intact file", name, fault, got, quarantined)
 			}
 
+			// With both copies damaged, reading fails with advice.
 			check(errors.Join(damage(dir.Path(name), intact), damage(dir.Path(name+copySuffix), intact)))
 			_, identityErr := readIdentity(path)
 			_, clusterErr := ReadCluster(path)
@@ -168,37 +177,47 @@ func TestDamagedRecordsAreRestored(t *testing.T) {
 
 func TestQuarantineIsBounded(t *testing.T) {
 	path := filepath.Join(t.TempDir(), SessionsDir)
-	var kept string
+	var quarantined string
 	for range maxQuarantined + 2 {
 		err := os.Mkdir(path, 0o700)
 		if err == nil {
-			kept, err = Quarantine(path)
+			quarantined, err = Quarantine(path)
 		}
 		if err != nil {
 			t.Fatal(err)
 		}
 	}
 
-	entries, err := os.ReadDir(filepath.Dir(kept))
-	if err != nil || len(entries) > maxQuarantined || entries[len(entries)-1].Name() != filepath.Base(kept) {
-		t.Errorf("kept %v, %v; want at most %d, ending with %s", entries, err, maxQuarantined, kept)
+	entries, err := os.ReadDir(filepath.Dir(quarantined))
+	if err != nil || len(entries) > maxQuarantined || entries[len(entries)-1].Name() != filepath.Base(quarantined) {
+		t.Errorf("kept %v, %v; want at most %d, ending with %s", entries, err, maxQuarantined, quarantined)
 	}
 }
 
 func TestFindLockHolder(t *testing.T) {
-	const list = "1: FLOCK  ADVISORY  WRITE 7 fe:00:246947 0 EOF\n" +
+	const procLocks = "1: FLOCK  ADVISORY  WRITE 7 fe:00:246947 0 EOF\n" +
 		"2: POSIX  ADVISORY  WRITE 8 fe:00:247 0 EOF\n" +
 		"3: -> FLOCK  ADVISORY  WRITE 9 fe:00:247 0 EOF\n" +
 		"short\n" +
 		"4: FLOCK  ADVISORY  WRITE 10 fe:00:247 0 EOF\n" +
 		"5: FLOCK  ADVISORY  WRITE 11 103:12345:247 0 EOF\n" +
 		"6: FLOCK  ADVISORY  WRITE who fe:00:248 0 EOF\n"
-	const fe00, big = 0xfe00, 0x12310345 // major 0x103, minor 0x12345
+	const (
+		smallDev = 0xfe00     // major 0xfe, minor 0
+		largeDev = 0x12310345 // major 0x103, minor 0x12345
+	)
 	for _, c := range []struct {
 		dev, inode uint64
-		want       int
-	}{{fe00, 247, 10}, {fe00, 246947, 7}, {big, 247, 11}, {fe00, 24, 0}, {fe00, 248, 0}, {big, 246947, 0}} {
-		if got := findLockHolder(strings.NewReader(list), c.dev, c.inode); got != c.want {
+		want       int // PID, or 0 if there is no holder
+	}{
+		{smallDev, 247, 10}, // POSIX locks and waiters are skipped
+		{smallDev, 246947, 7},
+		{largeDev, 247, 11},
+		{smallDev, 24, 0},     // only a prefix of a locked inode
+		{smallDev, 248, 0},    // malformed PID
+		{largeDev, 246947, 0}, // same inode on another device
+	} {
+		if got := findLockHolder(strings.NewReader(procLocks), c.dev, c.inode); got != c.want {
 			t.Errorf("device %#x, inode %d: pid %d, want %d", c.dev, c.inode, got, c.want)
 		}
 	}

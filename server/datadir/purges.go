@@ -20,6 +20,7 @@ type purgeRecord struct {
 	Purges []purgeEntry `json:"purges"`
 }
 
+// purgeEntry is the JSON form of one paging.Purge.
 type purgeEntry struct {
 	Tenant     string `json:"tenant,omitempty"`
 	Model      string `json:"model,omitempty"`
@@ -43,15 +44,15 @@ func (d *Dir) LoadPurges(log *slog.Logger) (paging.PurgeList, error) {
 	case err == nil && backupErr == nil:
 		return list, nil
 	case err == nil: // only the second copy is damaged
-	case !missing && !errors.Is(err, paging.ErrCorrupt):
+	case !missing && !errors.Is(err, paging.ErrCorrupt): // an I/O error or an unknown format
 		return nil, err
-	case backupErr == nil:
+	case backupErr == nil: // only the first copy is damaged
 		list = backup
-	case !missing:
+	case !missing: // the first copy is corrupt and the second is unusable
 		return nil, err
 	case errors.Is(backupErr, fs.ErrNotExist): // nothing was ever purged
 		return nil, nil
-	default:
+	default: // the first copy is missing and the second is unusable
 		return nil, backupErr
 	}
 

@@ -17,7 +17,7 @@ const maxQuarantined = 3
 
 // Quarantine moves a damaged entry of a data directory into QuarantineDir, where an operator can
 // inspect it, and returns its new path. The caller must hold the directory's lock.
-func Quarantine(path string) (kept string, err error) {
+func Quarantine(path string) (newPath string, err error) {
 	if _, err := os.Lstat(path); err != nil {
 		return "", fmt.Errorf("quarantine: %w", err)
 	}
@@ -28,7 +28,8 @@ func Quarantine(path string) (kept string, err error) {
 		return "", fmt.Errorf("quarantine %s: %w", path, err)
 	}
 
-	// Make room first, so that a wrong clock cannot make the new version look like the oldest.
+	// Delete the oldest versions before adding the new one, so that a wrong clock cannot cause the
+	// new version to be deleted.
 	entries, err := os.ReadDir(dir)
 	entries = slices.DeleteFunc(entries, func(e os.DirEntry) bool { return !strings.HasPrefix(e.Name(), name+"-") })
 	for _, old := range entries[:max(0, len(entries)-maxQuarantined+1)] {
@@ -38,11 +39,11 @@ func Quarantine(path string) (kept string, err error) {
 		return "", fmt.Errorf("quarantine %s: %w", path, err)
 	}
 
-	kept = filepath.Join(dir, withTimestamp(name))
-	if err := os.Rename(path, kept); err != nil {
+	newPath = filepath.Join(dir, withTimestamp(name))
+	if err := os.Rename(path, newPath); err != nil {
 		return "", fmt.Errorf("quarantine %s: %w", path, err)
 	}
-	return kept, errors.Join(atomicfile.Sync(dir), atomicfile.Sync(filepath.Dir(dir)))
+	return newPath, errors.Join(atomicfile.Sync(dir), atomicfile.Sync(filepath.Dir(dir)))
 }
 
 // withTimestamp returns a file name that sorts by the time of the call.

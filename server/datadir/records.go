@@ -87,6 +87,7 @@ func (d *Dir) RepairRecords(log *slog.Logger) {
 	}
 }
 
+// restoreFromCopy quarantines the file at path, if it exists, and replaces it with its second copy.
 func restoreFromCopy(path string) error {
 	text, err := os.ReadFile(path + copySuffix)
 	if err != nil {

@@ -20,42 +20,50 @@ const (
 	maxReportedErrors   = 3
 )
 
-// Finder acts for a node that has no cluster yet. Its exported fields must not change once it is in
-// use. It is safe for concurrent use, except that calls of Elect must not overlap.
+// Finder searches for a cluster on behalf of a node that has none yet. It also stores which founder
+// has reserved that node; see the package comment.
+//
+// Its exported fields must not change once it is in use. It is safe for concurrent use, except that
+// calls of Elect must not overlap.
 type Finder struct {
 	Join     []string // host:port; may include this node
 	Resolver Resolver
-	// Ask is peer.Mux.Discover of this node's peer port.
-	Ask func(ctx context.Context, address, founder string) (peer.Introduction, error)
+	// Probe queries the node at address and, if founder is set, tries to reserve that node for
+	// founder. In production it is the Discover method of this node's peer.Mux.
+	Probe func(ctx context.Context, address, founder string) (peer.Introduction, error)
 
-	mu           sync.Mutex
-	founder      string // peer address of the node that has reserved this one
-	reservations uint64 // how often one was granted
+	mu      sync.Mutex
+	founder string // peer address of the node that has reserved this one
+	version uint64 // incremented each time a reservation is granted or renewed
 }
 
-// Reserve reserves this node for a founder, unless another has it already. It returns the founder
-// that holds the reservation, if any. An empty argument only queries.
+// Reserve reserves this node for founder, unless another founder has already reserved it. It
+// returns the founder that now holds the reservation, if any. With an empty founder, it changes
+// nothing.
 func (f *Finder) Reserve(founder string) string {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if founder != "" && (f.founder == "" || f.founder == founder) {
 		f.founder = founder
-		f.reservations++
+		f.version++
 	}
 	return f.founder
 }
 
-func (f *Finder) reservation() (founder string, number uint64) {
+// currentReservation returns the founder that has reserved this node, or "", and the version to
+// pass to releaseReservation.
+func (f *Finder) currentReservation() (founder string, version uint64) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.founder, f.reservations
+	return f.founder, f.version
 }
 
-// release ends a reservation, unless it has been renewed since.
-func (f *Finder) release(number uint64) {
+// releaseReservation ends the reservation, unless it has been granted or renewed since version was
+// read.
+func (f *Finder) releaseReservation(version uint64) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.reservations == number {
+	if f.version == version {
 		f.founder = ""
 	}
 }
@@ -66,17 +74,18 @@ type Node struct {
 	Address string
 }
 
-// Survey is the outcome of asking every join address.
+// Survey holds the responses from one round of querying every join address.
 type Survey struct {
-	Members []Node // they belong to a cluster
-	Waiting []Node // they do not
-	errs    []error
+	Members []Node  // nodes that belong to a cluster
+	Waiting []Node  // nodes that do not belong to one yet
+	errs    []error // for the addresses that did not resolve or respond
 }
 
-// Survey asks every join address, and the founder that has reserved this node, for its cluster.
+// Survey queries every join address, and the founder that has reserved this node, for the cluster
+// that it belongs to.
 func (f *Finder) Survey(ctx context.Context) Survey {
 	addresses, err := f.Resolver.Resolve(ctx, f.Join)
-	founder, number := f.reservation()
+	founder, version := f.currentReservation()
 	if founder != "" && !slices.Contains(addresses, founder) {
 		addresses = append(addresses, founder)
 	}
@@ -86,9 +95,10 @@ func (f *Finder) Survey(ctx context.Context) Survey {
 		s.errs = append(s.errs, err)
 	}
 
-	// A founder keeps its own reservation for as long as it may still create a cluster.
+	// A founder keeps itself reserved for as long as it may still create a cluster. If it no longer
+	// does, it has given up, so release this node too.
 	if slices.ContainsFunc(s.Waiting, func(n Node) bool { return n.Address == founder && n.Founder != founder }) {
-		f.release(number)
+		f.releaseReservation(version)
 	}
 	return s
 }
@@ -101,7 +111,7 @@ func (f *Finder) queryAll(ctx context.Context, addresses []string, founder strin
 	probes.SetLimit(maxConcurrentProbes)
 	for i, address := range addresses {
 		probes.Go(func() error {
-			intros[i], errs[i] = f.Ask(ctx, address, founder)
+			intros[i], errs[i] = f.Probe(ctx, address, founder)
 			return nil
 		})
 	}
@@ -130,14 +140,14 @@ func (s Survey) Size() int {
 	return len(ids) + 1
 }
 
-// Seed returns a member of the cluster to join. Otherwise its error tells the operator why there is
-// none. It is paging.ErrIncompatible if there are several clusters.
+// Seed returns a member of the cluster to join. If the survey found no member, the error tells the
+// operator why. If it found several clusters, the error is paging.ErrIncompatible.
 func (s Survey) Seed() (Node, error) {
 	if len(s.Members) == 0 {
 		reason := fmt.Sprintf("no join address belongs to a cluster (%s waiting); if this is a new one, "+
 			"run kvtier cluster init", units.Count(s.Size(), "node"))
 		if len(s.errs) > 0 {
-			reason += "; " + s.failures()
+			reason += "; " + s.describeErrors()
 		}
 		return Node{}, errors.New(reason)
 	}
@@ -153,8 +163,8 @@ func (s Survey) Seed() (Node, error) {
 	return first, nil
 }
 
-// failures describes, in one line, the addresses that could not be asked.
-func (s Survey) failures() string {
+// describeErrors describes, in one line, the addresses that did not respond.
+func (s Survey) describeErrors() string {
 	text := "not every join address responded"
 	for _, err := range s.errs[:min(len(s.errs), maxReportedErrors)] {
 		text += fmt.Sprintf("; %q", err)
@@ -169,58 +179,61 @@ func (s Survey) failures() string {
 type Election struct {
 	Self   string // this node's advertised peer address
 	Expect int    // the minimum number of nodes, including this one
-	Force  bool   // ignore the addresses that cannot be asked
+	Force  bool   // ignore the addresses that do not respond
 }
 
 // Elect decides whether this node may create the cluster, given a survey that found no member. If
 // it returns nil, the caller must create it, because the reservations are never released.
 //
 // Otherwise it returns paging.ErrUnavailable, and the caller may try again with a new survey.
-func (f *Finder) Elect(ctx context.Context, s Survey, e Election) (err error) {
-	if len(s.errs) > 0 && !e.Force {
+func (f *Finder) Elect(ctx context.Context, survey Survey, election Election) (err error) {
+	if len(survey.errs) > 0 && !election.Force {
 		return fmt.Errorf("%s; a cluster may exist there, so start those nodes, or use --force if none of "+
-			"them belongs to one: %w", s.failures(), paging.ErrUnavailable)
+			"them belongs to one: %w", survey.describeErrors(), paging.ErrUnavailable)
 	}
-	if s.Size() < e.Expect {
+	if survey.Size() < election.Expect {
 		return fmt.Errorf("found %d of %d expected nodes at the join addresses: %w",
-			s.Size(), e.Expect, paging.ErrUnavailable)
+			survey.Size(), election.Expect, paging.ErrUnavailable)
 	}
 
 	// checkHolder fails if another founder has reserved a node. Force overrides the reservation only
 	// if that founder is gone.
 	checkHolder := func(holder string) error {
-		if holder == e.Self {
+		if holder == election.Self {
 			return nil
 		}
-		if e.Force && len(f.queryAll(ctx, []string{holder}, "").errs) > 0 {
+		if election.Force && len(f.queryAll(ctx, []string{holder}, "").errs) > 0 {
 			return nil
 		}
 		return fmt.Errorf("the node at %s is creating the cluster: %w", holder, paging.ErrUnavailable)
 	}
 
-	// Reserve this node first, so that the others can tell that their reservations are still in use.
-	holder, number := f.reservation()
+	// Reserve this node first. The other nodes check that reservation to learn whether this founder
+	// is still active.
+	holder, version := f.currentReservation()
 	if holder != "" {
 		if err := checkHolder(holder); err != nil {
 			return err
 		}
-		f.release(number)
+		f.releaseReservation(version)
 	}
-	if holder := f.Reserve(e.Self); holder != e.Self {
+	if holder := f.Reserve(election.Self); holder != election.Self {
 		return fmt.Errorf("the node at %s is creating the cluster: %w", holder, paging.ErrUnavailable)
 	}
 	defer func() {
 		if err != nil {
-			_, number := f.reservation()
-			f.release(number)
+			_, version := f.currentReservation()
+			f.releaseReservation(version)
 		}
 	}()
 
+	// Reserve every waiting node. The election succeeds only if all of them respond and none is
+	// held by another founder (but see checkHolder for Force).
 	var addresses []string
-	for _, n := range s.Waiting {
+	for _, n := range survey.Waiting {
 		addresses = append(addresses, n.Address)
 	}
-	reserved := f.queryAll(ctx, addresses, e.Self)
+	reserved := f.queryAll(ctx, addresses, election.Self)
 	switch {
 	case len(reserved.Members) > 0:
 		return fmt.Errorf(
@@ -229,7 +242,7 @@ func (f *Finder) Elect(ctx context.Context, s Survey, e Election) (err error) {
 			paging.ErrUnavailable,
 		)
 	case len(reserved.errs) > 0:
-		return fmt.Errorf("%s: %w", reserved.failures(), paging.ErrUnavailable)
+		return fmt.Errorf("%s: %w", reserved.describeErrors(), paging.ErrUnavailable)
 	}
 
 	for _, n := range reserved.Waiting {

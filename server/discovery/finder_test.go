@@ -18,16 +18,18 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// testNode is a simulated node without a cluster.
 type testNode struct {
 	Finder
 	address string
-	cluster atomic.Pointer[string]
+	cluster atomic.Pointer[string] // ID of its cluster, or ""
 	down    atomic.Bool
 }
 
 func addressOf(i int) string { return fmt.Sprintf("10.0.0.%d:1", i) }
 
-// newNodes connects nodes with random delays. views lists the nodes that each one can see.
+// newNodes returns nodes that reach each other with random delays. views[i] lists the indexes of
+// the nodes in the join addresses of node i.
 func newNodes(views ...[]int) []*testNode {
 	nodes := make([]*testNode, len(views))
 	for i, view := range views {
@@ -37,7 +39,7 @@ func newNodes(views ...[]int) []*testNode {
 			n.Join = append(n.Join, addressOf(j))
 		}
 
-		n.Ask = func(_ context.Context, address, founder string) (peer.Introduction, error) {
+		n.Probe = func(_ context.Context, address, founder string) (peer.Introduction, error) {
 			time.Sleep(rand.N(time.Second))
 			defer time.Sleep(rand.N(time.Second))
 
@@ -60,14 +62,15 @@ func newNodes(views ...[]int) []*testNode {
 	return nodes
 }
 
-// step joins a cluster if there is one, and otherwise tries to create it if found is set.
-func (n *testNode) step(ctx context.Context, found, force bool) error {
+// joinOrCreate joins a cluster if there is one. Otherwise, if mayCreate is set, it runs an election
+// with the given Force option and creates a cluster if it wins.
+func (n *testNode) joinOrCreate(ctx context.Context, mayCreate, force bool) error {
 	s := n.Survey(ctx)
 	seed, err := s.Seed()
 	switch {
 	case err == nil:
 		n.cluster.Store(&seed.Cluster)
-	case found:
+	case mayCreate:
 		if err = n.Elect(ctx, s, Election{Self: n.address, Force: force}); err == nil {
 			time.Sleep(rand.N(time.Second))
 			n.cluster.Store(&n.address)
@@ -76,6 +79,7 @@ func (n *testNode) step(ctx context.Context, found, force bool) error {
 	return err
 }
 
+// Nodes 0 and 1 try to create a cluster at the same time. All nodes must end up in the same one.
 func TestSimultaneousFoundersCreateOneCluster(t *testing.T) {
 	for name, views := range map[string][][]int{
 		"the same view":            {{0, 1, 2}, {0, 1, 2}, {0, 1, 2}},
@@ -87,8 +91,9 @@ func TestSimultaneousFoundersCreateOneCluster(t *testing.T) {
 				nodes := newNodes(views...)
 				var running sync.WaitGroup
 				for i, n := range nodes {
+					mayCreate, force := i < 2, round%2 == 0
 					running.Go(func() {
-						for try := 0; try < 1000 && n.step(t.Context(), i < 2, round%2 == 0) != nil; try++ {
+						for try := 0; try < 1000 && n.joinOrCreate(t.Context(), mayCreate, force) != nil; try++ {
 							time.Sleep(rand.N(10 * time.Second))
 						}
 					})
@@ -105,6 +110,7 @@ func TestSimultaneousFoundersCreateOneCluster(t *testing.T) {
 	}
 }
 
+// Node 2 reserves node 1 and then goes down. Only a forced election can override that reservation.
 func TestReservationOfAVanishedFounderNeedsForce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := newNodes([]int{0, 1}, []int{0, 1}, []int{1, 2})
@@ -112,11 +118,12 @@ func TestReservationOfAVanishedFounderNeedsForce(t *testing.T) {
 		nodes[2].down.Store(true)
 
 		for _, n := range nodes[:2] {
-			if err := n.step(t.Context(), true, false); !errors.Is(err, paging.ErrUnavailable) {
+			err := n.joinOrCreate(t.Context(), true /* mayCreate */, false /* force */)
+			if !errors.Is(err, paging.ErrUnavailable) {
 				t.Errorf("election on %s: got %v, want ErrUnavailable", n.address, err)
 			}
 		}
-		if err := nodes[0].step(t.Context(), true, true); err != nil {
+		if err := nodes[0].joinOrCreate(t.Context(), true /* mayCreate */, true /* force */); err != nil {
 			t.Error(err)
 		}
 	})
@@ -128,7 +135,7 @@ func TestSeveralClustersAreNotJoined(t *testing.T) {
 		nodes[1].cluster.Store(new("a"))
 		nodes[2].cluster.Store(new("b"))
 		if _, err := nodes[0].Survey(t.Context()).Seed(); !errors.Is(err, paging.ErrIncompatible) {
-			t.Error(err)
+			t.Errorf("Seed with two clusters: got %v, want ErrIncompatible", err)
 		}
 	})
 }

@@ -44,6 +44,8 @@ func (r Resolver) Resolve(ctx context.Context, addresses []string) ([]string, er
 	return slices.Compact(all), errors.Join(errs...)
 }
 
+// resolve expands one host:port address. It returns the addresses of the preferred IP family, or of
+// the other family if there are none.
 func (r Resolver) resolve(ctx context.Context, address string) (found []string, _ error) {
 	host, port, err := net.SplitHostPort(address)
 	if err != nil {

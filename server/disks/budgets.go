@@ -19,14 +19,15 @@ import (
 // budgetSaveInterval limits the writes that a crash can leave uncounted.
 const budgetSaveInterval = 10 * time.Second
 
-// budgetFile persists the write budgets, so that a restart does not renew them. It is kept in the
-// data directory, because wiping a disk does not undo its wear.
+// budgetFile persists the write budgets, so that a restart does not renew them. A write budget
+// limits the bytes written to one disk per day, to limit its wear. The file is kept in the data
+// directory, because wiping a disk does not undo its wear.
 type budgetFile struct {
 	path    string
 	log     *slog.Logger
 	byDisk  map[string]*tier.WriteBudget // empty if writes are unlimited
-	saved   []byte
-	failing bool
+	saved   []byte                       // JSON of the last saved state, to skip unchanged saves
+	failing bool                         // the last save failed, so further failures are not logged
 }
 
 // budgetRecord is the JSON form of the file.
@@ -34,6 +35,8 @@ type budgetRecord struct {
 	Disks map[string]tier.WriteHistory `json:"disks"`
 }
 
+// loadBudgets creates each disk's budget and restores its recent writes from the file, if that is
+// readable.
 func loadBudgets(cfg config.Config, log *slog.Logger) *budgetFile {
 	f := &budgetFile{path: filepath.Join(cfg.Dir, datadir.WriteBudgetFile), log: log}
 	if cfg.NVMeWriteBudget == 0 || cfg.Dir == "" {
@@ -79,6 +82,7 @@ func (f *budgetFile) saveLoop(ctx context.Context) {
 	}
 }
 
+// save writes the file if any budget has changed.
 func (f *budgetFile) save() error {
 	histories := map[string]tier.WriteHistory{}
 	for disk, budget := range f.byDisk {

@@ -26,23 +26,23 @@ func CheckPaths(cfg config.Config) error {
 	}
 
 	var errs []error
-	refuse := func(format string, args ...any) {
+	addError := func(format string, args ...any) {
 		errs = append(errs, fmt.Errorf("nvme-dir: %s: %w", fmt.Sprintf(format, args...), paging.ErrInvalid))
 	}
 
-	dataDir, defaultDisk := locate(cfg.Dir), locate(filepath.Join(cfg.Dir, datadir.NVMeDir))
+	dataDir, defaultDisk := resolveLocation(cfg.Dir), resolveLocation(filepath.Join(cfg.Dir, datadir.NVMeDir))
 	var earlier []location
 	for _, path := range cfg.NVMeDirs {
-		disk := locate(path)
+		disk := resolveLocation(path)
 		if disk.overlaps(dataDir) && !disk.equals(defaultDisk) {
-			refuse("%s overlaps the data directory %s", path, cfg.Dir)
+			addError("%s overlaps the data directory %s", path, cfg.Dir)
 		}
 
 		for i, other := range earlier {
 			if disk.equals(other) {
-				refuse("%s is a duplicate of %s", path, cfg.NVMeDirs[i])
+				addError("%s is a duplicate of %s", path, cfg.NVMeDirs[i])
 			} else if disk.overlaps(other) {
-				refuse("%s and %s are nested", path, cfg.NVMeDirs[i])
+				addError("%s and %s are nested", path, cfg.NVMeDirs[i])
 			}
 		}
 		earlier = append(earlier, disk)
@@ -50,7 +50,7 @@ func CheckPaths(cfg config.Config) error {
 	return errors.Join(errs...)
 }
 
-// CheckExplicit returns the errors of CheckPaths, or nvme.ErrInUse if another daemon uses a disk in
+// CheckExplicit returns the errors of CheckPaths, or nvme.ErrInUse if another node uses a disk in
 // nvme-dir. Any other fault of such a disk does not keep the node from starting.
 func CheckExplicit(cfg config.Config) error {
 	if err := CheckPaths(cfg); err != nil {
@@ -79,12 +79,13 @@ func CheckDefault(cfg config.Config) error {
 	return nil
 }
 
+// inspect checks whether the disk at path can be opened. It returns nil if the check hangs.
 func inspect(path string) error {
-	return unlessHung(func() error { return nvme.Check(path) }, nil)
+	return runWithTimeout(func() error { return nvme.Check(path) }, nil)
 }
 
-// unlessHung returns the result of op, or fallback after inspectTimeout.
-func unlessHung[T any](op func() T, fallback T) T {
+// runWithTimeout returns the result of op, or fallback after inspectTimeout.
+func runWithTimeout[T any](op func() T, fallback T) T {
 	result := make(chan T, 1)
 	go func() { result <- op() }() // may outlive this call
 	select {
@@ -98,14 +99,16 @@ func unlessHung[T any](op func() T, fallback T) T {
 // location identifies a directory, which may not exist.
 type location struct {
 	path string      // absolute, without symbolic links
-	info fs.FileInfo // nil if unknown; reveals bind mounts
+	info fs.FileInfo // nil if unknown; detects two bind mounts of one directory
 }
 
-func locate(path string) location {
+// resolveLocation returns the location of path. If the file system hangs, symbolic links stay
+// unresolved.
+func resolveLocation(path string) location {
 	if absolute, err := filepath.Abs(path); err == nil {
 		path = absolute
 	}
-	return unlessHung(func() location {
+	return runWithTimeout(func() location {
 		info, _ := os.Stat(path)
 		return location{resolveLinks(path), info}
 	}, location{path: path})

@@ -1,8 +1,8 @@
 // Package disks keeps a node's cache disks in service.
 //
-// Each disk has a supervisor that opens it, attaches it to the tier hierarchy and watches it. A disk
-// that cannot be opened, or that is lost later, is detached and retried with backoff, so it costs
-// only its own pages. The node serves throughout.
+// Each disk has a supervisor that opens it, attaches it to the tier hierarchy and watches it. A
+// disk that cannot be opened, or that fails later, is detached and retried with backoff. Only the
+// pages on that disk become unavailable, and the node keeps serving.
 package disks
 
 import (
@@ -16,7 +16,7 @@ import (
 	"github.com/kvtier/kvtier/tier/nvme"
 )
 
-// OpenFunc opens the driver of one disk. It fails like nvme.Open.
+// OpenFunc opens the driver of one disk. It returns the same errors as nvme.Open.
 type OpenFunc func(ctx context.Context, cfg nvme.Config) (tier.Durable, error)
 
 // OpenNVMe is the production OpenFunc.
@@ -37,12 +37,13 @@ type Manager struct {
 	workers sync.WaitGroup
 }
 
-// New returns a Manager for the disks in cfg, which must have its defaults. It does not touch them.
+// New returns a Manager for the disks in cfg, which must have its defaults applied. It does not
+// access the disks.
 func New(cfg config.Config, open OpenFunc, log *slog.Logger) *Manager {
 	m := &Manager{budgets: loadBudgets(cfg, log), stop: func() {}}
 	for i, path := range cfg.DiskPaths() {
 		m.disks = append(m.disks, &supervisor{
-			number: i,
+			index:  i,
 			open:   open,
 			budget: m.budgets.byDisk[path],
 			loaded: make(chan struct{}),
@@ -75,8 +76,8 @@ func (m *Manager) Configs() (configs []tier.Disk) {
 	return configs
 }
 
-// Start attaches the disks in the background, and supervises them until Close. Disks that belong to
-// another owner are reset, unless owner is empty.
+// Start attaches the disks in the background, and supervises them until Close. owner is this node's
+// ID. A disk that was written by another node is reset, unless owner is empty.
 func (m *Manager) Start(ctx context.Context, hier *tier.Hierarchy, owner string) {
 	ctx, m.stop = context.WithCancel(context.WithoutCancel(ctx))
 	for _, d := range m.disks {

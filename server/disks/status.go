@@ -19,12 +19,12 @@ type Status struct {
 	WriteBudgetSpent int64 // in the last 24 hours; 0 if unlimited
 }
 
-// Problem returns a line for the operator if the disk does not give full service, or "".
+// Problem returns a line for the operator if the disk is not fully in service, or "".
 func (s *Status) Problem() string {
 	switch {
 	case s.State == tier.Loading:
 		return fmt.Sprintf(
-			"disk %s is loading its index (%.0f%%); its other pages miss until then",
+			"disk %s is loading its index (%.0f%%); pages that are not loaded yet are misses",
 			s.Path,
 			100*s.Loaded,
 		)
@@ -38,8 +38,8 @@ func (s *Status) Problem() string {
 	return ""
 }
 
-// Total combines the usage and resets of all disks. The tier is Loading while any disk is, then
-// Ready if any disk is, and otherwise in Bypass.
+// Total combines the usage and resets of all disks. The combined state is Loading if any disk is
+// loading, otherwise Ready if any disk is ready, and otherwise Bypass.
 func Total(disks []Status) (total Status) {
 	inState := map[tier.State]int{}
 	for _, d := range disks {

@@ -21,17 +21,19 @@ const (
 	maxRetryWait = time.Minute
 )
 
-// monitored is a driver that reports statistics and its own loss, as nvme.Tier does.
-type monitored interface {
+// monitoredDriver is a driver that reports I/O statistics and signals when its disk has failed, as
+// nvme.Tier does.
+type monitoredDriver interface {
 	IO() tier.IO
 	Lost() <-chan error
 }
 
-var _ monitored = (*nvme.Tier)(nil)
+var _ monitoredDriver = (*nvme.Tier)(nil)
 
-// supervisor keeps one disk in service.
+// supervisor keeps one disk in service. Its goroutine, run, opens the disk, attaches it to the
+// hierarchy and waits for it to fail. It then detaches the disk and starts over after a backoff.
 type supervisor struct {
-	number   int // index into tier.Config.Disks
+	index    int // index into tier.Config.Disks
 	cfg      nvme.Config
 	open     OpenFunc
 	hier     *tier.Hierarchy
@@ -39,7 +41,8 @@ type supervisor struct {
 	loaded   chan struct{} // closed after the first attempt to attach
 	closeErr error         // set before run returns
 
-	// Only run changes these, so it reads them without the lock.
+	// mu guards the fields below. Only the run goroutine changes this group, so it may read them
+	// without the lock.
 	mu       sync.Mutex
 	driver   tier.Durable // nil while closed
 	attached bool
@@ -51,7 +54,7 @@ type supervisor struct {
 	progress float64 // of loading the index, from 0 to 1; guarded by mu
 }
 
-// run attaches the disk, and again after each failure, until ctx ends.
+// run attaches the disk, and reattaches it after each failure, until ctx ends.
 func (s *supervisor) run(ctx context.Context) {
 	markLoaded := sync.OnceFunc(func() { close(s.loaded) })
 	defer markLoaded()
@@ -71,7 +74,8 @@ func (s *supervisor) run(ctx context.Context) {
 			break
 		}
 
-		s.hier.DetachDisk(s.number)
+		// The disk could not be attached, or has failed since. Take it out of service and retry.
+		s.hier.DetachDisk(s.index)
 		s.recordFailure(err)
 		markLoaded()
 		if err := s.closeDriver(); err != nil {
@@ -115,7 +119,7 @@ func (s *supervisor) attach(ctx context.Context) error {
 	s.driver = driver
 	s.progress = 0
 	s.mu.Unlock()
-	if err := s.hier.AttachDisk(ctx, s.number, driver, s.reportProgress); err != nil {
+	if err := s.hier.AttachDisk(ctx, s.index, driver, s.reportProgress); err != nil {
 		return err
 	}
 
@@ -127,7 +131,7 @@ func (s *supervisor) attach(ctx context.Context) error {
 	return nil
 }
 
-// reportProgress logs after each tenth of the index.
+// reportProgress records the progress of loading the index, and logs it every 10%.
 func (s *supervisor) reportProgress(done, total int64) {
 	progress := float64(done) / float64(max(total, 1))
 	s.mu.Lock()
@@ -140,10 +144,10 @@ func (s *supervisor) reportProgress(done, total int64) {
 	}
 }
 
-// awaitLoss returns why the attached disk was lost, or ctx's error.
+// awaitLoss waits until the attached disk fails or ctx ends, and returns the cause.
 func (s *supervisor) awaitLoss(ctx context.Context) error {
 	var lost <-chan error
-	if driver, ok := s.driver.(monitored); ok {
+	if driver, ok := s.driver.(monitoredDriver); ok {
 		lost = driver.Lost()
 	}
 
@@ -155,6 +159,8 @@ func (s *supervisor) awaitLoss(ctx context.Context) error {
 	}
 }
 
+// recordFailure marks the disk as out of service. Failed retries are not counted again, and are
+// logged only if the reason changes.
 func (s *supervisor) recordFailure(cause error) {
 	reason := datadir.WithRemediation(s.cfg.Dir, cause).Error()
 	if reason != s.failure {
@@ -170,6 +176,7 @@ func (s *supervisor) recordFailure(cause error) {
 	s.attached = false
 }
 
+// closeDriver closes the driver, if it is open, and keeps its I/O counters.
 func (s *supervisor) closeDriver() error {
 	driver := s.driver
 	if driver == nil {
@@ -177,7 +184,7 @@ func (s *supervisor) closeDriver() error {
 	}
 
 	s.mu.Lock()
-	if driver, ok := driver.(monitored); ok {
+	if driver, ok := driver.(monitoredDriver); ok {
 		addCounters(&s.pastIO, driver.IO())
 	}
 	s.driver = nil
@@ -186,13 +193,14 @@ func (s *supervisor) closeDriver() error {
 	return driver.Close()
 }
 
+// status returns the disk's current status. It may be called from any goroutine.
 func (s *supervisor) status() Status {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
 	status := Status{Path: s.cfg.Dir, Loaded: 1, Resets: s.resets, Failures: s.failures}
 	status.WriteBudgetSpent, status.WriteBudgetBytes = s.budget.Usage(time.Now())
-	if driver, ok := s.driver.(monitored); ok {
+	if driver, ok := s.driver.(monitoredDriver); ok {
 		status.IO = driver.IO()
 	}
 	addCounters(&status.IO, s.pastIO)

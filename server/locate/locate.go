@@ -1,5 +1,6 @@
-// Package locate finds out which nodes hold a chain of blocks. It combines the local index, the
-// directory's claims and direct queries to peers, for the gRPC, admin and router APIs.
+// Package locate finds out which nodes hold a chain of blocks, for the gRPC, admin and router APIs.
+// It combines the local index, direct queries to peers, and the directory's claims. A claim is a
+// record that a node holds a block, and may be stale.
 package locate
 
 import (
@@ -92,8 +93,8 @@ func (l *Locator) Namespaces() map[paging.NamespaceID]*paging.Namespace {
 	return out
 }
 
-// Locate returns the prefix that each reachable node holds, longest first. Zero parts means all.
-// With claimsOnly it trusts the directory instead of asking the peers.
+// Locate returns the prefix of hashes that each reachable node holds, longest first. An empty parts
+// set means all parts. With claimsOnly, it trusts the directory instead of querying the peers.
 func (l *Locator) Locate(
 	ctx context.Context,
 	caller auth.Caller,
@@ -147,7 +148,8 @@ func (l *Locator) Locate(
 	return resp, nil
 }
 
-// prefixByTier returns, for each tier, the nonzero number of leading blocks in it or a faster one.
+// prefixByTier returns, for each tier, how many leading blocks are in that tier or a faster one. It
+// omits tiers for which that is zero. slowest holds the slowest tier of each block.
 func prefixByTier(slowest []paging.Tier) (out []*kvtierv1.TierBlocks) {
 	for t := paging.TierHBM; t <= paging.TierNVMe; t++ {
 		n := slices.IndexFunc(slowest, func(s paging.Tier) bool { return s > t })

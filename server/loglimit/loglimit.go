@@ -11,9 +11,10 @@ type Limiter struct {
 	kinds map[string]*entry
 }
 
+// entry is the state of one kind of message.
 type entry struct {
-	at         time.Time
-	suppressed int // since the last allowed message
+	lastAllowed time.Time // when a message was last allowed
+	suppressed  int       // since the last allowed message
 }
 
 // maxKinds limits memory. When it is reached, all kinds are forgotten.
@@ -21,18 +22,18 @@ const maxKinds = 64
 
 // Allow reports whether to log a message now, and how many of its kind were suppressed before it.
 func (l *Limiter) Allow(kind string, now time.Time) (suppressed int, allowed bool) {
-	k := l.kinds[kind]
+	state := l.kinds[kind]
 	switch {
-	case k == nil:
+	case state == nil:
 		if l.kinds == nil || len(l.kinds) >= maxKinds {
 			l.kinds = map[string]*entry{}
 		}
-		l.kinds[kind] = &entry{at: now}
+		l.kinds[kind] = &entry{lastAllowed: now}
 		return 0, true
-	case now.Sub(k.at) < l.Interval:
-		k.suppressed++
+	case now.Sub(state.lastAllowed) < l.Interval:
+		state.suppressed++
 		return 0, false
 	}
-	suppressed, k.suppressed, k.at = k.suppressed, 0, now
+	suppressed, state.suppressed, state.lastAllowed = state.suppressed, 0, now
 	return suppressed, true
 }

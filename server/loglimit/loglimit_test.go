@@ -7,7 +7,7 @@ import (
 )
 
 func TestLimiter(t *testing.T) {
-	s := Limiter{Interval: time.Minute}
+	limiter := Limiter{Interval: time.Minute}
 	start := time.UnixMilli(1)
 	for _, c := range []struct {
 		after      time.Duration
@@ -15,19 +15,26 @@ func TestLimiter(t *testing.T) {
 		suppressed int
 		allowed    bool
 	}{
-		{0, "a", 0, true}, {time.Second, "a", 0, false}, {2 * time.Second, "b", 0, true}, {59 * time.Second, "a", 0, false},
-		{time.Minute, "a", 2, true}, {61 * time.Second, "b", 0, false}, {3 * time.Minute, "a", 0, true}, {3 * time.Minute, "b", 1, true},
+		{after: 0, kind: "a", allowed: true},
+		{after: time.Second, kind: "a"},
+		{after: 2 * time.Second, kind: "b", allowed: true},
+		{after: 59 * time.Second, kind: "a"},
+		{after: time.Minute, kind: "a", suppressed: 2, allowed: true},
+		{after: 61 * time.Second, kind: "b"},
+		{after: 3 * time.Minute, kind: "a", allowed: true},
+		{after: 3 * time.Minute, kind: "b", suppressed: 1, allowed: true},
 	} {
-		if suppressed, allowed := s.Allow(c.kind, start.Add(c.after)); suppressed != c.suppressed ||
+		if suppressed, allowed := limiter.Allow(c.kind, start.Add(c.after)); suppressed != c.suppressed ||
 			allowed != c.allowed {
 			t.Errorf("%s after %v: %d, %v, want %d, %v", c.kind, c.after, suppressed, allowed, c.suppressed, c.allowed)
 		}
 	}
 
+	// The number of remembered kinds stays bounded.
 	for i := range 10 * maxKinds {
-		s.Allow(fmt.Sprint(i), start)
-		if len(s.kinds) > maxKinds {
-			t.Fatalf("%d kinds are kept, more than %d", len(s.kinds), maxKinds)
+		limiter.Allow(fmt.Sprint(i), start)
+		if len(limiter.kinds) > maxKinds {
+			t.Fatalf("%d kinds are kept, more than %d", len(limiter.kinds), maxKinds)
 		}
 	}
 }

@@ -1,8 +1,10 @@
-// Package purge keeps a node's tiers in step with the list of purges.
+// Package purge applies purges to a node's tiers. A purge invalidates all cached pages of the
+// selected namespaces by raising their generation, a number that each page is stored with.
 //
-// In a cluster, the directory holds the list. Every node also saves it, so that purged pages stay
-// invalid after a restart, before the replica has caught up. On a standalone node, the saved list is
-// the only one. See paging.PurgeList for generations, and package tier for the removal of pages.
+// In a cluster, the directory holds the list of purges. Every node also saves the list to disk, so
+// that after a restart purged pages stay invalid while its directory replica catches up. On a
+// standalone node, the saved list is the only copy. See paging.PurgeList for generations, and
+// package tier for the removal of pages.
 package purge
 
 import (
@@ -59,7 +61,8 @@ func New(cfg Config) *Manager {
 	return &Manager{cfg: cfg, list: cfg.Saved}
 }
 
-// Purge records a purge and returns its generation. Pages on this node no longer hit afterwards.
+// Purge records a purge and returns its generation. When it returns, this node no longer serves
+// the purged pages.
 //
 // It returns paging.ErrNoSpace if the list is full, and paging.ErrUnavailable if there is no quorum.
 // In the latter case, the purge may still take effect.
@@ -85,6 +88,8 @@ func (m *Manager) Purge(ctx context.Context, s paging.Selector, requester string
 	return list.Latest(), nil
 }
 
+// propose commits a purge to the cluster's directory, applies it locally and returns its
+// generation.
 func (m *Manager) propose(
 	ctx context.Context,
 	node *cluster.Node,
@@ -115,7 +120,7 @@ func (m *Manager) propose(
 		var list paging.PurgeList
 		node.Directory().Read(func(s *dirstate.State) { applied, list = s.HasApplied(id), s.Purges() })
 		if applied {
-			m.adopt(list)
+			m.applyIfNewer(list)
 			return list.Latest(), nil
 		}
 
@@ -128,8 +133,9 @@ func (m *Manager) propose(
 	}
 }
 
-// CatchUp asks other nodes for purges that this node missed while it was down, so that it does not
-// serve purged pages until its replica has caught up. It gives up after a second.
+// CatchUp fetches from a few peers the purges that this node missed while it was down. Otherwise
+// the node would serve purged pages until its replica has caught up. It gives up after
+// startupTimeout.
 func (m *Manager) CatchUp(ctx context.Context, node *cluster.Node) {
 	ctx, cancel := context.WithTimeout(ctx, startupTimeout)
 	defer cancel()
@@ -150,13 +156,13 @@ func (m *Manager) CatchUp(ctx context.Context, node *cluster.Node) {
 				return
 			}
 			if list, err := dirstate.DecodePurges(resp.GetPurges()); err == nil {
-				m.adopt(list)
+				m.applyIfNewer(list)
 			}
 		})
 	}
 }
 
-// Follow applies the directory's list until stop is closed.
+// Follow polls the directory's list of purges and applies each change, until stop is closed.
 func (m *Manager) Follow(stop <-chan struct{}) {
 	for delay := pollInterval; ; {
 		select {
@@ -170,13 +176,15 @@ func (m *Manager) Follow(stop <-chan struct{}) {
 			continue
 		}
 
-		// A replica that is replaying its log shows old lists. Once it has caught up, an older list
-		// means that a snapshot was restored, and all nodes must go back to it to share pages again.
+		// A replica that is still replaying its log shows outdated lists, which must be ignored.
+		// Once it has caught up, an older list means that a snapshot was restored. All nodes must
+		// then revert to that list, because nodes share pages only if they agree on the
+		// generations.
 		caughtUp := node.CaughtUp()
 		m.saveMu.Lock()
 		var list paging.PurgeList
 		node.Directory().Read(func(s *dirstate.State) { list = s.Purges() })
-		err := m.adoptLocked(list, caughtUp)
+		err := m.applyLocked(list, caughtUp)
 		m.saveMu.Unlock()
 
 		delay = pollInterval
@@ -186,15 +194,16 @@ func (m *Manager) Follow(stop <-chan struct{}) {
 	}
 }
 
-// adopt applies and saves list if it is newer than the current one.
-func (m *Manager) adopt(list paging.PurgeList) {
+// applyIfNewer applies and saves list if it is newer than the current one.
+func (m *Manager) applyIfNewer(list paging.PurgeList) {
 	m.saveMu.Lock()
 	defer m.saveMu.Unlock()
-	_ = m.adoptLocked(list, false) // Status reports the error, and Follow retries
+	_ = m.applyLocked(list, false /* evenIfOlder */) // Status reports the error, and Follow retries
 }
 
-// adoptLocked applies and saves list if it is new. saveMu must be held.
-func (m *Manager) adoptLocked(list paging.PurgeList, evenIfOlder bool) error {
+// applyLocked applies and saves list if it differs from the current one, and retries an earlier
+// save that failed. It ignores an older list unless evenIfOlder is set. saveMu must be held.
+func (m *Manager) applyLocked(list paging.PurgeList, evenIfOlder bool) error {
 	m.mu.Lock()
 	current, saved := m.list, m.saveErr == nil
 	m.mu.Unlock()
@@ -206,7 +215,7 @@ func (m *Manager) adoptLocked(list paging.PurgeList, evenIfOlder bool) error {
 		return nil
 	}
 
-	// Stop the hits first: a slow or full disk must not delay that.
+	// Invalidate the pages before saving, so that a slow or full disk cannot delay the purge.
 	m.cfg.Hierarchy.SetPurges(list)
 	err := m.cfg.Save(list)
 	if err != nil {
@@ -216,6 +225,7 @@ func (m *Manager) adoptLocked(list paging.PurgeList, evenIfOlder bool) error {
 	return err
 }
 
+// setList applies list to the tiers, and records it along with the result of saving it.
 func (m *Manager) setList(list paging.PurgeList, saveErr error) {
 	m.cfg.Hierarchy.SetPurges(list)
 	m.cfg.Logger.Info("applied purges", "generation", list.Latest())

@@ -30,7 +30,7 @@ type Node struct {
 
 	stop context.CancelFunc
 	done chan struct{}
-	err  error
+	err  error // the result of Serve; valid once done is closed
 }
 
 // Config returns the configuration of a small RAM-only node without HTTP.

@@ -1,6 +1,6 @@
 // Package tracerecord captures the prompts that engines look up on a node, for capacity planning.
 //
-// A trace keeps which requests share a prefix, and nothing else: block hashes and tenants are
+// A trace shows which requests share a prefix, but not their contents: block hashes and tenants are
 // replaced by sequence numbers.
 package tracerecord
 
@@ -22,12 +22,14 @@ const (
 	MaxDuration = 24 * time.Hour
 	maxBlocks   = 4 << 20
 
-	// Prompts are dropped rather than making engines wait.
+	// Limits of the queue between the engines' calls and the recorder. When it is full, prompts are
+	// dropped so that engines never wait.
 	maxQueuedPrompts = 4096
 	maxQueuedBlocks  = 1 << 20
 
-	// An engine looks a prompt up, and then each of its ranks fetches it. Calls that end in a block of
-	// a prompt that was recorded within this time count as the same request.
+	// An engine looks up a prompt, and then each of its ranks fetches it. To record that as one
+	// request, a call is skipped if its last block was part of a request recorded within
+	// repeatWindow.
 	repeatWindow = 2 * time.Second
 )
 
@@ -38,24 +40,30 @@ type Options struct {
 	MaxRequests uint64
 }
 
-// prompt is an observed call.
+// prompt is one lookup or fetch that the recorder has observed.
 type prompt struct {
 	at   time.Duration // since the start
 	ns   *paging.Namespace
-	keys []uint64
+	keys []uint64 // a 64-bit hash of each block's namespace and block hash
 }
 
 // Record sends the requests that h receives until a limit is reached, and then a summary. It returns
 // paging.ErrUnavailable if another recording is running, or the error of ctx or send.
-func Record(ctx context.Context, h *tier.Hierarchy, o Options, send func(*kvtierv1.RecordTraceResponse) error) error {
+func Record(
+	ctx context.Context,
+	h *tier.Hierarchy,
+	opts Options,
+	send func(*kvtierv1.RecordTraceResponse) error,
+) error {
 	start := time.Now()
 	seed := maphash.MakeSeed()
 	queue := make(chan prompt, maxQueuedPrompts)
 	var queuedBlocks atomic.Int64
 	var dropped atomic.Uint64
 
+	// The observer runs inside the engines' calls, so it only queues the prompt.
 	stop, ok := h.ObservePrompts(func(id paging.NamespaceID, ns *paging.Namespace, hashes []paging.BlockHash) {
-		if !o.Selector.Matches(id, ns) {
+		if !opts.Selector.Matches(id, ns) {
 			return
 		}
 		if queuedBlocks.Load() > maxQueuedBlocks {
@@ -84,14 +92,15 @@ func Record(ctx context.Context, h *tier.Hierarchy, o Options, send func(*kvtier
 		return err
 	}
 
+	// finish sends the summary, which names the limit that ended the recording.
 	finish := func(limit string) error {
 		return send(&kvtierv1.RecordTraceResponse{Limit: limit, DroppedCalls: dropped.Load()})
 	}
-	timeout := time.NewTimer(o.Duration)
+	timeout := time.NewTimer(opts.Duration)
 	defer timeout.Stop()
 
 	numbers := numbering{blocks: map[uint64]numberedBlock{}, tenants: map[string]uint32{}}
-	for recorded := uint64(0); recorded < o.MaxRequests; {
+	for recorded := uint64(0); recorded < opts.MaxRequests; {
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
@@ -113,12 +122,14 @@ func Record(ctx context.Context, h *tier.Hierarchy, o Options, send func(*kvtier
 	return finish("requests")
 }
 
-// numbering assigns sequence numbers in order of first appearance.
+// numbering anonymizes blocks and tenants by giving them sequence numbers, in order of first
+// appearance.
 type numbering struct {
 	blocks  map[uint64]numberedBlock
 	tenants map[string]uint32
 }
 
+// numberedBlock is a block that has appeared in the trace.
 type numberedBlock struct {
 	number     uint32
 	recordedMs uint32 // time of the last request that contained it
