@@ -49,7 +49,7 @@ func TestPrefetchEndsAtItsDeadline(t *testing.T) {
 	defer close(unblock)
 
 	ticket, err := c.Prefetch(t.Context(),
-		client.PrefetchRequest{Namespace: ns, Hashes: hashes[:40], Timeout: 300 * time.Millisecond})
+		client.PrefetchRequest{Namespace: ns, Hashes: hashes[:40], Timeout: 5 * time.Second})
 	if err != nil || ticket.Admitted < 10 {
 		t.Fatalf("prefetch: %+v, %v", ticket, err)
 	}

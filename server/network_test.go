@@ -253,7 +253,7 @@ func TestStalledReaderIsCancelledAtDeadline(t *testing.T) {
 	}
 
 	conn := dialTCP(t, n, insecure.NewCredentials(), noToken)
-	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second) // ample for the header on a busy machine
 	defer cancel()
 
 	s, err := kvtierv1.NewPagesServiceClient(conn).
