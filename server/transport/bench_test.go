@@ -15,8 +15,8 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// arena maps anonymous memory for a benchmark.
-func arena(b *testing.B, bytes int) []byte {
+// mapArena maps anonymous memory for a benchmark.
+func mapArena(b *testing.B, bytes int) []byte {
 	m, err := unix.Mmap(-1, 0, bytes, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON|unix.MAP_POPULATE)
 	if err != nil {
 		b.Fatal(err)
@@ -25,11 +25,11 @@ func arena(b *testing.B, bytes int) []byte {
 	return m
 }
 
-// arenaSource is a Source of equally sized pages in an arena.
+// arenaSource is a Source of equally sized pages in one mapping. Page i has the hash hashOf(i).
 type arenaSource struct {
 	mem  []byte
-	page int
-	sums []uint64
+	page int      // bytes per page
+	sums []uint64 // by page
 }
 
 func (r *arenaSource) Open(_ context.Context, _ placement.NodeID, q *PageRequest) (Pages, error) {
@@ -37,20 +37,24 @@ func (r *arenaSource) Open(_ context.Context, _ placement.NodeID, q *PageRequest
 }
 func (r *arenaSource) ReportCorruption(placement.NodeID, paging.PageID) {}
 
+// arenaPages serves one request from an arenaSource.
 type arenaPages struct {
-	r *arenaSource
-	q *PageRequest
+	source  *arenaSource
+	request *PageRequest
 }
 
 func (p *arenaPages) Page(i int) Content {
-	row, _, length := p.q.At(i)
-	n := numberOf(p.q.Blocks[row].Hash)
-	return Content{Bytes: p.r.mem[n*p.r.page:][:length], Sum: p.r.sums[n]}
+	row, _, length := p.request.At(i)
+	n := blockNumber(p.request.Blocks[row].Hash)
+	return Content{Bytes: p.source.mem[n*p.source.page:][:length], Sum: p.source.sums[n]}
 }
 func (p *arenaPages) Load(context.Context, int, []byte) (uint64, error) { return 0, paging.ErrIO }
 func (p *arenaPages) Close()                                            {}
 
-func numberOf(n paging.BlockHash) int { return int(uint64(n[0])|uint64(n[1])<<8|uint64(n[2])<<16) - 1 }
+// blockNumber is the inverse of hashOf.
+func blockNumber(n paging.BlockHash) int {
+	return int(uint64(n[0])|uint64(n[1])<<8|uint64(n[2])<<16) - 1
+}
 
 // arenaSink is a Sink whose slots are in an arena.
 type arenaSink struct {
@@ -66,32 +70,34 @@ func (d *arenaSink) Done(_ int, r Result) {
 	}
 }
 
-const benchArena = 256 << 20
+// benchArenaBytes is the number of bytes that each round transfers.
+const benchArenaBytes = 256 << 20
 
-// BenchmarkPages fetches pages over loopback, in rounds that alternate with a
-// plain TCP copy that checks XXH3 per 64 KiB, both in this process.
+// BenchmarkPages compares Fetch over loopback with a baseline, a bare TCP copy that checks an XXH3
+// hash per 64 KiB. Both run in this process, in alternating rounds.
 func BenchmarkPages(b *testing.B) {
 	for _, c := range []struct {
 		name string
 		page int
 		tls  bool
 	}{
-		{"256KiB", 256 << 10, false},
-		{"2MiB", 2 << 20, false},
-		{"tls/16KiB", 16 << 10, true},
-		{"tls/256KiB", 256 << 10, true},
+		{name: "256KiB", page: 256 << 10},
+		{name: "2MiB", page: 2 << 20},
+		{name: "tls/16KiB", page: 16 << 10, tls: true},
+		{name: "tls/256KiB", page: 256 << 10, tls: true},
 	} {
 		page := c.page
 		b.Run(c.name, func(b *testing.B) {
-			src := arena(b, benchArena)
-			dst := arena(b, benchArena)
-			n := benchArena / page
-			r := &arenaSource{mem: src, page: page, sums: make([]uint64, n)}
-			for i := range n {
+			src := mapArena(b, benchArenaBytes)
+			dst := mapArena(b, benchArenaBytes)
+			numPages := benchArenaBytes / page
+			source := &arenaSource{mem: src, page: page, sums: make([]uint64, numPages)}
+			for i := range numPages {
 				fillPattern(src[i*page:][:page], 1, hashOf(i), 0)
-				r.sums[i] = paging.Checksum(src[i*page:][:page])
+				source.sums[i] = paging.Checksum(src[i*page:][:page])
 			}
 
+			// Start two nodes. The second fetches from the first.
 			ca := peertest.NewAuthority(b)
 			addrs := map[placement.NodeID]string{}
 			var nodes [2]*Transport
@@ -108,82 +114,86 @@ func BenchmarkPages(b *testing.B) {
 					conf.TLS = issueTLS(ca, peer.NodeName(id), nil)
 				}
 
-				m, err := peer.OpenMux(conf)
+				mux, err := peer.OpenMux(conf)
 				if err != nil {
 					b.Fatal(err)
 				}
 
-				addrs[id] = m.Addr().String()
-				if nodes[k], err = Open(Config{Mux: m, Source: r, StallTimeout: 20 * time.Second}); err != nil {
+				addrs[id] = mux.Addr().String()
+				if nodes[k], err = Open(Config{Mux: mux, Source: source, StallTimeout: 20 * time.Second}); err != nil {
 					b.Fatal(err)
 				}
-				b.Cleanup(func() { nodes[k].Close(); m.Close() })
+				b.Cleanup(func() { nodes[k].Close(); mux.Close() })
 			}
 
-			plain := newPlainCopy(b, src, page)
-			d := &arenaSink{mem: dst, page: page}
-			req := &FetchRequest{Namespace: ns, Sink: d}
+			// Request every page.
+			baseline := newBaselineCopy(b, src, page)
+			sink := &arenaSink{mem: dst, page: page}
+			req := &FetchRequest{Namespace: ns, Sink: sink}
 			owners := []placement.NodeID{{1}}
-			for i := range n {
+			for i := range numPages {
 				req.Pages = append(req.Pages, WantedPage{Hash: hashOf(i), Bytes: uint32(page), Owners: owners})
 			}
 
-			b.SetBytes(2 * benchArena)
-			var fetchTime, plainTime, fetchCPU, plainCPU time.Duration
-			first := true
+			// Time both methods in each round. The first round is a warm-up and is not counted.
+			b.SetBytes(2 * benchArenaBytes)
+			var fetchTime, baselineTime, fetchCPU, baselineCPU time.Duration
+			warmUp := true
 			for b.Loop() {
 				t0, c0 := time.Now(), cpuTime()
-				plain.copy(b, dst)
+				baseline.copy(b, dst)
 				t1, c1 := time.Now(), cpuTime()
-				if err := nodes[1].Fetch(b.Context(), req); err != nil || d.failed > 0 {
-					b.Fatal(err, d.failed)
+				if err := nodes[1].Fetch(b.Context(), req); err != nil || sink.failed > 0 {
+					b.Fatalf("Fetch: %v, with %d failed pages", err, sink.failed)
 				}
 
 				t2, c2 := time.Now(), cpuTime()
-				if first {
-					first = false
+				if warmUp {
+					warmUp = false
 					continue
 				}
 
-				plainTime += t1.Sub(t0)
+				baselineTime += t1.Sub(t0)
 				fetchTime += t2.Sub(t1)
-				plainCPU = plainCPU + c1 - c0
+				baselineCPU = baselineCPU + c1 - c0
 				fetchCPU = fetchCPU + c2 - c1
 			}
 
-			gigabytes := float64(b.N-1) * benchArena / 1e9
+			gigabytes := float64(b.N-1) * benchArenaBytes / 1e9
 			b.ReportMetric(gigabytes/fetchTime.Seconds(), "GB/s")
-			b.ReportMetric(gigabytes/plainTime.Seconds(), "plain-GB/s")
-			b.ReportMetric(plainTime.Seconds()/fetchTime.Seconds(), "ratio")
-			b.ReportMetric(fetchCPU.Seconds()/plainCPU.Seconds(), "cpu-ratio")
+			b.ReportMetric(gigabytes/baselineTime.Seconds(), "plain-GB/s")
+			b.ReportMetric(baselineTime.Seconds()/fetchTime.Seconds(), "ratio")
+			b.ReportMetric(fetchCPU.Seconds()/baselineCPU.Seconds(), "cpu-ratio")
 			b.ReportMetric(fetchCPU.Seconds()/gigabytes, "cpu-s/GB")
 		})
 	}
 }
 
+// cpuTime returns the user and system CPU time that this process has used.
 func cpuTime() time.Duration {
 	var r unix.Rusage
 	_ = unix.Getrusage(unix.RUSAGE_SELF, &r)
 	return time.Duration(r.Utime.Nano() + r.Stime.Nano())
 }
 
-// plainCopy is the baseline: it writes four pages at a time, reads them directly into an arena and
-// hashes them in 64 KiB chunks.
-type plainCopy struct {
-	page int
-	conn net.Conn
-	ask  chan struct{}
-	sums []uint64
+// baselineCopy is the baseline: the sender writes four pages at a time, and the receiver reads them
+// directly into an arena and hashes them in 64 KiB chunks.
+type baselineCopy struct {
+	page  int
+	conn  net.Conn
+	start chan struct{} // starts a round at the sender
+	sums  []uint64      // by chunk
 }
 
-func newPlainCopy(b *testing.B, src []byte, page int) *plainCopy {
-	p := &plainCopy{page: page, ask: make(chan struct{})}
+// newBaselineCopy connects to a sender goroutine that writes all of src once per call of copy.
+func newBaselineCopy(b *testing.B, src []byte, page int) *baselineCopy {
+	p := &baselineCopy{page: page, start: make(chan struct{})}
 	for rest := src; len(rest) > 0; rest = rest[paging.ChunkBytes:] {
 		p.sums = append(p.sums, xxh3.Hash(rest[:paging.ChunkBytes]))
 	}
 
-	var n peer.TCP
-	l, err := n.Listen(b.Context(), "127.0.0.1:0")
+	var network peer.TCP
+	listener, err := network.Listen(b.Context(), "127.0.0.1:0")
 	if err != nil {
 		b.Fatal(err)
 	}
@@ -192,14 +202,14 @@ func newPlainCopy(b *testing.B, src []byte, page int) *plainCopy {
 	go func() {
 		defer close(done)
 
-		c, err := l.Accept()
-		l.Close()
+		c, err := listener.Accept()
+		listener.Close()
 		if err != nil {
 			return
 		}
 		defer c.Close()
 
-		for range p.ask {
+		for range p.start {
 			for rest := src; len(rest) > 0; {
 				var out net.Buffers
 				for range 4 {
@@ -215,15 +225,16 @@ func newPlainCopy(b *testing.B, src []byte, page int) *plainCopy {
 		}
 	}()
 
-	if p.conn, err = n.Dial(b.Context(), l.Addr().String()); err != nil {
+	if p.conn, err = network.Dial(b.Context(), listener.Addr().String()); err != nil {
 		b.Fatal(err)
 	}
-	b.Cleanup(func() { close(p.ask); p.conn.Close(); <-done })
+	b.Cleanup(func() { close(p.start); p.conn.Close(); <-done })
 	return p
 }
 
-func (p *plainCopy) copy(b *testing.B, dst []byte) {
-	p.ask <- struct{}{}
+// copy receives one round into dst and verifies it.
+func (p *baselineCopy) copy(b *testing.B, dst []byte) {
+	p.start <- struct{}{}
 	for offset := 0; offset < len(dst); offset += paging.ChunkBytes {
 		chunk := dst[offset:][:paging.ChunkBytes]
 		for got := 0; got < len(chunk); {

@@ -6,19 +6,26 @@ import (
 	"sync"
 )
 
-// budget is a weighted FIFO semaphore, so large requests are not starved by small ones. Unlike
-// x/sync/semaphore, it lets a caller join the queue without blocking. It is safe for concurrent
-// use.
+// budget limits how many bytes are in use at once. The transport has budgets for the bytes that it
+// has requested from peers and for the bytes that it keeps pinned for them. It also uses one to
+// count a connection's open requests, with one unit per request.
+//
+// A budget is a weighted semaphore that grants requests in arrival order, so small requests cannot
+// starve a large one. Unlike x/sync/semaphore, it lets a caller join the queue without blocking
+// (see enqueue). A connection's writer relies on that to keep sending while a new request waits.
+//
+// It is safe for concurrent use.
 type budget struct {
 	limit int64
 
 	mu      sync.Mutex
-	used    int64
-	waiting []*ticket
+	used    int64     // bytes acquired and not yet released
+	waiting []*waiter // oldest first
 }
 
-// ticket is a place in a budget's queue.
-type ticket struct {
+// waiter is a queued request for bytes. Once it is granted, the caller holds the bytes and must
+// return them with release or cancelWaiter.
+type waiter struct {
 	bytes   int64
 	granted chan struct{}   // closed once granted
 	notify  chan<- struct{} // optional; signalled without blocking once granted
@@ -26,20 +33,22 @@ type ticket struct {
 
 func newBudget(limit int64) *budget { return &budget{limit: limit} }
 
-// charge caps n at the limit, so that an oversized request can still run alone.
-func (b *budget) charge(n int64) int64 { return min(n, b.limit) }
+// capToLimit returns how many bytes to acquire for an n-byte request: n, or the whole budget if n is
+// larger. An oversized request therefore runs alone instead of waiting forever. The caller must
+// release the same capped amount.
+func (b *budget) capToLimit(n int64) int64 { return min(n, b.limit) }
 
 // acquire blocks until n bytes are available or ctx ends. n must not exceed the limit.
 func (b *budget) acquire(ctx context.Context, n int64) error {
 	if b.tryAcquire(n) {
 		return nil
 	}
-	c := b.enqueue(n, nil)
+	w := b.enqueue(n, nil)
 	select {
-	case <-c.granted:
+	case <-w.granted:
 		return nil
 	case <-ctx.Done():
-		b.withdraw(c) // also handles a concurrent grant
+		b.cancelWaiter(w) // releases the bytes if they were granted in the meantime
 		return ctx.Err()
 	}
 }
@@ -55,33 +64,35 @@ func (b *budget) tryAcquire(n int64) bool {
 	return true
 }
 
-// enqueue requests n bytes without blocking. n must not exceed the limit.
-func (b *budget) enqueue(n int64, notify chan<- struct{}) *ticket {
-	c := &ticket{bytes: n, granted: make(chan struct{}), notify: notify}
+// enqueue queues a request for n bytes and returns without blocking. n must not exceed the limit.
+// If notify is not nil, it is signalled when the request is granted.
+func (b *budget) enqueue(n int64, notify chan<- struct{}) *waiter {
+	w := &waiter{bytes: n, granted: make(chan struct{}), notify: notify}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.waiting = append(b.waiting, c)
+	b.waiting = append(b.waiting, w)
 	b.grantLocked()
-	return c
+	return w
 }
 
-func (c *ticket) isGranted() bool {
+// isGranted reports whether the waiter has received its bytes.
+func (w *waiter) isGranted() bool {
 	select {
-	case <-c.granted:
+	case <-w.granted:
 		return true
 	default:
 		return false
 	}
 }
 
-// withdraw cancels a ticket, releasing its bytes if it was granted.
-func (b *budget) withdraw(c *ticket) {
+// cancelWaiter removes a waiter from the queue, or releases its bytes if it was already granted.
+func (b *budget) cancelWaiter(w *waiter) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if c.isGranted() {
-		b.used -= c.bytes
+	if w.isGranted() {
+		b.used -= w.bytes
 	} else {
-		b.waiting = slices.DeleteFunc(b.waiting, func(w *ticket) bool { return w == c })
+		b.waiting = slices.DeleteFunc(b.waiting, func(other *waiter) bool { return other == w })
 	}
 	b.grantLocked()
 }
@@ -94,13 +105,14 @@ func (b *budget) release(n int64) {
 	b.grantLocked()
 }
 
+// grantLocked grants queued requests in order, and stops at the first one that does not fit.
 func (b *budget) grantLocked() {
 	for len(b.waiting) > 0 && b.used+b.waiting[0].bytes <= b.limit {
-		c := b.waiting[0]
-		b.used += c.bytes
-		close(c.granted)
-		if c.notify != nil {
-			wake(c.notify)
+		w := b.waiting[0]
+		b.used += w.bytes
+		close(w.granted)
+		if w.notify != nil {
+			wake(w.notify)
 		}
 		b.waiting[0] = nil
 		b.waiting = b.waiting[1:]

@@ -13,14 +13,14 @@ import (
 
 // Config configures a Transport. Zero values select the defaults.
 type Config struct {
-	Mux    *peer.Mux
-	Source Source
+	Mux    *peer.Mux // the peer port; required
+	Source Source    // provides the pages that this node serves; required
 
 	PeerBytes  int64 // bytes in flight from one peer; default 64 MiB, or 16 MiB per connection if more
 	TotalBytes int64 // bytes in flight from all peers; default 4 times the default PeerBytes
 	ServeBytes int64 // bytes pinned for peers; same default as TotalBytes
 	LoadBytes  int64 // buffers for serving pages from disk; default 32 MiB, at least one page
-	// BulkConns is the number of bulk connections per peer.
+	// BulkConns is the number of bulk connections, which carry page data, per peer.
 	BulkConns int
 
 	// IOTimeout limits a write of up to 1 MiB, and reading the rest of a started frame. The default
@@ -35,10 +35,12 @@ type Config struct {
 	Logger *slog.Logger // nil disables logging
 }
 
-// DefaultStallTimeout detects a broken peer within 2 s.
+// DefaultStallTimeout is the default of Config.StallTimeout. With it, a broken peer is detected
+// within 2 s.
 const DefaultStallTimeout = 1200 * time.Millisecond
 
-// Default and maximum of Config.BulkConns. One reader cannot saturate a fast link.
+// Default and maximum of Config.BulkConns. The default is above 1 because each connection has one
+// reader goroutine, which cannot saturate a fast link alone.
 const (
 	DefaultBulkConns = 2
 	MaxBulkConns     = 16
@@ -56,6 +58,7 @@ const (
 	maxFetchPages   = paging.MaxCallPages
 )
 
+// withDefaults validates c and fills in its zero fields.
 func (c Config) withDefaults() (Config, error) {
 	var problems []error
 	if c.Mux == nil {
@@ -73,7 +76,8 @@ func (c Config) withDefaults() (Config, error) {
 		return c, fmt.Errorf("transport: %w: %w", paging.ErrInvalid, errors.Join(problems...))
 	}
 
-	// A connection stays busy only if its next request is sent before the current one ends.
+	// By default, allow two full requests per connection: a connection stays busy only if its next
+	// request is sent before the current one ends.
 	c.BulkConns = cmp.Or(c.BulkConns, DefaultBulkConns)
 	window := max(64<<20, 2*maxBatchBytes*int64(c.BulkConns))
 	c.PeerBytes = cmp.Or(c.PeerBytes, window)
@@ -98,5 +102,5 @@ func (c *Config) heartbeatInterval() time.Duration {
 // pingInterval is how often each peer is pinged.
 func (c *Config) pingInterval() time.Duration { return min(c.StallTimeout, DefaultStallTimeout) / 3 }
 
-// probeInterval is the period of the probe loop.
+// probeInterval is how often Transport.probeLoop checks whether a peer must be pinged or redialed.
 func (c *Config) probeInterval() time.Duration { return min(c.StallTimeout, DefaultStallTimeout) / 6 }

@@ -11,8 +11,12 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// control is the dialing side of a control connection. It sends pings and corruption reports, and
-// reads pongs.
+// control is the dialing side of a control connection, which is this node's failure detector for
+// one peer. It sends pings and corruption reports, and reads pongs. Each pong gives a round-trip
+// time and the peer's backlog (the page bytes that the peer still has to send), both of which are
+// used to choose a source for a page. If a ping goes unanswered, the peer is marked unhealthy.
+//
+// The accepting side is Transport.serveControl.
 type control struct {
 	remote *remote
 	conn   *peer.Conn
@@ -133,17 +137,19 @@ func (c *control) run() {
 	c.cancel()
 }
 
+// readPongs records each pong, and returns the error that ends the connection.
 func (c *control) readPongs() error {
 	var scratch [headerBytes]byte
 	cfg := &c.remote.t.cfg
 	for {
-		// Pings go out continuously, so silence means that the peer or the network is broken.
+		// Pings are sent continuously, so a lack of pongs means that the peer or the network is
+		// down.
 		err := c.conn.SetReadDeadline(time.Now().Add(cfg.StallTimeout + cfg.pingInterval() + cfg.probeInterval()))
 		if err != nil {
 			return err
 		}
 
-		h, err := readHeader(c.conn, controlTarget, scratch[:], 0)
+		h, err := readHeader(c.conn, controlDialer, scratch[:], 0)
 		if err != nil {
 			return err
 		}
@@ -161,8 +167,8 @@ func (c *control) readPongs() error {
 	}
 }
 
-// onControlClosed records the end of a control connection. It counts as a peer failure only if a ping
-// was outstanding.
+// onControlClosed records the end of a control connection. It counts as a peer failure only if a
+// ping was outstanding.
 func (p *remote) onControlClosed(c *control, err error, pingOutstanding bool) {
 	p.mu.Lock()
 	current := p.mu.control == c
@@ -183,8 +189,7 @@ func (p *remote) reportCorruption(id paging.PageID) {
 	c := p.mu.control
 	p.mu.Unlock()
 	if c != nil {
-		_ = c.out.send(header{kind: frameCorruptionReport},
-			encodeCorruptionReport(&id))
+		_ = c.out.send(header{kind: frameCorruptionReport}, encodeCorruptionReport(&id))
 	}
 }
 
@@ -210,7 +215,7 @@ func (t *Transport) handleControlFrame(conn *peer.Conn) error {
 	}
 
 	var scratch [headerBytes]byte
-	h, err := readHeader(conn, controlSource, scratch[:], 0)
+	h, err := readHeader(conn, controlServer, scratch[:], 0)
 	if err != nil {
 		return err
 	}

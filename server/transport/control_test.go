@@ -40,15 +40,17 @@ func (n *node) callPeer(ctx context.Context, to *node) error {
 	return err
 }
 
+// TestSilentPeerFailsCallsUntilItRecovers checks that RPCs to a peer that drops all traffic fail
+// quickly, and succeed again once it responds.
 func TestSilentPeerFailsCallsUntilItRecovers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m, a, _, local := startThreeNodes(t, defaultTimeouts)
+		network, a, _, local := startThreeNodes(t, defaultTimeouts)
 		if err := local.callPeer(t.Context(), a); err != nil {
 			t.Fatal(err)
 		}
 
 		// The first call waits for the failure detector. The second fails immediately.
-		m.blackHole(a.address()).Store(true)
+		network.blackHole(a.address()).Store(true)
 		for _, limit := range []time.Duration{2 * time.Second, 0} {
 			start := time.Now()
 			err := local.callPeer(t.Context(), a)
@@ -57,7 +59,7 @@ func TestSilentPeerFailsCallsUntilItRecovers(t *testing.T) {
 			}
 		}
 
-		m.blackHole(a.address()).Store(false)
+		network.blackHole(a.address()).Store(false)
 		time.Sleep(5 * time.Second)
 		if err := local.callPeer(t.Context(), a); err != nil {
 			t.Errorf("call after recovery: %v", err)
@@ -65,14 +67,18 @@ func TestSilentPeerFailsCallsUntilItRecovers(t *testing.T) {
 	})
 }
 
+// TestRPCIsNotBlockedByBulkTransfer checks that an RPC completes at once while a page transfer from
+// the same peer is stuck.
 func TestRPCIsNotBlockedByBulkTransfer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m, a, _, local := startThreeNodes(t, nil)
+		network, a, _, local := startThreeNodes(t, nil)
 		a.src.put(hashOf(block0), part0, 4<<20, inRAM)
-		hold := make(chan struct{})
-		m.onRead(func(_ string, conn *faultyConn, _ []byte) error {
+
+		// Block the bulk connection after the first MiB of the page.
+		resumeRead := make(chan struct{})
+		network.onRead(func(_ string, conn *faultyConn, _ []byte) error {
 			if conn.kind == peer.Bulk && conn.bytesRead.Load() > 1<<20 {
-				<-hold
+				<-resumeRead
 			}
 			return nil
 		})
@@ -86,13 +92,15 @@ func TestRPCIsNotBlockedByBulkTransfer(t *testing.T) {
 			t.Errorf("got %v after %v, want immediate success", err, time.Since(start))
 		}
 
-		m.onRead(nil)
-		close(hold)
+		network.onRead(nil)
+		close(resumeRead)
 		wg.Wait()
 		sink.checkAllPages()
 	})
 }
 
+// TestLostConnectionFailsPendingCalls checks that a waiting RPC fails as soon as the peer's
+// transport closes.
 func TestLostConnectionFailsPendingCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, newFaultyNetwork())
@@ -102,7 +110,7 @@ func TestLostConnectionFailsPendingCalls(t *testing.T) {
 		start := time.Now()
 		_, err := local.clients.For(a.id).Propose(t.Context(), &kvtierv1.ProposeRequest{})
 		if !errors.Is(err, paging.ErrUnavailable) && !errors.Is(err, paging.ErrClosed) {
-			t.Errorf("%v, want %v", err, paging.ErrUnavailable)
+			t.Errorf("pending call: got %v, want %v", err, paging.ErrUnavailable)
 		}
 
 		if took := time.Since(start); took != time.Second {
@@ -114,11 +122,11 @@ func TestLostConnectionFailsPendingCalls(t *testing.T) {
 // Nodes with protocol versions N and N-1 interoperate in both directions.
 func TestNextVersion(t *testing.T) {
 	c := newCluster(t, newFaultyNetwork())
-	next := func(m *peer.MuxConfig, _ *Config) {
+	withNextVersion := func(m *peer.MuxConfig, _ *Config) {
 		m.Versions = peer.Versions{Oldest: peer.Version, Newest: peer.Version + 1}
 	}
 
-	a, b := c.add(1, next), c.add(2, nil)
+	a, b := c.add(1, withNextVersion), c.add(2, nil)
 	for i, pair := range [][2]*node{{a, b}, {b, a}} {
 		from, to := pair[0], pair[1]
 		from.src.put(hashOf(i), part0, 300000, inRAM)
@@ -130,23 +138,27 @@ func TestNextVersion(t *testing.T) {
 			t.Errorf("RPC across versions: %v", err)
 		}
 
-		l, err := to.mux.DialKind(t.Context(), from.id, peer.Control)
+		// The nodes settle on the newest version that both support.
+		conn, err := to.mux.DialKind(t.Context(), from.id, peer.Control)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if l.Version != peer.Version {
-			t.Errorf("negotiated version %d, want %d", l.Version, peer.Version)
+		if conn.Version != peer.Version {
+			t.Errorf("negotiated version %d, want %d", conn.Version, peer.Version)
 		}
-		closeQuietly(l)
+		closeQuietly(conn)
 	}
 }
 
-// TestCertificatesReload replaces the authority of a running cluster.
+// TestCertificatesReload checks that a running cluster keeps working when its certificate authority
+// is replaced.
 func TestCertificatesReload(t *testing.T) {
 	c := newCluster(t, newFaultyNetwork())
 	var mu sync.Mutex
 	authority := peertest.NewAuthority(t)
-	current := func(id placement.NodeID) func() *peer.TLS {
+
+	// tlsProvider returns a function that gives a node's settings under the current authority.
+	tlsProvider := func(id placement.NodeID) func() *peer.TLS {
 		issued := map[*peertest.Authority]*peer.TLS{}
 		return func() *peer.TLS {
 			mu.Lock()
@@ -159,7 +171,7 @@ func TestCertificatesReload(t *testing.T) {
 	}
 
 	configureTLS := func(m *peer.MuxConfig, _ *Config) {
-		currentTLS := current(m.ID)
+		currentTLS := tlsProvider(m.ID)
 		m.TLS = &peer.TLS{
 			Certificate: func() (*tls.Certificate, error) { return currentTLS().Certificate() },
 			Roots:       func() (*x509.CertPool, error) { return currentTLS().Roots() },
@@ -168,6 +180,8 @@ func TestCertificatesReload(t *testing.T) {
 
 	a := c.add(1, configureTLS)
 	b := c.add(2, configureTLS)
+
+	// Each round fetches a page and dials a new connection, and then replaces the authority.
 	for round := range 2 {
 		a.src.put(hashOf(round), part0, 100000, inRAM)
 		sink := newSink(t, wantedPage(round, part0, 100000, a))

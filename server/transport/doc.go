@@ -1,15 +1,16 @@
 // Package transport copies pages between nodes, from a slot in one node's arena directly into a
 // reserved slot in another's, and monitors the liveness of peers. It does not track block
-// locations: the caller lists the candidate sources of each page. Connections come from package
-// peer.
+// locations: the caller lists the candidate sources of each page, which are the peers that may hold
+// it. Connections come from package peer. The arena is the memory of a node's RAM tier, and a slot
+// is the place of one page in it.
 //
 // # Connections
 //
 // Every frame starts with a checksummed 40-byte header (frame.go).
 //
 //   - On a bulk connection, the fetching node sends requests of up to 1,024 blocks and
-//     cancellations. The source interleaves the page frames of all open requests. Requests flow
-//     against the page data, so they never queue behind it.
+//     cancellations. The source interleaves the page frames of all open requests. Requests and page
+//     data travel in opposite directions, so a request never queues behind page data.
 //   - A control connection carries pings and corruption reports.
 //
 // # Integrity
@@ -36,5 +37,5 @@
 // # Goroutines
 //
 // There is one prober, a fixed pool of disk loaders, a reader and a writer per connection, and one
-// worker per Fetch and source. None is started per page. Close waits for all of them.
+// worker per Fetch and source. No goroutine is started per page. Close waits for all of them.
 package transport

@@ -15,12 +15,14 @@ import (
 // readStep is the most data read before hashing it, so that it is still in the CPU cache.
 const readStep = 4 * paging.ChunkBytes
 
-// download is the fetching side of a bulk connection. Its reader writes page data into the
-// destination slots, and its outbox sends requests and cancellations.
+// download is the fetching side of a bulk connection. Its reader goroutine writes page data
+// straight into the destination slots, and its outbox sends requests and cancellations. Each
+// request is a pageBatch. The serving side is upload.
 //
-// Once cancel returns, the batch's slots must never be written again. The reader therefore holds a
-// batch only for one read at a time. If cancel finds the batch held, it interrupts the read with an
-// expired deadline and waits for the reader to let go.
+// Once cancel returns, the batch's slots must never be written again, because the caller may reuse
+// them. The reader therefore holds a batch (holdBatch) for only one socket read at a time. If
+// cancel finds the batch held, it interrupts the read with an expired deadline and waits for the
+// reader to release the batch.
 type download struct {
 	// Immutable.
 	t       *Transport
@@ -31,25 +33,25 @@ type download struct {
 
 	mu struct {
 		sync.Mutex
-		open          map[uint64]*pageBatch
-		next          uint64
-		held          *pageBatch // the batch whose slot the reader is writing
-		released      *sync.Cond // signalled when held is cleared
-		interrupted   bool       // cancel has expired the read deadline
-		deadlineSetAt time.Time  // when the read deadline was set
-		reusedIdle    bool       // the connection was reused after being idle and has received nothing since
-		ended         bool
+		open          map[uint64]*pageBatch // unfinished requests, by ID
+		nextID        uint64                // ID of the next request
+		held          *pageBatch            // the batch whose slot the reader is writing
+		released      *sync.Cond            // signalled when held is cleared
+		interrupted   bool                  // cancel has expired the read deadline
+		deadlineSetAt time.Time             // when the read deadline was set
+		reusedIdle    bool                  // the connection was reused after being idle and has received nothing since
+		ended         bool                  // the connection has closed
 	}
 
 	// Owned by the reader.
 	in           *scatterReader
 	scratch      [headerBytes]byte // the next header
 	headerRead   int               // bytes of it that were read along with the previous frame
-	payload      []byte
-	discard      []byte // receives the data of cancelled batches
+	payload      []byte            // reused for the payload of frameMissing
+	discard      []byte            // receives the data of cancelled batches
 	freeHashers  []*paging.Hasher
 	lastBatchEnd time.Time // when the previous batch ended
-	unreleased   int64     // budget bytes waiting to be released
+	unreleased   int64     // in-flight bytes of finished pages; see budgetReleaseBytes
 }
 
 // pageBatch is one request: some pages of one Fetch, from one source.
@@ -58,19 +60,19 @@ type pageBatch struct {
 	req   *PageRequest
 	pages []batchPage
 
-	download  *download
-	id        uint64    // guarded by download.mu
-	cancelled bool      // guarded by download.mu
-	charged   int64     // budget bytes still held; guarded by download.mu
-	sentAt    time.Time // guarded by download.mu
+	download    *download
+	id          uint64    // guarded by download.mu
+	cancelled   bool      // guarded by download.mu
+	budgetBytes int64     // still held in the in-flight budgets; guarded by download.mu
+	sentAt      time.Time // guarded by download.mu
 }
 
 // batchPage is one page of a pageBatch. The reader owns the fields after slot.
 type batchPage struct {
 	index    int // index in the FetchRequest
 	slot     []byte
-	received uint32
-	hashed   uint32
+	received uint32 // bytes read so far
+	hashed   uint32 // bytes hashed so far
 	sum      uint64 // expected checksum
 	hasher   *paging.Hasher
 	done     bool // received or failed
@@ -107,14 +109,14 @@ func (d *download) sendRequest(b *pageBatch, timeout time.Duration) bool {
 		return false
 	}
 
-	b.id = d.mu.next
+	b.id = d.mu.nextID
 	b.sentAt = time.Now()
 	first := len(d.mu.open) == 0
 	if first {
-		d.mu.reusedIdle = d.mu.next > 0
+		d.mu.reusedIdle = d.mu.nextID > 0
 	}
 
-	d.mu.next++
+	d.mu.nextID++
 	d.mu.open[b.id] = b
 
 	// Later requests must not extend the deadline of a source that is already stalled.
@@ -167,7 +169,7 @@ func (d *download) holdBatch(b *pageBatch) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	// Setting a deadline is not free, so refresh it only now and then.
+	// Setting a deadline has a cost, so refresh it only after an eighth of the timeout has passed.
 	if d.mu.interrupted || now.Sub(d.mu.deadlineSetAt) > d.t.cfg.StallTimeout/8 {
 		d.mu.interrupted = false
 		d.resetDeadlineLocked(now)
@@ -179,6 +181,7 @@ func (d *download) holdBatch(b *pageBatch) bool {
 	return true
 }
 
+// releaseBatch ends the access that holdBatch gave, and wakes a cancel that waits for it.
 func (d *download) releaseBatch() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -209,16 +212,19 @@ func (d *download) run() {
 	d.failOpenBatches(err)
 }
 
+// readFrames dispatches incoming frames, and returns the error that ends the connection.
 func (d *download) readFrames() error {
 	for {
 		d.mu.Lock()
-		if d.mu.interrupted || len(d.mu.open) == 0 || time.Since(d.mu.deadlineSetAt) > d.t.cfg.StallTimeout/8 {
+		idle := len(d.mu.open) == 0
+		refreshDue := time.Since(d.mu.deadlineSetAt) > d.t.cfg.StallTimeout/8
+		if d.mu.interrupted || idle || refreshDue {
 			d.mu.interrupted = false
 			d.resetDeadlineLocked(time.Now())
 		}
 		d.mu.Unlock()
 
-		h, err := readHeader(d.conn, bulkTarget, d.scratch[:], d.headerRead)
+		h, err := readHeader(d.conn, bulkFetcher, d.scratch[:], d.headerRead)
 		if err != nil {
 			return err
 		}
@@ -232,7 +238,7 @@ func (d *download) readFrames() error {
 			err = d.handleMissingFrame(&h)
 		case frameEnd:
 			err = d.handleEndFrame(&h)
-		case frameHeartbeat:
+		case frameHeartbeat: // only keeps the read deadline from expiring
 		}
 		if err != nil {
 			return err
@@ -240,13 +246,14 @@ func (d *download) readFrames() error {
 	}
 }
 
-// markActive records that a frame arrived.
+// markActive records that a frame arrived, which proves that a reused connection still works.
 func (d *download) markActive() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.mu.reusedIdle = false
 }
 
+// lookupBatch returns the open request with the given ID. An unknown ID is a protocol error.
 func (d *download) lookupBatch(id uint64) (*pageBatch, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -325,7 +332,7 @@ func (d *download) readIntoSlot(b *pageBatch, p *batchPage, n uint32) error {
 		}
 
 		switch {
-		case err == nil || n == 0 || d.resumeAfterInterrupt(err):
+		case err == nil || n == 0 || d.resumeAfterInterrupt(err): // not a failure
 		case errors.Is(err, io.EOF):
 			return io.ErrUnexpectedEOF
 		default:
@@ -381,20 +388,23 @@ func (d *download) finishPage(b *pageBatch, p *batchPage) {
 		p.hasher = nil
 	}
 
-	charge := d.t.charge(int64(len(p.slot)))
+	cost := d.t.inflightCost(int64(len(p.slot)))
 	d.mu.Lock()
-	b.charged -= charge
+	b.budgetBytes -= cost
 	d.mu.Unlock()
 
-	d.unreleased += charge
+	d.unreleased += cost
 	if d.unreleased >= budgetReleaseBytes {
 		d.releaseBudget()
 	}
 }
 
-// budgetReleaseBytes batches budget releases. Waiters need room for a whole request anyway.
+// budgetReleaseBytes is how many bytes of finished pages accumulate before they are returned to the
+// in-flight budgets. Returning them page by page would not help, because a waiting fetch needs room
+// for a whole request.
 const budgetReleaseBytes = maxBatchBytes / 4
 
+// releaseBudget returns the accumulated bytes of finished pages to the in-flight budgets.
 func (d *download) releaseBudget() {
 	if d.unreleased > 0 {
 		d.remote.releaseBudget(d.unreleased)
@@ -423,20 +433,18 @@ func (d *download) handleMissingFrame(h *header) (err error) {
 		return err
 	}
 
-	return eachMissing(d.payload, func(m missingPage) error {
+	return forEachMissing(d.payload, func(m missingPage) error {
 		if int(m.index) >= len(b.pages) || b.pages[m.index].done {
-			return fmt.Errorf(
-				"the peer reports page %d as missing in a batch of %d: %w",
-				m.index,
-				len(b.pages),
-				paging.ErrInvalid,
-			)
+			return fmt.Errorf("the peer reports page %d as missing in a batch of %d: %w",
+				m.index, len(b.pages), paging.ErrInvalid)
 		}
 		d.failPage(b, &b.pages[m.index], m.reason)
 		return nil
 	})
 }
 
+// failPage gives up on a page at this source and, unless the batch was cancelled, tries the next
+// source.
 func (d *download) failPage(b *pageBatch, p *batchPage, reason paging.Reason) {
 	d.finishPage(b, p)
 	if !d.isCancelled(b) {
@@ -451,6 +459,8 @@ func (d *download) handleEndFrame(h *header) error {
 		return err
 	}
 
+	// Count the bytes that arrived, and the pages that the source neither sent nor reported
+	// missing.
 	var bytes int64
 	unanswered := 0
 	for i := range b.pages {
@@ -466,15 +476,17 @@ func (d *download) handleEndFrame(h *header) error {
 	cancelled := b.cancelled
 	sentAt := b.sentAt
 
-	// The source spliced these pages and keeps them pinned until we acknowledge them.
-	if h.index != 0 && !cancelled {
+	// A source that sent pages with vmsplice keeps them pinned until they are acknowledged.
+	if wantsAck := h.index != 0; wantsAck && !cancelled {
 		if err := d.out.send(header{kind: frameCancel, request: b.id}, nil); err != nil {
 			closeQuietly(d.conn)
 		}
 	}
 	d.mu.Unlock()
 
-	if unanswered > 0 && h.flags == 0 && !cancelled {
+	// The source may leave pages unanswered only if it gives a reason or the batch was cancelled.
+	endReason := paging.Reason(h.flags)
+	if unanswered > 0 && endReason == paging.ReasonNone && !cancelled {
 		d.closeBatch(b, paging.ReasonUnreachable)
 		return fmt.Errorf("request ended with %d pages not answered: %w", unanswered, paging.ErrInvalid)
 	}
@@ -486,7 +498,7 @@ func (d *download) handleEndFrame(h *header) error {
 	}
 
 	d.lastBatchEnd = now
-	d.closeBatch(b, paging.Reason(h.flags))
+	d.closeBatch(b, endReason)
 	d.remote.recordResponse(bytes, now.Sub(sentAt), int64(h.value))
 	return nil
 }
@@ -503,7 +515,7 @@ func (d *download) closeBatch(b *pageBatch, reason paging.Reason) {
 	d.permits.release(1)
 }
 
-// failOpenBatches cleans up after the connection has ended.
+// failOpenBatches retries or fails every open request after the connection has ended with err.
 func (d *download) failOpenBatches(err error) {
 	d.mu.Lock()
 	d.mu.ended = true

@@ -10,10 +10,12 @@ import (
 
 // Negative control: without checksum verification, a bit flipped in flight produces a wrong page.
 func TestFailpointSkipReceiveVerify(t *testing.T) {
-	m, a, _, local := startThreeNodes(t, nil)
+	network, a, _, local := startThreeNodes(t, nil)
 	a.src.put(hashOf(block0), part0, 300000, inRAM)
-	wrong := func() int {
-		flipBitInNextPage(m, a, 200000)
+
+	// countWrongPages fetches the page with one bit flipped, and returns 1 if it was accepted.
+	countWrongPages := func() int {
+		flipBitInNextPage(network, a, 200000)
 		sink := newSink(t, wantedPage(block0, part0, 300000, a))
 		mustFetch(t, local, sink)
 		if sink.result(0).Err == nil && sink.hasWrongBytes(0) {
@@ -22,13 +24,13 @@ func TestFailpointSkipReceiveVerify(t *testing.T) {
 		return 0
 	}
 
-	if n := wrong(); n != 0 {
-		t.Errorf("%d wrong pages without the failpoint", n)
+	if n := countWrongPages(); n != 0 {
+		t.Errorf("%d wrong pages without the failpoint, want 0", n)
 	}
 
 	failpoint.Set("skip-receive-verify")
 	t.Cleanup(func() { failpoint.Set() })
-	if n := wrong(); n != 1 {
+	if n := countWrongPages(); n != 1 {
 		t.Errorf("%d wrong pages with the failpoint, want 1", n)
 	}
 }

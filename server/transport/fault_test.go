@@ -14,7 +14,10 @@ import (
 	"github.com/kvtier/kvtier/server/peer"
 )
 
-var errInjectedDisconnect = errors.New("cut")
+// These tests inject network and disk faults between a fetching node and its sources. Most run in
+// fake time (synctest), so they can compare durations exactly.
+
+var errInjectedDisconnect = errors.New("injected disconnect")
 
 // startThreeNodes starts two sources, a and b, and a fetching node on an in-memory network. The
 // sources generate different, equally valid bytes for the same page. configure may be nil.
@@ -29,7 +32,7 @@ func startThreeNodes(
 
 // When a connection breaks mid-page, the partial data is discarded and the whole page comes from
 // the other source.
-func TestCutMidPage(t *testing.T) {
+func TestDisconnectMidPage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		network, a, b, local := startThreeNodes(t, defaultTimeouts)
 		const size = 3<<20 + 77
@@ -61,20 +64,21 @@ func TestCutMidPage(t *testing.T) {
 				sink.checkPage(i)
 			}
 
+			// The page that only source a holds fails.
 			if r := sink.result(2); !errors.Is(r.Err, paging.ErrUnavailable) {
-				t.Errorf("cut at %d: page held only by the broken source: %v, want %v",
+				t.Errorf("disconnect at byte %d: page held only by the broken source: %v, want %v",
 					offset, r.Err, paging.ErrUnavailable)
 			}
 
 			if local.Reachable(a.id) {
-				t.Errorf("cut at %d: the broken source is still healthy", offset)
+				t.Errorf("disconnect at byte %d: the broken source is still healthy", offset)
 			}
 
 			// The source is used again once its connections work.
 			network.onRead(nil)
 			time.Sleep(10 * time.Second)
 			if !local.Reachable(a.id) {
-				t.Errorf("cut at %d: the source did not recover", offset)
+				t.Errorf("disconnect at byte %d: the source did not recover", offset)
 			}
 		}
 	})
@@ -100,19 +104,18 @@ func TestFlippedBit(t *testing.T) {
 			t.Errorf("bit of byte %d flipped: %v, want %v", offset, r.Err, paging.ErrCorrupt)
 		}
 		if p := <-a.src.corruptionReports; p.Hash != hashOf(block0) || p.Part != 0 || p.Namespace != ns {
-			t.Errorf("corruption report names %+v", p)
+			t.Errorf("the corruption report names %+v, want part 0 of block 0", p)
 		}
 
+		// With two sources, the second one supplies the page.
 		flipBitInNextPage(network, a, offset)
-
-		// With two, the second one supplies it.
 		twoSources := newSink(t, wantedPage(block1, part0, size, a, b))
 		local.remote(b.id).assigned.Add(1 << 30) // make b look busy, so that a is tried first
 		mustFetch(t, local, twoSources)
 		local.remote(b.id).assigned.Add(-1 << 30)
 		twoSources.checkPage(0)
 		if r := twoSources.result(0); r.From != b.id {
-			t.Errorf("bit of byte %d flipped: the page came from %s", offset, r.From.Short())
+			t.Errorf("bit of byte %d flipped: the page came from %s, want source b", offset, r.From.Short())
 		}
 		<-a.src.corruptionReports
 	}
@@ -137,35 +140,37 @@ func TestFlippedBit(t *testing.T) {
 func flipBitInNextPage(network *faultyNetwork, n *node, offset int64) {
 	var mu sync.Mutex      // there are several connections
 	var target *faultyConn // the connection that carries the frame
-	var base int64
-	done := false
+	var frameStart int64   // offset of the frame in that connection
+	flipped := false
 	network.onRead(func(address string, conn *faultyConn, b []byte) error {
 		mu.Lock()
 		defer mu.Unlock()
 
-		if address != n.address() || conn.kind != peer.Bulk || done {
+		if address != n.address() || conn.kind != peer.Bulk || flipped {
 			return nil
 		}
 
-		begin := conn.bytesRead.Load() - int64(len(b))
-		if target == nil && len(b) == headerBytes && b[0] == byte(framePage) { // headers are read by themselves
+		readStart := conn.bytesRead.Load() - int64(len(b))
+		if target == nil && len(b) == headerBytes && b[0] == byte(framePage) { // a header has its own read
 			target = conn
-			base = begin
+			frameStart = readStart
 		}
-		if off := base + offset - begin; target == conn && off >= 0 && off < int64(len(b)) {
+		if off := frameStart + offset - readStart; target == conn && off >= 0 && off < int64(len(b)) {
 			b[off] ^= 4
-			done = true
+			flipped = true
 		}
 		return nil
 	})
 }
 
 // A page that changes while it is being sent fails its checksum.
-func TestSourceChanges(t *testing.T) {
+func TestPageChangesDuringSend(t *testing.T) {
 	network, a, b, local := startThreeNodes(t, nil)
 	const size = 5 << 20
 	page := a.src.put(hashOf(block0), part0, size, inRAM)
 	b.src.put(hashOf(block0), part0, size, inRAM)
+
+	// Overwrite source a's copy once 2 MiB of it have been received.
 	var changed atomic.Bool
 	network.onRead(func(address string, conn *faultyConn, _ []byte) error {
 		if address == a.address() && conn.kind == peer.Bulk && conn.bytesRead.Load() > 2<<20 && !changed.Swap(true) {
@@ -177,9 +182,10 @@ func TestSourceChanges(t *testing.T) {
 	oneSource := newSink(t, wantedPage(block0, part0, size, a))
 	mustFetch(t, local, oneSource)
 	if r := oneSource.result(0); !errors.Is(r.Err, paging.ErrCorrupt) {
-		t.Errorf("%v, want %v", r.Err, paging.ErrCorrupt)
+		t.Errorf("page result: got %v, want %v", r.Err, paging.ErrCorrupt)
 	}
 
+	// With a second source, the fetch succeeds.
 	twoSources := newSink(t, wantedPage(block0, part0, size, a, b))
 	mustFetch(t, local, twoSources)
 	twoSources.checkPage(0)
@@ -188,18 +194,20 @@ func TestSourceChanges(t *testing.T) {
 // dialRawBulk opens a bulk connection that the test drives directly.
 func dialRawBulk(t *testing.T, from *node, to *node) *peer.Conn {
 	t.Helper()
-	l, err := from.mux.DialKind(t.Context(), to.id, peer.Bulk)
+	conn, err := from.mux.DialKind(t.Context(), to.id, peer.Bulk)
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { closeQuietly(l) })
-	return l
+	t.Cleanup(func() { closeQuietly(conn) })
+	return conn
 }
 
 // sendRequest writes a page request with the given ID to a raw bulk connection.
-func sendRequest(t *testing.T, l *peer.Conn, id uint64, r *PageRequest) {
+func sendRequest(t *testing.T, conn *peer.Conn, id uint64, r *PageRequest) {
 	t.Helper()
-	if _, err := l.Write(appendFrame(nil, header{kind: frameRequest, request: id}, r.encode(time.Minute))); err != nil {
+	if _, err := conn.Write(
+		appendFrame(nil, header{kind: frameRequest, request: id}, r.encode(time.Minute)),
+	); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -245,13 +253,17 @@ func TestSlowReaderIsDisconnected(t *testing.T) {
 		}
 
 		if took := time.Since(start); took > 6*time.Second || bytesRead > 6000 {
-			t.Errorf("cut after %v and %d bytes", took, bytesRead)
+			t.Errorf("disconnected after %v and %d bytes, want at most 6s and 6000 bytes", took, bytesRead)
 		}
 
 		synctest.Wait()
 		if got := a.Metrics(); a.src.pins.Load() != 0 || got.PinnedBytes != 0 || got.BacklogBytes != 0 ||
 			got.Timeouts != 1 {
-			t.Errorf("%d pins, %+v", a.src.pins.Load(), got)
+			t.Errorf(
+				"after the disconnect: %d pins, %+v; want no pins, no backlog and 1 timeout",
+				a.src.pins.Load(),
+				got,
+			)
 		}
 	})
 }
@@ -286,17 +298,17 @@ func TestCancel(t *testing.T) {
 
 		// The reader is blocked inside a read into the slot, so Fetch must wait.
 		sink.mu.Lock()
-		early := sink.done[0] != nil
+		finishedEarly := sink.done[0] != nil
 		sink.mu.Unlock()
 
-		if early {
+		if finishedEarly {
 			t.Error("the page failed while its slot was being written")
 		}
 
 		close(resumeRead)
 		wg.Wait()
 		if r := sink.result(0); !errors.Is(r.Err, context.Canceled) {
-			t.Errorf("%v, want %v", r.Err, context.Canceled)
+			t.Errorf("page result: got %v, want %v", r.Err, context.Canceled)
 		}
 
 		// Overwrite the slot, to detect any later write by the transport.
@@ -310,7 +322,11 @@ func TestCancel(t *testing.T) {
 			t.Error("the slot was written after Done")
 		}
 		if got := local.Metrics(); a.src.pins.Load() != 0 || got.InFlightBytes != 0 {
-			t.Errorf("%d pins, %d bytes in flight", a.src.pins.Load(), got.InFlightBytes)
+			t.Errorf(
+				"after the cancellation: %d pins and %d bytes in flight, want none",
+				a.src.pins.Load(),
+				got.InFlightBytes,
+			)
 		}
 
 		// The same connection serves the next fetch.
@@ -348,7 +364,7 @@ func TestCancelWithSilentSource(t *testing.T) {
 		}
 
 		if r := sink.result(0); !errors.Is(r.Err, paging.ErrExpired) {
-			t.Errorf("%v, want %v", r.Err, paging.ErrExpired)
+			t.Errorf("page result: got %v, want %v", r.Err, paging.ErrExpired)
 		}
 	})
 }
@@ -369,7 +385,7 @@ func TestSlowDiskIsNotAStall(t *testing.T) {
 		mustFetch(t, local, sink)
 		sink.checkAllPages()
 		if got := local.Metrics(); got.PeerFailures != 0 {
-			t.Errorf("%d peer failures", got.PeerFailures)
+			t.Errorf("got %d peer failures, want 0", got.PeerFailures)
 		}
 	})
 }
@@ -401,7 +417,7 @@ func TestBusySourceIsNotAStall(t *testing.T) {
 		mustFetch(t, local, sink)
 		sink.checkAllPages()
 		if got := local.Metrics(); got.PeerFailures != 0 {
-			t.Errorf("%d peer failures", got.PeerFailures)
+			t.Errorf("got %d peer failures, want 0", got.PeerFailures)
 		}
 	})
 }
@@ -417,6 +433,7 @@ func TestBlackHole(t *testing.T) {
 		}
 
 		network.onRead(func(address string, conn *faultyConn, _ []byte) error {
+			// Source a goes silent after it has sent 3 MiB on a connection.
 			if address == a.address() && conn.kind == peer.Bulk && conn.bytesRead.Load() > 3<<20 {
 				conn.blackHoled.Store(true)
 			}
@@ -433,7 +450,7 @@ func TestBlackHole(t *testing.T) {
 		mustFetch(t, local, sink)
 		sink.checkAllPages()
 		if took := time.Since(start); took == 0 || took > 2*time.Second {
-			t.Errorf("the pages took %v", took)
+			t.Errorf("the fetch took %v, want one stall of at most 2s", took)
 		}
 		if local.Reachable(a.id) || !local.Reachable(b.id) {
 			t.Error("want only the broken source to be unhealthy")
@@ -447,18 +464,19 @@ func TestBlackHole(t *testing.T) {
 			mustFetch(t, local, sink)
 			sink.checkPage(0)
 			if r := sink.result(1); !errors.Is(r.Err, paging.ErrUnavailable) {
-				t.Errorf("%v, want %v", r.Err, paging.ErrUnavailable)
+				t.Errorf("page result: got %v, want %v", r.Err, paging.ErrUnavailable)
 			}
 			time.Sleep(time.Second)
 		}
 
 		if took := time.Since(start); took != time.Minute {
-			t.Errorf("60 calls waited %v in all", took-time.Minute)
+			t.Errorf("60 fetches waited %v in total, want no waiting", took-time.Minute)
 		}
 		if probes := network.dialCount(a.address()) - before; probes > 25 || probes < 5 {
-			t.Errorf("%d probes in a minute", probes)
+			t.Errorf("%d probes in a minute, want 5 to 25", probes)
 		}
 
+		// Once traffic flows again, the source serves pages again.
 		network.onRead(nil)
 		network.blackHole(a.address()).Store(false)
 		time.Sleep(10 * time.Second)
@@ -501,7 +519,7 @@ func TestSilentPeerIsNoticed(t *testing.T) {
 				}
 				if p := local.Peers(); len(p) != 1 || !p[0].Unhealthy || p[0].Failures == 0 ||
 					local.Metrics().UnhealthyPeers != 1 {
-					t.Errorf("peers: %+v", p)
+					t.Errorf("got peers %+v, want one unhealthy peer with a failure", p)
 				}
 			})
 		})
@@ -514,10 +532,11 @@ func TestSourceAnswersOnlyPings(t *testing.T) {
 		network, a, _, local := startThreeNodes(t, defaultTimeouts)
 		a.src.put(hashOf(block0), part0, 70000, inRAM)
 		network.onRead(func(address string, conn *faultyConn, b []byte) error {
-			conn.dropInput = conn.kind == peer.Bulk // large packets do not pass
+			conn.dropInput = conn.kind == peer.Bulk // as on a path that drops large packets
 			return nil
 		})
 
+		// Fetch repeatedly for a minute, and count the fetches that had to wait.
 		var stalls, calls int
 		for start := time.Now(); time.Since(start) < time.Minute; calls++ {
 			start := time.Now()
@@ -534,13 +553,13 @@ func TestSourceAnswersOnlyPings(t *testing.T) {
 		}
 
 		if stalls > 18 || calls < 200 {
-			t.Errorf("%d of %d calls stalled", stalls, calls)
+			t.Errorf("%d of %d fetches stalled, want at most 18 of at least 200", stalls, calls)
 		}
 	})
 }
 
 // New requests do not extend the deadline of a silent connection.
-func TestManyWaitForASilentConnection(t *testing.T) {
+func TestNewRequestsDoNotExtendStallDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		network, a, _, local := startThreeNodes(t, defaultTimeouts)
 		for i := range 60 {
@@ -552,6 +571,7 @@ func TestManyWaitForASilentConnection(t *testing.T) {
 			return nil
 		})
 
+		// Start a new fetch every 100 ms. Each must give up on the connection within 3 s.
 		var calls sync.WaitGroup
 		for i := range 60 {
 			calls.Go(func() {
@@ -560,7 +580,7 @@ func TestManyWaitForASilentConnection(t *testing.T) {
 				start := time.Now()
 				err := local.Fetch(ctx, newSink(t, wantedPage(i, part0, 70000, a)).req)
 				if err != nil || time.Since(start) > 3*time.Second {
-					t.Errorf("%v after %v", err, time.Since(start))
+					t.Errorf("Fetch returned %v after %v, want nil within 3s", err, time.Since(start))
 				}
 			})
 			time.Sleep(100 * time.Millisecond)
@@ -581,9 +601,10 @@ func TestIdleConnectionsClose(t *testing.T) {
 			time.Sleep(2 * time.Minute)
 			synctest.Wait()
 			if got := a.mux.Metrics().Conns; got != 1 { // the control connection stays
-				t.Errorf("%d connections are open", got)
+				t.Errorf("%d connections are open, want only the control connection", got)
 			}
 
+			// After peerIdleTimeout, the peer is forgotten and the control connection closes too.
 			time.Sleep(10 * time.Minute)
 			if peers := local.Peers(); len(peers) != 0 || a.mux.Metrics().Conns != 0 {
 				t.Errorf("an unused peer was not forgotten: %+v", peers)
@@ -591,7 +612,7 @@ func TestIdleConnectionsClose(t *testing.T) {
 		}
 
 		if got := local.Metrics().PeerFailures; got != 0 {
-			t.Errorf("%d peer failures", got)
+			t.Errorf("got %d peer failures, want 0", got)
 		}
 	})
 }
@@ -608,7 +629,7 @@ func TestStaleConnectionIsRetried(t *testing.T) {
 			return sink.result(0)
 		}
 
-		for range 2 { // each connection
+		for range 2 { // once per bulk connection
 			if r := fetchPage(); r.Err != nil {
 				t.Fatal(r.Err)
 			}
@@ -617,26 +638,30 @@ func TestStaleConnectionIsRetried(t *testing.T) {
 
 		// Break each pooled connection on its next write.
 		var mu sync.Mutex
-		cuts, seen := 0, map[*faultyConn]bool{}
+		disconnects, seen := 0, map[*faultyConn]bool{}
 		network.onWrite(func(conn *faultyConn) bool {
 			mu.Lock()
 			defer mu.Unlock()
-			cut := conn.kind == peer.Bulk && !seen[conn] && conn.bytesRead.Load() > welcomeBytes // it was used before
+			disconnect := conn.kind == peer.Bulk && !seen[conn] &&
+				conn.bytesRead.Load() > welcomeBytes // it was used before
 			seen[conn] = true
-			if cut {
-				cuts++
+			if disconnect {
+				disconnects++
 			}
-			return cut
+			return disconnect
 		})
 
-		if r := fetchPage(); r.Err != nil || cuts != 2 || local.Metrics().PeerFailures != 0 || !local.Reachable(a.id) {
-			t.Errorf("%v after %d connections ended, %d peer failures", r.Err, cuts, local.Metrics().PeerFailures)
+		if r := fetchPage(); r.Err != nil || disconnects != 2 || local.Metrics().PeerFailures != 0 ||
+			!local.Reachable(a.id) {
+			t.Errorf("got %v after %d broken connections and %d peer failures, want success, 2 and 0",
+				r.Err, disconnects, local.Metrics().PeerFailures)
 		}
 
 		// Now break new connections too.
 		network.onWrite(func(conn *faultyConn) bool { return conn.kind == peer.Bulk })
 		if r := fetchPage(); !errors.Is(r.Err, paging.ErrUnavailable) || local.Metrics().PeerFailures != 1 {
-			t.Errorf("%v when every connection breaks, %d peer failures", r.Err, local.Metrics().PeerFailures)
+			t.Errorf("with every connection broken: got %v and %d peer failures, want ErrUnavailable and 1",
+				r.Err, local.Metrics().PeerFailures)
 		}
 	})
 }
@@ -655,9 +680,9 @@ func TestSourceRestart(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		restarted := c.add(1, func(network *peer.MuxConfig, cfg *Config) {
-			defaultTimeouts(network, cfg)
-			network.Listen = "10.0.0.77:7441"
+		restarted := c.add(1, func(mux *peer.MuxConfig, cfg *Config) {
+			defaultTimeouts(mux, cfg)
+			mux.Listen = "10.0.0.77:7441"
 		})
 		restarted.src.put(hashOf(block0), part0, 70000, inRAM)
 		time.Sleep(2 * time.Second)

@@ -28,6 +28,7 @@ type FetchRequest struct {
 	Sink       Sink
 }
 
+// validate returns paging.ErrInvalid if the request is malformed.
 func (r *FetchRequest) validate() error {
 	if len(r.Pages) > maxFetchPages || r.Sink == nil {
 		return fmt.Errorf("a fetch needs a sink and at most %d pages (got %d): %w",
@@ -35,8 +36,10 @@ func (r *FetchRequest) validate() error {
 	}
 
 	for i := range r.Pages {
-		if w := &r.Pages[i]; w.Part < 0 || w.Part >= paging.MaxParts || w.Bytes < paging.MinPageBytes ||
-			w.Bytes > paging.MaxPageBytes {
+		w := &r.Pages[i]
+		validPart := w.Part >= 0 && w.Part < paging.MaxParts
+		validLength := w.Bytes >= paging.MinPageBytes && w.Bytes <= paging.MaxPageBytes
+		if !validPart || !validLength {
 			return fmt.Errorf("page %d of a fetch: part %d with %d bytes: %w", i, w.Part, w.Bytes, paging.ErrInvalid)
 		}
 	}
@@ -66,28 +69,38 @@ func (t *Transport) Fetch(ctx context.Context, r *FetchRequest) error {
 	ctx, cancel := context.WithTimeout(ctx, maxServeTime)
 	defer cancel()
 
-	c := newCall(ctx, t, r)
+	call := newCall(ctx, t, r)
 	t.metrics.fetches.Add(1)
 	for i := range r.Pages {
-		c.startPage(i)
+		call.startPage(i)
 	}
 
 	select {
-	case <-c.done:
+	case <-call.done:
 	case <-ctx.Done():
-		c.abort(reasonOf(ctx.Err()))
+		call.abort(reasonOf(ctx.Err()))
 	case <-t.ctx.Done():
-		c.abort(paging.ReasonStopping)
+		call.abort(paging.ReasonStopping)
 	}
 
 	// Even after an abort, other goroutines may still be inside the sink.
-	<-c.done
+	<-call.done
 	cancel()
-	c.workers.Wait()
+	call.workers.Wait()
 	return nil
 }
 
-// fetchCall is the state of one Fetch.
+// fetchCall is the state of one Fetch. Each page goes through these steps:
+//
+//  1. startPage checks whether a concurrent call is already fetching the page. The first call is the
+//     page's leader; later calls are followers and wait for its result (see flightGroup).
+//  2. assignSource puts the page in the queue of the best source that has not been tried.
+//  3. That queue's worker (drainQueue) gets a slot from the sink, groups pages into a pageBatch,
+//     waits for the in-flight budgets and sends the batch.
+//  4. The connection's reader calls finishPage when the page has arrived, or failOver, which goes
+//     back to step 2.
+//
+// Pages are identified by their index in FetchRequest.Pages.
 type fetchCall struct {
 	t       *Transport
 	ctx     context.Context
@@ -97,26 +110,26 @@ type fetchCall struct {
 
 	mu struct {
 		sync.Mutex
-		pages   []callPage
-		queues  map[placement.NodeID]*sourceQueue
-		batches map[*pageBatch]struct{}
-		open    int           // pages whose Sink.Done has not returned
-		ended   paging.Reason // set when the call is aborted
+		pages       []callPage
+		queues      map[placement.NodeID]*sourceQueue
+		batches     map[*pageBatch]struct{} // requests that abort must cancel
+		undelivered int                     // pages whose Sink.Done has not returned
+		abortReason paging.Reason           // set when the call is aborted
 	}
 }
 
 // callPage is the state of one page. It is guarded by fetchCall.mu.
 type callPage struct {
-	slot        []byte
-	tried       uint64        // bit set over WantedPage.Owners
-	reason      paging.Reason // why the latest source failed
-	from        placement.NodeID
-	leads       bool // this call fetches the page on behalf of concurrent calls
-	finished    bool
-	slotPending bool    // Sink.Slot is running
-	deferred    *Result // a result to deliver once Sink.Slot returns
-	retries     int     // see retrySameSource
-	queued      *remote // the source that the page is assigned to
+	slot        []byte           // from Sink.Slot; nil until the page is first requested
+	tried       uint64           // bit k is set if WantedPage.Owners[k] has been tried
+	reason      paging.Reason    // why the latest source failed
+	from        placement.NodeID // the source that failed last
+	isLeader    bool             // this call fetches the page on behalf of concurrent calls
+	finished    bool             // the result is decided
+	slotPending bool             // Sink.Slot is running
+	deferred    *Result          // a result to deliver once Sink.Slot returns
+	retries     int              // see retrySameSource
+	source      *remote          // the source that the page is assigned to
 }
 
 // sourceQueue holds the pages that are waiting to be requested from one source.
@@ -130,7 +143,7 @@ func newCall(ctx context.Context, t *Transport, r *FetchRequest) *fetchCall {
 	c.mu.pages = make([]callPage, len(r.Pages))
 	c.mu.queues = map[placement.NodeID]*sourceQueue{}
 	c.mu.batches = map[*pageBatch]struct{}{}
-	c.mu.open = len(r.Pages)
+	c.mu.undelivered = len(r.Pages)
 	return c
 }
 
@@ -139,7 +152,8 @@ func (c *fetchCall) pageID(i int) paging.PageID {
 	return paging.PageID{BlockID: paging.BlockID{Namespace: c.req.Namespace, Hash: w.Hash}, Part: w.Part}
 }
 
-func (c *fetchCall) flight(i int) flight { return flight{c.pageID(i), c.req.Pages[i].Bytes} }
+// flightKey returns the key under which concurrent fetches of page i are deduplicated.
+func (c *fetchCall) flightKey(i int) flightKey { return flightKey{c.pageID(i), c.req.Pages[i].Bytes} }
 
 // startPage fetches page i, or joins a concurrent call that is fetching it.
 func (c *fetchCall) startPage(i int) {
@@ -152,18 +166,19 @@ func (c *fetchCall) startPage(i int) {
 		return
 	}
 
-	p.leads = c.t.flights.lead(c.flight(i), c, i)
-	leads := p.leads
+	p.isLeader = c.t.flights.leadOrFollow(c.flightKey(i), c, i)
+	isLeader := p.isLeader
 	c.mu.Unlock()
 
-	if !leads {
+	if !isLeader {
 		c.t.metrics.pagesJoined.Add(1)
 		return
 	}
 	c.assignSource(i)
 }
 
-// onLeaderDone receives the result of the call that page i had joined.
+// onLeaderDone receives the result of the concurrent call that page i was waiting for. owners lists
+// that call's candidate sources.
 func (c *fetchCall) onLeaderDone(i int, owners []placement.NodeID, r Result) {
 	reason := reasonOf(r.Err)
 	if reason == paging.ReasonNone {
@@ -175,12 +190,11 @@ func (c *fetchCall) onLeaderDone(i int, owners []placement.NodeID, r Result) {
 	c.mu.Lock()
 
 	// Once the page is finished, c.req may belong to the caller again and must not be read.
-	finished := c.mu.pages[i].finished || c.mu.ended != paging.ReasonNone
+	finished := c.mu.pages[i].finished || c.mu.abortReason != paging.ReasonNone
 
-	// Try again if the failure was specific to the other call, or if we know different sources.
+	// Try again if the failure was specific to the other call, or if this call has other sources.
 	callSpecific := reason == paging.ReasonCancelled || reason == paging.ReasonTimeout ||
-		reason == paging.ReasonNoSpace ||
-		reason == paging.ReasonOverQuota
+		reason == paging.ReasonNoSpace || reason == paging.ReasonOverQuota
 	retry := !finished && (callSpecific || !slices.Equal(owners, c.req.Pages[i].Owners))
 	c.mu.Unlock()
 
@@ -229,15 +243,17 @@ func (c *fetchCall) assignSource(i int) {
 	c.mu.Lock()
 	p := &c.mu.pages[i]
 	c.unassignLocked(i)
-	reason := c.mu.ended
+	reason := c.mu.abortReason
 	if reason == paging.ReasonNone && !p.finished {
 		if source := c.chooseSourceLocked(i); source != nil {
-			p.queued = source
+			p.source = source
 			source.assigned.Add(int64(c.req.Pages[i].Bytes))
 			c.queueLocked(source, i)
 			c.mu.Unlock()
 			return
 		}
+
+		// No source is left. Report the last source's failure, if there was one.
 		reason = p.reason
 		if reason == paging.ReasonNone {
 			reason = paging.ReasonUnreachable
@@ -249,25 +265,26 @@ func (c *fetchCall) assignSource(i int) {
 	c.finishPage(i, Result{Err: &PageError{Reason: reason, From: from}})
 }
 
+// unassignLocked removes page i from its source's count of assigned bytes, if it has a source.
 func (c *fetchCall) unassignLocked(i int) {
-	if p := &c.mu.pages[i]; p.queued != nil {
-		p.queued.assigned.Add(-int64(c.req.Pages[i].Bytes))
-		p.queued = nil
+	if p := &c.mu.pages[i]; p.source != nil {
+		p.source.assigned.Add(-int64(c.req.Pages[i].Bytes))
+		p.source = nil
 	}
 }
 
 // chooseSourceLocked picks the next source for page i and marks it as tried. It returns nil if none
 // is left.
 func (c *fetchCall) chooseSourceLocked(i int) *remote {
-	p, w := &c.mu.pages[i], &c.req.Pages[i]
+	page, wanted := &c.mu.pages[i], &c.req.Pages[i]
 
 	// Stack buffers avoid an allocation per page.
 	var copies [8]placement.Copy
 	var peers [8]*remote
 	candidates := copies[:0]
 	sources := peers[:0]
-	for k, owner := range w.Owners[:min(len(w.Owners), maxOwners)] {
-		if p.tried>>k&1 == 1 || owner == c.t.self() {
+	for k, owner := range wanted.Owners[:min(len(wanted.Owners), maxOwners)] {
+		if page.tried>>k&1 == 1 || owner == c.t.self() {
 			continue
 		}
 		source := c.t.remote(owner)
@@ -278,19 +295,21 @@ func (c *fetchCall) chooseSourceLocked(i int) *remote {
 		sources = append(sources, source)
 	}
 
-	best, ok := placement.ChooseCopy(candidates, int64(w.Bytes))
+	best, ok := placement.ChooseCopy(candidates, int64(wanted.Bytes))
 	if !ok {
 		return nil
 	}
 
-	for k, owner := range w.Owners[:min(len(w.Owners), maxOwners)] {
+	for k, owner := range wanted.Owners[:min(len(wanted.Owners), maxOwners)] {
 		if owner == sources[best].id {
-			p.tried |= 1 << k
+			page.tried |= 1 << k
 		}
 	}
 	return sources[best]
 }
 
+// queueLocked adds page i to a source's queue, and starts a worker for the queue if none is
+// running.
 func (c *fetchCall) queueLocked(source *remote, i int) {
 	q := c.mu.queues[source.id]
 	if q == nil {
@@ -321,22 +340,22 @@ func (c *fetchCall) finishPage(i int, r Result) {
 		return
 	}
 
-	leads := p.leads
+	isLeader := p.isLeader
 	c.mu.Unlock()
-	c.deliverResult(i, r, leads)
+	c.deliverResult(i, r, isLeader)
 }
 
 // deliverResult passes a page's result to the sink and to calls that joined it.
-func (c *fetchCall) deliverResult(i int, r Result, leads bool) {
+func (c *fetchCall) deliverResult(i int, r Result, isLeader bool) {
 	c.t.metrics.recordOutcome(reasonOf(r.Err))
 	c.req.Sink.Done(i, r)
-	if leads {
-		c.t.flights.finish(c.flight(i), c.req.Pages[i].Owners, r)
+	if isLeader {
+		c.t.flights.finish(c.flightKey(i), c.req.Pages[i].Owners, r)
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.mu.open--
-	if c.mu.open == 0 {
+	c.mu.undelivered--
+	if c.mu.undelivered == 0 {
 		close(c.done)
 	}
 }
@@ -344,8 +363,8 @@ func (c *fetchCall) deliverResult(i int, r Result, leads bool) {
 // abort fails all outstanding pages.
 func (c *fetchCall) abort(reason paging.Reason) {
 	c.mu.Lock()
-	if c.mu.ended == paging.ReasonNone {
-		c.mu.ended = reason
+	if c.mu.abortReason == paging.ReasonNone {
+		c.mu.abortReason = reason
 	}
 
 	batches := make([]*pageBatch, 0, len(c.mu.batches))
@@ -408,7 +427,7 @@ func (c *fetchCall) nextBatch(q *sourceQueue) *pageBatch {
 }
 
 // popPage removes the next queued page if it fits into r, and returns its slot if it already has
-// one.
+// one. more is false if the queue is empty or the page does not fit.
 func (c *fetchCall) popPage(q *sourceQueue, r *PageRequest) (i int, slot []byte, more bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -445,7 +464,7 @@ func (c *fetchCall) requestSlot(i int, w *WantedPage) []byte {
 	c.mu.Lock()
 	p := &c.mu.pages[i]
 	p.slotPending = false
-	deferred, leads := p.deferred, p.leads
+	deferred, isLeader := p.deferred, p.isLeader
 	if deferred == nil && err == nil {
 		p.slot = slot
 		c.mu.Unlock()
@@ -454,7 +473,7 @@ func (c *fetchCall) requestSlot(i int, w *WantedPage) []byte {
 	c.mu.Unlock()
 
 	if deferred != nil {
-		c.deliverResult(i, *deferred, leads)
+		c.deliverResult(i, *deferred, isLeader)
 	} else {
 		c.finishPage(i, Result{Err: &PageError{Reason: reasonOf(err)}})
 	}
@@ -473,21 +492,22 @@ func (c *fetchCall) sendBatch(source *remote, b *pageBatch) {
 		return
 	}
 
+	// Register the batch before sending it, so that abort can cancel it.
 	c.mu.Lock()
-	ended := c.mu.ended != paging.ReasonNone
-	if !ended {
+	aborted := c.mu.abortReason != paging.ReasonNone
+	if !aborted {
 		c.mu.batches[b] = struct{}{}
 	}
 	c.mu.Unlock()
 
 	deadline, _ := c.ctx.Deadline()
-	if !ended && b.download.sendRequest(b, time.Until(deadline)) {
+	if !aborted && b.download.sendRequest(b, time.Until(deadline)) {
 		return
 	}
 
 	// The batch was not sent: the call or the connection has just ended.
 	b.download.permits.release(1)
-	source.releaseBudget(b.charged)
+	source.releaseBudget(b.budgetBytes)
 	c.removeBatch(b)
 	for i := range b.pages {
 		if !c.retrySameSource(b.pages[i].index, source) {
@@ -498,26 +518,26 @@ func (c *fetchCall) sendBatch(source *remote, b *pageBatch) {
 
 // reserveCapacity acquires the peer budget, the global budget and a connection for a batch.
 func (c *fetchCall) reserveCapacity(source *remote, b *pageBatch) error {
-	var charge int64
+	var cost int64
 	for i := range b.pages {
-		charge += c.t.charge(int64(len(b.pages[i].slot)))
+		cost += c.t.inflightCost(int64(len(b.pages[i].slot)))
 	}
 
-	if err := source.inflight.acquire(c.ctx, charge); err != nil {
+	if err := source.inflight.acquire(c.ctx, cost); err != nil {
 		return err
 	}
-	if err := c.t.inflight.acquire(c.ctx, charge); err != nil {
-		source.inflight.release(charge)
+	if err := c.t.inflight.acquire(c.ctx, cost); err != nil {
+		source.inflight.release(cost)
 		return err
 	}
 
-	b.charged = charge
+	b.budgetBytes = cost
 	d, err := source.bulkConn(c.ctx)
 	if err == nil {
 		err = d.permits.acquire(c.ctx, 1)
 	}
 	if err != nil {
-		source.releaseBudget(charge)
+		source.releaseBudget(cost)
 		return err
 	}
 	b.download = d

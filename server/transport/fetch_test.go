@@ -25,7 +25,7 @@ func TestPagesArrive(t *testing.T) {
 				if bytes > 8<<20 && part > 0 {
 					continue
 				}
-				a.src.put(hashOf(i), part, bytes+part, part == 1)
+				a.src.put(hashOf(i), part, bytes+part, part == 1 /* disk */)
 				pages = append(pages, wantedPage(i, part, bytes+part, a))
 			}
 		}
@@ -35,12 +35,21 @@ func TestPagesArrive(t *testing.T) {
 		sink.checkAllPages()
 
 		// Both sides update their metrics asynchronously.
-		testutil.Eventually(t, "the bytes to be accounted for", func() bool { return b.Metrics().InFlightBytes == 0 })
+		testutil.Eventually(
+			t,
+			"the in-flight bytes to drop to 0",
+			func() bool { return b.Metrics().InFlightBytes == 0 },
+		)
 		testutil.Eventually(t, "the source to unpin its pages",
-			func() bool { m := a.Metrics(); return m.PinnedBytes == 0 && m.BacklogBytes == 0 })
-		m, s := b.Metrics(), a.Metrics()
-		if m.PagesReceived != int64(len(pages)) || s.PagesLoaded != 7 || s.BytesSent != m.BytesReceived {
-			t.Errorf("received %+v, sent %+v", m, s)
+			func() bool { receiver := a.Metrics(); return receiver.PinnedBytes == 0 && receiver.BacklogBytes == 0 })
+		receiver, source := b.Metrics(), a.Metrics()
+		if receiver.PagesReceived != int64(len(pages)) || source.PagesLoaded != 7 ||
+			source.BytesSent != receiver.BytesReceived {
+			t.Errorf(
+				"receiver %+v, source %+v; want every page received, 7 loaded and equal byte counts",
+				receiver,
+				source,
+			)
 		}
 	})
 }
@@ -68,6 +77,7 @@ func TestConcurrentFetches(t *testing.T) {
 			}
 		}
 
+		// Each node runs six concurrent fetches of 20 random blocks.
 		var wg sync.WaitGroup
 		for k, n := range nodes {
 			for round := range 6 {
@@ -101,10 +111,10 @@ func TestConcurrentFetches(t *testing.T) {
 
 		wg.Wait()
 		for _, n := range nodes {
-			testutil.Eventually(t, "the bytes to be accounted for",
+			testutil.Eventually(t, "the in-flight bytes to drop to 0",
 				func() bool { return n.Metrics().InFlightBytes == 0 })
 			if m := n.Metrics(); m.PeerFailures != 0 || m.PagesCorrupt != 0 {
-				t.Errorf("node %s: %+v", n.id.Short(), m)
+				t.Errorf("node %s: got %+v, want no peer failures or corrupt pages", n.id.Short(), m)
 			}
 			testutil.Eventually(t, "the source to unpin its pages", func() bool { return n.Metrics().PinnedBytes == 0 })
 		}
@@ -121,19 +131,19 @@ func TestPageFailureReasons(t *testing.T) {
 	a.src.put(hashOf(block1), part0, 4096, onDisk)
 	b.src.put(hashOf(block2), part0, 4096, inRAM)
 	a.src.beforeLoad = func(context.Context, *storedPage) error { return fmt.Errorf("bad sector: %w", paging.ErrIO) }
-	unowned := wantedPage(10, part0, 4096)
-	unknown := wantedPage(11, part0, 4096)
-	unknown.Owners = []placement.NodeID{{99}}
-	self := wantedPage(12, part0, 4096, local)
+	noOwner := wantedPage(10, part0, 4096)
+	unknownOwner := wantedPage(11, part0, 4096)
+	unknownOwner.Owners = []placement.NodeID{{99}}
+	ownedLocally := wantedPage(12, part0, 4096, local)
 	sink := newSink(
 		t,
-		wantedPage(5, part0, 4096, a),      // not stored
-		wantedPage(block0, part0, 4097, a), // wrong size
-		wantedPage(block1, part0, 4096, a), // disk error
-		wantedPage(block2, part0, 4096, a, b),
-		unowned,
-		unknown,
-		self,
+		wantedPage(5, part0, 4096, a),         // not stored
+		wantedPage(block0, part0, 4097, a),    // wrong size
+		wantedPage(block1, part0, 4096, a),    // disk error
+		wantedPage(block2, part0, 4096, a, b), // only at the second source
+		noOwner,
+		unknownOwner,
+		ownedLocally,
 		wantedPage(13, part0, 4096, a), // the sink has no slot for it
 	)
 	sink.slotError = func(i int) error {
@@ -147,9 +157,9 @@ func TestPageFailureReasons(t *testing.T) {
 
 	// The expected results, in the order of the request.
 	for i, want := range []struct {
-		reason paging.Reason
-		is     error
-		from   *node
+		reason   paging.Reason
+		sentinel error
+		from     *node
 	}{
 		{paging.ReasonNotFound, paging.ErrNotFound, a},
 		{ReasonMismatch, paging.ErrUnknownNamespace, a},
@@ -166,22 +176,24 @@ func TestPageFailureReasons(t *testing.T) {
 			continue
 		}
 
-		var e *PageError
-		if !errors.As(r.Err, &e) || e.Reason != want.reason || !errors.Is(r.Err, want.is) {
+		var pageErr *PageError
+		if !errors.As(r.Err, &pageErr) || pageErr.Reason != want.reason || !errors.Is(r.Err, want.sentinel) {
 			t.Errorf("page %d: %v, want %v", i, r.Err, want.reason)
 		}
-		if want.from != nil && e.From != want.from.id {
-			t.Errorf("page %d: from %s, want %s", i, e.From.Short(), want.from.id.Short())
+		if want.from != nil && pageErr.From != want.from.id {
+			t.Errorf("page %d: from %s, want %s", i, pageErr.From.Short(), want.from.id.Short())
 		}
 	}
 
+	// A namespace that the source does not know fails too.
 	other := newSink(t, wantedPage(block0, part0, 4096, a))
 	other.req.Namespace = paging.NamespaceID{9}
 	mustFetch(t, local, other)
 	if r := other.result(0); !errors.Is(r.Err, paging.ErrUnknownNamespace) {
-		t.Errorf("unknown namespace: %v", r.Err)
+		t.Errorf("unknown namespace: got %v, want ErrUnknownNamespace", r.Err)
 	}
 
+	// Each failure is counted under its reason.
 	failed := local.Metrics().PagesFailed
 	if failed["not_found"] != 1 || failed["unreachable"] != 3 || failed["mismatch"] != 2 || failed["no_space"] != 1 ||
 		failed["io_error"] != 1 {
@@ -193,11 +205,12 @@ func TestPageFailureReasons(t *testing.T) {
 	stopping := newSink(t, wantedPage(block0, part0, 4096, a), wantedPage(block2, part0, 4096, a, b))
 	mustFetch(t, local, stopping)
 	if r := stopping.result(0); !errors.Is(r.Err, paging.ErrClosed) {
-		t.Errorf("source shutting down: %v", r.Err)
+		t.Errorf("source shutting down: got %v, want ErrClosed", r.Err)
 	}
 	stopping.checkPage(1)
 }
 
+// TestFetchIsValidated checks that malformed requests and configurations fail with ErrInvalid.
 func TestFetchIsValidated(t *testing.T) {
 	c := newCluster(t, newFaultyNetwork())
 	n := c.add(1, nil)
@@ -214,7 +227,7 @@ func TestFetchIsValidated(t *testing.T) {
 	}
 
 	if err := n.Fetch(t.Context(), newSink(t).req); err != nil {
-		t.Errorf("no pages: %v", err)
+		t.Errorf("no pages: got %v, want success", err)
 	}
 	if _, err := Open(Config{PeerBytes: -1}); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("open: %v, want %v", err, paging.ErrInvalid)
@@ -240,7 +253,7 @@ func TestFetchSpreadsOverSources(t *testing.T) {
 	for _, n := range []*node{a, b} {
 		testutil.Eventually(t, "the source to unpin its pages", func() bool { return n.Metrics().PinnedBytes == 0 })
 		if sent := n.Metrics().PagesSent; sent < 16 {
-			t.Errorf("node %s sent %d of 64 pages", n.id.Short(), sent)
+			t.Errorf("node %s sent %d of 64 pages, want at least 16", n.id.Short(), sent)
 		}
 	}
 }
@@ -252,6 +265,8 @@ func TestConcurrentFetchesAreDeduplicated(t *testing.T) {
 	a := c.add(1, nil)
 	local := c.add(2, nil)
 	a.src.put(hashOf(block0), part0, 300000, inRAM)
+
+	// Hold the request at the source until all other calls have joined it.
 	const calls = 5
 	unblock := make(chan struct{})
 	a.src.beforeOpen = func() error { <-unblock; return nil }
@@ -262,9 +277,11 @@ func TestConcurrentFetchesAreDeduplicated(t *testing.T) {
 		wg.Go(func() { mustFetch(t, local, sinks[i]) })
 	}
 
-	testutil.Eventually(t, "the others to join", func() bool { return local.Metrics().PagesJoined == calls-1 })
+	testutil.Eventually(t, "the followers to join", func() bool { return local.Metrics().PagesJoined == calls-1 })
 	close(unblock)
 	wg.Wait()
+
+	// Only the leader receives the page into a slot.
 	var leaders int
 	for _, sink := range sinks {
 		sink.checkPage(0)
@@ -278,15 +295,15 @@ func TestConcurrentFetchesAreDeduplicated(t *testing.T) {
 	// The source counts a page after its write returns, which may be after the page has arrived.
 	testutil.Eventually(
 		t,
-		"the source to count",
+		"the source to count the page",
 		func() bool { return a.Metrics().PagesSent > 0 },
 	)
 	if sent := a.Metrics().PagesSent; leaders != 1 || sent != 1 {
-		t.Errorf("%d calls led the fetch and the page was sent %d times", leaders, sent)
+		t.Errorf("got %d leaders and %d transfers of the page, want 1 of each", leaders, sent)
 	}
 
 	if len(local.flights.followers) != 0 {
-		t.Errorf("%d flights leaked", len(local.flights.followers))
+		t.Errorf("%d pages are still registered as in flight, want 0", len(local.flights.followers))
 	}
 }
 
@@ -317,13 +334,13 @@ func TestFollowerTakesOver(t *testing.T) {
 	testutil.Eventually(t, "the leader's request", func() bool { return a.src.opened.Load() == 1 })
 	wg.Go(func() { mustFetch(t, local, second) })
 	wg.Go(func() { mustFetch(t, local, third) })
-	testutil.Eventually(t, "the others to join", func() bool { return local.Metrics().PagesJoined == 3 })
+	testutil.Eventually(t, "the followers to join", func() bool { return local.Metrics().PagesJoined == 3 })
 	cancel()
 	testutil.Eventually(t, "a follower to take over", func() bool { return a.src.opened.Load() == 2 })
 	close(unblock)
 	wg.Wait()
 	if r := first.result(0); !errors.Is(r.Err, context.Canceled) {
-		t.Errorf("cancelled leader: %v", r.Err)
+		t.Errorf("cancelled leader: got %v, want context.Canceled", r.Err)
 	}
 
 	second.checkAllPages()
@@ -346,9 +363,9 @@ func TestFinishedCallDoesNotLead(t *testing.T) {
 		_, a, _, local := startThreeNodes(t, nil)
 		page := wantedPage(block0, part0, 4096, a)
 		a.src.put(hashOf(block0), part0, 4096, inRAM)
-		ended := newCall(t.Context(), local.Transport, newSink(t, page).req)
-		ended.abort(paging.ReasonCancelled)
-		ended.startPage(0)
+		aborted := newCall(t.Context(), local.Transport, newSink(t, page).req)
+		aborted.abort(paging.ReasonCancelled)
+		aborted.startPage(0)
 		sink := newSink(t, page)
 		mustFetch(t, local, sink)
 		sink.checkAllPages()

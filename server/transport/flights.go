@@ -7,47 +7,49 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// flightGroup deduplicates concurrent fetches of a page. The first call leads and the others wait
-// for its result.
+// flightGroup deduplicates concurrent fetches of a page, like x/sync/singleflight but without
+// blocking. The first call to ask for a page is its leader and fetches it. Later calls are
+// followers: they receive the leader's result through fetchCall.onLeaderDone.
 type flightGroup struct {
 	mu        sync.Mutex
-	followers map[flight][]follower
+	followers map[flightKey][]follower // has an entry, possibly empty, for each page being fetched
 }
 
-// flight identifies a page and its expected length.
-type flight struct {
+// flightKey identifies a page and its expected length.
+type flightKey struct {
 	page  paging.PageID
 	bytes uint32
 }
 
-// follower is page i of a call that waits for the leader.
+// follower is a page of a call that waits for the leader's result.
 type follower struct {
-	c *fetchCall
-	i int
+	call  *fetchCall
+	index int // in the call's FetchRequest.Pages
 }
 
-func newFlightGroup() *flightGroup { return &flightGroup{followers: map[flight][]follower{}} }
+func newFlightGroup() *flightGroup { return &flightGroup{followers: map[flightKey][]follower{}} }
 
-// lead reports whether c is the first to fetch the page. Otherwise it registers c for onLeaderDone.
-func (f *flightGroup) lead(id flight, c *fetchCall, i int) bool {
+// leadOrFollow reports whether call becomes the leader for the page. Otherwise it registers call as
+// a follower. index is the position of the page in the call's request.
+func (f *flightGroup) leadOrFollow(key flightKey, call *fetchCall, index int) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	waiting, inFlight := f.followers[id]
+	waiting, inFlight := f.followers[key]
 	if inFlight {
-		f.followers[id] = append(waiting, follower{c, i})
+		f.followers[key] = append(waiting, follower{call, index})
 		return false
 	}
-	f.followers[id] = nil
+	f.followers[key] = nil
 	return true
 }
 
-// finish passes the leader's result, and the sources that it tried, to the followers.
-func (f *flightGroup) finish(id flight, owners []placement.NodeID, r Result) {
+// finish passes the leader's result, and its candidate sources, to the followers.
+func (f *flightGroup) finish(key flightKey, owners []placement.NodeID, r Result) {
 	f.mu.Lock()
-	waiting := f.followers[id]
-	delete(f.followers, id)
+	waiting := f.followers[key]
+	delete(f.followers, key)
 	f.mu.Unlock()
 	for _, w := range waiting {
-		w.c.onLeaderDone(w.i, owners, r)
+		w.call.onLeaderDone(w.index, owners, r)
 	}
 }

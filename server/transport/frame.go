@@ -9,6 +9,12 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+// This file defines the frames of bulk and control connections. A frame is a 40-byte header
+// followed by an optional payload. The header has its own checksum, so a damaged length is detected
+// before it is used.
+//
+// Several frames report the source's backlog: the page bytes of all its open requests.
+
 // frameKind is a frame's type.
 type frameKind uint8
 
@@ -40,23 +46,31 @@ const (
 	maxRequestPages       = 4096
 	maxRequestBytes       = 68 << 10 // encoded size; fits maxRequestBlocks of the widest layout
 	maxMissingBytes       = 8 * maxRequestPages
-	corruptionReportBytes = 32 + 32 + 8
+	corruptionReportBytes = 32 + 32 + 8 // namespace, block hash and part
 )
 
 // header is the fixed part of every frame.
 type header struct {
 	kind    frameKind
-	flags   uint8
+	flags   uint8  // in frameEnd, a paging.Reason
 	length  uint32 // payload length
-	request uint64
+	request uint64 // request ID, chosen by the fetching node
 	index   uint32 // page index within the request
 	offset  uint32 // byte offset within the page
 	value   uint64 // page checksum in page frames; payload checksum in other frames with a payload
 }
 
-// put encodes h into the first headerBytes of b:
+// put encodes h into the first headerBytes of b. The fields are little-endian, at these offsets:
 //
-//	0 kind, 1 flags, 2 zero, 4 length, 8 request, 16 index, 20 offset, 24 value, 32 checksum of the 32 bytes before
+//	0   kind
+//	1   flags
+//	2   zeros
+//	4   length
+//	8   request
+//	16  index
+//	20  offset
+//	24  value
+//	32  checksum of bytes 0-31
 func (h *header) put(b []byte) {
 	_ = b[headerBytes-1]
 	b[0], b[1], b[2], b[3] = byte(h.kind), h.flags, 0, 0
@@ -91,10 +105,10 @@ func parseHeader(b []byte) (header, error) {
 type role uint8
 
 const (
-	bulkSource role = iota // reads requests
-	bulkTarget             // reads pages
-	controlSource
-	controlTarget
+	bulkSource    role = iota // reads requests
+	bulkFetcher               // reads pages
+	controlServer             // reads pings and corruption reports
+	controlDialer             // reads pongs
 )
 
 // maxPayload returns the payload limit for a frame kind, or false if the role does not accept the
@@ -108,7 +122,7 @@ func (r role) maxPayload(k frameKind) (bytes uint32, ok bool) {
 		case frameCancel:
 			return 0, true
 		}
-	case bulkTarget:
+	case bulkFetcher:
 		switch k {
 		case framePage:
 			return framePageBytes, true
@@ -117,24 +131,24 @@ func (r role) maxPayload(k frameKind) (bytes uint32, ok bool) {
 		case frameEnd, frameHeartbeat:
 			return 0, true
 		}
-	case controlSource:
+	case controlServer:
 		switch k {
 		case frameCorruptionReport:
 			return corruptionReportBytes, true
 		case framePing:
 			return 0, true
 		}
-	case controlTarget:
+	case controlDialer:
 		return 0, k == framePong
 	}
 	return 0, false
 }
 
-// readHeader reads a header and validates it for a role. scratch holds headerBytes, of which the
-// first have bytes are already filled.
-func readHeader(r io.Reader, reader role, scratch []byte, have int) (header, error) {
-	if _, err := io.ReadFull(r, scratch[have:headerBytes]); err != nil {
-		if have > 0 && errors.Is(err, io.EOF) {
+// readHeader reads a header and checks that the given role accepts it. scratch must hold
+// headerBytes. prefilled is the number of header bytes that are already in scratch.
+func readHeader(r io.Reader, reader role, scratch []byte, prefilled int) (header, error) {
+	if _, err := io.ReadFull(r, scratch[prefilled:headerBytes]); err != nil {
+		if prefilled > 0 && errors.Is(err, io.EOF) {
 			err = io.ErrUnexpectedEOF
 		}
 		return header{}, err

@@ -28,7 +28,7 @@ func TestHeader(t *testing.T) {
 	var b [headerBytes]byte
 	h.put(b[:])
 	if got, err := parseHeader(b[:]); err != nil || got != h {
-		t.Errorf("%+v, %v, want %+v", got, err, h)
+		t.Errorf("parseHeader = %+v, %v; want %+v", got, err, h)
 	}
 
 	for bit := range headerBytes * 8 {
@@ -40,13 +40,14 @@ func TestHeader(t *testing.T) {
 	}
 }
 
-// TestFrameBounds offers every kind of frame to every end of a connection.
+// TestFrameBounds checks that each end of a connection accepts exactly its kinds of frame, up to
+// each kind's payload limit.
 func TestFrameBounds(t *testing.T) {
 	accepts := map[role][]frameKind{
 		bulkSource:    {frameRequest, frameCancel},
-		bulkTarget:    {framePage, frameMissing, frameEnd, frameHeartbeat},
-		controlSource: {framePing, frameCorruptionReport},
-		controlTarget: {framePong},
+		bulkFetcher:   {framePage, frameMissing, frameEnd, frameHeartbeat},
+		controlServer: {framePing, frameCorruptionReport},
+		controlDialer: {framePong},
 	}
 
 	var scratch [headerBytes]byte
@@ -54,7 +55,7 @@ func TestFrameBounds(t *testing.T) {
 		for kind := range frameKind(64) {
 			limit, ok := receiver.maxPayload(kind)
 			if ok != slices.Contains(kinds, kind) {
-				t.Errorf("role %d accepts frames of kind %d: %v", receiver, kind, ok)
+				t.Errorf("role %d accepts frames of kind %d: got %v, want %v", receiver, kind, ok, !ok)
 			}
 			if !ok {
 				continue
@@ -74,12 +75,14 @@ func TestFrameBounds(t *testing.T) {
 	}
 }
 
+// encodeHeader returns the wire form of h.
 func encodeHeader(h header) []byte {
 	b := make([]byte, headerBytes)
 	h.put(b)
 	return b
 }
 
+// TestPayloadIsChecked checks that readPayload detects a flipped bit.
 func TestPayloadIsChecked(t *testing.T) {
 	b := appendFrame(nil, header{kind: frameRequest}, []byte("argument"))
 	h, err := parseHeader(b)
@@ -92,7 +95,7 @@ func TestPayloadIsChecked(t *testing.T) {
 
 	b[headerBytes+3] ^= 8
 	if _, err := readPayload(bytes.NewReader(b[headerBytes:]), &h, nil); !errors.Is(err, paging.ErrCorrupt) {
-		t.Errorf("flipped: %v, want %v", err, paging.ErrCorrupt)
+		t.Errorf("payload with a flipped bit: %v, want %v", err, paging.ErrCorrupt)
 	}
 }
 
@@ -125,7 +128,7 @@ func TestRequest(t *testing.T) {
 		t.Fatal(err)
 	}
 	sameBlocks := got.Namespace == r.Namespace && slices.Equal(got.Blocks, r.Blocks)
-	samePages := slices.Equal(got.rows, r.rows) && slices.Equal(got.parts, r.parts)
+	samePages := slices.Equal(got.blockIndexes, r.blockIndexes) && slices.Equal(got.parts, r.parts)
 	sameSizes := got.lengths == r.lengths && got.bytes == r.bytes
 	if !sameBlocks || !samePages || !sameSizes || got.timeout != 1500*time.Millisecond {
 		t.Errorf("got %+v, want %+v", got, r)
@@ -133,13 +136,20 @@ func TestRequest(t *testing.T) {
 
 	block, part, length := got.At(3)
 	if block != 1 || part != 5 || length != 77 || got.Len() != 5 || got.Bytes() != 2*(4096+77)+1<<20 {
-		t.Errorf("page 3 is block %d part %d with %d bytes of %d pages, %d bytes",
-			block, part, length, got.Len(), got.Bytes())
+		t.Errorf(
+			"page 3 is block %d part %d with %d bytes, of %d pages and %d bytes; want block 1 part 5 with 77, of 5",
+			block,
+			part,
+			length,
+			got.Len(),
+			got.Bytes(),
+		)
 	}
 }
 
+// TestRequestFits checks the rules by which a page may be added to a request.
 func TestRequestFits(t *testing.T) {
-	one := requestOf(pageSpec{block: 0, part: 3, bytes: 4096})
+	onePage := requestOf(pageSpec{block: 0, part: 3, bytes: 4096})
 	for _, c := range []struct {
 		what              string
 		block, part, size int
@@ -152,17 +162,20 @@ func TestRequestFits(t *testing.T) {
 		{"the same part with another length", 1, 3, 4097, false},
 		{"over the batch limit", 1, 4, maxBatchBytes, false},
 	} {
-		if got := one.fits(hashOf(c.block), c.part, uint32(c.size), maxBatchBytes); got != c.fits {
+		if got := onePage.fits(hashOf(c.block), c.part, uint32(c.size), maxBatchBytes); got != c.fits {
 			t.Errorf("%s fits: %v, want %v", c.what, got, c.fits)
 		}
 	}
 
+	// A single page may exceed the batch limit.
 	if big := requestOf(pageSpec{block: 0, part: 0, bytes: paging.MaxPageBytes}); big == nil {
 		t.Error("an oversized page does not fit into an empty request")
 	} else if _, err := decodeRequest(big.encode(time.Second)); err != nil {
 		t.Errorf("oversized page: %v", err)
 	}
 
+	// A request with the maximum number of blocks takes no further block, and its encoding fits a
+	// frame.
 	full := &PageRequest{}
 	for i := range maxRequestBlocks {
 		full.add(hashOf(i), 0, 1)
@@ -170,15 +183,14 @@ func TestRequestFits(t *testing.T) {
 
 	if full.fits(hashOf(maxRequestBlocks), 0, 1, maxBatchBytes) ||
 		!full.fits(hashOf(maxRequestBlocks-1), 1, 1, maxBatchBytes) {
-		t.Error("wrong block limit")
+		t.Error("at the block limit, want a new block refused and another part of the last block accepted")
 	}
 	if n := len(full.encode(time.Second)); n > maxRequestBytes {
 		t.Errorf("a full request has %d bytes, more than %d", n, maxRequestBytes)
 	}
 }
 
-// TestRequestRefused breaks an encoded request in every way that its decoder
-// guards against.
+// TestRequestRefused corrupts an encoded request in each way that the decoder checks for.
 func TestRequestRefused(t *testing.T) {
 	validRequest := func() []byte {
 		return requestOf(
@@ -213,10 +225,12 @@ func TestRequestRefused(t *testing.T) {
 	}
 
 	if _, err := decodeRequest(validRequest()); err != nil {
-		t.Errorf("unchanged: %v", err)
+		t.Errorf("the valid request was rejected: %v", err)
 	}
 }
 
+// TestReasonsAreSentinels checks that a PageError matches the sentinel error of its reason, and
+// that reasonOf recovers the reason.
 func TestReasonsAreSentinels(t *testing.T) {
 	for _, c := range []struct {
 		reason paging.Reason
@@ -239,10 +253,10 @@ func TestReasonsAreSentinels(t *testing.T) {
 	} {
 		err := error(&PageError{Reason: c.reason})
 		if !errors.Is(err, c.want) {
-			t.Errorf("%v is not %v", err, c.want)
+			t.Errorf("%v does not match the sentinel %v", err, c.want)
 		}
 		if got := reasonOf(err); got != c.reason {
-			t.Errorf("reason of %v is %v", err, got)
+			t.Errorf("reasonOf(%v) = %v, want %v", err, got, c.reason)
 		}
 	}
 
@@ -250,7 +264,7 @@ func TestReasonsAreSentinels(t *testing.T) {
 		t.Error("ReasonCorrupt matches ErrIdentity")
 	}
 	if got := reasonOf(paging.ErrIdentity); got != paging.ReasonIdentity {
-		t.Errorf("reason of %v is %v", paging.ErrIdentity, got)
+		t.Errorf("reasonOf(%v) = %v, want ReasonIdentity", paging.ErrIdentity, got)
 	}
 }
 
@@ -268,22 +282,12 @@ func addFuzzSeeds(f *testing.F) {
 	)
 	f.Add(appendMissing(appendMissing(nil, missingPage{0, paging.ReasonNotFound}), missingPage{4095, paging.ReasonIO}))
 	f.Add(appendFrame(nil, header{kind: frameCancel, request: 1}, nil))
-	f.Add(
-		appendFrame(
-			appendFrame(
-				nil,
-				header{kind: frameRequest},
-				requestOf(pageSpec{block: 0, part: 0, bytes: 64}).encode(time.Second),
-			),
-			header{kind: frameCancel},
-			nil,
-		),
-	)
-	f.Add(
-		append(
-			encodeHeader(header{kind: framePage, length: 64, value: paging.Checksum(make([]byte, 64))}),
-			make([]byte, 64)...),
-	)
+
+	// Sequences: a request and its cancellation, a page frame and its data, a heartbeat and an end.
+	request := requestOf(pageSpec{block: 0, part: 0, bytes: 64}).encode(time.Second)
+	f.Add(appendFrame(appendFrame(nil, header{kind: frameRequest}, request), header{kind: frameCancel}, nil))
+	page := make([]byte, 64)
+	f.Add(append(encodeHeader(header{kind: framePage, length: 64, value: paging.Checksum(page)}), page...))
 	f.Add(append(encodeHeader(header{kind: frameHeartbeat}), encodeHeader(header{kind: frameEnd, flags: 9})...))
 }
 
@@ -301,7 +305,7 @@ func FuzzDecoders(f *testing.F) {
 		}
 
 		var encoded []byte
-		if eachMissing(b, func(m missingPage) error { encoded = appendMissing(encoded, m); return nil }) == nil &&
+		if forEachMissing(b, func(m missingPage) error { encoded = appendMissing(encoded, m); return nil }) == nil &&
 			len(encoded) != len(b) {
 			t.Errorf("list %x encodes to %x", b, encoded)
 		}
@@ -332,7 +336,7 @@ func connWithInput(b []byte) *peer.Conn {
 	return &peer.Conn{Conn: c, Node: placement.NodeID{9}}
 }
 
-// fixChecksums fixes up the frame checksums in b, so that the fuzzer gets past them.
+// fixChecksums returns a copy of b with valid frame checksums, so that the fuzzer gets past them.
 func fixChecksums(b []byte) []byte {
 	b = bytes.Clone(b)
 	for offset := 0; offset+headerBytes <= len(b); {
@@ -375,12 +379,13 @@ func FuzzStreams(f *testing.F) {
 			pageSpec{block: 1, part: 0, bytes: 64},
 		), download: down}
 		for i := range sink.req.Pages {
-			call.mu.pages[i].leads = n.flights.lead(call.flight(i), call, i)
+			call.mu.pages[i].isLeader = n.flights.leadOrFollow(call.flightKey(i), call, i)
 			slot, _ := sink.Slot(i)
 			batch.pages = append(batch.pages, batchPage{index: i, slot: slot})
 		}
 
-		batch.charged = 128
+		// Acquire what reserveCapacity would for the two 64-byte pages, and then read the response.
+		batch.budgetBytes = 128
 		_ = remoteNode.inflight.acquire(t.Context(), 128)
 		_ = n.inflight.acquire(t.Context(), 128)
 		_ = down.permits.acquire(t.Context(), 1)
@@ -397,6 +402,8 @@ func FuzzStreams(f *testing.F) {
 		if in := n.inflight.inUse(); in != 0 {
 			t.Errorf("leaked %d in-flight bytes", in)
 		}
+
+		// Finally, feed it to the dialing side of a control connection.
 		ctl := newControl(remoteNode, connWithInput(b))
 		ctl.run()
 	})

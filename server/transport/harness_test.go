@@ -19,13 +19,16 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// This file is the harness of the transport tests: a network with fault injection, a cluster of
+// in-process nodes, a fake Source for the serving side and a checking Sink for the fetching side.
+
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // faultyNetwork is an in-memory network with fault injection.
 type faultyNetwork struct {
 	mu sync.Mutex
 	peertest.Pipes
-	dials map[string]int
+	dials map[string]int          // dial attempts by address
 	holes map[string]*atomic.Bool // addresses whose traffic is silently dropped
 	// Called for data read after the handshake. It may modify b, or return an error to disconnect.
 	readHook  func(address string, conn *faultyConn, b []byte) error
@@ -44,6 +47,7 @@ type faultyConn struct {
 }
 
 func (conn *faultyConn) Write(b []byte) (int, error) {
+	// The first write is the hello, whose fifth byte is the kind of connection.
 	if conn.kind == 0 && len(b) >= helloBytes {
 		conn.kind = peer.Kind(b[4])
 	} else {
@@ -193,6 +197,7 @@ type node struct {
 	src     *fakeSource
 }
 
+// muxConfig returns the peer port settings of a node in this cluster.
 func (c *cluster) muxConfig(id placement.NodeID) peer.MuxConfig {
 	cfg := peer.MuxConfig{
 		ID:               id,
@@ -216,16 +221,16 @@ func (c *cluster) muxConfig(id placement.NodeID) peer.MuxConfig {
 func (c *cluster) add(id byte, configure func(*peer.MuxConfig, *Config)) *node {
 	c.t.Helper()
 	n := &node{id: placement.NodeID{id}, src: newFakeSource(id)}
-	mc := c.muxConfig(n.id)
+	muxCfg := c.muxConfig(n.id)
 
 	// Generous timeouts, because the test machine may be busy.
 	cfg := Config{Source: n.src, StallTimeout: 20 * time.Second, IOTimeout: 20 * time.Second}
 	if configure != nil {
-		configure(&mc, &cfg)
+		configure(&muxCfg, &cfg)
 	}
 
 	var err error
-	if n.mux, err = peer.OpenMux(mc); err != nil {
+	if n.mux, err = peer.OpenMux(muxCfg); err != nil {
 		c.t.Fatal(err)
 	}
 
@@ -254,16 +259,17 @@ func (c *cluster) add(id byte, configure func(*peer.MuxConfig, *Config)) *node {
 	return n
 }
 
-// ns is the namespace of the tests.
+// ns is the namespace of all test pages.
 var ns = paging.NamespaceID{1, 2, 3}
 
-// hashOf returns the hash of test block i.
-func hashOf(i int) (n paging.BlockHash) {
-	binary.LittleEndian.PutUint64(n[:], uint64(i)+1)
-	return n
+// hashOf returns the hash of test block i. It is never the zero hash.
+func hashOf(i int) (hash paging.BlockHash) {
+	binary.LittleEndian.PutUint64(hash[:], uint64(i)+1)
+	return hash
 }
 
-// fillPattern fills b so that every 4 KiB is unique to the node, block and part.
+// fillPattern fills b with pseudo-random (xorshift) data, so that every 4 KiB is unique to the
+// node, block and part.
 func fillPattern(b []byte, node byte, hash paging.BlockHash, part int) {
 	x := binary.LittleEndian.Uint64(hash[:])*0x9e3779b97f4a7c15 + uint64(part)<<32 + uint64(node)<<56
 	var unit [4096]byte
@@ -280,6 +286,7 @@ func fillPattern(b []byte, node byte, hash paging.BlockHash, part int) {
 	}
 }
 
+// pageKey identifies a page of a fakeSource.
 type pageKey struct {
 	hash paging.BlockHash
 	part int
@@ -329,6 +336,7 @@ func (s *fakeSource) put(hash paging.BlockHash, part, bytes int, disk bool) *sto
 	return p
 }
 
+// get returns a stored page, or nil.
 func (s *fakeSource) get(hash paging.BlockHash, part int) *storedPage {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -345,11 +353,11 @@ func (s *fakeSource) checkNoPins(t *testing.T) {
 
 func (s *fakeSource) Open(_ context.Context, _ placement.NodeID, r *PageRequest) (Pages, error) {
 	s.mu.Lock()
-	open := s.beforeOpen
+	beforeOpen := s.beforeOpen
 	s.mu.Unlock()
 
-	if open != nil {
-		if err := open(); err != nil {
+	if beforeOpen != nil {
+		if err := beforeOpen(); err != nil {
 			return nil, err
 		}
 	}
@@ -359,7 +367,7 @@ func (s *fakeSource) Open(_ context.Context, _ placement.NodeID, r *PageRequest)
 
 	s.pins.Add(1)
 	s.opened.Add(1)
-	return &fakePages{s: s, r: r}, nil
+	return &fakePages{source: s, request: r}, nil
 }
 
 func (s *fakeSource) ReportCorruption(_ placement.NodeID, p paging.PageID) {
@@ -371,41 +379,41 @@ func (s *fakeSource) ReportCorruption(_ placement.NodeID, p paging.PageID) {
 
 // fakePages serves one request from a fakeSource.
 type fakePages struct {
-	s *fakeSource
-	r *PageRequest
+	source  *fakeSource
+	request *PageRequest
 }
 
 func (p *fakePages) Page(i int) Content {
-	row, part, length := p.r.At(i)
-	got := p.s.get(p.r.Blocks[row].Hash, part)
+	block, part, length := p.request.At(i)
+	page := p.source.get(p.request.Blocks[block].Hash, part)
 	switch {
-	case got == nil:
+	case page == nil:
 		return Content{Reason: paging.ReasonNotFound}
-	case len(got.bytes) != int(length):
+	case len(page.bytes) != int(length):
 		return Content{Reason: ReasonMismatch}
-	case got.disk:
+	case page.disk:
 		return Content{Stored: true}
 	}
-	return Content{Bytes: got.bytes, Sum: got.sum}
+	return Content{Bytes: page.bytes, Sum: page.sum}
 }
 
 func (p *fakePages) Load(ctx context.Context, i int, dst []byte) (uint64, error) {
-	row, part, _ := p.r.At(i)
-	got := p.s.get(p.r.Blocks[row].Hash, part)
-	p.s.mu.Lock()
-	load := p.s.beforeLoad
-	p.s.mu.Unlock()
+	block, part, _ := p.request.At(i)
+	page := p.source.get(p.request.Blocks[block].Hash, part)
+	p.source.mu.Lock()
+	beforeLoad := p.source.beforeLoad
+	p.source.mu.Unlock()
 
-	if load != nil {
-		if err := load(ctx, got); err != nil {
+	if beforeLoad != nil {
+		if err := beforeLoad(ctx, page); err != nil {
 			return 0, err
 		}
 	}
-	copy(dst, got.bytes)
-	return got.sum, nil
+	copy(dst, page.bytes)
+	return page.sum, nil
 }
 
-func (p *fakePages) Close() { p.s.pins.Add(-1) }
+func (p *fakePages) Close() { p.source.pins.Add(-1) }
 
 // testSink is a Sink that records results and checks the Sink contract.
 type testSink struct {
@@ -475,10 +483,10 @@ func (sink *testSink) checkPage(i int) {
 		return
 	}
 	if r.Joined {
-		return
+		return // a concurrent fetch received the bytes into its own slot
 	}
 
-	if wrong := sink.hasWrongBytes(i); wrong {
+	if sink.hasWrongBytes(i) {
 		sink.t.Errorf("page %d of node %s has wrong bytes", i, r.From.Short())
 	}
 }

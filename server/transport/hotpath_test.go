@@ -22,27 +22,27 @@ func TestSendingPagesAllocatesNothing(t *testing.T) {
 	}
 
 	page := make([]byte, 16<<10)
-	var b writeBatch
-	s := &servedRequest{id: 7}
+	var batch writeBatch
+	request := &servedRequest{id: 7}
 	var scratch [headerBytes]byte
 	if n := testing.AllocsPerRun(100, func() {
-		for !b.full() {
-			s.current = outgoingPage{index: 1, bytes: page, sum: 9}
-			s.sending = true
-			b.addPageFragment(s)
+		for !batch.full() {
+			request.current = outgoingPage{index: 1, bytes: page, sum: 9}
+			request.sending = true
+			batch.addPageFragment(request)
 		}
 
-		copy(scratch[:], b.headers[:])
-		if err := b.writeTo(io.Discard, nil); err != nil {
+		copy(scratch[:], batch.headers[:])
+		if err := batch.writeTo(io.Discard, nil); err != nil {
 			t.Fatal(err)
 		}
 
-		b.reset()
+		batch.reset()
 		if h, err := parseHeader(scratch[:]); err != nil || h.kind != framePage {
-			t.Fatal(h, err)
+			t.Fatalf("first header: got %+v, %v; want a page frame", h, err)
 		}
 	}); n != 0 {
-		t.Errorf("%v allocations for a batch of %d pages", n, maxBatchFrames)
+		t.Errorf("%v allocations for a batch of %d pages, want 0", n, maxBatchFrames)
 	}
 }
 
@@ -53,20 +53,23 @@ func TestFetchAllocations(t *testing.T) {
 	}
 
 	const maxPages = 1024
-	fetches := func(page int) func(pages int) float64 {
-		r := &arenaSource{mem: make([]byte, page*8), page: page}
+
+	// newFetcher starts two nodes with pages of the given size. The function that it returns
+	// fetches a number of pages and reports the average allocations per fetch.
+	newFetcher := func(page int) func(pages int) float64 {
+		source := &arenaSource{mem: make([]byte, page*8), page: page}
 		for i := range 8 {
-			fillPattern(r.mem[i*page:][:page], 1, hashOf(i), 0)
-			r.sums = append(r.sums, paging.Checksum(r.mem[i*page:][:page]))
+			fillPattern(source.mem[i*page:][:page], 1, hashOf(i), 0)
+			source.sums = append(source.sums, paging.Checksum(source.mem[i*page:][:page]))
 		}
 
 		c := newCluster(t, nil)
-		c.add(1, func(_ *peer.MuxConfig, cfg *Config) { cfg.Source = r })
+		c.add(1, func(_ *peer.MuxConfig, cfg *Config) { cfg.Source = source })
 		local := c.add(2, nil)
-		d := &arenaSink{mem: make([]byte, maxPages*page), page: page}
+		sink := &arenaSink{mem: make([]byte, maxPages*page), page: page}
 		owners := []placement.NodeID{{1}}
 		return func(pages int) float64 {
-			req := &FetchRequest{Namespace: ns, Sink: d}
+			req := &FetchRequest{Namespace: ns, Sink: sink}
 			for i := range pages {
 				req.Pages = append(
 					req.Pages,
@@ -75,29 +78,30 @@ func TestFetchAllocations(t *testing.T) {
 			}
 
 			return testing.AllocsPerRun(5, func() {
-				if err := local.Fetch(t.Context(), req); err != nil || d.failed > 0 {
-					t.Fatal(err, d.failed)
+				if err := local.Fetch(t.Context(), req); err != nil || sink.failed > 0 {
+					t.Fatalf("Fetch: %v, with %d failed pages", err, sink.failed)
 				}
 			})
 		}
 	}
 
-	short := fetches(4 << 10)
-	long := fetches(256 << 10)
-	few := short(64)
-	many := short(512)
+	// Compare two fetches of small pages, to separate the cost per page from the cost per call.
+	fetchSmall := newFetcher(4 << 10)
+	fetchLarge := newFetcher(256 << 10)
+	few := fetchSmall(64)
+	many := fetchSmall(512)
 	if perPage := (many - few) / (512 - 64); perPage > 4 {
-		t.Errorf("%.1f allocations per additional page", perPage)
+		t.Errorf("%.1f allocations per additional page, want at most 4", perPage)
 	}
 
 	// Count bytes here, because the number of requests depends on how fast the pages arrive.
-	long(64) // allocates the connection buffers
+	fetchLarge(64) // allocates the connection buffers
 	var before, after runtime.MemStats
 	runtime.ReadMemStats(&before)
-	long(64)
+	fetchLarge(64)
 	runtime.ReadMemStats(&after)
 	if allocated := after.TotalAlloc - before.TotalAlloc; allocated > 16*256<<10 {
-		t.Errorf("allocated %d bytes for six fetches of 64 pages of 256 KiB", allocated)
+		t.Errorf("allocated %d bytes for six fetches of 64 pages of 256 KiB, want at most 4 MiB", allocated)
 	}
 }
 
@@ -121,7 +125,7 @@ func (c *countingConn) Write(p []byte) (int, error) {
 // Under TLS, a batch is written intact in a few system calls, and socket errors are reported.
 func TestBatchUnderTLS(t *testing.T) {
 	ca := peertest.NewAuthority(t)
-	conf := func(id placement.NodeID) *tls.Config {
+	tlsConfig := func(id placement.NodeID) *tls.Config {
 		cert, err := ca.Issue(peer.NodeName(id), nil)()
 		if err != nil {
 			t.Fatal(err)
@@ -135,63 +139,68 @@ func TestBatchUnderTLS(t *testing.T) {
 		}
 	}
 
+	// Connect a TLS client and server, and count the writes below the server.
 	serverEnd, clientEnd := net.Pipe()
 	defer serverEnd.Close()
 	defer clientEnd.Close()
 
 	raw := &countingConn{Conn: serverEnd}
-	server := tls.Server(&peer.Cork{Conn: raw}, conf(placement.NodeID{1}))
-	client := tls.Client(clientEnd, conf(placement.NodeID{1}))
+	server := tls.Server(&peer.Cork{Conn: raw}, tlsConfig(placement.NodeID{1}))
+	client := tls.Client(clientEnd, tlsConfig(placement.NodeID{1}))
 	page := make([]byte, 16<<10)
 	fillPattern(page, 1, hashOf(block0), 0)
 	const pages = maxBatchFrames
-	read := make(chan error, 1)
+
+	// The client reads the whole batch and verifies each frame.
+	readErr := make(chan error, 1)
 	go func() {
 		got := make([]byte, pages*(headerBytes+len(page)))
 		_, err := io.ReadFull(client, got)
 		for i := 0; i < pages && err == nil; i++ {
-			part := got[i*(headerBytes+len(page)):]
-			h, parseErr := parseHeader(part)
+			frame := got[i*(headerBytes+len(page)):]
+			h, parseErr := parseHeader(frame)
 			if parseErr != nil || h.index != uint32(i) ||
-				paging.Checksum(part[headerBytes:][:len(page)]) != paging.Checksum(page) {
+				paging.Checksum(frame[headerBytes:][:len(page)]) != paging.Checksum(page) {
 				err = errors.Join(parseErr, errors.New("wrong frame"))
 			}
 		}
-		read <- err
+		readErr <- err
 	}()
 
 	if err := server.HandshakeContext(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 
-	var b writeBatch
+	var batch writeBatch
 	fill := func() {
 		for i := range pages {
 			s := &servedRequest{id: 7, current: outgoingPage{index: uint32(i), bytes: page, sum: 9}, sending: true}
-			b.addPageFragment(s)
+			batch.addPageFragment(s)
 		}
 	}
 
+	// The cork merges the TLS records of a batch into a few writes.
 	fill()
 	before := raw.writes.Load()
-	if err := b.writeTo(server, peer.CorkOf(server)); err != nil {
+	if err := batch.writeTo(server, peer.CorkOf(server)); err != nil {
 		t.Fatal(err)
 	}
-	if err := <-read; err != nil {
+	if err := <-readErr; err != nil {
 		t.Fatal(err)
 	}
 
 	if n := raw.writes.Load() - before; n > 6 {
-		t.Errorf("%d writes for a batch of %d pages", n, pages)
+		t.Errorf("%d writes for a batch of %d pages, want at most 6", n, pages)
 	}
 
-	b.reset()
+	// A failed socket write is reported for the batch and for later writes.
+	batch.reset()
 	fill()
 	raw.fail.Store(true)
-	if err := b.writeTo(server, peer.CorkOf(server)); !errors.Is(err, errInjected) {
-		t.Errorf("a batch that could not be written: %v", err)
+	if err := batch.writeTo(server, peer.CorkOf(server)); !errors.Is(err, errInjected) {
+		t.Errorf("batch on a failing socket: got %v, want the injected error", err)
 	}
 	if _, err := server.Write(page); !errors.Is(err, errInjected) {
-		t.Errorf("write after the failure: %v", err)
+		t.Errorf("write after the failure: got %v, want the injected error", err)
 	}
 }

@@ -38,6 +38,7 @@ func TestBudget(t *testing.T) {
 			synctest.Wait()
 		}
 
+		// With 60 of 100 bytes in use, queue five requests.
 		abandoned, cancel := context.WithCancel(t.Context())
 		acquireAsync(t.Context(), 80)
 		acquireAsync(abandoned, 90)
@@ -49,28 +50,29 @@ func TestBudget(t *testing.T) {
 			t.Error("a small request overtook earlier ones")
 		}
 
-		// Releasing the first 60 lets the three remaining requests through.
-		b.withdraw(withdrawn)
+		// Cancel two requests. Releasing the first 60 bytes then lets the other three through.
+		b.cancelWaiter(withdrawn)
 		cancel()
 		synctest.Wait()
 		b.release(60)
 		synctest.Wait()
-		if (!slices.Equal(order, []int64{80, 10}) && !slices.Equal(order, []int64{10, 80})) || !last.isGranted() ||
-			b.inUse() != 100 {
-			t.Errorf("grant order %v, in use: %d", order, b.inUse())
+		bothAcquired := slices.Equal(order, []int64{80, 10}) || slices.Equal(order, []int64{10, 80})
+		if !bothAcquired || !last.isGranted() || b.inUse() != 100 {
+			t.Errorf("acquired %v with %d bytes in use, want 80 and 10 with 100 in use", order, b.inUse())
 		}
 
 		select {
 		case <-notify:
 		default:
-			t.Error("the ticket holder was not notified")
+			t.Error("the granted waiter was not notified")
 		}
 
-		b.withdraw(last)
+		// Once everything is released, a request for the whole budget is granted.
+		b.cancelWaiter(last)
 		b.release(90)
 		wg.Wait()
-		if b.charge(1000) != 100 || b.charge(7) != 7 || !b.enqueue(100, nil).isGranted() {
-			t.Error("an oversized request is not charged the whole budget")
+		if b.capToLimit(1000) != 100 || b.capToLimit(7) != 7 || !b.enqueue(100, nil).isGranted() {
+			t.Error("want requests capped at the limit, and a request for the whole budget granted")
 		}
 	})
 }
@@ -95,6 +97,8 @@ func TestInFlightIsBounded(t *testing.T) {
 
 	a.src.put(hashOf(block0), 9, 1<<20, inRAM) // larger than both limits
 	sink := newSink(t, append(pages, wantedPage(block0, 9, 1<<20, a))...)
+
+	// Sample the bytes in flight whenever a page finishes.
 	var peak, peakPerPeer atomic.Int64
 	sink.onDone = func(int, Result) {
 		storeMax(&peak, local.Metrics().InFlightBytes)
@@ -106,12 +110,12 @@ func TestInFlightIsBounded(t *testing.T) {
 	mustFetch(t, local, sink)
 	sink.checkAllPages()
 	if peak.Load() > total || peakPerPeer.Load() > perPeer {
-		t.Errorf("%d bytes in flight, %d of one peer, more than %d and %d",
+		t.Errorf("peak of %d bytes in flight, %d from one peer; want at most %d and %d",
 			peak.Load(), peakPerPeer.Load(), total, perPeer)
 	}
 
 	if peak.Load() < perPeer {
-		t.Errorf("only %d bytes were ever in flight", peak.Load())
+		t.Errorf("only %d bytes were ever in flight, want at least %d", peak.Load(), perPeer)
 	}
 }
 
@@ -128,12 +132,13 @@ func storeMax(a *atomic.Int64, n int64) {
 // A source under heavy load stays within its pin and buffer limits.
 func TestServingIsBounded(t *testing.T) {
 	c := newCluster(t, newFaultyNetwork())
-	const page, serve, load = 64 << 10, 200 << 10, 256 << 10
+	const page, serveBytes, loadBytes = 64 << 10, 200 << 10, 256 << 10
 	a := c.add(1, func(_ *peer.MuxConfig, cfg *Config) {
-		cfg.ServeBytes = serve
-		cfg.LoadBytes = load
+		cfg.ServeBytes = serveBytes
+		cfg.LoadBytes = loadBytes
 	})
 
+	// Sample the source's usage during every disk read.
 	var peakPinned, peakBuffered, loading, peakLoading atomic.Int64
 	a.src.beforeLoad = func(context.Context, *storedPage) error {
 		storeMax(&peakLoading, loading.Add(1))
@@ -152,6 +157,8 @@ func TestServingIsBounded(t *testing.T) {
 	}
 
 	var wg sync.WaitGroup
+
+	// Three nodes fetch all pages at once.
 	for id := range byte(3) {
 		n := c.add(10+id, func(_ *peer.MuxConfig, cfg *Config) { cfg.PeerBytes = 2 * page })
 		wg.Go(func() {
@@ -162,11 +169,12 @@ func TestServingIsBounded(t *testing.T) {
 	}
 
 	wg.Wait()
-	if peakPinned.Load() > serve || peakBuffered.Load() > load || peakLoading.Load() > loadWorkers {
-		t.Errorf("%d bytes pinned, %d buffered, %d loads at a time, more than %d, %d and %d",
-			peakPinned.Load(), peakBuffered.Load(), peakLoading.Load(), serve, load, loadWorkers)
+	if peakPinned.Load() > serveBytes || peakBuffered.Load() > loadBytes || peakLoading.Load() > loadWorkers {
+		t.Errorf("%d bytes pinned, %d buffered, %d loads at a time; want at most %d, %d and %d",
+			peakPinned.Load(), peakBuffered.Load(), peakLoading.Load(), serveBytes, loadBytes, loadWorkers)
 	}
 
+	// An oversized page is still served.
 	a.src.put(hashOf(99), part0, 1<<20, onDisk) // larger than both limits
 	sink := newSink(t, wantedPage(99, part0, 1<<20, a), wantedPage(block1, part0, page-1, a))
 	mustFetch(t, c.add(20, nil), sink)
@@ -178,15 +186,18 @@ func TestServingIsBounded(t *testing.T) {
 // A large page is not starved by small requests that arrive after it.
 func TestServingInOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const short, long = 64 << 10, 1 << 20
-		_, a, b, local := startThreeNodes(t, func(_ *peer.MuxConfig, cfg *Config) { cfg.ServeBytes = long })
-		a.src.put(hashOf(block0), part0, long, inRAM)
-		a.src.put(hashOf(block1), part0, short, onDisk)
+		const smallBytes, largeBytes = 64 << 10, 1 << 20
+		_, a, b, local := startThreeNodes(t, func(_ *peer.MuxConfig, cfg *Config) { cfg.ServeBytes = largeBytes })
+		a.src.put(hashOf(block0), part0, largeBytes, inRAM)
+		a.src.put(hashOf(block1), part0, smallBytes, onDisk)
 		loads := make(chan struct{})
 		a.src.beforeLoad = func(ctx context.Context, _ *storedPage) error { <-loads; return nil }
-		first := newSink(t, wantedPage(block1, part0, short, a))
-		large := newSink(t, wantedPage(block0, part0, long, a))
-		last := newSink(t, wantedPage(block1, part0, short, a))
+		first := newSink(t, wantedPage(block1, part0, smallBytes, a))
+		large := newSink(t, wantedPage(block0, part0, largeBytes, a))
+		last := newSink(t, wantedPage(block1, part0, smallBytes, a))
+
+		// Start three fetches in turn. The first blocks in its disk read, the large page needs the
+		// whole budget, and the last would fit but must wait behind it.
 		var order []string
 		var mu sync.Mutex
 		var calls sync.WaitGroup
@@ -194,14 +205,14 @@ func TestServingInOrder(t *testing.T) {
 			name string
 			from *node
 			sink *testSink
-		}{{"short", b, first}, {"long", local, large}, {"short again", b, last}} {
+		}{{"small", b, first}, {"large", local, large}, {"small again", b, last}} {
 			call.sink.onDone = func(int, Result) {
 				mu.Lock()
 				defer mu.Unlock()
 				order = append(order, call.name)
 			}
 			if call.sink == last { // identical concurrent requests would be deduplicated
-				a.src.put(hashOf(block2), part0, short, onDisk)
+				a.src.put(hashOf(block2), part0, smallBytes, onDisk)
 				last.req.Pages[0].Hash = hashOf(block2)
 			}
 			calls.Go(func() { mustFetch(t, call.from, call.sink) })
@@ -212,12 +223,13 @@ func TestServingInOrder(t *testing.T) {
 			t.Errorf("%d requests were admitted, want 1", got)
 		}
 
+		// Let both disk reads finish.
 		for range 2 {
 			loads <- struct{}{}
 		}
 
 		calls.Wait()
-		if !slices.Equal(order, []string{"short", "long", "short again"}) {
+		if !slices.Equal(order, []string{"small", "large", "small again"}) {
 			t.Errorf("got serving order %v, want the arrival order", order)
 		}
 
@@ -230,8 +242,8 @@ func TestServingInOrder(t *testing.T) {
 // A peer that stops reading holds only its share of the load buffers.
 func TestStalledPeerHoldsOnlyItsBufferShare(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const page, load = 64 << 10, 512 << 10
-		_, a, b, local := startThreeNodes(t, func(_ *peer.MuxConfig, cfg *Config) { cfg.LoadBytes = load })
+		const page, loadBytes = 64 << 10, 512 << 10
+		_, a, b, local := startThreeNodes(t, func(_ *peer.MuxConfig, cfg *Config) { cfg.LoadBytes = loadBytes })
 		var requested []pageSpec
 		var pages []WantedPage
 		for i := range 20 {
@@ -240,19 +252,22 @@ func TestStalledPeerHoldsOnlyItsBufferShare(t *testing.T) {
 			pages = append(pages, wantedPage(i, part0, page, a))
 		}
 
+		// Node b requests all pages and never reads the response.
 		slow := dialRawBulk(t, b, a)
 		sendRequest(t, slow, 1, requestOf(requested...))
 		synctest.Wait()
-		if got := a.Metrics(); got.BufferedBytes > load/4 || got.PagesLoaded != load/4/page {
-			t.Errorf("loaded %d pages and buffered %d bytes for a stalled peer", got.PagesLoaded, got.BufferedBytes)
+		if got := a.Metrics(); got.BufferedBytes > loadBytes/4 || got.PagesLoaded != loadBytes/4/page {
+			t.Errorf("loaded %d pages and buffered %d bytes for a stalled peer, want a quarter of LoadBytes",
+				got.PagesLoaded, got.BufferedBytes)
 		}
 
+		// Another node is served from the remaining buffers.
 		start := time.Now()
 		sink := newSink(t, pages...)
 		mustFetch(t, local, sink)
 		sink.checkAllPages()
 		if took := time.Since(start); took != 0 {
-			t.Errorf("another node waited %v", took)
+			t.Errorf("another node waited %v, want no wait", took)
 		}
 	})
 }
@@ -263,20 +278,22 @@ func TestTooManyRequests(t *testing.T) {
 		_, a, b, _ := startThreeNodes(t, nil)
 		a.src.put(hashOf(block0), part0, 4096, onDisk)
 		a.src.beforeLoad = func(ctx context.Context, _ *storedPage) error { <-ctx.Done(); return ctx.Err() }
-		greedy := dialRawBulk(t, b, a)
+		conn := dialRawBulk(t, b, a)
 		for i := range maxOpenRequests {
-			sendRequest(t, greedy, uint64(i), requestOf(pageSpec{block: 0, part: 0, bytes: 4096}))
+			sendRequest(t, conn, uint64(i), requestOf(pageSpec{block: 0, part: 0, bytes: 4096}))
 		}
 
 		synctest.Wait()
 		if got := a.Metrics(); got.Violations != 0 || got.BacklogBytes != maxOpenRequests*4096 {
-			t.Fatalf("%d violations, %d bytes of backlog", got.Violations, got.BacklogBytes)
+			t.Fatalf("at the limit: %d violations and %d bytes of backlog, want every request accepted",
+				got.Violations, got.BacklogBytes)
 		}
 
-		sendRequest(t, greedy, maxOpenRequests, requestOf(pageSpec{block: 0, part: 0, bytes: 4096}))
+		sendRequest(t, conn, maxOpenRequests, requestOf(pageSpec{block: 0, part: 0, bytes: 4096}))
 		synctest.Wait()
 		if got := a.Metrics(); got.Violations != 1 || got.BacklogBytes != 0 || a.src.pins.Load() != 0 {
-			t.Errorf("%d violations, %d bytes of backlog, %d pins", got.Violations, got.BacklogBytes, a.src.pins.Load())
+			t.Errorf("over the limit: %d violations, %d bytes of backlog and %d pins, want 1, 0 and 0",
+				got.Violations, got.BacklogBytes, a.src.pins.Load())
 		}
 	})
 }
@@ -298,21 +315,21 @@ func TestManySmallRequests(t *testing.T) {
 
 	wg.Wait()
 	if got := a.Metrics(); got.Violations != 0 || local.Metrics().PeerFailures != 0 {
-		t.Errorf("%d violations", got.Violations)
+		t.Errorf("got %d violations and %d peer failures, want none", got.Violations, local.Metrics().PeerFailures)
 	}
 }
 
 // A full outbox rejects frames without blocking.
 func TestFullOutbox(t *testing.T) {
 	o := newOutbox(connWithInput(nil), time.Second) // no writer is running
-	argument := make([]byte, maxOutboxBytes/4)
+	payload := make([]byte, maxOutboxBytes/4)
 	var err error
 	for n := 0; n < 10 && err == nil; n++ {
-		err = o.send(header{kind: frameRequest}, argument)
+		err = o.send(header{kind: frameRequest}, payload)
 	}
 
 	if !errors.Is(err, paging.ErrUnavailable) || len(o.buf) > maxOutboxBytes {
-		t.Errorf("%v with %d bytes waiting, want %v", err, len(o.buf), paging.ErrUnavailable)
+		t.Errorf("got %v with %d bytes queued, want %v", err, len(o.buf), paging.ErrUnavailable)
 	}
 
 	o.close()
@@ -320,6 +337,6 @@ func TestFullOutbox(t *testing.T) {
 		t.Error(err)
 	}
 	if err := o.send(header{kind: framePing}, nil); !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("after close: %v", err)
+		t.Errorf("send after close: got %v, want ErrUnavailable", err)
 	}
 }

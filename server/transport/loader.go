@@ -21,18 +21,18 @@ type loader struct {
 	mu          sync.Mutex
 	ready       *sync.Cond // signalled on new work, freed buffers and close
 	closed      bool
-	ring        []*upload // connections with queued loads
-	turn        int
-	held        int64 // bytes of all buffers
-	quarantined int64 // bytes that abandoned disk reads may still write to
-	closing     chan struct{}
+	ring        []*upload        // connections with queued loads, served round-robin
+	turn        int              // index in ring of the connection that was considered last
+	held        int64            // bytes of all buffers
+	quarantined int64            // bytes that abandoned disk reads may still write to
+	closing     chan struct{}    // closed by close
 	free        map[int][][]byte // free buffers by length
 }
 
 // loadItem is one page to load.
 type loadItem struct {
-	s     *servedRequest
-	index int
+	request *servedRequest
+	index   int // of the page in the request
 }
 
 // loadedPage is the result of a load.
@@ -123,24 +123,27 @@ func (l *loader) close() error {
 	return nil
 }
 
+// run is a worker. It loads pages until the loader is closed.
 func (l *loader) run() {
 	for {
-		u, it, buf, err := l.nextLoad()
+		u, item, buf, err := l.nextLoad()
 		if u == nil {
 			return
 		}
 
-		_, _, length := it.s.req.At(it.index)
-		p := loadedPage{index: it.index, buf: buf, err: err}
+		_, _, length := item.request.req.At(item.index)
+		page := loadedPage{index: item.index, buf: buf, err: err}
 		if err == nil {
-			p.sum, p.err = it.s.pages.Load(it.s.ctx, it.index, buf[:length])
-			if done := paging.PendingIO(p.err); done != nil {
-				p.buf = nil
+			page.sum, page.err = item.request.pages.Load(item.request.ctx, item.index, buf[:length])
+
+			// The load was abandoned, but the disk may still write to the buffer.
+			if done := paging.PendingIO(page.err); done != nil {
+				page.buf = nil
 				l.quarantine(u, buf, done)
 			}
-			u.t.metrics.recordLoad(int64(length), p.err)
+			u.t.metrics.recordLoad(int64(length), page.err)
 		}
-		u.onLoaded(it.s, p)
+		u.onLoaded(item.request, page)
 	}
 }
 
@@ -154,27 +157,28 @@ func (l *loader) nextLoad() (*upload, loadItem, []byte, error) {
 		for range l.ring {
 			l.turn = (l.turn + 1) % len(l.ring)
 			u := l.ring[l.turn]
-			it := u.loads.queue[0]
-			_, _, length := it.s.req.At(it.index)
+			item := u.loads.queue[0]
+			_, _, length := item.request.req.At(item.index)
 			size := int64(length+paging.UnitBytes-1) &^ (paging.UnitBytes - 1)
 
 			// Loads of ended requests need no buffer and are returned immediately.
-			err := it.s.ctx.Err()
-			if err == nil && u.loads.bytes > 0 && u.loads.bytes+size > l.perConn {
+			err := item.request.ctx.Err()
+			overConnLimit := u.loads.bytes > 0 && u.loads.bytes+size > l.perConn
+			if err == nil && overConnLimit {
 				continue
 			}
 
 			var buf []byte
 			if err == nil {
 				if buf, err = l.allocLocked(size); buf == nil && err == nil {
-					continue
+					continue // no room yet
 				}
 			}
 			if err == nil {
 				u.loads.bytes += size
 			}
 			l.popLocked(u)
-			return u, it, buf, err
+			return u, item, buf, err
 		}
 
 		if l.closed && len(l.ring) == 0 {
@@ -184,6 +188,8 @@ func (l *loader) nextLoad() (*upload, loadItem, []byte, error) {
 	}
 }
 
+// popLocked removes the first queued load of u, which must be ring[turn]. A connection without
+// further loads leaves the ring.
 func (l *loader) popLocked(u *upload) {
 	u.loads.queue[0] = loadItem{}
 	u.loads.queue = u.loads.queue[1:]
@@ -195,12 +201,14 @@ func (l *loader) popLocked(u *upload) {
 }
 
 // allocLocked returns a buffer aligned to paging.UnitBytes, or nil without an error if there is no
-// room yet. A page larger than the limit gets a buffer once no other exists.
+// room yet. A page larger than the limit gets a buffer once all other buffers are gone.
 func (l *loader) allocLocked(size int64) ([]byte, error) {
 	if free := l.free[int(size)]; len(free) > 0 {
 		l.free[int(size)] = free[:len(free)-1]
 		return free[len(free)-1], nil
 	}
+
+	// Make room by unmapping free buffers of other sizes.
 	if err := l.trimLocked(max(l.limit-size, 0)); err != nil {
 		return nil, err
 	}

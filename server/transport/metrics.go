@@ -6,7 +6,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// counters backs Metrics.
+// counters holds the live values that Transport.Metrics reports. See Metrics for their meaning.
 type counters struct {
 	fetches         atomic.Int64
 	pagesReceived   atomic.Int64
@@ -31,6 +31,7 @@ type counters struct {
 	truncatedFrames atomic.Int64
 }
 
+// recordOutcome counts a finished page. The reason is ReasonNone for a page that arrived.
 func (c *counters) recordOutcome(reason paging.Reason) { c.outcomes[reason].Add(1) }
 
 // recordLoad counts a disk read on behalf of a peer.
@@ -59,8 +60,8 @@ func (c *counters) recordClose(err error) {
 // Metrics holds a Transport's counters and gauges.
 type Metrics struct {
 	// Fetching.
-	Fetches         int64            // calls
-	PagesReceived   int64            // verified
+	Fetches         int64            // calls to Fetch
+	PagesReceived   int64            // pages that passed their checksum
 	BytesReceived   int64            // size of the verified pages
 	PagesCorrupt    int64            // discarded after a checksum mismatch
 	PagesJoined     int64            // deduplicated with a concurrent Fetch
@@ -116,7 +117,7 @@ func (t *Transport) Metrics() Metrics {
 		TruncatedFrames:   c.truncatedFrames.Load(),
 	}
 
-	for _, s := range sentinels {
+	for _, s := range reasonErrors {
 		m.PagesFailed[reasonName(s.reason)] = c.outcomes[s.reason].Load()
 	}
 

@@ -17,10 +17,10 @@ const maxOutboxBytes = 4 << 20
 type outbox struct {
 	conn    net.Conn
 	timeout time.Duration // per write
-	wake    chan struct{} // capacity 1
+	wake    chan struct{} // signals the writer; capacity 1
 
 	mu     sync.Mutex
-	buf    []byte
+	buf    []byte // encoded frames that wait for the writer
 	closed bool
 }
 
@@ -44,6 +44,7 @@ func (o *outbox) send(h header, payload []byte) error {
 func (o *outbox) run() error {
 	var spare []byte
 	for range o.wake {
+		// Swap the buffers, so that senders can queue frames during the write.
 		o.mu.Lock()
 		out, closed := o.buf, o.closed
 		o.buf = spare[:0]

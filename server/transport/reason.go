@@ -30,8 +30,9 @@ func reasonName(r paging.Reason) string {
 	}
 }
 
-// sentinels maps between page failure reasons and errors. The first match wins in both directions.
-var sentinels = []struct {
+// reasonErrors pairs page failure reasons with sentinel errors. A lookup in either direction uses
+// the first match.
+var reasonErrors = []struct {
 	reason paging.Reason
 	err    error
 }{
@@ -55,7 +56,7 @@ var sentinels = []struct {
 
 // sentinelOf returns the sentinel error for r.
 func sentinelOf(r paging.Reason) error {
-	for _, s := range sentinels {
+	for _, s := range reasonErrors {
 		if s.reason == r {
 			return s.err
 		}
@@ -63,7 +64,8 @@ func sentinelOf(r paging.Reason) error {
 	return paging.ErrUnavailable
 }
 
-// reasonOf classifies an error.
+// reasonOf returns the page failure reason for err: ReasonNone for nil, and ReasonUnreachable for
+// an unknown error.
 func reasonOf(err error) paging.Reason {
 	var p *PageError
 	switch {
@@ -75,7 +77,7 @@ func reasonOf(err error) paging.Reason {
 		return paging.ReasonTimeout
 	}
 
-	for _, s := range sentinels {
+	for _, s := range reasonErrors {
 		if errors.Is(err, s.err) {
 			return s.reason
 		}

@@ -13,7 +13,9 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// remote holds the connections to one peer and its health and throughput estimates.
+// remote is this node's state for one peer: its control and bulk connections, which are dialed on
+// demand, and the health, round-trip time and throughput estimates by which a fetch chooses among
+// sources. It is safe for concurrent use.
 type remote struct {
 	// Immutable.
 	t        *Transport
@@ -25,17 +27,17 @@ type remote struct {
 
 	mu struct {
 		sync.Mutex
-		health   placement.Health
-		rtt      time.Duration
-		speed    float64 // bytes per second over all connections
-		arrived  int64   // bytes since sampled
-		sampled  time.Time
-		backlog  int64 // the peer's reported backlog for other nodes, in bytes
-		control  *control
-		bulk     []*download
-		turn     int
-		lastUsed time.Time
-		probing  bool
+		health         placement.Health
+		rtt            time.Duration
+		speed          float64   // bytes per second over all connections
+		unsampledBytes int64     // received since sampledAt
+		sampledAt      time.Time // when speed was last updated
+		backlog        int64     // bytes that the peer still has to send to other nodes
+		control        *control
+		bulk           []*download // nil where there is no connection
+		turn           int         // index in bulk of the connection that was used last
+		lastUsed       time.Time
+		probing        bool // Transport.redial is running
 	}
 }
 
@@ -51,8 +53,8 @@ func newRemote(t *Transport, id placement.NodeID) *remote {
 	return p
 }
 
-// smooth updates an exponential moving average with weight 1/8.
-func smooth[T time.Duration | float64](average, sample T) T {
+// movingAverage updates an exponential moving average with weight 1/8.
+func movingAverage[T time.Duration | float64](average, sample T) T {
 	if average == 0 {
 		return sample
 	}
@@ -76,9 +78,9 @@ func (p *remote) unhealthy() bool {
 }
 
 // releaseBudget returns bytes to the per-peer and global budgets.
-func (p *remote) releaseBudget(charge int64) {
-	p.inflight.release(charge)
-	p.t.inflight.release(charge)
+func (p *remote) releaseBudget(bytes int64) {
+	p.inflight.release(bytes)
+	p.t.inflight.release(bytes)
 }
 
 // setBacklogLocked records the peer's reported backlog, minus this node's own share.
@@ -92,15 +94,15 @@ func (p *remote) recordResponse(bytes int64, took time.Duration, backlog int64) 
 	p.mu.health = p.mu.health.Served()
 	now := time.Now()
 	p.mu.lastUsed = now
-	p.mu.arrived += bytes
+	p.mu.unsampledBytes += bytes
 
 	// Requests on parallel connections may finish almost together. Such a short interval would
 	// inflate the rate, so its bytes carry over to the next sample.
-	since := min(took, now.Sub(p.mu.sampled))
-	if p.mu.arrived > 0 && since > 0 && since >= took/2 {
-		p.mu.speed = smooth(p.mu.speed, float64(p.mu.arrived)/since.Seconds())
-		p.mu.arrived = 0
-		p.mu.sampled = now
+	interval := min(took, now.Sub(p.mu.sampledAt))
+	if p.mu.unsampledBytes > 0 && interval > 0 && interval >= took/2 {
+		p.mu.speed = movingAverage(p.mu.speed, float64(p.mu.unsampledBytes)/interval.Seconds())
+		p.mu.unsampledBytes = 0
+		p.mu.sampledAt = now
 	}
 	p.setBacklogLocked(backlog)
 }
@@ -109,7 +111,7 @@ func (p *remote) recordResponse(bytes int64, took time.Duration, backlog int64) 
 func (p *remote) recordPong(took time.Duration, backlog int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.mu.rtt = smooth(p.mu.rtt, max(took, 1))
+	p.mu.rtt = movingAverage(p.mu.rtt, max(took, 1))
 	p.setBacklogLocked(backlog)
 }
 
@@ -124,14 +126,15 @@ func (p *remote) markUnhealthy(err error) {
 	clear(p.mu.bulk)
 	p.mu.Unlock()
 
-	p.close(control, bulk)
+	p.closeConns(control, bulk)
 	p.t.metrics.peerFailures.Add(1)
 	if !wasUnhealthy {
 		p.t.log.Warn("peer marked unhealthy", "node", p.id.Short(), "err", err)
 	}
 }
 
-func (p *remote) close(control *control, bulk []*download) {
+// closeConns closes the given connections, any of which may be nil.
+func (p *remote) closeConns(control *control, bulk []*download) {
 	if control != nil {
 		closeQuietly(control.conn)
 	}
@@ -148,12 +151,12 @@ func (p *remote) closeAll() {
 	control := p.mu.control
 	bulk := append([]*download(nil), p.mu.bulk...)
 	p.mu.Unlock()
-	p.close(control, bulk)
+	p.closeConns(control, bulk)
 }
 
-// onBulkClosed records the end of a bulk connection. Losing an unused connection is not a failure:
-// it timed out, or the peer restarted.
-func (p *remote) onBulkClosed(d *download, err error, used bool) {
+// onBulkClosed records the end of a bulk connection, and marks the peer unhealthy if peerFailed is
+// set. Losing an unused connection is not a failure: it timed out, or the peer restarted.
+func (p *remote) onBulkClosed(d *download, err error, peerFailed bool) {
 	p.mu.Lock()
 	current := false
 	for i := range p.mu.bulk {
@@ -163,7 +166,7 @@ func (p *remote) onBulkClosed(d *download, err error, used bool) {
 	}
 	p.mu.Unlock()
 
-	if used && current && p.t.ctx.Err() == nil {
+	if peerFailed && current && p.t.ctx.Err() == nil {
 		p.t.metrics.recordClose(err)
 		p.markUnhealthy(err)
 	}
@@ -173,10 +176,10 @@ func (p *remote) onBulkClosed(d *download, err error, used bool) {
 func (p *remote) bulkConn(ctx context.Context) (*download, error) {
 	p.mu.Lock()
 	p.mu.turn = (p.mu.turn + 1) % len(p.mu.bulk)
-	turn := p.mu.turn
+	index := p.mu.turn
 	p.mu.Unlock()
 
-	d, err := p.existingBulkConn(turn)
+	d, err := p.existingBulkConn(index)
 	if d != nil || err != nil {
 		return d, err
 	}
@@ -185,7 +188,7 @@ func (p *remote) bulkConn(ctx context.Context) (*download, error) {
 	}
 	defer func() { <-p.dialing }()
 
-	if d, err = p.existingBulkConn(turn); d != nil || err != nil { // a concurrent caller dialed first
+	if d, err = p.existingBulkConn(index); d != nil || err != nil { // a concurrent caller dialed first
 		return d, err
 	}
 
@@ -196,7 +199,7 @@ func (p *remote) bulkConn(ctx context.Context) (*download, error) {
 
 	d = newDownload(p, conn)
 	p.mu.Lock()
-	p.mu.bulk[turn] = d
+	p.mu.bulk[index] = d
 	p.mu.Unlock()
 
 	if !p.t.startConn(conn, func() { _ = d.out.run(); closeQuietly(conn) }, d.run) {
@@ -205,16 +208,19 @@ func (p *remote) bulkConn(ctx context.Context) (*download, error) {
 	return d, nil
 }
 
-func (p *remote) existingBulkConn(turn int) (*download, error) {
+// existingBulkConn returns the bulk connection at an index, or nil if it must be dialed. It fails
+// if the peer is unhealthy.
+func (p *remote) existingBulkConn(index int) (*download, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.mu.health.Unhealthy() {
 		return nil, fmt.Errorf("node %s is marked unhealthy: %w", p.id.Short(), paging.ErrUnavailable)
 	}
 	p.mu.lastUsed = time.Now()
-	return p.mu.bulk[turn], nil
+	return p.mu.bulk[index], nil
 }
 
+// lockDial waits until no other dial to the peer is running. To unlock, receive from p.dialing.
 func (p *remote) lockDial(ctx context.Context) error {
 	select {
 	case p.dialing <- struct{}{}:
@@ -226,9 +232,9 @@ func (p *remote) lockDial(ctx context.Context) error {
 
 // dial connects to the peer. A failure marks the peer unhealthy, unless it was caused by ctx.
 func (p *remote) dial(ctx context.Context, kind peer.Kind) (*peer.Conn, error) {
-	limited, cancel := context.WithTimeout(ctx, p.t.cfg.StallTimeout)
+	dialCtx, cancel := context.WithTimeout(ctx, p.t.cfg.StallTimeout)
 	defer cancel()
-	conn, err := p.t.cfg.Mux.DialKind(limited, p.id, kind)
+	conn, err := p.t.cfg.Mux.DialKind(dialCtx, p.id, kind)
 	if err != nil && ctx.Err() == nil && !errors.Is(err, paging.ErrClosed) {
 		p.markUnhealthy(err)
 	}
@@ -246,11 +252,11 @@ type PeerState struct {
 }
 
 func (p *remote) state() PeerState {
-	in := p.inflight.inUse()
+	inFlight := p.inflight.inUse()
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return PeerState{
 		Node: p.id, Unhealthy: p.mu.health.Unhealthy(), Failures: p.mu.health.Failures, RTT: p.mu.rtt,
-		BytesPerSecond: p.mu.speed, InFlightBytes: in,
+		BytesPerSecond: p.mu.speed, InFlightBytes: inFlight,
 	}
 }

@@ -15,15 +15,15 @@ type PageRequest struct {
 	Generation uint64 // of the namespace, as the requester knows it
 	Blocks     []paging.BlockParts
 
-	lengths [paging.MaxParts]uint32 // by part; 0 if not requested
-	rows    []uint16                // block of each page
-	parts   []uint8                 // part of each page
-	bytes   int64                   // sum of the lengths
-	timeout time.Duration           // the requester's remaining time
+	lengths      [paging.MaxParts]uint32 // by part; 0 if not requested
+	blockIndexes []uint16                // for each page, the index of its block in Blocks
+	parts        []uint8                 // part of each page
+	bytes        int64                   // sum of the lengths
+	timeout      time.Duration           // the requester's remaining time
 }
 
 // Len returns the number of pages.
-func (r *PageRequest) Len() int { return len(r.rows) }
+func (r *PageRequest) Len() int { return len(r.blockIndexes) }
 
 // Bytes returns the total length of all pages.
 func (r *PageRequest) Bytes() int64 { return r.bytes }
@@ -31,24 +31,23 @@ func (r *PageRequest) Bytes() int64 { return r.bytes }
 // At returns the block index, part and expected length of page i.
 func (r *PageRequest) At(i int) (block, part int, length uint32) {
 	part = int(r.parts[i])
-	return int(r.rows[i]), part, r.lengths[part]
+	return int(r.blockIndexes[i]), part, r.lengths[part]
 }
 
 // fits reports whether a page can be appended. A block's parts must be in ascending order, all
 // pages of a part must have the same length, and only a single page may exceed maxBytes.
 func (r *PageRequest) fits(hash paging.BlockHash, part int, length uint32, maxBytes int64) bool {
-	n := len(r.Blocks)
-	same := n > 0 && r.Blocks[n-1].Hash == hash
-	switch {
-	case len(r.rows) == 0:
+	if len(r.blockIndexes) == 0 {
 		return true
-	case len(r.rows) == maxRequestPages, r.bytes+int64(length) > maxBytes,
-		r.lengths[part] != 0 && r.lengths[part] != length,
-		same && part <= int(r.parts[len(r.parts)-1]),
-		!same && n == maxRequestBlocks:
-		return false
 	}
-	return true
+
+	n := len(r.Blocks)
+	sameBlock := n > 0 && r.Blocks[n-1].Hash == hash
+	full := len(r.blockIndexes) == maxRequestPages || r.bytes+int64(length) > maxBytes ||
+		(!sameBlock && n == maxRequestBlocks)
+	lengthDiffers := r.lengths[part] != 0 && r.lengths[part] != length
+	outOfOrder := sameBlock && part <= int(r.parts[len(r.parts)-1])
+	return !full && !lengthDiffers && !outOfOrder
 }
 
 // add appends a page, which must fit.
@@ -59,7 +58,7 @@ func (r *PageRequest) add(hash paging.BlockHash, part int, length uint32) {
 	b := &r.Blocks[len(r.Blocks)-1]
 	b.Parts = b.Parts.With(part)
 	r.lengths[part] = length
-	r.rows = append(r.rows, uint16(len(r.Blocks)-1))
+	r.blockIndexes = append(r.blockIndexes, uint16(len(r.Blocks)-1))
 	r.parts = append(r.parts, uint8(part))
 	r.bytes += int64(length)
 }
@@ -70,10 +69,11 @@ const (
 	requestPartBytes  = 8
 )
 
-// requestBlockBytes returns the encoded length of a block whose part set has that many words.
+// requestBlockBytes returns the encoded length of a block whose part set has the given number of
+// 64-bit words.
 func requestBlockBytes(words int) int { return paging.HashBytes + 8*words }
 
-// declaredParts returns the parts that have a length.
+// declaredParts returns the parts that the request gives a page length for.
 func (r *PageRequest) declaredParts() (declared paging.PartSet) {
 	for part, length := range &r.lengths {
 		if length != 0 {
@@ -83,9 +83,13 @@ func (r *PageRequest) declaredParts() (declared paging.PartSet) {
 	return declared
 }
 
-// encode serializes the request: namespace, timeout in milliseconds, part count, block count and
-// generation; then each part's number, three zero bytes and length; then each block's hash and part
-// set. Every set has as many words as the highest part needs.
+// encode serializes the request, little-endian, in three sections:
+//
+//   - Fixed fields: namespace (32 bytes), timeout in milliseconds (4), part count (2), block count (2)
+//     and generation (8).
+//   - For each part: its number (1), zeros (3) and its page length (4).
+//   - For each block: its hash (32) and a bit set of its requested parts. Every set has as many
+//     64-bit words as the highest part needs.
 func (r *PageRequest) encode(timeout time.Duration) []byte {
 	declared := r.declaredParts()
 	words := declared.NumWords()
@@ -122,25 +126,30 @@ func decodeRequest(b []byte) (*PageRequest, error) {
 	blocks := int(binary.LittleEndian.Uint16(b[38:]))
 	r.Generation = binary.LittleEndian.Uint64(b[40:])
 	b = b[requestFixedBytes:]
-	if parts == 0 || parts > paging.MaxParts || blocks == 0 || blocks > maxRequestBlocks ||
-		len(b) < parts*requestPartBytes {
+	validCounts := parts > 0 && parts <= paging.MaxParts && blocks > 0 && blocks <= maxRequestBlocks
+	if !validCounts || len(b) < parts*requestPartBytes {
 		return nil, fmt.Errorf("page request of %d parts and %d blocks with %d bytes: %w",
 			parts, blocks, len(b), paging.ErrInvalid)
 	}
 
+	// Decode the part section, which must be in ascending order.
 	last := -1
 	for ; parts > 0; parts-- {
 		part := int(b[0])
 		length := binary.LittleEndian.Uint32(b[4:])
-		if part <= last || b[1]|b[2]|b[3] != 0 || length < paging.MinPageBytes ||
-			length > paging.MaxPageBytes {
+		zeroPadding := b[1]|b[2]|b[3] == 0
+		validLength := length >= paging.MinPageBytes && length <= paging.MaxPageBytes
+		if part <= last || !zeroPadding || !validLength {
 			return nil, fmt.Errorf("page request with part %d of %d bytes: %w", part, length, paging.ErrInvalid)
 		}
-		r.lengths[part], last, b = length, part, b[requestPartBytes:]
+		r.lengths[part] = length
+		last = part
+		b = b[requestPartBytes:]
 	}
 	return r, r.decodeBlocks(b, blocks)
 }
 
+// decodeBlocks decodes the block section of a request whose part lengths are already set.
 func (r *PageRequest) decodeBlocks(b []byte, blocks int) error {
 	declared := r.declaredParts()
 	words := declared.NumWords()
@@ -151,27 +160,29 @@ func (r *PageRequest) decodeBlocks(b []byte, blocks int) error {
 	var requested paging.PartSet
 	r.Blocks = make([]paging.BlockParts, 0, blocks)
 	for ; len(b) > 0; b = b[requestBlockBytes(words):] {
-		p := paging.BlockParts{Hash: paging.BlockHash(b)}
+		block := paging.BlockParts{Hash: paging.BlockHash(b)}
 		for word := range words {
-			p.Parts = p.Parts.WithWord(word, binary.LittleEndian.Uint64(b[paging.HashBytes+8*word:]))
+			block.Parts = block.Parts.WithWord(word, binary.LittleEndian.Uint64(b[paging.HashBytes+8*word:]))
 		}
 
-		if p.Parts.IsEmpty() || !declared.Contains(p.Parts) || len(r.rows)+p.Parts.Len() > maxRequestPages {
+		if block.Parts.IsEmpty() || !declared.Contains(block.Parts) ||
+			len(r.blockIndexes)+block.Parts.Len() > maxRequestPages {
 			return fmt.Errorf("page request with parts %v of %v, %d pages: %w",
-				p.Parts, declared, len(r.rows)+p.Parts.Len(), paging.ErrInvalid)
+				block.Parts, declared, len(r.blockIndexes)+block.Parts.Len(), paging.ErrInvalid)
 		}
 
-		requested = requested.Union(p.Parts)
-		for _, part := range p.Parts.All() {
-			r.rows = append(r.rows, uint16(len(r.Blocks)))
+		requested = requested.Union(block.Parts)
+		for _, part := range block.Parts.All() {
+			r.blockIndexes = append(r.blockIndexes, uint16(len(r.Blocks)))
 			r.parts = append(r.parts, uint8(part))
 			r.bytes += int64(r.lengths[part])
 		}
-		r.Blocks = append(r.Blocks, p)
+		r.Blocks = append(r.Blocks, block)
 	}
 
-	if requested != declared || (len(r.rows) > 1 && r.bytes > maxBatchBytes) {
-		return fmt.Errorf("page request for %d pages of %d bytes: %w", len(r.rows), r.bytes, paging.ErrInvalid)
+	// Every declared part must be used, and only a single page may exceed the size limit.
+	if requested != declared || (len(r.blockIndexes) > 1 && r.bytes > maxBatchBytes) {
+		return fmt.Errorf("page request for %d pages of %d bytes: %w", len(r.blockIndexes), r.bytes, paging.ErrInvalid)
 	}
 	return nil
 }
@@ -182,15 +193,16 @@ type missingPage struct {
 	reason paging.Reason
 }
 
-// appendMissing appends the index, the reason and three zeros.
+// appendMissing appends one 8-byte entry of a frameMissing payload: the page index, the reason and
+// three zero bytes.
 func appendMissing(b []byte, m missingPage) []byte {
 	b = binary.LittleEndian.AppendUint32(b, m.index)
 	return append(b, byte(m.reason), 0, 0, 0)
 }
 
-// eachMissing calls do for every entry of an encoded list. It returns paging.ErrInvalid for
+// forEachMissing calls visit for every entry of an encoded list. It returns paging.ErrInvalid for
 // malformed input.
-func eachMissing(b []byte, do func(missingPage) error) error {
+func forEachMissing(b []byte, visit func(missingPage) error) error {
 	if len(b) == 0 || len(b)%8 != 0 {
 		return fmt.Errorf("list of missing pages of %d bytes: %w", len(b), paging.ErrInvalid)
 	}
@@ -200,7 +212,7 @@ func eachMissing(b []byte, do func(missingPage) error) error {
 		if m.reason == paging.ReasonNone {
 			return fmt.Errorf("missing page without a reason: %w", paging.ErrInvalid)
 		}
-		if err := do(m); err != nil {
+		if err := visit(m); err != nil {
 			return err
 		}
 	}
@@ -214,6 +226,7 @@ func encodeCorruptionReport(p *paging.PageID) []byte {
 	return binary.LittleEndian.AppendUint64(b, uint64(p.Part))
 }
 
+// decodeCorruptionReport is the inverse of encodeCorruptionReport.
 func decodeCorruptionReport(b []byte) (p paging.PageID, err error) {
 	if len(b) != corruptionReportBytes || binary.LittleEndian.Uint64(b[64:]) >= paging.MaxParts {
 		return p, fmt.Errorf("malformed corruption report of %d bytes: %w", len(b), paging.ErrInvalid)

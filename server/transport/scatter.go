@@ -14,17 +14,17 @@ import (
 // the connection's deadlines and is not safe for concurrent use.
 type scatterReader struct {
 	conn net.Conn
-	raw  syscall.RawConn // nil unless conn is a plain TCP socket
-	read func(fd uintptr) bool
+	raw  syscall.RawConn       // nil unless conn is a plain TCP socket
+	read func(fd uintptr) bool // s.readv, bound once to avoid an allocation per read
 
 	// State of the current read.
-	to  [][]byte
-	n   int
-	err error
+	buffers [][]byte
+	n       int
+	err     error
 }
 
 func newScatterReader(c net.Conn) *scatterReader {
-	s := &scatterReader{conn: c, to: make([][]byte, 2)}
+	s := &scatterReader{conn: c, buffers: make([][]byte, 2)}
 	if t, ok := c.(*net.TCPConn); ok {
 		if raw, err := t.SyscallConn(); err == nil {
 			s.raw = raw
@@ -34,15 +34,16 @@ func newScatterReader(c net.Conn) *scatterReader {
 	return s
 }
 
-// readInto reads at least one byte into a, continuing into b if it can. a must not be empty.
-func (s *scatterReader) readInto(a, b []byte) (int, error) {
-	if s.raw == nil || len(b) == 0 {
-		return s.conn.Read(a)
+// readInto reads at least one byte into first, which must not be empty. If more data is available,
+// the same read may continue into second. It returns the total number of bytes read.
+func (s *scatterReader) readInto(first, second []byte) (int, error) {
+	if s.raw == nil || len(second) == 0 {
+		return s.conn.Read(first)
 	}
 
-	s.to[0], s.to[1] = a, b
+	s.buffers[0], s.buffers[1] = first, second
 	err := s.raw.Read(s.read)
-	s.to[0], s.to[1] = nil, nil
+	s.buffers[0], s.buffers[1] = nil, nil
 	switch {
 	case err != nil:
 		return 0, err
@@ -57,7 +58,7 @@ func (s *scatterReader) readInto(a, b []byte) (int, error) {
 // readv is a RawConn.Read callback. It returns false to wait for data.
 func (s *scatterReader) readv(fd uintptr) bool {
 	for {
-		s.n, s.err = unix.Readv(int(fd), s.to)
+		s.n, s.err = unix.Readv(int(fd), s.buffers)
 		if !errors.Is(s.err, unix.EINTR) {
 			return !errors.Is(s.err, unix.EAGAIN)
 		}

@@ -12,57 +12,60 @@ import (
 
 // One read fills both buffers. Deadlines and EOF behave as with a plain Read.
 func TestScatter(t *testing.T) {
-	n := peer.TCP{}
-	l, err := n.Listen(t.Context(), "127.0.0.1:0")
+	network := peer.TCP{}
+	listener, err := network.Listen(t.Context(), "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer l.Close()
+	defer listener.Close()
 
-	sender, err := n.Dial(t.Context(), l.Addr().String())
+	sender, err := network.Dial(t.Context(), listener.Addr().String())
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer sender.Close()
 
-	receiver, err := l.Accept()
+	receiver, err := listener.Accept()
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer receiver.Close()
 
-	s := newScatterReader(receiver)
-	if s.raw == nil {
+	reader := newScatterReader(receiver)
+	if reader.raw == nil {
 		t.Fatal("readv is not used on a TCP connection")
 	}
 
-	a := make([]byte, 6)
-	b := make([]byte, 4)
+	// Send nine bytes: six fill the first buffer, and the rest can spill into the second.
+	first := make([]byte, 6)
+	second := make([]byte, 4)
 	if _, err := sender.Write([]byte("framehead")); err != nil {
 		t.Fatal(err)
 	}
 
 	got := 0
-	for got < 6 { // the kernel may give them in pieces
-		k, err := s.readInto(a[got:], b)
+	for got < 6 { // the kernel may deliver the bytes in pieces
+		n, err := reader.readInto(first[got:], second)
 		if err != nil {
 			t.Fatal(err)
 		}
-		got += k
+		got += n
 	}
 
-	if string(a)+string(b[:got-6]) != "framehead"[:got] {
-		t.Errorf("read %q and %q, %d bytes", a, b, got)
+	if string(first)+string(second[:got-6]) != "framehead"[:got] {
+		t.Errorf("read %q and %q, %d bytes; want a prefix of framehead", first, second, got)
 	}
-	if s.to[0] != nil || s.to[1] != nil {
+	if reader.buffers[0] != nil || reader.buffers[1] != nil {
 		t.Error("the reader retains the buffers")
 	}
+
+	// An expired deadline fails the read.
 	if err := receiver.SetReadDeadline(time.Unix(1, 0)); err != nil {
 		t.Fatal(err)
 	}
 
-	if k, err := s.readInto(a, b); k != 0 || !errors.Is(err, os.ErrDeadlineExceeded) || !isTimeout(err) {
-		t.Errorf("past the deadline: %d bytes, %v", k, err)
+	if n, err := reader.readInto(first, second); n != 0 || !errors.Is(err, os.ErrDeadlineExceeded) || !isTimeout(err) {
+		t.Errorf("past the deadline: got %d bytes, %v; want a timeout", n, err)
 	}
 	if err := receiver.SetReadDeadline(time.Time{}); err != nil {
 		t.Fatal(err)
@@ -71,15 +74,16 @@ func TestScatter(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// Read the remaining bytes, and then EOF.
 	for got < 9 {
-		k, err := s.readInto(a, b)
+		n, err := reader.readInto(first, second)
 		if err != nil {
 			t.Fatal(err)
 		}
-		got += k
+		got += n
 	}
 
-	if k, err := s.readInto(a, b); k != 0 || !errors.Is(err, io.EOF) {
-		t.Errorf("at the end: %d bytes, %v", k, err)
+	if n, err := reader.readInto(first, second); n != 0 || !errors.Is(err, io.EOF) {
+		t.Errorf("after the sender closed: got %d bytes, %v; want EOF", n, err)
 	}
 }

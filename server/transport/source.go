@@ -9,7 +9,7 @@ import (
 
 // Source provides the pages that a node serves to peers. It must be safe for concurrent use.
 type Source interface {
-	// Open pins those of the requested pages that exist. It must not block or read from disk. An
+	// Open pins the requested pages that this node has. It must not block or read from disk. An
 	// error fails all pages with the matching reason. ctx ends with the request.
 	Open(ctx context.Context, from placement.NodeID, r *PageRequest) (Pages, error)
 	// ReportCorruption is called when a page sent from this node failed its checksum at the

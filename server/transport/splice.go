@@ -18,12 +18,12 @@ const (
 // pipe. The kernel references the memory until the data is delivered, so it must not change before
 // the receiver acknowledges it. It is not safe for concurrent use.
 type spliceWriter struct {
-	raw     syscall.RawConn
-	in, out int // pipe descriptors
-	send    func(fd uintptr) bool
+	raw                 syscall.RawConn
+	pipeWrite, pipeRead int                   // the ends of the pipe
+	send                func(fd uintptr) bool // w.splice, bound once to avoid an allocation per write
 
 	// State of the current write.
-	piece    [1]unix.Iovec
+	iovec    [1]unix.Iovec
 	buffered int // bytes in the pipe
 	flags    int
 	err      error
@@ -46,19 +46,19 @@ func newSpliceWriter(c net.Conn) *spliceWriter {
 		return nil
 	}
 
-	w := &spliceWriter{raw: raw, out: ends[0], in: ends[1]}
+	w := &spliceWriter{raw: raw, pipeRead: ends[0], pipeWrite: ends[1]}
 	w.send = w.splice
 
 	// Try each system call once, while falling back to copying is still possible.
 	var probe [1]byte
-	if _, err = w.writeToPipe(probe[:], true); err == nil {
-		_, err = unix.Read(w.out, probe[:])
+	if _, err = w.writeToPipe(probe[:], true /* zeroCopy */); err == nil {
+		_, err = unix.Read(w.pipeRead, probe[:])
 	}
 	if err == nil {
-		_, err = unix.Splice(w.out, nil, w.in, nil, 0, 0) // moves nothing
+		_, err = unix.Splice(w.pipeRead, nil, w.pipeWrite, nil, 0, 0) // moves nothing
 	}
 	if err == nil {
-		_, err = unix.FcntlInt(uintptr(w.in), unix.F_SETPIPE_SZ, pipeBytes)
+		_, err = unix.FcntlInt(uintptr(w.pipeWrite), unix.F_SETPIPE_SZ, pipeBytes)
 	}
 	if err != nil { // blocked by a sandbox, or the user's pipe quota is exhausted
 		w.close()
@@ -68,8 +68,8 @@ func newSpliceWriter(c net.Conn) *spliceWriter {
 }
 
 func (w *spliceWriter) close() {
-	_ = unix.Close(w.in)
-	_ = unix.Close(w.out)
+	_ = unix.Close(w.pipeWrite)
+	_ = unix.Close(w.pipeRead)
 }
 
 // write sends the pieces in order, splicing those marked in zeroCopy. After an error the connection
@@ -97,12 +97,12 @@ func (w *spliceWriter) write(pieces [][]byte, zeroCopy []bool) error {
 // writeToPipe adds a prefix of b to the pipe.
 func (w *spliceWriter) writeToPipe(b []byte, zeroCopy bool) (int, error) {
 	if !zeroCopy {
-		return unix.Write(w.in, b)
+		return unix.Write(w.pipeWrite, b)
 	}
-	w.piece[0].Base = &b[0]
-	w.piece[0].SetLen(len(b))
-	n, err := unix.Vmsplice(w.in, w.piece[:], unix.SPLICE_F_NONBLOCK)
-	w.piece[0].Base = nil
+	w.iovec[0].Base = &b[0]
+	w.iovec[0].SetLen(len(b))
+	n, err := unix.Vmsplice(w.pipeWrite, w.iovec[:], unix.SPLICE_F_NONBLOCK)
+	w.iovec[0].Base = nil
 	return n, err
 }
 
@@ -118,7 +118,7 @@ func (w *spliceWriter) drain(flags int) error {
 // splice is a RawConn.Write callback. It returns false to wait for socket space.
 func (w *spliceWriter) splice(fd uintptr) bool {
 	for w.buffered > 0 {
-		n, err := unix.Splice(w.out, nil, int(fd), nil, w.buffered, w.flags)
+		n, err := unix.Splice(w.pipeRead, nil, int(fd), nil, w.buffered, w.flags)
 		switch {
 		case err == nil:
 			w.buffered -= int(n)

@@ -14,7 +14,9 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// Transport fetches pages from peers and serves local pages to them. It is safe for concurrent use.
+// Transport fetches pages from peers and serves local pages to them. It owns the state that all
+// connections share: the byte budgets, the disk loader and one remote per peer. The package comment
+// describes the protocol. It is safe for concurrent use.
 type Transport struct {
 	cfg      Config
 	log      *slog.Logger
@@ -80,16 +82,18 @@ func (t *Transport) Close() error {
 	return t.loader.close()
 }
 
+// self returns the local node's ID.
 func (t *Transport) self() placement.NodeID { return t.cfg.Mux.ID() }
 
 // closeQuietly closes a connection that is being abandoned. Its reader and writer see the error.
 func closeQuietly(c io.Closer) { _ = c.Close() }
 
-// charge returns the cost of n bytes in the in-flight budgets.
-func (t *Transport) charge(n int64) int64 { return min(n, t.cfg.PeerBytes, t.cfg.TotalBytes) }
+// inflightCost returns how much an n-byte page counts against the in-flight budgets. The cost is
+// capped at the smaller budget, so that an oversized page can still be fetched, alone.
+func (t *Transport) inflightCost(n int64) int64 { return min(n, t.cfg.PeerBytes, t.cfg.TotalBytes) }
 
 // batchLimit returns the size limit of a multi-page request.
-func (t *Transport) batchLimit() int64 { return t.charge(maxBatchBytes) }
+func (t *Transport) batchLimit() int64 { return t.inflightCost(maxBatchBytes) }
 
 // serverIdleTimeout is the idle timeout of incoming connections. It is longer than the dialer's, so
 // that a request never races with the server closing the connection.
@@ -171,6 +175,7 @@ func (t *Transport) Peers() []PeerState {
 	return out
 }
 
+// peers returns a snapshot of the known peers.
 func (t *Transport) peers() []*remote {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -198,12 +203,15 @@ func (t *Transport) probeLoop() {
 	}
 }
 
+// checkPeer does at most one of three things for a peer: it forgets an unused one, redials one
+// without a control connection, or pings it.
 func (t *Transport) checkPeer(p *remote, now time.Time) {
 	p.mu.Lock()
-	c := p.mu.control
+	ctl := p.mu.control
 	health := p.mu.health
 	idle := now.Sub(p.mu.lastUsed)
-	probe := c == nil && !p.mu.probing && (!health.Unhealthy() || health.ProbeDue(now))
+	backingOff := health.Unhealthy() && !health.ProbeDue(now)
+	probe := ctl == nil && !p.mu.probing && !backingOff
 	if probe {
 		select {
 		case t.probes <- struct{}{}:
@@ -219,8 +227,8 @@ func (t *Transport) checkPeer(p *remote, now time.Time) {
 		t.removePeer(p)
 	case probe:
 		t.running.Go(func() { t.redial(p) })
-	case c != nil:
-		c.ping(now)
+	case ctl != nil:
+		ctl.ping(now)
 	}
 }
 
@@ -233,6 +241,7 @@ func (t *Transport) redial(p *remote) {
 	<-t.probes
 }
 
+// removePeer forgets a peer and closes its connections.
 func (t *Transport) removePeer(p *remote) {
 	t.mu.Lock()
 	delete(t.mu.peers, p.id)

@@ -14,9 +14,17 @@ import (
 	"github.com/kvtier/kvtier/server/peer"
 )
 
-// upload is the serving side of a bulk connection. One goroutine reads requests and cancellations.
-// Another pins the pages and writes them, interleaving requests frame by frame so that a large
-// request does not delay a small one.
+// upload is the serving side of a bulk connection; the fetching side is download. The reader
+// goroutine receives requests and cancellations. The writer goroutine pins the pages and writes
+// them, interleaving requests frame by frame so that a large request does not delay a small one.
+//
+// A request goes through these states:
+//
+//  1. Queued: it waits for room in Transport.serving, the budget of pinned bytes.
+//  2. Active: it is admitted and its pages are pinned. Pages in RAM are sent in place, and the
+//     others once the loader has read them. An end frame completes the request.
+//  3. Awaiting acknowledgement: if pages were sent with vmsplice, the kernel still references
+//     them, so they stay pinned until the peer confirms that it has read them.
 type upload struct {
 	// Immutable.
 	t      *Transport
@@ -39,8 +47,8 @@ type upload struct {
 	}
 
 	// Owned by the writer.
-	active []*servedRequest
-	turn   int
+	active []*servedRequest // served round-robin
+	turn   int              // index in active of the next request to serve
 	batch  writeBatch
 }
 
@@ -61,11 +69,11 @@ type servedRequest struct {
 	ack    context.CancelFunc // ends awaitAck, if set
 
 	// Owned by the writer.
-	ticket    *ticket       // place in the pin budget's queue; nil once admitted
+	waiter    *waiter       // place in the queue of Transport.serving; nil once admitted
 	endReason paging.Reason // why the whole request failed
-	resident  []uint16
-	missing   []byte // unsent frameMissing payload
-	loading   int    // outstanding loads
+	resident  []uint16      // indexes of the unsent pages that are in RAM
+	missing   []byte        // unsent frameMissing payload
+	loading   int           // outstanding loads
 	current   outgoingPage
 	sending   bool            // current is set
 	spliced   bool            // the kernel references this request's pages
@@ -141,6 +149,8 @@ func (u *upload) readRequests() error {
 	}
 }
 
+// enqueue queues a request for admission. A duplicate ID or too many open requests is a protocol
+// error.
 func (u *upload) enqueue(id uint64, req *PageRequest) error {
 	s := &servedRequest{id: id, req: req}
 	s.refs.Store(1)
@@ -160,8 +170,8 @@ func (u *upload) enqueue(id uint64, req *PageRequest) error {
 	return nil
 }
 
-// handleCancel cancels a request or acknowledges its spliced pages. An unknown ID is fine: the
-// cancellation may have crossed the end frame.
+// handleCancel cancels a request or acknowledges its spliced pages. An unknown ID is not an error:
+// the peer may have sent the cancellation before it received the end frame.
 func (u *upload) handleCancel(id uint64) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -202,7 +212,7 @@ func (u *upload) unref(s *servedRequest) {
 	s.loaded = nil
 	if s.pages != nil {
 		s.pages.Close()
-		u.t.serving.release(u.t.serving.charge(s.req.bytes))
+		u.t.serving.release(u.t.serving.capToLimit(s.req.bytes))
 	}
 }
 
@@ -266,12 +276,13 @@ func (u *upload) admitRequests() (waiting bool) {
 			return false
 		}
 
+		// The first queued request joins the budget's queue, and later ones wait behind it.
 		s := u.mu.queue[0]
-		alive := s.ctx.Err() == nil
-		if alive && s.ticket == nil {
-			s.ticket = u.t.serving.enqueue(u.t.serving.charge(s.req.bytes), u.wake)
+		unexpired := s.ctx.Err() == nil
+		if unexpired && s.waiter == nil {
+			s.waiter = u.t.serving.enqueue(u.t.serving.capToLimit(s.req.bytes), u.wake)
 		}
-		if alive && !s.ticket.isGranted() {
+		if unexpired && !s.waiter.isGranted() {
 			u.mu.Unlock()
 			return true
 		}
@@ -281,19 +292,20 @@ func (u *upload) admitRequests() (waiting bool) {
 		u.mu.Unlock()
 
 		// An expired request also becomes active, but only to send its end frame.
-		if alive {
-			s.ticket = nil
+		if unexpired {
+			s.waiter = nil
 			u.pinPages(s)
 		}
 		u.active = append(u.active, s)
 	}
 }
 
-// pinPages opens a request at the Source and sorts its pages into resident, stored and missing.
+// pinPages opens a request at the Source and classifies each page as in RAM, to be loaded or
+// missing.
 func (u *upload) pinPages(s *servedRequest) {
 	pages, err := u.t.cfg.Source.Open(s.ctx, u.conn.Node, s.req)
 	if err != nil {
-		u.t.serving.release(u.t.serving.charge(s.req.bytes))
+		u.t.serving.release(u.t.serving.capToLimit(s.req.bytes))
 		s.endReason = reasonOf(err)
 		return
 	}
@@ -306,7 +318,7 @@ func (u *upload) pinPages(s *servedRequest) {
 		case c.Reason != paging.ReasonNone:
 			s.missing = appendMissing(s.missing, missingPage{uint32(i), c.Reason})
 		case c.Stored:
-			items = append(items, loadItem{s, i})
+			items = append(items, loadItem{request: s, index: i})
 		case len(c.Bytes) != int(length):
 			s.missing = appendMissing(s.missing, missingPage{uint32(i), ReasonMismatch})
 		default:
@@ -322,9 +334,10 @@ func (u *upload) pinPages(s *servedRequest) {
 	}
 }
 
-// fillBatch adds frames from the active requests, round-robin.
+// fillBatch adds frames from the active requests, round-robin, until the batch is full or no
+// request has a frame ready.
 func (u *upload) fillBatch() {
-	for idle := 0; len(u.active) > 0 && idle < len(u.active) && !u.batch.full(); {
+	for notReady := 0; len(u.active) > 0 && notReady < len(u.active) && !u.batch.full(); {
 		if u.turn >= len(u.active) {
 			u.turn = 0
 		}
@@ -335,20 +348,21 @@ func (u *upload) fillBatch() {
 		case done:
 			u.active = append(u.active[:u.turn], u.active[u.turn+1:]...)
 			u.batch.done = append(u.batch.done, s)
-			idle = 0
+			notReady = 0
 		case sent:
 			u.turn++
-			idle = 0
+			notReady = 0
 		default:
 			u.turn++
-			idle++
+			notReady++
 		}
 	}
 }
 
-// addNextFrame adds a request's next frame to the batch, if one is ready. done reports that it was
-// the last.
+// addNextFrame adds a request's next frame to the batch. sent reports whether a frame was ready,
+// and done whether it was the request's last.
 func (u *upload) addNextFrame(s *servedRequest) (sent, done bool) {
+	// A request that was cancelled, has expired or could not be opened gets only its end frame.
 	if err := s.ctx.Err(); err != nil || s.pages == nil {
 		if s.endReason == paging.ReasonNone {
 			s.endReason = reasonOf(err)
@@ -365,7 +379,7 @@ func (u *upload) addNextFrame(s *servedRequest) (sent, done bool) {
 		s.missing = nil
 	case s.sending:
 		u.batch.addPageFragment(s)
-	case s.loading > 0:
+	case s.loading > 0: // wait for the loader
 		return false, false
 	default:
 		return true, u.addEndFrame(s)
@@ -381,7 +395,7 @@ func (u *upload) addEndFrame(s *servedRequest) bool {
 	// Spliced pages must stay pinned until the peer has read them. Ask for an acknowledgement.
 	if s.spliced && !s.cancelled.Load() {
 		s.awaitAck, s.ack = context.WithTimeout(u.ctx, ackTimeouts*u.t.cfg.IOTimeout)
-		end.index = 1
+		end.index = 1 // see frameEnd
 	} else {
 		delete(u.mu.open, s.id)
 	}
@@ -463,13 +477,13 @@ func (u *upload) releaseRequest(s *servedRequest) {
 	if s.sending && s.current.buf != nil {
 		u.t.loader.release(u, s.current.buf)
 	}
-	if s.ticket != nil { // it was never admitted
-		u.t.serving.withdraw(s.ticket)
+	if s.waiter != nil { // it was never admitted
+		u.t.serving.cancelWaiter(s.waiter)
 	}
 
 	s.current = outgoingPage{}
 	s.sending = false
-	s.ticket = nil
+	s.waiter = nil
 	if s.awaitAck == nil {
 		u.unref(s)
 		return
@@ -517,10 +531,10 @@ const (
 type writeBatch struct {
 	headers    [maxBatchFrames * headerBytes]byte
 	frames     int
-	vec        [2 * maxBatchFrames][]byte
-	out        net.Buffers
-	splicer    *spliceWriter            // nil if splicing is unavailable
-	spliced    [2 * maxBatchFrames]bool // which elements of out to splice
+	vec        [2 * maxBatchFrames][]byte // backing array of out: a header and a payload per frame
+	out        net.Buffers                // the data to write
+	splicer    *spliceWriter              // nil if splicing is unavailable
+	spliced    [2 * maxBatchFrames]bool   // which elements of out to splice
 	anySpliced bool
 	pages      int // pages whose last fragment is in this batch
 	pageBytes  int64
@@ -532,13 +546,14 @@ func (b *writeBatch) empty() bool { return b.frames == 0 }
 
 func (b *writeBatch) full() bool { return b.frames == maxBatchFrames || b.pageBytes >= maxWriteBytes }
 
+// addHeader encodes a frame header into the batch's own storage and appends it to the output.
 func (b *writeBatch) addHeader(h *header) {
-	at := b.headers[b.frames*headerBytes:][:headerBytes]
-	h.put(at)
+	encoded := b.headers[b.frames*headerBytes:][:headerBytes]
+	h.put(encoded)
 	if b.frames == 0 {
 		b.out = b.vec[:0]
 	}
-	b.out = append(b.out, at)
+	b.out = append(b.out, encoded)
 	b.frames++
 }
 
@@ -556,32 +571,34 @@ func (b *writeBatch) addFrame(h header, payload []byte) {
 
 // addPageFragment adds the next fragment of the page that s is sending.
 func (b *writeBatch) addPageFragment(s *servedRequest) {
-	c := &s.current
-	piece := c.bytes[c.offset:]
+	page := &s.current
+	piece := page.bytes[page.offset:]
 	piece = piece[:min(len(piece), framePageBytes)]
 	b.addHeader(
 		&header{
 			kind:    framePage,
 			length:  uint32(len(piece)),
 			request: s.id,
-			index:   c.index,
-			offset:  c.offset,
-			value:   c.sum,
+			index:   page.index,
+			offset:  page.offset,
+			value:   page.sum,
 		},
 	)
 
 	// Load buffers are reused right after the write, so only arena pages can be spliced.
-	if b.splicer != nil && c.buf == nil && len(piece) >= minSpliceBytes {
-		b.spliced[len(b.out)], b.anySpliced, s.spliced = true, true, true
+	if b.splicer != nil && page.buf == nil && len(piece) >= minSpliceBytes {
+		b.spliced[len(b.out)] = true
+		b.anySpliced = true
+		s.spliced = true
 	}
 
 	b.out = append(b.out, piece)
 	b.pageBytes += int64(len(piece))
-	c.offset += uint32(len(piece))
-	if int(c.offset) == len(c.bytes) {
+	page.offset += uint32(len(piece))
+	if int(page.offset) == len(page.bytes) {
 		b.pages++
-		if c.buf != nil {
-			b.bufs = append(b.bufs, c.buf)
+		if page.buf != nil {
+			b.bufs = append(b.bufs, page.buf)
 		}
 		s.current = outgoingPage{}
 		s.sending = false
@@ -602,6 +619,7 @@ func (b *writeBatch) writeTo(w io.Writer, cork *peer.Cork) error {
 	return errors.Join(err, cork.Release())
 }
 
+// reset empties the batch and drops its references to page data.
 func (b *writeBatch) reset() {
 	clear(b.vec[:])
 	clear(b.bufs)
