@@ -41,6 +41,7 @@ type Clients struct {
 	conns  map[placement.NodeID]*clientConn
 }
 
+// clientConn is the gRPC connection to one peer.
 type clientConn struct {
 	*grpc.ClientConn
 	ctx    context.Context // ends when the connection must be closed
@@ -101,6 +102,7 @@ func (c *Clients) connFor(ctx context.Context, node placement.NodeID) (*clientCo
 
 	c.conns[node] = conn
 
+	// Close and forget the connection when contact is lost or Clients is closed.
 	c.closers.Go(func() {
 		<-conn.ctx.Done()
 		closeQuietly(conn)
@@ -145,12 +147,14 @@ func (c *Clients) newGRPCClient(alive context.Context, node placement.NodeID) (*
 	)
 }
 
-// nodeChannel implements grpc.ClientConnInterface on whichever connection to a node is current.
+// nodeChannel implements grpc.ClientConnInterface for one node. It looks up the connection on every
+// call, so a client stays valid when the connection is replaced.
 type nodeChannel struct {
 	clients *Clients
 	node    placement.NodeID
 }
 
+// Invoke sends a unary call over the node's current connection.
 func (ch nodeChannel) Invoke(ctx context.Context, method string, req, resp any, opts ...grpc.CallOption) error {
 	conn, err := ch.clients.connFor(ctx, ch.node)
 	if err != nil {

@@ -10,18 +10,20 @@ import (
 // corkBytes is the size of each of a Cork's buffers.
 const corkBytes = 256 << 10
 
-// Cork wraps the connection underneath TLS. It can read ahead, and buffer writes until a batch is
-// complete. Without it, every 16 KiB TLS record and every frame header would cost a system call.
+// Cork wraps the connection underneath TLS to save system calls. Like the TCP_CORK socket option,
+// it can buffer writes until a batch is complete (Hold and Release). It can also read ahead.
+// Without it, every 16 KiB TLS record and every frame header would cost a system call.
 type Cork struct {
 	net.Conn
 
-	// While limitReads is set, at most readLimit more bytes are read. Owned by the reader.
+	// While limitReads is set, at most readLimit more bytes may be read. This bounds the TLS
+	// handshake of an unverified dialer. These fields are owned by the reader.
 	limitReads bool
 	readLimit  int
 	readAhead  *bufio.Reader // nil until ReadAhead
 
 	mu   sync.Mutex // a TLS reader occasionally writes too
-	held bool
+	held bool       // writes are buffered; see Hold
 	buf  []byte
 	err  error // sticky error from an earlier write
 }
@@ -74,6 +76,7 @@ func (c *Cork) Write(p []byte) (int, error) {
 	return len(p), c.err
 }
 
+// flushLocked writes the buffer to the socket and records any error in c.err.
 func (c *Cork) flushLocked() {
 	if len(c.buf) > 0 && c.err == nil {
 		_, c.err = c.Conn.Write(c.buf)

@@ -16,6 +16,12 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// Discovery is how a node that has only an address learns which cluster is behind it. It dials a
+// connection of kind discover, and the two nodes exchange one Introduction each.
+//
+// While a cluster is being formed, the founder is the node that may create it. A node without a
+// cluster reserves itself for one founder, through MuxConfig.Reserve.
+
 // Introduction tells a joining node which cluster it has reached. The request has the same format,
 // with at most Founder set.
 type Introduction struct {
@@ -25,6 +31,8 @@ type Introduction struct {
 	Founder string           // peer address of the node that may create its cluster; see package discovery
 }
 
+// encode serializes Cluster, Gossip and Founder, each with a one-byte length, and appends a
+// checksum. Node is not included, because the handshake carries it.
 func (intro *Introduction) encode() []byte {
 	var b []byte
 	for _, s := range []string{intro.Cluster, intro.Gossip, intro.Founder} {
@@ -33,6 +41,7 @@ func (intro *Introduction) encode() []byte {
 	return binary.LittleEndian.AppendUint64(b, paging.Checksum(b))
 }
 
+// readIntroduction is the inverse of encode.
 func readIntroduction(r io.Reader) (intro Introduction, err error) {
 	var encoded []byte
 	for _, s := range []*string{&intro.Cluster, &intro.Gossip, &intro.Founder} {
@@ -58,10 +67,10 @@ func readIntroduction(r io.Reader) (intro Introduction, err error) {
 	return intro, nil
 }
 
-// serveDiscovery serves a discovery connection.
-func (m *Mux) serveDiscovery(l *Conn) {
-	_ = l.SetDeadline(time.Now().Add(m.cfg.HandshakeTimeout)) // on a broken connection the write fails anyway
-	request, err := readIntroduction(l)
+// serveDiscovery replies with this node's cluster or, if it has none yet, with its founder.
+func (m *Mux) serveDiscovery(conn *Conn) {
+	_ = conn.SetDeadline(time.Now().Add(m.cfg.HandshakeTimeout)) // on a broken connection the write fails anyway
+	request, err := readIntroduction(conn)
 	if err != nil {
 		return
 	}
@@ -72,7 +81,7 @@ func (m *Mux) serveDiscovery(l *Conn) {
 	} else {
 		intro.Founder = m.cfg.Reserve(request.Founder)
 	}
-	_, _ = l.Write(intro.encode()) // the dialer reports any failure
+	_, _ = conn.Write(intro.encode()) // the dialer reports any failure
 }
 
 // DiscoverConfig configures Discover.
@@ -91,6 +100,7 @@ type DiscoverConfig struct {
 // and paging.ErrDenied if the TLS settings do not match or the address is not a peer port. If the
 // remote node has the caller's ID, the error is a *RefusedError with SameNode.
 func Discover(ctx context.Context, cfg DiscoverConfig) (Introduction, error) {
+	// This Mux only dials: it has no listener and needs no Close.
 	m := &Mux{
 		cfg: MuxConfig{ID: cfg.ID, TLS: cfg.TLS, Network: cfg.Network, Versions: Versions{oldestVersion, Version}},
 	}
@@ -109,8 +119,9 @@ func Discover(ctx context.Context, cfg DiscoverConfig) (Introduction, error) {
 // ErrSelf means that an address leads to the caller's own peer port.
 var ErrSelf = errors.New("the address is this node's own")
 
-// Discover is like the function Discover, but returns ErrSelf for this port's own address. If founder
-// is set, it asks a node without a cluster to reserve itself for the node at that peer address.
+// Discover is like the function Discover, but returns ErrSelf for this port's own address. If
+// founder is set, it asks a node without a cluster to reserve itself for the node at that peer
+// address.
 func (m *Mux) Discover(ctx context.Context, address, founder string) (Introduction, error) {
 	ctx, cancel := context.WithTimeout(ctx, discoverTimeout)
 	defer cancel()
@@ -136,8 +147,10 @@ func (m *Mux) IsDuplicate(ctx context.Context, address string) bool {
 	return errors.As(err, &refused) && refused.Reason == SameNode
 }
 
+// discoverTimeout limits a whole discovery exchange.
 const discoverTimeout = 3 * time.Second
 
+// requestIntroduction dials address, performs the handshake and exchanges Introductions.
 func (m *Mux) requestIntroduction(ctx context.Context, address, founder string) (intro Introduction, err error) {
 	raw, err := m.cfg.Network.Dial(ctx, address)
 	if err != nil {
@@ -160,19 +173,19 @@ func (m *Mux) requestIntroduction(ctx context.Context, address, founder string) 
 		return intro, m.diagnoseHandshake(err)
 	}
 
-	w, err := readWelcome(conn)
+	reply, err := readWelcome(conn)
 	switch {
 	case err != nil:
 		return intro, m.diagnoseHandshake(err)
-	case w.refusal != NotRefused:
-		return intro, &RefusedError{Reason: w.refusal, Node: w.node}
+	case reply.refusal != NotRefused:
+		return intro, &RefusedError{Reason: reply.refusal, Node: reply.node}
 	}
 
 	if _, err := conn.Write((&Introduction{Founder: founder}).encode()); err != nil {
 		return intro, err
 	}
 	if intro, err = readIntroduction(conn); err == nil {
-		intro.Node = w.node
+		intro.Node = reply.node
 	}
 	return intro, err
 }
@@ -180,21 +193,23 @@ func (m *Mux) requestIntroduction(ctx context.Context, address, founder string) 
 // diagnoseHandshake adds the likely cause to a failed handshake. Usually the two nodes disagree
 // about TLS.
 func (m *Mux) diagnoseHandshake(err error) error {
-	var authority x509.UnknownAuthorityError
-	var plain tls.RecordHeaderError
-	var remote *net.OpError
+	var unknownCA x509.UnknownAuthorityError
+	var notTLS tls.RecordHeaderError
+	var opErr *net.OpError
+	closedEarly := errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, syscall.ECONNRESET)
+
 	var reason string
 	switch {
 	case errors.Is(err, errCertMismatch):
 		reason = "its certificate does not belong to a node of this cluster"
-	case errors.As(err, &authority):
+	case errors.As(err, &unknownCA):
 		reason = "its certificate is not signed by this node's tls.ca; it may belong to another cluster"
-	case errors.As(err, &remote) && remote.Op == "remote error":
+	case errors.As(err, &opErr) && opErr.Op == "remote error":
 		reason = "it rejected this node's certificate"
 	case errors.Is(err, errBadHandshake):
 		reason = "it is not a peer port"
-	case !errors.As(err, &plain) && !errors.Is(err, io.EOF) && !errors.Is(err, io.ErrUnexpectedEOF) && !errors.Is(err, syscall.ECONNRESET):
-		return err
+	case !errors.As(err, &notTLS) && !closedEarly:
+		return err // nothing suggests a TLS mismatch
 	case m.cfg.TLS == nil:
 		reason = "it uses TLS and this node does not (set tls.cert, tls.key and tls.ca), or it is not a peer port"
 	default:

@@ -11,14 +11,16 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// TestDiscover checks the introduction of a cluster member, and the errors when no node listens,
+// when the node has the caller's ID and when discovery is disabled.
 func TestDiscover(t *testing.T) {
-	net := new(peertest.Pipes)
+	network := new(peertest.Pipes)
 	open := func(address string, gossip func() string) *Mux {
 		m, err := OpenMux(MuxConfig{
 			ID:      placement.NodeID{1},
 			Cluster: "the-cluster",
 			Listen:  address,
-			Network: net,
+			Network: network,
 			Gossip:  gossip,
 			Resolve: func(placement.NodeID) (string, bool) { return "", false },
 		})
@@ -30,38 +32,38 @@ func TestDiscover(t *testing.T) {
 	}
 
 	open("one:1", func() string { return "one:2" })
-	got, err := Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{9}, Address: "one:1", Network: net})
+	got, err := Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{9}, Address: "one:1", Network: network})
 	if want := (Introduction{Cluster: "the-cluster", Node: placement.NodeID{1}, Gossip: "one:2"}); err != nil ||
 		got != want {
 		t.Errorf("got %+v, %v, want %+v", got, err, want)
 	}
-	_, err = Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{9}, Address: "missing:1", Network: net})
+	_, err = Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{9}, Address: "missing:1", Network: network})
 	if !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("no listener: %v", err)
+		t.Errorf("no listener: got %v, want ErrUnavailable", err)
 	}
 
 	var refused *RefusedError
-	_, err = Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{1}, Address: "one:1", Network: net})
+	_, err = Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{1}, Address: "one:1", Network: network})
 	if !errors.As(err, &refused) || refused.Reason != SameNode || !errors.Is(err, paging.ErrDenied) {
-		t.Errorf("the node itself: %v", err)
+		t.Errorf("same node ID: got %v, want a SameNode refusal", err)
 	}
 
 	open("closed:1", nil)
-	_, err = Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{9}, Address: "closed:1", Network: net})
+	_, err = Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{9}, Address: "closed:1", Network: network})
 	if !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("discovery disabled: %v", err)
+		t.Errorf("discovery disabled: got %v, want ErrUnavailable", err)
 	}
 }
 
 // Only a different process with the same ID is a duplicate.
 func TestIsDuplicate(t *testing.T) {
-	net := new(peertest.Pipes)
+	network := new(peertest.Pipes)
 	open := func(id byte, address string) *Mux {
 		m, err := OpenMux(MuxConfig{
 			ID:      placement.NodeID{id},
 			Cluster: "the-cluster",
 			Listen:  address,
-			Network: net,
+			Network: network,
 			Gossip:  func() string { return address },
 			Resolve: func(placement.NodeID) (string, bool) { return "", false },
 		})
@@ -72,19 +74,19 @@ func TestIsDuplicate(t *testing.T) {
 		return m
 	}
 
-	one := open(1, "one:1")
-	copied := open(1, "copy:1")
+	original := open(1, "one:1")
+	duplicate := open(1, "copy:1")
 	open(2, "two:1")
 	for _, c := range []struct {
 		m       *Mux
 		address string
 		want    bool
 	}{
-		{one, "one:1", false},
-		{one, "copy:1", true},
-		{copied, "one:1", true},
-		{one, "two:1", false},
-		{one, "missing:1", false},
+		{original, "one:1", false},
+		{original, "copy:1", true},
+		{duplicate, "one:1", true},
+		{original, "two:1", false},
+		{original, "missing:1", false},
 	} {
 		if got := c.m.IsDuplicate(t.Context(), c.address); got != c.want {
 			t.Errorf("node at %s: IsDuplicate(%s) = %v, want %v", c.m.Addr(), c.address, got, c.want)
@@ -92,19 +94,24 @@ func TestIsDuplicate(t *testing.T) {
 	}
 
 	// One refusal each for the node itself and its duplicate. They are counted asynchronously.
-	testutil.Eventually(t, "both refusals are counted", func() bool { return one.Metrics().Refused["same_node"] >= 2 })
-	if n := one.Metrics().Refused["same_node"]; n != 2 {
+	testutil.Eventually(
+		t,
+		"both refusals are counted",
+		func() bool { return original.Metrics().Refused["same_node"] >= 2 },
+	)
+	if n := original.Metrics().Refused["same_node"]; n != 2 {
 		t.Errorf("%d refusals are counted, want 2", n)
 	}
 }
 
+// FuzzIntroduction checks that any introduction that decodes also encodes to the same bytes.
 func FuzzIntroduction(f *testing.F) {
 	n := Introduction{Cluster: "c", Gossip: "127.0.0.1:7442"}
 	f.Add(n.encode())
 	f.Fuzz(func(t *testing.T, b []byte) {
 		got, err := readIntroduction(bytes.NewReader(b))
 		if err == nil && string(got.encode()) != string(b[:len(got.encode())]) {
-			t.Errorf("%q reads as %+v", b, got)
+			t.Errorf("%q decodes to %+v, which encodes differently", b, got)
 		}
 	})
 }

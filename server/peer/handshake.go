@@ -12,6 +12,10 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// This file defines the handshake that starts every peer connection, after TLS. The dialer sends a
+// hello, and the listener replies with a welcome, which either accepts the connection or carries a
+// Refusal.
+
 // Peer protocol versions. A node supports its own version and the previous one.
 const (
 	Version       = 1
@@ -93,7 +97,7 @@ func (r Refusal) String() string {
 // paging.ErrDenied.
 type RefusedError struct {
 	Reason Refusal
-	Node   placement.NodeID // the refusing node; for SameNode, its process ID
+	Node   placement.NodeID // the refusing node; for SameNode, its random Mux.processID
 }
 
 // Error implements error.
@@ -164,6 +168,7 @@ func (h *hello) encode() []byte {
 	return b
 }
 
+// helloSum returns the checksum of an encoded hello. It skips the checksum field itself.
 func helloSum(b []byte) uint64 {
 	var whole [helloBytes - 8 + maxClusterBytes]byte
 	n := copy(whole[:], b[:48])
@@ -231,6 +236,7 @@ func (w *welcome) encode() []byte {
 	return b
 }
 
+// readWelcome reads and verifies the listener's reply.
 func readWelcome(r io.Reader) (welcome, error) {
 	var b [welcomeBytes]byte
 	if _, err := io.ReadFull(r, b[:]); err != nil {
@@ -247,9 +253,13 @@ func readWelcome(r io.Reader) (welcome, error) {
 func (m *Mux) validateHello(h *hello, certMatches func(placement.NodeID) bool) welcome {
 	w := welcome{node: m.cfg.ID}
 	version, compatible := m.cfg.Versions.negotiate(h.versions)
+
+	// A joining node does not know the cluster ID or this node's ID yet.
 	joining := h.kind == discover && h.cluster == ""
+	sameCluster := h.cluster != "" && h.cluster == m.membership().Cluster
+
 	switch {
-	case (h.cluster == "" || h.cluster != m.membership().Cluster) && !joining:
+	case !sameCluster && !joining:
 		// Do not reveal this node's ID to another cluster.
 		return welcome{refusal: WrongCluster}
 	case !compatible:

@@ -60,6 +60,7 @@ type node struct {
 	mux *Mux
 }
 
+// muxConfig returns the peer port settings of a node in this cluster.
 func (c *cluster) muxConfig(id placement.NodeID) MuxConfig {
 	cfg := MuxConfig{
 		ID:               id,
@@ -79,7 +80,8 @@ func (c *cluster) muxConfig(id placement.NodeID) MuxConfig {
 	return cfg
 }
 
-// add starts a node that is closed when the test ends. configure may be nil.
+// add starts a node that accepts control connections and discards their data. The node is closed
+// when the test ends. configure may be nil.
 func (c *cluster) add(id byte, configure func(*MuxConfig)) *node {
 	c.t.Helper()
 	cfg := c.muxConfig(placement.NodeID{id})

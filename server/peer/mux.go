@@ -40,9 +40,10 @@ type MuxConfig struct {
 	Resolve func(placement.NodeID) (address string, known bool)
 	// Gossip returns this node's gossip address for joining nodes. If nil, discovery is disabled.
 	Gossip func() string
-	// Reserve is set, instead of Cluster, Resolve and Gossip, by a node that has no cluster yet. The Mux
-	// then serves only discovery until Join is called. Reserve receives the founder that a request
-	// names, if any, and returns the founder to report.
+	// Reserve is set, instead of Cluster, Resolve and Gossip, by a node that has no cluster yet.
+	// The Mux then serves only discovery until Join is called. Reserve receives the address of the
+	// founder (the node that may create the cluster) that a discovery request names, if any, and
+	// returns the founder to put in the reply.
 	Reserve func(founder string) string
 	// MaxConns limits incoming connections of all kinds. The default is 2,048, which is enough
 	// for 64 nodes with the maximum number of bulk connections.
@@ -55,6 +56,7 @@ type MuxConfig struct {
 	Versions Versions // protocol versions to offer; the default is all supported ones
 }
 
+// withDefaults validates c and fills in its zero fields.
 func (c MuxConfig) withDefaults() (MuxConfig, error) {
 	var problems []error
 	if c.ID == (placement.NodeID{}) {
@@ -76,13 +78,8 @@ func (c MuxConfig) withDefaults() (MuxConfig, error) {
 	if local, err := isLoopback(c.Listen); err != nil {
 		problems = append(problems, err)
 	} else if !local && c.TLS == nil && !c.Insecure && c.Network == nil {
-		problems = append(
-			problems,
-			fmt.Errorf(
-				"peer port %s can be reached from other machines without TLS: configure TLS, listen on 127.0.0.1, or set --insecure-listener peer",
-				c.Listen,
-			),
-		)
+		problems = append(problems, fmt.Errorf("peer port %s can be reached from other machines without TLS: "+
+			"configure TLS, listen on 127.0.0.1, or set --insecure-listener peer", c.Listen))
 	}
 
 	if len(problems) > 0 {
@@ -113,8 +110,15 @@ func isLoopback(address string) (bool, error) {
 	return host == "localhost" || (ip != nil && ip.IsLoopback()), nil
 }
 
-// Mux is a node's peer port. It accepts and dials connections of every Kind. It is safe for
-// concurrent use.
+// Mux is a node's peer port: one listener that carries connections of every Kind, and the dialer
+// for the peer ports of other nodes.
+//
+// Each incoming connection gets a goroutine, which runs the handshake and then dispatches the
+// connection. Raft connections are queued for Accept; other kinds go to the handler set with
+// Handle. The port may be reachable by strangers, so the number of connections, the number of
+// unfinished handshakes and the time for each handshake are all limited.
+//
+// It is safe for concurrent use.
 type Mux struct {
 	cfg       MuxConfig
 	log       *slog.Logger
@@ -126,7 +130,7 @@ type Mux struct {
 	running   sync.WaitGroup
 
 	raft   chan net.Conn              // waiting for Accept
-	joined atomic.Pointer[Membership] // see membership
+	joined atomic.Pointer[Membership] // set by Join
 
 	accepted    atomic.Int64
 	dialed      atomic.Int64
@@ -139,7 +143,7 @@ type Mux struct {
 		conns  map[net.Conn]struct{} // incoming
 		// Connections that have not finished their handshake.
 		handshaking []net.Conn
-		serve       map[Kind]func(*Conn)
+		serve       map[Kind]func(*Conn) // see Handle
 	}
 }
 
@@ -194,9 +198,10 @@ type Membership struct {
 	Gossip  func() string
 }
 
-// Join makes a Mux that was opened without a cluster serve one. Call it once, before dialing.
+// Join sets the cluster of a Mux that was opened without one. Call it once, before dialing.
 func (m *Mux) Join(membership Membership) { m.joined.Store(&membership) }
 
+// membership returns the settings passed to Join, or else those from the config.
 func (m *Mux) membership() Membership {
 	if joined := m.joined.Load(); joined != nil {
 		return *joined
@@ -263,6 +268,7 @@ func (m *Mux) Handle(kind Kind, serve func(*Conn)) {
 	m.mu.serve[kind] = serve
 }
 
+// acceptsKind reports whether a new connection of the given kind can be served now.
 func (m *Mux) acceptsKind(kind Kind) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -301,6 +307,7 @@ func (m *Mux) DialKind(ctx context.Context, node placement.NodeID, kind Kind) (*
 		kind, node.Short(), address, paging.ErrUnavailable, err)
 }
 
+// connect dials address and runs the TLS and peer handshakes.
 func (m *Mux) connect(ctx context.Context, address string, node placement.NodeID, kind Kind) (*Conn, error) {
 	raw, err := m.cfg.Network.Dial(ctx, address)
 	if err != nil {
@@ -331,6 +338,7 @@ func (m *Mux) connect(ctx context.Context, address string, node placement.NodeID
 	return conn, nil
 }
 
+// acceptLoop starts a goroutine for each incoming connection until the Mux is closed.
 func (m *Mux) acceptLoop() {
 	for {
 		c, err := m.listener.Accept()
@@ -374,8 +382,9 @@ func (m *Mux) track(c net.Conn) bool {
 		return false
 	}
 
-	// Idle connections must not lock out real peers. Evicting a random handshake lets most prompt
-	// dialers finish, however many idle connections arrive.
+	// Connections that never send a hello must not lock out real peers. When the limit is reached,
+	// evict a random unfinished handshake. A real peer finishes quickly, so it is rarely the one
+	// evicted.
 	if len(m.mu.handshaking) == maxHandshakes {
 		i := mathrand.IntN(maxHandshakes)
 		closeQuietly(m.mu.handshaking[i])
@@ -398,6 +407,7 @@ func (m *Mux) finishHandshake(c net.Conn) bool {
 	return i >= 0
 }
 
+// untrack frees an incoming connection's place under MaxConns.
 func (m *Mux) untrack(c net.Conn) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -494,7 +504,7 @@ func (m *Mux) serverHandshake(ctx context.Context, raw net.Conn) (*Conn, Kind, R
 	return conn, h.kind, NotRefused
 }
 
-// timeoutOr returns TooSlow if ctx has ended, and otherwise why.
+// timeoutOr returns TooSlow if ctx has ended, and otherwise reason.
 func (m *Mux) timeoutOr(ctx context.Context, reason Refusal) Refusal {
 	if ctx.Err() != nil {
 		return TooSlow

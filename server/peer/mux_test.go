@@ -19,10 +19,11 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// TestMuxConfigIsValidated checks that OpenMux reports every problem of a config in one error.
 func TestMuxConfigIsValidated(t *testing.T) {
 	_, err := OpenMux(MuxConfig{Cluster: strings.Repeat("x", 256), Listen: "nowhere", MaxConns: -1, TLS: &TLS{}})
 	if !errors.Is(err, paging.ErrInvalid) {
-		t.Fatalf("%v, want %v", err, paging.ErrInvalid)
+		t.Fatalf("OpenMux: got %v, want %v", err, paging.ErrInvalid)
 	}
 	for _, what := range []string{"ID", "256 bytes", "Resolve", "nowhere", "negative", "certificate"} {
 		if !strings.Contains(err.Error(), what) {
@@ -35,6 +36,8 @@ func TestMuxConfigIsValidated(t *testing.T) {
 func TestRaftConnections(t *testing.T) {
 	forEachNetwork(t, func(t *testing.T, c *cluster) {
 		a, b := c.add(1, nil), c.add(2, nil)
+
+		// Node a echoes five bytes.
 		var wg sync.WaitGroup
 		wg.Go(func() {
 			conn, err := a.mux.Accept(t.Context())
@@ -77,7 +80,7 @@ func TestRaftConnections(t *testing.T) {
 func TestClosedMux(t *testing.T) {
 	c := newCluster(t, new(peertest.Pipes))
 	a, b := c.add(1, nil), c.add(2, nil)
-	waiting, err := b.mux.Dial(t.Context(), a.id) // never accepted
+	queued, err := b.mux.Dial(t.Context(), a.id) // never accepted
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -88,7 +91,7 @@ func TestClosedMux(t *testing.T) {
 		}
 	}
 
-	if _, err := waiting.Read(make([]byte, 1)); err == nil {
+	if _, err := queued.Read(make([]byte, 1)); err == nil {
 		t.Error("a queued connection survived Close")
 	}
 	if _, err := a.mux.Accept(t.Context()); !errors.Is(err, paging.ErrClosed) {
@@ -116,7 +119,7 @@ func TestRefusals(t *testing.T) {
 		cluster:  "test",
 	}
 
-	for _, c := range []struct {
+	for _, test := range []struct {
 		reason  Refusal
 		corrupt func(h *hello)
 		want    error
@@ -130,11 +133,11 @@ func TestRefusals(t *testing.T) {
 		{SameNode, func(h *hello) { h.from = placement.NodeID{1} }, paging.ErrDenied},
 		{WrongKind, func(h *hello) { h.kind = 77 }, paging.ErrUnavailable},
 	} {
-		cl := newCluster(t, new(peertest.Pipes))
-		n := cl.add(1, nil)
+		c := newCluster(t, new(peertest.Pipes))
+		n := c.add(1, nil)
 		h := valid
-		c.corrupt(&h)
-		conn, err := cl.net.Dial(t.Context(), n.mux.Addr().String())
+		test.corrupt(&h)
+		conn, err := c.net.Dial(t.Context(), n.mux.Addr().String())
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -143,26 +146,26 @@ func TestRefusals(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		w, err := readWelcome(conn)
-		if err != nil || w.refusal != c.reason {
-			t.Errorf("%s: %+v, %v", c.reason, w, err)
+		reply, err := readWelcome(conn)
+		if err != nil || reply.refusal != test.reason {
+			t.Errorf("got welcome %+v, %v; want refusal %s", reply, err, test.reason)
 		}
-		if c.reason == WrongCluster && w.node != (placement.NodeID{}) {
-			t.Errorf("node %s revealed its ID to another cluster", w.node)
+		if test.reason == WrongCluster && reply.node != (placement.NodeID{}) {
+			t.Errorf("node %s revealed its ID to another cluster", reply.node)
 		}
-		if c.reason == SameNode && w.node != n.mux.processID {
-			t.Errorf("process ID %s, want %s", w.node, n.mux.processID)
+		if test.reason == SameNode && reply.node != n.mux.processID {
+			t.Errorf("process ID %s, want %s", reply.node, n.mux.processID)
 		}
 
-		if e := (&RefusedError{Reason: w.refusal}); !errors.Is(e, c.want) {
-			t.Errorf("%s: %v, want %v", c.reason, e, c.want)
+		if e := (&RefusedError{Reason: reply.refusal}); !errors.Is(e, test.want) {
+			t.Errorf("%s: %v, want %v", test.reason, e, test.want)
 		}
 		if _, err := conn.Read(make([]byte, 1)); err == nil {
-			t.Errorf("%s: the connection stays open", c.reason)
+			t.Errorf("%s: the connection stays open", test.reason)
 		}
 
 		testutil.Eventually(t, "the refusal to be counted",
-			func() bool { return n.mux.Metrics().Refused[c.reason.String()] == 1 })
+			func() bool { return n.mux.Metrics().Refused[test.reason.String()] == 1 })
 		closeQuietly(conn)
 	}
 }
@@ -171,19 +174,19 @@ func TestRefusals(t *testing.T) {
 func TestDialerSeesRefusals(t *testing.T) {
 	c := newCluster(t, new(peertest.Pipes))
 	a := c.add(1, nil)
-	stranger := c.add(2, func(m *MuxConfig) { m.Cluster = "another" })
+	otherCluster := c.add(2, func(m *MuxConfig) { m.Cluster = "another" })
 	newer := c.add(3, func(m *MuxConfig) { m.Versions = Versions{Version + 1, Version + 2} })
 	c.setAddress(placement.NodeID{4}, a.mux.Addr().String()) // node 1 now has node 4's address
 	b := c.add(5, nil)
 	var refused *RefusedError
-	_, err := stranger.mux.Dial(t.Context(), a.id)
+	_, err := otherCluster.mux.Dial(t.Context(), a.id)
 	if !errors.As(err, &refused) || refused.Reason != WrongCluster || !errors.Is(err, paging.ErrDenied) {
-		t.Errorf("another cluster: %v", err)
+		t.Errorf("another cluster: got %v, want WrongCluster", err)
 	}
 
 	_, err = newer.mux.Dial(t.Context(), a.id)
 	if !errors.As(err, &refused) || refused.Reason != WrongVersion || !errors.Is(err, paging.ErrIncompatible) {
-		t.Errorf("another version: %v", err)
+		t.Errorf("another version: got %v, want WrongVersion", err)
 	}
 	_, err = b.mux.Dial(t.Context(), placement.NodeID{4})
 	if !errors.As(err, &refused) || refused.Reason != WrongNode || !errors.Is(err, paging.ErrDenied) {
@@ -215,6 +218,8 @@ func TestForeignBytes(t *testing.T) {
 		// A valid hello with one bit flipped.
 		hello := (&hello{kind: Bulk, from: placement.NodeID{2}, to: n.id, cluster: "test"}).encode()
 		hello[20] ^= 1
+
+		// Random bytes, an HTTP request, the start of a Python pickle and the damaged hello.
 		inputs := [][]byte{random, []byte("GET / HTTP/1.1\r\n\r\n"), []byte("\x80\x04\x95\x10\x00\x00\x00"), hello}
 		if c.ca == nil {
 			// The start of a TLS handshake. A TLS listener would wait for the rest.
@@ -228,9 +233,9 @@ func TestForeignBytes(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
-				_, _ = conn.Write(in) // may end early
+				_, _ = conn.Write(in) // the node may close the connection first
 				if got, _ := io.ReadAll(conn); len(got) != 0 && c.ca == nil {
-					t.Errorf("%.20q is answered with %q", in, got)
+					t.Errorf("%.20q was answered with %q, want no reply", in, got)
 				}
 				closeQuietly(conn)
 			}
@@ -261,7 +266,7 @@ func TestSlowHandshake(t *testing.T) {
 				t.Error("an incomplete hello got a response")
 			}
 			if took := time.Since(start); took != 3*time.Second {
-				t.Errorf("%q timed out after %v", prefix, took)
+				t.Errorf("%q timed out after %v, want 3s", prefix, took)
 			}
 			closeQuietly(conn)
 		}
@@ -284,14 +289,14 @@ func TestTooManyConnections(t *testing.T) {
 		}
 
 		// dial connects to the node and sends greeting, unless it is nil.
-		dial := func(greeting []byte) net.Conn {
+		dial := func(encodedHello []byte) net.Conn {
 			conn, err := c.net.Dial(t.Context(), n.mux.Addr().String())
 			if err != nil {
 				t.Fatal(err)
 			}
 			t.Cleanup(func() { closeQuietly(conn) })
-			if greeting != nil {
-				_, _ = conn.Write(greeting)
+			if encodedHello != nil {
+				_, _ = conn.Write(encodedHello)
 			}
 			return conn
 		}
@@ -303,42 +308,44 @@ func TestTooManyConnections(t *testing.T) {
 
 		synctest.Wait()
 		if got := n.mux.Metrics(); got.Conns != maxHandshakes || got.Refused["overloaded"] != 1 {
-			t.Errorf("%d connections in their handshakes, %d refused", got.Conns, got.Refused["overloaded"])
+			t.Errorf("got %d open and %d refused connections, want %d and 1",
+				got.Conns, got.Refused["overloaded"], maxHandshakes)
 		}
 		w, err := readWelcome(dial(helloFor(Control)))
 		if err != nil || w.refusal != NotRefused {
-			t.Errorf("dial while idle connections fill the handshake limit: %+v, %v", w, err)
+			t.Errorf("dial while idle connections fill the handshake limit: %+v, %v; want it accepted", w, err)
 		}
 
+		// Let the silent connections time out.
 		time.Sleep(n.mux.cfg.HandshakeTimeout)
 		synctest.Wait()
 
 		// Raft connections that are never accepted fill the backlog.
-		raft := helloFor(Raft)
+		raftHello := helloFor(Raft)
 		for range raftBacklog {
-			if w, err := readWelcome(dial(raft)); err != nil || w.refusal != NotRefused {
+			if w, err := readWelcome(dial(raftHello)); err != nil || w.refusal != NotRefused {
 				t.Fatalf("got welcome %+v, %v; want the connection accepted", w, err)
 			}
 			synctest.Wait()
 		}
 
-		if w, err := readWelcome(dial(raft)); err != nil || w.refusal != WrongKind {
-			t.Errorf("Raft backlog overflow: %+v, %v", w, err)
+		if w, err := readWelcome(dial(raftHello)); err != nil || w.refusal != WrongKind {
+			t.Errorf("with a full Raft backlog: got %+v, %v; want WrongKind", w, err)
 		}
 
 		// Control connections fill the remaining capacity. The next one is closed without a reply.
-		control := helloFor(Control)
+		controlHello := helloFor(Control)
 		for synctest.Wait(); n.mux.Metrics().Conns < int64(n.mux.cfg.MaxConns); synctest.Wait() {
-			if w, err := readWelcome(dial(control)); err != nil || w.refusal != NotRefused {
+			if w, err := readWelcome(dial(controlHello)); err != nil || w.refusal != NotRefused {
 				t.Fatalf("got welcome %+v, %v; want the connection accepted", w, err)
 			}
 		}
 
 		if got, err := io.ReadAll(dial(nil)); (err != nil && !errors.Is(err, io.ErrClosedPipe)) || len(got) > 0 {
-			t.Errorf("one connection too many: %q, %v", got, err)
+			t.Errorf("over MaxConns: read %q, %v; want the connection closed without a reply", got, err)
 		}
 		if got := n.mux.Metrics().Refused["overloaded"]; got != 3 {
-			t.Errorf("%d refused, want 3", got)
+			t.Errorf("got %d overloaded refusals, want 3", got)
 		}
 	})
 }
@@ -363,10 +370,11 @@ func TestHelloIsStable(t *testing.T) {
 	w := welcome{refusal: WrongNode, version: 2, node: placement.NodeID{0xcc}}
 	if b := w.encode(); string(b[:17]) != "kvtw\x03\x00\x02\x00\x00\x00\x00\x00\x00\x00\x00\x00\xcc" ||
 		len(b) != welcomeBytes {
-		t.Errorf("welcome encodes to %x", b)
+		t.Errorf("the encoding of a welcome has changed to %x", b)
 	}
 }
 
+// TestVersionNegotiation checks that both sides choose the newest version that they share.
 func TestVersionNegotiation(t *testing.T) {
 	for _, c := range []struct {
 		a, b Versions
@@ -383,7 +391,7 @@ func TestVersionNegotiation(t *testing.T) {
 		for _, pair := range [][2]Versions{{c.a, c.b}, {c.b, c.a}} {
 			got, ok := pair[0].negotiate(pair[1])
 			if ok != (c.want > 0) || (ok && got != c.want) {
-				t.Errorf("%v and %v: %d, %v, want %d", pair[0], pair[1], got, ok, c.want)
+				t.Errorf("%v.negotiate(%v) = %d, %v; want %d", pair[0], pair[1], got, ok, c.want)
 			}
 		}
 	}

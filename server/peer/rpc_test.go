@@ -16,9 +16,11 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// handlerFunc is a call with opaque bytes in both directions.
+// handlerFunc is the simplest form of an RPC: it takes and returns opaque bytes.
 type handlerFunc func(ctx context.Context, payload []byte) ([]byte, error)
 
+// stubService exposes a handlerFunc as PullBlocks, whose request and response each have a bytes
+// field that can carry the payload.
 type stubService struct {
 	kvtierv1.UnimplementedPeerServiceServer
 	handle handlerFunc
@@ -45,6 +47,8 @@ func (c *cluster) serveRPC(handle handlerFunc) (*Server, handlerFunc) {
 	}
 }
 
+// TestCallKeepsSentinel checks that a handler's error reaches the caller with its text and its
+// sentinel, and matches no other sentinel.
 func TestCallKeepsSentinel(t *testing.T) {
 	sentinels := []error{
 		paging.ErrNotFound, paging.ErrNoSpace, paging.ErrOverQuota, paging.ErrCorrupt, paging.ErrIdentity,
@@ -54,6 +58,7 @@ func TestCallKeepsSentinel(t *testing.T) {
 	}
 
 	forEachNetwork(t, func(t *testing.T, c *cluster) {
+		// The payload selects the sentinel that the handler returns.
 		_, call := c.serveRPC(func(_ context.Context, index []byte) ([]byte, error) {
 			if len(index) == 0 {
 				return nil, errors.New("no sentinel")
@@ -79,6 +84,8 @@ func TestCallKeepsSentinel(t *testing.T) {
 	})
 }
 
+// TestCallIdentifiesCallerAndLimitsSize checks that a handler learns which node called, and that
+// oversized requests and responses fail with ErrInvalid.
 func TestCallIdentifiesCallerAndLimitsSize(t *testing.T) {
 	forEachNetwork(t, func(t *testing.T, c *cluster) {
 		server, call := c.serveRPC(func(ctx context.Context, payload []byte) ([]byte, error) {
@@ -95,6 +102,7 @@ func TestCallIdentifiesCallerAndLimitsSize(t *testing.T) {
 			}
 		}
 
+		// In the second case the request fits, but the "re: " prefix makes the response too large.
 		for name, size := range map[string]int{"request": maxMessageBytes, "response": maxMessageBytes - 5} {
 			if _, err := call(t.Context(), make([]byte, size)); !errors.Is(err, paging.ErrInvalid) {
 				t.Errorf("oversized %s: got %v, want ErrInvalid", name, err)
@@ -108,19 +116,25 @@ func TestCallIdentifiesCallerAndLimitsSize(t *testing.T) {
 	})
 }
 
+// TestShortAndLongCallsHaveSeparateLimits fills the concurrency limit of one class of call, short
+// or long, and checks that a call of the other class still runs.
 func TestShortAndLongCallsHaveSeparateLimits(t *testing.T) {
-	for _, timeouts := range [][2]time.Duration{{shortCallTimeout, time.Minute}, {time.Minute, time.Second}} {
+	for _, timeouts := range []struct{ saturated, other time.Duration }{
+		{saturated: shortCallTimeout, other: time.Minute},
+		{saturated: time.Minute, other: time.Second},
+	} {
 		synctest.Test(t, func(t *testing.T) {
+			// A call with a payload blocks until its deadline. One without returns at once.
 			server, call := newCluster(t, new(peertest.Pipes)).serveRPC(
-				func(ctx context.Context, block []byte) ([]byte, error) {
-					if len(block) > 0 {
+				func(ctx context.Context, payload []byte) ([]byte, error) {
+					if len(payload) > 0 {
 						<-ctx.Done()
 					}
 					return nil, ctx.Err()
 				},
 			)
 
-			saturated, cancel := context.WithTimeout(t.Context(), timeouts[0])
+			saturated, cancel := context.WithTimeout(t.Context(), timeouts.saturated)
 			defer cancel()
 
 			var calls sync.WaitGroup
@@ -140,7 +154,7 @@ func TestShortAndLongCallsHaveSeparateLimits(t *testing.T) {
 				t.Errorf("call over the limit: got %v after %v, want ErrUnavailable at once", err, time.Since(start))
 			}
 
-			other, cancel := context.WithTimeout(t.Context(), timeouts[1])
+			other, cancel := context.WithTimeout(t.Context(), timeouts.other)
 			defer cancel()
 
 			if _, err := call(other, nil); err != nil {

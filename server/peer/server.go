@@ -27,12 +27,13 @@ const (
 	maxCallTimeout = 2 * time.Minute
 	// maxMessageBytes limits requests and responses.
 	maxMessageBytes = 1 << 20
-	// windowBytes is the HTTP/2 flow-control window. Fixing it turns off gRPC's bandwidth estimation,
-	// which would add a ping to most calls.
+	// windowBytes is the HTTP/2 flow-control window. Fixing it turns off gRPC's bandwidth
+	// estimation, which would add a ping to most calls.
 	windowBytes = 4 << 20
 )
 
-// Server serves the PeerService on a Mux.
+// Server serves the gRPC PeerService on a Mux's RPC connections. It limits the number and duration
+// of concurrent calls, and encodes handler errors so that callers can match their sentinels.
 type Server struct {
 	mux      *Mux
 	grpc     *grpc.Server

@@ -21,15 +21,15 @@ type Network interface {
 	Dial(ctx context.Context, address string) (net.Conn, error)
 }
 
-// congestion is the TCP congestion control algorithm. Many hosts default to BBR, which reaches only
-// two thirds of CUBIC's throughput on uncongested data center links.
-const congestion = "cubic"
+// congestionControl is the TCP congestion control algorithm. Many hosts default to BBR, which
+// reaches only two thirds of CUBIC's throughput on uncongested data center links.
+const congestionControl = "cubic"
 
 // TCP is the production Network. The zero value allows only loopback addresses.
 type TCP struct {
-	allowRemote     bool // allow non-loopback addresses
-	congestionSet   atomic.Int64
-	congestionUnset atomic.Int64
+	allowRemote     bool         // allow non-loopback addresses
+	congestionSet   atomic.Int64 // sockets that use congestionControl
+	congestionUnset atomic.Int64 // sockets on which setting it failed
 }
 
 // Listen implements Network.
@@ -44,7 +44,8 @@ func (n *TCP) Dial(ctx context.Context, address string) (net.Conn, error) {
 	return d.DialContext(ctx, "tcp", address)
 }
 
-// configureSocket runs after name resolution, so the loopback check sees the real address.
+// configureSocket enforces the loopback restriction and sets the congestion control algorithm. It
+// runs after name resolution, so the loopback check sees the real address.
 func (n *TCP) configureSocket(_, address string, c syscall.RawConn) error {
 	if host, _, err := net.SplitHostPort(address); !n.allowRemote && (err != nil || !net.ParseIP(host).IsLoopback()) {
 		return fmt.Errorf("%s is not a loopback address and TLS is not configured: %w", address, paging.ErrDenied)
@@ -53,7 +54,7 @@ func (n *TCP) configureSocket(_, address string, c syscall.RawConn) error {
 	return c.Control(func(fd uintptr) {
 		// This needs CAP_NET_ADMIN unless the system allows the algorithm. The socket works either
 		// way.
-		if unix.SetsockoptString(int(fd), unix.IPPROTO_TCP, unix.TCP_CONGESTION, congestion) == nil {
+		if unix.SetsockoptString(int(fd), unix.IPPROTO_TCP, unix.TCP_CONGESTION, congestionControl) == nil {
 			n.congestionSet.Add(1)
 		} else {
 			n.congestionUnset.Add(1)

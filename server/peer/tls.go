@@ -30,6 +30,7 @@ type TLS struct {
 // maxTLSHandshakeBytes limits what an unverified dialer can make crypto/tls buffer.
 const maxTLSHandshakeBytes = 24 << 10
 
+// nodeDomain is the suffix of every NodeName.
 const nodeDomain = ".node.kvtier"
 
 // NodeName returns the DNS name that binds a certificate to a node ID.
@@ -38,18 +39,21 @@ func NodeName(id placement.NodeID) string { return id.String() + nodeDomain }
 // matchesNode reports whether cert is valid for a node. The zero ID means any cluster member.
 // Wildcards are not expanded.
 func (t *TLS) matchesNode(cert *x509.Certificate, id placement.NodeID) bool {
-	if id == (placement.NodeID{}) && t.IsNode == nil {
-		return slices.ContainsFunc(cert.DNSNames, func(name string) bool { return strings.HasSuffix(name, nodeDomain) })
-	} else if id == (placement.NodeID{}) {
+	anyNode := id == (placement.NodeID{})
+	hasNodeName := slices.ContainsFunc(cert.DNSNames,
+		func(name string) bool { return strings.HasSuffix(name, nodeDomain) })
+
+	switch {
+	case anyNode && t.IsNode == nil:
+		return hasNodeName
+	case anyNode:
 		return t.IsNode(cert) == nil
-	}
-	if slices.Contains(cert.DNSNames, NodeName(id)) {
+	case slices.Contains(cert.DNSNames, NodeName(id)):
 		return t.IsNode == nil || t.IsNode(cert) == nil
 	}
 
-	boundToOther := slices.ContainsFunc(cert.DNSNames,
-		func(name string) bool { return strings.HasSuffix(name, nodeDomain) })
-	return !boundToOther && t.IsNode != nil && t.IsNode(cert) == nil
+	// The certificate does not name this node. It is acceptable only if it names no other node.
+	return !hasNodeName && t.IsNode != nil && t.IsNode(cert) == nil
 }
 
 // baseConfig returns the settings shared by both directions. Session resumption is off, because a
@@ -83,14 +87,14 @@ func (t *TLS) accept(ctx context.Context, c net.Conn) (net.Conn, func(placement.
 	conf.ClientAuth = tls.RequireAndVerifyClientCert
 	conf.ClientCAs = roots
 	socket := &Cork{Conn: c, limitReads: true, readLimit: maxTLSHandshakeBytes}
-	s := tls.Server(socket, conf)
-	if err := s.HandshakeContext(ctx); err != nil {
+	tlsConn := tls.Server(socket, conf)
+	if err := tlsConn.HandshakeContext(ctx); err != nil {
 		return nil, nil, err
 	}
 
 	socket.limitReads = false
-	leaf := s.ConnectionState().PeerCertificates[0]
-	return s, func(id placement.NodeID) bool { return t.matchesNode(leaf, id) }, nil
+	leaf := tlsConn.ConnectionState().PeerCertificates[0]
+	return tlsConn, func(id placement.NodeID) bool { return t.matchesNode(leaf, id) }, nil
 }
 
 // errCertMismatch means that a valid certificate belongs to a different node.
@@ -106,12 +110,14 @@ func (t *TLS) dial(ctx context.Context, c net.Conn, to placement.NodeID) (net.Co
 	// crypto/tls verifies a chain only together with a host name. Nodes are identified by ID, not
 	// by address, so verifyServer checks both the chain and the ID instead.
 	conf.InsecureSkipVerify = true
-	conf.VerifyConnection = func(state tls.ConnectionState) error { return t.verifyServer(state.PeerCertificates, roots, to) }
-	s := tls.Client(&Cork{Conn: c}, conf)
-	if err := s.HandshakeContext(ctx); err != nil {
+	conf.VerifyConnection = func(state tls.ConnectionState) error {
+		return t.verifyServer(state.PeerCertificates, roots, to)
+	}
+	tlsConn := tls.Client(&Cork{Conn: c}, conf)
+	if err := tlsConn.HandshakeContext(ctx); err != nil {
 		return nil, err
 	}
-	return s, nil
+	return tlsConn, nil
 }
 
 // verifyServer checks a dialed node's certificate before any data is sent.

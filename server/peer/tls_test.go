@@ -12,31 +12,32 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// TestCertificates lets a node with good and bad certificates dial and be dialed.
+// TestCertificates gives node 2 each kind of valid and invalid certificate, and checks whether it
+// can dial node 1 and be dialed by it.
 func TestCertificates(t *testing.T) {
 	ca := peertest.NewAuthority(t)
-	other := peertest.NewAuthority(t)
-	two := placement.NodeID{2}
+	otherCA := peertest.NewAuthority(t)
+	node2 := placement.NodeID{2}
 	expired := func(c *x509.Certificate) {
 		c.NotBefore = time.Now().Add(-2 * time.Hour)
 		c.NotAfter = time.Now().Add(-time.Hour)
 	}
 
 	onlyServer := func(c *x509.Certificate) { c.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth} }
-	foreign := issueTLS(other, NodeName(two), nil)
-	foreign.Roots = ca.Roots
+	fromOtherCA := issueTLS(otherCA, NodeName(node2), nil)
+	fromOtherCA.Roots = ca.Roots
 	for _, c := range []struct {
-		what    string
-		tls     *TLS
-		refusal Refusal // node 1's response when node 2 dials
-		dialed  bool    // node 1 can dial node 2
+		what     string
+		tls      *TLS
+		refusal  Refusal // node 1's response when node 2 dials
+		dialable bool    // node 1 can dial node 2
 	}{
-		{"valid certificate", issueTLS(ca, NodeName(two), nil), NotRefused, true},
+		{"valid certificate", issueTLS(ca, NodeName(node2), nil), NotRefused, true},
 		{"certificate of another node", issueTLS(ca, NodeName(placement.NodeID{3}), nil), WrongName, false},
 		{"wildcard certificate", issueTLS(ca, "*.node.kvtier", nil), WrongName, false},
-		{"expired certificate", issueTLS(ca, NodeName(two), expired), NoTLS, false},
-		{"server-only certificate", issueTLS(ca, NodeName(two), onlyServer), NoTLS, true},
-		{"certificate from another CA", foreign, NoTLS, false},
+		{"expired certificate", issueTLS(ca, NodeName(node2), expired), NoTLS, false},
+		{"server-only certificate", issueTLS(ca, NodeName(node2), onlyServer), NoTLS, true},
+		{"certificate from another CA", fromOtherCA, NoTLS, false},
 		{"no certificate", nil, NoTLS, false},
 	} {
 		t.Run(c.what, func(t *testing.T) {
@@ -45,7 +46,7 @@ func TestCertificates(t *testing.T) {
 			b := cl.add(2, func(m *MuxConfig) { m.TLS = c.tls })
 			conn, err := b.mux.Dial(t.Context(), a.id)
 			if (err == nil) != (c.refusal == NotRefused) {
-				t.Fatalf("dial to node 1: %v", err)
+				t.Fatalf("dial to node 1: got %v, want refusal %q", err, c.refusal)
 			}
 			if err == nil {
 				closeQuietly(conn)
@@ -55,8 +56,8 @@ func TestCertificates(t *testing.T) {
 			}
 
 			conn, err = a.mux.Dial(t.Context(), b.id)
-			if (err == nil) != c.dialed {
-				t.Fatalf("dial from node 1: %v", err)
+			if (err == nil) != c.dialable {
+				t.Fatalf("dial from node 1: got %v, want success = %v", err, c.dialable)
 			}
 			if err == nil {
 				closeQuietly(conn)
@@ -65,6 +66,8 @@ func TestCertificates(t *testing.T) {
 	}
 }
 
+// TestPlaintextIsLoopbackOnly checks that without TLS, a Mux neither listens on nor dials other
+// addresses than loopback, unless Insecure is set.
 func TestPlaintextIsLoopbackOnly(t *testing.T) {
 	resolve := func(placement.NodeID) (string, bool) { return "192.0.2.1:7441", true }
 	for _, listen := range []string{"0.0.0.0:0", ":0", "[::]:0", "192.0.2.1:0", "example.org:0"} {
@@ -87,11 +90,11 @@ func TestPlaintextIsLoopbackOnly(t *testing.T) {
 		t.Errorf("dial: %v, want %v", err, paging.ErrDenied)
 	}
 
-	open, err := OpenMux(
+	insecure, err := OpenMux(
 		MuxConfig{ID: placement.NodeID{1}, Cluster: "c", Listen: "0.0.0.0:0", Resolve: resolve, Insecure: true},
 	)
 	if err != nil {
 		t.Fatalf("insecure: %v", err)
 	}
-	defer open.Close()
+	defer insecure.Close()
 }

@@ -33,7 +33,12 @@ func NewAuthority(t testing.TB) *Authority {
 	return a
 }
 
-func (a *Authority) sign(cert, parent *x509.Certificate, by *ecdsa.PrivateKey) (*x509.Certificate, *ecdsa.PrivateKey) {
+// sign generates a key for cert and signs it with parent and parentKey. With a nil parent, the
+// certificate is self-signed.
+func (a *Authority) sign(
+	cert, parent *x509.Certificate,
+	parentKey *ecdsa.PrivateKey,
+) (*x509.Certificate, *ecdsa.PrivateKey) {
 	a.t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -41,7 +46,7 @@ func (a *Authority) sign(cert, parent *x509.Certificate, by *ecdsa.PrivateKey) (
 	}
 	if parent == nil {
 		parent = cert
-		by = key
+		parentKey = key
 	}
 
 	cert.SerialNumber = big.NewInt(time.Now().UnixNano())
@@ -50,7 +55,7 @@ func (a *Authority) sign(cert, parent *x509.Certificate, by *ecdsa.PrivateKey) (
 		cert.NotAfter = time.Now().Add(time.Hour)
 	}
 
-	der, err := x509.CreateCertificate(rand.Reader, cert, parent, &key.PublicKey, by)
+	der, err := x509.CreateCertificate(rand.Reader, cert, parent, &key.PublicKey, parentKey)
 	if err != nil {
 		a.t.Fatal(err)
 	}
@@ -62,7 +67,8 @@ func (a *Authority) sign(cert, parent *x509.Certificate, by *ecdsa.PrivateKey) (
 	return signed, key
 }
 
-// Issue signs a node certificate for a DNS name. change, if not nil, edits the template first.
+// Issue signs a node certificate for a DNS name, and returns it in the form of
+// peer.TLS.Certificate. change, if not nil, edits the template first.
 func (a *Authority) Issue(name string, change func(*x509.Certificate)) func() (*tls.Certificate, error) {
 	cert := &x509.Certificate{
 		DNSNames: []string{name}, KeyUsage: x509.KeyUsageDigitalSignature,
@@ -72,8 +78,8 @@ func (a *Authority) Issue(name string, change func(*x509.Certificate)) func() (*
 		change(cert)
 	}
 	signed, key := a.sign(cert, a.cert, a.key)
-	own := &tls.Certificate{Certificate: [][]byte{signed.Raw}, PrivateKey: key, Leaf: signed}
-	return func() (*tls.Certificate, error) { return own, nil }
+	issued := &tls.Certificate{Certificate: [][]byte{signed.Raw}, PrivateKey: key, Leaf: signed}
+	return func() (*tls.Certificate, error) { return issued, nil }
 }
 
 // Roots returns a pool that contains the authority's certificate.

@@ -11,27 +11,27 @@ import (
 
 // Pipes is a peer.Network of unbuffered in-memory pipes. The zero value is ready to use.
 type Pipes struct {
-	mu sync.Mutex
-	at map[string]*pipeListener
+	mu        sync.Mutex
+	listeners map[string]*pipeListener // by address
 }
 
 // Listen implements peer.Network.
-func (m *Pipes) Listen(_ context.Context, address string) (net.Listener, error) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if m.at == nil {
-		m.at = map[string]*pipeListener{}
+func (p *Pipes) Listen(_ context.Context, address string) (net.Listener, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.listeners == nil {
+		p.listeners = map[string]*pipeListener{}
 	}
-	l := &pipeListener{m: m, address: address, conns: make(chan net.Conn), done: make(chan struct{})}
-	m.at[address] = l
+	l := &pipeListener{network: p, address: address, conns: make(chan net.Conn), done: make(chan struct{})}
+	p.listeners[address] = l
 	return l, nil
 }
 
 // Dial implements peer.Network.
-func (m *Pipes) Dial(ctx context.Context, address string) (net.Conn, error) {
-	m.mu.Lock()
-	l := m.at[address]
-	m.mu.Unlock()
+func (p *Pipes) Dial(ctx context.Context, address string) (net.Conn, error) {
+	p.mu.Lock()
+	l := p.listeners[address]
+	p.mu.Unlock()
 
 	if l == nil {
 		return nil, errors.New("connection refused")
@@ -48,14 +48,16 @@ func (m *Pipes) Dial(ctx context.Context, address string) (net.Conn, error) {
 	}
 }
 
+// pipeListener is a net.Listener that receives the server end of each pipe from Dial.
 type pipeListener struct {
-	m       *Pipes
+	network *Pipes
 	address string
 	conns   chan net.Conn
 	done    chan struct{}
 	once    sync.Once
 }
 
+// pipeAddr is the net.Addr of a pipeListener.
 type pipeAddr string
 
 func (a pipeAddr) Network() string { return "pipe" }
@@ -73,10 +75,10 @@ func (l *pipeListener) Accept() (net.Conn, error) {
 func (l *pipeListener) Close() error {
 	l.once.Do(func() {
 		close(l.done)
-		l.m.mu.Lock()
-		defer l.m.mu.Unlock()
-		if l.m.at[l.address] == l {
-			delete(l.m.at, l.address)
+		l.network.mu.Lock()
+		defer l.network.mu.Unlock()
+		if l.network.listeners[l.address] == l {
+			delete(l.network.listeners, l.address)
 		}
 	})
 	return nil
