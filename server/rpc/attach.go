@@ -23,13 +23,14 @@ import (
 // paging.ErrUnavailable and a retry delay.
 const maxSlowFetches = 64
 
-// maxInlineBlocks limits the fetches that run on a stream's reader, where they delay later messages
-// and their buffers are kept.
+// maxInlineBlocks is the size of the largest fetch that runs on the stream's reader. A larger one
+// would delay later messages, and the reader would keep its large buffers.
 const maxInlineBlocks = 8192
 
 // helloTimeout limits the wait for the first message of an Attach stream.
 const helloTimeout = 10 * time.Second
 
+// attachServer is the server side of the Attach stream.
 type attachServer = grpc.BidiStreamingServer[kvtierv1.AttachRequest, kvtierv1.AttachResponse]
 
 // Attach registers an engine and serves its stream. The attachment lasts as long as the call.
@@ -41,11 +42,11 @@ func (p *pagesService) Attach(stream attachServer) error {
 	}
 
 	s := &attachStream{
-		stream:   stream,
-		sessions: p.Sessions,
-		tenant:   caller.Tenant,
-		metrics:  p.metrics,
-		slow:     make(chan struct{}, maxSlowFetches),
+		stream:      stream,
+		sessions:    p.Sessions,
+		tenant:      caller.Tenant,
+		metrics:     p.metrics,
+		slowFetches: make(chan struct{}, maxSlowFetches),
 	}
 
 	s.reader.request = new(kvtierv1.AttachRequest)
@@ -66,6 +67,7 @@ func (p *pagesService) Attach(stream attachServer) error {
 		return fmt.Errorf("no hello within %v: %w", helloTimeout, paging.ErrExpired)
 	}
 
+	// Register the engine, and send the welcome before the reader serves any request.
 	hello := s.reader.request.GetHello()
 	if err := validateHello(hello); err != nil {
 		return err
@@ -100,19 +102,27 @@ func ignoreEOF(err error) error {
 	return err
 }
 
-// attachStream is the state of one Attach call.
+// attachStream is the state of one Attach call, the long-lived stream between a local engine
+// process and this node. The client sends a hello and then requests, each with an ID that its
+// response repeats. The node also sends notifications, such as lease revocations.
+//
+// Three kinds of goroutine share the stream:
+//
+//   - The reader (readLoop) serves requests inline, as long as they need no I/O.
+//   - A worker (fetchSlow) serves each fetch that has to wait, so responses may be out of order.
+//   - The gRPC handler (eventLoop) sends the notifications.
 type attachStream struct {
-	stream   attachServer
-	sessions *sessions.Service // nil on a standalone node
-	tenant   string
-	att      *attach.Attachment
-	metrics  *callMetrics
-	slow     chan struct{} // semaphore for fetches that wait for I/O
+	stream      attachServer
+	sessions    *sessions.Service // nil on a standalone node
+	tenant      string
+	att         *attach.Attachment
+	metrics     *callMetrics
+	slowFetches chan struct{} // semaphore for fetches that wait for I/O
 
 	// sendMu serializes SendMsg, as gRPC requires.
 	sendMu sync.Mutex
 
-	workers sync.WaitGroup
+	workers sync.WaitGroup // running fetchSlow calls
 	reader  readerState
 }
 
@@ -122,7 +132,7 @@ type readerState struct {
 	decoder decoder
 	request *kvtierv1.AttachRequest
 	fetch   attach.FetchRequest
-	lost    []uint64
+	lost    []uint64 // lease IDs for the response to a Release or Renew
 
 	fetchReply   fetchReply
 	releaseReply struct {
@@ -144,13 +154,15 @@ type fetchReply struct {
 	fetch    kvtierv1.FetchResponse
 }
 
-func (a *fetchReply) envelope(request uint64) *kvtierv1.AttachResponse {
-	a.message.Fetch = &a.fetch
-	a.response.RequestId = request
-	a.response.Message = &a.message
-	return &a.response
+// envelope returns the stream message that carries the fetch response for a request ID.
+func (r *fetchReply) envelope(requestID uint64) *kvtierv1.AttachResponse {
+	r.message.Fetch = &r.fetch
+	r.response.RequestId = requestID
+	r.response.Message = &r.message
+	return &r.response
 }
 
+// send writes one message. It is safe for concurrent use.
 func (s *attachStream) send(m *kvtierv1.AttachResponse) error {
 	s.sendMu.Lock()
 	defer s.sendMu.Unlock()
@@ -223,6 +235,7 @@ func (s *attachStream) eventLoop(readEnd <-chan error) error {
 	}
 }
 
+// sendEvents sends the attachment's pending notifications.
 func (s *attachStream) sendEvents() error {
 	for _, event := range s.att.TakeEvents() {
 		if err := s.send(event); err != nil {
@@ -255,37 +268,38 @@ func (s *attachStream) dispatch(m *kvtierv1.AttachRequest) error {
 }
 
 // sendError reports a failed request. Request ID 0 means that the client wants no response.
-func (s *attachStream) sendError(request uint64, err error) error {
-	if request == 0 {
+func (s *attachStream) sendError(requestID uint64, err error) error {
+	if requestID == 0 {
 		return nil
 	}
 	return s.send(&kvtierv1.AttachResponse{
-		RequestId: request, Message: &kvtierv1.AttachResponse_Error{Error: kvstatus.Detail(err)},
+		RequestId: requestID, Message: &kvtierv1.AttachResponse_Error{Error: kvstatus.Detail(err)},
 	})
 }
 
-func (s *attachStream) serveFetch(request uint64, m *kvtierv1.FetchRequest) error {
+// serveFetch answers a fetch at once if it needs no I/O, and otherwise hands it to a worker.
+func (s *attachStream) serveFetch(requestID uint64, m *kvtierv1.FetchRequest) error {
 	timer := s.metrics.fetch.start()
-	r := &s.reader
-	if request == 0 {
+	reader := &s.reader
+	if requestID == 0 {
 		timer.end(paging.ErrInvalid)
 		return invalid("fetch requires a request_id")
 	}
 
 	// Fast path. A session range is excluded because resolving it may need another node.
 	if m.GetSessionRange() == nil && len(m.GetBlockHashes()) <= maxInlineBlocks*paging.HashBytes {
-		if err := r.decoder.decodeFetch(m, &r.fetch); err != nil {
+		if err := reader.decoder.decodeFetch(m, &reader.fetch); err != nil {
 			timer.end(err)
-			return s.sendError(request, err)
+			return s.sendError(requestID, err)
 		}
 
-		done, err := s.att.TryFetch(&r.fetch, &r.fetchReply.fetch)
+		done, err := s.att.TryFetch(&reader.fetch, &reader.fetchReply.fetch)
 		switch {
 		case err != nil:
 			timer.end(err)
-			return s.sendError(request, err)
+			return s.sendError(requestID, err)
 		case done:
-			err := s.sendLease(r.fetchReply.envelope(request))
+			err := s.sendLease(reader.fetchReply.envelope(requestID))
 			timer.end(err)
 			return err
 		}
@@ -293,7 +307,7 @@ func (s *attachStream) serveFetch(request uint64, m *kvtierv1.FetchRequest) erro
 
 	// Slow path: continue on another goroutine, so that later messages are not delayed.
 	select {
-	case s.slow <- struct{}{}:
+	case s.slowFetches <- struct{}{}:
 	default:
 		err := kvstatus.WithRetry(
 			fmt.Errorf("%d fetches of this attachment are already waiting for I/O: %w",
@@ -301,13 +315,13 @@ func (s *attachStream) serveFetch(request uint64, m *kvtierv1.FetchRequest) erro
 			10*time.Millisecond,
 		)
 		timer.end(err)
-		return s.sendError(request, err)
+		return s.sendError(requestID, err)
 	}
 
-	r.request = new(kvtierv1.AttachRequest) // the worker now owns m
+	reader.request = new(kvtierv1.AttachRequest) // the worker now owns m
 	s.workers.Go(func() {
-		defer func() { <-s.slow }()
-		timer.end(s.fetchSlow(request, m))
+		defer func() { <-s.slowFetches }()
+		timer.end(s.fetchSlow(requestID, m))
 	})
 	return nil
 }
@@ -317,39 +331,41 @@ func (s *attachStream) resolveRange(m *kvtierv1.FetchRequest) error {
 	ctx, cancel := context.WithTimeout(s.stream.Context(), streamRangeTimeout)
 	defer cancel()
 	return resolveSessionRange(ctx, s.sessions, s.tenant, m.GetSessionRange(),
-		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()})
+		chainFields{namespace: &m.NamespaceId, hashes: &m.BlockHashes, first: &m.FirstBlock, timeout: m.GetTimeout()})
 }
 
 // streamRangeTimeout limits the time to resolve a session range on the Attach stream.
 const streamRangeTimeout = 5 * time.Second
 
 // fetchSlow serves a fetch that may wait for I/O.
-func (s *attachStream) fetchSlow(request uint64, m *kvtierv1.FetchRequest) error {
+func (s *attachStream) fetchSlow(requestID uint64, m *kvtierv1.FetchRequest) error {
 	var dec decoder
 	var r attach.FetchRequest
 	var reply fetchReply
 	if err := s.resolveRange(m); err != nil {
-		return s.sendError(request, err)
+		return s.sendError(requestID, err)
 	}
 	if err := dec.decodeFetch(m, &r); err != nil {
-		return s.sendError(request, err)
+		return s.sendError(requestID, err)
 	}
 
 	ctx, cancel := context.WithTimeout(s.stream.Context(), r.Timeout)
 	defer cancel()
 
 	if err := s.att.Fetch(ctx, &r, &reply.fetch); err != nil {
-		if sendErr := s.sendError(request, err); sendErr != nil {
+		if sendErr := s.sendError(requestID, err); sendErr != nil {
 			return sendErr
 		}
 		return err
 	}
-	return s.sendLease(reply.envelope(request))
+	return s.sendLease(reply.envelope(requestID))
 }
 
-func (s *attachStream) serveAdopt(request uint64, m *kvtierv1.AdoptRequest) error {
+// serveAdopt leases the pages that another rank of the engine fetched, identified by an adopt
+// token.
+func (s *attachStream) serveAdopt(requestID uint64, m *kvtierv1.AdoptRequest) error {
 	timer := s.metrics.adopt.start()
-	if request == 0 {
+	if requestID == 0 {
 		timer.end(paging.ErrInvalid)
 		return invalid("adopt requires a request_id")
 	}
@@ -365,81 +381,86 @@ func (s *attachStream) serveAdopt(request uint64, m *kvtierv1.AdoptRequest) erro
 	}
 	if err != nil {
 		timer.end(err)
-		return s.sendError(request, err)
+		return s.sendError(requestID, err)
 	}
 
-	err = s.sendLease(&kvtierv1.AttachResponse{RequestId: request, Message: &kvtierv1.AttachResponse_Adopt{Adopt: out}})
+	err = s.sendLease(
+		&kvtierv1.AttachResponse{RequestId: requestID, Message: &kvtierv1.AttachResponse_Adopt{Adopt: out}},
+	)
 	timer.end(err)
 	return err
 }
 
-func (s *attachStream) serveRelease(request uint64, m *kvtierv1.ReleaseRequest) error {
+// serveRelease ends leases, either now or once the request's fence is signalled.
+func (s *attachStream) serveRelease(requestID uint64, m *kvtierv1.ReleaseRequest) error {
 	timer := s.metrics.release.start()
 	tokens, err := s.reader.decoder.decodeRelease(m)
 	if err != nil {
 		timer.end(err)
-		return s.sendError(request, err)
+		return s.sendError(requestID, err)
 	}
 
 	s.reader.lost = s.reader.lost[:0]
 	if m.GetWait() != nil {
 		if err := releaseAfter(s.att, m, tokens); err != nil {
 			timer.end(err)
-			return s.sendError(request, err)
+			return s.sendError(requestID, err)
 		}
 	} else {
 		s.reader.lost = s.att.Release(m.GetLeaseIds(), tokens, s.reader.lost)
 	}
 
-	if request == 0 {
+	if requestID == 0 {
 		timer.end(nil)
 		return nil
 	}
 
-	a := &s.reader.releaseReply
-	a.release.Lost = s.reader.lost
-	a.message.Release = &a.release
-	a.response.RequestId = request
-	a.response.Message = &a.message
-	err = s.send(&a.response)
+	reply := &s.reader.releaseReply
+	reply.release.Lost = s.reader.lost
+	reply.message.Release = &reply.release
+	reply.response.RequestId = requestID
+	reply.response.Message = &reply.message
+	err = s.send(&reply.response)
 	timer.end(err)
 	return err
 }
 
-func (s *attachStream) serveAbort(request uint64, m *kvtierv1.AbortRequest) error {
+// serveAbort discards the uncommitted pages of a write reservation.
+func (s *attachStream) serveAbort(requestID uint64, m *kvtierv1.AbortRequest) error {
 	reservation, err := decodeID("reservation", m.GetReservation())
 	if err != nil {
-		return s.sendError(request, err)
+		return s.sendError(requestID, err)
 	}
 	s.att.Abort(reservation)
-	if request == 0 {
+	if requestID == 0 {
 		return nil
 	}
 	return s.send(&kvtierv1.AttachResponse{
-		RequestId: request, Message: &kvtierv1.AttachResponse_Abort{Abort: &kvtierv1.AbortResponse{}},
+		RequestId: requestID, Message: &kvtierv1.AttachResponse_Abort{Abort: &kvtierv1.AbortResponse{}},
 	})
 }
 
-func (s *attachStream) serveRenew(request uint64, m *kvtierv1.RenewRequest) error {
+// serveRenew extends leases and reports the IDs that are unknown.
+func (s *attachStream) serveRenew(requestID uint64, m *kvtierv1.RenewRequest) error {
 	timer := s.metrics.renew.start()
 	ttl, err := decodeDuration("lease_ttl", m.GetLeaseTtl(), 0, maxLeaseTTL)
 	if err != nil {
 		timer.end(err)
-		return s.sendError(request, err)
+		return s.sendError(requestID, err)
 	}
 
 	s.reader.lost = s.att.Renew(m.GetLeaseIds(), ttl, s.reader.lost[:0])
-	if request == 0 {
+	if requestID == 0 {
 		timer.end(nil)
 		return nil
 	}
 
-	a := &s.reader.renewReply
-	a.renew.Unknown = s.reader.lost
-	a.message.Renew = &a.renew
-	a.response.RequestId = request
-	a.response.Message = &a.message
-	err = s.send(&a.response)
+	reply := &s.reader.renewReply
+	reply.renew.Unknown = s.reader.lost
+	reply.message.Renew = &reply.renew
+	reply.response.RequestId = requestID
+	reply.response.Message = &reply.message
+	err = s.send(&reply.response)
 	timer.end(err)
 	return err
 }

@@ -8,6 +8,7 @@ import (
 	"net"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -19,6 +20,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/admission"
 	"github.com/kvtier/kvtier/server/attach"
@@ -37,6 +39,7 @@ const (
 	testPageBytes = 1 << 20 // larger than gRPC's write buffer, so that a write can block mid-page
 )
 
+// testNamespace has one part per block, with pages of testPageBytes.
 var testNamespace = func() *paging.Namespace {
 	ns := tiertest.Namespace(0)
 	ns.Tenant = auth.DefaultTenant
@@ -46,7 +49,8 @@ var testNamespace = func() *paging.Namespace {
 
 func testNamespaceID() []byte { return new(testNamespace.ID())[:] }
 
-// slowPeers claims every block whose hash starts with 0xff, and delivers it once the channel is closed.
+// slowPeers is a fake cluster. It reports every block whose hash starts with 0xff as held by a
+// peer, and delivers such blocks only once the channel is closed.
 type slowPeers chan struct{}
 
 func (slowPeers) Locate(_ paging.NamespaceID, hashes []paging.BlockHash, parts []paging.PartSet) {
@@ -74,7 +78,8 @@ func (p slowPeers) FetchRemote(
 	}
 }
 
-// testNode is a Server over a real RAM tier that holds zero pages for packedHashes(testBlocks).
+// testNode is a Server over a real RAM tier. It starts with the blocks packedHashes(testBlocks),
+// whose pages are filled with zeros.
 type testNode struct {
 	Config
 	server    *Server
@@ -186,7 +191,7 @@ func (n *testNode) attach(t testing.TB) (clientStream, []byte) {
 	send(t, stream, 1, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Hello{Hello: hello}})
 	m := recv(t, stream)
 	if m.GetWelcome() == nil || m.GetRequestId() != 1 {
-		t.Fatalf("response to hello: %v", m)
+		t.Fatalf("response to hello: got %v, want a welcome for request 1", m)
 	}
 	return stream, m.GetWelcome().GetAttachment()
 }
@@ -203,18 +208,18 @@ func releaseMessage(r *kvtierv1.ReleaseRequest) *kvtierv1.AttachRequest {
 }
 
 // send sends m with the given request ID. ID 0 asks for no response.
-func send(t testing.TB, s clientStream, id uint64, m *kvtierv1.AttachRequest) {
+func send(t testing.TB, stream clientStream, id uint64, m *kvtierv1.AttachRequest) {
 	t.Helper()
 	m.RequestId = id
-	if err := s.Send(m); err != nil {
+	if err := stream.Send(m); err != nil {
 		t.Fatal(err)
 	}
 }
 
 // recv returns the next response or event of the stream.
-func recv(t testing.TB, s clientStream) *kvtierv1.AttachResponse {
+func recv(t testing.TB, stream clientStream) *kvtierv1.AttachResponse {
 	t.Helper()
-	m, err := s.Recv()
+	m, err := stream.Recv()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -235,53 +240,60 @@ func slowHashes() []byte {
 	return b
 }
 
+// TestStreamServesEachMessageType sends fetch, renew, release and adopt requests over one stream.
 func TestStreamServesEachMessageType(t *testing.T) {
 	node := newTestNode(t)
-	s, _ := node.attach(t)
+	stream, _ := node.attach(t)
+
+	// A fetch for a group of ranks returns a lease and an adopt token.
 	forGroup := fetchMessage(packedHashes(3), 0)
 	forGroup.GetFetch().ForGroup = true
-	send(t, s, 2, forGroup)
-	first := recv(t, s).GetFetch()
+	send(t, stream, 2, forGroup)
+	first := recv(t, stream).GetFetch()
 	if first.GetUsableBlocks() != 3 || len(first.GetSlots()) != 3*paging.SlotBytes ||
 		first.GetLeaseTtl().AsDuration() != time.Minute {
-		t.Errorf("fetch: %v", first)
+		t.Errorf("fetch: got %v, want 3 blocks, 3 slots and a lease of one minute", first)
 	}
 
 	// The reused response must not carry anything over from the previous one.
-	send(t, s, 3, fetchMessage(packedHashes(1), 0))
-	second := recv(t, s).GetFetch()
+	send(t, stream, 3, fetchMessage(packedHashes(1), 0))
+	second := recv(t, stream).GetFetch()
 	if second.GetLeaseId() == first.GetLeaseId() || len(second.GetSlots()) != paging.SlotBytes ||
 		len(second.GetTiers()) != 1 ||
 		second.GetAdoptToken() != nil {
-		t.Errorf("second fetch: %v", second)
+		t.Errorf("second fetch: got %v, want a new lease on one block and no adopt token", second)
 	}
 
 	// A miss carries no lease or slots from the earlier hits.
-	send(t, s, 3, fetchMessage(packedHashes(65)[64*32:], 0))
-	if miss := recv(t, s).GetFetch(); miss.GetLeaseId() != 0 || len(miss.GetSlots()) != 0 || miss.GetLeaseTtl() != nil {
-		t.Errorf("miss after a hit: %v", miss)
+	send(t, stream, 3, fetchMessage(packedHashes(65)[64*32:], 0))
+	if miss := recv(
+		t,
+		stream,
+	).GetFetch(); miss.GetLeaseId() != 0 || len(miss.GetSlots()) != 0 ||
+		miss.GetLeaseTtl() != nil {
+		t.Errorf("miss after a hit: got %v, want no lease or slots", miss)
 	}
 
 	// A renew reports the lease IDs that it does not know.
 	renew := &kvtierv1.RenewRequest{LeaseIds: []uint64{first.GetLeaseId(), 50}}
-	send(t, s, 4, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Renew{Renew: renew}})
-	if got := recv(t, s).GetRenew().GetUnknown(); !slices.Equal(got, []uint64{50}) {
+	send(t, stream, 4, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Renew{Renew: renew}})
+	if got := recv(t, stream).GetRenew().GetUnknown(); !slices.Equal(got, []uint64{50}) {
 		t.Errorf("renew: unknown %v, want [50]", got)
 	}
 
 	// A release without a request ID takes effect but gets no response.
-	send(t, s, 0, releaseMessage(&kvtierv1.ReleaseRequest{LeaseIds: []uint64{first.GetLeaseId()}}))
-	send(t, s, 5, releaseMessage(&kvtierv1.ReleaseRequest{LeaseIds: []uint64{second.GetLeaseId()}}))
-	if m := recv(t, s); m.GetRequestId() != 5 || m.GetRelease() == nil || node.Attachments.Stats().Leases != 0 {
+	send(t, stream, 0, releaseMessage(&kvtierv1.ReleaseRequest{LeaseIds: []uint64{first.GetLeaseId()}}))
+	send(t, stream, 5, releaseMessage(&kvtierv1.ReleaseRequest{LeaseIds: []uint64{second.GetLeaseId()}}))
+	if m := recv(t, stream); m.GetRequestId() != 5 || m.GetRelease() == nil || node.Attachments.Stats().Leases != 0 {
 		t.Errorf("release: %v, want only a response to request 5 and no leases left", m)
 	}
 
 	// The adopt token of the first fetch leases the same pages again.
 	adopt := &kvtierv1.AdoptRequest{AdoptToken: first.GetAdoptToken()}
-	send(t, s, 6, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Adopt{Adopt: adopt}})
-	adopted := recv(t, s).GetAdopt()
+	send(t, stream, 6, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Adopt{Adopt: adopt}})
+	adopted := recv(t, stream).GetAdopt()
 	if !slices.Equal(adopted.GetParts(), []uint64{1}) || !bytes.Equal(adopted.GetSlots(), first.GetSlots()) {
-		t.Errorf("adopt: %v", adopted)
+		t.Errorf("adopt: got %v, want part 0 and the slots of the first fetch", adopted)
 	}
 
 	// A release can wait for a fence, whose parameters are validated.
@@ -290,9 +302,13 @@ func TestStreamServesEachMessageType(t *testing.T) {
 		Wait:     &kvtierv1.Fence{Slot: 3, Value: 4},
 	}
 
-	send(t, s, 51, releaseMessage(fenced))
-	if m := recv(t, s); m.GetRequestId() != 51 || m.GetRelease() == nil || node.Attachments.Stats().FencedLeases != 1 {
-		t.Errorf("release after a fence: %v", m)
+	send(t, stream, 51, releaseMessage(fenced))
+	if m := recv(
+		t,
+		stream,
+	); m.GetRequestId() != 51 || m.GetRelease() == nil ||
+		node.Attachments.Stats().FencedLeases != 1 {
+		t.Errorf("release with a fence: got %v, want a response to request 51 and one fenced lease", m)
 	}
 
 	for name, corrupt := range map[string]func(r *kvtierv1.ReleaseRequest){
@@ -305,74 +321,76 @@ func TestStreamServesEachMessageType(t *testing.T) {
 	} {
 		bad := &kvtierv1.ReleaseRequest{LeaseIds: []uint64{3}, Wait: fenced.GetWait()}
 		corrupt(bad)
-		send(t, s, 52, releaseMessage(bad))
-		if m := recv(t, s); m.GetError().GetCode() != kvtierv1.ErrorCode_ERROR_CODE_INVALID {
-			t.Errorf("release after a fence, %s: %v", name, m)
+		send(t, stream, 52, releaseMessage(bad))
+		if m := recv(t, stream); m.GetError().GetCode() != kvtierv1.ErrorCode_ERROR_CODE_INVALID {
+			t.Errorf("release with a fence, %s: got %v, want INVALID", name, m)
 		}
 	}
 
 	// Invalid requests get an error and leave the stream open.
-	send(
-		t,
-		s,
-		7,
-		&kvtierv1.AttachRequest{
-			Message: &kvtierv1.AttachRequest_Adopt{Adopt: &kvtierv1.AdoptRequest{AdoptToken: make([]byte, 16)}},
-		},
-	)
-	if got := recv(t, s); got.GetRequestId() != 7 ||
+	unknownToken := &kvtierv1.AdoptRequest{AdoptToken: make([]byte, 16)}
+	send(t, stream, 7, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Adopt{Adopt: unknownToken}})
+	if got := recv(t, stream); got.GetRequestId() != 7 ||
 		got.GetError().GetCode() != kvtierv1.ErrorCode_ERROR_CODE_NOT_FOUND {
-		t.Errorf("adopt with an unknown token: %v", got)
+		t.Errorf("adopt with an unknown token: got %v, want NOT_FOUND", got)
 	}
 
-	send(t, s, 8, fetchMessage(packedHashes(2)[:33], 0))
-	if got := recv(t, s); got.GetError().GetCode() != kvtierv1.ErrorCode_ERROR_CODE_INVALID {
-		t.Errorf("truncated hashes: %v", got)
+	send(t, stream, 8, fetchMessage(packedHashes(2)[:33], 0))
+	if got := recv(t, stream); got.GetError().GetCode() != kvtierv1.ErrorCode_ERROR_CODE_INVALID {
+		t.Errorf("truncated hashes: got %v, want INVALID", got)
 	}
-	if err := s.CloseSend(); err != nil {
+
+	// Closing the stream ends the attachment.
+	if err := stream.CloseSend(); err != nil {
 		t.Fatal(err)
 	}
 	node.awaitDetached(t)
 }
 
+// TestSlowFetchDoesNotBlockStream checks that a cache hit is answered while an earlier fetch still
+// waits for a peer.
 func TestSlowFetchDoesNotBlockStream(t *testing.T) {
 	node := newTestNode(t)
-	s, _ := node.attach(t)
-	send(t, s, 2, fetchMessage(slowHashes(), time.Minute))
-	send(t, s, 3, fetchMessage(packedHashes(2), time.Minute))
-	if m := recv(t, s); m.GetRequestId() != 3 {
+	stream, _ := node.attach(t)
+	send(t, stream, 2, fetchMessage(slowHashes(), time.Minute))
+	send(t, stream, 3, fetchMessage(packedHashes(2), time.Minute))
+	if m := recv(t, stream); m.GetRequestId() != 3 {
 		t.Errorf("first response is for request %d, want 3", m.GetRequestId())
 	}
 	close(node.slowPeers)
-	if m := recv(t, s); m.GetRequestId() != 2 || m.GetFetch().GetUsableBlocks() != 2 {
-		t.Errorf("slow fetch: %v", m)
+	if m := recv(t, stream); m.GetRequestId() != 2 || m.GetFetch().GetUsableBlocks() != 2 {
+		t.Errorf("second response: got %v, want 2 blocks for request 2", m)
 	}
 }
 
+// TestSlowFetchesAreBoundedAndEndAtTheirTimeout checks that a stream refuses more than
+// maxSlowFetches waiting fetches, and that a fetch reports misses when it times out.
 func TestSlowFetchesAreBoundedAndEndAtTheirTimeout(t *testing.T) {
-	s, _ := newTestNode(t).attach(t)
+	stream, _ := newTestNode(t).attach(t)
 	for i := range maxSlowFetches {
-		send(t, s, uint64(2+i), fetchMessage(slowHashes(), time.Minute))
+		send(t, stream, uint64(2+i), fetchMessage(slowHashes(), time.Minute))
 	}
 
-	send(t, s, 1000, fetchMessage(slowHashes(), time.Minute))
-	m := recv(t, s)
+	send(t, stream, 1000, fetchMessage(slowHashes(), time.Minute))
+	m := recv(t, stream)
 	if m.GetRequestId() != 1000 || m.GetError().GetCode() != kvtierv1.ErrorCode_ERROR_CODE_UNAVAILABLE ||
 		m.GetError().GetRetryAfter() == nil {
-		t.Errorf("one slow fetch too many: %v", m)
+		t.Errorf("fetch over the limit: got %v, want UNAVAILABLE with a retry delay", m)
 	}
 
-	s, _ = newTestNode(t).attach(t)
-	send(t, s, 2, fetchMessage(slowHashes(), time.Millisecond))
-	if m := recv(t, s); len(m.GetFetch().GetMisses()) == 0 || m.GetFetch().GetLeaseId() != 0 {
-		t.Errorf("after its timeout: %v", m)
+	stream, _ = newTestNode(t).attach(t)
+	send(t, stream, 2, fetchMessage(slowHashes(), time.Millisecond))
+	if m := recv(t, stream); len(m.GetFetch().GetMisses()) == 0 || m.GetFetch().GetLeaseId() != 0 {
+		t.Errorf("fetch that timed out: got %v, want misses and no lease", m)
 	}
 }
 
 // The stream delivers each kind of event: new extents, revocations, prefetch progress and shutdown.
 func TestStreamDeliversEvents(t *testing.T) {
 	node := newTestNode(t)
-	s, attachment := node.attach(t)
+	stream, attachment := node.attach(t)
+
+	// Connecting to the fd socket makes the node announce its shared memory extents.
 	fdSocket := filepath.Join(t.TempDir(), "fd")
 	l, err := shm.ListenFD(fdSocket, 0o600, -1)
 	must(t, err)
@@ -384,20 +402,20 @@ func TestStreamDeliversEvents(t *testing.T) {
 	defer fdConn.Close()
 
 	must(t, fdConn.SendHello(t.Context(), [16]byte(attachment)))
-	if e := recv(t, s).GetExtentsAdded().GetExtents(); len(e) < 2 || e[0].GetId() == 0 {
+	if e := recv(t, stream).GetExtentsAdded().GetExtents(); len(e) < 2 || e[0].GetId() == 0 {
 		t.Errorf("extents = %v, want RAM and staging", e)
 	}
 
 	// An overdue lease is revoked, and ends when the engine acknowledges that.
-	send(t, s, 2, fetchMessage(packedHashes(1), 0))
-	leases := []uint64{recv(t, s).GetFetch().GetLeaseId()}
+	send(t, stream, 2, fetchMessage(packedHashes(1), 0))
+	leases := []uint64{recv(t, stream).GetFetch().GetLeaseId()}
 	node.Attachments.Sweep(time.Now().Add(time.Hour))
-	if e := recv(t, s).GetRevocation(); !slices.Equal(e.GetLeaseIds(), leases) ||
+	if e := recv(t, stream).GetRevocation(); !slices.Equal(e.GetLeaseIds(), leases) ||
 		e.GetReason() != kvtierv1.RevocationReason_REVOCATION_REASON_OVERDUE {
-		t.Errorf("revocation: %v", e)
+		t.Errorf("revocation: got %v, want the lease revoked as overdue", e)
 	}
 
-	send(t, s, 0,
+	send(t, stream, 0,
 		&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Revoked{Revoked: &kvtierv1.Revoked{LeaseIds: leases}}})
 	testutil.Eventually(t, "the revoked lease ends", func() bool { return node.Attachments.Stats().Leases == 0 })
 
@@ -414,58 +432,65 @@ func TestStreamDeliversEvents(t *testing.T) {
 		},
 	)
 	if err != nil || prefetch.GetAdmittedBlocks() != 1 {
-		t.Fatalf("prefetch: %v, %v", prefetch, err)
+		t.Fatalf("prefetch: got %v, %v; want one block admitted", prefetch, err)
 	}
 
 	close(node.slowPeers)
-	if e := recv(t, s).GetPrefetch(); e.GetTicket() != prefetch.GetTicket() || len(e.GetReady()) != 4 || !e.GetDone() {
-		t.Errorf("progress: %v", e)
+	if e := recv(
+		t,
+		stream,
+	).GetPrefetch(); e.GetTicket() != prefetch.GetTicket() || len(e.GetReady()) != 4 ||
+		!e.GetDone() {
+		t.Errorf("prefetch event: got %v, want the prefetch done with one block ready", e)
 	}
 
 	// The shutdown notice arrives before the stream ends.
 	node.Attachments.BeginShutdown()
-	if e := recv(t, s).GetStopping().GetTimeout().AsDuration(); e != time.Second {
+	if e := recv(t, stream).GetStopping().GetTimeout().AsDuration(); e != time.Second {
 		t.Errorf("stopping within %v, want 1s", e)
 	}
-	if _, err := s.Recv(); err == nil {
+	if _, err := stream.Recv(); err == nil {
 		t.Error("the stream is still open after shutdown began")
 	}
 	must(t, fdConn.Close())
 	node.awaitDetached(t)
 }
 
+// Each protocol violation ends the stream with an error that identifies it.
 func TestProtocolViolationsEndStream(t *testing.T) {
-	hello := func() *kvtierv1.AttachRequest {
-		return &kvtierv1.AttachRequest{
-			Message: &kvtierv1.AttachRequest_Hello{Hello: &kvtierv1.Hello{ProtocolVersion: 1}},
-		}
-	}
+	hello := &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Hello{Hello: &kvtierv1.Hello{ProtocolVersion: 1}}}
+	fetch := fetchMessage(packedHashes(1), 0) // has no request ID
+	empty := &kvtierv1.AttachRequest{}
 
-	for name, messages := range map[string][]*kvtierv1.AttachRequest{
-		"fetch before hello":         {fetchMessage(packedHashes(1), 0)},
-		"empty message before hello": {{}},
-		"second hello":               {hello(), hello()},
-		"empty message after hello":  {hello(), {}},
-		"fetch without request ID":   {hello(), fetchMessage(packedHashes(1), 0)},
+	type messages = []*kvtierv1.AttachRequest
+	for _, test := range []struct {
+		name     string
+		messages messages
+		wantErr  error
+		wantText string
+	}{
+		// A first message that is not a hello is treated as a hello without a protocol version.
+		{"fetch before hello", messages{fetch}, paging.ErrIncompatible, "protocol version 0"},
+		{"empty message before hello", messages{empty}, paging.ErrIncompatible, "protocol version 0"},
+
+		{"second hello", messages{hello, hello}, paging.ErrInvalid, "duplicate hello"},
+		{"empty message after hello", messages{hello, empty}, paging.ErrInvalid, "empty attach message"},
+		{"fetch without request ID", messages{hello, fetch}, paging.ErrInvalid, "fetch requires a request_id"},
 	} {
-		s, err := newTestNode(t).client.Attach(t.Context())
-		if err != nil {
-			t.Fatal(err)
-		}
-
-		for _, m := range messages {
-			if err := s.Send(m); err != nil {
-				break // the server ended it already
+		stream, err := newTestNode(t).client.Attach(t.Context())
+		must(t, err)
+		for _, m := range test.messages {
+			if err := stream.Send(m); err != nil {
+				break // the server has ended the stream; Recv reports why
 			}
 		}
 
-		var last error
-		for last == nil {
-			_, last = s.Recv()
+		// Skip the welcome, if there is one.
+		for err == nil {
+			_, err = stream.Recv()
 		}
-
-		if errors.Is(last, context.Canceled) {
-			t.Errorf("%s: %v", name, last)
+		if err = kvstatus.Err(err); !errors.Is(err, test.wantErr) || !strings.Contains(err.Error(), test.wantText) {
+			t.Errorf("%s: the stream ended with %v, want %v with %q", test.name, err, test.wantErr, test.wantText)
 		}
 	}
 }

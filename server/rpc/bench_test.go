@@ -11,35 +11,37 @@ import (
 // BenchmarkStream compares a cache hit with an empty call on the same stream. Releases are not
 // timed.
 func BenchmarkStream(b *testing.B) {
-	s, _ := newTestNode(b).attach(b)
+	stream, _ := newTestNode(b).attach(b)
 	hashes := packedHashes(testBlocks)
-	var empty, fetch []time.Duration
+	var emptyTimes, fetchTimes []time.Duration
 	b.ReportAllocs()
 	for b.Loop() {
+		// A renewal of no leases measures the bare round trip.
 		start := time.Now()
-		send(b, s, 1, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Renew{Renew: &kvtierv1.RenewRequest{}}})
-		recv(b, s)
-		empty = append(empty, time.Since(start))
-		m := fetchMessage(hashes, 0)
-		start = time.Now()
-		send(b, s, 2, m)
-		lease := recv(b, s).GetFetch().GetLeaseId()
-		fetch = append(fetch, time.Since(start))
 		send(
 			b,
-			s,
-			0,
-			&kvtierv1.AttachRequest{
-				Message: &kvtierv1.AttachRequest_Release{Release: &kvtierv1.ReleaseRequest{LeaseIds: []uint64{lease}}},
-			},
+			stream,
+			1,
+			&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Renew{Renew: &kvtierv1.RenewRequest{}}},
 		)
+		recv(b, stream)
+		emptyTimes = append(emptyTimes, time.Since(start))
+
+		m := fetchMessage(hashes, 0)
+		start = time.Now()
+		send(b, stream, 2, m)
+		lease := recv(b, stream).GetFetch().GetLeaseId()
+		fetchTimes = append(fetchTimes, time.Since(start))
+
+		send(b, stream, 0, releaseMessage(&kvtierv1.ReleaseRequest{LeaseIds: []uint64{lease}}))
 	}
 
-	b.ReportMetric(float64(median(empty).Nanoseconds())/1e3, "empty-us")
-	b.ReportMetric(float64(median(fetch).Nanoseconds())/1e3, "fetch-us")
-	b.ReportMetric(float64(median(fetch))/float64(median(empty)), "ratio")
+	b.ReportMetric(float64(median(emptyTimes).Nanoseconds())/1e3, "empty-us")
+	b.ReportMetric(float64(median(fetchTimes).Nanoseconds())/1e3, "fetch-us")
+	b.ReportMetric(float64(median(fetchTimes))/float64(median(emptyTimes)), "ratio")
 }
 
+// median sorts d and returns its middle value.
 func median(d []time.Duration) time.Duration {
 	slices.Sort(d)
 	return d[len(d)/2]

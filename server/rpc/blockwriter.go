@@ -12,8 +12,10 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// blockWriter stores streamed pages one block at a time. A block's pages are buffered, verified and
-// then committed together. It is not safe for concurrent use.
+// blockWriter stores the pages of a WritePages stream, one block at a time. When the first page of
+// a block arrives, it commits the previous block and reserves space for the new one. A block's
+// pages, one per part, are buffered on the heap, verified and then committed together. It is not
+// safe for concurrent use.
 type blockWriter struct {
 	chain
 	hier          *tier.Hierarchy
@@ -21,22 +23,24 @@ type blockWriter struct {
 	first         int // chain position of hashes[0]
 	options       tier.CommitOptions
 	deadline      time.Time
-	outcomes      []byte
+	outcomes      []byte   // a paging.Outcome per block
 	buffers       [][]byte // one buffer per part, allocated on first use
 	releaseBudget func()
 
 	// The block being received.
-	block       int // -1 before the first page
-	reservation *tier.Reservation
-	want        paging.PartSet // reserved
-	have        paging.PartSet // received and verified
-	corrupt     bool
+	block       int               // -1 before the first page
+	reservation *tier.Reservation // nil if the block is not being stored
+	reserved    paging.PartSet    // parts that the reservation needs
+	verified    paging.PartSet    // parts that arrived and passed their checksum
+	corrupt     bool              // a page failed its checksum
 
 	// The page being received.
 	part int
 	page []byte
 }
 
+// newBlockWriter validates the stream's header and charges one block of buffers to the caller's
+// tenant. The caller must call close.
 func (p *pagesService) newBlockWriter(
 	ctx context.Context,
 	caller auth.Caller,
@@ -99,9 +103,10 @@ func (w *blockWriter) beginPage(ctx context.Context, block, part int, bytes uint
 		}
 	}
 
+	// Skip a page that the reservation does not need, or that has already arrived.
 	w.part = part
 	w.page = nil
-	if w.want.Has(part) && !w.have.Has(part) {
+	if w.reserved.Has(part) && !w.verified.Has(part) {
 		if w.buffers[part] == nil {
 			w.buffers[part] = make([]byte, bytes)
 		}
@@ -118,7 +123,7 @@ func (w *blockWriter) finishPage(sum uint64) {
 		w.counters.corruptUploads.Add(1)
 		return
 	}
-	w.have = w.have.With(w.part)
+	w.verified = w.verified.With(w.part)
 }
 
 // reserveBlock reserves space for the next block.
@@ -134,7 +139,7 @@ func (w *blockWriter) reserveBlock(ctx context.Context, block int) error {
 
 	w.outcomes[block] = byte(outcomes[0])
 	if reservation != nil {
-		w.reservation, w.want = reservation, reservation.Parts(0)
+		w.reservation, w.reserved = reservation, reservation.Parts(0)
 	}
 	return nil
 }
@@ -144,11 +149,11 @@ func (w *blockWriter) commitBlock(ctx context.Context) error {
 	// Take the block's state, and reset it for the next one.
 	reservation := w.reservation
 	block := w.block
-	complete := w.have == w.want && !w.corrupt
+	complete := w.verified == w.reserved && !w.corrupt
 	corrupt := w.corrupt
 	w.reservation = nil
-	w.want = paging.PartSet{}
-	w.have = paging.PartSet{}
+	w.reserved = paging.PartSet{}
+	w.verified = paging.PartSet{}
 	w.corrupt = false
 
 	switch {

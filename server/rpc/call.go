@@ -19,9 +19,10 @@ const (
 	// freeRequestBytes is what an admitted call may buffer without charge, so that small requests
 	// get through while their tenant's budget is used up.
 	freeRequestBytes = 16 << 10
-	// anonymousRequestBytes is all that a call without credentials may send.
+	// anonymousRequestBytes is the most that a call without credentials may send.
 	anonymousRequestBytes = 1 << 10
-	// chargeStepBytes is the unit in which buffers are charged, to keep the limiter's lock cold.
+	// chargeStepBytes is the unit in which buffers are charged, so that most frames need not take
+	// the limiter's lock.
 	chargeStepBytes = 64 << 10
 	// frameOverheadBytes is about what gRPC allocates for a DATA frame besides its payload.
 	frameOverheadBytes = 64
@@ -29,8 +30,11 @@ const (
 	messagePrefixBytes = 5
 )
 
-// call is one gRPC call and what it holds. That is released once its handler has returned and its
-// stream has ended on the wire; until then gRPC may still buffer its request or its response.
+// call tracks the resources of one gRPC call: its permit in a concurrency pool, and the bytes of
+// its requests and responses that are charged to its tenant's share of the request-memory setting.
+//
+// The resources are released once the handler has returned and the HTTP/2 stream has ended. Until
+// both have happened, gRPC may still buffer the call's request or response.
 type call struct {
 	conn   *connection
 	method string
@@ -39,20 +43,20 @@ type call struct {
 	caller auth.Caller
 
 	// Owned by the handler.
-	manyRequests bool // the client streams
+	manyRequests bool // the client sends a stream of messages
 	request      request
-	attachment   *attach.Attachment // the one that the request names, if any
-	firstMessage *time.Timer
+	attachment   *attach.Attachment // the attachment that the request names, if any
+	firstMessage *time.Timer        // aborts the call if no request arrives in time
 
 	// Guarded by conn.mu.
-	refusal   error // why the call was refused or aborted
-	hasPermit bool
+	refusal   error        // why the call was refused or aborted
+	hasPermit bool         // the call counts against the pool of its rule
 	finished  bool         // the handler has returned
 	ended     bool         // the HTTP/2 stream has ended
 	stream    serverStream // set while the handler runs
 	buffered  int64        // request bytes that gRPC or the handler holds
-	overhead  int64        // frameOverheadBytes for each of their frames
-	charged   int64        // for the request bytes and their overhead
+	overhead  int64        // frameOverheadBytes for each buffered frame
+	charged   int64        // bytes charged to the tenant for buffered and overhead
 	backlog   backlog
 }
 
@@ -63,12 +67,14 @@ type serverStream interface {
 	RecvCompress() string
 }
 
+// callKey is the context key of the *call.
 type callKey struct{}
 
 // callFrom returns the call that a handler is serving.
 func callFrom(ctx context.Context) *call { return ctx.Value(callKey{}).(*call) }
 
-// start returns the reason why the handler must not run, if any. Otherwise finish must follow.
+// start prepares for running the handler, or returns the reason why it must not run. If start
+// succeeds, the caller must call finish.
 func (c *call) start(ctx context.Context) error {
 	stream := grpc.ServerTransportStreamFromContext(ctx).(serverStream)
 
@@ -115,7 +121,7 @@ func (c *call) abort(err error) {
 	}
 }
 
-// refuseLocked records the first reason for which the call cannot go on.
+// refuseLocked records why the call cannot continue. Only the first reason is kept.
 func (c *call) refuseLocked(err error) {
 	if c.refusal == nil && !c.ended {
 		c.refusal = err
@@ -129,34 +135,36 @@ func (c *call) reserve(n int64) error {
 	c.conn.mu.Lock()
 	defer c.conn.mu.Unlock()
 
-	need := c.buffered + n + c.overhead + frameOverheadBytes
+	total := c.buffered + n + c.overhead + frameOverheadBytes
 	switch {
 	case c.ended:
 		return nil // gRPC discards the frame
 	case c.refusal != nil:
 		return c.refusal
-	case c.caller.Anonymous() && need > anonymousRequestBytes:
+	case c.caller.Anonymous() && total > anonymousRequestBytes:
 		return invalid("a request without credentials may have at most %d bytes", anonymousRequestBytes)
 	}
 
-	if more := chargeFor(need) - c.charged; more > 0 {
-		if err := c.conn.guard.requestBytes.TryAcquire(c.caller.Tenant, more); err != nil {
+	if extra := chargeFor(total) - c.charged; extra > 0 {
+		if err := c.conn.guard.requestBytes.TryAcquire(c.caller.Tenant, extra); err != nil {
 			return err
 		}
-		c.charged += more
+		c.charged += extra
 	}
 	c.buffered += n
 	c.overhead += frameOverheadBytes
 	return nil
 }
 
-// chargeFor returns what a call that buffers n bytes is charged.
+// chargeFor returns the bytes to charge for n buffered bytes: the amount above freeRequestBytes,
+// rounded up to a multiple of chargeStepBytes.
 func chargeFor(n int64) int64 {
 	return (max(0, n-freeRequestBytes) + chargeStepBytes - 1) / chargeStepBytes * chargeStepBytes
 }
 
-// received records that the handler has read a message of n bytes. A call's only request stays
-// charged, because the handler keeps it.
+// received records that the handler has read a message of n bytes. On a client stream, the
+// message's bytes are refunded. A call's single request stays charged, because the handler keeps
+// it.
 func (c *call) received(n int) {
 	c.firstMessage.Stop()
 	if !c.manyRequests {
@@ -187,12 +195,14 @@ func (c *call) refundLocked(keep int64) {
 	}
 }
 
+// releaseIfDoneLocked releases the call's bytes and permit if its stream has ended and its handler
+// is not running.
 func (c *call) releaseIfDoneLocked() {
 	if !c.ended || c.stream != nil {
 		return
 	}
 	c.refundLocked(0)
-	c.sentLocked(c.backlog.unsent)
+	c.recordSentLocked(c.backlog.unsent)
 	if c.hasPermit {
 		c.conn.guard.pools[c.rule.pool].Release(c.caller.Tenant, 1)
 		c.hasPermit = false

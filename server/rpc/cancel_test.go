@@ -28,56 +28,72 @@ func (c cancelledWhen) Err() error {
 // A lease or reservation granted to a client that has just cancelled must be released.
 func TestCancelledCallReleasesGrant(t *testing.T) {
 	node := newTestNode(t)
-	_, id := node.attach(t)
-	p := node.server.pages
+	_, attachmentID := node.attach(t)
+	service := node.server.pages
 	granted := func() bool {
 		s := node.Attachments.Stats()
 		return s.Leases+s.AdoptTokens+s.Reservations > 0
 	}
 
+	// Call the handlers directly, with a context that is cancelled as soon as something is granted.
 	c := &call{rule: rule{need: auth.UsePages}}
 	c.caller, _ = node.Accounts.Authenticate(auth.Credentials{Local: true, UID: uint32(os.Geteuid())})
-	must(t, node.server.guard.resolve(c, &kvtierv1.FetchRequest{Attachment: id}))
+	must(t, node.server.guard.resolve(c, &kvtierv1.FetchRequest{Attachment: attachmentID}))
 	ctx := cancelledWhen{context.WithValue(t.Context(), callKey{}, c), granted}
-	_, err := p.Fetch(
+	_, err := service.Fetch(
 		ctx,
 		&kvtierv1.FetchRequest{
-			Attachment:  id,
+			Attachment:  attachmentID,
 			NamespaceId: testNamespaceID(),
 			BlockHashes: packedHashes(2),
 			ForGroup:    true,
 		},
 	)
 	if !errors.Is(err, context.Canceled) || granted() {
-		t.Errorf("fetch: %v, %+v", err, node.Attachments.Stats())
+		t.Errorf("Fetch: got %v with %+v, want context.Canceled and nothing granted", err, node.Attachments.Stats())
 	}
 
-	_, err = p.Reserve(ctx,
-		&kvtierv1.ReserveRequest{Attachment: id, NamespaceId: testNamespaceID(), BlockHashes: packedHashes(65)[64*32:]})
+	_, err = service.Reserve(
+		ctx,
+		&kvtierv1.ReserveRequest{
+			Attachment:  attachmentID,
+			NamespaceId: testNamespaceID(),
+			BlockHashes: packedHashes(65)[64*32:],
+		},
+	)
 	if !errors.Is(err, context.Canceled) || granted() {
-		t.Errorf("reserve: %v, %+v", err, node.Attachments.Stats())
+		t.Errorf("Reserve: got %v with %+v, want context.Canceled and nothing granted", err, node.Attachments.Stats())
 	}
 
 	// The guard does not start a call whose deadline has passed.
 	expired, cancel := context.WithDeadline(t.Context(), time.Unix(1, 0))
 	defer cancel()
 	c.conn, c.firstMessage = &connection{}, time.NewTimer(time.Hour)
-	err = node.server.guard.receive(expired, c, func(any) error { return nil }, &kvtierv1.FetchRequest{Attachment: id})
+	err = node.server.guard.receive(
+		expired,
+		c,
+		func(any) error { return nil },
+		&kvtierv1.FetchRequest{Attachment: attachmentID},
+	)
 	if !errors.Is(err, paging.ErrExpired) {
-		t.Errorf("a call whose deadline passed before it began: %v", err)
+		t.Errorf("a call whose deadline passed before it began: got %v, want ErrExpired", err)
 	}
 }
 
-// Control calls time out slightly before the client's deadline. Page calls get all of it.
+// TestDeadlineMargin checks that calls of the PagesService get the client's whole deadline, while
+// other calls time out slightly earlier.
 func TestDeadlineMargin(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 
-	end, _ := ctx.Deadline()
-	for method, want := range map[string]time.Duration{"/kvtier.v1.SessionsService/CloseSession": maxDeadlineMargin, "/kvtier.v1.PagesService/Fetch": 0} {
+	clientDeadline, _ := ctx.Deadline()
+	for method, want := range map[string]time.Duration{
+		"/kvtier.v1.SessionsService/CloseSession": maxDeadlineMargin,
+		"/kvtier.v1.PagesService/Fetch":           0,
+	} {
 		callCtx, cancel := withDeadlineMargin(ctx, method)
-		if callDeadline, _ := callCtx.Deadline(); end.Sub(callDeadline) != want {
-			t.Errorf("%s ends %v before its caller, want %v", method, end.Sub(callDeadline), want)
+		if callDeadline, _ := callCtx.Deadline(); clientDeadline.Sub(callDeadline) != want {
+			t.Errorf("%s ends %v before its caller, want %v", method, clientDeadline.Sub(callDeadline), want)
 		}
 		cancel()
 	}

@@ -15,7 +15,7 @@ type clusterService struct {
 	locator *locate.Locator
 }
 
-// Locate reports how long a prefix of a chain each node holds.
+// Locate reports, for each node, the length of the prefix of the requested blocks that it holds.
 func (s *clusterService) Locate(ctx context.Context, m *kvtierv1.LocateRequest) (*kvtierv1.LocateResponse, error) {
 	ns, hashes, err := new(decoder).decodeChain(m)
 	if err != nil {

@@ -33,16 +33,21 @@ const (
 
 var errRevoked = fmt.Errorf("the credentials of this call were revoked or changed: %w", paging.ErrDenied)
 
-// connection is a client connection. It charges what gRPC buffers to the calls that cause it.
+// connection is a client connection. It charges the bytes that gRPC buffers to the calls that cause
+// them, so that one tenant cannot exhaust the node's memory.
 //
-// gRPC's own flow control is per stream, and opens as wide as a message claims to be long, so it
-// bounds nothing per caller. The connection therefore watches the HTTP/2 frame headers in both
-// directions. gRPC reads it without a buffer, one frame at a time, so a frame's payload is not
-// consumed until its header has been accounted for, and holding back a header applies backpressure.
+// gRPC's own flow control cannot do this: it works per stream, and it enlarges a stream's window to
+// whatever length a message declares. The connection therefore watches the HTTP/2 frame headers in
+// both directions. gRPC reads from it without a buffer, one frame at a time, so a frame's payload
+// is not consumed until its header has been accounted for. Delaying a header applies backpressure.
+//
+// A connection is anonymous, and subject to the limits of package admission, until a caller
+// authenticates on it. A call that fails authorization or exceeds a limit is refused: it stays in
+// calls until its error status has been written.
 type connection struct {
-	net.Conn // above TLS
+	net.Conn // carries plaintext; TLS, if any, is below it
 	socket   *admission.Conn
-	tracked  *trackedConn // what gRPC uses
+	tracked  *trackedConn // wraps this connection for gRPC
 	guard    *guard
 	creds    auth.Credentials // from the handshake
 	denied   error            // set if the certificate's identity was rejected
@@ -50,7 +55,7 @@ type connection struct {
 	// Owned by gRPC's reader.
 	in         frameScanner
 	buffer     *bufio.Reader // nil while the connection is anonymous
-	lastStream uint32        // of the latest HEADERS frame
+	lastStream uint32        // stream ID of the latest HEADERS frame
 
 	out frameScanner // owned by gRPC's writer
 
@@ -60,11 +65,13 @@ type connection struct {
 
 	mu           sync.Mutex
 	calls        map[uint32]*call // by stream ID, until they end on the wire
-	refusedCalls int              // those among them with a refusal
-	holder       auth.Credentials // of the latest authenticated call
-	readCheck    *time.Timer      // runs checkReading
+	refusedCalls int              // number of entries in calls that have a refusal
+	latestCreds  auth.Credentials // of the latest authenticated call
+	readCheck    *time.Timer      // runs closeIfStalled
 }
 
+// newConnection wraps c, the result of the handshake on socket, and registers it with the guard. If
+// the handshake's credentials identify a tenant, the connection counts against that tenant at once.
 func newConnection(g *guard, socket *admission.Conn, c net.Conn, creds auth.Credentials, denied error) *connection {
 	conn := &connection{
 		Conn:      c,
@@ -78,20 +85,21 @@ func newConnection(g *guard, socket *admission.Conn, c net.Conn, creds auth.Cred
 		calls:     map[uint32]*call{},
 	}
 	conn.tracked = newTrackedConn(conn, socket)
-	g.track(conn, true)
+	g.addConn(conn)
 
 	conn.mu.Lock()
 	defer conn.mu.Unlock()
-	conn.readCheck = time.AfterFunc(readCheckInterval, conn.checkReading)
+	conn.readCheck = time.AfterFunc(readCheckInterval, conn.closeIfStalled)
 	if caller, err := g.accounts.Authenticate(creds); err == nil && denied == nil && !caller.Anonymous() {
 		_ = conn.promoteLocked(caller, creds) // each call tries again, and reports the error
 	}
 	return conn
 }
 
-// promoteLocked charges an anonymous connection to the tenant that has authenticated on it.
+// promoteLocked records a successful authentication. If the connection was anonymous, it now counts
+// against the tenant's connection limit.
 func (c *connection) promoteLocked(caller auth.Caller, creds auth.Credentials) error {
-	c.holder = creds
+	c.latestCreds = creds
 	if !c.socket.Anonymous() {
 		return nil
 	}
@@ -122,6 +130,7 @@ func (c *connection) open(call *call) error {
 	return err
 }
 
+// admitLocked authorizes a call and takes a permit from its pool.
 func (c *connection) admitLocked(call *call) error {
 	if err := c.guard.authorize(call); err != nil {
 		return err
@@ -140,7 +149,7 @@ func (c *connection) admitLocked(call *call) error {
 	return err
 }
 
-// Read implements io.Reader.
+// Read implements io.Reader. It may block after a frame header, until the frame is accounted for.
 func (c *connection) Read(b []byte) (n int, err error) {
 	if c.buffer == nil && !c.socket.Anonymous() {
 		c.buffer = bufio.NewReaderSize(c.Conn, readBufferBytes)
@@ -157,7 +166,7 @@ func (c *connection) Read(b []byte) (n int, err error) {
 	return n, err
 }
 
-// beforeReceiving returns once gRPC may process a frame. An error closes the connection.
+// beforeReceiving blocks until gRPC may process a frame. An error closes the connection.
 func (c *connection) beforeReceiving(h http2.FrameHeader) error {
 	select {
 	case <-c.closed: // gRPC would keep reading after a failed write
@@ -168,7 +177,7 @@ func (c *connection) beforeReceiving(h http2.FrameHeader) error {
 	switch h.Type {
 	case http2.FrameHeaders:
 		c.lastStream = h.StreamID
-		return c.await(func() bool { return c.refusedCalls < maxRefusedCalls })
+		return c.waitUntil(func() bool { return c.refusedCalls < maxRefusedCalls })
 	case http2.FrameData:
 		return c.reserve(h.StreamID, int64(h.Length))
 	case http2.FrameRSTStream:
@@ -205,12 +214,15 @@ func (c *connection) reserve(stream uint32, n int64) error {
 		}
 		call.abort(err)
 	}
-	return c.await(func() bool { return call.ended })
+
+	// Hold back the frame until the refusal has been written. gRPC then discards the payload.
+	return c.waitUntil(func() bool { return call.ended })
 }
 
-// await pauses the reader until enough refusals have been sent for done, which runs under c.mu, to
-// return true.
-func (c *connection) await(done func() bool) error {
+// waitUntil blocks the reader until done returns true. done runs under c.mu, and is checked again
+// whenever a call ends. If that takes longer than refusalTimeout, the client is not reading its
+// responses, and waitUntil closes the connection.
+func (c *connection) waitUntil(done func() bool) error {
 	var timeout <-chan time.Time
 	for {
 		c.mu.Lock()
@@ -234,14 +246,15 @@ func (c *connection) await(done func() bool) error {
 	}
 }
 
-// Write implements io.Writer.
+// Write implements io.Writer. It refunds response bytes and ends calls as their frames are written.
 func (c *connection) Write(b []byte) (int, error) {
-	// Release first, so that a client that has its response finds its permit free.
+	// Release before writing, so that a client that has received its response finds its permit
+	// free.
 	_ = c.out.scan(b, func(h http2.FrameHeader) error {
 		isStatus := h.Type == http2.FrameHeaders && h.Flags.Has(http2.FlagHeadersEndStream)
 		switch {
 		case h.Type == http2.FrameData:
-			c.sent(h.StreamID, int64(h.Length))
+			c.recordSent(h.StreamID, int64(h.Length))
 		case h.Type == http2.FrameRSTStream || isStatus:
 			c.endCall(h.StreamID)
 		}
@@ -286,11 +299,12 @@ func (c *connection) endCallLocked(stream uint32) {
 	}
 }
 
-// endAllCalls is idempotent. No call can be opened afterwards.
+// endAllCalls ends every call because the connection is closing. No call can be opened afterwards.
+// It is idempotent.
 func (c *connection) endAllCalls() {
 	c.closeOnce.Do(func() {
 		close(c.closed)
-		c.guard.track(c, false)
+		c.guard.removeConn(c)
 
 		c.mu.Lock()
 		defer c.mu.Unlock()
@@ -302,15 +316,16 @@ func (c *connection) endAllCalls() {
 	})
 }
 
-// reauthenticate aborts the calls whose credentials no longer stand for the same rights, and returns
-// their number. It closes a connection whose credentials have all been revoked.
+// reauthenticate aborts the calls whose credentials now map to a different tenant or role, and
+// returns their number. It closes a connection whose credentials have all been revoked.
 func (c *connection) reauthenticate() int {
 	var revoked []*call
 	c.mu.Lock()
 	for _, call := range c.calls {
-		now, _ := c.guard.accounts.Authenticate(call.creds) // anonymous on error
-		was := call.caller
-		if !was.Anonymous() && (now.Tenant != was.Tenant || now.Role != was.Role || now.Admin != was.Admin) {
+		current, _ := c.guard.accounts.Authenticate(call.creds) // anonymous on error
+		original := call.caller
+		changed := current.Tenant != original.Tenant || current.Role != original.Role || current.Admin != original.Admin
+		if !original.Anonymous() && changed {
 			revoked = append(revoked, call)
 		}
 	}
@@ -319,9 +334,9 @@ func (c *connection) reauthenticate() int {
 	for _, call := range revoked {
 		call.abort(errRevoked)
 	}
-	if c.abandoned() {
+	if c.hasOnlyRevokedCreds() {
 		time.AfterFunc(revocationLinger, func() {
-			if c.abandoned() { // the client may have switched to a new token
+			if c.hasOnlyRevokedCreds() { // the client may have switched to a new token
 				c.tracked.abort()
 			}
 		})
@@ -329,17 +344,17 @@ func (c *connection) reauthenticate() int {
 	return len(revoked)
 }
 
-// abandoned reports whether the connection counts against a tenant although its latest credentials
-// are revoked and no call is running on others.
-func (c *connection) abandoned() bool {
+// hasOnlyRevokedCreds reports whether the connection still counts against a tenant although its
+// latest credentials are revoked and no authenticated call is running on it.
+func (c *connection) hasOnlyRevokedCreds() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	holder, _ := c.guard.accounts.Authenticate(c.holder) // anonymous on error
+	caller, _ := c.guard.accounts.Authenticate(c.latestCreds) // anonymous on error
 	for _, call := range c.calls {
 		if call.refusal == nil && !call.caller.Anonymous() {
 			return false
 		}
 	}
-	return holder.Anonymous() && !c.socket.Anonymous()
+	return caller.Anonymous() && !c.socket.Anonymous()
 }

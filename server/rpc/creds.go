@@ -25,8 +25,9 @@ type connInfo struct {
 // AuthType implements credentials.AuthInfo.
 func (connInfo) AuthType() string { return "kvtier" }
 
-// serverCredentials identifies Unix connections by their peer credentials and TCP connections by
-// TLS, if configured.
+// serverCredentials is the server's gRPC handshake. It identifies the client of a Unix connection
+// by its peer credentials (SO_PEERCRED), and that of a TCP connection by its TLS certificate, if
+// any. It then wraps the socket in a connection.
 type serverCredentials struct {
 	guard   *guard
 	tls     credentials.TransportCredentials
@@ -78,7 +79,8 @@ func (t *serverCredentials) ServerHandshake(conn net.Conn) (net.Conn, credential
 		setUserTimeout(socket.Conn)
 	}
 
-	// A rejected identity keeps its connection, so that its calls can fail with the reason.
+	// A client whose identity is rejected keeps its connection, so that its calls can fail with the
+	// reason.
 	if _, err := t.guard.accounts.Authenticate(creds); denied != nil || err != nil {
 		t.refused.Add(1)
 	} else {
@@ -88,8 +90,9 @@ func (t *serverCredentials) ServerHandshake(conn net.Conn) (net.Conn, credential
 	return info.conn.tracked, info, nil
 }
 
-// setUserTimeout makes the kernel give up on a peer that acknowledges nothing. gRPC does this itself
-// only for sockets that are not wrapped. If it fails, keepalive pings detect such a peer later.
+// setUserTimeout sets TCP_USER_TIMEOUT, so that the kernel closes a connection whose data is never
+// acknowledged. gRPC does this itself only for sockets that are not wrapped. If it fails, keepalive
+// pings detect such a client later.
 func setUserTimeout(tcp net.Conn) {
 	millis := int(wire.ServerKeepalive().Timeout.Milliseconds())
 	_ = admission.Control(tcp, func(fd int) error {

@@ -17,6 +17,11 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// This file validates the fields of requests and converts them to the types of packages attach and
+// tier. Malformed fields fail with paging.ErrInvalid. Block hashes arrive packed: one bytes field
+// that holds 32 bytes per block.
+
+// invalid formats an error that wraps paging.ErrInvalid.
 func invalid(format string, args ...any) error {
 	return fmt.Errorf(format+": %w", append(args, paging.ErrInvalid)...)
 }
@@ -71,24 +76,24 @@ type duplicateFinder struct {
 const maxProbes = 8
 
 // find returns the indexes of the first duplicate pair.
-func (r *duplicateFinder) find(hashes []paging.BlockHash) (first, second int, ok bool) {
+func (f *duplicateFinder) find(hashes []paging.BlockHash) (first, second int, ok bool) {
 	size := 4
 	for size < 2*len(hashes) {
 		size *= 2
 	}
 
-	if cap(r.table) < size {
-		r.table = make([]int32, size)
+	if cap(f.table) < size {
+		f.table = make([]int32, size)
 	}
 
 	// Block hashes are normally uniform, so their own bits serve as the table hash. Fall back to a
 	// seeded hash if they were crafted to collide.
-	plain := func(name *paging.BlockHash) uint64 { return binary.LittleEndian.Uint64(name[8:]) }
-	first, second, ok, gaveUp := probeForDuplicate(r.table[:size], hashes, plain, maxProbes*len(hashes))
+	ownBits := func(hash *paging.BlockHash) uint64 { return binary.LittleEndian.Uint64(hash[8:]) }
+	first, second, ok, gaveUp := probeForDuplicate(f.table[:size], hashes, ownBits, maxProbes*len(hashes))
 	if gaveUp {
 		seed := maphash.MakeSeed()
-		seeded := func(name *paging.BlockHash) uint64 { return maphash.Bytes(seed, name[:]) }
-		first, second, ok, _ = probeForDuplicate(r.table[:size], hashes, seeded, math.MaxInt)
+		seeded := func(hash *paging.BlockHash) uint64 { return maphash.Bytes(seed, hash[:]) }
+		first, second, ok, _ = probeForDuplicate(f.table[:size], hashes, seeded, math.MaxInt)
 	}
 	return first, second, ok
 }
@@ -105,13 +110,13 @@ func probeForDuplicate(
 	mask := uint64(len(table) - 1)
 	for i := range hashes {
 		for slot := hash(&hashes[i]) & mask; ; slot = (slot + 1) & mask {
-			at := table[slot]
-			if at == 0 {
+			entry := table[slot]
+			if entry == 0 {
 				table[slot] = int32(i + 1)
 				break
 			}
-			if hashes[at-1] == hashes[i] {
-				return int(at - 1), i, true, false
+			if hashes[entry-1] == hashes[i] {
+				return int(entry - 1), i, true, false
 			}
 
 			probes--
@@ -124,8 +129,8 @@ func probeForDuplicate(
 }
 
 // check returns paging.ErrInvalid if there is a duplicate.
-func (r *duplicateFinder) check(hashes []paging.BlockHash) error {
-	if first, second, ok := r.find(hashes); ok {
+func (f *duplicateFinder) check(hashes []paging.BlockHash) error {
+	if first, second, ok := f.find(hashes); ok {
 		return invalid("block_hashes: block %d repeats block %d (%s)", second, first, hashes[first].Short())
 	}
 	return nil
@@ -198,6 +203,8 @@ func decodeLayout(l *kvtierv1.Layout) paging.Layout {
 	return out
 }
 
+// validateHello checks the first message of an Attach stream. A nil hello counts as protocol
+// version 0.
 func validateHello(h *kvtierv1.Hello) error {
 	if h.GetProtocolVersion() < wire.ProtocolVersion {
 		return fmt.Errorf("client uses protocol version %d, this node requires %d; update the client: %w",
@@ -219,13 +226,13 @@ func validateHello(h *kvtierv1.Hello) error {
 		}
 	}
 
-	secret := len(h.GetGroupSecret())
+	secretBytes := len(h.GetGroupSecret())
 	switch {
-	case h.GetGroupId() == "" && secret > 0:
+	case h.GetGroupId() == "" && secretBytes > 0:
 		return invalid("hello.group_secret without group_id")
-	case h.GetGroupId() != "" && (secret < wire.MinSecretBytes || secret > wire.MaxSecretBytes):
+	case h.GetGroupId() != "" && (secretBytes < wire.MinSecretBytes || secretBytes > wire.MaxSecretBytes):
 		return invalid("hello.group_secret has %d bytes, want %d to %d",
-			secret, wire.MinSecretBytes, wire.MaxSecretBytes)
+			secretBytes, wire.MinSecretBytes, wire.MaxSecretBytes)
 	case len(h.GetRanks()) > wire.MaxRanks:
 		return invalid("hello.ranks has %d ranks, at most %d", len(h.GetRanks()), wire.MaxRanks)
 	}
@@ -233,7 +240,8 @@ func validateHello(h *kvtierv1.Hello) error {
 	return err
 }
 
-// decoder holds reusable buffers. The slices it returns are valid until its next use.
+// decoder decodes requests into reusable buffers. The slices it returns are valid until its next
+// use.
 type decoder struct {
 	hashes     []paging.BlockHash
 	duplicates duplicateFinder
@@ -246,23 +254,24 @@ type chainRequest interface {
 	GetBlockHashes() []byte
 }
 
-func (s *decoder) decodeChain(m chainRequest) (paging.NamespaceID, []paging.BlockHash, error) {
+// decodeChain returns the namespace and the block hashes of a request.
+func (d *decoder) decodeChain(m chainRequest) (paging.NamespaceID, []paging.BlockHash, error) {
 	ns, err := decodeNamespaceID(m.GetNamespaceId())
 	if err != nil {
 		return ns, nil, err
 	}
-	hashes, err := s.decodeHashes(m.GetBlockHashes())
+	hashes, err := d.decodeHashes(m.GetBlockHashes())
 	return ns, hashes, err
 }
 
 // decodeHashes unpacks block hashes and rejects duplicates.
-func (s *decoder) decodeHashes(b []byte) ([]paging.BlockHash, error) {
-	hashes, err := appendHashes(s.hashes[:0], b)
+func (d *decoder) decodeHashes(b []byte) ([]paging.BlockHash, error) {
+	hashes, err := appendHashes(d.hashes[:0], b)
 	if err != nil {
 		return nil, err
 	}
-	s.hashes = hashes
-	return hashes, s.duplicates.check(hashes)
+	d.hashes = hashes
+	return hashes, d.duplicates.check(hashes)
 }
 
 // maxLeaseTTL limits a requested lease lifetime. Clients that need longer must renew.
@@ -272,7 +281,7 @@ const maxLeaseTTL = 24 * time.Hour
 const maxFetchTimeout = 10 * time.Minute
 
 // decodeFetch overwrites r with the contents of m.
-func (s *decoder) decodeFetch(m *kvtierv1.FetchRequest, r *attach.FetchRequest) (err error) {
+func (d *decoder) decodeFetch(m *kvtierv1.FetchRequest, r *attach.FetchRequest) (err error) {
 	*r = attach.FetchRequest{PrefixLease: m.GetPrefixLease()}
 	r.ForGroup, r.Uncounted = m.GetForGroup(), m.GetUncounted()
 	r.First = int(m.GetFirstBlock())
@@ -295,7 +304,7 @@ func (s *decoder) decodeFetch(m *kvtierv1.FetchRequest, r *attach.FetchRequest) 
 	if r.Target, err = decodeMemoryTier("wanted_tier", m.GetWantedTier()); err != nil {
 		return err
 	}
-	r.Namespace, r.Hashes, err = s.decodeChain(m)
+	r.Namespace, r.Hashes, err = d.decodeChain(m)
 	return err
 }
 
@@ -308,6 +317,7 @@ func decodeMemoryTier(field string, t kvtierv1.Tier) (paging.Tier, error) {
 	return 0, invalid("%s is %v, want TIER_RAM or TIER_HBM", field, t)
 }
 
+// decodeMode converts a fetch mode. The default is a prefix fetch.
 func decodeMode(m kvtierv1.FetchMode) (tier.Mode, error) {
 	switch m {
 	case kvtierv1.FetchMode_FETCH_MODE_UNSPECIFIED, kvtierv1.FetchMode_FETCH_MODE_PREFIX:
@@ -319,22 +329,23 @@ func decodeMode(m kvtierv1.FetchMode) (tier.Mode, error) {
 }
 
 // decodeRelease checks the size of a release and returns its adopt tokens.
-func (s *decoder) decodeRelease(m *kvtierv1.ReleaseRequest) ([]attach.ID, error) {
+func (d *decoder) decodeRelease(m *kvtierv1.ReleaseRequest) ([]attach.ID, error) {
 	if n := len(m.GetLeaseIds()) + len(m.GetAdoptTokens()); n > wire.MaxReleases {
 		return nil, invalid("cannot release %d leases; the limit per call is %d", n, wire.MaxReleases)
 	}
 
-	s.tokens = s.tokens[:0]
+	d.tokens = d.tokens[:0]
 	for _, b := range m.GetAdoptTokens() {
 		token, err := decodeID("adopt_tokens", b)
 		if err != nil {
 			return nil, err
 		}
-		s.tokens = append(s.tokens, token)
+		d.tokens = append(d.tokens, token)
 	}
-	return s.tokens, nil
+	return d.tokens, nil
 }
 
+// decodePrefillRate validates an engine's prefill rate, in tokens per second. 0 means unknown.
 func decodePrefillRate(rate float64) (float64, error) {
 	// Hit tokens are divided by the rate, so a tiny one would overflow the time saved.
 	if (rate != 0 && rate < 1) || math.IsNaN(rate) || math.IsInf(rate, 0) {

@@ -16,6 +16,7 @@ import (
 	"github.com/kvtier/kvtier/server/attach"
 )
 
+// packedHashes returns n distinct block hashes in their wire form. Hash i starts with the number i.
 func packedHashes(n int) []byte {
 	b := make([]byte, 32*n)
 	for i := range n {
@@ -38,11 +39,11 @@ func TestDecodeHashes(t *testing.T) {
 		{"truncated", packedHashes(2)[:63], "multiple of 32"},
 		{"repeated", repeated, "block 3 repeats block 1"},
 	} {
-		var s decoder
-		hashes, err := s.decodeHashes(c.b)
+		var dec decoder
+		hashes, err := dec.decodeHashes(c.b)
 		if c.want == "" {
 			if err != nil || len(hashes) != len(c.b)/32 {
-				t.Errorf("%s: %d hashes, %v", c.name, len(hashes), err)
+				t.Errorf("%s: got %d hashes, %v; want all decoded", c.name, len(hashes), err)
 			}
 			continue
 		}
@@ -53,14 +54,14 @@ func TestDecodeHashes(t *testing.T) {
 }
 
 func TestDuplicatesAreFoundWithReusedDecoder(t *testing.T) {
-	var s decoder
+	var dec decoder
 	for n := 2; n < 300; n++ {
 		b := packedHashes(n)
 		copy(b[32*(n-1):], b[:32]) // the last repeats the first
-		if _, err := s.decodeHashes(b); err == nil {
+		if _, err := dec.decodeHashes(b); err == nil {
 			t.Fatalf("%d hashes: duplicate not found", n)
 		}
-		if _, err := s.decodeHashes(packedHashes(n)); err != nil {
+		if _, err := dec.decodeHashes(packedHashes(n)); err != nil {
 			t.Fatalf("%d distinct hashes were rejected: %v", n, err)
 		}
 	}
@@ -73,42 +74,43 @@ func TestDuplicatesAmongCollidingHashes(t *testing.T) {
 		b[32*i+20], b[32*i+21], b[32*i+22] = byte(i), byte(i>>8), byte(i>>16) // bytes 8 to 15 stay equal
 	}
 
-	var s decoder
-	if _, err := s.decodeHashes(b); err != nil {
+	var dec decoder
+	if _, err := dec.decodeHashes(b); err != nil {
 		t.Error(err)
 	}
 
 	// Without the seeded fallback, every entry would sit in one run at the start of the table.
-	if run := slices.Index(s.duplicates.table, 0); run > 1000 {
+	if run := slices.Index(dec.duplicates.table, 0); run > 1000 {
 		t.Errorf("the table starts with a run of %d colliding entries", run)
 	}
 
 	copy(b[32*65000:], b[32*3:32*4])
-	if _, err := s.decodeHashes(b); !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("duplicate among colliding hashes: %v", err)
+	if _, err := dec.decodeHashes(b); !errors.Is(err, paging.ErrInvalid) {
+		t.Errorf("duplicate among colliding hashes: got %v, want ErrInvalid", err)
 	}
 }
 
-func BenchmarkRepeats64(bench *testing.B) {
+func BenchmarkFindDuplicate64(b *testing.B) {
 	hashes, err := appendHashes(nil, packedHashes(64))
 	if err != nil {
-		bench.Fatal(err)
+		b.Fatal(err)
 	}
 
+	// Spread the bytes that the table hashes, as in real block hashes.
 	for i := range hashes {
 		binary.LittleEndian.PutUint64(hashes[i][8:], uint64(i)*0x9e3779b97f4a7c15)
 	}
 
-	var r duplicateFinder
-	bench.ReportAllocs()
-	for bench.Loop() {
-		if _, _, found := r.find(hashes); found {
-			bench.Fatal("found a duplicate among distinct hashes")
+	var finder duplicateFinder
+	b.ReportAllocs()
+	for b.Loop() {
+		if _, _, found := finder.find(hashes); found {
+			b.Fatal("found a duplicate among distinct hashes")
 		}
 	}
 }
 
-func TestDuration(t *testing.T) {
+func TestDecodeDuration(t *testing.T) {
 	const def, limit = time.Second, time.Minute
 	for _, c := range []struct {
 		d    *durationpb.Duration
@@ -135,7 +137,7 @@ func TestDuration(t *testing.T) {
 	}
 }
 
-func TestHello(t *testing.T) {
+func TestValidateHello(t *testing.T) {
 	secret := bytes.Repeat([]byte{1}, 16)
 	long := strings.Repeat("x", 65)
 	for _, c := range []struct {
@@ -143,7 +145,7 @@ func TestHello(t *testing.T) {
 		h    *kvtierv1.Hello
 		want error
 	}{
-		{"plain", &kvtierv1.Hello{ProtocolVersion: 1}, nil},
+		{"minimal", &kvtierv1.Hello{ProtocolVersion: 1}, nil},
 		{"newer version", &kvtierv1.Hello{ProtocolVersion: 9}, nil},
 		{"group", &kvtierv1.Hello{ProtocolVersion: 1, GroupId: "g", GroupSecret: secret}, nil},
 		{"nil hello", nil, paging.ErrIncompatible},
@@ -172,13 +174,15 @@ func FuzzFetchRequest(f *testing.F) {
 			Mode: kvtierv1.FetchMode(mode), WantedTier: kvtierv1.Tier(mode >> 8),
 		}
 
-		var s decoder
+		var dec decoder
 		var r attach.FetchRequest
-		err := s.decodeFetch(m, &r)
+		err := dec.decodeFetch(m, &r)
+		validCount := len(r.Hashes) > 0 && len(r.Hashes) <= paging.MaxCallBlocks
+		validTimeout := r.Timeout >= 0 && r.Timeout <= maxFetchTimeout
 		switch {
 		case err != nil && !errors.Is(err, paging.ErrInvalid):
 			t.Errorf("%v is not ErrInvalid", err)
-		case err == nil && (len(r.Hashes) == 0 || len(r.Hashes) > paging.MaxCallBlocks || r.Timeout < 0 || r.Timeout > maxFetchTimeout):
+		case err == nil && (!validCount || !validTimeout):
 			t.Errorf("accepted %d hashes, timeout %v", len(r.Hashes), r.Timeout)
 		}
 	})

@@ -7,9 +7,10 @@
 // token. An engine always acts for its authenticated tenant; a tenant named in its message is
 // ignored.
 //
-// Every call passes through the guard before its handler runs. policy.go says who may call each
-// method and how the IDs in a request are bound to the caller's tenant; a new method needs one line
-// there. connection.go charges buffered requests to their tenants.
+// Every call is authorized and limited by the guard (guard.go) before its handler runs. policy.go
+// defines who may call each method, and checks that the IDs in a request belong to the caller's
+// tenant; a new method needs one line there. connection.go charges buffered requests to their
+// tenants.
 //
 // # The Attach stream
 //

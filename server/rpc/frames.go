@@ -6,23 +6,28 @@ import (
 	"golang.org/x/net/http2"
 )
 
+// frameHeaderBytes is the size of an HTTP/2 frame header: length (3 bytes), type, flags and stream
+// ID (4 bytes). See RFC 9113, section 4.1.
 const frameHeaderBytes = 9
 
-// frameScanner finds the frame headers in one direction of an HTTP/2 connection.
+// frameScanner finds the frame headers in one direction of an HTTP/2 connection. It is given the
+// bytes in arbitrary pieces, so a header may span several calls of scan.
 type frameScanner struct {
 	skip   int // bytes before the next header
 	header [frameHeaderBytes]byte
-	have   int // bytes of header seen so far
+	filled int // bytes of header seen so far
 }
 
-// scan calls found for each header that ends in b, and stops at its first error.
+// scan consumes the next bytes of the connection. It calls found for each header that is completed
+// in b, and stops at the first error that found returns.
 func (s *frameScanner) scan(b []byte, found func(http2.FrameHeader) error) error {
 	for len(b) > s.skip {
+		// Skip the previous frame's payload, and collect the next header.
 		b = b[s.skip:]
 		s.skip = 0
-		n := copy(s.header[s.have:], b)
+		n := copy(s.header[s.filled:], b)
 		b = b[n:]
-		if s.have += n; s.have < frameHeaderBytes {
+		if s.filled += n; s.filled < frameHeaderBytes {
 			return nil
 		}
 
@@ -32,7 +37,7 @@ func (s *frameScanner) scan(b []byte, found func(http2.FrameHeader) error) error
 			Flags:    http2.Flags(s.header[4]),
 			StreamID: binary.BigEndian.Uint32(s.header[5:]) &^ (1 << 31),
 		}
-		s.have, s.skip = 0, int(h.Length)
+		s.filled, s.skip = 0, int(h.Length)
 		if err := found(h); err != nil {
 			return err
 		}

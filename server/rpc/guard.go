@@ -38,18 +38,21 @@ const (
 const (
 	// requestTimeout limits the wait for the first message of a call.
 	requestTimeout = 30 * time.Second
-	// maxDeadlineMargin is the most that is taken off a control call's deadline.
+	// maxDeadlineMargin is the most by which withDeadlineMargin shortens a deadline.
 	maxDeadlineMargin = 500 * time.Millisecond
-	// refusalRetryDelay is suggested to a caller that a limit has turned away.
+	// refusalRetryDelay is suggested to a caller that was refused by a limit.
 	refusalRetryDelay = 20 * time.Millisecond
 
 	pagesPrefix = "/kvtier.v1.PagesService/"
 )
 
 // guard is the one place where calls are authenticated, authorized and limited. It works in two
-// steps. admit decides from a call's headers, before any of its body is buffered. protectUnary and
-// protectStream then resolve each message against the caller's tenant, measure the call and convert
-// its error to a gRPC status.
+// steps:
+//
+//  1. admit decides from a call's headers, before any of its body is buffered. It looks up the
+//     method's rule (policy.go) and takes a permit from the rule's pool, a limit on concurrent calls.
+//  2. protectUnary and protectStream wrap the handler. They check that the IDs in each message belong
+//     to the caller's tenant (resolve), measure the call and convert its error to a gRPC status.
 type guard struct {
 	accounts    *auth.Accounts
 	denials     *auth.Denials
@@ -63,7 +66,7 @@ type guard struct {
 	pools        [numPools]callLimiter
 	connections  *auth.FairLimiter
 	requestBytes *auth.FairLimiter
-	refused      atomic.Uint64
+	refused      atomic.Uint64 // refusals by any limit
 
 	mu        sync.Mutex
 	conns     map[*connection]struct{}
@@ -75,7 +78,7 @@ type guard struct {
 // callLimiter is the limiter of a pool.
 type callLimiter struct {
 	*auth.FairLimiter
-	what string // for error messages
+	what string // what is limited, for error messages
 }
 
 func newGuard(cfg Config) *guard {
@@ -141,21 +144,24 @@ func (g *guard) acquire(l callLimiter, tenant string) error {
 	return nil
 }
 
-// overloaded counts a refusal by a limit and returns its error.
+// overloaded counts a refusal caused by the named limit, and returns an error with a retry delay.
 func (g *guard) overloaded(what string, err error) error {
 	g.refused.Add(1)
 	return kvstatus.WithRetry(fmt.Errorf("too many %s: %w", what, err), refusalRetryDelay)
 }
 
-// track adds a connection to those that reauthenticate visits, or removes it.
-func (g *guard) track(c *connection, open bool) {
+// addConn registers an open connection, so that reauthenticate visits it.
+func (g *guard) addConn(c *connection) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if open {
-		g.conns[c] = struct{}{}
-	} else {
-		delete(g.conns, c)
-	}
+	g.conns[c] = struct{}{}
+}
+
+// removeConn unregisters a closed connection.
+func (g *guard) removeConn(c *connection) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	delete(g.conns, c)
 }
 
 // reauthenticate ends the calls whose credentials have lost their rights, and returns their number.
@@ -192,6 +198,7 @@ func (s guardedServer) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	s.Server.RegisterService(&guarded, impl)
 }
 
+// protectUnary wraps a unary handler with the guard's checks and accounting.
 func (g *guard) protectUnary(handler grpc.MethodHandler) grpc.MethodHandler {
 	return func(srv any, ctx context.Context, recv func(any) error, _ grpc.UnaryServerInterceptor) (resp any, err error) {
 		c := callFrom(ctx)
@@ -210,8 +217,9 @@ func (g *guard) protectUnary(handler grpc.MethodHandler) grpc.MethodHandler {
 	}
 }
 
-// withDeadlineMargin makes a control call time out slightly before its client does. It may wait for
-// other nodes, and the client should learn which one failed instead of seeing only its own deadline.
+// withDeadlineMargin makes a call time out slightly before its client does, unless it belongs to
+// the PagesService. Such a call may wait for other nodes, and the client should learn which one
+// failed instead of seeing only its own deadline.
 func withDeadlineMargin(ctx context.Context, method string) (context.Context, context.CancelFunc) {
 	deadline, ok := ctx.Deadline()
 	if !ok || strings.HasPrefix(method, pagesPrefix) {
@@ -220,6 +228,8 @@ func withDeadlineMargin(ctx context.Context, method string) (context.Context, co
 	return context.WithDeadline(ctx, deadline.Add(-min(time.Until(deadline)/10, maxDeadlineMargin)))
 }
 
+// protectStream wraps a streaming handler with the guard's checks and accounting. manyRequests is
+// true if the client streams its requests.
 func (g *guard) protectStream(handler grpc.StreamHandler, manyRequests bool) grpc.StreamHandler {
 	return func(srv any, stream grpc.ServerStream) error {
 		ctx := stream.Context()
@@ -252,7 +262,8 @@ func (s *guardedStream) SendMsg(m any) error {
 	return s.ServerStream.SendMsg(m)
 }
 
-// run runs the handler of a call that admit has not refused, and returns a gRPC status.
+// run runs a call's handler, unless admit has refused the call. It records the call's metrics and
+// returns a gRPC status.
 func (g *guard) run(ctx context.Context, c *call, handler func() error) (err error) {
 	timer := g.metrics.forMethod(c.method).start()
 	if err = c.start(ctx); err == nil {
@@ -263,7 +274,7 @@ func (g *guard) run(ctx context.Context, c *call, handler func() error) (err err
 	return kvstatus.Status(err)
 }
 
-// receive reads a request into m and resolves it.
+// receive reads a request into m, and checks its IDs with resolve.
 func (g *guard) receive(ctx context.Context, c *call, recv func(any) error, m any) error {
 	c.request = request{message: m}
 	if err := recv(&c.request); err != nil {

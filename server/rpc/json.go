@@ -17,6 +17,9 @@ import (
 	"github.com/kvtier/kvtier/server/auth"
 )
 
+// This file serves the read-only gRPC methods as JSON over HTTP, for the web console. It calls the
+// same handlers, under the same rules and limits.
+
 const (
 	// maxJSONRequestBytes fits an Explain request with 256k tokens.
 	maxJSONRequestBytes = 2 << 20
@@ -31,7 +34,7 @@ type readMethod struct {
 	handler grpc.MethodHandler
 }
 
-// addIfReadOnly offers a unary method to JSONRoutes if its rule asks only for read permission.
+// addIfReadOnly registers a unary method for JSONRoutes if its rule requires only read permission.
 func (g *guard) addIfReadOnly(service string, m grpc.MethodDesc, impl any) {
 	name := "/" + service + "/" + m.MethodName
 	if need := rules[name].need; need == auth.ReadAdmin || need == auth.ReadTenant {

@@ -46,7 +46,7 @@ func (s *Server) Collectors() []prometheus.Collector { return s.guard.metrics.co
 // FetchLatency returns the histogram of all calls that read pages.
 func (s *Server) FetchLatency() []*kvtierv1.LatencyBucket { return s.guard.metrics.fetchLatency() }
 
-// callMetrics holds the series of every method.
+// callMetrics holds the Prometheus latency and error series of every method.
 type callMetrics struct {
 	collectors []prometheus.Collector
 	byMethod   map[string]*methodMetrics
@@ -62,7 +62,7 @@ type callMetrics struct {
 type methodMetrics struct {
 	name    string
 	latency func() prometheus.Observer
-	called  atomic.Bool
+	called  atomic.Bool // the histogram exists
 	errors  *prometheus.CounterVec
 }
 
@@ -119,10 +119,13 @@ func newCallMetrics() *callMetrics {
 	return m
 }
 
+// forMethod returns the series of a full gRPC method name. Unknown methods share one series.
 func (m *callMetrics) forMethod(fullName string) *methodMetrics {
 	return cmp.Or(m.byMethod[fullName], m.other)
 }
 
+// fetchLatency merges the histograms of the methods that fetch pages. Unlike Prometheus buckets,
+// the returned ones are not cumulative, and the last one includes all slower calls.
 func (m *callMetrics) fetchLatency() []*kvtierv1.LatencyBucket {
 	buckets := make([]*kvtierv1.LatencyBucket, len(latencyBuckets))
 	for i, bound := range latencyBuckets {
@@ -135,12 +138,12 @@ func (m *callMetrics) fetchLatency() []*kvtierv1.LatencyBucket {
 			continue
 		}
 
-		var faster uint64
+		var counted uint64
 		for i, b := range sample.GetHistogram().GetBucket() {
-			buckets[i].Calls += b.GetCumulativeCount() - faster
-			faster = b.GetCumulativeCount()
+			buckets[i].Calls += b.GetCumulativeCount() - counted
+			counted = b.GetCumulativeCount()
 		}
-		buckets[len(buckets)-1].Calls += sample.GetHistogram().GetSampleCount() - faster
+		buckets[len(buckets)-1].Calls += sample.GetHistogram().GetSampleCount() - counted
 	}
 	return buckets
 }
@@ -151,8 +154,10 @@ type callTimer struct {
 	start  time.Time
 }
 
+// start begins timing a call.
 func (m *methodMetrics) start() callTimer { return callTimer{m, time.Now()} }
 
+// end records the call's latency and, if it failed, its status code.
 func (t callTimer) end(err error) {
 	t.method.latency().Observe(time.Since(t.start).Seconds())
 	if err != nil {

@@ -34,17 +34,17 @@ func (c pageCodec) Marshal(v any) (mem.BufferSlice, error) {
 	return mem.BufferSlice{mem.SliceBuffer(m.Head()), m.tracker.newBuffer(m.data)}, nil
 }
 
-// request wraps a message that is being received. A decoding error is reported here, because gRPC
-// would turn it into an internal error.
+// request wraps a message that is being received, so that Unmarshal can record its size and any
+// decoding error. If Unmarshal returned the error, gRPC would report it as an internal error.
 type request struct {
 	message   any
 	wireBytes int
 	err       error
 }
 
-// maxPlainRequestBytes limits requests that carry no block hashes or data. Their repeated fields can
-// take thirty times as much memory once decoded.
-const maxPlainRequestBytes = 2 << 20
+// maxMetadataRequestBytes limits requests that carry no block hashes or data. Their repeated fields
+// can take thirty times as much memory once decoded.
+const maxMetadataRequestBytes = 2 << 20
 
 // Unmarshal implements encoding.CodecV2.
 func (c pageCodec) Unmarshal(data mem.BufferSlice, v any) error {
@@ -54,14 +54,16 @@ func (c pageCodec) Unmarshal(data mem.BufferSlice, v any) error {
 	}
 
 	r.wireBytes = data.Len()
-	if r.wireBytes > maxPlainRequestBytes && !mayBeLarge(r.message) {
-		r.err = invalid("the request has %d bytes, at most %d", r.wireBytes, maxPlainRequestBytes)
+	if r.wireBytes > maxMetadataRequestBytes && !mayBeLarge(r.message) {
+		r.err = invalid("the request has %d bytes, at most %d", r.wireBytes, maxMetadataRequestBytes)
 	} else if err := c.CodecV2.Unmarshal(data, r.message); err != nil {
 		r.err = invalid("malformed request: %v", err)
 	}
 	return nil
 }
 
+// mayBeLarge reports whether a request type carries block hashes or data, and so is exempt from
+// maxMetadataRequestBytes.
 func mayBeLarge(m any) bool {
 	switch m.(type) {
 	case chainRequest, *kvtierv1.AppendSessionRequest, *kvtierv1.CommitRequest,
@@ -83,7 +85,7 @@ const stuckWriteTimeout = 2 * time.Second
 // cancellation the tracker distinguishes two cases:
 //
 //   - gRPC has not asked for the buffer's bytes yet. The buffer is switched to a private copy, and
-//     it no longer matters what gRPC does with it. gRPC's write quota keeps these few.
+//     it no longer matters what gRPC does with it. gRPC's write quota limits the copies.
 //   - gRPC has the bytes. It will either free the buffer or stop writing to the connection, and the
 //     tracker waits for one of the two.
 type chunkTracker struct {
@@ -96,6 +98,7 @@ func newChunkTracker() *chunkTracker {
 	return &chunkTracker{live: map[*chunkBuffer]struct{}{}}
 }
 
+// newBuffer returns a tracked buffer over data, with one reference.
 func (t *chunkTracker) newBuffer(data []byte) *chunkBuffer {
 	b := &chunkBuffer{tracker: t, size: len(data), data: data}
 	b.refs.Store(1)
@@ -105,6 +108,7 @@ func (t *chunkTracker) newBuffer(data []byte) *chunkBuffer {
 	return b
 }
 
+// removeLocked stops tracking b, and wakes wait if b was the last buffer.
 func (t *chunkTracker) removeLocked(b *chunkBuffer) {
 	delete(t.live, b)
 	if len(t.live) == 0 && t.drained != nil {

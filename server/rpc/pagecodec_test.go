@@ -20,6 +20,8 @@ import (
 	"github.com/kvtier/kvtier/proto/wire"
 )
 
+// marshalChunk encodes a chunk with pageCodec. The result holds the message's head, and then the
+// tracked data buffer.
 func marshalChunk(t *testing.T, tracker *chunkTracker, data []byte, c wire.Chunk) mem.BufferSlice {
 	t.Helper()
 	c.Bytes = uint64(len(data))
@@ -28,6 +30,8 @@ func marshalChunk(t *testing.T, tracker *chunkTracker, data []byte, c wire.Chunk
 	return b
 }
 
+// TestChunkEncodingMatchesProtobuf checks that the hand-encoded chunk decodes as an ordinary
+// ReadPagesResponse.
 func TestChunkEncodingMatchesProtobuf(t *testing.T) {
 	for _, data := range [][]byte{{7}, bytes.Repeat([]byte{1, 2, 3}, 5000)} {
 		want := wire.Chunk{
@@ -56,18 +60,20 @@ func TestChunkEncodingMatchesProtobuf(t *testing.T) {
 		}
 
 		if got != want || !bytes.Equal(c.GetData(), data) {
-			t.Errorf("%+v became %+v", want, got)
+			t.Errorf("decoded %+v, want %+v", got, want)
 		}
 	}
 }
 
+// TestChunkTrackerWait checks how long pages stay pinned for each way in which gRPC can treat a
+// buffer, and that the connection is closed only if a write is stuck.
 func TestChunkTrackerWait(t *testing.T) {
 	for _, c := range []struct {
 		name      string
 		cancelled bool
 		read      bool          // gRPC has obtained the bytes
 		freeAfter time.Duration // 0 if gRPC never frees the buffer
-		want      time.Duration
+		want      time.Duration // how long wait blocks
 	}{
 		{name: "slow client", read: true, freeAfter: time.Hour, want: time.Hour},
 		{name: "dropped unread", cancelled: true},
@@ -75,6 +81,7 @@ func TestChunkTrackerWait(t *testing.T) {
 		{name: "stuck in a write", cancelled: true, read: true, want: stuckWriteTimeout},
 	} {
 		synctest.Test(t, func(t *testing.T) {
+			// Send two chunks. The first is freed normally, and the second is still queued.
 			tracker := newChunkTracker()
 			page := make([]byte, 4096)
 			marshalChunk(t, tracker, page, wire.Chunk{}).Free()
@@ -82,6 +89,7 @@ func TestChunkTrackerWait(t *testing.T) {
 			serverEnd, clientEnd := net.Pipe()
 			defer clientEnd.Close()
 
+			// Simulate gRPC's writer, blocked on a client that does not read.
 			conn := newTrackedConn(serverEnd, serverEnd)
 			go func() { _, _ = conn.Write([]byte("never read")) }()
 
@@ -112,13 +120,14 @@ func TestChunkTrackerWait(t *testing.T) {
 
 			time.Sleep(time.Minute)
 			if closed := serverEnd.SetDeadline(time.Time{}) != nil; closed != (c.want == stuckWriteTimeout) {
-				t.Errorf("%s: connection closed = %v", c.name, closed)
+				t.Errorf("%s: connection closed = %v, want %v", c.name, closed, !closed)
 			}
 		})
 	}
 	newChunkTracker().wait(t.Context(), nil) // nothing was sent
 }
 
+// awaitUnpinned waits until the node has no pinned pages.
 func (n *testNode) awaitUnpinned(t *testing.T) {
 	t.Helper()
 	testutil.Eventually(t, "all pages are unpinned", func() bool { return n.Hierarchy.Metrics().LeasedBytes == 0 })
@@ -127,22 +136,22 @@ func (n *testNode) awaitUnpinned(t *testing.T) {
 // Streams cancelled at arbitrary points release their pins and leave the connection usable.
 func TestCancelledStreamsReleasePins(t *testing.T) {
 	node := newTestNode(t)
-	bystander, _ := node.attach(t)
+	attachStream, _ := node.attach(t)
 	for i := range testutil.Rounds(200, 2000) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-		s, err := node.client.ReadPages(ctx,
+		stream, err := node.client.ReadPages(ctx,
 			&kvtierv1.ReadPagesRequest{NamespaceId: testNamespaceID(), BlockHashes: packedHashes(testBlocks)})
 		must(t, err)
 		for range 1 + i%4 {
-			_, err := s.Recv()
+			_, err := stream.Recv()
 			must(t, err)
 		}
 		cancel()
 	}
 
 	node.awaitUnpinned(t)
-	send(t, bystander, 2, fetchMessage(packedHashes(1), 0))
-	recv(t, bystander)
+	send(t, attachStream, 2, fetchMessage(packedHashes(1), 0))
+	recv(t, attachStream)
 }
 
 // A client with a full socket never receives the data that later reuses its pages' slots.
@@ -150,6 +159,9 @@ func TestStalledClientNeverSeesReusedSlots(t *testing.T) {
 	t.Parallel()
 	node := newTestNode(t)
 	addr := node.listen(t, "tcp", "127.0.0.1:0")
+
+	// Connect with huge flow-control windows, so that the socket fills up before gRPC stops
+	// sending.
 	stopped, stop := context.WithCancel(t.Context())
 	socket := &stallingConn{stopped: stopped.Done(), stop: stop}
 	conn, err := grpc.NewClient(
@@ -171,16 +183,17 @@ func TestStalledClientNeverSeesReusedSlots(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 	defer cancel()
 
-	s, err := kvtierv1.NewPagesServiceClient(conn).ReadPages(ctx,
+	stream, err := kvtierv1.NewPagesServiceClient(conn).ReadPages(ctx,
 		&kvtierv1.ReadPagesRequest{NamespaceId: testNamespaceID(), BlockHashes: packedHashes(testBlocks)})
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	if _, err := s.Recv(); err != nil {
+	if _, err := stream.Recv(); err != nil {
 		t.Fatal(err)
 	}
 
+	// After the deadline the node unpins the pages. Store pages of 0xff in their place.
 	node.awaitUnpinned(t)
 	node.storeBlocks(t, 0xff)
 	defer socket.Conn.Close()
@@ -194,7 +207,7 @@ func TestStalledClientNeverSeesReusedSlots(t *testing.T) {
 	}
 	rest := received.Bytes()
 	if i := bytes.Index(rest, bytes.Repeat([]byte{0xff}, 64)); i >= 0 || len(rest) == 0 {
-		t.Errorf("received %d bytes, with another page's data at offset %d", len(rest), i)
+		t.Errorf("received %d bytes, with 0xff data at offset %d; want some bytes and no such data", len(rest), i)
 	}
 }
 

@@ -14,7 +14,12 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// pagesService implements kvtierv1.PagesServiceServer.
+// pagesService implements kvtierv1.PagesServiceServer, the API through which engines read and write
+// pages. Its handlers decode a request and pass it to the caller's attachment (the node's state for
+// one engine process) or to the tier hierarchy. The guard has already authorized the call and
+// looked up its attachment.
+//
+// This file has the unary methods. See also attach.go, pagestream.go and regions.go.
 type pagesService struct {
 	kvtierv1.UnimplementedPagesServiceServer
 	Config
@@ -80,7 +85,8 @@ type chain struct {
 	parts     paging.PartSet
 }
 
-// resolveChain decodes m for a call without an attachment.
+// resolveChain decodes the blocks and parts of m, for a call without an attachment. It checks that
+// the namespace belongs to the caller.
 func (p *pagesService) resolveChain(
 	caller auth.Caller,
 	dec *decoder,
@@ -108,7 +114,8 @@ func (p *pagesService) Lookup(ctx context.Context, m *kvtierv1.LookupRequest) (*
 			m.GetSessionRange().GetFromBlock())
 	}
 
-	err := p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil})
+	err := p.resolveSessionRange(ctx, m.GetSessionRange(),
+		chainFields{namespace: &m.NamespaceId, hashes: &m.BlockHashes})
 	if err != nil {
 		return nil, err
 	}
@@ -140,11 +147,11 @@ func (p *pagesService) Lookup(ctx context.Context, m *kvtierv1.LookupRequest) (*
 	}, nil
 }
 
-// Fetch loads pages and returns a lease on them.
+// Fetch loads pages and returns a lease, which keeps them pinned while the engine reads them.
 func (p *pagesService) Fetch(ctx context.Context, m *kvtierv1.FetchRequest) (*kvtierv1.FetchResponse, error) {
 	att := callFrom(ctx).attachment
 	err := p.resolveSessionRange(ctx, m.GetSessionRange(),
-		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()})
+		chainFields{namespace: &m.NamespaceId, hashes: &m.BlockHashes, first: &m.FirstBlock, timeout: m.GetTimeout()})
 	if err != nil {
 		return nil, err
 	}
@@ -152,17 +159,18 @@ func (p *pagesService) Fetch(ctx context.Context, m *kvtierv1.FetchRequest) (*kv
 	dec := p.decoders.Get().(*decoder)
 	defer p.decoders.Put(dec)
 
-	var r attach.FetchRequest
-	if err := dec.decodeFetch(m, &r); err != nil {
+	var req attach.FetchRequest
+	if err := dec.decodeFetch(m, &req); err != nil {
 		return nil, err
 	}
 
+	// Try without blocking first, which avoids a timer on a cache hit.
 	resp := new(kvtierv1.FetchResponse)
-	done, err := att.TryFetch(&r, resp)
+	done, err := att.TryFetch(&req, resp)
 	if err == nil && !done {
-		callCtx, cancel := context.WithTimeout(ctx, r.Timeout)
+		callCtx, cancel := context.WithTimeout(ctx, req.Timeout)
 		defer cancel()
-		err = att.Fetch(callCtx, &r, resp)
+		err = att.Fetch(callCtx, &req, resp)
 	}
 	if err != nil {
 		return nil, err
@@ -180,7 +188,8 @@ func (p *pagesService) Fetch(ctx context.Context, m *kvtierv1.FetchRequest) (*kv
 	return resp, nil
 }
 
-// Adopt leases a worker's parts of a group fetch.
+// Adopt gives one rank of an engine a lease on its parts of the pages that the engine's scheduler
+// fetched.
 func (p *pagesService) Adopt(ctx context.Context, m *kvtierv1.AdoptRequest) (*kvtierv1.AdoptResponse, error) {
 	att := callFrom(ctx).attachment
 	token, err := decodeID("adopt_token", m.GetAdoptToken())
@@ -197,6 +206,8 @@ func (p *pagesService) Adopt(ctx context.Context, m *kvtierv1.AdoptRequest) (*kv
 	if err != nil {
 		return nil, err
 	}
+
+	// As in Fetch, release the lease if the client will never learn its ID.
 	if err := contextError(ctx); err != nil {
 		att.Release([]uint64{out.LeaseId}, nil, nil)
 		return nil, err
@@ -204,7 +215,7 @@ func (p *pagesService) Adopt(ctx context.Context, m *kvtierv1.AdoptRequest) (*kv
 	return out, nil
 }
 
-// ListSlots returns further rows of a lease's slot table.
+// ListSlots returns the page locations of a lease, starting at a given row (block).
 func (p *pagesService) ListSlots(
 	ctx context.Context,
 	m *kvtierv1.ListSlotsRequest,
@@ -243,20 +254,20 @@ func (p *pagesService) Renew(ctx context.Context, m *kvtierv1.RenewRequest) (*kv
 	return &kvtierv1.RenewResponse{Unknown: att.Renew(m.GetLeaseIds(), ttl, nil)}, nil
 }
 
-// Reserve grants staging slots.
+// Reserve starts a write. It grants the slots that the engine fills before it calls Commit.
 func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) (*kvtierv1.ReserveResponse, error) {
 	att := callFrom(ctx).attachment
 	dec := p.decoders.Get().(*decoder)
 	defer p.decoders.Put(dec)
 
-	r := attach.ReserveRequest{Region: m.GetRegionId()}
-	r.First = int(m.GetFirstBlock())
-	r.Durable = m.GetDurable()
+	req := attach.ReserveRequest{Region: m.GetRegionId()}
+	req.First = int(m.GetFirstBlock())
+	req.Durable = m.GetDurable()
 	var err error
-	if r.Parts, err = paging.PartSetFromWords(m.GetParts()); err != nil {
+	if req.Parts, err = paging.PartSetFromWords(m.GetParts()); err != nil {
 		return nil, err
 	}
-	if r.Namespace, err = decodeNamespaceID(m.GetNamespaceId()); err != nil {
+	if req.Namespace, err = decodeNamespaceID(m.GetNamespaceId()); err != nil {
 		return nil, err
 	}
 
@@ -265,41 +276,41 @@ func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) 
 		return nil, err
 	}
 
-	r.Deadline = time.Now().Add(ttl)
+	req.Deadline = time.Now().Add(ttl)
 	timeout, err := decodeDuration("timeout", m.GetTimeout(), wire.DefaultReserveTimeout, maxFetchTimeout)
 	if err != nil {
 		return nil, err
 	}
-	if r.Token, err = decodeOptionalID("reservation", m.GetReservation()); err != nil {
+	if req.Token, err = decodeOptionalID("reservation", m.GetReservation()); err != nil {
 		return nil, err
 	}
 
 	// Duplicate hashes are allowed here; they are reported through their outcomes.
-	if r.Hashes, err = appendHashes(dec.hashes[:0], m.GetBlockHashes()); err != nil {
+	if req.Hashes, err = appendHashes(dec.hashes[:0], m.GetBlockHashes()); err != nil {
 		return nil, err
 	}
 
-	dec.hashes = r.Hashes
+	dec.hashes = req.Hashes
 	target, err := decodeMemoryTier("tier", m.GetTier())
 	if err != nil {
 		return nil, err
 	}
 
-	r.Target = target
-	if r.Blocks, err = decodeIndexes(m.GetRegionBlocks()); err != nil {
+	req.Target = target
+	if req.Blocks, err = decodeIndexes(m.GetRegionBlocks()); err != nil {
 		return nil, err
 	}
 
 	callCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 
-	out, err := att.Reserve(callCtx, &r)
+	out, err := att.Reserve(callCtx, &req)
 	if err != nil {
 		return nil, err
 	}
 
-	// Abort on behalf of a client that has already given up. One that gives up later aborts with the
-	// token it chose.
+	// If the client has already cancelled, abort the reservation for it. A client that cancels later
+	// can abort it itself, with the token that it chose in the request.
 	if err := contextError(ctx); err != nil {
 		if out.Reservation != nil {
 			att.Abort(attach.ID(out.Reservation))
@@ -309,37 +320,37 @@ func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) 
 	return out, nil
 }
 
-// Commit publishes filled pages.
+// Commit completes a write by publishing the pages of a reservation.
 func (p *pagesService) Commit(ctx context.Context, m *kvtierv1.CommitRequest) (*kvtierv1.CommitResponse, error) {
 	att := callFrom(ctx).attachment
-	var r attach.CommitRequest
-	r.Durable = m.GetDurable()
+	var req attach.CommitRequest
+	req.Durable = m.GetDurable()
 	var err error
-	if r.Reservation, err = decodeID("reservation", m.GetReservation()); err != nil {
+	if req.Reservation, err = decodeID("reservation", m.GetReservation()); err != nil {
 		return nil, err
 	}
-	if r.Rows, err = decodeIndexes(m.GetRows()); err != nil {
-		return nil, err
-	}
-
-	if r.Retention, err = decodeRetention(m.GetRetention()); err != nil {
-		return nil, err
-	}
-	if r.Wait, r.Signal, err = decodeFences(m.GetWait(), m.GetSignal()); err != nil {
-		return nil, err
-	}
-	if r.AbortFence, _, err = decodeFences(m.GetAbortFence(), nil); err != nil {
+	if req.Rows, err = decodeIndexes(m.GetRows()); err != nil {
 		return nil, err
 	}
 
-	outcomes, err := att.Commit(ctx, &r)
+	if req.Retention, err = decodeRetention(m.GetRetention()); err != nil {
+		return nil, err
+	}
+	if req.Wait, req.Signal, err = decodeFences(m.GetWait(), m.GetSignal()); err != nil {
+		return nil, err
+	}
+	if req.AbortFence, _, err = decodeFences(m.GetAbortFence(), nil); err != nil {
+		return nil, err
+	}
+
+	outcomes, err := att.Commit(ctx, &req)
 	if err != nil {
 		return nil, err
 	}
 	return &kvtierv1.CommitResponse{Outcomes: outcomes}, nil
 }
 
-// Abort discards the uncommitted rows of a reservation.
+// Abort discards the uncommitted blocks of a reservation.
 func (p *pagesService) Abort(ctx context.Context, m *kvtierv1.AbortRequest) (*kvtierv1.AbortResponse, error) {
 	att := callFrom(ctx).attachment
 	reservation, err := decodeID("reservation", m.GetReservation())
@@ -354,7 +365,7 @@ func (p *pagesService) Abort(ctx context.Context, m *kvtierv1.AbortRequest) (*kv
 func (p *pagesService) Prefetch(ctx context.Context, m *kvtierv1.PrefetchRequest) (*kvtierv1.PrefetchResponse, error) {
 	att := callFrom(ctx).attachment
 	err := p.resolveSessionRange(ctx, m.GetSessionRange(),
-		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()})
+		chainFields{namespace: &m.NamespaceId, hashes: &m.BlockHashes, first: &m.FirstBlock, timeout: m.GetTimeout()})
 	if err != nil {
 		return nil, err
 	}
@@ -375,20 +386,20 @@ func (p *pagesService) Prefetch(ctx context.Context, m *kvtierv1.PrefetchRequest
 		return nil, err
 	}
 
-	r := tier.PrefetchRequest{
+	req := tier.PrefetchRequest{
 		Target:   target,
 		First:    int(m.GetFirstBlock()),
 		Priority: uint8(m.GetPriority()),
 		Deadline: time.Now().Add(timeout),
 	}
 
-	if r.Parts, err = paging.PartSetFromWords(m.GetParts()); err != nil {
+	if req.Parts, err = paging.PartSetFromWords(m.GetParts()); err != nil {
 		return nil, err
 	}
-	if r.Namespace, r.Hashes, err = dec.decodeChain(m); err != nil {
+	if req.Namespace, req.Hashes, err = dec.decodeChain(m); err != nil {
 		return nil, err
 	}
-	return att.Prefetch(r) //nolint:contextcheck // the prefetch outlives this call
+	return att.Prefetch(req) //nolint:contextcheck // the prefetch outlives this call
 }
 
 // Cancel stops a prefetch.
@@ -407,7 +418,8 @@ func (p *pagesService) Retain(ctx context.Context, m *kvtierv1.RetainRequest) (*
 	if retention == nil {
 		return nil, invalid("retention is missing")
 	}
-	err = p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil})
+	err = p.resolveSessionRange(ctx, m.GetSessionRange(),
+		chainFields{namespace: &m.NamespaceId, hashes: &m.BlockHashes})
 	if err != nil {
 		return nil, err
 	}
@@ -422,7 +434,8 @@ func (p *pagesService) Retain(ctx context.Context, m *kvtierv1.RetainRequest) (*
 
 // Demote moves blocks to a slower tier.
 func (p *pagesService) Demote(ctx context.Context, m *kvtierv1.DemoteRequest) (*kvtierv1.DemoteResponse, error) {
-	err := p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil})
+	err := p.resolveSessionRange(ctx, m.GetSessionRange(),
+		chainFields{namespace: &m.NamespaceId, hashes: &m.BlockHashes})
 	if err != nil {
 		return nil, err
 	}
@@ -437,7 +450,8 @@ func (p *pagesService) Demote(ctx context.Context, m *kvtierv1.DemoteRequest) (*
 
 // Drop removes blocks from this node.
 func (p *pagesService) Drop(ctx context.Context, m *kvtierv1.DropRequest) (*kvtierv1.DropResponse, error) {
-	err := p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil})
+	err := p.resolveSessionRange(ctx, m.GetSessionRange(),
+		chainFields{namespace: &m.NamespaceId, hashes: &m.BlockHashes})
 	if err != nil {
 		return nil, err
 	}
@@ -456,7 +470,8 @@ func (p *pagesService) Pin(ctx context.Context, m *kvtierv1.PinRequest) (*kvtier
 	if err != nil {
 		return nil, err
 	}
-	err = p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil})
+	err = p.resolveSessionRange(ctx, m.GetSessionRange(),
+		chainFields{namespace: &m.NamespaceId, hashes: &m.BlockHashes})
 	if err != nil {
 		return nil, err
 	}
@@ -469,7 +484,7 @@ func (p *pagesService) Pin(ctx context.Context, m *kvtierv1.PinRequest) (*kvtier
 	return &kvtierv1.PinResponse{Outcomes: attach.AppendEnums(nil, outcomes)}, err
 }
 
-// resolveRetentionTarget returns the blocks that m refers to.
+// resolveRetentionTarget returns the blocks that a Retain, Demote, Drop or Pin request refers to.
 func (p *pagesService) resolveRetentionTarget(ctx context.Context, m chainRequest) (chain, error) {
 	caller := auth.CallerFrom(ctx)
 	if err := p.Attachments.CheckServing(); err != nil {

@@ -17,6 +17,9 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// This file implements ReadPages and WritePages, which carry page data over gRPC for clients that
+// cannot use shared memory. Each page is split into chunks of at most wire.MaxChunkBytes.
+
 // streamCounters counts the page traffic of clients that do not use shared memory.
 type streamCounters struct {
 	readPageBytes    atomic.Uint64
@@ -24,8 +27,8 @@ type streamCounters struct {
 	corruptUploads   atomic.Uint64
 }
 
-// admitPageStream returns the caller of a page stream. It requires a deadline, which bounds how long a
-// stalled client can hold pins or buffers.
+// admitPageStream returns the caller of a page stream. It requires a deadline, which bounds how
+// long a stalled client can hold pins or buffers.
 func (p *pagesService) admitPageStream(ctx context.Context) (auth.Caller, error) {
 	caller := auth.CallerFrom(ctx)
 	deadline, ok := ctx.Deadline()
@@ -91,13 +94,14 @@ func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream kvtierv1.P
 	return err
 }
 
+// resolveRead validates a ReadPages request and converts it to a fetch.
 func (p *pagesService) resolveRead(
 	ctx context.Context,
 	caller auth.Caller,
 	m *kvtierv1.ReadPagesRequest,
 ) (*tier.FetchRequest, error) {
 	err := p.resolveSessionRange(ctx, m.GetSessionRange(),
-		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, nil})
+		chainFields{namespace: &m.NamespaceId, hashes: &m.BlockHashes, first: &m.FirstBlock})
 	if err != nil {
 		return nil, err
 	}
@@ -127,6 +131,8 @@ func (p *pagesService) resolveRead(
 	}, nil
 }
 
+// sendPages queues the chunks of every pinned page, without copying them. Each row of pages is a
+// block, and each column a part.
 func (p *pagesService) sendPages(stream grpc.ServerStream, pages *tier.PinnedPages, tracker *chunkTracker) error {
 	for row := range pages.Tiers {
 		for column, part := range pages.Parts.All() {
@@ -185,11 +191,12 @@ func (p *pagesService) WritePages(stream kvtierv1.PagesService_WritePagesServer)
 type partialPage struct {
 	block, part uint32
 	bytes       uint64 // length of the whole page
-	have        uint64
+	received    uint64 // bytes so far
 	dst         []byte // nil if the page is to be discarded
-	open        bool
+	open        bool   // the page is started and incomplete
 }
 
+// receivePages passes the stream's chunks to w until the client closes its side.
 func receivePages(ctx context.Context, w *blockWriter, stream kvtierv1.PagesService_WritePagesServer) error {
 	var page partialPage
 	for {
@@ -197,7 +204,7 @@ func receivePages(ctx context.Context, w *blockWriter, stream kvtierv1.PagesServ
 		if errors.Is(err, io.EOF) {
 			if page.open {
 				return invalid("the stream ended inside a page: block %d part %d has %d of %d bytes",
-					page.block, page.part, page.have, page.bytes)
+					page.block, page.part, page.received, page.bytes)
 			}
 			return nil
 		}
@@ -217,6 +224,9 @@ func receivePages(ctx context.Context, w *blockWriter, stream kvtierv1.PagesServ
 
 // addChunk appends one chunk. A page's chunks must be contiguous and in order.
 func (p *partialPage) addChunk(ctx context.Context, w *blockWriter, c *kvtierv1.PageChunk) error {
+	samePage := c.GetBlock() == p.block && c.GetPart() == p.part && c.GetPageBytes() == p.bytes
+	continuesPage := p.open && samePage && c.GetOffset() == p.received
+
 	switch {
 	case len(c.GetData()) == 0 || len(c.GetData()) > wire.MaxChunkBytes:
 		return invalid("a chunk of %d bytes, want 1 to %d", len(c.GetData()), wire.MaxChunkBytes)
@@ -226,23 +236,24 @@ func (p *partialPage) addChunk(ctx context.Context, w *blockWriter, c *kvtierv1.
 			return err
 		}
 		*p = partialPage{block: c.GetBlock(), part: c.GetPart(), bytes: c.GetPageBytes(), dst: dst, open: true}
-	case !p.open || c.GetBlock() != p.block || c.GetPart() != p.part || c.GetOffset() != p.have || c.GetPageBytes() != p.bytes:
+	case !continuesPage:
 		return invalid("chunk of block %d part %d at offset %d does not continue the current page",
 			c.GetBlock(), c.GetPart(), c.GetOffset())
 	}
 
-	if p.have+uint64(len(c.GetData())) > p.bytes {
+	if p.received+uint64(len(c.GetData())) > p.bytes {
 		return invalid("block %d part %d exceeds its declared %d bytes", p.block, p.part, p.bytes)
 	}
 	if p.dst != nil {
-		copy(p.dst[p.have:], c.GetData())
+		copy(p.dst[p.received:], c.GetData())
 	}
 
-	p.have += uint64(len(c.GetData()))
-	if p.have < p.bytes {
+	p.received += uint64(len(c.GetData()))
+	if p.received < p.bytes {
 		return nil
 	}
 
+	// The page is complete. Its last chunk carries the checksum.
 	p.open = false
 	if p.dst == nil {
 		return nil

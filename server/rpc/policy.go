@@ -9,7 +9,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// rule says who may call a method and which limit its calls count against.
+// rule defines the permission that a method requires, and the limit that its calls count against.
 type rule struct {
 	need auth.Permission
 	pool pool
@@ -20,14 +20,14 @@ type pool uint8
 
 const (
 	callPool    pool = iota // max-calls-in-flight
-	attachPool              // Attach streams, including those that have not said hello yet
+	attachPool              // Attach streams, including those that have not sent their hello yet
 	watchPool               // session watches
 	renewalPool             // Renew, which is also the ping: refusing it would make a busy node look hung
 	probePool               // health and reflection
 	numPools
 )
 
-// rules has an entry for every method. One without an entry is denied to everyone.
+// rules has an entry for every method. A method without an entry is denied to all callers.
 var rules = map[string]rule{
 	"/kvtier.v1.PagesService/Attach":            {need: auth.UsePages, pool: attachPool},
 	"/kvtier.v1.PagesService/RegisterNamespace": {need: auth.UsePages},
@@ -102,13 +102,14 @@ var rules = map[string]rule{
 	"/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": {need: auth.Authenticated, pool: probePool},
 }
 
-// resolve binds the IDs in a request to the caller's tenant, before a handler sees it. It goes by
-// field name, so it covers new methods too. A foreign ID gives the same error as an unknown one.
+// resolve restricts the IDs in a request to the caller's tenant, before a handler sees the request.
+// It finds the IDs by field name, so it covers new methods too. An ID of another tenant gives the
+// same error as an unknown ID.
 //
-//   - tenant is overwritten with the tenant that the call acts for. Session names are looked up under
-//     it, and requester is overwritten with the caller's name.
-//   - attachment must be the caller's own. Leases, tickets, reservations, adopt tokens and regions are
-//     looked up in that attachment and nowhere else. So are all IDs on the Attach stream.
+//   - tenant is overwritten with the tenant that the call acts for, and session names are looked up
+//     under it. requester is overwritten with the caller's name.
+//   - attachment must be the caller's own. Leases, prefetch tickets, reservations, adopt tokens,
+//     regions and all IDs on the Attach stream are looked up only in that attachment.
 //   - namespace_id must belong to the tenant.
 func (g *guard) resolve(c *call, m any) error {
 	if c.rule.need != auth.UsePages && c.rule.need != auth.ReadTenant && c.rule.need != auth.WriteTenant {
@@ -182,10 +183,11 @@ type sessionRequest interface {
 	GetTenant() string
 }
 
-// bindSessionRequest overwrites the tenant and the requester in m with authenticated values.
+// bindSessionRequest overwrites the tenant and the requester in m with authenticated values. The
+// requester is the name for the audit log, and is left empty for a call that is not audited.
 func bindSessionRequest(caller auth.Caller, m sessionRequest) error {
-	forOthers := caller.Admin && m.GetTenant() != "" // administrators may act for any tenant
-	allTenants := false                              // without a tenant, an administrator sees all
+	adminNamesTenant := caller.Admin && m.GetTenant() != "" // administrators may act for any tenant
+	allTenants := false                                     // without a tenant, an administrator sees all
 	audited := true
 
 	switch m := m.(type) {
@@ -200,17 +202,17 @@ func bindSessionRequest(caller auth.Caller, m sessionRequest) error {
 
 	// An engine's routine calls are not audited.
 	case *kvtierv1.RetainSessionRequest:
-		audited = forOthers
+		audited = adminNamesTenant
 	case *kvtierv1.CloseSessionRequest:
-		audited = forOthers || m.GetForced()
+		audited = adminNamesTenant || m.GetForced()
 	}
 
 	switch {
-	case forOthers:
+	case adminNamesTenant:
 		if err := auth.ValidateTenant(m.GetTenant()); err != nil {
 			return err
 		}
-	case allTenants:
+	case allTenants: // leave the tenant empty
 	case caller.Tenant == "":
 		return invalid("specify the session's tenant (--tenant)")
 	default:

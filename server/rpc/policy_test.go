@@ -13,6 +13,7 @@ import (
 	"github.com/kvtier/kvtier/server/auth"
 )
 
+// TestRulesMatchTheMethods checks that every registered method has a rule, and every rule a method.
 func TestRulesMatchTheMethods(t *testing.T) {
 	unused := maps.Clone(rules)
 	for service, info := range newTestNode(t).server.grpc.GetServiceInfo() {
@@ -37,35 +38,36 @@ func TestBindSessionRequest(t *testing.T) {
 	reader := auth.Caller{Tenant: "b", Role: auth.RoleReadOnly, Admin: true}
 	root := auth.Caller{Local: true, Admin: true}
 
+	const audited, notAudited = true, false
 	for i, c := range []struct {
 		caller  auth.Caller
 		request sessionRequest
-		named   string
-		tenant  string
-		audited bool
+		named   string // the tenant in the request
+		tenant  string // the tenant that the call must act for
+		audited bool   // the requester must be set
 		err     error
 	}{
-		{engine, &kvtierv1.OpenSessionRequest{}, "", "a", true, nil},
-		{engine, &kvtierv1.OpenSessionRequest{}, "b", "a", true, nil},
-		{engine, &kvtierv1.ListSessionsRequest{}, "", "a", false, nil},
-		{engine, &kvtierv1.WatchSessionsRequest{}, "", "a", false, nil},
-		{engine, &kvtierv1.RetainSessionRequest{}, "b", "a", false, nil},
-		{engine, &kvtierv1.CloseSessionRequest{}, "b", "a", false, nil},
-		{engine, &kvtierv1.CloseSessionRequest{Forced: true}, "", "a", true, nil},
-		{operator, &kvtierv1.GetSessionRequest{}, "", "b", false, nil},
-		{operator, &kvtierv1.ListSessionsRequest{}, "", "", false, nil},
-		{operator, &kvtierv1.WatchSessionsRequest{}, "", "", false, nil},
-		{operator, &kvtierv1.WatchSessionsRequest{Sessions: []string{"s"}}, "", "b", false, nil},
-		{operator, &kvtierv1.CancelMigrationRequest{}, "a", "a", true, nil},
-		{operator, &kvtierv1.RetainSessionRequest{}, "a", "a", true, nil},
-		{operator, &kvtierv1.CloseSessionRequest{}, "a", "a", true, nil},
-		{operator, &kvtierv1.GetSessionRequest{}, "a/b", "", false, paging.ErrInvalid},
-		{operator, &kvtierv1.GetSessionRequest{}, strings.Repeat("a", 1<<16), "", false, paging.ErrInvalid},
-		{reader, &kvtierv1.MigrateSessionRequest{DryRun: true}, "a", "a", true, nil},
-		{reader, &kvtierv1.MigrateSessionRequest{}, "a", "", false, paging.ErrDenied},
-		{root, &kvtierv1.GetSessionRequest{}, "", "", false, paging.ErrInvalid},
-		{root, &kvtierv1.ListSessionsRequest{}, "", "", false, nil},
-		{root, &kvtierv1.CloseSessionRequest{}, "a", "a", true, nil},
+		{engine, &kvtierv1.OpenSessionRequest{}, "", "a", audited, nil},
+		{engine, &kvtierv1.OpenSessionRequest{}, "b", "a", audited, nil},
+		{engine, &kvtierv1.ListSessionsRequest{}, "", "a", notAudited, nil},
+		{engine, &kvtierv1.WatchSessionsRequest{}, "", "a", notAudited, nil},
+		{engine, &kvtierv1.RetainSessionRequest{}, "b", "a", notAudited, nil},
+		{engine, &kvtierv1.CloseSessionRequest{}, "b", "a", notAudited, nil},
+		{engine, &kvtierv1.CloseSessionRequest{Forced: true}, "", "a", audited, nil},
+		{operator, &kvtierv1.GetSessionRequest{}, "", "b", notAudited, nil},
+		{operator, &kvtierv1.ListSessionsRequest{}, "", "", notAudited, nil},
+		{operator, &kvtierv1.WatchSessionsRequest{}, "", "", notAudited, nil},
+		{operator, &kvtierv1.WatchSessionsRequest{Sessions: []string{"s"}}, "", "b", notAudited, nil},
+		{operator, &kvtierv1.CancelMigrationRequest{}, "a", "a", audited, nil},
+		{operator, &kvtierv1.RetainSessionRequest{}, "a", "a", audited, nil},
+		{operator, &kvtierv1.CloseSessionRequest{}, "a", "a", audited, nil},
+		{operator, &kvtierv1.GetSessionRequest{}, "a/b", "", notAudited, paging.ErrInvalid},
+		{operator, &kvtierv1.GetSessionRequest{}, strings.Repeat("a", 1<<16), "", notAudited, paging.ErrInvalid},
+		{reader, &kvtierv1.MigrateSessionRequest{DryRun: true}, "a", "a", audited, nil},
+		{reader, &kvtierv1.MigrateSessionRequest{}, "a", "", notAudited, paging.ErrDenied},
+		{root, &kvtierv1.GetSessionRequest{}, "", "", notAudited, paging.ErrInvalid},
+		{root, &kvtierv1.ListSessionsRequest{}, "", "", notAudited, nil},
+		{root, &kvtierv1.CloseSessionRequest{}, "a", "a", audited, nil},
 	} {
 		setField(c.request, "tenant", c.named)
 		setField(c.request, "requester", "forged")

@@ -17,8 +17,8 @@ type prefaceConn struct {
 
 const (
 	preface      = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-	prefaceBytes = len(preface) + 9 // includes the header of the initial SETTINGS frame
-	settingsType = 4
+	prefaceBytes = len(preface) + frameHeaderBytes // includes the header of the initial SETTINGS frame
+	settingsType = 4                               // the frame type of SETTINGS
 )
 
 // Read implements io.Reader.
@@ -37,8 +37,8 @@ func (c *prefaceConn) Read(b []byte) (int, error) {
 	}
 
 	// A close without any data is a port probe, not an error.
-	ended := err != nil && c.offset < prefaceBytes && (c.offset > 0 || !errors.Is(err, io.EOF))
-	if !valid || ended {
+	truncated := err != nil && c.offset < prefaceBytes && (c.offset > 0 || !errors.Is(err, io.EOF))
+	if !valid || truncated {
 		c.offset = prefaceBytes
 		c.refused.Add(1)
 	}
@@ -47,14 +47,14 @@ func (c *prefaceConn) Read(b []byte) (int, error) {
 
 // validPrefaceByte reports whether b may appear at the given offset: the preface, then the header
 // of a SETTINGS frame on stream 0 that is shorter than 64 KiB.
-func validPrefaceByte(at int, b byte) bool {
-	switch frame := at - len(preface); {
-	case frame < 0:
-		return b == preface[at]
-	case frame == 3:
+func validPrefaceByte(offset int, b byte) bool {
+	switch headerOffset := offset - len(preface); {
+	case headerOffset < 0:
+		return b == preface[offset]
+	case headerOffset == 3: // the frame type
 		return b == settingsType
-	case frame == 1 || frame == 2: // low bytes of the length
+	case headerOffset == 1 || headerOffset == 2: // low bytes of the length
 		return true
 	}
-	return b == 0
+	return b == 0 // high byte of the length, flags and stream ID
 }

@@ -14,7 +14,7 @@ import (
 type fragmentedConn struct {
 	net.Conn
 	left  []byte
-	limit int
+	limit int // bytes per read
 	err   error
 }
 
@@ -27,7 +27,10 @@ func (p *fragmentedConn) Read(b []byte) (int, error) {
 	return n, nil
 }
 
+// TestPrefaceConn checks which connections are counted as refused, however their bytes are split
+// into reads, and that the data passes through unchanged.
 func TestPrefaceConn(t *testing.T) {
+	// The preface, and the header of an 18-byte SETTINGS frame.
 	good := append([]byte(preface), 0, 0, 18, settingsType, 0, 0, 0, 0, 0)
 	timeout := errors.New("too slow")
 	flipByte := func(offset int) []byte {
@@ -42,8 +45,8 @@ func TestPrefaceConn(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		sent []byte
-		end  error
-		want uint64
+		end  error  // returned after sent
+		want uint64 // refusals counted
 	}{
 		{"valid client", append(bytes.Clone(good), noise...), io.EOF, 0},
 		{"idle client", good, io.EOF, 0},
@@ -63,7 +66,13 @@ func TestPrefaceConn(t *testing.T) {
 			conn := &prefaceConn{Conn: &fragmentedConn{left: c.sent, limit: limit, err: c.end}, refused: &refused}
 			got, err := io.ReadAll(conn)
 			if !bytes.Equal(got, c.sent) || errors.Is(err, timeout) != errors.Is(c.end, timeout) {
-				t.Errorf("%s in pieces of %d: %d bytes, %v", c.name, limit, len(got), err)
+				t.Errorf(
+					"%s in pieces of %d: read %d bytes, %v; want the input unchanged",
+					c.name,
+					limit,
+					len(got),
+					err,
+				)
 			}
 			if n := refused.Load(); n != c.want {
 				t.Errorf("%s in pieces of %d: %d refused, want %d", c.name, limit, n, c.want)

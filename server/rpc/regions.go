@@ -10,6 +10,10 @@ import (
 	"github.com/kvtier/kvtier/server/attach"
 )
 
+// A region is engine memory that is registered with the node, so that the node can copy pages to or
+// from it. A fence is a counter in shared memory that orders those copies with the device's own
+// asynchronous work: the node waits for one fence before it copies, and signals another afterwards.
+
 // RegisterRegion registers memory exported by an engine.
 func (p *pagesService) RegisterRegion(
 	ctx context.Context,
@@ -47,36 +51,36 @@ func (p *pagesService) FetchInto(
 ) (*kvtierv1.FetchIntoResponse, error) {
 	att := callFrom(ctx).attachment
 	err := p.resolveSessionRange(ctx, m.GetSessionRange(),
-		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()})
+		chainFields{namespace: &m.NamespaceId, hashes: &m.BlockHashes, first: &m.FirstBlock, timeout: m.GetTimeout()})
 	if err != nil {
 		return nil, err
 	}
 
-	s := p.decoders.Get().(*decoder)
-	defer p.decoders.Put(s)
+	dec := p.decoders.Get().(*decoder)
+	defer p.decoders.Put(dec)
 
-	r := attach.FetchIntoRequest{Region: m.GetRegionId()}
-	r.First = int(m.GetFirstBlock())
-	if r.PrefillRate, err = decodePrefillRate(m.GetPrefillTokensPerSecond()); err != nil {
+	req := attach.FetchIntoRequest{Region: m.GetRegionId()}
+	req.First = int(m.GetFirstBlock())
+	if req.PrefillRate, err = decodePrefillRate(m.GetPrefillTokensPerSecond()); err != nil {
 		return nil, err
 	}
-	if r.Parts, err = paging.PartSetFromWords(m.GetParts()); err != nil {
+	if req.Parts, err = paging.PartSetFromWords(m.GetParts()); err != nil {
 		return nil, err
 	}
-	if r.Namespace, r.Hashes, err = s.decodeChain(m); err != nil {
+	if req.Namespace, req.Hashes, err = dec.decodeChain(m); err != nil {
 		return nil, err
 	}
-	if r.Timeout, err = decodeDuration("timeout", m.GetTimeout(), 0, maxFetchTimeout); err != nil {
+	if req.Timeout, err = decodeDuration("timeout", m.GetTimeout(), 0, maxFetchTimeout); err != nil {
 		return nil, err
 	}
 
-	if r.Blocks, err = decodeIndexes(m.GetRegionBlocks()); err != nil {
+	if req.Blocks, err = decodeIndexes(m.GetRegionBlocks()); err != nil {
 		return nil, err
 	}
-	if r.Wait, r.Signal, err = decodeFences(m.GetWait(), m.GetSignal()); err != nil {
+	if req.Wait, req.Signal, err = decodeFences(m.GetWait(), m.GetSignal()); err != nil {
 		return nil, err
 	}
-	return att.FetchInto(ctx, &r)
+	return att.FetchInto(ctx, &req)
 }
 
 const (

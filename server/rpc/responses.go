@@ -21,22 +21,24 @@ const (
 	minReadBytes = 64 << 10
 )
 
-// backlog is what gRPC holds of one call's responses. Guarded by connection.mu.
+// backlog counts the response bytes of one call that gRPC has not written yet. It is guarded by
+// connection.mu.
 type backlog struct {
 	unsent  int64 // bytes that are queued but not yet written to the connection
 	charged int64 // bytes charged to the tenant's request-memory
 	due     int64 // bytes that must be written before the next check
 }
 
-// queueResponse accounts for a response that the handler is about to pass to gRPC. If it does not fit
-// in the tenant's budget, the result is paging.ErrUnavailable and the response must be discarded.
-// It does not wait for the budget, because the response would stay in memory meanwhile.
+// queueResponse accounts for a response that the handler is about to pass to gRPC. If it does not
+// fit in the tenant's budget, the result is paging.ErrUnavailable and the response must be
+// discarded. It does not wait for the budget, because the response would stay in memory meanwhile.
 func (c *call) queueResponse(m proto.Message) error {
 	n := int64(proto.Size(m)) + messagePrefixBytes
 
-	// Small responses always pass: gRPC blocks a stream's sender once 64 KiB are queued. Operators
-	// must be able to inspect a node whose budget is used up.
-	free := n <= freeRequestBytes || c.rule.need == auth.ReadAdmin || c.rule.need == auth.WriteAdmin
+	// Two kinds of response are never charged. Small ones cannot pile up, because gRPC blocks a
+	// sender once 64 KiB are queued. Administrative ones let operators inspect a node whose budget
+	// is used up.
+	exempt := n <= freeRequestBytes || c.rule.need == auth.ReadAdmin || c.rule.need == auth.WriteAdmin
 
 	c.conn.mu.Lock()
 	defer c.conn.mu.Unlock()
@@ -45,19 +47,19 @@ func (c *call) queueResponse(m proto.Message) error {
 	}
 
 	b := &c.backlog
-	if more := chargeFor(b.unsent+n) - b.charged; more > 0 && !free {
-		if err := c.conn.guard.requestBytes.TryAcquire(c.caller.Tenant, more); err != nil {
+	if extra := chargeFor(b.unsent+n) - b.charged; extra > 0 && !exempt {
+		if err := c.conn.guard.requestBytes.TryAcquire(c.caller.Tenant, extra); err != nil {
 			return c.conn.guard.overloaded("unread response bytes (request-memory)", err)
 		}
-		b.charged += more
+		b.charged += extra
 	}
 	b.unsent += n
 	return nil
 }
 
-// sentLocked records that n bytes of the call's responses have left gRPC's queue. Page data is not
-// part of the backlog, so n may exceed it.
-func (c *call) sentLocked(n int64) {
+// recordSentLocked records that n bytes of the call's responses have left gRPC's queue. Page data
+// is not part of the backlog, so n may exceed it.
+func (c *call) recordSentLocked(n int64) {
 	b := &c.backlog
 	b.unsent = max(0, b.unsent-n)
 	b.due = max(0, b.due-n)
@@ -68,18 +70,18 @@ func (c *call) sentLocked(n int64) {
 	}
 }
 
-// sent records a DATA frame of n bytes that is being written to a stream.
-func (c *connection) sent(stream uint32, n int64) {
+// recordSent records a DATA frame of n bytes that is being written to a stream.
+func (c *connection) recordSent(stream uint32, n int64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if call := c.calls[stream]; call != nil {
-		call.sentLocked(n)
+		call.recordSentLocked(n)
 	}
 }
 
-// checkReading closes the connection if the client has not read enough of some call's responses since
-// the previous check. Otherwise it schedules the next check.
-func (c *connection) checkReading() {
+// closeIfStalled closes the connection if the client has not read enough of some call's responses
+// since the previous check. Otherwise it schedules the next check.
+func (c *connection) closeIfStalled() {
 	c.mu.Lock()
 	var stalled *call
 	for _, call := range c.calls {
@@ -88,6 +90,7 @@ func (c *connection) checkReading() {
 			stalled = call
 		}
 
+		// Set the amount that the client must read before the next check.
 		b.due = min(b.unsent, minReadBytes)
 		if call.finished {
 			b.due = max(b.due, 1) // its status is still to be sent

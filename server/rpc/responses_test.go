@@ -22,18 +22,20 @@ func largeFetch() *kvtierv1.AttachRequest {
 	return m
 }
 
-// checkReading runs the periodic check of every connection now.
-func (n *testNode) checkReading() {
+// closeIfStalled runs the periodic check of every connection now.
+func (n *testNode) closeIfStalled() {
 	g := n.server.guard
 	g.mu.Lock()
 	conns := slices.Collect(maps.Keys(g.conns))
 	g.mu.Unlock()
 
 	for _, c := range conns {
-		c.checkReading()
+		c.closeIfStalled()
 	}
 }
 
+// TestClientThatStopsReadingLosesItsConnection checks that unread responses are charged to the
+// tenant, and that the node closes the connection to get that memory back.
 func TestClientThatStopsReadingLosesItsConnection(t *testing.T) {
 	node := newTestNode(t)
 
@@ -48,15 +50,16 @@ func TestClientThatStopsReadingLosesItsConnection(t *testing.T) {
 	// A client that reads keeps its connection, and so does an idle one.
 	for request := range uint64(4) {
 		send(t, stream, 2+request, largeFetch())
-		node.checkReading()
+		node.closeIfStalled()
 		recv(t, stream)
 	}
-	node.checkReading()
-	node.checkReading()
+	node.closeIfStalled()
+	node.closeIfStalled()
 	if held := node.RequestBytes.Used(); held != 0 {
 		t.Errorf("%d bytes are still charged after all responses were read", held)
 	}
 
+	// Now leave a response unread.
 	send(t, stream, 10, largeFetch())
 	testutil.Eventually(t, "the unread response is charged", func() bool { return node.unsentBytes() > 128<<10 })
 	if held := node.RequestBytes.Used(); held < 128<<10 {
@@ -64,7 +67,7 @@ func TestClientThatStopsReadingLosesItsConnection(t *testing.T) {
 	}
 
 	testutil.Eventually(t, "the attachment is gone and its memory is released", func() bool {
-		node.checkReading()
+		node.closeIfStalled()
 		return len(node.Attachments.List()) == 0 && node.RequestBytes.Used() == 0
 	})
 }
@@ -85,11 +88,13 @@ func (n *testNode) unsentBytes() (total int64) {
 	return total
 }
 
+// TestResponseOverBudgetFailsOnlyItsRequest checks that a response that exceeds the tenant's budget
+// fails its fetch, releases its lease and leaves the stream usable.
 func TestResponseOverBudgetFailsOnlyItsRequest(t *testing.T) {
 	node := newTestNode(t)
 	stream, _ := node.attach(t)
 
-	// The request is under 16 KiB and therefore free. Its response is larger, and is not.
+	// The request is under freeRequestBytes, so it needs no budget. Its response is larger and does.
 	node.RequestBytes.SetTotal(0)
 	fetch := largeFetch()
 	fetch.GetFetch().BlockHashes = packedHashes(500)

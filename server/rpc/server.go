@@ -46,8 +46,8 @@ const (
 	connWindowBytes   = 4 << 20
 )
 
-// streamWorkers is the number of goroutines that are kept for running handlers, which saves each call
-// the cost of growing a new stack. gRPC starts a goroutine if all of them are busy.
+// streamWorkers is the number of goroutines that are kept for running handlers, which saves each
+// call the cost of growing a new stack. gRPC starts a goroutine if all of them are busy.
 const streamWorkers = 64
 
 // Config holds the dependencies of a Server. Fields are required unless noted.
@@ -79,6 +79,7 @@ type Config struct {
 	OnRegister func(ns *paging.Namespace, prefillRate float64)
 }
 
+// services lists kvtier's own gRPC services, for metrics and health reporting.
 var services = []*grpc.ServiceDesc{
 	&kvtierv1.PagesService_ServiceDesc,
 	&kvtierv1.AdminService_ServiceDesc,
@@ -108,7 +109,7 @@ func New(cfg Config) *Server {
 		grpc.MaxRecvMsgSize(wire.MaxMessageBytes),
 		grpc.ConnectionTimeout(handshakeTimeout),
 		grpc.MaxHeaderListSize(maxHeaderBytes),
-		grpc.ReadBufferSize(0), // see connection
+		grpc.ReadBufferSize(0), // type connection must see each frame before gRPC consumes it
 		grpc.WriteBufferSize(writeBufferBytes),
 		grpc.InitialWindowSize(streamWindowBytes),
 		grpc.InitialConnWindowSize(connWindowBytes),

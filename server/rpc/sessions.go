@@ -143,20 +143,21 @@ func (s *sessionsService) WatchSessions(
 	})
 }
 
-// chainFields points to the request fields that a session range fills in.
+// chainFields points to the fields of a request that a session range fills in. A session range lets
+// a client name blocks by their positions in a session, instead of listing their hashes.
 type chainFields struct {
 	namespace, hashes *[]byte
 	first             *uint32              // nil if the request has no such field
 	timeout           *durationpb.Duration // nil to use the call's deadline
 }
 
-// resolveRange calls resolveSessionRange for the authenticated caller.
+// resolveSessionRange resolves r for the authenticated caller's tenant.
 func (p *pagesService) resolveSessionRange(ctx context.Context, r *kvtierv1.SessionRange, f chainFields) error {
 	return resolveSessionRange(ctx, p.Sessions, callFrom(ctx).caller.Tenant, r, f)
 }
 
-// minRangeTimeout is the minimum time allowed to resolve a session range, however short the page
-// timeout is, because the hashes may have to come from another node.
+// minRangeTimeout is the minimum time allowed to resolve a session range, however short the
+// request's own timeout is, because the hashes may have to come from another node.
 const minRangeTimeout = time.Second
 
 // rangeContext limits ctx to the time allowed for resolving the range.

@@ -14,7 +14,7 @@ type trackedConn struct {
 	raw        net.Conn // the socket underneath TLS
 	closes     atomic.Int32
 	doneOnce   sync.Once
-	writerDone chan struct{}
+	writerDone chan struct{} // closed once the writer has stopped
 }
 
 // newTrackedConn wraps c, whose underlying socket is raw.
@@ -39,7 +39,7 @@ func (c *trackedConn) Close() error {
 	return c.Conn.Close()
 }
 
-// markWriterDone is idempotent.
+// markWriterDone closes writerDone. It is idempotent.
 func (c *trackedConn) markWriterDone() { c.doneOnce.Do(func() { close(c.writerDone) }) }
 
 // abort unblocks pending reads and writes. It bypasses the TLS close alert, which would block on a
