@@ -11,6 +11,10 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// This file holds the heuristics that explain why a model gets few cache hits. findings.go collects
+// the evidence for them. A layout is everything that determines the meaning of a page's bytes, such
+// as the model, data types and parallelism; engines with different layouts cannot share pages.
+
 // Finding explains why a model's engines get little or nothing from the cache.
 type Finding struct {
 	Tenant string
@@ -44,21 +48,22 @@ type evidence struct {
 }
 
 const (
-	// A hit rate below this is not worth the memory.
+	// poorHitRate is the hit rate at or below which the cache is not worth its memory.
 	poorHitRate = 0.05
 
 	// Minimum sample sizes for a finding. A lack of reuse is the weakest evidence, so it needs the
 	// most calls.
-	minCalls        = 16
-	minCallsNoReuse = 200
-	minRehashed     = 4
+	minCalls           = 16
+	minCallsNoReuse    = 200
+	minRehashedPrompts = 4
 
 	// idleEngineDelay is how long an engine may be attached without using the cache.
 	idleEngineDelay = 10 * time.Minute
 )
 
-// lossAdvice covers the reasons for which a stored block can miss.
-var lossAdvice = []struct {
+// storedMissAdvice gives the cause and the advice for each group of reasons for which a stored
+// block can still miss.
+var storedMissAdvice = []struct {
 	cause   string
 	reasons []paging.Reason
 	advice  string
@@ -78,31 +83,38 @@ var lossAdvice = []struct {
 // such as a lack of reads.
 func diagnose(e *evidence) (cause, advice string) {
 	hits, requested := e.Hits(), e.Requested()
-	poor := float64(hits) <= poorHitRate*float64(requested)
+	lowHitRate := float64(hits) <= poorHitRate*float64(requested)
 
+	// Most writes are refused.
 	switch {
-	case poor && e.OverQuotaWrites >= minCalls && 2*e.OverQuotaWrites > e.Writes:
+	case lowHitRate && e.OverQuotaWrites >= minCalls && 2*e.OverQuotaWrites > e.Writes:
 		return "over_quota", fmt.Sprintf("the tenant's quota refused %d of %d writes; "+
 			"raise the quota, or release leases and pins", e.OverQuotaWrites, e.Writes)
-	case poor && e.NoSpaceWrites >= minCalls && 2*e.NoSpaceWrites > e.Writes:
+	case lowHitRate && e.NoSpaceWrites >= minCalls && 2*e.NoSpaceWrites > e.Writes:
 		return "no_space", fmt.Sprintf("%d of %d writes found no space; "+
 			"enlarge the tier, or release leases and pins", e.NoSpaceWrites, e.Writes)
 	}
 
 	// Blocks that are stored but not delivered indicate a fault, even if few prompts repeat.
-	for _, loss := range lossAdvice {
-		var lost int64
-		for _, reason := range loss.reasons {
-			lost += e.MissedTokens[reason]
+	for _, group := range storedMissAdvice {
+		var missed int64
+		for _, reason := range group.reasons {
+			missed += e.MissedTokens[reason]
 		}
-		if e.Reads >= minCalls && lost > 4*hits && float64(lost) > poorHitRate*float64(requested) {
-			return loss.cause, fmt.Sprintf("%d of %d requested tokens were stored but %s", lost, requested, loss.advice)
+		if e.Reads >= minCalls && missed > 4*hits && float64(missed) > poorHitRate*float64(requested) {
+			return group.cause, fmt.Sprintf(
+				"%d of %d requested tokens were stored but %s",
+				missed,
+				requested,
+				group.advice,
+			)
 		}
 	}
 
+	// The remaining causes are errors in the configuration of the engines, or a lack of reuse.
 	conflict, variant := compareLayouts(e.lowHitLayout, e.layouts)
 	switch {
-	case poor && e.IncompleteBlocks >= minCalls:
+	case lowHitRate && e.IncompleteBlocks >= minCalls:
 		return "missing_parts", fmt.Sprintf("%d blocks were dropped because some parts never arrived; "+
 			"check that every rank stores its pages", e.IncompleteBlocks)
 
@@ -110,12 +122,12 @@ func diagnose(e *evidence) (cause, advice string) {
 		return "layout_mismatch", "its engines use different layouts, which share no pages (" + conflict +
 			"); configure them alike, unless this is intended or an upgrade is in progress"
 
-	case poor && e.RehashedPrompts >= minRehashed:
+	case lowHitRate && e.RehashedPrompts >= minRehashedPrompts:
 		return "unstable_hashes", fmt.Sprintf("%s were stored again with the same KV data but other block hashes; "+
 			"give all engines the same PYTHONHASHSEED and hash algorithm, and do not vary cache_salt per request",
 			units.Count(int(e.RehashedPrompts), "prompt"))
 
-	case poor && e.Reads >= 2*minCalls && requested > 0 && e.WrittenBytes == 0:
+	case lowHitRate && e.Reads >= 2*minCalls && requested > 0 && e.WrittenBytes == 0:
 		return "never_stores", fmt.Sprintf("its engines asked for %d tokens but stored nothing; "+
 			"check their logs, and that kv_role is not kv_consumer unless other engines store these prompts", requested)
 
@@ -143,7 +155,8 @@ func compareLayouts(l *paging.Layout, others []*paging.Layout) (conflict, varian
 		return "", ""
 	}
 
-	engineWide := func(l *paging.Layout) *paging.Layout {
+	// engineSettings keeps only the fields that are the same for all ranks of one engine.
+	engineSettings := func(l *paging.Layout) *paging.Layout {
 		return &paging.Layout{
 			Revision: l.Revision, EngineEpoch: l.EngineEpoch, TP: l.TP, PP: l.PP, CP: l.CP,
 			ISA: l.ISA, HashAlgorithm: l.HashAlgorithm, HashSeed: l.HashSeed,
@@ -152,20 +165,20 @@ func compareLayouts(l *paging.Layout, others []*paging.Layout) (conflict, varian
 
 	var conflicts, variants []string
 	for _, other := range others {
-		setting := paging.DiffLayouts(engineWide(l), engineWide(other))
-		switch differs := paging.DiffLayouts(l, other); {
-		case differs == "":
-		case setting != "" || l.EngineLayout == other.EngineLayout:
-			conflicts = append(conflicts, cmp.Or(setting, differs))
+		settingDiff := paging.DiffLayouts(engineSettings(l), engineSettings(other))
+		switch fullDiff := paging.DiffLayouts(l, other); {
+		case fullDiff == "":
+		case settingDiff != "" || l.EngineLayout == other.EngineLayout:
+			conflicts = append(conflicts, cmp.Or(settingDiff, fullDiff))
 		default:
-			variants = append(variants, differs)
+			variants = append(variants, fullDiff)
 		}
 	}
-	return closest(conflicts), closest(variants)
+	return shortest(conflicts), shortest(variants)
 }
 
-// closest returns the shortest description of a difference, or "" if there is none.
-func closest(differences []string) string {
+// shortest returns the shortest description of a difference, or "" if there is none.
+func shortest(differences []string) string {
 	if len(differences) == 0 {
 		return ""
 	}

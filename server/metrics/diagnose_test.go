@@ -8,9 +8,9 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// requests returns the evidence of n prompts of 100 tokens, each read and written once. The tokens
+// prompts returns the evidence of n prompts of 100 tokens, each read and written once. The tokens
 // that do not hit miss for the given reason.
-func requests(n, hitPercent int64, reason paging.Reason, changes ...func(*evidence)) evidence {
+func prompts(n, hitPercent int64, reason paging.Reason, changes ...func(*evidence)) evidence {
 	e := evidence{Traffic: tier.Traffic{Reads: n, Writes: n, WrittenBytes: n << 20}}
 	e.HitTokens[paging.TierRAM] = n * hitPercent
 	e.MissedTokens[reason] = n * (100 - hitPercent)
@@ -20,6 +20,8 @@ func requests(n, hitPercent int64, reason paging.Reason, changes ...func(*eviden
 	return e
 }
 
+// withOtherLayout gives the model a layout with few hits, and a second layout that change derives
+// from it.
 func withOtherLayout(change func(*paging.Layout)) func(*evidence) {
 	return func(e *evidence) {
 		e.lowHitLayout = &paging.Layout{Model: "m", TP: 8, KVDType: "bf16", EngineLayout: "rank0"}
@@ -29,6 +31,8 @@ func withOtherLayout(change func(*paging.Layout)) func(*evidence) {
 	}
 }
 
+// TestDiagnose checks the cause, and a phrase of the advice, for each pattern of traffic. An empty
+// cause means no finding.
 func TestDiagnose(t *testing.T) {
 	const absent = paging.ReasonNotFound
 	storesNothing := func(e *evidence) { e.Writes, e.WrittenBytes = 0, 0 }
@@ -41,38 +45,38 @@ func TestDiagnose(t *testing.T) {
 		cause, advice string
 	}{
 		{"no traffic", evidence{}, "", ""},
-		{"healthy", requests(1000, 40, absent), "", ""},
-		{"cold start", requests(100, 0, absent), "", ""},
-		{"before the first store", requests(10, 0, absent, storesNothing), "", ""},
-		{"unique prompts", requests(1000, 0, absent), "no_reuse", "normal for a cold cache or unique prompts"},
-		{"little reuse", requests(1000, 3, absent), "", ""},
-		{"random seed", requests(20, 0, absent, rehashes), "unstable_hashes", "PYTHONHASHSEED"},
-		{"salts with many hits", requests(1000, 50, absent, rehashes), "", ""},
-		{"never stores", requests(50, 0, absent, storesNothing), "never_stores", "kv_role"},
-		{"decode instance", requests(1000, 95, absent, storesNothing), "", ""},
+		{"healthy", prompts(1000, 40, absent), "", ""},
+		{"cold start", prompts(100, 0, absent), "", ""},
+		{"before the first store", prompts(10, 0, absent, storesNothing), "", ""},
+		{"unique prompts", prompts(1000, 0, absent), "no_reuse", "normal for a cold cache or unique prompts"},
+		{"little reuse", prompts(1000, 3, absent), "", ""},
+		{"random seed", prompts(20, 0, absent, rehashes), "unstable_hashes", "PYTHONHASHSEED"},
+		{"salts with many hits", prompts(1000, 50, absent, rehashes), "", ""},
+		{"never stores", prompts(50, 0, absent, storesNothing), "never_stores", "kv_role"},
+		{"decode instance", prompts(1000, 95, absent, storesNothing), "", ""},
 		{"never reads", evidence{Traffic: tier.Traffic{Writes: 50}}, "never_reads", "kv_role"},
 		{"calls from ranks that do not count tokens", evidence{Traffic: tier.Traffic{Reads: 999, Writes: 999}}, "", ""},
-		{"short timeout", requests(20, 10, paging.ReasonTimeout), "fetch_timeout", "fetch_timeout"},
-		{"some timeouts", requests(1000, 70, paging.ReasonTimeout), "", ""},
-		{"slow disks", requests(20, 0, paging.ReasonTooSlow), "too_slow", "prefill_rate"},
-		{"no room to load", requests(20, 0, paging.ReasonOverQuota), "no_space", "quota"},
-		{"a rank does not store", requests(20, 0, paging.ReasonPartMissing), "missing_parts", "every rank"},
-		{"incomplete blocks", requests(20, 0, absent, func(e *evidence) { e.IncompleteBlocks = 99 }), "missing_parts", "99"},
-		{"quota", requests(50, 0, absent, func(e *evidence) { e.OverQuotaWrites = 50 }), "over_quota", "50 of 50"},
-		{"full tier", requests(50, 0, absent, func(e *evidence) { e.NoSpaceWrites = 40 }), "no_space", "40 of 50"},
-		{"rare refusals", requests(100, 0, absent, func(e *evidence) { e.OverQuotaWrites = 20 }), "", ""},
+		{"short timeout", prompts(20, 10, paging.ReasonTimeout), "fetch_timeout", "fetch_timeout"},
+		{"some timeouts", prompts(1000, 70, paging.ReasonTimeout), "", ""},
+		{"slow disks", prompts(20, 0, paging.ReasonTooSlow), "too_slow", "prefill_rate"},
+		{"no room to load", prompts(20, 0, paging.ReasonOverQuota), "no_space", "quota"},
+		{"a rank does not store", prompts(20, 0, paging.ReasonPartMissing), "missing_parts", "every rank"},
+		{"incomplete blocks", prompts(20, 0, absent, func(e *evidence) { e.IncompleteBlocks = 99 }), "missing_parts", "99"},
+		{"quota", prompts(50, 0, absent, func(e *evidence) { e.OverQuotaWrites = 50 }), "over_quota", "50 of 50"},
+		{"full tier", prompts(50, 0, absent, func(e *evidence) { e.NoSpaceWrites = 40 }), "no_space", "40 of 50"},
+		{"rare refusals", prompts(100, 0, absent, func(e *evidence) { e.OverQuotaWrites = 20 }), "", ""},
 		{
 			"one engine with another TP size",
-			requests(1000, 60, absent, withOtherLayout(func(l *paging.Layout) { l.TP, l.EngineLayout = 4, "x" })),
+			prompts(1000, 60, absent, withOtherLayout(func(l *paging.Layout) { l.TP, l.EngineLayout = 4, "x" })),
 			"layout_mismatch", "8 and 4",
 		},
 		{
 			"another KV type",
-			requests(20, 0, absent, withOtherLayout(func(l *paging.Layout) { l.KVDType = "fp8" })),
+			prompts(20, 0, absent, withOtherLayout(func(l *paging.Layout) { l.KVDType = "fp8" })),
 			"layout_mismatch", "fp8",
 		},
-		{"one layout per rank", requests(20, 0, absent, otherRank), "", ""},
-		{"another engine layout", requests(1000, 0, absent, otherRank), "no_reuse", "rank1"},
+		{"one layout per rank", prompts(20, 0, absent, otherRank), "", ""},
+		{"another engine layout", prompts(1000, 0, absent, otherRank), "no_reuse", "rank1"},
 	} {
 		if cause, advice := diagnose(&test.evidence); cause != test.cause || !strings.Contains(advice, test.advice) {
 			t.Errorf("%s: got %q (%s), want %q with %q", test.name, cause, advice, test.cause, test.advice)

@@ -13,7 +13,12 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// family is a metric: a counter if its name ends in _total, otherwise a gauge.
+// This file exports a Snapshot to Prometheus. The components keep their own counters, so each
+// metric is declared once as a family and gets its value at scrape time. series.go and traffic.go
+// declare more families.
+
+// family is the name, labels and help of a metric. It is a counter if its name ends in _total, and
+// otherwise a gauge.
 type family struct {
 	name   string
 	labels []string
@@ -23,15 +28,15 @@ type family struct {
 // families lists the results of newFamily. It is complete once the package is initialized.
 var families []family
 
-// newFamily declares a metric. The name lacks the "kvtier_" prefix.
+// newFamily declares a metric. It adds the prefix "kvtier_" to name.
 func newFamily(name, help string, labels ...string) family {
 	f := family{"kvtier_" + name, labels, prometheus.NewDesc("kvtier_"+name, help, labels, nil)}
 	families = append(families, f)
 	return f
 }
 
-// sink receives one series, with a value for each of the family's labels.
-type sink func(f family, value float64, labels ...string)
+// emitFunc receives one series, with a value for each of the family's labels.
+type emitFunc func(f family, value float64, labels ...string)
 
 // series is a metric whose value is read from a T.
 type series[T any] struct {
@@ -39,11 +44,13 @@ type series[T any] struct {
 	read func(*T) float64
 }
 
+// scalar declares a metric without labels, whose value read returns.
 func scalar[T any](name, help string, read func(*T) float64) series[T] {
 	return series[T]{newFamily(name, help), read}
 }
 
-func collectSeries[T any](emit sink, all []series[T], from *T, labels ...string) {
+// collectSeries reads each metric in all from one source and emits it with the given label values.
+func collectSeries[T any](emit emitFunc, all []series[T], from *T, labels ...string) {
 	for _, s := range all {
 		emit(s.family, s.read(from), labels...)
 	}
@@ -134,7 +141,7 @@ var (
 )
 
 // collect exports the snapshot. It omits the series of components that the node does not have.
-func (m *Snapshot) collect(emit sink) {
+func (m *Snapshot) collect(emit emitFunc) {
 	h := &m.Hierarchy
 	collectSeries(emit, nodeSeries, m)
 	collectTraffic(emit, m)
@@ -176,7 +183,8 @@ func (m *Snapshot) collect(emit sink) {
 	}
 }
 
-func collectTier(emit sink, name string, u *tier.Usage, evicted int64) {
+// collectTier exports the usage and evictions of one tier.
+func collectTier(emit emitFunc, name string, u *tier.Usage, evicted int64) {
 	emit(tierBytes, float64(u.BudgetBytes), name, "budget")
 	emit(tierBytes, float64(u.HeldBytes), name, "held")
 	emit(tierBytes, float64(u.UsedBytes), name, "used")
@@ -198,7 +206,8 @@ var (
 		"1 while kvtier status warns that a model gets no benefit, with the likely cause.", "tenant", "model", "cause")
 )
 
-func (m *Monitor) collectHealth(emit sink) {
+// collectHealth exports the node's identity, state and findings.
+func (m *Monitor) collectHealth(emit emitFunc) {
 	var clusterID string
 	if node := m.Cluster.Node(); node != nil {
 		clusterID = node.ID()
@@ -228,7 +237,8 @@ var (
 	)
 )
 
-func (m *Monitor) collectTenants(emit sink, s *Snapshot) {
+// collectTenants exports each tenant's usage and quota in the tiers that the node has.
+func (m *Monitor) collectTenants(emit emitFunc, s *Snapshot) {
 	for _, t := range m.Hierarchy.Tenants() {
 		usage := func(tier string, used, quota int64) {
 			emit(tenantBytes, float64(used), t.Tenant, tier)
@@ -256,6 +266,7 @@ var (
 	planRemaining = perPlan("remaining_seconds", "Estimated time until a running plan ends; 0 if unknown.")
 )
 
+// perPlan declares a metric of a running plan, which is a drain or a rebalance.
 func perPlan(name, help string) family {
 	return newFamily("plan_"+name, help+" Only the leader reports it.", "kind", "drained_node")
 }
@@ -264,7 +275,8 @@ func perPlan(name, help string) family {
 // leadership.
 const planQueryTimeout = time.Second
 
-func (m *Monitor) collectPlans(emit sink) {
+// collectPlans exports the progress of running plans.
+func (m *Monitor) collectPlans(emit emitFunc) {
 	ctx, cancel := context.WithTimeout(context.Background(), planQueryTimeout)
 	defer cancel()
 

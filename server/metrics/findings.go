@@ -13,10 +13,12 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// Findings are based on the last one to two windows of traffic, so they clear soon after their cause
-// is fixed.
+// findingsWindow is the interval at which the traffic counters are sampled. Findings (see Finding)
+// are based on the last one to two windows of traffic, so they clear soon after their cause is
+// fixed.
 const findingsWindow = 5 * time.Minute
 
+// modelKey identifies one model of one tenant.
 type modelKey struct{ tenant, model string }
 
 // trafficSample is a copy of the traffic counters. It is immutable.
@@ -32,6 +34,7 @@ type trafficHistory struct {
 	older, newer trafficSample
 }
 
+// sampleTraffic copies the hierarchy's traffic counters.
 func (m *Monitor) sampleTraffic(now time.Time) trafficSample {
 	s := trafficSample{at: now, models: map[modelKey]tier.Traffic{}, namespaces: m.Hierarchy.NamespaceReads()}
 	for _, t := range m.Hierarchy.Traffic() {
@@ -65,7 +68,8 @@ func (m *Monitor) Warnings() (warnings []string) {
 	return warnings
 }
 
-// Findings returns the models whose engines appear to be misconfigured, in order of tenant and model.
+// Findings returns the models whose engines appear to be misconfigured, in order of tenant and
+// model.
 func (m *Monitor) Findings() []Finding {
 	m.history.mu.Lock()
 	before := m.history.older
@@ -103,8 +107,10 @@ func modelFindings(
 		}
 	}
 
-	// Models without their own counters still have reads by namespace, which reveal a layout mismatch.
-	// The first one by name is reported as OtherModels, to keep the number of metric labels limited.
+	// The hierarchy counts traffic for a limited number of models per tenant, and merges the rest
+	// into OtherModels. Those models still have read counts by namespace, which can reveal a layout
+	// mismatch. To limit the number of metric labels, only the first one by name is reported, as
+	// OtherModels. The loop runs backward so that the first name is written last.
 	byModel := func(a, b modelKey) int { return cmp.Compare(a.model, b.model) }
 	for _, key := range slices.Backward(slices.SortedFunc(maps.Keys(lowHit), byModel)) {
 		if _, counted := now.models[key]; counted {
@@ -140,7 +146,7 @@ func unusedFindings(attachments []*kvtierv1.AttachmentInfo, now trafficSample) (
 // lowHitLayouts returns, for each model that has any, the busiest layout among those with many
 // requests and hardly any hits between two samples.
 func lowHitLayouts(before, now map[paging.NamespaceID]tier.NamespaceReads) map[modelKey]*paging.Layout {
-	// Salts divide a layout into several namespaces.
+	// Each cache salt has its own namespace, so sum the namespaces that share a layout.
 	type layoutKey struct {
 		modelKey
 		layout paging.NamespaceID
@@ -166,11 +172,12 @@ func lowHitLayouts(before, now map[paging.NamespaceID]tier.NamespaceReads) map[m
 		totals[key] = total
 	}
 
-	lowHit, missed := map[modelKey]*paging.Layout{}, map[modelKey]int64{}
+	// For each model, keep the qualifying layout with the most misses.
+	lowHit, mostMissed := map[modelKey]*paging.Layout{}, map[modelKey]int64{}
 	for key, t := range totals {
-		poor := float64(t.HitBlocks) <= poorHitRate*float64(t.HitBlocks+t.MissedBlocks)
-		if poor && t.Calls >= minCalls && t.MissedBlocks > missed[key.modelKey] {
-			lowHit[key.modelKey], missed[key.modelKey] = &t.Namespace.Layout, t.MissedBlocks
+		lowHitRate := float64(t.HitBlocks) <= poorHitRate*float64(t.HitBlocks+t.MissedBlocks)
+		if lowHitRate && t.Calls >= minCalls && t.MissedBlocks > mostMissed[key.modelKey] {
+			lowHit[key.modelKey], mostMissed[key.modelKey] = &t.Namespace.Layout, t.MissedBlocks
 		}
 	}
 	return lowHit

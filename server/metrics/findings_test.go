@@ -27,17 +27,22 @@ func TestOnlyLongAttachedEnginesWithoutTrafficAreUnused(t *testing.T) {
 	}
 }
 
+// TestLayoutMismatchIsFoundBeyondTheModelLimit checks that a model without its own traffic
+// counters, because its tenant has too many models, still gets a finding under the name
+// OtherModels.
 func TestLayoutMismatchIsFoundBeyondTheModelLimit(t *testing.T) {
-	missing := &paging.Namespace{Tenant: "t", Layout: paging.Layout{Model: "late", TP: 4}}
+	requested := &paging.Namespace{Tenant: "t", Layout: paging.Layout{Model: "late", TP: 4}}
 	stored := &paging.Namespace{Tenant: "t", Layout: paging.Layout{Model: "late", TP: 8}}
 	now := trafficSample{
 		models: map[modelKey]tier.Traffic{
-			{"t", tier.OtherModels}: requests(1000, 60, paging.ReasonNotFound).Traffic,
+			{"t", tier.OtherModels}: prompts(1000, 60, paging.ReasonNotFound).Traffic,
 		},
-		namespaces: map[paging.NamespaceID]tier.NamespaceReads{{1}: {Namespace: missing, Calls: 50, MissedBlocks: 50}},
+		namespaces: map[paging.NamespaceID]tier.NamespaceReads{
+			{1}: {Namespace: requested, Calls: 50, MissedBlocks: 50},
+		},
 	}
 	findings := modelFindings(trafficSample{}, now, func() map[paging.NamespaceID]*paging.Namespace {
-		return map[paging.NamespaceID]*paging.Namespace{{1}: missing, {2}: stored}
+		return map[paging.NamespaceID]*paging.Namespace{{1}: requested, {2}: stored}
 	})
 
 	if len(findings) != 1 {
@@ -45,6 +50,6 @@ func TestLayoutMismatchIsFoundBeyondTheModelLimit(t *testing.T) {
 	}
 	f := findings[0]
 	if f.Model != tier.OtherModels || f.Cause != "layout_mismatch" || !strings.Contains(f.Advice, `"late"`) {
-		t.Errorf("got %#v", f)
+		t.Errorf("got %#v, want a layout_mismatch for OtherModels that names the model", f)
 	}
 }

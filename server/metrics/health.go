@@ -15,6 +15,7 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// The states of a node, as reported by Health.
 const (
 	stateJoining  = "joining"
 	stateDraining = "draining"
@@ -27,7 +28,8 @@ const (
 // certExpiryWarning is how long before its expiry a certificate is reported.
 const certExpiryWarning = 14 * 24 * time.Hour
 
-// Health returns the node's state, as in GetStatusResponse, and one line per problem for the operator.
+// Health returns the node's state, as in GetStatusResponse, and one line per problem for the
+// operator.
 func (m *Monitor) Health() (state string, problems []string) {
 	problems = slices.Concat(
 		m.configProblems(),
@@ -57,6 +59,7 @@ func (m *Monitor) Health() (state string, problems []string) {
 	return stateReady, nil
 }
 
+// configProblems reports a failed reload and settings that need a restart.
 func (m *Monitor) configProblems() (out []string) {
 	status := m.Config()
 	if status.Error != "" {
@@ -68,6 +71,7 @@ func (m *Monitor) configProblems() (out []string) {
 	return out
 }
 
+// tierProblems reports failed or impaired devices and disks, and blocks that are lost to a limit.
 func (m *Monitor) tierProblems() (out []string) {
 	check := func(t paging.Tier, u tier.Usage) {
 		if u.State == tier.Bypass {
@@ -92,24 +96,25 @@ func (m *Monitor) tierProblems() (out []string) {
 		}
 	}
 
-	h := m.Hierarchy.Metrics()
-	dropped := units.Count(int(h.DroppedWritebacks), "write-back") + " dropped so far"
+	stats := m.Hierarchy.Metrics()
+	dropped := units.Count(int(stats.DroppedWritebacks), "write-back") + " dropped so far"
 	switch {
-	case h.WriteBudgetExhausted:
+	case stats.WriteBudgetExhausted:
 		out = append(
 			out,
 			"the write budget keeps blocks off the disks ("+dropped+"); raise nvme-write-budget to store more",
 		)
-	case h.WritebackLagging && !h.Bypassed:
+	case stats.WritebackLagging && !stats.Bypassed:
 		out = append(out, "blocks are evicted before they reach a disk ("+dropped+"); add disks to store more")
 	}
-	if h.IndexEvictedBlocks > 0 {
+	if stats.IndexEvictedBlocks > 0 {
 		out = append(out, fmt.Sprintf("the index reached its memory limit and evicted %s; raise index-memory",
-			units.Count(int(h.IndexEvictedBlocks), "block")))
+			units.Count(int(stats.IndexEvictedBlocks), "block")))
 	}
 	return out
 }
 
+// certificateProblems reports a failed certificate reload and an expired or expiring certificate.
 func (m *Monitor) certificateProblems() (out []string) {
 	if m.Certs == nil {
 		return nil
@@ -129,6 +134,7 @@ func (m *Monitor) certificateProblems() (out []string) {
 	return out
 }
 
+// clusterProblems reports problems with joining, the directory replica, its quorum and gossip.
 func (m *Monitor) clusterProblems() (out []string) {
 	if reason := m.Cluster.Waiting(); reason != "" {
 		return []string{"cluster: " + reason}
@@ -137,9 +143,9 @@ func (m *Monitor) clusterProblems() (out []string) {
 		return nil
 	}
 
-	d := m.Cluster.Node().Directory()
-	status := d.Status()
-	if err := d.Err(); err != nil {
+	dir := m.Cluster.Node().Directory()
+	status := dir.Status()
+	if err := dir.Err(); err != nil {
 		out = append(out, "directory: this replica stopped: "+err.Error())
 	}
 	if status.Stalled != "" {
@@ -152,7 +158,8 @@ func (m *Monitor) clusterProblems() (out []string) {
 	}
 	out = append(out, m.Sessions.Problems()...)
 
-	if reason := d.NoQuorum(); reason != "" {
+	// Report only the most serious problem with the quorum.
+	if reason := dir.NoQuorum(); reason != "" {
 		out = append(out, "directory: "+reason+"; reads continue, but session ownership cannot change")
 	} else if !status.HasLeader && status.Replicas == 0 && status.Stalled == "" {
 		out = append(
@@ -163,9 +170,17 @@ func (m *Monitor) clusterProblems() (out []string) {
 	} else if !status.HasLeader {
 		out = append(out, "directory: no leader; reads continue, but session ownership cannot change")
 	} else if down := m.unreachableVoters(status.VoterIDs); len(down) > 0 {
-		margin := (status.Voters+1)/2 - len(down)
-		out = append(out, fmt.Sprintf("directory: unreachable voters: %s (%d of %d healthy); %s would lose quorum",
-			strings.Join(down, ", "), status.Voters-len(down), status.Voters, units.Count(margin, "more failure")))
+		failuresToLoseQuorum := (status.Voters+1)/2 - len(down)
+		out = append(out, fmt.Sprintf(
+			"directory: unreachable voters: %s (%d of %d healthy); %s would lose quorum",
+			strings.Join(
+				down,
+				", ",
+			),
+			status.Voters-len(down),
+			status.Voters,
+			units.Count(failuresToLoseQuorum, "more failure"),
+		))
 	}
 
 	if m.Cluster.Node().Members().GossipBlocked() {
@@ -179,6 +194,7 @@ func (m *Monitor) clusterProblems() (out []string) {
 	return out
 }
 
+// unreachableVoters returns the names of the Raft voters that gossip does not consider live.
 func (m *Monitor) unreachableVoters(voters []placement.NodeID) (names []string) {
 	view := m.Cluster.Node().Members().View()
 	for _, id := range voters {

@@ -31,7 +31,9 @@ import (
 // maxScrapes limits concurrent requests to /metrics.
 const maxScrapes = 4
 
-// Monitor reads the state of a node's components. Its fields must not change once it is in use.
+// Monitor reads the state of a node's components and presents it as a Snapshot of statistics, as
+// health problems (Health), as warnings about misconfigured engines (Findings) and as HTTP
+// endpoints (Routes). Its exported fields must not change once it is in use.
 type Monitor struct {
 	NodeID      placement.NodeID
 	Name        string
@@ -64,11 +66,11 @@ type Snapshot struct {
 	attach.Stats
 	HTTPRefused uint64 // connections that sent data but no valid request
 
-	Denied      uint64 // calls and requests
-	DeniedAdmin uint64 // the administrative ones among them
+	Denied      uint64 // gRPC calls and HTTP requests denied for their credentials
+	DeniedAdmin uint64 // the subset of Denied that was administrative
 
 	Config    ConfigStatus
-	Anonymous admission.Metrics
+	Anonymous admission.Metrics // connections that have not authenticated
 	RPC       rpc.Metrics
 	TLS       auth.CertStatus // zero without TLS
 	Hierarchy tier.Metrics
@@ -77,13 +79,13 @@ type Snapshot struct {
 	Disks     []disks.Status
 	NVMe      disks.Status          // all disks together
 	HBM       *tier.Usage           // nil without the tier
-	Devices   map[string]tier.Usage // the parts of HBM, by device name
+	Devices   map[string]tier.Usage // HBM usage by device name
 	Cluster   *ClusterSnapshot      // nil unless the node is in a cluster
 }
 
 // ConfigStatus describes the reloads of the configuration.
 type ConfigStatus struct {
-	Failures     uint64
+	Failures     uint64   // reloads that were rejected
 	Error        string   // why the latest reload failed, if it did
 	NeedsRestart []string // changed settings that are not in effect
 }
@@ -93,11 +95,11 @@ type ClusterSnapshot struct {
 	Unclaimed        int64 // local blocks that do not fit in the directory
 	NodesSeen        int   // live nodes, including this one
 	NodesDown        int   // in the directory and not drained, but not live
-	FailureTolerance int   // negative once the quorum is lost
+	FailureTolerance int   // further voters that may fail; negative once the quorum is lost
 	Conflicts        int64 // gossip address conflicts
 	GossipRefused    int64
-	Leads            bool
-	DirectoryClaims  int64
+	Leads            bool  // this node is the Raft leader
+	DirectoryClaims  int64 // block location records in the directory
 	MaxClaims        int64
 	Directory        directory.Status
 	Claims           directory.ClaimerMetrics
@@ -139,6 +141,7 @@ func (m *Monitor) Snapshot() Snapshot {
 	return s
 }
 
+// clusterSnapshot returns the cluster statistics. The node must be in a cluster.
 func (m *Monitor) clusterSnapshot() *ClusterSnapshot {
 	c := m.Cluster.Node()
 	s := &ClusterSnapshot{
@@ -198,7 +201,8 @@ func (m *Monitor) Routes() []auth.Route {
 
 func serveLiveness(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "ok\n") }
 
-// serveReadiness reports a degraded node as ready: it serves whatever it has.
+// serveReadiness serves /readyz. A degraded node counts as ready, because it still serves the pages
+// that it has.
 func (m *Monitor) serveReadiness(w http.ResponseWriter, _ *http.Request) {
 	if m.Attachments.CheckServing() != nil {
 		http.Error(w, stateStopping, http.StatusServiceUnavailable)

@@ -217,10 +217,12 @@ var clusterSeries = []series[Snapshot]{
 		func(m *Snapshot) float64 { return float64(m.Cluster.Port.DialsFailed) }),
 }
 
+// perDisk declares a metric with a disk label.
 func perDisk(name, help string, read func(d *disks.Status) float64) series[disks.Status] {
 	return series[disks.Status]{newFamily("disk_"+name, help, "disk"), read}
 }
 
+// diskSeries lists the metrics that are exported for each disk.
 var diskSeries = []series[disks.Status]{
 	perDisk("ready", "1 if the disk stores pages, 0 if it is loading, bypassed or failed.",
 		func(d *disks.Status) float64 { return boolValue(d.State == tier.Ready) }),

@@ -5,6 +5,7 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// Metrics of the cache traffic of each tenant and model.
 var (
 	requestedTokens = perModel("requested_tokens_total", "Prompt tokens that engines asked for: hits plus misses.")
 	hitTokens       = perModel("hit_tokens_total", "Tokens served, by source: hbm, ram, nvme or peer.", "tier")
@@ -19,12 +20,14 @@ var (
 		"Time that reads and writes waited, by stage: queue, disk, network or device.", "operation", "stage")
 )
 
+// perModel declares a metric whose first labels are tenant and model.
 func perModel(name, help string, labels ...string) family {
 	return newFamily("cache_"+name, help, append([]string{"tenant", "model"}, labels...)...)
 }
 
-// collectTraffic exports the counters of each tenant's models, whose number the hierarchy limits.
-func collectTraffic(emit sink, m *Snapshot) {
+// collectTraffic exports the counters of each tenant and model. The hierarchy limits the number of
+// models, and with it the number of series.
+func collectTraffic(emit emitFunc, m *Snapshot) {
 	for _, t := range m.Traffic {
 		add := func(f family, value float64, labels ...string) {
 			emit(f, value, append([]string{t.Tenant, t.Model}, labels...)...)
