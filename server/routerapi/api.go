@@ -15,13 +15,14 @@ import (
 	"github.com/kvtier/kvtier/server/locate"
 )
 
-// API serves the router endpoints.
+// API serves the HTTP endpoints for request routers; the package comment describes them. Each
+// limiter is divided among the tenants.
 type API struct {
 	attachments *attach.Manager
 	locator     *locate.Locator
-	calls       *auth.FairLimiter
-	bodyBytes   *auth.FairLimiter
-	lookups     *auth.FairLimiter
+	calls       *auth.FairLimiter // concurrent POST requests
+	bodyBytes   *auth.FairLimiter // bytes of their bodies
+	lookups     *auth.FairLimiter // concurrent /route requests
 	instances   instanceTable
 	eventHashes *eventHashIndex
 }
@@ -52,6 +53,7 @@ func New(
 // Close stops background work.
 func (api *API) Close() { api.eventHashes.close() }
 
+// invalid formats an error that wraps paging.ErrInvalid.
 func invalid(format string, args ...any) error {
 	return fmt.Errorf(format+": %w", append(args, paging.ErrInvalid)...)
 }
@@ -63,6 +65,7 @@ const (
 	maxLookups     = 1024     // concurrent route lookups; others fail
 )
 
+// A request that exceeds a limit polls for room until queueTimeout.
 const (
 	queueTimeout      = time.Second
 	queuePollInterval = 2 * time.Millisecond
@@ -79,12 +82,13 @@ func (api *API) Routes() []auth.Route {
 	}
 }
 
+// queryHashes serves /query_by_hash, which names the prompt by the hashes in engines' KV events.
 func (api *API) queryHashes(ctx context.Context, c auth.Caller, q *routerQuery) (any, error) {
-	return api.query(ctx, c, q, true)
+	return api.query(ctx, c, q, true /* byHash */)
 }
 
-// resolveTenant returns the tenant that a request acts for. Only administrators may name another
-// tenant than their own.
+// resolveTenant returns the tenant that a request acts for. Only administrators may name a tenant
+// other than their own.
 func resolveTenant(c auth.Caller, requested string) (string, error) {
 	tenant := cmp.Or(requested, c.Tenant, auth.DefaultTenant)
 	if err := auth.ValidateTenant(tenant); err != nil {
@@ -99,29 +103,31 @@ func resolveTenant(c auth.Caller, requested string) (string, error) {
 // jsonHandler wraps an endpoint with the tenant's limits and JSON encoding.
 func jsonHandler[Q any](api *API, handle func(context.Context, auth.Caller, *Q) (any, error)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		c := auth.CallerFrom(r.Context())
+		caller := auth.CallerFrom(r.Context())
+
+		// A body of unknown length is charged as the largest allowed one.
 		bodyBytes := int64(maxRouterBody)
 		if r.ContentLength >= 0 {
 			bodyBytes = min(bodyBytes, r.ContentLength)
 		}
 
-		if err := acquire(api.calls, c.Tenant, 1); err != nil {
+		if err := acquire(api.calls, caller.Tenant, 1); err != nil {
 			auth.WriteHTTPError(w, fmt.Errorf("too many router requests; retry later: %w", err))
 			return
 		}
-		defer api.calls.Release(c.Tenant, 1)
-		if err := acquire(api.bodyBytes, c.Tenant, bodyBytes); err != nil {
+		defer api.calls.Release(caller.Tenant, 1)
+		if err := acquire(api.bodyBytes, caller.Tenant, bodyBytes); err != nil {
 			auth.WriteHTTPError(w, fmt.Errorf("too many request bytes in flight (request-memory): %w", err))
 			return
 		}
-		defer api.bodyBytes.Release(c.Tenant, bodyBytes)
+		defer api.bodyBytes.Release(caller.Tenant, bodyBytes)
 
-		q := new(Q)
-		if err := json.NewDecoder(http.MaxBytesReader(w, r.Body, maxRouterBody)).Decode(q); err != nil {
+		body := new(Q)
+		if err := json.NewDecoder(http.MaxBytesReader(w, r.Body, maxRouterBody)).Decode(body); err != nil {
 			auth.WriteHTTPError(w, invalid("malformed JSON body: %.200v", err))
 			return
 		}
-		out, err := handle(r.Context(), c, q)
+		out, err := handle(r.Context(), caller, body)
 		writeJSON(w, out, err)
 	}
 }

@@ -14,7 +14,7 @@ type dynamoResponse struct {
 	Instances   map[string]dynamoMatch       `json:"instances"`
 }
 
-// dynamoMatch is match with Dynamo's field names.
+// dynamoMatch has the contents of a match, under Dynamo's JSON field names.
 type dynamoMatch struct {
 	Longest uint64            `json:"longest_matched"`
 	GPU     uint64            `json:"gpu"`
@@ -28,11 +28,11 @@ type dynamoMatch struct {
 // client and gets Dynamo's response format.
 func (api *API) queryTokens(ctx context.Context, c auth.Caller, q *routerQuery) (any, error) {
 	if q.ModelName == "" {
-		return api.query(ctx, c, q, false)
+		return api.query(ctx, c, q, false /* byHash */)
 	}
 
 	q.Model = q.ModelName
-	found, err := api.query(ctx, c, q, false)
+	found, err := api.query(ctx, c, q, false /* byHash */)
 	if err != nil {
 		return nil, err
 	}
@@ -54,7 +54,9 @@ func (api *API) queryTokens(ctx context.Context, c auth.Caller, q *routerQuery) 
 		if m.GPU > 0 {
 			out.Scores[id] = ranks
 		}
-		out.Instances[id] = dynamoMatch{m.Longest, m.GPU, m.CPU, m.Disk, ranks, m.instanceStatus}
+		out.Instances[id] = dynamoMatch{
+			Longest: m.Longest, GPU: m.GPU, CPU: m.CPU, Disk: m.Disk, DP: ranks, instanceStatus: m.instanceStatus,
+		}
 	}
 	return out, nil
 }

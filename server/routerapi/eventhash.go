@@ -13,12 +13,14 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// eventHashIndex maps the 64-bit hashes in engines' KV events to this node's block hashes, from
-// which they are derived.
+// eventHashIndex maps event hashes to this node's block hashes. An event hash is the 64-bit value,
+// derived from the block hash, by which an engine names a block in the KV events that routers
+// subscribe to. /query_by_hash needs the reverse mapping.
 //
 // Most nodes never get such a query, so the index is built by a scan on first use and dropped when
-// idle. In between, the change feed keeps it current. An entry for a block that has left is harmless:
-// the translation stays true, and the query then looks for the block itself.
+// idle. In between, the change feed keeps it current. A stale entry for a removed block is
+// harmless: the mapping is still correct, and the query then checks whether any node holds the
+// block.
 type eventHashIndex struct {
 	hier       *tier.Hierarchy
 	feed       *changefeed.Feed
@@ -33,6 +35,7 @@ type eventHashIndex struct {
 	lastUsed time.Time
 }
 
+// eventHashTable maps a namespace and an event hash to a block hash.
 type eventHashTable map[paging.NamespaceID]map[uint64]paging.BlockHash
 
 const (
@@ -75,6 +78,8 @@ func (x *eventHashIndex) maintain(built chan struct{}) {
 	}
 }
 
+// dropIfIdle frees the index if it has not been used for indexIdleTimeout, and reports whether it
+// did.
 func (x *eventHashIndex) dropIfIdle() bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -97,18 +102,19 @@ func (x *eventHashIndex) scan() {
 	x.hier.HeldBlocks(func(b tier.HeldBlock) {
 		batch = append(batch, b)
 		if len(batch) == scanBatch {
-			x.apply(batch, false)
+			x.apply(batch, false /* missed */)
 			batch = batch[:0]
 		}
 	})
-	x.apply(batch, false)
+	x.apply(batch, false /* missed */)
 
 	x.mu.Lock()
 	x.previous = nil
 	x.mu.Unlock()
 }
 
-// apply is the changefeed.Handler.
+// apply is the changefeed.Handler. It updates the index, and schedules a new scan if the feed
+// missed changes.
 func (x *eventHashIndex) apply(changes []tier.HeldBlock, missed bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -129,7 +135,7 @@ func (x *eventHashIndex) apply(changes []tier.HeldBlock, missed bool) {
 		ns, ok := namespaces[id]
 		if !ok {
 			if ns, ok = x.hier.Namespace(id); !ok {
-				delete(x.blocks, id) // it has expired
+				delete(x.blocks, id) // the namespace has expired
 				continue
 			}
 			namespaces[id] = ns
@@ -138,7 +144,7 @@ func (x *eventHashIndex) apply(changes []tier.HeldBlock, missed bool) {
 	}
 }
 
-// update adds a stored block, or removes one that has left.
+// update adds a stored block, or removes one that this node no longer holds.
 func (t eventHashTable) update(l *paging.Layout, b *tier.HeldBlock) {
 	hash, ok := eventHash(l, &b.ID.Hash)
 	if !ok {
@@ -170,7 +176,8 @@ func eventHash(l *paging.Layout, block *paging.BlockHash) (uint64, bool) {
 	return 0, false
 }
 
-// lookup returns the block hash for each event hash, or the zero hash if it is unknown.
+// lookup returns the block hash for each event hash, or the zero hash if it is unknown. If the
+// index is not in use, it starts building it and waits up to buildTimeout.
 func (x *eventHashIndex) lookup(id paging.NamespaceID, hashes []uint64) []paging.BlockHash {
 	x.mu.Lock()
 	x.lastUsed = time.Now()
@@ -216,7 +223,8 @@ func (api *API) ResolveEventHashes(
 	return &kvtierv1.ResolveEventHashesResponse{BlockHashes: paging.PackHashes(hashes)}, nil
 }
 
-// resolveChain translates event hashes using all nodes, up to the first one that no node knows.
+// resolveChain translates event hashes to block hashes using all nodes. The result ends before the
+// first hash that no node knows.
 func (api *API) resolveChain(ctx context.Context, id paging.NamespaceID, hashes []uint64) []paging.BlockHash {
 	blocks := api.eventHashes.lookup(id, hashes)
 	api.resolveOnPeers(ctx, id, hashes, blocks)
@@ -228,7 +236,8 @@ func (api *API) resolveChain(ctx context.Context, id paging.NamespaceID, hashes 
 	return blocks
 }
 
-// resolveOnPeers fills in the zero entries of blocks.
+// resolveOnPeers asks all peers to translate hashes, and fills in the entries of blocks that are
+// still zero.
 func (api *API) resolveOnPeers(ctx context.Context, id paging.NamespaceID, hashes []uint64, blocks []paging.BlockHash) {
 	var mu sync.Mutex
 	api.locator.QueryPeers(ctx, func(ctx context.Context, _ placement.NodeID, peer kvtierv1.PeerServiceClient) {

@@ -12,6 +12,8 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
+// TestEventHashIndexFollowsChanges checks that a block is in the index after it is stored, and gone
+// after it is dropped.
 func TestEventHashIndexFollowsChanges(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		must := func(err error) {
@@ -34,28 +36,29 @@ func TestEventHashIndexFollowsChanges(t *testing.T) {
 
 		index := newEventHashIndex(hier, changefeed.New(hier))
 		defer index.close()
-		finds := func(hash paging.BlockHash) bool {
-			time.Sleep(50 * time.Millisecond)
+		isIndexed := func(hash paging.BlockHash) bool {
+			time.Sleep(50 * time.Millisecond) // let the change feed deliver
 			return index.lookup(id, []uint64{paging.VLLMEventHash(hash[:])})[0] == hash
 		}
 
-		// The first block is found by a scan, the second by the feed, the third after an idle period.
+		// The first block is found by a scan, the second by the feed, the third after an idle
+		// period.
 		for i, pause := range []time.Duration{0, 0, 3 * indexIdleTimeout} {
 			time.Sleep(pause)
 			hashes := []paging.BlockHash{{31: byte(i + 1)}}
-			res, _, _, err := hier.Reserve(t.Context(),
+			reservation, _, _, err := hier.Reserve(t.Context(),
 				tier.ReserveRequest{Namespace: id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
 			must(err)
 			page := make([]byte, ns.Layout.Parts[0].PageBytes)
-			_, err = res.Commit(t.Context(), []tier.CommitRow{{Src: [][]byte{page}}}, tier.CommitOptions{})
+			_, err = reservation.Commit(t.Context(), []tier.CommitRow{{Src: [][]byte{page}}}, tier.CommitOptions{})
 			must(err)
-			if !finds(hashes[0]) {
-				t.Errorf("block %d is not found", i)
+			if !isIndexed(hashes[0]) {
+				t.Errorf("block %d is not indexed after its commit", i)
 			}
 
 			_, err = hier.Drop(id, hashes)
 			must(err)
-			if finds(hashes[0]) {
+			if isIndexed(hashes[0]) {
 				t.Errorf("block %d is still indexed after a drop", i)
 			}
 		}

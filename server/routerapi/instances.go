@@ -20,33 +20,38 @@ import (
 )
 
 const (
-	maxInstances     = 256  // per node over HTTP, and per node, tenant and model in a listing
-	maxInstanceBytes = 3072 // a listing must fit in one peer response
+	// maxInstances limits both the HTTP registrations at a node and the length of ListInstances.
+	maxInstances = 256
+	// maxInstanceBytes limits an encoded instance, so that a full list fits in one peer response.
+	maxInstanceBytes = 3072
 )
 
 // instance is an engine that a router can send requests to. It is immutable once registered.
 type instance = kvtierv1.EngineInstance
 
-func instanceKey(x *instance) string {
-	return fmt.Sprintf("%s|%s|%d", x.GetId(), x.GetTenant(), x.GetDpRank())
+// instanceKey identifies a registration. Each data-parallel rank of an engine registers separately.
+func instanceKey(inst *instance) string {
+	return fmt.Sprintf("%s|%s|%d", inst.GetId(), inst.GetTenant(), inst.GetDpRank())
 }
 
 // ValidateInstance returns paging.ErrInvalid if an engine's registration is malformed.
-func ValidateInstance(x *kvtierv1.EngineInstance) error {
+func ValidateInstance(inst *kvtierv1.EngineInstance) error {
 	switch {
-	case proto.Size(x) > maxInstanceBytes:
-		return invalid("the instance has %d bytes; the limit is %d", proto.Size(x), maxInstanceBytes)
-	case x.GetId() == "" || x.GetModel() == "" || (x.GetEndpoint() == "" && x.GetUrl() == ""):
+	case proto.Size(inst) > maxInstanceBytes:
+		return invalid("the instance has %d bytes; the limit is %d", proto.Size(inst), maxInstanceBytes)
+	case inst.GetId() == "" || inst.GetModel() == "" || (inst.GetEndpoint() == "" && inst.GetUrl() == ""):
 		return invalid("an instance needs an ID, a model, and a URL or an event endpoint")
-	case x.GetUrl() != "":
-		return validateURL(x.GetUrl())
+	case inst.GetUrl() != "":
+		return validateURL(inst.GetUrl())
 	}
 	return nil
 }
 
-// Proxies use an engine's URL verbatim, so it may hold nothing but a scheme, a host and a port.
+// urlPattern matches an engine URL. Proxies use the URL verbatim, so it may contain only a scheme,
+// a host and a port.
 var urlPattern = regexp.MustCompile(`^https?://([A-Za-z0-9][A-Za-z0-9.-]{0,252}|\[[0-9A-Fa-f:.]+\])(:[1-9]\d*)?$`)
 
+// validateURL returns paging.ErrInvalid unless raw is a URL that a proxy can safely connect to.
 func validateURL(raw string) error {
 	u, err := url.Parse(raw)
 	if err != nil || !urlPattern.MatchString(raw) {
@@ -70,36 +75,39 @@ type instanceTable struct {
 	all     map[string]*instance
 }
 
-func (r *instanceTable) put(x *instance) error {
-	r.mu.Lock()
-	defer r.mu.Unlock()
+// put adds or replaces an instance. It returns paging.ErrNoSpace if the tenant has too many.
+func (t *instanceTable) put(inst *instance) error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
 
-	if _, known := r.all[instanceKey(x)]; !known {
-		if err := r.limiter.TryAcquire(x.GetTenant(), 1); err != nil {
+	if _, known := t.all[instanceKey(inst)]; !known {
+		if err := t.limiter.TryAcquire(inst.GetTenant(), 1); err != nil {
 			return fmt.Errorf("too many instances (%w); unregister stale ones: %w", err, paging.ErrNoSpace)
 		}
 	}
-	r.all[instanceKey(x)] = x
+	t.all[instanceKey(inst)] = inst
 	return nil
 }
 
-func (r *instanceTable) remove(key string) bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
+// remove deletes an instance and reports whether it existed.
+func (t *instanceTable) remove(key string) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
 
-	inst, known := r.all[key]
+	inst, known := t.all[key]
 	if known {
-		r.limiter.Release(inst.GetTenant(), 1)
-		delete(r.all, key)
+		t.limiter.Release(inst.GetTenant(), 1)
+		delete(t.all, key)
 	}
 	return known
 }
 
-func (r *instanceTable) list(tenant string) (out []*instance) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
+// list returns a tenant's instances, in no particular order.
+func (t *instanceTable) list(tenant string) (out []*instance) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
 
-	for _, inst := range r.all {
+	for _, inst := range t.all {
 		if inst.GetTenant() == tenant {
 			out = append(out, inst)
 		}
@@ -110,7 +118,7 @@ func (r *instanceTable) list(tenant string) (out []*instance) {
 // ListInstances returns this node's instances of one tenant and model.
 func (api *API) ListInstances(req *kvtierv1.ListInstancesRequest) *kvtierv1.ListInstancesResponse {
 	all := append(api.instances.list(req.GetTenant()), api.attachments.Instances(req.GetTenant())...)
-	all = slices.DeleteFunc(all, func(x *instance) bool { return x.GetModel() != req.GetModel() })
+	all = slices.DeleteFunc(all, func(inst *instance) bool { return inst.GetModel() != req.GetModel() })
 	slices.SortFunc(all, func(a, b *instance) int { return cmp.Compare(a.GetId(), b.GetId()) })
 	return &kvtierv1.ListInstancesResponse{Instances: all[:min(len(all), maxInstances)]}
 }
@@ -179,6 +187,7 @@ func (r *registration) authorize(c auth.Caller) (*instance, error) {
 	}, nil
 }
 
+// registerInstance serves /register.
 func (api *API) registerInstance(_ context.Context, c auth.Caller, r *registration) (any, error) {
 	inst, err := r.authorize(c)
 	if err != nil {
@@ -197,6 +206,7 @@ func (api *API) registerInstance(_ context.Context, c auth.Caller, r *registrati
 	return map[string]string{"status": "registered successfully", "instance_id": r.ID}, nil
 }
 
+// unregisterInstance serves /unregister. An unknown instance is not an error.
 func (api *API) unregisterInstance(_ context.Context, c auth.Caller, r *registration) (any, error) {
 	inst, err := r.authorize(c)
 	if err != nil {

@@ -15,6 +15,11 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// This file implements /query and /query_by_hash. A query hashes the prompt for each namespace of
+// the model, finds the longest cached prefix on each node, and reports that prefix for every engine
+// instance on the node.
+
+// maxQueryBlocks limits the blocks of a prompt that a query considers.
 const maxQueryBlocks = paging.MaxCallBlocks
 
 // routerQuery is the body of /query and /query_by_hash.
@@ -69,7 +74,8 @@ func (l *eventHashes) UnmarshalJSON(b []byte) error {
 	return nil
 }
 
-// match is the prefix length, in tokens, that one instance can read from each tier or a faster one.
+// match holds the prefix lengths, in tokens, that one instance can read. GPU, CPU and Disk each
+// count the tokens that are in that tier or a faster one.
 type match struct {
 	Longest uint64            `json:"longest_matched"`
 	GPU     uint64            `json:"GPU"`
@@ -86,7 +92,9 @@ type instanceStatus struct {
 	Draining bool   `json:"draining,omitempty"` // its node is draining or drained
 }
 
-// query returns the match of each instance, which is that of its node, by tenant and instance ID.
+// query returns the match of each instance, by tenant and instance ID. An instance's match is the
+// prefix that its node holds. If byHash is set, the prompt is given as event hashes instead of
+// tokens.
 func (api *API) query(
 	ctx context.Context,
 	c auth.Caller,
@@ -107,6 +115,7 @@ func (api *API) query(
 		return nil, err
 	}
 
+	// List the instances that can serve the query.
 	engines := api.instancesByNode(ctx, q.Tenant, q.Model, func(placement.NodeID) bool { return true })
 	for id := range engines {
 		engines[id] = slices.DeleteFunc(engines[id], func(inst *instance) bool { return !q.isServedBy(inst) })
@@ -148,12 +157,13 @@ func (api *API) query(
 
 // isServedBy reports whether an instance of the query's model can serve it. An instance registered
 // without a LoRA adapter matches any adapter.
-func (q *routerQuery) isServedBy(x *instance) bool {
-	return (x.GetLora() == "" || x.GetLora() == q.LoRA) &&
-		(x.GetBlockSize() == 0 || q.BlockSize == 0 || x.GetBlockSize() == q.BlockSize)
+func (q *routerQuery) isServedBy(inst *instance) bool {
+	return (inst.GetLora() == "" || inst.GetLora() == q.LoRA) &&
+		(inst.GetBlockSize() == 0 || q.BlockSize == 0 || inst.GetBlockSize() == q.BlockSize)
 }
 
-// addRank merges the prefix held by a data-parallel rank's node, which may be nil, into m.
+// addRank merges into m the prefix that a data-parallel rank's node holds. prefix is nil if the
+// node holds nothing.
 func (m *match) addRank(rank string, prefix *kvtierv1.NodePrefix) {
 	var longest uint64
 	if prefix != nil {
@@ -169,7 +179,8 @@ func (m *match) addRank(rank string, prefix *kvtierv1.NodePrefix) {
 		}
 		m.Disk = max(m.Disk, longest)
 	}
-	m.Longest, m.DP[rank] = max(m.Longest, longest), max(m.DP[rank], longest)
+	m.Longest = max(m.Longest, longest)
+	m.DP[rank] = max(m.DP[rank], longest)
 }
 
 // longestPrefixes returns each node's longest nonempty prefix over all namespaces that match q.
@@ -183,8 +194,8 @@ func (api *API) longestPrefixes(
 	var hashErr error // returned only if no namespace could be queried
 	queried := false
 	for id, ns := range api.locator.Namespaces() {
-		if ns.Tenant != q.Tenant || ns.Layout.Model != q.Model ||
-			(q.BlockSize != 0 && q.BlockSize != ns.Layout.BlockTokens) {
+		blockSizeMatches := q.BlockSize == 0 || q.BlockSize == ns.Layout.BlockTokens
+		if ns.Tenant != q.Tenant || ns.Layout.Model != q.Model || !blockSizeMatches {
 			continue
 		}
 
@@ -196,14 +207,8 @@ func (api *API) longestPrefixes(
 
 		queried = true
 		for _, blocks := range chains {
-			res, err := api.locator.Locate(
-				ctx,
-				auth.Caller{Tenant: ns.Tenant, Admin: c.Admin},
-				id,
-				blocks,
-				paging.PartSet{},
-				false,
-			)
+			caller := auth.Caller{Tenant: ns.Tenant, Admin: c.Admin}
+			res, err := api.locator.Locate(ctx, caller, id, blocks, paging.PartSet{}, false /* claimsOnly */)
 			if err != nil {
 				return nil, err
 			}
@@ -231,8 +236,8 @@ func (api *API) candidateChains(
 ) (chains [][]paging.BlockHash, err error) {
 	// A cache salt is either part of the namespace or, with vLLM, mixed into the first block's
 	// hash.
-	salted := q.Salt != "" && len(ns.Salt) == 0 && ns.Layout.HashAlgorithm != paging.HashSGLang
-	if string(ns.Salt) != q.Salt && !salted {
+	saltInHash := q.Salt != "" && len(ns.Salt) == 0 && ns.Layout.HashAlgorithm != paging.HashSGLang
+	if string(ns.Salt) != q.Salt && !saltInHash {
 		return nil, nil
 	}
 
@@ -258,12 +263,12 @@ func (api *API) candidateChains(
 
 	// vLLM versions encode the salt in two different ways, so try both.
 	saltVariants := [][]paging.ExtraKey{nil}
-	if salted {
+	if saltInHash {
 		saltVariants = [][]paging.ExtraKey{{paging.ExtraTagged("cache_salt", q.Salt)}, {paging.ExtraText(q.Salt)}}
 	}
 
-	for _, first := range saltVariants {
-		blocks, err := paging.HashTokens(&ns.Layout, q.TokenIDs, first...)
+	for _, firstBlockKeys := range saltVariants {
+		blocks, err := paging.HashTokens(&ns.Layout, q.TokenIDs, firstBlockKeys...)
 		if err != nil {
 			return nil, err
 		}

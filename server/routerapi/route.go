@@ -15,7 +15,12 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// Proxies can copy headers without escaping or parsing anything.
+// This file implements /route, which a proxy calls to choose the engine for an inference request.
+// It prefers an engine on the node that owns the request's session, because that node holds the
+// session's pages.
+
+// Headers of /route. They let a proxy pass on the session and the chosen engine without escaping or
+// parsing anything.
 const (
 	sessionHeader = "X-Session-ID" // the header that vLLM reads
 	engineHeader  = "X-Kvtier-Engine"
@@ -41,6 +46,7 @@ type sessionOwner struct {
 // is reports whether node is the owner. o may be nil.
 func (o *sessionOwner) is(node placement.NodeID) bool { return o != nil && o.id == node }
 
+// serveRoute serves /route. It returns the engine's URL both in the body and in engineHeader.
 func (api *API) serveRoute(w http.ResponseWriter, r *http.Request) {
 	found, err := api.lookUpRoute(r)
 	if err == nil {
@@ -50,6 +56,7 @@ func (api *API) serveRoute(w http.ResponseWriter, r *http.Request) {
 	writeJSON(w, found, err)
 }
 
+// lookUpRoute validates a /route request, applies the tenant's limit and finds the route.
 func (api *API) lookUpRoute(r *http.Request) (*route, error) {
 	params := r.URL.Query()
 	tenant, err := resolveTenant(auth.CallerFrom(r.Context()), params.Get("tenant_id"))
@@ -60,7 +67,8 @@ func (api *API) lookUpRoute(r *http.Request) (*route, error) {
 		return nil, invalid("the model parameter is required")
 	}
 
-	// Every inference request waits for a lookup, so lookups do not queue behind prefix queries.
+	// Every inference request waits for a lookup, so lookups have their own limit and never queue
+	// behind prefix queries.
 	if err := api.lookups.TryAcquire(tenant, 1); err != nil {
 		return nil, fmt.Errorf("too many route lookups: %w", err)
 	}
@@ -70,15 +78,16 @@ func (api *API) lookUpRoute(r *http.Request) (*route, error) {
 	return api.findRoute(r.Context(), tenant, params.Get("model"), session)
 }
 
-// findRoute chooses the engine for a request, which need not have a session.
+// findRoute chooses the engine for a request. Without a session, it picks an engine at random.
 func (api *API) findRoute(ctx context.Context, tenant, model, session string) (*route, error) {
 	owner, err := api.findOwner(tenant, model, session)
 	if err != nil {
 		return nil, err
 	}
 
-	// A draining owner keeps a session's requests until the drain has moved it. An engine elsewhere
-	// would migrate the session itself, outside the drain's order and bandwidth limits.
+	// Try the session's owner, then nodes that are not draining, then the rest. The owner comes
+	// first even while it drains: an engine elsewhere would migrate the session itself, outside the
+	// drain's order and bandwidth limits.
 	preferences := []func(placement.NodeID) bool{
 		owner.is,
 		func(id placement.NodeID) bool { return !owner.is(id) && !api.isDraining(id) },
@@ -100,8 +109,9 @@ func (api *API) findRoute(ctx context.Context, tenant, model, session string) (*
 		model, paging.ErrNotFound)
 }
 
-// chooseEngine picks an engine by rendezvous hashing, or returns nil if none has a URL. All nodes
-// make the same choice, and a new session's engine stays the best one on the node that then owns it.
+// chooseEngine picks an engine by rendezvous hashing of the session name, or returns nil if no
+// engine is eligible. All nodes make the same choice. Once the chosen engine's node owns the
+// session, choosing among that node's engines alone gives the same engine again.
 func chooseEngine(byNode map[placement.NodeID][]*instance, session string) (node placement.NodeID, best *instance) {
 	var bestScore [sha256.Size]byte
 	for id, engines := range byNode {
@@ -110,12 +120,9 @@ func chooseEngine(byNode map[placement.NodeID][]*instance, session string) (node
 			if inst.GetUrl() == "" || inst.GetLora() != "" {
 				continue
 			}
-			if score := sha256.Sum256(
-				[]byte(inst.GetUrl() + " " + session),
-			); bytes.Compare(
-				score[:],
-				bestScore[:],
-			) > 0 {
+
+			score := sha256.Sum256([]byte(inst.GetUrl() + " " + session))
+			if bytes.Compare(score[:], bestScore[:]) > 0 {
 				node, best, bestScore = id, inst, score
 			}
 		}

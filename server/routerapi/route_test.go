@@ -44,6 +44,6 @@ func TestSessionKeepsItsFirstEngine(t *testing.T) {
 		}
 	}
 	if len(sessions) != 4 {
-		t.Errorf("sessions by engine: %v", sessions)
+		t.Errorf("sessions by engine: got %v, want all 4 eligible engines used", sessions)
 	}
 }
