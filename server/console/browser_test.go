@@ -21,6 +21,8 @@ import (
 	"github.com/chromedp/chromedp"
 )
 
+// This file drives a headless Chromium for the tests in console_test.go.
+
 const (
 	waitTimeout  = time.Minute
 	pollInterval = 200 * time.Millisecond
@@ -37,7 +39,7 @@ func TestMain(m *testing.M) {
 		log.Fatalf("install Chromium and try again: %v", err)
 	}
 
-	// The defaults turn off background networking. The resolver rule stops whatever they miss.
+	// The defaults turn off background networking. The resolver rule blocks any other request.
 	allocator, stop := chromedp.NewExecAllocator(context.Background(), append(chromedp.DefaultExecAllocatorOptions[:],
 		chromedp.ExecPath(program),
 		chromedp.DisableGPU,
@@ -81,8 +83,8 @@ func openTab(t *testing.T, address string) *tab {
 				return
 			}
 
-			// Chromium logs each failed request. The tests make API calls fail on purpose, and stop nodes
-			// from which it may be reloading the icon.
+			// Chromium logs each failed request. The tests make API calls fail on purpose, and stop
+			// nodes from which it may be reloading the icon.
 			mayFail := strings.Contains(m.URL, "/ui/api/") || strings.HasSuffix(m.URL, "/icon.svg")
 			if expected := m.Source == "network" && mayFail; !expected && m.Type != chromedp.ConsoleDebug {
 				t.Errorf("the browser logged %s at %s:%d: %s", m.Type, m.URL, m.Line+1, m.Text)
@@ -106,6 +108,7 @@ func openTab(t *testing.T, address string) *tab {
 	return b
 }
 
+// must returns v, and panics if err is not nil.
 func must[T any](v T, err error) T {
 	if err != nil {
 		panic(err)
@@ -113,6 +116,7 @@ func must[T any](v T, err error) T {
 	return v
 }
 
+// do runs browser actions, and fails the test if they fail or time out.
 func (b *tab) do(steps ...chromedp.Action[chromedp.Void]) {
 	b.t.Helper()
 	ctx, cancel := context.WithTimeout(b.ctx, waitTimeout)
@@ -149,7 +153,8 @@ func (b *tab) await(what string, cond func() bool) {
 	}
 }
 
-// waitForText waits until the page's text matches all the regular expressions at once.
+// waitForText waits until the page's text matches all the regular expressions at once. It also
+// fails the test if the page shows an unformatted JavaScript value.
 func (b *tab) waitForText(patterns ...string) {
 	b.t.Helper()
 	b.await(fmt.Sprintf("%q", patterns), func() bool {
@@ -157,24 +162,20 @@ func (b *tab) waitForText(patterns ...string) {
 		return !slices.ContainsFunc(patterns, func(p string) bool { return !regexp.MustCompile(p).MatchString(text) })
 	})
 
-	junk := regexp.MustCompile(
-		`undefined|NaN|Infinity|\[object|\bnull\b|\bfalse\b`,
-	).FindString(
-		b.text("body"),
-	)
-	if junk != "" {
-		b.t.Errorf("the page shows %q:\n%s", junk, b.text("body"))
+	rawValue := regexp.MustCompile(`undefined|NaN|Infinity|\[object|\bnull\b|\bfalse\b`)
+	if found := rawValue.FindString(b.text("body")); found != "" {
+		b.t.Errorf("the page shows the raw value %q:\n%s", found, b.text("body"))
 	}
 }
 
 // waitForNoText waits until the page's text no longer contains s.
 func (b *tab) waitForNoText(s string) {
 	b.t.Helper()
-	b.await("the end of "+s, func() bool { return !strings.Contains(b.text("body"), s) })
+	b.await(s+" to disappear", func() bool { return !strings.Contains(b.text("body"), s) })
 }
 
-// click clicks an element once it exists. It does so in one step, because a refresh may replace the
-// element between two.
+// click clicks an element once it exists. It finds and clicks the element in one script, because a
+// refresh could replace the element between two separate steps.
 func (b *tab) click(selector string) {
 	b.t.Helper()
 	script := fmt.Sprintf("document.querySelector(%q).click()", selector)
@@ -198,6 +199,7 @@ func (b *tab) fill(selector, text string) {
 	b.do(chromedp.SendKeys(selector, text))
 }
 
+// signIn waits for the sign-in form and submits a token.
 func (b *tab) signIn(token string) {
 	b.t.Helper()
 	b.waitForText("Sign in")

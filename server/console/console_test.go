@@ -85,6 +85,7 @@ func httpsArgs(t *testing.T) []string {
 	return []string{"--https-listen", "127.0.0.1:0", "--tls-cert", cert, "--tls-key", key}
 }
 
+// consoleURL returns the address of a node's console over HTTP.
 func consoleURL(n *harness.Node) string {
 	return "http://" + n.Daemon.ReadyField("http") + console.Path
 }
@@ -157,18 +158,19 @@ func (e *engine) openSession(name string, hashes []paging.BlockHash) {
 	}
 }
 
-// The console of a healthy, empty cluster says so, and then reports each failure.
+// TestEmptyClusterAndFailures checks every page of a healthy, empty cluster. It then kills the
+// nodes one by one and checks that the console reports each failure.
 func TestEmptyClusterAndFailures(t *testing.T) {
 	t.Parallel()
 	nodes := startNodes(t, 3, clustered)
-	b := openTab(t, consoleURL(nodes[0]))
-	b.waitForText(
+	ui := openTab(t, consoleURL(nodes[0]))
+	ui.waitForText(
 		"Cluster Healthy tolerates 1 voter failure",
 		"3 of 3",
 		"Token hit rate –",
 		"n1 .*ready.* n2 .*ready.* n3 .*ready",
 	)
-	b.checkLayout("empty")
+	ui.checkLayout("empty")
 	for page, texts := range map[string][]string{
 		"nodes":      {`n3 ready .* RAM \w+ 0 B of 64 MiB .* NVMe ready 0 B of 64 MiB`},
 		"models":     {"No engine has used the cache yet", "default fair share", "No engine has registered"},
@@ -176,46 +178,49 @@ func TestEmptyClusterAndFailures(t *testing.T) {
 		"migrations": {"No drain or rebalance has run", "No session is migrating", "Requested by"},
 		"misses":     {"No prompt has missed"},
 	} {
-		b.open(page)
-		b.waitForText(texts...)
+		ui.open(page)
+		ui.waitForText(texts...)
 	}
 
-	// One node's console shows the data of the others, until they die.
+	// One node's console shows the data of the other nodes.
 	e := attachEngine(t, nodes[2], "", "llama")
 	e.store(blockHashes(0, 16))
 	e.openSession("orphan", blockHashes(0, 16))
 	e.fetch(blockHashes(0, 17))
-	b.open("misses")
-	b.click("#refresh")
-	b.waitForText("n3 default llama 16 of 17")
-	b.open("")
-	b.waitForText(`n3 \w* ?ready 1 MiB of 64 MiB`)
+	ui.open("misses")
+	ui.click("#refresh")
+	ui.waitForText("n3 default llama 16 of 17")
+	ui.open("")
+	ui.waitForText(`n3 \w* ?ready 1 MiB of 64 MiB`)
 
+	// With one node down, the cluster is degraded.
 	nodes[2].Daemon.Kill()
-	b.waitForText("Node n3 is down", "Cluster Degraded", "2 of 3", "node n3 is not responding", `n3 \w* ?down – – – –`)
-	b.checkLayout("dead-node")
-	b.open("sessions")
-	b.waitForText("Node n3 is down", "orphan default llama owner down n3")
-	b.open("models")
-	b.waitForText("Tenants .* Incomplete: no response from n3")
-	b.open("")
+	ui.waitForText("Node n3 is down", "Cluster Degraded", "2 of 3", "node n3 is not responding", `n3 \w* ?down – – – –`)
+	ui.checkLayout("dead-node")
+	ui.open("sessions")
+	ui.waitForText("Node n3 is down", "orphan default llama owner down n3")
+	ui.open("models")
+	ui.waitForText("Tenants .* Incomplete: no response from n3")
+	ui.open("")
 
+	// With two nodes down, the quorum is lost.
 	nodes[1].Daemon.Kill()
-	b.waitForText("Quorum lost", "Nodes n2, n3 are down", "Cluster No quorum 1 of 3 voters respond")
-	b.checkLayout("no-quorum")
+	ui.waitForText("Quorum lost", "Nodes n2, n3 are down", "Cluster No quorum 1 of 3 voters respond")
+	ui.checkLayout("no-quorum")
 
-	// A node that hangs gives no error, unlike one that has died.
-	lost := []string{"Connection lost", `from [\d:]+ and is not live`, "Cluster Unknown"}
+	// The console also notices when its own node hangs, which unlike a crash causes no error.
+	connectionLost := []string{"Connection lost", `from [\d:]+ and is not live`, "Cluster Unknown"}
 	syscall.Kill(nodes[0].Daemon.PID(), syscall.SIGSTOP)
-	b.waitForText(lost...)
+	ui.waitForText(connectionLost...)
 	syscall.Kill(nodes[0].Daemon.PID(), syscall.SIGCONT)
-	b.waitForNoText("Connection lost")
+	ui.waitForNoText("Connection lost")
 	nodes[0].Daemon.Kill()
-	b.waitForText(append(lost, "the node does not respond")...)
-	b.checkLayout("connection-lost")
+	ui.waitForText(append(connectionLost, "the node does not respond")...)
+	ui.checkLayout("connection-lost")
 }
 
-// A standalone node is reached through a forwarded port. Its rates are exact, also after a restart.
+// TestStandaloneNode opens a standalone node's console through a reverse proxy. It checks the hit
+// rates, the explanation of misses, and that rates stay valid across a restart.
 func TestStandaloneNode(t *testing.T) {
 	t.Parallel()
 	n := startNodes(t, 1, standaloneNodes)[0]
@@ -224,62 +229,67 @@ func TestStandaloneNode(t *testing.T) {
 		&url.URL{Scheme: "http", Host: n.Daemon.ReadyField("http")}))
 	t.Cleanup(forwarder.Close)
 
-	b := openTab(t, strings.Replace(forwarder.URL, "127.0.0.1", "localhost", 1)+"/ui")
-	b.waitForText("Cluster Healthy standalone node", "1 of 1")
+	ui := openTab(t, strings.Replace(forwarder.URL, "127.0.0.1", "localhost", 1)+"/ui")
+	ui.waitForText("Cluster Healthy standalone node", "1 of 1")
 	e := attachEngine(t, n, "", "llama")
 	e.store(blockHashes(0, 3))
+
+	// Every fetch hits three blocks and misses a new one, which gives a hit rate of 75%.
 	next := 100
-	b.await("the charts to show the traffic", func() bool {
+	ui.await("the charts to show the traffic", func() bool {
 		next++
 		e.fetch(append(blockHashes(0, 3), blockHashes(next, 1)...))
-		return regexp.MustCompile(`All75.0%HBM0.0%RAM75.0%.* p50\d`).MatchString(b.text(".charts"))
+		return regexp.MustCompile(`All75.0%HBM0.0%RAM75.0%.* p50\d`).MatchString(ui.text(".charts"))
 	})
-	b.waitForText("Token hit rate 75.0%")
-	b.open("models")
-	b.waitForText(`llama default \S+ 75.0% not found 25.0%`)
+	ui.waitForText("Token hit rate 75.0%")
+	ui.open("models")
+	ui.waitForText(`llama default \S+ 75.0% not found 25.0%`)
 	for _, page := range []string{"sessions", "migrations"} {
-		b.open(page)
-		b.waitForText("This node is standalone")
+		ui.open(page)
+		ui.waitForText("This node is standalone")
 	}
 
 	// The engine stores a block again after missing it.
 	must(e.Client.Drop(t.Context(), e.Namespace, blockHashes(2, 1)))
 	e.fetch(blockHashes(0, 3))
 	e.store(blockHashes(0, 3))
-	b.open("misses")
-	b.waitForText("2 of 3")
-	b.eval(
-		`[...document.querySelectorAll("tr")].find((row) => row.innerText.includes("2 of 3")).querySelector("button").click()`,
+	ui.open("misses")
+	ui.waitForText("2 of 3")
+	ui.eval(
+		`[...document.querySelectorAll("tr")]
+			.find((row) => row.innerText.includes("2 of 3")).querySelector("button").click()`,
 	)
-	b.waitForText("Block 2 of a prompt with 3 blocks", "dropped dropped by", "Now hit here")
-	b.checkLayout("miss")
+	ui.waitForText("Block 2 of a prompt with 3 blocks", "dropped dropped by", "Now hit here")
+	ui.checkLayout("miss")
 
-	b.fill("#blocks", fmt.Sprint(blockHashes(1, 3)))
-	b.click("#explain")
-	b.waitForText("usable prefix is 2 of these 3 blocks", `0 to 1 \w+ hit here`, "never stored")
-	b.fill("#blocks", "xyz")
-	b.click("#explain")
-	b.waitForText("Cannot explain: enter either block hashes")
+	// Block hashes can also be entered by hand.
+	ui.fill("#blocks", fmt.Sprint(blockHashes(1, 3)))
+	ui.click("#explain")
+	ui.waitForText("usable prefix is 2 of these 3 blocks", `0 to 1 \w+ hit here`, "never stored")
+	ui.fill("#blocks", "xyz")
+	ui.click("#explain")
+	ui.waitForText("Cannot explain: enter either block hashes")
 
-	// Counters that start again must not give negative rates.
-	b.open("")
+	// Counters that a restart resets must not give negative rates.
+	ui.open("")
 	err := n.Crash(t.Context(), func() error {
-		b.waitForText("Connection lost")
+		ui.waitForText("Connection lost")
 		return nil
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	b.waitForText("Cluster Healthy", `Read0 B/s`)
-	lowest := `Math.min(...(await import("./traffic.js")).samples.map((s) => s.gains?.usage.tokens ?? 0))`
+	ui.waitForText("Cluster Healthy", `Read0 B/s`)
+	lowest := `Math.min(...(await import("./traffic.js")).samples.map((s) => s.deltas?.usage.tokens ?? 0))`
 	got := must(
-		chromedp.Run(b.ctx, chromedp.Evaluate[float64]("(async () => "+lowest+")()", chromedp.EvalAwaitPromise)),
+		chromedp.Run(ui.ctx, chromedp.Evaluate[float64]("(async () => "+lowest+")()", chromedp.EvalAwaitPromise)),
 	)
 	if got != 0 {
-		t.Errorf("a sample has %v tokens", got)
+		t.Errorf("the lowest token count of a sample is %v, want 0", got)
 	}
 }
 
+// TestTenThousandSessions checks paging, searching and the details of a session in a long list.
 func TestTenThousandSessions(t *testing.T) {
 	t.Parallel()
 	const sessions, writers = 10_000, 100
@@ -297,46 +307,49 @@ func TestTenThousandSessions(t *testing.T) {
 	e.store(blockHashes(0, 16))
 	e.openSession("chat-9876", blockHashes(0, 20))
 
-	b := openTab(t, consoleURL(n)+"#/sessions")
-	b.waitForText("1 to 50 of 10,000", "chat-0000 .* chat-0049")
-	if rows := b.eval(`document.querySelectorAll("tbody tr").length`); rows != "50" {
-		t.Errorf("the table has %s rows", rows)
+	ui := openTab(t, consoleURL(n)+"#/sessions")
+	ui.waitForText("1 to 50 of 10,000", "chat-0000 .* chat-0049")
+	if rows := ui.eval(`document.querySelectorAll("tbody tr").length`); rows != "50" {
+		t.Errorf("the table has %s rows, want 50", rows)
 	}
-	b.checkLayout("list")
-	b.click("#next")
-	b.waitForText("51 to 100 of 10,000", "Idle chat-0050 .* chat-0099")
-	b.click("#previous")
-	b.waitForText("1 to 50 of 10,000", "Idle chat-0000")
-	b.click("#next")
-	b.waitForText("51 to 100")
+	ui.checkLayout("list")
+	ui.click("#next")
+	ui.waitForText("51 to 100 of 10,000", "Idle chat-0050 .* chat-0099")
+	ui.click("#previous")
+	ui.waitForText("1 to 50 of 10,000", "Idle chat-0000")
+	ui.click("#next")
+	ui.waitForText("51 to 100")
 
-	b.fill("#search", "CHAT-98")
-	b.waitForText("1 to 50 of 100", "Idle chat-9800")
-	b.fill("#search", "no-such-name")
-	b.waitForText("No session matches")
-	b.fill("#search", "9876")
-	b.waitForText("1 to 1 of 1", "chat-9876 default llama active n1 320 RAM 1 MiB · 4 of 20 blocks absent")
-	b.click("tbody a")
-	b.waitForText("Session chat-9876", "0 to 15 n1 RAM", "16 to 19 no node")
-	b.checkLayout("details")
-	b.click("tbody tr:last-child a")
-	b.waitForText(`16 to 19 \w+ never stored`)
+	// The search ignores case. A result leads to the details, and from there to an explanation.
+	ui.fill("#search", "CHAT-98")
+	ui.waitForText("1 to 50 of 100", "Idle chat-9800")
+	ui.fill("#search", "no-such-name")
+	ui.waitForText("No session matches")
+	ui.fill("#search", "9876")
+	ui.waitForText("1 to 1 of 1", "chat-9876 default llama active n1 320 RAM 1 MiB · 4 of 20 blocks absent")
+	ui.click("tbody a")
+	ui.waitForText("Session chat-9876", "0 to 15 n1 RAM", "16 to 19 no node")
+	ui.checkLayout("details")
+	ui.click("tbody tr:last-child a")
+	ui.waitForText(`16 to 19 \w+ never stored`)
 }
 
+// TestDrainProgress checks that the console shows a running drain, its migration and its
+// completion.
 func TestDrainProgress(t *testing.T) {
 	t.Parallel()
 	nodes := startNodes(t, 2, clustered)
 	e := attachEngine(t, nodes[1], "", "llama")
 	e.store(blockHashes(0, 512))
 	e.openSession("long-chat", blockHashes(0, 512))
-	b := openTab(t, consoleURL(nodes[0])+"#/migrations")
-	b.waitForText("No drain or rebalance has run")
+	ui := openTab(t, consoleURL(nodes[0])+"#/migrations")
+	ui.waitForText("No drain or rebalance has run")
 
-	// At this rate the drain takes two minutes. It goes on without its caller.
-	op := adminClient(t, nodes[0])
+	// At this rate the drain takes two minutes. It continues after the call is cancelled.
+	operator := adminClient(t, nodes[0])
 	ctx, detach := context.WithCancel(t.Context())
 	defer detach()
-	op.Drain(
+	operator.Drain(
 		ctx,
 		"n2",
 		admin.PlanOptions{NodeBytesPerSecond: 256 << 10},
@@ -347,17 +360,17 @@ func TestDrainProgress(t *testing.T) {
 			}
 		},
 	)
-	b.waitForText(
+	ui.waitForText(
 		`Drain n2 running [1-9][\d.]* [KM]iB of 32 MiB`,
 		`long-chat default n2 → n1 8,192 copying: .* of 32 MiB`,
 	)
-	b.checkLayout("running")
-	b.open("")
-	b.waitForText("Drain n2 running", `n2 \w* ?draining`)
+	ui.checkLayout("running")
+	ui.open("")
+	ui.waitForText("Drain n2 running", `n2 \w* ?draining`)
 
 	// Raising the rate finishes the same drain.
 	must(
-		op.Drain(
+		operator.Drain(
 			t.Context(),
 			"n2",
 			admin.PlanOptions{NodeBytesPerSecond: 1 << 30},
@@ -365,9 +378,9 @@ func TestDrainProgress(t *testing.T) {
 			func(*admin.Proposal, *admin.PlanStatus) {},
 		),
 	)
-	b.waitForText(`n2 \w* ?drained`)
-	b.open("migrations")
-	b.waitForText(`Drain n2 done [\d.]+ MiB copied 1`, "No session is migrating", "session moved default/long-chat")
+	ui.waitForText(`n2 \w* ?drained`)
+	ui.open("migrations")
+	ui.waitForText(`Drain n2 done [\d.]+ MiB copied 1`, "No session is migrating", "session moved default/long-chat")
 }
 
 // The console shows nothing without an administrator's token, and shows hostile names as text.
@@ -403,54 +416,54 @@ func TestAuthorizationAndEscaping(t *testing.T) {
 	attachEngine(t, n, engineToken, "\u202e"+strings.Repeat("W", 200)).fetch(blockHashes(0, 1))
 
 	// Only a token with at least the read-only role signs in.
-	b := openTab(t, "https://"+n.Daemon.ReadyField("https")+console.Path+"#/models")
+	ui := openTab(t, "https://"+n.Daemon.ReadyField("https")+console.Path+"#/models")
 	checkSignedOut := func(reason string) {
 		t.Helper()
-		b.waitForText("Sign in", reason)
-		if html := b.eval("document.body.outerHTML"); strings.Contains(html, tenant) || strings.Contains(html, "n1") {
-			t.Errorf("the page holds data: %s", html)
+		ui.waitForText("Sign in", reason)
+		if html := ui.eval("document.body.outerHTML"); strings.Contains(html, tenant) || strings.Contains(html, "n1") {
+			t.Errorf("the signed-out page still contains cluster data: %s", html)
 		}
 	}
 	checkSignedOut("Not signed in")
-	b.checkLayout("sign-in")
-	b.signIn("a-wrong-token-0123456")
+	ui.checkLayout("sign-in")
+	ui.signIn("a-wrong-token-0123456")
 	checkSignedOut("rejected: unknown token")
-	b.signIn(engineToken)
+	ui.signIn(engineToken)
 	checkSignedOut("rejected: .* read-only role")
-	b.signIn(viewerToken)
+	ui.signIn(viewerToken)
 
 	// Every page shows the hostile names literally.
 	waitForEscapedText := func(texts ...string) {
 		t.Helper()
 		for _, text := range texts {
-			b.waitForText(regexp.QuoteMeta(text))
+			ui.waitForText(regexp.QuoteMeta(text))
 		}
-		if count := b.eval(`document.querySelectorAll("main :is(img, svg, script)").length`); count != "0" {
-			t.Errorf("a name has created %s elements", count)
+		if count := ui.eval(`document.querySelectorAll("main :is(img, svg, script)").length`); count != "0" {
+			t.Errorf("a name was parsed as HTML and created %s elements", count)
 		}
 	}
 	waitForEscapedText("signed in with a token", model+" "+tenant+" 80 80.0%", tenant+" fair share", "Misses")
-	b.checkLayout("names")
-	b.do(chromedp.EmulateViewport(1300, 900))
-	b.await("long names to leave room for all columns of the first table", func() bool {
-		return b.eval(`((e) => e.scrollWidth <= e.clientWidth)(document.querySelector(".scroll"))`) == "true"
+	ui.checkLayout("names")
+	ui.do(chromedp.EmulateViewport(1300, 900))
+	ui.await("long names to leave room for all columns of the first table", func() bool {
+		return ui.eval(`((e) => e.scrollWidth <= e.clientWidth)(document.querySelector(".scroll"))`) == "true"
 	})
-	b.open("misses")
-	b.click("[data-miss]")
+	ui.open("misses")
+	ui.click("[data-miss]")
 	waitForEscapedText(tenant+": "+model, tenant+" "+model+" 4 of 5", "Now never stored")
-	b.checkLayout("misses")
-	b.open("migrations")
+	ui.checkLayout("misses")
+	ui.open("migrations")
 	waitForEscapedText(tenant + "/closed" + session)
-	b.open("sessions")
-	b.fill("#search", session)
+	ui.open("sessions")
+	ui.fill("#search", session)
 	waitForEscapedText("1 to 1 of 1", session+" "+tenant+" "+model)
-	b.click("tbody a")
+	ui.click("tbody a")
 	waitForEscapedText("Session "+session, "0 to 3 n1 RAM")
 
 	// Signing out clears the page, and so does losing the role.
-	b.click("#sign-out")
+	ui.click("#sign-out")
 	checkSignedOut("Not signed in")
-	b.signIn(viewerToken)
+	ui.signIn(viewerToken)
 	waitForEscapedText("Session " + session)
 	configure("engine")
 	checkSignedOut("rejected: .* read-only role")
@@ -477,16 +490,17 @@ func TestDemo(t *testing.T) {
 		<-exited
 	})
 
+	// The demo prints the address of its console, which includes a token.
 	var live demo.LiveCluster
 	if err := json.NewDecoder(output).Decode(&live); err != nil {
 		t.Fatal(err)
 	}
-	b := openTab(t, live.URL)
-	b.waitForText("3 of 3", "12 engines", `Token hit rate [1-9]`, `All[1-9]`, `p99[1-9]`, `Read[1-9]`)
-	if address := b.eval("location.href"); strings.Contains(address, live.Token) {
+	ui := openTab(t, live.URL)
+	ui.waitForText("3 of 3", "12 engines", `Token hit rate [1-9]`, `All[1-9]`, `p99[1-9]`, `Read[1-9]`)
+	if address := ui.eval("location.href"); strings.Contains(address, live.Token) {
 		t.Errorf("the address still holds the token: %s", address)
 	}
-	b.checkLayout("overview")
+	ui.checkLayout("overview")
 
 	for page, texts := range map[string][]string{
 		"nodes": {"n3 .* host:0 .* host:1 .* RAM .*/n3/nvme0 .*/n3/nvme1"},
@@ -497,25 +511,27 @@ func TestDemo(t *testing.T) {
 		"misses":     {`Why\? [\d:]+ n2 `},
 		"migrations": {`session moved \w+/\w+-\d+`},
 	} {
-		b.open(page)
-		b.await("data on page "+page, func() bool {
-			b.eval(`document.querySelector("#refresh")?.click()`)
-			return regexp.MustCompile(texts[0]).MatchString(b.text("body"))
+		ui.open(page)
+		ui.await("data on page "+page, func() bool {
+			ui.eval(`document.querySelector("#refresh")?.click()`)
+			return regexp.MustCompile(texts[0]).MatchString(ui.text("body"))
 		})
-		b.waitForText(texts...)
-		b.checkLayout(page)
+		ui.waitForText(texts...)
+		ui.checkLayout(page)
 	}
 
+	// Traffic continues when a node dies.
 	syscall.Kill(live.Nodes[2].PID, syscall.SIGKILL)
-	b.open("")
-	b.waitForText("Node n3 is down", `Read[1-9]`)
+	ui.open("")
+	ui.waitForText("Node n3 is down", `Read[1-9]`)
 
+	// An interrupt stops all nodes and removes their files.
 	cmd.Process.Signal(os.Interrupt)
 	if err := <-exited; err != nil {
 		t.Errorf("the demo exited with %v", err)
 	}
 	if left := must(os.ReadDir(dir)); len(left) > 0 {
-		t.Errorf("the demo left %v", left)
+		t.Errorf("the demo did not remove %v", left)
 	}
 	for _, n := range live.Nodes {
 		if syscall.Kill(n.PID, 0) == nil {

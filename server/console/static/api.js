@@ -1,4 +1,4 @@
-// Calls to the admin API, and feeds that repeat them.
+// Calls to the admin API, and Feed, which polls a call and keeps its latest result.
 
 const TOKEN_KEY = "kvtier-token";
 const CALL_TIMEOUT_MS = 20_000; // longer than the node's own limit
@@ -53,25 +53,26 @@ export class Feed {
 
   /**
    * @param load returns a promise of the next value
-   * @param options.intervalMs pause between requests; without it, only refresh makes one
-   * @param options.patienceMs how long a request may take before the value counts as out of date
+   * @param options.intervalMs pause between requests; without it, the feed does not poll
+   * @param options.staleAfterMs how long a request may take before the value counts as out of date
    * @param options.onValue called with each new value
    */
   constructor(load, options = {}) {
     this.#load = load;
-    this.#options = { patienceMs: 8000, ...options };
+    this.#options = { staleAfterMs: 8000, ...options };
   }
 
+  /** Whether there is a value and it is up to date. */
   get live() {
     return this.value !== undefined && !this.problem;
   }
 
-  /** Makes a request now, and goes on polling. */
+  /** Makes a request now, and then continues polling. */
   async refresh() {
     this.stop();
     const generation = this.#generation;
-    const { intervalMs, patienceMs, onValue } = this.#options;
-    this.#timer = setTimeout(() => this.#report("the node has not responded yet"), patienceMs);
+    const { intervalMs, staleAfterMs, onValue } = this.#options;
+    this.#timer = setTimeout(() => this.#report("the node has not responded yet"), staleAfterMs);
 
     let value;
     let problem = "";
@@ -110,6 +111,7 @@ export class Feed {
     document.removeEventListener("visibilitychange", this.#resume);
   }
 
+  /** Makes the next request, or waits until the tab is visible again. */
   #poll() {
     if (!document.hidden) {
       this.refresh();
@@ -121,6 +123,7 @@ export class Feed {
 
   #resume = () => this.refresh();
 
+  /** Sets problem and notifies the page, which then renders again. */
   #report(problem) {
     this.problem = problem;
     events.dispatchEvent(new Event("change"));

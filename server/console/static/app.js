@@ -1,7 +1,7 @@
 // The frame around the pages: navigation, sign-in and the banners that show on every page.
 //
 // A page is a function that takes its root element and the parameters in its address. It returns the
-// feeds to poll while it is open, and a function that renders their current values.
+// feeds (see Feed in api.js) to poll while it is open, and a function that renders their values.
 
 import { events, PAUSED, token } from "./api.js";
 import * as cluster from "./cluster.js";
@@ -27,6 +27,7 @@ const byID = (id) => document.getElementById(id);
 
 let page; // undefined while signed out
 
+/** Stops the current page's feeds and removes its content. */
 function closePage() {
   page?.feeds.forEach((feed) => feed.stop());
   page?.close?.();
@@ -34,6 +35,7 @@ function closePage() {
   byID("page").replaceChildren();
 }
 
+/** Opens the page that the address names, such as #/sessions?tenant=a. */
 function openPage() {
   const [, path, query] = location.hash.match(/^#?\/?([^?]*)\??(.*)$/);
   const current = PAGES.find((p) => p.path === path) ?? PAGES[0];
@@ -51,6 +53,7 @@ function openPage() {
 
 const banner = (tone, title, text) => el(`p.banner.${tone}`, el("strong", title), " ", text);
 
+/** Returns the warnings about a lost connection, a lost quorum and nodes that are down. */
 function banners() {
   const { nodes } = cluster;
   if (nodes.problem === PAUSED) {
@@ -75,6 +78,7 @@ function banners() {
   ];
 }
 
+/** Redraws the frame and the current page from the latest values of the feeds. */
 function render() {
   if (!page) {
     return;
@@ -121,7 +125,7 @@ function takeTokenFromAddress() {
   return true;
 }
 
-// Changing credentials reloads the document, which discards everything that the old ones have fetched.
+// Changing credentials reloads the document, which discards all data fetched with the old token.
 byID("sign-in").addEventListener("submit", (event) => {
   event.preventDefault();
   token.set(byID("token").value.trim());

@@ -9,8 +9,11 @@ const MIN_SPAN_SECONDS = 60;
 
 const cssColor = (name) => getComputedStyle(document.documentElement).getPropertyValue(`--${name}`);
 
+/** Returns a uPlot range from zero to 10% above the highest value, or to fallback if that value is zero. */
 const fromZero = (fallback) => (_, __, highest) => [0, 1.1 * highest || fallback];
-const decade = (round, value) => 10 ** round(Math.log10(value));
+
+/** Rounds a value to a power of ten, using Math.floor or Math.ceil as round. */
+const powerOfTen = (round, value) => 10 ** round(Math.log10(value));
 
 /** The kinds of vertical axis, as uPlot's options for a scale and an axis. */
 export const SCALES = {
@@ -18,7 +21,10 @@ export const SCALES = {
   fraction: { y: { range: [0, 1] } },
   bytes: { y: { range: fromZero(2 ** 20) }, axis: { incrs: Array.from({ length: 50 }, (_, i) => 2 ** i) } },
   logarithmic: {
-    y: { distr: 3, range: (_, low, high) => [decade(Math.floor, low || 1e-5), decade(Math.ceil, 1.1 * high || 1e-2)] },
+    y: {
+      distr: 3, // uPlot's code for a logarithmic scale
+      range: (_, low, high) => [powerOfTen(Math.floor, low || 1e-5), powerOfTen(Math.ceil, 1.1 * high || 1e-2)],
+    },
     axis: {
       filter: (_, ticks) => ticks,
       splits: (_, __, low, high) =>
@@ -47,7 +53,7 @@ export class Chart {
    * @param format formats a value
    * @param formatTick formats a value on the axis; by default like format
    * @param scale one of SCALES
-   * @param series one [label, CSS color variable, (gains, length) => value] per line; see samples in traffic.js
+   * @param series one [label, CSS color variable, (deltas, length) => value] per line; see samples in traffic.js
    */
   constructor({ title, subtitle, format, formatTick = format, scale = SCALES.linear, series }) {
     const frame = el("div.chart");
@@ -103,9 +109,10 @@ export class Chart {
     }
   }
 
+  /** Returns the samples in uPlot's format: the times, and then the values of each series. */
   #data() {
-    const point = (pick, { gains, length }) => {
-      const value = gains && pick(gains, length);
+    const point = (pick, { deltas, length }) => {
+      const value = deltas && pick(deltas, length);
       return Number.isFinite(value) ? value : null;
     };
     return [

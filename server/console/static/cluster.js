@@ -1,4 +1,4 @@
-// The state of the cluster, which is polled whichever page is open.
+// The state of the cluster, which is polled on every page. A tone is the color class of a badge; see dom.js.
 
 import { call, Feed } from "./api.js";
 import { recordTraffic } from "./traffic.js";
@@ -12,11 +12,16 @@ export const status = new Feed(() => call("AdminService/GetStatus"), { intervalM
 /** A health check commits a Raft entry, so it is polled rarely, and refreshed when a node's state changes. */
 export const health = new Feed(() => call("AdminService/GetHealth"), { intervalMs: 10_000 });
 
+/** The nodes' states at the previous poll, as JSON. */
 let lastStates;
 
+/**
+ * The status of every node. It feeds the traffic charts, and refreshes the feeds above when a node's
+ * state changes.
+ */
 export const nodes = new Feed(async () => (await call("AdminService/ListNodes")).nodes, {
   intervalMs: POLL_INTERVAL_MS,
-  patienceMs: 5000,
+  staleAfterMs: 5000,
   onValue(all) {
     recordTraffic(all);
 
@@ -29,10 +34,11 @@ export const nodes = new Feed(async () => (await call("AdminService/ListNodes"))
   },
 });
 
-export const responds = (node) => Boolean(node.traffic);
+/** A node's status includes its traffic only if the node answered the request. */
+export const isResponding = (node) => Boolean(node.traffic);
 
 /** A drained node may be stopped. Any other node that does not respond is a failure. */
-export const isDown = (node) => !responds(node) && !node.drained;
+export const isDown = (node) => !isResponding(node) && !node.drained;
 
 export const isStandalone = () =>
   status.value !== undefined && !status.value.cluster && status.value.state !== "joining";

@@ -2,7 +2,10 @@
 
 import { time } from "./format.js";
 
-/** Creates an element from a name with classes, such as "span.badge.good". Children may be nested or falsy. */
+/**
+ * Creates an element from a tag with classes, such as "span.badge.good". If the first child is a plain
+ * object, it holds the attributes. Children may be nested arrays; falsy ones other than 0 are skipped.
+ */
 export function el(selector, ...children) {
   const [tag, ...classes] = selector.split(".");
   const element = document.createElement(tag);
@@ -22,6 +25,7 @@ export function update(parent, ...children) {
   patchChildren(parent, el("div", children));
 }
 
+/** Makes parent's children equal to those of wanted, reusing the DOM nodes that already match. */
 function patchChildren(parent, wanted) {
   const children = [...wanted.childNodes];
   while (parent.childNodes.length > children.length) {
@@ -53,7 +57,7 @@ export const link = (page, params, ...children) => el("a", { href: pageURL(page,
 /** Shows a name that a tenant has chosen. Neither its length nor its writing direction affects the layout. */
 export const name = (text) => el("bdi.name", { title: text }, text);
 
-/** tone is "good", "warn", "bad", "busy" or "". */
+/** Returns a colored label. tone is its color class: "good", "warn", "bad", "busy" or "" for gray. */
 export const badge = (text, tone = "") => el(`span.badge.${tone}`, text);
 export const muted = (...children) => el("span.muted", children);
 export const empty = (...children) => el("p.empty", children);
@@ -95,7 +99,7 @@ export function table(rows, columns, emptyText = "None.") {
   return el("div.scroll", el("table", el("thead", head), el("tbody", body)));
 }
 
-/** Renders a feed's value, and says so if it is missing or out of date. */
+/** Renders a feed's value, with a notice if the value is missing or out of date. */
 export function fromFeed(feed, render) {
   if (feed.value === undefined) {
     return feed.problem ? note(`Not available: ${feed.problem}.`) : empty("Loading…");

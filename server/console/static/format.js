@@ -15,6 +15,7 @@ export const plural = (n, noun) => `${count(n)} ${noun}${Number(n) === 1 ? "" : 
 export const percent = (fraction) => (Number.isFinite(fraction) ? `${(100 * fraction).toFixed(1)}%` : NONE);
 export const sum = (items, pick) => items.reduce((total, item) => total + Number(pick(item) ?? 0), 0);
 
+/** Formats a byte count in binary units, such as "1.5 GiB". */
 export function bytes(n) {
   const units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
   const power = Math.min(Math.floor(Math.log2(Math.max(n, 1)) / 10), units.length - 1);
@@ -25,6 +26,7 @@ export function bytes(n) {
 /** Converts a protobuf duration, such as "1.5s", to a number. An absent one is 0. */
 export const seconds = (value) => parseFloat(value ?? 0);
 
+/** Formats seconds in the largest unit that fits, such as "2.5 min". */
 export function duration(totalSeconds) {
   if (!Number.isFinite(totalSeconds)) {
     return NONE;

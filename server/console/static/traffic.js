@@ -10,10 +10,11 @@ const MAX_STEP_SECONDS = 15;
 
 /**
  * One entry per poll, oldest first. `at` is the Unix time in seconds, `length` the seconds since the previous
- * poll, and `gains` the increase of each counter in that time. `gains` is undefined for a gap.
+ * poll, and `deltas` the increase of each counter in that time. `deltas` is undefined for a gap.
  */
 export const samples = [];
 
+/** The time of the previous poll, and each node's counters at that time. */
 let previous = { at: 0, byNode: new Map() };
 
 /** Flattens a CacheUsage into numbers. */
@@ -48,13 +49,17 @@ export function accumulate(total, counters, factor = 1) {
   return total;
 }
 
-/** Adds a sample from a list of NodeStatus. */
+/**
+ * Adds a sample from a list of NodeStatus. In its deltas, `usage` sums usageCounters over all nodes
+ * and `byNode` has them per node. `calls` and `bounds` are the counts and upper bounds of the fetch
+ * latency histogram.
+ */
 export function recordTraffic(nodes) {
   const at = Date.now() / 1000;
-  const gains = { usage: usageCounters(), calls: [], bounds: [], byNode: new Map() };
+  const deltas = { usage: usageCounters(), calls: [], bounds: [], byNode: new Map() };
   const byNode = new Map();
 
-  // Counters reset when a node restarts, so compare them only within one incarnation.
+  // Counters reset when a node restarts, which changes its incarnation. Skip such a node once.
   for (const { node, incarnation, traffic } of nodes.filter((node) => node.traffic)) {
     const now = {
       incarnation,
@@ -65,19 +70,19 @@ export function recordTraffic(nodes) {
 
     const before = previous.byNode.get(node);
     if (before?.incarnation === incarnation) {
-      gains.byNode.set(node, accumulate({ ...now.usage }, before.usage, -1));
-      accumulate(gains.usage, gains.byNode.get(node));
-      accumulate(gains.calls, accumulate([...now.calls], before.calls, -1));
-      traffic.fetchLatency.forEach((bucket, i) => (gains.bounds[i] = bucket.maxSeconds));
+      deltas.byNode.set(node, accumulate({ ...now.usage }, before.usage, -1));
+      accumulate(deltas.usage, deltas.byNode.get(node));
+      accumulate(deltas.calls, accumulate([...now.calls], before.calls, -1));
+      traffic.fetchLatency.forEach((bucket, i) => (deltas.bounds[i] = bucket.maxSeconds));
     }
   }
 
   const length = at - previous.at;
-  const isGap = length <= 0 || length > MAX_STEP_SECONDS || gains.byNode.size === 0;
+  const isGap = length <= 0 || length > MAX_STEP_SECONDS || deltas.byNode.size === 0;
   if (length < 0) {
     samples.length = 0; // the clock was set back
   }
-  samples.push({ at, length, gains: isGap ? undefined : gains });
+  samples.push({ at, length, deltas: isGap ? undefined : deltas });
   samples.splice(
     0,
     samples.findIndex((sample) => sample.at > at - HISTORY_SECONDS),
@@ -85,19 +90,19 @@ export function recordTraffic(nodes) {
   previous = { at, byNode };
 }
 
-/** Returns the gains of the last minute, for the cluster or for the usage of one node. */
-export function recentGains(nodeID) {
+/** Returns the deltas of the last minute, for the cluster or for the usage of one node. */
+export function recentDeltas(nodeID) {
   const total = { usage: usageCounters(), calls: [], bounds: [], length: 0 };
-  for (const { gains, length } of samples.filter((s) => s.gains && s.at > previous.at - RECENT_SECONDS)) {
-    accumulate(total.usage, nodeID ? (gains.byNode.get(nodeID) ?? {}) : gains.usage);
-    accumulate(total.calls, gains.calls);
-    Object.assign(total.bounds, gains.bounds);
+  for (const { deltas, length } of samples.filter((s) => s.deltas && s.at > previous.at - RECENT_SECONDS)) {
+    accumulate(total.usage, nodeID ? (deltas.byNode.get(nodeID) ?? {}) : deltas.usage);
+    accumulate(total.calls, deltas.calls);
+    Object.assign(total.bounds, deltas.bounds);
     total.length += length;
   }
   return total;
 }
 
-/** Describes the time that a result of recentGains covers. It is short after the page opens, or after a gap. */
+/** Describes the time that a result of recentDeltas covers. It is short after the page opens, or after a gap. */
 export function recentPeriod({ length }) {
   if (length === 0) {
     return "no samples yet";

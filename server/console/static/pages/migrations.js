@@ -1,10 +1,11 @@
 // Progress of drains, rebalances and session migrations, and the audit log that records their outcome.
+// A plan is the record of one drain or rebalance.
 
 import { call, Feed } from "../api.js";
 import { isStandalone, POLL_INTERVAL_MS } from "../cluster.js";
 import { badge, el, empty, fromFeed, meter, muted, name, panel, table, update } from "../dom.js";
 import { bytes, count, enumName, plural, seconds, time } from "../format.js";
-import { migrationMeter, ownerText, pace, sessionLink, STANDALONE_TEXT } from "./sessions.js";
+import { migrationMeter, ownerText, rateAndTimeLeft, sessionLink, STANDALONE_TEXT } from "./sessions.js";
 
 const MAX_MIGRATIONS = 100;
 const AUDIT_RECORDS = 30;
@@ -20,6 +21,7 @@ export function planFeed(includeEnded) {
   return new Feed(load, { intervalMs: POLL_INTERVAL_MS });
 }
 
+/** Shows a progress bar for a plan that reports live progress, and otherwise the bytes that it copied. */
 function planProgress({ record, live }) {
   if (!live) {
     const left = record.remainingSessions > 0 && muted(` · ${plural(record.remainingSessions, "session")} left`);
@@ -30,7 +32,7 @@ function planProgress({ record, live }) {
   const done = Number(live.doneBytes);
   const estimate = record.round > 1 ? done + live.bytesPerSecond * seconds(live.timeRemaining) : 0;
   const total = Math.max(done, live.bytes, estimate);
-  return meter([`${bytes(done)} of ${bytes(total)}`, pace(live)], [done / total, "busy"]);
+  return meter([`${bytes(done)} of ${bytes(total)}`, rateAndTimeLeft(live)], [done / total, "busy"]);
 }
 
 export function planTable(plans) {
@@ -49,6 +51,7 @@ export function planTable(plans) {
   );
 }
 
+/** Lists the migrating sessions. A frozen session is in the last step of its migration, so it comes first. */
 async function loadMigrations() {
   const list = (state) => call("SessionsService/ListSessions", { state, usage: true, pageSize: MAX_MIGRATIONS });
   const [copying, frozen] = await Promise.all([list("SESSION_STATE_MIGRATING"), list("SESSION_STATE_FROZEN")]);

@@ -41,6 +41,7 @@ function verdictBadge({ verdict }) {
 
 const explainBlocks = (request) => call("AdminService/Explain", request);
 
+/** Explains one entry of the list of recent misses. */
 async function explainMiss(miss) {
   const explanation = await explainBlocks({
     namespaceId: miss.namespaceId,
@@ -50,6 +51,7 @@ async function explainMiss(miss) {
   return { ...explanation, miss };
 }
 
+/** Explains up to SESSION_BLOCKS blocks of a session, starting at the given block. */
 async function explainSession({ tenant, session, block }) {
   const first = Number(block ?? 0);
   const range = { tenant, session, fromBlock: first, toBlock: first + SESSION_BLOCKS };
@@ -79,6 +81,7 @@ function explainText(namespace, text) {
   return explainBlocks({ namespaceId, tokens: toBase64(new Uint8Array(tokens.buffer)) });
 }
 
+/** Shows why a block missed at the time, and its state now. */
 function missDetails({ miss, blocks: [block] }) {
   const known = KNOWN_REASONS[miss.reason];
   const cause = known ? { verdict: enumName(miss.reason, "REASON"), text: known } : block.atMiss;
@@ -100,6 +103,7 @@ function missDetails({ miss, blocks: [block] }) {
   ];
 }
 
+/** Shows the explanation of each block of a prompt or session. */
 function chainDetails({ blocks, usableBlocks, first = 0 }) {
   // Consecutive blocks with the same explanation share a row.
   const ranges = [];
@@ -156,6 +160,7 @@ function missTable({ misses, unreachableNodes }) {
   ];
 }
 
+/** The Misses page: a form, the current explanation and the list of recent misses. */
 export function missesPage(root, params) {
   let namespace = /^[0-9a-f]{64}$/.test(params.namespace) ? params.namespace : "";
   let explain = params.session && (() => explainSession(params)); // loads the explanation to show, if any

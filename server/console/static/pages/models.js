@@ -24,6 +24,7 @@ function modelTotals(all) {
   return [...totals.values()].sort((a, b) => b.usage.tokens - a.usage.tokens);
 }
 
+/** Shows a model's hit rate as a bar with one segment per tier. */
 function hitMeter({ usage }) {
   const tiers = [
     ["hbm", "TIER_HBM"],
@@ -37,6 +38,7 @@ function hitMeter({ usage }) {
   );
 }
 
+/** Lists a model's miss reasons with their share of its tokens, largest first. */
 function missReasons({ usage, missed }) {
   const reasons = Object.entries(missed)
     .filter(([, tokens]) => tokens > 0)
@@ -48,7 +50,7 @@ function missReasons({ usage, missed }) {
 
 function modelTable(all) {
   const models = modelTotals(all);
-  const key = [
+  const legend = [
     ["HBM", "TIER_HBM"],
     ["RAM", "TIER_RAM"],
     ["NVMe", "TIER_NVME"],
@@ -62,7 +64,7 @@ function modelTable(all) {
         ["Model", (m) => name(m.model), "wrap-name"],
         ["Tenant", (m) => name(m.tenant), "wrap-name"],
         ["Prompt tokens", (m) => compact(m.usage.tokens), "number"],
-        [["Hit rate", key.map(([title, tier]) => el(`span.key.${tier}`, title))], hitMeter],
+        [["Hit rate", legend.map(([title, tier]) => el(`span.key.${tier}`, title))], hitMeter],
         ["Misses", missReasons, "wrap"],
         ["Prefill saved", (m) => duration(m.usage.saved), "number"],
         ["Read", (m) => bytes(m.usage.read), "number"],
@@ -81,6 +83,7 @@ const STORAGE_COLUMNS = [
   ["NVMe", ({ usage }) => bytes(usage.nvmeBytes), "number"],
 ];
 
+/** Lists a tenant's quotas. A tenant without any gets a fair share of each tier. */
 function quotas(tenant) {
   const all = [
     ["HBM", tenant.hbmQuotaBytes],

@@ -1,6 +1,6 @@
 // Tier usage per node, device and disk.
 
-import { nodes, nodeState, responds } from "../cluster.js";
+import { isResponding, nodes, nodeState } from "../cluster.js";
 import { badge, el, empty, fromFeed, link, meter, muted, note, panel, table, update } from "../dom.js";
 import { bytes, count, NONE, plural, TIER_NAMES } from "../format.js";
 
@@ -12,8 +12,10 @@ export function usageMeter(usage, tier) {
   return meter(label, [usage.pageBytes / usage.budgetBytes, tier]);
 }
 
+/** Returns the node's Raft role, or "" if it is not a voter. */
 export const role = (node) => (node.leader ? "leader" : node.voter ? "voter" : "");
 
+/** Shows the state of a tier, device or disk, with its loading progress and any problem. */
 function stateCell({ usage }) {
   const progress = usage.state === "loading" ? ` ${Math.round(100 * usage.loaded)}%` : "";
   return [badge(usage.state + progress, STATE_TONES[usage.state]), usage.problem && el("div.muted", usage.problem)];
@@ -62,10 +64,10 @@ function nodePanel(node) {
     role(node),
     node.peerAddress,
     node.version,
-    responds(node) && plural(node.traffic.attachments, "engine"),
+    isResponding(node) && plural(node.traffic.attachments, "engine"),
   ];
   const title = [node.name, badge(...nodeState(node)), muted(facts.filter(Boolean).join(" · "))];
-  if (!responds(node)) {
+  if (!isResponding(node)) {
     return panel(title, empty("This node does not respond, so its usage is unknown."));
   }
 

@@ -4,10 +4,11 @@ import { Chart, SCALES } from "../chart.js";
 import * as cluster from "../cluster.js";
 import { badge, el, fromFeed, link, muted, note, panel, table, update } from "../dom.js";
 import { bytes, compact, count, duration, NONE, percent, plural, sum, TIER_NAMES } from "../format.js";
-import { latencyQuantile, recentGains, recentPeriod, usageCounters } from "../traffic.js";
+import { latencyQuantile, recentDeltas, recentPeriod, usageCounters } from "../traffic.js";
 import { planFeed, planTable } from "./migrations.js";
 import { role, usageMeter } from "./nodes.js";
 
+/** hitRate, perSecond and quantile each return a function that computes a chart's value from one sample. */
 const hitRate =
   (counter) =>
   ({ usage }) =>
@@ -16,7 +17,7 @@ const perSecond =
   (counter) =>
   ({ usage }, length) =>
     usage[counter] / length;
-const quantile = (q) => (gains) => latencyQuantile(gains, q);
+const quantile = (q) => (deltas) => latencyQuantile(deltas, q);
 
 const CHARTS = [
   {
@@ -67,9 +68,11 @@ const CHARTS = [
   },
 ];
 
+/** Returns one of the summary boxes at the top of the page. */
 const tile = (label, value, detail, tone = "") =>
   el(`div.tile.${tone}`, muted(label), el("div.value", value), muted(detail));
 
+/** Describes how many voter failures the cluster tolerates, or why that is not known. */
 function quorumText() {
   if (cluster.isStandalone()) {
     return "standalone node";
@@ -88,10 +91,10 @@ function quorumText() {
 }
 
 function tiles(nodes) {
-  const responding = nodes.filter(cluster.responds);
+  const responding = nodes.filter(cluster.isResponding);
   const engines = sum(responding, (node) => node.traffic.attachments);
   const saved = sum(responding, (node) => usageCounters(node.traffic.usage).saved);
-  const recent = recentGains();
+  const recent = recentDeltas();
   const [state, tone] = cluster.clusterState();
   const perSecondRecently = recent.length > 0 ? compact(recent.usage.tokens / recent.length) : NONE;
   const period = recentPeriod(recent);
@@ -106,6 +109,7 @@ function tiles(nodes) {
   );
 }
 
+/** Shows the problems of all nodes, and the warnings of the node that serves the console. */
 function problemList() {
   const problems = cluster.problems();
   const warnings = cluster.status.live ? cluster.status.value.warnings : [];
@@ -129,13 +133,13 @@ function nodeTable(nodes) {
   const tierColumns = Object.entries(TIER_NAMES)
     .filter(([tier]) => nodes.some((node) => tierOf(node, tier)))
     .map(([tier, title]) => [title, (node) => (tierOf(node, tier) ? usageMeter(tierOf(node, tier), tier) : NONE)]);
-  const ifResponding = (cell) => (node) => (cluster.responds(node) ? cell(node) : NONE);
+  const ifResponding = (cell) => (node) => (cluster.isResponding(node) ? cell(node) : NONE);
 
   return table(nodes, [
     ["Node", (node) => [link("nodes", { node: node.name }, node.name), " ", muted(role(node))]],
     ["State", (node) => badge(...cluster.nodeState(node))],
     ...tierColumns,
-    ["Hit rate", ifResponding((node) => percent(hitRate("hits")(recentGains(node.node)))), "number"],
+    ["Hit rate", ifResponding((node) => percent(hitRate("hits")(recentDeltas(node.node)))), "number"],
     ["Engines", ifResponding((node) => count(node.traffic.attachments)), "number"],
   ]);
 }

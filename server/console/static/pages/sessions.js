@@ -21,9 +21,9 @@ import { bytes, count, duration, enumName, NONE, seconds, shortID, sum, TIER_NAM
 
 const PAGE_SIZE = 50;
 const SEARCH_DELAY_MS = 200;
-const MAX_RUNS = 500;
+const MAX_RUNS = 500; // a run is a range of consecutive blocks with the same locations
 
-// Owners walk through every listed session's blocks to report its usage.
+// The list is polled slowly, because each session's owner node scans its blocks to report their usage.
 const LIST_INTERVAL_MS = 5000;
 
 export const STANDALONE_TEXT = "This node is standalone. Sessions, migrations and drains need a cluster.";
@@ -61,17 +61,19 @@ export function migrationMeter({ migration: m }) {
     return muted("no progress reported");
   }
   const total = Number(m.sentBytes) + Number(m.remainingBytes);
-  return meter([`${m.state}: ${bytes(m.sentBytes)} of ${bytes(total)}`, pace(m)], [m.sentBytes / total, "busy"]);
+  const label = [`${m.state}: ${bytes(m.sentBytes)} of ${bytes(total)}`, rateAndTimeLeft(m)];
+  return meter(label, [m.sentBytes / total, "busy"]);
 }
 
 /** Describes the throughput and remaining time of a migration or a plan. */
-export function pace({ bytesPerSecond, timeRemaining }) {
+export function rateAndTimeLeft({ bytesPerSecond, timeRemaining }) {
   const left = Math.ceil(seconds(timeRemaining));
   return muted(bytesPerSecond > 0 && ` · ${bytes(bytesPerSecond)}/s`, left > 0 && ` · ${duration(left)} left`);
 }
 
 const idleTime = (s) => duration(Math.round(seconds(s.idle)));
 
+/** Shows the properties of one session and the locations of its blocks. */
 function sessionDetails({ session: s, runs }) {
   const facts = [
     ["Tenant", name(s.tenant)],
@@ -113,6 +115,7 @@ function sessionDetails({ session: s, runs }) {
   ];
 }
 
+/** The page of a single session. */
 function sessionPage(root, { tenant, session }) {
   const request = { tenant, session, usage: true, placement: true };
   const details = new Feed(() => call("SessionsService/GetSession", request), { intervalMs: POLL_INTERVAL_MS });
@@ -142,6 +145,7 @@ function sessionTable({ sessions }, isFiltered) {
   );
 }
 
+/** The searchable list of sessions, PAGE_SIZE at a time. */
 function listPage(root, params) {
   const filter = { search: params.search ?? "", node: params.node ?? "", tenant: params.tenant ?? "" };
   let pageTokens = [""]; // of the pages up to the current one
