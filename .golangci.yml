@@ -154,7 +154,7 @@ linters:
             - "$all"
             - "!$test"
             - "!${base-path}/tier/pebbledb/**"
-            - "!${base-path}/tier/nvme/manifest.go"
+            - "!${base-path}/tier/nvme/index.go"
             - "!${base-path}/server/sessions/**"
           deny:
             - pkg: github.com/cockroachdb/pebble/v2$

@@ -12,20 +12,22 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// allocator assigns space in segments to pages. It only computes refs and does no I/O. It is not
-// safe for concurrent use.
+// allocator assigns space in segment files to pages. It only computes addresses and does no I/O. It
+// is not safe for concurrent use.
 //
-// Unlike the slab allocator of the memory tiers, it has no size classes. A slot is any run of units,
-// and a freed slot merges with its free neighbours into a hole that pages of any size can use. The
-// whole state thus follows from the page records, and the pages of one write can be adjacent even if
-// their sizes differ. It needs about 13 bytes per page.
+// Space is measured in units of 4 KiB. A slot is the range of units that holds one page, and a hole
+// is a range of free units. A ref (tier.Ref) is the address of a unit: within a segment, ref+n is n
+// units after ref. Each slot records an owner, a number by which the caller identifies its block.
 //
-// Refs double as addresses: within a segment, ref+n is n units after ref.
+// Unlike the slab allocator of the memory tiers, it has no size classes. A freed slot merges with
+// the adjacent holes, and pages of any size can use the result. The whole state can therefore be
+// rebuilt from the page records, and the pages of one write can be adjacent even if their sizes
+// differ. The allocator needs about 13 bytes of memory per page.
 type allocator struct {
 	segments     map[paging.ExtentID]*segmentSlots
 	holesByStart *btree.BTreeG[hole]
 	holesBySize  *btree.BTreeG[hole]
-	usedBytes    int64    // of all slots, including padding
+	usedBytes    int64    // total size of all slots, including padding
 	cursor       tier.Ref // where the next reclaim begins
 }
 
@@ -34,11 +36,12 @@ type hole struct{ start, end tier.Ref }
 
 func (h hole) units() tier.Ref { return h.end - h.start }
 
-// segmentSlots holds a segment's slots in disk order. They are grouped by the zone in which they
-// start, which bounds the cost of an insertion.
+// segmentSlots holds a segment's slots in disk order. The segment is divided into zones of
+// zoneUnits units, each with a sorted list of the slots that start in it. This bounds the cost of
+// an insertion.
 type segmentSlots struct {
 	bounds hole // spans the entire segment
-	used   int
+	used   int  // number of slots
 	zones  [][]slot
 }
 
@@ -134,24 +137,25 @@ func (a *allocator) bestFit(bytes int64) (start tier.Ref) {
 	return start
 }
 
-// alloc allocates a slot at the start of the smallest hole that holds it, or returns 0. Small pages
-// thus use up the slivers that large ones leave.
+// alloc allocates a slot at the start of the smallest hole that is large enough, or returns 0. With
+// this best-fit rule, small pages fill the gaps between large ones.
 func (a *allocator) alloc(bytes, owner uint32) tier.Ref {
 	r := a.bestFit(int64(bytes))
-	if !a.claim(r, bytes, owner) {
+	if !a.allocAt(r, bytes, owner) {
 		return 0
 	}
 	return r
 }
 
-// claim allocates the slot at r. It returns false unless all of it is free.
-func (a *allocator) claim(r tier.Ref, bytes, owner uint32) bool {
+// allocAt allocates the slot that starts at r. It returns false unless all its units are free.
+func (a *allocator) allocAt(r tier.Ref, bytes, owner uint32) bool {
 	end := r + unitsOf(bytes)
 	h, ok := a.holeAt(r)
 	if !ok || end > h.end {
 		return false
 	}
 
+	// Split the hole into the parts before and after the slot.
 	a.removeHole(h)
 	a.addHole(hole{h.start, r})
 	a.addHole(hole{end, h.end})
@@ -180,6 +184,7 @@ func (a *allocator) free(r tier.Ref) {
 	s.used--
 	a.usedBytes -= int64(roundUp(int(bytes)))
 
+	// Merge the freed space with the holes on either side.
 	h := hole{r, r + unitsOf(bytes)}
 	if before, ok := a.holeAt(h.start - 1); ok {
 		a.removeHole(before)
@@ -236,13 +241,15 @@ const (
 	reclaimHardLimit = 2 * paging.MaxPageBytes / paging.UnitBytes
 )
 
-// reclaim returns the owners of adjacent movable slots that, with the holes around them, make room
-// for one page. The scan is bounded, and the next call resumes where this one stopped.
+// reclaim finds adjacent slots whose eviction would leave a hole for a page of the given size, and
+// returns their owners. It considers only owners for which movable returns true, and frees nothing
+// itself. The scan is bounded, and the next call resumes where this one stopped.
 func (a *allocator) reclaim(bytes uint32, movable func(owner uint32) bool) (owners []uint32, ok bool) {
 	if a.bestFit(int64(bytes)) != 0 {
 		return nil, true
 	}
 
+	// Finish the segment that holds the cursor, then visit all segments round-robin.
 	ids := slices.Sorted(maps.Keys(a.segments))
 	first, resume := slices.BinarySearch(ids, locationOf(a.cursor).Extent)
 	scan := reclaimScan{alloc: a, units: unitsOf(bytes), movable: movable}
@@ -266,16 +273,18 @@ type reclaimScan struct {
 	units   tier.Ref // space needed
 	movable func(owner uint32) bool
 
-	examined  int
-	best      []slot
+	examined  int    // slots visited so far
+	best      []slot // the candidate that evicts the fewest bytes
 	bestBytes int64
 }
 
+// done reports whether the scan has reached its limit.
 func (c *reclaimScan) done() bool {
 	return c.examined >= reclaimHardLimit || (c.examined >= reclaimSoftLimit && c.best != nil)
 }
 
-// scanSegment slides a window of movable slots from a ref to the end of its segment.
+// scanSegment slides a window of consecutive movable slots from the ref from to the end of its
+// segment, and updates the best candidate.
 func (c *reclaimScan) scanSegment(from tier.Ref) {
 	segment := c.alloc.segments[locationOf(from).Extent]
 	if segment.bounds.units() < c.units {

@@ -11,6 +11,8 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// Allocates pages of random sizes, evicting the slots that reclaim selects. A model of the used
+// units checks that slots never overlap and that the usage counter is exact.
 func TestAllocatorAgainstModel(t *testing.T) {
 	t.Parallel()
 	const segmentBytes = 40 << 20 // more than one zone
@@ -19,13 +21,13 @@ func TestAllocatorAgainstModel(t *testing.T) {
 	a.addSegment(1, segmentBytes)
 	a.addSegment(2, segmentBytes)
 
-	refs := map[uint32]tier.Ref{}
-	taken := map[tier.Ref]bool{}
+	refs := map[uint32]tier.Ref{} // by owner
+	usedUnits := map[tier.Ref]bool{}
 	free := func(owner uint32) (bytes uint32) {
 		r := refs[owner]
 		bytes = a.slotAt(r).bytes
 		for unit := range unitsOf(bytes) {
-			delete(taken, r+unit)
+			delete(usedUnits, r+unit)
 		}
 		a.free(r)
 		delete(refs, owner)
@@ -34,6 +36,7 @@ func TestAllocatorAgainstModel(t *testing.T) {
 
 	const largest = 256 << 10
 	for owner := range uint32(3000) {
+		// Make room for the page. One owner in five may not be evicted.
 		bytes := 1 + rng.Uint32N(largest)
 		movable := func(other uint32) bool { return other%5 != owner%5 }
 		victims, ok := a.reclaim(bytes, movable)
@@ -43,27 +46,29 @@ func TestAllocatorAgainstModel(t *testing.T) {
 			evicted += free(victim)
 		}
 
+		// The page must now fit, and reclaim must not have evicted much more than necessary.
 		r := a.alloc(bytes, owner)
 		if !ok || r == 0 || evicted > bytes+largest {
 			t.Fatalf("reclaim of %d bytes evicted %d and returned %v; then got ref %d", bytes, evicted, ok, r)
 		}
 		refs[owner] = r
 		for unit := range unitsOf(bytes) {
-			if taken[r+unit] || locationOf(r+unit).Offset >= segmentBytes || a.claim(r+unit, 1, 0) {
+			if usedUnits[r+unit] || locationOf(r+unit).Offset >= segmentBytes || a.allocAt(r+unit, 1, 0) {
 				t.Fatalf("the slot at %v overlaps another, a hole or the end", locationOf(r))
 			}
-			taken[r+unit] = true
+			usedUnits[r+unit] = true
 		}
-		if a.usedBytes != int64(len(taken))*paging.UnitBytes {
-			t.Fatalf("%d bytes used, want %d units", a.usedBytes, len(taken))
+		if a.usedBytes != int64(len(usedUnits))*paging.UnitBytes {
+			t.Fatalf("%d bytes used, want %d units", a.usedBytes, len(usedUnits))
 		}
 	}
 
+	// Once everything is freed, each segment must have merged into a single hole.
 	for _, owner := range slices.Sorted(maps.Keys(refs)) {
 		free(owner)
 	}
 	if a.holesBySize.Len() != 2 || len(a.emptySegments()) != 2 {
-		t.Errorf("%d holes in two empty segments", a.holesBySize.Len())
+		t.Errorf("got %d holes after freeing every slot, want two empty segments with one each", a.holesBySize.Len())
 	}
 }
 
@@ -86,6 +91,7 @@ func TestMixedPageSizesNeedNoReclaim(t *testing.T) {
 					continue
 				}
 
+				// The disk is full, so evict a random prompt.
 				victim := rng.IntN(len(prompts))
 				for _, r := range prompts[victim] {
 					a.free(r)

@@ -32,19 +32,19 @@ func benchDir(b *testing.B) string {
 	return b.TempDir()
 }
 
-// arena is aligned memory for n pages.
-func arena(b testing.TB, n int, bytes uint32) [][]byte {
+// alignedBuffers returns n page buffers of the given size that are aligned for O_DIRECT.
+func alignedBuffers(b testing.TB, n int, bytes uint32) [][]byte {
 	slot := roundUp(int(bytes))
-	mem, err := unix.Mmap(-1, 0, n*slot, unix.PROT_READ|unix.PROT_WRITE,
+	buffers, err := unix.Mmap(-1, 0, n*slot, unix.PROT_READ|unix.PROT_WRITE,
 		unix.MAP_PRIVATE|unix.MAP_ANONYMOUS|unix.MAP_POPULATE)
 	if err != nil {
 		b.Fatal(err)
 	}
 
-	b.Cleanup(func() { unix.Munmap(mem) })
+	b.Cleanup(func() { unix.Munmap(buffers) })
 	pages := make([][]byte, n)
 	for i := range pages {
-		pages[i] = mem[i*slot : i*slot+int(bytes) : (i+1)*slot]
+		pages[i] = buffers[i*slot : i*slot+int(bytes) : (i+1)*slot]
 	}
 	return pages
 }
@@ -57,7 +57,7 @@ func BenchmarkAgainstRaw(b *testing.B) {
 			b.Run(fmt.Sprintf("bytes=%dKiB/writers=%d", bytes>>10, writers), func(b *testing.B) {
 				s := newRawBench(b, bytes, writers)
 				for b.Loop() {
-					s.round(b)
+					s.runRound(b)
 				}
 				s.report(b)
 			})
@@ -65,35 +65,37 @@ func BenchmarkAgainstRaw(b *testing.B) {
 	}
 }
 
-const benchSet = 512 << 20
+// benchBytes is the amount of data that each stage of a round writes or reads.
+const benchBytes = 512 << 20
 
+// rawBench runs the same workload against a tier and against its baseline, a raw O_DIRECT file.
 type rawBench struct {
 	tr      *Tier
 	raw     *diskFile
-	bytes   uint32
+	bytes   uint32 // page size
 	writers int
 	pages   []tier.Page
-	mem     [][]byte // fewer buffers than pages
+	buffers [][]byte // fewer buffers than pages
 	refs    []tier.Ref
 
-	times map[string][]time.Duration
+	times map[string][]time.Duration // by stage, with one entry per round
 }
 
 func newRawBench(b *testing.B, bytes uint32, writers int) *rawBench {
 	dir := benchDir(b)
-	n := benchSet / int(bytes)
+	n := benchBytes / int(bytes)
 	tr := mustOpen(
 		b,
 		Config{
 			Dir:              filepath.Join(dir, "tier"),
-			BudgetBytes:      benchSet + benchSet/4,
-			PreallocateBytes: benchSet + benchSet/4,
+			BudgetBytes:      benchBytes + benchBytes/4,
+			PreallocateBytes: benchBytes + benchBytes/4,
 		},
 	)
 	testutil.Eventually(b, "segments allocated",
-		func() bool { return tr.Usage().HeldBytes >= benchSet+benchSet/8 })
+		func() bool { return tr.Usage().HeldBytes >= benchBytes+benchBytes/8 })
 	v := &diskVolume{dir: dir, direct: true, bounces: &bouncePool{}}
-	f, err := v.Create("raw", benchSet)
+	f, err := v.Create("raw", benchBytes)
 	if err != nil {
 		b.Fatal(err)
 	}
@@ -104,32 +106,35 @@ func newRawBench(b *testing.B, bytes uint32, writers int) *rawBench {
 		raw:     f.(*diskFile),
 		bytes:   bytes,
 		writers: writers,
-		mem:     arena(b, 64<<20/int(bytes), bytes),
+		buffers: alignedBuffers(b, 64<<20/int(bytes), bytes),
 		refs:    make([]tier.Ref, n),
 		times:   map[string][]time.Duration{},
 	}
 
-	for i, page := range s.mem {
+	for i, page := range s.buffers {
 		tiertest.FillPage(page, testNS, uint64(i))
 	}
 
 	for i := range n {
-		p := tiertest.Identity(testNS, uint64(i), s.mem[i%len(s.mem)])
+		p := tiertest.Identity(testNS, uint64(i), s.buffers[i%len(s.buffers)])
 		s.pages = append(s.pages, p)
 	}
 
+	// Write the raw file once as a warm-up, and discard that measurement.
 	s.rawWrite(b)
 	clear(s.times)
 	return s
 }
 
-func (s *rawBench) timed(what string, f func()) {
+// timed runs f and records its duration under the name of a stage.
+func (s *rawBench) timed(stage string, f func()) {
 	start := time.Now()
 	f()
-	s.times[what] = append(s.times[what], time.Since(start))
+	s.times[stage] = append(s.times[stage], time.Since(start))
 }
 
-func (s *rawBench) round(b *testing.B) {
+// runRound measures each stage once, and then empties the tier.
+func (s *rawBench) runRound(b *testing.B) {
 	s.rawWrite(b)
 	s.tierWrite(b)
 	s.rawRead(b)
@@ -138,6 +143,7 @@ func (s *rawBench) round(b *testing.B) {
 	testutil.Eventually(b, "slots freed", func() bool { return s.tr.Usage().DeadBytes == 0 })
 }
 
+// rawWrite writes every page to the raw file and syncs it.
 func (s *rawBench) rawWrite(b *testing.B) {
 	s.timed("raw-write", func() {
 		var next atomic.Int64
@@ -147,7 +153,7 @@ func (s *rawBench) rawWrite(b *testing.B) {
 				if i >= len(s.refs) {
 					return
 				}
-				if err := s.raw.WriteAt([][]byte{s.mem[i%len(s.mem)]}, int64(i)*int64(s.bytes)); err != nil {
+				if err := s.raw.WriteAt([][]byte{s.buffers[i%len(s.buffers)]}, int64(i)*int64(s.bytes)); err != nil {
 					b.Error(err)
 				}
 			}
@@ -159,6 +165,7 @@ func (s *rawBench) rawWrite(b *testing.B) {
 	})
 }
 
+// parallel runs f on n goroutines and waits for them.
 func (s *rawBench) parallel(n int, f func(int)) {
 	var wg sync.WaitGroup
 	for i := range n {
@@ -181,7 +188,7 @@ func (s *rawBench) tierWrite(b *testing.B) {
 
 				src := make([][]byte, batch)
 				for k := range src {
-					src[k] = s.mem[(i+k)%len(s.mem)]
+					src[k] = s.buffers[(i+k)%len(s.buffers)]
 				}
 
 				err := s.tr.Store(b.Context(), s.pages[i:i+batch], src, make([]uint32, batch), s.refs[i:i+batch])
@@ -193,44 +200,48 @@ func (s *rawBench) tierWrite(b *testing.B) {
 	})
 }
 
+// rawRead reads every page of the raw file in random order.
 func (s *rawBench) rawRead(b *testing.B) {
 	order := rand.Perm(len(s.refs))
 	s.timed("raw-read", func() {
 		for k, i := range order {
-			if err := s.raw.ReadAt([][]byte{s.mem[k%len(s.mem)]}, int64(i)*int64(s.bytes)); err != nil {
+			if err := s.raw.ReadAt([][]byte{s.buffers[k%len(s.buffers)]}, int64(i)*int64(s.bytes)); err != nil {
 				b.Error(err)
 			}
 		}
 	})
 }
 
+// tierRead loads every page of the tier in random order.
 func (s *rawBench) tierRead(b *testing.B) {
 	order := rand.Perm(len(s.refs))
 	s.timed("tier-read", func() {
 		for k, i := range order {
 			// A context that cannot be cancelled makes the read run inline.
-			if err := s.tr.Load(context.Background(), s.pages[i], s.refs[i], s.mem[k%len(s.mem)]); err != nil {
+			if err := s.tr.Load(context.Background(), s.pages[i], s.refs[i], s.buffers[k%len(s.buffers)]); err != nil {
 				b.Error(err)
 			}
 		}
 	})
 
-	for i, page := range s.mem {
+	// The reads overwrote the buffers. Restore them, so that the next round's checksums match.
+	for i, page := range s.buffers {
 		tiertest.FillPage(page, testNS, uint64(i))
 	}
 }
 
+// report publishes the throughput of each stage and the tier's ratios to the baseline.
 func (s *rawBench) report(b *testing.B) {
-	rate := func(what string) float64 {
+	rate := func(stage string) float64 {
 		var sum time.Duration
-		for _, d := range s.times[what] {
+		for _, d := range s.times[stage] {
 			sum += d
 		}
-		return float64(benchSet) * float64(len(s.times[what])) / sum.Seconds() / 1e6
+		return float64(benchBytes) * float64(len(s.times[stage])) / sum.Seconds() / 1e6
 	}
 
-	for _, what := range []string{"raw-write", "tier-write", "raw-read", "tier-read"} {
-		b.ReportMetric(rate(what), what+"-MB/s")
+	for _, stage := range []string{"raw-write", "tier-write", "raw-read", "tier-read"} {
+		b.ReportMetric(rate(stage), stage+"-MB/s")
 	}
 
 	b.ReportMetric(rate("tier-write")/rate("raw-write"), "write-ratio")
@@ -248,21 +259,21 @@ func BenchmarkRecover(b *testing.B) {
 	tr := mustOpen(b, cfg)
 
 	// Write only records, since no page is loaded.
-	var put []record
+	var records []record
 	for n := range uint32(pages) {
-		put = append(
-			put,
+		records = append(
+			records,
 			record{
 				ref:       refOf(paging.Location{Extent: 1, Offset: uint64(n) * paging.UnitBytes}),
 				namespace: 1,
 				bytes:     4096,
 			},
 		)
-		if len(put) == 4096 {
-			if err := tr.manifest.commit(put, nil); err != nil {
+		if len(records) == 4096 {
+			if err := tr.index.commit(records, nil); err != nil {
 				b.Fatal(err)
 			}
-			put = put[:0]
+			records = records[:0]
 		}
 	}
 
@@ -273,7 +284,7 @@ func BenchmarkRecover(b *testing.B) {
 	var spent time.Duration
 	for b.Loop() {
 		b.StopTimer()
-		tr := mustOpenOnly(b, cfg)
+		tr := mustOpenUnrecovered(b, cfg)
 		b.StartTimer()
 		start := time.Now()
 		if err := tr.Recover(b.Context(), func(tier.Record) (uint32, bool) { return 1, true }, nil); err != nil {

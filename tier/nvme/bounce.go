@@ -10,18 +10,20 @@ import (
 // bounceBytes is the size of a bounce buffer.
 const bounceBytes = 1 << 20
 
-// bouncePool caches aligned buffers for O_DIRECT. They carry the partial last unit of a page, and
-// pages in unaligned memory. At most keptBounces idle buffers are kept.
+// bouncePool caches bounce buffers: aligned scratch memory through which data is copied when
+// O_DIRECT cannot use the caller's memory. That applies to the partial last 4 KiB unit of a page,
+// and to pages in unaligned memory. At most maxIdleBounces idle buffers are kept.
 type bouncePool struct {
-	reads, writes atomic.Int64 // pages that were bounced entirely
+	reads, writes atomic.Int64 // number of pages that were copied because their memory is unaligned
 
 	mu     sync.Mutex
 	free   [][]byte
 	closed bool
 }
 
-const keptBounces = 16
+const maxIdleBounces = 16
 
+// get returns a buffer of bounceBytes with arbitrary contents.
 func (p *bouncePool) get() []byte {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -41,10 +43,11 @@ func (p *bouncePool) get() []byte {
 	return b
 }
 
+// put returns a buffer to the pool, or unmaps it if the pool is full or closed.
 func (p *bouncePool) put(b []byte) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if len(p.free) < keptBounces && !p.closed {
+	if len(p.free) < maxIdleBounces && !p.closed {
 		p.free = append(p.free, b)
 		return
 	}

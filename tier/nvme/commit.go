@@ -11,49 +11,56 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// This file implements group commit. Writer goroutines queue runs (sequences of adjacent pages)
+// whose bytes they have written. A single committer goroutine takes all queued work as one group,
+// syncs the segments, and then updates the index in one synced batch, so that many pages share the
+// cost of the syncs.
+
 // Group commit limits.
 const (
 	maxGroupRuns = 4096
-	// Deletes alone start a commit once there are removeGroup of them, the oldest has waited
-	// removeDelay, or a Store needs their slots.
-	removeGroup = 1024
-	removeDelay = 20 * time.Millisecond
-	// Meta updates alone start a commit once there are updateGroup of them. Beyond maxUpdates they
-	// are dropped.
-	updateGroup = 4096
-	maxUpdates  = 1 << 16
+	// Without a run to commit, deletes trigger a commit once there are deleteBatchSize of them, the
+	// oldest has waited deleteDelay, or a Store needs their slots.
+	deleteBatchSize = 1024
+	deleteDelay     = 20 * time.Millisecond
+	// Metadata updates trigger a commit once there are updateBatchSize of them. They are only hints,
+	// so any beyond maxUpdates are dropped.
+	updateBatchSize = 4096
+	maxUpdates      = 1 << 16
 )
 
 // group is the work of one commit.
 type group struct {
 	runs    []*run
-	removes []tier.Ref
+	deletes []tier.Ref
 	updates map[tier.Ref]metaUpdate
 }
 
-// metaUpdate is a stored page with a new Meta.
+// metaUpdate is a pending change to a stored page's Meta, the retention and last-use data that
+// ranks the page after a restart.
 type metaUpdate struct {
 	page      tier.Page // without Key
 	namespace uint32
 }
 
-// commitQueue holds the committer's work: written runs and records to delete. Every entry owns a
-// slot, so the budget bounds its size.
+// commitQueue holds the committer's work: written runs, records to delete and metadata updates.
+// Each entry refers to a slot, so the disk budget bounds the size of the queue.
 type commitQueue struct {
 	wake chan struct{} // capacity 1
 
 	mu      sync.Mutex
 	runs    []*run
-	removes []tier.Ref
+	deletes []tier.Ref
 	updates map[tier.Ref]metaUpdate
 	since   time.Time // when the oldest delete was queued
-	urgent  bool
-	paused  bool // the index has failed; deletes wait until it reopens
+	urgent  bool      // a Store is waiting for the slots of the queued deletes
+	paused  bool      // the index has failed; deletes wait until it reopens
 	closed  bool
 }
 
 func (q *commitQueue) init() { q.wake = make(chan struct{}, 1) }
 
+// add queues a run whose bytes have been written.
 func (q *commitQueue) add(r *run) {
 	q.mu.Lock()
 	q.runs = append(q.runs, r)
@@ -61,23 +68,25 @@ func (q *commitQueue) add(r *run) {
 	wake(q.wake)
 }
 
+// remove queues records for deletion. If urgent is set, the commit starts without delay.
 func (q *commitQueue) remove(refs []tier.Ref, urgent bool) {
 	if len(refs) == 0 {
 		return
 	}
 	q.mu.Lock()
-	if len(q.removes) == 0 {
+	if len(q.deletes) == 0 {
 		q.since = time.Now()
 	}
-	q.removes = append(q.removes, refs...)
+	q.deletes = append(q.deletes, refs...)
 	for _, r := range refs {
-		delete(q.updates, r) // it would bring the record back
+		delete(q.updates, r) // applying the update would recreate the record
 	}
 	q.urgent = q.urgent || urgent
 	q.mu.Unlock()
 	wake(q.wake)
 }
 
+// update queues a metadata update, replacing any earlier one for the same slot.
 func (q *commitQueue) update(r tier.Ref, u metaUpdate) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -88,7 +97,7 @@ func (q *commitQueue) update(r tier.Ref, u metaUpdate) {
 	if len(q.updates) < maxUpdates {
 		q.updates[r] = u
 	}
-	if len(q.updates) >= updateGroup {
+	if len(q.updates) >= updateBatchSize {
 		wake(q.wake)
 	}
 }
@@ -96,7 +105,7 @@ func (q *commitQueue) update(r tier.Ref, u metaUpdate) {
 // expedite commits the pending deletes now, because a Store is waiting for their slots.
 func (q *commitQueue) expedite() {
 	q.mu.Lock()
-	pending := len(q.removes) > 0
+	pending := len(q.deletes) > 0
 	q.urgent = q.urgent || pending
 	q.mu.Unlock()
 	if pending {
@@ -104,7 +113,7 @@ func (q *commitQueue) expedite() {
 	}
 }
 
-// pause holds deletes back until resume.
+// pause stops deletes and updates from being committed until resume is called.
 func (q *commitQueue) pause() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -130,20 +139,20 @@ func (q *commitQueue) close() {
 func (q *commitQueue) nextGroup() (group, bool) {
 	for {
 		q.mu.Lock()
-		due := time.Until(q.since.Add(removeDelay))
-		removing := len(q.removes) > 0 && !q.paused
-		removeNow := removing && (q.urgent || q.closed || due <= 0 || len(q.removes) >= removeGroup)
-		updating := len(q.updates) > 0 && !q.paused
-		updateNow := updating && (q.closed || len(q.updates) >= updateGroup)
+		untilDue := time.Until(q.since.Add(deleteDelay))
+		hasDeletes := len(q.deletes) > 0 && !q.paused
+		deletesDue := hasDeletes && (q.urgent || q.closed || untilDue <= 0 || len(q.deletes) >= deleteBatchSize)
+		hasUpdates := len(q.updates) > 0 && !q.paused
+		updatesDue := hasUpdates && (q.closed || len(q.updates) >= updateBatchSize)
 
-		// Written runs are committed immediately, and pending deletes and updates ride along.
-		if len(q.runs) > 0 || removeNow || updateNow {
+		// Written runs are committed immediately, and the group includes pending deletes and updates.
+		if len(q.runs) > 0 || deletesDue || updatesDue {
 			g := group{runs: q.runs[:min(len(q.runs), maxGroupRuns)]}
 			q.runs = append([]*run(nil), q.runs[len(g.runs):]...)
-			if removing {
-				g.removes, q.removes, q.urgent = q.removes, nil, false
+			if hasDeletes {
+				g.deletes, q.deletes, q.urgent = q.deletes, nil, false
 			}
-			if updating {
+			if hasUpdates {
 				g.updates, q.updates = q.updates, nil
 			}
 			q.mu.Unlock()
@@ -155,12 +164,13 @@ func (q *commitQueue) nextGroup() (group, bool) {
 		if closed {
 			return group{}, false
 		}
-		if !removing {
+		if !hasDeletes {
 			<-q.wake
 			continue
 		}
 
-		timer := time.NewTimer(due)
+		// Wait for more work, or until the oldest delete is due.
+		timer := time.NewTimer(untilDue)
 		select {
 		case <-q.wake:
 		case <-timer.C:
@@ -175,7 +185,7 @@ func (t *Tier) UpdateMeta(p tier.Page, r tier.Ref) {
 	defer t.mu.Unlock()
 
 	// Queueing under t.mu orders the update before the page's deletion, which cancels it.
-	number, known := t.numbers[namespaceKeyOf(&p)]
+	number, known := t.namespaceNumbers[namespaceKeyOf(&p)]
 	if t.state != tier.Closed && known && t.pageAtLocked(r) != nil {
 		t.queue.update(r, metaUpdate{page: p, namespace: number})
 	}
@@ -184,24 +194,25 @@ func (t *Tier) UpdateMeta(p tier.Page, r tier.Ref) {
 // committer performs group commits until Close. It syncs the written segments, then writes the new
 // records and the deletes to the index in one synced batch. Work that arrives meanwhile forms the
 // next group.
-func (t *Tier) committer(clock *ioClock) {
+func (t *Tier) committer(timer *ioTimer) {
 	for {
 		g, ok := t.queue.nextGroup()
 		if !ok {
 			return
 		}
-		clock.begin()
+		timer.begin()
 		t.commitGroup(g)
-		clock.end()
+		timer.end()
 	}
 }
 
+// commitGroup makes one group durable and reports the results to the waiting Store calls.
 func (t *Tier) commitGroup(g group) {
 	runs := t.dropAbandoned(g.runs)
 
 	// Page bytes must be durable before any record points to them.
 	runs = t.syncSegments(runs)
-	if len(runs) == 0 && len(g.removes) == 0 && len(g.updates) == 0 {
+	if len(runs) == 0 && len(g.deletes) == 0 && len(g.updates) == 0 {
 		return
 	}
 
@@ -214,18 +225,18 @@ func (t *Tier) commitGroup(g group) {
 		records = append(records, newRecord(&u.page, u.namespace, ref))
 	}
 
-	if err := t.manifest.commit(records, g.removes); err != nil {
-		t.commitFailed(runs, g.removes, err)
+	if err := t.index.commit(records, g.deletes); err != nil {
+		t.commitFailed(runs, g.deletes, err)
 		return
 	}
 
 	t.counters.groups.Add(1)
 	t.counters.groupPages.Add(int64(len(records) - len(g.updates)))
 	t.publish(runs)
-	t.finishDeletes(g.removes)
+	t.finishDeletes(g.deletes)
 }
 
-// dropAbandoned frees the runs whose Store has already returned.
+// dropAbandoned frees the runs whose Store has already returned, and returns the others.
 func (t *Tier) dropAbandoned(runs []*run) []*run {
 	live := runs[:0]
 	for _, r := range runs {
@@ -278,13 +289,13 @@ func (t *Tier) syncSegments(runs []*run) []*run {
 	return live
 }
 
-// commitFailed handles a group that may or may not have reached the index. Its slots stay dead
-// until a working index has deleted their records.
-func (t *Tier) commitFailed(runs []*run, removes []tier.Ref, err error) {
+// commitFailed handles a failed index write, after which the group's records may or may not exist.
+// Their slots are marked dead, and are not reused until the reopened index has deleted the records.
+func (t *Tier) commitFailed(runs []*run, deletes []tier.Ref, err error) {
 	t.queue.pause()
 	t.bypass("index: " + err.Error())
 	t.counters.writeErrors.Add(1)
-	uncertain := append([]tier.Ref(nil), removes...)
+	uncertain := append([]tier.Ref(nil), deletes...)
 	t.mu.Lock()
 	for _, r := range runs {
 		for _, rec := range r.call.records[r.first:r.end] {
@@ -317,11 +328,11 @@ func (t *Tier) publish(runs []*run) {
 	t.mu.Unlock()
 
 	for _, r := range runs {
-		if r.call.stored(r) {
+		if r.call.markStored(r) {
 			continue
 		}
 
-		// The caller gave up and will never learn these refs, so delete the pages.
+		// The caller gave up and will never receive these refs, so delete the pages.
 		var refs []tier.Ref
 		for _, rec := range r.call.records[r.first:r.end] {
 			refs = append(refs, rec.ref)

@@ -48,14 +48,14 @@ type Config struct {
 
 // testingKnobs lets tests inject faults and shorten intervals. Zero values select the defaults.
 type testingKnobs struct {
-	volume              volume
+	volume              volume // holds all files except the index
 	bounces             *bouncePool
-	index               vfs.FS
+	index               vfs.FS // holds the index
 	maintenanceInterval time.Duration
-	idleTimeout         time.Duration
-	headroomBytes       int64
-	growWait            time.Duration
-	stallTimeout        time.Duration
+	idleTimeout         time.Duration // how long a surplus empty segment is kept
+	headroomBytes       int64         // see defaultHeadroomBytes
+	growWait            time.Duration // first retry delay after a segment could not be created
+	stallTimeout        time.Duration // see defaultStallTimeout
 }
 
 // Queue depths.
@@ -81,12 +81,12 @@ const (
 // withDefaults fills in defaults and reports all invalid fields in one error.
 func (c Config) withDefaults() (Config, error) {
 	var errs []error
-	bad := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
+	addError := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
 	if c.Dir == "" && c.volume == nil {
-		bad("Dir is required")
+		addError("Dir is required")
 	}
 	if c.BudgetBytes < paging.UnitBytes {
-		bad("BudgetBytes is %d, must be at least %d", c.BudgetBytes, paging.UnitBytes)
+		addError("BudgetBytes is %d, must be at least %d", c.BudgetBytes, paging.UnitBytes)
 	}
 
 	if c.SegmentBytes == 0 {
@@ -96,7 +96,7 @@ func (c Config) withDefaults() (Config, error) {
 
 	c.SegmentBytes = min(c.SegmentBytes, maxSegmentBytes) &^ (paging.UnitBytes - 1)
 	if c.SegmentBytes < paging.UnitBytes || c.SegmentBytes > max(c.BudgetBytes, paging.UnitBytes) {
-		bad("SegmentBytes is %d, must be %d to BudgetBytes (%d)", c.SegmentBytes, paging.UnitBytes, c.BudgetBytes)
+		addError("SegmentBytes is %d, must be %d to BudgetBytes (%d)", c.SegmentBytes, paging.UnitBytes, c.BudgetBytes)
 	}
 	if c.PreallocateBytes == 0 {
 		c.PreallocateBytes = min(c.BudgetBytes/4, maxPreallocateBytes)
@@ -105,10 +105,10 @@ func (c Config) withDefaults() (Config, error) {
 	c.ReadDepth = cmp.Or(c.ReadDepth, DefaultReadDepth)
 	c.WriteDepth = cmp.Or(c.WriteDepth, DefaultWriteDepth)
 	if min(c.ReadDepth, c.WriteDepth) < 1 || max(c.ReadDepth, c.WriteDepth) > MaxDepth {
-		bad("ReadDepth is %d and WriteDepth is %d, must be 1 to %d", c.ReadDepth, c.WriteDepth, MaxDepth)
+		addError("ReadDepth is %d and WriteDepth is %d, must be 1 to %d", c.ReadDepth, c.WriteDepth, MaxDepth)
 	}
 	if c.WriteBytesPerSecond < 0 || c.PreallocateBytes < 0 || c.HangTimeout < 0 {
-		bad("WriteBytesPerSecond, PreallocateBytes and HangTimeout must not be negative")
+		addError("WriteBytesPerSecond, PreallocateBytes and HangTimeout must not be negative")
 	}
 
 	c.HangTimeout = cmp.Or(c.HangTimeout, defaultHangTimeout)

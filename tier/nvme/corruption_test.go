@@ -68,7 +68,7 @@ func editSegment(t *testing.T, cfg Config, r tier.Ref, edit func(f *os.File, off
 // reopen opens an existing tier, runs recovery, and returns the recovered pages with their refs.
 func reopen(t *testing.T, cfg Config) (*Tier, map[tier.Page]tier.Ref) {
 	t.Helper()
-	tr := mustOpenOnly(t, cfg)
+	tr := mustOpenUnrecovered(t, cfg)
 	found := map[tier.Page]tier.Ref{}
 	err := tr.Recover(t.Context(), func(rec tier.Record) (uint32, bool) {
 		found[rec.Page] = rec.Ref
@@ -96,7 +96,8 @@ func (h *hungIndexReads) MaybeError(op errorfs.Op) error {
 
 func (h *hungIndexReads) String() string { return "hung index" }
 
-// Corruption is reported even if the index lookup that identifies the bytes hangs.
+// After a checksum mismatch, Load searches the index for the page that the bytes belong to. It must
+// report the corruption even if that search hangs.
 func TestCorruptPageWithHungIndex(t *testing.T) {
 	t.Parallel()
 	index := &hungIndexReads{release: make(chan struct{})}
@@ -104,7 +105,7 @@ func TestCorruptPageWithHungIndex(t *testing.T) {
 	pages, refs := populateTier(t, cfg, 1, 10_000)
 	editSegment(t, cfg, refs[0], func(f *os.File, offset int64) { f.WriteAt([]byte("damage"), offset) })
 	cfg.index = errorfs.Wrap(vfs.Default, index)
-	tr := mustOpenOnly(t, cfg)
+	tr := mustOpenUnrecovered(t, cfg)
 	var ref tier.Ref
 	err := tr.Recover(t.Context(), func(rec tier.Record) (uint32, bool) { ref = rec.Ref; return 1, true }, nil)
 	if err != nil {
@@ -112,12 +113,13 @@ func TestCorruptPageWithHungIndex(t *testing.T) {
 	}
 
 	unblock := sync.OnceFunc(func() { close(index.release) })
-	t.Cleanup(unblock)        // before Close
+	t.Cleanup(unblock)        // runs before the tier's Close
 	mustStore(t, tr, 7, 4096) // its record is in an uncached table
-	if err := tr.manifest.Pebble().Flush(); err != nil {
+	if err := tr.index.Pebble().Flush(); err != nil {
 		t.Fatal(err)
 	}
 
+	// Load the damaged page while index reads hang.
 	index.enabled.Store(true)
 	ended := make(chan error, 1)
 	go func() {
@@ -136,7 +138,7 @@ func TestCorruptPageWithHungIndex(t *testing.T) {
 	if !errors.Is(err, paging.ErrCorrupt) {
 		t.Errorf("got %v, want %v", err, paging.ErrCorrupt)
 	}
-	if !tr.identifying.Load() {
+	if !tr.searchingIndex.Load() {
 		t.Error("the index was not queried, or did not hang")
 	}
 }
@@ -161,13 +163,14 @@ func TestShortReads(t *testing.T) {
 				return n, nil
 			}
 			got := make([]byte, bytes)
-			if err := f.readWhole(shortRead, [][]byte{got}, 0); err != nil || !slices.Equal(got, disk[:bytes]) {
+			if err := f.readAligned(shortRead, [][]byte{got}, 0); err != nil || !slices.Equal(got, disk[:bytes]) {
 				t.Fatalf("%d bytes in pieces of %d: wrong bytes, %v", bytes, maxRead, err)
 			}
 		}
 	}
 }
 
+// A flipped bit fails the load of its page with ErrCorrupt, and affects no other page.
 func TestFlippedBit(t *testing.T) {
 	t.Parallel()
 	cfg := diskConfig(t)
@@ -196,10 +199,13 @@ func TestFlippedBit(t *testing.T) {
 	}
 }
 
+// A slot that holds the intact bytes of another page is reported as ErrIdentity.
 func TestSwappedPages(t *testing.T) {
 	t.Parallel()
 	cfg := diskConfig(t)
 	pages, refs := populateTier(t, cfg, 3, 8192)
+
+	// Swap the bytes of the first and the last page on disk.
 	var a, b [8192]byte
 	editSegment(t, cfg, refs[0], func(f *os.File, offset int64) { f.ReadAt(a[:], offset) })
 	editSegment(t, cfg, refs[2], func(f *os.File, offset int64) {
@@ -223,6 +229,7 @@ func TestSwappedPages(t *testing.T) {
 	mustLoad(t, tr, 1, pages[1], found[pages[1]])
 }
 
+// A page of which one 4 KiB unit was never written fails its checksum.
 func TestTornWrite(t *testing.T) {
 	t.Parallel()
 	cfg := diskConfig(t)
@@ -235,6 +242,7 @@ func TestTornWrite(t *testing.T) {
 	mustLoad(t, tr, 1, pages[1], found[pages[1]])
 }
 
+// Recovery keeps the pages before the point of truncation and drops the rest.
 func TestTruncatedSegment(t *testing.T) {
 	t.Parallel()
 	cfg := diskConfig(t)
@@ -244,7 +252,7 @@ func TestTruncatedSegment(t *testing.T) {
 	tr, found := reopen(t, cfg)
 	for i, p := range pages {
 		if _, ok := found[p]; ok != (locationOf(refs[i]).Offset < truncatedAt.Offset) {
-			t.Errorf("page %d at %v of a segment cut at %v: found %v", i, locationOf(refs[i]), truncatedAt, ok)
+			t.Errorf("page %d at %v, truncation at %v: recovered = %v", i, locationOf(refs[i]), truncatedAt, ok)
 		}
 		if r := found[p]; r != 0 {
 			mustLoad(t, tr, uint64(i), p, r)
@@ -255,7 +263,7 @@ func TestTruncatedSegment(t *testing.T) {
 		t.Errorf("counted %d dropped records, want %d", m.RecordsDropped, len(pages)-len(found))
 	}
 
-	// Truncation at run time causes a counted miss.
+	// If the segment is truncated while the tier is open, Load reports corruption.
 	editSegment(t, cfg, refs[0], func(f *os.File, _ int64) { f.Truncate(0) })
 	if _, err := load(t.Context(), tr, pages[0], found[pages[0]]); !errors.Is(err, paging.ErrCorrupt) {
 		t.Errorf("load past the end of a file: got %v, want %v", err, paging.ErrCorrupt)
@@ -301,6 +309,7 @@ func TestSegmentThatCannotBeOpened(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// EIO may be transient, so Open fails, and a later Open finds both pages.
 	cfg := memConfig(mem, nil)
 	cfg.volume = openFailingVolume{cfg.volume, segmentName(locationOf(r).Extent), unix.EIO}
 	if _, err := Open(t.Context(), cfg); !errors.Is(err, paging.ErrIO) {
@@ -312,6 +321,7 @@ func TestSegmentThatCannotBeOpened(t *testing.T) {
 		t.Fatalf("got %d pages after a transient I/O error, want 2; Close: %v", len(found), err)
 	}
 
+	// EUCLEAN means that the file is corrupt, so Open skips that segment.
 	cfg.volume = openFailingVolume{memConfig(mem, nil).volume, segmentName(locationOf(r).Extent), unix.EUCLEAN}
 	tr, found = reopen(t, cfg)
 	if len(found) != 1 || found[p] != 0 {
@@ -321,6 +331,7 @@ func TestSegmentThatCannotBeOpened(t *testing.T) {
 	mustStore(t, tr, 3, 4096)
 }
 
+// A deleted segment file loses only its own pages.
 func TestMissingSegment(t *testing.T) {
 	t.Parallel()
 	cfg := diskConfig(t)
@@ -361,25 +372,25 @@ func TestForeignRecords(t *testing.T) {
 	mem := vfs.NewMem()
 	tr := mustOpen(t, memConfig(mem, nil))
 	p, r := mustStore(t, tr, 1, 4096)
-	m := tr.manifest
+	m := tr.index
 
 	// Write five well-formed records that each contradict the tier's state.
 	good := record{ref: refOf(paging.Location{Extent: 1, Offset: 4096}), namespace: 1, bytes: 4096}
 	overrunning := good
-	unknown := good
-	outside := good
-	inside := good
+	unknownNamespace := good
+	outsideSegment := good
+	zeroKey := good
 	wrongKey := good
 	overrunning.ref = r + 100
 	overrunning.bytes = 8192 // beyond the end of the segment
-	unknown.namespace = 99
-	unknown.ref = r + 2
-	outside.ref = refOf(paging.Location{Extent: 1, Offset: 1 << 30})
-	inside.ref = r + 5
-	inside.bytes = 4096 * 4
+	unknownNamespace.namespace = 99
+	unknownNamespace.ref = r + 2
+	outsideSegment.ref = refOf(paging.Location{Extent: 1, Offset: 1 << 30})
+	zeroKey.ref = r + 5
+	zeroKey.bytes = 4096 * 4
 	wrongKey.ref = r + 4
 	wrongKey.key = p.Key // the key of another page
-	if err := m.commit([]record{overrunning, unknown, outside, inside, wrongKey}, nil); err != nil {
+	if err := m.commit([]record{overrunning, unknownNamespace, outsideSegment, zeroKey, wrongKey}, nil); err != nil {
 		t.Fatal(err)
 	}
 
@@ -388,7 +399,7 @@ func TestForeignRecords(t *testing.T) {
 		"p":                             []byte("short key"),
 		"p12345678":                     []byte("no record"),
 		string(appendPageKey(nil, r+7)): withBitFlipped(appendRecord(nil, &good)), // fails its checksum
-		string(appendPageKey(nil, r+8)): appendRecord(nil, &good),                 // of another slot
+		string(appendPageKey(nil, r+8)): appendRecord(nil, &good),                 // stored under another slot's key
 	}
 
 	err := m.Do(nil, func(db *pebble.DB) error {
@@ -407,6 +418,7 @@ func TestForeignRecords(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// Recovery must keep the real page and drop all nine invalid entries.
 	reopened, found := reopen(t, memConfig(mem, nil))
 	if len(found) != 1 || found[p] != r {
 		t.Errorf("recovered %d pages, want the 1 that was stored", len(found))
@@ -421,6 +433,7 @@ func TestForeignRecords(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// The dropped entries have been deleted, so the next recovery does not see them again.
 	third, _ := reopen(t, memConfig(mem, nil))
 	if n := third.Metrics().RecordsDropped; n != 1 { // the malformed key cannot be deleted
 		t.Errorf("%d records dropped by the second restart, want 1", n)
@@ -561,6 +574,7 @@ func TestInterruptedCreation(t *testing.T) {
 	})
 }
 
+// A directory can be open in only one tier at a time.
 func TestTwoOpeners(t *testing.T) {
 	t.Parallel()
 	cfg := diskConfig(t)
@@ -578,6 +592,7 @@ func TestTwoOpeners(t *testing.T) {
 	}
 }
 
+// One error names all invalid fields of a Config.
 func TestConfig(t *testing.T) {
 	t.Parallel()
 	_, err := Open(t.Context(), Config{BudgetBytes: 1, SegmentBytes: 100, ReadDepth: -1, HangTimeout: -1})

@@ -45,8 +45,8 @@ type crashTest struct {
 	stored, recovered int64 // page totals over all rounds
 
 	mu       sync.Mutex
-	durable  map[tier.Page]bool // Store has returned
-	freeing  map[tier.Page]bool // Free was called, or is about to be
+	durable  map[tier.Page]bool // pages for which Store has returned a ref
+	freeing  map[tier.Page]bool // pages that have been, or are about to be, passed to Free
 	refs     map[tier.Page]tier.Ref
 	ops      int      // operations completed in this round
 	problems []string // violations found in this round
@@ -106,20 +106,20 @@ func (c *crashTest) runRound(t *testing.T) []string {
 		})
 	}
 
-	// A page must survive if it was durable before the crash and Free had not been called by the end
-	// of it.
+	// Simulate the power failure by cloning the file system without some of its unsynced data. A page
+	// must survive if it was durable before the cloning began and was not freed before it ended.
 	<-crash
-	before := c.copyPageSet(c.durable)
+	mustSurvive := c.copyPageSet(c.durable)
 	clone := c.fs.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: c.rng.IntN(101), RNG: c.rng})
 	freed := c.copyPageSet(c.freeing)
 	close(stop)
 	wg.Wait()
 	for p := range freed {
-		delete(before, p)
+		delete(mustSurvive, p)
 	}
 
 	c.fs = clone
-	c.durable = before
+	c.durable = mustSurvive
 	c.freeing = nil
 	return c.problems
 }
@@ -143,6 +143,8 @@ func (c *crashTest) recoverAll(t *testing.T, tr *Tier) {
 		if _, twice := refs[rec.Page]; twice {
 			c.report("page %x recovered twice", rec.ID.Hash[:8])
 		}
+
+		// Reject one page in ten, to exercise deletes during recovery.
 		if c.rng.IntN(10) == 0 {
 			dropped = append(dropped, rec.Page)
 			return 0, false
@@ -169,6 +171,7 @@ func (c *crashTest) recoverAll(t *testing.T, tr *Tier) {
 		c.report("%d records dropped", n)
 	}
 
+	// The recovered pages are the model's starting state for the next round.
 	c.recovered += int64(len(refs))
 	c.refs = refs
 	c.durable = map[tier.Page]bool{}
@@ -252,7 +255,8 @@ func (c *crashTest) freeRandomPages(tr *Tier, rng *rand.Rand, n int) {
 	tr.Free(refs...)
 }
 
-// pageNumber returns the number that a tiertest page was generated from.
+// pageNumber returns the number that a tiertest page was generated from. tiertest sets Meta to
+// three times that number.
 func pageNumber(p tier.Page) uint64 { return p.Meta / 3 }
 
 // Slots without a record are free after a crash.
@@ -260,19 +264,22 @@ func TestSpaceAfterCrash(t *testing.T) {
 	t.Parallel()
 	fs := vfs.NewCrashableMem()
 	tr := mustOpen(t, memConfig(fs, nil))
-	fit := fillTier(t, tr, 0, 65_536)
-	tr.Free(fit...)
+
+	// Measure the capacity, empty the tier, and store seven pages.
+	allRefs := fillTier(t, tr, 0, 65_536)
+	tr.Free(allRefs...)
 	testutil.Eventually(t, "slots freed", func() bool { return tr.Usage().UsedBytes == 0 })
 	for n := range uint64(7) {
 		mustStore(t, tr, 1000+n, 65_536)
 	}
 
-	again := mustOpen(t, memConfig(fs.CrashClone(vfs.CrashCloneCfg{}), nil))
-	if u := again.Usage(); u.Pages != 7 || u.PageBytes != 7*65_536 || u.DeadBytes != 0 {
+	// After a crash, all space except for those pages must be usable.
+	reopened := mustOpen(t, memConfig(fs.CrashClone(vfs.CrashCloneCfg{}), nil))
+	if u := reopened.Usage(); u.Pages != 7 || u.PageBytes != 7*65_536 || u.DeadBytes != 0 {
 		t.Errorf("after the crash: %+v, want 7 pages", u)
 	}
-	if more := fillTier(t, again, 2000, 65_536); len(more) != len(fit)-7 {
-		t.Errorf("room for %d pages, want %d", len(more), len(fit)-7)
+	if more := fillTier(t, reopened, 2000, 65_536); len(more) != len(allRefs)-7 {
+		t.Errorf("room for %d pages, want %d", len(more), len(allRefs)-7)
 	}
 }
 

@@ -47,12 +47,12 @@ func Check(dir string) error {
 	return err
 }
 
-// directory is an opened and locked directory.
+// directory is a tier's locked directory, with what Open found in it.
 type directory struct {
 	lock     io.Closer
 	fresh    bool // creation has not finished, so there are no pages
 	hasIndex bool
-	entries  []entry
+	entries  []entry // contents of the segment directory
 }
 
 // openDirectory validates and locks the directory. One with foreign files or an unknown format is
@@ -83,7 +83,7 @@ func openDirectory(vol volume, path string, mustExist bool) (*directory, error) 
 	return d, nil
 }
 
-// initialize repeats the check under the lock, in case another process got there first, and writes
+// initialize repeats the check under the lock, in case another process changed the directory, and writes
 // the format file if it is missing.
 func (d *directory) initialize(vol volume, path string) error {
 	formatted, err := d.check(vol, path)
@@ -114,13 +114,13 @@ func (d *directory) check(vol volume, path string) (formatted bool, err error) {
 		return false, err
 	}
 
-	// The segment directory is created after the index, so it implies one.
-	d.fresh = !contains(root, segmentDir)
-	d.hasIndex = contains(root, indexName)
+	// The segment directory is created last, after the index, so it marks a completed creation.
+	d.fresh = !hasEntry(root, segmentDir)
+	d.hasIndex = hasEntry(root, indexName)
 	return formatted, nil
 }
 
-func contains(entries []entry, name string) bool {
+func hasEntry(entries []entry, name string) bool {
 	return slices.ContainsFunc(entries, func(e entry) bool { return e.name == name })
 }
 
@@ -131,12 +131,14 @@ func checkDirectory(vol volume, path string) (formatted bool, err error) {
 		return false, err
 	}
 
-	formatted = contains(entries, formatName)
-	if !formatted && contains(entries, lockName) && contains(entries, indexName) && contains(entries, segmentDir) {
+	formatted = hasEntry(entries, formatName)
+	if !formatted && hasEntry(entries, lockName) && hasEntry(entries, indexName) && hasEntry(entries, segmentDir) {
 		return false, fmt.Errorf("%s is missing; %s: %w",
 			filepath.Join(path, formatName), discardAdvice(path), paging.ErrIncompatible)
 	}
 
+	// Reject unknown entries. Most known entries are created after the format file, and are invalid
+	// without it.
 	for _, e := range entries {
 		switch e.name {
 		case lockName, formatName, formatName + tmpSuffix, "lost+found":
@@ -170,6 +172,8 @@ func discardAdvice(path string) string {
 	return fmt.Sprintf("the directory was not modified; to discard its cached pages, remove the contents of %s", path)
 }
 
+// checkSegments returns paging.ErrIncompatible if the segment directory holds anything but
+// segments.
 func checkSegments(entries []entry, path string) error {
 	for _, e := range entries {
 		if !e.isSegment() {
@@ -180,10 +184,12 @@ func checkSegments(entries []entry, path string) error {
 	return nil
 }
 
+// segmentName returns the path of a segment file, relative to the tier's directory.
 func segmentName(id paging.ExtentID) string {
 	return filepath.Join(segmentDir, fmt.Sprintf("%010d%s", uint32(id), segSuffix))
 }
 
+// segmentNumber parses the base name of a finished segment file.
 func segmentNumber(name string) (paging.ExtentID, bool) {
 	digits, ok := strings.CutSuffix(name, segSuffix)
 	if !ok || len(digits) != 10 {
@@ -199,7 +205,7 @@ func (e entry) isSegment() bool {
 	return ok && !e.dir
 }
 
-// empty reports whether a segment was truncated to less than one slot.
+// empty reports whether a segment was truncated to less than one 4 KiB unit.
 func (e entry) empty() bool { return e.bytes >= 0 && e.bytes < paging.UnitBytes }
 
 // removeLeftovers deletes temporary files and truncated segments.
@@ -215,8 +221,8 @@ func removeLeftovers(vol volume, entries []entry) error {
 	return errors.Join(errs...)
 }
 
-// resetIfCorrupt schedules a wipe at Close if err is paging.ErrCorrupt. The tier would fail at every
-// start, and the segments are useless without their index.
+// resetIfCorrupt schedules a wipe at Close if err is paging.ErrCorrupt. Without the wipe, the tier
+// would fail at every start, because the segments are useless without their index.
 func (t *Tier) resetIfCorrupt(err error) error {
 	if !errors.Is(err, paging.ErrCorrupt) {
 		return err
@@ -259,8 +265,8 @@ func (t *Tier) removeAll() error {
 		}
 	}
 
-	// Without the segment directory, the next Open starts a new index. The owner goes last, so
-	// that no other node can adopt the pages.
+	// Without the segment directory, the next Open starts a new index. The owner file is deleted
+	// last, so that another node cannot adopt the pages after an interrupted wipe.
 	for _, name := range append(names, segmentDir, ownerName) {
 		if err := t.vol.Remove(name); err != nil && !errors.Is(err, os.ErrNotExist) {
 			return fmt.Errorf("reset the disk: %w", err)

@@ -18,8 +18,8 @@ import (
 // diskVolume is a volume on a real file system. It uses O_DIRECT where supported. Otherwise it uses
 // buffered I/O and drops the data from the page cache afterwards.
 type diskVolume struct {
-	dir      string
-	direct   bool
+	dir      string // root of the volume
+	direct   bool   // try O_DIRECT first
 	bounces  *bouncePool
 	buffered atomic.Bool // some file was opened without O_DIRECT
 }
@@ -125,6 +125,7 @@ func (v *diskVolume) Open(name string) (file, error) {
 	return f, nil
 }
 
+// open opens a file for reading and writing, with O_DIRECT if possible.
 func (v *diskVolume) open(name string, flags int) (*diskFile, error) {
 	direct := v.direct
 	flags |= os.O_RDWR
@@ -181,7 +182,11 @@ func syncDir(dir string) error {
 	return errors.Join(d.Sync(), d.Close())
 }
 
-// diskFile performs vectored I/O on a raw descriptor.
+// diskFile implements file with preadv and pwritev.
+//
+// O_DIRECT requires aligned memory and whole 4 KiB units. Aligned pages are transferred without a
+// copy, except for a partial last unit. That unit, and pages in unaligned memory, are copied
+// through an aligned bounce buffer.
 type diskFile struct {
 	os      *os.File
 	fd      int
@@ -229,8 +234,9 @@ func (f *diskFile) ReadAt(bufs [][]byte, offset int64) error {
 	return cmp.Or(controlErr, err)
 }
 
+// read implements ReadAt while the descriptor is held open.
 func (f *diskFile) read(bufs [][]byte, offset int64) error {
-	err := f.readWhole(unix.Preadv, bufs, offset)
+	err := f.readAligned(unix.Preadv, bufs, offset)
 	// O_DIRECT rejects unaligned memory with EINVAL. Such pages are reread through a bounce buffer.
 	unaligned := errors.Is(err, unix.EINVAL)
 	if err != nil && !unaligned {
@@ -252,12 +258,13 @@ func (f *diskFile) read(bufs [][]byte, offset int64) error {
 	return nil
 }
 
-// tail is the partial last unit of a page, and the whole unit that stands in for it during I/O.
+// tail pairs the partial last unit of a page with the whole unit of a bounce buffer that replaces
+// it during I/O.
 type tail struct{ partial, unit []byte }
 
-// wholeUnits converts pages to an I/O vector of whole units. If there are tails, the caller must
-// put back the bounce buffer that they share.
-func (f *diskFile) wholeUnits(bufs [][]byte) (vec [][]byte, tails []tail, bounce []byte) {
+// buildIOVector converts pages to an I/O vector of whole units. If there are tails, the caller
+// must return their shared bounce buffer to the pool.
+func (f *diskFile) buildIOVector(bufs [][]byte) (vec [][]byte, tails []tail, bounce []byte) {
 	vec = make([][]byte, 0, len(bufs)+1)
 	for _, b := range bufs {
 		aligned := len(b) &^ (paging.UnitBytes - 1)
@@ -278,9 +285,9 @@ func (f *diskFile) wholeUnits(bufs [][]byte) (vec [][]byte, tails []tail, bounce
 	return vec, tails, bounce
 }
 
-// readWhole reads into aligned memory.
-func (f *diskFile) readWhole(call vectored, bufs [][]byte, offset int64) error {
-	vec, tails, bounce := f.wholeUnits(bufs)
+// readAligned reads into aligned memory.
+func (f *diskFile) readAligned(call vectoredIO, bufs [][]byte, offset int64) error {
+	vec, tails, bounce := f.buildIOVector(bufs)
 	if bounce != nil {
 		defer f.bounces.put(bounce)
 	}
@@ -313,7 +320,7 @@ func (f *diskFile) readBounced(b []byte, offset int64) error {
 }
 
 func (f *diskFile) WriteAt(bufs [][]byte, offset int64) error {
-	vec, tails, bounce := f.wholeUnits(bufs)
+	vec, tails, bounce := f.buildIOVector(bufs)
 	if bounce != nil {
 		defer f.bounces.put(bounce)
 	}
@@ -353,10 +360,10 @@ func (f *diskFile) writeBounced(bufs [][]byte, offset int64) error {
 const maxVector = 1024
 
 // vectored is preadv or pwritev.
-type vectored func(fd int, iovs [][]byte, offset int64) (int, error)
+type vectoredIO func(fd int, iovs [][]byte, offset int64) (int, error)
 
 // transfer repeats call until all of vec is transferred. It modifies vec.
-func (f *diskFile) transfer(call vectored, vec [][]byte, offset int64) error {
+func (f *diskFile) transfer(call vectoredIO, vec [][]byte, offset int64) error {
 	for len(vec) > 0 {
 		n, err := call(f.fd, vec[:min(len(vec), maxVector)], offset)
 		if err == unix.EINTR || err == unix.EAGAIN { //nolint:errorlint // a bare errno
@@ -369,6 +376,7 @@ func (f *diskFile) transfer(call vectored, vec [][]byte, offset int64) error {
 			return io.ErrUnexpectedEOF
 		}
 
+		// Skip the bytes that were transferred, in case the transfer was short.
 		offset += int64(n)
 		for n > 0 && n >= len(vec[0]) {
 			n -= len(vec[0])
@@ -382,4 +390,5 @@ func (f *diskFile) transfer(call vectored, vec [][]byte, offset int64) error {
 	return nil
 }
 
+// roundUp rounds n up to a whole number of 4 KiB units.
 func roundUp(n int) int { return (n + paging.UnitBytes - 1) &^ (paging.UnitBytes - 1) }

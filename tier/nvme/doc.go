@@ -1,6 +1,16 @@
 // Package nvme stores pages on a local disk. Page bytes live in slots of segment files and
 // move directly to and from the caller's memory with O_DIRECT. A Pebble index holds one small
 // record per page.
+// # Terms
+//
+//   - A unit is 4 KiB, the granularity of allocation and of I/O.
+//   - A slot is the range of units that holds one page. A ref (tier.Ref) is a slot's address: its
+//     segment number and offset.
+//   - A record is a page's entry in the index.
+//   - An owner is a number that the caller attaches to a slot, to identify the block stored there.
+//   - A run is a sequence of adjacent slots that are written together.
+//   - A dead slot holds a freed page whose record has not been deleted yet.
+//   - In bypass, the tier rejects writes but still serves reads.
 //
 // # Crash safety
 //

@@ -17,15 +17,16 @@ const (
 	erasePollInterval = 10 * time.Millisecond
 )
 
-// Erase implements tier.Durable.
+// Erase implements tier.Durable. It zeroes all free space, so that the bytes of freed pages cannot
+// be read from the disk.
 //
 // Space that a Store allocates in the meantime is skipped, because the Store overwrites all of it.
-// If a write fails, that no longer holds, and so Erase fails too.
+// A failed write may leave old bytes there, so any write error also fails Erase.
 func (t *Tier) Erase(ctx context.Context) error {
 	t.mu.Lock()
 	err := t.stateErrorLocked()
 	if err == nil {
-		t.workers.Add(1) // Close must not release the files under us
+		t.workers.Add(1) // Close must not release the files during the erase
 		defer t.workers.Done()
 	}
 	ids := slices.Sorted(maps.Keys(t.segments))
@@ -46,18 +47,20 @@ func (t *Tier) Erase(ctx context.Context) error {
 	return nil
 }
 
+// eraseSegment zeroes the free space of one segment, in steps of at most eraseStepBytes.
 func (t *Tier) eraseSegment(ctx context.Context, id paging.ExtentID) error {
 	if err := t.awaitDeletes(ctx, id); err != nil {
 		return err
 	}
 
-	// Each step holds a slot, which keeps writers out and the segment from being deleted.
-	var held tier.Ref
-	defer func() { t.releaseErased(held) }()
+	// Each step allocates the range that it zeroes as a temporary slot. That keeps writers out of
+	// the range and prevents the deletion of the segment.
+	var current tier.Ref
+	defer func() { t.releaseErased(current) }()
 
 	var seg *segment
 	for from := refOf(paging.Location{Extent: id}); ctx.Err() == nil; {
-		next, bytes, found, err := t.claimFreeSpace(from)
+		next, bytes, nextSeg, err := t.claimFreeSpace(from)
 		if err != nil {
 			return err
 		}
@@ -65,8 +68,8 @@ func (t *Tier) eraseSegment(ctx context.Context, id paging.ExtentID) error {
 			break
 		}
 
-		t.releaseErased(held)
-		held, seg, from = next, found, next+unitsOf(bytes)
+		t.releaseErased(current)
+		current, seg, from = next, nextSeg, next+unitsOf(bytes)
 		if err := seg.file.Zero(int64(locationOf(next).Offset), int64(bytes)); err != nil {
 			return segmentError("erase", id, err)
 		}
@@ -76,7 +79,8 @@ func (t *Tier) eraseSegment(ctx context.Context, id paging.ExtentID) error {
 		return ctx.Err()
 	}
 
-	// The kernel reports a failed write to one sync only, so the committer must learn of this one.
+	// The kernel reports a write-back error to only one sync. Record it, so that the committer does
+	// not treat earlier writes to this segment as durable.
 	if err := seg.file.Sync(); err != nil {
 		seg.syncFailures.Add(1)
 		return segmentError("sync", id, err)
@@ -84,8 +88,8 @@ func (t *Tier) eraseSegment(ctx context.Context, id paging.ExtentID) error {
 	return nil
 }
 
-// awaitDeletes waits until the pages of a segment that have been freed so far are free space. Their
-// records must be deleted first, and running reads must end.
+// awaitDeletes waits until the slots of a segment's freed pages have become free space. That
+// happens once their records are deleted and their running reads have ended.
 func (t *Tier) awaitDeletes(ctx context.Context, id paging.ExtentID) error {
 	var dead []tier.Ref
 	t.mu.Lock()
@@ -131,13 +135,15 @@ func (t *Tier) claimFreeSpace(from tier.Ref) (r tier.Ref, bytes uint32, seg *seg
 		return 0, 0, nil, err
 	}
 
-	// The slot is out of service. Counting it as dead makes a Store wait for it instead of evicting.
+	// Dead bytes are space that will be free soon. Counting the slot among them makes a Store wait
+	// for it instead of failing with ErrNoSpace.
 	bytes = uint32(min(int64(h.units())*paging.UnitBytes, eraseStepBytes))
-	t.alloc.claim(h.start, bytes, badSlotOwner)
+	t.alloc.allocAt(h.start, bytes, badSlotOwner)
 	t.deadBytes += int64(bytes)
 	return h.start, bytes, t.segments[id], nil
 }
 
+// releaseErased frees a slot returned by claimFreeSpace. It ignores ref 0.
 func (t *Tier) releaseErased(r tier.Ref) {
 	if r == 0 {
 		return

@@ -17,12 +17,16 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
+// These tests are negative controls. Each enables a failpoint, a deliberate bug that a build
+// overlay inserts, and checks that the bug has the effect that other tests rely on detecting.
+
+// withFailpoint enables the named failpoint until the test ends.
 func withFailpoint(t *testing.T, name string) {
 	failpoint.Set(name)
 	t.Cleanup(func() { failpoint.Set() })
 }
 
-// TestFailpointSkipVerify: a flipped bit reaches the caller.
+// Without checksum verification, a damaged page reaches the caller.
 func TestFailpointSkipVerify(t *testing.T) {
 	cfg := diskConfig(t)
 	pages, refs := populateTier(t, cfg, 1, 10_000)
@@ -35,7 +39,7 @@ func TestFailpointSkipVerify(t *testing.T) {
 	}
 }
 
-// TestFailpointNeighbourPage: another page's bytes reach the caller.
+// If reads use the offset of an adjacent slot, another page's bytes reach the caller.
 func TestFailpointNeighbourPage(t *testing.T) {
 	tr := mustOpen(t, memConfig(vfs.NewMem(), nil))
 	wrong := 0
@@ -52,8 +56,8 @@ func TestFailpointNeighbourPage(t *testing.T) {
 	}
 }
 
-// TestFailpointPublishFirst: both the crash test and an immediate load detect records written
-// before their data.
+// If records are committed before their data is written, both an immediate load and the crash test
+// detect it.
 func TestFailpointPublishFirst(t *testing.T) {
 	withFailpoint(t, "publish-first")
 	tr := mustOpen(t, memConfig(vfs.NewMem(), nil))

@@ -51,6 +51,8 @@ func TestHungRead(t *testing.T) {
 	tr := mustOpen(t, cfg)
 	hung, hungRef := mustStore(t, tr, 1, 70_000)
 	good, goodRef := mustStore(t, tr, 2, testSegment) // in another segment
+
+	// Block all reads of the first page's segment until release is closed.
 	release := make(chan struct{})
 	begun := make(chan struct{})
 	markBegun := sync.OnceFunc(func() { close(begun) })
@@ -83,6 +85,7 @@ func TestHungRead(t *testing.T) {
 		t.Fatal("the read is still running, but PendingIO is nil")
 	}
 
+	// Other reads and writes keep working.
 	mustLoad(t, tr, 2, good, goodRef)
 	testutil.Eventually(t, "the hang is noticed", func() bool { return tr.Metrics().HungReads == 1 })
 	mustStore(t, tr, 3, 4096) // a hung read must not throttle writes
@@ -106,6 +109,7 @@ func TestHungRead(t *testing.T) {
 	default:
 	}
 
+	// Once the read completes, the slot is freed.
 	close(release)
 	<-ioDone
 	testutil.Eventually(t, "the slot is free", func() bool { return tr.Usage().DeadBytes == 0 })
@@ -150,11 +154,13 @@ func TestHungWrite(t *testing.T) {
 	cfg.HangTimeout = 2 * time.Second
 	tr := mustOpen(t, cfg)
 	p, r := mustStore(t, tr, 1, 4096)
+
+	// Block segment writes until unblock is called.
 	release := make(chan struct{})
 	begun := make(chan struct{})
 	unblock := sync.OnceFunc(func() { close(release) })
 	markBegun := sync.OnceFunc(func() { close(begun) })
-	t.Cleanup(unblock) // before Close
+	t.Cleanup(unblock) // runs before the tier's Close
 	var hang atomic.Bool
 	hang.Store(true)
 	f.set(func(f *faults) {
@@ -167,6 +173,7 @@ func TestHungWrite(t *testing.T) {
 		}
 	})
 
+	// Cancel a Store once its write has started.
 	page, b := tiertest.Page(testNS, 2, 4096)
 	ctx, cancel := context.WithCancel(t.Context())
 	go func() {
@@ -185,6 +192,7 @@ func TestHungWrite(t *testing.T) {
 		t.Fatal("the write is still running, but PendingIO is nil")
 	}
 
+	// The tier is bypassed until the write completes. The abandoned page must not be kept.
 	awaitBypass(t, tr, p, r, "write has been hung")
 	hang.Store(false)
 	unblock()
@@ -226,6 +234,7 @@ func TestWriteErrors(t *testing.T) {
 				})
 			}
 
+			// Each store fails, but only the last may cause the bypass.
 			inject(fault.err)
 			for n := range uint64(fault.stores) {
 				_, ref, err := store(t.Context(), tr, 10+n, 20_000)
@@ -237,6 +246,7 @@ func TestWriteErrors(t *testing.T) {
 				}
 			}
 
+			// Once the fault is removed, the tier recovers without any of the failed pages.
 			awaitBypass(t, tr, p, r, fault.err.Error())
 			inject(nil)
 			awaitState(t, tr, tier.Ready)
@@ -254,6 +264,8 @@ func TestBatchWithAnError(t *testing.T) {
 	f := &faults{}
 	mem := vfs.NewMem()
 	tr := mustOpen(t, memConfig(mem, f))
+
+	// Fail the third segment write.
 	var writes atomic.Int64
 	f.set(func(f *faults) {
 		f.beforeWrite = func(name string, _ int64) error {
@@ -274,7 +286,7 @@ func TestBatchWithAnError(t *testing.T) {
 
 	err := tr.Store(t.Context(), pages, src, make([]uint32, 4), refs)
 	if err == nil {
-		t.Fatal("a batch with a full disk: no error")
+		t.Fatal("Store succeeded although a write failed with ENOSPC")
 	}
 	if c := paging.PendingIO(err); c != nil {
 		<-c
@@ -326,6 +338,8 @@ func TestNoRoomToGrow(t *testing.T) {
 	cfg.growWait = time.Millisecond
 	tr := mustOpen(t, cfg)
 	testutil.Eventually(t, "the segments are preallocated", func() bool { return tr.Metrics().SegmentsAdded == 2 })
+
+	// Without free space, only the two preallocated segments can be filled.
 	free.Store(0)
 	n := len(fillTier(t, tr, 0, 65_536))
 	if n != 2*testSegment/65_536 {
@@ -374,6 +388,8 @@ func TestSmallFileSystem(t *testing.T) {
 	}
 
 	t.Cleanup(func() { unix.Unmount(mnt, unix.MNT_DETACH) })
+
+	// A ballast file takes half of the file system. Deleting it makes space appear.
 	ballast := filepath.Join(mnt, "ballast")
 	writeFile(t, ballast, strings.Repeat("x", 12<<20))
 	cfg := Config{
@@ -391,7 +407,7 @@ func TestSmallFileSystem(t *testing.T) {
 	t.Cleanup(func() { tr.Close() })
 	small := fillTier(t, tr, 0, 65_536)
 	if len(small) == 0 {
-		t.Fatal("nothing stored")
+		t.Fatal("no page was stored on the half-empty file system")
 	}
 	if u := tr.Usage(); u.State != tier.Ready || !strings.Contains(u.Reason, "cannot grow") || u.HeldBytes > 12<<20 {
 		t.Errorf("usage = %+v, want ready with a reason", u)
@@ -476,9 +492,9 @@ func TestWrittenBeforeAFailedSync(t *testing.T) {
 	_, ref := mustStore(t, tr, 1, 4096)
 	name := segmentName(locationOf(ref).Extent)
 	syncing := make(chan struct{})
-	fail := make(chan struct{})
+	failSync := make(chan struct{})
 
-	// The segment's first sync blocks until fail is closed, and then returns EIO.
+	// The segment's first sync blocks until failSync is closed, and then returns EIO.
 	var syncs atomic.Int32
 	f.set(func(f *faults) {
 		f.beforeSync = func(file string) error {
@@ -486,28 +502,30 @@ func TestWrittenBeforeAFailedSync(t *testing.T) {
 				return nil
 			}
 			close(syncing)
-			<-fail
+			<-failSync
 			return unix.EIO
 		}
 	})
 
 	var calls sync.WaitGroup
-	put := func(n uint64) { calls.Go(func() { _, _, _ = store(t.Context(), tr, n, 4096) }) }
+	startStore := func(n uint64) { calls.Go(func() { _, _, _ = store(t.Context(), tr, n, 4096) }) }
 
 	// Page 3 is written while the sync for page 2 is in progress.
-	put(2)
+	startStore(2)
 	<-syncing
-	put(3)
+	startStore(3)
 	testutil.Eventually(t, "the second page is written", func() bool { return tr.Metrics().Uncommitted == 1 })
-	tr.queue.mu.Lock() // commit the next group before its Store sees the failure
+
+	// Remove page 3 from the commit queue, so that the test can sync it after the failure.
+	tr.queue.mu.Lock()
 	written := tr.queue.runs
 	tr.queue.runs = nil
 	tr.queue.mu.Unlock()
 
-	close(fail)
+	close(failSync)
 	calls.Wait()
 	if live := tr.syncSegments(written); len(written) != 1 || len(live) != 0 {
-		t.Errorf("%d of %d runs written before a failed sync count as durable", len(live), len(written))
+		t.Errorf("%d of %d runs written before a failed sync count as durable, want 0 of 1", len(live), len(written))
 	}
 
 	awaitState(t, tr, tier.Ready)
@@ -563,6 +581,8 @@ func TestUnwritableSlot(t *testing.T) {
 	}
 
 	awaitState(t, tr, tier.Bypass)
+
+	// A failed probe releases the retired slots, which leaves only the 19 stored pages.
 	testutil.Eventually(t, "a probe fails", func() bool { return tr.Usage().UsedBytes == 19*20_480 })
 	failWritesIf(func(string, int64) bool { return false })
 	awaitState(t, tr, tier.Ready)

@@ -11,10 +11,10 @@ import (
 
 var writeFixture = flag.Bool("write-fixture", false, "regenerate testdata/format1.zip (never for a released format)")
 
-// fixturePages are the lengths of the pages in a fixture, indexed by page number.
-var fixturePages = []uint32{1, 4095, 4096, 5000, 12_288}
+// fixturePageSizes are the lengths of the pages in a fixture, indexed by page number.
+var fixturePageSizes = []uint32{1, 4095, 4096, 5000, 12_288}
 
-// TestFixtures opens a saved directory of each on-disk format.
+// TestFixtures checks that a saved directory of each on-disk format can still be read and written.
 func TestFixtures(t *testing.T) {
 	t.Parallel()
 	const name = "testdata/format1.zip"
@@ -25,14 +25,14 @@ func TestFixtures(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "tier")
 	unzip(t, name, dir)
 	tr, found := reopen(t, Config{Dir: dir, BudgetBytes: 96 << 10, SegmentBytes: 16 << 10})
-	if len(found) != len(fixturePages) || tr.Metrics().RecordsDropped != 0 {
+	if len(found) != len(fixturePageSizes) || tr.Metrics().RecordsDropped != 0 {
 		t.Errorf("%d pages, %d records dropped, want %d and 0",
-			len(found), tr.Metrics().RecordsDropped, len(fixturePages))
+			len(found), tr.Metrics().RecordsDropped, len(fixturePageSizes))
 	}
 
 	for p, r := range found {
 		n := pageNumber(p)
-		if n >= uint64(len(fixturePages)) || p.Bytes != fixturePages[n] {
+		if n >= uint64(len(fixturePageSizes)) || p.Bytes != fixturePageSizes[n] {
 			t.Errorf("page %d of %d bytes is not in the fixture", n, p.Bytes)
 		}
 		mustLoad(t, tr, n, p, r)
@@ -40,7 +40,7 @@ func TestFixtures(t *testing.T) {
 	mustStore(t, tr, 100, 4096)
 }
 
-// makeFixture stores fixturePages, plus one page that it frees, and zips the directory to the file
+// makeFixture stores fixturePageSizes, plus one page that it frees, and zips the directory to the file
 // name.
 func makeFixture(t *testing.T, name string) {
 	t.Helper()
@@ -52,7 +52,7 @@ func makeFixture(t *testing.T, name string) {
 	}
 
 	tr := mustOpen(t, cfg)
-	for n, bytes := range fixturePages {
+	for n, bytes := range fixturePageSizes {
 		mustStore(t, tr, uint64(n), bytes)
 	}
 

@@ -17,15 +17,15 @@ const (
 )
 
 // preallocator creates and deletes segments until Close. This is separate from maintenanceLoop,
-// which has to detect a hung disk and so must not block on it.
+// which has to detect a hung disk and so must not block on segment I/O.
 //
 // Segments are only fallocated. Filling them with zeros would make the first write to each slot
 // faster, but would double the bytes written until the disk is full.
-func (t *Tier) preallocator(clock *ioClock) {
+func (t *Tier) preallocator(timer *ioTimer) {
 	for {
-		t.dropSegments(clock, t.takeDropped())
+		t.dropSegments(timer, t.takeDropped())
 		if t.beginGrow() {
-			t.reportGrow(t.grow(clock))
+			t.reportGrow(t.grow(timer))
 			continue
 		}
 		select {
@@ -41,14 +41,14 @@ func (t *Tier) beginGrow() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	if t.state != tier.Ready || t.growStop != "" || t.heldBytes+t.segmentSize > t.cfg.BudgetBytes {
+	if t.state != tier.Ready || t.growPauseReason != "" || t.heldBytes+t.segmentSize > t.cfg.BudgetBytes {
 		return false
 	}
 
 	// Stop once enough empty space is ready, unless a waiting Store may need a larger segment.
-	empty := t.emptyBytesLocked()
-	needed := t.waiting > 0 && t.alloc.bestFit(t.segmentSize) == 0
-	if !needed && empty > 0 && empty+t.segmentSize > t.cfg.PreallocateBytes {
+	emptyBytes := t.emptyBytesLocked()
+	storeNeedsSegment := t.waiting > 0 && t.alloc.bestFit(t.segmentSize) == 0
+	if !storeNeedsSegment && emptyBytes > 0 && emptyBytes+t.segmentSize > t.cfg.PreallocateBytes {
 		return false
 	}
 
@@ -60,6 +60,7 @@ func (t *Tier) beginGrow() bool {
 	return true
 }
 
+// reportGrow passes the result of grow to finishGrow, and logs a failure after unlocking.
 func (t *Tier) reportGrow(s *segment, err error) {
 	if held, err := t.finishGrow(s, err); err != nil {
 		t.log.Warn("nvme tier cannot grow", "held_bytes", held, "budget_bytes", t.cfg.BudgetBytes, "error", err)
@@ -74,8 +75,8 @@ func (t *Tier) finishGrow(s *segment, err error) (held int64, _ error) {
 	t.growing = false
 	if err != nil {
 		t.heldBytes -= t.growBytes
-		t.growAt = time.Now().Add(t.growBackoff.NextBackOff())
-		t.growStop = err.Error()
+		t.growRetryAt = time.Now().Add(t.growBackoff.NextBackOff())
+		t.growPauseReason = err.Error()
 		t.counters.growErrors.Add(1)
 	} else {
 		t.addSegmentLocked(s)
@@ -86,11 +87,13 @@ func (t *Tier) finishGrow(s *segment, err error) (held int64, _ error) {
 	return t.heldBytes, err
 }
 
-// grow creates the next segment file.
-func (t *Tier) grow(clock *ioClock) (*segment, error) {
-	clock.begin()
-	defer clock.end()
+// grow creates the segment file that beginGrow reserved. The file gets its final name only after
+// its size is durable.
+func (t *Tier) grow(timer *ioTimer) (*segment, error) {
+	timer.begin()
+	defer timer.end()
 
+	// Leave enough free space on the file system for the index.
 	name := segmentName(t.growID)
 	free, err := t.vol.FreeBytes()
 	if err != nil {
@@ -106,11 +109,11 @@ func (t *Tier) grow(clock *ioClock) (*segment, error) {
 		return nil, err
 	}
 	if err = f.Sync(); err == nil {
-		clock.begin()
+		timer.begin()
 		err = t.vol.Rename(name+tmpSuffix, name)
 	}
 	if err != nil {
-		clock.begin()
+		timer.begin()
 		err = errors.Join(err, f.Close())
 		for _, leftover := range []string{name + tmpSuffix, name} { // a failed Rename may still have taken effect
 			if removeErr := t.vol.Remove(leftover); !errors.Is(removeErr, os.ErrNotExist) {

@@ -12,6 +12,10 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// This file implements bypass. After write errors or a hung write, the tier rejects writes but
+// keeps serving reads. maintenanceLoop then probes the disk with a small test write, and ends the
+// bypass when a probe succeeds.
+
 // Backoff range for probing a bypassed disk. The backoff only resets once the tier has stayed
 // healthy for maxProbeWait.
 const (
@@ -22,20 +26,20 @@ const (
 // status is the tier's health. Except for the atomics, it is guarded by Tier.mu.
 type status struct {
 	state        tier.State
-	reason       string
+	reason       string        // why the tier is in bypass
 	bypassed     chan struct{} // closed while in bypass
 	since        time.Time     // when state last changed
-	probeAt      time.Time
+	probeAt      time.Time     // when the next probe is due
 	probeBackoff backoff.ExponentialBackOff
 	recovering   bool       // Recover was called
-	readsHang    bool       // every reader is hung
-	readableAt   time.Time  // when reads last neither failed nor hung
+	readsHung    bool       // every reader is hung
+	readableAt   time.Time  // the last time at which reads were neither failing nor hung
 	lost         chan error // see Tier.Lost
 
-	writesFailing atomic.Int32 // consecutive write failures
-	readsFail     atomic.Bool  // the latest read probe failed
-	isLost        atomic.Bool
-	identifying   atomic.Bool
+	writeFailures  atomic.Int32 // consecutive write failures
+	readsFailing   atomic.Bool  // the latest read probe failed
+	isLost         atomic.Bool  // an error has been sent on lost
+	searchingIndex atomic.Bool  // findPageByChecksum is running
 }
 
 func (s *status) init() {
@@ -74,13 +78,14 @@ func (t *Tier) bypassError() error {
 	return fmt.Errorf("interrupted by a bypass: %w", paging.ErrUnavailable)
 }
 
+// bypassChan returns a channel that is closed when the tier enters bypass.
 func (t *Tier) bypassChan() <-chan struct{} {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.bypassed
 }
 
-// bypass stops accepting writes.
+// bypass puts the tier in bypass and logs the reason.
 func (t *Tier) bypass(reason string) {
 	if t.enterBypass(reason) {
 		t.log.Warn("nvme tier bypassed", "reason", reason)
@@ -111,7 +116,7 @@ func (t *Tier) enterBypass(reason string) bool {
 	return true
 }
 
-// resumeWrites resumes accepting writes.
+// resumeWrites ends the bypass and logs the recovery.
 func (t *Tier) resumeWrites() {
 	if t.leaveBypass() {
 		t.log.Info("nvme tier recovered")
@@ -131,8 +136,8 @@ func (t *Tier) leaveBypass() bool {
 	t.reason = ""
 	t.since = time.Now()
 	t.bypassed = make(chan struct{})
-	t.growStop = ""
-	t.writesFailing.Store(0)
+	t.growPauseReason = ""
+	t.writeFailures.Store(0)
 	return true
 }
 
@@ -157,18 +162,18 @@ func (t *Tier) maintenanceLoop() {
 			t.dropEmptyLocked(now)
 		}
 
-		probe := t.state == tier.Bypass && !t.isLost.Load() && !now.Before(t.probeAt)
-		retry := t.growStop != "" && !now.Before(t.growAt)
-		if retry {
-			t.growStop = ""
+		probeDue := t.state == tier.Bypass && !t.isLost.Load() && !now.Before(t.probeAt)
+		retryGrow := t.growPauseReason != "" && !now.Before(t.growRetryAt)
+		if retryGrow {
+			t.growPauseReason = ""
 		}
 
-		drop := len(t.dropped) > 0
+		hasDropped := len(t.dropped) > 0
 		t.mu.Unlock()
-		if retry || drop {
+		if retryGrow || hasDropped {
 			wake(t.growNow)
 		}
-		if probe {
+		if probeDue {
 			t.probe()
 		}
 	}
@@ -179,29 +184,29 @@ func (t *Tier) maintenanceLoop() {
 func (t *Tier) checkHealth(now time.Time) {
 	hungReads := 0
 	hungWrites := 0
-	for i := range t.busy {
-		if t.busy[i].hangs(now, t.cfg.HangTimeout) {
+	for i := range t.writeTimers {
+		if t.writeTimers[i].exceeds(now, t.cfg.HangTimeout) {
 			hungWrites++
 		}
 	}
 
 	t.mu.Lock()
 	for rd := range t.running {
-		if rd.clock.hangs(now, t.cfg.HangTimeout) {
+		if rd.timer.exceeds(now, t.cfg.HangTimeout) {
 			hungReads++
 		}
 	}
 
-	t.readsHang = hungReads >= t.cfg.ReadDepth
+	t.readsHung = hungReads >= t.cfg.ReadDepth
 	t.mu.Unlock()
-	t.pace.setHung(hungReads)
+	t.pacer.setHung(hungReads)
 	t.counters.hungReads.Store(int64(hungReads))
 	t.counters.hungWrites.Store(int64(hungWrites))
 	if hungWrites > 0 {
 		t.bypass(fmt.Sprintf("a disk write has been hung for %v", t.cfg.HangTimeout))
 	}
 
-	if err := t.manifest.Failed(); err != nil {
+	if err := t.index.Failed(); err != nil {
 		t.bypass("index: " + err.Error())
 	}
 }
@@ -225,18 +230,19 @@ func (t *Tier) probe() {
 	t.probeAt = time.Now().Add(t.probeBackoff.NextBackOff())
 }
 
+// tryWrite returns nil if both the segments and the index can be written.
 func (t *Tier) tryWrite() error {
 	if t.counters.hungWrites.Load() > 0 {
 		return errors.New("disk writes are hung")
 	}
-	if t.manifest.Stalled() {
+	if t.index.Stalled() {
 		return errors.New("disk full, or too many open files: the index cannot be written")
 	}
 	if err := t.writeProbe(); err != nil {
 		return fmt.Errorf("probe: %w", err)
 	}
 
-	if err := t.manifest.Failed(); err != nil { // the index reopens itself
+	if err := t.index.Failed(); err != nil { // the index reopens itself
 		return fmt.Errorf("index: %w", err)
 	}
 	return nil
@@ -269,15 +275,16 @@ func (t *Tier) Usage() tier.Usage {
 		State: t.state, Reason: t.reason,
 		BudgetBytes: t.cfg.BudgetBytes, HeldBytes: t.heldBytes,
 		UsedBytes: t.alloc.usedBytes, PageBytes: t.pageBytes,
-		InFlightBytes: t.inFlightBytes, DeadBytes: t.deadBytes + t.readBytes + t.badSlotBytes,
+		InFlightBytes: t.inFlightBytes, DeadBytes: t.deadBytes + t.pinnedDeadBytes + t.badSlotBytes,
 		Pages: t.pages,
 	}
 
-	if u.Reason == "" && (t.readsHang || t.readsFail.Load()) {
+	// Report the most serious problem. A warning from the volume does not count as an impairment.
+	if u.Reason == "" && (t.readsHung || t.readsFailing.Load()) {
 		u.Reason = "disk reads are failing"
 	}
-	if u.Reason == "" && t.growStop != "" {
-		u.Reason = "cannot grow: " + t.growStop
+	if u.Reason == "" && t.growPauseReason != "" {
+		u.Reason = "cannot grow: " + t.growPauseReason
 	}
 	u.Impaired = u.Reason != ""
 	if u.Reason == "" {

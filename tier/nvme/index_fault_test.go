@@ -23,8 +23,8 @@ import (
 // faultyIndex injects errors into writes of the index.
 type faultyIndex struct {
 	err atomic.Pointer[error]
-	// match is the suffix of the files to fail; "" matches all.
-	match string
+	// suffix selects the files to fail; "" matches all.
+	suffix string
 }
 
 // set makes matching writes fail with err, or succeed again if err is nil.
@@ -39,7 +39,7 @@ func (f *faultyIndex) set(err error) {
 // MaybeError implements errorfs.Injector.
 func (f *faultyIndex) MaybeError(op errorfs.Op) error {
 	if op.Kind.ReadOrWrite() != errorfs.OpIsWrite || !strings.Contains(op.Path, indexName) ||
-		!strings.HasSuffix(op.Path, f.match) {
+		!strings.HasSuffix(op.Path, f.suffix) {
 		return nil
 	}
 	if err := f.err.Load(); err != nil {
@@ -59,6 +59,8 @@ func TestIndexDiskFull(t *testing.T) {
 	cfg.index = errorfs.Wrap(mem, index)
 	tr := mustOpen(t, cfg)
 	p, r := mustStore(t, tr, 1, 4096)
+
+	// While the disk is full, stores and namespace writes are rejected.
 	index.set(unix.ENOSPC)
 	_, ref, err := store(t.Context(), tr, 2, 4096)
 	if ref != 0 || !errors.Is(err, paging.ErrUnavailable) {
@@ -70,6 +72,7 @@ func TestIndexDiskFull(t *testing.T) {
 		t.Errorf("put a namespace with a full disk: %v, want %v", err, paging.ErrUnavailable)
 	}
 
+	// A page that is freed during the bypass is deleted once there is space.
 	tr.Free(r)
 	index.set(nil)
 	awaitState(t, tr, tier.Ready)
@@ -87,13 +90,13 @@ func TestIndexDiskFull(t *testing.T) {
 }
 
 // After a log write error, a new index instance has all acknowledged records.
-func TestIndexDies(t *testing.T) {
+func TestIndexIsReopenedAfterLogError(t *testing.T) {
 	if !testutil.InChild(t) {
 		return
 	}
 
 	mem := vfs.NewMem()
-	index := &faultyIndex{match: ".log"}
+	index := &faultyIndex{suffix: ".log"}
 	cfg := memConfig(mem, nil)
 	cfg.index = errorfs.Wrap(mem, index)
 	tr := mustOpen(t, cfg)
@@ -103,10 +106,11 @@ func TestIndexDies(t *testing.T) {
 		want[p] = r
 	}
 
+	// Fail the index's write-ahead log.
 	index.set(unix.EIO)
 	_, ref, err := store(t.Context(), tr, 100, 4096)
 	if ref != 0 || err == nil {
-		t.Fatalf("store without a log: ref %d, %v", ref, err)
+		t.Fatalf("Store while log writes fail = ref %d, %v; want ref 0 and an error", ref, err)
 	}
 
 	// Free one arbitrary page during the bypass.
@@ -126,6 +130,7 @@ func TestIndexDies(t *testing.T) {
 		t.Errorf("%d pages, want 20", u.Pages)
 	}
 
+	// A restart must find exactly the acknowledged pages.
 	if err := tr.Close(); err != nil {
 		t.Fatal(err)
 	}
@@ -150,7 +155,7 @@ func TestIndexFailsOnNamespaceWrite(t *testing.T) {
 	}
 
 	mem := vfs.NewMem()
-	index := &faultyIndex{match: ".log"}
+	index := &faultyIndex{suffix: ".log"}
 	cfg := memConfig(mem, nil)
 	cfg.index = errorfs.Wrap(mem, index)
 	tr := mustOpen(t, cfg)
@@ -158,7 +163,7 @@ func TestIndexFailsOnNamespaceWrite(t *testing.T) {
 	index.set(unix.EIO)
 	ns := tiertest.Namespace(9)
 	if err := tr.PutNamespace(ns, 0); !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("put a namespace without a log: %v, want %v", err, paging.ErrUnavailable)
+		t.Errorf("PutNamespace while log writes fail: got %v, want %v", err, paging.ErrUnavailable)
 	}
 
 	awaitBypass(t, tr, p, r, "index")
@@ -182,23 +187,24 @@ func TestOpenThatCannotFlush(t *testing.T) {
 		{unix.EIO, paging.ErrIO},
 		{unix.EROFS, paging.ErrIO},
 	} {
+		// Crash with a record in the log, so that the next Open must flush it to a table file.
 		mem := vfs.NewCrashableMem()
 		p, _ := mustStore(t, mustOpen(t, memConfig(mem, nil)), 1, 4096)
 		mem = mem.CrashClone(vfs.CrashCloneCfg{})
-		index := &faultyIndex{match: ".sst"}
+		index := &faultyIndex{suffix: ".sst"}
 		index.set(fault.err)
 		cfg := memConfig(mem, nil)
 		cfg.index = errorfs.Wrap(mem, index)
 		var log strings.Builder
 		cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
-		opened := make(chan error, 1)
+		reopens := make(chan error, 1)
 		go func() {
 			_, err := Open(t.Context(), cfg)
-			opened <- err
+			reopens <- err
 		}()
 
 		select {
-		case err := <-opened:
+		case err := <-reopens:
 			if !errors.Is(err, fault.want) {
 				t.Errorf("open without room for a table (%v): %v, want %v", fault.err, err, fault.want)
 			}
@@ -209,6 +215,7 @@ func TestOpenThatCannotFlush(t *testing.T) {
 			t.Fatalf("Open did not return within a minute (%v)", fault.err)
 		}
 
+		// Without the fault, the page is recovered.
 		index.set(nil)
 		reopened, found := reopen(t, cfg)
 		mustLoad(t, reopened, 1, p, found[p])
@@ -224,7 +231,7 @@ func TestNamespaceOnHungIndex(t *testing.T) {
 	cfg.index = errorfs.Wrap(mem, index)
 	tr := mustOpen(t, cfg)
 	unblock := sync.OnceFunc(func() { close(index.release) })
-	t.Cleanup(unblock) // before Close
+	t.Cleanup(unblock) // runs before the tier's Close
 	index.enabled.Store(true)
 	before := runtime.NumGoroutine()
 	for n := range 10 {
@@ -240,8 +247,8 @@ func TestNamespaceOnHungIndex(t *testing.T) {
 		}
 	}
 
-	if left := runtime.NumGoroutine() - before; left > 3 {
-		t.Errorf("10 attempts leaked %d goroutines, want at most 3", left)
+	if leaked := runtime.NumGoroutine() - before; leaked > 3 {
+		t.Errorf("10 attempts leaked %d goroutines, want at most 3", leaked)
 	}
 
 	awaitState(t, tr, tier.Bypass)
@@ -276,14 +283,15 @@ func TestFailedSyncOfTheIndex(t *testing.T) {
 	}
 
 	mem := vfs.NewMem()
-	var fails, syncs, opened atomic.Int32 // setting fails makes the next sync fail
+	var armed, syncs, reopens atomic.Int32 // once armed is set, the next log sync fails
 	cfg := memConfig(mem, nil)
 	cfg.index = errorfs.Wrap(mem, errorfs.InjectorFunc(func(op errorfs.Op) error {
+		// The index writes a probe file before each attempt to reopen.
 		if op.Kind == errorfs.OpCreate && strings.HasSuffix(op.Path, "probe") {
-			opened.Add(1)
+			reopens.Add(1)
 		}
 		isSync := op.Kind == errorfs.OpFileSync || op.Kind == errorfs.OpFileSyncData || op.Kind == errorfs.OpFileSyncTo
-		if fails.Load() == 0 || !isSync || !strings.HasSuffix(op.Path, ".log") {
+		if armed.Load() == 0 || !isSync || !strings.HasSuffix(op.Path, ".log") {
 			return nil
 		}
 		if syncs.Add(1) == 1 {
@@ -294,15 +302,15 @@ func TestFailedSyncOfTheIndex(t *testing.T) {
 
 	tr := mustOpen(t, cfg)
 	p, r := mustStore(t, tr, 1, 4096)
-	fails.Store(1)
+	armed.Store(1)
 	if _, ref, err := store(t.Context(), tr, 2, 4096); err == nil || ref != 0 {
-		t.Errorf("a page whose record was not synced is durable: ref %d, %v", ref, err)
+		t.Errorf("Store with a failed index sync = ref %d, %v; want ref 0 and an error", ref, err)
 	}
 
 	awaitState(t, tr, tier.Ready)
 	mustStore(t, tr, 3, 4096)
 	mustLoad(t, tr, 1, p, r)
-	if n := opened.Load(); n != 1 {
+	if n := reopens.Load(); n != 1 {
 		t.Errorf("the index was reopened %d times, want 1; a failed sync was retried", n)
 	}
 }

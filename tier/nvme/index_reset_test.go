@@ -24,7 +24,7 @@ func storeAndClose(t *testing.T, cfg Config) {
 	t.Helper()
 	tr := mustOpen(t, cfg)
 	storeBatch(t, tr, 1, 200, 4096)
-	err := tr.manifest.Pebble().Flush()
+	err := tr.index.Pebble().Flush()
 	storeBatch(t, tr, 201, 10, 4096)
 	if err := errors.Join(err, tr.Close()); err != nil {
 		t.Fatal(err)
@@ -41,6 +41,8 @@ func countPages(t *testing.T, cfg Config) (pages int, err error) {
 	return pages, errors.Join(err, tr.Close())
 }
 
+// Each kind of index damage makes one start fail with ErrCorrupt and wipes the tier, so that the
+// next start succeeds with an empty one.
 func TestDamagedIndexResetsTheDisk(t *testing.T) {
 	if !testutil.InChild(t) { // Pebble leaks goroutines when it fails to open
 		return
@@ -80,6 +82,7 @@ func TestDamagedIndexResetsTheDisk(t *testing.T) {
 			}
 		}
 
+		// Add a file that does not belong to the tier. The wipe must leave it in place.
 		foreign := filepath.Join(cfg.Dir, indexName, "notes.txt")
 		if c.files == indexName {
 			foreign = filepath.Join(cfg.Dir, "lost+found", "#12")
@@ -100,7 +103,8 @@ func TestDamagedIndexResetsTheDisk(t *testing.T) {
 	}
 }
 
-// Each read of the index fails in turn.
+// An I/O error must not be mistaken for damage. The test fails each index read of a start in turn,
+// and checks that the next start still finds all pages.
 func TestTransientErrorsNeverResetTheDisk(t *testing.T) {
 	if !testutil.InChild(t) {
 		return
@@ -129,6 +133,8 @@ func TestTransientErrorsNeverResetTheDisk(t *testing.T) {
 	}
 }
 
+// The disk is reported as lost if its files are removed or its reads keep failing. The path ""
+// removes the whole directory.
 func TestLostDisk(t *testing.T) {
 	for _, removed := range []string{"", indexName, segmentName(1), "nothing, but reads fail"} {
 		synctest.Test(t, func(t *testing.T) {
@@ -142,6 +148,7 @@ func TestLostDisk(t *testing.T) {
 				load(t.Context(), tr, p, r)
 			}
 
+			// A brief read failure must not count as a loss.
 			failReads(unix.EIO)
 			failReads(nil)
 			<-time.After(time.Minute)
@@ -162,6 +169,7 @@ func TestLostDisk(t *testing.T) {
 	}
 }
 
+// ramfs reports a size of zero, which must not be mistaken for a full disk.
 func TestFileSystemWithoutASize(t *testing.T) {
 	dir := t.TempDir()
 	if err := unix.Mount("kvtier-test", dir, "ramfs", 0, ""); err != nil {

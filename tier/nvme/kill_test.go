@@ -15,6 +15,7 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// killDirEnv is set in the child process, and names the tier's directory.
 const killDirEnv = "KVTIER_NVME_TEST_KILL_DIR"
 
 // TestKill repeatedly kills a process that uses a real file system. Acknowledged pages must
@@ -31,6 +32,8 @@ func TestKill(t *testing.T) {
 	for round := range testutil.Rounds(1, 4) {
 		acknowledged := runAndKill(t, dir, uint64(round)<<32, 20+rng.IntN(400))
 		tr, found := reopen(t, Config{Dir: dir, BudgetBytes: testBudget, SegmentBytes: testSegment})
+
+		// Verify every recovered page, and free a third of them.
 		recovered := map[uint64]bool{}
 		for p, r := range found {
 			recovered[pageNumber(p)] = true
@@ -56,7 +59,9 @@ func TestKill(t *testing.T) {
 	t.Logf("seed %d", seed)
 }
 
-// runAndKill runs runUntilKilled in a child and kills it after the given number of output lines.
+// runAndKill runs runUntilKilled in a child process and kills it after the given number of output
+// lines. It returns the numbers of the pages that were stored and not freed. The child numbers its
+// pages from first+1.
 func runAndKill(t *testing.T, dir string, first uint64, lines int) map[uint64]bool {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestKill$")
@@ -97,7 +102,8 @@ func runAndKill(t *testing.T, dir string, first uint64, lines int) map[uint64]bo
 	return acknowledged
 }
 
-// runUntilKilled stores and frees pages until it is killed.
+// runUntilKilled stores and frees pages until it is killed. It prints "+N" after storing page N,
+// and "-N" before freeing it.
 func runUntilKilled(t *testing.T) {
 	tr, found := reopen(
 		t,
@@ -123,6 +129,7 @@ func runUntilKilled(t *testing.T) {
 			live, refs[p] = append(live, p), r
 		}
 
+		// Free random pages so that the tier does not fill up.
 		for len(live) > 60 {
 			i := rng.IntN(len(live))
 			p := live[i]

@@ -12,6 +12,11 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// This file implements the read path. LoadAll sorts the requested pages by location, merges
+// adjacent ones into reads, passes those to the reader goroutines, and verifies each page's
+// checksum. A slot is pinned while it is being read, so that it cannot be reused even if its page
+// is freed.
+
 // maxReadBytes limits how many adjacent pages are merged into one read.
 const maxReadBytes = bounceBytes
 
@@ -23,12 +28,13 @@ type read struct {
 	bytes  int64 // whole units
 	pages  []pageRead
 	inline bool // runs on the caller's goroutine
-	clock  ioClock
+	timer  ioTimer
 	done   chan struct{} // closed once the buffers are no longer in use
 }
 
+// pageRead is one page of a read.
 type pageRead struct {
-	index int // in the arguments of LoadAll
+	index int // position in the arguments of LoadAll
 	ref   tier.Ref
 	dst   []byte
 	err   error
@@ -100,7 +106,7 @@ func (t *Tier) beginReads(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs
 			rd = &read{seg: t.segments[at.Extent], offset: int64(at.Offset), done: make(chan struct{})}
 			reads = append(reads, rd)
 			t.running[rd] = struct{}{}
-			t.pace.beginRead()
+			t.pacer.beginRead()
 		}
 		rd.pages = sorted[i-len(rd.pages) : i+1]
 		rd.bytes += size
@@ -121,14 +127,15 @@ func (t *Tier) admitReadLocked(p pageRead, bytes uint32) error {
 		return fmt.Errorf("load: page has %d bytes but the buffer has %d: %w", bytes, len(p.dst), paging.ErrInvalid)
 	case t.state == tier.Closed:
 		return paging.ErrClosed
-	case t.readsHang:
+	case t.readsHung:
 		return fmt.Errorf("disk reads are hung: %w", paging.ErrUnavailable)
 	}
 	return t.pinLocked(p.ref, bytes)
 }
 
+// endRead unpins the slots of rd and signals that its buffers are no longer in use.
 func (t *Tier) endRead(rd *read) {
-	t.pace.endRead()
+	t.pacer.endRead()
 	t.mu.Lock()
 	delete(t.running, rd)
 	for _, p := range rd.pages {
@@ -176,7 +183,7 @@ func (t *Tier) awaitRead(ctx context.Context, rd *read) error {
 	}
 }
 
-// read performs the I/O.
+// read performs the I/O of rd and records each page's result.
 func (t *Tier) read(rd *read) {
 	defer t.endRead(rd)
 
@@ -186,18 +193,19 @@ func (t *Tier) read(rd *read) {
 		for i, p := range rd.pages {
 			bufs[i] = p.dst
 		}
-		if rd.clock.read(rd.seg.file, rd.offset, bufs...) == nil {
+		if rd.timer.read(rd.seg.file, rd.offset, bufs...) == nil {
 			return
 		}
 		t.counters.readErrors.Add(1)
 	}
 
-	// After a merged read has failed, this limits the loss to the pages that are unreadable.
+	// Read page by page. After a merged read has failed, this limits the loss to the unreadable
+	// pages. If the whole disk is failing, the remaining pages are not tried.
 	var err error
 	offset := rd.offset
 	for i, p := range rd.pages {
 		if !errors.Is(err, paging.ErrUnavailable) {
-			err = t.readPage(&rd.clock, rd.seg, p.dst, offset)
+			err = t.readPage(&rd.timer, rd.seg, p.dst, offset)
 		}
 		rd.pages[i].err = err
 		offset += int64(roundUp(len(p.dst)))
@@ -205,8 +213,8 @@ func (t *Tier) read(rd *read) {
 }
 
 // readPage reads one page and classifies a failure.
-func (t *Tier) readPage(clock *ioClock, s *segment, dst []byte, offset int64) error {
-	err := clock.read(s.file, offset, dst)
+func (t *Tier) readPage(timer *ioTimer, s *segment, dst []byte, offset int64) error {
+	err := timer.read(s.file, offset, dst)
 	if err == nil {
 		return nil
 	}
@@ -218,25 +226,26 @@ func (t *Tier) readPage(clock *ioClock, s *segment, dst []byte, offset int64) er
 
 	// Callers drop a page permanently on ErrIO, so only report that for a bad sector: a location
 	// that fails twice while another one is readable. A disk that fails everywhere may recover.
-	if err := t.probeRead(clock, s); err != nil {
-		t.readsFail.Store(true)
+	if err := t.probeRead(timer, s); err != nil {
+		t.readsFailing.Store(true)
 		return fmt.Errorf("all disk reads are failing: %w: %w", err, paging.ErrUnavailable)
 	}
-	if clock.read(s.file, offset, dst) == nil {
+	if timer.read(s.file, offset, dst) == nil {
 		return nil
 	}
 	return err
 }
 
-func (c *ioClock) read(f file, offset int64, bufs ...[]byte) error {
+// read reads from f and times the I/O for hang detection.
+func (c *ioTimer) read(f file, offset int64, bufs ...[]byte) error {
 	c.begin()
 	defer c.end()
 	return f.ReadAt(bufs, offset)
 }
 
 // probeRead tests the disk by reading one unit, outside the suspect segment if possible. The unit
-// must have been written: the file system answers for unwritten space without any I/O.
-func (t *Tier) probeRead(clock *ioClock, suspect *segment) error {
+// must have been written: the file system returns zeros for unwritten space without any I/O.
+func (t *Tier) probeRead(timer *ioTimer, suspect *segment) error {
 	other := suspect
 	t.mu.Lock()
 	for _, s := range t.segments {
@@ -250,12 +259,13 @@ func (t *Tier) probeRead(clock *ioClock, suspect *segment) error {
 
 	b := t.bounces.get()
 	defer t.bounces.put(b)
-	if clock.read(other.file, offset, b[:paging.UnitBytes]) == nil {
+	if timer.read(other.file, offset, b[:paging.UnitBytes]) == nil {
 		return nil
 	}
 
-	// That may have been a bad sector too. A segment fills from its start.
-	return clock.read(other.file, 0, b[:paging.UnitBytes])
+	// That unit may be on a bad sector too. Try the first unit, which has been written because a
+	// segment fills from its start.
+	return timer.read(other.file, 0, b[:paging.UnitBytes])
 }
 
 // reader serves reads until Close.
@@ -278,7 +288,7 @@ func (t *Tier) verify(ctx context.Context, p tier.Page, dst []byte) error {
 	}
 
 	t.counters.corrupt.Add(1)
-	if other, ok := t.identify(ctx, sum, p.Bytes); ok {
+	if other, ok := t.findPageByChecksum(ctx, sum, p.Bytes); ok {
 		t.counters.identity.Add(1)
 		return fmt.Errorf("part %d of %s holds the bytes of part %d of %s: %w",
 			p.ID.Part, p.ID.Hash.Short(), other.part, other.hash.Short(), paging.ErrIdentity)
@@ -289,25 +299,26 @@ func (t *Tier) verify(ctx context.Context, p tier.Page, dst []byte) error {
 // Limits on the search for the page that misplaced bytes belong to. Only one search runs at a time,
 // because a failing disk produces many mismatches.
 const (
-	identifyRecords = 1 << 20
-	identifyTimeout = time.Second
+	maxSearchRecords = 1 << 20
+	searchTimeout    = time.Second
 )
 
+// errFound ends an index scan early.
 var errFound = errors.New("found")
 
-// identify searches the index for a page with this checksum and size, for at most identifyTimeout.
-func (t *Tier) identify(ctx context.Context, sum uint64, bytes uint32) (record, bool) {
-	if !t.identifying.CompareAndSwap(false, true) {
+// identify searches the index for a page with this checksum and size, for at most searchTimeout.
+func (t *Tier) findPageByChecksum(ctx context.Context, sum uint64, bytes uint32) (record, bool) {
+	if !t.searchingIndex.CompareAndSwap(false, true) {
 		return record{}, false
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, identifyTimeout)
+	ctx, cancel := context.WithTimeout(ctx, searchTimeout)
 	defer cancel()
 
 	result := make(chan *record, 1)
 	go func() { // may outlive this call if the disk hangs
-		found := t.manifest.find(ctx, sum, bytes)
-		t.identifying.Store(false)
+		found := t.index.find(ctx, sum, bytes)
+		t.searchingIndex.Store(false)
 		result <- found
 	}()
 
@@ -322,9 +333,9 @@ func (t *Tier) identify(ctx context.Context, sum uint64, bytes uint32) (record, 
 }
 
 // find returns the first record with this checksum and size, or nil.
-func (m *manifest) find(ctx context.Context, sum uint64, bytes uint32) *record {
+func (m *index) find(ctx context.Context, sum uint64, bytes uint32) *record {
 	var found record
-	remaining := identifyRecords
+	remaining := maxSearchRecords
 	err := m.scan(ctx, nil, func(key, value []byte) error {
 		remaining--
 		if remaining < 0 {

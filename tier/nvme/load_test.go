@@ -14,9 +14,10 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// loadAll loads pages of equal size with one LoadAll call, and returns each page's error.
 func loadAll(t *testing.T, tr *Tier, pages []tier.Page, refs []tier.Ref) []error {
 	errs := make([]error, len(pages))
-	tr.LoadAll(t.Context(), pages, refs, arena(t, len(pages), pages[0].Bytes), errs)
+	tr.LoadAll(t.Context(), pages, refs, alignedBuffers(t, len(pages), pages[0].Bytes), errs)
 	return errs
 }
 
@@ -24,11 +25,14 @@ func TestAdjacentPagesAreReadTogether(t *testing.T) {
 	t.Parallel()
 	tr := mustOpen(t, diskConfig(t))
 	pages, refs := storeBatch(t, tr, 0, 30, 5000)
+
+	// Leave out one page, which splits the rest into two adjacent ranges, and request them in
+	// reverse order.
 	pages, refs = slices.Delete(pages, 10, 11), slices.Delete(refs, 10, 11)
 	slices.Reverse(pages)
 	slices.Reverse(refs)
 	if err := errors.Join(loadAll(t, tr, pages, refs)...); err != nil || tr.Metrics().Reads != 2 {
-		t.Errorf("%d reads for two runs of pages: %v", tr.Metrics().Reads, err)
+		t.Errorf("got %d reads and error %v, want 2 reads and no error", tr.Metrics().Reads, err)
 	}
 }
 
@@ -51,6 +55,7 @@ func TestBadSectorInAMergedReadCostsOnePage(t *testing.T) {
 	}
 }
 
+// With all I/O blocked, every reader is busy and the writes of two concurrent stores have started.
 func TestReadsAndStoresOverlap(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := &faults{}

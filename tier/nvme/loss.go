@@ -23,6 +23,7 @@ const (
 // it and open it again. Nothing is deleted, so pages survive if the fault was temporary.
 func (t *Tier) Lost() <-chan error { return t.lost }
 
+// reportLost puts the tier in bypass and sends cause on the Lost channel, at most once.
 func (t *Tier) reportLost(cause error) {
 	if t.isLost.CompareAndSwap(false, true) {
 		t.bypass(cause.Error())
@@ -55,17 +56,17 @@ func (t *Tier) lossCheckLoop() {
 			t.reportLost(fmt.Errorf("the disk was wiped or removed: %s is missing: %w", name, paging.ErrIO))
 		}
 
-		// Keep testing a suspect disk, so that its fate does not depend on traffic.
-		if suspect := state == tier.Bypass || t.readsFail.Load(); suspect && len(segments) > 0 {
-			t.readsFail.Store(t.probeRead(new(ioClock), segments[0]) != nil)
+		// Keep testing a suspect disk, so that a loss or a recovery is detected even without loads.
+		if suspect := state == tier.Bypass || t.readsFailing.Load(); suspect && len(segments) > 0 {
+			t.readsFailing.Store(t.probeRead(new(ioTimer), segments[0]) != nil)
 		}
 	}
 }
 
-// findMissingFile returns the name of a file that should exist but does not, or "". A directory that
-// cannot be listed proves nothing.
+// findMissingFile returns the name of a file that should exist but does not, or "". It skips
+// directories that cannot be listed, because that error may be temporary.
 func (t *Tier) findMissingFile(segments []*segment) string {
-	if root, err := t.vol.List(""); err == nil && !contains(root, formatName) {
+	if root, err := t.vol.List(""); err == nil && !hasEntry(root, formatName) {
 		return formatName
 	}
 	if index, err := t.vol.List(indexName); err == nil && len(index) == 0 {
@@ -96,7 +97,7 @@ func (t *Tier) findMissingFile(segments []*segment) string {
 // checkReadable reports the disk as lost if its pages or its index can no longer be read.
 func (t *Tier) checkReadable(now time.Time) {
 	t.mu.Lock()
-	if !t.readsHang && !t.readsFail.Load() {
+	if !t.readsHung && !t.readsFailing.Load() {
 		t.readableAt = now
 	}
 	unreadableFor := now.Sub(t.readableAt)
@@ -105,7 +106,7 @@ func (t *Tier) checkReadable(now time.Time) {
 	if limit := unreadableTimeouts * t.cfg.HangTimeout; unreadableFor > limit {
 		t.reportLost(fmt.Errorf("no disk read has succeeded for %v: %w", limit, paging.ErrIO))
 	}
-	if t.manifest.Counts.Corrupt.Load() > 0 || errors.Is(t.manifest.Failed(), paging.ErrCorrupt) {
+	if t.index.Counts.Corrupt.Load() > 0 || errors.Is(t.index.Failed(), paging.ErrCorrupt) {
 		t.reportLost(fmt.Errorf("the index cannot be read: %w", paging.ErrIO))
 	}
 }

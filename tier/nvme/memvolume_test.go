@@ -164,6 +164,7 @@ func (v *memVolume) Open(name string) (file, error) {
 	return v.openFile(name, info.Size())
 }
 
+// openFile opens a segment file and registers it in v.open.
 func (v *memVolume) openFile(name string, bytes int64) (file, error) {
 	f, err := v.fs.OpenReadWrite(v.path(name), vfs.WriteCategoryUnspecified)
 	if err != nil {

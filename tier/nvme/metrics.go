@@ -27,12 +27,12 @@ type Metrics struct {
 	WriteErrors     int64 // segments, syncs and index
 	GrowErrors      int64 // segments that could not be added
 	Corrupt         int64 // checksum failures, including Identity
-	Identity        int64 // pages that held another page's bytes
+	Identity        int64 // slots that held the bytes of another page
 	IndexCorrupt    int64 // corruptions reported by Pebble
 	AbandonedReads  int64 // reads that outlived their Load
 	HungReads       int64 // gauge
 	HungWrites      int64 // gauge
-	Uncommitted     int64 // gauge: written runs waiting for the committer
+	Uncommitted     int64 // gauge: writes that are waiting for a group commit
 	WritesHeld      int64 // writes delayed by reads
 	UnalignedReads  int64 // pages that needed a bounce buffer
 	UnalignedWrites int64
@@ -83,6 +83,7 @@ type Latency struct {
 	Counts [len(LatencyBounds) + 1]int64
 }
 
+// latency is the concurrently updated form of Latency.
 type latency struct {
 	sum    atomic.Int64
 	counts [len(LatencyBounds) + 1]atomic.Int64
@@ -106,6 +107,7 @@ func (l *latency) load() Latency {
 	return out
 }
 
+// counters holds the live values behind Metrics.
 type counters struct {
 	storedBytes, writeBytes, readBytes                        atomic.Int64
 	writes, reads, groups, groupPages, segmentSyncs           atomic.Int64
@@ -119,10 +121,10 @@ type counters struct {
 // Metrics returns the current values. It also works after Close.
 func (t *Tier) Metrics() Metrics {
 	c := &t.counters
-	index := &t.manifest.Counts
-	t.pace.mu.Lock()
-	held := t.pace.held
-	t.pace.mu.Unlock()
+	indexCounts := &t.index.Counts
+	t.pacer.mu.Lock()
+	delayedWrites := t.pacer.delayedWrites
+	t.pacer.mu.Unlock()
 
 	t.queue.mu.Lock()
 	uncommitted := len(t.queue.runs)
@@ -131,14 +133,14 @@ func (t *Tier) Metrics() Metrics {
 	return Metrics{
 		StoredBytes:     c.storedBytes.Load(),
 		WrittenBytes:    c.writeBytes.Load(),
-		IndexBytes:      index.WrittenBytes.Load(),
+		IndexBytes:      indexCounts.WrittenBytes.Load(),
 		ReadBytes:       c.readBytes.Load(),
 		Writes:          c.writes.Load(),
 		Reads:           c.reads.Load(),
 		Groups:          c.groups.Load(),
 		GroupPages:      c.groupPages.Load(),
 		SegmentSyncs:    c.segmentSyncs.Load(),
-		IndexSyncs:      index.Syncs.Load(),
+		IndexSyncs:      indexCounts.Syncs.Load(),
 		WriteTime:       c.writeTime.load(),
 		ReadTime:        c.readTime.load(),
 		ReadErrors:      c.readErrors.Load(),
@@ -146,12 +148,12 @@ func (t *Tier) Metrics() Metrics {
 		GrowErrors:      c.growErrors.Load(),
 		Corrupt:         c.corrupt.Load(),
 		Identity:        c.identity.Load(),
-		IndexCorrupt:    index.Corrupt.Load(),
+		IndexCorrupt:    indexCounts.Corrupt.Load(),
 		AbandonedReads:  c.abandonedReads.Load(),
 		HungReads:       c.hungReads.Load(),
 		HungWrites:      c.hungWrites.Load(),
 		Uncommitted:     int64(uncommitted),
-		WritesHeld:      held,
+		WritesHeld:      delayedWrites,
 		UnalignedReads:  t.bounces.reads.Load(),
 		UnalignedWrites: t.bounces.writes.Load(),
 		Bypasses:        c.bypasses.Load(),

@@ -9,6 +9,9 @@ import (
 	"github.com/kvtier/kvtier/tier/pebbledb"
 )
 
+// A page record refers to its namespace by a 32-bit number instead of the full ID. This file
+// assigns those numbers and persists them in the index.
+
 // namespaceKey identifies one generation of a namespace. Each has its own number in the index.
 type namespaceKey struct {
 	id         paging.NamespaceID
@@ -24,20 +27,22 @@ type namespace struct {
 }
 
 // setNamespaces installs the namespaces that Open read from the index.
-func (t *Tier) setNamespaces(known *registered) {
-	for number, ns := range known.found {
+func (t *Tier) setNamespaces(known *storedNamespaces) {
+	for number, ns := range known.byNumber {
 		t.addNamespaceLocked(number, namespaceKey{ns.ID(), ns.Generation}, ns.Namespace)
 	}
-	t.nextNumber = known.next
+	t.nextNamespaceNumber = known.next
 }
 
+// addNamespaceLocked registers a namespace under a number, and makes future segments large enough
+// for its pages.
 func (t *Tier) addNamespaceLocked(number uint32, key namespaceKey, ns *paging.Namespace) {
 	t.namespaces[number] = namespace{namespaceKey: key, ns: ns}
-	if _, ok := t.numbers[key]; !ok {
-		t.numbers[key] = number
+	if _, ok := t.namespaceNumbers[key]; !ok {
+		t.namespaceNumbers[key] = number
 	}
 	for _, part := range ns.Layout.Parts {
-		t.raiseSegmentLocked(int64(part.PageBytes))
+		t.raiseSegmentSizeLocked(int64(part.PageBytes))
 	}
 }
 
@@ -52,12 +57,12 @@ func (t *Tier) writeNamespace(bypassed <-chan struct{}, write func() error) erro
 	for {
 		select {
 		case acquire <- struct{}{}:
-			acquire = nil
-			go func() { // may outlive this call if the disk hangs
-				clock := &t.busy[t.cfg.WriteDepth+2]
-				clock.begin()
+			acquire = nil // disables this case, so that the write starts only once
+			go func() {   // may outlive this call if the disk hangs
+				timer := &t.writeTimers[t.cfg.WriteDepth+namespaceTimer]
+				timer.begin()
 				err := write()
-				clock.end()
+				timer.end()
 				<-t.namespaceSem
 				done <- err
 			}()
@@ -86,23 +91,23 @@ func (t *Tier) PutNamespace(ns *paging.Namespace, generation uint64) error {
 		}
 	}
 
-	if _, ok := t.numbers[key]; ok {
+	if _, ok := t.namespaceNumbers[key]; ok {
 		t.mu.Unlock()
 		return nil
 	}
 
-	number := t.nextNumber
+	number := t.nextNamespaceNumber
 	stop := t.bypassed
-	t.nextNumber++
+	t.nextNamespaceNumber++
 	t.mu.Unlock()
 
-	// The round trip gives us a private copy.
+	// Decoding the encoded namespace yields a copy that the caller cannot modify.
 	encoded := paging.EncodeNamespace(ns)
 	clone, err := paging.DecodeNamespace(encoded)
 	if err != nil {
 		return fmt.Errorf("put namespace %s: %w", id.Short(), err)
 	}
-	put := func() error { return t.manifest.putNamespace(number, generation, encoded) }
+	put := func() error { return t.index.putNamespace(number, generation, encoded) }
 	if err := t.writeNamespace(stop, put); err != nil {
 		return fmt.Errorf("put namespace %s: %w: %w", id.Short(), err, paging.ErrUnavailable)
 	}
@@ -113,36 +118,37 @@ func (t *Tier) PutNamespace(ns *paging.Namespace, generation uint64) error {
 	return nil
 }
 
-// DropNamespace implements tier.Durable. The next Recover drops any records that still refer to it.
-// Numbers are never reused, so a later PutNamespace may safely overtake write.
+// DropNamespace implements tier.Durable. It removes the namespace from memory, and returns a
+// function that deletes it from the index. The next Recover drops any records that still refer to
+// it. Numbers are never reused, so a later PutNamespace may safely run before that function.
 func (t *Tier) DropNamespace(id paging.NamespaceID, generation uint64) (write func() error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
 	key := namespaceKey{id, generation}
-	var numbers []uint32
+	var namespaceNumbers []uint32
 	for number, n := range t.namespaces {
 		if n.namespaceKey == key {
-			numbers = append(numbers, number)
+			namespaceNumbers = append(namespaceNumbers, number)
 		}
 	}
 
-	if len(numbers) == 0 {
+	if len(namespaceNumbers) == 0 {
 		return func() error { return nil }
 	}
 	if err := t.stateErrorLocked(); err != nil {
 		return func() error { return err }
 	}
 
-	delete(t.numbers, key)
-	for _, number := range numbers {
+	delete(t.namespaceNumbers, key)
+	for _, number := range namespaceNumbers {
 		delete(t.namespaces, number)
 	}
 
 	stop := t.bypassed
 	return func() error {
-		for _, number := range numbers {
-			drop := func() error { return t.manifest.dropNamespace(number, generation) }
+		for _, number := range namespaceNumbers {
+			drop := func() error { return t.index.dropNamespace(number, generation) }
 			if err := t.writeNamespace(stop, drop); err != nil {
 				return fmt.Errorf("drop namespace %s: %w: %w", id.Short(), err, paging.ErrUnavailable)
 			}
@@ -155,8 +161,8 @@ func (t *Tier) DropNamespace(id paging.NamespaceID, generation uint64) (write fu
 func (t *Tier) Namespaces() []tier.StoredNamespace {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	list := make([]tier.StoredNamespace, 0, len(t.numbers))
-	for key, number := range t.numbers {
+	list := make([]tier.StoredNamespace, 0, len(t.namespaceNumbers))
+	for key, number := range t.namespaceNumbers {
 		list = append(list, tier.StoredNamespace{Namespace: t.namespaces[number].ns, Generation: key.generation})
 	}
 	return list

@@ -20,16 +20,21 @@ import (
 	"github.com/kvtier/kvtier/tier/pebbledb"
 )
 
-// Tier is a tier.Durable on a local disk.
+// Tier is a tier.Durable on a local disk. See the package comment for its terms and guarantees.
+//
+// Store allocates slots and passes the pages to the writer goroutines (store.go). The committer
+// then syncs them and adds their records to the index (commit.go). Loads run on the reader
+// goroutines (load.go). In the background, the preallocator creates segments (grow.go), and two
+// loops watch the disk's health (health.go, loss.go).
 type Tier struct {
 	// Constant after Open.
-	cfg      Config
-	log      *slog.Logger
-	vol      volume
-	lock     io.Closer
-	pace     *pacer
-	bounces  *bouncePool
-	manifest *manifest
+	cfg     Config
+	log     *slog.Logger
+	vol     volume
+	lock    io.Closer
+	pacer   *pacer
+	bounces *bouncePool
+	index   *index
 
 	// Goroutines and their inputs.
 	workers      sync.WaitGroup
@@ -40,7 +45,7 @@ type Tier struct {
 	reads        chan *read
 	growNow      chan struct{} // wakes the preallocator
 	maintainNow  chan struct{} // wakes maintenanceLoop
-	busy         []ioClock     // one per writer, then the committer, the preallocator and namespace updates
+	writeTimers  []ioTimer     // one per writer, followed by the background timers
 	namespaceSem chan struct{} // serializes namespace updates
 
 	counters     counters
@@ -54,6 +59,14 @@ type Tier struct {
 }
 
 var _ tier.Durable = (*Tier)(nil)
+
+// Positions of the background timers in Tier.writeTimers, counted from Config.WriteDepth.
+const (
+	committerTimer = iota
+	preallocatorTimer
+	namespaceTimer
+	backgroundTimers // their number
+)
 
 // Open opens or creates a tier. Call Recover before storing or loading pages. ctx bounds the wait
 // for the disk.
@@ -83,6 +96,7 @@ func Open(ctx context.Context, cfg Config) (*Tier, error) {
 	return t, nil
 }
 
+// open does the work of Open under the watchdog. It increments heartbeat to show progress.
 func open(ctx context.Context, cfg Config, heartbeat *atomic.Int64) (*Tier, error) {
 	dir, err := openDirectory(cfg.volume, cfg.Dir, cfg.MustExist)
 	if err != nil {
@@ -92,14 +106,14 @@ func open(ctx context.Context, cfg Config, heartbeat *atomic.Int64) (*Tier, erro
 	heartbeat.Add(1)
 	t := &Tier{
 		cfg: cfg, log: cfg.Logger, vol: cfg.volume, lock: dir.lock,
-		pace:         newPacer(cfg.WriteDepth, cfg.WriteBytesPerSecond),
+		pacer:        newPacer(cfg.WriteDepth, cfg.WriteBytesPerSecond),
 		bounces:      cfg.bounces,
 		closing:      make(chan struct{}),
 		writes:       make(chan *run),
 		reads:        make(chan *read),
 		growNow:      make(chan struct{}, 1),
 		maintainNow:  make(chan struct{}, 1),
-		busy:         make([]ioClock, cfg.WriteDepth+3),
+		writeTimers:  make([]ioTimer, cfg.WriteDepth+backgroundTimers),
 		namespaceSem: make(chan struct{}, 1),
 	}
 
@@ -119,12 +133,12 @@ func (t *Tier) openContents(ctx context.Context, dir *directory, heartbeat *atom
 	if err := t.prepareIndex(dir); err != nil {
 		return err
 	}
-	m, err := openManifest(ctx.Done(), t.indexConfig(dir.fresh))
+	idx, err := openIndex(ctx.Done(), t.indexConfig(dir.fresh))
 	if err != nil {
 		return err
 	}
 
-	t.manifest = m
+	t.index = idx
 	if dir.fresh {
 		if err := t.vol.Mkdir(segmentDir); err != nil {
 			return fmt.Errorf("create segments: %w", err)
@@ -138,7 +152,7 @@ func (t *Tier) openContents(ctx context.Context, dir *directory, heartbeat *atom
 		return err
 	}
 
-	known, err := m.namespaces(ctx.Done(), heartbeat)
+	known, err := idx.namespaces(ctx.Done(), heartbeat)
 	if err != nil {
 		return fmt.Errorf("read namespaces: %w", pebbledb.ClassifyError(err))
 	}
@@ -146,18 +160,19 @@ func (t *Tier) openContents(ctx context.Context, dir *directory, heartbeat *atom
 	return nil
 }
 
-// prepareIndex runs the steps that precede opening the index.
+// prepareIndex checks the tier's owner, removes a leftover index and, with Config.ProbeFirst, tests
+// that the disk is writable.
 func (t *Tier) prepareIndex(dir *directory) error {
 	if err := t.checkOwner(); err != nil {
 		return err
 	}
 
-	index := t.indexConfig(dir.fresh)
+	indexCfg := t.indexConfig(dir.fresh)
 	switch {
 	case !dir.fresh && !dir.hasIndex:
 		return fmt.Errorf("the index is missing: %w", paging.ErrCorrupt)
 	case dir.fresh && dir.hasIndex: // left by a reset or an interrupted creation
-		if err := pebbledb.Remove(index.FS, index.Dir); err != nil {
+		if err := pebbledb.Remove(indexCfg.FS, indexCfg.Dir); err != nil {
 			return fmt.Errorf("remove the old index: %w", err)
 		}
 	}
@@ -165,8 +180,8 @@ func (t *Tier) prepareIndex(dir *directory) error {
 	if !t.cfg.ProbeFirst {
 		return nil
 	}
-	if free, err := t.vol.FreeBytes(); err == nil && free < index.HeadroomBytes {
-		return fmt.Errorf("%d bytes are free, the index needs %d: %w", free, index.HeadroomBytes, syscall.ENOSPC)
+	if free, err := t.vol.FreeBytes(); err == nil && free < indexCfg.HeadroomBytes {
+		return fmt.Errorf("%d bytes are free, the index needs %d: %w", free, indexCfg.HeadroomBytes, syscall.ENOSPC)
 	}
 	return t.writeProbe()
 }
@@ -195,6 +210,7 @@ func (t *Tier) openSegments(entries []entry, heartbeat *atomic.Int64) error {
 	return nil
 }
 
+// indexConfig returns the index's Pebble configuration. create allows a new database.
 func (t *Tier) indexConfig(create bool) pebbledb.Config {
 	return pebbledb.Config{
 		FS: t.cfg.index, Dir: filepath.Join(t.cfg.Dir, indexName), MustExist: !create, Log: t.log,
@@ -209,10 +225,10 @@ func (t *Tier) start() {
 		t.workers.Go(t.reader)
 	}
 	for i := range t.cfg.WriteDepth {
-		t.workers.Go(func() { t.writer(&t.busy[i]) })
+		t.workers.Go(func() { t.writer(&t.writeTimers[i]) })
 	}
-	t.workers.Go(func() { t.committer(&t.busy[t.cfg.WriteDepth]) })
-	t.workers.Go(func() { t.preallocator(&t.busy[t.cfg.WriteDepth+1]) })
+	t.workers.Go(func() { t.committer(&t.writeTimers[t.cfg.WriteDepth+committerTimer]) })
+	t.workers.Go(func() { t.preallocator(&t.writeTimers[t.cfg.WriteDepth+preallocatorTimer]) })
 	t.workers.Go(t.maintenanceLoop)
 	t.workers.Go(t.lossCheckLoop)
 }
@@ -228,7 +244,7 @@ const (
 
 // Close fails running calls with paging.ErrClosed, commits pending deletes and releases all
 // resources. If the disk hangs for 10 s, it returns paging.ErrIO. The directory then stays locked
-// until the I/O ends, because a late write could still land.
+// until the I/O ends, because a late write could still reach the disk.
 func (t *Tier) Close() error {
 	t.closeOnce.Do(func() { t.closeErr = t.close() })
 	return t.closeErr
@@ -241,7 +257,7 @@ func (t *Tier) close() error {
 	t.mu.Unlock()
 
 	close(t.closing)
-	t.pace.close()
+	t.pacer.close()
 	t.queue.close()
 
 	ended := make(chan struct{})
@@ -251,8 +267,8 @@ func (t *Tier) close() error {
 	}()
 
 	wait := closeTimeout
-	if t.manifest.Stalled() {
-		wait = stalledCloseTimeout // the committer cannot finish until the index is fenced
+	if t.index.Stalled() {
+		wait = stalledCloseTimeout // the committer cannot finish until the index is closed
 	}
 
 	timeout := time.NewTimer(wait)
@@ -260,19 +276,19 @@ func (t *Tier) close() error {
 
 	select {
 	case <-ended:
-		return errors.Join(t.manifest.Close(closeTimeout), t.releaseFiles())
+		return errors.Join(t.index.Close(closeTimeout), t.releaseFiles())
 	case <-timeout.C:
 	}
 
 	// Closing the index may unblock the workers.
-	indexErr := t.manifest.Close(stalledCloseTimeout)
+	indexErr := t.index.Close(stalledCloseTimeout)
 	select {
 	case <-ended:
 		return errors.Join(indexErr, t.releaseFiles())
 	default:
 	}
 
-	// Still hung. Release the files whenever the disk responds.
+	// Still hung. Release the files in the background once the disk responds.
 	go func() {
 		<-ended
 		t.releaseFiles() //nolint:errcheck // Close has already returned
@@ -283,8 +299,8 @@ func (t *Tier) close() error {
 // releaseFiles closes everything that Open opened.
 func (t *Tier) releaseFiles() error {
 	var errs []error
-	if t.manifest != nil {
-		errs = append(errs, t.manifest.Close(closeTimeout))
+	if t.index != nil {
+		errs = append(errs, t.index.Close(closeTimeout))
 	}
 
 	for _, s := range t.segments {
@@ -302,14 +318,14 @@ func (t *Tier) releaseFiles() error {
 	return errors.Join(append(errs, t.lock.Close())...)
 }
 
-// ioClock records when a worker's current I/O began.
-type ioClock struct{ since atomic.Pointer[time.Time] } // nil when idle
+// ioTimer records when a worker's current I/O began, so that maintenanceLoop can detect a hang.
+type ioTimer struct{ since atomic.Pointer[time.Time] } // nil when idle
 
-func (c *ioClock) begin() { now := time.Now(); c.since.Store(&now) }
-func (c *ioClock) end()   { c.since.Store(nil) }
+func (c *ioTimer) begin() { now := time.Now(); c.since.Store(&now) }
+func (c *ioTimer) end()   { c.since.Store(nil) }
 
-// hangs reports whether the current I/O has run for longer than d, by the monotonic clock.
-func (c *ioClock) hangs(now time.Time, d time.Duration) bool {
+// exceeds reports whether the current I/O has run for longer than d, by the monotonic clock.
+func (c *ioTimer) exceeds(now time.Time, d time.Duration) bool {
 	since := c.since.Load()
 	return since != nil && now.Sub(*since) > d
 }

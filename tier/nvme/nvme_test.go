@@ -54,14 +54,15 @@ func memConfig(fs vfs.FS, f *faults) Config {
 // mustOpen opens a tier, recovers it and registers namespace 1.
 func mustOpen(t testing.TB, cfg Config) *Tier {
 	t.Helper()
-	tr := mustOpenOnly(t, cfg)
+	tr := mustOpenUnrecovered(t, cfg)
 	if err := tr.Recover(t.Context(), func(tier.Record) (uint32, bool) { return 1, true }, nil); err != nil {
 		t.Fatal(err)
 	}
 	return tr
 }
 
-func mustOpenOnly(t testing.TB, cfg Config) *Tier {
+// mustOpenUnrecovered opens a tier and registers namespace 1, but does not call Recover.
+func mustOpenUnrecovered(t testing.TB, cfg Config) *Tier {
 	t.Helper()
 	tr, err := Open(t.Context(), cfg)
 	if err != nil {
@@ -76,7 +77,7 @@ func mustOpenOnly(t testing.TB, cfg Config) *Tier {
 
 var testNS = tiertest.Namespace(1).ID()
 
-// store stores page number n.
+// store stores generated test page number n, with n as its owner. It waits for any abandoned I/O.
 func store(ctx context.Context, tr *Tier, n uint64, bytes uint32) (tier.Page, tier.Ref, error) {
 	p, b := tiertest.Page(testNS, n, bytes)
 	refs := make([]tier.Ref, 1)
@@ -87,6 +88,7 @@ func store(ctx context.Context, tr *Tier, n uint64, bytes uint32) (tier.Page, ti
 	return p, refs[0], err
 }
 
+// mustStore is like store, but fails the test on an error.
 func mustStore(t testing.TB, tr *Tier, n uint64, bytes uint32) (tier.Page, tier.Ref) {
 	t.Helper()
 	p, r, err := store(t.Context(), tr, n, bytes)
@@ -96,6 +98,7 @@ func mustStore(t testing.TB, tr *Tier, n uint64, bytes uint32) (tier.Page, tier.
 	return p, r
 }
 
+// load returns a page's bytes. It waits for any abandoned I/O.
 func load(ctx context.Context, tr *Tier, p tier.Page, r tier.Ref) ([]byte, error) {
 	dst := make([]byte, p.Bytes)
 	err := tr.Load(ctx, p, r, dst)
@@ -105,6 +108,7 @@ func load(ctx context.Context, tr *Tier, p tier.Page, r tier.Ref) ([]byte, error
 	return dst, err
 }
 
+// mustLoad loads p and checks that it has the contents of test page number n.
 func mustLoad(t testing.TB, tr *Tier, n uint64, p tier.Page, r tier.Ref) {
 	t.Helper()
 	dst, err := load(t.Context(), tr, p, r)
@@ -116,7 +120,7 @@ func mustLoad(t testing.TB, tr *Tier, n uint64, p tier.Page, r tier.Ref) {
 	}
 }
 
-// TestConformanceInMemory runs the suite on a crashable file system in memory.
+// TestConformanceInMemory runs the tiertest conformance suite on an in-memory file system.
 func TestConformanceInMemory(t *testing.T) {
 	t.Parallel()
 	var fs vfs.FS
@@ -129,26 +133,26 @@ func TestConformanceInMemory(t *testing.T) {
 		return cfg
 	}
 
-	tiertest.Run(t, subject(func(_ *testing.T, b int64) {
+	tiertest.Run(t, conformanceSubject(func(_ *testing.T, b int64) {
 		fs = vfs.NewMem()
 		budget = b
 	}, config))
 }
 
 // TestConformanceOnDisk runs the suite on the file system of the temporary
-// directory, with direct I/O if it has any.
+// directory, with direct I/O if that is supported.
 func TestConformanceOnDisk(t *testing.T) {
 	t.Parallel()
 	cfg := Config{}
-	fresh := func(t *testing.T, b int64) { cfg = Config{Dir: filepath.Join(t.TempDir(), "tier"), BudgetBytes: b} }
-	tiertest.Run(t, subject(fresh, func() Config { return cfg }))
+	reset := func(t *testing.T, b int64) { cfg = Config{Dir: filepath.Join(t.TempDir(), "tier"), BudgetBytes: b} }
+	tiertest.Run(t, conformanceSubject(reset, func() Config { return cfg }))
 }
 
-// TestConformanceBuffered is the same without direct I/O.
+// TestConformanceBuffered runs the suite on disk without direct I/O.
 func TestConformanceBuffered(t *testing.T) {
 	t.Parallel()
 	cfg := Config{}
-	fresh := func(t *testing.T, b int64) {
+	reset := func(t *testing.T, b int64) {
 		dir := filepath.Join(t.TempDir(), "tier")
 		bounces := &bouncePool{}
 		cfg = Config{
@@ -157,13 +161,15 @@ func TestConformanceBuffered(t *testing.T) {
 			testingKnobs: testingKnobs{bounces: bounces, volume: &diskVolume{dir: dir, bounces: bounces}},
 		}
 	}
-	tiertest.Run(t, subject(fresh, func() Config { return cfg }))
+	tiertest.Run(t, conformanceSubject(reset, func() Config { return cfg }))
 }
 
-func subject(fresh func(t *testing.T, budget int64), config func() Config) tiertest.Subject {
+// conformanceSubject adapts the tier to the tiertest conformance suite. reset prepares empty
+// storage with the given budget, and config returns the configuration that opens that storage.
+func conformanceSubject(reset func(t *testing.T, budget int64), config func() Config) tiertest.Subject {
 	return tiertest.Subject{
 		Open: func(t *testing.T, budget int64, namespaces ...*paging.Namespace) tier.Tier {
-			fresh(t, budget)
+			reset(t, budget)
 			tr, err := Open(t.Context(), config())
 			if err != nil {
 				t.Fatal(err)

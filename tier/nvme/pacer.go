@@ -8,10 +8,12 @@ import (
 )
 
 const (
-	// bytesPerWrite times the depth limits the bytes in flight. More only add read latency.
+	// The bytes in flight are limited to bytesPerWrite times the depth. A higher limit would only
+	// add read latency.
 	bytesPerWrite = 1 << 20
-	// While reads are pending, writes get 1/contendedShare of their depth.
-	contendedShare = 4
+
+	// While reads are pending, the write depth is divided by contendedDepthDivisor.
+	contendedDepthDivisor = 4
 	// writeChunkBytes is the largest single write. Splitting large pages lets reads interleave.
 	writeChunkBytes = 2 << 20
 )
@@ -19,25 +21,25 @@ const (
 // pacer gives reads priority over writes. Reads start immediately, and while any is pending, writes
 // run at a reduced depth. An optional rate limit protects other users of the disk.
 type pacer struct {
-	depth     int
-	perSecond int64 // 0 means unlimited
+	depth          int   // maximum number of concurrent writes
+	bytesPerSecond int64 // 0 means unlimited
 
-	mu     sync.Mutex
-	cond   sync.Cond // L is mu
-	reads  int
-	hung   int // hung reads, which do not throttle writes
-	writes int
-	bytes  int64
-	budget tokenbucket.TokenBucket // in bytes, without burst
-	held   int64                   // writes delayed by reads
-	closed bool
-	done   chan struct{} // closed by close to interrupt sleeps
+	mu            sync.Mutex
+	cond          sync.Cond               // L is mu
+	reads         int                     // pending reads
+	hung          int                     // hung reads, which do not throttle writes
+	writes        int                     // running writes
+	bytes         int64                   // total size of the running writes
+	bucket        tokenbucket.TokenBucket // in bytes, without burst
+	delayedWrites int64                   // writes delayed by reads
+	closed        bool
+	done          chan struct{} // closed by close to interrupt sleeps
 }
 
-func newPacer(depth int, perSecond int64) *pacer {
-	p := &pacer{depth: depth, perSecond: perSecond, done: make(chan struct{})}
+func newPacer(depth int, bytesPerSecond int64) *pacer {
+	p := &pacer{depth: depth, bytesPerSecond: bytesPerSecond, done: make(chan struct{})}
 	p.cond.L = &p.mu
-	p.budget.Init(tokenbucket.TokensPerSecond(perSecond), 0)
+	p.bucket.Init(tokenbucket.TokensPerSecond(bytesPerSecond), 0)
 	return p
 }
 
@@ -73,7 +75,7 @@ func (p *pacer) beginWrite(n int64) bool {
 	for !p.closed && !p.canWriteLocked(n) {
 		if p.reads > p.hung && !counted {
 			counted = true
-			p.held++
+			p.delayedWrites++
 		}
 		p.cond.Wait()
 	}
@@ -111,6 +113,8 @@ func (p *pacer) sleep(d time.Duration) bool {
 	}
 }
 
+// canWriteLocked reports whether a write of n bytes fits within the limits. One write is always
+// allowed, so that writes cannot starve.
 func (p *pacer) canWriteLocked(n int64) bool {
 	if p.writes == 0 {
 		return true
@@ -118,19 +122,19 @@ func (p *pacer) canWriteLocked(n int64) bool {
 
 	depth := p.depth
 	if p.reads > p.hung {
-		depth /= contendedShare
+		depth /= contendedDepthDivisor
 	}
 	return p.writes < depth && p.bytes+n <= int64(depth)*bytesPerWrite
 }
 
-// chargeLocked charges n bytes to the rate limit and returns how long the write must wait for
-// earlier writes' debt to clear.
+// chargeLocked charges n bytes to the rate limit. It returns how long the write must wait until the
+// token bucket has refilled from earlier writes.
 func (p *pacer) chargeLocked(n int64) time.Duration {
-	if p.perSecond <= 0 {
+	if p.bytesPerSecond <= 0 {
 		return 0
 	}
-	_, wait := p.budget.TryToFulfill(0)
-	p.budget.Adjust(-tokenbucket.Tokens(n))
+	_, wait := p.bucket.TryToFulfill(0)
+	p.bucket.Adjust(-tokenbucket.Tokens(n))
 	return wait
 }
 

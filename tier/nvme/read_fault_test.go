@@ -53,6 +53,7 @@ func TestReadsFailForAWhile(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// Store 100 blocks durably and remove them from RAM, so that a fetch must read the disk.
 	hashes := make([]paging.BlockHash, 100)
 	rows := make([]tier.CommitRow, 100)
 	for i := range hashes {
@@ -60,16 +61,16 @@ func TestReadsFailForAWhile(t *testing.T) {
 		rows[i] = tier.CommitRow{Row: i, Src: [][]byte{make([]byte, 4096)}}
 	}
 
-	a, _, _, err := h.Reserve(t.Context(),
+	reservation, _, _, err := h.Reserve(t.Context(),
 		tier.ReserveRequest{Namespace: ns, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := a.Commit(t.Context(), rows, tier.CommitOptions{Durable: true}); err != nil {
+	if _, err := reservation.Commit(t.Context(), rows, tier.CommitOptions{Durable: true}); err != nil {
 		t.Fatal(err)
 	}
 
-	a.Abort()
+	reservation.Abort()
 	if _, err := h.Demote(ns, hashes, paging.TierRAM); err != nil {
 		t.Fatal(err)
 	}
@@ -86,6 +87,7 @@ func TestReadsFailForAWhile(t *testing.T) {
 		pinned.Release()
 	}
 
+	// The blocks miss while reads fail, but hit again afterwards, and also after a restart.
 	f.set(func(f *faults) { f.beforeRead = func(string) error { return unix.EIO } })
 	wantUsable(0)
 	f.set(func(f *faults) { f.beforeRead = nil })
@@ -103,7 +105,7 @@ func TestBadSector(t *testing.T) {
 	tr := mustOpen(t, memConfig(vfs.NewMem(), f))
 	p, r := mustStore(t, tr, 1, 70_000)
 	q, good := mustStore(t, tr, 2, testSegment) // in another segment
-	var fails atomic.Int32
+	var fails atomic.Int32                      // number of upcoming reads of the first page's segment that fail
 	name := segmentName(locationOf(r).Extent)
 	f.set(func(f *faults) {
 		f.beforeRead = func(file string) error {

@@ -13,8 +13,8 @@ import (
 // records therefore cannot claim one slot, a record can be deleted given only its ref, and records
 // sort in disk order. Keys are big-endian so that they sort; values are little-endian.
 const (
-	pagePrefix      = 'p'  // + ref uint64 -> commit record
-	namespacePrefix = 'n'  // + number uint32 -> paging.EncodeNamespace
+	pagePrefix      = 'p'  // + ref uint64 -> page record
+	namespacePrefix = 'n'  // + number uint32 + generation uint64 -> paging.EncodeNamespace
 	counterKey      = "cn" // the next namespace number, uint32
 
 	pageKeyBytes = 1 + 4 + 4
@@ -30,10 +30,10 @@ type record struct {
 	namespace uint32 // namespace number
 	hash      paging.BlockHash
 	part      uint16
-	bytes     uint32
-	sum       uint64
-	key       paging.Key
-	meta      uint64
+	bytes     uint32     // page size
+	sum       uint64     // checksum of the page's bytes
+	key       paging.Key // derived from the namespace, hash and part; verified by Recover
+	meta      uint64     // tier.Page.Meta: the block's retention, position and last use
 }
 
 func newRecord(p *tier.Page, namespace uint32, ref tier.Ref) record {
@@ -55,6 +55,7 @@ func refOf(p paging.Location) tier.Ref {
 	return tier.Ref(uint64(p.Extent)<<refUnitBits | p.Offset/paging.UnitBytes)
 }
 
+// locationOf is the inverse of refOf.
 func locationOf(r tier.Ref) paging.Location {
 	unit := uint64(r) & (1<<refUnitBits - 1)
 	return paging.Location{Extent: paging.ExtentID(r >> refUnitBits), Offset: unit * paging.UnitBytes}
@@ -118,6 +119,7 @@ func decodeRecord(key, value []byte) (record, error) {
 		return r, fmt.Errorf("record version %d flags %#x: %w", value[0], value[1], paging.ErrIncompatible)
 	}
 
+	// The offsets follow the field order of appendRecord.
 	le := binary.LittleEndian
 	r.part = le.Uint16(value[2:])
 	r.bytes = le.Uint32(value[4:])
@@ -131,8 +133,9 @@ func decodeRecord(key, value []byte) (record, error) {
 		return r, fmt.Errorf("record belongs to another slot: %w", paging.ErrCorrupt)
 	}
 
-	if r.bytes < paging.MinPageBytes || r.bytes > paging.MaxPageBytes || r.part >= paging.MaxParts ||
-		le.Uint32(value[100:]) != 0 {
+	validSize := r.bytes >= paging.MinPageBytes && r.bytes <= paging.MaxPageBytes
+	reserved := le.Uint32(value[100:])
+	if !validSize || r.part >= paging.MaxParts || reserved != 0 {
 		return r, fmt.Errorf("invalid record: size %d, part %d: %w", r.bytes, r.part, paging.ErrCorrupt)
 	}
 	return r, nil

@@ -13,8 +13,11 @@ import (
 // recordsPerProgress is the number of records between progress reports.
 const recordsPerProgress = 1 << 16
 
-// Recover implements tier.Durable. It drops records whose slot is missing or already taken, whose
-// namespace is unknown, or whose storage key does not match. Slots without a record become free.
+// Recover implements tier.Durable. It rebuilds the allocator from the index, and calls keep for
+// each page so that the caller can assign it an owner or reject it.
+//
+// It drops records whose slot is missing or already taken, whose namespace is unknown, or whose
+// storage key does not match. Slots without a record become free.
 func (t *Tier) Recover(
 	ctx context.Context,
 	keep func(tier.Record) (owner uint32, ok bool),
@@ -25,7 +28,7 @@ func (t *Tier) Recover(
 	repeated := t.recovering
 	t.recovering = true
 	if state != tier.Closed && !repeated {
-		t.workers.Add(1) // Close must not release the files under a recovery that moves pages
+		t.workers.Add(1) // Close must not release the files while recovery is moving pages
 	}
 	t.mu.Unlock()
 
@@ -49,21 +52,22 @@ func (t *Tier) Recover(
 	return nil
 }
 
+// recover does the work of Recover under the watchdog. It increments heartbeat to show progress.
 func (t *Tier) recover(
 	ctx context.Context,
 	keep func(tier.Record) (uint32, bool),
 	progress func(done, total int64),
 	heartbeat *atomic.Int64,
 ) error {
-	m := t.manifest
+	idx := t.index
 	if err := t.fitBudget(ctx, heartbeat); err != nil {
 		return err
 	}
 
 	r := recovery{t: t, keep: keep}
-	total := m.estimateRecords(ctx.Done())
+	total := idx.estimateRecords(ctx.Done())
 	done := int64(0)
-	err := m.scan(ctx, ctx.Done(), func(key, value []byte) error {
+	err := idx.scan(ctx, ctx.Done(), func(key, value []byte) error {
 		heartbeat.Add(1)
 		r.restoreRecord(key, value)
 		done++
@@ -77,14 +81,14 @@ func (t *Tier) recover(
 	}
 
 	progress(done, done)
-	t.finishRecovery(r.removes)
+	t.finishRecovery(r.deletes)
 	return nil
 }
 
 // finishRecovery makes the tier Ready and queues the dropped records for deletion.
-func (t *Tier) finishRecovery(removes []tier.Ref) {
+func (t *Tier) finishRecovery(deletes []tier.Ref) {
 	// Queue the deletes first, because a Store may reuse the ref of a record that has no slot.
-	t.queue.remove(removes, false)
+	t.queue.remove(deletes, false)
 	t.mu.Lock()
 	if t.state == tier.Loading {
 		t.state = tier.Ready
@@ -97,17 +101,17 @@ func (t *Tier) finishRecovery(removes []tier.Ref) {
 type recovery struct {
 	t       *Tier
 	keep    func(tier.Record) (uint32, bool)
-	removes []tier.Ref // records without a slot, to be deleted
+	deletes []tier.Ref // records without a slot, to be deleted
 }
 
-// restoreRecord processes one index entry.
+// restoreRecord restores the page of one index entry, or arranges for the entry to be deleted.
 func (r *recovery) restoreRecord(key, value []byte) {
 	t := r.t
 	rec, err := decodeRecord(key, value)
 	if err != nil {
 		t.counters.recordsDropped.Add(1)
 		if ref, ok := refOfKey(key); ok {
-			r.removes = append(r.removes, ref)
+			r.deletes = append(r.deletes, ref)
 		}
 		return
 	}
@@ -115,7 +119,7 @@ func (r *recovery) restoreRecord(key, value []byte) {
 	ns, ok := t.restoreSlot(&rec)
 	if !ok {
 		t.counters.recordsDropped.Add(1)
-		r.removes = append(r.removes, rec.ref)
+		r.deletes = append(r.deletes, rec.ref)
 		return
 	}
 
@@ -153,7 +157,7 @@ func (t *Tier) restoreSlot(rec *record) (namespaceKey, bool) {
 	id := locationOf(rec.ref).Extent
 	t.nextSegment = max(t.nextSegment, id+1)
 	ns, known := t.namespaces[rec.namespace]
-	if !known || !t.alloc.claim(rec.ref, rec.bytes, 0) {
+	if !known || !t.alloc.allocAt(rec.ref, rec.bytes, 0) {
 		return namespaceKey{}, false
 	}
 

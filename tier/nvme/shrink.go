@@ -17,13 +17,15 @@ import (
 	"github.com/kvtier/kvtier/tier/pebbledb"
 )
 
-// shrinkGroup is the number of pages that are moved or deleted per commit.
-const shrinkGroup = 4096
+// shrinkBatchPages is the number of pages that are moved or deleted per commit.
+const shrinkBatchPages = 4096
 
-// shrink fits the segments into a lowered budget, before recovery. It keeps the most valuable whole
-// blocks, and moves their pages out of the segments that have to go.
+// shrink fits the segments into a lowered budget, before recovery. It keeps the whole blocks with
+// the highest tier.MetaRank (by priority, then by last use), and moves their pages out of the space
+// that will be removed. It increments heartbeat to show progress to the watchdog.
 //
-// It follows the usual write order, so a crash only makes the next start repeat the remaining work.
+// Bytes are synced before their records are written, as in a normal store, so after a crash the
+// next start only repeats the remaining work.
 func (t *Tier) shrink(ctx context.Context, heartbeat *atomic.Int64) error {
 	blocks, err := t.readBlocks(ctx, heartbeat)
 	if err != nil {
@@ -39,13 +41,13 @@ func (t *Tier) shrink(ctx context.Context, heartbeat *atomic.Int64) error {
 		"budget_bytes", t.cfg.BudgetBytes, "kept_blocks", len(plan.kept), "dropped_blocks", len(plan.dropped),
 		"dropped_bytes", totalBytes(plan.dropped), "moved_pages", len(moves))
 
-	for refs := range slices.Chunk(deletes, shrinkGroup) {
-		if err := t.manifest.commit(nil, refs); err != nil {
+	for refs := range slices.Chunk(deletes, shrinkBatchPages) {
+		if err := t.index.commit(nil, refs); err != nil {
 			return pebbledb.ClassifyError(err)
 		}
 		heartbeat.Add(1)
 	}
-	for pages := range slices.Chunk(moves, shrinkGroup) {
+	for pages := range slices.Chunk(moves, shrinkBatchPages) {
 		if err := t.movePages(ctx, pages, heartbeat); err != nil {
 			return err
 		}
@@ -53,13 +55,14 @@ func (t *Tier) shrink(ctx context.Context, heartbeat *atomic.Int64) error {
 	return t.truncateSegments(plan.sizes, heartbeat)
 }
 
-// storedBlock is the part of a block that is on this disk.
+// storedBlock holds the pages of one block that are on this disk.
 type storedBlock struct {
 	rank  uint64 // tier.MetaRank
-	bytes int64  // of its slots
+	bytes int64  // total size of its slots
 	pages []storedPage
 }
 
+// storedPage is a page with its current slot and its slot after the shrink.
 type storedPage struct {
 	from, to tier.Ref // to is 0 until the page has a place in the plan
 	bytes    uint32
@@ -74,7 +77,8 @@ func totalBytes(blocks []storedBlock) (bytes int64) {
 
 // readBlocks returns all blocks in the index, most valuable first.
 func (t *Tier) readBlocks(ctx context.Context, heartbeat *atomic.Int64) ([]storedBlock, error) {
-	// Fingerprints save memory. A collision only makes two blocks stay or go together.
+	// Blocks are keyed by a 64-bit fingerprint to save memory. If two collide, they are merely kept
+	// or dropped together.
 	seed := maphash.MakeSeed()
 	byFingerprint := map[uint64]int{}
 	var blocks []storedBlock
@@ -94,10 +98,10 @@ func (t *Tier) readBlocks(ctx context.Context, heartbeat *atomic.Int64) ([]store
 		b.pages = append(b.pages, storedPage{from: rec.ref, bytes: rec.bytes})
 	}
 
-	err := t.manifest.scan(ctx, ctx.Done(), func(key, value []byte) error {
+	err := t.index.scan(ctx, ctx.Done(), func(key, value []byte) error {
 		heartbeat.Add(1)
 
-		// Recovery drops the other records afterwards.
+		// Skip invalid records and those without a segment. Recovery drops them afterwards.
 		if rec, err := decodeRecord(key, value); err == nil && t.segments[locationOf(rec.ref).Extent] != nil {
 			add(rec)
 		}
@@ -121,18 +125,19 @@ type shrinkPlan struct {
 	heartbeat *atomic.Int64
 }
 
-// selectSegments keeps the segments that hold the most of what will stay, to save copying. The last
-// one is cut to fit the budget.
+// selectSegments sets the new size of each segment. To minimize copying, it prefers the segments
+// that hold the most bytes of the blocks that are likely to be kept. The last segment that it keeps
+// is truncated to fit the budget.
 func (p *shrinkPlan) selectSegments(segments []*segment, budget int64) {
-	staying := map[paging.ExtentID]int64{}
+	keptBytes := map[paging.ExtentID]int64{}
 	for i, room := 0, budget; i < len(p.kept) && room > 0; i++ {
 		room -= p.kept[i].bytes
 		for _, page := range p.kept[i].pages {
-			staying[locationOf(page.from).Extent] += int64(page.bytes)
+			keptBytes[locationOf(page.from).Extent] += int64(page.bytes)
 		}
 	}
 	slices.SortFunc(segments, func(a, b *segment) int {
-		return cmp.Or(cmp.Compare(staying[b.id], staying[a.id]), cmp.Compare(a.id, b.id))
+		return cmp.Or(cmp.Compare(keptBytes[b.id], keptBytes[a.id]), cmp.Compare(a.id, b.id))
 	})
 
 	p.sizes = map[paging.ExtentID]int64{}
@@ -141,7 +146,8 @@ func (p *shrinkPlan) selectSegments(segments []*segment, budget int64) {
 		budget -= p.sizes[s.id]
 	}
 
-	// Never cut through a page. Its first half could be overwritten before the page has moved.
+	// Never truncate in the middle of a page, whose first part could then be overwritten before the
+	// page has moved.
 	for _, b := range p.kept {
 		for _, page := range b.pages {
 			at := locationOf(page.from)
@@ -175,7 +181,7 @@ func (p *shrinkPlan) selectBlocks() {
 		room -= b.bytes
 		p.kept = append(p.kept, b)
 		for i, page := range b.pages {
-			if p.alloc.claim(page.from, page.bytes, 0) {
+			if p.alloc.allocAt(page.from, page.bytes, 0) {
 				b.pages[i].to = page.from
 			}
 		}
@@ -183,7 +189,7 @@ func (p *shrinkPlan) selectBlocks() {
 }
 
 // placeBlocks finds slots for the pages that must move. If the free space is too fragmented, the
-// least valuable blocks make way.
+// least valuable blocks are dropped.
 func (p *shrinkPlan) placeBlocks() {
 	for next := 0; next < len(p.kept); p.heartbeat.Add(1) {
 		if p.placeBlock(p.kept[next]) {
@@ -202,6 +208,8 @@ func (p *shrinkPlan) placeBlocks() {
 	}
 }
 
+// placeBlock allocates a slot for each page of b that has none, and reports whether all of them
+// fit.
 func (p *shrinkPlan) placeBlock(b storedBlock) bool {
 	for i, page := range b.pages {
 		if page.to == 0 {
@@ -256,21 +264,21 @@ func (t *Tier) movePages(ctx context.Context, pages []storedPage, heartbeat *ato
 		heartbeat.Add(1)
 	}
 
-	records, err := t.manifest.get(sources)
+	records, err := t.index.get(sources)
 	if err != nil {
 		return pebbledb.ClassifyError(err)
 	}
 	for i := range records {
 		records[i].ref = pages[i].to
 	}
-	if err := t.manifest.commit(records, sources); err != nil {
+	if err := t.index.commit(records, sources); err != nil {
 		return pebbledb.ClassifyError(err)
 	}
 	return nil
 }
 
-// copyPage copies a page's bytes. A page on a bad sector must not keep the disk from opening, so it
-// moves without them, and fails its checksum when it is loaded.
+// copyPage copies a page's bytes to its new slot. A bad sector must not keep the disk from opening,
+// so unreadable bytes are replaced by zeros. The page then fails its checksum when it is loaded.
 func (t *Tier) copyPage(ctx context.Context, page storedPage) error {
 	buffer := t.bounces.get()
 	defer t.bounces.put(buffer)
@@ -279,7 +287,7 @@ func (t *Tier) copyPage(ctx context.Context, page storedPage) error {
 	size := roundUp(int(page.bytes))
 	for done := 0; done < size && ctx.Err() == nil; done += len(buffer) {
 		chunk := buffer[:min(len(buffer), size-done)]
-		err := t.readPage(new(ioClock), t.segments[from.Extent], chunk, int64(from.Offset)+int64(done))
+		err := t.readPage(new(ioTimer), t.segments[from.Extent], chunk, int64(from.Offset)+int64(done))
 		if errors.Is(err, paging.ErrUnavailable) {
 			return err
 		}

@@ -19,6 +19,8 @@ import (
 func storeRankedBlocks(t *testing.T, cfg Config) (pages []tier.Page) {
 	t.Helper()
 	var src [][]byte
+
+	// Three chains of 16 blocks: one with a high priority, then a newer and an older one without.
 	for _, chain := range []struct{ priority, lastUsed uint64 }{{100, 1}, {0, 3}, {0, 2}} {
 		for position := range uint64(16) {
 			block := uint64(len(pages))
@@ -26,7 +28,7 @@ func storeRankedBlocks(t *testing.T, cfg Config) (pages []tier.Page) {
 				p, b := tiertest.Page(testNS, block, bytes)
 				p.ID.Part = part
 				p.Key = paging.StorageKey(testNS, p.ID.Hash, part)
-				p.Meta = chain.lastUsed<<32 | position<<12 | chain.priority
+				p.Meta = chain.lastUsed<<32 | position<<12 | chain.priority // the layout that tier.MetaRank reads
 				pages, src = append(pages, p), append(src, b)
 			}
 		}
@@ -44,14 +46,15 @@ func storeRankedBlocks(t *testing.T, cfg Config) (pages []tier.Page) {
 	return pages
 }
 
-// wantMostValuable opens a tier and checks that it is well filled with a prefix of the ranked blocks.
-func wantMostValuable(t *testing.T, cfg Config, ranked []tier.Page) {
+// checkMostValuableKept opens a tier and checks that the pages it kept are a prefix of ranked, and
+// that they fill most of the budget.
+func checkMostValuableKept(t *testing.T, cfg Config, ranked []tier.Page) {
 	t.Helper()
 	tr, found := reopen(t, cfg)
 	defer tr.Close()
 
 	if u := tr.Usage(); len(found)%2 != 0 || u.UsedBytes < cfg.BudgetBytes*2/3 {
-		t.Errorf("kept %d pages: %+v", len(found), u)
+		t.Errorf("kept %d pages, want whole blocks that fill 2/3 of the budget: %+v", len(found), u)
 	}
 	for i, p := range ranked[:len(found)] {
 		if _, err := load(t.Context(), tr, p, found[p]); err != nil {
@@ -79,13 +82,15 @@ func TestShrinkKeepsTheMostValuableBlocks(t *testing.T) {
 	for _, cfg.BudgetBytes = range []int64{3 << 20, 1_800_000, 700_000} { // the last is below one segment
 		var log strings.Builder
 		cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
-		wantMostValuable(t, cfg, ranked)
+		checkMostValuableKept(t, cfg, ranked)
 		if !strings.Contains(log.String(), "dropped_blocks") {
 			t.Errorf("the loss was not logged: %q", log.String())
 		}
 	}
 }
 
+// A shrink completes correctly after a crash before any of its segment syncs or directory
+// operations.
 func TestCrashDuringShrink(t *testing.T) {
 	t.Parallel()
 	mem := vfs.NewCrashableMem()
@@ -98,16 +103,16 @@ func TestCrashDuringShrink(t *testing.T) {
 
 	var mu sync.Mutex
 	var crashes []*vfs.MemFS
-	crash := func(string) error {
+	saveCrashState := func(string) error {
 		mu.Lock()
 		defer mu.Unlock()
 		crashes = append(crashes, mem.CrashClone(vfs.CrashCloneCfg{}))
 		return nil
 	}
 
-	f := &faults{beforeSync: crash, beforeDirOp: func(_, name string) error { return crash(name) }}
-	wantMostValuable(t, halved(mem, f), ranked)
+	f := &faults{beforeSync: saveCrashState, beforeDirOp: func(_, name string) error { return saveCrashState(name) }}
+	checkMostValuableKept(t, halved(mem, f), ranked)
 	for _, fs := range crashes {
-		wantMostValuable(t, halved(fs, nil), ranked)
+		checkMostValuableKept(t, halved(fs, nil), ranked)
 	}
 }

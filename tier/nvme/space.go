@@ -15,7 +15,12 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// Reserved owner ids.
+// This file tracks the tier's space. A slot is in flight from its allocation until its record is
+// committed, and then holds a stored page. Free marks the slot as dead. It becomes free space once
+// the record has been deleted durably and no read is using the slot.
+
+// A slot's owner is normally the number by which the caller identifies its block. These two values
+// are reserved for slots without a stored page.
 const (
 	deadOwner    = ^uint32(0)    // freed, but its record is not deleted yet
 	badSlotOwner = deadOwner - 1 // a write to the slot failed, or it is being erased
@@ -26,8 +31,8 @@ type segment struct {
 	id           paging.ExtentID
 	file         file
 	bytes        int64
-	written      tier.Ref // some slot that has been written, or 0; guarded by Tier.mu
-	syncFailures atomic.Int32
+	written      tier.Ref     // some slot that has been written, or 0; guarded by Tier.mu
+	syncFailures atomic.Int32 // failed syncs, each of which invalidates the uncommitted writes
 }
 
 // space tracks segment and slot allocation. Guarded by Tier.mu.
@@ -38,14 +43,14 @@ type space struct {
 	segmentSize int64 // size of the next segment
 	emptySince  map[paging.ExtentID]time.Time
 
-	heldBytes     int64 // all segment files, including one being created
-	pages         int64
-	pageBytes     int64
-	inFlightBytes int64
-	deadBytes     int64      // freed pages whose records are not deleted yet
-	readBytes     int64      // freed pages that are still being read
-	dropBytes     int64      // segments being deleted
-	dropped       []*segment // segments waiting for the preallocator to delete them
+	heldBytes       int64      // all segment files, including one being created
+	pages           int64      // stored pages
+	pageBytes       int64      // total size of the stored pages
+	inFlightBytes   int64      // pages that have a slot but are not committed yet
+	deadBytes       int64      // freed pages whose records are not deleted yet
+	pinnedDeadBytes int64      // freed pages that are still being read
+	droppingBytes   int64      // segments being deleted
+	dropped         []*segment // segments waiting for the preallocator to delete them
 
 	running map[*read]struct{}    // queued or running reads
 	pinned  map[tier.Ref]int32    // reads per slot
@@ -55,18 +60,18 @@ type space struct {
 	badSlots     []tier.Ref // slots owned by badSlotOwner
 	badSlotBytes int64      // page bytes of those slots
 
-	growing     bool // a segment is being created
-	growID      paging.ExtentID
-	growBytes   int64
-	growStop    string    // why growth is paused, or ""
-	growAt      time.Time // when to try again
-	growBackoff backoff.ExponentialBackOff
+	growing         bool            // a segment is being created
+	growID          paging.ExtentID // number of that segment
+	growBytes       int64           // size of that segment
+	growPauseReason string          // why growth is paused, or ""
+	growRetryAt     time.Time       // when to try again
+	growBackoff     backoff.ExponentialBackOff
 
 	changed chan struct{} // closed and replaced when space may have been freed
 
-	numbers    map[namespaceKey]uint32
-	namespaces map[uint32]namespace
-	nextNumber uint32
+	namespaceNumbers    map[namespaceKey]uint32
+	namespaces          map[uint32]namespace // by number
+	nextNamespaceNumber uint32
 }
 
 func (s *space) init(segmentBytes int64) {
@@ -79,7 +84,7 @@ func (s *space) init(segmentBytes int64) {
 	s.pinned = map[tier.Ref]int32{}
 	s.deleted = map[tier.Ref]struct{}{}
 	s.changed = make(chan struct{})
-	s.numbers = map[namespaceKey]uint32{}
+	s.namespaceNumbers = map[namespaceKey]uint32{}
 	s.namespaces = map[uint32]namespace{}
 }
 
@@ -101,15 +106,15 @@ func (s *space) emptyBytesLocked() int64 {
 // mayGrowLocked reports whether another segment can be added, possibly by replacing empty ones that
 // are too small.
 func (t *Tier) mayGrowLocked() bool {
-	return t.growing || t.dropBytes > 0 ||
-		(t.growStop == "" && t.heldBytes-t.emptyBytesLocked()+t.segmentSize <= t.cfg.BudgetBytes)
+	return t.growing || t.droppingBytes > 0 ||
+		(t.growPauseReason == "" && t.heldBytes-t.emptyBytesLocked()+t.segmentSize <= t.cfg.BudgetBytes)
 }
 
-// allocRunLocked allocates adjacent slots for page first of a call, and for as many of the following
-// pages as fit in one write. It returns nil if there is no slot for the first.
+// allocRunLocked allocates adjacent slots for the call's page with index first, and for as many of
+// the following pages as fit in one write. It returns nil if not even the first page gets a slot.
 func (t *Tier) allocRunLocked(call *storeCall, first int) *run {
 	// Continue after the call's previous page if possible, so that the two can be read together.
-	if !t.alloc.claim(call.next, call.records[first].bytes, call.owners[first]) {
+	if !t.alloc.allocAt(call.next, call.records[first].bytes, call.owners[first]) {
 		call.next = t.alloc.alloc(call.records[first].bytes, call.owners[first])
 	}
 	if call.next == 0 {
@@ -121,7 +126,7 @@ func (t *Tier) allocRunLocked(call *storeCall, first int) *run {
 	for ; r.end < len(call.records); r.end++ {
 		rec := &call.records[r.end]
 		size := int64(roundUp(int(rec.bytes)))
-		if r.end > first && (r.bytes+size > runBytes || !t.alloc.claim(call.next, rec.bytes, call.owners[r.end])) {
+		if r.end > first && (r.bytes+size > maxRunBytes || !t.alloc.allocAt(call.next, rec.bytes, call.owners[r.end])) {
 			break
 		}
 		rec.ref = call.next
@@ -136,8 +141,8 @@ func (t *Tier) allocRunLocked(call *storeCall, first int) *run {
 	return r
 }
 
-// allocRun is like allocRunLocked, but waits as long as space is on its way, from pending deletes or
-// a new segment.
+// allocRun is like allocRunLocked, but waits as long as pending deletes or a new segment may
+// provide space.
 func (t *Tier) allocRun(ctx context.Context, call *storeCall, first int) (*run, error) {
 	bytes := call.records[first].bytes
 	waited := false
@@ -160,7 +165,8 @@ func (t *Tier) allocRun(ctx context.Context, call *storeCall, first int) (*run, 
 			return r, nil
 		}
 
-		t.raiseSegmentLocked(int64(bytes))
+		// Fail if no segment can hold the page, or if no more space is expected.
+		t.raiseSegmentSizeLocked(int64(bytes))
 		if int64(bytes) > t.segmentSize || (t.deadBytes == 0 && !t.mayGrowLocked()) {
 			held := t.heldBytes
 			t.mu.Unlock()
@@ -192,8 +198,8 @@ func (t *Tier) allocRun(ctx context.Context, call *storeCall, first int) (*run, 
 	}
 }
 
-// raiseSegmentLocked makes future segments large enough for a page of the given size.
-func (t *Tier) raiseSegmentLocked(bytes int64) {
+// raiseSegmentSizeLocked makes future segments large enough for a page of the given size.
+func (t *Tier) raiseSegmentSizeLocked(bytes int64) {
 	if need := int64(roundUp(int(bytes))); need > t.segmentSize && need <= t.cfg.BudgetBytes {
 		t.segmentSize = need
 	}
@@ -291,7 +297,7 @@ func (t *Tier) finishDeletes(refs []tier.Ref) {
 		// The last reader frees a pinned slot.
 		if t.pinned[r] > 0 {
 			t.deleted[r] = struct{}{}
-			t.readBytes += int64(bytes)
+			t.pinnedDeadBytes += int64(bytes)
 			continue
 		}
 		t.alloc.free(r)
@@ -320,18 +326,19 @@ func (t *Tier) unpinLocked(r tier.Ref) {
 	delete(t.pinned, r)
 	if _, ok := t.deleted[r]; ok {
 		delete(t.deleted, r)
-		t.readBytes -= int64(t.alloc.slotAt(r).bytes)
+		t.pinnedDeadBytes -= int64(t.alloc.slotAt(r).bytes)
 		t.alloc.free(r)
 		t.notifySpaceLocked()
 	}
 }
 
-// Reclaim implements tier.Durable.
+// Reclaim implements tier.Durable. It returns the owners whose pages the caller must free to make
+// room for a page of the given size.
 func (t *Tier) Reclaim(bytes uint32, movable func(owner uint32) bool) ([]uint32, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	t.raiseSegmentLocked(int64(bytes))
+	t.raiseSegmentSizeLocked(int64(bytes))
 	mayFree := func(owner uint32) bool { return owner == deadOwner || (owner != badSlotOwner && movable(owner)) }
 	owners, ok := t.alloc.reclaim(bytes, mayFree)
 	if !ok {
@@ -342,10 +349,11 @@ func (t *Tier) Reclaim(bytes uint32, movable func(owner uint32) bool) ([]uint32,
 	return slices.DeleteFunc(slices.Compact(owners), func(owner uint32) bool { return owner == deadOwner }), ok
 }
 
-// reclaimSegmentsLocked selects enough segments that are smaller than a page to replace them with a
-// larger one, and returns their owners.
+// reclaimSegmentsLocked makes room for a page that is larger than the existing segments. It selects
+// enough small segments that deleting them frees the budget for a larger one, and returns the
+// owners of their slots.
 func (t *Tier) reclaimSegmentsLocked(bytes int64, mayFree func(owner uint32) bool) (owners []uint32, ok bool) {
-	if bytes > t.segmentSize || t.growStop != "" {
+	if bytes > t.segmentSize || t.growPauseReason != "" {
 		return nil, false
 	}
 
@@ -383,18 +391,18 @@ func (t *Tier) takeDropped() []*segment {
 }
 
 // dropSegments deletes segment files.
-func (t *Tier) dropSegments(clock *ioClock, segments []*segment) {
+func (t *Tier) dropSegments(timer *ioTimer, segments []*segment) {
 	for _, s := range segments {
-		clock.begin()
+		timer.begin()
 		err := errors.Join(s.file.Close(), t.vol.Remove(segmentName(s.id)))
-		clock.end()
+		timer.end()
 		if err != nil {
 			t.log.Warn("failed to delete segment", "segment", uint32(s.id), "error", err)
 		}
 
 		t.mu.Lock()
 		t.heldBytes -= s.bytes
-		t.dropBytes -= s.bytes
+		t.droppingBytes -= s.bytes
 		t.notifySpaceLocked()
 		t.mu.Unlock()
 		t.counters.segmentsRemoved.Add(1)
@@ -404,23 +412,24 @@ func (t *Tier) dropSegments(clock *ioClock, segments []*segment) {
 // dropEmptyLocked queues empty segments for deletion if they are idle and exceed the preallocation
 // target, or if a larger segment needs their budget.
 func (t *Tier) dropEmptyLocked(now time.Time) {
+	// Update the time since which each segment has been empty.
 	empty := t.alloc.emptySegments()
 	seen := make(map[paging.ExtentID]time.Time, len(empty))
-	var total int64
+	var emptyBytes int64
 	for _, id := range empty {
 		since, ok := t.emptySince[id]
 		if !ok {
 			since = now
 		}
 		seen[id] = since
-		total += t.segments[id].bytes
+		emptyBytes += t.segments[id].bytes
 	}
 
 	t.emptySince = seen
 	excessBytes := t.heldBytes + t.segmentSize - t.cfg.BudgetBytes
 	for _, id := range empty {
 		s := t.segments[id]
-		idle := total-s.bytes >= t.cfg.PreallocateBytes && now.Sub(seen[id]) >= t.cfg.idleTimeout
+		idle := emptyBytes-s.bytes >= t.cfg.PreallocateBytes && now.Sub(seen[id]) >= t.cfg.idleTimeout
 		tooSmall := t.waiting > 0 && excessBytes > 0 && s.bytes < t.segmentSize
 		if !idle && !tooSmall {
 			continue
@@ -429,9 +438,9 @@ func (t *Tier) dropEmptyLocked(now time.Time) {
 		t.alloc.removeSegment(id)
 		delete(t.segments, id)
 		delete(t.emptySince, id)
-		total -= s.bytes
+		emptyBytes -= s.bytes
 		excessBytes -= s.bytes
-		t.dropBytes += s.bytes
+		t.droppingBytes += s.bytes
 		t.dropped = append(t.dropped, s)
 	}
 }

@@ -59,8 +59,8 @@ func TestIdleSegmentsAreDeleted(t *testing.T) {
 		t.Errorf("%d segments added and %d removed, want exactly one left", m.SegmentsAdded, m.SegmentsRemoved)
 	}
 
-	if again := fillTier(t, tr, 1000, 65_536); len(again) != len(refs) {
-		t.Errorf("%d pages fit after the refill, want %d as before", len(again), len(refs))
+	if refill := fillTier(t, tr, 1000, 65_536); len(refill) != len(refs) {
+		t.Errorf("%d pages fit after the refill, want %d as before", len(refill), len(refs))
 	}
 }
 
@@ -92,9 +92,11 @@ func TestPagesLongerThanSegments(t *testing.T) {
 		t.Error("reclaimed although nothing is movable")
 	}
 
+	// Freeing the pages that Reclaim selects must make room. Each page's owner is its index in
+	// small.
 	owners, ok := tr.Reclaim(big, func(uint32) bool { return true })
 	if !ok {
-		t.Fatal("nothing to reclaim")
+		t.Fatal("Reclaim failed although every page is movable")
 	}
 	if limit := 5 * testSegment / 4096; len(owners) > limit {
 		t.Errorf("Reclaim selected %d pages, want at most %d", len(owners), limit)
@@ -152,11 +154,11 @@ func TestSegmentNumbersAreNotReused(t *testing.T) {
 		}
 	}
 
-	again, found := reopen(t, cfg)
+	reopened, found := reopen(t, cfg)
 	if len(found) != 0 {
-		t.Errorf("%d pages without segments", len(found))
+		t.Errorf("recovered %d pages after all segments were deleted, want 0", len(found))
 	}
-	if _, r := mustStore(t, again, 1, 4096); locationOf(r).Extent <= last {
+	if _, r := mustStore(t, reopened, 1, 4096); locationOf(r).Extent <= last {
 		t.Errorf("segment %d was used again", locationOf(r).Extent)
 	}
 }
@@ -170,7 +172,8 @@ func TestAlignment(t *testing.T) {
 		t.Skipf("no direct I/O here: %s", reason)
 	}
 
-	mem := arena(t, 2, 64<<10)
+	// Store and load pages of several sizes, at aligned and unaligned memory offsets.
+	mem := alignedBuffers(t, 2, 64<<10)
 	for n, bytes := range []int{1, 4095, 4096, 5000, 64 << 10, 64<<10 - 1} {
 		for _, shift := range []int{0, 1, 513} {
 			src := mem[0][:cap(mem[0])]
@@ -287,6 +290,7 @@ func TestPacer(t *testing.T) {
 			t.Errorf("%d small writes at once, want %d", got, DefaultWriteDepth)
 		}
 
+		// While a read is pending, only a quarter of the finished writes are replaced.
 		p.beginRead()
 		for range DefaultWriteDepth {
 			p.endWrite(4096)
@@ -297,6 +301,7 @@ func TestPacer(t *testing.T) {
 			t.Errorf("%d concurrent writes during a read, want 4", p.writes)
 		}
 
+		// A hung read does not throttle writes.
 		p.setHung(1)
 		synctest.Wait()
 		if p.writes != DefaultWriteDepth {
@@ -306,6 +311,7 @@ func TestPacer(t *testing.T) {
 		synctest.Wait()
 	})
 
+	// Eight writes of 2 MiB reach the byte limit before the depth limit.
 	p := newPacer(DefaultWriteDepth, 0)
 	for range 8 {
 		p.beginWrite(2 << 20)
@@ -315,7 +321,7 @@ func TestPacer(t *testing.T) {
 	defer p.mu.Unlock()
 
 	if p.canWriteLocked(2 << 20) {
-		t.Error("a ninth write of 2 MiB may start")
+		t.Error("a ninth write of 2 MiB was admitted, want it to wait")
 	}
 }
 
@@ -329,7 +335,7 @@ func TestWriteCap(t *testing.T) {
 			p.endWrite(1 << 18)
 		}
 		if d := time.Since(start); d < 7*time.Second || d > 8*time.Second {
-			t.Errorf("7.5 MiB at 1 MiB/s took %v", d)
+			t.Errorf("7.5 MiB at 1 MiB/s took %v, want 7 to 8 s", d)
 		}
 	})
 }
@@ -344,16 +350,16 @@ func TestCloseInterruptsRateLimitedWrite(t *testing.T) {
 
 		p.endWrite(1 << 20)
 		start := time.Now()
-		late := make(chan bool)
-		go func() { late <- p.beginWrite(1) }() // due in 12 days
+		admitted := make(chan bool)
+		go func() { admitted <- p.beginWrite(1) }() // due in 12 days
 		synctest.Wait()
 		p.close()
-		if <-late {
+		if <-admitted {
 			t.Error("the write that waited began after close")
 		}
 
 		if d := time.Since(start); d != 0 {
-			t.Errorf("close took %v", d)
+			t.Errorf("close took %v, want no delay", d)
 		}
 		if p.writes != 0 || p.bytes != 0 {
 			t.Errorf("%d writes of %d bytes count as running", p.writes, p.bytes)

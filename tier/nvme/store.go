@@ -13,12 +13,15 @@ import (
 	"github.com/kvtier/kvtier/tier/pebbledb"
 )
 
-// runBytes limits how many adjacent pages are coalesced into one write. Larger writes are no
+// maxRunBytes limits how many adjacent pages are coalesced into one write. Larger writes are no
 // faster.
-const runBytes = 512 << 10
+const maxRunBytes = 512 << 10
 
-// storeCall tracks one Store. Its pages are split into runs, which pass through a writer and then
-// the committer.
+// storeCall tracks one call to Store.
+//
+// Store splits the pages into runs of adjacent slots. A writer goroutine writes each run, and the
+// committer then syncs it and adds its records to the index. If Store is interrupted, it marks the
+// call as abandoned and returns. The remaining runs are then freed in the background.
 type storeCall struct {
 	src     [][]byte
 	records []record // one per page; ref is set once it has a slot
@@ -26,13 +29,13 @@ type storeCall struct {
 	next    tier.Ref // the unit after the latest slot
 
 	mu          sync.Mutex
-	out         []tier.Ref // refs of the durable pages
-	err         error      // first error
-	pending     int        // pages without a result
-	reading     int        // runs whose src may still be read
-	abandoned   bool       // Store has returned, or is about to
-	done        chan struct{}
-	srcReleased chan struct{} // set if abandoned; closed when reading reaches 0
+	refs        []tier.Ref    // refs of the durable pages
+	err         error         // first error
+	pending     int           // pages without a result
+	srcReaders  int           // runs whose src may still be read
+	abandoned   bool          // Store has returned, or is about to
+	done        chan struct{} // closed when pending reaches 0
+	srcReleased chan struct{} // set if abandoned; closed when srcReaders reaches 0
 }
 
 // run is a sequence of one call's pages that are adjacent in a segment.
@@ -41,23 +44,23 @@ type run struct {
 	seg          *segment
 	offset       int64
 	bytes        int64 // whole units
-	first        int
-	end          int   // records[first:end]
-	syncFailures int32 // the segment's count when the write began
+	first, end   int   // the run's pages are call.records[first:end]
+	syncFailures int32 // value of seg.syncFailures when the write began
 }
 
 // Store implements tier.Tier. Slots of pages that are not durable when ctx ends are freed in the
 // background.
 func (t *Tier) Store(ctx context.Context, pages []tier.Page, src [][]byte, owners []uint32, refs []tier.Ref) error {
-	call, err := t.newCall(pages, src, owners, refs)
+	call, err := t.newStoreCall(pages, src, owners, refs)
 	if err != nil || len(pages) == 0 {
 		return err
 	}
-	t.submit(ctx, call)
-	return t.await(ctx, call, refs)
+	t.submitStore(ctx, call)
+	return t.awaitStore(ctx, call, refs)
 }
 
-func (t *Tier) newCall(pages []tier.Page, src [][]byte, owners []uint32, refs []tier.Ref) (*storeCall, error) {
+// newStoreCall validates the arguments of Store and builds each page's record.
+func (t *Tier) newStoreCall(pages []tier.Page, src [][]byte, owners []uint32, refs []tier.Ref) (*storeCall, error) {
 	n := len(pages)
 	if len(src) != n || len(owners) != n || len(refs) != n {
 		return nil, fmt.Errorf("store %d pages from %d sources, %d owners, %d refs: %w",
@@ -84,7 +87,7 @@ func (t *Tier) newCall(pages []tier.Page, src [][]byte, owners []uint32, refs []
 			return nil, fmt.Errorf("store: invalid part %d or owner %d: %w", p.ID.Part, owners[i], paging.ErrInvalid)
 		}
 
-		number, ok := t.numbers[namespaceKeyOf(p)]
+		number, ok := t.namespaceNumbers[namespaceKeyOf(p)]
 		if !ok {
 			return nil, fmt.Errorf("store into %s: %w", p.ID.Namespace.Short(), paging.ErrUnknownNamespace)
 		}
@@ -93,12 +96,13 @@ func (t *Tier) newCall(pages []tier.Page, src [][]byte, owners []uint32, refs []
 	}
 	return &storeCall{
 		src: src, records: records, owners: owners,
-		out: make([]tier.Ref, n), pending: n, done: make(chan struct{}),
+		refs: make([]tier.Ref, n), pending: n, done: make(chan struct{}),
 	}, nil
 }
 
-// submit allocates slots and sends the pages to the writers.
-func (t *Tier) submit(ctx context.Context, call *storeCall) {
+// submitStore allocates slots and sends the pages to the writers. Once a page finds no slot, pages
+// of at least that size fail immediately.
+func (t *Tier) submitStore(ctx context.Context, call *storeCall) {
 	tooLarge := uint32(math.MaxUint32) // the smallest page that found no slot
 	for i := 0; i < len(call.records); {
 		if call.records[i].bytes >= tooLarge {
@@ -111,7 +115,7 @@ func (t *Tier) submit(ctx context.Context, call *storeCall) {
 		switch {
 		case err == nil:
 			i = r.end
-			t.send(ctx, r)
+			t.sendToWriter(ctx, r)
 		case errors.Is(err, paging.ErrNoSpace):
 			tooLarge = call.records[i].bytes
 			call.fail(i, i+1, err)
@@ -123,10 +127,10 @@ func (t *Tier) submit(ctx context.Context, call *storeCall) {
 	}
 }
 
-// send passes a run to a writer, or fails it.
-func (t *Tier) send(ctx context.Context, r *run) {
+// sendToWriter passes a run to a writer, or fails it.
+func (t *Tier) sendToWriter(ctx context.Context, r *run) {
 	r.call.mu.Lock()
-	r.call.reading++
+	r.call.srcReaders++
 	r.call.mu.Unlock()
 
 	var err error
@@ -144,8 +148,8 @@ func (t *Tier) send(ctx context.Context, r *run) {
 	t.failRun(r, err)
 }
 
-// await waits for every page's result, or until the call is interrupted.
-func (t *Tier) await(ctx context.Context, call *storeCall, refs []tier.Ref) error {
+// awaitStore waits for every page's result, or until the call is interrupted.
+func (t *Tier) awaitStore(ctx context.Context, call *storeCall, refs []tier.Ref) error {
 	var cause error
 	select {
 	case <-call.done:
@@ -160,17 +164,18 @@ func (t *Tier) await(ctx context.Context, call *storeCall, refs []tier.Ref) erro
 	call.mu.Lock()
 	defer call.mu.Unlock()
 
-	copy(refs, call.out)
+	copy(refs, call.refs)
 	if call.pending == 0 {
 		return call.err
 	}
 
-	// Interrupted. The caller only gets src back once no writer reads it.
+	// The call was interrupted. If a writer may still be reading src, the error tells the caller
+	// how to wait until the buffers can be reused.
 	call.abandoned = true
 	if call.err != nil {
 		cause = call.err
 	}
-	if call.reading == 0 {
+	if call.srcReaders == 0 {
 		return cause
 	}
 	call.srcReleased = make(chan struct{})
@@ -187,12 +192,12 @@ func (c *storeCall) fail(first, end int, err error) {
 	c.finishPagesLocked(end - first)
 }
 
-// stored records that a run is durable. It returns false if the call was abandoned.
-func (c *storeCall) stored(r *run) bool {
+// markStored records that a run is durable. It returns false if the call was abandoned.
+func (c *storeCall) markStored(r *run) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for i := r.first; i < r.end && !c.abandoned; i++ {
-		c.out[i] = c.records[i].ref
+		c.refs[i] = c.records[i].ref
 	}
 	c.finishPagesLocked(r.end - r.first)
 	return !c.abandoned
@@ -215,8 +220,8 @@ func (c *storeCall) isAbandoned() bool {
 func (c *storeCall) releaseSource() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.reading--
-	if c.reading == 0 && c.srcReleased != nil {
+	c.srcReaders--
+	if c.srcReaders == 0 && c.srcReleased != nil {
 		close(c.srcReleased)
 	}
 }
@@ -231,9 +236,9 @@ func (t *Tier) failRun(r *run, err error) {
 	r.call.fail(r.first, r.end, err)
 }
 
-// If more than 1/badSlotShare of the budget has write errors, the disk is at fault rather than the
-// slots.
-const badSlotShare = 16
+// If slots with write errors exceed 1/badSlotDivisor of the budget, the disk is at fault rather
+// than the slots.
+const badSlotDivisor = 16
 
 // quarantineRun fails a run after a write error. Its slots would be the next ones allocated, so
 // they stay out of service until a restart, or until the whole disk turns out to be failing.
@@ -246,7 +251,7 @@ func (t *Tier) quarantineRun(r *run, err error) {
 		t.badSlots = append(t.badSlots, rec.ref)
 	}
 
-	if t.badSlotBytes > t.cfg.BudgetBytes/badSlotShare {
+	if t.badSlotBytes > t.cfg.BudgetBytes/badSlotDivisor {
 		t.releaseBadSlotsLocked()
 	}
 	t.mu.Unlock()
@@ -254,7 +259,7 @@ func (t *Tier) quarantineRun(r *run, err error) {
 }
 
 // writer writes runs until Close.
-func (t *Tier) writer(clock *ioClock) {
+func (t *Tier) writer(timer *ioTimer) {
 	for {
 		var r *run
 		select {
@@ -269,7 +274,7 @@ func (t *Tier) writer(clock *ioClock) {
 			continue
 		}
 
-		err := t.writeRun(clock, r)
+		err := t.writeRun(timer, r)
 		r.call.releaseSource()
 		switch {
 		case err == nil:
@@ -282,22 +287,23 @@ func (t *Tier) writer(clock *ioClock) {
 	}
 }
 
-func (t *Tier) writeRun(clock *ioClock, r *run) error {
+// writeRun writes a run's bytes without syncing them.
+func (t *Tier) writeRun(timer *ioTimer, r *run) error {
 	r.syncFailures = r.seg.syncFailures.Load()
 	bufs := r.call.src[r.first:r.end]
 
 	start := time.Now()
 	var err error
 	if len(bufs) == 1 {
-		err = t.writeChunks(clock, r, bufs[0])
+		err = t.writeChunks(timer, r, bufs[0])
 	} else {
-		err = t.writeAt(clock, r.seg, bufs, r.offset, r.bytes)
+		err = t.writeAt(timer, r.seg, bufs, r.offset, r.bytes)
 	}
 	if err != nil {
 		return t.writeFailed(r.seg, err)
 	}
 
-	t.writesFailing.Store(0)
+	t.writeFailures.Store(0)
 	t.counters.writes.Add(1)
 	t.counters.writeBytes.Add(r.bytes)
 	t.counters.writeTime.observe(time.Since(start))
@@ -305,25 +311,26 @@ func (t *Tier) writeRun(clock *ioClock, r *run) error {
 }
 
 // writeChunks writes one page in pieces of at most writeChunkBytes.
-func (t *Tier) writeChunks(clock *ioClock, r *run, b []byte) error {
+func (t *Tier) writeChunks(timer *ioTimer, r *run, b []byte) error {
 	var vec [1][]byte
 	for off := 0; off < len(b); off += writeChunkBytes {
 		vec[0] = b[off:min(off+writeChunkBytes, len(b))]
-		if err := t.writeAt(clock, r.seg, vec[:], r.offset+int64(off), int64(len(vec[0]))); err != nil {
+		if err := t.writeAt(timer, r.seg, vec[:], r.offset+int64(off), int64(len(vec[0]))); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (t *Tier) writeAt(clock *ioClock, s *segment, bufs [][]byte, offset, bytes int64) error {
-	if !t.pace.beginWrite(bytes) {
+// writeAt performs one write as soon as the pacer allows it.
+func (t *Tier) writeAt(timer *ioTimer, s *segment, bufs [][]byte, offset, bytes int64) error {
+	if !t.pacer.beginWrite(bytes) {
 		return paging.ErrClosed
 	}
-	clock.begin()
+	timer.begin()
 	err := s.file.WriteAt(bufs, offset)
-	clock.end()
-	t.pace.endWrite(bytes)
+	timer.end()
+	t.pacer.endWrite(bytes)
 	return err
 }
 
@@ -337,7 +344,7 @@ func (t *Tier) writeFailed(s *segment, err error) error {
 	}
 	t.counters.writeErrors.Add(1)
 	err = segmentError("write", s.id, err)
-	if pebbledb.IsFull(err) || t.writesFailing.Add(1) >= maxWriteFailures {
+	if pebbledb.IsFull(err) || t.writeFailures.Add(1) >= maxWriteFailures {
 		t.bypass(err.Error())
 	}
 	return err

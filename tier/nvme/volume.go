@@ -31,7 +31,8 @@ type volume interface {
 }
 
 // file is an open segment. Offsets must be multiples of paging.UnitBytes. Lengths are arbitrary;
-// writes pad the last unit with zeros. Several buffers may total at most bounceBytes.
+// writes pad the last unit with zeros. If a call has several buffers, they may total at most
+// bounceBytes.
 type file interface {
 	// ReadAt fills bufs from consecutive slots. It fails if the file has been closed.
 	ReadAt(bufs [][]byte, offset int64) error
@@ -47,6 +48,7 @@ type file interface {
 	Close() error
 }
 
+// entry describes a file or subdirectory returned by volume.List.
 type entry struct {
 	name  string
 	bytes int64 // -1 if stat failed

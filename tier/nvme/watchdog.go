@@ -36,25 +36,27 @@ func withWatchdog(
 
 	// Count ticks rather than elapsed time, so that a suspended process is not mistaken for a hung
 	// disk.
-	const ticks = 8
-	tick := time.NewTicker(stallTimeout / ticks)
+	const ticksPerTimeout = 8
+	tick := time.NewTicker(stallTimeout / ticksPerTimeout)
 	defer tick.Stop()
 
-	for quiet, last := 0, int64(0); ctx.Err() == nil; {
+	for idleTicks, lastHeartbeat := 0, int64(0); ctx.Err() == nil; {
 		select {
 		case err := <-ended:
 			return err
 		case <-ctx.Done():
 		case <-tick.C:
-			if n := heartbeat.Load(); n != last {
-				quiet = 0
-				last = n
-			} else if quiet++; quiet == ticks {
+			if n := heartbeat.Load(); n != lastHeartbeat {
+				idleTicks = 0
+				lastHeartbeat = n
+			} else if idleTicks++; idleTicks == ticksPerTimeout {
 				cancel(fmt.Errorf("the disk has not responded for %v: %w", stallTimeout, paging.ErrIO))
 			}
 		}
 	}
 
+	// op has been cancelled. Wait a limited time for it to clean up, and then leave that to a
+	// goroutine.
 	cause := context.Cause(ctx)
 	finish := func(err error) error {
 		if err == nil {

@@ -16,13 +16,13 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// hungOpen is a volume whose Open blocks until released.
-type hungOpen struct {
+// hungOpenVolume is a volume whose Open blocks until released.
+type hungOpenVolume struct {
 	volume
 	release chan struct{}
 }
 
-func (v hungOpen) Open(name string) (file, error) {
+func (v hungOpenVolume) Open(name string) (file, error) {
 	<-v.release
 	return v.volume.Open(name)
 }
@@ -30,18 +30,21 @@ func (v hungOpen) Open(name string) (file, error) {
 // A disk that hangs at any point of Open or Recover causes an error. Resources are released once it
 // responds.
 func TestHungDiskDuringOpen(t *testing.T) {
-	for _, where := range []string{"segments", "namespaces", "records"} {
-		t.Run(where, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) { testHungDiskDuringOpen(t, where) })
+	for _, stage := range []string{"segments", "namespaces", "records"} {
+		t.Run(stage, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { testHungDiskDuringOpen(t, stage) })
 		})
 	}
 }
 
-func testHungDiskDuringOpen(t *testing.T, where string) {
+// testHungDiskDuringOpen makes the disk hang while the tier reads its "segments" or "namespaces"
+// (in Open) or its "records" (in Recover).
+func testHungDiskDuringOpen(t *testing.T, stage string) {
+	// Store a page and flush the index, so that the next start has to read a table file.
 	mem := vfs.NewMem()
 	tr := mustOpen(t, memConfig(mem, nil))
 	p, _ := mustStore(t, tr, 1, 4096)
-	if err := tr.manifest.Pebble().Flush(); err != nil {
+	if err := tr.index.Pebble().Flush(); err != nil {
 		t.Fatal(err)
 	}
 	if err := tr.Close(); err != nil {
@@ -51,23 +54,23 @@ func testHungDiskDuringOpen(t *testing.T, where string) {
 	index := &hungIndexReads{release: make(chan struct{})}
 	cfg := memConfig(mem, nil)
 	cfg.stallTimeout = 200 * time.Millisecond
-	if where == "records" { // hang only during Recover
+	if stage == "records" { // hang only during Recover
 		cfg.stallTimeout = 2 * time.Second
 	}
 
 	cfg.index = errorfs.Wrap(mem, index)
-	if where == "segments" {
-		cfg.volume = hungOpen{cfg.volume, index.release}
+	if stage == "segments" {
+		cfg.volume = hungOpenVolume{cfg.volume, index.release}
 	}
 
-	index.enabled.Store(where == "namespaces")
+	index.enabled.Store(stage == "namespaces")
 	unblock := func() { close(index.release) }
-	if where != "records" {
+	if stage != "records" {
 		time.AfterFunc(releaseTimeout/2, unblock) // Open waits for the cleanup
 	}
 
 	tr, err := Open(t.Context(), cfg)
-	if where == "records" {
+	if stage == "records" {
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -89,8 +92,9 @@ func testHungDiskDuringOpen(t *testing.T, where string) {
 		t.Errorf("hung disk: %v, want %v", err, paging.ErrIO)
 	}
 
-	again, found := reopen(t, memConfig(mem, nil))
-	mustLoad(t, again, 1, p, found[p])
+	// The failed start must have released the directory and left the page intact.
+	reopened, found := reopen(t, memConfig(mem, nil))
+	mustLoad(t, reopened, 1, p, found[p])
 	<-index.release // let the hung read finish
 }
 
@@ -110,7 +114,7 @@ func testSlowDisk(t *testing.T) {
 
 	cfg := memConfig(mem, nil)
 	cfg.stallTimeout = 2 * time.Second
-	tr = mustOpenOnly(t, cfg)
+	tr = mustOpenUnrecovered(t, cfg)
 	var read atomic.Int32
 	start := time.Now()
 	err := tr.Recover(t.Context(), func(tier.Record) (uint32, bool) {
@@ -149,7 +153,7 @@ func TestHungDirectory(t *testing.T) {
 				awaitState(t, tr, tier.Bypass)
 				d, reason := time.Since(start), tr.Usage().Reason
 				if d > 2*tr.cfg.HangTimeout || !strings.Contains(reason, "hung") {
-					t.Errorf("bypass after %v for the reason %q", d, reason)
+					t.Errorf("bypass after %v for the reason %q, want a hang reported within two timeouts", d, reason)
 				}
 
 				close(unblock)
@@ -163,17 +167,17 @@ func TestHungDirectory(t *testing.T) {
 // Hang detection is not affected by wall clock changes.
 func TestHangDetectionIgnoresWallClock(t *testing.T) {
 	t.Parallel()
-	var c ioClock
+	var c ioTimer
 	c.begin()
-	if c.hangs(shiftWallClock(t, time.Now(), time.Hour), time.Minute) {
+	if c.exceeds(shiftWallClock(t, time.Now(), time.Hour), time.Minute) {
 		t.Error("a new I/O counts as hung after the clock jumped forward")
 	}
-	if !c.hangs(shiftWallClock(t, time.Now().Add(time.Hour), -2*time.Hour), time.Minute) {
+	if !c.exceeds(shiftWallClock(t, time.Now().Add(time.Hour), -2*time.Hour), time.Minute) {
 		t.Error("an hour-old I/O does not count as hung after the clock jumped back")
 	}
 }
 
-// shiftWallClock returns the current time with only its wall clock reading shifted.
+// shiftWallClock returns now with only its wall clock reading shifted.
 func shiftWallClock(t *testing.T, now time.Time, shift time.Duration) time.Time {
 	shifted := now
 	*(*int64)(unsafe.Pointer(&shifted)) += int64(shift/time.Second) << 30 // the wall seconds of a monotonic time.Time

@@ -15,14 +15,16 @@ import (
 	"github.com/kvtier/kvtier/tier/pebbledb"
 )
 
-// manifest is the Pebble index of pages and namespaces.
-type manifest struct{ *pebbledb.DB }
+// index is the Pebble database that holds one record per stored page, and the registered
+// namespaces. It is read at startup to rebuild the tier's state. record.go defines its keys and
+// values.
+type index struct{ *pebbledb.DB }
 
 // indexCacheBytes is small because the index is only read during recovery.
 const indexCacheBytes = 2 << 20
 
-// openManifest opens or creates the index. It fails like pebbledb.Open.
-func openManifest(stop <-chan struct{}, cfg pebbledb.Config) (*manifest, error) {
+// openIndex opens or creates the index. It fails like pebbledb.Open.
+func openIndex(stop <-chan struct{}, cfg pebbledb.Config) (*index, error) {
 	cfg.CacheBytes = indexCacheBytes
 	db, err := pebbledb.Open(stop, cfg)
 	if errors.Is(err, paging.ErrNotFound) {
@@ -30,23 +32,25 @@ func openManifest(stop <-chan struct{}, cfg pebbledb.Config) (*manifest, error) 
 	} else if err != nil {
 		return nil, err
 	}
-	return &manifest{db}, nil
+	return &index{db}, nil
 }
 
 // commit atomically writes and deletes records in one synced batch.
-func (m *manifest) commit(put []record, remove []tier.Ref) error {
+func (m *index) commit(records []record, deletes []tier.Ref) error {
 	return m.Do(nil, func(db *pebble.DB) error {
-		b := db.NewBatchWithSize(len(put)*(recordBytes+pageKeyBytes+8) + len(remove)*(pageKeyBytes+4) + 64)
+		// The constants allow for Pebble's per-entry and per-batch overhead.
+		b := db.NewBatchWithSize(len(records)*(recordBytes+pageKeyBytes+8) + len(deletes)*(pageKeyBytes+4) + 64)
 		var key [pageKeyBytes]byte
 		var value [recordBytes]byte
-		for _, r := range remove {
+		for _, r := range deletes {
 			if err := b.Delete(appendPageKey(key[:0], r), nil); err != nil {
 				return err
 			}
 		}
 
-		for i := range put {
-			if err := b.Set(appendPageKey(key[:0], put[i].ref), appendRecord(value[:0], &put[i]), nil); err != nil {
+		for i := range records {
+			rec := &records[i]
+			if err := b.Set(appendPageKey(key[:0], rec.ref), appendRecord(value[:0], rec), nil); err != nil {
 				return err
 			}
 		}
@@ -55,7 +59,7 @@ func (m *manifest) commit(put []record, remove []tier.Ref) error {
 }
 
 // get returns the records at refs, which must exist.
-func (m *manifest) get(refs []tier.Ref) ([]record, error) {
+func (m *index) get(refs []tier.Ref) ([]record, error) {
 	records := make([]record, len(refs))
 	return records, m.Do(nil, func(db *pebble.DB) error {
 		for i, r := range refs {
@@ -73,11 +77,11 @@ func (m *manifest) get(refs []tier.Ref) ([]record, error) {
 	})
 }
 
-// scan calls each for every page entry, including corrupt ones. The slices are only valid during
-// the call. It stops when each fails or, between reads, when ctx ends. Closing stop makes it return
-// even if the disk hangs; each is never called afterwards.
-func (m *manifest) scan(ctx context.Context, stop <-chan struct{}, each func(key, value []byte) error) error {
-	var mu sync.Mutex // keeps an abandoned scan from calling each after we return
+// scan calls visit for every page entry, including corrupt ones. The slices are only valid during
+// the call. The scan stops when visit fails or, between reads, when ctx ends. Closing stop makes
+// scan return even if the disk hangs. visit is never called after scan has returned.
+func (m *index) scan(ctx context.Context, stop <-chan struct{}, visit func(key, value []byte) error) error {
+	var mu sync.Mutex // keeps an abandoned scan from calling visit after scan returns
 	returned := false
 	err := m.Do(stop, func(db *pebble.DB) error {
 		it, err := db.NewIter(&pebble.IterOptions{LowerBound: []byte{pagePrefix}, UpperBound: []byte{pagePrefix + 1}})
@@ -101,7 +105,7 @@ func (m *manifest) scan(ctx context.Context, stop <-chan struct{}, each func(key
 			if returned {
 				err = pebbledb.ErrStopped
 			} else {
-				err = each(it.Key(), value)
+				err = visit(it.Key(), value)
 			}
 			mu.Unlock()
 		}
@@ -119,7 +123,7 @@ func (m *manifest) scan(ctx context.Context, stop <-chan struct{}, each func(key
 }
 
 // estimateRecords returns the approximate number of page records.
-func (m *manifest) estimateRecords(stop <-chan struct{}) int64 {
+func (m *index) estimateRecords(stop <-chan struct{}) int64 {
 	n := new(uint64) // an abandoned call may still write it
 	err := m.Do(stop, func(db *pebble.DB) (err error) {
 		*n, err = db.EstimateDiskUsage([]byte{pagePrefix}, []byte{pagePrefix + 1})
@@ -132,15 +136,15 @@ func (m *manifest) estimateRecords(stop <-chan struct{}) int64 {
 }
 
 // registered holds the persisted namespaces by number, and the next free number.
-type registered struct {
-	found map[uint32]tier.StoredNamespace
-	next  uint32
+type storedNamespaces struct {
+	byNumber map[uint32]tier.StoredNamespace
+	next     uint32
 }
 
 // namespaces reads all persisted namespaces. It skips invalid ones, whose pages Recover then drops
 // and counts.
-func (m *manifest) namespaces(stop <-chan struct{}, heartbeat *atomic.Int64) (*registered, error) {
-	r := &registered{found: map[uint32]tier.StoredNamespace{}, next: 1}
+func (m *index) namespaces(stop <-chan struct{}, heartbeat *atomic.Int64) (*storedNamespaces, error) {
+	r := &storedNamespaces{byNumber: map[uint32]tier.StoredNamespace{}, next: 1}
 	err := m.Do(stop, func(db *pebble.DB) error {
 		it, err := db.NewIter(
 			&pebble.IterOptions{LowerBound: []byte{namespacePrefix}, UpperBound: []byte{namespacePrefix + 1}},
@@ -154,7 +158,7 @@ func (m *manifest) namespaces(stop <-chan struct{}, heartbeat *atomic.Int64) (*r
 			ns, err := paging.DecodeNamespace(it.Value())
 			if key := it.Key(); err == nil && len(key) == namespaceKeyBytes {
 				number := binary.BigEndian.Uint32(key[1:])
-				r.found[number] = tier.StoredNamespace{Namespace: ns, Generation: binary.BigEndian.Uint64(key[5:])}
+				r.byNumber[number] = tier.StoredNamespace{Namespace: ns, Generation: binary.BigEndian.Uint64(key[5:])}
 				r.next = max(r.next, number+1)
 			}
 		}
@@ -183,7 +187,7 @@ func (m *manifest) namespaces(stop <-chan struct{}, heartbeat *atomic.Int64) (*r
 }
 
 // putNamespace persists a namespace under a new number.
-func (m *manifest) putNamespace(number uint32, generation uint64, encoded []byte) error {
+func (m *index) putNamespace(number uint32, generation uint64, encoded []byte) error {
 	return m.Do(nil, func(db *pebble.DB) error {
 		b := db.NewBatch()
 		err := errors.Join(
@@ -196,7 +200,8 @@ func (m *manifest) putNamespace(number uint32, generation uint64, encoded []byte
 	})
 }
 
-func (m *manifest) dropNamespace(number uint32, generation uint64) error {
+// dropNamespace deletes a persisted namespace.
+func (m *index) dropNamespace(number uint32, generation uint64) error {
 	return m.Do(nil, func(db *pebble.DB) error {
 		return db.Delete(appendNamespaceKey(nil, number, generation), pebble.Sync)
 	})
