@@ -44,6 +44,10 @@ type Counts struct {
 }
 
 // DB is a Pebble database that reopens itself after a failure.
+//
+// It holds one current instance (an open pebble.DB). An instance that has failed cannot be closed,
+// so it is fenced: all its further file writes block forever. reopenLoop then replaces it with a
+// new instance, and the old one is leaked.
 type DB struct {
 	Counts Counts
 
@@ -51,7 +55,7 @@ type DB struct {
 	current   atomic.Pointer[instance]
 	reopenErr atomic.Pointer[error] // why the last reopen failed
 	closing   chan struct{}
-	once      sync.Once
+	once      sync.Once // guards Close
 	reopener  sync.WaitGroup
 }
 
@@ -110,7 +114,8 @@ func (d *DB) Write(op func(db *pebble.DB) error) error {
 	timer := time.AfterFunc(writeTimeout, func() { close(stop) })
 	defer timer.Stop()
 
-	// Both op and an abandoning caller set this. The second to do so clears the count.
+	// abandonedWrites must count op only from when the caller gives up until op ends. Both events
+	// set finished, in either order, and the second one decrements the count.
 	var finished atomic.Bool
 	err := in.do(stop, in.fs.fullSignal(), func(db *pebble.DB) error {
 		defer func() {
@@ -177,7 +182,7 @@ func (d *DB) reopenLoop() {
 		Multiplier:      2,
 	}
 
-	since := time.Now()
+	lastAttempt := time.Now()
 	for leaked := 0; ; {
 		select {
 		case <-d.closing:
@@ -193,7 +198,7 @@ func (d *DB) reopenLoop() {
 			return
 		}
 
-		if time.Since(since) > maxReopenWait {
+		if time.Since(lastAttempt) > maxReopenWait {
 			retry.Reset()
 		}
 
@@ -204,7 +209,7 @@ func (d *DB) reopenLoop() {
 		}
 
 		leakedOne, err := d.reopen()
-		since = time.Now()
+		lastAttempt = time.Now()
 		if leakedOne {
 			leaked++
 		}
@@ -220,10 +225,10 @@ func (d *DB) reopenLoop() {
 // reopen replaces a failed instance if the disk is healthy. It reports whether another instance was
 // leaked.
 func (d *DB) reopen() (leaked bool, err error) {
-	tried := make(chan error, 1)
-	go func() { tried <- d.probeDisk() }() // may outlive this call if the disk hangs
+	probeResult := make(chan error, 1)
+	go func() { probeResult <- d.probeDisk() }() // may outlive this call if the disk hangs
 	select {
-	case err = <-tried:
+	case err = <-probeResult:
 	case <-d.closing:
 		return false, paging.ErrClosed
 	}
@@ -236,7 +241,7 @@ func (d *DB) reopen() (leaked bool, err error) {
 		return leaked, err
 	}
 	d.current.Store(in)
-	return true, nil
+	return true, nil // the replaced instance is leaked
 }
 
 // probeDisk checks that the disk is writable and has enough space, because a failed open may leak
@@ -279,29 +284,29 @@ func ClassifyError(err error) error {
 	return fmt.Errorf("%w: %w", err, kind)
 }
 
-// damageText matches the errors for damaged files that Pebble does not mark as corruption.
-var damageText = regexp.MustCompile(`object size mismatch|unknown to the objstorage provider|` +
+// damagePattern matches the errors for damaged files that Pebble does not mark as corruption.
+var damagePattern = regexp.MustCompile(`object size mismatch|unknown to the objstorage provider|` +
 	`(comparer|merger) name from file|may contain relevant WALs`) // the OPTIONS file has no checksum
 
 // isDamage reports whether err proves that the database's files are damaged or incomplete. A failed
-// system call does not, whatever Pebble concluded from it, because it may succeed later.
+// system call is no such proof, even if Pebble calls it corruption, because a retry may succeed.
 func isDamage(err error) bool {
 	if errno, ok := errors.AsType[syscall.Errno](err); ok && errno != syscall.ENOENT {
 		return false
 	}
 	return pebble.IsCorruptionError(err) || errors.Is(err, os.ErrNotExist) || errors.Is(err, io.ErrUnexpectedEOF) ||
-		errors.Is(err, pebble.ErrDBNotPristine) || damageText.MatchString(err.Error())
+		errors.Is(err, pebble.ErrDBNotPristine) || damagePattern.MatchString(err.Error())
 }
 
-// ownFile matches the names of a database's files.
-var ownFile = regexp.MustCompile(
+// databaseFilePattern matches the names of a database's files.
+var databaseFilePattern = regexp.MustCompile(
 	`^(\d{6,}\.(sst|log|blob)|(MANIFEST|OPTIONS)-\d+|marker\.(manifest|format-version)\..+|.+\.dbtmp|LOCK|probe)$`)
 
 // Remove deletes the files of a closed database. It leaves any other files in dir.
 func Remove(fs vfs.FS, dir string) error {
 	names, err := fs.List(dir)
 	for _, name := range names {
-		if ownFile.MatchString(name) {
+		if databaseFilePattern.MatchString(name) {
 			err = errors.Join(err, fs.Remove(fs.PathJoin(dir, name)))
 		}
 	}

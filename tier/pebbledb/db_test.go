@@ -72,7 +72,8 @@ func mustOpen(t *testing.T, d *faultyDisk) *DB {
 	return db
 }
 
-// A node can fail to start while its disks are still opening. TestMain checks for leaked goroutines.
+// An Open that is stopped midway on a healthy disk still completes, so that the caller can close
+// the database. TestMain checks that no goroutine leaks.
 func TestStoppedOpenCanBeClosed(t *testing.T) {
 	stop := make(chan struct{})
 	stopOnce := sync.OnceFunc(func() { close(stop) })
@@ -118,6 +119,8 @@ func TestReopenAfterFailure(t *testing.T) {
 		d.failSyncs.Store(false)
 	}
 
+	// awaitRetries waits for more reopen attempts than maxLeakedInstances would allow. Each attempt
+	// queries the free space once.
 	awaitRetries := func() {
 		t.Helper()
 		before := d.usageQueries.Load()
@@ -221,6 +224,7 @@ func TestWriteOnAFullDisk(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// Write returns early on the full disk, while its operation keeps running until hold is closed.
 	full.Store(true)
 	hold := make(chan struct{})
 	err = db.Write(func(db *pebble.DB) error {
@@ -231,9 +235,15 @@ func TestWriteOnAFullDisk(t *testing.T) {
 
 	<-stalls
 	if !errors.Is(err, paging.ErrNoSpace) || !db.Stalled() || db.Failed() != nil {
-		t.Errorf("a write to a full disk: %v; stalled %v, failed: %v", err, db.Stalled(), db.Failed())
+		t.Errorf(
+			"Write to a full disk = %v, Stalled = %v, Failed = %v; want ErrNoSpace, true, nil",
+			err,
+			db.Stalled(),
+			db.Failed(),
+		)
 	}
 
+	// Even with free space, later writes are rejected until that operation has ended.
 	full.Store(false)
 	testutil.Eventually(t, "there is room", func() bool { return !db.Stalled() })
 	if err := put(db, "key"); !errors.Is(err, errWritePending) {
@@ -257,7 +267,7 @@ func TestClosed(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := db.Do(nil, func(*pebble.DB) error { return nil }); !errors.Is(err, paging.ErrClosed) {
-		t.Errorf("after Close: %v", err)
+		t.Errorf("Do after Close: got %v, want ErrClosed", err)
 	}
 }
 
@@ -353,6 +363,7 @@ func TestLogRotationFailure(t *testing.T) {
 				t.Fatal(err)
 			}
 
+			// Rotate the log with the fault enabled.
 			failing.Store(true)
 			if c.waits {
 				go func() { <-stalls; failing.Store(false) }()
@@ -366,6 +377,7 @@ func TestLogRotationFailure(t *testing.T) {
 				t.Error("the fault was never injected")
 			}
 
+			// The database must accept writes again and still have all earlier keys.
 			testutil.Eventually(t, "the database is reopened", func() bool { return db.Failed() == nil })
 			if err := put(db, "third"); err != nil {
 				t.Error(err)

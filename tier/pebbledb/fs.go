@@ -19,14 +19,15 @@ import (
 //   - retry writes while the disk is full, which Pebble would treat as fatal;
 //   - intercept log errors, on which Pebble would exit the process, and abandon the instance
 //     instead;
-//   - fence an abandoned instance off from its files before another one opens them;
+//   - fence an abandoned instance, that is, block its writes forever, before another instance
+//     opens the same files;
 //   - count writes and syncs.
 //
 // It disables Pebble's own lock file, because the caller holds an enclosing lock.
 type guardFS struct {
 	vfs.FS
 	counts      *Counts
-	stall       func()        // called when a write starts waiting for space
+	onStall     func()        // called when a write starts waiting for space
 	fail        func(error)   // abandons the instance
 	fenced      chan struct{} // closed once writes are blocked permanently
 	fenceOnce   sync.Once
@@ -38,6 +39,7 @@ type guardFS struct {
 	full    chan struct{} // closed while waiting > 0
 }
 
+// fence makes all later writes and syncs block forever.
 func (fs *guardFS) fence() { fs.fenceOnce.Do(func() { close(fs.fenced) }) }
 
 func (fs *guardFS) isFenced() bool { return isClosed(fs.fenced) }
@@ -80,15 +82,16 @@ const (
 // park blocks a goroutine of an abandoned instance forever. Returning would make Pebble report a
 // failed write as successful or retry endlessly. Exiting the goroutine would run deferred unlocks
 // of mutexes that are not held, which is fatal. maxLeakedInstances bounds the leak.
-func park() { select {} }
+func blockForever() { select {} }
 
-// write runs a mutating op, retrying transient errors. It never returns once fenced.
-func (fs *guardFS) write(op func() error) error {
+// retryWrite runs op, which modifies the file system, and retries it while the disk is full or file
+// descriptors are exhausted. It never returns once the instance is fenced.
+func (fs *guardFS) retryWrite(op func() error) error {
 	waiting := false
 	retry := backoff.ExponentialBackOff{InitialInterval: minFullWait, MaxInterval: maxFullWait, Multiplier: 2}
 	for {
 		if fs.isFenced() {
-			park()
+			blockForever()
 		}
 
 		err := op()
@@ -101,7 +104,7 @@ func (fs *guardFS) write(op func() error) error {
 		if !waiting {
 			waiting = true
 			fs.addWaiting(1)
-			fs.stall()
+			fs.onStall()
 		}
 
 		select {
@@ -121,29 +124,34 @@ func isTransient(err error) bool {
 	return IsFull(err) || errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE)
 }
 
-// abandonOnError abandons the instance and parks if err is not nil. During Open it returns err
-// instead.
+// abandonOnError abandons the instance and blocks forever if err is not nil. During Open it returns
+// err instead.
 func (fs *guardFS) abandonOnError(name string, err error) error {
 	if err != nil && fs.opened.Load() {
 		fs.fail(fmt.Errorf("%s: %w", name, err))
-		park()
+		blockForever()
 	}
 	return err
 }
 
-// file opens a file for writing. log marks files whose errors are fatal to Pebble.
-func (fs *guardFS) file(name string, log bool, open func() (vfs.File, error)) (f vfs.File, err error) {
-	err = fs.write(func() error {
+// openGuarded opens a file for writing and wraps it in a guardFile. errorsAreFatal marks the files
+// on whose errors Pebble would exit.
+func (fs *guardFS) openGuarded(
+	name string,
+	errorsAreFatal bool,
+	open func() (vfs.File, error),
+) (f vfs.File, err error) {
+	err = fs.retryWrite(func() error {
 		f, err = open()
 		return err
 	})
 	if err != nil {
-		if log {
+		if errorsAreFatal {
 			err = fs.abandonOnError(name, err)
 		}
 		return nil, err
 	}
-	return &guardFile{File: f, fs: fs, name: name, log: log}, nil
+	return &guardFile{File: f, fs: fs, name: name, errorsAreFatal: errorsAreFatal}, nil
 }
 
 func isLog(name string) bool { return strings.HasSuffix(name, ".log") }
@@ -155,7 +163,7 @@ func (fs *guardFS) Create(name string, category vfs.DiskWriteCategory) (vfs.File
 		case <-fs.fenced:
 		}
 	}
-	return fs.file(name, isLog(name), func() (vfs.File, error) { return fs.FS.Create(name, category) })
+	return fs.openGuarded(name, isLog(name), func() (vfs.File, error) { return fs.FS.Create(name, category) })
 }
 
 func (fs *guardFS) OpenReadWrite(
@@ -163,37 +171,41 @@ func (fs *guardFS) OpenReadWrite(
 	category vfs.DiskWriteCategory,
 	opts ...vfs.OpenOption,
 ) (vfs.File, error) {
-	return fs.file(name, isLog(name), func() (vfs.File, error) { return fs.FS.OpenReadWrite(name, category, opts...) })
+	return fs.openGuarded(
+		name,
+		isLog(name),
+		func() (vfs.File, error) { return fs.FS.OpenReadWrite(name, category, opts...) },
+	)
 }
 
 func (fs *guardFS) ReuseForWrite(oldname, newname string, category vfs.DiskWriteCategory) (vfs.File, error) {
-	return fs.file(newname, isLog(newname),
+	return fs.openGuarded(newname, isLog(newname),
 		func() (vfs.File, error) { return fs.FS.ReuseForWrite(oldname, newname, category) })
 }
 
 func (fs *guardFS) OpenDir(name string) (vfs.File, error) {
 	// Pebble syncs the directory with each new log, so its errors are fatal too.
-	return fs.file(name, true, func() (vfs.File, error) { return fs.FS.OpenDir(name) })
+	return fs.openGuarded(name, true, func() (vfs.File, error) { return fs.FS.OpenDir(name) })
 }
 
 func (fs *guardFS) Link(oldname, newname string) error {
-	return fs.write(func() error { return fs.FS.Link(oldname, newname) })
+	return fs.retryWrite(func() error { return fs.FS.Link(oldname, newname) })
 }
 
 func (fs *guardFS) Remove(name string) error {
-	return fs.write(func() error { return fs.FS.Remove(name) })
+	return fs.retryWrite(func() error { return fs.FS.Remove(name) })
 }
 
 func (fs *guardFS) RemoveAll(name string) error {
-	return fs.write(func() error { return fs.FS.RemoveAll(name) })
+	return fs.retryWrite(func() error { return fs.FS.RemoveAll(name) })
 }
 
 func (fs *guardFS) Rename(oldname, newname string) error {
-	return fs.write(func() error { return fs.FS.Rename(oldname, newname) })
+	return fs.retryWrite(func() error { return fs.FS.Rename(oldname, newname) })
 }
 
 func (fs *guardFS) MkdirAll(dir string, perm os.FileMode) error {
-	return fs.write(func() error { return fs.FS.MkdirAll(dir, perm) })
+	return fs.retryWrite(func() error { return fs.FS.MkdirAll(dir, perm) })
 }
 
 func (fs *guardFS) Lock(string) (io.Closer, error) { return noLock{}, nil }
@@ -207,14 +219,14 @@ func (noLock) Close() error { return nil }
 // guardFile is a file opened for writing, or a directory.
 type guardFile struct {
 	vfs.File
-	fs   *guardFS
-	name string
-	log  bool // a write-ahead log or its directory
+	fs             *guardFS
+	name           string
+	errorsAreFatal bool // a write-ahead log or its directory
 }
 
 // abandonOnError applies guardFS.abandonOnError to log files only.
 func (f *guardFile) abandonOnError(err error) error {
-	if f.log {
+	if f.errorsAreFatal {
 		return f.fs.abandonOnError(f.name, err)
 	}
 	return err
@@ -228,16 +240,16 @@ func (f *guardFile) Stat() (vfs.FileInfo, error) {
 }
 
 func (f *guardFile) Write(p []byte) (int, error) {
-	return f.write(func(done int) (int, error) { return f.File.Write(p[done:]) })
+	return f.retryWrite(func(done int) (int, error) { return f.File.Write(p[done:]) })
 }
 
 func (f *guardFile) WriteAt(p []byte, ofs int64) (int, error) {
-	return f.write(func(done int) (int, error) { return f.File.WriteAt(p[done:], ofs+int64(done)) })
+	return f.retryWrite(func(done int) (int, error) { return f.File.WriteAt(p[done:], ofs+int64(done)) })
 }
 
-// write retries op while the disk is full, passing it the bytes written so far.
-func (f *guardFile) write(op func(done int) (int, error)) (done int, err error) {
-	err = f.fs.write(func() error {
+// retryWrite retries op while the disk is full, passing it the bytes written so far.
+func (f *guardFile) retryWrite(op func(done int) (int, error)) (done int, err error) {
+	err = f.fs.retryWrite(func() error {
 		n, err := op(done)
 		done += n
 		f.fs.counts.WrittenBytes.Add(int64(n))
@@ -254,11 +266,11 @@ func (f *guardFile) Preallocate(offset, length int64) error {
 	return nil
 }
 
-// sync never retries, because a later successful sync does not cover the data that a failed one
-// lost. It never returns once fenced.
+// sync runs a sync operation. It does not retry, because a later successful sync does not cover the
+// data that a failed one lost. It never returns once the instance is fenced.
 func (f *guardFile) sync(op func() error) error {
 	if f.fs.isFenced() {
-		park()
+		blockForever()
 	}
 	f.fs.counts.Syncs.Add(1)
 	return f.abandonOnError(op())

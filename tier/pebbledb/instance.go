@@ -16,19 +16,22 @@ import (
 // Limits on an instance's memory, in addition to its block cache.
 const (
 	memtableBytes = 4 << 20
-	memtables     = 2
-	openFiles     = 128
+	maxMemtables  = 2
+	maxOpenFiles  = 128
 	// format is pinned so that a Pebble upgrade does not migrate the directory.
 	format = pebble.FormatValueSeparation
 )
 
-// instance is one open Pebble. All writes go through do, because Pebble panics after Close and a
+// instance is one open pebble.DB. When it fails, it is abandoned and fenced: guardFS blocks its
+// file writes forever, so that a new instance can safely open the same files.
+//
+// All writes go through do, because Pebble panics if it is used after Close, and because a
 // goroutine that hits a log error never returns.
 type instance struct {
 	fs              *guardFS
 	log             *slog.Logger
 	reason          atomic.Pointer[error] // why it was abandoned
-	warned          atomic.Int64          // last background error log, Unix ns
+	lastWarning     atomic.Int64          // when a background error was last logged, in Unix ns
 	abandonedWrites atomic.Int32          // abandoned Writes that are still running
 	state           atomic.Int32
 	db              *pebble.DB // constant once opened
@@ -40,9 +43,9 @@ type instance struct {
 
 // Instance states. A background error is fatal only while opening.
 const (
-	opening = iota
-	opened
-	failed
+	stateOpening = iota
+	stateOpened
+	stateFailed
 )
 
 // openTimeout bounds opening. The memtable size limits that work, so only a hung disk reaches it.
@@ -57,11 +60,11 @@ func (d *DB) open(stop <-chan struct{}) (in *instance, leaked bool, err error) {
 
 	in = &instance{
 		fs: &guardFS{
-			FS:     d.cfg.FS,
-			counts: &d.Counts,
-			stall:  d.cfg.Stall,
-			fenced: make(chan struct{}),
-			full:   make(chan struct{}),
+			FS:      d.cfg.FS,
+			counts:  &d.Counts,
+			onStall: d.cfg.Stall,
+			fenced:  make(chan struct{}),
+			full:    make(chan struct{}),
 		},
 		log: d.cfg.Log.With("dir", d.cfg.Dir),
 	}
@@ -74,9 +77,9 @@ func (d *DB) open(stop <-chan struct{}) (in *instance, leaked bool, err error) {
 		ReadOnly:                    d.cfg.ReadOnly,
 		FormatMajorVersion:          format,
 		CacheSize:                   d.cfg.CacheBytes,
-		MaxOpenFiles:                openFiles,
+		MaxOpenFiles:                maxOpenFiles,
 		MemTableSize:                memtableBytes,
-		MemTableStopWritesThreshold: memtables,
+		MemTableStopWritesThreshold: maxMemtables,
 		EventListener: &pebble.EventListener{
 			// Without this handler Pebble exits the process. The reader still gets an error.
 			DataCorruption: func(info pebble.DataCorruptionInfo) {
@@ -93,16 +96,17 @@ func (d *DB) open(stop <-chan struct{}) (in *instance, leaked bool, err error) {
 		func() { in.failOpening(fmt.Errorf("the disk has not responded for %v", openTimeout)) })
 	defer timeout.Stop()
 
-	var db *pebble.DB // only read after guard succeeds
+	var db *pebble.DB // only read after pebble.Open has returned
 	result := make(chan error, 1)
-	err = in.guard(stop, nil, func() (err error) {
+	err = in.runAbandonable(stop, nil, func() (err error) {
 		db, err = pebble.Open(d.cfg.Dir, opts)
 		result <- err
 		return err
 	})
 
-	// pebble.Open cannot be interrupted, and abandoning it leaks its goroutines. A healthy disk
-	// finishes soon, so that the caller can close the database instead.
+	// pebble.Open cannot be interrupted, and abandoning it leaks its goroutines. It finishes
+	// quickly on a healthy disk, so wait a little longer, and let the caller close the database
+	// normally.
 	if errors.Is(err, ErrStopped) {
 		select {
 		case err = <-result:
@@ -133,15 +137,15 @@ func (d *DB) open(stop <-chan struct{}) (in *instance, leaked bool, err error) {
 func (in *instance) markOpened(db *pebble.DB) bool {
 	in.db = db
 	in.fs.opened.Store(true)
-	return in.state.CompareAndSwap(opening, opened)
+	return in.state.CompareAndSwap(stateOpening, stateOpened)
 }
 
 // failOpening abandons the instance if it is still opening, and reports whether opening has failed.
 func (in *instance) failOpening(err error) bool {
-	if in.state.CompareAndSwap(opening, failed) {
+	if in.state.CompareAndSwap(stateOpening, stateFailed) {
 		in.abandon(err)
 	}
-	return in.state.Load() == failed
+	return in.state.Load() == stateFailed
 }
 
 // backgroundError handles a failed flush or compaction, which Pebble would retry in a tight loop.
@@ -149,12 +153,12 @@ func (in *instance) failOpening(err error) bool {
 // slowed down.
 func (in *instance) backgroundError(err error) {
 	if in.failOpening(err) {
-		park()
+		blockForever()
 	}
 	in.fs.delayCreate.Store(true)
 	now := time.Now().UnixNano()
-	last := in.warned.Load()
-	if now-last > int64(time.Minute) && in.warned.CompareAndSwap(last, now) {
+	last := in.lastWarning.Load()
+	if now-last > int64(time.Minute) && in.lastWarning.CompareAndSwap(last, now) {
 		in.log.Warn("database background error", "error", err)
 	}
 }
@@ -184,9 +188,10 @@ var (
 	errWritePending = errors.New("an earlier database write is still pending")
 )
 
-// guard runs op on its own goroutine, because op may never return. If the instance is fenced, or
-// stop or full is closed first, it returns errFenced, ErrStopped or errFull and leaves op running.
-func (in *instance) guard(stop, full <-chan struct{}, op func() error) error {
+// runAbandonable runs op on its own goroutine, because op may never return. If the instance is
+// fenced, or stop or full is closed first, it returns errFenced, ErrStopped or errFull and leaves
+// op running.
+func (in *instance) runAbandonable(stop, full <-chan struct{}, op func() error) error {
 	result := make(chan error, 1)
 	go func() { result <- op() }()
 	select {
@@ -201,7 +206,7 @@ func (in *instance) guard(stop, full <-chan struct{}, op func() error) error {
 	}
 }
 
-// do runs op under guard, unless the instance is closed or fenced.
+// do runs op through runAbandonable, unless the instance is closed or fenced.
 func (in *instance) do(stop, full <-chan struct{}, op func(db *pebble.DB) error) error {
 	in.mu.Lock()
 	closed := in.closed
@@ -218,7 +223,7 @@ func (in *instance) do(stop, full <-chan struct{}, op func(db *pebble.DB) error)
 		return in.failure()
 	}
 
-	err := in.guard(stop, full, func() error {
+	err := in.runAbandonable(stop, full, func() error {
 		defer in.ops.Done()
 		return op(in.db)
 	})
@@ -229,6 +234,8 @@ func (in *instance) do(stop, full <-chan struct{}, op func(db *pebble.DB) error)
 	return err
 }
 
+// close waits for running operations and closes Pebble. If that takes longer than timeout, it
+// fences the instance and returns paging.ErrIO.
 func (in *instance) close(timeout time.Duration) error {
 	in.mu.Lock()
 	in.closed = true
@@ -241,7 +248,7 @@ func (in *instance) close(timeout time.Duration) error {
 	fenceTimer := time.AfterFunc(timeout, in.fs.fence)
 	defer fenceTimer.Stop()
 
-	err := in.guard(nil, nil, func() error {
+	err := in.runAbandonable(nil, nil, func() error {
 		in.ops.Wait()
 		return in.db.Close()
 	})
@@ -275,5 +282,5 @@ func (l logger) Fatalf(format string, args ...any) {
 		}
 	}
 	l.in.abandon(err)
-	park()
+	blockForever()
 }
