@@ -14,7 +14,7 @@ func BenchmarkHit(b *testing.B) {
 			id := ID(0)
 			b.ReportAllocs()
 			for b.Loop() {
-				id = (id + 7919) % n
+				id = (id + 7919) % n // a prime stride visits all blocks in a scattered order
 				p.Hit(id, Access{Position: int32(id % 50), Length: 50})
 			}
 		})
@@ -50,10 +50,11 @@ func BenchmarkTurnover(b *testing.B) {
 	}
 }
 
+// BenchmarkDensity measures one recomputation of the hit densities from arbitrary statistics.
 func BenchmarkDensity(b *testing.B) {
-	var stats [classes]classStats
+	var stats [numClasses]classStats
 	for c := range stats {
-		for a := range ages {
+		for a := range numAges {
 			stats[c].hits[a], stats[c].survived[a] = float64((c*a)%17), float64((c*a)%1009)
 		}
 	}

@@ -1,27 +1,35 @@
 package policy
 
-// Evidence is weighed in requests rather than blocks, because a continued conversation reuses all
-// its blocks in one event.
+// This file turns the sampler's statistics into hit densities, which rank blocks for eviction.
+// Blocks are grouped into classes (see hitDensity): single-use classes by request length, and
+// reused classes by use count. An age is a bucket of the time since a block's last use, and time is
+// measured in ticks of 16 accesses.
+
+// Sample sizes and priors are counted in requests rather than blocks, because a continued
+// conversation reuses all its blocks in one event.
 const (
-	// minReturns is the number of reusing requests needed before densities are computed.
-	minReturns = 100
-	// poolPrior is the weight, in requests, of the prior that nothing is reused.
-	poolPrior = 100
-	// classPrior is the weight of the prior that a class behaves like its parent: the pool of
-	// single-use classes, or the previous turn class.
-	classPrior = 3
+	// minReuseRequests is the number of reusing requests needed before densities are computed.
+	minReuseRequests = 100
+
+	// pooledPriorWeight is the weight, in requests, of the prior that nothing is reused. It applies
+	// to the pooled statistics of all single-use classes.
+	pooledPriorWeight = 100
+
+	// classPriorWeight is the weight of the prior for one class. A single-use class is assumed to
+	// behave like the pool, and a reused class like the previous reused class.
+	classPriorWeight = 3
 )
 
 // classStats holds the sampled reuse statistics of one class.
 type classStats struct {
-	hits     [ages]float64 // reused at this age
-	survived [ages]float64 // outlived this age without reuse
-	blocks   float64       // samples
-	requests float64       // samples, each weighted by 1/request length
+	hits     [numAges]float64 // reused at this age
+	survived [numAges]float64 // outlived this age without reuse
+	blocks   float64          // samples
+	requests float64          // samples, each weighted by 1/request length
 }
 
 func (s *classStats) add(other *classStats) {
-	for a := range ages {
+	for a := range numAges {
 		s.hits[a] += other.hits[a]
 		s.survived[a] += other.survived[a]
 	}
@@ -29,8 +37,9 @@ func (s *classStats) add(other *classStats) {
 	s.requests += other.requests
 }
 
+// halve decays the statistics, so that they follow changes in the workload.
 func (s *classStats) halve() {
-	for a := range ages {
+	for a := range numAges {
 		s.hits[a] /= 2
 		s.survived[a] /= 2
 	}
@@ -47,16 +56,17 @@ func (s *classStats) perRequest(shift uint) float64 {
 }
 
 // updateHazard replaces model with the class's hazard rate: the probability of reuse at each age,
-// given none before. The incoming model acts as a prior with the weight of prior requests.
-func (s *classStats) updateHazard(model *[ages]float64, prior float64, shift uint) {
-	weight := prior * s.perRequest(shift)
-	for a := range ages {
+// given that there was none before. The incoming model is the prior, and counts as much as
+// priorRequests requests.
+func (s *classStats) updateHazard(model *[numAges]float64, priorRequests float64, shift uint) {
+	weight := priorRequests * s.perRequest(shift)
+	for a := range numAges {
 		model[a] = (s.hits[a] + float64(weight*model[a])) / (s.hits[a] + s.survived[a] + weight)
 	}
 }
 
 // density holds the hit density by class and age: expected hits per tick of cache residency.
-type density [classes][ages]float64
+type density [numClasses][numAges]float64
 
 // compute derives the hit densities from the sampled statistics.
 //
@@ -68,43 +78,48 @@ type density [classes][ages]float64
 //
 // A block is useless without its prefix. So a class is given at least the density of classes with
 // fewer uses, and a request's last block at most that of the blocks before it.
-func (d *density) compute(stats *[classes]classStats, shift uint) {
-	var all classStats
-	for c := range turnClass {
-		all.add(&stats[c])
+func (d *density) compute(stats *[numClasses]classStats, shift uint) {
+	var pooled classStats
+	for c := range firstReusedClass {
+		pooled.add(&stats[c])
 	}
 
-	// Each single-use class starts from the pooled hazard, and each turn class from the previous one.
-	var once, turn [ages]float64
-	all.updateHazard(&once, poolPrior, shift)
-	turn = once
-	var best [ages]float64
-	for c := range classes {
-		model := &turn
-		if c < turnClass {
-			one := once
-			model = &one
+	// Each single-use class starts from the pooled hazard, and each reused class from the
+	// previous one.
+	var pooledHazard, reusedHazard [numAges]float64
+	pooled.updateHazard(&pooledHazard, pooledPriorWeight, shift)
+	reusedHazard = pooledHazard
+	var highest [numAges]float64
+	for c := range numClasses {
+		model := &reusedHazard
+		if c < firstReusedClass {
+			classHazard := pooledHazard
+			model = &classHazard
 		}
 
-		stats[c].updateHazard(model, classPrior, shift)
-		envelope(model, &d[c])
-		for a := range ages {
+		stats[c].updateHazard(model, classPriorWeight, shift)
+		envelopeSlopes(model, &d[c])
+
+		// Enforce the order between classes that is described above.
+		for a := range numAges {
 			switch {
-			case c >= turnClass:
-				best[a] = max(best[a], d[c][a])
-				d[c][a] = best[a]
+			case c >= firstReusedClass:
+				highest[a] = max(highest[a], d[c][a])
+				d[c][a] = highest[a]
 			case c%2 == lastOfRequest:
 				d[c][a] = min(d[c][a], d[c-1][a])
 			default:
-				best[a] = max(best[a], d[c][a])
+				highest[a] = max(highest[a], d[c][a])
 			}
 		}
 	}
 }
 
-// point is the expected cost and yield of keeping a block until some age.
+// point is the expected cost (ticks in the cache) and benefit (hits) of keeping a block until some
+// age.
 type point struct{ ticks, hits float64 }
 
+// slope returns the additional hits per additional tick between two points.
 func slope(p, q point) float64 {
 	if q.ticks <= p.ticks {
 		return 0
@@ -114,18 +129,20 @@ func slope(p, q point) float64 {
 
 // envelope computes, for each age, the slope of the upper concave envelope of a hazard's curve. The
 // explicit conversions prevent fused multiply-adds, so that all machines get the same result.
-func envelope(hazard, slopes *[ages]float64) {
-	var curve [ages]point
-	alive := 1.0
-	for a := range ages - 1 {
+func envelopeSlopes(hazard, slopes *[numAges]float64) {
+	// Build the curve. survival is the probability that the block has not been reused yet. A block
+	// that is reused within an age bucket stays for half of it on average.
+	var curve [numAges]point
+	survival := 1.0
+	for a := range numAges - 1 {
 		ticks := float64(ageStart(a+1) - ageStart(a))
-		curve[a+1].hits = curve[a].hits + float64(alive*hazard[a])
-		curve[a+1].ticks = curve[a].ticks + float64(float64(alive*ticks)*(1-float64(hazard[a]/2)))
-		alive *= 1 - hazard[a]
+		curve[a+1].hits = curve[a].hits + float64(survival*hazard[a])
+		curve[a+1].ticks = curve[a].ticks + float64(float64(survival*ticks)*(1-float64(hazard[a]/2)))
+		survival *= 1 - hazard[a]
 	}
 
 	// Andrew's monotone chain, upper hull only.
-	var hull [ages]int
+	var hull [numAges]int
 	n := 0
 	for a := range curve {
 		for n > 1 && slope(curve[hull[n-2]], curve[hull[n-1]]) <= slope(curve[hull[n-1]], curve[a]) {
@@ -135,11 +152,12 @@ func envelope(hazard, slopes *[ages]float64) {
 		n++
 	}
 
+	// Each age gets the slope of the hull edge that covers it.
 	for i := range n - 1 {
 		d := slope(curve[hull[i]], curve[hull[i+1]])
 		for a := hull[i]; a < hull[i+1]; a++ {
 			slopes[a] = d
 		}
 	}
-	slopes[ages-1] = 0
+	slopes[numAges-1] = 0
 }

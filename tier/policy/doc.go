@@ -7,12 +7,13 @@
 // budget.
 //
 // Report each block of a request once, with Hit if it is resident and Insert if it is new, in the
-// order that HeadFirst specifies. Tail-first order makes the head of a prompt the most recent, so
-// that leaves are evicted first. Lookups, extra leases and transfers are not accesses.
+// order that HeadFirst specifies. A request's blocks form a chain from its head (the start of the
+// prompt) to its tail. Tail-first order makes the head the most recently used block, so that a block
+// is evicted before the prefix that it depends on. Lookups, extra leases and transfers are not accesses.
 //
 // To free space, call Victim, and call Evict once the block is gone. Victim does not remove
-// anything, so it keeps returning the same block unless the caller reports it as blocked. Space may
-// be freed before or after Insert.
+// anything, so it keeps returning the same block unless the caller reports it as blocked, that is,
+// not evictable now. Space may be freed before or after Insert.
 //
 // # Retention
 //
@@ -22,7 +23,7 @@
 //
 // # Policies
 //
-// "default" is a hit-density policy, described at type reuse. The others are standard policies,
+// "default" is a hit-density policy, described at type hitDensity. The others are standard policies,
 // specified in testdata/README.md, for comparison on published traces. They use LRU within each
 // non-zero priority. Package sim replays traces against any of them.
 //

@@ -8,6 +8,7 @@ type expiry struct {
 	slot map[ID]int // position in heap
 }
 
+// deadline is the time at which a block's TTL expires.
 type deadline struct {
 	at int64
 	id ID
@@ -36,11 +37,12 @@ func (e *expiry) set(id ID, at int64) {
 }
 
 // passed reports whether a block's deadline has expired.
-func (e *expiry) passed(id ID, now int64) bool {
+func (e *expiry) hasExpired(id ID, now int64) bool {
 	slot, ok := e.slot[id]
 	return ok && e.heap.Keys[slot].at <= now
 }
 
+// first returns the earliest deadline, or false if there is none.
 func (e *expiry) first() (deadline, bool) {
 	if len(e.heap.Keys) == 0 {
 		return deadline{}, false

@@ -1,22 +1,23 @@
 package policy
 
 // history is a ghost cache of the use counts of evicted blocks. It lets the policy recognize a
-// conversation's later turn even after its blocks were evicted. It is 8-way set associative, newest
-// first, at 8 bytes per entry.
+// conversation's later turn even after its blocks were evicted. It is an 8-way set-associative table
+// with 8 bytes per entry. Each set is ordered newest first, and drops its oldest entry when full.
 type history struct{ shards [historyShards]historyShard }
 
 const (
 	historyShards = 64
-	// historyFloor is the minimum capacity. The history has to span the time between two turns,
+	// minHistoryEntries is the minimum capacity. The history has to span the time between two turns,
 	// however small the tier is.
-	historyFloor = 32768
-	historyWays  = 8
-	// historyStart is a shard's initial size.
-	historyStart = 8 * historyWays
+	minHistoryEntries = 32768
+	historyWays       = 8
+	// initialShardEntries is a shard's initial size.
+	initialShardEntries = 8 * historyWays
 )
 
-// historyShard grows independently, which keeps rehashing short. An entry packs the upper 56 bits
-// of a mixed key with an 8-bit count; 0 is empty.
+// historyShard is one part of the table. Shards grow independently, which keeps rehashing short. An
+// entry packs the upper 56 bits of a hashed key (see mix) with an 8-bit use count. 0 marks an empty
+// entry.
 type historyShard struct {
 	entries []uint64
 	used    int
@@ -31,11 +32,14 @@ func mix(key uint64) uint64 {
 	return key ^ key>>31
 }
 
+// shard selects a shard by the top 6 bits of a hashed key.
 func (h *history) shard(mixed uint64) *historyShard { return &h.shards[mixed>>(64-6)] }
 
 // set returns the entries that may hold a mixed key.
 func (s *historyShard) set(mixed uint64) []uint64 {
 	sets := uint64(len(s.entries) / historyWays)
+
+	// Scale the 32 bits below the shard bits to the number of sets.
 	i := (mixed >> 26 & 0xffffffff) * sets >> 32
 	return s.entries[i*historyWays:][:historyWays]
 }
@@ -44,10 +48,11 @@ func (s *historyShard) set(mixed uint64) []uint64 {
 func (h *history) put(key uint64, uses uint8, resident int) {
 	mixed := mix(key)
 	s := h.shard(mixed)
-	s.grow((historyFloor + resident) / historyShards)
+	s.grow((minHistoryEntries + resident) / historyShards)
 	s.add(mixed&^0xff | uint64(max(uses, 1)))
 }
 
+// add inserts an entry at the front of its set.
 func (s *historyShard) add(e uint64) {
 	set := s.set(e)
 	if set[historyWays-1] == 0 {
@@ -62,7 +67,7 @@ func (s *historyShard) grow(limit int) {
 	size := len(s.entries)
 	switch {
 	case size == 0:
-		s.entries = make([]uint64, historyStart)
+		s.entries = make([]uint64, initialShardEntries)
 		return
 	case s.used < size/4*3 || 2*size > limit:
 		return
@@ -89,7 +94,7 @@ func (h *history) pop(key uint64) uint8 {
 
 	set := s.set(mixed)
 	for i, e := range set {
-		if e != 0 && (e^mixed)>>8 == 0 {
+		if e != 0 && (e^mixed)>>8 == 0 { // compare the keys, ignoring the count
 			copy(set[i:], set[i+1:])
 			set[historyWays-1] = 0
 			s.used--

@@ -9,18 +9,18 @@ type nodeState uint8
 const (
 	absent  nodeState = iota
 	ordered           // in the eviction order
-	parked            // skipped by Victim; rechecked by later calls
+	parked            // skipped by Victim because it was not evictable; rechecked later
 )
 
 // node is the per-block state: 32 bytes, without pointers. A block is in one list at a time, so all
 // lists share its links.
 type node struct {
-	key        uint64
-	weight     int64
+	key        uint64 // Access.Key
+	weight     int64  // Access.Weight
 	prev, next ID     // prev is towards the oldest end
-	tick       uint32 // reuse: time of last use
-	queue      uint8  // list index, or class in reuse
-	uses       uint8  // s3fifo: counter; reuse: number of uses, saturating
+	tick       uint32 // hitDensity: time of last use
+	queue      uint8  // list index, or class in hitDensity
+	uses       uint8  // s3fifo: counter; hitDensity: number of uses, saturating
 	level      uint8  // retention priority
 	state      nodeState
 }
@@ -42,71 +42,73 @@ const (
 // used concurrently. The zero value is ready to use.
 type Blocks struct{ chunks []*[chunkSize]node }
 
-func (ns *Blocks) at(id ID) *node { return &ns.chunks[id>>chunkBits][id%chunkSize] }
+// at returns the node for id, whose chunk must exist.
+func (b *Blocks) at(id ID) *node { return &b.chunks[id>>chunkBits][id%chunkSize] }
 
 // lookup returns the node for id, or nil if its chunk was never allocated.
-func (ns *Blocks) lookup(id ID) *node {
-	if c := int(id >> chunkBits); c >= len(ns.chunks) || ns.chunks[c] == nil {
+func (b *Blocks) lookup(id ID) *node {
+	if c := int(id >> chunkBits); c >= len(b.chunks) || b.chunks[c] == nil {
 		return nil
 	}
-	return ns.at(id)
+	return b.at(id)
 }
 
 // ensure returns the node for id, allocating its chunk if needed.
-func (ns *Blocks) ensure(id ID) *node {
+func (b *Blocks) ensure(id ID) *node {
 	c := int(id >> chunkBits)
-	for c >= len(ns.chunks) {
-		ns.chunks = append(ns.chunks, nil)
+	for c >= len(b.chunks) {
+		b.chunks = append(b.chunks, nil)
 	}
-	if ns.chunks[c] == nil {
-		ns.chunks[c] = new([chunkSize]node)
+	if b.chunks[c] == nil {
+		b.chunks[c] = new([chunkSize]node)
 	}
-	return ns.at(id)
+	return b.at(id)
 }
 
-func (ns *Blocks) pushNewest(l *list, id ID) {
-	n := ns.at(id)
+func (b *Blocks) pushNewest(l *list, id ID) {
+	n := b.at(id)
 	n.prev = l.newest
 	n.next = none
 	if l.newest == none {
 		l.oldest = id
 	} else {
-		ns.at(l.newest).next = id
+		b.at(l.newest).next = id
 	}
 	l.newest = id
 }
 
-func (ns *Blocks) pushOldest(l *list, id ID) {
-	n := ns.at(id)
+func (b *Blocks) pushOldest(l *list, id ID) {
+	n := b.at(id)
 	n.prev = none
 	n.next = l.oldest
 	if l.oldest == none {
 		l.newest = id
 	} else {
-		ns.at(l.oldest).prev = id
+		b.at(l.oldest).prev = id
 	}
 	l.oldest = id
 }
 
 // push links id at the newest or the oldest end.
-func (ns *Blocks) push(l *list, id ID, newest bool) {
+func (b *Blocks) push(l *list, id ID, newest bool) {
 	if newest {
-		ns.pushNewest(l, id)
+		b.pushNewest(l, id)
 	} else {
-		ns.pushOldest(l, id)
+		b.pushOldest(l, id)
 	}
 }
 
-func (ns *Blocks) unlink(l *list, id ID) {
-	n := ns.at(id)
+// unlink removes id from l.
+func (b *Blocks) unlink(l *list, id ID) {
+	n := b.at(id)
 	if n.prev == none {
 		l.oldest = n.next
 	} else {
-		ns.at(n.prev).next = n.next
+		b.at(n.prev).next = n.next
 	}
 	if n.next == none {
 		l.newest = n.prev
 	} else {
-		ns.at(n.next).prev = n.prev
+		b.at(n.next).prev = n.prev
 	}
 }

@@ -1,66 +1,74 @@
 package policy
 
-// order ranks resident blocks for eviction. Policy initializes a node before insert. A hidden block
-// keeps its weight and history but is never returned by next. hit and remove are only called for
-// visible blocks.
+// order is an eviction algorithm, such as LRU. It ranks the resident blocks.
+//
+// A block can be hidden, which temporarily excludes it from eviction. A hidden block keeps its weight
+// and history. hit and remove are only called for blocks that are not hidden.
 type order interface {
+	// insert adds a block whose node Policy has initialized.
 	insert(id ID, a Access)
+	// hit records an access to a block.
 	hit(id ID, a Access)
+	// remove deletes a block. evicted is true if it was removed to free space.
 	remove(id ID, evicted bool)
+	// next returns the block to evict, without removing it. It never returns a hidden block.
 	next() (ID, bool)
+	// hide excludes a block from eviction.
 	hide(id ID)
-	show(id ID, newest bool) // unhide, at the newest or oldest end of its list
+	// unhide returns a hidden block to the newest or the oldest end of its list.
+	unhide(id ID, newest bool)
+	// resize sets the cache's capacity, in units of weight.
 	resize(capacity int64)
 }
 
 // leveled adds retention priorities to an order. The inner order ranks priority 0. Blocks of higher
-// priority are hidden in it and kept in one LRU list per level.
-type leveled struct {
+// priority are hidden in it and kept in one LRU list per priority level.
+type prioritized struct {
 	order
-	ns     *Blocks
+	blocks *Blocks
 	levels [MaxPriority + 1]list
 }
 
-func newLeveled(ns *Blocks, inner order) *leveled {
-	l := &leveled{order: inner, ns: ns}
+func newPrioritized(blocks *Blocks, inner order) *prioritized {
+	l := &prioritized{order: inner, blocks: blocks}
 	for i := range l.levels {
 		l.levels[i] = newList()
 	}
 	return l
 }
 
-func (l *leveled) insert(id ID, a Access) {
+func (l *prioritized) insert(id ID, a Access) {
 	l.order.insert(id, a)
-	if level := l.ns.at(id).level; level > 0 {
+	if level := l.blocks.at(id).level; level > 0 {
 		l.order.hide(id)
-		l.ns.pushNewest(&l.levels[level], id)
+		l.blocks.pushNewest(&l.levels[level], id)
 	}
 }
 
-func (l *leveled) hit(id ID, a Access) {
-	level := l.ns.at(id).level
+func (l *prioritized) hit(id ID, a Access) {
+	level := l.blocks.at(id).level
 	if level == 0 {
 		l.order.hit(id, a)
 		return
 	}
 
 	// Unhide briefly, so that the inner order counts the hit too.
-	l.ns.unlink(&l.levels[level], id)
-	l.order.show(id, true)
+	l.blocks.unlink(&l.levels[level], id)
+	l.order.unhide(id, true)
 	l.order.hit(id, a)
 	l.order.hide(id)
-	l.ns.pushNewest(&l.levels[level], id)
+	l.blocks.pushNewest(&l.levels[level], id)
 }
 
-func (l *leveled) remove(id ID, evicted bool) {
-	if level := l.ns.at(id).level; level > 0 {
-		l.ns.unlink(&l.levels[level], id)
-		l.order.show(id, false)
+func (l *prioritized) remove(id ID, evicted bool) {
+	if level := l.blocks.at(id).level; level > 0 {
+		l.blocks.unlink(&l.levels[level], id)
+		l.order.unhide(id, false)
 	}
 	l.order.remove(id, evicted)
 }
 
-func (l *leveled) next() (ID, bool) {
+func (l *prioritized) next() (ID, bool) {
 	if id, ok := l.order.next(); ok {
 		return id, true
 	}
@@ -72,18 +80,18 @@ func (l *leveled) next() (ID, bool) {
 	return none, false
 }
 
-func (l *leveled) hide(id ID) {
-	if level := l.ns.at(id).level; level > 0 {
-		l.ns.unlink(&l.levels[level], id)
+func (l *prioritized) hide(id ID) {
+	if level := l.blocks.at(id).level; level > 0 {
+		l.blocks.unlink(&l.levels[level], id)
 		return
 	}
 	l.order.hide(id)
 }
 
-func (l *leveled) show(id ID, newest bool) {
-	if level := l.ns.at(id).level; level > 0 {
-		l.ns.push(&l.levels[level], id, newest)
+func (l *prioritized) unhide(id ID, newest bool) {
+	if level := l.blocks.at(id).level; level > 0 {
+		l.blocks.push(&l.levels[level], id, newest)
 		return
 	}
-	l.order.show(id, newest)
+	l.order.unhide(id, newest)
 }

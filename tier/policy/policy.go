@@ -35,12 +35,17 @@ type Access struct {
 // Policy selects eviction victims among one tenant's blocks in one tier; see the package comment
 // for usage.
 //
-// It is not safe for concurrent use. Inserting a resident block, or passing a non-resident one to
-// another method, panics.
+// An order (LRU, hit density and so on) does the ranking. Policy adds TTLs and the handling of
+// blocked blocks, which the caller cannot evict at the moment, for example because they are pinned.
+// Victim parks such a block: it moves the block from the order to a separate list, and rechecks it
+// later.
+//
+// A Policy is not safe for concurrent use. Inserting a resident block, or passing a non-resident
+// one to another method, panics.
 type Policy struct {
 	order  order
 	blocks *Blocks
-	used   int64
+	used   int64 // total weight of the resident blocks
 	count  int
 	parked list // blocks that Victim skipped, least recently checked first
 	expiry *expiry
@@ -54,30 +59,35 @@ const (
 	expireLimit  = 64
 )
 
-// definition registers one policy.
+// definition describes one named policy.
 type definition struct {
 	name      string
-	headFirst bool
+	headFirst bool // see HeadFirst
 	order     func(*Blocks, int64) order
 }
 
-func classic(inner func(*Blocks, int64) order) func(*Blocks, int64) order {
-	return func(b *Blocks, capacity int64) order { return newLeveled(b, inner(b, capacity)) }
+// withPriorities wraps the constructor of a standard algorithm to add retention priorities.
+func withPriorities(inner func(*Blocks, int64) order) func(*Blocks, int64) order {
+	return func(b *Blocks, capacity int64) order { return newPrioritized(b, inner(b, capacity)) }
 }
 
+// definitions lists all policies. The suffix "_rev" marks those that expect a request's blocks in
+// reverse order, tail first.
 var definitions = []definition{
-	{Default, false, func(b *Blocks, _ int64) order { return newReuse(b) }},
-	{"lru", true, classic(func(b *Blocks, _ int64) order { return newLRU(b) })},
-	{"lru_rev", false, classic(func(b *Blocks, _ int64) order { return newLRU(b) })},
-	{"slru_rev", false, classic(func(b *Blocks, c int64) order { return newSLRU(b, c) })},
-	{"lfu_rev", false, classic(func(*Blocks, int64) order { return newLFU(false, false) })},
-	{"lengthaware", true, classic(func(*Blocks, int64) order { return newLFU(true, false) })},
-	{"lfuda_rev", false, classic(func(*Blocks, int64) order { return newLFU(true, true) })},
-	{"s3fifo_rev", false, classic(func(b *Blocks, c int64) order { return newS3FIFO(b, c) })},
-	{"wtinylfu_rev", false, classic(func(b *Blocks, c int64) order { return newWTinyLFU(b, c) })},
+	{Default, false, func(b *Blocks, _ int64) order { return newHitDensity(b) }},
+	{"lru", true, withPriorities(func(b *Blocks, _ int64) order { return newLRU(b) })},
+	{"lru_rev", false, withPriorities(func(b *Blocks, _ int64) order { return newLRU(b) })},
+	{"slru_rev", false, withPriorities(func(b *Blocks, c int64) order { return newSLRU(b, c) })},
+	{"lfu_rev", false, withPriorities(func(*Blocks, int64) order { return newLFU(lfuOptions{}) })},
+	{"lengthaware", true, withPriorities(func(*Blocks, int64) order { return newLFU(lfuOptions{byDepth: true}) })},
+	{"lfuda_rev", false, withPriorities(func(*Blocks, int64) order {
+		return newLFU(lfuOptions{byDepth: true, dynamic: true})
+	})},
+	{"s3fifo_rev", false, withPriorities(func(b *Blocks, c int64) order { return newS3FIFO(b, c) })},
+	{"wtinylfu_rev", false, withPriorities(func(b *Blocks, c int64) order { return newWTinyLFU(b, c) })},
 }
 
-func find(name string) (definition, error) {
+func findDefinition(name string) (definition, error) {
 	i := slices.IndexFunc(definitions, func(def definition) bool { return def.name == name })
 	if i < 0 {
 		return definition{}, fmt.Errorf("unknown eviction policy %q: want one of %s", name, strings.Join(Names(), ", "))
@@ -97,14 +107,14 @@ func Names() []string {
 // HeadFirst reports whether the named policy expects a request's blocks head first rather than tail
 // first. It is false for an unknown name.
 func HeadFirst(name string) bool {
-	def, err := find(name)
+	def, err := findDefinition(name)
 	return err == nil && def.headFirst
 }
 
 // New returns an empty policy for the given capacity, which must be positive. blocks may be shared,
 // or nil for a private one. An unknown name returns an error that lists the valid ones.
 func New(name string, capacity int64, blocks *Blocks) (*Policy, error) {
-	def, err := find(name)
+	def, err := findDefinition(name)
 	if err != nil {
 		return nil, err
 	}
@@ -158,20 +168,22 @@ func (p *Policy) Insert(id ID, a Access) {
 // Hit counts an access to a resident block. An expired TTL resets its priority to 0.
 func (p *Policy) Hit(id ID, a Access) {
 	n := p.unpark(id)
-	if p.expiry.passed(id, a.Now) {
+	if p.expiry.hasExpired(id, a.Now) {
 		p.expiry.set(id, 0)
-		p.setLevel(id, n, 0)
+		p.setPriority(id, n, 0)
 	}
 	p.order.hit(id, a)
 }
 
-// Miss reports a requested block that is not resident and will be inserted later. Call it from the
-// tail of a request to its head, passing 0 and then each result to the next call.
+// Miss reports a requested block that is not resident and will be inserted later. Call it for each
+// such block from the tail of a request to its head. Pass 0 as childUses in the first call, and the
+// previous result in each later call. Only the default policy acts on it.
 //
-// Insert assumes that a block is used at least as often as the child inserted just before it. Miss
-// extends that to a chain that is inserted in several steps, head first.
+// A block is used at least as often as its child, the next block of the chain. Insert enforces that
+// when a chain is inserted tail first. Miss does the same for a chain that is inserted in several
+// steps, head first.
 func (p *Policy) Miss(key uint64, childUses uint8) (uses uint8) {
-	o, supported := p.order.(*reuse)
+	o, supported := p.order.(*hitDensity)
 	if !supported {
 		return 0
 	}
@@ -182,13 +194,14 @@ func (p *Policy) Miss(key uint64, childUses uint8) (uses uint8) {
 	return uses
 }
 
-// EvictBefore makes a resident block the next older neighbour of another, if the policy ranks them
-// alike. It restores the tail-first order of a chain that was inserted in several steps. Only the
-// default policy acts on it.
+// EvictBefore moves block id so that it is evicted just before block other, provided that both have
+// the same priority and class. It restores the tail-first order of a chain that was inserted in
+// several steps. Only the default policy acts on it.
 func (p *Policy) EvictBefore(id, other ID) {
-	o, supported := p.order.(*reuse)
+	o, supported := p.order.(*hitDensity)
 	n, next := p.blocks.at(id), p.blocks.at(other)
-	if !supported || n.state != ordered || next.state != ordered || n.level != next.level || n.queue != next.queue {
+	sameList := n.state == ordered && next.state == ordered && n.level == next.level && n.queue == next.queue
+	if !supported || !sameList {
 		return
 	}
 
@@ -207,15 +220,17 @@ func (p *Policy) EvictBefore(id, other ID) {
 // access.
 func (p *Policy) Retain(id ID, priority uint8, expires int64) {
 	n := p.unpark(id)
-	p.setLevel(id, n, min(priority, MaxPriority))
+	p.setPriority(id, n, min(priority, MaxPriority))
 	p.expiry.set(id, expires)
 }
 
-func (p *Policy) setLevel(id ID, n *node, level uint8) {
+// setPriority changes the priority of a block that is not parked, and makes it the newest block of
+// that priority.
+func (p *Policy) setPriority(id ID, n *node, level uint8) {
 	if level != n.level {
 		p.order.hide(id)
 		n.level = level
-		p.order.show(id, true)
+		p.order.unhide(id, true)
 	}
 }
 
@@ -253,8 +268,8 @@ func (p *Policy) Victim(now int64, blocked func(ID) bool) (ID, bool) {
 		p.park(id)
 	}
 
-	// After a recheck, the front of the order may be a block that we have not examined, so test it
-	// too.
+	// After a recheck, the front of the order may be a block that has not been examined, so test
+	// it too.
 	if p.recheck(blocked, recheckLimit) {
 		if id, ok := p.order.next(); ok && (blocked == nil || !blocked(id)) {
 			return id, true
@@ -272,7 +287,7 @@ func (p *Policy) unpark(id ID) *node {
 	if n.state == parked {
 		p.blocks.unlink(&p.parked, id)
 		n.state = ordered
-		p.order.show(id, true)
+		p.order.unhide(id, true)
 	}
 	return n
 }
@@ -287,13 +302,14 @@ func (p *Policy) expireTTLs(now int64) {
 		p.expiry.set(d.id, 0)
 		n := p.blocks.at(d.id)
 		if n.state == ordered {
-			p.setLevel(d.id, n, 0)
+			p.setPriority(d.id, n, 0)
 		} else {
 			n.level = 0 // takes effect when it is unparked
 		}
 	}
 }
 
+// park moves a blocked block from the order to the parked list.
 func (p *Policy) park(id ID) {
 	p.order.hide(id)
 	p.blocks.at(id).state = parked
@@ -303,7 +319,7 @@ func (p *Policy) park(id ID) {
 // recheck returns parked blocks that are now evictable to the order, and reports whether there were
 // any.
 func (p *Policy) recheck(blocked func(ID) bool, limit int) bool {
-	var free [recheckLimit]ID
+	var evictable [recheckLimit]ID
 	n := 0
 	for range limit {
 		if p.parked.empty() {
@@ -315,13 +331,13 @@ func (p *Policy) recheck(blocked func(ID) bool, limit int) bool {
 			p.blocks.pushNewest(&p.parked, id)
 			continue
 		}
-		free[n] = id
+		evictable[n] = id
 		n++
 	}
 
 	// Restore in reverse to preserve their relative order.
 	for i := n - 1; i >= 0; i-- {
-		p.restore(free[i])
+		p.restore(evictable[i])
 	}
 	return n > 0
 }
@@ -329,7 +345,7 @@ func (p *Policy) recheck(blocked func(ID) bool, limit int) bool {
 // restore puts an unlinked, parked block at the eviction end of the order.
 func (p *Policy) restore(id ID) {
 	p.blocks.at(id).state = ordered
-	p.order.show(id, false)
+	p.order.unhide(id, false)
 }
 
 // Unblock makes a block that Victim skipped the next candidate of its priority. It is only an

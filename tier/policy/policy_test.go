@@ -62,8 +62,8 @@ func (m *model) lowestEvictableRank(now int64) int {
 	return best
 }
 
-// TestRandom plays random inserts, hits, removals, retentions, pins, resizes and
-// evictions of blocks of random weights, and compares with the model.
+// TestRandom applies random inserts, hits, removals, priority changes, pins, resizes and evictions
+// to blocks of random weights, and compares each policy with the model.
 func TestRandom(t *testing.T) {
 	seed := rand.Uint64()
 	t.Logf("seed %d", seed)
@@ -77,9 +77,9 @@ func TestRandom(t *testing.T) {
 
 // runRandomOps applies 2,000 random operations to the named policy and checks each victim against
 // the model.
-func runRandomOps(t *testing.T, name string, r *rand.Rand) {
+func runRandomOps(t *testing.T, name string, rng *rand.Rand) {
 	const ids, maxBlocked = 60, 10
-	capacity := r.Int64N(200) + 1
+	capacity := rng.Int64N(200) + 1
 	p := newPolicy(t, name, capacity)
 	m := model{map[ID]int64{}, map[ID]uint8{}, map[ID]int64{}, map[ID]bool{}}
 	now := int64(1)
@@ -91,24 +91,29 @@ func runRandomOps(t *testing.T, name string, r *rand.Rand) {
 	}
 
 	randomRetention := func(id ID) (priority uint8, expires int64) {
-		if r.IntN(3) == 0 {
-			priority = uint8(r.IntN(4) * 33)
+		if rng.IntN(3) == 0 {
+			priority = uint8(rng.IntN(4) * 33)
 		}
-		if r.IntN(4) == 0 {
-			expires = now + r.Int64N(40)
+		if rng.IntN(4) == 0 {
+			expires = now + rng.Int64N(40)
 		}
 		m.level[id], m.expires[id] = priority, expires
 		return priority, expires
 	}
 
 	for range 2000 {
-		now += r.Int64N(2)
-		id := ID(r.IntN(ids))
+		now += rng.Int64N(2)
+		id := ID(rng.IntN(ids))
 		_, resident := m.weight[id]
-		switch op := r.IntN(10); {
+		switch op := rng.IntN(10); {
 		case !resident:
 			// The same content often comes back, under another ID.
-			a := Access{Key: r.Uint64N(2 * ids), Weight: r.Int64N(9) + 1, Position: r.Int32N(30), Length: r.Int32N(31)}
+			a := Access{
+				Key:      rng.Uint64N(2 * ids),
+				Weight:   rng.Int64N(9) + 1,
+				Position: rng.Int32N(30),
+				Length:   rng.Int32N(31),
+			}
 			a.Priority, a.Expires = randomRetention(id)
 			m.weight[id] = a.Weight
 			p.Insert(id, a)
@@ -116,24 +121,24 @@ func runRandomOps(t *testing.T, name string, r *rand.Rand) {
 			if m.expired(id, now) {
 				m.level[id], m.expires[id] = 0, 0
 			}
-			p.Hit(id, Access{Now: now, Position: r.Int32N(30), Length: r.Int32N(31)})
+			p.Hit(id, Access{Now: now, Position: rng.Int32N(30), Length: rng.Int32N(31)})
 		case op == 5:
 			priority, expires := randomRetention(id)
 			p.Retain(id, priority, expires)
 		case op == 6:
 			p.Remove(id)
 			forget(id)
-		case op == 7:
+		case op == 7: // block or unblock
 			if m.blocked[id] {
 				delete(m.blocked, id)
-				if r.IntN(2) == 0 {
+				if rng.IntN(2) == 0 {
 					p.Unblock(id)
 				}
 			} else if len(m.blocked) < maxBlocked {
 				m.blocked[id] = true
 			}
-		case op == 8 && r.IntN(20) == 0:
-			capacity = r.Int64N(200) + 1
+		case op == 8 && rng.IntN(20) == 0:
+			capacity = rng.Int64N(200) + 1
 			p.Resize(capacity)
 		}
 
@@ -178,21 +183,21 @@ func checkQueueTotals(t *testing.T, p *Policy, ids int) {
 		}
 	}
 
-	if r, ok := p.order.(*reuse); ok {
+	if r, ok := p.order.(*hitDensity); ok {
 		if r.members != members {
-			t.Fatalf("reuse counts %d members, there are %d", r.members, members)
+			t.Fatalf("hitDensity counts %d members, want %d", r.members, members)
 		}
 		return
 	}
 
-	switch o := p.order.(*leveled).order.(type) {
+	switch o := p.order.(*prioritized).order.(type) {
 	case *slru:
 		if o.protectedWeight != sums[protected] {
-			t.Fatalf("slru: protected weighs %d, its members %d", o.protectedWeight, sums[protected])
+			t.Fatalf("slru: protectedWeight = %d, want %d", o.protectedWeight, sums[protected])
 		}
 	case *s3fifo:
 		if o.weight != [2]int64{sums[small], sums[main]} {
-			t.Fatalf("s3fifo: queues weigh %v, their members %v", o.weight, sums)
+			t.Fatalf("s3fifo: queue weights = %v, want %v", o.weight, sums)
 		}
 		if o.ghost.weight > o.ghost.limit || len(o.ghost.fifo) > 2*len(o.ghost.at)+65 {
 			t.Fatalf("s3fifo: ghost of %d weighs %d, limit %d, with %d entries",
@@ -260,6 +265,8 @@ func TestPriorityAndTTL(t *testing.T) {
 			p.Insert(ID(id), Access{Key: uint64(id), Weight: 1, Priority: r.priority, Expires: r.expires})
 		}
 
+		// At time 30, the TTLs of blocks 3, 4 and 7 have expired, which leaves four blocks at
+		// priority 0.
 		p.Retain(6, 70, 0)
 		got := evictAll(p, 30)
 		if name == "lru_rev" {
@@ -291,7 +298,7 @@ func TestHitAfterTTL(t *testing.T) {
 		}
 
 		p.Hit(0, Access{Now: 5})
-		p.Hit(3, Access{Now: 6}) // no Victim has seen that its TTL passed
+		p.Hit(3, Access{Now: 6}) // its TTL expired after the last Victim call
 		got := evictAll(p, 6)
 		if len(got) != 4 || got[3] != 2 {
 			t.Errorf("evicted %v, want 2 with its priority of 1 to be the last", got)
@@ -350,6 +357,8 @@ func TestVictimIsBounded(t *testing.T) {
 			}
 		}
 
+		// With exactly one evictable block, the number of calls must stay within the documented
+		// bound.
 		for _, evictable = range []ID{0, n - 1, n / 2} {
 			calls := 1
 			for ; calls < n; calls++ {
@@ -405,7 +414,7 @@ func TestSharedBlocks(t *testing.T) {
 	})
 }
 
-func TestBrokenCallersPanic(t *testing.T) {
+func TestMisusePanics(t *testing.T) {
 	p := newPolicy(t, "default", 10)
 	p.Insert(1, Access{})
 	for what, f := range map[string]func(){

@@ -4,119 +4,123 @@ package policy
 const (
 	small uint8 = iota
 	main
-	entering // not in a queue yet
+	unqueued // not in a queue yet
 )
 
 // s3fifo implements S3-FIFO (Yang et al., SOSP 2023). New blocks enter a small FIFO. Those that are
-// reused, or found in the ghost queue, move to a main FIFO with second chances. The algorithm
-// evicts before it inserts, so a new block is only queued by the operation after its evictions.
+// reused, or found in the ghost queue, move to a main FIFO with second chances.
+//
+// The published algorithm evicts before it inserts, but callers may insert first. To get the same
+// result, a new block stays pending, outside both queues, until the next access.
 type s3fifo struct {
-	ns       *Blocks
+	blocks   *Blocks
 	queues   [2]list
-	weight   [2]int64 // hidden members included
+	weight   [2]int64 // per queue, including hidden blocks (see order)
 	smallCap int64
-	entrant  ID
+	pending  ID // the most recently inserted block if it is not queued yet, or none
 	ghost    ghost
 }
 
-func newS3FIFO(ns *Blocks, capacity int64) *s3fifo {
-	o := &s3fifo{ns: ns, queues: [2]list{newList(), newList()}, entrant: none}
+func newS3FIFO(blocks *Blocks, capacity int64) *s3fifo {
+	o := &s3fifo{blocks: blocks, queues: [2]list{newList(), newList()}, pending: none}
 	o.ghost.at = make(map[uint64]int)
 	o.resize(capacity)
 	return o
 }
 
 func (o *s3fifo) insert(id ID, _ Access) {
-	o.queueEntrant()
-	n := o.ns.at(id)
-	n.queue = entering
+	o.enqueuePending()
+	n := o.blocks.at(id)
+	n.queue = unqueued
 	n.uses = 0
-	o.entrant = id
+	o.pending = id
 }
 
-// queueEntrant queues the most recently inserted block.
-func (o *s3fifo) queueEntrant() {
-	id := o.entrant
+// enqueuePending queues the pending block: in main if its key is in the ghost queue, and otherwise
+// in small.
+func (o *s3fifo) enqueuePending() {
+	id := o.pending
 	if id == none {
 		return
 	}
-	o.entrant = none
+	o.pending = none
 	q := small
-	if o.ghost.remove(o.ns.at(id).key) {
+	if o.ghost.remove(o.blocks.at(id).key) {
 		q = main
 	}
-	o.enter(id, q)
+	o.enqueue(id, q)
 }
 
-func (o *s3fifo) enter(id ID, q uint8) {
-	n := o.ns.at(id)
+func (o *s3fifo) enqueue(id ID, q uint8) {
+	n := o.blocks.at(id)
 	n.queue = q
 	n.uses = 0
 	o.weight[q] += n.weight
-	o.ns.pushNewest(&o.queues[q], id)
+	o.blocks.pushNewest(&o.queues[q], id)
 }
 
-func (o *s3fifo) exit(id ID) {
-	n := o.ns.at(id)
+func (o *s3fifo) dequeue(id ID) {
+	n := o.blocks.at(id)
 	o.weight[n.queue] -= n.weight
-	o.ns.unlink(&o.queues[n.queue], id)
+	o.blocks.unlink(&o.queues[n.queue], id)
 }
 
 func (o *s3fifo) hit(id ID, _ Access) {
-	o.queueEntrant()
-	n := o.ns.at(id)
+	o.enqueuePending()
+	n := o.blocks.at(id)
 	n.uses = min(3, n.uses+1)
 }
 
 func (o *s3fifo) remove(id ID, evicted bool) {
-	if id == o.entrant {
-		o.queueEntrant()
+	if id == o.pending {
+		o.enqueuePending()
 	}
-	n := o.ns.at(id)
-	o.exit(id)
+	n := o.blocks.at(id)
+	o.dequeue(id)
 	if evicted && n.queue == small {
 		o.ghost.put(n.key, n.weight)
 	}
 }
 
-// next grants second chances until a block has none left. Each uses up an earlier hit, so the cost
-// is amortized constant.
+// next returns the block to evict. On the way, it promotes reused blocks from small to main, and
+// gives those in main a second chance. Each such move consumes an earlier hit, so the cost is
+// amortized constant.
 func (o *s3fifo) next() (ID, bool) {
 	for {
 		if s := &o.queues[small]; !s.empty() && (o.weight[small] >= o.smallCap || o.queues[main].empty()) {
 			id := s.oldest
-			if o.ns.at(id).uses <= 1 {
+			if o.blocks.at(id).uses <= 1 {
 				return id, true
 			}
-			o.exit(id)
-			o.enter(id, main)
+			o.dequeue(id)
+			o.enqueue(id, main)
 			continue
 		}
 
 		m := &o.queues[main]
 		if m.empty() {
-			return o.entrant, o.entrant != none
+			return o.pending, o.pending != none
 		}
 
 		id := m.oldest
-		if o.ns.at(id).uses == 0 {
+		if o.blocks.at(id).uses == 0 {
 			return id, true
 		}
 
-		o.ns.at(id).uses--
-		o.ns.unlink(m, id)
-		o.ns.pushNewest(m, id)
+		o.blocks.at(id).uses--
+		o.blocks.unlink(m, id)
+		o.blocks.pushNewest(m, id)
 	}
 }
 
 func (o *s3fifo) hide(id ID) {
-	o.queueEntrant()
-	o.ns.unlink(&o.queues[o.ns.at(id).queue], id)
+	o.enqueuePending()
+	o.blocks.unlink(&o.queues[o.blocks.at(id).queue], id)
 }
 
-func (o *s3fifo) show(id ID, newest bool) {
-	o.queueEntrant()
-	o.ns.push(&o.queues[o.ns.at(id).queue], id, newest)
+func (o *s3fifo) unhide(id ID, newest bool) {
+	o.enqueuePending()
+	o.blocks.push(&o.queues[o.blocks.at(id).queue], id, newest)
 }
 
 func (o *s3fifo) resize(capacity int64) {
@@ -127,7 +131,7 @@ func (o *s3fifo) resize(capacity int64) {
 // ghost is a FIFO of evicted keys with a total weight of at most limit.
 type ghost struct {
 	at     map[uint64]int // key -> sequence number
-	fifo   []ghostEntry   // may contain stale entries; see live
+	fifo   []ghostEntry   // may contain stale entries; see isLive
 	first  int            // sequence number of fifo[0]
 	weight int64
 	limit  int64
@@ -163,9 +167,10 @@ func (g *ghost) resize(limit int64) {
 	g.trim()
 }
 
+// trim drops the oldest entries until the weight is within the limit.
 func (g *ghost) trim() {
 	for g.weight > g.limit && len(g.fifo) > 0 {
-		if e := g.fifo[0]; g.live(0) {
+		if e := g.fifo[0]; g.isLive(0) {
 			g.weight -= e.weight
 			delete(g.at, e.key)
 		}
@@ -174,8 +179,9 @@ func (g *ghost) trim() {
 	}
 }
 
-// live reports whether fifo[i] is still current.
-func (g *ghost) live(i int) bool {
+// isLive reports whether fifo[i] is still current, that is, its key has been neither removed nor
+// added again.
+func (g *ghost) isLive(i int) bool {
 	at, ok := g.at[g.fifo[i].key]
 	return ok && at == g.first+i
 }
@@ -184,7 +190,7 @@ func (g *ghost) live(i int) bool {
 func (g *ghost) compact() {
 	live := make([]ghostEntry, 0, 2*len(g.at)+64)
 	for i, e := range g.fifo {
-		if g.live(i) {
+		if g.isLive(i) {
 			live = append(live, e)
 		}
 	}

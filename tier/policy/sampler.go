@@ -2,62 +2,70 @@ package policy
 
 import "math/bits"
 
-// sampler estimates each class's reuse probability by age. It tracks a hash-based sample of keys
+// sampler estimates, for each class of blocks (see hitDensity), the probability of reuse by age. Age
+// is the time since a block's last use, in ticks of 16 accesses.
+//
+// It tracks a hash-based sample of keys
 // whether or not they are resident, so eviction decisions do not bias it.
 //
 // Sampled accesses go into a ring, oldest first, with one cursor per age bucket. An entry counts as
-// a survivor for every age that it outlives, and as a hit at the age when its key returns. This is
+// a survivor for every age that it outlives, and as a hit at the age when its key is accessed
+// again, which closes the entry. This is
 // the Kaplan-Meier estimator, which accounts for entries that have not been reused yet.
 type sampler struct {
-	ring    []sample // its length is a power of two
-	first   uint64   // sequence number of the oldest entry; n is at index n & mask()
-	end     uint64   // sequence number of the next entry
-	cursors [ages]uint64
-	index   []uint32 // hash table of ring index + 1; 0 is empty
-	shift   uint     // one in 1<<shift keys is sampled
+	ring    []sample        // its length is a power of two
+	first   uint64          // sequence number of the oldest entry; n is at index n & mask()
+	end     uint64          // sequence number of the next entry
+	cursors [numAges]uint64 // per age, the first entry that is not yet known to have outlived it
+	index   []uint32        // hash table of ring index + 1; 0 is empty
+	shift   uint            // one in 1<<shift keys is sampled
 
-	stats   [classes]classStats
-	samples int     // since the statistics were last halved
-	returns float64 // estimated total of requests that reused blocks
-	wait    int     // accesses until densities are recomputed
-	density density
+	stats          [numClasses]classStats
+	samples        int     // since the statistics were last halved
+	reuseRequests  float64 // estimated total of requests that reused blocks
+	untilRecompute int     // accesses until densities are recomputed
+	density        density
 }
 
+// sample is one sampled access.
 type sample struct {
-	key   uint64 // mixed
+	key   uint64 // hashed with mix
 	tick  uint32
-	class uint8 // set to ended once the key is reused
+	class uint8 // set to classClosed once the key is reused
 }
 
 const (
-	ended = 255
+	classClosed = 255
 
-	ringStart = 1 << 10
-	ringSize  = 1 << 14 // 256 KiB, and half of that for the index
-	// The sampling rate is lowered until the ring spans both spanTicks (65,536 accesses) and
-	// spanLives times the resident blocks. Later reuse is not observed.
-	spanTicks = 1 << 12
-	spanLives = 4
+	initialRingSize = 1 << 10
+	maxRingSize     = 1 << 14 // 256 KiB, and half of that for the index
 
-	halfLife = 2 * ringSize // samples between halvings of the statistics
+	// The sampling rate is lowered until the ring covers at least minSpanTicks (65,536 accesses),
+	// and at least minSpanTurnovers accesses per resident block. Reuse after a longer time is not
+	// observed.
+	minSpanTicks     = 1 << 12
+	minSpanTurnovers = 4
 
-	// Densities are recomputed every max(minRankInterval, resident/rankShare) accesses.
-	minRankInterval = 1024
-	rankShare       = 16
+	halfLife = 2 * maxRingSize // samples between halvings of the statistics
+
+	// Densities are recomputed every max(minRecomputeInterval, resident/recomputeDivisor) accesses.
+	minRecomputeInterval = 1024
+	recomputeDivisor     = 16
 )
 
 // Age buckets are spaced four per power of two: 0, 1, 2, 3, 4, 5, 6, 7, 8, 10, … ticks.
 const (
 	stepBits = 2
-	ages     = 84 // the last starts at 7<<19 ticks, or 58 million accesses
+	numAges  = 84 // the last starts at 7<<19 ticks, or 58 million accesses
 )
 
-func ageOf(ticks uint32) int {
+// ageBucket returns the bucket for an age in ticks.
+func ageBucket(ticks uint32) int {
 	if ticks < 1<<stepBits {
 		return int(ticks)
 	}
 	octave := bits.Len32(ticks) - 1 - stepBits
-	return min(octave<<stepBits+int(ticks>>octave), ages-1)
+	return min(octave<<stepBits+int(ticks>>octave), numAges-1)
 }
 
 // ageStart returns the first tick of an age bucket.
@@ -71,11 +79,11 @@ func ageStart(age int) uint32 {
 
 // record processes one access by a request of the given length in blocks.
 func (s *sampler) record(access sample, blocks float64, resident int) {
-	s.wait--
-	if s.wait < 0 {
-		s.wait = max(minRankInterval, resident/rankShare)
+	s.untilRecompute--
+	if s.untilRecompute < 0 {
+		s.untilRecompute = max(minRecomputeInterval, resident/recomputeDivisor)
 		s.advance(access.tick)
-		if s.returns >= minReturns {
+		if s.reuseRequests >= minReuseRequests {
 			s.density.compute(&s.stats, s.shift)
 		}
 	}
@@ -89,9 +97,9 @@ func (s *sampler) record(access sample, blocks float64, resident int) {
 
 	// If the key is already in the ring, this access is that entry's reuse.
 	if n, ok := s.lookup(access.key); ok {
-		s.hit(n, access.tick)
-		s.unindex(access.key)
-		s.returns += float64(uint64(1)<<s.shift) / blocks
+		s.recordReuse(n, access.tick)
+		s.removeFromIndex(access.key)
+		s.reuseRequests += float64(uint64(1)<<s.shift) / blocks
 	}
 	if int(s.end-s.first) == len(s.ring) {
 		s.makeRoom(access.tick, resident)
@@ -104,7 +112,7 @@ func (s *sampler) record(access sample, blocks float64, resident int) {
 
 	ringIndex := s.end & s.mask()
 	s.ring[ringIndex] = access
-	s.insert(access.key, uint32(ringIndex))
+	s.addToIndex(access.key, uint32(ringIndex))
 	s.end++
 	s.samples++
 	if s.samples == halfLife {
@@ -115,33 +123,34 @@ func (s *sampler) record(access sample, blocks float64, resident int) {
 	}
 }
 
+// sampled reports whether a hashed key belongs to the sample.
 func (s *sampler) sampled(mixed uint64) bool { return mixed&(1<<s.shift-1) == 0 }
 
 func (s *sampler) mask() uint64 { return uint64(len(s.ring) - 1) }
 
-// hit ends an entry whose key was accessed again.
-func (s *sampler) hit(n uint64, now uint32) {
+// recordReuse counts a hit for entry n, whose key was accessed again, and closes the entry.
+func (s *sampler) recordReuse(n uint64, now uint32) {
 	e := &s.ring[n&s.mask()]
-	age := ageOf(now - e.tick)
+	age := ageBucket(now - e.tick)
 
 	// Credit the ages whose cursors have not reached the entry yet.
 	for a := age - 1; a >= 0 && s.cursors[a] <= n; a-- {
 		s.stats[e.class].survived[a]++
 	}
 	s.stats[e.class].hits[age]++
-	e.class = ended
+	e.class = classClosed
 }
 
 // advance moves the cursors past all entries that have outlived their age.
 func (s *sampler) advance(now uint32) {
-	for a := range ages - 1 {
+	for a := range numAges - 1 {
 		c, ageEnd := s.cursors[a], ageStart(a+1)
 		for ; c < s.end; c++ {
 			e := s.ring[c&s.mask()]
 			if now-e.tick < ageEnd {
 				break
 			}
-			if e.class != ended {
+			if e.class != classClosed {
 				s.stats[e.class].survived[a]++
 			}
 		}
@@ -152,22 +161,22 @@ func (s *sampler) advance(now uint32) {
 // makeRoom grows the ring, lowers the sampling rate if the ring spans too little time, or drops the
 // oldest entry.
 func (s *sampler) makeRoom(now uint32, resident int) {
-	if len(s.ring) < ringSize {
-		s.rebuild(max(ringStart, 2*len(s.ring)))
+	if len(s.ring) < maxRingSize {
+		s.rebuild(max(initialRingSize, 2*len(s.ring)))
 		return
 	}
 
-	span := max(spanTicks, uint32(spanLives*resident>>tickShift))
+	span := max(minSpanTicks, uint32(minSpanTurnovers*resident>>tickShift))
 	if now-s.ring[s.first&s.mask()].tick < span {
 		s.shift++
-		s.rebuild(ringSize)
+		s.rebuild(maxRingSize)
 	}
 	if int(s.end-s.first) < len(s.ring) {
 		return
 	}
 
-	if e := s.ring[s.first&s.mask()]; e.class != ended {
-		s.unindex(e.key)
+	if e := s.ring[s.first&s.mask()]; e.class != classClosed {
+		s.removeFromIndex(e.key)
 	}
 
 	s.first++
@@ -183,8 +192,9 @@ func (s *sampler) rebuild(size int) {
 	s.ring = make([]sample, size)
 	s.index = make([]uint32, 2*size)
 	kept, cursors := uint64(0), s.cursors
-	a := ages - 1 // cursors of higher ages are further back
+	a := numAges - 1 // the cursors of higher ages point to older entries
 	for n := s.first; ; n++ {
+		// Translate the cursors that point to entry n into the new sequence numbers.
 		for ; a >= 0 && cursors[a] <= n; a-- {
 			s.cursors[a] = kept
 		}
@@ -194,30 +204,33 @@ func (s *sampler) rebuild(size int) {
 		}
 
 		e := old[n&oldMask]
-		if e.class == ended || !s.sampled(e.key) {
+		if e.class == classClosed || !s.sampled(e.key) {
 			continue
 		}
 
 		s.ring[kept] = e
-		s.insert(e.key, uint32(kept))
+		s.addToIndex(e.key, uint32(kept))
 		kept++
 	}
 	s.first = 0
 	s.end = kept
 }
 
-// The index is a table with linear probing, at most half full.
+// The remaining methods implement sampler.index, a hash table with linear probing that is at most
+// half full.
 
-func (s *sampler) home(mixed uint64) uint32 {
+// homeSlot returns the position at which the probe for a key starts.
+func (s *sampler) homeSlot(mixed uint64) uint32 {
 	return uint32(mixed>>24) & uint32(len(s.index)-1)
 }
 
+// find returns the position of a key in the index or, if it is absent, the free position for it.
 func (s *sampler) find(mixed uint64) (at uint32, ok bool) {
 	if len(s.index) == 0 {
 		return 0, false
 	}
 	mask := uint32(len(s.index) - 1)
-	at = s.home(mixed)
+	at = s.homeSlot(mixed)
 	for ; s.index[at] != 0; at = (at + 1) & mask {
 		if s.ring[s.index[at]-1].key == mixed {
 			return at, true
@@ -236,13 +249,13 @@ func (s *sampler) lookup(mixed uint64) (n uint64, ok bool) {
 	return s.first + (ringIndex-s.first)&s.mask(), true
 }
 
-func (s *sampler) insert(mixed uint64, ringIndex uint32) {
+func (s *sampler) addToIndex(mixed uint64, ringIndex uint32) {
 	at, _ := s.find(mixed)
 	s.index[at] = ringIndex + 1
 }
 
-// unindex removes a key using backward-shift deletion.
-func (s *sampler) unindex(mixed uint64) {
+// removeFromIndex removes a key using backward-shift deletion.
+func (s *sampler) removeFromIndex(mixed uint64) {
 	gap, ok := s.find(mixed)
 	if !ok {
 		return
@@ -250,8 +263,8 @@ func (s *sampler) unindex(mixed uint64) {
 
 	mask := uint32(len(s.index) - 1)
 	for at := (gap + 1) & mask; s.index[at] != 0; at = (at + 1) & mask {
-		home := s.home(s.ring[s.index[at]-1].key)
-		if (at-home)&mask >= (at-gap)&mask {
+		homeSlot := s.homeSlot(s.ring[s.index[at]-1].key)
+		if (at-homeSlot)&mask >= (at-gap)&mask {
 			s.index[gap] = s.index[at]
 			gap = at
 		}

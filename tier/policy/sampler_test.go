@@ -6,25 +6,26 @@ import (
 	"testing"
 )
 
+// ageBucket and ageStart agree on the boundaries of every bucket.
 func TestAges(t *testing.T) {
-	for age := range ages {
-		if got := ageOf(ageStart(age)); got != age {
+	for age := range numAges {
+		if got := ageBucket(ageStart(age)); got != age {
 			t.Errorf("ageOf(ageStart(%d)) = %d", age, got)
 		}
 		if age > 0 {
-			if got := ageOf(ageStart(age) - 1); got != age-1 {
+			if got := ageBucket(ageStart(age) - 1); got != age-1 {
 				t.Errorf("ageOf(ageStart(%d) − 1) = %d", age, got)
 			}
 		}
 	}
 
-	if got := ageOf(math.MaxUint32); got != ages-1 {
-		t.Errorf("ageOf(max) = %d, want %d", got, ages-1)
+	if got := ageBucket(math.MaxUint32); got != numAges-1 {
+		t.Errorf("ageOf(max) = %d, want %d", got, numAges-1)
 	}
 }
 
-// TestSamplerIndex compares the index with a map, while the sample grows, is
-// thinned and wraps around.
+// TestSamplerIndex compares the sampler's hash index with a map while the ring grows, the sampling
+// rate drops and the ring wraps around.
 func TestSamplerIndex(t *testing.T) {
 	seed := rand.Uint64()
 	t.Logf("seed %d", seed)
@@ -33,12 +34,15 @@ func TestSamplerIndex(t *testing.T) {
 	last := map[uint64]uint32{} // key -> tick of the last access
 	for i := range uint32(300000) {
 		key := mix(r.Uint64N(40000))
-		s.record(sample{key, i / 10, uint8(key % classes)}, 10, 1000)
+		s.record(sample{key, i / 10, uint8(key % numClasses)}, 10, 1000)
 		last[key] = i / 10
+
+		// The checks are slow, so run them only occasionally.
 		if i%10007 != 0 {
 			continue
 		}
 
+		// Each key in the index must lead to the entry of its latest access.
 		found := 0
 		for key, tick := range last {
 			n, ok := s.lookup(key)
@@ -53,9 +57,10 @@ func TestSamplerIndex(t *testing.T) {
 			}
 		}
 
+		// Every open entry of the ring must be in the index.
 		live := 0
 		for n := s.first; n < s.end; n++ {
-			if s.ring[n&s.mask()].class != ended {
+			if s.ring[n&s.mask()].class != classClosed {
 				live++
 			}
 		}
@@ -64,14 +69,15 @@ func TestSamplerIndex(t *testing.T) {
 			t.Fatalf("access %d: %d live entries, the index finds %d", i, live, found)
 		}
 
-		for a := 1; a < ages; a++ {
+		// The cursors must be ordered by age and lie within the ring.
+		for a := 1; a < numAges; a++ {
 			if s.cursors[a] > s.cursors[a-1] || s.cursors[a] < s.first {
 				t.Fatalf("access %d: cursors %d and %d after entry %d", i, s.cursors[a-1], s.cursors[a], s.first)
 			}
 		}
 	}
 
-	if s.shift == 0 || len(s.ring) != ringSize {
+	if s.shift == 0 || len(s.ring) != maxRingSize {
 		t.Errorf("got shift %d and ring size %d; the test never thinned the sample or filled the ring",
 			s.shift, len(s.ring))
 	}
@@ -83,23 +89,25 @@ func TestSamplerHazard(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
 	var s sampler
 	key := uint64(0)
+
+	// First uses are recorded in class 3, and reuses in class 4.
 	reusesByTick := map[uint32][]uint64{}
 	for tick := range uint32(1000) {
 		for range 10 {
 			key++
-			s.record(sample{mix(key), tick, 3}, 1, 1000)
+			s.record(sample{key: mix(key), tick: tick, class: 3}, 1, 1000)
 			if r.Float64() < .3 {
 				reusesByTick[tick+100] = append(reusesByTick[tick+100], key)
 			}
 		}
 		for _, k := range reusesByTick[tick] {
-			s.record(sample{mix(k), tick, 4}, 1, 1000)
+			s.record(sample{key: mix(k), tick: tick, class: 4}, 1, 1000)
 		}
 	}
 
 	s.advance(999)
-	reuseAge := ageOf(100)
-	for a := range ages {
+	reuseAge := ageBucket(100)
+	for a := range numAges {
 		hits := s.stats[3].hits[a]
 		survived := s.stats[3].survived[a]
 		switch {
@@ -115,22 +123,24 @@ func TestSamplerHazard(t *testing.T) {
 
 // An access counts once for each age it survives, and once as a hit.
 func TestSamplerCountsOnce(t *testing.T) {
-	for _, when := range []uint32{0, 5, 50, 100, 101, 500} {
+	for _, advanceAt := range []uint32{0, 5, 50, 100, 101, 500} {
+		// Access a key in class 2, advance the cursors, and reuse the key at tick 100 or later. The
+		// counts must not depend on when the cursors advanced.
 		var s sampler
-		s.record(sample{mix(1), 0, 2}, 1, 10)
-		s.advance(when)
-		s.record(sample{mix(1), max(100, when), 3}, 1, 10)
+		s.record(sample{key: mix(1), tick: 0, class: 2}, 1, 10)
+		s.advance(advanceAt)
+		s.record(sample{key: mix(1), tick: max(100, advanceAt), class: 3}, 1, 10)
 		s.advance(10000)
-		for a := range ages {
+		for a := range numAges {
 			survived, hits := 0.0, 0.0
-			if a < ageOf(max(100, when)) {
+			if a < ageBucket(max(100, advanceAt)) {
 				survived = 1
-			} else if a == ageOf(max(100, when)) {
+			} else if a == ageBucket(max(100, advanceAt)) {
 				hits = 1
 			}
 			if l := &s.stats[2]; l.survived[a] != survived || l.hits[a] != hits {
 				t.Errorf("advanced at %d: age %d survived %v times, hit %v times; want %v, %v",
-					when, a, l.survived[a], l.hits[a], survived, hits)
+					advanceAt, a, l.survived[a], l.hits[a], survived, hits)
 			}
 		}
 	}
@@ -138,9 +148,9 @@ func TestSamplerCountsOnce(t *testing.T) {
 
 func TestDensityFallsWithAgeAndRisesWithUses(t *testing.T) {
 	r := rand.New(rand.NewPCG(3, 4))
-	var stats [classes]classStats
+	var stats [numClasses]classStats
 	for c := range stats {
-		for a := range ages {
+		for a := range numAges {
 			stats[c].hits[a] = float64(r.IntN(30))
 			stats[c].survived[a] = float64(r.IntN(1000))
 		}
@@ -151,26 +161,27 @@ func TestDensityFallsWithAgeAndRisesWithUses(t *testing.T) {
 	var d density
 	d.compute(&stats, 2)
 	for c := range d {
-		for a := range ages {
+		for a := range numAges {
 			if a > 0 && d[c][a] > d[c][a-1]*(1+1e-12) {
 				t.Fatalf("class %d: density rises from %g to %g at age %d", c, d[c][a-1], d[c][a], a)
 			}
-			if c >= turnClass && d[c][a] < d[c-1][a] && c > turnClass {
+			if c >= firstReusedClass && d[c][a] < d[c-1][a] && c > firstReusedClass {
 				t.Fatalf("age %d: density falls from %g to %g at class %d", a, d[c-1][a], d[c][a], c)
 			}
 		}
 	}
 }
 
-// If reuse only happens between 64 and 80 ticks, all earlier ages get the density of waiting for
-// it.
+// If half of the blocks are reused between 64 and 80 ticks and none at other times, all ages up to
+// then have the same density: 0.5 hits divided by the expected time in the cache. Later ages have
+// none.
 func TestEnvelope(t *testing.T) {
-	var hazard, slopes [ages]float64
-	reuseAge := ageOf(64)
+	var hazard, slopes [numAges]float64
+	reuseAge := ageBucket(64)
 	hazard[reuseAge] = .5
-	envelope(&hazard, &slopes)
+	envelopeSlopes(&hazard, &slopes)
 	want := .5 / (64 + 16*.75)
-	for a := range ages {
+	for a := range numAges {
 		if a > reuseAge {
 			want = 0
 		}
@@ -180,13 +191,15 @@ func TestEnvelope(t *testing.T) {
 	}
 }
 
+// An overfilled history keeps most recent keys with their exact counts, drops nearly all old ones,
+// and stays within its capacity.
 func TestHistory(t *testing.T) {
 	var h history
 	if got := h.pop(1); got != 0 {
 		t.Errorf("empty history remembers %d uses", got)
 	}
 
-	const n = 4 * historyFloor
+	const n = 4 * minHistoryEntries
 	for key := range uint64(n) {
 		h.put(key, uint8(key%200)+1, 0)
 	}
@@ -202,9 +215,9 @@ func TestHistory(t *testing.T) {
 		if want := uint8(key%200) + 1; uses != want {
 			t.Fatalf("key %d: %d uses, want %d", key, uses, want)
 		}
-		if key >= n-historyFloor/2 {
+		if key >= n-minHistoryEntries/2 {
 			recent++
-		} else if key < n-2*historyFloor {
+		} else if key < n-2*minHistoryEntries {
 			old++
 		}
 
@@ -213,15 +226,20 @@ func TestHistory(t *testing.T) {
 		}
 	}
 
-	if recent < historyFloor/2*9/10 || old > historyFloor/20 {
-		t.Errorf("remembers %d of the last %d, and %d that are older than twice its size", recent, historyFloor/2, old)
+	if recent < minHistoryEntries/2*9/10 || old > minHistoryEntries/20 {
+		t.Errorf(
+			"kept %d of the last %d keys and %d old keys, want 90%% and almost none",
+			recent,
+			minHistoryEntries/2,
+			old,
+		)
 	}
 
 	for i := range h.shards {
 		size += len(h.shards[i].entries)
 	}
 
-	if size > historyFloor {
-		t.Errorf("%d entries, want at most %d", size, historyFloor)
+	if size > minHistoryEntries {
+		t.Errorf("%d entries, want at most %d", size, minHistoryEntries)
 	}
 }

@@ -32,8 +32,8 @@ type ClusterResult struct {
 const maxClusterNodes = 1024
 
 // ReplayCluster is like Replay for a cluster with capacity blocks per node. With a directory, a
-// block hits if any node has it. The serving node caches a copy, and the source records a hit
-// without chain information. Directory lag is not modelled. The result is deterministic.
+// block hits if any node has it. The serving node caches a copy, and the source node records a hit
+// that lacks the request's length. Directory lag is not modelled. The result is deterministic.
 func ReplayCluster(name string, capacity int64, t Trace, c Cluster) (ClusterResult, error) {
 	var res ClusterResult
 	if c.Nodes < 1 || c.Nodes > maxClusterNodes {
@@ -45,7 +45,7 @@ func ReplayCluster(name string, capacity int64, t Trace, c Cluster) (ClusterResu
 
 	s := clusterReplay{Cluster: c, trace: t, res: &res, headFirst: policy.HeadFirst(name), load: make([]int64, c.Nodes)}
 	for range c.Nodes {
-		var n levels
+		var n nodeCaches
 		for i, blocks := range []int64{capacity, c.DiskCapacity} {
 			if i > 0 && blocks == 0 {
 				break
@@ -72,46 +72,52 @@ func ReplayCluster(name string, capacity int64, t Trace, c Cluster) (ClusterResu
 	return res, nil
 }
 
-// levels holds a simulated node's caches: RAM, and optionally a disk.
-type levels []*cache
+// nodeCaches holds a simulated node's caches: RAM, and optionally a disk.
+type nodeCaches []*cache
 
-// levelOf returns the index of the first cache that has a block, or -1.
-func (n levels) levelOf(block uint64) int {
+// tierOf returns the index of the first cache that has a block, or -1.
+func (n nodeCaches) tierOf(block uint64) int {
 	return slices.IndexFunc(n, func(c *cache) bool {
 		_, ok := c.ids[block]
 		return ok
 	})
 }
 
+// clusterReplay is the state of one ReplayCluster call.
 type clusterReplay struct {
 	Cluster
 	trace     Trace
 	res       *ClusterResult
 	headFirst bool
-	nodes     []levels
-	load      []int64
-	holders   []int
-	sources   []int // source node of each prefix block
+	nodes     []nodeCaches
+
+	// Scratch space for the current request.
+	load    []int64
+	holders []int // nodes that have the block being looked up
+	sources []int // source node of each prefix block
 }
 
-func (s *clusterReplay) serve(node int, q *Request) {
-	chain := s.trace.chain(q)
+// serve replays one request on the given node.
+func (s *clusterReplay) serve(node int, request *Request) {
+	chain := s.trace.chain(request)
 	s.sources = s.sources[:0]
 	clear(s.load)
-	prefix, local := true, int64(0)
+
+	// Find a source for each block. Only the blocks before the first miss count as hits.
+	inPrefix, local := true, int64(0)
 	for _, block := range chain {
-		source := s.find(node, block)
+		source := s.findSource(node, block)
 		if source >= 0 {
-			s.res.Any++
+			s.res.CachedBlocks++
 		}
 
-		prefix = prefix && source >= 0
-		if !prefix {
+		inPrefix = inPrefix && source >= 0
+		if !inPrefix {
 			continue
 		}
 
 		s.sources = append(s.sources, source)
-		if s.nodes[source].levelOf(block) > 0 {
+		if s.nodes[source].tierOf(block) > 0 {
 			s.res.DiskHits++
 		}
 		if source == node {
@@ -122,7 +128,7 @@ func (s *clusterReplay) serve(node int, q *Request) {
 	}
 
 	hits := int64(len(s.sources))
-	s.res.count(&s.trace, q, chain, hits)
+	s.res.count(&s.trace, request, chain, hits)
 	s.res.LocalHits += local
 	s.res.RemoteHits += hits - local
 
@@ -133,7 +139,7 @@ func (s *clusterReplay) serve(node int, q *Request) {
 		}
 		if i < len(s.sources) && s.sources[i] != node {
 			source := s.nodes[s.sources[i]]
-			c := source[source.levelOf(chain[i])]
+			c := source[source.tierOf(chain[i])]
 			c.policy.Hit(c.ids[chain[i]], policy.Access{Position: int32(i)})
 		}
 	}
@@ -148,9 +154,9 @@ func (s *clusterReplay) serve(node int, q *Request) {
 	}
 }
 
-// find returns the node to read a block from, or -1.
-func (s *clusterReplay) find(node int, block uint64) int {
-	if s.nodes[node].levelOf(block) >= 0 {
+// findSource returns the node to read a block from, or -1.
+func (s *clusterReplay) findSource(node int, block uint64) int {
+	if s.nodes[node].tierOf(block) >= 0 {
 		return node
 	}
 	if s.Source == nil {
@@ -159,7 +165,7 @@ func (s *clusterReplay) find(node int, block uint64) int {
 
 	s.holders = s.holders[:0]
 	for i, n := range s.nodes {
-		if n.levelOf(block) >= 0 {
+		if n.tierOf(block) >= 0 {
 			s.holders = append(s.holders, i)
 		}
 	}

@@ -7,9 +7,10 @@ import (
 	"github.com/kvtier/kvtier/tier/policy"
 )
 
-func first(holders []int, _ []int64) int { return holders[0] }
+// firstHolder is a Cluster.Source that always reads from the first node that has the block.
+func firstHolder(holders []int, _ []int64) int { return holders[0] }
 
-// A cluster of one node is one cache, under every policy.
+// Under every policy, a cluster of one node gives the same result as a single cache.
 func TestClusterOfOneIsOneCache(t *testing.T) {
 	tr := loadTrace(t, "conversation_500.jsonl")
 	tr.BlockTokens = 512
@@ -19,7 +20,7 @@ func TestClusterOfOneIsOneCache(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		for _, source := range []func([]int, []int64) int{nil, first} {
+		for _, source := range []func([]int, []int64) int{nil, firstHolder} {
 			got, err := ReplayCluster(name, 500, tr,
 				Cluster{Nodes: 1, Route: func(int) int { return 0 }, Source: source})
 			if err != nil || got.Result != want || got.LocalHits != want.Hits || got.RemoteHits != 0 {
@@ -38,13 +39,14 @@ func TestClusterWithUnlimitedCapacity(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	c := Cluster{Nodes: 7, Route: func(i int) int { return i % 7 }, Source: first}
+	c := Cluster{Nodes: 7, Route: func(i int) int { return i % 7 }, Source: firstHolder}
 	got, err := ReplayCluster("lru_rev", 1<<40, tr, c)
 	if err != nil || got.Result != want || got.LocalHits+got.RemoteHits != want.Hits || got.RemoteHits == 0 ||
 		got.Evicted != 0 {
 		t.Errorf("with a directory: %+v, want %+v (%v)", got, want, err)
 	}
 
+	// Without a directory, the hits equal the sum of separate replays of each node's requests.
 	c.Source = nil
 	isolated, err := ReplayCluster("lru_rev", 1<<40, tr, c)
 	if err != nil {
@@ -53,11 +55,11 @@ func TestClusterWithUnlimitedCapacity(t *testing.T) {
 
 	hits := int64(0)
 	for node := range 7 {
-		own := Trace{BlockTokens: 512}
+		nodeTrace := Trace{BlockTokens: 512}
 		for i := node; i < len(tr.Requests); i += 7 {
-			own.Requests = append(own.Requests, tr.Requests[i])
+			nodeTrace.Requests = append(nodeTrace.Requests, tr.Requests[i])
 		}
-		r, err := Replay("lru_rev", 1<<40, own)
+		r, err := Replay("lru_rev", 1<<40, nodeTrace)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -65,12 +67,12 @@ func TestClusterWithUnlimitedCapacity(t *testing.T) {
 	}
 
 	if isolated.Hits != hits || isolated.RemoteHits != 0 || hits >= want.Hits {
-		t.Errorf("without a directory: %d hits, the nodes by themselves %d, with a directory %d",
+		t.Errorf("got %d hits without a directory, want %d, which must be less than the %d with one",
 			isolated.Hits, hits, want.Hits)
 	}
 }
 
-// Two nodes with room for two blocks, step by step.
+// Compares a replay on two nodes of two blocks each with a result worked out by hand.
 func TestClusterByHand(t *testing.T) {
 	tr := Trace{BlockTokens: 1, Requests: []Request{
 		{InputTokens: 2, Blocks: []uint64{1, 2}}, // node 0 stores 1 and 2
@@ -81,7 +83,7 @@ func TestClusterByHand(t *testing.T) {
 
 	nodeOf := []int{0, 1, 0, 0}
 	got, err := ReplayCluster("lru_rev", 2, tr,
-		Cluster{Nodes: 2, Route: func(i int) int { return nodeOf[i] }, Source: first})
+		Cluster{Nodes: 2, Route: func(i int) int { return nodeOf[i] }, Source: firstHolder})
 	if err != nil {
 		t.Fatal(err)
 	}

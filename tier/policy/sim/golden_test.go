@@ -36,26 +36,28 @@ func traceData(tb testing.TB, name string) []byte {
 	return data
 }
 
+// loadTrace returns a parsed trace from bench/testdata, with 512 tokens per block.
 func loadTrace(tb testing.TB, name string) Trace {
 	tb.Helper()
-	if tr, ok := traces[name]; ok {
+	if tr, ok := traceCache[name]; ok {
 		return tr
 	}
 	reqs, err := ParseTrace(traceData(tb, name))
 	if err != nil {
 		tb.Fatal(err)
 	}
-	traces[name] = Trace{Requests: reqs, BlockTokens: 512}
-	return traces[name]
+	traceCache[name] = Trace{Requests: reqs, BlockTokens: 512}
+	return traceCache[name]
 }
 
 // traces caches loaded traces. Tests must load theirs before calling t.Parallel.
-var traces = map[string]Trace{}
+var traceCache = map[string]Trace{}
 
-const conversation = "conversation_trace.jsonl.gz"
+const conversationTrace = "conversation_trace.jsonl.gz"
 
-// rates is an entry of golden.json. Omitted fields are not compared.
-type rates struct {
+// goldenResult is the expected result of one replay in golden.json. Omitted fields are not
+// compared.
+type goldenResult struct {
 	Requests *int64
 	Blocks   *int64
 	Evicted  *int64
@@ -65,13 +67,13 @@ type rates struct {
 	Subblock *float64 `json:"token_hit_subblock"`
 }
 
-func (want rates) compare(t *testing.T, r Result) {
+func (want goldenResult) compare(t *testing.T, r Result) {
 	t.Helper()
 	compare(t, "requests", want.Requests, r.Requests)
 	compare(t, "blocks", want.Blocks, r.Blocks)
 	compare(t, "evicted", want.Evicted, r.Evicted)
 	compare(t, "hit", want.Hit, Rate(r.Hits, r.Blocks))
-	compare(t, "any", want.Any, Rate(r.Any, r.Blocks))
+	compare(t, "any", want.Any, Rate(r.CachedBlocks, r.Blocks))
 	compare(t, "token_hit", want.Token, Rate(r.HitTokens, r.InputTokens))
 	compare(t, "token_hit_subblock", want.Subblock, Rate(r.SubblockTokens, r.InputTokens))
 }
@@ -92,8 +94,8 @@ func TestGolden(t *testing.T) {
 	}
 
 	var short struct {
-		Conversation shortTrace `json:"conversation_500"`
-		Synthetic    shortTrace `json:"synthetic_500"`
+		Conversation goldenTrace `json:"conversation_500"`
+		Synthetic    goldenTrace `json:"synthetic_500"`
 	}
 
 	var long struct {
@@ -107,9 +109,11 @@ func TestGolden(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	entries := golden(t, "conversation_500.jsonl", short.Conversation) +
-		golden(t, "synthetic_500.jsonl", short.Synthetic)
-	fullTrace := shortTrace{BlockTokens: 512, Capacity: map[string]map[string]rates{}}
+	entries := checkGoldenTrace(t, "conversation_500.jsonl", short.Conversation) +
+		checkGoldenTrace(t, "synthetic_500.jsonl", short.Synthetic)
+
+	// The long trace has a flatter layout in the file, with "infinite" next to the capacities.
+	fullTrace := goldenTrace{BlockTokens: 512, Capacity: map[string]map[string]goldenResult{}}
 	for c, raw := range long.Trace {
 		if c == "infinite" {
 			if err := json.Unmarshal(raw, &fullTrace.Infinite); err != nil {
@@ -117,7 +121,7 @@ func TestGolden(t *testing.T) {
 			}
 			continue
 		}
-		byPolicy := map[string]rates{}
+		byPolicy := map[string]goldenResult{}
 		if err := json.Unmarshal(raw, &byPolicy); err != nil {
 			t.Fatal(err)
 		}
@@ -128,20 +132,24 @@ func TestGolden(t *testing.T) {
 		fullTrace.Capacity = nil
 	}
 
-	entries += golden(t, conversation, fullTrace)
+	entries += checkGoldenTrace(t, conversationTrace, fullTrace)
+
+	// Guard against silently skipped entries. Each trace has one for unlimited capacity. The two
+	// short traces have 9 policies at 2 capacities, and the long one has 7 policies per capacity.
 	if want := 2*(1+2*9) + 1 + 7*len(fullTrace.Capacity); entries != want {
 		t.Errorf("compared %d entries, want %d", entries, want)
 	}
 }
 
-type shortTrace struct {
-	BlockTokens int64 `json:"block_tokens"`
-	Infinite    rates
-	Capacity    map[string]map[string]rates
+// goldenTrace holds the expected results for one trace.
+type goldenTrace struct {
+	BlockTokens int64                              `json:"block_tokens"`
+	Infinite    goldenResult                       // with unlimited capacity
+	Capacity    map[string]map[string]goldenResult // by capacity, then by policy name
 }
 
-// golden compares the entries of one trace and counts them.
-func golden(t *testing.T, file string, g shortTrace) int {
+// checkGoldenTrace runs a subtest for each expected result of one trace, and returns their number.
+func checkGoldenTrace(t *testing.T, file string, g goldenTrace) int {
 	tr := loadTrace(t, file)
 	tr.BlockTokens = g.BlockTokens
 	t.Run(file+"/infinite", func(t *testing.T) {

@@ -26,29 +26,29 @@ func Optimal(capacity int64, t Trace) Result {
 	}
 
 	h.Moved = func(u *use, slot int) { cached[u.key] = slot }
-	i := 0
+	firstAccess := 0 // index in next of the current request's first block
 	for r := range t.Requests {
-		q := &t.Requests[r]
-		chain := t.chain(q)
-		hits, prefix := int64(0), true
+		request := &t.Requests[r]
+		chain := t.chain(request)
+		hits, inPrefix := int64(0), true
 		for j, key := range chain {
-			u := use{next[i+j], int32(j), key}
+			u := use{next[firstAccess+j], int32(j), key}
 			slot, ok := cached[key]
 			if ok {
-				res.Any++
+				res.CachedBlocks++
 				h.Replace(slot, u)
 			} else {
 				h.Push(u)
 			}
 
-			prefix = prefix && ok
-			if prefix {
+			inPrefix = inPrefix && ok
+			if inPrefix {
 				hits++
 			}
 		}
 
-		i += len(chain)
-		res.count(&t, q, chain, hits)
+		firstAccess += len(chain)
+		res.count(&t, request, chain, hits)
 		for int64(len(h.Keys)) > capacity {
 			delete(cached, h.Keys[0].key)
 			h.Remove(0)
@@ -58,10 +58,10 @@ func Optimal(capacity int64, t Trace) Result {
 	return res
 }
 
-// use records the index of the next request that needs a cached block.
+// use is a cached block with the time of its next use.
 type use struct {
-	next     int32
-	position int32
+	next     int32 // index of the next request that needs the block
+	position int32 // in its chain
 	key      uint64
 }
 

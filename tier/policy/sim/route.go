@@ -33,22 +33,25 @@ func NewRoute(name string, nodes int, seed uint64, requests []Request) (func(req
 	return nil, fmt.Errorf("route %q: want one of %s", name, strings.Join(Routes(), ", "))
 }
 
+// prefixRoute implements RoutePrefix.
 func prefixRoute(nodes int, requests []Request) func(request int) int {
-	servedBy := map[uint64]int{}
-	turn := 0
+	servedBy := map[uint64]int{} // the node that last served each block
+	nextNode := 0
 	return func(i int) int {
 		blocks := requests[i].Blocks
-		known := slices.IndexFunc(blocks, func(block uint64) bool { _, ok := servedBy[block]; return !ok })
-		if known < 0 {
-			known = len(blocks)
+
+		// Count the leading blocks that were served before.
+		matched := slices.IndexFunc(blocks, func(block uint64) bool { _, ok := servedBy[block]; return !ok })
+		if matched < 0 {
+			matched = len(blocks)
 		}
 
 		// A short match is usually a system prompt, which would draw all traffic to one node.
 		var node int
-		if 2*known > len(blocks) {
-			node = servedBy[blocks[known-1]]
+		if 2*matched > len(blocks) {
+			node = servedBy[blocks[matched-1]]
 		} else {
-			node, turn = turn%nodes, turn+1
+			node, nextNode = nextNode%nodes, nextNode+1
 		}
 
 		for _, block := range blocks {

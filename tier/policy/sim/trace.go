@@ -50,6 +50,7 @@ func ParseTrace(data []byte) ([]Request, error) {
 	return requests, nil
 }
 
+// parseRequest decodes and validates one line of a trace.
 func parseRequest(text []byte) (Request, error) {
 	var line struct {
 		Request
@@ -109,7 +110,7 @@ func InferBlockTokens(requests []Request) int64 {
 // Unlimited is a capacity at which nothing is evicted.
 const Unlimited = math.MaxInt64 / 2
 
-// Trace is a request sequence and its interpretation.
+// Trace is a sequence of requests, with the settings that map their tokens to blocks.
 type Trace struct {
 	Requests    []Request // in time order; not modified
 	BlockTokens int64     // tokens per block, at least 1
@@ -128,9 +129,9 @@ func (t *Trace) chain(r *Request) []uint64 {
 // Result holds the totals of a replay.
 type Result struct {
 	Requests       int64
-	Blocks         int64 // requested
-	Hits           int64 // in a request's cached prefix
-	Any            int64 // cached anywhere in a request
+	Blocks         int64 // blocks requested
+	Hits           int64 // blocks in a request's cached prefix
+	CachedBlocks   int64 // cached blocks, including those after a request's first miss
 	InputTokens    int64
 	HitTokens      int64 // tokens in cached prefixes
 	SubblockTokens int64 // HitTokens plus half a block for each partial prefix hit
@@ -138,15 +139,15 @@ type Result struct {
 }
 
 // count adds a request whose cached prefix is hits blocks long.
-func (r *Result) count(t *Trace, q *Request, chain []uint64, hits int64) {
+func (r *Result) count(t *Trace, request *Request, chain []uint64, hits int64) {
 	r.Requests++
 	r.Blocks += int64(len(chain))
 	r.Hits += hits
-	r.InputTokens += q.InputTokens
-	tokens := min(hits*t.BlockTokens, q.InputTokens)
+	r.InputTokens += request.InputTokens
+	tokens := min(hits*t.BlockTokens, request.InputTokens)
 	r.HitTokens += tokens
 	if hits > 0 && hits < int64(len(chain)) {
-		tokens = min(hits*t.BlockTokens+t.BlockTokens/2, q.InputTokens)
+		tokens = min(hits*t.BlockTokens+t.BlockTokens/2, request.InputTokens)
 	}
 	r.SubblockTokens += tokens
 }
@@ -156,12 +157,12 @@ func Rate(part, whole int64) float64 {
 	if whole == 0 {
 		return 0
 	}
-	q := part * 10000 / whole
-	r := part * 10000 % whole
-	if 2*r > whole || (2*r == whole && q%2 == 1) {
-		q++
+	quotient := part * 10000 / whole
+	remainder := part * 10000 % whole
+	if 2*remainder > whole || (2*remainder == whole && quotient%2 == 1) {
+		quotient++
 	}
-	return float64(q) / 10000
+	return float64(quotient) / 10000
 }
 
 // HitRate returns the fraction of blocks that hit.
@@ -185,21 +186,21 @@ func Replay(name string, capacity int64, t Trace) (Result, error) {
 
 	c := cache{policy: p, capacity: capacity, ids: make(map[uint64]policy.ID)}
 	for i := range t.Requests {
-		q := &t.Requests[i]
-		chain := t.chain(q)
-		hits, prefix := int64(0), true
-		for _, name := range chain {
-			_, ok := c.ids[name]
+		request := &t.Requests[i]
+		chain := t.chain(request)
+		hits, inPrefix := int64(0), true
+		for _, key := range chain {
+			_, ok := c.ids[key]
 			if ok {
-				res.Any++
+				res.CachedBlocks++
 			}
-			prefix = prefix && ok
-			if prefix {
+			inPrefix = inPrefix && ok
+			if inPrefix {
 				hits++
 			}
 		}
 
-		res.count(&t, q, chain, hits)
+		res.count(&t, request, chain, hits)
 		for j := range chain {
 			if !policy.HeadFirst(name) {
 				j = len(chain) - 1 - j

@@ -12,7 +12,7 @@ import (
 
 // Guards the default policy's hit rate against regressions of more than 0.002.
 func TestDefaultOnConversation(t *testing.T) {
-	tr := loadTrace(t, conversation)
+	tr := loadTrace(t, conversationTrace)
 	want := map[int64]float64{
 		1000:   .0803,
 		3000:   .1311,
@@ -23,6 +23,7 @@ func TestDefaultOnConversation(t *testing.T) {
 		100000: .3640,
 	}
 
+	// Race builds are slow, so they check only one capacity.
 	if check.Enabled {
 		want = map[int64]float64{5859: .1890}
 	}
@@ -43,6 +44,7 @@ func TestDefaultOnConversation(t *testing.T) {
 	}
 }
 
+// hitRate returns the block hit rate of a replay with the named policy.
 func hitRate(t *testing.T, name string, capacity int64, tr Trace) float64 {
 	t.Helper()
 	r, err := Replay(name, capacity, tr)
@@ -52,8 +54,7 @@ func hitRate(t *testing.T, name string, capacity int64, tr Trace) float64 {
 	return r.HitRate()
 }
 
-// TestDefaultOnShortTraces: where there is little to learn from, the default
-// policy is about as good as LRU.
+// On traces that are too short to learn from, the default policy is about as good as LRU.
 func TestDefaultOnShortTraces(t *testing.T) {
 	for _, file := range []string{"conversation_500.jsonl", "synthetic_500.jsonl"} {
 		tr := loadTrace(t, file)
@@ -69,7 +70,7 @@ func TestDefaultOnShortTraces(t *testing.T) {
 
 // Results do not depend on the trace's timestamps.
 func TestTimestampsDoNotMatter(t *testing.T) {
-	tr := loadTrace(t, conversation)
+	tr := loadTrace(t, conversationTrace)
 	want, err := Replay("default", 3000, tr)
 	if err != nil {
 		t.Fatal(err)
@@ -138,7 +139,7 @@ func TestReplayByHand(t *testing.T) {
 		Requests:       4,
 		Blocks:         10,
 		Hits:           5,
-		Any:            5,
+		CachedBlocks:   5,
 		InputTokens:    900,
 		HitTokens:      200 + 250,
 		SubblockTokens: 250 + 250,
@@ -157,14 +158,15 @@ func TestReplayByHand(t *testing.T) {
 		Requests:       4,
 		Blocks:         8,
 		Hits:           2,
-		Any:            3,
+		CachedBlocks:   3,
 		InputTokens:    900,
 		HitTokens:      200,
 		SubblockTokens: 250,
 		Evicted:        3,
 	}
 
-	// 1 2, then 1 2 4 5 evicts 1; 2 is there without 1; 1 evicts 2, 2 evicts 4.
+	// The second request hits blocks 1 and 2, and evicts 1. The third finds 2 cached, but that is
+	// no hit without 1. Inserting 1 then evicts 2, and inserting 2 evicts 4.
 	if r != want {
 		t.Errorf("3 blocks, full blocks only: %+v, want %+v", r, want)
 	}
@@ -194,7 +196,7 @@ func TestRate(t *testing.T) {
 
 // BenchmarkReplay measures one access of the conversation trace at a capacity of 5,859 blocks.
 func BenchmarkReplay(b *testing.B) {
-	tr := loadTrace(b, conversation)
+	tr := loadTrace(b, conversationTrace)
 	for _, name := range policy.Names() {
 		b.Run(name, func(b *testing.B) {
 			b.ReportAllocs()

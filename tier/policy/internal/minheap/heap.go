@@ -39,6 +39,7 @@ func (h *Heap[K]) swap(i, j int) {
 	h.Moved(&h.Keys[j], j)
 }
 
+// up moves the key at i towards the root as far as needed, and returns its new position.
 func (h *Heap[K]) up(i int) int {
 	for i > 0 && h.Less(&h.Keys[i], &h.Keys[(i-1)/2]) {
 		h.swap(i, (i-1)/2)
@@ -47,16 +48,17 @@ func (h *Heap[K]) up(i int) int {
 	return i
 }
 
+// down moves the key at i towards the leaves as far as needed.
 func (h *Heap[K]) down(i int) {
 	for {
-		c := 2*i + 1
-		if c+1 < len(h.Keys) && h.Less(&h.Keys[c+1], &h.Keys[c]) {
-			c++
+		child := 2*i + 1
+		if child+1 < len(h.Keys) && h.Less(&h.Keys[child+1], &h.Keys[child]) {
+			child++
 		}
-		if c >= len(h.Keys) || !h.Less(&h.Keys[c], &h.Keys[i]) {
+		if child >= len(h.Keys) || !h.Less(&h.Keys[child], &h.Keys[i]) {
 			return
 		}
-		h.swap(i, c)
-		i = c
+		h.swap(i, child)
+		i = child
 	}
 }
