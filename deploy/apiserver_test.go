@@ -33,6 +33,7 @@ func run(t *testing.T, name string, args ...string) string {
 	return string(out)
 }
 
+// writeFile creates a file and its parent directories.
 func writeFile(t *testing.T, path string, data []byte, mode os.FileMode) {
 	t.Helper()
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
@@ -43,6 +44,7 @@ func writeFile(t *testing.T, path string, data []byte, mode os.FileMode) {
 	}
 }
 
+// waitFor polls cond until it is true, and fails the test after waitTimeout.
 func waitFor(t *testing.T, what string, cond func() bool) {
 	t.Helper()
 	for deadline := time.Now().Add(waitTimeout); !cond(); time.Sleep(100 * time.Millisecond) {
@@ -59,7 +61,8 @@ type process struct {
 	err    error // set once exited is closed
 }
 
-func start(t *testing.T, name string, args ...string) *process {
+// startProcess starts a background command, and kills it when the test ends.
+func startProcess(t *testing.T, name string, args ...string) *process {
 	t.Helper()
 	log, err := os.CreateTemp(t.TempDir(), "log")
 	if err != nil {
@@ -83,6 +86,7 @@ func start(t *testing.T, name string, args ...string) *process {
 	return p
 }
 
+// reservePort returns a free loopback port.
 func reservePort(t *testing.T) int {
 	t.Helper()
 	return int(netip.MustParseAddrPort(testutil.ReserveAddress(t)).Port())
@@ -92,13 +96,13 @@ func reservePort(t *testing.T) int {
 func startAPIServer(t *testing.T) {
 	dir := t.TempDir()
 	etcd := fmt.Sprintf("http://127.0.0.1:%d", reservePort(t))
-	start(t, "etcd", "--data-dir", dir+"/etcd", "--listen-client-urls", etcd, "--advertise-client-urls", etcd,
+	startProcess(t, "etcd", "--data-dir", dir+"/etcd", "--listen-client-urls", etcd, "--advertise-client-urls", etcd,
 		"--listen-peer-urls", fmt.Sprintf("http://127.0.0.1:%d", reservePort(t)))
 
 	token, port := rand.Text(), fmt.Sprint(reservePort(t))
 	writeFile(t, dir+"/tokens.csv", []byte(token+",admin,1,system:masters\n"), 0o600)
 	run(t, "openssl", "genrsa", "-out", dir+"/sa.key", "2048")
-	start(t, "kube-apiserver", "--etcd-servers", etcd, "--cert-dir", dir, "--token-auth-file", dir+"/tokens.csv",
+	startProcess(t, "kube-apiserver", "--etcd-servers", etcd, "--cert-dir", dir, "--token-auth-file", dir+"/tokens.csv",
 		"--bind-address=127.0.0.1", "--advertise-address=127.0.0.1", "--secure-port", port,
 		"--endpoint-reconciler-type=none", "--service-cluster-ip-range=10.96.0.0/24",
 		"--service-account-issuer=https://test", "--service-account-key-file", dir+"/sa.key",
@@ -115,8 +119,8 @@ func startAPIServer(t *testing.T) {
 	})
 }
 
-// get decodes an object from the API server.
-func get[T any](t *testing.T, name string) (object T) {
+// kubectlGet decodes an object, such as "job/kvtier-init", from the API server.
+func kubectlGet[T any](t *testing.T, name string) (object T) {
 	t.Helper()
 	if err := json.Unmarshal([]byte(run(t, "kubectl", "get", name, "-o", "json")), &object); err != nil {
 		t.Fatal(err)

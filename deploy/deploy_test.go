@@ -18,7 +18,8 @@ import (
 
 const chart = "helm/kvtier"
 
-// createTLSSecrets follows docs/guides/kubernetes.md.
+// createTLSSecrets runs the shell commands in docs/guides/kubernetes.md that create the TLS
+// secrets, which also tests that guide.
 func createTLSSecrets(t *testing.T) {
 	guide, err := os.ReadFile("../docs/guides/kubernetes.md")
 	if err != nil {
@@ -31,6 +32,8 @@ func createTLSSecrets(t *testing.T) {
 	run(t, "sh", "-ec", "cd "+t.TempDir()+"\nkvtier cert ca"+script)
 }
 
+// Installs the Helm chart on a real API server, and checks its rollout, upgrade and optional
+// resources.
 func TestChart(t *testing.T) {
 	startAPIServer(t)
 	createTLSSecrets(t)
@@ -84,7 +87,7 @@ func TestChart(t *testing.T) {
 // DaemonSet controller, it waits only for the readiness probe.
 func testRollout(t *testing.T) {
 	img := buildImage(t)
-	daemonSet := get[workload](t, "daemonset/kvtier")
+	daemonSet := kubectlGet[workload](t, "daemonset/kvtier")
 
 	// Unix socket paths must be short.
 	dir, err := os.MkdirTemp("", "kvt")
@@ -93,43 +96,47 @@ func testRollout(t *testing.T) {
 	}
 	t.Cleanup(func() { os.RemoveAll(dir) })
 
-	var servers []*server
+	// Give each machine its own loopback address. A shared hosts file replaces the service's DNS
+	// records.
+	var machines []*machine
 	var hosts []byte
 	for i := range 3 {
-		s := &server{name: fmt.Sprint("gpu-", i), ip: fmt.Sprint("127.0.77.", i+1), hosts: dir + "/hosts", image: img}
+		s := &machine{name: fmt.Sprint("gpu-", i), ip: fmt.Sprint("127.0.77.", i+1), hosts: dir + "/hosts", image: img}
 		s.dir = filepath.Join(dir, s.name)
-		servers = append(servers, s)
+		machines = append(machines, s)
 		hosts = fmt.Appendf(hosts, "%s kvtier.default.svc\n", s.ip)
 	}
 	writeFile(t, dir+"/hosts", hosts, 0o644)
 
+	// The pods must be live but not ready until the init Job has created the cluster.
 	var pods []*pod
-	for _, s := range servers {
+	for _, s := range machines {
 		p := s.startPod(t, daemonSet)
-		waitFor(t, s.name+" is live", func() bool { return p.passes(t, p.container.LivenessProbe) })
-		if p.passes(t, p.container.ReadinessProbe) {
+		waitFor(t, s.name+" is live", func() bool { return p.probeSucceeds(t, p.container.LivenessProbe) })
+		if p.probeSucceeds(t, p.container.ReadinessProbe) {
 			t.Fatalf("%s is ready before the cluster exists", s.name)
 		}
 		pods = append(pods, p)
 	}
 
-	job := servers[0].startPod(t, get[workload](t, "job/kvtier-init"))
+	job := machines[0].startPod(t, kubectlGet[workload](t, "job/kvtier-init"))
 	if <-job.exited; job.err != nil {
 		t.Fatalf("the init Job failed: %v", job.err)
 	}
 	awaitReady := func(p *pod) {
-		waitFor(t, p.server.name+" is ready", func() bool { return p.passes(t, p.container.ReadinessProbe) })
+		waitFor(t, p.machine.name+" is ready", func() bool { return p.probeSucceeds(t, p.container.ReadinessProbe) })
 	}
 	for _, p := range pods {
 		awaitReady(p)
 	}
 
-	// Each node owns a session that grows before every step.
+	// Open a session on each node. Then replace the nodes one at a time, each right after it has
+	// acknowledged another session. No acknowledged block may be lost.
 	acknowledged := map[string]uint64{}
-	for _, s := range servers {
+	for _, s := range machines {
 		appendBlock(t, s, s.name, acknowledged)
 	}
-	for i, s := range servers {
+	for i, s := range machines {
 		appendBlock(t, s, "extra-"+s.name, acknowledged)
 		pods[i].stop(t)
 		if err := os.RemoveAll(s.dir); err != nil {
@@ -139,21 +146,22 @@ func testRollout(t *testing.T) {
 		awaitReady(pods[i])
 	}
 	for name := range acknowledged {
-		appendBlock(t, servers[0], name, acknowledged)
+		appendBlock(t, machines[0], name, acknowledged)
 	}
 
-	socket := "--socket=" + servers[1].socket()
+	socket := "--socket=" + machines[1].socket()
 	run(t, "kvtier", "health", "--wait", socket)
 	if nodes := run(t, "kvtier", "nodes", socket); strings.Count(nodes, "gpu-") != 3 {
-		t.Errorf("the dead records were not replaced:\n%s", nodes)
+		t.Errorf("want exactly three nodes, with the wiped ones replaced; got:\n%s", nodes)
 	}
 }
 
-func (s *server) socket() string { return filepath.Join(s.dir, "run/kvtier/kvtier.sock") }
+// socket returns the host path of the node's socket.
+func (s *machine) socket() string { return filepath.Join(s.dir, "run/kvtier/kvtier.sock") }
 
 // appendBlock checks that a session has all its acknowledged blocks, and appends one more. Like an
-// engine pod, it reaches the sockets by another path than the node does.
-func appendBlock(t *testing.T, s *server, name string, acknowledged map[string]uint64) {
+// engine pod, it sees the sockets at a different path from the node.
+func appendBlock(t *testing.T, s *machine, name string, acknowledged map[string]uint64) {
 	t.Helper()
 	c, err := client.Open(t.Context(), client.Config{
 		Socket: s.socket(), Engine: "test", Token: "a-token-of-the-chat-tenant",
@@ -192,13 +200,13 @@ func TestReleaseFiles(t *testing.T) {
 	find := func(pattern string) string {
 		found, _ := filepath.Glob("../dist/" + pattern)
 		if len(found) != 1 {
-			t.Fatalf("%s matches %q", pattern, found)
+			t.Fatalf("%s matches %q, want exactly one file", pattern, found)
 		}
 		return found[0]
 	}
 
 	find("kvtier-*.whl")
-	for arch, machine := range map[string]string{"amd64": "X86-64", "arm64": "AArch64"} {
+	for arch, elfMachine := range map[string]string{"amd64": "X86-64", "arm64": "AArch64"} {
 		find("*_linux_" + arch + ".rpm")
 		dir := t.TempDir()
 		run(t, "tar", "-xf", find("*_linux_"+arch+".tar.gz"), "-C", dir, "kvtier")
@@ -206,7 +214,7 @@ func TestReleaseFiles(t *testing.T) {
 		run(t, "cmp", dir+"/kvtier", dir+"/usr/bin/kvtier")
 		run(t, "cmp", "kvtier.service", dir+"/usr/lib/systemd/system/kvtier.service")
 		run(t, os.Getenv("KVTIER_BIN"), "serve", "--print-config", "--config", dir+"/etc/kvtier/kvtier.yaml")
-		if header := run(t, "readelf", "-h", dir+"/kvtier"); !strings.Contains(header, machine) {
+		if header := run(t, "readelf", "-h", dir+"/kvtier"); !strings.Contains(header, elfMachine) {
 			t.Errorf("the %s binary is for another machine:\n%s", arch, header)
 		}
 	}

@@ -14,10 +14,10 @@ import (
 	"testing"
 )
 
-// This file stands in for the kubelet. It runs a pod template's container from the real image with
+// This file emulates the kubelet. It runs a pod template's container from the real image with
 // crun, on the host's loopback network.
 
-// workload holds the parts of a DaemonSet or Job that running its pod needs.
+// workload holds the fields of a DaemonSet or Job that are needed to run its pod.
 type workload struct {
 	Spec struct{ Template struct{ Spec podSpec } }
 }
@@ -104,8 +104,8 @@ func buildImage(t *testing.T) *image {
 	return img
 }
 
-// server is a machine that pods run on.
-type server struct {
+// machine is a simulated Kubernetes node.
+type machine struct {
 	name, ip string
 	dir      string // its host paths are under this directory
 	hosts    string // the pods' /etc/hosts
@@ -116,12 +116,13 @@ type server struct {
 type pod struct {
 	*process
 	id        string
-	server    *server
+	machine   *machine
 	container containerSpec
 }
 
-// prepareVolumes returns the directory of each volume.
-func (s *server) prepareVolumes(t *testing.T, spec *podSpec) map[string]string {
+// prepareVolumes creates and fills the pod's volumes, runs its init containers' commands, and
+// returns the directory of each volume.
+func (s *machine) prepareVolumes(t *testing.T, spec *podSpec) map[string]string {
 	dirs := map[string]string{}
 	for _, v := range spec.Volumes {
 		dir := t.TempDir()
@@ -129,11 +130,11 @@ func (s *server) prepareVolumes(t *testing.T, spec *podSpec) map[string]string {
 		case v.HostPath != nil:
 			dir = filepath.Join(s.dir, v.HostPath.Path)
 		case v.ConfigMap != nil:
-			for name, text := range get[struct{ Data map[string]string }](t, "configmap/"+v.ConfigMap.Name).Data {
+			for name, text := range kubectlGet[struct{ Data map[string]string }](t, "configmap/"+v.ConfigMap.Name).Data {
 				writeFile(t, filepath.Join(dir, name), []byte(text), 0o644)
 			}
 		case v.Secret != nil:
-			for name, data := range get[struct{ Data map[string][]byte }](t, "secret/"+v.Secret.SecretName).Data {
+			for name, data := range kubectlGet[struct{ Data map[string][]byte }](t, "secret/"+v.Secret.SecretName).Data {
 				writeFile(t, filepath.Join(dir, name), data, v.Secret.DefaultMode)
 			}
 			run(t, "chgrp", "-R", fmt.Sprint(spec.SecurityContext.RunAsGroup), dir)
@@ -159,10 +160,12 @@ func (s *server) prepareVolumes(t *testing.T, spec *podSpec) map[string]string {
 	return dirs
 }
 
-func (s *server) startPod(t *testing.T, w workload) *pod {
+// startPod runs the workload's first container with crun.
+func (s *machine) startPod(t *testing.T, w workload) *pod {
 	spec := &w.Spec.Template.Spec
 	c := spec.Containers[0]
 
+	// Build the environment, and expand $(NAME) references in the arguments.
 	fields := map[string]string{"spec.nodeName": s.name, "status.podIP": s.ip}
 	env := append([]string{}, s.image.config.Env...)
 	var references []string
@@ -180,6 +183,7 @@ func (s *server) startPod(t *testing.T, w workload) *pod {
 		args = append(args, strings.NewReplacer(references...).Replace(arg))
 	}
 
+	// Write the OCI runtime configuration.
 	type object = map[string]any
 	bind := func(source, destination, mode string) object {
 		return object{"type": "bind", "source": source, "destination": destination, "options": []string{"rbind", mode}}
@@ -215,9 +219,9 @@ func (s *server) startPod(t *testing.T, w workload) *pod {
 	writeFile(t, bundle+"/config.json", config, 0o600)
 
 	// crun refuses hosts that mount both cgroup versions, so hide the second in a private namespace.
-	p := &pod{id: "kvtier-test-" + rand.Text(), server: s, container: c}
+	p := &pod{id: "kvtier-test-" + rand.Text(), machine: s, container: c}
 	const script = `umount /sys/fs/cgroup/unified 2>/dev/null; exec crun --cgroup-manager=disabled run --bundle "$0" "$1"`
-	p.process = start(t, "unshare", "--mount", "sh", "-c", script, bundle, p.id)
+	p.process = startProcess(t, "unshare", "--mount", "sh", "-c", script, bundle, p.id)
 	t.Cleanup(func() { exec.Command("crun", "--cgroup-manager=disabled", "delete", "--force", p.id).Run() })
 	return p
 }
@@ -226,15 +230,15 @@ func (s *server) startPod(t *testing.T, w workload) *pod {
 func (p *pod) stop(t *testing.T) {
 	run(t, "crun", "--cgroup-manager=disabled", "kill", p.id, "TERM")
 	if <-p.exited; p.err != nil {
-		t.Fatalf("the pod on %s ended with %v", p.server.name, p.err)
+		t.Fatalf("the pod on %s ended with %v", p.machine.name, p.err)
 	}
 }
 
-// passes runs an HTTP probe. The pod must be running.
-func (p *pod) passes(t *testing.T, check probe) bool {
+// probeSucceeds runs an HTTP probe and reports whether it passed. The pod must be running.
+func (p *pod) probeSucceeds(t *testing.T, check probe) bool {
 	select {
 	case <-p.exited:
-		t.Fatalf("the pod on %s has exited: %v", p.server.name, p.err)
+		t.Fatalf("the pod on %s has exited: %v", p.machine.name, p.err)
 	default:
 	}
 
@@ -242,7 +246,7 @@ func (p *pod) passes(t *testing.T, check probe) bool {
 		if port.Name != check.HTTPGet.Port {
 			continue
 		}
-		resp, err := http.Get(fmt.Sprintf("http://%s:%d%s", p.server.ip, port.ContainerPort, check.HTTPGet.Path))
+		resp, err := http.Get(fmt.Sprintf("http://%s:%d%s", p.machine.ip, port.ContainerPort, check.HTTPGet.Path))
 		if err == nil {
 			resp.Body.Close()
 			return resp.StatusCode == http.StatusOK

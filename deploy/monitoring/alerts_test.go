@@ -37,7 +37,7 @@ func TestEveryAlertHasRunbookAndTest(t *testing.T) {
 	}
 }
 
-// An alert on a metric that does not exist never fires, and its test would not notice.
+// An alert on a metric that does not exist never fires, and its promtool test would still pass.
 func TestOnlyExistingMetricsAreUsed(t *testing.T) {
 	reference := readFile(t, "../../docs/reference/metrics.md")
 	metric := regexp.MustCompile(`\b(kvtier_\w+?)(?:_bucket|_count)?\b`)

@@ -28,6 +28,8 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
+// must returns a function that yields value, or fails the test if err is not nil. It is used as
+// must(f())(t).
 func must[T any](value T, err error) func(*testing.T) T {
 	return func(t *testing.T) T {
 		t.Helper()
@@ -38,6 +40,7 @@ func must[T any](value T, err error) func(*testing.T) T {
 	}
 }
 
+// promtool runs promtool, and marks the test as failed if that fails.
 func promtool(t *testing.T, stdin io.Reader, args ...string) {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), "promtool", args...)
@@ -61,6 +64,7 @@ type node struct {
 	ns     paging.NamespaceID
 }
 
+// startCluster starts three nodes with all tiers, and waits until they are all healthy voters.
 func startCluster(t *testing.T) (nodes []node) {
 	for i := range 3 {
 		cfg := servertest.Config(t)
@@ -81,7 +85,7 @@ func startCluster(t *testing.T) (nodes []node) {
 		t.Cleanup(func() { n.engine.Close() })
 
 		ns := tiertest.Namespace(1)
-		ns.Tenant, ns.Layout.Model = "", `org/"model" {é}\`
+		ns.Tenant, ns.Layout.Model = "", `org/"model" {é}\` // the model name needs escaping in labels
 		n.ns = must(n.engine.RegisterNamespace(t.Context(), *ns))(t)
 		nodes = append(nodes, n)
 	}
@@ -95,7 +99,8 @@ func startCluster(t *testing.T) (nodes []node) {
 	return nodes
 }
 
-func prompt(number, blocks int) []paging.BlockHash {
+// promptHashes returns the block hashes of the test prompt with the given number.
+func promptHashes(number, blocks int) []paging.BlockHash {
 	hashes := make([]paging.BlockHash, blocks)
 	for i := range hashes {
 		binary.LittleEndian.PutUint64(hashes[i][:], uint64(number<<16+i+1))
@@ -103,6 +108,7 @@ func prompt(number, blocks int) []paging.BlockHash {
 	return hashes
 }
 
+// read fetches blocks into a tier and releases them.
 func (n node) read(t *testing.T, hashes []paging.BlockHash, into client.Tier) {
 	req := client.FetchRequest{Namespace: n.ns, Hashes: hashes, Wanted: into, Timeout: time.Minute}
 	if err := must(n.engine.Fetch(t.Context(), req))(t).Release(t.Context()); err != nil {
@@ -110,6 +116,7 @@ func (n node) read(t *testing.T, hashes []paging.BlockHash, into client.Tier) {
 	}
 }
 
+// write stores blocks durably.
 func (n node) write(t *testing.T, hashes []paging.BlockHash) {
 	must(n.engine.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: n.ns, Hashes: hashes},
 		client.CommitOptions{Durable: true}, func(row, _ int, page []byte) error {
@@ -118,25 +125,25 @@ func (n node) write(t *testing.T, hashes []paging.BlockHash) {
 		}))(t)
 }
 
-// serveRound causes a miss, a hit in each tier and a failed call.
+// serveRound generates one round of traffic: a miss, a hit in each tier and a failed call.
 func serveRound(t *testing.T, a, b node, round int) {
-	hashes := prompt(round, 4)
-	a.read(t, hashes, client.TierRAM)
+	hashes := promptHashes(round, 4)
+	a.read(t, hashes, client.TierRAM) // miss
 	a.write(t, hashes)
-	a.read(t, hashes, client.TierRAM)
+	a.read(t, hashes, client.TierRAM) // RAM hit
 	must(a.engine.Demote(t.Context(), a.ns, hashes, client.TierRAM))(t)
-	a.read(t, hashes, client.TierHBM)
-	a.read(t, hashes, client.TierHBM)
-	b.read(t, prompt(round/2, 4), client.TierRAM)
+	a.read(t, hashes, client.TierHBM)                   // NVMe hit, after the demotion
+	a.read(t, hashes, client.TierHBM)                   // HBM hit
+	b.read(t, promptHashes(round/2, 4), client.TierRAM) // hit on a peer
 
 	if _, err := a.engine.Lookup(t.Context(), paging.NamespaceID{}, hashes, paging.PartSet{}); err == nil {
-		t.Fatal("looked up an unknown namespace")
+		t.Fatal("Lookup in an unknown namespace succeeded, want an error")
 	}
 }
 
 // startSlowDrain starts a drain that outlasts the test.
 func startSlowDrain(t *testing.T, n node) {
-	n.write(t, prompt(1<<20, 256))
+	n.write(t, promptHashes(1<<20, 256))
 	operator := must(admin.Open(client.Config{Socket: n.Config.Socket, CallTimeout: time.Minute}))(t)
 	defer operator.Close()
 
@@ -158,6 +165,7 @@ func startSlowDrain(t *testing.T, n node) {
 // prometheus is the URL of a server.
 type prometheus string
 
+// startPrometheus runs a Prometheus server that scrapes the nodes every second.
 func startPrometheus(t *testing.T, nodes []node) prometheus {
 	var targets []string
 	for _, n := range nodes {
@@ -248,12 +256,14 @@ func dashboardQueries(t *testing.T) (queries []string) {
 	return queries
 }
 
+// Runs a real Prometheus against a cluster under load, and waits until every dashboard query
+// returns data.
 func TestEveryPanelHasData(t *testing.T) {
 	nodes := startCluster(t)
 	server := startPrometheus(t, nodes)
 	startSlowDrain(t, nodes[2])
 
-	// The panels must not merely show zeros.
+	// The additional queries check that key metrics have meaningful values, and not just zeros.
 	pending := append(dashboardQueries(t),
 		`count(sum by (tier) (rate(kvtier_cache_hit_tokens_total[1m])) > 0) == 4`,
 		`count(sum by (stage) (kvtier_cache_wait_seconds_total{operation="read"}) > 0) == 4`,
@@ -277,6 +287,7 @@ func TestEveryPanelHasData(t *testing.T) {
 		return len(pending) == 0
 	})
 
+	// Lint each node's metrics.
 	for _, n := range nodes {
 		resp, err := http.Get("http://" + n.MetricsAddr().String() + "/metrics")
 		if err != nil {
