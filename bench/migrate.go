@@ -21,14 +21,14 @@ import (
 
 // MigrateConfig configures "bench migrate".
 type MigrateConfig struct {
-	PageBytes int64
-	Bytes     int64 // size of the session used to measure throughput
-	Rounds    int   // migrations of that session, excluding one warm-up
-	Moves     int   // number of small sessions used to measure pauses
-	MoveBytes int64 // size of each small session
-	Node      harness.NodeConfig
-	TempDir   string
-	Progress  report.Progress
+	PageBytes         int64
+	Bytes             int64 // size of the session used to measure throughput
+	Rounds            int   // migrations of that session, excluding one warm-up
+	SmallSessions     int   // number of small sessions used to measure pauses
+	SmallSessionBytes int64 // size of each small session
+	Node              harness.NodeConfig
+	TempDir           string
+	Progress          report.Progress
 }
 
 // Timing of the engine that appends during a migration.
@@ -77,12 +77,12 @@ func Migrate(ctx context.Context, cfg MigrateConfig) (_ *MigrateReport, err erro
 		return nil, err
 	}
 
-	step := report.Stepper(cfg.Progress, int64(cfg.Rounds+1+cfg.Moves))
+	step := report.Stepper(cfg.Progress, int64(cfg.Rounds+1+cfg.SmallSessions))
 	if err := b.measureThroughput(ctx, step); err != nil {
 		return nil, err
 	}
 
-	for i := range cfg.Moves {
+	for i := range cfg.SmallSessions {
 		if err := b.measurePause(ctx, i); err != nil {
 			return nil, fmt.Errorf("migration %d: %w", i, err)
 		}
@@ -357,7 +357,7 @@ func (b *migration) measurePause(ctx context.Context, number int) error {
 	defer cancel()
 
 	e := &sessionWriter{b: b, name: fmt.Sprintf("move-%d", number), node: number % 2, chain: uint64(number+1) << 32}
-	blocks := int(max(1, b.cfg.MoveBytes/b.cfg.PageBytes))
+	blocks := int(max(1, b.cfg.SmallSessionBytes/b.cfg.PageBytes))
 	if err := e.begin(ctx, blocks); err != nil {
 		return err
 	}
@@ -558,7 +558,7 @@ func (b *migration) report() *MigrateReport {
 		Rounds:          b.cfg.Rounds,
 		Seconds:         report.Median(b.migrateSeconds),
 		CopySeconds:     report.Median(b.copySeconds),
-		Moves:           b.cfg.Moves,
+		Moves:           b.cfg.SmallSessions,
 		PauseMS:         pauses.P99 / 1e3,
 		PauseP50MS:      pauses.P50 / 1e3,
 		BaselinePauseMS: baselineGap.P99 / 1e3,

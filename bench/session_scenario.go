@@ -70,7 +70,7 @@ func RunSessionScenario(
 		return nil, err
 	}
 
-	cfg := &MigrateConfig{PageBytes: workload.DecodeLayout().PageStride, MoveBytes: ScenarioBytes}
+	cfg := &MigrateConfig{PageBytes: workload.DecodeLayout().PageStride, SmallSessionBytes: ScenarioBytes}
 	s := &sessionScenario{
 		migration: migration{
 			cfg:  cfg,
@@ -100,7 +100,7 @@ func RunSessionScenario(
 	e := &sessionWriter{b: &s.migration, name: "agent", chain: 1 << 40}
 	defer e.close()
 
-	if err := e.begin(ctx, int(cfg.MoveBytes/cfg.PageBytes)); err != nil {
+	if err := e.begin(ctx, int(cfg.SmallSessionBytes/cfg.PageBytes)); err != nil {
 		return nil, err
 	}
 	if err := s.decode(ctx, e); err != nil {

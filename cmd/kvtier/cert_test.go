@@ -17,6 +17,8 @@ type certOutput struct {
 	NotAfter                                time.Time `json:"not_after"`
 }
 
+// Creates a CA with a node and a client certificate, checks that a node can load them, and then
+// covers --force and invalid arguments.
 func TestCert(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "certs")
 	runCert := func(args ...string) certOutput {
@@ -30,35 +32,36 @@ func TestCert(t *testing.T) {
 	}
 
 	ca := runCert("cert", "ca", "--cluster", "prod")
-	if left := time.Until(ca.NotAfter); left < 9*365*24*time.Hour || ca.Cluster != "prod" {
-		t.Errorf("authority: %+v", ca)
+	if validity := time.Until(ca.NotAfter); validity < 9*365*24*time.Hour || ca.Cluster != "prod" {
+		t.Errorf("CA = %+v, want cluster prod and at least 9 years of validity", ca)
 	}
 
 	node := runCert("cert", "issue", "--node", "a", "--host", "a.example.org", "--host", "10.0.0.1",
 		"--valid-for", "48h")
-	if left := time.Until(node.NotAfter); node.Identity != "kvtier://prod/node/a" || left > 48*time.Hour ||
-		left < 47*time.Hour {
-		t.Errorf("node: %+v", node)
+	if validity := time.Until(node.NotAfter); node.Identity != "kvtier://prod/node/a" || validity > 48*time.Hour ||
+		validity < 47*time.Hour {
+		t.Errorf("node certificate = %+v, want node a of prod, valid for 48 hours", node)
 	}
 
 	engine := runCert("cert", "issue", "--client", "vllm", "--tenant", "chat")
 	if engine.Identity != "kvtier://prod/client/vllm?role=engine&tenant=chat" {
-		t.Errorf("client: %+v", engine)
+		t.Errorf("client certificate = %+v, want an engine of tenant chat", engine)
 	}
 
 	// A node can load the generated files.
 	for _, c := range []certOutput{node, engine} {
 		src, err := auth.LoadCerts(auth.CertFiles{Cert: c.Certificate, Key: c.Key, CA: c.CA}, nil)
 		if err != nil || src.Identity().String() != c.Identity {
-			t.Errorf("%s: %v", c.Certificate, err)
+			t.Errorf("%s does not load with the printed identity: %v", c.Certificate, err)
 		}
 		for _, f := range []string{c.Certificate, c.Key} {
 			if info, err := os.Stat(f); err != nil || info.Mode().Perm() != 0o600 {
-				t.Errorf("%s: %v, %v", f, info.Mode(), err)
+				t.Errorf("%s: got mode %v, error %v; want mode 0600", f, info.Mode(), err)
 			}
 		}
 	}
 
+	// Save the node's key, to check below that --force replaces it.
 	before, err := os.ReadFile(node.Key)
 	if err != nil {
 		t.Fatal(err)
@@ -95,6 +98,6 @@ func TestCert(t *testing.T) {
 		t.Errorf("--force did not replace the key (%v)", err)
 	}
 	if k, err := auth.ReadGossipKey(key); err != nil || len(k) != auth.GossipKeyBytes {
-		t.Errorf("gossip key: %x, %v", k, err)
+		t.Errorf("ReadGossipKey = %x, %v; want a key of the full length", k, err)
 	}
 }

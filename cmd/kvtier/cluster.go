@@ -17,6 +17,7 @@ import (
 	"github.com/kvtier/kvtier/server"
 )
 
+// newCluster returns the "cluster" command, which groups init and recover.
 func newCluster(out *cli.Output, stderr io.Writer) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "cluster",
@@ -28,10 +29,11 @@ func newCluster(out *cli.Output, stderr io.Writer) *cobra.Command {
 	return cmd
 }
 
+// newClusterRecover returns "cluster recover". It works on the data directory of a stopped node.
 func newClusterRecover(out *cli.Output) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "recover",
-		Short: "Found a new cluster on one node after the quorum is permanently lost",
+		Short: "Start a new cluster from one node after quorum is permanently lost",
 		Long: `Make a stopped node the only voter of a new cluster. Use this only if most voters are
 permanently lost, and run it on one node only: the survivor whose --dry-run shows the highest
 term and log index.
@@ -47,26 +49,31 @@ The data directory comes from --dir, KVTIER_DIR or the configuration file, as fo
 
 	loadConfig := cli.ConfigFlags(cmd)
 	hideSettingsExcept(cmd, "config", "dir")
-	var o server.RecoverOptions
-	cmd.Flags().BoolVar(&o.DryRun, "dry-run", false, "verify the log and show what would be kept, but change nothing")
-	cmd.Flags().StringVar(&o.BackupDir, "backup-dir", "",
+	var options server.RecoverOptions
+	cmd.Flags().BoolVar(
+		&options.DryRun,
+		"dry-run",
+		false,
+		"verify the log and show what would be kept, but change nothing",
+	)
+	cmd.Flags().StringVar(&options.BackupDir, "backup-dir", "",
 		"write the backup under this `directory` (default: backup in the data directory)")
 
 	cmd.RunE = func(*cobra.Command, []string) error {
-		c, err := loadConfig()
+		cfg, err := loadConfig()
 		if err != nil {
 			return err
 		}
-		if o.Dir = c.WithDefaults().Dir; o.Dir == "" {
+		if options.Dir = cfg.WithDefaults().Dir; options.Dir == "" {
 			return cli.Usagef("cluster recover needs the node's data directory; set --dir")
 		}
 
-		o.Requester = localUser()
-		result, err := server.RecoverCluster(o)
+		options.Requester = localUser()
+		result, err := server.RecoverCluster(options)
 		if err != nil {
 			return err
 		}
-		return printRecovery(out, result, o.DryRun)
+		return printRecovery(out, result, options.DryRun)
 	}
 	return cmd
 }
@@ -77,7 +84,7 @@ func hideSettingsExcept(cmd *cobra.Command, shown ...string) {
 	cmd.Flags().VisitAll(func(flag *pflag.Flag) { flag.Hidden = !slices.Contains(shown, flag.Name) })
 }
 
-// localUser names the caller for the audit log.
+// localUser describes the OS user who runs the command, for the audit log.
 func localUser() string {
 	if u, err := user.Current(); err == nil {
 		return "user " + u.Username
@@ -102,8 +109,9 @@ type recoveryOutput struct {
 	Warning      string    `json:"warning"`
 }
 
+// printRecovery prints what a recovery kept, or would keep, and the operator's next steps.
 func printRecovery(out *cli.Output, r *server.Recovery, dryRun bool) error {
-	found := recoveryOutput{
+	output := recoveryOutput{
 		DryRun:       dryRun,
 		Node:         r.Node.String(),
 		OldCluster:   r.OldCluster,
@@ -121,34 +129,34 @@ func printRecovery(out *cli.Output, r *server.Recovery, dryRun bool) error {
 	}
 	for _, n := range r.Nodes {
 		if n.ID != r.Node {
-			found.OtherNodes = append(found.OtherNodes, cmp.Or(n.Name, n.ID.Short()))
+			output.OtherNodes = append(output.OtherNodes, cmp.Or(n.Name, n.ID.Short()))
 		}
 	}
 	if out.IsJSON() {
-		return out.JSON(&found)
+		return out.JSON(&output)
 	}
 
 	rows := [][]string{
 		{"node", r.Node.Short()},
 		{
 			"last log index",
-			fmt.Sprintf("%d (term %d, %s)", r.LastIndex, r.LastTerm, found.LastChange.Format(time.RFC3339)),
+			fmt.Sprintf("%d (term %d, %s)", r.LastIndex, r.LastTerm, output.LastChange.Format(time.RFC3339)),
 		},
 		{"sessions", fmt.Sprintf("%d, fenced at epoch %d", r.Sessions, r.Epoch)},
 		{"claims", fmt.Sprint(r.Claims)},
-		{"other nodes", cmp.Or(strings.Join(found.OtherNodes, ", "), "none")},
+		{"other nodes", cmp.Or(strings.Join(output.OtherNodes, ", "), "none")},
 		{"old cluster", r.OldCluster},
 	}
-	next := "Dry run: nothing was changed."
+	nextSteps := "Dry run: nothing was changed."
 	if !dryRun {
 		rows = append(rows, []string{"new cluster", r.NewCluster}, []string{"backup", r.Backup})
-		next = "Recovered. Start this node. Then stop each other node, remove cluster.json and directory/ from\n" +
+		nextSteps = "Recovered. Start this node. Then stop each other node, remove cluster.json and directory/ from\n" +
 			"its data directory, and start it with --join set to this node's peer address."
 	}
 
 	if err := out.Table(nil, rows); err != nil {
 		return err
 	}
-	_, err := fmt.Fprintf(out.W, "\nWarning: %s.\n%s\n", found.Warning, next)
+	_, err := fmt.Fprintf(out.W, "\nWarning: %s.\n%s\n", output.Warning, nextSteps)
 	return err
 }

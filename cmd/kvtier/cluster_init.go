@@ -13,6 +13,8 @@ import (
 	"github.com/kvtier/kvtier/paging/units"
 )
 
+// newClusterInit returns "cluster init", which retries until the cluster exists or the timeout
+// ends.
 func newClusterInit(out *cli.Output, stderr io.Writer) *cobra.Command {
 	var target cli.Target
 	var options admin.InitOptions
@@ -23,7 +25,7 @@ func newClusterInit(out *cli.Output, stderr io.Writer) *cobra.Command {
 		Long: `Create a cluster from nodes that were started with --join. Run it once, against any of them.
 It is safe to repeat and to run twice at once, and succeeds if the cluster exists already.
 
-It waits until every join address responds, because a silent node might belong to a cluster.
+It waits until every join address responds, because an unreachable node might be in a cluster.
 A DNS name may list only some nodes at first, so also set --expect to the number of nodes.`,
 		Example: "  kvtier cluster init --expect 3\n  kvtier cluster init --expect 3 --address 10.0.0.1:7440,10.0.0.2:7440",
 		Args:    cli.NoArgs,
@@ -44,7 +46,7 @@ A DNS name may list only some nodes at first, so also set --expect to the number
 				return err
 			}
 
-			// Until the others have joined, the founder looks like a healthy cluster of one.
+			// Until the others have joined, the first node looks like a healthy one-node cluster.
 			if result.Created {
 				if err := awaitNodes(ctx, &target, result.Nodes); err != nil {
 					fmt.Fprintf(stderr, "warning: %v; see kvtier status on the other nodes\n", err)
@@ -62,7 +64,7 @@ A DNS name may list only some nodes at first, so also set --expect to the number
 	return cmd
 }
 
-// awaitNodes waits until the directory lists a number of nodes.
+// awaitNodes waits until the cluster directory lists at least want nodes.
 func awaitNodes(ctx context.Context, target *cli.Target, want int) error {
 	return target.RunUntil(ctx, io.Discard, func(ctx context.Context, a *admin.Client) error {
 		status, err := a.Status(ctx)

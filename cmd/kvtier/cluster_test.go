@@ -12,6 +12,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+// Runs the cluster-level commands, in order, against a one-node cluster that stores one block.
 func TestClusterCommands(t *testing.T) {
 	socket := startServe(t, "--bootstrap", "--name", "n1", "--peer-listen", "127.0.0.1:0", "--gossip-listen",
 		"127.0.0.1:0")
@@ -35,6 +36,7 @@ func TestClusterCommands(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// The prompt has two blocks, of which only the first is stored.
 	hashes, err := paging.HashTokens(&layout, []uint32{1, 2, 3, 4})
 	if err != nil {
 		t.Fatal(err)
@@ -47,7 +49,8 @@ func TestClusterCommands(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for start := time.Now(); ; { // wait for the block's claim
+	// Wait until the directory has a claim for the block: its record that this node holds it.
+	for start := time.Now(); ; {
 		_, status, stderr := kvtier(t, "status", "--socket", socket)
 		if strings.Contains(strings.Join(strings.Fields(status), " "), "claims 1 of") {
 			break
@@ -64,7 +67,7 @@ func TestClusterCommands(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for _, x := range []struct {
+	for _, test := range []struct {
 		args string
 		code int
 		want string
@@ -98,17 +101,17 @@ func TestClusterCommands(t *testing.T) {
 		{"snapshot restore " + prompt, exitFailed, "not a directory snapshot"},
 		{"explain " + hashes[0].String(), exitOK, "hit here"},
 	} {
-		code, stdout, stderr := kvtier(t, append(strings.Fields(x.args), "--socket", socket)...)
-		if code != x.code || !strings.Contains(stdout+stderr, x.want) {
-			t.Errorf("kvtier %s: exit %d, want %d with %q\n%s%s", x.args, code, x.code, x.want, stdout, stderr)
+		code, stdout, stderr := kvtier(t, append(strings.Fields(test.args), "--socket", socket)...)
+		if code != test.code || !strings.Contains(stdout+stderr, test.want) {
+			t.Errorf("kvtier %s: exit %d, want %d with %q\n%s%s", test.args, code, test.code, test.want, stdout, stderr)
 		}
-		if x.code == exitOK && strings.Contains(x.args, "json") && strings.Contains(x.args, "-o") &&
-			!json.Valid([]byte(stdout)) {
-			t.Errorf("kvtier %s: not JSON:\n%s", x.args, stdout)
+		if test.code == exitOK && strings.Contains(test.args, "-o json") && !json.Valid([]byte(stdout)) {
+			t.Errorf("kvtier %s: not JSON:\n%s", test.args, stdout)
 		}
 	}
 }
 
+// Runs the session commands, in order, against a node that owns one session of three blocks.
 func TestSessionCommands(t *testing.T) {
 	socket := startServe(t, "--bootstrap", "--name", "n1", "--peer-listen", "127.0.0.1:0", "--gossip-listen",
 		"127.0.0.1:0")
@@ -143,7 +146,7 @@ func TestSessionCommands(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for _, x := range []struct {
+	for _, test := range []struct {
 		args string
 		code int
 		want string
@@ -170,13 +173,13 @@ func TestSessionCommands(t *testing.T) {
 		{"sessions close chat-42", exitOK, "is closed"},
 		{"sessions -o json", exitOK, `"sessions": []`},
 	} {
-		args := append(strings.Fields(x.args), "--socket", socket)
+		args := append(strings.Fields(test.args), "--socket", socket)
 		code, stdout, stderr := kvtier(t, args...)
-		if code != x.code || !strings.Contains(stdout+stderr, x.want) {
-			t.Errorf("kvtier %s: exit %d, want %d with %q\n%s%s", x.args, code, x.code, x.want, stdout, stderr)
+		if code != test.code || !strings.Contains(stdout+stderr, test.want) {
+			t.Errorf("kvtier %s: exit %d, want %d with %q\n%s%s", test.args, code, test.code, test.want, stdout, stderr)
 		}
-		if x.code == exitOK && strings.Contains(x.args, "json") && !json.Valid([]byte(stdout)) {
-			t.Errorf("kvtier %s: not JSON:\n%s", x.args, stdout)
+		if test.code == exitOK && strings.Contains(test.args, "json") && !json.Valid([]byte(stdout)) {
+			t.Errorf("kvtier %s: not JSON:\n%s", test.args, stdout)
 		}
 	}
 }

@@ -10,7 +10,7 @@ import (
 )
 
 // startTCPNode starts a cluster member and returns its client and peer addresses.
-func startTCPNode(t *testing.T, args ...string) (rpc, peers string) {
+func startTCPNode(t *testing.T, args ...string) (rpc, peerAddr string) {
 	t.Helper()
 	socket := startServe(
 		t,
@@ -28,9 +28,12 @@ func startTCPNode(t *testing.T, args ...string) (rpc, peers string) {
 	}
 }
 
+// notGRPC is part of the error for an address that does not serve the client API.
 const notGRPC = "not a kvtier client port"
 
+// Each kind of TLS or port mismatch produces an error that names its cause.
 func TestConnectionErrorsAreDiagnosed(t *testing.T) {
+	// Create a CA with a node certificate, and a second, unrelated CA.
 	dir := t.TempDir()
 	for _, args := range []string{"ca --dir " + dir, "issue --node n --host 127.0.0.1 --dir " + dir, "ca --dir " + dir + "/other"} {
 		if code, _, stderr := kvtier(t, append([]string{"cert"}, strings.Fields(args)...)...); code != exitOK {
@@ -38,8 +41,8 @@ func TestConnectionErrorsAreDiagnosed(t *testing.T) {
 		}
 	}
 
-	ca, other := filepath.Join(dir, "ca.pem"), filepath.Join(dir, "other", "ca.pem")
-	cert := []string{
+	ca, otherCA := filepath.Join(dir, "ca.pem"), filepath.Join(dir, "other", "ca.pem")
+	tlsFlags := []string{
 		"--tls-cert",
 		filepath.Join(dir, "node-n.pem"),
 		"--tls-key",
@@ -48,24 +51,24 @@ func TestConnectionErrorsAreDiagnosed(t *testing.T) {
 		ca,
 	}
 
-	secure, peers := startTCPNode(t, cert...)
-	strict, _ := startTCPNode(t, append(cert, "--tls-client-auth")...)
-	plain, plainPeers := startTCPNode(t)
-	for _, x := range []struct{ args, want string }{
-		{secure, "it requires TLS; use --tls-ca"},
-		{secure + " --tls", "untrusted CA"},
-		{secure + " --tls-ca " + other, "untrusted CA"},
-		{secure + " --tls-ca " + ca + " --tls-name gpu-7", "is for 127.0.0.1, not for gpu-7"},
-		{strict + " --tls-ca " + ca, "use --tls-cert and --tls-key"},
-		{plain + " --tls-ca " + ca, "it does not use TLS"},
-		{peers, notGRPC},
-		{peers + " --tls-ca " + ca, notGRPC},
-		{plainPeers, notGRPC},
+	tlsAddr, peerAddr := startTCPNode(t, tlsFlags...)
+	mutualTLSAddr, _ := startTCPNode(t, append(tlsFlags, "--tls-client-auth")...)
+	plaintextAddr, plaintextPeerAddr := startTCPNode(t)
+	for _, test := range []struct{ args, want string }{
+		{tlsAddr, "it requires TLS; use --tls-ca"},
+		{tlsAddr + " --tls", "untrusted CA"},
+		{tlsAddr + " --tls-ca " + otherCA, "untrusted CA"},
+		{tlsAddr + " --tls-ca " + ca + " --tls-name gpu-7", "is for 127.0.0.1, not for gpu-7"},
+		{mutualTLSAddr + " --tls-ca " + ca, "use --tls-cert and --tls-key"},
+		{plaintextAddr + " --tls-ca " + ca, "it does not use TLS"},
+		{peerAddr, notGRPC},
+		{peerAddr + " --tls-ca " + ca, notGRPC},
+		{plaintextPeerAddr, notGRPC},
 		{"127.0.0.1:1", "cannot connect to 127.0.0.1:1: connect: connection refused"},
 	} {
-		code, _, stderr := kvtier(t, strings.Fields("tiers --address "+x.args)...)
-		if code != exitFailed || !strings.Contains(stderr, x.want) {
-			t.Errorf("--address %s: exit %d, want %q\n%s", x.args, code, x.want, stderr)
+		code, _, stderr := kvtier(t, strings.Fields("tiers --address "+test.args)...)
+		if code != exitFailed || !strings.Contains(stderr, test.want) {
+			t.Errorf("--address %s: exit %d, want %q\n%s", test.args, code, test.want, stderr)
 		}
 	}
 }

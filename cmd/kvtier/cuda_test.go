@@ -24,6 +24,7 @@ func TestServeOnCUDA(t *testing.T) {
 		t.Errorf("exit %d, no HBM tier in\n%s%s", code, stdout, stderr)
 	}
 
+	// Without a driver, a node that is configured for cuda:0 must fail to start.
 	t.Setenv(config.CUDALibraryEnv, library+".absent")
 	dir := t.TempDir()
 	code, stdout, stderr := kvtier(t, "serve", "--dir", filepath.Join(dir, "data"), "--socket",
@@ -34,9 +35,10 @@ func TestServeOnCUDA(t *testing.T) {
 		t.Errorf("without a driver: exit %d, %s%s", code, stdout, stderr)
 	}
 
+	// With a broken driver, "auto" logs a warning and starts anyway.
 	t.Setenv(config.CUDALibraryEnv, "libc.so.6") // loads, but is not a CUDA driver
 	_, log = startServeWithLog(t, "--hbm", "64MiB", "--device", "auto")
 	if !strings.Contains(log.String(), "CUDA device is unusable") {
-		t.Errorf("log with a broken driver:\n%s", log)
+		t.Errorf("the log does not warn about the broken driver:\n%s", log)
 	}
 }

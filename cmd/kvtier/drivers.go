@@ -20,6 +20,8 @@ import (
 // their devices.
 type drivers struct{ hbm hbm.Arenas }
 
+// nodeDrivers returns the functions with which a production node finds its devices and opens its
+// tiers.
 func nodeDrivers() server.Drivers {
 	d := new(drivers)
 	return server.Drivers{Devices: doctor.LocalHost().FindDevices, HBM: d.openHBM, RAM: d.openRAM, NVMe: disks.OpenNVMe}
@@ -33,6 +35,7 @@ type deviceTier struct {
 
 func (t *deviceTier) Close() error { return errors.Join(t.Arena.Close(), t.device.Close()) }
 
+// openHBM opens a device and an HBM arena on it.
 func (d *drivers) openHBM(
 	ctx context.Context,
 	c config.Config,
@@ -53,6 +56,7 @@ func (d *drivers) openHBM(
 		Logger:      log,
 	}
 
+	// An emulated device uses host memory, so it is limited by how much of that is free.
 	if device.Info().Driver == config.DeviceHost {
 		cfg.FreeMemory = doctor.LocalHost().FreeMemory
 	}
@@ -69,6 +73,8 @@ func (d *drivers) openHBM(
 	return &deviceTier{a, device}, nil
 }
 
+// openRAM opens the RAM arena. Its memory is registered with the devices of the HBM arenas opened
+// so far.
 func (d *drivers) openRAM(
 	ctx context.Context,
 	c config.Config,

@@ -21,28 +21,28 @@ type childProcess struct {
 	t              *testing.T
 	cmd            *exec.Cmd
 	stdout, stderr *lockedBuffer
-	ended          chan error // receives the result of cmd.Wait
+	exited         chan error // receives the result of cmd.Wait
 }
 
 // startChild runs this test binary as the kvtier command with args.
 func startChild(t *testing.T, args ...string) *childProcess {
 	t.Helper()
-	newBuffer := func() *lockedBuffer { return &lockedBuffer{first: make(chan struct{})} }
+	newBuffer := func() *lockedBuffer { return &lockedBuffer{firstWrite: make(chan struct{})} }
 	c := &childProcess{
 		t:      t,
 		cmd:    exec.CommandContext(t.Context(), os.Args[0], args...),
 		stdout: newBuffer(),
 		stderr: newBuffer(),
-		ended:  make(chan error, 1),
+		exited: make(chan error, 1),
 	}
 
-	c.cmd.Env = append(os.Environ(), asCommand+"=1")
+	c.cmd.Env = append(os.Environ(), runAsCommandEnv+"=1")
 	c.cmd.Stdout = c.stdout
 	c.cmd.Stderr = c.stderr
 	if err := c.cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
-	go func() { c.ended <- c.cmd.Wait() }()
+	go func() { c.exited <- c.cmd.Wait() }()
 	return c
 }
 
@@ -54,10 +54,10 @@ func (c *childProcess) interrupt() (code int, stderr string) {
 	}
 
 	select {
-	case <-c.ended:
+	case <-c.exited:
 	case <-time.After(time.Minute):
 		_ = c.cmd.Process.Kill()
-		<-c.ended
+		<-c.exited
 		c.t.Fatalf("still running after SIGINT\n%s%s", c.stdout, c.stderr)
 	}
 	return c.cmd.ProcessState.ExitCode(), c.stderr.String()
@@ -67,7 +67,7 @@ func (c *childProcess) interrupt() (code int, stderr string) {
 // blocks.
 type twoNodeCluster struct {
 	t      *testing.T
-	socket string // of the first node
+	socket string // the first node's socket
 	admin  *admin.Client
 }
 
@@ -85,7 +85,7 @@ func startTwoNodeCluster(t *testing.T) *twoNodeCluster {
 	t.Cleanup(func() { _ = adminClient.Close() })
 	nodes, err := adminClient.Nodes(t.Context())
 	if err != nil || len(nodes) != 1 {
-		t.Fatal(nodes, err)
+		t.Fatalf("Nodes = %v, %v; want one node", nodes, err)
 	}
 
 	startServe(t, append(peers, "--join", nodes[0].PeerAddress, "--name", "n2")...)
@@ -95,6 +95,7 @@ func startTwoNodeCluster(t *testing.T) *twoNodeCluster {
 		return err == nil && len(nodes) == 2 && isUp(0) && isUp(1)
 	})
 
+	// Store the blocks, and append the first half to the session.
 	c := openClient(t, first)
 	ns, err := c.RegisterNamespace(t.Context(), paging.Namespace{Layout: paging.Layout{
 		Model:         "kvtier-test",
@@ -192,14 +193,14 @@ func TestInterruptedCommandsContinue(t *testing.T) {
 	testutil.Eventually(t, "the session moves", func() bool { return cluster.sessionState() == "migrating" })
 	code, stderr := migrate.interrupt()
 	if code != exitFailed || !reportsBackground(stderr, "the migration of session chat-42") {
-		t.Errorf("exit %d\n%s", code, stderr)
+		t.Errorf("interrupted command: exit %d, want a failure that says the operation continues\n%s", code, stderr)
 	}
 
 	if code, out := runSuggested(stderr, "to monitor:"); code != exitOK || !strings.Contains(out, "migrating to n2") {
-		t.Errorf("the operation stopped: exit %d\n%s", code, out)
+		t.Errorf("suggested monitor command: exit %d, want success and a running operation\n%s", code, out)
 	}
 	if code, out := runSuggested(stderr, "to cancel:"); code != exitOK {
-		t.Errorf("exit %d\n%s", code, out)
+		t.Errorf("suggested cancel command: exit %d, want success\n%s", code, out)
 	}
 
 	testutil.Eventually(t, "the migration ends", func() bool { return cluster.sessionState() == "active" })
@@ -209,24 +210,24 @@ func TestInterruptedCommandsContinue(t *testing.T) {
 	testutil.Eventually(t, "the drain starts migrating", func() bool { return cluster.sessionState() == "migrating" })
 	code, stderr = drain.interrupt()
 	if code != exitFailed || !reportsBackground(stderr, "the drain of n1") {
-		t.Errorf("exit %d\n%s", code, stderr)
+		t.Errorf("interrupted command: exit %d, want a failure that says the operation continues\n%s", code, stderr)
 	}
 	code, out := runSuggested(stderr, "to monitor:")
 	if code != exitOK || !strings.Contains(out, "drain of n1, started by") || !strings.Contains(out, "running: ") {
-		t.Errorf("the operation stopped: exit %d\n%s", code, out)
+		t.Errorf("suggested monitor command: exit %d, want success and a running operation\n%s", code, out)
 	}
 
 	// A second drain command attaches to the running drain.
 	drainStderr := stderr
-	again := startChild(t, "drain", "n1", "--socket", cluster.socket)
+	secondDrain := startChild(t, "drain", "n1", "--socket", cluster.socket)
 	testutil.Eventually(t, "the drain's plan is printed again",
-		func() bool { return strings.Contains(again.stdout.String(), "plan:") })
-	if code, stderr := again.interrupt(); code != exitFailed || !reportsBackground(stderr, "the drain of n1") {
-		t.Errorf("exit %d\n%s", code, stderr)
+		func() bool { return strings.Contains(secondDrain.stdout.String(), "plan:") })
+	if code, stderr := secondDrain.interrupt(); code != exitFailed || !reportsBackground(stderr, "the drain of n1") {
+		t.Errorf("interrupted command: exit %d, want a failure that says the operation continues\n%s", code, stderr)
 	}
 
 	if code, out := runSuggested(stderr, "to cancel:"); code != exitOK {
-		t.Errorf("exit %d\n%s", code, out)
+		t.Errorf("suggested cancel command: exit %d, want success\n%s", code, out)
 	}
 
 	testutil.Eventually(t, "the node is back in service",
@@ -235,7 +236,12 @@ func TestInterruptedCommandsContinue(t *testing.T) {
 	// Checking the status must not start another drain.
 	code, out = runSuggested(drainStderr, "to monitor:")
 	if code != exitOK || !strings.Contains(out, "cancelled: ") || cluster.nodeState("n1") != "up" {
-		t.Errorf("exit %d, node %s\n%s", code, cluster.nodeState("n1"), out)
+		t.Errorf(
+			"drain --status: exit %d, node %s; want a cancelled drain and the node up\n%s",
+			code,
+			cluster.nodeState("n1"),
+			out,
+		)
 	}
 }
 
@@ -247,7 +253,7 @@ func TestKilledCommandsContinue(t *testing.T) {
 		if err := c.cmd.Process.Kill(); err != nil {
 			t.Fatal(err)
 		}
-		<-c.ended
+		<-c.exited
 	}
 
 	migrate := startChild(t, "migrate", "chat-42", "--to", "n2", "--max-bandwidth", "4KiB", "--socket", cluster.socket)
@@ -258,23 +264,25 @@ func TestKilledCommandsContinue(t *testing.T) {
 		return 0
 	}
 
+	// Kill the migrate command. The node must keep sending pages.
 	testutil.Eventually(t, "the session moves", func() bool { return sent() > 0 })
 	kill(migrate)
 	before := sent()
 	testutil.Eventually(t, "the migration continues", func() bool { return sent() > before })
 	if code, out, stderr := kvtier(t, "migrate", "chat-42", "--cancel", "--socket", cluster.socket); code != exitOK {
-		t.Errorf("exit %d\n%s%s", code, out, stderr)
+		t.Errorf("migrate --cancel: exit %d, want success\n%s%s", code, out, stderr)
 	}
 
 	testutil.Eventually(t, "the migration ends", func() bool { return cluster.sessionState() == "active" })
 
+	// Kill the drain command. A second one raises the bandwidth limit and waits for the end.
 	drain := startChild(t, "drain", "n1", "--max-bandwidth", "4KiB", "--socket", cluster.socket)
 	testutil.Eventually(t, "the drain starts migrating", func() bool { return cluster.sessionState() == "migrating" })
 	kill(drain)
 	code, out, stderr := kvtier(t, "drain", "n1", "--max-bandwidth", "1GiB", "--socket", cluster.socket)
 	if code != exitOK ||
 		!strings.Contains(out, "drain of n1: done") {
-		t.Errorf("exit %d\n%s%s", code, out, stderr)
+		t.Errorf("second drain command: exit %d, want a completed drain\n%s%s", code, out, stderr)
 	}
 
 	if n := cluster.nodeState("n1"); n != "left" {

@@ -19,14 +19,15 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// cannedNode returns fixed responses to all admin calls.
+// cannedNode is a fake node that returns fixed responses to the admin and session calls, so that
+// the output of the commands can be compared with golden files.
 type cannedNode struct {
 	kvtierv1.UnimplementedAdminServiceServer
 	kvtierv1.UnimplementedSessionsServiceServer
 }
 
 var (
-	node7, node8 = bytes.Repeat([]byte{7}, 16), bytes.Repeat([]byte{8}, 16)
+	node7, node8 = bytes.Repeat([]byte{7}, 16), bytes.Repeat([]byte{8}, 16) // IDs of gpu-7 and gpu-8
 	fixedTime    = time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
 )
 
@@ -389,13 +390,13 @@ func TestJSONOutput(t *testing.T) {
 		if strings.Contains(test.args, "apply") { // the "rebalance plan" case must have written the file
 			b, err := os.ReadFile(plan)
 			if err != nil || !strings.Contains(string(b), "blue/chat-42") {
-				t.Fatalf("%v\n%s", err, b)
+				t.Fatalf("the plan file does not list blue/chat-42 (read error: %v)\n%s", err, b)
 			}
 		}
 
 		code, stdout, stderr := kvtier(t, append(strings.Fields(test.args), "-o", "json", "--socket", socket)...)
 		if code != exitOK || !json.Valid([]byte(stdout)) {
-			t.Errorf("kvtier %s: exit %d\n%s%s", test.args, code, stdout, stderr)
+			t.Errorf("kvtier %s: exit %d, want success and valid JSON\n%s%s", test.args, code, stdout, stderr)
 			continue
 		}
 		golden.Check(t, filepath.Join("verbs", test.file), stdout)

@@ -2,6 +2,7 @@ package main
 
 import "testing"
 
+// Invalid selections and dry runs leave the stored block in place, and a real purge removes it.
 func TestPurgeCommands(t *testing.T) {
 	socket := startServe(t)
 	storeBlock(t, socket)

@@ -40,9 +40,11 @@ func TestReferenceDocs(t *testing.T) {
 	}
 }
 
-// userDefaults describes the defaults that depend on the user.
+// userDefaults replaces the defaults that depend on the user, so that the page is the same for all
+// users.
 var userDefaults = map[string]string{"dir": "see below", "socket": "see below"}
 
+// writeFlagRow writes one Markdown table row. An empty defaultText selects the flag's own default.
 func writeFlagRow(w io.Writer, name string, f *pflag.Flag, defaultText string) {
 	kind, usage := pflag.UnquoteUsage(f)
 	if defaultText == "" && !slices.Contains([]string{"", "false", "[]"}, f.DefValue) {
@@ -51,6 +53,8 @@ func writeFlagRow(w io.Writer, name string, f *pflag.Flag, defaultText string) {
 	fmt.Fprintf(w, "| `%s` | %s | %s | %s |\n", name, cmp.Or(kind, "bool"), defaultText, usage)
 }
 
+// writeFlagTable writes a table of the visible flags that are not in skip, or nothing if there are
+// none.
 func writeFlagTable(w io.Writer, flags *pflag.FlagSet, skip *pflag.FlagSet) {
 	header := "\n| Flag | Value | Default | Description |\n|---|---|---|---|\n"
 	flags.VisitAll(func(f *pflag.Flag) {
@@ -66,13 +70,14 @@ func writeFlagTable(w io.Writer, flags *pflag.FlagSet, skip *pflag.FlagSet) {
 		}
 
 		defaultText := ""
-		if f.Name == "threads" {
+		if f.Name == "threads" { // its default depends on the machine
 			defaultText = "all CPUs"
 		}
 		writeFlagRow(w, name, f, defaultText)
 	})
 }
 
+// writeCLIReference generates cli.md from the command tree.
 func writeCLIReference(w io.Writer) {
 	var connection, settings cobra.Command
 	new(cli.Target).Bind(&connection)
@@ -114,6 +119,7 @@ func writeCLIReference(w io.Writer) {
 	writeFlagTable(w, connection.PersistentFlags(), nil)
 }
 
+// writeConfigReference generates configuration.md from the settings and their struct tags.
 func writeConfigReference(w io.Writer) {
 	fmt.Fprint(w, "# Configuration reference\n\n",
 		"Each setting can be a flag (`--tls-cert`), an environment variable (`KVTIER_TLS_CERT`) or a key in\n",
@@ -146,6 +152,7 @@ func writeConfigReference(w io.Writer) {
 // descPattern parses prometheus.Desc.String, the only access to a descriptor's fields.
 var descPattern = regexp.MustCompile(`fqName: "(\w+)", help: "([^"]*)".*variableLabels: \{(.*?)\}`)
 
+// writeMetricsReference generates metrics.md from the descriptors of all collectors.
 func writeMetricsReference(w io.Writer) {
 	monitor := metrics.Monitor{
 		RPC: rpc.New(rpc.Config{Accounts: auth.NewAccounts(nil, 0), Admin: kvtierv1.UnimplementedAdminServiceServer{}}),

@@ -47,7 +47,7 @@ func exitCode(err error, stderr io.Writer) int {
 		return exitOK
 	}
 	for line := range strings.SplitSeq(err.Error(), "\n") {
-		fmt.Fprintln(stderr, "kvtier:", trimCategory(line))
+		fmt.Fprintln(stderr, "kvtier:", trimSentinel(line))
 	}
 	var usage *cli.UsageError
 	if errors.As(err, &usage) {
@@ -56,12 +56,12 @@ func exitCode(err error, stderr io.Writer) int {
 	return exitFailed
 }
 
-// trimCategory removes the text of a wrapped sentinel error from the end of a message that already
+// trimSentinel removes the text of a wrapped sentinel error from the end of a message that already
 // explains the problem. The sentinel is there for errors.Is, and would read oddly after a suggested
 // fix.
-func trimCategory(line string) string {
-	for _, category := range []error{paging.ErrInvalid, paging.ErrUnavailable, paging.ErrIncompatible} {
-		message, found := strings.CutSuffix(line, ": "+category.Error())
+func trimSentinel(line string) string {
+	for _, sentinel := range []error{paging.ErrInvalid, paging.ErrUnavailable, paging.ErrIncompatible} {
+		message, found := strings.CutSuffix(line, ": "+sentinel.Error())
 
 		// Keep the sentinel after a short clause, as in "open /x: invalid argument", where it is the
 		// only stated cause.
@@ -73,6 +73,7 @@ func trimCategory(line string) string {
 	return line
 }
 
+// newRoot returns the "kvtier" command with all its subcommands.
 func newRoot(stdout, stderr io.Writer) *cobra.Command {
 	out := &cli.Output{W: stdout}
 	root := &cobra.Command{
@@ -122,6 +123,7 @@ var commandGroups = []struct{ title, commands string }{
 	{"Evaluate:", "demo bench capacity trace"},
 }
 
+// groupCommands assigns the subcommands of root to commandGroups.
 func groupCommands(root *cobra.Command) {
 	for _, group := range commandGroups {
 		root.AddGroup(&cobra.Group{ID: group.title, Title: group.title})

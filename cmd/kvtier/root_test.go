@@ -25,6 +25,7 @@ func kvtier(t *testing.T, args ...string) (code int, stdout, stderr string) {
 	return code, out.String(), err.String()
 }
 
+// Runs command lines that need no node, and checks their exit codes and messages.
 func TestExitCodes(t *testing.T) {
 	t.Setenv("KVTIER_SOCKET", t.TempDir()+"/absent.sock")
 	for _, c := range []struct {
@@ -100,7 +101,7 @@ func TestExitCodes(t *testing.T) {
 	}
 }
 
-func TestErrorsAreMappedOnce(t *testing.T) {
+func TestExitCodeDependsOnErrorType(t *testing.T) {
 	for _, c := range []struct {
 		err  error
 		code int
@@ -116,19 +117,19 @@ func TestErrorsAreMappedOnce(t *testing.T) {
 			t.Errorf("%v: exit %d, want %d", c.err, got, c.code)
 		}
 		if c.err != nil && !strings.HasPrefix(b.String(), "kvtier: ") {
-			t.Errorf("%v: printed %q", c.err, b.String())
+			t.Errorf("%v: printed %q, want the program name as a prefix", c.err, b.String())
 		}
 	}
 }
 
-func TestErrorCategoryIsPrintedOnlyAsACause(t *testing.T) {
+func TestSentinelIsPrintedOnlyIfItIsTheCause(t *testing.T) {
 	for line, want := range map[string]string{
 		"remove: node c is still running: invalid argument":    "remove: node c is still running",
 		"save: no quorum; start the other voters: unavailable": "save: no quorum; start the other voters",
 		"open /dev/x: invalid argument":                        "open /dev/x: invalid argument",
 		"the plan of node c: not found":                        "the plan of node c: not found",
 	} {
-		if got := trimCategory(line); got != want {
+		if got := trimSentinel(line); got != want {
 			t.Errorf("got %q, want %q", got, want)
 		}
 	}
@@ -149,7 +150,7 @@ func TestPolicyMatchesKnownHitRates(t *testing.T) {
 	}
 }
 
-func TestEveryVerbHasHelp(t *testing.T) {
+func TestCommandsHaveHelp(t *testing.T) {
 	for _, args := range []string{
 		"serve", "status", "tiers", "blocks", "blocks list", "blocks inspect", "doctor", "demo",
 		"bench", "bench policy", "bench replay", "bench local", "bench nvme", "bench commit", "bench index",
@@ -217,6 +218,6 @@ func TestDamagedSnapshot(t *testing.T) {
 
 	code, stdout, stderr := kvtier(t, "snapshot", "inspect", file)
 	if code != exitFailed || !strings.Contains(stdout, "DAMAGED") || !strings.Contains(stderr, "corrupt") {
-		t.Errorf("exit %d\n%s%s", code, stdout, stderr)
+		t.Errorf("exit %d, want a failure that reports the damage\n%s%s", code, stdout, stderr)
 	}
 }

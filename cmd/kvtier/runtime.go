@@ -16,10 +16,12 @@ const (
 	gcTuneInterval   = 250 * time.Millisecond
 )
 
-// tuneGC keeps the garbage collector's headroom small until ctx ends, unless GOGC is set.
+// tuneGC keeps the garbage collector's headroom (the heap growth allowed between collections) small
+// until ctx ends, unless GOGC is set.
 //
-// By default the heap doubles between collections. A large heap here is mostly the index, which has
-// no pointers and costs almost nothing to mark, so doubling it would waste memory and save no CPU.
+// By default the heap doubles between collections. A large heap here is mostly the block index,
+// which has no pointers and costs almost nothing to mark, so doubling it would waste memory and
+// save no CPU.
 func tuneGC(ctx context.Context) {
 	if os.Getenv("GOGC") != "" {
 		return
@@ -36,7 +38,7 @@ func tuneGC(ctx context.Context) {
 			return
 		}
 
-		// Setting the target briefly stops the world, so ignore small changes.
+		// Setting the target briefly stops the world, so ignore changes of up to 20%.
 		metrics.Read(samples)
 		want := gcPercent(samples[0].Value.Uint64(), samples[1].Value.Uint64())
 		if 5*max(want, current) > 6*min(want, current) {
@@ -46,16 +48,17 @@ func tuneGC(ctx context.Context) {
 	}
 }
 
-// gcPercent makes the headroom proportional to the cost of a collection, which depends on the bytes
-// that contain pointers. Up to half of those are garbage.
+// gcPercent returns the GOGC value that makes the headroom proportional to the cost of a
+// collection. That cost depends on the scannable bytes, those that contain pointers. They are
+// halved because up to half of them are garbage.
 func gcPercent(liveBytes, scannableBytes uint64) int {
 	headroom := max(minGCHeadroom, scannableBytes/2)
 	return int(min(max(100*headroom/max(liveBytes, 1), minGCPercent), defaultGCPercent))
 }
 
 const (
-	loadingMaxProcs  = 8
-	loadIdleInterval = time.Minute
+	loadingMaxProcs  = 8           // GOMAXPROCS while pages are being loaded
+	loadIdleInterval = time.Minute // time after the last load until the default is restored
 )
 
 // tuneMaxProcs gives the Go scheduler spare threads on a small machine while pages are being loaded,

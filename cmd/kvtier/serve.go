@@ -19,6 +19,7 @@ import (
 	"github.com/kvtier/kvtier/server/config"
 )
 
+// newServe returns the "serve" command, which runs a node.
 func newServe(out *cli.Output, stderr io.Writer) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "serve",
@@ -58,6 +59,7 @@ loading after that.`,
 	return cmd
 }
 
+// printConfig prints each setting with its value and where that value came from.
 func printConfig(out *cli.Output, c *config.Config) error {
 	list := c.Fields()
 	if out.IsJSON() {
@@ -99,15 +101,16 @@ func serve(
 		return err
 	}
 	if err := printReady(out, s); err != nil {
-		return errors.Join(err, s.Close()) //nolint:contextcheck // Close bounds itself
+		return errors.Join(err, s.Close()) //nolint:contextcheck // Close has its own timeout
 	}
 	go s.WatchConfig(ctx, load, hangups)
 	return s.Serve(ctx)
 }
 
+// newLogger returns the node's logger and its level, which a reload can change.
 func newLogger(c *config.Config, w io.Writer) (*slog.Logger, *slog.LevelVar) {
 	level := new(slog.LevelVar)
-	_ = level.UnmarshalText([]byte(c.LogLevel)) // load has checked it
+	_ = level.UnmarshalText([]byte(c.LogLevel)) // validated when the configuration was loaded
 	opts := &slog.HandlerOptions{Level: level}
 	if c.LogFormat == "json" {
 		return slog.New(slog.NewJSONHandler(w, opts)), level

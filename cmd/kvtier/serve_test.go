@@ -19,28 +19,28 @@ import (
 	"github.com/kvtier/kvtier/server/config"
 )
 
-// asCommand is the environment variable that makes the test binary act as kvtier.
-const asCommand = "KVTIER_TEST_COMMAND"
+// runAsCommandEnv is the environment variable that makes the test binary act as kvtier.
+const runAsCommandEnv = "KVTIER_TEST_COMMAND"
 
 func TestMain(m *testing.M) {
-	if os.Getenv(asCommand) != "" {
+	if os.Getenv(runAsCommandEnv) != "" {
 		os.Exit(run(os.Args[1:], os.Stdout, os.Stderr))
 	}
 	goleak.VerifyTestMain(m)
 }
 
-// lockedBuffer collects a running command's output. first is closed on the first write.
+// lockedBuffer collects a running command's output. firstWrite is closed on the first write.
 type lockedBuffer struct {
-	mu    sync.Mutex
-	b     bytes.Buffer
-	once  sync.Once
-	first chan struct{}
+	mu         sync.Mutex
+	b          bytes.Buffer
+	once       sync.Once
+	firstWrite chan struct{}
 }
 
 func (l *lockedBuffer) Write(p []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.once.Do(func() { close(l.first) })
+	l.once.Do(func() { close(l.firstWrite) })
 	return l.b.Write(p)
 }
 
@@ -58,13 +58,13 @@ func startServe(t *testing.T, args ...string) string {
 }
 
 // startServeWithLog is like startServe, but also returns the log.
-func startServeWithLog(t *testing.T, args ...string) (socket string, errs *lockedBuffer) {
+func startServeWithLog(t *testing.T, args ...string) (socket string, log *lockedBuffer) {
 	t.Helper()
 	dir := t.TempDir()
 	socket = filepath.Join(dir, "k.sock")
-	out := &lockedBuffer{first: make(chan struct{})}
-	errs = &lockedBuffer{first: make(chan struct{})}
-	root := newRoot(out, errs)
+	out := &lockedBuffer{firstWrite: make(chan struct{})}
+	log = &lockedBuffer{firstWrite: make(chan struct{})}
+	root := newRoot(out, log)
 	root.SetArgs(
 		append(
 			[]string{
@@ -83,22 +83,23 @@ func startServeWithLog(t *testing.T, args ...string) (socket string, errs *locke
 	t.Cleanup(func() {
 		stop()
 		if err := <-done; err != nil {
-			t.Errorf("serve ended with %v\n%s", err, errs)
+			t.Errorf("serve ended with %v\n%s", err, log)
 		}
 	})
 
+	// The first output is the ready line.
 	select {
-	case <-out.first:
+	case <-out.firstWrite:
 	case err := <-done:
-		done <- nil
-		t.Fatalf("serve did not start: %v\n%s", err, errs)
+		done <- nil // for the cleanup function
+		t.Fatalf("serve did not start: %v\n%s", err, log)
 	}
 
 	if strings.Contains(out.String(), "disks=loading") {
 		testutil.Eventually(t, "the disk is loaded",
-			func() bool { return strings.Contains(errs.String(), "disk is ready") })
+			func() bool { return strings.Contains(log.String(), "disk is ready") })
 	}
-	return socket, errs
+	return socket, log
 }
 
 func TestServeAndInspect(t *testing.T) {
@@ -126,7 +127,7 @@ func TestServeAndInspect(t *testing.T) {
 
 	if code, _, stderr := kvtier(t, "blocks", "inspect", "0123456789", "--socket", socket); code != exitFailed ||
 		!strings.Contains(stderr, "not found") {
-		t.Errorf("an absent block: exit %d, %s", code, stderr)
+		t.Errorf("inspecting an absent block: exit %d, want a not-found failure: %s", code, stderr)
 	}
 }
 
@@ -185,9 +186,10 @@ func storeBlock(t *testing.T, socket string) string {
 	return hash.String()
 }
 
+// The ready line reports the process ID and the port that was actually bound.
 func TestReadyLine(t *testing.T) {
 	var out lockedBuffer
-	out.first = make(chan struct{})
+	out.firstWrite = make(chan struct{})
 	root := newRoot(&out, &bytes.Buffer{})
 	dir := t.TempDir()
 	root.SetArgs(
@@ -204,7 +206,7 @@ func TestReadyLine(t *testing.T) {
 	ctx, stop := context.WithCancel(t.Context())
 	done := make(chan error, 1)
 	go func() { done <- root.ExecuteContext(ctx) }()
-	<-out.first
+	<-out.firstWrite
 	stop()
 	if err := <-done; err != nil {
 		t.Fatal(err)
@@ -218,7 +220,7 @@ func TestReadyLine(t *testing.T) {
 	err := json.Unmarshal([]byte(out.String()), &ready)
 	addressesOK := !strings.HasSuffix(ready.Listen, ":0") && ready.Peers == "off"
 	if err != nil || ready.State != "ready" || ready.PID != os.Getpid() || !addressesOK {
-		t.Errorf("%s: %v", out.String(), err)
+		t.Errorf("ready line %s (error %v): want state ready, this PID, a bound port and no peers", out.String(), err)
 	}
 }
 
@@ -245,7 +247,7 @@ func TestPrintConfigShowsOrigins(t *testing.T) {
 
 	for _, s := range got.Settings {
 		if w, ok := want[s.Name]; ok && w != [2]string{s.Value, s.Origin} {
-			t.Errorf("%+v, want %v", s, w)
+			t.Errorf("got setting %+v, want value and origin %v", s, w)
 		}
 		delete(want, s.Name)
 	}
@@ -262,7 +264,7 @@ func TestServeFailsPreflight(t *testing.T) {
 	dir := t.TempDir()
 	code, _, stderr := kvtier(t, "serve", "--dir", dir, "--socket", filepath.Join(dir, "k.sock"), "--ram", "900TiB")
 	if code != exitUsage || !strings.Contains(stderr, "memory:") || !strings.Contains(stderr, "lower ram to") {
-		t.Errorf("exit %d, %s", code, stderr)
+		t.Errorf("exit %d, want a usage error that suggests lowering ram: %s", code, stderr)
 	}
 	if left, err := os.ReadDir(dir); err != nil || len(left) > 0 {
 		t.Errorf("files were created: %v, %v", left, err)
@@ -275,7 +277,7 @@ func TestTwoNodesOnOneDirectory(t *testing.T) {
 	code, _, stderr := kvtier(t, "serve", "--dir", dir, "--socket", socket+"2", "--fd-socket", socket+"3",
 		"--ram", "16MiB", "--nvme", "32MiB", "--http-listen", "off")
 	if code != exitFailed || !strings.Contains(stderr, dir+" is locked") || !strings.Contains(stderr, "(pid ") {
-		t.Errorf("exit %d, %s", code, stderr)
+		t.Errorf("exit %d, want a failure that names the lock holder: %s", code, stderr)
 	}
 }
 

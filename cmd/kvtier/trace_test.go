@@ -18,41 +18,51 @@ func TestRecordingNothingFails(t *testing.T) {
 	})
 }
 
+// The capacity command refuses to overwrite its input files, and checks --block-tokens against the
+// trace.
 func TestCapacityChecksItsInputs(t *testing.T) {
 	t.Chdir(t.TempDir())
-	const plain = `{"input_length": 1024, "hash_ids": [1, 2]}` + "\n"
-	const recorded = `{"input_length": 1024, "hash_ids": [1, 2], "block_tokens": 512}` + "\n"
+	const withoutBlockSize = `{"input_length": 1024, "hash_ids": [1, 2]}` + "\n"
+	const withBlockSize = `{"input_length": 1024, "hash_ids": [1, 2], "block_tokens": 512}` + "\n"
 	for name, text := range map[string]string{
-		"plain":     plain + plain,
-		"irregular": plain + `{"input_length": 9000, "hash_ids": [1]}`,
-		"recorded":  recorded,
-		"mixed":     recorded + `{"input_length": 16, "hash_ids": [3], "block_tokens": 16}`,
+		"mooncake":  withoutBlockSize + withoutBlockSize,
+		"irregular": withoutBlockSize + `{"input_length": 9000, "hash_ids": [1]}`,
+		"recorded":  withBlockSize,
+		"mixed":     withBlockSize + `{"input_length": 16, "hash_ids": [3], "block_tokens": 16}`,
 		"config":    `{"n_layer": 1, "n_head": 1, "head_dim": 64}`,
 	} {
 		if err := os.WriteFile(name, []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if err := errors.Join(os.Symlink("plain", "symlink"), os.Link("plain", "hardlink")); err != nil {
+	if err := errors.Join(os.Symlink("mooncake", "symlink"), os.Link("mooncake", "hardlink")); err != nil {
 		t.Fatal(err)
 	}
 
-	for _, x := range []commandCase{
-		{"plain --html ./plain", exitUsage, "would overwrite"},
-		{"symlink --html plain", exitUsage, "would overwrite"},
-		{"plain --html hardlink", exitUsage, "would overwrite"},
-		{"plain --model-config config --html config", exitUsage, "would overwrite"},
-		{"plain --block-tokens 512 --html report", exitOK, "50"},
-		{"plain --block-tokens 7", exitUsage, "a size of 512 fits"},
+	for _, test := range []commandCase{
+		{"mooncake --html ./mooncake", exitUsage, "would overwrite"},
+		{"symlink --html mooncake", exitUsage, "would overwrite"},
+		{"mooncake --html hardlink", exitUsage, "would overwrite"},
+		{"mooncake --model-config config --html config", exitUsage, "would overwrite"},
+		{"mooncake --block-tokens 512 --html report", exitOK, "50"},
+		{"mooncake --block-tokens 7", exitUsage, "a size of 512 fits"},
 		{"irregular", exitOK, "in 1 of 2 requests"},
 		{"recorded --block-tokens 512", exitOK, "512"},
 		{"recorded --block-tokens 600", exitUsage, "recorded with block_tokens [512]"},
 		{"mixed", exitUsage, "mixes block sizes [16 512]"},
 		{"mixed --block-tokens 16", exitOK, "ignoring 1 of 2 requests"},
 	} {
-		code, stdout, stderr := kvtier(t, strings.Fields("capacity --ram 1GiB --nvme 0 --trace "+x.args)...)
-		if code != x.code || !strings.Contains(stdout+stderr, x.want) {
-			t.Errorf("--trace %s: exit %d, want %d with %q\n%s%s", x.args, code, x.code, x.want, stdout, stderr)
+		code, stdout, stderr := kvtier(t, strings.Fields("capacity --ram 1GiB --nvme 0 --trace "+test.args)...)
+		if code != test.code || !strings.Contains(stdout+stderr, test.want) {
+			t.Errorf(
+				"--trace %s: exit %d, want %d with %q\n%s%s",
+				test.args,
+				code,
+				test.code,
+				test.want,
+				stdout,
+				stderr,
+			)
 		}
 	}
 }

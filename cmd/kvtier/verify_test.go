@@ -35,7 +35,7 @@ func damagePage(t *testing.T, dir string, page []byte) {
 		return f.Sync()
 	})
 	if err != nil || !found {
-		t.Fatalf("found the page: %v, error: %v", found, err)
+		t.Fatalf("cannot damage the page: found = %v, error: %v", found, err)
 	}
 }
 
@@ -49,6 +49,7 @@ func TestVerifyFindsAndRepairsADamagedPage(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// Store one block on disk, with content that damagePage can search for.
 	marker := []byte("a recognizable page")
 	fill := func(_, _ int, dst []byte) error { copy(dst, marker); return nil }
 	_, err = c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: []paging.BlockHash{{0xab}}},
@@ -80,10 +81,10 @@ type commandCase struct {
 // runCommands runs the cases in order against one node.
 func runCommands(t *testing.T, socket string, cases []commandCase) {
 	t.Helper()
-	for _, x := range cases {
-		code, stdout, stderr := kvtier(t, append(strings.Fields(x.args), "--socket", socket)...)
-		if code != x.code || !strings.Contains(stdout+stderr, x.want) {
-			t.Errorf("kvtier %s: exit %d, want %d with %q\n%s%s", x.args, code, x.code, x.want, stdout, stderr)
+	for _, test := range cases {
+		code, stdout, stderr := kvtier(t, append(strings.Fields(test.args), "--socket", socket)...)
+		if code != test.code || !strings.Contains(stdout+stderr, test.want) {
+			t.Errorf("kvtier %s: exit %d, want %d with %q\n%s%s", test.args, code, test.code, test.want, stdout, stderr)
 		}
 	}
 }

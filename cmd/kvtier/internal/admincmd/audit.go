@@ -10,6 +10,7 @@ import (
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 )
 
+// newAudit returns the "audit" command.
 func newAudit(out *cli.Output) *cobra.Command {
 	var target cli.Target
 	var since time.Duration

@@ -15,6 +15,7 @@ import (
 	"github.com/kvtier/kvtier/paging/units"
 )
 
+// newBlocks returns the "blocks" command, which groups list and inspect.
 func newBlocks(out *cli.Output) *cobra.Command {
 	var target cli.Target
 	cmd := &cobra.Command{
@@ -49,7 +50,7 @@ func newBlocksList(out *cli.Output, target *cli.Target) *cobra.Command {
 	cmd.Flags().StringVar(&tierName, "tier", "", "filter by `tier`: hbm, ram or nvme")
 	cmd.Flags().IntVarP(&limit, "limit", "n", 100, "maximum number of blocks; 0 for all")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		req, err := blocksRequest(tierName, limit)
+		req, err := newBlocksRequest(tierName, limit)
 		if err != nil {
 			return err
 		}
@@ -81,7 +82,8 @@ func findNamespace(ctx context.Context, a *admin.Client, text string) (paging.Na
 		return id, err
 	}
 
-	// It is no ID, or an ambiguous one. A model's name will do if it has only one namespace.
+	// text is not an ID prefix, or is ambiguous. Accept it as a model name if that model has exactly
+	// one namespace.
 	list, listErr := a.Namespaces(ctx, paging.Selector{Model: text})
 	switch {
 	case listErr != nil || len(list.Namespaces) == 0:
@@ -96,7 +98,8 @@ func findNamespace(ctx context.Context, a *admin.Client, text string) (paging.Na
 	return a.Namespace(ctx, list.Namespaces[0].Namespace)
 }
 
-func blocksRequest(tierName string, limit int) (admin.BlocksRequest, error) {
+// newBlocksRequest validates --tier and --limit, and returns a request that filters by the tier.
+func newBlocksRequest(tierName string, limit int) (admin.BlocksRequest, error) {
 	var req admin.BlocksRequest
 	switch tierName {
 	case "":
@@ -119,6 +122,8 @@ func blocksRequest(tierName string, limit int) (admin.BlocksRequest, error) {
 // blocksPerCall is the page size for listing blocks.
 const blocksPerCall = 1000
 
+// listBlocks pages through the node's blocks, and returns at most limit of them, or all if limit is
+// 0.
 func listBlocks(ctx context.Context, a *admin.Client, req admin.BlocksRequest, limit int) (blockList, error) {
 	all := blockList{Blocks: []admin.BlockInfo{}}
 	for {
@@ -173,6 +178,7 @@ func printBlocks(out *cli.Output, all blockList) error {
 	return err
 }
 
+// tierNames formats tiers as a comma-separated list.
 func tierNames(tiers []client.Tier) string {
 	var names []string
 	for _, t := range tiers {
@@ -220,18 +226,19 @@ func newBlocksInspect(out *cli.Output, target *cli.Target) *cobra.Command {
 
 // verificationError returns paging.ErrCorrupt if any page failed verification.
 func verificationError(pages []admin.PageInfo) error {
-	bad := 0
+	failed := 0
 	for _, p := range pages {
 		if p.Verdict != "" && p.Verdict != "ok" {
-			bad++
+			failed++
 		}
 	}
-	if bad > 0 {
-		return fmt.Errorf("%d of %d pages failed verification: %w", bad, len(pages), paging.ErrCorrupt)
+	if failed > 0 {
+		return fmt.Errorf("%d of %d pages failed verification: %w", failed, len(pages), paging.ErrCorrupt)
 	}
 	return nil
 }
 
+// printBlock prints a block's summary, followed by a table of its pages.
 func printBlock(out *cli.Output, b *admin.BlockInfo, pages []admin.PageInfo) error {
 	err := out.Table(nil, [][]string{
 		{"hash", b.Name},

@@ -25,6 +25,7 @@ const (
 	caKeyFile = "ca-key.pem"
 )
 
+// newCert returns the "cert" command. Its subcommands work on local files and need no node.
 func newCert(out *cli.Output) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "cert",
@@ -62,9 +63,9 @@ type certOutput struct {
 	NotAfter    time.Time `json:"not_after"`
 }
 
-func printCertificate(o *cli.Output, c *certOutput) error {
-	if o.IsJSON() {
-		return o.JSON(c)
+func printCertificate(out *cli.Output, c *certOutput) error {
+	if out.IsJSON() {
+		return out.JSON(c)
 	}
 	rows := [][]string{{"identity", c.Identity}, {"certificate", c.Certificate}, {"key", c.Key}}
 	if c.CA != "" {
@@ -73,7 +74,7 @@ func printCertificate(o *cli.Output, c *certOutput) error {
 	if len(c.Hosts) > 0 {
 		rows = append(rows, []string{"hosts", strings.Join(c.Hosts, ", ")})
 	}
-	return o.Table(nil, append(rows, []string{"valid until", c.NotAfter.Local().Format(time.RFC1123)}))
+	return out.Table(nil, append(rows, []string{"valid until", c.NotAfter.Local().Format(time.RFC1123)}))
 }
 
 // certError turns invalid input into a usage error, and suggests --force for an existing file.
@@ -136,10 +137,10 @@ func newCertCA(out *cli.Output) *cobra.Command {
 }
 
 func newCertIssue(out *cli.Output) *cobra.Command {
-	var dir, to, id string
+	var dir, outputDir, nodeID string
 	var node, client string
 	var force bool
-	r := auth.CertRequest{Validity: auth.CertificateValidity}
+	request := auth.CertRequest{Validity: auth.CertificateValidity}
 	cmd := &cobra.Command{
 		Use:     "issue",
 		Short:   "Issue a node or client certificate",
@@ -150,24 +151,24 @@ func newCertIssue(out *cli.Output) *cobra.Command {
 				return cli.Usagef("specify exactly one of --node and --client")
 			}
 
-			r.Identity.Kind = auth.Client
-			r.Identity.Name = client
+			request.Identity.Kind = auth.Client
+			request.Identity.Name = client
 			if node != "" {
-				r.Identity.Kind = auth.Node
-				r.Identity.Name = node
-			} else if r.Identity.Role == "" {
-				r.Identity.Role = auth.RoleNameEngine
+				request.Identity.Kind = auth.Node
+				request.Identity.Name = node
+			} else if request.Identity.Role == "" {
+				request.Identity.Role = auth.RoleNameEngine
 			}
 
-			if id != "" {
-				raw, err := hex.DecodeString(id)
+			if nodeID != "" {
+				raw, err := hex.DecodeString(nodeID)
 				if err != nil || len(raw) != len(placement.NodeID{}) || node == "" {
 					return cli.Usagef("--id requires --node and must have 32 hex digits")
 				}
-				r.Names = []string{peer.NodeName(placement.NodeID(raw))}
+				request.Names = []string{peer.NodeName(placement.NodeID(raw))}
 			}
 
-			created, err := issueCertificate(dir, to, force, &r)
+			created, err := issueCertificate(dir, outputDir, force, &request)
 			if err != nil {
 				return certError(err)
 			}
@@ -177,25 +178,26 @@ func newCertIssue(out *cli.Output) *cobra.Command {
 
 	flags := cmd.Flags()
 	flags.StringVar(&dir, "dir", "certs", "`directory` that contains the CA")
-	flags.StringVar(&to, "to", "", "output `directory` (default: --dir)")
+	flags.StringVar(&outputDir, "to", "", "output `directory` (default: --dir)")
 	flags.StringVar(&node, "node", "", "issue a node certificate with this `name`")
 	flags.StringVar(&client, "client", "", "issue a client certificate with this `name`")
-	flags.StringVar(&id, "id", "", "restrict the certificate to the node with this `id`, as shown by kvtier status")
-	flags.StringArrayVar(&r.Hosts, "host", nil,
+	flags.StringVar(&nodeID, "id", "", "restrict the certificate to the node with this `id`, as shown by kvtier status")
+	flags.StringArrayVar(&request.Hosts, "host", nil,
 		"DNS `name` or IP address that clients reach the node by; may be repeated")
-	flags.StringVar(&r.Identity.Role, "role", "", "client `role`: engine (default), operator or read-only")
-	flags.StringVar(&r.Identity.Tenant, "tenant", "", "`tenant` that the client belongs to")
-	flags.DurationVar(&r.Validity, "valid-for", r.Validity, "validity period, capped at the CA's expiry")
+	flags.StringVar(&request.Identity.Role, "role", "", "client `role`: engine (default), operator or read-only")
+	flags.StringVar(&request.Identity.Tenant, "tenant", "", "`tenant` that the client belongs to")
+	flags.DurationVar(&request.Validity, "valid-for", request.Validity, "validity period, capped at the CA's expiry")
 	flags.BoolVar(&force, "force", false, "replace existing files")
 	return cmd
 }
 
-// issueCertificate signs with the CA in dir and writes KIND-NAME.pem and KIND-NAME-key.pem.
-func issueCertificate(dir, to string, force bool, r *auth.CertRequest) (*certOutput, error) {
-	created := &certOutput{CA: filepath.Join(dir, caFile), Hosts: r.Hosts}
-	authority, err := auth.ReadAuthority(created.CA, filepath.Join(dir, caKeyFile))
+// issueCertificate signs a certificate with the CA in caDir. It writes KIND-NAME.pem and
+// KIND-NAME-key.pem to outputDir, which defaults to caDir.
+func issueCertificate(caDir, outputDir string, force bool, r *auth.CertRequest) (*certOutput, error) {
+	created := &certOutput{CA: filepath.Join(caDir, caFile), Hosts: r.Hosts}
+	authority, err := auth.ReadAuthority(created.CA, filepath.Join(caDir, caKeyFile))
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil, fmt.Errorf("%w; create a CA with \"kvtier cert ca --dir %s\"", err, dir)
+		return nil, fmt.Errorf("%w; create a CA with \"kvtier cert ca --dir %s\"", err, caDir)
 	}
 	if err != nil {
 		return nil, err
@@ -205,14 +207,14 @@ func issueCertificate(dir, to string, force bool, r *auth.CertRequest) (*certOut
 	if err != nil {
 		return nil, err
 	}
-	if to == "" {
-		to = dir
+	if outputDir == "" {
+		outputDir = caDir
 	}
-	if err := os.MkdirAll(to, 0o700); err != nil {
+	if err := os.MkdirAll(outputDir, 0o700); err != nil {
 		return nil, err
 	}
 
-	base := filepath.Join(to, string(r.Identity.Kind)+"-"+r.Identity.Name)
+	base := filepath.Join(outputDir, string(r.Identity.Kind)+"-"+r.Identity.Name)
 	created.Certificate = base + ".pem"
 	created.Key = base + "-key.pem"
 	created.Cluster = authority.Cluster()

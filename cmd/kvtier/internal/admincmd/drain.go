@@ -18,6 +18,10 @@ import (
 	"github.com/kvtier/kvtier/paging/units"
 )
 
+// This file implements drain and undrain, and the plan output that rebalance shares. A plan is the
+// list of steps (session migrations, and copies or drops of blocks) that the cluster runs for a
+// drain or a rebalance. A proposal is a plan that has been computed but not started.
+
 // drainOutput is the JSON output of drain. Both fields are null if the node was already drained.
 type drainOutput struct {
 	Proposal *admin.Proposal   `json:"proposal"`
@@ -26,35 +30,41 @@ type drainOutput struct {
 
 // planFlags holds the limits shared by drain and rebalance.
 type planFlags struct {
-	limit, total  cli.Bandwidth
-	deadline, hot time.Duration
+	nodeBandwidth, totalBandwidth cli.Bandwidth
+	deadline, hotWindow           time.Duration
 }
 
 func (f *planFlags) bind(cmd *cobra.Command) {
 	flags := cmd.Flags()
-	flags.Var(&f.limit, "max-bandwidth", "per-node bandwidth limit for all plans, such as 2GiB/s; 0 is unlimited")
-	flags.Var(&f.total, "max-total-bandwidth", "cluster-wide bandwidth limit for all plans; 0 is unlimited")
+	flags.Var(
+		&f.nodeBandwidth,
+		"max-bandwidth",
+		"per-node bandwidth limit for all plans, such as 2GiB/s; 0 is unlimited",
+	)
+	flags.Var(&f.totalBandwidth, "max-total-bandwidth", "cluster-wide bandwidth limit for all plans; 0 is unlimited")
 	flags.DurationVar(&f.deadline, "deadline", 0, "stop after this long and report what remains; 0 is unlimited")
-	flags.DurationVar(&f.hot, "hot-window", 0, "treat data used within this period as hot (default 1m0s)")
+	flags.DurationVar(&f.hotWindow, "hot-window", 0, "treat data used within this period as hot (default 1m0s)")
 }
 
+// options validates the flags and converts them to plan options.
 func (f *planFlags) options() (admin.PlanOptions, error) {
-	if f.deadline < 0 || f.hot < 0 || (f.hot > 0 && f.hot < time.Millisecond) || f.limit < 0 || f.total < 0 {
+	validHotWindow := f.hotWindow == 0 || f.hotWindow >= time.Millisecond
+	if f.deadline < 0 || !validHotWindow || f.nodeBandwidth < 0 || f.totalBandwidth < 0 {
 		return admin.PlanOptions{}, cli.Usagef(
 			"--deadline and bandwidth limits must not be negative, and --hot-window must be at least 1ms")
 	}
 	return admin.PlanOptions{
-		NodeBytesPerSecond:  int64(f.limit),
-		TotalBytesPerSecond: int64(f.total),
+		NodeBytesPerSecond:  int64(f.nodeBandwidth),
+		TotalBytesPerSecond: int64(f.totalBandwidth),
 		Deadline:            f.deadline,
-		HotWindow:           f.hot,
+		HotWindow:           f.hotWindow,
 	}, nil
 }
 
 func newDrain(out *cli.Output, stderr io.Writer) *cobra.Command {
 	var target cli.Target
 	var limits planFlags
-	var dryRun, drop, status bool
+	var dryRun, dropCold, statusOnly bool
 	cmd := &cobra.Command{
 		Use:   "drain NODE",
 		Short: "Move all sessions and unique blocks off a node",
@@ -75,13 +85,13 @@ stops and reports what remains (exit code 1); the node stays cordoned.`,
 
 		ValidArgsFunction: target.CompleteNodes,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			o, err := limits.options()
+			options, err := limits.options()
 			if err != nil {
 				return err
 			}
 
-			o.DropCold = drop
-			if status {
+			options.DropCold = dropCold
+			if statusOnly {
 				for _, other := range []string{"dry-run", "drop-cold", "max-bandwidth", "max-total-bandwidth", "deadline", "hot-window"} {
 					if cmd.Flags().Changed(other) {
 						return cli.Usagef("--status cannot be combined with --%s", other)
@@ -98,7 +108,7 @@ stops and reports what remains (exit code 1); the node stays cordoned.`,
 			}
 
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
-				return drain(ctx, out, stderr, a, args[0], o, dryRun)
+				return drain(ctx, out, stderr, a, args[0], options, dryRun)
 			})
 		},
 	}
@@ -106,8 +116,8 @@ stops and reports what remains (exit code 1); the node stays cordoned.`,
 	target.Bind(cmd)
 	limits.bind(cmd)
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "print the plan without running it")
-	cmd.Flags().BoolVar(&status, "status", false, "show the status of the current or last drain")
-	cmd.Flags().BoolVar(&drop, "drop-cold", false,
+	cmd.Flags().BoolVar(&statusOnly, "status", false, "show the status of the current or last drain")
+	cmd.Flags().BoolVar(&dropCold, "drop-cold", false,
 		"drop unique blocks not used within --hot-window instead of copying them")
 	return cmd
 }
@@ -122,17 +132,24 @@ func isRejection(err error) bool {
 
 // stillRunningError reports that the command stopped while its operation continues, with the
 // commands to monitor and cancel it.
-func stillRunningError(ctx context.Context, err error, what, watch, end string) error {
+func stillRunningError(ctx context.Context, err error, operation, monitorCommand, cancelCommand string) error {
 	reason := err.Error()
 	if ctx.Err() != nil {
 		reason = "interrupted"
 	}
-	return fmt.Errorf("%s: %s in the background\nto monitor: %s\nto cancel:  %s", reason, what, watch, end)
+	return fmt.Errorf(
+		"%s: %s in the background\nto monitor: %s\nto cancel:  %s",
+		reason,
+		operation,
+		monitorCommand,
+		cancelCommand,
+	)
 }
 
-// continues describes an operation whose command has stopped. A command can be interrupted after the
-// node has started the operation but before it has said so.
-func continues(confirmed bool) string {
+// describeProgress returns the verb phrase for an operation whose command has stopped. confirmed is
+// false if the node has not acknowledged the start. The node may have started the operation even
+// so.
+func describeProgress(confirmed bool) string {
 	if confirmed {
 		return "continues"
 	}
@@ -142,16 +159,17 @@ func continues(confirmed bool) string {
 // errIncomplete reports a plan that ended with work remaining.
 var errIncomplete = errors.New("did not complete")
 
+// drain starts a drain, or attaches to a running one, and shows its progress until it ends.
 func drain(
 	ctx context.Context,
 	out *cli.Output,
 	stderr io.Writer,
 	a *admin.Client,
 	node string,
-	o admin.PlanOptions,
+	options admin.PlanOptions,
 	dryRun bool,
 ) error {
-	found := drainOutput{}
+	output := drainOutput{}
 	started := false
 	nodes, _ := a.Nodes(ctx) // a connection error is reported by the next call
 	for _, n := range nodes {
@@ -166,10 +184,11 @@ func drain(
 		}
 	}
 
+	// The callback receives the proposal first, and then status updates.
 	line := newStatusLine(stderr)
-	last, err := a.Drain(ctx, node, o, dryRun, func(p *admin.Proposal, st *admin.PlanStatus) {
+	finalStatus, err := a.Drain(ctx, node, options, dryRun, func(p *admin.Proposal, st *admin.PlanStatus) {
 		if p != nil {
-			found.Proposal = p
+			output.Proposal = p
 			if !out.IsJSON() {
 				printProposal(out, p, nodes)
 			}
@@ -181,23 +200,24 @@ func drain(
 
 	line.close()
 	if err != nil {
+		// The cluster runs the drain, so it outlives this command.
 		if !dryRun && !isRejection(err) && (started || ctx.Err() != nil) {
-			return stillRunningError(ctx, err, fmt.Sprintf("the drain of %s %s", node, continues(started)),
+			return stillRunningError(ctx, err, fmt.Sprintf("the drain of %s %s", node, describeProgress(started)),
 				"kvtier drain "+node+" --status", "kvtier undrain "+node)
 		}
 		return err
 	}
 
-	found.Plan = last
+	output.Plan = finalStatus
 	if out.IsJSON() {
-		if err := out.JSON(found); err != nil {
+		if err := out.JSON(output); err != nil {
 			return err
 		}
 	}
 	if dryRun {
 		return nil
 	}
-	return reportPlanResult(out, last)
+	return reportPlanResult(out, finalStatus)
 }
 
 // reportPlanResult prints the summary of a completed plan, or returns errIncomplete.
@@ -220,6 +240,7 @@ func reportPlanResult(out *cli.Output, p *admin.PlanStatus) error {
 	return nil
 }
 
+// planName describes a plan, for example as "drain of gpu-7".
 func planName(p *admin.PlanStatus) string {
 	if p.Node == "" {
 		return p.Kind
@@ -230,14 +251,14 @@ func planName(p *admin.PlanStatus) string {
 // maxShownSteps limits the steps in table output. JSON output has all of them.
 const maxShownSteps = 50
 
+// printProposal prints a summary line, the steps, and the data for which no target node was found.
 func printProposal(out *cli.Output, p *admin.Proposal, nodes nodeList) {
 	kinds := map[string]int{}
 	for _, s := range p.Steps {
 		kinds[s.Kind]++
 	}
 
-	// An entry with neither a session nor a size stands for a node that did not report its
-	// contents.
+	// An entry with neither a session nor a size means that a node did not report its contents.
 	unreported := slices.ContainsFunc(p.Unplaced,
 		func(u admin.PlanUnplaced) bool { return u.Session == "" && u.Bytes == 0 })
 	switch {
@@ -282,7 +303,7 @@ func printProposal(out *cli.Output, p *admin.Proposal, nodes nodeList) {
 	}
 
 	if len(rows) > 0 {
-		_ = out.Table([]string{"step", "session", "from", "to", "bytes", "reason"}, rows) // later writes would fail too
+		_ = out.Table([]string{"step", "session", "from", "to", "bytes", "reason"}, rows) // best effort
 	}
 	if n := len(p.Steps) - maxShownSteps; n > 0 {
 		fmt.Fprintf(out.W, "and %d more steps\n", n)
@@ -305,8 +326,8 @@ func printProposal(out *cli.Output, p *admin.Proposal, nodes nodeList) {
 	}
 }
 
-// planLine formats a plan's progress as one line.
-func planLine(p *admin.PlanStatus) string {
+// formatPlanProgress formats a plan's progress as one line.
+func formatPlanProgress(p *admin.PlanStatus) string {
 	line := fmt.Sprintf("%s: %s moved, %s copied",
 		p.State, units.Count(int(p.Moved), "session"), units.FormatBytes(int64(p.CopiedBytes)))
 	if p.Rate > 0 {

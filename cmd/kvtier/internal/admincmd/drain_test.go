@@ -14,6 +14,7 @@ import (
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 )
 
+// The JSON keys of the drain output are a stable interface for scripts.
 func TestDrainJSON(t *testing.T) {
 	b, err := json.Marshal(
 		drainOutput{
@@ -30,7 +31,7 @@ func TestDrainJSON(t *testing.T) {
 		`"plan":{"plan":"","kind":"","node":"","state":"","reason":"","requester":"","round":0,"started":"0001-01-01T00:00:00Z","took_s":0,"sessions":0,"moved_sessions":0,"bytes":0,"copied_bytes":0,` +
 		`"bytes_per_second":0,"left_s":0,"left_sessions":0,"left_bytes":0,"activity":"","steps":null}}`
 	if string(b) != want {
-		t.Errorf("%s\nwant\n%s", b, want)
+		t.Errorf("got\n%s\nwant\n%s", b, want)
 	}
 }
 
@@ -119,12 +120,13 @@ func TestUndrainMessage(t *testing.T) {
 	for name, inService := range map[string]bool{"a": true, "b": false, "c": false, "0badcafe": false, "new": true} {
 		if got := undrainMessage(name, nodes); strings.Contains(got, "back in service") != inService ||
 			strings.Contains(got, "when it restarts") == inService {
-			t.Errorf("%s: %s", name, got)
+			t.Errorf("node %s: got message %q, want in service = %v", name, got, inService)
 		}
 	}
 }
 
-// A killed node is not shown as up while the directory still lists it so.
+// A node that has stopped responding is shown as unresponsive, even if the directory lists it as
+// up.
 func TestUnresponsiveNode(t *testing.T) {
 	var b bytes.Buffer
 	nodes := []admin.NodeStatus{
@@ -140,7 +142,7 @@ func TestUnresponsiveNode(t *testing.T) {
 	for i, want := range []string{"a up 1m0s no - unhealthy", "b unresponsive - no", "c left 1m0s no"} {
 		line := strings.Join(strings.Fields(strings.Split(b.String(), "\n")[i+1]), " ")
 		if !strings.HasPrefix(line, want) {
-			t.Errorf("%q, want %q", line, want)
+			t.Errorf("got row %q, want prefix %q", line, want)
 		}
 	}
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+// newExplain returns the "explain" command, which accepts a block hash or a file of token IDs.
 func newExplain(out *cli.Output) *cobra.Command {
 	var target cli.Target
 	var namespace string
@@ -76,16 +77,18 @@ requires --namespace, which determines the hash algorithm.`,
 	return cmd
 }
 
-// resolveBlock expands a block hash or hash prefix into req.
+// resolveBlock expands a block hash or hash prefix into req.Hashes. For a prefix, it also sets
+// req.Namespace if that is unset.
 func resolveBlock(ctx context.Context, a *admin.Client, name string, req *admin.ExplainRequest) error {
 	if full, err := hex.DecodeString(name); err == nil && len(full) == len(paging.BlockHash{}) {
 		req.Hashes = []paging.BlockHash{paging.BlockHash(full)}
 		return nil
 	}
 
+	// Look for the prefix in the requested namespace first, and then in all of them.
 	var block admin.BlockInfo
 	err := paging.ErrNotFound
-	if given := req.Namespace != (paging.NamespaceID{}); given && !strings.Contains(name, "/") {
+	if hasNamespace := req.Namespace != (paging.NamespaceID{}); hasNamespace && !strings.Contains(name, "/") {
 		block, _, err = a.Block(ctx, req.Namespace.String()+"/"+name, false)
 	}
 	if errors.Is(err, paging.ErrNotFound) { // the full hash may be known from another namespace
@@ -138,11 +141,18 @@ func readTokens(path string) ([]uint32, bool, error) {
 	return tokens, true, nil
 }
 
-func printExplanation(out *cli.Output, x *admin.Explanation) error {
-	fmt.Fprintf(out.W, "namespace %s, tenant %s, model %s: %d of %d blocks could be served\n\n",
-		x.Namespace[:min(16, len(x.Namespace))], x.Tenant, cli.EscapeUnprintable(x.Model), x.Usable, len(x.Blocks))
+func printExplanation(out *cli.Output, explanation *admin.Explanation) error {
+	fmt.Fprintf(
+		out.W,
+		"namespace %s, tenant %s, model %s: %d of %d blocks could be served\n\n",
+		explanation.Namespace[:min(16, len(explanation.Namespace))],
+		explanation.Tenant,
+		cli.EscapeUnprintable(explanation.Model),
+		explanation.Usable,
+		len(explanation.Blocks),
+	)
 	var rows [][]string
-	for i, b := range x.Blocks {
+	for i, b := range explanation.Blocks {
 		rows = append(rows,
 			[]string{fmt.Sprint(i), b.Name[:min(16, len(b.Name))], strings.ReplaceAll(b.Verdict, "_", " "), b.Text})
 	}

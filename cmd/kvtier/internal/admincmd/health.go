@@ -13,6 +13,7 @@ import (
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 )
 
+// newHealth returns the "health" command.
 func newHealth(out *cli.Output, stderr io.Writer) *cobra.Command {
 	var target cli.Target
 	var wait bool
@@ -35,6 +36,7 @@ in a healthy cluster of one or two nodes.`,
 			ctx, cancel := context.WithTimeout(cmd.Context(), timeout)
 			defer cancel()
 
+			// Keep the latest report, so that it is printed even if the cluster is unhealthy.
 			var last *admin.Health
 			check := func(ctx context.Context, a *admin.Client) error {
 				health, err := a.Health(ctx)

@@ -23,10 +23,11 @@ type migrateOutput struct {
 	Moved bool                      `json:"moved"`
 }
 
+// newMigrate returns the "migrate" command.
 func newMigrate(out *cli.Output, stderr io.Writer) *cobra.Command {
 	var target cli.Target
-	var r client.MigrateRequest
-	var limit cli.Bandwidth
+	var request client.MigrateRequest
+	var bandwidth cli.Bandwidth
 	var tierName string
 	var cancel bool
 	cmd := &cobra.Command{
@@ -43,33 +44,33 @@ The migration continues if this command is interrupted. Use --cancel to abort it
   kvtier migrate chat-42 --cancel`,
 		Args: cli.OneArg("a session"),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
-			if r.Tenant, r.Session, err = parseSession(args[0], r.Tenant); err != nil {
+			if request.Tenant, request.Session, err = parseSession(args[0], request.Tenant); err != nil {
 				return err
 			}
-			r.MaxBytesPerSecond = int64(limit)
-			if r.Tier, err = parseTargetTier(tierName); err != nil {
+			request.MaxBytesPerSecond = int64(bandwidth)
+			if request.Tier, err = parseTargetTier(tierName); err != nil {
 				return err
 			}
-			if (r.To == "") != cancel {
+			if (request.To == "") != cancel {
 				return cli.Usagef("specify exactly one of --to NODE and --cancel")
 			}
 
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				if cancel {
-					return cancelMigration(ctx, out, a, r.Tenant, r.Session)
+					return cancelMigration(ctx, out, a, request.Tenant, request.Session)
 				}
-				return migrate(ctx, out, stderr, a, r)
+				return migrate(ctx, out, stderr, a, request)
 			})
 		},
 	}
 
 	target.Bind(cmd)
 	flags := cmd.Flags()
-	flags.StringVar(&r.To, "to", "", "target `node`, by name or ID prefix")
-	flags.StringVar(&r.Tenant, "tenant", "", "`tenant` that owns the session (default: the caller's)")
-	flags.BoolVar(&r.DryRun, "dry-run", false, "estimate the cost without migrating")
-	flags.Var(&limit, "max-bandwidth", "bandwidth limit, such as 500MiB/s; 0 applies only the node's limit")
-	flags.DurationVar(&r.Deadline, "deadline", 10*time.Minute, "abort the migration if it takes longer than this")
+	flags.StringVar(&request.To, "to", "", "target `node`, by name or ID prefix")
+	flags.StringVar(&request.Tenant, "tenant", "", "`tenant` that owns the session (default: the caller's)")
+	flags.BoolVar(&request.DryRun, "dry-run", false, "estimate the cost without migrating")
+	flags.Var(&bandwidth, "max-bandwidth", "bandwidth limit, such as 500MiB/s; 0 applies only the node's limit")
+	flags.DurationVar(&request.Deadline, "deadline", 10*time.Minute, "abort the migration if it takes longer than this")
 	flags.StringVar(&tierName, "tier", "ram", "destination `tier` on the target: ram or hbm")
 	flags.BoolVar(&cancel, "cancel", false, "abort the session's running migration")
 	target.CompleteNodeFlag(cmd, "to")
@@ -86,6 +87,8 @@ func parseTargetTier(s string) (client.Tier, error) {
 	return client.TierNone, cli.Usagef("--tier %q: want ram or hbm", s)
 }
 
+// cancelMigration aborts a session's migration. It reads the session first, to report whether one
+// was running.
 func cancelMigration(ctx context.Context, out *cli.Output, a *admin.Client, tenant, session string) error {
 	before, err := a.Session(ctx, tenant, session)
 	if err != nil {
@@ -111,67 +114,78 @@ func cancelMigration(ctx context.Context, out *cli.Output, a *admin.Client, tena
 // errNotMigrated reports a migration that left the session on its source.
 var errNotMigrated = errors.New("migration failed")
 
-func migrate(ctx context.Context, out *cli.Output, stderr io.Writer, a *admin.Client, r client.MigrateRequest) error {
+// migrate starts a migration and shows its progress until it ends.
+func migrate(
+	ctx context.Context,
+	out *cli.Output,
+	stderr io.Writer,
+	a *admin.Client,
+	request client.MigrateRequest,
+) error {
 	var plan *client.MigrationPlan
 	line := newStatusLine(stderr)
-	last, err := a.MigrateSession(ctx, r, func(p *client.MigrationPlan, m *client.MigrationProgress) {
+	finalProgress, err := a.MigrateSession(ctx, request, func(p *client.MigrationPlan, m *client.MigrationProgress) {
 		if p != nil {
 			plan = p
 			if !out.IsJSON() {
-				printMigrationPlan(out, p, r.DryRun)
+				printMigrationPlan(out, p, request.DryRun)
 			}
 			return
 		}
-		line.show(migrationLine(m))
+		line.show(formatMigrationProgress(m))
 	})
 
 	line.close()
 	if err != nil {
-		if !r.DryRun && (plan != nil || ctx.Err() != nil) {
-			sessionArgs := r.Session
-			if r.Tenant != "" {
-				sessionArgs += " --tenant " + r.Tenant
+		// The node runs the migration, so it outlives this command.
+		if !request.DryRun && (plan != nil || ctx.Err() != nil) {
+			sessionArgs := request.Session
+			if request.Tenant != "" {
+				sessionArgs += " --tenant " + request.Tenant
 			}
 			return stillRunningError(ctx, err,
-				fmt.Sprintf("the migration of session %s %s", r.Session, continues(plan != nil)),
+				fmt.Sprintf("the migration of session %s %s", request.Session, describeProgress(plan != nil)),
 				"kvtier sessions show "+sessionArgs, "kvtier migrate "+sessionArgs+" --cancel")
 		}
 		return err
 	}
 
 	if out.IsJSON() {
-		if err := out.JSON(migrateOutput{Plan: plan, Move: last, Moved: last != nil && last.Moved()}); err != nil {
+		moved := finalProgress != nil && finalProgress.Moved()
+		if err := out.JSON(migrateOutput{Plan: plan, Move: finalProgress, Moved: moved}); err != nil {
 			return err
 		}
 	}
 
 	switch {
-	case r.DryRun:
+	case request.DryRun:
 		return nil
-	case last == nil || !last.Moved():
+	case finalProgress == nil || !finalProgress.Moved():
 		reason := "unknown reason"
-		if last != nil {
-			reason = last.Reason
+		if finalProgress != nil {
+			reason = finalProgress.Reason
 		}
-		return fmt.Errorf("session %s: %w: %s", r.Session, errNotMigrated, reason)
+		return fmt.Errorf("session %s: %w: %s", request.Session, errNotMigrated, reason)
 	case !out.IsJSON():
 		fmt.Fprintf(
 			out.W,
 			"migrated: %s sent in %s, appends paused for %.1f ms; node %s owns it at epoch %d\n",
-			units.FormatBytes(int64(last.SentBytes)),
-			units.Count(int(last.Round), "round"),
-			last.PauseMS,
+			units.FormatBytes(int64(finalProgress.SentBytes)),
+			units.Count(int(finalProgress.Round), "round"),
+			finalProgress.PauseMS,
 			plan.TargetName,
-			last.Epoch,
+			finalProgress.Epoch,
 		)
-		if last.LostBlocks > 0 {
+		if finalProgress.LostBlocks > 0 {
 			fmt.Fprintf(out.W, "%d blocks were no longer cached; the engine will recompute them when needed\n",
-				last.LostBlocks)
+				finalProgress.LostBlocks)
 		}
 	}
 	return nil
 }
 
+// printMigrationPlan prints how much must be copied, and how that compares with recomputing the
+// blocks.
 func printMigrationPlan(out *cli.Output, p *client.MigrationPlan, dryRun bool) {
 	verb := "copying"
 	if dryRun {
@@ -200,7 +214,8 @@ func printMigrationPlan(out *cli.Output, p *client.MigrationPlan, dryRun bool) {
 	}
 }
 
-func migrationLine(m *client.MigrationProgress) string {
+// formatMigrationProgress formats a migration's progress as one line.
+func formatMigrationProgress(m *client.MigrationProgress) string {
 	line := m.State
 	if m.Round > 0 {
 		line += fmt.Sprintf(", round %d", m.Round)

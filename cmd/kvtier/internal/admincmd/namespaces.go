@@ -73,6 +73,7 @@ and KV layout. Usage is summed over all nodes, so a block on two nodes counts tw
 	return cmd
 }
 
+// usageHeader names the columns that usageCells fills.
 var usageHeader = []string{"blocks", "hbm", "ram", "nvme", "sessions"}
 
 func usageCells(u admin.StorageUsage) []string {
@@ -99,6 +100,7 @@ func printNamespaces(out *cli.Output, stderr io.Writer, list *admin.NamespaceLis
 	return err
 }
 
+// warnUnreachable lists the nodes, if any, that are missing from the usage totals.
 func warnUnreachable(stderr io.Writer, nodes []string) {
 	if len(nodes) > 0 {
 		fmt.Fprintln(stderr, "usage does not include unreachable nodes:", strings.Join(nodes, ", "))
@@ -138,6 +140,7 @@ Quotas apply to each node, and are shown as configured on the connected one.`,
 	return cmd
 }
 
+// quotaCell formats a tenant's non-zero quotas.
 func quotaCell(t *admin.TenantStatus) string {
 	if !t.Configured {
 		return "not configured"

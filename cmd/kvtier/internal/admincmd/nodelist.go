@@ -14,22 +14,25 @@ import (
 type nodeList []admin.NodeStatus
 
 // displayName returns a node's name, or its abbreviated ID.
-func (r nodeList) displayName(id string) string {
+func (nodes nodeList) displayName(id string) string {
 	if id == "" {
 		return "-"
 	}
-	if i := slices.IndexFunc(r, func(n admin.NodeStatus) bool { return n.Node == id }); i >= 0 && r[i].Name != "" {
-		return r[i].Name
+	i := slices.IndexFunc(nodes, func(n admin.NodeStatus) bool { return n.Node == id })
+	if i >= 0 && nodes[i].Name != "" {
+		return nodes[i].Name
 	}
 	return id[:min(8, len(id))]
 }
 
-// label returns a string that find resolves to id: the name if it is unambiguous, or else the ID.
-func (r nodeList) label(id placement.NodeID) string {
+// label returns the text that identifies a node in a plan file: its name if that is unambiguous,
+// and otherwise its full ID.
+func (nodes nodeList) label(id placement.NodeID) string {
 	text := id.String()
-	if i := slices.IndexFunc(r, func(n admin.NodeStatus) bool { return n.Node == text }); i >= 0 && r[i].Name != "" {
-		if found, err := r.find(r[i].Name); err == nil && found == id {
-			return r[i].Name
+	i := slices.IndexFunc(nodes, func(n admin.NodeStatus) bool { return n.Node == text })
+	if i >= 0 && nodes[i].Name != "" {
+		if found, err := nodes.find(nodes[i].Name); err == nil && found == id {
+			return nodes[i].Name
 		}
 	}
 	return text
@@ -39,13 +42,13 @@ func (r nodeList) label(id placement.NodeID) string {
 const minIDDigits = 4
 
 // find resolves a node name or ID prefix, or returns paging.ErrInvalid.
-func (r nodeList) find(text string) (placement.NodeID, error) {
+func (nodes nodeList) find(text string) (placement.NodeID, error) {
 	if id, err := placement.ParseNodeID(text); err == nil {
 		return id, nil
 	}
 
 	var found, names []string
-	for _, n := range r {
+	for _, n := range nodes {
 		names = append(names, n.Name)
 		if n.Name == text || (len(text) >= minIDDigits && strings.HasPrefix(n.Node, strings.ToLower(text))) {
 			found = append(found, n.Node)

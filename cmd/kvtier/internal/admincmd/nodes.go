@@ -44,14 +44,14 @@ unknown (seen by gossip, but not yet in the directory).`,
 	return cmd
 }
 
-// removeTimeout leaves the cluster time to confirm that a node has stopped.
+// removeTimeout is long enough for the cluster to confirm that a node has stopped.
 const removeTimeout = time.Minute
 
 func newNodesRemove(out *cli.Output, target *cli.Target) *cobra.Command {
 	return &cobra.Command{
 		Use:   "remove NODE",
 		Short: "Remove a stopped node from the cluster",
-		Long: `Remove a node that is gone for good. Its vote and its claims are dropped, and other nodes take
+		Long: `Remove a permanently lost node. Its vote and its block claims are dropped, and other nodes take
 over its sessions. A node that returns under the same name needs no removal, even if it is wiped.
 
 The command changes nothing if the node is running, or if the cluster has no quorum without it.
@@ -79,22 +79,23 @@ To retire a running node, drain and stop it first.`,
 	}
 }
 
+// printNodes prints one row per node, followed by the nodes' problems.
 func printNodes(out *cli.Output, nodes []admin.NodeStatus) error {
 	var rows [][]string
 	for i := range nodes {
 		n := &nodes[i]
 		state := displayState(n)
 		since := formatSeconds(n.SinceS)
-		mark := ""
-		if state != n.State {
+		note := ""
+		if state != n.State { // SinceS refers to the directory's state
 			since = "-"
 		}
 		if n.Leader {
-			mark = "leader"
+			note = "leader"
 		}
 
 		if n.Self {
-			mark = strings.TrimSpace(mark + " self")
+			note = strings.TrimSpace(note + " self")
 		}
 
 		rows = append(
@@ -113,7 +114,7 @@ func printNodes(out *cli.Output, nodes []admin.NodeStatus) error {
 				fmt.Sprint(n.Claims),
 				formatRTT(n),
 				n.PeerAddress,
-				mark,
+				note,
 			},
 		)
 	}
@@ -146,8 +147,9 @@ func collectProblems(nodes []admin.NodeStatus) []string {
 	return out
 }
 
-// displayState returns a node's state in the directory, unless it has stopped responding. The
-// directory records that only after a delay, and not at all without quorum.
+// displayState returns a node's state as recorded in the cluster directory, or "unresponsive" if
+// gossip no longer sees the node. The directory records a failure only after a delay, and not at
+// all without a quorum.
 func displayState(n *admin.NodeStatus) string {
 	if !n.Seen && (n.State == "up" || n.State == "draining") {
 		return "unresponsive"
@@ -173,6 +175,7 @@ func yesNo(b bool) string {
 	return "no"
 }
 
+// formatRTT formats the round-trip time to a node, or "-" if it is unknown.
 func formatRTT(n *admin.NodeStatus) string {
 	if n.DistanceUS == 0 {
 		return "-"

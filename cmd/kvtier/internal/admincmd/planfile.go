@@ -31,12 +31,14 @@ type planFile struct {
 	Unplaced []planUnplaced `yaml:"unplaced,omitempty"`
 }
 
+// planTiers is a number of bytes per tier.
 type planTiers struct {
 	HBM  int64 `yaml:"hbm,omitempty"`
 	RAM  int64 `yaml:"ram,omitempty"`
 	NVMe int64 `yaml:"nvme,omitempty"`
 }
 
+// planMove is the migration of one session.
 type planMove struct {
 	Session     string    `yaml:"session"`
 	From        string    `yaml:"from"`
@@ -46,6 +48,7 @@ type planMove struct {
 	Reason      string    `yaml:"reason,omitempty"`
 }
 
+// planCopy is a copy of blocks that belong to no session.
 type planCopy struct {
 	From        string    `yaml:"from"`
 	To          string    `yaml:"to"`
@@ -54,12 +57,14 @@ type planCopy struct {
 	Reason      string    `yaml:"reason,omitempty"`
 }
 
+// planDrop is a set of blocks that are discarded instead of copied.
 type planDrop struct {
 	Node   string `yaml:"node"`
 	Bytes  int64  `yaml:"bytes"`
 	Reason string `yaml:"reason,omitempty"`
 }
 
+// planUnplaced is data for which no target node was found. It is informational.
 type planUnplaced struct {
 	Session string `yaml:"session,omitempty"`
 	Node    string `yaml:"node"`
@@ -67,7 +72,7 @@ type planUnplaced struct {
 	Reason  string `yaml:"reason,omitempty"`
 }
 
-func tiersOf(b placement.TierBytes) planTiers {
+func toPlanTiers(b placement.TierBytes) planTiers {
 	return planTiers{b[placement.HBM], b[placement.RAM], b[placement.NVMe]}
 }
 
@@ -92,14 +97,17 @@ func encodePlan(p *placement.Plan, nodes nodeList) ([]byte, error) {
 				nodes.label(m.From),
 				nodes.label(m.To),
 				uint64(m.Epoch),
-				tiersOf(m.Tiers),
+				toPlanTiers(m.Tiers),
 				m.Reason,
 			},
 		)
 	}
 
 	for _, c := range p.Copies {
-		f.Copies = append(f.Copies, planCopy{nodes.label(c.From), nodes.label(c.To), c.Hot, tiersOf(c.Tiers), c.Reason})
+		f.Copies = append(
+			f.Copies,
+			planCopy{nodes.label(c.From), nodes.label(c.To), c.Hot, toPlanTiers(c.Tiers), c.Reason},
+		)
 	}
 
 	for _, d := range p.Drops {
@@ -114,16 +122,16 @@ func encodePlan(p *placement.Plan, nodes nodeList) ([]byte, error) {
 }
 
 var (
-	versionLine = regexp.MustCompile(
-		`(?m)^version:`,
-	) // present in every plan file
-	goType = regexp.MustCompile(`(unmarshal errors:\n *| (into|in type) admincmd\.\w+)`) // noise in YAML errors
+	// versionLine matches a line that every plan file has.
+	versionLine = regexp.MustCompile(`(?m)^version:`)
+	// yamlErrorNoise matches the Go-specific parts of YAML errors, which would only confuse an operator.
+	yamlErrorNoise = regexp.MustCompile(`(unmarshal errors:\n *| (into|in type) admincmd\.\w+)`)
 )
 
 // decodePlan parses a possibly edited plan file and recomputes its totals. It reports all problems
 // together, as paging.ErrInvalid.
 func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
-	var f planFile
+	var file planFile
 	if len(data) > maxPlanBytes {
 		return nil, fmt.Errorf("plan file has %d bytes; the limit is %d: %w",
 			len(data), maxPlanBytes, paging.ErrInvalid)
@@ -135,93 +143,100 @@ func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 
 	dec := yaml.NewDecoder(bytes.NewReader(data))
 	dec.KnownFields(true)
-	if err := dec.Decode(&f); err != nil {
+	if err := dec.Decode(&file); err != nil {
 		return nil, fmt.Errorf("malformed plan file (create one with kvtier rebalance plan -f FILE): %s: %w",
-			goType.ReplaceAllString(err.Error(), ""), paging.ErrInvalid)
+			yamlErrorNoise.ReplaceAllString(err.Error(), ""), paging.ErrInvalid)
 	}
 
-	if f.Version != planVersion {
-		return nil, fmt.Errorf("plan of version %d, want %d: %w", f.Version, planVersion, paging.ErrInvalid)
+	if file.Version != planVersion {
+		return nil, fmt.Errorf("plan of version %d, want %d: %w", file.Version, planVersion, paging.ErrInvalid)
 	}
 
-	r := planReader{nodes: nodes}
-	p := &placement.Plan{More: f.More}
-	if f.Expected != "" {
+	// Convert the steps, and collect every problem instead of stopping at the first.
+	validator := planValidator{nodes: nodes}
+	plan := &placement.Plan{More: file.More}
+	if file.Expected != "" {
 		var err error
-		p.Expected, err = time.ParseDuration(f.Expected)
-		r.check(err == nil, "expected: %q is not a duration", f.Expected)
+		plan.Expected, err = time.ParseDuration(file.Expected)
+		validator.check(err == nil, "expected: %q is not a duration", file.Expected)
 	}
 
 	seen := map[string]bool{}
-	for i, m := range f.Moves {
+	for i, m := range file.Moves {
 		field := fmt.Sprintf("moves[%d]", i)
 		x := placement.Move{
 			Session: placement.SessionID(m.Session),
-			From:    r.node(field, m.From),
-			To:      r.node(field, m.To),
+			From:    validator.node(field, m.From),
+			To:      validator.node(field, m.To),
 			Epoch:   placement.Epoch(m.Epoch),
-			Tiers:   r.targetTiers(field, m.TargetTiers),
+			Tiers:   validator.targetTiers(field, m.TargetTiers),
 			Reason:  m.Reason,
 		}
 
-		r.check(m.Session != "" && m.Epoch > 0, "%s needs a session and its epoch", field)
-		r.check(x.From != x.To, "%s is from a node to itself", field)
-		r.check(!seen[m.Session] || m.Session == "", "%s moves session %q a second time", field, m.Session)
+		validator.check(m.Session != "" && m.Epoch > 0, "%s needs a session and its epoch", field)
+		validator.check(x.From != x.To, "%s is from a node to itself", field)
+		validator.check(!seen[m.Session] || m.Session == "", "%s moves session %q a second time", field, m.Session)
 		seen[m.Session] = true
 		x.Bytes = x.Tiers.Sum()
-		p.Bytes += x.Bytes
-		p.Moves = append(p.Moves, x)
+		plan.Bytes += x.Bytes
+		plan.Moves = append(plan.Moves, x)
 	}
 
-	for i, c := range f.Copies {
+	for i, c := range file.Copies {
 		field := fmt.Sprintf("copies[%d]", i)
 		x := placement.BlockCopy{
-			From:   r.node(field, c.From),
-			To:     r.node(field, c.To),
+			From:   validator.node(field, c.From),
+			To:     validator.node(field, c.To),
 			Hot:    c.Hot,
-			Tiers:  r.targetTiers(field, c.TargetTiers),
+			Tiers:  validator.targetTiers(field, c.TargetTiers),
 			Reason: c.Reason,
 		}
 
-		r.check(x.From != x.To, "%s is from a node to itself", field)
+		validator.check(x.From != x.To, "%s is from a node to itself", field)
 		x.Bytes = x.Tiers.Sum()
-		p.Bytes += x.Bytes
-		p.Copies = append(p.Copies, x)
+		plan.Bytes += x.Bytes
+		plan.Copies = append(plan.Copies, x)
 	}
 
-	for i, d := range f.Drops {
+	for i, d := range file.Drops {
 		field := fmt.Sprintf("drops[%d]", i)
-		r.check(d.Bytes >= 0, "%s has negative size %d", field, d.Bytes)
-		p.Drops = append(p.Drops, placement.BlockDrop{Node: r.node(field, d.Node), Bytes: d.Bytes, Reason: d.Reason})
+		validator.check(d.Bytes >= 0, "%s has negative size %d", field, d.Bytes)
+		plan.Drops = append(
+			plan.Drops,
+			placement.BlockDrop{Node: validator.node(field, d.Node), Bytes: d.Bytes, Reason: d.Reason},
+		)
 	}
 
-	for _, u := range f.Unplaced {
+	for _, u := range file.Unplaced {
 		node, _ := nodes.find(u.Node) // informational; the node may have left
-		p.Unplaced = append(p.Unplaced,
+		plan.Unplaced = append(plan.Unplaced,
 			placement.Unplaced{Session: placement.SessionID(u.Session), Node: node, Bytes: u.Bytes, Reason: u.Reason})
 	}
 
-	if len(r.problems) > 0 {
-		return nil, errors.Join(r.problems...)
+	if len(validator.problems) > 0 {
+		return nil, errors.Join(validator.problems...)
 	}
-	return p, nil
+	return plan, nil
 }
 
 // maxPlanProblems limits the errors reported for one file.
 const maxPlanProblems = 20
 
-type planReader struct {
+// planValidator collects the problems found in a plan file.
+type planValidator struct {
 	nodes    nodeList
 	problems []error
 }
 
-func (r *planReader) check(ok bool, format string, args ...any) {
+// check records a problem unless ok is true.
+func (r *planValidator) check(ok bool, format string, args ...any) {
 	if !ok && len(r.problems) < maxPlanProblems {
 		r.problems = append(r.problems, fmt.Errorf("plan: %s: %w", fmt.Sprintf(format, args...), paging.ErrInvalid))
 	}
 }
 
-func (r *planReader) node(field, text string) placement.NodeID {
+// node resolves a node's name or ID, and records a problem if that fails.
+func (r *planValidator) node(field, text string) placement.NodeID {
 	id, err := r.nodes.find(text)
 	if err != nil && len(r.problems) < maxPlanProblems {
 		r.problems = append(r.problems, fmt.Errorf("plan: %s: %w", field, err))
@@ -229,7 +244,8 @@ func (r *planReader) node(field, text string) placement.NodeID {
 	return id
 }
 
-func (r *planReader) targetTiers(field string, t planTiers) placement.TierBytes {
+// targetTiers converts t, and records a problem if a size is negative.
+func (r *planValidator) targetTiers(field string, t planTiers) placement.TierBytes {
 	r.check(t.HBM >= 0 && t.RAM >= 0 && t.NVMe >= 0, "%s has negative sizes %v", field, t)
 	return t.bytes()
 }

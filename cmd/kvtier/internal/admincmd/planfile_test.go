@@ -12,9 +12,13 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// A plan survives a round trip through its file. Steps may be removed, and invalid edits are
+// rejected.
 func TestPlanFile(t *testing.T) {
 	a := placement.NodeID{1}
 	b := placement.NodeID{2}
+
+	// The session names need quoting in YAML.
 	plan := &placement.Plan{
 		Moves: []placement.Move{
 			{
@@ -48,17 +52,19 @@ func TestPlanFile(t *testing.T) {
 
 	got, err := decodePlan(data, nil)
 	if err != nil || !cmp.Equal(got, plan) {
-		t.Fatalf("%v\n%s\n%s", err, cmp.Diff(plan, got), data)
+		t.Fatalf("round trip failed (error %v) (-want +got):\n%s\n%s", err, cmp.Diff(plan, got), data)
 	}
 
+	// Remove the second move, which has no bytes.
 	text := string(data)
-	target := strings.Index(text, `    - session: "true"`)
+	start := strings.Index(text, `    - session: "true"`)
 	end := strings.Index(text, "copies:")
-	got, err = decodePlan([]byte(text[:target]+text[end:]), nil)
+	got, err = decodePlan([]byte(text[:start]+text[end:]), nil)
 	if err != nil || len(got.Moves) != 1 || got.Bytes != 37 {
-		t.Errorf("a plan without a move: %+v, %v", got, err)
+		t.Errorf("after removing a move: got %+v, %v; want 1 move and 37 bytes", got, err)
 	}
 
+	// Each edit replaces the first string with the second, and must make the plan invalid.
 	for _, edit := range [][2]string{
 		{"version: 1", "version: 2"},
 		{`to: "02`, `to: "01`},
@@ -77,7 +83,7 @@ func TestPlanFile(t *testing.T) {
 			t.Fatalf("%q is not in\n%s", edit[0], text)
 		}
 		if _, err := decodePlan([]byte(edited), nil); !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("%q instead of %q: %v", edit[1], edit[0], err)
+			t.Errorf("%q instead of %q: got %v, want ErrInvalid", edit[1], edit[0], err)
 		}
 	}
 }
@@ -113,14 +119,16 @@ func TestPlanFileNamesNodes(t *testing.T) {
 
 	got, err := decodePlan(data, nodes)
 	if err != nil || !cmp.Equal(got, plan) {
-		t.Errorf("%v\n%s", err, cmp.Diff(plan, got))
+		t.Errorf("round trip failed (error %v) (-want +got):\n%s", err, cmp.Diff(plan, got))
 	}
 
-	gone := text + "unplaced:\n    - node: gpu-9\n      bytes: 1\n      reason: timed out\n"
-	if _, err := decodePlan([]byte(gone), nodes); err != nil {
+	withUnknownNode := text + "unplaced:\n    - node: gpu-9\n      bytes: 1\n      reason: timed out\n"
+	if _, err := decodePlan([]byte(withUnknownNode), nodes); err != nil {
 		t.Errorf("informational entry for a node that has left: %v", err)
 	}
 
+	// Rewrite the second move to go from node b (named "true") to the given text. The zero ID means
+	// that the text must not resolve.
 	for to, want := range map[string]placement.NodeID{"gpu-7": a, "A100": a, b.String(): b, "c302": d, "twin": {}, "gpu-8": {}, "a10": {}} {
 		got, err := decodePlan(
 			[]byte(strings.Replace(text, c.String()+"\n      to: "+d.String(), "\"true\"\n      to: \""+to+"\"", 1)),
@@ -128,10 +136,10 @@ func TestPlanFileNamesNodes(t *testing.T) {
 		switch {
 		case want == placement.NodeID{} || want == b: // unknown, ambiguous, or the same as the source
 			if !errors.Is(err, paging.ErrInvalid) {
-				t.Errorf("to %s: %v", to, err)
+				t.Errorf("move to %s: got %v, want ErrInvalid", to, err)
 			}
 		case err != nil || got.Moves[1].To != want:
-			t.Errorf("to %s: %v", to, err)
+			t.Errorf("move to %s did not resolve to node %v: %v", to, want, err)
 		}
 	}
 }

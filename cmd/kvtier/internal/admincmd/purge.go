@@ -29,6 +29,7 @@ type purgeOutput struct {
 	Purge   *admin.PurgeStatus   `json:"purge"`   // null after a dry run
 }
 
+// purgeCommand holds the flags and outputs of one "purge" invocation.
 type purgeCommand struct {
 	out    *cli.Output
 	stderr io.Writer
@@ -77,6 +78,7 @@ It is listed as pending, and the exit code is 1. Use --status to check on it lat
 	return cmd
 }
 
+// checkFlags rejects a missing or contradictory selection.
 func (p *purgeCommand) checkFlags() error {
 	selected := p.filter != selectorFlags{}
 	switch {
@@ -90,6 +92,7 @@ func (p *purgeCommand) checkFlags() error {
 	return nil
 }
 
+// run shows the selected namespaces, asks for confirmation, starts the purge and waits for it.
 func (p *purgeCommand) run(ctx context.Context, cmd *cobra.Command, a *admin.Client) error {
 	if p.status {
 		status, err := a.PurgeStatus(ctx, 0)
@@ -127,13 +130,14 @@ func (p *purgeCommand) run(ctx context.Context, cmd *cobra.Command, a *admin.Cli
 	if err != nil {
 		return err
 	}
-	status, err := p.await(ctx, a, generation)
+	status, err := p.awaitPurge(ctx, a, generation)
 	if err != nil {
 		return fmt.Errorf("%w\nthe purge continues in the background; see kvtier purge --status", err)
 	}
 	return p.report(purgeOutput{Matched: matched, Purge: status})
 }
 
+// confirm returns nil if --yes was given or the user confirms at the terminal.
 func (p *purgeCommand) confirm(ctx context.Context, selector paging.Selector) error {
 	if p.yes {
 		return nil
@@ -159,8 +163,9 @@ func (p *purgeCommand) confirm(ctx context.Context, selector paging.Selector) er
 	return errors.New("nothing was purged")
 }
 
-// await polls until every node is done, or until the wait for the remaining nodes times out.
-func (p *purgeCommand) await(ctx context.Context, a *admin.Client, generation uint64) (*admin.PurgeStatus, error) {
+// awaitPurge polls the purge with the given generation (its sequence number) until every node is
+// done, or until the wait for the remaining nodes times out.
+func (p *purgeCommand) awaitPurge(ctx context.Context, a *admin.Client, generation uint64) (*admin.PurgeStatus, error) {
 	line := newStatusLine(p.stderr)
 	defer line.close()
 
@@ -223,6 +228,8 @@ func (p *purgeCommand) report(result purgeOutput) error {
 	default:
 		err = p.out.Table([]string{"node", "purge", "note"}, rows)
 	}
+
+	// Generation 0 means that there has never been a purge, so no node can be behind.
 	if result.Purge != nil && result.Purge.Generation == 0 {
 		return err
 	}

@@ -18,6 +18,7 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// newRebalance returns the "rebalance" command, which groups plan, apply, status and cancel.
 func newRebalance(out *cli.Output, stderr io.Writer) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "rebalance",
@@ -39,9 +40,9 @@ it, and run it with "apply".`,
 
 func newRebalancePlan(out *cli.Output) *cobra.Command {
 	var target cli.Target
-	var r admin.RebalanceRequest
+	var request admin.RebalanceRequest
 	var limits planFlags
-	var limit units.Size
+	var maxBytes units.Size
 	var file string
 	cmd := &cobra.Command{
 		Use:   "plan",
@@ -53,35 +54,37 @@ bytes, recently used sessions or hit traffic.`,
   kvtier rebalance plan --hot-sessions 1 --bytes 0.5 -f plan.yaml`,
 		Args: cli.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) (err error) {
-			if r.Options, err = limits.options(); err != nil {
+			if request.Options, err = limits.options(); err != nil {
 				return err
 			}
 
-			r.MaxBytes = int64(limit)
-			if r.MaxMoves < 0 || r.MaxBytes < 0 || r.Bytes < 0 || r.HotSessions < 0 || r.HitTraffic < 0 {
+			request.MaxBytes = int64(maxBytes)
+			negativeLimit := request.MaxMoves < 0 || request.MaxBytes < 0
+			negativeWeight := request.Bytes < 0 || request.HotSessions < 0 || request.HitTraffic < 0
+			if negativeLimit || negativeWeight {
 				return cli.Usagef("weights and limits must not be negative")
 			}
-			if r.Slack <= 0 {
-				return cli.Usagef("--slack %v: must be positive, such as 0.05", r.Slack)
+			if request.Slack <= 0 {
+				return cli.Usagef("--slack %v: must be positive, such as 0.05", request.Slack)
 			}
 
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
-				p, err := a.PlanRebalance(ctx, r)
+				proposal, err := a.PlanRebalance(ctx, request)
 				if err != nil {
 					return err
 				}
 
 				nodes, _ := a.Nodes(ctx) // on error, IDs are shown instead of names
 				if file != "" {
-					if err := writePlan(file, p, nodes); err != nil {
+					if err := writePlan(file, proposal, nodes); err != nil {
 						return err
 					}
 				}
 				if out.IsJSON() {
-					return out.JSON(p)
+					return out.JSON(proposal)
 				}
 
-				printProposal(out, p, nodes)
+				printProposal(out, proposal, nodes)
 				if file != "" {
 					fmt.Fprintf(out.W, "written to %s; run it with: kvtier rebalance apply %s\n", file, file)
 				}
@@ -94,12 +97,17 @@ bytes, recently used sessions or hit traffic.`,
 	limits.bind(cmd)
 	flags := cmd.Flags()
 	flags.StringVarP(&file, "file", "f", "", "also write the plan to this `file`, which must not exist")
-	flags.Float64Var(&r.Bytes, "bytes", 1, "`weight` of session bytes")
-	flags.Float64Var(&r.HotSessions, "hot-sessions", 0, "`weight` of the number of sessions used within --hot-window")
-	flags.Float64Var(&r.HitTraffic, "hit-traffic", 0, "`weight` of cache hit traffic")
-	flags.Float64Var(&r.Slack, "slack", 0.1, "`fraction` by which a node may exceed its fair share")
-	flags.IntVar(&r.MaxMoves, "max-moves", 0, "maximum number of migrations; 0 means the limit of 2048")
-	flags.Var(&limit, "max-bytes", "maximum bytes to copy, such as 100GiB; 0 is unlimited")
+	flags.Float64Var(&request.Bytes, "bytes", 1, "`weight` of session bytes")
+	flags.Float64Var(
+		&request.HotSessions,
+		"hot-sessions",
+		0,
+		"`weight` of the number of sessions used within --hot-window",
+	)
+	flags.Float64Var(&request.HitTraffic, "hit-traffic", 0, "`weight` of cache hit traffic")
+	flags.Float64Var(&request.Slack, "slack", 0.1, "`fraction` by which a node may exceed its fair share")
+	flags.IntVar(&request.MaxMoves, "max-moves", 0, "maximum number of migrations; 0 means the limit of 2048")
+	flags.Var(&maxBytes, "max-bytes", "maximum bytes to copy, such as 100GiB; 0 is unlimited")
 	return cmd
 }
 
@@ -146,6 +154,7 @@ func proposalToPlan(p *admin.Proposal) (*placement.Plan, error) {
 	return out, errors.Join(errs...)
 }
 
+// writePlan saves a proposal to a new YAML file.
 func writePlan(file string, p *admin.Proposal, nodes nodeList) error {
 	plan, err := proposalToPlan(p)
 	if err != nil {
@@ -293,11 +302,11 @@ func newRebalanceCancel(out *cli.Output) *cobra.Command {
 	)
 }
 
-// newPlanCommand returns a command that calls do and prints the resulting plan status.
+// newPlanCommand returns a command that calls getPlan and prints the resulting plan status.
 func newPlanCommand(
 	out *cli.Output,
 	verb, short string,
-	do func(context.Context, *admin.Client) (*admin.PlanStatus, error),
+	getPlan func(context.Context, *admin.Client) (*admin.PlanStatus, error),
 ) *cobra.Command {
 	var target cli.Target
 	cmd := &cobra.Command{
@@ -307,7 +316,7 @@ func newPlanCommand(
 		Args:    cli.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
-				p, err := do(ctx, a)
+				p, err := getPlan(ctx, a)
 				if errors.Is(err, paging.ErrNotFound) {
 					return fmt.Errorf("no rebalance found: %w", err)
 				} else if err != nil {
@@ -324,6 +333,7 @@ func newPlanCommand(
 	return cmd
 }
 
+// showPlan prints a plan's progress and its steps.
 func showPlan(ctx context.Context, out *cli.Output, a *admin.Client, p *admin.PlanStatus) error {
 	if out.IsJSON() {
 		return out.JSON(p)
@@ -332,7 +342,7 @@ func showPlan(ctx context.Context, out *cli.Output, a *admin.Client, p *admin.Pl
 	all, _ := a.Nodes(ctx) // on error, IDs are shown instead of names
 	nodes := nodeList(all)
 	fmt.Fprintf(out.W, "%s, started by %s %s ago\n%s\n", planName(p), p.Requester,
-		formatSeconds(time.Since(p.Started).Seconds()), planLine(p))
+		formatSeconds(time.Since(p.Started).Seconds()), formatPlanProgress(p))
 	var rows [][]string
 	for _, s := range p.Steps[:min(len(p.Steps), maxShownSteps)] {
 		rows = append(

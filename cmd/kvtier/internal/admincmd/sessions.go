@@ -32,7 +32,7 @@ func newSessions(out *cli.Output) *cobra.Command {
 }
 
 func newSessionsList(target *cli.Target, out *cli.Output) *cobra.Command {
-	var f client.SessionFilter
+	var filter client.SessionFilter
 	cmd := &cobra.Command{
 		Use:   "list",
 		Short: "List sessions and their owners",
@@ -41,9 +41,9 @@ priority, state (active, migrating or frozen) and idle time.`,
 		Example: "  kvtier sessions list --node gpu-7 --idle 10m\n  kvtier sessions list --state migrating -o json",
 		Args:    cli.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			f.Usage = true
+			filter.Usage = true
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
-				sessions, more, err := a.Sessions(ctx, f)
+				sessions, more, err := a.Sessions(ctx, filter)
 				if err != nil {
 					return err
 				}
@@ -56,11 +56,11 @@ priority, state (active, migrating or frozen) and idle time.`,
 	}
 
 	flags := cmd.Flags()
-	flags.StringVar(&f.Tenant, "tenant", "", "filter by `tenant`")
-	flags.StringVar(&f.Node, "node", "", "filter by owning `node` (name or ID prefix)")
-	flags.StringVar(&f.State, "state", "", "filter by `state`: active, migrating or frozen")
-	flags.DurationVar(&f.Idle, "idle", 0, "show only sessions idle for at least this long")
-	flags.IntVar(&f.Limit, "limit", 100, "maximum number of sessions; 0 for all")
+	flags.StringVar(&filter.Tenant, "tenant", "", "filter by `tenant`")
+	flags.StringVar(&filter.Node, "node", "", "filter by owning `node` (name or ID prefix)")
+	flags.StringVar(&filter.State, "state", "", "filter by `state`: active, migrating or frozen")
+	flags.DurationVar(&filter.Idle, "idle", 0, "show only sessions idle for at least this long")
+	flags.IntVar(&filter.Limit, "limit", 100, "maximum number of sessions; 0 for all")
 	target.CompleteNodeFlag(cmd, "node")
 	return cmd
 }
@@ -142,13 +142,13 @@ type sessionOutput struct {
 	History []admin.AuditRecord `json:"history"` // migrations and takeovers from the audit log
 }
 
-// maxHistory is the number of audit records searched.
-const maxHistory = 10_000
+// maxAuditRecords is the number of recent audit records that are searched for a session's history.
+const maxAuditRecords = 10_000
 
 // sessionHistory returns a session's audit records, or none if the caller may not read the log.
 func sessionHistory(ctx context.Context, a *admin.Client, session string) ([]admin.AuditRecord, error) {
 	out := []admin.AuditRecord{}
-	records, err := a.Audit(ctx, time.Time{}, maxHistory)
+	records, err := a.Audit(ctx, time.Time{}, maxAuditRecords)
 	if errors.Is(err, paging.ErrDenied) {
 		return out, nil
 	}
@@ -197,13 +197,16 @@ func newSessionsShow(target *cli.Target, out *cli.Output) *cobra.Command {
 
 // backupStatus describes where the session's block hashes are backed up.
 func backupStatus(s *sessionOutput, nodes nodeList) string {
-	others := slices.ContainsFunc(nodes, func(n admin.NodeStatus) bool { return n.Node != s.Owner && n.State == "up" })
+	otherNodeUp := slices.ContainsFunc(
+		nodes,
+		func(n admin.NodeStatus) bool { return n.Node != s.Owner && n.State == "up" },
+	)
 	switch {
 	case s.Blocks == 0:
 		return "nothing to back up yet"
 	case s.BackupName != "":
 		return "hashes backed up on " + s.BackupName
-	case !others:
+	case !otherNodeUp:
 		return "hashes not backed up because no other node is up"
 	case s.Moves > 0: // previous holders keep their copies until a new backup is recorded
 		return "hashes kept by the previous holders until a new backup node is chosen"
@@ -211,6 +214,8 @@ func backupStatus(s *sessionOutput, nodes nodeList) string {
 	return "a backup node will be chosen shortly"
 }
 
+// printSession prints a session's summary, its ownership history, and where each range of its
+// blocks is cached.
 func printSession(out *cli.Output, s *sessionOutput, nodes nodeList) error {
 	state := s.State
 	if s.TargetName != "" {
@@ -239,7 +244,7 @@ func printSession(out *cli.Output, s *sessionOutput, nodes nodeList) error {
 	}
 
 	if s.Move != nil {
-		rows = append(rows, []string{"migration", migrationLine(s.Move)})
+		rows = append(rows, []string{"migration", formatMigrationProgress(s.Move)})
 	}
 	if s.Parent != "" {
 		rows = append(rows, []string{"parent", s.Parent})
@@ -285,6 +290,7 @@ func printHistory(out *cli.Output, history []admin.AuditRecord) error {
 	return out.Table([]string{"time", "action", "outcome", "actor"}, rows)
 }
 
+// retentionText formats a session's retention priority and TTL.
 func retentionText(s *sessionOutput) string {
 	text := fmt.Sprintf("priority %d", s.Priority)
 	if s.TTLS > 0 {
@@ -308,7 +314,7 @@ func newSessionsClose(target *cli.Target, out *cli.Output) *cobra.Command {
 
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				if _, err := a.Session(ctx, tenant, name); errors.Is(err, paging.ErrNotFound) {
-					return err // closing is idempotent and would hide a typo
+					return err // closing an unknown session succeeds, which would hide a typo
 				}
 				if err := a.CloseSession(ctx, tenant, name); err != nil {
 					return err

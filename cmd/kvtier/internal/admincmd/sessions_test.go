@@ -12,7 +12,9 @@ import (
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/golden"
 )
 
-func someSessions() []client.SessionInfo {
+// exampleSessions returns a migrating session with all details set, and a minimal one whose owner
+// is down.
+func exampleSessions() []client.SessionInfo {
 	opened := time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
 	return []client.SessionInfo{
 		{
@@ -70,10 +72,11 @@ func someSessions() []client.SessionInfo {
 	}
 }
 
+// Compares the output of sessions, migrate and top with golden files.
 func TestPrintedSessions(t *testing.T) {
 	var b bytes.Buffer
-	text := &cli.Output{W: &b}
-	js := &cli.Output{W: &b, Format: "json"}
+	textOut := &cli.Output{W: &b}
+	jsonOut := &cli.Output{W: &b, Format: "json"}
 	checkGolden := func(name string, err error) {
 		t.Helper()
 		if err != nil {
@@ -83,9 +86,11 @@ func TestPrintedSessions(t *testing.T) {
 		b.Reset()
 	}
 
-	all := someSessions()
-	checkGolden("sessions.txt", printSessions(text, all, true))
-	checkGolden("sessions.json", js.JSON(map[string]any{"sessions": all, "more": false}))
+	all := exampleSessions()
+	checkGolden("sessions.txt", printSessions(textOut, all, true))
+	checkGolden("sessions.json", jsonOut.JSON(map[string]any{"sessions": all, "more": false}))
+
+	// Output of "sessions show".
 	detail := &sessionOutput{
 		SessionDetail: &client.SessionDetail{
 			SessionInfo: all[0],
@@ -111,10 +116,12 @@ func TestPrintedSessions(t *testing.T) {
 		},
 	}
 
-	checkGolden("session.txt", printSession(text, detail, nil))
-	checkGolden("session.json", js.JSON(detail))
+	checkGolden("session.txt", printSession(textOut, detail, nil))
+	checkGolden("session.json", jsonOut.JSON(detail))
 	minimal := &sessionOutput{SessionDetail: &client.SessionDetail{SessionInfo: all[1]}, History: []admin.AuditRecord{}}
-	checkGolden("session-lonely.txt", printSession(text, minimal, nil))
+	checkGolden("session-lonely.txt", printSession(textOut, minimal, nil))
+
+	// Output of "migrate".
 	plan := &client.MigrationPlan{
 		Session:            all[0],
 		TargetName:         "gpu-8",
@@ -127,9 +134,9 @@ func TestPrintedSessions(t *testing.T) {
 		RecomputeIsCheaper: true,
 	}
 
-	printMigrationPlan(text, plan, true)
+	printMigrationPlan(textOut, plan, true)
 	checkGolden("migrate-dry-run.txt", nil)
-	b.WriteString(migrationLine(all[0].Move) + "\n")
+	b.WriteString(formatMigrationProgress(all[0].Move) + "\n")
 	checkGolden("migrate-line.txt", nil)
 	done := &client.MigrationProgress{
 		State:        "done",
@@ -142,7 +149,9 @@ func TestPrintedSessions(t *testing.T) {
 		Epoch:        4,
 	}
 
-	checkGolden("migrate.json", js.JSON(migrateOutput{Plan: plan, Move: done, Moved: done.Moved()}))
+	checkGolden("migrate.json", jsonOut.JSON(migrateOutput{Plan: plan, Move: done, Moved: done.Moved()}))
+
+	// Output of "top".
 	sample := topOutput{
 		Nodes: []topNode{
 			{
@@ -183,7 +192,7 @@ func TestPrintedSessions(t *testing.T) {
 			},
 		},
 	}
-	checkGolden("top.json", js.JSON(sample))
+	checkGolden("top.json", jsonOut.JSON(sample))
 	checkGolden("top-rest.txt", printOperations(&b, &sample))
 }
 
@@ -228,12 +237,12 @@ func TestTopTraffic(t *testing.T) {
 
 	perNode, all := computeTraffic(before, now, 2*time.Second)
 	if x := perNode[0].Now; x.FetchesPerS != 10 || x.HitBlocksPerS != 37.5 || x.HitRate != .75 || x.Leases != 2 {
-		t.Errorf("node a: %+v", x)
+		t.Errorf("node a: got %+v, want 10 fetches/s, 37.5 hits/s, a hit rate of 0.75 and 2 leases", x)
 	}
 	if x := perNode[1].Now; x.FetchesPerS != 0 || x.Leases != 3 {
-		t.Errorf("restarted node b: %+v", x)
+		t.Errorf("restarted node b: got %+v, want no fetch rate and 3 leases", x)
 	}
 	if all.FetchesPerS != 10 || all.HitRate != .75 || all.Leases != 5 {
-		t.Errorf("all: %+v", all)
+		t.Errorf("total: got %+v, want 10 fetches/s, a hit rate of 0.75 and 5 leases", all)
 	}
 }

@@ -16,6 +16,9 @@ import (
 	dirstate "github.com/kvtier/kvtier/server/directory/state"
 )
 
+// A snapshot is a copy of the cluster directory: the Raft-replicated record of nodes, namespaces,
+// claims (which node holds which block), sessions and plans. It contains no page data.
+
 func newSnapshot(out *cli.Output) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "snapshot",
@@ -29,19 +32,19 @@ func newSnapshot(out *cli.Output) *cobra.Command {
 
 // snapshotOutput is the JSON output of "snapshot inspect".
 type snapshotOutput struct {
-	File       string         `json:"file"`
-	Complete   bool           `json:"complete"` // complete, with a valid checksum
-	Bytes      int64          `json:"bytes"`
-	Version    uint32         `json:"version"`
-	Time       time.Time      `json:"time"`
-	LogIndex   uint64         `json:"log_index"` // 0 if not recorded
-	LogTerm    uint64         `json:"log_term"`
-	Commands   uint64         `json:"commands"`
-	Claims     int64          `json:"claims"`
-	Sessions   int64          `json:"sessions"`
-	Plans      int64          `json:"plans"` // running and finished
-	Nodes      []snapshotNode `json:"nodes"`
-	Namespaces []snapshotNS   `json:"namespaces"`
+	File       string              `json:"file"`
+	Complete   bool                `json:"complete"` // complete, with a valid checksum
+	Bytes      int64               `json:"bytes"`
+	Version    uint32              `json:"version"`
+	Time       time.Time           `json:"time"`
+	LogIndex   uint64              `json:"log_index"` // 0 if not recorded
+	LogTerm    uint64              `json:"log_term"`
+	Commands   uint64              `json:"commands"`
+	Claims     int64               `json:"claims"`
+	Sessions   int64               `json:"sessions"`
+	Plans      int64               `json:"plans"` // running and finished
+	Nodes      []snapshotNode      `json:"nodes"`
+	Namespaces []snapshotNamespace `json:"namespaces"`
 }
 
 type snapshotNode struct {
@@ -50,11 +53,11 @@ type snapshotNode struct {
 	Incarnation uint64 `json:"incarnation"`
 	Address     string `json:"address"`
 	State       string `json:"state"`
-	Gap         bool   `json:"gap"` // the node's claims needed repair
+	Gap         bool   `json:"gap"` // the directory missed some of the node's claim updates
 	Claims      int64  `json:"claims"`
 }
 
-type snapshotNS struct {
+type snapshotNamespace struct {
 	ID     string `json:"id"`
 	Tenant string `json:"tenant"`
 	Model  string `json:"model"`
@@ -88,8 +91,9 @@ func newSnapshotInspect(out *cli.Output) *cobra.Command {
 	}
 }
 
-func printSnapshot(o *cli.Output, file string, s *dirstate.Summary, complete bool) error {
-	found := snapshotOutput{
+// printSnapshot prints a snapshot's summary and nodes. complete is false if the file is damaged.
+func printSnapshot(out *cli.Output, file string, s *dirstate.Summary, complete bool) error {
+	output := snapshotOutput{
 		File:       file,
 		Complete:   complete,
 		Bytes:      s.Bytes,
@@ -102,22 +106,22 @@ func printSnapshot(o *cli.Output, file string, s *dirstate.Summary, complete boo
 		Sessions:   s.Sessions,
 		Plans:      s.Plans,
 		Nodes:      []snapshotNode{},
-		Namespaces: []snapshotNS{},
+		Namespaces: []snapshotNamespace{},
 	}
 
 	for i := range s.Nodes {
 		n := &s.Nodes[i]
 		state := strings.ToLower(strings.TrimPrefix(n.State.String(), "NODE_STATE_"))
-		found.Nodes = append(found.Nodes,
+		output.Nodes = append(output.Nodes,
 			snapshotNode{n.ID.String(), n.Name, uint64(n.Incarnation), n.PeerAddress, state, n.Gap, n.Claims})
 	}
 
 	for _, ns := range s.Namespaces {
-		found.Namespaces = append(found.Namespaces, snapshotNS{ns.ID.String(), ns.Tenant, ns.Model})
+		output.Namespaces = append(output.Namespaces, snapshotNamespace{ns.ID.String(), ns.Tenant, ns.Model})
 	}
 
-	if o.IsJSON() {
-		return o.JSON(&found)
+	if out.IsJSON() {
+		return out.JSON(&output)
 	}
 
 	state := "intact"
@@ -125,29 +129,29 @@ func printSnapshot(o *cli.Output, file string, s *dirstate.Summary, complete boo
 		state = "DAMAGED"
 	}
 
-	err := o.Table(nil, [][]string{
+	err := out.Table(nil, [][]string{
 		{"snapshot", file, state},
-		{"size", units.FormatBytes(found.Bytes), fmt.Sprintf("format version %d", found.Version)},
+		{"size", units.FormatBytes(output.Bytes), fmt.Sprintf("format version %d", output.Version)},
 		{
 			"last change",
-			found.Time.Format(time.RFC3339),
-			fmt.Sprintf("log index %d, term %d", found.LogIndex, found.LogTerm),
+			output.Time.Format(time.RFC3339),
+			fmt.Sprintf("log index %d, term %d", output.LogIndex, output.LogTerm),
 		},
-		{"claims", fmt.Sprint(found.Claims), fmt.Sprintf("%d commands", found.Commands)},
-		{"sessions", fmt.Sprint(found.Sessions), units.Count(int(found.Plans), "plan") + ", running or ended"},
-		{"namespaces", fmt.Sprint(len(found.Namespaces))},
+		{"claims", fmt.Sprint(output.Claims), fmt.Sprintf("%d commands", output.Commands)},
+		{"sessions", fmt.Sprint(output.Sessions), units.Count(int(output.Plans), "plan") + ", running or ended"},
+		{"namespaces", fmt.Sprint(len(output.Namespaces))},
 	})
-	if err != nil || len(found.Nodes) == 0 {
+	if err != nil || len(output.Nodes) == 0 {
 		return err
 	}
 
-	fmt.Fprintln(o.W)
+	fmt.Fprintln(out.W)
 	var rows [][]string
-	for _, n := range found.Nodes {
+	for _, n := range output.Nodes {
 		rows = append(rows,
 			[]string{n.Name, n.ID[:8], n.State, fmt.Sprint(n.Incarnation), fmt.Sprint(n.Claims), n.Address})
 	}
-	return o.Table([]string{"node", "id", "state", "incarnation", "claims", "address"}, rows)
+	return out.Table([]string{"node", "id", "state", "incarnation", "claims", "address"}, rows)
 }
 
 func newSnapshotSave(out *cli.Output) *cobra.Command {
@@ -159,8 +163,8 @@ func newSnapshotSave(out *cli.Output) *cobra.Command {
 sessions, plans and the audit log. It includes everything committed before the command.
 If FILE is -, the snapshot goes to standard output.
 
-That takes a quorum to confirm. Without one, or if the node does not catch up, the command
-fails and writes no file. To recover from a lost quorum, use "kvtier cluster recover".`,
+This requires a quorum. Without one, or if the node does not catch up, the command fails
+and writes no file. To recover from a lost quorum, use "kvtier cluster recover".`,
 		Example: "  kvtier snapshot save directory.snap",
 		Args:    cli.OneArg("the file to write"),
 		RunE: func(cmd *cobra.Command, args []string) error {

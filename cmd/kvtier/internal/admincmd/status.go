@@ -67,6 +67,8 @@ func lacksLeader(s *admin.Status) bool {
 	return s.Cluster != nil && s.Cluster.Voters > 0 && s.Cluster.Leader == ""
 }
 
+// statusWithLeader returns the node's status, after waiting up to electionWait for a leader to be
+// elected.
 func statusWithLeader(ctx context.Context, a *admin.Client) (*admin.Status, error) {
 	for deadline := time.Now().Add(electionWait); ; time.Sleep(electionWait / 20) {
 		s, err := a.Status(ctx)
@@ -76,6 +78,7 @@ func statusWithLeader(ctx context.Context, a *admin.Client) (*admin.Status, erro
 	}
 }
 
+// printStatus prints the node's summary, its tiers and its attached engines.
 func printStatus(out *cli.Output, s *admin.Status, attached []admin.AttachmentInfo) error {
 	rows := [][]string{
 		{"state", s.State},
@@ -95,7 +98,7 @@ func printStatus(out *cli.Output, s *admin.Status, attached []admin.AttachmentIn
 			)
 		}
 	}
-	if s.State != "joining" { // the problems explain that state
+	if s.State != "joining" { // a joining node has no cluster yet; its problems say why
 		rows = append(rows, clusterRows(s.Cluster)...)
 	}
 	for _, p := range s.Problems {
@@ -129,6 +132,7 @@ func printStatus(out *cli.Output, s *admin.Status, attached []admin.AttachmentIn
 		rows)
 }
 
+// formatSeconds formats a duration given in seconds, rounded to whole seconds.
 func formatSeconds(s float64) string {
 	return time.Duration(s * float64(time.Second)).Round(time.Second).String()
 }
@@ -157,6 +161,7 @@ func newTiers(out *cli.Output) *cobra.Command {
 	return cmd
 }
 
+// printTiers prints one row per tier, followed by each tier's problem, devices and disks.
 func printTiers(out *cli.Output, tiers []admin.TierStatus) error {
 	size := func(n uint64) string { return units.FormatBytes(int64(n)) }
 	var rows [][]string
@@ -242,6 +247,7 @@ func printDisks(out *cli.Output, disks []admin.DiskStatus) error {
 	return err
 }
 
+// formatState formats a tier's or disk's state, with a percentage while it is still loading.
 func formatState(state string, loaded float64) string {
 	if loaded < 1 {
 		return fmt.Sprintf("%s %.0f %%", state, 100*loaded)

@@ -10,30 +10,30 @@ import (
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 )
 
-// statusLine is a progress line that updates in place on a terminal. Without a terminal, it logs
-// a line now and then.
+// statusLine is a progress line that updates in place on a terminal. Without a terminal, it writes
+// occasional log lines instead.
 type statusLine struct {
-	w      io.Writer // nil unless the output is a terminal
-	log    io.Writer
-	shown  bool
-	paused bool
-	logged time.Time
+	terminal   io.Writer // nil unless the output is a terminal
+	log        io.Writer // used if terminal is nil
+	shown      bool      // the terminal has a line to erase
+	paused     bool      // the plan was paused at the last update
+	lastLogged time.Time
 }
 
 func newStatusLine(w io.Writer) *statusLine {
 	if f, ok := w.(*os.File); ok && cli.IsTerminal(f) {
-		return &statusLine{w: w}
+		return &statusLine{terminal: w}
 	}
 	return &statusLine{log: w}
 }
 
 // showPlan displays a plan's progress. Without a terminal, it logs when the plan pauses or resumes.
 func (l *statusLine) showPlan(p *admin.PlanStatus) {
-	l.show(planLine(p))
+	l.show(formatPlanProgress(p))
 	if paused := p.State == "paused"; paused != l.paused && !p.Ended() {
 		l.paused = paused
-		if l.w == nil {
-			fmt.Fprintln(l.log, planLine(p))
+		if l.terminal == nil {
+			fmt.Fprintln(l.log, formatPlanProgress(p))
 		}
 	}
 }
@@ -41,21 +41,23 @@ func (l *statusLine) showPlan(p *admin.PlanStatus) {
 // showPeriodically displays line. Without a terminal, it logs at most one line per interval.
 func (l *statusLine) showPeriodically(line string, interval time.Duration) {
 	l.show(line)
-	if l.w == nil && time.Since(l.logged) >= interval {
-		l.logged = time.Now()
+	if l.terminal == nil && time.Since(l.lastLogged) >= interval {
+		l.lastLogged = time.Now()
 		fmt.Fprintln(l.log, line)
 	}
 }
 
+// show replaces the line on a terminal. Without a terminal, it does nothing.
 func (l *statusLine) show(line string) {
-	if l.w != nil {
+	if l.terminal != nil {
 		l.shown = true
-		fmt.Fprintf(l.w, "\r\x1b[K%s", line)
+		fmt.Fprintf(l.terminal, "\r\x1b[K%s", line)
 	}
 }
 
+// close erases the line.
 func (l *statusLine) close() {
 	if l.shown {
-		fmt.Fprint(l.w, "\r\x1b[K")
+		fmt.Fprint(l.terminal, "\r\x1b[K")
 	}
 }

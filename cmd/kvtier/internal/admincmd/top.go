@@ -26,6 +26,7 @@ type topOutput struct {
 	Problems []string             `json:"problems"`
 }
 
+// topNode is a node's status with its current traffic.
 type topNode struct {
 	admin.NodeStatus
 	Now topTraffic `json:"now"`
@@ -73,13 +74,14 @@ single sample.`,
 	return cmd
 }
 
+// top shows the interactive screen, or prints a single sample if once is set.
 func top(ctx context.Context, out *cli.Output, a *admin.Client, interval time.Duration, once bool) error {
 	nodes, err := a.Nodes(ctx)
 	if err != nil {
 		return err
 	}
 
-	sampler := &topSampler{client: a, before: nodes, sampled: time.Now()}
+	sampler := &topSampler{client: a, before: nodes, sampledAt: time.Now()}
 	if !once {
 		return runTopScreen(ctx, out, sampler, interval)
 	}
@@ -96,9 +98,9 @@ func top(ctx context.Context, out *cli.Output, a *admin.Client, interval time.Du
 
 // topSampler turns the nodes' counters into rates.
 type topSampler struct {
-	client  *admin.Client
-	before  []admin.NodeStatus
-	sampled time.Time
+	client    *admin.Client
+	before    []admin.NodeStatus // the previous sample
+	sampledAt time.Time
 }
 
 // next waits for interval and returns a sample.
@@ -119,8 +121,8 @@ func (s *topSampler) next(ctx context.Context, interval time.Duration) (*topOutp
 	}
 
 	sample := &topOutput{Problems: collectProblems(nodes), Moves: []client.SessionInfo{}, Plans: []admin.PlanStatus{}}
-	sample.Nodes, sample.Traffic = computeTraffic(s.before, nodes, time.Since(s.sampled))
-	s.before, s.sampled = nodes, time.Now()
+	sample.Nodes, sample.Traffic = computeTraffic(s.before, nodes, time.Since(s.sampledAt))
+	s.before, s.sampledAt = nodes, time.Now()
 	if status.Cluster == nil {
 		return sample, nil
 	}
@@ -142,7 +144,7 @@ func (t *topOutput) addOperations(ctx context.Context, a *admin.Client) (err err
 
 // computeTraffic returns per-node and total rates between two samples. A node that restarted or
 // missed a sample has zero rates.
-func computeTraffic(before, now []admin.NodeStatus, took time.Duration) (out []topNode, all topTraffic) {
+func computeTraffic(before, now []admin.NodeStatus, elapsed time.Duration) (out []topNode, all topTraffic) {
 	previous := map[string]admin.NodeTraffic{}
 	for _, n := range before {
 		previous[fmt.Sprint(n.Node, n.Incarnation)] = n.Traffic
@@ -151,16 +153,16 @@ func computeTraffic(before, now []admin.NodeStatus, took time.Duration) (out []t
 	var sum admin.NodeTraffic
 	for _, n := range now {
 		t := n.Traffic
-		since := previous[fmt.Sprint(n.Node, n.Incarnation)]
-		if since == (admin.NodeTraffic{}) || t == (admin.NodeTraffic{}) {
-			since = t
+		baseline := previous[fmt.Sprint(n.Node, n.Incarnation)]
+		if baseline == (admin.NodeTraffic{}) || t == (admin.NodeTraffic{}) {
+			baseline = t
 		}
 
-		t.Fetches -= since.Fetches
-		t.RequestedBlocks -= since.RequestedBlocks
-		t.MissedBlocks -= since.MissedBlocks
-		t.RemoteBytes -= since.RemoteBytes
-		out = append(out, topNode{n, ratesOf(t, took)})
+		t.Fetches -= baseline.Fetches
+		t.RequestedBlocks -= baseline.RequestedBlocks
+		t.MissedBlocks -= baseline.MissedBlocks
+		t.RemoteBytes -= baseline.RemoteBytes
+		out = append(out, topNode{n, ratesOf(t, elapsed)})
 		sum.Attachments += t.Attachments
 		sum.Leases += t.Leases
 		sum.Fetches += t.Fetches
@@ -168,16 +170,17 @@ func computeTraffic(before, now []admin.NodeStatus, took time.Duration) (out []t
 		sum.MissedBlocks += t.MissedBlocks
 		sum.RemoteBytes += t.RemoteBytes
 	}
-	return out, ratesOf(sum, took)
+	return out, ratesOf(sum, elapsed)
 }
 
-func ratesOf(t admin.NodeTraffic, took time.Duration) topTraffic {
+// ratesOf converts counter increments over the elapsed time to rates.
+func ratesOf(t admin.NodeTraffic, elapsed time.Duration) topTraffic {
 	hits := float64(t.RequestedBlocks - t.MissedBlocks)
 	return topTraffic{
-		FetchesPerS:   float64(t.Fetches) / took.Seconds(),
-		HitBlocksPerS: hits / took.Seconds(),
+		FetchesPerS:   float64(t.Fetches) / elapsed.Seconds(),
+		HitBlocksPerS: hits / elapsed.Seconds(),
 		HitRate:       hits / max(1, float64(t.RequestedBlocks)),
-		RemoteBytesPS: float64(t.RemoteBytes) / took.Seconds(),
+		RemoteBytesPS: float64(t.RemoteBytes) / elapsed.Seconds(),
 		Leases:        t.Leases,
 		Attachments:   t.Attachments,
 	}
@@ -185,7 +188,7 @@ func ratesOf(t admin.NodeTraffic, took time.Duration) topTraffic {
 
 const (
 	topColumns   = 80
-	topNameWidth = 20 // what the other columns leave
+	topNameWidth = 20 // the width that remains after the other columns
 )
 
 // printTop prints a sample in at most topColumns columns.
@@ -201,7 +204,7 @@ func printTop(out *cli.Output, sample *topOutput) error {
 	for i := range sample.Nodes {
 		n := &sample.Nodes[i]
 
-		// Generated names differ at the end, so keep that.
+		// Truncate on the left, because generated host names differ at the end.
 		name := ansi.TruncateLeft(n.Name, ansi.StringWidth(n.Name)-topNameWidth, "")
 		if n.Leader {
 			name += "*"
@@ -234,6 +237,7 @@ func printTop(out *cli.Output, sample *topOutput) error {
 	return err
 }
 
+// printOperations prints the running plans and migrations, and the nodes' problems.
 func printOperations(w io.Writer, sample *topOutput) error {
 	if len(sample.Moves)+len(sample.Plans) > 0 {
 		fmt.Fprintln(w)
@@ -241,14 +245,14 @@ func printOperations(w io.Writer, sample *topOutput) error {
 
 	for i := range sample.Plans {
 		p := &sample.Plans[i]
-		fmt.Fprintf(w, "%s, %s\n", planName(p), planLine(p))
+		fmt.Fprintf(w, "%s, %s\n", planName(p), formatPlanProgress(p))
 	}
 
 	for i := range sample.Moves {
 		s := &sample.Moves[i]
 		progress := s.State
 		if s.Move != nil {
-			progress = migrationLine(s.Move)
+			progress = formatMigrationProgress(s.Move)
 		}
 
 		fmt.Fprintf(w, "session %s of %s, from %s to %s, %s\n", s.Session, s.Tenant, s.OwnerName, s.TargetName,

@@ -16,9 +16,9 @@ type topScreen struct {
 	next func() tea.Msg // waits for the next topFrame
 
 	lines   []string
-	failure error // of the latest sample; the screen keeps showing the one before
+	failure error // why the latest sample failed; the screen then keeps showing the previous one
 	height  int
-	scroll  int
+	scroll  int // index of the first visible line
 }
 
 // topFrame is a rendered sample.
@@ -77,7 +77,7 @@ func (s *topScreen) Update(msg tea.Msg) (tea.Model, tea.Cmd) {
 	return s, cmd
 }
 
-// visibleLines leaves the last line of the terminal for the footer.
+// visibleLines returns how many lines of the sample fit on the screen above the footer.
 func (s *topScreen) visibleLines() int {
 	if s.height < 2 {
 		return len(s.lines)

@@ -11,6 +11,7 @@ import (
 )
 
 func TestTopFitsTheTerminalAndQuits(t *testing.T) {
+	// Use very large numbers, a long node name and a long problem text.
 	busy := topTraffic{
 		FetchesPerS:   1e7,
 		HitBlocksPerS: 1e9,
@@ -40,11 +41,11 @@ func TestTopFitsTheTerminalAndQuits(t *testing.T) {
 
 	lines := strings.Split(screen.View().Content, "\n")
 	if len(lines) != 7 || !strings.Contains(lines[4], "compute.internal*") {
-		t.Errorf("screen:\n%s", screen.View().Content)
+		t.Errorf("want 7 lines that show the end of the leader's name, got:\n%s", screen.View().Content)
 	}
 	for line := range strings.SplitSeq(text.String(), "\n") {
 		if len(line) > topColumns {
-			t.Errorf("%d columns: %s", len(line), line)
+			t.Errorf("line has %d columns, want at most %d: %s", len(line), topColumns, line)
 		}
 	}
 	if _, cmd := screen.Update(tea.KeyPressMsg{Code: 'q', Text: "q"}); cmd == nil || cmd() != (tea.QuitMsg{}) {

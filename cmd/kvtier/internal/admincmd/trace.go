@@ -18,13 +18,14 @@ import (
 	"github.com/kvtier/kvtier/paging/units"
 )
 
+// newTrace returns the "trace" command with its subcommand "record".
 func newTrace(out *cli.Output, stderr io.Writer) *cobra.Command {
 	var target cli.Target
 	var filter selectorFlags
 	var options admin.TraceOptions
 	record := &cobra.Command{
 		Use:   "record [FILE]",
-		Short: "Record the prompts that a node is asked for, anonymized",
+		Short: "Record an anonymized trace of a node's requests",
 		Long: `Record a trace for kvtier capacity from the connected node, to a new file or to standard
 output. Block hashes and tenants are replaced by sequence numbers, so the trace shows only
 which requests share a prefix. It needs the operator role. Interrupting keeps what was recorded.
@@ -116,6 +117,8 @@ func recordTraceFile(ctx context.Context, a *admin.Client, o admin.TraceOptions,
 	return errors.Join(err, f.Close())
 }
 
+// recordTrace writes requests to w as JSON Lines and returns their number. An interrupt is not an
+// error, but an empty trace is.
 func recordTrace(ctx context.Context, a *admin.Client, o admin.TraceOptions, w, stderr io.Writer) (uint64, error) {
 	o.Started = func() { fmt.Fprintf(stderr, "recording for up to %v; interrupt to stop early\n", o.Duration) }
 	encoder := json.NewEncoder(w)

@@ -29,6 +29,9 @@ type nodeVerification struct {
 	done        bool
 }
 
+// newVerify returns the "verify" command. It compares the directory's claims (its records of which
+// node holds which block) with what the nodes store. With --scrub it also reads and checksums every
+// page.
 func newVerify(out *cli.Output, stderr io.Writer) *cobra.Command {
 	var target cli.Target
 	var options admin.VerifyOptions
@@ -120,7 +123,7 @@ func verifyNodes(ctx context.Context, a *admin.Client, rows []nodeVerification, 
 		change()
 		l.showPeriodically(verifyProgress(rows, o), 5*time.Second)
 	}
-	update(func() {})
+	update(func() {}) // show the initial progress
 
 	var wg sync.WaitGroup
 	for i := range rows {
@@ -140,6 +143,7 @@ func verifyNodes(ctx context.Context, a *admin.Client, rows []nodeVerification, 
 	wg.Wait()
 }
 
+// verifyProgress formats the progress of all nodes as one line.
 func verifyProgress(rows []nodeVerification, o admin.VerifyOptions) string {
 	var done, found, scrubbed, stored uint64
 	for i := range rows {
@@ -159,6 +163,7 @@ func verifyProgress(rows []nodeVerification, o admin.VerifyOptions) string {
 	return line + ", " + units.Count(int(found), "discrepancy")
 }
 
+// printVerification prints one row per node, followed by the details of the discrepancies.
 func printVerification(out *cli.Output, rows []nodeVerification, o admin.VerifyOptions) error {
 	if out.IsJSON() {
 		return out.JSON(map[string][]nodeVerification{"nodes": rows})
@@ -195,6 +200,7 @@ func printVerification(out *cli.Output, rows []nodeVerification, o admin.VerifyO
 	return nil
 }
 
+// verdict returns the text of the RESULT column.
 func (v *nodeVerification) verdict() string {
 	switch {
 	case v.Error != "":

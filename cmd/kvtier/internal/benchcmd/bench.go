@@ -20,12 +20,15 @@ import (
 
 // benchmark is one bench subcommand.
 type benchmark struct {
-	use, short, long string
-	bind             func(cmd *cobra.Command)
-	// run executes the benchmark. full selects a larger size.
-	run func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error)
+	use, short, long string // as in cobra.Command
+	// bind, if set, adds the benchmark's own flags.
+	bind func(cmd *cobra.Command)
+	// run executes the benchmark. full selects a larger data set.
+	run func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error)
 }
 
+// newBench returns the "bench" command. Its shared flags are parsed only after the subcommands are
+// built, so each benchmark receives them indirectly, through nodeConfig and tempDir.
 func newBench(out *cli.Output, stderr io.Writer) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "bench",
@@ -45,28 +48,29 @@ ratios and hit rates are fractions, and *_us fields are in microseconds.`,
 	}
 
 	full := cmd.PersistentFlags().Bool("full", false, "use a larger data set and more rounds")
-	dir := cmd.PersistentFlags().String("temp-dir", "",
+	tempDir := cmd.PersistentFlags().String("temp-dir", "",
 		"parent `directory` for temporary files (default: $TMPDIR or /tmp)")
 	program := cmd.PersistentFlags().String("program", "", "the kvtier `binary` to run as the node; default: this one")
 	if err := cmd.PersistentFlags().MarkHidden("program"); err != nil {
 		panic(err)
 	}
 
-	node := func() harness.NodeConfig { return harness.NodeConfig{Program: *program} }
-	for _, w := range append([]benchmark{
-		policyBenchmark(), replayBenchmark(node, dir), localBenchmark(node, dir), commitBenchmark(node, dir),
-		pressureBenchmark(node, dir),
+	nodeConfig := func() harness.NodeConfig { return harness.NodeConfig{Program: *program} }
+	for _, b := range append([]benchmark{
+		policyBenchmark(), replayBenchmark(nodeConfig, tempDir),
+		localBenchmark(nodeConfig, tempDir), commitBenchmark(nodeConfig, tempDir),
+		pressureBenchmark(nodeConfig, tempDir),
 		attentionBenchmark(), deviceBenchmark(),
-		nvmeBenchmark(dir), diskBenchmark(node, dir), indexBenchmark(dir),
-		crashBenchmark(node, dir), directoryBenchmark(program, dir),
-	}, transferBenchmarks(node, dir)...) {
-		sub := &cobra.Command{Use: w.use, Short: w.short, Long: w.long, Args: cli.NoArgs}
-		if w.bind != nil {
-			w.bind(sub)
+		nvmeBenchmark(tempDir), diskBenchmark(nodeConfig, tempDir), indexBenchmark(tempDir),
+		crashBenchmark(nodeConfig, tempDir), directoryBenchmark(program, tempDir),
+	}, transferBenchmarks(nodeConfig, tempDir)...) {
+		sub := &cobra.Command{Use: b.use, Short: b.short, Long: b.long, Args: cli.NoArgs}
+		if b.bind != nil {
+			b.bind(sub)
 		}
 		sub.RunE = func(cmd *cobra.Command, _ []string) error {
-			bar := newProgress(stderr, cmd.Name())
-			rep, err := w.run(cmd.Context(), *full, bar.update)
+			bar := newProgressBar(stderr, cmd.Name())
+			rep, err := b.run(cmd.Context(), *full, bar.update)
 			bar.close()
 			if err != nil {
 				return err
@@ -109,7 +113,7 @@ func policyBenchmark() benchmark {
 
 const traceUsage = "JSON Lines trace `file` (optionally .gz), or the built-in " + bench.ShortTrace + " or " + bench.FullTrace
 
-func replayBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
+func replayBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string) benchmark {
 	var cfg bench.ReplayConfig
 	var trace string
 	blockBytes := units.Size(64 << 10)
@@ -117,7 +121,7 @@ func replayBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
 	ram := units.Size(256 << 20)
 	nvme := units.Size(4 << 30)
 	var flagSet *pflag.FlagSet
-	var sim simulation
+	var sim simulationFlags
 	return benchmark{
 		use: "replay", short: "Replay a trace with real data through a node",
 		long: `Replay each request of a trace as an engine would: look up and fetch the cached prefix,
@@ -152,7 +156,7 @@ With --simulate no node is started. Only eviction and replica selection are simu
 				panic(err)
 			}
 		},
-		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
+		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
 			if full && !flagSet.Changed("trace") {
 				trace = bench.FullTrace
 			}
@@ -171,14 +175,14 @@ With --simulate no node is started. Only eviction and replica selection are simu
 			if cfg.Trace, err = bench.OpenTrace(trace); err != nil {
 				return nil, &cli.UsageError{Err: err}
 			}
-			if sim.on {
+			if sim.enabled {
 				return sim.run(&cfg)
 			}
 
 			cfg.BlockBytes = int64(blockBytes)
-			cfg.Node = node()
-			cfg.TempDir = *dir
-			cfg.Progress = update
+			cfg.Node = nodeConfig()
+			cfg.TempDir = *tempDir
+			cfg.Progress = onProgress
 			cfg.Node.HBM = int64(hbm)
 			cfg.Node.RAM = int64(ram)
 			cfg.Node.NVMe = int64(nvme)
@@ -187,9 +191,10 @@ With --simulate no node is started. Only eviction and replica selection are simu
 	}
 }
 
+// checkReplay validates the flags of "bench replay".
 func checkReplay(cfg *bench.ReplayConfig, blockBytes int64) error {
-	if cfg.Clients < 1 || cfg.BlockTokens < 1 || blockBytes < 1 || cfg.Requests < 0 || cfg.DurableEvery < 0 ||
-		cfg.DamageFlips < 0 {
+	if min(int64(cfg.Clients), int64(cfg.BlockTokens), blockBytes) < 1 ||
+		min(cfg.Requests, cfg.DurableEvery, cfg.DamageFlips) < 0 {
 		return cli.Usagef(
 			"--clients, --block-tokens and --block-bytes must be at least 1; --requests, --durable-every and --damage must not be negative",
 		)
@@ -207,21 +212,21 @@ func checkReplay(cfg *bench.ReplayConfig, blockBytes int64) error {
 	return nil
 }
 
-func localBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
+func localBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string) benchmark {
 	var seed uint64
 	return benchmark{
 		use:   "local",
 		short: "Compare the latency of a 64-page cache hit with an empty call",
 		bind:  func(cmd *cobra.Command) { cmd.Flags().Uint64Var(&seed, "seed", 1, "random seed for the fetch order") },
-		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
+		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
 			cfg := bench.LocalConfig{
 				PageBytes: 64 << 10,
 				Chains:    160,
 				Calls:     20_000,
 				Seed:      seed,
-				Node:      node(),
-				TempDir:   *dir,
-				Progress:  update,
+				Node:      nodeConfig(),
+				TempDir:   *tempDir,
+				Progress:  onProgress,
 			}
 
 			if full {
@@ -233,19 +238,19 @@ func localBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
 	}
 }
 
-func commitBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
+func commitBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string) benchmark {
 	pageBytes := units.Size(256 << 10)
 	return benchmark{
 		use: "commit", short: "Compare commit and put throughput with memcpy plus checksum",
 		bind: func(cmd *cobra.Command) { cmd.Flags().Var(&pageBytes, "page-bytes", "page size") },
-		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
+		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
 			cfg := bench.CommitConfig{
 				PageBytes:  int64(pageBytes),
 				BatchBytes: 64 << 20,
 				Bytes:      4 << 30,
-				Node:       node(),
-				TempDir:    *dir,
-				Progress:   update,
+				Node:       nodeConfig(),
+				TempDir:    *tempDir,
+				Progress:   onProgress,
 			}
 
 			if cfg.PageBytes < 1 || cfg.PageBytes > cfg.BatchBytes {
@@ -259,16 +264,16 @@ func commitBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
 	}
 }
 
-func pressureBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
+func pressureBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string) benchmark {
 	return benchmark{
 		use: "pressure", short: "Measure hit rates and fairness on a full node with mixed page sizes",
-		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
+		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
 			cfg := bench.PressureConfig{
 				PromptBytes: 256 << 20,
 				Rounds:      5,
-				Node:        node(),
-				TempDir:     *dir,
-				Progress:    update,
+				Node:        nodeConfig(),
+				TempDir:     *tempDir,
+				Progress:    onProgress,
 			}
 			if full {
 				cfg.Rounds = 25
@@ -278,7 +283,7 @@ func pressureBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
 	}
 }
 
-func crashBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
+func crashBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string) benchmark {
 	var rounds int
 	var seed uint64
 	return benchmark{
@@ -290,11 +295,17 @@ leaks. The seed determines the load but not the exact timing of the kills.`,
 			cmd.Flags().IntVar(&rounds, "rounds", 20, "number of kills; multiplied by 10 with --full")
 			cmd.Flags().Uint64Var(&seed, "seed", 1, "random seed for the load")
 		},
-		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
+		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
 			if rounds < 1 {
 				return nil, cli.Usagef("--rounds: want at least 1")
 			}
-			cfg := bench.CrashConfig{Rounds: rounds, Seed: seed, Node: node(), TempDir: *dir, Progress: update}
+			cfg := bench.CrashConfig{
+				Rounds:   rounds,
+				Seed:     seed,
+				Node:     nodeConfig(),
+				TempDir:  *tempDir,
+				Progress: onProgress,
+			}
 			if full {
 				cfg.Rounds *= 10
 			}
@@ -303,12 +314,12 @@ leaks. The seed determines the load but not the exact timing of the kills.`,
 	}
 }
 
-func nvmeBenchmark(dir *string) benchmark {
+func nvmeBenchmark(tempDir *string) benchmark {
 	return benchmark{
 		use: "nvme", short: "Compare NVMe tier throughput with raw O_DIRECT file I/O",
 		bind: func(*cobra.Command) {},
-		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
-			cfg := bench.NVMeConfig{Bytes: 1 << 30, Rounds: 3, TempDir: *dir, Progress: update}
+		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
+			cfg := bench.NVMeConfig{Bytes: 1 << 30, Rounds: 3, TempDir: *tempDir, Progress: onProgress}
 			if full {
 				cfg.Bytes = 8 << 30
 				cfg.Rounds = 5
@@ -318,17 +329,17 @@ func nvmeBenchmark(dir *string) benchmark {
 	}
 }
 
-func diskBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
+func diskBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string) benchmark {
 	var cfg bench.TransferConfig
 	return benchmark{
 		use: "disk", short: "Compare fetching from a node's disk with reading a raw O_DIRECT file",
 		bind: func(cmd *cobra.Command) { bindPageBytes(cmd, &cfg.PageBytes, 32<<10) },
-		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
+		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
 			if cfg.PageBytes < 4<<10 || cfg.PageBytes > 16<<20 || cfg.PageBytes%(4<<10) != 0 {
 				return nil, cli.Usagef("--page-bytes: want a multiple of 4KiB, up to 16MiB")
 			}
 
-			cfg.Node, cfg.TempDir, cfg.Progress = node(), *dir, update
+			cfg.Node, cfg.TempDir, cfg.Progress = nodeConfig(), *tempDir, onProgress
 			cfg.Bytes, cfg.Rounds = 512<<20, 5
 			if full {
 				cfg.Bytes, cfg.Rounds = 2<<30, 9
@@ -338,12 +349,12 @@ func diskBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
 	}
 }
 
-func indexBenchmark(dir *string) benchmark {
+func indexBenchmark(tempDir *string) benchmark {
 	return benchmark{
 		use: "index", short: "Measure index memory per page and startup time",
 		bind: func(*cobra.Command) {},
-		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
-			cfg := bench.IndexConfig{Pages: 500_000, TempDir: *dir, Progress: update}
+		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
+			cfg := bench.IndexConfig{Pages: 500_000, TempDir: *tempDir, Progress: onProgress}
 			if full {
 				cfg.Pages = 4_000_000
 			}

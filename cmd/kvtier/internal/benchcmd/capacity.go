@@ -22,9 +22,11 @@ import (
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
-// defaultBytesPerToken is Llama 70B in bfloat16.
+// defaultBytesPerToken is the KV cache size of one token for Llama 70B in bfloat16.
 const defaultBytesPerToken = 320 << 10
 
+// capacityFlags holds the flags of "capacity". Some are bound directly to cfg, and load derives the
+// rest of cfg from the others.
 type capacityFlags struct {
 	cfg capacity.Config
 
@@ -35,6 +37,7 @@ type capacityFlags struct {
 	gpuLoad, diskRead, diskWrite, network cli.Bandwidth
 }
 
+// newCapacity returns the "capacity" command, which simulates a trace on a range of tier sizes.
 func newCapacity(out *cli.Output, stderr io.Writer) *cobra.Command {
 	f := &capacityFlags{
 		bytesPerToken: defaultBytesPerToken,
@@ -58,7 +61,7 @@ exit code is 1 if no size reaches --target-hit-rate.`,
 				return &cli.UsageError{Err: err}
 			}
 
-			bar := newProgress(stderr, "capacity")
+			bar := newProgressBar(stderr, "capacity")
 			report, err := capacity.Sweep(cmd.Context(), f.cfg, bar.update)
 			bar.close()
 			if err != nil {
@@ -159,13 +162,15 @@ func sameFile(a, b string) bool {
 	return errA == nil && errB == nil && os.SameFile(infoA, infoB)
 }
 
+// loadTrace reads the trace into f.cfg and determines its block size.
 func (f *capacityFlags) loadTrace(stderr io.Writer) error {
 	trace, err := bench.OpenTrace(f.trace)
 	if err != nil {
 		return err
 	}
 
-	// Apply --time-unit, except to Bailian traces, which the parser has already converted from seconds.
+	// Apply --time-unit, except to Alibaba's Bailian traces, whose timestamps the parser has already
+	// converted from seconds.
 	for i := range trace.Requests {
 		if r := &trace.Requests[i]; !r.InSeconds {
 			r.Timestamp *= float64(f.timeUnit) / float64(time.Millisecond)
@@ -183,7 +188,7 @@ func (f *capacityFlags) loadTrace(stderr io.Writer) error {
 // mixes block sizes, the flag selects the requests to replay.
 func (f *capacityFlags) resolveBlockTokens(stderr io.Writer) error {
 	c := &f.cfg
-	counts := map[int64]int{}
+	counts := map[int64]int{} // requests by recorded block size; 0 means not recorded
 	for _, r := range c.Requests {
 		counts[r.BlockTokens]++
 	}
@@ -232,6 +237,7 @@ func (f *capacityFlags) checkBlockTokens(stderr io.Writer) error {
 	return nil
 }
 
+// parseSizes parses the values of a size list flag, each of which must be at least minimum.
 func parseSizes(flag string, texts []string, minimum int64) (sizes []int64, _ error) {
 	for _, text := range texts {
 		size, err := units.ParseSize(text)
@@ -246,6 +252,7 @@ func parseSizes(flag string, texts []string, minimum int64) (sizes []int64, _ er
 	return sizes, nil
 }
 
+// print writes the report, and returns an error if no size reaches the target hit rate.
 func (f *capacityFlags) print(out *cli.Output, report *capacity.Report) (err error) {
 	if f.html != "" {
 		if err := atomicfile.Write(

@@ -18,7 +18,7 @@ import (
 const liveDemoNodes = 3
 
 func newDemo(out *cli.Output, stderr io.Writer) *cobra.Command {
-	var dir string
+	var tempDir string
 	var nodes int
 	var ui bool
 	cmd := &cobra.Command{
@@ -40,7 +40,7 @@ of disk space, and then removes its files.`,
 		Args:    cli.NoArgs,
 	}
 
-	cmd.Flags().StringVar(&dir, "temp-dir", "", "parent `directory` for temporary files (default: $TMPDIR or /tmp)")
+	cmd.Flags().StringVar(&tempDir, "temp-dir", "", "parent `directory` for temporary files (default: $TMPDIR or /tmp)")
 	cmd.Flags().IntVar(&nodes, "nodes", 1, fmt.Sprintf("`number` of nodes, up to %d", demo.MaxNodes))
 	cmd.Flags().BoolVar(&ui, "ui", false, "keep a cluster under load and print the URL of its web console")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -51,11 +51,11 @@ of disk space, and then removes its files.`,
 			if !cmd.Flags().Changed("nodes") {
 				nodes = liveDemoNodes
 			}
-			return runLiveDemo(cmd.Context(), nodes, dir, out, stderr)
+			return runLiveDemo(cmd.Context(), nodes, tempDir, out, stderr)
 		}
 
-		bar := newProgress(stderr, "requests")
-		rep, err := runDemo(cmd.Context(), nodes, dir, bar.update)
+		bar := newProgressBar(stderr, "requests")
+		rep, err := runDemo(cmd.Context(), nodes, tempDir, bar.update)
 		bar.close()
 		if err != nil {
 			return err
@@ -65,23 +65,25 @@ of disk space, and then removes its files.`,
 	return cmd
 }
 
-func runDemo(ctx context.Context, nodes int, dir string, update report.Progress) (report.Report, error) {
+// runDemo runs the single-node or the cluster demo, depending on the number of nodes.
+func runDemo(ctx context.Context, nodes int, tempDir string, onProgress report.Progress) (report.Report, error) {
 	if nodes < demo.MinNodes {
-		rep, err := demo.Run(ctx, harness.NodeConfig{}, dir, update)
+		rep, err := demo.Run(ctx, harness.NodeConfig{}, tempDir, onProgress)
 		if err != nil {
 			return nil, err
 		}
 		return rep, nil
 	}
 
-	rep, err := demo.RunCluster(ctx, demo.Config{Nodes: nodes, TempDir: dir, Progress: update})
+	rep, err := demo.RunCluster(ctx, demo.Config{Nodes: nodes, TempDir: tempDir, Progress: onProgress})
 	if err != nil {
 		return nil, err
 	}
 	return rep, nil
 }
 
-func runLiveDemo(ctx context.Context, nodes int, dir string, out *cli.Output, stderr io.Writer) error {
+// runLiveDemo implements --ui. It keeps a cluster under load until ctx ends.
+func runLiveDemo(ctx context.Context, nodes int, tempDir string, out *cli.Output, stderr io.Writer) error {
 	if nodes < demo.MinNodes {
 		return cli.Usagef("--nodes: want %d to %d with --ui", demo.MinNodes, demo.MaxNodes)
 	}
@@ -89,12 +91,13 @@ func runLiveDemo(ctx context.Context, nodes int, dir string, out *cli.Output, st
 	fmt.Fprintf(stderr, "Starting %d nodes...\n", nodes)
 	return demo.RunLive(ctx, demo.LiveConfig{
 		Nodes:   nodes,
-		TempDir: dir,
+		TempDir: tempDir,
 		OnReady: func(live *demo.LiveCluster) error { return printLiveCluster(out, live) },
 		OnError: func(err error) { fmt.Fprintln(stderr, "kvtier:", err) },
 	})
 }
 
+// printLiveCluster prints the console URL, the nodes, and commands to try.
 func printLiveCluster(out *cli.Output, live *demo.LiveCluster) error {
 	if out.IsJSON() {
 		return out.JSON(live)

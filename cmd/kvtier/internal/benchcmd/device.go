@@ -23,7 +23,7 @@ func attentionBenchmark() benchmark {
 			cmd.Flags().IntVar(&cfg.Threads, "threads", runtime.GOMAXPROCS(0),
 				"number of threads for the kernel and the baseline")
 		},
-		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
+		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
 			if cfg.Threads < 1 || cfg.Threads > 1024 {
 				return nil, cli.Usagef("--threads: want 1 to 1024")
 			}
@@ -31,8 +31,10 @@ func attentionBenchmark() benchmark {
 				cfg.MemoryBytes = 2 << 30
 				cfg.Rounds = 20
 			}
+
+			// The data must not fit in the CPU caches.
 			cfg.MemoryBytes = max(cfg.MemoryBytes, doctor.LocalHost().UncachedBytes(cfg.Threads))
-			cfg.Progress = update
+			cfg.Progress = onProgress
 			return bench.Attention(ctx, cfg)
 		},
 	}
@@ -48,19 +50,19 @@ result shows only the overhead of the code around the copy.`,
 			cmd.Flags().StringVar(&device, "device", config.DeviceAuto,
 				"`device` to measure: auto (CUDA if available), host (emulated) or cuda:N")
 		},
-		run: func(ctx context.Context, full bool, update func(done, total int64)) (_ report.Report, err error) {
+		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (_ report.Report, err error) {
 			name, err := config.ParseDevice(device)
 			if err != nil {
 				return nil, cli.Usagef("--device: %v", err)
 			}
 
-			cfg := bench.DeviceConfig{Bytes: 256 << 20, Rounds: 5, Progress: update}
+			cfg := bench.DeviceConfig{Bytes: 256 << 20, Rounds: 5, Progress: onProgress}
 			if full {
 				cfg.Bytes = 1 << 30
 				cfg.Rounds = 20
 			}
 
-			// Room for two pools plus the emulated device's overhead.
+			// Ask for enough device memory for two page pools and the emulated device's overhead.
 			if cfg.Device, err = doctor.OpenDevice(doctor.LocalHost(),
 				name, 2*cfg.Bytes+64<<20,
 				slog.New(slog.DiscardHandler)); err != nil {

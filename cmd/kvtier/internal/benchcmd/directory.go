@@ -11,7 +11,7 @@ import (
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 )
 
-func directoryBenchmark(program, dir *string) benchmark {
+func directoryBenchmark(program, tempDir *string) benchmark {
 	return benchmark{
 		use: "directory", short: "Measure the Raft directory with three processes and synced commits",
 		long: `Start three directory replicas and preload them with claims (block location records).
@@ -19,16 +19,16 @@ Measure commit throughput, lookup latency, memory, propagation delay and leader 
 time. Then start three nodes, and measure how soon a new prompt is found in a full directory.
 The exit code is 1 if a claim is missing or a released claim is still present.`,
 		bind: func(*cobra.Command) {},
-		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
+		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
 			cfg := bench.DirectoryConfig{
 				Claims:             1_000_000,
 				ExtraClaims:        900_000,
 				PropagationSamples: 200,
 				Failovers:          3,
-				FullBudget:         50_000,
+				FullBudget:         50_000, // claim limit of the stage that overfills the directory
 				Program:            *program,
-				TempDir:            *dir,
-				Progress:           update,
+				TempDir:            *tempDir,
+				Progress:           onProgress,
 			}
 
 			if full {

@@ -13,14 +13,14 @@ import (
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
-// simulation holds the flags of "bench replay --simulate".
-type simulation struct {
-	on  bool
-	cfg bench.SimulateConfig
+// simulationFlags holds the flags of "bench replay --simulate".
+type simulationFlags struct {
+	enabled bool
+	cfg     bench.SimulateConfig
 }
 
-func (s *simulation) bind(flags *pflag.FlagSet) {
-	flags.BoolVar(&s.on, "simulate", false, "simulate eviction and routing without starting a node")
+func (s *simulationFlags) bind(flags *pflag.FlagSet) {
+	flags.BoolVar(&s.enabled, "simulate", false, "simulate eviction and routing without starting a node")
 	flags.IntVar(&s.cfg.Nodes, "nodes", 10, "number of simulated nodes")
 	flags.Int64Var(&s.cfg.Capacity, "capacity", 5859, "capacity of each simulated node in `blocks`")
 	flags.StringVar(&s.cfg.Policy, "policy", "lru_rev",
@@ -46,10 +46,11 @@ var replayOnly = []string{
 	"damage",
 }
 
-func (s *simulation) check(flagSet *pflag.FlagSet) error {
+// check validates the simulation's flags, and rejects flags that do not apply to the selected mode.
+func (s *simulationFlags) check(flagSet *pflag.FlagSet) error {
 	rejected := simulateOnly
 	reason := "requires --simulate"
-	if s.on {
+	if s.enabled {
 		rejected = replayOnly
 		reason = "cannot be used with --simulate"
 	}
@@ -73,8 +74,8 @@ func (s *simulation) check(flagSet *pflag.FlagSet) error {
 	return nil
 }
 
-// run simulates the trace, block size and seed in cfg.
-func (s *simulation) run(cfg *bench.ReplayConfig) (report.Report, error) {
+// run runs the simulation with the trace, request limit, block size and seed of cfg.
+func (s *simulationFlags) run(cfg *bench.ReplayConfig) (report.Report, error) {
 	trace := cfg.Trace
 	if cfg.Requests > 0 && cfg.Requests < len(trace.Requests) {
 		truncated := *trace

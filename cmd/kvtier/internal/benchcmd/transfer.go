@@ -14,11 +14,11 @@ import (
 )
 
 // transferBenchmarks returns the benchmarks that send pages over the network.
-func transferBenchmarks(node func() harness.NodeConfig, dir *string) []benchmark {
+func transferBenchmarks(nodeConfig func() harness.NodeConfig, tempDir *string) []benchmark {
 	var remote, stream bench.TransferConfig
 	return []benchmark{
-		migrateBenchmark(node, dir),
-		drainBenchmark(node, dir),
+		migrateBenchmark(nodeConfig, tempDir),
+		drainBenchmark(nodeConfig, tempDir),
 		{
 			use: "remote", short: "Compare fetching from a peer with a TCP or TLS copy",
 			bind: func(cmd *cobra.Command) {
@@ -27,19 +27,19 @@ func transferBenchmarks(node func() harness.NodeConfig, dir *string) []benchmark
 				cmd.Flags().IntVar(&remote.Connections, "connections", transport.DefaultBulkConns,
 					"number of connections between the nodes, and of the baseline")
 			},
-			run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
+			run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
 				if remote.Connections < 1 || remote.Connections > transport.MaxBulkConns {
 					return nil, cli.Usagef("--connections: want 1 to %d", transport.MaxBulkConns)
 				}
-				remote.Node, remote.TempDir, remote.Progress = node(), *dir, update
+				remote.Node, remote.TempDir, remote.Progress = nodeConfig(), *tempDir, onProgress
 				return runTransfer(ctx, bench.Remote, remote, full)
 			},
 		},
 		{
 			use: "stream", short: "Compare gRPC page streaming with a checksummed TCP copy",
 			bind: func(cmd *cobra.Command) { bindPageBytes(cmd, &stream.PageBytes, 256<<10) },
-			run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
-				stream.Node, stream.TempDir, stream.Progress = node(), *dir, update
+			run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
+				stream.Node, stream.TempDir, stream.Progress = nodeConfig(), *tempDir, onProgress
 				return runTransfer(ctx, bench.Stream, stream, full)
 			},
 		},
@@ -70,29 +70,31 @@ func runTransfer(
 	return measure(ctx, cfg)
 }
 
-func migrateBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
+// migrateBenchmark measures throughput by migrating one large session repeatedly, and the pause in
+// appends by migrating many small ones.
+func migrateBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string) benchmark {
 	pageBytes := units.Size(256 << 10)
 	return benchmark{
 		use: "migrate", short: "Measure session migration throughput and pause time",
 		bind: func(cmd *cobra.Command) { cmd.Flags().Var(&pageBytes, "page-bytes", "page size") },
-		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
+		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
 			cfg := bench.MigrateConfig{
-				PageBytes: int64(pageBytes),
-				Bytes:     512 << 20,
-				Rounds:    5,
-				Moves:     20,
-				MoveBytes: 16 << 20,
-				Node:      node(),
-				TempDir:   *dir,
-				Progress:  update,
+				PageBytes:         int64(pageBytes),
+				Bytes:             512 << 20,
+				Rounds:            5,
+				SmallSessions:     20,
+				SmallSessionBytes: 16 << 20,
+				Node:              nodeConfig(),
+				TempDir:           *tempDir,
+				Progress:          onProgress,
 			}
 
 			if full {
 				cfg.Bytes = 2 << 30
 				cfg.Rounds = 7
-				cfg.Moves = 200
+				cfg.SmallSessions = 200
 			}
-			if cfg.PageBytes < 4<<10 || cfg.PageBytes > cfg.MoveBytes {
+			if cfg.PageBytes < 4<<10 || cfg.PageBytes > cfg.SmallSessionBytes {
 				return nil, cli.Usagef("--page-bytes: want 4KiB to 16MiB")
 			}
 
@@ -105,8 +107,9 @@ func migrateBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
 	}
 }
 
-func drainBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
-	var limit cli.Bandwidth
+// drainBenchmark drains a node under a bandwidth limit.
+func drainBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string) benchmark {
+	var bandwidth cli.Bandwidth
 	return benchmark{
 		use: "drain", short: "Drain a node under load and verify that nothing is lost",
 		long: `Start three nodes and fill one with unique blocks, mostly on disk. Drain and stop it while a
@@ -115,23 +118,23 @@ client of another node fetches those blocks, then verify every byte on the remai
 The benchmark fails if a fetch fails, a block is lost or corrupt, or the copy rate is not
 within 0.5 to 1.05 times the limit. --full needs about two minutes and 40 GiB of disk.`,
 		bind: func(cmd *cobra.Command) {
-			cmd.Flags().Var(&limit, "max-bandwidth",
+			cmd.Flags().Var(&bandwidth, "max-bandwidth",
 				"bandwidth limit of the drain (default 100MiB/s, or 200MiB/s with --full)")
 		},
-		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
+		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
 			cfg := bench.DrainConfig{
 				PageBytes: 256 << 10,
 				Bytes:     1 << 30,
-				Limit:     int64(limit),
-				Node:      node(),
-				TempDir:   *dir,
-				Progress:  update,
+				Limit:     int64(bandwidth),
+				Node:      nodeConfig(),
+				TempDir:   *tempDir,
+				Progress:  onProgress,
 			}
 
 			if full {
 				cfg.Bytes = 10 << 30
 			}
-			if limit == 0 {
+			if bandwidth == 0 {
 				cfg.Limit = 100 << 20
 				if full {
 					cfg.Limit = 200 << 20

@@ -39,8 +39,8 @@ func NoArgs(cmd *cobra.Command, args []string) error {
 		names = append(names, sub.Name())
 	}
 
-	if near := config.Nearest(args[0], names); near != "" {
-		hint = fmt.Sprintf("did you mean %q?", near)
+	if nearest := config.Nearest(args[0], names); nearest != "" {
+		hint = fmt.Sprintf("did you mean %q?", nearest)
 	}
 	return Usagef("%s has no command %q: %s", cmd.CommandPath(), args[0], hint)
 }
@@ -61,13 +61,13 @@ func RejectRepeatedFlags(root *cobra.Command, args []string) (repeated error) {
 	cmd, args, _ := root.Find(args)
 	cmd.InitDefaultHelpFlag() // also adds the inherited flags
 
-	given := map[string]bool{}
+	seen := map[string]bool{}
 	_ = cmd.Flags().ParseAll(args, func(flag *pflag.Flag, _ string) error {
 		_, isSlice := flag.Value.(pflag.SliceValue)
-		if given[flag.Name] && !isSlice && flag.Value.Type() != config.ListType {
+		if seen[flag.Name] && !isSlice && flag.Value.Type() != config.ListType {
 			repeated = Usagef("--%s is given more than once, but takes a single value", flag.Name)
 		}
-		given[flag.Name] = true
+		seen[flag.Name] = true
 		return repeated
 	})
 	return repeated

@@ -13,7 +13,7 @@ func TestServerNameComesFromTheAddress(t *testing.T) {
 			t.Fatal(err)
 		}
 		if cfg.ServerName != want {
-			t.Errorf("%s: the certificate must name %q, want %q", address, cfg.ServerName, want)
+			t.Errorf("%s: got server name %q, want %q", address, cfg.ServerName, want)
 		}
 	}
 
@@ -22,6 +22,7 @@ func TestServerNameComesFromTheAddress(t *testing.T) {
 	}
 }
 
+// In the table, -1 marks text that must be rejected.
 func TestBandwidth(t *testing.T) {
 	for text, want := range map[string]Bandwidth{"2GiB/s": 2 << 30, "2GiB": 2 << 30, "0": 0, "500 MB/s": 5e8, "1GiB/h": -1, "/s": -1} {
 		var b Bandwidth

@@ -52,6 +52,7 @@ func (c *connection) bind(flags *pflag.FlagSet) {
 		"expected `name` in the node's certificate, if not the --address host (env KVTIER_TLS_NAME)")
 }
 
+// connectionFromEnv reads the KVTIER_* connection variables.
 func connectionFromEnv() (c connection, err error) {
 	c = connection{
 		Addresses: strings.FieldsFunc(os.Getenv("KVTIER_ADDRESS"), func(r rune) bool { return r == ',' || r == ' ' }),
@@ -188,7 +189,7 @@ func (c connection) tlsConfig(address string) (*tls.Config, error) {
 }
 
 // Target selects the node that a command connects to: from flags, then the environment, then the
-// current context, and finally the user's default socket.
+// current context (a saved connection), and finally the user's default socket.
 type Target struct {
 	flags   connection
 	context string
@@ -202,31 +203,33 @@ func (t *Target) Bind(cmd *cobra.Command) {
 	_ = cmd.RegisterFlagCompletionFunc("context", completeContexts) // the flag exists
 }
 
-// resolve combines the sources. Credentials are never taken from a source whose endpoint is not used,
-// except that those in the environment apply to --address and --socket.
+// resolve merges the flags, the environment and the selected context into one connection.
+//
+// Credentials must not reach an endpoint that they were not meant for. So --context ignores the
+// environment, and an endpoint from the flags or the environment ignores the current context.
 func (t *Target) resolve() (connection, error) {
 	env, err := connectionFromEnv()
 	if err != nil {
 		return env, err
 	}
 
-	name, given := t.context, t.flags
+	name, explicit := t.context, t.flags
 	if name == "" {
-		name, given = os.Getenv("KVTIER_CONTEXT"), t.flags.withFallback(env)
-		if given.hasEndpoint() {
-			return given, nil
+		name, explicit = os.Getenv("KVTIER_CONTEXT"), t.flags.withFallback(env)
+		if explicit.hasEndpoint() {
+			return explicit, nil
 		}
 	}
 
 	file, err := loadContexts()
 	if err != nil {
-		return given, &UsageError{Err: err}
+		return explicit, &UsageError{Err: err}
 	}
 	if name = cmp.Or(name, file.Current); name == "" {
-		return given, nil
+		return explicit, nil
 	}
 	saved, err := file.find(name)
-	return given.withFallback(saved), err
+	return explicit.withFallback(saved), err
 }
 
 // Run connects to the node and calls do. If the node is unreachable, the error includes a
@@ -296,7 +299,7 @@ func (t *Target) CompleteNodes(cmd *cobra.Command, _ []string, _ string) (names 
 	ctx, cancel := context.WithTimeout(cmd.Context(), endpointTimeout)
 	defer cancel()
 
-	// Without a node to ask, there are no suggestions.
+	// If no node responds, there are no suggestions.
 	_ = t.Run(ctx, func(ctx context.Context, a *admin.Client) error {
 		nodes, err := a.Nodes(ctx)
 		for _, n := range nodes {

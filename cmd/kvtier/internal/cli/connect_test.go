@@ -14,7 +14,7 @@ func TestCredentialsStayWithTheirEndpoint(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for _, x := range []struct {
+	for _, test := range []struct {
 		target               Target
 		envAddress, envToken string
 		address, token       string
@@ -24,11 +24,11 @@ func TestCredentialsStayWithTheirEndpoint(t *testing.T) {
 		{envAddress: "env:1", address: "env:1"},
 		{target: Target{context: "prod"}, envAddress: "env:1", envToken: "env", address: "prod:1", token: "saved"},
 	} {
-		t.Setenv("KVTIER_ADDRESS", x.envAddress)
-		t.Setenv("KVTIER_TOKEN", x.envToken)
-		got, err := x.target.resolve()
-		if err != nil || len(got.Addresses) != 1 || got.Addresses[0] != x.address || got.Token != x.token {
-			t.Errorf("%+v: got %+v, %v", x, got, err)
+		t.Setenv("KVTIER_ADDRESS", test.envAddress)
+		t.Setenv("KVTIER_TOKEN", test.envToken)
+		got, err := test.target.resolve()
+		if err != nil || len(got.Addresses) != 1 || got.Addresses[0] != test.address || got.Token != test.token {
+			t.Errorf("case %+v: resolved to %+v, %v; want the case's address and token", test, got, err)
 		}
 	}
 }

@@ -19,7 +19,8 @@ import (
 	"github.com/kvtier/kvtier/server/atomicfile"
 )
 
-// contextFile holds the user's saved connections.
+// contextFile is the content of contexts.yaml. A context is a named, saved connection, as in
+// kubectl.
 type contextFile struct {
 	Current  string                `yaml:"current,omitempty"`
 	Contexts map[string]connection `yaml:"contexts"`
@@ -30,7 +31,8 @@ func contextFilePath() (string, error) {
 	return filepath.Join(dir, "kvtier", "contexts.yaml"), err
 }
 
-// loadContexts reads the file. A user without one, or without a home directory, has no contexts.
+// loadContexts reads contexts.yaml. A user without that file, or without a home directory, has no
+// contexts.
 func loadContexts() (*contextFile, error) {
 	file := &contextFile{}
 	if path, err := contextFilePath(); err == nil {
@@ -52,7 +54,8 @@ func loadContexts() (*contextFile, error) {
 	return file, nil
 }
 
-// updateContexts applies change to the file, which only the user can read.
+// updateContexts loads contexts.yaml, calls change, and saves the result unless change fails. The
+// file is readable only by the user, because it may hold tokens.
 func updateContexts(change func(*contextFile) error) error {
 	file, err := loadContexts()
 	if err != nil {
@@ -78,6 +81,7 @@ func updateContexts(change func(*contextFile) error) error {
 
 func (f *contextFile) names() []string { return slices.Sorted(maps.Keys(f.Contexts)) }
 
+// find returns the named context, or a usage error that lists the saved ones.
 func (f *contextFile) find(name string) (connection, error) {
 	c, ok := f.Contexts[name]
 	if !ok {
@@ -87,6 +91,7 @@ func (f *contextFile) find(name string) (connection, error) {
 	return c, nil
 }
 
+// completeContexts is a cobra.CompletionFunc that suggests the names of the saved contexts.
 func completeContexts(*cobra.Command, []string, string) ([]string, cobra.ShellCompDirective) {
 	file, err := loadContexts()
 	if err != nil {
@@ -158,7 +163,7 @@ are saved in ~/.config/kvtier/contexts.yaml.`,
 }
 
 func newContextSet() *cobra.Command {
-	var given connection
+	var fromFlags connection
 	cmd := &cobra.Command{
 		Use:   "set NAME",
 		Short: "Create a context, or change the given flags of one",
@@ -167,21 +172,21 @@ func newContextSet() *cobra.Command {
 		Args:              OneArg("a name"),
 		ValidArgsFunction: completeContexts,
 		RunE: func(_ *cobra.Command, args []string) error {
-			if err := given.makePathsAbsolute(); err != nil {
+			if err := fromFlags.makePathsAbsolute(); err != nil {
 				return err
 			}
 			return updateContexts(func(f *contextFile) error {
-				c := given.withFallback(f.Contexts[args[0]])
+				c := fromFlags.withFallback(f.Contexts[args[0]])
 				if !c.hasEndpoint() {
 					return Usagef("a context needs --address or --socket")
 				}
-				_, err := c.configs()
+				_, err := c.configs() // validates the connection
 				f.Contexts[args[0]] = c
 				return err
 			})
 		},
 	}
-	given.bind(cmd.Flags())
+	fromFlags.bind(cmd.Flags())
 	return cmd
 }
 

@@ -60,13 +60,13 @@ func diagnoseConnection(ctx context.Context, cfg client.Config, err error) error
 	return err
 }
 
-// diagnoseTLS attempts a handshake and describes any TLS mismatch, or returns "". ours is nil if
-// the failed call used plaintext.
-func diagnoseTLS(ctx context.Context, conn net.Conn, ours *tls.Config) string {
+// diagnoseTLS attempts a handshake and describes any TLS mismatch, or returns "". clientTLS is nil
+// if the failed call used plaintext.
+func diagnoseTLS(ctx context.Context, conn net.Conn, clientTLS *tls.Config) string {
 	// The probe sends no data, so it need not verify the server.
 	probeConfig := &tls.Config{MinVersion: tls.VersionTLS13, InsecureSkipVerify: true}
-	if ours != nil {
-		probeConfig = ours.Clone()
+	if clientTLS != nil {
+		probeConfig = clientTLS.Clone()
 	}
 
 	probeConfig.NextProtos = []string{"h2"}
@@ -75,40 +75,42 @@ func diagnoseTLS(ctx context.Context, conn net.Conn, ours *tls.Config) string {
 	if err == nil && c.ConnectionState().NegotiatedProtocol != "h2" {
 		return notGRPC
 	}
-	if err == nil && ours != nil { // TLS 1.3 rejects a client certificate only after the handshake
+	if err == nil && clientTLS != nil { // TLS 1.3 rejects a client certificate only after the handshake
 		deadline, _ := ctx.Deadline()
 		_ = c.SetReadDeadline(deadline)
 		_, err = c.Read(make([]byte, 1))
 	}
-	return explainHandshake(err, ours != nil)
+	return explainHandshake(err, clientTLS != nil)
 }
 
+// notGRPC is the diagnosis for a port that does not serve the client API.
 const notGRPC = "it is not a kvtier client port; use the node's listen address, not peer-listen or gossip-listen"
 
-// explainHandshake turns a handshake result into advice. used is true if the failed call used TLS.
-func explainHandshake(err error, used bool) string {
-	var authority x509.UnknownAuthorityError
-	var host x509.HostnameError
+// explainHandshake turns a handshake result into advice. usedTLS is true if the failed call
+// used TLS.
+func explainHandshake(err error, usedTLS bool) string {
+	var unknownCA x509.UnknownAuthorityError
+	var wrongHost x509.HostnameError
 	var invalid x509.CertificateInvalidError
-	var plain tls.RecordHeaderError
+	var notTLS tls.RecordHeaderError
 	var remote *net.OpError
 	switch {
-	case err == nil && !used:
+	case err == nil && !usedTLS:
 		return "it requires TLS; use --tls-ca with the cluster's ca.pem, or --tls for the system's CAs"
-	case errors.As(err, &authority):
+	case errors.As(err, &unknownCA):
 		return "its certificate is signed by an untrusted CA; use --tls-ca with the cluster's ca.pem"
-	case errors.As(err, &host):
+	case errors.As(err, &wrongHost):
 		return fmt.Sprintf("its certificate is for %s, not for %s; set the expected name with --tls-name",
-			certificateHosts(host.Certificate), host.Host)
+			certificateHosts(wrongHost.Certificate), wrongHost.Host)
 	case errors.As(err, &invalid):
 		return "its certificate is invalid: " + invalid.Error()
 	case errors.As(err, &remote) && remote.Op == "remote error":
 		return fmt.Sprintf("it requires a valid client certificate (%v); use --tls-cert and --tls-key", remote.Err)
-	case errors.As(err, &plain) && string(plain.RecordHeader[:4]) == "HTTP",
+	case errors.As(err, &notTLS) && string(notTLS.RecordHeader[:4]) == "HTTP",
 		errors.Is(err, io.EOF),
 		errors.Is(err, syscall.ECONNRESET):
 		return notGRPC
-	case errors.As(err, &plain) && used:
+	case errors.As(err, &notTLS) && usedTLS:
 		return "it does not use TLS; omit --tls, --tls-ca and KVTIER_TLS_CA"
 	}
 	return ""

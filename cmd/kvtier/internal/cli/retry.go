@@ -13,14 +13,15 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// RunUntil is like Run, but repeats do until it succeeds or ctx ends, even while no node responds. It
-// gives up at once on errors that waiting cannot fix, and prints each new reason to wait on progress.
+// RunUntil is like Run, but repeats do until it succeeds or ctx ends, even while no node responds.
+// It returns immediately on errors that a retry cannot fix. Whenever the error changes, it is
+// printed to progress.
 func (t *Target) RunUntil(
 	ctx context.Context,
 	progress io.Writer,
 	do func(context.Context, *admin.Client) error,
 ) error {
-	// The jitter separates callers that get in each other's way.
+	// Jitter keeps concurrent callers from retrying in lockstep.
 	delays := backoff.ExponentialBackOff{
 		InitialInterval:     100 * time.Millisecond,
 		RandomizationFactor: 0.5,
@@ -28,29 +29,31 @@ func (t *Target) RunUntil(
 		MaxInterval:         time.Second,
 	}
 
-	var last error
+	var lastErr error
 	for {
 		err := t.Run(ctx, do)
 		if err == nil || isPermanent(err) {
 			return err
 		}
 
-		// An attempt that the deadline cut short would hide the real cause.
-		deadline, limited := ctx.Deadline()
-		cutShort := ctx.Err() != nil || (limited && time.Until(deadline) < 100*time.Millisecond)
-		if last == nil || (!cutShort && err.Error() != last.Error()) {
-			last = err
+		// Ignore the error of an attempt that ran into the deadline, because it would hide the real
+		// cause.
+		deadline, hasDeadline := ctx.Deadline()
+		timedOut := ctx.Err() != nil || (hasDeadline && time.Until(deadline) < 100*time.Millisecond)
+		if lastErr == nil || (!timedOut && err.Error() != lastErr.Error()) {
+			lastErr = err
 			fmt.Fprintln(progress, "waiting:", err)
 		}
 
 		select {
 		case <-ctx.Done():
-			return fmt.Errorf("gave up waiting: %w", last)
+			return fmt.Errorf("gave up waiting: %w", lastErr)
 		case <-time.After(delays.NextBackOff()):
 		}
 	}
 }
 
+// isPermanent reports whether a retry cannot fix err.
 func isPermanent(err error) bool {
 	_, usage := errors.AsType[*UsageError](err)
 	return usage || errors.Is(err, paging.ErrDenied) || errors.Is(err, paging.ErrInvalid) ||

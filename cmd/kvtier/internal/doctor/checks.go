@@ -42,14 +42,17 @@ type check struct {
 	run       func(ctx context.Context, h *Host, c *config.Config) finding
 }
 
+// ok returns a passing finding.
 func ok(format string, args ...any) finding {
 	return finding{Verdict: verdictOK, Found: fmt.Sprintf(format, args...)}
 }
 
+// warn returns a warning with a suggested fix, which may be empty.
 func warn(fix, format string, args ...any) finding {
 	return finding{Verdict: verdictWarn, Found: fmt.Sprintf(format, args...), Fix: fix}
 }
 
+// fail returns a failure with a suggested fix, which may be empty.
 func fail(fix, format string, args ...any) finding {
 	return finding{Verdict: verdictFail, Found: fmt.Sprintf(format, args...), Fix: fix}
 }
@@ -63,33 +66,33 @@ const (
 // allChecks returns the checks in display order.
 func allChecks(c *config.Config) []check {
 	return []check{
-		{"kernel", true, checkKernel},
-		{memoryCheck, true, checkMemory},
-		{"huge pages", true, checkHugePages},
-		{"transparent huge pages", false, checkTHP},
-		{"locked memory", false, checkLocked},
-		{"open files", true, checkFiles},
-		{"socket directory", false, checkSocketDir},
-		{"socket group", false, checkSocketGroup},
-		{"data directory", false, checkDataDir},
-		{"advertised addresses", false, checkAdvertised},
-		{"disk paths", true, checkDiskPaths},
-		// A disk in nvme-dir never keeps the node from starting, even if it hangs.
-		{diskSpaceCheck, len(c.NVMeDirs) == 0, onEachDisk(checkDiskSpace)},
-		{"direct I/O", false, onEachDisk(checkDirect)},
-		{"disk speed", false, onEachDisk(checkDiskSpeed)},
-		{"CUDA driver", false, checkCUDADriver},
-		{"CUDA devices", false, checkCUDADevices},
-		{"GPU sharing", false, checkSharing},
-		{"peer access", false, checkPeers},
+		{name: "kernel", run: checkKernel, atStartup: true},
+		{name: memoryCheck, run: checkMemory, atStartup: true},
+		{name: "huge pages", run: checkHugePages, atStartup: true},
+		{name: "transparent huge pages", run: checkTHP},
+		{name: "locked memory", run: checkLockedMemory},
+		{name: "open files", run: checkOpenFiles, atStartup: true},
+		{name: "socket directory", run: checkSocketDir},
+		{name: "socket group", run: checkSocketGroup},
+		{name: "data directory", run: checkDataDir},
+		{name: "advertised addresses", run: checkAdvertised},
+		{name: "disk paths", run: checkDiskPaths, atStartup: true},
+		// Skipped at startup with nvme-dir, so that a hung disk cannot keep the node from starting.
+		{name: diskSpaceCheck, run: onEachDisk(checkDiskSpace), atStartup: len(c.NVMeDirs) == 0},
+		{name: "direct I/O", run: onEachDisk(checkDirectIO)},
+		{name: "disk speed", run: onEachDisk(checkDiskSpeed)},
+		{name: "CUDA driver", run: checkCUDADriver},
+		{name: "CUDA devices", run: checkCUDADevices},
+		{name: "GPU sharing", run: checkGPUSharing},
+		{name: "peer access", run: checkPeerAccess},
 	}
 }
 
 // runChecks runs all checks, or only the startup checks.
-func runChecks(ctx context.Context, h *Host, c *config.Config, startOnly bool) []finding {
+func runChecks(ctx context.Context, h *Host, c *config.Config, startupOnly bool) []finding {
 	var out []finding
 	for _, ch := range allChecks(c) {
-		if startOnly && !ch.atStartup {
+		if startupOnly && !ch.atStartup {
 			continue
 		}
 		f := ch.run(ctx, h, c)
@@ -99,8 +102,9 @@ func runChecks(ctx context.Context, h *Host, c *config.Config, startOnly bool) [
 	return out
 }
 
+// checkKernel checks that the kernel can seal shared memory against writes.
 func checkKernel(_ context.Context, h *Host, _ *config.Config) finding {
-	release, err := h.kernel()
+	release, err := h.kernelRelease()
 	if err != nil {
 		return fail("kvtier runs on Linux 5.1 or newer", "cannot read the kernel version: %v", err)
 	}
@@ -114,7 +118,7 @@ func checkKernel(_ context.Context, h *Host, _ *config.Config) finding {
 			release)
 	}
 
-	if err := h.seals(); err != nil {
+	if err := h.trySealing(); err != nil {
 		return fail("allow memfd_create and fcntl(F_ADD_SEALS) in the seccomp profile",
 			"Linux %s, but memory cannot be sealed: %v", release, err)
 	}
@@ -135,50 +139,58 @@ func checkSocketGroup(_ context.Context, _ *Host, c *config.Config) finding {
 	}
 }
 
+// checkMemory compares the memory that the node needs with the limits of the machine and its
+// cgroups.
 func checkMemory(_ context.Context, h *Host, c *config.Config) finding {
 	need := int64(c.RAMBytes) + hostDeviceBytes(h, c) + overheadBytes
-	room, err := h.availableMemory()
+	available, err := h.availableMemory()
 	if err != nil {
 		return warn("mount /proc", "free memory is unknown: %v", err)
 	}
 
-	where := "the machine has " + units.FormatBytes(room) + " available"
-	total, totalWhere := room, where
+	// Find the tightest limits on available and on total memory, and describe where each comes
+	// from.
+	availableText := "the machine has " + units.FormatBytes(available) + " available"
+	total, totalText := available, availableText
 	if m, _ := h.meminfo(); m.MemTotalBytes != nil {
 		total = int64(*m.MemTotalBytes)
-		totalWhere = "the machine has " + units.FormatBytes(total)
+		totalText = "the machine has " + units.FormatBytes(total)
 	}
 	for _, group := range h.cgroupLimits() {
-		if group.free < room {
-			room, where = group.free, fmt.Sprintf("%s leaves %s", group.file, units.FormatBytes(group.free))
+		if group.free < available {
+			available, availableText = group.free, fmt.Sprintf(
+				"%s leaves %s",
+				group.file,
+				units.FormatBytes(group.free),
+			)
 		}
 		if group.total < total {
-			total, totalWhere = group.total, fmt.Sprintf("%s allows %s", group.file, units.FormatBytes(group.total))
+			total, totalText = group.total, fmt.Sprintf("%s allows %s", group.file, units.FormatBytes(group.total))
 		}
 	}
 	if c.HugePages && freeHugePageBytes(h) >= int64(c.RAMBytes) {
 		need -= int64(c.RAMBytes) // the arena comes out of the reserved pages
 	}
 
-	// Only a budget that can never fit is an error. Memory that others use now may come free.
+	// Only a budget that can never fit is an error. Memory that is in use now may be freed later.
 	if total < need {
 		device := hostDeviceBytes(h, c)
-		fits := max(total-overheadBytes-device, 0) >> 20 << 20
+		fits := max(total-overheadBytes-device, 0) >> 20 << 20 // rounded down to MiB
 		return fail(
 			fmt.Sprintf("lower ram to %s or raise the limit", units.Size(fits)),
 			"%s; ram %s plus %s of overhead need %s, and the index up to %s",
-			totalWhere,
+			totalText,
 			units.FormatBytes(int64(c.RAMBytes)),
 			units.FormatBytes(overheadBytes+device),
 			units.FormatBytes(need),
 			units.FormatBytes(maxIndexBytes(c)),
 		)
 	}
-	if room < need {
+	if available < need {
 		return warn(
 			"free some memory, lower ram or raise the limit",
-			"%s of the %s needed; the RAM tier starts smaller and grows as memory comes free",
-			where,
+			"%s of the %s needed; the RAM tier starts smaller and grows as memory becomes free",
+			availableText,
 			units.FormatBytes(need),
 		)
 	}
@@ -186,8 +198,8 @@ func checkMemory(_ context.Context, h *Host, c *config.Config) finding {
 	// The index grows with the number of blocks, so a node with large pages may never need all of it.
 	index := maxIndexBytes(c)
 	found := fmt.Sprintf("%s, the node needs %s, including up to %s for the index",
-		where, units.FormatBytes(need+index), units.FormatBytes(index))
-	if room < need+index {
+		availableText, units.FormatBytes(need+index), units.FormatBytes(index))
+	if available < need+index {
 		return warn("lower index-memory or ram, or raise the limit", "%s", found)
 	}
 	return ok("%s", found)
@@ -206,19 +218,20 @@ func freeHugePageBytes(h *Host) int64 {
 	return free * pageBytes
 }
 
+// checkHugePages checks whether the RAM tier can get reserved or transparent huge pages.
 func checkHugePages(_ context.Context, h *Host, c *config.Config) finding {
 	total, free, pageBytes, err := h.hugePages()
 	if err != nil {
 		return warn("", "the kernel has no huge pages: %v", err)
 	}
 
-	short := c.HugePages && freeHugePageBytes(h) < int64(c.RAMBytes)
-	if short && (shmemTHPEnabled(h) || h.canCollapse()) {
+	tooFewReserved := c.HugePages && freeHugePageBytes(h) < int64(c.RAMBytes)
+	if tooFewReserved && (shmemTHPEnabled(h) || h.canCollapse()) {
 		return ok("%d of %d huge pages of %s are free; the rest of the RAM tier gets transparent ones",
 			free, total, units.FormatBytes(pageBytes))
 	}
 
-	if short {
+	if tooFewReserved {
 		pages := (int64(c.RAMBytes) + pageBytes - 1) / max(pageBytes, 1)
 		return fail(
 			fmt.Sprintf("sysctl -w vm.nr_hugepages=%d (plus those in use), or "+
@@ -252,6 +265,7 @@ func shmemTHPEnabled(h *Host) bool {
 	return false
 }
 
+// checkTHP checks the transparent huge page setting for shared memory.
 func checkTHP(_ context.Context, h *Host, c *config.Config) finding {
 	setting := h.readLine("sys/kernel/mm/transparent_hugepage/shmem_enabled")
 	switch {
@@ -271,7 +285,8 @@ func checkTHP(_ context.Context, h *Host, c *config.Config) finding {
 		"disabled for shared memory (shmem_enabled: %s)", setting)
 }
 
-func checkLocked(_ context.Context, h *Host, c *config.Config) finding {
+// checkLockedMemory warns if RLIMIT_MEMLOCK is too low to lock the whole RAM tier.
+func checkLockedMemory(_ context.Context, h *Host, c *config.Config) finding {
 	limit, err := h.rlimit(unix.RLIMIT_MEMLOCK)
 	if err != nil {
 		return warn("", "cannot read the locked memory limit: %v", err)
@@ -292,23 +307,24 @@ func checkLocked(_ context.Context, h *Host, c *config.Config) finding {
 	return ok("%s", text)
 }
 
-// minFiles covers connections, extents, segments and the manifest.
-const minFiles = 4096
+// recommendedOpenFiles is the descriptor limit below which only a few clients can connect.
+const recommendedOpenFiles = 4096
 
-func checkFiles(_ context.Context, h *Host, c *config.Config) finding {
+func checkOpenFiles(_ context.Context, h *Host, c *config.Config) finding {
 	limit, err := h.rlimit(unix.RLIMIT_NOFILE)
 	if err != nil {
 		return warn("", "cannot read the open file limit: %v", err)
 	}
 
-	// Allow one descriptor per segment and per GiB of RAM, plus a fixed base.
+	// Allow one descriptor per segment file and per GiB of RAM, plus a fixed base. A segment has
+	// about 256 MiB, and a disk has at most about 4,096 of them.
 	perDisk := min(max(uint64(c.NVMeBytes>>28), 32), 4096+128)
 	need := uint64(256) + perDisk*uint64(len(c.DiskPaths())) + uint64(c.RAMBytes>>30)
 	switch {
 	case limit < need:
 		return fail(fmt.Sprintf("LimitNOFILE=%d, or ulimit -n %[1]d", max(65536, 1<<bits.Len64(need))),
 			"the limit is %d files, but a node of this size needs %d", limit, need)
-	case limit < minFiles:
+	case limit < recommendedOpenFiles:
 		return warn("LimitNOFILE=65536, or ulimit -n 65536", "the limit is %d files, enough for only a few clients",
 			limit)
 	}
@@ -343,6 +359,8 @@ func checkAdvertised(ctx context.Context, _ *Host, c *config.Config) finding {
 	return ok("peer %s, gossip %s, clients %s", peer, gossip, rpc)
 }
 
+// checkDir checks that the user can write to dir or create it. setting is the key that configures
+// it.
 func checkDir(h *Host, dir, setting string) finding {
 	info, err := h.statDir(dir)
 	fix := fmt.Sprintf("install -d -o %d %s, or set %s to a directory you own", h.uid, dir, setting)
@@ -395,39 +413,47 @@ func onEachDisk(
 	}
 }
 
+// checkDiskSpace checks that a disk's file system has room for the configured NVMe budget.
 func checkDiskSpace(_ context.Context, h *Host, c *config.Config, info dirInfo) finding {
 	if info.unlimited {
 		return ok("%s (%s) reports no size limit", info.path, info.fsType)
 	}
 
 	// Disks on one file system share its space.
-	var used, sharing int64
+	var used, sharingDisks int64
 	for _, path := range c.DiskPaths() {
 		if other, err := h.statDir(path); err == nil && other.device == info.device {
 			bytes, _ := h.dirBytes(path)
 			used += bytes
-			sharing++
+			sharingDisks++
 		}
 	}
 
-	if have := (info.free + used) / max(sharing, 1); have < int64(c.NVMeBytes) {
+	if bytesPerDisk := (info.free + used) / max(sharingDisks, 1); bytesPerDisk < int64(c.NVMeBytes) {
 		verdict := fail
 		if used > 0 { // a node with existing data must be able to restart
 			verdict = warn
 		}
 
 		return verdict(
-			fmt.Sprintf("lower nvme to %s or free space", strings.ReplaceAll(units.FormatBytes(have>>20<<20), " ", "")),
-			"%s has %s for the tier (%s already in use), nvme is %s", info.path, units.FormatBytes(have),
-			units.FormatBytes(used), units.FormatBytes(int64(c.NVMeBytes)))
+			fmt.Sprintf(
+				"lower nvme to %s or free space",
+				strings.ReplaceAll(units.FormatBytes(bytesPerDisk>>20<<20), " ", ""),
+			),
+			"%s has %s for the tier (%s already in use), nvme is %s",
+			info.path,
+			units.FormatBytes(bytesPerDisk),
+			units.FormatBytes(used),
+			units.FormatBytes(int64(c.NVMeBytes)),
+		)
 	}
 
 	return ok("%s free on %s (%s), nvme is %s",
 		units.FormatBytes(info.free), info.path, info.fsType, units.FormatBytes(int64(c.NVMeBytes)))
 }
 
-func checkDirect(_ context.Context, h *Host, _ *config.Config, info dirInfo) finding {
-	if err := h.direct(info.path); err != nil {
+func checkDirectIO(_ context.Context, h *Host, _ *config.Config, info dirInfo) finding {
+	if err := h.tryDirectIO(info.path); err != nil {
 		return warn("use ext4 or xfs on a local disk",
 			"%s (%s) does not support O_DIRECT (%v); I/O goes through the page cache", info.path, info.fsType, err)
 	}

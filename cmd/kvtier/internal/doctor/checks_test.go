@@ -40,17 +40,17 @@ func goodHost(t *testing.T) *Host {
 				Data: []byte("always [within_size] advise never deny force\n"),
 			},
 		},
-		uid:    1000,
-		rlimit: func(int) (uint64, error) { return math.MaxUint64, nil },
-		kernel: func() (string, error) { return "6.18.3-generic", nil },
+		uid:           1000,
+		rlimit:        func(int) (uint64, error) { return math.MaxUint64, nil },
+		kernelRelease: func() (string, error) { return "6.18.3-generic", nil },
 		statDir: func(dir string) (dirInfo, error) {
 			return dirInfo{path: dir, exists: true, writable: true, free: 100 << 30, fsType: "ext4"}, nil
 		},
-		direct:      func(string) error { return nil },
+		tryDirectIO: func(string) error { return nil },
 		diskSpeed:   func(context.Context, string) (float64, float64, error) { return 2e9, 1.2e9, nil },
-		seals:       func() error { return nil },
+		trySealing:  func() error { return nil },
 		canCollapse: func() bool { return true },
-		probe:       func() (cuda.Report, error) { return twoGPUs(), nil },
+		probeCUDA:   func() (cuda.Report, error) { return twoGPUs(), nil },
 	}
 
 	h.meminfo = func() (procfs.Meminfo, error) {
@@ -91,15 +91,40 @@ func goodConfig() *config.Config {
 func TestGoodHostPasses(t *testing.T) {
 	for _, f := range runChecks(t.Context(), goodHost(t), goodConfig(), false) {
 		if f.Verdict != verdictOK || f.Fix != "" {
-			t.Errorf("%s: %s, %s (%s)", f.Check, f.Verdict, f.Found, f.Fix)
+			t.Errorf("check %s: got %s, %s (fix %q); want ok without a fix", f.Check, f.Verdict, f.Found, f.Fix)
 		}
 	}
 }
 
+// setFile creates or replaces a file of a fake host.
+func setFile(h *Host, name, text string) {
+	h.files.(fstest.MapFS)[name] = &fstest.MapFile{Data: []byte(text)}
+}
+
+// withCgroupFiles returns a function that writes the given files to a fake host. It also disables huge
+// pages, so that the RAM tier counts against the cgroup's limit.
+func withCgroupFiles(files map[string]string) func(*Host, *config.Config) {
+	return func(h *Host, c *config.Config) {
+		c.HugePages = false
+		for name, text := range files {
+			setFile(h, name, text)
+		}
+	}
+}
+
+// withCgroupUsage is like withCgroupFiles for the memory.current and memory.stat of goodHost's cgroup.
+func withCgroupUsage(current, stat string) func(*Host, *config.Config) {
+	return withCgroupFiles(map[string]string{
+		"sys/fs/cgroup/app/memory.current": current,
+		"sys/fs/cgroup/app/memory.stat":    stat,
+	})
+}
+
+// Each case changes one aspect of a good host or config, and inspects the result of one check.
 func TestChecksDetectProblems(t *testing.T) {
-	setFile := func(h *Host, name, text string) { h.files.(fstest.MapFS)[name] = &fstest.MapFile{Data: []byte(text)} }
 	const (
 		shmemEnabled = "sys/kernel/mm/transparent_hugepage/shmem_enabled"
+		thpNever     = "always within_size advise [never] deny force\n"
 		noHugePages  = "MemAvailable: 33554432 kB\nHugePages_Total: 0\nHugePages_Free: 0\nHugepagesize: 2048 kB\n"
 	)
 
@@ -114,7 +139,7 @@ func TestChecksDetectProblems(t *testing.T) {
 		{
 			name: "no driver",
 			mutate: func(h *Host, c *config.Config) {
-				h.probe = func() (cuda.Report, error) { return cuda.Report{}, gpu.ErrNoDevice }
+				h.probeCUDA = func() (cuda.Report, error) { return cuda.Report{}, gpu.ErrNoDevice }
 				c.HBMBytes = 1 << 30
 				c.Devices = []string{"cuda:0"}
 			},
@@ -124,7 +149,7 @@ func TestChecksDetectProblems(t *testing.T) {
 		{
 			name: "no driver, no HBM configured",
 			mutate: func(h *Host, _ *config.Config) {
-				h.probe = func() (cuda.Report, error) { return cuda.Report{}, gpu.ErrNoDevice }
+				h.probeCUDA = func() (cuda.Report, error) { return cuda.Report{}, gpu.ErrNoDevice }
 			},
 			check: "CUDA driver", verdict: verdictOK,
 			found: "emulated", fix: "if this machine has a GPU",
@@ -132,7 +157,7 @@ func TestChecksDetectProblems(t *testing.T) {
 		{
 			name: "old driver",
 			mutate: func(h *Host, c *config.Config) {
-				h.probe = func() (cuda.Report, error) {
+				h.probeCUDA = func() (cuda.Report, error) {
 					return cuda.Report{DriverVersion: 11080, Missing: []string{"cuGetProcAddress_v2"}}, gpu.ErrDriver
 				}
 				c.HBMBytes = 1 << 30
@@ -162,7 +187,7 @@ func TestChecksDetectProblems(t *testing.T) {
 		{
 			name: "old device",
 			mutate: func(h *Host, c *config.Config) {
-				h.probe = func() (cuda.Report, error) {
+				h.probeCUDA = func() (cuda.Report, error) {
 					r := twoGPUs()
 					r.Devices[0].Compute = "7.5"
 					return r, nil
@@ -176,7 +201,7 @@ func TestChecksDetectProblems(t *testing.T) {
 		{
 			name: "no POSIX handle export",
 			mutate: func(h *Host, c *config.Config) {
-				h.probe = func() (cuda.Report, error) {
+				h.probeCUDA = func() (cuda.Report, error) {
 					r := twoGPUs()
 					r.Devices[0].PosixFD = false
 					return r, nil
@@ -204,7 +229,7 @@ func TestChecksDetectProblems(t *testing.T) {
 		{
 			name: "no peer access",
 			mutate: func(h *Host, _ *config.Config) {
-				h.probe = func() (cuda.Report, error) {
+				h.probeCUDA = func() (cuda.Report, error) {
 					r := twoGPUs()
 					r.Devices[0].Peers = []bool{true, false}
 					return r, nil
@@ -224,13 +249,13 @@ func TestChecksDetectProblems(t *testing.T) {
 		},
 		{
 			name:   "old kernel",
-			mutate: func(h *Host, _ *config.Config) { h.kernel = func() (string, error) { return "4.19.0", nil } },
+			mutate: func(h *Host, _ *config.Config) { h.kernelRelease = func() (string, error) { return "4.19.0", nil } },
 			check:  "kernel", verdict: verdictFail,
 			found: "4.19.0 cannot seal", fix: "Linux 5.1",
 		},
 		{
 			name:   "no seals",
-			mutate: func(h *Host, _ *config.Config) { h.seals = func() error { return unix.EPERM } },
+			mutate: func(h *Host, _ *config.Config) { h.trySealing = func() error { return unix.EPERM } },
 			check:  "kernel", verdict: verdictFail,
 			found: "cannot be sealed", fix: "seccomp",
 		},
@@ -254,35 +279,25 @@ func TestChecksDetectProblems(t *testing.T) {
 			found: "/sys/fs/cgroup/app/memory.max allows 2 GiB", fix: "lower ram to 1792MiB",
 		},
 		{
-			name: "memory temporarily in use",
-			mutate: func(h *Host, c *config.Config) {
-				c.HugePages = false
-				setFile(h, "sys/fs/cgroup/app/memory.current", "16106127360\n")
-				setFile(h, "sys/fs/cgroup/app/memory.stat", "file 15032385536\nshmem 15032385536\nactive_file 0\n")
-			},
-			check: "memory", verdict: verdictWarn,
+			name:   "memory temporarily in use",
+			mutate: withCgroupUsage("16106127360\n", "file 15032385536\nshmem 15032385536\nactive_file 0\n"),
+			check:  "memory", verdict: verdictWarn,
 			found: "leaves 1 GiB of the 1.2 GiB needed; the RAM tier starts smaller", fix: "free some",
 		},
 		{
-			name: "page cache",
-			mutate: func(h *Host, c *config.Config) {
-				c.HugePages = false
-				setFile(h, "sys/fs/cgroup/app/memory.current", "17179869184\n")
-				setFile(h, "sys/fs/cgroup/app/memory.stat", "active_file 1073741824\ninactive_file 2147483648\n")
-			},
-			check: "memory", verdict: verdictOK,
+			name:   "page cache",
+			mutate: withCgroupUsage("17179869184\n", "active_file 1073741824\ninactive_file 2147483648\n"),
+			check:  "memory", verdict: verdictOK,
 			found: "leaves 3 GiB", fix: "",
 		},
 		{
 			name: "page cache of a sibling, cgroup version 1",
-			mutate: func(h *Host, c *config.Config) {
-				c.HugePages = false
-				setFile(h, "proc/self/cgroup", "3:memory:/pod/node\n")
-				setFile(h, "sys/fs/cgroup/memory/pod/memory.limit_in_bytes", "4294967296\n")
-				setFile(h, "sys/fs/cgroup/memory/pod/memory.usage_in_bytes", "4294967296\n")
-				setFile(h, "sys/fs/cgroup/memory/pod/memory.stat",
-					"inactive_file 4096\ntotal_inactive_file 3221225472\n")
-			},
+			mutate: withCgroupFiles(map[string]string{
+				"proc/self/cgroup": "3:memory:/pod/node\n",
+				"sys/fs/cgroup/memory/pod/memory.limit_in_bytes": "4294967296\n",
+				"sys/fs/cgroup/memory/pod/memory.usage_in_bytes": "4294967296\n",
+				"sys/fs/cgroup/memory/pod/memory.stat":           "inactive_file 4096\ntotal_inactive_file 3221225472\n",
+			}),
 			check: "memory", verdict: verdictOK,
 			found: "leaves 3 GiB", fix: "",
 		},
@@ -300,22 +315,20 @@ func TestChecksDetectProblems(t *testing.T) {
 		},
 		{
 			name: "limit of a parent group",
-			mutate: func(h *Host, c *config.Config) {
-				c.HugePages = false
-				setFile(h, "proc/self/cgroup", "0::/app/inner\n")
-				setFile(h, "sys/fs/cgroup/app/memory.max", "1073741825\n")
-			},
+			mutate: withCgroupFiles(map[string]string{
+				"proc/self/cgroup":             "0::/app/inner\n",
+				"sys/fs/cgroup/app/memory.max": "1073741825\n",
+			}),
 			check: "memory", verdict: verdictFail,
 			found: "/sys/fs/cgroup/app/memory.max allows", fix: "lower ram",
 		},
 		{
 			name: "cgroup version 1",
-			mutate: func(h *Host, c *config.Config) {
-				c.HugePages = false
-				setFile(h, "proc/self/cgroup", "3:cpu,memory:/old\n")
-				setFile(h, "sys/fs/cgroup/memory/old/memory.limit_in_bytes", "536870912\n")
-				setFile(h, "sys/fs/cgroup/memory/old/memory.usage_in_bytes", "0\n")
-			},
+			mutate: withCgroupFiles(map[string]string{
+				"proc/self/cgroup": "3:cpu,memory:/old\n",
+				"sys/fs/cgroup/memory/old/memory.limit_in_bytes": "536870912\n",
+				"sys/fs/cgroup/memory/old/memory.usage_in_bytes": "0\n",
+			}),
 			check: "memory", verdict: verdictFail,
 			found: "memory.limit_in_bytes allows 512 MiB", fix: "lower ram",
 		},
@@ -323,7 +336,7 @@ func TestChecksDetectProblems(t *testing.T) {
 			name: "no huge pages",
 			mutate: func(h *Host, _ *config.Config) {
 				h.canCollapse = alwaysFalse
-				setFile(h, shmemEnabled, "always within_size advise [never] deny force\n")
+				setFile(h, shmemEnabled, thpNever)
 				setFile(h, "proc/meminfo", noHugePages)
 			},
 			check: "huge pages", verdict: verdictFail,
@@ -332,7 +345,7 @@ func TestChecksDetectProblems(t *testing.T) {
 		{
 			name: "no reserved huge pages, MADV_COLLAPSE works",
 			mutate: func(h *Host, _ *config.Config) {
-				setFile(h, shmemEnabled, "always within_size advise [never] deny force\n")
+				setFile(h, shmemEnabled, thpNever)
 				setFile(h, "proc/meminfo", noHugePages)
 			},
 			check: "huge pages", verdict: verdictOK,
@@ -367,7 +380,7 @@ func TestChecksDetectProblems(t *testing.T) {
 			name: "shmem_enabled never, MADV_COLLAPSE works",
 			mutate: func(h *Host, c *config.Config) {
 				c.HugePages = false
-				setFile(h, shmemEnabled, "always within_size advise [never] deny force\n")
+				setFile(h, shmemEnabled, thpNever)
 			},
 			check: "transparent huge pages", verdict: verdictOK,
 			found: "on request", fix: "",
@@ -377,7 +390,7 @@ func TestChecksDetectProblems(t *testing.T) {
 			mutate: func(h *Host, c *config.Config) {
 				c.HugePages = false
 				h.canCollapse = alwaysFalse
-				setFile(h, shmemEnabled, "always within_size advise [never] deny force\n")
+				setFile(h, shmemEnabled, thpNever)
 			},
 			check: "transparent huge pages", verdict: verdictWarn,
 			found: "never", fix: "within_size",
@@ -453,7 +466,7 @@ func TestChecksDetectProblems(t *testing.T) {
 		},
 		{
 			name:   "no O_DIRECT",
-			mutate: func(h *Host, _ *config.Config) { h.direct = func(string) error { return unix.EINVAL } },
+			mutate: func(h *Host, _ *config.Config) { h.tryDirectIO = func(string) error { return unix.EINVAL } },
 			check:  "direct I/O", verdict: verdictWarn,
 			found: "does not support O_DIRECT", fix: "ext4 or xfs",
 		},
@@ -469,11 +482,11 @@ func TestChecksDetectProblems(t *testing.T) {
 			name: "disk cannot be measured",
 			mutate: func(h *Host, _ *config.Config) {
 				h.diskSpeed = func(context.Context, string) (float64, float64, error) {
-					return 0, 0, errors.New("no luck")
+					return 0, 0, errors.New("injected error")
 				}
 			},
 			check: "disk speed", verdict: verdictWarn,
-			found: "no luck", fix: "",
+			found: "injected error", fix: "",
 		},
 		{
 			name:   "no /proc",
@@ -490,7 +503,7 @@ func TestChecksDetectProblems(t *testing.T) {
 					continue
 				}
 				if f.Verdict != c.verdict || !strings.Contains(f.Found, c.found) || !strings.Contains(f.Fix, c.fix) {
-					t.Errorf("got %+v, want %s %q %q", f, c.verdict, c.found, c.fix)
+					t.Errorf("got %+v, want verdict %s with finding %q and fix %q", f, c.verdict, c.found, c.fix)
 				}
 				return
 			}
@@ -564,12 +577,12 @@ func TestServeWarnsOfASmallDisk(t *testing.T) {
 	logWarnings(slog.New(slog.NewTextHandler(&logged, nil)), findings)
 	if !strings.Contains(logged.String(), "nvme is 1 TiB") ||
 		!strings.Contains(logged.String(), "lower nvme to 100GiB") {
-		t.Errorf("logged %q", logged.String())
+		t.Errorf("logged %q, want a warning about the disk size with a fix", logged.String())
 	}
 
 	logged.Reset()
 	logWarnings(slog.New(slog.NewTextHandler(&logged, nil)), runChecks(t.Context(), goodHost(t), goodConfig(), true))
 	if logged.Len() > 0 {
-		t.Errorf("with a disk that is large enough: %s", logged.String())
+		t.Errorf("logged %q for a disk that is large enough, want nothing", logged.String())
 	}
 }

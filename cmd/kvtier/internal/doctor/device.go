@@ -33,8 +33,10 @@ func (h *Host) FindDevices(c config.Config) (devices attach.Devices, _ error) {
 	var report cuda.Report
 	var probeErr error
 	if slices.ContainsFunc(names, func(d config.Device) bool { return d.Kind != config.DeviceHost }) {
-		report, probeErr = h.probe()
+		report, probeErr = h.probeCUDA()
 	}
+
+	// "all" means every visible CUDA device, or "auto" if there is none.
 	if names[0].Kind == config.DeviceAll {
 		names = nil
 		for _, d := range report.Devices {

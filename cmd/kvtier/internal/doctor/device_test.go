@@ -31,6 +31,8 @@ func TestAutoWithoutCUDA(t *testing.T) {
 	}
 }
 
+// The fake machine has two L3 caches of 96 MiB. The result is four times the size of those that the
+// threads can use.
 func TestUncachedBytes(t *testing.T) {
 	const cpu = "sys/devices/system/cpu/"
 	files := fstest.MapFS{cpu + "cpu0/cache/index3/size": {Data: []byte("98304K\n")}}

@@ -16,7 +16,7 @@ import (
 	"github.com/kvtier/kvtier/server/config"
 )
 
-// minCompute is the lowest major compute capability that the kernels support.
+// minCompute is the lowest major compute capability that kvtier's CUDA kernels support.
 const minCompute = "8"
 
 // requiresCUDA reports whether the node cannot start without a CUDA device.
@@ -25,7 +25,8 @@ func requiresCUDA(c *config.Config) bool {
 	return slices.ContainsFunc(devices, func(d config.Device) bool { return d.Kind == config.DeviceCUDA })
 }
 
-// cudaUnavailable is a failure if CUDA is required, and otherwise only a note.
+// cudaUnavailable returns a failure if the configuration requires CUDA, and otherwise a passing
+// finding with a hint.
 func cudaUnavailable(c *config.Config, fix, format string, args ...any) finding {
 	if requiresCUDA(c) {
 		return fail(fix+", or set device to host", format, args...)
@@ -38,8 +39,9 @@ func cudaUnavailable(c *config.Config, fix, format string, args ...any) finding 
 // probeCUDA queries the CUDA driver.
 func probeCUDA() (cuda.Report, error) { return cuda.Probe(os.Getenv(config.CUDALibraryEnv)) }
 
+// checkCUDADriver checks that the driver loads and has all required functions.
 func checkCUDADriver(_ context.Context, h *Host, c *config.Config) finding {
-	r, err := h.probe()
+	r, err := h.probeCUDA()
 	version := fmt.Sprintf("driver with CUDA %d.%d", r.DriverVersion/1000, r.DriverVersion%1000/10)
 	switch {
 	case errors.Is(err, gpu.ErrNoDevice) && r.DriverVersion == 0:
@@ -60,8 +62,10 @@ func checkCUDADriver(_ context.Context, h *Host, c *config.Config) finding {
 	return ok("%s, %s", version, batch)
 }
 
+// checkCUDADevices checks that the configured devices exist, are large and recent enough, and can
+// export their memory.
 func checkCUDADevices(_ context.Context, h *Host, c *config.Config) finding {
-	r, err := h.probe()
+	r, err := h.probeCUDA()
 	if err != nil || len(r.Devices) == 0 {
 		return cudaUnavailable(c, "make the devices visible (CUDA_VISIBLE_DEVICES, /dev/nvidia*)", "no CUDA device")
 	}
@@ -88,7 +92,8 @@ func checkCUDADevices(_ context.Context, h *Host, c *config.Config) finding {
 		if !d.VMM || !d.PosixFD {
 			return warn(
 				"use a device and driver with virtual memory management and POSIX handles (some vGPU profiles have none)",
-				"cuda:%d %s cannot export memory as a descriptor; legacy IPC handles are used, which die with the node",
+				"cuda:%d %s cannot export memory as a descriptor; "+
+					"legacy IPC handles are used, which become invalid when the node exits",
 				d.Ordinal,
 				d.Name,
 			)
@@ -102,11 +107,11 @@ func checkCUDADevices(_ context.Context, h *Host, c *config.Config) finding {
 	return ok("%s", strings.Join(names, "; "))
 }
 
-// checkSharing detects MIG and MPS, which restrict sharing GPU memory between processes.
-func checkSharing(_ context.Context, h *Host, _ *config.Config) finding {
+// checkGPUSharing detects MIG and MPS, which restrict sharing GPU memory between processes.
+func checkGPUSharing(_ context.Context, h *Host, _ *config.Config) finding {
 	mig, _ := fs.Glob(h.files, "proc/driver/nvidia/capabilities/gpu*/mig/gi*")
 	mps, _ := fs.Glob(h.files, "tmp/nvidia-mps/control")
-	_, err := h.probe()
+	_, err := h.probeCUDA()
 	switch {
 	case err != nil && len(mig)+len(mps) == 0:
 		return ok("not needed: no CUDA device")
@@ -119,16 +124,17 @@ func checkSharing(_ context.Context, h *Host, _ *config.Config) finding {
 	return ok("neither MIG nor MPS")
 }
 
-func checkPeers(_ context.Context, h *Host, _ *config.Config) finding {
-	r, err := h.probe()
+// checkPeerAccess warns about pairs of GPUs that cannot access each other's memory.
+func checkPeerAccess(_ context.Context, h *Host, _ *config.Config) finding {
+	r, err := h.probeCUDA()
 	if err != nil || len(r.Devices) < 2 {
 		return ok("not needed: fewer than two CUDA devices")
 	}
 
 	var isolated []string
 	for i, d := range r.Devices {
-		for j, can := range d.Peers {
-			if i != j && !can {
+		for j, canAccess := range d.Peers {
+			if i != j && !canAccess {
 				isolated = append(isolated, fmt.Sprintf("cuda:%d to cuda:%d", i, j))
 			}
 		}
@@ -150,7 +156,7 @@ func hostDeviceBytes(h *Host, c *config.Config) (bytes int64) {
 	for _, d := range devices {
 		emulated := d.Kind == config.DeviceHost
 		if d.Kind == config.DeviceAuto {
-			r, err := h.probe()
+			r, err := h.probeCUDA()
 			emulated = err != nil || len(r.Devices) == 0
 		}
 		if emulated && c.HBMBytes > 0 {

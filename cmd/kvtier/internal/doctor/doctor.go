@@ -39,10 +39,11 @@ Each check reports ok, warn or fail, with a suggested fix. The exit code is 1 if
 	return cmd
 }
 
-func printFindings(out *cli.Output, found []finding) error {
+// printFindings prints the findings, and returns an error if any check failed.
+func printFindings(out *cli.Output, findings []finding) error {
 	failed := 0
 	var rows [][]string
-	for _, f := range found {
+	for _, f := range findings {
 		if f.Verdict == verdictFail {
 			failed++
 		}
@@ -54,29 +55,29 @@ func printFindings(out *cli.Output, found []finding) error {
 
 	var err error
 	if out.IsJSON() {
-		err = out.JSON(map[string][]finding{"checks": found})
+		err = out.JSON(map[string][]finding{"checks": findings})
 	} else {
 		err = out.Table(nil, rows)
 	}
 	if err == nil && failed > 0 {
-		err = fmt.Errorf("%d of %d checks failed", failed, len(found))
+		err = fmt.Errorf("%d of %d checks failed", failed, len(findings))
 	}
 	return err
 }
 
 // Preflight runs the checks that must pass before a node starts, and logs relevant warnings.
 func Preflight(ctx context.Context, c config.Config, log *slog.Logger) error {
-	found := runChecks(ctx, LocalHost(), new(c.WithDefaults()), true)
-	if err := startupError(found); err != nil {
+	findings := runChecks(ctx, LocalHost(), new(c.WithDefaults()), true)
+	if err := startupError(findings); err != nil {
 		return err
 	}
-	logWarnings(log, found)
+	logWarnings(log, findings)
 	return nil
 }
 
 // logWarnings logs that the node is starting with less memory or disk space than configured.
-func logWarnings(log *slog.Logger, found []finding) {
-	for _, f := range found {
+func logWarnings(log *slog.Logger, findings []finding) {
+	for _, f := range findings {
 		if f.Verdict == verdictWarn && f.Check == diskSpaceCheck {
 			log.Warn("the disk is too small for the NVMe tier", "found", f.Found, "fix", f.Fix)
 		}
@@ -87,9 +88,9 @@ func logWarnings(log *slog.Logger, found []finding) {
 }
 
 // startupError combines the failed checks into one usage error.
-func startupError(found []finding) error {
+func startupError(findings []finding) error {
 	var errs []error
-	for _, f := range found {
+	for _, f := range findings {
 		if f.Verdict == verdictFail {
 			errs = append(errs, fmt.Errorf("%s: %s: %s", f.Check, f.Found, f.Fix))
 		}

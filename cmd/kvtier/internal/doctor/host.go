@@ -23,17 +23,17 @@ import (
 
 // Host gives access to the properties of a machine. Tests replace its fields.
 type Host struct {
-	files       fs.FS // the root directory: /proc and /sys are read through it
-	uid         int
-	meminfo     func() (procfs.Meminfo, error)
-	rlimit      func(resource int) (limit uint64, err error)
-	kernel      func() (string, error)
-	statDir     func(dir string) (dirInfo, error)
-	direct      func(dir string) error
-	diskSpeed   func(ctx context.Context, dir string) (write, read float64, err error) // bytes/s
-	seals       func() error
-	canCollapse func() bool // whether MADV_COLLAPSE works
-	probe       func() (cuda.Report, error)
+	files         fs.FS // the root directory: /proc and /sys are read through it
+	uid           int
+	meminfo       func() (procfs.Meminfo, error)
+	rlimit        func(resource int) (limit uint64, err error)
+	kernelRelease func() (string, error)
+	statDir       func(dir string) (dirInfo, error)
+	tryDirectIO   func(dir string) error
+	diskSpeed     func(ctx context.Context, dir string) (write, read float64, err error) // bytes/s
+	trySealing    func() error
+	canCollapse   func() bool // whether MADV_COLLAPSE works
+	probeCUDA     func() (cuda.Report, error)
 }
 
 // dirInfo describes a directory, or its nearest existing ancestor.
@@ -58,20 +58,21 @@ func LocalHost() *Host {
 			err := unix.Getrlimit(resource, &r)
 			return r.Cur, err
 		},
-		kernel: func() (string, error) {
+		kernelRelease: func() (string, error) {
 			var u unix.Utsname
 			err := unix.Uname(&u)
 			return unix.ByteSliceToString(u.Release[:]), err
 		},
 		statDir:     statDir,
-		direct:      tryDirect,
+		tryDirectIO: tryDirect,
 		diskSpeed:   measureDisk,
-		seals:       trySeals,
+		trySealing:  trySeals,
 		canCollapse: shm.CanCollapseHugePages,
-		probe:       probeCUDA,
+		probeCUDA:   probeCUDA,
 	}
 }
 
+// statDir describes dir or, if it does not exist, its nearest existing ancestor.
 func statDir(dir string) (dirInfo, error) {
 	info := dirInfo{path: dir, exists: true}
 	for {
@@ -99,6 +100,7 @@ func statDir(dir string) (dirInfo, error) {
 	return info, nil
 }
 
+// fsName returns the name of the file system with the given statfs magic number.
 func fsName(magic int64) string {
 	switch magic {
 	case unix.TMPFS_MAGIC:
@@ -176,7 +178,7 @@ func measureDisk(ctx context.Context, dir string) (write, read float64, err erro
 		buf[i] = byte(i*7 + i>>8)
 	}
 
-	pass := func(op func(b []byte, at int64) (int, error)) (float64, error) {
+	measurePass := func(op func(b []byte, at int64) (int, error)) (float64, error) {
 		start, done := time.Now(), int64(0)
 		for ; done < probeBytes && ctx.Err() == nil; done += probeChunkBytes {
 			if _, err := op(buf, done); err != nil {
@@ -189,10 +191,10 @@ func measureDisk(ctx context.Context, dir string) (write, read float64, err erro
 		return float64(done) / time.Since(start).Seconds(), ctx.Err()
 	}
 
-	if write, err = pass(f.WriteAt); err != nil {
+	if write, err = measurePass(f.WriteAt); err != nil {
 		return 0, 0, err
 	}
-	read, err = pass(f.ReadAt)
+	read, err = measurePass(f.ReadAt)
 	return write, read, err
 }
 
@@ -235,23 +237,23 @@ func (h *Host) hugePages() (total, free, pageBytes int64, err error) {
 
 // FreeMemory returns the bytes available to this process, taking its cgroup limits into account.
 func (h *Host) FreeMemory() (int64, error) {
-	room, err := h.availableMemory()
+	available, err := h.availableMemory()
 	for _, group := range h.cgroupLimits() {
-		room = min(room, group.free)
+		available = min(available, group.free)
 	}
-	return room, err
+	return available, err
 }
 
 // memoryLimit is the limit of a cgroup.
 type memoryLimit struct {
-	file        string // that sets it
+	file        string // the cgroup file that sets the limit
 	total, free int64
 }
 
 // cgroupLayout names the memory controller's files in one version of cgroups.
 type cgroupLayout struct {
 	root, limitFile, usedFile string
-	statPrefix                string // of the memory.stat keys that include descendants
+	statPrefix                string // prefix of the memory.stat keys that include descendants
 }
 
 var (
@@ -261,25 +263,26 @@ var (
 
 // cgroupLimits returns the memory limits of the process's cgroup and its ancestors.
 func (h *Host) cgroupLimits() (limits []memoryLimit) {
-	text, _ := fs.ReadFile(h.files, "proc/self/cgroup") // without it there are none
+	text, _ := fs.ReadFile(h.files, "proc/self/cgroup") // if this fails, there are no limits
 	for line := range strings.Lines(string(text)) {
 		// Hierarchy 0 is cgroup v2. In v1, the memory controller has its own hierarchy.
 		switch parts := strings.SplitN(strings.TrimSpace(line), ":", 3); {
 		case len(parts) != 3:
 		case parts[0] == "0":
-			limits = append(limits, h.limitsAbove(cgroupV2, parts[2])...)
+			limits = append(limits, h.groupAndAncestorLimits(cgroupV2, parts[2])...)
 		case strings.Contains(","+parts[1]+",", ",memory,"):
-			limits = append(limits, h.limitsAbove(cgroupV1, parts[2])...)
+			limits = append(limits, h.groupAndAncestorLimits(cgroupV1, parts[2])...)
 		}
 	}
 	return limits
 }
 
-func (h *Host) limitsAbove(layout cgroupLayout, group string) (limits []memoryLimit) {
+// groupAndAncestorLimits returns the memory limits of a cgroup and of each of its ancestors.
+func (h *Host) groupAndAncestorLimits(layout cgroupLayout, group string) (limits []memoryLimit) {
 	for dir := path.Clean("/" + group); ; dir = path.Dir(dir) {
 		at := path.Join(layout.root, dir)
 		file := path.Join(at, layout.limitFile)
-		if limit, err := h.readInt(file); err == nil && limit < 1<<60 {
+		if limit, err := h.readInt(file); err == nil && limit < 1<<60 { // v1 reports "no limit" as a huge number
 			used, _ := h.readInt(path.Join(at, layout.usedFile))
 			used = max(0, used-h.pageCacheBytes(layout, at))
 			limits = append(limits, memoryLimit{"/" + file, limit, limit - used})
@@ -344,8 +347,8 @@ func (h *Host) dirBytes(dir string) (int64, error) {
 	return sum, err
 }
 
-// UncachedBytes returns a working set size that defeats the last-level caches of the given number
-// of threads: four times their total size. It returns 0 if that is unknown.
+// UncachedBytes returns a working set size that does not fit in the last-level caches of the given
+// number of threads: four times their total size. It returns 0 if the cache size is unknown.
 func (h *Host) UncachedBytes(threads int) int64 {
 	caches := map[string]bool{} // keyed by the CPUs that share each cache
 	lists, _ := fs.Glob(h.files, "sys/devices/system/cpu/cpu*/cache/index3/shared_cpu_list")
