@@ -83,8 +83,8 @@ func openDirectory(vol volume, path string, mustExist bool) (*directory, error) 
 	return d, nil
 }
 
-// initialize repeats the check under the lock, in case another process changed the directory, and writes
-// the format file if it is missing.
+// initialize repeats the check under the lock, in case another process changed the directory, and
+// writes the format file if it is missing.
 func (d *directory) initialize(vol volume, path string) error {
 	formatted, err := d.check(vol, path)
 	if err != nil || formatted {

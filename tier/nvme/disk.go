@@ -359,7 +359,7 @@ func (f *diskFile) writeBounced(bufs [][]byte, offset int64) error {
 // maxVector is IOV_MAX.
 const maxVector = 1024
 
-// vectored is preadv or pwritev.
+// vectoredIO is preadv or pwritev.
 type vectoredIO func(fd int, iovs [][]byte, offset int64) (int, error)
 
 // transfer repeats call until all of vec is transferred. It modifies vec.

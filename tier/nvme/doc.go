@@ -1,7 +1,6 @@
-// Package nvme stores pages on a local disk. Page bytes live in slots of segment files and
-// move directly to and from the caller's memory with O_DIRECT. A Pebble index holds one small
-// record per page.
-// # Terms
+// Package nvme stores pages on a local disk. Page bytes live in slots of segment files and move
+// directly to and from the caller's memory with O_DIRECT. A Pebble index holds one small record per
+// page. # Terms
 //
 //   - A unit is 4 KiB, the granularity of allocation and of I/O.
 //   - A slot is the range of units that holds one page. A ref (tier.Ref) is a slot's address: its

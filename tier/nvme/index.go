@@ -36,8 +36,8 @@ func openIndex(stop <-chan struct{}, cfg pebbledb.Config) (*index, error) {
 }
 
 // commit atomically writes and deletes records in one synced batch.
-func (m *index) commit(records []record, deletes []tier.Ref) error {
-	return m.Do(nil, func(db *pebble.DB) error {
+func (idx *index) commit(records []record, deletes []tier.Ref) error {
+	return idx.Do(nil, func(db *pebble.DB) error {
 		// The constants allow for Pebble's per-entry and per-batch overhead.
 		b := db.NewBatchWithSize(len(records)*(recordBytes+pageKeyBytes+8) + len(deletes)*(pageKeyBytes+4) + 64)
 		var key [pageKeyBytes]byte
@@ -59,9 +59,9 @@ func (m *index) commit(records []record, deletes []tier.Ref) error {
 }
 
 // get returns the records at refs, which must exist.
-func (m *index) get(refs []tier.Ref) ([]record, error) {
+func (idx *index) get(refs []tier.Ref) ([]record, error) {
 	records := make([]record, len(refs))
-	return records, m.Do(nil, func(db *pebble.DB) error {
+	return records, idx.Do(nil, func(db *pebble.DB) error {
 		for i, r := range refs {
 			key := appendPageKey(nil, r)
 			value, closer, err := db.Get(key)
@@ -80,10 +80,10 @@ func (m *index) get(refs []tier.Ref) ([]record, error) {
 // scan calls visit for every page entry, including corrupt ones. The slices are only valid during
 // the call. The scan stops when visit fails or, between reads, when ctx ends. Closing stop makes
 // scan return even if the disk hangs. visit is never called after scan has returned.
-func (m *index) scan(ctx context.Context, stop <-chan struct{}, visit func(key, value []byte) error) error {
+func (idx *index) scan(ctx context.Context, stop <-chan struct{}, visit func(key, value []byte) error) error {
 	var mu sync.Mutex // keeps an abandoned scan from calling visit after scan returns
 	returned := false
-	err := m.Do(stop, func(db *pebble.DB) error {
+	err := idx.Do(stop, func(db *pebble.DB) error {
 		it, err := db.NewIter(&pebble.IterOptions{LowerBound: []byte{pagePrefix}, UpperBound: []byte{pagePrefix + 1}})
 		if err != nil {
 			return err
@@ -123,9 +123,9 @@ func (m *index) scan(ctx context.Context, stop <-chan struct{}, visit func(key, 
 }
 
 // estimateRecords returns the approximate number of page records.
-func (m *index) estimateRecords(stop <-chan struct{}) int64 {
+func (idx *index) estimateRecords(stop <-chan struct{}) int64 {
 	n := new(uint64) // an abandoned call may still write it
-	err := m.Do(stop, func(db *pebble.DB) (err error) {
+	err := idx.Do(stop, func(db *pebble.DB) (err error) {
 		*n, err = db.EstimateDiskUsage([]byte{pagePrefix}, []byte{pagePrefix + 1})
 		return err
 	})
@@ -135,7 +135,7 @@ func (m *index) estimateRecords(stop <-chan struct{}) int64 {
 	return int64(*n / (recordBytes + pageKeyBytes))
 }
 
-// registered holds the persisted namespaces by number, and the next free number.
+// storedNamespaces holds the persisted namespaces by number, and the next free number.
 type storedNamespaces struct {
 	byNumber map[uint32]tier.StoredNamespace
 	next     uint32
@@ -143,9 +143,9 @@ type storedNamespaces struct {
 
 // namespaces reads all persisted namespaces. It skips invalid ones, whose pages Recover then drops
 // and counts.
-func (m *index) namespaces(stop <-chan struct{}, heartbeat *atomic.Int64) (*storedNamespaces, error) {
+func (idx *index) namespaces(stop <-chan struct{}, heartbeat *atomic.Int64) (*storedNamespaces, error) {
 	r := &storedNamespaces{byNumber: map[uint32]tier.StoredNamespace{}, next: 1}
-	err := m.Do(stop, func(db *pebble.DB) error {
+	err := idx.Do(stop, func(db *pebble.DB) error {
 		it, err := db.NewIter(
 			&pebble.IterOptions{LowerBound: []byte{namespacePrefix}, UpperBound: []byte{namespacePrefix + 1}},
 		)
@@ -187,8 +187,8 @@ func (m *index) namespaces(stop <-chan struct{}, heartbeat *atomic.Int64) (*stor
 }
 
 // putNamespace persists a namespace under a new number.
-func (m *index) putNamespace(number uint32, generation uint64, encoded []byte) error {
-	return m.Do(nil, func(db *pebble.DB) error {
+func (idx *index) putNamespace(number uint32, generation uint64, encoded []byte) error {
+	return idx.Do(nil, func(db *pebble.DB) error {
 		b := db.NewBatch()
 		err := errors.Join(
 			b.Set(appendNamespaceKey(nil, number, generation), encoded, nil),
@@ -201,8 +201,8 @@ func (m *index) putNamespace(number uint32, generation uint64, encoded []byte) e
 }
 
 // dropNamespace deletes a persisted namespace.
-func (m *index) dropNamespace(number uint32, generation uint64) error {
-	return m.Do(nil, func(db *pebble.DB) error {
+func (idx *index) dropNamespace(number uint32, generation uint64) error {
+	return idx.Do(nil, func(db *pebble.DB) error {
 		return db.Delete(appendNamespaceKey(nil, number, generation), pebble.Sync)
 	})
 }

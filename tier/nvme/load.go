@@ -306,7 +306,8 @@ const (
 // errFound ends an index scan early.
 var errFound = errors.New("found")
 
-// identify searches the index for a page with this checksum and size, for at most searchTimeout.
+// findPageByChecksum searches the index for a page with this checksum and size, for at most
+// searchTimeout.
 func (t *Tier) findPageByChecksum(ctx context.Context, sum uint64, bytes uint32) (record, bool) {
 	if !t.searchingIndex.CompareAndSwap(false, true) {
 		return record{}, false
@@ -333,10 +334,10 @@ func (t *Tier) findPageByChecksum(ctx context.Context, sum uint64, bytes uint32)
 }
 
 // find returns the first record with this checksum and size, or nil.
-func (m *index) find(ctx context.Context, sum uint64, bytes uint32) *record {
+func (idx *index) find(ctx context.Context, sum uint64, bytes uint32) *record {
 	var found record
 	remaining := maxSearchRecords
-	err := m.scan(ctx, nil, func(key, value []byte) error {
+	err := idx.scan(ctx, nil, func(key, value []byte) error {
 		remaining--
 		if remaining < 0 {
 			return context.DeadlineExceeded

@@ -139,8 +139,8 @@ func TestConformanceInMemory(t *testing.T) {
 	}, config))
 }
 
-// TestConformanceOnDisk runs the suite on the file system of the temporary
-// directory, with direct I/O if that is supported.
+// TestConformanceOnDisk runs the suite on the file system of the temporary directory, with direct
+// I/O if that is supported.
 func TestConformanceOnDisk(t *testing.T) {
 	t.Parallel()
 	cfg := Config{}

@@ -79,9 +79,9 @@ const (
 	maxFullWait = time.Second
 )
 
-// park blocks a goroutine of an abandoned instance forever. Returning would make Pebble report a
-// failed write as successful or retry endlessly. Exiting the goroutine would run deferred unlocks
-// of mutexes that are not held, which is fatal. maxLeakedInstances bounds the leak.
+// blockForever blocks a goroutine of an abandoned instance forever. Returning would make Pebble
+// report a failed write as successful or retry endlessly. Exiting the goroutine would run deferred
+// unlocks of mutexes that are not held, which is fatal. maxLeakedInstances bounds the leak.
 func blockForever() { select {} }
 
 // retryWrite runs op, which modifies the file system, and retries it while the disk is full or file

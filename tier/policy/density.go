@@ -127,8 +127,9 @@ func slope(p, q point) float64 {
 	return (q.hits - p.hits) / (q.ticks - p.ticks)
 }
 
-// envelope computes, for each age, the slope of the upper concave envelope of a hazard's curve. The
-// explicit conversions prevent fused multiply-adds, so that all machines get the same result.
+// envelopeSlopes computes, for each age, the slope of the upper concave envelope of a hazard's
+// curve. The explicit conversions prevent fused multiply-adds, so that all machines get the same
+// result.
 func envelopeSlopes(hazard, slopes *[numAges]float64) {
 	// Build the curve. survival is the probability that the block has not been reused yet. A block
 	// that is reused within an age bucket stays for half of it on average.

@@ -8,8 +8,9 @@
 //
 // Report each block of a request once, with Hit if it is resident and Insert if it is new, in the
 // order that HeadFirst specifies. A request's blocks form a chain from its head (the start of the
-// prompt) to its tail. Tail-first order makes the head the most recently used block, so that a block
-// is evicted before the prefix that it depends on. Lookups, extra leases and transfers are not accesses.
+// prompt) to its tail. Tail-first order makes the head the most recently used block, so that a
+// block is evicted before the prefix that it depends on. Lookups, extra leases and transfers are
+// not accesses.
 //
 // To free space, call Victim, and call Evict once the block is gone. Victim does not remove
 // anything, so it keeps returning the same block unless the caller reports it as blocked, that is,

@@ -36,7 +36,7 @@ func (e *expiry) set(id ID, at int64) {
 	}
 }
 
-// passed reports whether a block's deadline has expired.
+// hasExpired reports whether a block's deadline has expired.
 func (e *expiry) hasExpired(id ID, now int64) bool {
 	slot, ok := e.slot[id]
 	return ok && e.heap.Keys[slot].at <= now

@@ -21,8 +21,8 @@ type order interface {
 	resize(capacity int64)
 }
 
-// leveled adds retention priorities to an order. The inner order ranks priority 0. Blocks of higher
-// priority are hidden in it and kept in one LRU list per priority level.
+// prioritized adds retention priorities to an order. The inner order ranks priority 0. Blocks of
+// higher priority are hidden in it and kept in one LRU list per priority level.
 type prioritized struct {
 	order
 	blocks *Blocks

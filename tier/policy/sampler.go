@@ -5,13 +5,13 @@ import "math/bits"
 // sampler estimates, for each class of blocks (see hitDensity), the probability of reuse by age. Age
 // is the time since a block's last use, in ticks of 16 accesses.
 //
-// It tracks a hash-based sample of keys
-// whether or not they are resident, so eviction decisions do not bias it.
+// It tracks a hash-based sample of keys whether or not they are resident, so eviction decisions do
+// not bias it.
 //
 // Sampled accesses go into a ring, oldest first, with one cursor per age bucket. An entry counts as
 // a survivor for every age that it outlives, and as a hit at the age when its key is accessed
-// again, which closes the entry. This is
-// the Kaplan-Meier estimator, which accounts for entries that have not been reused yet.
+// again, which closes the entry. This is the Kaplan-Meier estimator, which accounts for entries
+// that have not been reused yet.
 type sampler struct {
 	ring    []sample        // its length is a power of two
 	first   uint64          // sequence number of the oldest entry; n is at index n & mask()

@@ -50,7 +50,7 @@ func loadTrace(tb testing.TB, name string) Trace {
 	return traceCache[name]
 }
 
-// traces caches loaded traces. Tests must load theirs before calling t.Parallel.
+// traceCache caches loaded traces. Tests must load theirs before calling t.Parallel.
 var traceCache = map[string]Trace{}
 
 const conversationTrace = "conversation_trace.jsonl.gz"

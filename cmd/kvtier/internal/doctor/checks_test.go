@@ -248,9 +248,11 @@ func TestChecksDetectProblems(t *testing.T) {
 			found: "need", fix: "lower",
 		},
 		{
-			name:   "old kernel",
-			mutate: func(h *Host, _ *config.Config) { h.kernelRelease = func() (string, error) { return "4.19.0", nil } },
-			check:  "kernel", verdict: verdictFail,
+			name: "old kernel",
+			mutate: func(h *Host, _ *config.Config) {
+				h.kernelRelease = func() (string, error) { return "4.19.0", nil }
+			},
+			check: "kernel", verdict: verdictFail,
 			found: "4.19.0 cannot seal", fix: "Linux 5.1",
 		},
 		{
