@@ -22,8 +22,8 @@ type AttentionResult struct {
 	BytesPerS         float64 `json:"bytes_per_s"`
 	ReadBandwidth     float64 `json:"read_bandwidth_bytes_per_s"`
 	Ratio             float64 `json:"ratio"`
-	RelErr            float64 `json:"relerr"`
-	MS                float64 `json:"ms"` // milliseconds to decode one sequence
+	RelErr            float64 `json:"relerr"` // relative error against float64
+	MS                float64 `json:"ms"`     // milliseconds to decode one sequence
 	Sequences         int     `json:"sequences"`
 	WorkingSetBytes   int64   `json:"working_set_bytes"`
 	InstructionSet    string  `json:"isa"`
@@ -47,26 +47,26 @@ const attentionTolerance = 3e-6
 func Attention(ctx context.Context, cfg AttentionConfig) (*AttentionReport, error) {
 	rep := &AttentionReport{Threads: cfg.Threads}
 	step := report.Stepper(cfg.Progress, 3)
-	for _, x := range []struct {
-		t   gpu.DType
+	for _, dtype := range []struct {
+		typ gpu.DType
 		out *AttentionResult
 	}{{gpu.BF16, &rep.BF16}, {gpu.FP16, &rep.FP16}, {gpu.FP32, &rep.FP32}} {
-		m, err := attn.Measure(ctx,
-			attn.Measurement{Type: x.t, Threads: cfg.Threads, MemoryBytes: cfg.MemoryBytes, Rounds: cfg.Rounds})
+		measured, err := attn.Measure(ctx,
+			attn.Measurement{Type: dtype.typ, Threads: cfg.Threads, MemoryBytes: cfg.MemoryBytes, Rounds: cfg.Rounds})
 		if err != nil {
 			return nil, err
 		}
 
-		*x.out = AttentionResult{
-			BytesPerS:         m.BytesPerSec,
-			ReadBandwidth:     m.ReadBytesPerSec,
-			Ratio:             m.Ratio,
-			RelErr:            m.RelErr,
-			MS:                float64(m.PerSequence.Microseconds()) / 1e3,
-			Sequences:         m.Sequences,
-			WorkingSetBytes:   m.MemoryBytes,
-			InstructionSet:    m.ISA.String(),
-			ToleranceExceeded: !(m.RelErr <= attentionTolerance),
+		*dtype.out = AttentionResult{
+			BytesPerS:         measured.BytesPerSec,
+			ReadBandwidth:     measured.ReadBytesPerSec,
+			Ratio:             measured.Ratio,
+			RelErr:            measured.RelErr,
+			MS:                float64(measured.PerSequence.Microseconds()) / 1e3,
+			Sequences:         measured.Sequences,
+			WorkingSetBytes:   measured.MemoryBytes,
+			InstructionSet:    measured.ISA.String(),
+			ToleranceExceeded: !(measured.RelErr <= attentionTolerance),
 		}
 		step()
 	}
@@ -85,22 +85,22 @@ func (r *AttentionReport) Rows() []report.Row {
 				r.BF16.InstructionSet,
 			),
 		),
-		report.NewRow("timing", "best of all rounds", "taken piece by piece, for the kernel and the baseline"),
+		report.NewRow("timing", "best of all rounds", "per batch of sequences, for both kernel and baseline"),
 	}
-	for _, x := range []struct {
-		name string
-		f    *AttentionResult
+	for _, dtype := range []struct {
+		name   string
+		result *AttentionResult
 	}{{"bf16", &r.BF16}, {"fp16", &r.FP16}, {"fp32", &r.FP32}} {
 		rows = append(rows, report.NewRow(
-			x.name,
-			report.FormatRate(x.f.BytesPerS),
+			dtype.name,
+			report.FormatRate(dtype.result.BytesPerS),
 			fmt.Sprintf(
 				"%sx baseline (%s), %s; %.2f ms per sequence; relative error %.1g (limit 3e-06)",
-				report.FormatRatio(x.f.Ratio),
-				report.FormatRate(x.f.ReadBandwidth),
-				report.FormatTarget(x.f.Ratio >= .8, "at least 0.80"),
-				x.f.MS,
-				x.f.RelErr,
+				report.FormatRatio(dtype.result.Ratio),
+				report.FormatRate(dtype.result.ReadBandwidth),
+				report.FormatTarget(dtype.result.Ratio >= .8, "at least 0.80"),
+				dtype.result.MS,
+				dtype.result.RelErr,
 			),
 		))
 	}
@@ -109,9 +109,9 @@ func (r *AttentionReport) Rows() []report.Row {
 
 // Err implements Report.
 func (r *AttentionReport) Err() error {
-	for _, f := range []*AttentionResult{&r.BF16, &r.FP16, &r.FP32} {
-		if f.ToleranceExceeded {
-			return fmt.Errorf("relative error %g against float64 exceeds %g", f.RelErr, attentionTolerance)
+	for _, result := range []*AttentionResult{&r.BF16, &r.FP16, &r.FP32} {
+		if result.ToleranceExceeded {
+			return fmt.Errorf("relative error %g against float64 exceeds %g", result.RelErr, attentionTolerance)
 		}
 	}
 	return nil

@@ -19,7 +19,8 @@ const (
 	blocksPerID    = 512 / 16                // a trace ID covers 512 tokens, a block 16
 )
 
-// BenchmarkClaimBudget simulates the hit rate of a large cluster under several claim budgets.
+// BenchmarkClaimBudget simulates the hit rate of a large cluster under several claim budgets. A
+// claim is a directory record that a node holds a block; peers cannot find unclaimed blocks.
 //
 // The trace is too small to load 64 nodes. The cluster's traffic is modeled as independent copies
 // of it, so one copy is replayed against its fraction of the storage and of the budget.
@@ -63,7 +64,8 @@ func BenchmarkClaimBudget(b *testing.B) {
 }
 
 // simulateClaims returns the fraction of blocks in prefixes that the serving node stores or that
-// any node claims. Each node stores and claims its most recently used blocks.
+// any node claims. Each node stores its capacity most recently used blocks, and claims the share
+// most recent of them. If sticky is set, all requests of a conversation go to the same node.
 func simulateClaims(requests []sim.Request, sticky bool, capacity, share int64) float64 {
 	claimants := map[placement.BlockKey]int{}
 	var stored, claimed [simulatedNodes]*claimset.Set

@@ -22,7 +22,7 @@ type ClusterConfig struct {
 	Requests     int
 	BlockBytes   int64
 	BlockTokens  int
-	DurableEvery int
+	DurableEvery int // every nth request commits durably; 0 means none
 	Nodes        int
 	Standalone   bool   // run independent nodes instead of a cluster
 	Kills        bool   // kill the leader at 1/3 of the run and a follower at 2/3
@@ -41,12 +41,14 @@ type ClusterRun struct {
 	Stats   workload.Stats
 	best    sim.Result // result with an unlimited cache
 
-	probes             uint64 // number of probe blocks written
+	probes             uint64 // blocks written by StoreProbes so far
 	Outages            []Outage
 	ServedDuringOutage atomic.Int64 // requests served while a node was down
-	loaded             int64        // bytes that the nodes read from disk
+	diskReadBytes      int64        // bytes that the nodes read from disk
 
-	audited, recovered, LostDurable int64
+	audited     int64 // blocks read back by the final audit
+	recovered   int64 // audited blocks that were intact
+	LostDurable int64 // durable blocks that were missing after a restart
 }
 
 // ReplayCluster replays the trace, sending each request to a random node that is up.
@@ -76,12 +78,12 @@ func ReplayCluster(ctx context.Context, cfg *ClusterConfig) (_ *ClusterRun, err 
 		}
 	}
 
-	if err := r.play(ctx); err != nil {
+	if err := r.runRequests(ctx); err != nil {
 		return nil, err
 	}
 
 	for i := range r.Fleet.Nodes {
-		if err := r.countLoaded(ctx, i); err != nil {
+		if err := r.countDiskReads(ctx, i); err != nil {
 			return nil, err
 		}
 	}
@@ -141,8 +143,9 @@ type job struct {
 	down  bool // some node was down at dispatch
 }
 
-// play dispatches the requests in order. Each engine serves one request at a time.
-func (r *ClusterRun) play(ctx context.Context) error {
+// runRequests dispatches the requests in order and waits for them to finish. Each engine serves one
+// request at a time.
+func (r *ClusterRun) runRequests(ctx context.Context) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 
@@ -186,37 +189,37 @@ func (r *ClusterRun) dispatch(
 ) error {
 	random := rand.New(rand.NewPCG(r.Config.Seed, 0))
 	kills := r.killPoints()
-	hold := int(recoveryBarrier * float64(r.Config.Requests))
+	barrierIndex := int(recoveryBarrier * float64(r.Config.Requests))
 	for i := range r.Config.Requests {
 		chosen := random.IntN(len(jobs))
 		kill, killing := kills[i]
-		if killing || i == hold {
+		if killing || i == barrierIndex {
 			// Outages must not overlap, or the cluster would lose quorum.
 			outages.Wait()
 		}
 
-		var o *PlannedOutage
+		var outage *PlannedOutage
 		if killing && ctx.Err() == nil {
 			var err error
-			if o, err = r.PrepareOutage(ctx, kill); err != nil {
+			if outage, err = r.PrepareOutage(ctx, kill); err != nil {
 				return err
 			}
 
 			// Route this request to the victim so that it dies mid-request.
-			chosen = o.Victim
+			chosen = outage.Victim
 		}
 
-		at, down := r.nextLiveNode(chosen)
+		node, down := r.nextLiveNode(chosen)
 		select {
-		case jobs[at] <- job{r.Config.Trace.Chain(i, r.Config.BlockTokens, r.Config.DurableEvery), down}:
+		case jobs[node] <- job{r.Config.Trace.Chain(i, r.Config.BlockTokens, r.Config.DurableEvery), down}:
 		case <-ctx.Done():
 			return ctx.Err()
 		}
 
-		if o != nil {
-			r.Fleet.Nodes[o.Victim].BeginOutage()
+		if outage != nil {
+			r.Fleet.Nodes[outage.Victim].BeginOutage()
 			outages.Go(func() {
-				if err := r.RunOutage(ctx, o); err != nil {
+				if err := r.RunOutage(ctx, outage); err != nil {
 					cancel(err)
 				}
 			})
@@ -226,22 +229,22 @@ func (r *ClusterRun) dispatch(
 }
 
 // nextLiveNode returns the first live node at or after i, and whether any node is down.
-func (r *ClusterRun) nextLiveNode(i int) (at int, down bool) {
-	at = -1
+func (r *ClusterRun) nextLiveNode(i int) (live int, down bool) {
+	live = -1
 	for j := range r.Fleet.Nodes {
 		if k := (i + j) % len(r.Fleet.Nodes); r.Fleet.Nodes[k].State().Down {
 			down = true
-		} else if at < 0 {
-			at = k
+		} else if live < 0 {
+			live = k
 		}
 	}
-	return max(at, 0), down
+	return max(live, 0), down
 }
 
-// countLoaded adds the bytes that the node's current process has read from disk.
-func (r *ClusterRun) countLoaded(ctx context.Context, node int) error {
+// countDiskReads adds the bytes that the node's current process has read from disk.
+func (r *ClusterRun) countDiskReads(ctx context.Context, node int) error {
 	n, err := harness.SumCounters(ctx, harness.SocketIn(r.Fleet.Nodes[node].Config.Dir), harness.LoadedCounter)
-	r.loaded += n
+	r.diskReadBytes += n
 	return err
 }
 
@@ -263,7 +266,7 @@ func (r *ClusterRun) audit(ctx context.Context) error {
 
 // Report returns the results of the run.
 func (r *ClusterRun) Report(elapsed time.Duration) *ReplayReport {
-	rep := newReplayReport(&r.Stats, int64(r.Config.Requests), r.best, r.loaded)
+	rep := newReplayReport(&r.Stats, int64(r.Config.Requests), r.best, r.diskReadBytes)
 	rep.LostDurableBlocks = r.LostDurable
 	rep.RecoveredPages = r.recovered
 	rep.AuditedPages = r.audited

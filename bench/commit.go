@@ -76,25 +76,30 @@ type commitBench struct {
 	dst     []byte // the baseline's arena
 	next    uint64 // next block ID
 
-	committed, put, copied time.Duration
-	committedBytes, bytes  int64
-	times                  report.Latency
-	sum                    atomic.Uint64 // keeps the compiler from eliminating the baseline
+	// Totals over the measured rounds.
+	commitTime     time.Duration // in Commit alone
+	putTime        time.Duration // from Reserve to the end of Commit
+	baselineTime   time.Duration
+	committedBytes int64
+	baselineBytes  int64
+	times          report.Latency // of each Commit call
+	sum            atomic.Uint64  // keeps the compiler from eliminating the baseline
 }
 
 // warmupBatches fault in the memory of both sides and are not measured.
 const warmupBatches = 8
 
+// run alternates between kvtier and the baseline, one batch per round.
 func (b *commitBench) run(ctx context.Context) (*CommitReport, error) {
 	rounds := int(max(1, b.cfg.Bytes/b.cfg.BatchBytes))
 	step := report.Stepper(b.cfg.Progress, int64(warmupBatches+rounds))
 	for i := range warmupBatches + rounds {
 		if i == warmupBatches {
-			b.committed = 0
-			b.put = 0
-			b.copied = 0
+			b.commitTime = 0
+			b.putTime = 0
+			b.baselineTime = 0
 			b.committedBytes = 0
-			b.bytes = 0
+			b.baselineBytes = 0
 			b.times.Reset()
 		}
 
@@ -114,15 +119,16 @@ func (b *commitBench) run(ctx context.Context) (*CommitReport, error) {
 	r := &CommitReport{
 		PageBytes: b.cfg.PageBytes, BatchPages: b.pages, Bytes: b.committedBytes, CommitUS: b.times.Quantiles(),
 		Threads:                 b.threads,
-		PutBytesPerS:            float64(b.committedBytes) / b.put.Seconds(),
-		CommitBytesPerS:         float64(b.committedBytes) / b.committed.Seconds(),
-		MemcpyChecksumBytesPerS: float64(b.bytes) / b.copied.Seconds(),
+		PutBytesPerS:            float64(b.committedBytes) / b.putTime.Seconds(),
+		CommitBytesPerS:         float64(b.committedBytes) / b.commitTime.Seconds(),
+		MemcpyChecksumBytesPerS: float64(b.baselineBytes) / b.baselineTime.Seconds(),
 	}
 	r.Ratio = r.CommitBytesPerS / r.MemcpyChecksumBytesPerS
 	r.PutRatio = r.PutBytesPerS / r.MemcpyChecksumBytesPerS
 	return r, nil
 }
 
+// commit stores one batch of new pages and records how long it took.
 func (b *commitBench) commit(ctx context.Context) error {
 	hashes := make([]paging.BlockHash, b.pages)
 	for i := range hashes {
@@ -163,8 +169,8 @@ func (b *commitBench) commit(ctx context.Context) error {
 	}
 
 	b.times.Add(elapsed)
-	b.committed += elapsed
-	b.put += start.Sub(putStart) + elapsed
+	b.commitTime += elapsed
+	b.putTime += start.Sub(putStart) + elapsed
 	b.committedBytes += int64(reservation.Rows()) * b.cfg.PageBytes
 	return nil
 }
@@ -174,6 +180,7 @@ func (b *commitBench) page(buffer []byte, i int) []byte {
 	return buffer[int64(i)*b.cfg.PageBytes:][:b.cfg.PageBytes]
 }
 
+// fillSource rewrites the source pages, so that both sides copy freshly written memory.
 func (b *commitBench) fillSource() {
 	for i := range b.pages {
 		b.content.Fill(b.page(b.src, i), paging.PageID{Part: i})
@@ -198,8 +205,8 @@ func (b *commitBench) runBaseline(round int) {
 		copy(b.page(dst, i), b.page(b.src, i))
 		b.sum.Add(paging.Checksum(b.page(dst, i)))
 	})
-	b.copied += time.Since(start)
-	b.bytes += int64(b.pages) * b.cfg.PageBytes
+	b.baselineTime += time.Since(start)
+	b.baselineBytes += int64(b.pages) * b.cfg.PageBytes
 }
 
 // CommitReport is the result of "bench commit".

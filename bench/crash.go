@@ -32,17 +32,17 @@ const (
 	crashRAM          = 32 << 20
 	crashNVMe         = 256 << 20
 	crashWriters      = 2
-	crashChain        = 12 // blocks per chain
-	crashMinLoad      = 5 * time.Millisecond
-	crashMaxLoad      = 300 * time.Millisecond
+	crashChainBlocks  = 12 // blocks per chain
+	crashMinWriteTime = 5 * time.Millisecond
+	crashMaxWriteTime = 300 * time.Millisecond
 	crashLiveDivisor  = 4               // live data is limited to 1/4 of the NVMe budget
 	crashWriteDivisor = 2               // a round writes at most 1/2 of the NVMe budget
 	crashProbes       = 64              // uncommitted hashes fetched per round
 	crashBlockSize    = 64<<10 + 16<<10 // slot bytes of a block's two pages
 )
 
-// crashPages holds a block's page sizes. They fall in different slab classes, and one is unaligned.
-var crashPages = []int64{64 << 10, 13_000}
+// crashPageSizes holds a block's page sizes. They fall in different slab classes, and one is unaligned.
+var crashPageSizes = []int64{64 << 10, 13_000}
 
 // Crash repeatedly kills the daemon under write load and restarts it. It verifies that durable
 // blocks survive, pages are intact, uncommitted blocks are never served and no space leaks.
@@ -103,24 +103,28 @@ type crashBench struct {
 	checked, recovered, lostDurable, leaked int64
 }
 
+// open connects one engine per writer.
 func (c *crashBench) open(ctx context.Context) error {
 	for i := range crashWriters {
-		cl, err := workload.OpenClient(ctx,
+		conn, err := workload.OpenClient(ctx,
 			client.Config{Socket: c.node.Daemon.Socket(), Engine: fmt.Sprintf("bench-%d", i), StagingBytes: 4 << 20})
 		if err != nil {
 			return err
 		}
 
 		e := &workload.Engine{
-			Client:  cl,
+			Client:  conn,
 			Content: workload.Content{Seed: c.cfg.Seed},
 			Ledger:  c.ledger,
 			Stats:   &c.stats,
-			Parts:   len(crashPages),
+			Parts:   len(crashPageSizes),
 		}
 
 		c.engines = append(c.engines, e)
-		if e.Namespace, err = cl.RegisterNamespace(ctx, workload.NewNamespace("crash", 16, crashPages...)); err != nil {
+		if e.Namespace, err = conn.RegisterNamespace(
+			ctx,
+			workload.NewNamespace("crash", 16, crashPageSizes...),
+		); err != nil {
 			return err
 		}
 	}
@@ -139,7 +143,7 @@ func (c *crashBench) runRound(ctx context.Context, round int) error {
 		return err
 	}
 
-	load := crashMinLoad + time.Duration(c.rng.Int64N(int64(crashMaxLoad-crashMinLoad)))
+	load := crashMinWriteTime + time.Duration(c.rng.Int64N(int64(crashMaxWriteTime-crashMinWriteTime)))
 	loadCtx, stop := context.WithCancel(ctx)
 	defer stop()
 
@@ -166,7 +170,7 @@ func (c *crashBench) runRound(ctx context.Context, round int) error {
 	}
 
 	for _, e := range c.engines {
-		if err := workload.AwaitReattach(ctx, e, workload.NewNamespace("crash", 16, crashPages...)); err != nil {
+		if err := workload.AwaitReattach(ctx, e, workload.NewNamespace("crash", 16, crashPageSizes...)); err != nil {
 			return err
 		}
 	}
@@ -174,38 +178,43 @@ func (c *crashBench) runRound(ctx context.Context, round int) error {
 	return c.audit(ctx)
 }
 
-// write stores chains until the node dies. Some are durable, and some are filled but never
-// committed.
+// write stores chains of new blocks, with IDs from first on, until the node dies or the writer has
+// used up its quota for the round. Of every eight chains, on average two are filled but never
+// committed, three are committed durably and three are committed without durability.
 func (c *crashBench) write(ctx context.Context, e *workload.Engine, rng *rand.Rand, first uint64) {
 	var pending *client.Reservation
 	maxBlocks := uint64(c.cfg.Node.NVMe / crashWriteDivisor / crashBlockSize / crashWriters)
-	for end := first + maxBlocks; first+crashChain <= end; first += crashChain {
-		ch := &workload.Chain{Hashes: make([]paging.BlockHash, crashChain), BlockTokens: 16, Tokens: 16 * crashChain}
-		for i := range ch.Hashes {
-			ch.Hashes[i] = workload.TraceBlock(first + uint64(i))
+	for end := first + maxBlocks; first+crashChainBlocks <= end; first += crashChainBlocks {
+		chain := &workload.Chain{
+			Hashes:      make([]paging.BlockHash, crashChainBlocks),
+			BlockTokens: 16,
+			Tokens:      16 * crashChainBlocks,
+		}
+		for i := range chain.Hashes {
+			chain.Hashes[i] = workload.TraceBlock(first + uint64(i))
 		}
 
 		var err error
-		m := c.node.State()
+		stateBefore := c.node.State()
 		switch rng.IntN(8) {
 		case 0, 1:
 			if pending != nil { // abort it to free its staging memory
 				err = pending.Abort(ctx)
 			}
 			if err == nil {
-				pending, err = e.FillWithoutCommit(ctx, ch.Hashes)
+				pending, err = e.FillWithoutCommit(ctx, chain.Hashes)
 			}
 		case 2, 3, 4:
-			ch.Durable = true
+			chain.Durable = true
 			fallthrough
 		default:
-			err = e.Store(ctx, ch, 0)
+			err = e.Store(ctx, chain, 0)
 		}
 
 		if err == nil {
 			continue
 		}
-		if ctx.Err() == nil && !c.node.WasDown(m) {
+		if ctx.Err() == nil && !c.node.WasDown(stateBefore) {
 			c.stats.Failed.Add(1)
 			c.stats.RecordError("write: %v", err)
 		}
@@ -213,7 +222,7 @@ func (c *crashBench) write(ctx context.Context, e *workload.Engine, rng *rand.Ra
 	}
 }
 
-// dropOldest keeps live data within its share of the NVMe budget.
+// dropOldest drops the oldest blocks, to keep live data within its share of the NVMe budget.
 func (c *crashBench) dropOldest(ctx context.Context) error {
 	maxBlocks := int(c.cfg.Node.NVMe / crashLiveDivisor / crashBlockSize)
 	hashes := c.ledger.TrimTo(maxBlocks)
@@ -241,6 +250,8 @@ func (c *crashBench) audit(ctx context.Context) error {
 	c.checked += int64(len(hashes))
 	c.recovered += recovered
 	c.lostDurable += lost
+
+	// Neither blocks that were filled but not committed nor blocks that were never written may hit.
 	uncommitted := c.ledger.NeverCommitted(crashProbes)
 	for range crashProbes {
 		uncommitted = append(uncommitted, workload.TraceBlock(1<<63+c.rng.Uint64N(1<<40)))
@@ -281,12 +292,12 @@ func (c *crashBench) refill(ctx context.Context) error {
 
 	e := c.engines[0]
 	want := int(refillShare * float64(c.cfg.Node.NVMe) / crashBlockSize)
-	for n := 0; n < want; n += crashChain {
-		ch := &workload.Chain{Durable: true}
-		for i := range crashChain {
-			ch.Hashes = append(ch.Hashes, workload.TraceBlock(c.next+uint64(n+i)))
+	for n := 0; n < want; n += crashChainBlocks {
+		chain := &workload.Chain{Durable: true}
+		for i := range crashChainBlocks {
+			chain.Hashes = append(chain.Hashes, workload.TraceBlock(c.next+uint64(n+i)))
 		}
-		if err := e.Store(ctx, ch, 0); err != nil {
+		if err := e.Store(ctx, chain, 0); err != nil {
 			return err
 		}
 	}
@@ -299,24 +310,24 @@ func (c *crashBench) refill(ctx context.Context) error {
 }
 
 func (c *crashBench) report(elapsed time.Duration) *CrashReport {
-	t := &c.stats
+	stats := &c.stats
 	return &CrashReport{
 		Seed:              c.cfg.Seed,
 		Rounds:            c.cfg.Rounds,
-		CommittedBlocks:   t.Committed.Load(),
-		DurableBlocks:     t.Durable.Load(),
+		CommittedBlocks:   stats.Committed.Load(),
+		DurableBlocks:     stats.Durable.Load(),
 		LostDurableBlocks: c.lostDurable,
 		CheckedBlocks:     c.checked,
 		RecoveredBlocks:   c.recovered,
-		WrongPages:        t.Wrong.Load(),
-		LostPages:         t.Lost.Load(),
-		CorruptPages:      t.Corrupt.Load(),
-		PhantomBlocks:     t.Phantom.Load(),
+		WrongPages:        stats.Wrong.Load(),
+		LostPages:         stats.Lost.Load(),
+		CorruptPages:      stats.Corrupt.Load(),
+		PhantomBlocks:     stats.Phantom.Load(),
 		LeakedBytes:       c.leaked,
-		FailedRequests:    t.Failed.Load(),
+		FailedRequests:    stats.Failed.Load(),
 		RecoveryMS:        float64(c.node.LongestOutage.Microseconds()) / 1e3,
 		Seconds:           elapsed.Seconds(),
-		FirstErrors:       t.Errors(),
+		FirstErrors:       stats.Errors(),
 	}
 }
 
@@ -330,10 +341,10 @@ type CrashReport struct {
 	CheckedBlocks     int64    `json:"checked_blocks"`
 	RecoveredBlocks   int64    `json:"recovered_blocks"`
 	WrongPages        int64    `json:"wrong_pages"`
-	PhantomBlocks     int64    `json:"phantom_blocks"`
-	LostPages         int64    `json:"lost_pages"`    // reused while leased
-	CorruptPages      int64    `json:"corrupt_pages"` // a kill must not corrupt pages
-	LeakedBytes       int64    `json:"leaked_bytes"`  // NVMe space neither used nor free
+	PhantomBlocks     int64    `json:"phantom_blocks"` // served though never committed
+	LostPages         int64    `json:"lost_pages"`     // reused while leased
+	CorruptPages      int64    `json:"corrupt_pages"`  // a kill must not corrupt pages
+	LeakedBytes       int64    `json:"leaked_bytes"`   // NVMe space neither used nor free
 	FailedRequests    int64    `json:"failed_requests"`
 	RecoveryMS        float64  `json:"recovery_ms"` // maximum, from kill to ready
 	Seconds           float64  `json:"seconds"`

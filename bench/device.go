@@ -26,24 +26,25 @@ type DeviceConfig struct {
 	Progress report.Progress
 }
 
-// DeviceCopies holds the best rates for one page size. The baseline for the ratios is memcpy on the
-// host device, and one contiguous copy on other devices.
+// DeviceCopies holds the best copy rates for one page size: host to device (H2D), device to host
+// (D2H) and device to device (D2D). The baseline for the ratios is memcpy on the emulated host
+// device, and one contiguous copy on other devices.
 type DeviceCopies struct {
-	PageBytes      int64   `json:"page_bytes"`
-	UpBytesPerS    float64 `json:"up_bytes_per_s"`   // host to device
-	DownBytesPerS  float64 `json:"down_bytes_per_s"` // device to host
-	OnBytesPerS    float64 `json:"on_bytes_per_s"`   // device to device
-	MemcpyPerS     float64 `json:"memcpy_bytes_per_s"`
-	BusUpPerS      float64 `json:"bus_up_bytes_per_s,omitempty"`
-	BusDownPerS    float64 `json:"bus_down_bytes_per_s,omitempty"`
-	WholeOnPerS    float64 `json:"whole_on_bytes_per_s,omitempty"` // contiguous, device to device
-	UpRatio        float64 `json:"up_ratio"`
-	DownRatio      float64 `json:"down_ratio"`
-	OnRatio        float64 `json:"on_ratio"`
-	WrongPages     int64   `json:"wrong_pages"`                         // after a round trip
-	ChecksumsPerS  float64 `json:"page_sum_bytes_per_s"`                // checksums of device memory
-	HostSumsPerS   float64 `json:"host_page_sum_bytes_per_s,omitempty"` // checksums of host memory
-	WrongChecksums int64   `json:"wrong_checksums"`
+	PageBytes         int64   `json:"page_bytes"`
+	H2DBytesPerS      float64 `json:"up_bytes_per_s"`
+	D2HBytesPerS      float64 `json:"down_bytes_per_s"`
+	D2DBytesPerS      float64 `json:"on_bytes_per_s"`
+	MemcpyPerS        float64 `json:"memcpy_bytes_per_s"`
+	ContiguousH2DPerS float64 `json:"bus_up_bytes_per_s,omitempty"`
+	ContiguousD2HPerS float64 `json:"bus_down_bytes_per_s,omitempty"`
+	ContiguousD2DPerS float64 `json:"whole_on_bytes_per_s,omitempty"`
+	H2DRatio          float64 `json:"up_ratio"`
+	D2HRatio          float64 `json:"down_ratio"`
+	D2DRatio          float64 `json:"on_ratio"`
+	WrongPages        int64   `json:"wrong_pages"`                         // after a round trip
+	ChecksumsPerS     float64 `json:"page_sum_bytes_per_s"`                // checksums of device memory
+	HostSumsPerS      float64 `json:"host_page_sum_bytes_per_s,omitempty"` // checksums of host memory
+	WrongChecksums    int64   `json:"wrong_checksums"`
 }
 
 // DeviceReport is the result of "bench device".
@@ -62,7 +63,7 @@ var devicePages = []int64{16 << 10, 64 << 10, 256 << 10, 2 << 20}
 
 // Device compares batched page copies to, from and within a device with their baselines.
 func Device(ctx context.Context, cfg DeviceConfig) (_ *DeviceReport, err error) {
-	b := &deviceBench{cfg: &cfg, bus: cfg.Device.Info().Driver != hostDriver}
+	b := &deviceBench{cfg: &cfg, crossesBus: cfg.Device.Info().Driver != hostDriver}
 	if err := b.open(); err != nil {
 		return nil, errors.Join(err, b.close())
 	}
@@ -81,18 +82,21 @@ func Device(ctx context.Context, cfg DeviceConfig) (_ *DeviceReport, err error) 
 	return rep, nil
 }
 
+// deviceBench holds the state of one Device run. Pages travel from the first half of memory to
+// pools[0], and from there to the second half of memory and to pools[1].
 type deviceBench struct {
-	cfg       *DeviceConfig
-	allocator *host.Device // allocates host memory that can be registered
-	memory    gpu.Mem
-	host      gpu.Mem // memory, as registered with the device
-	pools     [2]gpu.Mem
-	sums      gpu.Mem
-	stream    gpu.Stream
-	rng       *rand.Rand
-	bus       bool // copies cross a bus, so the baseline is a contiguous copy
+	cfg        *DeviceConfig
+	allocator  *host.Device // allocates host memory that can be registered
+	memory     gpu.Mem
+	host       gpu.Mem // memory, as registered with the device
+	pools      [2]gpu.Mem
+	sums       gpu.Mem // receives the checksum kernel's output
+	stream     gpu.Stream
+	rng        *rand.Rand
+	crossesBus bool // copies cross a bus, so the baseline is a contiguous copy
 }
 
+// open allocates the host and device memory, and fills the host memory with random data.
 func (b *deviceBench) open() (err error) {
 	b.rng = rand.New(rand.NewPCG(5, 6))
 	bytes := b.cfg.Bytes
@@ -143,17 +147,19 @@ func (b *deviceBench) close() error {
 	return errors.Join(errs...)
 }
 
-// batch returns copies from shuffled source pages to consecutive destinations.
-func (b *deviceBench) batch(to, from gpu.Addr, page int64) []gpu.Copy {
-	batch := make([]gpu.Copy, 0, b.cfg.Bytes/page)
+// shuffledCopies returns copies from shuffled source pages to consecutive destinations.
+func (b *deviceBench) shuffledCopies(to, from gpu.Addr, page int64) []gpu.Copy {
+	copies := make([]gpu.Copy, 0, b.cfg.Bytes/page)
 	for i, p := range b.rng.Perm(int(b.cfg.Bytes / page)) {
-		batch = append(batch,
+		copies = append(copies,
 			gpu.Copy{Dst: to + gpu.Addr(int64(i)*page), Src: from + gpu.Addr(int64(p)*page), Bytes: page})
 	}
-	return batch
+	return copies
 }
 
-func (b *deviceBench) timed(ctx context.Context, work func() error) (time.Duration, error) {
+// timeOnStream calls work, which queues operations on the stream, and returns the time until they
+// have completed.
+func (b *deviceBench) timeOnStream(ctx context.Context, work func() error) (time.Duration, error) {
 	start := time.Now()
 	err := errors.Join(work(), gpu.Sync(ctx, b.stream))
 	return time.Since(start), err
@@ -161,83 +167,85 @@ func (b *deviceBench) timed(ctx context.Context, work func() error) (time.Durati
 
 // measure runs all rounds for one page size.
 func (b *deviceBench) measure(ctx context.Context, page int64, step func()) (DeviceCopies, error) {
-	c := DeviceCopies{PageBytes: page}
-	best := func(rate *float64, elapsed time.Duration) {
+	result := DeviceCopies{PageBytes: page}
+	keepBest := func(rate *float64, elapsed time.Duration) {
 		*rate = max(*rate, float64(b.cfg.Bytes/page*page)/elapsed.Seconds())
 	}
 
-	back := b.host.Addr() + gpu.Addr(b.cfg.Bytes)
+	roundTripDst := b.host.Addr() + gpu.Addr(b.cfg.Bytes)
 	contiguous := func(to, from gpu.Addr) []gpu.Copy { return []gpu.Copy{{Dst: to, Src: from, Bytes: b.cfg.Bytes}} }
 	for range b.cfg.Rounds {
-		up := b.batch(b.pools[0].Addr(), b.host.Addr(), page)
-		down := b.batch(back, b.pools[0].Addr(), page)
+		toDevice := b.shuffledCopies(b.pools[0].Addr(), b.host.Addr(), page)
+		toHost := b.shuffledCopies(roundTripDst, b.pools[0].Addr(), page)
 		work := []timedBatch{
-			{&c.UpBytesPerS, up},
-			{&c.DownBytesPerS, down},
-			{&c.OnBytesPerS, b.batch(b.pools[1].Addr(), b.pools[0].Addr(), page)},
+			{&result.H2DBytesPerS, toDevice},
+			{&result.D2HBytesPerS, toHost},
+			{&result.D2DBytesPerS, b.shuffledCopies(b.pools[1].Addr(), b.pools[0].Addr(), page)},
 		}
 
 		// Run the baselines first, because they overwrite the pages that are verified below.
-		if b.bus {
+		if b.crossesBus {
 			work = append(
 				[]timedBatch{
-					{&c.BusUpPerS, contiguous(b.pools[0].Addr(), b.host.Addr())},
-					{&c.BusDownPerS, contiguous(back, b.pools[0].Addr())},
-					{&c.WholeOnPerS, contiguous(b.pools[1].Addr(), b.pools[0].Addr())},
+					{&result.ContiguousH2DPerS, contiguous(b.pools[0].Addr(), b.host.Addr())},
+					{&result.ContiguousD2HPerS, contiguous(roundTripDst, b.pools[0].Addr())},
+					{&result.ContiguousD2DPerS, contiguous(b.pools[1].Addr(), b.pools[0].Addr())},
 				},
 				work...)
 		}
 
-		for _, x := range work {
-			elapsed, err := b.timed(ctx, func() error { return b.stream.Copy(x.batch) })
+		for _, batch := range work {
+			elapsed, err := b.timeOnStream(ctx, func() error { return b.stream.Copy(batch.copies) })
 			if err != nil {
-				return c, fmt.Errorf("copy pages of %s: %w", units.FormatBytes(page), err)
+				return result, fmt.Errorf("copy pages of %s: %w", units.FormatBytes(page), err)
 			}
-			best(x.rate, elapsed)
+			keepBest(batch.rate, elapsed)
 		}
 
-		c.WrongPages += b.countWrongPages(up, down)
-		best(&c.MemcpyPerS, b.memcpy(down))
-		sums := []timedBatch{{&c.ChecksumsPerS, up}}
-		if b.bus {
-			onHost := slices.Clone(up)
+		result.WrongPages += b.countWrongPages(toDevice, toHost)
+		keepBest(&result.MemcpyPerS, b.memcpy(toHost))
+
+		// Checksum the pages in device memory and, on a real device, also in host memory.
+		sums := []timedBatch{{&result.ChecksumsPerS, toDevice}}
+		if b.crossesBus {
+			onHost := slices.Clone(toDevice)
 			for i := range onHost {
 				onHost[i].Dst = onHost[i].Src
 			}
-			sums = append(sums, timedBatch{&c.HostSumsPerS, onHost})
+			sums = append(sums, timedBatch{&result.HostSumsPerS, onHost})
 		}
 
-		for _, x := range sums {
-			if err := b.measureChecksums(ctx, &c, x, best); err != nil {
-				return c, err
+		for _, batch := range sums {
+			if err := b.measureChecksums(ctx, &result, batch, keepBest); err != nil {
+				return result, err
 			}
 		}
 		step()
 	}
 
-	c.UpRatio = c.UpBytesPerS / c.MemcpyPerS
-	c.DownRatio = c.DownBytesPerS / c.MemcpyPerS
-	c.OnRatio = c.OnBytesPerS / c.MemcpyPerS
-	if b.bus {
-		c.UpRatio = c.UpBytesPerS / c.BusUpPerS
-		c.DownRatio = c.DownBytesPerS / c.BusDownPerS
-		c.OnRatio = c.OnBytesPerS / c.WholeOnPerS
+	result.H2DRatio = result.H2DBytesPerS / result.MemcpyPerS
+	result.D2HRatio = result.D2HBytesPerS / result.MemcpyPerS
+	result.D2DRatio = result.D2DBytesPerS / result.MemcpyPerS
+	if b.crossesBus {
+		result.H2DRatio = result.H2DBytesPerS / result.ContiguousH2DPerS
+		result.D2HRatio = result.D2HBytesPerS / result.ContiguousD2HPerS
+		result.D2DRatio = result.D2DBytesPerS / result.ContiguousD2DPerS
 	}
-	return c, nil
+	return result, nil
 }
 
 // timedBatch pairs a batch with the result field that receives its rate.
 type timedBatch struct {
-	rate  *float64
-	batch []gpu.Copy
+	rate   *float64
+	copies []gpu.Copy
 }
 
 // countWrongPages returns the number of pages that differ after the round trip.
-func (b *deviceBench) countWrongPages(up, down []gpu.Copy) (n int64) {
+func (b *deviceBench) countWrongPages(toDevice, toHost []gpu.Copy) (n int64) {
 	memory := b.memory.Bytes()
-	for _, d := range down {
-		u := up[int64(d.Src-b.pools[0].Addr())/d.Bytes] // up[i] wrote page i of the pool
-		if !bytes.Equal(memory[d.Dst-b.host.Addr():][:d.Bytes], memory[u.Src-b.host.Addr():][:u.Bytes]) {
+	for _, back := range toHost {
+		sent := toDevice[int64(back.Src-b.pools[0].Addr())/back.Bytes] // toDevice[i] wrote page i of the pool
+		if !bytes.Equal(memory[back.Dst-b.host.Addr():][:back.Bytes], memory[sent.Src-b.host.Addr():][:sent.Bytes]) {
 			n++
 		}
 	}
@@ -245,12 +253,12 @@ func (b *deviceBench) countWrongPages(up, down []gpu.Copy) (n int64) {
 }
 
 // memcpy times CPU copies with the same access pattern.
-func (b *deviceBench) memcpy(down []gpu.Copy) time.Duration {
+func (b *deviceBench) memcpy(toHost []gpu.Copy) time.Duration {
 	src := b.memory.Bytes()[:b.cfg.Bytes]
 	dst := b.memory.Bytes()[b.cfg.Bytes:]
 	start := time.Now()
-	for _, x := range down {
-		copy(dst[x.Dst-b.host.Addr()-gpu.Addr(b.cfg.Bytes):][:x.Bytes], src[x.Src-b.pools[0].Addr():][:x.Bytes])
+	for _, c := range toHost {
+		copy(dst[c.Dst-b.host.Addr()-gpu.Addr(b.cfg.Bytes):][:c.Bytes], src[c.Src-b.pools[0].Addr():][:c.Bytes])
 	}
 	return time.Since(start)
 }
@@ -259,33 +267,35 @@ func (b *deviceBench) memcpy(down []gpu.Copy) time.Duration {
 // checksums of the sources.
 func (b *deviceBench) measureChecksums(
 	ctx context.Context,
-	c *DeviceCopies,
+	result *DeviceCopies,
 	pages timedBatch,
-	best func(*float64, time.Duration),
+	keepBest func(*float64, time.Duration),
 ) error {
-	k := gpu.PageSum{Bytes: c.PageBytes, Out: b.sums.Addr()}
-	for _, x := range pages.batch {
-		k.Pages = append(k.Pages, x.Dst)
+	kernel := gpu.PageSum{Bytes: result.PageBytes, Out: b.sums.Addr()}
+	for _, c := range pages.copies {
+		kernel.Pages = append(kernel.Pages, c.Dst)
 	}
 
-	elapsed, err := b.timed(ctx, func() error { return b.stream.Launch(&k) })
+	elapsed, err := b.timeOnStream(ctx, func() error { return b.stream.Launch(&kernel) })
 	if err != nil {
-		return fmt.Errorf("checksum pages of %s: %w", units.FormatBytes(c.PageBytes), err)
+		return fmt.Errorf("checksum pages of %s: %w", units.FormatBytes(result.PageBytes), err)
 	}
 
-	best(pages.rate, elapsed)
-	n := min(64, len(pages.batch))
-	back := gpu.Copy{Dst: b.host.Addr() + gpu.Addr(b.cfg.Bytes), Src: b.sums.Addr(), Bytes: int64(8 * n)}
-	if _, err := b.timed(ctx, func() error { return b.stream.Copy([]gpu.Copy{back}) }); err != nil {
+	keepBest(pages.rate, elapsed)
+
+	// Download the first checksums and compare them, byte by byte, with the CPU's.
+	n := min(64, len(pages.copies))
+	download := gpu.Copy{Dst: b.host.Addr() + gpu.Addr(b.cfg.Bytes), Src: b.sums.Addr(), Bytes: int64(8 * n)}
+	if _, err := b.timeOnStream(ctx, func() error { return b.stream.Copy([]gpu.Copy{download}) }); err != nil {
 		return err
 	}
 
 	got := b.memory.Bytes()[b.cfg.Bytes:]
 	for i := range n {
-		want := paging.Checksum(b.memory.Bytes()[pages.batch[i].Src-b.host.Addr():][:c.PageBytes])
+		want := paging.Checksum(b.memory.Bytes()[pages.copies[i].Src-b.host.Addr():][:result.PageBytes])
 		for j := range 8 {
 			if got[8*i+j] != byte(want>>(8*j)) {
-				c.WrongChecksums++
+				result.WrongChecksums++
 				break
 			}
 		}
@@ -305,20 +315,15 @@ func (r *DeviceReport) Rows() []report.Row {
 			rows,
 			report.NewRow(
 				"pages of "+units.FormatBytes(c.PageBytes),
-				"H2D "+report.FormatRate(
-					c.UpBytesPerS,
-				)+"  D2H "+report.FormatRate(
-					c.DownBytesPerS,
-				)+"  D2D "+report.FormatRate(
-					c.OnBytesPerS,
-				),
+				fmt.Sprintf("H2D %s  D2H %s  D2D %s", report.FormatRate(c.H2DBytesPerS),
+					report.FormatRate(c.D2HBytesPerS), report.FormatRate(c.D2DBytesPerS)),
 				fmt.Sprintf(
 					"%sx, %sx and %sx %s, %s; %d wrong pages; checksums %s, %d wrong",
-					report.FormatRatio(c.UpRatio),
-					report.FormatRatio(c.DownRatio),
-					report.FormatRatio(c.OnRatio),
+					report.FormatRatio(c.H2DRatio),
+					report.FormatRatio(c.D2HRatio),
+					report.FormatRatio(c.D2DRatio),
 					c.describeBaseline(),
-					report.FormatTarget(min(c.UpRatio, c.DownRatio, c.OnRatio) >= .9, "at least 0.90"),
+					report.FormatTarget(min(c.H2DRatio, c.D2HRatio, c.D2DRatio) >= .9, "at least 0.90"),
 					c.WrongPages,
 					report.FormatRate(c.ChecksumsPerS),
 					c.WrongChecksums,
@@ -331,11 +336,17 @@ func (r *DeviceReport) Rows() []report.Row {
 
 // describeBaseline formats the baseline rates.
 func (c *DeviceCopies) describeBaseline() string {
-	if c.BusUpPerS == 0 {
+	if c.ContiguousH2DPerS == 0 {
 		return "memcpy at " + report.FormatRate(c.MemcpyPerS)
 	}
-	return fmt.Sprintf("a contiguous copy at %s, %s and %s",
-		report.FormatRate(c.BusUpPerS), report.FormatRate(c.BusDownPerS), report.FormatRate(c.WholeOnPerS))
+	return fmt.Sprintf(
+		"a contiguous copy at %s, %s and %s",
+		report.FormatRate(
+			c.ContiguousH2DPerS,
+		),
+		report.FormatRate(c.ContiguousD2HPerS),
+		report.FormatRate(c.ContiguousD2DPerS),
+	)
 }
 
 // Err implements Report.

@@ -20,14 +20,14 @@ func TestDeviceVerifiesChecksums(t *testing.T) {
 		t.Fatal(err)
 	}
 	if rep.Driver != "host" || len(rep.Copies) != len(devicePages) || rep.Err() != nil {
-		t.Errorf("%+v, %v", rep, rep.Err())
+		t.Errorf("got report %+v and error %v, want a host report for every page size", rep, rep.Err())
 	}
 
 	for _, c := range rep.Copies {
-		if !(c.UpRatio > 0) || !(c.DownRatio > 0) || !(c.ChecksumsPerS > 0) || c.WrongChecksums != 0 ||
-			c.WrongPages != 0 ||
-			c.BusUpPerS != 0 {
-			t.Errorf("unexpected result: %+v", c)
+		measured := c.H2DRatio > 0 && c.D2HRatio > 0 && c.ChecksumsPerS > 0
+		correct := c.WrongChecksums == 0 && c.WrongPages == 0
+		if !measured || !correct || c.ContiguousH2DPerS != 0 {
+			t.Errorf("got %+v, want positive rates, no wrong data and no contiguous baseline", c)
 		}
 	}
 
@@ -83,8 +83,8 @@ func TestDeviceDetectsSkippedCopies(t *testing.T) {
 	}
 
 	for _, c := range rep.Copies {
-		if c.WrongPages == 0 || !(c.BusUpPerS > 0) || !(c.BusDownPerS > 0) {
-			t.Errorf("unexpected result: %+v", c)
+		if c.WrongPages == 0 || !(c.ContiguousH2DPerS > 0) || !(c.ContiguousD2HPerS > 0) {
+			t.Errorf("got %+v, want wrong pages and a contiguous baseline", c)
 		}
 	}
 

@@ -42,7 +42,9 @@ const DirectoryNodes = 3
 // restart.
 const logBytesPerClaim = 40
 
-// Directory measures a three-process Raft directory that syncs every commit.
+// Directory measures a three-process Raft directory that syncs every commit. The directory stores
+// claims, which are records that a node holds a block. Each replica is a child process that takes
+// commands over a pipe; see directory_replica.go.
 func Directory(ctx context.Context, cfg DirectoryConfig) (_ *DirectoryReport, err error) {
 	work, err := harness.NewWorkspace(cfg.TempDir, DirectoryNodes*logBytesPerClaim*(cfg.Claims+3*cfg.ExtraClaims))
 	if err != nil {
@@ -66,17 +68,18 @@ func Directory(ctx context.Context, cfg DirectoryConfig) (_ *DirectoryReport, er
 
 // directoryRun holds the state of one Directory run.
 type directoryRun struct {
-	cfg      *DirectoryConfig
-	dir      string
-	nodes    [DirectoryNodes]*replicaProcess
-	held     [DirectoryNodes]int64
-	baseHeap [DirectoryNodes]int64 // heap bytes before preloading
-	rep      DirectoryReport
+	cfg         *DirectoryConfig
+	dir         string
+	nodes       [DirectoryNodes]*replicaProcess
+	claimCounts [DirectoryNodes]int64 // claims made by each node
+	baseHeap    [DirectoryNodes]int64 // heap bytes before preloading
+	rep         DirectoryReport
 }
 
-func (b *directoryRun) total() (n int64) {
-	for _, held := range b.held {
-		n += held
+// totalClaims returns the number of claims that every replica should have.
+func (b *directoryRun) totalClaims() (n int64) {
+	for _, count := range b.claimCounts {
+		n += count
 	}
 	return n
 }
@@ -101,6 +104,7 @@ type replicaProcess struct {
 	incarnation int
 }
 
+// launch starts or restarts the process of replica i and reads its peer address.
 func (b *directoryRun) launch(i int) error {
 	old := b.nodes[i]
 	p := &replicaProcess{exited: make(chan struct{}), incarnation: 1}
@@ -137,7 +141,7 @@ func (b *directoryRun) launch(i int) error {
 		"--incarnation",
 		strconv.Itoa(p.incarnation),
 		"--held",
-		strconv.FormatInt(b.held[i], 10),
+		strconv.FormatInt(b.claimCounts[i], 10),
 		"--max-claims",
 		strconv.FormatInt(2*(b.cfg.Claims+b.cfg.ExtraClaims)+1<<20, 10),
 	)
@@ -169,28 +173,29 @@ func (b *directoryRun) launch(i int) error {
 		return err
 	}
 
-	a, err := p.readResponse()
-	p.address = a.Address
+	resp, err := p.readResponse()
+	p.address = resp.Address
 	return err
 }
 
 // readResponse blocks until the replica responds or exits.
-func (p *replicaProcess) readResponse() (a replicaResponse, err error) {
+func (p *replicaProcess) readResponse() (resp replicaResponse, err error) {
 	if !p.out.Scan() {
 		tail, _ := os.ReadFile(p.log.Name())
-		return a, fmt.Errorf("directory replica exited: %w\n%s",
+		return resp, fmt.Errorf("directory replica exited: %w\n%s",
 			errors.Join(p.out.Err(), io.ErrUnexpectedEOF), tail[max(0, len(tail)-2000):])
 	}
 
-	if err := json.Unmarshal(p.out.Bytes(), &a); err != nil {
-		return a, err
+	if err := json.Unmarshal(p.out.Bytes(), &resp); err != nil {
+		return resp, err
 	}
-	if a.Error != "" {
-		err = errors.New(a.Error)
+	if resp.Error != "" {
+		err = errors.New(resp.Error)
 	}
-	return a, err
+	return resp, err
 }
 
+// call sends a request and waits for the response.
 func (p *replicaProcess) call(req *replicaRequest) (replicaResponse, error) {
 	b, err := json.Marshal(req)
 	if err == nil {
@@ -200,11 +205,11 @@ func (p *replicaProcess) call(req *replicaRequest) (replicaResponse, error) {
 		return replicaResponse{}, fmt.Errorf("send request to directory replica: %w", err)
 	}
 
-	a, err := p.readResponse()
+	resp, err := p.readResponse()
 	if err != nil {
 		err = fmt.Errorf("%s: %w", req.Op, err)
 	}
-	return a, err
+	return resp, err
 }
 
 func (p *replicaProcess) kill() {
@@ -245,16 +250,18 @@ func (b *directoryRun) callAll(ctx context.Context, requestFor func(i int) *repl
 	return responses, errors.Join(errors.Join(errs...), ctx.Err())
 }
 
+// broadcast returns an argument for callAll that sends req to every node.
 func broadcast(req replicaRequest) func(int) *replicaRequest {
 	return func(int) *replicaRequest { return &req }
 }
 
+// sendAddresses sends every replica the peer addresses of all replicas.
 func (b *directoryRun) sendAddresses(ctx context.Context) error {
-	at := map[int]string{}
+	addresses := map[int]string{}
 	for i, p := range b.nodes {
-		at[i+1] = p.address
+		addresses[i+1] = p.address
 	}
-	_, err := b.callAll(ctx, broadcast(replicaRequest{Op: "peers", Addresses: at}))
+	_, err := b.callAll(ctx, broadcast(replicaRequest{Op: "peers", Addresses: addresses}))
 	return err
 }
 
@@ -281,8 +288,8 @@ func (b *directoryRun) start(ctx context.Context) error {
 	}
 
 	memory, err := b.callAll(ctx, broadcast(replicaRequest{Op: "memory"}))
-	for i, a := range memory {
-		b.baseHeap[i] = a.HeapBytes
+	for i, resp := range memory {
+		b.baseHeap[i] = resp.HeapBytes
 	}
 	b.step(1)
 	return err
@@ -302,8 +309,8 @@ func (b *directoryRun) awaitVoters(ctx context.Context) error {
 		}
 
 		agree := 0
-		for _, a := range responses {
-			if a.Leader == responses[0].Leader && a.Leader > 0 && a.Count == DirectoryNodes {
+		for _, resp := range responses {
+			if resp.Leader == responses[0].Leader && resp.Leader > 0 && resp.Count == DirectoryNodes {
 				agree++
 			}
 		}
@@ -323,44 +330,45 @@ func (b *directoryRun) awaitVoters(ctx context.Context) error {
 	}
 }
 
-// claim adds n claims across the nodes, or releases -n if n is negative. It returns the time until
-// every node has applied them.
-func (b *directoryRun) claim(ctx context.Context, n int64) (time.Duration, error) {
-	do := "claim"
+// changeClaims adds n claims across the nodes, or releases -n if n is negative. It returns the time
+// until every node has applied them.
+func (b *directoryRun) changeClaims(ctx context.Context, n int64) (time.Duration, error) {
+	op := "claim"
 	share := func(i int) int64 { return n/DirectoryNodes + min(1, max(0, n%DirectoryNodes-int64(i))) }
 	if n < 0 {
-		do = "release"
+		op = "release"
 		n = -n
 	}
 
-	responses, err := b.callAll(ctx, func(i int) *replicaRequest { return &replicaRequest{Op: do, Count: share(i)} })
+	responses, err := b.callAll(ctx, func(i int) *replicaRequest { return &replicaRequest{Op: op, Count: share(i)} })
 	if err != nil {
 		return 0, err
 	}
 
-	first := responses[0].From
-	for i, a := range responses {
-		b.held[i] = a.Count
-		first = min(first, a.From)
+	startNanos := responses[0].StartNanos
+	for i, resp := range responses {
+		b.claimCounts[i] = resp.Count
+		startNanos = min(startNanos, resp.StartNanos)
 	}
 
 	responses, err = b.callAll(ctx,
-		broadcast(replicaRequest{Op: "await", Count: b.total(), Timeout: b.cfg.ApplyTimeout}))
-	var last int64
-	for _, a := range responses {
-		last = max(last, a.To)
+		broadcast(replicaRequest{Op: "await", Count: b.totalClaims(), Timeout: b.cfg.ApplyTimeout}))
+	var endNanos int64
+	for _, resp := range responses {
+		endNanos = max(endNanos, resp.EndNanos)
 		if err != nil {
-			b.rep.WrongClaims += max(a.Count-b.total(), b.total()-a.Count)
+			b.rep.WrongClaims += max(resp.Count-b.totalClaims(), b.totalClaims()-resp.Count)
 		}
 	}
 	if err != nil && b.rep.WrongClaims > 0 && ctx.Err() == nil {
 		err = nil // reported as WrongClaims
 	}
-	return time.Duration(last - first), err
+	return time.Duration(endNanos - startNanos), err
 }
 
+// preload adds the initial claims, so that the later stages run against a large directory.
 func (b *directoryRun) preload(ctx context.Context) error {
-	elapsed, err := b.claim(ctx, b.cfg.Claims)
+	elapsed, err := b.changeClaims(ctx, b.cfg.Claims)
 	if err != nil {
 		return err
 	}
@@ -373,7 +381,7 @@ func (b *directoryRun) preload(ctx context.Context) error {
 // measure records memory use, claim throughput, GC pauses and lookup latency, and then releases the
 // extra claims.
 func (b *directoryRun) measure(ctx context.Context) error {
-	if _, err := b.nodes[0].call(&replicaRequest{Op: "settle"}); err != nil {
+	if _, err := b.nodes[0].call(&replicaRequest{Op: "flush-log-cache"}); err != nil {
 		return err
 	}
 
@@ -382,42 +390,46 @@ func (b *directoryRun) measure(ctx context.Context) error {
 		return err
 	}
 
-	for i, a := range memory {
-		b.rep.HeapBytes = max(b.rep.HeapBytes, a.HeapBytes)
-		b.rep.BytesPerClaim = max(b.rep.BytesPerClaim, float64(a.HeapBytes-b.baseHeap[i])/float64(max(1, a.Count)))
+	for i, resp := range memory {
+		b.rep.HeapBytes = max(b.rep.HeapBytes, resp.HeapBytes)
+		b.rep.BytesPerClaim = max(
+			b.rep.BytesPerClaim,
+			float64(resp.HeapBytes-b.baseHeap[i])/float64(max(1, resp.Count)),
+		)
 	}
 
-	elapsed, err := b.claim(ctx, b.cfg.ExtraClaims)
+	// Add claims at full speed, and collect the pauses that occurred meanwhile.
+	elapsed, err := b.changeClaims(ctx, b.cfg.ExtraClaims)
 	if err != nil {
 		return err
 	}
 
 	b.rep.Claimed, b.rep.ClaimsPerS = b.cfg.ExtraClaims, float64(b.cfg.ExtraClaims)/elapsed.Seconds()
-	paused, err := b.callAll(ctx, broadcast(replicaRequest{Op: "memory"}))
+	afterLoad, err := b.callAll(ctx, broadcast(replicaRequest{Op: "memory"}))
 	if err != nil {
 		return err
 	}
 
-	for _, a := range paused {
-		b.rep.GCPauseUS = maxQuantiles(b.rep.GCPauseUS, a.Pauses)
-		b.rep.GCStoppingUS = maxQuantiles(b.rep.GCStoppingUS, a.Stopping)
-		b.rep.LateUS = maxQuantiles(b.rep.LateUS, a.Late)
-		b.rep.ApplyBusyMS = max(b.rep.ApplyBusyMS, a.Apply.Seconds()*1e3)
+	for _, resp := range afterLoad {
+		b.rep.GCPauseUS = maxQuantiles(b.rep.GCPauseUS, resp.Pauses)
+		b.rep.GCStoppingUS = maxQuantiles(b.rep.GCStoppingUS, resp.Stopping)
+		b.rep.SchedulerDelayUS = maxQuantiles(b.rep.SchedulerDelayUS, resp.SchedulerDelay)
+		b.rep.ApplyBusyMS = max(b.rep.ApplyBusyMS, resp.Apply.Seconds()*1e3)
 	}
 
 	// Run lookups on one node at a time to avoid CPU contention.
 	for i, p := range b.nodes {
-		a, err := p.call(&replicaRequest{Op: "lookup", Held: b.held[:]})
+		resp, err := p.call(&replicaRequest{Op: "lookup", ClaimCounts: b.claimCounts[:]})
 		if err != nil {
 			return err
 		}
-		b.rep.WrongClaims += a.Count
-		if i == 0 || a.Latency[0].P50 > b.rep.Lookup512US.P50 {
-			b.rep.Lookup512US = a.Latency[0]
+		b.rep.WrongClaims += resp.Count
+		if i == 0 || resp.Latency[0].P50 > b.rep.Lookup512US.P50 {
+			b.rep.Lookup512US = resp.Latency[0]
 		}
 	}
 
-	if _, err := b.claim(ctx, -b.cfg.ExtraClaims); err != nil {
+	if _, err := b.changeClaims(ctx, -b.cfg.ExtraClaims); err != nil {
 		return err
 	}
 	b.step(3)
@@ -434,7 +446,7 @@ func (b *directoryRun) measureSnapshotStalls(ctx context.Context) error {
 
 	paced := replicaRequest{Op: "pace", Count: max(DirectoryNodes, int64(b.rep.ClaimsPerS/10)) / DirectoryNodes}
 	for i, p := range b.nodes {
-		if _, err := p.call(&replicaRequest{Op: "save"}); err != nil {
+		if _, err := p.call(&replicaRequest{Op: "start-snapshots"}); err != nil {
 			return err
 		}
 
@@ -443,18 +455,21 @@ func (b *directoryRun) measureSnapshotStalls(ctx context.Context) error {
 			return err
 		}
 
-		saved, err := p.call(&replicaRequest{Op: "saved"})
+		snapshots, err := p.call(&replicaRequest{Op: "stop-snapshots"})
 		if err != nil {
 			return err
 		}
 
-		b.rep.Snapshots += saved.Count
+		b.rep.Snapshots += snapshots.Count
 		b.rep.ApplyStallMS = max(b.rep.ApplyStallMS, applied[i].Apply.Seconds()*1e3)
 		b.rep.ApplyMS = max(b.rep.ApplyMS, applied[(i+1)%DirectoryNodes].Apply.Seconds()*1e3)
 	}
 
 	b.step(4)
-	_, err := b.callAll(ctx, broadcast(replicaRequest{Op: "await", Count: b.total(), Timeout: b.cfg.ApplyTimeout}))
+	_, err := b.callAll(
+		ctx,
+		broadcast(replicaRequest{Op: "await", Count: b.totalClaims(), Timeout: b.cfg.ApplyTimeout}),
+	)
 	return err
 }
 
@@ -472,23 +487,24 @@ func maxQuantiles(a, b report.Quantiles) report.Quantiles {
 func (b *directoryRun) measurePropagation(ctx context.Context) error {
 	var elapsed report.Latency
 	for n := range b.cfg.PropagationSamples {
+		// Cycle through all ordered pairs of nodes.
 		from := n % DirectoryNodes
 		to := (n + 1 + n/DirectoryNodes%2) % DirectoryNodes
-		key := b.held[from]
+		key := b.claimCounts[from]
 		responses, err := b.callAll(ctx, func(i int) *replicaRequest {
 			switch i {
 			case from:
-				return &replicaRequest{Op: "put"}
+				return &replicaRequest{Op: "claim-one"}
 			case to:
-				return &replicaRequest{Op: "see", Node: from + 1, Key: key}
+				return &replicaRequest{Op: "await-claim", Node: from + 1, Key: key}
 			}
 			return nil
 		})
 		if err != nil {
 			return err
 		}
-		b.held[from]++
-		elapsed.Add(time.Duration(responses[to].To - responses[from].From))
+		b.claimCounts[from]++
+		elapsed.Add(time.Duration(responses[to].EndNanos - responses[from].StartNanos))
 	}
 
 	b.rep.VisibleMS = toMillis(elapsed.Quantiles())
@@ -506,24 +522,24 @@ func toMillis(q report.Quantiles) report.Quantiles {
 func (b *directoryRun) measureFailover(ctx context.Context) error {
 	var elapsed report.Latency
 	for range b.cfg.Failovers {
-		a, err := b.nodes[0].call(&replicaRequest{Op: "leader"})
+		resp, err := b.nodes[0].call(&replicaRequest{Op: "leader"})
 		if err != nil {
 			return err
 		}
-		if a.Leader < 1 || a.Leader > DirectoryNodes {
+		if resp.Leader < 1 || resp.Leader > DirectoryNodes {
 			return errors.New("the directory has no leader")
 		}
 
-		leader := a.Leader - 1
+		leader := resp.Leader - 1
 		other := (leader + 1) % DirectoryNodes
 		killed := time.Now()
 		b.nodes[leader].kill()
-		if a, err = b.nodes[other].call(&replicaRequest{Op: "put"}); err != nil {
+		if resp, err = b.nodes[other].call(&replicaRequest{Op: "claim-one"}); err != nil {
 			return err
 		}
 
-		b.held[other]++
-		elapsed.Add(time.Duration(a.To - killed.UnixNano()))
+		b.claimCounts[other]++
+		elapsed.Add(time.Duration(resp.EndNanos - killed.UnixNano()))
 		if err := b.restart(ctx, leader); err != nil {
 			return err
 		}
@@ -535,6 +551,7 @@ func (b *directoryRun) measureFailover(ctx context.Context) error {
 	return nil
 }
 
+// restart restarts replica i and waits until it has caught up and votes again.
 func (b *directoryRun) restart(ctx context.Context, i int) error {
 	if err := b.launch(i); err != nil {
 		return err
@@ -550,10 +567,10 @@ func (b *directoryRun) restart(ctx context.Context, i int) error {
 	}
 
 	responses, err := b.callAll(ctx,
-		broadcast(replicaRequest{Op: "await", Count: b.total(), Timeout: b.cfg.ApplyTimeout}))
+		broadcast(replicaRequest{Op: "await", Count: b.totalClaims(), Timeout: b.cfg.ApplyTimeout}))
 	if err != nil && ctx.Err() == nil {
-		for _, a := range responses {
-			b.rep.WrongClaims += max(a.Count-b.total(), b.total()-a.Count)
+		for _, resp := range responses {
+			b.rep.WrongClaims += max(resp.Count-b.totalClaims(), b.totalClaims()-resp.Count)
 		}
 		if b.rep.WrongClaims > 0 {
 			return nil // reported as WrongClaims
@@ -583,10 +600,10 @@ type DirectoryReport struct {
 	Failovers    int              `json:"failovers"`   // leaders killed
 	// GC pauses under load on the worst node. With few cores, most of a pause is spent waiting for
 	// descheduled threads to stop.
-	GCPauseUS    report.Quantiles `json:"gc_pause_us"`
-	GCStoppingUS report.Quantiles `json:"gc_stopping_us"` // part of the pause spent stopping threads
-	LateUS       report.Quantiles `json:"late_us"`        // wakeup delay of a thread that sleeps 5 ms
-	WrongClaims  int64            `json:"wrong_claims"`   // missing, or present after release
+	GCPauseUS        report.Quantiles `json:"gc_pause_us"`
+	GCStoppingUS     report.Quantiles `json:"gc_stopping_us"` // part of the pause spent stopping threads
+	SchedulerDelayUS report.Quantiles `json:"late_us"`        // wakeup delay of a thread that sleeps 5 ms
+	WrongClaims      int64            `json:"wrong_claims"`   // missing, or present after release
 
 	// Time until another node finds a new prompt, in a directory with room and in a full one.
 	PromptVisibleMS     report.Quantiles `json:"prompt_visible_ms"`
@@ -640,7 +657,7 @@ func (r *DirectoryReport) Rows() []report.Row {
 			report.FormatTarget(r.GCPauseUS.P99 < 1000, "p99 below 1 ms"),
 		),
 		report.NewRow("  stopping threads", r.GCStoppingUS.String(), "includes waiting for descheduled threads"),
-		report.NewRow("scheduler delay", r.LateUS.String(), "baseline: wakeup delay of an idle thread"),
+		report.NewRow("scheduler delay", r.SchedulerDelayUS.String(), "baseline: wakeup delay of an idle thread"),
 		report.NewRow("new prompt visible", ms(r.PromptVisibleMS), "64 blocks, from one running node to another"),
 		report.NewRow("  in a full directory", ms(r.FullPromptVisibleMS),
 			fmt.Sprintf("1.5 times as many blocks as its budget of %d claims", r.FullBudget)),

@@ -66,7 +66,7 @@ func (b *directoryRun) measureFullDirectory(ctx context.Context) (err error) {
 		return fmt.Errorf("directory with room: %w", err)
 	}
 
-	// Store half as many blocks again as the directory can list.
+	// Store 1.5 times as many blocks as the directory can list.
 	for range budget * 3 / 2 / promptBlocks {
 		if _, err := probe.writePrompt(ctx); err != nil {
 			return err

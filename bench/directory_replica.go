@@ -42,41 +42,41 @@ type ReplicaConfig struct {
 // replicaRequest is a command from the parent process, sent as one line of JSON. Field comments
 // start with the operations that use the field.
 type replicaRequest struct {
-	Op        string         `json:"do"`
-	Addresses map[int]string `json:"addresses,omitempty"` // peers: address of each node
-	Count     int64          `json:"count,omitempty"`     // claim, release, await: claims; pace: changes per second
-	Node      int            `json:"node,omitempty"`      // see: node that made the claim
-	Key       int64          `json:"key,omitempty"`       // see: index of the claim
-	Held      []int64        `json:"held,omitempty"`      // lookup: claim count of each node
-	Timeout   time.Duration  `json:"within,omitempty"`    // await: defaults to convergeTimeout
+	Op          string         `json:"do"`
+	Addresses   map[int]string `json:"addresses,omitempty"` // peers: address of each node
+	Count       int64          `json:"count,omitempty"`     // claim, release, await: claims; pace: changes per second
+	Node        int            `json:"node,omitempty"`      // await-claim: node that made the claim
+	Key         int64          `json:"key,omitempty"`       // await-claim: index of the claim
+	ClaimCounts []int64        `json:"held,omitempty"`      // lookup: claim count of each node
+	Timeout     time.Duration  `json:"within,omitempty"`    // await: defaults to convergeTimeout
 }
 
 // replicaResponse is the reply to a replicaRequest.
 type replicaResponse struct {
-	Error     string             `json:"error,omitempty"`
-	Address   string             `json:"address,omitempty"`
-	From      int64              `json:"from,omitempty"` // Unix nanoseconds
-	To        int64              `json:"to,omitempty"`
-	Count     int64              `json:"count"` // claim count; for lookup, misses
-	Leader    int                `json:"leader,omitempty"`
-	Latency   []report.Quantiles `json:"latency,omitempty"` // lookup: a single entry
-	HeapBytes int64              `json:"heap_bytes,omitempty"`
+	Error      string             `json:"error,omitempty"`
+	Address    string             `json:"address,omitempty"`
+	StartNanos int64              `json:"from,omitempty"` // Unix time at which the operation started
+	EndNanos   int64              `json:"to,omitempty"`   // Unix time at which it ended
+	Count      int64              `json:"count"`          // claim count; for lookup, misses
+	Leader     int                `json:"leader,omitempty"`
+	Latency    []report.Quantiles `json:"latency,omitempty"` // lookup: a single entry
+	HeapBytes  int64              `json:"heap_bytes,omitempty"`
 	// GC pauses, their thread-stopping phase, and scheduler delay since the last "memory" request.
-	Pauses, Stopping, Late report.Quantiles
+	Pauses, Stopping, SchedulerDelay report.Quantiles
 	// Apply is the maximum apply latency since the last "memory" request, or during "pace".
 	Apply time.Duration `json:"apply,omitempty"`
 }
 
 const (
-	convergeTimeout     = 30 * time.Second
+	convergeTimeout     = 30 * time.Second // limits waits for the nodes of a cluster to agree
 	replicaPollInterval = 200 * time.Microsecond
 	maxPendingClaims    = 512 << 10 // maximum claims queued in the claimer
 	lookupKeys          = 512
 	lookupRounds        = 4000
 )
 
-// benchKey deterministically derives the key of a node's ith claim.
-func benchKey(node int, i int64) (k placement.BlockKey) {
+// claimKey deterministically derives the key of a node's ith claim.
+func claimKey(node int, i int64) (k placement.BlockKey) {
 	x := uint64(i)<<8 | uint64(node)
 	mix := func() uint64 { // splitmix64
 		x += 0x9e3779b97f4a7c15
@@ -89,26 +89,31 @@ func benchKey(node int, i int64) (k placement.BlockKey) {
 	return k
 }
 
-func benchNode(node int) placement.NodeID { return placement.NodeID{0: byte(node), 15: 0xbe} }
+// replicaID returns the node ID of a replica. Its first byte is the node number.
+func replicaID(node int) placement.NodeID { return placement.NodeID{0: byte(node), 15: 0xbe} }
 
-// replica runs the production directory, claimer and peer transport without the rest of a node.
+// replica is a child process of "bench directory". It runs the production directory, claimer and
+// peer transport without the rest of a node, and executes the parent's replicaRequests.
+//
+// A claim is a directory record stating that a node holds a block. A replica stores no blocks: it
+// claims the synthetic keys claimKey(node, 0) to claimKey(node, claimCount-1).
 type replica struct {
 	kvtierv1.UnimplementedPeerServiceServer
 
-	cfg     ReplicaConfig
-	mux     *peer.Mux
-	server  *peer.Server
-	clients *peer.Clients
-	dir     *directory.Directory
-	claimer *directory.Claimer
-	held    atomic.Int64
+	cfg        ReplicaConfig
+	mux        *peer.Mux
+	server     *peer.Server
+	clients    *peer.Clients
+	dir        *directory.Directory
+	claimer    *directory.Claimer
+	claimCount atomic.Int64 // claims that this node has made
 	// Histograms as of the last "memory" request.
 	pauses, stopping *metrics.Float64Histogram
 
-	late atomic.Pointer[report.Latency]
+	schedulerDelay atomic.Pointer[report.Latency] // recorded by probeScheduler
 
-	saving chan struct{}        // closed to stop the snapshot loop
-	saved  chan replicaResponse // receives the snapshot loop's result
+	stopSnapshots  chan struct{}        // closed to stop the snapshot loop
+	snapshotResult chan replicaResponse // receives the snapshot loop's result
 
 	mu        sync.Mutex
 	addresses map[placement.NodeID]string
@@ -117,16 +122,16 @@ type replica struct {
 // RunReplica serves requests from in until EOF and writes the responses to out.
 func RunReplica(ctx context.Context, cfg ReplicaConfig, in io.Reader, out io.Writer) (err error) {
 	r := &replica{cfg: cfg, addresses: map[placement.NodeID]string{}}
-	r.held.Store(cfg.Held)
+	r.claimCount.Store(cfg.Held)
 	r.mux, err = peer.OpenMux(
-		peer.MuxConfig{ID: benchNode(cfg.Node), Cluster: "bench", Listen: "127.0.0.1:0", Resolve: r.resolve},
+		peer.MuxConfig{ID: replicaID(cfg.Node), Cluster: "bench", Listen: "127.0.0.1:0", Resolve: r.resolve},
 	)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, r.close()) }()
 
-	r.late.Store(new(report.Latency))
+	r.schedulerDelay.Store(new(report.Latency))
 	ctx, cancel := context.WithCancel(ctx)
 	var probe sync.WaitGroup
 	defer probe.Wait()
@@ -146,11 +151,11 @@ func RunReplica(ctx context.Context, cfg ReplicaConfig, in io.Reader, out io.Wri
 		if err := json.Unmarshal(lines.Bytes(), &req); err != nil {
 			return fmt.Errorf("decode request: %w", err)
 		}
-		a, err := r.handle(ctx, &req)
+		resp, err := r.handle(ctx, &req)
 		if err != nil {
-			a.Error = err.Error()
+			resp.Error = err.Error()
 		}
-		if err := enc.Encode(a); err != nil {
+		if err := enc.Encode(resp); err != nil {
 			return err
 		}
 	}
@@ -170,6 +175,7 @@ func (r *replica) close() error {
 	return errors.Join(append(errs, r.mux.Close())...)
 }
 
+// resolve returns the peer address of a node.
 func (r *replica) resolve(id placement.NodeID) (string, bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -238,21 +244,22 @@ func (r *replica) Members() []placement.Member {
 
 // Held implements directory.Inventory.
 func (r *replica) Held(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet)) {
-	for i := range r.held.Load() {
-		k := benchKey(r.cfg.Node, i)
+	for i := range r.claimCount.Load() {
+		k := claimKey(r.cfg.Node, i)
 		if b, _ := dirstate.ClaimDigest(k, paging.PartsOf(0)); buckets[b] {
 			f(k, paging.PartsOf(0))
 		}
 	}
 }
 
-func (r *replica) handle(ctx context.Context, req *replicaRequest) (a replicaResponse, err error) {
+// handle executes one request of the parent process.
+func (r *replica) handle(ctx context.Context, req *replicaRequest) (resp replicaResponse, err error) {
 	switch req.Op {
 	case "peers":
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		for node, address := range req.Addresses {
-			r.addresses[benchNode(node)] = address
+			r.addresses[replicaID(node)] = address
 		}
 	case "open":
 		err = r.open()
@@ -260,43 +267,44 @@ func (r *replica) handle(ctx context.Context, req *replicaRequest) (a replicaRes
 		err = r.waitFor(ctx, "initial directory reconciliation",
 			func() bool { return r.claimer.Metrics().Compares > 0 })
 	case "claim":
-		a, err = r.changeClaims(ctx, req.Count)
+		resp, err = r.changeClaims(ctx, req.Count)
 	case "release":
-		a, err = r.changeClaims(ctx, -req.Count)
+		resp, err = r.changeClaims(ctx, -req.Count)
 	case "pace":
-		a, err = r.pace(ctx, req.Count)
+		resp, err = r.pace(ctx, req.Count)
 	case "await":
-		a, err = r.awaitClaimCount(ctx, req.Count, req.Timeout)
-	case "put":
-		a, err = r.put(ctx)
-	case "see":
-		a, err = r.awaitClaim(ctx, req.Node, req.Key)
+		resp, err = r.awaitClaimCount(ctx, req.Count, req.Timeout)
+	case "claim-one":
+		resp, err = r.claimOne(ctx)
+	case "await-claim":
+		resp, err = r.awaitClaim(ctx, req.Node, req.Key)
 	case "lookup":
-		a, err = r.lookup(req.Held)
-	case "settle":
+		resp, err = r.lookup(req.ClaimCounts)
+	case "flush-log-cache":
 		err = r.flushLogCache(ctx)
 	case "memory":
-		a = r.memoryStats()
-	case "save":
+		resp = r.memoryStats()
+	case "start-snapshots":
 		r.startSnapshots(ctx)
-	case "saved":
-		close(r.saving)
-		a = <-r.saved
+	case "stop-snapshots":
+		close(r.stopSnapshots)
+		resp = <-r.snapshotResult
 	case "leader":
 		leader, ok := r.dir.Leader()
 		if ok {
-			a.Leader = int(leader[0])
+			resp.Leader = int(leader[0])
 		}
-		a.Count = int64(r.dir.Status().Voters)
+		resp.Count = int64(r.dir.Status().Voters)
 	default:
 		err = fmt.Errorf("unknown operation %q: %w", req.Op, paging.ErrInvalid)
 	}
-	return a, err
+	return resp, err
 }
 
+// open starts the Raft replica and its claimer. Node 1 bootstraps the cluster.
 func (r *replica) open() (err error) {
 	cfg := directory.Config{
-		ID:        benchNode(r.cfg.Node),
+		ID:        replicaID(r.cfg.Node),
 		Dir:       r.cfg.Dir,
 		Peers:     r,
 		Bootstrap: r.cfg.Node == 1,
@@ -307,7 +315,7 @@ func (r *replica) open() (err error) {
 		return err
 	}
 
-	id := benchNode(r.cfg.Node)
+	id := replicaID(r.cfg.Node)
 	r.claimer, err = directory.NewClaimer(directory.ClaimerConfig{
 		Directory: r.dir,
 		Inventory: r,
@@ -323,29 +331,29 @@ func (r *replica) open() (err error) {
 
 // changeClaims queues n new claims, or releases the last -n. It does not wait for them to be
 // applied.
-func (r *replica) changeClaims(ctx context.Context, n int64) (a replicaResponse, err error) {
-	from := r.held.Load()
+func (r *replica) changeClaims(ctx context.Context, n int64) (resp replicaResponse, err error) {
+	from := r.claimCount.Load()
 	parts := paging.PartsOf(0)
 	if n < 0 {
 		n = -n
 		parts = paging.PartSet{}
 		from -= n
-		r.held.Store(from)
+		r.claimCount.Store(from)
 	}
 
-	a.From = time.Now().UnixNano()
+	resp.StartNanos = time.Now().UnixNano()
 	for i := from; i < from+n && err == nil; i++ {
 		if !parts.IsEmpty() {
-			r.held.Store(i + 1)
+			r.claimCount.Store(i + 1)
 		}
-		r.claimer.Set(benchKey(r.cfg.Node, i), parts)
+		r.claimer.Set(claimKey(r.cfg.Node, i), parts)
 		if i%4096 == 0 {
 			err = r.waitFor(ctx, "space in the claim queue",
 				func() bool { return r.claimer.Metrics().Pending < maxPendingClaims })
 		}
 	}
-	a.Count = r.held.Load()
-	return a, err
+	resp.Count = r.claimCount.Load()
+	return resp, err
 }
 
 // Duration and tick interval of a paced run, and the number of ticks before a claim is released.
@@ -356,12 +364,12 @@ const (
 )
 
 // pace claims and releases blocks at rate changes per second, leaving the claim set unchanged.
-func (r *replica) pace(ctx context.Context, rate int64) (a replicaResponse, err error) {
+func (r *replica) pace(ctx context.Context, rate int64) (resp replicaResponse, err error) {
 	const steps = int64(paceDuration / paceStep)
 	perStep := max(1, rate*int64(paceStep)/int64(2*time.Second))
 	set := func(step int64, parts paging.PartSet) {
 		for i := range perStep {
-			r.claimer.Set(benchKey(r.cfg.Node, r.held.Load()+step*perStep+i), parts)
+			r.claimer.Set(claimKey(r.cfg.Node, r.claimCount.Load()+step*perStep+i), parts)
 		}
 	}
 
@@ -380,11 +388,11 @@ func (r *replica) pace(ctx context.Context, rate int64) (a replicaResponse, err 
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
-			return a, ctx.Err()
+			return resp, ctx.Err()
 		}
 	}
-	a.Apply = r.dir.LongestApply()
-	return a, nil
+	resp.Apply = r.dir.LongestApply()
+	return resp, nil
 }
 
 // waitFor polls ok with the default timeout.
@@ -392,6 +400,8 @@ func (r *replica) waitFor(ctx context.Context, what string, ok func() bool) erro
 	return r.waitWithTimeout(ctx, 0, what, ok)
 }
 
+// waitWithTimeout polls ok until it returns true. A zero timeout means convergeTimeout, and what
+// describes the condition in the error.
 func (*replica) waitWithTimeout(ctx context.Context, timeout time.Duration, what string, ok func() bool) error {
 	if ok() {
 		return nil
@@ -416,45 +426,46 @@ func (*replica) waitWithTimeout(ctx context.Context, timeout time.Duration, what
 	return nil
 }
 
-func (r *replica) claims() (n int64) {
+// totalClaims returns the number of claims of all nodes in the local directory state.
+func (r *replica) totalClaims() (n int64) {
 	r.dir.Read(func(s *dirstate.State) { n = s.Claims() })
 	return n
 }
 
 // awaitClaimCount waits until the local state has exactly n claims.
 func (r *replica) awaitClaimCount(ctx context.Context, n int64, timeout time.Duration) (replicaResponse, error) {
-	err := r.waitWithTimeout(ctx, timeout, fmt.Sprintf("%d claims", n), func() bool { return r.claims() == n })
-	return replicaResponse{To: time.Now().UnixNano(), Count: r.claims()}, err
+	err := r.waitWithTimeout(ctx, timeout, fmt.Sprintf("%d claims", n), func() bool { return r.totalClaims() == n })
+	return replicaResponse{EndNanos: time.Now().UnixNano(), Count: r.totalClaims()}, err
 }
 
-// put claims one more block and waits until it is committed.
-func (r *replica) put(ctx context.Context) (a replicaResponse, err error) {
-	i := r.held.Add(1) - 1
+// claimOne claims one more block and waits until the claim is committed.
+func (r *replica) claimOne(ctx context.Context) (resp replicaResponse, err error) {
+	i := r.claimCount.Add(1) - 1
 	before := r.claimer.Metrics().Changes
-	a.From = time.Now().UnixNano()
-	r.claimer.Set(benchKey(r.cfg.Node, i), paging.PartsOf(0))
+	resp.StartNanos = time.Now().UnixNano()
+	r.claimer.Set(claimKey(r.cfg.Node, i), paging.PartsOf(0))
 	err = r.waitFor(ctx, "commit of a claim", func() bool { return r.claimer.Metrics().Changes > before })
-	a.To = time.Now().UnixNano()
-	a.Count = i
-	return a, err
+	resp.EndNanos = time.Now().UnixNano()
+	resp.Count = i
+	return resp, err
 }
 
 // awaitClaim waits until another node's claim is visible locally.
 func (r *replica) awaitClaim(ctx context.Context, node int, key int64) (replicaResponse, error) {
-	k := []placement.BlockKey{benchKey(node, key)}
+	k := []placement.BlockKey{claimKey(node, key)}
 	var counts []int
 	var holders []dirstate.Holder
 	err := r.waitFor(ctx, "a remote claim", func() bool {
 		counts, holders = r.dir.Locate(k, counts[:0], holders[:0])
 		return len(holders) > 0
 	})
-	return replicaResponse{To: time.Now().UnixNano()}, err
+	return replicaResponse{EndNanos: time.Now().UnixNano()}, err
 }
 
 // lookup measures repeated lookups of random claimed blocks.
-func (r *replica) lookup(held []int64) (replicaResponse, error) {
+func (r *replica) lookup(claimsByNode []int64) (replicaResponse, error) {
 	var total int64
-	for _, n := range held {
+	for _, n := range claimsByNode {
 		total += n
 	}
 
@@ -470,12 +481,12 @@ func (r *replica) lookup(held []int64) (replicaResponse, error) {
 	missing := int64(0)
 	for range lookupRounds {
 		for i := range keys {
-			at, node := random.Int64N(total), 1
-			for at >= held[node-1] {
-				at -= held[node-1]
+			index, node := random.Int64N(total), 1
+			for index >= claimsByNode[node-1] {
+				index -= claimsByNode[node-1]
 				node++
 			}
-			keys[i] = benchKey(node, at)
+			keys[i] = claimKey(node, index)
 		}
 
 		start := time.Now()
@@ -515,27 +526,28 @@ func (r *replica) flushLogCache(ctx context.Context) error {
 	return errors.Join(all...)
 }
 
-// startSnapshots writes snapshots continuously until the "saved" request.
+// startSnapshots writes snapshots continuously until the "stop-snapshots" request.
 func (r *replica) startSnapshots(ctx context.Context) {
-	r.saving = make(chan struct{})
-	r.saved = make(chan replicaResponse, 1)
+	r.stopSnapshots = make(chan struct{})
+	r.snapshotResult = make(chan replicaResponse, 1)
 	go func() {
-		var a replicaResponse
-		for done := false; !done && a.Error == ""; {
+		var resp replicaResponse
+		for done := false; !done && resp.Error == ""; {
 			if err := r.writeSnapshot(ctx); err != nil {
-				a.Error = err.Error()
+				resp.Error = err.Error()
 			}
-			a.Count++
+			resp.Count++
 			select {
-			case <-r.saving:
+			case <-r.stopSnapshots:
 				done = true
 			default:
 			}
 		}
-		r.saved <- a
+		r.snapshotResult <- resp
 	}()
 }
 
+// writeSnapshot saves a snapshot to a temporary file and removes it.
 func (r *replica) writeSnapshot(ctx context.Context) (err error) {
 	f, err := os.Create(r.cfg.Dir + ".saved")
 	if err != nil {
@@ -546,19 +558,19 @@ func (r *replica) writeSnapshot(ctx context.Context) (err error) {
 }
 
 // memoryStats returns the heap size and the pauses since the previous call.
-func (r *replica) memoryStats() (a replicaResponse) {
-	a.Pauses = histogramDelta("/sched/pauses/total/gc:seconds", &r.pauses)
-	a.Stopping = histogramDelta("/sched/pauses/stopping/gc:seconds", &r.stopping)
-	a.Late = r.late.Swap(new(report.Latency)).Quantiles()
+func (r *replica) memoryStats() (resp replicaResponse) {
+	resp.Pauses = histogramDelta("/sched/pauses/total/gc:seconds", &r.pauses)
+	resp.Stopping = histogramDelta("/sched/pauses/stopping/gc:seconds", &r.stopping)
+	resp.SchedulerDelay = r.schedulerDelay.Swap(new(report.Latency)).Quantiles()
 	runtime.GC()
 	var m runtime.MemStats
 	runtime.ReadMemStats(&m)
-	a.HeapBytes = int64(m.HeapAlloc)
+	resp.HeapBytes = int64(m.HeapAlloc)
 	if r.dir != nil {
-		a.Count = r.claims()
-		a.Apply = r.dir.LongestApply()
+		resp.Count = r.totalClaims()
+		resp.Apply = r.dir.LongestApply()
 	}
-	return a
+	return resp
 }
 
 // histogramDelta returns the quantiles of a runtime histogram's samples since *before, and updates
@@ -581,7 +593,7 @@ func histogramDelta(name string, before **metrics.Float64Histogram) report.Quant
 	}
 
 	*before = now
-	at := func(q float64) (us float64) {
+	quantile := func(q float64) (us float64) {
 		need := uint64(math.Ceil(q * float64(total)))
 		seen := uint64(0)
 		for i, n := range counts {
@@ -596,7 +608,7 @@ func histogramDelta(name string, before **metrics.Float64Histogram) report.Quant
 		}
 		return us * 1e6
 	}
-	return report.Quantiles{P50: at(.5), P95: at(.95), P99: at(.99), Max: at(1)}
+	return report.Quantiles{P50: quantile(.5), P95: quantile(.95), P99: quantile(.99), Max: quantile(1)}
 }
 
 // probeSleep is the sleep interval of the scheduler probe.
@@ -611,7 +623,7 @@ func (r *replica) probeScheduler(ctx context.Context) {
 		began := time.Now()
 		left := unix.NsecToTimespec(int64(probeSleep))
 		if err := unix.Nanosleep(&left, nil); err == nil { // skip sleeps interrupted by a signal
-			r.late.Load().Add(time.Since(began) - probeSleep)
+			r.schedulerDelay.Load().Add(time.Since(began) - probeSleep)
 		}
 	}
 }

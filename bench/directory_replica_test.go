@@ -9,7 +9,7 @@ func TestDirectoryKeys(t *testing.T) {
 	seen := map[[16]byte]bool{}
 	for node := 1; node <= DirectoryNodes; node++ {
 		for i := range int64(10_000) {
-			seen[benchKey(node, i)] = true
+			seen[claimKey(node, i)] = true
 		}
 	}
 	if len(seen) != DirectoryNodes*10_000 {

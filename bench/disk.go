@@ -56,14 +56,14 @@ func Disk(ctx context.Context, cfg TransferConfig) (_ *DiskReport, err error) {
 		return nil, err
 	}
 
-	bytes := int64(len(b.hashes)) * cfg.PageBytes
-	if b.buffer, err = baseline.AlignedMemory(bytes); err != nil {
+	dataBytes := int64(len(b.hashes)) * cfg.PageBytes
+	if b.buffer, err = baseline.AlignedMemory(dataBytes); err != nil {
 		return nil, err
 	}
 	defer unix.Munmap(b.buffer) //nolint:errcheck // mapped above
 
 	b.content.Fill(b.buffer, paging.PageID{})
-	if b.raw, err = baseline.NewRawFile(filepath.Join(work.Dir, "raw"), bytes, b.buffer); err != nil {
+	if b.raw, err = baseline.NewRawFile(filepath.Join(work.Dir, "raw"), dataBytes, b.buffer); err != nil {
 		return nil, err
 	}
 	defer b.raw.File.Close()
@@ -99,7 +99,7 @@ func (b *diskBench) measure(ctx context.Context) (*DiskReport, error) {
 		Rounds:             b.cfg.Rounds,
 		BytesPerS:          report.Median(rates),
 		WriteAmplification: float64(written) / float64(len(b.buffer)),
-		WrongPages:         b.wrong,
+		WrongPages:         b.wrongPages,
 	}
 	for _, rates := range rawRates {
 		r.RawBytesPerS = max(r.RawBytesPerS, report.Median(rates))

@@ -62,15 +62,16 @@ func Drain(ctx context.Context, cfg DrainConfig) (_ *DrainReport, err error) {
 	node.RAM = drainRAM
 	node.NVMe = cfg.Bytes*5/4 + 64<<20
 	node.HBM = 0
-	first := ""
+	seedAddr := ""
 	for i := range 3 {
 		if err := b.start(ctx, node, filepath.Join(work.Dir, harness.NodeName(i)),
-			append([]string{"--http-listen", "off"}, harness.MemberArgs(i, first)...)); err != nil {
+			append([]string{"--http-listen", "off"}, harness.MemberArgs(i, seedAddr)...)); err != nil {
 			return nil, err
 		}
-		first = b.daemons[0].ReadyField("peers")
+		seedAddr = b.daemons[0].ReadyField("peers")
 	}
 
+	// Write the data set to the node that will be drained. The reader uses another node.
 	source := b.daemons[1]
 	if b.writer, err = workload.OpenClient(ctx,
 		client.Config{Socket: source.Socket(), Engine: "bench", StagingBytes: 16 << 20}); err != nil {
@@ -91,6 +92,7 @@ func Drain(ctx context.Context, cfg DrainConfig) (_ *DrainReport, err error) {
 		return nil, err
 	}
 
+	// Run the load alone for a while, to measure the hit rate before the drain.
 	load := startDrainLoad(ctx, b)
 	defer load.stop()
 
@@ -109,13 +111,12 @@ func Drain(ctx context.Context, cfg DrainConfig) (_ *DrainReport, err error) {
 		return nil, err
 	}
 
-	during := load.stop()
-	rep.FailedFetches = during.failed
-	rep.Fetches = during.fetches
-	rep.HitRateDrop = before.hitRate() - fetchCounts{
-		during.fetches - before.fetches,
-		during.failed - before.failed,
-	}.hitRate()
+	total := load.stop()
+	during := fetchCounts{fetches: total.fetches - before.fetches, failed: total.failed - before.failed}
+	rep.FailedFetches = total.failed
+	rep.Fetches = total.fetches
+	rep.HitRateDrop = before.hitRate() - during.hitRate()
+
 	if err := b.writer.Close(); err != nil {
 		return nil, err
 	}
@@ -144,25 +145,31 @@ func (r *DrainReport) drain(ctx context.Context, b *transfer, limit int64, onPro
 	}
 
 	var samples []sample
-	o := admin.PlanOptions{NodeBytesPerSecond: limit, Deadline: drainTimeout}
+	options := admin.PlanOptions{NodeBytesPerSecond: limit, Deadline: drainTimeout}
 	start := time.Now()
-	last, err := adminClient.Drain(ctx, harness.NodeName(1), o, false, func(_ *admin.Proposal, p *admin.PlanStatus) {
-		if p == nil || p.CopiedBytes == 0 || (len(samples) > 0 && samples[len(samples)-1].bytes == p.CopiedBytes) {
-			return
-		}
-		samples = append(samples, sample{time.Now(), p.CopiedBytes})
-		onProgress(int64(p.CopiedBytes))
-	})
+	finalStatus, err := adminClient.Drain(
+		ctx,
+		harness.NodeName(1),
+		options,
+		false,
+		func(_ *admin.Proposal, p *admin.PlanStatus) {
+			if p == nil || p.CopiedBytes == 0 || (len(samples) > 0 && samples[len(samples)-1].bytes == p.CopiedBytes) {
+				return
+			}
+			samples = append(samples, sample{time.Now(), p.CopiedBytes})
+			onProgress(int64(p.CopiedBytes))
+		},
+	)
 	if err != nil {
 		return err
 	}
 
-	if last == nil || last.State != "done" {
-		return fmt.Errorf("drain did not complete: %+v: %w", last, paging.ErrUnavailable)
+	if finalStatus == nil || finalStatus.State != "done" {
+		return fmt.Errorf("drain did not complete: %+v: %w", finalStatus, paging.ErrUnavailable)
 	}
 
 	r.Seconds = time.Since(start).Seconds()
-	r.Copied = int64(last.CopiedBytes)
+	r.Copied = int64(finalStatus.CopiedBytes)
 
 	// Ignore the final sample, which arrives some time after the last byte was copied.
 	if n := len(samples) - 1; n > 1 {
@@ -184,7 +191,7 @@ func (r *DrainReport) audit(ctx context.Context, b *transfer, onProgress func(re
 		if err != nil {
 			return err
 		}
-		if short := int64(len(hashes) - lease.Rows); short > 0 || len(lease.Misses) > 0 {
+		if lease.Rows < len(hashes) || len(lease.Misses) > 0 {
 			for _, s := range lease.Misses {
 				r.LostBlocks += int64(s.Count)
 			}
@@ -200,7 +207,7 @@ func (r *DrainReport) audit(ctx context.Context, b *transfer, onProgress func(re
 		read += int64(len(hashes)) * b.cfg.PageBytes
 		onProgress(read)
 	}
-	r.WrongPages = b.wrong
+	r.WrongPages = b.wrongPages
 	return nil
 }
 
@@ -222,6 +229,7 @@ type drainLoad struct {
 	counts fetchCounts
 }
 
+// startDrainLoad starts fetching a block every drainFetchInterval, until stop is called.
 func startDrainLoad(ctx context.Context, b *transfer) *drainLoad {
 	l := &drainLoad{}
 	ctx, l.cancel = context.WithCancel(ctx)
@@ -253,14 +261,14 @@ func startDrainLoad(ctx context.Context, b *transfer) *drainLoad {
 				return
 			}
 
-			bad := err != nil || len(lease.Misses) > 0
+			failed := err != nil || len(lease.Misses) > 0
 			if err == nil {
-				bad = lease.Release(ctx) != nil || bad
+				failed = lease.Release(ctx) != nil || failed
 			}
 
 			l.mu.Lock()
 			l.counts.fetches++
-			if bad {
+			if failed {
 				l.counts.failed++
 			}
 			l.mu.Unlock()
@@ -275,7 +283,7 @@ func (l *drainLoad) snapshot() fetchCounts {
 	return l.counts
 }
 
-// stop ends the load. Idempotent.
+// stop ends the load and returns its final counts. It is idempotent.
 func (l *drainLoad) stop() fetchCounts {
 	l.cancel()
 	l.loop.Wait()

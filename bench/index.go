@@ -26,24 +26,28 @@ type IndexConfig struct {
 }
 
 const (
-	indexRAM     = 256 << 20
-	indexPage    = 4 << 10
-	indexChain   = 4096 // blocks per commit
-	indexWriters = 4
+	indexRAM         = 256 << 20
+	indexPageBytes   = 4 << 10
+	indexChainBlocks = 4096 // blocks per chain
+	indexWriters     = 4
 )
 
 // Index fills the NVMe tier with 4 KiB pages, reopens it, and measures the load time and the heap
 // used per page. The heap of an empty node is subtracted.
 func Index(ctx context.Context, cfg IndexConfig) (_ *IndexReport, err error) {
-	work, err := harness.NewWorkspace(cfg.TempDir, 2*int64(cfg.Pages)*indexPage)
+	work, err := harness.NewWorkspace(cfg.TempDir, 2*int64(cfg.Pages)*indexPageBytes)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, work.Close()) }()
 
-	b := &indexBench{cfg: &cfg, ns: workload.NewNamespace("index", 16, indexPage), page: make([]byte, indexPage)}
+	b := &indexBench{
+		cfg:  &cfg,
+		ns:   workload.NewNamespace("index", 16, indexPageBytes),
+		page: make([]byte, indexPageBytes),
+	}
 	b.ns.Tenant = "default"
-	empty, _, _, err := b.reopen(ctx, filepath.Join(work.Dir, "empty"))
+	emptyHeap, _, _, err := b.reopen(ctx, filepath.Join(work.Dir, "empty"))
 	if err != nil {
 		return nil, err
 	}
@@ -53,7 +57,7 @@ func Index(ctx context.Context, cfg IndexConfig) (_ *IndexReport, err error) {
 		return nil, err
 	}
 
-	full, pages, load, err := b.reopen(ctx, dir)
+	fullHeap, pages, loadTime, err := b.reopen(ctx, dir)
 	if err != nil {
 		return nil, err
 	}
@@ -63,9 +67,9 @@ func Index(ctx context.Context, cfg IndexConfig) (_ *IndexReport, err error) {
 
 	return &IndexReport{
 		Pages:        pages,
-		BytesPerPage: float64(full-empty) / float64(pages),
-		LoadS:        load.Seconds(),
-		HeapBytes:    full,
+		BytesPerPage: float64(fullHeap-emptyHeap) / float64(pages),
+		LoadS:        loadTime.Seconds(),
+		HeapBytes:    fullHeap,
 	}, nil
 }
 
@@ -78,11 +82,12 @@ type indexBench struct {
 
 // tiers is an in-process RAM and NVMe hierarchy.
 type tiers struct {
-	hier *tier.Hierarchy
-	ram  *ram.Arena
-	nvme *nvme.Tier
+	hierarchy *tier.Hierarchy
+	ram       *ram.Arena
+	nvme      *nvme.Tier
 }
 
+// open opens the tiers on the disk directory dir and loads its index.
 func (b *indexBench) open(ctx context.Context, dir string) (t *tiers, err error) {
 	t = &tiers{}
 	defer func() {
@@ -95,21 +100,21 @@ func (b *indexBench) open(ctx context.Context, dir string) (t *tiers, err error)
 		return t, err
 	}
 
-	budget := int64(b.cfg.Pages)*indexPage*5/4 + 64<<20
+	budget := int64(b.cfg.Pages)*indexPageBytes*5/4 + 64<<20
 	if t.nvme, err = nvme.Open(ctx, nvme.Config{Dir: dir, BudgetBytes: budget}); err != nil {
 		return t, err
 	}
-	if t.hier, err = tier.OpenWithDisks(ctx, tier.Config{Arena: t.ram}, t.nvme); err != nil {
+	if t.hierarchy, err = tier.OpenWithDisks(ctx, tier.Config{Arena: t.ram}, t.nvme); err != nil {
 		return t, err
 	}
-	_, err = t.hier.RegisterNamespace(&b.ns)
+	_, err = t.hierarchy.RegisterNamespace(&b.ns)
 	return t, err
 }
 
 func (t *tiers) close(ctx context.Context) error {
 	var errs []error
-	if t.hier != nil {
-		errs = append(errs, t.hier.Close(ctx))
+	if t.hierarchy != nil {
+		errs = append(errs, t.hierarchy.Close(ctx))
 	}
 	if t.nvme != nil {
 		errs = append(errs, t.nvme.Close())
@@ -127,7 +132,7 @@ func (b *indexBench) fill(ctx context.Context, dir string) error {
 		return err
 	}
 
-	chains := (b.cfg.Pages + indexChain - 1) / indexChain
+	chains := (b.cfg.Pages + indexChainBlocks - 1) / indexChainBlocks
 	steps := report.Stepper(b.cfg.Progress, int64(chains))
 	err = harness.Parallel(indexWriters, chains, func(_, i int) error {
 		err := b.fillChain(ctx, t, i)
@@ -137,14 +142,15 @@ func (b *indexBench) fill(ctx context.Context, dir string) error {
 	return errors.Join(err, t.close(ctx))
 }
 
+// fillChain durably commits the blocks of chain i, in as many reservations as it takes.
 func (b *indexBench) fillChain(ctx context.Context, t *tiers, i int) error {
-	hashes := make([]paging.BlockHash, min(indexChain, b.cfg.Pages-i*indexChain))
+	hashes := make([]paging.BlockHash, min(indexChainBlocks, b.cfg.Pages-i*indexChainBlocks))
 	for j := range hashes {
-		hashes[j] = workload.TraceBlock(uint64(i*indexChain + j))
+		hashes[j] = workload.TraceBlock(uint64(i*indexChainBlocks + j))
 	}
 
 	for first := 0; first < len(hashes); {
-		reservation, outcomes, _, err := t.hier.Reserve(ctx, tier.ReserveRequest{
+		reservation, outcomes, _, err := t.hierarchy.Reserve(ctx, tier.ReserveRequest{
 			Namespace: b.ns.ID(),
 			Hashes:    hashes[first:],
 			First:     first,

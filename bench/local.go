@@ -33,7 +33,7 @@ const (
 	localRAM         = 256 << 20
 	localWarmupCalls = 200 // unmeasured calls
 	localVerifyEvery = 64  // verify page contents on every nth call
-	copyRepeats      = 30  // calls per measurement that delivers the bytes
+	copyRepeats      = 30  // calls per measurement that copies the pages
 )
 
 // Local compares a fetch of 64 resident pages with an empty call on the same socket, both on the
@@ -107,15 +107,16 @@ func slotBytes(pageBytes int64) int64 {
 type localBench struct {
 	cfg     *LocalConfig
 	rng     *rand.Rand
-	stream  *client.Client
-	unary   *client.Client
+	stream  *client.Client // sends its calls on the attachment stream
+	unary   *client.Client // sends its calls as unary RPCs
 	ns      paging.NamespaceID
 	content workload.Content
 	chains  [][]paging.BlockHash
 	maps    workload.SharedMappings
 
 	fetch, empty, unaryFetch, unaryEmpty, release report.Latency
-	wrong                                         int64
+
+	wrong int64 // pages with wrong contents
 }
 
 func (l *localBench) open(ctx context.Context, socket string) (err error) {
@@ -158,7 +159,7 @@ func (l *localBench) fill(ctx context.Context) error {
 			client.ReserveRequest{Namespace: l.ns, Hashes: hashes},
 			client.CommitOptions{},
 			func(row, part int, dst []byte) error {
-				l.content.Fill(dst, l.page(hashes[row], part))
+				l.content.Fill(dst, l.pageID(hashes[row], part))
 				return nil
 			},
 		)
@@ -182,21 +183,22 @@ var copyCounters = []string{
 	"kvtier_cache_written_bytes_total",
 }
 
+// copiedBytes returns the page bytes that the node has copied so far.
 func copiedBytes(ctx context.Context, socket string) (int64, error) {
 	return harness.SumCounters(ctx, socket, copyCounters...)
 }
 
-func (l *localBench) page(hash paging.BlockHash, part int) paging.PageID {
+func (l *localBench) pageID(hash paging.BlockHash, part int) paging.PageID {
 	return paging.PageID{BlockID: paging.BlockID{Namespace: l.ns, Hash: hash}, Part: part}
 }
 
 // measure interleaves the four kinds of call, rotating their order to even out CPU cache effects.
 func (l *localBench) measure(ctx context.Context) error {
 	steps := []func(context.Context, int) error{
-		func(ctx context.Context, i int) error { return l.timedFetch(ctx, l.stream, &l.fetch, i) },
-		func(ctx context.Context, _ int) error { return l.timedEmpty(ctx, l.stream, &l.empty) },
-		func(ctx context.Context, i int) error { return l.timedFetch(ctx, l.unary, &l.unaryFetch, i) },
-		func(ctx context.Context, _ int) error { return l.timedEmpty(ctx, l.unary, &l.unaryEmpty) },
+		func(ctx context.Context, i int) error { return l.timeFetch(ctx, l.stream, &l.fetch, i) },
+		func(ctx context.Context, _ int) error { return l.timeEmptyCall(ctx, l.stream, &l.empty) },
+		func(ctx context.Context, i int) error { return l.timeFetch(ctx, l.unary, &l.unaryFetch, i) },
+		func(ctx context.Context, _ int) error { return l.timeEmptyCall(ctx, l.unary, &l.unaryEmpty) },
 	}
 
 	step := report.Stepper(l.cfg.Progress, int64(localWarmupCalls+l.cfg.Calls))
@@ -216,7 +218,9 @@ func (l *localBench) measure(ctx context.Context) error {
 	return nil
 }
 
-func (l *localBench) timedFetch(ctx context.Context, c *client.Client, times *report.Latency, i int) error {
+// timeFetch fetches a random chain and records the latency in times. i is the number of the call,
+// which determines whether the contents are verified.
+func (l *localBench) timeFetch(ctx context.Context, c *client.Client, times *report.Latency, i int) error {
 	hashes := l.chains[l.rng.IntN(len(l.chains))]
 	start := time.Now()
 	lease, err := c.Fetch(ctx, client.FetchRequest{Namespace: l.ns, Hashes: hashes})
@@ -254,7 +258,7 @@ func (l *localBench) checkViews(lease *client.Lease, hashes []paging.BlockHash, 
 		if !inside {
 			return fmt.Errorf("block %d was copied out of shared memory: %w", row, paging.ErrInvalid)
 		}
-		if verify && l.content.Check(view.Bytes(), l.page(hash, 0)) >= 0 {
+		if verify && l.content.Check(view.Bytes(), l.pageID(hash, 0)) >= 0 {
 			l.wrong++
 		}
 
@@ -265,7 +269,8 @@ func (l *localBench) checkViews(lease *client.Lease, hashes []paging.BlockHash, 
 	return nil
 }
 
-func (l *localBench) timedEmpty(ctx context.Context, c *client.Client, times *report.Latency) error {
+// timeEmptyCall records the latency of a call that does no work on the node.
+func (l *localBench) timeEmptyCall(ctx context.Context, c *client.Client, times *report.Latency) error {
 	start := time.Now()
 	if err := c.Renew(ctx, 0); err != nil {
 		return err
@@ -326,7 +331,7 @@ func (l *localBench) measureRedis(ctx context.Context, dir string, rep *LocalRep
 	page := make([]byte, l.cfg.PageBytes)
 	for _, hashes := range chains {
 		for _, hash := range hashes {
-			l.content.Fill(page, l.page(hash, 0))
+			l.content.Fill(page, l.pageID(hash, 0))
 			if err := r.Set(hash[:], page); err != nil {
 				return fmt.Errorf("store in redis: %w", err)
 			}
@@ -372,7 +377,7 @@ func (l *localBench) measureCopies(
 
 		times.Add(time.Since(start))
 		for j, hash := range hashes {
-			if l.content.Check(dst[int64(j)*l.cfg.PageBytes:][:l.cfg.PageBytes], l.page(hash, 0)) >= 0 {
+			if l.content.Check(dst[int64(j)*l.cfg.PageBytes:][:l.cfg.PageBytes], l.pageID(hash, 0)) >= 0 {
 				return report.Quantiles{}, fmt.Errorf("value of key %d: %w", j, paging.ErrCorrupt)
 			}
 		}

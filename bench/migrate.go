@@ -51,10 +51,10 @@ type migration struct {
 	// Durations of each round in seconds. Medians are reported to suppress noise.
 	migrateSeconds, copySeconds           []float64
 	firstFetchSeconds, repeatFetchSeconds []float64 // first and repeated fetch after a migration
-	moveCPU, copyCPU                      time.Duration
-	sent, missing                         uint64
-	pauses, baselineGap                   report.Latency
-	failed                                int64
+	migrateCPU, copyCPU                   time.Duration
+	sentBytes, missingBytes               uint64         // bytes sent, and bytes that the targets lacked
+	pauses, baselineGap                   report.Latency // longest gap between appends, with and without a migration
+	absentBlocks                          int64          // session blocks missing on the target
 }
 
 // Migrate compares migrating a large session with a plain TCP copy. It also measures the pause that
@@ -93,8 +93,8 @@ func Migrate(ctx context.Context, cfg MigrateConfig) (_ *MigrateReport, err erro
 
 // open starts two nodes with the given configuration and a small third voter.
 func (b *migration) open(ctx context.Context, dir string, node harness.NodeConfig, model string) error {
-	device := node.HBM > 0
-	first := ""
+	hasHBM := node.HBM > 0
+	seedAddr := ""
 	for i := range 3 {
 		if i == 2 {
 			node.RAM = localRAM / 4
@@ -102,12 +102,12 @@ func (b *migration) open(ctx context.Context, dir string, node harness.NodeConfi
 			node.HBM = 0
 		}
 
-		args := append([]string{"--http-listen", "off", "--flush-after", "24h"}, harness.MemberArgs(i, first)...)
+		args := append([]string{"--http-listen", "off", "--flush-after", "24h"}, harness.MemberArgs(i, seedAddr)...)
 		if err := b.start(ctx, node, filepath.Join(dir, harness.NodeName(i)), args); err != nil {
 			return err
 		}
 		if i == 0 {
-			first = b.daemons[0].ReadyField("peers")
+			seedAddr = b.daemons[0].ReadyField("peers")
 		}
 	}
 
@@ -120,7 +120,7 @@ func (b *migration) open(ctx context.Context, dir string, node harness.NodeConfi
 				Socket:       b.daemons[i].Socket(),
 				Engine:       "bench",
 				StagingBytes: min(maxFetchBytes/2, node.RAM/8),
-				DevicePool:   device,
+				DevicePool:   hasHBM,
 			},
 		); err != nil {
 			return err
@@ -186,14 +186,14 @@ func (b *migration) close(ctx context.Context) error {
 	return errors.Join(err, b.transfer.close(ctx))
 }
 
-// write stores blocks at a node.
+// write stores blocks on a node. first is the position of hashes[0] in its chain.
 func (b *migration) write(ctx context.Context, node int, first int, hashes []paging.BlockHash) error {
 	outcomes, err := b.nodes[node].WriteBlocks(
 		ctx,
 		client.ReserveRequest{Namespace: b.ns, Hashes: hashes, First: first, Timeout: workload.ReserveTimeout},
 		client.CommitOptions{},
 		func(row, part int, dst []byte) error {
-			b.content.Fill(dst, b.page(hashes[row], part))
+			b.content.Fill(dst, b.pageID(hashes[row], part))
 			return nil
 		},
 	)
@@ -211,8 +211,8 @@ func (b *migration) write(ctx context.Context, node int, first int, hashes []pag
 
 // drop removes blocks from a node so that the next migration must copy them again.
 func (b *migration) drop(ctx context.Context, node int, hashes []paging.BlockHash) error {
-	for step := range slices.Chunk(hashes, 4096) {
-		if _, err := b.nodes[node].Drop(ctx, b.ns, step); err != nil {
+	for batch := range slices.Chunk(hashes, 4096) {
+		if _, err := b.nodes[node].Drop(ctx, b.ns, batch); err != nil {
 			return err
 		}
 	}
@@ -224,7 +224,7 @@ func (b *migration) migrate(ctx context.Context, session string, to int) (*clien
 	ctx, cancel := context.WithTimeout(ctx, migrateTimeout)
 	defer cancel()
 
-	p, err := b.admin.MigrateSession(
+	progress, err := b.admin.MigrateSession(
 		ctx,
 		client.MigrateRequest{Session: session, To: harness.NodeName(to), Tier: b.tier},
 		func(*client.MigrationPlan, *client.MigrationProgress) {},
@@ -233,10 +233,10 @@ func (b *migration) migrate(ctx context.Context, session string, to int) (*clien
 		return nil, err
 	}
 
-	if p == nil || !p.Moved() {
-		return nil, fmt.Errorf("session %s did not migrate: %+v: %w", session, p, paging.ErrUnavailable)
+	if progress == nil || !progress.Moved() {
+		return nil, fmt.Errorf("session %s did not migrate: %+v: %w", session, progress, paging.ErrUnavailable)
 	}
-	return p, nil
+	return progress, nil
 }
 
 // measureThroughput migrates one large session back and forth, alternating with the baseline.
@@ -271,12 +271,13 @@ func (b *migration) measureThroughput(ctx context.Context, step func()) error {
 			b.copySeconds = nil
 			b.firstFetchSeconds = nil
 			b.repeatFetchSeconds = nil
-			b.sent = 0
-			b.missing = 0
-			b.moveCPU = 0
+			b.sentBytes = 0
+			b.missingBytes = 0
+			b.migrateCPU = 0
 			b.copyCPU = 0
 		}
 
+		// Migrate the session to the other node, and measure the time and CPU that it takes.
 		to := 1 - round%2
 		before, err := b.totalCPU()
 		if err != nil {
@@ -284,7 +285,7 @@ func (b *migration) measureThroughput(ctx context.Context, step func()) error {
 		}
 
 		start := time.Now()
-		p, err := b.migrate(ctx, "large", to)
+		progress, err := b.migrate(ctx, "large", to)
 		if err != nil {
 			return err
 		}
@@ -295,9 +296,9 @@ func (b *migration) measureThroughput(ctx context.Context, step func()) error {
 			return err
 		}
 
-		b.moveCPU += after - before
-		b.sent += p.SentBytes
-		b.missing += p.MissingBytes
+		b.migrateCPU += after - before
+		b.sentBytes += progress.SentBytes
+		b.missingBytes += progress.MissingBytes
 		if err := b.measureFirstFetch(ctx, to); err != nil {
 			return err
 		}
@@ -308,6 +309,7 @@ func (b *migration) measureThroughput(ctx context.Context, step func()) error {
 			return err
 		}
 
+		// Copy as many bytes over plain TCP. Then empty the source, which is the next target.
 		before = harness.SelfCPU()
 		start = time.Now()
 		if err := b.tcpCopy.Run(); err != nil {
@@ -325,12 +327,12 @@ func (b *migration) measureThroughput(ctx context.Context, step func()) error {
 }
 
 // measureFirstFetch times two consecutive fetches of the session from the target's RAM.
-func (b *migration) measureFirstFetch(ctx context.Context, at int) error {
+func (b *migration) measureFirstFetch(ctx context.Context, node int) error {
 	for _, elapsed := range []*[]float64{&b.firstFetchSeconds, &b.repeatFetchSeconds} {
 		sum := time.Duration(0)
 		for hashes := range slices.Chunk(b.hashes, int(max(1, maxFetchBytes/b.cfg.PageBytes))) {
 			start := time.Now()
-			lease, err := b.nodes[at].Fetch(ctx,
+			lease, err := b.nodes[node].Fetch(ctx,
 				client.FetchRequest{Namespace: b.ns, Hashes: hashes, Mode: client.ModeSet})
 			if err != nil {
 				return err
@@ -356,15 +358,17 @@ func (b *migration) measurePause(ctx context.Context, number int) error {
 	ctx, cancel := context.WithTimeout(ctx, migrateTimeout)
 	defer cancel()
 
-	e := &sessionWriter{b: b, name: fmt.Sprintf("move-%d", number), node: number % 2, chain: uint64(number+1) << 32}
+	w := &sessionWriter{
+		bench: b, name: fmt.Sprintf("move-%d", number), node: number % 2, firstBlockID: uint64(number+1) << 32,
+	}
 	blocks := int(max(1, b.cfg.SmallSessionBytes/b.cfg.PageBytes))
-	if err := e.begin(ctx, blocks); err != nil {
+	if err := w.createSession(ctx, blocks); err != nil {
 		return err
 	}
-	defer e.close()
+	defer w.close()
 
 	// Measure the gap without a migration first, as the baseline.
-	baselineGap, err := e.appendUntil(ctx, nil)
+	baselineGap, err := w.appendUntil(ctx, nil)
 	if err != nil {
 		return err
 	}
@@ -373,58 +377,60 @@ func (b *migration) measurePause(ctx context.Context, number int) error {
 	var moved atomic.Bool
 	done := make(chan error, 1)
 	go func() {
-		_, err := b.migrate(ctx, e.name, 1-e.source)
+		_, err := b.migrate(ctx, w.name, 1-w.source)
 		moved.Store(true)
 		done <- err
 	}()
 
-	longest, err := e.appendUntil(ctx, &moved)
+	longest, err := w.appendUntil(ctx, &moved)
 	b.pauses.Add(longest)
 	if err = errors.Join(err, <-done); err != nil {
 		return err
 	}
-	return e.verify(ctx)
+	return w.verify(ctx)
 }
 
 // sessionWriter appends to a session and follows it across migrations.
 type sessionWriter struct {
-	b            *migration
+	bench        *migration
 	name         string
-	chain        uint64
-	source, node int // indexes of the original and current node
+	firstBlockID uint64 // the session's blocks have consecutive trace IDs from here
+	source, node int    // indexes of the original and current node
 	session      *client.Session
 	hashes       []paging.BlockHash
 }
 
-func (e *sessionWriter) begin(ctx context.Context, blocks int) (err error) {
-	e.source = e.node
+// createSession stores the given number of blocks on the current node and opens a session with
+// them.
+func (w *sessionWriter) createSession(ctx context.Context, blocks int) (err error) {
+	w.source = w.node
 	for i := range blocks {
-		e.hashes = append(e.hashes, workload.TraceBlock(e.chain+uint64(i)))
+		w.hashes = append(w.hashes, workload.TraceBlock(w.firstBlockID+uint64(i)))
 	}
 
-	if err := e.b.write(ctx, e.node, 0, e.hashes); err != nil {
+	if err := w.bench.write(ctx, w.node, 0, w.hashes); err != nil {
 		return err
 	}
-	if e.session, err = e.b.nodes[e.node].OpenSession(ctx,
-		client.SessionOptions{Name: e.name, Namespace: e.b.ns}); err != nil {
+	if w.session, err = w.bench.nodes[w.node].OpenSession(ctx,
+		client.SessionOptions{Name: w.name, Namespace: w.bench.ns}); err != nil {
 		return err
 	}
 
-	if err := e.session.Append(0, e.hashes); err != nil {
+	if err := w.session.Append(0, w.hashes); err != nil {
 		return err
 	}
-	return e.session.Wait(ctx)
+	return w.session.Wait(ctx)
 }
 
-func (e *sessionWriter) close() {
-	if e.session != nil {
-		e.session.Close()
+func (w *sessionWriter) close() {
+	if w.session != nil {
+		w.session.Close()
 	}
 }
 
 // appendUntil appends a block every appendInterval and returns the longest gap between appends. It
 // stops appendMargin after moved becomes true, or after appendMargin if moved is nil.
-func (e *sessionWriter) appendUntil(ctx context.Context, moved *atomic.Bool) (longest time.Duration, err error) {
+func (w *sessionWriter) appendUntil(ctx context.Context, moved *atomic.Bool) (longest time.Duration, err error) {
 	tick := time.NewTicker(appendInterval)
 	defer tick.Stop()
 
@@ -442,7 +448,7 @@ func (e *sessionWriter) appendUntil(ctx context.Context, moved *atomic.Bool) (lo
 			return longest, ctx.Err()
 		}
 
-		if err := e.append(ctx); err != nil {
+		if err := w.append(ctx); err != nil {
 			return longest, err
 		}
 		longest = max(longest, time.Since(last))
@@ -452,81 +458,81 @@ func (e *sessionWriter) appendUntil(ctx context.Context, moved *atomic.Bool) (lo
 }
 
 // append writes and appends one block, switching nodes if the session has migrated.
-func (e *sessionWriter) append(ctx context.Context) error {
-	at := len(e.hashes)
-	hash := workload.TraceBlock(e.chain + uint64(at))
-	e.hashes = append(e.hashes, hash)
-	if err := e.b.write(ctx, e.node, at, e.hashes[at:]); err != nil {
+func (w *sessionWriter) append(ctx context.Context) error {
+	position := len(w.hashes)
+	hash := workload.TraceBlock(w.firstBlockID + uint64(position))
+	w.hashes = append(w.hashes, hash)
+	if err := w.bench.write(ctx, w.node, position, w.hashes[position:]); err != nil {
 		return err
 	}
 
-	err := e.session.Append(uint64(at), e.hashes[at:])
+	err := w.session.Append(uint64(position), w.hashes[position:])
 	if err == nil {
-		err = e.session.Wait(ctx)
+		err = w.session.Wait(ctx)
 	}
 	if !errors.Is(err, paging.ErrMoved) {
 		return err
 	}
 
 	// Reopen the session on the new owner and resend the blocks that it lacks.
-	if e.node, err = e.awaitNewOwner(ctx); err != nil {
+	if w.node, err = w.awaitNewOwner(ctx); err != nil {
 		return err
 	}
 
-	e.session.Close()
-	if e.session, err = e.b.nodes[e.node].OpenSession(ctx,
-		client.SessionOptions{Name: e.name, Namespace: e.b.ns}); err != nil {
+	w.session.Close()
+	if w.session, err = w.bench.nodes[w.node].OpenSession(ctx,
+		client.SessionOptions{Name: w.name, Namespace: w.bench.ns}); err != nil {
 		return err
 	}
 
-	from := int(e.session.Info().Blocks)
-	if from > at {
+	from := int(w.session.Info().Blocks)
+	if from > position {
 		return nil
 	}
-	if err := e.b.write(ctx, e.node, from, e.hashes[from:]); err != nil {
+	if err := w.bench.write(ctx, w.node, from, w.hashes[from:]); err != nil {
 		return err
 	}
-	if err := e.session.Append(uint64(from), e.hashes[from:]); err != nil {
+	if err := w.session.Append(uint64(from), w.hashes[from:]); err != nil {
 		return err
 	}
-	return e.session.Wait(ctx)
+	return w.session.Wait(ctx)
 }
 
 // awaitNewOwner returns the new owner announced in the session's events.
-func (e *sessionWriter) awaitNewOwner(ctx context.Context) (int, error) {
+func (w *sessionWriter) awaitNewOwner(ctx context.Context) (int, error) {
 	for {
 		select {
-		case event := <-e.session.Events():
-			if at := slices.Index(e.b.ids[:], event.Owner); at >= 0 && at != e.node {
-				return at, nil
+		case event := <-w.session.Events():
+			if owner := slices.Index(w.bench.ids[:], event.Owner); owner >= 0 && owner != w.node {
+				return owner, nil
 			}
 		case <-ctx.Done():
-			return 0, fmt.Errorf("wait for the new owner of session %s: %w", e.name, ctx.Err())
+			return 0, fmt.Errorf("wait for the new owner of session %s: %w", w.name, ctx.Err())
 		}
 	}
 }
 
 // verify reads the session at its new node and drops it everywhere.
-func (e *sessionWriter) verify(ctx context.Context) error {
-	if e.node == e.source {
-		return fmt.Errorf("the engine did not observe the migration of session %s: %w", e.name, paging.ErrUnavailable)
+func (w *sessionWriter) verify(ctx context.Context) error {
+	if w.node == w.source {
+		return fmt.Errorf("the engine did not observe the migration of session %s: %w", w.name, paging.ErrUnavailable)
 	}
 
-	lease, err := e.b.nodes[e.node].Fetch(ctx, client.FetchRequest{Namespace: e.b.ns, Session: e.name})
+	lease, err := w.bench.nodes[w.node].Fetch(ctx, client.FetchRequest{Namespace: w.bench.ns, Session: w.name})
 	if err != nil {
 		return err
 	}
-	if lease.Rows != len(e.hashes) {
-		e.b.failed += int64(len(e.hashes) - lease.Rows)
+	if lease.Rows != len(w.hashes) {
+		w.bench.absentBlocks += int64(len(w.hashes) - lease.Rows)
 	}
-	if err := e.b.verifyAndRelease(ctx, lease, e.hashes[:lease.Rows]); err != nil {
+	if err := w.bench.verifyAndRelease(ctx, lease, w.hashes[:lease.Rows]); err != nil {
 		return err
 	}
 
-	if err := e.b.admin.CloseSession(ctx, "", e.name); err != nil {
+	if err := w.bench.admin.CloseSession(ctx, "", w.name); err != nil {
 		return err
 	}
-	return errors.Join(e.b.drop(ctx, 0, e.hashes), e.b.drop(ctx, 1, e.hashes))
+	return errors.Join(w.bench.drop(ctx, 0, w.hashes), w.bench.drop(ctx, 1, w.hashes))
 }
 
 // MigrateReport is the result of "bench migrate".
@@ -562,14 +568,14 @@ func (b *migration) report() *MigrateReport {
 		PauseMS:         pauses.P99 / 1e3,
 		PauseP50MS:      pauses.P50 / 1e3,
 		BaselinePauseMS: baselineGap.P99 / 1e3,
-		BytesSent:       b.sent,
-		BytesMissing:    b.missing,
-		AbsentBlocks:    b.failed,
-		WrongPages:      b.wrong,
+		BytesSent:       b.sentBytes,
+		BytesMissing:    b.missingBytes,
+		AbsentBlocks:    b.absentBlocks,
+		WrongPages:      b.wrongPages,
 	}
 
 	r.RatioToCopy = r.Seconds / r.CopySeconds
-	r.CPURatio = b.moveCPU.Seconds() / b.copyCPU.Seconds()
+	r.CPURatio = b.migrateCPU.Seconds() / b.copyCPU.Seconds()
 	r.FirstFetchRatio = report.Median(b.firstFetchSeconds) / report.Median(b.repeatFetchSeconds)
 	return r
 }

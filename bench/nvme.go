@@ -29,15 +29,15 @@ type NVMeConfig struct {
 }
 
 const (
-	nvmePage          = 256 << 10
-	nvmeLargePage     = 2 << 20
-	nvmeChunk         = 256 << 20 // maximum bytes written before switching sides
-	nvmeWriters       = 2
-	nvmeBatch         = 32       // pages per Store call
-	nvmeMaxBatchBytes = 16 << 20 // bytes per Store call, matching write-back
-	rawDepth          = nvme.DefaultWriteDepth
-	nvmeReaders       = 4
-	readBatches       = 8
+	nvmePageBytes      = 256 << 10
+	nvmeLargePageBytes = 2 << 20
+	nvmeChunkBytes     = 256 << 20 // maximum bytes written before alternating between tier and raw file
+	nvmeWriters        = 2
+	nvmeBatchPages     = 32       // pages per Store call
+	nvmeMaxBatchBytes  = 16 << 20 // bytes per Store call, matching write-back
+	rawDepth           = nvme.DefaultWriteDepth
+	nvmeReaders        = 4
+	readBatches        = 8
 )
 
 // NVMe compares the NVMe tier with a raw O_DIRECT file. The write baseline uses the fastest of three
@@ -50,12 +50,12 @@ func NVMe(ctx context.Context, cfg NVMeConfig) (_ *NVMeReport, err error) {
 	defer func() { err = errors.Join(err, work.Close()) }()
 
 	b := &nvmeBench{cfg: &cfg, dir: work.Dir, rng: rand.New(rand.NewPCG(1, 2))}
-	if b.chunk, err = baseline.AlignedMemory(min(nvmeChunk, cfg.Bytes/4)); err != nil {
+	if b.chunk, err = baseline.AlignedMemory(min(nvmeChunkBytes, cfg.Bytes/4)); err != nil {
 		return nil, err
 	}
 	defer unix.Munmap(b.chunk) //nolint:errcheck // mapped above
 
-	rep := &NVMeReport{PageBytes: nvmePage, Bytes: cfg.Bytes}
+	rep := &NVMeReport{PageBytes: nvmePageBytes, Bytes: cfg.Bytes}
 	b.step = report.Stepper(cfg.Progress, b.steps())
 	if err := b.measureSmallPages(ctx, rep); err != nil {
 		return nil, err
@@ -74,10 +74,10 @@ func NVMe(ctx context.Context, cfg NVMeConfig) (_ *NVMeReport, err error) {
 type nvmeBench struct {
 	cfg   *NVMeConfig
 	dir   string
-	chunk []byte
+	chunk []byte // aligned buffer for the pages being written or read
 	rng   *rand.Rand
 	step  func() // reports progress after each chunk
-	wrong int64
+	wrong int64  // pages read with wrong contents
 }
 
 // steps returns the total number of progress steps in the write, churn and read phases.
@@ -86,21 +86,23 @@ func (b *nvmeBench) steps() int64 {
 	return chunks*int64(b.cfg.Rounds) + chunks + 2*chunks + 3*readBatches
 }
 
-// store is an NVMe tier and its test pages.
-type store struct {
+// tierFixture is an NVMe tier and the test pages that are stored in it.
+type tierFixture struct {
 	*nvmeBench
-	tier    *nvme.Tier
-	ns      paging.Namespace
-	id      paging.NamespaceID
-	content workload.Content
-	config  nvme.Config
-	page    int
-	pages   []tier.Page
-	refs    []tier.Ref // parallel to pages; 0 if not stored
+	tier      *nvme.Tier
+	ns        paging.Namespace
+	id        paging.NamespaceID
+	content   workload.Content
+	config    nvme.Config
+	pageBytes int
+	pages     []tier.Page
+	refs      []tier.Ref // parallel to pages; 0 if not stored
 }
 
-func (b *nvmeBench) newStore(ctx context.Context, name string, page int, bytes int64) (*store, error) {
-	s := &store{nvmeBench: b, page: page, ns: workload.NewNamespace("nvme", 16, int64(page))}
+// newTierFixture opens a tier in the subdirectory name, sized for a data set of the given bytes in
+// pages of pageBytes. No page is stored yet.
+func (b *nvmeBench) newTierFixture(ctx context.Context, name string, pageBytes int, bytes int64) (*tierFixture, error) {
+	s := &tierFixture{nvmeBench: b, pageBytes: pageBytes, ns: workload.NewNamespace("nvme", 16, int64(pageBytes))}
 	s.ns.Tenant = "default"
 	s.id = s.ns.ID()
 
@@ -108,9 +110,9 @@ func (b *nvmeBench) newStore(ctx context.Context, name string, page int, bytes i
 	// their records are deleted.
 	budget := bytes + bytes/8
 	s.config = nvme.Config{Dir: filepath.Join(b.dir, name), BudgetBytes: budget, PreallocateBytes: budget}
-	for i := range int(bytes) / page {
+	for i := range int(bytes) / pageBytes {
 		id := paging.PageID{BlockID: paging.BlockID{Namespace: s.id, Hash: workload.TraceBlock(uint64(i))}}
-		s.pages = append(s.pages, tier.Page{ID: id, Key: paging.StorageKey(s.id, id.Hash, 0), Bytes: uint32(page)})
+		s.pages = append(s.pages, tier.Page{ID: id, Key: paging.StorageKey(s.id, id.Hash, 0), Bytes: uint32(pageBytes)})
 	}
 
 	s.refs = make([]tier.Ref, len(s.pages))
@@ -123,7 +125,8 @@ func (b *nvmeBench) newStore(ctx context.Context, name string, page int, bytes i
 	return s, nil
 }
 
-func (s *store) open(ctx context.Context) (err error) {
+// open opens the tier and recovers the references of the pages that it holds.
+func (s *tierFixture) open(ctx context.Context) (err error) {
 	if s.tier, err = nvme.Open(ctx, s.config); err != nil {
 		return err
 	}
@@ -145,7 +148,7 @@ func (s *store) open(ctx context.Context) (err error) {
 }
 
 // awaitSegments waits for segment preallocation.
-func (s *store) awaitSegments(ctx context.Context) error {
+func (s *tierFixture) awaitSegments(ctx context.Context) error {
 	tick := time.NewTicker(20 * time.Millisecond)
 	defer tick.Stop()
 	for s.tier.Usage().HeldBytes+s.config.BudgetBytes/16 < s.config.BudgetBytes {
@@ -159,10 +162,10 @@ func (s *store) awaitSegments(ctx context.Context) error {
 }
 
 // prepare fills the chunk with pages starting at first and computes their checksums.
-func (s *store) prepare(first int) (count int) {
-	count = min(len(s.chunk)/s.page, len(s.pages)-first)
+func (s *tierFixture) prepare(first int) (count int) {
+	count = min(len(s.chunk)/s.pageBytes, len(s.pages)-first)
 	for i := range count {
-		b := s.chunk[i*s.page:][:s.page]
+		b := s.chunk[i*s.pageBytes:][:s.pageBytes]
 		s.content.Fill(b, s.pages[first+i].ID)
 		s.pages[first+i].Sum = paging.Checksum(b)
 	}
@@ -170,15 +173,15 @@ func (s *store) prepare(first int) (count int) {
 }
 
 // write stores prepared pages with two writers.
-func (s *store) write(ctx context.Context, first, count int) error {
-	size := min(nvmeBatch, nvmeMaxBatchBytes/s.page)
+func (s *tierFixture) write(ctx context.Context, first, count int) error {
+	size := min(nvmeBatchPages, nvmeMaxBatchBytes/s.pageBytes)
 	return harness.Parallel(nvmeWriters, (count+size-1)/size, func(_, batch int) error {
 		from := batch * size
 		to := min(from+size, count)
 		src := make([][]byte, 0, size)
 		owners := make([]uint32, 0, size)
 		for i := from; i < to; i++ {
-			src = append(src, s.chunk[i*s.page:][:s.page])
+			src = append(src, s.chunk[i*s.pageBytes:][:s.pageBytes])
 			owners = append(owners, uint32(first+i))
 		}
 		return s.tier.Store(ctx, s.pages[first+from:first+to], src, owners, s.refs[first+from:first+to])
@@ -186,17 +189,17 @@ func (s *store) write(ctx context.Context, first, count int) error {
 }
 
 // free releases the pages' slots.
-func (s *store) free(first, count int) {
+func (s *tierFixture) free(first, count int) {
 	refs := s.refs[first : first+count]
 	s.tier.Free(refs...)
 	clear(refs)
 }
 
 // read loads and verifies the given pages with concurrent readers.
-func (s *store) read(ctx context.Context, order []int, readers int, dst []byte) error {
+func (s *tierFixture) read(ctx context.Context, order []int, readers int, dst []byte) error {
 	wrong := make([]int64, readers)
 	err := harness.Parallel(readers, len(order), func(w, i int) error {
-		page, buf := order[i], dst[w*s.page:][:s.page]
+		page, buf := order[i], dst[w*s.pageBytes:][:s.pageBytes]
 		if err := s.tier.Load(ctx, s.pages[page], s.refs[page], buf); err != nil {
 			return err
 		}
@@ -214,7 +217,7 @@ func (s *store) read(ctx context.Context, order []int, readers int, dst []byte) 
 
 // measureSmallPages measures writes, cold reads and churn with 256 KiB pages.
 func (b *nvmeBench) measureSmallPages(ctx context.Context, rep *NVMeReport) (err error) {
-	s, err := b.newStore(ctx, "tier", nvmePage, b.cfg.Bytes)
+	s, err := b.newTierFixture(ctx, "tier", nvmePageBytes, b.cfg.Bytes)
 	if err != nil {
 		return err
 	}
@@ -248,7 +251,7 @@ func (b *nvmeBench) measureSmallPages(ctx context.Context, rep *NVMeReport) (err
 
 // measureLargePages measures writes and reads with 2 MiB pages.
 func (b *nvmeBench) measureLargePages(ctx context.Context, rep *NVMeReport) (err error) {
-	s, err := b.newStore(ctx, "tier2m", nvmeLargePage, b.cfg.Bytes)
+	s, err := b.newTierFixture(ctx, "tier2m", nvmeLargePageBytes, b.cfg.Bytes)
 	if err != nil {
 		return err
 	}
@@ -271,7 +274,7 @@ func (b *nvmeBench) measureLargePages(ctx context.Context, rep *NVMeReport) (err
 // each chunk. It returns the median rates and leaves all pages stored.
 func (b *nvmeBench) writeRounds(
 	ctx context.Context,
-	s *store,
+	s *tierFixture,
 	raw *baseline.RawFile,
 	rounds int,
 ) (tierRate, rawRate float64, err error) {
@@ -280,12 +283,12 @@ func (b *nvmeBench) writeRounds(
 	for round := range rounds {
 		for first := 0; first < len(s.pages); {
 			if round > 0 {
-				s.free(first, min(len(s.chunk)/s.page, len(s.pages)-first))
+				s.free(first, min(len(s.chunk)/s.pageBytes, len(s.pages)-first))
 			}
 
 			count := s.prepare(first)
-			src := s.chunk[:count*s.page]
-			at := int64(first * s.page)
+			src := s.chunk[:count*s.pageBytes]
+			offset := int64(first * s.pageBytes)
 			rate, err := measureRate(len(src), func() error { return s.write(ctx, first, count) })
 			if err != nil {
 				return 0, 0, err
@@ -294,7 +297,7 @@ func (b *nvmeBench) writeRounds(
 			tierRates = append(tierRates, rate)
 			for i, depth := range [...]int{nvmeWriters, rawDepth / 2, rawDepth} {
 				if rate, err = measureRate(len(src),
-					func() error { return raw.Write(src, at, s.page, depth) }); err != nil {
+					func() error { return raw.Write(src, offset, s.pageBytes, depth) }); err != nil {
 					return 0, 0, err
 				}
 				rawRates[i] = append(rawRates[i], rate)
@@ -312,30 +315,30 @@ func (b *nvmeBench) writeRounds(
 // readRounds reads all pages in random order, alternating between the tier and the raw file.
 func (b *nvmeBench) readRounds(
 	ctx context.Context,
-	s *store,
+	s *tierFixture,
 	raw *baseline.RawFile,
 	readers int,
 ) (tierRate, rawRate float64, err error) {
 	order := b.rng.Perm(len(s.pages))
 	var tierRates, rawRates []float64
 	for i := range readBatches {
-		part := order[i*len(order)/readBatches : (i+1)*len(order)/readBatches]
+		batch := order[i*len(order)/readBatches : (i+1)*len(order)/readBatches]
 		b.step()
-		bytes := len(part) * s.page
-		rate, err := measureRate(bytes, func() error { return s.read(ctx, part, readers, s.chunk) })
+		bytes := len(batch) * s.pageBytes
+		rate, err := measureRate(bytes, func() error { return s.read(ctx, batch, readers, s.chunk) })
 		if err != nil {
 			return 0, 0, err
 		}
 
 		tierRates = append(tierRates, rate)
 		rate, err = measureRate(bytes, func() error {
-			return harness.Parallel(readers, len(part), func(w, i int) error {
-				buf := s.chunk[w*s.page:][:s.page]
-				if _, err := raw.File.ReadAt(buf, int64(part[i]*s.page)); err != nil {
+			return harness.Parallel(readers, len(batch), func(w, i int) error {
+				buf := s.chunk[w*s.pageBytes:][:s.pageBytes]
+				if _, err := raw.File.ReadAt(buf, int64(batch[i]*s.pageBytes)); err != nil {
 					return err
 				}
-				if s.content.Check(buf, s.pages[part[i]].ID) >= 0 {
-					return fmt.Errorf("raw file: page %d: %w", part[i], paging.ErrCorrupt)
+				if s.content.Check(buf, s.pages[batch[i]].ID) >= 0 {
+					return fmt.Errorf("raw file: page %d: %w", batch[i], paging.ErrCorrupt)
 				}
 				return nil
 			})
@@ -349,7 +352,7 @@ func (b *nvmeBench) readRounds(
 }
 
 // reopenCold reopens the tier with an empty block cache and OS page cache.
-func (s *store) reopenCold(ctx context.Context, rep *NVMeReport) error {
+func (s *tierFixture) reopenCold(ctx context.Context, rep *NVMeReport) error {
 	if err := s.tier.Close(); err != nil {
 		return err
 	}
@@ -372,10 +375,10 @@ func (s *store) reopenCold(ctx context.Context, rep *NVMeReport) error {
 
 // churn rewrites random page ranges until it has written twice the data set. It measures write and
 // space amplification and the latency of a concurrent reader.
-func (b *nvmeBench) churn(ctx context.Context, s *store, rep *NVMeReport) error {
+func (b *nvmeBench) churn(ctx context.Context, s *tierFixture, rep *NVMeReport) error {
 	var times report.Latency
 	var pageBytes int64
-	dst, err := baseline.AlignedMemory(nvmePage)
+	dst, err := baseline.AlignedMemory(nvmePageBytes)
 	if err != nil {
 		return err
 	}
@@ -395,8 +398,8 @@ func (b *nvmeBench) churn(ctx context.Context, s *store, rep *NVMeReport) error 
 			readFirst = half
 		}
 
-		first += b.rng.IntN(max(1, half-len(s.chunk)/s.page+1))
-		s.free(first, min(len(s.chunk)/s.page, half))
+		first += b.rng.IntN(max(1, half-len(s.chunk)/s.pageBytes+1))
+		s.free(first, min(len(s.chunk)/s.pageBytes, half))
 		count := min(s.prepare(first), half)
 		stop := make(chan struct{})
 		done := make(chan error)
@@ -406,7 +409,7 @@ func (b *nvmeBench) churn(ctx context.Context, s *store, rep *NVMeReport) error 
 		if err := errors.Join(err, <-done); err != nil {
 			return fmt.Errorf("churn: %w", err)
 		}
-		pageBytes += int64(count * s.page)
+		pageBytes += int64(count * s.pageBytes)
 		b.step()
 	}
 
@@ -422,7 +425,9 @@ func (b *nvmeBench) churn(ctx context.Context, s *store, rep *NVMeReport) error 
 	return err
 }
 
-func (s *store) readUntil(
+// readUntil reads random pages among the count pages from first, and records their latency, until
+// stop is closed.
+func (s *tierFixture) readUntil(
 	ctx context.Context,
 	stop <-chan struct{},
 	first, count int,
@@ -490,31 +495,21 @@ func (r *NVMeReport) Rows() []report.Row {
 		report.NewRow(
 			"write",
 			report.FormatRate(r.WriteBytesPerS),
-			versusRaw(
-				r.WriteBytesPerS,
-				r.RawWriteBytesPerS,
-			)+", "+report.FormatTarget(
-				r.WriteRatio >= .8,
-				"at least 0.80",
-			),
+			versusRaw(r.WriteBytesPerS, r.RawWriteBytesPerS)+", "+
+				report.FormatTarget(r.WriteRatio >= .8, "at least 0.80"),
 		),
 		report.NewRow(
 			"read, cold",
 			report.FormatRate(r.ReadBytesPerS),
-			versusRaw(
-				r.ReadBytesPerS,
-				r.RawReadBytesPerS,
-			)+", "+report.FormatTarget(
-				r.ReadRatio >= .85,
-				"at least 0.85",
-			),
+			versusRaw(r.ReadBytesPerS, r.RawReadBytesPerS)+", "+
+				report.FormatTarget(r.ReadRatio >= .85, "at least 0.85"),
 		),
 		report.NewRow("write amplification", report.FormatRatio(r.WriteAmplification),
 			"overwriting allocated segments, "+report.FormatTarget(r.WriteAmplification <= 1.15, "at most 1.15")),
 		report.NewRow(
 			"space amplification",
 			report.FormatRatio(r.SpaceAmplification),
-			"includes this benchmark's spare eighth, "+report.FormatTarget(
+			"includes 12.5% headroom added by the benchmark, "+report.FormatTarget(
 				r.SpaceAmplification <= 1.2,
 				"at most 1.20",
 			),

@@ -16,13 +16,13 @@ import (
 type Outage struct {
 	Node   string `json:"node"`
 	Leader bool   `json:"leader"` // the node was the Raft leader
-	// OwnershipMS is the time from the kill until a newly stored block is visible on another node.
+	// FailoverMS is the time from the kill until a newly stored block is visible on another node.
 	// In a two-node cluster this includes the restart.
-	OwnershipMS float64 `json:"ownership_ms"`
-	ReadyMS     float64 `json:"ready_ms"` // from restart to ready
-	// FoundMS is the time from the restart until a peer has fetched blocks that only this node
+	FailoverMS float64 `json:"ownership_ms"`
+	ReadyMS    float64 `json:"ready_ms"` // from restart to ready
+	// RejoinMS is the time from the restart until a peer has fetched blocks that only this node
 	// holds.
-	FoundMS float64 `json:"found_ms"`
+	RejoinMS float64 `json:"found_ms"`
 }
 
 // KillTarget selects the node to kill.
@@ -42,16 +42,16 @@ func (r *ClusterRun) killPoints() map[int]KillTarget {
 	return map[int]KillTarget{r.Config.Requests / 3: KillLeader, r.Config.Requests * 2 / 3: KillFollower}
 }
 
-// PlannedOutage is an outage set up by PrepareOutage.
+// PlannedOutage is an outage that PrepareOutage has set up and RunOutage will carry out.
 type PlannedOutage struct {
-	Victim int
+	Victim int // index of the node to kill
 	leader bool
 	Probes []paging.BlockHash // blocks that only the victim holds
 }
 
 // Outage parameters.
 const (
-	ProbeBlocks        = 8
+	ProbeBlocks        = 8 // blocks stored on a victim before it is killed
 	RecoveryTimeout    = 30 * time.Second
 	remoteFetchTimeout = 10 * time.Second // twice the expected gossip and reconnect time
 )
@@ -67,20 +67,20 @@ func (r *ClusterRun) PrepareOutage(ctx context.Context, k KillTarget) (*PlannedO
 		return nil, err
 	}
 
-	o := &PlannedOutage{Victim: leader, leader: true}
+	outage := &PlannedOutage{Victim: leader, leader: true}
 	if k == KillFollower {
-		o.Victim = r.pickFollower(leader)
-		o.leader = false
+		outage.Victim = r.pickFollower(leader)
+		outage.leader = false
 	}
-	if o.Probes, err = r.StoreProbes(ctx, o.Victim, ProbeBlocks, true); err != nil {
+	if outage.Probes, err = r.StoreProbes(ctx, outage.Victim, ProbeBlocks, true); err != nil {
 		return nil, err
 	}
 
 	// Read the victim's counters now, because the restart resets them.
-	if err := r.countLoaded(ctx, o.Victim); err != nil {
+	if err := r.countDiskReads(ctx, outage.Victim); err != nil {
 		return nil, err
 	}
-	return o, r.awaitVisible(ctx, (o.Victim+1)%len(r.Engines), o.Probes)
+	return outage, r.awaitVisible(ctx, (outage.Victim+1)%len(r.Engines), outage.Probes)
 }
 
 // pickFollower returns a follower, preferring one that has not been killed yet.
@@ -96,21 +96,24 @@ func (r *ClusterRun) pickFollower(leader int) int {
 
 // RunOutage kills and restarts the victim and records the recovery times. The caller must have
 // called BeginOutage on the victim.
-func (r *ClusterRun) RunOutage(ctx context.Context, o *PlannedOutage) error {
+func (r *ClusterRun) RunOutage(ctx context.Context, outage *PlannedOutage) error {
 	ctx, cancel := context.WithTimeout(ctx, RecoveryTimeout)
 	defer cancel()
 
-	n := r.Fleet.Nodes[o.Victim]
-	e := r.Engines[o.Victim]
-	result := Outage{Node: harness.NodeName(o.Victim), Leader: o.leader}
-	writer := (o.Victim + 1) % len(r.Engines)
-	reader := (o.Victim + 2) % len(r.Engines)
+	victim := r.Fleet.Nodes[outage.Victim]
+	engine := r.Engines[outage.Victim]
+	result := Outage{Node: harness.NodeName(outage.Victim), Leader: outage.leader}
+
+	// While the victim is down, time how long a new block takes to become visible between two other
+	// nodes. That requires a working directory.
+	writer := (outage.Victim + 1) % len(r.Engines)
+	reader := (outage.Victim + 2) % len(r.Engines)
 	start := time.Now()
 	var restartedAt time.Time
-	err := n.Crash(ctx, func() (err error) {
-		if reader != o.Victim {
+	err := victim.Crash(ctx, func() (err error) {
+		if reader != outage.Victim {
 			err = r.AwaitPropagation(ctx, writer, reader)
-			result.OwnershipMS = sinceMS(start)
+			result.FailoverMS = sinceMS(start)
 		}
 		restartedAt = time.Now()
 		return err
@@ -120,26 +123,28 @@ func (r *ClusterRun) RunOutage(ctx context.Context, o *PlannedOutage) error {
 	}
 
 	result.ReadyMS = sinceMS(restartedAt)
-	if err := workload.AwaitReattach(ctx, e, r.Namespace()); err != nil {
+
+	// A peer must be able to fetch the durable blocks that only the victim holds.
+	if err := workload.AwaitReattach(ctx, engine, r.Namespace()); err != nil {
 		return err
 	}
-	if err := r.AwaitFetch(ctx, writer, o.Probes); err != nil {
-		r.LostDurable += int64(len(o.Probes))
+	if err := r.AwaitFetch(ctx, writer, outage.Probes); err != nil {
+		r.LostDurable += int64(len(outage.Probes))
 		r.Stats.RecordError("%v", err)
 	}
 
-	result.FoundMS = sinceMS(restartedAt)
+	result.RejoinMS = sinceMS(restartedAt)
 
 	// With two nodes, only the restarted victim can observe a new block.
-	if reader == o.Victim {
+	if reader == outage.Victim {
 		if err := r.AwaitPropagation(ctx, writer, reader); err != nil {
 			return err
 		}
-		result.OwnershipMS = sinceMS(start)
+		result.FailoverMS = sinceMS(start)
 	}
 
 	r.Outages = append(r.Outages, result)
-	n.EndOutage()
+	victim.EndOutage()
 	return nil
 }
 
@@ -154,16 +159,17 @@ func (r *ClusterRun) AwaitPropagation(ctx context.Context, writer, reader int) e
 	return r.awaitVisible(ctx, reader, hashes)
 }
 
-// firstProbe keeps probe block IDs clear of trace IDs.
-const firstProbe = 1 << 62
+// firstProbeID keeps probe block IDs clear of trace IDs.
+const firstProbeID = 1 << 62
 
-// StoreProbes stores a chain of new blocks on a node.
+// StoreProbes stores a chain of count new blocks on a node and returns their hashes. These probe
+// blocks are not part of the trace, so no other node holds them.
 func (r *ClusterRun) StoreProbes(ctx context.Context, node, count int, durable bool) ([]paging.BlockHash, error) {
 	e := r.Engines[node]
 	hashes := make([]paging.BlockHash, count)
 	for i := range hashes {
 		r.probes++
-		hashes[i] = workload.TraceBlock(firstProbe + r.probes)
+		hashes[i] = workload.TraceBlock(firstProbeID + r.probes)
 	}
 
 	outcomes, err := e.Client.WriteBlocks(

@@ -30,7 +30,7 @@ type PressureConfig struct {
 func Pressure(ctx context.Context, cfg PressureConfig) (*PressureReport, error) {
 	r := new(PressureReport)
 	scenarios := []struct {
-		diskPrompts int64
+		diskPrompts int64 // size of the disk tier, in long prompts
 		run         func(*pressureNode) error
 	}{
 		{0, func(n *pressureNode) error { return n.runMixedLoad(ctx, &r.RAMOnly) }},
@@ -49,13 +49,14 @@ func Pressure(ctx context.Context, cfg PressureConfig) (*PressureReport, error) 
 	return r, nil
 }
 
-// pressureNode is a daemon whose RAM holds one and a half long prompts.
+// pressureNode is a daemon whose RAM tier, not counting staging, holds one and a half long prompts.
 type pressureNode struct {
 	cfg       PressureConfig
 	daemon    *harness.Daemon
 	lastBlock atomic.Uint64
 }
 
+// withPressureNode starts a daemon with a disk tier of diskBytes, calls run and stops the daemon.
 func withPressureNode(
 	ctx context.Context,
 	cfg PressureConfig,
@@ -122,28 +123,29 @@ func (e *pressureEngine) pageID(hash paging.BlockHash) paging.PageID {
 	return paging.PageID{BlockID: paging.BlockID{Namespace: e.ns, Hash: hash}}
 }
 
-// save writes hashes[first:] in steps. Unless it is durable, it waits as briefly as an engine does.
+// save writes hashes[first:] in small batches. A write that is not durable waits only briefly for
+// space, as a real engine's does.
 func (e *pressureEngine) save(ctx context.Context, hashes []paging.BlockHash, first int, durable bool) {
-	timeout, stepBytes := 5*time.Millisecond, e.node.cfg.PromptBytes/128
+	timeout, batchBytes := 5*time.Millisecond, e.node.cfg.PromptBytes/128
 	if durable {
-		timeout, stepBytes = workload.ReserveTimeout, e.node.cfg.PromptBytes/32
+		timeout, batchBytes = workload.ReserveTimeout, e.node.cfg.PromptBytes/32
 	}
 
-	for step := range slices.Chunk(hashes[first:], int(max(1, stepBytes/e.pageBytes))) {
+	for batch := range slices.Chunk(hashes[first:], int(max(1, batchBytes/e.pageBytes))) {
 		if e.err != nil {
 			return
 		}
-		req := client.ReserveRequest{Namespace: e.ns, Hashes: step, First: first, Timeout: timeout}
+		req := client.ReserveRequest{Namespace: e.ns, Hashes: batch, First: first, Timeout: timeout}
 		_, e.err = e.client.WriteBlocks(
 			ctx,
 			req,
 			client.CommitOptions{Durable: durable},
 			func(block, _ int, page []byte) error {
-				workload.Content{}.Fill(page, e.pageID(step[block]))
+				workload.Content{}.Fill(page, e.pageID(batch[block]))
 				return nil
 			},
 		)
-		first += len(step)
+		first += len(batch)
 	}
 }
 
@@ -184,6 +186,7 @@ func (e *pressureEngine) fetchAll(ctx context.Context, hashes []paging.BlockHash
 	return took
 }
 
+// demote evicts the blocks from RAM, so that the next fetch reads them from disk.
 func (e *pressureEngine) demote(ctx context.Context, hashes []paging.BlockHash) {
 	if e.err == nil {
 		_, e.err = e.client.Demote(ctx, e.ns, hashes, client.TierRAM)
@@ -250,6 +253,7 @@ func (n *pressureNode) runHitsDuringColdFetch(ctx context.Context, r *PressureRe
 	hot := small.newPrompt(8 * 4096)
 	small.save(ctx, hot, 0, true)
 
+	// measure times RAM hits for as long as during runs.
 	measure := func(into *report.Latency, during func()) {
 		var done atomic.Bool
 		go func() {
@@ -284,6 +288,8 @@ func (n *pressureNode) runDiskReads(ctx context.Context, r *PressureReport) erro
 		short: short.newPrompt(8 * short.pageBytes),
 	}
 	bytesOf := func(e *pressureEngine) float64 { return float64(len(prompts[e])) * float64(e.pageBytes) }
+
+	// read times a fetch of an engine's prompt from disk, and then evicts it from RAM again.
 	read := func(e *pressureEngine) float64 {
 		defer e.demote(ctx, prompts[e])
 		return e.fetchAll(ctx, prompts[e], client.TierNVMe).Seconds()

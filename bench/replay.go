@@ -80,10 +80,10 @@ func Replay(ctx context.Context, cfg ReplayConfig) (_ *ReplayReport, err error) 
 	}
 	defer r.closeEngines()
 
-	if err := r.play(ctx); err != nil {
+	if err := r.runRequests(ctx); err != nil {
 		return nil, err
 	}
-	if err := r.countLoaded(ctx); err != nil {
+	if err := r.countDiskReads(ctx); err != nil {
 		return nil, err
 	}
 	return r.report(time.Since(start)), nil
@@ -98,12 +98,13 @@ type replay struct {
 	engines []*workload.Engine
 	best    sim.Result // result with an unlimited cache
 
-	loaded     int64 // bytes read from disk to serve requests
-	loadedBase int64 // counter value already accounted for
+	diskReadBytes int64 // bytes read from disk to serve requests
+	diskReadBase  int64 // value of the node's counter that is already accounted for
 
 	kills, audited, recovered, lostDurable, flipped int64 // written only by runOutage
 }
 
+// openEngines connects one engine per client.
 func (r *replay) openEngines(ctx context.Context) error {
 	for i := range r.cfg.Clients {
 		c, err := workload.OpenClient(ctx, r.clientConfig(i))
@@ -163,8 +164,8 @@ func (r *replay) closeEngines() {
 	}
 }
 
-// play dispatches the requests in order and waits for them to finish.
-func (r *replay) play(ctx context.Context) error {
+// runRequests dispatches the requests in order and waits for them to finish.
+func (r *replay) runRequests(ctx context.Context) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 
@@ -197,6 +198,7 @@ func (r *replay) play(ctx context.Context) error {
 	return nil
 }
 
+// requests returns the number of requests to replay.
 func (r *replay) requests() int {
 	n := len(r.cfg.Trace.Requests)
 	if r.cfg.Requests > 0 {
@@ -205,6 +207,8 @@ func (r *replay) requests() int {
 	return n
 }
 
+// dispatch sends the requests to jobs in order. At each kill point it marks the node as down and
+// calls crash.
 func (r *replay) dispatch(ctx context.Context, jobs chan<- *workload.Chain, crash func()) {
 	kills := map[int]bool{}
 	for _, at := range r.cfg.KillAt {
@@ -225,7 +229,7 @@ func (r *replay) dispatch(ctx context.Context, jobs chan<- *workload.Chain, cras
 		}
 
 		if kills[i] {
-			if err := r.countLoaded(ctx); err != nil {
+			if err := r.countDiskReads(ctx); err != nil {
 				r.stats.RecordError("read node counters: %v", err)
 			}
 			r.node.BeginOutage()
@@ -234,24 +238,26 @@ func (r *replay) dispatch(ctx context.Context, jobs chan<- *workload.Chain, cras
 	}
 }
 
-// countLoaded adds the node's disk reads since the last call. Reads between this call and a kill
+// countDiskReads adds the node's disk reads since the last call. Reads between this call and a kill
 // are not counted.
-func (r *replay) countLoaded(ctx context.Context) error {
+func (r *replay) countDiskReads(ctx context.Context) error {
 	n, err := harness.SumCounters(ctx, r.node.Daemon.Socket(), harness.LoadedCounter)
 	if err != nil {
 		return err
 	}
-	r.loaded += n - r.loadedBase
-	r.loadedBase = n
+	r.diskReadBytes += n - r.diskReadBase
+	r.diskReadBase = n
 	return nil
 }
 
+// chain returns request i, and marks evenly spaced requests for decoding.
 func (r *replay) chain(i int) *workload.Chain {
 	c := r.cfg.Trace.Chain(i, r.cfg.BlockTokens, r.cfg.DurableEvery)
 	c.Decode = r.cfg.Decodes > 0 && i%max(1, r.requests()/r.cfg.Decodes) == 0
 	return c
 }
 
+// maxStagingBytes limits the staging memory of one client.
 const maxStagingBytes = 64 << 20
 
 // auditBlocks is the maximum number of blocks per audit fetch.
@@ -290,7 +296,7 @@ func (r *replay) runOutage(ctx context.Context) error {
 	r.lostDurable += lost
 
 	// Exclude the audit's disk reads from the results.
-	if r.loadedBase, err = harness.SumCounters(ctx, r.node.Daemon.Socket(), harness.LoadedCounter); err != nil {
+	if r.diskReadBase, err = harness.SumCounters(ctx, r.node.Daemon.Socket(), harness.LoadedCounter); err != nil {
 		return err
 	}
 	r.node.EndOutage()
@@ -298,7 +304,7 @@ func (r *replay) runOutage(ctx context.Context) error {
 }
 
 func (r *replay) report(elapsed time.Duration) *ReplayReport {
-	rep := newReplayReport(&r.stats, int64(r.requests()), r.best, r.loaded)
+	rep := newReplayReport(&r.stats, int64(r.requests()), r.best, r.diskReadBytes)
 	rep.LostDurableBlocks = r.lostDurable
 	rep.RecoveredPages = r.recovered
 	rep.AuditedPages = r.audited

@@ -98,6 +98,7 @@ func TestReportKeys(t *testing.T) {
 	}
 }
 
+// The keys that the documentation mentions exist, and each latency key holds all quantiles.
 func TestDocumentedKeys(t *testing.T) {
 	documented := map[string]string{
 		"policy": "hit token_hit",
@@ -171,7 +172,7 @@ func TestReplayReportErr(t *testing.T) {
 			r.FailedRequests = 1
 			r.ServedRequests = 8
 		},
-		"corrupt, not damaged": func(r *bench.ReplayReport) { r.CorruptPages = 1 },
+		"corrupt without injected damage": func(r *bench.ReplayReport) { r.CorruptPages = 1 },
 	} {
 		r := good
 		mutate(&r)
@@ -206,7 +207,7 @@ func TestMigrateAndDrainReportErr(t *testing.T) {
 		"less than half of the limit":     &bench.DrainReport{Bandwidth: 49, BandwidthLimit: 100},
 	} {
 		if err := r.Err(); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("%v, want %q", err, want)
+			t.Errorf("Err() = %v, want an error containing %q", err, want)
 		}
 	}
 }
@@ -215,7 +216,7 @@ func TestEveryReportHasATable(t *testing.T) {
 	for name, r := range sampleReports() {
 		var b strings.Builder
 		if err := report.WriteTable(&b, r); err != nil || len(b.String()) < 50 {
-			t.Errorf("%s: %q, %v", name, b.String(), err)
+			t.Errorf("%s: got table %q and error %v, want at least 50 bytes", name, b.String(), err)
 		}
 	}
 }

@@ -23,8 +23,7 @@ const (
 	scenarioRAM   = 448 << 20
 	scenarioHBM   = 320 << 20
 	scenarioNVMe  = 512 << 20
-	// progress steps
-	ScenarioSteps = 5
+	ScenarioSteps = 5 // number of progress steps
 
 	scenarioUniqueBytes  = 96 << 20 // non-session blocks held only by the first node
 	scenarioFetchBlocks  = 64       // blocks per background fetch
@@ -97,23 +96,23 @@ func RunSessionScenario(
 	}
 
 	step()
-	e := &sessionWriter{b: &s.migration, name: "agent", chain: 1 << 40}
-	defer e.close()
+	writer := &sessionWriter{bench: &s.migration, name: "agent", firstBlockID: 1 << 40}
+	defer writer.close()
 
-	if err := e.begin(ctx, int(cfg.SmallSessionBytes/cfg.PageBytes)); err != nil {
+	if err := writer.createSession(ctx, int(cfg.SmallSessionBytes/cfg.PageBytes)); err != nil {
 		return nil, err
 	}
-	if err := s.decode(ctx, e); err != nil {
-		return nil, err
-	}
-
-	step()
-	if err := s.migrateDuringAppends(ctx, e); err != nil {
+	if err := s.decode(ctx, writer); err != nil {
 		return nil, err
 	}
 
 	step()
-	if err := s.resumeOnTarget(ctx, e); err != nil {
+	if err := s.migrateDuringAppends(ctx, writer); err != nil {
+		return nil, err
+	}
+
+	step()
+	if err := s.resumeOnTarget(ctx, writer); err != nil {
 		return nil, err
 	}
 
@@ -123,7 +122,7 @@ func RunSessionScenario(
 	}
 
 	step()
-	s.result.WrongPages += s.wrong
+	s.result.WrongPages += s.wrongPages
 	return &s.result, nil
 }
 
@@ -138,9 +137,11 @@ func (s *sessionScenario) close(ctx context.Context) error {
 }
 
 // decode runs attention in place over the session's first and last blocks on its current node.
-func (s *sessionScenario) decode(ctx context.Context, e *sessionWriter) error {
-	c := s.nodes[e.node]
-	for _, hashes := range [][]paging.BlockHash{e.hashes[:workload.MaxDecodeBlocks], e.hashes[len(e.hashes)-workload.MaxDecodeBlocks:]} {
+func (s *sessionScenario) decode(ctx context.Context, writer *sessionWriter) error {
+	c := s.nodes[writer.node]
+	firstBlocks := writer.hashes[:workload.MaxDecodeBlocks]
+	lastBlocks := writer.hashes[len(writer.hashes)-workload.MaxDecodeBlocks:]
+	for _, hashes := range [][]paging.BlockHash{firstBlocks, lastBlocks} {
 		lease, err := c.Fetch(
 			ctx,
 			client.FetchRequest{
@@ -168,8 +169,8 @@ func (s *sessionScenario) decode(ctx context.Context, e *sessionWriter) error {
 			return errors.Join(err, lease.Release(ctx))
 		}
 
-		relErr, err := s.decoders[e.node].Decode(ctx, pool, lease, len(hashes),
-			func(row int, page []byte) { s.content.Fill(page, s.page(hashes[row], 0)) })
+		relErr, err := s.decoders[writer.node].Decode(ctx, pool, lease, len(hashes),
+			func(row int, page []byte) { s.content.Fill(page, s.pageID(hashes[row], 0)) })
 		if err = errors.Join(err, lease.Release(ctx)); err != nil {
 			return err
 		}
@@ -183,46 +184,48 @@ func (s *sessionScenario) decode(ctx context.Context, e *sessionWriter) error {
 	return nil
 }
 
-func (s *sessionScenario) migrateDuringAppends(ctx context.Context, e *sessionWriter) error {
+// migrateDuringAppends migrates the session to the second node while the writer keeps appending,
+// and records the longest gap between appends.
+func (s *sessionScenario) migrateDuringAppends(ctx context.Context, writer *sessionWriter) error {
 	ctx, cancel := context.WithTimeout(ctx, migrateTimeout)
 	defer cancel()
 
 	var moved atomic.Bool
 	done := make(chan error, 1)
-	var p *client.MigrationProgress
+	var progress *client.MigrationProgress
 	start := time.Now()
 	go func() {
 		var err error
-		p, err = s.migrate(ctx, e.name, 1)
+		progress, err = s.migrate(ctx, writer.name, 1)
 		s.result.Seconds = time.Since(start).Seconds()
 		moved.Store(true)
 		done <- err
 	}()
 
-	longest, err := e.appendUntil(ctx, &moved)
+	longest, err := writer.appendUntil(ctx, &moved)
 	if err = errors.Join(err, <-done); err != nil {
 		return err
 	}
-	if e.node != 1 {
+	if writer.node != 1 {
 		return fmt.Errorf("the engine did not observe the migration: %w", paging.ErrUnavailable)
 	}
 
 	s.result.PauseMS = float64(longest) / float64(time.Millisecond)
-	s.result.BytesCopied = p.SentBytes
+	s.result.BytesCopied = progress.SentBytes
 	return nil
 }
 
 // resumeOnTarget verifies that the whole session is local to the target, then appends and decodes
 // there.
-func (s *sessionScenario) resumeOnTarget(ctx context.Context, e *sessionWriter) error {
-	s.result.Bytes = uint64(len(e.hashes)) * uint64(s.cfg.PageBytes)
-	if err := s.checkOnDevice(ctx, e.hashes[:len(e.hashes)/2]); err != nil {
+func (s *sessionScenario) resumeOnTarget(ctx context.Context, writer *sessionWriter) error {
+	s.result.Bytes = uint64(len(writer.hashes)) * uint64(s.cfg.PageBytes)
+	if err := s.checkOnDevice(ctx, writer.hashes[:len(writer.hashes)/2]); err != nil {
 		return err
 	}
 
-	const step = 1024
-	for first := 0; first < len(e.hashes); first += step {
-		hashes := e.hashes[first:min(first+step, len(e.hashes))]
+	const batchBlocks = 1024
+	for first := 0; first < len(writer.hashes); first += batchBlocks {
+		hashes := writer.hashes[first:min(first+batchBlocks, len(writer.hashes))]
 		lease, err := s.nodes[1].Fetch(
 			ctx,
 			client.FetchRequest{
@@ -257,10 +260,10 @@ func (s *sessionScenario) resumeOnTarget(ctx context.Context, e *sessionWriter) 
 		}
 	}
 
-	if _, err := e.appendUntil(ctx, nil); err != nil {
+	if _, err := writer.appendUntil(ctx, nil); err != nil {
 		return err
 	}
-	return s.decode(ctx, e)
+	return s.decode(ctx, writer)
 }
 
 // checkOnDevice verifies that the migration placed the blocks in the target's HBM. Blocks that
@@ -288,6 +291,8 @@ func (s *sessionScenario) drain(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, scenarioDrainTimeout)
 	defer cancel()
 
+	// Store blocks that only the first node holds. The load fetches a quarter of them, so the drain
+	// must copy the rest.
 	var unique []paging.BlockHash
 	for i := range scenarioUniqueBytes / s.cfg.PageBytes {
 		unique = append(unique, workload.TraceBlock(2<<40+uint64(i)))
@@ -303,27 +308,33 @@ func (s *sessionScenario) drain(ctx context.Context) error {
 	loadCtx, stop := context.WithCancel(ctx)
 	defer stop()
 
-	loaded := make(chan error, 1)
-	go func() { loaded <- s.fetchLoop(ctx, loadCtx, unique[:len(unique)/4]) }()
+	loadDone := make(chan error, 1)
+	go func() { loadDone <- s.fetchLoop(ctx, loadCtx, unique[:len(unique)/4]) }()
 	start := time.Now()
-	last, err := s.admin.Drain(ctx, harness.NodeName(0), admin.PlanOptions{Deadline: scenarioDrainTimeout}, false,
-		func(*admin.Proposal, *admin.PlanStatus) {})
+	finalStatus, err := s.admin.Drain(
+		ctx,
+		harness.NodeName(0),
+		admin.PlanOptions{Deadline: scenarioDrainTimeout},
+		false,
+		func(*admin.Proposal, *admin.PlanStatus) {},
+	)
 	s.result.DrainSeconds = time.Since(start).Seconds()
 	stop()
-	if err = errors.Join(err, <-loaded); err != nil {
+	if err = errors.Join(err, <-loadDone); err != nil {
 		return err
 	}
 
-	if last == nil || last.State != "done" {
+	if finalStatus == nil || finalStatus.State != "done" {
 		return fmt.Errorf("drain of node %s did not complete: %+v: %w",
-			harness.NodeName(0), last, paging.ErrUnavailable)
+			harness.NodeName(0), finalStatus, paging.ErrUnavailable)
 	}
 
-	s.result.DrainedBytes = last.CopiedBytes
+	s.result.DrainedBytes = finalStatus.CopiedBytes
 	if err := errors.Join(s.nodes[0].Close(), s.daemons[0].Stop(ctx)); err != nil {
 		return err
 	}
 
+	// With the first node stopped, every block must come from a copy.
 	s.nodes[0], s.writer = nil, nil
 	for hashes := range slices.Chunk(unique, scenarioFetchBlocks) {
 		lease, err := s.nodes[1].Fetch(
@@ -389,7 +400,7 @@ func (s *sessionScenario) verifyGranted(ctx context.Context, lease *client.Lease
 		if !ok {
 			continue
 		}
-		if s.content.Check(v.Bytes(), s.page(hashes[row], 0)) >= 0 {
+		if s.content.Check(v.Bytes(), s.pageID(hashes[row], 0)) >= 0 {
 			s.result.WrongPages++
 		}
 		if err := v.Close(); err != nil {

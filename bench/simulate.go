@@ -29,13 +29,13 @@ func Simulate(cfg SimulateConfig) (*SimulateReport, error) {
 		return nil, err
 	}
 
-	c := sim.Cluster{Nodes: cfg.Nodes, Route: route}
+	cluster := sim.Cluster{Nodes: cfg.Nodes, Route: route}
 	if !cfg.NoDirectory {
-		c.Source = leastLoaded
+		cluster.Source = leastLoaded
 	}
 
-	t := sim.Trace{Requests: cfg.Trace.Requests, BlockTokens: cfg.BlockTokens}
-	res, err := sim.ReplayCluster(cfg.Policy, cfg.Capacity, t, c)
+	trace := sim.Trace{Requests: cfg.Trace.Requests, BlockTokens: cfg.BlockTokens}
+	res, err := sim.ReplayCluster(cfg.Policy, cfg.Capacity, trace, cluster)
 	if err != nil {
 		return nil, err
 	}
@@ -51,7 +51,7 @@ func Simulate(cfg SimulateConfig) (*SimulateReport, error) {
 			Hit:         res.HitRate(),
 			TokenHit:    res.TokenHitRate(),
 			Evicted:     res.Evicted,
-			BestHit:     sim.Optimal(cfg.Capacity*int64(cfg.Nodes), t).HitRate(),
+			BestHit:     sim.Optimal(cfg.Capacity*int64(cfg.Nodes), trace).HitRate(),
 		},
 		Nodes: cfg.Nodes, Route: cfg.Route, Directory: !cfg.NoDirectory, Seed: cfg.Seed,
 		LocalHitBlocks: res.LocalHits, RemoteHitBlocks: res.RemoteHits, hitBlocks: res.Hits,

@@ -24,12 +24,13 @@ func TestNVMeBenchmark(t *testing.T) {
 		"4 readers": r.Read4BytesPerS, "2 MiB write": r.Write2MBytesPerS, "2 MiB read": r.Read2MBytesPerS,
 	} {
 		if v <= 0 {
-			t.Errorf("%s: %v", name, v)
+			t.Errorf("%s = %v, want a positive measurement", name, v)
 		}
 	}
 
 	if r.WriteAmplification < 1 || r.WriteAmplification > 1.15 || r.SpaceAmplification < 1 || r.SpaceAmplification > 2 {
-		t.Errorf("write amplification %v, space amplification %v", r.WriteAmplification, r.SpaceAmplification)
+		t.Errorf("write amplification %v, want 1 to 1.15; space amplification %v, want 1 to 2",
+			r.WriteAmplification, r.SpaceAmplification)
 	}
 	if done != total {
 		t.Errorf("progress ended at %d of %d", done, total)
@@ -42,6 +43,6 @@ func TestIndexBenchmark(t *testing.T) {
 		t.Fatal(err)
 	}
 	if r.Pages != 20_000 || r.BytesPerPage <= 0 || r.LoadS <= 0 {
-		t.Errorf("unexpected result: %+v", r)
+		t.Errorf("got %+v, want 20000 pages and positive measurements", r)
 	}
 }

@@ -65,6 +65,7 @@ func OpenTrace(name string) (*Trace, error) {
 	return &Trace{Name: filepath.Base(name), Requests: requests}, nil
 }
 
+// readTrace parses a trace, which is gzipped if compressed is set.
 func readTrace(r io.Reader, compressed bool) ([]sim.Request, error) {
 	if compressed {
 		var err error
@@ -77,7 +78,7 @@ func readTrace(r io.Reader, compressed bool) ([]sim.Request, error) {
 		return nil, err
 	}
 	if len(data) > maxTraceBytes {
-		return nil, errors.New("it is larger than 1 GiB; use a part of it")
+		return nil, errors.New("the file is larger than 1 GiB; use a shorter trace")
 	}
 	return sim.ParseTrace(data)
 }

@@ -27,7 +27,7 @@ func TestCompressedTrace(t *testing.T) {
 	for _, name := range []string{FullTrace, "testdata/conversation_trace.jsonl.gz"} {
 		trace, err := OpenTrace(name)
 		if err != nil || len(trace.Requests) != 12031 {
-			t.Fatalf("%s: %v", name, err)
+			t.Fatalf("OpenTrace(%s): want 12031 requests; error: %v", name, err)
 		}
 	}
 }
@@ -35,7 +35,7 @@ func TestCompressedTrace(t *testing.T) {
 func TestOpenTraceErrors(t *testing.T) {
 	for _, file := range []string{"testdata/absent", "testdata", "testdata/README.md", "/dev/null"} {
 		if _, err := OpenTrace(file); err == nil {
-			t.Errorf("%s: no error", file)
+			t.Errorf("OpenTrace(%s) succeeded, want an error", file)
 		}
 	}
 }

@@ -29,8 +29,8 @@ type TransferConfig struct {
 	PageBytes int64
 	Bytes     int64 // bytes per round
 	Rounds    int
-	// Connections is the number of connections between two nodes, and those of the baseline. Zero
-	// means the node's default. Only Remote uses it and TLS.
+	// Connections is the number of connections between the two nodes, and also of the baseline. Zero
+	// means the node's default. Connections and TLS apply only to Remote.
 	Connections int
 	TLS         bool
 	Node        harness.NodeConfig
@@ -85,18 +85,18 @@ func (b *transfer) openPair(ctx context.Context, dir string) error {
 			args = append(args, tlsArgs...)
 		}
 
-		at := "127.0.0.1"
+		host := "127.0.0.1"
 		if b.link != nil {
 			if node.Program, err = b.link.WrapProgram(i, b.cfg.Node.Program); err != nil {
 				return err
 			}
-			at = b.link.Address(i)
+			host = b.link.Address(i)
 			args = append(args, "--insecure-listener", "peer,gossip")
 		}
 
-		args = append(args, "--peer-listen", at+":0", "--gossip-listen", at+":0")
+		args = append(args, "--peer-listen", host+":0", "--gossip-listen", host+":0")
 		if i == 0 {
-			args = append(args, "--join", at+":1") // its own port is not known yet, hence the forced init
+			args = append(args, "--join", host+":1") // its own port is not known yet, hence the forced init
 		} else {
 			args = append(args, "--join", b.daemons[0].ReadyField("peers"))
 			node.NVMe = 64 << 20
@@ -110,7 +110,7 @@ func (b *transfer) openPair(ctx context.Context, dir string) error {
 	}
 
 	b.reader, err = workload.OpenClient(ctx, client.Config{Socket: b.daemons[1].Socket(), Engine: "bench"})
-	b.pair, b.durable = true, true
+	b.readsFromPeer, b.durable = true, true
 	return err
 }
 
@@ -154,23 +154,25 @@ func (b *transfer) openStream(ctx context.Context, dir string) error {
 	return err
 }
 
-// transfer holds the state of one Remote or Stream run.
+// transfer holds the state of one Remote or Stream run: a writer stores a data set on the first
+// daemon, and a reader fetches and verifies it. The disk, drain and migrate benchmarks reuse it.
 type transfer struct {
-	cfg     *TransferConfig
-	daemons []*harness.Daemon
-	writer  *client.Client
-	reader  *client.Client
-	pair    bool // the reader uses a second node, which drops its copies after each round
-	durable bool // fill waits until the pages are on disk
-	ns      paging.NamespaceID
-	content workload.Content
-	hashes  []paging.BlockHash
-	tcpCopy *baseline.TCPCopy
-	link    *harness.SlowLink // nil for loopback
-	onFill  func(bytes int64) // optional progress callback for fill
+	cfg           *TransferConfig
+	daemons       []*harness.Daemon
+	writer        *client.Client
+	reader        *client.Client
+	readsFromPeer bool // the reader uses a second node, which drops its copies after each round
+	durable       bool // fill waits until the pages are on disk
+	ns            paging.NamespaceID
+	content       workload.Content
+	hashes        []paging.BlockHash
+	tcpCopy       *baseline.TCPCopy
+	link          *harness.SlowLink // nil for loopback
+	onFill        func(bytes int64) // optional progress callback for fill
 
 	elapsed, baselineElapsed, cpu, baselineCPU time.Duration // current round
-	wrong                                      int64
+
+	wrongPages int64
 }
 
 // transferOpen starts the nodes and the reader of a run in a directory.
@@ -185,6 +187,7 @@ func runTransfer(ctx context.Context, cfg *TransferConfig, open transferOpen) (*
 	return r, err
 }
 
+// runLoopbackTransfer starts the nodes, stores the data set and measures over loopback.
 func runLoopbackTransfer(ctx context.Context, cfg *TransferConfig, open transferOpen) (_ *TransferReport, err error) {
 	work, err := harness.NewWorkspace(cfg.TempDir, 2*cfg.Bytes)
 	if err != nil {
@@ -233,6 +236,7 @@ func (b *transfer) prepare(ctx context.Context) (err error) {
 	return b.fill(ctx)
 }
 
+// start starts a daemon in dir with the given extra arguments and adds it to b.daemons.
 func (b *transfer) start(ctx context.Context, cfg harness.NodeConfig, dir string, args []string) error {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
@@ -284,7 +288,7 @@ func (b *transfer) fill(ctx context.Context) error {
 		client.ReserveRequest{Namespace: b.ns, Hashes: b.hashes, Timeout: workload.ReserveTimeout},
 		client.CommitOptions{Durable: b.durable},
 		func(row, part int, dst []byte) error {
-			b.content.Fill(dst, b.page(b.hashes[row], part))
+			b.content.Fill(dst, b.pageID(b.hashes[row], part))
 			if b.onFill != nil {
 				b.onFill(int64(row) * b.cfg.PageBytes)
 			}
@@ -308,8 +312,8 @@ func (b *transfer) fill(ctx context.Context) error {
 	defer tick.Stop()
 
 	for {
-		known, err := b.reader.Lookup(ctx, b.ns, b.hashes, paging.PartSet{})
-		if err == nil && known.Usable == len(b.hashes) {
+		located, err := b.reader.Lookup(ctx, b.ns, b.hashes, paging.PartSet{})
+		if err == nil && located.Usable == len(b.hashes) {
 			return nil
 		}
 
@@ -317,12 +321,12 @@ func (b *transfer) fill(ctx context.Context) error {
 		case <-tick.C:
 		case <-ctx.Done():
 			return fmt.Errorf("the reader located only %d of %d blocks: %w",
-				known.Usable, len(b.hashes), errors.Join(err, ctx.Err()))
+				located.Usable, len(b.hashes), errors.Join(err, ctx.Err()))
 		}
 	}
 }
 
-func (b *transfer) page(hash paging.BlockHash, part int) paging.PageID {
+func (b *transfer) pageID(hash paging.BlockHash, part int) paging.PageID {
 	return paging.PageID{BlockID: paging.BlockID{Namespace: b.ns, Hash: hash}, Part: part}
 }
 
@@ -344,8 +348,8 @@ func (b *transfer) measure(ctx context.Context) (*TransferReport, error) {
 			order[0], order[1] = order[1], order[0]
 		}
 
-		for _, do := range order {
-			if err := do(ctx); err != nil {
+		for _, run := range order {
+			if err := run(ctx); err != nil {
 				return nil, err
 			}
 		}
@@ -375,7 +379,7 @@ func (b *transfer) measure(ctx context.Context) (*TransferReport, error) {
 		Rounds:               b.cfg.Rounds,
 		Connections:          b.cfg.Connections,
 		TLS:                  b.cfg.TLS,
-		WrongPages:           b.wrong,
+		WrongPages:           b.wrongPages,
 		BytesPerS:            report.Median(rates),
 		TCPVerifiedBytesPerS: report.Median(baselineRates),
 		IPerf3BytesPerS:      report.Median(iperfs),
@@ -385,6 +389,7 @@ func (b *transfer) measure(ctx context.Context) (*TransferReport, error) {
 	}, nil
 }
 
+// runBaseline runs the TCP copy once and adds its time and CPU use to the current round.
 func (b *transfer) runBaseline(context.Context) error {
 	cpu := harness.SelfCPU()
 	start := time.Now()
@@ -417,7 +422,7 @@ func (b *transfer) fetch(ctx context.Context) error {
 	perCall := int(max(1, maxFetchBytes/b.cfg.PageBytes))
 
 	// Streamed pages use the client's limited private memory, so fetch them in batches.
-	if !b.pair {
+	if !b.readsFromPeer {
 		for hashes := range slices.Chunk(b.hashes, perCall) {
 			if err := b.fetchCalls(ctx,
 				slices.Collect(slices.Chunk(hashes, max(1, perCall/callsInFlight)))); err != nil {
@@ -497,13 +502,14 @@ func (b *transfer) verifyAndRelease(ctx context.Context, lease *client.Lease, ha
 	}
 
 	for row := range lease.Rows {
-		v, ok := lease.Page(row, 0)
-		if !ok || int64(len(v.Bytes())) != b.cfg.PageBytes || b.content.Check(v.Bytes(), b.page(hashes[row], 0)) >= 0 {
-			b.wrong++
+		view, ok := lease.Page(row, 0)
+		if !ok || int64(len(view.Bytes())) != b.cfg.PageBytes ||
+			b.content.Check(view.Bytes(), b.pageID(hashes[row], 0)) >= 0 {
+			b.wrongPages++
 		}
 		if ok {
-			if err := v.Close(); err != nil {
-				b.wrong++
+			if err := view.Close(); err != nil {
+				b.wrongPages++
 			}
 		}
 	}

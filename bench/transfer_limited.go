@@ -40,7 +40,7 @@ func runLimitedTransfer(ctx context.Context, cfg TransferConfig, open transferOp
 	}
 	defer func() { _ = work.Close() }() // best-effort cleanup
 
-	l, err := harness.NewSlowLink(ctx, work.Dir, limitedRate)
+	link, err := harness.NewSlowLink(ctx, work.Dir, limitedRate)
 	if err != nil {
 		if ctx.Err() != nil {
 			return r, ctx.Err()
@@ -49,7 +49,7 @@ func runLimitedTransfer(ctx context.Context, cfg TransferConfig, open transferOp
 		return r, nil
 	}
 
-	b := &transfer{cfg: &cfg, link: l}
+	b := &transfer{cfg: &cfg, link: link}
 	err = open(b, ctx, work.Dir)
 	if err == nil {
 		err = b.prepare(ctx)
@@ -57,9 +57,10 @@ func runLimitedTransfer(ctx context.Context, cfg TransferConfig, open transferOp
 	if err == nil {
 		err = b.measureLimited(ctx, &r)
 	}
-	return r, errors.Join(err, b.close(ctx), l.Close(ctx))
+	return r, errors.Join(err, b.close(ctx), link.Close(ctx))
 }
 
+// measureLimited alternates between kvtier and iperf3 on the link, and stores the medians in r.
 func (b *transfer) measureLimited(ctx context.Context, r *LimitedTransfer) error {
 	var rates, iperfs []float64
 	for round := range limitedRounds + 1 {
@@ -81,8 +82,8 @@ func (b *transfer) measureLimited(ctx context.Context, r *LimitedTransfer) error
 		iperfs = append(iperfs, rate)
 	}
 
-	if b.wrong > 0 {
-		return fmt.Errorf("%d wrong pages over the limited link", b.wrong)
+	if b.wrongPages > 0 {
+		return fmt.Errorf("%d wrong pages over the limited link", b.wrongPages)
 	}
 
 	r.LimitedBytesPerS = report.Median(rates)

@@ -52,9 +52,9 @@ func (a *Attention) Name() string { return AttentionKernel }
 // Batch returns the number of sequences.
 func (a *Attention) Batch() int { return len(a.SeqLens) }
 
-// Start returns the first token that sequence b attends to.
-func (a *Attention) Start(b int) int {
-	n := int(a.SeqLens[b])
+// Start returns the first token that sequence seq attends to.
+func (a *Attention) Start(seq int) int {
+	n := int(a.SeqLens[seq])
 	if a.Window == 0 || a.Window >= n {
 		return 0
 	}
@@ -87,8 +87,8 @@ func (a *Attention) KVBytes() int64 {
 		dims = a.HeadDim
 	}
 	var tokens int64
-	for b := range a.SeqLens {
-		tokens += int64(a.SeqLens[b]) - int64(a.Start(b))
+	for seq := range a.SeqLens {
+		tokens += int64(a.SeqLens[seq]) - int64(a.Start(seq))
 	}
 	return tokens * int64(a.KVHeads) * int64(dims*a.Type.Size())
 }
@@ -142,13 +142,13 @@ func (a *Attention) validateTable() error {
 			ErrShape)
 	}
 
-	for b, n := range a.SeqLens {
+	for seq, n := range a.SeqLens {
 		if n < 0 || int64(n) > int64(a.MaxPages)*int64(a.Tokens) {
-			return attnErr(fmt.Sprintf("SeqLens[%d]", b), int64(n),
+			return attnErr(fmt.Sprintf("SeqLens[%d]", seq), int64(n),
 				fmt.Sprintf("0 to MaxPages*Tokens = %d", a.MaxPages*a.Tokens), ErrSeqLen)
 		}
 
-		first, last := a.pagesInUse(b)
+		first, last := a.pagesInUse(seq)
 		for i := first; i < last; i++ {
 			if p := a.Table[i]; p < 0 || int(p) >= a.Pages {
 				return attnErr(fmt.Sprintf("Table[%d]", i), int64(p), fmt.Sprintf("0 to Pages-1 = %d", a.Pages-1),
@@ -159,11 +159,11 @@ func (a *Attention) validateTable() error {
 	return nil
 }
 
-// pagesInUse returns the range of Table that covers sequence b's window.
-func (a *Attention) pagesInUse(b int) (first, last int) {
-	row := b * a.MaxPages
-	n := int(a.SeqLens[b])
-	return row + a.Start(b)/a.Tokens, row + (n+a.Tokens-1)/a.Tokens
+// pagesInUse returns the range of Table that covers sequence seq's window.
+func (a *Attention) pagesInUse(seq int) (first, last int) {
+	row := seq * a.MaxPages
+	n := int(a.SeqLens[seq])
+	return row + a.Start(seq)/a.Tokens, row + (n+a.Tokens-1)/a.Tokens
 }
 
 // Spans lists Q, Out and, for each page in use, its K rows and its V rows.
@@ -175,22 +175,23 @@ func (a *Attention) Spans(yield func(Span) bool) {
 		return
 	}
 
-	k := a.rowsBytes(a.HeadDim)
-	v := a.rowsBytes(a.ValueDim)
-	for b := range a.SeqLens {
-		first, last := a.pagesInUse(b)
+	kBytes := a.rowsBytes(a.HeadDim)
+	vBytes := a.rowsBytes(a.ValueDim)
+	for seq := range a.SeqLens {
+		first, last := a.pagesInUse(seq)
 		for i := first; i < last; i++ {
 			page := a.Pool + Addr(int64(a.Table[i])*a.PageStride)
-			if !yield(Span{page + Addr(a.KOffset), k, false}) {
+			if !yield(Span{page + Addr(a.KOffset), kBytes, false}) {
 				return
 			}
-			if !a.latent() && !yield(Span{page + Addr(a.VOffset), v, false}) {
+			if !a.latent() && !yield(Span{page + Addr(a.VOffset), vBytes, false}) {
 				return
 			}
 		}
 	}
 }
 
+// attnErr returns an *ArgError for an argument of the attention kernel.
 func attnErr(arg string, got int64, want string, class error) error {
 	return &ArgError{Op: AttentionKernel, Arg: arg, Got: got, Want: want, Err: class}
 }

@@ -6,7 +6,8 @@ import (
 	"testing"
 )
 
-func small() *Attention {
+// smallAttention returns a valid launch with two sequences of 20 and 16 tokens.
+func smallAttention() *Attention {
 	return &Attention{
 		Layout:   NHD(FP32, 16, 2, 64),
 		QHeads:   6,
@@ -22,7 +23,7 @@ func small() *Attention {
 }
 
 func TestAttentionRejectsInvalidFields(t *testing.T) {
-	if err := small().Validate(); err != nil { // entry 99 is past the end of its sequence
+	if err := smallAttention().Validate(); err != nil { // entry 99 is past the end of its sequence
 		t.Fatal(err)
 	}
 
@@ -51,7 +52,7 @@ func TestAttentionRejectsInvalidFields(t *testing.T) {
 		"length beyond the table":       {func(a *Attention) { a.SeqLens[0] = 33 }, ErrSeqLen},
 		"invalid layout":                {func(a *Attention) { a.HeadStride = 16 }, ErrStride},
 	} {
-		a := small()
+		a := smallAttention()
 		c.mutate(a)
 		err := a.Validate()
 		if !errors.Is(err, c.want) || !errors.Is(err, ErrArgument) {
@@ -63,7 +64,7 @@ func TestAttentionRejectsInvalidFields(t *testing.T) {
 		}
 	}
 
-	a := small()
+	a := smallAttention()
 	a.Table[0], a.Window = 99, 4 // entries before the window are not validated
 	if err := a.Validate(); err != nil {
 		t.Errorf("table entry before the window: %v", err)
@@ -96,29 +97,29 @@ func TestReferenceByHand(t *testing.T) {
 	FP32.Store(pool[k1:], float32(math.Log(3)))
 	FP32.Store(pool[v0:], 8)
 	FP32.Store(pool[v1:], 16)
-	near := func(name string, want float64) {
+	expectOutput := func(name string, want float64) {
 		t.Helper()
 		if got := a.Reference(q, pool)[0]; math.Abs(got-want) > 1e-6 {
 			t.Errorf("%s: %v, want %v", name, got, want)
 		}
 	}
 
-	near("two tokens", 0.25*8+0.75*16)
+	expectOutput("two tokens", 0.25*8+0.75*16)
 	a.Window = 1
-	near("window of one", 16)
+	expectOutput("window of one", 16)
 	a.Window = 0
 	a.SoftCap = 1
 	w := math.Exp(math.Tanh(math.Log(3)))
-	near("soft cap", (8+16*w)/(1+w))
+	expectOutput("soft cap", (8+16*w)/(1+w))
 	a.SeqLens[0] = 0
-	near("empty", 0)
+	expectOutput("empty", 0)
 	if got := a.KVBytes(); got != 0 {
-		t.Errorf("KV bytes of an empty sequence: %d", got)
+		t.Errorf("KVBytes of an empty sequence = %d, want 0", got)
 	}
 }
 
 func TestSpansCoverEveryRow(t *testing.T) {
-	a := small()
+	a := smallAttention()
 	var spans []Span
 	for s := range a.Spans {
 		spans = append(spans, s)

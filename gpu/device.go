@@ -18,8 +18,8 @@ const (
 	// Pool memory can be exported. Importers may only read it; where Info.ReadOnlyPools is true the
 	// system enforces that.
 	Pool
-	// Shared memory can be exported and written by importers. It holds timeline slots and device
-	// staging.
+	// Shared memory can be exported and written by importers. It holds timeline slots (see
+	// Stream.Signal) and the staging buffers in which engines prepare pages.
 	Shared
 )
 
@@ -112,7 +112,7 @@ type Space interface {
 	Free() error
 }
 
-// ValidateMapping checks the alignment and bounds of a Space.Import. It is for drivers.
+// ValidateMapping checks the alignment and bounds of a Space.Import. Device implementations call it.
 func ValidateMapping(space, at, size, granule int64) error {
 	if size <= 0 || size%granule != 0 {
 		return &ArgError{Op: "import", Arg: "size", Got: size, Want: "the exporter's Mem.Size"}
@@ -133,7 +133,7 @@ type Copy struct {
 // MaxBatch bounds the entries of one Stream.Copy, so that one batch never holds a stream for long.
 const MaxBatch = 65536
 
-// ValidateCopies checks sizes and self-overlap. It is for drivers.
+// ValidateCopies checks sizes and self-overlap. Device implementations call it.
 func ValidateCopies(batch []Copy) error {
 	if len(batch) > MaxBatch {
 		return &ArgError{Op: "copy", Arg: "len(batch)", Got: int64(len(batch)), Want: "at most 65536"}
@@ -158,8 +158,8 @@ func ValidateCopies(batch []Copy) error {
 	return nil
 }
 
-// ValidateSlot checks the arguments of Signal and Await. It is for drivers. Hardware compares slots
-// with wraparound, so values must stay below 2^63.
+// ValidateSlot checks the arguments of Signal and Await. Device implementations call it. Hardware
+// compares slots with wraparound, so values must stay below 2^63.
 func ValidateSlot(op string, slot Addr, value uint64) error {
 	switch {
 	case slot%8 != 0:
@@ -170,7 +170,7 @@ func ValidateSlot(op string, slot Addr, value uint64) error {
 	return nil
 }
 
-// MaxSlotValue is the highest value of a slot.
+// MaxSlotValue is the highest value of a timeline slot.
 const MaxSlotValue = 1<<63 - 1
 
 // Stream is a queue of work that the device runs in order. The queue is bounded: a call blocks

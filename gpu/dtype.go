@@ -85,6 +85,7 @@ func (t DType) Store(b []byte, v float32) {
 	}
 }
 
+// floatToBF16 converts v to bfloat16, rounding to nearest even.
 func floatToBF16(v float32) uint16 {
 	u := math.Float32bits(v)
 	if u&0x7fffffff > 0x7f800000 { // set the quiet bit, so that truncation cannot turn a NaN into infinity
@@ -93,6 +94,7 @@ func floatToBF16(v float32) uint16 {
 	return uint16((u + 0x7fff + u>>16&1) >> 16)
 }
 
+// halfToFloat converts an IEEE half-precision value to float32.
 func halfToFloat(h uint16) float32 {
 	sign := uint32(h&0x8000) << 16
 	exp := uint32(h >> 10 & 0x1f)
@@ -107,18 +109,19 @@ func halfToFloat(h uint16) float32 {
 	return math.Float32frombits(sign | (exp+112)<<23 | frac<<13)
 }
 
+// floatToHalf converts v to IEEE half precision, rounding to nearest even.
 func floatToHalf(v float32) uint16 {
-	u := math.Float32bits(v)
-	sign := uint16(u >> 16 & 0x8000)
-	a := u & 0x7fffffff
+	bits := math.Float32bits(v)
+	sign := uint16(bits >> 16 & 0x8000)
+	magnitude := bits & 0x7fffffff
 	switch {
-	case a > 0x7f800000:
+	case magnitude > 0x7f800000: // NaN
 		return sign | 0x7e00
-	case a >= 0x477ff000: // rounds to 2^16 or more
+	case magnitude >= 0x477ff000: // rounds to 2^16 or more
 		return sign | 0x7c00
-	case a < 0x38800000: // below 2^-14: a multiple of 2^-24
-		f := math.Float32frombits(a)
+	case magnitude < 0x38800000: // below 2^-14: a multiple of 2^-24
+		f := math.Float32frombits(magnitude)
 		return sign | uint16(math.RoundToEven(float64(f)*(1<<24)))
 	}
-	return sign | uint16((a-0x38000000+0xfff+a>>13&1)>>13)
+	return sign | uint16((magnitude-0x38000000+0xfff+magnitude>>13&1)>>13)
 }

@@ -8,48 +8,50 @@ import (
 // Every 16-bit pattern round-trips, and ties round to even.
 func TestSixteenBitTypesRoundTrip(t *testing.T) {
 	for _, typ := range []DType{BF16, FP16} {
-		var b, c [2]byte
-		for u := range 1 << 16 {
-			b[0], b[1] = byte(u), byte(u>>8)
-			v := typ.Load(b[:])
-			typ.Store(c[:], v)
-			if v != v {
-				if got := typ.Load(c[:]); got == got {
-					t.Fatalf("%s %#04x: NaN became %v", typ, u, got)
+		var encoded, stored [2]byte
+		for bits := range 1 << 16 {
+			encoded[0], encoded[1] = byte(bits), byte(bits>>8)
+			v := typ.Load(encoded[:])
+			typ.Store(stored[:], v)
+			if v != v { // NaN
+				if got := typ.Load(stored[:]); got == got {
+					t.Fatalf("%s %#04x: NaN became %v", typ, bits, got)
 				}
 				continue
 			}
 
-			if b != c {
-				t.Fatalf("%s %#04x: %v stored as %#x", typ, u, v, c)
+			if encoded != stored {
+				t.Fatalf("%s %#04x: %v stored as %#x", typ, bits, v, stored)
 			}
-			if u&0x7fff < topFinite(typ) {
-				checkHalfWay(t, typ, uint16(u), v)
+			if bits&0x7fff < maxFiniteBits(typ) {
+				checkRoundingAtMidpoint(t, typ, uint16(bits), v)
 			}
 		}
 	}
 }
 
-// topFinite is the largest finite magnitude of a 16-bit type.
-func topFinite(typ DType) int {
+// maxFiniteBits returns the bit pattern of the largest finite value of a 16-bit type.
+func maxFiniteBits(typ DType) int {
 	if typ == BF16 {
 		return 0x7f7f
 	}
 	return 0x7bff
 }
 
-func checkHalfWay(t *testing.T, typ DType, u uint16, v float32) {
+// checkRoundingAtMidpoint checks the rounding of values between v, whose bit pattern is bits, and
+// the next value: the midpoint rounds to even, and its neighbours round to the nearer value.
+func checkRoundingAtMidpoint(t *testing.T, typ DType, bits uint16, v float32) {
 	t.Helper()
-	var b, c [2]byte
-	b[0], b[1] = byte(u+1), byte((u+1)>>8)
-	next := typ.Load(b[:])
+	var encoded, stored [2]byte
+	encoded[0], encoded[1] = byte(bits+1), byte((bits+1)>>8)
+	next := typ.Load(encoded[:])
 	mid := float32((float64(v) + float64(next)) / 2)
 	for _, x := range []struct {
 		v    float32
 		want uint16
-	}{{mid, u + u&1}, {math.Nextafter32(mid, v), u}, {math.Nextafter32(mid, next), u + 1}} {
-		typ.Store(c[:], x.v)
-		if got := uint16(c[0]) | uint16(c[1])<<8; got != x.want {
+	}{{mid, bits + bits&1}, {math.Nextafter32(mid, v), bits}, {math.Nextafter32(mid, next), bits + 1}} {
+		typ.Store(stored[:], x.v)
+		if got := uint16(stored[0]) | uint16(stored[1])<<8; got != x.want {
 			t.Fatalf("%s: %v stored as %#04x, want %#04x", typ, x.v, got, x.want)
 		}
 	}

@@ -49,8 +49,8 @@ func Packed(t DType, tokens, kvHeads, dim int) Layout {
 		TokenStride: 2 * row, HeadStride: 2 * row * int64(tokens)}
 }
 
-// Latent is MLA's [page][token][latent | rope]: one row per token for all query heads, whose first
-// rank elements are the value as well.
+// Latent is the layout of multi-head latent attention (MLA), [page][token][latent | rope]. All
+// query heads share one row per token, whose first rank elements also serve as the value.
 func Latent(t DType, tokens, rank, rope int) Layout {
 	row := int64((rank + rope) * t.Size())
 	return Layout{Type: t, Tokens: tokens, KVHeads: 1, HeadDim: rank + rope, ValueDim: rank,
@@ -72,15 +72,18 @@ func (l *Layout) Validate() error {
 		return err
 	}
 
-	for _, a := range []struct {
+	for _, field := range []struct {
 		name  string
 		bytes int64
-	}{{"PageStride", l.PageStride}, {"KOffset", l.KOffset}, {"VOffset", l.VOffset}, {"TokenStride", l.TokenStride}, {"HeadStride", l.HeadStride}} {
-		if a.bytes < 0 || a.bytes > maxStride {
-			return layoutErr(a.name, a.bytes, "0 to 2^40", ErrStride)
+	}{
+		{"PageStride", l.PageStride}, {"KOffset", l.KOffset}, {"VOffset", l.VOffset},
+		{"TokenStride", l.TokenStride}, {"HeadStride", l.HeadStride},
+	} {
+		if field.bytes < 0 || field.bytes > maxStride {
+			return layoutErr(field.name, field.bytes, "0 to 2^40", ErrStride)
 		}
-		if a.bytes%rowAlign != 0 {
-			return layoutErr(a.name, a.bytes, "a multiple of 16", ErrAlign)
+		if field.bytes%rowAlign != 0 {
+			return layoutErr(field.name, field.bytes, "a multiple of 16", ErrAlign)
 		}
 	}
 	return l.validateStrides()
@@ -173,7 +176,7 @@ func (l *Layout) validatePage() error {
 	return nil
 }
 
-// rowsBytes returns the byte range that a page's K or V rows span.
+// rowsBytes returns the number of bytes that a page's K or V rows span, given the row length dim.
 func (l *Layout) rowsBytes(dim int) int64 {
 	return int64(l.Tokens-1)*l.TokenStride + int64(l.KVHeads-1)*l.HeadStride + int64(dim*l.Type.Size())
 }

@@ -11,7 +11,7 @@ type Ranges[M interface {
 
 // Find returns the memory that holds n bytes at a.
 func (r Ranges[M]) Find(a Addr, n int64) (m M, ok bool) {
-	i := r.before(a)
+	i := r.floorIndex(a)
 	if i < 0 || n < 0 {
 		return m, false
 	}
@@ -27,25 +27,25 @@ func (r *Ranges[M]) Insert(m M) bool {
 	if !r.Vacant(m.Addr(), m.Size()) {
 		return false
 	}
-	*r = slices.Insert(*r, r.before(m.Addr())+1, m)
+	*r = slices.Insert(*r, r.floorIndex(m.Addr())+1, m)
 	return true
 }
 
 // Vacant reports whether the n bytes at a are unmapped. n must be positive.
 func (r Ranges[M]) Vacant(a Addr, n int64) bool {
-	i := r.before(a + Addr(n) - 1)
+	i := r.floorIndex(a + Addr(n) - 1)
 	return i < 0 || r[i].Addr()+Addr(r[i].Size()) <= a
 }
 
 // Delete removes the memory that starts at a.
 func (r *Ranges[M]) Delete(a Addr) {
-	if i := r.before(a); i >= 0 && (*r)[i].Addr() == a {
+	if i := r.floorIndex(a); i >= 0 && (*r)[i].Addr() == a {
 		*r = slices.Delete(*r, i, i+1)
 	}
 }
 
-// before returns the index of the last allocation that starts at or before a, or -1.
-func (r Ranges[M]) before(a Addr) int {
+// floorIndex returns the index of the last allocation that starts at or before a, or -1.
+func (r Ranges[M]) floorIndex(a Addr) int {
 	i, exact := slices.BinarySearchFunc(r, a, func(m M, a Addr) int {
 		switch {
 		case m.Addr() < a:

@@ -5,50 +5,52 @@ import (
 	"testing"
 )
 
-type piece struct {
-	at Addr
-	n  int64
+// fakeMem is an address range without any memory behind it.
+type fakeMem struct {
+	addr Addr
+	size int64
 }
 
-func (p piece) Addr() Addr  { return p.at }
-func (p piece) Size() int64 { return p.n }
+func (p fakeMem) Addr() Addr  { return p.addr }
+func (p fakeMem) Size() int64 { return p.size }
 
-// Random insertions, deletions and searches in a small address space, against a map of bytes.
+// Random insertions, deletions and searches in a small address space agree with a model that
+// records the owner of every byte.
 func TestRangesAgainstBytes(t *testing.T) {
-	r := rand.New(rand.NewPCG(1, 2))
-	var ranges Ranges[piece]
-	owner := map[Addr]piece{}
+	rng := rand.New(rand.NewPCG(1, 2))
+	var ranges Ranges[fakeMem]
+	owner := map[Addr]fakeMem{}
 	for range 20000 {
-		p := piece{Addr(r.IntN(200)), int64(1 + r.IntN(20))}
-		switch r.IntN(3) {
-		case 0:
+		mem := fakeMem{Addr(rng.IntN(200)), int64(1 + rng.IntN(20))}
+		switch rng.IntN(3) {
+		case 0: // insert
 			free := true
-			for i := range Addr(p.n) {
-				_, taken := owner[p.at+i]
+			for i := range Addr(mem.size) {
+				_, taken := owner[mem.addr+i]
 				free = free && !taken
 			}
 
-			if ranges.Vacant(p.at, p.n) != free || ranges.Insert(p) != free {
-				t.Fatalf("insert %v into %v: want %v", p, ranges, free)
+			if ranges.Vacant(mem.addr, mem.size) != free || ranges.Insert(mem) != free {
+				t.Fatalf("insert %v into %v: want %v", mem, ranges, free)
 			}
 
-			for i := range Addr(p.n) {
+			for i := range Addr(mem.size) {
 				if free {
-					owner[p.at+i] = p
+					owner[mem.addr+i] = mem
 				}
 			}
-		case 1:
-			ranges.Delete(p.at)
-			if o, ok := owner[p.at]; ok && o.at == p.at {
-				for i := range Addr(o.n) {
-					delete(owner, o.at+i)
+		case 1: // delete
+			ranges.Delete(mem.addr)
+			if existing, ok := owner[mem.addr]; ok && existing.addr == mem.addr {
+				for i := range Addr(existing.size) {
+					delete(owner, existing.addr+i)
 				}
 			}
-		default:
-			want, ok := owner[p.at]
-			ok = ok && p.at+Addr(p.n) <= want.at+Addr(want.n)
-			if got, found := ranges.Find(p.at, p.n); found != ok || (ok && got != want) {
-				t.Fatalf("find %v in %v: %v %v, want %v %v", p, ranges, got, found, want, ok)
+		default: // find
+			want, ok := owner[mem.addr]
+			ok = ok && mem.addr+Addr(mem.size) <= want.addr+Addr(want.size)
+			if got, found := ranges.Find(mem.addr, mem.size); found != ok || (ok && got != want) {
+				t.Fatalf("find %v in %v: %v %v, want %v %v", mem, ranges, got, found, want, ok)
 			}
 		}
 	}

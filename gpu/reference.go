@@ -8,50 +8,52 @@ func (a *Attention) Reference(q, pool []byte) []float64 {
 	out := make([]float64, a.Batch()*a.QHeads*a.ValueDim)
 	group := a.QHeads / a.KVHeads
 	query := make([]float64, a.HeadDim)
-	for b := range a.SeqLens {
+	for seq := range a.SeqLens {
 		for h := range a.QHeads {
-			row := b*a.QHeads + h
+			row := seq*a.QHeads + h
 			for d := range query {
 				query[d] = float64(a.QType.Load(q[(row*a.HeadDim+d)*a.QType.Size():]))
 			}
-			a.referenceHead(out[row*a.ValueDim:][:a.ValueDim], query, pool, b, h/group)
+			a.referenceHead(out[row*a.ValueDim:][:a.ValueDim], query, pool, seq, h/group)
 		}
 	}
 	return out
 }
 
-func (a *Attention) referenceHead(out, query []float64, pool []byte, b, head int) {
-	start := a.Start(b)
-	n := int(a.SeqLens[b])
+// referenceHead computes the output of one query head of sequence seq, which reads KV head head.
+func (a *Attention) referenceHead(out, query []float64, pool []byte, seq, head int) {
+	start := a.Start(seq)
+	n := int(a.SeqLens[seq])
 	size := int64(a.Type.Size())
 	if n == 0 {
 		return
 	}
 
+	// Scaled and capped dot products of the query with each K row.
 	scores := make([]float64, n-start)
-	top := math.Inf(-1)
+	maxScore := math.Inf(-1)
 	for i := range scores {
-		k, _ := a.Row(a.Table[b*a.MaxPages+(start+i)/a.Tokens], (start+i)%a.Tokens, head)
-		var s float64
+		k, _ := a.Row(a.Table[seq*a.MaxPages+(start+i)/a.Tokens], (start+i)%a.Tokens, head)
+		var score float64
 		for d, x := range query {
-			s += x * float64(a.Type.Load(pool[k+int64(d)*size:]))
+			score += x * float64(a.Type.Load(pool[k+int64(d)*size:]))
 		}
-		s *= float64(a.ScaleOrDefault())
+		score *= float64(a.ScaleOrDefault())
 		if c := float64(a.SoftCap); c != 0 {
-			s = c * math.Tanh(s/c)
+			score = c * math.Tanh(score/c)
 		}
-		scores[i] = s
-		top = math.Max(top, s)
+		scores[i] = score
+		maxScore = math.Max(maxScore, score)
 	}
 
 	// Softmax-weighted sum of the V rows.
 	var sum float64
 	for i := range scores {
-		p := math.Exp(scores[i] - top)
-		sum += p
-		_, v := a.Row(a.Table[b*a.MaxPages+(start+i)/a.Tokens], (start+i)%a.Tokens, head)
+		weight := math.Exp(scores[i] - maxScore)
+		sum += weight
+		_, v := a.Row(a.Table[seq*a.MaxPages+(start+i)/a.Tokens], (start+i)%a.Tokens, head)
 		for d := range out {
-			out[d] += p * float64(a.Type.Load(pool[v+int64(d)*size:]))
+			out[d] += weight * float64(a.Type.Load(pool[v+int64(d)*size:]))
 		}
 	}
 

@@ -12,6 +12,7 @@ import (
 	"github.com/kvtier/kvtier/paging/loopback"
 )
 
+// iperfSeconds is the duration of one iperf3 run.
 const iperfSeconds = "1"
 
 // IPerfLoopback returns iperf3's loopback throughput in bytes per second, or 0 if it is not
@@ -33,10 +34,12 @@ func IPerfLoopback(ctx context.Context) (float64, error) {
 
 // IPerfOverLink returns iperf3's throughput across l in bytes per second.
 func IPerfOverLink(ctx context.Context, l *harness.SlowLink) (float64, error) {
-	at := func(i int) []string { return []string{"ip", "netns", "exec", l.Namespaces[i], "iperf3"} }
-	return runIPerf(ctx, l.Address(1), "5201", at(1), at(0)) // the port is free in a private namespace
+	iperfOn := func(i int) []string { return []string{"ip", "netns", "exec", l.Namespaces[i], "iperf3"} }
+	return runIPerf(ctx, l.Address(1), "5201", iperfOn(1), iperfOn(0)) // the port is free in a private namespace
 }
 
+// runIPerf starts an iperf3 server and client and returns their throughput in bytes per second.
+// receiver and sender are the command lines that start iperf3 on each side.
 func runIPerf(ctx context.Context, address, port string, receiver, sender []string) (float64, error) {
 	ctx, cancel := context.WithTimeout(ctx, 20*time.Second)
 	defer cancel()

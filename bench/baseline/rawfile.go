@@ -83,6 +83,8 @@ func DropCaches(dir string) (cached int64, err error) {
 	return cached, err
 }
 
+// dropFile syncs f and evicts it from the page cache. It returns the bytes still cached, or -1 if
+// that is unknown.
 func dropFile(f *os.File) (int64, error) {
 	fd := int(f.Fd())
 	if err := unix.Fdatasync(fd); err != nil && !errors.Is(err, unix.EINVAL) {

@@ -55,6 +55,7 @@ func StartRedis(ctx context.Context, dir string, maxBytes int64) (*Redis, error)
 	return r, nil
 }
 
+// connect dials the server's socket, retrying until the server listens or exits.
 func (r *Redis) connect(ctx context.Context, socket string) error {
 	ctx, cancel := context.WithTimeout(ctx, redisStartTimeout)
 	defer cancel()
@@ -87,6 +88,7 @@ func (r *Redis) Close() {
 	<-r.exited
 }
 
+// writeCommand buffers a command in the Redis protocol (RESP). The caller flushes it.
 func (r *Redis) writeCommand(args ...[]byte) {
 	fmt.Fprintf(r.out, "*%d\r\n", len(args))
 	for _, a := range args {

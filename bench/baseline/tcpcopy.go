@@ -23,6 +23,7 @@ import (
 // congestionControl matches kvtier's peer sockets, to keep the baselines comparable.
 const congestionControl = "cubic"
 
+// setCongestionControl is the Control function of the baseline's listeners and dialers.
 func setCongestionControl(_, _ string, c syscall.RawConn) error {
 	return c.Control(func(fd uintptr) {
 		_ = unix.SetsockoptString(int(fd), unix.IPPROTO_TCP, unix.TCP_CONGESTION, congestionControl) // best effort
@@ -51,7 +52,7 @@ type TCPCopy struct {
 type copyStream struct {
 	sender, receiver net.Conn
 	src, dst         []byte
-	sums             []uint64 // of each chunk of src
+	sums             []uint64 // checksum of each chunk of src
 }
 
 // mapAnonymous returns prefaulted memory outside the Go heap.
@@ -143,6 +144,7 @@ func (t *TCPCopy) Run() error {
 	})
 }
 
+// send writes the stream's share of the data, four pages per call.
 func (s *copyStream) send(pageBytes int) error {
 	for pages := range slices.Chunk(s.src, 4*pageBytes) {
 		if _, err := s.sender.Write(pages); err != nil {
@@ -152,6 +154,7 @@ func (s *copyStream) send(pageBytes int) error {
 	return nil
 }
 
+// receive reads the stream's share of the data. If verify is set, it checks each chunk's checksum.
 func (s *copyStream) receive(verify bool) error {
 	sums := s.sums
 	for chunk := range slices.Chunk(s.dst, paging.ChunkBytes) {

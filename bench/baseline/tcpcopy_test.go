@@ -9,7 +9,8 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// The pages are not whole chunks, and the connections get different numbers of them.
+// unevenCopy has pages that are not a multiple of the checksum chunk size, and a page count that
+// does not divide evenly among the connections.
 var unevenCopy = TCPCopyConfig{PageBytes: 100_000, Bytes: 1_000_000, Connections: 3}
 
 func TestTCPCopyDeliversEveryByte(t *testing.T) {
@@ -49,12 +50,8 @@ func TestTCPCopyDetectsCorruption(t *testing.T) {
 }
 
 func TestIPerfRate(t *testing.T) {
-	rate, err := parseIPerfRate(
-		[]byte(`{"end":{"sum_received":{"bits_per_second":8000}}}`),
-		nil,
-	)
-	if rate != 1000 ||
-		err != nil {
+	rate, err := parseIPerfRate([]byte(`{"end":{"sum_received":{"bits_per_second":8000}}}`), nil)
+	if rate != 1000 || err != nil {
 		t.Errorf("got %v bytes/s, error %v; want 1000", rate, err)
 	}
 

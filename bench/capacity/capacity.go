@@ -1,6 +1,6 @@
-// Package capacity predicts what a cache of a given size is worth for a trace.
+// Package capacity predicts the hit rate and the GPU time saved by caches of various sizes.
 //
-// It replays the trace through the real eviction policies, without page data. Each node has a RAM
+// It replays a trace through the real eviction policies, without page data. Each node has a RAM
 // and a disk level, which see the same requests and evict independently, as in the daemon. Disks are
 // assumed to keep up; a Point's Stages show whether they would. The engines' own prefix caches are
 // not modelled, so some of the predicted hits would also have been hits without kvtier.
@@ -52,7 +52,7 @@ type Stage struct {
 	Utilization float64 `json:"utilization"`
 }
 
-// Point is the prediction for one size.
+// Point is the prediction for one combination of RAM and NVMe size.
 type Point struct {
 	RAMBytes  int64 `json:"ram_bytes"`
 	NVMeBytes int64 `json:"nvme_bytes"`
@@ -143,6 +143,8 @@ func (c *Config) seconds() float64 {
 	return (c.Requests[len(c.Requests)-1].Timestamp - c.Requests[0].Timestamp) / 1000
 }
 
+// replay simulates the trace on a cluster whose nodes have the given capacities. A remote hit is
+// served by the least loaded node that holds the block.
 func (c *Config) replay(ramBlocks, diskBlocks int64) (sim.ClusterResult, error) {
 	route, err := sim.NewRoute(c.Route, c.Nodes, 1, c.Requests)
 	if err != nil {
@@ -156,7 +158,7 @@ func (c *Config) replay(ramBlocks, diskBlocks int64) (sim.ClusterResult, error) 
 	return sim.ReplayCluster(c.Policy, ramBlocks, sim.Trace{Requests: c.Requests, BlockTokens: c.BlockTokens}, cluster)
 }
 
-// predict fills in a point whose sizes are set.
+// predict simulates the RAM and NVMe sizes of p and fills in its other fields.
 func (c *Config) predict(p *Point) error {
 	blockBytes := c.BytesPerToken * c.BlockTokens
 	usableRAM := p.RAMBytes - ram.DefaultStagingBytes(p.RAMBytes)
@@ -179,7 +181,8 @@ func (c *Config) predict(p *Point) error {
 		p.SavedFraction = p.SavedSeconds / (float64(result.InputTokens) / c.PrefillTokens)
 	}
 
-	// Without timestamps, only the order of the stages is known.
+	// Utilization holds busy seconds at first and is normalized below. A trace without timestamps
+	// has no duration, so pick the busiest stage before normalizing.
 	p.Stages = []Stage{
 		{"prefill", float64(result.InputTokens-result.HitTokens) / c.PrefillTokens},
 		{"gpu load", gpuLoad},

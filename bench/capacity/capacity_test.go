@@ -10,7 +10,7 @@ import (
 
 func TestBytesPerToken(t *testing.T) {
 	const llama70B = `"num_hidden_layers": 80, "num_attention_heads": 64, "num_key_value_heads": 8, "hidden_size": 8192`
-	for _, x := range []struct {
+	for _, tc := range []struct {
 		config, kvDType string
 		want            int64 // 0 for an error
 	}{
@@ -32,14 +32,15 @@ func TestBytesPerToken(t *testing.T) {
 		{`{}`, "", 0},
 		{`{` + llama70B + `}`, "int3", 0},
 	} {
-		if got, err := BytesPerToken([]byte(x.config), x.kvDType); got != x.want || (err != nil) != (x.want == 0) {
-			t.Errorf("%s: got %d, %v; want %d", x.config, got, err, x.want)
+		if got, err := BytesPerToken([]byte(tc.config), tc.kvDType); got != tc.want || (err != nil) != (tc.want == 0) {
+			t.Errorf("%s: got %d, %v; want %d", tc.config, got, err, tc.want)
 		}
 	}
 }
 
-// cycle returns a trace that requests 100 one-block prompts twice, one per second. A block is 1 MiB.
-func cycle(target float64) Config {
+// twoPassConfig returns a sweep over a trace that requests 100 one-block prompts twice, one per
+// second. A block is 1 MiB, and target is the target hit rate.
+func twoPassConfig(target float64) Config {
 	cfg := Config{
 		TraceName: "<cycle>", RAM: []int64{200 << 20, 20 << 20}, NVMe: []int64{0, 100 << 20}, TargetHitRate: target,
 		Assumptions: Assumptions{
@@ -56,7 +57,7 @@ func cycle(target float64) Config {
 }
 
 func TestSweep(t *testing.T) {
-	report, err := Sweep(t.Context(), cycle(0.5), func(int64, int64) {})
+	report, err := Sweep(t.Context(), twoPassConfig(0.5), func(int64, int64) {})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -78,18 +79,19 @@ func TestSweep(t *testing.T) {
 		}
 	}
 	if report.Smallest != &report.Points[1] {
-		t.Errorf("the smallest configuration is %+v", report.Smallest)
+		t.Errorf("the smallest configuration is %+v, want point 1", report.Smallest)
 	}
 
+	// The HTML report has three plots and escapes the trace's name.
 	var page strings.Builder
 	if err := report.WriteHTML(&page); err != nil || strings.Count(page.String(), "<svg") != 3 ||
 		strings.Contains(page.String(), "<cycle>") {
-		t.Errorf("%v:\n%s", err, &page)
+		t.Errorf("WriteHTML: error %v, want 3 plots and an escaped trace name in:\n%s", err, &page)
 	}
 }
 
 func TestUnreachableTarget(t *testing.T) {
-	report, err := Sweep(t.Context(), cycle(0.9), func(int64, int64) {})
+	report, err := Sweep(t.Context(), twoPassConfig(0.9), func(int64, int64) {})
 	if err != nil || report.Smallest != nil ||
 		!strings.Contains(report.Conclusion(), "best possible hit rate for this trace is 50.0%") {
 		t.Errorf("Sweep = %+v, %v; want no configuration and the best hit rate in the conclusion", report, err)

@@ -22,6 +22,7 @@ func (c modelConfig) number(keys ...string) int64 {
 	return 0
 }
 
+// text returns the string stored under key, or "" if there is none.
 func (c modelConfig) text(key string) string {
 	s, _ := c[key].(string)
 	return s
@@ -102,6 +103,7 @@ func BytesPerToken(configJSON []byte, kvDType string) (int64, error) {
 	return layers * values * valueBytes, nil
 }
 
+// dtypeBytes returns the size of one value of the named data type.
 func dtypeBytes(name string) (int64, error) {
 	switch {
 	case name == "float32", name == "fp32":

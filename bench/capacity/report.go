@@ -16,6 +16,7 @@ import (
 
 func percent(fraction float64) string { return fmt.Sprintf("%.1f%%", 100*fraction) }
 
+// duration converts seconds to a Duration that is rounded for display.
 func duration(seconds float64) time.Duration {
 	d := time.Duration(seconds * float64(time.Second))
 	if d < 10*time.Second {

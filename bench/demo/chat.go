@@ -21,9 +21,9 @@ type liveModel struct {
 	pageBytes     int64
 	turnInterval  time.Duration // mean
 	promptBlocks  int           // system prompt that all conversations share
-	turnBlocks    int           // most that a turn adds
+	turnBlocks    int           // maximum number of blocks that a turn adds
 	maxBlocks     int           // length at which a conversation ends
-	device        string        // whose HBM it fetches to; empty for RAM
+	device        string        // device into whose HBM pages are fetched; empty for RAM
 }
 
 var liveModels = []liveModel{
@@ -46,21 +46,21 @@ var liveModels = []liveModel{
 }
 
 const (
-	liveBlockTokens      = 64
-	conversationsInUse   = 48  // per model
-	misroutedShare       = 0.1 // of turns, which go to a random node and so hit on a peer
-	turnTimeout          = 10 * time.Second
-	errorReportInterval  = 30 * time.Second
-	migrationInterval    = 30 * time.Second // mean, per model
-	migrationSeconds     = 8                // slow enough to watch
-	abandonedSessionLife = 10 * time.Minute // removes the sessions that a failure has left behind
+	liveBlockTokens     = 64
+	conversationsInUse  = 48  // per model
+	misroutedShare      = 0.1 // fraction of turns also sent to a random node, to cause remote hits
+	turnTimeout         = 10 * time.Second
+	errorReportInterval = 30 * time.Second
+	migrationInterval   = 30 * time.Second // mean, per model
+	migrationSeconds    = 8                // slow enough to watch
+	sessionTTL          = 10 * time.Minute // expires sessions that were abandoned after a failure
 )
 
-// conversation is a session and its chain.
+// conversation is one simulated chat: its session and the hashes of its blocks so far.
 type conversation struct {
 	session string
 	hashes  []paging.BlockHash
-	node    int // its last known owner
+	node    int // index of the node that last owned the session
 }
 
 // chatLoad plays multi-turn conversations with one model against an engine on each node.
@@ -74,6 +74,7 @@ type chatLoad struct {
 	started       int // conversations so far
 }
 
+// openChatLoad connects an engine for model m to each node.
 func openChatLoad(ctx context.Context, m liveModel, nodes []LiveNode, token string) (*chatLoad, error) {
 	ns := workload.NewNamespace("", liveBlockTokens, m.pageBytes)
 	ns.Layout.Model = m.name
@@ -104,7 +105,7 @@ func (l *chatLoad) close() {
 
 // run plays turns, and now and then migrates a session, until ctx ends.
 func (l *chatLoad) run(ctx context.Context, onError func(error)) {
-	var migrations sync.WaitGroup // each has a deadline that is shorter than their interval
+	var migrations sync.WaitGroup // they never overlap: the deadline is shorter than the interval
 	defer migrations.Wait()
 
 	var lastReport time.Time
@@ -169,7 +170,8 @@ func (l *chatLoad) playTurn(ctx context.Context, c *conversation) error {
 		c.hashes = append(c.hashes, workload.TraceBlock(rand.Uint64()))
 	}
 	if rand.Float64() < misroutedShare {
-		_ = l.servePrompt(ctx, l.engines[rand.N(len(l.engines))], c.hashes) // a dead node fails its own turns too
+		// Ignore the error: if that node is dead, the conversations that it owns will report it.
+		_ = l.servePrompt(ctx, l.engines[rand.N(len(l.engines))], c.hashes)
 	}
 	if err := l.servePrompt(ctx, l.engines[c.node], c.hashes); err != nil {
 		return err
@@ -187,7 +189,7 @@ func (l *chatLoad) playTurn(ctx context.Context, c *conversation) error {
 
 // openSession opens a conversation's session on its owner, following it if it has moved.
 func (l *chatLoad) openSession(ctx context.Context, c *conversation) (*client.Session, error) {
-	retention := &client.Retention{TTL: abandonedSessionLife, RefreshOnHit: true}
+	retention := &client.Retention{TTL: sessionTTL, RefreshOnHit: true}
 	options := client.SessionOptions{Name: c.session, Namespace: l.namespace, Retention: retention}
 	session, err := l.engines[c.node].OpenSession(ctx, options)
 	if !errors.Is(err, paging.ErrMoved) {

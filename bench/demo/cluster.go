@@ -13,7 +13,7 @@ import (
 )
 
 const (
-	demoClusterNVMe = 256 << 20 // per node, for copies, on top of its share of demoNVMe
+	demoClusterNVMe = 256 << 20 // extra space per node for copies of its peers' blocks
 	// MinNodes is the smallest supported cluster.
 	MinNodes = 2
 	// MaxNodes is the largest supported cluster. All nodes share one machine.
@@ -111,7 +111,7 @@ func newClusterReport(standalone, clustered *bench.ClusterRun, elapsed time.Dura
 	r.RemoteHitBlocks = r.HitByTier.Remote
 	r.HitWithoutDirectory = r.standalone.Hit
 	for _, o := range r.Outages {
-		r.RecoveryMS = max(r.RecoveryMS, o.OwnershipMS, o.FoundMS)
+		r.RecoveryMS = max(r.RecoveryMS, o.FailoverMS, o.RejoinMS)
 	}
 	return r
 }
@@ -157,11 +157,9 @@ func (r *ClusterReport) Rows() []report.Row {
 			rows,
 			report.NewRow(name, o.Node, fmt.Sprintf(
 				"directory writable after %s; restarted in %s, serving peers after %s",
-				report.FormatMicros(
-					1e3*o.OwnershipMS,
-				),
+				report.FormatMicros(1e3*o.FailoverMS),
 				report.FormatMicros(1e3*o.ReadyMS),
-				report.FormatMicros(1e3*o.FoundMS),
+				report.FormatMicros(1e3*o.RejoinMS),
 			)),
 		)
 	}

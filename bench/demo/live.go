@@ -38,7 +38,7 @@ type LiveConfig struct {
 	OnError func(error)
 }
 
-// LiveCluster says how to reach a running demo.
+// LiveCluster holds the addresses and the token of a running demo.
 type LiveCluster struct {
 	URL   string     `json:"url"`   // of the first node's console, with the token
 	Token string     `json:"token"` // has the read-only role
@@ -80,7 +80,7 @@ func RunLive(ctx context.Context, cfg LiveConfig) (err error) {
 		return err
 	}
 	for i, n := range fleet.Nodes {
-		defer func() { err = errors.Join(err, n.Daemon.Kill()) }() // nothing is worth flushing
+		defer func() { err = errors.Join(err, n.Daemon.Kill()) }() // the data is about to be deleted, so skip the flush
 		live.Nodes = append(live.Nodes, LiveNode{
 			Name:    harness.NodeName(i),
 			Console: "http://" + n.Daemon.ReadyField("http") + console.Path,
@@ -149,7 +149,7 @@ func writeLiveConfig(dir string, engineTokens map[string]string, consoleToken st
 		"gossip-key": path("gossip.key"),
 		"staging":    "4MiB",
 
-		// The nodes share a machine with a browser, and should not take a pause for a failure.
+		// The nodes share a machine with a browser, so a short stall must not trigger an election.
 		"election-timeout": "1s",
 	})
 	return path("kvtier.yaml"), errors.Join(

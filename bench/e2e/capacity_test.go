@@ -13,6 +13,7 @@ import (
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
+// The capacity planner's predicted hit rate matches that of a real node replaying the same trace.
 func TestCapacityPredictsReplay(t *testing.T) {
 	skipIfShort(t)
 	trace, err := bench.OpenTrace(bench.FullTrace)

@@ -27,9 +27,9 @@ import (
 
 // fileKind is a kind of file that a node writes.
 type fileKind struct {
-	glob     string // relative to the node's directory
-	empty    bool   // the file has no contents, so it can only be deleted
-	rebuilds bool   // damage makes the node rebuild its directory replica
+	glob         string // relative to the node's directory
+	empty        bool   // the file has no contents, so it can only be deleted
+	wantsRebuild bool   // damage makes the node rebuild its directory replica
 
 	// If set, damage stops the node with an error that contains remedy followed by the path of
 	// clearDir. The test then empties that directory.
@@ -46,11 +46,11 @@ func fileKinds() []fileKind {
 		{glob: "data/write-budget.json"},
 		{glob: "data/purges.json"},
 		{glob: "data/purges.json.bak"},
-		{glob: "data/directory/log/*.wal", rebuilds: true},
-		{glob: "data/directory/log/manifest.json", rebuilds: true},
-		{glob: "data/directory/log/end", rebuilds: true},
-		{glob: "data/directory/snapshots/*/meta.json", rebuilds: true},
-		{glob: "data/directory/snapshots/*/state.bin", rebuilds: true},
+		{glob: "data/directory/log/*.wal", wantsRebuild: true},
+		{glob: "data/directory/log/manifest.json", wantsRebuild: true},
+		{glob: "data/directory/log/end", wantsRebuild: true},
+		{glob: "data/directory/snapshots/*/meta.json", wantsRebuild: true},
+		{glob: "data/directory/snapshots/*/state.bin", wantsRebuild: true},
 		{glob: "data/nvme/FORMAT", remedy: "remove the contents of ", clearDir: "data/nvme"},
 		{glob: "data/nvme/OWNER"},
 		{glob: "data/nvme/LOCK", empty: true},
@@ -87,16 +87,17 @@ var fileFaults = []struct {
 	{"deleted", func(path string, _ []byte) error { return os.Remove(path) }},
 }
 
-// shortCases run with -short.
+// shortCases lists the only cases that run with -short.
 var shortCases = []string{
 	"data/directory/log/*.wal truncated on the leader",
 	"data/sessions/*.sst flipped on a follower",
 	"data/node.json deleted on a follower",
 }
 
-// TestCorruptionMatrix damages every kind of file in every way, on the leader and on a follower, one
-// node at a time. The node must repair itself or stop with a remedy that works. Afterwards each
-// session has its one owner and every acknowledged append, and no page is wrong.
+// TestCorruptionMatrix damages every kind of file in every way, on the leader and on a follower,
+// one node at a time. The node must either repair itself or stop with an error that suggests a
+// working remedy. Afterwards each session must have its original owner and every acknowledged
+// append, and no page may have wrong contents.
 func TestCorruptionMatrix(t *testing.T) {
 	c := startSessionCluster(t)
 
@@ -167,21 +168,21 @@ func (c *sessionCluster) damageAndRestart(victim int, kind fileKind, damage func
 		}
 	}
 	if damaged == 0 {
-		c.t.Fatal("the node has no such file")
+		c.t.Fatal("the node has no file to damage that matches ", kind.glob)
 	}
 
 	err := c.start(victim)
 	if kind.remedy != "" {
 		dir := filepath.Join(node.Config.Dir, kind.clearDir)
 		if err == nil || !strings.Contains(err.Error(), kind.remedy+dir) {
-			c.t.Fatalf("the node did not stop with its remedy: %v", err)
+			c.t.Fatalf("start returned %v, want an error that suggests %q", err, kind.remedy+dir)
 		}
 		c.must(errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o700)))
 		err = c.start(victim)
 	}
 	c.must(err)
 
-	// The local cache serves at once. Only damage to its own files may cost it pages.
+	// The node serves local hits at once. It may only lose pages if its NVMe files were damaged.
 	hits := c.countHits(victim, c.newestBlocks(victim))
 	if !strings.HasPrefix(kind.glob, "data/nvme") && hits != blocksPerRound {
 		c.t.Errorf("%d of %d local blocks hit", hits, blocksPerRound)
@@ -197,12 +198,13 @@ func (c *sessionCluster) damageAndRestart(victim int, kind fileKind, damage func
 	status, err := c.Status(c.t.Context(), victim)
 	c.must(err)
 	rebuilds := status.Counters["kvtier_directory_rebuilds_total"]
-	kept, _ := filepath.Glob(filepath.Join(node.Config.Dir, "data/quarantine/directory-*"))
+	quarantined, _ := filepath.Glob(filepath.Join(node.Config.Dir, "data/quarantine/directory-*"))
 	mayBeHarmless := strings.Contains(c.t.Name(), "flipped")
-	badRebuild := rebuilds > 0 && (!kind.rebuilds || len(kept) == 0)
-	missedRebuild := rebuilds == 0 && kind.rebuilds && !mayBeHarmless
+	badRebuild := rebuilds > 0 && (!kind.wantsRebuild || len(quarantined) == 0)
+	missedRebuild := rebuilds == 0 && kind.wantsRebuild && !mayBeHarmless
 	if badRebuild || missedRebuild {
-		c.t.Errorf("the replica was rebuilt %v times, and %d damaged ones were kept", rebuilds, len(kept))
+		c.t.Errorf("the replica was rebuilt %v times and %d copies were quarantined; want a rebuild: %v",
+			rebuilds, len(quarantined), kind.wantsRebuild)
 	}
 }
 
@@ -231,8 +233,8 @@ func (c *sessionCluster) checkFileKinds(dir string) {
 	}))
 }
 
-// The lost-quorum procedure in docs/guides/cluster.md keeps the sessions of a survivor that has
-// restarted and so has applied nothing.
+// The lost-quorum procedure in docs/guides/cluster.md preserves the sessions, even if the surviving
+// node has restarted and therefore has not applied any of its Raft log.
 func TestLostQuorumProcedure(t *testing.T) {
 	c := startSessionCluster(t)
 	c.appendToAllSessions()
@@ -492,7 +494,7 @@ func (c *sessionCluster) countHits(node int, hashes []paging.BlockHash) (hits in
 		c.must(err)
 		if page, hit := lease.Page(0, 0); hit {
 			if (workload.Content{}).Check(page.Bytes(), firstPageOf(ns, block[0])) >= 0 {
-				c.t.Fatal("wrong page")
+				c.t.Fatalf("block %s has wrong contents", block[0].Short())
 			}
 			c.must(page.Close())
 			hits++
@@ -525,7 +527,7 @@ func (c *sessionCluster) checkOwners() {
 			)
 		}
 		if slices.Sort(got); !slices.Equal(got, want) {
-			c.t.Fatalf("%s shows %q, want %q", harness.NodeName(node), got, want)
+			c.t.Fatalf("%s lists sessions (name, owner, epoch, blocks) %q, want %q", harness.NodeName(node), got, want)
 		}
 	}
 }

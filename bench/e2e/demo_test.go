@@ -25,6 +25,8 @@ func clusterTempDir(t testing.TB) string {
 	return dir
 }
 
+// The cluster demo beats standalone nodes, survives both kills, completes its migration and drain,
+// and removes its files.
 func TestDemoCluster(t *testing.T) {
 	dir := clusterTempDir(t)
 	var last, total int64
@@ -45,23 +47,25 @@ func TestDemoCluster(t *testing.T) {
 	if err := r.Err(); err != nil {
 		t.Errorf("%v\n%+v", err, r)
 	}
-	if r.RemoteHitBlocks == 0 || r.Hit <= r.HitWithoutDirectory || r.HitWithoutDirectory == 0 ||
-		r.ServedDuringOutage == 0 {
+	beatsStandalone := r.HitWithoutDirectory != 0 && r.Hit > r.HitWithoutDirectory
+	if !beatsStandalone || r.RemoteHitBlocks == 0 || r.ServedDuringOutage == 0 {
 		t.Errorf("the cluster did not outperform standalone nodes: %+v", r)
 	}
-	if len(r.Outages) != 2 || !r.Outages[0].Leader || r.Outages[1].Leader || r.Outages[0].Node == r.Outages[1].Node ||
-		r.RecoveryMS <= 0 {
+	leaderThenFollower := len(r.Outages) == 2 && r.Outages[0].Leader && !r.Outages[1].Leader &&
+		r.Outages[0].Node != r.Outages[1].Node
+	if !leaderThenFollower || r.RecoveryMS <= 0 {
 		t.Errorf("outages = %+v, want the leader and then a follower", r.Outages)
 	}
 
 	if last != total || total != 2*r.Requests+bench.ScenarioSteps {
 		t.Errorf("progress ended at %d of %d", last, total)
 	}
-	if s := r.Session; s == nil || s.BytesCopied < bench.ScenarioBytes || s.Bytes < s.BytesCopied || s.Decodes != 4 ||
-		s.PauseMS <= 0 ||
-		s.DrainedBytes == 0 ||
-		s.Fetches == 0 {
-		t.Errorf("unexpected session result: %+v", s)
+
+	s := r.Session
+	migrated := s != nil && s.BytesCopied >= bench.ScenarioBytes && s.Bytes >= s.BytesCopied && s.PauseMS > 0
+	drained := s != nil && s.DrainedBytes != 0 && s.Fetches != 0
+	if !migrated || !drained || s.Decodes != 4 {
+		t.Errorf("session scenario = %+v, want a full migration, 4 decodes and a drain under load", s)
 	}
 
 	checkClusterReport(t, r)
@@ -83,7 +87,10 @@ func checkClusterReport(t *testing.T, r *demo.ClusterReport) {
 		t.Fatal(err)
 	}
 
-	for _, key := range []string{"requests", "served_requests", "wrong_pages", "hit_by_tier", "remote_hit_blocks", "hit_without_directory", "recovery_ms", "session"} {
+	for _, key := range []string{
+		"requests", "served_requests", "wrong_pages", "hit_by_tier",
+		"remote_hit_blocks", "hit_without_directory", "recovery_ms", "session",
+	} {
 		if _, ok := keys[key]; !ok {
 			t.Errorf("the report has no %s", key)
 		}
@@ -94,7 +101,10 @@ func checkClusterReport(t *testing.T, r *demo.ClusterReport) {
 		t.Fatal(err)
 	}
 
-	for _, row := range []string{"without directory", "from other nodes", "leader killed", "node killed", "wrong pages", "lost durable blocks", "session migrated", "pause", "node drained", "failed fetches"} {
+	for _, row := range []string{
+		"without directory", "from other nodes", "leader killed", "node killed", "wrong pages",
+		"lost durable blocks", "session migrated", "pause", "node drained", "failed fetches",
+	} {
 		if !strings.Contains(table.String(), row) {
 			t.Errorf("the table has no row %q:\n%s", row, &table)
 		}

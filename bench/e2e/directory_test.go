@@ -8,6 +8,7 @@ import (
 	"github.com/kvtier/kvtier/bench"
 )
 
+// A small run of "bench directory" finds no wrong claims and takes every measurement.
 func TestDirectoryWorkload(t *testing.T) {
 	skipIfShort(t)
 	r, err := bench.Directory(
@@ -29,14 +30,28 @@ func TestDirectoryWorkload(t *testing.T) {
 	if err := r.Err(); err != nil {
 		t.Error(err)
 	}
-	if r.ClaimsPerS <= 0 || r.Lookup512US.P50 <= 0 || r.BytesPerClaim <= 0 || r.VisibleMS.P50 <= 0 ||
-		r.GCPauseUS.Max < r.GCStoppingUS.Max ||
-		r.LateUS.Max <= 0 ||
-		r.ApplyMS <= 0 ||
-		r.FullPromptVisibleMS.P50 <= 0 ||
-		r.ApplyStallMS <= 0 ||
-		r.Snapshots < bench.DirectoryNodes ||
-		r.FailoverMS <= 0 {
-		t.Errorf("unexpected result: %+v", r)
+
+	for name, value := range map[string]float64{
+		"claims per second":              r.ClaimsPerS,
+		"lookup latency":                 r.Lookup512US.P50,
+		"bytes per claim":                r.BytesPerClaim,
+		"propagation delay":              r.VisibleMS.P50,
+		"scheduler delay":                r.SchedulerDelayUS.Max,
+		"apply latency":                  r.ApplyMS,
+		"apply latency during snapshots": r.ApplyStallMS,
+		"prompt visibility when full":    r.FullPromptVisibleMS.P50,
+		"failover time":                  r.FailoverMS,
+	} {
+		if value <= 0 {
+			t.Errorf("%s = %v, want a positive measurement", name, value)
+		}
+	}
+
+	if r.GCPauseUS.Max < r.GCStoppingUS.Max {
+		t.Errorf("the longest GC pause, %v us, is shorter than its stopping phase, %v us",
+			r.GCPauseUS.Max, r.GCStoppingUS.Max)
+	}
+	if r.Snapshots < bench.DirectoryNodes {
+		t.Errorf("got %d snapshots, want at least one per node", r.Snapshots)
 	}
 }

@@ -57,23 +57,23 @@ func (c *faultCluster) dataDir(i int) string {
 
 // fillDisk temporarily uses up all free space on a node's disk.
 func (c *faultCluster) fillDisk(role bench.KillTarget) (failover, recovery time.Duration) {
-	o, err := c.PrepareOutage(c.t.Context(), role)
+	outage, err := c.PrepareOutage(c.t.Context(), role)
 	c.must(err)
-	filler := filepath.Join(c.dataDir(o.Victim), "filler")
+	filler := filepath.Join(c.dataDir(outage.Victim), "filler")
 
 	// dd is expected to fail with ENOSPC.
 	_ = exec.CommandContext(c.t.Context(), "dd", "if=/dev/zero", "of="+filler, "bs=1M").Run()
-	failover = c.timeFailover(o.Victim)
+	failover = c.timeFailover(outage.Victim)
 	c.pause(faultDuration)
 	c.must(os.Remove(filler))
-	return failover, c.timeRejoin(o.Victim, o)
+	return failover, c.timeRejoin(outage.Victim, outage)
 }
 
 // freezeDisk temporarily blocks all writes to the leader's disk.
 func (c *faultCluster) freezeDisk() (failover, recovery time.Duration) {
-	o, err := c.PrepareOutage(c.t.Context(), bench.KillLeader)
+	outage, err := c.PrepareOutage(c.t.Context(), bench.KillLeader)
 	c.must(err)
-	mountPoint := c.dataDir(o.Victim)
+	mountPoint := c.dataDir(outage.Victim)
 	c.must(exec.Command("fsfreeze", "--freeze", mountPoint).Run())
 	thawed := false
 	thaw := func() {
@@ -86,12 +86,13 @@ func (c *faultCluster) freezeDisk() (failover, recovery time.Duration) {
 	}
 	defer thaw() // a frozen file system would block cleanup
 
-	failover = c.timeFailover(o.Victim)
+	failover = c.timeFailover(outage.Victim)
 	c.pause(faultDuration)
 	thaw()
-	return failover, c.timeRejoin(o.Victim, o)
+	return failover, c.timeRejoin(outage.Victim, outage)
 }
 
+// The cluster keeps serving, and recovers, when a node's disk fills up or hangs.
 func TestClusterSurvivesDiskFaults(t *testing.T) {
 	if os.Getenv("KVTIER_TORTURE") == "" {
 		t.Skip("requires KVTIER_TORTURE")
@@ -99,19 +100,13 @@ func TestClusterSurvivesDiskFaults(t *testing.T) {
 
 	startFaultCluster(t, func(_ int, dir string) { mountDisk(t, dir) }).run([]fault{
 		{
-			"disk of a follower full",
-			false,
-			false,
-			false,
-			func(c *faultCluster) (failover, recovery time.Duration) { return c.fillDisk(bench.KillFollower) },
+			name:   "disk of a follower full",
+			inject: func(c *faultCluster) (failover, recovery time.Duration) { return c.fillDisk(bench.KillFollower) },
 		},
 		{
-			"disk of the leader full",
-			false,
-			false,
-			false,
-			func(c *faultCluster) (failover, recovery time.Duration) { return c.fillDisk(bench.KillLeader) },
+			name:   "disk of the leader full",
+			inject: func(c *faultCluster) (failover, recovery time.Duration) { return c.fillDisk(bench.KillLeader) },
 		},
-		{"log disk of the leader hangs", false, false, false, (*faultCluster).freezeDisk},
+		{name: "log disk of the leader hangs", inject: (*faultCluster).freezeDisk},
 	})
 }

@@ -19,16 +19,31 @@ import (
 
 // drainFaults lists the faults to inject during a drain.
 func drainFaults() []migrationFault {
-	all := migrationFaults()
 	return []migrationFault{
-		{"SIGKILL of the leader", true, false, func(c *faultCluster, _, _ int) { c.killAndRestart(c.leader()) }},
-		{"SIGKILL of the drained node", false, false, all[0].inject},
-		{"SIGKILL of a target node", false, false, all[1].inject},
-		{"link of the drained node cut for 12 s", true, true, all[4].inject},
-		{"undrained, and drained again", false, false, func(c *faultCluster, node, via int) { c.undrain(via, node) }},
+		{
+			name: "SIGKILL of the leader", byDefault: true,
+			inject: func(c *faultCluster, _, _ int) { c.killAndRestart(c.leader()) },
+		},
+		{
+			name:   "SIGKILL of the drained node",
+			inject: func(c *faultCluster, drained, _ int) { c.killAndRestart(drained) },
+		},
+		{
+			name:   "SIGKILL of a target node",
+			inject: func(c *faultCluster, _, target int) { c.killAndRestart(target) },
+		},
+		{
+			name: "link of the drained node cut for 12 s", byDefault: true, needsNetns: true,
+			inject: func(c *faultCluster, drained, _ int) { c.cutLink(drained, 4*faultDuration) },
+		},
+		{
+			name:   "undrained, and drained again",
+			inject: func(c *faultCluster, drained, via int) { c.undrain(via, drained) },
+		},
 	}
 }
 
+// undrain returns node to service through the admin API of node via, retrying until it succeeds.
 func (c *faultCluster) undrain(via, node int) {
 	adminClient, err := admin.Open(client.Config{Socket: c.Fleet.Nodes[via].Daemon.Socket()})
 	c.must(err)
@@ -46,6 +61,7 @@ func (c *faultCluster) drainWithFault(number, node int, f migrationFault) (attem
 	ctx, cancel := context.WithTimeout(c.t.Context(), 3*bench.RecoveryTimeout)
 	defer cancel()
 
+	// Give the node a session and blocks that no other node holds.
 	other := (node + 1) % faultNodes
 	hashes, err := c.StoreProbes(ctx, node, sessionBlocks, true)
 	c.must(err)
@@ -58,6 +74,8 @@ func (c *faultCluster) drainWithFault(number, node int, f migrationFault) (attem
 	c.must(s.Append(0, hashes))
 	c.must(s.Wait(ctx))
 	s.Close()
+
+	// Start the throttled drain, and wait until it is copying.
 	copying := make(chan struct{})
 	done := make(chan error, 1)
 	go func() {
@@ -76,6 +94,7 @@ func (c *faultCluster) drainWithFault(number, node int, f migrationFault) (attem
 		c.t.Fatalf("drain ended before copying: %v", err)
 	}
 
+	// If the fault ends the drain, retry through each of the other two nodes in turn.
 	f.inject(c, node, other)
 	start := time.Now()
 	err = <-done
@@ -87,6 +106,7 @@ func (c *faultCluster) drainWithFault(number, node int, f migrationFault) (attem
 		err = c.drainVia(ctx, (node+1+attempts%2)%faultNodes, node, func(*admin.PlanStatus) {})
 	}
 
+	// The session must have moved, and the unique blocks must be readable elsewhere.
 	recovery = time.Since(start)
 	if owner := c.awaitOwner(ctx, name); owner == node {
 		c.t.Errorf("%s: the drained node still owns the session", f.name)

@@ -45,17 +45,20 @@ func runWithFailpoint(t *testing.T, failpoints, args string, report any) int {
 
 // Each injected bug must show up in the report and the exit code.
 func TestFailpointIsDetected(t *testing.T) {
+	wrongPages := func(r *bench.ReplayReport) int64 { return r.WrongPages }
 	for _, c := range []struct {
 		name, failpoints, args string
-		count                  func(r *bench.ReplayReport) int64
+		count                  func(r *bench.ReplayReport) int64 // the errors that the bug should cause
 	}{
-		{"skip-verify", "skip-verify", smallArgs + " --kill-at 0.5 --durable-every 1 --damage 400", func(r *bench.ReplayReport) int64 { return r.WrongPages }},
-		{"neighbour-page", "neighbour-page", smallArgs, func(r *bench.ReplayReport) int64 { return r.WrongPages }},
-		{"neighbour-page in the demo", "neighbour-page", "demo -o json", func(r *bench.ReplayReport) int64 { return r.WrongPages }},
-		{"wrong-block-table", "wrong-block-table", "demo -o json", func(r *bench.ReplayReport) int64 { return r.WrongDecodes }},
-		{"skip-device-copy", "skip-device-copy", "demo -o json", func(r *bench.ReplayReport) int64 { return r.WrongPages }},
-		{"neighbour-page in the cluster demo", "neighbour-page", "demo --nodes 3 -o json", func(r *bench.ReplayReport) int64 { return r.WrongPages }},
-		{"reuse-leased-slot", "reuse-leased-slot", "bench replay -o json --block-bytes 4KiB --ram 2MiB --nvme 64MiB --clients 4",
+		{"skip-verify", "skip-verify", smallArgs + " --kill-at 0.5 --durable-every 1 --damage 400", wrongPages},
+		{"neighbour-page", "neighbour-page", smallArgs, wrongPages},
+		{"neighbour-page in the demo", "neighbour-page", "demo -o json", wrongPages},
+		{"wrong-block-table", "wrong-block-table", "demo -o json",
+			func(r *bench.ReplayReport) int64 { return r.WrongDecodes }},
+		{"skip-device-copy", "skip-device-copy", "demo -o json", wrongPages},
+		{"neighbour-page in the cluster demo", "neighbour-page", "demo --nodes 3 -o json", wrongPages},
+		{"reuse-leased-slot", "reuse-leased-slot",
+			"bench replay -o json --block-bytes 4KiB --ram 2MiB --nvme 64MiB --clients 4",
 			func(r *bench.ReplayReport) int64 { return r.WrongPages + r.LostPages }},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -71,7 +74,8 @@ func TestFailpointIsDetected(t *testing.T) {
 	}
 }
 
-// The bug shows only if a kill lands between a page's record and its data, so run several rounds.
+// The failpoint publishes a page's index record before its data is written. That only causes damage
+// if a kill lands between the two, so run several rounds.
 func TestFailpointPublishFirst(t *testing.T) {
 	const crash = "bench crash -o json --seed 1 --rounds "
 	found := func(r *bench.CrashReport) int64 { return r.CorruptPages + r.WrongPages + r.LostDurableBlocks }
@@ -111,8 +115,7 @@ func TestFailpointDropClaimReleases(t *testing.T) {
 func TestFailpointSkipTargetCheck(t *testing.T) {
 	var r demo.ClusterReport
 	code := runWithFailpoint(t, "skip-target-check", "demo --nodes 3 -o json", &r)
-	if code != 1 || r.Session == nil ||
-		r.Session.Recomputed == 0 {
-		t.Errorf("exit %d, %+v", code, r.Session)
+	if code != 1 || r.Session == nil || r.Session.Recomputed == 0 {
+		t.Errorf("exit %d with session %+v, want exit 1 and recomputed blocks", code, r.Session)
 	}
 }

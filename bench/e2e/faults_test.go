@@ -23,7 +23,9 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// faultCluster is a three-node cluster under continuous load.
+// faultCluster is a three-node cluster of real daemons under continuous load. Tests inject faults
+// into it and check that no request fails and no page is wrong. Where possible, each node runs in
+// its own network namespace, so that its link can be impaired.
 type faultCluster struct {
 	*bench.ClusterRun
 	t    *testing.T
@@ -253,13 +255,13 @@ func (c *faultCluster) must(err error) {
 func fromMillis(f float64) time.Duration { return time.Duration(f * float64(time.Millisecond)) }
 
 // kill sends SIGKILL to the chosen node and restarts it.
-func (c *faultCluster) kill(k bench.KillTarget) (failover, recovery time.Duration) {
-	outage, err := c.PrepareOutage(c.t.Context(), k)
+func (c *faultCluster) kill(target bench.KillTarget) (failover, recovery time.Duration) {
+	outage, err := c.PrepareOutage(c.t.Context(), target)
 	c.must(err)
 	c.Fleet.Nodes[outage.Victim].BeginOutage()
 	c.must(c.RunOutage(c.t.Context(), outage))
 	last := c.Outages[len(c.Outages)-1]
-	return fromMillis(last.OwnershipMS), fromMillis(last.FoundMS)
+	return fromMillis(last.FailoverMS), fromMillis(last.RejoinMS)
 }
 
 // timeFailover returns the time until the surviving nodes can update the directory.
@@ -445,7 +447,7 @@ func (c *faultCluster) joinForeignNode() (failover, recovery time.Duration) {
 	cfg := c.Config.Node
 	cfg.Dir = clusterTempDir(c.t)
 	cfg.Program = c.net.wrapIn(c.net.hub(), daemonBinary(c.t), cfg.Dir)
-	cfg.Args = append(slices.Clone(cfg.Args), "--name", "stranger", "--peer-listen",
+	cfg.Args = append(slices.Clone(cfg.Args), "--name", "foreign", "--peer-listen",
 		fmt.Sprintf("10.77.0.254:%d", peerPort), "--gossip-listen", fmt.Sprintf("10.77.0.254:%d", gossipPort))
 
 	// The first start joins the node's own address and so creates a cluster. The second joins ours.

@@ -50,19 +50,11 @@ func migrationFaults() []migrationFault {
 		},
 		{
 			name: "link of the target cut for 3 s", byDefault: true, needsNetns: true,
-			inject: func(c *faultCluster, _, target int) {
-				c.net.ip(c.net.hub(), "link set %s down", c.net.port(target))
-				c.pause(faultDuration)
-				c.net.ip(c.net.hub(), "link set %s up", c.net.port(target))
-			},
+			inject: func(c *faultCluster, _, target int) { c.cutLink(target, faultDuration) },
 		},
 		{
 			name: "link of the owner cut for 12 s", needsNetns: true,
-			inject: func(c *faultCluster, source, _ int) {
-				c.net.ip(c.net.hub(), "link set %s down", c.net.port(source))
-				c.pause(4 * faultDuration)
-				c.net.ip(c.net.hub(), "link set %s up", c.net.port(source))
-			},
+			inject: func(c *faultCluster, source, _ int) { c.cutLink(source, 4*faultDuration) },
 		},
 		{
 			name: "link of the target at 5 Mbit/s for 3 s", needsNetns: true,
@@ -73,6 +65,13 @@ func migrationFaults() []migrationFault {
 			},
 		},
 	}
+}
+
+// cutLink disconnects a node from the network for the given duration.
+func (c *faultCluster) cutLink(node int, duration time.Duration) {
+	c.net.ip(c.net.hub(), "link set %s down", c.net.port(node))
+	c.pause(duration)
+	c.net.ip(c.net.hub(), "link set %s up", c.net.port(node))
 }
 
 // killAndRestart kills a node and restarts it after its peers have had time to detect the failure.
@@ -159,7 +158,7 @@ func (c *faultCluster) migrateWithFault(number, source int, f migrationFault) (s
 	c.checkSessionUsable(ctx, owner, name, hashes)
 	recovery = time.Since(start)
 	if owner != source && owner != target {
-		c.t.Errorf("node %d owns the session", owner+1)
+		c.t.Errorf("node %d owns the session, want the source or the target", owner+1)
 	}
 	return <-done, recovery
 }

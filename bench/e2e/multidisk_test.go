@@ -145,6 +145,7 @@ func (n *diskNode) awaitState(disk int, state string) {
 	testutil.Eventually(n.t, n.paths[disk]+" is "+state, func() bool { return n.disks()[disk].State == state })
 }
 
+// Losing, resetting or unmounting one disk loses only the pages on that disk.
 func TestAFailedDiskCostsOnlyItsOwnPages(t *testing.T) {
 	n := startDiskNode(t, 4)
 	n.storePrompts(16)
@@ -159,7 +160,7 @@ func TestAFailedDiskCostsOnlyItsOwnPages(t *testing.T) {
 	remaining -= before[0].Pages
 	n.wantHits("removed disk", original, remaining)
 	n.storePrompts(2)
-	n.must(os.Mkdir(n.paths[0], 0o700)) // fails if the node has created it
+	n.must(os.Mkdir(n.paths[0], 0o700)) // fails if the node has recreated the directory
 	n.awaitState(0, "ready")
 
 	// After a crash, disk 1 has lost its index and disk 2 is not mounted.
@@ -168,16 +169,16 @@ func TestAFailedDiskCostsOnlyItsOwnPages(t *testing.T) {
 	n.must(os.Rename(n.paths[2], n.paths[2]+".away"))
 	n.start()
 	if d := n.disks(); d[1].State != "ready" || d[1].Resets != 1 || d[2].State != "failed" || d[3].Resets != 0 {
-		t.Fatalf("after the restart: %+v", d)
+		t.Fatalf("disks after the restart: %+v; want disk 1 reset, disk 2 failed and disk 3 untouched", d)
 	}
 	remaining -= before[1].Pages
 	n.wantHits("reset and missing disk", original, remaining-before[2].Pages)
 
-	n.must(os.Rename(n.paths[2]+".away", n.paths[2])) // fails if the node has created it
+	n.must(os.Rename(n.paths[2]+".away", n.paths[2])) // fails if the node has recreated the directory
 	n.awaitState(2, "ready")
 	n.wantHits("returned disk", original, remaining)
 
-	// A node with a new identity resets all of them.
+	// A node with a new identity resets all disks.
 	n.stop()
 	n.must(os.RemoveAll(filepath.Join(n.cfg.Dir, "data")))
 	n.start()
@@ -186,6 +187,7 @@ func TestAFailedDiskCostsOnlyItsOwnPages(t *testing.T) {
 	n.stop()
 }
 
+// A node that restarts with smaller disks drops low-priority blocks first.
 func TestShrinkingKeepsHighPriorityBlocks(t *testing.T) {
 	n := startDiskNode(t, 2)
 	n.storePrompts(40) // 80 MiB
@@ -197,7 +199,7 @@ func TestShrinkingKeepsHighPriorityBlocks(t *testing.T) {
 	n.cfg.NVMe = 16 << 20
 	n.start()
 	n.wantHits("high priority", important, uint64(len(important)))
-	n.wantHits("all", n.stored, 256)
+	n.wantHits("all", n.stored, 256) // as many 128 KiB pages as fit on two 16 MiB disks
 	if log := n.daemon.LogTail(); !strings.Contains(log, "dropped_blocks") {
 		t.Errorf("the loss was not logged:\n%s", log)
 	}

@@ -43,6 +43,9 @@ func newTestNet(t testing.TB, nodes int) (*testNet, error) {
 	return n, nil
 }
 
+// Names and addresses. port is node i's interface on the bridge, and altAddress is a second address
+// that the node can move to.
+
 func (n *testNet) hub() string             { return n.prefix + "hub" }
 func (n *testNet) namespace(i int) string  { return fmt.Sprintf("%sn%d", n.prefix, i) }
 func (n *testNet) port(i int) string       { return fmt.Sprintf("port%d", i) }
@@ -61,6 +64,7 @@ func (n *testNet) tc(format string, args ...any) {
 	n.run(n.hub(), "tc "+fmt.Sprintf(format, args...))
 }
 
+// run runs a space-separated command line in a namespace, and fails the test on error.
 func (n *testNet) run(netns, command string) {
 	n.t.Helper()
 	args := append([]string{"netns", "exec", netns}, strings.Fields(command)...)
@@ -74,6 +78,7 @@ func (n *testNet) wrap(i int, program, dir string) string {
 	return n.wrapIn(n.namespace(i), program, dir)
 }
 
+// wrapIn writes a script to dir that execs program in the given namespace, and returns its path.
 func (n *testNet) wrapIn(netns, program, dir string) string {
 	n.t.Helper()
 	path := filepath.Join(dir, "in-"+netns)

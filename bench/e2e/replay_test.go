@@ -77,7 +77,7 @@ func TestReplayReachesOptimalHitRate(t *testing.T) {
 		t.Errorf("block and token hit rates = %v and %v, want %v and %v", r.Hit, r.TokenHit, r.BestHit, r.BestTokenHit)
 	}
 	if r.HitByTier.NVMe == 0 || r.BytesByPath.InPlace != r.HitBlocks*cfg.BlockBytes {
-		t.Errorf("hits %+v, bytes %+v", r.HitByTier, r.BytesByPath)
+		t.Errorf("got hits %+v and bytes %+v, want NVMe hits and every hit read in place", r.HitByTier, r.BytesByPath)
 	}
 	if want := r.HitByTier.NVMe * cfg.BlockBytes; r.BytesByPath.NVMeRead < want ||
 		r.BytesByPath.NVMeRead > want+want/10 {
@@ -96,7 +96,7 @@ func TestReplaySurvivesKills(t *testing.T) {
 	cfg.DurableEvery = 4
 	r := mustReplay(t, cfg)
 	if r.Kills != 2 || r.RecoveredPages == 0 || r.DurableBlocks == 0 || r.UnavailableRequests > 2 {
-		t.Errorf("unexpected result: %+v", r)
+		t.Errorf("got %+v, want 2 kills, recovered and durable blocks, and at most 2 unavailable requests", r)
 	}
 }
 
@@ -116,7 +116,7 @@ func TestReplayOverTCP(t *testing.T) {
 	cfg.KillAt = []float64{0.5}
 	r := mustReplay(t, cfg)
 	if r.BytesByPath.InPlace != 0 || r.BytesByPath.StreamRead == 0 || r.BytesByPath.StreamSent == 0 {
-		t.Errorf("unexpected result: %+v", r.BytesByPath)
+		t.Errorf("bytes by path = %+v, want all of them streamed", r.BytesByPath)
 	}
 }
 
@@ -126,7 +126,12 @@ func TestReplayWithoutDisk(t *testing.T) {
 	cfg.Node.NVMe = 0
 	r := mustReplay(t, cfg)
 	if r.HitByTier.NVMe != 0 || r.Hit >= r.BestHit {
-		t.Errorf("hit %v of %v, %+v", r.Hit, r.BestHit, r.HitByTier)
+		t.Errorf(
+			"hit rate %v (optimum %v) with hits %+v, want a lower rate and no NVMe hits",
+			r.Hit,
+			r.BestHit,
+			r.HitByTier,
+		)
 	}
 }
 
@@ -139,7 +144,7 @@ func TestReplayDetectsCorruption(t *testing.T) {
 	cfg.DurableEvery = 1
 	r := mustReplay(t, cfg)
 	if r.FlippedBits != 400 || r.CorruptPages == 0 {
-		t.Errorf("%d bits flipped, %d pages found corrupt", r.FlippedBits, r.CorruptPages)
+		t.Errorf("%d bits flipped, %d pages found corrupt; want 400 bits and some pages", r.FlippedBits, r.CorruptPages)
 	}
 }
 
@@ -258,7 +263,7 @@ func TestCommitBenchmark(t *testing.T) {
 	}
 
 	if r.Bytes != 16<<20 || r.Ratio <= 0 {
-		t.Errorf("unexpected result: %+v", r)
+		t.Errorf("got %+v, want 16 MiB committed and a positive ratio", r)
 	}
 }
 

@@ -125,8 +125,8 @@ func (r *rolloutCluster) wipeAndRestart(node int) {
 	r.t.Logf("%s was ready %v after it was killed", harness.NodeName(node), time.Since(start).Round(time.Millisecond))
 }
 
-// appendOneBlock adds one block to a session through the node at socket. It never supplies the chain, so
-// only the cluster's own copies can preserve it.
+// appendOneBlock adds one block to a session through the node at socket. It never resends
+// earlier blocks, so the session survives only if the cluster preserves it.
 func (r *rolloutCluster) appendOneBlock(ctx context.Context, socket, name string) error {
 	engine, err := client.Open(ctx, client.Config{Socket: socket})
 	if err != nil {
@@ -265,13 +265,15 @@ func TestRolloutThatWipesEveryNodeLosesNoAppend(t *testing.T) {
 	t.Logf("a busy session has %d acknowledged appends", len(r.acknowledged["s0-0"]))
 }
 
+// A drained node that is wiped comes back drained, ready and voting.
 func TestDrainedNodeStaysDrainedAndReady(t *testing.T) {
 	r := startRolloutCluster(t, 2)
 	r.openSessions()
 	r.expectCLIOn(0, cliSucceeds, "was not drained", "undrain", "n3")
 	r.expectCLIOn(0, cliSucceeds, "", "drain", "n3")
 
-	// The drained node must take its predecessor's vote, or wiping the next node would lose the quorum.
+	// The wiped node must replace its old identity as a voter even though it is drained. Otherwise,
+	// wiping the next node would lose the quorum.
 	r.wipeAndRestart(2)
 	r.expectCLIOn(2, cliSucceeds, `"state": "drained"`, "status", "-o", "json")
 	r.wipeAndRestart(0)
@@ -293,6 +295,6 @@ func TestDrainedNodeStaysDrainedAndReady(t *testing.T) {
 	r.expectCLIOn(0, cliFails, "no leader", "status")
 	r.expectCLIOn(0, cliFails, "no quorum", "nodes", "remove", "n3")
 	if code := r.httpStatus(0, "/readyz"); code != http.StatusOK {
-		t.Errorf("/readyz returns %d without a quorum", code)
+		t.Errorf("/readyz returns %d without a quorum, want 200", code)
 	}
 }

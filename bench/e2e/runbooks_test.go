@@ -21,6 +21,8 @@ type runbookSite struct {
 	dir string
 }
 
+// newRunbookSite creates the servers gpu-1 to gpu-3. Each has a network namespace and its own
+// system directories, and is reached through fake ssh and systemctl commands.
 func newRunbookSite(t *testing.T) *runbookSite {
 	network, err := newTestNet(t, faultNodes)
 	if err != nil {
@@ -77,10 +79,11 @@ func (s *runbookSite) run(what, script string) string {
 	return string(out)
 }
 
+// shellBlock matches a fenced shell block in Markdown, capturing its indentation and its text.
 var shellBlock = regexp.MustCompile("(?ms)^( *)```sh\n(.*?)^ *```")
 
-// follow runs all shell blocks of a runbook as one script.
-func (s *runbookSite) follow(runbook string) {
+// runRunbook runs all shell blocks of a runbook as one script.
+func (s *runbookSite) runRunbook(runbook string) {
 	s.t.Helper()
 	text, err := os.ReadFile(filepath.Join("../../docs/runbooks", runbook))
 	if err != nil {
@@ -94,25 +97,26 @@ func (s *runbookSite) follow(runbook string) {
 		}
 	}
 
-	// A loop that a runbook ends early counts as a failure here.
+	// Runbooks leave a loop with "|| break" when a step fails. Make that fail the test.
 	s.run(runbook, strings.ReplaceAll(script.String(), "|| break", "|| exit 1"))
 }
 
+// The commands in docs/runbooks work when they are run as written.
 func TestRunbooks(t *testing.T) {
 	skipIfShort(t)
 	s := newRunbookSite(t)
-	s.follow("install.md")
-	s.follow("upgrade.md")
-	s.follow("rotate-certificates.md")
+	s.runRunbook("install.md")
+	s.runRunbook("upgrade.md")
+	s.runRunbook("rotate-certificates.md")
 
 	s.run("lose two servers", `for node in gpu-2 gpu-3; do
 			ssh $node systemctl stop kvtier
 			ssh $node rm -rf /var/lib/kvtier
 		done
 		if kvtier health; then exit 1; fi`)
-	s.follow("lost-quorum.md")
+	s.runRunbook("lost-quorum.md")
 
-	s.follow("replace-node.md")
+	s.runRunbook("replace-node.md")
 	if nodes := s.run("list the nodes", "kvtier nodes -o json"); strings.Count(nodes, `"peer_address"`) != 2 {
 		t.Errorf("want two nodes:\n%s", nodes)
 	}

@@ -29,6 +29,7 @@ type resourceUse struct {
 	heapMiB, goroutines, descriptors float64
 }
 
+// resourceUse samples the resources of a node's daemon.
 func (c *faultCluster) resourceUse(node int) resourceUse {
 	s, err := c.Fleet.Status(c.t.Context(), node)
 	c.must(err)
@@ -52,9 +53,7 @@ func (c *faultCluster) injectRandomFault(random *rand.Rand, victim int) string {
 		return "kill"
 
 	case kind == 1 && c.net != nil:
-		c.net.ip(c.net.hub(), "link set %s down", c.net.port(victim))
-		c.pause(duration)
-		c.net.ip(c.net.hub(), "link set %s up", c.net.port(victim))
+		c.cutLink(victim, duration)
 		return fmt.Sprint("partition ", duration)
 
 	case kind == 2 && c.net != nil:
@@ -64,6 +63,7 @@ func (c *faultCluster) injectRandomFault(random *rand.Rand, victim int) string {
 		return fmt.Sprint("one-way partition ", duration)
 	}
 
+	// In all other cases, pause the process.
 	n.BeginOutage()
 	c.must(syscall.Kill(n.Daemon.PID(), syscall.SIGSTOP))
 	c.pause(duration)
@@ -155,7 +155,8 @@ func (c *faultCluster) verifyAllNodes() {
 	}
 }
 
-// checkNoGrowth compares the last quarter of the samples with the second. The first is warm-up.
+// checkNoGrowth compares the last quarter of the samples with the second quarter. The first
+// quarter is warm-up.
 func checkNoGrowth(t *testing.T, samples []resourceUse) {
 	quarter := len(samples) / 4
 	if quarter < 5 {

@@ -48,9 +48,9 @@ func TestTransferWorkloads(t *testing.T) {
 			if err := r.Err(); err != nil {
 				t.Error(err)
 			}
-			if r.Bytes != 32<<20 || r.BytesPerS <= 0 || r.TCPVerifiedBytesPerS <= 0 || r.RatioToTCP <= 0 ||
-				r.CPURatio < 0 {
-				t.Errorf("unexpected result: %+v", r)
+			measured := r.BytesPerS > 0 && r.TCPVerifiedBytesPerS > 0 && r.RatioToTCP > 0 && r.CPURatio >= 0
+			if r.Bytes != 32<<20 || !measured {
+				t.Errorf("got %+v, want 32 MiB transferred and positive rates", r)
 			}
 			if l := r.LimitedTransfer; (l.LimitedRatioToIPerf3 > 0) == (l.LimitedNotMeasured != "") {
 				t.Errorf("%+v: want either a result or a reason for skipping", l)
@@ -72,13 +72,14 @@ func TestDiskWorkload(t *testing.T) {
 		t.Fatal(err)
 	}
 	if r.Err() != nil || r.BytesPerS <= 0 || r.RawBytesPerS <= 0 {
-		t.Errorf("unexpected result: %+v", r)
+		t.Errorf("got %+v, want no wrong pages and positive rates", r)
 	}
 }
 
+// A large remote fetch opens as many connections as --peer-connections allows.
 func TestPeerConnectionsSetting(t *testing.T) {
 	skipIfShort(t)
-	const connections, pageBytes = 16, 8 << 20 // each page is a request, and requests take turns
+	const connections, pageBytes = 16, 8 << 20 // one request per page; requests rotate over connections
 	ctx := t.Context()
 	fleet, err := harness.StartFleet(ctx, harness.NodeConfig{
 		Program: daemonBinary(t),
@@ -124,12 +125,12 @@ func TestPeerConnectionsSetting(t *testing.T) {
 	})
 
 	testutil.Eventually(t, "all connections to the source to be open", func() bool {
-		return establishedTo(t, fleet.Nodes[0].Daemon.ReadyField("peers")) >= connections
+		return countConnectionsTo(t, fleet.Nodes[0].Daemon.ReadyField("peers")) >= connections
 	})
 }
 
-// establishedTo counts the open TCP connections to an IPv4 address.
-func establishedTo(t *testing.T, address string) (count int) {
+// countConnectionsTo counts the open TCP connections to an IPv4 address.
+func countConnectionsTo(t *testing.T, address string) (count int) {
 	t.Helper()
 	fs, err := procfs.NewDefaultFS()
 	if err != nil {

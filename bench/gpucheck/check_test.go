@@ -17,7 +17,7 @@ import (
 )
 
 // The program must time out, and print its report, before run.sh kills it.
-func TestLimits(t *testing.T) {
+func TestTimeoutPrecedesScriptTimeout(t *testing.T) {
 	script, err := os.ReadFile("run.sh")
 	if err != nil {
 		t.Fatal(err)
@@ -28,7 +28,12 @@ func TestLimits(t *testing.T) {
 	_, err = fmt.Sscan(rest, &seconds)
 	if err != nil ||
 		time.Duration(seconds)*time.Second < runTimeout+30*time.Second {
-		t.Errorf("run.sh ends the program after %d s, its own limit is %v: %v", seconds, runTimeout, err)
+		t.Errorf(
+			"run.sh kills the program after %d s, want at least 30 s after %v; error: %v",
+			seconds,
+			runTimeout,
+			err,
+		)
 	}
 }
 
@@ -39,14 +44,14 @@ func TestConformanceDevice(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(o.dir, "conformance.test"), []byte(suite), 0o700); err != nil {
 		t.Fatal(err)
 	}
-	if err := conformance(t.Context(), o); err != nil {
+	if err := runConformance(t.Context(), o); err != nil {
 		t.Error(err)
 	}
 }
 
 // The output of "make gpu-check" is self-contained. It passes on the stub driver and reports a
 // missing driver.
-func TestFolder(t *testing.T) {
+func TestPackagedCheck(t *testing.T) {
 	if testing.Short() {
 		t.Skip("builds the folder, which takes 15 s")
 	}
@@ -72,7 +77,10 @@ func TestFolder(t *testing.T) {
 		t.Errorf("the stub depends on this machine's compiler libraries: %v, %v", needs, err)
 	}
 
-	for library, want := range map[string]bool{filepath.Join(dir, "libcuda-stub.so"): true, filepath.Join(dir, "nothing.so"): false} {
+	for library, wantSuccess := range map[string]bool{
+		filepath.Join(dir, "libcuda-stub.so"): true,
+		filepath.Join(dir, "nothing.so"):      false,
+	} {
 		var r result
 		out, err := exec.CommandContext(t.Context(), filepath.Join(dir, "run.sh"), "-library", library, "-scale",
 			"64").Output()
@@ -84,11 +92,12 @@ func TestFolder(t *testing.T) {
 		if err := json.Unmarshal(out, &r); err != nil {
 			t.Fatalf("no report: %v\n%s", err, out)
 		}
-		if ok := err == nil && len(r.Errors) == 0; ok != want {
-			t.Errorf("%s: %v, errors %v", filepath.Base(library), err, r.Errors)
+		if ok := err == nil && len(r.Errors) == 0; ok != wantSuccess {
+			t.Errorf("%s: got %v and errors %v, want success: %v", filepath.Base(library), err, r.Errors, wantSuccess)
 		}
-		if want &&
-			(r.ForeignReader != "ok" || r.Conformance != "ok" || len(r.Attention) != 3 || len(r.Copies.Copies) == 0 || len(r.Movers) != 3) {
+
+		passed := r.CrossProcess == "ok" && r.Conformance == "ok"
+		if wantSuccess && (!passed || len(r.Attention) != 3 || len(r.Copies.Copies) == 0 || len(r.CopyMethods) != 3) {
 			t.Errorf("incomplete report: %+v", r)
 		}
 	}

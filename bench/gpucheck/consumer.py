@@ -10,44 +10,54 @@ import time
 from kvtier_cuda import Device, Memory  # copied from the Python client by make gpu-check
 
 
-def compare(torch, address, want):
-    device = torch.device("cuda", want["ordinal"])
-    whole = Memory(address, want["bytes"], want["ordinal"]).tensor()
-    heads, dim, tokens = want["kv_heads"], want["dim"], want["page_tokens"]
-    group = want["q_heads"] // heads
-    count = want["pages"] * 2 * tokens * heads * dim
-    pool = whole[want["pool"]:want["pool"] + 2 * count].view(torch.bfloat16).view(want["pages"], 2, tokens, heads, dim)
-    batch = len(want["lengths"])
-    q = whole[want["q"]:want["q"] + 2 * batch * want["q_heads"] * dim].view(torch.bfloat16).view(batch, heads, group, dim).double()
-    ours = whole[want["out"]:want["out"] + 4 * batch * want["q_heads"] * dim].view(torch.float32).view(batch, heads, group, dim).double()
+def compare(torch, address, layout):
+    """Return the worst relative error of kvtier's attention output against PyTorch in float64."""
+    device = torch.device("cuda", layout["ordinal"])
+    memory = Memory(address, layout["bytes"], layout["ordinal"]).tensor()
+
+    def tensor_at(name, count, dtype):
+        size = count * torch.finfo(dtype).bits // 8
+        return memory[layout[name]:layout[name] + size].view(dtype)
+
+    # View the page pool, the query and kvtier's output at their offsets in the shared memory.
+    heads, dim, tokens = layout["kv_heads"], layout["dim"], layout["page_tokens"]
+    group = layout["q_heads"] // heads
+    count = layout["pages"] * 2 * tokens * heads * dim
+    pool = tensor_at("pool", count, torch.bfloat16).view(layout["pages"], 2, tokens, heads, dim)
+    batch = len(layout["lengths"])
+    q_count = batch * layout["q_heads"] * dim
+    q = tensor_at("q", q_count, torch.bfloat16).view(batch, heads, group, dim).double()
+    ours = tensor_at("out", q_count, torch.float32).view(batch, heads, group, dim).double()
+
+    # Recompute attention for each sequence from the pages in its block table.
     worst = 0.0
-    for b, length in enumerate(want["lengths"]):
-        kv = pool[torch.tensor(want["tables"][b], device=device)].double()
+    for b, length in enumerate(layout["lengths"]):
+        kv = pool[torch.tensor(layout["tables"][b], device=device)].double()
         k = kv[:, 0].reshape(-1, heads, dim)[:length]
         v = kv[:, 1].reshape(-1, heads, dim)[:length]
         scores = torch.einsum("hgd,thd->hgt", q[b], k) / dim ** 0.5
-        right = torch.einsum("hgt,thd->hgd", torch.softmax(scores, dim=-1), v)
-        worst = max(worst, float((ours[b] - right).norm() / right.norm()))
-    return {"torch": torch.__version__, "same_address": whole.data_ptr() == address, "relerr": worst}
+        reference = torch.einsum("hgt,thd->hgd", torch.softmax(scores, dim=-1), v)
+        worst = max(worst, float((ours[b] - reference).norm() / reference.norm()))
+    return {"torch": torch.__version__, "same_address": memory.data_ptr() == address, "relerr": worst}
 
 
 def main():
-    want = json.loads(sys.argv[1])
-    device = Device(ordinal=want["ordinal"], library=want["library"])
+    layout = json.loads(sys.argv[1])
+    device = Device(ordinal=layout["ordinal"], library=layout["library"])
     start = time.perf_counter()
-    address = device.reserve(want["bytes"])
-    device.map(3, address, want["bytes"])
-    answer = {"mapped": True, "map_ms": 1e3 * (time.perf_counter() - start), "torch": None}
+    address = device.reserve(layout["bytes"])
+    device.map(3, address, layout["bytes"])
+    result = {"mapped": True, "map_ms": 1e3 * (time.perf_counter() - start), "torch": None}
     try:
         import torch
     except ImportError:
         torch = None
     if torch is not None and torch.cuda.is_available():
-        answer |= compare(torch, address, want)
-        if not answer["same_address"] or not answer["relerr"] < 1e-4:
-            print(json.dumps(answer), file=sys.stderr)
+        result |= compare(torch, address, layout)
+        if not result["same_address"] or not result["relerr"] < 1e-4:
+            print(json.dumps(result), file=sys.stderr)
             sys.exit(1)
-    print(json.dumps(answer))
+    print(json.dumps(result))
 
 
 main()

@@ -13,19 +13,19 @@ import (
 // copyMethod holds the throughput of one copy method by page size. Use it to tune kernelPageBytes
 // in gpu/cuda: the largest size at which "kernel" wins.
 type copyMethod struct {
-	By     string               `json:"by"` // "kernel", "batch" (one driver call) or "loop" (one call per page)
+	Method string               `json:"by"` // "kernel", "batch" (one driver call) or "loop" (one call per page)
 	Copies []bench.DeviceCopies `json:"copies"`
 }
 
 // measureCopyMethods benchmarks each method that the driver supports.
-func measureCopyMethods(ctx context.Context, o options, batches bool) (all []copyMethod, err error) {
-	for _, by := range []string{"kernel", "batch", "loop"} {
-		if by == "batch" && !batches {
+func measureCopyMethods(ctx context.Context, o options, hasBatchCopy bool) (all []copyMethod, err error) {
+	for _, method := range []string{"kernel", "batch", "loop"} {
+		if method == "batch" && !hasBatchCopy {
 			continue
 		}
 
 		kernelPageBytes := int64(-1)
-		if by == "kernel" {
+		if method == "kernel" {
 			kernelPageBytes = math.MaxInt64
 		}
 
@@ -35,8 +35,8 @@ func measureCopyMethods(ctx context.Context, o options, batches bool) (all []cop
 		}
 
 		measured := d
-		if by == "loop" {
-			measured = loop{d}
+		if method == "loop" {
+			measured = unbatchedDevice{d}
 		}
 
 		r, err := bench.Device(ctx, bench.DeviceConfig{Device: measured, Bytes: o.copyBytes(), Rounds: 3})
@@ -46,22 +46,22 @@ func measureCopyMethods(ctx context.Context, o options, batches bool) (all []cop
 		if err := errors.Join(err, d.Close()); err != nil {
 			return all, err
 		}
-		all = append(all, copyMethod{by, r.Copies})
+		all = append(all, copyMethod{method, r.Copies})
 	}
 	return all, nil
 }
 
-// loop wraps a device to submit one copy at a time.
-type loop struct{ gpu.Device }
+// unbatchedDevice wraps a device to submit one copy at a time.
+type unbatchedDevice struct{ gpu.Device }
 
-func (l loop) NewStream() (gpu.Stream, error) {
-	s, err := l.Device.NewStream()
-	return loopStream{s}, err
+func (d unbatchedDevice) NewStream() (gpu.Stream, error) {
+	s, err := d.Device.NewStream()
+	return unbatchedStream{s}, err
 }
 
-type loopStream struct{ gpu.Stream }
+type unbatchedStream struct{ gpu.Stream }
 
-func (s loopStream) Copy(batch []gpu.Copy) error {
+func (s unbatchedStream) Copy(batch []gpu.Copy) error {
 	for i := range batch {
 		if err := s.Stream.Copy(batch[i : i+1]); err != nil {
 			return err

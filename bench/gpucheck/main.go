@@ -24,21 +24,21 @@ import (
 
 // result is the JSON report. A failed step adds to Errors without stopping later steps.
 type result struct {
-	Probe         cuda.Report         `json:"probe"`
-	Device        gpu.Info            `json:"device"`
-	OpenMS        float64             `json:"open_ms"` // context creation and the first module load
-	Copies        *bench.DeviceReport `json:"copies,omitempty"`
-	Movers        []copyMethod        `json:"movers,omitempty"` // copy throughput by method
-	Attention     []attention         `json:"attention,omitempty"`
-	ForeignReader string              `json:"foreign_reader"` // "ok", or what went wrong
-	Torch         json.RawMessage     `json:"torch,omitempty"`
-	Conformance   string              `json:"conformance"` // "ok", or what went wrong
-	Errors        []string            `json:"errors"`
-	Seconds       float64             `json:"seconds"`
+	Probe        cuda.Report         `json:"probe"`
+	Device       gpu.Info            `json:"device"`
+	OpenMS       float64             `json:"open_ms"` // context creation and the first module load
+	Copies       *bench.DeviceReport `json:"copies,omitempty"`
+	CopyMethods  []copyMethod        `json:"movers,omitempty"` // copy throughput by method
+	Attention    []attentionResult   `json:"attention,omitempty"`
+	CrossProcess string              `json:"foreign_reader"` // "ok" if another process can read a pool, or the error
+	Torch        json.RawMessage     `json:"torch,omitempty"`
+	Conformance  string              `json:"conformance"` // "ok", or what went wrong
+	Errors       []string            `json:"errors"`
+	Seconds      float64             `json:"seconds"`
 }
 
-// attention is the result of one decode benchmark.
-type attention struct {
+// attentionResult is the result of one decode benchmark.
+type attentionResult struct {
 	Type      string  `json:"type"`
 	Batch     int     `json:"batch"`
 	Tokens    int     `json:"tokens"`
@@ -55,11 +55,12 @@ const tolerance = 1e-4
 // runTimeout leaves time to print the report before run.sh's 300 s limit.
 const runTimeout = 270 * time.Second
 
+// options holds the command-line settings.
 type options struct {
 	library string
 	ordinal int
-	scale   int64 // sizes are divided by it
-	dir     string
+	scale   int64  // divisor for all workload sizes
+	dir     string // directory of this program and its helper files
 }
 
 // copyBytes returns the bytes per copy round, a multiple of the largest page size.
@@ -99,6 +100,7 @@ func main() {
 	}
 }
 
+// run runs every check and collects the results.
 func run(ctx context.Context, o options) *result {
 	start := time.Now()
 	r := &result{Errors: []string{}}
@@ -128,10 +130,10 @@ func run(ctx context.Context, o options) *result {
 		fail("copies", r.Copies.Err())
 	}
 
-	r.Movers, err = measureCopyMethods(ctx, o, r.Probe.Devices[o.ordinal].Batches)
-	fail("movers", err)
+	r.CopyMethods, err = measureCopyMethods(ctx, o, r.Probe.Devices[o.ordinal].Batches)
+	fail("copy methods", err)
 	for _, t := range []gpu.DType{gpu.BF16, gpu.FP16, gpu.FP32} {
-		a, err := measure(ctx, d, t, o.scale)
+		a, err := measureAttention(ctx, d, t, o.scale)
 		fail("attention "+t.String(), err)
 		if err == nil {
 			r.Attention = append(r.Attention, *a)
@@ -141,22 +143,23 @@ func run(ctx context.Context, o options) *result {
 		}
 	}
 
-	r.ForeignReader = verdict(checkCrossProcess(ctx, d, o))
-	if r.ForeignReader != "ok" {
-		fail("foreign reader", errors.New(r.ForeignReader))
+	r.CrossProcess = okOrError(checkCrossProcess(ctx, d, o))
+	if r.CrossProcess != "ok" {
+		fail("cross-process read", errors.New(r.CrossProcess))
 	}
 
-	r.Torch, err = torch(ctx, d, o)
+	r.Torch, err = compareWithTorch(ctx, d, o)
 	fail("torch", err)
 	fail("close", d.Close())
-	r.Conformance = verdict(conformance(ctx, o))
+	r.Conformance = okOrError(runConformance(ctx, o))
 	if r.Conformance != "ok" {
 		fail("conformance", errors.New(r.Conformance))
 	}
 	return r
 }
 
-func verdict(err error) string {
+// okOrError returns "ok", or the text of err.
+func okOrError(err error) string {
 	if err != nil {
 		return err.Error()
 	}
@@ -165,8 +168,8 @@ func verdict(err error) string {
 
 func millis(d time.Duration) float64 { return float64(d.Microseconds()) / 1e3 }
 
-// decode is an attention launch with its device resources.
-type decode struct {
+// decodeCase is an attention launch with its device resources.
+type decodeCase struct {
 	gpu.Attention
 	mem    gpu.Mem
 	stream gpu.Stream
@@ -175,22 +178,31 @@ type decode struct {
 
 const pageTokens = 64
 
-func newDecode(ctx context.Context, d gpu.Device, t gpu.DType, batch, tokens int) (_ *decode, pool []byte, err error) {
-	l := gpu.NHD(t, pageTokens, 8, 128)
+// newDecodeCase uploads random inputs for batch sequences of the given length. It also returns a
+// host copy of the page pool.
+func newDecodeCase(
+	ctx context.Context,
+	d gpu.Device,
+	t gpu.DType,
+	batch, tokens int,
+) (_ *decodeCase, pool []byte, err error) {
+	layout := gpu.NHD(t, pageTokens, 8, 128)
 	perSeq := (tokens + pageTokens - 1) / pageTokens
-	x := &decode{Attention: gpu.Attention{Layout: l, QHeads: 32, QType: t, Pages: batch * perSeq, MaxPages: perSeq}}
+	c := &decodeCase{Attention: gpu.Attention{
+		Layout: layout, QHeads: 32, QType: t, Pages: batch * perSeq, MaxPages: perSeq,
+	}}
 	rng := rand.New(rand.NewPCG(1, uint64(t)))
 	for range batch {
-		x.SeqLens = append(x.SeqLens, int32(tokens))
+		c.SeqLens = append(c.SeqLens, int32(tokens))
 	}
 
-	for _, p := range rng.Perm(x.Pages) {
-		x.Table = append(x.Table, int32(p))
+	for _, p := range rng.Perm(c.Pages) {
+		c.Table = append(c.Table, int32(p))
 	}
 
 	// Fill the pool with shifted copies of one random table, which is fast and keeps pages
 	// distinct.
-	pool = make([]byte, l.PoolBytes(x.Pages))
+	pool = make([]byte, layout.PoolBytes(c.Pages))
 	table := make([]byte, 1<<16*t.Size())
 	for i := 0; i < len(table); i += t.Size() {
 		t.Store(table[i:], float32(rng.NormFloat64()))
@@ -200,28 +212,30 @@ func newDecode(ctx context.Context, d gpu.Device, t gpu.DType, batch, tokens int
 		copy(pool[i:], table)
 	}
 
-	x.q = append([]byte(nil), table[:x.QBytes()]...)
+	c.q = append([]byte(nil), table[:c.QBytes()]...)
 
 	// Q, the output and the pool share one allocation.
-	qAt := int64(0)
-	outAt := (x.QBytes() + 255) &^ 255
-	poolAt := outAt + (x.OutBytes()+255)&^255
-	if x.mem, err = d.Alloc(poolAt+int64(len(pool)), gpu.Pool); err != nil {
+	qOffset := int64(0)
+	outOffset := (c.QBytes() + 255) &^ 255
+	poolOffset := outOffset + (c.OutBytes()+255)&^255
+	if c.mem, err = d.Alloc(poolOffset+int64(len(pool)), gpu.Pool); err != nil {
 		return nil, nil, err
 	}
-	if x.stream, err = d.NewStream(); err != nil {
+	if c.stream, err = d.NewStream(); err != nil {
 		return nil, nil, err
 	}
 
-	x.Q, x.Out, x.Pool = x.mem.Addr()+gpu.Addr(qAt), x.mem.Addr()+gpu.Addr(outAt), x.mem.Addr()+gpu.Addr(poolAt)
-	err = errors.Join(put(ctx, d, x.stream, x.Q, x.q), put(ctx, d, x.stream, x.Pool, pool))
-	return x, pool, err
+	c.Q = c.mem.Addr() + gpu.Addr(qOffset)
+	c.Out = c.mem.Addr() + gpu.Addr(outOffset)
+	c.Pool = c.mem.Addr() + gpu.Addr(poolOffset)
+	err = errors.Join(upload(ctx, d, c.stream, c.Q, c.q), upload(ctx, d, c.stream, c.Pool, pool))
+	return c, pool, err
 }
 
-func (x *decode) free() error { return errors.Join(x.mem.Free(), x.stream.Close()) }
+func (c *decodeCase) free() error { return errors.Join(c.mem.Free(), c.stream.Close()) }
 
-// measure times a large batch and checks the accuracy of a small one.
-func measure(ctx context.Context, d gpu.Device, t gpu.DType, scale int64) (_ *attention, err error) {
+// measureAttention times a large batch and checks the accuracy of a small one.
+func measureAttention(ctx context.Context, d gpu.Device, t gpu.DType, scale int64) (_ *attentionResult, err error) {
 	batch := 64
 	tokens := int(max(256, 8192/scale))
 	if t == gpu.FP32 {
@@ -229,39 +243,39 @@ func measure(ctx context.Context, d gpu.Device, t gpu.DType, scale int64) (_ *at
 	}
 
 	batch = int(max(2, int64(batch)/scale))
-	x, _, err := newDecode(ctx, d, t, batch, tokens)
+	c, _, err := newDecodeCase(ctx, d, t, batch, tokens)
 	if err != nil {
 		return nil, err
 	}
 
-	a := &attention{Type: t.String(), Batch: batch, Tokens: tokens, KVBytes: x.KVBytes()}
+	result := &attentionResult{Type: t.String(), Batch: batch, Tokens: tokens, KVBytes: c.KVBytes()}
 	for i := range 12 {
 		start := time.Now()
-		if err := errors.Join(x.stream.Launch(&x.Attention), gpu.Sync(ctx, x.stream)); err != nil {
-			return nil, errors.Join(err, x.free())
+		if err := errors.Join(c.stream.Launch(&c.Attention), gpu.Sync(ctx, c.stream)); err != nil {
+			return nil, errors.Join(err, c.free())
 		}
 		took := millis(time.Since(start))
 		if i == 0 {
-			a.FirstMS = took
-			a.MS = took
+			result.FirstMS = took
+			result.MS = took
 		}
-		a.MS = min(a.MS, took)
+		result.MS = min(result.MS, took)
 	}
 
-	a.BytesPerS = float64(a.KVBytes) / a.MS * 1e3
-	if err := x.free(); err != nil {
+	result.BytesPerS = float64(result.KVBytes) / result.MS * 1e3
+	if err := c.free(); err != nil {
 		return nil, err
 	}
 
-	small, pool, err := newDecode(ctx, d, t, 2, 300)
+	small, pool, err := newDecodeCase(ctx, d, t, 2, 300)
 	if err != nil {
 		return nil, err
 	}
 
 	got := make([]byte, small.OutBytes())
-	err = errors.Join(small.stream.Launch(&small.Attention), get(ctx, d, small.stream, small.Out, got))
-	a.RelErr = gpu.RelativeError(got, small.Reference(small.q, pool))
-	return a, errors.Join(err, small.free())
+	err = errors.Join(small.stream.Launch(&small.Attention), download(ctx, d, small.stream, small.Out, got))
+	result.RelErr = gpu.RelativeError(got, small.Reference(small.q, pool))
+	return result, errors.Join(err, small.free())
 }
 
 // checkCrossProcess has a child process import a pool and checksum it.
@@ -283,7 +297,7 @@ func checkCrossProcess(ctx context.Context, d gpu.Device, o options) error {
 		binary.LittleEndian.PutUint64(content[i:], rng.Uint64())
 	}
 
-	err = put(ctx, d, s, pool.Addr(), content)
+	err = upload(ctx, d, s, pool.Addr(), content)
 	if err == nil {
 		err = withExport(pool, func(f *os.File) error {
 			cmd := exec.CommandContext(ctx, os.Args[0], "-reader", "-library", o.library, "-device",
@@ -304,6 +318,7 @@ func checkCrossProcess(ctx context.Context, d gpu.Device, o options) error {
 	return errors.Join(err, pool.Free(), s.Close())
 }
 
+// withExport calls use with a descriptor that exports m, and then closes it.
 func withExport(m gpu.Mem, use func(f *os.File) error) error {
 	f, err := m.Export()
 	if err != nil {
@@ -335,15 +350,15 @@ func runReader(o options) error {
 	}
 
 	b := make([]byte, bytes)
-	if err := get(context.Background(), d, s, pool.Addr(), b); err != nil {
+	if err := download(context.Background(), d, s, pool.Addr(), b); err != nil {
 		return err
 	}
 	fmt.Printf("%016x\n", paging.Checksum(b))
 	return errors.Join(pool.Free(), s.Close(), d.Close())
 }
 
-// conformance runs the device conformance suite against this driver.
-func conformance(ctx context.Context, o options) error {
+// runConformance runs the device conformance suite against this driver.
+func runConformance(ctx context.Context, o options) error {
 	suite := filepath.Join(o.dir, "conformance.test")
 	if _, err := os.Stat(suite); err != nil {
 		return fmt.Errorf("not run: %w", err)

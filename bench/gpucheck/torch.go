@@ -14,45 +14,45 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 )
 
-// torch has a Python process map a pool and compare our attention output with PyTorch's. It is
-// skipped if python3 is missing.
-func torch(ctx context.Context, d gpu.Device, o options) (json.RawMessage, error) {
+// compareWithTorch has a Python process map a pool and compare our attention output with PyTorch's.
+// It is skipped if python3 is missing.
+func compareWithTorch(ctx context.Context, d gpu.Device, o options) (json.RawMessage, error) {
 	python, err := exec.LookPath("python3")
 	if err != nil {
 		return json.RawMessage(`"no python3"`), nil
 	}
 
-	x, _, err := newDecode(ctx, d, gpu.BF16, 2, 300)
+	c, _, err := newDecodeCase(ctx, d, gpu.BF16, 2, 300)
 	if err != nil {
 		return nil, err
 	}
-	defer x.free() //nolint:errcheck // best-effort cleanup
+	defer c.free() //nolint:errcheck // best-effort cleanup
 
-	if err := errors.Join(x.stream.Launch(&x.Attention), gpu.Sync(ctx, x.stream)); err != nil {
+	if err := errors.Join(c.stream.Launch(&c.Attention), gpu.Sync(ctx, c.stream)); err != nil {
 		return nil, err
 	}
 
 	layout, err := json.Marshal(map[string]any{
 		"library":     o.library,
 		"ordinal":     o.ordinal,
-		"bytes":       x.mem.Size(),
-		"q":           x.Q - x.mem.Addr(),
-		"out":         x.Out - x.mem.Addr(),
-		"pool":        x.Pool - x.mem.Addr(),
-		"pages":       x.Pages,
+		"bytes":       c.mem.Size(),
+		"q":           c.Q - c.mem.Addr(),
+		"out":         c.Out - c.mem.Addr(),
+		"pool":        c.Pool - c.mem.Addr(),
+		"pages":       c.Pages,
 		"page_tokens": pageTokens,
-		"kv_heads":    x.KVHeads,
-		"q_heads":     x.QHeads,
-		"dim":         x.HeadDim,
-		"tables":      [][]int32{x.Table[:x.MaxPages], x.Table[x.MaxPages:]},
-		"lengths":     x.SeqLens,
+		"kv_heads":    c.KVHeads,
+		"q_heads":     c.QHeads,
+		"dim":         c.HeadDim,
+		"tables":      [][]int32{c.Table[:c.MaxPages], c.Table[c.MaxPages:]},
+		"lengths":     c.SeqLens,
 	})
 	if err != nil {
 		return nil, err
 	}
 
 	var report json.RawMessage
-	err = withExport(x.mem, func(f *os.File) error {
+	err = withExport(c.mem, func(f *os.File) error {
 		cmd := exec.CommandContext(ctx, python, filepath.Join(o.dir, "consumer.py"), string(layout))
 		cmd.ExtraFiles = []*os.File{f}
 		var stderr bytes.Buffer
@@ -67,23 +67,25 @@ func torch(ctx context.Context, d gpu.Device, o options) (json.RawMessage, error
 	return report, err
 }
 
-// put copies b to the device. get copies in the other direction.
-func put(ctx context.Context, d gpu.Device, s gpu.Stream, dst gpu.Addr, b []byte) error {
-	return pinned(d, len(b), func(h gpu.Mem, mem []byte) error {
+// upload copies b to the device address dst and waits for the copy.
+func upload(ctx context.Context, d gpu.Device, s gpu.Stream, dst gpu.Addr, b []byte) error {
+	return withPinnedMemory(d, len(b), func(h gpu.Mem, mem []byte) error {
 		copy(mem, b)
 		return errors.Join(s.Copy([]gpu.Copy{{Dst: dst, Src: h.Addr(), Bytes: int64(len(b))}}), gpu.Sync(ctx, s))
 	})
 }
 
-func get(ctx context.Context, d gpu.Device, s gpu.Stream, src gpu.Addr, b []byte) error {
-	return pinned(d, len(b), func(h gpu.Mem, mem []byte) error {
+// download fills b from the device address src, after the work queued on s.
+func download(ctx context.Context, d gpu.Device, s gpu.Stream, src gpu.Addr, b []byte) error {
+	return withPinnedMemory(d, len(b), func(h gpu.Mem, mem []byte) error {
 		err := errors.Join(s.Copy([]gpu.Copy{{Dst: h.Addr(), Src: src, Bytes: int64(len(b))}}), gpu.Sync(ctx, s))
 		copy(b, mem)
 		return err
 	})
 }
 
-func pinned(d gpu.Device, n int, use func(h gpu.Mem, mem []byte) error) error {
+// withPinnedMemory calls use with at least n bytes of host memory that is registered with d.
+func withPinnedMemory(d gpu.Device, n int, use func(h gpu.Mem, mem []byte) error) error {
 	mem, err := syscall.Mmap(-1, 0, (n+4095)/4096*4096, syscall.PROT_READ|syscall.PROT_WRITE,
 		syscall.MAP_PRIVATE|syscall.MAP_ANON)
 	if err != nil {

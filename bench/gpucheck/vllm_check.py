@@ -24,6 +24,7 @@ BLOCK = 32
 
 
 def start_engine(directory, mode, **overrides):
+    """Save a tiny random Llama model in directory and start vLLM on it with the kvtier connector."""
     torch.manual_seed(0)
     sizes = {"hidden_size": 128, "intermediate_size": 128, "num_attention_heads": 2, "num_key_value_heads": 1}
     config = transformers.LlamaConfig(**sizes, vocab_size=256, num_hidden_layers=2, initializer_range=0.2)
@@ -53,22 +54,24 @@ def start_engine(directory, mode, **overrides):
 
 
 def check(llm, mode):
+    """Compare the tokens generated from vLLM's own cache with those generated from kvtier's pages."""
     scheduler = llm.llm_engine.engine_core.engine_core.scheduler
     connector = scheduler.connector.scheduler
     prompt = random.Random(0).choices(range(256), k=2 * BLOCK + 3)
     sampling = vllm.SamplingParams(temperature=0, max_tokens=4, ignore_eos=True, detokenize=False)
 
-    def answer():
+    def generate():
         llm.llm_engine.add_request("check", {"prompt_token_ids": prompt}, sampling)
         (request,) = scheduler.requests.values()
         while scheduler.has_requests():
             llm.llm_engine.step()
         return list(request.output_token_ids), request.block_hashes
 
-    answer()
-    want, hashes = answer()
+    # The second run hits vLLM's own cache. After the reset, the third must load from kvtier.
+    generate()
+    want, hashes = generate()
     assert llm.reset_prefix_cache()
-    got, _ = answer()
+    got, _ = generate()
     counts = {name: connector.metrics.values[name] for name in ("hit_tokens", "copied_bytes", "in_place_bytes")}
 
     # Negative control: other pages under the same hashes must change the answer.
@@ -78,7 +81,7 @@ def check(llm, mode):
         time.sleep(0.01)  # the worker's lease ends in the background
     assert llm.reset_prefix_cache()
     client.write(namespace, hashes, lambda block, part, page: page.fill(0), require=True)
-    wrong, _ = answer()
+    wrong, _ = generate()
 
     loaded = counts["hit_tokens"] == 2 * BLOCK and (counts["copied_bytes"] == 0) == (mode == "in_place")
     return {"mode": mode, "passed": loaded and got == want != wrong, "tokens": [want, got, wrong], **counts}

@@ -31,8 +31,8 @@ type NodeConfig struct {
 	Dir string
 	// RAM and NVMe are tier sizes in bytes. Zero NVMe disables the disk tier.
 	RAM, NVMe int64
-	// Disks is the number of disks of that size, which are directories in Dir. Zero means one, in the
-	// data directory.
+	// Disks is the number of disks of NVMe bytes each, which are subdirectories of Dir. Zero means
+	// a single disk in the data directory.
 	Disks int
 	// HBM is the size of the emulated device tier in bytes. Zero disables it.
 	HBM int64
@@ -115,6 +115,7 @@ func StartDaemon(ctx context.Context, cfg NodeConfig) (*Daemon, error) {
 	return d, nil
 }
 
+// args returns the daemon's command line.
 func (d *Daemon) args() []string {
 	dir := d.cfg.Dir
 	args := []string{
@@ -130,6 +131,7 @@ func (d *Daemon) args() []string {
 	return append(args, d.cfg.Args...)
 }
 
+// diskDirs returns the directory of each disk, or nil if the node uses its data directory.
 func (c *NodeConfig) diskDirs() (dirs []string) {
 	for i := range c.Disks {
 		dirs = append(dirs, filepath.Join(c.Dir, fmt.Sprint("nvme", i)))
@@ -172,6 +174,7 @@ func Launch(cmd *exec.Cmd, onExit func(error)) error {
 	return <-started
 }
 
+// awaitReady waits for the daemon's ready line.
 func (d *Daemon) awaitReady(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()

@@ -21,7 +21,7 @@ func TestFlipBits(t *testing.T) {
 
 	n, err := FlipBits(dir, 100, rand.New(rand.NewPCG(1, 2)))
 	if err != nil || n != 100 {
-		t.Fatalf("flipped %d bits, %v", n, err)
+		t.Fatalf("FlipBits = %d, %v; want 100", n, err)
 	}
 
 	got, err := os.ReadFile(segment)

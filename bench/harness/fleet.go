@@ -70,7 +70,7 @@ func MemberArgs(i int, seedAddr string) []string {
 }
 
 // InitCluster creates a cluster through the node at socket, once the given number of nodes respond.
-// With force, it ignores the join addresses that do not.
+// With force, it ignores join addresses that do not respond.
 func InitCluster(ctx context.Context, socket string, nodes int, force bool) error {
 	adminClient, err := admin.Open(client.Config{Socket: socket})
 	if err != nil {

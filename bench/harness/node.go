@@ -26,7 +26,7 @@ type Node struct {
 	mu            sync.Mutex
 	Daemon        *Daemon
 	down          bool
-	outage        int           // number of outages so far
+	outages       int           // number of outages so far
 	up            chan struct{} // closed while the node is up
 	LongestOutage time.Duration // longest outage, kill to ready
 }
@@ -71,21 +71,21 @@ func (n *Node) releasePorts() {
 
 // State is a snapshot of a node's availability.
 type State struct {
-	outage int
-	Down   bool
+	outages int
+	Down    bool
 }
 
 // State returns the node's current availability, for use with WasDown.
 func (n *Node) State() State {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return State{n.outage, n.down}
+	return State{n.outages, n.down}
 }
 
-// WasDown reports whether the node was down at any time since m.
-func (n *Node) WasDown(m State) bool {
+// WasDown reports whether the node has been down at any time since the snapshot was taken.
+func (n *Node) WasDown(before State) bool {
 	now := n.State()
-	return m.Down || now.Down || now.outage != m.outage
+	return before.Down || now.Down || now.outages != before.outages
 }
 
 // AwaitUp waits until the node is up.
@@ -106,7 +106,7 @@ func (n *Node) BeginOutage() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.down = true
-	n.outage++
+	n.outages++
 	n.up = make(chan struct{})
 }
 

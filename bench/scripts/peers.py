@@ -56,7 +56,7 @@ StoreFactory = Callable[[], stores.Store]
 
 
 def systems(binary: str) -> dict[str, dict[str, StoreFactory]]:
-    """Return the systems by group. Those of one group run side by side."""
+    """Return the systems by group. The systems of a group run at the same time and take turns."""
     return {
         "same host": {
             "memcpy": stores.Memcpy,
@@ -100,6 +100,7 @@ class Sampler:
         stores.wait_for("the stored pages", lambda: self._store.lookup(keys) == len(keys))
 
     def _time(self, operation: Callable[[list[Any], stores.Pages], None], pages: stores.Pages, call: int) -> Sample:
+        """Time operation over all pages, in calls of `call` bytes each."""
         step = call // pages.shape[1]
         cpu, start = self._store.cpu_seconds(), time.perf_counter()
         for first in range(0, len(pages), step):
@@ -222,6 +223,7 @@ def measure(workers: list[Worker], rounds: int) -> list[dict[str, Any]]:
 
 
 def fastest_call_size(by_call: dict[int, list[Sample]]) -> dict[str, Any]:
+    """Summarize the samples of the call size with the lowest median time."""
     call = min(by_call, key=lambda size: statistics.median(sample.seconds for sample in by_call[size]))
     cpu_seconds = statistics.median(sample.cpu_seconds for sample in by_call[call])
     return {

@@ -89,6 +89,7 @@ class Results:
         return values
 
     def ratios(self, row: Comparison) -> list[float]:
+        """Return kvtier's throughput relative to the baseline in each run."""
         pairs = zip(self.values(row.command, row.key), self.values(row.command, row.baseline_key), strict=True)
         return [ours / baseline for ours, baseline in pairs]
 
@@ -100,6 +101,7 @@ class Results:
         return []
 
     def later_ttfts(self, mode: str) -> list[float]:
+        """Return the time to first token of every request after a chat's first turn."""
         return [request["ttft_s"] for request in self.vllm["modes"][mode]["requests"] if request["turn"] > 0]
 
     def hit_rates(self, policy: str, key: str = "hit") -> dict[int, float]:
@@ -119,6 +121,7 @@ def spread(values: Iterable[float], digits: int, unit: float = 1) -> str:
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Format a Markdown table."""
     first, *rest = ("| " + " | ".join(row) + " |" for row in (header, *rows))
     return "\n".join([first, "|---" * len(header) + "|", *rest])
 
@@ -180,34 +183,34 @@ def baselines_table(r: Results) -> str:
 
 
 def latency_table(r: Results) -> str:
-    def of(command: str, key: str, digits: int = 0) -> str:
+    def value_range(command: str, key: str, digits: int = 0) -> str:
         return spread(r.values(command, key), digits)
 
     rows = (
         (
             "Fetch 64 pages of 64 KiB, no byte read, p50",
-            f"{of('local', 'fetch64_us.p50')} µs",
-            f"{of('local', 'empty_call_us.p50')} µs for an empty call",
+            f"{value_range('local', 'fetch64_us.p50')} µs",
+            f"{value_range('local', 'empty_call_us.p50')} µs for an empty call",
         ),
         (
             "The same, copying every byte, p50",
-            f"{of('local', 'fetch_copy64_us.p50')} µs",
-            f"{of('local', 'redis_get64_us.p50')} µs for Redis",
+            f"{value_range('local', 'fetch_copy64_us.p50')} µs",
+            f"{value_range('local', 'redis_get64_us.p50')} µs for Redis",
         ),
         (
             "Longest append gap in a migration, p99",
-            f"{of('migrate', 'pause_ms')} ms",
-            f"{of('migrate', 'calm_ms')} ms without one",
+            f"{value_range('migrate', 'pause_ms')} ms",
+            f"{value_range('migrate', 'calm_ms')} ms without one",
         ),
         (
             "Another node finds a new prompt, full directory, p50",
-            f"{of('directory', 'full_prompt_visible_ms.p50')} ms",
-            f"{of('directory', 'prompt_visible_ms.p50')} ms with room",
+            f"{value_range('directory', 'full_prompt_visible_ms.p50')} ms",
+            f"{value_range('directory', 'prompt_visible_ms.p50')} ms with room",
         ),
-        ("Directory commits, with room", f"{of('directory', 'claims_per_s')} claims/s", ""),
-        ("Directory leader failover, worst of 3", f"{of('directory', 'failover_ms')} ms", ""),
-        ("Write amplification, first fill, 32 KiB pages", of("disk", "write_amplification", 2), ""),
-        ("Index, live heap after garbage collection", f"{of('index', 'bytes_per_page')} B per page", ""),
+        ("Directory commits, with room", f"{value_range('directory', 'claims_per_s')} claims/s", ""),
+        ("Directory leader failover, worst of 3", f"{value_range('directory', 'failover_ms')} ms", ""),
+        ("Write amplification, first fill, 32 KiB pages", value_range("disk", "write_amplification", 2), ""),
+        ("Index, live heap after garbage collection", f"{value_range('index', 'bytes_per_page')} B per page", ""),
     )
     return table(("Measurement", "Result", "Baseline"), rows)
 

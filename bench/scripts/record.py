@@ -56,7 +56,7 @@ def main() -> None:
         print(f"[{number}/{len(commands)}] kvtier bench {command}", file=sys.stderr)
         output = subprocess.check_output([args.kvtier, "bench", *command.split(), "-o=json"], timeout=TIMEOUT_SECONDS)
         result["runs"].setdefault(command, []).append(json.loads(output))
-        results.write(args.json, result)  # an interrupted run keeps what it has
+        results.write(args.json, result)  # keep partial results if the run is interrupted
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ from typing import Any
 
 
 def conditions(kvtier: str) -> dict[str, Any]:
-    """Describe the machine and the build. Call it before a run, so that the load is that of other work."""
+    """Describe the machine and the build. Call it before a run, so that the load average excludes the run."""
     model = re.search(r"^model name\s*: (.*)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
     return {
         "date": datetime.date.today().isoformat(),

@@ -44,6 +44,7 @@ def wait_for(what: str, ready: Callable[[], bool]) -> None:
 
 
 def die_with_parent() -> None:
+    """Make the kernel kill this process when its parent exits."""
     set_parent_death_signal = 1
     ctypes.CDLL(None).prctl(set_parent_death_signal, signal.SIGKILL)
 
@@ -62,6 +63,7 @@ def _wait_for_port(name: str, port: int) -> None:
 
 
 def _shared_buffer() -> tuple[int, Pages]:
+    """Return the descriptor and a mapping of a new shared memory buffer."""
     fd = os.memfd_create("pages")
     os.ftruncate(fd, BUFFER_BYTES)
     return fd, np.frombuffer(mmap.mmap(fd, BUFFER_BYTES), np.uint8)

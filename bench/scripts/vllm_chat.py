@@ -116,11 +116,11 @@ def run_chats(engine: Any, workload: Workload, text: list[int]) -> list[Request]
     sampling = SamplingParams(temperature=0, max_tokens=workload.reply_tokens, ignore_eos=True, detokenize=False)
     unused = iter(text)
 
-    def take(tokens: int) -> list[int]:
+    def next_tokens(tokens: int) -> list[int]:
         return [next(unused) for _ in range(tokens)]
 
-    histories = [take(workload.document_tokens) for _ in range(workload.chats)]
-    messages = [[take(workload.message_tokens) for _ in range(workload.turns)] for _ in histories]
+    histories = [next_tokens(workload.document_tokens) for _ in range(workload.chats)]
+    messages = [[next_tokens(workload.message_tokens) for _ in range(workload.turns)] for _ in histories]
     waiting = collections.deque((chat, 0) for chat in range(workload.chats))
     running: dict[str, tuple[Request, float]] = {}
     finished = []

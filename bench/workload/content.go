@@ -41,15 +41,16 @@ func mix(x uint64) uint64 {
 	return x ^ x>>31
 }
 
-// word returns word i of a page, given state = start + i*mixStep. A single multiply keeps Fill and
-// Check at memory speed. The per-page mask prevents one page from being a shifted copy of another.
+// word returns word i of a page, given state = initial state + i*mixStep. A single multiply keeps
+// Fill and Check at memory speed. The per-page mask prevents one page from being a shifted copy of
+// another.
 func word(state, mask uint64) uint64 {
 	state = (state ^ state>>32) * mixB
 	return state ^ state>>29 ^ mask
 }
 
-// start derives the generator's initial state and mask from the page ID.
-func (c Content) start(id paging.PageID) (state, mask uint64) {
+// initialState derives the generator's initial state and mask from the page ID.
+func (c Content) initialState(id paging.PageID) (state, mask uint64) {
 	h := mix(c.Seed + mixStep)
 	for i := 0; i < 32; i += 8 {
 		h = mix(h ^ binary.LittleEndian.Uint64(id.Namespace[i:]))
@@ -64,7 +65,7 @@ func (c Content) start(id paging.PageID) (state, mask uint64) {
 // Fill writes the page's content to dst. The content depends on len(dst), so truncation is
 // detected.
 func (c Content) Fill(dst []byte, id paging.PageID) {
-	state, mask := c.start(id)
+	state, mask := c.initialState(id)
 	mask ^= uint64(len(dst))
 	if c.KV {
 		fillKV(dst, state, mask)
@@ -91,7 +92,7 @@ func (c Content) Fill(dst []byte, id paging.PageID) {
 // Check returns -1 if src is the page's content, or else the offset of the first chunk that
 // differs. Chunks are at most 32 bytes.
 func (c Content) Check(src []byte, id paging.PageID) int {
-	state, mask := c.start(id)
+	state, mask := c.initialState(id)
 	mask ^= uint64(len(src))
 	if c.KV {
 		return checkKV(src, state, mask)
@@ -123,8 +124,10 @@ func (c Content) Check(src []byte, id paging.PageID) int {
 	return -1
 }
 
+// kvWord is like word, but returns four valid bf16 values.
 func kvWord(state, mask uint64) uint64 { return word(state, mask)&kvRandom | kvExponent }
 
+// fillKV implements Fill for Content.KV.
 func fillKV(dst []byte, state, mask uint64) {
 	for ; len(dst) >= 8; state += mixStep {
 		binary.LittleEndian.PutUint64(dst, kvWord(state, mask))
@@ -133,6 +136,7 @@ func fillKV(dst []byte, state, mask uint64) {
 	clear(dst)
 }
 
+// checkKV implements Check for Content.KV.
 func checkKV(src []byte, state, mask uint64) int {
 	for at := 0; at+8 <= len(src); at += 8 {
 		if binary.LittleEndian.Uint64(src[at:]) != kvWord(state, mask) {

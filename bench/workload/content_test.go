@@ -7,6 +7,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+// testPage returns the ID of a page in a fixed namespace.
 func testPage(block, part int) paging.PageID {
 	var id paging.PageID
 	id.Namespace[0] = 7
@@ -102,8 +103,8 @@ func TestContentOfKeysAndValues(t *testing.T) {
 	}
 
 	for i := 0; i < len(page); i += 2 {
-		if exponent := uint16(page[i]) | uint16(page[i+1])<<8; exponent&0x7f80 != 0x3f00 {
-			t.Fatalf("element %d is %#x", i/2, exponent)
+		if element := uint16(page[i]) | uint16(page[i+1])<<8; element&0x7f80 != 0x3f00 {
+			t.Fatalf("element %d is %#x, want a bf16 magnitude in [0.5, 1)", i/2, element)
 		}
 	}
 

@@ -38,18 +38,18 @@ type Decoder struct {
 	rng     *rand.Rand
 }
 
-const decoderBytes = 1 << 20
+const decoderScratchBytes = 1 << 20
 
 // NewDecoder returns a decoder whose random queries derive from seed.
 func NewDecoder(seed uint64) (*Decoder, error) {
-	device, err := host.Open(host.Config{MemoryBytes: decoderBytes})
+	device, err := host.Open(host.Config{MemoryBytes: decoderScratchBytes})
 	if err != nil {
 		return nil, err
 	}
 
 	d := &Decoder{device: device, rng: rand.New(rand.NewPCG(seed, 17))}
 	if d.stream, err = device.NewStream(); err == nil {
-		d.scratch, err = device.Alloc(decoderBytes, gpu.Private)
+		d.scratch, err = device.Alloc(decoderScratchBytes, gpu.Private)
 	}
 	if err != nil {
 		return nil, errors.Join(err, device.Close())
@@ -69,7 +69,7 @@ func (d *Decoder) Close() error {
 // mapPool registers the pool's mapping with the device. The mapping changes on every reattach.
 func (d *Decoder) mapPool(p *client.Pool) error {
 	if d.pool != nil {
-		if at := d.pool.Bytes(); &at[0] == &p.Memory[0] {
+		if mapped := d.pool.Bytes(); &mapped[0] == &p.Memory[0] {
 			return nil
 		}
 		if err := d.pool.Free(); err != nil {
@@ -95,9 +95,10 @@ func (d *Decoder) buildAttention(p *client.Pool, lease *client.Lease, rows int) 
 		QType:    gpu.FP32,
 		Pages:    int(int64(len(p.Memory)) / p.UnitBytes),
 		MaxPages: rows,
-		SeqLens:  []int32{int32(rows*decodeTokens - 3)},
+		SeqLens:  []int32{int32(rows*decodeTokens - 3)}, // the last page is only partly used
 	}
 
+	// The block table counts the pool's allocation units rather than whole pages.
 	a.PageBytes = a.PageStride
 	a.PageStride = p.UnitBytes
 	for row := range rows {
@@ -109,7 +110,7 @@ func (d *Decoder) buildAttention(p *client.Pool, lease *client.Lease, rows int) 
 	}
 
 	a.Q = d.scratch.Addr()
-	a.Out = d.scratch.Addr() + decoderBytes/2
+	a.Out = d.scratch.Addr() + decoderScratchBytes/2
 	a.Pool = d.pool.Addr()
 	for i := int64(0); i < a.QBytes(); i += 4 {
 		gpu.FP32.Store(d.scratch.Bytes()[i:], float32(d.rng.NormFloat64()))
@@ -144,7 +145,7 @@ func (d *Decoder) Decode(
 		want.Table[row] = int32(row)
 		fill(row, pages[int64(row)*want.PageStride:][:want.PageStride])
 	}
-	out := d.scratch.Bytes()[decoderBytes/2:][:a.OutBytes()]
+	out := d.scratch.Bytes()[decoderScratchBytes/2:][:a.OutBytes()]
 	return gpu.RelativeError(out, want.Reference(d.scratch.Bytes()[:a.QBytes()], pages)), nil
 }
 

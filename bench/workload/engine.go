@@ -62,13 +62,13 @@ type Chain struct {
 
 // RunRequest executes a request and counts it as served, unavailable or failed. It reports whether
 // the request was served.
-func (e *Engine) RunRequest(ctx context.Context, n *harness.Node, c *Chain) bool {
-	m := n.State()
+func (e *Engine) RunRequest(ctx context.Context, node *harness.Node, c *Chain) bool {
+	stateBefore := node.State()
 	err := e.serve(ctx, c)
 	switch {
 	case err == nil:
 		e.Stats.Served.Add(1)
-	case errors.Is(err, paging.ErrUnavailable) && n.WasDown(m):
+	case errors.Is(err, paging.ErrUnavailable) && node.WasDown(stateBefore):
 		// ErrUnavailable is expected only if the request overlapped a planned outage.
 		e.Stats.Unavailable.Add(1)
 	default:
@@ -103,7 +103,7 @@ func (e *Engine) serve(ctx context.Context, c *Chain) error {
 	e.Stats.HitBlocks.Add(int64(hits))
 	e.Stats.HitTokens.Add(min(c.BlockTokens*int64(hits), c.Tokens))
 	for _, t := range lease.Tiers[:hits] {
-		e.Stats.HitTier[t].Add(1)
+		e.Stats.HitsByTier[t].Add(1)
 	}
 
 	if c.Decode && e.Decoder != nil {
@@ -124,6 +124,7 @@ func (e *Engine) serve(ctx context.Context, c *Chain) error {
 	return nil
 }
 
+// fetch fetches the blocks and records the latency.
 func (e *Engine) fetch(ctx context.Context, hashes []paging.BlockHash) (*client.Lease, error) {
 	start := time.Now()
 	lease, err := e.Client.Fetch(ctx,
@@ -132,11 +133,12 @@ func (e *Engine) fetch(ctx context.Context, hashes []paging.BlockHash) (*client.
 		return nil, err
 	}
 	e.Stats.Fetch.Add(time.Since(start))
-	e.countMisses(lease)
+	e.countCorruptMisses(lease)
 	return lease, nil
 }
 
-func (e *Engine) countMisses(lease *client.Lease) {
+// countCorruptMisses counts the misses that the node attributes to damaged data.
+func (e *Engine) countCorruptMisses(lease *client.Lease) {
 	for _, s := range lease.Misses {
 		if s.Reason == client.ReasonCorrupt || s.Reason == client.ReasonIdentity {
 			e.Stats.Corrupt.Add(int64(s.Count))
@@ -184,16 +186,16 @@ func (e *Engine) verifyBlock(lease *client.Lease, row int, hash paging.BlockHash
 
 // verifyPage verifies one page and closes its view.
 func (e *Engine) verifyPage(view client.View, hash paging.BlockHash, part int) bool {
-	at := e.Content.Check(view.Bytes(), e.PageID(hash, part))
+	mismatch := e.Content.Check(view.Bytes(), e.PageID(hash, part))
 	if err := view.Close(); err != nil {
 		// The node must not reuse a leased page while the client is attached.
 		e.Stats.Lost.Add(1)
 		e.Stats.RecordError("block %s changed while leased: %v", hash.Short(), err)
 		return false
 	}
-	if at >= 0 {
+	if mismatch >= 0 {
 		e.Stats.Wrong.Add(1)
-		e.Stats.RecordError("block %s part %d: wrong bytes at offset %d", hash.Short(), part, at)
+		e.Stats.RecordError("block %s part %d: wrong bytes at offset %d", hash.Short(), part, mismatch)
 		return false
 	}
 	return true
@@ -276,6 +278,8 @@ func isHandled(o client.Outcome) bool {
 	}
 }
 
+// fill writes the contents of the reserved pages and records the commit attempt in the ledger. It
+// returns the bytes written.
 func (e *Engine) fill(reservation *client.Reservation, hashes []paging.BlockHash) (bytes int64) {
 	for row := range reservation.Rows() {
 		hash := hashes[reservation.Block(row)]
@@ -317,8 +321,8 @@ func (e *Engine) recordCommit(
 	return nil
 }
 
-// Audit fetches the blocks in set mode, batch at a time. It returns the number that are intact, and
-// the number of durable blocks that are missing without being reported corrupt.
+// Audit fetches the blocks in set mode, batch blocks per call. It returns the number that are intact,
+// and the number of durable blocks that are missing without being reported corrupt.
 func (e *Engine) Audit(
 	ctx context.Context,
 	hashes []paging.BlockHash,
@@ -326,15 +330,16 @@ func (e *Engine) Audit(
 ) (recovered, lostDurable int64, err error) {
 	for len(hashes) > 0 && err == nil {
 		n := min(batch, len(hashes))
-		var r, l int64
-		r, l, err = e.auditBatch(ctx, hashes[:n])
-		recovered += r
-		lostDurable += l
+		var batchRecovered, batchLost int64
+		batchRecovered, batchLost, err = e.auditBatch(ctx, hashes[:n])
+		recovered += batchRecovered
+		lostDurable += batchLost
 		hashes = hashes[n:]
 	}
 	return recovered, lostDurable, err
 }
 
+// auditBatch implements Audit for a single fetch.
 func (e *Engine) auditBatch(ctx context.Context, hashes []paging.BlockHash) (recovered, lostDurable int64, err error) {
 	lease, err := e.Client.Fetch(ctx,
 		client.FetchRequest{Namespace: e.Namespace, Hashes: hashes, Mode: client.ModeSet, Timeout: FetchTimeout})
@@ -343,7 +348,7 @@ func (e *Engine) auditBatch(ctx context.Context, hashes []paging.BlockHash) (rec
 	}
 	defer func() { err = errors.Join(err, lease.Release(ctx)) }()
 
-	e.countMisses(lease)
+	e.countCorruptMisses(lease)
 	reasons := make([]client.Reason, len(hashes))
 	for _, s := range lease.Misses {
 		for i := range s.Count {
@@ -365,8 +370,8 @@ func (e *Engine) auditBatch(ctx context.Context, hashes []paging.BlockHash) (rec
 	return recovered, lostDurable, nil
 }
 
-// FillWithoutCommit reserves and fills blocks and returns the open reservation. The ledger reports
-// these blocks as phantoms if the node ever serves them.
+// FillWithoutCommit reserves and fills blocks and returns the open reservation. If the node ever
+// serves these blocks, they are counted as phantoms.
 func (e *Engine) FillWithoutCommit(ctx context.Context, hashes []paging.BlockHash) (*client.Reservation, error) {
 	reservation, err := e.Client.Reserve(ctx,
 		client.ReserveRequest{Namespace: e.Namespace, Hashes: hashes, Timeout: ReserveTimeout, TTL: time.Second})

@@ -8,8 +8,10 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Ledger records which blocks of a namespace the clients committed, to detect lost and phantom
-// blocks. It is safe for concurrent use.
+// Ledger records which blocks of a namespace the clients committed. It detects lost blocks, which
+// were acknowledged as durable but are missing, and phantom blocks, which were served but never
+// committed. A block is live from its commit until TrimTo or ForgetAll removes it. It is safe for
+// concurrent use.
 type Ledger struct {
 	mu        sync.Mutex
 	attempted map[paging.BlockHash]struct{} // commit was sent
@@ -36,6 +38,7 @@ func (l *Ledger) BeginCommit(hash paging.BlockHash) {
 	l.inDoubt[hash] = struct{}{}
 }
 
+// finishCommit records that the node acknowledged a block's commit.
 func (l *Ledger) finishCommit(hash paging.BlockHash, durable bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -42,6 +42,7 @@ func (s *SharedMappings) covers(from, to uint64) bool {
 	return false
 }
 
+// reload reads the read-only shared mappings from /proc/self/maps.
 func (s *SharedMappings) reload() error {
 	text, err := os.ReadFile("/proc/self/maps")
 	if err != nil {

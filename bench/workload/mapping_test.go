@@ -30,7 +30,7 @@ func TestSharedReadOnly(t *testing.T) {
 		"empty":            {nil, false},
 	} {
 		if got, err := maps.Contains(c.b); err != nil || got != c.want {
-			t.Errorf("%s: %v %v, want %v", name, got, err, c.want)
+			t.Errorf("%s: Contains = %v, %v; want %v", name, got, err, c.want)
 		}
 	}
 }

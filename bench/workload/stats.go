@@ -13,15 +13,26 @@ const maxErrors = 5
 
 // Stats aggregates the results of all engines in a run. It is safe for concurrent use.
 type Stats struct {
-	Served, Unavailable, Failed    atomic.Int64
-	Blocks, Tokens                 atomic.Int64
-	HitBlocks, HitTokens           atomic.Int64
-	HitTier                        [5]atomic.Int64 // by client.Tier
-	Wrong, Lost, Phantom, Corrupt  atomic.Int64
-	Committed, Durable, Refused    atomic.Int64
-	InPlace, Staged, Read, Written atomic.Int64 // bytes
-	Fetch, Commit                  report.Latency
-	Decoded, WrongDecodes          atomic.Int64 // requests decoded with attention in place
+	// Requests by outcome. A request is unavailable if it failed during a planned outage.
+	Served, Unavailable, Failed atomic.Int64
+
+	Blocks, Tokens       atomic.Int64    // requested
+	HitBlocks, HitTokens atomic.Int64    // fetched and verified
+	HitsByTier           [5]atomic.Int64 // blocks, by client.Tier
+
+	Wrong   atomic.Int64 // pages with wrong contents
+	Lost    atomic.Int64 // pages that the node reused while they were leased
+	Phantom atomic.Int64 // blocks that were served but never committed
+	Corrupt atomic.Int64 // misses that the node attributed to damaged data
+
+	Committed, Durable atomic.Int64 // blocks stored, and how many of them durably
+	Refused            atomic.Int64 // blocks rejected for lack of space
+
+	InPlace, Staged atomic.Int64 // bytes read and written through shared memory
+	Read, Written   atomic.Int64 // bytes read and written over a stream
+
+	Fetch, Commit         report.Latency
+	Decoded, WrongDecodes atomic.Int64 // requests decoded with attention in place
 
 	mu          sync.Mutex
 	firstErrors []string
@@ -29,26 +40,26 @@ type Stats struct {
 }
 
 // recordRelErr tracks the maximum decode error.
-func (t *Stats) recordRelErr(rel float64) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if !(rel <= t.RelErr) {
-		t.RelErr = rel
+func (s *Stats) recordRelErr(rel float64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !(rel <= s.RelErr) {
+		s.RelErr = rel
 	}
 }
 
 // RecordError saves an error message. Only the first few are kept.
-func (t *Stats) RecordError(format string, args ...any) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if len(t.firstErrors) < maxErrors {
-		t.firstErrors = append(t.firstErrors, fmt.Sprintf(format, args...))
+func (s *Stats) RecordError(format string, args ...any) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if len(s.firstErrors) < maxErrors {
+		s.firstErrors = append(s.firstErrors, fmt.Sprintf(format, args...))
 	}
 }
 
 // Errors returns the saved error messages.
-func (t *Stats) Errors() []string {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return append([]string(nil), t.firstErrors...)
+func (s *Stats) Errors() []string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return append([]string(nil), s.firstErrors...)
 }

@@ -26,7 +26,7 @@ type DeviceReport struct {
 	UUID       [16]byte
 	TotalBytes int64
 	Compute    string // such as "9.0"
-	Units      int
+	Units      int    // multiprocessors
 	PCIAddress string // as in /sys/bus/pci/devices
 	VMM        bool   // supports the virtual memory management API
 	PosixFD    bool   // pools can be exported as descriptors

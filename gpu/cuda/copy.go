@@ -15,7 +15,8 @@ import (
 // is negligible. The value is an estimate; bench/gpucheck measures it on real hardware.
 const kernelPageBytes = 64 << 10
 
-// Copy implements gpu.Stream.
+// Copy implements gpu.Stream. It uses the copy kernel for small, equal pages and for host-to-host
+// copies, the driver's batch call where that is available, and single driver copies otherwise.
 func (s *stream) Copy(batch []gpu.Copy) error {
 	if err := gpu.ValidateCopies(batch); err != nil || len(batch) == 0 {
 		return err
@@ -23,11 +24,12 @@ func (s *stream) Copy(batch []gpu.Copy) error {
 
 	switch {
 	case len(batch) > 1 && suitsCopyKernel(batch, s.dev.kernelPageBytes):
-		return s.submit("copy", spans(batch), cost{2, 16 * len(batch)}, func() error { return s.copyByKernel(batch) })
+		need := cost{operations: 2, scratch: 16 * len(batch)} // upload two addresses per copy, then launch
+		return s.submit("copy", copySpans(batch), need, func() error { return s.copyByKernel(batch) })
 	case s.dev.hasHostToHost(batch):
 		return s.copyHostToHost(batch)
 	case len(batch) > 1 && s.dev.batch:
-		return s.copyParts(batch, batchCopies, s.copyByDriver)
+		return s.copyParts(batch, maxCopiesPerCall, s.copyByDriver)
 	}
 
 	return s.copyParts(batch, 1, func(one []gpu.Copy) error {
@@ -49,13 +51,13 @@ func (d *Device) hasHostToHost(batch []gpu.Copy) bool {
 	})
 }
 
-// launchBytes is the most that one launch copies.
-const launchBytes = 1 << 30
+// maxLaunchBytes limits the bytes that one launch of the copy kernel copies.
+const maxLaunchBytes = 1 << 30
 
 // copyHostToHost copies with the kernel. The driver performs host-to-host copies synchronously, so
 // it would block under dev.mu, possibly on a signal that this process has yet to send.
 func (s *stream) copyHostToHost(batch []gpu.Copy) error {
-	if err := s.dev.check("copy", spans(batch)); err != nil {
+	if err := s.dev.checkSpans("copy", copySpans(batch)); err != nil {
 		return err
 	}
 
@@ -72,11 +74,16 @@ func (s *stream) copyHostToHost(batch []gpu.Copy) error {
 	}
 
 	for _, c := range batch {
-		for at := int64(0); at < c.Bytes; at += launchBytes {
+		for offset := int64(0); offset < c.Bytes; offset += maxLaunchBytes {
 			part := []gpu.Copy{
-				{Dst: c.Dst + gpu.Addr(at), Src: c.Src + gpu.Addr(at), Bytes: min(launchBytes, c.Bytes-at)},
+				{
+					Dst:   c.Dst + gpu.Addr(offset),
+					Src:   c.Src + gpu.Addr(offset),
+					Bytes: min(maxLaunchBytes, c.Bytes-offset),
+				},
 			}
-			err := s.submit("copy", spans(part), cost{2, 16}, func() error { return s.copyByKernel(part) })
+			need := cost{operations: 2, scratch: 16}
+			err := s.submit("copy", copySpans(part), need, func() error { return s.copyByKernel(part) })
 			if err != nil {
 				return err
 			}
@@ -86,11 +93,11 @@ func (s *stream) copyHostToHost(batch []gpu.Copy) error {
 }
 
 const (
-	// batchCopies limits the copies per driver call, since each may take a queue entry.
-	batchCopies = 128
-	// batchesBelow disables batched copies from this compute capability on. Version 580 drivers are
-	// reported to crash or hang in cuMemcpyBatchAsync on Blackwell.
-	batchesBelow = 10
+	// maxCopiesPerCall limits the copies per driver call, since each may take a queue entry.
+	maxCopiesPerCall = 128
+	// batchCopyComputeLimit disables batched copies from this compute capability on. Version 580
+	// drivers are reported to crash or hang in cuMemcpyBatchAsync on Blackwell.
+	batchCopyComputeLimit = 10
 )
 
 // suitsCopyKernel reports whether all copies are aligned and have the same size of at most
@@ -102,9 +109,9 @@ func suitsCopyKernel(batch []gpu.Copy, maxBytes int64) bool {
 	})
 }
 
-// spans yields all destinations and then all sources, so that consecutive spans tend to share an
+// copySpans yields all destinations and then all sources, so that consecutive spans tend to share an
 // allocation.
-func spans(batch []gpu.Copy) func(yield func(gpu.Span) bool) {
+func copySpans(batch []gpu.Copy) func(yield func(gpu.Span) bool) {
 	return func(yield func(gpu.Span) bool) {
 		for _, c := range batch {
 			if !yield(gpu.Span{Addr: c.Dst, Bytes: c.Bytes, Write: true}) {
@@ -122,13 +129,18 @@ func spans(batch []gpu.Copy) func(yield func(gpu.Span) bool) {
 // copyParts validates the whole batch and then queues it n copies at a time.
 func (s *stream) copyParts(batch []gpu.Copy, n int, queue func(part []gpu.Copy) error) error {
 	if len(batch) > n {
-		if err := s.dev.check("copy", spans(batch)); err != nil {
+		if err := s.dev.checkSpans("copy", copySpans(batch)); err != nil {
 			return err
 		}
 	}
 
 	for part := range slices.Chunk(batch, n) {
-		err := s.submit("copy", spans(part), cost{operations: int64(len(part))}, func() error { return queue(part) })
+		err := s.submit(
+			"copy",
+			copySpans(part),
+			cost{operations: int64(len(part))},
+			func() error { return queue(part) },
+		)
 		if err != nil {
 			return err
 		}
@@ -136,6 +148,7 @@ func (s *stream) copyParts(batch []gpu.Copy, n int, queue func(part []gpu.Copy) 
 	return nil
 }
 
+// copyByKernel queues one launch of the copy kernel. It must run inside submit.
 func (s *stream) copyByKernel(batch []gpu.Copy) error {
 	// Upload the source and destination address lists, then launch over them.
 	listBytes := 8 * len(batch)
@@ -153,7 +166,7 @@ func (s *stream) copyByKernel(batch []gpu.Copy) error {
 	dst := uint64(buf.device) + uint64(listBytes)
 	n := uint32(len(batch))
 	bytes := uint32(batch[0].Bytes)
-	threads := min(256, (bytes/16+31)/32*32)
+	threads := min(256, (bytes/16+31)/32*32) // one per 16 bytes, rounded up to whole warps
 	return s.launchLocked("kv_copy_pages", [3]uint32{min(n, uint32(4*s.dev.info.Units)), 1, 1}, threads,
 		unsafe.Pointer(&src), unsafe.Pointer(&dst), unsafe.Pointer(&n), unsafe.Pointer(&bytes))
 }
@@ -165,8 +178,10 @@ type copyAttributes struct {
 	flags            uint32
 }
 
+// accessOrderStream is CU_MEMCPY_SRC_ACCESS_ORDER_STREAM.
 const accessOrderStream = 1
 
+// copyByDriver queues the batch with one cuMemcpyBatchAsync call. It must run inside submit.
 func (s *stream) copyByDriver(batch []gpu.Copy) error {
 	dst := make([]uint64, len(batch))
 	src := make([]uint64, len(batch))
@@ -182,12 +197,10 @@ func (s *stream) copyByDriver(batch []gpu.Copy) error {
 		uintptr(unsafe.Pointer(&dst[0])),
 		uintptr(unsafe.Pointer(&src[0])),
 		uintptr(unsafe.Pointer(&sizes[0])),
-		uintptr(
-			len(batch),
-		),
+		uintptr(len(batch)),
 		uintptr(unsafe.Pointer(&attributes)),
 		uintptr(unsafe.Pointer(&index)),
-		1,
+		1, // number of attributes
 		uintptr(unsafe.Pointer(&failed)),
 		s.handle,
 	)

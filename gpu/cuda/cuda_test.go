@@ -34,15 +34,15 @@ func pageSum(page []byte) uint64 {
 }
 
 func TestDeviceOnStub(t *testing.T) {
-	// asDevice checks for leaks.
-	target := gputest.Target{Open: asDevice, Sum: pageSum, Lazy: true, Tolerance: 1e-5, Operations: 100_000}
+	// openStubForSuite checks for leaks.
+	target := gputest.Target{Open: openStubForSuite, Sum: pageSum, Lazy: true, Tolerance: 1e-5, Operations: 100_000}
 	if testing.Short() {
 		target.Operations = 5000
 	}
 	gputest.Run(t, target)
 }
 
-// The suite on a driver without batched copies.
+// Runs the conformance suite on a driver without batched copies.
 func TestDeviceWithoutBatchCopies(t *testing.T) {
 	target := gputest.Target{Sum: pageSum, Lazy: true, Tolerance: 1e-5, Operations: 2000}
 	target.Open = func(t *testing.T) gpu.Device {
@@ -58,7 +58,7 @@ func TestDeviceWithoutBatchCopies(t *testing.T) {
 	gputest.Run(t, target)
 }
 
-// The suite on a device that only supports legacy IPC handles.
+// Runs the conformance suite on a device that only supports legacy IPC handles.
 func TestDeviceWithLegacyHandles(t *testing.T) {
 	target := gputest.Target{Sum: pageSum, Lazy: true, Tolerance: 1e-5, Operations: 2000, PoolsDieWithExporter: true}
 	target.Open = func(t *testing.T) gpu.Device {
@@ -133,7 +133,7 @@ func TestTensorByHandle(t *testing.T) {
 
 	k, v := parts[0], parts[1]
 	if k.Addr() != v.Addr() || k.Size() != size {
-		t.Errorf("one allocation at %#x and %#x, of %d bytes", k.Addr(), v.Addr(), k.Size())
+		t.Errorf("imports at %#x and %#x of %d bytes, want one mapping of the full size", k.Addr(), v.Addr(), k.Size())
 	}
 	err = errors.Join(s.Fill(k.Addr(), size, 7), k.Free(), s.Fill(v.Addr()+size-1, 1, 8), gpu.Sync(t.Context(), s))
 	if err != nil {
@@ -141,18 +141,18 @@ func TestTensorByHandle(t *testing.T) {
 	}
 
 	if err := k.Free(); !errors.Is(err, gpu.ErrClosed) {
-		t.Errorf("second free: %v", err)
+		t.Errorf("second Free = %v, want ErrClosed", err)
 	}
 
 	got, err := readPool(d, s, 0, tensor)
 	if err != nil || got[0] != 7 {
-		t.Errorf("the tensor begins with %d: %v", got[0], err)
+		t.Errorf("the tensor begins with %d, want 7; error: %v", got[0], err)
 	}
 	if err := v.Free(); err != nil {
 		t.Error(err)
 	}
 	if err := s.Fill(v.Addr(), 1, 0); !errors.Is(err, gpu.ErrFault) {
-		t.Errorf("fill of freed memory: %v", err)
+		t.Errorf("Fill of freed memory = %v, want ErrFault", err)
 	}
 
 	// A file that overstates the size must be rejected; an out-of-bounds copy would kill the
@@ -162,7 +162,7 @@ func TestTensorByHandle(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := d.Import(f, size+1, gpu.ReadWrite); !errors.Is(err, gpu.ErrArgument) {
-		t.Errorf("import larger than the allocation: %v", err)
+		t.Errorf("import larger than the allocation = %v, want ErrArgument", err)
 	}
 	if got := d.Stats(); got != before {
 		t.Errorf("leaked: %+v, before %+v", got, before)
@@ -191,7 +191,11 @@ func TestUnalignedCopyWithinHost(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for _, c := range []gpu.Copy{{Dst: h.Addr() + 8, Src: h.Addr() + 4096, Bytes: 16}, {Dst: h.Addr(), Src: h.Addr() + 4097, Bytes: 16}, {Dst: h.Addr(), Src: h.Addr() + 4096, Bytes: 17}} {
+	for _, c := range []gpu.Copy{
+		{Dst: h.Addr() + 8, Src: h.Addr() + 4096, Bytes: 16},
+		{Dst: h.Addr(), Src: h.Addr() + 4097, Bytes: 16},
+		{Dst: h.Addr(), Src: h.Addr() + 4096, Bytes: 17},
+	} {
 		if err := s.Copy([]gpu.Copy{c}); !errors.Is(err, gpu.ErrAlign) {
 			t.Errorf("Copy(%+v) = %v, want ErrAlign", c, err)
 		}
@@ -204,6 +208,7 @@ func TestUnalignedCopyWithinHost(t *testing.T) {
 
 // A long batch refills the driver's queue before it drains, with and without batched copies.
 func TestLongBatchLeavesNoGap(t *testing.T) {
+	// Batched copies are used with compute capability 9, but not with 10.
 	for compute, calls := range map[int]int{9: 40, 10: 0} {
 		stubReset()
 		stubSet("compute", compute)
@@ -228,7 +233,7 @@ func TestLongBatchLeavesNoGap(t *testing.T) {
 			t.Fatal(err)
 		}
 		if n := stubCount("idle streams") - before; n != 1 {
-			t.Errorf("compute %d: the stream was idle %d times, including at the start", compute, n)
+			t.Errorf("compute %d: the stream was idle %d times, want only once, at the start", compute, n)
 		}
 
 		if n := stubCount("cuMemcpyBatchAsync"); n != calls {

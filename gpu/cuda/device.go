@@ -15,34 +15,36 @@ import (
 	"github.com/kvtier/kvtier/gpu/cuda/kernels"
 )
 
-// Device implements gpu.Device.
+// Device implements gpu.Device on one GPU's primary context. It tracks every allocation, stream and
+// address space, so that it can validate addresses before work reaches the driver and refuse to
+// free memory that queued work still uses.
 type Device struct {
 	// Constant.
 	lib    *library
 	device int32
 	ctx    uintptr
 	info   gpu.Info
-	vmm    bool
+	vmm    bool // pools use the virtual memory management (VMM) API
 	batch  bool // cuMemcpyBatchAsync is used
 
 	kernelPageBytes int64 // Config.KernelPageBytes
 
-	loading sync.Mutex // serializes module loads; acquired before mu
+	loadMu sync.Mutex // serializes module loads; acquired before mu
 
 	// mu guards all device and stream state. Only non-blocking driver calls run under it. Calls
-	// that may synchronize the device (allocation, free, module load) use doUnlocking, because the
+	// that may synchronize the device (allocation, free, module load) use inContextUnlocked, because the
 	// device may be waiting for a signal from this process.
-	mu        sync.Mutex
-	waiting   int // calls inside doUnlocking
-	closed    bool
-	lost      error // sticky
-	mems      gpu.Ranges[*mem]
-	streams   map[*stream]struct{}
-	spaces    map[*space]struct{}
-	events    []uintptr  // reusable events
-	spare     []*scratch // scratch buffers of closed streams
-	modules   map[string]uintptr
-	functions map[string]uintptr
+	mu           sync.Mutex
+	waiting      int // calls inside inContextUnlocked
+	closed       bool
+	lost         error // set once the device has failed; never cleared
+	mems         gpu.Ranges[*mem]
+	streams      map[*stream]struct{}
+	spaces       map[*space]struct{}
+	events       []uintptr  // reusable events
+	spareScratch []*scratch // scratch buffers of closed streams
+	modules      map[string]uintptr
+	functions    map[string]uintptr
 }
 
 // Open opens a device. It returns gpu.ErrNoDevice if the driver or device is missing, and
@@ -90,10 +92,10 @@ func Open(cfg Config) (gpu.Device, error) {
 
 	d.info.GranuleBytes = legacyGranule
 	if d.vmm {
-		err = d.do(d.granularity)
+		err = d.inContext(d.queryGranularity)
 	}
 	if err == nil {
-		err = d.load("pages", "kv_copy_pages", "kv_sum_chunks", "kv_sum_pages")
+		err = d.loadKernels("pages", "kv_copy_pages", "kv_sum_chunks", "kv_sum_pages")
 	}
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("gpu/cuda: open device %d: %w", cfg.Ordinal, err), d.Close())
@@ -101,9 +103,10 @@ func Open(cfg Config) (gpu.Device, error) {
 	return d, nil
 }
 
-func (d *Device) granularity() error {
+// queryGranularity sets GranuleBytes from the driver. The context must be current.
+func (d *Device) queryGranularity() error {
 	var granule uint64
-	prop := d.property()
+	prop := d.allocationProperties()
 	err := d.lib.call(memGetGranularity, uintptr(unsafe.Pointer(&granule)), uintptr(unsafe.Pointer(&prop)), 0)
 	if err != nil {
 		return err
@@ -112,9 +115,9 @@ func (d *Device) granularity() error {
 	return nil
 }
 
-// do runs f with the device's context current. Contexts are per thread, so it locks the goroutine
-// to its thread.
-func (d *Device) do(f func() error) error {
+// inContext runs f with the device's context current. Contexts are per thread, so it locks the
+// goroutine to its thread.
+func (d *Device) inContext(f func() error) error {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	if err := d.lib.call(ctxSetCurrent, d.ctx); err != nil {
@@ -123,38 +126,41 @@ func (d *Device) do(f func() error) error {
 	return f()
 }
 
-// doUnlocking is like do, but releases d.mu while f runs. d.mu must be held.
-func (d *Device) doUnlocking(f func() error) error {
+// inContextUnlocked is like inContext, but releases d.mu while f runs. d.mu must be held.
+func (d *Device) inContextUnlocked(f func() error) error {
 	d.waiting++
 	d.mu.Unlock()
-	err := d.do(f)
+	err := d.inContext(f)
 	d.mu.Lock()
 	d.waiting--
 	return err
 }
 
-// tryLocked is like do, but fails on a closed or lost device and records a new loss.
-func (d *Device) tryLocked(f func() error) error { return d.runUnlessLost(d.do, f) }
+// callLocked runs the non-blocking driver calls in f without releasing d.mu. It fails if the device
+// is closed or lost.
+func (d *Device) callLocked(f func() error) error { return d.runUnlessLost(d.inContext, f) }
 
-// callWithoutLock combines tryLocked and doUnlocking.
-func (d *Device) callWithoutLock(f func() error) error { return d.runUnlessLost(d.doUnlocking, f) }
+// callUnlocked is like callLocked, but for driver calls that may block. d.mu must be held, and is
+// released while f runs.
+func (d *Device) callUnlocked(f func() error) error { return d.runUnlessLost(d.inContextUnlocked, f) }
 
-func (d *Device) runUnlessLost(do func(func() error) error, f func() error) error {
+// runUnlessLost calls run(f) unless the device is closed or lost, and records a new loss.
+func (d *Device) runUnlessLost(run func(func() error) error, f func() error) error {
 	if d.closed {
 		return gpu.ErrClosed
 	}
 	if d.lost != nil {
 		return d.lost
 	}
-	err := do(f)
+	err := run(f)
 	if errors.Is(err, gpu.ErrLost) {
 		d.lost = err
 	}
 	return err
 }
 
-// load loads any of the named kernels that are not loaded yet. This may synchronize the device.
-func (d *Device) load(module string, names ...string) error {
+// loadKernels loads any of the named kernels that are not loaded yet. This may synchronize the device.
+func (d *Device) loadKernels(module string, names ...string) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
@@ -164,8 +170,8 @@ func (d *Device) load(module string, names ...string) error {
 
 	// Respect the lock order, then recheck each kernel.
 	d.mu.Unlock()
-	d.loading.Lock()
-	defer d.loading.Unlock()
+	d.loadMu.Lock()
+	defer d.loadMu.Unlock()
 
 	d.mu.Lock()
 	for _, name := range names {
@@ -173,35 +179,47 @@ func (d *Device) load(module string, names ...string) error {
 			continue
 		}
 
-		m := d.modules[module]
-		var f uintptr
-		err := d.callWithoutLock(func() error {
-			if m == 0 {
+		moduleHandle := d.modules[module]
+		var function uintptr
+		err := d.callUnlocked(func() error {
+			if moduleHandle == 0 {
 				text, err := kernels.PTX(module)
 				if err != nil {
 					return err
 				}
-				err = d.lib.call(moduleLoad, uintptr(unsafe.Pointer(&m)), uintptr(unsafe.Pointer(&text[0])), 0, 0, 0)
+				err = d.lib.call(
+					moduleLoad,
+					uintptr(unsafe.Pointer(&moduleHandle)),
+					uintptr(unsafe.Pointer(&text[0])),
+					0,
+					0,
+					0,
+				)
 				if err != nil {
 					return fmt.Errorf("%w: module %s: %w", gpu.ErrDriver, module, err)
 				}
 			}
 
 			symbol := cString(name)
-			err := d.lib.call(moduleGetFunction, uintptr(unsafe.Pointer(&f)), m, uintptr(unsafe.Pointer(&symbol[0])))
+			err := d.lib.call(
+				moduleGetFunction,
+				uintptr(unsafe.Pointer(&function)),
+				moduleHandle,
+				uintptr(unsafe.Pointer(&symbol[0])),
+			)
 			if err != nil {
 				return fmt.Errorf("%w: kernel %s: %w", gpu.ErrDriver, name, err)
 			}
 			return nil
 		})
 
-		if m != 0 {
-			d.modules[module] = m
+		if moduleHandle != 0 {
+			d.modules[module] = moduleHandle
 		}
 		if err != nil {
 			return err
 		}
-		d.functions[name] = f
+		d.functions[name] = function
 	}
 	return nil
 }
@@ -247,7 +265,7 @@ func (d *Device) NewStream() (gpu.Stream, error) {
 
 	// Create the first fence's event now, in case device memory runs out later.
 	var event uintptr
-	err := d.callWithoutLock(func() error {
+	err := d.callUnlocked(func() error {
 		if err := d.lib.call(streamCreate, uintptr(unsafe.Pointer(&s.handle)), streamNonBlocking); err != nil {
 			return err
 		}
@@ -286,7 +304,7 @@ func (d *Device) Close() error {
 		)
 	}
 
-	errs = append(errs, d.do(func() error {
+	errs = append(errs, d.inContext(func() error {
 		var errs []error
 		for s := range d.streams {
 			errs = append(errs, s.destroyLocked())
@@ -304,8 +322,8 @@ func (d *Device) Close() error {
 			errs = append(errs, s.release())
 		}
 
-		for _, x := range d.spare {
-			errs = append(errs, x.release(d.lib))
+		for _, buf := range d.spareScratch {
+			errs = append(errs, buf.release(d.lib))
 		}
 
 		for _, e := range d.events {
@@ -322,7 +340,7 @@ func (d *Device) Close() error {
 	d.streams = nil
 	d.spaces = nil
 	d.events = nil
-	d.spare = nil
+	d.spareScratch = nil
 	if d.lost != nil { // driver errors are expected, so only report leaks
 		return errors.Join(errs[:len(errs)-2]...)
 	}
@@ -343,8 +361,8 @@ func (d *Device) resolveSpansLocked(op string, spans func(yield func(gpu.Span) b
 	return held, nil
 }
 
-// check validates the spans of work that will be queued in several parts.
-func (d *Device) check(op string, spans func(yield func(gpu.Span) bool)) error {
+// checkSpans validates the spans of work that will be queued in several parts.
+func (d *Device) checkSpans(op string, spans func(yield func(gpu.Span) bool)) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	_, err := d.resolveSpansLocked(op, spans)

@@ -53,13 +53,13 @@ func TestNoDriver(t *testing.T) {
 
 	for _, ordinal := range []int{-1, 1, 99} {
 		if _, err := Open(Config{Library: stub.path, Ordinal: ordinal}); !errors.Is(err, gpu.ErrNoDevice) {
-			t.Errorf("device %d of 1: %v", ordinal, err)
+			t.Errorf("Open of device %d of 1 = %v, want ErrNoDevice", ordinal, err)
 		}
 	}
 
 	stubSet("devices", 0)
 	if _, err := Open(Config{Library: stub.path}); !errors.Is(err, gpu.ErrNoDevice) {
-		t.Errorf("no devices: %v", err)
+		t.Errorf("Open without devices = %v, want ErrNoDevice", err)
 	}
 	stubReset()
 	checkLeaks(t)
@@ -89,12 +89,12 @@ func TestDriverTooOld(t *testing.T) {
 		}
 		_, err := Open(Config{Library: c.path})
 		if !errors.Is(err, gpu.ErrDriver) || !strings.Contains(err.Error(), c.lacks) {
-			t.Errorf("open: %v", err)
+			t.Errorf("Open = %v, want ErrDriver naming %s", err, c.lacks)
 		}
 
 		r, err := Probe(c.path)
 		if !errors.Is(err, gpu.ErrDriver) || r.DriverVersion == 0 || !slices.Contains(r.Missing, c.lacks) {
-			t.Errorf("probe: %+v, %v", r, err)
+			t.Errorf("Probe = %+v, %v; want ErrDriver with %s missing", r, err, c.lacks)
 		}
 	}
 	stubReset()
@@ -123,7 +123,7 @@ func TestProbe(t *testing.T) {
 
 // Fails each driver call of Open, Alloc, Import, Register and NewStream in turn, and checks the
 // error class and for leaks.
-func TestEachCallOfSetupMayFail(t *testing.T) {
+func TestSetupHandlesEachDriverError(t *testing.T) {
 	for _, c := range []struct {
 		call string
 		code int
@@ -193,7 +193,7 @@ func TestEachCallOfSetupMayFail(t *testing.T) {
 			if err != nil {
 				failed++
 				if !errors.Is(err, gpu.ErrNoMemory) {
-					t.Errorf("%s out of memory: %v", call, err)
+					t.Errorf("%s out of memory: got %v, want ErrNoMemory", call, err)
 				}
 				continue
 			}
@@ -242,7 +242,7 @@ func TestScratchOutOfMemory(t *testing.T) {
 	for _, call := range []string{"cuMemHostRegister_v2", "cuMemAlloc_v2"} {
 		stubFail(call, nextCall, codeOutOfMemory)
 		if err := s.Copy(batch); !errors.Is(err, gpu.ErrNoMemory) {
-			t.Errorf("%s: %v", call, err)
+			t.Errorf("Copy with %s failing = %v, want ErrNoMemory", call, err)
 		}
 	}
 
@@ -250,9 +250,10 @@ func TestScratchOutOfMemory(t *testing.T) {
 		t.Error(err)
 	}
 
+	// Fill the device. The scratch buffer that exists now must suffice for any copy or checksum.
 	stubSet("memory", 0)
 	if _, err := d.Alloc(4096, gpu.Private); !errors.Is(err, gpu.ErrNoMemory) {
-		t.Errorf("Alloc on a full device: %v", err)
+		t.Errorf("Alloc on a full device = %v, want ErrNoMemory", err)
 	}
 
 	largest := make([]gpu.Copy, gpu.MaxBatch)
@@ -337,6 +338,7 @@ func TestDeviceLost(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// The first copy succeeds, and the second one loses the device.
 	stubFail("cuMemcpyAsync", secondCall, codeIllegalAddress)
 	one := []gpu.Copy{{Dst: m.Addr(), Src: m.Addr() + 64, Bytes: 16}}
 	if err := s.Copy(one); err != nil {
@@ -382,7 +384,7 @@ func TestFaultInsideAKernel(t *testing.T) {
 	}
 
 	alias := *m.(*mem) // free it directly while the launch is queued
-	if err := d.do(alias.release); err != nil {
+	if err := d.inContext(alias.release); err != nil {
 		t.Fatal(err)
 	}
 
@@ -396,12 +398,12 @@ func TestFaultInsideAKernel(t *testing.T) {
 		t.Error(err)
 	}
 	if err := d.Close(); !errors.Is(err, gpu.ErrLeak) {
-		t.Errorf("close: %v", err)
+		t.Errorf("Close = %v, want ErrLeak", err)
 	}
 }
 
-// Contexts are per thread, so a driver call outside do fails.
-func TestContextRule(t *testing.T) {
+// Contexts are per thread, so a driver call outside inContext fails.
+func TestContextIsPerThread(t *testing.T) {
 	d := openStub(t)
 	errs := make(chan error)
 	go func() {
@@ -419,7 +421,7 @@ func TestContextRule(t *testing.T) {
 		t.Errorf("without a context: %v, want code 201", err)
 	}
 
-	for range 50 { // on whatever threads these land
+	for range 50 { // Device methods work on any thread
 		go func() {
 			m, err := d.Alloc(4096, gpu.Private)
 			if err == nil {
@@ -466,6 +468,7 @@ func TestFullStreamBlocksOnlyItself(t *testing.T) {
 		queued <- err
 	}()
 
+	// Another stream makes progress while the first one's caller is blocked.
 	other, err := d.NewStream()
 	if err != nil {
 		t.Fatal(err)
@@ -484,6 +487,7 @@ func TestFullStreamBlocksOnlyItself(t *testing.T) {
 	default:
 	}
 
+	// The signal unblocks the first stream and its caller.
 	err = errors.Join(other.Signal(slot.Addr(), 1), gpu.Sync(t.Context(), other), <-queued, gpu.Sync(t.Context(), s))
 	if err != nil {
 		t.Fatal(err)
@@ -496,7 +500,7 @@ func TestFullStreamBlocksOnlyItself(t *testing.T) {
 
 func TestStructsHaveTheDriversSizes(t *testing.T) {
 	for name, s := range map[string]struct{ got, want uintptr }{
-		"allocation property": {unsafe.Sizeof(allocation{}), 32},
+		"allocation property": {unsafe.Sizeof(allocationProp{}), 32},
 		"access descriptor":   {unsafe.Sizeof(access{}), 12},
 		"copy attributes":     {unsafe.Sizeof(copyAttributes{}), 24},
 		"attention arguments": {unsafe.Sizeof(attentionArgs{}), 128},
@@ -507,8 +511,8 @@ func TestStructsHaveTheDriversSizes(t *testing.T) {
 	}
 }
 
-// Negative control: bugs injected into the kernels cause a shim error or wrong output.
-func TestShimNoticesPlantedFaults(t *testing.T) {
+// Negative control: bugs injected into the kernels cause an error in the stub driver or wrong output.
+func TestStubDetectsInjectedKernelBugs(t *testing.T) {
 	if testing.Short() {
 		t.Skip("builds the stub once for each fault")
 	}

@@ -24,11 +24,11 @@ import (
 // An importer must close the handle before the exporter frees the memory. Handles cannot be opened
 // in the exporting process or under MIG.
 const (
-	ipcMagic      = "KVTIPC1\x00"
-	ipcHandle     = 64
-	ipcFileBytes  = len(ipcMagic) + 8 + ipcHandle
-	ipcLazyPeer   = 1
-	legacyGranule = 2 << 20 // smaller allocations share a block, and a handle exposes all of it
+	ipcMagic       = "KVTIPC1\x00"
+	ipcHandleBytes = 64
+	ipcFileBytes   = len(ipcMagic) + 8 + ipcHandleBytes
+	ipcLazyPeer    = 1
+	legacyGranule  = 2 << 20 // smaller allocations share a block, and a handle exposes all of it
 )
 
 // exportLegacy returns an unlinked file that contains m's IPC handle.
@@ -36,8 +36,8 @@ func (m *mem) exportLegacy() (*os.File, error) {
 	b := make([]byte, ipcFileBytes)
 	copy(b, ipcMagic)
 	binary.LittleEndian.PutUint64(b[8:], uint64(m.size))
-	err := m.dev.tryLocked(func() error {
-		return m.dev.lib.call(ipcGetMemHandle, uintptr(unsafe.Pointer(&b[16])), uintptr(m.at))
+	err := m.dev.callLocked(func() error {
+		return m.dev.lib.call(ipcGetMemHandle, uintptr(unsafe.Pointer(&b[16])), uintptr(m.addr))
 	})
 	if err != nil {
 		return nil, fmt.Errorf("gpu/cuda: export: %w", err)
@@ -72,43 +72,43 @@ type ipcMem struct {
 	freed bool // guarded by dev.mu
 }
 
-func (o *ipcMem) Size() int64 { return o.size }
+func (imp *ipcMem) Size() int64 { return imp.size }
 
 // Free implements gpu.Mem. Only the last import unmaps the memory.
-func (o *ipcMem) Free() error {
-	d := o.dev
+func (imp *ipcMem) Free() error {
+	d := imp.dev
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	if o.freed {
+	if imp.freed {
 		return gpu.ErrClosed
 	}
-	if o.opens == 1 {
-		err := o.freeLocked()
-		o.freed = o.mem.freed
+	if imp.opens == 1 {
+		err := imp.freeLocked()
+		imp.freed = imp.mem.freed
 		return err
 	}
 
-	o.freed = true
-	o.opens--
-	if err := d.doUnlocking(o.release); err != nil && d.lost == nil {
+	imp.freed = true
+	imp.opens--
+	if err := d.inContextUnlocked(imp.release); err != nil && d.lost == nil {
 		return fmt.Errorf("gpu/cuda: free: %w", err)
 	}
 	return nil
 }
 
 // importIPC imports the memory of a handle file.
-func (d *Device) importIPC(b []byte, size int64, want gpu.Access) (gpu.Mem, error) {
-	if got := int64(binary.LittleEndian.Uint64(b[len(ipcMagic):])); size <= 0 || got != size {
+func (d *Device) importIPC(file []byte, size int64, access gpu.Access) (gpu.Mem, error) {
+	if got := int64(binary.LittleEndian.Uint64(file[len(ipcMagic):])); size <= 0 || got != size {
 		return nil, fmt.Errorf("%w: import: the handle file declares %d bytes, want %d", gpu.ErrArgument, got, size)
 	}
 
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	m := &mem{dev: d, imported: true, readOnly: want == gpu.ReadOnly}
-	err := d.callWithoutLock(func() error {
-		if err := m.openHandle(b[len(ipcMagic)+8:]); err != nil {
+	m := &mem{dev: d, imported: true, readOnly: access == gpu.ReadOnly}
+	err := d.callUnlocked(func() error {
+		if err := m.openHandle(file[len(ipcMagic)+8:]); err != nil {
 			return err
 		}
 
@@ -116,8 +116,8 @@ func (d *Device) importIPC(b []byte, size int64, want gpu.Access) (gpu.Mem, erro
 		// every user.
 		var base gpu.Addr
 		err := d.lib.call(memGetAddressRange, uintptr(unsafe.Pointer(&base)), uintptr(unsafe.Pointer(&m.size)),
-			uintptr(m.at))
-		m.size -= int64(m.at - base)
+			uintptr(m.addr))
+		m.size -= int64(m.addr - base)
 		if err == nil && m.size < size {
 			err = fmt.Errorf("%w: the memory has %d bytes", gpu.ErrArgument, m.size)
 		}
@@ -130,7 +130,7 @@ func (d *Device) importIPC(b []byte, size int64, want gpu.Access) (gpu.Mem, erro
 		return nil, fmt.Errorf("gpu/cuda: import %d bytes: %w", size, err)
 	}
 
-	if first, ok := d.mems.Find(m.at, 1); ok && first.at == m.at && first.opens > 0 {
+	if first, ok := d.mems.Find(m.addr, 1); ok && first.addr == m.addr && first.opens > 0 {
 		first.readOnly = first.readOnly && m.readOnly
 		m = first
 	} else if _, err := d.addLocked(m); err != nil {
@@ -144,15 +144,15 @@ func (d *Device) importIPC(b []byte, size int64, want gpu.Access) (gpu.Mem, erro
 // current.
 func (m *mem) openHandle(handle []byte) error {
 	lib := m.dev.lib
-	at := uintptr(unsafe.Pointer(&m.at))
+	addrPtr := uintptr(unsafe.Pointer(&m.addr))
 	if runtime.GOARCH != "amd64" { // arm64 passes large structs by address
-		return lib.call(ipcOpenMemHandle, at, uintptr(unsafe.Pointer(&handle[0])), ipcLazyPeer)
+		return lib.call(ipcOpenMemHandle, addrPtr, uintptr(unsafe.Pointer(&handle[0])), ipcLazyPeer)
 	}
 
 	// amd64 passes the struct on the stack, so pad the two scalars to fill all six argument
 	// registers.
-	args := [14]uintptr{0: at, 1: ipcLazyPeer}
-	for i := range ipcHandle / 8 {
+	args := [14]uintptr{0: addrPtr, 1: ipcLazyPeer}
+	for i := range ipcHandleBytes / 8 {
 		args[6+i] = uintptr(binary.LittleEndian.Uint64(handle[8*i:]))
 	}
 

@@ -28,9 +28,9 @@ func (s *stream) launchLocked(name string, grid [3]uint32, threads uint32, param
 		uintptr(grid[1]),
 		uintptr(grid[2]),
 		uintptr(threads),
-		1,
-		1,
-		0,
+		1, // block size in y
+		1, // block size in z
+		0, // dynamic shared memory
 		s.handle,
 		uintptr(unsafe.Pointer(&params[0])),
 		0,
@@ -44,9 +44,9 @@ func (s *stream) Launch(k gpu.Kernel) error {
 	}
 	switch k := k.(type) {
 	case *gpu.Attention:
-		return s.attention(k)
+		return s.launchAttention(k)
 	case *gpu.PageSum:
-		return s.pageSum(k)
+		return s.launchPageSum(k)
 	}
 	return fmt.Errorf("%w: kernel %s", gpu.ErrUnsupported, k.Name())
 }
@@ -60,13 +60,13 @@ type attentionArgs struct {
 	scaleLog2e, capIn, capLog2                            float32
 }
 
-// typeNumber maps element types to their codes in decode.cu.
-var typeNumber = map[gpu.DType]int32{gpu.BF16: 0, gpu.FP16: 1, gpu.FP32: 2}
+// dtypeCodes maps element types to their codes in decode.cu.
+var dtypeCodes = map[gpu.DType]int32{gpu.BF16: 0, gpu.FP16: 1, gpu.FP32: 2}
 
 const decodeThreads = 128
 
-// tile selects the kernel and the number of query heads per thread block.
-func tile(a *gpu.Attention) (heads int, name string) {
+// selectDecodeKernel returns the kernel's name and the number of query heads per thread block.
+func selectDecodeKernel(a *gpu.Attention) (heads int, name string) {
 	if a.ValueDim != a.HeadDim {
 		return 4, fmt.Sprintf("kv_decode_%s_latent_g4", a.Type)
 	}
@@ -74,7 +74,8 @@ func tile(a *gpu.Attention) (heads int, name string) {
 	switch group := a.QHeads / a.KVHeads; {
 	case group == 1:
 		heads = 1
-	case group <= 4 || (a.HeadDim == 96 && a.Type.Size() == 2): // 8 heads of 24 columns per thread do not fit into registers
+	case group <= 4 || (a.HeadDim == 96 && a.Type.Size() == 2):
+		// With 16-bit rows of 96 elements, 8 heads would not fit in a thread's registers.
 		heads = 4
 	}
 	return heads, fmt.Sprintf("kv_decode_%s_d%d_g%d", a.Type, a.HeadDim, heads)
@@ -94,16 +95,16 @@ func (s *stream) splits(a *gpu.Attention, blocks int) int {
 	return max(1, min(want, longest/512, gpu.MaxSplits))
 }
 
-// attention queues a decode. With no sequences it only loads the kernels.
-func (s *stream) attention(a *gpu.Attention) error {
-	heads, name := tile(a)
-	if err := s.dev.load("decode_"+a.Type.String(), name); err != nil {
+// launchAttention queues a decode. With no sequences it only loads the kernels.
+func (s *stream) launchAttention(a *gpu.Attention) error {
+	heads, name := selectDecodeKernel(a)
+	if err := s.dev.loadKernels("decode_"+a.Type.String(), name); err != nil {
 		return err
 	}
 
 	const combine = "kv_decode_combine"
 	if a.Batch() == 0 {
-		return s.dev.load("decode_bf16", combine)
+		return s.dev.loadKernels("decode_bf16", combine)
 	}
 
 	tiles := (a.QHeads/a.KVHeads + heads - 1) / heads
@@ -116,13 +117,13 @@ func (s *stream) attention(a *gpu.Attention) error {
 	partialsOffset := (tableBytes + 255) &^ 255
 	size := partialsOffset
 	if splits > 1 {
-		if err := s.dev.load("decode_bf16", combine); err != nil {
+		if err := s.dev.loadKernels("decode_bf16", combine); err != nil {
 			return err
 		}
 		size += 4 * a.Batch() * a.QHeads * splits * (a.ValueDim + 2)
 	}
 
-	return s.submit(a.Name(), a.Spans, cost{3, size}, func() error {
+	return s.submit(a.Name(), a.Spans, cost{operations: 3, scratch: size}, func() error {
 		buf := s.allocScratchLocked(size)
 		for i, p := range a.Table {
 			binary.LittleEndian.PutUint32(buf.host[4*i:], uint32(p))
@@ -156,7 +157,7 @@ func (s *stream) attention(a *gpu.Attention) error {
 			kvHeads:     int32(a.KVHeads),
 			splits:      int32(splits),
 			window:      int32(a.Window),
-			qType:       typeNumber[a.QType],
+			qType:       dtypeCodes[a.QType],
 			scaleLog2e:  a.ScaleOrDefault() * math.Log2E,
 		}
 
@@ -168,6 +169,7 @@ func (s *stream) attention(a *gpu.Attention) error {
 			return err
 		}
 
+		// Combine the partial results of the splits.
 		n := int32(splits)
 		qHeads := int32(a.QHeads)
 		dim := int32(a.ValueDim)
@@ -175,9 +177,7 @@ func (s *stream) attention(a *gpu.Attention) error {
 			combine,
 			[3]uint32{uint32(a.QHeads), uint32(a.Batch()), 1},
 			decodeThreads,
-			unsafe.Pointer(
-				&args.part,
-			),
+			unsafe.Pointer(&args.part),
 			unsafe.Pointer(&args.out),
 			unsafe.Pointer(&args.seqLens),
 			unsafe.Pointer(&n),
@@ -187,16 +187,16 @@ func (s *stream) attention(a *gpu.Attention) error {
 	})
 }
 
-// sumPages limits the pages per launch, because a grid dimension is at most 65,535.
-const sumPages = 32768
+// maxPagesPerSum limits the pages per launch, because a grid dimension is at most 65,535.
+const maxPagesPerSum = 32768
 
-// pageSum splits the work so that two parts fit in the minimum scratch buffer. It therefore never
-// has to allocate on a full device.
-func (s *stream) pageSum(k *gpu.PageSum) error {
+// launchPageSum queues checksums in parts, of which two fit in the minimum scratch buffer. It
+// therefore never has to allocate on a full device.
+func (s *stream) launchPageSum(k *gpu.PageSum) error {
 	chunks := int((k.Bytes + gpu.ChunkBytes - 1) / gpu.ChunkBytes)
-	maxPages := min(sumPages, scratchBytes/2/(8*(1+chunks)))
+	maxPages := min(maxPagesPerSum, scratchBytes/2/(8*(1+chunks)))
 	if len(k.Pages) > maxPages {
-		if err := s.dev.check(k.Name(), k.Spans); err != nil {
+		if err := s.dev.checkSpans(k.Name(), k.Spans); err != nil {
 			return err
 		}
 	}
@@ -207,17 +207,19 @@ func (s *stream) pageSum(k *gpu.PageSum) error {
 			Bytes: k.Bytes,
 			Out:   k.Out + gpu.Addr(8*from),
 		}
-		if err := s.sumPart(&part, chunks); err != nil {
+		if err := s.launchPageSumPart(&part, chunks); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (s *stream) sumPart(k *gpu.PageSum, chunks int) error {
+// launchPageSumPart queues two kernels: one hashes every chunk, and the other combines the chunk
+// hashes of each page.
+func (s *stream) launchPageSumPart(k *gpu.PageSum, chunks int) error {
 	listBytes := 8 * len(k.Pages)
 	size := listBytes * (1 + chunks)
-	return s.submit(k.Name(), k.Spans, cost{3, size}, func() error {
+	return s.submit(k.Name(), k.Spans, cost{operations: 3, scratch: size}, func() error {
 		buf := s.allocScratchLocked(size)
 		for i, p := range k.Pages {
 			binary.LittleEndian.PutUint64(buf.host[8*i:], uint64(p))

@@ -138,7 +138,7 @@ const (
 type library struct {
 	fn      [entryCount]uintptr
 	version int
-	missing []string
+	missing []string // required entry points that the driver lacks
 }
 
 // load opens the driver library, initialises it and finds its entry points.
@@ -152,33 +152,41 @@ func load(path string) (*library, error) {
 		return nil, fmt.Errorf("%w: %w", gpu.ErrNoDevice, err)
 	}
 
-	const find = "cuGetProcAddress_v2" // added in 12.0
-	var bootstrap [3]uintptr
-	for i, name := range []string{"cuInit", "cuDriverGetVersion", find} {
-		if bootstrap[i], err = purego.Dlsym(handle, name); err != nil && name != find {
+	const lookupSymbol = "cuGetProcAddress_v2" // added in 12.0
+	var cuInit, getVersion, getProcAddress uintptr
+	for _, symbol := range []struct {
+		name string
+		fn   *uintptr
+	}{{"cuInit", &cuInit}, {"cuDriverGetVersion", &getVersion}, {lookupSymbol, &getProcAddress}} {
+		if *symbol.fn, err = purego.Dlsym(handle, symbol.name); err != nil && symbol.name != lookupSymbol {
 			return nil, fmt.Errorf("%w: %s: %w", gpu.ErrDriver, path, err)
 		}
 	}
 
 	l := &library{}
 	var version int32
-	if code := invoke(bootstrap[1], uintptr(unsafe.Pointer(&version))); code != 0 {
+	if code := invoke(getVersion, uintptr(unsafe.Pointer(&version))); code != 0 {
 		return nil, &Error{Call: "cuDriverGetVersion", Code: code}
 	}
 
 	l.version = int(version)
-	if bootstrap[2] == 0 {
-		l.missing = []string{find}
-		return l, fmt.Errorf("%w: version %d is too old; %s needs 12000 or later", gpu.ErrDriver, l.version, find)
+	if getProcAddress == 0 {
+		l.missing = []string{lookupSymbol}
+		return l, fmt.Errorf(
+			"%w: version %d is too old; %s needs 12000 or later",
+			gpu.ErrDriver,
+			l.version,
+			lookupSymbol,
+		)
 	}
-	if code := invoke(bootstrap[0], 0); code != 0 {
+	if code := invoke(cuInit, 0); code != 0 {
 		return l, &Error{Call: "cuInit", Code: code}
 	}
 
 	for i, e := range entries {
 		var status int32
 		name := cString(e.name)
-		code := invoke(bootstrap[2], uintptr(unsafe.Pointer(&name[0])), uintptr(unsafe.Pointer(&l.fn[i])),
+		code := invoke(getProcAddress, uintptr(unsafe.Pointer(&name[0])), uintptr(unsafe.Pointer(&l.fn[i])),
 			uintptr(e.version), 0, uintptr(unsafe.Pointer(&status)))
 		if code != 0 || status != 0 || l.fn[i] == 0 {
 			l.fn[i] = 0
@@ -209,12 +217,13 @@ func invoke(fn uintptr, args ...uintptr) int {
 func (l *library) call(e entry, args ...uintptr) error {
 	r, _, _ := purego.SyscallN(l.fn[e], args...)
 	if code := int(int32(r)); code != 0 {
-		return l.fail(e, code)
+		return l.newError(e, code)
 	}
 	return nil
 }
 
-func (l *library) fail(e entry, code int) error {
+// newError returns the *Error for a failed call, with the driver's name for the code.
+func (l *library) newError(e entry, code int) error {
 	var name *byte
 	text := ""
 	if invoke(l.fn[getErrorName], uintptr(code), uintptr(unsafe.Pointer(&name))) == 0 && name != nil {
@@ -240,22 +249,24 @@ func (e *Error) Error() string {
 // Unwrap maps the CUresult code to a sentinel.
 func (e *Error) Unwrap() error {
 	switch e.Code {
-	case 2:
+	case 2: // out of memory
 		return gpu.ErrNoMemory
-	case 100, 101:
+	case 100, 101: // no device, invalid device
 		return gpu.ErrNoDevice
 	case 3, 34, 35, 36, 200, 209, 218, 222, 500, 803, 804:
+		// The driver is uninitialized or incompatible, or it rejected a kernel.
 		return gpu.ErrDriver
-	case 801:
+	case 801: // not supported
 		return gpu.ErrUnsupported
 	case codeNotReady:
 		return gpu.ErrBusy
 	case 4, 214, 220, 226, 700, 702, 709, 710, 714, 715, 716, 717, 718, 719, 721, 810, 911:
+		// Errors after which the context is unusable, such as illegal addresses and ECC errors.
 		return gpu.ErrLost
 	}
 
 	// This includes 46 (device unavailable) and 999 (unknown). One engine's bad descriptor can
-	// cause those and must not fail the device for all. A real loss shows up in the next event
+	// cause those and must not mark the device as lost. A real loss shows up in the next event
 	// query.
 	return gpu.ErrArgument
 }

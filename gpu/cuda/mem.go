@@ -19,7 +19,7 @@ import (
 type mem struct {
 	// Constant.
 	dev      *Device
-	at       gpu.Addr
+	addr     gpu.Addr
 	size     int64
 	mapped   bool   // mapped with the VMM API
 	shared   bool   // exportable
@@ -31,19 +31,19 @@ type mem struct {
 	// Guarded by dev.mu.
 	readOnly bool
 	freed    bool
-	last     map[*stream]int64 // each stream's last operation on it
+	lastUse  map[*stream]int64 // number of each stream's last operation on this memory
 	opens    int               // IPC imports that share it
 }
 
-func (m *mem) Addr() gpu.Addr   { return m.at }
+func (m *mem) Addr() gpu.Addr   { return m.addr }
 func (m *mem) Size() int64      { return m.size }
 func (m *mem) Bytes() []byte    { return m.host }
 func (m *mem) registered() bool { return m.host != nil }
 
 // These mirror CUmemLocation, CUmemAllocationProp and CUmemAccessDesc.
 type (
-	location   struct{ kind, id int32 }
-	allocation struct {
+	location       struct{ kind, id int32 }
+	allocationProp struct {
 		kind, handles int32
 		location      location
 		_             uintptr
@@ -57,8 +57,9 @@ type (
 
 func (d *Device) location() location { return location{locationDevice, d.device} }
 
-func (d *Device) property() allocation {
-	return allocation{kind: allocationPinned, handles: handlePosixFD, location: d.location()}
+// allocationProperties describes device memory that can be exported as a POSIX descriptor.
+func (d *Device) allocationProperties() allocationProp {
+	return allocationProp{kind: allocationPinned, handles: handlePosixFD, location: d.location()}
 }
 
 // Alloc implements gpu.Device.
@@ -75,17 +76,17 @@ func (d *Device) Alloc(size int64, use gpu.Use) (gpu.Mem, error) {
 	defer d.mu.Unlock()
 
 	m := &mem{dev: d, size: size}
-	allocate := m.allocPlain
+	allocate := m.allocWithoutVMM
 	if use != gpu.Private {
-		g := d.info.GranuleBytes
-		m.size = (min(size, math.MaxInt64-g) + g - 1) / g * g
+		granule := d.info.GranuleBytes
+		m.size = (min(size, math.MaxInt64-granule) + granule - 1) / granule * granule
 		m.shared = true
 		if d.vmm {
 			allocate = m.allocExportable
 		}
 	}
 
-	err := d.callWithoutLock(func() error {
+	err := d.callUnlocked(func() error {
 		if err := allocate(); err != nil || use == gpu.Private {
 			return err
 		}
@@ -102,10 +103,10 @@ func (d *Device) Alloc(size int64, use gpu.Use) (gpu.Mem, error) {
 
 // addLocked adds m to the address map.
 func (d *Device) addLocked(m *mem) (gpu.Mem, error) {
-	m.last = map[*stream]int64{}
+	m.lastUse = map[*stream]int64{}
 	if !d.mems.Insert(m) {
 		err := &gpu.ArgError{Op: "register", Arg: "b", Got: m.size, Want: "memory that is not registered already"}
-		return nil, errors.Join(err, d.doUnlocking(m.release))
+		return nil, errors.Join(err, d.inContextUnlocked(m.release))
 	}
 	return m, nil
 }
@@ -118,7 +119,7 @@ func (m *mem) clear() error {
 		return err
 	}
 
-	err := lib.call(memsetAsync, uintptr(m.at), 0, uintptr(m.size), s)
+	err := lib.call(memsetAsync, uintptr(m.addr), 0, uintptr(m.size), s)
 	if err == nil {
 		for err = lib.call(streamQuery, s); errors.Is(err, gpu.ErrBusy); err = lib.call(streamQuery, s) {
 			time.Sleep(20 * time.Microsecond)
@@ -127,34 +128,35 @@ func (m *mem) clear() error {
 	return errors.Join(err, lib.call(streamDestroy, s))
 }
 
-func (m *mem) allocPlain() error {
-	return m.dev.lib.call(memAlloc, uintptr(unsafe.Pointer(&m.at)), uintptr(m.size))
+// allocWithoutVMM allocates with cuMemAlloc. The context must be current.
+func (m *mem) allocWithoutVMM() error {
+	return m.dev.lib.call(memAlloc, uintptr(unsafe.Pointer(&m.addr)), uintptr(m.size))
 }
 
 // allocExportable creates and maps a VMM allocation. It cleans up on error.
 func (m *mem) allocExportable() error {
-	prop := m.dev.property()
+	prop := m.dev.allocationProperties()
 	err := m.dev.lib.call(memCreate, uintptr(unsafe.Pointer(&m.handle)), uintptr(m.size),
 		uintptr(unsafe.Pointer(&prop)), 0)
 	if err != nil {
 		return err
 	}
 
-	if err := m.attach(); err != nil {
+	if err := m.mapHandle(); err != nil {
 		return errors.Join(err, m.dev.lib.call(memRelease, uintptr(m.handle)))
 	}
 	return nil
 }
 
-// attach maps m.handle into the address space of the device.
-func (m *mem) attach() error {
+// mapHandle maps m.handle into the address space of the device.
+func (m *mem) mapHandle() error {
 	lib := m.dev.lib
 	if m.space == nil {
-		if err := lib.call(memAddressReserve, uintptr(unsafe.Pointer(&m.at)), uintptr(m.size), 0, 0, 0); err != nil {
+		if err := lib.call(memAddressReserve, uintptr(unsafe.Pointer(&m.addr)), uintptr(m.size), 0, 0, 0); err != nil {
 			return err
 		}
 	}
-	if err := lib.call(memMap, uintptr(m.at), uintptr(m.size), 0, uintptr(m.handle), 0); err != nil {
+	if err := lib.call(memMap, uintptr(m.addr), uintptr(m.size), 0, uintptr(m.handle), 0); err != nil {
 		return errors.Join(err, m.freeAddresses())
 	}
 
@@ -162,19 +164,19 @@ func (m *mem) attach() error {
 	if m.readOnly {
 		want.flags = accessRead
 	}
-	if err := lib.call(memSetAccess, uintptr(m.at), uintptr(m.size), uintptr(unsafe.Pointer(&want)), 1); err != nil {
-		return errors.Join(err, lib.call(memUnmap, uintptr(m.at), uintptr(m.size)), m.freeAddresses())
+	if err := lib.call(memSetAccess, uintptr(m.addr), uintptr(m.size), uintptr(unsafe.Pointer(&want)), 1); err != nil {
+		return errors.Join(err, lib.call(memUnmap, uintptr(m.addr), uintptr(m.size)), m.freeAddresses())
 	}
 	m.mapped = true
 	return nil
 }
 
-// freeAddresses releases the address range that attach reserved.
+// freeAddresses releases the address range that mapHandle reserved.
 func (m *mem) freeAddresses() error {
 	if m.space != nil {
 		return nil
 	}
-	return m.dev.lib.call(memAddressFree, uintptr(m.at), uintptr(m.size))
+	return m.dev.lib.call(memAddressFree, uintptr(m.addr), uintptr(m.size))
 }
 
 // Import implements gpu.Device.
@@ -196,11 +198,11 @@ func (d *Device) Import(f *os.File, size int64, want gpu.Access) (gpu.Mem, error
 
 // importLocked imports and maps a VMM descriptor. It releases d.mu during the driver calls.
 func (d *Device) importLocked(f *os.File, m *mem) (gpu.Mem, error) {
-	err := d.callWithoutLock(func() error {
+	err := d.callUnlocked(func() error {
 		if err := d.lib.call(memImport, uintptr(unsafe.Pointer(&m.handle)), f.Fd(), handlePosixFD); err != nil {
 			return err
 		}
-		if err := m.attach(); err != nil {
+		if err := m.mapHandle(); err != nil {
 			return errors.Join(err, d.lib.call(memRelease, uintptr(m.handle)))
 		}
 		return nil
@@ -223,12 +225,12 @@ func (d *Device) Register(b []byte) (gpu.Mem, error) {
 	defer d.mu.Unlock()
 
 	m := &mem{dev: d, size: int64(len(b)), host: b}
-	err := d.callWithoutLock(func() error {
+	err := d.callUnlocked(func() error {
 		if err := d.lib.registerHost(b, roundedBytes); err != nil {
 			return err
 		}
 
-		err := d.lib.call(memHostGetDevicePointer, uintptr(unsafe.Pointer(&m.at)), uintptr(unsafe.Pointer(&b[0])), 0)
+		err := d.lib.call(memHostGetDevicePointer, uintptr(unsafe.Pointer(&m.addr)), uintptr(unsafe.Pointer(&b[0])), 0)
 		if err != nil {
 			return errors.Join(err, d.lib.unregisterHost(b))
 		}
@@ -256,7 +258,7 @@ func (m *mem) Export() (*os.File, error) {
 	}
 
 	var fd int32
-	err := m.dev.tryLocked(func() error {
+	err := m.dev.callLocked(func() error {
 		return m.dev.lib.call(memExport, uintptr(unsafe.Pointer(&fd)), uintptr(m.handle), handlePosixFD, 0)
 	})
 	if err != nil {
@@ -280,24 +282,24 @@ func (m *mem) freeLocked() error {
 		return gpu.ErrClosed
 	}
 
-	for s, at := range m.last {
-		if s.done < at && d.lost == nil {
+	for s, lastOp := range m.lastUse {
+		if s.done < lastOp && d.lost == nil {
 			s.updateProgressLocked()
 		}
-		if s.done < at && d.lost == nil {
+		if s.done < lastOp && d.lost == nil {
 			return fmt.Errorf("%w: %d operations", gpu.ErrBusy, s.queued-s.done)
 		}
 	}
 
 	m.freed = true
-	d.mems.Delete(m.at)
+	d.mems.Delete(m.addr)
 
 	// Keep the addresses reserved while the lock is released for the unmap.
 	if m.space != nil {
-		m.space.changing.Insert(m)
-		defer m.space.changing.Delete(m.at)
+		m.space.inTransition.Insert(m)
+		defer m.space.inTransition.Delete(m.addr)
 	}
-	if err := d.doUnlocking(m.release); err != nil && d.lost == nil {
+	if err := d.inContextUnlocked(m.release); err != nil && d.lost == nil {
 		return fmt.Errorf("gpu/cuda: free: %w", err)
 	}
 	return nil
@@ -310,12 +312,12 @@ func (m *mem) release() error {
 	case m.registered():
 		return lib.unregisterHost(m.host)
 	case !m.mapped && m.imported:
-		return lib.call(ipcCloseMemHandle, uintptr(m.at))
+		return lib.call(ipcCloseMemHandle, uintptr(m.addr))
 	case !m.mapped:
-		return lib.call(memFree, uintptr(m.at))
+		return lib.call(memFree, uintptr(m.addr))
 	}
 
-	return errors.Join(lib.call(memUnmap, uintptr(m.at), uintptr(m.size)), m.freeAddresses(),
+	return errors.Join(lib.call(memUnmap, uintptr(m.addr), uintptr(m.size)), m.freeAddresses(),
 		lib.call(memRelease, uintptr(m.handle)))
 }
 
@@ -326,6 +328,7 @@ var registrations = struct {
 	users map[hostRange]map[*library]bool
 }{users: map[hostRange]map[*library]bool{}}
 
+// hostRange identifies a registered range of host memory.
 type hostRange struct {
 	start *byte
 	bytes int

@@ -33,9 +33,9 @@ func Probe(path string) (Report, error) {
 			return r, err
 		}
 		for peer := range int(n) {
-			var can int32
-			err := l.call(deviceCanAccessPeer, uintptr(unsafe.Pointer(&can)), uintptr(i), uintptr(peer))
-			d.Peers = append(d.Peers, err == nil && can != 0)
+			var canAccess int32
+			err := l.call(deviceCanAccessPeer, uintptr(unsafe.Pointer(&canAccess)), uintptr(i), uintptr(peer))
+			d.Peers = append(d.Peers, err == nil && canAccess != 0)
 		}
 		r.Devices = append(r.Devices, d)
 	}
@@ -69,7 +69,7 @@ func (l *library) describe(ordinal int) (d DeviceReport, device int32, err error
 	d.PosixFD = attr(attrPosixFD) != 0
 	major := attr(attrMajor)
 	d.Compute = fmt.Sprintf("%d.%d", major, attr(attrMinor))
-	d.Batches = l.fn[memcpyBatchAsync] != 0 && major < batchesBelow
+	d.Batches = l.fn[memcpyBatchAsync] != 0 && major < batchCopyComputeLimit
 	if err != nil {
 		return d, 0, fmt.Errorf("gpu/cuda: device %d: %w", ordinal, err)
 	}

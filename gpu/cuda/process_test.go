@@ -18,8 +18,8 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 )
 
-// childRole makes this test binary act as an engine or a pool owner. Its descriptors start at 3.
-const childRole = "KVTIER_TEST_ROLE"
+// childRoleEnv makes this test binary act as an engine or a pool owner. Its descriptors start at 3.
+const childRoleEnv = "KVTIER_TEST_ROLE"
 
 const poolBytes = 2 << 20
 
@@ -32,7 +32,7 @@ const doneOffset = 8
 func startChild(t *testing.T, role string, files ...*os.File) (*exec.Cmd, io.Reader) {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run", "^TestChild$")
-	cmd.Env = append(os.Environ(), childRole+"="+role, childLibrary+"="+stub.path)
+	cmd.Env = append(os.Environ(), childRoleEnv+"="+role, stubPathEnv+"="+stub.path)
 	cmd.ExtraFiles = files
 	cmd.Stderr = os.Stderr
 	out, err := cmd.StdoutPipe()
@@ -56,7 +56,7 @@ func expectLine(t *testing.T, out io.Reader, want string) {
 }
 
 func TestChild(t *testing.T) {
-	role := os.Getenv(childRole)
+	role := os.Getenv(childRoleEnv)
 	if role == "" {
 		return // only in a child
 	}
@@ -233,34 +233,38 @@ func (o *poolOwner) cleanUp(t *testing.T) {
 
 // Two engine processes read a page in place, and the owner's overwrite waits for both signals.
 func TestEnginesReadInPlace(t *testing.T) {
-	o := newPoolOwner(t)
+	owner := newPoolOwner(t)
 	for i := range 2 {
 		v := byte(0x11 * (i + 1))
-		err := errors.Join(o.stream.Fill(o.slots.Addr(), 16, 0), o.stream.Fill(o.pool.Addr(), poolBytes, v),
-			o.stream.Signal(o.slots.Addr(), 1), gpu.Sync(t.Context(), o.stream))
+		err := errors.Join(
+			owner.stream.Fill(owner.slots.Addr(), 16, 0),
+			owner.stream.Fill(owner.pool.Addr(), poolBytes, v),
+			owner.stream.Signal(owner.slots.Addr(), 1),
+			gpu.Sync(t.Context(), owner.stream),
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		// Queued before the engine has even started: only the engine's signal holds it back.
+		// Queue the overwrite before the engine starts, so that only the wait for its signal delays it.
 		if err := errors.Join(
-			o.stream.Await(o.slots.Addr()+doneOffset, 1),
-			o.stream.Fill(o.pool.Addr(), poolBytes, 0xee),
+			owner.stream.Await(owner.slots.Addr()+doneOffset, 1),
+			owner.stream.Fill(owner.pool.Addr(), poolBytes, 0xee),
 		); err != nil {
 			t.Fatal(err)
 		}
 
-		f, err := o.stream.Record()
+		overwritten, err := owner.stream.Record()
 		if err != nil {
 			t.Fatal(err)
 		}
-		if done, err := f.Done(); done || err != nil {
+		if done, err := overwritten.Done(); done || err != nil {
 			t.Fatalf("overwritten before the engine has read: %v, %v", done, err)
 		}
 
-		cmd, out := startChild(t, "engine", o.files...)
+		cmd, out := startChild(t, "engine", owner.files...)
 		expectLine(t, out, fmt.Sprintf("%dx%d", v, poolBytes))
-		if err := f.Wait(t.Context()); err != nil {
+		if err := overwritten.Wait(t.Context()); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := io.Copy(io.Discard, out); err != nil {
@@ -271,27 +275,27 @@ func TestEnginesReadInPlace(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	o.cleanUp(t)
+	owner.cleanUp(t)
 }
 
 // If an engine is killed before it signals, the owner can unblock its stream by signalling the slot
 // itself.
 func TestEngineKilledWhileReading(t *testing.T) {
-	o := newPoolOwner(t)
-	cmd, out := startChild(t, "dying engine", o.files...)
-	if err := errors.Join(o.stream.Signal(o.slots.Addr(), 1), gpu.Sync(t.Context(), o.stream)); err != nil {
+	owner := newPoolOwner(t)
+	cmd, out := startChild(t, "dying engine", owner.files...)
+	if err := errors.Join(owner.stream.Signal(owner.slots.Addr(), 1), gpu.Sync(t.Context(), owner.stream)); err != nil {
 		t.Fatal(err)
 	}
 
 	expectLine(t, out, "reading")
 	if err := errors.Join(
-		o.stream.Await(o.slots.Addr()+doneOffset, 1),
-		o.stream.Fill(o.pool.Addr(), poolBytes, 0xee),
+		owner.stream.Await(owner.slots.Addr()+doneOffset, 1),
+		owner.stream.Fill(owner.pool.Addr(), poolBytes, 0xee),
 	); err != nil {
 		t.Fatal(err)
 	}
 
-	f, err := o.stream.Record()
+	overwritten, err := owner.stream.Record()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -302,23 +306,27 @@ func TestEngineKilledWhileReading(t *testing.T) {
 		t.Error("the engine exited before it was killed")
 	}
 
-	if done, err := f.Done(); done || err != nil {
+	if done, err := overwritten.Done(); done || err != nil {
 		t.Fatalf("reused without a signal: %v, %v", done, err)
 	}
-	if err := o.pool.Free(); !errors.Is(err, gpu.ErrBusy) {
-		t.Errorf("free: %v", err)
+	if err := owner.pool.Free(); !errors.Is(err, gpu.ErrBusy) {
+		t.Errorf("Free with a pending overwrite = %v, want ErrBusy", err)
 	}
 
-	release, err := o.NewStream()
+	signaller, err := owner.NewStream()
 	if err != nil {
 		t.Fatal(err)
 	}
-	err = errors.Join(release.Signal(o.slots.Addr()+doneOffset, 1), f.Wait(t.Context()), gpu.Sync(t.Context(), release),
-		release.Close())
+	err = errors.Join(
+		signaller.Signal(owner.slots.Addr()+doneOffset, 1),
+		overwritten.Wait(t.Context()),
+		gpu.Sync(t.Context(), signaller),
+		signaller.Close(),
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
-	o.cleanUp(t)
+	owner.cleanUp(t)
 }
 
 // A pool stays readable and importable after its owner is killed.
@@ -332,6 +340,8 @@ func TestOwnerKilled(t *testing.T) {
 	childSocket := os.NewFile(uintptr(pair[1]), "socket")
 	cmd, out := startChild(t, "owner", childSocket)
 	expectLine(t, out, "sent")
+
+	// Receive the pool's descriptor and import it while the owner is alive.
 	oob := make([]byte, 64)
 	_, n, _, _, err := syscall.Recvmsg(pair[0], make([]byte, 1), oob, 0)
 	if err != nil {

@@ -36,9 +36,9 @@ func TestRealDevice(t *testing.T) {
 func TestRealDeviceNumber(t *testing.T) {
 	for number, want := range map[string]bool{"0": true, "5": false} {
 		cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run", "^TestRealDevice$/^Info$")
-		cmd.Env = append(os.Environ(), "KVTIER_GPU="+number, "KVTIER_CUDA_LIBRARY="+stub.path, childLibrary+"="+noStub)
+		cmd.Env = append(os.Environ(), "KVTIER_GPU="+number, "KVTIER_CUDA_LIBRARY="+stub.path, stubPathEnv+"="+noStub)
 		if out, err := cmd.CombinedOutput(); (err == nil) != want {
-			t.Errorf("device %s of 1: %v\n%s", number, err, out)
+			t.Errorf("KVTIER_GPU=%s: got %v, want success: %v\n%s", number, err, want, out)
 		}
 	}
 }

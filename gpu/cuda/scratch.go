@@ -25,13 +25,14 @@ type scratch struct {
 	pieces []piece // in use, the oldest first
 }
 
+// piece is a byte range of a scratch buffer that a queued operation uses.
 type piece struct {
 	from, to int
 	until    int64 // free once the stream has completed this many operations
 }
 
-// find frees the pieces of completed operations and returns an offset with n free bytes.
-func (buf *scratch) find(n int, done int64) (at int, ok bool) {
+// findSpace frees the pieces of completed operations and returns an offset with n free bytes.
+func (buf *scratch) findSpace(n int, done int64) (offset int, ok bool) {
 	for len(buf.pieces) > 0 && buf.pieces[0].until <= done {
 		buf.pieces = buf.pieces[1:]
 	}
@@ -51,47 +52,47 @@ func (buf *scratch) find(n int, done int64) (at int, ok bool) {
 	return 0, n <= first
 }
 
-// area is one launch's piece of scratch.
-type area struct {
+// scratchArea is one launch's piece of the scratch buffer, in pinned host memory and on the device.
+type scratchArea struct {
 	host   []byte
 	device uintptr
 }
 
 // allocScratchLocked claims n bytes for the operation being queued. lockWhenReady has ensured that
 // they fit.
-func (s *stream) allocScratchLocked(n int) area {
+func (s *stream) allocScratchLocked(n int) scratchArea {
 	buf := s.scratch
-	at, _ := buf.find(n, s.done)
-	buf.pieces = append(buf.pieces, piece{at, at + align(n), s.queued})
-	return area{buf.host[at:][:n], buf.device + uintptr(at)}
+	offset, _ := buf.findSpace(n, s.done)
+	buf.pieces = append(buf.pieces, piece{offset, offset + align(n), s.queued})
+	return scratchArea{buf.host[offset:][:n], buf.device + uintptr(offset)}
 }
 
 // align rounds n up to CUDA's 256-byte allocation alignment.
 func align(n int) int { return (n + 255) &^ 255 }
 
 // upload queues the copy of the first n bytes.
-func (a area) upload(s *stream, n int) error {
+func (a scratchArea) upload(s *stream, n int) error {
 	return s.dev.lib.call(memcpyAsync, a.device, uintptr(unsafe.Pointer(&a.host[0])), uintptr(n), s.handle)
 }
 
-// growLocked ensures a scratch buffer of at least n bytes. It may release dev.mu.
-func (s *stream) growLocked(n int) error {
+// growScratchLocked ensures a scratch buffer of at least n bytes. It may release dev.mu.
+func (s *stream) growScratchLocked(n int) error {
 	d := s.dev
-	i := slices.IndexFunc(d.spare, func(buf *scratch) bool { return buf.size >= n })
+	i := slices.IndexFunc(d.spareScratch, func(buf *scratch) bool { return buf.size >= n })
 	var buf *scratch
 	if i >= 0 {
-		buf = d.spare[i]
-		d.spare = slices.Delete(d.spare, i, i+1)
+		buf = d.spareScratch[i]
+		d.spareScratch = slices.Delete(d.spareScratch, i, i+1)
 	} else {
 		buf = &scratch{size: max(scratchBytes, 1<<bits.Len(uint(n-1)))}
-		if err := d.callWithoutLock(func() error { return buf.allocate(d.lib) }); err != nil {
+		if err := d.callUnlocked(func() error { return buf.allocate(d.lib) }); err != nil {
 			return fmt.Errorf("gpu/cuda: allocate scratch memory: %w", err)
 		}
 	}
 
 	// The stream may have changed while the lock was released.
 	if s.closed || (s.scratch != nil && s.scratch.size >= n) {
-		d.spare = append(d.spare, buf)
+		d.spareScratch = append(d.spareScratch, buf)
 		return nil
 	}
 	if s.scratch != nil {
@@ -101,6 +102,7 @@ func (s *stream) growLocked(n int) error {
 	return nil
 }
 
+// allocate allocates the pinned and the device half. The context must be current.
 func (buf *scratch) allocate(lib *library) error {
 	host, err := syscall.Mmap(-1, 0, buf.size, syscall.PROT_READ|syscall.PROT_WRITE,
 		syscall.MAP_PRIVATE|syscall.MAP_ANON)

@@ -10,16 +10,17 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 )
 
-// space implements gpu.Space.
+// space implements gpu.Space as an address range reserved with the virtual memory management (VMM)
+// API.
 type space struct {
 	// Constant.
 	dev  *Device
-	at   gpu.Addr
+	addr gpu.Addr
 	size int64
 
 	// Guarded by dev.mu.
-	freed    bool
-	changing gpu.Ranges[*mem] // being mapped or unmapped while dev.mu is released
+	freed        bool
+	inTransition gpu.Ranges[*mem] // being mapped or unmapped while dev.mu is released
 }
 
 // Reserve implements gpu.Device. It needs VMM, because IPC handles cannot be mapped at a chosen
@@ -36,8 +37,8 @@ func (d *Device) Reserve(size int64) (gpu.Space, error) {
 	defer d.mu.Unlock()
 
 	s := &space{dev: d, size: size}
-	err := d.tryLocked(func() error {
-		return d.lib.call(memAddressReserve, uintptr(unsafe.Pointer(&s.at)), uintptr(size), 0, 0, 0)
+	err := d.callLocked(func() error {
+		return d.lib.call(memAddressReserve, uintptr(unsafe.Pointer(&s.addr)), uintptr(size), 0, 0, 0)
 	})
 	if err != nil {
 		return nil, fmt.Errorf("gpu/cuda: reserve %d bytes of address space: %w", size, err)
@@ -46,7 +47,7 @@ func (d *Device) Reserve(size int64) (gpu.Space, error) {
 	return s, nil
 }
 
-func (s *space) Addr() gpu.Addr { return s.at }
+func (s *space) Addr() gpu.Addr { return s.addr }
 
 // Import implements gpu.Space.
 func (s *space) Import(f *os.File, at, size int64, access gpu.Access) (gpu.Mem, error) {
@@ -62,11 +63,14 @@ func (s *space) Import(f *os.File, at, size int64, access gpu.Access) (gpu.Mem, 
 		return nil, gpu.ErrClosed
 	}
 
-	m := &mem{dev: d, at: s.at + gpu.Addr(at), size: size, imported: true, readOnly: access == gpu.ReadOnly, space: s}
-	if !d.mems.Vacant(m.at, size) || !s.changing.Insert(m) {
+	m := &mem{
+		dev: d, addr: s.addr + gpu.Addr(at), size: size, space: s,
+		imported: true, readOnly: access == gpu.ReadOnly,
+	}
+	if !d.mems.Vacant(m.addr, size) || !s.inTransition.Insert(m) {
 		return nil, &gpu.ArgError{Op: "import", Arg: "at", Got: at, Want: "an unmapped range"}
 	}
-	defer s.changing.Delete(m.at)
+	defer s.inTransition.Delete(m.addr)
 	return d.importLocked(f, m)
 }
 
@@ -79,13 +83,13 @@ func (s *space) Free() error {
 	if s.freed {
 		return gpu.ErrClosed
 	}
-	if !d.mems.Vacant(s.at, s.size) || len(s.changing) > 0 {
+	if !d.mems.Vacant(s.addr, s.size) || len(s.inTransition) > 0 {
 		return fmt.Errorf("%w: the space still has mappings", gpu.ErrBusy)
 	}
 
 	s.freed = true
 	delete(d.spaces, s)
-	if err := d.do(s.release); err != nil && d.lost == nil {
+	if err := d.inContext(s.release); err != nil && d.lost == nil {
 		return fmt.Errorf("gpu/cuda: free address space: %w", err)
 	}
 	return nil
@@ -93,5 +97,5 @@ func (s *space) Free() error {
 
 // release frees the address range. The context must be current.
 func (s *space) release() error {
-	return s.dev.lib.call(memAddressFree, uintptr(s.at), uintptr(s.size))
+	return s.dev.lib.call(memAddressFree, uintptr(s.addr), uintptr(s.size))
 }

@@ -16,52 +16,56 @@ import (
 // blocks.
 const maxUnfinished = 512
 
-// opsPerMark is the interval of automatic marks. They let a full queue accept more work before it
-// has drained.
-const opsPerMark = 128
+// opsPerCheckpoint is the interval of automatic checkpoints. They let a full queue accept more work
+// before it has drained.
+const opsPerCheckpoint = 128
 
-// stream implements gpu.Stream. Everything is guarded by dev.mu.
+// stream implements gpu.Stream on a CUDA stream.
+//
+// It numbers its operations and tracks their progress with checkpoints, which are CUDA events
+// recorded between them. Fences, scratch space and the check that memory is idle all compare an
+// operation number with done. All fields are guarded by dev.mu.
 type stream struct {
-	dev     *Device
-	handle  uintptr
-	closed  bool
-	queued  int64 // operations ever queued
-	done    int64 // operations known to be done
-	marks   []mark
-	scratch *scratch   // nil until first needed
-	retired []*scratch // outgrown buffers, possibly still in use
+	dev         *Device
+	handle      uintptr
+	closed      bool
+	queued      int64 // operations ever queued
+	done        int64 // operations known to be done
+	checkpoints []checkpoint
+	scratch     *scratch   // nil until first needed
+	retired     []*scratch // outgrown buffers, possibly still in use
 }
 
-// mark is an event that completes after the stream's first at operations.
-type mark struct {
-	at    int64
+// checkpoint is an event that completes once the stream has finished ops operations.
+type checkpoint struct {
+	ops   int64
 	event uintptr
 }
 
-// pollLocked advances done past the completed marks.
+// pollLocked advances done past the completed checkpoints.
 func (s *stream) pollLocked() {
-	for len(s.marks) > 0 {
-		first := s.marks[0]
-		err := s.dev.tryLocked(func() error { return s.dev.lib.call(eventQuery, first.event) })
+	for len(s.checkpoints) > 0 {
+		first := s.checkpoints[0]
+		err := s.dev.callLocked(func() error { return s.dev.lib.call(eventQuery, first.event) })
 		if err != nil {
 			if !errors.Is(err, gpu.ErrBusy) {
 				_ = s.dev.markLostLocked(err) // reported by the fence
 			}
 			return
 		}
-		s.done = first.at
+		s.done = first.ops
 		s.dev.events = append(s.dev.events, first.event)
-		s.marks = s.marks[1:]
+		s.checkpoints = s.checkpoints[1:]
 	}
 }
 
-// markLocked ensures that an event follows the last queued operation.
-func (s *stream) markLocked() error {
-	if s.done == s.queued || (len(s.marks) > 0 && s.marks[len(s.marks)-1].at == s.queued) {
+// recordCheckpointLocked ensures that an event follows the last queued operation.
+func (s *stream) recordCheckpointLocked() error {
+	if s.done == s.queued || (len(s.checkpoints) > 0 && s.checkpoints[len(s.checkpoints)-1].ops == s.queued) {
 		return nil
 	}
 
-	err := s.dev.tryLocked(func() error {
+	err := s.dev.callLocked(func() error {
 		event, err := s.dev.getEventLocked()
 		if err != nil {
 			return err
@@ -70,7 +74,7 @@ func (s *stream) markLocked() error {
 			s.dev.events = append(s.dev.events, event)
 			return err
 		}
-		s.marks = append(s.marks, mark{s.queued, event})
+		s.checkpoints = append(s.checkpoints, checkpoint{s.queued, event})
 		return nil
 	})
 	if err != nil && !errors.Is(err, gpu.ErrNoMemory) {
@@ -90,14 +94,15 @@ func (d *Device) markLostLocked(err error) error {
 	return d.lost
 }
 
-// updateProgressLocked records a mark and polls.
+// updateProgressLocked records a checkpoint and polls.
 func (s *stream) updateProgressLocked() {
-	if err := s.markLocked(); err != nil {
+	if err := s.recordCheckpointLocked(); err != nil {
 		return
 	}
 	s.pollLocked()
 }
 
+// getEventLocked returns a reusable event, or creates one. The context must be current.
 func (d *Device) getEventLocked() (event uintptr, err error) {
 	if n := len(d.events); n > 0 {
 		event = d.events[n-1]
@@ -115,33 +120,33 @@ type cost struct {
 }
 
 // fitsLocked reports whether a submission can be queued without blocking in the driver.
-func (s *stream) fitsLocked(n cost) bool {
-	if s.queued-s.done+int64(len(s.marks))+n.operations > maxUnfinished {
+func (s *stream) fitsLocked(need cost) bool {
+	if s.queued-s.done+int64(len(s.checkpoints))+need.operations > maxUnfinished {
 		return false
 	}
-	if n.scratch == 0 {
+	if need.scratch == 0 {
 		return true
 	}
-	_, ok := s.scratch.find(align(n.scratch), s.done)
+	_, ok := s.scratch.findSpace(align(need.scratch), s.done)
 	return ok
 }
 
 // lockWhenReady waits until a submission fits. On success it returns with dev.mu held.
-func (s *stream) lockWhenReady(n cost) error {
+func (s *stream) lockWhenReady(need cost) error {
 	for pause := 10 * time.Microsecond; ; pause = min(2*pause, time.Millisecond) {
 		s.dev.mu.Lock()
 		err := s.errLocked()
-		if err == nil && n.scratch > 0 && (s.scratch == nil || s.scratch.size < align(n.scratch)) {
-			if err = s.growLocked(align(n.scratch)); err == nil {
+		if err == nil && need.scratch > 0 && (s.scratch == nil || s.scratch.size < align(need.scratch)) {
+			if err = s.growScratchLocked(align(need.scratch)); err == nil {
 				err = s.errLocked()
 			}
 		}
-		if err == nil && !s.fitsLocked(n) {
+		if err == nil && !s.fitsLocked(need) {
 			s.updateProgressLocked()
 			err = s.errLocked()
 		}
 
-		if err == nil && s.fitsLocked(n) {
+		if err == nil && s.fitsLocked(need) {
 			return nil
 		}
 		s.dev.mu.Unlock()
@@ -152,6 +157,7 @@ func (s *stream) lockWhenReady(n cost) error {
 	}
 }
 
+// errLocked returns the reason why the stream cannot accept work, or nil.
 func (s *stream) errLocked() error {
 	if s.closed || s.dev.closed {
 		return gpu.ErrClosed
@@ -160,8 +166,8 @@ func (s *stream) errLocked() error {
 }
 
 // submit validates spans and then calls queue with dev.mu held and the context current.
-func (s *stream) submit(op string, spans func(yield func(gpu.Span) bool), n cost, queue func() error) error {
-	if err := s.lockWhenReady(n); err != nil {
+func (s *stream) submit(op string, spans func(yield func(gpu.Span) bool), need cost, queue func() error) error {
+	if err := s.lockWhenReady(need); err != nil {
 		return err
 	}
 	defer s.dev.mu.Unlock()
@@ -169,26 +175,26 @@ func (s *stream) submit(op string, spans func(yield func(gpu.Span) bool), n cost
 	if err != nil {
 		return err
 	}
-	return s.enqueueLocked(op, held, n, queue)
+	return s.enqueueLocked(op, held, need, queue)
 }
 
 // enqueueLocked runs queue and records that the submission uses held.
-func (s *stream) enqueueLocked(op string, held []*mem, n cost, queue func() error) error {
-	s.queued += n.operations // count it even on failure, since part may have been queued
+func (s *stream) enqueueLocked(op string, held []*mem, need cost, queue func() error) error {
+	s.queued += need.operations // count it even on failure, since part may have been queued
 	for _, m := range held {
-		m.last[s] = s.queued
+		m.lastUse[s] = s.queued
 	}
 
-	if err := s.dev.tryLocked(queue); err != nil {
+	if err := s.dev.callLocked(queue); err != nil {
 		return fmt.Errorf("gpu/cuda: %s: %w", op, err)
 	}
 
-	marked := s.done
-	if n := len(s.marks); n > 0 {
-		marked = s.marks[n-1].at
+	checkpointed := s.done
+	if n := len(s.checkpoints); n > 0 {
+		checkpointed = s.checkpoints[n-1].ops
 	}
-	if s.queued-marked >= opsPerMark {
-		_ = s.markLocked() // lockWhenReady retries; the next call reports a lost device
+	if s.queued-checkpointed >= opsPerCheckpoint {
+		_ = s.recordCheckpointLocked() // lockWhenReady retries; the next call reports a lost device
 	}
 	return nil
 }
@@ -210,15 +216,16 @@ func singleSpan(a gpu.Addr, n int64, write bool) func(yield func(gpu.Span) bool)
 
 // Signal implements gpu.Stream.
 func (s *stream) Signal(slot gpu.Addr, value uint64) error {
-	return s.slot("signal", streamWriteValue, slot, value, 0, true)
+	return s.submitSlotOp("signal", streamWriteValue, slot, value, 0, true)
 }
 
 // Await implements gpu.Stream.
 func (s *stream) Await(slot gpu.Addr, value uint64) error {
-	return s.slot("await", streamWaitValue, slot, value, waitGreaterOrEqual, false)
+	return s.submitSlotOp("await", streamWaitValue, slot, value, waitGreaterOrEqual, false)
 }
 
-func (s *stream) slot(op string, e entry, slot gpu.Addr, value uint64, flags uintptr, write bool) error {
+// submitSlotOp queues a write to, or a wait for, a timeline slot with the driver entry point e.
+func (s *stream) submitSlotOp(op string, e entry, slot gpu.Addr, value uint64, flags uintptr, write bool) error {
 	if err := gpu.ValidateSlot(op, slot, value); err != nil {
 		return err
 	}
@@ -234,7 +241,7 @@ func (s *stream) Record() (gpu.Fence, error) {
 	if err := s.errLocked(); err != nil {
 		return nil, err
 	}
-	if err := s.markLocked(); err != nil {
+	if err := s.recordCheckpointLocked(); err != nil {
 		return nil, fmt.Errorf("gpu/cuda: record: %w", err)
 	}
 	return fence{s, s.queued}, nil
@@ -250,16 +257,16 @@ func (s *stream) Wait(f gpu.Fence) error {
 		return nil
 	}
 
-	n := cost{operations: 1}
-	if err := s.lockWhenReady(n); err != nil {
+	need := cost{operations: 1}
+	if err := s.lockWhenReady(need); err != nil {
 		return err
 	}
 	defer s.dev.mu.Unlock()
 
-	for _, m := range other.stream.marks {
-		if m.at >= other.at && other.stream.done < other.at {
-			return s.enqueueLocked("wait", nil, n,
-				func() error { return s.dev.lib.call(streamWaitEvent, s.handle, m.event, 0) })
+	for _, cp := range other.stream.checkpoints {
+		if cp.ops >= other.ops && other.stream.done < other.ops {
+			return s.enqueueLocked("wait", nil, need,
+				func() error { return s.dev.lib.call(streamWaitEvent, s.handle, cp.event, 0) })
 		}
 	}
 	return nil // the fence has already completed
@@ -282,7 +289,7 @@ func (s *stream) Close() error {
 	}
 
 	delete(d.streams, s)
-	if err := d.do(s.destroyLocked); err != nil && d.lost == nil {
+	if err := d.inContext(s.destroyLocked); err != nil && d.lost == nil {
 		return fmt.Errorf("gpu/cuda: close stream: %w", err)
 	}
 	return nil
@@ -293,8 +300,8 @@ func (s *stream) Close() error {
 func (s *stream) destroyLocked() error {
 	s.closed = true
 	var errs []error
-	for _, m := range s.marks { // only left on a lost device
-		errs = append(errs, s.dev.lib.call(eventDestroy, m.event))
+	for _, cp := range s.checkpoints { // only left on a lost device
+		errs = append(errs, s.dev.lib.call(eventDestroy, cp.event))
 	}
 
 	if s.scratch != nil {
@@ -305,17 +312,17 @@ func (s *stream) destroyLocked() error {
 		buf.pieces = nil
 	}
 
-	s.dev.spare = append(s.dev.spare, s.retired...)
-	s.marks = nil
+	s.dev.spareScratch = append(s.dev.spareScratch, s.retired...)
+	s.checkpoints = nil
 	s.scratch = nil
 	s.retired = nil
 	return errors.Join(append(errs, s.dev.lib.call(streamDestroy, s.handle))...)
 }
 
-// fence implements gpu.Fence. It completes after its stream's first at operations.
+// fence implements gpu.Fence. It completes once its stream has finished ops operations.
 type fence struct {
 	stream *stream
-	at     int64
+	ops    int64
 }
 
 func (f fence) Done() (bool, error) {
@@ -323,10 +330,10 @@ func (f fence) Done() (bool, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	if f.stream.done < f.at && !d.closed && d.lost == nil {
+	if f.stream.done < f.ops && !d.closed && d.lost == nil {
 		f.stream.pollLocked()
 	}
-	if f.stream.done >= f.at {
+	if f.stream.done >= f.ops {
 		return true, nil
 	}
 	if d.closed {

@@ -37,8 +37,9 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
+// withStub installs and loads the stub driver, and then runs the tests.
 func withStub(m *testing.M) (int, error) {
-	stub.path = os.Getenv(childLibrary)
+	stub.path = os.Getenv(stubPathEnv)
 	if stub.path == "" { // children reuse the parent's copy
 		dir, err := os.MkdirTemp("", "kvtier-stub")
 		if err != nil {
@@ -60,7 +61,10 @@ func withStub(m *testing.M) (int, error) {
 		return 1, err
 	}
 
-	for name, fn := range map[string]*uintptr{"stub_set": &stub.set, "stub_fail": &stub.fail, "stub_count": &stub.count, "stub_reset": &stub.reset, "stub_failure": &stub.failure} {
+	for name, fn := range map[string]*uintptr{
+		"stub_set": &stub.set, "stub_fail": &stub.fail, "stub_count": &stub.count,
+		"stub_reset": &stub.reset, "stub_failure": &stub.failure,
+	} {
 		if *fn, err = purego.Dlsym(h, name); err != nil {
 			return 1, err
 		}
@@ -68,11 +72,11 @@ func withStub(m *testing.M) (int, error) {
 	return m.Run(), nil
 }
 
-// childLibrary passes the stub's path to a child process. The value noStub skips loading it, for
+// stubPathEnv passes the stub's path to a child process. The value noStub skips loading it, for
 // TestRealDevice.
 const (
-	childLibrary = "KVTIER_TEST_STUB"
-	noStub       = "none"
+	stubPathEnv = "KVTIER_TEST_STUB"
+	noStub      = "none"
 )
 
 // buildStub builds the stub to path with the kernels of a directory.
@@ -84,6 +88,7 @@ func buildStub(path, kernels string) error {
 	return nil
 }
 
+// stubSet changes a setting of the stub driver. testdata/stub/stub.cpp lists the settings.
 func stubSet(key string, value int) {
 	k := cString(key)
 	invoke(stub.set, uintptr(unsafe.Pointer(&k[0])), uintptr(value))
@@ -95,12 +100,15 @@ func stubFail(call string, nth, code int) {
 	invoke(stub.fail, uintptr(unsafe.Pointer(&k[0])), uintptr(nth), uintptr(code))
 }
 
+// stubCount returns the number of calls of a driver function or kernel, or the number of live
+// resources of a kind.
 func stubCount(what string) int {
 	k := cString(what)
 	r, _, _ := purego.SyscallN(stub.count, uintptr(unsafe.Pointer(&k[0])))
 	return int(r)
 }
 
+// stubReset restores the stub's default settings and clears injected faults and call counts.
 func stubReset() { invoke(stub.reset) }
 
 // openStub opens the stub device and checks for driver leaks at the end of the test.
@@ -115,6 +123,7 @@ func openStub(t *testing.T) *Device {
 	return d.(*Device)
 }
 
+// checkLeaks fails the test if the stub driver still holds any resource.
 func checkLeaks(t *testing.T) {
 	t.Helper()
 	for _, what := range []string{"ranges", "reserved", "handles", "streams", "events", "modules", "contexts", "used"} {
@@ -124,18 +133,19 @@ func checkLeaks(t *testing.T) {
 	}
 }
 
-// asDevice opens the stub for the suite, and checks that the attention test covers every decode
+// openStubForSuite opens the stub for the suite, and checks that the attention test covers every decode
 // kernel.
-func asDevice(t *testing.T) gpu.Device {
+func openStubForSuite(t *testing.T) gpu.Device {
 	t.Helper()
 	d := openStub(t)
 	if strings.HasSuffix(t.Name(), "/Attention") {
-		t.Cleanup(func() { checkDecoders(t) })
+		t.Cleanup(func() { checkAllDecodeKernelsRan(t) })
 	}
 	return d
 }
 
-func checkDecoders(t *testing.T) {
+// checkAllDecodeKernelsRan fails the test unless every decode kernel in the PTX was launched.
+func checkAllDecodeKernelsRan(t *testing.T) {
 	t.Helper()
 	seen := 0
 	for _, module := range kernels.Modules {

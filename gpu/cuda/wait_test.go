@@ -4,6 +4,7 @@ package cuda
 
 import (
 	"errors"
+	"slices"
 	"syscall"
 	"testing"
 	"time"
@@ -12,8 +13,8 @@ import (
 	"github.com/kvtier/kvtier/gpu/gputest"
 )
 
-// The suite on a driver that synchronizes the device wherever it is allowed to.
-func TestDeviceThatWaits(t *testing.T) {
+// Runs the conformance suite on a driver that synchronizes the device wherever it is allowed to.
+func TestDeviceWithSynchronizingDriver(t *testing.T) {
 	gputest.Run(t, gputest.Target{Sum: pageSum, Tolerance: 1e-5, Operations: 2000, Open: func(t *testing.T) gpu.Device {
 		d := openStub(t)
 		stubSet("wait", 1)
@@ -67,6 +68,8 @@ func TestSignalWhileTheDriverWaits(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
+			// Block one stream, so that a call that synchronizes the device cannot return.
 			if err := streams[0].Await(slot.Addr(), 1); err != nil {
 				t.Fatal(err)
 			}
@@ -74,7 +77,7 @@ func TestSignalWhileTheDriverWaits(t *testing.T) {
 			stubSet("wait", 1)
 			ended := make(chan error, 2)
 			go func() { ended <- call(d, streams[1], m) }()
-			for waiting := 0; waiting == 0; { // inside the driver
+			for waiting := 0; waiting == 0; { // spin until the call is inside the driver
 				d.mu.Lock()
 				waiting = d.waiting
 				d.mu.Unlock()
@@ -84,9 +87,10 @@ func TestSignalWhileTheDriverWaits(t *testing.T) {
 			}
 
 			if err := d.Close(); !errors.Is(err, gpu.ErrBusy) {
-				t.Errorf("Close during a blocked call: %v", err)
+				t.Errorf("Close during a blocked call = %v, want ErrBusy", err)
 			}
 
+			// Signalling from another stream must unblock both the first stream and the call.
 			go func() { ended <- streams[2].Signal(slot.Addr(), 1) }()
 			for range 2 {
 				select {
@@ -120,8 +124,10 @@ func TestSignalWhileTheDriverWaits(t *testing.T) {
 }
 
 // Any event error other than "not ready" marks the device as lost.
-func TestEveryErrorOfAFenceEndsTheWait(t *testing.T) {
-	for i, code := range []int{1, 220, 226, 709, 810, 12345, 1, 400} {
+func TestEventErrorMarksDeviceLost(t *testing.T) {
+	queryCodes := []int{1, 220, 226, 709, 810, 12345} // returned by cuEventQuery
+	recordCodes := []int{1, 400}                      // returned by cuEventRecord
+	for i, code := range slices.Concat(queryCodes, recordCodes) {
 		d := openStub(t)
 		s, err := d.NewStream()
 		if err != nil {
@@ -135,13 +141,13 @@ func TestEveryErrorOfAFenceEndsTheWait(t *testing.T) {
 		if err := s.Fill(m.Addr(), 16, 1); err != nil {
 			t.Fatal(err)
 		}
-		if i >= 6 {
-			stubFail("cuEventRecord", 1, code)
+		if i >= len(queryCodes) {
+			stubFail("cuEventRecord", nextCall, code)
 		}
 
 		f, err := s.Record()
 		if err == nil {
-			stubFail("cuEventQuery", 1, code)
+			stubFail("cuEventQuery", nextCall, code)
 			_, err = f.Done()
 		}
 		if !errors.Is(err, gpu.ErrLost) {

@@ -9,6 +9,7 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 )
 
+// An imported pool shares memory with its exporter and is read-only.
 func testExportPool(e *env) {
 	defer e.closeDevice()
 
@@ -52,6 +53,7 @@ func testExportPool(e *env) {
 	e.free(view, pool, private)
 }
 
+// Both the exporter and an importer can write Shared memory, and signal each other through it.
 func testExportShared(e *env) {
 	defer e.closeDevice()
 
@@ -87,6 +89,7 @@ func testExportShared(e *env) {
 	e.free(view, shared)
 }
 
+// A pool stays readable and importable after its exporter has freed it.
 func testPoolOutlivesExporter(e *env) {
 	defer e.closeDevice()
 
@@ -133,55 +136,61 @@ func testSpace(e *env) {
 	e.must(err)
 	const unit = 4096
 	s := e.newStream()
-	d := e.newAttentionCase(s, newRand(13, 14), gpu.NHD(gpu.BF16, 16, 2, 128), 8, gpu.BF16, 37, 100)
-	page, half := d.PageStride, d.Pages/2
-	all := bytes.Repeat([]byte{0xff}, int(3*granule)) // what the space holds
+	launch := e.newAttentionCase(s, newRand(13, 14), gpu.NHD(gpu.BF16, 16, 2, 128), 8, gpu.BF16, 37, 100)
+
+	// Put half of the pages in a pool at the start of the space, and the rest in shared memory at
+	// its end. Invalid offsets must be rejected.
+	page, half := launch.PageStride, launch.Pages/2
+	spaceContents := bytes.Repeat([]byte{0xff}, int(3*granule)) // what the space holds
 	var views [2]gpu.Mem
 	var files [2]*os.File
-	for i, pages := range [][]byte{d.pool[:int64(half)*page], d.pool[int64(half)*page:]} {
+	for i, pages := range [][]byte{launch.pool[:int64(half)*page], launch.pool[int64(half)*page:]} {
 		m := e.alloc(granule, []gpu.Use{gpu.Pool, gpu.Shared}[i])
-		at := int64(i) * 2 * granule
+		offset := int64(i) * 2 * granule
 		access := []gpu.Access{gpu.ReadOnly, gpu.ReadWrite}[i]
 		e.upload(s, m.Addr(), pages)
-		copy(all[at:], pages)
+		copy(spaceContents[offset:], pages)
 		files[i], err = m.Export()
 		e.must(err)
 		e.free(m)
-		views[i], err = space.Import(files[i], at, granule, access)
+		views[i], err = space.Import(files[i], offset, granule, access)
 		e.must(err)
-		if views[i].Addr() != space.Addr()+gpu.Addr(at) {
-			e.Errorf("mapped at %#x in a space at %#x, want offset %#x", views[i].Addr(), space.Addr(), at)
+		if views[i].Addr() != space.Addr()+gpu.Addr(offset) {
+			e.Errorf("mapped at %#x in a space at %#x, want offset %#x", views[i].Addr(), space.Addr(), offset)
 		}
 
-		for _, bad := range []int64{-granule, 1, at, 3 * granule} {
+		for _, bad := range []int64{-granule, 1, offset, 3 * granule} {
 			_, err := space.Import(files[i], bad, granule, access)
 			e.wantError(err, gpu.ErrArgument, fmt.Sprintf("import to %d", bad))
 		}
 	}
 
-	for i, p := range d.Table {
+	// Rewrite the block table to address the space in 4 KiB units.
+	for i, p := range launch.Table {
 		if p >= int32(half) {
-			d.Table[i] = int32((2*granule + int64(p-int32(half))*page) / unit)
+			launch.Table[i] = int32((2*granule + int64(p-int32(half))*page) / unit)
 		} else if p >= 0 {
-			d.Table[i] = int32(int64(p) * page / unit)
+			launch.Table[i] = int32(int64(p) * page / unit)
 		}
 	}
 
-	d.PageBytes = page
-	d.PageStride = unit
-	d.Pages = int(3 * granule / unit)
-	d.Pool = space.Addr()
-	d.pool = all
-	e.checkAttention(s, d, "pool and shared memory in one table")
+	launch.PageBytes = page
+	launch.PageStride = unit
+	launch.Pages = int(3 * granule / unit)
+	launch.Pool = space.Addr()
+	launch.pool = spaceContents
+	e.checkAttention(s, launch, "pool and shared memory in one table")
+
+	// Unmapping one half makes the launch fault, and mapping it again repairs that.
 	e.wantError(space.Free(), gpu.ErrBusy, "Free of a space with mapped memory")
 	e.free(views[1])
-	e.wantError(s.Launch(&d.Attention), gpu.ErrFault, "an unmapped page")
+	e.wantError(s.Launch(&launch.Attention), gpu.ErrFault, "an unmapped page")
 	views[1], err = space.Import(files[1], 2*granule, granule, gpu.ReadWrite)
 	e.must(err)
-	e.must(s.Fill(d.Out, d.OutBytes(), 0xff))
-	e.checkAttention(s, d, "a remapped range")
+	e.must(s.Fill(launch.Out, launch.OutBytes(), 0xff))
+	e.checkAttention(s, launch, "a remapped range")
 	e.must(errors.Join(files[0].Close(), files[1].Close()))
-	e.free(views[0], views[1], d.mem, space)
+	e.free(views[0], views[1], launch.mem, space)
 	e.wantError(space.Free(), gpu.ErrClosed, "second free")
 	e.closeAll(s)
 }

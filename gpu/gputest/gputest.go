@@ -26,9 +26,9 @@ type Target struct {
 	Lazy bool
 	// PoolsDieWithExporter marks a device whose importers must unmap a pool before it is freed.
 	PoolsDieWithExporter bool
-	// Tolerance of attention against float64.
+	// Tolerance is the largest accepted relative error of attention against float64.
 	Tolerance float64
-	// Operations of the random test; 0 means 2,000.
+	// Operations is the number of steps in the random test; 0 means 2,000.
 	Operations int
 }
 
@@ -50,14 +50,14 @@ func Run(t *testing.T, target Target) {
 		{"Faults", testFaults},
 		{"StreamOrder", testStreamOrder},
 		{"WaitOrdersStreams", testWaitOrdersStreams},
-		{"ForgottenWaitIsNoticed", testForgottenWait},
+		{"MissingWaitIsDetected", testMissingWaitIsDetected},
 		{"LateWrites", testLateWrites},
 		{"FreeWithPendingWork", testFreeWithPendingWork},
 		{"FenceContext", testFenceContext},
 		{"ForeignFence", testForeignFence},
 		{"Timeline", testTimeline},
 		{"TimelineInHostMemory", testHostTimeline},
-		{"ReleaseDeadWaiter", testReleaseDeadWaiter},
+		{"OwnerEndsWaitForDeadEngine", testOwnerEndsWaitForDeadEngine},
 		{"ExportPool", testExportPool},
 		{"ExportShared", testExportShared},
 		{"PoolOutlivesExporter", testPoolOutlivesExporter},
@@ -122,19 +122,19 @@ func (e *env) newStream() gpu.Stream {
 	return s
 }
 
-// host is registered host memory.
-type host struct {
+// hostMemory is registered host memory.
+type hostMemory struct {
 	gpu.Mem
 	b []byte
 }
 
 // registerHost registers size bytes of zeroed host memory with the device. The test must free it.
-func (e *env) registerHost(size int) host {
+func (e *env) registerHost(size int) hostMemory {
 	e.Helper()
 	b := mapPages(e.T, size)
 	m, err := e.dev.Register(b)
 	e.must(err)
-	return host{m, b}
+	return hostMemory{m, b}
 }
 
 // mapPages returns zeroed memory of whole pages that lives as long as the test.

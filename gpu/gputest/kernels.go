@@ -29,46 +29,46 @@ func (e *env) newAttentionCase(
 	lens ...int32,
 ) *attentionCase {
 	e.Helper()
-	d := &attentionCase{Attention: gpu.Attention{Layout: l, QHeads: qHeads, QType: qType, SeqLens: lens}}
+	launch := &attentionCase{Attention: gpu.Attention{Layout: l, QHeads: qHeads, QType: qType, SeqLens: lens}}
 	for _, n := range lens {
-		d.MaxPages = max(d.MaxPages, (int(n)+l.Tokens-1)/l.Tokens)
-		d.Pages += (int(n) + l.Tokens - 1) / l.Tokens
+		launch.MaxPages = max(launch.MaxPages, (int(n)+l.Tokens-1)/l.Tokens)
+		launch.Pages += (int(n) + l.Tokens - 1) / l.Tokens
 	}
 
-	d.Pages += 3
-	perm := r.Perm(d.Pages)
-	d.pool = bytes.Repeat([]byte{0xff}, int(l.PoolBytes(d.Pages)))
+	launch.Pages += 3
+	perm := r.Perm(launch.Pages)
+	launch.pool = bytes.Repeat([]byte{0xff}, int(l.PoolBytes(launch.Pages)))
 	for b, n := range lens {
-		row := make([]int32, d.MaxPages)
+		row := make([]int32, launch.MaxPages)
 		for i := range row {
-			row[i] = -1 // never to be read
+			row[i] = -1 // must never be read
 			if i < (int(n)+l.Tokens-1)/l.Tokens {
 				row[i], perm = int32(perm[0]), perm[1:]
 			}
 		}
 
-		d.Table = append(d.Table, row...)
+		launch.Table = append(launch.Table, row...)
 		for t := range int(n) {
 			for h := range l.KVHeads {
-				k, v := l.Row(d.Table[b*d.MaxPages+t/l.Tokens], t%l.Tokens, h)
-				fillRow(r, l.Type, d.pool[v:], l.ValueDim)
-				fillRow(r, l.Type, d.pool[k:], l.HeadDim)
+				k, v := l.Row(launch.Table[b*launch.MaxPages+t/l.Tokens], t%l.Tokens, h)
+				fillRow(r, l.Type, launch.pool[v:], l.ValueDim)
+				fillRow(r, l.Type, launch.pool[k:], l.HeadDim)
 			}
 		}
 	}
 
-	d.q = make([]byte, d.QBytes())
-	fillRow(r, qType, d.q, len(d.q)/qType.Size())
-	qBytes := int64(len(d.q)+255) &^ 255
-	out := (d.OutBytes() + 255) &^ 255
-	d.mem = e.alloc(qBytes+out+int64(len(d.pool)), gpu.Pool)
-	d.Q = d.mem.Addr()
-	d.Out = d.Q + gpu.Addr(qBytes)
-	d.Pool = d.Out + gpu.Addr(out)
-	e.upload(s, d.Q, d.q)
-	e.upload(s, d.Pool, d.pool)
-	e.must(s.Fill(d.Out, out, 0xff))
-	return d
+	launch.q = make([]byte, launch.QBytes())
+	fillRow(r, qType, launch.q, len(launch.q)/qType.Size())
+	qBytes := int64(len(launch.q)+255) &^ 255
+	out := (launch.OutBytes() + 255) &^ 255
+	launch.mem = e.alloc(qBytes+out+int64(len(launch.pool)), gpu.Pool)
+	launch.Q = launch.mem.Addr()
+	launch.Out = launch.Q + gpu.Addr(qBytes)
+	launch.Pool = launch.Out + gpu.Addr(out)
+	e.upload(s, launch.Q, launch.q)
+	e.upload(s, launch.Pool, launch.pool)
+	e.must(s.Fill(launch.Out, out, 0xff))
+	return launch
 }
 
 // fillRow stores n normally distributed values of type t in b.
@@ -78,19 +78,20 @@ func fillRow(r *rand.Rand, t gpu.DType, b []byte, n int) {
 	}
 }
 
-// checkAttention launches d and compares its output with a float64 reference.
-func (e *env) checkAttention(s gpu.Stream, d *attentionCase, name string) {
+// checkAttention runs the launch and compares its output with a float64 reference.
+func (e *env) checkAttention(s gpu.Stream, launch *attentionCase, name string) {
 	e.Helper()
-	if err := s.Launch(&d.Attention); err != nil {
+	if err := s.Launch(&launch.Attention); err != nil {
 		e.Errorf("%s: %v", name, err)
 		return
 	}
-	got := e.download(s, d.Out, int(d.OutBytes()))
-	if rel := gpu.RelativeError(got, d.Reference(d.q, d.pool)); !(rel <= e.Tolerance) {
+	got := e.download(s, launch.Out, int(launch.OutBytes()))
+	if rel := gpu.RelativeError(got, launch.Reference(launch.q, launch.pool)); !(rel <= e.Tolerance) {
 		e.Errorf("%s: relative error %.2g, want <= %.2g", name, rel, e.Tolerance)
 	}
 }
 
+// Attention matches the reference for every element type, head dimension, layout and option.
 func testAttention(e *env) {
 	defer e.closeDevice()
 
@@ -106,22 +107,22 @@ func testAttention(e *env) {
 				gpu.Packed(typ, 48, 2, dim), gpu.NHD(typ, 256, 1, dim),
 			}[i]
 			group := []int{1, 4, 8, 6}[i]
-			d := e.newAttentionCase(s, r, l, group*l.KVHeads, []gpu.DType{typ, gpu.FP32}[i%2], 0, 1, 16, 17, 70)
-			e.checkAttention(s, d, fmt.Sprint(typ, " d", dim, " group ", group))
-			d.Window = 20
-			d.SoftCap = 3
-			d.Scale = 0.11
-			d.Splits = 3
-			e.checkAttention(s, d, fmt.Sprint(typ, " d", dim, " window, cap, scale and splits"))
-			e.free(d.mem)
+			launch := e.newAttentionCase(s, r, l, group*l.KVHeads, []gpu.DType{typ, gpu.FP32}[i%2], 0, 1, 16, 17, 70)
+			e.checkAttention(s, launch, fmt.Sprint(typ, " d", dim, " group ", group))
+			launch.Window = 20
+			launch.SoftCap = 3
+			launch.Scale = 0.11
+			launch.Splits = 3
+			e.checkAttention(s, launch, fmt.Sprint(typ, " d", dim, " window, cap, scale and splits"))
+			e.free(launch.mem)
 			for _, group := range []int{1, 3, 8} { // a device may have a kernel for each
-				d := e.newAttentionCase(s, r, l, group*l.KVHeads, typ, 1, 18)
-				e.checkAttention(s, d, fmt.Sprint(typ, " d", dim, " group ", group, ", short"))
-				e.free(d.mem)
+				launch := e.newAttentionCase(s, r, l, group*l.KVHeads, typ, 1, 18)
+				e.checkAttention(s, launch, fmt.Sprint(typ, " d", dim, " group ", group, ", short"))
+				e.free(launch.mem)
 			}
 		}
 
-		d := e.newAttentionCase(
+		launch := e.newAttentionCase(
 			s,
 			r,
 			gpu.Latent(typ, 64, gpu.LatentRank, gpu.LatentRope),
@@ -130,13 +131,13 @@ func testAttention(e *env) {
 			33,
 			100,
 		)
-		d.Scale = 0.07
-		e.checkAttention(s, d, fmt.Sprint(typ, " latent"))
-		d.Splits = 2
-		d.Window = 50
-		d.SoftCap = 5
-		e.checkAttention(s, d, fmt.Sprint(typ, " latent, window, cap and splits"))
-		e.free(d.mem)
+		launch.Scale = 0.07
+		e.checkAttention(s, launch, fmt.Sprint(typ, " latent"))
+		launch.Splits = 2
+		launch.Window = 50
+		launch.SoftCap = 5
+		e.checkAttention(s, launch, fmt.Sprint(typ, " latent, window, cap and splits"))
+		e.free(launch.mem)
 	}
 
 	e.checkTableInUnits(s, r)
@@ -148,17 +149,17 @@ func testAttention(e *env) {
 func (e *env) checkTableInUnits(s gpu.Stream, r *rand.Rand) {
 	e.Helper()
 	const unit = 4096
-	d := e.newAttentionCase(s, r, gpu.NHD(gpu.BF16, 16, 2, 128), 8 /* query heads */, gpu.BF16, 37, 100)
-	perPage := int32(d.PageStride / unit)
-	for i, p := range d.Table {
+	launch := e.newAttentionCase(s, r, gpu.NHD(gpu.BF16, 16, 2, 128), 8 /* query heads */, gpu.BF16, 37, 100)
+	perPage := int32(launch.PageStride / unit)
+	for i, p := range launch.Table {
 		if p >= 0 {
-			d.Table[i] = p * perPage
+			launch.Table[i] = p * perPage
 		}
 	}
 
-	d.PageBytes, d.PageStride, d.Pages = d.PageStride, unit, d.Pages*int(perPage)
-	e.checkAttention(s, d, "table in units")
-	e.free(d.mem)
+	launch.PageBytes, launch.PageStride, launch.Pages = launch.PageStride, unit, launch.Pages*int(perPage)
+	e.checkAttention(s, launch, "table in units")
+	e.free(launch.mem)
 }
 
 // checkNonFinite checks that a NaN or infinity only affects the outputs that depend on it.
@@ -177,52 +178,60 @@ func (e *env) checkNonFinite(s gpu.Stream, r *rand.Rand) {
 
 // injectNonFinite writes non-finite values into the first sequence and compares every output
 // element.
-func (e *env) injectNonFinite(s gpu.Stream, r *rand.Rand, d *attentionCase) {
+func (e *env) injectNonFinite(s gpu.Stream, r *rand.Rand, launch *attentionCase) {
 	e.Helper()
-	what := fmt.Sprint(d.Type, " d", d.HeadDim, ":")
+	what := fmt.Sprint(launch.Type, " d", launch.HeadDim, ":")
 	for range 1 + r.IntN(3) {
 		v := []float64{math.NaN(), math.Inf(1), math.Inf(-1)}[r.IntN(3)]
 		token := r.IntN(37)
-		head := r.IntN(d.KVHeads)
-		at, val := d.Row(d.Table[token/d.Tokens], token%d.Tokens, head)
+		head := r.IntN(launch.KVHeads)
+		offset, vOffset := launch.Row(launch.Table[token/launch.Tokens], token%launch.Tokens, head)
 		if r.IntN(2) == 0 {
-			at = val
+			offset = vOffset
 		}
-		element := r.IntN(d.ValueDim)
-		what += fmt.Sprintf(" %v in token %d, KV head %d, element %d, V %v;", v, token, head, element, at == val)
-		d.Type.Store(d.pool[at+int64(element*d.Type.Size()):], float32(v))
+		element := r.IntN(launch.ValueDim)
+		what += fmt.Sprintf(
+			" %v in token %d, KV head %d, element %d, V %v;",
+			v,
+			token,
+			head,
+			element,
+			offset == vOffset,
+		)
+		launch.Type.Store(launch.pool[offset+int64(element*launch.Type.Size()):], float32(v))
 	}
 
-	e.upload(s, d.Pool, d.pool)
+	e.upload(s, launch.Pool, launch.pool)
 	for _, splits := range []int{0, 3} {
-		d.Splits = splits
-		d.Window = r.IntN(2) * 18
-		if d.HeadDim == d.ValueDim { // no model with latent rows has a cap
-			d.SoftCap = float32(r.IntN(2)) * 3
+		launch.Splits = splits
+		launch.Window = r.IntN(2) * 18
+		if launch.HeadDim == launch.ValueDim { // no model with latent rows has a cap
+			launch.SoftCap = float32(r.IntN(2)) * 3
 		}
 
-		e.must(s.Fill(d.Out, d.OutBytes(), 0))
-		e.must(s.Launch(&d.Attention))
-		got := e.download(s, d.Out, int(d.OutBytes()))
-		want := d.Reference(d.q, d.pool)
+		e.must(s.Fill(launch.Out, launch.OutBytes(), 0))
+		e.must(s.Launch(&launch.Attention))
+		got := e.download(s, launch.Out, int(launch.OutBytes()))
+		want := launch.Reference(launch.q, launch.pool)
 		for i, w := range want {
 			g := float64(gpu.FP32.Load(got[4*i:]))
 			if isFinite(g) != isFinite(w) || (isFinite(w) && math.Abs(g-w) > 1e-4) {
 				e.Fatalf("%s window %d, cap %v, %d splits: element %d is %v, reference %v",
-					what, d.Window, d.SoftCap, splits, i, g, w)
+					what, launch.Window, launch.SoftCap, splits, i, g, w)
 			}
 		}
 	}
-	e.free(d.mem)
+	e.free(launch.mem)
 }
 
 func isFinite(x float64) bool { return !math.IsNaN(x) && !math.IsInf(x, 0) }
 
+// Invalid launches are rejected with the right error, and leave the stream usable.
 func testAttentionRejectsBadInput(e *env) {
 	defer e.closeDevice()
 
 	s := e.newStream()
-	d := e.newAttentionCase(s, newRand(9, 1), gpu.NHD(gpu.BF16, 16, 2, 64), 4 /* query heads */, gpu.FP32, 40)
+	launch := e.newAttentionCase(s, newRand(9, 1), gpu.NHD(gpu.BF16, 16, 2, 64), 4 /* query heads */, gpu.FP32, 40)
 	for name, c := range map[string]struct {
 		mutate func(a *gpu.Attention)
 		want   error
@@ -236,21 +245,25 @@ func testAttentionRejectsBadInput(e *env) {
 		"pool too small":  {func(a *gpu.Attention) { a.Pages = 1 << 20; a.Table = []int32{0, 1, 1<<20 - 1} }, gpu.ErrFault},
 		"output missing":  {func(a *gpu.Attention) { a.Out = 0 }, gpu.ErrFault},
 	} {
-		a := d.Attention
+		a := launch.Attention
 		c.mutate(&a)
 		e.wantError(s.Launch(&a), c.want, name)
 	}
 
-	e.checkAttention(s, d, "valid launch after the rejected ones")
-	a := d.Attention
+	e.checkAttention(s, launch, "valid launch after the rejected ones")
+
+	// A launch without sequences succeeds.
+	a := launch.Attention
 	a.SeqLens = nil
 	a.Table = nil
 	e.must(s.Launch(&a))
 	e.sync(s)
 	e.closeAll(s)
-	e.free(d.mem)
+	e.free(launch.mem)
 }
 
+// The checksum kernel matches Target.Sum for sizes on both sides of XXH3's and the chunks'
+// boundaries.
 func testPageSum(e *env) {
 	defer e.closeDevice()
 

@@ -34,7 +34,13 @@ func testAllocAndFree(e *env) {
 		size := int64(1000 + i)
 		m := e.alloc(size, use)
 		if m.Size() < size || m.Addr() == 0 || m.Addr()%256 != 0 {
-			e.Errorf("use %d: %d bytes at %#x for %d", use, m.Size(), uint64(m.Addr()), size)
+			e.Errorf(
+				"use %d: got %d bytes at %#x, want at least %d, aligned to 256",
+				use,
+				m.Size(),
+				uint64(m.Addr()),
+				size,
+			)
 		}
 		if use != gpu.Private && m.Size()%e.dev.Info().GranuleBytes != 0 {
 			e.Errorf("use %d: %d bytes is not a multiple of the granule", use, m.Size())
@@ -102,12 +108,13 @@ func testOutOfMemory(e *env) {
 	}
 }
 
+// Host memory can be registered once, if it is page-aligned.
 func testRegister(e *env) {
 	defer e.closeDevice()
 
 	h := e.registerHost(8192)
 	if h.Size() != 8192 || e.dev.Stats().Registered != 1 {
-		e.Errorf("%d bytes, stats %+v", h.Size(), e.dev.Stats())
+		e.Errorf("registered %d bytes with stats %+v, want 8192 bytes and 1 registration", h.Size(), e.dev.Stats())
 	}
 	if b := h.Bytes(); len(b) != 8192 || &b[0] != &h.b[0] {
 		e.Error("Bytes is not what was registered")
@@ -154,7 +161,8 @@ func testCopyEverySize(e *env) {
 	e.free(a, b)
 }
 
-// Pages of every size, gathered in permuted order, next to bytes that must not change.
+// Batches of pages of various sizes survive a round trip in permuted order, and the gaps between
+// them stay unchanged.
 func testCopyBatches(e *env) {
 	defer e.closeDevice()
 
@@ -165,15 +173,18 @@ func testCopyBatches(e *env) {
 		h := e.registerHost(2 * count * page)
 		e.must(s.Fill(pool.Addr(), int64(2*count*page), 0x5a))
 		copy(h.b, randomBytes(r, count*page))
-		var in, out []gpu.Copy
+		var uploads, downloads []gpu.Copy
 		for i, p := range r.Perm(count) {
-			at := pool.Addr() + gpu.Addr(2*p*page)
-			in = append(in, gpu.Copy{Dst: at, Src: h.Addr() + gpu.Addr(i*page), Bytes: int64(page)})
-			out = append(out, gpu.Copy{Dst: h.Addr() + gpu.Addr((count+i)*page), Src: at, Bytes: int64(page)})
+			slot := pool.Addr() + gpu.Addr(2*p*page)
+			uploads = append(uploads, gpu.Copy{Dst: slot, Src: h.Addr() + gpu.Addr(i*page), Bytes: int64(page)})
+			downloads = append(
+				downloads,
+				gpu.Copy{Dst: h.Addr() + gpu.Addr((count+i)*page), Src: slot, Bytes: int64(page)},
+			)
 		}
 
-		e.must(s.Copy(in))
-		e.must(s.Copy(out))
+		e.must(s.Copy(uploads))
+		e.must(s.Copy(downloads))
 		e.sync(s)
 		if !bytes.Equal(h.b[:count*page], h.b[count*page:2*count*page]) {
 			e.Fatalf("pages of %d bytes differ after a round trip", page)
@@ -286,6 +297,7 @@ func testFaults(e *env) {
 	e.free(m, h)
 }
 
+// Close frees resources that are still live, and reports them as a leak.
 func testCloseReportsLeaks(e *env) {
 	m := e.alloc(4096, gpu.Pool)
 	s := e.newStream()
@@ -303,6 +315,7 @@ func testCloseReportsLeaks(e *env) {
 	e.must(e.dev.Close())
 }
 
+// A closed device rejects every call.
 func testClosed(e *env) {
 	e.must(e.dev.Close())
 	_, err := e.dev.Alloc(4096, gpu.Private)

@@ -57,7 +57,7 @@ func testWaitOrdersStreams(e *env) {
 }
 
 // Negative control: without the wait, a lazy device copies stale bytes.
-func testForgottenWait(e *env) {
+func testMissingWaitIsDetected(e *env) {
 	defer e.closeDevice()
 
 	if !e.Lazy {
@@ -71,7 +71,7 @@ func testForgottenWait(e *env) {
 	e.must(s1.Fill(a.Addr(), 4096, 2))
 	e.must(s2.Copy([]gpu.Copy{{Dst: b.Addr(), Src: a.Addr(), Bytes: 4096}}))
 	if got := e.download(s2, b.Addr(), 4096)[0]; got != 1 {
-		e.Errorf("read %d without a wait: a forgotten wait would go unnoticed", got)
+		e.Errorf("read %d without a wait, want the stale 1, or a missing wait would go undetected", got)
 	}
 
 	e.sync(s1)
@@ -79,8 +79,8 @@ func testForgottenWait(e *env) {
 	e.free(a, b)
 }
 
-// A store issued right after an engine's write must checksum the final bytes. On a lazy device,
-// omitting the wait must be detected.
+// A copy that is queued right after an engine's write, and waits for it, must see the final bytes.
+// On a lazy device, omitting the wait must be detected.
 func testLateWrites(e *env) {
 	defer e.closeDevice()
 
@@ -166,6 +166,7 @@ func (e *env) signalAndSync(signaller gpu.Stream, slot gpu.Addr, value uint64) {
 	e.sync(signaller)
 }
 
+// Fence.Wait returns when its context is cancelled, and the fence still completes later.
 func testFenceContext(e *env) {
 	defer e.closeDevice()
 
@@ -274,7 +275,7 @@ func testHostTimeline(e *env) {
 }
 
 // A wait for an engine that never signals ends when the owner signals the slot.
-func testReleaseDeadWaiter(e *env) {
+func testOwnerEndsWaitForDeadEngine(e *env) {
 	defer e.closeDevice()
 
 	s := e.newStream()

@@ -20,7 +20,7 @@ func testRandomWork(e *env) {
 
 	seed := rand.Uint64()
 	e.Logf("seed %d", seed)
-	w := &randomWork{env: e, r: newRand(seed, 1), h: e.registerHost(regionBytes)}
+	w := &randomWork{env: e, rng: newRand(seed, 1), readback: e.registerHost(regionBytes)}
 	for range 3 {
 		w.streams = append(w.streams, e.newStream())
 	}
@@ -30,14 +30,14 @@ func testRandomWork(e *env) {
 	}
 
 	for len(w.regions) > 0 {
-		w.drop(0)
+		w.freeRegion(0)
 	}
 
-	for _, s := range w.streams {
-		e.sync(s)
+	for _, stream := range w.streams {
+		e.sync(stream)
 	}
 	e.closeAll(w.streams...)
-	e.free(w.h)
+	e.free(w.readback)
 }
 
 const regionBytes = 8192
@@ -50,122 +50,132 @@ type region struct {
 	fence  gpu.Fence
 }
 
+// randomWork applies random operations to device memory and to a model of it. Its methods identify
+// a stream by its index in streams.
 type randomWork struct {
 	*env
-	r       *rand.Rand
-	h       host
-	streams []gpu.Stream
-	regions []*region
+	rng      *rand.Rand
+	readback hostMemory // receives a region for comparison with its model
+	streams  []gpu.Stream
+	regions  []*region
 }
 
+// step runs one random operation: it adds, frees, verifies, fills, signals or copies a region.
 func (w *randomWork) step() {
 	w.Helper()
-	if len(w.regions) == 0 || (w.r.IntN(20) == 0 && len(w.regions) < 12) {
-		w.add()
+	if len(w.regions) == 0 || (w.rng.IntN(20) == 0 && len(w.regions) < 12) {
+		w.addRegion()
 		return
 	}
 
-	i := w.r.IntN(len(w.regions))
-	s := w.r.IntN(len(w.streams))
-	a := w.regions[i]
-	switch w.r.IntN(12) {
+	i := w.rng.IntN(len(w.regions))
+	stream := w.rng.IntN(len(w.streams))
+	reg := w.regions[i]
+	switch w.rng.IntN(12) {
 	case 0:
-		w.drop(i)
+		w.freeRegion(i)
 	case 1:
-		w.read(a, s)
+		w.verifyRegion(reg, stream)
 	case 2, 3, 4:
-		w.order(s, a)
-		off := w.r.IntN(regionBytes)
-		n := 1 + w.r.IntN(regionBytes-off)
-		v := byte(w.r.Uint32())
-		w.must(w.streams[s].Fill(a.Addr()+gpu.Addr(off), int64(n), v))
-		copy(a.model[off:], bytes.Repeat([]byte{v}, n))
-		w.used(s, a)
+		w.waitForLastUse(stream, reg)
+		off := w.rng.IntN(regionBytes)
+		n := 1 + w.rng.IntN(regionBytes-off)
+		v := byte(w.rng.Uint32())
+		w.must(w.streams[stream].Fill(reg.Addr()+gpu.Addr(off), int64(n), v))
+		copy(reg.model[off:], bytes.Repeat([]byte{v}, n))
+		w.recordUse(stream, reg)
 	case 5:
-		w.order(s, a)
-		v := w.r.Uint64() & gpu.MaxSlotValue
-		w.must(w.streams[s].Signal(a.Addr()+64, v))
-		binary.LittleEndian.PutUint64(a.model[64:], v)
-		w.must(w.streams[s].Await(a.Addr()+64, v))
-		w.used(s, a)
+		w.waitForLastUse(stream, reg)
+		v := w.rng.Uint64() & gpu.MaxSlotValue
+		w.must(w.streams[stream].Signal(reg.Addr()+64, v))
+		binary.LittleEndian.PutUint64(reg.model[64:], v)
+		w.must(w.streams[stream].Await(reg.Addr()+64, v))
+		w.recordUse(stream, reg)
 	default:
-		b := w.regions[w.r.IntN(len(w.regions))]
-		if a != b {
-			w.order(s, a)
-			w.order(s, b)
-			w.copy(s, a, b)
-			w.used(s, a)
-			w.used(s, b)
+		dst := w.regions[w.rng.IntN(len(w.regions))]
+		if reg != dst {
+			w.waitForLastUse(stream, reg)
+			w.waitForLastUse(stream, dst)
+			w.copyPieces(stream, reg, dst)
+			w.recordUse(stream, reg)
+			w.recordUse(stream, dst)
 		}
 	}
 }
 
-func (w *randomWork) add() {
+// addRegion allocates a zeroed region.
+func (w *randomWork) addRegion() {
 	w.Helper()
-	m := w.alloc(regionBytes, gpu.Use(w.r.IntN(3)))
-	a := &region{Mem: m, model: make([]byte, regionBytes), stream: w.r.IntN(len(w.streams))}
-	w.must(w.streams[a.stream].Fill(m.Addr(), regionBytes, 0))
-	w.used(a.stream, a)
-	w.regions = append(w.regions, a)
+	m := w.alloc(regionBytes, gpu.Use(w.rng.IntN(3)))
+	reg := &region{Mem: m, model: make([]byte, regionBytes), stream: w.rng.IntN(len(w.streams))}
+	w.must(w.streams[reg.stream].Fill(m.Addr(), regionBytes, 0))
+	w.recordUse(reg.stream, reg)
+	w.regions = append(w.regions, reg)
 }
 
-// order makes stream s wait for the last use of a.
-func (w *randomWork) order(s int, a *region) {
+// waitForLastUse makes a stream wait for the last use of reg.
+func (w *randomWork) waitForLastUse(stream int, reg *region) {
 	w.Helper()
-	if a.stream != s {
-		w.must(w.streams[s].Wait(a.fence))
+	if reg.stream != stream {
+		w.must(w.streams[stream].Wait(reg.fence))
 	}
 }
 
-func (w *randomWork) used(s int, a *region) {
+// recordUse records that the work queued so far on a stream is the last use of reg.
+func (w *randomWork) recordUse(stream int, reg *region) {
 	w.Helper()
-	f, err := w.streams[s].Record()
+	f, err := w.streams[stream].Record()
 	w.must(err)
-	a.stream = s
-	a.fence = f
+	reg.stream = stream
+	reg.fence = f
 }
 
-// copy copies random pieces of a to b. They are often equal-sized and aligned, like pages.
-func (w *randomWork) copy(s int, a, b *region) {
+// copyPieces copies random pieces of src to dst. They are often equal-sized and aligned, like pages.
+func (w *randomWork) copyPieces(stream int, src, dst *region) {
 	w.Helper()
 	var batch []gpu.Copy
-	at := w.r.IntN(64) * 16
-	for range 1 + w.r.IntN(8) {
-		n := 16 * (1 + w.r.IntN(16))
-		if w.r.IntN(4) == 0 {
-			n = 1 + w.r.IntN(500)
+	to := w.rng.IntN(64) * 16
+	for range 1 + w.rng.IntN(8) {
+		n := 16 * (1 + w.rng.IntN(16))
+		if w.rng.IntN(4) == 0 {
+			n = 1 + w.rng.IntN(500)
 		}
 
-		from := w.r.IntN(regionBytes - n)
+		from := w.rng.IntN(regionBytes - n)
 		if from%2 == 0 {
 			from &^= 15
 		}
-		if at+n > regionBytes {
+		if to+n > regionBytes {
 			break
 		}
 
-		batch = append(batch, gpu.Copy{Dst: b.Addr() + gpu.Addr(at), Src: a.Addr() + gpu.Addr(from), Bytes: int64(n)})
-		copy(b.model[at:at+n], a.model[from:])
-		at += n + w.r.IntN(3)*16
+		batch = append(
+			batch,
+			gpu.Copy{Dst: dst.Addr() + gpu.Addr(to), Src: src.Addr() + gpu.Addr(from), Bytes: int64(n)},
+		)
+		copy(dst.model[to:to+n], src.model[from:])
+		to += n + w.rng.IntN(3)*16
 	}
-	w.must(w.streams[s].Copy(batch))
+	w.must(w.streams[stream].Copy(batch))
 }
 
-func (w *randomWork) read(a *region, s int) {
+// verifyRegion downloads reg and compares it with its model.
+func (w *randomWork) verifyRegion(reg *region, stream int) {
 	w.Helper()
-	w.order(s, a)
-	w.must(w.streams[s].Copy([]gpu.Copy{{Dst: w.h.Addr(), Src: a.Addr(), Bytes: regionBytes}}))
-	w.sync(w.streams[s])
-	if !bytes.Equal(w.h.b, a.model) {
-		w.Fatal("device and model differ")
+	w.waitForLastUse(stream, reg)
+	w.must(w.streams[stream].Copy([]gpu.Copy{{Dst: w.readback.Addr(), Src: reg.Addr(), Bytes: regionBytes}}))
+	w.sync(w.streams[stream])
+	if !bytes.Equal(w.readback.b, reg.model) {
+		w.Fatal("a region's contents differ from the model")
 	}
-	w.used(s, a)
+	w.recordUse(stream, reg)
 }
 
-func (w *randomWork) drop(i int) {
+// freeRegion verifies and frees region i.
+func (w *randomWork) freeRegion(i int) {
 	w.Helper()
-	a := w.regions[i]
-	w.read(a, a.stream)
-	w.free(a.Mem)
+	reg := w.regions[i]
+	w.verifyRegion(reg, reg.stream)
+	w.free(reg.Mem)
 	w.regions = append(w.regions[:i], w.regions[i+1:]...)
 }

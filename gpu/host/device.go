@@ -34,7 +34,8 @@ type Config struct {
 // granule is the OS page size.
 var granule = int64(os.Getpagesize())
 
-// Device implements gpu.Device.
+// Device implements gpu.Device in host memory. Device addresses are ordinary addresses in this
+// process. Queued work pins the allocations that it uses, so that they cannot be freed meanwhile.
 type Device struct {
 	cfg  Config
 	info gpu.Info
@@ -131,13 +132,13 @@ func (d *Device) Alloc(size int64, use gpu.Use) (gpu.Mem, error) {
 	}
 
 	size = (min(size, math.MaxInt64-granule) + granule - 1) / granule * granule
-	if err := d.reserve(size); err != nil {
+	if err := d.chargeBudget(size); err != nil {
 		return nil, err
 	}
 
-	memory, err := create(size, use)
+	memory, err := createMemory(size, use)
 	if err != nil {
-		d.release(size)
+		d.refundBudget(size)
 		return nil, fmt.Errorf("%w: %d bytes: %w", gpu.ErrNoMemory, size, err)
 	}
 	if d.cfg.Strict && use == gpu.Private {
@@ -148,15 +149,17 @@ func (d *Device) Alloc(size int64, use gpu.Use) (gpu.Mem, error) {
 	return d.add(&mem{dev: d, b: memory.Bytes(), memory: memory, use: use, charged: size})
 }
 
-func create(size int64, use gpu.Use) (*shm.Memory, error) {
+// createMemory creates the shared memory for an allocation. A pool is sealed against writes by
+// importers.
+func createMemory(size int64, use gpu.Use) (*shm.Memory, error) {
 	if use == gpu.Pool {
 		return shm.CreateExtent("kvtier-pool", size, shm.Options{NUMANode: -1})
 	}
 	return shm.CreateStaging("kvtier-device", size)
 }
 
-// reserve charges size bytes to the budget.
-func (d *Device) reserve(size int64) error {
+// chargeBudget charges size bytes to the budget.
+func (d *Device) chargeBudget(size int64) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
@@ -171,7 +174,7 @@ func (d *Device) reserve(size int64) error {
 	return nil
 }
 
-func (d *Device) release(size int64) {
+func (d *Device) refundBudget(size int64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.used -= size
@@ -236,7 +239,7 @@ func (d *Device) NewStream() (gpu.Stream, error) {
 func (d *Device) Close() error {
 	streams, err := d.close()
 	for _, s := range streams {
-		<-s.ended
+		<-s.exited
 	}
 	return err
 }
@@ -330,12 +333,13 @@ func (d *Device) pinAll(op string, spans func(yield func(gpu.Span) bool)) (held 
 	return held, nil
 }
 
-// demandAll starts all lazy streams, because any of them may signal an awaited slot.
-func (d *Device) demandAll() {
+// runAllQueued lets every lazy stream run its queued work, because any of them may signal an
+// awaited slot.
+func (d *Device) runAllQueued() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for s := range d.streams {
-		s.demandAll()
+		s.runAllQueued()
 	}
 }
 

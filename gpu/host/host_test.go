@@ -58,7 +58,7 @@ func TestOpenRejectsBadConfig(t *testing.T) {
 	}
 }
 
-func TestNoPageSumNoKernel(t *testing.T) {
+func TestPageSumUnsupportedWithoutConfig(t *testing.T) {
 	d, err := Open(Config{MemoryBytes: 1 << 20})
 	if err != nil {
 		t.Fatal(err)
@@ -105,7 +105,7 @@ func TestQueueIsBounded(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got := m.Bytes()[0]; got != byte((3*queueLength-1)&0xff) {
-			t.Errorf("last signal left %d", got)
+			t.Errorf("the slot's low byte is %d, want that of the last signal", got)
 		}
 		if err := errors.Join(s.Close(), m.Free(), d.Close()); err != nil {
 			t.Error(err)
@@ -138,7 +138,7 @@ func BenchmarkCopy(b *testing.B) {
 	}
 
 	device := time.Duration(1 << 62)
-	plain := time.Duration(1 << 62)
+	memcpy := time.Duration(1 << 62)
 	for b.Loop() {
 		start := time.Now()
 		if err := errors.Join(s.Copy(batch), gpu.Sync(b.Context(), s)); err != nil {
@@ -149,12 +149,12 @@ func BenchmarkCopy(b *testing.B) {
 		for _, c := range batch {
 			copy(pool.Bytes()[c.Dst-pool.Addr():][:page], pool.Bytes()[c.Src-pool.Addr():][:page])
 		}
-		plain = min(plain, time.Since(start))
+		memcpy = min(memcpy, time.Since(start))
 	}
 
 	b.ReportMetric(page*count/device.Seconds()/1e9, "GB/s")
-	b.ReportMetric(page*count/plain.Seconds()/1e9, "memcpyGB/s")
-	b.ReportMetric(plain.Seconds()/device.Seconds(), "ratio")
+	b.ReportMetric(page*count/memcpy.Seconds()/1e9, "memcpyGB/s")
+	b.ReportMetric(memcpy.Seconds()/device.Seconds(), "ratio")
 	if err := errors.Join(s.Close(), pool.Free(), d.Close()); err != nil {
 		b.Fatal(err)
 	}

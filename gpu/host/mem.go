@@ -11,14 +11,14 @@ import (
 	"github.com/kvtier/kvtier/paging/shm"
 )
 
-// mem implements gpu.Mem.
+// mem implements gpu.Mem for allocations, imports and registered memory.
 type mem struct {
 	// Constant.
 	dev        *Device
 	b          []byte
 	memory     *shm.Memory // nil if registered
 	use        gpu.Use
-	charged    int64 // bytes of the budget
+	charged    int64 // bytes charged to the device's budget
 	imported   bool
 	registered bool
 	readOnly   bool

@@ -22,40 +22,42 @@ type work struct {
 	held []*mem
 }
 
-// stream implements gpu.Stream.
+// stream implements gpu.Stream with a queue and a goroutine that runs it in order. On a strict
+// device the stream is lazy: it only runs as far as a caller has asked for, which runLimit records.
 type stream struct {
 	dev *Device
 
 	mu       sync.Mutex // acquired after dev.mu
-	change   sync.Cond  // signalled when queue, demanded or closed changes
+	changed  sync.Cond  // signalled when queue, runLimit or closed changes
 	queue    []work     // the first may be running
 	queued   int64      // entries ever queued
 	done     int64      // entries ever finished
-	demanded int64      // entries that may run: all of them, unless the device is strict
+	runLimit int64      // entries that may run; unlimited unless the device is strict
 	closed   bool
 
-	ended chan struct{} // closed when loop has returned
+	exited chan struct{} // closed when loop has returned
 }
 
 func newStream(d *Device) *stream {
-	s := &stream{dev: d, ended: make(chan struct{})}
-	s.change.L = &s.mu
+	s := &stream{dev: d, exited: make(chan struct{})}
+	s.changed.L = &s.mu
 	if !d.cfg.Strict {
-		s.demanded = 1<<63 - 1
+		s.runLimit = 1<<63 - 1
 	}
 	go s.loop() // exits after stop
 	return s
 }
 
+// loop runs the queued work in order until the stream is closed.
 func (s *stream) loop() {
-	defer close(s.ended)
+	defer close(s.exited)
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
 	for {
-		for !s.closed && (len(s.queue) == 0 || s.done >= s.demanded) {
-			s.change.Wait()
+		for !s.closed && (len(s.queue) == 0 || s.done >= s.runLimit) {
+			s.changed.Wait()
 		}
 
 		if s.closed {
@@ -70,19 +72,19 @@ func (s *stream) loop() {
 		s.queue = s.queue[1:]
 		s.done++
 		s.dev.unfinished.Add(-1)
-		s.change.Broadcast()
+		s.changed.Broadcast()
 	}
 }
 
-// put queues w. If the queue is full, it starts a lazy stream and waits.
-func (s *stream) put(w work) error {
+// enqueue queues w. If the queue is full, it starts a lazy stream and waits.
+func (s *stream) enqueue(w work) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
 	for len(s.queue) >= queueLength && !s.closed {
-		s.demanded = max(s.demanded, s.queued)
-		s.change.Broadcast()
-		s.change.Wait()
+		s.runLimit = max(s.runLimit, s.queued)
+		s.changed.Broadcast()
+		s.changed.Wait()
 	}
 
 	if s.closed {
@@ -92,7 +94,7 @@ func (s *stream) put(w work) error {
 	s.dev.unfinished.Add(1)
 	s.queue = append(s.queue, w)
 	s.queued++
-	s.change.Broadcast()
+	s.changed.Broadcast()
 	return nil
 }
 
@@ -102,30 +104,32 @@ func (s *stream) submit(op string, spans func(yield func(gpu.Span) bool), run fu
 	if err != nil {
 		return err
 	}
-	if err := s.put(work{run(held), held}); err != nil {
+	if err := s.enqueue(work{run(held), held}); err != nil {
 		s.dev.unpin(held)
 		return err
 	}
 	return nil
 }
 
-func (s *stream) demand(n int64) {
+// runUpTo lets a lazy stream run its first n entries.
+func (s *stream) runUpTo(n int64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if n > s.demanded {
-		s.demanded = n
-		s.change.Broadcast()
+	if n > s.runLimit {
+		s.runLimit = n
+		s.changed.Broadcast()
 	}
 }
 
-func (s *stream) demandAll() {
+// runAllQueued lets a lazy stream run everything that is queued so far.
+func (s *stream) runAllQueued() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.demanded = max(s.demanded, s.queued)
-	s.change.Broadcast()
+	s.runLimit = max(s.runLimit, s.queued)
+	s.changed.Broadcast()
 }
 
-// stop ends an idle stream's goroutine. The caller waits for ended without holding a lock.
+// stop ends an idle stream's goroutine. The caller waits for exited without holding a lock.
 func (s *stream) stop() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -133,7 +137,7 @@ func (s *stream) stop() error {
 		return fmt.Errorf("%w: %d operations", gpu.ErrBusy, len(s.queue))
 	}
 	s.closed = true
-	s.change.Broadcast()
+	s.changed.Broadcast()
 	return nil
 }
 
@@ -212,7 +216,7 @@ func (s *stream) Launch(k gpu.Kernel) error {
 		if a.Batch() == 0 {
 			return nil
 		}
-		return s.submit(a.Name(), a.Spans, func(held []*mem) func() { return func() { s.attention(&a, held) } })
+		return s.submit(a.Name(), a.Spans, func(held []*mem) func() { return func() { s.runAttention(&a, held) } })
 	case *gpu.PageSum:
 		if s.dev.cfg.PageSum == nil {
 			break
@@ -222,17 +226,19 @@ func (s *stream) Launch(k gpu.Kernel) error {
 		if len(p.Pages) == 0 {
 			return nil
 		}
-		return s.submit(p.Name(), p.Spans, func(held []*mem) func() { return func() { s.pageSum(&p, held) } })
+		return s.submit(p.Name(), p.Spans, func(held []*mem) func() { return func() { s.runPageSum(&p, held) } })
 	}
 	return fmt.Errorf("%w: kernel %s", gpu.ErrUnsupported, k.Name())
 }
 
-func (s *stream) attention(a *gpu.Attention, held []*mem) {
+// runAttention runs the attention kernel on the pinned allocations.
+func (s *stream) runAttention(a *gpu.Attention, held []*mem) {
 	q := sliceOf(held, a.Q, a.QBytes())
 	out := sliceOf(held, a.Out, a.OutBytes())
 	var maxPage int32
 	for b, n := range a.SeqLens {
-		for _, page := range a.Table[b*a.MaxPages+a.Start(b)/a.Tokens:][:(int(n)+a.Tokens-1)/a.Tokens-a.Start(b)/a.Tokens] {
+		first, end := a.Start(b)/a.Tokens, (int(n)+a.Tokens-1)/a.Tokens
+		for _, page := range a.Table[b*a.MaxPages+first:][:end-first] {
 			maxPage = max(maxPage, page)
 		}
 	}
@@ -241,10 +247,11 @@ func (s *stream) attention(a *gpu.Attention, held []*mem) {
 	attn.Decoder{ISA: attn.Supported()[0], Workers: s.dev.cfg.Workers}.Decode(a, q, pool, out)
 }
 
-func (s *stream) pageSum(p *gpu.PageSum, held []*mem) {
+// runPageSum runs the checksum kernel on the pinned allocations.
+func (s *stream) runPageSum(p *gpu.PageSum, held []*mem) {
 	out := sliceOf(held, p.Out, int64(len(p.Pages))*8)
-	for i, at := range p.Pages {
-		sum := s.dev.cfg.PageSum(sliceOf(held, at, p.Bytes))
+	for i, page := range p.Pages {
+		sum := s.dev.cfg.PageSum(sliceOf(held, page, p.Bytes))
 		for b := range 8 {
 			out[8*i+b] = byte(sum >> (8 * b))
 		}
@@ -253,20 +260,21 @@ func (s *stream) pageSum(p *gpu.PageSum, held []*mem) {
 
 // Signal implements gpu.Stream.
 func (s *stream) Signal(slot gpu.Addr, value uint64) error {
-	return s.slot("signal", slot, value, true, func(p *uint64) { atomic.StoreUint64(p, value) })
+	return s.submitSlotOp("signal", slot, value, true, func(p *uint64) { atomic.StoreUint64(p, value) })
 }
 
 // Await implements gpu.Stream.
 func (s *stream) Await(slot gpu.Addr, value uint64) error {
-	return s.slot("await", slot, value, false, func(p *uint64) {
+	return s.submitSlotOp("await", slot, value, false, func(p *uint64) {
 		for pause := 5 * time.Microsecond; atomic.LoadUint64(p) < value; pause = min(2*pause, time.Millisecond) {
-			s.dev.demandAll()
+			s.dev.runAllQueued()
 			time.Sleep(pause)
 		}
 	})
 }
 
-func (s *stream) slot(op string, slot gpu.Addr, value uint64, write bool, run func(p *uint64)) error {
+// submitSlotOp queues run, which writes to or waits for a timeline slot.
+func (s *stream) submitSlotOp(op string, slot gpu.Addr, value uint64, write bool, run func(p *uint64)) error {
 	if err := gpu.ValidateSlot(op, slot, value); err != nil {
 		return err
 	}
@@ -296,7 +304,7 @@ func (s *stream) Wait(f gpu.Fence) error {
 	if other.stream == s { // stream order already guarantees it
 		return nil
 	}
-	return s.put(work{run: func() { other.wait(func() bool { return false }) }})
+	return s.enqueue(work{run: func() { other.wait(func() bool { return false }) }})
 }
 
 // Close implements gpu.Stream.
@@ -304,31 +312,31 @@ func (s *stream) Close() error {
 	if err := s.stop(); err != nil {
 		return err
 	}
-	<-s.ended
+	<-s.exited
 	s.dev.mu.Lock()
 	defer s.dev.mu.Unlock()
 	delete(s.dev.streams, s)
 	return nil
 }
 
-// fence implements gpu.Fence. It completes after its stream's first at operations.
+// fence implements gpu.Fence. It completes once its stream has finished ops operations.
 type fence struct {
 	stream *stream
-	at     int64
+	ops    int64
 }
 
 func (f fence) Done() (bool, error) {
-	f.stream.demand(f.at)
+	f.stream.runUpTo(f.ops)
 	f.stream.mu.Lock()
 	defer f.stream.mu.Unlock()
-	return f.stream.done >= f.at, nil
+	return f.stream.done >= f.ops, nil
 }
 
 func (f fence) Wait(ctx context.Context) error {
 	stop := context.AfterFunc(ctx, func() {
 		f.stream.mu.Lock()
 		defer f.stream.mu.Unlock()
-		f.stream.change.Broadcast()
+		f.stream.changed.Broadcast()
 	})
 	defer stop()
 	f.wait(func() bool { return ctx.Err() != nil })
@@ -340,10 +348,10 @@ func (f fence) Wait(ctx context.Context) error {
 
 // wait blocks until the fence completes or stop returns true after a wake-up.
 func (f fence) wait(stop func() bool) {
-	f.stream.demand(f.at)
+	f.stream.runUpTo(f.ops)
 	f.stream.mu.Lock()
 	defer f.stream.mu.Unlock()
-	for f.stream.done < f.at && !stop() {
-		f.stream.change.Wait()
+	for f.stream.done < f.ops && !stop() {
+		f.stream.changed.Wait()
 	}
 }

@@ -31,7 +31,8 @@ struct attention_args {
 #define WARPS 4
 #define NO_SCORE -1e30f
 
-// elem is how many elements 16 bytes hold.
+// ELEM is the number of elements in 16 bytes. unpack converts 16 bytes to floats, load2 loads two
+// elements, and NAME inserts the type's name into a kernel's name.
 #if KV_TYPE == 2
 #define ELEM 4
 #define NAME(head, tail) head##fp32##tail
@@ -65,6 +66,7 @@ DEVICE void load2(const u8 *p, float *x) {
 #endif
 #define ELEM_BYTES (16 / ELEM)
 
+// load_q returns element i of the query, whose type is numbered like KV_TYPE.
 DEVICE float load_q(const void *q, i32 type, u64 i) {
   if (type == 2) return ((const float *)q)[i];
   u16 h = ((const u16 *)q)[i];
@@ -95,11 +97,15 @@ DEVICE void decode(const attention_args &a) {
   const u32 kv_head = block_y() / tiles, first = block_y() % tiles * G;
   const u32 heads = group - first < G ? group - first : G; // at most G
   const u32 seq = block_z(), split = block_x();
+
+  // This split covers tokens from..to of the attention window.
   const i32 len = a.seqlens[seq];
   const i32 begin = a.window > 0 && a.window < len ? len - a.window : 0;
   const i32 size = (len - begin + a.splits - 1) / a.splits;
   const i32 from = begin + (i32)split * size, to = from + size < len ? from + size : len;
 
+  // Load this thread's slice of each query head, and reset the online softmax: m is the running
+  // maximum, l the sum of weights and acc the weighted sum of V.
   float q[G][per + 2 * TAIL], acc[G][per], m[G], l[G];
 #pragma unroll
   for (int g = 0; g < G; g++) {
@@ -120,6 +126,8 @@ DEVICE void decode(const attention_args &a) {
   for (i32 base = from; base < to; base += teams * TOKENS) {
     float v[TOKENS][per], s[TOKENS][G];
     const u8 *rows[TOKENS];
+
+    // Find each token's rows through the block table, and load its K row into v.
 #pragma unroll
     for (int t = 0; t < TOKENS; t++) {
       i32 token = base + t * teams + (i32)team;
@@ -129,6 +137,8 @@ DEVICE void decode(const attention_args &a) {
 #pragma unroll
       for (int n = 0; n < N; n++) unpack(load16(rows[t] + a.k_off + (n * LANES + lane) * 16), &v[t][n * ELEM]);
     }
+
+    // Compute the scores s. The shuffles sum the partial dot products across the team.
 #pragma unroll
     for (int t = 0; t < TOKENS; t++) {
       float tail[2] = {0, 0};
@@ -151,6 +161,8 @@ DEVICE void decode(const attention_args &a) {
 #pragma unroll
         for (int n = 0; n < N; n++) unpack(load16(rows[t] + a.v_off + (n * LANES + lane) * 16), &v[t][n * ELEM]);
     }
+
+    // Rescale the sums to the new maximum, and add the weighted V rows.
 #pragma unroll
     for (int g = 0; g < G; g++) {
       float top = m[g];
@@ -201,6 +213,9 @@ DEVICE void decode(const attention_args &a) {
     }
     barrier();
   }
+
+  // Write the normalized output or, if the sequence is split, the unnormalized sum followed by its
+  // maximum and total weight for kv_decode_combine.
   for (u32 g = 0; g < heads; g++) {
     float top = NO_SCORE, total = 0;
     for (int i = 0; i < teams; i++) top = maximum(tops[i][g], top);
@@ -250,12 +265,13 @@ DECODE(256, 32, 1, 4, 4)
 DECODE(256, 32, 1, 8, 2)
 #endif
 
-// Latent rows of 512 + 64.
+// MLA, whose rows have 512 latent and 64 rope elements.
 KERNEL void NAME(kv_decode_, _latent_g4)(attention_args a) { decode<32, 512 / 32 / ELEM, 4, 1, 1>(a); }
 
-// The combination of parts is the same for every type.
+// Combining splits does not depend on the K/V type, so only the bf16 module contains this kernel.
 #if KV_TYPE == 0
-// kv_decode_combine adds up the parts of each query head. Grid (query heads, batch), any number of threads.
+// kv_decode_combine merges the splits of each query head. The grid is (query heads, batch), with
+// any number of threads.
 KERNEL void kv_decode_combine(const float *part, float *out, const i32 *seqlens, i32 splits, i32 q_heads, i32 dim) {
   u64 row = (u64)block_y() * q_heads + block_x();
   const float *p = part + row * splits * (dim + 2);

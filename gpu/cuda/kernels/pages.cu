@@ -95,15 +95,17 @@ DEVICE u64 xxh3_short(const u64 *p, u32 len, u64 seed) {
   return avalanche(acc + mix16(end16, 136 - 17, seed));
 }
 
-// seeded reads 8 bytes, at any offset, of the secret derived from a seed.
+// seeded_word returns one word of the secret that XXH3 derives from a seed.
 DEVICE u64 seeded_word(u32 word, u64 seed) { return word % 2 ? secret_words[word] - seed : secret_words[word] + seed; }
 
+// seeded reads 8 bytes of the seeded secret at any offset.
 DEVICE u64 seeded(u32 at, u64 seed) {
   u32 word = at / 8, shift = at % 8 * 8;
   if (shift == 0) return seeded_word(word, seed);
   return seeded_word(word, seed) >> shift | seeded_word(word + 1, seed) << (64 - shift);
 }
 
+// initial returns the starting value of one of the eight accumulator lanes.
 DEVICE u64 initial(u32 lane) {
   switch (lane) {
   case 0: return P32_3;
@@ -117,7 +119,8 @@ DEVICE u64 initial(u32 lane) {
   return P32_1;
 }
 
-// stripe returns one lane's contribution from the 64 bytes at p, using secret offset at.
+// stripe returns one lane's contribution from the 64 bytes at p. key_secret is the lane's word of
+// the secret.
 DEVICE u64 stripe(const u64 *p, u32 lane, u64 key_secret) {
   u64 key = p[lane] ^ key_secret;
   return (key & 0xffffffffull) * (key >> 32) + p[lane ^ 1];
@@ -165,6 +168,8 @@ KERNEL void kv_sum_chunks(const u64 *pages, u64 page_bytes, u64 *sums) {
     if (tid() == 0) *out = xxh3_short(p, len, 0);
     return;
   }
+
+  // Sum the stripes of every 1 KiB block in parallel, one thread per block and lane.
   u32 stripes = (len - 1) / 64, blocks = (stripes + 15) / 16;
   for (u32 i = tid(); i < blocks * 8; i += threads()) {
     u32 block = i / 8, lane = i % 8, end = stripes - block * 16 < 16 ? stripes - block * 16 : 16;
@@ -173,6 +178,8 @@ KERNEL void kv_sum_chunks(const u64 *pages, u64 page_bytes, u64 *sums) {
     part[i] = acc;
   }
   barrier();
+
+  // One thread per lane folds the blocks in order, scrambling after each full one.
   if (tid() < 8) {
     u32 lane = tid();
     u64 acc = initial(lane);
@@ -187,7 +194,8 @@ KERNEL void kv_sum_chunks(const u64 *pages, u64 page_bytes, u64 *sums) {
   if (tid() == 0) *out = merge(lanes, len, 0);
 }
 
-// kv_sum_pages hashes the chunk sums of each page, seeded with the page's length. One thread for a page.
+// kv_sum_pages hashes the chunk sums of each page, seeded with the page's length. Each thread
+// handles whole pages.
 KERNEL void kv_sum_pages(const u64 *sums, u32 chunks, u64 page_bytes, u32 n, u64 *out) {
   for (u32 page = block_x() * threads() + tid(); page < n; page += grid_x() * threads()) {
     const u64 *p = sums + (u64)page * chunks;

@@ -8,12 +8,13 @@ import (
 )
 
 const (
-	blockTokens = 16
-	groupHeads  = 4 // query heads of one call
-	chunk       = 32
+	blockTokens = 16 // tokens that one kernel call processes
+	groupHeads  = 4  // query heads that one kernel call processes
+	chunk       = 32 // elements of a row that are processed per step
 )
 
-// block is the argument of a block function, read by assembly at fixed offsets.
+// block is the argument of a kernel call, which adds 16 tokens to the softmax state of 4 query
+// heads. The assembly reads its fields at fixed offsets.
 type block struct {
 	q            unsafe.Pointer // [HeadDim/32][4 heads][32] float32, scaled, in lane order
 	k, v         unsafe.Pointer // row of the first of 16 tokens
@@ -23,12 +24,13 @@ type block struct {
 	vChunks      int64          // ValueDim / 32
 	state        *float32       // see the offsets below
 	bias         *[64]float32   // added to the scores: 0, or -Inf for padding tokens
-	capIn, cap   float32        // soft cap in units of log2, and 1 / cap; cap 0 means none
+	capIn, cap   float32        // 1 / cap, and the soft cap in base 2; cap 0 means none
 	second       int64          // AVX2: offset of the second prefetch stream
 	pace         int64          // AVX2: prefetch step in bytes during the K pass
 }
 
-// Layout of the online softmax state of 4 query heads, as float32 offsets. m, l and the correction
+// Layout of the online softmax state of 4 query heads, as float32 offsets. As in FlashAttention, m
+// is the running maximum, l the sum of weights and acc the weighted sum of V. m, l and the correction
 // have 4 lanes per head, and lane i covers tokens i, i+4, i+8 and i+12. A head's m lanes are equal,
 // and its l lanes are summed at the end. AVX2 uses 2 lanes and 8 rounds.
 const (
@@ -40,11 +42,13 @@ const (
 	noScoreYet = -1e30 // finite: -Inf - -Inf would be NaN for a sequence that starts with scores of -Inf
 )
 
+// stateFloats returns the length of one softmax state.
 func stateFloats(valueDim int) int { return stateAcc + groupHeads*valueDim }
 
 // Masks for 4 and 2 lanes, indexed by the number of valid tokens.
 var bias4, bias2 = newBias(4), newBias(2)
 
+// newBias returns, for each number of valid tokens, the bias that masks the remaining tokens.
 func newBias(lanes int) (b [blockTokens + 1][64]float32) {
 	for n := range b {
 		for i := range b[n] {
@@ -68,20 +72,20 @@ const (
 
 func (i ISA) String() string { return [...]string{"portable", "avx2", "avx512"}[i] }
 
-// order is the element order of a 32-element chunk in q and acc. The bf16 kernels separate even and
+// laneOrder is the element order of a 32-element chunk in q and acc. The bf16 kernels separate even and
 // odd elements within groups of 32 (AVX-512) or 16 (AVX2). The value is half the group size, or 0
 // for natural order.
-type order uint8
+type laneOrder uint8
 
-func orderOf(isa ISA, t gpu.DType) order {
+func laneOrderOf(isa ISA, t gpu.DType) laneOrder {
 	if t == gpu.BF16 {
-		return [...]order{0, 8, 16}[isa]
+		return [...]laneOrder{0, 8, 16}[isa]
 	}
 	return 0
 }
 
-// split stores f*src in dst, converting to lane order.
-func (o order) split(dst, src *[chunk]float32, f float32) {
+// toLanes stores f*src in dst, converting to lane order.
+func (o laneOrder) toLanes(dst, src *[chunk]float32, f float32) {
 	if o == 0 {
 		for i := range dst {
 			dst[i] = f * src[i]
@@ -89,7 +93,7 @@ func (o order) split(dst, src *[chunk]float32, f float32) {
 		return
 	}
 
-	for at := order(0); at < chunk; at += 2 * o {
+	for at := laneOrder(0); at < chunk; at += 2 * o {
 		for i := range o {
 			dst[(at+i)%chunk] = f * src[(at+2*i)%chunk]
 			dst[(at+i+o)%chunk] = f * src[(at+2*i+1)%chunk]
@@ -97,8 +101,8 @@ func (o order) split(dst, src *[chunk]float32, f float32) {
 	}
 }
 
-// join adds f*src to dst, converting from lane order.
-func (o order) join(dst, src *[chunk]float32, f float32) {
+// addFromLanes adds f*src to dst, converting from lane order.
+func (o laneOrder) addFromLanes(dst, src *[chunk]float32, f float32) {
 	if o == 0 {
 		for i := range dst {
 			dst[i] += f * src[i]
@@ -106,7 +110,7 @@ func (o order) join(dst, src *[chunk]float32, f float32) {
 		return
 	}
 
-	for at := order(0); at < chunk; at += 2 * o {
+	for at := laneOrder(0); at < chunk; at += 2 * o {
 		for i := range o {
 			dst[(at+2*i)%chunk] += f * src[(at+i)%chunk]
 			dst[(at+2*i+1)%chunk] += f * src[(at+i+o)%chunk]
@@ -153,6 +157,7 @@ func blockPortable[T element](b *block) {
 	}
 }
 
+// softmaxPortable turns a block's scores into weights, and updates m, l and the correction.
 func softmaxPortable(b *block, state []float32) {
 	scores := state[stateP : stateP+64]
 	for i := range scores {

@@ -48,13 +48,13 @@ func (d Decoder) Decode(a *gpu.Attention, q, pool, out []byte) {
 
 	// Combine the sequences that were split.
 	var w *worker
-	for b := range a.Batch() {
-		if n := first[b+1] - first[b]; n > 1 {
+	for seq := range a.Batch() {
+		if n := first[seq+1] - first[seq]; n > 1 {
 			if w == nil {
 				w = newWorker(d.ISA, a, q, pool)
 				defer w.release()
 			}
-			w.finish(b, parts[first[b]:first[b+1]], out)
+			w.finish(seq, parts[first[seq]:first[seq+1]], out)
 		}
 	}
 }
@@ -68,32 +68,32 @@ const (
 type unit struct{ seq, from, to int }
 
 // units splits the sequences into a.Splits parts or, by default, enough to occupy all workers and
-// keep sums short. Sequence b has units[first[b]:first[b+1]].
+// keep sums short. Sequence i has units[first[i]:first[i+1]].
 func (d Decoder) units(a *gpu.Attention) (units []unit, first []int) {
 	first = make([]int, a.Batch()+1)
-	for b := range a.Batch() {
-		start := a.Start(b)
-		end := int(a.SeqLens[b])
+	for seq := range a.Batch() {
+		start := a.Start(seq)
+		end := int(a.SeqLens[seq])
 		n := a.Splits
 		if n == 0 {
-			busy := (2*d.Workers + a.Batch() - 1) / a.Batch()
+			partsToFillWorkers := (2*d.Workers + a.Batch() - 1) / a.Batch()
 			if a.Batch() >= 2*d.Workers {
-				busy = 1
+				partsToFillWorkers = 1
 			}
-			n = min(max(busy, (end-start+maxPart-1)/maxPart), max(1, (end-start)/minPart), gpu.MaxSplits)
+			n = min(max(partsToFillWorkers, (end-start+maxPart-1)/maxPart), max(1, (end-start)/minPart), gpu.MaxSplits)
 		}
 
 		for i := range n {
-			from, to := cut(start, end, i, n)
-			units = append(units, unit{b, from, to})
+			from, to := partRange(start, end, i, n)
+			units = append(units, unit{seq, from, to})
 		}
-		first[b+1] = len(units)
+		first[seq+1] = len(units)
 	}
 	return units, first
 }
 
-// cut returns part i of n of the token range, aligned to block boundaries.
-func cut(start, end, i, n int) (from, to int) {
+// partRange returns part i of n of the token range, aligned to block boundaries.
+func partRange(start, end, i, n int) (from, to int) {
 	size := (end - start + n - 1) / n
 	size = (size + blockTokens - 1) / blockTokens * blockTokens
 	from = min(end, (start+i*size+blockTokens-1)/blockTokens*blockTokens)
@@ -116,35 +116,36 @@ func (p *partial) clone() *partial { return &partial{append([]float32(nil), p.st
 
 // worker holds the buffers of one goroutine.
 type worker struct {
-	a           *gpu.Attention
-	q, pool     []byte
-	fn          func([]block)
-	order       order
-	lanes       int
-	bias        *[blockTokens + 1][64]float32
-	groups      int        // calls for the query heads of one KV head
-	blocks      []block    // one for each call of a token block
-	floats      *[]float32 // backs query and sum
-	query       []float32
-	sum         partial
-	padded      []byte // zero-padded copy of a partial block
-	prefetch    prefetchPlan
-	capIn, capX float32
+	a              *gpu.Attention
+	q, pool        []byte
+	kernel         func([]block)
+	laneOrder      laneOrder
+	lanes          int
+	bias           *[blockTokens + 1][64]float32
+	groups         int        // kernel calls needed for the query heads of one KV head
+	blocks         []block    // one for each call of a token block
+	floats         *[]float32 // backs query and sum
+	query          []float32
+	sum            partial
+	padded         []byte // zero-padded copy of a partial block
+	prefetch       prefetchPlan
+	capIn, capLog2 float32
 }
 
 // buffers recycles worker memory (*[]float32). Clearing fresh, uncached memory would be a
 // noticeable part of a short launch.
 var buffers sync.Pool
 
+// newWorker returns a worker for launch a. The caller must release it.
 func newWorker(isa ISA, a *gpu.Attention, q, pool []byte) *worker {
 	w := &worker{
-		a:     a,
-		q:     q,
-		pool:  pool,
-		fn:    blocksFunc(isa, a.Type),
-		order: orderOf(isa, a.Type),
-		lanes: 4,
-		bias:  &bias4,
+		a:         a,
+		q:         q,
+		pool:      pool,
+		kernel:    blocksFunc(isa, a.Type),
+		laneOrder: laneOrderOf(isa, a.Type),
+		lanes:     4,
+		bias:      &bias4,
 	}
 
 	w.groups = (a.QHeads/a.KVHeads + groupHeads - 1) / groupHeads
@@ -154,7 +155,7 @@ func newWorker(isa ISA, a *gpu.Attention, q, pool []byte) *worker {
 	states := calls * stateFloats(a.ValueDim) // both whole cache lines
 	w.floats, _ = buffers.Get().(*[]float32)
 	if w.floats == nil || len(*w.floats) < query+states {
-		b := aligned(query + states)
+		b := alignedFloats(query + states)
 		w.floats = &b
 	}
 
@@ -166,8 +167,8 @@ func newWorker(isa ISA, a *gpu.Attention, q, pool []byte) *worker {
 		w.prefetch = newPrefetchPlan(&a.Layout, 2)
 	}
 	if a.SoftCap != 0 {
-		w.capX = a.SoftCap * math.Log2E
-		w.capIn = 1 / w.capX
+		w.capLog2 = a.SoftCap * math.Log2E
+		w.capIn = 1 / w.capLog2
 	}
 	return w
 }
@@ -175,18 +176,18 @@ func newWorker(isa ISA, a *gpu.Attention, q, pool []byte) *worker {
 // release recycles w's memory, which invalidates w and its partial.
 func (w *worker) release() { buffers.Put(w.floats) }
 
-// aligned returns n zeros that start on a cache line.
-func aligned(n int) []float32 {
+// alignedFloats returns n zeros that start on a cache line.
+func alignedFloats(n int) []float32 {
 	b := make([]float32, n+16)
 	skip := -uintptr(unsafe.Pointer(&b[0])) % 64 / 4
 	return b[skip:][:n]
 }
 
-// run attends to tokens from..to of sequence b. The result is valid until the next run.
-func (w *worker) run(b, from, to int) *partial {
-	w.prepare(b)
-	for p := w.locate(b, from, to); p.n > 0; {
-		next := w.locate(b, p.token+p.n, to)
+// run attends to tokens from..to of sequence seq. The result is valid until the next run.
+func (w *worker) run(seq, from, to int) *partial {
+	w.prepare(seq)
+	for p := w.locate(seq, from, to); p.n > 0; {
+		next := w.locate(seq, p.token+p.n, to)
 		w.processBlock(p, next)
 		p = next
 	}
@@ -199,17 +200,17 @@ type blockPos struct {
 	k, v     int64
 }
 
-// locate returns the block at token t of sequence b, truncated at to. n is 0 past the end.
-func (w *worker) locate(b, t, to int) blockPos {
+// locate returns the block at token t of sequence seq, truncated at to. n is 0 past the end.
+func (w *worker) locate(seq, t, to int) blockPos {
 	p := blockPos{token: t, n: min(blockTokens-t%blockTokens, to-t)}
 	if p.n > 0 {
-		p.k, p.v = w.a.Row(w.a.Table[b*w.a.MaxPages+t/w.a.Tokens], t%w.a.Tokens, 0)
+		p.k, p.v = w.a.Row(w.a.Table[seq*w.a.MaxPages+t/w.a.Tokens], t%w.a.Tokens, 0)
 	}
 	return p
 }
 
 // prepare converts the query to lane order and resets the softmax state.
-func (w *worker) prepare(b int) {
+func (w *worker) prepare(seq int) {
 	a := w.a
 	clear(w.sum.states)
 	clear(w.query)
@@ -228,15 +229,15 @@ func (w *worker) prepare(b int) {
 		kvHead := i / w.groups
 		first := i % w.groups * groupHeads
 		for h := first; h < min(first+groupHeads, perKV); h++ {
-			a.QType.LoadAll(row, w.q[(b*a.QHeads+kvHead*perKV+h)*a.HeadDim*a.QType.Size():])
+			a.QType.LoadAll(row, w.q[(seq*a.QHeads+kvHead*perKV+h)*a.HeadDim*a.QType.Size():])
 			for c := 0; c < len(row); c += chunk {
-				w.order.split((*[chunk]float32)(query[c*groupHeads+(h-first)*chunk:]), (*[chunk]float32)(row[c:]),
+				w.laneOrder.toLanes((*[chunk]float32)(query[c*groupHeads+(h-first)*chunk:]), (*[chunk]float32)(row[c:]),
 					scale)
 			}
 		}
 
 		w.blocks[i] = block{q: unsafe.Pointer(&query[0]), stride: a.TokenStride, kChunks: int64(a.HeadDim / chunk),
-			vChunks: int64(a.ValueDim / chunk), state: &state[0], capIn: w.capIn, cap: w.capX,
+			vChunks: int64(a.ValueDim / chunk), state: &state[0], capIn: w.capIn, cap: w.capLog2,
 			second: w.prefetch.second, pace: 64 - 64*64/int64(a.HeadDim*a.Type.Size())}
 	}
 }
@@ -252,40 +253,42 @@ type prefetchPlan struct {
 	second int64 // from the first stream to the second
 }
 
+// newPrefetchPlan returns the plan for a kernel that prefetches in the given number of sequential
+// streams.
 func newPrefetchPlan(l *gpu.Layout, streams int64) prefetchPlan {
 	rows := int64(blockTokens*l.HeadDim*l.Type.Size()) / streams
 	value := l.VOffset - l.KOffset
-	a := prefetchPlan{step: rows, planar: value < 0 || value >= l.TokenStride}
-	if !a.planar && value > 0 { // K and V of a token side by side
-		a.step = 2 * rows
-		a.value = rows
+	plan := prefetchPlan{step: rows, planar: value < 0 || value >= l.TokenStride}
+	if !plan.planar && value > 0 { // K and V of a token side by side
+		plan.step = 2 * rows
+		plan.value = rows
 	}
 
-	a.second = a.step * int64(l.KVHeads)
+	plan.second = plan.step * int64(l.KVHeads)
 	if l.HeadStride >= l.TokenStride {
-		a.step, a.second = l.HeadStride, a.step
+		plan.step, plan.second = l.HeadStride, plan.step
 	}
-	return a
+	return plan
 }
 
 // targets returns the offsets that a head prefetches during the K and V passes of block p. If
 // nothing follows, they point at the current rows.
-func (a *prefetchPlan) targets(head int, p, next blockPos) (k, v int64) {
+func (plan *prefetchPlan) targets(head int, p, next blockPos) (k, v int64) {
 	k = p.k
 	v = p.v
-	at := int64(head) * a.step
-	if a.planar {
+	at := int64(head) * plan.step
+	if plan.planar {
 		k = p.v + at
 	}
 
 	switch {
 	case next.n == 0:
-	case a.planar:
+	case plan.planar:
 		v = next.k + at
 	default:
 		k = next.k + at
-		if a.value > 0 {
-			v = k + a.value
+		if plan.value > 0 {
+			v = k + plan.value
 		}
 	}
 	return k, v
@@ -318,7 +321,7 @@ func (w *worker) processBlock(p, next blockPos) {
 		}
 		blocks = blocks[w.groups:]
 	}
-	w.fn(w.blocks)
+	w.kernel(w.blocks)
 }
 
 // padBlock points c at a zero-padded copy of its n rows, because the kernels always read 16.
@@ -341,21 +344,21 @@ func (w *worker) padBlock(c *block, head, n int) {
 	c.nextK, c.nextV = uintptr(c.k), uintptr(c.v)
 }
 
-// finish combines the parts of sequence b and writes its output rows.
-func (w *worker) finish(b int, parts []*partial, out []byte) {
+// finish combines the parts of sequence seq and writes its output rows.
+func (w *worker) finish(seq int, parts []*partial, out []byte) {
 	a := w.a
 	perKV := a.QHeads / a.KVHeads
 	sSize := stateFloats(a.ValueDim)
 	for head := range a.QHeads {
 		i := head/perKV*w.groups + head%perKV/groupHeads
 		h := head % perKV % groupHeads
-		row := out[(b*a.QHeads+head)*a.ValueDim*4:][:a.ValueDim*4]
-		w.writeRow(row, parts, i*sSize, h, a.SeqLens[b] == 0)
+		row := out[(seq*a.QHeads+head)*a.ValueDim*4:][:a.ValueDim*4]
+		w.writeRow(row, parts, i*sSize, h, a.SeqLens[seq] == 0)
 	}
 }
 
-// writeRow merges and normalizes one query head, whose state is at offset at in each part.
-func (w *worker) writeRow(row []byte, parts []*partial, at, h int, empty bool) {
+// writeRow merges and normalizes one query head, whose state starts at offset in each part.
+func (w *worker) writeRow(row []byte, parts []*partial, offset, h int, empty bool) {
 	if empty {
 		clear(row)
 		return
@@ -364,13 +367,13 @@ func (w *worker) writeRow(row []byte, parts []*partial, at, h int, empty bool) {
 	m := float32(math.Inf(-1))
 	lanes := w.lanes
 	for _, p := range parts {
-		m = max(m, p.states[at+stateM+lanes*h])
+		m = max(m, p.states[offset+stateM+lanes*h])
 	}
 
 	var weights [gpu.MaxSplits]float32
 	var sum float32
 	for i, p := range parts {
-		s := p.states[at:]
+		s := p.states[offset:]
 		weights[i] = exp2(s[stateM+lanes*h] - m)
 		for _, l := range s[stateL+lanes*h:][:lanes] {
 			sum += weights[i] * l
@@ -384,7 +387,8 @@ func (w *worker) writeRow(row []byte, parts []*partial, at, h int, empty bool) {
 	for c := 0; c < len(row)/4; c += chunk {
 		var v [chunk]float32
 		for i, p := range parts {
-			w.order.join(&v, (*[chunk]float32)(p.states[at+stateAcc+c*groupHeads+h*chunk:]), weights[i])
+			acc := (*[chunk]float32)(p.states[offset+stateAcc+c*groupHeads+h*chunk:])
+			w.laneOrder.addFromLanes(&v, acc, weights[i])
 		}
 		to := (*[4 * chunk]byte)(row[4*c:])
 		for d := range chunk / 2 { // two elements per store

@@ -28,7 +28,7 @@ func newAttentionCase(r *rand.Rand, layout gpu.Layout, qHeads int, seqLens ...in
 		total += (int(n) + layout.Tokens - 1) / layout.Tokens
 	}
 
-	p := &attentionCase{Attention: gpu.Attention{
+	c := &attentionCase{Attention: gpu.Attention{
 		Layout:   layout,
 		QHeads:   qHeads,
 		QType:    gpu.FP32,
@@ -37,64 +37,64 @@ func newAttentionCase(r *rand.Rand, layout gpu.Layout, qHeads int, seqLens ...in
 		MaxPages: (int(longest) + layout.Tokens - 1) / layout.Tokens,
 	}}
 
-	p.Table = make([]int32, len(seqLens)*p.MaxPages)
-	perm := r.Perm(p.Pages)
-	p.pool = make([]byte, layout.PoolBytes(p.Pages))
-	for i := range p.pool {
-		p.pool[i] = 0xff
+	c.Table = make([]int32, len(seqLens)*c.MaxPages)
+	perm := r.Perm(c.Pages)
+	c.pool = make([]byte, layout.PoolBytes(c.Pages))
+	for i := range c.pool {
+		c.pool[i] = 0xff
 	}
 
 	for seq, n := range seqLens {
-		for i := range p.MaxPages {
-			p.Table[seq*p.MaxPages+i] = invalidPage
+		for i := range c.MaxPages {
+			c.Table[seq*c.MaxPages+i] = invalidPage
 		}
 
 		for i := range (int(n) + layout.Tokens - 1) / layout.Tokens {
-			p.Table[seq*p.MaxPages+i] = int32(perm[0])
+			c.Table[seq*c.MaxPages+i] = int32(perm[0])
 			perm = perm[1:]
 		}
 
 		for token := range int(n) {
 			for head := range layout.KVHeads {
-				p.fillRow(r, seq, token, head)
+				c.fillRow(r, seq, token, head)
 			}
 		}
 	}
 
-	p.q = make([]byte, p.QBytes())
-	for i := range len(p.q) / 4 {
-		gpu.FP32.Store(p.q[4*i:], float32(r.NormFloat64()))
+	c.q = make([]byte, c.QBytes())
+	for i := range len(c.q) / 4 {
+		gpu.FP32.Store(c.q[4*i:], float32(r.NormFloat64()))
 	}
-	p.out = make([]byte, p.OutBytes())
-	return p
+	c.out = make([]byte, c.OutBytes())
+	return c
 }
 
 // fillRow stores a random key and value for one token and KV head of a sequence.
-func (p *attentionCase) fillRow(r *rand.Rand, seq, token, head int) {
-	k, v := p.kvRow(seq, token, head)
-	for d := range p.HeadDim {
-		p.Type.Store(k[d*p.Type.Size():], float32(r.NormFloat64()))
+func (c *attentionCase) fillRow(r *rand.Rand, seq, token, head int) {
+	k, v := c.kvRow(seq, token, head)
+	for d := range c.HeadDim {
+		c.Type.Store(k[d*c.Type.Size():], float32(r.NormFloat64()))
 	}
-	if p.ValueDim == p.HeadDim {
-		for d := range p.ValueDim {
-			p.Type.Store(v[d*p.Type.Size():], float32(r.NormFloat64()))
+	if c.ValueDim == c.HeadDim {
+		for d := range c.ValueDim {
+			c.Type.Store(v[d*c.Type.Size():], float32(r.NormFloat64()))
 		}
 	}
 }
 
 // kvRow returns the pool from the start of the key, and of the value, of one token and KV head of a
 // sequence.
-func (p *attentionCase) kvRow(seq, token, head int) (k, v []byte) {
-	ko, vo := p.Row(p.Table[seq*p.MaxPages+token/p.Tokens], token%p.Tokens, head)
-	return p.pool[ko:], p.pool[vo:]
+func (c *attentionCase) kvRow(seq, token, head int) (k, v []byte) {
+	ko, vo := c.Row(c.Table[seq*c.MaxPages+token/c.Tokens], token%c.Tokens, head)
+	return c.pool[ko:], c.pool[vo:]
 }
 
 // decode decodes into a NaN-filled output, which exposes unwritten elements.
-func (p *attentionCase) decode(isa ISA, workers int) {
-	for i := range p.out {
-		p.out[i] = 0xff
+func (c *attentionCase) decode(isa ISA, workers int) {
+	for i := range c.out {
+		c.out[i] = 0xff
 	}
-	Decoder{ISA: isa, Workers: workers}.Decode(&p.Attention, p.q, p.pool, p.out)
+	Decoder{ISA: isa, Workers: workers}.Decode(&c.Attention, c.q, c.pool, c.out)
 }
 
 // tolerance is the largest accepted relative error against the float64 reference.
@@ -104,14 +104,14 @@ const tolerance = 3e-6
 const invalidPage = -7
 
 // checkAllISAs decodes with every supported instruction set and compares the output with want.
-func (p *attentionCase) checkAllISAs(t *testing.T, name string, want []float64) {
+func (c *attentionCase) checkAllISAs(t *testing.T, name string, want []float64) {
 	t.Helper()
-	if err := p.Validate(); err != nil {
+	if err := c.Validate(); err != nil {
 		t.Fatal(name, err)
 	}
 	for _, isa := range Supported() {
-		p.decode(isa, 2)
-		if got := gpu.RelativeError(p.out, want); !(got <= tolerance) {
+		c.decode(isa, 2)
+		if got := gpu.RelativeError(c.out, want); !(got <= tolerance) {
 			t.Errorf("%s %s: relative error %.2g, want <= %.2g", name, isa, got, tolerance)
 		}
 	}
@@ -150,57 +150,57 @@ func TestEveryTypeDimensionAndLayout(t *testing.T) {
 			for name, l := range map[string]gpu.Layout{
 				"nhd": gpu.NHD(typ, 16, 2, dim), "hnd": gpu.HND(typ, 64, 2, dim), "packed": gpu.Packed(typ, 48, 2, dim),
 			} {
-				p := newAttentionCase(r, l, 8 /* query heads */, 0, 1, 15, 16, 17, 100)
-				p.checkAllISAs(t, fmt.Sprint(typ, dim, name), p.Reference(p.q, p.pool))
+				c := newAttentionCase(r, l, 8 /* query heads */, 0, 1, 15, 16, 17, 100)
+				c.checkAllISAs(t, fmt.Sprint(typ, dim, name), c.Reference(c.q, c.pool))
 			}
 		}
-		p := newAttentionCase(r, gpu.Latent(typ, 64, 512, 64), 16 /* query heads */, 130, 7)
-		p.Scale = 1.0 / 13.9
-		p.checkAllISAs(t, fmt.Sprint(typ, "latent"), p.Reference(p.q, p.pool))
+		c := newAttentionCase(r, gpu.Latent(typ, 64, 512, 64), 16 /* query heads */, 130, 7)
+		c.Scale = 1.0 / 13.9
+		c.checkAllISAs(t, fmt.Sprint(typ, "latent"), c.Reference(c.q, c.pool))
 	}
 }
 
 func TestEveryGroupSize(t *testing.T) {
 	r := rand.New(rand.NewPCG(3, 4))
 	for _, g := range []int{1, 2, 3, 4, 5, 7, 8, 16} {
-		p := newAttentionCase(r, gpu.NHD(gpu.BF16, 32, 2, 64), 2*g /* query heads */, 77)
-		p.checkAllISAs(t, fmt.Sprint("group ", g), p.Reference(p.q, p.pool))
+		c := newAttentionCase(r, gpu.NHD(gpu.BF16, 32, 2, 64), 2*g /* query heads */, 77)
+		c.checkAllISAs(t, fmt.Sprint("group ", g), c.Reference(c.q, c.pool))
 	}
 }
 
 func TestWindowCapScaleAndQueryType(t *testing.T) {
 	r := rand.New(rand.NewPCG(5, 6))
 	for _, typ := range []gpu.DType{gpu.BF16, gpu.FP32} {
-		p := newAttentionCase(r, gpu.NHD(typ, 16, 2, 128), 8 /* query heads */, 200, 33, 1)
+		c := newAttentionCase(r, gpu.NHD(typ, 16, 2, 128), 8 /* query heads */, 200, 33, 1)
 		for _, window := range []int{0, 1, 15, 16, 17, 100, 1000} {
 			for _, soft := range []float32{0, 0.3, 5, 50} {
-				p.Window = window
-				p.SoftCap = soft
-				p.Scale = 0.2
-				p.checkAllISAs(t, fmt.Sprint(typ, " window ", window, " cap ", soft), p.Reference(p.q, p.pool))
+				c.Window = window
+				c.SoftCap = soft
+				c.Scale = 0.2
+				c.checkAllISAs(t, fmt.Sprint(typ, " window ", window, " cap ", soft), c.Reference(c.q, c.pool))
 			}
 		}
 	}
 
-	p := newAttentionCase(r, gpu.NHD(gpu.BF16, 16, 2, 128), 8 /* query heads */, 50)
+	c := newAttentionCase(r, gpu.NHD(gpu.BF16, 16, 2, 128), 8 /* query heads */, 50)
 	for _, typ := range []gpu.DType{gpu.BF16, gpu.FP16} {
-		p.QType = typ
-		p.q = make([]byte, p.QBytes())
-		for i := range len(p.q) / 2 {
-			typ.Store(p.q[2*i:], float32(r.NormFloat64()))
+		c.QType = typ
+		c.q = make([]byte, c.QBytes())
+		for i := range len(c.q) / 2 {
+			typ.Store(c.q[2*i:], float32(r.NormFloat64()))
 		}
-		p.checkAllISAs(t, fmt.Sprint("query ", typ), p.Reference(p.q, p.pool))
+		c.checkAllISAs(t, fmt.Sprint("query ", typ), c.Reference(c.q, c.pool))
 	}
 }
 
 func TestSplitsAndLongSequences(t *testing.T) {
 	r := rand.New(rand.NewPCG(7, 8))
 	for _, typ := range []gpu.DType{gpu.BF16, gpu.FP16, gpu.FP32} {
-		p := newAttentionCase(r, gpu.NHD(typ, 64, 1, 128), 4 /* query heads */, 4096, 1000, 3)
-		want := p.Reference(p.q, p.pool)
+		c := newAttentionCase(r, gpu.NHD(typ, 64, 1, 128), 4 /* query heads */, 4096, 1000, 3)
+		want := c.Reference(c.q, c.pool)
 		for _, splits := range []int{0, 1, 2, 7, 256} {
-			p.Splits = splits
-			p.checkAllISAs(t, fmt.Sprint(typ, " splits ", splits), want)
+			c.Splits = splits
+			c.checkAllISAs(t, fmt.Sprint(typ, " splits ", splits), want)
 		}
 	}
 }
@@ -210,30 +210,30 @@ func TestSplitsAndLongSequences(t *testing.T) {
 // 1.
 func TestRisingScores(t *testing.T) {
 	for _, typ := range []gpu.DType{gpu.BF16, gpu.FP16, gpu.FP32} {
-		p := newAttentionCase(rand.New(rand.NewPCG(14, 15)), gpu.NHD(typ, 16, 1, 64), 5 /* query heads */, 2048)
-		p.Scale = math.Ln2
-		clear(p.q)
-		for h := range p.QHeads { // head h only sees element h of K
-			gpu.FP32.Store(p.q[4*(h*p.HeadDim+h):], 1)
+		c := newAttentionCase(rand.New(rand.NewPCG(14, 15)), gpu.NHD(typ, 16, 1, 64), 5 /* query heads */, 2048)
+		c.Scale = math.Ln2
+		clear(c.q)
+		for h := range c.QHeads { // head h only sees element h of K
+			gpu.FP32.Store(c.q[4*(h*c.HeadDim+h):], 1)
 		}
 
 		for token := range 2048 {
-			k, _ := p.kvRow(0, token, 0)
+			k, _ := c.kvRow(0, token, 0)
 			block := float32(token / blockTokens)
 			for h, score := range []float32{block / 4, 7.5 * block, -block, 0, 7.75 * min(block, 1)} {
 				typ.Store(k[h*typ.Size():], score)
 			}
 		}
 
-		want := p.Reference(p.q, p.pool)
-		for _, p.Splits = range []int{1, 7} {
+		want := c.Reference(c.q, c.pool)
+		for _, c.Splits = range []int{1, 7} {
 			for _, isa := range Supported() {
-				p.decode(isa, 1)
-				for h := range p.QHeads {
-					got := gpu.RelativeError(p.out[4*h*p.ValueDim:][:4*p.ValueDim], want[h*p.ValueDim:][:p.ValueDim])
+				c.decode(isa, 1)
+				for h := range c.QHeads {
+					got := gpu.RelativeError(c.out[4*h*c.ValueDim:][:4*c.ValueDim], want[h*c.ValueDim:][:c.ValueDim])
 					if !(got <= tolerance) {
 						t.Errorf("%s %s, %d splits, head %d: relative error %.2g, want <= %.2g",
-							typ, isa, p.Splits, h, got, tolerance)
+							typ, isa, c.Splits, h, got, tolerance)
 					}
 				}
 			}
@@ -243,12 +243,12 @@ func TestRisingScores(t *testing.T) {
 
 // Table entries before the window must not be read.
 func TestPagesBeforeTheWindowAreNotRead(t *testing.T) {
-	p := newAttentionCase(rand.New(rand.NewPCG(9, 9)), gpu.NHD(gpu.FP32, 16, 1, 64), 4 /* query heads */, 100)
-	p.Window = 20
+	c := newAttentionCase(rand.New(rand.NewPCG(9, 9)), gpu.NHD(gpu.FP32, 16, 1, 64), 4 /* query heads */, 100)
+	c.Window = 20
 	for i := range 5 {
-		p.Table[i] = invalidPage
+		c.Table[i] = invalidPage
 	}
-	p.checkAllISAs(t, "window", p.Reference(p.q, p.pool))
+	c.checkAllISAs(t, "window", c.Reference(c.q, c.pool))
 }
 
 func TestNonFiniteElementsDoNotSpread(t *testing.T) {
@@ -258,20 +258,19 @@ func TestNonFiniteElementsDoNotSpread(t *testing.T) {
 		for _, v := range []float32{nan, inf, -inf} {
 			for _, inV := range []bool{false, true} {
 				for _, token := range []int{0, 20, 36} {
-					p := newAttentionCase(
+					c := newAttentionCase(
 						rand.New(rand.NewPCG(10, 11)),
 						gpu.NHD(typ, 16, 2, 64),
-						8, /* query heads */
-						37,
-						37,
+						8,      /* query heads */
+						37, 37, // sequence lengths
 					)
-					k, val := p.kvRow(0, token, 1)
+					k, val := c.kvRow(0, token, 1)
 					row := k
 					if inV {
 						row = val
 					}
 					typ.Store(row[5*typ.Size():], v)
-					p.checkNonFinite(t, fmt.Sprint(typ, " ", v, " in V ", inV, " token ", token))
+					c.checkNonFinite(t, fmt.Sprint(typ, " ", v, " in V ", inV, " token ", token))
 				}
 			}
 		}
@@ -279,14 +278,14 @@ func TestNonFiniteElementsDoNotSpread(t *testing.T) {
 }
 
 // checkNonFinite requires non-finite output exactly where the reference has it.
-func (p *attentionCase) checkNonFinite(t *testing.T, name string) {
+func (c *attentionCase) checkNonFinite(t *testing.T, name string) {
 	t.Helper()
-	want := p.Reference(p.q, p.pool)
+	want := c.Reference(c.q, c.pool)
 	nonFinite := 0
 	for _, isa := range Supported() {
-		p.decode(isa, 1)
+		c.decode(isa, 1)
 		for i, w := range want {
-			g := float64(gpu.FP32.Load(p.out[4*i:]))
+			g := float64(gpu.FP32.Load(c.out[4*i:]))
 			finite := !math.IsNaN(w) && !math.IsInf(w, 0)
 			if finite != (!math.IsNaN(g) && !math.IsInf(g, 0)) || (finite && math.Abs(g-w) > 1e-5) {
 				t.Fatalf("%s %s: element %d is %v, reference %v", name, isa, i, g, w)
@@ -297,16 +296,16 @@ func (p *attentionCase) checkNonFinite(t *testing.T, name string) {
 		}
 	}
 
-	if nonFinite == 0 && !containsInf(p) {
+	if nonFinite == 0 && !containsInf(c) {
 		t.Fatalf("%s: nothing was affected, so nothing was tested", name)
 	}
 }
 
 // containsInf reports whether the pool holds an infinite value. Such a value need not affect the
 // output: an infinite key may give a score of -Inf, which masks the token.
-func containsInf(p *attentionCase) bool {
-	for i := 0; i+p.Type.Size() <= len(p.pool); i += p.Type.Size() {
-		if math.IsInf(float64(p.Type.Load(p.pool[i:])), 0) {
+func containsInf(c *attentionCase) bool {
+	for i := 0; i+c.Type.Size() <= len(c.pool); i += c.Type.Size() {
+		if math.IsInf(float64(c.Type.Load(c.pool[i:])), 0) {
 			return true
 		}
 	}
@@ -317,22 +316,22 @@ func containsInf(p *attentionCase) bool {
 // if there is none.
 func TestScoresOfMinusInfinity(t *testing.T) {
 	for _, n := range []int32{32, 40} {
-		p := newAttentionCase(rand.New(rand.NewPCG(12, 13)), gpu.NHD(gpu.FP32, 16, 1, 64), 4 /* query heads */, n)
-		for i := range len(p.q) / 4 {
-			gpu.FP32.Store(p.q[4*i:], 1)
+		c := newAttentionCase(rand.New(rand.NewPCG(12, 13)), gpu.NHD(gpu.FP32, 16, 1, 64), 4 /* query heads */, n)
+		for i := range len(c.q) / 4 {
+			gpu.FP32.Store(c.q[4*i:], 1)
 		}
 		for token := range 32 {
-			k, _ := p.kvRow(0, token, 0)
+			k, _ := c.kvRow(0, token, 0)
 			gpu.FP32.Store(k, float32(math.Inf(-1)))
 		}
-		p.checkNonFinite(t, fmt.Sprint("-Inf for 32 of ", n))
+		c.checkNonFinite(t, fmt.Sprint("-Inf for 32 of ", n))
 	}
 }
 
 func TestEmptyBatch(t *testing.T) {
-	p := newAttentionCase(rand.New(rand.NewPCG(1, 1)), gpu.NHD(gpu.FP32, 16, 1, 64), 4 /* query heads */)
+	c := newAttentionCase(rand.New(rand.NewPCG(1, 1)), gpu.NHD(gpu.FP32, 16, 1, 64), 4 /* query heads */)
 	for _, isa := range Supported() {
-		p.decode(isa, 4)
+		c.decode(isa, 4)
 	}
 }
 
@@ -403,6 +402,6 @@ func checkPrefetch(t *testing.T, name string, l *gpu.Layout, streams int) {
 	}
 
 	if !maps.Equal(got, want) {
-		t.Errorf("%s: %d lines, want %d", name, len(got), len(want))
+		t.Errorf("%s: the %d prefetched cache lines differ from the %d that are read next", name, len(got), len(want))
 	}
 }

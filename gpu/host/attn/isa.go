@@ -8,6 +8,7 @@ import (
 
 //go:generate go run -C gen gen.go avx512.go avx2.go -out ../block_amd64.s -stubs ../block_amd64.go -pkg attn
 
+// portableFunc returns the Go kernel for an element type.
 func portableFunc(t gpu.DType) func([]block) {
 	f := blockPortable[fp32]
 	switch t {
@@ -24,6 +25,7 @@ func portableFunc(t gpu.DType) func([]block) {
 	}
 }
 
+// readPortable is readAll in Go.
 func readPortable(b []byte) (or uint64) {
 	for ; len(b) >= 32; b = b[32:] {
 		or |= binary.LittleEndian.Uint64(b) | binary.LittleEndian.Uint64(b[8:]) |

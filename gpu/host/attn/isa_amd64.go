@@ -20,6 +20,7 @@ func Supported() []ISA {
 	return append(s, Portable)
 }
 
+// blocksFunc returns the kernel for an instruction set and element type.
 func blocksFunc(isa ISA, t gpu.DType) func([]block) {
 	asm := map[ISA]map[gpu.DType]func(*byte, int){
 		AVX512: {gpu.BF16: blocksBF16AVX512, gpu.FP16: blocksFP16AVX512, gpu.FP32: blocksFP32AVX512},
@@ -31,6 +32,8 @@ func blocksFunc(isa ISA, t gpu.DType) func([]block) {
 	return portableFunc(t)
 }
 
+// readAll reads b sequentially, as the bandwidth baseline, and returns the bitwise OR of its words.
+// len(b) should be a multiple of 512.
 func readAll(isa ISA, b []byte) uint64 {
 	switch n := len(b) &^ 511; {
 	case n == 0:

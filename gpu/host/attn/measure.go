@@ -48,24 +48,24 @@ const (
 // Measure compares decode attention with the bandwidth of the memory it reads. It allocates
 // m.MemoryBytes and ends early with ctx.
 func Measure(ctx context.Context, m Measurement) (Measured, error) {
-	l := gpu.NHD(m.Type, measurePage, measureKVHeads, measureDim)
-	if err := l.Validate(); err != nil {
+	layout := gpu.NHD(m.Type, measurePage, measureKVHeads, measureDim)
+	if err := layout.Validate(); err != nil {
 		return Measured{}, fmt.Errorf("measure attention: %w", err)
 	}
 
 	perSeq := measureTokens / measurePage
-	n := int(max(1, m.MemoryBytes/(int64(perSeq)*l.PageStride)))
-	n = (n + m.Threads - 1) / m.Threads * m.Threads
+	sequences := int(max(1, m.MemoryBytes/(int64(perSeq)*layout.PageStride)))
+	sequences = (sequences + m.Threads - 1) / m.Threads * m.Threads
 	r := rand.New(rand.NewPCG(1, uint64(m.Type)))
 	a := &gpu.Attention{
-		Layout:   l,
+		Layout:   layout,
 		QHeads:   measureQHeads,
 		QType:    m.Type,
-		Pages:    n * perSeq,
+		Pages:    sequences * perSeq,
 		MaxPages: perSeq,
 		Splits:   1,
-		SeqLens:  make([]int32, n),
-		Table:    make([]int32, 0, n*perSeq),
+		SeqLens:  make([]int32, sequences),
+		Table:    make([]int32, 0, sequences*perSeq),
 	}
 
 	for _, p := range r.Perm(a.Pages) {
@@ -76,15 +76,22 @@ func Measure(ctx context.Context, m Measurement) (Measured, error) {
 		a.SeqLens[b] = measureTokens
 	}
 
-	pool := make([]byte, l.PoolBytes(a.Pages))
+	pool := make([]byte, layout.PoolBytes(a.Pages))
 	q := make([]byte, a.QBytes())
 	out := make([]byte, a.OutBytes())
 	fill(r, m.Type, q)
 	fill(r, m.Type, pool)
 
-	res := Measured{Type: m.Type, ISA: Supported()[0], Threads: m.Threads, Sequences: n, MemoryBytes: int64(len(pool))}
-	read := make(pieces, n/m.Threads)
-	decode := make(pieces, n/m.Threads)
+	// Alternate between the baseline and the kernel, so that both see the same machine load.
+	res := Measured{
+		Type:        m.Type,
+		ISA:         Supported()[0],
+		Threads:     m.Threads,
+		Sequences:   sequences,
+		MemoryBytes: int64(len(pool)),
+	}
+	read := make(bestTimes, sequences/m.Threads)
+	decode := make(bestTimes, sequences/m.Threads)
 	for range m.Rounds {
 		if err := ctx.Err(); err != nil {
 			return Measured{}, fmt.Errorf("measure attention: %w", err)
@@ -96,10 +103,10 @@ func Measure(ctx context.Context, m Measurement) (Measured, error) {
 		})
 
 		decode.time(func(i int) {
-			some, seq := *a, i*m.Threads
-			some.SeqLens = a.SeqLens[seq:][:m.Threads]
-			some.Table = a.Table[seq*perSeq:][:m.Threads*perSeq]
-			Decoder{res.ISA, m.Threads}.Decode(&some, q[seq*len(q)/n:], pool, out[seq*len(out)/n:])
+			batch, seq := *a, i*m.Threads
+			batch.SeqLens = a.SeqLens[seq:][:m.Threads]
+			batch.Table = a.Table[seq*perSeq:][:m.Threads*perSeq]
+			Decoder{res.ISA, m.Threads}.Decode(&batch, q[seq*len(q)/sequences:], pool, out[seq*len(out)/sequences:])
 		})
 	}
 
@@ -107,17 +114,18 @@ func Measure(ctx context.Context, m Measurement) (Measured, error) {
 	res.ReadBytesPerSec = float64(len(pool)) / read.best().Seconds()
 	res.Ratio = res.BytesPerSec / res.ReadBytesPerSec
 	res.PerSequence = decode.best() / time.Duration(len(decode))
-	one := *a
-	one.SeqLens = a.SeqLens[:1]
-	one.Table = a.Table[:a.MaxPages]
-	res.RelErr = gpu.RelativeError(out[:one.OutBytes()], one.Reference(q, pool))
+	firstSequence := *a
+	firstSequence.SeqLens = a.SeqLens[:1]
+	firstSequence.Table = a.Table[:a.MaxPages]
+	res.RelErr = gpu.RelativeError(out[:firstSequence.OutBytes()], firstSequence.Reference(q, pool))
 	return res, nil
 }
 
-// pieces holds the best time of each piece of a workload.
-type pieces []time.Duration
+// bestTimes holds the best time of each piece of a workload.
+type bestTimes []time.Duration
 
-func (p pieces) time(work func(i int)) {
+// time runs work for each piece and keeps the piece's best time so far.
+func (p bestTimes) time(work func(i int)) {
 	for i := range p {
 		start := time.Now()
 		work(i)
@@ -128,7 +136,7 @@ func (p pieces) time(work func(i int)) {
 }
 
 // best returns the sum of the best times.
-func (p pieces) best() (sum time.Duration) {
+func (p bestTimes) best() (sum time.Duration) {
 	for _, d := range p {
 		sum += d
 	}
@@ -141,6 +149,7 @@ var sink struct {
 	or uint64
 }
 
+// readThreads reads b sequentially, divided among the given number of goroutines.
 func readThreads(isa ISA, b []byte, threads int) {
 	var wg sync.WaitGroup
 	part := len(b) / threads &^ 511

@@ -23,10 +23,10 @@ func TestMeasureReportsWhatItRan(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	if _, err := Measure(ctx, Measurement{Type: gpu.BF16, Threads: 1, Rounds: 1}); !errors.Is(err, context.Canceled) {
-		t.Errorf("cancelled: %v", err)
+		t.Errorf("Measure with a cancelled context = %v, want Canceled", err)
 	}
 	if _, err := Measure(t.Context(), Measurement{Threads: 1}); !errors.Is(err, gpu.ErrShape) {
-		t.Errorf("no type: %v", err)
+		t.Errorf("Measure without an element type = %v, want ErrShape", err)
 	}
 }
 

@@ -1,4 +1,4 @@
-// Every decode kernel, for the includer's macro D.
+// An X-macro list of every decode kernel. The including file defines D.
 D(kv_decode_bf16_d64_g1)
 D(kv_decode_bf16_d64_g4)
 D(kv_decode_bf16_d64_g8)

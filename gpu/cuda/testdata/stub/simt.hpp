@@ -3,7 +3,6 @@
 #include <string>
 
 // simt_run runs a kernel over the grid and returns an error message, which is empty on success.
-// simt_run runs a kernel for every block of the grid and returns what went wrong, or nothing.
 std::string simt_run(const unsigned grid[3], unsigned threads, const std::function<void()> &kernel);
 unsigned simt_tid();
 unsigned simt_block(int axis);

@@ -50,8 +50,8 @@ struct Stream {
 };
 struct Range {
   u64 size = 0;
-  bool usable = true, readable_only = false;
-  char kind = 'a'; // a: cuMemAlloc, r: registered, v: mapped, i: opened by a handle of another allocation
+  bool accessible = true, read_only = false;
+  char kind = 'a'; // a: cuMemAlloc, r: registered, v: mapped, i: imported by IPC handle
   int fd = -1; // cuMemAlloc only
   ino_t memory = 0; // IPC imports only
   int opens = 0; // IPC reference count
@@ -70,10 +70,14 @@ struct Function {
 };
 
 // Sticky errors, after which every call fails.
-const std::set<int> permanent{214, 220, 226, ILLEGAL_ADDRESS, 702, 709, 710, 714, 715, 716, 717, 718, 719, 810, 911};
+const std::set<int> sticky_codes{214, 220, 226, ILLEGAL_ADDRESS, 702, 709, 710, 714, 715, 716, 717, 718, 719, 810, 911};
 
 std::recursive_mutex lock_;
 // Settings for stub_set:
+//   - devices, version, memory, compute: the reported device count, driver version, memory size and
+//     major compute capability.
+//   - batch=0, vmm=0, fd=0: no batched copies, virtual memory management or exportable descriptors.
+//   - eager=1: work runs as soon as it is queued.
 //   - wait=1: calls that may synchronize the device always do.
 //   - capture=1: a graph capture is active in global mode.
 //   - pace=n: a stream advances by n operations per query.
@@ -93,7 +97,7 @@ struct Fault {
 std::vector<Fault> faults;
 std::map<std::string, long> calls;
 bool initialized;
-int sticky;
+int sticky_error;
 std::string last_failure;
 std::map<Ptr, Range> ranges;
 std::map<Ptr, u64> reserved;
@@ -106,7 +110,7 @@ long contexts, used;
 thread_local void *current_context;
 thread_local std::vector<void *> pushed; // what was current before each push
 thread_local int capture_mode; // 0 global, 1 of this thread, 2 relaxed
-char the_context;
+char primary_context;
 
 // breaks_capture: synchronization always invalidates a capture; memory and context calls do unless
 // the thread is in relaxed mode.
@@ -116,18 +120,19 @@ bool breaks_capture(const std::string &name) {
   return capture_mode != 2 && !queued && (name.find("cuMem") == 0 || name.find("PrimaryCtx") != name.npos);
 }
 
-// begin returns the error that a call must fail with, or OK. need is 1 for cuInit, 2 for a context
-// as well, and 3 for no sticky error as well.
+// begin counts a call and returns the error that it must fail with, or OK. need is the call's
+// precondition: 0 for none, 1 for cuInit, 2 for a current context too, and 3 for no sticky error
+// too.
 int begin(const char *name, int need) {
   calls[name]++;
   for (auto &f : faults)
     if (f.call == name && f.countdown > 0 && --f.countdown == 0) {
-      if (permanent.count(f.code)) sticky = f.code;
+      if (sticky_codes.count(f.code)) sticky_error = f.code;
       return f.code;
     }
   if (need >= 1 && !initialized) return NOT_INITIALIZED;
-  if (need >= 2 && current_context != &the_context) return BAD_CONTEXT;
-  if (need >= 3 && sticky) return sticky;
+  if (need >= 2 && current_context != &primary_context) return BAD_CONTEXT;
+  if (need >= 3 && sticky_error) return sticky_error;
   if (settings["capture"] && breaks_capture(name)) return calls["broken captures"]++, CAPTURING;
   return OK;
 }
@@ -136,14 +141,14 @@ int begin(const char *name, int need) {
   std::lock_guard<std::recursive_mutex> guard(lock_); \
   if (int e = begin(__func__, need)) return e;
 
-// reach reports whether n bytes at p are mapped, and writable if write is set.
-bool reach(Ptr p, u64 n, bool write) {
+// is_mapped reports whether n bytes at p are mapped, and writable if write is set.
+bool is_mapped(Ptr p, u64 n, bool write) {
   while (n > 0) {
     auto i = ranges.upper_bound(p);
     if (i == ranges.begin()) return false;
     --i;
     u64 into = p - i->first;
-    if (into >= i->second.size || !i->second.usable || (write && i->second.readable_only)) return false;
+    if (into >= i->second.size || !i->second.accessible || (write && i->second.read_only)) return false;
     u64 here = i->second.size - into;
     if (here >= n) return true;
     p += here, n -= here;
@@ -151,16 +156,18 @@ bool reach(Ptr p, u64 n, bool write) {
   return true;
 }
 
-int illegal(const char *what) {
-  sticky = ILLEGAL_ADDRESS;
+// raise_illegal_address fails the context permanently, as a bad access on the device does.
+int raise_illegal_address(const char *what) {
+  sticky_error = ILLEGAL_ADDRESS;
   last_failure = what;
-  return sticky;
+  return sticky_error;
 }
 
+// advance runs s until it has completed `to` operations or is blocked.
 void advance(Stream *s, u64 to) {
   if (s->running) return; // a wait cycle makes no progress
   s->running = true;
-  while (s->done < to && !sticky && !s->queue.empty()) {
+  while (s->done < to && !sticky_error && !s->queue.empty()) {
     int e = s->queue.front().run();
     if (e == NOT_READY) break;
     s->queue.pop_front();
@@ -169,61 +176,64 @@ void advance(Stream *s, u64 to) {
   s->running = false;
 }
 
-void advance_others(Stream *but) {
+void advance_others(Stream *except) {
   for (auto s : streams)
-    if (s != but) advance(s, s->queued);
+    if (s != except) advance(s, s->queued);
 }
 
-// give_way briefly releases the lock, which the caller holds exactly once.
-void give_way() {
+// yield_lock briefly releases the lock, which the caller holds exactly once.
+void yield_lock() {
   lock_.unlock();
   usleep(50);
   lock_.lock();
 }
 
-// idle runs all runnable work and reports whether none is left.
-bool idle() {
+// run_until_idle runs all runnable work and reports whether none is left.
+bool run_until_idle() {
   advance_others(nullptr);
   for (auto s : streams)
     if (!s->queue.empty()) return false;
   return true;
 }
 
-// whole_device waits for all streams, as the real driver may when it allocates, frees, loads a
+// maybe_synchronize waits for all streams, as the real driver may when it allocates, frees, loads a
 // kernel or creates a stream.
-void whole_device() {
-  while (settings["wait"] && !sticky && !idle()) give_way();
+void maybe_synchronize() {
+  while (settings["wait"] && !sticky_error && !run_until_idle()) yield_lock();
 }
 
 void synchronize() {
-  while (!sticky && !idle()) give_way();
+  while (!sticky_error && !run_until_idle()) yield_lock();
 }
 
 const size_t max_queue = 1024; // per stream; the driver blocks beyond it
 
+// queue appends an operation to s, and blocks while its queue is full.
 int queue(Stream *s, std::function<int()> run) {
   if (!streams.count(s)) return BAD_HANDLE;
-  while (s->queue.size() >= max_queue && !sticky) {
+  while (s->queue.size() >= max_queue && !sticky_error) {
     advance(s, s->queued);
-    if (s->queue.size() >= max_queue) give_way();
+    if (s->queue.size() >= max_queue) yield_lock();
   }
-  if (s->queue.empty()) calls["idle streams"]++; // the stream had run dry
+  if (s->queue.empty()) calls["idle streams"]++; // the queue was empty
   s->queue.push_back({run});
   s->queued++;
   if (settings["eager"]) advance(s, s->queued);
   return OK;
 }
 
+// observe runs s up to operation `at`, and returns OK, NOT_READY or the sticky error.
 int observe(Stream *s, u64 at) {
   u64 pace = (u64)settings["pace"];
   advance(s, pace ? std::min(at, s->done + pace) : at);
-  if (sticky) return sticky;
+  if (sticky_error) return sticky_error;
   return s->done >= at ? OK : NOT_READY;
 }
 
 u64 granularity = 2 << 20;
 
-bool take(u64 n) {
+// charge_memory accounts for n bytes of device memory, and reports whether they fit.
+bool charge_memory(u64 n) {
   if (used + (long)n > settings["memory"]) return false;
   used += n;
   return true;
@@ -232,7 +242,7 @@ bool take(u64 n) {
 
 } // namespace
 
-// Control, for the tests.
+// Control functions that the tests call.
 
 API void stub_set(const char *key, long value) {
   std::lock_guard<std::recursive_mutex> guard(lock_);
@@ -266,7 +276,7 @@ API void stub_reset() {
   settings = defaults;
   faults.clear();
   calls.clear();
-  sticky = 0;
+  sticky_error = 0;
   last_failure.clear();
 }
 
@@ -329,7 +339,7 @@ API int cuDeviceCanAccessPeer(int *can, int a, int b) {
 API int cuDevicePrimaryCtxRetain(void **ctx, int) {
   BEGIN(1)
   contexts++;
-  *ctx = &the_context;
+  *ctx = &primary_context;
   return OK;
 }
 API int cuDevicePrimaryCtxRelease_v2(int) {
@@ -345,7 +355,7 @@ API int cuCtxSetCurrent(void *ctx) {
 }
 API int cuCtxPushCurrent_v2(void *ctx) {
   BEGIN(1)
-  if (ctx != &the_context) return BAD_CONTEXT;
+  if (ctx != &primary_context) return BAD_CONTEXT;
   pushed.push_back(current_context);
   current_context = ctx;
   return OK;
@@ -367,7 +377,7 @@ API int cuThreadExchangeStreamCaptureMode(int *mode) {
 API int cuCtxSynchronize() {
   BEGIN(3)
   synchronize();
-  return sticky;
+  return sticky_error;
 }
 API int cuGetErrorName(int code, const char **name) {
   static thread_local char text[32];
@@ -380,10 +390,10 @@ API int cuGetErrorName(int code, const char **name) {
 
 API int cuMemAlloc_v2(Ptr *p, size_t n) {
   BEGIN(3)
-  whole_device();
+  maybe_synchronize();
   if (n == 0) return INVALID;
-  if (!take(n)) return NO_MEMORY;
-  int fd = memfd_create("stub", MFD_CLOEXEC); // shared, for handles of it
+  if (!charge_memory(n)) return NO_MEMORY;
+  int fd = memfd_create("stub", MFD_CLOEXEC); // a memfd, so that IPC handles can share it
   if (fd < 0 || ftruncate(fd, (off_t)n)) return NO_MEMORY;
   void *m = mmap(nullptr, n, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
   if (m == MAP_FAILED) return NO_MEMORY;
@@ -395,14 +405,14 @@ API int cuMemAlloc_v2(Ptr *p, size_t n) {
 }
 API int cuMemFree_v2(Ptr p) {
   BEGIN(2)
-  whole_device();
+  maybe_synchronize();
   auto i = ranges.find(p);
   if (i == ranges.end() || i->second.kind != 'a') return INVALID;
   used -= (long)i->second.size;
   munmap((void *)p, i->second.size);
   close(i->second.fd);
   ranges.erase(i);
-  return sticky;
+  return sticky_error;
 }
 
 struct IpcHandle {
@@ -444,13 +454,13 @@ API int cuIpcOpenMemHandle_v2(Ptr *p, IpcHandle h, u32 flags) {
 }
 API int cuIpcCloseMemHandle(Ptr p) {
   BEGIN(2)
-  whole_device();
+  maybe_synchronize();
   auto i = ranges.find(p);
   if (i == ranges.end() || i->second.kind != 'i') return INVALID;
-  if (--i->second.opens > 0) return sticky;
+  if (--i->second.opens > 0) return sticky_error;
   munmap((void *)p, i->second.size);
   ranges.erase(i);
-  return sticky;
+  return sticky_error;
 }
 API int cuMemGetAddressRange_v2(Ptr *base, size_t *n, Ptr p) {
   BEGIN(3)
@@ -462,7 +472,7 @@ API int cuMemGetAddressRange_v2(Ptr *base, size_t *n, Ptr p) {
 }
 API int cuMemHostRegister_v2(void *p, size_t n, u32) {
   BEGIN(3)
-  whole_device();
+  maybe_synchronize();
   if (n == 0 || n % getpagesize()) return INVALID;
   if (ranges.count((Ptr)p)) return ALREADY_REGISTERED;
   Range r;
@@ -473,11 +483,11 @@ API int cuMemHostRegister_v2(void *p, size_t n, u32) {
 }
 API int cuMemHostUnregister(void *p) {
   BEGIN(2)
-  whole_device();
+  maybe_synchronize();
   auto i = ranges.find((Ptr)p);
   if (i == ranges.end() || i->second.kind != 'r') return INVALID;
   ranges.erase(i);
-  return sticky;
+  return sticky_error;
 }
 API int cuMemHostGetDevicePointer_v2(Ptr *d, void *p, u32) {
   BEGIN(3)
@@ -509,10 +519,10 @@ API int cuMemGetAllocationGranularity(size_t *g, const AllocProp *, int) {
 }
 API int cuMemCreate(u64 *out, size_t n, const AllocProp *prop, u64 flags) {
   BEGIN(3)
-  whole_device();
+  maybe_synchronize();
   if (n == 0 || n % granularity || prop->type != 1 || prop->location.type != 1 || flags) return INVALID;
   if (prop->handle_types & ~1) return NOT_SUPPORTED;
-  if (!take(n)) return NO_MEMORY;
+  if (!charge_memory(n)) return NO_MEMORY;
   int fd = memfd_create("stub-device-memory", MFD_CLOEXEC);
   if (fd < 0 || ftruncate(fd, (off_t)n)) return NO_MEMORY;
   void *m = mmap(nullptr, n, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
@@ -524,7 +534,8 @@ API int cuMemCreate(u64 *out, size_t n, const AllocProp *prop, u64 flags) {
   *out = (u64)h;
   return OK;
 }
-static void drop(Handle *h) {
+// free_if_unused frees h once it is released and no longer mapped.
+static void free_if_unused(Handle *h) {
   if (!h->released || h->maps) return;
   used -= (long)h->size;
   close(h->fd);
@@ -536,7 +547,7 @@ API int cuMemRelease(u64 handle) {
   auto h = (Handle *)handle;
   if (!handles.count(h) || h->released) return INVALID;
   h->released = true;
-  drop(h);
+  free_if_unused(h);
   return OK;
 }
 API int cuMemAddressReserve(Ptr *p, size_t n, size_t, Ptr, u64) {
@@ -567,21 +578,21 @@ API int cuMemMap(Ptr p, size_t n, size_t offset, u64 handle, u64) {
   if (!handles.count(h) || offset || n == 0 || n > h->size || n % granularity || p % granularity || i == reserved.begin()) return INVALID;
   --i;
   if (p + n > i->first + i->second) return INVALID;
-  auto next = ranges.lower_bound(p + n); // what is mapped there already is not replaced
+  auto next = ranges.lower_bound(p + n); // never replace an existing mapping
   if (next != ranges.begin() && (--next)->first + next->second.size > p) return INVALID;
   if (mmap((void *)p, n, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_FIXED, h->fd, 0) == MAP_FAILED) return NO_MEMORY;
   mappings[p] = h;
   h->maps++;
   Range r;
   r.size = n;
-  r.usable = false;
+  r.accessible = false;
   r.kind = 'v';
   ranges[p] = r;
   return OK;
 }
 API int cuMemUnmap(Ptr p, size_t n) {
   BEGIN(2)
-  whole_device();
+  maybe_synchronize();
   auto i = ranges.find(p);
   if (i == ranges.end() || i->second.kind != 'v' || i->second.size != n) return INVALID;
   mmap((void *)p, n, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE | MAP_FIXED, -1, 0);
@@ -589,15 +600,15 @@ API int cuMemUnmap(Ptr p, size_t n) {
   mappings.erase(p);
   ranges.erase(i);
   h->maps--;
-  drop(h);
+  free_if_unused(h);
   return OK;
 }
 API int cuMemSetAccess(Ptr p, size_t n, const AccessDesc *desc, size_t count) {
   BEGIN(3)
   auto i = ranges.find(p);
   if (i == ranges.end() || i->second.size != n || count != 1 || desc->location.type != 1 || (desc->flags != 1 && desc->flags != 3)) return INVALID;
-  i->second.usable = true;
-  i->second.readable_only = desc->flags == 1;
+  i->second.accessible = true;
+  i->second.read_only = desc->flags == 1;
   mprotect((void *)p, n, desc->flags == 1 ? PROT_READ : PROT_READ | PROT_WRITE);
   return OK;
 }
@@ -617,10 +628,10 @@ API int cuMemImportFromShareableHandle(u64 *out, void *os, int type) {
   if (type != 1 || fstat(from, &st)) return INVALID;
   char path[64], name[64] = {};
   snprintf(path, sizeof path, "/proc/self/fd/%d", from);
-  if (readlink(path, name, sizeof name - 1) < 0 || !strstr(name, "stub-device-memory")) return UNKNOWN; // not the driver's
+  if (readlink(path, name, sizeof name - 1) < 0 || !strstr(name, "stub-device-memory")) return UNKNOWN; // not exported by this driver
   int fd = dup(from);
   if (fd < 0) return INVALID;
-  used += st.st_size; // charged per handle, matching drop
+  used += st.st_size; // charged per handle, matching free_if_unused
   auto h = new Handle{fd, (u64)st.st_size};
   handles.insert(h);
   *out = (u64)h;
@@ -631,7 +642,7 @@ API int cuMemImportFromShareableHandle(u64 *out, void *os, int type) {
 
 API int cuStreamCreate(Stream **s, u32 flags) {
   BEGIN(3)
-  whole_device();
+  maybe_synchronize();
   if (flags != 1) return INVALID; // the legacy stream's order would hide missing waits
   *s = new Stream;
   streams.insert(*s);
@@ -679,24 +690,24 @@ API int cuEventQuery(Event *e) {
 API int cuStreamWaitEvent(Stream *s, Event *e, u32) {
   BEGIN(3)
   if (!events.count(e)) return BAD_HANDLE;
-  Stream *of = e->stream;
+  Stream *source = e->stream;
   u64 at = e->at;
-  return queue(s, [of, at] { return !of || !streams.count(of) ? (int)OK : observe(of, at); });
+  return queue(s, [source, at] { return !source || !streams.count(source) ? (int)OK : observe(source, at); });
 }
 API int cuStreamWriteValue64_v2(Stream *s, Ptr p, u64 v, u32 flags) {
   BEGIN(3)
-  if (p % 8 || flags || !reach(p, 8, true)) return INVALID;
+  if (p % 8 || flags || !is_mapped(p, 8, true)) return INVALID;
   return queue(s, [=] {
-    if (!reach(p, 8, true)) return illegal("write value");
+    if (!is_mapped(p, 8, true)) return raise_illegal_address("write value");
     __atomic_store_n((u64 *)p, v, __ATOMIC_SEQ_CST);
     return (int)OK;
   });
 }
 API int cuStreamWaitValue64_v2(Stream *s, Ptr p, u64 v, u32 flags) {
   BEGIN(3)
-  if (p % 8 || flags || !reach(p, 8, false)) return INVALID;
+  if (p % 8 || flags || !is_mapped(p, 8, false)) return INVALID;
   return queue(s, [=] {
-    if (!reach(p, 8, false)) return illegal("wait value");
+    if (!is_mapped(p, 8, false)) return raise_illegal_address("wait value");
     // Compare with wraparound.
     auto behind = [=] { return (long long)(__atomic_load_n((u64 *)p, __ATOMIC_SEQ_CST) - v) < 0; };
     if (behind()) advance_others(s); // hardware would run them meanwhile
@@ -706,19 +717,19 @@ API int cuStreamWaitValue64_v2(Stream *s, Ptr p, u64 v, u32 flags) {
 
 // Copies.
 
-static bool in_host(Ptr p) {
+static bool is_host_memory(Ptr p) {
   auto i = ranges.upper_bound(p);
   return i != ranges.begin() && (--i)->second.kind == 'r';
 }
 static int queue_copy(Stream *s, Ptr dst, Ptr src, size_t n) {
-  if (!reach(dst, n, true) || !reach(src, n, false)) return INVALID;
+  if (!is_mapped(dst, n, true) || !is_mapped(src, n, false)) return INVALID;
   int e = queue(s, [=] {
-    if (!reach(dst, n, true) || !reach(src, n, false)) return illegal("copy");
+    if (!is_mapped(dst, n, true) || !is_mapped(src, n, false)) return raise_illegal_address("copy");
     memmove((void *)dst, (void *)src, n);
     return (int)OK;
   });
-  if (e || !in_host(dst) || !in_host(src)) return e;
-  for (u64 at = s->queued; (e = observe(s, at)) == NOT_READY;) give_way(); // host-to-host copies are synchronous
+  if (e || !is_host_memory(dst) || !is_host_memory(src)) return e;
+  for (u64 at = s->queued; (e = observe(s, at)) == NOT_READY;) yield_lock(); // host-to-host copies are synchronous
   return e;
 }
 API int cuMemcpyAsync(Ptr dst, Ptr src, size_t n, Stream *s) {
@@ -727,7 +738,7 @@ API int cuMemcpyAsync(Ptr dst, Ptr src, size_t n, Stream *s) {
 }
 API int cuMemcpyDtoH_v2(void *dst, Ptr src, size_t n) {
   BEGIN(3)
-  if (!reach(src, n, false)) return INVALID;
+  if (!is_mapped(src, n, false)) return INVALID;
   memcpy(dst, (void *)src, n);
   return OK;
 }
@@ -742,16 +753,16 @@ API int cuMemcpyBatchAsync(Ptr *dsts, Ptr *srcs, size_t *sizes, size_t count, Co
   *fail = SIZE_MAX;
   if (!s || !streams.count(s) || attr_count != 1 || indices[0] != 0 || attrs[0].src_access_order != 1) return INVALID;
   for (size_t i = 0; i < count; i++)
-    if (!reach(dsts[i], sizes[i], true) || !reach(srcs[i], sizes[i], false)) return *fail = i, INVALID;
+    if (!is_mapped(dsts[i], sizes[i], true) || !is_mapped(srcs[i], sizes[i], false)) return *fail = i, INVALID;
   for (size_t i = 0; i < count; i++)
     if (int e = queue_copy(s, dsts[i], srcs[i], sizes[i])) return e;
   return OK;
 }
 API int cuMemsetD8Async(Ptr p, unsigned char v, size_t n, Stream *s) {
   BEGIN(3)
-  if (!reach(p, n, true)) return INVALID;
+  if (!is_mapped(p, n, true)) return INVALID;
   return queue(s, [=] {
-    if (!reach(p, n, true)) return illegal("memset");
+    if (!is_mapped(p, n, true)) return raise_illegal_address("memset");
     memset((void *)p, v, n);
     return (int)OK;
   });
@@ -785,7 +796,7 @@ static const std::map<std::string, void (*)(attention_args)> decoders = {
 
 API int cuModuleLoadDataEx(Module **m, const void *image, u32, int *, void **) {
   BEGIN(3)
-  whole_device();
+  maybe_synchronize();
   if (!strstr((const char *)image, ".version 7.8")) return BAD_PTX;
   *m = new Module{(const char *)image};
   modules.insert(*m);
@@ -803,7 +814,7 @@ API int cuModuleGetFunction(Function **f, Module *m, const char *name) {
   if (!modules.count(m)) return BAD_HANDLE;
   if (m->text.find(".entry " + std::string(name) + "(") == std::string::npos) return NOT_FOUND;
   static std::map<std::string, Function *> all; // function handles live as long as the process
-  whole_device(); // kernels are loaded lazily
+  maybe_synchronize(); // kernels are loaded lazily
   if (!all[name]) all[name] = new Function{name};
   *f = all[name];
   return OK;
@@ -815,22 +826,22 @@ template <class T> static T param(void **params, int i) {
   return v;
 }
 
-static bool reach_all(const u64 *list, size_t n, u64 bytes, bool write) {
-  if (!reach((Ptr)list, n * 8, false)) return false;
+static bool all_mapped(const u64 *list, size_t n, u64 bytes, bool write) {
+  if (!is_mapped((Ptr)list, n * 8, false)) return false;
   for (size_t i = 0; i < n; i++)
-    if (list[i] % 16 || !reach(list[i], bytes, write)) return false;
+    if (list[i] % 16 || !is_mapped(list[i], bytes, write)) return false;
   return true;
 }
 
-static bool reach_attention(const attention_args &a, u32 batch) {
-  if (!reach((Ptr)a.seqlens, 4 * batch, false)) return false;
+static bool attention_inputs_mapped(const attention_args &a, u32 batch) {
+  if (!is_mapped((Ptr)a.seqlens, 4 * batch, false)) return false;
   for (u32 b = 0; b < batch; b++) {
     int from = a.window > 0 && a.window < a.seqlens[b] ? a.seqlens[b] - a.window : 0;
     for (int t = from; t < a.seqlens[b]; t++) {
       const int *entry = a.table + (u64)b * a.max_pages + t / a.page_tokens;
-      if (!reach((Ptr)entry, 4, false)) return false;
+      if (!is_mapped((Ptr)entry, 4, false)) return false;
       u64 row = (u64)a.pool + (u64)*entry * a.page_stride + (u64)(t % a.page_tokens) * a.token_stride;
-      if (!reach(row + a.k_off, 128, false) || !reach(row + a.v_off + (u64)(a.kv_heads - 1) * a.head_stride, 128, false)) return false;
+      if (!is_mapped(row + a.k_off, 128, false) || !is_mapped(row + a.v_off + (u64)(a.kv_heads - 1) * a.head_stride, 128, false)) return false;
     }
   }
   return true;
@@ -845,13 +856,13 @@ API int cuLaunchKernel(Function *f, u32 gx, u32 gy, u32 gz, u32 bx, u32 by, u32 
   if (f->name == "kv_copy_pages") {
     auto src = param<const u64 *>(params, 0), dst = param<const u64 *>(params, 1);
     auto n = param<u32>(params, 2), bytes = param<u32>(params, 3);
-    check = [=] { return bytes % 16 == 0 && reach_all(src, n, bytes, false) && reach_all(dst, n, bytes, true); };
+    check = [=] { return bytes % 16 == 0 && all_mapped(src, n, bytes, false) && all_mapped(dst, n, bytes, true); };
     body = [=] { kv_copy_pages(src, dst, n, bytes); };
   } else if (f->name == "kv_sum_chunks") {
     auto pages = param<const u64 *>(params, 0);
     auto bytes = param<u64>(params, 1);
     auto sums = param<u64 *>(params, 2);
-    check = [=] { return reach_all(pages, gy, bytes, false) && reach((Ptr)sums, 8ull * gx * gy, true); };
+    check = [=] { return all_mapped(pages, gy, bytes, false) && is_mapped((Ptr)sums, 8ull * gx * gy, true); };
     body = [=] { kv_sum_chunks(pages, bytes, sums); };
   } else if (f->name == "kv_sum_pages") {
     auto sums = param<const u64 *>(params, 0);
@@ -859,33 +870,33 @@ API int cuLaunchKernel(Function *f, u32 gx, u32 gy, u32 gz, u32 bx, u32 by, u32 
     auto bytes = param<u64>(params, 2);
     auto n = param<u32>(params, 3);
     auto out = param<u64 *>(params, 4);
-    check = [=] { return reach((Ptr)sums, 8ull * n * chunks, false) && reach((Ptr)out, 8ull * n, true); };
+    check = [=] { return is_mapped((Ptr)sums, 8ull * n * chunks, false) && is_mapped((Ptr)out, 8ull * n, true); };
     body = [=] { kv_sum_pages(sums, chunks, bytes, n, out); };
   } else if (f->name == "kv_decode_combine") {
     auto part = param<const float *>(params, 0);
     auto out = param<float *>(params, 1);
     auto lens = param<const int *>(params, 2);
     auto splits = param<int>(params, 3), heads = param<int>(params, 4), dim = param<int>(params, 5);
-    check = [=] { return reach((Ptr)part, 4ull * gy * heads * splits * (dim + 2), false) && reach((Ptr)out, 4ull * gy * heads * dim, true); };
+    check = [=] { return is_mapped((Ptr)part, 4ull * gy * heads * splits * (dim + 2), false) && is_mapped((Ptr)out, 4ull * gy * heads * dim, true); };
     body = [=] { kv_decode_combine(part, out, lens, splits, heads, dim); };
   } else if (decoders.count(f->name)) {
     auto a = param<attention_args>(params, 0);
     auto run = decoders.at(f->name);
-    check = [=] { return reach_attention(a, gz); };
+    check = [=] { return attention_inputs_mapped(a, gz); };
     body = [=] { run(a); };
   } else {
     return BAD_HANDLE;
   }
   return queue(s, [=] {
-    if (!check()) return illegal(f->name.c_str());
+    if (!check()) return raise_illegal_address(f->name.c_str());
     const u32 grid[3] = {gx, gy, gz};
     std::string failure = simt_run(grid, bx, body);
-    if (!failure.empty()) return illegal((f->name + ": " + failure).c_str());
+    if (!failure.empty()) return raise_illegal_address((f->name + ": " + failure).c_str());
     return (int)OK;
   });
 }
 
-// Entry points by plain name and version, as the driver gives them.
+// cuGetProcAddress_v2 looks up an entry point by its unversioned name and ABI version.
 API int cuGetProcAddress_v2(const char *name, void **fn, int version, u64, int *status) {
   static const std::map<std::string, std::pair<void *, int>> all = {
 #define E(plain, symbol, since) {#plain, {(void *)symbol, since}}

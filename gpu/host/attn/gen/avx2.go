@@ -50,6 +50,7 @@ func halves256(t string, m Mem, mask reg.VecVirtual) (lo, hi reg.VecVirtual) {
 	return lo, hi
 }
 
+// oddMask256 returns the mask that selects the odd bf16 elements, or nil for other types.
 func oddMask256(t string) reg.VecVirtual {
 	if t != "BF16" {
 		return nil
@@ -67,6 +68,8 @@ func scores256(t string, scratch reg.GPVirtual) {
 	Load(Param("a"), arg)
 	Load(Param("n"), n)
 	XORQ(before, before)
+
+	// st is the current softmax state, and before is the previous one, or 0 at first.
 	sums, to := GP64(), GP64() // the previous pair's sums and their destination; dummies at first
 	MOVQ(scratch, sums)
 	MOVQ(Mem{Base: arg, Disp: offState}, to)
@@ -86,11 +89,14 @@ func scores256(t string, scratch reg.GPVirtual) {
 		}
 	}
 
+	// Switch to the other half of the scratch space, and reduce the previous pair's sums.
 	XORQ(U32(scratch256/2), sums)
 	r.fetch256(second, 0, nil)
 	reduce256(sums, to)
 	r.fetch256(second, 1, Imm(64))
 	LEAQ(Mem{Base: st, Index: at, Scale: 1, Disp: stP}, to)
+
+	// Run one step of the previous state's softmax.
 	TESTQ(before, before)
 	JZ(LabelRef("first"))
 	TESTQ(at, at)
@@ -114,6 +120,7 @@ func scores256(t string, scratch reg.GPVirtual) {
 	DECQ(n)
 	JNZ(LabelRef("scores"))
 
+	// Drain the pipeline: reduce the last pair and run the last state's softmax.
 	XORQ(U32(scratch256/2), sums)
 	reduce256(sums, to)
 	largest256("2", arg, before)
@@ -213,8 +220,9 @@ func reduce256(from, to reg.GPVirtual) {
 }
 
 // largest256 subtracts each head's running maximum from its scores. The maximum is only updated
-// when exceeded by slack256, which is rare after the first block and saves rescaling the sums. next
-// is the argument after st's.
+// when exceeded by slack256, which is rare after the first block and saves rescaling the sums. n is
+// a suffix that makes the labels unique, and next is the block argument after the one that st
+// belongs to.
 func largest256(n string, next, st reg.GPVirtual) {
 	bias, capped := GP64(), GP32()
 	MOVQ(Mem{Base: next, Disp: offBias - blockBytes}, bias)
@@ -337,6 +345,8 @@ func exp256(x reg.VecVirtual) reg.VecVirtual {
 	return p
 }
 
+// cap256 applies the soft cap, cap * tanh(score / cap), to the 8 scores at the given address. It
+// computes tanh as tanh512 does. next is the block argument after the one being processed.
 func cap256(next reg.GPVirtual, at Mem) {
 	x, f := YMM(), YMM()
 	VBROADCASTSS(Mem{Base: next, Disp: offCapIn - blockBytes}, f)
@@ -396,6 +406,8 @@ func values256(t string, arg, st reg.GPVirtual, aside reg.GPVirtual) {
 	})
 }
 
+// piece256 emits the weighted sum of 16 V rows for one half (part 0 or 1) of a 32-column chunk.
+// aside points to the scratch space that values256 describes.
 func piece256(t string, part int, r rows, second, acc, st reg.GPVirtual, mask reg.VecVirtual, aside reg.GPVirtual) {
 	bytes := chunk * elemBytes(t)
 	var sum [2][heads]reg.VecVirtual

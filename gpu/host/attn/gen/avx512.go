@@ -38,6 +38,7 @@ func halves512(t string, m Mem, mask reg.VecVirtual) (lo, hi reg.VecVirtual) {
 	return lo, hi
 }
 
+// oddMask512 returns the mask that selects the odd bf16 elements, or nil for other types.
 func oddMask512(t string) reg.VecVirtual {
 	if t != "BF16" {
 		return nil
@@ -112,6 +113,7 @@ func reduce512(acc [heads][4]reg.VecVirtual) reg.VecVirtual {
 	return lanes512(lanes512(s[0], s[1], 0x44, 0xee), lanes512(s[2], s[3], 0x44, 0xee), 0x88, 0xdd)
 }
 
+// pairs512 interleaves a and b and adds the two halves, as the first step of reduce512.
 func pairs512(a, b reg.VecVirtual) reg.VecVirtual {
 	lo, hi := ZMM(), ZMM()
 	VUNPCKLPS(b, a, lo)
@@ -120,7 +122,7 @@ func pairs512(a, b reg.VecVirtual) reg.VecVirtual {
 	return lo
 }
 
-// lanes512 adds two choices of two 128-bit lanes from a and two from b.
+// lanes512 shuffles the 128-bit lanes of a and b with each of two selectors, and adds the results.
 func lanes512(a, b reg.VecVirtual, first, second uint8) reg.VecVirtual {
 	x, y := ZMM(), ZMM()
 	VSHUFF32X4(Imm(uint64(first)), b, a, x)
@@ -204,6 +206,7 @@ func cap512(arg reg.GPVirtual, s [4]reg.VecVirtual) {
 	Label("nocap")
 }
 
+// tanh512 replaces x with tanh(x).
 func tanh512(x reg.VecVirtual) {
 	sign, ax, g := ZMM(), ZMM(), GP32()
 	MOVL(U32(0x80000000), g)
@@ -260,6 +263,8 @@ func values512(t string, arg, st reg.GPVirtual) {
 	Label("done")
 }
 
+// piece512 emits the weighted sum of 16 V rows for width chunks of 32 columns, and advances acc and
+// r.cur past them.
 func piece512(t, label string, width int, r rows, acc, st reg.GPVirtual, mask reg.VecVirtual) {
 	bytes := chunk * elemBytes(t)
 	sum := make([][2][heads]reg.VecVirtual, width)

@@ -30,7 +30,8 @@ const (
 	blockBytes                           = 104
 )
 
-// Offsets in the state.
+// Byte offsets in the softmax state: the running maximum, the sum of weights, the correction factor,
+// the scores or weights, and the output accumulator.
 const (
 	stM, stL, stCorr, stP, stAcc = 0, 64, 128, 192, 448
 )
@@ -64,9 +65,11 @@ func elemBytes(t string) int {
 
 var consts = map[uint32]Mem{}
 
-// constant is a float in memory, broadcast where it is used. avo prints F32(1) as an integer, hence the bits.
+// constant returns a float32 in memory, for broadcasting. It is defined by its bits because avo
+// prints F32(1) as an integer.
 func constant(v float64) Mem { return constantBits(math.Float32bits(float32(v))) }
 
+// constantBits returns a read-only global with the given bits, defining it on first use.
 func constantBits(bits uint32) Mem {
 	m, ok := consts[bits]
 	if !ok {
@@ -80,6 +83,8 @@ func constantBits(bits uint32) Mem {
 // exp2Poly approximates 2^x on [-1/2, 1/2]: interpolation at the seven Chebyshev nodes, relative error 2e-9.
 var exp2Poly = chebyshev(6)
 
+// chebyshev returns the coefficients of the polynomial of degree deg that interpolates 2^x at the
+// Chebyshev nodes of [-1/2, 1/2].
 func chebyshev(deg int) []float64 {
 	n := deg + 1
 	x, dd := make([]float64, n), make([]float64, n)
@@ -128,7 +133,7 @@ func loadRows(arg reg.Register, off, offNext int) rows {
 	return r
 }
 
-// at is the address of byte off in row t of the four from base.
+// at returns the address of byte off in row t, from 0 to 3, counted from base.
 func (r rows) at(base reg.Register, t, off int) Mem {
 	m := Mem{Base: base, Disp: off}
 	switch t {
@@ -172,7 +177,7 @@ func eachBlock(step string, body func(arg, st reg.GPVirtual)) {
 	JNZ(LabelRef(step))
 }
 
-// loop runs body with a counter from the argument or a constant down to zero.
+// loop emits a loop that runs body count times. count is a constant or a memory operand.
 func loop(label string, count Op, body func()) {
 	n := GP64()
 	MOVQ(count, n)
