@@ -11,7 +11,7 @@ var (
 	ErrDriver      = errors.New("gpu: driver not usable") // too old, or it rejected a kernel
 	ErrUnsupported = errors.New("gpu: not supported by this device")
 	ErrNoMemory    = errors.New("gpu: out of memory")
-	ErrArgument    = errors.New("gpu: bad argument")           // always an *ArgError
+	ErrArgument    = errors.New("gpu: bad argument")           // usually an *ArgError
 	ErrFault       = errors.New("gpu: invalid address")        // always a *FaultError
 	ErrBusy        = errors.New("gpu: still in use")           // wait for the queued work, then retry
 	ErrLost        = errors.New("gpu: device lost")            // permanent until the device is reopened
