@@ -337,26 +337,26 @@ func (s *attachStream) resolveRange(m *kvtierv1.FetchRequest) error {
 // streamRangeTimeout limits the time to resolve a session range on the Attach stream.
 const streamRangeTimeout = 5 * time.Second
 
-// fetchSlow serves a fetch that may wait for I/O.
+// fetchSlow serves a fetch that may wait for I/O. It returns the outcome for the metrics, so a
+// failure is returned even if it was reported to the client.
 func (s *attachStream) fetchSlow(requestID uint64, m *kvtierv1.FetchRequest) error {
 	var dec decoder
 	var r attach.FetchRequest
 	var reply fetchReply
+	fail := func(err error) error { return cmp.Or(s.sendError(requestID, err), err) }
+
 	if err := s.resolveRange(m); err != nil {
-		return s.sendError(requestID, err)
+		return fail(err)
 	}
 	if err := dec.decodeFetch(m, &r); err != nil {
-		return s.sendError(requestID, err)
+		return fail(err)
 	}
 
 	ctx, cancel := context.WithTimeout(s.stream.Context(), r.Timeout)
 	defer cancel()
 
 	if err := s.att.Fetch(ctx, &r, &reply.fetch); err != nil {
-		if sendErr := s.sendError(requestID, err); sendErr != nil {
-			return sendErr
-		}
-		return err
+		return fail(err)
 	}
 	return s.sendLease(reply.envelope(requestID))
 }

@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	dto "github.com/prometheus/client_model/go"
 	"go.uber.org/goleak"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
@@ -363,6 +364,23 @@ func TestSlowFetchDoesNotBlockStream(t *testing.T) {
 	}
 }
 
+// A fetch that is too long to be served inline counts as failed if it cannot be decoded.
+func TestInvalidSlowFetchIsCounted(t *testing.T) {
+	node := newTestNode(t)
+	stream, _ := node.attach(t)
+	truncatedHashes := make([]byte, maxInlineBlocks*paging.HashBytes+1)
+	send(t, stream, 2, fetchMessage(truncatedHashes, time.Minute))
+	if m := recv(t, stream); m.GetError() == nil {
+		t.Fatalf("fetch with a truncated hash: got %v, want an error", m)
+	}
+
+	failures := node.server.pages.metrics.fetch.errors.WithLabelValues("stream/Fetch", "InvalidArgument")
+	testutil.Eventually(t, "the failure to be counted", func() bool {
+		var sample dto.Metric
+		return failures.Write(&sample) == nil && sample.GetCounter().GetValue() == 1
+	})
+}
+
 // TestSlowFetchesAreBoundedAndEndAtTheirTimeout checks that a stream refuses more than
 // maxSlowFetches waiting fetches, and that a fetch reports misses when it times out.
 func TestSlowFetchesAreBoundedAndEndAtTheirTimeout(t *testing.T) {
@@ -469,9 +487,8 @@ func TestProtocolViolationsEndStream(t *testing.T) {
 		wantErr  error
 		wantText string
 	}{
-		// A first message that is not a hello is treated as a hello without a protocol version.
-		{"fetch before hello", messages{fetch}, paging.ErrIncompatible, "protocol version 0"},
-		{"empty message before hello", messages{empty}, paging.ErrIncompatible, "protocol version 0"},
+		{"fetch before hello", messages{fetch}, paging.ErrInvalid, "must start with a hello"},
+		{"empty message before hello", messages{empty}, paging.ErrInvalid, "must start with a hello"},
 
 		{"second hello", messages{hello, hello}, paging.ErrInvalid, "duplicate hello"},
 		{"empty message after hello", messages{hello, empty}, paging.ErrInvalid, "empty attach message"},

@@ -203,9 +203,11 @@ func decodeLayout(l *kvtierv1.Layout) paging.Layout {
 	return out
 }
 
-// validateHello checks the first message of an Attach stream. A nil hello counts as protocol
-// version 0.
+// validateHello checks the first message of an Attach stream. h is nil if that was not a hello.
 func validateHello(h *kvtierv1.Hello) error {
+	if h == nil {
+		return invalid("the attach stream must start with a hello")
+	}
 	if h.GetProtocolVersion() < wire.ProtocolVersion {
 		return fmt.Errorf("client uses protocol version %d, this node requires %d; update the client: %w",
 			h.GetProtocolVersion(), wire.ProtocolVersion, paging.ErrIncompatible)

@@ -148,7 +148,7 @@ func TestValidateHello(t *testing.T) {
 		{"minimal", &kvtierv1.Hello{ProtocolVersion: 1}, nil},
 		{"newer version", &kvtierv1.Hello{ProtocolVersion: 9}, nil},
 		{"group", &kvtierv1.Hello{ProtocolVersion: 1, GroupId: "g", GroupSecret: secret}, nil},
-		{"nil hello", nil, paging.ErrIncompatible},
+		{"nil hello", nil, paging.ErrInvalid},
 		{"no version", &kvtierv1.Hello{}, paging.ErrIncompatible},
 		{"long name", &kvtierv1.Hello{ProtocolVersion: 1, Engine: long}, paging.ErrInvalid},
 		{"secret without group", &kvtierv1.Hello{ProtocolVersion: 1, GroupSecret: secret}, paging.ErrInvalid},

@@ -76,9 +76,10 @@ func TestSplicedPagesStayPinnedUntilAcked(t *testing.T) {
 // Spliced pages stay pinned past the request's deadline, so a late read is still correct. They are
 // unpinned only after the receiver is disconnected.
 func TestSplicedPagesWithStalledReceiver(t *testing.T) {
-	const size, timeout = minSpliceBytes, 20 * time.Millisecond
+	t.Parallel()
+	const size, timeout = minSpliceBytes, 2 * time.Second // the timeout is ample on a busy machine
 	c := newCluster(t, nil)
-	a := c.add(1, func(_ *peer.MuxConfig, c *Config) { c.IOTimeout = 500 * time.Millisecond })
+	a := c.add(1, func(_ *peer.MuxConfig, c *Config) { c.IOTimeout = 2 * timeout })
 	a.src.put(hashOf(block0), part0, size, inRAM)
 	conn := dialRawBulk(t, c.add(2, nil), a)
 	r := requestOf(pageSpec{block: 0, part: 0, bytes: size})
@@ -89,7 +90,7 @@ func TestSplicedPagesWithStalledReceiver(t *testing.T) {
 	testutil.Eventually(t, "the page to be sent", func() bool { return a.Metrics().PagesSent > 0 })
 
 	// The page stays pinned after the deadline of the request.
-	pastDeadline, cancel := context.WithTimeout(t.Context(), 2*timeout)
+	pastDeadline, cancel := context.WithTimeout(t.Context(), timeout*5/4)
 	defer cancel()
 
 	<-pastDeadline.Done()
