@@ -130,7 +130,9 @@ func run(ctx context.Context, o options) *result {
 		fail("copies", r.Copies.Err())
 	}
 
-	r.CopyMethods, err = measureCopyMethods(ctx, o, r.Probe.Devices[o.ordinal].Batches)
+	// After a failed probe, the device list may be incomplete.
+	supportsBatches := o.ordinal < len(r.Probe.Devices) && r.Probe.Devices[o.ordinal].Batches
+	r.CopyMethods, err = measureCopyMethods(ctx, o, supportsBatches)
 	fail("copy methods", err)
 	for _, t := range []gpu.DType{gpu.BF16, gpu.FP16, gpu.FP32} {
 		a, err := measureAttention(ctx, d, t, o.scale)

@@ -201,9 +201,12 @@ func TestAlignment(t *testing.T) {
 				t.Errorf("%d bytes at %d: wrong bytes", bytes, shift)
 			}
 
-			clear(dst)
+			// Restore the marker over the page, so that any other value is outside it.
+			for i := range dst {
+				dst[i] = 0xEE
+			}
 			for i, c := range guard {
-				if c != 0xEE && c != 0 {
+				if c != 0xEE {
 					t.Fatalf("%d bytes at %d: byte %d beyond the page was written", bytes, shift, i)
 				}
 			}

@@ -129,7 +129,7 @@ func tryDirect(dir string) error {
 	}
 	defer f.Close()
 	_, err = f.WriteAt(buf, 0)
-	return err
+	return errors.Join(err, unix.Munmap(buf))
 }
 
 // openDirectTemp creates an unlinked O_DIRECT file in dir, and a page-aligned buffer.
