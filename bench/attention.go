@@ -19,11 +19,11 @@ type AttentionConfig struct {
 
 // AttentionResult holds the measurements for one element type.
 type AttentionResult struct {
-	BytesPerS         float64 `json:"bytes_per_s"`
+	BytesPerSecond    float64 `json:"bytes_per_s"`
 	ReadBandwidth     float64 `json:"read_bandwidth_bytes_per_s"`
 	Ratio             float64 `json:"ratio"`
 	RelErr            float64 `json:"relerr"` // relative error against float64
-	MS                float64 `json:"ms"`     // milliseconds to decode one sequence
+	DecodeMS          float64 `json:"ms"`     // milliseconds to decode one sequence
 	Sequences         int     `json:"sequences"`
 	WorkingSetBytes   int64   `json:"working_set_bytes"`
 	InstructionSet    string  `json:"isa"`
@@ -52,17 +52,17 @@ func Attention(ctx context.Context, cfg AttentionConfig) (*AttentionReport, erro
 		out *AttentionResult
 	}{{gpu.BF16, &rep.BF16}, {gpu.FP16, &rep.FP16}, {gpu.FP32, &rep.FP32}} {
 		measured, err := attn.Measure(ctx,
-			attn.Measurement{Type: dtype.typ, Threads: cfg.Threads, MemoryBytes: cfg.MemoryBytes, Rounds: cfg.Rounds})
+			attn.MeasureConfig{Type: dtype.typ, Threads: cfg.Threads, MemoryBytes: cfg.MemoryBytes, Rounds: cfg.Rounds})
 		if err != nil {
 			return nil, err
 		}
 
 		*dtype.out = AttentionResult{
-			BytesPerS:         measured.BytesPerSec,
-			ReadBandwidth:     measured.ReadBytesPerSec,
+			BytesPerSecond:    measured.BytesPerSecond,
+			ReadBandwidth:     measured.ReadBytesPerSecond,
 			Ratio:             measured.Ratio,
 			RelErr:            measured.RelErr,
-			MS:                float64(measured.PerSequence.Microseconds()) / 1e3,
+			DecodeMS:          float64(measured.PerSequence.Microseconds()) / 1e3,
 			Sequences:         measured.Sequences,
 			WorkingSetBytes:   measured.MemoryBytes,
 			InstructionSet:    measured.ISA.String(),
@@ -93,13 +93,13 @@ func (r *AttentionReport) Rows() []report.Row {
 	}{{"bf16", &r.BF16}, {"fp16", &r.FP16}, {"fp32", &r.FP32}} {
 		rows = append(rows, report.NewRow(
 			dtype.name,
-			report.FormatRate(dtype.result.BytesPerS),
+			report.FormatRate(dtype.result.BytesPerSecond),
 			fmt.Sprintf(
 				"%sx baseline (%s), %s; %.2f ms per sequence; relative error %.1g (limit 3e-06)",
 				report.FormatRatio(dtype.result.Ratio),
 				report.FormatRate(dtype.result.ReadBandwidth),
 				report.FormatTarget(dtype.result.Ratio >= .8, "at least 0.80"),
-				dtype.result.MS,
+				dtype.result.DecodeMS,
 				dtype.result.RelErr,
 			),
 		))

@@ -93,7 +93,7 @@ func simulateClaims(requests []sim.Request, sticky bool, capacity, share int64) 
 			}
 			blocks++
 
-			rank := claimset.Rank{Used: uint32(now), Position: uint32(position)}
+			rank := claimset.Rank{LastUsed: uint32(now), Position: uint32(position)}
 			wasClaimed := claimed[node].Has(key)
 			if stored[node].Offer(key, rank, 1) && claimed[node].Offer(key, rank, 1) && !wasClaimed {
 				claimants[key]++

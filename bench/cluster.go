@@ -46,9 +46,9 @@ type ClusterRun struct {
 	ServedDuringOutage atomic.Int64 // requests served while a node was down
 	diskReadBytes      int64        // bytes that the nodes read from disk
 
-	audited     int64 // blocks read back by the final audit
-	recovered   int64 // audited blocks that were intact
-	LostDurable int64 // durable blocks that were missing after a restart
+	audited           int64 // blocks read back by the final audit
+	recovered         int64 // audited blocks that were intact
+	LostDurableBlocks int64 // durable blocks that were missing after a restart
 }
 
 // ReplayCluster replays the trace, sending each request to a random node that is up.
@@ -60,7 +60,7 @@ func ReplayCluster(ctx context.Context, cfg *ClusterConfig) (_ *ClusterRun, err 
 	defer func() { err = errors.Join(err, work.Close()) }()
 
 	r := &ClusterRun{Config: cfg, Ledger: workload.NewLedger()}
-	if r.best, err = cfg.Trace.Best(cfg.Requests, cfg.BlockTokens); err != nil {
+	if r.best, err = cfg.Trace.ReplayUnlimited(cfg.Requests, cfg.BlockTokens); err != nil {
 		return nil, err
 	}
 	if r.Fleet, err = harness.StartFleet(ctx, cfg.Node, work.Dir, cfg.Nodes, cfg.Standalone); err != nil {
@@ -259,7 +259,7 @@ func (r *ClusterRun) audit(ctx context.Context) error {
 		}
 		r.audited += int64(len(e.Stored))
 		r.recovered += recovered
-		r.LostDurable += lost
+		r.LostDurableBlocks += lost
 	}
 	return nil
 }
@@ -267,7 +267,7 @@ func (r *ClusterRun) audit(ctx context.Context) error {
 // Report returns the results of the run.
 func (r *ClusterRun) Report(elapsed time.Duration) *ReplayReport {
 	rep := newReplayReport(&r.Stats, int64(r.Config.Requests), r.best, r.diskReadBytes)
-	rep.LostDurableBlocks = r.LostDurable
+	rep.LostDurableBlocks = r.LostDurableBlocks
 	rep.RecoveredPages = r.recovered
 	rep.AuditedPages = r.audited
 	rep.Kills = int64(len(r.Outages))

@@ -118,13 +118,13 @@ func (b *commitBench) run(ctx context.Context) (*CommitReport, error) {
 
 	r := &CommitReport{
 		PageBytes: b.cfg.PageBytes, BatchPages: b.pages, Bytes: b.committedBytes, CommitUS: b.times.Quantiles(),
-		Threads:                 b.threads,
-		PutBytesPerS:            float64(b.committedBytes) / b.putTime.Seconds(),
-		CommitBytesPerS:         float64(b.committedBytes) / b.commitTime.Seconds(),
-		MemcpyChecksumBytesPerS: float64(b.baselineBytes) / b.baselineTime.Seconds(),
+		Threads:                      b.threads,
+		PutBytesPerSecond:            float64(b.committedBytes) / b.putTime.Seconds(),
+		CommitBytesPerSecond:         float64(b.committedBytes) / b.commitTime.Seconds(),
+		MemcpyChecksumBytesPerSecond: float64(b.baselineBytes) / b.baselineTime.Seconds(),
 	}
-	r.Ratio = r.CommitBytesPerS / r.MemcpyChecksumBytesPerS
-	r.PutRatio = r.PutBytesPerS / r.MemcpyChecksumBytesPerS
+	r.Ratio = r.CommitBytesPerSecond / r.MemcpyChecksumBytesPerSecond
+	r.PutRatio = r.PutBytesPerSecond / r.MemcpyChecksumBytesPerSecond
 	return r, nil
 }
 
@@ -211,16 +211,16 @@ func (b *commitBench) runBaseline(round int) {
 
 // CommitReport is the result of "bench commit".
 type CommitReport struct {
-	PageBytes               int64            `json:"page_bytes"`
-	BatchPages              int              `json:"batch_pages"`
-	Bytes                   int64            `json:"bytes"`
-	CommitBytesPerS         float64          `json:"commit_bytes_per_s"`
-	MemcpyChecksumBytesPerS float64          `json:"memcpy_checksum_bytes_per_s"`
-	Ratio                   float64          `json:"ratio"`
-	CommitUS                report.Quantiles `json:"commit_us"`
-	Threads                 int              `json:"threads"`         // of kvtier and of the baseline
-	PutBytesPerS            float64          `json:"put_bytes_per_s"` // reserve, copy and commit
-	PutRatio                float64          `json:"put_ratio"`
+	PageBytes                    int64            `json:"page_bytes"`
+	BatchPages                   int              `json:"batch_pages"`
+	Bytes                        int64            `json:"bytes"`
+	CommitBytesPerSecond         float64          `json:"commit_bytes_per_s"`
+	MemcpyChecksumBytesPerSecond float64          `json:"memcpy_checksum_bytes_per_s"`
+	Ratio                        float64          `json:"ratio"`
+	CommitUS                     report.Quantiles `json:"commit_us"`
+	Threads                      int              `json:"threads"`         // of kvtier and of the baseline
+	PutBytesPerSecond            float64          `json:"put_bytes_per_s"` // reserve, copy and commit
+	PutRatio                     float64          `json:"put_ratio"`
 }
 
 // Rows implements Report.
@@ -235,11 +235,11 @@ func (r *CommitReport) Rows() []report.Row {
 				units.FormatBytes(r.PageBytes),
 			),
 		),
-		report.NewRow("commit alone", report.FormatRate(r.CommitBytesPerS), r.CommitUS.String()),
-		report.NewRow("memcpy, then XXH3", report.FormatRate(r.MemcpyChecksumBytesPerS),
+		report.NewRow("commit alone", report.FormatRate(r.CommitBytesPerSecond), r.CommitUS.String()),
+		report.NewRow("memcpy, then XXH3", report.FormatRate(r.MemcpyChecksumBytesPerSecond),
 			"baseline; "+units.Count(r.Threads, "thread")+" for both"),
 		report.NewRow("ratio", report.FormatRatio(r.Ratio), report.FormatTarget(r.Ratio >= .9, "at least 0.90")),
-		report.NewRow("whole put", report.FormatRate(r.PutBytesPerS),
+		report.NewRow("whole put", report.FormatRate(r.PutBytesPerSecond),
 			report.FormatRatio(r.PutRatio)+"x baseline; reserve, copy into staging and commit"),
 	}
 }

@@ -215,7 +215,7 @@ func (c *crashBench) write(ctx context.Context, e *workload.Engine, rng *rand.Ra
 			continue
 		}
 		if ctx.Err() == nil && !c.node.WasDown(stateBefore) {
-			c.stats.Failed.Add(1)
+			c.stats.FailedRequests.Add(1)
 			c.stats.RecordError("write: %v", err)
 		}
 		return
@@ -272,7 +272,7 @@ func (c *crashBench) audit(ctx context.Context) error {
 
 	for row := range lease.Rows {
 		if lease.Tiers[row] != client.TierNone {
-			c.stats.Phantom.Add(1)
+			c.stats.PhantomBlocks.Add(1)
 			c.stats.RecordError("uncommitted block %s was served from %v", uncommitted[row].Short(), lease.Tiers[row])
 		}
 	}
@@ -314,17 +314,17 @@ func (c *crashBench) report(elapsed time.Duration) *CrashReport {
 	return &CrashReport{
 		Seed:              c.cfg.Seed,
 		Rounds:            c.cfg.Rounds,
-		CommittedBlocks:   stats.Committed.Load(),
-		DurableBlocks:     stats.Durable.Load(),
+		CommittedBlocks:   stats.CommittedBlocks.Load(),
+		DurableBlocks:     stats.DurableBlocks.Load(),
 		LostDurableBlocks: c.lostDurable,
 		CheckedBlocks:     c.checked,
 		RecoveredBlocks:   c.recovered,
-		WrongPages:        stats.Wrong.Load(),
-		LostPages:         stats.Lost.Load(),
-		CorruptPages:      stats.Corrupt.Load(),
-		PhantomBlocks:     stats.Phantom.Load(),
+		WrongPages:        stats.WrongPages.Load(),
+		LeaseViolations:   stats.LeaseViolations.Load(),
+		CorruptPages:      stats.CorruptPages.Load(),
+		PhantomBlocks:     stats.PhantomBlocks.Load(),
 		LeakedBytes:       c.leaked,
-		FailedRequests:    stats.Failed.Load(),
+		FailedRequests:    stats.FailedRequests.Load(),
 		RecoveryMS:        float64(c.node.LongestOutage.Microseconds()) / 1e3,
 		Seconds:           elapsed.Seconds(),
 		FirstErrors:       stats.Errors(),
@@ -342,7 +342,7 @@ type CrashReport struct {
 	RecoveredBlocks   int64    `json:"recovered_blocks"`
 	WrongPages        int64    `json:"wrong_pages"`
 	PhantomBlocks     int64    `json:"phantom_blocks"` // served though never committed
-	LostPages         int64    `json:"lost_pages"`     // reused while leased
+	LeaseViolations   int64    `json:"lost_pages"`     // reused while leased
 	CorruptPages      int64    `json:"corrupt_pages"`  // a kill must not corrupt pages
 	LeakedBytes       int64    `json:"leaked_bytes"`   // NVMe space neither used nor free
 	FailedRequests    int64    `json:"failed_requests"`
@@ -363,7 +363,7 @@ func (r *CrashReport) Rows() []report.Row {
 		report.NewRow("leaked bytes", fmt.Sprint(r.LeakedBytes), "must be 0"),
 		report.NewRow("failed requests", fmt.Sprint(r.FailedRequests), "must be 0"),
 		report.NewRow("corrupt pages", fmt.Sprint(r.CorruptPages), "must be 0"),
-		report.NewRow("lost pages", fmt.Sprint(r.LostPages), "reused while leased; must be 0"),
+		report.NewRow("lost pages", fmt.Sprint(r.LeaseViolations), "reused while leased; must be 0"),
 		report.NewRow("recovery", fmt.Sprintf("%.0f ms", r.RecoveryMS),
 			"slowest restart; "+report.FormatTarget(r.RecoveryMS <= 5000, "at most 5000 ms")),
 		report.NewRow("time", fmt.Sprintf("%.1f s", r.Seconds), ""),
@@ -377,7 +377,7 @@ func (r *CrashReport) Rows() []report.Row {
 
 // Err implements Report.
 func (r *CrashReport) Err() error {
-	if r.LostDurableBlocks|r.WrongPages|r.LostPages|r.PhantomBlocks|r.CorruptPages|r.LeakedBytes|r.FailedRequests == 0 {
+	if r.LostDurableBlocks|r.WrongPages|r.LeaseViolations|r.PhantomBlocks|r.CorruptPages|r.LeakedBytes|r.FailedRequests == 0 {
 		return nil
 	}
 
@@ -385,7 +385,7 @@ func (r *CrashReport) Err() error {
 		"%d lost durable blocks, %d wrong, %d lost and %d corrupt pages, %d phantom blocks, %d leaked bytes, %d failed requests: all must be 0",
 		r.LostDurableBlocks,
 		r.WrongPages,
-		r.LostPages,
+		r.LeaseViolations,
 		r.CorruptPages,
 		r.PhantomBlocks,
 		r.LeakedBytes,

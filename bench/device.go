@@ -30,21 +30,21 @@ type DeviceConfig struct {
 // (D2H) and device to device (D2D). The baseline for the ratios is memcpy on the emulated host
 // device, and one contiguous copy on other devices.
 type DeviceCopies struct {
-	PageBytes         int64   `json:"page_bytes"`
-	H2DBytesPerS      float64 `json:"up_bytes_per_s"`
-	D2HBytesPerS      float64 `json:"down_bytes_per_s"`
-	D2DBytesPerS      float64 `json:"on_bytes_per_s"`
-	MemcpyPerS        float64 `json:"memcpy_bytes_per_s"`
-	ContiguousH2DPerS float64 `json:"bus_up_bytes_per_s,omitempty"`
-	ContiguousD2HPerS float64 `json:"bus_down_bytes_per_s,omitempty"`
-	ContiguousD2DPerS float64 `json:"whole_on_bytes_per_s,omitempty"`
-	H2DRatio          float64 `json:"up_ratio"`
-	D2HRatio          float64 `json:"down_ratio"`
-	D2DRatio          float64 `json:"on_ratio"`
-	WrongPages        int64   `json:"wrong_pages"`                         // after a round trip
-	ChecksumsPerS     float64 `json:"page_sum_bytes_per_s"`                // checksums of device memory
-	HostSumsPerS      float64 `json:"host_page_sum_bytes_per_s,omitempty"` // checksums of host memory
-	WrongChecksums    int64   `json:"wrong_checksums"`
+	PageBytes                   int64   `json:"page_bytes"`
+	H2DBytesPerSecond           float64 `json:"up_bytes_per_s"`
+	D2HBytesPerSecond           float64 `json:"down_bytes_per_s"`
+	D2DBytesPerSecond           float64 `json:"on_bytes_per_s"`
+	MemcpyBytesPerSecond        float64 `json:"memcpy_bytes_per_s"`
+	ContiguousH2DBytesPerSecond float64 `json:"bus_up_bytes_per_s,omitempty"`
+	ContiguousD2HBytesPerSecond float64 `json:"bus_down_bytes_per_s,omitempty"`
+	ContiguousD2DBytesPerSecond float64 `json:"whole_on_bytes_per_s,omitempty"`
+	H2DRatio                    float64 `json:"up_ratio"`
+	D2HRatio                    float64 `json:"down_ratio"`
+	D2DRatio                    float64 `json:"on_ratio"`
+	WrongPages                  int64   `json:"wrong_pages"`                         // after a round trip
+	ChecksumsPerSecond          float64 `json:"page_sum_bytes_per_s"`                // checksums of device memory
+	HostChecksumsPerSecond      float64 `json:"host_page_sum_bytes_per_s,omitempty"` // checksums of host memory
+	WrongChecksums              int64   `json:"wrong_checksums"`
 }
 
 // DeviceReport is the result of "bench device".
@@ -178,18 +178,18 @@ func (b *deviceBench) measure(ctx context.Context, page int64, step func()) (Dev
 		toDevice := b.shuffledCopies(b.pools[0].Addr(), b.host.Addr(), page)
 		toHost := b.shuffledCopies(roundTripDst, b.pools[0].Addr(), page)
 		work := []timedBatch{
-			{&result.H2DBytesPerS, toDevice},
-			{&result.D2HBytesPerS, toHost},
-			{&result.D2DBytesPerS, b.shuffledCopies(b.pools[1].Addr(), b.pools[0].Addr(), page)},
+			{&result.H2DBytesPerSecond, toDevice},
+			{&result.D2HBytesPerSecond, toHost},
+			{&result.D2DBytesPerSecond, b.shuffledCopies(b.pools[1].Addr(), b.pools[0].Addr(), page)},
 		}
 
 		// Run the baselines first, because they overwrite the pages that are verified below.
 		if b.crossesBus {
 			work = append(
 				[]timedBatch{
-					{&result.ContiguousH2DPerS, contiguous(b.pools[0].Addr(), b.host.Addr())},
-					{&result.ContiguousD2HPerS, contiguous(roundTripDst, b.pools[0].Addr())},
-					{&result.ContiguousD2DPerS, contiguous(b.pools[1].Addr(), b.pools[0].Addr())},
+					{&result.ContiguousH2DBytesPerSecond, contiguous(b.pools[0].Addr(), b.host.Addr())},
+					{&result.ContiguousD2HBytesPerSecond, contiguous(roundTripDst, b.pools[0].Addr())},
+					{&result.ContiguousD2DBytesPerSecond, contiguous(b.pools[1].Addr(), b.pools[0].Addr())},
 				},
 				work...)
 		}
@@ -203,16 +203,16 @@ func (b *deviceBench) measure(ctx context.Context, page int64, step func()) (Dev
 		}
 
 		result.WrongPages += b.countWrongPages(toDevice, toHost)
-		keepBest(&result.MemcpyPerS, b.memcpy(toHost))
+		keepBest(&result.MemcpyBytesPerSecond, b.memcpy(toHost))
 
 		// Checksum the pages in device memory and, on a real device, also in host memory.
-		sums := []timedBatch{{&result.ChecksumsPerS, toDevice}}
+		sums := []timedBatch{{&result.ChecksumsPerSecond, toDevice}}
 		if b.crossesBus {
 			onHost := slices.Clone(toDevice)
 			for i := range onHost {
 				onHost[i].Dst = onHost[i].Src
 			}
-			sums = append(sums, timedBatch{&result.HostSumsPerS, onHost})
+			sums = append(sums, timedBatch{&result.HostChecksumsPerSecond, onHost})
 		}
 
 		for _, batch := range sums {
@@ -223,13 +223,13 @@ func (b *deviceBench) measure(ctx context.Context, page int64, step func()) (Dev
 		step()
 	}
 
-	result.H2DRatio = result.H2DBytesPerS / result.MemcpyPerS
-	result.D2HRatio = result.D2HBytesPerS / result.MemcpyPerS
-	result.D2DRatio = result.D2DBytesPerS / result.MemcpyPerS
+	result.H2DRatio = result.H2DBytesPerSecond / result.MemcpyBytesPerSecond
+	result.D2HRatio = result.D2HBytesPerSecond / result.MemcpyBytesPerSecond
+	result.D2DRatio = result.D2DBytesPerSecond / result.MemcpyBytesPerSecond
 	if b.crossesBus {
-		result.H2DRatio = result.H2DBytesPerS / result.ContiguousH2DPerS
-		result.D2HRatio = result.D2HBytesPerS / result.ContiguousD2HPerS
-		result.D2DRatio = result.D2DBytesPerS / result.ContiguousD2DPerS
+		result.H2DRatio = result.H2DBytesPerSecond / result.ContiguousH2DBytesPerSecond
+		result.D2HRatio = result.D2HBytesPerSecond / result.ContiguousD2HBytesPerSecond
+		result.D2DRatio = result.D2DBytesPerSecond / result.ContiguousD2DBytesPerSecond
 	}
 	return result, nil
 }
@@ -315,8 +315,8 @@ func (r *DeviceReport) Rows() []report.Row {
 			rows,
 			report.NewRow(
 				"pages of "+units.FormatBytes(c.PageBytes),
-				fmt.Sprintf("H2D %s  D2H %s  D2D %s", report.FormatRate(c.H2DBytesPerS),
-					report.FormatRate(c.D2HBytesPerS), report.FormatRate(c.D2DBytesPerS)),
+				fmt.Sprintf("H2D %s  D2H %s  D2D %s", report.FormatRate(c.H2DBytesPerSecond),
+					report.FormatRate(c.D2HBytesPerSecond), report.FormatRate(c.D2DBytesPerSecond)),
 				fmt.Sprintf(
 					"%sx, %sx and %sx %s, %s; %d wrong pages; checksums %s, %d wrong",
 					report.FormatRatio(c.H2DRatio),
@@ -325,7 +325,7 @@ func (r *DeviceReport) Rows() []report.Row {
 					c.describeBaseline(),
 					report.FormatTarget(min(c.H2DRatio, c.D2HRatio, c.D2DRatio) >= .9, "at least 0.90"),
 					c.WrongPages,
-					report.FormatRate(c.ChecksumsPerS),
+					report.FormatRate(c.ChecksumsPerSecond),
 					c.WrongChecksums,
 				),
 			),
@@ -336,16 +336,16 @@ func (r *DeviceReport) Rows() []report.Row {
 
 // describeBaseline formats the baseline rates.
 func (c *DeviceCopies) describeBaseline() string {
-	if c.ContiguousH2DPerS == 0 {
-		return "memcpy at " + report.FormatRate(c.MemcpyPerS)
+	if c.ContiguousH2DBytesPerSecond == 0 {
+		return "memcpy at " + report.FormatRate(c.MemcpyBytesPerSecond)
 	}
 	return fmt.Sprintf(
 		"a contiguous copy at %s, %s and %s",
 		report.FormatRate(
-			c.ContiguousH2DPerS,
+			c.ContiguousH2DBytesPerSecond,
 		),
-		report.FormatRate(c.ContiguousD2HPerS),
-		report.FormatRate(c.ContiguousD2DPerS),
+		report.FormatRate(c.ContiguousD2HBytesPerSecond),
+		report.FormatRate(c.ContiguousD2DBytesPerSecond),
 	)
 }
 

@@ -24,9 +24,9 @@ func TestDeviceVerifiesChecksums(t *testing.T) {
 	}
 
 	for _, c := range rep.Copies {
-		measured := c.H2DRatio > 0 && c.D2HRatio > 0 && c.ChecksumsPerS > 0
+		measured := c.H2DRatio > 0 && c.D2HRatio > 0 && c.ChecksumsPerSecond > 0
 		correct := c.WrongChecksums == 0 && c.WrongPages == 0
-		if !measured || !correct || c.ContiguousH2DPerS != 0 {
+		if !measured || !correct || c.ContiguousH2DBytesPerSecond != 0 {
 			t.Errorf("got %+v, want positive rates, no wrong data and no contiguous baseline", c)
 		}
 	}
@@ -83,7 +83,7 @@ func TestDeviceDetectsSkippedCopies(t *testing.T) {
 	}
 
 	for _, c := range rep.Copies {
-		if c.WrongPages == 0 || !(c.ContiguousH2DPerS > 0) || !(c.ContiguousD2HPerS > 0) {
+		if c.WrongPages == 0 || !(c.ContiguousH2DBytesPerSecond > 0) || !(c.ContiguousD2HBytesPerSecond > 0) {
 			t.Errorf("got %+v, want wrong pages and a contiguous baseline", c)
 		}
 	}

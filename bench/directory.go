@@ -372,8 +372,8 @@ func (b *directoryRun) preload(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	b.rep.Preloaded = b.cfg.Claims
-	b.rep.PreloadS = elapsed.Seconds()
+	b.rep.PreloadedClaims = b.cfg.Claims
+	b.rep.PreloadSeconds = elapsed.Seconds()
 	b.step(2)
 	return nil
 }
@@ -404,7 +404,7 @@ func (b *directoryRun) measure(ctx context.Context) error {
 		return err
 	}
 
-	b.rep.Claimed, b.rep.ClaimsPerS = b.cfg.ExtraClaims, float64(b.cfg.ExtraClaims)/elapsed.Seconds()
+	b.rep.AddedClaims, b.rep.ClaimsPerSecond = b.cfg.ExtraClaims, float64(b.cfg.ExtraClaims)/elapsed.Seconds()
 	afterLoad, err := b.callAll(ctx, broadcast(replicaRequest{Op: "memory"}))
 	if err != nil {
 		return err
@@ -444,7 +444,7 @@ func (b *directoryRun) measureSnapshotStalls(ctx context.Context) error {
 		return nil
 	}
 
-	paced := replicaRequest{Op: "pace", Count: max(DirectoryNodes, int64(b.rep.ClaimsPerS/10)) / DirectoryNodes}
+	paced := replicaRequest{Op: "pace", Count: max(DirectoryNodes, int64(b.rep.ClaimsPerSecond/10)) / DirectoryNodes}
 	for i, p := range b.nodes {
 		if _, err := p.call(&replicaRequest{Op: "start-snapshots"}); err != nil {
 			return err
@@ -581,13 +581,13 @@ func (b *directoryRun) restart(ctx context.Context, i int) error {
 
 // DirectoryReport is the result of "bench directory".
 type DirectoryReport struct {
-	Preloaded     int64            `json:"preloaded"` // claims
-	PreloadS      float64          `json:"preload_s"`
-	Claimed       int64            `json:"claimed"`         // claims in the throughput phase
-	ClaimsPerS    float64          `json:"claims_per_s"`    // applied on all nodes
-	Lookup512US   report.Quantiles `json:"lookup512_us"`    // 512 random hits, slowest node
-	BytesPerClaim float64          `json:"bytes_per_claim"` // heap after preloading, largest node
-	HeapBytes     int64            `json:"heap_bytes"`      // total heap
+	PreloadedClaims int64            `json:"preloaded"` // claims
+	PreloadSeconds  float64          `json:"preload_s"`
+	AddedClaims     int64            `json:"claimed"`         // claims in the throughput phase
+	ClaimsPerSecond float64          `json:"claims_per_s"`    // applied on all nodes
+	Lookup512US     report.Quantiles `json:"lookup512_us"`    // 512 random hits, slowest node
+	BytesPerClaim   float64          `json:"bytes_per_claim"` // heap after preloading, largest node
+	HeapBytes       int64            `json:"heap_bytes"`      // total heap
 	// Maximum apply latency, including lock waits. ApplyBusyMS is measured at full throughput.
 	// ApplyStallMS and ApplyMS are measured at a tenth of it, with and without concurrent
 	// snapshots.
@@ -618,13 +618,13 @@ func (r *DirectoryReport) Rows() []report.Row {
 	}
 
 	return []report.Row{
-		report.NewRow("claims preloaded", fmt.Sprint(r.Preloaded),
-			fmt.Sprintf("in %.1f s; three replicas on loopback, plaintext, with room to spare", r.PreloadS)),
+		report.NewRow("claims preloaded", fmt.Sprint(r.PreloadedClaims),
+			fmt.Sprintf("in %.1f s; three replicas on loopback, plaintext, with room to spare", r.PreloadSeconds)),
 		report.NewRow(
 			"claims per second",
-			fmt.Sprintf("%.0f", r.ClaimsPerS),
+			fmt.Sprintf("%.0f", r.ClaimsPerSecond),
 			fmt.Sprintf("%d claims applied on all nodes; %s",
-				r.Claimed, report.FormatTarget(r.ClaimsPerS >= 300_000, "at least 300000")),
+				r.AddedClaims, report.FormatTarget(r.ClaimsPerSecond >= 300_000, "at least 300000")),
 		),
 		report.NewRow("512-block lookup", r.Lookup512US.String(),
 			"random hits; "+report.FormatTarget(r.Lookup512US.P50 <= 100, "p50 at most 100 us")),

@@ -112,7 +112,7 @@ func (p *promptProbe) measure(ctx context.Context) (report.Quantiles, error) {
 			if err != nil {
 				return report.Quantiles{}, fmt.Errorf("wait for a new prompt to become visible: %w", err)
 			}
-			if found.Usable == len(hashes) {
+			if found.UsableBlocks == len(hashes) {
 				break
 			}
 			time.Sleep(promptPollInterval)

@@ -35,7 +35,7 @@ type ReplicaConfig struct {
 	Node        int    // 1, 2, 3
 	Dir         string // Raft log directory, preserved across restarts
 	Incarnation uint64
-	Held        int64 // claims made by earlier incarnations
+	PriorClaims int64 // claims made by earlier incarnations
 	MaxClaims   int64
 }
 
@@ -122,7 +122,7 @@ type replica struct {
 // RunReplica serves requests from in until EOF and writes the responses to out.
 func RunReplica(ctx context.Context, cfg ReplicaConfig, in io.Reader, out io.Writer) (err error) {
 	r := &replica{cfg: cfg, addresses: map[placement.NodeID]string{}}
-	r.claimCount.Store(cfg.Held)
+	r.claimCount.Store(cfg.PriorClaims)
 	r.mux, err = peer.OpenMux(
 		peer.MuxConfig{ID: replicaID(cfg.Node), Cluster: "bench", Listen: "127.0.0.1:0", Resolve: r.resolve},
 	)
@@ -205,7 +205,7 @@ func (r *replica) Propose(ctx context.Context, req *kvtierv1.ProposeRequest) (*k
 	if r.dir == nil {
 		return nil, paging.ErrUnavailable
 	}
-	res, err := r.dir.ProposeHere(ctx, req.GetCommand())
+	res, err := r.dir.ProposeAsLeader(ctx, req.GetCommand())
 	return &kvtierv1.ProposeResponse{Result: uint32(res)}, err
 }
 
@@ -242,8 +242,8 @@ func (r *replica) Members() []placement.Member {
 	return out
 }
 
-// Held implements directory.Inventory.
-func (r *replica) Held(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet)) {
+// ForEachStored implements directory.Inventory.
+func (r *replica) ForEachStored(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet)) {
 	for i := range r.claimCount.Load() {
 		k := claimKey(r.cfg.Node, i)
 		if b, _ := dirstate.ClaimDigest(k, paging.PartsOf(0)); buckets[b] {
@@ -265,7 +265,7 @@ func (r *replica) handle(ctx context.Context, req *replicaRequest) (resp replica
 		err = r.open()
 	case "ready":
 		err = r.waitFor(ctx, "initial directory reconciliation",
-			func() bool { return r.claimer.Metrics().Compares > 0 })
+			func() bool { return r.claimer.Metrics().DigestComparisons > 0 })
 	case "claim":
 		resp, err = r.changeClaims(ctx, req.Count)
 	case "release":

@@ -97,14 +97,14 @@ func (b *diskBench) measure(ctx context.Context) (*DiskReport, error) {
 		PageBytes:          b.cfg.PageBytes,
 		Bytes:              int64(len(b.buffer)),
 		Rounds:             b.cfg.Rounds,
-		BytesPerS:          report.Median(rates),
+		BytesPerSecond:     report.Median(rates),
 		WriteAmplification: float64(written) / float64(len(b.buffer)),
 		WrongPages:         b.wrongPages,
 	}
 	for _, rates := range rawRates {
-		r.RawBytesPerS = max(r.RawBytesPerS, report.Median(rates))
+		r.RawBytesPerSecond = max(r.RawBytesPerSecond, report.Median(rates))
 	}
-	r.Ratio = r.BytesPerS / r.RawBytesPerS
+	r.Ratio = r.BytesPerSecond / r.RawBytesPerSecond
 	return r, err
 }
 
@@ -151,8 +151,8 @@ type DiskReport struct {
 	PageBytes          int64   `json:"page_bytes"`
 	Bytes              int64   `json:"bytes"` // data set size
 	Rounds             int     `json:"rounds"`
-	BytesPerS          float64 `json:"bytes_per_s"`
-	RawBytesPerS       float64 `json:"raw_bytes_per_s"` // the faster of page-sized and 1 MiB reads
+	BytesPerSecond     float64 `json:"bytes_per_s"`
+	RawBytesPerSecond  float64 `json:"raw_bytes_per_s"` // the faster of page-sized and 1 MiB reads
 	Ratio              float64 `json:"ratio"`
 	WriteAmplification float64 `json:"write_amplification"` // all of the node's writes, from an empty disk
 	WrongPages         int64   `json:"wrong_pages"`
@@ -163,8 +163,8 @@ func (r *DiskReport) Rows() []report.Row {
 	return []report.Row{
 		report.NewRow("workload", units.FormatBytes(r.Bytes),
 			fmt.Sprintf("pages of %s, Go client; medians of %d rounds", units.FormatBytes(r.PageBytes), r.Rounds)),
-		report.NewRow("fetched from disk", report.FormatRate(r.BytesPerS), "through a node, with checksums"),
-		report.NewRow("raw O_DIRECT file", report.FormatRate(r.RawBytesPerS),
+		report.NewRow("fetched from disk", report.FormatRate(r.BytesPerSecond), "through a node, with checksums"),
+		report.NewRow("raw O_DIRECT file", report.FormatRate(r.RawBytesPerSecond),
 			fmt.Sprintf("baseline; %d readers, the faster of page-sized and 1 MiB reads", nvme.DefaultReadDepth)),
 		report.NewRow("ratio to baseline", report.FormatRatio(r.Ratio), ""),
 		report.NewRow("write amplification", report.FormatRatio(r.WriteAmplification),

@@ -20,12 +20,12 @@ import (
 
 // DrainConfig configures "bench drain".
 type DrainConfig struct {
-	PageBytes int64
-	Bytes     int64 // data held only by the drained node, mostly on disk
-	Limit     int64 // bytes per second
-	Node      harness.NodeConfig
-	TempDir   string
-	Progress  report.Progress
+	PageBytes      int64
+	Bytes          int64 // data held only by the drained node, mostly on disk
+	BandwidthLimit int64 // bytes per second
+	Node           harness.NodeConfig
+	TempDir        string
+	Progress       report.Progress
 }
 
 // The background load is kept light, because each fetch also copies a block off the drained node.
@@ -105,9 +105,9 @@ func Drain(ctx context.Context, cfg DrainConfig) (_ *DrainReport, err error) {
 		return nil, ctx.Err()
 	}
 
-	rep := &DrainReport{Bytes: cfg.Bytes, BandwidthLimit: cfg.Limit}
+	rep := &DrainReport{Bytes: cfg.Bytes, BandwidthLimit: cfg.BandwidthLimit}
 	before := load.snapshot()
-	if err := rep.drain(ctx, b, cfg.Limit, func(copied int64) { onProgress(1, copied) }); err != nil {
+	if err := rep.drain(ctx, b, cfg.BandwidthLimit, func(copied int64) { onProgress(1, copied) }); err != nil {
 		return nil, err
 	}
 
@@ -145,7 +145,7 @@ func (r *DrainReport) drain(ctx context.Context, b *transfer, limit int64, onPro
 	}
 
 	var samples []sample
-	options := admin.PlanOptions{NodeBytesPerSecond: limit, Deadline: drainTimeout}
+	options := admin.PlanOptions{NodeBytesPerSecond: limit, Timeout: drainTimeout}
 	start := time.Now()
 	finalStatus, err := adminClient.Drain(
 		ctx,
@@ -169,7 +169,7 @@ func (r *DrainReport) drain(ctx context.Context, b *transfer, limit int64, onPro
 	}
 
 	r.Seconds = time.Since(start).Seconds()
-	r.Copied = int64(finalStatus.CopiedBytes)
+	r.CopiedBytes = int64(finalStatus.CopiedBytes)
 
 	// Ignore the final sample, which arrives some time after the last byte was copied.
 	if n := len(samples) - 1; n > 1 {
@@ -293,7 +293,7 @@ func (l *drainLoad) stop() fetchCounts {
 // DrainReport is the result of "bench drain".
 type DrainReport struct {
 	Bytes          int64   `json:"bytes"`  // held only by the drained node
-	Copied         int64   `json:"copied"` // excludes blocks already copied by fetches
+	CopiedBytes    int64   `json:"copied"` // excludes blocks already copied by fetches
 	Seconds        float64 `json:"seconds"`
 	Fetches        int64   `json:"fetches"` // background fetches
 	FailedFetches  int64   `json:"failed_fetches"`
@@ -309,7 +309,7 @@ func (r *DrainReport) Rows() []report.Row {
 	ratio := r.Bandwidth / float64(r.BandwidthLimit)
 	return []report.Row{
 		report.NewRow("drained", units.FormatBytes(r.Bytes),
-			fmt.Sprintf("%s copied in %.1f s", units.FormatBytes(r.Copied), r.Seconds)),
+			fmt.Sprintf("%s copied in %.1f s", units.FormatBytes(r.CopiedBytes), r.Seconds)),
 		report.NewRow(
 			"bandwidth",
 			report.FormatRate(r.Bandwidth),

@@ -68,7 +68,7 @@ func Index(ctx context.Context, cfg IndexConfig) (_ *IndexReport, err error) {
 	return &IndexReport{
 		Pages:        pages,
 		BytesPerPage: float64(fullHeap-emptyHeap) / float64(pages),
-		LoadS:        loadTime.Seconds(),
+		LoadSeconds:  loadTime.Seconds(),
 		HeapBytes:    fullHeap,
 	}, nil
 }
@@ -151,11 +151,11 @@ func (b *indexBench) fillChain(ctx context.Context, t *tiers, i int) error {
 
 	for first := 0; first < len(hashes); {
 		reservation, outcomes, _, err := t.hierarchy.Reserve(ctx, tier.ReserveRequest{
-			Namespace: b.ns.ID(),
-			Hashes:    hashes[first:],
-			First:     first,
-			MaxRows:   1024,
-			Deadline:  time.Now().Add(time.Minute),
+			Namespace:  b.ns.ID(),
+			Hashes:     hashes[first:],
+			FirstBlock: first,
+			MaxRows:    1024,
+			Deadline:   time.Now().Add(time.Minute),
 		})
 		if err != nil {
 			return err
@@ -207,7 +207,7 @@ func heapBytes() int64 {
 type IndexReport struct {
 	Pages        int64   `json:"pages"`
 	BytesPerPage float64 `json:"bytes_per_page"` // heap for indexes and eviction policies
-	LoadS        float64 `json:"load_s"`
+	LoadSeconds  float64 `json:"load_s"`
 	HeapBytes    int64   `json:"heap_bytes"`
 }
 
@@ -223,7 +223,7 @@ func (r *IndexReport) Rows() []report.Row {
 				"at most 200 B",
 			),
 		),
-		report.NewRow("index load time", fmt.Sprintf("%.2f s", r.LoadS), ""),
+		report.NewRow("index load time", fmt.Sprintf("%.2f s", r.LoadSeconds), ""),
 		report.NewRow("heap", units.FormatBytes(r.HeapBytes), ""),
 	}
 }

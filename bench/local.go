@@ -228,8 +228,8 @@ func (l *localBench) timeFetch(ctx context.Context, c *client.Client, times *rep
 	if err != nil {
 		return err
 	}
-	if lease.Usable != fetchPages {
-		return fmt.Errorf("%d of %d resident blocks granted: %w", lease.Usable, fetchPages, paging.ErrNotFound)
+	if lease.UsableBlocks != fetchPages {
+		return fmt.Errorf("%d of %d resident blocks granted: %w", lease.UsableBlocks, fetchPages, paging.ErrNotFound)
 	}
 
 	times.Add(elapsed)

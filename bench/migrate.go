@@ -190,7 +190,7 @@ func (b *migration) close(ctx context.Context) error {
 func (b *migration) write(ctx context.Context, node int, first int, hashes []paging.BlockHash) error {
 	outcomes, err := b.nodes[node].WriteBlocks(
 		ctx,
-		client.ReserveRequest{Namespace: b.ns, Hashes: hashes, First: first, Timeout: workload.ReserveTimeout},
+		client.ReserveRequest{Namespace: b.ns, Hashes: hashes, FirstBlock: first, Timeout: workload.ReserveTimeout},
 		client.CommitOptions{},
 		func(row, part int, dst []byte) error {
 			b.content.Fill(dst, b.pageID(hashes[row], part))
@@ -233,7 +233,7 @@ func (b *migration) migrate(ctx context.Context, session string, to int) (*clien
 		return nil, err
 	}
 
-	if progress == nil || !progress.Moved() {
+	if progress == nil || !progress.Succeeded() {
 		return nil, fmt.Errorf("session %s did not migrate: %+v: %w", session, progress, paging.ErrUnavailable)
 	}
 	return progress, nil
@@ -545,7 +545,7 @@ type MigrateReport struct {
 	RatioToCopy     float64 `json:"ratio_to_copy"`
 	CPURatio        float64 `json:"cpu_ratio"`         // total CPU time relative to the baseline
 	FirstFetchRatio float64 `json:"first_fetch_ratio"` // first fetch on the target relative to a repeat
-	Moves           int     `json:"moves"`
+	SmallMigrations int     `json:"moves"`
 	PauseMS         float64 `json:"pause_ms"` // p99 of the longest append gap per migration
 	PauseP50MS      float64 `json:"pause_p50_ms"`
 	BaselinePauseMS float64 `json:"calm_ms"` // the same without a migration
@@ -564,7 +564,7 @@ func (b *migration) report() *MigrateReport {
 		Rounds:          b.cfg.Rounds,
 		Seconds:         report.Median(b.migrateSeconds),
 		CopySeconds:     report.Median(b.copySeconds),
-		Moves:           b.cfg.SmallSessions,
+		SmallMigrations: b.cfg.SmallSessions,
 		PauseMS:         pauses.P99 / 1e3,
 		PauseP50MS:      pauses.P50 / 1e3,
 		BaselinePauseMS: baselineGap.P99 / 1e3,
@@ -587,7 +587,7 @@ func (r *MigrateReport) Rows() []report.Row {
 			"workload",
 			units.FormatBytes(r.Bytes),
 			fmt.Sprintf("%d large migrations, %d small ones with appends every %v; %s pages, three nodes",
-				r.Rounds, r.Moves, appendInterval, units.FormatBytes(r.PageBytes)),
+				r.Rounds, r.SmallMigrations, appendInterval, units.FormatBytes(r.PageBytes)),
 		),
 		report.NewRow(
 			"network",

@@ -64,8 +64,8 @@ func NVMe(ctx context.Context, cfg NVMeConfig) (_ *NVMeReport, err error) {
 		return nil, fmt.Errorf("pages of 2 MiB: %w", err)
 	}
 
-	rep.WriteRatio = rep.WriteBytesPerS / rep.RawWriteBytesPerS
-	rep.ReadRatio = rep.ReadBytesPerS / rep.RawReadBytesPerS
+	rep.WriteRatio = rep.WriteBytesPerSecond / rep.RawWriteBytesPerSecond
+	rep.ReadRatio = rep.ReadBytesPerSecond / rep.RawReadBytesPerSecond
 	rep.WrongPages = b.wrong
 	return rep, nil
 }
@@ -151,7 +151,7 @@ func (s *tierFixture) open(ctx context.Context) (err error) {
 func (s *tierFixture) awaitSegments(ctx context.Context) error {
 	tick := time.NewTicker(20 * time.Millisecond)
 	defer tick.Stop()
-	for s.tier.Usage().HeldBytes+s.config.BudgetBytes/16 < s.config.BudgetBytes {
+	for s.tier.Usage().AllocatedBytes+s.config.BudgetBytes/16 < s.config.BudgetBytes {
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
@@ -167,7 +167,7 @@ func (s *tierFixture) prepare(first int) (count int) {
 	for i := range count {
 		b := s.chunk[i*s.pageBytes:][:s.pageBytes]
 		s.content.Fill(b, s.pages[first+i].ID)
-		s.pages[first+i].Sum = paging.Checksum(b)
+		s.pages[first+i].Checksum = paging.Checksum(b)
 	}
 	return count
 }
@@ -234,16 +234,16 @@ func (b *nvmeBench) measureSmallPages(ctx context.Context, rep *NVMeReport) (err
 		return fmt.Errorf("write: %w", err)
 	}
 
-	rep.WriteBytesPerS = tierRate
-	rep.RawWriteBytesPerS = rawRate
+	rep.WriteBytesPerSecond = tierRate
+	rep.RawWriteBytesPerSecond = rawRate
 	if err := s.reopenCold(ctx, rep); err != nil {
 		return err
 	}
-	if rep.ReadBytesPerS, rep.RawReadBytesPerS, err = b.readRounds(ctx, s, raw, 1); err != nil {
+	if rep.ReadBytesPerSecond, rep.RawReadBytesPerSecond, err = b.readRounds(ctx, s, raw, 1); err != nil {
 		return fmt.Errorf("read: %w", err)
 	}
 
-	if rep.Read4BytesPerS, rep.RawRead4BytesPerS, err = b.readRounds(ctx, s, raw, nvmeReaders); err != nil {
+	if rep.Read4BytesPerSecond, rep.RawRead4BytesPerSecond, err = b.readRounds(ctx, s, raw, nvmeReaders); err != nil {
 		return fmt.Errorf("read: %w", err)
 	}
 	return b.churn(ctx, s, rep)
@@ -263,10 +263,10 @@ func (b *nvmeBench) measureLargePages(ctx context.Context, rep *NVMeReport) (err
 	}
 	defer raw.File.Close()
 
-	if rep.Write2MBytesPerS, rep.RawWrite2MBytesPerS, err = b.writeRounds(ctx, s, raw, 1); err != nil {
+	if rep.Write2MBytesPerSecond, rep.RawWrite2MBytesPerSecond, err = b.writeRounds(ctx, s, raw, 1); err != nil {
 		return err
 	}
-	rep.Read2MBytesPerS, rep.RawRead2MBytesPerS, err = b.readRounds(ctx, s, raw, 1)
+	rep.Read2MBytesPerSecond, rep.RawRead2MBytesPerSecond, err = b.readRounds(ctx, s, raw, 1)
 	return err
 }
 
@@ -458,25 +458,25 @@ func measureRate(bytes int, do func() error) (float64, error) {
 
 // NVMeReport is the result of "bench nvme".
 type NVMeReport struct {
-	PageBytes           int64            `json:"page_bytes"`
-	Bytes               int64            `json:"bytes"` // data set size
-	WriteBytesPerS      float64          `json:"write_bytes_per_s"`
-	ReadBytesPerS       float64          `json:"read_bytes_per_s"`
-	RawWriteBytesPerS   float64          `json:"raw_write_bytes_per_s"`
-	RawReadBytesPerS    float64          `json:"raw_read_bytes_per_s"`
-	WriteRatio          float64          `json:"write_ratio"`
-	ReadRatio           float64          `json:"read_ratio"`
-	WriteAmplification  float64          `json:"write_amplification"`
-	SpaceAmplification  float64          `json:"space_amplification"`
-	ReadUnderWriteUS    report.Quantiles `json:"read_under_write_us"`
-	CachedBytes         int64            `json:"cached_bytes"` // in the page cache before the cold read
-	WrongPages          int64            `json:"wrong_pages"`
-	Read4BytesPerS      float64          `json:"read4_bytes_per_s"` // 4 readers
-	RawRead4BytesPerS   float64          `json:"raw_read4_bytes_per_s"`
-	Write2MBytesPerS    float64          `json:"write_2m_bytes_per_s"` // pages of 2 MiB
-	RawWrite2MBytesPerS float64          `json:"raw_write_2m_bytes_per_s"`
-	Read2MBytesPerS     float64          `json:"read_2m_bytes_per_s"`
-	RawRead2MBytesPerS  float64          `json:"raw_read_2m_bytes_per_s"`
+	PageBytes                int64            `json:"page_bytes"`
+	Bytes                    int64            `json:"bytes"` // data set size
+	WriteBytesPerSecond      float64          `json:"write_bytes_per_s"`
+	ReadBytesPerSecond       float64          `json:"read_bytes_per_s"`
+	RawWriteBytesPerSecond   float64          `json:"raw_write_bytes_per_s"`
+	RawReadBytesPerSecond    float64          `json:"raw_read_bytes_per_s"`
+	WriteRatio               float64          `json:"write_ratio"`
+	ReadRatio                float64          `json:"read_ratio"`
+	WriteAmplification       float64          `json:"write_amplification"`
+	SpaceAmplification       float64          `json:"space_amplification"`
+	ReadUnderWriteUS         report.Quantiles `json:"read_under_write_us"`
+	CachedBytes              int64            `json:"cached_bytes"` // in the page cache before the cold read
+	WrongPages               int64            `json:"wrong_pages"`
+	Read4BytesPerSecond      float64          `json:"read4_bytes_per_s"` // 4 readers
+	RawRead4BytesPerSecond   float64          `json:"raw_read4_bytes_per_s"`
+	Write2MBytesPerSecond    float64          `json:"write_2m_bytes_per_s"` // pages of 2 MiB
+	RawWrite2MBytesPerSecond float64          `json:"raw_write_2m_bytes_per_s"`
+	Read2MBytesPerSecond     float64          `json:"read_2m_bytes_per_s"`
+	RawRead2MBytesPerSecond  float64          `json:"raw_read_2m_bytes_per_s"`
 }
 
 // Rows implements Report.
@@ -494,14 +494,14 @@ func (r *NVMeReport) Rows() []report.Row {
 		),
 		report.NewRow(
 			"write",
-			report.FormatRate(r.WriteBytesPerS),
-			versusRaw(r.WriteBytesPerS, r.RawWriteBytesPerS)+", "+
+			report.FormatRate(r.WriteBytesPerSecond),
+			versusRaw(r.WriteBytesPerSecond, r.RawWriteBytesPerSecond)+", "+
 				report.FormatTarget(r.WriteRatio >= .8, "at least 0.80"),
 		),
 		report.NewRow(
 			"read, cold",
-			report.FormatRate(r.ReadBytesPerS),
-			versusRaw(r.ReadBytesPerS, r.RawReadBytesPerS)+", "+
+			report.FormatRate(r.ReadBytesPerSecond),
+			versusRaw(r.ReadBytesPerSecond, r.RawReadBytesPerSecond)+", "+
 				report.FormatTarget(r.ReadRatio >= .85, "at least 0.85"),
 		),
 		report.NewRow("write amplification", report.FormatRatio(r.WriteAmplification),
@@ -515,12 +515,12 @@ func (r *NVMeReport) Rows() []report.Row {
 			),
 		),
 		report.NewRow("read while writing", r.ReadUnderWriteUS.String(), ""),
-		report.NewRow("read, 4 readers", report.FormatRate(r.Read4BytesPerS),
-			versusRaw(r.Read4BytesPerS, r.RawRead4BytesPerS)),
-		report.NewRow("write, 2 MiB pages", report.FormatRate(r.Write2MBytesPerS),
-			versusRaw(r.Write2MBytesPerS, r.RawWrite2MBytesPerS)),
-		report.NewRow("read, 2 MiB pages", report.FormatRate(r.Read2MBytesPerS),
-			versusRaw(r.Read2MBytesPerS, r.RawRead2MBytesPerS)),
+		report.NewRow("read, 4 readers", report.FormatRate(r.Read4BytesPerSecond),
+			versusRaw(r.Read4BytesPerSecond, r.RawRead4BytesPerSecond)),
+		report.NewRow("write, 2 MiB pages", report.FormatRate(r.Write2MBytesPerSecond),
+			versusRaw(r.Write2MBytesPerSecond, r.RawWrite2MBytesPerSecond)),
+		report.NewRow("read, 2 MiB pages", report.FormatRate(r.Read2MBytesPerSecond),
+			versusRaw(r.Read2MBytesPerSecond, r.RawRead2MBytesPerSecond)),
 		report.NewRow("in the page cache", units.FormatBytes(r.CachedBytes), "when the cold read began"),
 		report.NewRow("wrong pages", fmt.Sprint(r.WrongPages), "must be 0"),
 	}

@@ -25,21 +25,21 @@ type Outage struct {
 	RejoinMS float64 `json:"found_ms"`
 }
 
-// KillTarget selects the node to kill.
-type KillTarget int
+// OutageTarget selects the node to kill.
+type OutageTarget int
 
 // Kill targets.
 const (
-	KillLeader KillTarget = iota + 1
-	KillFollower
+	TargetLeader OutageTarget = iota + 1
+	TargetFollower
 )
 
 // killPoints maps request indexes to the node to kill.
-func (r *ClusterRun) killPoints() map[int]KillTarget {
+func (r *ClusterRun) killPoints() map[int]OutageTarget {
 	if !r.Config.Kills {
 		return nil
 	}
-	return map[int]KillTarget{r.Config.Requests / 3: KillLeader, r.Config.Requests * 2 / 3: KillFollower}
+	return map[int]OutageTarget{r.Config.Requests / 3: TargetLeader, r.Config.Requests * 2 / 3: TargetFollower}
 }
 
 // PlannedOutage is an outage that PrepareOutage has set up and RunOutage will carry out.
@@ -58,7 +58,7 @@ const (
 
 // PrepareOutage chooses a victim, stores unique durable blocks on it and waits until a peer can
 // locate them.
-func (r *ClusterRun) PrepareOutage(ctx context.Context, k KillTarget) (*PlannedOutage, error) {
+func (r *ClusterRun) PrepareOutage(ctx context.Context, k OutageTarget) (*PlannedOutage, error) {
 	ctx, cancel := context.WithTimeout(ctx, RecoveryTimeout)
 	defer cancel()
 
@@ -68,7 +68,7 @@ func (r *ClusterRun) PrepareOutage(ctx context.Context, k KillTarget) (*PlannedO
 	}
 
 	outage := &PlannedOutage{Victim: leader, leader: true}
-	if k == KillFollower {
+	if k == TargetFollower {
 		outage.Victim = r.pickFollower(leader)
 		outage.leader = false
 	}
@@ -129,7 +129,7 @@ func (r *ClusterRun) RunOutage(ctx context.Context, outage *PlannedOutage) error
 		return err
 	}
 	if err := r.AwaitFetch(ctx, writer, outage.Probes); err != nil {
-		r.LostDurable += int64(len(outage.Probes))
+		r.LostDurableBlocks += int64(len(outage.Probes))
 		r.Stats.RecordError("%v", err)
 	}
 
@@ -199,7 +199,7 @@ func (r *ClusterRun) awaitVisible(ctx context.Context, node int, hashes []paging
 	e := r.Engines[node]
 	err := harness.Poll(ctx, func() (bool, error) {
 		p, err := e.Client.Lookup(ctx, e.Namespace, hashes, paging.PartSet{})
-		return p.Usable == len(hashes), err
+		return p.UsableBlocks == len(hashes), err
 	})
 	if err != nil {
 		return fmt.Errorf("wait for node %d to locate remote blocks: %w", node+1, err)
@@ -220,7 +220,7 @@ func (r *ClusterRun) AwaitFetch(ctx context.Context, node int, hashes []paging.B
 			return false, err
 		}
 		e.VerifyPrefix(lease, hashes) // records wrong pages in the statistics
-		return lease.Usable == len(hashes), lease.Release(ctx)
+		return lease.UsableBlocks == len(hashes), lease.Release(ctx)
 	})
 	if err != nil {
 		return fmt.Errorf("wait for node %d to fetch remote blocks: %w", node+1, err)

@@ -29,31 +29,31 @@ func Policy(cfg PolicyConfig) (*PolicyReport, error) {
 	}
 
 	return &PolicyReport{
-		Trace:       trace.Name,
-		Policy:      cfg.Policy,
-		Capacity:    cfg.Capacity,
-		BlockTokens: cfg.BlockTokens,
-		Requests:    res.Requests,
-		Blocks:      res.Blocks,
-		Hit:         res.HitRate(),
-		TokenHit:    res.TokenHitRate(),
-		Evicted:     res.Evicted,
-		BestHit:     sim.Optimal(cfg.Capacity, input).HitRate(),
+		Trace:        trace.Name,
+		Policy:       cfg.Policy,
+		Capacity:     cfg.Capacity,
+		BlockTokens:  cfg.BlockTokens,
+		Requests:     res.Requests,
+		Blocks:       res.Blocks,
+		HitRate:      res.HitRate(),
+		TokenHitRate: res.TokenHitRate(),
+		Evicted:      res.Evicted,
+		MaxHitRate:   sim.Optimal(cfg.Capacity, input).HitRate(),
 	}, nil
 }
 
 // PolicyReport is the result of "bench policy".
 type PolicyReport struct {
-	Trace       string  `json:"trace"`
-	Policy      string  `json:"policy"`
-	Capacity    int64   `json:"capacity"` // blocks
-	BlockTokens int64   `json:"block_tokens"`
-	Requests    int64   `json:"requests"`
-	Blocks      int64   `json:"blocks"`
-	Hit         float64 `json:"hit"`
-	TokenHit    float64 `json:"token_hit"`
-	BestHit     float64 `json:"best_hit"` // block hit rate of the offline optimum
-	Evicted     int64   `json:"evicted"`
+	Trace        string  `json:"trace"`
+	Policy       string  `json:"policy"`
+	Capacity     int64   `json:"capacity"` // blocks
+	BlockTokens  int64   `json:"block_tokens"`
+	Requests     int64   `json:"requests"`
+	Blocks       int64   `json:"blocks"`
+	HitRate      float64 `json:"hit"`
+	TokenHitRate float64 `json:"token_hit"`
+	MaxHitRate   float64 `json:"best_hit"` // block hit rate of the offline optimum
+	Evicted      int64   `json:"evicted"`
 }
 
 // Rows implements Report.
@@ -61,9 +61,9 @@ func (r *PolicyReport) Rows() []report.Row {
 	return []report.Row{
 		report.NewRow("policy", r.Policy, fmt.Sprintf("%d blocks of %d tokens", r.Capacity, r.BlockTokens)),
 		report.NewRow("trace", r.Trace, fmt.Sprintf("%d requests, %d blocks", r.Requests, r.Blocks)),
-		report.NewRow("block hit rate", report.FormatFraction(r.Hit),
-			"offline optimum "+report.FormatFraction(r.BestHit)),
-		report.NewRow("token hit rate", report.FormatFraction(r.TokenHit), ""),
+		report.NewRow("block hit rate", report.FormatFraction(r.HitRate),
+			"offline optimum "+report.FormatFraction(r.MaxHitRate)),
+		report.NewRow("token hit rate", report.FormatFraction(r.TokenHitRate), ""),
 		report.NewRow("blocks evicted", fmt.Sprint(r.Evicted), ""),
 	}
 }

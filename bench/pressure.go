@@ -135,7 +135,7 @@ func (e *pressureEngine) save(ctx context.Context, hashes []paging.BlockHash, fi
 		if e.err != nil {
 			return
 		}
-		req := client.ReserveRequest{Namespace: e.ns, Hashes: batch, First: first, Timeout: timeout}
+		req := client.ReserveRequest{Namespace: e.ns, Hashes: batch, FirstBlock: first, Timeout: timeout}
 		_, e.err = e.client.WriteBlocks(
 			ctx,
 			req,
@@ -163,7 +163,7 @@ func (e *pressureEngine) fetch(ctx context.Context, hashes []paging.BlockHash) (
 		return nil, 0
 	}
 
-	for row := range lease.Usable {
+	for row := range lease.UsableBlocks {
 		page, ok := lease.Page(row, 0)
 		if !ok || (workload.Content{}).Check(page.Bytes(), e.pageID(hashes[row])) >= 0 {
 			e.err = fmt.Errorf("block %d has the wrong content: %w", row, paging.ErrCorrupt)
@@ -237,7 +237,7 @@ func (n *pressureNode) runMixedLoad(ctx context.Context, result *MixedLoad) erro
 	})
 
 	result.HotRAMHitRate = float64(hitBytes.Load()) / float64(hotBytes.Load())
-	result.RequestsPerS = float64(requests*len(pageSizes)) / time.Since(start).Seconds()
+	result.RequestsPerSecond = float64(requests*len(pageSizes)) / time.Since(start).Seconds()
 	return err
 }
 
@@ -316,16 +316,16 @@ func (n *pressureNode) runDiskReads(ctx context.Context, r *PressureReport) erro
 		<-done
 	}
 
-	r.SmallPageBytesPerS = bytesOf(small) / report.Median(smallTimes)
-	r.LargePageBytesPerS = bytesOf(large) / report.Median(largeTimes)
-	r.ShortAloneUS, r.ShortBehindUS = 1e6*report.Median(alone), 1e6*report.Median(behind)
+	r.SmallPageBytesPerSecond = bytesOf(small) / report.Median(smallTimes)
+	r.LargePageBytesPerSecond = bytesOf(large) / report.Median(largeTimes)
+	r.ShortAloneUS, r.ShortBehindLongUS = 1e6*report.Median(alone), 1e6*report.Median(behind)
 	return errors.Join(err, small.close(), large.close(), short.close())
 }
 
 // MixedLoad is the result of several engines reading and writing a full cache.
 type MixedLoad struct {
-	HotRAMHitRate float64 `json:"hot_ram_hit_rate"`
-	RequestsPerS  float64 `json:"requests_per_s"`
+	HotRAMHitRate     float64 `json:"hot_ram_hit_rate"`
+	RequestsPerSecond float64 `json:"requests_per_s"`
 }
 
 // PressureReport is the result of "bench pressure".
@@ -337,11 +337,11 @@ type PressureReport struct {
 	IdleHitUS      report.Quantiles `json:"idle_hit_us"`
 	BusyHitUS      report.Quantiles `json:"busy_hit_us"`
 
-	ShortAloneUS       float64 `json:"short_disk_fetch_alone_us"`
-	ShortBehindUS      float64 `json:"short_disk_fetch_behind_us"`
-	SmallPageBytesPerS float64 `json:"read_32k_bytes_per_s"`
-	LargePageBytesPerS float64 `json:"read_640k_bytes_per_s"`
-	WriteAmplification float64 `json:"write_amplification"`
+	ShortAloneUS            float64 `json:"short_disk_fetch_alone_us"`
+	ShortBehindLongUS       float64 `json:"short_disk_fetch_behind_us"`
+	SmallPageBytesPerSecond float64 `json:"read_32k_bytes_per_s"`
+	LargePageBytesPerSecond float64 `json:"read_640k_bytes_per_s"`
+	WriteAmplification      float64 `json:"write_amplification"`
 }
 
 // Rows implements Report.
@@ -350,7 +350,7 @@ func (r *PressureReport) Rows() []report.Row {
 		return report.NewRow(
 			name,
 			report.FormatFraction(m.HotRAMHitRate),
-			fmt.Sprintf("%.0f requests/s", m.RequestsPerS),
+			fmt.Sprintf("%.0f requests/s", m.RequestsPerSecond),
 		)
 	}
 	atLeast := func(ratio, target float64) report.Row {
@@ -377,11 +377,11 @@ func (r *PressureReport) Rows() []report.Row {
 			report.FormatMicros(r.BusyHitUS.P99), r.BusyHitUS.String()),
 		atMost("  ratio", r.BusyHitUS.P99/r.IdleHitUS.P99, 5),
 		report.NewRow("8 pages from disk, alone", report.FormatMicros(r.ShortAloneUS), "640 KiB each"),
-		report.NewRow("8 pages behind a long fetch", report.FormatMicros(r.ShortBehindUS), ""),
-		atMost("  ratio", r.ShortBehindUS/r.ShortAloneUS, 3),
-		report.NewRow("disk read, 640 KiB pages", report.FormatRate(r.LargePageBytesPerS), ""),
-		report.NewRow("disk read, 32 KiB pages", report.FormatRate(r.SmallPageBytesPerS), ""),
-		atLeast(r.SmallPageBytesPerS/r.LargePageBytesPerS, 0.6),
+		report.NewRow("8 pages behind a long fetch", report.FormatMicros(r.ShortBehindLongUS), ""),
+		atMost("  ratio", r.ShortBehindLongUS/r.ShortAloneUS, 3),
+		report.NewRow("disk read, 640 KiB pages", report.FormatRate(r.LargePageBytesPerSecond), ""),
+		report.NewRow("disk read, 32 KiB pages", report.FormatRate(r.SmallPageBytesPerSecond), ""),
+		atLeast(r.SmallPageBytesPerSecond/r.LargePageBytesPerSecond, 0.6),
 		atMost("write amplification, new disk", r.WriteAmplification, 1.1),
 	}
 }

@@ -72,7 +72,7 @@ func Replay(ctx context.Context, cfg ReplayConfig) (_ *ReplayReport, err error) 
 	defer func() { err = errors.Join(err, n.Close(ctx)) }()
 
 	r := &replay{cfg: &cfg, node: n, ledger: workload.NewLedger()}
-	if r.best, err = cfg.Trace.Best(r.requests(), cfg.BlockTokens); err != nil {
+	if r.best, err = cfg.Trace.ReplayUnlimited(r.requests(), cfg.BlockTokens); err != nil {
 		return nil, err
 	}
 	if err := r.openEngines(ctx); err != nil {
@@ -113,17 +113,17 @@ func (r *replay) openEngines(ctx context.Context) error {
 		}
 
 		e := &workload.Engine{
-			Client:   c,
-			Content:  workload.Content{Seed: r.cfg.Seed, KV: r.cfg.Decodes > 0},
-			Ledger:   r.ledger,
-			Stats:    &r.stats,
-			Parts:    1,
-			Streamed: r.cfg.Stream,
+			Client:  c,
+			Content: workload.Content{Seed: r.cfg.Seed, KV: r.cfg.Decodes > 0},
+			Ledger:  r.ledger,
+			Stats:   &r.stats,
+			Parts:   1,
+			Remote:  r.cfg.Stream,
 		}
 
 		r.engines = append(r.engines, e)
 		if r.cfg.Node.HBM > 0 && !r.cfg.Stream {
-			e.WantedTier = client.TierHBM
+			e.TargetTier = client.TierHBM
 		}
 		if r.cfg.Decodes > 0 {
 			if e.Decoder, err = workload.NewDecoder(r.cfg.Seed + uint64(i)); err != nil {

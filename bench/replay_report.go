@@ -11,8 +11,8 @@ import (
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
-// HitByTier counts blocks by the tier they were served from.
-type HitByTier struct {
+// TierHits counts blocks by the tier they were served from.
+type TierHits struct {
 	HBM    int64 `json:"hbm"`
 	RAM    int64 `json:"ram"`
 	NVMe   int64 `json:"nvme"`
@@ -20,7 +20,7 @@ type HitByTier struct {
 }
 
 // Sum returns the total across tiers.
-func (h HitByTier) Sum() int64 { return h.HBM + h.RAM + h.NVMe + h.Remote }
+func (h TierHits) Sum() int64 { return h.HBM + h.RAM + h.NVMe + h.Remote }
 
 // BytesByPath counts payload bytes by data path.
 type BytesByPath struct {
@@ -39,13 +39,13 @@ type ReplayReport struct {
 	FailedRequests      int64            `json:"failed_requests"`      // any other error, or a missed deadline
 	Blocks              int64            `json:"blocks"`
 	HitBlocks           int64            `json:"hit_blocks"` // verified by the client
-	Hit                 float64          `json:"hit"`
-	BestHit             float64          `json:"best_hit"` // with an unlimited cache
-	HitByTier           HitByTier        `json:"hit_by_tier"`
-	TokenHit            float64          `json:"token_hit"`
-	BestTokenHit        float64          `json:"best_token_hit"`
+	HitRate             float64          `json:"hit"`
+	MaxHitRate          float64          `json:"best_hit"` // with an unlimited cache
+	HitsByTier          TierHits         `json:"hit_by_tier"`
+	TokenHitRate        float64          `json:"token_hit"`
+	MaxTokenHitRate     float64          `json:"best_token_hit"`
 	WrongPages          int64            `json:"wrong_pages"`         // content mismatches
-	LostPages           int64            `json:"lost_pages"`          // reused while leased
+	LeaseViolations     int64            `json:"lost_pages"`          // reused while leased
 	PhantomBlocks       int64            `json:"phantom_blocks"`      // served though never committed
 	CorruptPages        int64            `json:"corrupt_pages"`       // detected by the node; became misses
 	DurableBlocks       int64            `json:"durable_blocks"`      // acknowledged as durable before a kill
@@ -76,16 +76,24 @@ func (r *ReplayReport) Rows() []report.Row {
 			fmt.Sprintf("%d served, %d while the node was down, %d failed",
 				r.ServedRequests, r.UnavailableRequests, r.FailedRequests),
 		),
-		report.NewRow("hit rate, blocks", report.FormatFraction(r.Hit),
-			fmt.Sprintf("upper bound %s (%d of %d blocks)", report.FormatFraction(r.BestHit), r.HitBlocks, r.Blocks)),
-		report.NewRow("hit rate, tokens", report.FormatFraction(r.TokenHit),
-			fmt.Sprintf("upper bound %s", report.FormatFraction(r.BestTokenHit))),
-		report.NewRow("  hits from HBM", fmt.Sprint(r.HitByTier.HBM),
-			report.FormatPercent(r.HitByTier.HBM, r.HitBlocks)),
-		report.NewRow("  hits from RAM", fmt.Sprint(r.HitByTier.RAM),
-			report.FormatPercent(r.HitByTier.RAM, r.HitBlocks)),
-		report.NewRow("  hits from NVMe", fmt.Sprint(r.HitByTier.NVMe),
-			report.FormatPercent(r.HitByTier.NVMe, r.HitBlocks)),
+		report.NewRow(
+			"hit rate, blocks",
+			report.FormatFraction(r.HitRate),
+			fmt.Sprintf(
+				"upper bound %s (%d of %d blocks)",
+				report.FormatFraction(r.MaxHitRate),
+				r.HitBlocks,
+				r.Blocks,
+			),
+		),
+		report.NewRow("hit rate, tokens", report.FormatFraction(r.TokenHitRate),
+			fmt.Sprintf("upper bound %s", report.FormatFraction(r.MaxTokenHitRate))),
+		report.NewRow("  hits from HBM", fmt.Sprint(r.HitsByTier.HBM),
+			report.FormatPercent(r.HitsByTier.HBM, r.HitBlocks)),
+		report.NewRow("  hits from RAM", fmt.Sprint(r.HitsByTier.RAM),
+			report.FormatPercent(r.HitsByTier.RAM, r.HitBlocks)),
+		report.NewRow("  hits from NVMe", fmt.Sprint(r.HitsByTier.NVMe),
+			report.FormatPercent(r.HitsByTier.NVMe, r.HitBlocks)),
 		report.NewRow("stored", fmt.Sprint(r.CommittedBlocks),
 			fmt.Sprintf("%d blocks rejected for lack of space", r.RefusedBlocks)),
 		report.NewRow("read in place", units.FormatBytes(r.BytesByPath.InPlace), "zero-copy"),
@@ -100,7 +108,7 @@ func (r *ReplayReport) Rows() []report.Row {
 		report.NewRow("fetch", r.FetchUS.String(), ""),
 		report.NewRow("commit", r.CommitUS.String(), ""),
 		report.NewRow("wrong pages", fmt.Sprint(r.WrongPages), "must be 0"),
-		report.NewRow("lost pages", fmt.Sprint(r.LostPages), "reused while leased; must be 0"),
+		report.NewRow("lost pages", fmt.Sprint(r.LeaseViolations), "reused while leased; must be 0"),
 		report.NewRow("phantom blocks", fmt.Sprint(r.PhantomBlocks), "must be 0"),
 		report.NewRow("corrupt pages", fmt.Sprint(r.CorruptPages), "detected by the node and treated as misses"),
 	)
@@ -146,16 +154,16 @@ func (r *ReplayReport) Err() error {
 		)
 	}
 
-	if r.HitBlocks != r.HitByTier.Sum() {
+	if r.HitBlocks != r.HitsByTier.Sum() {
 		errs = append(errs,
-			fmt.Errorf("hit count mismatch: %d in total, %d summed over tiers", r.HitBlocks, r.HitByTier.Sum()))
+			fmt.Errorf("hit count mismatch: %d in total, %d summed over tiers", r.HitBlocks, r.HitsByTier.Sum()))
 	}
 
 	for _, c := range []struct {
 		n    int64
 		what string
 	}{
-		{r.WrongPages, "wrong pages"}, {r.LostPages, "pages reused while leased"}, {r.PhantomBlocks, "phantom blocks"},
+		{r.WrongPages, "wrong pages"}, {r.LeaseViolations, "pages reused while leased"}, {r.PhantomBlocks, "phantom blocks"},
 		{r.LostDurableBlocks, "lost durable blocks"}, {r.FailedRequests, "failed requests"},
 		{r.unexpectedCorruption(), "unexpected corrupt pages"},
 	} {
@@ -180,36 +188,36 @@ func (r *ReplayReport) unexpectedCorruption() int64 {
 func newReplayReport(stats *workload.Stats, requests int64, best sim.Result, diskReadBytes int64) *ReplayReport {
 	return &ReplayReport{
 		Requests:            requests,
-		ServedRequests:      stats.Served.Load(),
-		UnavailableRequests: stats.Unavailable.Load(),
-		FailedRequests:      stats.Failed.Load(),
+		ServedRequests:      stats.ServedRequests.Load(),
+		UnavailableRequests: stats.UnavailableRequests.Load(),
+		FailedRequests:      stats.FailedRequests.Load(),
 		Blocks:              stats.Blocks.Load(),
 		HitBlocks:           stats.HitBlocks.Load(),
-		Hit:                 sim.Rate(stats.HitBlocks.Load(), stats.Blocks.Load()),
-		BestHit:             best.HitRate(),
-		TokenHit:            sim.Rate(stats.HitTokens.Load(), stats.Tokens.Load()),
-		BestTokenHit:        best.TokenHitRate(),
-		HitByTier: HitByTier{
+		HitRate:             sim.Rate(stats.HitBlocks.Load(), stats.Blocks.Load()),
+		MaxHitRate:          best.HitRate(),
+		TokenHitRate:        sim.Rate(stats.HitTokens.Load(), stats.Tokens.Load()),
+		MaxTokenHitRate:     best.TokenHitRate(),
+		HitsByTier: TierHits{
 			HBM: stats.HitsByTier[client.TierHBM].Load(), RAM: stats.HitsByTier[client.TierRAM].Load(),
 			NVMe: stats.HitsByTier[client.TierNVMe].Load(), Remote: stats.HitsByTier[client.TierRemote].Load(),
 		},
-		WrongPages:      stats.Wrong.Load(),
-		LostPages:       stats.Lost.Load(),
-		PhantomBlocks:   stats.Phantom.Load(),
-		CorruptPages:    stats.Corrupt.Load(),
-		DurableBlocks:   stats.Durable.Load(),
-		CommittedBlocks: stats.Committed.Load(),
-		RefusedBlocks:   stats.Refused.Load(),
-		FetchUS:         stats.Fetch.Quantiles(),
-		CommitUS:        stats.Commit.Quantiles(),
+		WrongPages:      stats.WrongPages.Load(),
+		LeaseViolations: stats.LeaseViolations.Load(),
+		PhantomBlocks:   stats.PhantomBlocks.Load(),
+		CorruptPages:    stats.CorruptPages.Load(),
+		DurableBlocks:   stats.DurableBlocks.Load(),
+		CommittedBlocks: stats.CommittedBlocks.Load(),
+		RefusedBlocks:   stats.RefusedBlocks.Load(),
+		FetchUS:         stats.FetchLatency.Quantiles(),
+		CommitUS:        stats.CommitLatency.Quantiles(),
 		BytesByPath: BytesByPath{
-			InPlace:    stats.InPlace.Load(),
-			Staged:     stats.Staged.Load(),
-			StreamRead: stats.Read.Load(),
-			StreamSent: stats.Written.Load(),
+			InPlace:    stats.InPlaceBytes.Load(),
+			Staged:     stats.StagedBytes.Load(),
+			StreamRead: stats.StreamReadBytes.Load(),
+			StreamSent: stats.StreamWrittenBytes.Load(),
 			NVMeRead:   diskReadBytes,
 		},
-		DecodedRequests: stats.Decoded.Load(),
+		DecodedRequests: stats.DecodedRequests.Load(),
 		WrongDecodes:    stats.WrongDecodes.Load(),
 		DecodeRelErr:    stats.RelErr,
 		FirstErrors:     stats.Errors(),

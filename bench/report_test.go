@@ -154,7 +154,7 @@ func TestReplayReportErr(t *testing.T) {
 		ServedRequests:      9,
 		UnavailableRequests: 1,
 		HitBlocks:           3,
-		HitByTier:           bench.HitByTier{RAM: 1, NVMe: 2},
+		HitsByTier:          bench.TierHits{RAM: 1, NVMe: 2},
 	}
 
 	if err := good.Err(); err != nil {
@@ -163,9 +163,9 @@ func TestReplayReportErr(t *testing.T) {
 
 	for name, mutate := range map[string]func(*bench.ReplayReport){
 		"requests do not add up": func(r *bench.ReplayReport) { r.ServedRequests-- },
-		"hits do not add up":     func(r *bench.ReplayReport) { r.HitByTier.RAM++ },
+		"hits do not add up":     func(r *bench.ReplayReport) { r.HitsByTier.RAM++ },
 		"wrong page":             func(r *bench.ReplayReport) { r.WrongPages = 1 },
-		"lost page":              func(r *bench.ReplayReport) { r.LostPages = 1 },
+		"lost page":              func(r *bench.ReplayReport) { r.LeaseViolations = 1 },
 		"phantom":                func(r *bench.ReplayReport) { r.PhantomBlocks = 1 },
 		"durable lost":           func(r *bench.ReplayReport) { r.LostDurableBlocks = 1 },
 		"failed": func(r *bench.ReplayReport) {

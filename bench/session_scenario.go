@@ -32,14 +32,14 @@ const (
 
 // SessionReport is the result of RunSessionScenario.
 type SessionReport struct {
-	Bytes       uint64  `json:"bytes"`        // session size after migration
-	BytesCopied uint64  `json:"bytes_copied"` // sent to the target
-	Seconds     float64 `json:"seconds"`      // migration time
-	PauseMS     float64 `json:"pause_ms"`     // longest gap between appends
-	Decodes     int64   `json:"decodes"`      // in-place attention runs on both nodes
-	RelErr      float64 `json:"relerr"`       // maximum error against float64
-	Recomputed  int64   `json:"recomputed"`   // session blocks missing on the target
-	WrongPages  int64   `json:"wrong_pages"`  // includes wrong decodes
+	Bytes            uint64  `json:"bytes"`        // session size after migration
+	BytesCopied      uint64  `json:"bytes_copied"` // sent to the target
+	Seconds          float64 `json:"seconds"`      // migration time
+	PauseMS          float64 `json:"pause_ms"`     // longest gap between appends
+	Decodes          int64   `json:"decodes"`      // in-place attention runs on both nodes
+	RelErr           float64 `json:"relerr"`       // maximum error against float64
+	RecomputedBlocks int64   `json:"recomputed"`   // session blocks missing on the target
+	WrongPages       int64   `json:"wrong_pages"`  // includes wrong decodes
 
 	DrainSeconds  float64 `json:"drain_seconds"`
 	DrainedBytes  uint64  `json:"drained_bytes"` // unique data copied to other nodes
@@ -145,21 +145,21 @@ func (s *sessionScenario) decode(ctx context.Context, writer *sessionWriter) err
 		lease, err := c.Fetch(
 			ctx,
 			client.FetchRequest{
-				Namespace: s.ns,
-				Hashes:    hashes,
-				Mode:      client.ModeSet,
-				Wanted:    client.TierHBM,
-				Timeout:   workload.FetchTimeout,
+				Namespace:  s.ns,
+				Hashes:     hashes,
+				Mode:       client.ModeSet,
+				TargetTier: client.TierHBM,
+				Timeout:    workload.FetchTimeout,
 			},
 		)
 		if err != nil {
 			return err
 		}
 
-		if lease.Usable != len(hashes) {
+		if lease.UsableBlocks != len(hashes) {
 			return errors.Join(
 				fmt.Errorf("fetched %d of %d blocks for decoding: %+v: %w",
-					lease.Usable, len(hashes), lease.Misses, paging.ErrUnavailable),
+					lease.UsableBlocks, len(hashes), lease.Misses, paging.ErrUnavailable),
 				lease.Release(ctx),
 			)
 		}
@@ -229,27 +229,27 @@ func (s *sessionScenario) resumeOnTarget(ctx context.Context, writer *sessionWri
 		lease, err := s.nodes[1].Fetch(
 			ctx,
 			client.FetchRequest{
-				Namespace: s.ns,
-				Hashes:    hashes,
-				First:     first,
-				Mode:      client.ModeSet,
-				Timeout:   workload.FetchTimeout,
+				Namespace:  s.ns,
+				Hashes:     hashes,
+				FirstBlock: first,
+				Mode:       client.ModeSet,
+				Timeout:    workload.FetchTimeout,
 			},
 		)
 		if err != nil {
 			return err
 		}
 
-		s.result.Recomputed += int64(len(hashes) - lease.Usable)
+		s.result.RecomputedBlocks += int64(len(hashes) - lease.UsableBlocks)
 
 		// A remote hit means that the migration left the block behind.
 		for _, t := range lease.Tiers {
 			if t == client.TierRemote {
-				s.result.Recomputed++
+				s.result.RecomputedBlocks++
 			}
 		}
 
-		if lease.Usable < len(hashes) {
+		if lease.UsableBlocks < len(hashes) {
 			if err := lease.Release(ctx); err != nil {
 				return err
 			}
@@ -271,16 +271,16 @@ func (s *sessionScenario) resumeOnTarget(ctx context.Context, writer *sessionWri
 func (s *sessionScenario) checkOnDevice(ctx context.Context, hashes []paging.BlockHash) error {
 	// Without a timeout, the fetch cannot promote blocks itself.
 	lease, err := s.nodes[1].Fetch(ctx,
-		client.FetchRequest{Namespace: s.ns, Hashes: hashes, Mode: client.ModeSet, Wanted: client.TierHBM})
+		client.FetchRequest{Namespace: s.ns, Hashes: hashes, Mode: client.ModeSet, TargetTier: client.TierHBM})
 	if err != nil {
 		return err
 	}
 
 	located, err := s.nodes[1].Lookup(ctx, s.ns, hashes, paging.PartSet{})
-	if err == nil && lease.Usable < len(hashes) && !slices.Contains(located.Tiers, client.TierNone) &&
+	if err == nil && lease.UsableBlocks < len(hashes) && !slices.Contains(located.Tiers, client.TierNone) &&
 		!slices.Contains(located.Tiers, client.TierRemote) {
 		err = fmt.Errorf("only %d of the first %d migrated blocks are in the target's HBM: %w",
-			lease.Usable, len(hashes), paging.ErrNotFound)
+			lease.UsableBlocks, len(hashes), paging.ErrNotFound)
 	}
 	return errors.Join(err, lease.Release(ctx))
 }
@@ -314,7 +314,7 @@ func (s *sessionScenario) drain(ctx context.Context) error {
 	finalStatus, err := s.admin.Drain(
 		ctx,
 		harness.NodeName(0),
-		admin.PlanOptions{Deadline: scenarioDrainTimeout},
+		admin.PlanOptions{Timeout: scenarioDrainTimeout},
 		false,
 		func(*admin.Proposal, *admin.PlanStatus) {},
 	)
@@ -344,7 +344,7 @@ func (s *sessionScenario) drain(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		s.result.AbsentBlocks += int64(len(hashes) - lease.Usable)
+		s.result.AbsentBlocks += int64(len(hashes) - lease.UsableBlocks)
 		if err := s.verifyGranted(ctx, lease, hashes); err != nil {
 			return err
 		}
@@ -359,7 +359,13 @@ func (s *sessionScenario) awaitVisible(ctx context.Context, hashes []paging.Bloc
 	defer tick.Stop()
 
 	for {
-		if p, err := s.nodes[1].Lookup(ctx, s.ns, hashes, paging.PartSet{}); err != nil || p.Usable == len(hashes) {
+		if p, err := s.nodes[1].Lookup(
+			ctx,
+			s.ns,
+			hashes,
+			paging.PartSet{},
+		); err != nil ||
+			p.UsableBlocks == len(hashes) {
 			return err
 		}
 
@@ -383,7 +389,7 @@ func (s *sessionScenario) fetchLoop(ctx, loadCtx context.Context, hashes []pagin
 		}
 
 		s.result.Fetches++
-		if lease.Usable < len(batch) {
+		if lease.UsableBlocks < len(batch) {
 			s.result.FailedFetches++
 		}
 		if err := s.verifyGranted(ctx, lease, batch); err != nil {
@@ -426,7 +432,7 @@ func (s *SessionReport) Rows() []report.Row {
 		report.NewRow("  pause", fmt.Sprintf("%.1f ms", s.PauseMS), "longest gap between appends"),
 		report.NewRow("  decoded in place", fmt.Sprint(s.Decodes),
 			fmt.Sprintf("before and after migration; max relative error %.1g", s.RelErr)),
-		report.NewRow("  recomputed blocks", fmt.Sprint(s.Recomputed), "missing on the target; must be 0"),
+		report.NewRow("  recomputed blocks", fmt.Sprint(s.RecomputedBlocks), "missing on the target; must be 0"),
 		report.NewRow("node drained", units.FormatBytes(int64(s.DrainedBytes)),
 			fmt.Sprintf("of unique data copied in %.2f s", s.DrainSeconds)),
 		report.NewRow("  failed fetches", fmt.Sprint(s.FailedFetches),
@@ -445,8 +451,8 @@ func (s *SessionReport) Err() error {
 		return fmt.Errorf("the migrated session has %d wrong pages", s.WrongPages)
 	case s.FailedFetches != 0 || s.AbsentBlocks != 0:
 		return fmt.Errorf("the drain caused %d failed fetches and lost %d blocks", s.FailedFetches, s.AbsentBlocks)
-	case s.Recomputed != 0:
-		return fmt.Errorf("%d session blocks were missing on the target", s.Recomputed)
+	case s.RecomputedBlocks != 0:
+		return fmt.Errorf("%d session blocks were missing on the target", s.RecomputedBlocks)
 	}
 	return nil
 }

@@ -42,16 +42,16 @@ func Simulate(cfg SimulateConfig) (*SimulateReport, error) {
 
 	return &SimulateReport{
 		PolicyReport: PolicyReport{
-			Trace:       cfg.Trace.Name,
-			Policy:      cfg.Policy,
-			Capacity:    cfg.Capacity,
-			BlockTokens: cfg.BlockTokens,
-			Requests:    res.Requests,
-			Blocks:      res.Blocks,
-			Hit:         res.HitRate(),
-			TokenHit:    res.TokenHitRate(),
-			Evicted:     res.Evicted,
-			BestHit:     sim.Optimal(cfg.Capacity*int64(cfg.Nodes), trace).HitRate(),
+			Trace:        cfg.Trace.Name,
+			Policy:       cfg.Policy,
+			Capacity:     cfg.Capacity,
+			BlockTokens:  cfg.BlockTokens,
+			Requests:     res.Requests,
+			Blocks:       res.Blocks,
+			HitRate:      res.HitRate(),
+			TokenHitRate: res.TokenHitRate(),
+			Evicted:      res.Evicted,
+			MaxHitRate:   sim.Optimal(cfg.Capacity*int64(cfg.Nodes), trace).HitRate(),
 		},
 		Nodes: cfg.Nodes, Route: cfg.Route, Directory: !cfg.NoDirectory, Seed: cfg.Seed,
 		LocalHitBlocks: res.LocalHits, RemoteHitBlocks: res.RemoteHits, hitBlocks: res.Hits,
@@ -68,13 +68,13 @@ const (
 func leastLoaded(holders []int, load []int64) int {
 	copies := make([]placement.Copy, len(holders))
 	for i, node := range holders {
-		copies[i] = placement.Copy{Distance: simulatedDistance, QueuedBytes: load[node] * simulatedBlockBytes}
+		copies[i] = placement.Copy{RoundTrip: simulatedDistance, QueuedBytes: load[node] * simulatedBlockBytes}
 	}
 	best, _ := placement.ChooseCopy(copies, simulatedBlockBytes)
 	return holders[best]
 }
 
-// SimulateReport is the result of "bench replay --simulate". Capacity is per node. BestHit assumes
+// SimulateReport is the result of "bench replay --simulate". Capacity is per node. MaxHitRate assumes
 // a single cache with the combined capacity.
 type SimulateReport struct {
 	PolicyReport
@@ -100,9 +100,9 @@ func (r *SimulateReport) Rows() []report.Row {
 			fmt.Sprintf("%s, %d blocks of %d tokens per node", r.Policy, r.Capacity, r.BlockTokens)),
 		report.NewRow("trace", r.Trace, fmt.Sprintf("%d requests, %d blocks", r.Requests, r.Blocks)),
 		report.NewRow("route", r.Route, "remote hits "+remoteHits),
-		report.NewRow("block hit rate", report.FormatFraction(r.Hit),
-			"offline optimum "+report.FormatFraction(r.BestHit)+" for the combined capacity"),
-		report.NewRow("token hit rate", report.FormatFraction(r.TokenHit), ""),
+		report.NewRow("block hit rate", report.FormatFraction(r.HitRate),
+			"offline optimum "+report.FormatFraction(r.MaxHitRate)+" for the combined capacity"),
+		report.NewRow("token hit rate", report.FormatFraction(r.TokenHitRate), ""),
 		report.NewRow("hits", fmt.Sprint(r.LocalHitBlocks+r.RemoteHitBlocks),
 			fmt.Sprintf("blocks: %d local, %d remote", r.LocalHitBlocks, r.RemoteHitBlocks)),
 		report.NewRow("blocks evicted", fmt.Sprint(r.Evicted), ""),

@@ -43,14 +43,14 @@ func TestSimulatedDirectory(t *testing.T) {
 		t.Fatal(err, noDirectory.Err())
 	}
 	if testing.Short() {
-		if withDirectory.Hit < 2*noDirectory.Hit {
-			t.Errorf("hit rate %v with a directory, %v without", withDirectory.Hit, noDirectory.Hit)
+		if withDirectory.HitRate < 2*noDirectory.HitRate {
+			t.Errorf("hit rate %v with a directory, %v without", withDirectory.HitRate, noDirectory.HitRate)
 		}
 		return
 	}
 
-	if withDirectory.Hit < .35 || noDirectory.Hit < .09 || noDirectory.Hit > .11 {
+	if withDirectory.HitRate < .35 || noDirectory.HitRate < .09 || noDirectory.HitRate > .11 {
 		t.Errorf("hit rate %v with a directory, want at least .35; %v without, want about .1",
-			withDirectory.Hit, noDirectory.Hit)
+			withDirectory.HitRate, noDirectory.HitRate)
 	}
 }

@@ -21,7 +21,7 @@ func TestNVMeBenchmark(t *testing.T) {
 
 	for name, v := range map[string]float64{
 		"write": r.WriteRatio, "read": r.ReadRatio, "read under write": r.ReadUnderWriteUS.P50,
-		"4 readers": r.Read4BytesPerS, "2 MiB write": r.Write2MBytesPerS, "2 MiB read": r.Read2MBytesPerS,
+		"4 readers": r.Read4BytesPerSecond, "2 MiB write": r.Write2MBytesPerSecond, "2 MiB read": r.Read2MBytesPerSecond,
 	} {
 		if v <= 0 {
 			t.Errorf("%s = %v, want a positive measurement", name, v)
@@ -42,7 +42,7 @@ func TestIndexBenchmark(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if r.Pages != 20_000 || r.BytesPerPage <= 0 || r.LoadS <= 0 {
+	if r.Pages != 20_000 || r.BytesPerPage <= 0 || r.LoadSeconds <= 0 {
 		t.Errorf("got %+v, want 20000 pages and positive measurements", r)
 	}
 }

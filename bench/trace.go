@@ -86,9 +86,9 @@ func readTrace(r io.Reader, compressed bool) ([]sim.Request, error) {
 // maxTraceBytes limits the decompressed size of a trace. Public traces are tens of MiB.
 const maxTraceBytes = 1 << 30
 
-// Best simulates the first n requests with an unlimited cache, giving an upper bound on the hit
+// ReplayUnlimited simulates the first n requests with an unlimited cache, giving an upper bound on the hit
 // rate.
-func (t *Trace) Best(n, blockTokens int) (sim.Result, error) {
+func (t *Trace) ReplayUnlimited(n, blockTokens int) (sim.Result, error) {
 	return sim.Replay("lru", sim.Unlimited, sim.Trace{Requests: t.Requests[:n], BlockTokens: int64(blockTokens)})
 }
 

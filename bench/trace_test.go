@@ -16,7 +16,7 @@ func TestEmbeddedTrace(t *testing.T) {
 		t.Errorf("%d and %d requests, want 500", len(embedded.Requests), len(file.Requests))
 	}
 
-	best, err := embedded.Best(500, DefaultBlockTokens)
+	best, err := embedded.ReplayUnlimited(500, DefaultBlockTokens)
 	if err != nil || best.HitRate() != .1612 || best.TokenHitRate() != .1639 {
 		t.Errorf("best block and token hit rates = %v and %v, want .1612 and .1639; error: %v",
 			best.HitRate(), best.TokenHitRate(), err)

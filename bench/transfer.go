@@ -131,7 +131,7 @@ func (b *transfer) openStream(ctx context.Context, dir string) error {
 	node.RAM = max(localRAM, 2*b.cfg.Bytes)
 	node.NVMe = 0
 	node.HBM = 0
-	reader := client.Config{Engine: "bench", PrivateBytes: 2 * maxFetchBytes}
+	reader := client.Config{Engine: "bench", ReadBufferBytes: 2 * maxFetchBytes}
 	args := []string{"--http-listen", "off", "--listen", "127.0.0.1:0"}
 	if b.link != nil {
 		var err error
@@ -313,7 +313,7 @@ func (b *transfer) fill(ctx context.Context) error {
 
 	for {
 		located, err := b.reader.Lookup(ctx, b.ns, b.hashes, paging.PartSet{})
-		if err == nil && located.Usable == len(b.hashes) {
+		if err == nil && located.UsableBlocks == len(b.hashes) {
 			return nil
 		}
 
@@ -321,7 +321,7 @@ func (b *transfer) fill(ctx context.Context) error {
 		case <-tick.C:
 		case <-ctx.Done():
 			return fmt.Errorf("the reader located only %d of %d blocks: %w",
-				located.Usable, len(b.hashes), errors.Join(err, ctx.Err()))
+				located.UsableBlocks, len(b.hashes), errors.Join(err, ctx.Err()))
 		}
 	}
 }
@@ -374,18 +374,18 @@ func (b *transfer) measure(ctx context.Context) (*TransferReport, error) {
 	}
 
 	return &TransferReport{
-		PageBytes:            b.cfg.PageBytes,
-		Bytes:                int64(bytes) * int64(b.cfg.Rounds),
-		Rounds:               b.cfg.Rounds,
-		Connections:          b.cfg.Connections,
-		TLS:                  b.cfg.TLS,
-		WrongPages:           b.wrongPages,
-		BytesPerS:            report.Median(rates),
-		TCPVerifiedBytesPerS: report.Median(baselineRates),
-		IPerf3BytesPerS:      report.Median(iperfs),
-		RatioToTCP:           report.Median(ratios),
-		CPUSecondsPerGB:      report.Median(cpus),
-		CPURatio:             report.Median(cpuRatios),
+		PageBytes:                 b.cfg.PageBytes,
+		Bytes:                     int64(bytes) * int64(b.cfg.Rounds),
+		Rounds:                    b.cfg.Rounds,
+		Connections:               b.cfg.Connections,
+		TLS:                       b.cfg.TLS,
+		WrongPages:                b.wrongPages,
+		BytesPerSecond:            report.Median(rates),
+		TCPVerifiedBytesPerSecond: report.Median(baselineRates),
+		IPerf3BytesPerSecond:      report.Median(iperfs),
+		RatioToTCP:                report.Median(ratios),
+		CPUSecondsPerGB:           report.Median(cpus),
+		CPURatio:                  report.Median(cpuRatios),
 	}, nil
 }
 
@@ -519,18 +519,18 @@ func (b *transfer) verifyAndRelease(ctx context.Context, lease *client.Lease, ha
 // TransferReport is the result of "bench remote" and "bench stream". Rates and ratios are medians
 // over rounds. CPU time includes both sender and receiver.
 type TransferReport struct {
-	PageBytes            int64   `json:"page_bytes"`
-	Bytes                int64   `json:"bytes"` // total over all rounds
-	Rounds               int     `json:"rounds"`
-	Connections          int     `json:"connections"` // of kvtier and of the baseline
-	TLS                  bool    `json:"tls"`
-	BytesPerS            float64 `json:"bytes_per_s"`
-	TCPVerifiedBytesPerS float64 `json:"tcp_verified_bytes_per_s"` // baseline: TCP with XXH3, or crypto/tls
-	IPerf3BytesPerS      float64 `json:"iperf3_bytes_per_s"`       // 0 if not installed
-	RatioToTCP           float64 `json:"ratio_to_tcp"`
-	CPURatio             float64 `json:"cpu_ratio"`
-	CPUSecondsPerGB      float64 `json:"cpu_s_per_gb"`
-	WrongPages           int64   `json:"wrong_pages"`
+	PageBytes                 int64   `json:"page_bytes"`
+	Bytes                     int64   `json:"bytes"` // total over all rounds
+	Rounds                    int     `json:"rounds"`
+	Connections               int     `json:"connections"` // of kvtier and of the baseline
+	TLS                       bool    `json:"tls"`
+	BytesPerSecond            float64 `json:"bytes_per_s"`
+	TCPVerifiedBytesPerSecond float64 `json:"tcp_verified_bytes_per_s"` // baseline: TCP with XXH3, or crypto/tls
+	IPerf3BytesPerSecond      float64 `json:"iperf3_bytes_per_s"`       // 0 if not installed
+	RatioToTCP                float64 `json:"ratio_to_tcp"`
+	CPURatio                  float64 `json:"cpu_ratio"`
+	CPUSecondsPerGB           float64 `json:"cpu_s_per_gb"`
+	WrongPages                int64   `json:"wrong_pages"`
 	LimitedTransfer
 
 	minRatio, maxCPURatio float64 // targets; 0 means none
@@ -552,17 +552,17 @@ func (r *TransferReport) Rows() []report.Row {
 		report.NewRow("workload", units.FormatBytes(r.Bytes),
 			fmt.Sprintf("pages of %s, Go client; medians of %d rounds", units.FormatBytes(r.PageBytes), r.Rounds)),
 		report.NewRow("network", "loopback, "+security, units.Count(r.Connections, "connection")+" for both"),
-		report.NewRow("fetched", report.FormatRate(r.BytesPerS),
+		report.NewRow("fetched", report.FormatRate(r.BytesPerSecond),
 			fmt.Sprintf("%.2f CPU s/GB, sender plus receiver", r.CPUSecondsPerGB)),
 		report.NewRow(
 			baselineName,
-			report.FormatRate(r.TCPVerifiedBytesPerS),
+			report.FormatRate(r.TCPVerifiedBytesPerSecond),
 			"baseline, in one process, without splicing",
 		),
 	}
 
-	if r.IPerf3BytesPerS > 0 {
-		rows = append(rows, report.NewRow("iperf3", report.FormatRate(r.IPerf3BytesPerS), "CUBIC, no checksums"))
+	if r.IPerf3BytesPerSecond > 0 {
+		rows = append(rows, report.NewRow("iperf3", report.FormatRate(r.IPerf3BytesPerSecond), "CUBIC, no checksums"))
 	}
 
 	rows = append(rows, []report.Row{
@@ -578,11 +578,11 @@ func (r *TransferReport) Rows() []report.Row {
 			rows,
 			report.NewRow(
 				"over 5 Gbit/s",
-				report.FormatRate(l.LimitedBytesPerS),
+				report.FormatRate(l.LimitedBytesPerSecond),
 				fmt.Sprintf(
 					"%sx iperf3 (%s); %s",
 					report.FormatRatio(l.LimitedRatioToIPerf3),
-					report.FormatRate(l.LimitedIPerf3BytesPerS),
+					report.FormatRate(l.LimitedIPerf3BytesPerSecond),
 					report.FormatTarget(l.LimitedRatioToIPerf3 >= .95, "at least 0.95"),
 				),
 			),

@@ -16,10 +16,10 @@ const limitedRate = "5gbit"
 
 // LimitedTransfer compares median throughput with iperf3 over a 5 Gbit/s link.
 type LimitedTransfer struct {
-	LimitedBytesPerS       float64 `json:"limited_bytes_per_s"`
-	LimitedIPerf3BytesPerS float64 `json:"limited_iperf3_bytes_per_s"`
-	LimitedRatioToIPerf3   float64 `json:"limited_ratio_to_iperf3"` // 0 if skipped
-	LimitedNotMeasured     string  `json:"limited_not_measured"`    // reason for skipping, if any
+	LimitedBytesPerSecond       float64 `json:"limited_bytes_per_s"`
+	LimitedIPerf3BytesPerSecond float64 `json:"limited_iperf3_bytes_per_s"`
+	LimitedRatioToIPerf3        float64 `json:"limited_ratio_to_iperf3"` // 0 if skipped
+	LimitedNotMeasured          string  `json:"limited_not_measured"`    // reason for skipping, if any
 }
 
 // limitedRounds is the number of measured rounds.
@@ -86,8 +86,8 @@ func (b *transfer) measureLimited(ctx context.Context, r *LimitedTransfer) error
 		return fmt.Errorf("%d wrong pages over the limited link", b.wrongPages)
 	}
 
-	r.LimitedBytesPerS = report.Median(rates)
-	r.LimitedIPerf3BytesPerS = report.Median(iperfs)
-	r.LimitedRatioToIPerf3 = r.LimitedBytesPerS / r.LimitedIPerf3BytesPerS
+	r.LimitedBytesPerSecond = report.Median(rates)
+	r.LimitedIPerf3BytesPerSecond = report.Median(iperfs)
+	r.LimitedRatioToIPerf3 = r.LimitedBytesPerSecond / r.LimitedIPerf3BytesPerSecond
 	return nil
 }

@@ -40,8 +40,8 @@ func BenchmarkFetch64(b *testing.B) {
 		if err != nil {
 			b.Fatal(err)
 		}
-		if lease.Usable != 64 {
-			b.Fatalf("got %d usable blocks, want 64", lease.Usable)
+		if lease.UsableBlocks != 64 {
+			b.Fatalf("got %d usable blocks, want 64", lease.UsableBlocks)
 		}
 		lease.ReleaseAsync()
 	}
@@ -157,7 +157,7 @@ func BenchmarkStreamedFetch(b *testing.B) {
 		if err != nil {
 			return err
 		}
-		if lease.Usable == 0 {
+		if lease.UsableBlocks == 0 {
 			return tryWriteBlocks(b.Context(), c, ns, hashes)
 		}
 		return lease.Release(b.Context())

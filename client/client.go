@@ -85,7 +85,7 @@ func Open(ctx context.Context, cfg Config) (*Client, error) {
 	}
 
 	c := &Client{
-		cfg: cfg, log: cfg.Logger, buffers: pagestream.BufferPool{Limit: cfg.PrivateBytes},
+		cfg: cfg, log: cfg.Logger, buffers: pagestream.BufferPool{Limit: cfg.ReadBufferBytes},
 		changed: make(chan struct{}),
 	}
 

@@ -28,17 +28,17 @@ func TestWriteAndReadInPlace(t *testing.T) {
 		t.Fatal(err)
 	}
 	tiersEndAt100 := prefix.Tiers[99] == client.TierRAM && prefix.Tiers[100] == client.TierNone
-	if prefix.Usable != 100 || prefix.UsableTokens != 1600 || !tiersEndAt100 {
+	if prefix.UsableBlocks != 100 || prefix.UsableTokens != 1600 || !tiersEndAt100 {
 		t.Errorf("Lookup: got %d blocks, %d tokens and tiers %v, %v; want 100, 1600 and ram, none",
-			prefix.Usable, prefix.UsableTokens, prefix.Tiers[99], prefix.Tiers[100])
+			prefix.UsableBlocks, prefix.UsableTokens, prefix.Tiers[99], prefix.Tiers[100])
 	}
 
 	lease := mustFetch(t, c, ns, chain(1, 120))
 	restNotFound := len(lease.Misses) == 1 && lease.Misses[0].Reason == client.ReasonNotFound
-	if lease.Usable != 100 || lease.Rows != 100 || !restNotFound {
+	if lease.UsableBlocks != 100 || lease.Rows != 100 || !restNotFound {
 		t.Errorf(
 			"Fetch: got %d usable blocks, %d rows and misses %v; want 100, 100 and one not_found range",
-			lease.Usable,
+			lease.UsableBlocks,
 			lease.Rows,
 			lease.Misses,
 		)
@@ -95,7 +95,7 @@ func TestPartsAreColumns(t *testing.T) {
 	if err := checkPage(hashes[3], 1, view.Bytes()); err != nil {
 		t.Error(err)
 	}
-	if view.Sum != paging.Checksum(view.Bytes()) {
+	if view.Checksum != paging.Checksum(view.Bytes()) {
 		t.Error("the view's checksum does not match its bytes")
 	}
 
@@ -119,8 +119,8 @@ func TestFetchSetAndCompleteMiss(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	if lease.Usable != 1 || lease.Rows != 4 {
-		t.Errorf("got %d usable of %d rows, want 1 of 4", lease.Usable, lease.Rows)
+	if lease.UsableBlocks != 1 || lease.Rows != 4 {
+		t.Errorf("got %d usable of %d rows, want 1 of 4", lease.UsableBlocks, lease.Rows)
 	}
 	if _, ok := lease.Page(1, 0); ok {
 		t.Error("got a view of an absent block")
@@ -135,8 +135,8 @@ func TestFetchSetAndCompleteMiss(t *testing.T) {
 	testutil.Eventually(t, "one-way release", func() bool { return n.leaseCount() == 0 })
 
 	none := mustFetch(t, c, ns, chain(2, 3))
-	if none.ID != 0 || none.Usable != 0 {
-		t.Errorf("complete miss returned lease %d with %d blocks", none.ID, none.Usable)
+	if none.ID != 0 || none.UsableBlocks != 0 {
+		t.Errorf("complete miss returned lease %d with %d blocks", none.ID, none.UsableBlocks)
 	}
 	if err := none.Release(t.Context()); err != nil {
 		t.Errorf("release of an empty lease: %v", err)
@@ -449,7 +449,7 @@ func TestLastViewAcknowledgesRevocation(t *testing.T) {
 		}
 	}
 
-	if got := c.Metrics().Revoked; got != 2 {
+	if got := c.Metrics().RevokedLeases; got != 2 {
 		t.Errorf("%d revocations counted, want 2", got)
 	}
 }
@@ -528,7 +528,7 @@ func TestLeasesAreRenewedWhileHeld(t *testing.T) {
 	if err := lease.Release(t.Context()); err != nil {
 		t.Error(err)
 	}
-	if c.Metrics().Renewed < 3 {
+	if c.Metrics().RenewedLeases < 3 {
 		t.Error("renewals are not counted")
 	}
 }
@@ -610,8 +610,8 @@ func TestPrefetch(t *testing.T) {
 		seen++
 	}
 
-	if seen != 9 || ticket.Admitted != 9 {
-		t.Errorf("%d of %d blocks reported ready", seen, ticket.Admitted)
+	if seen != 9 || ticket.AdmittedBlocks != 9 {
+		t.Errorf("%d of %d blocks reported ready", seen, ticket.AdmittedBlocks)
 	}
 	if reason, err := ticket.Wait(t.Context()); reason != client.ReasonNone || err != nil {
 		t.Errorf("the prefetch ended with %v, %v; want no reason or error", reason, err)

@@ -62,13 +62,13 @@ type Config struct {
 	// StagingBytes is the size of the memory for uncommitted pages. The default is chosen by the
 	// node with Socket, and is 64 MiB with Address.
 	StagingBytes int64
-	// PrivateBytes limits the memory for streamed leases, including cached free buffers. A Fetch is
+	// ReadBufferBytes limits the memory for streamed leases, including cached free buffers. A Fetch is
 	// truncated to fit. The default is 1 GiB.
-	PrivateBytes int64
+	ReadBufferBytes int64
 
 	// PrefillRate is the engine's prefill speed in tokens per second, or 0 if unknown. The node
 	// uses it to compare the cost of migrating a session with recomputing it.
-	// Fetches also skip blocks that would load more slowly, unless they set MustLoad.
+	// Fetches also skip blocks that would load more slowly, unless they set ForceLoad.
 	PrefillRate float64
 
 	// CallTimeout limits calls whose context has no deadline, on top of any timeout in the request.
@@ -84,8 +84,8 @@ type Config struct {
 	// Dial opens connections to Address, for example through a tunnel. It may be called
 	// concurrently. The default is a net.Dialer.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
-	// MaxHold limits how long a lease is renewed automatically. The default is 10 minutes.
-	MaxHold time.Duration
+	// MaxLeaseDuration limits how long a lease is renewed automatically. The default is 10 minutes.
+	MaxLeaseDuration time.Duration
 	// UnaryCalls sends Fetch, Adopt, Release and Renew as unary RPCs instead of over the Attach
 	// stream. This is slower and is meant for benchmarks.
 	UnaryCalls bool
@@ -109,11 +109,11 @@ func (c Config) withDefaults() Config {
 		c.StagingBytes = defaultStagingBytes
 	}
 
-	c.PrivateBytes = cmp.Or(c.PrivateBytes, defaultPrivateBytes)
+	c.ReadBufferBytes = cmp.Or(c.ReadBufferBytes, defaultPrivateBytes)
 	c.CallTimeout = cmp.Or(c.CallTimeout, conn.DefaultCallTimeout)
 	c.StallTimeout = cmp.Or(c.StallTimeout, conn.DefaultStallTimeout)
 	c.DialTimeout = cmp.Or(c.DialTimeout, defaultDialTimeout)
-	c.MaxHold = cmp.Or(c.MaxHold, defaultMaxHold)
+	c.MaxLeaseDuration = cmp.Or(c.MaxLeaseDuration, defaultMaxHold)
 
 	if c.framePool == nil {
 		c.framePool = pagestream.NewFramePool()
@@ -159,13 +159,13 @@ func (c *Config) validate() error {
 		invalid("GroupSecret requires Group")
 	}
 
-	if c.StagingBytes < 0 || c.PrivateBytes < 0 || c.DeviceStagingBytes < 0 {
-		invalid("StagingBytes, PrivateBytes and DeviceStagingBytes must not be negative")
+	if c.StagingBytes < 0 || c.ReadBufferBytes < 0 || c.DeviceStagingBytes < 0 {
+		invalid("StagingBytes, ReadBufferBytes and DeviceStagingBytes must not be negative")
 	}
 	if c.PrefillRate != 0 && (!(c.PrefillRate >= 1) || math.IsInf(c.PrefillRate, 0)) { // also rejects NaN
 		invalid("PrefillRate is %v, want at least 1 token per second, or 0 if unknown", c.PrefillRate)
 	}
-	if c.CallTimeout < 0 || c.StallTimeout < 0 || c.DialTimeout < 0 || c.MaxHold < 0 {
+	if c.CallTimeout < 0 || c.StallTimeout < 0 || c.DialTimeout < 0 || c.MaxLeaseDuration < 0 {
 		invalid("timeouts must not be negative")
 	}
 	return errors.Join(errs...)

@@ -107,8 +107,8 @@ func TestCUDAEndToEnd(t *testing.T) {
 	}
 
 	hbmLease := fetchToHBM(t, c, ns, deviceHashes)
-	if hbmLease.Usable != 5 || hbmLease.Tiers[0] != client.TierHBM {
-		t.Errorf("%d blocks from %v after a commit on the device", hbmLease.Usable, hbmLease.Tiers)
+	if hbmLease.UsableBlocks != 5 || hbmLease.Tiers[0] != client.TierHBM {
+		t.Errorf("%d blocks from %v after a commit on the device", hbmLease.UsableBlocks, hbmLease.Tiers)
 	}
 
 	e.checkLease(hbmLease, deviceHashes)
@@ -313,14 +313,14 @@ func (e *cudaEngine) checkFences(ns paging.NamespaceID, hashes []paging.BlockHas
 		done <- err
 	}()
 
-	fences.Raise(startGate, 1)
+	fences.Signal(startGate, 1)
 	if err := errors.Join(gpu.Sync(e.t.Context(), e.stream), <-done); err != nil {
 		e.t.Fatal(err)
 	}
 
 	lease := fetchToHBM(e.t, e.c, ns, hashes)
-	if lease.Usable != len(hashes) || lease.Tiers[0] != client.TierHBM {
-		e.t.Errorf("got %d blocks from %v, want all from HBM", lease.Usable, lease.Tiers)
+	if lease.UsableBlocks != len(hashes) || lease.Tiers[0] != client.TierHBM {
+		e.t.Errorf("got %d blocks from %v, want all from HBM", lease.UsableBlocks, lease.Tiers)
 	}
 
 	e.checkLease(lease, hashes)
@@ -339,7 +339,7 @@ func (e *cudaEngine) checkFences(ns paging.NamespaceID, hashes []paging.BlockHas
 		e.t.Fatal(err)
 	}
 
-	fences.Raise(startGate, 2)
+	fences.Signal(startGate, 2)
 	err = errors.Join(gpu.Sync(e.t.Context(), e.stream), checkPage(hashes[0], 0, e.hostBytes[:slot.Bytes]))
 	if err != nil {
 		e.t.Fatal(err)
@@ -415,7 +415,7 @@ func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHas
 	}
 
 	region, err := e.c.RegisterRegion(e.t.Context(), request)
-	if err := errors.Join(err, other.Drop(e.t.Context())); err != nil {
+	if err := errors.Join(err, other.Unregister(e.t.Context())); err != nil {
 		e.t.Fatal(err)
 	}
 
@@ -493,7 +493,7 @@ func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHas
 				Timeout:   20 * time.Second,
 			},
 		)
-		if err != nil || got.Usable != len(hashes) || got.Tiers[0] != tier {
+		if err != nil || got.UsableBlocks != len(hashes) || got.Tiers[0] != tier {
 			e.t.Fatalf("from %v: %+v, %v", tier, got, err)
 		}
 
@@ -509,7 +509,7 @@ func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHas
 		}
 	}
 
-	if err := errors.Join(region.Drop(e.t.Context()), mem.Free()); err != nil {
+	if err := errors.Join(region.Unregister(e.t.Context()), mem.Free()); err != nil {
 		e.t.Error(err)
 	}
 }

@@ -76,16 +76,16 @@ func TestDaemonLocalAndRemote(t *testing.T) {
 		c := openClient(t, cfg)
 		ns := registerNamespace(t, c)
 		prefix, err := c.Lookup(t.Context(), ns, chain(1, 70), paging.PartSet{})
-		if err != nil || prefix.Usable != 60 || prefix.UsableTokens != 960 || prefix.Tiers[0] != client.TierRAM {
+		if err != nil || prefix.UsableBlocks != 60 || prefix.UsableTokens != 960 || prefix.Tiers[0] != client.TierRAM {
 			t.Errorf("streamed=%v: Lookup = %+v, %v; want 60 blocks in RAM", streamed, prefix, err)
 		}
 
 		lease := mustFetch(t, c, ns, chain(1, 70))
-		if lease.Usable != 60 || len(lease.Misses) == 0 || lease.Misses[0].Block != 60 {
+		if lease.UsableBlocks != 60 || len(lease.Misses) == 0 || lease.Misses[0].Block != 60 {
 			t.Errorf(
 				"streamed=%v: got %d blocks and misses %v, want 60 blocks and then a miss",
 				streamed,
-				lease.Usable,
+				lease.UsableBlocks,
 				lease.Misses,
 			)
 		}
@@ -104,7 +104,7 @@ func TestDaemonLocalAndRemote(t *testing.T) {
 				Mode:      client.ModeSet,
 			},
 		)
-		if err != nil || set.Usable != 2 || set.Rows != 3 {
+		if err != nil || set.UsableBlocks != 2 || set.Rows != 3 {
 			t.Fatalf("streamed=%v: set fetch = %+v, %v; want 2 usable of 3 rows", streamed, set, err)
 		}
 
@@ -138,7 +138,7 @@ func TestDaemonPrefixLease(t *testing.T) {
 	mustWrite(t, c, ns, hashes)
 	head := mustFetch(t, c, ns, hashes[:12])
 	tail, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[12:], PrefixLease: head.ID})
-	if err != nil || tail.Usable != 8 || tail.Rows != 8 {
+	if err != nil || tail.UsableBlocks != 8 || tail.Rows != 8 {
 		t.Fatalf("Fetch with PrefixLease = %+v, %v; want the remaining 8 blocks", tail, err)
 	}
 
@@ -193,7 +193,7 @@ func TestDaemonRetentionAndPrefetch(t *testing.T) {
 	checkOutcomes("demote", outcomes, err, client.ItemAccepted, client.ItemDeferred)
 	testutil.Eventually(t, "demotion", func() bool {
 		prefix, err := c.Lookup(t.Context(), ns, hashes, paging.PartSet{})
-		return err == nil && prefix.Usable == 8 &&
+		return err == nil && prefix.UsableBlocks == 8 &&
 			!slices.ContainsFunc(prefix.Tiers, func(tier client.Tier) bool { return tier != client.TierNVMe })
 	})
 
@@ -209,8 +209,8 @@ func TestDaemonRetentionAndPrefetch(t *testing.T) {
 	}
 
 	reason, err := ticket.Wait(t.Context())
-	if err != nil || reason != client.ReasonNone || len(seen) != 8 || ticket.Admitted != 8 {
-		t.Errorf("prefetch: %d of %d blocks ready, ended with %v, %v", len(seen), ticket.Admitted, reason, err)
+	if err != nil || reason != client.ReasonNone || len(seen) != 8 || ticket.AdmittedBlocks != 8 {
+		t.Errorf("prefetch: %d of %d blocks ready, ended with %v, %v", len(seen), ticket.AdmittedBlocks, reason, err)
 	}
 	if err := ticket.Cancel(t.Context()); err != nil {
 		t.Errorf("cancel of an ended prefetch: %v", err)
@@ -218,8 +218,8 @@ func TestDaemonRetentionAndPrefetch(t *testing.T) {
 
 	lease := mustFetch(t, c, ns, hashes)
 	readErr := errors.Join(verifyLease(lease, hashes, testParts), lease.Release(t.Context()))
-	if readErr != nil || lease.Usable != 8 {
-		t.Errorf("after the prefetch: got %d usable blocks, want 8; error: %v", lease.Usable, readErr)
+	if readErr != nil || lease.UsableBlocks != 8 {
+		t.Errorf("after the prefetch: got %d usable blocks, want 8; error: %v", lease.UsableBlocks, readErr)
 	}
 	outcomes, err = c.Drop(t.Context(), ns, hashes)
 	checkOutcomes("drop", outcomes, err, client.ItemAccepted, client.ItemDeferred)
@@ -277,7 +277,7 @@ func TestDaemonRestart(t *testing.T) {
 	}
 
 	again, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: 20 * time.Second})
-	if err != nil || again.Usable != 20 {
+	if err != nil || again.UsableBlocks != 20 {
 		t.Fatalf("durable pages after the restart: %+v, %v", again, err)
 	}
 	if err := verifyLease(again, hashes, testParts); err != nil {
@@ -384,7 +384,7 @@ func TestDaemonWithOnePageOfStaging(t *testing.T) {
 	writers.Wait()
 	lease := mustFetch(t, c, ns, hashes)
 	readErr := errors.Join(verifyLease(lease, hashes, 1), lease.Release(t.Context()))
-	if readErr != nil || lease.Usable != 400 {
-		t.Errorf("got %d usable blocks, want 400; error: %v", lease.Usable, readErr)
+	if readErr != nil || lease.UsableBlocks != 400 {
+		t.Errorf("got %d usable blocks, want 400; error: %v", lease.UsableBlocks, readErr)
 	}
 }

@@ -64,7 +64,7 @@ func Example() {
 	}
 	defer lease.ReleaseAsync()
 
-	for row := range lease.Usable {
+	for row := range lease.UsableBlocks {
 		view, ok := lease.Page(row, 0)
 		if !ok {
 			break // revoked meanwhile: a miss

@@ -237,7 +237,7 @@ func (n *fakeNode) selectPagesLocked(
 	// Each row has one slot per requested part. The slot is empty if the page is missing or not
 	// needed.
 	for row := range rows {
-		want := layout.Needed(first+usable, first+row, parts)
+		want := layout.NeededParts(first+usable, first+row, parts)
 		if setMode {
 			want = layout.PagesAt(first+row, parts)
 			if storedParts(row).Contains(want) {
@@ -418,7 +418,7 @@ func (n *fakeNode) Commit(_ context.Context, r *kvtierv1.CommitRequest) (*kvtier
 // storeLocked copies a page into an extent, unless it is already stored.
 func (n *fakeNode) storeLocked(key pageKey, src []byte) (kvtierv1.WriteOutcome, error) {
 	if p := n.pages[key]; p != nil {
-		if p.slot.Sum == paging.Checksum(src) {
+		if p.slot.Checksum == paging.Checksum(src) {
 			return kvtierv1.WriteOutcome_WRITE_OUTCOME_DUPLICATE, nil
 		}
 		return kvtierv1.WriteOutcome_WRITE_OUTCOME_DUPLICATE_DIVERGENT, nil
@@ -435,7 +435,7 @@ func (n *fakeNode) storeLocked(key pageKey, src []byte) (kvtierv1.WriteOutcome, 
 		Extent:     e.id,
 		Bytes:      uint32(len(src)),
 		Offset:     offset,
-		Sum:        sum,
+		Checksum:   sum,
 		Generation: shm.GenerationsOf(e.mem.Bytes()).Load(offset),
 	}}
 	return kvtierv1.WriteOutcome_WRITE_OUTCOME_COMMITTED, nil
@@ -580,7 +580,7 @@ func (n *fakeNode) ReadPages(
 						Offset:    uint64(offset),
 						Data:      p.mem[offset:min(offset+chunkBytes, len(p.mem))],
 						PageBytes: uint64(len(p.mem)),
-						Checksum:  p.slot.Sum,
+						Checksum:  p.slot.Checksum,
 					}}},
 				)
 			}

@@ -240,8 +240,12 @@ func TestBreaker(t *testing.T) {
 	if err := lease.Release(t.Context()); err != nil {
 		t.Errorf("release while the breaker is open: %v", err)
 	}
-	if got := c.Metrics(); got.Stalls == 0 || got.Unavailable < 1000 {
-		t.Errorf("counted %d stalls and %d unavailable calls, want at least 1 and 1000", got.Stalls, got.Unavailable)
+	if got := c.Metrics(); got.Stalls == 0 || got.UnavailableCalls < 1000 {
+		t.Errorf(
+			"counted %d stalls and %d unavailable calls, want at least 1 and 1000",
+			got.Stalls,
+			got.UnavailableCalls,
+		)
 	}
 
 	n.unfreeze()
@@ -559,8 +563,8 @@ func TestCloseLeaksNothing(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if lease.Usable != 4 {
-				t.Errorf("got %d usable blocks, want 4", lease.Usable)
+			if lease.UsableBlocks != 4 {
+				t.Errorf("got %d usable blocks, want 4", lease.UsableBlocks)
 			}
 
 			// Only a local client, whose reservation is in shared memory, reports it as still open.
@@ -599,10 +603,10 @@ func TestReadyReturnsWhenNodeRecovers(t *testing.T) {
 		return errors.Is(err, paging.ErrUnavailable)
 	})
 
-	refused := c.Metrics().Unavailable
+	refused := c.Metrics().UnavailableCalls
 	ready := make(chan error)
 	go func() { ready <- c.Ready(t.Context()) }()
-	testutil.Eventually(t, "Ready to block", func() bool { return c.Metrics().Unavailable > refused })
+	testutil.Eventually(t, "Ready to block", func() bool { return c.Metrics().UnavailableCalls > refused })
 	n.unfreeze()
 	select {
 	case err := <-ready:

@@ -98,8 +98,8 @@ func (f *Fences) At(slot int, value uint64) *Fence {
 // Load returns the value of a slot.
 func (f *Fences) Load(slot int) uint64 { return f.slots.Load(slot) }
 
-// Raise advances a slot to at least value from the CPU.
-func (f *Fences) Raise(slot int, value uint64) { f.slots.Advance(slot, value) }
+// Signal advances a slot to at least value from the CPU.
+func (f *Fences) Signal(slot int, value uint64) { f.slots.Advance(slot, value) }
 
 // Await blocks until a slot reaches value. It returns ErrExpired if ctx ends first.
 func (f *Fences) Await(ctx context.Context, slot int, value uint64) error {

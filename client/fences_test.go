@@ -212,14 +212,14 @@ func TestFetchIntoBetweenFences(t *testing.T) {
 	done := make(chan error, 1)
 	go func() {
 		got, err := e.fetchInto(hashes, e.fences.At(engineDone, 1), e.fences.At(nodeDone, 1))
-		if err == nil && got.Usable != fencedBlocks {
+		if err == nil && got.UsableBlocks != fencedBlocks {
 			err = errors.New("not all blocks were copied")
 		}
 		done <- err
 	}()
 
 	testutil.Eventually(t, "the call to reach the node", func() bool { return n.Metrics().RPC.InFlight > 0 })
-	e.fences.Raise(startGate, 1)
+	e.fences.Signal(startGate, 1)
 	e.sync() // waits for the fence, not for the response
 	if !bytes.Equal(e.scratch.Bytes(), e.expectedBytes(hashes)) {
 		t.Error("the engine read wrong bytes between the fences")
@@ -229,7 +229,7 @@ func TestFetchIntoBetweenFences(t *testing.T) {
 
 	// Negative control: without the fence, the engine's late write wins.
 	got, err := e.fetchInto(hashes, nil, nil)
-	if err != nil || got.Usable != fencedBlocks || !bytes.Equal(e.memory, e.expectedBytes(hashes)) {
+	if err != nil || got.UsableBlocks != fencedBlocks || !bytes.Equal(e.memory, e.expectedBytes(hashes)) {
 		t.Fatalf("FetchInto without fences = %+v, %v; want all blocks intact", got, err)
 	}
 
@@ -284,7 +284,7 @@ func TestCommitBetweenFences(t *testing.T) {
 	}()
 
 	testutil.Eventually(t, "the call to reach the node", func() bool { return n.Metrics().RPC.InFlight > 0 })
-	e.fences.Raise(startGate, 1)
+	e.fences.Signal(startGate, 1)
 	e.sync()
 	e.must(<-done)
 	if bytes.Count(e.memory, []byte{0xee}) != len(e.memory) {
@@ -360,13 +360,13 @@ func TestEngineThatNeverSignals(t *testing.T) {
 		otherHashes := chain(100+i, 40)
 		other.write(otherHashes)
 		hbmLease := fetchToHBM(t, other.Client, other.ns, otherHashes)
-		if hbmLease.Usable == 0 {
+		if hbmLease.UsableBlocks == 0 {
 			t.Fatalf("round %d: no usable blocks; misses %+v", i, hbmLease.Misses)
 		}
 		e.must(hbmLease.Release(t.Context()))
 		got, err := other.fetchInto(otherHashes[:fencedBlocks], nil, nil)
 		want := other.expectedBytes(otherHashes[:fencedBlocks])
-		if err != nil || got.Usable != fencedBlocks || !bytes.Equal(other.memory, want) {
+		if err != nil || got.UsableBlocks != fencedBlocks || !bytes.Equal(other.memory, want) {
 			t.Fatalf("round %d: FetchInto = %+v, %v; want all blocks intact", i, got, err)
 		}
 	}
@@ -390,7 +390,7 @@ func TestEngineThatNeverSignals(t *testing.T) {
 	}
 
 	// Reaching the fence releases the pages.
-	e.fences.Raise(neverRaised, 1)
+	e.fences.Signal(neverRaised, 1)
 	testutil.Eventually(t, "the lease ends", func() bool {
 		m := n.Metrics()
 		return m.FencedLeases == 0 && m.Leases == 0 && m.LeasedBytes == 0
@@ -413,7 +413,7 @@ func TestEngineThatNeverSignals(t *testing.T) {
 		t.Errorf("after the client closed: got %d leases, %d of them fenced; want 1, 1", m.Leases, m.FencedLeases)
 	}
 
-	e.fences.Raise(neverRaised, 2)
+	e.fences.Signal(neverRaised, 2)
 	testutil.Eventually(t, "the leases to be released",
 		func() bool { m := n.Metrics(); return m.Leases == 0 && m.LeasedBytes == 0 })
 	e.close()
@@ -528,12 +528,12 @@ func TestFencedReleaseLostInTransit(t *testing.T) {
 	proxy.closeConns()
 	proxy.dropping.Store(false)
 	testutil.Eventually(t, "the reconnect",
-		func() bool { return c.Metrics().Attached == 1 && c.Renew(t.Context(), 0) == nil })
+		func() bool { return c.Metrics().Reconnects == 1 && c.Renew(t.Context(), 0) == nil })
 	if m := n.Metrics(); m.Leases != 1 {
 		t.Errorf("%d leases while the device reads, want 1", m.Leases)
 	}
 
-	fences.Raise(engineDone, 1)
+	fences.Signal(engineDone, 1)
 	testutil.Eventually(t, "the pages to be released", func() bool { return n.Metrics().Leases == 0 })
 	if err := fences.Close(); err != nil {
 		t.Error(err)
@@ -576,14 +576,14 @@ func TestSignalWaitsForNodeAfterDisconnect(t *testing.T) {
 	}
 
 	testutil.Eventually(t, "the reconnect",
-		func() bool { return e.Metrics().Attached == 1 && e.Renew(t.Context(), 0) == nil })
+		func() bool { return e.Metrics().Reconnects == 1 && e.Renew(t.Context(), 0) == nil })
 	if e.fences.Load(nodeDone) != 0 {
 		t.Error("signal raised before the node wrote the memory")
 	}
 
 	// Once the engine's fence is reached, the node copies the blocks and only then raises the
 	// signal.
-	e.fences.Raise(engineDone, 1)
+	e.fences.Signal(engineDone, 1)
 	e.must(e.stream.Await(e.fenceAddr(nodeDone), 1))
 	e.sync()
 	if !bytes.Equal(e.memory, e.expectedBytes(hashes)) {
@@ -681,7 +681,7 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 	for first := 0; first < blocks; first += 100 {
 		_, err := c.WriteBlocks(
 			t.Context(),
-			client.ReserveRequest{Namespace: ns, Hashes: hashes[first : first+100], First: first},
+			client.ReserveRequest{Namespace: ns, Hashes: hashes[first : first+100], FirstBlock: first},
 			client.CommitOptions{Durable: true},
 			func(row, part int, dst []byte) error { fillPage(hashes[first+row], part, dst); return nil },
 		)
@@ -734,7 +734,7 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 			Timeout:   30 * time.Second,
 		},
 	)
-	allServed := err == nil && got.Usable == blocks && len(got.Misses) == 0
+	allServed := err == nil && got.UsableBlocks == blocks && len(got.Misses) == 0
 	if !allServed || len(got.Tiers) != blocks || got.UsableTokens != 16*blocks {
 		t.Fatalf("FetchInto = %+v, %v; want all 800 blocks", got, err)
 	}
@@ -747,14 +747,14 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 
 	// Fetch it again, into HBM.
 	lease, err := c.Fetch(t.Context(),
-		client.FetchRequest{Namespace: ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: 30 * time.Second})
-	if err != nil || lease.Usable != blocks {
-		t.Fatalf("got %d usable blocks, want 800; error: %v", lease.Usable, err)
+		client.FetchRequest{Namespace: ns, Hashes: hashes, TargetTier: client.TierHBM, Timeout: 30 * time.Second})
+	if err != nil || lease.UsableBlocks != blocks {
+		t.Fatalf("got %d usable blocks, want 800; error: %v", lease.UsableBlocks, err)
 	}
 	if err := errors.Join(
 		verifyLease(lease, hashes, 1),
 		lease.Release(t.Context()),
-		region.Drop(t.Context()),
+		region.Unregister(t.Context()),
 	); err != nil {
 		t.Error(err)
 	}

@@ -17,7 +17,7 @@ const responseMargin = 2 * time.Millisecond
 
 // Prefix is the result of a Lookup.
 type Prefix struct {
-	Usable       int    // length of the reusable prefix in blocks
+	UsableBlocks int    // length of the reusable prefix in blocks
 	UsableTokens int64  // the same length in tokens
 	Tiers        []Tier // one per requested block; TierNone if it is not stored
 }
@@ -33,18 +33,18 @@ const (
 
 // FetchRequest selects the pages to lease.
 type FetchRequest struct {
-	Namespace paging.NamespaceID
-	Hashes    []paging.BlockHash // in chain order
-	First     int                // chain position of Hashes[0]
+	Namespace  paging.NamespaceID
+	Hashes     []paging.BlockHash // in chain order
+	FirstBlock int                // chain position of Hashes[0]
 	// PrefixLease is the ID of a held lease on the blocks before First, or 0.
 	PrefixLease uint64
 	Parts       paging.PartSet // empty means all parts of the layout
 	Mode        Mode
-	Wanted      Tier          // tier to load into: TierRAM (the default) or TierHBM
+	TargetTier  Tier          // tier to load into: TierRAM (the default) or TierHBM
 	Timeout     time.Duration // time allowed for loading; 0 returns only resident pages
 	TTL         time.Duration // lease duration; 0 uses the node's default
 	ForGroup    bool          // let the group's other members Adopt the result
-	MustLoad    bool          // load even if recomputing at Config.PrefillRate would be faster
+	ForceLoad   bool          // load even if recomputing at Config.PrefillRate would be faster
 
 	// Session selects blocks [From, To) of a session instead of Hashes and First. A To of 0 means
 	// the end. Namespace is still used to find the layout.
@@ -81,9 +81,9 @@ func (c *Client) lookupChain(
 
 	req.NamespaceId, req.BlockHashes = ns[:], packed
 	p, err := c.lookup(ctx, req)
-	if err == nil && (len(p.Tiers) != len(hashes) || p.Usable > len(hashes)) {
+	if err == nil && (len(p.Tiers) != len(hashes) || p.UsableBlocks > len(hashes)) {
 		return Prefix{}, fmt.Errorf("lookup: got %d tiers and %d usable blocks for %d blocks: %w",
-			len(p.Tiers), p.Usable, len(hashes), paging.ErrInvalid)
+			len(p.Tiers), p.UsableBlocks, len(hashes), paging.ErrInvalid)
 	}
 	return p, err
 }
@@ -105,7 +105,7 @@ func (c *Client) lookup(ctx context.Context, req *kvtierv1.LookupRequest) (Prefi
 	}
 
 	return Prefix{
-		Usable:       int(resp.GetUsableBlocks()),
+		UsableBlocks: int(resp.GetUsableBlocks()),
 		UsableTokens: int64(resp.GetUsableTokens()),
 		Tiers:        decodeEnums[Tier](resp.GetTiers()),
 	}, nil
@@ -116,7 +116,7 @@ func (c *Client) lookup(ctx context.Context, req *kvtierv1.LookupRequest) (Prefi
 // a lease with ID 0.
 //
 // The call ends at the deadline of ctx, or else after r.Timeout plus Config.CallTimeout. On a
-// remote client, blocks that exceed Config.PrivateBytes miss with ReasonNoSpace.
+// remote client, blocks that exceed Config.ReadBufferBytes miss with ReasonNoSpace.
 func (c *Client) Fetch(ctx context.Context, r FetchRequest) (*Lease, error) {
 	// A prompt that is shorter than one block has no hashes.
 	if len(r.Hashes) == 0 && r.Session == "" {
@@ -208,7 +208,7 @@ func (c *Client) Adopt(ctx context.Context, token []byte, parts paging.PartSet) 
 	}
 
 	lease := &Lease{
-		ID: resp.GetLeaseId(), Usable: int(resp.GetUsableBlocks()),
+		ID: resp.GetLeaseId(), UsableBlocks: int(resp.GetUsableBlocks()),
 		plane: plane, counts: &c.counts, slots: resp.GetSlots(), earlyRevocationCount: earlyRevocations,
 	}
 
@@ -283,7 +283,7 @@ type NodePrefix struct {
 	Node         string // id, hex
 	Name         string
 	Address      string       // gRPC address, if any
-	Usable       int          // prefix length in blocks
+	UsableBlocks int          // prefix length in blocks
 	UsableTokens int64        // prefix length in tokens
 	Tiers        map[Tier]int // prefix length servable from each tier or faster; empty if unknown
 }
@@ -320,7 +320,7 @@ func (c *Client) Locate(
 	for _, n := range resp.GetNodes() {
 		p := NodePrefix{
 			Node: hex.EncodeToString(n.GetNode()), Name: n.GetName(), Address: n.GetRpcAddress(),
-			Usable: int(n.GetUsableBlocks()), UsableTokens: int64(n.GetUsableTokens()), Tiers: map[Tier]int{},
+			UsableBlocks: int(n.GetUsableBlocks()), UsableTokens: int64(n.GetUsableTokens()), Tiers: map[Tier]int{},
 		}
 		for _, t := range n.GetTiers() {
 			p.Tiers[Tier(t.GetTier())] += int(t.GetBlocks())

@@ -158,8 +158,8 @@ func TestHostRegion(t *testing.T) {
 
 	lease := mustFetch(t, c, ns, hashes)
 	readErr := errors.Join(verifyLease(lease, hashes, testParts), lease.Release(t.Context()))
-	if readErr != nil || lease.Usable != 6 {
-		t.Errorf("got %d usable blocks, want 6; error: %v", lease.Usable, readErr)
+	if readErr != nil || lease.UsableBlocks != 6 {
+		t.Errorf("got %d usable blocks, want 6; error: %v", lease.UsableBlocks, readErr)
 	}
 
 	// Fetch seven blocks, of which six are stored, into other rows.
@@ -174,7 +174,7 @@ func TestHostRegion(t *testing.T) {
 			Timeout:   20 * time.Second,
 		},
 	)
-	if err != nil || got.Usable != 6 || len(got.Misses) != 1 {
+	if err != nil || got.UsableBlocks != 6 || len(got.Misses) != 1 {
 		t.Fatalf("FetchInto = %+v, %v; want 6 blocks and one miss range", got, err)
 	}
 
@@ -207,13 +207,13 @@ func TestHostRegion(t *testing.T) {
 		t.Errorf("commit before the abort fence is reached = %v, want committed", out)
 	}
 
-	fences.Raise(abortSlot, 1)
+	fences.Signal(abortSlot, 1)
 	out = pool.commitRows(c, ns, region, chain(3, 2), []int{3, 4}, abortable)
 	if out[0] != client.OutcomeNotReached || out[1] != client.OutcomeNotReached {
 		t.Errorf("commit after the abort fence is reached = %v, want not reached", out)
 	}
 
-	if p, err := c.Lookup(t.Context(), ns, chain(3, 2), paging.PartSet{}); err != nil || p.Usable != 0 {
+	if p, err := c.Lookup(t.Context(), ns, chain(3, 2), paging.PartSet{}); err != nil || p.UsableBlocks != 0 {
 		t.Errorf("Lookup of the cancelled rows = %+v, %v; want no blocks", p, err)
 	}
 
@@ -226,7 +226,7 @@ func TestHostRegion(t *testing.T) {
 	got, err = c.FetchInto(t.Context(),
 		client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: dstRows[:6]})
 	wantMisses := []client.MissRange{{Block: 2, Count: 4, Reason: client.ReasonIO}}
-	if err != nil || got.Usable != 2 || len(got.Tiers) != 2 || !slices.Equal(got.Misses, wantMisses) {
+	if err != nil || got.UsableBlocks != 2 || len(got.Tiers) != 2 || !slices.Equal(got.Misses, wantMisses) {
 		t.Errorf("fetch into a truncated file: %+v, %v", got, err)
 	}
 
@@ -243,7 +243,7 @@ func TestHostRegion(t *testing.T) {
 	if m := n.Metrics().Hierarchy; m.GatherErrors != 3 {
 		t.Errorf("%d rows could not be read, want 3", m.GatherErrors)
 	}
-	if err := region.Drop(t.Context()); err != nil {
+	if err := region.Unregister(t.Context()); err != nil {
 		t.Error(err)
 	}
 }
@@ -301,7 +301,11 @@ func TestHostRegionAfterARestart(t *testing.T) {
 	if request.Region, err = c.RegisterRegion(t.Context(), pool.regionRequest(ns)); err != nil {
 		t.Fatal(err)
 	}
-	if got, err := c.FetchInto(t.Context(), request); err != nil || got.Usable != 3 || got.Tiers[0] != client.TierNVMe {
+	if got, err := c.FetchInto(
+		t.Context(),
+		request,
+	); err != nil || got.UsableBlocks != 3 ||
+		got.Tiers[0] != client.TierNVMe {
 		t.Fatalf("FetchInto = %+v, %v; want 3 blocks from NVMe", got, err)
 	}
 
@@ -354,7 +358,7 @@ func TestHostRegionTruncatedDuringCopy(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got.Usable < len(hashes) {
+		if got.UsableBlocks < len(hashes) {
 			truncated++
 		}
 		pool.commitRows(c, ns, region, chain(2+i, 2), []int{10, 11}, client.CommitOptions{})
@@ -363,7 +367,7 @@ func TestHostRegionTruncatedDuringCopy(t *testing.T) {
 	close(stop)
 	truncator.Wait()
 	truncateAndRestore()
-	if got, err := c.FetchInto(t.Context(), request); err != nil || got.Usable != len(hashes) {
+	if got, err := c.FetchInto(t.Context(), request); err != nil || got.UsableBlocks != len(hashes) {
 		t.Errorf("after restoring the file: %+v, %v", got, err)
 	}
 
@@ -449,7 +453,7 @@ func TestHostRegionRefused(t *testing.T) {
 		t.Errorf("HBM reservation from a host region: got %v, want ErrInvalid", err)
 	}
 
-	if err := region.Drop(t.Context()); err != nil { // the rejected Reserve holds no reference
+	if err := region.Unregister(t.Context()); err != nil { // the rejected Reserve holds no reference
 		t.Error(err)
 	}
 }

@@ -17,13 +17,13 @@ import (
 //
 // A remote client's pages are private copies and stay readable whatever happens to the node.
 //
-// A local lease is renewed automatically for up to Config.MaxHold. It ends early if the node
+// A local lease is renewed automatically for up to Config.MaxLeaseDuration. It ends early if the node
 // revokes it, the attachment is lost or the client is closed. Page then fails and Err gives the
 // reason, but open views stay readable and View.Close still verifies them. A revocation is
 // acknowledged only after the last view is closed or, if Slot was called, after Release.
 type Lease struct {
 	ID           uint64         // 0 if nothing was granted
-	Usable       int            // number of blocks granted
+	UsableBlocks int            // number of blocks granted
 	UsableTokens int64          // tokens of the usable prefix; 0 with ModeSet
 	Rows         int            // equal to Usable, or with ModeSet the number of requested blocks
 	Parts        paging.PartSet // the leased parts
@@ -63,8 +63,8 @@ const (
 
 // View gives read access to one page until Close. It must not be copied or used concurrently.
 type View struct {
-	// Sum is the checksum that the page was stored with (paging.Checksum).
-	Sum uint64
+	// Checksum is the checksum that the page was stored with (paging.Checksum).
+	Checksum uint64
 
 	lease   *Lease
 	mapping *shmmap.Mapping // nil for a private page
@@ -86,17 +86,17 @@ func (l *Lease) Page(row, part int) (View, bool) {
 	index := row*l.cols + l.Parts.Column(part)
 	if l.pages != nil {
 		if p := l.pages[index]; p.Data != nil {
-			return View{Sum: p.Sum, lease: l, data: p.Data}, true
+			return View{Checksum: p.Checksum, lease: l, data: p.Data}, true
 		}
 	} else if slot, err := paging.DecodeSlot(l.slots[index*paging.SlotBytes:]); err == nil && slot.Bytes != 0 {
 		m := l.mapping(slot.Extent)
 		return View{
-			Sum:     slot.Sum,
-			lease:   l,
-			mapping: m,
-			data:    m.Page(slot),
-			offset:  slot.Offset,
-			gen:     slot.Generation,
+			Checksum: slot.Checksum,
+			lease:    l,
+			mapping:  m,
+			data:     m.Page(slot),
+			offset:   slot.Offset,
+			gen:      slot.Generation,
 		}, true
 	}
 	l.dropView()

@@ -18,10 +18,10 @@ const minRenewInterval = 50 * time.Millisecond
 
 // leaseTable tracks the leases of one attachment. It renews them and applies revocations.
 type leaseTable struct {
-	mux     *conn.Mux
-	counts  *counts
-	maxHold time.Duration // Config.MaxHold
-	wakeup  chan struct{} // signaled when renewDue moves earlier
+	mux              *conn.Mux
+	counts           *counts
+	maxLeaseDuration time.Duration // Config.MaxLeaseDuration
+	wakeup           chan struct{} // signaled when renewDue moves earlier
 
 	mu       sync.Mutex
 	leases   map[uint64]*Lease
@@ -35,20 +35,20 @@ type leaseTable struct {
 	earlyRevocationCount atomic.Uint64
 }
 
-func newLeaseTable(m *conn.Mux, stats *counts, maxHold time.Duration) *leaseTable {
+func newLeaseTable(m *conn.Mux, stats *counts, maxLeaseDuration time.Duration) *leaseTable {
 	return &leaseTable{
-		mux:     m,
-		counts:  stats,
-		maxHold: maxHold,
-		wakeup:  make(chan struct{}, 1),
-		leases:  map[uint64]*Lease{},
+		mux:              m,
+		counts:           stats,
+		maxLeaseDuration: maxLeaseDuration,
+		wakeup:           make(chan struct{}, 1),
+		leases:           map[uint64]*Lease{},
 	}
 }
 
 // register starts renewing a lease and accepts revocations for it.
 func (t *leaseTable) register(lease *Lease, now time.Time) error {
 	lease.renewAt = now.Add(max(lease.TTL/2, minRenewInterval))
-	lease.renewUntil = now.Add(t.maxHold)
+	lease.renewUntil = now.Add(t.maxLeaseDuration)
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
@@ -167,7 +167,7 @@ func (t *leaseTable) nextRenewal() time.Time {
 }
 
 // renewDueLeases renews leases that have used half of their TTL, with one message per TTL. A lease
-// held for longer than maxHold is left to expire.
+// held for longer than maxLeaseDuration is left to expire.
 func (t *leaseTable) renewDueLeases(now time.Time) {
 	t.mu.Lock()
 	if t.renewDue.IsZero() || now.Before(t.renewDue) {

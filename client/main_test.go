@@ -143,7 +143,7 @@ func mustFetch(t testing.TB, c *client.Client, ns paging.NamespaceID, hashes []p
 // verifyLease checks the contents of every page of the lease's usable prefix. parts is the number
 // of pages per block.
 func verifyLease(lease *client.Lease, hashes []paging.BlockHash, parts int) error {
-	for row := range lease.Usable {
+	for row := range lease.UsableBlocks {
 		for part := range parts {
 			view, ok := lease.Page(row, part)
 			if !ok {

@@ -14,38 +14,38 @@ type counts struct {
 
 // Metrics is a snapshot of a client's counters and resource usage.
 type Metrics struct {
-	Fetches       int64 // Fetch calls that reached a node
-	Pages         int64 // page references granted, or pages received, by Fetch
-	StreamedBytes int64 // bytes of pages received and sent in streams
-	CommittedRows int64 // rows committed
-	Revoked       int64 // leases revoked by the node
-	Renewed       int64 // automatic lease renewals
-	Lost          int64 // views whose slot was reused while they were open
-	Corrupt       int64 // streamed pages with a wrong checksum
-	Attached      int64 // successful reconnects
-	Stalls        int64 // times the circuit breaker opened
-	Unavailable   int64 // calls that failed immediately because the node was unavailable
-	Leases        int64 // shared-memory leases currently held
-	Views         int64 // views currently open on those leases
-	MappedBytes   int64 // bytes mapped by the current attachment
-	PrivateBytes  int64 // bytes held by streamed leases and reservations
+	Fetches          int64 // Fetch calls that reached a node
+	Pages            int64 // page references granted, or pages received, by Fetch
+	StreamedBytes    int64 // bytes of pages received and sent in streams
+	CommittedRows    int64 // rows committed
+	RevokedLeases    int64 // leases revoked by the node
+	RenewedLeases    int64 // automatic lease renewals
+	LostViews        int64 // views whose slot was reused while they were open
+	CorruptPages     int64 // streamed pages with a wrong checksum
+	Reconnects       int64 // successful reconnects
+	Stalls           int64 // times the circuit breaker opened
+	UnavailableCalls int64 // calls that failed immediately because the node was unavailable
+	Leases           int64 // shared-memory leases currently held
+	Views            int64 // views currently open on those leases
+	MappedBytes      int64 // bytes mapped by the current attachment
+	ReadBufferBytes  int64 // bytes held by streamed leases and reservations
 }
 
 // Metrics returns a snapshot. It may be called after Close.
 func (c *Client) Metrics() Metrics {
 	m := Metrics{
-		Fetches:       c.counts.fetches.Load(),
-		Pages:         c.counts.pages.Load(),
-		StreamedBytes: c.counts.streamed.Load(),
-		CommittedRows: c.counts.committed.Load(),
-		Revoked:       c.counts.revoked.Load(),
-		Renewed:       c.counts.renewed.Load(),
-		Lost:          c.counts.lost.Load(),
-		Corrupt:       c.counts.corrupt.Load(),
-		Attached:      c.counts.attached.Load(),
-		Stalls:        c.counts.stalls.Load(),
-		Unavailable:   c.counts.unavailable.Load(),
-		PrivateBytes:  c.leasedBytes.Load() + c.stagedBytes.Load(),
+		Fetches:          c.counts.fetches.Load(),
+		Pages:            c.counts.pages.Load(),
+		StreamedBytes:    c.counts.streamed.Load(),
+		CommittedRows:    c.counts.committed.Load(),
+		RevokedLeases:    c.counts.revoked.Load(),
+		RenewedLeases:    c.counts.renewed.Load(),
+		LostViews:        c.counts.lost.Load(),
+		CorruptPages:     c.counts.corrupt.Load(),
+		Reconnects:       c.counts.attached.Load(),
+		Stalls:           c.counts.stalls.Load(),
+		UnavailableCalls: c.counts.unavailable.Load(),
+		ReadBufferBytes:  c.leasedBytes.Load() + c.stagedBytes.Load(),
 	}
 
 	c.mu.Lock()

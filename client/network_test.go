@@ -115,8 +115,8 @@ func TestHighLatencyDoesNotTripBreaker(t *testing.T) {
 		mustWrite(t, c, ns, hashes)
 		lease := mustFetch(t, c, ns, hashes)
 		readErr := errors.Join(verifyLease(lease, hashes, testParts), lease.Release(t.Context()))
-		if readErr != nil || lease.Usable != 4 {
-			t.Errorf("got %d usable blocks, want 4; error: %v", lease.Usable, readErr)
+		if readErr != nil || lease.UsableBlocks != 4 {
+			t.Errorf("got %d usable blocks, want 4; error: %v", lease.UsableBlocks, readErr)
 		}
 
 		// The breaker still opens once the node hangs.

@@ -37,7 +37,7 @@ func startDaemonWithPoolClient(t *testing.T) (*servertest.Node, *client.Client) 
 func fetchToHBM(t *testing.T, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) *client.Lease {
 	t.Helper()
 	lease, err := c.Fetch(t.Context(),
-		client.FetchRequest{Namespace: ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: 20 * time.Second})
+		client.FetchRequest{Namespace: ns, Hashes: hashes, TargetTier: client.TierHBM, Timeout: 20 * time.Second})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -56,8 +56,8 @@ func TestPagesOnTheDevice(t *testing.T) {
 	// The first fetch promotes the pages from RAM, and the second finds them in HBM.
 	for _, from := range []client.Tier{client.TierRAM, client.TierHBM} {
 		lease := fetchToHBM(t, c, ns, hashes)
-		if lease.Usable != 20 || lease.Tiers[0] != from || lease.Tiers[19] != from {
-			t.Errorf("%d blocks from %v, want 20 from %v", lease.Usable, lease.Tiers, from)
+		if lease.UsableBlocks != 20 || lease.Tiers[0] != from || lease.Tiers[19] != from {
+			t.Errorf("%d blocks from %v, want 20 from %v", lease.UsableBlocks, lease.Tiers, from)
 		}
 
 		pool, err := c.Pool()
@@ -91,7 +91,7 @@ func TestPagesOnTheDevice(t *testing.T) {
 	// A client that did not set DevicePool can use neither HBM nor the pool.
 	withoutPool := openClient(t, localDaemonConfig(n))
 	_, err := withoutPool.Fetch(t.Context(),
-		client.FetchRequest{Namespace: registerNamespace(t, withoutPool), Hashes: hashes, Wanted: client.TierHBM})
+		client.FetchRequest{Namespace: registerNamespace(t, withoutPool), Hashes: hashes, TargetTier: client.TierHBM})
 	if !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("HBM fetch without DevicePool: got %v, want ErrInvalid", err)
 	}
@@ -165,8 +165,8 @@ func checkAttentionInPlace(
 	lease := fetchToHBM(t, c, ns, hashes)
 	reservation, err := c.Reserve(t.Context(),
 		client.ReserveRequest{Namespace: ns, Hashes: chain(99, 1), Tier: client.TierHBM})
-	if err != nil || lease.Usable != len(hashes) {
-		t.Fatalf("got %d usable blocks, want all; Reserve error: %v", lease.Usable, err)
+	if err != nil || lease.UsableBlocks != len(hashes) {
+		t.Fatalf("got %d usable blocks, want all; Reserve error: %v", lease.UsableBlocks, err)
 	}
 
 	pool, err := c.Pool()
@@ -389,8 +389,8 @@ func TestWriteOnTheDevice(t *testing.T) {
 
 	// After the commit, both tiers serve the pages.
 	lease := fetchToHBM(t, c, ns, hashes)
-	if lease.Tiers[0] != client.TierHBM || lease.Usable != 8 {
-		t.Errorf("%d blocks from %v after a commit on the device", lease.Usable, lease.Tiers)
+	if lease.Tiers[0] != client.TierHBM || lease.UsableBlocks != 8 {
+		t.Errorf("%d blocks from %v after a commit on the device", lease.UsableBlocks, lease.Tiers)
 	}
 
 	ramLease := mustFetch(t, c, ns, hashes)
@@ -595,7 +595,7 @@ func TestRegion(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := region.Drop(t.Context()); !errors.Is(err, paging.ErrUnavailable) {
+	if err := region.Unregister(t.Context()); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("drop with an open reservation: got %v, want ErrUnavailable", err)
 	}
 
@@ -623,7 +623,7 @@ func TestRegion(t *testing.T) {
 			Timeout:   20 * time.Second,
 		},
 	)
-	if err != nil || got.Usable != 6 || len(got.Misses) != 1 {
+	if err != nil || got.UsableBlocks != 6 || len(got.Misses) != 1 {
 		t.Fatalf("FetchInto = %+v, %v; want 6 blocks and one miss range", got, err)
 	}
 
@@ -652,7 +652,7 @@ func TestRegion(t *testing.T) {
 			Timeout:   20 * time.Second,
 		},
 	)
-	allServed := err == nil && got.Usable == 6 && len(got.Misses) == 0
+	allServed := err == nil && got.UsableBlocks == 6 && len(got.Misses) == 0
 	if !allServed || got.Tiers[1] != client.TierHBM || got.Tiers[2] != client.TierRAM {
 		t.Fatalf("FetchInto = %+v, %v; want 6 blocks, the third from RAM", got, err)
 	}
@@ -708,7 +708,7 @@ func TestRegion(t *testing.T) {
 	}
 
 	// Drop is idempotent, and a dropped region cannot be used.
-	if err := errors.Join(region.Drop(t.Context()), region.Drop(t.Context())); err != nil {
+	if err := errors.Join(region.Unregister(t.Context()), region.Unregister(t.Context())); err != nil {
 		t.Error(err)
 	}
 	_, err = c.FetchInto(t.Context(),
@@ -724,7 +724,7 @@ func TestCloseFreesDeviceMemory(t *testing.T) {
 
 	n := startDaemon(t, func(cfg *config.Config) { cfg.HBMBytes = 32 << 20 })
 	testutil.Eventually(t, "the pool has grown", func() bool { return !n.Metrics().HBM.Growing })
-	before := n.Metrics().HBM.HeldBytes
+	before := n.Metrics().HBM.AllocatedBytes
 	cfg := localDaemonConfig(n)
 	cfg.DevicePool = true
 	cfg.DeviceStagingBytes = 1 << 20
@@ -741,18 +741,18 @@ func TestCloseFreesDeviceMemory(t *testing.T) {
 		t.Context(),
 		client.ReserveRequest{Namespace: ns, Hashes: chain(2, 4), Tier: client.TierHBM},
 	)
-	if err != nil || reservation.Rows() != 4 || lease.Usable != 4 {
+	if err != nil || reservation.Rows() != 4 || lease.UsableBlocks != 4 {
 		t.Fatalf("want 4 reserved rows and 4 leased blocks; Reserve error: %v", err)
 	}
 
-	if held := n.Metrics().HBM.HeldBytes; held != before+1<<20 {
+	if held := n.Metrics().HBM.AllocatedBytes; held != before+1<<20 {
 		t.Errorf("%d HBM bytes held with device staging, want 1 MiB more than %d", held, before)
 	}
 
 	_ = c.Close() // with a lease and a reservation open, as in a crash
 	testutil.Eventually(t, "all device memory to be freed", func() bool {
 		m := n.Metrics()
-		return m.Leases == 0 && m.Reservations == 0 && m.HBM.HeldBytes == before && m.Attachments == 0
+		return m.Leases == 0 && m.Reservations == 0 && m.HBM.AllocatedBytes == before && m.Attachments == 0
 	})
 
 	// Another client can write the blocks that the closed client had reserved.

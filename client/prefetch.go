@@ -34,9 +34,9 @@ type PrefetchRequest struct {
 // Ticket is the handle of a running prefetch, which the caller uses to follow or cancel it. It is
 // safe for concurrent use.
 type Ticket struct {
-	ID       uint64 // 0 if there was nothing to load
-	Admitted int    // blocks that will be loaded
-	Refused  int    // blocks skipped for lack of space
+	ID             uint64 // 0 if there was nothing to load
+	AdmittedBlocks int    // blocks that will be loaded
+	RefusedBlocks  int    // blocks skipped for lack of space
 
 	plane  *shmPlane
 	blocks int           // number of requested blocks
@@ -93,9 +93,14 @@ func (c *Client) Prefetch(ctx context.Context, r PrefetchRequest) (*Ticket, erro
 	}
 
 	t := &Ticket{
-		ID: resp.GetTicket(), Admitted: int(resp.GetAdmittedBlocks()), Refused: int(resp.GetRefusedBlocks()),
-		plane: plane, blocks: maxBlocks, done: make(chan struct{}),
-		ready: make(chan int, maxBlocks), seen: make([]uint64, (maxBlocks+63)/64),
+		ID:             resp.GetTicket(),
+		AdmittedBlocks: int(resp.GetAdmittedBlocks()),
+		RefusedBlocks:  int(resp.GetRefusedBlocks()),
+		plane:          plane,
+		blocks:         maxBlocks,
+		done:           make(chan struct{}),
+		ready:          make(chan int, maxBlocks),
+		seen:           make([]uint64, (maxBlocks+63)/64),
 	}
 
 	// endCall must balance beginCall even if the RPC failed.

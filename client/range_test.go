@@ -38,7 +38,7 @@ func TestStreamedRangeSendsNoHashes(t *testing.T) {
 	mustWrite(t, local, ns, hashes)
 	createSessionWithBlocks(t, local, ns, hashes)
 	lease, err := remote.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Session: "s", From: 10, To: 25})
-	if err != nil || lease.Usable != 15 {
+	if err != nil || lease.UsableBlocks != 15 {
 		t.Fatalf("Fetch = %+v, %v; want 15 blocks", lease, err)
 	}
 
@@ -65,7 +65,7 @@ func TestStreamedRanges(t *testing.T) {
 	local := openClient(t, localDaemonConfig(n))
 	smallBudgetCfg := remoteDaemonConfig(n)
 	const blockBytes = 16<<10 + 4096
-	smallBudgetCfg.PrivateBytes = 8 * blockBytes
+	smallBudgetCfg.ReadBufferBytes = 8 * blockBytes
 	remote := openClient(t, smallBudgetCfg)
 	ns := registerNamespace(t, local)
 	registerNamespace(t, remote)
@@ -97,8 +97,8 @@ func TestStreamedRanges(t *testing.T) {
 			}
 		}
 
-		if lease.Usable != test.usable || miss.Count != test.missed || miss.Block != test.firstMiss {
-			t.Errorf("blocks %d to %d: %d usable, %v", test.from, test.to, lease.Usable, lease.Misses)
+		if lease.UsableBlocks != test.usable || miss.Count != test.missed || miss.Block != test.firstMiss {
+			t.Errorf("blocks %d to %d: %d usable, %v", test.from, test.to, lease.UsableBlocks, lease.Misses)
 		}
 		if err := errors.Join(
 			verifyLease(lease, hashes[test.from:], testParts),
@@ -123,8 +123,8 @@ func TestStreamedRanges(t *testing.T) {
 		}
 	}
 
-	if m := remote.Metrics(); m.PrivateBytes != 0 {
-		t.Errorf("%d private bytes are still held, want 0", m.PrivateBytes)
+	if m := remote.Metrics(); m.ReadBufferBytes != 0 {
+		t.Errorf("%d private bytes are still held, want 0", m.ReadBufferBytes)
 	}
 }
 
@@ -192,7 +192,7 @@ func TestFetchIntoByRange(t *testing.T) {
 	} {
 		clear(mem.Bytes())
 		got, err := fetchInto(test.from, test.blockIDs...)
-		if err != nil || got.Usable != test.usable {
+		if err != nil || got.UsableBlocks != test.usable {
 			t.Fatalf("from %d into %v: %+v, %v", test.from, test.blockIDs, got, err)
 		}
 
@@ -214,7 +214,7 @@ func TestFetchIntoByRange(t *testing.T) {
 	if _, err := c.FetchInto(t.Context(), r); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("both a range and hashes: got %v, want ErrInvalid", err)
 	}
-	if err := region.Drop(t.Context()); err != nil {
+	if err := region.Unregister(t.Context()); err != nil {
 		t.Error(err)
 	}
 }

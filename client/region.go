@@ -99,9 +99,9 @@ func (c *Client) RegisterRegion(ctx context.Context, r RegionRequest) (*Region, 
 	return &Region{ID: resp.GetRegionId(), plane: plane}, nil
 }
 
-// Drop unregisters the region and waits until the node has stopped using it. Its reservations must
-// have ended. Drop is idempotent.
-func (r *Region) Drop(ctx context.Context) error {
+// Unregister unregisters the region and waits until the node has stopped using it. Its reservations must
+// have ended. Unregister is idempotent.
+func (r *Region) Unregister(ctx context.Context) error {
 	return r.plane.Unary(ctx, "drop region", r.plane.client.cfg.CallTimeout, func(ctx context.Context) error {
 		_, err := r.plane.Pages.DropRegion(ctx, &kvtierv1.DropRegionRequest{Attachment: r.plane.id, RegionId: r.ID})
 		return err
@@ -110,16 +110,16 @@ func (r *Region) Drop(ctx context.Context) error {
 
 // FetchIntoRequest selects pages to copy into a region.
 type FetchIntoRequest struct {
-	Namespace paging.NamespaceID
-	Hashes    []paging.BlockHash
-	First     int
-	Parts     paging.PartSet // empty means the region's parts
-	Region    *Region
-	Blocks    []int // destination block in the region, one per hash
-	Timeout   time.Duration
-	MustLoad  bool   // load even if recomputing at Config.PrefillRate would be faster
-	Wait      *Fence // optional; the copy starts once it is reached
-	Signal    *Fence // optional; raised when the node has stopped writing, even on failure
+	Namespace  paging.NamespaceID
+	Hashes     []paging.BlockHash
+	FirstBlock int
+	Parts      paging.PartSet // empty means the region's parts
+	Region     *Region
+	Blocks     []int // destination block in the region, one per hash
+	Timeout    time.Duration
+	ForceLoad  bool   // load even if recomputing at Config.PrefillRate would be faster
+	Wait       *Fence // optional; the copy starts once it is reached
+	Signal     *Fence // optional; raised when the node has stopped writing, even on failure
 
 	// Session selects len(Blocks) blocks of a session, starting at From, instead of Namespace,
 	// Hashes and First.
@@ -129,7 +129,7 @@ type FetchIntoRequest struct {
 
 // FetchIntoResult is the result of FetchInto.
 type FetchIntoResult struct {
-	Usable       int // number of leading blocks copied
+	UsableBlocks int // number of leading blocks copied
 	UsableTokens int64
 	Tiers        []Tier
 	Misses       []MissRange
@@ -161,7 +161,7 @@ func (c *Client) FetchInto(ctx context.Context, r FetchIntoRequest) (*FetchIntoR
 		RegionBlocks: packIndexes(r.Blocks),
 		Timeout:      conn.EncodeDuration(r.Timeout),
 	}
-	req.PrefillTokensPerSecond = c.cfg.fetchPrefillRate(r.MustLoad)
+	req.PrefillTokensPerSecond = c.cfg.fetchPrefillRate(r.ForceLoad)
 
 	var err error
 	if req.Wait, err = r.Wait.encode(plane); err == nil {
@@ -176,7 +176,7 @@ func (c *Client) FetchInto(ctx context.Context, r FetchIntoRequest) (*FetchIntoR
 		return nil, fmt.Errorf("fetch into: %w", err)
 	} else {
 		req.NamespaceId = r.Namespace[:]
-		req.FirstBlock = uint32(r.First)
+		req.FirstBlock = uint32(r.FirstBlock)
 	}
 
 	var resp *kvtierv1.FetchIntoResponse
@@ -195,7 +195,7 @@ func (c *Client) FetchInto(ctx context.Context, r FetchIntoRequest) (*FetchIntoR
 	}
 
 	return &FetchIntoResult{
-		Usable:       int(resp.GetUsableBlocks()),
+		UsableBlocks: int(resp.GetUsableBlocks()),
 		UsableTokens: int64(resp.GetUsableTokens()),
 		Tiers:        decodeEnums[Tier](resp.GetTiers()),
 		Misses:       decodeMisses(resp.GetMisses()),

@@ -105,7 +105,7 @@ func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
 			Timeout:   20 * time.Second,
 		},
 	)
-	if err != nil || got.Usable != blocksPerPage {
+	if err != nil || got.UsableBlocks != blocksPerPage {
 		t.Fatalf("FetchInto = %+v, %v; want %d blocks", got, err, blocksPerPage)
 	}
 
@@ -167,7 +167,7 @@ func TestFetchIntoStopsBeforeCorruptPage(t *testing.T) {
 	request := client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: []int{0, 1, 2, 3, 4, 5}}
 	for _, reason := range []client.Reason{client.ReasonCorrupt, client.ReasonNotFound} {
 		got, err := c.FetchInto(t.Context(), request)
-		if err != nil || got.Usable != 3 || got.Misses[0].Reason != reason || got.Misses[0].Block != 3 {
+		if err != nil || got.UsableBlocks != 3 || got.Misses[0].Reason != reason || got.Misses[0].Block != 3 {
 			t.Errorf("FetchInto = %+v, %v; want 3 blocks, then %v", got, err, reason)
 		}
 	}

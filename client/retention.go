@@ -155,9 +155,9 @@ func (c *Client) LookupSession(ctx context.Context, r SessionRange, parts paging
 	}
 
 	p, err := c.lookup(ctx, &kvtierv1.LookupRequest{SessionRange: r.encode(), Parts: parts.Words()})
-	if err == nil && (!r.allowsBlockCount(len(p.Tiers)) || p.Usable > len(p.Tiers)) {
+	if err == nil && (!r.allowsBlockCount(len(p.Tiers)) || p.UsableBlocks > len(p.Tiers)) {
 		return Prefix{}, fmt.Errorf("lookup: got %d tiers and %d usable blocks for range %d to %d: %w",
-			len(p.Tiers), p.Usable, r.From, r.To, paging.ErrInvalid)
+			len(p.Tiers), p.UsableBlocks, r.From, r.To, paging.ErrInvalid)
 	}
 	return p, err
 }

@@ -20,36 +20,36 @@ import (
 
 // SessionInfo is a snapshot of a session's metadata.
 type SessionInfo struct {
-	Session      string       `json:"session"`
-	Tenant       string       `json:"tenant"`
-	Namespace    string       `json:"namespace"` // id, hex
-	Model        string       `json:"model"`     // empty if the node does not know the namespace
-	Owner        string       `json:"owner"`     // node id, hex
-	OwnerName    string       `json:"owner_name"`
-	OwnerAddress string       `json:"owner_address"` // gRPC address, if any
-	OwnerUp      bool         `json:"owner_up"`      // according to the directory; a draining node is up
-	Epoch        uint64       `json:"epoch"`
-	State        string       `json:"state"` // "active", "migrating" or "frozen"
-	Target       string       `json:"target"`
-	TargetName   string       `json:"target_name"` // set during a migration
-	BackupName   string       `json:"backup_name"` // node with the backup of the chain, if any
-	Pinned       bool         `json:"pinned"`      // requests on other nodes do not move it
-	Blocks       uint64       `json:"blocks"`
-	Tokens       uint64       `json:"tokens"`
-	Priority     uint32       `json:"priority"`
-	TTLS         float64      `json:"ttl_s"` // idle seconds until expiry; 0 means never
-	IdleS        float64      `json:"idle_s"`
-	Opened       time.Time    `json:"opened"`
-	Parent       string       `json:"parent"` // session from which it was forked, if any
-	Moves        uint32       `json:"moves"`
-	AtOwner      []TierAmount `json:"at_owner"`      // blocks on the owner by fastest tier, if known
-	AbsentBlocks uint64       `json:"absent_blocks"` // blocks that the owner lacks; valid with AtOwner
+	Session      string      `json:"session"`
+	Tenant       string      `json:"tenant"`
+	Namespace    string      `json:"namespace"` // id, hex
+	Model        string      `json:"model"`     // empty if the node does not know the namespace
+	Owner        string      `json:"owner"`     // node id, hex
+	OwnerName    string      `json:"owner_name"`
+	OwnerAddress string      `json:"owner_address"` // gRPC address, if any
+	OwnerUp      bool        `json:"owner_up"`      // according to the directory; a draining node is up
+	Epoch        uint64      `json:"epoch"`
+	State        string      `json:"state"` // "active", "migrating" or "frozen"
+	Target       string      `json:"target"`
+	TargetName   string      `json:"target_name"` // set during a migration
+	BackupName   string      `json:"backup_name"` // node with the backup of the chain, if any
+	Pinned       bool        `json:"pinned"`      // requests on other nodes do not move it
+	Blocks       uint64      `json:"blocks"`
+	Tokens       uint64      `json:"tokens"`
+	Priority     uint32      `json:"priority"`
+	TTLSeconds   float64     `json:"ttl_s"` // idle seconds until expiry; 0 means never
+	IdleSeconds  float64     `json:"idle_s"`
+	Opened       time.Time   `json:"opened"`
+	Parent       string      `json:"parent"` // session from which it was forked, if any
+	Migrations   uint32      `json:"moves"`
+	OwnerUsage   []TierUsage `json:"at_owner"`      // blocks on the owner by fastest tier, if known
+	AbsentBlocks uint64      `json:"absent_blocks"` // blocks that the owner lacks; valid with OwnerUsage
 
-	Move *MigrationProgress `json:"move"` // the running migration, if known
+	Migration *MigrationProgress `json:"move"` // the running migration, if known
 }
 
-// TierAmount is an amount of data in one tier.
-type TierAmount struct {
+// TierUsage is an amount of data in one tier.
+type TierUsage struct {
 	Tier   string `json:"tier"`
 	Blocks uint64 `json:"blocks"`
 	Bytes  uint64 `json:"bytes"`
@@ -75,22 +75,22 @@ func decodeSession(s *kvtierv1.SessionInfo) SessionInfo {
 		Blocks:       s.GetBlocks(),
 		Tokens:       s.GetTokens(),
 		Priority:     s.GetRetention().GetPriority(),
-		TTLS:         s.GetRetention().GetTtl().AsDuration().Seconds(),
-		IdleS:        s.GetIdle().AsDuration().Seconds(),
+		TTLSeconds:   s.GetRetention().GetTtl().AsDuration().Seconds(),
+		IdleSeconds:  s.GetIdle().AsDuration().Seconds(),
 		Opened:       s.GetOpened().AsTime(),
 		Parent:       s.GetParent(),
-		Moves:        s.GetMigrations(),
-		AtOwner:      []TierAmount{},
+		Migrations:   s.GetMigrations(),
+		OwnerUsage:   []TierUsage{},
 		AbsentBlocks: s.GetAbsentBlocks(),
 	}
 
 	for _, t := range s.GetAtOwner() {
-		out.AtOwner = append(out.AtOwner,
-			TierAmount{Tier: Tier(t.GetTier()).String(), Blocks: t.GetBlocks(), Bytes: t.GetBytes()})
+		out.OwnerUsage = append(out.OwnerUsage,
+			TierUsage{Tier: Tier(t.GetTier()).String(), Blocks: t.GetBlocks(), Bytes: t.GetBytes()})
 	}
 
 	if s.GetMigration() != nil {
-		out.Move = decodeProgress(s.GetMigration())
+		out.Migration = decodeProgress(s.GetMigration())
 	}
 	return out
 }
@@ -175,12 +175,12 @@ func callSessions[Req, Resp any](
 
 // SessionFilter selects the sessions to list.
 type SessionFilter struct {
-	Tenant string        // empty means the caller's tenant, or all tenants for an operator
-	Node   string        // owner's name, or an ID prefix of at least 4 hex digits
-	State  string        // "active", "migrating" or "frozen"; empty matches any
-	Idle   time.Duration // minimum idle time
-	Limit  int           // 0 means all
-	Usage  bool          // also query the owners for tier usage
+	Tenant  string        // empty means the caller's tenant, or all tenants for an operator
+	Node    string        // owner's name, or an ID prefix of at least 4 hex digits
+	State   string        // "active", "migrating" or "frozen"; empty matches any
+	MinIdle time.Duration // minimum idle time
+	Limit   int           // 0 means all
+	Usage   bool          // also query the owners for tier usage
 }
 
 // listPageSize is the number of sessions requested per call.
@@ -198,8 +198,8 @@ func (c SessionCalls) Sessions(ctx context.Context, f SessionFilter) (out []Sess
 		req.State = kvtierv1.SessionState(s)
 	}
 
-	if f.Idle > 0 {
-		req.Idle = durationpb.New(f.Idle)
+	if f.MinIdle > 0 {
+		req.Idle = durationpb.New(f.MinIdle)
 	}
 
 	out = []SessionInfo{}
@@ -224,17 +224,17 @@ func (c SessionCalls) Sessions(ctx context.Context, f SessionFilter) (out []Sess
 	}
 }
 
-// SessionRun is a run of consecutive blocks that are stored in the same locations.
-type SessionRun struct {
-	First     uint64   `json:"first_block"`
-	Blocks    uint64   `json:"blocks"`
-	Locations []string `json:"places"` // empty if the blocks are not stored
+// BlockRange is a run of consecutive blocks that are stored in the same locations.
+type BlockRange struct {
+	FirstBlock uint64   `json:"first_block"`
+	Blocks     uint64   `json:"blocks"`
+	Locations  []string `json:"places"` // empty if the blocks are not stored
 }
 
 // SessionDetail is a session with the locations of its blocks.
 type SessionDetail struct {
 	SessionInfo
-	Runs []SessionRun `json:"runs"`
+	Ranges []BlockRange `json:"runs"`
 }
 
 // Session returns a session's metadata and the locations of its blocks.
@@ -245,14 +245,14 @@ func (c SessionCalls) Session(ctx context.Context, tenant, session string) (*Ses
 		return nil, err
 	}
 
-	out := &SessionDetail{SessionInfo: decodeSession(resp.GetSession()), Runs: []SessionRun{}}
+	out := &SessionDetail{SessionInfo: decodeSession(resp.GetSession()), Ranges: []BlockRange{}}
 	for _, r := range resp.GetRuns() {
-		out.Runs = append(
-			out.Runs,
-			SessionRun{
-				First:     r.GetFirstBlock(),
-				Blocks:    r.GetBlocks(),
-				Locations: append([]string{}, r.GetLocations()...),
+		out.Ranges = append(
+			out.Ranges,
+			BlockRange{
+				FirstBlock: r.GetFirstBlock(),
+				Blocks:     r.GetBlocks(),
+				Locations:  append([]string{}, r.GetLocations()...),
 			},
 		)
 	}
@@ -339,7 +339,7 @@ type MigrateRequest struct {
 	To                string // target's name, or an ID prefix of at least 4 hex digits
 	DryRun            bool
 	MaxBytesPerSecond int64         // 0 uses only the node's limit
-	Deadline          time.Duration // for the whole migration; default 10 min
+	Timeout           time.Duration // for the whole migration; default 10 min
 	Tier              Tier          // destination tier; default RAM
 }
 
@@ -351,30 +351,30 @@ type MigrationPlan struct {
 	MissingBytes       uint64      `json:"missing_bytes"`
 	MissingTokens      uint64      `json:"missing_tokens"`
 	LostBlocks         uint64      `json:"lost_blocks"` // not stored on any node
-	CopyS              float64     `json:"copy_s"`      // 0 if unknown
-	RecomputeS         float64     `json:"recompute_s"` // 0 if unknown
+	CopySeconds        float64     `json:"copy_s"`      // 0 if unknown
+	RecomputeSeconds   float64     `json:"recompute_s"` // 0 if unknown
 	RecomputeIsCheaper bool        `json:"recompute_is_cheaper"`
 }
 
 // MigrationProgress reports the progress of a migration.
 type MigrationProgress struct {
-	State          string  `json:"state"`
-	Ended          bool    `json:"ended"`
-	Round          uint32  `json:"round"`
-	MissingBytes   uint64  `json:"missing_bytes"`
-	SentBytes      uint64  `json:"sent_bytes"`
-	RemainingBytes uint64  `json:"left_bytes"`
-	BytesPerSecond uint64  `json:"bytes_per_s"`
-	RemainingS     float64 `json:"left_s"`
-	PauseMS        float64 `json:"pause_ms"` // how long appends were rejected
-	LostBlocks     uint64  `json:"lost_blocks"`
-	Reason         string  `json:"reason"` // reason for a failure
-	Owner          string  `json:"owner"`  // node id, hex
-	Epoch          uint64  `json:"epoch"`
+	State            string  `json:"state"`
+	Ended            bool    `json:"ended"`
+	Round            uint32  `json:"round"`
+	MissingBytes     uint64  `json:"missing_bytes"`
+	SentBytes        uint64  `json:"sent_bytes"`
+	RemainingBytes   uint64  `json:"left_bytes"`
+	BytesPerSecond   uint64  `json:"bytes_per_s"`
+	RemainingSeconds float64 `json:"left_s"`
+	PauseMS          float64 `json:"pause_ms"` // how long appends were rejected
+	LostBlocks       uint64  `json:"lost_blocks"`
+	Reason           string  `json:"reason"` // reason for a failure
+	Owner            string  `json:"owner"`  // node id, hex
+	Epoch            uint64  `json:"epoch"`
 }
 
-// Moved reports whether the migration has completed.
-func (p *MigrationProgress) Moved() bool { return p.State == "done" }
+// Succeeded reports whether the migration has completed.
+func (p *MigrationProgress) Succeeded() bool { return p.State == "done" }
 
 // MigrateSession migrates a session and returns the final progress. It calls report with the plan
 // first and then with each progress update. The migration continues if ctx ends. A dry run only
@@ -393,8 +393,8 @@ func (c SessionCalls) MigrateSession(
 		Tier:              kvtierv1.Tier(r.Tier),
 	}
 
-	if r.Deadline > 0 {
-		req.Deadline = durationpb.New(r.Deadline)
+	if r.Timeout > 0 {
+		req.Deadline = durationpb.New(r.Timeout)
 	}
 
 	ctx, service, cancel, err := c.stream(ctx)
@@ -426,8 +426,8 @@ func (c SessionCalls) MigrateSession(
 				MissingBytes:       p.GetMissingBytes(),
 				MissingTokens:      p.GetMissingTokens(),
 				LostBlocks:         p.GetLostBlocks(),
-				CopyS:              p.GetCopyTime().AsDuration().Seconds(),
-				RecomputeS:         p.GetRecomputeTime().AsDuration().Seconds(),
+				CopySeconds:        p.GetCopyTime().AsDuration().Seconds(),
+				RecomputeSeconds:   p.GetRecomputeTime().AsDuration().Seconds(),
 				RecomputeIsCheaper: p.GetRecomputeIsCheaper(),
 			}, nil)
 			continue
@@ -439,18 +439,18 @@ func (c SessionCalls) MigrateSession(
 
 func decodeProgress(p *kvtierv1.MigrationProgress) *MigrationProgress {
 	return &MigrationProgress{
-		State:          p.GetState(),
-		Ended:          p.GetEnded(),
-		Round:          p.GetRound(),
-		MissingBytes:   p.GetMissingBytes(),
-		SentBytes:      p.GetSentBytes(),
-		RemainingBytes: p.GetRemainingBytes(),
-		BytesPerSecond: p.GetBytesPerSecond(),
-		RemainingS:     p.GetTimeRemaining().AsDuration().Seconds(),
-		PauseMS:        float64(p.GetPause().AsDuration()) / float64(time.Millisecond),
-		LostBlocks:     p.GetLostBlocks(),
-		Reason:         p.GetReason(),
-		Owner:          hex.EncodeToString(p.GetOwner()),
-		Epoch:          p.GetEpoch(),
+		State:            p.GetState(),
+		Ended:            p.GetEnded(),
+		Round:            p.GetRound(),
+		MissingBytes:     p.GetMissingBytes(),
+		SentBytes:        p.GetSentBytes(),
+		RemainingBytes:   p.GetRemainingBytes(),
+		BytesPerSecond:   p.GetBytesPerSecond(),
+		RemainingSeconds: p.GetTimeRemaining().AsDuration().Seconds(),
+		PauseMS:          float64(p.GetPause().AsDuration()) / float64(time.Millisecond),
+		LostBlocks:       p.GetLostBlocks(),
+		Reason:           p.GetReason(),
+		Owner:            hex.EncodeToString(p.GetOwner()),
+		Epoch:            p.GetEpoch(),
 	}
 }

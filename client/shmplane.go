@@ -104,7 +104,7 @@ func (p *shmPlane) handshake(ctx context.Context) error {
 
 	// The handshake succeeded. Set up the tables before any event can be delivered to them.
 	p.Attach(stream, p.handleEvent)
-	p.leases = newLeaseTable(p.Mux, &c.counts, c.cfg.MaxHold)
+	p.leases = newLeaseTable(p.Mux, &c.counts, c.cfg.MaxLeaseDuration)
 	p.prefetches = newPrefetchTable()
 	if hello.GetPreviousAttachment() != nil {
 		c.mu.Lock()

@@ -26,17 +26,17 @@ func (p *shmPlane) fetch(ctx context.Context, r *FetchRequest, packed []byte, ro
 	req := &kvtierv1.FetchRequest{
 		NamespaceId:  r.Namespace[:],
 		BlockHashes:  packed,
-		FirstBlock:   uint32(r.First),
+		FirstBlock:   uint32(r.FirstBlock),
 		PrefixLease:  r.PrefixLease,
 		Parts:        r.Parts.Words(),
 		Mode:         r.Mode.encode(),
-		WantedTier:   kvtierv1.Tier(r.Wanted),
+		WantedTier:   kvtierv1.Tier(r.TargetTier),
 		Timeout:      conn.EncodeDuration(timeout),
 		LeaseTtl:     conn.EncodeDuration(r.TTL),
 		ForGroup:     r.ForGroup,
 		SessionRange: r.sessionRange(),
 	}
-	req.PrefillTokensPerSecond = p.client.cfg.fetchPrefillRate(r.MustLoad)
+	req.PrefillTokensPerSecond = p.client.cfg.fetchPrefillRate(r.ForceLoad)
 
 	var resp *kvtierv1.FetchResponse
 	earlyRevocations := p.leases.earlyRevocationCount.Load()
@@ -67,7 +67,7 @@ func (p *shmPlane) fetch(ctx context.Context, r *FetchRequest, packed []byte, ro
 
 	lease := &Lease{
 		ID:                   resp.GetLeaseId(),
-		Usable:               int(resp.GetUsableBlocks()),
+		UsableBlocks:         int(resp.GetUsableBlocks()),
 		UsableTokens:         int64(resp.GetUsableTokens()),
 		Tiers:                decodeEnums[Tier](resp.GetTiers()),
 		Misses:               decodeMisses(resp.GetMisses()),
@@ -220,11 +220,11 @@ func (l *Lease) validateShape(ns *namespace, mode Mode, maxRows int) error {
 	}
 
 	l.Rows = refs / l.cols
-	usableOK := l.Usable == l.Rows || (mode != ModePrefix && l.Usable < l.Rows)
+	usableOK := l.UsableBlocks == l.Rows || (mode != ModePrefix && l.UsableBlocks < l.Rows)
 	tiersOK := len(l.Tiers) == l.Rows || len(l.Tiers) == 0
 	if l.Rows > maxRows || !usableOK || !tiersOK {
 		return fmt.Errorf("malformed grant: %d usable blocks, %d rows and %d tiers for %d blocks: %w",
-			l.Usable, l.Rows, len(l.Tiers), maxRows, paging.ErrInvalid)
+			l.UsableBlocks, l.Rows, len(l.Tiers), maxRows, paging.ErrInvalid)
 	}
 	return ns.checkLengths(l.slots, l.Parts)
 }

@@ -23,7 +23,7 @@ func (p *shmPlane) reserve(ctx context.Context, res *Reservation, r *ReserveRequ
 	}
 
 	req := &kvtierv1.ReserveRequest{
-		Attachment: p.id, NamespaceId: r.Namespace[:], BlockHashes: packed, FirstBlock: uint32(r.First),
+		Attachment: p.id, NamespaceId: r.Namespace[:], BlockHashes: packed, FirstBlock: uint32(r.FirstBlock),
 		Parts: r.Parts.Words(), Ttl: conn.EncodeDuration(r.TTL), Timeout: conn.EncodeDuration(r.Timeout),
 		Reservation: make([]byte, wire.AttachmentBytes), Tier: kvtierv1.Tier(r.Tier), Durable: r.Durable,
 	}
@@ -43,7 +43,7 @@ func (p *shmPlane) reserve(ctx context.Context, res *Reservation, r *ReserveRequ
 	noResponse := false
 	err := p.Unary(ctx, "reserve", timeout, func(ctx context.Context) (err error) {
 		resp, err = p.Pages.Reserve(ctx, req)
-		noResponse = !conn.Responded(err)
+		noResponse = !conn.IsNodeResponse(err)
 		return err
 	})
 	if err != nil && noResponse {
@@ -132,7 +132,7 @@ func (p *shmPlane) abort(ctx context.Context, res *Reservation) error {
 	noResponse := false
 	err := p.Unary(ctx, "abort", p.client.cfg.CallTimeout, func(ctx context.Context) error {
 		_, err := p.Pages.Abort(ctx, req)
-		noResponse = !conn.Responded(err)
+		noResponse = !conn.IsNodeResponse(err)
 		return err
 	})
 

@@ -68,7 +68,7 @@ func TestSlotPinsPagesUntilRelease(t *testing.T) {
 
 	n.closeGRPCConns()
 	testutil.Eventually(t, "the reconnect",
-		func() bool { return c.Metrics().Attached == 1 && c.Renew(t.Context(), 0) == nil })
+		func() bool { return c.Metrics().Reconnects == 1 && c.Renew(t.Context(), 0) == nil })
 	n.mu.Lock()
 	closed := n.fdConnsClosed
 	previous := n.previousAttachments[len(n.previousAttachments)-1]
@@ -96,7 +96,7 @@ func TestFenceAfterRevocation(t *testing.T) {
 	cfg := localDaemonConfig(n)
 	cfg.DevicePool = true
 	cfg.Fences = true
-	cfg.MaxHold = time.Nanosecond
+	cfg.MaxLeaseDuration = time.Nanosecond
 	c := openClient(t, cfg)
 	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
@@ -114,7 +114,7 @@ func TestFenceAfterRevocation(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	testutil.Eventually(t, "the revocation", func() bool { return c.Metrics().Revoked == 1 })
+	testutil.Eventually(t, "the revocation", func() bool { return c.Metrics().RevokedLeases == 1 })
 	if err := lease.ReleaseAfter(t.Context(), fences.At(engineDone, 1)); err != nil {
 		t.Fatal(err)
 	}
@@ -122,7 +122,7 @@ func TestFenceAfterRevocation(t *testing.T) {
 		t.Errorf("%d leases are held, %d wait for a fence; want 1, 1", m.Leases, m.FencedLeases)
 	}
 
-	fences.Raise(engineDone, 1)
+	fences.Signal(engineDone, 1)
 	testutil.Eventually(t, "the pages to be released", func() bool { return n.Metrics().Leases == 0 })
 	if err := fences.Close(); err != nil {
 		t.Error(err)
@@ -155,7 +155,7 @@ func TestFencedRAMPagesOutliveClient(t *testing.T) {
 		t.Errorf("%d leases are held, %d wait for a fence; want 1, 1", m.Leases, m.FencedLeases)
 	}
 
-	fences.Raise(engineDone, 1)
+	fences.Signal(engineDone, 1)
 	testutil.Eventually(t, "the pages to be released", func() bool { return n.Metrics().Leases == 0 })
 	if err := fences.Close(); err != nil {
 		t.Error(err)

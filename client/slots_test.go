@@ -57,7 +57,7 @@ func FuzzSlots(f *testing.F) {
 	// Each seed is a slot table, a part mask, a usable count, and whether the namespace is known.
 	good := paging.AppendSlot(nil, paging.Slot{Extent: fuzzRAM, Bytes: 4096, Offset: 4096})
 	good = paging.AppendSlot(good,
-		paging.Slot{Extent: fuzzRAM, Bytes: 8192, Offset: fuzzBytes - 8192, Generation: 3, Sum: 9})
+		paging.Slot{Extent: fuzzRAM, Bytes: 8192, Offset: fuzzBytes - 8192, Generation: 3, Checksum: 9})
 	f.Add(good, byte(3), byte(0), false)
 	f.Add(paging.AppendSlot(make([]byte, 32), paging.Slot{Extent: fuzzStaging, Bytes: 100, Offset: 0}), byte(2),
 		byte(1), true)
@@ -83,12 +83,12 @@ func FuzzSlots(f *testing.F) {
 		c := &Client{}
 		plane := &shmPlane{client: c, extents: set}
 		lease := &Lease{
-			ID:     1,
-			Usable: int(usable),
-			Parts:  paging.PartMask(uint64(parts)),
-			slots:  table,
-			plane:  plane,
-			counts: &c.counts,
+			ID:           1,
+			UsableBlocks: int(usable),
+			Parts:        paging.PartMask(uint64(parts)),
+			slots:        table,
+			plane:        plane,
+			counts:       &c.counts,
 		}
 
 		if err := lease.validateShape(layout, ModeSet, 1024); err != nil {

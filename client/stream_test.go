@@ -45,11 +45,11 @@ func TestStreamedPages(t *testing.T) {
 	mustWrite(t, local, ns, hashes[20:])
 	for name, c := range map[string]*client.Client{"local": local, "remote": remote} {
 		lease := mustFetch(t, c, ns, chain(1, 50))
-		if lease.Usable != 40 || lease.UsableTokens != 640 || lease.Tiers[39] != client.TierRAM {
+		if lease.UsableBlocks != 40 || lease.UsableTokens != 640 || lease.Tiers[39] != client.TierRAM {
 			t.Errorf(
 				"%s: got %d blocks and %d tokens, want 40 and 640 from RAM",
 				name,
-				lease.Usable,
+				lease.UsableBlocks,
 				lease.UsableTokens,
 			)
 		}
@@ -65,10 +65,10 @@ func TestStreamedPages(t *testing.T) {
 		}
 	}
 
-	if got := remote.Metrics(); got.PrivateBytes != 0 || got.StreamedBytes != 60*(kvPageBytes+indexPageBytes) {
+	if got := remote.Metrics(); got.ReadBufferBytes != 0 || got.StreamedBytes != 60*(kvPageBytes+indexPageBytes) {
 		t.Errorf(
 			"got %d private and %d streamed bytes, want none and the size of 60 blocks",
-			got.PrivateBytes,
+			got.ReadBufferBytes,
 			got.StreamedBytes,
 		)
 	}
@@ -101,8 +101,8 @@ func TestStreamedCorruptPage(t *testing.T) {
 	n.mu.Unlock()
 
 	lease := mustFetch(t, c, ns, hashes)
-	if lease.Usable != 6 || lease.UsableTokens != 96 || len(lease.Tiers) != 6 {
-		t.Errorf("got %d usable blocks and %d tokens, want 6 and 96", lease.Usable, lease.UsableTokens)
+	if lease.UsableBlocks != 6 || lease.UsableTokens != 96 || len(lease.Tiers) != 6 {
+		t.Errorf("got %d usable blocks and %d tokens, want 6 and 96", lease.UsableBlocks, lease.UsableTokens)
 	}
 	if len(lease.Misses) != 1 || lease.Misses[0].Block != 6 || lease.Misses[0].Reason != client.ReasonCorrupt {
 		t.Errorf("got misses %v, want block 6 corrupt", lease.Misses)
@@ -120,13 +120,13 @@ func TestStreamedCorruptPage(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if set.Usable != 9 || set.Rows != 10 {
-		t.Errorf("set: got %d usable of %d rows, want 9 of 10", set.Usable, set.Rows)
+	if set.UsableBlocks != 9 || set.Rows != 10 {
+		t.Errorf("set: got %d usable of %d rows, want 9 of 10", set.UsableBlocks, set.Rows)
 	}
 
 	set.ReleaseAsync()
-	if got := c.Metrics(); got.Corrupt != 2 || got.PrivateBytes != 0 {
-		t.Errorf("got %d corrupt pages and %d private bytes, want 2 and 0", got.Corrupt, got.PrivateBytes)
+	if got := c.Metrics(); got.CorruptPages != 2 || got.ReadBufferBytes != 0 {
+		t.Errorf("got %d corrupt pages and %d private bytes, want 2 and 0", got.CorruptPages, got.ReadBufferBytes)
 	}
 }
 
@@ -136,23 +136,23 @@ func TestStreamedMissHoldsNothing(t *testing.T) {
 
 	n := startFakeNode(t)
 	cfg := remoteConfig(n)
-	cfg.PrivateBytes = 4 * (kvPageBytes + indexPageBytes)
+	cfg.ReadBufferBytes = 4 * (kvPageBytes + indexPageBytes)
 	c := openClient(t, cfg)
 	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
 	mustWrite(t, c, ns, hashes[:2])
 	for _, mode := range []client.Mode{client.ModePrefix, client.ModeSet} {
 		lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(2, 4), Mode: mode})
-		if err != nil || lease.ID != 0 || lease.Usable != 0 { // an empty lease needs no release
-			t.Errorf("mode %d: lease %d of %d blocks, %v", mode, lease.ID, lease.Usable, err)
+		if err != nil || lease.ID != 0 || lease.UsableBlocks != 0 { // an empty lease needs no release
+			t.Errorf("mode %d: lease %d of %d blocks, %v", mode, lease.ID, lease.UsableBlocks, err)
 		}
 	}
 
 	first := mustFetch(t, c, ns, hashes)
 	second := mustFetch(t, c, ns, hashes)
-	if first.Usable != 2 || second.Usable != 2 {
+	if first.UsableBlocks != 2 || second.UsableBlocks != 2 {
 		t.Errorf("concurrent leases have %d and %d blocks, want 2 and 2: %v",
-			first.Usable, second.Usable, second.Misses)
+			first.UsableBlocks, second.UsableBlocks, second.Misses)
 	}
 
 	err := errors.Join(
@@ -165,7 +165,7 @@ func TestStreamedMissHoldsNothing(t *testing.T) {
 		t.Error(err)
 	}
 
-	if got := c.Metrics().PrivateBytes; got != 0 {
+	if got := c.Metrics().ReadBufferBytes; got != 0 {
 		t.Errorf("%d private bytes left", got)
 	}
 }
@@ -199,7 +199,7 @@ func TestReserveDoesNotRetainHashes(t *testing.T) {
 		}
 
 		lease := mustFetch(t, c, ns, chain(promptID, 1))
-		if lease.Usable != 1 {
+		if lease.UsableBlocks != 1 {
 			t.Errorf("streamed=%v: the page was stored under a hash written after Reserve", streamed)
 		}
 		if err := errors.Join(
@@ -211,26 +211,26 @@ func TestReserveDoesNotRetainHashes(t *testing.T) {
 	}
 }
 
-// A remote client holds no more fetched pages than Config.PrivateBytes allows.
+// A remote client holds no more fetched pages than Config.ReadBufferBytes allows.
 func TestStreamedFetchIsLimitedByBudget(t *testing.T) {
 	t.Parallel()
 
 	n := startFakeNode(t)
 	cfg := remoteConfig(n)
-	cfg.PrivateBytes = 3 * (kvPageBytes + indexPageBytes)
+	cfg.ReadBufferBytes = 3 * (kvPageBytes + indexPageBytes)
 	c := openClient(t, cfg)
 	ns := registerNamespace(t, c)
 	hashes := chain(1, 10)
 	mustWrite(t, c, ns, hashes)
 	first := mustFetch(t, c, ns, hashes)
 	wantMiss := client.MissRange{Block: 3, Count: 7, Reason: client.ReasonNoSpace}
-	if first.Usable != 3 || len(first.Misses) != 1 || first.Misses[0] != wantMiss {
-		t.Errorf("got %d usable blocks and misses %v, want 3 and ReasonNoSpace", first.Usable, first.Misses)
+	if first.UsableBlocks != 3 || len(first.Misses) != 1 || first.Misses[0] != wantMiss {
+		t.Errorf("got %d usable blocks and misses %v, want 3 and ReasonNoSpace", first.UsableBlocks, first.Misses)
 	}
 
 	second := mustFetch(t, c, ns, hashes)
-	if second.ID != 0 || second.Usable != 0 {
-		t.Errorf("with the budget exhausted: got %d blocks, want 0", second.Usable)
+	if second.ID != 0 || second.UsableBlocks != 0 {
+		t.Errorf("with the budget exhausted: got %d blocks, want 0", second.UsableBlocks)
 	}
 	err := errors.Join(verifyLease(first, hashes, testParts), first.Release(t.Context()), second.Release(t.Context()))
 	if err != nil {
@@ -238,8 +238,8 @@ func TestStreamedFetchIsLimitedByBudget(t *testing.T) {
 	}
 
 	third := mustFetch(t, c, ns, hashes)
-	if third.Usable != 3 {
-		t.Errorf("after the release: got %d blocks, want 3", third.Usable)
+	if third.UsableBlocks != 3 {
+		t.Errorf("after the release: got %d blocks, want 3", third.UsableBlocks)
 	}
 	third.ReleaseAsync()
 }
@@ -262,8 +262,8 @@ func TestStreamedWindow(t *testing.T) {
 		hashes := chain(1, 10)
 		mustWrite(t, c, ns, hashes)
 		lease := mustFetch(t, c, ns, hashes)
-		if lease.Usable != 10 {
-			t.Errorf("streamed=%v: got %d usable blocks, want 10", streamed, lease.Usable)
+		if lease.UsableBlocks != 10 {
+			t.Errorf("streamed=%v: got %d usable blocks, want 10", streamed, lease.UsableBlocks)
 		}
 
 		for row := range 10 {
@@ -305,7 +305,7 @@ func TestStreamedResponsesAreValidated(t *testing.T) {
 		}
 	}
 
-	if got := c.Metrics().PrivateBytes; got != 0 {
+	if got := c.Metrics().ReadBufferBytes; got != 0 {
 		t.Errorf("%d private bytes left", got)
 	}
 }
@@ -439,14 +439,14 @@ func TestStreamsDoNotUseFreedFrames(t *testing.T) {
 				return
 			}
 			err = errors.Join(verifyLease(lease, hashes, testParts), lease.Release(t.Context()))
-			if err != nil || lease.Usable != length {
-				t.Errorf("got %d usable blocks, want 10; error: %v", lease.Usable, err)
+			if err != nil || lease.UsableBlocks != length {
+				t.Errorf("got %d usable blocks, want 10; error: %v", lease.UsableBlocks, err)
 			}
 		})
 	}
 
 	streams.Wait()
-	if got := c.Metrics().Corrupt; got != 0 {
+	if got := c.Metrics().CorruptPages; got != 0 {
 		t.Errorf("%d pages arrived corrupt", got)
 	}
 }

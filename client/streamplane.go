@@ -86,7 +86,7 @@ func (p *streamPlane) releasePageConn(l *pageConn) {
 
 // fetch receives pages into private memory and verifies their checksums.
 func (p *streamPlane) fetch(ctx context.Context, r *FetchRequest, _ []byte, rows int) (*Lease, error) {
-	first := r.First
+	first := r.FirstBlock
 	if r.Session != "" {
 		var err error
 		if rows, err = p.sessionRows(ctx, r); err != nil {
@@ -111,7 +111,14 @@ func (p *streamPlane) fetch(ctx context.Context, r *FetchRequest, _ []byte, rows
 	}
 
 	// Request only the blocks that fit the memory budget, and report the rest as misses.
-	affordable, bytes := ns.chargeBudget(rows, first, parts, r.Mode, &p.client.leasedBytes, p.client.cfg.PrivateBytes)
+	affordable, bytes := ns.chargeBudget(
+		rows,
+		first,
+		parts,
+		r.Mode,
+		&p.client.leasedBytes,
+		p.client.cfg.ReadBufferBytes,
+	)
 	lease := &Lease{Parts: parts, plane: p, counts: &p.client.counts, cols: parts.Len(), bytes: bytes}
 	if affordable < rows {
 		lease.Misses = []MissRange{{Block: affordable, Count: rows - affordable, Reason: ReasonNoSpace}}
@@ -122,7 +129,7 @@ func (p *streamPlane) fetch(ctx context.Context, r *FetchRequest, _ []byte, rows
 	}
 
 	receiver := &pagestream.Receiver{
-		Layout: &ns.Layout, Parts: parts, First: first, Blocks: affordable, SetMode: r.Mode == ModeSet,
+		Layout: &ns.Layout, Parts: parts, FirstBlock: first, Blocks: affordable, SetMode: r.Mode == ModeSet,
 		Alloc: func(size uint64) []byte { return p.client.buffers.Get(size, p.client.leasedBytes.Load()) },
 	}
 
@@ -142,7 +149,7 @@ func (p *streamPlane) fetch(ctx context.Context, r *FetchRequest, _ []byte, rows
 
 // completeLease fills in a lease from a finished stream.
 func (p *streamPlane) completeLease(lease *Lease, receiver *pagestream.Receiver) {
-	lease.Usable = receiver.Usable
+	lease.UsableBlocks = receiver.UsableBlocks
 	lease.UsableTokens = receiver.UsableTokens
 	lease.Tiers = decodeEnums[Tier](receiver.Tiers)
 	lease.Misses = append(decodeMisses(receiver.Misses), lease.Misses...)
@@ -164,14 +171,14 @@ func (p *streamPlane) completeLease(lease *Lease, receiver *pagestream.Receiver)
 // readPages runs the ReadPages call for the blocks that receiver expects.
 func (p *streamPlane) readPages(ctx context.Context, r *FetchRequest, receiver *pagestream.Receiver) error {
 	req := &kvtierv1.ReadPagesRequest{NamespaceId: r.Namespace[:], Parts: receiver.Parts.Words(), Mode: r.Mode.encode()}
-	req.PrefillTokensPerSecond = p.client.cfg.fetchPrefillRate(r.MustLoad)
+	req.PrefillTokensPerSecond = p.client.cfg.fetchPrefillRate(r.ForceLoad)
 	var err error
 	if r.Session != "" {
 		req.SessionRange = (&SessionRange{r.Session, r.From, r.From + uint64(receiver.Blocks)}).encode()
 	} else if req.BlockHashes, err = packHashes(r.Hashes[:receiver.Blocks]); err != nil {
 		return err
 	} else {
-		req.FirstBlock = uint32(r.First)
+		req.FirstBlock = uint32(r.FirstBlock)
 	}
 
 	pc := p.acquirePageConn()

@@ -54,7 +54,7 @@ func (p *streamPlane) reserve(ctx context.Context, res *Reservation, r *ReserveR
 		return err
 	}
 
-	staged := &stagedPages{id: r.Namespace, hashes: slices.Clone(r.Hashes), first: r.First}
+	staged := &stagedPages{id: r.Namespace, hashes: slices.Clone(r.Hashes), first: r.FirstBlock}
 	for _, part := range parts.All() {
 		staged.parts = append(staged.parts, part)
 	}
@@ -71,7 +71,7 @@ func (p *streamPlane) reserve(ctx context.Context, res *Reservation, r *ReserveR
 			continue
 		}
 
-		count, bytes := ns.chargeBudget(1, r.First+i, parts, ModeSet, &c.stagedBytes, c.cfg.StagingBytes)
+		count, bytes := ns.chargeBudget(1, r.FirstBlock+i, parts, ModeSet, &c.stagedBytes, c.cfg.StagingBytes)
 		if count == 0 {
 			res.Outcomes[i] = OutcomeStagingFull
 			break
@@ -80,7 +80,7 @@ func (p *streamPlane) reserve(ctx context.Context, res *Reservation, r *ReserveR
 		res.Outcomes[i] = OutcomeGranted
 		res.blocks = append(res.blocks, i)
 		staged.bytes += bytes
-		staged.allocateRow(ns, r.First+i)
+		staged.allocateRow(ns, r.FirstBlock+i)
 	}
 	res.staged = staged
 	return res.activate()

@@ -18,7 +18,7 @@ func newUnservedPlane(t *testing.T) *shmPlane {
 	c := &Client{cfg: Config{Socket: "unused"}.withDefaults()}
 	p := &shmPlane{Conn: conn.New(t.Context(), nil, conn.Options{}), client: c, prefetches: newPrefetchTable()}
 	p.Attach(nil, p.handleEvent)
-	p.leases = newLeaseTable(p.Mux, &c.counts, c.cfg.MaxHold)
+	p.leases = newLeaseTable(p.Mux, &c.counts, c.cfg.MaxLeaseDuration)
 	return p
 }
 
@@ -90,10 +90,10 @@ func TestMalformedTokenIsNotSent(t *testing.T) {
 	}
 }
 
-// A lease is renewed at half of its TTL until it has been held for MaxHold.
+// A lease is renewed at half of its TTL until it has been held for MaxLeaseDuration.
 func TestRenewalIsBounded(t *testing.T) {
 	leases := newUnservedPlane(t).leases
-	leases.maxHold = 250 * time.Millisecond
+	leases.maxLeaseDuration = 250 * time.Millisecond
 	begin := time.Unix(1, 0)
 	lease := &Lease{ID: 7, TTL: 100 * time.Millisecond}
 	if err := leases.register(lease, begin); err != nil {
@@ -112,7 +112,7 @@ func TestRenewalIsBounded(t *testing.T) {
 		t.Errorf("renewed after %d ms, want every 50 ms up to 250", renewedAt)
 	}
 	if next := leases.nextRenewal(); !next.IsZero() {
-		t.Errorf("renewal scheduled at %v after MaxHold", next)
+		t.Errorf("renewal scheduled at %v after MaxLeaseDuration", next)
 	}
 }
 

@@ -42,7 +42,7 @@ const (
 	ReasonOverQuota       = paging.ReasonOverQuota
 	ReasonTimeout         = paging.ReasonTimeout
 	ReasonCorrupt         = paging.ReasonCorrupt
-	ReasonIdentity        = paging.ReasonIdentity
+	ReasonWrongPage       = paging.ReasonWrongPage
 	ReasonIO              = paging.ReasonIO
 	ReasonInFlight        = paging.ReasonInFlight
 	ReasonStopping        = paging.ReasonStopping

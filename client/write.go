@@ -15,12 +15,12 @@ import (
 
 // ReserveRequest selects the blocks to write.
 type ReserveRequest struct {
-	Namespace paging.NamespaceID
-	Hashes    []paging.BlockHash // in chain order
-	First     int                // chain position of Hashes[0]
-	Parts     paging.PartSet     // parts to write; empty means those of Config.Ranks
-	TTL       time.Duration      // time allowed until the commit; default 60 s, maximum 10 min
-	Timeout   time.Duration      // time that the node may spend freeing space; default 1 s
+	Namespace  paging.NamespaceID
+	Hashes     []paging.BlockHash // in chain order
+	FirstBlock int                // chain position of Hashes[0]
+	Parts      paging.PartSet     // parts to write; empty means those of Config.Ranks
+	TTL        time.Duration      // time allowed until the commit; default 60 s, maximum 10 min
+	Timeout    time.Duration      // time that the node may spend freeing space; default 1 s
 	// Durable announces that the commit will wait for the disk. A stored block is then
 	// OutcomeExists only if it reaches the disk within Timeout, and OutcomeNotDurable otherwise.
 	// WriteBlocks copies it from CommitOptions.

@@ -102,8 +102,8 @@ func TestReservationRowByRow(t *testing.T) {
 			}
 
 			lease := mustFetch(t, c, ns, hashes)
-			if lease.Usable != 6 {
-				t.Errorf("got %d usable blocks, want 6", lease.Usable)
+			if lease.UsableBlocks != 6 {
+				t.Errorf("got %d usable blocks, want 6", lease.UsableBlocks)
 			}
 			if err := verifyLease(lease, hashes, testParts); err != nil {
 				t.Error(err)
@@ -132,8 +132,8 @@ func TestAbortPublishesNothing(t *testing.T) {
 	if _, err := reservation.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrClosed) {
 		t.Errorf("commit after abort: got %v, want ErrClosed", err)
 	}
-	if p, err := c.Lookup(t.Context(), ns, chain(1, 4), paging.PartSet{}); err != nil || p.Usable != 0 {
-		t.Errorf("Lookup after the abort = %d blocks, %v; want 0", p.Usable, err)
+	if p, err := c.Lookup(t.Context(), ns, chain(1, 4), paging.PartSet{}); err != nil || p.UsableBlocks != 0 {
+		t.Errorf("Lookup after the abort = %d blocks, %v; want 0", p.UsableBlocks, err)
 	}
 }
 
@@ -239,8 +239,8 @@ func TestWritersShareOnePageOfStaging(t *testing.T) {
 
 	writers.Wait()
 	lease := mustFetch(t, c, ns, hashes)
-	if lease.Usable != 1000 {
-		t.Errorf("got %d usable blocks, want 1000", lease.Usable)
+	if lease.UsableBlocks != 1000 {
+		t.Errorf("got %d usable blocks, want 1000", lease.UsableBlocks)
 	}
 	if err := verifyLease(lease, hashes, 1); err != nil {
 		t.Error(err)
@@ -287,8 +287,8 @@ func TestFailedFillPublishesNothing(t *testing.T) {
 		t.Errorf("WriteBlocks = %v, want the fill callback's error", err)
 	}
 
-	if p, err := c.Lookup(t.Context(), ns, chain(1, 4), paging.PartSet{}); err != nil || p.Usable != 0 {
-		t.Errorf("Lookup after the failed fill = %d blocks, %v; want 0", p.Usable, err)
+	if p, err := c.Lookup(t.Context(), ns, chain(1, 4), paging.PartSet{}); err != nil || p.UsableBlocks != 0 {
+		t.Errorf("Lookup after the failed fill = %d blocks, %v; want 0", p.UsableBlocks, err)
 	}
 }
 

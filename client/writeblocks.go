@@ -54,7 +54,7 @@ func (c *Client) WriteBlocks(
 		batch := r
 		end := min(w.next+w.batchSize, len(r.Hashes))
 		batch.Hashes = r.Hashes[w.next:end]
-		batch.First = r.First + w.next
+		batch.FirstBlock = r.FirstBlock + w.next
 		if r.Region != nil {
 			batch.Blocks = r.Blocks[w.next:end]
 		}

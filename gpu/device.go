@@ -9,12 +9,12 @@ import (
 // Addr is a device address. It is only meaningful for one device in one process.
 type Addr uint64
 
-// Use determines how an allocation may be shared.
-type Use uint8
+// AllocKind determines how an allocation may be shared.
+type AllocKind uint8
 
 const (
 	// Private memory belongs to this process alone.
-	Private Use = iota
+	Private AllocKind = iota
 	// Pool memory can be exported. Importers may only read it; where Info.ReadOnlyPools is true the
 	// system enforces that.
 	Pool
@@ -40,15 +40,15 @@ type Info struct {
 	UUID          [16]byte // identifies the device across processes, unlike its ordinal
 	TotalBytes    int64    // total device memory
 	GranuleBytes  int64    // Pool and Shared sizes are rounded up to a multiple of this
-	Units         int      // multiprocessors or CPU threads
+	ComputeUnits  int      // multiprocessors or CPU threads
 	ReadOnlyPools bool     // an importer of a Pool cannot get a writable mapping
 	Kernels       []string // names that Launch accepts
 }
 
 // Stats counts a device's live resources, for leak checks and metrics.
 type Stats struct {
-	Mems           int   // allocations and imports not freed
-	MemBytes       int64 // their bytes; never above Info.TotalBytes for allocations
+	Allocations    int   // allocations and imports not freed
+	AllocatedBytes int64 // their bytes; never above Info.TotalBytes for allocations
 	Registered     int   // host ranges registered
 	Spaces         int   // spaces not freed
 	Streams        int   // streams not closed
@@ -63,7 +63,7 @@ type Device interface {
 	// Alloc allocates device memory, aligned to at least 256 bytes. Pool and Shared memory is
 	// zeroed and rounded up to Info.GranuleBytes. Private memory is uninitialized. It returns
 	// ErrNoMemory if the device is full.
-	Alloc(size int64, use Use) (Mem, error)
+	Alloc(size int64, use AllocKind) (Mem, error)
 
 	// Import maps memory that another process exported. size must be the exporter's Mem.Size. The
 	// caller keeps f, and the memory outlives its exporter.

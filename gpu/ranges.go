@@ -24,15 +24,15 @@ func (r Ranges[M]) Find(a Addr, n int64) (m M, ok bool) {
 
 // Insert adds m. It returns false if m overlaps an existing allocation.
 func (r *Ranges[M]) Insert(m M) bool {
-	if !r.Vacant(m.Addr(), m.Size()) {
+	if !r.IsFree(m.Addr(), m.Size()) {
 		return false
 	}
 	*r = slices.Insert(*r, r.floorIndex(m.Addr())+1, m)
 	return true
 }
 
-// Vacant reports whether the n bytes at a are unmapped. n must be positive.
-func (r Ranges[M]) Vacant(a Addr, n int64) bool {
+// IsFree reports whether the n bytes at a are unmapped. n must be positive.
+func (r Ranges[M]) IsFree(a Addr, n int64) bool {
 	i := r.floorIndex(a + Addr(n) - 1)
 	return i < 0 || r[i].Addr()+Addr(r[i].Size()) <= a
 }

@@ -30,7 +30,7 @@ func TestRangesAgainstBytes(t *testing.T) {
 				free = free && !taken
 			}
 
-			if ranges.Vacant(mem.addr, mem.size) != free || ranges.Insert(mem) != free {
+			if ranges.IsFree(mem.addr, mem.size) != free || ranges.Insert(mem) != free {
 				t.Fatalf("insert %v into %v: want %v", mem, ranges, free)
 			}
 

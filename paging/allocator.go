@@ -13,8 +13,8 @@ import (
 // gaps between them stay large enough to reuse.
 const grainUnits = 16
 
-// GrainBytes is the alignment of slabs. Slots of a multiple of it are packed without padding.
-const GrainBytes = grainUnits * UnitBytes
+// SlabAlignBytes is the alignment of slabs. Slots of a multiple of it are packed without padding.
+const SlabAlignBytes = grainUnits * UnitBytes
 
 // Location is the start of a slot: an extent and a byte offset that is a multiple of UnitBytes.
 type Location struct {

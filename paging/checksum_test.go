@@ -33,8 +33,8 @@ type checksumVectors struct {
 }
 
 type checksumVector struct {
-	Bytes int    `json:"bytes"`
-	Sum   string `json:"sum"`
+	Bytes    int    `json:"bytes"`
+	Checksum string `json:"sum"`
 }
 
 func TestChecksumGolden(t *testing.T) {

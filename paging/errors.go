@@ -13,8 +13,8 @@ var (
 	ErrOverQuota = errors.New("over quota")
 	// ErrCorrupt means that data failed its checksum.
 	ErrCorrupt = errors.New("corrupt")
-	// ErrIdentity means that the stored bytes belong to another page. It also matches ErrCorrupt.
-	ErrIdentity = &identityError{}
+	// ErrWrongPage means that the stored bytes belong to another page. It also matches ErrCorrupt.
+	ErrWrongPage = &identityError{}
 	// ErrClosed means that the object was closed.
 	ErrClosed = errors.New("closed")
 	// ErrExpired means that a deadline passed.
@@ -47,7 +47,7 @@ type identityError struct{}
 
 func (*identityError) Error() string { return "identity mismatch" }
 
-// Is makes ErrIdentity match ErrCorrupt.
+// Is makes ErrWrongPage match ErrCorrupt.
 func (*identityError) Is(target error) bool { return target == ErrCorrupt }
 
 // PendingIOError reports that a call returned while its disk or device I/O was still running. That

@@ -60,9 +60,9 @@ func (l *Layout) PagesAt(block int, parts PartSet) PartSet {
 	return subset
 }
 
-// Needed returns the subset of parts whose page at position block is required to reuse a prefix
+// NeededParts returns the subset of parts whose page at position block is required to reuse a prefix
 // that is usable blocks long.
-func (l *Layout) Needed(usable, block int, parts PartSet) PartSet {
+func (l *Layout) NeededParts(usable, block int, parts PartSet) PartSet {
 	if block < 0 || block >= usable {
 		return PartSet{}
 	}

@@ -120,7 +120,7 @@ func runUsableCommand(t *testing.T, d *datadriven.TestData, l *Layout) string {
 			switch {
 			case !l.PagesAt(block, parts).Has(i):
 				row.WriteByte(' ')
-			case l.Needed(got, block, parts).Has(i):
+			case l.NeededParts(got, block, parts).Has(i):
 				row.WriteByte('x')
 			default:
 				row.WriteByte('.')
@@ -202,14 +202,14 @@ func TestUsablePrefixAgainstDefinition(t *testing.T) {
 		for b := range n {
 			for i := range l.Parts {
 				want := parts.Has(i) && naiveNeeded(&l.Parts[i], got, b)
-				if l.Needed(got, b, parts).Has(i) != want {
+				if l.NeededParts(got, b, parts).Has(i) != want {
 					t.Fatalf("seed %d: part %+v at block %d of %d: needed %v, want %v",
 						seed, l.Parts[i], b, got, !want, want)
 				}
 			}
 		}
 
-		if !l.Needed(got, -1, parts).IsEmpty() || !l.Needed(got, got, parts).IsEmpty() {
+		if !l.NeededParts(got, -1, parts).IsEmpty() || !l.NeededParts(got, got, parts).IsEmpty() {
 			t.Fatalf("seed %d: pages outside of the prefix are needed", seed)
 		}
 	}

@@ -33,7 +33,7 @@ type Slot struct {
 	Bytes      uint32 // page length; 0 means no page
 	Offset     uint64 // byte offset in the extent's descriptor, a multiple of UnitBytes
 	Generation Generation
-	Sum        uint64 // checksum of the page, 0 for staging
+	Checksum   uint64 // checksum of the page, 0 for staging
 }
 
 // SlotBytes is the length of an encoded Slot.
@@ -45,7 +45,7 @@ func AppendSlot(b []byte, s Slot) []byte {
 	b = binary.LittleEndian.AppendUint32(b, s.Bytes)
 	b = binary.LittleEndian.AppendUint64(b, s.Offset)
 	b = binary.LittleEndian.AppendUint64(b, uint64(s.Generation))
-	return binary.LittleEndian.AppendUint64(b, s.Sum)
+	return binary.LittleEndian.AppendUint64(b, s.Checksum)
 }
 
 // DecodeSlot decodes the first SlotBytes of b. It returns ErrInvalid if b is too short.
@@ -58,6 +58,6 @@ func DecodeSlot(b []byte) (Slot, error) {
 		Bytes:      binary.LittleEndian.Uint32(b[4:]),
 		Offset:     binary.LittleEndian.Uint64(b[8:]),
 		Generation: Generation(binary.LittleEndian.Uint64(b[16:])),
-		Sum:        binary.LittleEndian.Uint64(b[24:]),
+		Checksum:   binary.LittleEndian.Uint64(b[24:]),
 	}, nil
 }

@@ -10,8 +10,8 @@ import (
 func TestSlotEncoding(t *testing.T) {
 	for _, want := range []Slot{
 		{},
-		{Extent: 1, Bytes: 65536, Offset: 2 << 20, Generation: 9, Sum: 0x0102030405060708},
-		{Extent: math.MaxUint32, Bytes: MaxPageBytes, Offset: math.MaxUint64, Generation: math.MaxUint64, Sum: math.MaxUint64},
+		{Extent: 1, Bytes: 65536, Offset: 2 << 20, Generation: 9, Checksum: 0x0102030405060708},
+		{Extent: math.MaxUint32, Bytes: MaxPageBytes, Offset: math.MaxUint64, Generation: math.MaxUint64, Checksum: math.MaxUint64},
 	} {
 		b := AppendSlot([]byte{7}, want)
 		if len(b) != 1+SlotBytes {
@@ -26,16 +26,16 @@ func TestSlotEncoding(t *testing.T) {
 	}
 
 	const golden = "0100000000000100000020000000000009000000000000000807060504030201"
-	b := AppendSlot(nil, Slot{Extent: 1, Bytes: 65536, Offset: 2 << 20, Generation: 9, Sum: 0x0102030405060708})
+	b := AppendSlot(nil, Slot{Extent: 1, Bytes: 65536, Offset: 2 << 20, Generation: 9, Checksum: 0x0102030405060708})
 	if got := fmt.Sprintf("%x", b); got != golden {
 		t.Errorf("encoded as %s, want %s", got, golden)
 	}
 }
 
 func TestIdentityMismatchIsCorruption(t *testing.T) {
-	err := fmt.Errorf("load page: %w", ErrIdentity)
-	if !errors.Is(err, ErrIdentity) || !errors.Is(err, ErrCorrupt) || errors.Is(ErrCorrupt, ErrIdentity) {
-		t.Error("ErrIdentity must match ErrCorrupt, but not the reverse")
+	err := fmt.Errorf("load page: %w", ErrWrongPage)
+	if !errors.Is(err, ErrWrongPage) || !errors.Is(err, ErrCorrupt) || errors.Is(ErrCorrupt, ErrWrongPage) {
+		t.Error("ErrWrongPage must match ErrCorrupt, but not the reverse")
 	}
 }
 

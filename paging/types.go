@@ -40,7 +40,7 @@ const (
 	ReasonOverQuota              // the tenant's quota is full of pages that cannot be evicted
 	ReasonTimeout                // the block was not loaded before the deadline
 	ReasonCorrupt                // the stored copy failed its checksum and was dropped
-	ReasonIdentity               // the stored copy belonged to another page and was dropped
+	ReasonWrongPage              // the stored copy belonged to another page and was dropped
 	ReasonIO                     // the disk or device failed
 	ReasonInFlight               // the block is still being written
 	ReasonStopping               // the node is shutting down

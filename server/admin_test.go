@@ -141,8 +141,8 @@ func TestCountersAreConsistent(t *testing.T) {
 	for i := range 10 {
 		hashes := blockHashes(0, 4*(i+1)) // each request extends the one before it
 		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
-		if err != nil || l.Usable != 4*i {
-			t.Fatalf("request %d: %d usable, %v", i, l.Usable, err)
+		if err != nil || l.UsableBlocks != 4*i {
+			t.Fatalf("request %d: %d usable, %v", i, l.UsableBlocks, err)
 		}
 		if l.ID != 0 {
 			checkLease(t, l, hashes, onePart)

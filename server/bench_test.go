@@ -58,7 +58,7 @@ func benchmarkFetch(b *testing.B, unary bool) {
 		start = time.Now()
 		l, err := c.Fetch(b.Context(), req)
 		fetch = append(fetch, time.Since(start))
-		if err != nil || l.Usable != 64 {
+		if err != nil || l.UsableBlocks != 64 {
 			b.Fatal(err)
 		}
 		l.ReleaseAsync()

@@ -42,7 +42,7 @@ func benchmarkClaimVisibility(b *testing.B, stored int) {
 		stored += promptBlocks
 		write(b, writer, ns, hashes)
 		for start := time.Now(); time.Since(start) < time.Minute; time.Sleep(time.Millisecond) {
-			if p, _ := reader.Lookup(b.Context(), ns, hashes, paging.PartSet{}); p.Usable == promptBlocks {
+			if p, _ := reader.Lookup(b.Context(), ns, hashes, paging.PartSet{}); p.UsableBlocks == promptBlocks {
 				return time.Since(start)
 			}
 		}

@@ -186,7 +186,7 @@ func TestExplain(t *testing.T) {
 			got = append(got, b.Verdict)
 		}
 		t.Logf("%v", got)
-		return slices.Equal(got, want) && explanation.Usable == 3 &&
+		return slices.Equal(got, want) && explanation.UsableBlocks == 3 &&
 			strings.Contains(explanation.Blocks[4].Text, "model: ")
 	})
 
@@ -211,7 +211,7 @@ func TestExplain(t *testing.T) {
 
 	testutil.Eventually(t, "every block is located", func() bool {
 		locations, usable, err := secondClient.Locate(t.Context(), ns, hashes[:3], false)
-		return err == nil && usable == 3 && len(locations) == 2 && locations[0].Usable == 2 &&
+		return err == nil && usable == 3 && len(locations) == 2 && locations[0].UsableBlocks == 2 &&
 			locations[0].Tiers[client.TierRAM] == 1 && locations[0].Tiers[client.TierNVMe] == 2
 	})
 
@@ -252,7 +252,7 @@ func TestExplain(t *testing.T) {
 		func() bool { return verdict(hashes[2]) == "owner_unreachable" })
 	for range 2 { // the second fetch already knows that the peer has failed
 		l, err := firstClient.Fetch(t.Context(),
-			client.FetchRequest{Namespace: ns, Hashes: hashes[2:3], First: 2, Timeout: time.Minute})
+			client.FetchRequest{Namespace: ns, Hashes: hashes[2:3], FirstBlock: 2, Timeout: time.Minute})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -539,7 +539,7 @@ func TestWildcardListeners(t *testing.T) {
 					strings.Contains(x.PeerAddress+x.RPCAddress, "[::]") {
 					t.Fatalf("node %s advertises %s and %s", x.Name, x.PeerAddress, x.RPCAddress)
 				}
-				if !x.Reachable || !x.Seen || x.State != "up" {
+				if !x.Reachable || !x.InGossip || x.State != "up" {
 					return false
 				}
 			}
@@ -671,7 +671,7 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 			t.Fatal(err)
 		}
 		return slices.ContainsFunc(nodes, func(x admin.NodeStatus) bool {
-			serving := x.State == "up" && x.Seen && x.PeerAddress == n.PeerAddr()
+			serving := x.State == "up" && x.InGossip && x.PeerAddress == n.PeerAddr()
 			return serving && x.Incarnation == incarnation && x.Claims == claims
 		})
 	}
@@ -680,7 +680,7 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 	// The copy is refused without a seed, through the original and through a third node.
 	for _, join := range []string{"", original.PeerAddr(), third.PeerAddr()} {
 		copied.Join = join
-		refused := original.Metrics().Cluster.Port.Refused["same_node"]
+		refused := original.Metrics().Cluster.Mux.Refused["same_node"]
 		s, err := server.Open(t.Context(), copied, server.Options{Drivers: servertest.Drivers()})
 		if err == nil {
 			t.Fatal(errors.Join(errors.New("a copy of a running node started"), s.Close()))
@@ -693,7 +693,7 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 		}
 
 		testutil.Eventually(t, "the original counts the refused connection",
-			func() bool { return original.Metrics().Cluster.Port.Refused["same_node"] > refused })
+			func() bool { return original.Metrics().Cluster.Mux.Refused["same_node"] > refused })
 	}
 
 	if third.Metrics().Cluster.Conflicts == 0 {

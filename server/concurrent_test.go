@@ -124,10 +124,10 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 	if total == 0 {
 		t.Error("test is ineffective: no read was a hit")
 	}
-	if m := n.Metrics(); m.Leases != 0 || m.Reservations != 0 || m.Hierarchy.Holds != 0 ||
+	if m := n.Metrics(); m.Leases != 0 || m.Reservations != 0 || m.Hierarchy.PinnedSets != 0 ||
 		m.Hierarchy.Reservations != 0 ||
 		m.Hierarchy.LeasedBytes != 0 {
-		t.Errorf("leaked %d leases, %d reservations, %d holds", m.Leases, m.Reservations, m.Hierarchy.Holds)
+		t.Errorf("leaked %d leases, %d reservations, %d holds", m.Leases, m.Reservations, m.Hierarchy.PinnedSets)
 	}
 }
 
@@ -170,7 +170,7 @@ func TestParallelPageStreams(t *testing.T) {
 	}
 
 	// Pins are released shortly after the last page is sent.
-	testutil.Eventually(t, "nothing is pinned", func() bool { return n.Metrics().Hierarchy.Holds == 0 })
+	testutil.Eventually(t, "nothing is pinned", func() bool { return n.Metrics().Hierarchy.PinnedSets == 0 })
 }
 
 // checkStream receives whole pages and compares each with its checksum.

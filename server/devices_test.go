@@ -78,18 +78,18 @@ func (e *tpEngine) read(
 	lease, err := e.ranks[rank].Fetch(
 		t.Context(),
 		client.FetchRequest{
-			Namespace: e.ns,
-			Hashes:    hashes,
-			Parts:     paging.PartsOf(rank),
-			Wanted:    from,
-			Timeout:   timeout,
+			Namespace:  e.ns,
+			Hashes:     hashes,
+			Parts:      paging.PartsOf(rank),
+			TargetTier: from,
+			Timeout:    timeout,
 		},
 	)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	for row := range lease.Usable {
+	for row := range lease.UsableBlocks {
 		page, _ := lease.Page(row, rank)
 		if string(page.Bytes()) != string(expectedPage(4096, hashes[row], rank)) {
 			t.Errorf("rank %d, block %d: wrong bytes", rank, row)
@@ -99,7 +99,7 @@ func (e *tpEngine) read(
 	if err := lease.Release(t.Context()); err != nil {
 		t.Error(err)
 	}
-	return lease.Usable
+	return lease.UsableBlocks
 }
 
 // checkResident checks that each device has its rank's pages and no others.
@@ -134,8 +134,11 @@ func TestPrefetchSendsEachRankToItsDevice(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if reason, err := ticket.Wait(t.Context()); err != nil || reason != client.ReasonNone || ticket.Admitted != 6 {
-		t.Fatalf("prefetch of %d blocks: %v, %v", ticket.Admitted, reason, err)
+	if reason, err := ticket.Wait(
+		t.Context(),
+	); err != nil || reason != client.ReasonNone ||
+		ticket.AdmittedBlocks != 6 {
+		t.Fatalf("prefetch of %d blocks: %v, %v", ticket.AdmittedBlocks, reason, err)
 	}
 	e.checkResident(t, hashes)
 
@@ -144,11 +147,11 @@ func TestPrefetchSendsEachRankToItsDevice(t *testing.T) {
 	lease, err := e.ranks[0].Fetch(
 		t.Context(),
 		client.FetchRequest{
-			Namespace: e.ns,
-			Hashes:    hashes,
-			Wanted:    client.TierHBM,
-			ForGroup:  true,
-			Timeout:   time.Minute,
+			Namespace:  e.ns,
+			Hashes:     hashes,
+			TargetTier: client.TierHBM,
+			ForGroup:   true,
+			Timeout:    time.Minute,
 		},
 	)
 	if err != nil {

@@ -50,7 +50,7 @@ func TestPrefetchEndsAtItsDeadline(t *testing.T) {
 
 	ticket, err := c.Prefetch(t.Context(),
 		client.PrefetchRequest{Namespace: ns, Hashes: hashes[:40], Timeout: 5 * time.Second})
-	if err != nil || ticket.Admitted < 10 {
+	if err != nil || ticket.AdmittedBlocks < 10 {
 		t.Fatalf("prefetch: %+v, %v", ticket, err)
 	}
 	if reason, err := ticket.Wait(t.Context()); err != nil || reason != client.ReasonTimeout {
@@ -60,9 +60,9 @@ func TestPrefetchEndsAtItsDeadline(t *testing.T) {
 	// Reads that have started continue.
 	testutil.Eventually(t, "the queued loads are cancelled",
 		func() bool { return n.Metrics().Hierarchy.LoadQueuePages == 0 })
-	if m := n.Metrics().Hierarchy; m.PrefetchWasted != int64(ticket.Admitted) || m.PrefetchPinnedBytes != 0 {
+	if m := n.Metrics().Hierarchy; m.PrefetchWasted != int64(ticket.AdmittedBlocks) || m.PrefetchPinnedBytes != 0 {
 		t.Errorf("%d of %d prefetched blocks wasted and %d bytes pinned, want all and 0",
-			m.PrefetchWasted, ticket.Admitted, m.PrefetchPinnedBytes)
+			m.PrefetchWasted, ticket.AdmittedBlocks, m.PrefetchPinnedBytes)
 	}
 }
 
@@ -153,7 +153,7 @@ func TestCommitTimeoutInvalidatesStaging(t *testing.T) {
 	}
 
 	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
-	if err != nil || l.Usable != 2 {
+	if err != nil || l.UsableBlocks != 2 {
 		t.Fatalf("fetch: %+v, %v", l, err)
 	}
 
@@ -172,7 +172,7 @@ func TestDiskMetrics(t *testing.T) {
 	c := n.client(t, client.Config{})
 	ns, hashes := writeAndFlush(t, n, c, 300)
 	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[:50], Timeout: 10 * time.Second})
-	if err != nil || l.Usable != 50 {
+	if err != nil || l.UsableBlocks != 50 {
 		t.Fatalf("fetch: %+v, %v", l, err)
 	}
 

@@ -60,7 +60,7 @@ func TestAdopt(t *testing.T) {
 
 	// The adopt token keeps the pages pinned after the scheduler releases its lease.
 	l, err := scheduler.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, ForGroup: true})
-	if err != nil || l.Usable != 4 || len(l.AdoptToken) != 16 {
+	if err != nil || l.UsableBlocks != 4 || len(l.AdoptToken) != 16 {
 		t.Fatalf("fetch for the group: %+v, %v", l, err)
 	}
 	if err := l.Release(t.Context()); err != nil {
@@ -76,7 +76,7 @@ func TestAdopt(t *testing.T) {
 	var adopted []*client.Lease
 	for rank, w := range []*client.Client{worker0, worker1} {
 		workerLease, err := w.Adopt(t.Context(), l.AdoptToken, paging.PartSet{})
-		if err != nil || workerLease.Usable != 4 || workerLease.Parts != paging.PartMask(1<<2|1<<rank) {
+		if err != nil || workerLease.UsableBlocks != 4 || workerLease.Parts != paging.PartMask(1<<2|1<<rank) {
 			t.Fatalf("rank %d adopts: %+v, %v", rank, workerLease, err)
 		}
 
@@ -141,7 +141,7 @@ func TestAdoptByLateRank(t *testing.T) {
 
 	l, err := scheduler.Fetch(t.Context(),
 		client.FetchRequest{Namespace: ns, Hashes: hashes, ForGroup: true, Mode: client.ModeSet})
-	if err != nil || l.Usable != 2 {
+	if err != nil || l.UsableBlocks != 2 {
 		t.Fatalf("Fetch = %+v, %v; want 2 usable blocks", l, err)
 	}
 	defer l.ReleaseAsync()

@@ -42,8 +42,8 @@ func startWithHBMOnlyBlocks(
 	hot = blockHashes(0, hotBlocks)
 	write(t, c, ns, hot)
 	lease, err := c.Fetch(t.Context(),
-		client.FetchRequest{Namespace: ns, Hashes: hot, Wanted: client.TierHBM, Timeout: 10 * time.Second})
-	if err != nil || lease.Usable != hotBlocks {
+		client.FetchRequest{Namespace: ns, Hashes: hot, TargetTier: client.TierHBM, Timeout: 10 * time.Second})
+	if err != nil || lease.UsableBlocks != hotBlocks {
 		t.Fatalf("Fetch = %+v, %v; want %d usable blocks", lease, err, hotBlocks)
 	}
 
@@ -82,7 +82,7 @@ func TestHBMOnlyBlocksAreShared(t *testing.T) {
 		func() bool { return fetchPrefix(t, clients[1], ns, hot[:hotBlocks/2], onePart) == hotBlocks/2 })
 	for _, n := range nodes {
 		x, err := n.adminClient(t).Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: hot})
-		if err != nil || x.Usable != hotBlocks {
+		if err != nil || x.UsableBlocks != hotBlocks {
 			t.Errorf("Explain = %+v, %v; want all hot blocks usable", x, err)
 		}
 	}

@@ -85,7 +85,7 @@ func (t *httpConnTracker) markRequests(h http.Handler) http.Handler {
 
 		// Close an unauthenticated connection after one request. httpGuard removes this header if
 		// the request authenticates.
-		if activity.socket.Anonymous() {
+		if activity.socket.IsAnonymous() {
 			w.Header().Set("Connection", "close")
 		}
 		h.ServeHTTP(w, req)

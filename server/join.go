@@ -122,9 +122,9 @@ func (j *joiner) checkRestart(ctx context.Context) error {
 	if err := j.checkDuplicateID(ctx); err != nil {
 		return err
 	}
-	if !j.dir.Has(datadir.DirectoryDir) && len(j.record.Peers) > 0 {
+	if !j.dir.Has(datadir.RaftDir) && len(j.record.Peers) > 0 {
 		j.log.Warn("directory replica is missing; the node starts with an empty one and copies the state "+
-			"from the leader, if there is one", "directory", j.dir.Path(datadir.DirectoryDir), "nodes", j.record.Peers)
+			"from the leader, if there is one", "directory", j.dir.Path(datadir.RaftDir), "nodes", j.record.Peers)
 	}
 	return nil
 }
@@ -150,7 +150,7 @@ func (j *joiner) checkDuplicateID(ctx context.Context) error {
 func (j *joiner) explainDuplicateID(err error) error {
 	return fmt.Errorf("data directory %s is a copy of a running node's; stop that node, or give this one a new "+
 		"identity: remove %s, %s, %s/ and %s/ and start with --join (its disks are then reset): %w",
-		j.cfg.Dir, datadir.IdentityFile, datadir.ClusterFile, datadir.DirectoryDir, datadir.SessionsDir, err)
+		j.cfg.Dir, datadir.IdentityFile, datadir.ClusterFile, datadir.RaftDir, datadir.SessionsDir, err)
 }
 
 // probeResult is a node's response to a discovery request.

@@ -349,8 +349,8 @@ func TestClientSurvivesRestart(t *testing.T) {
 	}
 
 	l, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: blockHashes(0, 4)})
-	if err != nil || l.Usable != 0 {
-		t.Errorf("RAM-only blocks after a restart: %d usable, %v", l.Usable, err)
+	if err != nil || l.UsableBlocks != 0 {
+		t.Errorf("RAM-only blocks after a restart: %d usable, %v", l.UsableBlocks, err)
 	}
 	write(t, c, ns, blockHashes(0, 4))
 }

@@ -78,7 +78,7 @@ func checkLongPrompt(t testing.TB, blocks int) {
 	scheduler := source.client(t, client.Config{Group: "g", GroupSecret: secret})
 	worker := source.client(t, client.Config{Group: "g", GroupSecret: secret, Ranks: []uint32{0, 1, 2, 3, 4, 5, 6, 7}})
 	remote, err := client.Open(ctx,
-		withLongTimeouts(client.Config{Address: target.Addr().String(), PrivateBytes: int64(blocks) * 256}))
+		withLongTimeouts(client.Config{Address: target.Addr().String(), ReadBufferBytes: int64(blocks) * 256}))
 	must("connect", err)
 	defer remote.Close()
 
@@ -96,11 +96,11 @@ func checkLongPrompt(t testing.TB, blocks int) {
 	must("register", err)
 	for first, parts := range map[int]paging.PartSet{0: paging.AllParts(hybridRanks), blocks - hybridWindow: {}} {
 		r := client.ReserveRequest{
-			Namespace: ns,
-			Hashes:    hashes[first:],
-			First:     first,
-			Parts:     parts,
-			Timeout:   time.Minute,
+			Namespace:  ns,
+			Hashes:     hashes[first:],
+			FirstBlock: first,
+			Parts:      parts,
+			Timeout:    time.Minute,
 		}
 		_, err = writer.WriteBlocks(ctx, r, client.CommitOptions{}, func(row, part int, dst []byte) error {
 			fillPage(dst, r.Hashes[row], part)
@@ -111,8 +111,8 @@ func checkLongPrompt(t testing.TB, blocks int) {
 
 	// Look up, prefetch and fetch the prompt. The worker then takes its leases in two sets of
 	// parts.
-	if p, err := scheduler.Lookup(ctx, ns, hashes, paging.PartSet{}); err != nil || p.Usable != blocks {
-		t.Fatalf("lookup: %d usable blocks, %v", p.Usable, err)
+	if p, err := scheduler.Lookup(ctx, ns, hashes, paging.PartSet{}); err != nil || p.UsableBlocks != blocks {
+		t.Fatalf("lookup: %d usable blocks, %v", p.UsableBlocks, err)
 	}
 	ticket, err := scheduler.Prefetch(ctx, client.PrefetchRequest{Namespace: ns, Hashes: hashes})
 	must("prefetch", err)
@@ -133,7 +133,7 @@ func checkLongPrompt(t testing.TB, blocks int) {
 	}
 	testutil.Eventually(t, "the other node sees every part", func() bool {
 		p, err := remote.Lookup(ctx, ns, hashes, paging.PartSet{})
-		return err == nil && p.Usable == blocks
+		return err == nil && p.UsableBlocks == blocks
 	})
 
 	// Migrate the prompt as a session. Once the source has dropped its copy, the target serves it
@@ -148,7 +148,7 @@ func checkLongPrompt(t testing.TB, blocks int) {
 		move, err := operator.MigrateSession(ctx, client.MigrateRequest{Session: "s", To: "target"},
 			func(*client.MigrationPlan, *client.MigrationProgress) {})
 		t.Logf("migration: %+v, %v", move, err)
-		return err == nil && move.Moved()
+		return err == nil && move.Succeeded()
 	})
 
 	_, err = scheduler.Drop(ctx, ns, hashes)
@@ -163,13 +163,13 @@ func checkLongPrompt(t testing.TB, blocks int) {
 func checkNeededPages(t testing.TB, l *client.Lease, layout *paging.Layout, hashes []paging.BlockHash) {
 	t.Helper()
 	defer l.ReleaseAsync()
-	if l.Usable != len(hashes) {
-		t.Fatalf("%d of %d blocks are usable; misses: %v", l.Usable, len(hashes), l.Misses)
+	if l.UsableBlocks != len(hashes) {
+		t.Fatalf("%d of %d blocks are usable; misses: %v", l.UsableBlocks, len(hashes), l.Misses)
 	}
 
 	want := make([]byte, layout.Parts[0].PageBytes)
 	for row, hash := range hashes {
-		needed := layout.Needed(len(hashes), row, l.Parts)
+		needed := layout.NeededParts(len(hashes), row, l.Parts)
 		for _, part := range l.Parts.All() {
 			fillPage(want, hash, part)
 			view, ok := l.Page(row, part)

@@ -77,7 +77,7 @@ func (m *membership) start(port *peer.Mux, tiers *tierSet, rpcListener net.Addr)
 		// node that was elected to create the cluster, because other nodes may already have learned
 		// the cluster's ID.
 		elected := port != nil && len(j.record.Peers) == 0
-		if err != nil && firstStart && !elected && !j.dir.Has(datadir.DirectoryDir) {
+		if err != nil && firstStart && !elected && !j.dir.Has(datadir.RaftDir) {
 			err = errors.Join(err, os.Remove(j.dir.Path(datadir.ClusterFile)))
 		}
 	}()
@@ -138,9 +138,9 @@ func (m *membership) newClusterNode(port *peer.Mux, tiers *tierSet, rpcListener 
 		Name:               gossip.Name,
 		Cluster:            gossip.Cluster,
 		RPCAddress:         gossip.RPCAddress,
-		Dir:                j.dir.Path(datadir.DirectoryDir),
+		Dir:                j.dir.Path(datadir.RaftDir),
 		Bootstrap:          bootstrap,
-		Port:               port,
+		Mux:                port,
 		PeerListen:         j.cfg.PeerListen,
 		PeerAdvertise:      j.addresses.Peer,
 		TLS:                j.tls,
@@ -151,7 +151,7 @@ func (m *membership) newClusterNode(port *peer.Mux, tiers *tierSet, rpcListener 
 		ElectionTimeout:    j.cfg.ElectionTimeout,
 		PeerTimeout:        j.cfg.PeerTimeout,
 		PeerConnections:    j.cfg.PeerConnections,
-		GraceTime:          j.cfg.ClaimsGrace,
+		GracePeriod:        j.cfg.ClaimsGrace,
 		PeerService:        m.plans.PeerService(m.sessions.PeerService(&m.queries)),
 		Logger:             j.log,
 		Gossip: func(peerAddress string) (cluster.Members, error) {

@@ -139,7 +139,7 @@ func TestRanksCountTokensOnce(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		fetchPrefix(t, c, ns, hashes[:found.Usable], 1)
+		fetchPrefix(t, c, ns, hashes[:found.UsableBlocks], 1)
 	}
 
 	if got := n.Metrics().Traffic[0]; got.Hits() != 4*16 || got.Requested() != 10*16 {

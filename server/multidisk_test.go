@@ -124,7 +124,7 @@ func TestNodeServesWhileItsIndexLoads(t *testing.T) {
 	checkHits := func(hashes []paging.BlockHash) {
 		t.Helper()
 		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: longTimeout})
-		if err != nil || l.Usable != len(hashes) {
+		if err != nil || l.UsableBlocks != len(hashes) {
 			t.Fatalf("fetch: %+v, %v", l, err)
 		}
 		checkLease(t, l, hashes, onePart)

@@ -117,7 +117,7 @@ func TestStreamedClient(t *testing.T) {
 
 	l, err := remote.Fetch(t.Context(),
 		client.FetchRequest{Namespace: ns, Hashes: append(hashes, blockHashes(50, 1)...)})
-	if err != nil || l.Usable != 3 || len(l.Misses) != 1 {
+	if err != nil || l.UsableBlocks != 3 || len(l.Misses) != 1 {
 		t.Fatalf("fetch: %+v, %v", l, err)
 	}
 
@@ -130,14 +130,14 @@ func TestStreamedClient(t *testing.T) {
 	}
 
 	l, err = local.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
-	if err != nil || l.Usable != 3 {
+	if err != nil || l.UsableBlocks != 3 {
 		t.Fatalf("fetch in place: %+v, %v", l, err)
 	}
 
 	checkLease(t, l, hashes, twoParts)
 
 	// Pins are released shortly after the last page is sent.
-	testutil.Eventually(t, "nothing is pinned", func() bool { return n.Metrics().Hierarchy.Holds == 0 })
+	testutil.Eventually(t, "nothing is pinned", func() bool { return n.Metrics().Hierarchy.PinnedSets == 0 })
 	if read := n.Metrics().RPC.ReadPageBytes; read != 3*2*(1<<20+4096+17) {
 		t.Errorf("streamed %d page bytes, want those of 3 blocks with 2 parts each", read)
 	}
@@ -265,8 +265,8 @@ func TestStalledReaderIsCancelledAtDeadline(t *testing.T) {
 	if m, err := s.Recv(); err != nil || m.GetHeader().GetUsableBlocks() != 12 {
 		t.Fatalf("header: %v, %v", m, err)
 	}
-	if m := n.Metrics(); m.Hierarchy.Holds != 1 {
-		t.Errorf("%d sets of pages are pinned while streaming, want 1", m.Hierarchy.Holds)
+	if m := n.Metrics(); m.Hierarchy.PinnedSets != 1 {
+		t.Errorf("%d sets of pages are pinned while streaming, want 1", m.Hierarchy.PinnedSets)
 	}
 
 	// The reader stalls here while a local engine continues.
@@ -275,7 +275,7 @@ func TestStalledReaderIsCancelledAtDeadline(t *testing.T) {
 		e.release(l.GetLeaseId())
 	}
 	<-ctx.Done()
-	testutil.Eventually(t, "the pages are unpinned", func() bool { return n.Metrics().Hierarchy.Holds == 0 })
+	testutil.Eventually(t, "the pages are unpinned", func() bool { return n.Metrics().Hierarchy.PinnedSets == 0 })
 }
 
 // Malformed or truncated uploads never store incorrect data.

@@ -172,12 +172,12 @@ func TestWriteAndReadInPlace(t *testing.T) {
 	}
 
 	p, err := c.Lookup(t.Context(), ns, hashes, paging.PartSet{})
-	if err != nil || p.Usable != 64 {
+	if err != nil || p.UsableBlocks != 64 {
 		t.Errorf("lookup: %+v, %v", p, err)
 	}
 
 	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
-	if err != nil || l.Usable != 64 || l.UsableTokens != 64*16 {
+	if err != nil || l.UsableBlocks != 64 || l.UsableTokens != 64*16 {
 		t.Fatalf("fetch: %+v, %v", l, err)
 	}
 	if m := n.Metrics(); m.Leases != 1 || m.LeasedBytes != 64*2*10000 || m.Attachments != 1 {

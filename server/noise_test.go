@@ -159,7 +159,7 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 		}
 		var out bytes.Buffer
 		for _, x := range nodes {
-			fmt.Fprintln(&out, x.Name, x.Node, x.State, x.Incarnation, x.Seen, x.PeerAddress, x.Claims)
+			fmt.Fprintln(&out, x.Name, x.Node, x.State, x.Incarnation, x.InGossip, x.PeerAddress, x.Claims)
 		}
 		m := n.Metrics()
 		fmt.Fprintln(&out, m.Attachments, m.Leases, m.Reservations, m.Hierarchy.Namespaces, m.Cluster.NodesSeen)
@@ -183,7 +183,7 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 	fdConns := func() uint64 { return n.Metrics().FDConnsRefused }
 	gossip := func() uint64 { return uint64(n.Metrics().Cluster.GossipRefused) }
 	peers := func() (sum uint64) {
-		for _, x := range n.Metrics().Cluster.Port.Refused {
+		for _, x := range n.Metrics().Cluster.Mux.Refused {
 			sum += uint64(x)
 		}
 		return sum

@@ -77,7 +77,7 @@ func TestDiskPagesAreReadableAndSurviveRestart(t *testing.T) {
 					Timeout:   10 * time.Second,
 				},
 			)
-			if err != nil || l.Usable != 50 {
+			if err != nil || l.UsableBlocks != 50 {
 				t.Fatalf("fetch from block %d: %+v, %v", offset, l, err)
 			}
 			checkLease(t, l, hashes[offset:offset+50], onePart)
@@ -118,8 +118,12 @@ func TestFetchFromDiskOnTheStream(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	if l.Usable == 0 || l.Usable == len(hashes) || l.Misses[0].Reason != client.ReasonTimeout {
-		t.Errorf("fetch with zero timeout: %d usable, misses %v; want some hits and timeout misses", l.Usable, l.Misses)
+	if l.UsableBlocks == 0 || l.UsableBlocks == len(hashes) || l.Misses[0].Reason != client.ReasonTimeout {
+		t.Errorf(
+			"fetch with zero timeout: %d usable, misses %v; want some hits and timeout misses",
+			l.UsableBlocks,
+			l.Misses,
+		)
 	}
 
 	for _, tier := range l.Tiers {
@@ -139,7 +143,7 @@ func TestFetchFromDiskOnTheStream(t *testing.T) {
 
 	// With a timeout, the fetch waits for the disk and is still counted once.
 	l, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[:100], Timeout: 10 * time.Second})
-	if err != nil || l.Usable != 100 {
+	if err != nil || l.UsableBlocks != 100 {
 		t.Fatalf("with a timeout: %+v, %v", l, err)
 	}
 
@@ -175,8 +179,8 @@ func TestDurableCommit(t *testing.T) {
 		}
 	}
 
-	if m := n.Metrics(); m.Hierarchy.StoredBlocks != 5 {
-		t.Errorf("%d blocks on disk after a durable commit, want 5", m.Hierarchy.StoredBlocks)
+	if m := n.Metrics(); m.Hierarchy.FlushedBlocks != 5 {
+		t.Errorf("%d blocks on disk after a durable commit, want 5", m.Hierarchy.FlushedBlocks)
 	}
 }
 
@@ -213,9 +217,9 @@ func TestDurableWriteFlushesExistingBlock(t *testing.T) {
 		}
 
 		checkWrite(buffered, client.OutcomeCommitted)
-		before := n.Metrics().Hierarchy.StoredBlocks
+		before := n.Metrics().Hierarchy.FlushedBlocks
 		checkWrite(durable, client.OutcomeExists)
-		if got := n.Metrics().Hierarchy.StoredBlocks - before; got != 5 {
+		if got := n.Metrics().Hierarchy.FlushedBlocks - before; got != 5 {
 			t.Errorf("client %d: %d of 5 blocks were flushed before the response", i, got)
 		}
 	}
@@ -251,28 +255,28 @@ func TestPrefetch(t *testing.T) {
 	cold := hashes[:20] // written first, evicted first
 	dropResidentBlocks(t, c, ns, hashes)
 	p, err := c.Lookup(t.Context(), ns, cold, paging.PartSet{})
-	if err != nil || p.Usable != 20 || p.Tiers[0] != client.TierNVMe {
+	if err != nil || p.UsableBlocks != 20 || p.Tiers[0] != client.TierNVMe {
 		t.Fatalf("lookup: %+v, %v", p, err)
 	}
 
 	ticket, err := c.Prefetch(t.Context(),
 		client.PrefetchRequest{Namespace: ns, Hashes: cold, Timeout: 20 * time.Second})
-	if err != nil || ticket.Admitted < 10 {
+	if err != nil || ticket.AdmittedBlocks < 10 {
 		t.Fatalf("prefetch: %+v, %v", ticket, err)
 	}
 	if _, err := ticket.Wait(t.Context()); err != nil {
 		t.Fatalf("wait: %v", err)
 	}
 
-	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: cold[:ticket.Admitted]})
-	if err != nil || l.Usable != ticket.Admitted {
+	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: cold[:ticket.AdmittedBlocks]})
+	if err != nil || l.UsableBlocks != ticket.AdmittedBlocks {
 		t.Fatalf("fetch with zero timeout: %+v, %v", l, err)
 	}
 
 	checkLease(t, l, cold, onePart)
-	if m := n.Metrics().Hierarchy; m.PrefetchUseful != int64(ticket.Admitted) || m.PrefetchWasted != 0 {
+	if m := n.Metrics().Hierarchy; m.PrefetchUseful != int64(ticket.AdmittedBlocks) || m.PrefetchWasted != 0 {
 		t.Errorf("%d of %d prefetched blocks were used and %d wasted, want all used",
-			m.PrefetchUseful, ticket.Admitted, m.PrefetchWasted)
+			m.PrefetchUseful, ticket.AdmittedBlocks, m.PrefetchWasted)
 	}
 }
 
@@ -343,8 +347,8 @@ func TestRetentionCalls(t *testing.T) {
 	check("pin", got, err, client.ItemAccepted, client.ItemMissing)
 
 	// Dropping a leased block is deferred until its lease ends.
-	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[1:2], First: 1})
-	if err != nil || l.Usable != 1 {
+	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[1:2], FirstBlock: 1})
+	if err != nil || l.UsableBlocks != 1 {
 		t.Fatal(l, err)
 	}
 
@@ -396,7 +400,7 @@ func TestFetchIntoFullRAM(t *testing.T) {
 			t.Fatal(err)
 		}
 		leases = append(leases, l)
-		full = l.Usable < 20
+		full = l.UsableBlocks < 20
 	}
 
 	if !full {
@@ -409,7 +413,7 @@ func TestFetchIntoFullRAM(t *testing.T) {
 			client.FetchRequest{Namespace: ns, Hashes: hashes[395:], Mode: client.ModeSet, Timeout: longTimeout})
 		return err
 	})
-	if err != nil || l.Usable != 0 || l.Misses[0].Reason != client.ReasonNoSpace {
+	if err != nil || l.UsableBlocks != 0 || l.Misses[0].Reason != client.ReasonNoSpace {
 		t.Errorf("fetch into full RAM = %+v, %v; want a miss for lack of space", l, err)
 	}
 
@@ -451,7 +455,7 @@ func TestSaltsAndLayoutsAreIsolated(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer l.ReleaseAsync()
-		return l.Usable
+		return l.UsableBlocks
 	}
 
 	check := func(when string) {

@@ -66,7 +66,7 @@ func TestDrainByAnOperator(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	if move.MissingTokens == 0 || move.RecomputeS != float64(move.MissingTokens)/1000 {
+	if move.MissingTokens == 0 || move.RecomputeSeconds != float64(move.MissingTokens)/1000 {
 		t.Errorf("plan with a prefill rate of 1000 tokens/s: %+v", move)
 	}
 
@@ -96,11 +96,11 @@ func TestDrainByAnOperator(t *testing.T) {
 			t.Fatal(err)
 		case len(plan.Steps) == 0 || plan.Steps[0].Kind != "move" || plan.Steps[0].Session != "default/s":
 			t.Errorf("got proposal %+v, want it to start by moving session default/s", plan)
-		case plan.ExpectedS <= 0:
+		case plan.ExpectedSeconds <= 0:
 			t.Errorf("no duration estimate: %+v", plan)
 		case dryRun != (finalStatus == nil):
 			t.Errorf("dry run %v: got final status %+v, want one only for a real drain", dryRun, finalStatus)
-		case !dryRun && (finalStatus.State != "done" || finalStatus.Moved != 1 ||
+		case !dryRun && (finalStatus.State != "done" || finalStatus.MigratedSessions != 1 ||
 			finalStatus.CopiedBytes < 150*2*10000):
 			t.Errorf("got %+v, want a finished drain with 1 move and at least 150 blocks copied", finalStatus)
 		}

@@ -99,8 +99,8 @@ func leaseInHBM(ctx context.Context, c *client.Client, hashes []paging.BlockHash
 	}
 
 	lease, err := c.Fetch(ctx,
-		client.FetchRequest{Namespace: ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: 20 * time.Second})
-	if err != nil || lease.Usable != len(hashes) {
+		client.FetchRequest{Namespace: ns, Hashes: hashes, TargetTier: client.TierHBM, Timeout: 20 * time.Second})
+	if err != nil || lease.UsableBlocks != len(hashes) {
 		return nil, fmt.Errorf("fetched %+v: %w", lease, err)
 	}
 
@@ -402,9 +402,16 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			l, err := c.Fetch(t.Context(),
-				client.FetchRequest{Namespace: ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: 20 * time.Second})
-			if err != nil || l.Usable == 0 {
+			l, err := c.Fetch(
+				t.Context(),
+				client.FetchRequest{
+					Namespace:  ns,
+					Hashes:     hashes,
+					TargetTier: client.TierHBM,
+					Timeout:    20 * time.Second,
+				},
+			)
+			if err != nil || l.UsableBlocks == 0 {
 				t.Fatalf("Fetch into HBM = %+v, %v; want a hit", l, err)
 			}
 			if err := l.Release(t.Context()); err != nil {

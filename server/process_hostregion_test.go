@@ -56,7 +56,7 @@ func startRegionCopies(ctx context.Context, c *client.Client, ns paging.Namespac
 	copyOnce := func(round int) error {
 		got, err := c.FetchInto(ctx,
 			client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: blocks})
-		if err != nil || got.Usable != len(hashes) {
+		if err != nil || got.UsableBlocks != len(hashes) {
 			return fmt.Errorf("copied %+v: %w", got, err)
 		}
 

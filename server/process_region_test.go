@@ -91,7 +91,7 @@ func runRegion(socket string) error {
 			Timeout:   20 * time.Second,
 		},
 	)
-	if err != nil || got.Usable != 1 {
+	if err != nil || got.UsableBlocks != 1 {
 		return fmt.Errorf("fetched into the region: %+v: %w", got, err)
 	}
 
@@ -120,16 +120,16 @@ func TestDeviceMemoryOfAKilledEngine(t *testing.T) {
 		return strings.Contains(string(maps), regionMemfdName)
 	}
 
-	before := n.Metrics().HBM.HeldBytes
+	before := n.Metrics().HBM.AllocatedBytes
 	engine := n.startEngine(t, "region")
-	if held := n.Metrics().HBM.HeldBytes; held != before+1<<20 || !regionIsMapped() {
+	if held := n.Metrics().HBM.AllocatedBytes; held != before+1<<20 || !regionIsMapped() {
 		t.Fatalf("%d bytes held with device staging, %d before; region mapped: %v", held, before, regionIsMapped())
 	}
 
 	engine.signal(t, syscall.SIGKILL)
 	testutil.Eventually(t, "all resources are released", func() bool {
 		m := n.Metrics()
-		return m.Leases == 0 && m.Attachments == 1 && m.OrphanedClients == 0 && m.HBM.HeldBytes == before &&
+		return m.Leases == 0 && m.Attachments == 1 && m.OrphanedClients == 0 && m.HBM.AllocatedBytes == before &&
 			!regionIsMapped()
 	})
 }

@@ -122,7 +122,10 @@ func runChild(spec string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), maxChildLifetime)
 	defer cancel()
 
-	c, err := client.Open(ctx, withLongTimeouts(client.Config{Socket: socket, Engine: mode, MaxHold: time.Nanosecond}))
+	c, err := client.Open(
+		ctx,
+		withLongTimeouts(client.Config{Socket: socket, Engine: mode, MaxLeaseDuration: time.Nanosecond}),
+	)
 	if err != nil {
 		return err
 	}
@@ -488,7 +491,7 @@ func TestStartOnAFullDisk(t *testing.T) {
 	more := blockHashes(1000, 4)
 	write(t, c, ns, more)
 	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: more, Timeout: 10 * time.Second})
-	if err != nil || l.Usable != 4 {
+	if err != nil || l.UsableBlocks != 4 {
 		t.Fatalf("fetch from RAM: %+v, %v", l, err)
 	}
 
@@ -501,7 +504,7 @@ func TestStartOnAFullDisk(t *testing.T) {
 	n = startNode(t, cfg)
 	c = n.client(t, client.Config{})
 	l, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: 10 * time.Second})
-	if err != nil || l.Usable != len(hashes) {
+	if err != nil || l.UsableBlocks != len(hashes) {
 		t.Fatalf("fetch after freeing space: %+v, %v", l, err)
 	}
 	checkLease(t, l, hashes, onePart)

@@ -37,7 +37,7 @@ func (m *membership) notReady() string {
 	if m.ref == nil || m.readiness.ready.Load() {
 		return ""
 	}
-	if reason := m.ref.Waiting(); reason != "" {
+	if reason := m.ref.WaitReason(); reason != "" {
 		return reason
 	}
 	if reason := m.readiness.reason.Load(); reason != nil {

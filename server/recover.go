@@ -64,7 +64,7 @@ func RecoverCluster(opts RecoverOptions) (*Recovery, error) {
 	}
 
 	result := &Recovery{Node: identity.Node, OldCluster: record.Cluster}
-	replica := dir.Path(datadir.DirectoryDir)
+	replica := dir.Path(datadir.RaftDir)
 	if result.Recovery, err = directory.PlanRecovery(replica, identity.Node); err != nil {
 		return nil, fmt.Errorf("cannot recover from %s, and nothing was changed; use another node or, if no "+
 			"replica is intact, restore a saved snapshot (see docs/guides/cluster.md): %w", replica, err)
@@ -98,7 +98,7 @@ func RecoverCluster(opts RecoverOptions) (*Recovery, error) {
 // checkOwnership fails unless the current user owns the replica. Otherwise, for example under sudo,
 // recovery would write files that the node cannot read.
 func checkOwnership(dir string) error {
-	info, err := os.Stat(filepath.Join(dir, datadir.DirectoryDir))
+	info, err := os.Stat(filepath.Join(dir, datadir.RaftDir))
 	if err != nil {
 		return err
 	}

@@ -222,7 +222,7 @@ func TestAddressReusedByAnotherCluster(t *testing.T) {
 	testutil.Eventually(t, "traffic for the stopped node is refused", func() bool {
 		m := otherCluster.Metrics().Cluster
 		refused := m.GossipRefused
-		for _, n := range m.Port.Refused {
+		for _, n := range m.Mux.Refused {
 			refused += n
 		}
 		return refused > 0

@@ -115,7 +115,7 @@ func TestReloadTenantsAndQuotas(t *testing.T) {
 			write(t, c, ns, hash)
 		}
 		for hash := range slices.Chunk(hashes, 1) {
-			stored += must(c.Lookup(t.Context(), ns, hash, paging.PartSet{})).Usable
+			stored += must(c.Lookup(t.Context(), ns, hash, paging.PartSet{})).UsableBlocks
 		}
 		return stored
 	}

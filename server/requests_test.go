@@ -149,9 +149,9 @@ func TestInvalidRequests(t *testing.T) {
 		}
 	}
 
-	if m := n.Metrics(); m.Leases+m.Reservations != 0 || m.Hierarchy.Holds+m.Hierarchy.Reservations != 0 {
+	if m := n.Metrics(); m.Leases+m.Reservations != 0 || m.Hierarchy.PinnedSets+m.Hierarchy.Reservations != 0 {
 		t.Errorf("invalid requests leaked %d leases, %d reservations, %d sets of pinned pages",
-			m.Leases, m.Reservations, m.Hierarchy.Holds)
+			m.Leases, m.Reservations, m.Hierarchy.PinnedSets)
 	}
 }
 

@@ -142,8 +142,8 @@ func TestWriteIntoStagingDuringAndAfterCommit(t *testing.T) {
 		close(stop)
 		overwriter.Wait()
 		fillBytes(staging, 0xee)
-		if sum := paging.Checksum(first); sum != slot.Sum {
-			t.Errorf("round %d: the page has checksum %x, announced %x", round, sum, slot.Sum)
+		if sum := paging.Checksum(first); sum != slot.Checksum {
+			t.Errorf("round %d: the page has checksum %x, announced %x", round, sum, slot.Checksum)
 		}
 
 		if !bytes.Equal(first, e.slotBytes(slot)) {
@@ -278,8 +278,8 @@ func TestStagingOfOnePage(t *testing.T) {
 			hashes = blockHashes(0, shared)
 		}
 		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
-		if err != nil || l.Usable != len(hashes) {
-			t.Fatalf("set %d: %d usable, %v", i, l.Usable, err)
+		if err != nil || l.UsableBlocks != len(hashes) {
+			t.Fatalf("set %d: %d usable, %v", i, l.UsableBlocks, err)
 		}
 		checkLease(t, l, hashes, onePart)
 	}

@@ -82,7 +82,7 @@ func (g *httpGuard) admit(w http.ResponseWriter, r *http.Request, route auth.Rou
 		return caller, err
 	}
 
-	if route.Permission != auth.Public && socket.Anonymous() {
+	if route.Permission != auth.Public && socket.IsAnonymous() {
 		if err := g.connections.TryAcquire(caller.Tenant, 1); err != nil {
 			return caller, fmt.Errorf("too many HTTP connections: %w", err)
 		}

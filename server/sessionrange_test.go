@@ -46,13 +46,13 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 	all := client.SessionRange{Session: "long"}
 	detail, err := c.Session(ctx, "", "long")
 	if err != nil || detail.Blocks != blocks || detail.Tokens != 1_000_000 || detail.AbsentBlocks != blocks-stored ||
-		len(detail.Runs) != 2 {
+		len(detail.Ranges) != 2 {
 		t.Errorf("Session = %+v, %v; want %d blocks, %d of them stored", detail, err, blocks, stored)
 	}
 
 	p, err := c.LookupSession(ctx, all, paging.PartSet{})
-	if err != nil || p.Usable != stored || len(p.Tiers) != blocks {
-		t.Errorf("lookup: %d usable of %d, %v", p.Usable, len(p.Tiers), err)
+	if err != nil || p.UsableBlocks != stored || len(p.Tiers) != blocks {
+		t.Errorf("lookup: %d usable of %d, %v", p.UsableBlocks, len(p.Tiers), err)
 	}
 
 	// Fetch the whole session, for which To may be 0, and then a range in the middle.

@@ -106,20 +106,21 @@ func TestSessionLifecycle(t *testing.T) {
 			}
 		},
 	)
-	if err != nil || !migration.Moved() || plan == nil {
+	if err != nil || !migration.Succeeded() || plan == nil {
 		t.Fatalf("MigrateSession = %+v, %v; want a completed move with a plan", migration, err)
 	}
 
 	testutil.Eventually(t, "the source counts the migration",
 		func() bool { return first.Metrics().Cluster.Sessions.MigrationsDone == 1 })
-	if m := first.Metrics().Cluster.Sessions; m.Known != 1 || m.Appends == 0 || m.AppendedBlocks != 200 ||
+	if m := first.Metrics().Cluster.Sessions; m.KnownSessions != 1 || m.Appends == 0 || m.AppendedBlocks != 200 ||
 		m.MigrationsAborted != 0 ||
-		m.Paused <= 0 {
+		m.PauseTime <= 0 {
 		t.Errorf("got session metrics %+v, want 1 session, 200 appended blocks and no aborts", m)
 	}
 
 	testutil.Eventually(t, "both replicas are up to date", func() bool {
-		return first.Metrics().Cluster.Sessions.Owned == 0 && second.Metrics().Cluster.Sessions.Owned == 1
+		return first.Metrics().Cluster.Sessions.OwnedSessions == 0 &&
+			second.Metrics().Cluster.Sessions.OwnedSessions == 1
 	})
 
 	// The first engine's next append is rejected, and an event names the new owner.
@@ -191,8 +192,8 @@ func TestSessionLifecycle(t *testing.T) {
 
 	// An operator can inspect the session and close it.
 	detail, err := adminClient.Session(ctx, "", "s")
-	if err != nil || detail.Blocks != 210 || detail.Epoch != 2 || detail.Moves != 1 || len(detail.Runs) == 0 ||
-		len(detail.AtOwner) == 0 {
+	if err != nil || detail.Blocks != 210 || detail.Epoch != 2 || detail.Migrations != 1 || len(detail.Ranges) == 0 ||
+		len(detail.OwnerUsage) == 0 {
 		t.Errorf("Session = %+v, %v; want 210 blocks, epoch 2 and 1 move", detail, err)
 	}
 	list, more, err := adminClient.Sessions(ctx, client.SessionFilter{Usage: true, Node: second.Config.Name})

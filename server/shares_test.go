@@ -69,7 +69,7 @@ func (c tenantClient) read(t testing.TB, hashes []paging.BlockHash) int {
 		t.Fatal(err)
 	}
 	checkLease(t, l, hashes, onePart)
-	return l.Usable
+	return l.UsableBlocks
 }
 
 // tenantUsage returns the bytes that a tenant holds in RAM and in HBM.
@@ -153,7 +153,7 @@ func TestEqualTenantsGetEqualShares(t *testing.T) {
 		nextBlock += len(hashes)
 		write(t, c.Client, c.ns, hashes)
 		l, err := c.Fetch(t.Context(),
-			client.FetchRequest{Namespace: c.ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: time.Minute})
+			client.FetchRequest{Namespace: c.ns, Hashes: hashes, TargetTier: client.TierHBM, Timeout: time.Minute})
 		if err != nil {
 			t.Fatal(err)
 		}

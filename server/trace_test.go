@@ -47,7 +47,8 @@ func TestRecordTrace(t *testing.T) {
 		got = append(got, fmt.Sprint(r.InputTokens, r.Blocks))
 		return nil
 	})
-	if want := "[32 [0 1] 48 [0 1 2] 16 [3]]"; err != nil || fmt.Sprint(got) != want || summary.Limit != "requests" {
+	if want := "[32 [0 1] 48 [0 1 2] 16 [3]]"; err != nil || fmt.Sprint(got) != want ||
+		summary.StopReason != "requests" {
 		t.Errorf("got %v, %+v, %v; want %s", got, summary, err, want)
 	}
 }

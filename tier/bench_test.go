@@ -47,7 +47,7 @@ func BenchmarkFetch64(b *testing.B) {
 			b.ReportAllocs()
 			for b.Loop() {
 				pinned, err := cache.Fetch(b.Context(), reqs[i*primeStride%chains])
-				if err != nil || pinned.Usable != 64 {
+				if err != nil || pinned.UsableBlocks != 64 {
 					b.Fatal(err)
 				}
 				pinned.Release()
@@ -73,7 +73,7 @@ func BenchmarkDeviceFetch64(b *testing.B) {
 	b.ReportAllocs()
 	for b.Loop() {
 		pinned, err := cache.Fetch(b.Context(), reqs[i*primeStride%len(reqs)])
-		if err != nil || pinned.Usable != 64 || pinned.Tiers[0] != paging.TierHBM {
+		if err != nil || pinned.UsableBlocks != 64 || pinned.Tiers[0] != paging.TierHBM {
 			b.Fatal(err)
 		}
 		pinned.Release()
@@ -88,7 +88,7 @@ func BenchmarkLookup64(b *testing.B) {
 	b.ReportAllocs()
 	for b.Loop() {
 		if p, err := cache.Lookup(tier.FetchRequest{Namespace: cache.nsID, Hashes: hashes}); err != nil ||
-			p.Usable != 64 {
+			p.UsableBlocks != 64 {
 			b.Fatalf("Lookup = %+v, %v; want 64 usable blocks", p, err)
 		}
 	}
@@ -106,7 +106,7 @@ func TestHitPathAllocations(t *testing.T) {
 		req := tier.FetchRequest{Namespace: cache.nsID, Hashes: promptHashes(1, n)}
 		return testing.AllocsPerRun(200, func() {
 			pinned, err := cache.Fetch(t.Context(), req)
-			if err != nil || pinned.Usable != n {
+			if err != nil || pinned.UsableBlocks != n {
 				t.Fatal(err)
 			}
 			pinned.Release()
@@ -196,10 +196,10 @@ func BenchmarkDisk(b *testing.B) {
 				reservation, _, _, err := cache.Reserve(
 					b.Context(),
 					tier.ReserveRequest{
-						Namespace: cache.nsID,
-						Hashes:    hashes,
-						First:     i,
-						Deadline:  time.Now().Add(time.Minute),
+						Namespace:  cache.nsID,
+						Hashes:     hashes,
+						FirstBlock: i,
+						Deadline:   time.Now().Add(time.Minute),
 					},
 				)
 				if err != nil || reservation == nil {
@@ -227,12 +227,12 @@ func BenchmarkDisk(b *testing.B) {
 		for b.Loop() {
 			pinned, err := cache.Fetch(b.Context(),
 				tier.FetchRequest{
-					Namespace: cache.nsID,
-					Hashes:    promptHashesFrom(prompt-1, i*64%blocks, 64),
-					First:     i * 64 % blocks,
+					Namespace:  cache.nsID,
+					Hashes:     promptHashesFrom(prompt-1, i*64%blocks, 64),
+					FirstBlock: i * 64 % blocks,
 				})
-			if err != nil || pinned.Usable != 64 {
-				b.Fatal(err, pinned.Usable)
+			if err != nil || pinned.UsableBlocks != 64 {
+				b.Fatal(err, pinned.UsableBlocks)
 			}
 			pinned.Release()
 			i++

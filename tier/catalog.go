@@ -224,7 +224,7 @@ func (c *catalog) evict(l *level, b *block, parts paging.PartSet) int64 {
 	// Count the eviction separately if it loses the only copy of a page.
 	if lost := c.partsMissingBelow(l, b).Intersect(parts); !lost.IsEmpty() {
 		if l.kind == paging.TierHBM || !c.partsOnDevices(b).Contains(lost) {
-			c.metrics.EvictedUncopied++
+			c.metrics.EvictedLastCopies++
 		}
 		if l.copyOf(b).dirty != notDirty {
 			c.metrics.DroppedWritebacks++

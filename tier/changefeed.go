@@ -29,12 +29,12 @@ type changedBlock struct {
 	ns   *namespace
 }
 
-// HeldBlock describes which parts of a block this node stores.
-type HeldBlock struct {
+// BlockState describes which parts of a block this node stores.
+type BlockState struct {
 	ID       paging.BlockID
 	Parts    paging.PartSet // parts in any tier; empty if the block was removed
 	Disk     paging.PartSet // parts on disk
-	Used     uint32         // last use, Unix seconds
+	LastUsed uint32         // last use, Unix seconds
 	Position uint32         // position in its chain
 	Tenant   uint32         // tenant number, assigned by this Hierarchy from 0
 }
@@ -63,10 +63,10 @@ func (c *changeLog) record(n *namespace, hash *paging.BlockHash) {
 }
 
 // Changes waits for blocks to be added, changed or removed, and appends their current state to out.
-// If missed is true, the feed overflowed and the caller must resynchronize with HeldBlocks.
+// If missed is true, the feed overflowed and the caller must resynchronize with ScanBlocks.
 //
 // It requires Config.TrackChanges and supports a single consumer. The only error is ctx's.
-func (h *Hierarchy) Changes(ctx context.Context, out []HeldBlock) (_ []HeldBlock, missed bool, err error) {
+func (h *Hierarchy) Changes(ctx context.Context, out []BlockState) (_ []BlockState, missed bool, err error) {
 	select {
 	case <-h.catalog.changes.signal:
 	case <-ctx.Done():
@@ -108,18 +108,18 @@ func (h *Hierarchy) Changes(ctx context.Context, out []HeldBlock) (_ []HeldBlock
 const changeBatchSize = 1024
 
 // currentState returns the current state of a changed block.
-func (c *catalog) currentState(changed *changedBlock) HeldBlock {
+func (c *catalog) currentState(changed *changedBlock) BlockState {
 	if b := c.index.find(changed.ns.current(), &changed.hash); b != nil {
 		return c.describeHeld(b)
 	}
-	return HeldBlock{ID: paging.BlockID{Namespace: changed.ns.id, Hash: changed.hash}}
+	return BlockState{ID: paging.BlockID{Namespace: changed.ns.id, Hash: changed.hash}}
 }
 
-// HeldBlocks calls f for every stored block, without holding the lock. A block that changes during
+// ScanBlocks calls f for every stored block, without holding the lock. A block that changes during
 // the scan may appear in either state, or twice; Changes reports it again.
-func (h *Hierarchy) HeldBlocks(f func(HeldBlock)) {
+func (h *Hierarchy) ScanBlocks(f func(BlockState)) {
 	c := h.catalog
-	var batch []HeldBlock
+	var batch []BlockState
 	for from := blockID(1); from != 0; {
 		batch = batch[:0]
 		h.mu.Lock()
@@ -137,12 +137,12 @@ func (h *Hierarchy) HeldBlocks(f func(HeldBlock)) {
 }
 
 // describeHeld returns the current state of b.
-func (c *catalog) describeHeld(b *block) HeldBlock {
-	return HeldBlock{
+func (c *catalog) describeHeld(b *block) BlockState {
+	return BlockState{
 		ID:       paging.BlockID{Namespace: c.index.namespaceOf(b).id, Hash: b.hash},
 		Parts:    c.storedParts(b),
 		Disk:     c.disk.parts(b),
-		Used:     b.lastUsed,
+		LastUsed: b.lastUsed,
 		Position: b.position,
 		Tenant:   uint32(c.index.namespaceOf(b).tenant.num),
 	}

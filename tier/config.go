@@ -42,7 +42,7 @@ type Config struct {
 	// IncompleteTimeout is how long a block waits for its remaining parts (default: 60 s).
 	IncompleteTimeout time.Duration
 
-	// PrefillRate, in tokens per second, is used to estimate Traffic.PrefillSaved for engines that do
+	// PrefillRate, in tokens per second, is used to estimate Traffic.PrefillSavedSeconds for engines that do
 	// not report their own rate (default: DefaultPrefillRate).
 	PrefillRate float64
 

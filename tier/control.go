@@ -205,7 +205,7 @@ func (h *Hierarchy) RequestFlush(
 ) (flushed []paging.PartSet, err error) {
 	c := h.catalog
 	if len(c.disks) == 0 {
-		flushed, _, err = h.Held(ns, hashes, paging.PartSet{})
+		flushed, _, err = h.StoredParts(ns, hashes, paging.PartSet{})
 		return flushed, err
 	}
 

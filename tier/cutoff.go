@@ -147,7 +147,7 @@ func (l *loader) predictArrivalsLocked(rows int, forecasts []laneForecast) []flo
 	latest := 0.0
 	for i := range rows {
 		l.h.mu.maybeYield((1 + l.parts.Len()) * lookupCost)
-		wanted := l.ns.neededParts(l.req.First+rows, l.req.First+i, l.parts)
+		wanted := l.ns.neededParts(l.req.FirstBlock+rows, l.req.FirstBlock+i, l.parts)
 		if l.req.Mode == ModeSet {
 			wanted = l.wantedPartsLocked(i)
 		}

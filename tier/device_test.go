@@ -215,8 +215,12 @@ func TestDevicePromotes(t *testing.T) {
 		first := cache.fetchToHBM(hashes)
 		cache.checkServedFrom(first, paging.TierRAM)
 		extents, _ := device.NewMapper(cache.ns.Tenant).Update()
-		if first.Usable != 8 || first.Slots[0].Extent != extents[0].ID {
-			t.Fatalf("got %d usable blocks and slot %+v, want 8 in the device's extent", first.Usable, first.Slots[0])
+		if first.UsableBlocks != 8 || first.Slots[0].Extent != extents[0].ID {
+			t.Fatalf(
+				"got %d usable blocks and slot %+v, want 8 in the device's extent",
+				first.UsableBlocks,
+				first.Slots[0],
+			)
 		}
 		m := cache.Metrics()
 		allPromoted := m.PromotedPages == 8 && m.DeviceBlocks == 8 && m.DeviceBytes == 8*devicePageBytes
@@ -250,8 +254,8 @@ func TestPrefixLargerThanHBM(t *testing.T) {
 		cache.putPrefix(hashes)
 		cache.fetchToHBM(hashes[30:]).Release() // make the tail resident
 		pinned := cache.fetchToHBM(hashes)
-		if pinned.Usable < 20 || pinned.Usable > 32 {
-			t.Errorf("got %d of 50 blocks with space for 32, want 20 to 32", pinned.Usable)
+		if pinned.UsableBlocks < 20 || pinned.UsableBlocks > 32 {
+			t.Errorf("got %d of 50 blocks with space for 32, want 20 to 32", pinned.UsableBlocks)
 		}
 		if last := pinned.Misses[len(pinned.Misses)-1]; last.Reason != paging.ReasonNoSpace {
 			t.Errorf("last miss range = %+v, want ReasonNoSpace", last)
@@ -277,7 +281,10 @@ func TestHBMOnlyPagesAreOffloaded(t *testing.T) {
 		}
 
 		// A fetch to RAM reads the block from HBM.
-		pinned := cache.fetch(cache.t.Context(), tier.FetchRequest{Hashes: hashes[hbmOnly : hbmOnly+1], First: hbmOnly})
+		pinned := cache.fetch(
+			cache.t.Context(),
+			tier.FetchRequest{Hashes: hashes[hbmOnly : hbmOnly+1], FirstBlock: hbmOnly},
+		)
 		cache.checkServedFrom(pinned, paging.TierHBM)
 		if m := cache.Metrics(); m.OffloadedPages != 1 {
 			t.Errorf("%d pages offloaded, want 1", m.OffloadedPages)
@@ -311,8 +318,8 @@ func TestDeviceCopyIsDamaged(t *testing.T) {
 		}
 
 		inRAM := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes}) // compares every byte
-		if inRAM.Usable != 4 {
-			t.Errorf("got %d usable blocks, want 4", inRAM.Usable)
+		if inRAM.UsableBlocks != 4 {
+			t.Errorf("got %d usable blocks, want 4", inRAM.UsableBlocks)
 		}
 
 		inRAM.Release()
@@ -337,8 +344,12 @@ func TestRAMCopyIsDamaged(t *testing.T) {
 		pinned.Page(1, 0)[100] ^= 1
 		pinned.Release()
 		pinned = cache.fetchToHBM(hashes)
-		if pinned.Usable != 1 || pinned.Misses[0].Reason != paging.ReasonCorrupt {
-			t.Errorf("got %d usable blocks and misses %+v, want 1 and ReasonCorrupt", pinned.Usable, pinned.Misses)
+		if pinned.UsableBlocks != 1 || pinned.Misses[0].Reason != paging.ReasonCorrupt {
+			t.Errorf(
+				"got %d usable blocks and misses %+v, want 1 and ReasonCorrupt",
+				pinned.UsableBlocks,
+				pinned.Misses,
+			)
 		}
 
 		pinned.Release()
@@ -483,7 +494,7 @@ func (cache *testCache) checkScatter(device *hbm.Arena, staging tier.SharedMemor
 	cache.t.Helper()
 	hashes := promptHashes(1, 2)
 	inHBM := cache.fetchToHBM(hashes[:1])
-	inRAM := cache.fetch(cache.t.Context(), tier.FetchRequest{Hashes: hashes[1:], First: 1})
+	inRAM := cache.fetch(cache.t.Context(), tier.FetchRequest{Hashes: hashes[1:], FirstBlock: 1})
 	defer inHBM.Release()
 	defer inRAM.Release()
 
@@ -497,8 +508,8 @@ func (cache *testCache) checkScatter(device *hbm.Arena, staging tier.SharedMemor
 	}
 
 	pages := []tier.Page{
-		{Bytes: devicePageBytes, Sum: inHBM.Slots[0].Sum},
-		{Bytes: devicePageBytes, Sum: inRAM.Slots[0].Sum},
+		{Bytes: devicePageBytes, Checksum: inHBM.Slots[0].Checksum},
+		{Bytes: devicePageBytes, Checksum: inRAM.Slots[0].Checksum},
 	}
 	device.Scatter(pages, []tier.Ref{inHBM.Ref(0, 0), 0}, [][]byte{nil, inRAM.Page(0, 0)}, to, errs)
 	if errs[0] != nil || errs[1] != nil {
@@ -591,8 +602,8 @@ func TestReserveOnTheDevice(t *testing.T) {
 		others := promptHashes(2, 40)
 		cache.putPrefix(others)
 		full := cache.fetchToHBM(others) // lease the rest of HBM
-		if full.Usable != 32-5 {
-			t.Errorf("got %d usable blocks, want the 27 that fit in HBM", full.Usable)
+		if full.UsableBlocks != 32-5 {
+			t.Errorf("got %d usable blocks, want the 27 that fit in HBM", full.UsableBlocks)
 		}
 		if none, out := cache.reserveOnDevice(promptHashes(3, 1), time.Minute); none != nil ||
 			out[0] != paging.OutcomeNoSpace {

@@ -142,8 +142,12 @@ func TestFetchToAFailedDevice(t *testing.T) {
 		cache.evictUntilHBMOnly(hashes)
 		device.failed = true
 		pinned := cache.fetchToHBM(promptHashesFrom(99, 50, 1))
-		if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonNoSpace {
-			t.Errorf("got %d usable blocks and misses %+v, want 0 and ReasonNoSpace", pinned.Usable, pinned.Misses)
+		if pinned.UsableBlocks != 0 || pinned.Misses[0].Reason != paging.ReasonNoSpace {
+			t.Errorf(
+				"got %d usable blocks and misses %+v, want 0 and ReasonNoSpace",
+				pinned.UsableBlocks,
+				pinned.Misses,
+			)
 		}
 		pinned.Release()
 	})
@@ -214,8 +218,8 @@ func TestOffloadWithPendingIO(t *testing.T) {
 		others := promptHashes(2, 80) // more than fits in RAM
 		cache.putPrefix(others)
 		clear(device.pendingBuffers[0])
-		pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: others, Resident: true})
-		if pinned.Usable == 0 {
+		pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: others, ResidentOnly: true})
+		if pinned.UsableBlocks == 0 {
 			t.Error("no block is resident")
 		}
 

@@ -51,7 +51,7 @@ func (pinned *PinnedPages) WriteTo(ctx context.Context, to func(row, part int) i
 	pinned.h.copiers.run(len(reasons), bytes, func(row int) {
 		for column, part := range pinned.Parts.All() {
 			if page := pinned.Page(row, column); page != nil {
-				reasons[row] = writePage(ctx, to(row, part), page, pinned.Slots[row*pinned.Columns+column].Sum)
+				reasons[row] = writePage(ctx, to(row, part), page, pinned.Slots[row*pinned.Columns+column].Checksum)
 			}
 			if reasons[row] == paging.ReasonCorrupt {
 				pinned.discardCorrupt(row, part)

@@ -138,7 +138,7 @@ func (e *evictor) allocSlotLocked(l *level, b *block, part int, opt allocOptions
 		default:
 			// The level is full. Record how much the tenant can hold, which may have shrunk if it
 			// has lost extents since its usage peaked.
-			share.capacity = max(min(share.capacity, l.arena.HeldBy(n.tenant.name)), share.used())
+			share.capacity = max(min(share.capacity, l.arena.AllocatedBytesOf(n.tenant.name)), share.used())
 		}
 
 		victims, parts := e.chooseVictimsLocked(l, n, part, failure.reason, round)

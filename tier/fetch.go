@@ -34,8 +34,8 @@ func (h *Hierarchy) Lookup(req FetchRequest) (Prefix, error) {
 	}
 
 	// Find the tier that would serve each block, including the blocks beyond the usable prefix.
-	p := Prefix{Usable: f.plannedRows, Tiers: make([]paging.Tier, len(hashes))}
-	p.Tokens = uint64(p.Usable) * uint64(f.ns.spec.Layout.BlockTokens)
+	p := Prefix{UsableBlocks: f.plannedRows, Tiers: make([]paging.Tier, len(hashes))}
+	p.UsableTokens = uint64(p.UsableBlocks) * uint64(f.ns.spec.Layout.BlockTokens)
 	for i := range hashes {
 		f.maybeYieldLocked()
 		parts := f.ns.pagesAt(f.position(i), f.parts)
@@ -54,16 +54,16 @@ func (h *Hierarchy) Lookup(req FetchRequest) (Prefix, error) {
 	f.recordPromptLocked()
 
 	// Writers and the KV event poller check for existing blocks this way. That is not a read.
-	isExistenceCheck := req.Uncounted && req.Mode == ModeSet
+	isExistenceCheck := req.SkipHitStats && req.Mode == ModeSet
 	if !isExistenceCheck {
 		f.ns.traffic().Reads++
 	}
 	if countsTokens(&req, f.ns) {
-		available := p.Tiers[:p.Usable]
+		available := p.Tiers[:p.UsableBlocks]
 		if req.Mode == ModeSet {
 			available = p.Tiers
 		}
-		h.countMissesLocked(f.ns, &req, f.missesLocked(p.Usable, available), true /* lookup */)
+		h.countMissesLocked(f.ns, &req, f.missesLocked(p.UsableBlocks, available), true /* lookup */)
 	}
 	return p, nil
 }
@@ -87,7 +87,7 @@ func (h *Hierarchy) Fetch(ctx context.Context, req FetchRequest) (*PinnedPages, 
 	// The pages are pinned, so their slot descriptors can be built without the lock.
 	for i, ref := range pinned.refs {
 		if ref != 0 {
-			pinned.Slots[i] = pinned.level.arena.Slot(ref, pinned.Slots[i].Bytes, pinned.Slots[i].Sum)
+			pinned.Slots[i] = pinned.level.arena.Slot(ref, pinned.Slots[i].Bytes, pinned.Slots[i].Checksum)
 		}
 	}
 	return pinned, nil
@@ -173,7 +173,7 @@ func (f *fetch) run(ctx context.Context) (*PinnedPages, error) {
 	case f.req.NoWait:
 		f.releaseLocked()
 		return nil, nil
-	case f.req.Resident:
+	case f.req.ResidentOnly:
 		f.keepResidentLocked(paging.ReasonTimeout)
 	default:
 		f.h.mu.applyHits() // loading evicts, so the policies must be up to date
@@ -205,7 +205,7 @@ func (f *fetch) beginLocked() (err error) {
 	}
 
 	f.parts = f.ns.partsOrAll(req.Parts)
-	if err := f.ns.checkRequest(len(req.Hashes), req.First, f.parts); err != nil {
+	if err := f.ns.checkRequest(len(req.Hashes), req.FirstBlock, f.parts); err != nil {
 		return err
 	}
 	switch {
@@ -258,7 +258,7 @@ func (f *fetch) position(i int) int {
 	if f.req.Positions != nil {
 		return int(f.req.Positions[i])
 	}
-	return f.req.First + i
+	return f.req.FirstBlock + i
 }
 
 // availablePartsLocked returns the parts of row i that this request could obtain.
@@ -271,7 +271,7 @@ func (f *fetch) availablePartsLocked(i int) (parts paging.PartSet) {
 
 	if b != nil {
 		parts = f.target.parts(b)
-		if f.req.Resident || parts == f.ns.allParts {
+		if f.req.ResidentOnly || parts == f.ns.allParts {
 			return parts
 		}
 		parts = c.partsInMemory(b)
@@ -279,7 +279,7 @@ func (f *fetch) availablePartsLocked(i int) (parts paging.PartSet) {
 			parts = parts.Union(c.disk.parts(b))
 		}
 	}
-	if f.peerParts != nil && !f.req.Resident {
+	if f.peerParts != nil && !f.req.ResidentOnly {
 		parts = parts.Union(f.peerParts[i])
 	}
 	return parts
@@ -290,7 +290,7 @@ func (f *fetch) planLocked(limit int) int {
 	if f.req.Mode == ModeSet {
 		return limit
 	}
-	return f.ns.usablePrefix(f.req.First, limit, f.parts, func(i int) paging.PartSet {
+	return f.ns.usablePrefix(f.req.FirstBlock, limit, f.parts, func(i int) paging.PartSet {
 		f.maybeYieldLocked()
 		return f.availablePartsLocked(i)
 	})
@@ -299,7 +299,7 @@ func (f *fetch) planLocked(limit int) int {
 // wantedPartsLocked returns the parts of row i that the current plan delivers.
 func (f *fetch) wantedPartsLocked(i int) paging.PartSet {
 	if f.req.Mode == ModePrefix {
-		return f.ns.neededParts(f.req.First+f.plannedRows, f.req.First+i, f.parts)
+		return f.ns.neededParts(f.req.FirstBlock+f.plannedRows, f.req.FirstBlock+i, f.parts)
 	}
 
 	parts := f.ns.pagesAt(f.position(i), f.parts)
@@ -420,7 +420,7 @@ func (f *fetch) keepResidentLocked(reason paging.Reason) {
 
 	// In ModePrefix, replan with resident pages only, until every planned row is pinned.
 	planned := f.plannedRows
-	f.req.Resident = true
+	f.req.ResidentOnly = true
 	for limit := planned; ; {
 		f.plannedRows = f.planLocked(limit)
 
@@ -444,7 +444,7 @@ func (f *fetch) recordPromptLocked() {
 		if f.plannedRows > 0 {
 			parent = f.rows[f.plannedRows-1].ref
 		}
-		number := f.h.prompts.add(prompt{length: int32(f.req.First + len(f.rows)), started: f.now, parent: parent})
+		number := f.h.prompts.add(prompt{length: int32(f.req.FirstBlock + len(f.rows)), started: f.now, parent: parent})
 
 		// Go from tail to head, passing each policy the use count that it returned for the next
 		// block.
@@ -470,7 +470,7 @@ func (f *fetch) trackWindowsLocked() {
 	}
 
 	// Count the leading blocks whose full-attention pages are stored.
-	matched := f.ns.usablePrefix(f.req.First, len(f.rows), full, func(i int) (parts paging.PartSet) {
+	matched := f.ns.usablePrefix(f.req.FirstBlock, len(f.rows), full, func(i int) (parts paging.PartSet) {
 		f.maybeYieldLocked()
 		if b := f.blockLocked(i); b != nil {
 			parts = f.h.catalog.storedParts(b)
@@ -482,7 +482,7 @@ func (f *fetch) trackWindowsLocked() {
 	}
 
 	if matched == len(f.rows) {
-		f.h.windows.addEnd(chainKey{ns: f.ns, length: f.req.First + matched}, nil) // decoding continues from here
+		f.h.windows.addEnd(chainKey{ns: f.ns, length: f.req.FirstBlock + matched}, nil) // decoding continues from here
 	}
 
 	// Keep the window pages of the last matched blocks, and mark the earlier ones as spare. If
@@ -540,7 +540,7 @@ func (f *fetch) buildResultLocked() *PinnedPages {
 		check.That(row.ready || f.wantedPartsLocked(i).IsEmpty(), "granted a row that is not resident")
 
 		// The row is a hit. That includes rows that need no page at their position.
-		pinned.Usable++
+		pinned.UsableBlocks++
 		pinned.Tiers[i] = f.target.kind
 		if row.from != paging.TierNone {
 			pinned.Tiers[i] = row.from
@@ -548,15 +548,15 @@ func (f *fetch) buildResultLocked() *PinnedPages {
 	}
 
 	if f.req.Mode == ModePrefix {
-		pinned.Tokens = uint64(rows) * uint64(f.ns.spec.Layout.BlockTokens)
+		pinned.UsableTokens = uint64(rows) * uint64(f.ns.spec.Layout.BlockTokens)
 	}
 	pinned.Misses = f.missesLocked(0, pinned.Tiers)
-	h.metrics.Holds++
+	h.metrics.PinnedSets++
 	if !f.req.Migration {
 		h.metrics.countFetch(len(f.rows), pinned)
 		f.countTrafficLocked(pinned)
 	} else if f.target == h.catalog.ram {
-		h.metrics.MigratedBlocks += int64(pinned.Usable)
+		h.metrics.MigratedBlocks += int64(pinned.UsableBlocks)
 	}
 	return pinned
 }
@@ -593,7 +593,7 @@ func (f *fetch) addToResultLocked(pinned *PinnedPages, i int) {
 	for column, part := range f.parts.All() {
 		if wanted.Has(part) {
 			pinned.refs[i*pinned.Columns+column] = refs[part]
-			pinned.Slots[i*pinned.Columns+column] = paging.Slot{Bytes: f.ns.pageBytes[part], Sum: sums[part]}
+			pinned.Slots[i*pinned.Columns+column] = paging.Slot{Bytes: f.ns.pageBytes[part], Checksum: sums[part]}
 			f.resultBytes += int64(f.ns.pageBytes[part])
 		}
 	}
@@ -603,7 +603,7 @@ func (f *fetch) addToResultLocked(pinned *PinnedPages, i int) {
 			block:  b,
 			level:  f.target,
 			now:    f.now,
-			length: int32(f.req.First + len(f.rows)),
+			length: int32(f.req.FirstBlock + len(f.rows)),
 			remote: f.rows[i].from == paging.TierRemote,
 		})
 	}
@@ -648,7 +648,7 @@ func (f *fetch) missReasonLocked(i int) paging.Reason {
 		return paging.ReasonUnreachable
 	case stored.IsEmpty():
 		return paging.ReasonNotFound
-	case f.req.Resident && stored.Contains(f.ns.pagesAt(f.position(i), f.parts)):
+	case f.req.ResidentOnly && stored.Contains(f.ns.pagesAt(f.position(i), f.parts)):
 		return paging.ReasonTimeout
 	}
 	return paging.ReasonPartMissing

@@ -53,8 +53,8 @@ func TestChunkedFetch(t *testing.T) {
 	runWithLongPrefix(t, 200, func(t *testing.T, cache *testCache, _ *tiertest.Faulty, hashes []paging.BlockHash) {
 		before := cache.Metrics()
 		pinned := cache.fetchToHBM(hashes)
-		if pinned.Usable != len(hashes) || len(pinned.Tiers) != len(hashes) || len(pinned.Misses) != 0 {
-			t.Fatalf("got %d usable blocks, want %d; misses %v", pinned.Usable, len(hashes), pinned.Misses)
+		if pinned.UsableBlocks != len(hashes) || len(pinned.Tiers) != len(hashes) || len(pinned.Misses) != 0 {
+			t.Fatalf("got %d usable blocks, want %d; misses %v", pinned.UsableBlocks, len(hashes), pinned.Misses)
 		}
 
 		cache.checkServedFrom(pinned, paging.TierNVMe)
@@ -65,14 +65,14 @@ func TestChunkedFetch(t *testing.T) {
 		}
 
 		m := cache.Metrics()
-		if m.Holds != before.Holds+1 || m.Fetches != before.Fetches+1 ||
+		if m.PinnedSets != before.PinnedSets+1 || m.Fetches != before.Fetches+1 ||
 			m.RequestedBlocks != before.RequestedBlocks+150 ||
 			m.DiskHitBlocks != before.DiskHitBlocks+150 ||
 			m.LeasedBytes != 0 {
 			t.Errorf(
 				"%d holds, %d fetches, %d requested, %d from disk, %d bytes of RAM leased; "+
 					"want 1, 1, 150, 150 and 0",
-				m.Holds-before.Holds,
+				m.PinnedSets-before.PinnedSets,
 				m.Fetches-before.Fetches,
 				m.RequestedBlocks-before.RequestedBlocks,
 				m.DiskHitBlocks-before.DiskHitBlocks,
@@ -82,8 +82,8 @@ func TestChunkedFetch(t *testing.T) {
 
 		again := cache.fetchToHBM(hashes) // resident now, so not chunked
 		cache.checkServedFrom(again, paging.TierHBM)
-		if !pinned.Release() || !again.Release() || cache.Metrics().Holds != before.Holds {
-			t.Errorf("got %d holds after the release, want none from these fetches", cache.Metrics().Holds)
+		if !pinned.Release() || !again.Release() || cache.Metrics().PinnedSets != before.PinnedSets {
+			t.Errorf("got %d holds after the release, want none from these fetches", cache.Metrics().PinnedSets)
 		}
 	})
 }
@@ -93,9 +93,9 @@ func TestChunkedFetchEndsEarly(t *testing.T) {
 	runWithLongPrefix(t, 100, func(t *testing.T, cache *testCache, _ *tiertest.Faulty, hashes []paging.BlockHash) {
 		before := cache.Metrics()
 		pinned := cache.fetchToHBM(hashes)
-		if pinned.Usable < 90 || pinned.Usable > 100 || pinned.Misses[0].Reason != paging.ReasonNoSpace {
+		if pinned.UsableBlocks < 90 || pinned.UsableBlocks > 100 || pinned.Misses[0].Reason != paging.ReasonNoSpace {
 			t.Errorf("HBM for 100 pages: got %d usable blocks and misses %v, want 90 to 100 and ReasonNoSpace",
-				pinned.Usable, pinned.Misses)
+				pinned.UsableBlocks, pinned.Misses)
 		}
 		cache.checkRowCounts(pinned, before)
 		pinned.Release()
@@ -107,9 +107,9 @@ func TestChunkedFetchEndsEarly(t *testing.T) {
 		}
 		before := cache.Metrics()
 		pinned := cache.fetchToHBM(hashes)
-		if pinned.Usable != 70 || pinned.Misses[0].Reason != paging.ReasonNotFound {
+		if pinned.UsableBlocks != 70 || pinned.Misses[0].Reason != paging.ReasonNotFound {
 			t.Errorf("block 70 dropped: got %d usable blocks and misses %v, want 70 and ReasonNotFound",
-				pinned.Usable, pinned.Misses)
+				pinned.UsableBlocks, pinned.Misses)
 		}
 		cache.checkRowCounts(pinned, before)
 		pinned.Release()
@@ -120,9 +120,9 @@ func TestChunkedFetchEndsEarly(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		cancel()
 		pinned := cache.fetch(ctx, tier.FetchRequest{Hashes: hashes, Target: paging.TierHBM})
-		if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonCancelled {
+		if pinned.UsableBlocks != 0 || pinned.Misses[0].Reason != paging.ReasonCancelled {
 			t.Errorf("cancelled fetch: got %d usable blocks and misses %v, want 0 and ReasonCancelled",
-				pinned.Usable, pinned.Misses)
+				pinned.UsableBlocks, pinned.Misses)
 		}
 		cache.checkRowCounts(pinned, before)
 		pinned.Release()
@@ -133,17 +133,17 @@ func TestChunkedFetchEndsEarly(t *testing.T) {
 // a miss.
 func (cache *testCache) checkRowCounts(pinned *tier.PinnedPages, before tier.Metrics) {
 	cache.t.Helper()
-	end := pinned.Usable
+	end := pinned.UsableBlocks
 	for _, s := range pinned.Misses {
 		if s.Block != end {
-			cache.t.Errorf("got misses %v, want contiguous ranges from block %d on", pinned.Misses, pinned.Usable)
+			cache.t.Errorf("got misses %v, want contiguous ranges from block %d on", pinned.Misses, pinned.UsableBlocks)
 		}
 		end += s.Count
 	}
 
 	m := cache.Metrics()
 	requested, missed := m.RequestedBlocks-before.RequestedBlocks, m.MissedBlocks-before.MissedBlocks
-	if end != 150 || requested != 150 || missed != int64(150-pinned.Usable) {
+	if end != 150 || requested != 150 || missed != int64(150-pinned.UsableBlocks) {
 		cache.t.Errorf("misses end at %d, with %d blocks requested and %d missed; want all 150 counted once",
 			end, requested, missed)
 	}

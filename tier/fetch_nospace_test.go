@@ -63,9 +63,9 @@ func TestSetFetchIntoFullHBM(t *testing.T) {
 	defer pinned.Release()
 
 	noSpace := len(pinned.Misses) == 1 && pinned.Misses[0].Reason == paging.ReasonNoSpace
-	if filler.Usable != 128 || pinned.Usable != 0 || !noSpace {
+	if filler.UsableBlocks != 128 || pinned.UsableBlocks != 0 || !noSpace {
 		t.Errorf("got %d and %d usable blocks with misses %v, want 128 and 0 with ReasonNoSpace",
-			filler.Usable, pinned.Usable, pinned.Misses)
+			filler.UsableBlocks, pinned.UsableBlocks, pinned.Misses)
 	}
 	if device.searches > 32 {
 		t.Errorf("got %d searches for space, want at most 32", device.searches)
@@ -88,9 +88,9 @@ func TestSetFetchToHBMLargerThanRAM(t *testing.T) {
 			Target: paging.TierHBM,
 		})
 		defer pinned.Release()
-		if pinned.Usable < 100 {
+		if pinned.UsableBlocks < 100 {
 			t.Errorf("HBM for 256 pages: got %d usable blocks, want at least 100; misses %v",
-				pinned.Usable, pinned.Misses)
+				pinned.UsableBlocks, pinned.Misses)
 		}
 	})
 }
@@ -144,9 +144,9 @@ func TestLargeRequestOverQuota(t *testing.T) {
 				pinned := tenantA.fetch(t.Context(), tier.FetchRequest{Hashes: many, Mode: tier.ModeSet})
 				defer pinned.Release()
 				overQuota := len(pinned.Misses) == 1 && pinned.Misses[0].Reason == paging.ReasonOverQuota
-				if filler.Usable != 20 || pinned.Usable != 0 || !overQuota {
+				if filler.UsableBlocks != 20 || pinned.UsableBlocks != 0 || !overQuota {
 					t.Errorf("got %d and %d usable blocks with misses %v, want 20 and 0 with ReasonOverQuota",
-						filler.Usable, pinned.Usable, pinned.Misses)
+						filler.UsableBlocks, pinned.UsableBlocks, pinned.Misses)
 				}
 				return nil
 			},

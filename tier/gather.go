@@ -100,7 +100,7 @@ func (res *Reservation) gatherRows(ctx context.Context, rows []CommitRow, out []
 	for _, i := range gathered {
 		row := &res.rows[rows[i].Row]
 		for j := range row.sums {
-			row.sums[j] = batch.pages[j].Sum
+			row.sums[j] = batch.pages[j].Checksum
 		}
 		errs := batch.errs[:len(row.sums)]
 		batch.pages, batch.errs = batch.pages[len(errs):], batch.errs[len(errs):]
@@ -160,7 +160,7 @@ func (res *Reservation) compareDevice(r CommitRow) paging.Outcome {
 		h.mu.Lock()
 		h.lifecycle.afterIOLocked(errs[0], func() { runtime.KeepAlive(buffer) })
 		h.mu.Unlock()
-		if errs[0] == nil && pages[0].Sum != row.sums[i] {
+		if errs[0] == nil && pages[0].Checksum != row.sums[i] {
 			return paging.OutcomeDuplicateDivergent
 		}
 	}

@@ -162,11 +162,11 @@ func (cache *testCache) putWithTimeout(
 	reservation, out, _, err := cache.Reserve(
 		ctx,
 		tier.ReserveRequest{
-			Namespace: cache.nsID,
-			Hashes:    hashes,
-			First:     first,
-			Parts:     parts,
-			Deadline:  time.Now().Add(time.Minute),
+			Namespace:  cache.nsID,
+			Hashes:     hashes,
+			FirstBlock: first,
+			Parts:      parts,
+			Deadline:   time.Now().Add(time.Minute),
 		},
 	)
 	if err != nil {
@@ -250,7 +250,7 @@ func (cache *testCache) verifyPages(pinned *tier.PinnedPages, hashes []paging.Bl
 				cache.t.Fatalf("row %d part %d: wrong bytes", row, part)
 			}
 
-			if paging.Checksum(b) != slot.Sum || int(slot.Bytes) != len(b) {
+			if paging.Checksum(b) != slot.Checksum || int(slot.Bytes) != len(b) {
 				cache.t.Fatalf("row %d part %d: slot %+v does not describe the page", row, part, slot)
 			}
 		}
@@ -262,7 +262,7 @@ func (cache *testCache) fetchPrefixLen(hashes []paging.BlockHash) int {
 	cache.t.Helper()
 	pinned := cache.fetch(cache.t.Context(), tier.FetchRequest{Hashes: hashes})
 	defer pinned.Release()
-	return pinned.Usable
+	return pinned.UsableBlocks
 }
 
 // allOutcomesAre reports whether every outcome is want.

@@ -196,7 +196,7 @@ func (h *Hierarchy) Close(ctx context.Context) error {
 		h.lifecycle.cancelRequests()
 		h.catalog.spaceFreed.notify()
 
-		if n := h.metrics.Holds; n > 0 {
+		if n := h.metrics.PinnedSets; n > 0 {
 			leaks = append(leaks, fmt.Errorf("tier: closed with %d unreleased sets of pinned pages", n))
 		}
 		if n := len(h.reservations); n > 0 {

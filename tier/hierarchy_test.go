@@ -88,8 +88,8 @@ func TestConcurrentFetchesShareALoad(t *testing.T) {
 			wg.Go(func() {
 				pinned := cache.fetch(timeoutContext(t, 5*time.Second), tier.FetchRequest{Hashes: hashes})
 				wantTiers := slices.Repeat([]paging.Tier{paging.TierNVMe}, 4)
-				if pinned.Usable != 4 || !slices.Equal(pinned.Tiers, wantTiers) {
-					t.Errorf("got %d usable blocks from %v, want 4 from NVMe", pinned.Usable, pinned.Tiers)
+				if pinned.UsableBlocks != 4 || !slices.Equal(pinned.Tiers, wantTiers) {
+					t.Errorf("got %d usable blocks from %v, want 4 from NVMe", pinned.UsableBlocks, pinned.Tiers)
 				}
 				pinned.Release()
 			})
@@ -113,8 +113,8 @@ func TestFetchDeadline(t *testing.T) {
 		// Each load takes 30s, so the fetch returns empty at its 2s deadline.
 		start := time.Now()
 		pinned := cache.fetch(timeoutContext(t, 2*time.Second), tier.FetchRequest{Hashes: hashes})
-		if d := time.Since(start); d != 2*time.Second || pinned.Usable != 0 {
-			t.Errorf("got %d usable blocks after %v, want 0 after 2s", pinned.Usable, d)
+		if d := time.Since(start); d != 2*time.Second || pinned.UsableBlocks != 0 {
+			t.Errorf("got %d usable blocks after %v, want 0 after 2s", pinned.UsableBlocks, d)
 		}
 
 		want := []paging.MissRange{{Block: 0, Count: 20, Reason: paging.ReasonTimeout}}
@@ -137,9 +137,9 @@ func TestFetchDeadline(t *testing.T) {
 
 		// Once those loads finish, their pages are in RAM.
 		time.Sleep(40 * time.Second)
-		pinned = cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Resident: true})
-		if pinned.Usable != maxLoadingPages {
-			t.Errorf("%d blocks were cached, want %d", pinned.Usable, maxLoadingPages)
+		pinned = cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, ResidentOnly: true})
+		if pinned.UsableBlocks != maxLoadingPages {
+			t.Errorf("%d blocks were cached, want %d", pinned.UsableBlocks, maxLoadingPages)
 		}
 		pinned.Release()
 	})
@@ -155,8 +155,12 @@ func TestExpiredFetchReturnsResidentBlocks(t *testing.T) {
 		cancel()
 		pinned := cache.fetch(ctx, tier.FetchRequest{Hashes: hashes})
 		wantMisses := []paging.MissRange{{Block: 3, Count: 3, Reason: paging.ReasonCancelled}}
-		if pinned.Usable != 3 || !slices.Equal(pinned.Misses, wantMisses) {
-			t.Errorf("got %d usable blocks and misses %+v, want 3 usable and 3 cancelled", pinned.Usable, pinned.Misses)
+		if pinned.UsableBlocks != 3 || !slices.Equal(pinned.Misses, wantMisses) {
+			t.Errorf(
+				"got %d usable blocks and misses %+v, want 3 usable and 3 cancelled",
+				pinned.UsableBlocks,
+				pinned.Misses,
+			)
 		}
 		pinned.Release()
 	})
@@ -176,8 +180,12 @@ func TestRAMFullOfLeases(t *testing.T) {
 		leases := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
 		start := time.Now()
 		pinned := cache.fetch(timeoutContext(t, time.Minute), tier.FetchRequest{Hashes: promptHashes(9, 1)})
-		if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonNoSpace {
-			t.Errorf("got %d usable blocks and misses %+v, want 0 and ReasonNoSpace", pinned.Usable, pinned.Misses)
+		if pinned.UsableBlocks != 0 || pinned.Misses[0].Reason != paging.ReasonNoSpace {
+			t.Errorf(
+				"got %d usable blocks and misses %+v, want 0 and ReasonNoSpace",
+				pinned.UsableBlocks,
+				pinned.Misses,
+			)
 		}
 
 		pinned.Release()
@@ -213,18 +221,22 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 		for range 2 {
 			before := disk.Loads.Load()
 			pinned := cache.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
-			if pinned.Usable < ramPages-3 {
+			if pinned.UsableBlocks < ramPages-3 {
 				t.Errorf("got %d usable blocks, want nearly the %d that fit in RAM; misses %+v",
-					pinned.Usable, ramPages, pinned.Misses)
+					pinned.UsableBlocks, ramPages, pinned.Misses)
 			}
-			want := paging.MissRange{Block: pinned.Usable, Count: 100 - pinned.Usable, Reason: paging.ReasonNoSpace}
+			want := paging.MissRange{
+				Block:  pinned.UsableBlocks,
+				Count:  100 - pinned.UsableBlocks,
+				Reason: paging.ReasonNoSpace,
+			}
 			if pinned.Misses[0] != want {
 				t.Errorf("misses %+v, want %+v", pinned.Misses, want)
 			}
 
 			pinned.Release()
-			if got := disk.Loads.Load() - before; got > int64(pinned.Usable) {
-				t.Errorf("got %d loads for %d pages, want at most one per page", got, pinned.Usable)
+			if got := disk.Loads.Load() - before; got > int64(pinned.UsableBlocks) {
+				t.Errorf("got %d loads for %d pages, want at most one per page", got, pinned.UsableBlocks)
 			}
 		}
 	})
@@ -242,14 +254,14 @@ func TestPrefixLongerThanRAMJustWritten(t *testing.T) {
 		}
 
 		pinned := cache.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
-		if pinned.Usable < ramPages-3 {
+		if pinned.UsableBlocks < ramPages-3 {
 			t.Errorf("got %d usable blocks, want nearly the %d that fit in RAM; misses %+v",
-				pinned.Usable, ramPages, pinned.Misses)
+				pinned.UsableBlocks, ramPages, pinned.Misses)
 		}
 
 		pinned.Release()
-		if m := cache.Metrics(); m.EvictedUncopied != 0 {
-			t.Errorf("%d blocks were evicted before they were flushed, want 0", m.EvictedUncopied)
+		if m := cache.Metrics(); m.EvictedLastCopies != 0 {
+			t.Errorf("%d blocks were evicted before they were flushed, want 0", m.EvictedLastCopies)
 		}
 	})
 }
@@ -272,8 +284,8 @@ func TestPrefixWaitsForWriteback(t *testing.T) {
 		}
 
 		pinned := cache.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
-		if pinned.Usable != len(hashes) {
-			t.Errorf("got %d usable blocks, want %d; misses %+v", pinned.Usable, len(hashes), pinned.Misses)
+		if pinned.UsableBlocks != len(hashes) {
+			t.Errorf("got %d usable blocks, want %d; misses %+v", pinned.UsableBlocks, len(hashes), pinned.Misses)
 		}
 		pinned.Release()
 	})
@@ -288,7 +300,7 @@ func TestFailedLoads(t *testing.T) {
 		copyKept bool
 	}{
 		{paging.ErrCorrupt, paging.ReasonCorrupt, false},
-		{paging.ErrIdentity, paging.ReasonIdentity, false},
+		{paging.ErrWrongPage, paging.ReasonWrongPage, false},
 		{paging.ErrIO, paging.ReasonIO, false},
 		{paging.ErrUnavailable, paging.ReasonIO, true},
 	} {
@@ -303,9 +315,10 @@ func TestFailedLoads(t *testing.T) {
 			})
 
 			pinned := cache.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
-			if pinned.Usable != 6 || pinned.Misses[0] != (paging.MissRange{Block: 6, Count: 1, Reason: test.reason}) {
+			if pinned.UsableBlocks != 6 ||
+				pinned.Misses[0] != (paging.MissRange{Block: 6, Count: 1, Reason: test.reason}) {
 				t.Errorf("%v: got %d usable blocks and misses %+v, want the prefix to end at block 6",
-					test.err, pinned.Usable, pinned.Misses)
+					test.err, pinned.UsableBlocks, pinned.Misses)
 			}
 
 			pinned.Release()
@@ -321,7 +334,7 @@ func TestFailedLoads(t *testing.T) {
 			}
 
 			m := cache.Metrics()
-			failures := m.CorruptPages + m.IdentityPages + m.LoadErrors
+			failures := m.CorruptPages + m.WrongPages + m.LoadErrors
 			copyDropped := m.DroppedCopies == 1
 			if failures != 1 || copyDropped == test.copyKept {
 				t.Errorf("%v: want one failed load, and a dropped copy unless it is transient; got %+v", test.err, m)
@@ -459,11 +472,11 @@ func TestIncompleteBlocks(t *testing.T) {
 			reservation, out, _, err := cache.Reserve(
 				t.Context(),
 				tier.ReserveRequest{
-					Namespace: cache.nsID,
-					Hashes:    []paging.BlockHash{hash},
-					Parts:     parts,
-					Want:      paging.PartsOf(0, 1),
-					Deadline:  time.Now().Add(time.Minute),
+					Namespace:     cache.nsID,
+					Hashes:        []paging.BlockHash{hash},
+					Parts:         parts,
+					ExpectedParts: paging.PartsOf(0, 1),
+					Deadline:      time.Now().Add(time.Minute),
 				},
 			)
 			if err != nil || reservation == nil {
@@ -495,8 +508,8 @@ func TestIncompleteBlocks(t *testing.T) {
 
 		// Part 0 of the incomplete block is readable until the timeout drops the block.
 		got := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Parts: paging.PartsOf(0)})
-		if got.Usable != 2 {
-			t.Errorf("got %d usable blocks for part 0 alone, want 2", got.Usable)
+		if got.UsableBlocks != 2 {
+			t.Errorf("got %d usable blocks for part 0 alone, want 2", got.UsableBlocks)
 		} else {
 			time.Sleep(31 * time.Second)
 			cache.Tick()
@@ -505,7 +518,7 @@ func TestIncompleteBlocks(t *testing.T) {
 			got.Release()
 		}
 
-		if m := cache.Metrics(); m.IncompleteBlocks != 1 || m.Blocks != 1 || m.IncompleteOpen != 0 {
+		if m := cache.Metrics(); m.IncompleteBlocks != 1 || m.Blocks != 1 || m.PartialBlocks != 0 {
 			t.Errorf("got %d incomplete blocks dropped and %d blocks left, want 1 of each",
 				m.IncompleteBlocks, m.Blocks)
 		}
@@ -552,11 +565,11 @@ func TestDemoteOfIncompleteBlocks(t *testing.T) {
 		reservation, _, _, err := cache.Reserve(
 			t.Context(),
 			tier.ReserveRequest{
-				Namespace: cache.nsID,
-				Hashes:    hashes,
-				Parts:     paging.PartsOf(0),
-				Want:      paging.PartsOf(0, 1),
-				Deadline:  time.Now().Add(time.Minute),
+				Namespace:     cache.nsID,
+				Hashes:        hashes,
+				Parts:         paging.PartsOf(0),
+				ExpectedParts: paging.PartsOf(0, 1),
+				Deadline:      time.Now().Add(time.Minute),
 			},
 		)
 		if err != nil {
@@ -581,8 +594,8 @@ func TestDemoteOfIncompleteBlocks(t *testing.T) {
 			t.Errorf("got parts %v in RAM and %v on disk, want part 0 on disk only", inRAM, onDisk)
 		}
 		pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Parts: paging.PartsOf(0)})
-		if pinned.Usable != 1 {
-			t.Errorf("got %d usable blocks, want 1", pinned.Usable)
+		if pinned.UsableBlocks != 1 {
+			t.Errorf("got %d usable blocks, want 1", pinned.UsableBlocks)
 		} else {
 			pinned.Release()
 		}
@@ -604,11 +617,11 @@ func TestRanksThatWriteMoreThanRAMHolds(t *testing.T) {
 			reservation, _, _, err := cache.Reserve(
 				t.Context(),
 				tier.ReserveRequest{
-					Namespace: cache.nsID,
-					Hashes:    hashes,
-					Parts:     parts,
-					Want:      paging.PartsOf(0, 1),
-					Deadline:  time.Now().Add(time.Minute),
+					Namespace:     cache.nsID,
+					Hashes:        hashes,
+					Parts:         parts,
+					ExpectedParts: paging.PartsOf(0, 1),
+					Deadline:      time.Now().Add(time.Minute),
 				},
 			)
 			if err != nil {
@@ -628,8 +641,8 @@ func TestRanksThatWriteMoreThanRAMHolds(t *testing.T) {
 		}
 
 		p, err := cache.Lookup(tier.FetchRequest{Namespace: cache.nsID, Hashes: hashes})
-		if err != nil || p.Usable != len(hashes) {
-			t.Errorf("%d of %d blocks that both ranks stored are usable, %v", p.Usable, len(hashes), err)
+		if err != nil || p.UsableBlocks != len(hashes) {
+			t.Errorf("%d of %d blocks that both ranks stored are usable, %v", p.UsableBlocks, len(hashes), err)
 		}
 	})
 }
@@ -644,9 +657,9 @@ func TestSetLongerThanRAM(t *testing.T) {
 		// Request one unknown block, followed by the 100 stored ones.
 		pinned := cache.fetch(timeoutContext(t, time.Second),
 			tier.FetchRequest{Hashes: append([]paging.BlockHash{{1}}, hashes...), Mode: tier.ModeSet})
-		if pinned.Usable < ramPages-3 || pinned.Usable > ramPages || len(pinned.Tiers) != 101 {
+		if pinned.UsableBlocks < ramPages-3 || pinned.UsableBlocks > ramPages || len(pinned.Tiers) != 101 {
 			t.Errorf("got %d usable blocks, want nearly %d; got %d rows, want 101",
-				pinned.Usable, ramPages, len(pinned.Tiers))
+				pinned.UsableBlocks, ramPages, len(pinned.Tiers))
 		}
 
 		if pinned.Misses[0] != (paging.MissRange{Block: 0, Count: 1, Reason: paging.ReasonNotFound}) ||
@@ -678,7 +691,7 @@ func TestHungReadsDoNotBlockOthers(t *testing.T) {
 		usable := func(hashes []paging.BlockHash) int {
 			pinned := cache.fetch(timeoutContext(t, 2*time.Second), tier.FetchRequest{Hashes: hashes})
 			defer pinned.Release()
-			return pinned.Usable
+			return pinned.UsableBlocks
 		}
 
 		if n := usable(hung); n != 0 {
@@ -746,9 +759,9 @@ func TestFetchAtLargePosition(t *testing.T) {
 
 	// Work proportional to the position would take seconds per call and time the test out.
 	for range 10_000 {
-		pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, First: first})
-		if pinned.Usable != 4 {
-			t.Fatalf("got %d of 4 blocks", pinned.Usable)
+		pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, FirstBlock: first})
+		if pinned.UsableBlocks != 4 {
+			t.Fatalf("got %d of 4 blocks", pinned.UsableBlocks)
 		}
 		pinned.Release()
 	}

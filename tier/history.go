@@ -15,12 +15,12 @@ type RemovalReason uint8
 
 // Removal reasons.
 const (
-	RemovalUnknown RemovalReason = iota // not in the history
-	Evicted                             // evicted to free space
-	Dropped                             // dropped on request, or corrupt
-	Unfinished                          // some parts did not arrive in time
-	LeaseLost                           // evicted after its lease was revoked
-	NotYet                              // not removed: still being written
+	RemovalUnknown    RemovalReason = iota // not in the history
+	RemovalEvicted                         // evicted to free space
+	RemovalDropped                         // dropped on request, or corrupt
+	RemovalIncomplete                      // some parts did not arrive in time
+	RemovalLeaseLost                       // evicted after its lease was revoked
+	RemovalPending                         // not removed: still being written
 )
 
 // String returns the name used in CLI output.
@@ -32,7 +32,7 @@ func (c RemovalReason) String() string {
 type RemovalRecord struct {
 	Reason RemovalReason
 	At     time.Time
-	Held   HeldBlock
+	Block  BlockState
 }
 
 // historySize is the number of removals remembered.
@@ -44,7 +44,7 @@ type history struct {
 	next    int
 }
 
-// historyEntry records one removal, or one lease revocation if cause is LeaseLost.
+// historyEntry records one removal, or one lease revocation if cause is RemovalLeaseLost.
 type historyEntry struct {
 	key   uint64 // index.hash of the block
 	at    uint32 // Unix seconds
@@ -55,11 +55,11 @@ type historyEntry struct {
 func removalReasonOf(b *block, evicted bool) RemovalReason {
 	switch {
 	case b.has(incomplete):
-		return Unfinished
+		return RemovalIncomplete
 	case evicted:
-		return Evicted
+		return RemovalEvicted
 	}
-	return Dropped
+	return RemovalDropped
 }
 
 // append adds an entry, overwriting the oldest if the history is full.
@@ -124,9 +124,9 @@ func (h *Hierarchy) History(
 		switch b := h.catalog.index.find(n, &hashes[i]); {
 		case b == nil:
 		case h.catalog.storedParts(b).IsEmpty() && h.inFlightLocked(b):
-			out[i] = RemovalRecord{Reason: NotYet, At: time.Unix(int64(nowSeconds()), 0)}
+			out[i] = RemovalRecord{Reason: RemovalPending, At: time.Unix(int64(nowSeconds()), 0)}
 		default:
-			out[i].Held = h.catalog.describeHeld(b)
+			out[i].Block = h.catalog.describeHeld(b)
 		}
 		h.mu.maybeYield(2 * lookupCost)
 	}
@@ -143,7 +143,7 @@ type blockHistory struct {
 // add merges an entry. Entries may come in any order.
 func (bh *blockHistory) add(e historyEntry) {
 	switch {
-	case e.cause == LeaseLost:
+	case e.cause == RemovalLeaseLost:
 		bh.revokedAt = max(bh.revokedAt, e.at)
 	case e.at >= bh.removedAt:
 		bh.cause, bh.removedAt, bh.prevRemovedAt = e.cause, e.at, bh.removedAt
@@ -160,8 +160,8 @@ func (bh *blockHistory) record() RemovalRecord {
 
 	// A revocation only explains the eviction if it came after the previous removal.
 	cause := bh.cause
-	if cause == Evicted && bh.revokedAt >= bh.prevRemovedAt && bh.revokedAt > 0 {
-		cause = LeaseLost
+	if cause == RemovalEvicted && bh.revokedAt >= bh.prevRemovedAt && bh.revokedAt > 0 {
+		cause = RemovalLeaseLost
 	}
 	return RemovalRecord{Reason: cause, At: time.Unix(int64(bh.removedAt), 0)}
 }

@@ -263,10 +263,10 @@ func (idx *index) sumsOf(b *block) []uint64 {
 func (idx *index) describePage(b *block, part int) Page {
 	n := idx.namespaceOf(b)
 	return Page{
-		ID:    paging.PageID{BlockID: paging.BlockID{Namespace: n.id, Hash: b.hash}, Part: part},
-		Bytes: n.pageBytes[part],
-		Sum:   idx.sumsOf(b)[part],
-		Meta:  packMeta(b),
+		ID:       paging.PageID{BlockID: paging.BlockID{Namespace: n.id, Hash: b.hash}, Part: part},
+		Bytes:    n.pageBytes[part],
+		Checksum: idx.sumsOf(b)[part],
+		Meta:     packMeta(b),
 
 		Generation: n.generation,
 	}

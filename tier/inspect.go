@@ -53,9 +53,9 @@ type PageInfo struct {
 	PartName string
 	Key      paging.Key
 	Bytes    int64
-	Sum      uint64
+	Checksum uint64
 	Tier     paging.Tier
-	Place    string // where the copy is stored, formatted for operators
+	Location string // where the copy is stored, formatted for operators
 	Verdict  string // verification result: "ok" or the problem
 	Dropped  bool   // verification found the copy damaged and removed it
 }
@@ -192,9 +192,9 @@ func (h *Hierarchy) inspectPagesLocked(ctx context.Context, b *block, v *verifie
 				PartName: n.spec.Layout.Parts[part].Name,
 				Key:      paging.StorageKey(n.id, b.hash, part),
 				Bytes:    int64(n.pageBytes[part]),
-				Sum:      c.index.sumsOf(b)[part],
+				Checksum: c.index.sumsOf(b)[part],
 				Tier:     l.kind,
-				Place:    c.describePlace(l, l.ref(b, part)),
+				Location: c.describePlace(l, l.ref(b, part)),
 			}
 			if v != nil {
 				h.verifyLocked(ctx, v, l, b, &page)

@@ -183,9 +183,9 @@ func TestWrongArguments(t *testing.T) {
 				paging.ErrInvalid,
 			},
 			{"negative position", fetch(tier.FetchRequest{
-				Namespace: cache.nsID,
-				Hashes:    hashes,
-				First:     -1}), paging.ErrInvalid,
+				Namespace:  cache.nsID,
+				Hashes:     hashes,
+				FirstBlock: -1}), paging.ErrInvalid,
 			},
 			{
 				"HBM target without a device",
@@ -204,10 +204,10 @@ func TestWrongArguments(t *testing.T) {
 			{
 				"unknown wanted part",
 				reserve(tier.ReserveRequest{
-					Namespace: cache.nsID,
-					Hashes:    hashes,
-					Want:      paging.PartsOf(1),
-					Deadline:  soon,
+					Namespace:     cache.nsID,
+					Hashes:        hashes,
+					ExpectedParts: paging.PartsOf(1),
+					Deadline:      soon,
 				}),
 				paging.ErrInvalid,
 			},
@@ -223,7 +223,7 @@ func TestWrongArguments(t *testing.T) {
 			}
 		}
 
-		if m := cache.Metrics(); m.RequestedBlocks != 0 || m.Blocks != 0 || m.Holds != 0 {
+		if m := cache.Metrics(); m.RequestedBlocks != 0 || m.Blocks != 0 || m.PinnedSets != 0 {
 			t.Errorf("invalid calls had side effects: %+v", m)
 		}
 	})

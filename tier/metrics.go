@@ -28,7 +28,7 @@ type Metrics struct {
 	ServedPages       int64 // requested by peers and found
 	ServedAbsentPages int64 // requested by peers and not found
 	CorruptPages      int64 // loads that failed their checksum
-	IdentityPages     int64 // loads that found another page in the slot
+	WrongPages        int64 // loads that found another page in the slot
 	LoadErrors        int64 // other load failures
 	DroppedCopies     int64 // page copies dropped after a failed load
 
@@ -50,14 +50,14 @@ type Metrics struct {
 	GatherErrors        int64 // committed rows whose source could not be read
 	DeviceEvictedBlocks int64 // evicted from HBM
 	DeviceEvictedBytes  int64 // slot bytes
-	StoredBlocks        int64 // blocks written to disk
-	StoredBytes         int64
+	FlushedBlocks       int64 // blocks written to disk
+	FlushedBytes        int64
 	StoreErrors         int64 // failed batches, excluding the next two counters
 	Bypasses            int64 // batches rejected by a bypassed disk
 	DiskFullBatches     int64 // batches for which no space could be freed
 	EvictedBlocks       int64 // evicted from RAM
 	EvictedBytes        int64 // slot bytes
-	EvictedUncopied     int64 // evictions that lost the only copy of a page
+	EvictedLastCopies   int64 // evictions that lost the only copy of a page
 	DroppedWritebacks   int64 // dirty blocks that were evicted before they reached a disk
 	IndexEvictedBlocks  int64 // evicted, or not recovered, because of Config.MaxIndexBytes
 	DiskEvictedBlocks   int64 // evicted from the disk
@@ -71,7 +71,7 @@ type Metrics struct {
 	Blocks               int64 // blocks in the index
 	IndexBytes           int64 // index memory, excluding policies
 	Namespaces           int64
-	Holds                int64 // unreleased PinnedPages and PeerReaders
+	PinnedSets           int64 // unreleased PinnedPages and PeerReaders
 	Reservations         int64 // open
 	DeviceBytes          int64 // resident in HBM
 	DeviceBlocks         int64 // blocks with a page in HBM, summed over the devices
@@ -93,7 +93,7 @@ type Metrics struct {
 	WriteBudgetExhausted bool // the write budgets are holding back dirty blocks
 	RAMPolicy            string
 	DiskPolicy           string
-	IncompleteOpen       int64 // blocks waiting for more parts
+	PartialBlocks        int64 // blocks waiting for more parts
 }
 
 // countFetch counts the result of a fetch of the given number of blocks.
@@ -109,7 +109,7 @@ func (m *Metrics) countFetch(requested int, result *PinnedPages) {
 	m.RAMHitBlocks += hits[paging.TierRAM]
 	m.DiskHitBlocks += hits[paging.TierNVMe]
 	m.RemoteHitBlocks += hits[paging.TierRemote]
-	m.MissedBlocks += int64(requested - result.Usable)
+	m.MissedBlocks += int64(requested - result.UsableBlocks)
 }
 
 // Metrics returns a consistent snapshot.
@@ -125,7 +125,7 @@ func (h *Hierarchy) Metrics() Metrics {
 	}
 	m.Namespaces = int64(len(h.namespaces.byID))
 	m.Reservations = int64(len(h.reservations))
-	m.IncompleteOpen = int64(len(h.retention.incomplete))
+	m.PartialBlocks = int64(len(h.retention.incomplete))
 	m.PinnedBytes = h.retention.pins.totalBytes
 	m.PrefetchPinnedBytes = h.retention.prefetches.totalBytes
 
@@ -179,12 +179,12 @@ func (h *Hierarchy) Metrics() Metrics {
 
 // TenantUsage is a tenant's use of each tier, in slot bytes.
 type TenantUsage struct {
-	Tenant       string
-	RAMBytes     int64 // includes reserved slots
-	RAMHeldBytes int64 // the extents that are charged to the tenant
-	DiskBytes    int64
-	DeviceBytes  int64 // on all devices; includes reserved slots
-	Quota        Quota
+	Tenant            string
+	RAMBytes          int64 // includes reserved slots
+	RAMAllocatedBytes int64 // the extents that are charged to the tenant
+	DiskBytes         int64
+	DeviceBytes       int64 // on all devices; includes reserved slots
+	Quota             Quota
 }
 
 // Tenants returns the usage of every tenant, in order of first registration.
@@ -196,11 +196,11 @@ func (h *Hierarchy) Tenants() []TenantUsage {
 	usages := make([]TenantUsage, len(h.namespaces.tenants))
 	for i, t := range h.namespaces.tenants {
 		usages[i] = TenantUsage{
-			Tenant:       t.name,
-			RAMBytes:     c.ram.shares[i].used(),
-			RAMHeldBytes: c.ram.arena.HeldBy(t.name),
-			DiskBytes:    c.disk.shares[i].stored(),
-			Quota:        t.quota,
+			Tenant:            t.name,
+			RAMBytes:          c.ram.shares[i].used(),
+			RAMAllocatedBytes: c.ram.arena.AllocatedBytesOf(t.name),
+			DiskBytes:         c.disk.shares[i].stored(),
+			Quota:             t.quota,
 		}
 		for _, l := range c.devices {
 			usages[i].DeviceBytes += l.shares[i].used()

@@ -50,8 +50,8 @@ func (n *namespace) logMiss(req *FetchRequest, first paging.MissRange, now uint3
 		Block:        paging.BlockID{Namespace: n.id, Hash: req.Hashes[first.Block]},
 		Namespace:    n.spec,
 		At:           time.Unix(int64(now), 0),
-		Position:     req.First + first.Block,
-		PromptBlocks: req.First + len(req.Hashes),
+		Position:     req.FirstBlock + first.Block,
+		PromptBlocks: req.FirstBlock + len(req.Hashes),
 		Reason:       first.Reason,
 	})
 }

@@ -177,7 +177,7 @@ func runRandomOpsWithHBM(
 		m.Tick()
 		synctest.Wait()
 		m.CheckInvariants()
-		if metrics := m.Metrics(); metrics.Holds != 0 || metrics.Reservations != 0 || metrics.LeasedBytes != 0 ||
+		if metrics := m.Metrics(); metrics.PinnedSets != 0 || metrics.Reservations != 0 || metrics.LeasedBytes != 0 ||
 			metrics.InFlightBytes != 0 {
 			t.Errorf("resources leaked after everything was released: %+v", metrics)
 		}
@@ -274,11 +274,11 @@ func (m *modelTest) randomRetention() *paging.Retention {
 func (m *modelTest) randomFetch() {
 	hashes, first := m.randomRange()
 	req := tier.FetchRequest{
-		Hashes:   hashes,
-		First:    first,
-		Parts:    m.randomParts(),
-		Mode:     tier.Mode(m.rng.IntN(2)),
-		Resident: m.rng.IntN(5) == 0,
+		Hashes:       hashes,
+		FirstBlock:   first,
+		Parts:        m.randomParts(),
+		Mode:         tier.Mode(m.rng.IntN(2)),
+		ResidentOnly: m.rng.IntN(5) == 0,
 	}
 
 	if m.device != nil && m.rng.IntN(3) > 0 {
@@ -310,9 +310,9 @@ func (m *modelTest) checkFetchResult(pinned *tier.PinnedPages, req tier.FetchReq
 		}
 
 		granted++
-		want := layout.PagesAt(req.First+row, req.Parts)
+		want := layout.PagesAt(req.FirstBlock+row, req.Parts)
 		if req.Mode == tier.ModePrefix {
-			want = layout.Needed(req.First+pinned.Usable, req.First+row, req.Parts)
+			want = layout.NeededParts(req.FirstBlock+pinned.UsableBlocks, req.FirstBlock+row, req.Parts)
 		}
 		if !storedParts(row).Contains(want) {
 			m.t.Fatalf("granted row %d with parts %v, stored were %v", row, want, storedParts(row))
@@ -330,8 +330,8 @@ func (m *modelTest) checkFetchResult(pinned *tier.PinnedPages, req tier.FetchReq
 		}
 	}
 
-	if granted != pinned.Usable {
-		m.t.Fatalf("%d rows were returned, but Usable is %d", granted, pinned.Usable)
+	if granted != pinned.UsableBlocks {
+		m.t.Fatalf("%d rows were returned, but Usable is %d", granted, pinned.UsableBlocks)
 	}
 
 	// The miss ranges must be ordered and cover all other rows.
@@ -348,8 +348,13 @@ func (m *modelTest) checkFetchResult(pinned *tier.PinnedPages, req tier.FetchReq
 		m.t.Fatalf("%d rows granted and %d missed of %d", granted, missed, len(req.Hashes))
 	}
 	if m.everythingFits && req.Mode == tier.ModePrefix {
-		if best := layout.UsablePrefix(req.First, len(req.Hashes), req.Parts, storedParts); pinned.Usable != best {
-			m.t.Fatalf("got %d usable blocks, want %d", pinned.Usable, best)
+		if best := layout.UsablePrefix(
+			req.FirstBlock,
+			len(req.Hashes),
+			req.Parts,
+			storedParts,
+		); pinned.UsableBlocks != best {
+			m.t.Fatalf("got %d usable blocks, want %d", pinned.UsableBlocks, best)
 		}
 	}
 }
@@ -375,12 +380,12 @@ func (m *modelTest) randomReserve() {
 	defer cancel()
 
 	reservation, out, _, err := m.Reserve(ctx, tier.ReserveRequest{
-		Namespace: m.nsID,
-		Hashes:    hashes,
-		First:     first,
-		Parts:     parts,
-		MaxRows:   m.rng.IntN(6),
-		Deadline:  time.Now().Add(time.Duration(1+m.rng.IntN(4000)) * time.Millisecond),
+		Namespace:  m.nsID,
+		Hashes:     hashes,
+		FirstBlock: first,
+		Parts:      parts,
+		MaxRows:    m.rng.IntN(6),
+		Deadline:   time.Now().Add(time.Duration(1+m.rng.IntN(4000)) * time.Millisecond),
 	})
 	if err != nil {
 		m.t.Fatal(err)
@@ -491,13 +496,13 @@ func (m *modelTest) randomPrefetch() {
 		target = paging.TierHBM
 	}
 	p, err := m.Prefetch(tier.PrefetchRequest{
-		Target:    target,
-		Device:    m.rng.IntN(2),
-		Namespace: m.nsID,
-		Hashes:    hashes,
-		First:     first,
-		Priority:  uint8(m.rng.IntN(101)),
-		Deadline:  time.Now().Add(time.Duration(1+m.rng.IntN(3)) * time.Second),
+		Target:     target,
+		Device:     m.rng.IntN(2),
+		Namespace:  m.nsID,
+		Hashes:     hashes,
+		FirstBlock: first,
+		Priority:   uint8(m.rng.IntN(101)),
+		Deadline:   time.Now().Add(time.Duration(1+m.rng.IntN(3)) * time.Second),
 	})
 	if err != nil {
 		m.t.Fatal(err)

@@ -156,7 +156,7 @@ func (n *namespace) neededParts(usable, position int, parts paging.PartSet) pagi
 		}
 		return paging.PartSet{}
 	}
-	return n.spec.Layout.Needed(usable, position, parts)
+	return n.spec.Layout.NeededParts(usable, position, parts)
 }
 
 // usablePrefix returns how many of the blocks from position first on form a usable prefix, given

@@ -24,15 +24,15 @@ func TestFetchNoWait(t *testing.T) {
 		if pinned != nil || err != nil {
 			t.Errorf("NoWait fetch from disk = %+v, %v; want nil, nil", pinned, err)
 		}
-		if m := cache.Metrics(); m.Fetches != before.Fetches || m.Holds != 0 || m.LeasedBytes != 0 ||
+		if m := cache.Metrics(); m.Fetches != before.Fetches || m.PinnedSets != 0 || m.LeasedBytes != 0 ||
 			m.LoadedPages != before.LoadedPages {
 			t.Errorf("NoWait fetch left %d fetches, %d holds and %d leased bytes, want none",
-				m.Fetches-before.Fetches, m.Holds, m.LeasedBytes)
+				m.Fetches-before.Fetches, m.PinnedSets, m.LeasedBytes)
 		}
 
 		// Blocks in RAM are returned as usual.
 		pinned, err = cache.Fetch(t.Context(), tier.FetchRequest{Namespace: cache.nsID, Hashes: warm, NoWait: true})
-		if err != nil || pinned.Usable != 4 {
+		if err != nil || pinned.UsableBlocks != 4 {
 			t.Fatalf("NoWait fetch from RAM = %+v, %v; want 4 usable blocks", pinned, err)
 		}
 		pinned.Release()

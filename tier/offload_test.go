@@ -125,18 +125,18 @@ func TestHBMOnlyBlocksAreServedToPeers(t *testing.T) {
 			t.Errorf("the change feed reports parts %v, want part 0", parts)
 		}
 
-		// HeldBlocks, Held and History all report the block as stored.
+		// ScanBlocks, StoredParts and History all report the block as stored.
 		listed := false
-		cache.HeldBlocks(func(b tier.HeldBlock) {
+		cache.ScanBlocks(func(b tier.BlockState) {
 			listed = listed || (b.ID == id && b.Parts == paging.PartsOf(0) && b.Disk.IsEmpty())
 		})
-		held, tiers, err := cache.Held(cache.nsID, hbmOnly, paging.PartSet{})
+		held, tiers, err := cache.StoredParts(cache.nsID, hbmOnly, paging.PartSet{})
 		if err != nil || !listed || held[0] != paging.PartsOf(0) || tiers[0] != paging.TierHBM {
 			t.Errorf("listed = %v, Held = %v, %v, %v; want part 0 listed and in HBM", listed, held[0], tiers[0], err)
 		}
 
 		history, _, err := cache.History(cache.nsID, hbmOnly)
-		if err != nil || history[0].Held.Parts != paging.PartsOf(0) {
+		if err != nil || history[0].Block.Parts != paging.PartsOf(0) {
 			t.Errorf("History = %+v, %v; want part 0 held", history, err)
 		}
 

@@ -50,7 +50,7 @@ func (h *Hierarchy) OpenPeerReader(ns paging.NamespaceID, blocks []paging.BlockP
 	c := h.catalog
 	r := &PeerReader{h: h, ns: n, flow: flow{priority: demandPriority}, rows: make([]peerRow, len(blocks))}
 	n.lastUsed = nowSeconds()
-	h.metrics.Holds++
+	h.metrics.PinnedSets++
 	for i, want := range blocks {
 		h.mu.maybeYield(8 * lookupCost)
 		row := &r.rows[i]
@@ -141,11 +141,11 @@ func (r *PeerReader) Close() {
 		}
 		h.mu.maybeYield(lookupCost)
 	}
-	h.metrics.Holds--
+	h.metrics.PinnedSets--
 }
 
-// Held returns each block's stored parts and the slowest tier needed to read them.
-func (h *Hierarchy) Held(
+// StoredParts returns each block's stored parts and the slowest tier needed to read them.
+func (h *Hierarchy) StoredParts(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
 	parts paging.PartSet,
@@ -153,8 +153,8 @@ func (h *Hierarchy) Held(
 	return h.lookupParts(h.catalog.storedParts, ns, hashes, parts)
 }
 
-// Readable is like Held, but ignores disks that are not responding.
-func (h *Hierarchy) Readable(
+// ReadableParts is like StoredParts, but ignores disks that are not responding.
+func (h *Hierarchy) ReadableParts(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
 	parts paging.PartSet,

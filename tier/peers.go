@@ -39,7 +39,7 @@ const locateBatchSize = 256
 // the lookup.
 func (f *fetch) locateOnPeersLocked() {
 	peers := f.h.cfg.Peers
-	if peers == nil || f.req.Resident || f.allLocalLocked() {
+	if peers == nil || f.req.ResidentOnly || f.allLocalLocked() {
 		return
 	}
 

@@ -28,7 +28,7 @@ type fakePeer struct {
 
 // Locate implements tier.Peers.
 func (peer *fakePeer) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, remoteParts []paging.PartSet) {
-	held, _, err := peer.Held(ns, hashes, paging.PartSet{})
+	held, _, err := peer.StoredParts(ns, hashes, paging.PartSet{})
 	if err == nil {
 		copy(remoteParts, held)
 	}
@@ -123,13 +123,17 @@ func TestFetchFromAnotherNode(t *testing.T) {
 			paging.TierRemote, paging.TierRemote, paging.TierRemote, paging.TierRemote,
 			paging.TierNone, paging.TierNone,
 		}
-		if err != nil || p.Usable != 6 || !slices.Equal(p.Tiers, wantTiers) {
+		if err != nil || p.UsableBlocks != 6 || !slices.Equal(p.Tiers, wantTiers) {
 			t.Fatalf("Lookup = %+v, %v; want 6 usable blocks and tiers %v", p, err, wantTiers)
 		}
 
 		pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
-		if pinned.Usable != 6 || !slices.Equal(pinned.Tiers, wantTiers[:6]) {
-			t.Fatalf("got %d usable blocks from %v, want 2 from RAM and 4 from the peer", pinned.Usable, pinned.Tiers)
+		if pinned.UsableBlocks != 6 || !slices.Equal(pinned.Tiers, wantTiers[:6]) {
+			t.Fatalf(
+				"got %d usable blocks from %v, want 2 from RAM and 4 from the peer",
+				pinned.UsableBlocks,
+				pinned.Tiers,
+			)
 		}
 
 		pinned.Release()
@@ -138,10 +142,10 @@ func TestFetchFromAnotherNode(t *testing.T) {
 		}
 
 		// The fetched pages are now cached locally.
-		pinned = cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:6], Resident: true})
-		if pinned.Usable != 6 || peer.fetchedPages.Load() != 4 {
+		pinned = cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:6], ResidentOnly: true})
+		if pinned.UsableBlocks != 6 || peer.fetchedPages.Load() != 4 {
 			t.Errorf("second fetch: got %d usable blocks and %d peer reads in total, want 6 and 4",
-				pinned.Usable, peer.fetchedPages.Load())
+				pinned.UsableBlocks, peer.fetchedPages.Load())
 		}
 
 		pinned.Release()
@@ -151,8 +155,8 @@ func TestFetchFromAnotherNode(t *testing.T) {
 		if !remoteCounted || m.RequestedBlocks != hitsAndMisses {
 			t.Errorf("want 4 remote hits, and hits and misses that add up; got %+v", m)
 		}
-		if s := peer.Metrics(); s.ServedPages != 4 || s.Holds != 0 {
-			t.Errorf("the peer served %d pages and has %d holds, want 4 and 0", s.ServedPages, s.Holds)
+		if s := peer.Metrics(); s.ServedPages != 4 || s.PinnedSets != 0 {
+			t.Errorf("the peer served %d pages and has %d holds, want 4 and 0", s.ServedPages, s.PinnedSets)
 		}
 	})
 }
@@ -162,11 +166,11 @@ func TestLocalFetchSkipsPeers(t *testing.T) {
 	runWithPeer(t, func(t *testing.T, cache *testCache, peer *fakePeer) {
 		hashes := promptHashes(1, 2)
 		peer.putPrefix(hashes)
-		for _, req := range []tier.FetchRequest{{Hashes: hashes, Resident: true}} {
+		for _, req := range []tier.FetchRequest{{Hashes: hashes, ResidentOnly: true}} {
 			pinned := cache.fetch(t.Context(), req)
 			pinned.Release()
-			if pinned.Usable != 0 || peer.fetchedPages.Load() != 0 {
-				t.Errorf("%+v: got %d usable blocks, want 0 and no reads from the peer", req, pinned.Usable)
+			if pinned.UsableBlocks != 0 || peer.fetchedPages.Load() != 0 {
+				t.Errorf("%+v: got %d usable blocks, want 0 and no reads from the peer", req, pinned.UsableBlocks)
 			}
 		}
 	})
@@ -195,9 +199,9 @@ func TestRemoteMissReasons(t *testing.T) {
 			pinned := cache.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 			pinned.Release()
 			missReported := len(pinned.Misses) > 0 && pinned.Misses[0].Block == 2 && pinned.Misses[0].Reason == want
-			if pinned.Usable != 2 || !missReported {
+			if pinned.UsableBlocks != 2 || !missReported {
 				t.Errorf("%v: got %d usable blocks and misses %v, want 2 and %v",
-					err, pinned.Usable, pinned.Misses, want)
+					err, pinned.UsableBlocks, pinned.Misses, want)
 			}
 			synctest.Wait()
 			if in, _ := cache.inRAMAndOnDisk(hashes[3]); !in {
@@ -222,10 +226,10 @@ func TestDamagedCopyIsReplacedFromAnotherNode(t *testing.T) {
 
 		pinned := cache.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 		pinned.Release()
-		if pinned.Usable != 3 ||
+		if pinned.UsableBlocks != 3 ||
 			!slices.Equal(pinned.Tiers, []paging.Tier{paging.TierNVMe, paging.TierRemote, paging.TierNVMe}) {
 			t.Fatalf("got %d usable blocks from %v, want 3 with the second from the peer; misses %v",
-				pinned.Usable, pinned.Tiers, pinned.Misses)
+				pinned.UsableBlocks, pinned.Tiers, pinned.Misses)
 		}
 		if m := cache.Metrics(); m.CorruptPages != 1 || m.DroppedCopies != 1 {
 			t.Errorf("got %d corrupt pages and %d dropped copies, want 1 of each", m.CorruptPages, m.DroppedCopies)
@@ -242,12 +246,12 @@ func TestDeadDiskIsReplacedByAnotherNode(t *testing.T) {
 		cache.disk.SetLoad(func(context.Context, tier.Page) error { return paging.ErrUnavailable })
 		pinned := cache.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 		pinned.Release()
-		if pinned.Usable != 3 {
-			t.Fatalf("got %d usable blocks, want 3; misses %v", pinned.Usable, pinned.Misses)
+		if pinned.UsableBlocks != 3 {
+			t.Fatalf("got %d usable blocks, want 3; misses %v", pinned.UsableBlocks, pinned.Misses)
 		}
 
 		time.Sleep(2 * tier.DefaultFlushDelay)
-		if _, onDisk := cache.inRAMAndOnDisk(hashes[0]); !onDisk || cache.Metrics().StoredBlocks != 6 {
+		if _, onDisk := cache.inRAMAndOnDisk(hashes[0]); !onDisk || cache.Metrics().FlushedBlocks != 6 {
 			t.Error("the unreadable disk copies were not replaced")
 		}
 	})
@@ -273,9 +277,9 @@ func TestWaiterTakesOverRemoteLoad(t *testing.T) {
 		wg.Go(func() {
 			pinned := cache.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 			defer pinned.Release()
-			if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonTimeout {
+			if pinned.UsableBlocks != 0 || pinned.Misses[0].Reason != paging.ReasonTimeout {
 				t.Errorf("first fetch: got %d usable blocks and misses %v, want 0 and ReasonTimeout",
-					pinned.Usable, pinned.Misses)
+					pinned.UsableBlocks, pinned.Misses)
 			}
 		})
 
@@ -283,8 +287,8 @@ func TestWaiterTakesOverRemoteLoad(t *testing.T) {
 		wg.Go(func() {
 			pinned := cache.fetch(timeoutContext(t, time.Minute), tier.FetchRequest{Hashes: hashes})
 			defer pinned.Release()
-			if pinned.Usable != 2 {
-				t.Errorf("waiting fetch: got %d usable blocks, want 2; misses %v", pinned.Usable, pinned.Misses)
+			if pinned.UsableBlocks != 2 {
+				t.Errorf("waiting fetch: got %d usable blocks, want 2; misses %v", pinned.UsableBlocks, pinned.Misses)
 			}
 		})
 		wg.Wait()
@@ -302,8 +306,8 @@ func TestConcurrentFetchesShareRemoteLoad(t *testing.T) {
 			wg.Go(func() {
 				pinned := cache.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes})
 				defer pinned.Release()
-				if pinned.Usable != 4 {
-					t.Errorf("got %d usable blocks, want 4; misses %v", pinned.Usable, pinned.Misses)
+				if pinned.UsableBlocks != 4 {
+					t.Errorf("got %d usable blocks, want 4; misses %v", pinned.UsableBlocks, pinned.Misses)
 				}
 			})
 		}
@@ -329,8 +333,12 @@ func TestWriteAndRemoteLoadOfSameBlock(t *testing.T) {
 		// While the block is reserved, a fetch does not read it from the peer.
 		pinned := cache.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes[:1]})
 		pinned.Release()
-		if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonInFlight {
-			t.Errorf("got %d usable blocks and misses %v, want 0 and ReasonInFlight", pinned.Usable, pinned.Misses)
+		if pinned.UsableBlocks != 0 || pinned.Misses[0].Reason != paging.ReasonInFlight {
+			t.Errorf(
+				"got %d usable blocks and misses %v, want 0 and ReasonInFlight",
+				pinned.UsableBlocks,
+				pinned.Misses,
+			)
 		}
 
 		reservation.Abort()
@@ -362,7 +370,7 @@ func TestPrefetchFromAnotherNode(t *testing.T) {
 		p, err := cache.Prefetch(
 			tier.PrefetchRequest{Namespace: cache.nsID, Hashes: hashes, Deadline: time.Now().Add(time.Minute)},
 		)
-		if err != nil || p.Admitted != 4 {
+		if err != nil || p.AdmittedBlocks != 4 {
 			t.Fatalf("Prefetch = %+v, %v; want 4 admitted blocks", p, err)
 		}
 		defer p.Cancel()
@@ -375,10 +383,10 @@ func TestPrefetchFromAnotherNode(t *testing.T) {
 			}
 		}
 
-		pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Resident: true})
+		pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, ResidentOnly: true})
 		pinned.Release()
-		if pinned.Usable != 4 {
-			t.Errorf("got %d resident blocks, want 4", pinned.Usable)
+		if pinned.UsableBlocks != 4 {
+			t.Errorf("got %d resident blocks, want 4", pinned.UsableBlocks)
 		}
 	})
 }
@@ -447,7 +455,7 @@ func TestChangeFeedConverges(t *testing.T) {
 		}
 
 		stored := map[paging.BlockHash]paging.PartSet{}
-		cache.HeldBlocks(func(block tier.HeldBlock) { stored[block.ID.Hash] = block.Parts })
+		cache.ScanBlocks(func(block tier.BlockState) { stored[block.ID.Hash] = block.Parts })
 		for hash, parts := range reported {
 			if parts != stored[hash] {
 				t.Errorf("block %x: reported %v, holds %v", blockNumber(hash), parts, stored[hash])
@@ -461,7 +469,8 @@ func TestChangeFeedConverges(t *testing.T) {
 		// History distinguishes a dropped block, an evicted block and one that was never stored.
 		history, complete, err := cache.History(cache.nsID,
 			[]paging.BlockHash{promptHashesFrom(0, 12, 1)[0], promptHashes(0, 1)[0], promptHashes(9999, 1)[0]})
-		if err != nil || !complete || history[0].Reason != tier.Dropped || history[1].Reason != tier.Evicted ||
+		if err != nil || !complete || history[0].Reason != tier.RemovalDropped ||
+			history[1].Reason != tier.RemovalEvicted ||
 			history[2].Reason != tier.RemovalUnknown {
 			t.Errorf("History = %v, %v; want dropped, evicted and unknown", history, err)
 		}
@@ -630,11 +639,11 @@ func TestMissingPartFromAnotherNode(t *testing.T) {
 		reservation, _, _, err := cache.Reserve(
 			t.Context(),
 			tier.ReserveRequest{
-				Namespace: cache.nsID,
-				Hashes:    hashes,
-				Parts:     paging.PartsOf(0),
-				Want:      paging.PartsOf(0, 1),
-				Deadline:  time.Now().Add(time.Minute),
+				Namespace:     cache.nsID,
+				Hashes:        hashes,
+				Parts:         paging.PartsOf(0),
+				ExpectedParts: paging.PartsOf(0, 1),
+				Deadline:      time.Now().Add(time.Minute),
 			},
 		)
 		if err != nil {
@@ -685,8 +694,8 @@ func TestDiskLoadsSurviveDuringRemoteLoad(t *testing.T) {
 			wg.Go(func() {
 				pinned := cache.fetch(timeoutContext(t, timeout), tier.FetchRequest{Hashes: hashes})
 				defer pinned.Release()
-				if pinned.Usable != want {
-					t.Errorf("got %d usable blocks, want %d; misses %v", pinned.Usable, want, pinned.Misses)
+				if pinned.UsableBlocks != want {
+					t.Errorf("got %d usable blocks, want %d; misses %v", pinned.UsableBlocks, want, pinned.Misses)
 				}
 			})
 			synctest.Wait()

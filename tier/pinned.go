@@ -9,10 +9,10 @@ import (
 // PinnedPages is the result of Fetch: a matrix of pages, with a row for each block and a column for
 // each requested part. Its pages stay in place until Release. Callers must not modify its fields.
 type PinnedPages struct {
-	Usable  int            // length of the usable prefix; in ModeSet, the number of complete blocks
-	Tokens  uint64         // tokens in the usable prefix; 0 in ModeSet
-	Parts   paging.PartSet // the part of each column, ascending
-	Columns int            // Parts.Len()
+	UsableBlocks int            // length of the usable prefix; in ModeSet, the number of complete blocks
+	UsableTokens uint64         // tokens in the usable prefix; 0 in ModeSet
+	Parts        paging.PartSet // the part of each column, ascending
+	Columns      int            // Parts.Len()
 	// Slots is a row-major [rows][Columns] matrix, with one row per returned block (per requested
 	// block in ModeSet). A zero Slot means no page.
 	Slots  []paging.Slot
@@ -88,7 +88,7 @@ func (pinned *PinnedPages) Release() (intact bool) {
 			h.mu.maybeYield(lookupCost)
 		}
 	}
-	h.metrics.Holds--
+	h.metrics.PinnedSets--
 	return intact
 }
 
@@ -102,7 +102,7 @@ func (pinned *PinnedPages) MarkRevoked() {
 	for _, id := range pinned.ids {
 		if id != 0 {
 			b := c.index.at(id)
-			c.history.append(c.index.hash(b.ns, &b.hash), LeaseLost)
+			c.history.append(c.index.hash(b.ns, &b.hash), RemovalLeaseLost)
 			h.mu.maybeYield(lookupCost)
 		}
 	}
@@ -112,7 +112,7 @@ func (pinned *PinnedPages) MarkRevoked() {
 // the cached copy, if that copy is itself corrupt. An HBM copy is always assumed to be. A RAM copy
 // is verified first, since the transfer may have caused the damage. Call it before Release.
 func (pinned *PinnedPages) Damaged(row, column int) bool {
-	sum := pinned.Slots[row*pinned.Columns+column].Sum
+	sum := pinned.Slots[row*pinned.Columns+column].Checksum
 	if pinned.level.kind == paging.TierRAM && paging.Checksum(pinned.Page(row, column)) == sum {
 		return false
 	}

@@ -24,15 +24,15 @@ const maxLoadingPrefetches = 1365
 
 // PrefetchRequest describes a Prefetch.
 type PrefetchRequest struct {
-	Namespace paging.NamespaceID
-	Hashes    []paging.BlockHash // in chain order, 1 to paging.MaxCallBlocks; not retained
-	First     int                // chain position of Hashes[0]
-	Parts     paging.PartSet     // empty means all parts
-	Target    paging.Tier        // RAM (the default) or HBM
-	Device    int                // for HBM: index into Config.Devices
-	NUMANodes []int              // as in FetchRequest
-	Priority  uint8              // 0 to MaxPriority; higher priorities load first
-	Deadline  time.Time          // when the pages stop being useful; required
+	Namespace  paging.NamespaceID
+	Hashes     []paging.BlockHash // in chain order, 1 to paging.MaxCallBlocks; not retained
+	FirstBlock int                // chain position of Hashes[0]
+	Parts      paging.PartSet     // empty means all parts
+	Target     paging.Tier        // RAM (the default) or HBM
+	Device     int                // for HBM: index into Config.Devices
+	NUMANodes  []int              // as in FetchRequest
+	Priority   uint8              // 0 to MaxPriority; higher priorities load first
+	Deadline   time.Time          // when the pages stop being useful; required
 
 	// MaxLoadingBytes, if positive, lowers the limit on the bytes that are loading at one time.
 	MaxLoadingBytes int64
@@ -41,9 +41,9 @@ type PrefetchRequest struct {
 // PrefetchHandle tracks a running prefetch. Each block stays pinned until its first use, the
 // deadline or Cancel.
 type PrefetchHandle struct {
-	Admitted int // blocks being loaded
-	Refused  int // blocks skipped for lack of space
-	Resident int // blocks already in the target tier
+	AdmittedBlocks int // blocks being loaded
+	RefusedBlocks  int // blocks skipped for lack of space
+	ResidentBlocks int // blocks already in the target tier
 
 	h      *Hierarchy
 	target *level
@@ -68,13 +68,13 @@ func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 	}
 
 	f := h.newFetch(FetchRequest{
-		Namespace: req.Namespace,
-		Hashes:    slices.Clone(req.Hashes),
-		First:     req.First,
-		Parts:     req.Parts,
-		Target:    req.Target,
-		Device:    req.Device,
-		NUMANodes: req.NUMANodes,
+		Namespace:  req.Namespace,
+		Hashes:     slices.Clone(req.Hashes),
+		FirstBlock: req.FirstBlock,
+		Parts:      req.Parts,
+		Target:     req.Target,
+		Device:     req.Device,
+		NUMANodes:  req.NUMANodes,
 	})
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -100,7 +100,7 @@ func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 	l.flow.priority = int(l.alloc.priority)
 	p.admitLocked(l, uint32(req.Deadline.Unix())+1)
 
-	if p.Admitted == 0 {
+	if p.AdmittedBlocks == 0 {
 		p.loadLocked(l)
 		return p, nil
 	}
@@ -160,13 +160,13 @@ func (p *PrefetchHandle) admitLocked(l *loader, until uint32) {
 			p.pinned[i] = b.ref()
 		}
 		if resident {
-			p.Resident++
+			p.ResidentBlocks++
 			p.reportLocked(i)
 		} else {
-			p.Admitted++
+			p.AdmittedBlocks++
 		}
 	}
-	p.Refused = max(0, notResident-p.Admitted)
+	p.RefusedBlocks = max(0, notResident-p.AdmittedBlocks)
 }
 
 // reportLocked queues a resident row for Next, unless it has been reported before.

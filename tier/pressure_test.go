@@ -406,7 +406,7 @@ func TestWriteBudgetGoesToValuableBlocks(t *testing.T) {
 			}
 		}
 		m := cache.Metrics()
-		if m.StoredBytes != budget || m.NotDurableBlocks == 0 || m.DroppedWritebacks == 0 || !m.WriteBudgetExhausted {
+		if m.FlushedBytes != budget || m.NotDurableBlocks == 0 || m.DroppedWritebacks == 0 || !m.WriteBudgetExhausted {
 			t.Errorf("want the whole budget spent and later writes refused; got %+v", m)
 		}
 	})

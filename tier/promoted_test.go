@@ -41,9 +41,9 @@ func TestLoadedPagesAreUsed(t *testing.T) {
 			}
 
 			pinned := cache.fetch(timeoutContext(t, 10*time.Second), tier.FetchRequest{Hashes: hashes})
-			if pinned.Usable != len(hashes) {
+			if pinned.UsableBlocks != len(hashes) {
 				t.Fatalf("request %d: got %d usable blocks, want %d; misses %v",
-					step, pinned.Usable, len(hashes), pinned.Misses)
+					step, pinned.UsableBlocks, len(hashes), pinned.Misses)
 			}
 			pinned.Release()
 		}

@@ -224,11 +224,11 @@ func (r *recovery) addPage(d *disk, rec Record) (owner uint32, ok bool) {
 		b.unpackMeta(rec.Meta)
 	case c.disk.ref(b, part) != 0:
 		return 0, false // a duplicate
-	case c.partsInMemory(b).Has(part) && c.index.sumsOf(b)[part] != rec.Sum:
+	case c.partsInMemory(b).Has(part) && c.index.sumsOf(b)[part] != rec.Checksum:
 		return 0, false // an engine has written the page again, with different bytes
 	}
 
-	c.index.sumsOf(b)[part] = rec.Sum
+	c.index.sumsOf(b)[part] = rec.Checksum
 	c.disk.addPage(b, part, d.levelRef(rec.Ref))
 	c.changes.record(n, &b.hash)
 	r.unordered = true

@@ -23,15 +23,15 @@ const (
 
 // FetchRequest describes a Fetch.
 type FetchRequest struct {
-	Namespace paging.NamespaceID
-	Hashes    []paging.BlockHash // in chain order, 1 to paging.MaxCallBlocks; not retained
-	First     int                // chain position of Hashes[0]; earlier blocks are assumed present
-	Parts     paging.PartSet     // empty means all parts
-	Mode      Mode
-	Target    paging.Tier // RAM (the default) or HBM
-	Device    int         // for HBM: index into Config.Devices
-	Resident  bool        // return only pages already in the target tier
-	NoWait    bool        // if anything needs loading, return nil without side effects
+	Namespace    paging.NamespaceID
+	Hashes       []paging.BlockHash // in chain order, 1 to paging.MaxCallBlocks; not retained
+	FirstBlock   int                // chain position of Hashes[0]; earlier blocks are assumed present
+	Parts        paging.PartSet     // empty means all parts
+	Mode         Mode
+	Target       paging.Tier // RAM (the default) or HBM
+	Device       int         // for HBM: index into Config.Devices
+	ResidentOnly bool        // return only pages already in the target tier
+	NoWait       bool        // if anything needs loading, return nil without side effects
 
 	// Positions gives each block's chain position in ModeSet. If nil, blocks are consecutive from
 	// First.
@@ -39,8 +39,8 @@ type FetchRequest struct {
 	// Migration marks a transfer of blocks to this node, which does not count as hits or misses.
 	// It has a lower priority than engines' loads, and is never shortened for being slow.
 	Migration bool
-	// Uncounted leaves the request out of the token counts; see Traffic.
-	Uncounted bool
+	// SkipHitStats leaves the request out of the token counts; see Traffic.
+	SkipHitStats bool
 	// ForGroup is set when an engine's scheduler pins the pages for its ranks to read later. Blocks
 	// that are also in HBM then count as HBM hits.
 	ForGroup bool
@@ -54,24 +54,24 @@ type FetchRequest struct {
 
 // Prefix is the result of Lookup.
 type Prefix struct {
-	Usable int           // length of the usable prefix in blocks
-	Tokens uint64        // length of the usable prefix in tokens
-	Tiers  []paging.Tier // source tier of each requested block, or TierNone
+	UsableBlocks int           // length of the usable prefix in blocks
+	UsableTokens uint64        // length of the usable prefix in tokens
+	Tiers        []paging.Tier // source tier of each requested block, or TierNone
 }
 
 // ReserveRequest describes a Reserve.
 type ReserveRequest struct {
-	Namespace paging.NamespaceID
-	Hashes    []paging.BlockHash // in chain order, 1 to paging.MaxCallBlocks; not retained
-	First     int                // chain position of Hashes[0]
-	Parts     paging.PartSet     // parts that this writer supplies; empty means all
-	Want      paging.PartSet     // parts that must arrive within IncompleteTimeout; empty means Parts
-	Target    paging.Tier        // TierHBM also reserves HBM; rows must then come from the device
-	Device    int                // the writer's device, if any: index into Config.Devices
-	NUMANodes []int              // as in FetchRequest
-	Durable   bool               // flush blocks that already exist, as a durable Commit would
-	MaxRows   int                // further rows get OutcomeStagingFull; 0 means no limit
-	Deadline  time.Time          // when the reservation expires; required
+	Namespace     paging.NamespaceID
+	Hashes        []paging.BlockHash // in chain order, 1 to paging.MaxCallBlocks; not retained
+	FirstBlock    int                // chain position of Hashes[0]
+	Parts         paging.PartSet     // parts that this writer supplies; empty means all
+	ExpectedParts paging.PartSet     // parts that must arrive within IncompleteTimeout; empty means Parts
+	Target        paging.Tier        // TierHBM also reserves HBM; rows must then come from the device
+	Device        int                // the writer's device, if any: index into Config.Devices
+	NUMANodes     []int              // as in FetchRequest
+	Durable       bool               // flush blocks that already exist, as a durable Commit would
+	MaxRows       int                // further rows get OutcomeStagingFull; 0 means no limit
+	Deadline      time.Time          // when the reservation expires; required
 }
 
 // CommitOptions applies to all rows of a Commit.

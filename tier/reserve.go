@@ -140,19 +140,19 @@ func (h *Hierarchy) newReservationLocked(req ReserveRequest, now time.Time) (*Re
 		return nil, err
 	}
 
-	res := &Reservation{h: h, ns: n, first: req.First, parts: n.partsOrAll(req.Parts), deadline: req.Deadline}
-	res.expectedParts = req.Want.Union(res.parts)
+	res := &Reservation{h: h, ns: n, first: req.FirstBlock, parts: n.partsOrAll(req.Parts), deadline: req.Deadline}
+	res.expectedParts = req.ExpectedParts.Union(res.parts)
 	res.onDevice = req.Target == paging.TierHBM
 	if res.device, err = h.targetLevel(paging.TierHBM, req.Device); err != nil && res.onDevice {
 		return nil, err
 	}
 
-	if err := n.checkRequest(len(req.Hashes), req.First, res.parts); err != nil {
+	if err := n.checkRequest(len(req.Hashes), req.FirstBlock, res.parts); err != nil {
 		return nil, err
 	}
-	if !n.allParts.Contains(req.Want) {
+	if !n.allParts.Contains(req.ExpectedParts) {
 		return nil, fmt.Errorf("wanted part set %v is invalid for a layout with %d parts: %w",
-			req.Want, n.numParts, paging.ErrInvalid)
+			req.ExpectedParts, n.numParts, paging.ErrInvalid)
 	}
 	if !req.Deadline.After(now) {
 		return nil, fmt.Errorf("reservation deadline: %w", paging.ErrExpired)

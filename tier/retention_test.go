@@ -58,8 +58,11 @@ func TestPin(t *testing.T) {
 			cache.putPrefix(promptHashes(c, 40))
 		}
 
-		if got := cache.fetch(t.Context(), tier.FetchRequest{Hashes: pinned, Resident: true}); got.Usable != 10 {
-			t.Errorf("%d of 10 pinned blocks are in RAM", got.Usable)
+		if got := cache.fetch(
+			t.Context(),
+			tier.FetchRequest{Hashes: pinned, ResidentOnly: true},
+		); got.UsableBlocks != 10 {
+			t.Errorf("%d of 10 pinned blocks are in RAM", got.UsableBlocks)
 		} else {
 			got.Release()
 		}
@@ -339,8 +342,17 @@ func TestPrefetch(t *testing.T) {
 
 		// Prefetched blocks stay in RAM until they are fetched, and then count as useful.
 		p := prefetch(hashes)
-		if rows, reason := awaitReadyRows(t, p); p.Admitted != 10 || len(rows) != 10 || reason != paging.ReasonNone {
-			t.Errorf("got %d blocks admitted, %v ready and reason %v; want all 10 ready", p.Admitted, rows, reason)
+		if rows, reason := awaitReadyRows(
+			t,
+			p,
+		); p.AdmittedBlocks != 10 || len(rows) != 10 ||
+			reason != paging.ReasonNone {
+			t.Errorf(
+				"got %d blocks admitted, %v ready and reason %v; want all 10 ready",
+				p.AdmittedBlocks,
+				rows,
+				reason,
+			)
 		}
 
 		for c := 2; c < 5; c++ { // prefetched blocks must survive this pressure
@@ -360,9 +372,9 @@ func TestPrefetch(t *testing.T) {
 		cache.putOnDiskOnly(promptHashes(5, 30))
 		time.Sleep(time.Minute)
 		p = prefetch(promptHashes(5, 30))
-		if rows, _ := awaitReadyRows(t, p); p.Admitted != 16 || p.Refused != 14 || len(rows) != 16 {
+		if rows, _ := awaitReadyRows(t, p); p.AdmittedBlocks != 16 || p.RefusedBlocks != 14 || len(rows) != 16 {
 			t.Errorf("got %d blocks admitted, %d refused and %d ready; want 16, 14 and 16",
-				p.Admitted, p.Refused, len(rows))
+				p.AdmittedBlocks, p.RefusedBlocks, len(rows))
 		}
 
 		time.Sleep(2 * time.Minute)
@@ -385,14 +397,14 @@ func TestPrefetchYieldsToFetch(t *testing.T) {
 		cache.putOnDiskOnly(hashes)
 		cache.putDurable(promptHashes(2, ramPages))
 		req := tier.PrefetchRequest{Namespace: cache.nsID, Hashes: hashes, Deadline: time.Now().Add(time.Hour)}
-		if p, err := cache.Prefetch(req); err != nil || p.Admitted != 0 || p.Refused != 12 {
+		if p, err := cache.Prefetch(req); err != nil || p.AdmittedBlocks != 0 || p.RefusedBlocks != 12 {
 			t.Errorf("Prefetch with RAM full of recently used blocks = %+v, %v; want 12 refused", p, err)
 		}
 
 		time.Sleep(11 * time.Second)
 		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
 		p, err := cache.Prefetch(req)
-		if err != nil || p.Admitted != 12 {
+		if err != nil || p.AdmittedBlocks != 12 {
 			t.Fatalf("Prefetch after RAM was idle for 11 s = %+v, %v; want 12 admitted", p, err)
 		}
 
@@ -400,9 +412,9 @@ func TestPrefetchYieldsToFetch(t *testing.T) {
 		pinned := cache.fetch(timeoutContext(t, 5*time.Second), tier.FetchRequest{Hashes: hashes})
 		m := cache.Metrics()
 		allLate := m.PrefetchBlocks == 12 && m.PrefetchLate == 12 && m.PrefetchUseful+m.PrefetchWasted == 0
-		if pinned.Usable != 12 || !allLate {
+		if pinned.UsableBlocks != 12 || !allLate {
 			t.Errorf("got %d usable, %d prefetched, %d late, %d useful and %d wasted; want 12, all late",
-				pinned.Usable, m.PrefetchBlocks, m.PrefetchLate, m.PrefetchUseful, m.PrefetchWasted)
+				pinned.UsableBlocks, m.PrefetchBlocks, m.PrefetchLate, m.PrefetchUseful, m.PrefetchWasted)
 		}
 		if waited := cache.Traffic()[0].ReadWait[tier.StageDisk]; waited < time.Second || waited > 3*time.Second {
 			t.Errorf("the fetch waited %v for the disk, want 1s to 3s", waited)
@@ -524,8 +536,8 @@ func TestOtherLayoutOfAModel(t *testing.T) {
 				t.Fatal(err)
 			}
 			if p, err := cache.Lookup(tier.FetchRequest{Namespace: id, Hashes: promptHashes(1, 3)}); err != nil ||
-				p.Usable != 0 {
-				t.Errorf("got %d usable blocks under the other layout, want 0; error: %v", p.Usable, err)
+				p.UsableBlocks != 0 {
+				t.Errorf("got %d usable blocks under the other layout, want 0; error: %v", p.UsableBlocks, err)
 			}
 		}
 

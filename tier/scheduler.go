@@ -366,7 +366,7 @@ func (s *scheduler) startLocalLocked(batch *transferBatch) {
 			l.meter.record(start, time.Now(), batch.bytes, l.queuedPages > 0)
 		}
 		for i, t := range batch.transfers {
-			s.finishLocked(t, batch.queue.flow, pages[i].Sum, errs[i])
+			s.finishLocked(t, batch.queue.flow, pages[i].Checksum, errs[i])
 		}
 		l.finishBatch(batch)
 		s.dispatchLaneLocked(l)
@@ -399,7 +399,7 @@ func (s *scheduler) callDriver(transfers []*transfer, pages []Page, disk Durable
 		}
 		s.devices[first.to.device].Fill(pages, host, refs, errs)
 		for i, err := range errs {
-			if errors.Is(err, paging.ErrCorrupt) && paging.Checksum(host[i]) != pages[i].Sum {
+			if errors.Is(err, paging.ErrCorrupt) && paging.Checksum(host[i]) != pages[i].Checksum {
 				errs[i] = errCorruptInRAM
 			}
 		}
@@ -544,9 +544,9 @@ func (s *scheduler) handleErrorLocked(t *transfer, runner *flow, err error) pagi
 
 	reason := paging.ReasonIO
 	switch {
-	case errors.Is(err, paging.ErrIdentity):
-		reason = paging.ReasonIdentity
-		c.metrics.IdentityPages++
+	case errors.Is(err, paging.ErrWrongPage):
+		reason = paging.ReasonWrongPage
+		c.metrics.WrongPages++
 	case errors.Is(err, paging.ErrCorrupt):
 		reason = paging.ReasonCorrupt
 		c.metrics.CorruptPages++

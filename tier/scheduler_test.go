@@ -63,9 +63,9 @@ func TestFetchesTakeTurns(t *testing.T) {
 		defer wg.Wait()
 		wg.Go(func() { cache.fetchPrefixLen(long) })
 		synctest.Wait()
-		if got, took := cache.timedFetch(time.Minute, tier.FetchRequest{Hashes: short}); got.Usable != 8 ||
+		if got, took := cache.timedFetch(time.Minute, tier.FetchRequest{Hashes: short}); got.UsableBlocks != 8 ||
 			took > 3*alone {
-			t.Errorf("got %d blocks in %v, want 8 in at most 3 times the uncontended %v", got.Usable, took, alone)
+			t.Errorf("got %d blocks in %v, want 8 in at most 3 times the uncontended %v", got.UsableBlocks, took, alone)
 		}
 	})
 }
@@ -91,9 +91,9 @@ func TestFetchLoadsWhatFitsItsDeadline(t *testing.T) {
 			cache, _ := openWithSlowDisk(t, 1)
 			got, took := cache.timedFetch(2*time.Second, tier.FetchRequest{Hashes: promptHashes(0, 64), Mode: mode})
 			restTooSlow := len(got.Misses) == 1 && got.Misses[0].Reason == paging.ReasonTooSlow
-			if got.Usable < 16 || took >= 2*time.Second || !restTooSlow {
+			if got.UsableBlocks < 16 || took >= 2*time.Second || !restTooSlow {
 				t.Errorf("mode %d: got %d blocks in %v and misses %v, want at least 16 within 2s and ReasonTooSlow",
-					mode, got.Usable, took, got.Misses)
+					mode, got.UsableBlocks, took, got.Misses)
 			}
 		})
 	}
@@ -112,16 +112,16 @@ func TestFetchSkipsWhatIsFasterToCompute(t *testing.T) {
 		// engines, migrations and prefetches read everything.
 		cache.fetchPrefixLen(promptHashes(0, 10))
 		got, took := fetch(0, tier.FetchRequest{PrefillRate: 10000})
-		if got.Usable != 10 || took != 0 ||
+		if got.UsableBlocks != 10 || took != 0 ||
 			got.Misses[0] != (paging.MissRange{Block: 10, Count: 54, Reason: paging.ReasonTooSlow}) {
 			t.Errorf("fast engine: got %d blocks in %v and misses %v, want 10 at once and ReasonTooSlow",
-				got.Usable, took, got.Misses)
+				got.UsableBlocks, took, got.Misses)
 		}
-		if got, _ := fetch(1, tier.FetchRequest{PrefillRate: 10}); got.Usable != 64 {
-			t.Errorf("slow engine: got %d blocks, want 64", got.Usable)
+		if got, _ := fetch(1, tier.FetchRequest{PrefillRate: 10}); got.UsableBlocks != 64 {
+			t.Errorf("slow engine: got %d blocks, want 64", got.UsableBlocks)
 		}
-		if got, _ := fetch(2, tier.FetchRequest{PrefillRate: 10000, Migration: true}); got.Usable != 64 {
-			t.Errorf("migration: got %d blocks, want 64", got.Usable)
+		if got, _ := fetch(2, tier.FetchRequest{PrefillRate: 10000, Migration: true}); got.UsableBlocks != 64 {
+			t.Errorf("migration: got %d blocks, want 64", got.UsableBlocks)
 		}
 		if got := cache.awaitPrefetch(tier.PrefetchRequest{Hashes: promptHashes(3, 64)}); got != 64 {
 			t.Errorf("prefetch: got %d blocks, want 64", got)
@@ -131,8 +131,8 @@ func TestFetchSkipsWhatIsFasterToCompute(t *testing.T) {
 		limitReads(disk, 1000*mib)
 		fetch(0, tier.FetchRequest{PrefillRate: 10000})
 		time.Sleep(time.Millisecond)
-		if got, _ := fetch(0, tier.FetchRequest{PrefillRate: 10000}); got.Usable != 64 {
-			t.Errorf("after recovery: got %d blocks, want 64; misses %v", got.Usable, got.Misses)
+		if got, _ := fetch(0, tier.FetchRequest{PrefillRate: 10000}); got.UsableBlocks != 64 {
+			t.Errorf("after recovery: got %d blocks, want 64; misses %v", got.UsableBlocks, got.Misses)
 		}
 	})
 }
@@ -179,8 +179,8 @@ func TestFailedDiskCostsOnlyItsOwnPages(t *testing.T) {
 
 		cache.DetachDisk(0)
 		got, _ := cache.timedFetch(time.Minute, tier.FetchRequest{Hashes: before, Mode: tier.ModeSet})
-		if lost == 0 || got.Usable != 256-lost || cache.fetchPrefixLen(promptHashes(2, 256)) != 256 {
-			t.Errorf("%d of 256 blocks are left after losing %d", got.Usable, lost)
+		if lost == 0 || got.UsableBlocks != 256-lost || cache.fetchPrefixLen(promptHashes(2, 256)) != 256 {
+			t.Errorf("%d of 256 blocks are left after losing %d", got.UsableBlocks, lost)
 		}
 	})
 }

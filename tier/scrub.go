@@ -142,8 +142,8 @@ func (h *Hierarchy) verifyRAMLocked(b *block, page *PageInfo) {
 	h.mu.Unlock()
 	sum := paging.Checksum(data)
 	h.mu.Lock()
-	if sum != page.Sum {
-		page.Verdict = fmt.Sprintf("checksum %016x, want %016x", sum, page.Sum)
+	if sum != page.Checksum {
+		page.Verdict = fmt.Sprintf("checksum %016x, want %016x", sum, page.Checksum)
 	}
 }
 

@@ -91,10 +91,10 @@ func (worker *stressWorker) step() {
 	case 4:
 		p, err := worker.Prefetch(
 			tier.PrefetchRequest{
-				Namespace: worker.nsID,
-				Hashes:    hashes,
-				First:     first,
-				Deadline:  time.Now().Add(time.Second),
+				Namespace:  worker.nsID,
+				Hashes:     hashes,
+				FirstBlock: first,
+				Deadline:   time.Now().Add(time.Second),
 			},
 		)
 		if err != nil {
@@ -110,10 +110,10 @@ func (worker *stressWorker) step() {
 	default:
 		pinned, err := worker.Fetch(ctx,
 			tier.FetchRequest{
-				Namespace: worker.nsID,
-				Hashes:    hashes,
-				First:     first,
-				Mode:      tier.Mode(worker.rng.IntN(2)),
+				Namespace:  worker.nsID,
+				Hashes:     hashes,
+				FirstBlock: first,
+				Mode:       tier.Mode(worker.rng.IntN(2)),
 			})
 		if err != nil {
 			worker.t.Error(err)
@@ -133,10 +133,10 @@ func (worker *stressWorker) step() {
 func (worker *stressWorker) write(ctx context.Context, hashes []paging.BlockHash, first int) {
 	reservation, out, _, err := worker.Reserve(ctx,
 		tier.ReserveRequest{
-			Namespace: worker.nsID,
-			Hashes:    hashes,
-			First:     first,
-			Deadline:  time.Now().Add(time.Minute),
+			Namespace:  worker.nsID,
+			Hashes:     hashes,
+			FirstBlock: first,
+			Deadline:   time.Now().Add(time.Minute),
 		})
 	if err != nil {
 		worker.t.Error(err)
@@ -192,8 +192,12 @@ func TestCloseWhileTheDiskHangs(t *testing.T) {
 		var wg sync.WaitGroup
 		wg.Go(func() {
 			pinned := cache.fetch(timeoutContext(t, time.Hour), tier.FetchRequest{Hashes: promptHashes(1, 20)})
-			if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonStopping {
-				t.Errorf("got %d usable blocks and misses %+v, want 0 and ReasonStopping", pinned.Usable, pinned.Misses)
+			if pinned.UsableBlocks != 0 || pinned.Misses[0].Reason != paging.ReasonStopping {
+				t.Errorf(
+					"got %d usable blocks and misses %+v, want 0 and ReasonStopping",
+					pinned.UsableBlocks,
+					pinned.Misses,
+				)
 			}
 			pinned.Release()
 		})

@@ -16,11 +16,11 @@ import (
 
 // Page identifies one stored copy of a page.
 type Page struct {
-	ID    paging.PageID
-	Key   paging.Key // paging.StorageKey of ID
-	Bytes uint32     // length, 1 to paging.MaxPageBytes
-	Sum   uint64     // paging.Checksum of the stored bytes
-	Meta  uint64     // a Durable persists it and returns it from Recover; see MetaRank
+	ID       paging.PageID
+	Key      paging.Key // paging.StorageKey of ID
+	Bytes    uint32     // length, 1 to paging.MaxPageBytes
+	Checksum uint64     // paging.Checksum of the stored bytes
+	Meta     uint64     // a Durable persists it and returns it from Recover; see MetaRank
 
 	Generation uint64 // of its namespace; see paging.PurgeList
 }
@@ -64,9 +64,9 @@ type Tier interface {
 	// until that I/O is done.
 	Store(ctx context.Context, pages []Page, src [][]byte, owners []uint32, refs []Ref) error
 
-	// Load reads the page at r into dst, which has p.Bytes bytes, and verifies dst against p.Sum.
+	// Load reads the page at r into dst, which has p.Bytes bytes, and verifies dst against p.Checksum.
 	// On error the contents of dst are undefined:
-	//   - paging.ErrCorrupt or paging.ErrIdentity: the copy is bad, and the caller should free r
+	//   - paging.ErrCorrupt or paging.ErrWrongPage: the copy is bad, and the caller should free r
 	//   - paging.ErrUnavailable: the medium is not responding
 	//   - paging.ErrExpired: ctx ended
 	//   - paging.ErrIO or paging.ErrInvalid
@@ -125,8 +125,8 @@ type Arena interface {
 	// caller should free them. Those that it does not free are returned again later.
 	TakeRecalled() (owners []uint32)
 
-	// HeldBy returns the bytes of extents that are charged to a tenant.
-	HeldBy(tenant string) int64
+	// AllocatedBytesOf returns the bytes of extents that are charged to a tenant.
+	AllocatedBytesOf(tenant string) int64
 
 	// CheckQuotas returns paging.ErrInvalid if the arena cannot guarantee the quotas.
 	CheckQuotas(quotas map[string]int64) error
@@ -236,23 +236,23 @@ func (s State) String() string {
 
 // Usage reports a tier's space usage. It always satisfies
 //
-//	PageBytes + InFlightBytes + DeadBytes <= UsedBytes <= HeldBytes <= BudgetBytes
+//	PageBytes + InFlightBytes + DeadBytes <= UsedBytes <= AllocatedBytes <= BudgetBytes
 //
 // The first difference is padding inside slots.
 type Usage struct {
 	State    State
 	Reason   string // why the tier is not Ready, or a note for operators
-	Impaired bool   // Reason describes a fault, even if the tier is Ready
+	Degraded bool   // Reason describes a fault, even if the tier is Ready
 
 	Growing bool // extents are still being allocated at startup
 
-	BudgetBytes   int64 // hard limit
-	HeldBytes     int64 // allocated from the OS as extents or files
-	UsedBytes     int64 // occupied slots, including padding
-	PageBytes     int64 // stored pages
-	InFlightBytes int64 // pages being written, or reserved but not yet published
-	DeadBytes     int64 // freed pages whose slots cannot be reused yet
-	Pages         int64 // stored pages
+	BudgetBytes    int64 // hard limit
+	AllocatedBytes int64 // allocated from the OS as extents or files
+	UsedBytes      int64 // occupied slots, including padding
+	PageBytes      int64 // stored pages
+	InFlightBytes  int64 // pages being written, or reserved but not yet published
+	DeadBytes      int64 // freed pages whose slots cannot be reused yet
+	Pages          int64 // stored pages
 }
 
 // IO holds a tier's I/O statistics since it was opened. Times are totals and include queueing.

@@ -25,7 +25,7 @@ type Traffic struct {
 	HitTokens               [paging.TierRemote + 1]int64 // by the slowest tier that had to be read
 	MissedTokens            [paging.NumReasons]int64
 	HitBlocks, MissedBlocks int64   // totals of the above, in blocks
-	PrefillSaved            float64 // estimated seconds that computing the hits would have taken
+	PrefillSavedSeconds     float64 // estimated seconds that computing the hits would have taken
 
 	Reads        int64 // lookups and fetches of any rank
 	ReadBytes    int64 // of the pages returned to any rank
@@ -62,7 +62,7 @@ func (t *Traffic) addScaled(other *Traffic, sign int64) {
 	addEach(t.MissedTokens[:], other.MissedTokens[:], sign)
 	addEach(t.ReadWait[:], other.ReadWait[:], sign)
 	addEach(t.WriteWait[:], other.WriteWait[:], sign)
-	t.PrefillSaved += float64(sign) * other.PrefillSaved
+	t.PrefillSavedSeconds += float64(sign) * other.PrefillSavedSeconds
 	t.HitBlocks += sign * other.HitBlocks
 	t.MissedBlocks += sign * other.MissedBlocks
 	t.Reads += sign * other.Reads
@@ -217,7 +217,7 @@ func (h *Hierarchy) CountReadWait(id paging.NamespaceID, stage Stage, waited tim
 
 // countsTokens reports whether a request counts toward the hit and missed tokens; see Traffic.
 func countsTokens(req *FetchRequest, n *namespace) bool {
-	return !req.Uncounted && !req.Migration && n.partsOrAll(req.Parts).Has(0)
+	return !req.SkipHitStats && !req.Migration && n.partsOrAll(req.Parts).Has(0)
 }
 
 // countDeliveryLocked counts the hits and misses of one fetch, and the prefill time that it saved.
@@ -243,7 +243,7 @@ func (h *Hierarchy) countDeliveryLocked(
 	total := sum(blocks[:])
 	t.HitBlocks += total
 	n.reads.HitBlocks += total
-	t.PrefillSaved += float64(total*blockTokens) / cmp.Or(n.prefillRate, h.cfg.PrefillRate)
+	t.PrefillSavedSeconds += float64(total*blockTokens) / cmp.Or(n.prefillRate, h.cfg.PrefillRate)
 	h.countMissesLocked(n, req, misses, false /* lookup */)
 }
 

@@ -80,8 +80,8 @@ func TestEachTokenCountsOnce(t *testing.T) {
 		{"a gap ends a prefix", func(e engineCalls) { e.store(5, 10); e.lookup(prefix); e.read(4, prefix) }, 4, 6},
 		{"a gap in a set", func(e engineCalls) { e.store(5, 10); e.lookup(set); e.read(10, set) }, 9, 1},
 		{"uncounted", func(e engineCalls) {
-			e.lookup(tier.FetchRequest{Uncounted: true})
-			e.read(10, tier.FetchRequest{Uncounted: true})
+			e.lookup(tier.FetchRequest{SkipHitStats: true})
+			e.read(10, tier.FetchRequest{SkipHitStats: true})
 		}, 0, 0},
 		{"migration", func(e engineCalls) { e.read(10, tier.FetchRequest{Migration: true}) }, 0, 0},
 	} {
@@ -120,7 +120,7 @@ func TestPrefillTimeSavedPrefersTheEngineRate(t *testing.T) {
 	e.read(4, tier.FetchRequest{PrefillRate: 8})
 
 	tokens := 4 * float64(e.ns.Layout.BlockTokens)
-	if got := e.Traffic()[0].PrefillSaved; got != tokens/2+tokens/8 {
+	if got := e.Traffic()[0].PrefillSavedSeconds; got != tokens/2+tokens/8 {
 		t.Errorf("got %v s saved, want %v", got, tokens/2+tokens/8)
 	}
 }
@@ -222,7 +222,7 @@ func TestGroupFetchCreditsBlocksInHBM(t *testing.T) {
 	cache := openCache(t, singlePartNamespace(pageBytes), mib, cfg)
 	e := engineCalls{cache, promptHashes(1, 3)}
 	e.store(0, 3)
-	e.read(1, tier.FetchRequest{Target: paging.TierHBM, Uncounted: true})
+	e.read(1, tier.FetchRequest{Target: paging.TierHBM, SkipHitStats: true})
 	e.read(3, tier.FetchRequest{ForGroup: true})
 
 	got, tokens := cache.Traffic()[0].HitTokens, int64(cache.ns.Layout.BlockTokens)

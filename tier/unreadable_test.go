@@ -56,8 +56,8 @@ func TestRewriteBlockOnUnresponsiveDisk(t *testing.T) {
 		}
 
 		pinned, err := cache.Fetch(t.Context(), tier.FetchRequest{Namespace: cache.nsID, Hashes: hashes})
-		if err != nil || pinned.Usable != len(hashes) || !slices.Equal(pinned.Page(0, 0), other) {
-			t.Fatalf("got %d usable blocks from disk, want 8 with the new block 0; error: %v", pinned.Usable, err)
+		if err != nil || pinned.UsableBlocks != len(hashes) || !slices.Equal(pinned.Page(0, 0), other) {
+			t.Fatalf("got %d usable blocks from disk, want 8 with the new block 0; error: %v", pinned.UsableBlocks, err)
 		}
 
 		pinned.Release()

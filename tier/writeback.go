@@ -456,8 +456,8 @@ func (f *flusher) finishBlockLocked(batch *flushBatch, fb flushedBlock, refs []R
 	// Decide whether the block needs another write, and how urgently.
 	switch {
 	case written:
-		c.metrics.StoredBlocks++
-		c.metrics.StoredBytes += fb.ns.pageBytesOf(fb.parts)
+		c.metrics.FlushedBlocks++
+		c.metrics.FlushedBytes += fb.ns.pageBytesOf(fb.parts)
 		if next < flushNow && fb.handled.Contains(c.partsMissingBelow(c.ram, b)) {
 			next = notDirty
 		}

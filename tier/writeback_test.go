@@ -112,9 +112,9 @@ func TestWritePressure(t *testing.T) {
 		if got := cache.countOnDisk(hashes); got != 200 {
 			t.Errorf("%d of 200 blocks on disk", got)
 		}
-		if m := cache.Metrics(); m.EvictedUncopied != 0 || m.StoredBlocks != 200 || m.EvictedBlocks == 0 {
+		if m := cache.Metrics(); m.EvictedLastCopies != 0 || m.FlushedBlocks != 200 || m.EvictedBlocks == 0 {
 			t.Errorf("got %d blocks evicted, %d of them unflushed, and %d flushed; want some, 0 and 200",
-				m.EvictedBlocks, m.EvictedUncopied, m.StoredBlocks)
+				m.EvictedBlocks, m.EvictedLastCopies, m.FlushedBlocks)
 		}
 	})
 }
@@ -161,17 +161,17 @@ func TestBypass(t *testing.T) {
 		}
 
 		m := cache.Metrics()
-		if !m.Bypassed || m.EvictedUncopied < 200-ramPages || m.NotDurableBlocks != 20 {
+		if !m.Bypassed || m.EvictedLastCopies < 200-ramPages || m.NotDurableBlocks != 20 {
 			t.Errorf("bypassed %v, %d evicted without a copy, %d not durable; want true, most and 20",
-				m.Bypassed, m.EvictedUncopied, m.NotDurableBlocks)
+				m.Bypassed, m.EvictedLastCopies, m.NotDurableBlocks)
 		}
 
 		disk.SetStore(nil)
 		disk.SetUsage(nil)
 		time.Sleep(30 * time.Second)
-		if m := cache.Metrics(); m.Bypassed || m.DirtyBytes != 0 || m.StoredBlocks < ramPages-3 {
+		if m := cache.Metrics(); m.Bypassed || m.DirtyBytes != 0 || m.FlushedBlocks < ramPages-3 {
 			t.Errorf("after recovery: bypassed %v, %d bytes dirty, %d blocks stored; want all of RAM flushed",
-				m.Bypassed, m.DirtyBytes, m.StoredBlocks)
+				m.Bypassed, m.DirtyBytes, m.FlushedBlocks)
 		}
 	})
 }
@@ -271,19 +271,19 @@ func TestDiskEvictedBlocksAreDiscardable(t *testing.T) {
 		}
 
 		// Hits on the first chain bring it back to disk.
-		stored := cache.Metrics().StoredBlocks
+		stored := cache.Metrics().FlushedBlocks
 		for range 2 {
 			cache.fetchPrefixLen(promptHashes(1, 10))
 		}
 
 		time.Sleep(time.Minute)
-		if got := cache.Metrics().StoredBlocks - stored; got < 8 || cache.countOnDisk(promptHashes(1, 10)) < 8 {
+		if got := cache.Metrics().FlushedBlocks - stored; got < 8 || cache.countOnDisk(promptHashes(1, 10)) < 8 {
 			t.Errorf("%d of the 10 blocks that were used again were written again", got)
 		}
 
 		// The blocks that it displaced leave RAM without being flushed again.
 		cache.putPrefix(promptHashes(3, ramPages-3))
-		if m := cache.Metrics(); m.EvictedUncopied == 0 {
+		if m := cache.Metrics(); m.EvictedLastCopies == 0 {
 			t.Errorf("no block was evicted without a disk copy: %+v", m)
 		}
 	})
@@ -422,8 +422,8 @@ func TestDirtyBlocksAreFlushedBeforeEviction(t *testing.T) {
 			}
 		}
 
-		if m := cache.Metrics(); m.EvictedUncopied != 0 || m.EvictedBlocks == 0 {
-			t.Errorf("%d blocks evicted, %d of them without a copy", m.EvictedBlocks, m.EvictedUncopied)
+		if m := cache.Metrics(); m.EvictedLastCopies != 0 || m.EvictedBlocks == 0 {
+			t.Errorf("%d blocks evicted, %d of them without a copy", m.EvictedBlocks, m.EvictedLastCopies)
 		}
 		if got := cache.fetchPrefixLen(old); got != 5 {
 			t.Errorf("%d of 5 dirty blocks are left", got)

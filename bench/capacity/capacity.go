@@ -27,11 +27,11 @@ type Assumptions struct {
 	Route         string `json:"route"` // one of sim.Routes
 	Policy        string `json:"policy"`
 
-	PrefillTokens  float64 `json:"prefill_tokens_per_s"`
-	GPULoadBytes   int64   `json:"gpu_load_bytes_per_s"` // RAM to GPU
-	DiskReadBytes  int64   `json:"nvme_read_bytes_per_s"`
-	DiskWriteBytes int64   `json:"nvme_write_bytes_per_s"`
-	NetworkBytes   int64   `json:"network_bytes_per_s"`
+	PrefillTokensPerSecond float64 `json:"prefill_tokens_per_s"`
+	GPULoadBytes           int64   `json:"gpu_load_bytes_per_s"` // RAM to GPU
+	DiskReadBytes          int64   `json:"nvme_read_bytes_per_s"`
+	DiskWriteBytes         int64   `json:"nvme_write_bytes_per_s"`
+	NetworkBytes           int64   `json:"network_bytes_per_s"`
 }
 
 // Config describes a sweep.
@@ -176,15 +176,15 @@ func (c *Config) predict(p *Point) error {
 	network := seconds(result.RemoteHits, c.NetworkBytes)
 
 	// The loads of one request are counted as if they did not overlap, which understates the saving.
-	p.SavedSeconds = max(0, float64(result.HitTokens)/c.PrefillTokens-gpuLoad-diskRead-network)
+	p.SavedSeconds = max(0, float64(result.HitTokens)/c.PrefillTokensPerSecond-gpuLoad-diskRead-network)
 	if result.InputTokens > 0 {
-		p.SavedFraction = p.SavedSeconds / (float64(result.InputTokens) / c.PrefillTokens)
+		p.SavedFraction = p.SavedSeconds / (float64(result.InputTokens) / c.PrefillTokensPerSecond)
 	}
 
 	// Utilization holds busy seconds at first and is normalized below. A trace without timestamps
 	// has no duration, so pick the busiest stage before normalizing.
 	p.Stages = []Stage{
-		{"prefill", float64(result.InputTokens-result.HitTokens) / c.PrefillTokens},
+		{"prefill", float64(result.InputTokens-result.HitTokens) / c.PrefillTokensPerSecond},
 		{"gpu load", gpuLoad},
 		{"nvme read", diskRead},
 		{"nvme write", seconds(result.DiskWrites, c.DiskWriteBytes)},

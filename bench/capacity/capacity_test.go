@@ -45,7 +45,7 @@ func twoPassConfig(target float64) Config {
 		TraceName: "<cycle>", RAM: []int64{200 << 20, 20 << 20}, NVMe: []int64{0, 100 << 20}, TargetHitRate: target,
 		Assumptions: Assumptions{
 			BytesPerToken: 1 << 10, BlockTokens: 1 << 10, Nodes: 1, Route: sim.RoutePrefix, Policy: "lru",
-			PrefillTokens: 10 << 10, GPULoadBytes: 100 << 20, DiskReadBytes: 50 << 20, DiskWriteBytes: 1 << 20,
+			PrefillTokensPerSecond: 10 << 10, GPULoadBytes: 100 << 20, DiskReadBytes: 50 << 20, DiskWriteBytes: 1 << 20,
 			NetworkBytes: 1,
 		},
 	}

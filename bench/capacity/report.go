@@ -32,7 +32,7 @@ func (r *Report) Inputs() []string {
 		fmt.Sprintf("trace: %s, %d requests in %v, blocks of %d tokens", r.Trace, r.Requests, duration(r.Seconds),
 			a.BlockTokens),
 		fmt.Sprintf("model: %s per token, prefill at %.0f tokens/s per node", units.FormatBytes(a.BytesPerToken),
-			a.PrefillTokens),
+			a.PrefillTokensPerSecond),
 		fmt.Sprintf("cluster: %s, %s routing, %s policy", units.Count(a.Nodes, "node"), a.Route, a.Policy),
 		fmt.Sprintf("per node: GPU load %s/s, NVMe read %s/s and write %s/s, network %s/s",
 			units.FormatBytes(a.GPULoadBytes), units.FormatBytes(a.DiskReadBytes),

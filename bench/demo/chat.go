@@ -208,7 +208,7 @@ func (l *chatLoad) openSession(ctx context.Context, c *conversation) (*client.Se
 func (l *chatLoad) servePrompt(ctx context.Context, engine *client.Client, hashes []paging.BlockHash) error {
 	request := client.FetchRequest{Namespace: l.namespace, Hashes: hashes, Timeout: time.Second}
 	if l.model.device != "" {
-		request.Wanted = client.TierHBM
+		request.TargetTier = client.TierHBM
 	}
 	lease, err := engine.Fetch(ctx, request)
 	if err != nil {
@@ -220,7 +220,7 @@ func (l *chatLoad) servePrompt(ctx context.Context, engine *client.Client, hashe
 	writer := workload.Engine{
 		Client: engine, Namespace: l.namespace, Parts: 1, Ledger: workload.NewLedger(), Stats: &workload.Stats{},
 	}
-	return writer.Store(ctx, &workload.Chain{Hashes: hashes}, lease.Usable)
+	return writer.Store(ctx, &workload.Chain{Hashes: hashes}, lease.UsableBlocks)
 }
 
 // migrate moves a conversation's session to the next node.
@@ -229,7 +229,7 @@ func (l *chatLoad) migrate(ctx context.Context, c conversation) error {
 		Session:           c.session,
 		To:                l.nodes[(c.node+1)%len(l.nodes)].Name,
 		MaxBytesPerSecond: int64(len(c.hashes)) * l.model.pageBytes / migrationSeconds,
-		Deadline:          migrationInterval - time.Second,
+		Timeout:           migrationInterval - time.Second,
 	}, func(*client.MigrationPlan, *client.MigrationProgress) {})
 	return err
 }

@@ -88,13 +88,13 @@ func RunCluster(ctx context.Context, cfg Config) (*ClusterReport, error) {
 // ClusterReport is the result of "demo --nodes".
 type ClusterReport struct {
 	bench.ReplayReport
-	Nodes               int                  `json:"nodes"`
-	RemoteHitBlocks     int64                `json:"remote_hit_blocks"`     // hits served by a peer
-	HitWithoutDirectory float64              `json:"hit_without_directory"` // standalone baseline
-	ServedDuringOutage  int64                `json:"served_meanwhile"`      // requests served during outages
-	RecoveryMS          float64              `json:"recovery_ms"`           // slowest recovery
-	Outages             []bench.Outage       `json:"outages"`
-	Session             *bench.SessionReport `json:"session"`
+	Nodes                   int                  `json:"nodes"`
+	RemoteHitBlocks         int64                `json:"remote_hit_blocks"`     // hits served by a peer
+	HitRateWithoutDirectory float64              `json:"hit_without_directory"` // standalone baseline
+	ServedDuringOutage      int64                `json:"served_meanwhile"`      // requests served during outages
+	RecoveryMS              float64              `json:"recovery_ms"`           // slowest recovery
+	Outages                 []bench.Outage       `json:"outages"`
+	Session                 *bench.SessionReport `json:"session"`
 
 	standalone *bench.ReplayReport
 }
@@ -108,8 +108,8 @@ func newClusterReport(standalone, clustered *bench.ClusterRun, elapsed time.Dura
 		standalone:         standalone.Report(elapsed),
 	}
 
-	r.RemoteHitBlocks = r.HitByTier.Remote
-	r.HitWithoutDirectory = r.standalone.Hit
+	r.RemoteHitBlocks = r.HitsByTier.Remote
+	r.HitRateWithoutDirectory = r.standalone.HitRate
 	for _, o := range r.Outages {
 		r.RecoveryMS = max(r.RecoveryMS, o.FailoverMS, o.RejoinMS)
 	}
@@ -127,14 +127,22 @@ func (r *ClusterReport) Rows() []report.Row {
 			fmt.Sprintf("%d served, %d while their node was down, %d failed",
 				r.ServedRequests, r.UnavailableRequests, r.FailedRequests),
 		),
-		report.NewRow("hit rate, blocks", report.FormatFraction(r.Hit),
-			fmt.Sprintf("upper bound %s (%d of %d blocks)", report.FormatFraction(r.BestHit), r.HitBlocks, r.Blocks)),
-		report.NewRow("  without directory", report.FormatFraction(r.HitWithoutDirectory),
+		report.NewRow(
+			"hit rate, blocks",
+			report.FormatFraction(r.HitRate),
+			fmt.Sprintf(
+				"upper bound %s (%d of %d blocks)",
+				report.FormatFraction(r.MaxHitRate),
+				r.HitBlocks,
+				r.Blocks,
+			),
+		),
+		report.NewRow("  without directory", report.FormatFraction(r.HitRateWithoutDirectory),
 			"baseline: standalone nodes, no kills"),
-		report.NewRow("  from local RAM", fmt.Sprint(r.HitByTier.RAM),
-			report.FormatPercent(r.HitByTier.RAM, r.HitBlocks)),
-		report.NewRow("  from local NVMe", fmt.Sprint(r.HitByTier.NVMe),
-			report.FormatPercent(r.HitByTier.NVMe, r.HitBlocks)),
+		report.NewRow("  from local RAM", fmt.Sprint(r.HitsByTier.RAM),
+			report.FormatPercent(r.HitsByTier.RAM, r.HitBlocks)),
+		report.NewRow("  from local NVMe", fmt.Sprint(r.HitsByTier.NVMe),
+			report.FormatPercent(r.HitsByTier.NVMe, r.HitBlocks)),
 		report.NewRow("  from other nodes", fmt.Sprint(r.RemoteHitBlocks),
 			report.FormatPercent(r.RemoteHitBlocks, r.HitBlocks)),
 	}

@@ -46,8 +46,8 @@ func TestCapacityPredictsReplay(t *testing.T) {
 			}
 
 			got := predicted.Points[0].HitRate
-			t.Logf("predicted %.4f, measured %.4f", got, measured.TokenHit)
-			if math.Abs(got-measured.TokenHit) > 0.01 {
+			t.Logf("predicted %.4f, measured %.4f", got, measured.TokenHitRate)
+			if math.Abs(got-measured.TokenHitRate) > 0.01 {
 				t.Error("the token hit rates differ by more than 0.01")
 			}
 		})

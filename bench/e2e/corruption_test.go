@@ -406,7 +406,7 @@ func (c *sessionCluster) awaitHealthy() (leader int) {
 				return false, nil
 			}
 
-			lowest, highest = min(lowest, s.Cluster.Applied), max(highest, s.Cluster.Applied)
+			lowest, highest = min(lowest, s.Cluster.AppliedIndex), max(highest, s.Cluster.AppliedIndex)
 			if s.Cluster.Role == "leader" {
 				leader = i
 			}

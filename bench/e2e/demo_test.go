@@ -47,7 +47,7 @@ func TestDemoCluster(t *testing.T) {
 	if err := r.Err(); err != nil {
 		t.Errorf("%v\n%+v", err, r)
 	}
-	beatsStandalone := r.HitWithoutDirectory != 0 && r.Hit > r.HitWithoutDirectory
+	beatsStandalone := r.HitRateWithoutDirectory != 0 && r.HitRate > r.HitRateWithoutDirectory
 	if !beatsStandalone || r.RemoteHitBlocks == 0 || r.ServedDuringOutage == 0 {
 		t.Errorf("the cluster did not outperform standalone nodes: %+v", r)
 	}

@@ -32,7 +32,7 @@ func TestDirectoryWorkload(t *testing.T) {
 	}
 
 	for name, value := range map[string]float64{
-		"claims per second":              r.ClaimsPerS,
+		"claims per second":              r.ClaimsPerSecond,
 		"lookup latency":                 r.Lookup512US.P50,
 		"bytes per claim":                r.BytesPerClaim,
 		"propagation delay":              r.VisibleMS.P50,

@@ -56,7 +56,7 @@ func (c *faultCluster) dataDir(i int) string {
 }
 
 // fillDisk temporarily uses up all free space on a node's disk.
-func (c *faultCluster) fillDisk(role bench.KillTarget) (failover, recovery time.Duration) {
+func (c *faultCluster) fillDisk(role bench.OutageTarget) (failover, recovery time.Duration) {
 	outage, err := c.PrepareOutage(c.t.Context(), role)
 	c.must(err)
 	filler := filepath.Join(c.dataDir(outage.Victim), "filler")
@@ -71,7 +71,7 @@ func (c *faultCluster) fillDisk(role bench.KillTarget) (failover, recovery time.
 
 // freezeDisk temporarily blocks all writes to the leader's disk.
 func (c *faultCluster) freezeDisk() (failover, recovery time.Duration) {
-	outage, err := c.PrepareOutage(c.t.Context(), bench.KillLeader)
+	outage, err := c.PrepareOutage(c.t.Context(), bench.TargetLeader)
 	c.must(err)
 	mountPoint := c.dataDir(outage.Victim)
 	c.must(exec.Command("fsfreeze", "--freeze", mountPoint).Run())
@@ -101,11 +101,11 @@ func TestClusterSurvivesDiskFaults(t *testing.T) {
 	startFaultCluster(t, func(_ int, dir string) { mountDisk(t, dir) }).run([]fault{
 		{
 			name:   "disk of a follower full",
-			inject: func(c *faultCluster) (failover, recovery time.Duration) { return c.fillDisk(bench.KillFollower) },
+			inject: func(c *faultCluster) (failover, recovery time.Duration) { return c.fillDisk(bench.TargetFollower) },
 		},
 		{
 			name:   "disk of the leader full",
-			inject: func(c *faultCluster) (failover, recovery time.Duration) { return c.fillDisk(bench.KillLeader) },
+			inject: func(c *faultCluster) (failover, recovery time.Duration) { return c.fillDisk(bench.TargetLeader) },
 		},
 		{name: "log disk of the leader hangs", inject: (*faultCluster).freezeDisk},
 	})

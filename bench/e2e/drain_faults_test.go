@@ -167,15 +167,15 @@ func TestDrainSurvivesFaults(t *testing.T) {
 			continue
 		}
 
-		failed := c.Stats.Failed.Load()
-		wrong := c.Stats.Wrong.Load()
+		failed := c.Stats.FailedRequests.Load()
+		wrong := c.Stats.WrongPages.Load()
 		attempts, recovery := c.drainWithFault(i, i%faultNodes, f)
 		if err := c.Fleet.AwaitStable(t.Context()); err != nil {
 			t.Fatalf("after %s: %v", f.name, err)
 		}
 
-		failed = c.Stats.Failed.Load() - failed
-		wrong = c.Stats.Wrong.Load() - wrong
+		failed = c.Stats.FailedRequests.Load() - failed
+		wrong = c.Stats.WrongPages.Load() - wrong
 		fmt.Fprintf(w, "%s\t%d\t%.2f s\t%d\t%d\n", f.name, attempts, recovery.Seconds(), failed, wrong)
 		if failed != 0 || wrong != 0 {
 			t.Errorf("%s: %d requests failed, %d pages wrong: %v", f.name, failed, wrong, c.Stats.Errors())

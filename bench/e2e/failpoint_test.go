@@ -59,7 +59,7 @@ func TestFailpointIsDetected(t *testing.T) {
 		{"neighbour-page in the cluster demo", "neighbour-page", "demo --nodes 3 -o json", wrongPages},
 		{"reuse-leased-slot", "reuse-leased-slot",
 			"bench replay -o json --block-bytes 4KiB --ram 2MiB --nvme 64MiB --clients 4",
-			func(r *bench.ReplayReport) int64 { return r.WrongPages + r.LostPages }},
+			func(r *bench.ReplayReport) int64 { return r.WrongPages + r.LeaseViolations }},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			var r, control bench.ReplayReport
@@ -115,7 +115,7 @@ func TestFailpointDropClaimReleases(t *testing.T) {
 func TestFailpointSkipTargetCheck(t *testing.T) {
 	var r demo.ClusterReport
 	code := runWithFailpoint(t, "skip-target-check", "demo --nodes 3 -o json", &r)
-	if code != 1 || r.Session == nil || r.Session.Recomputed == 0 {
+	if code != 1 || r.Session == nil || r.Session.RecomputedBlocks == 0 {
 		t.Errorf("exit %d with session %+v, want exit 1 and recomputed blocks", code, r.Session)
 	}
 }

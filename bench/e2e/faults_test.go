@@ -195,11 +195,11 @@ func faults() []fault {
 	return []fault{
 		{
 			name: "SIGKILL of the leader", byDefault: true, takesNodeDown: true,
-			inject: func(c *faultCluster) (failover, recovery time.Duration) { return c.kill(bench.KillLeader) },
+			inject: func(c *faultCluster) (failover, recovery time.Duration) { return c.kill(bench.TargetLeader) },
 		},
 		{
 			name: "SIGKILL of a follower", takesNodeDown: true,
-			inject: func(c *faultCluster) (failover, recovery time.Duration) { return c.kill(bench.KillFollower) },
+			inject: func(c *faultCluster) (failover, recovery time.Duration) { return c.kill(bench.TargetFollower) },
 		},
 		{name: "follower down until declared dead", takesNodeDown: true, inject: (*faultCluster).killUntilDetected},
 		{name: "rolling restart", byDefault: true, takesNodeDown: true, inject: (*faultCluster).rollingRestart},
@@ -255,7 +255,7 @@ func (c *faultCluster) must(err error) {
 func fromMillis(f float64) time.Duration { return time.Duration(f * float64(time.Millisecond)) }
 
 // kill sends SIGKILL to the chosen node and restarts it.
-func (c *faultCluster) kill(target bench.KillTarget) (failover, recovery time.Duration) {
+func (c *faultCluster) kill(target bench.OutageTarget) (failover, recovery time.Duration) {
 	outage, err := c.PrepareOutage(c.t.Context(), target)
 	c.must(err)
 	c.Fleet.Nodes[outage.Victim].BeginOutage()
@@ -298,7 +298,7 @@ const detectionTimeout = 10 * time.Second
 
 // killUntilDetected kills a follower and restarts it once both peers have declared it dead.
 func (c *faultCluster) killUntilDetected() (failover, recovery time.Duration) {
-	outage, err := c.PrepareOutage(c.t.Context(), bench.KillFollower)
+	outage, err := c.PrepareOutage(c.t.Context(), bench.TargetFollower)
 	c.must(err)
 	n := c.Fleet.Nodes[outage.Victim]
 	n.BeginOutage()
@@ -368,7 +368,7 @@ const (
 
 // freezeLeader stops the leader with SIGSTOP for freezeDuration and then resumes it.
 func (c *faultCluster) freezeLeader() (failover, recovery time.Duration) {
-	outage, err := c.PrepareOutage(c.t.Context(), bench.KillLeader)
+	outage, err := c.PrepareOutage(c.t.Context(), bench.TargetLeader)
 	c.must(err)
 	n := c.Fleet.Nodes[outage.Victim]
 	n.BeginOutage()
@@ -388,7 +388,7 @@ func (c *faultCluster) freezeLeader() (failover, recovery time.Duration) {
 // partitionLeader calls disrupt to impair the leader's link and, after faultDuration, heal to
 // restore it. All nodes stay up, so no request may be refused.
 func (c *faultCluster) partitionLeader(disrupt, heal func()) (failover, recovery time.Duration) {
-	outage, err := c.PrepareOutage(c.t.Context(), bench.KillLeader)
+	outage, err := c.PrepareOutage(c.t.Context(), bench.TargetLeader)
 	c.must(err)
 	disrupt()
 	failover = c.timeFailover(outage.Victim)
@@ -399,7 +399,7 @@ func (c *faultCluster) partitionLeader(disrupt, heal func()) (failover, recovery
 
 // changeAddress restarts a follower with a new IP address.
 func (c *faultCluster) changeAddress() (failover, recovery time.Duration) {
-	outage, err := c.PrepareOutage(c.t.Context(), bench.KillFollower)
+	outage, err := c.PrepareOutage(c.t.Context(), bench.TargetFollower)
 	c.must(err)
 	victim := outage.Victim
 	n := c.Fleet.Nodes[victim]
@@ -422,7 +422,7 @@ func (c *faultCluster) changeAddress() (failover, recovery time.Duration) {
 
 // sendGarbage sends random bytes to every peer and gossip port.
 func (c *faultCluster) sendGarbage() (failover, recovery time.Duration) {
-	outage, err := c.PrepareOutage(c.t.Context(), bench.KillLeader)
+	outage, err := c.PrepareOutage(c.t.Context(), bench.TargetLeader)
 	c.must(err)
 	for _, n := range c.Fleet.Nodes {
 		for _, listener := range []string{"peers", "gossip"} {
@@ -442,7 +442,7 @@ func (c *faultCluster) sendGarbage() (failover, recovery time.Duration) {
 
 // joinForeignNode creates a separate cluster and then tries to join its node to this one.
 func (c *faultCluster) joinForeignNode() (failover, recovery time.Duration) {
-	outage, err := c.PrepareOutage(c.t.Context(), bench.KillLeader)
+	outage, err := c.PrepareOutage(c.t.Context(), bench.TargetLeader)
 	c.must(err)
 	cfg := c.Config.Node
 	cfg.Dir = clusterTempDir(c.t)
@@ -494,23 +494,32 @@ func (c *faultCluster) run(all []fault) {
 			continue
 		}
 
-		served := c.Stats.Served.Load()
-		unavailable := c.Stats.Unavailable.Load()
-		failed := c.Stats.Failed.Load()
-		wrong := c.Stats.Wrong.Load()
+		served := c.Stats.ServedRequests.Load()
+		unavailable := c.Stats.UnavailableRequests.Load()
+		failed := c.Stats.FailedRequests.Load()
+		wrong := c.Stats.WrongPages.Load()
 		failover, recovery := f.inject(c)
 		if err := c.Fleet.AwaitStable(t.Context()); err != nil {
 			t.Fatalf("after %s: %v", f.name, err)
 		}
 
-		unavailable = c.Stats.Unavailable.Load() - unavailable
-		failed = c.Stats.Failed.Load() - failed
-		wrong = c.Stats.Wrong.Load() - wrong
-		fmt.Fprintf(w, "%s\t%d\t%d\t%d\t%d\t%.2f s\t%.2f s\n",
-			f.name, c.Stats.Served.Load()-served, unavailable, failed, wrong, failover.Seconds(), recovery.Seconds())
-		if failed != 0 || wrong != 0 || c.LostDurable != 0 {
+		unavailable = c.Stats.UnavailableRequests.Load() - unavailable
+		failed = c.Stats.FailedRequests.Load() - failed
+		wrong = c.Stats.WrongPages.Load() - wrong
+		fmt.Fprintf(
+			w,
+			"%s\t%d\t%d\t%d\t%d\t%.2f s\t%.2f s\n",
+			f.name,
+			c.Stats.ServedRequests.Load()-served,
+			unavailable,
+			failed,
+			wrong,
+			failover.Seconds(),
+			recovery.Seconds(),
+		)
+		if failed != 0 || wrong != 0 || c.LostDurableBlocks != 0 {
 			t.Errorf("%s: %d requests failed, %d pages wrong, %d durable blocks lost: %v",
-				f.name, failed, wrong, c.LostDurable, c.Stats.Errors())
+				f.name, failed, wrong, c.LostDurableBlocks, c.Stats.Errors())
 		}
 
 		if !f.takesNodeDown && unavailable != 0 {

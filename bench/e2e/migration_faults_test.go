@@ -136,7 +136,7 @@ func (c *faultCluster) migrateWithFault(number, source int, f migrationFault) (s
 		switch {
 		case err != nil:
 			done <- "unknown: " + err.Error()
-		case last.Moved():
+		case last.Succeeded():
 			done <- "moved"
 		default:
 			done <- last.State + ": " + last.Reason
@@ -226,8 +226,8 @@ func (c *faultCluster) checkSessionUsable(ctx context.Context, node int, session
 		if err != nil {
 			return false, err
 		}
-		e.VerifyPrefix(lease, hashes[:lease.Usable])
-		return lease.Usable == len(hashes), lease.Release(ctx)
+		e.VerifyPrefix(lease, hashes[:lease.UsableBlocks])
+		return lease.UsableBlocks == len(hashes), lease.Release(ctx)
 	}))
 }
 
@@ -243,15 +243,15 @@ func TestMigrationSurvivesFaults(t *testing.T) {
 			continue
 		}
 
-		failed := c.Stats.Failed.Load()
-		wrong := c.Stats.Wrong.Load()
+		failed := c.Stats.FailedRequests.Load()
+		wrong := c.Stats.WrongPages.Load()
 		state, recovery := c.migrateWithFault(i, i%faultNodes, f)
 		if err := c.Fleet.AwaitStable(t.Context()); err != nil {
 			t.Fatalf("after %s: %v", f.name, err)
 		}
 
-		failed = c.Stats.Failed.Load() - failed
-		wrong = c.Stats.Wrong.Load() - wrong
+		failed = c.Stats.FailedRequests.Load() - failed
+		wrong = c.Stats.WrongPages.Load() - wrong
 		fmt.Fprintf(w, "%s\t%s\t%.2f s\t%d\t%d\n", f.name, state, recovery.Seconds(), failed, wrong)
 		if failed != 0 || wrong != 0 {
 			t.Errorf("%s: %d requests failed, %d pages wrong: %v", f.name, failed, wrong, c.Stats.Errors())

@@ -121,7 +121,7 @@ func (n *diskNode) wantHits(what string, hashes []paging.BlockHash, want uint64)
 			}
 			n.must(page.Close())
 		}
-		hits += uint64(lease.Usable)
+		hits += uint64(lease.UsableBlocks)
 		n.must(lease.Release(n.t.Context()))
 	}
 	if hits != want {

@@ -73,13 +73,19 @@ func TestReplayReachesOptimalHitRate(t *testing.T) {
 	}
 
 	r := mustReplay(t, cfg)
-	if r.Hit != r.BestHit || r.TokenHit != r.BestTokenHit {
-		t.Errorf("block and token hit rates = %v and %v, want %v and %v", r.Hit, r.TokenHit, r.BestHit, r.BestTokenHit)
+	if r.HitRate != r.MaxHitRate || r.TokenHitRate != r.MaxTokenHitRate {
+		t.Errorf(
+			"block and token hit rates = %v and %v, want %v and %v",
+			r.HitRate,
+			r.TokenHitRate,
+			r.MaxHitRate,
+			r.MaxTokenHitRate,
+		)
 	}
-	if r.HitByTier.NVMe == 0 || r.BytesByPath.InPlace != r.HitBlocks*cfg.BlockBytes {
-		t.Errorf("got hits %+v and bytes %+v, want NVMe hits and every hit read in place", r.HitByTier, r.BytesByPath)
+	if r.HitsByTier.NVMe == 0 || r.BytesByPath.InPlace != r.HitBlocks*cfg.BlockBytes {
+		t.Errorf("got hits %+v and bytes %+v, want NVMe hits and every hit read in place", r.HitsByTier, r.BytesByPath)
 	}
-	if want := r.HitByTier.NVMe * cfg.BlockBytes; r.BytesByPath.NVMeRead < want ||
+	if want := r.HitsByTier.NVMe * cfg.BlockBytes; r.BytesByPath.NVMeRead < want ||
 		r.BytesByPath.NVMeRead > want+want/10 {
 		t.Errorf("read %d bytes from disk for %d bytes of NVMe hits", r.BytesByPath.NVMeRead, want)
 	}
@@ -125,12 +131,12 @@ func TestReplayWithoutDisk(t *testing.T) {
 	cfg := smallReplay(t)
 	cfg.Node.NVMe = 0
 	r := mustReplay(t, cfg)
-	if r.HitByTier.NVMe != 0 || r.Hit >= r.BestHit {
+	if r.HitsByTier.NVMe != 0 || r.HitRate >= r.MaxHitRate {
 		t.Errorf(
 			"hit rate %v (optimum %v) with hits %+v, want a lower rate and no NVMe hits",
-			r.Hit,
-			r.BestHit,
-			r.HitByTier,
+			r.HitRate,
+			r.MaxHitRate,
+			r.HitsByTier,
 		)
 	}
 }
@@ -242,7 +248,7 @@ func TestPressureBenchmark(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if r.WithDisk.HotRAMHitRate == 0 || r.ColdFetchPages != 16384 || r.ShortBehindUS == 0 {
+	if r.WithDisk.HotRAMHitRate == 0 || r.ColdFetchPages != 16384 || r.ShortBehindLongUS == 0 {
 		t.Errorf("incomplete report: %+v", r)
 	}
 }

@@ -121,7 +121,7 @@ func TestSoak(t *testing.T) {
 	for round, start := 0, time.Now(); time.Since(start) < duration; round++ {
 		fault := c.soakRound(random, round)
 
-		fmt.Fprintf(w, "%v\t%s\t%d", time.Since(start).Round(time.Second), fault, c.Stats.Served.Load())
+		fmt.Fprintf(w, "%v\t%s\t%d", time.Since(start).Round(time.Second), fault, c.Stats.ServedRequests.Load())
 		for node := range faultNodes {
 			use := c.resourceUse(node)
 			fmt.Fprintf(w, "\t%.0f/%.0f/%.0f", use.heapMiB, use.goroutines, use.descriptors)
@@ -132,7 +132,7 @@ func TestSoak(t *testing.T) {
 		fmt.Fprintln(w)
 	}
 
-	if failed, wrong := c.Stats.Failed.Load(), c.Stats.Wrong.Load(); failed != 0 || wrong != 0 {
+	if failed, wrong := c.Stats.FailedRequests.Load(), c.Stats.WrongPages.Load(); failed != 0 || wrong != 0 {
 		t.Errorf("%d requests failed, %d pages wrong: %v", failed, wrong, c.Stats.Errors())
 	}
 	c.verifyAllNodes()

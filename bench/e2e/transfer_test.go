@@ -48,7 +48,7 @@ func TestTransferWorkloads(t *testing.T) {
 			if err := r.Err(); err != nil {
 				t.Error(err)
 			}
-			measured := r.BytesPerS > 0 && r.TCPVerifiedBytesPerS > 0 && r.RatioToTCP > 0 && r.CPURatio >= 0
+			measured := r.BytesPerSecond > 0 && r.TCPVerifiedBytesPerSecond > 0 && r.RatioToTCP > 0 && r.CPURatio >= 0
 			if r.Bytes != 32<<20 || !measured {
 				t.Errorf("got %+v, want 32 MiB transferred and positive rates", r)
 			}
@@ -71,7 +71,7 @@ func TestDiskWorkload(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if r.Err() != nil || r.BytesPerS <= 0 || r.RawBytesPerS <= 0 {
+	if r.Err() != nil || r.BytesPerSecond <= 0 || r.RawBytesPerSecond <= 0 {
 		t.Errorf("got %+v, want no wrong pages and positive rates", r)
 	}
 }
@@ -121,7 +121,7 @@ func TestPeerConnectionsSetting(t *testing.T) {
 	testutil.Eventually(t, "the second node to fetch every page", func() bool {
 		lease, err := clients[1].Fetch(ctx,
 			client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: workload.FetchTimeout})
-		return err == nil && lease.Release(ctx) == nil && lease.Usable == len(hashes)
+		return err == nil && lease.Release(ctx) == nil && lease.UsableBlocks == len(hashes)
 	})
 
 	testutil.Eventually(t, "all connections to the source to be open", func() bool {

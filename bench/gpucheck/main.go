@@ -39,14 +39,14 @@ type result struct {
 
 // attentionResult is the result of one decode benchmark.
 type attentionResult struct {
-	Type      string  `json:"type"`
-	Batch     int     `json:"batch"`
-	Tokens    int     `json:"tokens"`
-	KVBytes   int64   `json:"kv_bytes"`
-	FirstMS   float64 `json:"first_ms"` // includes JIT compilation
-	MS        float64 `json:"ms"`       // the best of several
-	BytesPerS float64 `json:"bytes_per_s"`
-	RelErr    float64 `json:"relerr"` // error against float64 on a small input of the same shape
+	Type           string  `json:"type"`
+	Batch          int     `json:"batch"`
+	Tokens         int     `json:"tokens"`
+	KVBytes        int64   `json:"kv_bytes"`
+	FirstMS        float64 `json:"first_ms"` // includes JIT compilation
+	MS             float64 `json:"ms"`       // the best of several
+	BytesPerSecond float64 `json:"bytes_per_s"`
+	RelErr         float64 `json:"relerr"` // error against float64 on a small input of the same shape
 }
 
 // tolerance allows for the GPU's approximate exponentials.
@@ -131,7 +131,7 @@ func run(ctx context.Context, o options) *result {
 	}
 
 	// After a failed probe, the device list may be incomplete.
-	supportsBatches := o.ordinal < len(r.Probe.Devices) && r.Probe.Devices[o.ordinal].Batches
+	supportsBatches := o.ordinal < len(r.Probe.Devices) && r.Probe.Devices[o.ordinal].BatchCopies
 	r.CopyMethods, err = measureCopyMethods(ctx, o, supportsBatches)
 	fail("copy methods", err)
 	for _, t := range []gpu.DType{gpu.BF16, gpu.FP16, gpu.FP32} {
@@ -264,7 +264,7 @@ func measureAttention(ctx context.Context, d gpu.Device, t gpu.DType, scale int6
 		result.MS = min(result.MS, took)
 	}
 
-	result.BytesPerS = float64(result.KVBytes) / result.MS * 1e3
+	result.BytesPerSecond = float64(result.KVBytes) / result.MS * 1e3
 	if err := c.free(); err != nil {
 		return nil, err
 	}

@@ -167,13 +167,13 @@ func (e *Engine) decodeLease(ctx context.Context, lease *client.Lease, hashes []
 		return err
 	}
 
-	e.Stats.Decoded.Add(1)
+	e.Stats.DecodedRequests.Add(1)
 	e.Stats.recordRelErr(relErr)
 
 	// The negated comparison also rejects NaN.
 	if !(relErr <= DecodeTolerance) {
 		e.Stats.WrongDecodes.Add(1)
-		e.Stats.Wrong.Add(1)
+		e.Stats.WrongPages.Add(1)
 		e.Stats.RecordError("attention over %d blocks: relative error %.2g exceeds %.0g", rows, relErr, DecodeTolerance)
 	}
 	return nil

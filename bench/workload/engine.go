@@ -40,8 +40,8 @@ type Engine struct {
 	Ledger     *Ledger
 	Stats      *Stats
 	Parts      int                // pages per block
-	Streamed   bool               // pages are streamed instead of read in place
-	WantedTier client.Tier        // tier to fetch pages to
+	Remote     bool               // pages are streamed instead of read in place
+	TargetTier client.Tier        // tier to fetch pages to
 	Decoder    *Decoder           // nil disables decoding
 	Stored     []paging.BlockHash // blocks committed by this engine
 }
@@ -67,12 +67,12 @@ func (e *Engine) RunRequest(ctx context.Context, node *harness.Node, c *Chain) b
 	err := e.serve(ctx, c)
 	switch {
 	case err == nil:
-		e.Stats.Served.Add(1)
+		e.Stats.ServedRequests.Add(1)
 	case errors.Is(err, paging.ErrUnavailable) && node.WasDown(stateBefore):
 		// ErrUnavailable is expected only if the request overlapped a planned outage.
-		e.Stats.Unavailable.Add(1)
+		e.Stats.UnavailableRequests.Add(1)
 	default:
-		e.Stats.Failed.Add(1)
+		e.Stats.FailedRequests.Add(1)
 		e.Stats.RecordError("request: %v", err)
 	}
 	return err == nil
@@ -89,11 +89,11 @@ func (e *Engine) serve(ctx context.Context, c *Chain) error {
 	if err != nil {
 		return err
 	}
-	if prefix.Usable == 0 {
+	if prefix.UsableBlocks == 0 {
 		return e.Store(ctx, c, 0)
 	}
 
-	lease, err := e.fetch(ctx, c.Hashes[:prefix.Usable])
+	lease, err := e.fetch(ctx, c.Hashes[:prefix.UsableBlocks])
 	if err != nil {
 		return err
 	}
@@ -118,7 +118,7 @@ func (e *Engine) serve(ctx context.Context, c *Chain) error {
 	// Storing may have triggered eviction, which must not affect leased pages.
 	e.reverify(lease, c.Hashes[:hits])
 	if err := lease.Release(ctx); err != nil {
-		e.Stats.Lost.Add(1)
+		e.Stats.LeaseViolations.Add(1)
 		return err
 	}
 	return nil
@@ -128,11 +128,11 @@ func (e *Engine) serve(ctx context.Context, c *Chain) error {
 func (e *Engine) fetch(ctx context.Context, hashes []paging.BlockHash) (*client.Lease, error) {
 	start := time.Now()
 	lease, err := e.Client.Fetch(ctx,
-		client.FetchRequest{Namespace: e.Namespace, Hashes: hashes, Wanted: e.WantedTier, Timeout: FetchTimeout})
+		client.FetchRequest{Namespace: e.Namespace, Hashes: hashes, TargetTier: e.TargetTier, Timeout: FetchTimeout})
 	if err != nil {
 		return nil, err
 	}
-	e.Stats.Fetch.Add(time.Since(start))
+	e.Stats.FetchLatency.Add(time.Since(start))
 	e.countCorruptMisses(lease)
 	return lease, nil
 }
@@ -140,8 +140,8 @@ func (e *Engine) fetch(ctx context.Context, hashes []paging.BlockHash) (*client.
 // countCorruptMisses counts the misses that the node attributes to damaged data.
 func (e *Engine) countCorruptMisses(lease *client.Lease) {
 	for _, s := range lease.Misses {
-		if s.Reason == client.ReasonCorrupt || s.Reason == client.ReasonIdentity {
-			e.Stats.Corrupt.Add(int64(s.Count))
+		if s.Reason == client.ReasonCorrupt || s.Reason == client.ReasonWrongPage {
+			e.Stats.CorruptPages.Add(int64(s.Count))
 		}
 	}
 }
@@ -149,12 +149,12 @@ func (e *Engine) countCorruptMisses(lease *client.Lease) {
 // VerifyPrefix verifies the leased prefix and returns the number of leading blocks that are
 // correct.
 func (e *Engine) VerifyPrefix(lease *client.Lease, hashes []paging.BlockHash) int {
-	for row := range lease.Usable {
+	for row := range lease.UsableBlocks {
 		if !e.verifyBlock(lease, row, hashes[row]) {
 			return row
 		}
 	}
-	return lease.Usable
+	return lease.UsableBlocks
 }
 
 // verifyBlock verifies the pages of one row.
@@ -169,15 +169,15 @@ func (e *Engine) verifyBlock(lease *client.Lease, row int, hash paging.BlockHash
 		if !e.verifyPage(view, hash, part) {
 			return false
 		}
-		if e.Streamed {
-			e.Stats.Read.Add(n)
+		if e.Remote {
+			e.Stats.StreamReadBytes.Add(n)
 		} else {
-			e.Stats.InPlace.Add(n)
+			e.Stats.InPlaceBytes.Add(n)
 		}
 	}
 
 	if e.Ledger.isPhantom(hash) {
-		e.Stats.Phantom.Add(1)
+		e.Stats.PhantomBlocks.Add(1)
 		e.Stats.RecordError("uncommitted block %s was served", hash.Short())
 		return false
 	}
@@ -189,12 +189,12 @@ func (e *Engine) verifyPage(view client.View, hash paging.BlockHash, part int) b
 	mismatch := e.Content.Check(view.Bytes(), e.PageID(hash, part))
 	if err := view.Close(); err != nil {
 		// The node must not reuse a leased page while the client is attached.
-		e.Stats.Lost.Add(1)
+		e.Stats.LeaseViolations.Add(1)
 		e.Stats.RecordError("block %s changed while leased: %v", hash.Short(), err)
 		return false
 	}
 	if mismatch >= 0 {
-		e.Stats.Wrong.Add(1)
+		e.Stats.WrongPages.Add(1)
 		e.Stats.RecordError("block %s part %d: wrong bytes at offset %d", hash.Short(), part, mismatch)
 		return false
 	}
@@ -222,7 +222,7 @@ func (e *Engine) Store(ctx context.Context, c *Chain, from int) error {
 			return err
 		}
 		if done == 0 {
-			e.Stats.Refused.Add(int64(len(c.Hashes) - next))
+			e.Stats.RefusedBlocks.Add(int64(len(c.Hashes) - next))
 			return nil
 		}
 		next += done
@@ -235,7 +235,7 @@ func (e *Engine) Store(ctx context.Context, c *Chain, from int) error {
 func (e *Engine) storeBatch(ctx context.Context, c *Chain, next int) (handled int, err error) {
 	hashes := c.Hashes[next:]
 	reservation, err := e.Client.Reserve(ctx,
-		client.ReserveRequest{Namespace: e.Namespace, Hashes: hashes, First: next, Timeout: ReserveTimeout})
+		client.ReserveRequest{Namespace: e.Namespace, Hashes: hashes, FirstBlock: next, Timeout: ReserveTimeout})
 	if err != nil {
 		return 0, err
 	}
@@ -259,11 +259,11 @@ func (e *Engine) storeBatch(ctx context.Context, c *Chain, next int) (handled in
 		return 0, err
 	}
 
-	e.Stats.Commit.Add(time.Since(start))
-	if e.Streamed {
-		e.Stats.Written.Add(bytes)
+	e.Stats.CommitLatency.Add(time.Since(start))
+	if e.Remote {
+		e.Stats.StreamWrittenBytes.Add(bytes)
 	} else {
-		e.Stats.Staged.Add(bytes)
+		e.Stats.StagedBytes.Add(bytes)
 	}
 	return handled, e.recordCommit(reservation, hashes, outcomes, c.Durable)
 }
@@ -305,14 +305,14 @@ func (e *Engine) recordCommit(
 		switch o {
 		case client.OutcomeDuplicateDivergent:
 			// All writers generate identical content, so divergence means corruption.
-			e.Stats.Wrong.Add(1)
+			e.Stats.WrongPages.Add(1)
 			e.Stats.RecordError("block %s: the node reports divergent content", hash.Short())
 		case client.OutcomeCommitted, client.OutcomeNotDurable, client.OutcomeDuplicate:
 			e.Ledger.finishCommit(hash, durable && o == client.OutcomeCommitted)
 			e.Stored = append(e.Stored, hash)
-			e.Stats.Committed.Add(1)
+			e.Stats.CommittedBlocks.Add(1)
 			if durable && o == client.OutcomeCommitted {
-				e.Stats.Durable.Add(1)
+				e.Stats.DurableBlocks.Add(1)
 			}
 		default:
 			return fmt.Errorf("commit of block %s: %v", hash.Short(), o)
@@ -362,7 +362,7 @@ func (e *Engine) auditBatch(ctx context.Context, hashes []paging.BlockHash) (rec
 			if e.verifyBlock(lease, row, hash) {
 				recovered++
 			}
-		case e.Ledger.isDurable(hash) && reasons[row] != client.ReasonCorrupt && reasons[row] != client.ReasonIdentity:
+		case e.Ledger.isDurable(hash) && reasons[row] != client.ReasonCorrupt && reasons[row] != client.ReasonWrongPage:
 			lostDurable++
 			e.Stats.RecordError("durable block %s is missing: %v", hash.Short(), reasons[row])
 		}

@@ -14,25 +14,25 @@ const maxErrors = 5
 // Stats aggregates the results of all engines in a run. It is safe for concurrent use.
 type Stats struct {
 	// Requests by outcome. A request is unavailable if it failed during a planned outage.
-	Served, Unavailable, Failed atomic.Int64
+	ServedRequests, UnavailableRequests, FailedRequests atomic.Int64
 
 	Blocks, Tokens       atomic.Int64    // requested
 	HitBlocks, HitTokens atomic.Int64    // fetched and verified
 	HitsByTier           [5]atomic.Int64 // blocks, by client.Tier
 
-	Wrong   atomic.Int64 // pages with wrong contents
-	Lost    atomic.Int64 // pages that the node reused while they were leased
-	Phantom atomic.Int64 // blocks that were served but never committed
-	Corrupt atomic.Int64 // misses that the node attributed to damaged data
+	WrongPages      atomic.Int64 // pages with wrong contents
+	LeaseViolations atomic.Int64 // pages that the node reused while they were leased
+	PhantomBlocks   atomic.Int64 // blocks that were served but never committed
+	CorruptPages    atomic.Int64 // misses that the node attributed to damaged data
 
-	Committed, Durable atomic.Int64 // blocks stored, and how many of them durably
-	Refused            atomic.Int64 // blocks rejected for lack of space
+	CommittedBlocks, DurableBlocks atomic.Int64 // blocks stored, and how many of them durably
+	RefusedBlocks                  atomic.Int64 // blocks rejected for lack of space
 
-	InPlace, Staged atomic.Int64 // bytes read and written through shared memory
-	Read, Written   atomic.Int64 // bytes read and written over a stream
+	InPlaceBytes, StagedBytes           atomic.Int64 // bytes read and written through shared memory
+	StreamReadBytes, StreamWrittenBytes atomic.Int64 // bytes read and written over a stream
 
-	Fetch, Commit         report.Latency
-	Decoded, WrongDecodes atomic.Int64 // requests decoded with attention in place
+	FetchLatency, CommitLatency   report.Latency
+	DecodedRequests, WrongDecodes atomic.Int64 // requests decoded with attention in place
 
 	mu          sync.Mutex
 	firstErrors []string

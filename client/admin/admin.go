@@ -97,25 +97,25 @@ type ConfigValue struct {
 
 // TierStatus is the usage and health of a tier.
 type TierStatus struct {
-	Tier          string  `json:"tier"`
-	Device        string  `json:"device"` // for HBM: "cuda", or "host" if emulated
-	State         string  `json:"state"`
-	Problem       string  `json:"problem"`
-	Policy        string  `json:"policy"`
-	BudgetBytes   uint64  `json:"budget_bytes"`
-	CapacityBytes uint64  `json:"capacity_bytes"` // allocated extents or segments
-	PageBytes     uint64  `json:"page_bytes"`
-	InFlightBytes uint64  `json:"in_flight_bytes"`
-	LeasedBytes   uint64  `json:"leased_bytes"`
-	FreeBytes     uint64  `json:"free_bytes"`
-	Pages         uint64  `json:"pages"`
-	Blocks        uint64  `json:"blocks"`
-	HitBlocks     uint64  `json:"hit_blocks"`
-	EvictedBlocks uint64  `json:"evicted_blocks"`
-	CorruptPages  uint64  `json:"corrupt_pages"`
-	IOErrors      uint64  `json:"io_errors"`
-	Queue         uint64  `json:"queue"`  // length of the write-back queue
-	Loaded        float64 `json:"loaded"` // fraction of the index loaded at startup
+	Tier           string  `json:"tier"`
+	Device         string  `json:"device"` // for HBM: "cuda", or "host" if emulated
+	State          string  `json:"state"`
+	Problem        string  `json:"problem"`
+	Policy         string  `json:"policy"`
+	BudgetBytes    uint64  `json:"budget_bytes"`
+	CapacityBytes  uint64  `json:"capacity_bytes"` // allocated extents or segments
+	PageBytes      uint64  `json:"page_bytes"`
+	InFlightBytes  uint64  `json:"in_flight_bytes"`
+	LeasedBytes    uint64  `json:"leased_bytes"`
+	FreeBytes      uint64  `json:"free_bytes"`
+	Pages          uint64  `json:"pages"`
+	Blocks         uint64  `json:"blocks"`
+	HitBlocks      uint64  `json:"hit_blocks"`
+	EvictedBlocks  uint64  `json:"evicted_blocks"`
+	CorruptPages   uint64  `json:"corrupt_pages"`
+	IOErrors       uint64  `json:"io_errors"`
+	QueueLength    uint64  `json:"queue"`  // length of the write-back queue
+	LoadedFraction float64 `json:"loaded"` // fraction of the index loaded at startup
 
 	// NVMe tier only.
 	DroppedWritebacks uint64       `json:"dropped_writebacks"` // dirty blocks that never reached a disk
@@ -130,7 +130,7 @@ type DiskStatus struct {
 	Path                  string  `json:"path"`
 	State                 string  `json:"state"` // "loading", "ready", "bypass" or "failed"
 	Problem               string  `json:"problem"`
-	Loaded                float64 `json:"loaded"`
+	LoadedFraction        float64 `json:"loaded"`
 	BudgetBytes           uint64  `json:"budget_bytes"`
 	PageBytes             uint64  `json:"page_bytes"`
 	Pages                 uint64  `json:"pages"`
@@ -146,19 +146,19 @@ type DiskStatus struct {
 
 // BlockInfo describes a stored block.
 type BlockInfo struct {
-	Namespace string        `json:"namespace"` // id, hex
-	Name      string        `json:"name"`      // block hash, hex
-	Tenant    string        `json:"tenant"`
-	Model     string        `json:"model"`
-	Tiers     []paging.Tier `json:"tiers"` // fastest first
-	Parts     []uint64      `json:"parts"` // bit mask in 64-bit words, lowest first
-	Bytes     uint64        `json:"bytes"`
-	Position  uint32        `json:"position"` // in its chain
-	Hits      uint32        `json:"hits"`
-	Priority  uint32        `json:"priority"`
-	Leases    uint32        `json:"leases"`
-	IdleS     float64       `json:"idle_s"`
-	RetainedS float64       `json:"retained_s"` // remaining retention in seconds, or 0
+	Namespace       string        `json:"namespace"` // id, hex
+	Name            string        `json:"name"`      // block hash, hex
+	Tenant          string        `json:"tenant"`
+	Model           string        `json:"model"`
+	Tiers           []paging.Tier `json:"tiers"` // fastest first
+	Parts           []uint64      `json:"parts"` // bit mask in 64-bit words, lowest first
+	Bytes           uint64        `json:"bytes"`
+	Position        uint32        `json:"position"` // in its chain
+	Hits            uint32        `json:"hits"`
+	Priority        uint32        `json:"priority"`
+	Leases          uint32        `json:"leases"`
+	IdleSeconds     float64       `json:"idle_s"`
+	RetainedSeconds float64       `json:"retained_s"` // remaining retention in seconds, or 0
 }
 
 // PageInfo is one stored copy of a page.
@@ -169,7 +169,7 @@ type PageInfo struct {
 	Bytes    uint64      `json:"bytes"`
 	Checksum string      `json:"checksum"` // 16 hex digits
 	Tier     paging.Tier `json:"tier"`
-	Place    string      `json:"place"`             // location, such as "extent 3 offset 4096"
+	Location string      `json:"place"`             // location, such as "extent 3 offset 4096"
 	Verdict  string      `json:"verdict,omitempty"` // after verification: "ok" or the failure
 }
 
@@ -221,7 +221,7 @@ func decodeDisks(in []*kvtierv1.DiskStatus) []DiskStatus {
 			Path:                  d.GetPath(),
 			State:                 d.GetState(),
 			Problem:               d.GetProblem(),
-			Loaded:                d.GetLoaded(),
+			LoadedFraction:        d.GetLoaded(),
 			BudgetBytes:           d.GetBudgetBytes(),
 			PageBytes:             d.GetPageBytes(),
 			Pages:                 d.GetPages(),
@@ -243,25 +243,25 @@ func decodeTiers(in []*kvtierv1.TierStatus) []TierStatus {
 	out := make([]TierStatus, len(in))
 	for i, t := range in {
 		out[i] = TierStatus{
-			Tier:          paging.Tier(t.GetTier()).String(),
-			Device:        t.GetDevice(),
-			State:         t.GetState(),
-			Problem:       t.GetProblem(),
-			Policy:        t.GetPolicy(),
-			BudgetBytes:   t.GetBudgetBytes(),
-			CapacityBytes: t.GetCapacityBytes(),
-			PageBytes:     t.GetPageBytes(),
-			InFlightBytes: t.GetInFlightBytes(),
-			LeasedBytes:   t.GetLeasedBytes(),
-			FreeBytes:     t.GetFreeBytes(),
-			Pages:         t.GetPages(),
-			Blocks:        t.GetBlocks(),
-			HitBlocks:     t.GetHitBlocks(),
-			EvictedBlocks: t.GetEvictedBlocks(),
-			CorruptPages:  t.GetCorruptPages(),
-			IOErrors:      t.GetIoErrors(),
-			Queue:         t.GetQueue(),
-			Loaded:        t.GetLoaded(),
+			Tier:           paging.Tier(t.GetTier()).String(),
+			Device:         t.GetDevice(),
+			State:          t.GetState(),
+			Problem:        t.GetProblem(),
+			Policy:         t.GetPolicy(),
+			BudgetBytes:    t.GetBudgetBytes(),
+			CapacityBytes:  t.GetCapacityBytes(),
+			PageBytes:      t.GetPageBytes(),
+			InFlightBytes:  t.GetInFlightBytes(),
+			LeasedBytes:    t.GetLeasedBytes(),
+			FreeBytes:      t.GetFreeBytes(),
+			Pages:          t.GetPages(),
+			Blocks:         t.GetBlocks(),
+			HitBlocks:      t.GetHitBlocks(),
+			EvictedBlocks:  t.GetEvictedBlocks(),
+			CorruptPages:   t.GetCorruptPages(),
+			IOErrors:       t.GetIoErrors(),
+			QueueLength:    t.GetQueue(),
+			LoadedFraction: t.GetLoaded(),
 
 			DroppedWritebacks: t.GetDroppedWritebacks(),
 			Disks:             decodeDisks(t.GetDisks()),
@@ -309,19 +309,19 @@ func (c *Client) Blocks(ctx context.Context, r BlocksRequest) ([]BlockInfo, stri
 // decodeBlock converts a block's description from its wire form.
 func decodeBlock(b *kvtierv1.BlockInfo) BlockInfo {
 	out := BlockInfo{
-		Namespace: hex.EncodeToString(b.GetNamespaceId()),
-		Name:      hex.EncodeToString(b.GetBlockHash()),
-		Tenant:    b.GetTenant(),
-		Model:     b.GetModel(),
-		Tiers:     []paging.Tier{},
-		Parts:     b.GetParts(),
-		Bytes:     b.GetBytes(),
-		Position:  b.GetPosition(),
-		Hits:      b.GetHits(),
-		Priority:  b.GetPriority(),
-		Leases:    b.GetLeases(),
-		IdleS:     b.GetIdle().AsDuration().Seconds(),
-		RetainedS: b.GetRetentionLeft().AsDuration().Seconds(),
+		Namespace:       hex.EncodeToString(b.GetNamespaceId()),
+		Name:            hex.EncodeToString(b.GetBlockHash()),
+		Tenant:          b.GetTenant(),
+		Model:           b.GetModel(),
+		Tiers:           []paging.Tier{},
+		Parts:           b.GetParts(),
+		Bytes:           b.GetBytes(),
+		Position:        b.GetPosition(),
+		Hits:            b.GetHits(),
+		Priority:        b.GetPriority(),
+		Leases:          b.GetLeases(),
+		IdleSeconds:     b.GetIdle().AsDuration().Seconds(),
+		RetainedSeconds: b.GetRetentionLeft().AsDuration().Seconds(),
 	}
 
 	for _, t := range b.GetTiers() {
@@ -349,7 +349,7 @@ func (c *Client) Block(ctx context.Context, name string, verify bool) (BlockInfo
 			Bytes:    p.GetBytes(),
 			Checksum: fmt.Sprintf("%016x", p.GetChecksum()),
 			Tier:     paging.Tier(p.GetTier()),
-			Place:    p.GetLocation(),
+			Location: p.GetLocation(),
 			Verdict:  p.GetVerdict(),
 		}
 	}
@@ -358,17 +358,17 @@ func (c *Client) Block(ctx context.Context, name string, verify bool) (BlockInfo
 
 // AttachmentInfo describes an engine process attached to the node.
 type AttachmentInfo struct {
-	ID           string  `json:"id"` // first 8 hex digits
-	Engine       string  `json:"engine"`
-	Tenant       string  `json:"tenant"`
-	Group        string  `json:"group"`
-	PID          uint32  `json:"pid"`   // 0 if unknown
-	State        string  `json:"state"` // "attached", "orphan" (fd socket only) or "quarantined"
-	Leases       uint64  `json:"leases"`
-	LeasedBytes  uint64  `json:"leased_bytes"`
-	StagingBytes uint64  `json:"staging_bytes"`
-	AgeS         float64 `json:"age_s"`
-	OrphanForS   float64 `json:"orphan_for_s"` // seconds since its stream ended, or 0
+	ID              string  `json:"id"` // first 8 hex digits
+	Engine          string  `json:"engine"`
+	Tenant          string  `json:"tenant"`
+	Group           string  `json:"group"`
+	PID             uint32  `json:"pid"`   // 0 if unknown
+	State           string  `json:"state"` // "attached", "orphan" (fd socket only) or "quarantined"
+	Leases          uint64  `json:"leases"`
+	LeasedBytes     uint64  `json:"leased_bytes"`
+	StagingBytes    uint64  `json:"staging_bytes"`
+	AgeSeconds      float64 `json:"age_s"`
+	OrphanedSeconds float64 `json:"orphan_for_s"` // seconds since its stream ended, or 0
 }
 
 // Attachments lists attached and orphaned clients, oldest first.
@@ -381,17 +381,17 @@ func (c *Client) Attachments(ctx context.Context) ([]AttachmentInfo, error) {
 	out := make([]AttachmentInfo, len(resp.GetAttachments()))
 	for i, attachment := range resp.GetAttachments() {
 		out[i] = AttachmentInfo{
-			ID:           attachment.GetId(),
-			Engine:       attachment.GetEngine(),
-			Tenant:       attachment.GetTenant(),
-			Group:        attachment.GetGroup(),
-			PID:          attachment.GetPid(),
-			State:        attachment.GetState(),
-			Leases:       attachment.GetLeases(),
-			LeasedBytes:  attachment.GetLeasedBytes(),
-			StagingBytes: attachment.GetStagingBytes(),
-			AgeS:         attachment.GetAge().AsDuration().Seconds(),
-			OrphanForS:   attachment.GetOrphanedFor().AsDuration().Seconds(),
+			ID:              attachment.GetId(),
+			Engine:          attachment.GetEngine(),
+			Tenant:          attachment.GetTenant(),
+			Group:           attachment.GetGroup(),
+			PID:             attachment.GetPid(),
+			State:           attachment.GetState(),
+			Leases:          attachment.GetLeases(),
+			LeasedBytes:     attachment.GetLeasedBytes(),
+			StagingBytes:    attachment.GetStagingBytes(),
+			AgeSeconds:      attachment.GetAge().AsDuration().Seconds(),
+			OrphanedSeconds: attachment.GetOrphanedFor().AsDuration().Seconds(),
 		}
 	}
 	return out, nil

@@ -26,9 +26,9 @@ type ClusterStatus struct {
 	Voter               bool   `json:"voter"`
 	Voters              uint32 `json:"voters"`
 	Replicas            uint32 `json:"replicas"`
-	Applied             uint64 `json:"applied"`
+	AppliedIndex        uint64 `json:"applied"`
 	ApplyLag            uint64 `json:"behind"`  // log entries not yet applied
-	Stalled             string `json:"stalled"` // why the replica is isolated, if it is
+	StallReason         string `json:"stalled"` // why the replica is isolated, if it is
 	NodesSeen           uint32 `json:"nodes_seen"`
 	Nodes               uint32 `json:"nodes"`
 	UnhealthyPeers      uint32 `json:"unhealthy_peers"` // peers skipped after recent failures
@@ -54,9 +54,9 @@ func decodeCluster(c *kvtierv1.ClusterStatus) *ClusterStatus {
 		Voter:               c.GetVoter(),
 		Voters:              c.GetVoters(),
 		Replicas:            c.GetReplicas(),
-		Applied:             c.GetApplied(),
+		AppliedIndex:        c.GetApplied(),
 		ApplyLag:            c.GetApplyLag(),
-		Stalled:             c.GetStalled(),
+		StallReason:         c.GetStalled(),
 		NodesSeen:           c.GetNodesSeen(),
 		Nodes:               c.GetNodes(),
 		UnhealthyPeers:      c.GetUnhealthyPeers(),
@@ -70,24 +70,24 @@ func decodeCluster(c *kvtierv1.ClusterStatus) *ClusterStatus {
 
 // NodeStatus describes a cluster member.
 type NodeStatus struct {
-	Node        string       `json:"node"` // id, hex
-	Name        string       `json:"name"`
-	Incarnation uint64       `json:"incarnation"`
-	State       string       `json:"state"`     // "up", "down", "draining", "left" or "unknown"
-	SinceS      float64      `json:"since_s"`   // time in that state; 0 if unknown
-	Seen        bool         `json:"seen"`      // responds to gossip
-	Reachable   bool         `json:"reachable"` // used as a source for reads
-	Self        bool         `json:"self"`      // the node that was queried
-	Leader      bool         `json:"leader"`
-	Voter       bool         `json:"voter"`
-	Version     string       `json:"version"` // empty if the node did not respond
-	PeerAddress string       `json:"peer_address"`
-	RPCAddress  string       `json:"rpc_address"`
-	Claims      uint64       `json:"claims"`
-	DistanceUS  float64      `json:"distance_us"` // round-trip time; 0 if unknown
-	Tiers       []TierStatus `json:"tiers"`       // empty if the node did not respond
-	Traffic     NodeTraffic  `json:"traffic"`
-	Problems    []string     `json:"problems"` // one line each, with a suggested fix
+	Node            string       `json:"node"` // id, hex
+	Name            string       `json:"name"`
+	Incarnation     uint64       `json:"incarnation"`
+	State           string       `json:"state"`     // "up", "down", "draining", "left" or "unknown"
+	StateAgeSeconds float64      `json:"since_s"`   // time in that state; 0 if unknown
+	InGossip        bool         `json:"seen"`      // responds to gossip
+	Reachable       bool         `json:"reachable"` // used as a source for reads
+	Self            bool         `json:"self"`      // the node that was queried
+	Leader          bool         `json:"leader"`
+	Voter           bool         `json:"voter"`
+	Version         string       `json:"version"` // empty if the node did not respond
+	PeerAddress     string       `json:"peer_address"`
+	RPCAddress      string       `json:"rpc_address"`
+	Claims          uint64       `json:"claims"`
+	RoundTripUS     float64      `json:"distance_us"` // round-trip time; 0 if unknown
+	Tiers           []TierStatus `json:"tiers"`       // empty if the node did not respond
+	Traffic         NodeTraffic  `json:"traffic"`
+	Problems        []string     `json:"problems"` // one line each, with a suggested fix
 }
 
 // NodeTraffic holds a node's current load and its counters since startup. It is zero if the node
@@ -115,7 +115,7 @@ func (c *Client) Nodes(ctx context.Context) ([]NodeStatus, error) {
 			Name:        n.GetName(),
 			Incarnation: n.GetIncarnation(),
 			State:       n.GetState(),
-			Seen:        n.GetSeen(),
+			InGossip:    n.GetSeen(),
 			Reachable:   n.GetReachable(),
 			Self:        n.GetSelf(),
 			Leader:      n.GetLeader(),
@@ -124,7 +124,7 @@ func (c *Client) Nodes(ctx context.Context) ([]NodeStatus, error) {
 			PeerAddress: n.GetPeerAddress(),
 			RPCAddress:  n.GetRpcAddress(),
 			Claims:      n.GetClaims(),
-			DistanceUS:  float64(n.GetDistance().AsDuration()) / float64(time.Microsecond),
+			RoundTripUS: float64(n.GetDistance().AsDuration()) / float64(time.Microsecond),
 			Tiers:       decodeTiers(n.GetTiers()),
 			Problems:    append([]string{}, n.GetProblems()...),
 		}
@@ -140,7 +140,7 @@ func (c *Client) Nodes(ctx context.Context) ([]NodeStatus, error) {
 		}
 
 		if n.GetSince().IsValid() {
-			out[i].SinceS = time.Since(n.GetSince().AsTime()).Seconds()
+			out[i].StateAgeSeconds = time.Since(n.GetSince().AsTime()).Seconds()
 		}
 	}
 	return out, nil
@@ -156,11 +156,11 @@ type ExplainRequest struct {
 
 // Explanation reports why blocks hit or miss the cache.
 type Explanation struct {
-	Namespace string             `json:"namespace"` // id, hex
-	Tenant    string             `json:"tenant"`
-	Model     string             `json:"model"`
-	Usable    uint32             `json:"usable_blocks"` // prefix length across all reachable nodes
-	Blocks    []BlockExplanation `json:"blocks"`
+	Namespace    string             `json:"namespace"` // id, hex
+	Tenant       string             `json:"tenant"`
+	Model        string             `json:"model"`
+	UsableBlocks uint32             `json:"usable_blocks"` // prefix length across all reachable nodes
+	Blocks       []BlockExplanation `json:"blocks"`
 }
 
 // BlockExplanation is the result for one block.
@@ -217,11 +217,11 @@ func (c *Client) Explain(ctx context.Context, r ExplainRequest) (*Explanation, e
 	}
 
 	out := &Explanation{
-		Namespace: hex.EncodeToString(resp.GetNamespaceId()),
-		Tenant:    resp.GetTenant(),
-		Model:     resp.GetModel(),
-		Usable:    resp.GetUsableBlocks(),
-		Blocks:    []BlockExplanation{},
+		Namespace:    hex.EncodeToString(resp.GetNamespaceId()),
+		Tenant:       resp.GetTenant(),
+		Model:        resp.GetModel(),
+		UsableBlocks: resp.GetUsableBlocks(),
+		Blocks:       []BlockExplanation{},
 	}
 
 	for _, b := range resp.GetBlocks() {

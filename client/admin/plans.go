@@ -24,7 +24,7 @@ import (
 type PlanOptions struct {
 	NodeBytesPerSecond  int64         // sent or received per node
 	TotalBytesPerSecond int64         // across all nodes
-	Deadline            time.Duration // the plan then stops and reports the remainder
+	Timeout             time.Duration // the plan then stops and reports the remainder
 	DropCold            bool          // drain only: discard cold data instead of copying it
 	HotWindow           time.Duration // data used this recently is hot; default 1 min
 }
@@ -33,7 +33,7 @@ func (o PlanOptions) encode() *kvtierv1.PlanOptions {
 	return &kvtierv1.PlanOptions{
 		NodeBytesPerSecond:  uint64(max(0, o.NodeBytesPerSecond)),
 		TotalBytesPerSecond: uint64(max(0, o.TotalBytesPerSecond)),
-		DeadlineMs:          uint64(max(0, o.Deadline.Milliseconds())),
+		DeadlineMs:          uint64(max(0, o.Timeout.Milliseconds())),
 		DropCold:            o.DropCold,
 		HotWindowMs:         uint64(max(0, o.HotWindow.Milliseconds())),
 	}
@@ -60,8 +60,8 @@ type PlanStep struct {
 	NVMeBytes uint64 `json:"nvme_bytes"`
 }
 
-// PlanUnplaced is data for which a plan found no destination.
-type PlanUnplaced struct {
+// UnplacedData is data for which a plan found no destination.
+type UnplacedData struct {
 	// Session is empty for blocks outside any session or, if Bytes is 0, for an excluded node.
 	Session string `json:"session"`
 	Node    string `json:"node"` // id, hex
@@ -71,11 +71,11 @@ type PlanUnplaced struct {
 
 // Proposal is a plan that has not been started.
 type Proposal struct {
-	Steps     []PlanStep     `json:"steps"`
-	Unplaced  []PlanUnplaced `json:"unplaced"`
-	More      bool           `json:"more"` // a limit was reached, so another plan is needed
-	Bytes     uint64         `json:"bytes"`
-	ExpectedS float64        `json:"expected_s"` // 0 if unknown
+	Steps           []PlanStep     `json:"steps"`
+	Unplaced        []UnplacedData `json:"unplaced"`
+	Truncated       bool           `json:"more"` // a limit was reached, so another plan is needed
+	Bytes           uint64         `json:"bytes"`
+	ExpectedSeconds float64        `json:"expected_s"` // 0 if unknown
 }
 
 // PlanStatus reports the progress of a drain or rebalance.
@@ -88,13 +88,13 @@ type PlanStatus struct {
 	Requester         string     `json:"requester"` // the caller who started it
 	Round             uint32     `json:"round"`
 	Started           time.Time  `json:"started"`
-	TookS             float64    `json:"took_s"`         // so far
+	ElapsedSeconds    float64    `json:"took_s"`         // so far
 	Sessions          int        `json:"sessions"`       // to migrate in this round
-	Moved             uint64     `json:"moved_sessions"` // in all rounds
+	MigratedSessions  uint64     `json:"moved_sessions"` // in all rounds
 	Bytes             uint64     `json:"bytes"`          // estimated for this round
 	CopiedBytes       uint64     `json:"copied_bytes"`   // in all rounds
-	Rate              uint64     `json:"bytes_per_second"`
-	RemainingS        float64    `json:"left_s"`        // estimated seconds left; 0 if unknown
+	BytesPerSecond    uint64     `json:"bytes_per_second"`
+	RemainingSeconds  float64    `json:"left_s"`        // estimated seconds left; 0 if unknown
 	RemainingSessions uint64     `json:"left_sessions"` // remaining when the plan ended
 	RemainingBytes    uint64     `json:"left_bytes"`    // remaining when the plan ended
 	Activity          string     `json:"activity"`
@@ -129,11 +129,11 @@ func decodeStep(s *kvtierv1.PlanStep) PlanStep {
 
 func decodeProposal(p *kvtierv1.PlanProposal) *Proposal {
 	out := &Proposal{
-		Steps:     []PlanStep{},
-		Unplaced:  []PlanUnplaced{},
-		More:      p.GetMore(),
-		Bytes:     p.GetBytes(),
-		ExpectedS: p.GetExpected().AsDuration().Seconds(),
+		Steps:           []PlanStep{},
+		Unplaced:        []UnplacedData{},
+		Truncated:       p.GetMore(),
+		Bytes:           p.GetBytes(),
+		ExpectedSeconds: p.GetExpected().AsDuration().Seconds(),
 	}
 
 	// Only a proposal breaks each step's bytes down by tier.
@@ -148,7 +148,7 @@ func decodeProposal(p *kvtierv1.PlanProposal) *Proposal {
 	for _, unplaced := range p.GetUnplaced() {
 		out.Unplaced = append(
 			out.Unplaced,
-			PlanUnplaced{
+			UnplacedData{
 				Session: unplaced.GetSession(),
 				Node:    hex.EncodeToString(unplaced.GetNode()),
 				Bytes:   unplaced.GetBytes(),
@@ -171,7 +171,7 @@ func decodePlan(status *kvtierv1.PlanStatus) *PlanStatus {
 		Requester:         record.GetRequester(),
 		Round:             record.GetRound(),
 		Started:           time.UnixMilli(record.GetStartedUnixMs()).UTC(),
-		Moved:             record.GetMigratedSessions(),
+		MigratedSessions:  record.GetMigratedSessions(),
 		CopiedBytes:       record.GetCopiedBytes(),
 		RemainingSessions: record.GetRemainingSessions(),
 		RemainingBytes:    record.GetRemainingBytes(),
@@ -179,9 +179,9 @@ func decodePlan(status *kvtierv1.PlanStatus) *PlanStatus {
 		Steps:             []PlanStep{},
 	}
 
-	out.TookS = time.Since(out.Started).Seconds()
+	out.ElapsedSeconds = time.Since(out.Started).Seconds()
 	if ms := record.GetEndedUnixMs(); ms > 0 {
-		out.TookS = float64(ms-record.GetStartedUnixMs()) / 1e3
+		out.ElapsedSeconds = float64(ms-record.GetStartedUnixMs()) / 1e3
 	}
 
 	// The record's totals cover earlier rounds, so add the migrations of the current round.
@@ -192,7 +192,7 @@ func decodePlan(status *kvtierv1.PlanStatus) *PlanStatus {
 			out.CopiedBytes += step.DoneBytes
 			out.Sessions++
 			if step.State == "done" {
-				out.Moved++
+				out.MigratedSessions++
 			}
 		}
 		out.Steps = append(out.Steps, step)
@@ -202,8 +202,8 @@ func decodePlan(status *kvtierv1.PlanStatus) *PlanStatus {
 	if live != nil {
 		out.Bytes = live.GetBytes()
 		out.CopiedBytes = live.GetDoneBytes()
-		out.Rate = live.GetBytesPerSecond()
-		out.RemainingS = live.GetTimeRemaining().AsDuration().Seconds()
+		out.BytesPerSecond = live.GetBytesPerSecond()
+		out.RemainingSeconds = live.GetTimeRemaining().AsDuration().Seconds()
 	}
 	return out
 }
@@ -261,7 +261,7 @@ func (c *Client) Undrain(ctx context.Context, node string) (name string, wasCord
 type RebalanceRequest struct {
 	Bytes, HotSessions, HitTraffic float64 // weights
 	Slack                          float64 // tolerated fraction above a node's share; default 0.1
-	MaxMoves                       int     // default and maximum 2,048
+	MaxMigrations                  int     // default and maximum 2,048
 	MaxBytes                       int64   // 0 means no limit
 	Options                        PlanOptions
 }
@@ -269,8 +269,15 @@ type RebalanceRequest struct {
 // PlanRebalance proposes session migrations without starting them.
 func (c *Client) PlanRebalance(ctx context.Context, r RebalanceRequest) (*Proposal, error) {
 	resp, err := callUnary(ctx, c, "plan a rebalance", c.service.PlanRebalance, &kvtierv1.PlanRebalanceRequest{
-		WeightBytes: r.Bytes, WeightHotSessions: r.HotSessions, WeightHitTraffic: r.HitTraffic, Slack: r.Slack,
-		MaxMigrations: uint32(max(0, r.MaxMoves)), MaxBytes: uint64(max(0, r.MaxBytes)), Options: r.Options.encode(),
+		WeightBytes:       r.Bytes,
+		WeightHotSessions: r.HotSessions,
+		WeightHitTraffic:  r.HitTraffic,
+		Slack:             r.Slack,
+		MaxMigrations: uint32(
+			max(0, r.MaxMigrations),
+		),
+		MaxBytes: uint64(max(0, r.MaxBytes)),
+		Options:  r.Options.encode(),
 	})
 	if err != nil {
 		return nil, err

@@ -35,7 +35,7 @@ type TraceRequest struct {
 type TraceSummary struct {
 	Requests     uint64 `json:"requests"`
 	DroppedCalls uint64 `json:"dropped_calls"` // not recorded because the caller was too slow
-	Limit        string `json:"limit"`         // "duration", "requests" or "distinct blocks"; empty if cut short
+	StopReason   string `json:"limit"`         // "duration", "requests" or "distinct blocks"; empty if cut short
 }
 
 // RecordTrace calls write with each prompt that engines look up on the connected node, until a limit
@@ -61,7 +61,7 @@ func (c *Client) RecordTrace(
 
 		switch r := m.GetRequest(); {
 		case m.GetLimit() != "":
-			summary.Limit, summary.DroppedCalls = m.GetLimit(), m.GetDroppedCalls()
+			summary.StopReason, summary.DroppedCalls = m.GetLimit(), m.GetDroppedCalls()
 			return summary, nil
 		case r != nil:
 			err := write(&TraceRequest{

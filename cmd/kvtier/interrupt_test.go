@@ -258,8 +258,8 @@ func TestKilledCommandsContinue(t *testing.T) {
 
 	migrate := startChild(t, "migrate", "chat-42", "--to", "n2", "--max-bandwidth", "4KiB", "--socket", cluster.socket)
 	sent := func() uint64 {
-		if detail := cluster.session(); detail.Move != nil {
-			return detail.Move.SentBytes
+		if detail := cluster.session(); detail.Migration != nil {
+			return detail.Migration.SentBytes
 		}
 		return 0
 	}

@@ -126,7 +126,7 @@ func cannedProposal() *kvtierv1.PlanProposal {
 				},
 			},
 		},
-		Unplaced: []*kvtierv1.PlanUnplaced{
+		Unplaced: []*kvtierv1.UnplacedData{
 			{Session: "red/agent-1", Node: node7, Bytes: 1 << 30, Reason: "no node that is up has room for 1 GiB"},
 		},
 		More:     true,
@@ -158,7 +158,7 @@ func cannedSession() *kvtierv1.SessionInfo {
 		Opened:       timestamppb.New(fixedTime),
 		Parent:       "chat-41",
 		Migrations:   2,
-		AtOwner:      []*kvtierv1.TierAmount{{Tier: kvtierv1.Tier_TIER_RAM, Blocks: 60_500, Bytes: 120 << 30}},
+		AtOwner:      []*kvtierv1.TierUsage{{Tier: kvtierv1.Tier_TIER_RAM, Blocks: 60_500, Bytes: 120 << 30}},
 		AbsentBlocks: 2000,
 	}
 }
@@ -288,7 +288,7 @@ func (cannedNode) ListSessions(
 func (cannedNode) GetSession(context.Context, *kvtierv1.GetSessionRequest) (*kvtierv1.GetSessionResponse, error) {
 	return &kvtierv1.GetSessionResponse{
 		Session: cannedSession(),
-		Runs: []*kvtierv1.SessionRun{
+		Runs: []*kvtierv1.BlockRange{
 			{Blocks: 60_500, Locations: []string{"gpu-7 RAM", "gpu-8"}},
 			{FirstBlock: 60_500, Blocks: 2000},
 		},

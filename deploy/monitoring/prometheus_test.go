@@ -110,7 +110,7 @@ func promptHashes(number, blocks int) []paging.BlockHash {
 
 // read fetches blocks into a tier and releases them.
 func (n node) read(t *testing.T, hashes []paging.BlockHash, into client.Tier) {
-	req := client.FetchRequest{Namespace: n.ns, Hashes: hashes, Wanted: into, Timeout: time.Minute}
+	req := client.FetchRequest{Namespace: n.ns, Hashes: hashes, TargetTier: into, Timeout: time.Minute}
 	if err := must(n.engine.Fetch(t.Context(), req))(t).Release(t.Context()); err != nil {
 		t.Fatal(err)
 	}

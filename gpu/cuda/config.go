@@ -21,15 +21,15 @@ type Report struct {
 
 // DeviceReport describes one device.
 type DeviceReport struct {
-	Ordinal    int
-	Name       string
-	UUID       [16]byte
-	TotalBytes int64
-	Compute    string // such as "9.0"
-	Units      int    // multiprocessors
-	PCIAddress string // as in /sys/bus/pci/devices
-	VMM        bool   // supports the virtual memory management API
-	PosixFD    bool   // pools can be exported as descriptors
-	Batches    bool   // cuMemcpyBatchAsync is used
-	Peers      []bool // peer access, by ordinal
+	Ordinal           int
+	Name              string
+	UUID              [16]byte
+	TotalBytes        int64
+	ComputeCapability string // such as "9.0"
+	ComputeUnits      int    // multiprocessors
+	PCIAddress        string // as in /sys/bus/pci/devices
+	VMM               bool   // supports the virtual memory management API
+	PosixFD           bool   // pools can be exported as descriptors
+	BatchCopies       bool   // cuMemcpyBatchAsync is used
+	Peers             []bool // peer access, by ordinal
 }

@@ -167,7 +167,7 @@ func (s *stream) copyByKernel(batch []gpu.Copy) error {
 	n := uint32(len(batch))
 	bytes := uint32(batch[0].Bytes)
 	threads := min(256, (bytes/16+31)/32*32) // one per 16 bytes, rounded up to whole warps
-	return s.launchLocked("kv_copy_pages", [3]uint32{min(n, uint32(4*s.dev.info.Units)), 1, 1}, threads,
+	return s.launchLocked("kv_copy_pages", [3]uint32{min(n, uint32(4*s.dev.info.ComputeUnits)), 1, 1}, threads,
 		unsafe.Pointer(&src), unsafe.Pointer(&dst), unsafe.Pointer(&n), unsafe.Pointer(&bytes))
 }
 

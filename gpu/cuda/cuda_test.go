@@ -35,7 +35,13 @@ func pageSum(page []byte) uint64 {
 
 func TestDeviceOnStub(t *testing.T) {
 	// openStubForSuite checks for leaks.
-	target := gputest.Target{Open: openStubForSuite, Sum: pageSum, Lazy: true, Tolerance: 1e-5, Operations: 100_000}
+	target := gputest.Target{
+		Open:       openStubForSuite,
+		Checksum:   pageSum,
+		Lazy:       true,
+		Tolerance:  1e-5,
+		Operations: 100_000,
+	}
 	if testing.Short() {
 		target.Operations = 5000
 	}
@@ -44,7 +50,7 @@ func TestDeviceOnStub(t *testing.T) {
 
 // Runs the conformance suite on a driver without batched copies.
 func TestDeviceWithoutBatchCopies(t *testing.T) {
-	target := gputest.Target{Sum: pageSum, Lazy: true, Tolerance: 1e-5, Operations: 2000}
+	target := gputest.Target{Checksum: pageSum, Lazy: true, Tolerance: 1e-5, Operations: 2000}
 	target.Open = func(t *testing.T) gpu.Device {
 		stubReset()
 		stubSet("batch", 0)
@@ -60,7 +66,13 @@ func TestDeviceWithoutBatchCopies(t *testing.T) {
 
 // Runs the conformance suite on a device that only supports legacy IPC handles.
 func TestDeviceWithLegacyHandles(t *testing.T) {
-	target := gputest.Target{Sum: pageSum, Lazy: true, Tolerance: 1e-5, Operations: 2000, PoolsDieWithExporter: true}
+	target := gputest.Target{
+		Checksum:             pageSum,
+		Lazy:                 true,
+		Tolerance:            1e-5,
+		Operations:           2000,
+		PoolsDieWithExporter: true,
+	}
 	target.Open = func(t *testing.T) gpu.Device {
 		stubReset()
 		stubSet("vmm", 0)

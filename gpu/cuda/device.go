@@ -64,7 +64,7 @@ func Open(cfg Config) (gpu.Device, error) {
 		lib:       lib,
 		device:    device,
 		vmm:       report.VMM && report.PosixFD,
-		batch:     report.Batches,
+		batch:     report.BatchCopies,
 		streams:   map[*stream]struct{}{},
 		spaces:    map[*space]struct{}{},
 		modules:   map[string]uintptr{},
@@ -82,11 +82,11 @@ func Open(cfg Config) (gpu.Device, error) {
 	d.info = gpu.Info{
 		Driver:       "cuda",
 		Name:         report.Name,
-		Arch:         "sm_" + strings.ReplaceAll(report.Compute, ".", ""),
+		Arch:         "sm_" + strings.ReplaceAll(report.ComputeCapability, ".", ""),
 		UUID:         report.UUID,
 		TotalBytes:   report.TotalBytes,
 		GranuleBytes: 1,
-		Units:        max(1, report.Units),
+		ComputeUnits: max(1, report.ComputeUnits),
 		Kernels:      []string{gpu.AttentionKernel, gpu.PageSumKernel},
 	}
 
@@ -238,8 +238,8 @@ func (d *Device) Stats() gpu.Stats {
 			s.Registered++
 			continue
 		}
-		s.Mems++
-		s.MemBytes += m.size
+		s.Allocations++
+		s.AllocatedBytes += m.size
 	}
 	return s
 }

@@ -113,7 +113,7 @@ func TestProbe(t *testing.T) {
 
 	d := r.Devices[1]
 	identityOK := d.Name == "Stub GPU 1" && d.UUID != r.Devices[0].UUID
-	featuresOK := d.Compute == "9.0" && d.VMM && d.PosixFD && d.TotalBytes == 1<<30
+	featuresOK := d.ComputeCapability == "9.0" && d.VMM && d.PosixFD && d.TotalBytes == 1<<30
 	if !identityOK || !featuresOK || !d.Peers[0] || d.Peers[1] {
 		t.Errorf("device 1 = %+v, which does not match the stub's properties", d)
 	}

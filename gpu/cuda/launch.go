@@ -91,7 +91,7 @@ func (s *stream) splits(a *gpu.Attention, blocks int) int {
 	for b, n := range a.SeqLens {
 		longest = max(longest, int(n)-a.Start(b))
 	}
-	want := (2*s.dev.info.Units + blocks - 1) / blocks
+	want := (2*s.dev.info.ComputeUnits + blocks - 1) / blocks
 	return max(1, min(want, longest/512, gpu.MaxSplits))
 }
 

@@ -63,7 +63,7 @@ func (d *Device) allocationProperties() allocationProp {
 }
 
 // Alloc implements gpu.Device.
-func (d *Device) Alloc(size int64, use gpu.Use) (gpu.Mem, error) {
+func (d *Device) Alloc(size int64, use gpu.AllocKind) (gpu.Mem, error) {
 	if size <= 0 {
 		return nil, &gpu.ArgError{Op: "alloc", Arg: "size", Got: size, Want: "a positive size"}
 	}

@@ -63,13 +63,13 @@ func (l *library) describe(ordinal int) (d DeviceReport, device int32, err error
 	text, _, _ := bytes.Cut(name[:], []byte{0})
 	d.Name = string(text)
 	d.TotalBytes = int64(total)
-	d.Units = attr(attrUnits)
+	d.ComputeUnits = attr(attrUnits)
 	d.PCIAddress = fmt.Sprintf("%04x:%02x:%02x.0", attr(attrPCIDomain), attr(attrPCIBus), attr(attrPCIDevice))
 	d.VMM = attr(attrVMM) != 0
 	d.PosixFD = attr(attrPosixFD) != 0
 	major := attr(attrMajor)
-	d.Compute = fmt.Sprintf("%d.%d", major, attr(attrMinor))
-	d.Batches = l.fn[memcpyBatchAsync] != 0 && major < batchCopyComputeLimit
+	d.ComputeCapability = fmt.Sprintf("%d.%d", major, attr(attrMinor))
+	d.BatchCopies = l.fn[memcpyBatchAsync] != 0 && major < batchCopyComputeLimit
 	if err != nil {
 		return d, 0, fmt.Errorf("gpu/cuda: device %d: %w", ordinal, err)
 	}

@@ -23,13 +23,16 @@ func TestRealDevice(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	gputest.Run(t, gputest.Target{Sum: pageSum, Tolerance: 1e-4, Operations: 2000, Open: func(t *testing.T) gpu.Device {
-		d, err := Open(Config{Library: os.Getenv("KVTIER_CUDA_LIBRARY"), Ordinal: ordinal})
-		if err != nil {
-			t.Fatal(err)
-		}
-		return d
-	}})
+	gputest.Run(
+		t,
+		gputest.Target{Checksum: pageSum, Tolerance: 1e-4, Operations: 2000, Open: func(t *testing.T) gpu.Device {
+			d, err := Open(Config{Library: os.Getenv("KVTIER_CUDA_LIBRARY"), Ordinal: ordinal})
+			if err != nil {
+				t.Fatal(err)
+			}
+			return d
+		}},
+	)
 }
 
 // KVTIER_GPU selects the device. The stub driver only has device 0.

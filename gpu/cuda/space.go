@@ -67,7 +67,7 @@ func (s *space) Import(f *os.File, at, size int64, access gpu.Access) (gpu.Mem, 
 		dev: d, addr: s.addr + gpu.Addr(at), size: size, space: s,
 		imported: true, readOnly: access == gpu.ReadOnly,
 	}
-	if !d.mems.Vacant(m.addr, size) || !s.inTransition.Insert(m) {
+	if !d.mems.IsFree(m.addr, size) || !s.inTransition.Insert(m) {
 		return nil, &gpu.ArgError{Op: "import", Arg: "at", Got: at, Want: "an unmapped range"}
 	}
 	defer s.inTransition.Delete(m.addr)
@@ -83,7 +83,7 @@ func (s *space) Free() error {
 	if s.freed {
 		return gpu.ErrClosed
 	}
-	if !d.mems.Vacant(s.addr, s.size) || len(s.inTransition) > 0 {
+	if !d.mems.IsFree(s.addr, s.size) || len(s.inTransition) > 0 {
 		return fmt.Errorf("%w: the space still has mappings", gpu.ErrBusy)
 	}
 

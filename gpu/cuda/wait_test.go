@@ -15,11 +15,14 @@ import (
 
 // Runs the conformance suite on a driver that synchronizes the device wherever it is allowed to.
 func TestDeviceWithSynchronizingDriver(t *testing.T) {
-	gputest.Run(t, gputest.Target{Sum: pageSum, Tolerance: 1e-5, Operations: 2000, Open: func(t *testing.T) gpu.Device {
-		d := openStub(t)
-		stubSet("wait", 1)
-		return d
-	}})
+	gputest.Run(
+		t,
+		gputest.Target{Checksum: pageSum, Tolerance: 1e-5, Operations: 2000, Open: func(t *testing.T) gpu.Device {
+			d := openStub(t)
+			stubSet("wait", 1)
+			return d
+		}},
+	)
 }
 
 // A call that blocks in the driver must not prevent this process from signalling the stream.

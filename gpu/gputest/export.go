@@ -145,7 +145,7 @@ func testSpace(e *env) {
 	var views [2]gpu.Mem
 	var files [2]*os.File
 	for i, pages := range [][]byte{launch.pool[:int64(half)*page], launch.pool[int64(half)*page:]} {
-		m := e.alloc(granule, []gpu.Use{gpu.Pool, gpu.Shared}[i])
+		m := e.alloc(granule, []gpu.AllocKind{gpu.Pool, gpu.Shared}[i])
 		offset := int64(i) * 2 * granule
 		access := []gpu.Access{gpu.ReadOnly, gpu.ReadWrite}[i]
 		e.upload(s, m.Addr(), pages)

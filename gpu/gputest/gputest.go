@@ -19,8 +19,8 @@ import (
 type Target struct {
 	// Open returns a new device with at least 64 MiB of memory. The suite closes it.
 	Open func(t *testing.T) gpu.Device
-	// Sum is the page checksum that the page_sum kernel is compared with.
-	Sum func(page []byte) uint64
+	// Checksum is the page checksum that the page_sum kernel is compared with.
+	Checksum func(page []byte) uint64
 	// Lazy marks a device that runs nothing until observed. The suite then also checks that a
 	// missing wait is detected.
 	Lazy bool
@@ -107,7 +107,7 @@ func (e *env) wantError(err, want error, what string) {
 }
 
 // alloc allocates device memory, which the test must free.
-func (e *env) alloc(size int64, use gpu.Use) gpu.Mem {
+func (e *env) alloc(size int64, use gpu.AllocKind) gpu.Mem {
 	e.Helper()
 	m, err := e.dev.Alloc(size, use)
 	e.must(err)

@@ -289,8 +289,8 @@ func testPageSum(e *env) {
 		got := e.download(s, k.Out, 8*count)
 		for i := range count {
 			page := want[int64(count-1-i)*n:][:n]
-			if sum := binary.LittleEndian.Uint64(got[8*i:]); sum != e.Sum(page) {
-				e.Errorf("page of %d bytes: %#x, want %#x", n, sum, e.Sum(page))
+			if sum := binary.LittleEndian.Uint64(got[8*i:]); sum != e.Checksum(page) {
+				e.Errorf("page of %d bytes: %#x, want %#x", n, sum, e.Checksum(page))
 			}
 		}
 		e.free(m)

@@ -13,7 +13,7 @@ func testInfo(e *env) {
 
 	info := e.dev.Info()
 	named := info.Driver != "" && info.Name != "" && info.Arch != ""
-	sized := info.Units >= 1 && info.TotalBytes >= 64<<20 && info.GranuleBytes >= 1
+	sized := info.ComputeUnits >= 1 && info.TotalBytes >= 64<<20 && info.GranuleBytes >= 1
 	if !named || !sized {
 		e.Errorf("incomplete device info: %+v", info)
 	}
@@ -30,7 +30,7 @@ func testAllocAndFree(e *env) {
 	defer e.closeDevice()
 
 	var mems []gpu.Mem
-	for i, use := range []gpu.Use{gpu.Private, gpu.Pool, gpu.Shared, gpu.Private} {
+	for i, use := range []gpu.AllocKind{gpu.Private, gpu.Pool, gpu.Shared, gpu.Private} {
 		size := int64(1000 + i)
 		m := e.alloc(size, use)
 		if m.Size() < size || m.Addr() == 0 || m.Addr()%256 != 0 {
@@ -54,7 +54,7 @@ func testAllocAndFree(e *env) {
 		mems = append(mems, m)
 	}
 
-	if s := e.dev.Stats(); s.Mems != 4 || s.MemBytes < 4000 {
+	if s := e.dev.Stats(); s.Allocations != 4 || s.AllocatedBytes < 4000 {
 		e.Errorf("stats with four allocations: %+v", s)
 	}
 
@@ -77,7 +77,7 @@ func testExportableMemoryIsZeroed(e *env) {
 
 	s := e.newStream()
 	for range 3 {
-		for _, use := range []gpu.Use{gpu.Pool, gpu.Shared} {
+		for _, use := range []gpu.AllocKind{gpu.Pool, gpu.Shared} {
 			m := e.alloc(100_000, use)
 			if got := e.download(s, m.Addr(), int(m.Size())); bytes.Count(got, []byte{0}) != len(got) {
 				e.Errorf("use %d: new memory is not zero", use)
@@ -93,7 +93,7 @@ func testExportableMemoryIsZeroed(e *env) {
 func testOutOfMemory(e *env) {
 	defer e.closeDevice()
 
-	for _, use := range []gpu.Use{gpu.Private, gpu.Pool, gpu.Shared} {
+	for _, use := range []gpu.AllocKind{gpu.Private, gpu.Pool, gpu.Shared} {
 		for _, size := range []int64{e.dev.Info().TotalBytes + 1, 1<<63 - 1} {
 			_, err := e.dev.Alloc(size, use)
 			e.wantError(err, gpu.ErrNoMemory, fmt.Sprintf("Alloc(%d)", size))

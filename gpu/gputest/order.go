@@ -329,7 +329,7 @@ func (e *env) exerciseStream(id byte) error {
 	}
 
 	for i := range 20 {
-		m, err := e.dev.Alloc(65536, gpu.Use(i%3))
+		m, err := e.dev.Alloc(65536, gpu.AllocKind(i%3))
 		if err != nil {
 			return err
 		}

@@ -106,7 +106,7 @@ func (w *randomWork) step() {
 // addRegion allocates a zeroed region.
 func (w *randomWork) addRegion() {
 	w.Helper()
-	m := w.alloc(regionBytes, gpu.Use(w.rng.IntN(3)))
+	m := w.alloc(regionBytes, gpu.AllocKind(w.rng.IntN(3)))
 	reg := &region{Mem: m, model: make([]byte, regionBytes), stream: w.rng.IntN(len(w.streams))}
 	w.must(w.streams[reg.stream].Fill(m.Addr(), regionBytes, 0))
 	w.recordUse(reg.stream, reg)

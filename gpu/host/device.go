@@ -78,7 +78,7 @@ func Open(cfg Config) (*Device, error) {
 			UUID:          uuid,
 			TotalBytes:    cfg.MemoryBytes,
 			GranuleBytes:  granule,
-			Units:         cfg.Workers,
+			ComputeUnits:  cfg.Workers,
 			ReadOnlyPools: true,
 			Kernels:       kernels,
 		},
@@ -119,14 +119,14 @@ func (d *Device) Stats() gpu.Stats {
 			s.Registered++
 			continue
 		}
-		s.Mems++
-		s.MemBytes += m.Size()
+		s.Allocations++
+		s.AllocatedBytes += m.Size()
 	}
 	return s
 }
 
 // Alloc implements gpu.Device.
-func (d *Device) Alloc(size int64, use gpu.Use) (gpu.Mem, error) {
+func (d *Device) Alloc(size int64, use gpu.AllocKind) (gpu.Mem, error) {
 	if size <= 0 {
 		return nil, &gpu.ArgError{Op: "alloc", Arg: "size", Got: size, Want: "a positive size"}
 	}
@@ -151,7 +151,7 @@ func (d *Device) Alloc(size int64, use gpu.Use) (gpu.Mem, error) {
 
 // createMemory creates the shared memory for an allocation. A pool is sealed against writes by
 // importers.
-func createMemory(size int64, use gpu.Use) (*shm.Memory, error) {
+func createMemory(size int64, use gpu.AllocKind) (*shm.Memory, error) {
 	if use == gpu.Pool {
 		return shm.CreateExtent("kvtier-pool", size, shm.Options{NUMANode: -1})
 	}

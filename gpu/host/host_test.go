@@ -28,7 +28,7 @@ func TestDevice(t *testing.T) {
 		t,
 		gputest.Target{
 			Open:       func(t *testing.T) gpu.Device { return open(t, false) },
-			Sum:        paging.Checksum,
+			Checksum:   paging.Checksum,
 			Tolerance:  3e-6,
 			Operations: 20000,
 		},
@@ -40,7 +40,7 @@ func TestStrictDevice(t *testing.T) {
 		t,
 		gputest.Target{
 			Open:       func(t *testing.T) gpu.Device { return open(t, true) },
-			Sum:        paging.Checksum,
+			Checksum:   paging.Checksum,
 			Tolerance:  3e-6,
 			Lazy:       true,
 			Operations: 5000,

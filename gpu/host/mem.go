@@ -17,7 +17,7 @@ type mem struct {
 	dev        *Device
 	b          []byte
 	memory     *shm.Memory // nil if registered
-	use        gpu.Use
+	use        gpu.AllocKind
 	charged    int64 // bytes charged to the device's budget
 	imported   bool
 	registered bool

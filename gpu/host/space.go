@@ -63,7 +63,7 @@ func (s *space) Import(f *os.File, at, size int64, access gpu.Access) (gpu.Mem, 
 	if s.freed {
 		return nil, gpu.ErrClosed
 	}
-	if !d.mems.Vacant(s.at+gpu.Addr(at), size) {
+	if !d.mems.IsFree(s.at+gpu.Addr(at), size) {
 		return nil, &gpu.ArgError{Op: "import", Arg: "at", Got: at, Want: "an unmapped range"}
 	}
 
@@ -91,7 +91,7 @@ func (s *space) Free() error {
 	if s.freed {
 		return gpu.ErrClosed
 	}
-	if !d.mems.Vacant(s.at, s.size) {
+	if !d.mems.IsFree(s.at, s.size) {
 		return fmt.Errorf("%w: the space still has mappings", gpu.ErrBusy)
 	}
 

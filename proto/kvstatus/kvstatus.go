@@ -24,7 +24,7 @@ type errorMapping struct {
 
 // errorMappings maps each sentinel to its detail and status code. More specific errors come first.
 var errorMappings = []errorMapping{
-	{paging.ErrIdentity, kvtierv1.ErrorCode_ERROR_CODE_IDENTITY_MISMATCH, codes.DataLoss},
+	{paging.ErrWrongPage, kvtierv1.ErrorCode_ERROR_CODE_IDENTITY_MISMATCH, codes.DataLoss},
 	{paging.ErrCorrupt, kvtierv1.ErrorCode_ERROR_CODE_CORRUPT, codes.DataLoss},
 	{paging.ErrNotFound, kvtierv1.ErrorCode_ERROR_CODE_NOT_FOUND, codes.NotFound},
 	{paging.ErrNoSpace, kvtierv1.ErrorCode_ERROR_CODE_NO_SPACE, codes.ResourceExhausted},

@@ -48,10 +48,10 @@ func TestRoundTripKeepsSentinelTextAndRetry(t *testing.T) {
 
 func TestSentinelsStayDistinct(t *testing.T) {
 	got := Err(Status(fmt.Errorf("x: %w", paging.ErrCorrupt)))
-	if errors.Is(got, paging.ErrIdentity) {
+	if errors.Is(got, paging.ErrWrongPage) {
 		t.Error("a corrupt page came back as an identity mismatch")
 	}
-	if got := Err(Status(fmt.Errorf("x: %w", paging.ErrIdentity))); !errors.Is(got, paging.ErrCorrupt) {
+	if got := Err(Status(fmt.Errorf("x: %w", paging.ErrWrongPage))); !errors.Is(got, paging.ErrCorrupt) {
 		t.Error("an identity mismatch no longer matches ErrCorrupt")
 	}
 }

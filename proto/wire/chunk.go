@@ -19,7 +19,7 @@ const (
 type Chunk struct {
 	Block, Part              int
 	Offset, PageBytes, Bytes uint64 // the chunk's offset, the page size and the chunk size
-	Sum                      uint64
+	Checksum                 uint64
 }
 
 // Head encodes a ReadPagesResponse or WritePagesRequest up to the chunk's data. The data comes
@@ -30,7 +30,7 @@ func (c *Chunk) Head() []byte {
 	fields = protowire.AppendVarint(protowire.AppendTag(fields, FieldPart, protowire.VarintType), uint64(c.Part))
 	fields = protowire.AppendVarint(protowire.AppendTag(fields, FieldOffset, protowire.VarintType), c.Offset)
 	fields = protowire.AppendVarint(protowire.AppendTag(fields, FieldPageBytes, protowire.VarintType), c.PageBytes)
-	fields = protowire.AppendFixed64(protowire.AppendTag(fields, FieldChecksum, protowire.Fixed64Type), c.Sum)
+	fields = protowire.AppendFixed64(protowire.AppendTag(fields, FieldChecksum, protowire.Fixed64Type), c.Checksum)
 	fields = protowire.AppendVarint(protowire.AppendTag(fields, FieldData, protowire.BytesType), c.Bytes)
 	head := protowire.AppendTag(nil, FieldChunk, protowire.BytesType)
 	head = protowire.AppendVarint(head, uint64(len(fields))+c.Bytes)

@@ -53,8 +53,8 @@ func (s *Service) localHistory(
 	}
 
 	for _, removal := range removals {
-		h := &kvtierv1.BlockHistory{Cause: kvtierv1.AbsenceCause(removal.Reason), Parts: removal.Held.Parts.Words()}
-		h.Unclaimed = s.Cluster.Node() != nil && !s.Cluster.Node().WouldClaim(&removal.Held)
+		h := &kvtierv1.BlockHistory{Cause: kvtierv1.AbsenceCause(removal.Reason), Parts: removal.Block.Parts.Words()}
+		h.Unclaimed = s.Cluster.Node() != nil && !s.Cluster.Node().WouldClaim(&removal.Block)
 		if removal.Reason != tier.RemovalUnknown {
 			h.At = timestamppb.New(removal.At)
 		}
@@ -155,7 +155,7 @@ func (s *Service) Explain(ctx context.Context, req *kvtierv1.ExplainRequest) (*k
 func (s *Service) namespaceOfBlock(hash paging.BlockHash) (id paging.NamespaceID, err error) {
 	all := s.Locator.Namespaces()
 	for id := range all {
-		held, _, err := s.Hierarchy.Held(id, []paging.BlockHash{hash}, paging.PartSet{})
+		held, _, err := s.Hierarchy.StoredParts(id, []paging.BlockHash{hash}, paging.PartSet{})
 		if err == nil && !held[0].IsEmpty() {
 			return id, nil
 		}
@@ -286,7 +286,7 @@ func (e *blockEvidence) collect(ctx context.Context) {
 	s, count := e.svc, len(e.hashes)
 	e.local = make([]paging.PartSet, count)
 	e.tiers = make([]paging.Tier, count)
-	if held, tiers, err := s.Hierarchy.Held(e.id, e.hashes, paging.PartSet{}); err == nil {
+	if held, tiers, err := s.Hierarchy.StoredParts(e.id, e.hashes, paging.PartSet{}); err == nil {
 		e.local = held
 		e.tiers = tiers
 	}
@@ -340,7 +340,7 @@ func (e *blockEvidence) searchOtherNamespaces(ctx context.Context) {
 		if id == e.id {
 			continue
 		}
-		if held, _, err := e.svc.Hierarchy.Held(id, hashes, paging.PartSet{}); err == nil {
+		if held, _, err := e.svc.Hierarchy.StoredParts(id, hashes, paging.PartSet{}); err == nil {
 			for i, parts := range held {
 				if !parts.IsEmpty() {
 					e.others[indexes[i]] = ns
@@ -366,8 +366,8 @@ func (e *blockEvidence) collectFromPeers(ctx context.Context) {
 		e.hashes,
 		func(i int, holders []dirstate.Holder) { e.claims[i] = slices.Clone(holders) },
 	)
-	actual := map[placement.NodeID]*locate.Holding{}
-	for _, holding := range s.Locator.VerifiedHoldings(ctx, e.id, e.hashes) {
+	actual := map[placement.NodeID]*locate.NodeBlocks{}
+	for _, holding := range s.Locator.VerifiedNodeBlocks(ctx, e.id, e.hashes) {
 		actual[holding.Node.ID] = holding
 	}
 
@@ -391,7 +391,7 @@ func (e *blockEvidence) collectFromPeers(ctx context.Context) {
 	// Holders omits the claims of nodes that are marked down, so read those separately.
 	s.Cluster.Node().Directory().Read(func(state *dirstate.State) {
 		for i := range e.hashes {
-			state.ClaimedByDown(cluster.ClaimKey(e.id, e.hashes[i]), func(node placement.NodeID) {
+			state.ForEachDownHolder(cluster.ClaimKey(e.id, e.hashes[i]), func(node placement.NodeID) {
 				e.unreachable[i] = e.nodeName(node)
 				e.holders[i] = append(e.holders[i], "("+e.unreachable[i]+")")
 			})

@@ -25,7 +25,7 @@ func (s *Service) clusterStatus() *kvtierv1.ClusterStatus {
 
 	dir := s.Cluster.Node().Directory()
 	raftStatus := dir.Status()
-	claims := s.Cluster.Node().Claims()
+	claims := s.Cluster.Node().ClaimMetrics()
 	self := s.Locator.Self()
 	out := &kvtierv1.ClusterStatus{
 		Cluster:             s.Cluster.Node().ID(),
@@ -34,13 +34,13 @@ func (s *Service) clusterStatus() *kvtierv1.ClusterStatus {
 		Voter:               raftStatus.Voter,
 		Voters:              uint32(raftStatus.Voters),
 		Replicas:            uint32(raftStatus.Replicas),
-		Applied:             raftStatus.Applied,
+		Applied:             raftStatus.AppliedIndex,
 		ApplyLag:            raftStatus.ApplyLag,
-		Stalled:             raftStatus.Stalled,
+		Stalled:             raftStatus.StallReason,
 		PendingClaims:       uint64(claims.Pending),
-		RefusedClaimBatches: uint64(claims.Full),
+		RefusedClaimBatches: uint64(claims.FullRejections),
 		PeerAddress:         s.Cluster.Node().PeerAddress(),
-		UnclaimedBlocks:     uint64(s.Cluster.Node().Unclaimed()),
+		UnclaimedBlocks:     uint64(s.Cluster.Node().UnclaimedBlocks()),
 	}
 
 	if raftStatus.HasLeader {
@@ -53,7 +53,7 @@ func (s *Service) clusterStatus() *kvtierv1.ClusterStatus {
 		}
 	}
 
-	for _, p := range s.Cluster.Node().Pages().Peers() {
+	for _, p := range s.Cluster.Node().PageTransport().Peers() {
 		if p.Unhealthy {
 			out.UnhealthyPeers++
 		}
@@ -139,7 +139,7 @@ func (s *Service) knownNodes() map[placement.NodeID]*kvtierv1.NodeStatus {
 
 	// Add each node's Raft role, reachability and round-trip time.
 	peers := map[placement.NodeID]transport.PeerState{}
-	for _, p := range s.Cluster.Node().Pages().Peers() {
+	for _, p := range s.Cluster.Node().PageTransport().Peers() {
 		peers[p.Node] = p
 	}
 

@@ -25,7 +25,7 @@ func (s *Service) Purge(ctx context.Context, req *kvtierv1.PurgeRequest) (*kvtie
 
 	// Refuse while the node is waiting to join. The cluster's list of purges would replace the
 	// local one, and this purge would be lost.
-	if reason := s.Cluster.Waiting(); reason != "" {
+	if reason := s.Cluster.WaitReason(); reason != "" {
 		return nil, fmt.Errorf("%s: %w", reason, paging.ErrUnavailable)
 	}
 

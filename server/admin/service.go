@@ -195,8 +195,8 @@ func (s *Service) GetBlock(ctx context.Context, req *kvtierv1.GetBlockRequest) (
 	out := &kvtierv1.GetBlockResponse{Block: encodeBlock(&info)}
 	for _, p := range pages {
 		out.Pages = append(out.Pages, &kvtierv1.PageInfo{
-			Part: uint32(p.Part), PartName: p.PartName, Key: p.Key[:], Bytes: uint64(p.Bytes), Checksum: p.Sum,
-			Tier: kvtierv1.Tier(p.Tier), Location: p.Place, Verdict: p.Verdict,
+			Part: uint32(p.Part), PartName: p.PartName, Key: p.Key[:], Bytes: uint64(p.Bytes), Checksum: p.Checksum,
+			Tier: kvtierv1.Tier(p.Tier), Location: p.Location, Verdict: p.Verdict,
 		})
 	}
 	return out, nil
@@ -299,13 +299,13 @@ func (s *Service) tierStatus(m *metrics.Snapshot) []*kvtierv1.TierStatus {
 
 	// The NVMe tier has an entry for each disk.
 	nvme := usageStatus(kvtierv1.Tier_TIER_NVME, &m.NVMe.Usage)
-	nvme.Loaded = m.NVMe.Loaded
+	nvme.Loaded = m.NVMe.LoadedFraction
 	nvme.HitBlocks = uint64(stats.DiskHitBlocks)
 	nvme.EvictedBlocks = uint64(stats.DiskEvictedBlocks)
 	nvme.Blocks = uint64(stats.DiskBlocks)
 	nvme.Policy = stats.DiskPolicy
 	nvme.Queue = uint64(stats.WritebackQueueBlocks)
-	nvme.CorruptPages = uint64(stats.CorruptPages + stats.IdentityPages)
+	nvme.CorruptPages = uint64(stats.CorruptPages + stats.WrongPages)
 	nvme.IoErrors = uint64(stats.LoadErrors + stats.StoreErrors)
 	nvme.DroppedWritebacks = uint64(stats.DroppedWritebacks)
 	for i, scheduled := range s.Hierarchy.Disks() {
@@ -314,7 +314,7 @@ func (s *Service) tierStatus(m *metrics.Snapshot) []*kvtierv1.TierStatus {
 			Path:                  d.Path,
 			State:                 d.State.String(),
 			Problem:               d.Reason,
-			Loaded:                d.Loaded,
+			Loaded:                d.LoadedFraction,
 			BudgetBytes:           uint64(d.BudgetBytes),
 			PageBytes:             uint64(d.PageBytes),
 			Pages:                 uint64(d.Pages),
@@ -338,11 +338,11 @@ func usageStatus(kind kvtierv1.Tier, u *tier.Usage) *kvtierv1.TierStatus {
 		State:         u.State.String(),
 		Problem:       u.Reason,
 		BudgetBytes:   uint64(u.BudgetBytes),
-		CapacityBytes: uint64(u.HeldBytes),
+		CapacityBytes: uint64(u.AllocatedBytes),
 		PageBytes:     uint64(u.PageBytes),
 		InFlightBytes: uint64(u.InFlightBytes),
 		Pages:         uint64(u.Pages),
-		FreeBytes:     uint64(max(0, u.HeldBytes-u.PageBytes-u.InFlightBytes)),
+		FreeBytes:     uint64(max(0, u.AllocatedBytes-u.PageBytes-u.InFlightBytes)),
 		Loaded:        1,
 	}
 

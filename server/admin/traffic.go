@@ -41,7 +41,7 @@ func encodeTraffic(t *tier.Traffic) *kvtierv1.CacheUsage {
 		MissedTokens:        map[string]uint64{},
 		ReadBytes:           uint64(t.ReadBytes),
 		WrittenBytes:        uint64(t.WrittenBytes),
-		PrefillSecondsSaved: t.PrefillSaved,
+		PrefillSecondsSaved: t.PrefillSavedSeconds,
 		ReadWait:            encodeWaitTimes(&t.ReadWait),
 		WriteWait:           encodeWaitTimes(&t.WriteWait),
 	}

@@ -86,7 +86,7 @@ func (s *Service) VerifyLocalClaims(
 
 	out := &kvtierv1.VerifyClaimsResponse{}
 	if s.Cluster.Node() == nil {
-		s.Hierarchy.HeldBlocks(func(tier.HeldBlock) { out.Blocks++ })
+		s.Hierarchy.ScanBlocks(func(tier.BlockState) { out.Blocks++ })
 		return out, nil
 	}
 
@@ -146,7 +146,7 @@ func (s *Service) ScrubLocalPages(
 		}
 		if len(out.Details) < maxVerifyDetails {
 			out.Details = append(out.Details, fmt.Sprintf("block %s, part %s, %s %s: %s",
-				blockRef(page.Block), page.PartName, page.Tier, page.Place, page.Verdict))
+				blockRef(page.Block), page.PartName, page.Tier, page.Location, page.Verdict))
 		}
 	}
 	return out, nil

@@ -44,8 +44,8 @@ func (c *Conn) EndHandshake() { c.handshakeEnded.Store(true) }
 // responses are small, and must be called before the first write.
 func (c *Conn) NeverBlockWrites() { c.neverBlock = true }
 
-// Anonymous reports whether the connection has not been promoted yet.
-func (c *Conn) Anonymous() bool { return !c.promoted.Load() }
+// IsAnonymous reports whether the connection has not been promoted yet.
+func (c *Conn) IsAnonymous() bool { return !c.promoted.Load() }
 
 // Promote takes an authenticated connection out of the gate. release is called once: when the
 // connection is closed, or at once if it is already closed or promoted.
@@ -82,7 +82,7 @@ func (c *Conn) Read(b []byte) (int, error) {
 
 // Write implements io.Writer.
 func (c *Conn) Write(b []byte) (int, error) {
-	if !c.neverBlock || !c.Anonymous() {
+	if !c.neverBlock || !c.IsAnonymous() {
 		return c.Conn.Write(b)
 	}
 

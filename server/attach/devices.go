@@ -54,7 +54,7 @@ func (ds Devices) TotalUsage() tier.Usage {
 
 		total.Growing = total.Growing || (u.Growing && u.State == tier.Ready)
 		total.BudgetBytes += u.BudgetBytes
-		total.HeldBytes += u.HeldBytes
+		total.AllocatedBytes += u.AllocatedBytes
 		total.UsedBytes += u.UsedBytes
 		total.PageBytes += u.PageBytes
 		total.Pages += u.Pages

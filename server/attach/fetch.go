@@ -64,7 +64,7 @@ func (a *Attachment) pinPages(ctx context.Context, req tier.FetchRequest) (*tier
 // resolveFetch validates r and works out the parts to pin and the starting position.
 func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layout *paging.Layout, err error) {
 	req = r.FetchRequest
-	req.Resident = r.Timeout <= 0
+	req.ResidentOnly = r.Timeout <= 0
 	if err := a.mgr.CheckServing(); err != nil {
 		return req, nil, err
 	}
@@ -72,7 +72,7 @@ func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layou
 		return req, nil, a.noHBMError()
 	}
 	req.Device = a.deviceIndex()
-	req.Uncounted = r.Uncounted || (a.duplicatesRankZero() && !r.ForGroup)
+	req.SkipHitStats = r.SkipHitStats || (a.duplicatesRankZero() && !r.ForGroup)
 
 	if layout, err = a.resolveLayout(r.Namespace); err != nil {
 		return req, nil, err
@@ -90,7 +90,7 @@ func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layou
 	}
 
 	if r.PrefixLease != 0 {
-		req.First, err = a.prefixLeaseEnd(r)
+		req.FirstBlock, err = a.prefixLeaseEnd(r)
 	}
 	return req, layout, err
 }
@@ -112,9 +112,9 @@ func (a *Attachment) prefixLeaseEnd(r *FetchRequest) (int, error) {
 		return 0, fmt.Errorf("prefix_lease %d is not held: %w", r.PrefixLease, paging.ErrNotFound)
 	case l.namespace != r.Namespace:
 		return 0, fmt.Errorf("prefix_lease %d belongs to another namespace: %w", r.PrefixLease, paging.ErrInvalid)
-	case r.First != 0 && r.First != l.endBlock:
+	case r.FirstBlock != 0 && r.FirstBlock != l.endBlock:
 		return 0, fmt.Errorf("first_block is %d, but prefix_lease ends at %d: %w",
-			r.First, l.endBlock, paging.ErrInvalid)
+			r.FirstBlock, l.endBlock, paging.ErrInvalid)
 	}
 	return l.endBlock, nil
 }
@@ -130,8 +130,8 @@ func (a *Attachment) grantLease(
 	parts := cmp.Or(r.Parts, resolved.Parts)
 	table := slotTable{slots: pages.Slots, pinned: pages.Parts, parts: parts}
 	resp.Parts = parts.AppendWords(resp.Parts[:0])
-	resp.UsableBlocks = uint32(pages.Usable)
-	resp.UsableTokens = pages.Tokens
+	resp.UsableBlocks = uint32(pages.UsableBlocks)
+	resp.UsableTokens = pages.UsableTokens
 	resp.Slots, resp.RemainingRows = table.appendRows(resp.Slots[:0], 0)
 	resp.Tiers = AppendEnums(resp.Tiers[:0], pages.Tiers)
 	resp.Misses = EncodeMisses(pages.Misses, 0)
@@ -155,8 +155,8 @@ func (a *Attachment) grantLease(
 			pins:      shared.ref(),
 			namespace: r.Namespace,
 			layout:    layout,
-			first:     resolved.First,
-			usable:    pages.Usable,
+			first:     resolved.FirstBlock,
+			usable:    pages.UsableBlocks,
 			deadline:  time.Now().Add(max(minTokenTTL, r.TTL, a.mgr.cfg.LeaseTTL)),
 		}, resolved.Parts)
 		if err != nil {
@@ -185,7 +185,7 @@ func (a *Attachment) grantLease(
 		pins:      pins,
 		table:     table,
 		namespace: r.Namespace,
-		endBlock:  resolved.First + pages.Usable,
+		endBlock:  resolved.FirstBlock + pages.UsableBlocks,
 		pages:     entryCostPages + len(pages.Slots),
 		bytes:     bytes,
 	}, ttl)

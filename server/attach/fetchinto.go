@@ -65,7 +65,7 @@ func (a *Attachment) FetchInto(ctx context.Context, r *FetchIntoRequest) (*kvtie
 	}
 
 	// Several chunks may request the same block, so count hits and misses once, from the final result.
-	r.Parts, r.Uncounted = transfer.parts, a.duplicatesRankZero()
+	r.Parts, r.SkipHitStats = transfer.parts, a.duplicatesRankZero()
 	a.mgr.hier.CountDelivery(&r.FetchRequest, transfer.tiers[:transfer.done], transfer.misses)
 
 	return &kvtierv1.FetchIntoResponse{
@@ -158,13 +158,13 @@ func (c *regionCopy) countLeadingInHBM() (int, error) {
 	}
 
 	p, err := c.hier.Lookup(
-		tier.FetchRequest{Namespace: r.Namespace, Hashes: r.Hashes, Parts: c.parts, Uncounted: true})
-	if err != nil || r.First != 0 {
+		tier.FetchRequest{Namespace: r.Namespace, Hashes: r.Hashes, Parts: c.parts, SkipHitStats: true})
+	if err != nil || r.FirstBlock != 0 {
 		return 0, err
 	}
 
 	n := 0
-	for n < p.Usable && p.Tiers[n] == paging.TierHBM {
+	for n < p.UsableBlocks && p.Tiers[n] == paging.TierHBM {
 		n++
 	}
 	return n, nil
@@ -181,16 +181,16 @@ func (c *regionCopy) copyChunk(ctx context.Context, via paging.Tier, hashes []pa
 	}
 
 	pinned, err := c.hier.Fetch(loadCtx, tier.FetchRequest{
-		Namespace:   c.request.Namespace,
-		Hashes:      hashes,
-		First:       c.request.First + c.done,
-		Parts:       c.parts,
-		Target:      via,
-		Device:      c.request.Device,
-		NUMANodes:   c.request.NUMANodes,
-		PrefillRate: c.request.PrefillRate,
-		Uncounted:   true,
-		Resident:    via == paging.TierHBM || c.request.Timeout <= 0,
+		Namespace:    c.request.Namespace,
+		Hashes:       hashes,
+		FirstBlock:   c.request.FirstBlock + c.done,
+		Parts:        c.parts,
+		Target:       via,
+		Device:       c.request.Device,
+		NUMANodes:    c.request.NUMANodes,
+		PrefillRate:  c.request.PrefillRate,
+		SkipHitStats: true,
+		ResidentOnly: via == paging.TierHBM || c.request.Timeout <= 0,
 	})
 	if err != nil {
 		return err
@@ -213,11 +213,11 @@ func (c *regionCopy) copyChunk(ctx context.Context, via paging.Tier, hashes []pa
 	}
 
 	firstCorrupt, err := c.scatter(pinned, via == paging.TierHBM)
-	if firstCorrupt < pinned.Usable {
+	if firstCorrupt < pinned.UsableBlocks {
 		// If the HBM copy was corrupt, run retries the block through RAM.
 		c.truncate(firstCorrupt, paging.ReasonCorrupt)
 	} else {
-		c.done += pinned.Usable
+		c.done += pinned.UsableBlocks
 	}
 	return err
 }
@@ -239,7 +239,7 @@ func (c *regionCopy) scatter(pinned *tier.PinnedPages, fromHBM bool) (firstBad i
 			page = pinned.Page(row, column)
 		}
 
-		b.pages = append(b.pages, tier.Page{Bytes: s.Bytes, Sum: s.Sum})
+		b.pages = append(b.pages, tier.Page{Bytes: s.Bytes, Checksum: s.Checksum})
 		b.refs = append(b.refs, ref)
 		b.host = append(b.host, page)
 		b.dst = append(b.dst, c.region.spans(c.request.Blocks[c.done+row], pinned.Parts.PartAt(column)))
@@ -279,7 +279,7 @@ func (c *regionCopy) writeToFile(ctx context.Context, pinned *tier.PinnedPages) 
 	})
 	firstBad := slices.IndexFunc(reasons, func(r paging.Reason) bool { return r != paging.ReasonNone })
 	if firstBad < 0 {
-		c.done += pinned.Usable
+		c.done += pinned.UsableBlocks
 		return
 	}
 	c.truncate(firstBad, reasons[firstBad])

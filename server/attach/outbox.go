@@ -107,7 +107,7 @@ func (o *outbox) takeSessionEvents() []*kvtierv1.SessionEvent {
 	if o.watch == nil {
 		return nil
 	}
-	return o.watch.Take()
+	return o.watch.TakeEvents()
 }
 
 // takeMessages empties the outbox and returns its notifications in sending order. The caller passes

@@ -150,8 +150,8 @@ func (a *Attachment) startPrefetch(req tier.PrefetchRequest, layout *paging.Layo
 		}
 
 		g.handles = append(g.handles, handle)
-		g.admitted = max(g.admitted, handle.Admitted)
-		g.refused = max(g.refused, handle.Refused)
+		g.admitted = max(g.admitted, handle.AdmittedBlocks)
+		g.refused = max(g.refused, handle.RefusedBlocks)
 	}
 	return g, nil
 }

@@ -205,7 +205,7 @@ func (a *Attachment) Reserve(ctx context.Context, r *ReserveRequest) (*kvtierv1.
 
 	// Reserve tier space first. Only the blocks that are not stored yet need staging.
 	req.Device, req.NUMANodes = a.deviceIndex(), a.preferredNUMANodes(req.Namespace, layout)
-	req.Want = a.requiredParts(layout, req.Parts)
+	req.ExpectedParts = a.requiredParts(layout, req.Parts)
 	if req.MaxRows, err = a.admitReservation(layout, rsv); err != nil {
 		return nil, err
 	}

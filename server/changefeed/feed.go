@@ -21,8 +21,8 @@ const (
 )
 
 // Handler receives the current state of changed blocks, which it must not retain or modify. If
-// missed is true, changes were lost and only Hierarchy.HeldBlocks can find them.
-type Handler func(changes []tier.HeldBlock, missed bool)
+// missed is true, changes were lost and only Hierarchy.ScanBlocks can find them.
+type Handler func(changes []tier.BlockState, missed bool)
 
 // Feed reads a hierarchy's changes while it has subscribers. It is safe for concurrent use.
 type Feed struct {
@@ -78,7 +78,7 @@ func (f *Feed) remove(handler *Handler) {
 
 // readLoop passes each batch of changes to all handlers, until ctx ends or the hierarchy closes.
 func (f *Feed) readLoop(ctx context.Context) {
-	var buffer []tier.HeldBlock
+	var buffer []tier.BlockState
 	for {
 		changes, missed, err := f.hier.Changes(ctx, buffer[:0])
 		if err != nil {

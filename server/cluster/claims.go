@@ -84,13 +84,13 @@ func (p *claimPublisher) start(
 }
 
 // rankOf returns the rank by which a block competes for a claim.
-func rankOf(b *tier.HeldBlock) claimset.Rank {
-	return claimset.Rank{Tenant: b.Tenant, Used: b.Used, Position: b.Position}
+func rankOf(b *tier.BlockState) claimset.Rank {
+	return claimset.Rank{Tenant: b.Tenant, LastUsed: b.LastUsed, Position: b.Position}
 }
 
 // publishChanges is the changefeed.Handler. It claims new blocks that fit this node's share and
 // releases the claims of removed blocks. missed reports that the feed has dropped changes.
-func (p *claimPublisher) publishChanges(changes []tier.HeldBlock, missed bool) {
+func (p *claimPublisher) publishChanges(changes []tier.BlockState, missed bool) {
 	p.updateLimit()
 
 	p.mu.Lock()
@@ -199,8 +199,8 @@ func (p *claimPublisher) rescan(admitted func(placement.BlockKey, paging.BlockID
 	// Blocks are listed in any order. Without a cutoff, many cold blocks would be claimed only to
 	// be displaced a moment later.
 	cutoffs, blocks := p.findCutoffs(limit)
-	p.hier.HeldBlocks(func(b tier.HeldBlock) {
-		if b.Used < cutoffs[b.Tenant] {
+	p.hier.ScanBlocks(func(b tier.BlockState) {
+		if b.LastUsed < cutoffs[b.Tenant] {
 			return
 		}
 		key := ClaimKey(b.ID.Namespace, b.ID.Hash)
@@ -234,8 +234,8 @@ func (p *claimPublisher) rescan(admitted func(placement.BlockKey, paging.BlockID
 // findCutoffs counts the stored blocks, and returns for each tenant the last-use time below which
 // its blocks do not fit within limit.
 func (p *claimPublisher) findCutoffs(limit int64) (cutoffs claimset.Cutoffs, blocks int64) {
-	census := claimset.Census{}
-	p.hier.HeldBlocks(func(b tier.HeldBlock) {
+	census := claimset.Histogram{}
+	p.hier.ScanBlocks(func(b tier.BlockState) {
 		census.Add(rankOf(&b), dirstate.ClaimCost(b.Parts))
 		blocks++
 	})
@@ -245,7 +245,7 @@ func (p *claimPublisher) findCutoffs(limit int64) (cutoffs claimset.Cutoffs, blo
 // claimLocked publishes a block that a rescan found. It reads the parts again, because the change
 // feed may already have reported a later state than the one that the scan saw.
 func (p *claimPublisher) claimLocked(key placement.BlockKey, id paging.BlockID) {
-	parts, _, err := p.hier.Held(id.Namespace, []paging.BlockHash{id.Hash}, paging.PartSet{})
+	parts, _, err := p.hier.StoredParts(id.Namespace, []paging.BlockHash{id.Hash}, paging.PartSet{})
 	if err != nil || parts[0].IsEmpty() {
 		p.claimed.Remove(key)
 		return
@@ -253,8 +253,8 @@ func (p *claimPublisher) claimLocked(key placement.BlockKey, id paging.BlockID) 
 	p.claimer.Set(key, parts[0])
 }
 
-// Held implements directory.Inventory.
-func (p *claimPublisher) Held(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet)) {
+// ForEachStored implements directory.Inventory.
+func (p *claimPublisher) ForEachStored(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet)) {
 	// A request for every bucket starts a reconciliation, so refresh the claimed set first. The
 	// rescan need not publish new claims, because the reconciliation sends them.
 	if !slices.Contains(buckets[:], false) {
@@ -266,8 +266,8 @@ func (p *claimPublisher) Held(buckets *dirstate.Buckets, f func(placement.BlockK
 	cutoffs := p.claimed.Coldest()
 	p.mu.Unlock()
 
-	p.hier.HeldBlocks(func(b tier.HeldBlock) {
-		if b.Used < cutoffs[b.Tenant] {
+	p.hier.ScanBlocks(func(b tier.BlockState) {
+		if b.LastUsed < cutoffs[b.Tenant] {
 			return
 		}
 		key := ClaimKey(b.ID.Namespace, b.ID.Hash)
@@ -284,7 +284,7 @@ func (p *claimPublisher) isClaimed(key placement.BlockKey) bool {
 }
 
 // wouldClaim reports whether a block is claimed, or is about to be.
-func (p *claimPublisher) wouldClaim(b *tier.HeldBlock) bool {
+func (p *claimPublisher) wouldClaim(b *tier.BlockState) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.claimed.Has(ClaimKey(b.ID.Namespace, b.ID.Hash)) ||
@@ -316,7 +316,7 @@ func fairShare(budget int64, others []int64) int64 {
 }
 
 // WouldClaim reports whether this node publishes a claim for a local block.
-func (n *Node) WouldClaim(b *tier.HeldBlock) bool { return n.claims.wouldClaim(b) }
+func (n *Node) WouldClaim(b *tier.BlockState) bool { return n.claims.wouldClaim(b) }
 
-// Unclaimed returns the number of local blocks that do not fit the claim budget.
-func (n *Node) Unclaimed() int64 { return n.claims.unclaimed.Load() }
+// UnclaimedBlocks returns the number of local blocks that do not fit the claim budget.
+func (n *Node) UnclaimedBlocks() int64 { return n.claims.unclaimed.Load() }

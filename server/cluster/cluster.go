@@ -64,8 +64,8 @@ type Config struct {
 	Insecure      bool
 	Network       peer.Network // nil means TCP
 
-	// Port, if set, is a peer port that was opened without a cluster. The Node takes it over.
-	Port *peer.Mux
+	// Mux, if set, is a peer port that was opened without a cluster. The Node takes it over.
+	Mux *peer.Mux
 
 	// Gossip starts the gossip layer once the peer port is open. The Node closes the result.
 	Gossip func(peerAddress string) (Members, error)
@@ -89,15 +89,15 @@ type Config struct {
 	// DownAfter is how long a node must be unreachable before the leader marks it down. The default
 	// is 5 s.
 	DownAfter time.Duration
-	// GraceTime is how long a down node's claims are kept. The default is 10 minutes.
-	GraceTime time.Duration
+	// GracePeriod is how long a down node's claims are kept. The default is 10 minutes.
+	GracePeriod time.Duration
 
 	Logger *slog.Logger // nil disables logging
 }
 
 func (c Config) withDefaults() Config {
 	c.DownAfter = cmp.Or(c.DownAfter, 5*time.Second)
-	c.GraceTime = cmp.Or(c.GraceTime, 10*time.Minute)
+	c.GracePeriod = cmp.Or(c.GracePeriod, 10*time.Minute)
 	if c.PeerService == nil {
 		c.PeerService = kvtierv1.UnimplementedPeerServiceServer{}
 	}
@@ -165,7 +165,7 @@ func New(cfg Config) (_ *Node, err error) {
 	}
 
 	// Take over the caller's peer port, or open a new one.
-	if n.mux = cfg.Port; n.mux != nil {
+	if n.mux = cfg.Mux; n.mux != nil {
 		n.mux.Join(peer.Membership{Cluster: cfg.Cluster, Resolve: n.resolve, Gossip: n.gossipAddress})
 	} else if n.mux, err = peer.OpenMux(peer.MuxConfig{
 		ID: cfg.ID, Cluster: cfg.Cluster, Listen: cfg.PeerListen, TLS: cfg.TLS, Insecure: cfg.Insecure,
@@ -279,20 +279,20 @@ func (n *Node) ID() string { return n.cfg.Cluster }
 // Self returns this node's ID.
 func (n *Node) Self() placement.NodeID { return n.cfg.ID }
 
-// GraceTime returns how long a down node's claims are kept.
-func (n *Node) GraceTime() time.Duration { return n.cfg.GraceTime }
+// GracePeriod returns how long a down node's claims are kept.
+func (n *Node) GracePeriod() time.Duration { return n.cfg.GracePeriod }
 
 // Directory returns the local directory replica. It is nil only while New is running.
 func (n *Node) Directory() *directory.Directory { return n.directory.Load() }
 
-// Pages returns the page transport.
-func (n *Node) Pages() *transport.Transport { return n.pages }
+// PageTransport returns the page transport.
+func (n *Node) PageTransport() *transport.Transport { return n.pages }
 
-// Port returns the peer port.
-func (n *Node) Port() *peer.Mux { return n.mux }
+// Mux returns the peer port.
+func (n *Node) Mux() *peer.Mux { return n.mux }
 
-// Claims returns the claimer's metrics.
-func (n *Node) Claims() directory.ClaimerMetrics { return n.claimer.Load().Metrics() }
+// ClaimMetrics returns the claimer's metrics.
+func (n *Node) ClaimMetrics() directory.ClaimerMetrics { return n.claimer.Load().Metrics() }
 
 // Holders calls f with the nodes that claim each block in the local replica, including unreachable
 // ones.

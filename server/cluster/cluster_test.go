@@ -127,8 +127,10 @@ func TestBrokenDataPort(t *testing.T) {
 					if time.Since(start) > 2*time.Second {
 						t.Fatal("the node is still used after 2 s")
 					}
-					local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: unreplicated[i : i+1], First: i},
-						200*time.Millisecond)
+					local.fetch(
+						tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: unreplicated[i : i+1], FirstBlock: i},
+						200*time.Millisecond,
+					)
 				}
 
 				// From now on, fetches miss or use the other copy without waiting for the broken
@@ -306,7 +308,7 @@ func TestRollingRestart(t *testing.T) {
 // restart within that time keeps them throughout.
 func TestGraceTime(t *testing.T) {
 	t.Parallel()
-	withCluster(t, 3, func(tc *testCluster) { tc.GraceTime = time.Minute }, func(t *testing.T, tc *testCluster) {
+	withCluster(t, 3, func(tc *testCluster) { tc.GracePeriod = time.Minute }, func(t *testing.T, tc *testCluster) {
 		local, victim := tc.Nodes[0], tc.Nodes[2]
 		hashes := chain(1, 0, 50)
 		victim.put(tc.NamespaceID, hashes, 0, onePart)
@@ -339,7 +341,8 @@ func TestGraceTime(t *testing.T) {
 		victim.Start()
 		checkNever("claims were dropped despite a timely restart", 20*time.Second,
 			func() bool { n, _ := claims(); return n != 50 })
-		if metrics := victim.Cluster.Claimer().Metrics(); metrics.Compares == 0 || metrics.RepairedBuckets > 0 {
+		if metrics := victim.Cluster.Claimer().Metrics(); metrics.DigestComparisons == 0 ||
+			metrics.RepairedBuckets > 0 {
 			t.Errorf("after a restart: got claimer metrics %+v, want a comparison and no repairs", metrics)
 		}
 
@@ -405,7 +408,7 @@ func TestRemovedNodeRejoins(t *testing.T) {
 			withCluster(
 				t,
 				3,
-				func(tc *testCluster) { tc.GraceTime = time.Minute },
+				func(tc *testCluster) { tc.GracePeriod = time.Minute },
 				func(t *testing.T, tc *testCluster) {
 					// Isolate a node, and advance the clocks until the leader gives up on it.
 					lost := tc.Nodes[2]
@@ -443,7 +446,7 @@ func TestRemovedNodeRejoins(t *testing.T) {
 // A permanently lost node is removed from the directory and from Raft.
 func TestLostNodeIsRemoved(t *testing.T) {
 	t.Parallel()
-	withCluster(t, 4, func(tc *testCluster) { tc.GraceTime = time.Minute }, func(t *testing.T, tc *testCluster) {
+	withCluster(t, 4, func(tc *testCluster) { tc.GracePeriod = time.Minute }, func(t *testing.T, tc *testCluster) {
 		tc.waitForClaims()
 		i := slices.IndexFunc(tc.Nodes, func(node *testNode) bool { return !node.Cluster.Directory().Status().Voter })
 		tc.Nodes[i].Crash()

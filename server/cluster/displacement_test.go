@@ -17,7 +17,7 @@ func TestFullDirectoryListsTheHottestBlocks(t *testing.T) {
 		// canLocate reports whether a node finds all five blocks of a prompt, locally or on a peer.
 		canLocate := func(n *testNode, prompt int) bool {
 			p, err := n.Tiers.Lookup(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: chain(prompt, 0, 5)})
-			return err == nil && p.Usable == 5
+			return err == nil && p.UsableBlocks == 5
 		}
 
 		// writePrompts stores prompts on writer, and checks that reader finds each one promptly.
@@ -33,7 +33,7 @@ func TestFullDirectoryListsTheHottestBlocks(t *testing.T) {
 
 		// The first node stores 150 blocks, so its oldest prompts lose their claims.
 		writePrompts(first, second, 0, 30)
-		if canLocate(second, 0) || !canLocate(second, 22) || first.Cluster.Unclaimed() == 0 {
+		if canLocate(second, 0) || !canLocate(second, 22) || first.Cluster.UnclaimedBlocks() == 0 {
 			t.Fatal("the claims are not those of the newest prompts")
 		}
 
@@ -47,7 +47,7 @@ func TestFullDirectoryListsTheHottestBlocks(t *testing.T) {
 			t.Error("the nodes do not share the budget equally")
 		}
 		for _, n := range tc.Nodes {
-			if refused := n.Cluster.Claimer().Metrics().Full; refused != 0 {
+			if refused := n.Cluster.Claimer().Metrics().FullRejections; refused != 0 {
 				t.Errorf("the directory refused claims in %d batches", refused)
 			}
 		}

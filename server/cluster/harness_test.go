@@ -77,8 +77,8 @@ func withCluster(t *testing.T, nodes int, configure func(*testCluster), test fun
 
 // claimDiff describes how this node's replica differs from what owner holds, or returns "".
 func (node *testNode) claimDiff(owner *testNode) (difference string) {
-	var held []tier.HeldBlock
-	owner.Tiers.HeldBlocks(func(b tier.HeldBlock) { held = append(held, b) })
+	var held []tier.BlockState
+	owner.Tiers.ScanBlocks(func(b tier.BlockState) { held = append(held, b) })
 	node.Cluster.Directory().Read(func(s *dirstate.State) {
 		var rec dirstate.Node
 		for _, x := range s.Nodes() {
@@ -182,11 +182,11 @@ func (node *testNode) put(ns paging.NamespaceID, hashes []paging.BlockHash, firs
 	reservation, outcomes, _, err := tiers.Reserve(
 		ctx,
 		tier.ReserveRequest{
-			Namespace: ns,
-			Hashes:    hashes,
-			First:     first,
-			Parts:     parts,
-			Deadline:  time.Now().Add(time.Minute),
+			Namespace:  ns,
+			Hashes:     hashes,
+			FirstBlock: first,
+			Parts:      parts,
+			Deadline:   time.Now().Add(time.Minute),
 		},
 	)
 	stored := 0
@@ -276,14 +276,14 @@ func (node *testNode) fetch(req tier.FetchRequest, within time.Duration) (fetchR
 				if err := node.tc.verifyPage(req.Namespace, req.Hashes[row], part, b); err != nil {
 					node.tc.T.Errorf("node %d, row %d: %v", node.Index, row, err)
 				}
-				if slot := pinned.Slots[row*pinned.Columns+col]; slot.Sum != paging.Checksum(b) {
+				if slot := pinned.Slots[row*pinned.Columns+col]; slot.Checksum != paging.Checksum(b) {
 					node.tc.T.Errorf("node %d, row %d: the slot's checksum does not match its page", node.Index, row)
 				}
 			}
 			col++
 		}
 	}
-	return fetchResult{pinned.Usable, pinned.Tiers, pinned.Misses, took}, true
+	return fetchResult{pinned.UsableBlocks, pinned.Tiers, pinned.Misses, took}, true
 }
 
 // fetchablePrefix returns the length of the prefix that the node can fetch.
@@ -296,7 +296,7 @@ func (node *testNode) fetchablePrefix(ns paging.NamespaceID, hashes []paging.Blo
 func (tc *testCluster) clusterWidePrefix(ns paging.NamespaceID, hashes []paging.BlockHash, all paging.PartSet) int {
 	parts := make([]paging.PartSet, len(hashes))
 	for _, node := range tc.Running() {
-		held, _, err := node.Tiers.Held(ns, hashes, paging.PartSet{})
+		held, _, err := node.Tiers.StoredParts(ns, hashes, paging.PartSet{})
 		if err != nil {
 			tc.T.Fatal(err)
 		}

@@ -155,7 +155,7 @@ func (n *Node) runLeaderTasks(now time.Time) {
 		for _, node := range s.AllNodes() {
 			records = append(records, placement.NodeRecord{
 				ID: node.ID, Incarnation: node.Incarnation, Status: placement.NodeStatus(node.State),
-				For:        time.Duration(clock-node.SinceMillis) * time.Millisecond,
+				StatusAge:  time.Duration(clock-node.SinceMillis) * time.Millisecond,
 				Claims:     node.Claims,
 				Drained:    node.Drained(),
 				Cordoned:   node.Cordoned() && !node.Removed,
@@ -180,7 +180,7 @@ func (n *Node) runLeaderTasks(now time.Time) {
 	// Stop at the first failed proposal. The remaining work is found again on a later tick.
 	timeouts := placement.NodeTimeouts{
 		DownAfter:   n.cfg.DownAfter,
-		GraceTime:   n.cfg.GraceTime,
+		GracePeriod: n.cfg.GracePeriod,
 		ForgetAfter: nodeRecordTTL,
 	}
 	members, uptime := n.members.View().Members(now), now.Sub(n.opened)

@@ -30,7 +30,7 @@ func (s peerService) Propose(ctx context.Context, req *kvtierv1.ProposeRequest) 
 	if d == nil {
 		return nil, errStarting
 	}
-	result, err := d.ProposeHere(ctx, req.GetCommand())
+	result, err := d.ProposeAsLeader(ctx, req.GetCommand())
 	return &kvtierv1.ProposeResponse{Result: uint32(result)}, err
 }
 
@@ -79,7 +79,7 @@ func (s peerService) GetHeldBlocks(
 		return nil, err
 	}
 
-	held, tiers, err := h.Held(paging.NamespaceID(req.GetNamespaceId()), hashes, paging.PartSet{})
+	held, tiers, err := h.StoredParts(paging.NamespaceID(req.GetNamespaceId()), hashes, paging.PartSet{})
 	if err != nil {
 		return nil, err
 	}
@@ -115,7 +115,7 @@ func (s peerService) GetMissingParts(
 	if req.GetTier() == kvtierv1.Tier_TIER_NVME {
 		held, err = h.RequestFlush(ns.ID(), hashes)
 	} else {
-		held, _, err = h.Held(ns.ID(), hashes, paging.PartSet{})
+		held, _, err = h.StoredParts(ns.ID(), hashes, paging.PartSet{})
 	}
 	if err != nil {
 		return nil, err
@@ -190,7 +190,7 @@ func (s peerService) pullBlocks(
 	firstPull, unregister := s.node.pullSources.add(p.namespace, hashes, dirstate.Holder{Node: source, Parts: p.parts})
 	defer unregister()
 
-	heldBefore, _, err := h.Held(p.namespace, hashes, p.parts)
+	heldBefore, _, err := h.StoredParts(p.namespace, hashes, p.parts)
 	if err != nil {
 		return nil, err
 	}

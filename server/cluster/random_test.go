@@ -49,7 +49,7 @@ func runRandomCluster(t *testing.T, seed uint64) {
 	tc := startCluster(t, 3+rng.IntN(3), func(tc *testCluster) {
 		tc.RAMMiB = 1 + rng.Int64N(2)
 		tc.DiskMiB = 1 + rng.Int64N(3)
-		tc.GraceTime = time.Duration(5+rng.IntN(600)) * time.Second
+		tc.GracePeriod = time.Duration(5+rng.IntN(600)) * time.Second
 	})
 
 	for range faultRounds {

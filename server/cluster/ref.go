@@ -30,8 +30,8 @@ func (r *Ref) Node() *Node {
 	return r.node.Load()
 }
 
-// Waiting returns why the process has not joined yet, or "" if it has joined or is standalone.
-func (r *Ref) Waiting() string {
+// WaitReason returns why the process has not joined yet, or "" if it has joined or is standalone.
+func (r *Ref) WaitReason() string {
 	if r == nil || r.Node() != nil {
 		return ""
 	}
@@ -46,7 +46,7 @@ func (r *Ref) Require() (*Node, error) {
 	if r == nil {
 		return nil, fmt.Errorf("this node is not a cluster member: %w", paging.ErrUnavailable)
 	}
-	if reason := r.Waiting(); reason != "" {
+	if reason := r.WaitReason(); reason != "" {
 		return nil, fmt.Errorf("%s: %w", reason, paging.ErrUnavailable)
 	}
 	return r.Node(), nil

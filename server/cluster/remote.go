@@ -67,7 +67,7 @@ func (n *Node) HasUnreachableHolder(ns paging.NamespaceID, hash paging.BlockHash
 	k := ClaimKey(ns, hash)
 	var holders []dirstate.Holder
 	n.Directory().Read(func(s *dirstate.State) {
-		s.ClaimedByDown(k, func(placement.NodeID) { found = true })
+		s.ForEachDownHolder(k, func(placement.NodeID) { found = true })
 		holders = s.Locate(k, nil)
 	})
 	for _, h := range holders {
@@ -168,7 +168,7 @@ func (s *fetchSink) Slot(i int) ([]byte, error) { return s.pages[i].Dst, nil }
 func (s *fetchSink) Done(i int, r transport.Result) {
 	// The transport merged this request with another fetch of the page, so it did not fill our
 	// buffer. This is rare, because the Hierarchy deduplicates loads itself.
-	if r.Err == nil && r.Joined {
+	if r.Err == nil && r.Coalesced {
 		r.Err = &transport.PageError{Reason: paging.ReasonInFlight, From: r.From}
 	}
 
@@ -178,5 +178,5 @@ func (s *fetchSink) Done(i int, r transport.Result) {
 		(pageErr.Reason == paging.ReasonNotFound || pageErr.Reason == transport.ReasonMismatch) {
 		s.n.hints.recordPeerMiss(s.keys[i], pageErr.From)
 	}
-	s.done(i, r.Sum, r.Err)
+	s.done(i, r.Checksum, r.Err)
 }

@@ -79,7 +79,7 @@ func TestCorruptSourcePage(t *testing.T) {
 			}
 			tc.Eventually(2*time.Second, "only the corrupt block to be dropped", func() bool {
 				local.fetchablePrefix(tc.NamespaceID, hashes) // the first report may find no control connection
-				held, _, err := owner.Tiers.Held(tc.NamespaceID, hashes, paging.PartSet{})
+				held, _, err := owner.Tiers.StoredParts(tc.NamespaceID, hashes, paging.PartSet{})
 				return err == nil && held[0] == onePart && held[1].IsEmpty() && held[2] == onePart
 			})
 		}
@@ -101,8 +101,8 @@ func TestCorruptRAMCopyFallsBackToDisk(t *testing.T) {
 		tc.waitForClaims()
 		pinned, err := owner.Tiers.Fetch(context.Background(),
 			tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes})
-		if err != nil || pinned.Usable != 3 {
-			t.Fatalf("Fetch: got %d blocks, %v; want 3", pinned.Usable, err)
+		if err != nil || pinned.UsableBlocks != 3 {
+			t.Fatalf("Fetch: got %d blocks, %v; want 3", pinned.UsableBlocks, err)
 		}
 
 		pinned.Page(1, 0)[100] ^= 1

@@ -159,8 +159,8 @@ func (n *Node) PullFrom(
 	return reasons, nil
 }
 
-// HeldBy asks a peer which parts of each block it holds, and the slowest tier that they are in.
-func (n *Node) HeldBy(
+// QueryStoredParts asks a peer which parts of each block it holds, and the slowest tier that they are in.
+func (n *Node) QueryStoredParts(
 	ctx context.Context,
 	node placement.NodeID,
 	ns paging.NamespaceID,

@@ -66,11 +66,11 @@ func TestReplicateTo(t *testing.T) {
 
 		if m := target.Tiers.Metrics(); m.MigratedBlocks != 3 || m.RequestedBlocks != before.RequestedBlocks ||
 			m.Fetches != before.Fetches ||
-			m.Holds != 0 {
+			m.PinnedSets != 0 {
 			t.Errorf("got target metrics %+v, want 3 migrated blocks and no reads or holds", m)
 		}
 
-		target.Tiers.HeldBlocks(func(b tier.HeldBlock) {
+		target.Tiers.ScanBlocks(func(b tier.BlockState) {
 			for i := range hashes {
 				if hashes[i] == b.ID.Hash && b.Position != uint32(i) {
 					t.Errorf("block %d has position %d", i, b.Position)
@@ -89,7 +89,7 @@ func TestReplicateTo(t *testing.T) {
 	})
 }
 
-// HeldBy reports a peer's parts and tier for each block, even if the query needs several calls.
+// QueryStoredParts reports a peer's parts and tier for each block, even if the query needs several calls.
 func TestHeldBy(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
@@ -103,7 +103,7 @@ func TestHeldBy(t *testing.T) {
 
 		tc.waitForClaims()
 
-		parts, tiers, err := caller.Cluster.HeldBy(t.Context(), holder.ID, tc.twoRankID, hashes)
+		parts, tiers, err := caller.Cluster.QueryStoredParts(t.Context(), holder.ID, tc.twoRankID, hashes)
 		if err != nil || len(parts) != len(hashes) {
 			t.Fatalf("got %d results, %v", len(parts), err)
 		}
@@ -118,16 +118,16 @@ func TestHeldBy(t *testing.T) {
 			}
 		}
 
-		_, _, err = caller.Cluster.HeldBy(t.Context(), holder.ID, paging.NamespaceID{}, hashes)
+		_, _, err = caller.Cluster.QueryStoredParts(t.Context(), holder.ID, paging.NamespaceID{}, hashes)
 		if !errors.Is(err, paging.ErrUnknownNamespace) {
 			t.Errorf("unknown namespace: got %v, want ErrUnknownNamespace", err)
 		}
 
-		parts, _, err = caller.Cluster.HeldBy(t.Context(), holder.ID, tc.twoRankID, nil)
+		parts, _, err = caller.Cluster.QueryStoredParts(t.Context(), holder.ID, tc.twoRankID, nil)
 		if err != nil || len(parts) != 0 {
 			t.Errorf("no hashes: got %v, %v; want an empty result", parts, err)
 		}
-		_, _, err = caller.Cluster.HeldBy(t.Context(), placement.NodeID{88}, tc.twoRankID, hashes)
+		_, _, err = caller.Cluster.QueryStoredParts(t.Context(), placement.NodeID{88}, tc.twoRankID, hashes)
 		if !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("unknown node: got %v, want ErrUnavailable", err)
 		}

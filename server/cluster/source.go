@@ -111,7 +111,7 @@ func (p *servedPages) Page(i int) transport.Content {
 		return transport.Content{Reason: transport.ReasonMismatch}
 	}
 	b, sum, disk, reason := p.reader.Page(block, part)
-	return transport.Content{Bytes: b, Sum: sum, Stored: disk, Reason: reason}
+	return transport.Content{Bytes: b, Checksum: sum, Stored: disk, Reason: reason}
 }
 
 // Load implements transport.Pages.

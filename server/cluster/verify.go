@@ -105,7 +105,7 @@ func (p *claimPublisher) findSuspects() (blocks int, suspects map[placement.Bloc
 	// Find the stored blocks whose claim is wrong. Keys are uniform hashes, so 8 bytes are enough
 	// to remember a block for the second pass.
 	var stored []uint64
-	p.hier.HeldBlocks(func(b tier.HeldBlock) {
+	p.hier.ScanBlocks(func(b tier.BlockState) {
 		key := ClaimKey(b.ID.Namespace, b.ID.Hash)
 		stored = append(stored, binary.LittleEndian.Uint64(key[:]))
 
@@ -149,7 +149,7 @@ func (p *claimPublisher) confirm(ctx context.Context, suspects map[placement.Blo
 		}
 
 		stored := map[placement.BlockKey]paging.PartSet{}
-		p.hier.HeldBlocks(func(b tier.HeldBlock) {
+		p.hier.ScanBlocks(func(b tier.BlockState) {
 			key := ClaimKey(b.ID.Namespace, b.ID.Hash)
 			if _, suspect := suspects[key]; suspect {
 				stored[key] = b.Parts

@@ -9,7 +9,7 @@ import (
 	"github.com/kvtier/kvtier/server/atomicfile"
 )
 
-// BackUpCluster durably copies ClusterFile and DirectoryDir into a new directory under parent, and
+// BackUpCluster durably copies ClusterFile and RaftDir into a new directory under parent, and
 // returns its path. An empty parent means BackupDir. The node must be stopped.
 func (d *Dir) BackUpCluster(parent string) (path string, err error) {
 	if parent == "" {
@@ -36,7 +36,7 @@ func (d *Dir) copyCluster(to string) error {
 	if err := atomicfile.WriteJSON(filepath.Join(to, ClusterFile), record); err != nil {
 		return err
 	}
-	if err := os.CopyFS(filepath.Join(to, DirectoryDir), os.DirFS(d.Path(DirectoryDir))); err != nil {
+	if err := os.CopyFS(filepath.Join(to, RaftDir), os.DirFS(d.Path(RaftDir))); err != nil {
 		return err
 	}
 

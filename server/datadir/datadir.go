@@ -24,7 +24,7 @@ const (
 	PurgeFile       = "purges.json"       // the purges that the node has applied
 	WriteBudgetFile = "write-budget.json" // recent writes to each disk
 	NVMeDir         = "nvme"              // the default cache disk
-	DirectoryDir    = "directory"         // Raft replica of the cluster's directory
+	RaftDir         = "directory"         // Raft replica of the cluster's directory
 	SessionsDir     = "sessions"          // block hashes of sessions
 	QuarantineDir   = "quarantine"        // damaged files, kept for inspection
 	BackupDir       = "backup"            // backups made before a cluster recovery
@@ -129,7 +129,7 @@ func checkContents(path string) error {
 // isOwnEntry reports whether name belongs in a data directory. That includes temporary files left
 // by an interrupted write.
 func isOwnEntry(name string) bool {
-	dirs := []string{NVMeDir, DirectoryDir, SessionsDir, QuarantineDir, BackupDir, "lost+found"}
+	dirs := []string{NVMeDir, RaftDir, SessionsDir, QuarantineDir, BackupDir, "lost+found"}
 	files := []string{
 		IdentityFile, IdentityFile + copySuffix, ClusterFile, ClusterFile + copySuffix,
 		PurgeFile, PurgeFile + copySuffix, WriteBudgetFile,

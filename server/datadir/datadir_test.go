@@ -145,7 +145,7 @@ func TestDamagedRecordsAreRestored(t *testing.T) {
 			dir, err := Open(path)
 			check(err)
 			_, err = dir.BumpIncarnation()
-			check(errors.Join(err, dir.WriteCluster("cluster", nil), os.Mkdir(dir.Path(DirectoryDir), 0o700)))
+			check(errors.Join(err, dir.WriteCluster("cluster", nil), os.Mkdir(dir.Path(RaftDir), 0o700)))
 			dir.Close()
 
 			// With one copy damaged, the file is restored. The damaged version, if any, is

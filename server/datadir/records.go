@@ -32,10 +32,10 @@ func readRecord(dir, name string, v any) error {
 	if errors.Is(err, fs.ErrNotExist) {
 		problem = "missing"
 	}
-	remedy := fmt.Sprintf("remove %s and %s/ and start with --join", ClusterFile, DirectoryDir)
+	remedy := fmt.Sprintf("remove %s and %s/ and start with --join", ClusterFile, RaftDir)
 	if name == IdentityFile {
 		remedy = fmt.Sprintf("give the node a new identity, which resets its disks: remove %s, %s, %s/ and %s/",
-			IdentityFile, ClusterFile, DirectoryDir, SessionsDir)
+			IdentityFile, ClusterFile, RaftDir, SessionsDir)
 	}
 	return fmt.Errorf("%s is %s and has no intact copy; restore it, or %s: %w",
 		path, problem, remedy, paging.ErrIncompatible)
@@ -46,7 +46,7 @@ func readRecord(dir, name string, v any) error {
 // Otherwise the node is new, or has been reset.
 func isDamaged(dir string, readErr error) bool {
 	if errors.Is(readErr, fs.ErrNotExist) {
-		_, err := os.Lstat(filepath.Join(dir, DirectoryDir))
+		_, err := os.Lstat(filepath.Join(dir, RaftDir))
 		return err == nil
 	}
 	return errors.Is(readErr, paging.ErrCorrupt)

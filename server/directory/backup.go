@@ -58,7 +58,7 @@ func (d *Directory) awaitCommitted(ctx context.Context) (*fsm, error) {
 		if err := d.Err(); err != nil {
 			return nil, fmt.Errorf("this replica stopped: %w; save on another node: %w", err, paging.ErrUnavailable)
 		}
-		if reason := d.Stalled(); reason != "" {
+		if reason := d.StallReason(); reason != "" {
 			return nil, fmt.Errorf("%s; save on another node: %w", reason, paging.ErrUnavailable)
 		}
 
@@ -80,7 +80,7 @@ func (d *Directory) awaitCommitted(ctx context.Context) (*fsm, error) {
 			return nil, fmt.Errorf("a snapshot would omit committed changes: this replica has applied the log up to "+
 				"index %d of %d; try again, or save on the leader: %w", f.reached.Load(), committed, paging.ErrUnavailable)
 		}
-		reason := cmp.Or(d.NoQuorum(), "no leader confirmed a quorum; if it is permanently lost, "+RecoveryAdvice)
+		reason := cmp.Or(d.NoQuorumReason(), "no leader confirmed a quorum; if it is permanently lost, "+RecoveryAdvice)
 		return nil, fmt.Errorf("cannot tell whether a snapshot would omit committed changes: %s: %w",
 			reason, paging.ErrUnavailable)
 	}
@@ -110,12 +110,12 @@ func (d *Directory) committedIndex(ctx context.Context) uint64 {
 // It returns paging.ErrCorrupt, paging.ErrIncompatible, paging.ErrNoSpace if the snapshot exceeds
 // MaxClaims, or paging.ErrUnavailable without leadership and a quorum.
 func (d *Directory) RestoreSnapshot(ctx context.Context, r io.Reader) error {
-	if reason := d.Stalled(); reason != "" {
+	if reason := d.StallReason(); reason != "" {
 		return fmt.Errorf("%s: %w", reason, paging.ErrUnavailable)
 	}
 
 	current := d.current.Load()
-	if reason := d.NoQuorum(); reason != "" {
+	if reason := d.NoQuorumReason(); reason != "" {
 		return fmt.Errorf("the directory has %s: %w", reason, paging.ErrUnavailable)
 	}
 	if current.raft.State() != raft.Leader {

@@ -92,8 +92,8 @@ func TestLongRestore(t *testing.T) {
 				if stopped {
 					return
 				}
-				if err != nil || d.Stalled() != "" {
-					t.Errorf("got restore error %v and Stalled() = %q, want neither", err, d.Stalled())
+				if err != nil || d.StallReason() != "" {
+					t.Errorf("got restore error %v and Stalled() = %q, want neither", err, d.StallReason())
 				}
 
 				tc.awaitSameState(t, 10*time.Second)
@@ -123,7 +123,7 @@ func TestLongReplay(t *testing.T) {
 		tc.start(t, id, joinExisting)
 		d := tc.node(id)
 		took := testutil.EventuallyWithin(t, time.Minute, "the log to be replayed", func() (replayed bool) {
-			if reason := d.Stalled(); reason != "" {
+			if reason := d.StallReason(); reason != "" {
 				t.Fatal(reason)
 			}
 			d.Read(func(s *dirstate.State) {

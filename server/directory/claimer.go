@@ -20,9 +20,9 @@ import (
 
 // Inventory lists the blocks that this node actually holds. It must be safe for concurrent use.
 type Inventory interface {
-	// Held calls f for every block to be claimed in the given buckets. A block that changes
+	// ForEachStored calls f for every block to be claimed in the given buckets. A block that changes
 	// concurrently may appear in either state, provided that Claimer.Set follows.
-	Held(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet))
+	ForEachStored(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet))
 }
 
 // ClaimerConfig configures a Claimer. Zero values select the defaults.
@@ -100,15 +100,15 @@ type Claimer struct {
 
 // ClaimerMetrics holds a Claimer's counters.
 type ClaimerMetrics struct {
-	Pending         int64 // changes waiting to be sent
-	Batches         int64 // applied
-	Changes         int64 // in those batches
-	Full            int64 // proposals that exceeded the claim budget
-	Gaps            int64 // proposals rejected because of a sequence gap
-	Compares        int64 // reconciliations
-	RepairedBuckets int64
-	Overflows       int64 // changes dropped because the queue was full
-	Refused         int64 // rejected joins, as when a newer incarnation exists
+	Pending           int64 // changes waiting to be sent
+	Batches           int64 // applied
+	Changes           int64 // in those batches
+	FullRejections    int64 // proposals that exceeded the claim budget
+	Gaps              int64 // proposals rejected because of a sequence gap
+	DigestComparisons int64 // reconciliations
+	RepairedBuckets   int64
+	Overflows         int64 // changes dropped because the queue was full
+	Refused           int64 // rejected joins, as when a newer incarnation exists
 }
 
 // NewClaimer starts a Claimer, which joins the directory and then reconciles.
@@ -239,7 +239,7 @@ func (c *Claimer) checkOwnRecord() {
 	c.cfg.Directory.Read(func(s *dirstate.State) {
 		n, ok := s.Node(c.self)
 		removed = !ok || uint64(n.Incarnation) != c.cfg.Self.GetIncarnation()
-		dropped = !removed && n.Gap && n.Sequence == c.sequence // otherwise the replica is behind
+		dropped = !removed && n.MissedBatch && n.Sequence == c.sequence // otherwise the replica is behind
 	})
 
 	c.mu.Lock()
@@ -449,7 +449,7 @@ func (c *Claimer) handleResult(r dirstate.Result, entries, n int) error {
 			m.Batches += int64(entries)
 			m.Changes += int64(n)
 			if r == dirstate.Full {
-				m.Full++
+				m.FullRejections++
 			}
 		})
 		if r == dirstate.Full {
@@ -502,12 +502,12 @@ func (c *Claimer) reconcile() error {
 		all[i] = true
 	}
 
-	c.cfg.Inventory.Held(&all, func(k placement.BlockKey, parts paging.PartSet) {
+	c.cfg.Inventory.ForEachStored(&all, func(k placement.BlockKey, parts paging.PartSet) {
 		bucket, contribution := dirstate.ClaimDigest(k, parts)
 		localDigests[bucket] ^= contribution
 	})
 
-	c.updateMetrics(func(m *ClaimerMetrics) { m.Compares++ })
+	c.updateMetrics(func(m *ClaimerMetrics) { m.DigestComparisons++ })
 	var differing []int
 	for i := range localDigests {
 		if directoryDigests == nil || localDigests[i] != directoryDigests[i] {
@@ -552,7 +552,7 @@ func (c *Claimer) awaitDigests() (*[dirstate.BucketCount]uint64, error) {
 			if !ok || uint64(n.Incarnation) != c.cfg.Self.GetIncarnation() {
 				return
 			}
-			gap = n.Gap
+			gap = n.MissedBatch
 			appliedSequence = n.Sequence
 			if appliedSequence == c.sequence {
 				digests, _ = s.Digests(c.self)
@@ -594,7 +594,7 @@ func (c *Claimer) repair(buckets []int) (int, error) {
 	}
 
 	claims := map[int][]byte{}
-	c.cfg.Inventory.Held(&selected, func(k placement.BlockKey, parts paging.PartSet) {
+	c.cfg.Inventory.ForEachStored(&selected, func(k placement.BlockKey, parts paging.PartSet) {
 		b, _ := dirstate.ClaimDigest(k, parts)
 		claims[b] = dirstate.AppendChange(claims[b], k, parts)
 	})

@@ -28,7 +28,7 @@ func newFakeInventory() *fakeInventory {
 	return &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}
 }
 
-func (inventory *fakeInventory) Held(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet)) {
+func (inventory *fakeInventory) ForEachStored(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet)) {
 	inventory.mu.Lock()
 	defer inventory.mu.Unlock()
 	for k, parts := range inventory.held {
@@ -171,7 +171,7 @@ func TestManyClaimsAtOnce(t *testing.T) {
 			id := statetest.NodeID((int(leader[0])-1+i)%3 + 1)
 			inventory := newFakeInventory()
 			claimer := startClaimer(t, tc, id, 1, inventory)
-			for claimer.Metrics().Compares == 0 { // otherwise reconciliation would publish some of the claims
+			for claimer.Metrics().DigestComparisons == 0 { // otherwise reconciliation would publish some of the claims
 				time.Sleep(time.Millisecond)
 			}
 
@@ -195,7 +195,7 @@ func TestManyClaimsAtOnce(t *testing.T) {
 				time.Sleep(time.Millisecond)
 			}
 
-			if m := claimer.Metrics(); m.Gaps != 0 || m.Compares != 1 || m.Changes != claims {
+			if m := claimer.Metrics(); m.Gaps != 0 || m.DigestComparisons != 1 || m.Changes != claims {
 				t.Errorf("got metrics %+v, want no gaps, 1 comparison and %d changes", m, claims)
 			}
 
@@ -367,7 +367,7 @@ func TestClaimsOutliveAFailedAppend(t *testing.T) {
 		leader := tc.leader(t, 5*time.Second)
 		inventory := newFakeInventory()
 		c := startClaimer(t, tc, leader, 1, inventory)
-		for c.Metrics().Compares == 0 {
+		for c.Metrics().DigestComparisons == 0 {
 			time.Sleep(time.Millisecond)
 		}
 
@@ -437,7 +437,7 @@ func TestRepairOfALargeBucket(t *testing.T) {
 
 		c := startClaimer(t, tc, statetest.NodeID(1), 1, inventory)
 		tc.waitForClaims(t, statetest.NodeID(1), inventory, 20*time.Second)
-		if m := c.Metrics(); m.RepairedBuckets > 1 || m.Compares != 1 || m.Gaps != 0 {
+		if m := c.Metrics(); m.RepairedBuckets > 1 || m.DigestComparisons != 1 || m.Gaps != 0 {
 			t.Errorf("got metrics %+v, want no gaps, 1 comparison and at most 1 repaired bucket", m)
 		}
 	})

@@ -100,7 +100,7 @@ func (n *testNode) Forward(ctx context.Context, leader placement.NodeID, command
 		return dirstate.Invalid, errors.New("unreachable")
 	}
 
-	r, err := d.ProposeHere(ctx, command)
+	r, err := d.ProposeAsLeader(ctx, command)
 	if dropResponse != nil && dropResponse() {
 		return dirstate.Invalid, errors.New("the response was lost")
 	}
@@ -133,7 +133,7 @@ func (n *testNode) Members() []placement.Member {
 	for id, peer := range n.cluster.nodes {
 		m := placement.Member{ID: id, Seen: peer.up && !n.cluster.linkDown[linkBetween(n.id, id)]}
 		if !m.Seen {
-			m.Gone = n.cluster.downtime
+			m.AbsentFor = n.cluster.downtime
 		}
 		out = append(out, m)
 	}
@@ -316,7 +316,7 @@ func (tc *testCluster) leader(t *testing.T, within time.Duration) placement.Node
 	testutil.EventuallyWithin(t, within, "leader", func() bool {
 		seen := map[placement.NodeID]bool{}
 		for _, n := range tc.upNodes() {
-			if n.dir.Stalled() != "" {
+			if n.dir.StallReason() != "" {
 				continue
 			}
 			l, ok := n.dir.Leader()
@@ -488,7 +488,7 @@ func TestLeaderDiskHangs(t *testing.T) {
 		if took := time.Since(start); took > 5*time.Second {
 			t.Errorf("another leader committed after %v, more than 5 s", took)
 		}
-		if tc.node(old).Stalled() == "" {
+		if tc.node(old).StallReason() == "" {
 			t.Error("the old leader does not report a stalled disk")
 		}
 
@@ -500,7 +500,7 @@ func TestLeaderDiskHangs(t *testing.T) {
 		// The old leader rejoins once its disk responds.
 		tc.nodes[old].disk.unblockWrites()
 		testutil.EventuallyWithin(t, 10*time.Second, "the old leader to rejoin",
-			func() bool { return tc.node(old).Stalled() == "" })
+			func() bool { return tc.node(old).StallReason() == "" })
 		tc.awaitSameState(t, 10*time.Second)
 	})
 }
@@ -559,7 +559,7 @@ func TestInterruptedHandOver(t *testing.T) {
 			t.Logf("resumed after %v", time.Since(start))
 			tc.setBlackhole(old, others[0], false)
 			testutil.EventuallyWithin(t, 20*time.Second, "the old leader to rejoin",
-				func() bool { return tc.node(old).Stalled() == "" })
+				func() bool { return tc.node(old).StallReason() == "" })
 			tc.propose(t, old, statetest.Join(statetest.NodeID(51), uint64(round+1), "n"), 10*time.Second)
 			tc.awaitSameState(t, 10*time.Second)
 		}
@@ -727,7 +727,7 @@ func TestLeaderRefusesUnknownCommands(t *testing.T) {
 		before := d.current.Load().raft.LastIndex()
 		unknownCommand := protowire.AppendTag(nil, 99, protowire.BytesType)
 		unknownCommand = protowire.AppendBytes(unknownCommand, []byte("of a later version"))
-		if _, err := d.ProposeHere(t.Context(), unknownCommand); !errors.Is(err, paging.ErrInvalid) {
+		if _, err := d.ProposeAsLeader(t.Context(), unknownCommand); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("proposed: %v, want %v", err, paging.ErrInvalid)
 		}
 		if last := d.current.Load().raft.LastIndex(); last != before {

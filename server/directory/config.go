@@ -24,7 +24,7 @@ type Peers interface {
 	Accept(ctx context.Context) (net.Conn, error)
 	// Dial opens a Raft connection to a node's current address.
 	Dial(ctx context.Context, node placement.NodeID) (net.Conn, error)
-	// Forward calls ProposeHere on the leader.
+	// Forward calls ProposeAsLeader on the leader.
 	Forward(ctx context.Context, leader placement.NodeID, command []byte) (dirstate.Result, error)
 	// ReplicaStatus calls ReplicaStatus on another node.
 	ReplicaStatus(ctx context.Context, node placement.NodeID, confirmQuorum bool) (*ReplicaStatus, error)

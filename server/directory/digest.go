@@ -70,10 +70,10 @@ func (d *Directory) ReplicaStatus(ctx context.Context, confirmQuorum bool) *Repl
 	}
 
 	status := &ReplicaStatus{Instance: r.id.instance, Digests: r.fsm.digests.all(), Disputed: d.dispute.Load() != nil}
-	status.Isolated = d.Stalled() != ""
+	status.Isolated = d.StallReason() != ""
 	if confirmQuorum {
 		tick, _ := proto.Marshal(tickCommand(false)) // never fails
-		if _, err := d.ProposeHere(ctx, tick); err == nil && r == d.current.Load() {
+		if _, err := d.ProposeAsLeader(ctx, tick); err == nil && r == d.current.Load() {
 			status.ConfirmedIndex = r.fsm.index.Load()
 		}
 	}

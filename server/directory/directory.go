@@ -143,8 +143,8 @@ func (d *Directory) Err() error {
 	return nil
 }
 
-// Stalled returns why the replica is temporarily isolated, or "".
-func (d *Directory) Stalled() string {
+// StallReason returns why the replica is temporarily isolated, or "".
+func (d *Directory) StallReason() string {
 	if damage := d.damage.Load(); damage != nil && damage.target == 0 {
 		return damage.String()
 	}
@@ -163,7 +163,7 @@ const restoreCloseTimeout = 10 * time.Second
 func (d *Directory) Close() error {
 	d.cancel()
 	timeout := d.cfg.StallTimeout
-	if d.Stalled() == "" && len(d.current.Load().restoring) > 0 {
+	if d.StallReason() == "" && len(d.current.Load().restoring) > 0 {
 		timeout = max(timeout, restoreCloseTimeout)
 	}
 
@@ -230,9 +230,9 @@ func (d *Directory) LastContact(node placement.NodeID) (last time.Time) {
 	return last
 }
 
-// NoQuorum describes the missing voters and the remedy if there is no leader and too few voters are
+// NoQuorumReason describes the missing voters and the remedy if there is no leader and too few voters are
 // alive to elect one. Otherwise it returns "".
-func (d *Directory) NoQuorum() string {
+func (d *Directory) NoQuorumReason() string {
 	if _, hasLeader := d.Leader(); hasLeader {
 		return ""
 	}
@@ -283,35 +283,39 @@ func (d *Directory) NodeName(id placement.NodeID) string {
 
 // Status describes a replica for operators.
 type Status struct {
-	Leader    placement.NodeID
-	HasLeader bool
-	Role      string // "leader", "follower", "candidate" or "shutdown"
-	Voter     bool
-	Voters    int
-	VoterIDs  []placement.NodeID
-	Replicas  int
-	Applied   uint64 // log index of the last command visible to Read; 0 right after a snapshot
-	ApplyLag  uint64 // local log entries not yet applied
-	Stalled   string
+	Leader       placement.NodeID
+	HasLeader    bool
+	Role         string // "leader", "follower", "candidate" or "shutdown"
+	Voter        bool
+	Voters       int
+	VoterIDs     []placement.NodeID
+	Replicas     int
+	AppliedIndex uint64 // log index of the last command visible to Read; 0 right after a snapshot
+	ApplyLag     uint64 // local log entries not yet applied
+	StallReason  string
 
-	Rebuilding bool   // see Directory.Rebuilding
-	Rebuilds   int64  // completed since Open
-	Dispute    string // a disagreement between replicas that no majority decides, with its remedy
+	Rebuilding    bool   // see Directory.Rebuilding
+	Rebuilds      int64  // completed since Open
+	StateMismatch string // a disagreement between replicas that no majority decides, with its remedy
 }
 
 // Status returns the replica's current status.
 func (d *Directory) Status() Status {
 	r := d.current.Load()
-	s := Status{Role: roleName(r.raft.State()), Applied: d.readableFSM().index.Load(), Stalled: d.Stalled()}
+	s := Status{
+		Role:         roleName(r.raft.State()),
+		AppliedIndex: d.readableFSM().index.Load(),
+		StallReason:  d.StallReason(),
+	}
 	s.Leader, s.HasLeader = d.Leader()
-	if last := r.raft.LastIndex(); last > s.Applied {
-		s.ApplyLag = last - s.Applied
+	if last := r.raft.LastIndex(); last > s.AppliedIndex {
+		s.ApplyLag = last - s.AppliedIndex
 	}
 
 	s.Rebuilding = d.Rebuilding()
 	s.Rebuilds = d.rebuilds.Load()
 	if dispute := d.dispute.Load(); dispute != nil {
-		s.Dispute = *dispute
+		s.StateMismatch = *dispute
 	}
 
 	servers, _ := r.configuration()

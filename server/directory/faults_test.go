@@ -25,9 +25,9 @@ func (tc *testCluster) repairAndAwaitRejoin(t *testing.T, id placement.NodeID, r
 	t.Helper()
 	d := tc.node(id)
 	testutil.EventuallyWithin(t, 10*time.Second, "the disk failure to be reported",
-		func() bool { return d.Stalled() != "" })
-	if !strings.Contains(d.Stalled(), "disk") {
-		t.Errorf("Stalled() = %q, want it to mention the disk", d.Stalled())
+		func() bool { return d.StallReason() != "" })
+	if !strings.Contains(d.StallReason(), "disk") {
+		t.Errorf("Stalled() = %q, want it to mention the disk", d.StallReason())
 	}
 
 	if err := d.Err(); err != nil {
@@ -35,7 +35,7 @@ func (tc *testCluster) repairAndAwaitRejoin(t *testing.T, id placement.NodeID, r
 	}
 
 	repair()
-	testutil.EventuallyWithin(t, 10*time.Second, "the replica to rejoin", func() bool { return d.Stalled() == "" })
+	testutil.EventuallyWithin(t, 10*time.Second, "the replica to rejoin", func() bool { return d.StallReason() == "" })
 	tc.awaitSameState(t, 10*time.Second)
 }
 
@@ -105,7 +105,7 @@ func TestLeaderRefusesOneAppend(t *testing.T) {
 			tc.disk(leader).failAppends(1)
 			tc.propose(t, leader, statetest.Join(statetest.NodeID(50), uint64(round+1), "n"), 10*time.Second)
 			testutil.EventuallyWithin(t, 10*time.Second, "the replica to rejoin",
-				func() bool { return tc.node(leader).Stalled() == "" })
+				func() bool { return tc.node(leader).StallReason() == "" })
 			tc.awaitSameState(t, 10*time.Second)
 		}
 	})
@@ -261,7 +261,7 @@ func TestReadsAreMonotonicAcrossRaftRestart(t *testing.T) {
 		// A failed append makes the follower restart Raft.
 		first := d.current.Load()
 		tc.disk(id).failAppends(1)
-		testutil.EventuallyWithin(t, 5*time.Second, "broken disk", func() bool { return d.Stalled() != "" })
+		testutil.EventuallyWithin(t, 5*time.Second, "broken disk", func() bool { return d.StallReason() != "" })
 		tc.setRaftBlocked(id, true) // keep the new instance from learning the commit index
 		testutil.EventuallyWithin(t, 5*time.Second, "Raft to restart", func() bool { return d.current.Load() != first })
 		for range 100 {
@@ -271,7 +271,7 @@ func TestReadsAreMonotonicAcrossRaftRestart(t *testing.T) {
 			time.Sleep(10 * time.Millisecond)
 		}
 
-		if d.Status().Applied == 0 {
+		if d.Status().AppliedIndex == 0 {
 			t.Error("Status.Applied does not match what Read shows")
 		}
 
@@ -324,7 +324,7 @@ func TestFailedLogReopenIsRetried(t *testing.T) {
 		time.Sleep(3 * time.Second)
 		disk.unblockWrites()
 		time.Sleep(3 * time.Second)
-		if reason := tc.node(leader).Stalled(); !strings.Contains(reason, "open refused by the test") {
+		if reason := tc.node(leader).StallReason(); !strings.Contains(reason, "open refused by the test") {
 			t.Errorf("Stalled() = %q, want the open error", reason)
 		}
 		tc.repairAndAwaitRejoin(t, leader, func() { time.Sleep(5 * time.Second) })

@@ -307,7 +307,8 @@ func TestDamagedReplicaIsRebuilt(t *testing.T) {
 					// The healthy replicas stay as they are, also in later comparisons.
 					time.Sleep(3 * minDigestInterval)
 					for _, n := range tc.upNodes() {
-						if s := n.dir.Status(); s.Dispute != "" || s.Rebuilding || (n.id != id && s.Rebuilds > 0) {
+						if s := n.dir.Status(); s.StateMismatch != "" || s.Rebuilding ||
+							(n.id != id && s.Rebuilds > 0) {
 							t.Errorf("node %s: got status %+v, want no dispute and no further rebuild", n.id.Short(), s)
 						}
 					}
@@ -334,7 +335,7 @@ func TestDamagedReplicaWaitsForAMajority(t *testing.T) {
 
 		time.Sleep(time.Minute)
 		d := tc.node(damaged)
-		if reason := d.Stalled(); !d.Rebuilding() || !strings.Contains(reason, "kvtier cluster recover") ||
+		if reason := d.StallReason(); !d.Rebuilding() || !strings.Contains(reason, "kvtier cluster recover") ||
 			!strings.Contains(reason, "corrupt") {
 			t.Errorf("Stalled() = %q, want a pending rebuild with its cause and recovery advice", reason)
 		}
@@ -392,7 +393,12 @@ func TestDisagreementWithoutAMajorityResetsNothing(t *testing.T) {
 					t.Errorf("node %s of %d was reset", n.id.Short(), nodes)
 				}
 			}
-			if dispute := tc.node(statetest.NodeID(2)).Status().Dispute; !strings.Contains(dispute, "cluster recover") {
+			if dispute := tc.node(
+				statetest.NodeID(2),
+			).Status().StateMismatch; !strings.Contains(
+				dispute,
+				"cluster recover",
+			) {
 				t.Errorf("%d nodes: got dispute %q, want recovery advice", nodes, dispute)
 			}
 		})

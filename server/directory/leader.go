@@ -40,7 +40,7 @@ func (d *Directory) leaderLoop() {
 		}
 
 		r := d.current.Load()
-		if d.Stalled() != "" || d.Err() != nil || r.raft.State() != raft.Leader {
+		if d.StallReason() != "" || d.Err() != nil || r.raft.State() != raft.Leader {
 			continue
 		}
 

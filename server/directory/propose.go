@@ -63,7 +63,7 @@ func (d *Directory) Propose(ctx context.Context, c *kvtierv1.DirectoryCommand) (
 			return r, err
 		}
 		if time.Since(start) >= noQuorumGrace {
-			if reason := d.NoQuorum(); reason != "" {
+			if reason := d.NoQuorumReason(); reason != "" {
 				return dirstate.Invalid, fmt.Errorf("the directory has %s: %w", reason, paging.ErrUnavailable)
 			}
 		}
@@ -126,7 +126,7 @@ func (d *Directory) proposeOnce(ctx context.Context, command []byte) (dirstate.R
 		}
 		return r, nil
 	}
-	return d.ProposeHere(ctx, command)
+	return d.ProposeAsLeader(ctx, command)
 }
 
 // checkCommandSize returns paging.ErrInvalid if an encoded command is too large.
@@ -138,14 +138,14 @@ func checkCommandSize(command []byte) error {
 	return nil
 }
 
-// ProposeHere timestamps and commits an encoded command. It returns paging.ErrUnavailable unless
+// ProposeAsLeader timestamps and commits an encoded command. It returns paging.ErrUnavailable unless
 // this node is the leader.
-func (d *Directory) ProposeHere(ctx context.Context, command []byte) (dirstate.Result, error) {
+func (d *Directory) ProposeAsLeader(ctx context.Context, command []byte) (dirstate.Result, error) {
 	if err := checkCommandSize(command); err != nil {
 		return dirstate.Invalid, err
 	}
 
-	if reason := d.Stalled(); reason != "" {
+	if reason := d.StallReason(); reason != "" {
 		return dirstate.Invalid, fmt.Errorf("%s: %w", reason, paging.ErrUnavailable)
 	}
 
@@ -312,7 +312,7 @@ func raftError(err error) error {
 // is valid only if it returns nil: leadership is confirmed after the read. On a follower it returns
 // paging.ErrUnavailable.
 func (d *Directory) ReadLatest(ctx context.Context, fn func(*dirstate.State)) error {
-	if reason := d.Stalled(); reason != "" {
+	if reason := d.StallReason(); reason != "" {
 		return fmt.Errorf("%s: %w", reason, paging.ErrUnavailable)
 	}
 

@@ -18,9 +18,9 @@ type countingInventory struct {
 	scans atomic.Int64
 }
 
-func (l *countingInventory) Held(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet)) {
+func (l *countingInventory) ForEachStored(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet)) {
 	l.scans.Add(1)
-	l.fakeInventory.Held(buckets, f)
+	l.fakeInventory.ForEachStored(buckets, f)
 }
 
 // A full repair scans the inventory once for the digests and once per 64 buckets.

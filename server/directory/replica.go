@@ -363,7 +363,7 @@ func (d *Directory) restart(old *replica) (took time.Duration) {
 	case errors.Is(err, paging.ErrIncompatible):
 		d.Fail(fmt.Errorf("restart after its disk failed: %w", err))
 	default:
-		if reason := fmt.Sprintf("failing disk: %v", err); reason != d.Stalled() {
+		if reason := fmt.Sprintf("failing disk: %v", err); reason != d.StallReason() {
 			d.stalled.Store(&reason)
 			d.log.Error("directory replica remains isolated", "err", err)
 		}

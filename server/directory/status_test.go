@@ -27,16 +27,16 @@ func TestAppliedIndexMatchesReads(t *testing.T) {
 		var proposing sync.WaitGroup
 		d.Read(func(*dirstate.State) { // holding the read lock blocks Apply
 			raft := d.current.Load().raft
-			visible := d.Status().Applied
+			visible := d.Status().AppliedIndex
 			dispatched := raft.AppliedIndex()
 			proposing.Go(func() { tc.propose(t, id, statetest.Join(statetest.NodeID(8), 1, "b"), 5*time.Second) })
 			for raft.AppliedIndex() == dispatched {
 				runtime.Gosched()
 			}
 
-			if st := d.Status(); st.Applied != visible || st.ApplyLag == 0 {
+			if st := d.Status(); st.AppliedIndex != visible || st.ApplyLag == 0 {
 				t.Errorf("Status has Applied %d and ApplyLag %d, but Read shows entry %d",
-					st.Applied, st.ApplyLag, visible)
+					st.AppliedIndex, st.ApplyLag, visible)
 			}
 		})
 
@@ -61,9 +61,9 @@ func TestFailDuringARestart(t *testing.T) {
 
 		tc.disk(statetest.NodeID(1)).blockWrites()
 		testutil.EventuallyWithin(t, 10*time.Second, "the replica to be isolated",
-			func() bool { return d.Stalled() != "" })
+			func() bool { return d.StallReason() != "" })
 		tc.disk(statetest.NodeID(1)).unblockWrites()
-		testutil.EventuallyWithin(t, 10*time.Second, "Raft to restart", func() bool { return d.Stalled() == "" })
+		testutil.EventuallyWithin(t, 10*time.Second, "Raft to restart", func() bool { return d.StallReason() == "" })
 		if !d.current.Load().transport.isolated.Load() {
 			t.Error("the failed replica rejoined the cluster")
 		}
@@ -102,8 +102,8 @@ func TestLostQuorumIsReported(t *testing.T) {
 
 		tc.start(t, statetest.NodeID(2), joinExisting)
 		tc.propose(t, first, statetest.Join(statetest.NodeID(52), 1, "by two again"), 10*time.Second)
-		if reason := d.NoQuorum(); reason != "" {
-			t.Errorf("NoQuorum() = %q with two of three voters, want it empty", reason)
+		if reason := d.NoQuorumReason(); reason != "" {
+			t.Errorf("NoQuorumReason() = %q with two of three voters, want it empty", reason)
 		}
 	})
 }

@@ -70,7 +70,7 @@ func (d *Directory) PollVotes(ctx context.Context) (v Votes) {
 	for _, s := range servers {
 		healthy := statuses[s.node].GetInstance() == s.instance && !statuses[s.node].GetIsolated()
 		if s.node == d.cfg.ID {
-			healthy = s.replicaID == r.id && d.Stalled() == "" && d.Err() == nil
+			healthy = s.replicaID == r.id && d.StallReason() == "" && d.Err() == nil
 		}
 
 		if healthy {

@@ -8,12 +8,12 @@ import (
 
 // Status is the state of one disk, or of all together. Counters start when the node does.
 type Status struct {
-	Path       string
-	tier.Usage // a failed disk has no budget
-	IO         tier.IO
-	Loaded     float64 // fraction of the index; below 1 only while Loading
-	Resets     int64   // times the disk was emptied because of its index or its owner
-	Failures   int64   // times the disk went out of service
+	Path           string
+	tier.Usage     // a failed disk has no budget
+	IO             tier.IO
+	LoadedFraction float64 // fraction of the index; below 1 only while Loading
+	Resets         int64   // times the disk was emptied because of its index or its owner
+	Failures       int64   // times the disk went out of service
 
 	WriteBudgetBytes int64 // per day; 0 if unlimited
 	WriteBudgetSpent int64 // in the last 24 hours; 0 if unlimited
@@ -26,13 +26,13 @@ func (s *Status) Problem() string {
 		return fmt.Sprintf(
 			"disk %s is loading its index (%.0f%%); pages that are not loaded yet are misses",
 			s.Path,
-			100*s.Loaded,
+			100*s.LoadedFraction,
 		)
 	case s.State == tier.Failed:
 		return fmt.Sprintf("disk %s has failed and is being retried: %s", s.Path, s.Reason)
 	case s.State == tier.Bypass:
 		return fmt.Sprintf("disk %s is bypassed: %s", s.Path, s.Reason)
-	case s.Impaired:
+	case s.Degraded:
 		return fmt.Sprintf("disk %s: %s", s.Path, s.Reason)
 	}
 	return ""
@@ -44,18 +44,18 @@ func Total(disks []Status) (total Status) {
 	inState := map[tier.State]int{}
 	for _, d := range disks {
 		inState[d.State]++
-		total.Loaded += d.Loaded
+		total.LoadedFraction += d.LoadedFraction
 		total.Resets += d.Resets
 
 		total.BudgetBytes += d.BudgetBytes
-		total.HeldBytes += d.HeldBytes
+		total.AllocatedBytes += d.AllocatedBytes
 		total.UsedBytes += d.UsedBytes
 		total.PageBytes += d.PageBytes
 		total.InFlightBytes += d.InFlightBytes
 		total.DeadBytes += d.DeadBytes
 		total.Pages += d.Pages
 	}
-	total.Loaded /= float64(max(len(disks), 1))
+	total.LoadedFraction /= float64(max(len(disks), 1))
 
 	switch {
 	case inState[tier.Loading] > 0:

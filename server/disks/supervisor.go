@@ -198,7 +198,7 @@ func (s *supervisor) status() Status {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	status := Status{Path: s.cfg.Dir, Loaded: 1, Resets: s.resets, Failures: s.failures}
+	status := Status{Path: s.cfg.Dir, LoadedFraction: 1, Resets: s.resets, Failures: s.failures}
 	status.WriteBudgetSpent, status.WriteBudgetBytes = s.budget.Usage(time.Now())
 	if driver, ok := s.driver.(monitoredDriver); ok {
 		status.IO = driver.IO()
@@ -212,7 +212,7 @@ func (s *supervisor) status() Status {
 		status.Usage = tier.Usage{State: tier.Failed, Reason: s.failure}
 	default:
 		status.Usage = tier.Usage{State: tier.Loading, BudgetBytes: s.cfg.BudgetBytes}
-		status.Loaded = min(s.progress, 0.99) // the total is only an estimate
+		status.LoadedFraction = min(s.progress, 0.99) // the total is only an estimate
 	}
 	return status
 }

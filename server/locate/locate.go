@@ -32,8 +32,8 @@ type Locator struct {
 	QueryTimeout time.Duration
 }
 
-// Holding is what one node holds of each block of a chain.
-type Holding struct {
+// NodeBlocks is what one node holds of each block of a chain.
+type NodeBlocks struct {
 	Node  placement.NodeInfo
 	Parts []paging.PartSet
 	Tiers []paging.Tier // slowest tier of each block; nil if only claims are known
@@ -169,10 +169,10 @@ func (l *Locator) findHoldings(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
 	claimsOnly bool,
-) (out []*Holding) {
-	held, tiers, err := l.Hierarchy.Held(ns, hashes, paging.PartSet{})
+) (out []*NodeBlocks) {
+	held, tiers, err := l.Hierarchy.StoredParts(ns, hashes, paging.PartSet{})
 	if err == nil && slices.ContainsFunc(held, func(p paging.PartSet) bool { return !p.IsEmpty() }) {
-		out = append(out, &Holding{Node: l.Self(), Parts: held, Tiers: tiers})
+		out = append(out, &NodeBlocks{Node: l.Self(), Parts: held, Tiers: tiers})
 	}
 	switch {
 	case l.Cluster.Node() == nil:
@@ -180,12 +180,12 @@ func (l *Locator) findHoldings(
 	case claimsOnly:
 		return append(out, l.claimedHoldings(ns, hashes)...)
 	}
-	return append(out, l.VerifiedHoldings(ctx, ns, hashes)...)
+	return append(out, l.VerifiedNodeBlocks(ctx, ns, hashes)...)
 }
 
 // claimedHoldings returns the claims of reachable peers, ordered by node ID.
-func (l *Locator) claimedHoldings(ns paging.NamespaceID, hashes []paging.BlockHash) []*Holding {
-	byNode := map[placement.NodeID]*Holding{}
+func (l *Locator) claimedHoldings(ns paging.NamespaceID, hashes []paging.BlockHash) []*NodeBlocks {
+	byNode := map[placement.NodeID]*NodeBlocks{}
 	view := l.Cluster.Node().Members().View()
 	l.Cluster.Node().Holders(ns, hashes, func(i int, holders []dirstate.Holder) {
 		for _, h := range holders {
@@ -194,20 +194,24 @@ func (l *Locator) claimedHoldings(ns paging.NamespaceID, hashes []paging.BlockHa
 					continue
 				}
 				info, _ := view.Find(h.Node)
-				byNode[h.Node] = &Holding{Node: info, Parts: make([]paging.PartSet, len(hashes))}
+				byNode[h.Node] = &NodeBlocks{Node: info, Parts: make([]paging.PartSet, len(hashes))}
 			}
 			byNode[h.Node].Parts[i] = h.Parts
 		}
 	})
 
-	return slices.SortedFunc(maps.Values(byNode), func(a, b *Holding) int {
+	return slices.SortedFunc(maps.Values(byNode), func(a, b *NodeBlocks) int {
 		return slices.Compare(a.Node.ID[:], b.Node.ID[:])
 	})
 }
 
-// VerifiedHoldings asks each peer that claims any of the blocks what it actually holds. The node
+// VerifiedNodeBlocks asks each peer that claims any of the blocks what it actually holds. The node
 // must be a cluster member.
-func (l *Locator) VerifiedHoldings(ctx context.Context, ns paging.NamespaceID, hashes []paging.BlockHash) []*Holding {
+func (l *Locator) VerifiedNodeBlocks(
+	ctx context.Context,
+	ns paging.NamespaceID,
+	hashes []paging.BlockHash,
+) []*NodeBlocks {
 	ctx, cancel := context.WithTimeout(ctx, l.QueryTimeout)
 	defer cancel()
 
@@ -215,14 +219,14 @@ func (l *Locator) VerifiedHoldings(ctx context.Context, ns paging.NamespaceID, h
 	var wg sync.WaitGroup
 	for _, h := range holdings {
 		wg.Go(func() {
-			if parts, tiers, err := l.Cluster.Node().HeldBy(ctx, h.Node.ID, ns, hashes); err == nil {
+			if parts, tiers, err := l.Cluster.Node().QueryStoredParts(ctx, h.Node.ID, ns, hashes); err == nil {
 				h.Parts = parts
 				h.Tiers = tiers
 			}
 		})
 	}
 	wg.Wait()
-	return slices.DeleteFunc(holdings, func(h *Holding) bool { return h.Tiers == nil })
+	return slices.DeleteFunc(holdings, func(h *NodeBlocks) bool { return h.Tiers == nil })
 }
 
 // QueryPeers calls query concurrently for every reachable peer, with QueryTimeout applied, and waits

@@ -115,7 +115,7 @@ func (e *exporter) Collect(ch chan<- prometheus.Metric) {
 	m.collect(emit)
 	e.monitor.collectHealth(emit)
 	e.monitor.collectTenants(emit, &m)
-	if m.Cluster != nil && m.Cluster.Leads {
+	if m.Cluster != nil && m.Cluster.IsLeader {
 		e.monitor.collectPlans(emit)
 	}
 }
@@ -147,7 +147,7 @@ func (m *Snapshot) collect(emit emitFunc) {
 	collectTraffic(emit, m)
 	collectTier(emit, "ram", &m.RAM, h.EvictedBlocks)
 	emit(transferBytes, float64(h.LoadedBytes), "nvme", "ram")
-	emit(transferBytes, float64(h.StoredBytes), "ram", "nvme")
+	emit(transferBytes, float64(h.FlushedBytes), "ram", "nvme")
 	emit(transferBytes, float64(h.PromotedBytes), "ram", "hbm")
 	emit(transferBytes, float64(h.OffloadedBytes), "hbm", "ram")
 
@@ -177,7 +177,7 @@ func (m *Snapshot) collect(emit emitFunc) {
 		emit(migrations, float64(c.Sessions.MigrationsDone), "done")
 		emit(migrations, float64(c.Sessions.MigrationsAborted), "aborted")
 		emit(migrations, float64(c.Sessions.MigrationsSuperseded), "superseded")
-		for reason, n := range c.Port.Refused {
+		for reason, n := range c.Mux.Refused {
 			emit(portRefused, float64(n), reason)
 		}
 	}
@@ -186,7 +186,7 @@ func (m *Snapshot) collect(emit emitFunc) {
 // collectTier exports the usage and evictions of one tier.
 func collectTier(emit emitFunc, name string, u *tier.Usage, evicted int64) {
 	emit(tierBytes, float64(u.BudgetBytes), name, "budget")
-	emit(tierBytes, float64(u.HeldBytes), name, "held")
+	emit(tierBytes, float64(u.AllocatedBytes), name, "held")
 	emit(tierBytes, float64(u.UsedBytes), name, "used")
 	emit(tierBytes, float64(u.PageBytes), name, "page")
 	emit(tierBytes, float64(u.InFlightBytes), name, "in_flight")
@@ -247,7 +247,7 @@ func (m *Monitor) collectTenants(emit emitFunc, s *Snapshot) {
 			}
 		}
 
-		emit(tenantHeld, float64(t.RAMHeldBytes), t.Tenant)
+		emit(tenantHeld, float64(t.RAMAllocatedBytes), t.Tenant)
 		usage("ram", t.RAMBytes, t.Quota.RAMBytes)
 		if len(s.Disks) > 0 {
 			usage("nvme", t.DiskBytes, t.Quota.DiskBytes)

@@ -47,7 +47,7 @@ func (m *Monitor) Health() (state string, problems []string) {
 	switch {
 	case m.Attachments.CheckServing() != nil:
 		return stateStopping, problems
-	case m.Cluster.Waiting() != "":
+	case m.Cluster.WaitReason() != "":
 		return stateJoining, problems
 	case drained:
 		return stateDrained, problems
@@ -76,7 +76,7 @@ func (m *Monitor) tierProblems() (out []string) {
 	check := func(t paging.Tier, u tier.Usage) {
 		if u.State == tier.Bypass {
 			out = append(out, fmt.Sprintf("tier %v is bypassed: %s", t, u.Reason))
-		} else if u.Impaired {
+		} else if u.Degraded {
 			out = append(out, fmt.Sprintf("tier %v: %s", t, u.Reason))
 		}
 	}
@@ -84,7 +84,7 @@ func (m *Monitor) tierProblems() (out []string) {
 	for _, d := range m.Devices {
 		if u := d.Usage(); u.State == tier.Bypass && m.Devices.HasHBM() {
 			out = append(out, fmt.Sprintf("tier hbm is bypassed on device %v: %s", d, u.Reason))
-		} else if u.Impaired {
+		} else if u.Degraded {
 			out = append(out, fmt.Sprintf("tier hbm on device %v: %s", d, u.Reason))
 		}
 	}
@@ -136,7 +136,7 @@ func (m *Monitor) certificateProblems() (out []string) {
 
 // clusterProblems reports problems with joining, the directory replica, its quorum and gossip.
 func (m *Monitor) clusterProblems() (out []string) {
-	if reason := m.Cluster.Waiting(); reason != "" {
+	if reason := m.Cluster.WaitReason(); reason != "" {
 		return []string{"cluster: " + reason}
 	}
 	if m.Cluster.Node() == nil {
@@ -148,20 +148,20 @@ func (m *Monitor) clusterProblems() (out []string) {
 	if err := dir.Err(); err != nil {
 		out = append(out, "directory: this replica stopped: "+err.Error())
 	}
-	if status.Stalled != "" {
-		out = append(out, "directory: "+status.Stalled)
+	if status.StallReason != "" {
+		out = append(out, "directory: "+status.StallReason)
 	} else if status.Rebuilding {
 		out = append(out, "directory: this replica was damaged and is being rebuilt; sessions on this node wait for it")
 	}
-	if status.Dispute != "" {
-		out = append(out, "directory: "+status.Dispute)
+	if status.StateMismatch != "" {
+		out = append(out, "directory: "+status.StateMismatch)
 	}
 	out = append(out, m.Sessions.Problems()...)
 
 	// Report only the most serious problem with the quorum.
-	if reason := dir.NoQuorum(); reason != "" {
+	if reason := dir.NoQuorumReason(); reason != "" {
 		out = append(out, "directory: "+reason+"; reads continue, but session ownership cannot change")
-	} else if !status.HasLeader && status.Replicas == 0 && status.Stalled == "" {
+	} else if !status.HasLeader && status.Replicas == 0 && status.StallReason == "" {
 		out = append(
 			out,
 			"directory: no leader has reached this empty replica yet; if the quorum is permanently lost, "+
@@ -187,7 +187,7 @@ func (m *Monitor) clusterProblems() (out []string) {
 		out = append(out, "gossip: peers are reachable but do not gossip; "+
 			"check that gossip-key matches and that the gossip-listen port is open for UDP and TCP")
 	}
-	if m.Cluster.Node().Claims().Refused > 0 {
+	if m.Cluster.Node().ClaimMetrics().Refused > 0 {
 		out = append(out, "directory: this node's claims are rejected; "+
 			"another process uses its node ID, or its data directory was restored from an older copy")
 	}

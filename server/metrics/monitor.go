@@ -92,19 +92,19 @@ type ConfigStatus struct {
 
 // ClusterSnapshot holds the statistics of a cluster member.
 type ClusterSnapshot struct {
-	Unclaimed        int64 // local blocks that do not fit in the directory
+	UnclaimedBlocks  int64 // local blocks that do not fit in the directory
 	NodesSeen        int   // live nodes, including this one
 	NodesDown        int   // in the directory and not drained, but not live
 	FailureTolerance int   // further voters that may fail; negative once the quorum is lost
 	Conflicts        int64 // gossip address conflicts
 	GossipRefused    int64
-	Leads            bool  // this node is the Raft leader
+	IsLeader         bool  // this node is the Raft leader
 	DirectoryClaims  int64 // block location records in the directory
 	MaxClaims        int64
 	Directory        directory.Status
 	Claims           directory.ClaimerMetrics
-	Pages            transport.Metrics
-	Port             peer.MuxMetrics
+	Transport        transport.Metrics
+	Mux              peer.MuxMetrics
 	Sessions         sessions.Metrics
 }
 
@@ -145,17 +145,17 @@ func (m *Monitor) Snapshot() Snapshot {
 func (m *Monitor) clusterSnapshot() *ClusterSnapshot {
 	c := m.Cluster.Node()
 	s := &ClusterSnapshot{
-		Directory:     c.Directory().Status(),
-		Claims:        c.Claims(),
-		Pages:         c.Pages().Metrics(),
-		Port:          c.Port().Metrics(),
-		Conflicts:     c.Members().Conflicts(),
-		GossipRefused: c.Members().Refused(),
-		Unclaimed:     c.Unclaimed(),
-		Sessions:      m.Sessions.Metrics(),
+		Directory:       c.Directory().Status(),
+		Claims:          c.ClaimMetrics(),
+		Transport:       c.PageTransport().Metrics(),
+		Mux:             c.Mux().Metrics(),
+		Conflicts:       c.Members().Conflicts(),
+		GossipRefused:   c.Members().Refused(),
+		UnclaimedBlocks: c.UnclaimedBlocks(),
+		Sessions:        m.Sessions.Metrics(),
 	}
 
-	s.Leads = s.Directory.HasLeader && s.Directory.Leader == m.NodeID
+	s.IsLeader = s.Directory.HasLeader && s.Directory.Leader == m.NodeID
 	healthyVoters := s.Directory.Voters - len(m.unreachableVoters(s.Directory.VoterIDs))
 	s.FailureTolerance = healthyVoters - (s.Directory.Voters/2 + 1)
 

@@ -54,7 +54,7 @@ func collectTraffic(emit emitFunc, m *Snapshot) {
 
 		add(readBytes, float64(t.ReadBytes))
 		add(writtenBytes, float64(t.WrittenBytes))
-		add(prefillSaved, t.PrefillSaved)
+		add(prefillSaved, t.PrefillSavedSeconds)
 		add(refusedWrites, float64(t.OverQuotaWrites), paging.ReasonOverQuota.String())
 		add(refusedWrites, float64(t.NoSpaceWrites), paging.ReasonNoSpace.String())
 		for stage := range tier.Stage(tier.NumStages) {

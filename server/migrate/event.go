@@ -11,19 +11,19 @@ type Phase uint8
 
 // Phases.
 const (
-	Gone   Phase = iota // closed or unknown
-	Active              // not migrating
-	Moving              // migrating; appends are still accepted
-	Frozen              // in the last stage of a migration; appends are rejected
+	Gone      Phase = iota // closed or unknown
+	Active                 // not migrating
+	Migrating              // migrating; appends are still accepted
+	Frozen                 // in the last stage of a migration; appends are rejected
 )
 
 // Record is the part of a session's directory record that the Machine needs.
 type Record struct {
-	Phase  Phase
-	Owner  placement.NodeID
-	Epoch  placement.Epoch
-	Move   placement.MigrationID // ID of the migration; set while Moving or Frozen
-	Target placement.NodeID      // while Moving or Frozen
+	Phase       Phase
+	Owner       placement.NodeID
+	Epoch       placement.Epoch
+	MigrationID placement.MigrationID // ID of the migration; set while Migrating or Frozen
+	Target      placement.NodeID      // while Migrating or Frozen
 }
 
 // EventKind is a kind of event.
@@ -61,8 +61,8 @@ const (
 	// Unreadable means that source pages are unreadable or corrupt. The Machine queries again,
 	// because another node may have them.
 	Unreadable
-	// NoRoom means that the target is full. It aborts the migration.
-	NoRoom
+	// NoSpace means that the target is full. It aborts the migration.
+	NoSpace
 	// Incompatible means that the target cannot store this layout. It aborts the migration.
 	Incompatible
 	// NoTier means that the target lacks the requested tier. It aborts the migration.
@@ -71,17 +71,17 @@ const (
 
 // Event is an input to the Machine.
 type Event struct {
-	Kind        EventKind
-	Now         time.Time
-	Record      Record
-	Proposal    ActionKind
-	Number      int   // identifies the Query or Copy
-	Blocks      int   // missing on the target and available to copy
-	Bytes       int64 // their size, or the bytes transferred
-	Pages       int   // blocks times parts of the whole session
-	Unavailable int   // blocks that no node has
-	Failure     Failure
-	Text        string
+	Kind              EventKind
+	Now               time.Time
+	Record            Record
+	Proposal          ActionKind
+	Number            int   // identifies the Query or Copy
+	Blocks            int   // missing on the target and available to copy
+	Bytes             int64 // their size, or the bytes transferred
+	Pages             int   // blocks times parts of the whole session
+	UnavailableBlocks int   // blocks that no node has
+	Failure           Failure
+	Text              string
 }
 
 // ActionKind is a kind of action.
@@ -125,11 +125,11 @@ func (k ActionKind) String() string { return actionNames[k] }
 
 // Action is an output of the Machine.
 type Action struct {
-	Kind   ActionKind
-	Epoch  placement.Epoch // the source's epoch
-	Move   placement.MigrationID
-	Target placement.NodeID
-	Number int   // must be echoed in the result of a Query or Copy
-	State  State // for Notify
-	Text   string
+	Kind        ActionKind
+	Epoch       placement.Epoch // the source's epoch
+	MigrationID placement.MigrationID
+	Target      placement.NodeID
+	Number      int   // must be echoed in the result of a Query or Copy
+	State       State // for Notify
+	Text        string
 }

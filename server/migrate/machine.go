@@ -111,15 +111,15 @@ type Machine struct {
 
 // Progress summarizes a migration so far.
 type Progress struct {
-	State       State
-	Round       int
-	Missing     int64         // total bytes found missing, including later appends
-	Sent        int64         // bytes
-	Left        int64         // bytes missing at the latest Query
-	Unavailable int           // blocks that no node has
-	Pause       time.Duration // how long the session was frozen
-	Speed       float64       // bytes per second of the latest Copy; 0 if unknown
-	Reason      string        // set if the migration did not succeed
+	State             State
+	Round             int
+	MissingBytes      int64         // total bytes found missing, including later appends
+	SentBytes         int64         // bytes
+	RemainingBytes    int64         // bytes missing at the latest Query
+	UnavailableBlocks int           // blocks that no node has
+	Pause             time.Duration // how long the session was frozen
+	BytesPerSecond    float64       // bytes per second of the latest Copy; 0 if unknown
+	Reason            string        // set if the migration did not succeed
 }
 
 // Start begins migrating an active session from its owner to target.
@@ -131,10 +131,10 @@ func Start(id placement.MigrationID, r Record, target placement.NodeID, l Limits
 
 // Resume continues a migration after its source has restarted. It returns false if r shows none.
 func Resume(r Record, self placement.NodeID, l Limits, now time.Time) (m Machine, actions []Action, ok bool) {
-	if r.Owner != self || (r.Phase != Moving && r.Phase != Frozen) {
+	if r.Owner != self || (r.Phase != Migrating && r.Phase != Frozen) {
 		return m, nil, false
 	}
-	m = Machine{id: r.Move, source: self, target: r.Target, epoch: r.Epoch, limits: l.withDefaults()}
+	m = Machine{id: r.MigrationID, source: self, target: r.Target, epoch: r.Epoch, limits: l.withDefaults()}
 	m.deadline = now.Add(m.limits.Timeout)
 	if r.Phase == Frozen {
 		m.frozenAt = now
@@ -146,14 +146,14 @@ func Resume(r Record, self placement.NodeID, l Limits, now time.Time) (m Machine
 // ShouldTakeOver reports whether self should take over from a failed owner on its own. Only a
 // migration's target does: it has most of the blocks, and the session would otherwise stay stuck.
 func ShouldTakeOver(r Record, self placement.NodeID, ownerDown bool) bool {
-	return ownerDown && (r.Phase == Moving || r.Phase == Frozen) && r.Target == self && r.Owner != self
+	return ownerDown && (r.Phase == Migrating || r.Phase == Frozen) && r.Target == self && r.Owner != self
 }
 
 // Progress returns the current progress.
 func (m *Machine) Progress() Progress {
 	p := m.progress
 	p.State = m.state
-	p.Speed = m.speed
+	p.BytesPerSecond = m.speed
 	return p
 }
 
@@ -162,7 +162,7 @@ func (m *Machine) ID() placement.MigrationID { return m.id }
 
 // newAction returns an action that carries the migration's epoch, ID and target.
 func (m *Machine) newAction(k ActionKind) Action {
-	return Action{Kind: k, Epoch: m.epoch, Move: m.id, Target: m.target}
+	return Action{Kind: k, Epoch: m.epoch, MigrationID: m.id, Target: m.target}
 }
 
 // enter changes state and returns the matching Notify.

@@ -26,7 +26,7 @@ func parseNode(t *testing.T, s string) placement.NodeID {
 	return id
 }
 
-var phases = map[string]Phase{"gone": Gone, "active": Active, "moving": Moving, "frozen": Frozen}
+var phases = map[string]Phase{"gone": Gone, "active": Active, "moving": Migrating, "frozen": Frozen}
 
 // TestMachine replays the scripts in testdata. The machine runs on node A and moves a session of
 // epoch 7 to node B. Each line is one event:
@@ -54,9 +54,9 @@ func TestMachine(t *testing.T) {
 			}
 
 			p := m.Progress()
-			fmt.Fprintf(&out, "= %v, round %d, missing %d, sent %d", p.State, p.Round, p.Missing, p.Sent)
-			if p.Unavailable > 0 {
-				fmt.Fprintf(&out, ", %d unavailable", p.Unavailable)
+			fmt.Fprintf(&out, "= %v, round %d, missing %d, sent %d", p.State, p.Round, p.MissingBytes, p.SentBytes)
+			if p.UnavailableBlocks > 0 {
+				fmt.Fprintf(&out, ", %d unavailable", p.UnavailableBlocks)
 			}
 			if p.State.Ended() {
 				fmt.Fprintf(&out, ", pause %v, %q", p.Pause, p.Reason)
@@ -87,7 +87,7 @@ func runScriptLine(t *testing.T, m *Machine, now *time.Time, fields []string) (a
 	}
 
 	event := Event{Now: *now, Number: m.number}
-	record := Record{Owner: nodeA, Epoch: 7, Move: placement.MigrationID{1}, Target: nodeB}
+	record := Record{Owner: nodeA, Epoch: 7, MigrationID: placement.MigrationID{1}, Target: nodeB}
 
 	// Options of the form key=value override the defaults. The other words are arguments.
 	var words []string
@@ -109,13 +109,13 @@ func runScriptLine(t *testing.T, m *Machine, now *time.Time, fields []string) (a
 			case "epoch":
 				record.Epoch = placement.Epoch(n)
 			case "move":
-				record.Move[0] = byte(n)
+				record.MigrationID[0] = byte(n)
 			case "number":
 				event.Number = n
 			case "pages":
 				event.Pages = n
 			case "unavailable":
-				event.Unavailable = n
+				event.UnavailableBlocks = n
 			case "minutes":
 				limits.Timeout = time.Duration(n) * time.Minute
 			}
@@ -131,7 +131,7 @@ func runScriptLine(t *testing.T, m *Machine, now *time.Time, fields []string) (a
 
 	switch fields[0] {
 	case "start":
-		*m, actions = Start(record.Move, record, nodeB, limits, *now)
+		*m, actions = Start(record.MigrationID, record, nodeB, limits, *now)
 		return actions
 	case "resume":
 		record.Phase = phases[words[0]]
@@ -156,7 +156,7 @@ func runScriptLine(t *testing.T, m *Machine, now *time.Time, fields []string) (a
 		event.Kind = Failed
 		event.Bytes = number(1)
 		event.Failure = map[string]Failure{
-			"unreachable": Unreachable, "unreadable": Unreadable, "noroom": NoRoom,
+			"unreachable": Unreachable, "unreadable": Unreadable, "noroom": NoSpace,
 			"incompatible": Incompatible, "notier": NoTier,
 		}[words[0]]
 	case "refused", "unknown":
@@ -203,10 +203,10 @@ func formatActions(actions []Action) string {
 
 // Only the target of a running migration takes over, and only if the owner is down.
 func TestShouldTakeOver(t *testing.T) {
-	for _, phase := range []Phase{Gone, Active, Moving, Frozen} {
+	for _, phase := range []Phase{Gone, Active, Migrating, Frozen} {
 		for _, down := range []bool{false, true} {
 			r := Record{Phase: phase, Owner: nodeA, Target: nodeB}
-			want := down && phase >= Moving
+			want := down && phase >= Migrating
 			if got := ShouldTakeOver(r, nodeB, down); got != want {
 				t.Errorf("phase %d, owner down %v: ShouldTakeOver = %v, want %v", phase, down, got, want)
 			}

@@ -82,15 +82,15 @@ func (c *cluster) apply(a Action) {
 	legal := a.Epoch == rec.Epoch && rec.Owner == nodeA
 	switch {
 	case !legal:
-	case a.Kind == Prepare && (rec.Phase == Active || (rec.Phase == Moving && rec.Move == a.Move)):
-		rec.Phase = Moving
-		rec.Move = a.Move
+	case a.Kind == Prepare && (rec.Phase == Active || (rec.Phase == Migrating && rec.MigrationID == a.MigrationID)):
+		rec.Phase = Migrating
+		rec.MigrationID = a.MigrationID
 		rec.Target = a.Target
-	case a.Kind == Freeze && rec.Phase >= Moving && rec.Move == a.Move:
+	case a.Kind == Freeze && rec.Phase >= Migrating && rec.MigrationID == a.MigrationID:
 		rec.Phase = Frozen
-	case a.Kind == Commit && rec.Phase == Frozen && rec.Move == a.Move:
+	case a.Kind == Commit && rec.Phase == Frozen && rec.MigrationID == a.MigrationID:
 		*rec = Record{Phase: Active, Owner: rec.Target, Epoch: rec.Epoch + 1}
-	case a.Kind == Abort && (rec.Phase == Active || rec.Move == a.Move):
+	case a.Kind == Abort && (rec.Phase == Active || rec.MigrationID == a.MigrationID):
 		*rec = Record{Phase: Active, Owner: rec.Owner, Epoch: rec.Epoch}
 	default:
 		legal = false
@@ -158,7 +158,7 @@ func (c *cluster) randomStep(faults bool) {
 		if len(c.copies) == 0 {
 			a := c.copy
 			sent := int64(c.sentBlocks) * blockBytes
-			c.step(Event{Kind: Copied, Number: a.Number, Bytes: sent - c.m.progress.Sent})
+			c.step(Event{Kind: Copied, Number: a.Number, Bytes: sent - c.m.progress.SentBytes})
 		}
 	case n == 8 && c.record.Phase != Frozen && c.record.Owner == nodeA && c.sourceUp && c.quorum:
 		c.chain++ // the engine appends a block and the append commits
@@ -167,9 +167,9 @@ func (c *cluster) randomStep(faults bool) {
 	default:
 		// Time passes. As package sessions does, first cancel a migration that the record shows
 		// but that no machine is running.
-		otherMigration := c.running && c.record.Move != c.m.id
+		otherMigration := c.running && c.record.MigrationID != c.m.id
 		noMachine := c.sourceUp && !c.running && c.record.Owner == nodeA
-		if c.record.Phase >= Moving && (otherMigration || noMachine) {
+		if c.record.Phase >= Migrating && (otherMigration || noMachine) {
 			c.restart()
 			c.step(Event{Kind: Cancel, Text: "orphaned"})
 		}
@@ -214,7 +214,7 @@ func (c *cluster) injectFault() {
 			Event{
 				Kind:    []EventKind{QueryResult, Copied, Failed}[c.rng.IntN(3)],
 				Number:  c.m.number - 1,
-				Failure: NoRoom,
+				Failure: NoSpace,
 			},
 		)
 	case 7: // the network starts or stops losing responses
@@ -301,7 +301,8 @@ func TestRandomMigrationsSendOnce(t *testing.T) {
 
 		p := c.m.Progress()
 		missing += c.chain - initialBlocks
-		if p.State == Done && (c.sentBlocks != missing || p.Sent != int64(missing)*blockBytes || p.Missing != p.Sent) {
+		if p.State == Done &&
+			(c.sentBlocks != missing || p.SentBytes != int64(missing)*blockBytes || p.MissingBytes != p.SentBytes) {
 			t.Errorf("seed %d: %d blocks were missing, %d were sent; %+v", seed, missing, c.sentBlocks, p)
 		}
 		if p.State != Done && p.State != Aborted {

@@ -60,7 +60,7 @@ func (m *Machine) onRecord(e Event) []Action {
 		return m.finish(Done, "")
 	case r.Epoch > m.epoch || r.Owner != m.source:
 		return m.finish(Superseded, "another node took the session over")
-	case r.Phase != Active && r.Move != m.id:
+	case r.Phase != Active && r.MigrationID != m.id:
 		return m.finish(Superseded, "another migration of the session is running")
 	}
 
@@ -71,7 +71,7 @@ func (m *Machine) onRecord(e Event) []Action {
 		}
 		m.recordPause(e.Now)
 		return m.finish(Aborted, "aborted in the directory")
-	case Moving:
+	case Migrating:
 		if m.state == Preparing {
 			return m.startQuery(Checking, e.Now)
 		}
@@ -123,8 +123,8 @@ func (m *Machine) onQueryResult(e Event) []Action {
 	m.waiting = false
 	m.pages = e.Pages
 	p := &m.progress
-	p.Left = e.Bytes
-	p.Unavailable = e.Unavailable
+	p.RemainingBytes = e.Bytes
+	p.UnavailableBlocks = e.UnavailableBlocks
 	if m.state == Final {
 		switch {
 		case e.Blocks == 0:
@@ -156,7 +156,7 @@ func (m *Machine) onQueryResult(e Event) []Action {
 // startRound starts copying the blocks that the query result e found missing.
 func (m *Machine) startRound(s State, e Event) []Action {
 	m.progress.Round++
-	m.progress.Missing += max(0, e.Bytes-m.pending) // a failed round's remainder is already counted
+	m.progress.MissingBytes += max(0, e.Bytes-m.pending) // a failed round's remainder is already counted
 	m.lastRoundBytes = e.Bytes
 	m.pending = e.Bytes
 	m.lastRoundComplete = false
@@ -182,7 +182,7 @@ func (m *Machine) queryState() State {
 // recordTransfer adds the bytes of a finished or failed Copy to the progress, and updates the
 // speed.
 func (m *Machine) recordTransfer(e Event) {
-	m.progress.Sent += e.Bytes
+	m.progress.SentBytes += e.Bytes
 	m.pending = max(0, m.pending-e.Bytes)
 	if e.Bytes > 0 {
 		m.speed = float64(e.Bytes) / max(e.Now.Sub(m.workStart), time.Microsecond).Seconds()
@@ -213,7 +213,7 @@ func (m *Machine) onFailure(e Event) []Action {
 
 	m.failures++
 	switch {
-	case e.Failure == NoRoom:
+	case e.Failure == NoSpace:
 		return m.abort("the target has no room", e.Now)
 	case e.Failure == Incompatible:
 		return m.abort("the target cannot hold pages of this layout", e.Now)

@@ -10,10 +10,10 @@ import (
 // corkBytes is the size of each of a Cork's buffers.
 const corkBytes = 256 << 10
 
-// Cork wraps the connection underneath TLS to save system calls. Like the TCP_CORK socket option,
+// CorkedConn wraps the connection underneath TLS to save system calls. Like the TCP_CORK socket option,
 // it can buffer writes until a batch is complete (Hold and Release). It can also read ahead.
 // Without it, every 16 KiB TLS record and every frame header would cost a system call.
-type Cork struct {
+type CorkedConn struct {
 	net.Conn
 
 	// While limitReads is set, at most readLimit more bytes may be read. This bounds the TLS
@@ -28,10 +28,10 @@ type Cork struct {
 	err  error // sticky error from an earlier write
 }
 
-// CorkOf returns the Cork below a TLS connection, or nil for a plaintext connection.
-func CorkOf(c net.Conn) *Cork {
+// CorkedConnOf returns the Cork below a TLS connection, or nil for a plaintext connection.
+func CorkedConnOf(c net.Conn) *CorkedConn {
 	if t, ok := c.(*tls.Conn); ok {
-		below, _ := t.NetConn().(*Cork)
+		below, _ := t.NetConn().(*CorkedConn)
 		return below
 	}
 	return nil
@@ -39,10 +39,10 @@ func CorkOf(c net.Conn) *Cork {
 
 // ReadAhead makes later reads take many TLS records from the socket at once. Call it after the
 // handshake, and not during a Read.
-func (c *Cork) ReadAhead() { c.readAhead = bufio.NewReaderSize(c.Conn, corkBytes) }
+func (c *CorkedConn) ReadAhead() { c.readAhead = bufio.NewReaderSize(c.Conn, corkBytes) }
 
 // Read implements net.Conn.
-func (c *Cork) Read(p []byte) (int, error) {
+func (c *CorkedConn) Read(p []byte) (int, error) {
 	if c.readAhead != nil {
 		return c.readAhead.Read(p)
 	}
@@ -59,7 +59,7 @@ func (c *Cork) Read(p []byte) (int, error) {
 
 // Write implements net.Conn. Between Hold and Release, errors may be deferred to a later Write or
 // to Release.
-func (c *Cork) Write(p []byte) (int, error) {
+func (c *CorkedConn) Write(p []byte) (int, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
@@ -77,15 +77,15 @@ func (c *Cork) Write(p []byte) (int, error) {
 }
 
 // flushLocked writes the buffer to the socket and records any error in c.err.
-func (c *Cork) flushLocked() {
+func (c *CorkedConn) flushLocked() {
 	if len(c.buf) > 0 && c.err == nil {
 		_, c.err = c.Conn.Write(c.buf)
 	}
 	c.buf = c.buf[:0]
 }
 
-// Hold starts buffering writes.
-func (c *Cork) Hold() {
+// Cork starts buffering writes.
+func (c *CorkedConn) Cork() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.buf == nil {
@@ -94,8 +94,8 @@ func (c *Cork) Hold() {
 	c.held = true
 }
 
-// Release flushes the buffer and stops buffering.
-func (c *Cork) Release() error {
+// Uncork flushes the buffer and stops buffering.
+func (c *CorkedConn) Uncork() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.flushLocked()

@@ -520,7 +520,7 @@ type MuxMetrics struct {
 	Dialed      int64            // successful outgoing connections
 	DialsFailed int64
 	// Sockets on which setting the congestion control algorithm succeeded and failed.
-	CongestionSet, CongestionUnset int64
+	CongestionSet, CongestionSetFailed int64
 }
 
 // Metrics returns a snapshot of the counters.
@@ -538,7 +538,7 @@ func (m *Mux) Metrics() MuxMetrics {
 
 	if m.tcp != nil {
 		out.CongestionSet = m.tcp.congestionSet.Load()
-		out.CongestionUnset = m.tcp.congestionUnset.Load()
+		out.CongestionSetFailed = m.tcp.congestionUnset.Load()
 	}
 
 	m.mu.Lock()

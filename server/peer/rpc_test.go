@@ -51,7 +51,7 @@ func (c *cluster) serveRPC(handle handlerFunc) (*Server, handlerFunc) {
 // sentinel, and matches no other sentinel.
 func TestCallKeepsSentinel(t *testing.T) {
 	sentinels := []error{
-		paging.ErrNotFound, paging.ErrNoSpace, paging.ErrOverQuota, paging.ErrCorrupt, paging.ErrIdentity,
+		paging.ErrNotFound, paging.ErrNoSpace, paging.ErrOverQuota, paging.ErrCorrupt, paging.ErrWrongPage,
 		paging.ErrClosed, paging.ErrExpired, paging.ErrUnknownNamespace, paging.ErrBadLayout, paging.ErrInvalid,
 		paging.ErrUnknownAttachment, paging.ErrDenied, paging.ErrIncompatible, paging.ErrUnavailable,
 		paging.ErrLost, paging.ErrIO, paging.ErrFrozen, paging.ErrMoved,

@@ -86,7 +86,7 @@ func (t *TLS) accept(ctx context.Context, c net.Conn) (net.Conn, func(placement.
 
 	conf.ClientAuth = tls.RequireAndVerifyClientCert
 	conf.ClientCAs = roots
-	socket := &Cork{Conn: c, limitReads: true, readLimit: maxTLSHandshakeBytes}
+	socket := &CorkedConn{Conn: c, limitReads: true, readLimit: maxTLSHandshakeBytes}
 	tlsConn := tls.Server(socket, conf)
 	if err := tlsConn.HandshakeContext(ctx); err != nil {
 		return nil, nil, err
@@ -113,7 +113,7 @@ func (t *TLS) dial(ctx context.Context, c net.Conn, to placement.NodeID) (net.Co
 	conf.VerifyConnection = func(state tls.ConnectionState) error {
 		return t.verifyServer(state.PeerCertificates, roots, to)
 	}
-	tlsConn := tls.Client(&Cork{Conn: c}, conf)
+	tlsConn := tls.Client(&CorkedConn{Conn: c}, conf)
 	if err := tlsConn.HandshakeContext(ctx); err != nil {
 		return nil, err
 	}

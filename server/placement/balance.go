@@ -82,7 +82,7 @@ func (b *rebalancer) runPass() (moved bool) {
 			continue
 		}
 		if b.plan.atLimit(&l.opts) {
-			b.plan.More = true
+			b.plan.Truncated = true
 			return false
 		}
 		moved = b.tryMove(cand.session) || moved

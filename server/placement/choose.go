@@ -97,7 +97,7 @@ func (c *chooser) choose(i int, exhaustive bool, accepts func(load float64) bool
 
 	// Try the nodes that already hold part of the session.
 	for _, r := range s.Shared {
-		at := l.usage.Shared[r].At
+		at := l.usage.Shared[r].Copies
 		for k := 0; k < len(at) && k < maxTries; k++ {
 			if to, known := l.index[at[k].Node]; known {
 				consider(to)

@@ -9,11 +9,11 @@ func collapseMoves(u *Usage, o Options, p *Plan) (direct *Plan, l *ledger, ok bo
 	}
 
 	// Find each moved session's index in the usage, and its last move in the plan.
-	sessionIndex := make(map[SessionID]int, len(p.Moves))
-	lastMove := make(map[SessionID]int, len(p.Moves))
-	for k := range p.Moves {
-		sessionIndex[p.Moves[k].Session] = -1
-		lastMove[p.Moves[k].Session] = k
+	sessionIndex := make(map[SessionID]int, len(p.Migrations))
+	lastMove := make(map[SessionID]int, len(p.Migrations))
+	for k := range p.Migrations {
+		sessionIndex[p.Migrations[k].Session] = -1
+		lastMove[p.Migrations[k].Session] = k
 	}
 
 	for i := range u.Sessions {
@@ -24,9 +24,9 @@ func collapseMoves(u *Usage, o Options, p *Plan) (direct *Plan, l *ledger, ok bo
 
 	// Replay only the last moves on a fresh ledger.
 	l.recomputeShares()
-	direct = &Plan{More: p.More}
-	for k := range p.Moves {
-		m := &p.Moves[k]
+	direct = &Plan{Truncated: p.Truncated}
+	for k := range p.Migrations {
+		m := &p.Migrations[k]
 		i := sessionIndex[m.Session]
 		from, to := l.owner[i], l.index[m.To]
 		if lastMove[m.Session] != k || from == to {

@@ -40,7 +40,7 @@ func PlanDrain(u *Usage, nodes []NodeID, o Options) (*Plan, error) {
 		case drained[i] && !d.atLimit():
 			d.placeUnreplicated(int32(i))
 		case drained[i]:
-			d.plan.More = d.plan.More || n.UnreplicatedHotBytes+n.UnreplicatedColdBytes > 0
+			d.plan.Truncated = d.plan.Truncated || n.UnreplicatedHotBytes+n.UnreplicatedColdBytes > 0
 		}
 	}
 	d.plan.estimateDuration(l)
@@ -106,14 +106,14 @@ func (d *drainPlanner) placeSessions() {
 	}
 
 	if d.atLimit() {
-		d.plan.More = len(pending) > 0
+		d.plan.Truncated = len(pending) > 0
 		return
 	}
 
 	for _, i := range pending {
 		s := &l.usage.Sessions[i]
 		bytes := s.Bytes.Sum() + l.sharedBytes(s)
-		d.plan.Unplaced = append(d.plan.Unplaced, Unplaced{Session: s.ID, Node: s.Owner, Bytes: bytes,
+		d.plan.Unplaced = append(d.plan.Unplaced, UnplacedData{Session: s.ID, Node: s.Owner, Bytes: bytes,
 			Reason: "no live node has room for " + units.FormatBytes(bytes)})
 	}
 }
@@ -131,9 +131,9 @@ func byImportance(a, b *SessionUsage) int {
 
 func (d *drainPlanner) atLimit() bool { return d.plan.atLimit(&d.ledger.opts) }
 
-// atLimit reports whether the plan has reached MaxMoves or MaxBytes.
+// atLimit reports whether the plan has reached MaxMigrations or MaxBytes.
 func (p *Plan) atLimit(o *Options) bool {
-	return (o.MaxMoves > 0 && len(p.Moves) >= o.MaxMoves) || (o.MaxBytes > 0 && p.Bytes >= o.MaxBytes)
+	return (o.MaxMigrations > 0 && len(p.Migrations) >= o.MaxMigrations) || (o.MaxBytes > 0 && p.Bytes >= o.MaxBytes)
 }
 
 // placeSession plans the migration of session i. It returns false if no target has room.
@@ -160,7 +160,7 @@ func (d *drainPlanner) placeSession(i int) bool {
 func (p *Plan) add(l *ledger, i int, from int32, target choice, reason string) {
 	s := &l.usage.Sessions[i]
 	p.Bytes += target.missing
-	p.Moves = append(p.Moves, Move{
+	p.Migrations = append(p.Migrations, Migration{
 		Session: s.ID,
 		From:    l.nodes[from].usage.ID,
 		To:      l.nodes[target.node].usage.ID,
@@ -228,7 +228,7 @@ func (d *drainPlanner) spreadCopies(from int32, bytes int64, hot bool) {
 		if hot {
 			kind = "hot"
 		}
-		d.plan.Unplaced = append(d.plan.Unplaced, Unplaced{Node: l.nodes[from].usage.ID, Bytes: bytes,
+		d.plan.Unplaced = append(d.plan.Unplaced, UnplacedData{Node: l.nodes[from].usage.ID, Bytes: bytes,
 			Reason: "no live node has room for " + units.FormatBytes(bytes) + " of unreplicated " + kind + " blocks"})
 	}
 }

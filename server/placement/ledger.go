@@ -71,14 +71,14 @@ func newLedger(u *Usage, o Options) (*ledger, error) {
 			heapIndex: -1,
 		}
 
-		e.bytes = e.held.Sum() - n.Stationary
+		e.bytes = e.held.Sum() - n.ImmovableBytes
 		for t, b := range n.Budget {
-			e.limit[t] = int64(l.opts.Fill * float64(b))
+			e.limit[t] = int64(l.opts.MaxUtilization * float64(b))
 		}
 	}
 
 	for r := range u.Shared {
-		for _, at := range u.Shared[r].At {
+		for _, at := range u.Shared[r].Copies {
 			if i, known := l.index[at.Node]; known {
 				l.runs[runKey{int32(r), i}] = runEntry{at: at.Bytes}
 			}

@@ -22,7 +22,7 @@ type NodeRecord struct {
 	ID          NodeID
 	Incarnation Incarnation
 	Status      NodeStatus
-	For         time.Duration // how long it has had this status
+	StatusAge   time.Duration // how long it has had this status
 	Claims      int64
 	Drained     bool // stays departed even while it is alive
 	Cordoned    bool // drained or being drained
@@ -33,7 +33,7 @@ type NodeRecord struct {
 // NodeTimeouts determines when the leader acts on a failed node.
 type NodeTimeouts struct {
 	DownAfter   time.Duration // time unreachable before it is marked down
-	GraceTime   time.Duration // time down before its claims are dropped
+	GracePeriod time.Duration // time down before its claims are dropped
 	ForgetAfter time.Duration // time down before its record is removed
 }
 
@@ -78,7 +78,7 @@ func NextNodeActions(
 	for _, r := range records {
 		m, known := byID[r.ID]
 		if !known {
-			m = Member{ID: r.ID, Gone: uptime}
+			m = Member{ID: r.ID, AbsentFor: uptime}
 		}
 		if kind := nextNodeAction(&r, m, r.ID == self, timeouts); kind != 0 {
 			out = append(out, NodeAction{kind, r})
@@ -105,7 +105,7 @@ func keepCordoned(actions []NodeAction) (out []NodeAction) {
 		}
 	}
 
-	slices.SortStableFunc(stopped, func(a, b NodeAction) int { return cmp.Compare(b.Node.For, a.Node.For) })
+	slices.SortStableFunc(stopped, func(a, b NodeAction) int { return cmp.Compare(b.Node.StatusAge, a.Node.StatusAge) })
 	return append(out, stopped[:max(0, len(stopped)-maxStoppedCordoned)]...)
 }
 
@@ -117,7 +117,7 @@ func nextNodeAction(r *NodeRecord, m Member, self bool, timeouts NodeTimeouts) N
 	switch {
 	case r.Removed && r.Claims > 0:
 		return DropClaims
-	case r.Removed && r.For >= timeouts.GraceTime: // until then, the record names the node's successor
+	case r.Removed && r.StatusAge >= timeouts.GracePeriod: // until then, the record names the node's successor
 		return Forget
 	case r.Removed:
 		return 0
@@ -127,14 +127,14 @@ func nextNodeAction(r *NodeRecord, m Member, self bool, timeouts NodeTimeouts) N
 		return 0
 	case inService && m.Left:
 		return MarkDeparted
-	case inService && m.Gone >= timeouts.DownAfter:
+	case inService && m.AbsentFor >= timeouts.DownAfter:
 		return MarkDown
-	case inService, !m.Left && m.Gone < timeouts.DownAfter:
+	case inService, !m.Left && m.AbsentFor < timeouts.DownAfter:
 		// The node may have just returned, or a new leader may not have heard from it yet.
 		return 0
-	case r.Claims > 0 && r.For >= timeouts.GraceTime:
+	case r.Claims > 0 && r.StatusAge >= timeouts.GracePeriod:
 		return DropClaims
-	case r.Claims == 0 && r.For >= timeouts.ForgetAfter:
+	case r.Claims == 0 && r.StatusAge >= timeouts.ForgetAfter:
 		return Forget
 	}
 	return 0

@@ -15,7 +15,7 @@ import (
 // (reachable by Raft). Node 1 is the leader, and the argument "watched" is its uptime, by default
 // an hour. Each script prints the actions that NextNodeActions returns.
 func TestNodes(t *testing.T) {
-	timeouts := NodeTimeouts{DownAfter: 5 * time.Second, GraceTime: time.Minute, ForgetAfter: 24 * time.Hour}
+	timeouts := NodeTimeouts{DownAfter: 5 * time.Second, GracePeriod: time.Minute, ForgetAfter: 24 * time.Hour}
 	statuses := map[string]NodeStatus{"up": Up, "down": Down, "draining": Draining, "left": Departed}
 	datadriven.RunTest(t, "testdata/nodes", func(t *testing.T, d *datadriven.TestData) string {
 		watched := "1h"
@@ -41,7 +41,7 @@ func TestNodes(t *testing.T) {
 				ID:          NodeID{byte(n)},
 				Incarnation: 1,
 				Status:      statuses[fields[1]],
-				For:         duration(fields[2]),
+				StatusAge:   duration(fields[2]),
 			}
 			member := Member{ID: record.ID, Seen: true}
 			inGossip := true
@@ -60,7 +60,7 @@ func TestNodes(t *testing.T) {
 				case "gone":
 					i++
 					member.Seen = false
-					member.Gone = duration(fields[i])
+					member.AbsentFor = duration(fields[i])
 				case "left":
 					member.Seen = false
 					member.Left = true
@@ -89,14 +89,14 @@ func TestNodes(t *testing.T) {
 
 // A drained node stays drained however long it is stopped, until such nodes crowd the directory.
 func TestStoppedDrainedNodesAreRemembered(t *testing.T) {
-	timeouts := NodeTimeouts{DownAfter: time.Second, GraceTime: time.Minute, ForgetAfter: time.Hour}
+	timeouts := NodeTimeouts{DownAfter: time.Second, GracePeriod: time.Minute, ForgetAfter: time.Hour}
 	var records []NodeRecord
 	for i := range maxStoppedCordoned + 1 {
 		if actions := NextNodeActions(records, nil, NodeID{}, time.Hour, timeouts); len(actions) > 0 {
 			t.Fatalf("with %d drained nodes: %v", i, actions)
 		}
 		records = append(records, NodeRecord{
-			ID: NodeID{1, byte(i), byte(i >> 8)}, Status: Departed, For: time.Duration(i+1) * time.Hour,
+			ID: NodeID{1, byte(i), byte(i >> 8)}, Status: Departed, StatusAge: time.Duration(i+1) * time.Hour,
 			Drained: true, Cordoned: true,
 		})
 	}

@@ -4,23 +4,23 @@ import "time"
 
 // Plan is an ordered list of steps. Each step fits the tier budgets once the earlier ones are done.
 type Plan struct {
-	Moves  []Move
-	Copies []BlockCopy
-	Drops  []BlockDrop
+	Migrations []Migration
+	Copies     []BlockCopy
+	Drops      []BlockDrop
 	// Unplaced lists what cannot be moved, and why.
-	Unplaced []Unplaced
-	// More reports that a limit truncated the plan.
-	More bool
+	Unplaced []UnplacedData
+	// Truncated reports that a limit truncated the plan.
+	Truncated bool
 	// Bytes to copy and the estimated duration, which is 0 if unknown.
-	Bytes    int64
-	Expected time.Duration
+	Bytes            int64
+	ExpectedDuration time.Duration
 }
 
 // Empty reports whether there is nothing to do.
-func (p *Plan) Empty() bool { return len(p.Moves) == 0 && len(p.Copies) == 0 && len(p.Drops) == 0 }
+func (p *Plan) Empty() bool { return len(p.Migrations) == 0 && len(p.Copies) == 0 && len(p.Drops) == 0 }
 
-// Move is the migration of one session.
-type Move struct {
+// Migration is the migration of one session.
+type Migration struct {
 	Session  SessionID
 	From, To NodeID
 	Epoch    Epoch     // the step is skipped if the epoch has changed
@@ -45,8 +45,8 @@ type BlockDrop struct {
 	Reason string // one line
 }
 
-// Unplaced is data that has to stay on its node.
-type Unplaced struct {
+// UnplacedData is data that has to stay on its node.
+type UnplacedData struct {
 	Session SessionID // empty for other blocks or, with zero Bytes, for a node left out of the plan
 	Node    NodeID
 	Bytes   int64
@@ -61,8 +61,8 @@ func (p *Plan) estimateDuration(l *ledger) {
 		transferred[l.index[to]] += bytes
 	}
 
-	for i := range p.Moves {
-		add(p.Moves[i].From, p.Moves[i].To, p.Moves[i].Bytes)
+	for i := range p.Migrations {
+		add(p.Migrations[i].From, p.Migrations[i].To, p.Migrations[i].Bytes)
 	}
 
 	for i := range p.Copies {
@@ -75,7 +75,7 @@ func (p *Plan) estimateDuration(l *ledger) {
 			speed = limit
 		}
 		if bytes > 0 && speed > 0 {
-			p.Expected = max(p.Expected,
+			p.ExpectedDuration = max(p.ExpectedDuration,
 				time.Duration(float64(bytes)/float64(speed)*float64(time.Second)).Round(time.Millisecond))
 		}
 	}

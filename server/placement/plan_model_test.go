@@ -17,7 +17,7 @@ type clusterModel struct {
 func cloneUsage(u *Usage) *Usage {
 	c := &Usage{Nodes: slices.Clone(u.Nodes), Sessions: slices.Clone(u.Sessions), Shared: slices.Clone(u.Shared)}
 	for i := range c.Shared {
-		c.Shared[i].At = slices.Clone(c.Shared[i].At)
+		c.Shared[i].Copies = slices.Clone(c.Shared[i].Copies)
 	}
 	return c
 }
@@ -38,7 +38,7 @@ func (model *clusterModel) session(id SessionID) *SessionUsage {
 
 // runAt returns the index of node among the holders of shared run r, or -1.
 func (model *clusterModel) runAt(r int32, node NodeID) int {
-	return slices.IndexFunc(model.u.Shared[r].At, func(a RunAt) bool { return a.Node == node })
+	return slices.IndexFunc(model.u.Shared[r].Copies, func(a RunCopy) bool { return a.Node == node })
 }
 
 // countRunUsers counts a node's sessions that include shared run r.
@@ -72,7 +72,7 @@ func (n *NodeUsage) put(b TierBytes) {
 }
 
 // move applies a migration. The source's copy becomes evictable.
-func (model *clusterModel) move(m *Move) {
+func (model *clusterModel) move(m *Migration) {
 	s := model.session(m.Session)
 	source, target := model.node[m.From], model.node[m.To]
 	freed, targetTiers := s.Bytes, m.Tiers
@@ -92,12 +92,12 @@ func (model *clusterModel) move(m *Move) {
 				size -= runBytes[t]
 			}
 			targetTiers = targetTiers.minus(runBytes)
-			model.u.Shared[r].At = append(model.u.Shared[r].At, RunAt{m.To, runBytes})
+			model.u.Shared[r].Copies = append(model.u.Shared[r].Copies, RunCopy{m.To, runBytes})
 		}
 
 		if sourceCopy >= 0 && model.countRunUsers(r, m.From) == 0 {
-			freed = freed.plus(model.u.Shared[r].At[sourceCopy].Bytes)
-			model.u.Shared[r].At = slices.Delete(model.u.Shared[r].At, sourceCopy, sourceCopy+1)
+			freed = freed.plus(model.u.Shared[r].Copies[sourceCopy].Bytes)
+			model.u.Shared[r].Copies = slices.Delete(model.u.Shared[r].Copies, sourceCopy, sourceCopy+1)
 		}
 	}
 
@@ -110,8 +110,8 @@ func (model *clusterModel) move(m *Move) {
 // applyPlan returns the usage after all steps of p. It does not modify u.
 func applyPlan(u *Usage, p *Plan) *Usage {
 	model := newModel(u)
-	for i := range p.Moves {
-		model.move(&p.Moves[i])
+	for i := range p.Migrations {
+		model.move(&p.Migrations[i])
 	}
 
 	for _, c := range p.Copies {
@@ -149,15 +149,15 @@ func checkPlan(t *testing.T, u *Usage, p *Plan, o Options) {
 		}
 		held := n.Used.minus(n.Evictable).plus(targetTiers)
 		for tier, b := range targetTiers {
-			if b < 0 || (b > 0 && held[tier] > int64(o.Fill*float64(n.Budget[tier]))) {
+			if b < 0 || (b > 0 && held[tier] > int64(o.MaxUtilization*float64(n.Budget[tier]))) {
 				t.Errorf("tier %d of node %d holds %d of %d", tier, id[0], held[tier], n.Budget[tier])
 			}
 		}
 	}
 
 	var bytes int64
-	for i := range p.Moves {
-		m := &p.Moves[i]
+	for i := range p.Migrations {
+		m := &p.Migrations[i]
 		s := model.session(m.Session)
 		if m.From != s.Owner || m.From == m.To || m.Epoch != s.Epoch {
 			t.Fatalf("move %+v does not match session %+v", m, s)

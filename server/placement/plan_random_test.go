@@ -58,7 +58,7 @@ func randomUsage(r *rand.Rand, nodes, sessions int) *Usage {
 			w := clusterModel{u: u}
 			if w.runAt(run, n.ID) < 0 {
 				b := TierBytes{RAM: u.Shared[run].Bytes}
-				u.Shared[run].At = append(u.Shared[run].At, RunAt{n.ID, b})
+				u.Shared[run].Copies = append(u.Shared[run].Copies, RunCopy{n.ID, b})
 				n.Used = n.Used.plus(b)
 			}
 		}
@@ -141,12 +141,12 @@ func TestRandomRebalance(t *testing.T) {
 		}
 		if followUp, _ := PlanRebalance(after, options); !followUp.Empty() {
 			t.Fatalf("seed %d: a plan of %d moves is followed by one of %d: %s",
-				seed, len(plan.Moves), len(followUp.Moves), planText(followUp))
+				seed, len(plan.Migrations), len(followUp.Migrations), planText(followUp))
 		}
 
 		if !plan.Empty() {
 			plans++
-			moves += len(plan.Moves)
+			moves += len(plan.Migrations)
 			checkNoMoveBack(t, r, seed, after, plan, options)
 		}
 		if t.Failed() {
@@ -164,7 +164,7 @@ func TestRandomRebalance(t *testing.T) {
 func checkNoMoveBack(t *testing.T, r *rand.Rand, seed uint64, u *Usage, p *Plan, o Options) {
 	t.Helper()
 	from := map[SessionID]NodeID{}
-	for _, m := range p.Moves {
+	for _, m := range p.Migrations {
 		from[m.Session] = m.From
 	}
 
@@ -179,7 +179,7 @@ func checkNoMoveBack(t *testing.T, r *rand.Rand, seed uint64, u *Usage, p *Plan,
 		t.Fatal(err)
 	}
 
-	for _, m := range again.Moves {
+	for _, m := range again.Migrations {
 		if a, moved := from[m.Session]; moved && a == m.To && len(u.Shared) == 0 {
 			t.Errorf("seed %d: %s goes back to %d: %s", seed, m.Session, m.To[0], m.Reason)
 		}
@@ -214,7 +214,7 @@ func TestRandomDrain(t *testing.T) {
 			drained[id] = true
 		}
 
-		for _, m := range plan.Moves {
+		for _, m := range plan.Migrations {
 			if drained[m.To] || !drained[m.From] {
 				t.Errorf("seed %d: got move %+v, want one from a drained node to another node", seed, m)
 			}
@@ -226,7 +226,7 @@ func TestRandomDrain(t *testing.T) {
 			t.Fatalf("seed %d: the follow-up plan is not empty: %s", seed, planText(followUp))
 		}
 
-		placed += len(plan.Moves)
+		placed += len(plan.Migrations)
 		unplaced += len(plan.Unplaced)
 		if t.Failed() {
 			t.Fatalf("seed %d", seed)
@@ -309,7 +309,7 @@ func bigUsage(nodes, sessions int) *Usage {
 			run := int32(r.IntN(100))
 			s.Shared = []int32{run}
 			if w.runAt(run, n.ID) < 0 {
-				u.Shared[run].At = append(u.Shared[run].At, RunAt{n.ID, TierBytes{RAM: 1 << 30}})
+				u.Shared[run].Copies = append(u.Shared[run].Copies, RunCopy{n.ID, TierBytes{RAM: 1 << 30}})
 				n.Used[RAM] += 1 << 30
 			}
 		}
@@ -338,7 +338,7 @@ func BenchmarkPlan(b *testing.B) {
 			if err != nil || p.Empty() {
 				b.Fatal(err)
 			}
-			b.ReportMetric(float64(len(p.Moves)), "moves")
+			b.ReportMetric(float64(len(p.Migrations)), "moves")
 		}
 		reportGoalFraction(b)
 	})
@@ -355,7 +355,7 @@ func BenchmarkPlan(b *testing.B) {
 			if err != nil || p.Empty() {
 				b.Fatal(err)
 			}
-			b.ReportMetric(float64(len(p.Moves)), "moves")
+			b.ReportMetric(float64(len(p.Migrations)), "moves")
 		}
 		reportGoalFraction(b)
 	})

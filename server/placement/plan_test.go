@@ -80,15 +80,15 @@ func parseTiers(t *testing.T, s string) (b TierBytes) {
 
 // parseOptions converts a command's arguments to planner options.
 func parseOptions(t *testing.T, d *datadriven.TestData) (o Options) {
-	o.Fill = 1 // so that numbers are round
+	o.MaxUtilization = 1 // so that numbers are round
 	for _, a := range d.CmdArgs {
 		switch a.Key {
 		case "slack":
 			o.Slack, _ = strconv.ParseFloat(a.Vals[0], 64)
 		case "fill":
-			o.Fill, _ = strconv.ParseFloat(a.Vals[0], 64)
+			o.MaxUtilization, _ = strconv.ParseFloat(a.Vals[0], 64)
 		case "moves":
-			o.MaxMoves = int(atoi(t, a.Vals[0]))
+			o.MaxMigrations = int(atoi(t, a.Vals[0]))
 		case "bytes":
 			o.MaxBytes = atoi(t, a.Vals[0])
 		case "speed":
@@ -141,9 +141,9 @@ func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
 			var r SharedRun
 			for _, word := range fields[1:] {
 				node, bytes, _ := strings.Cut(word, ":")
-				location := RunAt{NodeID{byte(atoi(t, node))}, parseTiers(t, bytes)}
+				location := RunCopy{NodeID{byte(atoi(t, node))}, parseTiers(t, bytes)}
 				r.Bytes = location.Bytes.Sum()
-				r.At = append(r.At, location)
+				r.Copies = append(r.Copies, location)
 			}
 			u.Shared = append(u.Shared, r)
 		case "session":
@@ -180,7 +180,7 @@ func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
 // planText formats a plan with one line per step.
 func planText(p *Plan) string {
 	var b strings.Builder
-	for _, m := range p.Moves {
+	for _, m := range p.Migrations {
 		fmt.Fprintf(&b, "move %s %d -> %d, %d bytes to %v: %s\n",
 			m.Session, m.From[0], m.To[0], m.Bytes, m.Tiers, m.Reason)
 	}
@@ -201,10 +201,10 @@ func planText(p *Plan) string {
 	if b.Len() == 0 {
 		b.WriteString("nothing to do\n")
 	}
-	if p.Expected > 0 {
-		fmt.Fprintf(&b, "%d bytes in %v\n", p.Bytes, p.Expected)
+	if p.ExpectedDuration > 0 {
+		fmt.Fprintf(&b, "%d bytes in %v\n", p.Bytes, p.ExpectedDuration)
 	}
-	if p.More {
+	if p.Truncated {
 		b.WriteString("more in the next plan\n")
 	}
 	return b.String()

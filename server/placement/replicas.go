@@ -8,8 +8,8 @@ import "time"
 // Copy is a candidate source for a page.
 type Copy struct {
 	Node NodeID
-	// Distance is the round-trip time, or 0 if unknown.
-	Distance time.Duration
+	// RoundTrip is the round-trip time, or 0 if unknown.
+	RoundTrip time.Duration
 	// QueuedBytes is the source's backlog, for this node and for others.
 	QueuedBytes int64
 	// BytesPerSecond is the recent throughput, or 0 if unknown.
@@ -36,7 +36,7 @@ func ChooseCopy(copies []Copy, bytes int64) (best int, ok bool) {
 			speed = defaultBytesPerSecond
 		}
 
-		cost := c.Distance.Seconds() + float64(max(c.QueuedBytes, 0)+bytes)/speed
+		cost := c.RoundTrip.Seconds() + float64(max(c.QueuedBytes, 0)+bytes)/speed
 		if !ok || cost < minCost {
 			best = i
 			minCost = cost
@@ -55,28 +55,28 @@ const (
 // Health is an immutable circuit breaker state for one peer. The zero value is healthy.
 type Health struct {
 	Failures int       // since the last successful request
-	Trial    bool      // half-open: a probe has succeeded since the last failure
+	HalfOpen bool      // half-open: a probe has succeeded since the last failure
 	ProbeAt  time.Time // time of the next probe
 }
 
 // Unhealthy reports whether the peer must be skipped: from a failure until a successful probe.
-func (h Health) Unhealthy() bool { return h.Failures > 0 && !h.Trial }
+func (h Health) Unhealthy() bool { return h.Failures > 0 && !h.HalfOpen }
 
-// Failed returns the state after a failure. Only a successful request resets the backoff; a probe
+// AfterFailure returns the state after a failure. Only a successful request resets the backoff; a probe
 // does not.
-func (h Health) Failed(now time.Time) Health {
+func (h Health) AfterFailure(now time.Time) Health {
 	wait := minProbeDelay << min(h.Failures, 10)
 	return Health{Failures: h.Failures + 1, ProbeAt: now.Add(min(wait, maxProbeDelay))}
 }
 
-// Reached returns the state after a successful probe.
-func (h Health) Reached() Health {
-	h.Trial = h.Failures > 0
+// AfterProbe returns the state after a successful probe.
+func (h Health) AfterProbe() Health {
+	h.HalfOpen = h.Failures > 0
 	return h
 }
 
-// Served returns the state after a successful request.
-func (Health) Served() Health { return Health{} }
+// AfterSuccess returns the state after a successful request.
+func (Health) AfterSuccess() Health { return Health{} }
 
 // ProbeDue reports whether an unhealthy peer should be probed now.
 func (h Health) ProbeDue(now time.Time) bool { return h.Unhealthy() && !now.Before(h.ProbeAt) }

@@ -37,7 +37,7 @@ func chooseScript(t *testing.T, d *datadriven.TestData) string {
 			case i == 0:
 				_, err = fmt.Sscan(word, &c.Node[0])
 			case name == "distance":
-				c.Distance, err = time.ParseDuration(value)
+				c.RoundTrip, err = time.ParseDuration(value)
 			case name == "queued":
 				_, err = fmt.Sscan(value, &c.QueuedBytes)
 			case name == "speed":
@@ -80,11 +80,11 @@ func healthScript(t *testing.T, d *datadriven.TestData) string {
 		now := start.Add(offset)
 		switch f[0] {
 		case "fail":
-			h = h.Failed(now)
+			h = h.AfterFailure(now)
 		case "reach":
-			h = h.Reached()
+			h = h.AfterProbe()
 		case "serve":
-			h = h.Served()
+			h = h.AfterSuccess()
 		}
 
 		fmt.Fprintf(&out, "out %v, due %v", h.Unhealthy(), h.ProbeDue(now))

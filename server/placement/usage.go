@@ -45,10 +45,10 @@ type NodeUsage struct {
 	// that are cold or replicated.
 	Evictable TierBytes
 
-	// Stationary is the part of Used that is not evictable and belongs to no session. It takes up
+	// ImmovableBytes is the part of Used that is not evictable and belongs to no session. It takes up
 	// room but does not count as load: it becomes evictable within minutes, and sessions that were
 	// moved because of it would then move back.
-	Stationary int64
+	ImmovableBytes int64
 
 	BytesPerSecond    int64 // link bandwidth; 0 if unknown
 	HitBytesPerSecond int64 // hit throughput, including that of its sessions
@@ -73,12 +73,12 @@ type SessionUsage struct {
 
 // SharedRun is part of a prefix that several sessions share. It is copied to each node only once.
 type SharedRun struct {
-	Bytes int64
-	At    []RunAt // nodes that hold it
+	Bytes  int64
+	Copies []RunCopy // nodes that hold it
 }
 
-// RunAt identifies a run on one node.
-type RunAt struct {
+// RunCopy identifies a run on one node.
+type RunCopy struct {
 	Node  NodeID
 	Bytes TierBytes // sums to SharedRun.Bytes
 }
@@ -103,13 +103,13 @@ type Options struct {
 	// Slack is how far a node may exceed its share before sessions move; the default is 0.10. For
 	// hysteresis, a plan continues down to half of it.
 	Slack float64
-	// Fill is the usable fraction of each tier. The default is 0.95.
-	Fill float64
+	// MaxUtilization is the usable fraction of each tier. The default is 0.95.
+	MaxUtilization float64
 	// HotWindow is how long a session stays hot after its last use. The default is one minute.
 	HotWindow time.Duration
-	// MaxMoves and MaxBytes truncate the plan. 0 means unlimited.
-	MaxMoves int
-	MaxBytes int64
+	// MaxMigrations and MaxBytes truncate the plan. 0 means unlimited.
+	MaxMigrations int
+	MaxBytes      int64
 	// BytesPerSecond caps each node's bandwidth in the duration estimate. 0 means no cap.
 	BytesPerSecond int64
 	// DropCold makes a drain discard unreplicated cold blocks.
@@ -121,7 +121,7 @@ func (o Options) withDefaults() Options {
 		o.Weights.Bytes = 1
 	}
 	o.Slack = cmp.Or(o.Slack, 0.10)
-	o.Fill = cmp.Or(o.Fill, 0.95)
+	o.MaxUtilization = cmp.Or(o.MaxUtilization, 0.95)
 	o.HotWindow = cmp.Or(o.HotWindow, time.Minute)
 	return o
 }

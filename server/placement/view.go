@@ -39,7 +39,7 @@ func (v *View) Members(now time.Time) []Member {
 	for i, n := range v.Nodes {
 		out[i] = Member{ID: n.ID, Seen: n.Seen, Left: n.Left}
 		if !n.Seen {
-			out[i].Gone = max(0, now.Sub(n.Since))
+			out[i].AbsentFor = max(0, now.Sub(n.Since))
 		}
 	}
 	return out

@@ -9,10 +9,10 @@ import (
 
 // Member is a node as gossip sees it.
 type Member struct {
-	ID   NodeID
-	Seen bool          // currently alive
-	Gone time.Duration // downtime; 0 while Seen
-	Left bool          // announced its departure
+	ID        NodeID
+	Seen      bool          // currently alive
+	AbsentFor time.Duration // downtime; 0 while Seen
+	Left      bool          // announced its departure
 
 	Instance uint64 // identifies the replica that the node runs; see Replica
 }

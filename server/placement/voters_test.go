@@ -47,7 +47,7 @@ func TestVoters(t *testing.T) {
 					m.Seen = false
 				case "unseen":
 					m.Seen = false
-					m.Gone = time.Hour
+					m.AbsentFor = time.Hour
 				case "gone", "silent":
 					since, err := time.ParseDuration(fields[i+2])
 					if err != nil {
@@ -57,7 +57,7 @@ func TestVoters(t *testing.T) {
 					r.BehindFor = since
 					if word == "gone" {
 						m.Seen = false
-						m.Gone = since
+						m.AbsentFor = since
 					}
 				}
 			}
@@ -88,7 +88,7 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 			if i > 0 && r.IntN(4) == 0 {
 				m.Seen = r.IntN(2) == 0
 				if !m.Seen {
-					m.Gone = time.Minute
+					m.AbsentFor = time.Minute
 					m.Left = r.IntN(3) == 0
 				}
 				replica.CaughtUp = false

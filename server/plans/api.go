@@ -41,7 +41,7 @@ func checkOptions(opts *kvtierv1.PlanOptions) error {
 func toPlannerOptions(opts *kvtierv1.PlanOptions) placement.Options {
 	return placement.Options{
 		DropCold: opts.GetDropCold(), HotWindow: hotWindow(opts.GetHotWindowMs()),
-		MaxMoves: dirstate.MaxPlanSteps / 2, // the other half is for copies
+		MaxMigrations: dirstate.MaxPlanSteps / 2, // the other half is for copies
 	}
 }
 
@@ -56,9 +56,9 @@ func proposalSteps(p *kvtierv1.PlanProposal) []*kvtierv1.PlanStep {
 
 // toProposal converts a plan to its API form, truncated to the steps that fit in a record.
 func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
-	out := &kvtierv1.PlanProposal{More: p.More, Bytes: uint64(p.Bytes)}
-	if p.Expected > 0 {
-		out.Expected = durationpb.New(p.Expected)
+	out := &kvtierv1.PlanProposal{More: p.Truncated, Bytes: uint64(p.Bytes)}
+	if p.ExpectedDuration > 0 {
+		out.Expected = durationpb.New(p.ExpectedDuration)
 	}
 
 	add := func(step *kvtierv1.PlanStep, targetTiers placement.TierBytes) {
@@ -73,8 +73,8 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 		)
 	}
 
-	for i := range p.Moves {
-		m := &p.Moves[i]
+	for i := range p.Migrations {
+		m := &p.Migrations[i]
 		add(
 			&kvtierv1.PlanStep{
 				Kind:      moveKind,
@@ -130,7 +130,7 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 		u := &p.Unplaced[i]
 		out.Unplaced = append(
 			out.Unplaced,
-			&kvtierv1.PlanUnplaced{
+			&kvtierv1.UnplacedData{
 				Session: string(u.Session),
 				Node:    bytes.Clone(u.Node[:]),
 				Bytes:   uint64(u.Bytes),
@@ -376,9 +376,9 @@ func (r *Runner) ProposeRebalance(
 	}
 
 	options.Slack = req.GetSlack()
-	options.MaxMoves = dirstate.MaxPlanSteps
+	options.MaxMigrations = dirstate.MaxPlanSteps
 	if n := req.GetMaxMigrations(); n > 0 {
-		options.MaxMoves = min(int(n), dirstate.MaxPlanSteps)
+		options.MaxMigrations = min(int(n), dirstate.MaxPlanSteps)
 	}
 
 	options.MaxBytes = int64(min(req.GetMaxBytes(), 1<<62))

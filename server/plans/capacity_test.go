@@ -34,7 +34,7 @@ func (m *testNode) restartWithDisk(bytes int64) {
 // countHeld counts how many of a chain's first n blocks the node holds.
 func (m *testNode) countHeld(chainID, n int) (held int) {
 	m.tc.T.Helper()
-	parts, _, err := m.Tiers.Held(m.tc.NamespaceID, chain(chainID, n), paging.PartSet{})
+	parts, _, err := m.Tiers.StoredParts(m.tc.NamespaceID, chain(chainID, n), paging.PartSet{})
 	if err != nil {
 		m.tc.T.Fatal(err)
 	}

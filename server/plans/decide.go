@@ -20,8 +20,8 @@ import (
 
 // Concurrency limits and timeouts of plan execution.
 const (
-	maxMovesPerNode = 2
-	maxMovesPerPlan = 8
+	maxMigrationsPerNode = 2
+	maxMigrationsPerPlan = 8
 	// Small migrations are bound by latency, so up to maxSmallMoves may run while they total at
 	// most maxSmallBytes.
 	maxSmallMoves   = 32
@@ -271,8 +271,8 @@ func (d *decision) selectSteps(p *dirstate.Plan, startable []int, all *inFlight,
 	opts := p.GetOptions()
 	nodeRate := int64(opts.GetNodeBytesPerSecond())
 	totalRate := int64(opts.GetTotalBytesPerSecond())
-	perNode := maxMovesPerNode
-	limit := maxMovesPerPlan
+	perNode := maxMigrationsPerNode
+	limit := maxMigrationsPerPlan
 	smallLimit := maxSmallMoves
 
 	// A draining node enforces rate limits itself. In a rebalance, several sources may share a

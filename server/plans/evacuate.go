@@ -521,7 +521,7 @@ func (e *evacuation) sendBatch(
 			case paging.ReasonNone:
 				arrived = append(arrived, work.blocks[i])
 				delete(e.unreadable, work.blocks[i].id)
-			case paging.ReasonCorrupt, paging.ReasonIdentity, paging.ReasonIO:
+			case paging.ReasonCorrupt, paging.ReasonWrongPage, paging.ReasonIO:
 				e.unreadable[work.blocks[i].id] = work.blocks[i].bytes
 				fallthrough
 			default:
@@ -621,16 +621,19 @@ const (
 // awaitClaims waits until the local replica shows the targets' claims, so that the next pass does
 // not copy the blocks again.
 func (e *evacuation) awaitClaims(ctx context.Context, arrived []unreplicatedBlock) {
-	held := make([]tier.HeldBlock, len(arrived))
+	held := make([]tier.BlockState, len(arrived))
 	for i, b := range arrived {
-		held[i] = tier.HeldBlock{ID: b.id, Parts: b.parts, Used: b.lastUsed, Position: b.position}
+		held[i] = tier.BlockState{ID: b.id, Parts: b.parts, LastUsed: b.lastUsed, Position: b.position}
 	}
 
 	for deadline := time.Now().Add(claimTimeout); len(held) > 0 && time.Now().Before(deadline); {
 		finder, rest := e.r.newReplicaFinder(), held[:0]
 		for chunk := range slices.Chunk(held, lookupChunk) {
 			for _, b := range finder.filterUnreplicated(chunk) {
-				rest = append(rest, tier.HeldBlock{ID: b.id, Parts: b.parts, Used: b.lastUsed, Position: b.position})
+				rest = append(
+					rest,
+					tier.BlockState{ID: b.id, Parts: b.parts, LastUsed: b.lastUsed, Position: b.position},
+				)
 			}
 		}
 		held = rest

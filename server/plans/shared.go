@@ -102,7 +102,10 @@ func applyShared(usage *placement.Usage, reports map[placement.NodeID][]*kvtierv
 					usage.Shared = append(usage.Shared, placement.SharedRun{Bytes: run.bytes})
 				}
 
-				usage.Shared[index].At = append(usage.Shared[index].At, placement.RunAt{Node: node, Bytes: perTier})
+				usage.Shared[index].Copies = append(
+					usage.Shared[index].Copies,
+					placement.RunCopy{Node: node, Bytes: perTier},
+				)
 				current.runs = append(slices.Clip(current.runs), index)
 				for t := range perTier {
 					current.bytes[t] += perTier[t]

@@ -78,7 +78,7 @@ func (r *Runner) newReplicaFinder() *replicaFinder {
 		for _, n := range s.Nodes() {
 			if n.ID != r.cfg.Self && n.State == nodeUp {
 				finder.up[n.ID] = true
-				finder.trusted[n.ID] = !n.Gap // Gap means that the directory missed claim updates
+				finder.trusted[n.ID] = !n.MissedBatch // Gap means that the directory missed claim updates
 			}
 		}
 	})
@@ -126,11 +126,11 @@ type unreplicatedBlock struct {
 }
 
 // newUnreplicatedBlock describes the given parts of a local block.
-func newUnreplicatedBlock(ns *paging.Namespace, b *tier.HeldBlock, parts paging.PartSet) unreplicatedBlock {
+func newUnreplicatedBlock(ns *paging.Namespace, b *tier.BlockState, parts paging.PartSet) unreplicatedBlock {
 	return unreplicatedBlock{
 		b.ID,
 		parts,
-		b.Used,
+		b.LastUsed,
 		b.Position,
 		int64(ns.Layout.BytesOf(ns.Layout.PagesAt(int(b.Position), parts))),
 	}
@@ -141,7 +141,7 @@ const lookupChunk = 2048
 
 // eachUnreplicated calls f with every local block that has parts no trusted peer claims.
 func (finder *replicaFinder) eachUnreplicated(f func(unreplicatedBlock)) {
-	chunk := make([]tier.HeldBlock, 0, lookupChunk)
+	chunk := make([]tier.BlockState, 0, lookupChunk)
 	flush := func() {
 		for _, b := range finder.filterUnreplicated(chunk) {
 			f(b)
@@ -152,7 +152,7 @@ func (finder *replicaFinder) eachUnreplicated(f func(unreplicatedBlock)) {
 		chunk = chunk[:0]
 	}
 
-	finder.r.tier.HeldBlocks(func(b tier.HeldBlock) {
+	finder.r.tier.ScanBlocks(func(b tier.BlockState) {
 		chunk = append(chunk, b)
 		if len(chunk) == lookupChunk {
 			flush()
@@ -162,7 +162,7 @@ func (finder *replicaFinder) eachUnreplicated(f func(unreplicatedBlock)) {
 }
 
 // filterUnreplicated returns the blocks that have parts no trusted peer claims.
-func (finder *replicaFinder) filterUnreplicated(blocks []tier.HeldBlock) (out []unreplicatedBlock) {
+func (finder *replicaFinder) filterUnreplicated(blocks []tier.BlockState) (out []unreplicatedBlock) {
 	var holders []dirstate.Holder
 	finder.r.directory().Read(func(s *dirstate.State) {
 		for _, b := range blocks {
@@ -294,7 +294,7 @@ func (r *Runner) gatherUsage(
 	ctx context.Context,
 	o *kvtierv1.PlanOptions,
 	only ...placement.NodeID,
-) (u *placement.Usage, unresponsive []placement.Unplaced, err error) {
+) (u *placement.Usage, unresponsive []placement.UnplacedData, err error) {
 	ctx, cancel := context.WithTimeout(ctx, gatherTimeout)
 	defer cancel()
 
@@ -327,7 +327,7 @@ func (r *Runner) gatherUsage(
 	sessions, usage, err := r.gatherSessions(ctx, only)
 	calls.Wait()
 	slices.SortFunc(u.Nodes, func(a, b placement.NodeUsage) int { return slices.Compare(a.ID[:], b.ID[:]) })
-	slices.SortFunc(unresponsive, func(a, b placement.Unplaced) int { return slices.Compare(a.Node[:], b.Node[:]) })
+	slices.SortFunc(unresponsive, func(a, b placement.UnplacedData) int { return slices.Compare(a.Node[:], b.Node[:]) })
 	u.Sessions = sessions
 	apportionTraffic(u, usage, hotWindow(o.GetHotWindowMs()))
 	applyShared(u, shared)
@@ -335,8 +335,8 @@ func (r *Runner) gatherUsage(
 }
 
 // unresponsiveNote tells the operator how an unresponsive node affects the plan.
-func unresponsiveNote(n *dirstate.Node, drained bool) placement.Unplaced {
-	note := placement.Unplaced{
+func unresponsiveNote(n *dirstate.Node, drained bool) placement.UnplacedData {
+	note := placement.UnplacedData{
 		Node:   n.ID,
 		Reason: n.Name + " did not report its usage in time and is left out of the plan",
 	}
@@ -365,7 +365,7 @@ func decodeUsage(node *placement.NodeUsage, resp *kvtierv1.GetNodeUsageResponse)
 		stationary := min(nonSession, hot)
 		hot -= stationary
 		node.Evictable[t] = nonSession - stationary
-		node.Stationary += stationary
+		node.ImmovableBytes += stationary
 	}
 }
 

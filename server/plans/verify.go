@@ -39,7 +39,7 @@ func (s *blockSet) key(id *paging.BlockID) uint64 {
 	return binary.LittleEndian.Uint64(k[:])
 }
 
-func (s *blockSet) add(blocks []tier.HeldBlock) {
+func (s *blockSet) add(blocks []tier.BlockState) {
 	for i := range blocks {
 		s.keys = append(s.keys, s.key(&blocks[i].ID))
 	}
@@ -68,8 +68,8 @@ func (e *evacuation) verifyReplicated(
 
 	finder := e.r.newReplicaFinder()
 	cold := e.coldBefore()
-	var pending, unclaimed []tier.HeldBlock
-	chunk := make([]tier.HeldBlock, 0, verifyChunk)
+	var pending, unclaimed []tier.BlockState
+	chunk := make([]tier.BlockState, 0, verifyChunk)
 	flush := func() {
 		chunkPending, chunkUnclaimed := finder.queryHolders(ctx, chunk, targets)
 		pending = append(pending, chunkPending...)
@@ -77,8 +77,8 @@ func (e *evacuation) verifyReplicated(
 		chunk = chunk[:0]
 	}
 
-	e.r.tier.HeldBlocks(func(b tier.HeldBlock) {
-		if int64(b.Used) >= cold {
+	e.r.tier.ScanBlocks(func(b tier.BlockState) {
+		if int64(b.LastUsed) >= cold {
 			chunk = append(chunk, b)
 			if len(chunk) == verifyChunk {
 				flush()
@@ -119,9 +119,9 @@ func (e *evacuation) verifyReplicated(
 // A full directory does not list every copy, so what the targets of the drain hold counts as claimed.
 func (finder *replicaFinder) queryHolders(
 	ctx context.Context,
-	blocks []tier.HeldBlock,
+	blocks []tier.BlockState,
 	targets []placement.NodeID,
-) (pending, unclaimed []tier.HeldBlock) {
+) (pending, unclaimed []tier.BlockState) {
 	claims := map[placement.NodeID][]int{}
 	claimed := make([]paging.PartSet, len(blocks))
 	unconfirmed := make([]paging.PartSet, len(blocks))
@@ -168,7 +168,7 @@ func (finder *replicaFinder) queryHolders(
 func (finder *replicaFinder) findUnlisted(
 	ctx context.Context,
 	node placement.NodeID,
-	blocks []tier.HeldBlock,
+	blocks []tier.BlockState,
 	claimed []paging.PartSet,
 ) (found []int) {
 	if !finder.trusted[node] {
@@ -188,7 +188,7 @@ func (finder *replicaFinder) findUnlisted(
 	defer cancel()
 
 	for ns := range rows {
-		held, _, err := finder.r.cluster.HeldBy(ctx, node, ns, hashes[ns])
+		held, _, err := finder.r.cluster.QueryStoredParts(ctx, node, ns, hashes[ns])
 		if err != nil {
 			continue // the blocks stay unconfirmed
 		}
@@ -207,7 +207,7 @@ func (finder *replicaFinder) findUnlisted(
 func (finder *replicaFinder) queryNode(
 	ctx context.Context,
 	node placement.NodeID,
-	blocks []tier.HeldBlock,
+	blocks []tier.BlockState,
 	rows []int,
 	unconfirmed []paging.PartSet,
 ) {
@@ -253,7 +253,7 @@ func (finder *replicaFinder) queryNode(
 }
 
 // markFailingDisks excludes, as targets, responsive nodes that did not flush the given blocks.
-func (e *evacuation) markFailingDisks(finder *replicaFinder, blocks []tier.HeldBlock) {
+func (e *evacuation) markFailingDisks(finder *replicaFinder, blocks []tier.BlockState) {
 	finder.r.directory().Read(func(s *dirstate.State) {
 		for i := range blocks[:min(len(blocks), lookupChunk)] {
 			for _, holder := range s.Locate(cluster.ClaimKey(blocks[i].ID.Namespace, blocks[i].ID.Hash), nil) {

@@ -98,8 +98,8 @@ func (x *eventHashIndex) scan() {
 	x.blocks = eventHashTable{}
 	x.mu.Unlock()
 
-	batch := make([]tier.HeldBlock, 0, scanBatch)
-	x.hier.HeldBlocks(func(b tier.HeldBlock) {
+	batch := make([]tier.BlockState, 0, scanBatch)
+	x.hier.ScanBlocks(func(b tier.BlockState) {
 		batch = append(batch, b)
 		if len(batch) == scanBatch {
 			x.apply(batch, false /* missed */)
@@ -115,7 +115,7 @@ func (x *eventHashIndex) scan() {
 
 // apply is the changefeed.Handler. It updates the index, and schedules a new scan if the feed
 // missed changes.
-func (x *eventHashIndex) apply(changes []tier.HeldBlock, missed bool) {
+func (x *eventHashIndex) apply(changes []tier.BlockState, missed bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	if x.blocks == nil {
@@ -145,7 +145,7 @@ func (x *eventHashIndex) apply(changes []tier.HeldBlock, missed bool) {
 }
 
 // update adds a stored block, or removes one that this node no longer holds.
-func (t eventHashTable) update(l *paging.Layout, b *tier.HeldBlock) {
+func (t eventHashTable) update(l *paging.Layout, b *tier.BlockState) {
 	hash, ok := eventHash(l, &b.ID.Hash)
 	if !ok {
 		return

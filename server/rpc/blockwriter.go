@@ -130,7 +130,7 @@ func (w *blockWriter) finishPage(sum uint64) {
 func (w *blockWriter) reserveBlock(ctx context.Context, block int) error {
 	w.block = block
 	reservation, outcomes, _, err := w.hier.Reserve(ctx, tier.ReserveRequest{
-		Namespace: w.namespace, Hashes: w.hashes[block : block+1], First: w.first + block,
+		Namespace: w.namespace, Hashes: w.hashes[block : block+1], FirstBlock: w.first + block,
 		Parts: w.parts, Deadline: w.deadline, Durable: w.options.Durable,
 	})
 	if err != nil {

@@ -100,7 +100,7 @@ func newConnection(g *guard, socket *admission.Conn, c net.Conn, creds auth.Cred
 // against the tenant's connection limit.
 func (c *connection) promoteLocked(caller auth.Caller, creds auth.Credentials) error {
 	c.latestCreds = creds
-	if !c.socket.Anonymous() {
+	if !c.socket.IsAnonymous() {
 		return nil
 	}
 
@@ -140,7 +140,7 @@ func (c *connection) admitLocked(call *call) error {
 		if err := c.promoteLocked(call.caller, call.creds); err != nil {
 			return err
 		}
-	} else if c.socket.Anonymous() && len(c.calls)-c.refusedCalls >= maxAnonymousCalls {
+	} else if c.socket.IsAnonymous() && len(c.calls)-c.refusedCalls >= maxAnonymousCalls {
 		return c.guard.overloaded("concurrent calls without credentials", paging.ErrUnavailable)
 	}
 
@@ -151,7 +151,7 @@ func (c *connection) admitLocked(call *call) error {
 
 // Read implements io.Reader. It may block after a frame header, until the frame is accounted for.
 func (c *connection) Read(b []byte) (n int, err error) {
-	if c.buffer == nil && !c.socket.Anonymous() {
+	if c.buffer == nil && !c.socket.IsAnonymous() {
 		c.buffer = bufio.NewReaderSize(c.Conn, readBufferBytes)
 	}
 	if c.buffer != nil {
@@ -356,5 +356,5 @@ func (c *connection) hasOnlyRevokedCreds() bool {
 			return false
 		}
 	}
-	return caller.Anonymous() && !c.socket.Anonymous()
+	return caller.Anonymous() && !c.socket.IsAnonymous()
 }

@@ -285,8 +285,8 @@ const maxFetchTimeout = 10 * time.Minute
 // decodeFetch overwrites r with the contents of m.
 func (d *decoder) decodeFetch(m *kvtierv1.FetchRequest, r *attach.FetchRequest) (err error) {
 	*r = attach.FetchRequest{PrefixLease: m.GetPrefixLease()}
-	r.ForGroup, r.Uncounted = m.GetForGroup(), m.GetUncounted()
-	r.First = int(m.GetFirstBlock())
+	r.ForGroup, r.SkipHitStats = m.GetForGroup(), m.GetUncounted()
+	r.FirstBlock = int(m.GetFirstBlock())
 	if r.PrefillRate, err = decodePrefillRate(m.GetPrefillTokensPerSecond()); err != nil {
 		return err
 	}

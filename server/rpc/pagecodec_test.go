@@ -39,7 +39,7 @@ func TestChunkEncodingMatchesProtobuf(t *testing.T) {
 			Part:      63,
 			Offset:    1 << 20,
 			PageBytes: 1 << 21,
-			Sum:       ^uint64(0),
+			Checksum:  ^uint64(0),
 			Bytes:     uint64(len(data)),
 		}
 
@@ -55,7 +55,7 @@ func TestChunkEncodingMatchesProtobuf(t *testing.T) {
 			Part:      int(c.GetPart()),
 			Offset:    c.GetOffset(),
 			PageBytes: c.GetPageBytes(),
-			Sum:       c.GetChecksum(),
+			Checksum:  c.GetChecksum(),
 			Bytes:     uint64(len(c.GetData())),
 		}
 

@@ -134,15 +134,15 @@ func (p *pagesService) Lookup(ctx context.Context, m *kvtierv1.LookupRequest) (*
 	}
 
 	res, err := p.Hierarchy.Lookup(tier.FetchRequest{
-		Namespace: c.namespace, Hashes: c.hashes, Parts: c.parts, Mode: mode, Uncounted: m.GetUncounted(),
+		Namespace: c.namespace, Hashes: c.hashes, Parts: c.parts, Mode: mode, SkipHitStats: m.GetUncounted(),
 	})
 	if err != nil {
 		return nil, err
 	}
 
 	return &kvtierv1.LookupResponse{
-		UsableBlocks: uint32(res.Usable),
-		UsableTokens: res.Tokens,
+		UsableBlocks: uint32(res.UsableBlocks),
+		UsableTokens: res.UsableTokens,
 		Tiers:        attach.AppendEnums(nil, res.Tiers),
 	}, nil
 }
@@ -261,7 +261,7 @@ func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) 
 	defer p.decoders.Put(dec)
 
 	req := attach.ReserveRequest{Region: m.GetRegionId()}
-	req.First = int(m.GetFirstBlock())
+	req.FirstBlock = int(m.GetFirstBlock())
 	req.Durable = m.GetDurable()
 	var err error
 	if req.Parts, err = paging.PartSetFromWords(m.GetParts()); err != nil {
@@ -387,10 +387,10 @@ func (p *pagesService) Prefetch(ctx context.Context, m *kvtierv1.PrefetchRequest
 	}
 
 	req := tier.PrefetchRequest{
-		Target:   target,
-		First:    int(m.GetFirstBlock()),
-		Priority: uint8(m.GetPriority()),
-		Deadline: time.Now().Add(timeout),
+		Target:     target,
+		FirstBlock: int(m.GetFirstBlock()),
+		Priority:   uint8(m.GetPriority()),
+		Deadline:   time.Now().Add(timeout),
 	}
 
 	if req.Parts, err = paging.PartSetFromWords(m.GetParts()); err != nil {

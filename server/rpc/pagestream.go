@@ -74,8 +74,8 @@ func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream kvtierv1.P
 	defer pages.Release()
 
 	header := &kvtierv1.ReadPagesHeader{
-		UsableBlocks: uint32(pages.Usable),
-		UsableTokens: pages.Tokens,
+		UsableBlocks: uint32(pages.UsableBlocks),
+		UsableTokens: pages.UsableTokens,
 		Tiers:        attach.AppendEnums(nil, pages.Tiers),
 		Misses:       attach.EncodeMisses(pages.Misses, 0),
 		Parts:        pages.Parts.Words(),
@@ -121,13 +121,13 @@ func (p *pagesService) resolveRead(
 	}
 
 	return &tier.FetchRequest{
-		PrefillRate: rate,
-		Uncounted:   m.GetUncounted(),
-		Namespace:   c.namespace,
-		Hashes:      c.hashes,
-		First:       int(m.GetFirstBlock()),
-		Parts:       c.parts,
-		Mode:        mode,
+		PrefillRate:  rate,
+		SkipHitStats: m.GetUncounted(),
+		Namespace:    c.namespace,
+		Hashes:       c.hashes,
+		FirstBlock:   int(m.GetFirstBlock()),
+		Parts:        c.parts,
+		Mode:         mode,
 	}, nil
 }
 
@@ -146,7 +146,7 @@ func (p *pagesService) sendPages(stream grpc.ServerStream, pages *tier.PinnedPag
 				Block:     row,
 				Part:      part,
 				PageBytes: uint64(len(page)),
-				Sum:       pages.Slots[row*pages.Columns+column].Sum,
+				Checksum:  pages.Slots[row*pages.Columns+column].Checksum,
 			}
 
 			for data := range slices.Chunk(page, wire.MaxChunkBytes) {

@@ -60,7 +60,7 @@ func (p *pagesService) FetchInto(
 	defer p.decoders.Put(dec)
 
 	req := attach.FetchIntoRequest{Region: m.GetRegionId()}
-	req.First = int(m.GetFirstBlock())
+	req.FirstBlock = int(m.GetFirstBlock())
 	if req.PrefillRate, err = decodePrefillRate(m.GetPrefillTokensPerSecond()); err != nil {
 		return nil, err
 	}

@@ -102,7 +102,7 @@ func TestResponseOverBudgetFailsOnlyItsRequest(t *testing.T) {
 	if err := kvstatus.FromDetail(recv(t, stream).GetError()); !errors.Is(err, paging.ErrUnavailable) {
 		t.Fatalf("got %v, want ErrUnavailable", err)
 	}
-	if held := node.Hierarchy.Metrics().Holds; held != 0 {
+	if held := node.Hierarchy.Metrics().PinnedSets; held != 0 {
 		t.Errorf("the failed fetch still holds pages (%d holds)", held)
 	}
 

@@ -185,7 +185,7 @@ func replicationError(r paging.Reason) error {
 		return paging.ErrNoSpace
 	case paging.ReasonOverQuota:
 		return paging.ErrOverQuota
-	case paging.ReasonNotFound, paging.ReasonPartMissing, paging.ReasonCorrupt, paging.ReasonIdentity, paging.ReasonIO:
+	case paging.ReasonNotFound, paging.ReasonPartMissing, paging.ReasonCorrupt, paging.ReasonWrongPage, paging.ReasonIO:
 		return errUnreadable
 	}
 	return errTemporarilyUnreadable
@@ -217,9 +217,9 @@ func (m *migrator) findMissing(
 	missing.parts = make([]paging.PartSet, len(hashes))
 	all := ns.Layout.AllParts()
 	localParts := make([]paging.PartSet, len(hashes))
-	lookup := m.tier.Held
+	lookup := m.tier.StoredParts
 	if skipUnreadable {
-		lookup = m.tier.Readable
+		lookup = m.tier.ReadableParts
 	}
 
 	eachHeld(lookup, id, hashes, func(i int, parts paging.PartSet, _ paging.Tier) {

@@ -257,7 +257,7 @@ func (e *env) eachLocalBlock(
 	hashes []paging.BlockHash,
 	f func(i int, parts paging.PartSet, kind paging.Tier),
 ) {
-	eachHeld(e.tier.Held, ns, hashes, f)
+	eachHeld(e.tier.StoredParts, ns, hashes, f)
 }
 
 // eachHeld is like eachLocalBlock with a custom lookup: Hierarchy.Held or Hierarchy.Readable.

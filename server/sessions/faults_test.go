@@ -137,7 +137,8 @@ func (tc *testCluster) waitIdleWithin(d time.Duration) {
 
 			held := m.Tiers.Metrics()
 			migrating := running != 0 || len(m.svc.migrator.slots) != 0
-			holdsMemory := held.Holds != 0 || held.LeasedBytes != 0 || held.Reservations != 0 || held.InFlightBytes != 0
+			holdsMemory := held.PinnedSets != 0 || held.LeasedBytes != 0 || held.Reservations != 0 ||
+				held.InFlightBytes != 0
 			if migrating || holdsMemory {
 				return false
 			}

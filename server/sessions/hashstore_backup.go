@@ -393,7 +393,7 @@ func (h *hashStore) restartingHolder(rec *dirstate.Session) placement.NodeID {
 		node, ok := h.nodeRecord(id)
 		away := node.State == kvtierv1.NodeState_NODE_STATE_DOWN ||
 			(node.State == kvtierv1.NodeState_NODE_STATE_LEFT && !node.Drained() && !node.Removed)
-		if ok && away && !h.cluster.Reachable(id) && now-node.SinceMillis < h.cluster.GraceTime().Milliseconds() {
+		if ok && away && !h.cluster.Reachable(id) && now-node.SinceMillis < h.cluster.GracePeriod().Milliseconds() {
 			return id
 		}
 	}

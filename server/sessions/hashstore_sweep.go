@@ -40,7 +40,7 @@ func (h *hashStore) sweep(now time.Time, previous map[string]uint64) map[string]
 			if logIndex, seenBefore := previous[fullName]; seenBefore {
 				candidates[fullName] = logIndex
 			} else {
-				candidates[fullName] = status.Applied + status.ApplyLag
+				candidates[fullName] = status.AppliedIndex + status.ApplyLag
 			}
 			return
 		}
@@ -58,7 +58,7 @@ func (h *hashStore) sweep(now time.Time, previous map[string]uint64) map[string]
 	}
 
 	for fullName, logIndex := range candidates {
-		if _, seenBefore := previous[fullName]; seenBefore && status.Applied >= logIndex {
+		if _, seenBefore := previous[fullName]; seenBefore && status.AppliedIndex >= logIndex {
 			err = errors.Join(err, h.deleteObsolete(fullName))
 		}
 	}

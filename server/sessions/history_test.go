@@ -247,10 +247,10 @@ func (m *testNode) storeBestEffort(p *process, hashes []paging.BlockHash, first 
 	reservation, outcomes, _, err := p.tiers.Reserve(
 		ctx,
 		tier.ReserveRequest{
-			Namespace: m.tc.NamespaceID,
-			Hashes:    hashes,
-			First:     first,
-			Deadline:  time.Now().Add(time.Second),
+			Namespace:  m.tc.NamespaceID,
+			Hashes:     hashes,
+			FirstBlock: first,
+			Deadline:   time.Now().Add(time.Second),
 		},
 	)
 	if err != nil || reservation == nil {

@@ -683,9 +683,9 @@ func TestBackupRejectsWrites(t *testing.T) {
 		}
 
 		time.Sleep(sweepInterval + 5*time.Second)
-		before := nodeA.Cluster.Directory().Status().Applied
+		before := nodeA.Cluster.Directory().Status().AppliedIndex
 		time.Sleep(sweepInterval)
-		if added := nodeA.Cluster.Directory().Status().Applied - before; added > maxRepairsPerPass/2 {
+		if added := nodeA.Cluster.Directory().Status().AppliedIndex - before; added > maxRepairsPerPass/2 {
 			t.Errorf("%d log entries in %v while idle", added, sweepInterval)
 		}
 	})

@@ -11,12 +11,12 @@ import (
 
 // Metrics holds a Service's gauges and counters.
 type Metrics struct {
-	Known int // sessions in the directory
-	Owned int // sessions that this node owns
+	KnownSessions int // sessions in the directory
+	OwnedSessions int // sessions that this node owns
 
 	Appends        int64 // committed appends that added blocks
 	AppendedBlocks int64
-	TakenOver      int64 // sessions taken over from failed owners
+	Takeovers      int64 // sessions taken over from failed owners
 	LostBlocks     int64 // blocks whose hashes could not be recovered in a takeover
 
 	StoreResets int64 // damaged stores that were replaced
@@ -26,14 +26,14 @@ type Metrics struct {
 	MigrationsDone, MigrationsAborted, MigrationsSuperseded int64
 	Migrating                                               int           // running or queued
 	MigratedBytes                                           int64         // sent by finished migrations
-	Paused                                                  time.Duration // total time that successful migrations blocked appends
+	PauseTime                                               time.Duration // total time that successful migrations blocked appends
 }
 
 // Metrics returns a snapshot of the metrics.
 func (s *Service) Metrics() Metrics {
 	out := Metrics{
 		Appends: s.appends.Load(), AppendedBlocks: s.appendedBlocks.Load(),
-		TakenOver: s.hashes.takenOver.Load(), LostBlocks: s.hashes.lostBlocks.Load(),
+		Takeovers: s.hashes.takenOver.Load(), LostBlocks: s.hashes.lostBlocks.Load(),
 		StoreResets: s.cfg.Store.resets.Load(), Restored: s.repairer.restored.Load(),
 	}
 
@@ -43,15 +43,15 @@ func (s *Service) Metrics() Metrics {
 	out.MigrationsAborted = outcomes.aborted
 	out.MigrationsSuperseded = outcomes.superseded
 	out.MigratedBytes = outcomes.bytes
-	out.Paused = outcomes.paused
+	out.PauseTime = outcomes.paused
 	if s.ready() != nil {
 		return out
 	}
 
 	s.eachSession(func(rec *dirstate.Session) {
-		out.Known++
+		out.KnownSessions++
 		if ownerOf(rec) == s.cfg.Self {
-			out.Owned++
+			out.OwnedSessions++
 		}
 	})
 	return out

@@ -189,7 +189,7 @@ func (mg *migration) recordEvent(tick migrate.Event) migrate.Event {
 	var rec *dirstate.Session
 	mg.migrator.directory().Read(func(dir *dirstate.State) { rec, _ = dir.Session(mg.fullName) })
 	r := toRecord(rec)
-	mg.seen = mg.seen || r.Move == mg.id
+	mg.seen = mg.seen || r.MigrationID == mg.id
 	if mg.proposalApplied && !mg.seen && r.Phase == migrate.Active && r.Owner == mg.migrator.cfg.Self {
 		return tick
 	}
@@ -258,10 +258,10 @@ func (mg *migration) propose(action migrate.Action) {
 	command := &kvtierv1.SessionCommand{}
 
 	// On success, report the record that the change produces, without waiting for the replica.
-	record := migrate.Record{Owner: self, Epoch: action.Epoch, Move: mg.id, Target: mg.to}
+	record := migrate.Record{Owner: self, Epoch: action.Epoch, MigrationID: mg.id, Target: mg.to}
 	switch action.Kind {
 	case migrate.Prepare:
-		record.Phase = migrate.Moving
+		record.Phase = migrate.Migrating
 		command.Change = &kvtierv1.SessionCommand_Prepare{Prepare: &kvtierv1.PrepareMigration{
 			Migration:      mg.id[:],
 			Target:         mg.to[:],
@@ -344,7 +344,7 @@ func (mg *migration) queryTarget(ctx context.Context, action migrate.Action) {
 		event.Blocks = len(missing.rows)
 		event.Bytes = missing.bytes
 		event.Pages = missing.pages
-		event.Unavailable = missing.unavailable
+		event.UnavailableBlocks = missing.unavailable
 	}
 	mg.sendEvent(event)
 }
@@ -431,7 +431,7 @@ func (mg *migration) committedChain(ctx context.Context) (hashes []paging.BlockH
 func classifyFailure(err error) migrate.Failure {
 	switch {
 	case errors.Is(err, paging.ErrNoSpace), errors.Is(err, paging.ErrOverQuota):
-		return migrate.NoRoom
+		return migrate.NoSpace
 	case errors.Is(err, paging.ErrInvalid),
 		errors.Is(err, paging.ErrIncompatible),
 		errors.Is(err, paging.ErrBadLayout),
@@ -446,23 +446,33 @@ func classifyFailure(err error) migrate.Failure {
 func (mg *migration) currentProgress() *kvtierv1.MigrationProgress {
 	p := mg.fsm.Progress()
 	if n := mg.bytesCopied.Load(); n > 0 && (p.State == migrate.Copying || p.State == migrate.FinalCopy) {
-		p.Sent, p.Left, p.Speed = p.Sent+n, max(0, p.Left-n), float64(n)/max(time.Since(mg.copyStart).Seconds(), 1e-3)
+		p.SentBytes, p.RemainingBytes, p.BytesPerSecond = p.SentBytes+n, max(
+			0,
+			p.RemainingBytes-n,
+		), float64(
+			n,
+		)/max(
+			time.Since(mg.copyStart).Seconds(),
+			1e-3,
+		)
 	}
 
 	out := &kvtierv1.MigrationProgress{
 		State:          p.State.String(),
 		Round:          uint32(p.Round),
-		MissingBytes:   uint64(p.Missing),
-		SentBytes:      uint64(p.Sent),
-		RemainingBytes: uint64(p.Left),
-		BytesPerSecond: uint64(p.Speed),
+		MissingBytes:   uint64(p.MissingBytes),
+		SentBytes:      uint64(p.SentBytes),
+		RemainingBytes: uint64(p.RemainingBytes),
+		BytesPerSecond: uint64(p.BytesPerSecond),
 		Pause:          durationpb.New(p.Pause),
-		LostBlocks:     uint64(p.Unavailable),
+		LostBlocks:     uint64(p.UnavailableBlocks),
 		Reason:         p.Reason,
 	}
 
-	if p.Speed > 0 {
-		out.TimeRemaining = durationpb.New(time.Duration(float64(p.Left) / p.Speed * float64(time.Second)))
+	if p.BytesPerSecond > 0 {
+		out.TimeRemaining = durationpb.New(
+			time.Duration(float64(p.RemainingBytes) / p.BytesPerSecond * float64(time.Second)),
+		)
 	}
 	if rec := mg.migrator.records.get(mg.fullName); rec != nil {
 		out.Owner = rec.GetOwner()

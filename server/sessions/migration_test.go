@@ -146,7 +146,7 @@ func TestDivergentCopiesAreNotMixed(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 			pinned, err := m.Tiers.Fetch(ctx, tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes})
 			cancel()
-			if err != nil || pinned.Usable != 100 {
+			if err != nil || pinned.UsableBlocks != 100 {
 				t.Fatalf("fetch on node %d: %v; want all 100 blocks", m.Index, err)
 			}
 
@@ -176,7 +176,7 @@ func TestDivergentCopiesAreNotMixed(t *testing.T) {
 // countHeld counts the blocks that a node holds, ignoring gaps.
 func (m *testNode) countHeld(hashes []paging.BlockHash) (n int) {
 	m.tc.T.Helper()
-	parts, _, err := m.Tiers.Held(m.tc.NamespaceID, hashes, paging.PartSet{})
+	parts, _, err := m.Tiers.StoredParts(m.tc.NamespaceID, hashes, paging.PartSet{})
 	if err != nil {
 		m.tc.T.Fatal(err)
 	}

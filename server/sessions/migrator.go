@@ -519,10 +519,10 @@ func toRecord(rec *dirstate.Session) (r migrate.Record) {
 	r.Owner = ownerOf(rec)
 	r.Target = targetOf(rec)
 	r.Epoch = placement.Epoch(rec.GetEpoch())
-	copy(r.Move[:], rec.GetMigration())
+	copy(r.MigrationID[:], rec.GetMigration())
 	switch rec.GetState() {
 	case kvtierv1.SessionState_SESSION_STATE_MIGRATING:
-		r.Phase = migrate.Moving
+		r.Phase = migrate.Migrating
 	case kvtierv1.SessionState_SESSION_STATE_FROZEN:
 		r.Phase = migrate.Frozen
 	default:

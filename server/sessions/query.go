@@ -175,7 +175,7 @@ func (s *Service) tierUsage(ns paging.NamespaceID, hashes []paging.BlockHash) *k
 		return u
 	}
 
-	amounts := map[paging.Tier]*kvtierv1.TierAmount{}
+	amounts := map[paging.Tier]*kvtierv1.TierUsage{}
 	s.eachLocalBlock(ns, hashes, func(_ int, parts paging.PartSet, kind paging.Tier) {
 		if kind == paging.TierNone {
 			u.AbsentBlocks++
@@ -183,7 +183,7 @@ func (s *Service) tierUsage(ns paging.NamespaceID, hashes []paging.BlockHash) *k
 		}
 		amount := amounts[kind]
 		if amount == nil {
-			amount = &kvtierv1.TierAmount{Tier: kvtierv1.Tier(kind)}
+			amount = &kvtierv1.TierUsage{Tier: kvtierv1.Tier(kind)}
 			amounts[kind] = amount
 		}
 		amount.Blocks++
@@ -199,7 +199,7 @@ func (s *Service) tierUsage(ns paging.NamespaceID, hashes []paging.BlockHash) *k
 }
 
 // placementRuns groups a session's blocks into runs that are stored in the same places.
-func (s *Service) placementRuns(rec *dirstate.Session, hashes []paging.BlockHash) (out []*kvtierv1.SessionRun) {
+func (s *Service) placementRuns(rec *dirstate.Session, hashes []paging.BlockHash) (out []*kvtierv1.BlockRange) {
 	ns := namespaceOf(rec)
 	nodeNames := map[placement.NodeID]string{}
 	s.directory().Read(func(dir *dirstate.State) {
@@ -228,7 +228,7 @@ func (s *Service) placementRuns(rec *dirstate.Session, hashes []paging.BlockHash
 			out[n-1].Blocks++
 			return
 		}
-		out = append(out, &kvtierv1.SessionRun{FirstBlock: uint64(i), Blocks: 1, Locations: slices.Clone(locations)})
+		out = append(out, &kvtierv1.BlockRange{FirstBlock: uint64(i), Blocks: 1, Locations: slices.Clone(locations)})
 	})
 	return out
 }
@@ -451,7 +451,7 @@ func (s *Service) estimateUsage(fullName string) *kvtierv1.SessionUsage {
 	}
 
 	return &kvtierv1.SessionUsage{
-		Tiers: []*kvtierv1.TierAmount{{Tier: kvtierv1.Tier_TIER_RAM, Blocks: blocks, Bytes: bytes}},
+		Tiers: []*kvtierv1.TierUsage{{Tier: kvtierv1.Tier_TIER_RAM, Blocks: blocks, Bytes: bytes}},
 	}
 }
 

@@ -73,8 +73,8 @@ func TestMigrationToASmallTarget(t *testing.T) {
 		if have != n {
 			t.Errorf("%d of %d blocks are at the target", have, n)
 		}
-		if m := target.Tiers.Metrics(); m.Holds != 1 {
-			t.Errorf("%d sets of pages are pinned, want only the one that this test pinned", m.Holds)
+		if m := target.Tiers.Metrics(); m.PinnedSets != 1 {
+			t.Errorf("%d sets of pages are pinned, want only the one that this test pinned", m.PinnedSets)
 		}
 	})
 }

@@ -130,8 +130,8 @@ func (w *Watch) wake() {
 // Ready returns a channel that fires when Take has events.
 func (w *Watch) Ready() <-chan struct{} { return w.signal }
 
-// Take returns an event for each session that changed since the last call. It does not block.
-func (w *Watch) Take() (events []*kvtierv1.SessionEvent) {
+// TakeEvents returns an event for each session that changed since the last call. It does not block.
+func (w *Watch) TakeEvents() (events []*kvtierv1.SessionEvent) {
 	records := w.records
 	var sessionNames []string
 	records.mu.Lock()
@@ -218,7 +218,7 @@ func (w *Watch) Next(ctx context.Context) ([]*kvtierv1.SessionEvent, error) {
 		case <-w.records.ctx.Done():
 			return nil, fmt.Errorf("this node is shutting down: %w", paging.ErrClosed)
 		}
-		if events := w.Take(); len(events) > 0 {
+		if events := w.TakeEvents(); len(events) > 0 {
 			return events, nil
 		}
 	}

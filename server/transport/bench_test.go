@@ -46,7 +46,7 @@ type arenaPages struct {
 func (p *arenaPages) Page(i int) Content {
 	row, _, length := p.request.At(i)
 	n := blockNumber(p.request.Blocks[row].Hash)
-	return Content{Bytes: p.source.mem[n*p.source.page:][:length], Sum: p.source.sums[n]}
+	return Content{Bytes: p.source.mem[n*p.source.page:][:length], Checksum: p.source.sums[n]}
 }
 func (p *arenaPages) Load(context.Context, int, []byte) (uint64, error) { return 0, paging.ErrIO }
 func (p *arenaPages) Close()                                            {}

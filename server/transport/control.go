@@ -98,7 +98,7 @@ func (p *remote) dialControl(ctx context.Context) (*control, error) {
 	c = newControl(p, conn)
 	p.mu.Lock()
 	p.mu.control = c
-	p.mu.health = p.mu.health.Reached()
+	p.mu.health = p.mu.health.AfterProbe()
 	p.mu.Unlock()
 
 	if !p.t.startConn(conn, func() { _ = c.out.run(); closeQuietly(conn) }, c.run) {

@@ -79,7 +79,7 @@ type batchPage struct {
 }
 
 func newDownload(p *remote, conn *peer.Conn) *download {
-	if cork := peer.CorkOf(conn.Conn); cork != nil {
+	if cork := peer.CorkedConnOf(conn.Conn); cork != nil {
 		cork.ReadAhead()
 	}
 
@@ -370,7 +370,7 @@ func (d *download) verifyPage(b *pageBatch, p *batchPage) {
 
 	d.t.metrics.pagesReceived.Add(1)
 	d.t.metrics.bytesReceived.Add(int64(len(p.slot)))
-	b.call.finishPage(p.index, Result{Sum: p.sum, From: d.remote.id})
+	b.call.finishPage(p.index, Result{Checksum: p.sum, From: d.remote.id})
 }
 
 func (d *download) isCancelled(b *pageBatch) bool {

@@ -131,7 +131,7 @@ func TestFlippedBit(t *testing.T) {
 	mustFetch(t, local, twoSources)
 	local.remote(b.id).assigned.Add(-1 << 30)
 	twoSources.checkPage(0)
-	if got := local.Metrics().Violations; got != 1 {
+	if got := local.Metrics().ProtocolViolations; got != 1 {
 		t.Errorf("%d violations counted, want 1", got)
 	}
 }

@@ -182,7 +182,7 @@ func (c *fetchCall) startPage(i int) {
 func (c *fetchCall) onLeaderDone(i int, owners []placement.NodeID, r Result) {
 	reason := reasonOf(r.Err)
 	if reason == paging.ReasonNone {
-		r.Joined = true
+		r.Coalesced = true
 		c.finishPage(i, r)
 		return
 	}

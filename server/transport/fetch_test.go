@@ -277,7 +277,7 @@ func TestConcurrentFetchesAreDeduplicated(t *testing.T) {
 		wg.Go(func() { mustFetch(t, local, sinks[i]) })
 	}
 
-	testutil.Eventually(t, "the followers to join", func() bool { return local.Metrics().PagesJoined == calls-1 })
+	testutil.Eventually(t, "the followers to join", func() bool { return local.Metrics().PagesCoalesced == calls-1 })
 	close(unblock)
 	wg.Wait()
 
@@ -285,7 +285,7 @@ func TestConcurrentFetchesAreDeduplicated(t *testing.T) {
 	var leaders int
 	for _, sink := range sinks {
 		sink.checkPage(0)
-		if r := sink.result(0); !r.Joined {
+		if r := sink.result(0); !r.Coalesced {
 			leaders++
 		} else if sink.slots[0] != nil {
 			t.Error("a follower requested a slot")
@@ -334,7 +334,7 @@ func TestFollowerTakesOver(t *testing.T) {
 	testutil.Eventually(t, "the leader's request", func() bool { return a.src.opened.Load() == 1 })
 	wg.Go(func() { mustFetch(t, local, second) })
 	wg.Go(func() { mustFetch(t, local, third) })
-	testutil.Eventually(t, "the followers to join", func() bool { return local.Metrics().PagesJoined == 3 })
+	testutil.Eventually(t, "the followers to join", func() bool { return local.Metrics().PagesCoalesced == 3 })
 	cancel()
 	testutil.Eventually(t, "a follower to take over", func() bool { return a.src.opened.Load() == 2 })
 	close(unblock)

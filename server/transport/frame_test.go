@@ -241,8 +241,8 @@ func TestReasonsAreSentinels(t *testing.T) {
 		{paging.ReasonOverQuota, paging.ErrOverQuota},
 		{paging.ReasonTimeout, paging.ErrExpired},
 		{paging.ReasonCorrupt, paging.ErrCorrupt},
-		{paging.ReasonIdentity, paging.ErrIdentity},
-		{paging.ReasonIdentity, paging.ErrCorrupt},
+		{paging.ReasonWrongPage, paging.ErrWrongPage},
+		{paging.ReasonWrongPage, paging.ErrCorrupt},
 		{paging.ReasonIO, paging.ErrIO},
 		{paging.ReasonStopping, paging.ErrClosed},
 		{paging.ReasonUnreachable, paging.ErrUnavailable},
@@ -260,11 +260,11 @@ func TestReasonsAreSentinels(t *testing.T) {
 		}
 	}
 
-	if errors.Is(&PageError{Reason: paging.ReasonCorrupt}, paging.ErrIdentity) {
-		t.Error("ReasonCorrupt matches ErrIdentity")
+	if errors.Is(&PageError{Reason: paging.ReasonCorrupt}, paging.ErrWrongPage) {
+		t.Error("ReasonCorrupt matches ErrWrongPage")
 	}
-	if got := reasonOf(paging.ErrIdentity); got != paging.ReasonIdentity {
-		t.Errorf("reasonOf(%v) = %v, want ReasonIdentity", paging.ErrIdentity, got)
+	if got := reasonOf(paging.ErrWrongPage); got != paging.ReasonWrongPage {
+		t.Errorf("reasonOf(%v) = %v, want ReasonWrongPage", paging.ErrWrongPage, got)
 	}
 }
 
@@ -394,7 +394,7 @@ func FuzzStreams(f *testing.F) {
 		<-call.done
 		call.workers.Wait()
 		for i := range sink.req.Pages {
-			if r := sink.result(i); r.Err == nil && paging.Checksum(sink.slots[i]) != r.Sum {
+			if r := sink.result(i); r.Err == nil && paging.Checksum(sink.slots[i]) != r.Checksum {
 				t.Errorf("corrupt page %d was accepted", i)
 			}
 		}

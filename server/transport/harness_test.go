@@ -394,7 +394,7 @@ func (p *fakePages) Page(i int) Content {
 	case page.disk:
 		return Content{Stored: true}
 	}
-	return Content{Bytes: page.bytes, Sum: page.sum}
+	return Content{Bytes: page.bytes, Checksum: page.sum}
 }
 
 func (p *fakePages) Load(ctx context.Context, i int, dst []byte) (uint64, error) {
@@ -482,7 +482,7 @@ func (sink *testSink) checkPage(i int) {
 		sink.t.Errorf("page %d: %v", i, r.Err)
 		return
 	}
-	if r.Joined {
+	if r.Coalesced {
 		return // a concurrent fetch received the bytes into its own slot
 	}
 
@@ -497,7 +497,7 @@ func (sink *testSink) hasWrongBytes(i int) bool {
 	w := sink.req.Pages[i]
 	want := make([]byte, w.Bytes)
 	fillPattern(want, r.From[0], w.Hash, w.Part)
-	return string(want) != string(sink.slots[i]) || r.Sum != paging.Checksum(want)
+	return string(want) != string(sink.slots[i]) || r.Checksum != paging.Checksum(want)
 }
 
 // checkAllPages verifies that every requested page arrived intact.

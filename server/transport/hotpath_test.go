@@ -145,7 +145,7 @@ func TestBatchUnderTLS(t *testing.T) {
 	defer clientEnd.Close()
 
 	raw := &countingConn{Conn: serverEnd}
-	server := tls.Server(&peer.Cork{Conn: raw}, tlsConfig(placement.NodeID{1}))
+	server := tls.Server(&peer.CorkedConn{Conn: raw}, tlsConfig(placement.NodeID{1}))
 	client := tls.Client(clientEnd, tlsConfig(placement.NodeID{1}))
 	page := make([]byte, 16<<10)
 	fillPattern(page, 1, hashOf(block0), 0)
@@ -182,7 +182,7 @@ func TestBatchUnderTLS(t *testing.T) {
 	// The cork merges the TLS records of a batch into a few writes.
 	fill()
 	before := raw.writes.Load()
-	if err := batch.writeTo(server, peer.CorkOf(server)); err != nil {
+	if err := batch.writeTo(server, peer.CorkedConnOf(server)); err != nil {
 		t.Fatal(err)
 	}
 	if err := <-readErr; err != nil {
@@ -197,7 +197,7 @@ func TestBatchUnderTLS(t *testing.T) {
 	batch.reset()
 	fill()
 	raw.fail.Store(true)
-	if err := batch.writeTo(server, peer.CorkOf(server)); !errors.Is(err, errInjected) {
+	if err := batch.writeTo(server, peer.CorkedConnOf(server)); !errors.Is(err, errInjected) {
 		t.Errorf("batch on a failing socket: got %v, want the injected error", err)
 	}
 	if _, err := server.Write(page); !errors.Is(err, errInjected) {

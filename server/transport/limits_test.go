@@ -284,16 +284,16 @@ func TestTooManyRequests(t *testing.T) {
 		}
 
 		synctest.Wait()
-		if got := a.Metrics(); got.Violations != 0 || got.BacklogBytes != maxOpenRequests*4096 {
+		if got := a.Metrics(); got.ProtocolViolations != 0 || got.BacklogBytes != maxOpenRequests*4096 {
 			t.Fatalf("at the limit: %d violations and %d bytes of backlog, want every request accepted",
-				got.Violations, got.BacklogBytes)
+				got.ProtocolViolations, got.BacklogBytes)
 		}
 
 		sendRequest(t, conn, maxOpenRequests, requestOf(pageSpec{block: 0, part: 0, bytes: 4096}))
 		synctest.Wait()
-		if got := a.Metrics(); got.Violations != 1 || got.BacklogBytes != 0 || a.src.pins.Load() != 0 {
+		if got := a.Metrics(); got.ProtocolViolations != 1 || got.BacklogBytes != 0 || a.src.pins.Load() != 0 {
 			t.Errorf("over the limit: %d violations, %d bytes of backlog and %d pins, want 1, 0 and 0",
-				got.Violations, got.BacklogBytes, a.src.pins.Load())
+				got.ProtocolViolations, got.BacklogBytes, a.src.pins.Load())
 		}
 	})
 }
@@ -314,8 +314,12 @@ func TestManySmallRequests(t *testing.T) {
 	}
 
 	wg.Wait()
-	if got := a.Metrics(); got.Violations != 0 || local.Metrics().PeerFailures != 0 {
-		t.Errorf("got %d violations and %d peer failures, want none", got.Violations, local.Metrics().PeerFailures)
+	if got := a.Metrics(); got.ProtocolViolations != 0 || local.Metrics().PeerFailures != 0 {
+		t.Errorf(
+			"got %d violations and %d peer failures, want none",
+			got.ProtocolViolations,
+			local.Metrics().PeerFailures,
+		)
 	}
 }
 

@@ -64,7 +64,7 @@ type Metrics struct {
 	PagesReceived   int64            // pages that passed their checksum
 	BytesReceived   int64            // size of the verified pages
 	PagesCorrupt    int64            // discarded after a checksum mismatch
-	PagesJoined     int64            // deduplicated with a concurrent Fetch
+	PagesCoalesced  int64            // deduplicated with a concurrent Fetch
 	SourceFailovers int64            // times a source failed to deliver a page
 	PagesFailed     map[string]int64 // pages that no source delivered, by reason
 	InFlightBytes   int64            // requested and not yet received
@@ -84,37 +84,37 @@ type Metrics struct {
 	BufferedBytes     int64 // size of the disk load buffers
 
 	// Connections in both directions.
-	Violations      int64 // closed after a protocol error
-	Timeouts        int64 // closed because the peer was slow, silent or idle
-	TruncatedFrames int64 // ended in the middle of a frame
+	ProtocolViolations int64 // closed after a protocol error
+	Timeouts           int64 // closed because the peer was slow, silent or idle
+	TruncatedFrames    int64 // ended in the middle of a frame
 }
 
 // Metrics returns a snapshot of the counters.
 func (t *Transport) Metrics() Metrics {
 	c := &t.metrics
 	m := Metrics{
-		Fetches:           c.fetches.Load(),
-		PagesReceived:     c.pagesReceived.Load(),
-		BytesReceived:     c.bytesReceived.Load(),
-		PagesCorrupt:      c.pagesCorrupt.Load(),
-		PagesJoined:       c.pagesJoined.Load(),
-		SourceFailovers:   c.sourceFailovers.Load(),
-		PagesFailed:       map[string]int64{},
-		InFlightBytes:     t.inflight.inUse(),
-		PeerFailures:      c.peerFailures.Load(),
-		PagesSent:         c.pagesSent.Load(),
-		BytesSent:         c.bytesSent.Load(),
-		PagesMissing:      c.pagesMissing.Load(),
-		PagesLoaded:       c.pagesLoaded.Load(),
-		BytesLoaded:       c.bytesLoaded.Load(),
-		LoadsFailed:       c.loadsFailed.Load(),
-		CorruptionReports: c.corruptionReports.Load(),
-		BacklogBytes:      c.backlog.Load(),
-		PinnedBytes:       t.serving.inUse(),
-		BufferedBytes:     t.loader.heldBytes(),
-		Violations:        c.violations.Load(),
-		Timeouts:          c.timeouts.Load(),
-		TruncatedFrames:   c.truncatedFrames.Load(),
+		Fetches:            c.fetches.Load(),
+		PagesReceived:      c.pagesReceived.Load(),
+		BytesReceived:      c.bytesReceived.Load(),
+		PagesCorrupt:       c.pagesCorrupt.Load(),
+		PagesCoalesced:     c.pagesJoined.Load(),
+		SourceFailovers:    c.sourceFailovers.Load(),
+		PagesFailed:        map[string]int64{},
+		InFlightBytes:      t.inflight.inUse(),
+		PeerFailures:       c.peerFailures.Load(),
+		PagesSent:          c.pagesSent.Load(),
+		BytesSent:          c.bytesSent.Load(),
+		PagesMissing:       c.pagesMissing.Load(),
+		PagesLoaded:        c.pagesLoaded.Load(),
+		BytesLoaded:        c.bytesLoaded.Load(),
+		LoadsFailed:        c.loadsFailed.Load(),
+		CorruptionReports:  c.corruptionReports.Load(),
+		BacklogBytes:       c.backlog.Load(),
+		PinnedBytes:        t.serving.inUse(),
+		BufferedBytes:      t.loader.heldBytes(),
+		ProtocolViolations: c.violations.Load(),
+		Timeouts:           c.timeouts.Load(),
+		TruncatedFrames:    c.truncatedFrames.Load(),
 	}
 
 	for _, s := range reasonErrors {

@@ -40,7 +40,7 @@ var reasonErrors = []struct {
 	{paging.ReasonNoSpace, paging.ErrNoSpace},
 	{paging.ReasonOverQuota, paging.ErrOverQuota},
 	{paging.ReasonTimeout, paging.ErrExpired},
-	{paging.ReasonIdentity, paging.ErrIdentity}, // also matches ErrCorrupt, so it comes first
+	{paging.ReasonWrongPage, paging.ErrWrongPage}, // also matches ErrCorrupt, so it comes first
 	{paging.ReasonCorrupt, paging.ErrCorrupt},
 	{paging.ReasonIO, paging.ErrIO},
 	{paging.ReasonStopping, paging.ErrClosed},

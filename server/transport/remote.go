@@ -66,7 +66,7 @@ func (p *remote) candidate() placement.Copy {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return placement.Copy{
-		Node: p.id, Distance: p.mu.rtt, QueuedBytes: p.assigned.Load() + p.mu.backlog,
+		Node: p.id, RoundTrip: p.mu.rtt, QueuedBytes: p.assigned.Load() + p.mu.backlog,
 		BytesPerSecond: p.mu.speed, Excluded: p.mu.health.Unhealthy(),
 	}
 }
@@ -91,7 +91,7 @@ func (p *remote) recordResponse(bytes int64, took time.Duration, backlog int64) 
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
-	p.mu.health = p.mu.health.Served()
+	p.mu.health = p.mu.health.AfterSuccess()
 	now := time.Now()
 	p.mu.lastUsed = now
 	p.mu.unsampledBytes += bytes
@@ -119,7 +119,7 @@ func (p *remote) recordPong(took time.Duration, backlog int64) {
 func (p *remote) markUnhealthy(err error) {
 	p.mu.Lock()
 	wasUnhealthy := p.mu.health.Unhealthy()
-	p.mu.health = p.mu.health.Failed(time.Now())
+	p.mu.health = p.mu.health.AfterFailure(time.Now())
 	control := p.mu.control
 	bulk := append([]*download(nil), p.mu.bulk...)
 	p.mu.control = nil

@@ -31,10 +31,10 @@ type Pages interface {
 
 // Content describes where a page is.
 type Content struct {
-	Bytes  []byte        // the page, if it is in RAM; valid until Pages.Close
-	Sum    uint64        // its checksum
-	Stored bool          // the page is on a disk or device and must be loaded
-	Reason paging.Reason // if set, the page is unavailable and the other fields are ignored
+	Bytes    []byte        // the page, if it is in RAM; valid until Pages.Close
+	Checksum uint64        // its checksum
+	Stored   bool          // the page is on a disk or device and must be loaded
+	Reason   paging.Reason // if set, the page is unavailable and the other fields are ignored
 }
 
 // Sink receives the pages of one Fetch. Its methods are called concurrently and must not block.
@@ -53,11 +53,11 @@ type Result struct {
 	// Err is nil if the page was received and verified. Otherwise it is a *PageError and the slot's
 	// contents are undefined.
 	Err error
-	// Sum is the page's checksum.
-	Sum uint64
+	// Checksum is the page's checksum.
+	Checksum uint64
 	// From is the node that sent the page.
 	From placement.NodeID
-	// Joined means that a concurrent Fetch received the page into its own slot. This call's sink
+	// Coalesced means that a concurrent Fetch received the page into its own slot. This call's sink
 	// has no copy.
-	Joined bool
+	Coalesced bool
 }

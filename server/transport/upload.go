@@ -31,8 +31,8 @@ type upload struct {
 	conn   *peer.Conn
 	ctx    context.Context // ends with the connection
 	cancel context.CancelFunc
-	wake   chan struct{} // capacity 1: there may be something to write
-	cork   *peer.Cork    // nil without TLS
+	wake   chan struct{}    // capacity 1: there may be something to write
+	cork   *peer.CorkedConn // nil without TLS
 
 	// Guarded by loader.mu.
 	loads struct {
@@ -91,7 +91,7 @@ type outgoingPage struct {
 
 // serveBulk serves an incoming bulk connection until it ends.
 func (t *Transport) serveBulk(conn *peer.Conn) {
-	u := &upload{t: t, conn: conn, wake: make(chan struct{}, 1), cork: peer.CorkOf(conn.Conn)}
+	u := &upload{t: t, conn: conn, wake: make(chan struct{}, 1), cork: peer.CorkedConnOf(conn.Conn)}
 	u.ctx, u.cancel = context.WithCancel(t.ctx)
 	u.mu.open = map[uint64]*servedRequest{}
 	defer u.cancel()
@@ -434,7 +434,7 @@ func (u *upload) nextPage(s *servedRequest) {
 		i := int(s.resident[0])
 		s.resident = s.resident[1:]
 		c := s.pages.Page(i)
-		s.current = outgoingPage{index: uint32(i), bytes: c.Bytes, sum: c.Sum}
+		s.current = outgoingPage{index: uint32(i), bytes: c.Bytes, sum: c.Checksum}
 		s.sending = true
 	}
 }
@@ -606,7 +606,7 @@ func (b *writeBatch) addPageFragment(s *servedRequest) {
 }
 
 // writeTo writes the batch with as few system calls as the connection allows.
-func (b *writeBatch) writeTo(w io.Writer, cork *peer.Cork) error {
+func (b *writeBatch) writeTo(w io.Writer, cork *peer.CorkedConn) error {
 	if b.anySpliced {
 		return b.splicer.write(b.out, b.spliced[:])
 	}
@@ -614,9 +614,9 @@ func (b *writeBatch) writeTo(w io.Writer, cork *peer.Cork) error {
 		_, err := b.out.WriteTo(w)
 		return err
 	}
-	cork.Hold()
+	cork.Cork()
 	_, err := b.out.WriteTo(w)
-	return errors.Join(err, cork.Release())
+	return errors.Join(err, cork.Uncork())
 }
 
 // reset empties the batch and drops its references to page data.

@@ -309,7 +309,7 @@ func (a *Arena[M]) freeLocked(r tier.Ref) {
 func (a *Arena[M]) Slot(r tier.Ref, n uint32, sum uint64) paging.Slot {
 	e := a.extentOf(r)
 	offset := uint64(uint32(r)) * paging.UnitBytes
-	return paging.Slot{Extent: e.id, Bytes: n, Offset: offset, Generation: e.generations.Load(offset), Sum: sum}
+	return paging.Slot{Extent: e.id, Bytes: n, Offset: offset, Generation: e.generations.Load(offset), Checksum: sum}
 }
 
 // Usage implements tier.Tier.
@@ -327,11 +327,11 @@ func (a *Arena[M]) Usage() tier.Usage {
 	if a.mu.growError != "" {
 		problems = append(problems, a.mu.growError)
 	}
-	u.Reason, u.Impaired = strings.Join(problems, "; "), len(problems) > 0
+	u.Reason, u.Degraded = strings.Join(problems, "; "), len(problems) > 0
 
 	// Staging, generation tables and slots count as used. Parked slots hold no pages.
 	u.Growing = !a.mu.grown
-	u.HeldBytes = a.mu.allocated + a.mu.stagingBytes
+	u.AllocatedBytes = a.mu.allocated + a.mu.stagingBytes
 	u.UsedBytes = a.mu.stagingBytes
 	for _, e := range *a.table.Load() {
 		if e != nil {

@@ -85,7 +85,7 @@ func TestLargeNode(t *testing.T) {
 		fill("1")
 		want := budget * 38 / 100
 		for _, tenant := range []string{"0", "1"} {
-			if held := a.HeldBy(tenant); held < want-2*gib || held > want+2*gib {
+			if held := a.AllocatedBytesOf(tenant); held < want-2*gib || held > want+2*gib {
 				t.Errorf("tenant %s holds %d GiB, want about %d", tenant, held/gib, want/gib)
 			}
 		}

@@ -185,8 +185,8 @@ func (a *Arena[M]) SetQuotas(quotas map[string]int64) error {
 	return nil
 }
 
-// HeldBy implements tier.Arena.
-func (a *Arena[M]) HeldBy(name string) int64 {
+// AllocatedBytesOf implements tier.Arena.
+func (a *Arena[M]) AllocatedBytesOf(name string) int64 {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if t := a.mu.byName[name]; t != nil {
@@ -274,10 +274,10 @@ func (a *Arena[M]) nextExtentBytesLocked(t *tenant[M], slot, room int64) int64 {
 	}
 
 	// Find the largest whole number of slots that fits. The allocator pads slabs whose slot size is
-	// not a multiple of paging.GrainBytes, so allow for that.
+	// not a multiple of paging.SlabAlignBytes, so allow for that.
 	for slots := max(1, min(room, spare)/slot); slots > 0; slots -= max(1, slots/overheadDivisor) {
 		space := slots * slot
-		if slots > 1 && slot%paging.GrainBytes != 0 {
+		if slots > 1 && slot%paging.SlabAlignBytes != 0 {
 			space = roundUp(space+space/maxQuotaGapDivisor, paging.UnitBytes)
 		}
 

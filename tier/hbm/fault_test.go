@@ -225,7 +225,7 @@ type limitedDevice struct {
 	allocsLeft int
 }
 
-func (d *limitedDevice) Alloc(size int64, use gpu.Use) (gpu.Mem, error) {
+func (d *limitedDevice) Alloc(size int64, use gpu.AllocKind) (gpu.Mem, error) {
 	d.allocsLeft--
 	if d.allocsLeft < 0 {
 		return nil, gpu.ErrNoMemory
@@ -247,7 +247,7 @@ func TestOutOfMemoryAtEachAllocation(t *testing.T) {
 	d := &limitedDevice{Device: openHostDevice(t, false), allocsLeft: 4}
 	a := openArena(t, Config{Device: d, BudgetBytes: 64 << 20})
 	testutil.Eventually(t, "growth pauses", func() bool { return a.Usage().Reason != "" })
-	if u := a.Usage(); u.Reason == "" || u.State != tier.Ready || u.HeldBytes >= u.BudgetBytes {
+	if u := a.Usage(); u.Reason == "" || u.State != tier.Ready || u.AllocatedBytes >= u.BudgetBytes {
 		t.Errorf("usage = %+v, want ready, below the budget and with a reason", u)
 	}
 	if _, err := a.NewStaging(4096); !errors.Is(err, paging.ErrNoSpace) {
@@ -265,7 +265,7 @@ func TestDeviceStagingIsBounded(t *testing.T) {
 		t,
 		openArena(t, Config{Device: openHostDevice(t, false), BudgetBytes: 64 << 20, StagingBytes: 1 << 20}),
 	)
-	before := a.Usage().HeldBytes
+	before := a.Usage().AllocatedBytes
 	staging, err := a.NewStaging(1 << 20)
 	if err != nil {
 		t.Fatal(err)
@@ -274,13 +274,18 @@ func TestDeviceStagingIsBounded(t *testing.T) {
 		t.Errorf("exceeding the staging budget: got %v, want ErrNoSpace", err)
 	}
 
-	if u := a.Usage(); u.HeldBytes != before+1<<20 || u.HeldBytes > u.BudgetBytes {
-		t.Errorf("got %d bytes held of a budget of %d, want 1 MiB more than %d", u.HeldBytes, u.BudgetBytes, before)
+	if u := a.Usage(); u.AllocatedBytes != before+1<<20 || u.AllocatedBytes > u.BudgetBytes {
+		t.Errorf(
+			"got %d bytes held of a budget of %d, want 1 MiB more than %d",
+			u.AllocatedBytes,
+			u.BudgetBytes,
+			before,
+		)
 	}
 	if err := staging.Close(); err != nil {
 		t.Error(err)
 	}
-	if u := a.Usage(); u.HeldBytes != before {
-		t.Errorf("got %d bytes held after closing the staging memory, want %d", u.HeldBytes, before)
+	if u := a.Usage(); u.AllocatedBytes != before {
+		t.Errorf("got %d bytes held after closing the staging memory, want %d", u.AllocatedBytes, before)
 	}
 }

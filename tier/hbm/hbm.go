@@ -160,7 +160,7 @@ func (a *Arena) Fill(pages []tier.Page, src [][]byte, refs []tier.Ref, errs []er
 
 	items := make([]pageTransfer, len(pages))
 	for i, p := range pages {
-		items[i] = pageTransfer{bytes: int64(p.Bytes), wantSum: p.Sum, slot: a.Addr(refs[i]), src: src[i]}
+		items[i] = pageTransfer{bytes: int64(p.Bytes), wantSum: p.Checksum, slot: a.Addr(refs[i]), src: src[i]}
 	}
 	a.transfer(context.Background(), items, errs)
 }
@@ -182,7 +182,7 @@ func (a *Arena) loadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref,
 		if errs[i] == nil {
 			items = append(items, pageTransfer{
 				bytes:   int64(p.Bytes),
-				wantSum: p.Sum,
+				wantSum: p.Checksum,
 				slot:    a.Addr(refs[i]),
 				dst:     dst[i],
 			})
@@ -297,7 +297,7 @@ func (a *Arena) Store(ctx context.Context, pages []tier.Page, src [][]byte, owne
 
 		refs[i] = r
 		pageIndexes = append(pageIndexes, i)
-		items = append(items, pageTransfer{bytes: int64(p.Bytes), wantSum: p.Sum, slot: a.Addr(r), src: src[i]})
+		items = append(items, pageTransfer{bytes: int64(p.Bytes), wantSum: p.Checksum, slot: a.Addr(r), src: src[i]})
 	}
 
 	errs := make([]error, len(items))

@@ -189,7 +189,7 @@ func TestBatches(t *testing.T) {
 				out[i] = b.bytes[i]
 				clear(out[i])
 			}
-			if got := paging.Checksum(a.Bytes(b.refs[i], size)); got != b.pages[i].Sum {
+			if got := paging.Checksum(a.Bytes(b.refs[i], size)); got != b.pages[i].Checksum {
 				t.Errorf("%s: page %d is not in its slot", name, i)
 			}
 		}
@@ -203,14 +203,14 @@ func TestBatches(t *testing.T) {
 				if !errors.Is(b.errs[i], paging.ErrCorrupt) {
 					t.Errorf("%s: load of modified page %d: got %v, want ErrCorrupt", name, i, b.errs[i])
 				}
-			} else if b.errs[i] != nil || paging.Checksum(out[i]) != b.pages[i].Sum {
+			} else if b.errs[i] != nil || paging.Checksum(out[i]) != b.pages[i].Checksum {
 				t.Errorf("%s: load of page %d: %v", name, i, b.errs[i])
 			}
 		}
 
 		// Pages are verified on the way in too.
 		wrong := b.pages[0]
-		wrong.Sum++
+		wrong.Checksum++
 		a.Fill([]tier.Page{wrong}, b.bytes[:1], b.refs[:1], b.errs[:1])
 		if !errors.Is(b.errs[0], paging.ErrCorrupt) {
 			t.Errorf("%s: Fill with a wrong checksum: got %v, want ErrCorrupt", name, b.errs[0])

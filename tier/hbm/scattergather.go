@@ -39,7 +39,7 @@ func (a *Arena) Gather(pages []tier.Page, from [][]tier.Span, refs []tier.Ref, h
 
 	a.transferIsolated(items, errs)
 	for i := range pages {
-		pages[i].Sum = items[i].sum
+		pages[i].Checksum = items[i].sum
 	}
 }
 
@@ -77,7 +77,7 @@ func (a *Arena) Scatter(pages []tier.Page, refs []tier.Ref, host [][]byte, to []
 
 	items := make([]pageTransfer, len(refs))
 	for i := range refs {
-		it := pageTransfer{scatter: to[i], src: host[i], bytes: int64(pages[i].Bytes), wantSum: pages[i].Sum}
+		it := pageTransfer{scatter: to[i], src: host[i], bytes: int64(pages[i].Bytes), wantSum: pages[i].Checksum}
 
 		// Choose what to verify: the source slot, or else a destination that the device can
 		// checksum.

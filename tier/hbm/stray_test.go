@@ -104,7 +104,7 @@ func TestStrayWriteDuringOffload(t *testing.T) {
 					}
 
 					what := fmt.Sprintf("%d bytes %s, gathered %v, written to after call %d", size, name, gather, n)
-					if errs[0] == nil && paging.Checksum(dst) != pages[0].Sum {
+					if errs[0] == nil && paging.Checksum(dst) != pages[0].Checksum {
 						t.Errorf("%s: wrong bytes were returned without an error", what)
 					} else if errs[0] != nil {
 						rejected++

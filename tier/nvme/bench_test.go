@@ -93,7 +93,7 @@ func newRawBench(b *testing.B, bytes uint32, writers int) *rawBench {
 		},
 	)
 	testutil.Eventually(b, "segments allocated",
-		func() bool { return tr.Usage().HeldBytes >= benchBytes+benchBytes/8 })
+		func() bool { return tr.Usage().AllocatedBytes >= benchBytes+benchBytes/8 })
 	v := &diskVolume{dir: dir, direct: true, bounces: &bouncePool{}}
 	f, err := v.Create("raw", benchBytes)
 	if err != nil {
@@ -248,7 +248,7 @@ func (s *rawBench) report(b *testing.B) {
 	b.ReportMetric(rate("tier-read")/rate("raw-read"), "read-ratio")
 	m := s.tr.Metrics()
 	b.ReportMetric(m.WriteAmplification(), "write-amp")
-	b.ReportMetric(float64(m.GroupPages)/float64(m.Groups), "pages/group")
+	b.ReportMetric(float64(m.GroupCommitPages)/float64(m.GroupCommits), "pages/group")
 	b.ReportMetric(0, "ns/op")
 }
 

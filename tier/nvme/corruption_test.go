@@ -184,11 +184,11 @@ func TestFlippedBit(t *testing.T) {
 
 	tr, found := reopen(t, cfg)
 	_, err := load(t.Context(), tr, pages[1], found[pages[1]])
-	if !errors.Is(err, paging.ErrCorrupt) || errors.Is(err, paging.ErrIdentity) {
+	if !errors.Is(err, paging.ErrCorrupt) || errors.Is(err, paging.ErrWrongPage) {
 		t.Errorf("load of a flipped bit: got %v, want %v", err, paging.ErrCorrupt)
 	}
-	if m := tr.Metrics(); m.Corrupt != 1 || m.Identity != 0 {
-		t.Errorf("counted %d corrupt, %d identity mismatches, want 1 and 0", m.Corrupt, m.Identity)
+	if m := tr.Metrics(); m.CorruptPages != 1 || m.WrongPages != 0 {
+		t.Errorf("counted %d corrupt, %d identity mismatches, want 1 and 0", m.CorruptPages, m.WrongPages)
 	}
 
 	mustLoad(t, tr, 0, pages[0], found[pages[0]])
@@ -199,7 +199,7 @@ func TestFlippedBit(t *testing.T) {
 	}
 }
 
-// A slot that holds the intact bytes of another page is reported as ErrIdentity.
+// A slot that holds the intact bytes of another page is reported as ErrWrongPage.
 func TestSwappedPages(t *testing.T) {
 	t.Parallel()
 	cfg := diskConfig(t)
@@ -218,13 +218,13 @@ func TestSwappedPages(t *testing.T) {
 	tr, found := reopen(t, cfg)
 	for _, i := range []int{0, 2} {
 		_, err := load(t.Context(), tr, pages[i], found[pages[i]])
-		if !errors.Is(err, paging.ErrIdentity) {
-			t.Errorf("load of swapped page %d: got %v, want %v", i, err, paging.ErrIdentity)
+		if !errors.Is(err, paging.ErrWrongPage) {
+			t.Errorf("load of swapped page %d: got %v, want %v", i, err, paging.ErrWrongPage)
 		}
 	}
 
-	if m := tr.Metrics(); m.Corrupt != 2 || m.Identity != 2 {
-		t.Errorf("counted %d corrupt, %d identity mismatches, want 2 and 2", m.Corrupt, m.Identity)
+	if m := tr.Metrics(); m.CorruptPages != 2 || m.WrongPages != 2 {
+		t.Errorf("counted %d corrupt, %d identity mismatches, want 2 and 2", m.CorruptPages, m.WrongPages)
 	}
 	mustLoad(t, tr, 1, pages[1], found[pages[1]])
 }
@@ -615,7 +615,7 @@ func FuzzRecord(f *testing.F) {
 		hash:      page.ID.Hash,
 		part:      5,
 		bytes:     5000,
-		sum:       page.Sum,
+		sum:       page.Checksum,
 		key:       page.Key,
 		meta:      9,
 	}
@@ -646,7 +646,7 @@ func TestRecordDamage(t *testing.T) {
 		hash:      page.ID.Hash,
 		part:      5,
 		bytes:     5000,
-		sum:       page.Sum,
+		sum:       page.Checksum,
 		key:       page.Key,
 		meta:      9,
 	}

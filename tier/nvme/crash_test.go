@@ -193,7 +193,7 @@ func (c *crashTest) loadAll(t *testing.T, tr *Tier) {
 		}
 	}
 
-	if u := tr.Usage(); u.Pages != int64(len(c.refs)) || u.PageBytes != bytes || u.HeldBytes > u.BudgetBytes {
+	if u := tr.Usage(); u.Pages != int64(len(c.refs)) || u.PageBytes != bytes || u.AllocatedBytes > u.BudgetBytes {
 		c.report("usage %+v, want %d pages of %d bytes", u, len(c.refs), bytes)
 	}
 }

@@ -352,7 +352,7 @@ func TestNoRoomToGrow(t *testing.T) {
 	}
 
 	free.Store(1 << 40)
-	testutil.Eventually(t, "the tier grows again", func() bool { return tr.Usage().HeldBytes > 2*testSegment })
+	testutil.Eventually(t, "the tier grows again", func() bool { return tr.Usage().AllocatedBytes > 2*testSegment })
 	mustStore(t, tr, 1000, 65_536)
 }
 
@@ -409,7 +409,8 @@ func TestSmallFileSystem(t *testing.T) {
 	if len(small) == 0 {
 		t.Fatal("no page was stored on the half-empty file system")
 	}
-	if u := tr.Usage(); u.State != tier.Ready || !strings.Contains(u.Reason, "cannot grow") || u.HeldBytes > 12<<20 {
+	if u := tr.Usage(); u.State != tier.Ready || !strings.Contains(u.Reason, "cannot grow") ||
+		u.AllocatedBytes > 12<<20 {
 		t.Errorf("usage = %+v, want ready with a reason", u)
 	}
 
@@ -417,8 +418,8 @@ func TestSmallFileSystem(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	held := tr.Usage().HeldBytes
-	testutil.Eventually(t, "the tier grows", func() bool { return tr.Usage().HeldBytes > held })
+	held := tr.Usage().AllocatedBytes
+	testutil.Eventually(t, "the tier grows", func() bool { return tr.Usage().AllocatedBytes > held })
 	if more := fillTier(t, tr, 1000, 65_536); len(more) == 0 {
 		t.Error("no space after the ballast file was removed")
 	}

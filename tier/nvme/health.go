@@ -273,7 +273,7 @@ func (t *Tier) Usage() tier.Usage {
 
 	u := tier.Usage{
 		State: t.state, Reason: t.reason,
-		BudgetBytes: t.cfg.BudgetBytes, HeldBytes: t.heldBytes,
+		BudgetBytes: t.cfg.BudgetBytes, AllocatedBytes: t.heldBytes,
 		UsedBytes: t.alloc.usedBytes, PageBytes: t.pageBytes,
 		InFlightBytes: t.inFlightBytes, DeadBytes: t.deadBytes + t.pinnedDeadBytes + t.badSlotBytes,
 		Pages: t.pages,
@@ -286,7 +286,7 @@ func (t *Tier) Usage() tier.Usage {
 	if u.Reason == "" && t.growPauseReason != "" {
 		u.Reason = "cannot grow: " + t.growPauseReason
 	}
-	u.Impaired = u.Reason != ""
+	u.Degraded = u.Reason != ""
 	if u.Reason == "" {
 		u.Reason = t.vol.Warning()
 	}

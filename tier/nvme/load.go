@@ -283,7 +283,7 @@ func (t *Tier) reader() {
 // verify checks dst against the page's checksum, and distinguishes a misplaced page from corruption.
 func (t *Tier) verify(ctx context.Context, p tier.Page, dst []byte) error {
 	sum := paging.Checksum(dst)
-	if sum == p.Sum {
+	if sum == p.Checksum {
 		return nil
 	}
 
@@ -291,7 +291,7 @@ func (t *Tier) verify(ctx context.Context, p tier.Page, dst []byte) error {
 	if other, ok := t.findPageByChecksum(ctx, sum, p.Bytes); ok {
 		t.counters.identity.Add(1)
 		return fmt.Errorf("part %d of %s holds the bytes of part %d of %s: %w",
-			p.ID.Part, p.ID.Hash.Short(), other.part, other.hash.Short(), paging.ErrIdentity)
+			p.ID.Part, p.ID.Hash.Short(), other.part, other.hash.Short(), paging.ErrWrongPage)
 	}
 	return fmt.Errorf("part %d of %s fails its checksum: %w", p.ID.Part, p.ID.Hash.Short(), paging.ErrCorrupt)
 }

@@ -9,16 +9,16 @@ import (
 
 // Metrics holds counters since Open, and gauges where marked.
 type Metrics struct {
-	StoredBytes  int64 // page bytes made durable
-	WrittenBytes int64 // page bytes written, rounded up to units
-	IndexBytes   int64 // written by the index: log, tables, manifest
-	ReadBytes    int64 // page bytes loaded
-	Writes       int64 // writes to segments; one may hold several pages
-	Reads        int64 // reads of segments; one may cover several pages
-	Groups       int64 // group commits
-	GroupPages   int64 // pages in those commits
-	SegmentSyncs int64
-	IndexSyncs   int64
+	StoredBytes      int64 // page bytes made durable
+	WrittenBytes     int64 // page bytes written, rounded up to units
+	IndexBytes       int64 // written by the index: log, tables, manifest
+	ReadBytes        int64 // page bytes loaded
+	Writes           int64 // writes to segments; one may hold several pages
+	Reads            int64 // reads of segments; one may cover several pages
+	GroupCommits     int64 // group commits
+	GroupCommitPages int64 // pages in those commits
+	SegmentSyncs     int64
+	IndexSyncs       int64
 
 	WriteTime Latency // segment writes, including pacing
 	ReadTime  Latency // loads, including queueing but not verification
@@ -26,14 +26,14 @@ type Metrics struct {
 	ReadErrors      int64
 	WriteErrors     int64 // segments, syncs and index
 	GrowErrors      int64 // segments that could not be added
-	Corrupt         int64 // checksum failures, including Identity
-	Identity        int64 // slots that held the bytes of another page
+	CorruptPages    int64 // checksum failures, including WrongPages
+	WrongPages      int64 // slots that held the bytes of another page
 	IndexCorrupt    int64 // corruptions reported by Pebble
 	AbandonedReads  int64 // reads that outlived their Load
 	HungReads       int64 // gauge
 	HungWrites      int64 // gauge
 	Uncommitted     int64 // gauge: writes that are waiting for a group commit
-	WritesHeld      int64 // writes delayed by reads
+	WritesDelayed   int64 // writes delayed by reads
 	UnalignedReads  int64 // pages that needed a bounce buffer
 	UnalignedWrites int64
 	Bypasses        int64
@@ -131,35 +131,35 @@ func (t *Tier) Metrics() Metrics {
 	t.queue.mu.Unlock()
 
 	return Metrics{
-		StoredBytes:     c.storedBytes.Load(),
-		WrittenBytes:    c.writeBytes.Load(),
-		IndexBytes:      indexCounts.WrittenBytes.Load(),
-		ReadBytes:       c.readBytes.Load(),
-		Writes:          c.writes.Load(),
-		Reads:           c.reads.Load(),
-		Groups:          c.groups.Load(),
-		GroupPages:      c.groupPages.Load(),
-		SegmentSyncs:    c.segmentSyncs.Load(),
-		IndexSyncs:      indexCounts.Syncs.Load(),
-		WriteTime:       c.writeTime.load(),
-		ReadTime:        c.readTime.load(),
-		ReadErrors:      c.readErrors.Load(),
-		WriteErrors:     c.writeErrors.Load(),
-		GrowErrors:      c.growErrors.Load(),
-		Corrupt:         c.corrupt.Load(),
-		Identity:        c.identity.Load(),
-		IndexCorrupt:    indexCounts.Corrupt.Load(),
-		AbandonedReads:  c.abandonedReads.Load(),
-		HungReads:       c.hungReads.Load(),
-		HungWrites:      c.hungWrites.Load(),
-		Uncommitted:     int64(uncommitted),
-		WritesHeld:      delayedWrites,
-		UnalignedReads:  t.bounces.reads.Load(),
-		UnalignedWrites: t.bounces.writes.Load(),
-		Bypasses:        c.bypasses.Load(),
-		SegmentsAdded:   c.segmentsAdded.Load(),
-		SegmentsRemoved: c.segmentsRemoved.Load(),
-		RecordsDropped:  c.recordsDropped.Load(),
-		Recovered:       c.recovered.Load(),
+		StoredBytes:      c.storedBytes.Load(),
+		WrittenBytes:     c.writeBytes.Load(),
+		IndexBytes:       indexCounts.WrittenBytes.Load(),
+		ReadBytes:        c.readBytes.Load(),
+		Writes:           c.writes.Load(),
+		Reads:            c.reads.Load(),
+		GroupCommits:     c.groups.Load(),
+		GroupCommitPages: c.groupPages.Load(),
+		SegmentSyncs:     c.segmentSyncs.Load(),
+		IndexSyncs:       indexCounts.Syncs.Load(),
+		WriteTime:        c.writeTime.load(),
+		ReadTime:         c.readTime.load(),
+		ReadErrors:       c.readErrors.Load(),
+		WriteErrors:      c.writeErrors.Load(),
+		GrowErrors:       c.growErrors.Load(),
+		CorruptPages:     c.corrupt.Load(),
+		WrongPages:       c.identity.Load(),
+		IndexCorrupt:     indexCounts.Corrupt.Load(),
+		AbandonedReads:   c.abandonedReads.Load(),
+		HungReads:        c.hungReads.Load(),
+		HungWrites:       c.hungWrites.Load(),
+		Uncommitted:      int64(uncommitted),
+		WritesDelayed:    delayedWrites,
+		UnalignedReads:   t.bounces.reads.Load(),
+		UnalignedWrites:  t.bounces.writes.Load(),
+		Bypasses:         c.bypasses.Load(),
+		SegmentsAdded:    c.segmentsAdded.Load(),
+		SegmentsRemoved:  c.segmentsRemoved.Load(),
+		RecordsDropped:   c.recordsDropped.Load(),
+		Recovered:        c.recovered.Load(),
 	}
 }

@@ -81,8 +81,8 @@ func TestReadsFailForAWhile(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if pinned.Usable != usable {
-			t.Errorf("%d blocks are usable, want %d: %+v", pinned.Usable, usable, pinned.Misses)
+		if pinned.UsableBlocks != usable {
+			t.Errorf("%d blocks are usable, want %d: %+v", pinned.UsableBlocks, usable, pinned.Misses)
 		}
 		pinned.Release()
 	}

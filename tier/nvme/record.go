@@ -39,7 +39,7 @@ type record struct {
 func newRecord(p *tier.Page, namespace uint32, ref tier.Ref) record {
 	return record{
 		ref: ref, namespace: namespace, hash: p.ID.Hash, part: uint16(p.ID.Part),
-		bytes: p.Bytes, sum: p.Sum, key: p.Key, meta: p.Meta,
+		bytes: p.Bytes, sum: p.Checksum, key: p.Key, meta: p.Meta,
 	}
 }
 

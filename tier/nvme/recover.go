@@ -132,7 +132,7 @@ func (r *recovery) restoreRecord(key, value []byte) {
 
 	page := tier.Page{
 		ID:  paging.PageID{BlockID: paging.BlockID{Namespace: ns.id, Hash: rec.hash}, Part: int(rec.part)},
-		Key: rec.key, Bytes: rec.bytes, Sum: rec.sum, Meta: rec.meta, Generation: ns.generation,
+		Key: rec.key, Bytes: rec.bytes, Checksum: rec.sum, Meta: rec.meta, Generation: ns.generation,
 	}
 
 	owner, ok := r.keep(tier.Record{Page: page, Ref: rec.ref})

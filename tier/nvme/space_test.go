@@ -41,10 +41,10 @@ func TestIdleSegmentsAreDeleted(t *testing.T) {
 		return n
 	}
 
-	if u := tr.Usage(); u.HeldBytes != testBudget || segmentFileBytes() > testBudget {
+	if u := tr.Usage(); u.AllocatedBytes != testBudget || segmentFileBytes() > testBudget {
 		t.Errorf(
 			"a full tier holds %d bytes, %d in files, want the budget of %d",
-			u.HeldBytes,
+			u.AllocatedBytes,
 			segmentFileBytes(),
 			testBudget,
 		)
@@ -53,7 +53,7 @@ func TestIdleSegmentsAreDeleted(t *testing.T) {
 	tr.Free(refs...)
 	testutil.Eventually(t, "idle segments are deleted",
 		func() bool {
-			return tr.Usage().HeldBytes == cfg.PreallocateBytes && segmentFileBytes() == cfg.PreallocateBytes
+			return tr.Usage().AllocatedBytes == cfg.PreallocateBytes && segmentFileBytes() == cfg.PreallocateBytes
 		})
 	if m := tr.Metrics(); m.SegmentsAdded-m.SegmentsRemoved != 1 {
 		t.Errorf("%d segments added and %d removed, want exactly one left", m.SegmentsAdded, m.SegmentsRemoved)
@@ -108,8 +108,8 @@ func TestPagesLongerThanSegments(t *testing.T) {
 
 	p, r := mustStore(t, tr, 1<<40, big)
 	mustLoad(t, tr, 1<<40, p, r)
-	if u := tr.Usage(); u.HeldBytes > u.BudgetBytes {
-		t.Errorf("%d bytes held, budget %d", u.HeldBytes, u.BudgetBytes)
+	if u := tr.Usage(); u.AllocatedBytes > u.BudgetBytes {
+		t.Errorf("%d bytes held, budget %d", u.AllocatedBytes, u.BudgetBytes)
 	}
 }
 
@@ -118,7 +118,7 @@ func TestPageLongerThanBudget(t *testing.T) {
 	t.Parallel()
 	tr := mustOpen(t, memConfig(vfs.NewMem(), nil))
 	testutil.Eventually(t, "the segments are preallocated",
-		func() bool { return tr.Usage().HeldBytes == 2*testSegment })
+		func() bool { return tr.Usage().AllocatedBytes == 2*testSegment })
 	if _, _, err := store(t.Context(), tr, 1, testBudget+1); !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("store of more than the budget: %v, want %v", err, paging.ErrNoSpace)
 	}
@@ -253,10 +253,10 @@ func TestAdjacentWritesAreCoalesced(t *testing.T) {
 		t.Fatal(err)
 	}
 	m := tr.Metrics()
-	oneWrite := m.Writes == 1 && m.Groups == 1 && m.GroupPages == 32
+	oneWrite := m.Writes == 1 && m.GroupCommits == 1 && m.GroupCommitPages == 32
 	if !oneWrite || m.WrittenBytes != 32*4096 || m.StoredBytes != 32*4000 {
 		t.Errorf("%d writes of %d bytes, %d groups of %d pages, want one of each",
-			m.Writes, m.WrittenBytes, m.Groups, m.GroupPages)
+			m.Writes, m.WrittenBytes, m.GroupCommits, m.GroupCommitPages)
 	}
 
 	for i, p := range pages {
@@ -386,7 +386,7 @@ func TestSegmentIsDeletedIfRenameFails(t *testing.T) {
 	cfg.volume = v
 	tr := mustOpen(t, cfg)
 	testutil.Eventually(t, "a segment failed", func() bool { return tr.Metrics().GrowErrors > 0 })
-	if left, err := v.List(segmentDir); len(left) != 0 || err != nil || tr.Usage().HeldBytes != 0 {
-		t.Errorf("got files %v, error %v and %d bytes held; want none", left, err, tr.Usage().HeldBytes)
+	if left, err := v.List(segmentDir); len(left) != 0 || err != nil || tr.Usage().AllocatedBytes != 0 {
+		t.Errorf("got files %v, error %v and %d bytes held; want none", left, err, tr.Usage().AllocatedBytes)
 	}
 }

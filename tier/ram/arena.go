@@ -174,8 +174,14 @@ func (a *Arena) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) e
 	if err := a.CheckLoad(p, r, dst); err != nil {
 		return err
 	}
-	if sum := paging.CopyChecksum(dst, a.Bytes(r, p.Bytes)); sum != p.Sum {
-		return fmt.Errorf("page at %d has checksum %016x, want %016x: %w", uint64(r), sum, p.Sum, paging.ErrCorrupt)
+	if sum := paging.CopyChecksum(dst, a.Bytes(r, p.Bytes)); sum != p.Checksum {
+		return fmt.Errorf(
+			"page at %d has checksum %016x, want %016x: %w",
+			uint64(r),
+			sum,
+			p.Checksum,
+			paging.ErrCorrupt,
+		)
 	}
 	return nil
 }

@@ -85,13 +85,13 @@ func TestBudget(t *testing.T) {
 		t.Errorf("exceeding the staging budget: got %v, want %v", err, paging.ErrNoSpace)
 	}
 
-	if u := a.Usage(); u.HeldBytes != u.BudgetBytes || u.UsedBytes > u.HeldBytes {
+	if u := a.Usage(); u.AllocatedBytes != u.BudgetBytes || u.UsedBytes > u.AllocatedBytes {
 		t.Errorf("got %d bytes held and %d used, want the whole budget of %d held and no more used",
-			u.HeldBytes, u.UsedBytes, u.BudgetBytes)
+			u.AllocatedBytes, u.UsedBytes, u.BudgetBytes)
 	}
 
 	a.ReleaseStaging(16 << 20)
-	if got, want := a.Usage().HeldBytes, int64(48<<20); got != want {
+	if got, want := a.Usage().AllocatedBytes, int64(48<<20); got != want {
 		t.Errorf("held %d after releasing staging, want %d", got, want)
 	}
 
@@ -99,9 +99,9 @@ func TestBudget(t *testing.T) {
 	var calls atomic.Int64
 	cfg.FreeMemory = func() (int64, error) { return 32<<20 - max(0, calls.Add(1)-2)*(8<<20), nil }
 	small := openArena(t, cfg)
-	testutil.Eventually(t, "growth pauses", func() bool { return small.Usage().Impaired })
-	if u := small.Usage(); u.HeldBytes == 0 || u.HeldBytes >= 48<<20 {
-		t.Errorf("got %d bytes held with 32 MiB free, want some but less than 48 MiB", u.HeldBytes)
+	testutil.Eventually(t, "growth pauses", func() bool { return small.Usage().Degraded })
+	if u := small.Usage(); u.AllocatedBytes == 0 || u.AllocatedBytes >= 48<<20 {
+		t.Errorf("got %d bytes held with 32 MiB free, want some but less than 48 MiB", u.AllocatedBytes)
 	}
 
 	cfg.FreeMemory = func() (int64, error) { return 16 << 20, nil }
@@ -161,8 +161,8 @@ func TestGrowthWaitsForMemory(t *testing.T) {
 	if !strings.Contains(u.Reason, "lower the RAM budget or raise the memory limit") || u.State != tier.Ready {
 		t.Errorf("got state %v with reason %q, want ready with advice on the memory limit", u.State, u.Reason)
 	}
-	if u.HeldBytes >= u.BudgetBytes {
-		t.Errorf("got %d bytes held, want less than the budget of %d", u.HeldBytes, u.BudgetBytes)
+	if u.AllocatedBytes >= u.BudgetBytes {
+		t.Errorf("got %d bytes held, want less than the budget of %d", u.AllocatedBytes, u.BudgetBytes)
 	}
 
 	if _, err := a.Alloc("x", 4096, 1, tier.AnyNUMANode); err != nil {

@@ -61,8 +61,8 @@ func (s *sharedArena) store(tenant string, bytes uint32) error {
 	s.next++
 	for {
 		ref, err := s.Alloc(tenant, bytes, s.next, tier.AnyNUMANode)
-		if u := s.Usage(); u.HeldBytes > u.BudgetBytes {
-			s.t.Fatalf("held %d of %d bytes", u.HeldBytes, u.BudgetBytes)
+		if u := s.Usage(); u.AllocatedBytes > u.BudgetBytes {
+			s.t.Fatalf("held %d of %d bytes", u.AllocatedBytes, u.BudgetBytes)
 		}
 		if err == nil {
 			id := s.Slot(ref, bytes, 0).Extent
@@ -219,7 +219,7 @@ func TestPinnedRecalledMemoryIsReported(t *testing.T) {
 		for range 8 {
 			_ = s.fillTenant("b", 64<<10)
 		}
-		if u := s.Usage(); !u.Impaired || !strings.Contains(u.Reason, `leases or pins of tenant "a"`) {
+		if u := s.Usage(); !u.Degraded || !strings.Contains(u.Reason, `leases or pins of tenant "a"`) {
 			t.Errorf("usage does not name the holder: %+v", u)
 		}
 
@@ -227,7 +227,7 @@ func TestPinnedRecalledMemoryIsReported(t *testing.T) {
 			s.free(owner)
 		}
 		_ = s.fillTenant("b", 64<<10)
-		if u := s.Usage(); u.Impaired {
+		if u := s.Usage(); u.Degraded {
 			t.Errorf("still impaired: %s", u.Reason)
 		}
 	})
@@ -242,7 +242,7 @@ func TestKeptMemoryStaysCharged(t *testing.T) {
 				_ = s.fillTenant("a", 64<<10)
 
 				// Map all of a's extents, as its engine would.
-				held := s.HeldBy("a")
+				held := s.AllocatedBytesOf("a")
 				mapper := s.NewMapper("a")
 				extents, _ := mapper.Update()
 				var kept []*shm.Memory
@@ -268,10 +268,10 @@ func TestKeptMemoryStaysCharged(t *testing.T) {
 					}
 				}
 				s.checkStored("b", 7*mib, 8*mib) // its guarantee
-				if got := s.HeldBy("a"); got != held {
+				if got := s.AllocatedBytesOf("a"); got != held {
 					t.Errorf("a is charged %d bytes, but maps %d", got, held)
 				}
-				if u := s.Usage(); !u.Impaired || !strings.Contains(u.Reason, `tenant "a" still maps`) {
+				if u := s.Usage(); !u.Degraded || !strings.Contains(u.Reason, `tenant "a" still maps`) {
 					t.Errorf("usage does not name the holder: %+v", u)
 				}
 
@@ -282,7 +282,7 @@ func TestKeptMemoryStaysCharged(t *testing.T) {
 				}
 				_ = s.fillTenant("b", 64<<10)
 				s.checkStored("b", 30*mib, 34*mib)
-				if u := s.Usage(); u.Impaired {
+				if u := s.Usage(); u.Degraded {
 					t.Errorf("still impaired: %s", u.Reason)
 				}
 			})

@@ -28,7 +28,7 @@ func (s Subject) survivesRestart(t *testing.T) {
 		if n%2 == 0 {
 			// The update must survive, but must not bring back a page that is then freed.
 			p.Meta++
-			h.tier.(tier.Durable).UpdateMeta(tier.Page{ID: p.ID, Bytes: p.Bytes, Sum: p.Sum, Meta: p.Meta}, r)
+			h.tier.(tier.Durable).UpdateMeta(tier.Page{ID: p.ID, Bytes: p.Bytes, Checksum: p.Checksum, Meta: p.Meta}, r)
 		}
 		if n%3 == 0 {
 			h.tier.Free(r)

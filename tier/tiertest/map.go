@@ -147,9 +147,9 @@ func (m *Map) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) err
 	}
 
 	copy(dst, stored.bytes)
-	if sum := paging.Checksum(dst); sum != p.Sum {
-		if sum == stored.page.Sum {
-			return paging.ErrIdentity
+	if sum := paging.Checksum(dst); sum != p.Checksum {
+		if sum == stored.page.Checksum {
+			return paging.ErrWrongPage
 		}
 		return paging.ErrCorrupt
 	}
@@ -208,7 +208,7 @@ func (m *Map) Usage() tier.Usage {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return tier.Usage{
-		State: m.state, BudgetBytes: m.budget, HeldBytes: m.used, UsedBytes: m.used,
+		State: m.state, BudgetBytes: m.budget, AllocatedBytes: m.used, UsedBytes: m.used,
 		PageBytes: m.pageBytes, Pages: int64(len(m.pages)),
 	}
 }

@@ -48,11 +48,11 @@ func Identity(ns paging.NamespaceID, n uint64, b []byte) tier.Page {
 	var hash paging.BlockHash
 	binary.LittleEndian.PutUint64(hash[:], n)
 	return tier.Page{
-		ID:    paging.PageID{BlockID: paging.BlockID{Namespace: ns, Hash: hash}},
-		Key:   paging.StorageKey(ns, hash, 0),
-		Bytes: uint32(len(b)),
-		Sum:   paging.Checksum(b),
-		Meta:  n * 3,
+		ID:       paging.PageID{BlockID: paging.BlockID{Namespace: ns, Hash: hash}},
+		Key:      paging.StorageKey(ns, hash, 0),
+		Bytes:    uint32(len(b)),
+		Checksum: paging.Checksum(b),
+		Meta:     n * 3,
 	}
 }
 

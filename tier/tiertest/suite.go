@@ -116,8 +116,8 @@ func (h *harness) mustLoad(n uint64, p tier.Page, r tier.Ref) {
 func (h *harness) checkUsage(pages, pageBytes int64) {
 	h.t.Helper()
 	u := h.tier.Usage()
-	if u.PageBytes+u.InFlightBytes+u.DeadBytes > u.UsedBytes || u.UsedBytes > u.HeldBytes ||
-		u.HeldBytes > u.BudgetBytes {
+	if u.PageBytes+u.InFlightBytes+u.DeadBytes > u.UsedBytes || u.UsedBytes > u.AllocatedBytes ||
+		u.AllocatedBytes > u.BudgetBytes {
 		h.t.Errorf("usage violates its invariant: %+v", u)
 	}
 	if pages >= 0 && (u.Pages != pages || u.PageBytes != pageBytes) {
@@ -191,7 +191,7 @@ func (s Subject) wrongSum(t *testing.T) {
 	h := s.open(t)
 	p, r := h.mustStore(1, 10000)
 	wrong := p
-	wrong.Sum++
+	wrong.Checksum++
 	if err := h.tier.Load(t.Context(), wrong, r, make([]byte, p.Bytes)); !errors.Is(err, paging.ErrCorrupt) {
 		t.Errorf("load with another checksum: got %v, want %v", err, paging.ErrCorrupt)
 	}

@@ -41,7 +41,7 @@ func (c *Conn) Unary(ctx context.Context, op string, timeout time.Duration, do f
 
 	err := do(ctx)
 	c.activeRPCs.Add(-1)
-	if Responded(err) {
+	if IsNodeResponse(err) {
 		c.responses.Add(1)
 	}
 	if err == nil {
@@ -55,7 +55,7 @@ func (c *Conn) callError(ctx, breakerCtx context.Context, err error) error {
 	if cause := context.Cause(breakerCtx); cause != nil {
 		return cause
 	}
-	if ctx.Err() != nil && !Responded(err) {
+	if ctx.Err() != nil && !IsNodeResponse(err) {
 		return ContextError(ctx)
 	}
 	return c.checkAttachment(kvstatus.Err(err))
@@ -72,8 +72,8 @@ func (c *Conn) checkAttachment(err error) error {
 	return err
 }
 
-// Responded reports whether the result of an RPC proves that the node responded.
-func Responded(err error) bool {
+// IsNodeResponse reports whether the result of an RPC proves that the node responded.
+func IsNodeResponse(err error) bool {
 	switch status.Code(err) {
 	case codes.Canceled, codes.DeadlineExceeded, codes.Unavailable:
 		return false

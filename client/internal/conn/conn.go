@@ -125,7 +125,7 @@ func (c *Conn) ProbeAndMonitor(ctx context.Context, address string) error {
 		case err == nil:
 		case ctx.Err() != nil:
 			return fmt.Errorf("connect to %s: %w", address, errors.Join(paging.ErrUnavailable, ctx.Err()))
-		case !Responded(err) || errors.Is(sentinelErr, paging.ErrDenied):
+		case !IsNodeResponse(err) || errors.Is(sentinelErr, paging.ErrDenied):
 			return fmt.Errorf("connect to %s: %w", address, sentinelErr)
 		}
 

@@ -74,7 +74,7 @@ func (t *Transfer) Err(ctx context.Context, err error) error {
 		return ContextError(ctx)
 	case t.breakerCtx.Err() != nil:
 		return context.Cause(t.breakerCtx) //nolint:contextcheck // the breaker cancelled the stream
-	case !Responded(err) && !errors.Is(kvstatus.Err(err), paging.ErrUnavailable):
+	case !IsNodeResponse(err) && !errors.Is(kvstatus.Err(err), paging.ErrUnavailable):
 		return fmt.Errorf("no progress for %v: %w", t.idleTimeout, paging.ErrExpired)
 	}
 	return kvstatus.Err(err)

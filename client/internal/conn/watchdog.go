@@ -132,7 +132,7 @@ func (c *Conn) ping() {
 		defer c.pinging.Store(false)
 		ctx, cancel := context.WithTimeout(c.Ctx, c.opts.CallTimeout)
 		defer cancel()
-		if _, err := c.Pages.Renew(ctx, &kvtierv1.RenewRequest{}, grpc.WaitForReady(true)); Responded(err) {
+		if _, err := c.Pages.Renew(ctx, &kvtierv1.RenewRequest{}, grpc.WaitForReady(true)); IsNodeResponse(err) {
 			c.responses.Add(1)
 		}
 	})

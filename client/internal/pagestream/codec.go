@@ -140,7 +140,7 @@ func setChunkField(c *wire.Chunk, number protowire.Number, value uint64) error {
 	case wire.FieldPageBytes:
 		c.PageBytes = value
 	case wire.FieldChecksum:
-		c.Sum = value
+		c.Checksum = value
 	}
 	return nil
 }
@@ -240,7 +240,7 @@ func SendPage(transfer *conn.Transfer, stream grpc.ClientStream, block, part int
 				Part:      part,
 				Offset:    uint64(offset),
 				PageBytes: uint64(len(page)),
-				Sum:       sum,
+				Checksum:  sum,
 			},
 			data: page[offset:min(offset+wire.MaxChunkBytes, len(page))],
 		}

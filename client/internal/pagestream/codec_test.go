@@ -29,7 +29,7 @@ func TestMarshalMatchesProtobuf(t *testing.T) {
 	page := bytes.Repeat([]byte{1, 2, 3}, 5000)
 	for _, want := range []wire.Chunk{
 		{Bytes: uint64(len(page))},
-		{Block: 3, Part: 63, Offset: 1 << 20, PageBytes: 128 << 20, Bytes: uint64(len(page)), Sum: ^uint64(0)},
+		{Block: 3, Part: 63, Offset: 1 << 20, PageBytes: 128 << 20, Bytes: uint64(len(page)), Checksum: ^uint64(0)},
 	} {
 		b, err := pageCodec{}.Marshal(&outgoingChunk{Chunk: want, data: page})
 		if err != nil {
@@ -48,7 +48,7 @@ func TestMarshalMatchesProtobuf(t *testing.T) {
 			Offset:    c.GetOffset(),
 			PageBytes: c.GetPageBytes(),
 			Bytes:     uint64(len(c.GetData())),
-			Sum:       c.GetChecksum(),
+			Checksum:  c.GetChecksum(),
 		}
 
 		if got != want || !bytes.Equal(c.GetData(), page) {
@@ -114,7 +114,7 @@ func TestReceiverDecodesProtobuf(t *testing.T) {
 			}
 		}
 
-		if got := in.Pages[3]; !bytes.Equal(got.Data, page) || got.Sum != sum {
+		if got := in.Pages[3]; !bytes.Equal(got.Data, page) || got.Checksum != sum {
 			t.Errorf("frames of %d bytes: got a wrong page of %d bytes", frame, len(got.Data))
 		}
 	}
@@ -154,7 +154,7 @@ func FuzzReceiver(f *testing.F) {
 		}
 
 		for _, p := range in.Pages {
-			if p.Data != nil && paging.Checksum(p.Data) != p.Sum {
+			if p.Data != nil && paging.Checksum(p.Data) != p.Checksum {
 				t.Fatal("accepted a page with a wrong checksum")
 			}
 		}

@@ -18,23 +18,23 @@ import (
 
 // Page is a verified page in private memory.
 type Page struct {
-	Data []byte
-	Sum  uint64
+	Data     []byte
+	Checksum uint64
 }
 
 // Receiver assembles the pages of one ReadPages stream. A chunk that does not match the request
 // fails the stream. A page with a wrong checksum is left out.
 type Receiver struct {
 	// The request, set by the caller.
-	Layout  *paging.Layout
-	Parts   paging.PartSet
-	First   int // chain position of the first block
-	Blocks  int
-	SetMode bool                     // blocks are independent rather than a prefix
-	Alloc   func(size uint64) []byte // returns the buffer for one page
+	Layout     *paging.Layout
+	Parts      paging.PartSet
+	FirstBlock int // chain position of the first block
+	Blocks     int
+	SetMode    bool                     // blocks are independent rather than a prefix
+	Alloc      func(size uint64) []byte // returns the buffer for one page
 
 	// The result, complete once Receive has returned nil.
-	Usable        int
+	UsableBlocks  int
 	UsableTokens  int64
 	Rows          int // blocks that Pages covers
 	Tiers         []byte
@@ -85,7 +85,7 @@ func (in *Receiver) handleHeader(h *kvtierv1.ReadPagesHeader) error {
 			usable, len(h.GetTiers()), h.GetParts(), paging.ErrInvalid)
 	}
 
-	in.Usable = usable
+	in.UsableBlocks = usable
 	in.UsableTokens = int64(h.GetUsableTokens())
 	in.Rows = rows
 	in.Tiers = h.GetTiers()
@@ -107,7 +107,7 @@ func (in *Receiver) handleChunk(c *wire.Chunk, r io.Reader) error {
 		want := in.Layout.Parts[part].PageBytes
 		index := block*in.Parts.Len() + in.Parts.Column(part)
 		duplicate := in.Pages[index].Data != nil
-		inLayout := in.Layout.PagesAt(in.First+block, in.Parts).Has(part)
+		inLayout := in.Layout.PagesAt(in.FirstBlock+block, in.Parts).Has(part)
 		if c.PageBytes != want || duplicate || !inLayout {
 			return fmt.Errorf("unexpected or duplicate page of %d bytes for block %d part %d: %w",
 				c.PageBytes, block, part, paging.ErrInvalid)
@@ -140,8 +140,8 @@ func (in *Receiver) handleChunk(c *wire.Chunk, r io.Reader) error {
 	}
 
 	// The page is complete. Keep it only if its checksum matches.
-	if sum := in.sum.Sum64(); sum == c.Sum {
-		in.Pages[in.index] = Page{Data: in.page, Sum: sum}
+	if sum := in.sum.Sum64(); sum == c.Checksum {
+		in.Pages[in.index] = Page{Data: in.page, Checksum: sum}
 		in.ReceivedPages++
 		in.ReceivedBytes += int64(in.received)
 	} else {
@@ -157,11 +157,11 @@ func (in *Receiver) finish() error {
 		return fmt.Errorf("stream ended inside the page of block %d part %d: %w", in.block, in.part, paging.ErrInvalid)
 	}
 	if in.SetMode {
-		in.Usable = 0
+		in.UsableBlocks = 0
 		for row := range in.Rows {
 			have := in.receivedParts(row)
-			if !have.IsEmpty() && have.Contains(in.Layout.PagesAt(in.First+row, in.Parts)) {
-				in.Usable++
+			if !have.IsEmpty() && have.Contains(in.Layout.PagesAt(in.FirstBlock+row, in.Parts)) {
+				in.UsableBlocks++
 			}
 		}
 		return nil
@@ -169,8 +169,13 @@ func (in *Receiver) finish() error {
 
 	// A shorter prefix may need sliding-window pages that were not sent, so recompute it from the
 	// layout.
-	if usable := in.Layout.UsablePrefix(in.First, in.Usable, in.Parts, in.receivedParts); usable < in.Usable {
-		in.Usable = usable
+	if usable := in.Layout.UsablePrefix(
+		in.FirstBlock,
+		in.UsableBlocks,
+		in.Parts,
+		in.receivedParts,
+	); usable < in.UsableBlocks {
+		in.UsableBlocks = usable
 		in.Rows = usable
 		in.UsableTokens = int64(usable) * int64(in.Layout.BlockTokens)
 		in.Tiers = in.Tiers[:min(usable, len(in.Tiers))]

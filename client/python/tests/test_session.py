@@ -74,7 +74,7 @@ def test_migration_during_appends(nodes: Nodes) -> None:
 
         # An explicit migration pins the session, so opening it cannot move it back.
         with pytest.raises(kvtier.MovedError, match="pinned"):
-            kvtier.Session(source, "s", ns, bring=True)
+            kvtier.Session(source, "s", ns, migrate_here=True)
         kvtier.close_session(target, "s")
 
 

@@ -332,7 +332,7 @@ def test_request_without_bring_appends_at_owner(nodes: Nodes, engines) -> None:
     second_engine.request(SessionParams("talk"), hashes[:10]).end()
     second_engine.wait_for_blocks("talk", 10)
     eventually("the session to replicate", lambda: first_engine.blocks("talk") == 10)
-    first_engine.request(SessionParams("talk", bring=False), hashes[:15]).end()
+    first_engine.request(SessionParams("talk", migrate_here=False), hashes[:15]).end()
     second_engine.wait_for_blocks("talk", 15)
     assert owner_and_epoch(second_engine) == ("second", 1)
 
@@ -433,7 +433,7 @@ def test_concurrent_sessions_are_bounded(nodes: Nodes, engines, monkeypatch: pyt
         {"session": "s", "priority": True},
         {"session": "s", "ttl": -1},
         {"session": "s", "ttl": "60"},
-        {"session": "s", "bring": 1},
+        {"session": "s", "migrate_here": 1},
     ],
 )
 def test_invalid_session_params(value: object) -> None:
@@ -446,4 +446,6 @@ def test_valid_session_params() -> None:
     assert SessionParams.parse({}) is None
     assert SessionParams.parse({"session": "s"}) == SessionParams("s")
     assert SessionParams.parse({"session": "s", "priority": 70, "ttl": 3600}) == SessionParams("s", RETENTION)
-    assert SessionParams.parse({"priority": 1, "bring": False}) == SessionParams("", kvtier.Retention(1), bring=False)
+    assert SessionParams.parse({"priority": 1, "migrate_here": False}) == SessionParams(
+        "", kvtier.Retention(1), migrate_here=False
+    )

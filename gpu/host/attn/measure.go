@@ -10,9 +10,9 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 )
 
-// Measurement configures Measure. The shape is fixed: 4096 tokens, 32 query heads, 8 KV heads of
+// MeasureConfig configures Measure. The shape is fixed: 4096 tokens, 32 query heads, 8 KV heads of
 // dimension 128, and 64-token NHD pages in random order.
-type Measurement struct {
+type MeasureConfig struct {
 	Type    gpu.DType
 	Threads int
 	// MemoryBytes is the pool size. It should be several times the last-level cache.
@@ -23,18 +23,18 @@ type Measurement struct {
 	Rounds int
 }
 
-// Measured is the result of Measure.
-type Measured struct {
-	Type            gpu.DType
-	ISA             ISA
-	Threads         int
-	Sequences       int
-	MemoryBytes     int64         // actual size of the pool
-	BytesPerSec     float64       // K and V bytes read by attention
-	ReadBytesPerSec float64       // baseline: a sequential read with the same threads
-	Ratio           float64       // BytesPerSec / ReadBytesPerSec
-	RelErr          float64       // error of one sequence against float64
-	PerSequence     time.Duration // decode time of one sequence by one thread
+// MeasureResult is the result of Measure.
+type MeasureResult struct {
+	Type               gpu.DType
+	ISA                ISA
+	Threads            int
+	Sequences          int
+	MemoryBytes        int64         // actual size of the pool
+	BytesPerSecond     float64       // K and V bytes read by attention
+	ReadBytesPerSecond float64       // baseline: a sequential read with the same threads
+	Ratio              float64       // BytesPerSecond / ReadBytesPerSecond
+	RelErr             float64       // error of one sequence against float64
+	PerSequence        time.Duration // decode time of one sequence by one thread
 }
 
 const (
@@ -47,10 +47,10 @@ const (
 
 // Measure compares decode attention with the bandwidth of the memory it reads. It allocates
 // m.MemoryBytes and ends early with ctx.
-func Measure(ctx context.Context, m Measurement) (Measured, error) {
+func Measure(ctx context.Context, m MeasureConfig) (MeasureResult, error) {
 	layout := gpu.NHD(m.Type, measurePage, measureKVHeads, measureDim)
 	if err := layout.Validate(); err != nil {
-		return Measured{}, fmt.Errorf("measure attention: %w", err)
+		return MeasureResult{}, fmt.Errorf("measure attention: %w", err)
 	}
 
 	perSeq := measureTokens / measurePage
@@ -83,7 +83,7 @@ func Measure(ctx context.Context, m Measurement) (Measured, error) {
 	fill(r, m.Type, pool)
 
 	// Alternate between the baseline and the kernel, so that both see the same machine load.
-	res := Measured{
+	res := MeasureResult{
 		Type:        m.Type,
 		ISA:         Supported()[0],
 		Threads:     m.Threads,
@@ -94,7 +94,7 @@ func Measure(ctx context.Context, m Measurement) (Measured, error) {
 	decode := make(bestTimes, sequences/m.Threads)
 	for range m.Rounds {
 		if err := ctx.Err(); err != nil {
-			return Measured{}, fmt.Errorf("measure attention: %w", err)
+			return MeasureResult{}, fmt.Errorf("measure attention: %w", err)
 		}
 
 		read.time(func(i int) {
@@ -110,9 +110,9 @@ func Measure(ctx context.Context, m Measurement) (Measured, error) {
 		})
 	}
 
-	res.BytesPerSec = float64(a.KVBytes()) / decode.best().Seconds()
-	res.ReadBytesPerSec = float64(len(pool)) / read.best().Seconds()
-	res.Ratio = res.BytesPerSec / res.ReadBytesPerSec
+	res.BytesPerSecond = float64(a.KVBytes()) / decode.best().Seconds()
+	res.ReadBytesPerSecond = float64(len(pool)) / read.best().Seconds()
+	res.Ratio = res.BytesPerSecond / res.ReadBytesPerSecond
 	res.PerSequence = decode.best() / time.Duration(len(decode))
 	firstSequence := *a
 	firstSequence.SeqLens = a.SeqLens[:1]

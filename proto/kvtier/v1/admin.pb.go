@@ -3689,8 +3689,8 @@ func (x *PlannedStep) GetNvmeBytes() uint64 {
 	return 0
 }
 
-// PlanUnplaced is something that a plan cannot place.
-type PlanUnplaced struct {
+// UnplacedData is something that a plan cannot place.
+type UnplacedData struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Session, as "tenant/name". Empty: blocks outside any session or, with 0 bytes, an excluded
 	// node.
@@ -3705,20 +3705,20 @@ type PlanUnplaced struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *PlanUnplaced) Reset() {
-	*x = PlanUnplaced{}
+func (x *UnplacedData) Reset() {
+	*x = UnplacedData{}
 	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *PlanUnplaced) String() string {
+func (x *UnplacedData) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*PlanUnplaced) ProtoMessage() {}
+func (*UnplacedData) ProtoMessage() {}
 
-func (x *PlanUnplaced) ProtoReflect() protoreflect.Message {
+func (x *UnplacedData) ProtoReflect() protoreflect.Message {
 	mi := &file_kvtier_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3730,33 +3730,33 @@ func (x *PlanUnplaced) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use PlanUnplaced.ProtoReflect.Descriptor instead.
-func (*PlanUnplaced) Descriptor() ([]byte, []int) {
+// Deprecated: Use UnplacedData.ProtoReflect.Descriptor instead.
+func (*UnplacedData) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
-func (x *PlanUnplaced) GetSession() string {
+func (x *UnplacedData) GetSession() string {
 	if x != nil {
 		return x.Session
 	}
 	return ""
 }
 
-func (x *PlanUnplaced) GetNode() []byte {
+func (x *UnplacedData) GetNode() []byte {
 	if x != nil {
 		return x.Node
 	}
 	return nil
 }
 
-func (x *PlanUnplaced) GetBytes() uint64 {
+func (x *UnplacedData) GetBytes() uint64 {
 	if x != nil {
 		return x.Bytes
 	}
 	return 0
 }
 
-func (x *PlanUnplaced) GetReason() string {
+func (x *UnplacedData) GetReason() string {
 	if x != nil {
 		return x.Reason
 	}
@@ -3769,7 +3769,7 @@ type PlanProposal struct {
 	// Its steps, in order.
 	Steps []*PlannedStep `protobuf:"bytes,1,rep,name=steps,proto3" json:"steps,omitempty"`
 	// What it cannot move.
-	Unplaced []*PlanUnplaced `protobuf:"bytes,2,rep,name=unplaced,proto3" json:"unplaced,omitempty"`
+	Unplaced []*UnplacedData `protobuf:"bytes,2,rep,name=unplaced,proto3" json:"unplaced,omitempty"`
 	// The plan was truncated by a limit, so another one is needed afterwards.
 	More bool `protobuf:"varint,3,opt,name=more,proto3" json:"more,omitempty"`
 	// Bytes that are copied.
@@ -3817,7 +3817,7 @@ func (x *PlanProposal) GetSteps() []*PlannedStep {
 	return nil
 }
 
-func (x *PlanProposal) GetUnplaced() []*PlanUnplaced {
+func (x *PlanProposal) GetUnplaced() []*UnplacedData {
 	if x != nil {
 		return x.Unplaced
 	}
@@ -6449,14 +6449,14 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\tram_bytes\x18\x03 \x01(\x04R\bramBytes\x12\x1d\n" +
 	"\n" +
 	"nvme_bytes\x18\x04 \x01(\x04R\tnvmeBytes\"j\n" +
-	"\fPlanUnplaced\x12\x18\n" +
+	"\fUnplacedData\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\fR\x04node\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x16\n" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\"\xd2\x01\n" +
 	"\fPlanProposal\x12,\n" +
 	"\x05steps\x18\x01 \x03(\v2\x16.kvtier.v1.PlannedStepR\x05steps\x123\n" +
-	"\bunplaced\x18\x02 \x03(\v2\x17.kvtier.v1.PlanUnplacedR\bunplaced\x12\x12\n" +
+	"\bunplaced\x18\x02 \x03(\v2\x17.kvtier.v1.UnplacedDataR\bunplaced\x12\x12\n" +
 	"\x04more\x18\x03 \x01(\bR\x04more\x12\x14\n" +
 	"\x05bytes\x18\x04 \x01(\x04R\x05bytes\x125\n" +
 	"\bexpected\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\bexpected\"\xcb\x01\n" +
@@ -6723,7 +6723,7 @@ var file_kvtier_v1_admin_proto_goTypes = []any{
 	(*RestoreSnapshotRequest)(nil),  // 40: kvtier.v1.RestoreSnapshotRequest
 	(*RestoreSnapshotResponse)(nil), // 41: kvtier.v1.RestoreSnapshotResponse
 	(*PlannedStep)(nil),             // 42: kvtier.v1.PlannedStep
-	(*PlanUnplaced)(nil),            // 43: kvtier.v1.PlanUnplaced
+	(*UnplacedData)(nil),            // 43: kvtier.v1.UnplacedData
 	(*PlanProposal)(nil),            // 44: kvtier.v1.PlanProposal
 	(*PlanProgress)(nil),            // 45: kvtier.v1.PlanProgress
 	(*PlanStatus)(nil),              // 46: kvtier.v1.PlanStatus
@@ -6821,7 +6821,7 @@ var file_kvtier_v1_admin_proto_depIdxs = []int32{
 	88,  // 43: kvtier.v1.PromptMiss.reason:type_name -> kvtier.v1.Reason
 	89,  // 44: kvtier.v1.PlannedStep.step:type_name -> kvtier.v1.PlanStep
 	42,  // 45: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
-	43,  // 46: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.PlanUnplaced
+	43,  // 46: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.UnplacedData
 	86,  // 47: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
 	86,  // 48: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
 	90,  // 49: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord

@@ -2037,7 +2037,7 @@ func (x *ResolveEventHashesResponse) GetBlockHashes() []byte {
 type SessionUsage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Usage per tier. Each block counts towards the fastest tier that holds it.
-	Tiers []*TierAmount `protobuf:"bytes,1,rep,name=tiers,proto3" json:"tiers,omitempty"`
+	Tiers []*TierUsage `protobuf:"bytes,1,rep,name=tiers,proto3" json:"tiers,omitempty"`
 	// Blocks that are in no tier.
 	AbsentBlocks uint64 `protobuf:"varint,2,opt,name=absent_blocks,json=absentBlocks,proto3" json:"absent_blocks,omitempty"`
 	// Whether the receiver owns the session. If not, the other fields are empty.
@@ -2078,7 +2078,7 @@ func (*SessionUsage) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{35}
 }
 
-func (x *SessionUsage) GetTiers() []*TierAmount {
+func (x *SessionUsage) GetTiers() []*TierUsage {
 	if x != nil {
 		return x.Tiers
 	}
@@ -2541,9 +2541,9 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fevent_hashes\x18\x02 \x03(\x06R\veventHashes\"?\n" +
 	"\x1aResolveEventHashesResponse\x12!\n" +
-	"\fblock_hashes\x18\x01 \x01(\fR\vblockHashes\"\xb2\x01\n" +
-	"\fSessionUsage\x12+\n" +
-	"\x05tiers\x18\x01 \x03(\v2\x15.kvtier.v1.TierAmountR\x05tiers\x12#\n" +
+	"\fblock_hashes\x18\x01 \x01(\fR\vblockHashes\"\xb1\x01\n" +
+	"\fSessionUsage\x12*\n" +
+	"\x05tiers\x18\x01 \x03(\v2\x14.kvtier.v1.TierUsageR\x05tiers\x12#\n" +
 	"\rabsent_blocks\x18\x02 \x01(\x04R\fabsentBlocks\x12\x14\n" +
 	"\x05known\x18\x03 \x01(\bR\x05known\x12:\n" +
 	"\tmigration\x18\x04 \x01(\v2\x1c.kvtier.v1.MigrationProgressR\tmigration\"\xaa\x01\n" +
@@ -2662,7 +2662,7 @@ var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*SessionChain)(nil),               // 42: kvtier.v1.SessionChain
 	(*SessionRecord)(nil),              // 43: kvtier.v1.SessionRecord
 	(*EngineInstance)(nil),             // 44: kvtier.v1.EngineInstance
-	(*TierAmount)(nil),                 // 45: kvtier.v1.TierAmount
+	(*TierUsage)(nil),                  // 45: kvtier.v1.TierUsage
 	(*MigrationProgress)(nil),          // 46: kvtier.v1.MigrationProgress
 	(*PurgeRecord)(nil),                // 47: kvtier.v1.PurgeRecord
 	(*NodePurgeStatus)(nil),            // 48: kvtier.v1.NodePurgeStatus
@@ -2705,7 +2705,7 @@ var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	38, // 10: kvtier.v1.EvacuateRequest.targets:type_name -> kvtier.v1.EvacuateTarget
 	38, // 11: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
 	44, // 12: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
-	45, // 13: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierAmount
+	45, // 13: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierUsage
 	46, // 14: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
 	41, // 15: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
 	47, // 16: kvtier.v1.GetLocalPurgesResponse.purges:type_name -> kvtier.v1.PurgeRecord

@@ -126,7 +126,7 @@ type SessionInfo struct {
 	BackupName string `protobuf:"bytes,20,opt,name=backup_name,json=backupName,proto3" json:"backup_name,omitempty"`
 	// Usage on the owner, counting each block in its fastest tier. Empty: not requested, or no
 	// response.
-	AtOwner []*TierAmount `protobuf:"bytes,21,rep,name=at_owner,json=atOwner,proto3" json:"at_owner,omitempty"`
+	AtOwner []*TierUsage `protobuf:"bytes,21,rep,name=at_owner,json=atOwner,proto3" json:"at_owner,omitempty"`
 	// Blocks that the owner does not have now. Valid with at_owner.
 	AbsentBlocks uint64 `protobuf:"varint,22,opt,name=absent_blocks,json=absentBlocks,proto3" json:"absent_blocks,omitempty"`
 	// Progress of the running migration. Like at_owner, it is only set on request.
@@ -308,7 +308,7 @@ func (x *SessionInfo) GetBackupName() string {
 	return ""
 }
 
-func (x *SessionInfo) GetAtOwner() []*TierAmount {
+func (x *SessionInfo) GetAtOwner() []*TierUsage {
 	if x != nil {
 		return x.AtOwner
 	}
@@ -336,8 +336,8 @@ func (x *SessionInfo) GetPinned() bool {
 	return false
 }
 
-// TierAmount is an amount of data in one tier.
-type TierAmount struct {
+// TierUsage is an amount of data in one tier.
+type TierUsage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The tier.
 	Tier Tier `protobuf:"varint,1,opt,name=tier,proto3,enum=kvtier.v1.Tier" json:"tier,omitempty"`
@@ -349,20 +349,20 @@ type TierAmount struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *TierAmount) Reset() {
-	*x = TierAmount{}
+func (x *TierUsage) Reset() {
+	*x = TierUsage{}
 	mi := &file_kvtier_v1_sessions_proto_msgTypes[1]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *TierAmount) String() string {
+func (x *TierUsage) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*TierAmount) ProtoMessage() {}
+func (*TierUsage) ProtoMessage() {}
 
-func (x *TierAmount) ProtoReflect() protoreflect.Message {
+func (x *TierUsage) ProtoReflect() protoreflect.Message {
 	mi := &file_kvtier_v1_sessions_proto_msgTypes[1]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -374,26 +374,26 @@ func (x *TierAmount) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use TierAmount.ProtoReflect.Descriptor instead.
-func (*TierAmount) Descriptor() ([]byte, []int) {
+// Deprecated: Use TierUsage.ProtoReflect.Descriptor instead.
+func (*TierUsage) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{1}
 }
 
-func (x *TierAmount) GetTier() Tier {
+func (x *TierUsage) GetTier() Tier {
 	if x != nil {
 		return x.Tier
 	}
 	return Tier_TIER_UNSPECIFIED
 }
 
-func (x *TierAmount) GetBlocks() uint64 {
+func (x *TierUsage) GetBlocks() uint64 {
 	if x != nil {
 		return x.Blocks
 	}
 	return 0
 }
 
-func (x *TierAmount) GetBytes() uint64 {
+func (x *TierUsage) GetBytes() uint64 {
 	if x != nil {
 		return x.Bytes
 	}
@@ -840,7 +840,7 @@ type GetSessionResponse struct {
 	// The requested block hashes, 32 bytes each.
 	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// With placement: runs of blocks with the same locations, in order.
-	Runs          []*SessionRun `protobuf:"bytes,3,rep,name=runs,proto3" json:"runs,omitempty"`
+	Runs          []*BlockRange `protobuf:"bytes,3,rep,name=runs,proto3" json:"runs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -889,15 +889,15 @@ func (x *GetSessionResponse) GetBlockHashes() []byte {
 	return nil
 }
 
-func (x *GetSessionResponse) GetRuns() []*SessionRun {
+func (x *GetSessionResponse) GetRuns() []*BlockRange {
 	if x != nil {
 		return x.Runs
 	}
 	return nil
 }
 
-// SessionRun is a run of consecutive blocks with the same locations.
-type SessionRun struct {
+// BlockRange is a run of consecutive blocks with the same locations.
+type BlockRange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// First block.
 	FirstBlock uint64 `protobuf:"varint,1,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
@@ -909,20 +909,20 @@ type SessionRun struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *SessionRun) Reset() {
-	*x = SessionRun{}
+func (x *BlockRange) Reset() {
+	*x = BlockRange{}
 	mi := &file_kvtier_v1_sessions_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *SessionRun) String() string {
+func (x *BlockRange) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*SessionRun) ProtoMessage() {}
+func (*BlockRange) ProtoMessage() {}
 
-func (x *SessionRun) ProtoReflect() protoreflect.Message {
+func (x *BlockRange) ProtoReflect() protoreflect.Message {
 	mi := &file_kvtier_v1_sessions_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -934,26 +934,26 @@ func (x *SessionRun) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use SessionRun.ProtoReflect.Descriptor instead.
-func (*SessionRun) Descriptor() ([]byte, []int) {
+// Deprecated: Use BlockRange.ProtoReflect.Descriptor instead.
+func (*BlockRange) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{8}
 }
 
-func (x *SessionRun) GetFirstBlock() uint64 {
+func (x *BlockRange) GetFirstBlock() uint64 {
 	if x != nil {
 		return x.FirstBlock
 	}
 	return 0
 }
 
-func (x *SessionRun) GetBlocks() uint64 {
+func (x *BlockRange) GetBlocks() uint64 {
 	if x != nil {
 		return x.Blocks
 	}
 	return 0
 }
 
-func (x *SessionRun) GetLocations() []string {
+func (x *BlockRange) GetLocations() []string {
 	if x != nil {
 		return x.Locations
 	}
@@ -2168,7 +2168,7 @@ var File_kvtier_v1_sessions_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\n" +
-	"\x18kvtier/v1/sessions.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/pages.proto\x1a\x15kvtier/v1/types.proto\"\xb6\x06\n" +
+	"\x18kvtier/v1/sessions.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/pages.proto\x1a\x15kvtier/v1/types.proto\"\xb5\x06\n" +
 	"\vSessionInfo\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12!\n" +
@@ -2195,13 +2195,12 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"migrations\x12\x19\n" +
 	"\bowner_up\x18\x13 \x01(\bR\aownerUp\x12\x1f\n" +
 	"\vbackup_name\x18\x14 \x01(\tR\n" +
-	"backupName\x120\n" +
-	"\bat_owner\x18\x15 \x03(\v2\x15.kvtier.v1.TierAmountR\aatOwner\x12#\n" +
+	"backupName\x12/\n" +
+	"\bat_owner\x18\x15 \x03(\v2\x14.kvtier.v1.TierUsageR\aatOwner\x12#\n" +
 	"\rabsent_blocks\x18\x16 \x01(\x04R\fabsentBlocks\x12:\n" +
 	"\tmigration\x18\x17 \x01(\v2\x1c.kvtier.v1.MigrationProgressR\tmigration\x12\x16\n" +
-	"\x06pinned\x18\x18 \x01(\bR\x06pinned\"_\n" +
-	"\n" +
-	"TierAmount\x12#\n" +
+	"\x06pinned\x18\x18 \x01(\bR\x06pinned\"^\n" +
+	"\tTierUsage\x12#\n" +
 	"\x04tier\x18\x01 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x16\n" +
 	"\x06blocks\x18\x02 \x01(\x04R\x06blocks\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xc4\x02\n" +
@@ -2246,9 +2245,9 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\x12GetSessionResponse\x120\n" +
 	"\asession\x18\x01 \x01(\v2\x16.kvtier.v1.SessionInfoR\asession\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12)\n" +
-	"\x04runs\x18\x03 \x03(\v2\x15.kvtier.v1.SessionRunR\x04runs\"c\n" +
+	"\x04runs\x18\x03 \x03(\v2\x15.kvtier.v1.BlockRangeR\x04runs\"c\n" +
 	"\n" +
-	"SessionRun\x12\x1f\n" +
+	"BlockRange\x12\x1f\n" +
 	"\vfirst_block\x18\x01 \x01(\x04R\n" +
 	"firstBlock\x12\x16\n" +
 	"\x06blocks\x18\x02 \x01(\x04R\x06blocks\x12\x1c\n" +
@@ -2375,14 +2374,14 @@ var file_kvtier_v1_sessions_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
 var file_kvtier_v1_sessions_proto_goTypes = []any{
 	(Elsewhere)(0),                  // 0: kvtier.v1.Elsewhere
 	(*SessionInfo)(nil),             // 1: kvtier.v1.SessionInfo
-	(*TierAmount)(nil),              // 2: kvtier.v1.TierAmount
+	(*TierUsage)(nil),               // 2: kvtier.v1.TierUsage
 	(*OpenSessionRequest)(nil),      // 3: kvtier.v1.OpenSessionRequest
 	(*OpenSessionResponse)(nil),     // 4: kvtier.v1.OpenSessionResponse
 	(*AppendSessionRequest)(nil),    // 5: kvtier.v1.AppendSessionRequest
 	(*AppendSessionResponse)(nil),   // 6: kvtier.v1.AppendSessionResponse
 	(*GetSessionRequest)(nil),       // 7: kvtier.v1.GetSessionRequest
 	(*GetSessionResponse)(nil),      // 8: kvtier.v1.GetSessionResponse
-	(*SessionRun)(nil),              // 9: kvtier.v1.SessionRun
+	(*BlockRange)(nil),              // 9: kvtier.v1.BlockRange
 	(*ListSessionsRequest)(nil),     // 10: kvtier.v1.ListSessionsRequest
 	(*ListSessionsResponse)(nil),    // 11: kvtier.v1.ListSessionsResponse
 	(*ShareSessionRequest)(nil),     // 12: kvtier.v1.ShareSessionRequest
@@ -2411,14 +2410,14 @@ var file_kvtier_v1_sessions_proto_depIdxs = []int32{
 	27, // 1: kvtier.v1.SessionInfo.retention:type_name -> kvtier.v1.Retention
 	28, // 2: kvtier.v1.SessionInfo.idle:type_name -> google.protobuf.Duration
 	29, // 3: kvtier.v1.SessionInfo.opened:type_name -> google.protobuf.Timestamp
-	2,  // 4: kvtier.v1.SessionInfo.at_owner:type_name -> kvtier.v1.TierAmount
+	2,  // 4: kvtier.v1.SessionInfo.at_owner:type_name -> kvtier.v1.TierUsage
 	23, // 5: kvtier.v1.SessionInfo.migration:type_name -> kvtier.v1.MigrationProgress
-	30, // 6: kvtier.v1.TierAmount.tier:type_name -> kvtier.v1.Tier
+	30, // 6: kvtier.v1.TierUsage.tier:type_name -> kvtier.v1.Tier
 	27, // 7: kvtier.v1.OpenSessionRequest.retention:type_name -> kvtier.v1.Retention
 	0,  // 8: kvtier.v1.OpenSessionRequest.elsewhere:type_name -> kvtier.v1.Elsewhere
 	1,  // 9: kvtier.v1.OpenSessionResponse.session:type_name -> kvtier.v1.SessionInfo
 	1,  // 10: kvtier.v1.GetSessionResponse.session:type_name -> kvtier.v1.SessionInfo
-	9,  // 11: kvtier.v1.GetSessionResponse.runs:type_name -> kvtier.v1.SessionRun
+	9,  // 11: kvtier.v1.GetSessionResponse.runs:type_name -> kvtier.v1.BlockRange
 	26, // 12: kvtier.v1.ListSessionsRequest.state:type_name -> kvtier.v1.SessionState
 	28, // 13: kvtier.v1.ListSessionsRequest.idle:type_name -> google.protobuf.Duration
 	1,  // 14: kvtier.v1.ListSessionsResponse.sessions:type_name -> kvtier.v1.SessionInfo

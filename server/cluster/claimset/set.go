@@ -14,14 +14,14 @@ import (
 // Rank orders the blocks of one tenant from cold to hot.
 type Rank struct {
 	Tenant   uint32 // a small number, used as a slice index
-	Used     uint32 // time of the last use
+	LastUsed uint32 // time of the last use
 	Batch    uint32 // orders uses at the same time; higher is later
 	Position uint32 // in the chain; a block is useless without those before it
 }
 
 func (r Rank) colderThan(other Rank) bool {
 	return cmp.Or(
-		cmp.Compare(r.Used, other.Used),
+		cmp.Compare(r.LastUsed, other.LastUsed),
 		cmp.Compare(r.Batch, other.Batch),
 		cmp.Compare(other.Position, r.Position),
 	) < 0
@@ -95,7 +95,7 @@ func (s *Set) Coldest() Cutoffs {
 	coldest := Cutoffs{}
 	for tenant, members := range s.tenants {
 		if members.Len() > 0 {
-			coldest[uint32(tenant)] = members.entries[0].rank.Used
+			coldest[uint32(tenant)] = members.entries[0].rank.LastUsed
 		}
 	}
 	return coldest
@@ -189,20 +189,20 @@ func (s *Set) trim(grown *rankHeap) {
 	}
 }
 
-// Census totals the costs of blocks by tenant and time of last use.
-type Census map[uint32]map[uint32]int64
+// Histogram totals the costs of blocks by tenant and time of last use.
+type Histogram map[uint32]map[uint32]int64
 
 // Add counts a block.
-func (c Census) Add(rank Rank, cost int64) {
+func (c Histogram) Add(rank Rank, cost int64) {
 	if c[rank.Tenant] == nil {
 		c[rank.Tenant] = map[uint32]int64{}
 	}
-	c[rank.Tenant][rank.Used] += cost
+	c[rank.Tenant][rank.LastUsed] += cost
 }
 
 // Cutoffs returns the times of last use below which no block would stay in a Set with the given
 // limit. It omits the tenants whose blocks all fit.
-func (c Census) Cutoffs(limit int64) Cutoffs {
+func (c Histogram) Cutoffs(limit int64) Cutoffs {
 	totals := map[uint32]int64{}
 	for tenant, costs := range c {
 		for _, cost := range costs {

@@ -18,17 +18,17 @@ func TestColdestMembersAreReleased(t *testing.T) {
 		member   bool   // expected result of Offer
 		released string // expected keys released by this step
 	}{
-		{'a', Rank{Used: 1}, 1, true, ""},
-		{'b', Rank{Used: 1, Position: 1}, 1, true, ""},
-		{'c', Rank{Used: 2}, 2, true, ""},
-		{'d', Rank{Used: 1, Position: 1}, 1, false, ""},           // a tie displaces nothing
-		{'e', Rank{Used: 1, Batch: 1, Position: 9}, 1, true, "b"}, // the later block of a chain goes first
-		{'a', Rank{Used: 5}, 1, true, ""},
-		{'a', Rank{Used: 1}, 1, true, ""}, // an outdated rank is ignored
-		{'f', Rank{Used: 3}, 2, true, "ec"},
-		{'g', Rank{Used: 9}, 5, false, ""}, // larger than the limit
-		{'a', Rank{Used: 5}, 3, true, "f"},
-		{'h', Rank{Used: 1}, 1, true, ""},
+		{'a', Rank{LastUsed: 1}, 1, true, ""},
+		{'b', Rank{LastUsed: 1, Position: 1}, 1, true, ""},
+		{'c', Rank{LastUsed: 2}, 2, true, ""},
+		{'d', Rank{LastUsed: 1, Position: 1}, 1, false, ""},           // a tie displaces nothing
+		{'e', Rank{LastUsed: 1, Batch: 1, Position: 9}, 1, true, "b"}, // the later block of a chain goes first
+		{'a', Rank{LastUsed: 5}, 1, true, ""},
+		{'a', Rank{LastUsed: 1}, 1, true, ""}, // an outdated rank is ignored
+		{'f', Rank{LastUsed: 3}, 2, true, "ec"},
+		{'g', Rank{LastUsed: 9}, 5, false, ""}, // larger than the limit
+		{'a', Rank{LastUsed: 5}, 3, true, "f"},
+		{'h', Rank{LastUsed: 1}, 1, true, ""},
 	} {
 		released = ""
 		got := s.Offer(placement.BlockKey{step.key}, step.rank, step.cost)
@@ -49,10 +49,10 @@ func TestColdestMembersAreReleased(t *testing.T) {
 
 // A tenant with many hot blocks gets no more than an equal share of what smaller tenants leave.
 func TestBusyTenantKeepsToAnEqualShare(t *testing.T) {
-	s, census := New(100, func(placement.BlockKey) {}), Census{}
+	s, census := New(100, func(placement.BlockKey) {}), Histogram{}
 	offer := func(tenant uint32, from, blocks int) {
 		for used := from; used < from+blocks; used++ {
-			rank := Rank{Tenant: tenant, Used: uint32(used)}
+			rank := Rank{Tenant: tenant, LastUsed: uint32(used)}
 			s.Offer(placement.BlockKey{byte(tenant), byte(used)}, rank, 1)
 			census.Add(rank, 1)
 		}

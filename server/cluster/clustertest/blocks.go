@@ -36,10 +36,10 @@ func (n *Node) Write(hashes []paging.BlockHash, first int, contents func(paging.
 	ctx := context.Background()
 	for chunk := range slices.Chunk(hashes, 256) {
 		req := tier.ReserveRequest{
-			Namespace: n.env.NamespaceID,
-			Hashes:    chunk,
-			First:     first,
-			Deadline:  time.Now().Add(time.Minute),
+			Namespace:  n.env.NamespaceID,
+			Hashes:     chunk,
+			FirstBlock: first,
+			Deadline:   time.Now().Add(time.Minute),
 		}
 
 		first += len(chunk)
@@ -90,18 +90,18 @@ func (n *Node) Read(hashes []paging.BlockHash) int {
 	pinned := n.Pin(hashes)
 	defer pinned.Release()
 
-	for row := range pinned.Usable {
+	for row := range pinned.UsableBlocks {
 		if got := pinned.Page(row, 0); got != nil && !bytes.Equal(got, Page(n.env.NamespaceID, hashes[row])) {
 			n.env.T.Errorf("node %d: block %d has wrong bytes", n.Index, row)
 		}
 	}
-	return pinned.Usable
+	return pinned.UsableBlocks
 }
 
 // ReadLocal is like Read, but stops at the first block that the node does not hold itself.
 func (n *Node) ReadLocal(hashes []paging.BlockHash) int {
 	n.env.T.Helper()
-	held, _, err := n.Tiers.Held(n.env.NamespaceID, hashes, paging.PartSet{})
+	held, _, err := n.Tiers.StoredParts(n.env.NamespaceID, hashes, paging.PartSet{})
 	if err != nil {
 		n.env.T.Fatal(err)
 	}

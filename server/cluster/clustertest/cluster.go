@@ -31,7 +31,7 @@ type Env struct {
 	DiskMiB            int64 // applies when the cluster starts
 	TickTiers          bool  // run the tiers' periodic maintenance
 	MaxClaims          int64
-	GraceTime          time.Duration
+	GracePeriod        time.Duration
 	MigrationBandwidth int64
 	ClockSkew          map[int]time.Duration // initial skew by node index
 }

@@ -159,7 +159,7 @@ func (n *Node) clusterConfig() cluster.Config {
 		Network:            n.env.Net.Port(n.Index),
 		PeerService:        kvtierv1.UnimplementedPeerServiceServer{},
 		MaxClaims:          n.env.MaxClaims,
-		GraceTime:          n.env.GraceTime,
+		GracePeriod:        n.env.GracePeriod,
 		MigrationBandwidth: n.env.MigrationBandwidth,
 		Gossip: func(address string) (cluster.Members, error) {
 			info := placement.NodeInfo{ID: n.ID, Incarnation: n.Incarnation, Name: name, PeerAddress: address}

@@ -97,7 +97,7 @@ func (s *State) claimBatch(c *kvtierv1.ClaimBatch) Result {
 	case Stale:
 		return OK
 	case Gap:
-		n.Gap = true
+		n.MissedBatch = true
 		return Gap
 	}
 	n.Sequence = c.GetSequence()
@@ -188,13 +188,13 @@ func (s *State) claimRepair(c *kvtierv1.ClaimRepair) Result {
 	case order == Stale:
 		return OK
 	case order == Gap && !c.GetResetsSequence():
-		n.Gap = true
+		n.MissedBatch = true
 		return Gap
 	}
 
 	n.Sequence = c.GetSequence()
 	if c.GetResetsSequence() {
-		n.Gap = false
+		n.MissedBatch = false
 	}
 	s.clearBuckets(n, &selected)
 	return s.applyChanges(n, c.GetClaims())
@@ -245,6 +245,6 @@ func (s *State) dropClaims(c *kvtierv1.DropClaims) Result {
 	s.clearBuckets(n, &selected)
 
 	// If this incarnation comes back, it must repair its claims.
-	n.Gap = true
+	n.MissedBatch = true
 	return OK
 }

@@ -37,7 +37,7 @@ type NodeSummary struct {
 	Name        string
 	PeerAddress string
 	State       kvtierv1.NodeState
-	Gap         bool // see Node.Gap
+	MissedBatch bool // see Node.MissedBatch
 	Claims      int64
 
 	number uint16
@@ -118,7 +118,7 @@ func (in *inspection) visit(_ int, record *kvtierv1.DirectoryRecord) error {
 			Name:        j.GetName(),
 			PeerAddress: j.GetPeerAddress(),
 			State:       r.Node.GetState(),
-			Gap:         r.Node.GetGap(),
+			MissedBatch: r.Node.GetGap(),
 			number:      uint16(r.Node.GetNumber()),
 		})
 		return nil

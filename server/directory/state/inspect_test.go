@@ -60,7 +60,7 @@ func TestInspectSnapshot(t *testing.T) {
 				Name:        n.Name,
 				PeerAddress: n.PeerAddress,
 				State:       n.State,
-				Gap:         n.Gap,
+				MissedBatch: n.MissedBatch,
 				Claims:      n.Claims,
 				number:      n.number,
 			},

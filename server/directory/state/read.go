@@ -37,8 +37,8 @@ func (s *State) locate(k *placement.BlockKey, out []Holder) []Holder {
 	return out
 }
 
-// ClaimedByDown calls f with each down node that claims a block.
-func (s *State) ClaimedByDown(k placement.BlockKey, f func(node placement.NodeID)) {
+// ForEachDownHolder calls f with each down node that claims a block.
+func (s *State) ForEachDownHolder(k placement.BlockKey, f func(node placement.NodeID)) {
 	s.claims.each(&k, func(tag uint16, _ uint64) {
 		number, word := splitTag(tag)
 		isLastWord := word+1 == s.claims.partsOf(&k, number).NumWords()

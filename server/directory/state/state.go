@@ -42,7 +42,7 @@ type Node struct {
 	State       kvtierv1.NodeState
 	SinceMillis int64            // when State was entered
 	Sequence    uint64           // last claim sequence applied in this incarnation
-	Gap         bool             // claims may be missing; the node must repair them
+	MissedBatch bool             // claims may be missing; the node must repair them
 	Claims      int64            // claims held
 	Cordon      kvtierv1.Cordon  // set while the node is draining or drained
 	Removed     bool             // permanently gone; see removal.go
@@ -199,7 +199,7 @@ func (s *State) joinNode(c *kvtierv1.JoinNode) Result {
 		// A new incarnation restarts its sequence. It keeps its claims and reconciles them.
 		n.Incarnation = inc
 		n.Sequence = 0
-		n.Gap = n.Claims > 0
+		n.MissedBatch = n.Claims > 0
 	}
 
 	n.Name = c.GetName()

@@ -112,15 +112,15 @@ const Unlimited = math.MaxInt64 / 2
 
 // Trace is a sequence of requests, with the settings that map their tokens to blocks.
 type Trace struct {
-	Requests    []Request // in time order; not modified
-	BlockTokens int64     // tokens per block, at least 1
-	FullOnly    bool      // ignore a prompt's partial last block
+	Requests       []Request // in time order; not modified
+	BlockTokens    int64     // tokens per block, at least 1
+	FullBlocksOnly bool      // ignore a prompt's partial last block
 }
 
 // chain returns the request's cacheable blocks.
 func (t *Trace) chain(r *Request) []uint64 {
 	n := int64(len(r.Blocks))
-	if t.FullOnly && n > 0 && r.InputTokens < n*t.BlockTokens {
+	if t.FullBlocksOnly && n > 0 && r.InputTokens < n*t.BlockTokens {
 		n--
 	}
 	return r.Blocks[:n]

@@ -149,7 +149,7 @@ func TestReplayByHand(t *testing.T) {
 		t.Errorf("5 blocks: %+v, want %+v", r, want)
 	}
 
-	tr.FullOnly = true
+	tr.FullBlocksOnly = true
 	if r, err = Replay("lru", 3, tr); err != nil {
 		t.Fatal(err)
 	}

@@ -121,7 +121,7 @@ class FrozenError(KvtierError):
 class MovedError(KvtierError):
     """Another node owns the session; the message names it."""
 
-    advice = "continue on that node, or open the session here with bring=True"
+    advice = "continue on that node, or open the session here with migrate_here=True"
 
 
 class ViewsInUseError(KvtierError):

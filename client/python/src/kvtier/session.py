@@ -106,7 +106,7 @@ class Session:
         *,
         retention: Retention | None = None,
         hashes: Sequence[bytes] = (),
-        bring: bool = False,
+        migrate_here: bool = False,
         pin: bool = False,
         source: bytes = b"",
         timeout: float | None = None,
@@ -119,13 +119,13 @@ class Session:
             ns: Namespace of its blocks.
             retention: Eviction hint for its blocks.
             hashes: The engine's copy of the chain, used if a takeover cannot recover it.
-            bring: Migrate the session to this node if another node owns it.
+            migrate_here: Migrate the session to this node if another node owns it.
             pin: If the session is new, pin it to this node.
             source: ID of the node that stores the appended blocks, if that is not the owner.
-            timeout: Seconds to wait. Defaults to call_timeout, or 600 with bring.
+            timeout: Seconds to wait. Defaults to call_timeout, or 600 with migrate_here.
 
         Raises:
-            MovedError: Another node owns the session. With bring, the session is pinned there or
+            MovedError: Another node owns the session. With migrate_here, the session is pinned there or
                 migrating to a third node, or this node is draining.
             IncompatibleError: The node is not a cluster member.
         """
@@ -133,13 +133,13 @@ class Session:
             session=name,
             namespace_id=ns.id,
             block_hashes=pack_hashes(hashes) if hashes else b"",
-            elsewhere=pb.ELSEWHERE_MIGRATE if bring else pb.ELSEWHERE_REFUSE,
+            elsewhere=pb.ELSEWHERE_MIGRATE if migrate_here else pb.ELSEWHERE_REFUSE,
             pin=pin,
         )
         if retention is not None:
             request.retention.CopyFrom(retention.to_proto())
 
-        call_timeout = timeout or (_MIGRATION_TIMEOUT if bring else client.timeouts.call)
+        call_timeout = timeout or (_MIGRATION_TIMEOUT if migrate_here else client.timeouts.call)
         conn = client._connection()
         response: pb.OpenSessionResponse = conn.unary(conn.sessions.OpenSession, request, "open session", call_timeout)
 

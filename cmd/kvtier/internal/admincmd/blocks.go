@@ -165,7 +165,7 @@ func printBlocks(out *cli.Output, all blockList) error {
 				fmt.Sprint(b.Hits),
 				fmt.Sprint(b.Priority),
 				fmt.Sprint(b.Leases),
-				formatSeconds(b.IdleS),
+				formatSeconds(b.IdleSeconds),
 			},
 		)
 	}
@@ -249,8 +249,8 @@ func printBlock(out *cli.Output, b *admin.BlockInfo, pages []admin.PageInfo) err
 		{"position", fmt.Sprintf("block %d of its chain", b.Position)},
 		{"hits", fmt.Sprint(b.Hits)},
 		{"leases", fmt.Sprint(b.Leases)},
-		{"idle", formatSeconds(b.IdleS)},
-		{"retention", fmt.Sprintf("priority %d, %s left", b.Priority, formatSeconds(b.RetainedS))},
+		{"idle", formatSeconds(b.IdleSeconds)},
+		{"retention", fmt.Sprintf("priority %d, %s left", b.Priority, formatSeconds(b.RetainedSeconds))},
 	})
 	if err != nil {
 		return err
@@ -260,7 +260,7 @@ func printBlock(out *cli.Output, b *admin.BlockInfo, pages []admin.PageInfo) err
 	var rows [][]string
 	for _, p := range pages {
 		rows = append(rows, []string{fmt.Sprint(p.Part), p.PartName, p.Tier.String(), units.FormatBytes(int64(p.Bytes)),
-			p.Checksum, p.Place, p.Verdict})
+			p.Checksum, p.Location, p.Verdict})
 	}
 	return out.Table(strings.Fields("part name tier bytes checksum location verdict"), rows)
 }

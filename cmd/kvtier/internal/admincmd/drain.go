@@ -56,7 +56,7 @@ func (f *planFlags) options() (admin.PlanOptions, error) {
 	return admin.PlanOptions{
 		NodeBytesPerSecond:  int64(f.nodeBandwidth),
 		TotalBytesPerSecond: int64(f.totalBandwidth),
-		Deadline:            f.deadline,
+		Timeout:             f.deadline,
 		HotWindow:           f.hotWindow,
 	}, nil
 }
@@ -231,8 +231,8 @@ func reportPlanResult(out *cli.Output, p *admin.PlanStatus) error {
 		return fmt.Errorf("%s %w: %s", name, errIncomplete, cmp.Or(p.Reason, p.State))
 	}
 	if !out.IsJSON() {
-		fmt.Fprintf(out.W, "%s: done in %s: %s moved, %s copied\n", name, formatSeconds(p.TookS),
-			units.Count(int(p.Moved), "session"), units.FormatBytes(int64(p.CopiedBytes)))
+		fmt.Fprintf(out.W, "%s: done in %s: %s moved, %s copied\n", name, formatSeconds(p.ElapsedSeconds),
+			units.Count(int(p.MigratedSessions), "session"), units.FormatBytes(int64(p.CopiedBytes)))
 		if p.Reason != "" {
 			fmt.Fprintln(out.W, p.Reason)
 		}
@@ -260,7 +260,7 @@ func printProposal(out *cli.Output, p *admin.Proposal, nodes nodeList) {
 
 	// An entry with neither a session nor a size means that a node did not report its contents.
 	unreported := slices.ContainsFunc(p.Unplaced,
-		func(u admin.PlanUnplaced) bool { return u.Session == "" && u.Bytes == 0 })
+		func(u admin.UnplacedData) bool { return u.Session == "" && u.Bytes == 0 })
 	switch {
 	case len(p.Steps) == 0 && unreported:
 		fmt.Fprintln(out.W, "plan: no known data to move")
@@ -276,8 +276,8 @@ func printProposal(out *cli.Output, p *admin.Proposal, nodes nodeList) {
 		}
 
 		fmt.Fprintf(out.W, ", %s", units.FormatBytes(int64(p.Bytes)))
-		if p.ExpectedS > 0 {
-			fmt.Fprintf(out.W, ", %s", formatEstimate(p.ExpectedS))
+		if p.ExpectedSeconds > 0 {
+			fmt.Fprintf(out.W, ", %s", formatEstimate(p.ExpectedSeconds))
 		}
 		fmt.Fprintln(out.W)
 	}
@@ -321,7 +321,7 @@ func printProposal(out *cli.Output, p *admin.Proposal, nodes nodeList) {
 		fmt.Fprintf(out.W, "not placed: %s (%s): %s\n", what, units.FormatBytes(int64(u.Bytes)), u.Reason)
 	}
 
-	if p.More {
+	if p.Truncated {
 		fmt.Fprintln(out.W, "the plan was truncated by a limit; another round is needed")
 	}
 }
@@ -329,13 +329,13 @@ func printProposal(out *cli.Output, p *admin.Proposal, nodes nodeList) {
 // formatPlanProgress formats a plan's progress as one line.
 func formatPlanProgress(p *admin.PlanStatus) string {
 	line := fmt.Sprintf("%s: %s moved, %s copied",
-		p.State, units.Count(int(p.Moved), "session"), units.FormatBytes(int64(p.CopiedBytes)))
-	if p.Rate > 0 {
-		line += fmt.Sprintf(", %s/s", units.FormatBytes(int64(p.Rate)))
+		p.State, units.Count(int(p.MigratedSessions), "session"), units.FormatBytes(int64(p.CopiedBytes)))
+	if p.BytesPerSecond > 0 {
+		line += fmt.Sprintf(", %s/s", units.FormatBytes(int64(p.BytesPerSecond)))
 	}
 
-	if p.RemainingS > 0 {
-		line += ", about " + formatSeconds(p.RemainingS) + " left"
+	if p.RemainingSeconds > 0 {
+		line += ", about " + formatSeconds(p.RemainingSeconds) + " left"
 	}
 
 	switch {
@@ -386,7 +386,7 @@ blocks again and accepts new sessions. Data that was already moved is not moved 
 func undrainMessage(name string, nodes nodeList) string {
 	i := slices.IndexFunc(nodes,
 		func(n admin.NodeStatus) bool { return n.Name == name || strings.HasPrefix(n.Node, name) })
-	if i >= 0 && (!nodes[i].Seen || nodes[i].State == "down") {
+	if i >= 0 && (!nodes[i].InGossip || nodes[i].State == "down") {
 		return fmt.Sprintf("node %s is undrained but not responding; it will rejoin when it restarts", name)
 	}
 	return fmt.Sprintf("node %s is back in service", name)

@@ -18,7 +18,7 @@ import (
 func TestDrainJSON(t *testing.T) {
 	b, err := json.Marshal(
 		drainOutput{
-			Proposal: &admin.Proposal{Steps: []admin.PlanStep{{}}, Unplaced: []admin.PlanUnplaced{{}}},
+			Proposal: &admin.Proposal{Steps: []admin.PlanStep{{}}, Unplaced: []admin.UnplacedData{{}}},
 			Plan:     &admin.PlanStatus{},
 		},
 	)
@@ -56,7 +56,7 @@ func TestReportPlanResult(t *testing.T) {
 	var b bytes.Buffer
 	out := &cli.Output{W: &b}
 	err := reportPlanResult(out,
-		&admin.PlanStatus{Kind: "drain", Node: "n", State: "done", Moved: 2, CopiedBytes: 1 << 20})
+		&admin.PlanStatus{Kind: "drain", Node: "n", State: "done", MigratedSessions: 2, CopiedBytes: 1 << 20})
 	if err != nil ||
 		!strings.Contains(b.String(), "drain of n: done in 0s: 2 sessions moved, 1 MiB copied") {
 		t.Errorf("got %q, %v; want a summary of the finished drain", b.String(), err)
@@ -111,7 +111,7 @@ func TestProposalRoundTripsThroughFile(t *testing.T) {
 
 func TestUndrainMessage(t *testing.T) {
 	nodes := nodeList{
-		{Name: "a", State: "up", Seen: true},
+		{Name: "a", State: "up", InGossip: true},
 		{Name: "b", State: "up"},
 		{Name: "c", State: "down"},
 		{Node: "0badcafe01", State: "down"},
@@ -130,9 +130,9 @@ func TestUndrainMessage(t *testing.T) {
 func TestUnresponsiveNode(t *testing.T) {
 	var b bytes.Buffer
 	nodes := []admin.NodeStatus{
-		{Name: "a", State: "up", Seen: true, SinceS: 60},
-		{Name: "b", State: "up", SinceS: 60},
-		{Name: "c", State: "left", SinceS: 60},
+		{Name: "a", State: "up", InGossip: true, StateAgeSeconds: 60},
+		{Name: "b", State: "up", StateAgeSeconds: 60},
+		{Name: "c", State: "left", StateAgeSeconds: 60},
 	}
 
 	if err := printNodes(&cli.Output{W: &b}, nodes); err != nil {

@@ -148,7 +148,7 @@ func printExplanation(out *cli.Output, explanation *admin.Explanation) error {
 		explanation.Namespace[:min(16, len(explanation.Namespace))],
 		explanation.Tenant,
 		cli.EscapeUnprintable(explanation.Model),
-		explanation.Usable,
+		explanation.UsableBlocks,
 		len(explanation.Blocks),
 	)
 	var rows [][]string

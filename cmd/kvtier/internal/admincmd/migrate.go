@@ -70,7 +70,7 @@ The migration continues if this command is interrupted. Use --cancel to abort it
 	flags.StringVar(&request.Tenant, "tenant", "", "`tenant` that owns the session (default: the caller's)")
 	flags.BoolVar(&request.DryRun, "dry-run", false, "estimate the cost without migrating")
 	flags.Var(&bandwidth, "max-bandwidth", "bandwidth limit, such as 500MiB/s; 0 applies only the node's limit")
-	flags.DurationVar(&request.Deadline, "deadline", 10*time.Minute, "abort the migration if it takes longer than this")
+	flags.DurationVar(&request.Timeout, "deadline", 10*time.Minute, "abort the migration if it takes longer than this")
 	flags.StringVar(&tierName, "tier", "ram", "destination `tier` on the target: ram or hbm")
 	flags.BoolVar(&cancel, "cancel", false, "abort the session's running migration")
 	target.CompleteNodeFlag(cmd, "to")
@@ -101,7 +101,7 @@ func cancelMigration(ctx context.Context, out *cli.Output, a *admin.Client, tena
 		return out.JSON(map[string]string{"cancelled": session})
 	}
 
-	if before.State == "active" && before.Move == nil {
+	if before.State == "active" && before.Migration == nil {
 		_, err = fmt.Fprintf(out.W, "session %s is not migrating; node %s owns it\n", session, before.OwnerName)
 		return err
 	}
@@ -151,7 +151,7 @@ func migrate(
 	}
 
 	if out.IsJSON() {
-		moved := finalProgress != nil && finalProgress.Moved()
+		moved := finalProgress != nil && finalProgress.Succeeded()
 		if err := out.JSON(migrateOutput{Plan: plan, Move: finalProgress, Moved: moved}); err != nil {
 			return err
 		}
@@ -160,7 +160,7 @@ func migrate(
 	switch {
 	case request.DryRun:
 		return nil
-	case finalProgress == nil || !finalProgress.Moved():
+	case finalProgress == nil || !finalProgress.Succeeded():
 		reason := "unknown reason"
 		if finalProgress != nil {
 			reason = finalProgress.Reason
@@ -195,16 +195,16 @@ func printMigrationPlan(out *cli.Output, p *client.MigrationPlan, dryRun bool) {
 	fmt.Fprintf(out.W, "session %s (%d blocks, %d tokens) from %s to %s: %s %d blocks, %s", p.Session.Session,
 		p.Session.Blocks, p.Session.Tokens, p.Session.OwnerName, p.TargetName, verb, p.MissingBlocks,
 		units.FormatBytes(int64(p.MissingBytes)))
-	if p.CopyS > 0 {
-		fmt.Fprintf(out.W, ", %s", formatEstimate(p.CopyS))
+	if p.CopySeconds > 0 {
+		fmt.Fprintf(out.W, ", %s", formatEstimate(p.CopySeconds))
 	}
 
 	fmt.Fprintln(out.W)
 	switch {
-	case p.RecomputeS > 0 && p.CopyS > 0 && p.RecomputeIsCheaper:
-		fmt.Fprintf(out.W, "recomputing would be faster: %s\n", formatEstimate(p.RecomputeS))
-	case p.RecomputeS > 0:
-		fmt.Fprintf(out.W, "recomputing would take %s\n", formatEstimate(p.RecomputeS))
+	case p.RecomputeSeconds > 0 && p.CopySeconds > 0 && p.RecomputeIsCheaper:
+		fmt.Fprintf(out.W, "recomputing would be faster: %s\n", formatEstimate(p.RecomputeSeconds))
+	case p.RecomputeSeconds > 0:
+		fmt.Fprintf(out.W, "recomputing would take %s\n", formatEstimate(p.RecomputeSeconds))
 	case dryRun:
 		fmt.Fprintln(out.W, "recompute time is unknown: no engine has reported its prefill rate")
 	}
@@ -225,8 +225,8 @@ func formatMigrationProgress(m *client.MigrationProgress) string {
 	if m.BytesPerSecond > 0 {
 		line += fmt.Sprintf(", %s/s", units.FormatBytes(int64(m.BytesPerSecond)))
 	}
-	if m.RemainingS > 0 {
-		line += ", " + formatSeconds(m.RemainingS) + " left"
+	if m.RemainingSeconds > 0 {
+		line += ", " + formatSeconds(m.RemainingSeconds) + " left"
 	}
 	return line
 }

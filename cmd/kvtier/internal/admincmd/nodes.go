@@ -85,9 +85,9 @@ func printNodes(out *cli.Output, nodes []admin.NodeStatus) error {
 	for i := range nodes {
 		n := &nodes[i]
 		state := displayState(n)
-		since := formatSeconds(n.SinceS)
+		since := formatSeconds(n.StateAgeSeconds)
 		note := ""
-		if state != n.State { // SinceS refers to the directory's state
+		if state != n.State { // StateAgeSeconds refers to the directory's state
 			since = "-"
 		}
 		if n.Leader {
@@ -151,7 +151,7 @@ func collectProblems(nodes []admin.NodeStatus) []string {
 // gossip no longer sees the node. The directory records a failure only after a delay, and not at
 // all without a quorum.
 func displayState(n *admin.NodeStatus) string {
-	if !n.Seen && (n.State == "up" || n.State == "draining") {
+	if !n.InGossip && (n.State == "up" || n.State == "draining") {
 		return "unresponsive"
 	}
 	return n.State
@@ -160,7 +160,7 @@ func displayState(n *admin.NodeStatus) string {
 // reachability formats the REACHABLE column.
 func reachability(n *admin.NodeStatus) string {
 	switch {
-	case !n.Seen:
+	case !n.InGossip:
 		return "no"
 	case !n.Reachable:
 		return "unhealthy"
@@ -177,10 +177,10 @@ func yesNo(b bool) string {
 
 // formatRTT formats the round-trip time to a node, or "-" if it is unknown.
 func formatRTT(n *admin.NodeStatus) string {
-	if n.DistanceUS == 0 {
+	if n.RoundTripUS == 0 {
 		return "-"
 	}
-	return fmt.Sprintf("%.0f us", n.DistanceUS)
+	return fmt.Sprintf("%.0f us", n.RoundTripUS)
 }
 
 // tierUsage formats a node's usage of one tier.
@@ -216,7 +216,7 @@ func clusterRows(c *admin.ClusterStatus) [][]string {
 			"directory",
 			fmt.Sprintf("%s; this node: %s; %s, %s; %d entries applied, %d behind",
 				leader, role, units.Count(int(c.Voters), "voter"), units.Count(int(c.Replicas), "replica"),
-				c.Applied, c.ApplyLag),
+				c.AppliedIndex, c.ApplyLag),
 		},
 		{"nodes", fmt.Sprintf("%d total, %d live, %d unhealthy", c.Nodes, c.NodesSeen, c.UnhealthyPeers)},
 		{

@@ -84,12 +84,12 @@ const planHeader = `# kvtier rebalance plan. You may remove or reorder steps. No
 
 // encodePlan returns a plan as YAML, using node names where they are unambiguous.
 func encodePlan(p *placement.Plan, nodes nodeList) ([]byte, error) {
-	f := planFile{Version: planVersion, Bytes: p.Bytes, More: p.More, Moves: []planMove{}}
-	if p.Expected > 0 {
-		f.Expected = p.Expected.String()
+	f := planFile{Version: planVersion, Bytes: p.Bytes, More: p.Truncated, Moves: []planMove{}}
+	if p.ExpectedDuration > 0 {
+		f.Expected = p.ExpectedDuration.String()
 	}
 
-	for _, m := range p.Moves {
+	for _, m := range p.Migrations {
 		f.Moves = append(
 			f.Moves,
 			planMove{
@@ -154,17 +154,17 @@ func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 
 	// Convert the steps, and collect every problem instead of stopping at the first.
 	validator := planValidator{nodes: nodes}
-	plan := &placement.Plan{More: file.More}
+	plan := &placement.Plan{Truncated: file.More}
 	if file.Expected != "" {
 		var err error
-		plan.Expected, err = time.ParseDuration(file.Expected)
+		plan.ExpectedDuration, err = time.ParseDuration(file.Expected)
 		validator.check(err == nil, "expected: %q is not a duration", file.Expected)
 	}
 
 	seen := map[string]bool{}
 	for i, m := range file.Moves {
 		field := fmt.Sprintf("moves[%d]", i)
-		x := placement.Move{
+		x := placement.Migration{
 			Session: placement.SessionID(m.Session),
 			From:    validator.node(field, m.From),
 			To:      validator.node(field, m.To),
@@ -179,7 +179,7 @@ func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 		seen[m.Session] = true
 		x.Bytes = x.Tiers.Sum()
 		plan.Bytes += x.Bytes
-		plan.Moves = append(plan.Moves, x)
+		plan.Migrations = append(plan.Migrations, x)
 	}
 
 	for i, c := range file.Copies {
@@ -209,8 +209,15 @@ func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 
 	for _, u := range file.Unplaced {
 		node, _ := nodes.find(u.Node) // informational; the node may have left
-		plan.Unplaced = append(plan.Unplaced,
-			placement.Unplaced{Session: placement.SessionID(u.Session), Node: node, Bytes: u.Bytes, Reason: u.Reason})
+		plan.Unplaced = append(
+			plan.Unplaced,
+			placement.UnplacedData{
+				Session: placement.SessionID(u.Session),
+				Node:    node,
+				Bytes:   u.Bytes,
+				Reason:  u.Reason,
+			},
+		)
 	}
 
 	if len(validator.problems) > 0 {

@@ -20,7 +20,7 @@ func TestPlanFile(t *testing.T) {
 
 	// The session names need quoting in YAML.
 	plan := &placement.Plan{
-		Moves: []placement.Move{
+		Migrations: []placement.Migration{
 			{
 				Session: "s: 1",
 				From:    a,
@@ -36,13 +36,13 @@ func TestPlanFile(t *testing.T) {
 			{From: a, To: b, Hot: true, Bytes: 7, Tiers: placement.TierBytes{0, 7, 0}, Reason: "y"},
 		},
 		Drops: []placement.BlockDrop{{Node: a, Bytes: 9, Reason: "z"}},
-		Unplaced: []placement.Unplaced{
+		Unplaced: []placement.UnplacedData{
 			{Session: "q", Node: a, Bytes: 5, Reason: "no room"},
 			{Node: a, Bytes: 6, Reason: "no room"},
 		},
-		Bytes:    37,
-		Expected: 1500 * time.Millisecond,
-		More:     true,
+		Bytes:            37,
+		ExpectedDuration: 1500 * time.Millisecond,
+		Truncated:        true,
 	}
 
 	data, err := encodePlan(plan, nil)
@@ -60,7 +60,7 @@ func TestPlanFile(t *testing.T) {
 	start := strings.Index(text, `    - session: "true"`)
 	end := strings.Index(text, "copies:")
 	got, err = decodePlan([]byte(text[:start]+text[end:]), nil)
-	if err != nil || len(got.Moves) != 1 || got.Bytes != 37 {
+	if err != nil || len(got.Migrations) != 1 || got.Bytes != 37 {
 		t.Errorf("after removing a move: got %+v, %v; want 1 move and 37 bytes", got, err)
 	}
 
@@ -102,7 +102,10 @@ func TestPlanFileNamesNodes(t *testing.T) {
 	}
 
 	plan := &placement.Plan{
-		Moves: []placement.Move{{Session: "t/1", From: a, To: b, Epoch: 1}, {Session: "t/2", From: c, To: d, Epoch: 1}},
+		Migrations: []placement.Migration{
+			{Session: "t/1", From: a, To: b, Epoch: 1},
+			{Session: "t/2", From: c, To: d, Epoch: 1},
+		},
 	}
 
 	data, err := encodePlan(plan, nodes)
@@ -138,7 +141,7 @@ func TestPlanFileNamesNodes(t *testing.T) {
 			if !errors.Is(err, paging.ErrInvalid) {
 				t.Errorf("move to %s: got %v, want ErrInvalid", to, err)
 			}
-		case err != nil || got.Moves[1].To != want:
+		case err != nil || got.Migrations[1].To != want:
 			t.Errorf("move to %s did not resolve to node %v: %v", to, want, err)
 		}
 	}

@@ -59,7 +59,7 @@ bytes, recently used sessions or hit traffic.`,
 			}
 
 			request.MaxBytes = int64(maxBytes)
-			negativeLimit := request.MaxMoves < 0 || request.MaxBytes < 0
+			negativeLimit := request.MaxMigrations < 0 || request.MaxBytes < 0
 			negativeWeight := request.Bytes < 0 || request.HotSessions < 0 || request.HitTraffic < 0
 			if negativeLimit || negativeWeight {
 				return cli.Usagef("weights and limits must not be negative")
@@ -106,7 +106,7 @@ bytes, recently used sessions or hit traffic.`,
 	)
 	flags.Float64Var(&request.HitTraffic, "hit-traffic", 0, "`weight` of cache hit traffic")
 	flags.Float64Var(&request.Slack, "slack", 0.1, "`fraction` by which a node may exceed its fair share")
-	flags.IntVar(&request.MaxMoves, "max-moves", 0, "maximum number of migrations; 0 means the limit of 2048")
+	flags.IntVar(&request.MaxMigrations, "max-migrations", 0, "maximum number of migrations; 0 means the limit of 2048")
 	flags.Var(&maxBytes, "max-bytes", "maximum bytes to copy, such as 100GiB; 0 is unlimited")
 	return cmd
 }
@@ -114,9 +114,9 @@ bytes, recently used sessions or hit traffic.`,
 // proposalToPlan converts a proposal for encodePlan.
 func proposalToPlan(p *admin.Proposal) (*placement.Plan, error) {
 	out := &placement.Plan{
-		More:     p.More,
-		Bytes:    int64(p.Bytes),
-		Expected: time.Duration(p.ExpectedS * float64(time.Second)),
+		Truncated:        p.Truncated,
+		Bytes:            int64(p.Bytes),
+		ExpectedDuration: time.Duration(p.ExpectedSeconds * float64(time.Second)),
 	}
 
 	var errs []error
@@ -128,7 +128,7 @@ func proposalToPlan(p *admin.Proposal) (*placement.Plan, error) {
 
 	for _, s := range p.Steps {
 		if s.Kind == "move" {
-			out.Moves = append(out.Moves, placement.Move{
+			out.Migrations = append(out.Migrations, placement.Migration{
 				Session: placement.SessionID(s.Session),
 				From:    node(s.From),
 				To:      node(s.To),
@@ -143,7 +143,7 @@ func proposalToPlan(p *admin.Proposal) (*placement.Plan, error) {
 	for _, u := range p.Unplaced {
 		out.Unplaced = append(
 			out.Unplaced,
-			placement.Unplaced{
+			placement.UnplacedData{
 				Session: placement.SessionID(u.Session),
 				Node:    node(u.Node),
 				Bytes:   int64(u.Bytes),
@@ -184,7 +184,7 @@ func parseSteps(file string, text []byte, nodes nodeList) ([]admin.PlanStep, err
 	}
 
 	var steps []admin.PlanStep
-	for _, m := range p.Moves {
+	for _, m := range p.Migrations {
 		steps = append(
 			steps,
 			admin.PlanStep{

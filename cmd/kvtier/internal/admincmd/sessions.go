@@ -59,7 +59,7 @@ priority, state (active, migrating or frozen) and idle time.`,
 	flags.StringVar(&filter.Tenant, "tenant", "", "filter by `tenant`")
 	flags.StringVar(&filter.Node, "node", "", "filter by owning `node` (name or ID prefix)")
 	flags.StringVar(&filter.State, "state", "", "filter by `state`: active, migrating or frozen")
-	flags.DurationVar(&filter.Idle, "idle", 0, "show only sessions idle for at least this long")
+	flags.DurationVar(&filter.MinIdle, "idle", 0, "show only sessions idle for at least this long")
 	flags.IntVar(&filter.Limit, "limit", 100, "maximum number of sessions; 0 for all")
 	target.CompleteNodeFlag(cmd, "node")
 	return cmd
@@ -111,7 +111,7 @@ func printSessions(out *cli.Output, sessions []client.SessionInfo, more bool) er
 				bytesInTier(s, "nvme"),
 				fmt.Sprint(s.Priority),
 				state,
-				formatSeconds(s.IdleS),
+				formatSeconds(s.IdleSeconds),
 			},
 		)
 	}
@@ -128,7 +128,7 @@ func printSessions(out *cli.Output, sessions []client.SessionInfo, more bool) er
 
 // bytesInTier formats a session's size in one tier of its owner.
 func bytesInTier(s *client.SessionInfo, tier string) string {
-	for _, t := range s.AtOwner {
+	for _, t := range s.OwnerUsage {
 		if t.Tier == tier {
 			return units.FormatBytes(int64(t.Bytes))
 		}
@@ -208,7 +208,7 @@ func backupStatus(s *sessionOutput, nodes nodeList) string {
 		return "hashes backed up on " + s.BackupName
 	case !otherNodeUp:
 		return "hashes not backed up because no other node is up"
-	case s.Moves > 0: // previous holders keep their copies until a new backup is recorded
+	case s.Migrations > 0: // previous holders keep their copies until a new backup is recorded
 		return "hashes kept by the previous holders until a new backup node is chosen"
 	}
 	return "a backup node will be chosen shortly"
@@ -235,22 +235,22 @@ func printSession(out *cli.Output, s *sessionOutput, nodes nodeList) error {
 		{"model", cmp.Or(s.Model, "unknown on this node")},
 		{"namespace", s.Namespace[:min(16, len(s.Namespace))]},
 		{"owner", owner},
-		{"epoch", fmt.Sprintf("%d, after %s", s.Epoch, units.Count(int(s.Moves), "ownership change"))},
+		{"epoch", fmt.Sprintf("%d, after %s", s.Epoch, units.Count(int(s.Migrations), "ownership change"))},
 		{"state", state},
 		{"chain", fmt.Sprintf("%d blocks, %d tokens; %s", s.Blocks, s.Tokens, backupStatus(s, nodes))},
 		{"retention", retentionText(s)},
-		{"used", formatSeconds(s.IdleS) + " ago"},
+		{"used", formatSeconds(s.IdleSeconds) + " ago"},
 		{"opened", s.Opened.Format(time.RFC3339)},
 	}
 
-	if s.Move != nil {
-		rows = append(rows, []string{"migration", formatMigrationProgress(s.Move)})
+	if s.Migration != nil {
+		rows = append(rows, []string{"migration", formatMigrationProgress(s.Migration)})
 	}
 	if s.Parent != "" {
 		rows = append(rows, []string{"parent", s.Parent})
 	}
 
-	for _, t := range s.AtOwner {
+	for _, t := range s.OwnerUsage {
 		rows = append(rows,
 			[]string{"on owner", fmt.Sprintf("%s: %d blocks, %s", t.Tier, t.Blocks, units.FormatBytes(int64(t.Bytes)))})
 	}
@@ -261,19 +261,25 @@ func printSession(out *cli.Output, s *sessionOutput, nodes nodeList) error {
 	if err := out.Table(nil, rows); err != nil {
 		return err
 	}
-	if err := printHistory(out, s.History); err != nil || len(s.Runs) == 0 {
+	if err := printHistory(out, s.History); err != nil || len(s.Ranges) == 0 {
 		return err
 	}
 
 	fmt.Fprintln(out.W)
 	var locations [][]string
-	for _, r := range s.Runs {
+	for _, r := range s.Ranges {
 		where := strings.Join(r.Locations, ", ")
 		if where == "" {
 			where = "not cached"
 		}
-		locations = append(locations,
-			[]string{fmt.Sprintf("%d to %d", r.First, r.First+r.Blocks-1), strconv.FormatUint(r.Blocks, 10), where})
+		locations = append(
+			locations,
+			[]string{
+				fmt.Sprintf("%d to %d", r.FirstBlock, r.FirstBlock+r.Blocks-1),
+				strconv.FormatUint(r.Blocks, 10),
+				where,
+			},
+		)
 	}
 	return out.Table([]string{"blocks", "count", "where"}, locations)
 }
@@ -293,8 +299,8 @@ func printHistory(out *cli.Output, history []admin.AuditRecord) error {
 // retentionText formats a session's retention priority and TTL.
 func retentionText(s *sessionOutput) string {
 	text := fmt.Sprintf("priority %d", s.Priority)
-	if s.TTLS > 0 {
-		return text + ", for " + formatSeconds(s.TTLS) + " after its last use"
+	if s.TTLSeconds > 0 {
+		return text + ", for " + formatSeconds(s.TTLSeconds) + " after its last use"
 	}
 	return text + ", no expiry"
 }

@@ -34,40 +34,40 @@ func exampleSessions() []client.SessionInfo {
 			Blocks:       62_500,
 			Tokens:       1_000_000,
 			Priority:     50,
-			TTLS:         3600,
-			IdleS:        1.5,
+			TTLSeconds:   3600,
+			IdleSeconds:  1.5,
 			Opened:       opened,
 			Parent:       "chat-41",
-			Moves:        2,
-			AtOwner: []client.TierAmount{
+			Migrations:   2,
+			OwnerUsage: []client.TierUsage{
 				{Tier: "hbm", Blocks: 500, Bytes: 1 << 30},
 				{Tier: "ram", Blocks: 60_000, Bytes: 120 << 30},
 			},
 			AbsentBlocks: 2000,
-			Move: &client.MigrationProgress{
-				State:          "copying",
-				Round:          2,
-				MissingBytes:   120 << 30,
-				SentBytes:      30 << 30,
-				RemainingBytes: 90 << 30,
-				BytesPerSecond: 1 << 30,
-				RemainingS:     90,
-				Owner:          strings.Repeat("01", 16),
-				Epoch:          3,
+			Migration: &client.MigrationProgress{
+				State:            "copying",
+				Round:            2,
+				MissingBytes:     120 << 30,
+				SentBytes:        30 << 30,
+				RemainingBytes:   90 << 30,
+				BytesPerSecond:   1 << 30,
+				RemainingSeconds: 90,
+				Owner:            strings.Repeat("01", 16),
+				Epoch:            3,
 			},
 		},
 		{
-			Session:   "agent-1",
-			Tenant:    "red",
-			Namespace: strings.Repeat("cd", 32),
-			Owner:     strings.Repeat("02", 16),
-			OwnerName: "gpu-8",
-			Epoch:     1,
-			State:     "active",
-			Blocks:    3,
-			Tokens:    48,
-			Opened:    opened,
-			AtOwner:   []client.TierAmount{},
+			Session:    "agent-1",
+			Tenant:     "red",
+			Namespace:  strings.Repeat("cd", 32),
+			Owner:      strings.Repeat("02", 16),
+			OwnerName:  "gpu-8",
+			Epoch:      1,
+			State:      "active",
+			Blocks:     3,
+			Tokens:     48,
+			Opened:     opened,
+			OwnerUsage: []client.TierUsage{},
 		},
 	}
 }
@@ -94,14 +94,14 @@ func TestPrintedSessions(t *testing.T) {
 	detail := &sessionOutput{
 		SessionDetail: &client.SessionDetail{
 			SessionInfo: all[0],
-			Runs: []client.SessionRun{
+			Ranges: []client.BlockRange{
 				{
-					First:     0,
-					Blocks:    500,
-					Locations: []string{"gpu-7 HBM", "gpu-8"},
+					FirstBlock: 0,
+					Blocks:     500,
+					Locations:  []string{"gpu-7 HBM", "gpu-8"},
 				},
-				{First: 500, Blocks: 60_000, Locations: []string{"gpu-7 RAM"}},
-				{First: 60_500, Blocks: 2000, Locations: []string{}},
+				{FirstBlock: 500, Blocks: 60_000, Locations: []string{"gpu-7 RAM"}},
+				{FirstBlock: 60_500, Blocks: 2000, Locations: []string{}},
 			},
 		},
 		History: []admin.AuditRecord{
@@ -129,14 +129,14 @@ func TestPrintedSessions(t *testing.T) {
 		MissingBytes:       120 << 30,
 		MissingTokens:      960_000,
 		LostBlocks:         2000,
-		CopyS:              96,
-		RecomputeS:         40,
+		CopySeconds:        96,
+		RecomputeSeconds:   40,
 		RecomputeIsCheaper: true,
 	}
 
 	printMigrationPlan(textOut, plan, true)
 	checkGolden("migrate-dry-run.txt", nil)
-	b.WriteString(formatMigrationProgress(all[0].Move) + "\n")
+	b.WriteString(formatMigrationProgress(all[0].Migration) + "\n")
 	checkGolden("migrate-line.txt", nil)
 	done := &client.MigrationProgress{
 		State:        "done",
@@ -149,7 +149,7 @@ func TestPrintedSessions(t *testing.T) {
 		Epoch:        4,
 	}
 
-	checkGolden("migrate.json", jsonOut.JSON(migrateOutput{Plan: plan, Move: done, Moved: done.Moved()}))
+	checkGolden("migrate.json", jsonOut.JSON(migrateOutput{Plan: plan, Move: done, Moved: done.Succeeded()}))
 
 	// Output of "top".
 	sample := topOutput{
@@ -159,36 +159,36 @@ func TestPrintedSessions(t *testing.T) {
 					Node:      strings.Repeat("01", 16),
 					Name:      "gpu-7",
 					State:     "up",
-					Seen:      true,
+					InGossip:  true,
 					Reachable: true,
 					Tiers:     []admin.TierStatus{},
 				},
 			},
 		},
 		Traffic: topTraffic{
-			FetchesPerS:   10,
-			HitBlocksPerS: 640,
-			HitRate:       .5,
-			RemoteBytesPS: 1 << 20,
-			Leases:        3,
-			Attachments:   1,
+			FetchesPerSecond:   10,
+			HitBlocksPerSecond: 640,
+			HitRate:            .5,
+			RemoteBytesPS:      1 << 20,
+			Leases:             3,
+			Attachments:        1,
 		},
 		Moves:    all[:1],
 		Problems: []string{},
 		Plans: []admin.PlanStatus{
 			{
-				Kind:        "drain",
-				Node:        "gpu-7",
-				State:       "running",
-				Requester:   "uid 0",
-				Moved:       3,
-				Sessions:    5,
-				CopiedBytes: 4 << 30,
-				Bytes:       9 << 30,
-				Rate:        1 << 30,
-				RemainingS:  5,
-				Activity:    "moving sessions, 2 left in this round",
-				Steps:       []admin.PlanStep{},
+				Kind:             "drain",
+				Node:             "gpu-7",
+				State:            "running",
+				Requester:        "uid 0",
+				MigratedSessions: 3,
+				Sessions:         5,
+				CopiedBytes:      4 << 30,
+				Bytes:            9 << 30,
+				BytesPerSecond:   1 << 30,
+				RemainingSeconds: 5,
+				Activity:         "moving sessions, 2 left in this round",
+				Steps:            []admin.PlanStep{},
 			},
 		},
 	}
@@ -207,8 +207,8 @@ func TestBackupStatus(t *testing.T) {
 	}{
 		{client.SessionInfo{}, nodeList{owner, other}, "nothing to back up"},
 		{client.SessionInfo{Blocks: 1, BackupName: "b"}, nodeList{owner, other}, "backed up on b"},
-		{client.SessionInfo{Blocks: 1, Moves: 1}, nodeList{owner, down}, "no other node is up"},
-		{client.SessionInfo{Blocks: 1, Moves: 1}, nodeList{owner, other}, "previous holders"},
+		{client.SessionInfo{Blocks: 1, Migrations: 1}, nodeList{owner, down}, "no other node is up"},
+		{client.SessionInfo{Blocks: 1, Migrations: 1}, nodeList{owner, other}, "previous holders"},
 		{client.SessionInfo{Blocks: 1}, nodeList{owner, other}, "will be chosen shortly"},
 	} {
 		x.s.Owner = owner.Node
@@ -236,13 +236,14 @@ func TestTopTraffic(t *testing.T) {
 	}
 
 	perNode, all := computeTraffic(before, now, 2*time.Second)
-	if x := perNode[0].Now; x.FetchesPerS != 10 || x.HitBlocksPerS != 37.5 || x.HitRate != .75 || x.Leases != 2 {
+	if x := perNode[0].Now; x.FetchesPerSecond != 10 || x.HitBlocksPerSecond != 37.5 || x.HitRate != .75 ||
+		x.Leases != 2 {
 		t.Errorf("node a: got %+v, want 10 fetches/s, 37.5 hits/s, a hit rate of 0.75 and 2 leases", x)
 	}
-	if x := perNode[1].Now; x.FetchesPerS != 0 || x.Leases != 3 {
+	if x := perNode[1].Now; x.FetchesPerSecond != 0 || x.Leases != 3 {
 		t.Errorf("restarted node b: got %+v, want no fetch rate and 3 leases", x)
 	}
-	if all.FetchesPerS != 10 || all.HitRate != .75 || all.Leases != 5 {
+	if all.FetchesPerSecond != 10 || all.HitRate != .75 || all.Leases != 5 {
 		t.Errorf("total: got %+v, want 10 fetches/s, a hit rate of 0.75 and 5 leases", all)
 	}
 }

@@ -113,7 +113,7 @@ func printSnapshot(out *cli.Output, file string, s *dirstate.Summary, complete b
 		n := &s.Nodes[i]
 		state := strings.ToLower(strings.TrimPrefix(n.State.String(), "NODE_STATE_"))
 		output.Nodes = append(output.Nodes,
-			snapshotNode{n.ID.String(), n.Name, uint64(n.Incarnation), n.PeerAddress, state, n.Gap, n.Claims})
+			snapshotNode{n.ID.String(), n.Name, uint64(n.Incarnation), n.PeerAddress, state, n.MissedBatch, n.Claims})
 	}
 
 	for _, ns := range s.Namespaces {

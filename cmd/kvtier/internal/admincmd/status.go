@@ -94,7 +94,7 @@ func printStatus(out *cli.Output, s *admin.Status, attached []admin.AttachmentIn
 		if len(t.Disks) > 0 {
 			rows = append(
 				rows,
-				[]string{"write-backs", fmt.Sprintf("%d queued, %d dropped", t.Queue, t.DroppedWritebacks)},
+				[]string{"write-backs", fmt.Sprintf("%d queued, %d dropped", t.QueueLength, t.DroppedWritebacks)},
 			)
 		}
 	}
@@ -124,8 +124,19 @@ func printStatus(out *cli.Output, s *admin.Status, attached []admin.AttachmentIn
 		if a.PID != 0 {
 			pid = fmt.Sprint(a.PID)
 		}
-		rows = append(rows, []string{a.ID, a.Engine, a.Tenant, pid, a.State, fmt.Sprint(a.Leases),
-			units.FormatBytes(int64(a.LeasedBytes)), units.FormatBytes(int64(a.StagingBytes)), formatSeconds(a.AgeS)})
+		rows = append(rows, []string{
+			a.ID,
+			a.Engine,
+			a.Tenant,
+			pid,
+			a.State,
+			fmt.Sprint(a.Leases),
+			units.FormatBytes(
+				int64(a.LeasedBytes),
+			),
+			units.FormatBytes(int64(a.StagingBytes)),
+			formatSeconds(a.AgeSeconds),
+		})
 	}
 
 	return out.Table([]string{"attachment", "engine", "tenant", "pid", "state", "leases", "leased", "staging", "age"},
@@ -175,7 +186,7 @@ func printTiers(out *cli.Output, tiers []admin.TierStatus) error {
 			rows,
 			[]string{
 				name,
-				formatState(t.State, t.Loaded),
+				formatState(t.State, t.LoadedFraction),
 				size(t.BudgetBytes),
 				size(t.CapacityBytes),
 				size(t.PageBytes),
@@ -184,7 +195,7 @@ func printTiers(out *cli.Output, tiers []admin.TierStatus) error {
 				fmt.Sprint(t.Blocks),
 				fmt.Sprint(t.HitBlocks),
 				fmt.Sprint(t.EvictedBlocks),
-				fmt.Sprint(t.Queue),
+				fmt.Sprint(t.QueueLength),
 				fmt.Sprint(t.CorruptPages),
 				fmt.Sprint(t.IOErrors),
 				t.Policy,
@@ -231,9 +242,17 @@ func printDisks(out *cli.Output, disks []admin.DiskStatus) error {
 			writeBudget = size(d.WriteBudgetSpentBytes) + " of " + size(d.WriteBudgetBytes)
 		}
 		rows = append(rows, []string{
-			d.Path, formatState(d.State, d.Loaded), size(d.BudgetBytes), size(d.PageBytes), fmt.Sprint(d.QueuedPages),
-			size(d.ReadBytes), size(d.WrittenBytes), writeBudget,
-			fmt.Sprint(d.IOErrors), fmt.Sprint(d.Failures), fmt.Sprint(d.Resets),
+			d.Path,
+			formatState(d.State, d.LoadedFraction),
+			size(d.BudgetBytes),
+			size(d.PageBytes),
+			fmt.Sprint(d.QueuedPages),
+			size(d.ReadBytes),
+			size(d.WrittenBytes),
+			writeBudget,
+			fmt.Sprint(d.IOErrors),
+			fmt.Sprint(d.Failures),
+			fmt.Sprint(d.Resets),
 		})
 	}
 

@@ -34,12 +34,12 @@ type topNode struct {
 
 // topTraffic holds current gauges and the rates since the previous sample.
 type topTraffic struct {
-	FetchesPerS   float64 `json:"fetches_per_s"`
-	HitBlocksPerS float64 `json:"hit_blocks_per_s"`
-	HitRate       float64 `json:"hit_rate"` // fraction of requested blocks
-	RemoteBytesPS float64 `json:"remote_bytes_per_s"`
-	Leases        uint64  `json:"leases"`
-	Attachments   uint32  `json:"attachments"`
+	FetchesPerSecond   float64 `json:"fetches_per_s"`
+	HitBlocksPerSecond float64 `json:"hit_blocks_per_s"`
+	HitRate            float64 `json:"hit_rate"` // fraction of requested blocks
+	RemoteBytesPS      float64 `json:"remote_bytes_per_s"`
+	Leases             uint64  `json:"leases"`
+	Attachments        uint32  `json:"attachments"`
 }
 
 func newTop(out *cli.Output) *cobra.Command {
@@ -177,12 +177,12 @@ func computeTraffic(before, now []admin.NodeStatus, elapsed time.Duration) (out 
 func ratesOf(t admin.NodeTraffic, elapsed time.Duration) topTraffic {
 	hits := float64(t.RequestedBlocks - t.MissedBlocks)
 	return topTraffic{
-		FetchesPerS:   float64(t.Fetches) / elapsed.Seconds(),
-		HitBlocksPerS: hits / elapsed.Seconds(),
-		HitRate:       hits / max(1, float64(t.RequestedBlocks)),
-		RemoteBytesPS: float64(t.RemoteBytes) / elapsed.Seconds(),
-		Leases:        t.Leases,
-		Attachments:   t.Attachments,
+		FetchesPerSecond:   float64(t.Fetches) / elapsed.Seconds(),
+		HitBlocksPerSecond: hits / elapsed.Seconds(),
+		HitRate:            hits / max(1, float64(t.RequestedBlocks)),
+		RemoteBytesPS:      float64(t.RemoteBytes) / elapsed.Seconds(),
+		Leases:             t.Leases,
+		Attachments:        t.Attachments,
 	}
 }
 
@@ -198,7 +198,7 @@ func printTop(out *cli.Output, sample *topOutput) error {
 		units.Count(len(sample.Nodes), "node"), units.Count(int(all.Attachments), "engine"),
 		units.Count(int(all.Leases), "lease"))
 	fmt.Fprintf(out.W, "%.0f fetches/s, %.0f blocks/s hit (%.0f%%), %s/s from peers\n\n",
-		all.FetchesPerS, all.HitBlocksPerS, 100*all.HitRate, units.FormatBytes(int64(all.RemoteBytesPS)))
+		all.FetchesPerSecond, all.HitBlocksPerSecond, 100*all.HitRate, units.FormatBytes(int64(all.RemoteBytesPS)))
 
 	var rows [][]string
 	for i := range sample.Nodes {
@@ -210,7 +210,7 @@ func printTop(out *cli.Output, sample *topOutput) error {
 			name += "*"
 		}
 		state := displayState(&n.NodeStatus)
-		if n.Seen && !n.Reachable {
+		if n.InGossip && !n.Reachable {
 			state = reachability(&n.NodeStatus)
 		}
 
@@ -221,7 +221,7 @@ func printTop(out *cli.Output, sample *topOutput) error {
 			tierPercent(&n.NodeStatus, "ram"),
 			tierPercent(&n.NodeStatus, "nvme"),
 			fmt.Sprint(n.Now.Attachments),
-			fmt.Sprintf("%.0f", n.Now.FetchesPerS),
+			fmt.Sprintf("%.0f", n.Now.FetchesPerSecond),
 			fmt.Sprintf("%.0f%%", 100*n.Now.HitRate),
 		})
 	}
@@ -251,8 +251,8 @@ func printOperations(w io.Writer, sample *topOutput) error {
 	for i := range sample.Moves {
 		s := &sample.Moves[i]
 		progress := s.State
-		if s.Move != nil {
-			progress = formatMigrationProgress(s.Move)
+		if s.Migration != nil {
+			progress = formatMigrationProgress(s.Migration)
 		}
 
 		fmt.Fprintf(w, "session %s of %s, from %s to %s, %s\n", s.Session, s.Tenant, s.OwnerName, s.TargetName,

@@ -13,12 +13,12 @@ import (
 func TestTopFitsTheTerminalAndQuits(t *testing.T) {
 	// Use very large numbers, a long node name and a long problem text.
 	busy := topTraffic{
-		FetchesPerS:   1e7,
-		HitBlocksPerS: 1e9,
-		HitRate:       1,
-		RemoteBytesPS: 1e11,
-		Leases:        1e7,
-		Attachments:   9999,
+		FetchesPerSecond:   1e7,
+		HitBlocksPerSecond: 1e9,
+		HitRate:            1,
+		RemoteBytesPS:      1e11,
+		Leases:             1e7,
+		Attachments:        9999,
 	}
 	node := topNode{Now: busy, NodeStatus: admin.NodeStatus{
 		Name:   "ip-10-120-33-17.us-west-2.compute.internal",

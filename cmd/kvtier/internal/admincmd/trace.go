@@ -128,7 +128,7 @@ func recordTrace(ctx context.Context, a *admin.Client, o admin.TraceOptions, w, 
 	}
 
 	line := "recorded " + units.Count(int(summary.Requests), "request")
-	switch summary.Limit {
+	switch summary.StopReason {
 	case "duration":
 		line += fmt.Sprintf("; stopped after %v (--duration)", o.Duration)
 	case "requests":

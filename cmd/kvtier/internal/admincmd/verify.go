@@ -89,7 +89,7 @@ func nodesToVerify(ctx context.Context, a *admin.Client, name string) ([]nodeVer
 	}
 
 	if name == "" {
-		nodes = slices.DeleteFunc(nodes, func(n admin.NodeStatus) bool { return n.State == "left" && !n.Seen })
+		nodes = slices.DeleteFunc(nodes, func(n admin.NodeStatus) bool { return n.State == "left" && !n.InGossip })
 	} else {
 		id, err := nodeList(nodes).find(name)
 		if err != nil {

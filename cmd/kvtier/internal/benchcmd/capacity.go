@@ -88,7 +88,12 @@ exit code is 1 if no size reaches --target-hit-rate.`,
 	flags.StringVar(&f.cfg.Policy, "policy", policy.Default, "eviction policy: "+strings.Join(policy.Names(), ", "))
 	flags.StringSliceVar(&f.ram, "ram", strings.Fields("64GiB 128GiB 256GiB 512GiB 1TiB"), "RAM `sizes` per node")
 	flags.StringSliceVar(&f.nvme, "nvme", strings.Fields("0 2TiB 8TiB 30TB"), "NVMe `sizes` per node, over all disks")
-	flags.Float64Var(&f.cfg.PrefillTokens, "prefill-rate", 20000, "`tokens` per second that one node's GPUs prefill")
+	flags.Float64Var(
+		&f.cfg.PrefillTokensPerSecond,
+		"prefill-rate",
+		20000,
+		"`tokens` per second that one node's GPUs prefill",
+	)
 	flags.Var(&f.gpuLoad, "gpu-bandwidth", "RAM to GPU bandwidth per node")
 	flags.Var(&f.diskRead, "nvme-read-bandwidth", "disk read bandwidth per node")
 	flags.Var(&f.diskWrite, "nvme-write-bandwidth", "disk write bandwidth per node")
@@ -125,7 +130,7 @@ func (f *capacityFlags) load(cmd *cobra.Command, stderr io.Writer) (err error) {
 		return errors.New("--time-unit must be positive")
 	case c.Nodes < 1 || c.Nodes > 1024:
 		return errors.New("--nodes must be 1 to 1024")
-	case !(c.PrefillTokens >= 1 && c.PrefillTokens <= 1e12):
+	case !(c.PrefillTokensPerSecond >= 1 && c.PrefillTokensPerSecond <= 1e12):
 		return errors.New("--prefill-rate must be 1 to 1e12 tokens per second")
 	case min(c.GPULoadBytes, c.NetworkBytes, c.DiskReadBytes, c.DiskWriteBytes) <= 0:
 		return errors.New("the bandwidths must be positive")

@@ -58,7 +58,7 @@ func newDirectoryReplica(stdin io.Reader, stdout io.Writer) *cobra.Command {
 	flags.IntVar(&cfg.Node, "node", 0, "replica `number`")
 	flags.StringVar(&cfg.Dir, "dir", "", "`directory` for the Raft log")
 	flags.Uint64Var(&cfg.Incarnation, "incarnation", 0, "restart count of the replica")
-	flags.Int64Var(&cfg.Held, "held", 0, "number of claims made before the restart")
+	flags.Int64Var(&cfg.PriorClaims, "held", 0, "number of claims made before the restart")
 	flags.Int64Var(&cfg.MaxClaims, "max-claims", 0, "claim budget")
 	return cmd
 }

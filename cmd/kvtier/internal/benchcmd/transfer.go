@@ -123,25 +123,25 @@ within 0.5 to 1.05 times the limit. --full needs about two minutes and 40 GiB of
 		},
 		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
 			cfg := bench.DrainConfig{
-				PageBytes: 256 << 10,
-				Bytes:     1 << 30,
-				Limit:     int64(bandwidth),
-				Node:      nodeConfig(),
-				TempDir:   *tempDir,
-				Progress:  onProgress,
+				PageBytes:      256 << 10,
+				Bytes:          1 << 30,
+				BandwidthLimit: int64(bandwidth),
+				Node:           nodeConfig(),
+				TempDir:        *tempDir,
+				Progress:       onProgress,
 			}
 
 			if full {
 				cfg.Bytes = 10 << 30
 			}
 			if bandwidth == 0 {
-				cfg.Limit = 100 << 20
+				cfg.BandwidthLimit = 100 << 20
 				if full {
-					cfg.Limit = 200 << 20
+					cfg.BandwidthLimit = 200 << 20
 				}
 			}
 
-			if cfg.Limit < 1<<20 {
+			if cfg.BandwidthLimit < 1<<20 {
 				return nil, cli.Usagef("--max-bandwidth: want at least 1MiB")
 			}
 

@@ -68,12 +68,12 @@ func goodHost(t *testing.T) *Host {
 // twoGPUs reports two devices with peer access.
 func twoGPUs() cuda.Report {
 	d := cuda.DeviceReport{
-		Name:       "GPU",
-		TotalBytes: 80 << 30,
-		Compute:    "9.0",
-		VMM:        true,
-		PosixFD:    true,
-		Peers:      []bool{true, true},
+		Name:              "GPU",
+		TotalBytes:        80 << 30,
+		ComputeCapability: "9.0",
+		VMM:               true,
+		PosixFD:           true,
+		Peers:             []bool{true, true},
 	}
 	r := cuda.Report{DriverVersion: 12080, BatchCopies: true, Devices: []cuda.DeviceReport{d, d}}
 	r.Devices[1].Ordinal = 1
@@ -189,7 +189,7 @@ func TestChecksDetectProblems(t *testing.T) {
 			mutate: func(h *Host, c *config.Config) {
 				h.probeCUDA = func() (cuda.Report, error) {
 					r := twoGPUs()
-					r.Devices[0].Compute = "7.5"
+					r.Devices[0].ComputeCapability = "7.5"
 					return r, nil
 				}
 				c.HBMBytes = 1 << 30

@@ -73,8 +73,16 @@ func checkCUDADevices(_ context.Context, h *Host, c *config.Config) finding {
 	configured, findErr := h.FindDevices(*c)
 	var names []string
 	for _, d := range r.Devices {
-		names = append(names,
-			fmt.Sprintf("cuda:%d %s, %s, compute %s", d.Ordinal, d.Name, units.FormatBytes(d.TotalBytes), d.Compute))
+		names = append(
+			names,
+			fmt.Sprintf(
+				"cuda:%d %s, %s, compute %s",
+				d.Ordinal,
+				d.Name,
+				units.FormatBytes(d.TotalBytes),
+				d.ComputeCapability,
+			),
+		)
 		used := slices.ContainsFunc(configured, func(x *attach.Device) bool {
 			return x.Kind != config.DeviceHost && x.Ordinal == d.Ordinal
 		})
@@ -82,11 +90,11 @@ func checkCUDADevices(_ context.Context, h *Host, c *config.Config) finding {
 			return fail("lower hbm: leave room for the model and its activations", "hbm is %s: %s",
 				units.FormatBytes(int64(c.HBMBytes)), names[len(names)-1])
 		}
-		major, _, _ := strings.Cut(d.Compute, ".")
+		major, _, _ := strings.Cut(d.ComputeCapability, ".")
 		if (used || len(configured) == 0) && len(major) == 1 && major < minCompute {
 			return cudaUnavailable(c,
 				"use a device of compute "+minCompute+".0 or later (A100, A10, L4, H100 and newer)",
-				"cuda:%d %s has compute %s, too old for the kernels", d.Ordinal, d.Name, d.Compute)
+				"cuda:%d %s has compute %s, too old for the kernels", d.Ordinal, d.Name, d.ComputeCapability)
 		}
 
 		if !d.VMM || !d.PosixFD {

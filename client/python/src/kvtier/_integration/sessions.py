@@ -6,7 +6,7 @@ calls to the node run on background threads, and appends queue up during a migra
 quorum.
 
 A session is a named chain of block hashes, typically a conversation, that one node owns. The
-request field "bring" (default true) allows migrating the session to the engine's own node.
+request field "migrate_here" (default true) allows migrating the session to the engine's own node.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class SessionParams:
 
     session: str = ""  # if empty, only the retention applies
     retention: Retention | None = None
-    bring: bool = True  # migrate the session to this node unless it is pinned to another
+    migrate_here: bool = True  # migrate the session to this node unless it is pinned to another
 
     @classmethod
     def parse(cls, value: Any) -> SessionParams | None:
@@ -67,23 +67,25 @@ class SessionParams:
         """
         if value is None:
             return None
-        if not isinstance(value, dict) or not set(value) <= {"session", "priority", "ttl", "bring"}:
+        if not isinstance(value, dict) or not set(value) <= {"session", "priority", "ttl", "migrate_here"}:
             raise InvalidError(
-                f"request field kvtier is {value!r}, want an object with session, priority, ttl or bring"
+                f"request field kvtier is {value!r}, want an object with session, priority, ttl or migrate_here"
             )
 
         session = value.get("session", "")
-        bring = value.get("bring", True)
+        migrate_here = value.get("migrate_here", True)
         priority = value.get("priority", 0)
         ttl = value.get("ttl", 0)
-        if not isinstance(session, str) or not isinstance(bring, bool):
-            raise InvalidError(f"request field kvtier is {value!r}, want a string for session and a boolean for bring")
+        if not isinstance(session, str) or not isinstance(migrate_here, bool):
+            raise InvalidError(
+                f"request field kvtier is {value!r}, want a string for session and a boolean for migrate_here"
+            )
         if type(priority) is not int or not 0 <= priority <= 100:
             raise InvalidError(f"request field kvtier.priority is {priority!r}, want 0 to 100")
         if type(ttl) not in (int, float) or not 0 <= ttl < 1e9:
             raise InvalidError(f"request field kvtier.ttl is {ttl!r}, want seconds, at least 0 and less than 1e9")
         retention = Retention(priority, float(ttl), refresh_on_hit=ttl > 0) if priority or ttl else None
-        return cls(session, retention, bring) if session or retention else None
+        return cls(session, retention, migrate_here) if session or retention else None
 
 
 @dataclass(eq=False)
@@ -278,9 +280,9 @@ class SessionTracker:
             self._open_at_owner(tracked)
         elif tracked.session is None:
             try:
-                self._open(tracked, self._client, self._namespace(), may_migrate and tracked.params.bring)
+                self._open(tracked, self._client, self._namespace(), may_migrate and tracked.params.migrate_here)
             except MovedError:
-                if tracked.params.bring and not may_migrate:
+                if tracked.params.migrate_here and not may_migrate:
                     raise _MigrationNeededError from None
                 raise
 
@@ -298,17 +300,17 @@ class SessionTracker:
             tracked.session.append(tracked.sent, hashes[tracked.sent :])
             tracked.sent = max(tracked.sent, len(hashes))
 
-    def _open(self, tracked: _TrackedSession, client: Client, ns: Namespace, bring: bool) -> None:
+    def _open(self, tracked: _TrackedSession, client: Client, ns: Namespace, migrate_here: bool) -> None:
         tracked.session = Session(
             client,
             tracked.params.session,
             ns,
             retention=tracked.params.retention,
             hashes=tracked.prompt,
-            bring=bring,
+            migrate_here=migrate_here,
             pin=tracked.pin,
             source=self._client.node,
-            timeout=_MIGRATION_TIMEOUT if bring else None,
+            timeout=_MIGRATION_TIMEOUT if migrate_here else None,
         )
         tracked.client = client
         tracked.pin = False
@@ -337,10 +339,10 @@ class SessionTracker:
         """Reopen a migrated session on its new owner, which will receive the next request."""
         ns = self._namespace()
         try:
-            self._open(tracked, self._client, ns, bring=False)  # it may have migrated back
+            self._open(tracked, self._client, ns, migrate_here=False)  # it may have migrated back
         except MovedError:
             owner = self._owner_client(tracked, session_info(self._client, tracked.params.session).owner_address)
-            self._open(tracked, owner, owner.register(ns.layout, ns.salt), bring=False)
+            self._open(tracked, owner, owner.register(ns.layout, ns.salt), migrate_here=False)
 
     def _owner_client(self, tracked: _TrackedSession, address: str) -> Client:
         """Return a cached client for address, evicting an unused one if the cache is full."""

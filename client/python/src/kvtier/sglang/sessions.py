@@ -52,7 +52,7 @@ class Sessions:
             return None
         if params is None or not params.session or not self._suffix:
             return params
-        return SessionParams(params.session + self._suffix, params.retention, params.bring)
+        return SessionParams(params.session + self._suffix, params.retention, params.migrate_here)
 
     def on_lookup(self, keys: Sequence[str], extra_info: Any) -> None:
         """Open the call's session and prefetch its pages."""

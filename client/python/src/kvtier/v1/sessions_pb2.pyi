@@ -69,13 +69,13 @@ class SessionInfo(_message.Message):
     migrations: int
     owner_up: bool
     backup_name: str
-    at_owner: _containers.RepeatedCompositeFieldContainer[TierAmount]
+    at_owner: _containers.RepeatedCompositeFieldContainer[TierUsage]
     absent_blocks: int
     migration: MigrationProgress
     pinned: bool
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., model: _Optional[str] = ..., owner: _Optional[bytes] = ..., owner_name: _Optional[str] = ..., owner_address: _Optional[str] = ..., epoch: _Optional[int] = ..., state: _Optional[_Union[_directory_pb2.SessionState, str]] = ..., target: _Optional[bytes] = ..., target_name: _Optional[str] = ..., blocks: _Optional[int] = ..., tokens: _Optional[int] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., idle: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., opened: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., parent: _Optional[str] = ..., migrations: _Optional[int] = ..., owner_up: bool = ..., backup_name: _Optional[str] = ..., at_owner: _Optional[_Iterable[_Union[TierAmount, _Mapping]]] = ..., absent_blocks: _Optional[int] = ..., migration: _Optional[_Union[MigrationProgress, _Mapping]] = ..., pinned: bool = ...) -> None: ...
+    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., model: _Optional[str] = ..., owner: _Optional[bytes] = ..., owner_name: _Optional[str] = ..., owner_address: _Optional[str] = ..., epoch: _Optional[int] = ..., state: _Optional[_Union[_directory_pb2.SessionState, str]] = ..., target: _Optional[bytes] = ..., target_name: _Optional[str] = ..., blocks: _Optional[int] = ..., tokens: _Optional[int] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., idle: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., opened: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., parent: _Optional[str] = ..., migrations: _Optional[int] = ..., owner_up: bool = ..., backup_name: _Optional[str] = ..., at_owner: _Optional[_Iterable[_Union[TierUsage, _Mapping]]] = ..., absent_blocks: _Optional[int] = ..., migration: _Optional[_Union[MigrationProgress, _Mapping]] = ..., pinned: bool = ...) -> None: ...
 
-class TierAmount(_message.Message):
+class TierUsage(_message.Message):
     __slots__ = ("tier", "blocks", "bytes")
     TIER_FIELD_NUMBER: _ClassVar[int]
     BLOCKS_FIELD_NUMBER: _ClassVar[int]
@@ -166,10 +166,10 @@ class GetSessionResponse(_message.Message):
     RUNS_FIELD_NUMBER: _ClassVar[int]
     session: SessionInfo
     block_hashes: bytes
-    runs: _containers.RepeatedCompositeFieldContainer[SessionRun]
-    def __init__(self, session: _Optional[_Union[SessionInfo, _Mapping]] = ..., block_hashes: _Optional[bytes] = ..., runs: _Optional[_Iterable[_Union[SessionRun, _Mapping]]] = ...) -> None: ...
+    runs: _containers.RepeatedCompositeFieldContainer[BlockRange]
+    def __init__(self, session: _Optional[_Union[SessionInfo, _Mapping]] = ..., block_hashes: _Optional[bytes] = ..., runs: _Optional[_Iterable[_Union[BlockRange, _Mapping]]] = ...) -> None: ...
 
-class SessionRun(_message.Message):
+class BlockRange(_message.Message):
     __slots__ = ("first_block", "blocks", "locations")
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
     BLOCKS_FIELD_NUMBER: _ClassVar[int]
