@@ -113,6 +113,7 @@ func (g *group) registerFetch(fetch *groupFetch, parts paging.PartSet) (ID, erro
 			maxAdoptTokens, paging.ErrUnavailable)
 	}
 
+	// The token keeps the slot table and one entry per rank in memory, so charge for both.
 	fetch.pending = g.partsByRankLocked(fetch.layout, parts)
 	fetch.pages = len(fetch.pins.Slots) + len(fetch.pending)
 	if g.pages+fetch.pages > maxLeasedPages {

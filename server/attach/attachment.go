@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/shm"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/sessions"
@@ -45,16 +46,15 @@ const MaxKeptNamespaces = 1024
 // socket that passes memory descriptors. Memory that the engine can read is freed only after both
 // have ended; see attachState.
 type Attachment struct {
+	engineDevice
+
 	mgr        *Manager
 	id         ID
 	caller     auth.Caller
 	engine     string
 	version    string
 	ranks      []uint32
-	group      *group  // nil if not in a group
-	gpu        *Device // the device that the engine runs on, or nil
-	hbm        HBM     // its HBM tier, if the engine maps that pool
-	numaNodes  []int   // the NUMA node of gpu, once per part; nil if unknown
+	group      *group // nil if not in a group
 	attachedAt time.Time
 
 	instance *kvtierv1.EngineInstance // its registration for routers, or nil
@@ -68,6 +68,8 @@ type Attachment struct {
 	// These have their own locks.
 	outbox     outbox
 	prefetches prefetchTable
+	regions    regionTable
+	fences     fenceTable
 
 	autoStaging bool       // the engine left the size of its staging to the node
 	growMu      sync.Mutex // serializes staging growth; acquired before mu
@@ -76,19 +78,20 @@ type Attachment struct {
 	// could be reused for another tenant's memory and sent to this engine. Acquired before mu.
 	sendFDMu sync.Mutex
 
-	mu           sync.Mutex
-	state        attachState
-	err          error // why the stream ended
-	streamEnded  time.Time
-	unmapped     bool          // the client confirmed that it has unmapped everything
-	wakeSender   chan struct{} // wakes the descriptor sender; nil unless the fd socket is connected
-	leases       leaseTable
-	reservations map[ID]*reservation
-	staging      hostStaging
-	device       deviceStaging
-	regions      regionTable
-	fences       fenceTable
-	namespaces   []paging.NamespaceID // protected from expiry while attached
+	// mu guards the state together with the tables that pin or stage pages, so that nothing can be
+	// added to them once the attachment has been detached.
+	mu            sync.Mutex
+	state         attachState
+	err           error // why the stream ended
+	streamEnded   time.Time
+	unmapped      bool          // the client confirmed that it has unmapped everything
+	wakeSender    chan struct{} // wakes the descriptor sender; nil unless the fd socket is connected
+	leases        leaseTable
+	pollingFences bool // a pollFences goroutine is running
+	reservations  reservationTable
+	staging       hostStaging
+	device        deviceStaging
+	namespaces    []paging.NamespaceID // protected from expiry while attached
 }
 
 // namespaceEntry caches the layout of a namespace that the tenant is allowed to use.
@@ -142,21 +145,23 @@ func (a *Attachment) Detach() {
 	a.mu.Lock()
 	a.state = quarantined
 	a.streamEnded = time.Now()
-	a.fences.signalIfQuiescent(a.state)
+	a.fences.detach()
+	a.regions.detach()
 	if a.err == nil {
 		a.err = errDetached
 	}
 
-	reservations := a.reservations
-	namespaces := a.namespaces
-	a.reservations = nil
-	a.namespaces = nil
+	// The reservations end here, but their staging slots are not reused: the process may still write
+	// to them.
+	reservations := a.reservations.removeAll()
 	for _, rsv := range reservations {
-		rsv.dropRegionRef()
-		a.bookkeepingQuota().release(rsv.pages)
+		rsv.dropRegionRef(&a.regions)
 	}
+	namespaces := a.namespaces
+	a.namespaces = nil
 	a.mu.Unlock()
 
+	// The remaining steps call into other packages, so they run without the lock.
 	a.outbox.closeWatch()
 	a.prefetches.close()
 	for _, rsv := range reservations {
@@ -185,7 +190,7 @@ func (a *Attachment) maybeFree() {
 	leased := a.leases.removeAll()
 	unregistered := a.regions.takePending()
 	extents, device := a.takeMemoryLocked()
-	fenceMem := a.fences.takeIfUnused(gone)
+	fenceMem := a.fences.close()
 	a.mu.Unlock()
 
 	for _, pins := range leased {
@@ -225,6 +230,13 @@ func (a *Attachment) takeMemoryLocked() ([]stagingExtent, []tier.SharedMemory) {
 	return extents, append(a.device.takeMemory(), a.regions.takeIdle()...)
 }
 
+// freeFences unmaps fence slots whose last user finished after the attachment was gone.
+func (a *Attachment) freeFences(mem *shm.Memory) {
+	a.sendFDMu.Lock()
+	defer a.sendFDMu.Unlock()
+	a.mgr.memory.freeFences(mem)
+}
+
 // discard frees the attachment at shutdown without waiting for the fd socket.
 func (a *Attachment) discard() {
 	a.mu.Lock()
@@ -241,14 +253,7 @@ func (a *Attachment) sweep(now time.Time) {
 	if len(overdue) > 0 && a.state == attached {
 		a.outbox.addRevocations(overdue, a.leases.overdueIDs)
 	}
-
-	var expired []*reservation
-	for _, rsv := range a.reservations {
-		if !rsv.expired && !now.Before(rsv.deadline) {
-			rsv.expired = true
-			expired = append(expired, rsv)
-		}
-	}
+	expired := a.reservations.sweep(now)
 	a.mu.Unlock()
 
 	a.prefetches.sweep(now)

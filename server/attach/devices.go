@@ -84,47 +84,53 @@ func (ds Devices) ofRank(rank uint32) *Device {
 	return ds[int(rank)%len(ds)]
 }
 
-// chooseDevice sets the device that the engine runs on. wantsPool means that the engine wants to
-// map the device pool, the memory of the HBM tier. A process that names no device or rank and does
-// not want the pool, such as a scheduler, gets no device.
-func (a *Attachment) chooseDevice(name string, wantsPool bool) (err error) {
-	devices := a.mgr.devices
+// engineDevice describes the GPU that an engine runs on. It is immutable.
+type engineDevice struct {
+	gpu       *Device // nil if the engine has none
+	hbm       HBM     // its HBM tier, if the engine maps that pool
+	numaNodes []int   // the NUMA node of gpu, once per part; nil if unknown
+}
+
+// choose returns the device of an engine with the given device name and ranks. wantsPool means that
+// the engine wants to map the device pool, the memory of the HBM tier. A process that names no
+// device or rank and does not want the pool, such as a scheduler, gets no device.
+func (ds Devices) choose(name string, ranks []uint32, wantsPool bool) (d engineDevice, err error) {
 	switch {
 	case name != "":
 		// Without a pool the device is only a hint, so it may be one that the node does not manage.
-		if a.gpu, err = devices.find(name); err != nil && wantsPool && devices.HasHBM() {
-			return err
+		if d.gpu, err = ds.find(name); err != nil && wantsPool && ds.HasHBM() {
+			return engineDevice{}, err
 		}
-	case len(a.ranks) > 0:
-		a.gpu = devices.ofRank(a.ranks[0])
+	case len(ranks) > 0:
+		d.gpu = ds.ofRank(ranks[0])
 	case wantsPool:
-		a.gpu = devices.ofRank(0)
+		d.gpu = ds.ofRank(0)
 	}
 
-	if a.gpu != nil && wantsPool {
-		a.hbm = a.gpu.HBM
+	if d.gpu != nil && wantsPool {
+		d.hbm = d.gpu.HBM
 	}
-	if a.gpu != nil && a.gpu.NUMANode != tier.AnyNUMANode {
-		a.numaNodes = slices.Repeat([]int{a.gpu.NUMANode}, paging.MaxParts)
+	if d.gpu != nil && d.gpu.NUMANode != tier.AnyNUMANode {
+		d.numaNodes = slices.Repeat([]int{d.gpu.NUMANode}, paging.MaxParts)
 	}
-	return nil
+	return d, nil
 }
 
 // deviceIndex returns the index in tier.Config.Devices of the pool that the engine maps, or -1.
-func (a *Attachment) deviceIndex() int {
-	if a.hbm == nil {
+func (d *engineDevice) deviceIndex() int {
+	if d.hbm == nil {
 		return -1
 	}
-	return a.gpu.Index
+	return d.gpu.Index
 }
 
-// noHBMError explains why the engine cannot use the HBM tier.
-func (a *Attachment) noHBMError() error {
+// noHBMError explains why an engine on gpu, which may be nil, cannot use the HBM tier.
+func (ds Devices) noHBMError(gpu *Device) error {
 	switch {
-	case !a.mgr.devices.HasHBM():
+	case !ds.HasHBM():
 		return fmt.Errorf("cannot use the HBM tier: this node has none (see --hbm): %w", paging.ErrInvalid)
-	case a.gpu != nil && a.gpu.HBM == nil:
-		return fmt.Errorf("cannot use the HBM of %v: %s: %w", a.gpu, a.gpu.Failure, paging.ErrInvalid)
+	case gpu != nil && gpu.HBM == nil:
+		return fmt.Errorf("cannot use the HBM of %v: %s: %w", gpu, gpu.Failure, paging.ErrInvalid)
 	}
 	return fmt.Errorf("cannot use HBM: attach with device_pool: %w", paging.ErrInvalid)
 }
@@ -172,6 +178,8 @@ func (m *Manager) placeByRank(
 		return tier.Placement{}
 	}
 
+	// Find the attachments that will read the pages. One that declared the rank is preferred to one
+	// that declared no ranks.
 	readers := slices.DeleteFunc(m.attachments.all(), func(a *Attachment) bool {
 		return a.gpu == nil || (g != nil && a.group != g) || !a.usesNamespace(ns)
 	})
@@ -207,6 +215,7 @@ func (m *Manager) placeByRank(
 		p.NUMANodes[part] = deviceOf(ranks[0]).NUMANode
 	}
 
+	// A device without an HBM tier affects only the choice of NUMA node.
 	for _, d := range m.devices {
 		if d.HBM != nil && !partsOn[d].IsEmpty() {
 			p.Devices = append(p.Devices, tier.DeviceParts{Device: d.Index, Parts: partsOn[d]})

@@ -56,6 +56,8 @@ func (s *fdServer) serve(l *shm.Listener, workers *sync.WaitGroup) {
 			}
 		}
 
+		// Limit unidentified connections per tenant, so that one user cannot exhaust the
+		// descriptors.
 		tenant := s.accounts.TenantOfUID(uint32(conn.Peer().UID))
 		if s.handshakes.TryAcquire(tenant, 1) != nil {
 			s.refused.Add(1)
@@ -113,6 +115,8 @@ func (s *fdServer) serveConn(conn *shm.FDConn, handshakeDone func()) {
 			continue
 		}
 
+		// The connection has ended. The pages are unpinned only once the device is known to be
+		// idle.
 		cancel()
 		<-senderDone
 		if err == nil {
@@ -216,6 +220,7 @@ func (s *fdServer) sendUpdates(
 	a.sendFDMu.Lock()
 	defer a.sendFDMu.Unlock()
 
+	// Collect the changes to the shared arenas first, and then the engine's own memory.
 	var unsent []shm.Extent
 	for _, m := range mappers {
 		added, recalled := m.Update()
@@ -240,6 +245,7 @@ func (s *fdServer) sendUpdates(
 		return err
 	}
 
+	// Announce the extents only now that their descriptors are on the way.
 	var added []*kvtierv1.Extent
 	for _, e := range unsent {
 		if e.Kind != shm.KindPoolTable && e.Kind != shm.KindFences { // these hold no pages

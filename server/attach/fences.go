@@ -3,6 +3,8 @@ package attach
 import (
 	"context"
 	"fmt"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
@@ -21,20 +23,24 @@ type Fence struct {
 	Timeout time.Duration // limits the wait
 }
 
-// fencePollInterval is how often the fences of released leases are checked.
-const fencePollInterval = 2 * time.Millisecond
-
-// fenceTable owns an attachment's fence slots. It is guarded by Attachment.mu. The slots stay
-// mapped while they have users, who access them without the lock.
+// fenceTable owns an attachment's fence slots, and counts the calls that may access the engine's
+// memory. The slots stay mapped while they have users, who access them without the lock. It is safe
+// for concurrent use.
 type fenceTable struct {
-	mem     *shm.Memory // nil if not requested, or already freed
-	id      paging.ExtentID
-	polling bool // a pollFences goroutine is running
-	users   int  // references to the mapping
-	calls   int  // users that may also access the engine's memory
+	id      paging.ExtentID   // 0 if the engine requested no fences
+	ctx     context.Context   // ends all waits when the attachment is gone
+	expired *atomic.Uint64    // counts the waits that failed
+	free    func(*shm.Memory) // unmaps the slots if their last user outlives close
+
+	mu       sync.Mutex  // acquired after Attachment.mu
+	mem      *shm.Memory // nil if not requested, or already freed
+	users    int         // references to the mapping
+	calls    int         // users that may also access the engine's memory
+	detached bool        // no new calls may begin
+	closed   bool        // no new users are allowed
 }
 
-// open allocates the slots.
+// open allocates the slots. It must be called before the table is shared.
 func (f *fenceTable) open(id paging.ExtentID) (err error) {
 	f.id = id
 	if f.mem, err = shm.CreateFences("kvtier-fences"); err != nil {
@@ -45,81 +51,113 @@ func (f *fenceTable) open(id paging.ExtentID) (err error) {
 
 // extents returns the descriptor to send to the engine, if it requested fences.
 func (f *fenceTable) extents() []shm.Extent {
+	f.mu.Lock()
+	defer f.mu.Unlock()
 	if f.mem == nil {
 		return nil
 	}
 	return []shm.Extent{{ID: f.id, Kind: shm.KindFences, Bytes: f.mem.Size(), FD: f.mem.FD()}}
 }
 
-// acquireFences validates the slots of the non-nil fences and takes a reference to the mapping. On
-// success the caller must call releaseFences.
-func (a *Attachment) acquireFences(all ...*Fence) (slots shm.Fences, err error) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
+// acquire validates the slots of the non-nil fences and takes a reference to the mapping. On success
+// the caller must call release.
+func (f *fenceTable) acquire(fences ...*Fence) (slots shm.Fences, err error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
 
-	if a.state == gone {
+	if f.closed {
 		return shm.Fences{}, errDetached
 	}
-	if a.fences.mem != nil {
-		slots = shm.FencesOf(a.fences.mem.Bytes())
+	if f.mem != nil {
+		slots = shm.FencesOf(f.mem.Bytes())
 	}
 
-	for _, f := range all {
-		if f != nil && int(f.Slot) >= slots.Slots() {
+	// An engine without fences has no slots, so any fence that it names is out of range.
+	for _, fence := range fences {
+		if fence != nil && int(fence.Slot) >= slots.Slots() {
 			return shm.Fences{}, fmt.Errorf(
 				"fence slot %d is out of range: the attachment has %d slots (attach with fences enabled): %w",
-				f.Slot, slots.Slots(), paging.ErrInvalid)
+				fence.Slot, slots.Slots(), paging.ErrInvalid)
 		}
 	}
-	a.fences.users++
+	f.users++
 	return slots, nil
 }
 
-// releaseFences undoes acquireFences.
-func (a *Attachment) releaseFences() {
-	a.mu.Lock()
-	a.fences.users--
-	unused := a.fences.takeIfUnused(a.state)
-	a.mu.Unlock()
+// release undoes acquire. It may free the slots, so the caller must hold no lock of the attachment.
+func (f *fenceTable) release() {
+	f.mu.Lock()
+	f.users--
+	unused := f.takeIfUnusedLocked()
+	f.mu.Unlock()
+
 	if unused != nil {
-		a.sendFDMu.Lock()
-		a.mgr.memory.freeFences(unused)
-		a.sendFDMu.Unlock()
+		f.free(unused)
 	}
 }
 
-// beginCall registers a call that may access the engine's memory.
-func (a *Attachment) beginCall() error {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if a.state != attached { // signalIfQuiescent may already have promised no further access
-		return errDetached
+// beginCall validates the fences and registers a call that may access the engine's memory. abort is
+// the fence that the caller will pass to notReached. Any fence may be nil. On success the caller
+// must call end on the result.
+func (f *fenceTable) beginCall(wait, signal, abort *Fence) (fencedCall, error) {
+	slots, err := f.acquire(wait, signal, abort)
+	if err != nil {
+		return fencedCall{}, err
 	}
-	a.fences.calls++
-	return nil
+
+	// After detach, the engine may already have been promised that its memory is no longer accessed.
+	f.mu.Lock()
+	detached := f.detached
+	if !detached {
+		f.calls++
+	}
+	f.mu.Unlock()
+
+	if detached {
+		f.release()
+		return fencedCall{}, errDetached
+	}
+	return fencedCall{table: f, slots: slots, wait: wait, signal: signal}, nil
 }
 
-// endCall undoes beginCall and acquireFences.
-func (a *Attachment) endCall() {
-	a.mu.Lock()
-	a.fences.calls--
-	a.fences.signalIfQuiescent(a.state)
-	a.mu.Unlock()
-	a.releaseFences()
+// endCall undoes beginCall.
+func (f *fenceTable) endCall() {
+	f.mu.Lock()
+	f.calls--
+	f.signalIfQuiescentLocked()
+	f.mu.Unlock()
+	f.release()
 }
 
-// signalIfQuiescent notifies a detached engine, through shared memory, that no call accesses its
-// memory any more. An engine that lost a response has no other way to find out.
-func (f *fenceTable) signalIfQuiescent(s attachState) {
-	if s != attached && f.calls == 0 && f.mem != nil {
+// detach makes later calls to beginCall fail.
+func (f *fenceTable) detach() {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.detached = true
+	f.signalIfQuiescentLocked()
+}
+
+// signalIfQuiescentLocked notifies a detached engine, through shared memory, that no call accesses
+// its memory any more. An engine that lost a response has no other way to find out.
+func (f *fenceTable) signalIfQuiescentLocked() {
+	if f.detached && f.calls == 0 && f.mem != nil {
 		shm.FencesOf(f.mem.Bytes()).End()
 	}
 }
 
-// takeIfUnused removes the mapping for the caller to close, once the attachment is gone and the
-// slots have no users. Otherwise it returns nil.
-func (f *fenceTable) takeIfUnused(s attachState) *shm.Memory {
-	if s != gone || f.users > 0 {
+// close makes later calls to acquire fail. It returns the mapping for the caller to free, or nil if
+// the mapping still has users. The last of them then frees it.
+func (f *fenceTable) close() *shm.Memory {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.closed = true
+	return f.takeIfUnusedLocked()
+}
+
+// takeIfUnusedLocked removes and returns the mapping once the table is closed and has no users.
+// Otherwise it returns nil.
+func (f *fenceTable) takeIfUnusedLocked() *shm.Memory {
+	if !f.closed || f.users > 0 {
 		return nil
 	}
 	mem := f.mem
@@ -137,6 +175,14 @@ func (p *memoryPool) freeFences(mem *shm.Memory) {
 	}
 }
 
+// fencedCall is a call that waits for one fence and signals another. Either may be nil.
+type fencedCall struct {
+	table        *fenceTable
+	slots        shm.Fences
+	wait, signal *Fence
+	abandoned    bool // shutdown interrupted a device write to the engine's memory
+}
+
 // notReached returns a function that reports whether the engine has not yet signaled abort. It
 // returns nil if abort is nil.
 func (f *fencedCall) notReached(abort *Fence) func() bool {
@@ -144,28 +190,6 @@ func (f *fencedCall) notReached(abort *Fence) func() bool {
 		return nil
 	}
 	return func() bool { return f.slots.Load(int(abort.Slot)) < abort.Value }
-}
-
-// fencedCall is a call that waits for one fence and signals another. Either may be nil.
-type fencedCall struct {
-	a            *Attachment
-	slots        shm.Fences
-	wait, signal *Fence
-	abandoned    bool // shutdown interrupted a device write to the engine's memory
-}
-
-// beginFencedCall validates the fences and starts a call. abort is the fence that the caller will
-// pass to notReached. Any fence may be nil. On success the caller must call end.
-func (a *Attachment) beginFencedCall(wait, signal, abort *Fence) (fencedCall, error) {
-	slots, err := a.acquireFences(wait, signal, abort)
-	if err != nil {
-		return fencedCall{}, err
-	}
-	if err := a.beginCall(); err != nil {
-		a.releaseFences()
-		return fencedCall{}, err
-	}
-	return fencedCall{a: a, slots: slots, wait: wait, signal: signal}, nil
 }
 
 // end signals the fence even if the call failed, so that the engine's device never waits forever.
@@ -177,7 +201,7 @@ func (f *fencedCall) end() {
 	if f.signal != nil {
 		f.slots.Advance(int(f.signal.Slot), f.signal.Value)
 	}
-	f.a.endCall()
+	f.table.endCall()
 }
 
 // await waits for the engine's fence, or returns paging.ErrExpired. Later calls return immediately.
@@ -191,70 +215,11 @@ func (f *fencedCall) await(ctx context.Context) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, w.Timeout,
 		fmt.Errorf("the engine did not signal it within %v", w.Timeout))
 	defer cancel()
-	defer context.AfterFunc(f.a.ctx, cancel)() //nolint:contextcheck // also cancelled when the attachment is gone
+	defer context.AfterFunc(f.table.ctx, cancel)() //nolint:contextcheck // also cancelled when the attachment is gone
 
 	err := f.slots.Await(ctx, int(w.Slot), w.Value)
 	if err != nil {
-		f.a.mgr.counters.fencesExpired.Add(1)
+		f.table.expired.Add(1)
 	}
 	return err
-}
-
-// ReleaseAfter releases the leases once the engine's device reaches f.
-func (a *Attachment) ReleaseAfter(ids []uint64, f *Fence) error {
-	if _, err := a.acquireFences(f); err != nil {
-		return err
-	}
-	defer a.releaseFences() // runs after mu is unlocked
-
-	a.mu.Lock()
-	defer a.mu.Unlock()
-
-	for _, id := range ids {
-		a.leases.releaseAfter(id, *f)
-	}
-
-	if a.fences.polling || len(a.leases.fenced) == 0 || a.state == gone {
-		return nil
-	}
-
-	// Start one poller per attachment. It holds its own reference to the slots.
-	a.fences.polling = true
-	a.fences.users++
-	a.mgr.workers.Go(func() {
-		defer a.releaseFences()
-		a.pollFences()
-	})
-	return nil
-}
-
-// pollFences releases leases as their fences are reached, until none is waiting.
-func (a *Attachment) pollFences() {
-	tick := time.NewTicker(fencePollInterval)
-	defer tick.Stop()
-
-	for {
-		a.mu.Lock()
-		slots := shm.FencesOf(a.fences.mem.Bytes())
-		ended := a.leases.removeSignaled(func(f Fence) bool { return slots.Load(int(f.Slot)) >= f.Value })
-		a.fences.polling = len(a.leases.fenced) > 0
-		waiting := a.fences.polling
-		a.mu.Unlock()
-
-		for _, pins := range ended {
-			if !pins.Release() {
-				a.mgr.counters.leasesLost.Add(1)
-			}
-		}
-
-		if !waiting {
-			return
-		}
-
-		select {
-		case <-tick.C:
-		case <-a.ctx.Done():
-			return
-		}
-	}
 }

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/shm"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -69,7 +70,7 @@ func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layou
 		return req, nil, err
 	}
 	if r.Target == paging.TierHBM && a.hbm == nil {
-		return req, nil, a.noHBMError()
+		return req, nil, a.mgr.devices.noHBMError(a.gpu)
 	}
 	req.Device = a.deviceIndex()
 	req.SkipHitStats = r.SkipHitStats || (a.duplicatesRankZero() && !r.ForGroup)
@@ -89,6 +90,7 @@ func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layou
 		req.Parts = r.Parts.Union(a.group.parts(layout))
 	}
 
+	// A fetch that continues an earlier lease starts at the chain position where that lease ends.
 	if r.PrefixLease != 0 {
 		req.FirstBlock, err = a.prefixLeaseEnd(r)
 	}
@@ -127,6 +129,7 @@ func (a *Attachment) grantLease(
 	pages *tier.PinnedPages,
 	resp *kvtierv1.FetchResponse,
 ) (err error) {
+	// The lease covers the parts that the caller named. A group fetch may have pinned more.
 	parts := cmp.Or(r.Parts, resolved.Parts)
 	table := slotTable{slots: pages.Slots, pinned: pages.Parts, parts: parts}
 	resp.Parts = parts.AppendWords(resp.Parts[:0])
@@ -137,6 +140,8 @@ func (a *Attachment) grantLease(
 	resp.Misses = EncodeMisses(pages.Misses, 0)
 	resp.LeaseId = 0
 	resp.AdoptToken = nil
+
+	// A complete miss needs no lease.
 	if len(pages.Slots) == 0 {
 		resp.LeaseTtl = nil
 		pages.Release()
@@ -181,6 +186,7 @@ func (a *Attachment) grantLease(
 		bytes += int64(pages.Slots[i].Bytes)
 	}
 
+	// If the lease is refused, the caller never sees the token, so release that too.
 	resp.LeaseId, err = a.addLease(&lease{
 		pins:      pins,
 		table:     table,
@@ -219,6 +225,7 @@ func (a *Attachment) Adopt(token ID, parts paging.PartSet) (*kvtierv1.AdoptRespo
 		return nil, fmt.Errorf("adopt requires an attachment with a group: %w", paging.ErrInvalid)
 	}
 
+	// This reference to the pins passes to the new lease. Every earlier return must release it.
 	fetch, pins, err := a.group.acquireFetch(token)
 	if err != nil {
 		return nil, err
@@ -256,6 +263,7 @@ func (a *Attachment) Adopt(token ID, parts paging.PartSet) (*kvtierv1.AdoptRespo
 		return nil, err
 	}
 
+	// Only now can the token give up its own reference, if this was the last rank.
 	a.group.markAdopted(token, parts, a.ranks)
 	return &kvtierv1.AdoptResponse{
 		LeaseId:       id,
@@ -346,6 +354,69 @@ func (a *Attachment) ConfirmRevoked(ids []uint64) {
 		}
 		if !pins.Release() {
 			a.mgr.counters.leasesLost.Add(1)
+		}
+	}
+}
+
+// fencePollInterval is how often the fences of released leases are checked.
+const fencePollInterval = 2 * time.Millisecond
+
+// ReleaseAfter releases the leases once the engine's device reaches f.
+func (a *Attachment) ReleaseAfter(ids []uint64, f *Fence) error {
+	slots, err := a.fences.acquire(f)
+	if err != nil {
+		return err
+	}
+
+	a.mu.Lock()
+	for _, id := range ids {
+		a.leases.releaseAfter(id, *f)
+	}
+	startPoller := !a.pollingFences && len(a.leases.fenced) > 0 && a.state != gone
+	a.pollingFences = a.pollingFences || startPoller
+	a.mu.Unlock()
+
+	if !startPoller {
+		a.fences.release()
+		return nil
+	}
+
+	// One poller serves all of the attachment's leases. It takes over the reference to the slots.
+	a.mgr.workers.Go(func() {
+		defer a.fences.release()
+		a.pollFences(slots)
+	})
+	return nil
+}
+
+// pollFences releases leases as their fences are reached, until none is waiting.
+func (a *Attachment) pollFences(slots shm.Fences) {
+	tick := time.NewTicker(fencePollInterval)
+	defer tick.Stop()
+
+	for {
+		// Decide to stop under the lock, so that ReleaseAfter either sees this poller or starts
+		// another.
+		a.mu.Lock()
+		ended := a.leases.removeSignaled(func(f Fence) bool { return slots.Load(int(f.Slot)) >= f.Value })
+		waiting := len(a.leases.fenced) > 0
+		a.pollingFences = waiting
+		a.mu.Unlock()
+
+		for _, pins := range ended {
+			if !pins.Release() {
+				a.mgr.counters.leasesLost.Add(1)
+			}
+		}
+
+		if !waiting {
+			return
+		}
+
+		select {
+		case <-tick.C:
+		case <-a.ctx.Done():
+			return
 		}
 	}
 }

@@ -27,7 +27,8 @@ type FetchIntoRequest struct {
 
 // FetchInto copies the longest available prefix into a region. It creates no lease.
 func (a *Attachment) FetchInto(ctx context.Context, r *FetchIntoRequest) (*kvtierv1.FetchIntoResponse, error) {
-	fence, err := a.beginFencedCall(r.Wait, r.Signal, nil)
+	// Begin with the fences, so that the signal fence is raised even if the request is rejected.
+	fence, err := a.fences.beginCall(r.Wait, r.Signal, nil)
 	if err != nil {
 		return nil, err
 	}
@@ -41,11 +42,11 @@ func (a *Attachment) FetchInto(ctx context.Context, r *FetchIntoRequest) (*kvtie
 		return nil, err
 	}
 
-	reg, err := a.acquireRegion(r.Region, r.Namespace, r.Parts, r.Blocks, len(r.Hashes))
+	reg, err := a.regions.acquire(r.Region, r.Namespace, r.Parts, r.Blocks, len(r.Hashes))
 	if err != nil {
 		return nil, err
 	}
-	defer a.releaseRegion(reg)
+	defer a.regions.release(reg)
 
 	r.Device, r.NUMANodes = a.deviceIndex(), a.numaNodes
 	transfer := &regionCopy{
@@ -180,6 +181,8 @@ func (c *regionCopy) copyChunk(ctx context.Context, via paging.Tier, hashes []pa
 		defer cancel()
 	}
 
+	// The pages stay pinned only until this chunk has been copied, which frees RAM for the next
+	// one.
 	pinned, err := c.hier.Fetch(loadCtx, tier.FetchRequest{
 		Namespace:    c.request.Namespace,
 		Hashes:       hashes,
@@ -202,6 +205,7 @@ func (c *regionCopy) copyChunk(ctx context.Context, via paging.Tier, hashes []pa
 		return err
 	}
 
+	// Convert the result from positions in the chunk to positions in the request.
 	c.tiers = append(c.tiers[:min(c.done, len(c.tiers))], pinned.Tiers...)
 	c.misses = slices.Clone(pinned.Misses)
 	for i := range c.misses {
@@ -225,6 +229,7 @@ func (c *regionCopy) copyChunk(ctx context.Context, via paging.Tier, hashes []pa
 // scatter copies pinned pages into a device region. It returns the first row with a corrupt source
 // page, or the number of rows if there is none.
 func (c *regionCopy) scatter(pinned *tier.PinnedPages, fromHBM bool) (firstBad int, err error) {
+	// A source page is named by its ref if it is in HBM, and by its bytes if it is in RAM.
 	var b scatterBatch
 	for i, s := range pinned.Slots {
 		row, column := i/pinned.Columns, i%pinned.Columns
@@ -264,6 +269,7 @@ func (c *regionCopy) scatter(pinned *tier.PinnedPages, fromHBM bool) (firstBad i
 			}
 		}
 
+		// A damaged source page is a miss rather than a failure of the call.
 		if row := b.slotIndex[j] / pinned.Columns; errors.Is(err, paging.ErrCorrupt) &&
 			pinned.Damaged(row, b.slotIndex[j]%pinned.Columns) {
 			firstBad, errs[j] = min(firstBad, row), nil

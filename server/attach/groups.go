@@ -47,6 +47,7 @@ func (gs *groupTable) join(key groupKey, secret []byte, ranks []uint32) (*group,
 	gs.mu.Lock()
 	defer gs.mu.Unlock()
 
+	// The first member sets the secret, and later members must know it.
 	g := gs.byKey[key]
 	if g == nil {
 		g = &group{
@@ -69,6 +70,7 @@ func (gs *groupTable) join(key groupKey, secret []byte, ranks []uint32) (*group,
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
+	// Several members may declare the same rank, so only new ranks count against the limit.
 	added := slices.DeleteFunc(slices.Clone(ranks), func(r uint32) bool { return g.ranks[r] > 0 })
 	if len(g.ranks)+len(added) > wire.MaxRanks {
 		return nil, fmt.Errorf("group %q has %d ranks; adding %d would exceed the limit of %d: %w",
@@ -94,6 +96,7 @@ func (gs *groupTable) leave(g *group, ranks []uint32) {
 		}
 	}
 
+	// Take the tokens under the locks, and unpin their pages afterwards.
 	var dropped []*groupFetch
 	if g.members == 0 {
 		delete(gs.byKey, g.key)

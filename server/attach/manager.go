@@ -133,33 +133,41 @@ func (m *Manager) Attach(
 	if err := m.CheckServing(); err != nil {
 		return nil, nil, err
 	}
+
+	// A client that reconnects names its old attachment, whose memory can then be freed at once.
 	if previous := hello.GetPreviousAttachment(); len(previous) > 0 {
 		m.endPrevious(caller, ID(previous))
 	}
 
+	ranks := slices.Compact(slices.Sorted(slices.Values(hello.GetRanks())))
+	device, err := m.devices.choose(hello.GetDevice(), ranks, hello.GetDevicePool())
+	if err != nil {
+		return nil, nil, err
+	}
+
+	quota := pageQuota{m.groups.pageLimiter, caller.Tenant}
 	a := &Attachment{
+		engineDevice: device,
 		mgr:          m,
 		id:           randomID(),
 		caller:       caller,
 		engine:       hello.GetEngine(),
 		version:      hello.GetEngineVersion(),
-		ranks:        slices.Compact(slices.Sorted(slices.Values(hello.GetRanks()))),
+		ranks:        ranks,
 		attachedAt:   time.Now(),
 		ended:        make(chan struct{}),
 		outbox:       outbox{signal: make(chan struct{}, 1)},
 		prefetches:   prefetchTable{byTicket: map[uint64]*prefetch{}},
-		reservations: map[ID]*reservation{},
-		leases:       leaseTable{quota: pageQuota{m.groups.pageLimiter, caller.Tenant}},
+		regions:      regionTable{hbm: device.hbm, pid: caller.PID, memory: &m.memory, serving: m.serving},
+		reservations: reservationTable{quota: quota},
+		leases:       leaseTable{quota: quota},
 	}
 
+	// The tenant comes from the credentials, whatever the message says.
 	if a.instance = proto.CloneOf(hello.GetInstance()); a.instance != nil {
 		a.instance.Tenant = caller.Tenant
 	}
 
-	err := a.chooseDevice(hello.GetDevice(), hello.GetDevicePool())
-	if err != nil {
-		return nil, nil, err
-	}
 	if name := hello.GetGroupId(); name != "" {
 		if a.group, err = m.groups.join(groupKey{caller.Tenant, name}, hello.GetGroupSecret(), a.ranks); err != nil {
 			return nil, nil, err
@@ -167,6 +175,7 @@ func (m *Manager) Attach(
 	}
 
 	a.ctx, a.cancel = context.WithCancel(m.ctx)
+	a.fences = fenceTable{ctx: a.ctx, expired: &m.counters.fencesExpired, free: a.freeFences}
 
 	// Allocate the engine's memory before publishing the attachment, and roll back on any failure.
 	a.autoStaging = hello.GetStagingBytes() == 0
@@ -184,7 +193,7 @@ func (m *Manager) Attach(
 		a.cancel()
 		m.memory.freeStaging(a.staging.takeExtents())
 		m.memory.freeDevice(a.device.takeMemory())
-		m.memory.freeFences(a.fences.takeIfUnused(gone))
+		m.memory.freeFences(a.fences.close())
 		if a.group != nil {
 			m.groups.leave(a.group, a.ranks)
 		}
@@ -209,6 +218,8 @@ func (m *Manager) newWelcome(a *Attachment) *kvtierv1.Welcome {
 		LeaseTtl:        durationpb.New(m.cfg.LeaseTTL),
 	}
 
+	// A container may mount the socket directory at another path. The name lets the client find the
+	// fd socket next to the socket that it dialed.
 	if filepath.Dir(m.cfg.FDSocket) == filepath.Dir(m.cfg.Socket) {
 		w.FdSocketName = filepath.Base(m.cfg.FDSocket)
 	}

@@ -28,6 +28,8 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 	if err != nil {
 		return nil, err
 	}
+
+	// HBM is scarce, so by default only the parts of this engine's ranks are promoted.
 	if req.Target == paging.TierHBM && req.Parts.IsEmpty() {
 		req.Parts = layout.PartsOfRanks(a.ranks)
 	}
@@ -73,6 +75,7 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 		return nil, err
 	}
 
+	// Register the prefetch even if nothing has to be loaded, so that Detach stops it.
 	ticket := a.mgr.nextID()
 	ctx, cancel := context.WithDeadline(a.ctx, req.Deadline)
 	p := &prefetch{handle: handle, cancel: cancel, deadline: req.Deadline, reported: handle.admitted == 0}
@@ -136,9 +139,10 @@ func (a *Attachment) startPrefetch(req tier.PrefetchRequest, layout *paging.Layo
 	if req.Target != paging.TierHBM {
 		placement.Devices = []tier.DeviceParts{{Parts: req.Parts}}
 	} else if len(placement.Devices) == 0 {
-		return nil, a.noHBMError()
+		return nil, a.mgr.devices.noHBMError(a.gpu)
 	}
 
+	// The devices share the budget for bytes in flight equally.
 	req.MaxLoadingBytes /= int64(len(placement.Devices))
 	g := &prefetchGroup{arrivals: make([]uint8, len(req.Hashes))}
 	for _, target := range placement.Devices {
@@ -281,6 +285,7 @@ func (t *prefetchTable) close() {
 // trackProgress records loaded blocks and signals notify, until p is done or ctx ends.
 func (t *prefetchTable) trackProgress(ctx context.Context, p *prefetch, notify chan<- struct{}) {
 	for {
+		// An error means that ctx has ended. The engine still gets a final event with the reason.
 		ready, done, reason, err := p.handle.next(ctx)
 		if err != nil {
 			p.handle.cancel()

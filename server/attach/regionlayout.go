@@ -92,6 +92,7 @@ func (r *region) setLayout(parts []*kvtierv1.RegionPart, bytes uint64) error {
 				i, r.blocks, paging.ErrInvalid)
 		}
 
+		// The last piece of the last block must end inside the region.
 		hi, end := bits.Mul64(uint64(r.blocks-1), p.BlockStride)
 		outside := hi != 0 || end > bytes // checked before the addition, which could wrap around
 		end += p.Offset + uint64(p.Pieces-1)*p.PieceStride + page/uint64(p.Pieces)
@@ -143,6 +144,7 @@ func (r *region) checkPartsDisjoint() error {
 			len(ranges), maxTotalPieces, paging.ErrInvalid)
 	}
 
+	// Compare every pair from different parts. The limit above bounds this quadratic loop.
 	for i := range ranges {
 		for k := range ranges[i+1:] {
 			if a, b := &ranges[i], &ranges[i+1+k]; a.part != b.part && a.overlaps(b, int64(r.blocks)) {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"sync"
 	"syscall"
 	"time"
 
@@ -27,13 +28,21 @@ const (
 
 // regionTable holds an engine's regions: the memory that it has exported so that the node can copy
 // pages to or from it. The engine first sends a descriptor over the fd socket, labeled with a
-// handle, and then calls RegisterRegion with the same handle. The table is guarded by
-// Attachment.mu.
+// handle, and then calls RegisterRegion with the same handle.
+//
+// It is safe for concurrent use.
 type regionTable struct {
-	byID    map[uint32]*region
-	lastID  uint32
-	pending []regionFD    // received but not yet registered; oldest first, at most maxRegions
-	arrived chan struct{} // closed when pending grows
+	hbm     HBM             // imports device memory; nil if the engine maps no device pool
+	pid     int32           // the engine's process; 0 if it is in another PID namespace
+	memory  *memoryPool     // frees the regions
+	serving context.Context // limits the wait for a descriptor to close
+
+	mu       sync.Mutex // acquired after Attachment.mu; also guards users and dropped of each region
+	byID     map[uint32]*region
+	lastID   uint32
+	pending  []regionFD    // received but not yet registered; oldest first, at most maxRegions
+	arrived  chan struct{} // closed when pending grows
+	detached bool          // no new descriptors, regions or references are accepted
 }
 
 // regionFD is a descriptor received over the fd socket.
@@ -47,8 +56,8 @@ type regionFD struct {
 // withLivenessCheck returns a check that passes if sourceUnchanged, which may be nil, passes and
 // the engine is still running. Exported device memory is freed with its process, and its contents
 // are undefined afterwards.
-func (a *Attachment) withLivenessCheck(sourceUnchanged func() bool) func() bool {
-	return func() bool { return (sourceUnchanged == nil || sourceUnchanged()) && processAlive(a.caller.PID) }
+func withLivenessCheck(pid int32, sourceUnchanged func() bool) func() bool {
+	return func() bool { return (sourceUnchanged == nil || sourceUnchanged()) && processAlive(pid) }
 }
 
 // processAlive reports whether a process has not started to exit. It returns false for pid 0, which
@@ -72,31 +81,73 @@ func processAlive(pid int32) bool {
 	return stat.VSize != 0
 }
 
+// RegisterRegion validates the layout of memory exported by the engine and returns its region ID.
+// It retains r.Parts.
+func (a *Attachment) RegisterRegion(
+	ctx context.Context,
+	ns paging.NamespaceID,
+	r *kvtierv1.RegisterRegionRequest,
+) (uint32, error) {
+	// Take the descriptor first, so that it is closed even if the request is invalid.
+	fd, err := a.regions.awaitFD(ctx, r.Handle)
+	if err != nil {
+		return 0, err
+	}
+
+	reg := &region{namespace: ns, blocks: r.Blocks}
+	if reg.layout, err = a.resolveLayout(ns); err == nil {
+		err = reg.setLayout(r.Parts, uint64(fd.bytes))
+	}
+	if err != nil {
+		a.regions.closeUntrusted(fd.file)
+		return 0, err
+	}
+
+	if err := a.regions.importMemory(reg, fd); err != nil {
+		return 0, err
+	}
+
+	id, err := a.regions.add(reg)
+	if err != nil {
+		return 0, errors.Join(err, reg.mem.Close())
+	}
+	return id, nil
+}
+
 // ReceiveRegionFD takes ownership of a descriptor sent by the engine and keeps it for
 // RegisterRegion.
-func (a *Attachment) ReceiveRegionFD(e shm.Extent) {
+func (a *Attachment) ReceiveRegionFD(e shm.Extent) { a.regions.receiveFD(e) }
+
+// DropRegion unregisters a region. It returns paging.ErrUnavailable while the region is in use.
+func (a *Attachment) DropRegion(id uint32) error { return a.regions.drop(id) }
+
+// receiveFD takes ownership of a descriptor sent by the engine and keeps it for awaitFD.
+func (t *regionTable) receiveFD(e shm.Extent) {
 	fd := regionFD{uint32(e.ID), e.File(), e.Bytes, e.Kind}
 	unwanted := fd.file
-	a.mu.Lock()
-	if a.state == attached && (a.hbm != nil || fd.kind == shm.KindFile) {
-		unwanted = a.regions.addPending(fd)
+
+	// Without a device pool, the node can use only memory files.
+	t.mu.Lock()
+	if !t.detached && (t.hbm != nil || fd.kind == shm.KindFile) {
+		unwanted = t.addPendingLocked(fd)
 	}
-	a.mu.Unlock()
+	t.mu.Unlock()
+
 	if unwanted != nil {
-		a.closeUntrusted(unwanted)
+		t.closeUntrusted(unwanted)
 	}
 }
 
 // closeUntrusted closes a file supplied by the engine. That can block indefinitely, so no lock may
 // be held. It stops waiting at shutdown.
-func (a *Attachment) closeUntrusted(f *os.File) {
-	shm.CloseUntrusted(a.mgr.serving, func() { _ = f.Close() })
+func (t *regionTable) closeUntrusted(f *os.File) {
+	shm.CloseUntrusted(t.serving, func() { _ = f.Close() })
 }
 
-// addPending queues a descriptor. It may return a file for the caller to close: fd's own if the
-// handle is a duplicate, or the oldest one if the queue is full.
-func (t *regionTable) addPending(fd regionFD) (unwanted *os.File) {
-	if t.pendingIndex(fd.handle) >= 0 {
+// addPendingLocked queues a descriptor. It may return a file for the caller to close: fd's own if
+// the handle is a duplicate, or the oldest one if the queue is full.
+func (t *regionTable) addPendingLocked(fd regionFD) (unwanted *os.File) {
+	if t.pendingIndexLocked(fd.handle) >= 0 {
 		return fd.file
 	}
 	if len(t.pending) == maxRegions {
@@ -112,15 +163,18 @@ func (t *regionTable) addPending(fd regionFD) (unwanted *os.File) {
 	return unwanted
 }
 
-// pendingIndex returns the index in t.pending of the descriptor with the given handle, or -1.
-func (t *regionTable) pendingIndex(handle uint32) int {
+// pendingIndexLocked returns the index in t.pending of the descriptor with the given handle, or -1.
+func (t *regionTable) pendingIndexLocked(handle uint32) int {
 	return slices.IndexFunc(t.pending, func(fd regionFD) bool { return fd.handle == handle })
 }
 
 // popPending removes the descriptor with the given handle. If it has not arrived yet, popPending
 // returns a channel that is closed at the next arrival.
 func (t *regionTable) popPending(handle uint32) (fd regionFD, retry <-chan struct{}) {
-	if i := t.pendingIndex(handle); i >= 0 {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	if i := t.pendingIndexLocked(handle); i >= 0 {
 		fd = t.pending[i]
 		t.pending = slices.Delete(t.pending, i, i+1)
 		return fd, nil
@@ -131,52 +185,13 @@ func (t *regionTable) popPending(handle uint32) (fd regionFD, retry <-chan struc
 	return regionFD{}, t.arrived
 }
 
-// takePending removes all unregistered descriptors for the caller to close.
-func (t *regionTable) takePending() []regionFD {
-	pending := t.pending
-	t.pending = nil
-	return pending
-}
-
-// takeIdle empties the table and returns the memory of idle regions for the caller to close. A
-// region still in use is freed by its last user.
-func (t *regionTable) takeIdle() (idle []tier.SharedMemory) {
-	for _, r := range t.byID {
-		if r.users > 0 {
-			r.dropped = true
-		} else {
-			idle = append(idle, r.mem)
-		}
-	}
-	t.byID = nil
-	return idle
-}
-
-// add registers a region and returns its ID.
-func (t *regionTable) add(r *region) (uint32, error) {
-	if len(t.byID) >= maxRegions {
-		return 0, fmt.Errorf("attachment has reached the limit of %d regions; drop some: %w",
-			maxRegions, paging.ErrUnavailable)
-	}
-	if t.byID == nil {
-		t.byID = map[uint32]*region{}
-	}
-
-	t.lastID++
-	t.byID[t.lastID] = r
-	return t.lastID, nil
-}
-
-// awaitRegionFD waits for a descriptor to arrive over the fd socket.
-func (a *Attachment) awaitRegionFD(ctx context.Context, handle uint32) (regionFD, error) {
+// awaitFD waits for a descriptor to arrive over the fd socket. The caller takes ownership of it.
+func (t *regionTable) awaitFD(ctx context.Context, handle uint32) (regionFD, error) {
 	ctx, cancel := context.WithTimeout(ctx, regionFDTimeout)
 	defer cancel()
 
 	for {
-		a.mu.Lock()
-		fd, retry := a.regions.popPending(handle)
-		a.mu.Unlock()
-
+		fd, retry := t.popPending(handle)
 		if retry == nil {
 			return fd, nil
 		}
@@ -184,101 +199,81 @@ func (a *Attachment) awaitRegionFD(ctx context.Context, handle uint32) (regionFD
 		select {
 		case <-retry:
 		case <-ctx.Done():
-			return regionFD{}, fmt.Errorf(
-				"no descriptor with handle %d was accepted on the fd socket (device memory requires an HBM tier and device_pool): %w",
-				handle,
-				paging.ErrInvalid,
-			)
+			return regionFD{}, fmt.Errorf("no descriptor with handle %d was accepted on the fd socket "+
+				"(device memory requires an HBM tier and device_pool): %w", handle, paging.ErrInvalid)
 		}
 	}
 }
 
-// RegisterRegion validates the layout of memory exported by the engine and returns its region ID.
-// It retains r.Parts.
-func (a *Attachment) RegisterRegion(
-	ctx context.Context,
-	ns paging.NamespaceID,
-	r *kvtierv1.RegisterRegionRequest,
-) (uint32, error) {
-	fd, err := a.awaitRegionFD(ctx, r.Handle)
-	if err != nil {
-		return 0, err
-	}
-
-	reg := &region{namespace: ns, blocks: r.Blocks}
-	if reg.layout, err = a.resolveLayout(ns); err == nil {
-		err = reg.setLayout(r.Parts, uint64(fd.bytes))
-	}
-	if err != nil {
-		a.closeUntrusted(fd.file)
-		return 0, err
-	}
-
-	if err := a.openRegion(reg, fd); err != nil {
-		return 0, err
-	}
-
-	a.mu.Lock()
-	defer a.mu.Unlock()
-
-	if a.state != attached {
-		return 0, errors.Join(errDetached, reg.mem.Close())
-	}
-
-	id, err := a.regions.add(reg)
-	if err != nil {
-		return 0, errors.Join(err, reg.mem.Close())
-	}
-	return id, nil
-}
-
-// openRegion imports the memory behind a descriptor and takes ownership of the descriptor.
-func (a *Attachment) openRegion(r *region, fd regionFD) (err error) {
+// importMemory sets r's memory to that behind a descriptor, and takes ownership of the descriptor.
+func (t *regionTable) importMemory(r *region, fd regionFD) (err error) {
 	if fd.kind == shm.KindFile {
 		if r.file, err = shm.OpenFile(fd.file, fd.bytes); err != nil {
-			a.closeUntrusted(fd.file)
+			t.closeUntrusted(fd.file)
 			return err
 		}
 		r.mem = r.file
 		return nil
 	}
-	defer a.closeUntrusted(fd.file)
+	defer t.closeUntrusted(fd.file)
 
-	if a.caller.PID == 0 {
-		return fmt.Errorf(
-			"cannot import device memory: the engine's process is not visible to the node; share the PID namespace (docker run --pid): %w",
-			paging.ErrDenied,
-		)
+	// Device memory is valid only while its process lives, so the node must be able to see the exit.
+	if t.pid == 0 {
+		return fmt.Errorf("cannot import device memory: the engine's process is not visible to the node; "+
+			"share the PID namespace (docker run --pid): %w", paging.ErrDenied)
 	}
-	r.mem, err = a.hbm.NewRegion(fd.file, fd.bytes)
+	r.mem, err = t.hbm.NewRegion(fd.file, fd.bytes)
 	return err
 }
 
-// acquireRegion validates an access to a region and takes a reference to it.
-func (a *Attachment) acquireRegion(
+// add registers a region and returns its ID.
+func (t *regionTable) add(r *region) (uint32, error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	if t.detached {
+		return 0, errDetached
+	}
+	if len(t.byID) >= maxRegions {
+		return 0, fmt.Errorf("attachment has reached the limit of %d regions; drop some: %w",
+			maxRegions, paging.ErrUnavailable)
+	}
+
+	if t.byID == nil {
+		t.byID = map[uint32]*region{}
+	}
+	t.lastID++
+	t.byID[t.lastID] = r
+	return t.lastID, nil
+}
+
+// acquire validates an access to a region and takes a reference to it. On success the caller must
+// call release.
+func (t *regionTable) acquire(
 	id uint32,
 	ns paging.NamespaceID,
 	parts paging.PartSet,
 	blocks []uint32,
 	hashCount int,
 ) (*region, error) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
+	t.mu.Lock()
+	defer t.mu.Unlock()
 
-	r := a.regions.byID[id]
+	r := t.byID[id]
 	switch {
-	case r == nil || a.state != attached:
+	case r == nil || t.detached:
 		return nil, fmt.Errorf("region %d: %w", id, paging.ErrNotFound)
 	case r.namespace != ns:
 		return nil, fmt.Errorf("region %d holds pages of another namespace: %w", id, paging.ErrInvalid)
 	case !r.parts.Contains(parts):
-		return nil, fmt.Errorf("region %d has parts %v, not %v: %w",
-			id, r.parts, parts, paging.ErrInvalid)
+		return nil, fmt.Errorf("region %d has parts %v, not %v: %w", id, r.parts, parts, paging.ErrInvalid)
 	case len(blocks) != hashCount:
 		return nil, fmt.Errorf("region_blocks has %d entries for %d block hashes: %w",
 			len(blocks), hashCount, paging.ErrInvalid)
 	}
 
+	// setLayout proved that the first r.blocks blocks lie inside the memory. Any other could reach
+	// memory that belongs to another tenant.
 	for i, b := range blocks {
 		if b >= r.blocks {
 			return nil, fmt.Errorf("region_blocks[%d] is %d, but the region has %d blocks: %w",
@@ -289,31 +284,73 @@ func (a *Attachment) acquireRegion(
 	return r, nil
 }
 
-// releaseRegion undoes acquireRegion.
-func (a *Attachment) releaseRegion(r *region) {
-	a.mu.Lock()
+// release undoes acquire. It frees the region if takeIdle had to leave it to its last user.
+func (t *regionTable) release(r *region) {
+	t.mu.Lock()
 	r.users--
 	lastUser := r.dropped && r.users == 0
-	a.mu.Unlock()
+	t.mu.Unlock()
+
 	if lastUser {
-		a.mgr.memory.freeDevice([]tier.SharedMemory{r.mem})
+		t.memory.freeDevice([]tier.SharedMemory{r.mem})
 	}
 }
 
-// DropRegion unregisters a region. It returns paging.ErrUnavailable while the region is in use.
-func (a *Attachment) DropRegion(id uint32) error {
-	a.mu.Lock()
-	r := a.regions.byID[id]
+// addReservationRefs adds delta to the references to r, on behalf of an open reservation. Unlike
+// release, it never has to free the region: all reservations end before takeIdle is called.
+func (t *regionTable) addReservationRefs(r *region, delta int) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	r.users += delta
+}
+
+// drop unregisters and frees a region that is not in use. Unknown IDs are ignored.
+func (t *regionTable) drop(id uint32) error {
+	t.mu.Lock()
+	r := t.byID[id]
 	if r != nil && r.users > 0 {
-		defer a.mu.Unlock()
+		defer t.mu.Unlock()
 		return fmt.Errorf("region %d is in use by %d calls or reservations; finish them first: %w",
 			id, r.users, paging.ErrUnavailable)
 	}
+	delete(t.byID, id)
+	t.mu.Unlock()
 
-	delete(a.regions.byID, id)
-	a.mu.Unlock()
 	if r != nil {
-		a.mgr.memory.freeDevice([]tier.SharedMemory{r.mem})
+		t.memory.freeDevice([]tier.SharedMemory{r.mem})
 	}
 	return nil
+}
+
+// detach stops the table from accepting descriptors, regions and references.
+func (t *regionTable) detach() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.detached = true
+}
+
+// takePending removes all unregistered descriptors for the caller to close.
+func (t *regionTable) takePending() []regionFD {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	pending := t.pending
+	t.pending = nil
+	return pending
+}
+
+// takeIdle empties the table and returns the memory of idle regions for the caller to close. A
+// region still in use is freed by its last user.
+func (t *regionTable) takeIdle() (idle []tier.SharedMemory) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	for _, r := range t.byID {
+		if r.users > 0 {
+			r.dropped = true
+		} else {
+			idle = append(idle, r.mem)
+		}
+	}
+	t.byID = nil
+	return idle
 }

@@ -69,8 +69,8 @@ func TestRegionFromInvisibleProcess(t *testing.T) {
 		}
 
 		r := region{}
-		a := Attachment{mgr: &Manager{serving: t.Context()}}
-		if err := a.openRegion(&r, regionFD{1, f, memory.Size(), kind}); !errors.Is(err, want) {
+		table := regionTable{serving: t.Context()}
+		if err := table.importMemory(&r, regionFD{1, f, memory.Size(), kind}); !errors.Is(err, want) {
 			t.Errorf("kind %d: %v, want %v", kind, err, want)
 		}
 		if r.mem != nil {

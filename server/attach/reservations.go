@@ -13,41 +13,6 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// maxReservations limits the open reservations of one attachment.
-const maxReservations = 1024
-
-// reservation is a two-phase write in progress: staging slots granted to the client, and space
-// reserved for them in the tier. It is guarded by Attachment.mu.
-type reservation struct {
-	parts          paging.PartSet
-	deadline       time.Time
-	expired        bool
-	rows           []reservationRow
-	open           int // rows not yet committed or aborted
-	space          *tier.Reservation
-	pages          int      // cost charged to the bookkeeping quota while it is in Attachment.reservations
-	onDevice       bool     // staged in device memory
-	region         *region  // region that already holds the pages; nil if they are staged
-	blocks         []uint32 // region block for each block hash
-	regionReleased bool     // the region reference has been dropped
-}
-
-// reservationRow is one block that the client was allowed to write.
-type reservationRow struct {
-	stagedRow
-	row   int // index of the block in the Reserve request
-	state rowState
-}
-
-// rowState is the progress of one row's commit.
-type rowState uint8
-
-const (
-	rowOpen rowState = iota
-	rowCommitting
-	rowDone
-)
-
 // stagedRow locates the source pages of one block, with one entry per part of the write. Only one
 // of src, spans and from is set.
 type stagedRow struct {
@@ -55,35 +20,6 @@ type stagedRow struct {
 	src       [][]byte          // pages in host staging
 	spans     [][]tier.Span     // pages in device memory
 	from      []io.ReaderAt     // pages in an engine's memory file
-}
-
-// allocRow allocates a staging slot for each of parts, or none if they do not all fit. columns
-// lists all parts of the write.
-func (s *hostStaging) allocRow(l *paging.Layout, columns, parts paging.PartSet) (stagedRow, bool) {
-	row := stagedRow{locations: make([]paging.Location, columns.Len()), src: make([][]byte, columns.Len())}
-	for column, part := range columns.All() {
-		if parts.Has(part) {
-			loc, ok := s.slots.Alloc(l.Parts[part].PageBytes, 0)
-			if !ok {
-				s.freeSlots(row.locations)
-				return stagedRow{}, false
-			}
-			row.locations[column], row.src[column] = loc, s.bytesAt(loc, l.Parts[part].PageBytes)
-		}
-	}
-	return row, true
-}
-
-// freeSlots returns slots to the allocator.
-func (s *hostStaging) freeSlots(locations []paging.Location) {
-	if s.slots == nil {
-		return
-	}
-	for _, p := range locations {
-		if p.Extent != 0 {
-			s.slots.Free(p)
-		}
-	}
 }
 
 // estimateFreeRows returns about how many blocks fit in the allocator, at least 1. It keeps the
@@ -115,11 +51,12 @@ func (r *stagedRow) slotBytes(i int) uint32 {
 // acquireSource selects where the reservation's pages come from: a region, device staging or host
 // staging. On success the caller must call releaseSource.
 func (a *Attachment) acquireSource(rsv *reservation, r *ReserveRequest) (err error) {
+	// Pages in a region need no staging.
 	if r.Region != 0 {
 		rsv.blocks = r.Blocks
-		rsv.region, err = a.acquireRegion(r.Region, r.Namespace, rsv.parts, r.Blocks, len(r.Hashes))
+		rsv.region, err = a.regions.acquire(r.Region, r.Namespace, rsv.parts, r.Blocks, len(r.Hashes))
 		if err == nil && rsv.region.file != nil && r.Target == paging.TierHBM {
-			a.releaseRegion(rsv.region)
+			a.regions.release(rsv.region)
 			err = fmt.Errorf("cannot reserve in HBM from region %d, which is in host memory: %w",
 				r.Region, paging.ErrInvalid)
 		}
@@ -144,15 +81,7 @@ func (a *Attachment) acquireSource(rsv *reservation, r *ReserveRequest) (err err
 // releaseSource undoes acquireSource.
 func (a *Attachment) releaseSource(rsv *reservation) {
 	if rsv.region != nil {
-		a.releaseRegion(rsv.region)
-	}
-}
-
-// dropRegionRef drops the region reference of a finished reservation. It is idempotent.
-func (rsv *reservation) dropRegionRef() {
-	if rsv.region != nil && !rsv.regionReleased {
-		rsv.regionReleased = true
-		rsv.region.users--
+		a.regions.release(rsv.region)
 	}
 }
 
@@ -169,7 +98,7 @@ func (a *Attachment) stageLocked(l *paging.Layout, rsv *reservation, row int) (s
 }
 
 // ReserveRequest asks for space to write blocks. Zero Parts means the parts of the attachment's
-// ranks. Reserve fills in Want and MaxRows.
+// ranks. Reserve fills in ExpectedParts and MaxRows.
 type ReserveRequest struct {
 	tier.ReserveRequest
 	Token  *ID      // chosen by the client; nil for a random one
@@ -219,6 +148,8 @@ func (a *Attachment) Reserve(ctx context.Context, r *ReserveRequest) (*kvtierv1.
 	if inFlightFor != 0 {
 		resp.InFlightFor = durationpb.New(inFlightFor)
 	}
+
+	// There is no reservation if no block was granted, for example because all are stored.
 	if space != nil {
 		rsv.space = space
 		if resp.Reservation, err = a.openReservation(layout, rsv, r.Token, outcomes); err != nil {
@@ -239,12 +170,11 @@ func (a *Attachment) admitReservation(l *paging.Layout, rsv *reservation) (int, 
 	a.mu.Lock()
 	defer a.mu.Unlock()
 
-	switch {
-	case !a.activeLocked():
+	if !a.activeLocked() {
 		return 0, errDetached
-	case len(a.reservations) >= maxReservations:
-		return 0, fmt.Errorf("attachment has reached the limit of %d open reservations; commit or abort some: %w",
-			maxReservations, paging.ErrUnavailable)
+	}
+	if err := a.reservations.checkLimit(); err != nil {
+		return 0, err
 	}
 
 	switch {
@@ -275,12 +205,7 @@ func (a *Attachment) openReservation(
 	if !a.activeLocked() {
 		return nil, errDetached
 	}
-	if _, open := a.reservations[token]; open {
-		return nil, fmt.Errorf("reservation %s is already open; choose another token: %w",
-			token.Short(), paging.ErrInvalid)
-	}
-
-	if err := a.bookkeepingQuota().acquire(rsv.pages); err != nil {
+	if err := a.reservations.add(token, rsv); err != nil {
 		return nil, err
 	}
 
@@ -308,15 +233,14 @@ func (a *Attachment) openReservation(
 
 	if len(rsv.rows) == 0 {
 		rsv.space.Abort()
-		a.bookkeepingQuota().release(rsv.pages)
+		a.reservations.remove(token, rsv)
 		return nil, nil
 	}
 
 	rsv.open = len(rsv.rows)
 	if rsv.region != nil {
-		rsv.region.users++ // dropped by dropRegionRef
+		a.regions.addReservationRefs(rsv.region, 1) // dropped by dropRegionRef
 	}
-	a.reservations[token] = rsv
 	return token[:], nil
 }
 
@@ -349,7 +273,7 @@ type CommitRequest struct {
 
 // Commit copies rows into the cache, publishes them and returns an outcome for each row.
 func (a *Attachment) Commit(ctx context.Context, r *CommitRequest) ([]byte, error) {
-	fence, err := a.beginFencedCall(r.Wait, r.Signal, r.AbortFence)
+	fence, err := a.fences.beginCall(r.Wait, r.Signal, r.AbortFence)
 	if err != nil {
 		return nil, err
 	}
@@ -362,6 +286,7 @@ func (a *Attachment) Commit(ctx context.Context, r *CommitRequest) ([]byte, erro
 		return nil, err
 	}
 
+	// The reservation may have ended during the wait, so beginCommit looks it up again.
 	rsv, rows, err := a.beginCommit(r)
 	if err != nil {
 		return nil, err
@@ -379,7 +304,7 @@ func (a *Attachment) Commit(ctx context.Context, r *CommitRequest) ([]byte, erro
 	opt := r.CommitOptions
 	opt.SourceUnchanged = fence.notReached(r.AbortFence)
 	if rsv.region != nil && rsv.region.file == nil {
-		opt.SourceUnchanged = a.withLivenessCheck(opt.SourceUnchanged)
+		opt.SourceUnchanged = withLivenessCheck(a.caller.PID, opt.SourceUnchanged)
 	}
 
 	commits := make([]tier.CommitRow, len(rows))
@@ -392,6 +317,7 @@ func (a *Attachment) Commit(ctx context.Context, r *CommitRequest) ([]byte, erro
 		}
 	}
 
+	// The copy runs without the lock. The rows are finished whether or not it succeeds.
 	committed, err := rsv.space.Commit(ctx, commits, opt)
 	a.endCommit(r.Reservation, rsv, rows)
 	if err != nil {
@@ -407,13 +333,9 @@ func (a *Attachment) checkReservation(token ID) error {
 	if a.state != attached {
 		return errDetached
 	}
-	if _, ok := a.reservations[token]; !ok {
-		return errUnknownReservation
-	}
-	return nil
+	_, err := a.reservations.get(token)
+	return err
 }
-
-var errUnknownReservation = fmt.Errorf("reservation has ended or belongs to another attachment: %w", paging.ErrNotFound)
 
 // beginCommit marks the rows as being committed, which keeps their source memory mapped until
 // endCommit. If the reservation has expired, it frees the rows and returns them with a nil
@@ -426,9 +348,9 @@ func (a *Attachment) beginCommit(r *CommitRequest) (*reservation, []uint32, erro
 		return nil, nil, errDetached
 	}
 
-	rsv, ok := a.reservations[r.Reservation]
-	if !ok {
-		return nil, nil, errUnknownReservation
+	rsv, err := a.reservations.get(r.Reservation)
+	if err != nil {
+		return nil, nil, err
 	}
 
 	rows := r.Rows
@@ -438,6 +360,9 @@ func (a *Attachment) beginCommit(r *CommitRequest) (*reservation, []uint32, erro
 	if err := rsv.checkRows(rows); err != nil {
 		return nil, nil, err
 	}
+
+	// The commit shows that the client has finished writing, so even expired rows can now be
+	// reused.
 	if rsv.expired || !time.Now().Before(rsv.deadline) {
 		a.finishRowsLocked(r.Reservation, rsv, rows)
 		return nil, rows, nil
@@ -448,33 +373,6 @@ func (a *Attachment) beginCommit(r *CommitRequest) (*reservation, []uint32, erro
 	}
 	a.staging.commits++
 	return rsv, rows, nil
-}
-
-// openRows returns the indexes of the rows that are neither finished nor being committed.
-func (rsv *reservation) openRows() []uint32 {
-	rows := make([]uint32, 0, len(rsv.rows))
-	for i := range rsv.rows {
-		if rsv.rows[i].state == rowOpen {
-			rows = append(rows, uint32(i))
-		}
-	}
-	return rows
-}
-
-// checkRows rejects rows that are out of range, duplicated or not open.
-func (rsv *reservation) checkRows(rows []uint32) error {
-	seen := make([]bool, len(rsv.rows))
-	for _, row := range rows {
-		switch {
-		case int(row) >= len(rsv.rows):
-			return fmt.Errorf("row %d is out of range: the reservation has %d rows: %w",
-				row, len(rsv.rows), paging.ErrInvalid)
-		case rsv.rows[row].state != rowOpen || seen[row]:
-			return fmt.Errorf("row %d is already committed: %w", row, paging.ErrInvalid)
-		}
-		seen[row] = true
-	}
-	return nil
 }
 
 // endCommit frees the staging slots of committed rows.
@@ -517,29 +415,24 @@ func (a *Attachment) finishRowsLocked(token ID, rsv *reservation, rows []uint32)
 
 	if rsv.open == 0 {
 		rsv.space.Abort() // does not affect committed rows
-		rsv.dropRegionRef()
-		if a.reservations[token] == rsv {
-			a.removeReservationLocked(token, rsv)
-		}
+		rsv.dropRegionRef(&a.regions)
+		a.reservations.remove(token, rsv)
 	}
-}
-
-// removeReservationLocked unregisters a reservation and returns its cost to the quota.
-func (a *Attachment) removeReservationLocked(token ID, rsv *reservation) {
-	delete(a.reservations, token)
-	a.bookkeepingQuota().release(rsv.pages)
 }
 
 // Abort discards the uncommitted rows of a reservation. Unknown tokens are ignored.
 func (a *Attachment) Abort(token ID) {
 	a.mu.Lock()
-	rsv, ok := a.reservations[token]
-	if ok {
-		a.removeReservationLocked(token, rsv)
-		a.finishRowsLocked(token, rsv, rsv.openRows())
+	rsv, err := a.reservations.get(token)
+	if err != nil {
+		a.mu.Unlock()
+		return
 	}
+
+	// Rows that are being committed keep their staging slots until endCommit.
+	a.reservations.remove(token, rsv)
+	a.finishRowsLocked(token, rsv, rsv.openRows())
 	a.mu.Unlock()
-	if ok {
-		rsv.space.Abort()
-	}
+
+	rsv.space.Abort()
 }

@@ -274,3 +274,32 @@ func (a *Attachment) privateExtents() []shm.Extent {
 	}
 	return append(append(out, a.device.extents()...), a.fences.extents()...)
 }
+
+// allocRow allocates a staging slot for each of parts, or none if they do not all fit. columns
+// lists all parts of the write.
+func (s *hostStaging) allocRow(l *paging.Layout, columns, parts paging.PartSet) (stagedRow, bool) {
+	row := stagedRow{locations: make([]paging.Location, columns.Len()), src: make([][]byte, columns.Len())}
+	for column, part := range columns.All() {
+		if parts.Has(part) {
+			loc, ok := s.slots.Alloc(l.Parts[part].PageBytes, 0)
+			if !ok {
+				s.freeSlots(row.locations)
+				return stagedRow{}, false
+			}
+			row.locations[column], row.src[column] = loc, s.bytesAt(loc, l.Parts[part].PageBytes)
+		}
+	}
+	return row, true
+}
+
+// freeSlots returns slots to the allocator.
+func (s *hostStaging) freeSlots(locations []paging.Location) {
+	if s.slots == nil {
+		return
+	}
+	for _, p := range locations {
+		if p.Extent != 0 {
+			s.slots.Free(p)
+		}
+	}
+}

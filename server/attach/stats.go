@@ -78,7 +78,7 @@ func (a *Attachment) addStats(s *Stats) {
 	s.OverdueLeases += a.leases.overdue
 	s.FencedLeases += len(a.leases.fenced)
 	s.LeasedBytes += a.leases.bytes
-	s.Reservations += len(a.reservations)
+	s.Reservations += len(a.reservations.byToken)
 	s.StagingBytes += a.staging.bytes
 }
 
