@@ -35,10 +35,10 @@ type Client struct {
 	cancel      context.CancelCauseFunc
 	background  sync.WaitGroup
 	link        atomic.Pointer[link]  // nil while disconnected
-	leasedBytes atomic.Int64          // bytes held by streamed leases
-	buffers     pagestream.BufferPool // free page buffers of streamed leases
-	stagedBytes atomic.Int64          // bytes held by streamed reservations
-	lastLeaseID atomic.Uint64         // last ID assigned to a streamed lease
+	leasedBytes atomic.Int64          // bytes held by remote leases
+	buffers     pagestream.BufferPool // free page buffers of remote leases
+	stagedBytes atomic.Int64          // bytes held by remote reservations
+	lastLeaseID atomic.Uint64         // last ID assigned to a remote lease
 	counts      counts
 
 	sessions sessionRegistry
@@ -92,6 +92,8 @@ func Open(ctx context.Context, cfg Config) (*Client, error) {
 	c.SessionCalls = c.sessionCalls()
 	c.namespaces.Store(&map[paging.NamespaceID]*namespace{})
 	c.ctx, c.cancel = context.WithCancelCause(context.Background())
+
+	// Only a rejection fails Open. After any other error, reconnectLoop keeps trying.
 	l, err := c.connect(ctx)
 	if isRejection(err) {
 		c.cancel(err)
@@ -114,6 +116,8 @@ func (c *Client) reconnectLoop(l *link) {
 	retry := newReconnectBackoff()
 	lastLogged := ""
 	for {
+		// Wait for the current link to fail. A link that fails quickly does not reset the backoff, so
+		// a node that accepts and then drops connections is not retried in a tight loop.
 		if l != nil {
 			start := time.Now()
 			c.awaitFailure(l)
@@ -125,6 +129,7 @@ func (c *Client) reconnectLoop(l *link) {
 			return
 		}
 
+		// Log each distinct error once, so that a long outage does not flood the log.
 		var err error
 		switch l, err = c.connect(c.ctx); {
 		case err == nil:
@@ -136,6 +141,7 @@ func (c *Client) reconnectLoop(l *link) {
 			c.log.Warn("cannot attach, trying again", "error", err)
 		}
 
+		// Publish the link before waking the sessions, because they reopen on the current link.
 		c.setLink(l, err)
 		if l != nil {
 			c.sessions.onReconnect()
@@ -278,6 +284,8 @@ func (c *Client) Close() error {
 		return c.closeErr
 	}
 
+	// Cancelling the context ends the current link. reconnectLoop then shuts it down and adds it to
+	// closedLinks if its memory is still in use.
 	c.closed = true
 	c.mu.Unlock()
 	c.cancel(fmt.Errorf("client: %w", paging.ErrClosed))

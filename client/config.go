@@ -62,7 +62,7 @@ type Config struct {
 	// StagingBytes is the size of the memory for uncommitted pages. The default is chosen by the
 	// node with Socket, and is 64 MiB with Address.
 	StagingBytes int64
-	// ReadBufferBytes limits the memory for streamed leases, including cached free buffers. A Fetch is
+	// ReadBufferBytes limits the memory for remote leases, including cached free buffers. A Fetch is
 	// truncated to fit. The default is 1 GiB.
 	ReadBufferBytes int64
 

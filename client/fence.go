@@ -62,6 +62,8 @@ func (c *Client) Fences(ctx context.Context) (*Fences, error) {
 		return nil, fmt.Errorf("fences: Config.Fences is not set: %w", paging.ErrInvalid)
 	}
 
+	// The descriptor of the fence page arrives on the fd socket, possibly after the handshake. The
+	// reference keeps it open until it is mapped.
 	m, err := plane.extents.Await(ctx, plane.fenceExtent)
 	if err != nil {
 		return nil, fmt.Errorf("fences: %w", err)
@@ -75,11 +77,15 @@ func (c *Client) Fences(ctx context.Context) (*Fences, error) {
 		return nil, fmt.Errorf("fences: extent %d is not a fence page: %w", m.ID, paging.ErrIncompatible)
 	}
 
+	// Create a separate mapping, which stays valid after the attachment ends. A device may still be
+	// waiting on it then.
 	mem, err := shm.MapReadWrite(int(m.File.Fd()), int64(m.Size))
 	if err != nil {
 		return nil, fmt.Errorf("fences: %w", err)
 	}
 
+	// The process handle lets ensureSignal tell a node that has exited from one that has only lost
+	// the connection.
 	node, err := plane.fdConn.OpenProcess()
 	if err != nil {
 		c.log.Warn("cannot watch the node's process; a lost connection will be treated as its exit", "error", err)
@@ -258,6 +264,8 @@ func (c *Client) runWhenReady(action deferredAction) {
 		return
 	}
 	defer c.mu.Unlock()
+
+	// The poller exits when the list is empty, so the first action starts a new one.
 	c.deferred = append(c.deferred, action)
 	if len(c.deferred) == 1 && !c.closed {
 		c.background.Go(c.pollDeferred)

@@ -36,7 +36,7 @@ type FetchRequest struct {
 	Namespace  paging.NamespaceID
 	Hashes     []paging.BlockHash // in chain order
 	FirstBlock int                // chain position of Hashes[0]
-	// PrefixLease is the ID of a held lease on the blocks before First, or 0.
+	// PrefixLease is the ID of an active lease on the blocks before FirstBlock, or 0.
 	PrefixLease uint64
 	Parts       paging.PartSet // empty means all parts of the layout
 	Mode        Mode
@@ -46,7 +46,7 @@ type FetchRequest struct {
 	ForGroup    bool          // let the group's other members Adopt the result
 	ForceLoad   bool          // load even if recomputing at Config.PrefillRate would be faster
 
-	// Session selects blocks [From, To) of a session instead of Hashes and First. A To of 0 means
+	// Session selects blocks [From, To) of a session instead of Hashes and FirstBlock. A To of 0 means
 	// the end. Namespace is still used to find the layout.
 	Session  string
 	From, To uint64
@@ -185,6 +185,8 @@ func (c *Client) Adopt(ctx context.Context, token []byte, parts paging.PartSet) 
 		return nil, err
 	}
 
+	// Read the revocation count before sending, so that register can tell whether a revocation that
+	// overtook the response may have been lost.
 	req := &kvtierv1.AdoptRequest{AdoptToken: token, Parts: parts.Words()}
 	var resp *kvtierv1.AdoptResponse
 	earlyRevocations := plane.leases.earlyRevocationCount.Load()
@@ -250,11 +252,12 @@ func (c *Client) Renew(ctx context.Context, ttl time.Duration, leases ...*Lease)
 		if err := lease.Err(); err != nil {
 			return fmt.Errorf("renew: %w", err)
 		}
-		if l.shm != nil { // streamed leases do not expire
+		if l.shm != nil { // remote leases do not expire
 			req.LeaseIds = append(req.LeaseIds, lease.ID)
 		}
 	}
 
+	// A remote client has no Attach stream, so it always uses the unary RPC.
 	var resp *kvtierv1.RenewResponse
 	if l.shm == nil || c.cfg.UnaryCalls {
 		req.Attachment = l.attachmentID()

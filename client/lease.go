@@ -25,7 +25,7 @@ type Lease struct {
 	ID           uint64         // 0 if nothing was granted
 	UsableBlocks int            // number of blocks granted
 	UsableTokens int64          // tokens of the usable prefix; 0 with ModeSet
-	Rows         int            // equal to Usable, or with ModeSet the number of requested blocks
+	Rows         int            // equal to UsableBlocks, or with ModeSet the number of requested blocks
 	Parts        paging.PartSet // the leased parts
 	Tiers        []Tier         // the tier in which each row was found
 	Misses       []MissRange    // the blocks that missed, with reasons
@@ -38,7 +38,7 @@ type Lease struct {
 	slots                []byte             // packed references: Rows × cols
 	mappings             []*shmmap.Mapping  // referenced extents
 	inlineMappings       [2]*shmmap.Mapping // backs mappings without an allocation
-	pages                []pagestream.Page  // replaces slots in a streamed lease
+	pages                []pagestream.Page  // replaces slots in a remote lease
 	bytes                int64              // total size of pages
 	earlyRevocationCount uint64             // leaseTable.earlyRevocationCount when the request was sent
 
@@ -79,10 +79,14 @@ func (l *Lease) Page(row, part int) (View, bool) {
 	if row < 0 || row >= l.Rows || !l.Parts.Has(part) {
 		return View{}, false
 	}
+
+	// Count the view before reading the tables, so that a concurrent release cannot free them.
 	if !l.addView() {
 		return View{}, false
 	}
 
+	// A remote lease has private pages, and a local lease has slots in shared memory. If this
+	// position has no page, the view is dropped again.
 	index := row*l.cols + l.Parts.Column(part)
 	if l.pages != nil {
 		if p := l.pages[index]; p.Data != nil {
@@ -229,6 +233,8 @@ func (l *Lease) Release(ctx context.Context) error {
 			return l.lostError()
 		}
 
+		// With views open, only set the flag and let the last view free the lease. A failed swap
+		// means that the state changed concurrently, so try again.
 		after, views := stateAfterRelease(state)
 		if views > 0 {
 			if l.state.CompareAndSwap(state, after) {
@@ -273,7 +279,7 @@ func (l *Lease) lostError() error {
 }
 
 // Slot returns the location of a page, for use by a device. It returns false if there is no such
-// page, the lease is streamed, or the lease has ended.
+// page, the client is remote, or the lease has ended.
 //
 // The client cannot observe device reads. After the first Slot call, the pages therefore stay
 // pinned until the lease is released, even if it is revoked or its attachment ends.

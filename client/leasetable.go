@@ -65,6 +65,7 @@ func (t *leaseTable) register(lease *Lease, now time.Time) error {
 		lease.state.Or(stateRevoked)
 	}
 
+	// Wake renewLoop if this lease is due before the time that it is sleeping until.
 	t.leases[lease.ID] = lease
 	if t.renewDue.IsZero() || lease.renewAt.Before(t.renewDue) {
 		t.renewDue = lease.renewAt
@@ -175,6 +176,7 @@ func (t *leaseTable) renewDueLeases(now time.Time) {
 		return
 	}
 
+	// One pass collects the leases that are due and finds the time of the next renewal.
 	t.renewDue = time.Time{}
 	due := map[time.Duration][]uint64{}
 	for id, lease := range t.leases {
@@ -191,6 +193,7 @@ func (t *leaseTable) renewDueLeases(now time.Time) {
 	}
 	t.mu.Unlock()
 
+	// Renewals are one-way messages, so a slow node does not block this loop.
 	for ttl, ids := range due {
 		t.counts.renewed.Add(int64(len(ids)))
 		t.mux.Post(func(o *conn.Outbox) { o.Renewals = append(o.Renewals, conn.Renewal{TTL: ttl, LeaseIDs: ids}) })

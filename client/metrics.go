@@ -28,7 +28,7 @@ type Metrics struct {
 	Leases           int64 // shared-memory leases currently held
 	Views            int64 // views currently open on those leases
 	MappedBytes      int64 // bytes mapped by the current attachment
-	ReadBufferBytes  int64 // bytes held by streamed leases and reservations
+	ReadBufferBytes  int64 // bytes held by remote leases and reservations
 }
 
 // Metrics returns a snapshot. It may be called after Close.

@@ -19,7 +19,7 @@ type RegionPart struct {
 	Part        int
 	Offset      int64
 	BlockStride int64
-	Pieces      int // 0 means 1
+	Pieces      int // 0 means one piece
 	PieceStride int64
 }
 
@@ -99,8 +99,8 @@ func (c *Client) RegisterRegion(ctx context.Context, r RegionRequest) (*Region, 
 	return &Region{ID: resp.GetRegionId(), plane: plane}, nil
 }
 
-// Unregister unregisters the region and waits until the node has stopped using it. Its reservations must
-// have ended. Unregister is idempotent.
+// Unregister removes the region and waits until the node has stopped using it. Its reservations
+// must have ended. Unregister is idempotent.
 func (r *Region) Unregister(ctx context.Context) error {
 	return r.plane.Unary(ctx, "drop region", r.plane.client.cfg.CallTimeout, func(ctx context.Context) error {
 		_, err := r.plane.Pages.DropRegion(ctx, &kvtierv1.DropRegionRequest{Attachment: r.plane.id, RegionId: r.ID})
@@ -122,7 +122,7 @@ type FetchIntoRequest struct {
 	Signal     *Fence // optional; raised when the node has stopped writing, even on failure
 
 	// Session selects len(Blocks) blocks of a session, starting at From, instead of Namespace,
-	// Hashes and First.
+	// Hashes and FirstBlock.
 	Session string
 	From    uint64
 }
@@ -170,6 +170,8 @@ func (c *Client) FetchInto(ctx context.Context, r FetchIntoRequest) (*FetchIntoR
 	if err != nil {
 		return nil, fmt.Errorf("fetch into: %w", err)
 	}
+
+	// The source is either a range of a session or an explicit chain of hashes.
 	if r.Session != "" {
 		req.SessionRange = (&SessionRange{r.Session, r.From, r.From + uint64(len(r.Blocks))}).encode()
 	} else if req.BlockHashes, err = packHashes(r.Hashes); err != nil {
@@ -179,6 +181,7 @@ func (c *Client) FetchInto(ctx context.Context, r FetchIntoRequest) (*FetchIntoR
 		req.FirstBlock = uint32(r.FirstBlock)
 	}
 
+	// The node may wait for the fence and then for the pages, so the call's timeout covers both.
 	var resp *kvtierv1.FetchIntoResponse
 	err = plane.Unary(
 		ctx,
@@ -189,6 +192,8 @@ func (c *Client) FetchInto(ctx context.Context, r FetchIntoRequest) (*FetchIntoR
 			return err
 		},
 	)
+
+	// A device may be waiting for the signal, so it must be raised even if the call failed.
 	c.ensureSignal(r.Signal, err)
 	if err != nil {
 		return nil, err

@@ -133,6 +133,7 @@ func (s *Session) open(ctx context.Context, l *link, hashes []paging.BlockHash) 
 	firstOpen := s.openedOn == nil
 	s.mu.Unlock()
 
+	// A reopen sends no options, so it neither resets the retention nor migrates the session back.
 	timeout := s.c.cfg.CallTimeout
 	if firstOpen {
 		retention, err := encodeRetention(s.opts.Retention)
@@ -163,6 +164,9 @@ func (s *Session) open(ctx context.Context, l *link, hashes []paging.BlockHash) 
 	s.openedOn = l
 	s.takenOver = s.takenOver || resp.GetTakenOver()
 	s.lostBlocks += resp.GetLostBlocks()
+
+	// The first open adopts the node's chain length. If a reopen finds a shorter chain,
+	// acknowledged blocks were lost, and the queued ones no longer continue it.
 	switch {
 	case firstOpen:
 		s.blocks = s.info.Blocks
@@ -234,6 +238,7 @@ func (s *Session) Append(first uint64, hashes []paging.BlockHash) error {
 		return nil
 	}
 
+	// Queue only the hashes beyond the end of the chain, which makes repeated appends harmless.
 	fresh := hashes[chainEnd-first:]
 	if len(s.queued)+len(fresh) > maxQueuedBlocks {
 		return fmt.Errorf("session %q: append queue is full (%d blocks): %w",
@@ -423,6 +428,8 @@ func (s *Session) sendNextRequest() error {
 		return err
 	}
 
+	// Check for work and clear running under one lock hold. A concurrent Append then either has its
+	// blocks seen here or starts a new loop.
 	s.mu.Lock()
 	needsReopen := s.openedOn != l
 	reportedGone := s.reportedGone
@@ -432,6 +439,8 @@ func (s *Session) sendNextRequest() error {
 		return errIdle
 	}
 
+	// The blocks stay in the queue until they are acknowledged, so a retry sends them again at the
+	// same position.
 	s.reportedGone = false
 	n := min(len(s.queued), maxAppendBatch)
 	req := &kvtierv1.AppendSessionRequest{
@@ -442,6 +451,7 @@ func (s *Session) sendNextRequest() error {
 	}
 	s.mu.Unlock()
 
+	// The session must be open on this link, and known to exist, before anything is appended.
 	switch {
 	case needsReopen:
 		return s.reopen(l)
@@ -467,6 +477,8 @@ func (s *Session) sendNextRequest() error {
 		return err
 	}
 
+	// Append only adds to the end of the queue, so its first n blocks are still those that were
+	// sent.
 	s.mu.Lock()
 	defer s.mu.Unlock()
 

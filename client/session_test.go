@@ -285,7 +285,7 @@ func waitForAppends(t *testing.T, s *client.Session) error {
 // runLocalAndRemote runs test with a local and with a remote client.
 func runLocalAndRemote(t *testing.T, test func(t *testing.T, n *fakeNode, s *fakeSessions, c *client.Client)) {
 	for _, remote := range []bool{false, true} {
-		t.Run(map[bool]string{false: "attached", true: "streamed"}[remote], func(t *testing.T) {
+		t.Run(map[bool]string{false: "local", true: "remote"}[remote], func(t *testing.T) {
 			n := newFakeNode(t)
 			s := addSessionsService(n)
 			n.start(t)
@@ -337,7 +337,7 @@ func TestAppendsAreRetriedInOrder(t *testing.T) {
 }
 
 // Exceeding the block quota stops appending instead of retrying forever.
-func TestAppendsEndAtTheLimit(t *testing.T) {
+func TestAppendsStopWhenOverQuota(t *testing.T) {
 	t.Parallel()
 
 	runLocalAndRemote(t, func(t *testing.T, _ *fakeNode, service *fakeSessions, c *client.Client) {
@@ -360,7 +360,7 @@ func TestAppendsEndAtTheLimit(t *testing.T) {
 	})
 }
 
-func TestBufferOfAppendsIsBounded(t *testing.T) {
+func TestAppendQueueIsBounded(t *testing.T) {
 	t.Parallel()
 
 	n := newFakeNode(t)

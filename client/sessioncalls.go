@@ -33,7 +33,7 @@ type SessionInfo struct {
 	Target       string      `json:"target"`
 	TargetName   string      `json:"target_name"` // set during a migration
 	BackupName   string      `json:"backup_name"` // node with the backup of the chain, if any
-	Pinned       bool        `json:"pinned"`      // requests on other nodes do not move it
+	Pinned       bool        `json:"pinned"`      // is not migrated automatically
 	Blocks       uint64      `json:"blocks"`
 	Tokens       uint64      `json:"tokens"`
 	Priority     uint32      `json:"priority"`
@@ -202,6 +202,8 @@ func (c SessionCalls) Sessions(ctx context.Context, f SessionFilter) (out []Sess
 		req.Idle = durationpb.New(f.MinIdle)
 	}
 
+	// Request pages until the list or the limit ends. The last page is sized to the limit, so a
+	// remaining page token means that the list was truncated.
 	out = []SessionInfo{}
 	for {
 		if f.Limit > 0 {
@@ -266,8 +268,8 @@ func (c SessionCalls) CloseSession(ctx context.Context, tenant, session string) 
 	return err
 }
 
-// ShareSession creates a new session, named fork, that shares the given number of leading blocks
-// with session, or all of them if blocks is 0.
+// ShareSession forks a session. It creates a new session, named fork, that shares the given number
+// of leading blocks with the original, or all of them if blocks is 0.
 func (c SessionCalls) ShareSession(
 	ctx context.Context,
 	tenant, session, fork string,
@@ -408,6 +410,7 @@ func (c SessionCalls) MigrateSession(
 		return nil, fmt.Errorf("migrate: %w", kvstatus.Err(err))
 	}
 
+	// The stream carries the plan and then progress updates. The last update is the result.
 	var last *MigrationProgress
 	for {
 		m, err := stream.Recv()

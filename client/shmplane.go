@@ -98,6 +98,8 @@ func (p *shmPlane) handshake(ctx context.Context) error {
 	if p.ttl <= 0 {
 		p.ttl = defaultTTL
 	}
+
+	// Detach the connection from ctx. If ctx has already ended, the connection is being failed.
 	if !stop() {
 		return p.Err()
 	}
@@ -106,6 +108,9 @@ func (p *shmPlane) handshake(ctx context.Context) error {
 	p.Attach(stream, p.handleEvent)
 	p.leases = newLeaseTable(p.Mux, &c.counts, c.cfg.MaxLeaseDuration)
 	p.prefetches = newPrefetchTable()
+
+	// The node has now been told about the previous attachment, so later handshakes need not name
+	// it.
 	if hello.GetPreviousAttachment() != nil {
 		c.mu.Lock()
 		c.previousID = nil

@@ -38,6 +38,8 @@ func (p *shmPlane) fetch(ctx context.Context, r *FetchRequest, packed []byte, ro
 	}
 	req.PrefillTokensPerSecond = p.client.cfg.fetchPrefillRate(r.ForceLoad)
 
+	// Read the revocation count before sending, so that register can tell whether a revocation that
+	// overtook the response may have been lost.
 	var resp *kvtierv1.FetchResponse
 	earlyRevocations := p.leases.earlyRevocationCount.Load()
 	callTimeout := timeout + p.client.cfg.CallTimeout
@@ -114,6 +116,8 @@ func (p *shmPlane) acceptLease(
 		lease.TTL = p.ttl
 	}
 
+	// Complete and validate the slot table, reference its extents, and only then register the
+	// lease. The node has pinned the pages, so a failure at any step must release them.
 	if err == nil && resp.GetRemainingRows() > 0 {
 		err = p.readRemainingSlots(ctx, lease, int(resp.GetRemainingRows()))
 	}
@@ -138,6 +142,7 @@ func (p *shmPlane) acceptLease(
 
 // readRemainingSlots completes a slot table that did not fit in its grant.
 func (p *shmPlane) readRemainingSlots(ctx context.Context, lease *Lease, rows int) error {
+	// Bound the table before allocating it, because the row count comes from the node.
 	rowBytes := lease.Parts.Len() * paging.SlotBytes
 	total := len(lease.slots) + rows*rowBytes
 	if total > paging.MaxCallPages*paging.SlotBytes {
@@ -251,6 +256,9 @@ func (p *shmPlane) freeLease(lease *Lease, state uint64) {
 	if len(lease.mappings) > 0 {
 		p.extents.Unref(lease.mappings)
 	}
+
+	// The node needs no message if the attachment is gone or the releasing call sends its own.
+	// Otherwise this is a release or the acknowledgement of a revocation.
 	if state&(stateDetached|stateReleaseSent) != 0 {
 		return
 	}

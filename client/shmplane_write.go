@@ -53,6 +53,8 @@ func (p *shmPlane) reserve(ctx context.Context, res *Reservation, r *ReserveRequ
 		return err
 	}
 
+	// The node now has a reservation. If its grant cannot be used, abort it so that the staging
+	// space is not tied up until it expires.
 	res.Outcomes = decodeEnums[Outcome](resp.GetOutcomes())
 	res.InFlightFor = resp.GetInFlightFor().AsDuration()
 	res.token = resp.GetReservation()
@@ -75,6 +77,7 @@ func (p *shmPlane) acceptReservation(ctx context.Context, res *Reservation, ns *
 		return fmt.Errorf("%d outcomes for %d blocks: %w", len(res.Outcomes), requested, paging.ErrInvalid)
 	}
 
+	// Each granted block becomes a row, and the slot table must have one slot per row and part.
 	for i, o := range res.Outcomes {
 		if o == OutcomeGranted {
 			res.blocks = append(res.blocks, i)
@@ -93,6 +96,8 @@ func (p *shmPlane) acceptReservation(ctx context.Context, res *Reservation, ns *
 		return err
 	}
 
+	// The reference keeps the staging memory mapped while the caller writes, even if the attachment
+	// ends.
 	mappings, err := p.extents.Resolve(ctx, res.slots, true /* staging */, nil)
 	if err != nil {
 		return err

@@ -58,10 +58,10 @@ func (p *streamPlane) freeLease(lease *Lease, _ uint64) {
 	}
 }
 
-// confirmRelease does nothing, because the node does not know about streamed leases.
+// confirmRelease does nothing, because the node does not know about remote leases.
 func (*streamPlane) confirmRelease(context.Context, *Lease) {}
 
-// abort does nothing, because the node does not know about streamed reservations.
+// abort does nothing, because the node does not know about remote reservations.
 func (*streamPlane) abort(context.Context, *Reservation) error { return nil }
 
 func (p *streamPlane) freeReservation(res *Reservation) { p.client.stagedBytes.Add(-res.staged.bytes) }
@@ -95,6 +95,7 @@ func (p *streamPlane) fetch(ctx context.Context, r *FetchRequest, _ []byte, rows
 		first = int(r.From)
 	}
 
+	// The client allocates the pages itself, so it needs the layout to know their sizes.
 	ns := p.client.namespace(r.Namespace)
 	if ns == nil {
 		return nil, fmt.Errorf("namespace %s was not registered by this client: %w",
@@ -128,6 +129,8 @@ func (p *streamPlane) fetch(ctx context.Context, r *FetchRequest, _ []byte, rows
 		return lease, nil
 	}
 
+	// Receive the pages into pooled buffers. The lease owns them from here on, and finishing it
+	// also refunds the budget.
 	receiver := &pagestream.Receiver{
 		Layout: &ns.Layout, Parts: parts, FirstBlock: first, Blocks: affordable, SetMode: r.Mode == ModeSet,
 		Alloc: func(size uint64) []byte { return p.client.buffers.Get(size, p.client.leasedBytes.Load()) },

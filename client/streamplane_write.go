@@ -19,7 +19,7 @@ import (
 // This file implements writing for streamPlane. A reservation is a set of private buffers, with one
 // row per granted block. A commit streams the filled rows to the node.
 
-// stagedPages buffers a streamed reservation's pages until they are committed.
+// stagedPages buffers a remote reservation's pages until they are committed.
 type stagedPages struct {
 	id     paging.NamespaceID
 	hashes []paging.BlockHash // all hashes of the request
@@ -47,6 +47,8 @@ func (p *streamPlane) reserve(ctx context.Context, res *Reservation, r *ReserveR
 			parts, len(ns.pageBytes), paging.ErrInvalid)
 	}
 
+	// Every outcome starts as OutcomeNotReached. Blocks that the node already has are marked first,
+	// so that they use no staging memory.
 	res.Outcomes = make([]Outcome, len(r.Hashes))
 	res.Parts = parts
 	res.cols = parts.Len()
@@ -188,6 +190,7 @@ func (p *streamPlane) writeRun(
 		return nil, transfer.Err(ctx, err)
 	}
 
+	// Send the header and then the pages. io.EOF means that the node has ended the call early.
 	header := &kvtierv1.WritePagesHeader{
 		NamespaceId: staged.id[:], BlockHashes: packed, FirstBlock: uint32(staged.first + first),
 		Parts: res.Parts.Words(), Durable: durable, Retention: retention,

@@ -71,7 +71,7 @@ type Reservation struct {
 	cols     int               // number of parts
 	slots    []byte            // packed references: rows × cols
 	mappings []*shmmap.Mapping // referenced staging memory
-	staged   *stagedPages      // replaces slots and mappings in a streamed reservation
+	staged   *stagedPages      // replaces slots and mappings in a remote reservation
 
 	mu            sync.Mutex
 	open          []bool // rows not committed yet
@@ -154,6 +154,7 @@ func (res *Reservation) Page(row, part int) []byte {
 		return nil
 	}
 
+	// A remote reservation has private buffers, and a local one has slots in staging memory.
 	index := row*res.cols + res.Parts.Column(part)
 	if res.staged != nil {
 		return res.staged.pages[index]
@@ -173,7 +174,7 @@ func (res *Reservation) Page(row, part int) []byte {
 }
 
 // Slot returns the location of a page's memory, for use by a device. It returns false if there is
-// no such page or the reservation is streamed.
+// no such page or the client is remote.
 func (res *Reservation) Slot(row, part int) (paging.Slot, bool) {
 	if row < 0 || row >= len(res.blocks) || !res.Parts.Has(part) ||
 		res.staged != nil {
@@ -256,6 +257,8 @@ func (res *Reservation) beginCommit(rows []int) ([]int, error) {
 		return nil, fmt.Errorf("no row to commit: %w", paging.ErrInvalid)
 	}
 
+	// Close the rows one by one, which also detects a row that is listed twice. On an error, reopen
+	// those that were already closed.
 	for i, row := range rows {
 		if row < 0 || row >= len(res.open) || !res.open[row] {
 			for _, undo := range rows[:i] {
@@ -296,6 +299,8 @@ func (res *Reservation) endCommit(rows []int, outcomes []byte, err error) {
 		res.remaining--
 	}
 
+	// The last commit to finish ends the reservation. An earlier successful one still wakes the
+	// writers that wait for staging space.
 	finished := res.remaining == 0 && res.activeCommits == 0 && res.state == reservationOpen && !res.needsAbort
 	if finished {
 		res.state = reservationEnded

@@ -50,6 +50,8 @@ func (c *Client) WriteBlocks(
 	}
 	defer w.releasePollLock()
 
+	// Each batch starts at the first block without a final outcome. writeBatch may advance by less
+	// than the batch, or not at all if it had to wait for staging space.
 	for w.next < len(r.Hashes) {
 		batch := r
 		end := min(w.next+w.batchSize, len(r.Hashes))
@@ -61,6 +63,9 @@ func (c *Client) WriteBlocks(
 		if err := w.writeBatch(ctx, batch); err != nil {
 			return w.outcomes, err
 		}
+
+		// Stop if the node has no space for the next block. Unlike full staging, that is not worth
+		// waiting for.
 		if w.next < len(r.Hashes) && isOutOfSpace(w.outcomes[w.next]) {
 			break
 		}
@@ -177,6 +182,8 @@ func (c *Client) reserveAndWatch(ctx context.Context, r ReserveRequest) (*Reserv
 // waitForStaging waits for another reservation to free staging space. Only one writer polls at a
 // time, and the others queue behind it.
 func (w *blockWriter) waitForStaging(ctx context.Context, l *link, freed <-chan struct{}) error {
+	// Become the polling writer first. The poll lock belongs to a link, so after a reconnect the
+	// old one is released and the new one acquired.
 	if w.pollLock != l.reservations.pollLock {
 		w.releasePollLock()
 		select {

@@ -16,7 +16,7 @@ func (p fakeMem) Size() int64 { return p.size }
 
 // Random insertions, deletions and searches in a small address space agree with a model that
 // records the owner of every byte.
-func TestRangesAgainstBytes(t *testing.T) {
+func TestRangesMatchPerByteModel(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 2))
 	var ranges Ranges[fakeMem]
 	owner := map[Addr]fakeMem{}

@@ -141,6 +141,7 @@ func (a *Allocator) AddExtent(id ExtentID, start, bytes uint64) error {
 		a.extents = append(a.extents, e)
 	}
 
+	// The whole extent starts as one free run.
 	a.byID[id] = i
 	a.largest = max(a.largest, e.units)
 	a.usage.CapacityBytes += bytes
@@ -316,6 +317,8 @@ func (a *Allocator) Free(loc Location) {
 	a.usage.Slots--
 	a.usage.UsedBytes -= sizeClass.usage.SlotBytes
 	a.usage.PageBytes -= size
+
+	// A slab that was full has a free slot again, so it returns to the partial list.
 	if slab.used == slab.slots {
 		a.pushPartial(slabID)
 	}

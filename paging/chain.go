@@ -240,6 +240,8 @@ func HashTokens(l *Layout, tokens []uint32, first ...ExtraKey) (hashes []BlockHa
 			return nil, err
 		}
 
+		// The extra keys apply only to the first block. Later blocks depend on them through the
+		// chain.
 		next = func(t []uint32) []byte {
 			extra := first
 			first = nil

@@ -140,7 +140,8 @@ func testVLLMChain(t *testing.T, v *hashVector) {
 		hash, err := FromEngineHash(digest)
 		unchanged := hash == BlockHash(padTo32(digest))
 		if err != nil || unchanged != (len(digest) == 32) {
-			t.Errorf("%s: block name %s, %v", v.Name, hash, err)
+			t.Errorf("%s: FromEngineHash = %s, %v; want no error, and the digest unchanged only if it has 32 bytes",
+				v.Name, hash, err)
 		}
 	}
 	v.checkEqual(t, "hashes", v.Expected, hashes)

@@ -44,6 +44,7 @@ func (a *Allocator) Reclaim(size uint64, movable func(owner uint32) bool) (owner
 		return nil, false
 	}
 
+	// Resume at the cursor, so that successive bounded scans cover all the extents.
 	scan := reclaimScan{allocator: a, class: a.classFor(units), movable: movable, bestCost: noWindow}
 	pos := a.cursor
 	if pos.extent >= len(a.extents) {
@@ -60,6 +61,8 @@ func (a *Allocator) Reclaim(size uint64, movable func(owner uint32) bool) (owner
 		a.cursor = pos
 	}
 
+	// Without a window, fall back to one page of the same class. An owner can have several pages in
+	// a window, so remove the duplicates.
 	if scan.bestCost == noWindow {
 		return scan.sameClass, scan.sameClass != nil
 	}
@@ -112,6 +115,7 @@ func (r *reclaimScan) scanExtent(pos position) (position, bool) {
 			return position{pos.extent, grain}, false
 		}
 
+		// A window must be contiguous, so a slab that cannot be emptied ends it.
 		candidate, movable := r.evaluate(e, grain)
 		grain += candidate.grains
 		if !movable {
@@ -162,6 +166,7 @@ func (r *reclaimScan) evaluate(e *extent, g uint32) (span, bool) {
 		return s, false // cannot beat the best window
 	}
 
+	// The slab can only be emptied if every page in it may be evicted.
 	for slot := range slab.slots {
 		if slab.isFree(slot) {
 			continue

@@ -164,6 +164,7 @@ func (a *Allocator) createSlabInRun(c, r int32, slots uint32) int32 {
 		a.addRun(run.extent, run.first+grains, run.grains-grains)
 	}
 
+	// Tag every grain, so that locate can find the slab from any offset inside it.
 	s := a.slabs.add()
 	sl := a.slabs.at(s)
 	sl.extent = run.extent

@@ -165,6 +165,8 @@ func (c *catalog) applyDeferred(l *level, b *block) {
 		return
 	}
 
+	// Remove the copy if no reader can use it, or if its eviction was only waiting for a lower
+	// level to receive the pages.
 	useless := cp.units == 0 || cp.has(hidden) || b.has(dropped)
 	demoted := cp.has(evictPending) && c.partsMissingBelow(l, b).IsEmpty()
 	if useless || demoted {
@@ -249,6 +251,8 @@ func (c *catalog) removePages(l *level, b *block, parts paging.PartSet, evicted 
 		return 0
 	}
 
+	// If the block has just lost its last page in any level, record why, so that History can
+	// explain a later miss.
 	if bytes = l.freePages(b, parts); bytes > 0 {
 		c.changes.record(c.index.namespaceOf(b), &b.hash)
 		if c.storedParts(b).IsEmpty() {
@@ -256,6 +260,8 @@ func (c *catalog) removePages(l *level, b *block, parts paging.PartSet, evicted 
 			c.history.append(key, removalReasonOf(b, evicted))
 		}
 	}
+
+	// An empty copy stays while it is pinned. The last unpin removes it.
 	if cp.units > 0 || cp.pins > 0 {
 		return bytes
 	}
@@ -325,6 +331,8 @@ func (c *catalog) drop(b *block) (freedNow bool) {
 		c.markClean(b)
 	}
 
+	// Disk pages can be freed even while they are read. Copies in HBM and RAM are freed now if they
+	// are unpinned, and otherwise by their last unpin.
 	c.removePages(c.disk, b, n.allParts, false /* evicted */)
 	for _, l := range c.devices {
 		c.applyDeferred(l, b)
@@ -342,11 +350,15 @@ func (c *catalog) markDirty(b *block, u urgency) {
 		return
 	}
 
+	// Urgency only rises here, so a later write cannot delay a block that a durable commit is
+	// waiting for.
 	u = max(u, urgencyOf(b))
 	if cp.dirty >= u || c.partsMissingBelow(c.ram, b).IsEmpty() {
 		return
 	}
 
+	// A block that becomes dirty pins its disk copy until markClean. A block that is already dirty
+	// moves to the more urgent queue.
 	n := c.index.namespaceOf(b)
 	if cp.dirty == notDirty {
 		c.disk.pin(b)

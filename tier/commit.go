@@ -12,8 +12,8 @@ import (
 	"github.com/kvtier/kvtier/paging/check"
 )
 
-// This file implements the second phase of a write. Reserve has allocated slots for each row (one
-// block of the request). Commit then:
+// This file implements the second phase of a write. Reserve has allocated slots for each block of
+// the request, and tracks each block in one row of the Reservation. Commit then:
 //  1. claims the rows under the lock, by moving them from rowOpen to rowCopying;
 //  2. copies and checksums their pages without the lock;
 //  3. publishes the pages under the lock, which makes them visible to readers.
@@ -21,10 +21,10 @@ import (
 // Commit copies rows into their slots, computes their checksums and publishes the blocks. With
 // opt.Durable it then waits for the disk, at most until ctx ends.
 //
-// It returns one outcome per row: Committed, Duplicate or DuplicateDivergent (the row was committed
-// earlier), Expired, NotDurable, or NotReached (the row is not open or could not be read). The
-// error is paging.ErrClosed, or paging.ErrInvalid for a bad row or length, in which case nothing is
-// committed.
+// It returns one outcome per row: OutcomeCommitted, OutcomeDuplicate or OutcomeDuplicateDivergent
+// (the row was committed earlier), OutcomeExpired, OutcomeNotDurable, or OutcomeNotReached (the row
+// is not open or could not be read). The error is paging.ErrClosed, or paging.ErrInvalid for a bad
+// row or length, in which case nothing is committed.
 func (res *Reservation) Commit(ctx context.Context, rows []CommitRow, opt CommitOptions) ([]paging.Outcome, error) {
 	h := res.h
 	out := make([]paging.Outcome, len(rows))
@@ -64,6 +64,8 @@ func (res *Reservation) checkRowsLocked(rows []CommitRow) error {
 		if r.Row < 0 || r.Row >= len(res.rows) {
 			return fmt.Errorf("row %d of %d: %w", r.Row, len(res.rows), paging.ErrInvalid)
 		}
+
+		// Rows in device memory have their own checks. All other rows are copied from the host.
 		if r.Device != nil {
 			if err := res.checkDeviceLocked(r); err != nil {
 				return err
@@ -79,6 +81,7 @@ func (res *Reservation) checkRowsLocked(rows []CommitRow) error {
 			return fmt.Errorf("row %d with %d pages, want %d: %w", r.Row, n, res.parts.Len(), paging.ErrInvalid)
 		}
 
+		// Only pages that are passed in Src can have their lengths checked before the copy.
 		if r.From != nil {
 			continue
 		}
@@ -94,8 +97,8 @@ func (res *Reservation) checkRowsLocked(rows []CommitRow) error {
 	return nil
 }
 
-// claimRows moves open rows to the copying state. It sets out to Granted for rows to copy and to
-// Duplicate for rows to compare.
+// claimRows moves open rows to the copying state. It sets out to OutcomeGranted for rows to copy
+// and to OutcomeDuplicate for rows to compare.
 func (res *Reservation) claimRows(rows []CommitRow, out []paging.Outcome, now time.Time) error {
 	res.h.mu.Lock()
 	defer res.h.mu.Unlock()
@@ -106,6 +109,8 @@ func (res *Reservation) claimRows(rows []CommitRow, out []paging.Outcome, now ti
 	if err := res.checkRowsLocked(rows); err != nil {
 		return err
 	}
+
+	// Enforce the deadline here, so that a late commit fails even if Tick has not run yet.
 	res.expireLocked(now)
 
 	for i, r := range rows {
@@ -327,6 +332,9 @@ func (res *Reservation) publishRowLocked(row *reservationRow, retention *paging.
 	if b.hits == 0 {
 		b.lastUsed = res.chainStart
 	}
+
+	// The catalog takes ownership of the slots. Clearing the refs afterwards keeps
+	// releaseSlotsLocked from freeing them.
 	for i, part := range row.parts.All() {
 		c.publish(c.ram, b, part, row.ramSlots[i], row.sums[i])
 		if row.deviceSlots != nil {
@@ -340,6 +348,9 @@ func (res *Reservation) publishRowLocked(row *reservationRow, retention *paging.
 	h.metrics.CommittedBlocks++
 	h.metrics.CommittedPages += int64(len(row.sums))
 	h.metrics.CommittedBytes += res.ns.pageBytesOf(row.parts)
+
+	// If the block was dropped during the copy, publish has freed the slots and there is nothing to
+	// retain.
 	if b.has(dropped) {
 		return
 	}

@@ -84,6 +84,8 @@ func (l *loader) applyCutoffLocked(finished bool) (grown bool) {
 		return false
 	}
 
+	// Start from the full plan every time, so that rows that were cut earlier can return if their
+	// source has become faster.
 	uncut := l.planLocked(l.maxRows)
 	rows := c.rowsWorthLoading(now, l.predictArrivalsLocked(uncut, forecasts))
 	if rows < uncut {
@@ -142,6 +144,9 @@ func (l *loader) slowPartsLocked(i int, parts paging.PartSet) paging.PartSet {
 // that row and all earlier ones are resident.
 func (l *loader) predictArrivalsLocked(rows int, forecasts []laneForecast) []float64 {
 	c := l.h.catalog
+
+	// The sources work in parallel, and each delivers its pages in row order. A prefix is therefore
+	// complete when its slowest source has delivered its share.
 	arrivals := make([]float64, rows)
 	bytes := make([]int64, len(forecasts))
 	latest := 0.0

@@ -141,6 +141,8 @@ func (e *evictor) allocSlotLocked(l *level, b *block, part int, opt allocOptions
 			share.capacity = max(min(share.capacity, l.arena.AllocatedBytesOf(n.tenant.name)), share.used())
 		}
 
+		// The arena has no free slot, so choose victims. A prefetch is speculative, and fails rather
+		// than evict a block that is more valuable.
 		victims, parts := e.chooseVictimsLocked(l, n, part, failure.reason, round)
 		protected := func(victim *block) bool {
 			return opt.prefetch && e.protectedFromPrefetchLocked(victim, opt.priority)
@@ -298,10 +300,14 @@ func (e *evictor) loadLocked(
 	skipDisk bool,
 ) allocFailure {
 	c := e.catalog
+
+	// A writer has reserved some of these pages and will publish them itself.
 	if to == c.ram && c.index.reserved[b.id].parts.Overlaps(parts) {
 		return allocFailure{reason: paging.ReasonInFlight}
 	}
 
+	// Allocate all slots before joining or submitting any transfer, so that a failure leaves
+	// nothing to undo.
 	var buffer [8]Ref
 	newParts := parts.Minus(e.scheduler.arrivingPartsLocked(to, b))
 	refs, failure := e.allocLocked(buffer[:0], to, b, newParts, opt)
@@ -310,6 +316,8 @@ func (e *evictor) loadLocked(
 	}
 
 	e.scheduler.joinLocked(w, to, b, parts)
+
+	// Choose the source of each new transfer. A nil source means a peer.
 	for i, part := range newParts.All() {
 		from := c.ram
 		if to == c.ram {
@@ -345,6 +353,7 @@ func (e *evictor) addBlockLocked(n *namespace, hash *paging.BlockHash, position 
 		return b
 	}
 
+	// The index has its own memory limit, which small blocks can reach before any level is full.
 	for tries := 0; !c.index.hasRoom(n, e.maxIndexBytes); tries++ {
 		if tries == maxEvictions || !e.evictForIndexLocked(n.tenant) {
 			return nil

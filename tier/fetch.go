@@ -18,8 +18,8 @@ import (
 //  3. Hand the pins to the caller as PinnedPages, and record the hits and misses.
 
 // Lookup reports how much of a chain could be served, and from which tiers. It pins nothing, so the
-// result is only a hint. It uses the request's Namespace, Hashes and Parts; Mode and Uncounted only
-// affect Traffic. It returns paging.ErrUnknownNamespace, paging.ErrInvalid or paging.ErrClosed.
+// result is only a hint. It uses the request's Namespace, Hashes and Parts; Mode and SkipHitStats
+// only affect Traffic. It returns paging.ErrUnknownNamespace, paging.ErrInvalid or paging.ErrClosed.
 func (h *Hierarchy) Lookup(req FetchRequest) (Prefix, error) {
 	hashes := req.Hashes
 	f := h.newFetch(FetchRequest{Namespace: req.Namespace, Hashes: hashes, Parts: req.Parts})
@@ -93,8 +93,8 @@ func (h *Hierarchy) Fetch(ctx context.Context, req FetchRequest) (*PinnedPages, 
 	return pinned, nil
 }
 
-// fetch is the state of one Fetch, Lookup or Prefetch: its plan (the rows that it intends to
-// return) and the pins that it holds. A loader brings in the pages that are not resident.
+// fetch is the state of one Fetch, Lookup or Prefetch: the blocks that it plans to return, and
+// its pins on them. A loader brings in the pages that are not resident.
 //
 // Every pass over the rows releases the lock periodically, so that a long prompt does not delay
 // other engines. The plan can therefore be stale. Only a row that is marked ready, which implies
@@ -158,7 +158,7 @@ func (h *Hierarchy) recycleFetch(f *fetch) {
 	}
 }
 
-// run plans, pins and loads the request. The slots of the result have only Bytes and Sum set.
+// run plans, pins and loads the request. The slots of the result have only Bytes and Checksum set.
 func (f *fetch) run(ctx context.Context) (*PinnedPages, error) {
 	f.h.mu.lockDeferringHits()
 	defer f.h.mu.Unlock()
@@ -167,6 +167,8 @@ func (f *fetch) run(ctx context.Context) (*PinnedPages, error) {
 		return nil, err
 	}
 
+	// Pin the resident rows first. If rows are missing, the request decides whether the fetch gives
+	// up, returns only the resident rows, or loads the rest.
 	firstMissing := f.pinRowsLocked()
 	switch {
 	case firstMissing == f.plannedRows: // every row is resident, so there is nothing to load
@@ -234,6 +236,8 @@ func (f *fetch) beginLocked() (err error) {
 
 // blockLocked returns the block of row i, or nil.
 func (f *fetch) blockLocked(i int) *block {
+	// A pinned block cannot be removed, so its id is still valid. An unpinned one may have been
+	// removed while the lock was released, and is then looked up by hash again.
 	index, row := f.h.catalog.index, &f.rows[i]
 	if row.pins != 0 {
 		return index.at(row.ref.id)
@@ -265,6 +269,8 @@ func (f *fetch) position(i int) int {
 func (f *fetch) availablePartsLocked(i int) (parts paging.PartSet) {
 	c, row := f.h.catalog, &f.rows[i]
 	b := f.blockLocked(i)
+
+	// A row that has already failed stays unavailable, so that replanning does not retry it.
 	if row.reason != paging.ReasonNone || (b != nil && b.has(dropped)) {
 		return parts
 	}
@@ -298,10 +304,12 @@ func (f *fetch) planLocked(limit int) int {
 
 // wantedPartsLocked returns the parts of row i that the current plan delivers.
 func (f *fetch) wantedPartsLocked(i int) paging.PartSet {
+	// In a prefix, the sliding-window parts that a row needs depend on its distance from the end.
 	if f.req.Mode == ModePrefix {
 		return f.ns.neededParts(f.req.FirstBlock+f.plannedRows, f.req.FirstBlock+i, f.parts)
 	}
 
+	// In a set, each row is independent and is delivered completely or not at all.
 	parts := f.ns.pagesAt(f.position(i), f.parts)
 	if i < f.plannedRows && (f.rows[i].ready || f.availablePartsLocked(i).Contains(parts)) {
 		return parts
@@ -345,6 +353,9 @@ func (f *fetch) setPinsLocked(i int, pins rowPins) {
 // row that needs loading, or f.plannedRows if there is none.
 func (f *fetch) pinRowsLocked() (firstMissing int) {
 	firstMissing = f.plannedRows
+
+	// The plan may have shrunk since the last pass, so also visit the rows beyond it that may still
+	// have pins. They want no parts, which releases those pins.
 	for i := range max(f.plannedRows, f.pinnedEnd) {
 		f.maybeYieldLocked()
 		row := &f.rows[i]
@@ -524,6 +535,8 @@ func (f *fetch) buildResultLocked() *PinnedPages {
 		pinned = newPinnedPages(h, f.target, f.parts, rows)
 	}
 
+	// Build the result row by row. The order matters because each row records a hit with the
+	// eviction policies.
 	for step := range rows {
 		f.maybeYieldLocked()
 		i := step
@@ -552,6 +565,8 @@ func (f *fetch) buildResultLocked() *PinnedPages {
 	}
 	pinned.Misses = f.missesLocked(0, pinned.Tiers)
 	h.metrics.PinnedSets++
+
+	// A migration is not an engine's read, so it stays out of the hit rate and traffic counters.
 	if !f.req.Migration {
 		h.metrics.countFetch(len(f.rows), pinned)
 		f.countTrafficLocked(pinned)
@@ -598,6 +613,7 @@ func (f *fetch) addToResultLocked(pinned *PinnedPages, i int) {
 		}
 	}
 
+	// The hit is buffered and applied to the policies later, which keeps the lock hold short.
 	if !f.req.Migration {
 		h.mu.bufferHit(hit{
 			block:  b,
@@ -641,6 +657,8 @@ func (f *fetch) missReasonLocked(i int) paging.Reason {
 		stored = f.h.catalog.storedParts(b)
 	}
 
+	// A block with no stored pages may still be on its way, or on a peer that is down. A complete
+	// block that a ResidentOnly fetch skipped counts as a timeout, since it only needed loading.
 	switch {
 	case stored.IsEmpty() && b != nil && f.h.inFlightLocked(b):
 		return paging.ReasonInFlight

@@ -10,9 +10,9 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// This file implements Commit for rows (blocks of the request) whose source is GPU memory. A page
-// is usually scattered over several spans there, such as one per layer. The device gathers them
-// into the page's RAM slot and, if there is space, into an HBM slot.
+// This file implements Commit for blocks whose source is GPU memory. A page is usually scattered
+// over several spans there, such as one per layer. The device gathers them into the page's
+// RAM slot and, if there is space, into an HBM slot.
 
 // checkDeviceLocked validates a row whose source is device memory.
 func (res *Reservation) checkDeviceLocked(r CommitRow) error {
@@ -55,7 +55,7 @@ type gatherBatch struct {
 }
 
 // gatherRows copies the granted device rows into their RAM slots and, space permitting, into HBM
-// slots. If a page fails, its row stays open with outcome NotReached.
+// slots. If a page fails, its row stays open with OutcomeNotReached.
 func (res *Reservation) gatherRows(ctx context.Context, rows []CommitRow, out []paging.Outcome) {
 	var gathered []int
 	for i, r := range rows {
@@ -105,6 +105,8 @@ func (res *Reservation) gatherRows(ctx context.Context, rows []CommitRow, out []
 		errs := batch.errs[:len(row.sums)]
 		batch.pages, batch.errs = batch.pages[len(errs):], batch.errs[len(errs):]
 
+		// A row whose slots the device may still write cannot be retried. After any other error, the
+		// row is reopened so that the caller can commit it again.
 		if pending := slices.IndexFunc(errs, ioStillPending); pending >= 0 {
 			out[i] = paging.OutcomeNotReached
 			res.quarantineRow(row, errs[pending])

@@ -250,6 +250,8 @@ func (l *level) parts(b *block) (parts paging.PartSet) {
 	if c == nil || c.units == 0 || c.has(hidden) || l.failed {
 		return parts
 	}
+
+	// A copy that has the size of a whole block has every part, so its refs need no scan.
 	if n := l.index.namespaceOf(b); c.bytes() == n.blockSlotBytes {
 		return n.allParts
 	}
@@ -332,6 +334,8 @@ func (l *level) freePages(b *block, parts paging.PartSet) (bytes int64) {
 		return 0
 	}
 
+	// Update the usage counters. The copy itself remains even if it is now empty, because it may be
+	// pinned; the catalog deletes it.
 	c := l.copyOf(b)
 	c.units -= uint32(bytes / paging.UnitBytes)
 	*l.shareOf(b).counter(c) -= bytes

@@ -82,6 +82,8 @@ func (l *loader) runLocked() {
 
 	h := l.h
 	for l.ctx.Err() == nil && !h.lifecycle.closed && l.replans <= maxReplans {
+		// Each round handles the finished transfers, revises the plan, and starts as many rows as the
+		// limits allow. It then waits for whatever can unblock it.
 		l.collectLocked()
 		l.applyCutoffLocked(false /* finished */)
 		blocked := l.startRowsLocked()
@@ -125,6 +127,8 @@ func (l *loader) waitForTransfersLocked() {
 
 // collectLocked processes the transfers that have ended.
 func (l *loader) collectLocked() {
+	// Copy the failures out before handling them. A retry on peers releases the lock, and the
+	// scheduler may then append new results.
 	var failed []transferResult
 	for _, result := range l.flow.results {
 		row := &l.rows[result.row]
@@ -147,6 +151,8 @@ func (l *loader) collectLocked() {
 			lost = true
 		}
 	}
+
+	// A lost row may end the prefix. Replan once for all the failures of this round.
 	if lost && l.req.Mode == ModePrefix {
 		l.replans++
 		l.setPlanLocked(l.planLocked(l.plannedRows))
@@ -188,6 +194,8 @@ func (l *loader) startRowsLocked() allocFailure {
 
 	for l.replans <= maxReplans {
 		l.h.mu.maybeYield(2 * lookupCost)
+
+		// Rows whose transfers have ended go first. Only new rows are subject to the in-flight limit.
 		i, isNew := l.nextRow, l.arrived.len() == 0
 		atLimit := l.flow.pendingPages >= maxLoadingPages || l.flow.pendingBytes > l.maxInFlightBytes
 		if !isNew {
@@ -236,6 +244,7 @@ func (l *loader) advanceRowLocked(i int) allocFailure {
 		return allocFailure{reason: paging.ReasonNotFound} // evicted or dropped since planning
 	}
 
+	// The row may be complete by now, through its own transfers or those of another request.
 	b := l.ensureBlockLocked(i)
 	if b == nil {
 		return allocFailure{reason: paging.ReasonNoSpace}
@@ -268,6 +277,9 @@ func (l *loader) advanceRowLocked(i int) allocFailure {
 			to, missing = c.ram, notInRAM
 		}
 	}
+
+	// Each failed allocation may search the whole level, so stop trying after several. Joining
+	// transfers that already exist needs no allocation and is still allowed.
 	if l.allocFailures >= maxAllocFailures && !h.scheduler.arrivingPartsLocked(to, b).Contains(missing) {
 		return allocFailure{reason: l.allocFailReason}
 	}

@@ -117,7 +117,7 @@ func (n *namespace) slotBytesOf(parts paging.PartSet) int64 {
 	return sum
 }
 
-// grantedBytes returns the total page size of parts.
+// pageBytesOf returns the total page size of parts.
 func (n *namespace) pageBytesOf(parts paging.PartSet) int64 {
 	var sum int64
 	for i, b := range n.pageBytes {

@@ -52,11 +52,15 @@ func newNamespaceTable(cfg *Config, c *catalog) *namespaceTable {
 // add registers ns. For a new namespace, it returns the most recently registered one with the same
 // tenant and model, if any.
 func (t *namespaceTable) add(ns *paging.Namespace, id paging.NamespaceID) (previous *namespace, err error) {
+	// Registering a known namespace again only postpones its expiry and makes it the model's
+	// newest.
 	if n, known := t.byID[id]; known {
 		n.lastUsed = nowSeconds()
 		n.tenant.newest[ns.Layout.Model] = n
 		return nil, nil
 	}
+
+	// Reject a page size that could never be allocated now, rather than fail every write later.
 	for _, p := range ns.Layout.Parts {
 		if t.maxPageBytes > 0 && int64(p.PageBytes) > t.maxPageBytes {
 			return nil, fmt.Errorf("%w: part %q has pages of %d bytes, but this node's limit is %d; "+

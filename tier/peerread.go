@@ -16,7 +16,7 @@ import (
 type PeerReader struct {
 	h    *Hierarchy
 	ns   *namespace
-	flow flow
+	flow flow // queues this reader's disk and HBM reads in the scheduler
 	rows []peerRow
 }
 
@@ -27,7 +27,8 @@ type peerRow struct {
 	inFlight bool           // being written or loaded
 	stored   paging.PartSet // the requested parts that this node has
 
-	// Snapshots by part, so that reading from RAM needs no lock.
+	// Copies of the block's RAM refs and checksums, indexed by part. They are taken when the reader
+	// is opened, so that Page needs no lock.
 	ramRefs []Ref
 	sums    []uint64
 }
@@ -75,6 +76,8 @@ func (h *Hierarchy) OpenPeerReader(ns paging.NamespaceID, blocks []paging.BlockP
 			}
 		}
 
+		// Take the copies that Page reads without the lock. A peer's read also counts as a use of the
+		// block for the eviction policies.
 		row.block = b
 		row.ramRefs = slices.Clone(c.ram.refsOf(b))
 		row.sums = slices.Clone(c.index.sumsOf(b))
@@ -90,9 +93,9 @@ func (r *PeerReader) Layout() *paging.Layout { return &r.ns.spec.Layout }
 func (r *PeerReader) Generation() uint64 { return r.ns.generation }
 
 // Page returns one part of block i. A page in RAM is returned directly; its bytes are read-only and
-// valid until Close. Otherwise, either load is true and the caller must use Load, or reason
+// valid until Close. Otherwise, either needsLoad is true and the caller must use Load, or reason
 // explains the miss.
-func (r *PeerReader) Page(i, part int) (bytes []byte, sum uint64, load bool, reason paging.Reason) {
+func (r *PeerReader) Page(i, part int) (bytes []byte, sum uint64, needsLoad bool, reason paging.Reason) {
 	row := &r.rows[i]
 	switch {
 	case row.stored.Has(part) && row.ramRefs != nil && row.ramRefs[part] != 0:
@@ -149,7 +152,7 @@ func (h *Hierarchy) StoredParts(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
 	parts paging.PartSet,
-) (held []paging.PartSet, tiers []paging.Tier, err error) {
+) (present []paging.PartSet, tiers []paging.Tier, err error) {
 	return h.lookupParts(h.catalog.storedParts, ns, hashes, parts)
 }
 
@@ -158,25 +161,26 @@ func (h *Hierarchy) ReadableParts(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
 	parts paging.PartSet,
-) (held []paging.PartSet, tiers []paging.Tier, err error) {
+) (present []paging.PartSet, tiers []paging.Tier, err error) {
 	return h.lookupParts(h.catalog.readableParts, ns, hashes, parts)
 }
 
-// lookupParts implements Held and Readable. partsOf returns the parts that count as present.
+// lookupParts implements StoredParts and ReadableParts. partsOf returns the parts that count as
+// present.
 func (h *Hierarchy) lookupParts(
 	partsOf func(*block) paging.PartSet,
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
 	parts paging.PartSet,
-) (held []paging.PartSet, tiers []paging.Tier, err error) {
-	held = make([]paging.PartSet, len(hashes))
+) (present []paging.PartSet, tiers []paging.Tier, err error) {
+	present = make([]paging.PartSet, len(hashes))
 	tiers = make([]paging.Tier, len(hashes))
 	err = h.forEachBlock(ns, hashes, func(i int, b *block) {
-		held[i] = partsOf(b).Intersect(h.catalog.index.namespaceOf(b).partsOrAll(parts))
-		tiers[i] = h.catalog.slowestTier(b, held[i])
+		present[i] = partsOf(b).Intersect(h.catalog.index.namespaceOf(b).partsOrAll(parts))
+		tiers[i] = h.catalog.slowestTier(b, present[i])
 	})
 	if err != nil {
 		return nil, nil, err
 	}
-	return held, tiers, nil
+	return present, tiers, nil
 }

@@ -7,8 +7,8 @@ import (
 )
 
 // This file implements the requesting side of a read between nodes. On a local miss, a fetch looks
-// up its rows (the requested blocks) in the cluster directory, and extends its plan (the rows that
-// it will return) with those that peers claim to have.
+// up the missing blocks in the cluster directory, and adds those that peers claim to have to the
+// blocks that it will return.
 
 // Peers gives access to blocks on other nodes. Its methods are called concurrently, and never with
 // the Hierarchy's lock held.
@@ -35,7 +35,7 @@ type RemotePage struct {
 // locateBatchSize is the batch size for Locate. Batching lets a prefix lookup stop at its first gap.
 const locateBatchSize = 256
 
-// locateOnPeersLocked looks up missing rows in the directory and replans. It releases the lock during
+// locateOnPeersLocked looks up missing blocks in the directory and replans. It releases the lock during
 // the lookup.
 func (f *fetch) locateOnPeersLocked() {
 	peers := f.h.cfg.Peers
@@ -43,8 +43,8 @@ func (f *fetch) locateOnPeersLocked() {
 		return
 	}
 
-	// With a simple layout, a prefix ends at the first block that no node has, so the search can
-	// stop there.
+	// If every block has a page of every part and there is no sliding window, a prefix ends at the
+	// first block that no node has, so the search can stop there.
 	start := 0
 	stopAtGap := f.ns.simpleLayout && f.req.Mode == ModePrefix
 	if stopAtGap {
@@ -53,8 +53,8 @@ func (f *fetch) locateOnPeersLocked() {
 
 	f.peerParts = make([]paging.PartSet, len(f.rows))
 	var local [locateBatchSize]paging.PartSet
-	var foundAbsent, foundGap bool
-	for ; start < len(f.rows) && !foundGap; start += locateBatchSize {
+	var sawMissingBlock, prefixEnded bool
+	for ; start < len(f.rows) && !prefixEnded; start += locateBatchSize {
 		hashes := f.req.Hashes[start:min(start+locateBatchSize, len(f.rows))]
 		for i := range hashes {
 			local[i] = f.availablePartsLocked(start + i)
@@ -65,12 +65,13 @@ func (f *fetch) locateOnPeersLocked() {
 		peers.Locate(f.req.Namespace, hashes, remote)
 		for i := range hashes {
 			anywhere := local[i].Union(remote[i])
-			foundGap = foundGap || (stopAtGap && !anywhere.Contains(f.parts))
+			prefixEnded = prefixEnded || (stopAtGap && !anywhere.Contains(f.parts))
 
 			// Only the first missing block needs a precise reason.
-			if anywhere.IsEmpty() && !foundAbsent {
-				foundAbsent = true
+			if anywhere.IsEmpty() && !sawMissingBlock {
+				sawMissingBlock = true
 				if peers.HasUnreachableHolder(f.req.Namespace, hashes[i]) {
+					// Store the index plus one, because 0 means that no row is unreachable.
 					f.unreachableRow = start + i + 1
 				}
 			}
@@ -80,7 +81,7 @@ func (f *fetch) locateOnPeersLocked() {
 	f.plannedRows = f.planLocked(f.maxRows)
 }
 
-// allLocalLocked reports whether this node stores every requested row.
+// allLocalLocked reports whether this node stores every requested block.
 func (f *fetch) allLocalLocked() bool {
 	if f.req.Mode == ModePrefix {
 		return f.plannedRows == f.maxRows

@@ -70,6 +70,7 @@ func (pinned *PinnedPages) Release() (intact bool) {
 		return true // the extents may be gone
 	}
 
+	// Check the slots before unpinning them, because they may be reused immediately afterwards.
 	h := pinned.h
 	intact = pinned.Intact()
 	h.mu.Lock()

@@ -88,6 +88,7 @@ func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 	h.prefetches++
 	f.ns.tenant.prefetches++
 
+	// The loads outlive this call. They end at the request's deadline, on Cancel or on Close.
 	ctx, cancel := context.WithDeadline(h.lifecycle.requestCtx, req.Deadline)
 	p := &PrefetchHandle{h: h, target: f.target, cancel: cancel, ended: make(chan struct{})}
 	l := newLoader(ctx, f)
@@ -100,6 +101,7 @@ func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 	l.flow.priority = int(l.alloc.priority)
 	p.admitLocked(l, uint32(req.Deadline.Unix())+1)
 
+	// With nothing to load, finish here so that the handle is already done when it is returned.
 	if p.AdmittedBlocks == 0 {
 		p.loadLocked(l)
 		return p, nil
@@ -184,6 +186,9 @@ func (p *PrefetchHandle) loadLocked(l *loader) {
 	defer h.lifecycle.workers.Done()
 
 	l.runLocked()
+
+	// Report the blocks that arrived and release the timed pins of the others. The first failure
+	// becomes the reason that Next returns.
 	for i := range p.pinned {
 		h.mu.maybeYield(lookupCost)
 		if l.rows[i].ready {

@@ -115,6 +115,7 @@ func (p *purger) run() {
 	defer func() { p.running = false }()
 
 	for !p.lifecycle.closed {
+		// Sweep before erasing. A purge that is requested during the sweep causes another sweep.
 		if request := p.requested; p.swept < request {
 			p.sweepLocked()
 			p.swept = request
@@ -144,6 +145,8 @@ func (p *purger) sweepLocked() {
 	c := p.catalog
 	isFlushing := func(b *block) bool { return b.ramCopy != 0 && c.ram.copyOf(b).has(flushing) }
 
+	// Drop the blocks of every namespace that has a successor, and remember those that the flusher
+	// is still writing.
 	var writing []blockRef
 	for from := blockID(1); from != 0 && !p.lifecycle.closed; p.mu.yield() {
 		from = c.index.walk(from, func(b *block) {
@@ -173,6 +176,8 @@ func (p *purger) erase(d *disk) {
 	defer p.mu.Unlock()
 	defer func() { d.erasing = false }()
 
+	// The disk may have been detached, or another purge requested, since run started this
+	// goroutine.
 	driver, request := d.driver, d.eraseAfter
 	if driver == nil || request > p.swept {
 		return
@@ -196,6 +201,8 @@ func (p *purger) erase(d *disk) {
 		p.mu.Lock()
 	}
 
+	// After a failure, eraseAfter stays set and run starts another attempt. Waiting here, while
+	// d.erasing is still true, spaces out those attempts.
 	switch {
 	case err != nil && !p.lifecycle.closed:
 		p.log.Warn("failed to erase purged pages; will retry", "disk", d.Name, "error", err)
@@ -231,6 +238,7 @@ func (h *Hierarchy) NamespaceUsage(s paging.Selector) []NamespaceUsage {
 		}
 	}
 
+	// Count each block once, but its bytes in every level that has a copy.
 	h.eachBlockLocked(func(b *block) {
 		n := c.index.namespaceOf(b)
 		i, selected := position[n]

@@ -57,7 +57,8 @@ func TestPurgeFencesReadersAndWriters(t *testing.T) {
 			}
 		}
 
-		// A block that is stored again at once must survive the removal of its predecessor.
+		// Store the same blocks again right after the purge. The new copies must survive when the
+		// purged copies are removed in the background.
 		if out := cache.putPrefix(leased); !allOutcomesAre(out, paging.OutcomeCommitted) {
 			t.Errorf("put after the purge = %v, want all committed", out)
 		}
@@ -111,8 +112,8 @@ func TestPurgeAppliesToReattachedDisk(t *testing.T) {
 	})
 }
 
-// BenchmarkPurge purges a million blocks, and compares another namespace's fetches meanwhile with
-// those on an idle node.
+// BenchmarkPurge purges a million blocks, and measures the fetch latency of another namespace during
+// the purge and on an idle node.
 func BenchmarkPurge(b *testing.B) {
 	for b.Loop() {
 		d := &indexOnlyDisk{ns: singlePartNamespace(256 << 10), pages: 1 << 20}

@@ -73,6 +73,8 @@ func (h *Hierarchy) AttachDisk(ctx context.Context, i int, driver Durable, progr
 		}
 	}
 
+	// Load the disk's index without the lock. addPage takes it for one page at a time, so requests
+	// are served in between.
 	ctx, cancel := h.lifecycle.cancelOnClose(ctx)
 	defer cancel()
 	keep := func(r Record) (uint32, bool) { return h.recovery.addPage(d, r) }
@@ -127,6 +129,7 @@ func (h *Hierarchy) DetachDisk(i int) {
 		return
 	}
 
+	// Discarding a page also queues it for write-back if RAM still has it.
 	h.eachBlockLocked(func(b *block) {
 		for _, part := range c.partsOnDisk(d, b).All() {
 			c.discardPage(c.disk, b, part)
@@ -181,6 +184,8 @@ const evictionSamples = 32
 func (r *recovery) makeRoomLocked(n *namespace, meta uint64) bool {
 	c := r.catalog
 	for !c.index.hasRoom(n, r.maxIndexBytes) {
+		// The victim must rank below the new block. If no sampled block does, the new block is the
+		// one that is discarded.
 		var worst *block
 		rank := MetaRank(meta)
 		for range min(evictionSamples, c.index.blocks.last) {
@@ -215,6 +220,8 @@ func (r *recovery) addPage(d *disk, rec Record) (owner uint32, ok bool) {
 		return 0, false
 	}
 
+	// The block may already exist: its other parts were recovered earlier, or an engine has stored
+	// it since startup.
 	b := c.index.find(n, &rec.ID.Hash)
 	switch {
 	case b == nil && !r.makeRoomLocked(n, rec.Meta):
@@ -228,6 +235,8 @@ func (r *recovery) addPage(d *disk, rec Record) (owner uint32, ok bool) {
 		return 0, false // an engine has written the page again, with different bytes
 	}
 
+	// The block does not enter the eviction policy yet. restoreOrderLocked inserts the recovered
+	// blocks later, in order of last use.
 	c.index.sumsOf(b)[part] = rec.Checksum
 	c.disk.addPage(b, part, d.levelRef(rec.Ref))
 	c.changes.record(n, &b.hash)
@@ -282,6 +291,7 @@ func (r *recovery) restoreOrderLocked() {
 	slices.SortFunc(uses, func(a, b use) int { return cmp.Compare(a.key, b.key) })
 	r.mu.Lock()
 
+	// Skip the blocks that were removed while the lock was released.
 	for _, u := range uses {
 		if b := c.index.resolve(u.block); b != nil {
 			c.disk.addToPolicy(b, 0)

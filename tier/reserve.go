@@ -63,7 +63,7 @@ const (
 //
 // It spends up to half of ctx's time waiting for dirty victims to reach a disk, and drops them after
 // that. It never waits for HBM. With req.Durable it also waits for existing blocks to be flushed, and
-// reports NotDurable if they are not when ctx ends.
+// reports OutcomeNotDurable if they are not when ctx ends.
 //
 // The Reservation is nil if nothing was granted. retryAfter estimates when in-flight blocks will be
 // done. Errors are paging.ErrUnknownNamespace, paging.ErrInvalid, paging.ErrExpired (the deadline
@@ -83,6 +83,8 @@ func (h *Hierarchy) Reserve(
 	}
 	res.rows = rows
 
+	// Handle the rows in chain order. The loop releases the lock periodically and while it waits
+	// for space, so a row is checked again before each attempt.
 	out = make([]paging.Outcome, len(req.Hashes))
 	opt := allocOptions{waitUntil: writebackDeadline(ctx, now), numaNodes: req.NUMANodes}
 	granted, refusal := 0, paging.ReasonNone
@@ -120,6 +122,8 @@ func (h *Hierarchy) Reserve(
 		res.ns.traffic().countWrite(refusal)
 	}
 	res.recordStepLocked(req.Hashes)
+
+	// Register the reservation so that it expires even if the caller never commits or aborts.
 	if granted > 0 {
 		h.reservations[res] = struct{}{}
 	}
@@ -143,6 +147,9 @@ func (h *Hierarchy) newReservationLocked(req ReserveRequest, now time.Time) (*Re
 	res := &Reservation{h: h, ns: n, first: req.FirstBlock, parts: n.partsOrAll(req.Parts), deadline: req.Deadline}
 	res.expectedParts = req.ExpectedParts.Union(res.parts)
 	res.onDevice = req.Target == paging.TierHBM
+
+	// The device is optional unless the target is HBM. Without one, only commits from device memory
+	// fail.
 	if res.device, err = h.targetLevel(paging.TierHBM, req.Device); err != nil && res.onDevice {
 		return nil, err
 	}
@@ -173,6 +180,9 @@ func (res *Reservation) checkRowLocked(
 	now time.Time,
 ) (_ paging.Outcome, retryAfter time.Duration) {
 	h, c := res.h, res.h.catalog
+
+	// Only the parts without a readable copy need writing. A page on a disk that is not responding
+	// counts as missing, so the engine can store it again.
 	missing := res.ns.pagesAt(res.first+i, res.parts)
 	b := c.index.find(res.ns, hash)
 	if b != nil {
@@ -328,8 +338,8 @@ func (res *Reservation) recordStepLocked(hashes []paging.BlockHash) {
 	res.h.windows.recordWrite(res.ns, res.first, res.parts, blocks, p)
 }
 
-// flushExistingLocked flushes the blocks with outcome Exists and marks those that do not reach the
-// disk as NotDurable. It releases the lock while waiting.
+// flushExistingLocked flushes the blocks with OutcomeExists and marks those that do not reach the
+// disk as OutcomeNotDurable. It releases the lock while waiting.
 func (res *Reservation) flushExistingLocked(ctx context.Context, out []paging.Outcome) {
 	var writes []durableWrite
 	for i := range res.rows {

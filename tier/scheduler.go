@@ -141,6 +141,9 @@ func (s *scheduler) arrivingPartsLocked(to *level, b *block) (parts paging.PartS
 func (s *scheduler) submitLocked(w waiter, t *transfer) {
 	b := t.block
 	t.bytes = int64(s.catalog.index.namespaceOf(b).pageBytes[t.part])
+
+	// Pin both ends, so that neither copy is evicted while the transfer is queued or running.
+	// Listing the transfer under its destination lets other requests join it.
 	if t.from != nil {
 		t.from.pin(b)
 		t.source = t.from.ref(b, t.part)
@@ -194,9 +197,11 @@ func (s *scheduler) addWaiterLocked(w waiter, t *transfer) {
 	f.transfers = append(f.transfers, t)
 }
 
-// withdrawLocked stops a flow from waiting for the rows (requested blocks) from firstRow on. It
+// withdrawLocked stops a flow from waiting for the requested blocks from index firstRow on. It
 // cancels the queued transfers that have no other waiter.
 func (s *scheduler) withdrawLocked(f *flow, firstRow int) {
+	// Remove the flow from the waiters of each transfer. A transfer that is already running
+	// completes even if it has no waiters left.
 	for _, t := range f.transfers {
 		before := len(t.waiters)
 		t.waiters = slices.DeleteFunc(t.waiters, func(w waiter) bool { return w.flow == f && w.row >= firstRow })
@@ -254,6 +259,8 @@ func (s *scheduler) readLocked(
 		return read.sum, read.err
 	}
 
+	// The context ended first. A running read still writes to dst, so the error tells the caller
+	// when the buffer may be reused.
 	err = fmt.Errorf("read page: %w: %w", context.Cause(ctx), paging.ErrExpired)
 	if t.state == transferRunning {
 		return 0, paging.WithPendingIO(err, read.released)
@@ -300,6 +307,7 @@ func (s *scheduler) hostBytes(t *transfer) []byte {
 
 // startRemoteLocked reads a batch from peers. Each page is published as soon as it arrives.
 func (s *scheduler) startRemoteLocked(batch *transferBatch) {
+	// A batch belongs to one flow, and so all its pages are in one namespace.
 	f := batch.queue.flow
 	ns := s.catalog.index.namespaceOf(batch.transfers[0].block).id
 	pages := make([]RemotePage, len(batch.transfers))
@@ -334,6 +342,7 @@ func (s *scheduler) startLocalLocked(batch *transferBatch) {
 		pages[i] = s.catalog.index.describePage(t.block, t.part)
 	}
 
+	// Look up the driver while the lock is held, because DetachDisk may clear it.
 	var driver Durable
 	if first := batch.transfers[0]; first.from == s.catalog.disk {
 		driver = s.catalog.disks.diskOf(first.source).driver
@@ -359,6 +368,7 @@ func (s *scheduler) startLocalLocked(batch *transferBatch) {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 
+		// Only a batch that neither hung nor failed is a fair sample of the lane's speed.
 		ended = true
 		if hung {
 			l.hung--
@@ -389,6 +399,7 @@ func (s *scheduler) callDriver(transfers []*transfer, pages []Page, disk Durable
 		refs[i] = t.source
 	}
 
+	// The transfers of a batch share a lane, so the first one determines the direction for all.
 	switch {
 	case first.from.kind == paging.TierHBM: // HBM to host memory
 		s.devices[first.from.device].LoadAll(pages, refs, host, errs)
@@ -398,6 +409,9 @@ func (s *scheduler) callDriver(transfers []*transfer, pages []Page, disk Durable
 			refs[i] = t.slot
 		}
 		s.devices[first.to.device].Fill(pages, host, refs, errs)
+
+		// A checksum mismatch can come from the device or from the source. Check the RAM page to find
+		// out which.
 		for i, err := range errs {
 			if errors.Is(err, paging.ErrCorrupt) && paging.Checksum(host[i]) != pages[i].Checksum {
 				errs[i] = errCorruptInRAM
@@ -429,6 +443,8 @@ func (s *scheduler) finishLocked(t *transfer, runner *flow, sum uint64, err erro
 		}
 	}
 	t.state = transferDone
+
+	// New requests can no longer join this transfer.
 	if t.to != nil {
 		key := copyKey{b.id, t.to}
 		s.arriving[key] = slices.DeleteFunc(s.arriving[key], func(other *transfer) bool { return other == t })
@@ -437,6 +453,8 @@ func (s *scheduler) finishLocked(t *transfer, runner *flow, sum uint64, err erro
 		}
 	}
 
+	// On success the slot passes to the catalog, so releaseLocked must not free it. A transfer that
+	// never ran says nothing about its source, which is kept.
 	reason := paging.ReasonNone
 	switch {
 	case err == nil:
@@ -460,6 +478,8 @@ func (s *scheduler) finishLocked(t *transfer, runner *flow, sum uint64, err erro
 		close(t.buffer.ended)
 	}
 
+	// After a timeout the driver may still be using the memory. In that case the slot and pins are
+	// released only when its I/O ends.
 	s.lifecycle.afterIOLocked(err, func() { s.releaseLocked(t) })
 }
 
@@ -529,6 +549,8 @@ func (s *scheduler) countLocked(t *transfer) {
 // returns the miss reason, or ReasonNone if another local copy is worth trying.
 func (s *scheduler) handleErrorLocked(t *transfer, runner *flow, err error) paging.Reason {
 	c, b := s.catalog, t.block
+
+	// A failed peer read has no local source to discard.
 	if t.from == nil {
 		c.metrics.RemoteFailedPages++
 		return reasonOfError(err, paging.ReasonUnreachable)
@@ -568,6 +590,8 @@ func (s *scheduler) handleErrorLocked(t *transfer, runner *flow, err error) pagi
 		return reason
 	}
 
+	// The source is damaged. If it was in HBM and another device or a disk has the page, the
+	// waiters request it again from there.
 	c.metrics.DroppedCopies++
 	runner.discardedPages++
 	c.discardPage(t.from, b, t.part)

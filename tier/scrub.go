@@ -84,6 +84,8 @@ func (h *Hierarchy) Scrub(ctx context.Context, req ScrubRequest) (ScrubResult, e
 			return ScrubResult{}, err
 		}
 
+		// Stop between blocks once the byte or time limit is reached. The next call resumes after
+		// this block.
 		if (req.MaxBytes > 0 && result.Bytes >= req.MaxBytes) || time.Now().After(deadline) {
 			result.Next = uint64(id)
 			break
@@ -115,6 +117,8 @@ func (h *Hierarchy) verifyLocked(ctx context.Context, v *verifier, l *level, b *
 		return
 	}
 
+	// Pages on a disk or device are read into a private buffer, so that the check does not fill the
+	// cache. The read itself verifies the checksum.
 	if int64(len(v.buffer)) < page.Bytes {
 		v.buffer = shm.AlignedBytes(int(page.Bytes))
 	}

@@ -182,6 +182,8 @@ func (f *flusher) startBatchesLocked() (pause time.Duration) {
 		}
 	}
 
+	// No notification arrives when a delay ends, a write budget refills or a bypassed disk
+	// recovers, so poll while any of those could allow a write.
 	if f.backlogLocked() > 0 || c.disks.anyIn(Bypass) {
 		return min(diskRecheckInterval, max(f.delay, 10*time.Millisecond))
 	}
@@ -193,6 +195,8 @@ func (f *flusher) availableDisksLocked() (disks []*disk) {
 	now := time.Now()
 	free := make([]int64, len(f.catalog.disks))
 	for _, d := range f.catalog.disks {
+		// A bypassed disk returns to service once its pause is over and its driver reports that it
+		// has recovered.
 		if d.state == Bypass && !now.Before(d.pauseUntil) && d.driver.Usage().State == Ready {
 			d.state = Ready
 			f.log.Info("disk accepts writes again", "disk", d.Name)
@@ -208,6 +212,8 @@ func (f *flusher) availableDisksLocked() (disks []*disk) {
 	if slices.ContainsFunc(disks, hasPlenty) {
 		disks = slices.DeleteFunc(disks, func(d *disk) bool { return free[d.num] < d.BudgetBytes/fullDiskDivisor })
 	}
+
+	// Prefer the disk with the fewest running batches, and then the one with the most free space.
 	slices.SortFunc(disks, func(a, b *disk) int {
 		return cmp.Or(cmp.Compare(a.writes, b.writes), cmp.Compare(free[b.num], free[a.num]))
 	})
@@ -325,6 +331,7 @@ func (f *flusher) write(batch *flushBatch) {
 		f.recordErrorLocked(d, err)
 	}
 
+	// A batch can succeed in part, so each block is judged by the refs of its own pages.
 	refs := batch.refs
 	for _, fb := range batch.blocks {
 		f.finishBlockLocked(batch, fb, refs[:fb.parts.Len()], err)
@@ -407,6 +414,7 @@ func (batch *flushBatch) storeRemaining(ctx context.Context) error {
 func (f *flusher) recordErrorLocked(d *disk, err error) {
 	m := f.catalog.metrics
 	switch {
+	// A full disk is only paused if another disk can take the writes instead.
 	case errors.Is(err, paging.ErrNoSpace):
 		m.DiskFullBatches++
 		if !f.otherDiskWritableLocked(d) {
@@ -440,6 +448,8 @@ func (f *flusher) finishBlockLocked(batch *flushBatch, fb flushedBlock, refs []R
 	cp.flags &^= flushing
 	next := cp.dirty
 
+	// A page that reached the disk counts against the write budget, even if it is freed again
+	// because the rest of its block failed.
 	written := !slices.Contains(refs, 0)
 	for i, part := range fb.parts.All() {
 		if refs[i] != 0 {
@@ -542,6 +552,9 @@ func (f *flusher) startDurableLocked(
 // refused, or ctx ends.
 func (f *flusher) awaitDurableLocked(ctx context.Context, writes []durableWrite) {
 	c := f.catalog
+
+	// Wait for each block in turn. Give up as soon as no write can be expected: a failed write
+	// lowers the block's urgency, and there may be no disk left that can take it.
 	for _, w := range writes {
 		for !c.disk.parts(w.block).Contains(w.parts) {
 			cp := c.ram.copyOf(w.block)
@@ -558,6 +571,8 @@ func (f *flusher) awaitDurableLocked(ctx context.Context, writes []durableWrite)
 		f.mu.maybeYield(2 * lookupCost)
 	}
 
+	// Release the disk pins last, so that writing a later block cannot evict an earlier one before
+	// the call returns.
 	for _, w := range writes {
 		c.unpin(c.disk, w.block)
 		f.mu.maybeYield(lookupCost)

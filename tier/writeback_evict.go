@@ -19,12 +19,16 @@ func (f *flusher) makeSpace(batch *flushBatch, bytes int64, fragmented bool) boo
 	f.mu.Lock()
 	defer f.mu.Unlock()
 
+	// Blocks that were recovered at startup cannot be chosen until they are in the policy. This
+	// call may release the lock, so check afterwards that the disk is still attached.
 	f.restoreOrder()
 	c := f.catalog
 	if batch.disk.driver != batch.driver {
 		return false
 	}
 
+	// The first page that is still unwritten determines the slot size, tenant and priority for
+	// which space is made.
 	unwritten := slices.Index(batch.refs, 0)
 	first := c.index.at(batch.owners[unwritten])
 	if fragmented && f.reclaimLocked(batch.driver, batch.pages[unwritten].Bytes, bytes, first) {
@@ -83,6 +87,8 @@ func (f *flusher) reclaimLocked(driver Durable, pageBytes uint32, bytes int64, w
 		return b.priority <= writing.priority && (s == writer || s.bytesOverQuota() > writer.bytesOverQuota())
 	}
 
+	// The driver only names the owners. Evicting them is what frees their slots, and an owner's
+	// block is evicted from the disks as a whole.
 	for bytes > 0 {
 		owners, _ := driver.Reclaim(pageBytes, movable)
 		if len(owners) == 0 {

@@ -101,7 +101,8 @@ func startFaultCluster(t *testing.T, prepare func(i int, dir string)) *faultClus
 		c.Fleet.Nodes = append(c.Fleet.Nodes, n)
 	}
 
-	// One call creates the cluster, and the others make their nodes join it without delay.
+	// Call InitCluster on every node. The first call creates the cluster. Each later call makes its
+	// node join that cluster immediately.
 	for _, n := range c.Fleet.Nodes {
 		c.must(harness.InitCluster(t.Context(), n.Daemon.Socket(), faultNodes, false))
 	}

@@ -321,15 +321,15 @@ func (e *Engine) recordCommit(
 	return nil
 }
 
-// Audit fetches the blocks in set mode, batch blocks per call. It returns the number that are intact,
-// and the number of durable blocks that are missing without being reported corrupt.
+// Audit fetches the blocks in set mode, at most batchSize in each call. It returns the number that
+// are intact, and the number of durable blocks that are missing without being reported corrupt.
 func (e *Engine) Audit(
 	ctx context.Context,
 	hashes []paging.BlockHash,
-	batch int,
+	batchSize int,
 ) (recovered, lostDurable int64, err error) {
 	for len(hashes) > 0 && err == nil {
-		n := min(batch, len(hashes))
+		n := min(batchSize, len(hashes))
 		var batchRecovered, batchLost int64
 		batchRecovered, batchLost, err = e.auditBatch(ctx, hashes[:n])
 		recovered += batchRecovered

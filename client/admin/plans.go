@@ -198,7 +198,7 @@ func decodePlan(status *kvtierv1.PlanStatus) *PlanStatus {
 		out.Steps = append(out.Steps, step)
 	}
 
-	// The leader's live figures are more recent than the record.
+	// The leader's live progress is more recent than the stored record.
 	if live != nil {
 		out.Bytes = live.GetBytes()
 		out.CopiedBytes = live.GetDoneBytes()

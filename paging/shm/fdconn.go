@@ -204,6 +204,7 @@ func (c *FDConn) removeUnacked(seq uint32) uint32 {
 // It returns ErrClosed if the daemon disconnected. After any error other than a context error, the
 // connection only serves to signal that this process is alive.
 func (c *FDConn) RecvExtents(ctx context.Context) ([]Extent, error) {
+	// Handle any unmap requests that arrive before the next frame of extents.
 	f, fds, err := c.recv(ctx)
 	for err == nil && f.kind == frameUnmap && len(fds) == 0 {
 		if c.OnUnmap != nil {
@@ -221,6 +222,8 @@ func (c *FDConn) RecvExtents(ctx context.Context) ([]Extent, error) {
 			paging.ErrInvalid, f.kind, len(f.extents), len(fds))
 	}
 
+	// Acknowledge with the number of descriptors received, which the daemon compares with the
+	// number that it sent.
 	if err := c.send(ctx, &frame{kind: frameAck, seq: f.seq, count: uint32(len(fds))}, nil); err != nil {
 		closeAll(ctx, fds)
 		return nil, err
@@ -371,6 +374,8 @@ func (c *FDConn) send(ctx context.Context, f *frame, fds []int) error {
 
 // recv receives one frame. The caller owns the returned descriptors, even on error.
 func (c *FDConn) recv(ctx context.Context) (*frame, []int, error) {
+	// The buffer is one byte larger than any valid frame. Descriptors are parsed even if the read
+	// failed, so that the caller can close them.
 	packet := make([]byte, maxFrame+1)
 	control := make([]byte, unix.CmsgSpace(4*MaxExtents))
 	var n, controlLen, flags int

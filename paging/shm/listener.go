@@ -41,6 +41,7 @@ func ListenFD(path string, mode fs.FileMode, gid int) (*Listener, error) {
 		return nil, fmt.Errorf("listen on %s: %w", path, err)
 	}
 
+	// Bind under a temporary name. The socket only gets its real name once its permissions are set.
 	temporary := path + "~"
 	_ = os.Remove(temporary) // may be left over from a crash
 
@@ -78,6 +79,7 @@ func checkReplaceable(path string) error {
 		return fmt.Errorf("%w: the path exists and is not a socket", paging.ErrInvalid)
 	}
 
+	// Only a refused connection proves that no process is listening.
 	conn, err := net.DialUnix("unixpacket", nil, &net.UnixAddr{Name: path, Net: "unixpacket"})
 	if err == nil {
 		_ = conn.Close()

@@ -88,6 +88,7 @@ func (a *Arena[M]) nextStepLocked() growStep[M] {
 		}
 	}
 
+	// No tenant is waiting, so prepare a spare if the budget has room for one.
 	if a.mu.allocated+a.mu.spareBytes <= a.capacity {
 		return a.startCreateLocked(a.mu.spareBytes, nil)
 	}
@@ -119,6 +120,8 @@ func (a *Arena[M]) create(ctx context.Context, step growStep[M]) error {
 	}
 	a.mu.Unlock()
 
+	// Allocate without the lock, because it is slow. The pool index spreads the extents over the
+	// NUMA nodes.
 	var m M
 	node := step.poolIndex % len(a.cfg.NUMANodes)
 	err := a.cfg.Check(creating)
@@ -129,6 +132,8 @@ func (a *Arena[M]) create(ctx context.Context, step growStep[M]) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 
+	// The tenant's request has ended whether or not it succeeded. A failure also undoes the charge
+	// that startCreateLocked made.
 	a.mu.creating -= step.bytes
 	if step.tenant != nil {
 		step.tenant.pendingBytes = 0
@@ -171,6 +176,7 @@ func (a *Arena[M]) setTableLocked(number paging.ExtentID, e *extent[M]) {
 // growLoop creates extents up to the budget and replaces recalled ones.
 func (a *Arena[M]) growLoop(ctx context.Context) {
 	for ctx.Err() == nil {
+		// Choose the step under the lock, and carry out its slow part without.
 		a.mu.Lock()
 		step := a.nextStepLocked()
 		a.mu.Unlock()

@@ -90,6 +90,8 @@ func (a *Arena[M]) recallForLocked(t *tenant[M], slot int64, now time.Time) erro
 		}
 	}
 
+	// The error tells the writer what to do: evict because no memory is coming, wait briefly for
+	// the recalled memory, or evict while that memory is still on its way.
 	switch {
 	case incoming == 0:
 		return paging.ErrNoSpace
@@ -209,6 +211,8 @@ func (a *Arena[M]) TakeRecalled() (owners []uint32) {
 			continue
 		}
 
+		// Walk the extent slot by slot, resuming where the previous call stopped. After a full pass,
+		// pause and start over, because pinned pages may still be there.
 		e.scanOffset = max(e.scanOffset, e.mem.FirstOffset())
 		for e.scanOffset < e.size && len(owners) < maxOwnersPerScan {
 			p := paging.Location{Extent: e.number(), Offset: uint64(e.scanOffset)}
@@ -250,11 +254,13 @@ func (a *Arena[M]) releaseLoop(ctx context.Context) {
 	defer watcher.Close()
 
 	for {
+		// Unmapping is slow, so it happens without the lock.
 		unmapped, poll := a.advanceRecalls(time.Now())
 		for _, e := range unmapped {
 			a.closeRetired(e, &watcher)
 		}
 
+		// A watched extent returns to the budget only once the kernel has freed its memory.
 		freed := watcher.TakeFreed()
 		a.mu.Lock()
 		for _, e := range freed {
@@ -353,6 +359,7 @@ func (a *Arena[M]) closeRetired(e *extent[M], watcher *shm.FreeWatcher[*extent[M
 
 // describeStuckRecallsLocked describes the recalled memory that tenants have failed to give up.
 func (a *Arena[M]) describeStuckRecallsLocked(now time.Time) (lines []string) {
+	// Pinned memory is only reported if the recipient is actually short of its share.
 	mapped, pinned := map[string]int64{}, map[string]int64{}
 	for _, e := range a.mu.recalled {
 		recipientBelowShare := e.recipient.heldBytes < max(e.recipient.guarantee, e.tenant.heldBytes-e.size)

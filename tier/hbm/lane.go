@@ -157,6 +157,9 @@ func (l *lane) runBatch(resolve addrResolver, items []pageTransfer) error {
 func (l *lane) verify(items []pageTransfer) (err error) {
 	for i := range items {
 		it := &items[i]
+
+		// Prefer the checksum that the device computed. Otherwise use the copy in host memory, and
+		// only as a last resort read the slot back.
 		switch {
 		case it.noSlot:
 			continue
@@ -198,6 +201,7 @@ func (l *lane) copyIn(resolve addrResolver, items []pageTransfer) error {
 			continue
 		}
 
+		// Registered memory joins the batch. Other memory is copied now, through the bounce buffer.
 		if at, ok := resolve(it.src); ok {
 			batch = append(batch, gpu.Copy{Dst: it.slot, Src: at, Bytes: it.bytes})
 		} else if err := l.copyInBounced(it.slot, it.src); err != nil {
@@ -252,6 +256,8 @@ func (l *lane) copyOut(resolve addrResolver, items []pageTransfer) error {
 				it.sumAt = it.slot
 			}
 		default:
+			// A registered destination is checksummed in place by the device. For any other, sumAt
+			// stays 0 and verify computes the checksum on the host.
 			at, registered := resolve(it.dst)
 			if !registered {
 				if err := l.copyOutBounced(it.dst, it.slot); err != nil {
@@ -340,6 +346,7 @@ func (l *lane) sync() error {
 	ctx, cancel := context.WithTimeout(l.ctx, batchTimeout)
 	defer cancel()
 
+	// An error before the timeout means that the device has failed, so done is never closed.
 	if err = fence.Wait(ctx); err == nil {
 		return nil
 	}
@@ -385,6 +392,8 @@ func (l *lane) scatter(resolve addrResolver, items []pageTransfer) error {
 			it.sumAt = it.slot
 		}
 
+		// The source is the HBM slot unless the item has a host source. Unregistered host memory is
+		// copied span by span through the bounce buffer.
 		at, direct := it.slot, true
 		if it.src != nil {
 			at, direct = resolve(it.src)

@@ -159,6 +159,8 @@ func (q *commitQueue) nextGroup() (group, bool) {
 			return g, true
 		}
 
+		// Nothing is due. Without pending deletes there is no deadline, so only new work ends the
+		// wait.
 		closed := q.closed
 		q.mu.Unlock()
 		if closed {
@@ -216,6 +218,8 @@ func (t *Tier) commitGroup(g group) {
 		return
 	}
 
+	// Write the new records, the metadata updates and the deletes in one batch. An update rewrites
+	// the page's whole record.
 	var records []record
 	for _, r := range runs {
 		records = append(records, r.call.records[r.first:r.end]...)
@@ -230,6 +234,8 @@ func (t *Tier) commitGroup(g group) {
 		return
 	}
 
+	// The batch is durable. Only now may Store report its pages, and may the slots of the deleted
+	// records be reused.
 	t.counters.groups.Add(1)
 	t.counters.groupPages.Add(int64(len(records) - len(g.updates)))
 	t.publish(runs)
@@ -278,6 +284,8 @@ func (t *Tier) syncSegments(runs []*run) []*run {
 		t.bypass(err.Error())
 	}
 
+	// Each run has noted its segment's failure count. If the count has changed since, the run's
+	// bytes may be lost.
 	live := runs[:0]
 	for _, r := range runs {
 		if r.seg.syncFailures.Load() != r.syncFailures {
@@ -307,6 +315,8 @@ func (t *Tier) commitFailed(runs []*run, deletes []tier.Ref, err error) {
 	}
 	t.mu.Unlock()
 
+	// Queue a delete for every record that may exist. The queue is paused, so the deletes run once
+	// the index has reopened.
 	t.queue.remove(uncertain, false)
 	for _, r := range runs {
 		r.call.fail(r.first, r.end, fmt.Errorf("commit to the index: %w: %w", err, paging.ErrIO))

@@ -91,6 +91,8 @@ func (t *Tier) eraseSegment(ctx context.Context, id paging.ExtentID) error {
 // awaitDeletes waits until the slots of a segment's freed pages have become free space. That
 // happens once their records are deleted and their running reads have ended.
 func (t *Tier) awaitDeletes(ctx context.Context, id paging.ExtentID) error {
+	// Wait only for the slots that are dead now. Including pages that are freed later could keep a
+	// busy disk waiting forever.
 	var dead []tier.Ref
 	t.mu.Lock()
 	if s := t.alloc.segments[id]; s != nil {
@@ -114,6 +116,7 @@ func (t *Tier) awaitDeletes(ctx context.Context, id paging.ExtentID) error {
 			return err
 		}
 
+		// Have the pending deletes committed now instead of after their usual delay.
 		t.queue.expedite()
 		select {
 		case <-ctx.Done():

@@ -104,6 +104,7 @@ func (t *Tier) grow(timer *ioTimer) (*segment, error) {
 			free, t.growBytes, t.cfg.headroomBytes, paging.ErrNoSpace)
 	}
 
+	// Restart the hang timer between steps, so that several slow steps do not count as one hang.
 	f, err := t.vol.Create(name+tmpSuffix, t.growBytes)
 	if err != nil {
 		return nil, err

@@ -154,6 +154,7 @@ func (t *Tier) maintenanceLoop() {
 		case <-t.maintainNow:
 		}
 
+		// Decide under the lock what is due. The probe does I/O, so it runs after unlocking.
 		now := time.Now()
 		t.checkHealth(now)
 		t.checkReadable(now)
@@ -197,6 +198,8 @@ func (t *Tier) checkHealth(now time.Time) {
 		}
 	}
 
+	// Reads are only rejected once every reader is stuck, but one hung write is enough to bypass
+	// the disk.
 	t.readsHung = hungReads >= t.cfg.ReadDepth
 	t.mu.Unlock()
 	t.pacer.setHung(hungReads)

@@ -112,6 +112,8 @@ func (idx *index) scan(ctx context.Context, stop <-chan struct{}, visit func(key
 		return errors.Join(err, it.Close())
 	})
 
+	// The scan may still be running if Do returned early. Taking mu waits for a running visit, and
+	// returned prevents any further ones.
 	mu.Lock()
 	defer mu.Unlock()
 

@@ -53,6 +53,8 @@ func (t *Tier) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) er
 func (t *Tier) LoadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
 	start := time.Now()
 	reads := t.beginReads(pages, refs, dst, errs, ctx.Done() == nil)
+
+	// Start all the reads before waiting for any, so that the disk can work on them in parallel.
 	for _, rd := range reads {
 		if rd.inline {
 			t.read(rd)
@@ -82,6 +84,7 @@ func (t *Tier) LoadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref, 
 
 // beginReads pins the slots and groups them into reads. It sets errs for the pages it leaves out.
 func (t *Tier) beginReads(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error, mayInline bool) []*read {
+	// Sorting by ref puts the pages that are adjacent on disk next to each other.
 	sorted := make([]pageRead, len(pages))
 	for i := range pages {
 		sorted[i] = pageRead{index: i, ref: refs[i], dst: dst[i]}
@@ -100,6 +103,8 @@ func (t *Tier) beginReads(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs
 			continue
 		}
 
+		// Extend the current read if this page directly follows it and fits. Otherwise start another,
+		// and register it so that checkHealth can notice if it hangs.
 		size := int64(roundUp(len(p.dst)))
 		if rd == nil || p.ref != next || rd.bytes+size > maxReadBytes {
 			at := locationOf(p.ref)
@@ -188,6 +193,8 @@ func (t *Tier) read(rd *read) {
 	defer t.endRead(rd)
 
 	t.counters.reads.Add(1)
+
+	// Try to read adjacent pages with a single system call first.
 	if len(rd.pages) > 1 {
 		bufs := make([][]byte, len(rd.pages))
 		for i, p := range rd.pages {
@@ -287,6 +294,8 @@ func (t *Tier) verify(ctx context.Context, p tier.Page, dst []byte) error {
 		return nil
 	}
 
+	// If the bytes are those of another stored page, the read or write went to the wrong place,
+	// which is a different fault from damaged media.
 	t.counters.corrupt.Add(1)
 	if other, ok := t.findPageByChecksum(ctx, sum, p.Bytes); ok {
 		t.counters.identity.Add(1)

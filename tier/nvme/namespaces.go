@@ -52,6 +52,8 @@ func (t *Tier) writeNamespace(bypassed <-chan struct{}, write func() error) erro
 	timeout := time.NewTimer(t.cfg.HangTimeout)
 	defer timeout.Stop()
 
+	// One loop waits first for the semaphore and then for the write, so that a bypass, Close or the
+	// timeout can interrupt either stage.
 	done := make(chan error, 1)
 	acquire := t.namespaceSem
 	for {
@@ -96,6 +98,8 @@ func (t *Tier) PutNamespace(ns *paging.Namespace, generation uint64) error {
 		return nil
 	}
 
+	// Take the number under the lock and write it to the index without. A failed write leaves the
+	// number unused.
 	number := t.nextNamespaceNumber
 	stop := t.bypassed
 	t.nextNamespaceNumber++
@@ -112,6 +116,8 @@ func (t *Tier) PutNamespace(ns *paging.Namespace, generation uint64) error {
 		return fmt.Errorf("put namespace %s: %w: %w", id.Short(), err, paging.ErrUnavailable)
 	}
 
+	// Store can only use the namespace from here on, so no page record ever refers to a number that
+	// is not durable.
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.addNamespaceLocked(number, key, clone)
@@ -125,6 +131,7 @@ func (t *Tier) DropNamespace(id paging.NamespaceID, generation uint64) (write fu
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
+	// Concurrent PutNamespace calls may have given the namespace several numbers.
 	key := namespaceKey{id, generation}
 	var namespaceNumbers []uint32
 	for number, n := range t.namespaces {

@@ -251,6 +251,8 @@ func (t *Tier) Close() error {
 }
 
 func (t *Tier) close() error {
+	// Reject new calls, and then tell every goroutine to stop. The committer drains its queue
+	// first.
 	t.mu.Lock()
 	t.state = tier.Closed
 	t.reason = ""
@@ -260,6 +262,7 @@ func (t *Tier) close() error {
 	t.pacer.close()
 	t.queue.close()
 
+	// Wait for the workers on another goroutine, because one of them may be stuck in disk I/O.
 	ended := make(chan struct{})
 	go func() {
 		t.workers.Wait()

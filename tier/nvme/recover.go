@@ -64,6 +64,8 @@ func (t *Tier) recover(
 		return err
 	}
 
+	// Restore the records one by one. The total is only an estimate, so it is raised as needed to
+	// keep the reported progress within 100%.
 	r := recovery{t: t, keep: keep}
 	total := idx.estimateRecords(ctx.Done())
 	done := int64(0)
@@ -116,6 +118,8 @@ func (r *recovery) restoreRecord(key, value []byte) {
 		return
 	}
 
+	// Claim the record's slot. Without a slot there is nothing to free, so the record is only
+	// deleted from the index.
 	ns, ok := t.restoreSlot(&rec)
 	if !ok {
 		t.counters.recordsDropped.Add(1)
@@ -135,6 +139,8 @@ func (r *recovery) restoreRecord(key, value []byte) {
 		Key: rec.key, Bytes: rec.bytes, Checksum: rec.sum, Meta: rec.meta, Generation: ns.generation,
 	}
 
+	// Offer the page to the caller without holding t.mu, because the caller takes its own lock and
+	// may free pages meanwhile.
 	owner, ok := r.keep(tier.Record{Page: page, Ref: rec.ref})
 	if !ok || owner >= badSlotOwner {
 		t.Free(rec.ref)

@@ -32,6 +32,7 @@ func (t *Tier) shrink(ctx context.Context, heartbeat *atomic.Int64) error {
 		return err
 	}
 
+	// Plan the whole change in memory before touching the disk.
 	plan := shrinkPlan{kept: blocks, alloc: newAllocator(), heartbeat: heartbeat}
 	plan.selectSegments(slices.Collect(maps.Values(t.segments)), t.cfg.BudgetBytes)
 	plan.selectBlocks()
@@ -41,6 +42,8 @@ func (t *Tier) shrink(ctx context.Context, heartbeat *atomic.Int64) error {
 		"budget_bytes", t.cfg.BudgetBytes, "kept_blocks", len(plan.kept), "dropped_blocks", len(plan.dropped),
 		"dropped_bytes", totalBytes(plan.dropped), "moved_pages", len(moves))
 
+	// Delete the dropped blocks first, because the moved pages may overwrite their slots. Truncate
+	// last, when no record points into the removed space.
 	for refs := range slices.Chunk(deletes, shrinkBatchPages) {
 		if err := t.index.commit(nil, refs); err != nil {
 			return pebbledb.ClassifyError(err)
@@ -168,6 +171,8 @@ func (p *shrinkPlan) selectBlocks() {
 		largest = max(largest, bytes)
 	}
 
+	// Visit the blocks from most to least valuable. A block that does not fit is skipped, and a
+	// smaller one may still take the remaining room.
 	tooLarge := func(page storedPage) bool { return int64(page.bytes) > largest }
 	candidates := p.kept
 	p.kept = p.kept[:0]
@@ -178,6 +183,8 @@ func (p *shrinkPlan) selectBlocks() {
 			continue
 		}
 
+		// Claim the current slot of each page that lies in the space that remains. placeBlocks finds
+		// slots for the others.
 		room -= b.bytes
 		p.kept = append(p.kept, b)
 		for i, page := range b.pages {
@@ -257,6 +264,7 @@ func (t *Tier) movePages(ctx context.Context, pages []storedPage, heartbeat *ato
 		return err
 	}
 
+	// The bytes must be durable before any record points to them.
 	for s := range written {
 		if err := s.file.Sync(); err != nil {
 			return fmt.Errorf("sync segment %d: %w: %w", s.id, err, paging.ErrIO)
@@ -264,6 +272,8 @@ func (t *Tier) movePages(ctx context.Context, pages []storedPage, heartbeat *ato
 		heartbeat.Add(1)
 	}
 
+	// One batch writes the new records and deletes the old ones, so after a crash each page has
+	// exactly one record.
 	records, err := t.index.get(sources)
 	if err != nil {
 		return pebbledb.ClassifyError(err)

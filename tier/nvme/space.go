@@ -121,6 +121,7 @@ func (t *Tier) allocRunLocked(call *storeCall, first int) *run {
 		return nil
 	}
 
+	// Extend the run page by page, until it reaches the size limit or the next slot is taken.
 	at := locationOf(call.next)
 	r := &run{call: call, seg: t.segments[at.Extent], offset: int64(at.Offset), first: first, end: first}
 	for ; r.end < len(call.records); r.end++ {
@@ -174,11 +175,15 @@ func (t *Tier) allocRun(ctx context.Context, call *storeCall, first int) (*run, 
 				bytes, held, t.cfg.BudgetBytes, paging.ErrNoSpace)
 		}
 
+		// Register as a waiter, which makes deletes urgent and lets empty segments that are too small
+		// be replaced.
 		if !waited {
 			waited = true
 			t.waiting++
 		}
 
+		// Read the channels before unlocking, so that a notification after the failed attempt is not
+		// missed.
 		changed := t.changed
 		bypassed := t.bypassed
 		t.mu.Unlock()
@@ -339,6 +344,9 @@ func (t *Tier) Reclaim(bytes uint32, movable func(owner uint32) bool) ([]uint32,
 	defer t.mu.Unlock()
 
 	t.raiseSegmentSizeLocked(int64(bytes))
+
+	// Dead slots will become free without the caller's help. They count as available, but are left
+	// out of the returned owners.
 	mayFree := func(owner uint32) bool { return owner == deadOwner || (owner != badSlotOwner && movable(owner)) }
 	owners, ok := t.alloc.reclaim(bytes, mayFree)
 	if !ok {
@@ -357,12 +365,14 @@ func (t *Tier) reclaimSegmentsLocked(bytes int64, mayFree func(owner uint32) boo
 		return nil, false
 	}
 
+	// need is how far a new segment would exceed the budget once the empty segments are deleted.
 	need := t.heldBytes - t.emptyBytesLocked() + t.segmentSize - t.cfg.BudgetBytes
 	for id, s := range t.alloc.segments {
 		if need <= 0 || s.used == 0 || t.segments[id].bytes >= bytes {
 			continue
 		}
 
+		// A segment only helps if every one of its slots can be freed.
 		var found []uint32
 		for _, slot := range s.slotsFrom(s.bounds.start) {
 			if !mayFree(slot.owner) {
@@ -426,6 +436,9 @@ func (t *Tier) dropEmptyLocked(now time.Time) {
 	}
 
 	t.emptySince = seen
+
+	// Remove the segments from the allocator now. The preallocator deletes their files later,
+	// without the lock, and they count against the budget until then.
 	excessBytes := t.heldBytes + t.segmentSize - t.cfg.BudgetBytes
 	for _, id := range empty {
 		s := t.segments[id]

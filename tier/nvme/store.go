@@ -87,6 +87,8 @@ func (t *Tier) newStoreCall(pages []tier.Page, src [][]byte, owners []uint32, re
 			return nil, fmt.Errorf("store: invalid part %d or owner %d: %w", p.ID.Part, owners[i], paging.ErrInvalid)
 		}
 
+		// A record names its namespace by number. The caller must register an unknown namespace with
+		// PutNamespace and retry.
 		number, ok := t.namespaceNumbers[namespaceKeyOf(p)]
 		if !ok {
 			return nil, fmt.Errorf("store into %s: %w", p.ID.Namespace.Short(), paging.ErrUnknownNamespace)
@@ -111,6 +113,8 @@ func (t *Tier) submitStore(ctx context.Context, call *storeCall) {
 			continue
 		}
 
+		// A lack of space fails only this page, because a smaller one may still fit. Any other error
+		// fails all the remaining pages.
 		r, err := t.allocRun(ctx, call, i)
 		switch {
 		case err == nil:
@@ -129,6 +133,8 @@ func (t *Tier) submitStore(ctx context.Context, call *storeCall) {
 
 // sendToWriter passes a run to a writer, or fails it.
 func (t *Tier) sendToWriter(ctx context.Context, r *run) {
+	// Count the run as a reader of src before handing it over, so that an interrupted Store knows
+	// that the buffers are still in use.
 	r.call.mu.Lock()
 	r.call.srcReaders++
 	r.call.mu.Unlock()
@@ -268,12 +274,15 @@ func (t *Tier) writer(timer *ioTimer) {
 			return
 		}
 
+		// Store has already returned, and so the pages would only be deleted again.
 		if r.call.isAbandoned() {
 			r.call.releaseSource()
 			t.failRun(r, paging.ErrExpired)
 			continue
 		}
 
+		// A written run goes to the committer. After a failure, the slots are reused only if the
+		// error says nothing about them, as with a shutdown or a full disk.
 		err := t.writeRun(timer, r)
 		r.call.releaseSource()
 		switch {

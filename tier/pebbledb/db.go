@@ -86,6 +86,7 @@ func Open(stop <-chan struct{}, cfg Config) (*DB, error) {
 		return nil, err
 	}
 
+	// A reopen must never replace a database that has disappeared with an empty one.
 	d.cfg.MustExist = true
 	d.current.Store(in)
 	d.reopener.Go(d.reopenLoop)
@@ -184,12 +185,16 @@ func (d *DB) reopenLoop() {
 
 	lastAttempt := time.Now()
 	for leaked := 0; ; {
+		// Sleep until the current instance fails. It stays fenced after a failed reopen, so the next
+		// attempt then starts without waiting here.
 		select {
 		case <-d.closing:
 			return
 		case <-d.current.Load().fs.fenced:
 		}
 
+		// Every abandoned instance keeps its memory, so a disk that keeps failing must not be retried
+		// forever.
 		if leaked == maxLeakedInstances {
 			err := fmt.Errorf("%w: failed %d times; fix the disk and restart the node",
 				d.current.Load().failure(), maxLeakedInstances)
@@ -258,6 +263,7 @@ func (d *DB) probeDisk() error {
 			usage.AvailBytes, d.cfg.HeadroomBytes, paging.ErrNoSpace)
 	}
 
+	// Free space does not prove that the disk works, so also write and sync a small file.
 	f, err := fs.Create(name, vfs.WriteCategoryUnspecified)
 	if err != nil {
 		return ClassifyError(err)

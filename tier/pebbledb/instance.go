@@ -115,6 +115,8 @@ func (d *DB) open(stop <-chan struct{}) (in *instance, leaked bool, err error) {
 		}
 	}
 
+	// Classify the result. If the instance was abandoned inside pebble.Open, its goroutines cannot
+	// be stopped, and fencing keeps them from writing to the files.
 	switch {
 	case err == nil && in.markOpened(db):
 		return in, false, nil
@@ -208,6 +210,7 @@ func (in *instance) runAbandonable(stop, full <-chan struct{}, op func() error) 
 
 // do runs op through runAbandonable, unless the instance is closed or fenced.
 func (in *instance) do(stop, full <-chan struct{}, op func(db *pebble.DB) error) error {
+	// Register the operation under the lock, so that close either waits for it or prevents it.
 	in.mu.Lock()
 	closed := in.closed
 	fenced := in.fs.isFenced()
@@ -245,6 +248,7 @@ func (in *instance) close(timeout time.Duration) error {
 		return fmt.Errorf("database abandoned: %w: %w", in.failure(), paging.ErrIO)
 	}
 
+	// Fencing is what makes runAbandonable return if the operations or Pebble's Close hang.
 	fenceTimer := time.AfterFunc(timeout, in.fs.fence)
 	defer fenceTimer.Stop()
 

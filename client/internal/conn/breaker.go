@@ -66,6 +66,7 @@ func (b *circuitBreaker) tick(now time.Time, inFlight int, responses uint64) bre
 		b.silentTicks++
 	}
 
+	// A late tick leaves the count unchanged, and must not send the same ping again.
 	switch b.silentTicks {
 	case stallTicks:
 		b.open = true

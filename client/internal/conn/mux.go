@@ -99,6 +99,7 @@ func (m *Mux) roundTrip(
 	req *kvtierv1.AttachRequest,
 	deadline time.Time,
 ) (*kvtierv1.AttachResponse, error) {
+	// Register the call before queueing the request, so that the response always finds it.
 	c := &call{done: make(chan result, 1), deadline: deadline}
 	req.RequestId = m.nextID.Add(1)
 	m.mu.Lock()
@@ -223,6 +224,8 @@ func (m *Mux) flush() error {
 			return nil
 		}
 
+		// Take the outbox and send it without the lock, so that Post never waits for the stream.
+		// Lease IDs beyond the message limit stay for the next round.
 		batch := m.outbox
 		rest := Outbox{}
 		if len(batch.Releases) > maxBatchLeases {
@@ -293,6 +296,9 @@ func (m *Mux) readLoop() error {
 		}
 
 		m.responses.Add(1)
+
+		// A response whose caller has given up goes to onEvent, which can release a lease that it
+		// grants.
 		if msg.GetRequestId() != 0 {
 			if c := m.removeCall(msg.GetRequestId()); c != nil {
 				c.done <- result{msg: msg, err: kvstatus.FromDetail(msg.GetError())}

@@ -104,6 +104,7 @@ func (s *Set) Add(e *shm.Extent) error {
 			m.ID, maxExtents, paging.ErrInvalid)
 	}
 
+	// Publish a new copy of the map, so that lookups need no lock.
 	next := maps.Clone(old)
 	next[m.ID] = m
 	s.byID.Store(&next)
@@ -168,6 +169,8 @@ func (s *Set) open(e *shm.Extent) (m *Mapping, err error) {
 		return nil, err
 	}
 
+	// A readable extent begins with its generation table, and its slots follow. Staging has no
+	// table.
 	m.bytes = m.mem.Bytes()
 	if !m.staging {
 		m.Generations = shm.GenerationsOf(m.bytes)
@@ -330,6 +333,8 @@ func (s *Set) unrefAndUnlock(mappings []*Mapping) {
 		}
 	}
 
+	// Decide under the lock whether this call made the set idle, so that onIdle runs only once. It
+	// runs last, because the memory must be unmapped by then.
 	idle := s.retired && s.readable == 0 && !s.reportedIdle
 	s.reportedIdle = s.reportedIdle || idle
 	s.mu.Unlock()
@@ -400,6 +405,7 @@ func (s *Set) Resolve(ctx context.Context, slots []byte, staging bool, dst []*Ma
 			}
 		}
 
+		// The bounds check subtracts instead of adding, so that a huge offset cannot overflow.
 		offset := binary.LittleEndian.Uint64(ref[8:])
 		size := last.Size
 		inBounds := offset >= last.firstSlot && offset <= size && uint64(bytes) <= size-offset
