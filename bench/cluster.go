@@ -59,6 +59,7 @@ func ReplayCluster(ctx context.Context, cfg *ClusterConfig) (_ *ClusterRun, err 
 	}
 	defer func() { err = errors.Join(err, work.Close()) }()
 
+	// An unlimited cache gives the highest hit rate that the trace allows, for comparison.
 	r := &ClusterRun{Config: cfg, Ledger: workload.NewLedger()}
 	if r.best, err = cfg.Trace.ReplayUnlimited(cfg.Requests, cfg.BlockTokens); err != nil {
 		return nil, err
@@ -82,6 +83,7 @@ func ReplayCluster(ctx context.Context, cfg *ClusterConfig) (_ *ClusterRun, err 
 		return nil, err
 	}
 
+	// Read the disk counters before the audit, whose reads would inflate them.
 	for i := range r.Fleet.Nodes {
 		if err := r.countDiskReads(ctx, i); err != nil {
 			return nil, err
@@ -149,6 +151,8 @@ func (r *ClusterRun) runRequests(ctx context.Context) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 
+	// The channels are unbuffered, so a busy engine delays dispatch and requests start in trace
+	// order.
 	var workers, outages sync.WaitGroup
 	jobs := make([]chan job, len(r.Engines))
 	for i, e := range r.Engines {
@@ -168,6 +172,7 @@ func (r *ClusterRun) runRequests(ctx context.Context) error {
 		close(jobs[i])
 	}
 
+	// A failed outage cancels ctx, and its error takes precedence over that of dispatch.
 	workers.Wait()
 	outages.Wait()
 	if ctx.Err() != nil {
@@ -216,6 +221,7 @@ func (r *ClusterRun) dispatch(
 			return ctx.Err()
 		}
 
+		// Run the outage in the background, so that the other nodes keep receiving requests.
 		if outage != nil {
 			r.Fleet.Nodes[outage.Victim].BeginOutage()
 			outages.Go(func() {

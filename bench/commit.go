@@ -136,6 +136,8 @@ func (b *commitBench) commit(ctx context.Context) error {
 		b.next++
 	}
 
+	// Generating the source pages is not timed. The put is timed from Reserve, and the commit also
+	// separately.
 	b.fillSource()
 	putStart := time.Now()
 	reservation, err := b.client.Reserve(ctx,
@@ -162,6 +164,7 @@ func (b *commitBench) commit(ctx context.Context) error {
 		return err
 	}
 
+	// Any other outcome means that the node did not store a new page, which would distort the rate.
 	for i, o := range outcomes {
 		if o != client.OutcomeCommitted {
 			return fmt.Errorf("commit of row %d: %v: %w", i, o, paging.ErrInvalid)

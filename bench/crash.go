@@ -84,6 +84,7 @@ func Crash(ctx context.Context, cfg CrashConfig) (_ *CrashReport, err error) {
 		step()
 	}
 
+	// After the last crash, check that the crashes have not leaked any disk space.
 	if err := c.refill(ctx); err != nil {
 		return nil, fmt.Errorf("refill the tier after %d crashes (seed %d): %w", cfg.Rounds, cfg.Seed, err)
 	}
@@ -143,6 +144,8 @@ func (c *crashBench) runRound(ctx context.Context, round int) error {
 		return err
 	}
 
+	// The kill comes after a random delay, so that it interrupts a different stage of a write in
+	// each round.
 	load := crashMinWriteTime + time.Duration(c.rng.Int64N(int64(crashMaxWriteTime-crashMinWriteTime)))
 	loadCtx, stop := context.WithCancel(ctx)
 	defer stop()
@@ -169,6 +172,7 @@ func (c *crashBench) runRound(ctx context.Context, round int) error {
 		return err
 	}
 
+	// The node has restarted. The audit needs the engines to be connected again.
 	for _, e := range c.engines {
 		if err := workload.AwaitReattach(ctx, e, workload.NewNamespace("crash", 16, crashPageSizes...)); err != nil {
 			return err
@@ -211,6 +215,7 @@ func (c *crashBench) write(ctx context.Context, e *workload.Engine, rng *rand.Ra
 			err = e.Store(ctx, chain, 0)
 		}
 
+		// The first error ends this writer's round. It only counts as a failure if the node was up.
 		if err == nil {
 			continue
 		}

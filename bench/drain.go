@@ -58,6 +58,8 @@ func Drain(ctx context.Context, cfg DrainConfig) (_ *DrainReport, err error) {
 	}
 	defer func() { err = errors.Join(err, b.close(ctx), work.Close()) }()
 
+	// Start three nodes. Each has enough disk space for the whole data set, and the first is the
+	// seed that the others join.
 	node := cfg.Node
 	node.RAM = drainRAM
 	node.NVMe = cfg.Bytes*5/4 + 64<<20
@@ -111,6 +113,7 @@ func Drain(ctx context.Context, cfg DrainConfig) (_ *DrainReport, err error) {
 		return nil, err
 	}
 
+	// Subtract the baseline period to get the hit rate during the drain alone.
 	total := load.stop()
 	during := fetchCounts{fetches: total.fetches - before.fetches, failed: total.failed - before.failed}
 	rep.FailedFetches = total.failed
@@ -144,6 +147,8 @@ func (r *DrainReport) drain(ctx context.Context, b *transfer, limit int64, onPro
 		bytes uint64
 	}
 
+	// Sample the copied bytes whenever they change. The bandwidth is computed from these samples,
+	// which excludes the time spent before and after copying.
 	var samples []sample
 	options := admin.PlanOptions{NodeBytesPerSecond: limit, Timeout: drainTimeout}
 	start := time.Now()
@@ -191,6 +196,9 @@ func (r *DrainReport) audit(ctx context.Context, b *transfer, onProgress func(re
 		if err != nil {
 			return err
 		}
+
+		// A batch with misses only counts its lost blocks. Complete batches are verified byte by
+		// byte.
 		if lease.Rows < len(hashes) || len(lease.Misses) > 0 {
 			for _, s := range lease.Misses {
 				r.LostBlocks += int64(s.Count)
@@ -254,6 +262,9 @@ func startDrainLoad(ctx context.Context, b *transfer) *drainLoad {
 					Timeout:   workload.FetchTimeout,
 				},
 			)
+
+			// A fetch that overlaps the end of the run is not counted, since cancellation may have
+			// failed it.
 			if ctx.Err() != nil {
 				if err == nil {
 					_ = lease.Release(context.WithoutCancel(ctx)) // the run has ended

@@ -96,6 +96,7 @@ func (b *migration) open(ctx context.Context, dir string, node harness.NodeConfi
 	hasHBM := node.HBM > 0
 	seedAddr := ""
 	for i := range 3 {
+		// The third node only votes, so it gets small tiers.
 		if i == 2 {
 			node.RAM = localRAM / 4
 			node.NVMe = 64 << 20
@@ -111,6 +112,8 @@ func (b *migration) open(ctx context.Context, dir string, node harness.NodeConfi
 		}
 	}
 
+	// Connect an engine to each of the two data nodes, and wait until their RAM is allocated so
+	// that allocation is not part of a measurement.
 	layout := workload.NewNamespace(model, 16, b.cfg.PageBytes)
 	for i := range b.nodes {
 		var err error
@@ -241,6 +244,7 @@ func (b *migration) migrate(ctx context.Context, session string, to int) (*clien
 
 // measureThroughput migrates one large session back and forth, alternating with the baseline.
 func (b *migration) measureThroughput(ctx context.Context, step func()) error {
+	// Store the blocks on node 0, and create a session that contains all of them.
 	for i := range b.cfg.Bytes / b.cfg.PageBytes {
 		b.hashes = append(b.hashes, workload.TraceBlock(uint64(i)))
 	}
@@ -338,6 +342,7 @@ func (b *migration) measureFirstFetch(ctx context.Context, node int) error {
 				return err
 			}
 
+			// Only the Fetch call is timed. The pages are verified once, in the first pass.
 			sum += time.Since(start)
 			if elapsed == &b.repeatFetchSeconds {
 				err = lease.Release(ctx)
@@ -374,6 +379,8 @@ func (b *migration) measurePause(ctx context.Context, number int) error {
 	}
 
 	b.baselineGap.Add(baselineGap)
+
+	// Then migrate the session in the background while the appends continue.
 	var moved atomic.Bool
 	done := make(chan error, 1)
 	go func() {

@@ -71,6 +71,7 @@ func Replay(ctx context.Context, cfg ReplayConfig) (_ *ReplayReport, err error) 
 	}
 	defer func() { err = errors.Join(err, n.Close(ctx)) }()
 
+	// An unlimited cache gives the highest hit rate that the trace allows, for comparison.
 	r := &replay{cfg: &cfg, node: n, ledger: workload.NewLedger()}
 	if r.best, err = cfg.Trace.ReplayUnlimited(r.requests(), cfg.BlockTokens); err != nil {
 		return nil, err
@@ -181,6 +182,8 @@ func (r *replay) runRequests(ctx context.Context) error {
 		})
 	}
 
+	// An outage runs in the background while requests are still in flight. If it fails, it cancels
+	// the run with its error.
 	r.dispatch(ctx, jobs, func() {
 		crashes.Go(func() {
 			if err := r.runOutage(ctx); err != nil {
@@ -228,6 +231,7 @@ func (r *replay) dispatch(ctx context.Context, jobs chan<- *workload.Chain, cras
 			return
 		}
 
+		// Save the disk counter before the kill, because a restart resets it.
 		if kills[i] {
 			if err := r.countDiskReads(ctx); err != nil {
 				r.stats.RecordError("read node counters: %v", err)
@@ -277,6 +281,7 @@ func (r *replay) runOutage(ctx context.Context) error {
 		return err
 	}
 
+	// The node has restarted. Dispatch stays paused until EndOutage, after the audit.
 	for _, e := range r.engines {
 		if err := workload.AwaitReattach(ctx, e, r.namespace()); err != nil {
 			return err

@@ -21,7 +21,7 @@ type Metrics struct {
 	RevokedLeases    int64 // leases revoked by the node
 	RenewedLeases    int64 // automatic lease renewals
 	LostViews        int64 // views whose slot was reused while they were open
-	CorruptPages     int64 // streamed pages with a wrong checksum
+	CorruptPages     int64 // pages that a remote client received with a wrong checksum
 	Reconnects       int64 // successful reconnects
 	Stalls           int64 // times the circuit breaker opened
 	UnavailableCalls int64 // calls that failed immediately because the node was unavailable

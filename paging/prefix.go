@@ -88,7 +88,7 @@ func (l *Layout) WithinWindow(blocks int, parts PartSet) PartSet {
 
 // UsablePrefix returns how many of the blocks starting at chain position first an engine can reuse.
 // Earlier blocks are assumed present. A prefix is usable if it ends on a page boundary of every
-// requested part and all its Needed pages are present.
+// requested part and all its NeededParts are present.
 //
 // have returns the stored parts of a block, indexed from first. It is called in order, at most once
 // per block, and stops at the first gap that rules out every longer prefix.

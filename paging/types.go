@@ -85,7 +85,7 @@ const (
 	OutcomeDuplicateDivergent                // Commit: already stored with different bytes, which are kept
 	OutcomeExpired                           // Commit: the reservation expired
 	OutcomeNotDurable                        // durable Commit: stored in RAM, but the disk write failed
-	OutcomeCorrupt                           // streamed write: the bytes failed their checksum
+	OutcomeCorrupt                           // remote write: the bytes failed their checksum
 	OutcomeRepeated                          // Reserve: the same hash appears earlier in the request
 )
 

@@ -331,7 +331,7 @@ func (m *modelTest) checkFetchResult(pinned *tier.PinnedPages, req tier.FetchReq
 	}
 
 	if granted != pinned.UsableBlocks {
-		m.t.Fatalf("%d rows were returned, but Usable is %d", granted, pinned.UsableBlocks)
+		m.t.Fatalf("%d rows were returned, but UsableBlocks is %d", granted, pinned.UsableBlocks)
 	}
 
 	// The miss ranges must be ordered and cover all other rows.

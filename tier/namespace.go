@@ -148,7 +148,7 @@ func (n *namespace) pagesAt(position int, parts paging.PartSet) paging.PartSet {
 }
 
 // neededParts returns those of parts that a prefix of usable blocks needs at the given position. It
-// is Layout.Needed with a fast path for simple layouts.
+// is Layout.NeededParts with a fast path for simple layouts.
 func (n *namespace) neededParts(usable, position int, parts paging.PartSet) paging.PartSet {
 	if n.simpleLayout {
 		if position < usable {

@@ -166,7 +166,8 @@ type Durable interface {
 	// slots are read together, and the other reads run concurrently.
 	LoadAll(ctx context.Context, pages []Page, refs []Ref, dst [][]byte, errs []error)
 
-	// UpdateMeta replaces the Meta of the stored page at r without blocking. p.ID, p.Bytes and p.Sum
+	// UpdateMeta replaces the Meta of the stored page at r without blocking. p.ID, p.Bytes and
+	// p.Checksum
 	// must be those of the stored page; p.Key is ignored. The update is persisted by the next group
 	// commit or by Close, but is dropped if too many are pending.
 	UpdateMeta(p Page, r Ref)

@@ -107,6 +107,9 @@ func StartDaemon(ctx context.Context, cfg NodeConfig) (*Daemon, error) {
 	if err := d.awaitReady(ctx); err != nil {
 		return nil, errors.Join(err, d.Kill())
 	}
+
+	// The ready line does not wait for the disk indexes. Until they are loaded, stored blocks could
+	// miss.
 	if d.ReadyField("disks") == "loading" {
 		if err := awaitDisksLoaded(ctx, d.Socket()); err != nil {
 			return nil, errors.Join(err, d.Kill())

@@ -93,6 +93,8 @@ func (e *Engine) serve(ctx context.Context, c *Chain) error {
 		return e.Store(ctx, c, 0)
 	}
 
+	// The lookup is only a hint. Count as hits only the leading blocks that the fetch returned with
+	// the correct bytes.
 	lease, err := e.fetch(ctx, c.Hashes[:prefix.UsableBlocks])
 	if err != nil {
 		return err
@@ -176,6 +178,7 @@ func (e *Engine) verifyBlock(lease *client.Lease, row int, hash paging.BlockHash
 		}
 	}
 
+	// Correct bytes are not enough: a block whose commit was never attempted must not be served.
 	if e.Ledger.isPhantom(hash) {
 		e.Stats.PhantomBlocks.Add(1)
 		e.Stats.RecordError("uncommitted block %s was served", hash.Short())
@@ -241,6 +244,7 @@ func (e *Engine) storeBatch(ctx context.Context, c *Chain, next int) (handled in
 	}
 	defer reservation.Abort(context.WithoutCancel(ctx)) //nolint:errcheck // the reservation expires if Abort fails
 
+	// Count the leading blocks that were granted or need no write. The caller retries from there.
 	for handled < len(reservation.Outcomes) && isHandled(reservation.Outcomes[handled]) {
 		handled++
 	}
@@ -349,6 +353,9 @@ func (e *Engine) auditBatch(ctx context.Context, hashes []paging.BlockHash) (rec
 	defer func() { err = errors.Join(err, lease.Release(ctx)) }()
 
 	e.countCorruptMisses(lease)
+
+	// Expand the miss ranges to one reason per block. A durable block may miss if the node reports
+	// it as damaged, because some runs corrupt the disk on purpose.
 	reasons := make([]client.Reason, len(hashes))
 	for _, s := range lease.Misses {
 		for i := range s.Count {

@@ -86,6 +86,7 @@ func serve(
 		return err
 	}
 
+	// The runtime tuners run for as long as the node does.
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	loadStarted := make(chan struct{}, 1)

@@ -57,6 +57,7 @@ const maxLaunchBytes = 1 << 30
 // copyHostToHost copies with the kernel. The driver performs host-to-host copies synchronously, so
 // it would block under dev.mu, possibly on a signal that this process has yet to send.
 func (s *stream) copyHostToHost(batch []gpu.Copy) error {
+	// Validate the whole batch first, so that an invalid copy does not leave earlier ones queued.
 	if err := s.dev.checkSpans("copy", copySpans(batch)); err != nil {
 		return err
 	}
@@ -73,6 +74,8 @@ func (s *stream) copyHostToHost(batch []gpu.Copy) error {
 		}
 	}
 
+	// The kernel takes one size per launch, as a 32-bit value. Each copy therefore gets its own
+	// launch, and a large one gets several.
 	for _, c := range batch {
 		for offset := int64(0); offset < c.Bytes; offset += maxLaunchBytes {
 			part := []gpu.Copy{
@@ -183,6 +186,7 @@ const accessOrderStream = 1
 
 // copyByDriver queues the batch with one cuMemcpyBatchAsync call. It must run inside submit.
 func (s *stream) copyByDriver(batch []gpu.Copy) error {
+	// The driver takes the batch as three parallel arrays.
 	dst := make([]uint64, len(batch))
 	src := make([]uint64, len(batch))
 	sizes := make([]uint64, len(batch))

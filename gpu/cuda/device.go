@@ -90,10 +90,14 @@ func Open(cfg Config) (gpu.Device, error) {
 		Kernels:      []string{gpu.AttentionKernel, gpu.PageSumKernel},
 	}
 
+	// The allocation granule comes from the driver if pools use the VMM API.
 	d.info.GranuleBytes = legacyGranule
 	if d.vmm {
 		err = d.inContext(d.queryGranularity)
 	}
+
+	// Load the copy and checksum kernels now. Loading a module may synchronize the device, which
+	// must not happen in the middle of a transfer.
 	if err == nil {
 		err = d.loadKernels("pages", "kv_copy_pages", "kv_sum_chunks", "kv_sum_pages")
 	}
@@ -179,6 +183,8 @@ func (d *Device) loadKernels(module string, names ...string) error {
 			continue
 		}
 
+		// Load the module if this is its first kernel, and then look up the kernel in it. Both calls
+		// run without d.mu, and loadMu keeps other loads out.
 		moduleHandle := d.modules[module]
 		var function uintptr
 		err := d.callUnlocked(func() error {
@@ -213,6 +219,7 @@ func (d *Device) loadKernels(module string, names ...string) error {
 			return nil
 		})
 
+		// Record a loaded module even if the lookup failed, so that Close unloads it.
 		if moduleHandle != 0 {
 			d.modules[module] = moduleHandle
 		}
@@ -291,10 +298,13 @@ func (d *Device) Close() error {
 	if d.closed {
 		return nil
 	}
+
+	// Refuse to close while queued work or a blocking driver call may still use the resources.
 	if n := d.unfinishedLocked() + d.waiting; n > 0 {
 		return fmt.Errorf("%w: %d operations", gpu.ErrBusy, n)
 	}
 
+	// Report what the caller has left open, but release it all the same.
 	var errs []error
 	if len(d.streams)+len(d.mems)+len(d.spaces) > 0 {
 		errs = append(

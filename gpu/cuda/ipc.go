@@ -130,6 +130,8 @@ func (d *Device) importIPC(file []byte, size int64, access gpu.Access) (gpu.Mem,
 		return nil, fmt.Errorf("gpu/cuda: import %d bytes: %w", size, err)
 	}
 
+	// If this allocation is already imported, the driver has returned the same address. Share the
+	// existing mem, which is writable if any of its imports is.
 	if first, ok := d.mems.Find(m.addr, 1); ok && first.addr == m.addr && first.opens > 0 {
 		first.readOnly = first.readOnly && m.readOnly
 		m = first

@@ -107,6 +107,8 @@ func (s *stream) launchAttention(a *gpu.Attention) error {
 		return s.dev.loadKernels("decode_bf16", combine)
 	}
 
+	// The grid has one thread block for each split, tile of query heads, and sequence. A tile is
+	// the query heads of one KV head that a block processes together.
 	tiles := (a.QHeads/a.KVHeads + heads - 1) / heads
 	grid := [3]uint32{1, uint32(a.KVHeads * tiles), uint32(a.Batch())}
 	splits := s.splits(a, int(grid[1]*grid[2]))
@@ -217,6 +219,7 @@ func (s *stream) launchPageSum(k *gpu.PageSum) error {
 // launchPageSumPart queues two kernels: one hashes every chunk, and the other combines the chunk
 // hashes of each page.
 func (s *stream) launchPageSumPart(k *gpu.PageSum, chunks int) error {
+	// The scratch area holds the page addresses, followed by one 8-byte hash per chunk.
 	listBytes := 8 * len(k.Pages)
 	size := listBytes * (1 + chunks)
 	return s.submit(k.Name(), k.Spans, cost{operations: 3, scratch: size}, func() error {

@@ -75,6 +75,8 @@ func (d *Device) Alloc(size int64, use gpu.AllocKind) (gpu.Mem, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
+	// Memory that will be shared is rounded up to whole granules, because an export exposes all of
+	// a granule.
 	m := &mem{dev: d, size: size}
 	allocate := m.allocWithoutVMM
 	if use != gpu.Private {
@@ -282,6 +284,8 @@ func (m *mem) freeLocked() error {
 		return gpu.ErrClosed
 	}
 
+	// The recorded progress of a stream may be stale, so refresh it before reporting that the
+	// memory is busy. Work on a lost device never completes and is ignored.
 	for s, lastOp := range m.lastUse {
 		if s.done < lastOp && d.lost == nil {
 			s.updateProgressLocked()

@@ -78,6 +78,9 @@ func (a scratchArea) upload(s *stream, n int) error {
 // growScratchLocked ensures a scratch buffer of at least n bytes. It may release dev.mu.
 func (s *stream) growScratchLocked(n int) error {
 	d := s.dev
+
+	// Reuse the buffer of a closed stream if one is large enough. A new buffer is rounded up to a
+	// power of two, so that a stream grows only a few times.
 	i := slices.IndexFunc(d.spareScratch, func(buf *scratch) bool { return buf.size >= n })
 	var buf *scratch
 	if i >= 0 {
@@ -95,6 +98,8 @@ func (s *stream) growScratchLocked(n int) error {
 		d.spareScratch = append(d.spareScratch, buf)
 		return nil
 	}
+
+	// Queued work may still use the old buffer, so keep it until the stream is closed.
 	if s.scratch != nil {
 		s.retired = append(s.retired, s.scratch)
 	}

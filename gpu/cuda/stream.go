@@ -136,11 +136,16 @@ func (s *stream) lockWhenReady(need cost) error {
 	for pause := 10 * time.Microsecond; ; pause = min(2*pause, time.Millisecond) {
 		s.dev.mu.Lock()
 		err := s.errLocked()
+
+		// Growing the scratch buffer may release the lock, so check the stream again afterwards.
 		if err == nil && need.scratch > 0 && (s.scratch == nil || s.scratch.size < align(need.scratch)) {
 			if err = s.growScratchLocked(align(need.scratch)); err == nil {
 				err = s.errLocked()
 			}
 		}
+
+		// If the submission does not fit, see whether completed work has made room. Otherwise sleep
+		// without the lock and try again.
 		if err == nil && !s.fitsLocked(need) {
 			s.updateProgressLocked()
 			err = s.errLocked()
@@ -189,6 +194,7 @@ func (s *stream) enqueueLocked(op string, held []*mem, need cost, queue func() e
 		return fmt.Errorf("gpu/cuda: %s: %w", op, err)
 	}
 
+	// Add a checkpoint at regular intervals, so that progress is visible before the queue drains.
 	checkpointed := s.done
 	if n := len(s.checkpoints); n > 0 {
 		checkpointed = s.checkpoints[n-1].ops
@@ -263,6 +269,8 @@ func (s *stream) Wait(f gpu.Fence) error {
 	}
 	defer s.dev.mu.Unlock()
 
+	// Wait for the first event that covers the fence. Record has ensured that there is one, unless
+	// the fence has completed.
 	for _, cp := range other.stream.checkpoints {
 		if cp.ops >= other.ops && other.stream.done < other.ops {
 			return s.enqueueLocked("wait", nil, need,

@@ -28,7 +28,7 @@ type Target struct {
 	PoolsDieWithExporter bool
 	// Tolerance is the largest accepted relative error of attention against float64.
 	Tolerance float64
-	// Operations is the number of steps in the random test; 0 means 2,000.
+	// Operations is the number of steps in the random test; 0 means 2,000 steps.
 	Operations int
 }
 

@@ -262,7 +262,7 @@ func testAttentionRejectsBadInput(e *env) {
 	e.free(launch.mem)
 }
 
-// The checksum kernel matches Target.Sum for sizes on both sides of XXH3's and the chunks'
+// The checksum kernel matches Target.Checksum for sizes on both sides of XXH3's and the chunks'
 // boundaries.
 func testPageSum(e *env) {
 	defer e.closeDevice()

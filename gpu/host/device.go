@@ -67,6 +67,7 @@ func Open(cfg Config) (*Device, error) {
 		kernels = append(kernels, gpu.PageSumKernel)
 	}
 
+	// The UUID is the same in every process on this machine, and differs between ordinals.
 	uuid := machineID()
 	uuid[len(uuid)-1] ^= byte(cfg.Ordinal)
 	return &Device{
@@ -256,6 +257,7 @@ func (d *Device) close() (streams []*stream, err error) {
 		return nil, fmt.Errorf("%w: %d operations", gpu.ErrBusy, n)
 	}
 
+	// Report what the caller has left open, but release it all the same.
 	d.closed = true
 	var errs []error
 	if len(d.streams)+len(d.mems)+len(d.spaces) > 0 {

@@ -64,6 +64,9 @@ func (s *stream) loop() {
 			return
 		}
 
+		// Run the operation without the lock, but leave it in the queue so that stop sees the stream
+		// as busy. Unpin before counting it as done, so that its memory can be freed as soon as a
+		// fence completes.
 		w := s.queue[0]
 		s.mu.Unlock()
 		w.run()
@@ -150,6 +153,7 @@ func (s *stream) Copy(batch []gpu.Copy) error {
 		return err
 	}
 
+	// The copies run later, and the caller may reuse its slice once this call returns.
 	batch = slices.Clone(batch)
 
 	// Destinations go first, so that consecutive spans tend to share an allocation.
@@ -209,6 +213,7 @@ func (s *stream) Launch(k gpu.Kernel) error {
 		return err
 	}
 
+	// The kernel runs later, so copy its arguments and their slices.
 	switch k := k.(type) {
 	case *gpu.Attention:
 		a := *k

@@ -159,6 +159,7 @@ func blockPortable[T element](b *block) {
 
 // softmaxPortable turns a block's scores into weights, and updates m, l and the correction.
 func softmaxPortable(b *block, state []float32) {
+	// Apply the soft cap before the bias, so that padding tokens keep a score of -Inf.
 	scores := state[stateP : stateP+64]
 	for i := range scores {
 		if b.cap != 0 {
@@ -175,6 +176,8 @@ func softmaxPortable(b *block, state []float32) {
 			}
 		}
 
+		// The maximum may have grown, so scale down the running sum before adding the new weights.
+		// The correction is saved for the caller, which applies it to the accumulator.
 		for lane := range 4 {
 			at := 4*h + lane
 			corr := exp2(state[stateM+at] - m)

@@ -19,6 +19,8 @@ type Decoder struct {
 // Decode computes a and returns when out is complete. q, pool and out are the memory at a.Q, a.Pool
 // and a.Out. a must be valid, and pool must cover a.Spans.
 func (d Decoder) Decode(a *gpu.Attention, q, pool, out []byte) {
+	// Workers claim units from a shared counter. A sequence with a single unit is finished at once.
+	// The results of a split sequence are cloned, because the worker reuses its state.
 	units, first := d.units(a)
 	parts := make([]*partial, len(units))
 	var next atomic.Int64
@@ -148,6 +150,8 @@ func newWorker(isa ISA, a *gpu.Attention, q, pool []byte) *worker {
 		bias:      &bias4,
 	}
 
+	// Each token block takes one kernel call per KV head and group of query heads. The queries and
+	// softmax states of all those calls share one recycled buffer.
 	w.groups = (a.QHeads/a.KVHeads + groupHeads - 1) / groupHeads
 	calls := a.KVHeads * w.groups
 	w.blocks = make([]block, calls)
@@ -215,6 +219,8 @@ func (w *worker) prepare(seq int) {
 	clear(w.sum.states)
 	clear(w.query)
 	perKV := a.QHeads / a.KVHeads
+
+	// The kernels use base-2 exponentials, so log2(e) is folded into the query's scale.
 	scale := a.ScaleOrDefault() * math.Log2E
 	row := make([]float32, a.HeadDim)
 	qSize := groupHeads * a.HeadDim
@@ -364,6 +370,8 @@ func (w *worker) writeRow(row []byte, parts []*partial, offset, h int, empty boo
 		return
 	}
 
+	// Each part's weights are relative to its own maximum score. Rescale them to the overall
+	// maximum, and divide by the total to complete the softmax.
 	m := float32(math.Inf(-1))
 	lanes := w.lanes
 	for _, p := range parts {
@@ -384,6 +392,7 @@ func (w *worker) writeRow(row []byte, parts []*partial, offset, h int, empty boo
 		weights[i] /= sum
 	}
 
+	// The output is the weighted sum of the parts' accumulators, converted back from lane order.
 	for c := 0; c < len(row)/4; c += chunk {
 		var v [chunk]float32
 		for i, p := range parts {

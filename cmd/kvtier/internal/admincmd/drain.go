@@ -91,6 +91,8 @@ stops and reports what remains (exit code 1); the node stays cordoned.`,
 			}
 
 			options.DropCold = dropCold
+
+			// --status only reads, so reject the flags that would suggest that it changes the drain.
 			if statusOnly {
 				for _, other := range []string{"dry-run", "drop-cold", "max-bandwidth", "max-total-bandwidth", "deadline", "hot-window"} {
 					if cmd.Flags().Changed(other) {
@@ -169,6 +171,8 @@ func drain(
 	options admin.PlanOptions,
 	dryRun bool,
 ) error {
+	// Draining a node that has already left succeeds without doing anything, so that scripts can
+	// repeat the command.
 	output := drainOutput{}
 	started := false
 	nodes, _ := a.Nodes(ctx) // a connection error is reported by the next call
@@ -208,6 +212,7 @@ func drain(
 		return err
 	}
 
+	// Print the JSON output even if the drain is incomplete. The exit code reports that.
 	output.Plan = finalStatus
 	if out.IsJSON() {
 		if err := out.JSON(output); err != nil {

@@ -122,6 +122,7 @@ func migrate(
 	a *admin.Client,
 	request client.MigrateRequest,
 ) error {
+	// The callback receives the plan first, and then progress updates.
 	var plan *client.MigrationPlan
 	line := newStatusLine(stderr)
 	finalProgress, err := a.MigrateSession(ctx, request, func(p *client.MigrationPlan, m *client.MigrationProgress) {
@@ -150,6 +151,7 @@ func migrate(
 		return err
 	}
 
+	// Print the JSON output even if the migration failed. The exit code reports that.
 	if out.IsJSON() {
 		moved := finalProgress != nil && finalProgress.Succeeded()
 		if err := out.JSON(migrateOutput{Plan: plan, Move: finalProgress, Moved: moved}); err != nil {

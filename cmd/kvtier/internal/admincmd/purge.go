@@ -102,6 +102,8 @@ func (p *purgeCommand) run(ctx context.Context, cmd *cobra.Command, a *admin.Cli
 		return p.report(purgeOutput{Purge: status})
 	}
 
+	// Show what matches before asking for confirmation. A selector that matches nothing is probably
+	// a typo, so it is an error.
 	selector, err := p.filter.resolve(ctx, cmd, a)
 	if err != nil {
 		return err
@@ -126,6 +128,7 @@ func (p *purgeCommand) run(ctx context.Context, cmd *cobra.Command, a *admin.Cli
 		return err
 	}
 
+	// Once the purge has been accepted, it continues even if this command stops waiting.
 	generation, err := a.Purge(ctx, selector)
 	if err != nil {
 		return err
@@ -147,6 +150,9 @@ func (p *purgeCommand) confirm(ctx context.Context, selector paging.Selector) er
 	}
 
 	fmt.Fprintf(p.stderr, "Purge %v on every node? This cannot be undone. [y/N] ", selector)
+
+	// A read from the terminal cannot be cancelled, so it runs on its own goroutine to keep Ctrl-C
+	// working.
 	answers := make(chan string, 1)
 	go func() {
 		line, _ := bufio.NewReader(os.Stdin).ReadString('\n')
@@ -183,6 +189,8 @@ func (p *purgeCommand) awaitPurge(ctx context.Context, a *admin.Client, generati
 			counts[admin.PurgeDone], len(status.Nodes), counts[admin.PurgeErasing], counts[admin.PurgePending]),
 			5*time.Second)
 
+		// A node that is erasing makes progress and is waited for until the timeout. A pending node
+		// may be down, so it only gets a short grace period.
 		waited := time.Since(start)
 		waiting := counts[admin.PurgeErasing] > 0 || (counts[admin.PurgePending] > 0 && waited < pendingGrace)
 		if !waiting || waited >= p.timeout {

@@ -116,6 +116,7 @@ func nodesToVerify(ctx context.Context, a *admin.Client, name string) ([]nodeVer
 func verifyNodes(ctx context.Context, a *admin.Client, rows []nodeVerification, o admin.VerifyOptions, l *statusLine) {
 	defer l.close()
 
+	// The progress line reads every row, so all changes to the rows go through one lock.
 	var mu sync.Mutex
 	update := func(change func()) {
 		mu.Lock()
@@ -125,6 +126,7 @@ func verifyNodes(ctx context.Context, a *admin.Client, rows []nodeVerification, 
 	}
 	update(func() {}) // show the initial progress
 
+	// A node that fails records the error in its own row, and does not stop the others.
 	var wg sync.WaitGroup
 	for i := range rows {
 		row := &rows[i]

@@ -128,6 +128,8 @@ func (c connection) configs() ([]client.Config, error) {
 		return []client.Config{cfg}, nil
 	}
 
+	// Each address needs its own TLS configuration, because the expected server name defaults to
+	// its host.
 	var all []client.Config
 	for _, address := range c.Addresses {
 		cfg.Address = address
@@ -221,6 +223,7 @@ func (t *Target) resolve() (connection, error) {
 		}
 	}
 
+	// Fill the remaining settings from the named context, or else from the current one.
 	file, err := loadContexts()
 	if err != nil {
 		return explicit, &UsageError{Err: err}
@@ -251,6 +254,8 @@ func (t *Target) Run(ctx context.Context, do func(context.Context, *admin.Client
 		return err
 	}
 
+	// Find a responding endpoint with a read-only call. A node that answers with an error still
+	// counts as responding.
 	probe := func(ctx context.Context, a *admin.Client) error {
 		ctx, cancel := context.WithTimeout(ctx, endpointTimeout)
 		defer cancel()

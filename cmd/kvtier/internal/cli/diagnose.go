@@ -36,6 +36,7 @@ func diagnoseConnection(ctx context.Context, cfg client.Config, err error) error
 		address = cfg.Address
 	}
 
+	// A plain dial shows whether the problem is a permission or a missing listener.
 	conn, dialErr := (&net.Dialer{}).DialContext(ctx, network, address)
 	if errors.Is(dialErr, fs.ErrPermission) {
 		return fmt.Errorf("permission denied on socket %s; run as root or as a member of the node's socket-group",
@@ -52,6 +53,8 @@ func diagnoseConnection(ctx context.Context, cfg client.Config, err error) error
 	}
 	defer conn.Close() //nolint:errcheck // probe only
 
+	// The address accepts connections, so the remaining suspects are a TLS mismatch and a wrong
+	// port.
 	if network == "tcp" {
 		if reason := diagnoseTLS(ctx, conn, cfg.TLS); reason != "" {
 			return fmt.Errorf("connected to %s, but %s", address, reason)

@@ -20,7 +20,8 @@ func block512(t string) {
 	RET()
 }
 
-// halves512 loads 32 elements as two vectors: even and odd elements for bf16, else the first and the second 16.
+// halves512 loads 32 elements as two vectors: even and odd elements for bf16, and otherwise the
+// first and the second 16.
 func halves512(t string, m Mem, mask reg.VecVirtual) (lo, hi reg.VecVirtual) {
 	lo, hi = ZMM(), ZMM()
 	switch t {
