@@ -56,6 +56,7 @@ func Disk(ctx context.Context, cfg TransferConfig) (_ *DiskReport, err error) {
 		return nil, err
 	}
 
+	// The baseline is a raw file of the same size on the same file system.
 	dataBytes := int64(len(b.hashes)) * cfg.PageBytes
 	if b.buffer, err = baseline.AlignedMemory(dataBytes); err != nil {
 		return nil, err
@@ -117,6 +118,7 @@ func (b *diskBench) fetchCold(ctx context.Context) error {
 		}
 	}
 
+	// Compare the node's disk counter before and after, to detect pages that were still in RAM.
 	socket := b.daemons[0].Socket()
 	before, err := harness.SumCounters(ctx, socket, harness.LoadedCounter)
 	if err != nil {

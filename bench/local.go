@@ -57,6 +57,7 @@ func Local(ctx context.Context, cfg LocalConfig) (_ *LocalReport, err error) {
 	}
 	defer func() { err = errors.Join(err, harness.StopDaemon(ctx, d)) }()
 
+	// Measure the daemon's idle memory before any client has connected.
 	idle, err := d.PrivateBytes()
 	if err != nil {
 		return nil, err
@@ -328,6 +329,7 @@ func (l *localBench) measureRedis(ctx context.Context, dir string, rep *LocalRep
 	}
 	defer r.Close()
 
+	// Store the same pages in Redis that the kvtier measurement copied.
 	page := make([]byte, l.cfg.PageBytes)
 	for _, hashes := range chains {
 		for _, hash := range hashes {
@@ -338,6 +340,7 @@ func (l *localBench) measureRedis(ctx context.Context, dir string, rep *LocalRep
 		}
 	}
 
+	// Report the pipeline depth at which Redis is fastest, so that the comparison is fair to it.
 	for _, depth := range []int{1, 4, 8, 16, 64} {
 		q, err := l.measureCopies(ctx, func(_ context.Context, hashes []paging.BlockHash, dst []byte) error {
 			keys := make([][]byte, len(hashes))

@@ -72,6 +72,7 @@ func (b *transfer) openPair(ctx context.Context, dir string) error {
 		return err
 	}
 
+	// Start the source and then the reader's node, which joins it.
 	for i, name := range []string{"a", "b"} {
 		args := []string{"--http-listen", "off", "--flush-after", "24h"}
 		if b.cfg.Connections != transport.DefaultBulkConns {
@@ -305,6 +306,8 @@ func (b *transfer) fill(ctx context.Context) error {
 		}
 	}
 
+	// The directory learns of the blocks asynchronously. Wait until it has them all, or the first
+	// round would measure misses.
 	ctx, cancel := context.WithTimeout(ctx, convergeTimeout)
 	defer cancel()
 
@@ -343,6 +346,8 @@ func (b *transfer) measure(ctx context.Context) (*TransferReport, error) {
 		b.baselineElapsed = 0
 		b.cpu = 0
 		b.baselineCPU = 0
+
+		// Alternate the order, so that neither side always runs first.
 		order := []func(context.Context) error{b.fetch, b.runBaseline}
 		if round%2 == 1 {
 			order[0], order[1] = order[1], order[0]
@@ -478,6 +483,7 @@ func (b *transfer) fetchCalls(ctx context.Context, calls [][]paging.BlockHash) e
 		})
 	}
 
+	// Stop the clock and read the CPU time before verifying, so that only the transfer is measured.
 	running.Wait()
 	b.elapsed += time.Since(start)
 	after, err := b.totalCPU()

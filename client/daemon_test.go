@@ -60,11 +60,11 @@ func TestDaemonLocalAndRemote(t *testing.T) {
 	hashes := chain(1, 60)
 
 	// The local and the remote client each write half of the blocks.
-	for streamed, cfg := range daemonConfigs(n) {
+	for remote, cfg := range daemonConfigs(n) {
 		c := openClient(t, cfg)
 		ns := registerNamespace(t, c)
 		half := hashes[:30]
-		if streamed {
+		if remote {
 			half = hashes[30:]
 		}
 		mustWrite(t, c, ns, half)
@@ -72,28 +72,28 @@ func TestDaemonLocalAndRemote(t *testing.T) {
 	}
 
 	// Both can read all of them, as a prefix and as a set.
-	for streamed, cfg := range daemonConfigs(n) {
+	for remote, cfg := range daemonConfigs(n) {
 		c := openClient(t, cfg)
 		ns := registerNamespace(t, c)
 		prefix, err := c.Lookup(t.Context(), ns, chain(1, 70), paging.PartSet{})
 		if err != nil || prefix.UsableBlocks != 60 || prefix.UsableTokens != 960 || prefix.Tiers[0] != client.TierRAM {
-			t.Errorf("streamed=%v: Lookup = %+v, %v; want 60 blocks in RAM", streamed, prefix, err)
+			t.Errorf("remote=%v: Lookup = %+v, %v; want 60 blocks in RAM", remote, prefix, err)
 		}
 
 		lease := mustFetch(t, c, ns, chain(1, 70))
 		if lease.UsableBlocks != 60 || len(lease.Misses) == 0 || lease.Misses[0].Block != 60 {
 			t.Errorf(
-				"streamed=%v: got %d blocks and misses %v, want 60 blocks and then a miss",
-				streamed,
+				"remote=%v: got %d blocks and misses %v, want 60 blocks and then a miss",
+				remote,
 				lease.UsableBlocks,
 				lease.Misses,
 			)
 		}
 		if err := errors.Join(c.Renew(t.Context(), 0), c.Renew(t.Context(), time.Minute, lease)); err != nil {
-			t.Errorf("streamed=%v: %v", streamed, err)
+			t.Errorf("remote=%v: %v", remote, err)
 		}
 		if err := errors.Join(verifyLease(lease, hashes, testParts), lease.Release(t.Context())); err != nil {
-			t.Errorf("streamed=%v: %v", streamed, err)
+			t.Errorf("remote=%v: %v", remote, err)
 		}
 
 		set, err := c.Fetch(
@@ -105,22 +105,22 @@ func TestDaemonLocalAndRemote(t *testing.T) {
 			},
 		)
 		if err != nil || set.UsableBlocks != 2 || set.Rows != 3 {
-			t.Fatalf("streamed=%v: set fetch = %+v, %v; want 2 usable of 3 rows", streamed, set, err)
+			t.Fatalf("remote=%v: set fetch = %+v, %v; want 2 usable of 3 rows", remote, set, err)
 		}
 
 		for row, hash := range map[int]paging.BlockHash{0: hashes[50], 2: hashes[3]} {
 			view, ok := set.Page(row, 1)
 			if !ok {
-				t.Errorf("streamed=%v: row %d of the set has no page", streamed, row)
+				t.Errorf("remote=%v: row %d of the set has no page", remote, row)
 				continue
 			}
 			if err := errors.Join(checkPage(hash, 1, view.Bytes()), view.Close()); err != nil {
-				t.Errorf("streamed=%v: %v", streamed, err)
+				t.Errorf("remote=%v: %v", remote, err)
 			}
 		}
 
 		if _, ok := set.Page(1, 0); ok {
-			t.Errorf("streamed=%v: got a page of a block that is not stored", streamed)
+			t.Errorf("remote=%v: got a page of a block that is not stored", remote)
 		}
 		set.ReleaseAsync()
 	}

@@ -548,7 +548,7 @@ func TestCloseLeaksNothing(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for streamed, cfg := range clientConfigs(n) {
+	for remote, cfg := range clientConfigs(n) {
 		before := descriptors()
 		maps := countMappings(t)
 		for range 5 {
@@ -568,19 +568,19 @@ func TestCloseLeaksNothing(t *testing.T) {
 			}
 
 			// Only a local client, whose reservation is in shared memory, reports it as still open.
-			if err := c.Close(); errors.Is(err, paging.ErrInvalid) == streamed {
-				t.Errorf("streamed=%v: close with a reservation open: %v", streamed, err)
+			if err := c.Close(); errors.Is(err, paging.ErrInvalid) == remote {
+				t.Errorf("remote=%v: close with a reservation open: %v", remote, err)
 			}
 			if err := reservation.Abort(t.Context()); err != nil {
 				t.Error(err)
 			}
 		}
 
-		testutil.Eventually(t, fmt.Sprintf("streamed=%v: descriptors", streamed),
+		testutil.Eventually(t, fmt.Sprintf("remote=%v: descriptors", remote),
 			func() bool { return descriptors() <= before })
 		testutil.Eventually(
 			t,
-			fmt.Sprintf("streamed=%v: mappings", streamed),
+			fmt.Sprintf("remote=%v: mappings", remote),
 			func() bool { return countMappings(t) <= maps },
 		)
 	}

@@ -50,6 +50,8 @@ func (c *Client) RegisterNamespace(ctx context.Context, ns paging.Namespace) (pa
 		return id, err
 	}
 
+	// Remember the namespace only after the node has accepted it. Readers use the map without a
+	// lock, so publish a new copy.
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
@@ -184,6 +186,7 @@ func (n *namespace) chargeBudget(
 	used *atomic.Int64,
 	limit int64,
 ) (int, int64) {
+	// Compute the charge from a snapshot of used, and start over if another call has changed it.
 	for {
 		current := used.Load()
 		var bytes int64

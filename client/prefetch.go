@@ -80,6 +80,8 @@ func (c *Client) Prefetch(ctx context.Context, r PrefetchRequest) (*Ticket, erro
 		req.NamespaceId = r.Namespace[:]
 	}
 
+	// Progress events can arrive before the response that names the ticket, so have them buffered
+	// during the call.
 	plane.prefetches.beginCall()
 	var resp *kvtierv1.PrefetchResponse
 	err = plane.Unary(ctx, "prefetch", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
@@ -217,6 +219,8 @@ func (table *prefetchTable) handleProgress(p *kvtierv1.PrefetchProgress) {
 // prefetch is done.
 func (t *Ticket) update(p *kvtierv1.PrefetchProgress) {
 	t.mu.Lock()
+
+	// Ready is a packed list of 32-bit block indexes. Ignore any that is out of range or repeated.
 	for b := p.GetReady(); len(b) >= 4 && !t.ended; b = b[4:] {
 		block := int(binary.LittleEndian.Uint32(b))
 		if block >= t.blocks || t.seen[block/64]>>(block%64)&1 == 1 {

@@ -175,11 +175,11 @@ func TestReserveDoesNotRetainHashes(t *testing.T) {
 	t.Parallel()
 
 	n := startFakeNode(t)
-	for streamed, cfg := range clientConfigs(n) {
+	for remote, cfg := range clientConfigs(n) {
 		c := openClient(t, cfg)
 		ns := registerNamespace(t, c)
 		promptID := 1
-		if streamed {
+		if remote {
 			promptID = 2
 		}
 
@@ -200,7 +200,7 @@ func TestReserveDoesNotRetainHashes(t *testing.T) {
 
 		lease := mustFetch(t, c, ns, chain(promptID, 1))
 		if lease.UsableBlocks != 1 {
-			t.Errorf("streamed=%v: the page was stored under a hash written after Reserve", streamed)
+			t.Errorf("remote=%v: the page was stored under a hash written after Reserve", remote)
 		}
 		if err := errors.Join(
 			verifyLease(lease, chain(promptID, 1), testParts),
@@ -252,7 +252,7 @@ func TestStreamedWindow(t *testing.T) {
 	namespace := testNamespace()
 	namespace.Layout.Attention = "hybrid"
 	namespace.Layout.Parts[1].LastBlocks = 2
-	for streamed, cfg := range clientConfigs(n) {
+	for remote, cfg := range clientConfigs(n) {
 		c := openClient(t, cfg)
 		ns, err := c.RegisterNamespace(t.Context(), namespace)
 		if err != nil {
@@ -263,15 +263,15 @@ func TestStreamedWindow(t *testing.T) {
 		mustWrite(t, c, ns, hashes)
 		lease := mustFetch(t, c, ns, hashes)
 		if lease.UsableBlocks != 10 {
-			t.Errorf("streamed=%v: got %d usable blocks, want 10", streamed, lease.UsableBlocks)
+			t.Errorf("remote=%v: got %d usable blocks, want 10", remote, lease.UsableBlocks)
 		}
 
 		for row := range 10 {
 			view, ok := lease.Page(row, 1)
 			if ok != (row >= 8) {
 				t.Errorf(
-					"streamed=%v: row %d has a window page = %v, want one only in the last two rows",
-					streamed,
+					"remote=%v: row %d has a window page = %v, want one only in the last two rows",
+					remote,
 					row,
 					ok,
 				)

@@ -37,10 +37,10 @@ func fillReservedRow(reservation *client.Reservation, row int, hashes []paging.B
 func TestReservationRowByRow(t *testing.T) {
 	t.Parallel()
 
-	for _, streamed := range []bool{false, true} {
-		t.Run(fmt.Sprintf("streamed=%v", streamed), func(t *testing.T) {
+	for _, remote := range []bool{false, true} {
+		t.Run(fmt.Sprintf("remote=%v", remote), func(t *testing.T) {
 			n := startFakeNode(t)
-			c := openClient(t, clientConfigs(n)[streamed])
+			c := openClient(t, clientConfigs(n)[remote])
 			ns := registerNamespace(t, c)
 
 			// Block 2 is already stored, so the six blocks get five rows.
@@ -251,16 +251,16 @@ func TestWritersShareOnePageOfStaging(t *testing.T) {
 func TestStagingTooSmallForABlock(t *testing.T) {
 	t.Parallel()
 
-	for _, streamed := range []bool{false, true} {
+	for _, remote := range []bool{false, true} {
 		n := newFakeNode(t)
 		n.stagingBytes = n.slotBytes // one page, but a block has two
 		n.start(t)
-		cfg := clientConfigs(n)[streamed]
+		cfg := clientConfigs(n)[remote]
 		cfg.StagingBytes = n.slotBytes
 		c := openClient(t, cfg)
 		ns := registerNamespace(t, c)
 		if err := tryWriteBlocks(t.Context(), c, ns, chain(1, 2)); !errors.Is(err, paging.ErrNoSpace) {
-			t.Errorf("streamed=%v: got %v, want ErrNoSpace", streamed, err)
+			t.Errorf("remote=%v: got %v, want ErrNoSpace", remote, err)
 		}
 	}
 }
@@ -295,9 +295,9 @@ func TestFailedFillPublishesNothing(t *testing.T) {
 func TestBlockTwiceInOneWrite(t *testing.T) {
 	t.Parallel()
 
-	for _, streamed := range []bool{false, true} {
+	for _, remote := range []bool{false, true} {
 		n := startFakeNode(t)
-		c := openClient(t, clientConfigs(n)[streamed])
+		c := openClient(t, clientConfigs(n)[remote])
 		ns := registerNamespace(t, c)
 		hashes := append(chain(1, 2), chain(1, 1)...)
 		outcomes, err := c.WriteBlocks(
@@ -310,8 +310,8 @@ func TestBlockTwiceInOneWrite(t *testing.T) {
 			},
 		)
 		if err != nil || outcomes[1] != client.OutcomeCommitted || outcomes[2] != client.OutcomeRepeated {
-			t.Errorf("streamed=%v: WriteBlocks = %v, %v; want the duplicate reported as repeated",
-				streamed, outcomes, err)
+			t.Errorf("remote=%v: WriteBlocks = %v, %v; want the duplicate reported as repeated",
+				remote, outcomes, err)
 		}
 	}
 }

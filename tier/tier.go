@@ -167,9 +167,8 @@ type Durable interface {
 	LoadAll(ctx context.Context, pages []Page, refs []Ref, dst [][]byte, errs []error)
 
 	// UpdateMeta replaces the Meta of the stored page at r without blocking. p.ID, p.Bytes and
-	// p.Checksum
-	// must be those of the stored page; p.Key is ignored. The update is persisted by the next group
-	// commit or by Close, but is dropped if too many are pending.
+	// p.Checksum must be those of the stored page; p.Key is ignored. The update is persisted by the
+	// next group commit or by Close, but is dropped if too many are pending.
 	UpdateMeta(p Page, r Ref)
 
 	// Recover calls keep, from one goroutine, for each page that an earlier run committed. keep

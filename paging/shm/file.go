@@ -105,6 +105,7 @@ func (f *File) ReadAt(p []byte, offset int64) (int, error) {
 // (filling them would be charged to this process; see Allocate), or changed size or allocation
 // during the write.
 func (f *File) WriteAt(p []byte, offset int64) (n int, err error) {
+	// The owner can change the file at any time, so check it before every write.
 	before, err := f.allocation()
 	switch {
 	case err != nil:

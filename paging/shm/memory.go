@@ -324,6 +324,7 @@ func checkShared(fd int, bytes int64, wantSeals int) error {
 			paging.ErrIncompatible, st.Size, st.Mode, bytes)
 	}
 
+	// The seals guarantee that the size checked above cannot change later.
 	seals, err := unix.FcntlInt(uintptr(fd), unix.F_GET_SEALS, 0)
 	if err != nil || seals&wantSeals != wantSeals {
 		return fmt.Errorf("map descriptor: %w: seals %#x, want %#x", paging.ErrIncompatible, seals, wantSeals)
@@ -332,6 +333,8 @@ func checkShared(fd int, bytes int64, wantSeals int) error {
 		return nil
 	}
 
+	// Touching a hugetlb page raises SIGBUS if the pool is empty, and the other process may not
+	// have populated this memory.
 	var fs unix.Statfs_t
 	if err := unix.Fstatfs(fd, &fs); err != nil {
 		return fmt.Errorf("map descriptor: %w: %w", paging.ErrIO, err)

@@ -138,6 +138,8 @@ func Open[M Memory](ctx context.Context, cfg Config[M]) (*Arena[M], error) {
 	a.mu.toNotify = map[string]bool{}
 	a.table.Store(&[]*extent[M]{nil})
 
+	// Create the first extent synchronously, so that a tier that cannot get any memory fails in
+	// Open.
 	if err := a.SetQuotas(cfg.Quotas); err != nil {
 		return nil, err
 	}
@@ -148,6 +150,7 @@ func Open[M Memory](ctx context.Context, cfg Config[M]) (*Arena[M], error) {
 		return nil, err
 	}
 
+	// ctx bounds only Open. The background loops run until Stop.
 	growing, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	a.cancel = cancel
 

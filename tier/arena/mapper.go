@@ -47,6 +47,8 @@ func (m *mapper[M]) Update() (added []shm.Extent, recalled []paging.ExtentID) {
 		return nil, nil
 	}
 
+	// A retired extent still counts this process as a mapper until Unmapped confirms that it is
+	// gone.
 	for id, e := range m.mapped {
 		if e.state == retired {
 			delete(m.mapped, id)
@@ -55,6 +57,7 @@ func (m *mapper[M]) Update() (added []shm.Extent, recalled []paging.ExtentID) {
 		}
 	}
 
+	// Count the process as a mapper before it receives the descriptors, which keeps them open.
 	for _, e := range m.tenant.extents {
 		if m.mapped[e.id] == nil {
 			m.mapped[e.id] = e

@@ -172,6 +172,7 @@ func (a *Arena[M]) SetQuotas(quotas map[string]int64) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 
+	// Reset all tenants first, so that one that is no longer listed loses its quota and guarantee.
 	for _, t := range a.mu.tenants {
 		t.quota, t.guarantee, t.nextRecall = 0, 0, time.Time{}
 	}

@@ -94,6 +94,7 @@ func (c *Config) create(ctx context.Context, _ int64, _ int) (_ *memory, err err
 		return nil, fmt.Errorf("hbm tier: %w", errors.Join(err, m.file.Close(), m.mem.Free()))
 	}
 
+	// Fault in the generation table now, and the extent too if it is host memory.
 	err = m.table.Populate(ctx)
 	if host, ok := m.mem.(populator); ok && err == nil {
 		err = host.Populate(ctx)

@@ -178,6 +178,8 @@ func (a *allocator) free(r tier.Ref) {
 	s := a.segments[locationOf(r).Extent]
 	zone, i, _ := s.search(r)
 	*zone = slices.Delete(*zone, i, i+1)
+
+	// Give back the memory of a zone that has become mostly empty.
 	if len(*zone) < cap(*zone)/4 {
 		*zone = append([]slot(nil), *zone...)
 	}
@@ -300,6 +302,8 @@ func (c *reclaimScan) scanSegment(from tier.Ref) {
 
 		c.alloc.cursor = r
 		c.examined++
+
+		// A window must be contiguous, so a slot that cannot be evicted ends it.
 		if !c.movable(s.owner) {
 			window, windowBytes = nil, 0
 			continue

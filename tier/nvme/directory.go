@@ -58,6 +58,8 @@ type directory struct {
 // openDirectory validates and locks the directory. One with foreign files or an unknown format is
 // left untouched.
 func openDirectory(vol volume, path string, mustExist bool) (*directory, error) {
+	// Check before creating the directory or the lock file, so that a foreign directory is not
+	// modified.
 	d := new(directory)
 	if _, err := d.check(vol, path); err != nil {
 		return nil, err
@@ -131,6 +133,8 @@ func checkDirectory(vol volume, path string) (formatted bool, err error) {
 		return false, err
 	}
 
+	// A tier that has everything but its format file gets a specific error, because its files are
+	// not foreign.
 	formatted = hasEntry(entries, formatName)
 	if !formatted && hasEntry(entries, lockName) && hasEntry(entries, indexName) && hasEntry(entries, segmentDir) {
 		return false, fmt.Errorf("%s is missing; %s: %w",

@@ -104,7 +104,7 @@ func (t *Tier) grow(timer *ioTimer) (*segment, error) {
 			free, t.growBytes, t.cfg.headroomBytes, paging.ErrNoSpace)
 	}
 
-	// Restart the hang timer between steps, so that several slow steps do not count as one hang.
+	// Each timer.begin below restarts the hang timer, so that slow steps do not add up to a hang.
 	f, err := t.vol.Create(name+tmpSuffix, t.growBytes)
 	if err != nil {
 		return nil, err

@@ -44,6 +44,8 @@ func (t *Tier) lossCheckLoop() {
 		case <-tick.C:
 		}
 
+		// Take a snapshot, so that the directories are listed without the lock. Recovery may delete
+		// segments, so the check waits until it has finished.
 		t.mu.Lock()
 		state := t.state
 		segments := slices.Collect(maps.Values(t.segments))

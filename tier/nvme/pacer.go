@@ -85,6 +85,8 @@ func (p *pacer) beginWrite(n int64) bool {
 		return false
 	}
 
+	// Take the permit, and then wait for the rate limit without the lock. If close interrupts that
+	// wait, the permit is returned.
 	p.writes++
 	p.bytes += n
 	wait := p.chargeLocked(n)

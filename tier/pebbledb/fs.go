@@ -94,6 +94,8 @@ func (fs *guardFS) retryWrite(op func() error) error {
 			blockForever()
 		}
 
+		// During Open even a transient error is returned, so that opening on a full disk fails
+		// instead of hanging.
 		err := op()
 		if !isTransient(err) || !fs.opened.Load() {
 			if waiting {
@@ -101,6 +103,8 @@ func (fs *guardFS) retryWrite(op func() error) error {
 			}
 			return err
 		}
+
+		// Announce the stall once per operation, so that callers can stop waiting for the database.
 		if !waiting {
 			waiting = true
 			fs.addWaiting(1)

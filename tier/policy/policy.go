@@ -205,6 +205,8 @@ func (p *Policy) EvictBefore(id, other ID) {
 		return
 	}
 
+	// Link the block in just before other, and give it the same tick so that the list stays sorted
+	// by age.
 	l := o.queue(n)
 	p.blocks.unlink(l, id)
 	n.tick, n.prev, n.next = next.tick, next.prev, other
@@ -255,6 +257,8 @@ func (p *Policy) remove(id ID, evicted bool) {
 // One call invokes blocked at most 97 times and returns false if that finds nothing. The next call
 // resumes the search, and Len()/16 + 2 calls are enough to find any evictable block.
 func (p *Policy) Victim(now int64, blocked func(ID) bool) (ID, bool) {
+	// Bring the order up to date first: expired blocks lose their priority, and parked blocks that
+	// have become evictable return.
 	p.expireTTLs(now)
 	p.recheck(blocked, recheckLimit)
 	for range scanLimit {
@@ -321,6 +325,9 @@ func (p *Policy) park(id ID) {
 func (p *Policy) recheck(blocked func(ID) bool, limit int) bool {
 	var evictable [recheckLimit]ID
 	n := 0
+
+	// Blocks that are still blocked go to the back of the list, so that successive calls check
+	// different ones.
 	for range limit {
 		if p.parked.empty() {
 			break

@@ -87,6 +87,8 @@ func (o *s3fifo) remove(id ID, evicted bool) {
 // amortized constant.
 func (o *s3fifo) next() (ID, bool) {
 	for {
+		// Evict from small while it has its share of the capacity, or main is empty. A block with at
+		// least two hits is promoted instead.
 		if s := &o.queues[small]; !s.empty() && (o.weight[small] >= o.smallCap || o.queues[main].empty()) {
 			id := s.oldest
 			if o.blocks.at(id).uses <= 1 {
@@ -97,6 +99,8 @@ func (o *s3fifo) next() (ID, bool) {
 			continue
 		}
 
+		// Otherwise evict from main, where each remaining hit buys a block one more pass through the
+		// queue. The pending block is the last resort.
 		m := &o.queues[main]
 		if m.empty() {
 			return o.pending, o.pending != none

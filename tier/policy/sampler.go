@@ -79,6 +79,7 @@ func ageStart(age int) uint32 {
 
 // record processes one access by a request of the given length in blocks.
 func (s *sampler) record(access sample, blocks float64, resident int) {
+	// Recompute the densities periodically, once enough reuse has been observed to estimate them.
 	s.untilRecompute--
 	if s.untilRecompute < 0 {
 		s.untilRecompute = max(minRecomputeInterval, resident/recomputeDivisor)
@@ -110,6 +111,8 @@ func (s *sampler) record(access sample, blocks float64, resident int) {
 		}
 	}
 
+	// Open an entry for this access. Halving the statistics at intervals lets them follow a
+	// changing workload.
 	ringIndex := s.end & s.mask()
 	s.ring[ringIndex] = access
 	s.addToIndex(access.key, uint32(ringIndex))
@@ -166,6 +169,8 @@ func (s *sampler) makeRoom(now uint32, resident int) {
 		return
 	}
 
+	// The ring is at its maximum size. If it covers too short a time, sample half as many keys,
+	// which also drops the entries of the others.
 	span := max(minSpanTicks, uint32(minSpanTurnovers*resident>>tickShift))
 	if now-s.ring[s.first&s.mask()].tick < span {
 		s.shift++
@@ -175,6 +180,7 @@ func (s *sampler) makeRoom(now uint32, resident int) {
 		return
 	}
 
+	// The ring is still full, so drop its oldest entry and move any cursor that points to it.
 	if e := s.ring[s.first&s.mask()]; e.class != classClosed {
 		s.removeFromIndex(e.key)
 	}
@@ -262,6 +268,9 @@ func (s *sampler) removeFromIndex(mixed uint64) {
 	}
 
 	mask := uint32(len(s.index) - 1)
+
+	// Move each later entry of the probe run into the gap, unless that would put it before its home
+	// slot, where find would not look.
 	for at := (gap + 1) & mask; s.index[at] != 0; at = (at + 1) & mask {
 		homeSlot := s.homeSlot(s.ring[s.index[at]-1].key)
 		if (at-homeSlot)&mask >= (at-gap)&mask {

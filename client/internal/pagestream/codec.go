@@ -114,6 +114,7 @@ func (in *Receiver) decodeChunk(data mem.BufferSlice, r *mem.Reader, bytes uint6
 		}
 	}
 
+	// Position a second reader at the data, which handleChunk copies straight into the page.
 	dataReader := data.Reader()
 	defer func() { _ = dataReader.Close() }()
 

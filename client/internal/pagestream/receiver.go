@@ -121,6 +121,8 @@ func (in *Receiver) handleChunk(c *wire.Chunk, r io.Reader) error {
 		in.sum.Reset()
 	}
 
+	// The chunk must continue the current page exactly where the last one ended, and stay inside
+	// it.
 	inOrder := in.page != nil && block == in.block && part == in.part && c.Offset == in.received
 	sizeOK := c.Bytes > 0 && c.Bytes <= wire.MaxChunkBytes && c.Bytes <= uint64(len(in.page))-in.received
 	if !inOrder || !sizeOK {
@@ -133,6 +135,7 @@ func (in *Receiver) handleChunk(c *wire.Chunk, r io.Reader) error {
 		return errMalformed
 	}
 
+	// Checksum each chunk as it arrives, which avoids a second pass over the page.
 	_, _ = in.sum.Write(into) // never fails
 	in.received += c.Bytes
 	if in.received < uint64(len(in.page)) {
@@ -156,6 +159,8 @@ func (in *Receiver) finish() error {
 	if in.page != nil {
 		return fmt.Errorf("stream ended inside the page of block %d part %d: %w", in.block, in.part, paging.ErrInvalid)
 	}
+
+	// In set mode, a block counts only if all of its pages arrived intact.
 	if in.SetMode {
 		in.UsableBlocks = 0
 		for row := range in.Rows {

@@ -73,6 +73,9 @@ func NewPool(welcome *kvtierv1.Welcome) (*PoolRange, error) {
 				UnitBytes:  paging.UnitBytes,
 			},
 		}
+
+		// The sizes come from the node and determine how much address space is reserved, so bound
+		// them.
 		sizeOK := p.ExtentBytes > 0 && p.ExtentBytes%paging.UnitBytes == 0
 		countOK := p.MaxExtents >= 1 && p.MaxExtents <= maxPoolExtents
 		if !sizeOK || !countOK || p.ExtentBytes > maxPoolBytes/int64(p.MaxExtents) {
@@ -88,6 +91,8 @@ func NewPool(welcome *kvtierv1.Welcome) (*PoolRange, error) {
 				p.DeviceStagingBytes, paging.ErrIncompatible)
 		}
 
+		// Only an emulated device's memory is mapped here. Reserving the whole range up front gives
+		// each extent a fixed address.
 		if p.Device == hostDevice {
 			var err error
 			if p.memory, err = shm.Reserve(int64(p.MaxExtents)*p.ExtentBytes + p.DeviceStagingBytes); err != nil {

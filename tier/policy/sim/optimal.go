@@ -26,6 +26,9 @@ func Optimal(capacity int64, t Trace) Result {
 	}
 
 	h.Moved = func(u *use, slot int) { cached[u.key] = slot }
+
+	// Admit every block of a request with its next use, and evict only afterwards. A new block can
+	// thus be its own victim, which amounts to not caching it.
 	firstAccess := 0 // index in next of the current request's first block
 	for r := range t.Requests {
 		request := &t.Requests[r]

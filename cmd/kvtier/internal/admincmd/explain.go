@@ -39,6 +39,7 @@ requires --namespace, which determines the hash algorithm.`,
 	cmd.Flags().StringVar(&namespace, "namespace", "",
 		"namespace `id`, a unique prefix of it, or a model name (default: the one that contains the block)")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		// The argument is a token file if such a file exists, and otherwise a block hash.
 		var req admin.ExplainRequest
 		tokens, isFile, err := readTokens(args[0])
 		if err != nil {
@@ -124,6 +125,7 @@ func readTokens(path string) ([]uint32, bool, error) {
 		return nil, true, err
 	}
 
+	// Try a JSON array first, and then a plain list of numbers.
 	var tokens []uint32
 	if json.Unmarshal(b, &tokens) == nil {
 		return tokens, true, nil

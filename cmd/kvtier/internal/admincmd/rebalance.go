@@ -119,6 +119,7 @@ func proposalToPlan(p *admin.Proposal) (*placement.Plan, error) {
 		ExpectedDuration: time.Duration(p.ExpectedSeconds * float64(time.Second)),
 	}
 
+	// Collect the errors of all node IDs, so that the conversions below need no checks.
 	var errs []error
 	node := func(text string) placement.NodeID {
 		id, err := placement.ParseNodeID(text)
@@ -224,6 +225,7 @@ skipped. The plan continues if this command is interrupted; see "rebalance statu
 			}
 
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				// A plan file may refer to nodes by name, so parsing it needs the list of nodes.
 				nodes, err := a.Nodes(ctx)
 				if err != nil {
 					return err
@@ -259,6 +261,7 @@ func followPlan(ctx context.Context, out *cli.Output, stderr io.Writer, a *admin
 	tick := time.NewTicker(planPollInterval)
 	defer tick.Stop()
 
+	// The cluster runs the plan, so a failed poll or an interrupt only ends this command.
 	for {
 		p, err := a.Plan(ctx, id)
 		if err != nil {

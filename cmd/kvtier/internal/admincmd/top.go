@@ -123,6 +123,8 @@ func (s *topSampler) next(ctx context.Context, interval time.Duration) (*topOutp
 	sample := &topOutput{Problems: collectProblems(nodes), Moves: []client.SessionInfo{}, Plans: []admin.PlanStatus{}}
 	sample.Nodes, sample.Traffic = computeTraffic(s.before, nodes, time.Since(s.sampledAt))
 	s.before, s.sampledAt = nodes, time.Now()
+
+	// A standalone node has no sessions or plans to list.
 	if status.Cluster == nil {
 		return sample, nil
 	}
@@ -145,6 +147,7 @@ func (t *topOutput) addOperations(ctx context.Context, a *admin.Client) (err err
 // computeTraffic returns per-node and total rates between two samples. A node that restarted or
 // missed a sample has zero rates.
 func computeTraffic(before, now []admin.NodeStatus, elapsed time.Duration) (out []topNode, all topTraffic) {
+	// A restart resets a node's counters, so samples are matched by both node and incarnation.
 	previous := map[string]admin.NodeTraffic{}
 	for _, n := range before {
 		previous[fmt.Sprint(n.Node, n.Incarnation)] = n.Traffic
