@@ -277,6 +277,7 @@ func (b *directoryRun) start(ctx context.Context) error {
 		return err
 	}
 
+	// Each replica now knows its peers. Open them all before waiting for any to become ready.
 	for _, req := range []replicaRequest{{Op: "open"}, {Op: "ready"}} {
 		if _, err := b.callAll(ctx, broadcast(req)); err != nil {
 			return err
@@ -287,6 +288,7 @@ func (b *directoryRun) start(ctx context.Context) error {
 		return err
 	}
 
+	// Record the heap of the empty directory, which is subtracted from the memory per claim.
 	memory, err := b.callAll(ctx, broadcast(replicaRequest{Op: "memory"}))
 	for i, resp := range memory {
 		b.baseHeap[i] = resp.HeapBytes
@@ -345,6 +347,7 @@ func (b *directoryRun) changeClaims(ctx context.Context, n int64) (time.Duration
 		return 0, err
 	}
 
+	// The time runs from the first node's start until the last node has applied every claim.
 	startNanos := responses[0].StartNanos
 	for i, resp := range responses {
 		b.claimCounts[i] = resp.Count
@@ -444,6 +447,7 @@ func (b *directoryRun) measureSnapshotStalls(ctx context.Context) error {
 		return nil
 	}
 
+	// Each node takes a turn at writing snapshots, and its neighbour serves as the baseline.
 	paced := replicaRequest{Op: "pace", Count: max(DirectoryNodes, int64(b.rep.ClaimsPerSecond/10)) / DirectoryNodes}
 	for i, p := range b.nodes {
 		if _, err := p.call(&replicaRequest{Op: "start-snapshots"}); err != nil {
@@ -530,6 +534,7 @@ func (b *directoryRun) measureFailover(ctx context.Context) error {
 			return errors.New("the directory has no leader")
 		}
 
+		// Kill the leader and have a survivor add a claim, which only commits after an election.
 		leader := resp.Leader - 1
 		other := (leader + 1) % DirectoryNodes
 		killed := time.Now()
@@ -566,6 +571,7 @@ func (b *directoryRun) restart(ctx context.Context, i int) error {
 		}
 	}
 
+	// The restarted replica must end up with the same claims as the others.
 	responses, err := b.callAll(ctx,
 		broadcast(replicaRequest{Op: "await", Count: b.totalClaims(), Timeout: b.cfg.ApplyTimeout}))
 	if err != nil && ctx.Err() == nil {

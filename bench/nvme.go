@@ -282,6 +282,7 @@ func (b *nvmeBench) writeRounds(
 	var rawRates [3][]float64
 	for round := range rounds {
 		for first := 0; first < len(s.pages); {
+			// After the first round, free the chunk's old slots to make room for its rewrite.
 			if round > 0 {
 				s.free(first, min(len(s.chunk)/s.pageBytes, len(s.pages)-first))
 			}
@@ -294,6 +295,8 @@ func (b *nvmeBench) writeRounds(
 				return 0, 0, err
 			}
 
+			// Write the same bytes to the raw file at each queue depth. The fastest depth is the
+			// baseline.
 			tierRates = append(tierRates, rate)
 			for i, depth := range [...]int{nvmeWriters, rawDepth / 2, rawDepth} {
 				if rate, err = measureRate(len(src),
@@ -331,6 +334,8 @@ func (b *nvmeBench) readRounds(
 		}
 
 		tierRates = append(tierRates, rate)
+
+		// The baseline also checks the contents, so that both sides do that work.
 		rate, err = measureRate(bytes, func() error {
 			return harness.Parallel(readers, len(batch), func(w, i int) error {
 				buf := s.chunk[w*s.pageBytes:][:s.pageBytes]
@@ -413,6 +418,8 @@ func (b *nvmeBench) churn(ctx context.Context, s *tierFixture, rep *NVMeReport) 
 		b.step()
 	}
 
+	// Write amplification compares the bytes sent to the disk with the page bytes, and space
+	// amplification compares the size of the files with the stored pages.
 	after, err := baseline.WrittenBytes()
 	if err != nil {
 		return err

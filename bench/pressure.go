@@ -226,6 +226,8 @@ func (n *pressureNode) runMixedLoad(ctx context.Context, result *MixedLoad) erro
 				prompt = e.newPrompt(promptBytes)
 			}
 
+			// Each request loads its cached prefix and stores the rest, as an engine does. Only hot
+			// prompts after the warm-up count towards the hit rate.
 			tiers, _ := e.fetch(ctx, prompt)
 			e.save(ctx, prompt, len(tiers), false)
 			if isHot && request >= warmup {
@@ -266,6 +268,8 @@ func (n *pressureNode) runHitsDuringColdFetch(ctx context.Context, r *PressureRe
 		}
 	}
 
+	// Each round evicts a long prompt from RAM, and measures the hits first on an idle node and
+	// then while that prompt loads.
 	var idle, busy report.Latency
 	for round := range n.cfg.Rounds {
 		prompt := prompts[round%len(prompts)]
@@ -295,6 +299,7 @@ func (n *pressureNode) runDiskReads(ctx context.Context, r *PressureReport) erro
 		return e.fetchAll(ctx, prompts[e], client.TierNVMe).Seconds()
 	}
 
+	// Put every prompt on disk only. The bytes written so far give the write amplification.
 	for e, prompt := range prompts {
 		e.save(ctx, prompt, 0, true)
 		e.demote(ctx, prompt)

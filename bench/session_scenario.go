@@ -169,6 +169,7 @@ func (s *sessionScenario) decode(ctx context.Context, writer *sessionWriter) err
 			return errors.Join(err, lease.Release(ctx))
 		}
 
+		// The decoder regenerates each page's expected contents to compute its reference result.
 		relErr, err := s.decoders[writer.node].Decode(ctx, pool, lease, len(hashes),
 			func(row int, page []byte) { s.content.Fill(page, s.pageID(hashes[row], 0)) })
 		if err = errors.Join(err, lease.Release(ctx)); err != nil {
@@ -177,6 +178,8 @@ func (s *sessionScenario) decode(ctx context.Context, writer *sessionWriter) err
 
 		s.result.Decodes++
 		s.result.RelErr = max(s.result.RelErr, relErr)
+
+		// The condition is negated so that a NaN error also counts as wrong.
 		if !(relErr <= workload.DecodeTolerance) {
 			s.result.WrongPages++
 		}
@@ -190,6 +193,7 @@ func (s *sessionScenario) migrateDuringAppends(ctx context.Context, writer *sess
 	ctx, cancel := context.WithTimeout(ctx, migrateTimeout)
 	defer cancel()
 
+	// Migrate in the background. The writer follows the session to its new owner.
 	var moved atomic.Bool
 	done := make(chan error, 1)
 	var progress *client.MigrationProgress
@@ -223,6 +227,8 @@ func (s *sessionScenario) resumeOnTarget(ctx context.Context, writer *sessionWri
 		return err
 	}
 
+	// Fetch the whole session on the target. An engine would have to recompute any block that
+	// misses.
 	const batchBlocks = 1024
 	for first := 0; first < len(writer.hashes); first += batchBlocks {
 		hashes := writer.hashes[first:min(first+batchBlocks, len(writer.hashes))]
@@ -260,6 +266,7 @@ func (s *sessionScenario) resumeOnTarget(ctx context.Context, writer *sessionWri
 		}
 	}
 
+	// The session must also be usable on the target: append to it and decode from it.
 	if _, err := writer.appendUntil(ctx, nil); err != nil {
 		return err
 	}
@@ -305,6 +312,7 @@ func (s *sessionScenario) drain(ctx context.Context) error {
 		return err
 	}
 
+	// Fetch from the second node for as long as the drain runs.
 	loadCtx, stop := context.WithCancel(ctx)
 	defer stop()
 

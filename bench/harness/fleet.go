@@ -30,6 +30,8 @@ func StartFleet(ctx context.Context, cfg NodeConfig, dir string, size int, stand
 		}
 	}()
 
+	// The nodes start one at a time, because the others join the address that the first one
+	// reports.
 	seedAddr := ""
 	for i := range size {
 		c := cfg

@@ -152,6 +152,8 @@ func load(path string) (*library, error) {
 		return nil, fmt.Errorf("%w: %w", gpu.ErrNoDevice, err)
 	}
 
+	// Only three symbols are looked up directly. A missing cuGetProcAddress is tolerated here, so
+	// that the error below can report the version of an old driver.
 	const lookupSymbol = "cuGetProcAddress_v2" // added in 12.0
 	var cuInit, getVersion, getProcAddress uintptr
 	for _, symbol := range []struct {
@@ -183,6 +185,8 @@ func load(path string) (*library, error) {
 		return l, &Error{Call: "cuInit", Code: code}
 	}
 
+	// Request each entry point at the ABI version that this package was written for. Collect all
+	// the missing ones, so that one error lists them.
 	for i, e := range entries {
 		var status int32
 		name := cString(e.name)

@@ -49,6 +49,7 @@ func (l *library) describe(ordinal int) (d DeviceReport, device int32, err error
 		return d, 0, fmt.Errorf("gpu/cuda: device %d: %w", ordinal, err)
 	}
 
+	// Errors accumulate in err and are checked once at the end.
 	attr := func(which uintptr) int {
 		var v int32
 		err = errors.Join(err, l.call(deviceGetAttribute, uintptr(unsafe.Pointer(&v)), which, uintptr(device)))

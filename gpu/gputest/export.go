@@ -21,6 +21,7 @@ func testExportPool(e *env) {
 	want := randomBytes(newRand(5, 6), int(pool.Size()))
 	e.upload(s, pool.Addr(), want)
 
+	// The import sees the exporter's bytes, and remains valid after the descriptor is closed.
 	f, err := pool.Export()
 	e.must(err)
 	view, err := e.dev.Import(f, pool.Size(), gpu.ReadOnly)
@@ -39,6 +40,7 @@ func testExportPool(e *env) {
 		e.Error("the importer holds a copy")
 	}
 
+	// The importer can neither write to the pool nor pass it on.
 	e.wantError(s.Fill(view.Addr(), 16, 1), gpu.ErrFault, "write through a read-only import")
 	_, err = view.Export()
 	e.wantError(err, gpu.ErrUnsupported, "export of an import")
@@ -67,6 +69,7 @@ func testExportShared(e *env) {
 		e.wantError(err, gpu.ErrArgument, fmt.Sprintf("import of %d bytes", size))
 	}
 
+	// A write through either mapping is visible through both.
 	view, err := e.dev.Import(f, shared.Size(), gpu.ReadWrite)
 	e.must(err)
 	e.must(f.Close())

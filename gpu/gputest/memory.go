@@ -29,6 +29,7 @@ func testInfo(e *env) {
 func testAllocAndFree(e *env) {
 	defer e.closeDevice()
 
+	// Each kind of allocation is large enough, aligned, and separate from the others.
 	var mems []gpu.Mem
 	for i, use := range []gpu.AllocKind{gpu.Private, gpu.Pool, gpu.Shared, gpu.Private} {
 		size := int64(1000 + i)
@@ -58,6 +59,7 @@ func testAllocAndFree(e *env) {
 		e.Errorf("stats with four allocations: %+v", s)
 	}
 
+	// Freed memory rejects further use.
 	for _, m := range mems {
 		e.free(m)
 		e.wantError(m.Free(), gpu.ErrClosed, "second Free")
@@ -120,6 +122,7 @@ func testRegister(e *env) {
 		e.Error("Bytes is not what was registered")
 	}
 
+	// Registered memory cannot be exported or registered again.
 	_, err := h.Export()
 	e.wantError(err, gpu.ErrUnsupported, "export of host memory")
 	_, err = e.dev.Register(h.b)
@@ -173,6 +176,9 @@ func testCopyBatches(e *env) {
 		h := e.registerHost(2 * count * page)
 		e.must(s.Fill(pool.Addr(), int64(2*count*page), 0x5a))
 		copy(h.b, randomBytes(r, count*page))
+
+		// Scatter the pages over the even slots of the pool, and gather them into the second half of
+		// the host buffer. The odd slots keep the fill pattern.
 		var uploads, downloads []gpu.Copy
 		for i, p := range r.Perm(count) {
 			slot := pool.Addr() + gpu.Addr(2*p*page)
@@ -264,6 +270,8 @@ func testFaults(e *env) {
 	freed := e.alloc(4096, gpu.Pool)
 	e.free(freed)
 	e.upload(s, m.Addr(), bytes.Repeat([]byte{7}, 4096))
+
+	// Each batch starts with a valid copy, to check below that a rejected batch queues nothing.
 	for name, c := range map[string]gpu.Copy{
 		"zero address":        {Dst: m.Addr(), Src: 0, Bytes: 1},
 		"before the start":    {Dst: m.Addr() - 1, Src: h.Addr(), Bytes: 2},

@@ -139,6 +139,8 @@ func testFreeWithPendingWork(e *env) {
 	h := e.registerHost(4096)
 	e.must(s.Fill(slot.Addr(), 4096, 0))
 	e.sync(s)
+
+	// Queue a copy that cannot run yet. Everything that it uses must then be busy.
 	e.must(s.Await(slot.Addr(), 1)) // blocks all later work on s
 	e.must(s.Copy([]gpu.Copy{{Dst: a.Addr(), Src: h.Addr(), Bytes: 4096}}))
 	for name, m := range map[string]gpu.Mem{"slot": slot, "destination": a, "source": h.Mem} {
@@ -147,6 +149,8 @@ func testFreeWithPendingWork(e *env) {
 
 	e.wantError(s.Close(), gpu.ErrBusy, "Close of the stream")
 	e.wantError(e.dev.Close(), gpu.ErrBusy, "Close of the device")
+
+	// Once the copy has run, closing succeeds and is idempotent, and the stream rejects more work.
 	e.signalAndSync(signaller, slot.Addr(), 1)
 	e.sync(s)
 	e.closeAll(s, signaller)
@@ -178,6 +182,8 @@ func testFenceContext(e *env) {
 	e.must(s.Await(slot.Addr(), 1))
 	f, err := s.Record()
 	e.must(err)
+
+	// The fence cannot complete before the slot is signalled, so only the context ends this wait.
 	ctx, cancel := context.WithCancel(e.Context())
 	cancel()
 	e.wantError(f.Wait(ctx), context.Canceled, "Wait with a cancelled context")
@@ -257,6 +263,8 @@ func testHostTimeline(e *env) {
 	e.must(s.Signal(h.Addr()+8, 9))
 	f, err := s.Record()
 	e.must(err)
+
+	// A value below the awaited one must not end the wait, and a value above it must.
 	e.signalAndSync(signaller, h.Addr(), 4)
 	if done, err := f.Done(); done || err != nil {
 		e.Fatalf("wait for value 5 ended at 4: %v, %v", done, err)

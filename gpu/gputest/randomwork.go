@@ -29,6 +29,7 @@ func testRandomWork(e *env) {
 		w.step()
 	}
 
+	// Freeing a region verifies it, so every region is compared with the model at least once.
 	for len(w.regions) > 0 {
 		w.freeRegion(0)
 	}
@@ -68,6 +69,8 @@ func (w *randomWork) step() {
 		return
 	}
 
+	// Apply each operation to the device and to the model. The stream first waits for the region's
+	// last use, so the device must produce the same result as the sequential model.
 	i := w.rng.IntN(len(w.regions))
 	stream := w.rng.IntN(len(w.streams))
 	reg := w.regions[i]

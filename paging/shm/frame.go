@@ -120,6 +120,7 @@ func decodeFrame(b []byte) (*frame, error) {
 		)
 	}
 
+	// Each kind has an exact payload length, except for extents, whose count decodeExtents checks.
 	switch {
 	case f.kind == frameHello && len(payload) == len(f.attachment):
 		f.attachment = AttachmentID(payload)
@@ -148,6 +149,7 @@ func (f *frame) decodeExtents(payload []byte) error {
 		return fmt.Errorf("%w: fd socket frame declares %d extents in %d bytes", paging.ErrInvalid, n, len(payload))
 	}
 
+	// The descriptors travel in the control message, so FD stays -1 until the receiver sets it.
 	f.extents = make([]Extent, n)
 	for i := range f.extents {
 		e := Extent{ID: paging.ExtentID(le.Uint32(payload)), Kind: Kind(le.Uint32(payload[4:])), FD: -1}

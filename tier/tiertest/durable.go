@@ -80,6 +80,8 @@ func recoverAll(
 	keep func(tier.Page) bool,
 ) map[tier.Page]tier.Ref {
 	t.Helper()
+
+	// Until Recover has run, the tier reports Loading and rejects writes.
 	if u := d.Usage(); u.State != tier.Loading {
 		t.Errorf("before Recover: state %v, want %v", u.State, tier.Loading)
 	}
@@ -90,6 +92,8 @@ func recoverAll(
 		t.Errorf("store before Recover: got %v, want %v", err, paging.ErrUnavailable)
 	}
 
+	// Each page must be reported once and be loadable from inside the callback. Progress must never
+	// go backwards or exceed its total.
 	refs := map[tier.Page]tier.Ref{}
 	var last int64
 	err = d.Recover(t.Context(), func(rec tier.Record) (uint32, bool) {

@@ -211,6 +211,8 @@ func (s Subject) wrongIdentity(t *testing.T) {
 // full fills the tier and checks that freed space is reusable.
 func (s Subject) full(t *testing.T) {
 	h := s.open(t)
+
+	// Store 1 MiB pages until the tier is full. Its overhead may take a quarter of the budget.
 	const size = 1 << 20
 	var all []storedPage
 	for n := uint64(0); ; n++ {
@@ -261,6 +263,7 @@ func (s Subject) partialBatch(t *testing.T) {
 		t.Fatalf("store %d MiB under %d: got %v, want %v", n, Budget>>20, err, paging.ErrNoSpace)
 	}
 
+	// The pages that did fit must be readable, and the usage must count only those.
 	stored := int64(0)
 	for i, r := range refs {
 		if r != 0 {
@@ -315,6 +318,7 @@ func (s Subject) randomMix(t *testing.T) {
 		h.checkUsage(int64(len(live)), bytes)
 	}
 
+	// Every page that the model still has must be intact, and freeing them must empty the tier.
 	for _, stored := range live {
 		h.mustLoad(stored.number, stored.page, stored.ref)
 		h.tier.Free(stored.ref)
@@ -363,6 +367,7 @@ func (w *worker) step(t *testing.T) {
 		w.next++
 	}
 
+	// The workers share the budget, so a batch may be stored only in part.
 	if err := w.h.tier.Store(t.Context(), pages, src, owners, refs); err != nil && !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("store: %v", err)
 	}
@@ -373,6 +378,7 @@ func (w *worker) step(t *testing.T) {
 		}
 	}
 
+	// Keep at most 20 pages, so that slots are freed and reused while other workers are loading.
 	for len(w.live) > 20 {
 		i := w.rng.IntN(len(w.live))
 		stored := w.live[i]
@@ -539,6 +545,7 @@ func (s Subject) reclaim(t *testing.T) {
 			delete(refs, o)
 		}
 
+		// With the selected owners freed, the large page should fit.
 		r, err := h.store(big, b, 1)
 		if err == nil {
 			h.mustLoad(1<<40, big, r)

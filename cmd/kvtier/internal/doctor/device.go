@@ -30,6 +30,7 @@ func (h *Host) FindDevices(c config.Config) (devices attach.Devices, _ error) {
 		return nil, err
 	}
 
+	// Load the CUDA driver only if some device may need it.
 	var report cuda.Report
 	var probeErr error
 	if slices.ContainsFunc(names, func(d config.Device) bool { return d.Kind != config.DeviceHost }) {
@@ -47,6 +48,8 @@ func (h *Host) FindDevices(c config.Config) (devices attach.Devices, _ error) {
 		}
 	}
 
+	// A missing device is an error only if CUDA was requested explicitly. With "auto", OpenDevice
+	// falls back to emulation.
 	for _, name := range names {
 		d := &attach.Device{Device: name, NUMANode: tier.AnyNUMANode}
 		switch {

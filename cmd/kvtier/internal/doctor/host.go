@@ -178,6 +178,7 @@ func measureDisk(ctx context.Context, dir string) (write, read float64, err erro
 		buf[i] = byte(i*7 + i>>8)
 	}
 
+	// Each pass includes the final sync in its time. The read pass reads what the write pass wrote.
 	measurePass := func(op func(b []byte, at int64) (int, error)) (float64, error) {
 		start, done := time.Now(), int64(0)
 		for ; done < probeBytes && ctx.Err() == nil; done += probeChunkBytes {
