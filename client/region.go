@@ -119,7 +119,10 @@ type FetchIntoRequest struct {
 	Timeout    time.Duration
 	ForceLoad  bool   // load even if recomputing at Config.PrefillRate would be faster
 	Wait       *Fence // optional; the copy starts once it is reached
-	Signal     *Fence // optional; raised when the node has stopped writing, even on failure
+
+	// Signal, if set, is raised when the node has stopped writing, even on failure. It is not raised
+	// for invalid arguments that the client rejects without calling the node.
+	Signal *Fence
 
 	// Session selects len(Blocks) blocks of a session, starting at From, instead of Namespace,
 	// Hashes and FirstBlock.

@@ -42,7 +42,8 @@ type CommitOptions struct {
 	// Wait delays the commit until the device has written the pages. If it times out, Commit
 	// returns ErrExpired and the rows stay open.
 	Wait *Fence
-	// Signal is raised when the node has stopped reading the pages, even on failure.
+	// Signal is raised when the node has stopped reading the pages, even on failure. It is not
+	// raised if the client rejects the commit without calling the node.
 	Signal *Fence
 	// AbortFence cancels the commit. Once it is reached the pages may be overwritten, and rows that the
 	// node had not finished reading are OutcomeNotReached. Without it, the pages must not change

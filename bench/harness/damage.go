@@ -8,8 +8,8 @@ import (
 	"path/filepath"
 )
 
-// minSegmentBytes distinguishes segment files from the smaller manifest files, which are left
-// intact.
+// minSegmentBytes distinguishes segment files from the index files, which are left intact. That
+// works as long as the data set is small enough for each index file to stay below this size.
 const minSegmentBytes = 1 << 20
 
 // FlipBits flips count random bits in the segment files under dir. It returns the number flipped,
