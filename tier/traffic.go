@@ -233,7 +233,7 @@ func (h *Hierarchy) countDeliveryLocked(
 	}
 	blocks[paging.TierNone] = 0
 
-	// Fetches with must_load carry no prefill rate, so the namespace remembers the last reported one.
+	// Fetches with ForceLoad carry no prefill rate, so the namespace remembers the last reported one.
 	if req.PrefillRate > 0 {
 		n.prefillRate = req.PrefillRate
 	}

@@ -80,7 +80,7 @@ def check(llm, mode):
     while kvtier.ItemOutcome.DEFERRED in client.drop(namespace, hashes) and time.monotonic() < deadline:
         time.sleep(0.01)  # the worker's lease ends in the background
     assert llm.reset_prefix_cache()
-    client.write(namespace, hashes, lambda block, part, page: page.fill(0), require=True)
+    client.write(namespace, hashes, lambda block, part, page: page.fill(0), raise_on_failure=True)
     wrong, _ = generate()
 
     loaded = counts["hit_tokens"] == 2 * BLOCK and (counts["copied_bytes"] == 0) == (mode == "in_place")

@@ -228,7 +228,9 @@ class Kvtier(Store):
             first = (pages.ctypes.data - self.source.ctypes.data) // self.page_bytes
             self._host_rows[self.page_bytes].store(self._namespace, keys, range(first, first + len(keys)))
         else:
-            self._writer.write(self._namespace, keys, lambda i, _, page: np.copyto(page, pages[i]), require=True)
+            self._writer.write(
+                self._namespace, keys, lambda i, _, page: np.copyto(page, pages[i]), raise_on_failure=True
+            )
 
     def get(self, keys: list[Any], pages: Pages) -> None:
         with self._reader.fetch(self._namespace, keys, timeout=20) as lease:

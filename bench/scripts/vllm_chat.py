@@ -62,7 +62,11 @@ class Workload:
         return -(-tokens // BLOCK_TOKENS)
 
     def cache_blocks(self, mode: str) -> int:
-        """Return the size of vLLM's cache: enough for the running requests and half a chat more."""
+        """Return the size of vLLM's cache in blocks.
+
+        In "unlimited" mode, all chats fit. Otherwise the cache holds one chat per concurrent request,
+        plus headroom of half a chat's blocks.
+        """
         chats = self.chats + 1 if mode == "unlimited" else self.concurrency + 0.5
         return int(chats * self.chat_blocks)
 

@@ -36,8 +36,8 @@ def test_attention_reads_pages_in_place(nodes: Nodes) -> None:
     with local_client(node, device_pool=True) as client:
         ns = client.register(LAYOUT)
         hashes = chain(1, 10)
-        client.write(ns, hashes, lambda block, part, page: blocks[block], require=True)
-        lease = client.fetch(ns, hashes, wanted=kvtier.Tier.HBM, timeout=10)
+        client.write(ns, hashes, lambda block, part, page: blocks[block], raise_on_failure=True)
+        lease = client.fetch(ns, hashes, target_tier=kvtier.Tier.HBM, timeout=10)
         assert torch.equal(lease.tensor(7, dtype=torch.float32, shape=blocks.shape[1:]), blocks[7])
 
         # View the pool as a paged KV cache with a block stride of 4096 bytes (1024 floats), which

@@ -27,7 +27,7 @@ def test_tensors_round_trip_without_warning(client: kvtier.Client, dtype: torch.
     ns = client.register(LAYOUT)
     hashes = chain(800 + 2 * client.streamed + (dtype is torch.float16), 3)
     blocks = torch.randn(3, *SHAPE, requires_grad=True).to(dtype)
-    client.write(ns, hashes, lambda block, part, page: blocks[block], require=True)
+    client.write(ns, hashes, lambda block, part, page: blocks[block], raise_on_failure=True)
     before = torch.is_warn_always_enabled()
     torch.set_warn_always(True)
 
@@ -58,6 +58,6 @@ def test_unsuitable_tensors_are_rejected(client: kvtier.Client) -> None:
             client.write(ns, hashes, lambda block, part, page, wrong=wrong: wrong)
 
     assert client.lookup(ns, hashes).usable_blocks == 0
-    client.write(ns, hashes, lambda *_: block.transpose(0, 1).contiguous(), require=True)
+    client.write(ns, hashes, lambda *_: block.transpose(0, 1).contiguous(), raise_on_failure=True)
     with client.fetch(ns, hashes) as lease:
         assert torch.equal(lease.tensor(0, dtype=torch.float16, shape=(8, 4, 64)), block.transpose(0, 1))

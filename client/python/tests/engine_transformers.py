@@ -203,7 +203,7 @@ def test_pages_outside_window_may_be_missing(client: kvtier.Client) -> None:
 
     # Store all pages of the full-attention layers, but only the last three window pages.
     client.write(ns, hashes, fill, parts=0b01)
-    client.write(ns, hashes[7:], fill, first=7, parts=0b10)
+    client.write(ns, hashes[7:], fill, first_block=7, parts=0b10)
     assert_same_output(model, prefixes, ids, hit_tokens=160)
     # The zeros before the window must not be saved to an empty node, simulated by another salt.
     hit = prefixes.restore(ids)

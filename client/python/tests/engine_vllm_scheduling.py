@@ -197,7 +197,7 @@ def test_wrong_page_is_noticed(start: Start, node: Node, mode: str) -> None:
     engine.run(prompt(100))
     client, ns, hashes = stored_chain(engine)
     client.drop(ns, hashes[1:2])
-    client.write(ns, hashes[1:2], lambda block, part, page: page.fill(1), first=1, require=True)
+    client.write(ns, hashes[1:2], lambda block, part, page: page.fill(1), first_block=1, raise_on_failure=True)
     with pytest.raises(WrongPageError, match="position 1"):
         engine.run(prompt(100))
 

@@ -50,7 +50,7 @@ def check_read_in_place(client: kvtier.Client, ns: kvtier.Namespace, hashes: lis
     """Pages are readable through the block table and as tensors, but not as numpy arrays."""
     pool = client.pool()
     assert (pool.device, pool.name, pool.uuid[0], pool.ordinal) == ("cuda", "Stub GPU 0", 0x40, 0)
-    with client.fetch(ns, hashes, wanted=Tier.HBM, timeout=10) as lease:
+    with client.fetch(ns, hashes, target_tier=Tier.HBM, timeout=10) as lease:
         assert lease.usable_blocks == len(hashes)
         for part, size in enumerate((16 << 10, 4096)):
             for row, unit in enumerate(lease.block_table(part).tolist()):
@@ -71,7 +71,7 @@ def check_kernel_outlives_last_tensor(client: kvtier.Client, ns: kvtier.Namespac
         address = ctypes.c_uint64(gate.ctypes.data)
         assert DRIVER.cuMemHostRegister_v2(address, ctypes.c_size_t(gate.nbytes), 0) == 0
         assert DRIVER.cuStreamCreate(ctypes.byref(stream), 1) == 0
-        lease = client.fetch(ns, hashes, wanted=Tier.HBM, timeout=10)
+        lease = client.fetch(ns, hashes, target_tier=Tier.HBM, timeout=10)
         page = lease.tensor(0)
 
         # Queue device work that does not finish until gate[0] is set.
@@ -89,7 +89,7 @@ def check_kernel_outlives_last_tensor(client: kvtier.Client, ns: kvtier.Namespac
 
 def check_releases_wait_for_capture(client: kvtier.Client, ns: kvtier.Namespace, hashes: list[bytes]) -> None:
     """Nothing synchronizes the device during a capture, and leases are released afterwards."""
-    own_lease, dropped, thread_lease = (client.fetch(ns, hashes, wanted=Tier.HBM, timeout=10) for _ in range(3))
+    own_lease, dropped, thread_lease = (client.fetch(ns, hashes, target_tier=Tier.HBM, timeout=10) for _ in range(3))
     before = stub_counter("cuCtxSynchronize")
     release = threading.Thread(target=thread_lease.release)
     with client.capturing():
@@ -108,7 +108,7 @@ def check_releases_wait_for_capture(client: kvtier.Client, ns: kvtier.Namespace,
 
 def check_undeclared_capture(client: kvtier.Client, ns: kvtier.Namespace, hashes: list[bytes]) -> None:
     """A capture outside `Client.capturing` fails synchronization, and pages stay leased until one succeeds."""
-    lease = client.fetch(ns, hashes, wanted=Tier.HBM, timeout=10)
+    lease = client.fetch(ns, hashes, target_tier=Tier.HBM, timeout=10)
     for use in (lease.check, lease.release):
         DRIVER.stub_fail(b"cuCtxSynchronize", ctypes.c_long(1), CAPTURE_UNSUPPORTED)
         with pytest.raises(kvtier.InvalidError, match=r"error 900.*client\.capturing"):
@@ -124,11 +124,11 @@ def check_undeclared_capture(client: kvtier.Client, ns: kvtier.Namespace, hashes
     with pytest.MonkeyPatch.context() as patch:  # the capture outlasts all retries
         patch.setattr(device_pool, "_SYNC_RETRY_DELAYS", (0,))
         DRIVER.stub_fail(b"cuCtxSynchronize", ctypes.c_long(1), CAPTURE_UNSUPPORTED)
-        client.fetch(ns, hashes, wanted=Tier.HBM, timeout=10)
+        client.fetch(ns, hashes, target_tier=Tier.HBM, timeout=10)
         eventually("the only sync attempt", lambda: stub_counter("cuCtxSynchronize") == before + 3)
         time.sleep(0.1)
         assert len(client._reconnector.conn.leases) == 1, "the device may still be reading"
-        client.fetch(ns, hashes, wanted=Tier.HBM, timeout=10)
+        client.fetch(ns, hashes, target_tier=Tier.HBM, timeout=10)
         eventually("both leases end", lambda: not client._reconnector.conn.leases)
 
 
@@ -140,7 +140,7 @@ def check_mapping_during_capture(socket: str, token: str, hashes: list[bytes]) -
     with device_pool.CAPTURES.capturing():
         DRIVER.stub_set(b"capture", ctypes.c_long(1))
         client = kvtier.Client(socket, token=token, device_pool=True, stall_timeout=20, call_timeout=20)
-        lease = client.fetch(client.register(LAYOUT), hashes, wanted=Tier.HBM, timeout=10)
+        lease = client.fetch(client.register(LAYOUT), hashes, target_tier=Tier.HBM, timeout=10)
         DRIVER.stub_set(b"capture", ctypes.c_long(0))
 
     assert stub_counter("cuMemMap") > before
@@ -157,7 +157,7 @@ def check_mapping_failure(client: kvtier.Client, ns: kvtier.Namespace, hashes: l
         kvtier.Client(client.socket, device_pool=True)
     DRIVER.stub_fail(b"cuMemSetAccess", ctypes.c_long(2), OUT_OF_MEMORY)
     with pytest.raises(kvtier.UnavailableError):
-        client.fetch(ns, hashes, wanted=Tier.HBM, timeout=10)
+        client.fetch(ns, hashes, target_tier=Tier.HBM, timeout=10)
     client.wait_ready(20)
 
 

@@ -32,7 +32,7 @@ def main(socket: str, ranks: int) -> None:
         with kvtier.Client(socket, stall_timeout=60, dial_timeout=60, ranks=[rank], device_pool=True) as worker:
             worker.wait_ready(60)
             ns = worker.register(layout)
-            with worker.fetch(ns, hashes, parts=1 << rank, wanted=kvtier.Tier.HBM) as lease:
+            with worker.fetch(ns, hashes, parts=1 << rank, target_tier=kvtier.Tier.HBM) as lease:
                 assert lease.rows == 1
             print(worker.pool().name)
 

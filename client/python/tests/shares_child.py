@@ -24,7 +24,7 @@ def write_and_verify(client: kvtier.Client, ns: kvtier.Namespace) -> None:
     """Write new blocks and verify them in the device pool."""
     hashes = chain(next(CHAINS), 4)
     write(client, ns, hashes)
-    with client.fetch(ns, hashes, wanted=kvtier.Tier.HBM, timeout=20) as lease:
+    with client.fetch(ns, hashes, target_tier=kvtier.Tier.HBM, timeout=20) as lease:
         pool = client._reconnector.conn.extents.pool
         for row, unit in enumerate(lease.block_table().tolist() if lease.rows else []):
             assert pool.read(4096 * unit, PAGE_BYTES) == page_content(hashes[row], 0, PAGE_BYTES).tobytes()

@@ -161,7 +161,7 @@ def test_node_full(nodes: Nodes) -> None:
             """Fill the node with leased pages, which cannot be evicted."""
             for number in range(700, 800):
                 hashes = chain(number, 64)
-                local.write(ns, hashes, lambda block, part, page: page.fill(1), require=True)
+                local.write(ns, hashes, lambda block, part, page: page.fill(1), raise_on_failure=True)
                 leases.append(local.fetch(ns, hashes))
 
         with pytest.raises(kvtier.NoSpaceError, match=r"NO_SPACE.*--ram"):

@@ -390,7 +390,7 @@ def test_namespaces_are_registered_again(shared_node: Node, monkeypatch: pytest.
 
 
 def test_streamed_fetch_is_limited_by_budget(shared_node: Node) -> None:
-    with remote_client(shared_node, private_bytes=100 << 10) as client:
+    with remote_client(shared_node, read_buffer_bytes=100 << 10) as client:
         ns = client.register(LAYOUT)
         hashes = chain(80, 10)
         write(client, ns, hashes)

@@ -275,7 +275,7 @@ def test_async_waits_take_no_thread(shared_node: Node) -> None:
             assert not ticket.changed.listeners
             await client.renew()
             with pytest.raises(kvtier.InvalidError, match="this node has none"):
-                await client.fetch(ns, chain(410, 1), wanted=kvtier.Tier.HBM)
+                await client.fetch(ns, chain(410, 1), target_tier=kvtier.Tier.HBM)
 
         with pytest.raises(kvtier.ClosedError):
             await client.lookup(ns, chain(410, 1))

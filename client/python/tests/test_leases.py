@@ -17,12 +17,12 @@ from kvtier.lease import LeaseState
 def test_overdue_lease_is_renewed_and_then_revoked(nodes: Nodes) -> None:
     node = nodes()
     hashes = chain(1, 4)
-    with local_client(node) as client, local_client(node, max_hold=0.1) as short_hold:
+    with local_client(node) as client, local_client(node, max_lease_duration=0.1) as short_hold:
         for each in (client, short_hold):
             ns = each.register(LAYOUT)
         write(client, ns, hashes)
 
-        # short_hold stops renewing after max_hold, so the node revokes its lease.
+        # short_hold stops renewing after max_lease_duration, so the node revokes its lease.
         start = time.monotonic()
         ttl = 4.0
         held = client.fetch(ns, hashes, ttl=ttl)

@@ -20,11 +20,11 @@ def test_long_prompt_of_wide_layout(shared_node: Node) -> None:
     parts = tuple(kvtier.Part(str(i), 16, last_blocks=0 if i == 71 else window) for i in range(72))
     layout = dataclasses.replace(LAYOUT, parts=parts)
     hashes = chain(1, blocks)
-    with local_client(shared_node) as local, remote_client(shared_node, private_bytes=32 * blocks) as remote:
+    with local_client(shared_node) as local, remote_client(shared_node, read_buffer_bytes=32 * blocks) as remote:
         ns = local.register(layout)
         remote.register(layout)
-        write(local, ns, hashes[:-window], parts=1 << 71, require=True)
-        write(remote, ns, hashes[-window:], first=blocks - window, require=True)
+        write(local, ns, hashes[:-window], parts=1 << 71, raise_on_failure=True)
+        write(remote, ns, hashes[-window:], first_block=blocks - window, raise_on_failure=True)
 
         for client in (local, remote):
             assert client.lookup(ns, hashes).usable_blocks == blocks
@@ -39,7 +39,7 @@ def test_hashes_beyond_the_default_grpc_message_size(shared_node: Node) -> None:
     hashes = chain(2, 140_000)
     with local_client(shared_node) as client:
         ns = client.register(LAYOUT)
-        write(client, ns, hashes[:3], require=True)
+        write(client, ns, hashes[:3], raise_on_failure=True)
         assert client.fetch(ns, hashes).usable_blocks == 3
         assert client.drop(ns, hashes).count(kvtier.ItemOutcome.MISSING) == len(hashes) - 3
 

@@ -48,7 +48,7 @@ def client(node: Node) -> Iterator[kvtier.Client]:
 
 
 def fetch_to_hbm(client: kvtier.Client, ns: kvtier.Namespace, hashes: list[bytes], **overrides: object) -> kvtier.Lease:
-    return client.fetch(ns, hashes, wanted=Tier.HBM, timeout=10, **overrides)  # type: ignore[arg-type]
+    return client.fetch(ns, hashes, target_tier=Tier.HBM, timeout=10, **overrides)  # type: ignore[arg-type]
 
 
 def test_pages_are_read_in_place(client: kvtier.Client) -> None:
@@ -211,7 +211,7 @@ def test_invalid_pool_requests(node: Node, client: kvtier.Client, shared_node: N
     ns = client.register(LAYOUT)
     hashes = chain(6, 2)
     write(client, ns, hashes)
-    with client.fetch(ns, hashes) as lease, pytest.raises(kvtier.InvalidError, match="with wanted="):
+    with client.fetch(ns, hashes) as lease, pytest.raises(kvtier.InvalidError, match="with target_tier="):
         lease.block_table()
 
     with pytest.raises(kvtier.InvalidError, match="writes pages in RAM"):

@@ -51,7 +51,7 @@ def test_migration_during_appends(nodes: Nodes) -> None:
             assert events[-1].owner_address == second.address
 
             # The old owner now rejects appends, and the handle keeps the unacknowledged blocks.
-            write(source, ns, hashes[30:35], first=30)
+            write(source, ns, hashes[30:35], first_block=30)
             session.append(30, hashes[30:35])
 
             with pytest.raises(kvtier.MovedError):

@@ -38,7 +38,7 @@ class Engine:
         return session_request
 
     def save(self, session_request: SessionRequest, hashes: list[bytes], first: int = 0) -> None:
-        write(self.client, self.ns, hashes, first=first)
+        write(self.client, self.ns, hashes, first_block=first)
         session_request.saved(first, hashes)
 
     def blocks(self, session: str) -> int:

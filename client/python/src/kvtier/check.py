@@ -179,9 +179,9 @@ def _check_device_pool(attach: Callable[[], Client]) -> None:
         block_hash = os.urandom(32)
         page = os.urandom(4096)
         ns = client.register(_LAYOUT)
-        client.write(ns, [block_hash], lambda block, part, into: np.frombuffer(page, np.uint8), require=True)
+        client.write(ns, [block_hash], lambda block, part, into: np.frombuffer(page, np.uint8), raise_on_failure=True)
         try:
-            with client.fetch(ns, [block_hash], wanted=Tier.HBM, timeout=client.timeouts.call) as lease:
+            with client.fetch(ns, [block_hash], target_tier=Tier.HBM, timeout=client.timeouts.call) as lease:
                 if not lease.rows:
                     raise KvtierError(f"cannot promote the test page to HBM: {lease.misses}")
                 if conn.extents.pool.read(4096 * int(lease.block_table()[0]), len(page)) != page:

@@ -70,7 +70,7 @@ _DEFAULT_RESERVE_TIMEOUT = 1.0  # matches the node's default
 
 _REMOTE_POOL_ERROR = (
     "the device pool is only available to local clients: create the client with socket=, or "
-    "omit device_pool and wanted=Tier.HBM and copy the streamed pages to your device"
+    "omit device_pool and target_tier=Tier.HBM and copy the streamed pages to your device"
 )
 
 _open_clients: weakref.WeakSet[Client] = weakref.WeakSet()
@@ -102,11 +102,11 @@ class Client:
         group_secret: bytes = b"",
         ranks: Sequence[int] = (),
         staging_bytes: int = 0,
-        private_bytes: int = 1 << 30,
+        read_buffer_bytes: int = 1 << 30,
         call_timeout: float = 5.0,
         stall_timeout: float = 0.048,
         dial_timeout: float = 2.0,
-        max_hold: float = 600.0,
+        max_lease_duration: float = 600.0,
         fences: bool = False,
         device_pool: bool = False,
         device: str = "",
@@ -128,13 +128,15 @@ class Client:
             ranks: Ranks served by this process. They select the default parts.
             staging_bytes: Memory for uncommitted pages. 0 means the node's default, or 64 MiB for a
                 remote client.
-            private_bytes: Limit on the memory held by a remote client's leases.
-            call_timeout: Default RPC timeout, added to any time that a call grants the node.
-            stall_timeout: Silence, beyond network latency, after which the node counts as hung.
+            read_buffer_bytes: Limit on the memory held by a remote client's leases.
+            call_timeout: Default RPC timeout. A call that lets the node wait, such as
+                `fetch(timeout=...)`, times out after the sum of both timeouts.
+            stall_timeout: The client treats the node as hung if it sends nothing for this long plus
+                the network latency.
             dial_timeout: Timeout of one connection attempt.
-            max_hold: How long a lease is renewed automatically.
+            max_lease_duration: How long the client keeps renewing a lease automatically.
             fences: Request fence counters, which `HostRows` needs.
-            device_pool: Map the node's HBM pool, if any, for `fetch(wanted=Tier.HBM)`.
+            device_pool: Map the node's HBM pool, if any, for `fetch(target_tier=Tier.HBM)`.
             device: The GPU that this process runs on: its UUID, or the node's name for it, such as
                 "cuda:3". By default, the node's devices are assigned to the ranks in order.
             cluster_tls: Credentials for other nodes of the cluster. Defaults to tls.
@@ -154,7 +156,8 @@ class Client:
         self._cluster_tls = cluster_tls or tls
         if bool(group) != bool(group_secret) or (group_secret and not 16 <= len(group_secret) <= 64):
             raise InvalidError("a group needs a name and a secret of 16 to 64 bytes")
-        if min(call_timeout, stall_timeout, dial_timeout, max_hold) <= 0 or min(staging_bytes, private_bytes) < 0:
+        shortest_timeout = min(call_timeout, stall_timeout, dial_timeout, max_lease_duration)
+        if shortest_timeout <= 0 or min(staging_bytes, read_buffer_bytes) < 0:
             raise InvalidError("timeouts must be positive and sizes must not be negative")
         if device_pool and address:
             raise InvalidError(_REMOTE_POOL_ERROR)
@@ -164,9 +167,9 @@ class Client:
             raise InvalidError(f"prefill_rate is {prefill_rate}, want at least 1 token per second, or 0 if unknown")
 
         self._prefill_rate = prefill_rate
-        self.timeouts = Timeouts(call_timeout, stall_timeout, dial_timeout, max_hold)
+        self.timeouts = Timeouts(call_timeout, stall_timeout, dial_timeout, max_lease_duration)
         self.ranks = tuple(ranks)
-        self.read_budget = _stream.Budget(private_bytes)
+        self.read_budget = _stream.Budget(read_buffer_bytes)
         self.write_budget = _stream.Budget(staging_bytes or 64 << 20)
         hello = pb.Hello(
             protocol_version=PROTOCOL_VERSION,
@@ -188,7 +191,7 @@ class Client:
         _open_clients.add(self)
 
     def beside(self, address: str) -> Client:
-        """Connect to another node of the cluster with the same token and timeouts.
+        """Connect to another node of the cluster with the same settings: credentials and timeouts.
 
         Args:
             address: The node's host:port.
@@ -248,7 +251,7 @@ class Client:
 
     @property
     def socket(self) -> str:
-        """Path of the node's socket; empty if streamed."""
+        """Path of the node's socket; empty for a remote client."""
         return self._target.socket
 
     @property
@@ -385,8 +388,8 @@ class Client:
             parts: Required parts, or 0 for all.
             call_timeout: Overrides the client's RPC timeout.
             mode: How the caller will fetch, which decides what the node counts as a miss.
-            counted: Count the misses in the node's hit rate. Pass False if the call serves no
-                prompt, or repeats the call of another rank.
+            counted: Count the misses in the node's hit rate. Pass False if the lookup is not for an
+                inference request, or if another rank makes the same lookup.
 
         Returns:
             The usable prefix length and the tier of each block.
@@ -417,15 +420,15 @@ class Client:
         ns: Namespace,
         hashes: Sequence[bytes],
         *,
-        first: int = 0,
+        first_block: int = 0,
         prefix: Lease | None = None,
         parts: int = 0,
         mode: Mode = Mode.PREFIX,
-        wanted: Tier = Tier.NONE,
+        target_tier: Tier = Tier.NONE,
         timeout: float = 0.0,
         ttl: float = 0.0,
         for_group: bool = False,
-        must_load: bool = False,
+        force_load: bool = False,
         counted: bool = True,
         call_timeout: float | None = None,
     ) -> Lease:
@@ -434,18 +437,18 @@ class Client:
         Args:
             ns: A registered namespace.
             hashes: Block hashes.
-            first: Chain position of hashes[0].
-            prefix: A held lease on the blocks before first.
+            first_block: Chain position of hashes[0].
+            prefix: A held lease on the blocks before first_block.
             parts: Required parts, or 0 for all.
             mode: Fetch the longest usable prefix, or each block independently.
-            wanted: RAM (the default), or HBM for a client created with device_pool.
+            target_tier: RAM (the default), or HBM for a client created with device_pool.
             timeout: Time allowed for loading from disk or peers; 0 returns only resident pages. On
                 a remote client it also covers the transfer, and 0 means as long as data keeps
                 arriving.
             ttl: Lease duration between renewals, or 0 for the node's default.
             for_group: Let the group's other members `adopt` the result.
-            must_load: Load even the blocks that prefill_rate would compute sooner. Otherwise they
-                miss with `Reason.TOO_SLOW`.
+            force_load: Load blocks even if the engine could recompute them faster, judging by the
+                client's prefill_rate. By default, such blocks miss with `Reason.TOO_SLOW`.
             counted: Count the blocks in the node's hit rate. Pass False if the call repeats another
                 one for the same prompt.
             call_timeout: Limit on the whole call.
@@ -460,12 +463,12 @@ class Client:
         conn = self._connection()
         if not hashes:  # a prompt that is shorter than one block
             return Lease(parts=parts)
-        rate = 0.0 if must_load else self._prefill_rate
+        rate = 0.0 if force_load else self._prefill_rate
         if conn.streamed:
-            if wanted is Tier.HBM:
+            if target_tier is Tier.HBM:
                 raise InvalidError(_REMOTE_POOL_ERROR)
             return _stream.fetch(
-                self.read_budget, conn, ns, hashes, first, parts, mode, timeout, call_timeout, rate, counted
+                self.read_budget, conn, ns, hashes, first_block, parts, mode, timeout, call_timeout, rate, counted
             )
 
         rpc_timeout, timeout = self._split_timeout(timeout, call_timeout, 0)
@@ -475,13 +478,13 @@ class Client:
             prefix_lease=prefix.id if prefix is not None else 0,
             parts=encode_parts(parts),
             mode=enum_value(mode),
-            wanted_tier=enum_value(wanted),
+            wanted_tier=enum_value(target_tier),
             timeout=to_duration(timeout),
             lease_ttl=to_duration(ttl),
             for_group=for_group,
             uncounted=not counted,
             prefill_tokens_per_second=rate,
-            first_block=first,
+            first_block=first_block,
         )
         deadline = time.monotonic() + rpc_timeout
         response = conn.call(pb.AttachRequest(fetch=request), rpc_timeout)
@@ -616,7 +619,7 @@ class Client:
         ns: Namespace,
         hashes: Sequence[bytes],
         *,
-        first: int = 0,
+        first_block: int = 0,
         parts: int = 0,
         ttl: float = 0.0,
         timeout: float = 0.0,
@@ -629,10 +632,10 @@ class Client:
         Args:
             ns: A registered namespace.
             hashes: Hashes of the blocks to write.
-            first: Chain position of hashes[0].
+            first_block: Chain position of hashes[0].
             parts: Parts to write, or 0 for those of this client's ranks.
-            ttl: Time allowed until the commit; 0 means 60.
-            timeout: Time that the node may spend freeing space; 0 means 1.
+            ttl: Time allowed until the commit, or 0 for the default of 60 seconds.
+            timeout: Time that the node may spend freeing space, or 0 for the default of 1 second.
             durable: The commit will be durable. A stored block is then reported as EXISTS only if
                 it reaches the disk within timeout, and as NOT_DURABLE otherwise.
             tier: Must be RAM. Only the Go client writes to device memory.
@@ -648,7 +651,7 @@ class Client:
         if tier not in (Tier.NONE, Tier.RAM):
             raise InvalidError(
                 f"reserve: tier is {tier.name}, but this client writes pages in RAM only: write to RAM "
-                "and fetch with wanted=Tier.HBM, or use the Go client (ReserveRequest.Tier)"
+                "and fetch with target_tier=Tier.HBM, or use the Go client (ReserveRequest.Tier)"
             )
 
         conn = self._connection()
@@ -659,7 +662,7 @@ class Client:
                 conn,
                 ns,
                 hashes,
-                first,
+                first_block,
                 parts,
                 durable,
                 lambda: self.lookup(ns, hashes, parts, call_timeout, mode=Mode.SET, counted=False),
@@ -670,7 +673,7 @@ class Client:
             attachment=conn.attachment,
             namespace_id=ns.id,
             block_hashes=pack_hashes(hashes),
-            first_block=first,
+            first_block=first_block,
             parts=encode_parts(parts),
             ttl=to_duration(ttl),
             timeout=to_duration(timeout),
@@ -697,12 +700,12 @@ class Client:
         hashes: Sequence[bytes],
         fill: Callable[[int, int, ByteArray], Any],
         *,
-        first: int = 0,
+        first_block: int = 0,
         parts: int = 0,
         durable: bool = False,
         retention: Retention | None = None,
         timeout: float | None = None,
-        require: bool = False,
+        raise_on_failure: bool = False,
     ) -> list[WriteOutcome]:
         """Reserve, fill and commit blocks, in batches that fit the staging area.
 
@@ -711,20 +714,22 @@ class Client:
             hashes: Hashes of the blocks to write.
             fill: Called as fill(index in hashes, part, page) for each page that the node lacks. It
                 must fill the whole page, or return an array or tensor of the same size.
-            first: Chain position of hashes[0].
+            first_block: Chain position of hashes[0].
             parts: Parts to write, or 0 for those of this client's ranks.
             durable: Wait until the blocks are on disk.
             retention: Eviction hint for the blocks.
             timeout: Limit on the whole write.
-            require: Raise if any block is not stored.
+            raise_on_failure: Raise an error if any block is not stored.
 
         Returns:
             One outcome per block. Blocks after a NO_SPACE or OVER_QUOTA are NOT_REACHED.
 
         Raises:
-            NoSpaceError: A block exceeds the staging area, open reservations held all of it for 5
-                seconds and no timeout was given, or require is set and the node is full.
-            OverQuotaError: require is set and the tenant's quota is exhausted.
+            NoSpaceError: In any of these cases:
+                - One block is larger than the staging area.
+                - No timeout was given, and other reservations held all staging space for 5 seconds.
+                - The node is full and raise_on_failure is set.
+            OverQuotaError: The tenant's quota is exhausted and raise_on_failure is set.
         """
         return Writer(
             self.reserve,
@@ -732,12 +737,12 @@ class Client:
             ns,
             hashes,
             fill,
-            first=first,
+            first_block=first_block,
             parts=parts,
             durable=durable,
             retention=retention,
             timeout=timeout,
-            require=require,
+            raise_on_failure=raise_on_failure,
         ).run()
 
     # Prefetch and retention.
@@ -758,10 +763,10 @@ class Client:
             ns: A registered namespace.
             hashes: Block hashes.
             parts: Parts to load, or 0 for all.
-            tier: RAM (the default) or HBM. That is this client's device if it has one, and otherwise
-                the devices of the ranks that read each part.
+            tier: RAM (the default) or HBM. With HBM, pages are loaded to this client's device. If the
+                client has no device, each part is loaded to the devices of the ranks that read it.
             priority: From 0 (lowest) to 100.
-            timeout: Time after which the prefetch is abandoned; 0 means 30.
+            timeout: Time after which the prefetch is abandoned, or 0 for the default of 30 seconds.
 
         Returns:
             A ticket that reports progress.
@@ -815,20 +820,20 @@ class Client:
         request = pb.RetainRequest(namespace_id=ns.id, retention=retention.to_proto())
         return self._call_per_block(conn, conn.pages.Retain, request, "retain", hashes)
 
-    def demote(self, ns: Namespace, hashes: Sequence[bytes], leave: Tier = Tier.NONE) -> list[ItemOutcome]:
+    def demote(self, ns: Namespace, hashes: Sequence[bytes], from_tier: Tier = Tier.NONE) -> list[ItemOutcome]:
         """Evict blocks from a tier once a slower tier has them.
 
         Args:
             ns: A registered namespace.
             hashes: Block hashes.
-            leave: The tier to evict from. Defaults to RAM.
+            from_tier: The tier to evict from. Defaults to RAM.
 
         Returns:
             One outcome per block.
         """
         conn = self._connection()
         request = pb.DemoteRequest(namespace_id=ns.id)
-        setattr(request, "from", int(leave))  # the field name is a Python keyword
+        setattr(request, "from", int(from_tier))  # the field name is a Python keyword
         return self._call_per_block(conn, conn.pages.Demote, request, "demote", hashes)
 
     def drop(self, ns: Namespace, hashes: Sequence[bytes]) -> list[ItemOutcome]:

@@ -363,7 +363,7 @@ class Lease:
             One offset per row in units of 4096 bytes, or -1 where there is no page.
 
         Raises:
-            InvalidError: The lease was not fetched with wanted=Tier.HBM.
+            InvalidError: The lease was not fetched with target_tier=Tier.HBM.
         """
         if not self.rows:
             return np.empty(0, np.int32)
@@ -382,7 +382,7 @@ class Lease:
             A read-only numpy array, or on a GPU an object with __cuda_array_interface__.
 
         Raises:
-            InvalidError: The lease was not fetched with wanted=Tier.HBM.
+            InvalidError: The lease was not fetched with target_tier=Tier.HBM.
         """
         base: ByteArray | Memory = self._pool_state().view(0, False)
         return base
@@ -394,7 +394,7 @@ class Lease:
 
     def _pool_state(self) -> LeaseState:
         if self._state is None or not self._in_pool:
-            raise InvalidError("this lease is not in a device pool: fetch with wanted=Tier.HBM")
+            raise InvalidError("this lease is not in a device pool: fetch with target_tier=Tier.HBM")
         self._state.conn.check_not_forked("the lease")
         if self._state.end_reason is not None:
             raise copy_error(self._state.end_reason)

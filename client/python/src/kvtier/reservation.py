@@ -402,23 +402,23 @@ class Writer:
         hashes: Sequence[bytes],
         fill: Callable[[int, int, ByteArray], Any],
         *,
-        first: int = 0,
+        first_block: int = 0,
         parts: int = 0,
         durable: bool = False,
         retention: Retention | None = None,
         timeout: float | None = None,
-        require: bool = False,
+        raise_on_failure: bool = False,
     ) -> None:
         self._reserve = reserve
         self._call_timeout = call_timeout
         self._ns = ns
         self._hashes = hashes
         self._fill = fill
-        self._first = first
+        self._first_block = first_block
         self._parts = parts
         self._durable = durable
         self._retention = retention
-        self._require = require
+        self._raise_on_failure = raise_on_failure
         self._deadline = None if timeout is None else time.monotonic() + timeout
         self._outcomes = [WriteOutcome.NOT_REACHED] * len(hashes)
         self._next = 0  # first block without a final outcome
@@ -435,7 +435,7 @@ class Writer:
             self._write_batch()
             if self._next < len(self._hashes) and self._outcomes[self._next] in _FULL:
                 break
-        if self._require:
+        if self._raise_on_failure:
             _require_stored(self._outcomes)
         return self._outcomes
 
@@ -458,7 +458,7 @@ class Writer:
         with self._reserve(
             self._ns,
             hashes,
-            first=self._first + self._next,
+            first_block=self._first_block + self._next,
             parts=self._parts,
             timeout=self._reserve_timeout(remaining),
             durable=self._durable,

@@ -157,15 +157,15 @@ class Session:
         self._thread = threading.Thread(target=self._append_loop, name=f"kvtier-session-{name}", daemon=True)
         self._thread.start()
 
-    def append(self, first: int, hashes: Sequence[bytes]) -> None:
+    def append(self, first_block: int, hashes: Sequence[bytes]) -> None:
         """Queue blocks to be appended, without blocking.
 
         Args:
-            first: Chain position of hashes[0]. Positions that were already appended are skipped.
+            first_block: Chain position of hashes[0]. Positions that were already appended are skipped.
             hashes: Hashes of committed blocks.
 
         Raises:
-            InvalidError: first is beyond the end of the chain.
+            InvalidError: first_block is beyond the end of the chain.
             NoSpaceError: More than 2**20 blocks would be queued.
             KvtierError: Appending has stopped; see `error`.
         """
@@ -174,9 +174,11 @@ class Session:
             if self._error is not None:
                 raise copy_error(self._error)
             end = self._blocks + len(self._pending)
-            if first > end:
-                raise InvalidError(f"session {self._name}: cannot append at position {first}, the chain ends at {end}")
-            new = hashes[end - first :]
+            if first_block > end:
+                raise InvalidError(
+                    f"session {self._name}: cannot append at position {first_block}, the chain ends at {end}"
+                )
+            new = hashes[end - first_block :]
             if len(self._pending) + len(new) > _MAX_PENDING_BLOCKS:
                 raise NoSpaceError(f"session {self._name}: append queue is full ({len(self._pending)} blocks)")
             self._pending.extend(new)
@@ -421,13 +423,15 @@ def _state_name(state: int) -> str:
     return {1: "active", 2: "migrating", 3: "frozen"}.get(state, "unknown")
 
 
-def append_session(client: Client, session: str, first: int, hashes: Sequence[bytes], *, source: bytes = b"") -> None:
+def append_session(
+    client: Client, session: str, first_block: int, hashes: Sequence[bytes], *, source: bytes = b""
+) -> None:
     """Append blocks synchronously, without the queue and retries of `Session`.
 
     Args:
         client: Client of the session's owner.
         session: Session name.
-        first: Chain position of hashes[0].
+        first_block: Chain position of hashes[0].
         hashes: Block hashes. Any that overlap the session's chain must match it.
         source: ID of the node that stores the blocks. The owner copies them from there.
 
@@ -437,7 +441,7 @@ def append_session(client: Client, session: str, first: int, hashes: Sequence[by
         MovedError: Another node owns the session.
     """
     request = pb.AppendSessionRequest(
-        session=session, first_block=first, block_hashes=pack_hashes(hashes), source=source
+        session=session, first_block=first_block, block_hashes=pack_hashes(hashes), source=source
     )
     conn = client._connection()
     conn.unary(conn.sessions.AppendSession, request, "append to session", client.timeouts.call)

@@ -51,7 +51,7 @@ def map_at(address: int, extent: Extent, protection: int) -> None:
 
 @dataclass(frozen=True)
 class Pool:
-    """The node's device pool, which holds pages fetched with `wanted=Tier.HBM`.
+    """The node's device pool, which holds pages fetched with `target_tier=Tier.HBM`.
 
     A page starts at `address + 4096 * lease.block_table()[row]`. The address is valid for one
     attachment: call `Client.pool` again after a lease ends with UnavailableError.

@@ -67,7 +67,7 @@ class Timeouts:
     call: float = 5.0
     stall: float = 0.048
     dial: float = 2.0
-    max_hold: float = 600.0
+    max_lease_duration: float = 600.0
 
 
 class TrackedLease(Protocol):
@@ -433,7 +433,7 @@ class Connection:
         """Start renewing a lease and accept revocations for it."""
         now = time.monotonic()
         state.renew_at = now + max(state.ttl / 2, _MIN_RENEW_INTERVAL)
-        state.renew_until = now + self.timeouts.max_hold
+        state.renew_until = now + self.timeouts.max_lease_duration
         with self.lock:
             if self.error is not None:
                 raise copy_error(self.error)
@@ -593,7 +593,7 @@ class Connection:
         self._pinging = False
 
     def _renew_leases(self, now: float) -> None:
-        """Renew leases that have used half of their TTL, until they reach max_hold."""
+        """Renew leases that have used half of their TTL, until they reach max_lease_duration."""
         due: dict[float, list[int]] = {}
         for state in self._renewable_leases():
             if state.renew_at <= now:

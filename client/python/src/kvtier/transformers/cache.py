@@ -383,7 +383,7 @@ class PrefixCache:
                     self._fill(layer, cached, row, start, into)
 
         remaining = deadline - time.monotonic()
-        outcomes = self.client.write(ns, hashes, fill, first=first, retention=self._retention, timeout=remaining)
+        outcomes = self.client.write(ns, hashes, fill, first_block=first, retention=self._retention, timeout=remaining)
         return sum(outcome.name == "COMMITTED" for outcome in outcomes)
 
     def _fill(self, layer: _Layer, cached: Any, row: int, start: int, into: torch.Tensor) -> None:

@@ -109,10 +109,10 @@ class Fetcher:
         return client.fetch(
             ns,
             fetch.chain[fetch.first :],
-            first=fetch.first,
+            first_block=fetch.first,
             parts=1,
             for_group=True,
-            must_load=bool(awaited),
+            force_load=bool(awaited),
             timeout=timeout,
         )
 

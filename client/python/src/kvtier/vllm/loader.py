@@ -85,7 +85,14 @@ class Loader:
                 return client.adopt(ns, job.token, parts=parts)
         timeout = self._settings.fetch_timeout
         return client.fetch(
-            ns, job.hashes, first=job.first, parts=parts, wanted=tier, must_load=True, counted=False, timeout=timeout
+            ns,
+            job.hashes,
+            first_block=job.first,
+            parts=parts,
+            target_tier=tier,
+            force_load=True,
+            counted=False,
+            timeout=timeout,
         )
 
     def _locate(self, job: LoadJob, lease: Lease) -> Pages:

@@ -89,7 +89,7 @@ class Saver:
         batch = slice(int(rows[0]), int(rows[gaps[0] if len(gaps) else -1]) + 1)
 
         with self._link.client.reserve(
-            ns, job.hashes[batch], first=job.first + batch.start, parts=1 << part, timeout=_RESERVE_TIMEOUT
+            ns, job.hashes[batch], first_block=job.first + batch.start, parts=1 << part, timeout=_RESERVE_TIMEOUT
         ) as reservation:
             outcomes = np.array(reservation.outcomes)
             if reservation.rows:

@@ -72,7 +72,7 @@ class Worker:
             staging_bytes=settings.staging_bytes,
             device_pool=self._table is not None and settings.in_place_tier == "hbm",
             device=_device_uuid(self._device),
-            max_hold=math.inf,  # a borrowed prefix is read for as long as requests share it
+            max_lease_duration=math.inf,  # a borrowed prefix is read for as long as requests share it
         )
         slot_bytes = max((shard.slot_bytes for shard in self._shards.values()), default=0)
         save_copier, *load_copiers = (blocks.new_copier(self._device, slot_bytes) for _ in range(1 + _LOADERS))
