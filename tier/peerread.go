@@ -109,7 +109,7 @@ func (r *PeerReader) Page(i, part int) (bytes []byte, sum uint64, needsLoad bool
 }
 
 // Load reads a page from disk or HBM into dst, which must be aligned to paging.UnitBytes. It fails
-// like Tier.Load, including with a paging.PendingIOError. A bad copy is dropped.
+// like Durable.Load, including with a paging.PendingIOError. A bad copy is dropped.
 func (r *PeerReader) Load(ctx context.Context, i, part int, dst []byte) (sum uint64, err error) {
 	h := r.h
 	h.mu.Lock()

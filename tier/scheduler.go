@@ -235,7 +235,7 @@ func (s *scheduler) cancelLocked(t *transfer) {
 }
 
 // readLocked reads a page from a disk or device into dst without caching it, and returns its
-// checksum. It releases the lock while waiting, and fails like Tier.Load.
+// checksum. It releases the lock while waiting, and fails like Durable.Load.
 func (s *scheduler) readLocked(
 	ctx context.Context,
 	f *flow,

@@ -43,40 +43,14 @@ type Ref uint64
 // Tier is a storage driver. It manages space and bytes, while the Hierarchy owns the index from
 // keys to Refs.
 //
-// All methods are safe for concurrent use. After Close, Store and Load return paging.ErrClosed,
-// Free does nothing, and Usage reports Closed.
+// All methods are safe for concurrent use. After Close, calls that allocate, store or load pages
+// return paging.ErrClosed, Free does nothing, and Usage reports Closed.
 type Tier interface {
 	// Kind identifies the medium.
 	Kind() paging.Tier
 
-	// Store writes pages[i] from src[i] and sets refs[i], for as many pages as it can and in any
-	// order. A Durable sets a ref only once the page is durable. owners[i] is an id that Reclaim
-	// reports back; the two largest uint32 values are reserved. Store never evicts.
-	//
-	// Pages that were not stored keep ref 0, and the error is one of:
-	//   - paging.ErrNoSpace: no free slot of that size
-	//   - paging.ErrUnavailable: the tier is bypassed (see Usage)
-	//   - paging.ErrExpired: ctx ended
-	//   - paging.ErrInvalid: mismatched lengths; nothing was stored
-	//   - paging.ErrIO or paging.ErrUnknownNamespace
-	//
-	// src is not modified. It is borrowed until Store returns or, after a paging.PendingIOError,
-	// until that I/O is done.
-	Store(ctx context.Context, pages []Page, src [][]byte, owners []uint32, refs []Ref) error
-
-	// Load reads the page at r into dst, which has p.Bytes bytes, and verifies dst against p.Checksum.
-	// On error the contents of dst are undefined:
-	//   - paging.ErrCorrupt or paging.ErrWrongPage: the copy is bad, and the caller should free r
-	//   - paging.ErrUnavailable: the medium is not responding
-	//   - paging.ErrExpired: ctx ended
-	//   - paging.ErrIO or paging.ErrInvalid
-	//
-	// After a paging.PendingIOError, dst may be written until that I/O is done. A ctx that cannot
-	// be cancelled may be cheaper, because the read can run on the calling goroutine.
-	Load(ctx context.Context, p Page, r Ref, dst []byte) error
-
 	// Free releases refs without blocking on I/O. Zero refs are skipped; others must be freed
-	// exactly once. A concurrent Load is not affected. A Durable counts the slot as dead until its
+	// exactly once. A Durable lets a concurrent Load finish, and counts the slot as dead until its
 	// record is durably deleted.
 	Free(refs ...Ref)
 
@@ -161,6 +135,32 @@ const DurableOffsetBits = DurableRefBits - 32
 // DurableRefBits bits.
 type Durable interface {
 	Tier
+
+	// Store writes pages[i] from src[i] and sets refs[i], for as many pages as it can and in any
+	// order. It sets a ref only once the page is durable. owners[i] is an id that Reclaim
+	// reports back; the two largest uint32 values are reserved. Store never evicts.
+	//
+	// Pages that were not stored keep ref 0, and the error is one of:
+	//   - paging.ErrNoSpace: no free slot of that size
+	//   - paging.ErrUnavailable: the tier is bypassed (see Usage)
+	//   - paging.ErrExpired: ctx ended
+	//   - paging.ErrInvalid: mismatched lengths; nothing was stored
+	//   - paging.ErrIO or paging.ErrUnknownNamespace
+	//
+	// src is not modified. It is borrowed until Store returns or, after a paging.PendingIOError,
+	// until that I/O is done.
+	Store(ctx context.Context, pages []Page, src [][]byte, owners []uint32, refs []Ref) error
+
+	// Load reads the page at r into dst, which has p.Bytes bytes, and verifies dst against p.Checksum.
+	// On error the contents of dst are undefined:
+	//   - paging.ErrCorrupt or paging.ErrWrongPage: the copy is bad, and the caller should free r
+	//   - paging.ErrUnavailable: the medium is not responding
+	//   - paging.ErrExpired: ctx ended
+	//   - paging.ErrIO or paging.ErrInvalid
+	//
+	// After a paging.PendingIOError, dst may be written until that I/O is done. A ctx that cannot
+	// be cancelled may be cheaper, because the read can run on the calling goroutine.
+	Load(ctx context.Context, p Page, r Ref, dst []byte) error
 
 	// LoadAll is a batched Load with one error per page. The pages may be in any order. Adjacent
 	// slots are read together, and the other reads run concurrently.
@@ -278,7 +278,8 @@ type Device interface {
 	// paging.PendingIOError, until that I/O is done.
 	Fill(pages []Page, src [][]byte, refs []Ref, errs []error)
 
-	// LoadAll is a batched Load with one error per page.
+	// LoadAll copies the page at refs[i] into dst[i], verifies it against pages[i].Checksum, and
+	// sets errs[i] to nil or to one of the errors of Durable.Load.
 	LoadAll(pages []Page, refs []Ref, dst [][]byte, errs []error)
 }
 
@@ -305,11 +306,11 @@ type Span struct {
 // done.
 type ScatterGatherer interface {
 	// Gather copies page i from its spans to host[i] and, unless it is 0, to slot refs[i]. It sets
-	// pages[i].Sum to the checksum of host[i].
+	// pages[i].Checksum to the checksum of host[i].
 	Gather(pages []Page, from [][]Span, refs []Ref, host [][]byte, errs []error)
 
 	// Scatter copies page i to its spans from slot refs[i], or from host[i] if the ref is 0. After
-	// the copy it verifies the source slot against pages[i].Sum. For a host page it verifies the
+	// the copy it verifies the source slot against pages[i].Checksum. For a host page it verifies the
 	// destination instead, if that is a single 16-byte-aligned span. After paging.ErrCorrupt the
 	// spans' contents are undefined.
 	Scatter(pages []Page, refs []Ref, host [][]byte, to [][]Span, errs []error)

@@ -25,7 +25,7 @@ func TestEventHashIndexFollowsChanges(t *testing.T) {
 
 		ns := tiertest.Namespace(1)
 		ns.Layout.HashAlgorithm = paging.HashVLLMSHA256
-		arena, err := ram.Open(t.Context(), ram.Config{BudgetBytes: 4 << 20, Tenant: ns.Tenant})
+		arena, err := ram.Open(t.Context(), ram.Config{BudgetBytes: 4 << 20})
 		must(err)
 		defer arena.Close()
 		hier, err := tier.Open(t.Context(), tier.Config{Arena: arena, TrackChanges: true})

@@ -404,24 +404,7 @@ func SlotSize(bytes uint32) int64 {
 	return (int64(bytes) + paging.UnitBytes - 1) &^ (paging.UnitBytes - 1)
 }
 
-// CheckStore validates the arguments of tier.Tier.Store.
-func CheckStore(pages []tier.Page, src [][]byte, owners []uint32, refs []tier.Ref) error {
-	n := len(pages)
-	if len(src) != n || len(owners) != n || len(refs) != n {
-		return fmt.Errorf("store %d pages from %d sources, %d owners, %d refs: %w",
-			n, len(src), len(owners), len(refs), paging.ErrInvalid)
-	}
-
-	for i, p := range pages {
-		if len(src[i]) != int(p.Bytes) || p.Bytes < paging.MinPageBytes {
-			return fmt.Errorf("store: page has %d bytes but its source has %d: %w",
-				p.Bytes, len(src[i]), paging.ErrInvalid)
-		}
-	}
-	return nil
-}
-
-// CheckLoad validates the arguments of tier.Tier.Load.
+// CheckLoad returns an error unless the arena is open and both dst and the slot at r fit page p.
 func (a *Arena[M]) CheckLoad(p tier.Page, r tier.Ref, dst []byte) error {
 	if len(dst) != int(p.Bytes) {
 		return fmt.Errorf("load: page has %d bytes but the buffer has %d: %w", p.Bytes, len(dst), paging.ErrInvalid)

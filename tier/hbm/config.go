@@ -29,8 +29,6 @@ type Config struct {
 	StagingBytes int64
 	// Quotas lists the tenants; see tier.Arena.SetQuotas.
 	Quotas map[string]int64
-	// Tenant is the tenant that Store allocates for (default: "default").
-	Tenant string
 	// FreeMemory, if set, returns the available host memory in bytes. It is for devices that are
 	// emulated in host memory.
 	FreeMemory func() (int64, error)
@@ -102,9 +100,6 @@ func (c Config) withDefaults() (Config, error) {
 		addError("BudgetBytes needs %d extents, but the limit is %d; increase ExtentBytes", extents, maxExtents)
 	}
 
-	if c.Tenant == "" {
-		c.Tenant = "default"
-	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}

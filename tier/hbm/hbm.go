@@ -162,16 +162,11 @@ func (a *Arena) Fill(pages []tier.Page, src [][]byte, refs []tier.Ref, errs []er
 	for i, p := range pages {
 		items[i] = pageTransfer{bytes: int64(p.Bytes), wantSum: p.Checksum, slot: a.Addr(refs[i]), src: src[i]}
 	}
-	a.transfer(context.Background(), items, errs)
+	a.transfer(items, errs)
 }
 
-// LoadAll implements tier.Device.
+// LoadAll implements tier.Device. Pages with invalid arguments fail without being transferred.
 func (a *Arena) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
-	a.loadAll(context.Background(), pages, refs, dst, errs)
-}
-
-// loadAll implements Load and LoadAll. Pages with invalid arguments fail without being transferred.
-func (a *Arena) loadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
 	a.closeMu.RLock()
 	defer a.closeMu.RUnlock()
 
@@ -191,15 +186,15 @@ func (a *Arena) loadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref,
 	}
 
 	results := make([]error, len(items))
-	a.transfer(ctx, items, results)
+	a.transfer(items, results)
 	for j, i := range pageIndexes {
 		errs[i] = results[j]
 	}
 }
 
-// transfer runs items on a lane and stores each result in errs. ctx only bounds the wait for a
-// lane. The caller holds a.closeMu and has checked that the arena is open.
-func (a *Arena) transfer(ctx context.Context, items []pageTransfer, errs []error) {
+// transfer runs items on a lane and stores each result in errs. The caller holds a.closeMu and has
+// checked that the arena is open.
+func (a *Arena) transfer(items []pageTransfer, errs []error) {
 	if len(items) == 0 {
 		return
 	}
@@ -215,31 +210,27 @@ func (a *Arena) transfer(ctx context.Context, items []pageTransfer, errs []error
 		return
 	}
 
-	select {
-	case l := <-a.lanes:
-		defer func() { a.lanes <- l }()
+	l := <-a.lanes
+	defer func() { a.lanes <- l }()
 
-		// The device may have failed while we waited, leaving work queued on this lane.
-		if reason := a.failure.Load(); reason != nil {
-			failAll(fmt.Errorf("%s: %w", *reason, paging.ErrUnavailable))
-			return
+	// The device may have failed while we waited, leaving work queued on this lane.
+	if reason := a.failure.Load(); reason != nil {
+		failAll(fmt.Errorf("%s: %w", *reason, paging.ErrUnavailable))
+		return
+	}
+	if err := l.run(a.addrOf, items); err != nil {
+		// A bad engine address or a temporary lack of device memory only fails this batch.
+		err = l.drain(err)
+		recoverable := errors.Is(err, paging.ErrInvalid) || errors.Is(err, paging.ErrNoSpace)
+		if !recoverable || paging.PendingIO(err) != nil {
+			a.markFailed(err)
 		}
-		if err := l.run(a.addrOf, items); err != nil { //nolint:contextcheck // bounded by the life of the tier
-			// A bad engine address or a temporary lack of device memory only fails this batch.
-			err = l.drain(err) //nolint:contextcheck // bounded by the life of the tier
-			recoverable := errors.Is(err, paging.ErrInvalid) || errors.Is(err, paging.ErrNoSpace)
-			if !recoverable || paging.PendingIO(err) != nil {
-				a.markFailed(err)
-			}
-			failAll(err)
-			return
-		}
+		failAll(err)
+		return
+	}
 
-		for i := range items {
-			errs[i] = items[i].err
-		}
-	case <-ctx.Done():
-		failAll(fmt.Errorf("%w: %w", paging.ErrExpired, context.Cause(ctx)))
+	for i := range items {
+		errs[i] = items[i].err
 	}
 }
 
@@ -267,61 +258,6 @@ func (a *Arena) Usage() tier.Usage {
 		u.Reason = *reason
 	}
 	return u
-}
-
-// Store implements tier.Tier, for Config.Tenant.
-func (a *Arena) Store(ctx context.Context, pages []tier.Page, src [][]byte, owners []uint32, refs []tier.Ref) error {
-	if err := arena.CheckStore(pages, src, owners, refs); err != nil {
-		return err
-	}
-
-	clear(refs)
-	a.closeMu.RLock()
-	defer a.closeMu.RUnlock()
-
-	// Allocate as many slots as possible, then fill them in one batch.
-	var failed error
-	var items []pageTransfer
-	var pageIndexes []int // index into pages of each item
-	for i, p := range pages {
-		if ctx.Err() != nil {
-			failed = fmt.Errorf("store: %w: %w", context.Cause(ctx), paging.ErrExpired)
-			break
-		}
-
-		r, err := a.Alloc(a.cfg.Tenant, p.Bytes, owners[i], tier.AnyNUMANode)
-		if err != nil {
-			failed = err
-			continue
-		}
-
-		refs[i] = r
-		pageIndexes = append(pageIndexes, i)
-		items = append(items, pageTransfer{bytes: int64(p.Bytes), wantSum: p.Checksum, slot: a.Addr(r), src: src[i]})
-	}
-
-	errs := make([]error, len(items))
-	a.transfer(ctx, items, errs)
-	for j, i := range pageIndexes {
-		if errs[j] != nil {
-			// Leak the slot if the device may still write to it.
-			if paging.PendingIO(errs[j]) == nil {
-				a.Free(refs[i])
-			}
-			refs[i], failed = 0, errs[j]
-		}
-	}
-	return failed
-}
-
-// Load implements tier.Tier.
-func (a *Arena) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) error {
-	if ctx.Err() != nil {
-		return fmt.Errorf("load: %w: %w", context.Cause(ctx), paging.ErrExpired)
-	}
-	var errs [1]error
-	a.loadAll(ctx, []tier.Page{p}, []tier.Ref{r}, [][]byte{dst}, errs[:])
-	return errs[0]
 }
 
 // Close implements tier.Tier. It waits for running batches. Other processes keep their mappings.

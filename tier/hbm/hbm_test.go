@@ -62,22 +62,17 @@ func awaitFullSize(t *testing.T, a *Arena) *Arena {
 
 // runConformance runs the tier suite on arenas whose devices are created by device.
 func runConformance(t *testing.T, device func(t *testing.T) gpu.Device) {
-	tiertest.Run(t, tiertest.Subject{Open: func(t *testing.T, budget int64, namespaces ...*paging.Namespace) tier.Tier {
+	open := func(t *testing.T, budget int64, namespaces ...*paging.Namespace) tiertest.Driver {
 		a, err := Open(
 			t.Context(),
-			Config{
-				Device:       device(t),
-				BudgetBytes:  budget,
-				StagingBytes: -1,
-				MaxPageBytes: 4 << 20,
-				Tenant:       namespaces[0].Tenant,
-			},
+			Config{Device: device(t), BudgetBytes: budget, StagingBytes: -1, MaxPageBytes: 4 << 20},
 		)
 		if err != nil {
 			t.Fatal(err)
 		}
-		return awaitFullSize(t, a)
-	}})
+		return tiertest.AdaptArena(awaitFullSize(t, a), namespaces[0].Tenant)
+	}
+	tiertest.Run(t, tiertest.Subject{Open: open})
 }
 
 func TestConformanceOnHost(t *testing.T) {

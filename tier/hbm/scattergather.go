@@ -1,7 +1,6 @@
 package hbm
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -110,12 +109,12 @@ func (a *Arena) failIfClosed(errs []error) bool {
 // transferIsolated is like transfer, but if the batch contains an invalid engine address it retries
 // page by page, so that only the bad pages fail.
 func (a *Arena) transferIsolated(items []pageTransfer, errs []error) {
-	a.transfer(context.Background(), items, errs)
+	a.transfer(items, errs)
 	if len(items) < 2 || !errors.Is(errs[0], paging.ErrInvalid) {
 		return
 	}
 	for i := range items {
-		a.transfer(context.Background(), items[i:i+1], errs[i:i+1])
+		a.transfer(items[i:i+1], errs[i:i+1])
 	}
 }
 

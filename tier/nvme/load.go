@@ -40,7 +40,7 @@ type pageRead struct {
 	err   error
 }
 
-// Load implements tier.Tier.
+// Load implements tier.Durable.
 func (t *Tier) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) error {
 	var errs [1]error
 	t.LoadAll(ctx, []tier.Page{p}, []tier.Ref{r}, [][]byte{dst}, errs[:])

@@ -168,7 +168,7 @@ func TestConformanceBuffered(t *testing.T) {
 // storage with the given budget, and config returns the configuration that opens that storage.
 func conformanceSubject(reset func(t *testing.T, budget int64), config func() Config) tiertest.Subject {
 	return tiertest.Subject{
-		Open: func(t *testing.T, budget int64, namespaces ...*paging.Namespace) tier.Tier {
+		Open: func(t *testing.T, budget int64, namespaces ...*paging.Namespace) tiertest.Driver {
 			reset(t, budget)
 			tr, err := Open(t.Context(), config())
 			if err != nil {

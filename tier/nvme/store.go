@@ -48,7 +48,7 @@ type run struct {
 	syncFailures int32 // value of seg.syncFailures when the write began
 }
 
-// Store implements tier.Tier. Slots of pages that are not durable when ctx ends are freed in the
+// Store implements tier.Durable. Slots of pages that are not durable when ctx ends are freed in the
 // background.
 func (t *Tier) Store(ctx context.Context, pages []tier.Page, src [][]byte, owners []uint32, refs []tier.Ref) error {
 	call, err := t.newStoreCall(pages, src, owners, refs)

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"sync"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
@@ -19,9 +18,6 @@ import (
 // It is safe for concurrent use. Slices from Bytes must not be used after Close.
 type Arena struct {
 	*arena.Arena[*memory]
-
-	tenant  string
-	closeMu sync.RWMutex // read-locked by Store and Load, so that Close waits for them
 }
 
 // memory is one extent: a memfd that starts with its generation table. The table has a counter per
@@ -84,7 +80,7 @@ func Open(ctx context.Context, cfg Config) (*Arena, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Arena{Arena: inner, tenant: cfg.Tenant}, nil
+	return &Arena{Arena: inner}, nil
 }
 
 // checkMemory returns an error if the machine cannot spare the given bytes.
@@ -136,60 +132,8 @@ func (a *Arena) Bytes(r tier.Ref, n uint32) []byte {
 	return m.Bytes()[at : at+int64(n) : at+arena.SlotSize(n)]
 }
 
-// Store implements tier.Tier, for Config.Tenant.
-func (a *Arena) Store(ctx context.Context, pages []tier.Page, src [][]byte, owners []uint32, refs []tier.Ref) error {
-	if err := arena.CheckStore(pages, src, owners, refs); err != nil {
-		return err
-	}
-
-	clear(refs)
-	a.closeMu.RLock()
-	defer a.closeMu.RUnlock()
-
-	var failed error
-	for i, p := range pages {
-		if ctx.Err() != nil {
-			return fmt.Errorf("store: %w: %w", context.Cause(ctx), paging.ErrExpired)
-		}
-		r, err := a.Alloc(a.tenant, p.Bytes, owners[i], tier.AnyNUMANode)
-		if err != nil {
-			failed = err
-			continue
-		}
-		copy(a.Bytes(r, p.Bytes), src[i])
-		refs[i] = r
-	}
-	return failed
-}
-
-// Load implements tier.Tier.
-func (a *Arena) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) error {
-	if ctx.Err() != nil {
-		return fmt.Errorf("load: %w: %w", context.Cause(ctx), paging.ErrExpired)
-	}
-
-	a.closeMu.RLock()
-	defer a.closeMu.RUnlock()
-
-	if err := a.CheckLoad(p, r, dst); err != nil {
-		return err
-	}
-	if sum := paging.CopyChecksum(dst, a.Bytes(r, p.Bytes)); sum != p.Checksum {
-		return fmt.Errorf(
-			"page at %d has checksum %016x, want %016x: %w",
-			uint64(r),
-			sum,
-			p.Checksum,
-			paging.ErrCorrupt,
-		)
-	}
-	return nil
-}
-
 // Close implements tier.Tier. Other processes keep their mappings.
 func (a *Arena) Close() error {
 	a.Stop()
-	a.closeMu.Lock()
-	defer a.closeMu.Unlock()
 	return a.Arena.Close()
 }

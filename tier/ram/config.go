@@ -28,8 +28,6 @@ type Config struct {
 	StagingBytes int64
 	// Quotas lists the tenants; see tier.Arena.SetQuotas.
 	Quotas map[string]int64
-	// Tenant is the tenant that Store allocates for (default: "default").
-	Tenant string
 
 	HugePages bool // use 2 MiB pages where available
 	// NUMANodes lists the nodes that share the extents equally. If it is empty, the tier spans all
@@ -116,9 +114,6 @@ func (c Config) withDefaults() (Config, error) {
 
 	if c.MarginBytes == 0 {
 		c.MarginBytes = defaultMargin
-	}
-	if c.Tenant == "" {
-		c.Tenant = "default"
 	}
 	if c.createExtent == nil {
 		c.createExtent = shm.CreateExtent

@@ -35,14 +35,14 @@ func awaitFullSize(t *testing.T, a *Arena) *Arena {
 }
 
 func TestConformance(t *testing.T) {
-	tiertest.Run(t, tiertest.Subject{Open: func(t *testing.T, budget int64, namespaces ...*paging.Namespace) tier.Tier {
-		a, err := Open(t.Context(),
-			Config{BudgetBytes: budget, StagingBytes: -1, MaxPageBytes: 4 << 20, Tenant: namespaces[0].Tenant})
+	open := func(t *testing.T, budget int64, namespaces ...*paging.Namespace) tiertest.Driver {
+		a, err := Open(t.Context(), Config{BudgetBytes: budget, StagingBytes: -1, MaxPageBytes: 4 << 20})
 		if err != nil {
 			t.Fatal(err)
 		}
-		return awaitFullSize(t, a)
-	}})
+		return tiertest.AdaptArena(awaitFullSize(t, a), namespaces[0].Tenant)
+	}
+	tiertest.Run(t, tiertest.Subject{Open: open})
 }
 
 // A slot's generation, from which readers detect reuse, changes when its memory is allocated again

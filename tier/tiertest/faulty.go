@@ -31,7 +31,7 @@ func (f *Faulty) SetLoad(hook func(ctx context.Context, p tier.Page) error) { f.
 // SetUsage installs a hook that rewrites the result of Usage.
 func (f *Faulty) SetUsage(hook func(tier.Usage) tier.Usage) { f.usage.Store(&hook) }
 
-// Store implements tier.Tier.
+// Store implements tier.Durable.
 func (f *Faulty) Store(ctx context.Context, pages []tier.Page, src [][]byte, owners []uint32, refs []tier.Ref) error {
 	f.Stores.Add(1)
 	if hook := f.store.Load(); hook != nil && *hook != nil {
@@ -43,7 +43,7 @@ func (f *Faulty) Store(ctx context.Context, pages []tier.Page, src [][]byte, own
 	return f.Durable.Store(ctx, pages, src, owners, refs)
 }
 
-// Load implements tier.Tier.
+// Load implements tier.Durable.
 func (f *Faulty) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) error {
 	f.Loads.Add(1)
 	if hook := f.load.Load(); hook != nil && *hook != nil {

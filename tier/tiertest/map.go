@@ -79,7 +79,7 @@ func slotBytes(bytes uint32) int64 {
 	return (int64(bytes) + paging.UnitBytes - 1) &^ (paging.UnitBytes - 1)
 }
 
-// Store implements tier.Tier.
+// Store implements tier.Durable.
 func (m *Map) Store(ctx context.Context, pages []tier.Page, src [][]byte, owners []uint32, refs []tier.Ref) error {
 	if len(src) != len(pages) || len(owners) != len(pages) || len(refs) != len(pages) {
 		return fmt.Errorf("slices of different lengths: %w", paging.ErrInvalid)
@@ -121,7 +121,7 @@ func (m *Map) Store(ctx context.Context, pages []tier.Page, src [][]byte, owners
 	return err
 }
 
-// Load implements tier.Tier.
+// Load implements tier.Durable.
 func (m *Map) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) error {
 	if len(dst) != int(p.Bytes) {
 		return fmt.Errorf("page has %d bytes but the buffer has %d: %w", p.Bytes, len(dst), paging.ErrInvalid)

@@ -16,10 +16,18 @@ import (
 // from a page number (see Page), so a test can check every byte that it loads without keeping a
 // copy.
 
+// Driver is a tier that stores and loads pages as described at tier.Durable. AdaptArena turns a
+// tier.Arena into one.
+type Driver interface {
+	tier.Tier
+	Store(ctx context.Context, pages []tier.Page, src [][]byte, owners []uint32, refs []tier.Ref) error
+	Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) error
+}
+
 // Subject tells the suite how to open the driver under test.
 type Subject struct {
 	// Open returns an empty, Ready tier with the given namespaces registered. The suite closes it.
-	Open func(t *testing.T, budgetBytes int64, namespaces ...*paging.Namespace) tier.Tier
+	Open func(t *testing.T, budgetBytes int64, namespaces ...*paging.Namespace) Driver
 	// Reopen reopens the most recently opened tier after it was closed, without calling Recover. It
 	// is nil for volatile tiers.
 	Reopen func(t *testing.T) tier.Durable
@@ -31,18 +39,19 @@ const Budget = 16 << 20
 // Run runs the conformance suite.
 func Run(t *testing.T, s Subject) {
 	t.Run("RoundTrip", s.roundTrip)
-	t.Run("WrongArguments", s.wrongArguments)
+	t.Run("ShortBuffer", s.shortBuffer)
 	t.Run("WrongSum", s.wrongSum)
 	t.Run("WrongIdentity", s.wrongIdentity)
 	t.Run("Full", s.full)
 	t.Run("PartialBatch", s.partialBatch)
 	t.Run("RandomMix", s.randomMix)
 	t.Run("Concurrent", s.concurrent)
-	t.Run("CancelledContext", s.cancelledContext)
 	t.Run("CloseWhileBusy", s.closeWhileBusy)
 	t.Run("AfterClose", s.afterClose)
 	t.Run("Reclaim", s.reclaim)
 	if s.Reopen != nil {
+		t.Run("WrongArguments", s.wrongArguments)
+		t.Run("CancelledContext", s.cancelledContext)
 		t.Run("SurvivesRestart", s.survivesRestart)
 		t.Run("Namespaces", s.namespaces)
 	}
@@ -51,7 +60,7 @@ func Run(t *testing.T, s Subject) {
 // harness is an open tier with one namespace.
 type harness struct {
 	t    *testing.T
-	tier tier.Tier
+	tier Driver
 	ns   paging.NamespaceID
 }
 
@@ -159,7 +168,7 @@ func (s Subject) roundTrip(t *testing.T) {
 	}
 }
 
-// wrongArguments checks that inconsistent batches and short buffers fail with ErrInvalid.
+// wrongArguments checks that inconsistent batches fail with ErrInvalid.
 func (s Subject) wrongArguments(t *testing.T) {
 	h := s.open(t)
 	p, b := Page(h.ns, 1, 4096)
@@ -178,7 +187,12 @@ func (s Subject) wrongArguments(t *testing.T) {
 	if err := h.tier.Store(t.Context(), nil, nil, nil, nil); err != nil {
 		t.Errorf("store of an empty batch: %v", err)
 	}
+	h.checkUsage(0, 0)
+}
 
+// shortBuffer checks that loading into a buffer shorter than the page fails with ErrInvalid.
+func (s Subject) shortBuffer(t *testing.T) {
+	h := s.open(t)
 	p, r := h.mustStore(2, 4096)
 	if err := h.tier.Load(t.Context(), p, r, make([]byte, 4095)); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("load into a short buffer: got %v, want %v", err, paging.ErrInvalid)

@@ -12,7 +12,7 @@ import (
 func TestMap(t *testing.T) {
 	var last *tiertest.Map
 	tiertest.Run(t, tiertest.Subject{
-		Open: func(t *testing.T, budget int64, namespaces ...*paging.Namespace) tier.Tier {
+		Open: func(t *testing.T, budget int64, namespaces ...*paging.Namespace) tiertest.Driver {
 			last = tiertest.NewMap(paging.TierNVMe, budget)
 			for _, ns := range namespaces {
 				if err := last.PutNamespace(ns, 0); err != nil {
