@@ -44,16 +44,6 @@ func writeFile(t *testing.T, path string, data []byte, mode os.FileMode) {
 	}
 }
 
-// waitFor polls cond until it is true, and fails the test after waitTimeout.
-func waitFor(t *testing.T, what string, cond func() bool) {
-	t.Helper()
-	for deadline := time.Now().Add(waitTimeout); !cond(); time.Sleep(100 * time.Millisecond) {
-		if time.Now().After(deadline) {
-			t.Fatalf("timed out waiting until %s", what)
-		}
-	}
-}
-
 // process is a background command whose output is shown if the test fails.
 type process struct {
 	*exec.Cmd
@@ -114,7 +104,7 @@ func startAPIServer(t *testing.T) {
 	run(t, "kubectl", "config", "set-credentials", "test", "--token", token)
 	run(t, "kubectl", "config", "set-context", "test", "--cluster=test", "--user=test", "--namespace=default")
 	run(t, "kubectl", "config", "use-context", "test")
-	waitFor(t, "the API server is ready", func() bool {
+	testutil.EventuallyWithin(t, waitTimeout, "the API server is ready", func() bool {
 		return exec.Command("kubectl", "get", "namespace", "default").Run() == nil
 	})
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -112,7 +113,12 @@ func testRollout(t *testing.T) {
 	var pods []*pod
 	for _, s := range machines {
 		p := s.startPod(t, daemonSet)
-		waitFor(t, s.name+" is live", func() bool { return p.probeSucceeds(t, p.container.LivenessProbe) })
+		testutil.EventuallyWithin(
+			t,
+			waitTimeout,
+			s.name+" is live",
+			func() bool { return p.probeSucceeds(t, p.container.LivenessProbe) },
+		)
 		if p.probeSucceeds(t, p.container.ReadinessProbe) {
 			t.Fatalf("%s is ready before the cluster exists", s.name)
 		}
@@ -124,7 +130,12 @@ func testRollout(t *testing.T) {
 		t.Fatalf("the init Job failed: %v", job.err)
 	}
 	awaitReady := func(p *pod) {
-		waitFor(t, p.machine.name+" is ready", func() bool { return p.probeSucceeds(t, p.container.ReadinessProbe) })
+		testutil.EventuallyWithin(
+			t,
+			waitTimeout,
+			p.machine.name+" is ready",
+			func() bool { return p.probeSucceeds(t, p.container.ReadinessProbe) },
+		)
 	}
 	for _, p := range pods {
 		awaitReady(p)

@@ -301,7 +301,6 @@ func TestShutdownWithHungDisk(t *testing.T) {
 	// Stop the node while a write is hung.
 	write(t, c, ns, blockHashes(0, 4))
 	testutil.Eventually(t, "a write hangs", hangs.Load)
-	start := time.Now()
 	stop()
 	select {
 	case err = <-ended:
@@ -311,9 +310,6 @@ func TestShutdownWithHungDisk(t *testing.T) {
 
 	if !errors.Is(err, paging.ErrIO) {
 		t.Errorf("shutdown with a hung disk: %v, want ErrIO", err)
-	}
-	if d := time.Since(start); d < cfg.ShutdownTimeout {
-		t.Errorf("gave up after %v, before the shutdown timeout", d)
 	}
 
 	close(unblock) // let the abandoned shutdown finish

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 )
 
 // Runs the cluster-level commands, in order, against a one-node cluster that stores one block.
@@ -50,15 +51,10 @@ func TestClusterCommands(t *testing.T) {
 	}
 
 	// Wait until the directory has a claim for the block: its record that this node holds it.
-	for start := time.Now(); ; {
-		_, status, stderr := kvtier(t, "status", "--socket", socket)
-		if strings.Contains(strings.Join(strings.Fields(status), " "), "claims 1 of") {
-			break
-		}
-		if time.Since(start) > time.Minute {
-			t.Fatalf("the block is not claimed:\n%s%s", status, stderr)
-		}
-	}
+	testutil.EventuallyWithin(t, time.Minute, "kvtier status reports one claim", func() bool {
+		_, status, _ := kvtier(t, "status", "--socket", socket)
+		return strings.Contains(strings.Join(strings.Fields(status), " "), "claims 1 of")
+	})
 
 	dir := t.TempDir()
 	prompt := filepath.Join(dir, "prompt.json")

@@ -12,6 +12,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
@@ -19,14 +20,11 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	if os.Getenv(childEnv) != "" {
+	if testutil.IsChild() { // the test may leak an abandoned Store
 		os.Exit(m.Run())
 	}
 	goleak.VerifyTestMain(m)
 }
-
-// childEnv marks a subprocess in which a test may leak an abandoned Store.
-const childEnv = "KVTIER_SESSIONS_TEST_CHILD"
 
 const pageBytes = clustertest.PageBytes
 

@@ -11,14 +11,13 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // Damage to any file leaves a store that works and returns no wrong hash.
 func TestDamagedStoreIsReplaced(t *testing.T) {
-	t.Parallel()
-	if os.Getenv(childEnv) == "" { // Pebble leaks goroutines if it finds damage while it opens
-		runInSubprocess(t)
+	if !testutil.InChild(t) { // Pebble leaks goroutines if it finds damage while it opens
 		return
 	}
 

@@ -6,8 +6,6 @@ import (
 	"io"
 	"math"
 	"math/rand/v2"
-	"os"
-	"os/exec"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -216,8 +214,7 @@ func TestDamagedHashes(t *testing.T) {
 
 // If the disk rejects writes, they return errors and reads keep working.
 func TestStoreWriteFailure(t *testing.T) {
-	if os.Getenv(childEnv) == "" {
-		runInSubprocess(t)
+	if !testutil.InChild(t) {
 		return
 	}
 
@@ -250,8 +247,7 @@ func TestStoreWriteFailure(t *testing.T) {
 
 // The store recovers from a full disk without a restart or data loss.
 func TestStoreRecoversFromFullDisk(t *testing.T) {
-	if os.Getenv(childEnv) == "" { // Pebble leaks goroutines here
-		runInSubprocess(t)
+	if !testutil.InChild(t) { // Pebble leaks goroutines here
 		return
 	}
 
@@ -311,8 +307,7 @@ func TestStoreRecoversFromFullDisk(t *testing.T) {
 
 // Opening on a full disk fails promptly and loses nothing.
 func TestOpenStoreOnFullDisk(t *testing.T) {
-	if os.Getenv(childEnv) == "" { // Pebble leaks goroutines here
-		runInSubprocess(t)
+	if !testutil.InChild(t) { // Pebble leaks goroutines here
 		return
 	}
 
@@ -348,16 +343,6 @@ func TestOpenStoreOnFullDisk(t *testing.T) {
 	}
 	if err := s.Close(); err != nil {
 		t.Error(err)
-	}
-}
-
-// runInSubprocess runs the test in a process of its own.
-func runInSubprocess(t *testing.T) {
-	t.Helper()
-	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^"+t.Name()+"$", "-test.v")
-	cmd.Env = append(os.Environ(), childEnv+"=1")
-	if out, err := cmd.CombinedOutput(); err != nil || !strings.Contains(string(out), "--- PASS") {
-		t.Errorf("%v\n%s", err, out)
 	}
 }
 
