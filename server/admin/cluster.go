@@ -122,6 +122,8 @@ func addNodeHealth(out *kvtierv1.GetHealthResponse, nodes map[placement.NodeID]*
 		switch {
 		case !responded && n.GetDrained():
 			continue
+		case !responded && !out.GetQuorum(): // removing a node needs a quorum, so do not advise it
+			problems = append(problems, fmt.Sprintf("node %s is not responding", n.GetName()))
 		case !responded:
 			problems = append(problems, fmt.Sprintf("node %[1]s is not responding; start it or, if it is gone "+
 				"for good, run kvtier nodes remove %[1]s", n.GetName()))

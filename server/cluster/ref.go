@@ -44,7 +44,8 @@ func (r *Ref) WaitReason() string {
 // Require returns the Node, or paging.ErrUnavailable with the reason why there is none.
 func (r *Ref) Require() (*Node, error) {
 	if r == nil {
-		return nil, fmt.Errorf("this node is not a cluster member: %w", paging.ErrUnavailable)
+		return nil, fmt.Errorf("this node is not a cluster member; start it with --bootstrap or --join: %w",
+			paging.ErrUnavailable)
 	}
 	if reason := r.WaitReason(); reason != "" {
 		return nil, fmt.Errorf("%s: %w", reason, paging.ErrUnavailable)

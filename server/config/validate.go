@@ -70,7 +70,8 @@ func (c Config) Validate() error {
 }
 
 func (c *Config) validateSizes(p *problems) {
-	if c.RAMBytes < minRAMBytes {
+	validRAM := c.RAMBytes >= minRAMBytes
+	if !validRAM {
 		p.add("ram", "%v is below the minimum of %v", c.RAMBytes, units.Size(minRAMBytes))
 	}
 
@@ -93,7 +94,10 @@ func (c *Config) validateSizes(p *problems) {
 	if _, err := c.ParseDevices(); err != nil {
 		p.add("device", "%v", err)
 	}
-	if c.StagingBytes < paging.UnitBytes || c.StagingBytes > c.RAMBytes {
+
+	// The defaults and limits of staging and prefetch derive from ram, so an invalid ram must not be
+	// reported again under their names.
+	if validRAM && (c.StagingBytes < paging.UnitBytes || c.StagingBytes > c.RAMBytes) {
 		p.add("staging", "%v must be between %v and ram (%v)", c.StagingBytes, units.Size(paging.UnitBytes), c.RAMBytes)
 	}
 	if c.IndexBytes < minIndexBytes {
@@ -102,7 +106,7 @@ func (c *Config) validateSizes(p *problems) {
 	if c.RequestBytes < minRequestBytes {
 		p.add("request-memory", "%v is below the minimum of %v", c.RequestBytes, units.Size(minRequestBytes))
 	}
-	if c.PrefetchBytes < 0 || c.PrefetchBytes > c.RAMBytes {
+	if validRAM && (c.PrefetchBytes < 0 || c.PrefetchBytes > c.RAMBytes) {
 		p.add("prefetch", "%v is more than ram, %v", c.PrefetchBytes, c.RAMBytes)
 	}
 

@@ -43,7 +43,7 @@ func (f *planFlags) bind(cmd *cobra.Command) {
 	)
 	flags.Var(&f.totalBandwidth, "max-total-bandwidth", "cluster-wide bandwidth limit for all plans; 0 is unlimited")
 	flags.DurationVar(&f.deadline, "deadline", 0, "stop after this long and report what remains; 0 is unlimited")
-	flags.DurationVar(&f.hotWindow, "hot-window", 0, "treat data used within this period as hot (default 1m0s)")
+	flags.DurationVar(&f.hotWindow, "hot-window", time.Minute, "treat data used within this period as hot")
 }
 
 // options validates the flags and converts them to plan options.
@@ -69,9 +69,9 @@ func newDrain(out *cli.Output, stderr io.Writer) *cobra.Command {
 		Use:   "drain NODE",
 		Short: "Move all sessions and unique blocks off a node",
 		Long: `Take a node out of service without failing any fetch. The node is cordoned, its sessions
-are migrated, and blocks that exist nowhere else are copied, hottest first. It then leaves
-the cluster but keeps serving until stopped. It stays out, even after a restart, until you
-run kvtier undrain.
+are migrated, and blocks that exist nowhere else are copied, hottest first. The node is then
+marked as drained and is safe to stop. It keeps serving until you stop it, and kvtier nodes
+still lists it. It stays drained, even after a restart, until you run kvtier undrain.
 
 The drain continues if this command is interrupted. Use --status to check on it, or run
 drain again to change its limits. At the deadline, counted from the start of the drain, it

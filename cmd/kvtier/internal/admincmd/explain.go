@@ -97,8 +97,7 @@ func resolveBlock(ctx context.Context, a *admin.Client, name string, req *admin.
 	}
 
 	if errors.Is(err, paging.ErrNotFound) {
-		return fmt.Errorf("%s is neither a file nor the prefix of a block on this node; give all 64 digits: %w",
-			name, err)
+		return fmt.Errorf("%s is neither a file nor the prefix of a block on this node; give all 64 digits", name)
 	} else if err != nil {
 		return err
 	}

@@ -13,6 +13,8 @@ import (
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 )
 
+var errUnhealthy = errors.New("the cluster is not healthy")
+
 // newHealth returns the "health" command.
 func newHealth(out *cli.Output, stderr io.Writer) *cobra.Command {
 	var target cli.Target
@@ -44,7 +46,7 @@ in a healthy cluster of one or two nodes.`,
 					return err
 				}
 				if last = health; !health.Healthy {
-					return fmt.Errorf("the cluster is not healthy: %s", health.Problems[0])
+					return fmt.Errorf("%w: %s", errUnhealthy, health.Problems[0])
 				}
 				return nil
 			}
@@ -57,6 +59,9 @@ in a healthy cluster of one or two nodes.`,
 			}
 			if last == nil {
 				return err
+			}
+			if errors.Is(err, errUnhealthy) {
+				err = errUnhealthy // the report lists the problems, so do not repeat the first one
 			}
 			return errors.Join(printHealth(out, last), err)
 		},

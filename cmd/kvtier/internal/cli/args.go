@@ -42,7 +42,7 @@ func NoArgs(cmd *cobra.Command, args []string) error {
 	if nearest := config.Nearest(args[0], names); nearest != "" {
 		hint = fmt.Sprintf("did you mean %q?", nearest)
 	}
-	return Usagef("%s has no command %q: %s", cmd.CommandPath(), args[0], hint)
+	return Usagef("unknown command %q: %s", args[0], hint)
 }
 
 // OneArg requires exactly one positional argument, described by what.
