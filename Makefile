@@ -174,7 +174,7 @@ tests-events       := engine_vllm_events.py
 # Cached bytecode halves an engine's startup time.
 ENGINE_PYTHON := PYTHONDONTWRITEBYTECODE= $(ENGINES)/bin/python
 
-test-engines: $(addprefix test-engine-,$(ENGINE_GROUPS)) demo-migration ## Test the adapters with real engines (installs 15 GB)
+test-engines: $(addprefix test-engine-,$(ENGINE_GROUPS)) demo-migration ## Test the adapters with real engines (installs two environments, 15 GB in total)
 
 test-engine-%: build $(CUDA_STUB) $(ENGINES)/ready ## Test one engine group, such as test-engine-vllm
 	$(WITH_STUB) $(WITH_DAEMON) PYTHONPATH=$(ENGINES)/$* $(ENGINE_PYTHON) -m pytest -rs --durations=3 \
@@ -281,7 +281,7 @@ proto-check: $(TOOLS)/buf
 ptx: ## Recompile the CUDA kernels to PTX (needs clang-19, but no CUDA toolkit)
 	gpu/cuda/kernels/build.sh
 
-ptx-check: $(PTXAS)/ready ## Assemble the PTX for sm_80 and sm_90, and fail on register spills
+ptx-check: $(PTXAS)/ready ## Assemble the PTX for sm_80 and sm_90, and fail on register spills (also recompiles it if clang-19 is installed)
 	PATH="$$(dirname "$$(find $(CURDIR)/$(PTXAS) -name ptxas -type f)"):$$PATH" \
 		$(GO_TEST) -count=1 -run PTX -v ./gpu/cuda/kernels
 
@@ -321,7 +321,8 @@ $(NGINX):
 		usr/sbin/nginx -v && mv usr/sbin/nginx .. || { echo "install nginx and try again"; exit 1; }; fi
 	rm -rf $@-deb
 
-# Generated code works with the protobuf runtime that produced it and with the next major version.
+# The protoc version is pinned because generated Python code needs a protobuf runtime of the same
+# or the next major version.
 $(PYPROTO)/ready: PACKAGES := grpcio-tools==1.76.0
 # NVIDIA's assembler has its own licence. It is used for checks and never shipped.
 $(PTXAS)/ready: PACKAGES := --no-deps nvidia-cuda-nvcc==13.5.37

@@ -253,7 +253,7 @@ def readme_table(r: Results) -> str:
             f"{none['output_tokens_per_s']:.1f} without kvtier",
         ),
         ("Local get from Python, 256 KiB pages, every byte copied", *versus_peers("get")),
-        ("Local put from Python, 256 KiB pages, ordinary to registered buffer", *versus_peers("put")),
+        ("Local put from Python, 256 KiB pages, without and with a registered buffer", *versus_peers("put")),
         ("Fetch from disk, 32 KiB pages, Go client", *versus_baseline("Fetch from disk, 32 KiB")),
         ("Node to node with TLS, loopback, 2 connections", *versus_baseline("Node to node, TLS")),
         (
