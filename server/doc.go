@@ -7,7 +7,7 @@
 //	attach                            local engines, their leases and their staging memory
 //	locate                            which nodes hold a prefix
 //	sessions, plans                   session ownership, migration, drain and rebalance
-//	cluster                           membership, block claims and remote reads
+//	cluster                           membership, block locations and remote reads
 //	directory, transport, peer        Raft, bulk page transfer and the peer port
 //	config, datadir, auth             settings, persistent identity and credentials
 //

@@ -59,6 +59,8 @@ func openFormation(
 	ref *cluster.Ref,
 	startMember func(context.Context, *peer.Mux) error,
 ) (*formation, error) {
+	// The finder and the port need each other: the port answers probes through the finder's
+	// Reserve, and the finder probes other nodes through the port.
 	finder := &discovery.Finder{Join: j.cfg.Seeds(), Resolver: j.resolver()}
 	port, err := peer.OpenMux(peer.MuxConfig{
 		ID:       j.identity.Node,
@@ -113,6 +115,8 @@ func (f *formation) joinLoop(ctx context.Context) {
 
 		survey := f.finder.Survey(ctx)
 		f.tryJoin(ctx, survey)
+
+		// Each survey contacts every waiting node, so a larger group retries less often.
 		delay = max(joinRetryInterval, time.Duration(survey.Size())*joinRetryPerNode)
 	}
 }

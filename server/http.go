@@ -36,8 +36,11 @@ func newHTTPServer(l net.Listener, refused *atomic.Uint64, log *slog.Logger) *ht
 		ReadTimeout:       10 * time.Second,
 		WriteTimeout:      30 * time.Second,
 		IdleTimeout:       2 * time.Minute,
-		MaxHeaderBytes:    4 << 10,                                           // net/http allows 4 KiB more
-		ErrorLog:          slog.NewLogLogger(log.Handler(), slog.LevelDebug), // any client can cause TLS errors
+
+		// net/http adds 4 KiB of slack to this value, so the effective limit is 8 KiB.
+		MaxHeaderBytes: 4 << 10,
+
+		ErrorLog: slog.NewLogLogger(log.Handler(), slog.LevelDebug), // any client can cause TLS errors
 	}}
 }
 

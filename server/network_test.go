@@ -123,7 +123,7 @@ func TestStreamedClient(t *testing.T) {
 
 	checkLease(t, l, hashes, twoParts)
 
-	// A local client reads the streamed pages in place.
+	// A local client reads the pages that the remote client wrote, in place.
 	local := n.client(t, client.Config{Token: tokenA})
 	if _, err := local.RegisterNamespace(t.Context(), layout); err != nil {
 		t.Fatal(err)

@@ -108,7 +108,7 @@ func TestDiskPagesAreReadableAndSurviveRestart(t *testing.T) {
 
 // A fetch that waits for the disk does not block its stream. With a zero timeout it returns only
 // resident pages.
-func TestFetchFromDiskOnTheStream(t *testing.T) {
+func TestFetchFromDiskHonorsTimeout(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, ramAndDiskConfig(t))
 	c := n.client(t, client.Config{})

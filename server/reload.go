@@ -48,6 +48,8 @@ func (s *Server) Reload(next config.Config) error {
 	s.live.reloading.Lock()
 	defer s.live.reloading.Unlock()
 
+	// cfg combines the reloadable settings of next with the current values of all others. apply
+	// validates that combination too.
 	cfg, restart := s.live.current().Reload(next)
 	err := next.Validate()
 	if err == nil {
@@ -60,6 +62,8 @@ func (s *Server) Reload(next config.Config) error {
 		s.rejectConfig(err)
 		return err
 	}
+
+	// The new accounts are in effect, so end the running calls that they no longer authorize.
 	ended := s.rpc.Reauthenticate()
 
 	s.live.mu.Lock()

@@ -547,6 +547,8 @@ func (s *Server) Serve(ctx context.Context) error {
 	s.log.Info("node is serving", "node", s.identity.Node.Short(), "incarnation", s.identity.Incarnation,
 		"socket", s.cfg.Socket)
 
+	// A node that is still waiting for its cluster can fail when it joins, which is fatal too.
+	// Otherwise the channel is nil and never fires.
 	var joinFailed <-chan error
 	if s.member.formation != nil {
 		joinFailed = s.member.formation.failed
@@ -603,6 +605,8 @@ func (s *Server) shutdown(timeout time.Duration) error {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 
+	// Notify the engines first. That ends their Attach streams, which would otherwise keep the gRPC
+	// server from stopping.
 	s.rpc.SetServing(false)
 	s.attachments.Load().BeginShutdown()
 
@@ -646,6 +650,7 @@ func (s *Server) release(ctx context.Context) error {
 		attachments.Close()
 	}
 
+	// The tiers flush dirty pages as they close. The data directory stays locked until they are done.
 	tiersErr := s.tiers.close(ctx)
 	s.tracing.close(ctx)
 	if s.dir != nil {

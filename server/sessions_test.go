@@ -166,7 +166,7 @@ func TestSessionLifecycle(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	// The migrated blocks are already in the new owner's RAM, for local and streamed reads.
+	// The migrated blocks are already in the new owner's RAM, for local and remote clients.
 	l, err := engines["second"].Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "s", To: 200})
 	if err != nil || l.Rows != 200 {
 		t.Fatalf("fetch without waiting: got %v, %v; want 200 rows", l, err)
@@ -231,7 +231,7 @@ func appendAll(t testing.TB, s *client.Session, hashes []paging.BlockHash) {
 	}
 }
 
-// dialRemote connects a client over TCP, so that its pages are streamed.
+// dialRemote connects a client over TCP, so that its pages travel over gRPC instead of shared memory.
 func dialRemote(t *testing.T, n testNode) *client.Client {
 	t.Helper()
 	c, err := client.Open(t.Context(), withLongTimeouts(client.Config{Address: n.Addr().String(), Engine: "test"}))
@@ -335,8 +335,8 @@ func TestSessionEvents(t *testing.T) {
 
 	e.awaitSessionEvent("close event", func(ev *kvtierv1.SessionEvent) bool { return ev.GetGone() })
 
-	// Shutdown ends an idle watch with an explicit error, without waiting to close its connection
-	// by force.
+	// Shutdown ends an idle watch at once with an explicit error. Otherwise the watch would stay open
+	// until the shutdown timeout, and the client would see only a closed connection.
 	idle, err := sessions.WatchSessions(t.Context(), &kvtierv1.WatchSessionsRequest{Sessions: []string{"other"}})
 	if err != nil {
 		t.Fatal(err)

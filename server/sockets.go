@@ -52,6 +52,8 @@ func (s *unixSocket) bind(gid int) error {
 	if info, err := os.Lstat(s.path); err == nil && info.Mode().Type() != fs.ModeSocket {
 		return fmt.Errorf("path exists and is not a socket: %w", paging.ErrInvalid)
 	}
+
+	// The caller has the lock file, so anything at the temporary path was left by a crash.
 	if err := os.Remove(s.boundPath); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
@@ -61,6 +63,7 @@ func (s *unixSocket) bind(gid int) error {
 		return err
 	}
 
+	// publish renames the socket, so Close must remove it under its current name.
 	l.SetUnlinkOnClose(false)
 	s.Listener = l
 	err = os.Chmod(s.boundPath, socketMode)

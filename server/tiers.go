@@ -144,6 +144,7 @@ func (t *tierSet) capacity() []*kvtierv1.TierCapacity {
 
 // close flushes dirty pages until ctx ends, then closes the drivers.
 func (t *tierSet) close(ctx context.Context) error {
+	// The hierarchy still uses the drivers while it flushes, so it is closed first.
 	var errs []error
 	if t.hier != nil {
 		errs = append(errs, t.hier.Close(ctx))

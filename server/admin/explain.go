@@ -135,6 +135,8 @@ func (s *Service) Explain(ctx context.Context, req *kvtierv1.ExplainRequest) (*k
 	}
 
 	out := &kvtierv1.ExplainResponse{NamespaceId: ns[:], Tenant: namespace.Tenant, Model: namespace.Layout.Model}
+
+	// The usable prefix counts parts on any reachable node, because a fetch can get them from peers.
 	out.UsableBlocks = uint32(
 		namespace.Layout.UsablePrefix(0, len(hashes), namespace.Layout.AllParts(),
 			func(i int) paging.PartSet { return evidence.reachable[i] }),
@@ -306,6 +308,7 @@ func (e *blockEvidence) collect(ctx context.Context) {
 		}
 	}
 
+	// The history counts as complete until some node fails to supply all of its own.
 	e.complete = true
 	if history, err := s.localHistory(e.id, e.hashes); err == nil {
 		e.recordHistory(self.Name, history)
@@ -318,6 +321,8 @@ func (e *blockEvidence) collect(ctx context.Context) {
 // searchOtherNamespaces looks for otherwise unknown blocks in other namespaces, which points to a
 // layout or tenant mismatch.
 func (e *blockEvidence) searchOtherNamespaces(ctx context.Context) {
+	// Skip the blocks whose absence a recorded removal already explains. To explain an earlier
+	// miss, include those that are present now.
 	var indexes []int // indexes into e.hashes
 	var hashes []paging.BlockHash
 	for i, hash := range e.hashes {
@@ -333,6 +338,8 @@ func (e *blockEvidence) searchOtherNamespaces(ctx context.Context) {
 	}
 
 	e.others = map[int]*paging.Namespace{}
+
+	// Check each other namespace locally and in the directory, until every block is accounted for.
 	for id, ns := range e.svc.Locator.Namespaces() {
 		if len(e.others) == len(hashes) || ctx.Err() != nil {
 			return
@@ -414,6 +421,8 @@ func (e *blockEvidence) collectPeerHistory(ctx context.Context) {
 		}
 	}
 
+	// Each goroutine writes only its own element, so no lock is needed. nil means no valid
+	// response.
 	responses := make([]*kvtierv1.GetBlockHistoryResponse, len(others))
 	var wg sync.WaitGroup
 	for k, info := range others {
@@ -475,6 +484,7 @@ func (e *blockEvidence) recordUnclaimed(i int, node placement.NodeID, b *kvtierv
 
 // recordHistory merges one node's history, keeping the latest removal of each block.
 func (e *blockEvidence) recordHistory(node string, history *kvtierv1.GetBlockHistoryResponse) {
+	// The combined history is complete only since the latest start of any node.
 	if history.GetSince() == nil {
 		e.complete = false
 	} else if t := history.GetSince().AsTime(); t.After(e.since) {

@@ -55,6 +55,8 @@ func callPeers[T any](
 			continue
 		}
 
+		// A node that gossip does not see is reported as down without a call, which would only time
+		// out.
 		r := &peerResponse[T]{node: node, err: errNodeDown}
 		responses = append(responses, r)
 		if node.GetSeen() {
@@ -193,6 +195,7 @@ func (s *Service) ListNamespaces(
 		merge(r.value.GetNamespaces())
 	}
 
+	// Sessions are counted from the local replica, which lists those of all nodes.
 	s.forEachSession(func(rec *dirstate.Session) {
 		if ns := byID[string(rec.GetNamespaceId())]; ns != nil {
 			ns.Usage.Sessions++
@@ -255,6 +258,8 @@ func (s *Service) ListTenants(
 		return nil, err
 	}
 
+	// Add up the usage of all nodes. An unreachable node is named, so that the caller knows that
+	// the totals are incomplete.
 	out := &kvtierv1.ListTenantsResponse{}
 	totals := s.localTenants()
 	list := func(ctx context.Context, peer kvtierv1.PeerServiceClient) (*kvtierv1.ListTenantsResponse, error) {

@@ -69,6 +69,7 @@ func (s *Service) clusterStatus() *kvtierv1.ClusterStatus {
 
 // ListNodes lists the nodes of the cluster, as this node sees them.
 func (s *Service) ListNodes(ctx context.Context, _ *kvtierv1.ListNodesRequest) (*kvtierv1.ListNodesResponse, error) {
+	// A standalone node reports itself as the only member.
 	if s.Cluster.Node() == nil {
 		self := s.Locator.Self()
 		node := &kvtierv1.NodeStatus{
@@ -177,6 +178,9 @@ func (s *Service) collectUsage(
 	defer cancel()
 
 	var wg sync.WaitGroup
+
+	// Each goroutine fills in a different node, so no lock is needed. Nodes that gossip does not
+	// see are skipped, so that they do not delay the response until the timeout.
 	for id, node := range nodes {
 		if node.GetSelf() {
 			s.FillUsage(node)

@@ -91,6 +91,7 @@ func streamPlanStatus(
 			return err
 		}
 
+		// Send every change, and repeat an unchanged status once per planReportInterval.
 		ended := dirstate.PlanEnded(status.GetRecord())
 		if ended || time.Since(lastSentAt) >= planReportInterval || !proto.Equal(status, lastSent) {
 			lastSentAt = time.Now()

@@ -29,6 +29,7 @@ func (s *Service) Purge(ctx context.Context, req *kvtierv1.PurgeRequest) (*kvtie
 		return nil, fmt.Errorf("%s: %w", reason, paging.ErrUnavailable)
 	}
 
+	// A purge that matches nothing is probably a typo, so report it instead of succeeding.
 	if !req.GetAll() {
 		matches, err := s.ListNamespaces(ctx, &kvtierv1.ListNamespacesRequest{Selector: req.GetSelector()})
 		if err != nil {
@@ -60,6 +61,9 @@ func (s *Service) GetPurgeStatus(
 	get := func(ctx context.Context, peer kvtierv1.PeerServiceClient) (*kvtierv1.GetLocalPurgesResponse, error) {
 		return peer.GetLocalPurges(ctx, &kvtierv1.GetLocalPurgesRequest{})
 	}
+
+	// A node that does not respond is listed with its error. This node may lag, so the result has
+	// the highest generation that any node reports.
 	for _, r := range callPeers(ctx, s, get) {
 		status := cmp.Or(r.value.GetStatus(), &kvtierv1.NodePurgeStatus{})
 		status.Node, status.Name = r.node.GetNode(), r.node.GetName()

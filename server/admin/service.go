@@ -148,6 +148,7 @@ func (s *Service) ListBlocks(_ context.Context, req *kvtierv1.ListBlocksRequest)
 		out.Blocks = append(out.Blocks, encodeBlock(&blocks[i]))
 	}
 
+	// A full page may be followed by more blocks. If it is not, the next page is empty.
 	if len(blocks) == query.Limit {
 		out.NextPageToken = strconv.FormatUint(blocks[len(blocks)-1].Cursor, 10)
 	}

@@ -50,6 +50,8 @@ func (s *Service) RestoreSnapshot(stream kvtierv1.AdminService_RestoreSnapshotSe
 	dir := s.Cluster.Node().Directory()
 	awaitLeader(stream.Context(), dir)
 	err := dir.RestoreSnapshot(stream.Context(), &snapshotReader{stream: stream})
+
+	// Only the leader can restore, so tell the operator which node that is.
 	if leader, hasLeader := dir.Leader(); errors.Is(err, paging.ErrUnavailable) && hasLeader {
 		info, _ := s.Cluster.Node().Members().View().Find(leader)
 		return fmt.Errorf("%w; retry on the leader, %s (%s)", err, info.Name, leader.Short())
@@ -58,6 +60,7 @@ func (s *Service) RestoreSnapshot(stream kvtierv1.AdminService_RestoreSnapshotSe
 		return err
 	}
 
+	// Write the audit record only now, because the restore replaces the audit log too.
 	err = dir.Audit(
 		stream.Context(),
 		auth.CallerFrom(stream.Context()).String(),

@@ -105,6 +105,8 @@ func (s *Service) VerifyLocalClaims(
 		}
 
 		if len(out.Details) < maxVerifyDetails {
+			// A directory key cannot be turned back into a block ID, so a block that is not stored
+			// is identified by its key.
 			subject := fmt.Sprintf("directory key %x", d.Key)
 			if !d.Stored.IsEmpty() {
 				subject = "block " + blockRef(d.ID)

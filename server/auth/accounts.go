@@ -67,6 +67,8 @@ func (a *Accounts) Update(accounts []Account) {
 		byUID:   map[uint32]string{},
 		byToken: map[[sha256.Size]byte]Caller{},
 	}
+
+	// Build the new table completely before publishing it, so that Authenticate needs no lock.
 	for _, acc := range accounts {
 		t.tenants[acc.Tenant] = true
 		for _, uid := range acc.UIDs {
@@ -114,6 +116,9 @@ func (a *Accounts) Authenticate(creds Credentials) (Caller, error) {
 	if !ok {
 		return Caller{}, denied("unknown token")
 	}
+
+	// The token decides the tenant and the role, but the caller keeps the process identity of its
+	// connection.
 	tokenCaller.Local, tokenCaller.UID, tokenCaller.PID = c.Local, c.UID, c.PID
 	return tokenCaller, nil
 }
@@ -121,6 +126,7 @@ func (a *Accounts) Authenticate(creds Credentials) (Caller, error) {
 // connectionCaller returns the caller identified by a connection's certificate or local user,
 // ignoring any token.
 func (a *Accounts) connectionCaller(t *accountTable, creds Credentials) (c Caller, err error) {
+	// A certificate is the complete identity. The defaults below apply only to callers without one.
 	switch id := creds.Identity; {
 	case id.Kind == Node:
 		return Caller{Node: id.Name}, nil
@@ -135,6 +141,8 @@ func (a *Accounts) connectionCaller(t *accountTable, creds Credentials) (c Calle
 		c.Tenant = t.byUID[creds.UID]
 	}
 
+	// Without configured tenants the node is open, and every such caller is an engine of the
+	// default tenant.
 	if len(t.tenants) == 0 {
 		c.Tenant = DefaultTenant
 	}

@@ -44,6 +44,7 @@ type KeyPair struct {
 
 // NewAuthority creates a cluster's CA. It returns paging.ErrInvalid for an invalid cluster name.
 func NewAuthority(cluster string, now time.Time, validity time.Duration) (*Authority, *KeyPair, error) {
+	// The cluster name goes into every identity that the CA issues, so check it by the same rules.
 	if err := (Identity{Cluster: cluster, Kind: Node, Name: "ca"}).Validate(); err != nil {
 		return nil, nil, err
 	}
@@ -88,6 +89,7 @@ func LoadAuthority(certPEM, keyPEM []byte) (*Authority, error) {
 		return nil, fmt.Errorf("key: %w: %w", err, paging.ErrInvalid)
 	}
 
+	// NewAuthority stores the cluster name as the certificate's only organization.
 	key, ok := parsed.(*ecdsa.PrivateKey)
 	cert := certs[0]
 	switch {
@@ -140,6 +142,8 @@ func (a *Authority) Issue(req CertRequest, now time.Time) (*KeyPair, error) {
 	}
 
 	template.URIs = append(template.URIs, req.Identity.URI())
+
+	// A certificate cannot be verified once its CA has expired, so it must not outlast the CA.
 	if template.NotAfter.After(a.cert.NotAfter) {
 		template.NotAfter = a.cert.NotAfter
 	}

@@ -201,6 +201,8 @@ func (r *CertReloader) reload() {
 	c, sum, err := r.readFiles()
 	old := r.bundle.Load()
 	var bundle *certBundle
+
+	// Parse the files only if their contents have changed.
 	if err == nil && sum != old.sum {
 		bundle, err = r.parseFiles(c)
 	}
@@ -293,6 +295,8 @@ func (r *CertReloader) ServerConfig(require bool, protocols ...string) *tls.Conf
 		SessionTicketsDisabled: true,
 	}
 	conf := base.Clone()
+
+	// Build the configuration for each handshake, so that it uses the current certificate and CAs.
 	conf.GetConfigForClient = func(*tls.ClientHelloInfo) (*tls.Config, error) {
 		bundle, c := r.current(), base.Clone()
 		c.Certificates = []tls.Certificate{*bundle.cert}

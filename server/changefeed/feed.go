@@ -84,10 +84,14 @@ func (f *Feed) readLoop(ctx context.Context) {
 		if err != nil {
 			return
 		}
+
+		// Reuse the buffer, unless a burst has made it too large to keep.
 		if cap(changes) <= maxKeptChanges {
 			buffer = changes
 		}
 
+		// Holding f.mu during the calls ensures that no handler runs after its unsubscribe has
+		// returned.
 		f.mu.Lock()
 		for handler := range f.handlers {
 			(*handler)(changes, missed)

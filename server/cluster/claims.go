@@ -18,6 +18,8 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// This file publishes claims: directory records that this node stores a block.
+
 const (
 	// slackDivisor keeps a fraction of the claim budget out of all shares. It absorbs the lag between
 	// one node's new claims and another's releases.
@@ -96,6 +98,7 @@ func (p *claimPublisher) publishChanges(changes []tier.BlockState, missed bool) 
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
+	// The batch number ranks these blocks above earlier ones with the same last-use time.
 	p.batch++
 	for i := range changes {
 		b := &changes[i]
@@ -177,6 +180,7 @@ func (p *claimPublisher) maintain(ctx context.Context) {
 		needed := p.overflowed || p.unclaimed.Load() > 0
 		p.mu.Unlock()
 
+		// A rescan reads every block, so the pause after one grows with its duration.
 		if start := time.Now(); needed && !start.Before(nextScan) {
 			p.rescan(p.claimLocked)
 			nextScan = start.Add(min(rescanDutyCycle*time.Since(start), maxRescanInterval))
@@ -190,6 +194,8 @@ func (p *claimPublisher) rescan(admitted func(placement.BlockKey, paging.BlockID
 	p.scanMu.Lock()
 	defer p.scanMu.Unlock()
 
+	// Mark every claim as stale. The scan refreshes those of blocks that are still stored and hot,
+	// and the rest are released at the end.
 	limit := p.updateLimit()
 	p.mu.Lock()
 	p.claimed.MarkStale()
@@ -234,12 +240,12 @@ func (p *claimPublisher) rescan(admitted func(placement.BlockKey, paging.BlockID
 // findCutoffs counts the stored blocks, and returns for each tenant the last-use time below which
 // its blocks do not fit within limit.
 func (p *claimPublisher) findCutoffs(limit int64) (cutoffs claimset.Cutoffs, blocks int64) {
-	census := claimset.Histogram{}
+	histogram := claimset.Histogram{}
 	p.hier.ScanBlocks(func(b tier.BlockState) {
-		census.Add(rankOf(&b), dirstate.ClaimCost(b.Parts))
+		histogram.Add(rankOf(&b), dirstate.ClaimCost(b.Parts))
 		blocks++
 	})
-	return census.Cutoffs(limit), blocks
+	return histogram.Cutoffs(limit), blocks
 }
 
 // claimLocked publishes a block that a rescan found. It reads the parts again, because the change

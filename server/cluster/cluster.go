@@ -79,7 +79,8 @@ type Config struct {
 	// MigrationBandwidth limits migration and drain traffic, in bytes per second. 0 means unlimited.
 	MigrationBandwidth int64
 
-	MaxClaims int64 // the directory's claim budget
+	// MaxClaims limits the directory's claims, its records that a node stores a block.
+	MaxClaims int64
 	// ElectionTimeout is passed on to directory.Config.
 	ElectionTimeout time.Duration
 	// PeerTimeout is the page transport's stall timeout.
@@ -154,6 +155,8 @@ func New(cfg Config) (_ *Node, err error) {
 	n.limiter = newDynamicLimiter(n.migrationRate)
 	n.announcer.pending = make(chan *paging.Namespace, maxPendingNamespaces)
 	n.ctx, n.cancel = context.WithCancel(context.Background())
+
+	// Close handles a partly built Node, so it also cleans up after any failure below.
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, n.Close())
@@ -307,6 +310,8 @@ func (n *Node) Members() Members { return n.members }
 // within the grace time. Only a drained node announces its departure. Close the Hierarchy
 // afterwards. Close is idempotent.
 func (n *Node) Close() error {
+	// Stop the users of the directory and the network first, and the peer port that carries their
+	// traffic last. Any component may be nil, because New calls Close when it fails.
 	n.cancel()
 	n.loops.Wait()
 	if c := n.claimer.Load(); c != nil {
@@ -326,6 +331,7 @@ func (n *Node) Close() error {
 		n.rpcServer.Close()
 	}
 
+	// A node that will return stays silent, so that peers treat it as down and keep its claims.
 	if drained && n.members != nil {
 		if err := n.members.Leave(); err != nil { // peers will detect the departure anyway
 			n.log.Info("could not announce departure to peers", "err", err)

@@ -22,8 +22,8 @@ import (
 )
 
 var (
-	// Part sets of the two test namespaces: the default one has a single part, and twoRank has one
-	// part per tensor-parallel rank.
+	// Part sets of the two test namespaces: the default one has a single part, and twoRankNamespace
+	// has one part per tensor-parallel rank.
 	onePart   = paging.PartsOf(0)
 	rank0     = paging.PartsOf(0)
 	rank1     = paging.PartsOf(1)
@@ -37,8 +37,8 @@ func TestNodesAreOneCache(t *testing.T) {
 		hashes := chain(1, 0, 20)
 		for i := range hashes {
 			tc.Nodes[i%3].put(tc.NamespaceID, hashes[i:i+1], i, onePart)
-			tc.Nodes[i%2].put(tc.twoRankID, hashes[i:i+1], i, rank0)
-			tc.Nodes[2].put(tc.twoRankID, hashes[i:i+1], i, rank1)
+			tc.Nodes[i%2].put(tc.twoRankNamespaceID, hashes[i:i+1], i, rank0)
+			tc.Nodes[2].put(tc.twoRankNamespaceID, hashes[i:i+1], i, rank1)
 		}
 
 		tc.waitForClaims()
@@ -46,7 +46,7 @@ func TestNodesAreOneCache(t *testing.T) {
 			if got := node.fetchablePrefix(tc.NamespaceID, hashes); got != 20 {
 				t.Errorf("node %d: got %d blocks of a chain spread over three nodes, want 20", node.Index, got)
 			}
-			if got := node.fetchablePrefix(tc.twoRankID, hashes); got != 20 {
+			if got := node.fetchablePrefix(tc.twoRankNamespaceID, hashes); got != 20 {
 				t.Errorf(
 					"node %d: got %d blocks of a chain whose parts are on different nodes, want 20",
 					node.Index,
@@ -239,8 +239,8 @@ func TestMinority(t *testing.T) {
 			t.Errorf("linearizable read in the minority: got %v, want ErrUnavailable", err)
 		}
 
-		// Both sides keep caching. The minority's new claims are published after the partition
-		// heals.
+		// Both sides keep caching. The minority's new claims (directory records of the blocks that
+		// it stores) are published after the partition heals.
 		node.put(tc.NamespaceID, fresh, 0, onePart)
 		if got := node.fetchablePrefix(tc.NamespaceID, fresh); got != 8 {
 			t.Errorf("minority: got %d of 8 blocks that were stored without a quorum", got)
@@ -504,7 +504,7 @@ func TestNamespaceExpiry(t *testing.T) {
 		}
 
 		tc.Eventually(5*time.Second, "namespaces are announced",
-			func() bool { return known(tc.Namespace) && known(tc.twoRank) })
+			func() bool { return known(tc.Namespace) && known(tc.twoRankNamespace) })
 		unused := tiertest.Namespace(8)
 		late := tiertest.Namespace(9)
 		tc.Nodes[0].Cluster.Announce(unused)
@@ -540,7 +540,7 @@ func TestNamespaceExpiry(t *testing.T) {
 		}
 
 		tc.Eventually(2*cluster.NamespaceScanInterval, "a namespace in use to be announced again",
-			func() bool { return known(tc.twoRank) })
+			func() bool { return known(tc.twoRankNamespace) })
 	})
 }
 

@@ -9,7 +9,8 @@ import (
 )
 
 // When the nodes store more blocks than the claim budget allows, the directory lists each node's
-// most recently used blocks, and the nodes share the budget equally.
+// most recently used blocks, and the nodes share the budget equally. A claim is a directory record
+// that a node stores a block.
 func TestFullDirectoryListsTheHottestBlocks(t *testing.T) {
 	withCluster(t, 2, func(tc *testCluster) { tc.MaxClaims = 64 }, func(t *testing.T, tc *testCluster) {
 		first, second := tc.Nodes[0], tc.Nodes[1]

@@ -16,7 +16,7 @@ const (
 
 // DuplicateNodeIDError reports that another process has this node's ID, usually because a data
 // directory was copied. Two such voters could elect two leaders, and would overwrite each other's
-// claims.
+// claims (directory records of the blocks that a node stores).
 type DuplicateNodeIDError struct {
 	Address string // the other process's peer address
 }

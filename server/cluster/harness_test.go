@@ -32,8 +32,8 @@ var chain = clustertest.Chain
 // testCluster is a cluster with two namespaces.
 type testCluster struct {
 	*clustertest.Cluster[*testNode]
-	twoRank   *paging.Namespace // tensor-parallel: two parts, which different nodes write
-	twoRankID paging.NamespaceID
+	twoRankNamespace   *paging.Namespace // tensor-parallel: two parts, which different nodes write
+	twoRankNamespaceID paging.NamespaceID
 }
 
 // testNode adds this package's read and write helpers to a clustertest.Node.
@@ -45,16 +45,16 @@ type testNode struct {
 // startCluster starts a cluster without waiting for it to converge. configure may be nil.
 func startCluster(t *testing.T, nodes int, configure func(*testCluster)) *testCluster {
 	t.Helper()
-	tc := &testCluster{Cluster: clustertest.New[*testNode](t), twoRank: tiertest.Namespace(2)}
-	tc.twoRank.Tenant = tc.Namespace.Tenant // RAM has a single extent, which tenants cannot share
-	tc.twoRank.Layout.TP = 2
-	tc.twoRank.Layout.Parts = []paging.Part{
+	tc := &testCluster{Cluster: clustertest.New[*testNode](t), twoRankNamespace: tiertest.Namespace(2)}
+	tc.twoRankNamespace.Tenant = tc.Namespace.Tenant // RAM has a single extent, which tenants cannot share
+	tc.twoRankNamespace.Layout.TP = 2
+	tc.twoRankNamespace.Layout.Parts = []paging.Part{
 		{Name: "rank0", PageBytes: pageBytes, BlocksPerPage: 1},
 		{Name: "rank1", PageBytes: pageBytes, BlocksPerPage: 1},
 	}
 
-	tc.twoRankID = tc.twoRank.ID()
-	tc.ExtraNamespaces = []*paging.Namespace{tc.twoRank}
+	tc.twoRankNamespaceID = tc.twoRankNamespace.ID()
+	tc.ExtraNamespaces = []*paging.Namespace{tc.twoRankNamespace}
 	tc.RAMMiB = 1
 	tc.DiskMiB = 4
 	tc.TickTiers = true

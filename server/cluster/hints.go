@@ -11,6 +11,9 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// This file remembers misses that suggest a wrong claim. A claim is a directory record that a node
+// stores a block.
+
 const (
 	peerMissTTL     = 2 * time.Second  // how long to skip a peer that lacked a block
 	localMissTTL    = 10 * time.Second // how long to remember a request for a block that is not here
@@ -107,6 +110,8 @@ func (h *hints) recordLocalMiss(k placement.BlockKey, now time.Time) bool {
 	}
 
 	key := binary.LittleEndian.Uint64(k[:])
+
+	// The first miss only starts the clock, because the claim's release may still be on its way.
 	since, ok := h.localMisses.Get(key)
 	if !ok {
 		h.localMisses.SetWithTTL(key, now, 1, localMissTTL)

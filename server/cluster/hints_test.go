@@ -9,7 +9,7 @@ import (
 )
 
 // Peer misses apply to one block and node and then expire. Local misses flag a stale claim only
-// when they repeat after staleClaimDelay.
+// when they repeat after staleClaimDelay. A claim is a directory record that a node stores a block.
 func TestHints(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -13,7 +13,8 @@ import (
 )
 
 // This file holds a Node's periodic work: every node announces its namespaces to the directory, and
-// the leader updates the records of failed nodes and removes expired namespaces.
+// the leader updates the records of failed nodes and removes expired namespaces. It also drops a
+// failed node's claims, the directory's records of the blocks that the node stores.
 
 const (
 	maintenanceInterval   = time.Second
@@ -68,6 +69,8 @@ func (n *Node) announceLoop() {
 				n.announcer.scheduleRetry(time.Now(), announceRetryDelay)
 			}
 		case now := <-tick.C:
+			// All namespaces are renewed once per announceInterval. In between, a more frequent
+			// check announces only those that the directory lacks.
 			renew := !now.Before(n.announcer.next)
 			if renew {
 				n.announcer.next = now.Add(announceInterval)
@@ -108,6 +111,7 @@ func (n *Node) propose(c *kvtierv1.DirectoryCommand) (dirstate.Result, error) {
 // announce publishes a namespace. It returns an error only if trying again could help: a refusal is
 // logged instead, and must not hold up other namespaces.
 func (n *Node) announce(ns *paging.Namespace) (err error) {
+	// Check the local replica first, so that a namespace that would be refused costs no Raft entry.
 	var admitted bool
 	n.Directory().Read(func(s *dirstate.State) { admitted = s.AdmitsNamespace(ns) })
 
@@ -191,6 +195,8 @@ func (n *Node) runLeaderTasks(now time.Time) {
 	}
 
 	for _, id := range stale {
+		// The command carries the cutoff, so that the directory keeps a namespace that was
+		// announced after this scan.
 		_, err := n.propose(&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_RemoveNamespace{
 			RemoveNamespace: &kvtierv1.RemoveNamespace{NamespaceId: id[:], PutBeforeUnixMs: expiredBefore}}})
 		if err != nil {
@@ -204,6 +210,8 @@ func (n *Node) applyNodeAction(action placement.NodeAction) bool {
 	id := action.Node.ID
 	name := n.Directory().NodeName(id)
 	incarnation := uint64(action.Node.Incarnation)
+
+	// The commands name the incarnation, so that they have no effect if the node has restarted since.
 	setState := func(s kvtierv1.NodeState) []*kvtierv1.DirectoryCommand {
 		return []*kvtierv1.DirectoryCommand{{Command: &kvtierv1.DirectoryCommand_SetNodeState{
 			SetNodeState: &kvtierv1.SetNodeState{Node: id[:], Incarnation: incarnation, State: s}}}}

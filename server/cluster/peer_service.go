@@ -111,6 +111,7 @@ func (s peerService) GetMissingParts(
 		return nil, err
 	}
 
+	// RequestFlush returns only the parts that are already on disk, unless this node has no disk.
 	var held []paging.PartSet
 	if req.GetTier() == kvtierv1.Tier_TIER_NVME {
 		held, err = h.RequestFlush(ns.ID(), hashes)
@@ -156,6 +157,7 @@ func (s peerService) pullBlocks(
 		return nil, err
 	}
 
+	// The pages are fetched from the source through the page transport, which skips an unhealthy peer.
 	if !s.node.Reachable(source) {
 		return nil, fmt.Errorf("target cannot reach source node %s yet: %w", source.Short(), paging.ErrUnavailable)
 	}
@@ -165,6 +167,7 @@ func (s peerService) pullBlocks(
 		return nil, err
 	}
 
+	// Describe the pull, including where this node's engines need the pages if that is known.
 	p := &pull{
 		hier:      h,
 		namespace: ns.ID(),
@@ -199,6 +202,8 @@ func (s peerService) pullBlocks(
 	if err := p.run(ctx, func(i int) int64 { return int64(ns.Layout.BytesOf(pagesOf(i))) }); err != nil {
 		return nil, err
 	}
+
+	// Only start the flush. The source polls GetMissingParts to learn when it is complete.
 	if flush {
 		if _, err := h.RequestFlush(p.namespace, hashes); err != nil {
 			return nil, err

@@ -40,6 +40,8 @@ func (p *pull) run(ctx context.Context, size func(i int) int64) error {
 	var bytes int64
 	noSpaceReason := paging.ReasonNone
 	for i := range p.hashes {
+		// A chunk's pages are pinned together, so fetch the chunk before it exceeds the limit. A
+		// single larger block forms a chunk of its own.
 		if len(chunk) > 0 && bytes+size(i) > limit {
 			var err error
 			if noSpaceReason, err = p.fetchChunk(ctx, chunk); err != nil {
@@ -49,6 +51,7 @@ func (p *pull) run(ctx context.Context, size func(i int) int64) error {
 			bytes = 0
 		}
 
+		// Once a chunk has failed for lack of space, later blocks are not attempted.
 		if noSpaceReason != paging.ReasonNone {
 			p.reasons[i] = byte(noSpaceReason)
 			continue
@@ -77,6 +80,7 @@ func (p *pull) fetchChunk(ctx context.Context, blocks []int) (noSpaceReason pagi
 		case len(refused) == 0:
 			return paging.ReasonNone, nil
 		case len(refused) < len(blocks):
+			// Some blocks fitted, so space is still appearing.
 			deadline = time.Now().Add(spaceTimeout)
 		case time.Now().After(deadline):
 			return noSpaceReason, nil
@@ -95,6 +99,7 @@ func (p *pull) fetchChunk(ctx context.Context, blocks []int) (noSpaceReason pagi
 
 // tryFetch makes one attempt and returns the blocks that did not fit.
 func (p *pull) tryFetch(ctx context.Context, blocks []int) (refused []int, noSpaceReason paging.Reason, err error) {
+	// Clear the reasons that an earlier attempt left for these blocks.
 	hashes := make([]paging.BlockHash, len(blocks))
 	positions := make([]uint32, len(blocks))
 	for k, i := range blocks {
@@ -102,6 +107,7 @@ func (p *pull) tryFetch(ctx context.Context, blocks []int) (refused []int, noSpa
 		p.reasons[i] = byte(paging.ReasonNone)
 	}
 
+	// In set mode, a missing block does not end the fetch as it would for a prefix.
 	req := tier.FetchRequest{
 		Namespace: p.namespace,
 		Hashes:    hashes,
@@ -126,6 +132,7 @@ func (p *pull) tryFetch(ctx context.Context, blocks []int) (refused []int, noSpa
 	}
 	defer inRAM.Release()
 
+	// Record the reason of every miss. Only blocks that lacked space are worth another attempt.
 	for _, miss := range inRAM.Misses {
 		for k := miss.Block; k < miss.Block+miss.Count; k++ {
 			p.reasons[blocks[k]] = byte(miss.Reason)

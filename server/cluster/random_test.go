@@ -82,7 +82,7 @@ func (node *testNode) runLoad(rng *rand.Rand, stop <-chan struct{}) {
 
 		ns, parts := node.tc.NamespaceID, onePart
 		if rng.IntN(2) == 0 {
-			ns = node.tc.twoRankID
+			ns = node.tc.twoRankNamespaceID
 			parts = []paging.PartSet{rank0, rank1, bothRanks}[rng.IntN(3)]
 		}
 
@@ -243,7 +243,7 @@ func (tc *testCluster) checkFetchesMatchCluster(rng *rand.Rand) {
 		for _, x := range []struct {
 			ns  paging.NamespaceID
 			all paging.PartSet
-		}{{tc.NamespaceID, onePart}, {tc.twoRankID, bothRanks}} {
+		}{{tc.NamespaceID, onePart}, {tc.twoRankNamespaceID, bothRanks}} {
 			want := tc.clusterWidePrefix(x.ns, hashes, x.all)
 			got, ok := node.fetch(tier.FetchRequest{Namespace: x.ns, Hashes: hashes}, 5*time.Second)
 

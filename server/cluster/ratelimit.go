@@ -67,6 +67,7 @@ func (l *RateLimiter) Wait(ctx context.Context, bytes int64) error {
 		return ctx.Err()
 	}
 
+	// Only the caller at the head of the queue draws from the bucket, which keeps waiters in order.
 	select {
 	case l.turn <- struct{}{}:
 		defer func() { <-l.turn }()
@@ -82,6 +83,7 @@ func (l *RateLimiter) Wait(ctx context.Context, bytes int64) error {
 			return nil
 		}
 
+		// Wake at least once per ratePollInterval, because the rate may have been raised or lifted.
 		timer := time.NewTimer(min(delay, ratePollInterval))
 		select {
 		case <-timer.C:

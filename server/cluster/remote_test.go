@@ -13,7 +13,8 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// Repeated requests for a claimed but absent block make the holder withdraw the claim.
+// Repeated requests for a claimed but absent block make the holder withdraw the claim, which is the
+// directory's record that it stores the block.
 func TestStaleClaimIsWithdrawn(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
@@ -122,15 +123,18 @@ func TestCorruptLocalPartIsFetchedRemotely(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		local := tc.Nodes[0]
 		hashes := chain(1, 0, 4)
-		local.put(tc.twoRankID, hashes, 0, rank0)
+		local.put(tc.twoRankNamespaceID, hashes, 0, rank0)
 		local.withTiers(
-			func(h *tier.Hierarchy) error { _, err := h.Demote(tc.twoRankID, hashes, paging.TierRAM); return err },
+			func(h *tier.Hierarchy) error {
+				_, err := h.Demote(tc.twoRankNamespaceID, hashes, paging.TierRAM)
+				return err
+			},
 		)
-		tc.Nodes[1].put(tc.twoRankID, hashes, 0, rank0)
-		tc.Nodes[2].put(tc.twoRankID, hashes, 0, rank1)
+		tc.Nodes[1].put(tc.twoRankNamespaceID, hashes, 0, rank0)
+		tc.Nodes[2].put(tc.twoRankNamespaceID, hashes, 0, rank1)
 		tc.waitForClaims()
 		local.FaultyDisk.SetLoad(func(context.Context, tier.Page) error { return paging.ErrCorrupt })
-		got, _ := local.fetch(tier.FetchRequest{Namespace: tc.twoRankID, Hashes: hashes}, time.Second)
+		got, _ := local.fetch(tier.FetchRequest{Namespace: tc.twoRankNamespaceID, Hashes: hashes}, time.Second)
 		if got.usable != 4 || got.tiers[0] != paging.TierRemote {
 			t.Errorf("got %d blocks from %v with misses %v, want 4 from peers", got.usable, got.tiers, got.misses)
 		}

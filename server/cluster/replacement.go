@@ -33,6 +33,9 @@ func (n *Node) hasStopped(ctx context.Context, id placement.NodeID) bool {
 	defer cancel()
 
 	for {
+		// Probe the address to learn which node listens there. ErrSelf means that this node now has
+		// that address. If the probe fails while gossip still sees the node, it may only be
+		// unreachable from here.
 		address, _ := n.resolve(id)
 		intro, err := n.mux.Discover(ctx, address, "")
 		info, _ := n.members.View().Find(id)
@@ -59,6 +62,8 @@ func (n *Node) findPredecessors(ctx context.Context) ([]*kvtierv1.Predecessor, e
 	if _, known := n.nodeRecord(n.cfg.ID); known {
 		return nil, nil
 	}
+
+	// A new replica may be empty only because it is behind, so catch up and check again.
 	if err := n.Directory().Barrier(ctx); err != nil {
 		return nil, err
 	}
@@ -70,6 +75,7 @@ func (n *Node) findPredecessors(ctx context.Context) ([]*kvtierv1.Predecessor, e
 	n.Directory().Read(func(s *dirstate.State) { sameName = s.Nodes() })
 	sameName = slices.DeleteFunc(sameName, func(node dirstate.Node) bool { return node.Name != n.cfg.Name })
 
+	// Each check can take up to stopCheckTimeout, so run them in parallel.
 	stopped := make([]bool, len(sameName))
 	var checks sync.WaitGroup
 	for i := range sameName {
@@ -85,6 +91,7 @@ func (n *Node) findPredecessors(ctx context.Context) ([]*kvtierv1.Predecessor, e
 
 	var predecessors []*kvtierv1.Predecessor
 	for i, node := range sameName {
+		// If the name is shared, only a stopped node at this node's own address counts as replaced.
 		if stopped[i] && (!shared || node.PeerAddress == n.PeerAddress()) {
 			n.log.Info("replacing a stopped node of the same name", "name", node.Name, "node", node.ID.Short())
 			predecessors = append(
@@ -124,6 +131,8 @@ func (n *Node) RemoveNode(ctx context.Context, id placement.NodeID, requester st
 	if !known {
 		return fmt.Errorf("node %s is not in the cluster: %w", id.Short(), paging.ErrNotFound)
 	}
+
+	// Removing a healthy voter costs one vote, which the quorum must be able to spare.
 	if slices.Contains(votes.Healthy, id) && votes.Tolerance() == 0 {
 		return fmt.Errorf("removing node %s would lose quorum: it is a voter, and only %d of %d are healthy: %w",
 			rec.Name, len(votes.Healthy), votes.Total(), paging.ErrInvalid)
@@ -133,6 +142,8 @@ func (n *Node) RemoveNode(ctx context.Context, id placement.NodeID, requester st
 			rec.Name, paging.ErrInvalid)
 	}
 
+	// The command names the incarnation, so the directory rejects it if the node has restarted
+	// since the check above.
 	result, err := d.Propose(ctx, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_RemoveNode{
 		RemoveNode: &kvtierv1.RemoveNode{Node: id[:], Incarnation: uint64(rec.Incarnation), Requester: requester},
 	}})
@@ -151,6 +162,9 @@ func (n *Node) RemoveNode(ctx context.Context, id placement.NodeID, requester st
 // stopped, or returns "". It does not count voters that the running nodes cannot replace.
 func (n *Node) PendingVoteChange(votes directory.Votes) (change string) {
 	var running, undrained int
+
+	// An unhealthy vote that carries this node's ID, or that of a node it replaced, belongs to a
+	// replica that no longer exists.
 	n.Directory().Read(func(s *dirstate.State) {
 		for _, id := range votes.Unhealthy {
 			if rec, _ := s.Node(id); id == n.cfg.ID || rec.Successor == n.cfg.ID {
@@ -169,6 +183,7 @@ func (n *Node) PendingVoteChange(votes directory.Votes) (change string) {
 		}
 	})
 
+	// An even number of voters means that a change is halfway done.
 	want := placement.ExpectedVoters(running, undrained)
 	if change == "" && (len(votes.Healthy) < want || votes.Total()%2 == 0) {
 		change = fmt.Sprintf("the voters are changing: %d of %d are healthy, and the target is %d",

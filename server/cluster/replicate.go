@@ -82,6 +82,7 @@ func (n *Node) queryMissing(
 			return resultCountError(node, len(resp.GetParts()), len(chunk))
 		}
 
+		// Ignore any parts in the response that were not offered.
 		for i, parts := range sets {
 			missing[first+i] = parts.Intersect(chunk[i].Parts)
 		}
@@ -129,7 +130,7 @@ func (n *Node) ReplicateTo(
 }
 
 // PullFrom fetches consecutive blocks, starting at chain position first, from a peer into RAM. The
-// peer need not have claimed them. It returns a reason per block, as ReplicateTo does.
+// directory need not list them yet. It returns a reason per block, as ReplicateTo does.
 func (n *Node) PullFrom(
 	ctx context.Context,
 	source placement.NodeID,
@@ -190,8 +191,8 @@ func resultCountError(node placement.NodeID, got, want int) error {
 	return fmt.Errorf("node %s returned %d results for %d blocks: %w", node.Short(), got, want, paging.ErrIncompatible)
 }
 
-// pullSources records the sources of running pulls as block holders, because their claims may not
-// have reached the local replica yet.
+// pullSources records the sources of running pulls as block holders, because the local directory
+// replica may not list their blocks yet.
 type pullSources struct {
 	mu      sync.RWMutex
 	holders map[placement.BlockKey][]dirstate.Holder
@@ -220,6 +221,7 @@ func (s *pullSources) add(
 		s.holders[keys[i]] = append(s.holders[keys[i]], holder)
 	}
 
+	// Concurrent pulls may have added equal entries, so each removes only one.
 	return first, func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
@@ -248,6 +250,7 @@ func (s *pullSources) prepend(k placement.BlockKey, holders []dirstate.Holder) [
 		return holders
 	}
 
+	// Pull sources come first. A holder that one of them already covers is left out.
 	out := slices.Clone(sources)
 	for _, h := range holders {
 		if !slices.ContainsFunc(sources,

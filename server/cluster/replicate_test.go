@@ -10,8 +10,9 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// Replication works before the blocks are claimed, copies only missing parts, keeps chain
-// positions, reports blocks that the source lacks, and does not count as a read.
+// Replication works before the directory lists the blocks. It copies only the parts that the target
+// is missing, and reports the blocks that the source lacks. The copies keep their chain positions
+// and do not count as reads.
 func TestReplicateTo(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
@@ -19,11 +20,11 @@ func TestReplicateTo(t *testing.T) {
 		// block 1.
 		hashes := chain(1, 0, 6)
 		for i := range hashes[:4] {
-			tc.Nodes[0].put(tc.twoRankID, hashes[i:i+1], i, bothRanks)
+			tc.Nodes[0].put(tc.twoRankNamespaceID, hashes[i:i+1], i, bothRanks)
 		}
 
-		tc.Nodes[1].put(tc.twoRankID, hashes[:1], 0, bothRanks)
-		tc.Nodes[1].put(tc.twoRankID, hashes[1:2], 1, rank0)
+		tc.Nodes[1].put(tc.twoRankNamespaceID, hashes[:1], 0, bothRanks)
+		tc.Nodes[1].put(tc.twoRankNamespaceID, hashes[1:2], 1, rank0)
 		blocks := make([]cluster.Block, len(hashes))
 		for i := range blocks {
 			blocks[i] = cluster.Block{Hash: hashes[i], Parts: bothRanks, Position: uint32(i)}
@@ -32,7 +33,7 @@ func TestReplicateTo(t *testing.T) {
 		source := tc.Nodes[0].Cluster
 		target := tc.Nodes[1]
 		missing := make([]paging.PartSet, len(blocks))
-		if err := source.MissingParts(t.Context(), target.ID, tc.twoRank, blocks, missing); err != nil {
+		if err := source.MissingParts(t.Context(), target.ID, tc.twoRankNamespace, blocks, missing); err != nil {
 			t.Fatal(err)
 		}
 
@@ -47,7 +48,7 @@ func TestReplicateTo(t *testing.T) {
 		bytes, reasons, err := source.ReplicateTo(
 			t.Context(),
 			target.ID,
-			tc.twoRank,
+			tc.twoRankNamespace,
 			blocks[1:],
 			bothRanks,
 			paging.TierRAM,
@@ -67,7 +68,7 @@ func TestReplicateTo(t *testing.T) {
 		if m := target.Tiers.Metrics(); m.MigratedBlocks != 3 || m.RequestedBlocks != before.RequestedBlocks ||
 			m.Fetches != before.Fetches ||
 			m.PinnedSets != 0 {
-			t.Errorf("got target metrics %+v, want 3 migrated blocks and no reads or holds", m)
+			t.Errorf("got target metrics %+v, want 3 migrated blocks and no reads or leaked pins", m)
 		}
 
 		target.Tiers.ScanBlocks(func(b tier.BlockState) {
@@ -81,7 +82,7 @@ func TestReplicateTo(t *testing.T) {
 		if target.Cluster.PullSourceCount() != 0 {
 			t.Error("pull sources leaked")
 		}
-		err = source.MissingParts(t.Context(), placement.NodeID{77}, tc.twoRank, blocks, missing)
+		err = source.MissingParts(t.Context(), placement.NodeID{77}, tc.twoRankNamespace, blocks, missing)
 		if !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("unknown node: got %v, want ErrUnavailable", err)
 		}
@@ -98,12 +99,12 @@ func TestHeldBy(t *testing.T) {
 		hashes := chain(1, 0, cluster.MaxCallBlocks+100) // needs two calls
 		stored := map[int]paging.PartSet{1: paging.PartMask(0b01), len(hashes) - 1: paging.PartMask(0b10)}
 		for i, parts := range stored {
-			holder.put(tc.twoRankID, hashes[i:i+1], i, parts)
+			holder.put(tc.twoRankNamespaceID, hashes[i:i+1], i, parts)
 		}
 
 		tc.waitForClaims()
 
-		parts, tiers, err := caller.Cluster.QueryStoredParts(t.Context(), holder.ID, tc.twoRankID, hashes)
+		parts, tiers, err := caller.Cluster.QueryStoredParts(t.Context(), holder.ID, tc.twoRankNamespaceID, hashes)
 		if err != nil || len(parts) != len(hashes) {
 			t.Fatalf("got %d results, %v", len(parts), err)
 		}
@@ -123,11 +124,11 @@ func TestHeldBy(t *testing.T) {
 			t.Errorf("unknown namespace: got %v, want ErrUnknownNamespace", err)
 		}
 
-		parts, _, err = caller.Cluster.QueryStoredParts(t.Context(), holder.ID, tc.twoRankID, nil)
+		parts, _, err = caller.Cluster.QueryStoredParts(t.Context(), holder.ID, tc.twoRankNamespaceID, nil)
 		if err != nil || len(parts) != 0 {
 			t.Errorf("no hashes: got %v, %v; want an empty result", parts, err)
 		}
-		_, _, err = caller.Cluster.QueryStoredParts(t.Context(), placement.NodeID{88}, tc.twoRankID, hashes)
+		_, _, err = caller.Cluster.QueryStoredParts(t.Context(), placement.NodeID{88}, tc.twoRankNamespaceID, hashes)
 		if !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("unknown node: got %v, want ErrUnavailable", err)
 		}

@@ -45,6 +45,8 @@ func (n *Node) CopySettings(
 			resp, err = n.Peer(node).MergeBlockSettings(callCtx, req)
 			cancel()
 		}
+
+		// After a failure resp is nil, so no block counts as applied.
 		for i, applied := 0, resp.GetApplied(); i < len(chunk); i++ {
 			if i >= len(applied) || !applied[i] {
 				remaining = append(remaining, chunk[i])

@@ -43,7 +43,7 @@ func (s *pageSource) Open(_ context.Context, _ placement.NodeID, r *transport.Pa
 }
 
 // checkStaleClaims triggers a reconciliation if peers keep requesting a block that this node claims
-// but does not hold.
+// but does not store. A claim is a directory record that a node stores a block.
 func (n *Node) checkStaleClaims(r *transport.PageRequest, p *servedPages) {
 	claimer := n.claimer.Load()
 	if claimer == nil {
@@ -51,6 +51,8 @@ func (n *Node) checkStaleClaims(r *transport.PageRequest, p *servedPages) {
 	}
 
 	now := time.Now()
+
+	// Look at each missing block once, although it may have several pages in the request.
 	for i, last := 0, -1; i < r.Len(); i++ {
 		block, _, _ := r.At(i)
 		if block == last || p.Page(i).Reason != paging.ReasonNotFound {
@@ -63,6 +65,8 @@ func (n *Node) checkStaleClaims(r *transport.PageRequest, p *servedPages) {
 			continue
 		}
 
+		// The requests may stem from a peer's lagging replica, so reconcile only if the local
+		// replica still shows the claim.
 		var holders []dirstate.Holder
 		_, holders = n.Directory().Locate([]placement.BlockKey{k}, nil, nil)
 		for _, h := range holders {

@@ -14,6 +14,9 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// This file checks this node's claims, the directory's records that it stores a block, against its
+// tiers.
+
 const (
 	// maxDiscrepancies limits the memory of a comparison. Further discrepancies are not reported,
 	// but a repair covers them too.
@@ -59,6 +62,7 @@ func (n *Node) VerifyClaims(ctx context.Context, repair bool) (ClaimReport, erro
 	}
 	defer p.verifying.Store(false)
 
+	// Publish the pending claims first, so that few blocks become suspects.
 	if err := p.flush(ctx); err != nil {
 		return ClaimReport{}, err
 	}
@@ -72,6 +76,7 @@ func (n *Node) VerifyClaims(ctx context.Context, repair bool) (ClaimReport, erro
 		return report, nil
 	}
 
+	// Reconcile and check the suspects again. Those that disappear count as repaired.
 	p.log.Warn("repairing claims that differ from the stored blocks", "blocks", len(suspects))
 	p.claimer.RequestReconcile()
 	err := p.confirm(ctx, suspects)

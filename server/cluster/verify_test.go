@@ -11,7 +11,8 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 )
 
-// claimCounts holds the expected counts of a cluster.ClaimReport.
+// claimCounts holds the expected counts of a cluster.ClaimReport. A claim is a directory record
+// that a node stores a block.
 type claimCounts struct{ missing, stale, repaired int }
 
 // Values for the repair parameter of checkClaims.

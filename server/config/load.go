@@ -192,6 +192,8 @@ func readMapping(c *Config, settings []Setting, file, prefix string, mapping *ya
 		}
 
 		seen[name] = true
+
+		// A mapping whose name is a prefix of settings, such as tls, is read recursively.
 		nested := slices.ContainsFunc(settings, func(s Setting) bool { return strings.HasPrefix(s.Name, name+".") })
 		if nested && value.Kind == yaml.MappingNode {
 			errs = append(errs, readMapping(c, settings, file, name+".", value)...)
@@ -204,6 +206,7 @@ func readMapping(c *Config, settings []Setting, file, prefix string, mapping *ya
 
 // readKeyValue applies one entry of the configuration file.
 func readKeyValue(c *Config, settings []Setting, key string, value *yaml.Node) error {
+	// The tenants are structured data, so they are decoded directly instead of through a Setting.
 	if key == tenantsKey {
 		c.Origins[key] = originFile
 		if err := decodeStrict(value, &c.Tenants); err != nil {
@@ -216,6 +219,8 @@ func readKeyValue(c *Config, settings []Setting, key string, value *yaml.Node) e
 	if i < 0 {
 		return unknownSetting(key, append(settingNames(settings), tenantsKey))
 	}
+
+	// Settings parse text, so a YAML list is converted to the comma-separated form that flags use.
 	if value.Kind == yaml.SequenceNode && settings[i].Value.Type() == ListType {
 		var items []string
 		if err := value.Decode(&items); err != nil {

@@ -40,6 +40,7 @@ func (d *Dir) copyCluster(to string) error {
 		return err
 	}
 
+	// CopyFS does not sync, so sync every file and directory, and finally the backup's own entry.
 	err = filepath.WalkDir(to, func(path string, _ fs.DirEntry, err error) error {
 		if err != nil {
 			return err

@@ -119,6 +119,7 @@ func checkContents(path string) error {
 		}
 	}
 
+	// Reject an unreadable or unknown identity file too. A missing one means a new node.
 	_, err = readIdentity(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil

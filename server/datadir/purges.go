@@ -56,6 +56,7 @@ func (d *Dir) LoadPurges(log *slog.Logger) (paging.PurgeList, error) {
 		return nil, backupErr
 	}
 
+	// One copy is intact, so a failed repair does not stop the node.
 	log.Warn("one copy of the list of purges is damaged; rewriting it", "damage", cmp.Or(err, backupErr))
 	if err := d.WritePurges(list); err != nil {
 		log.Error("cannot repair the list of purges; using its intact copy", "error", err)

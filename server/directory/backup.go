@@ -55,6 +55,7 @@ func (d *Directory) awaitCommitted(ctx context.Context) (*fsm, error) {
 
 	var committed uint64
 	for {
+		// A stopped or isolated replica cannot catch up, so fail without waiting.
 		if err := d.Err(); err != nil {
 			return nil, fmt.Errorf("this replica stopped: %w; save on another node: %w", err, paging.ErrUnavailable)
 		}
@@ -62,6 +63,7 @@ func (d *Directory) awaitCommitted(ctx context.Context) (*fsm, error) {
 			return nil, fmt.Errorf("%s; save on another node: %w", reason, paging.ErrUnavailable)
 		}
 
+		// Fix the target index once. Asking again would chase the commits that follow the call.
 		if committed == 0 {
 			committed = d.committedIndex(ctx)
 		}
@@ -76,6 +78,7 @@ func (d *Directory) awaitCommitted(ctx context.Context) (*fsm, error) {
 		case <-ctx.Done():
 		}
 
+		// The wait has ended. Report whether this replica is behind or no leader confirmed an index.
 		if committed != 0 {
 			return nil, fmt.Errorf("a snapshot would omit committed changes: this replica has applied the log up to "+
 				"index %d of %d; try again, or save on the leader: %w", f.reached.Load(), committed, paging.ErrUnavailable)
@@ -110,6 +113,7 @@ func (d *Directory) committedIndex(ctx context.Context) uint64 {
 // It returns paging.ErrCorrupt, paging.ErrIncompatible, paging.ErrNoSpace if the snapshot exceeds
 // MaxClaims, or paging.ErrUnavailable without leadership and a quorum.
 func (d *Directory) RestoreSnapshot(ctx context.Context, r io.Reader) error {
+	// Fail before reading the snapshot, which may be large, if the restore cannot succeed here.
 	if reason := d.StallReason(); reason != "" {
 		return fmt.Errorf("%s: %w", reason, paging.ErrUnavailable)
 	}
@@ -122,6 +126,7 @@ func (d *Directory) RestoreSnapshot(ctx context.Context, r io.Reader) error {
 		return fmt.Errorf("this node is not the directory leader: %w", paging.ErrUnavailable)
 	}
 
+	// Raft needs the size in advance, and the snapshot must be validated before Raft sees it.
 	f, size, err := d.spool(ctx, r)
 	if err != nil {
 		return err
@@ -172,10 +177,12 @@ func (d *Directory) spool(ctx context.Context, r io.Reader) (_ *os.File, size in
 		}
 	}()
 
+	// Unlink the file at once, so that a crash does not leave it behind.
 	if err := os.Remove(f.Name()); err != nil {
 		return nil, 0, fmt.Errorf("restore directory: %w", err)
 	}
 
+	// Read one byte beyond the limit to detect an oversized snapshot.
 	size, err = io.Copy(f, io.LimitReader(contextReader{ctx, r}, maxBackupBytes+1))
 	if err != nil {
 		return nil, 0, fmt.Errorf("restore directory: %w", err)

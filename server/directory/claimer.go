@@ -134,6 +134,8 @@ func NewClaimer(cfg ClaimerConfig) (*Claimer, error) {
 	}
 
 	c.ctx, c.cancel = context.WithCancel(context.Background())
+
+	// Loading a snapshot can roll this node's claims back, so the Claimer must learn of it.
 	replaced := c.onStateReplaced
 	cfg.Directory.onReplaced.Store(&replaced)
 	c.loop.Go(c.run)
@@ -150,6 +152,9 @@ func (c *Claimer) Close() {
 // Set records the parts of a block that the node now holds. An empty set releases the claim.
 func (c *Claimer) Set(k placement.BlockKey, parts paging.PartSet) {
 	c.mu.Lock()
+
+	// A later change of a block replaces the pending one. If the queue is full, a change of another
+	// block is dropped and left to a reconciliation.
 	if _, known := c.pending[k]; known || len(c.pending) < maxPending {
 		c.pending[k] = parts
 	} else {
@@ -179,6 +184,8 @@ func (c *Claimer) Flush(ctx context.Context) error {
 	c.mu.Unlock()
 	c.signal()
 
+	// First wait until the loop has committed the target, and note its sequence number. Then wait
+	// until the local replica has applied that sequence.
 	tick := time.NewTicker(catchUpPollInterval)
 	defer tick.Stop()
 
@@ -287,6 +294,7 @@ func (c *Claimer) run() {
 
 // syncClaims joins, reconciles and sends batches until nothing is pending.
 func (c *Claimer) syncClaims() error {
+	// Check this node's record first, because a failed check clears c.joined and requires a new join.
 	c.checkOwnRecord()
 	if err := c.verifyRecord(); err != nil {
 		return err
@@ -298,6 +306,8 @@ func (c *Claimer) syncClaims() error {
 	}
 
 	for c.ctx.Err() == nil && c.joined {
+		// Reconciliation comes before batches, because its inventory scan replaces the pending
+		// changes.
 		if c.beginReconcile() {
 			if err := c.reconcile(); err != nil {
 				c.RequestReconcile()
@@ -325,6 +335,8 @@ func (c *Claimer) syncClaims() error {
 // markCommitted records for Flush that the given number of requests have been committed. It does
 // nothing while a reconciliation or a rejoin is outstanding.
 func (c *Claimer) markCommitted(requests uint64) {
+	// Until the reconciliation has run, the directory may lack changes that were dropped or
+	// refused.
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if requests > c.committedRequests && c.joined && !c.reconcileRequested {
@@ -356,6 +368,8 @@ func (c *Claimer) join() (err error) {
 		)
 	}
 
+	// The directory's claims for this node may not match its inventory, so reconcile. Clearing
+	// lastReconcile bypasses the rate limit.
 	c.joined = true
 	c.sequence = 0
 	c.sequenceGap = false
@@ -388,6 +402,8 @@ func (c *Claimer) takePending() (changes []byte, n int, requests uint64) {
 	changes = make([]byte, 0, limit*dirstate.ChangeBytes)
 	var claims []byte
 	for k, parts := range c.pending {
+		// A block with many parts takes several encoded entries, which must all fit in this
+		// proposal.
 		if (len(changes)+len(claims))/dirstate.ChangeBytes+max(parts.NumWords(), 1) > maxProposalChanges {
 			break
 		}
@@ -444,6 +460,7 @@ func countBatches(changes []byte) int {
 func (c *Claimer) handleResult(r dirstate.Result, entries, n int) error {
 	switch r {
 	case dirstate.OK, dirstate.Full:
+		// A proposal that exceeded the claim budget still consumed its sequence numbers.
 		c.sequence += uint64(entries)
 		c.updateMetrics(func(m *ClaimerMetrics) {
 			m.Batches += int64(entries)
@@ -457,12 +474,15 @@ func (c *Claimer) handleResult(r dirstate.Result, entries, n int) error {
 		}
 		return nil
 	case dirstate.Gap:
+		// The directory missed an earlier batch, and rejects further ones until a repair resets the
+		// sequence.
 		c.updateMetrics(func(m *ClaimerMetrics) { m.Gaps++ })
 		c.sequenceGap = true
 		c.RequestReconcile() // reconciliation recovers the rejected changes
 		c.lastReconcile = time.Time{}
 		return nil
 	case dirstate.Unknown, dirstate.Stale:
+		// The directory has no record of this incarnation of the node.
 		c.joined = false
 		c.signal() // rejoin and reconcile
 		return nil
@@ -475,6 +495,8 @@ func (c *Claimer) beginReconcile() bool {
 	since := time.Since(c.lastReconcile)
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
+	// A requested reconciliation is rate-limited. A routine one runs every ReconcileInterval.
 	if (!c.reconcileRequested || since < minReconcileInterval) && since < c.cfg.ReconcileInterval {
 		return false
 	}
@@ -552,6 +574,9 @@ func (c *Claimer) awaitDigests() (*[dirstate.BucketCount]uint64, error) {
 			if !ok || uint64(n.Incarnation) != c.cfg.Self.GetIncarnation() {
 				return
 			}
+
+			// The replica's digests are comparable only when it has applied exactly the batches
+			// that were sent.
 			gap = n.MissedBatch
 			appliedSequence = n.Sequence
 			if appliedSequence == c.sequence {
@@ -562,6 +587,9 @@ func (c *Claimer) awaitDigests() (*[dirstate.BucketCount]uint64, error) {
 		if digests != nil {
 			return digests, nil
 		}
+
+		// A replica that is merely behind catches up. One that is ahead, or that has recorded the
+		// same gap as this node, does not reach c.sequence.
 		ahead := appliedSequence > c.sequence
 		diverged := ahead || (c.sequenceGap && gap)
 		if diverged && time.Since(start) >= sequenceWaitTimeout {
@@ -593,6 +621,7 @@ func (c *Claimer) repair(buckets []int) (int, error) {
 		selected[b] = true
 	}
 
+	// Collect the claims of all selected buckets in one scan of the inventory.
 	claims := map[int][]byte{}
 	c.cfg.Inventory.ForEachStored(&selected, func(k placement.BlockKey, parts paging.PartSet) {
 		b, _ := dirstate.ClaimDigest(k, parts)
@@ -621,6 +650,8 @@ func (c *Claimer) sendRepair(buckets []int, perBucket map[int][]byte) (int, erro
 	n := 0
 	var rest []byte // overflow of an oversized bucket, sent as ordinary batches
 	for _, b := range buckets {
+		// A repair replaces whole buckets, so it takes a bucket only if all of it fits. The
+		// exception is a first bucket that exceeds one entry on its own.
 		claims, _ := dirstate.CutChanges(perBucket[b], dirstate.MaxBatchBytes/dirstate.ChangeBytes)
 		if n > 0 && len(entry.Claims)+len(claims) > dirstate.MaxBatchBytes {
 			break
@@ -636,6 +667,7 @@ func (c *Claimer) sendRepair(buckets []int, perBucket map[int][]byte) (int, erro
 
 	cmd := &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_ClaimRepair{ClaimRepair: entry}}
 	for c.ctx.Err() == nil {
+		// As in sendBatch, retry the same entry until its outcome is known.
 		r, err := c.propose(cmd)
 		if errors.Is(err, paging.ErrUnavailable) {
 			continue
@@ -646,6 +678,8 @@ func (c *Claimer) sendRepair(buckets []int, perBucket map[int][]byte) (int, erro
 			c.updateMetrics(func(m *ClaimerMetrics) { m.RepairedBuckets += int64(n) })
 		}
 
+		// Send the overflow of an oversized bucket. A gap or a rejoin ends this early, because
+		// either leads to a new reconciliation.
 		for err == nil && len(rest) > 0 && c.joined && !c.sequenceGap && c.ctx.Err() == nil {
 			more, _ := dirstate.CutChanges(rest, maxProposalChanges)
 			err = c.sendBatch(more, len(more)/dirstate.ChangeBytes)
@@ -665,6 +699,8 @@ func (c *Claimer) waitForWork() {
 	}
 	c.mu.Unlock()
 
+	// Wake at least once per recordCheckInterval, so that an idle node notices if its claims were
+	// dropped.
 	timer := time.NewTimer(min(max(0, wait-time.Since(c.lastReconcile)), recordCheckInterval))
 	defer timer.Stop()
 

@@ -65,6 +65,8 @@ func (d *Directory) digestInterval() time.Duration {
 // entry and, if that succeeds, sets the confirmed index.
 func (d *Directory) ReplicaStatus(ctx context.Context, confirmQuorum bool) *ReplicaStatus {
 	r := d.current.Load()
+
+	// A damaged or stopped replica reports no instance, so that others neither count nor trust it.
 	if d.awaitsReset() || d.Err() != nil {
 		return &ReplicaStatus{}
 	}
@@ -72,6 +74,8 @@ func (d *Directory) ReplicaStatus(ctx context.Context, confirmQuorum bool) *Repl
 	status := &ReplicaStatus{Instance: r.id.instance, Digests: r.fsm.digests.all(), Disputed: d.dispute.Load() != nil}
 	status.Isolated = d.StallReason() != ""
 	if confirmQuorum {
+		// Committing a tick proves that this node leads a quorum. Everything committed before the
+		// call is then applied here.
 		tick, _ := proto.Marshal(tickCommand(false)) // never fails
 		if _, err := d.ProposeAsLeader(ctx, tick); err == nil && r == d.current.Load() {
 			status.ConfirmedIndex = r.fsm.index.Load()
@@ -125,6 +129,8 @@ func (d *Directory) digestLoop() {
 		case <-d.ctx.Done():
 			return
 		case c := <-d.checkpoints:
+			// Hash the checkpoint here, so that the state machine keeps applying commands. The
+			// duration determines digestInterval.
 			start := time.Now()
 			hash, err := c.state.Digest()
 			if err != nil {
@@ -135,6 +141,8 @@ func (d *Directory) digestLoop() {
 			unverified = &kvtierv1.StateDigest{Index: c.index, Version: dirstate.DigestVersion, Hash: hash}
 			c.fsm.digests.add(unverified)
 		case <-tick.C:
+			// The voters finish their digests at different times, so keep comparing until a
+			// majority confirms the latest one.
 			if unverified != nil && !d.awaitsReset() && d.compareDigests() >= unverified.GetIndex() {
 				unverified = nil
 			}
@@ -155,6 +163,9 @@ func (d *Directory) compareDigests() (verified uint64) {
 	own := r.fsm.digests.all()
 	statuses := d.pollReplicas(d.ctx, isVoter, statusOnly, d.cfg.StallTimeout)
 	statuses[d.cfg.ID] = &ReplicaStatus{Instance: r.id.instance, Digests: own}
+
+	// Count a response only if it comes from the replica instance that holds the vote. A rebuilt
+	// replica on the same node does not.
 	byVoter := map[placement.NodeID][]*kvtierv1.StateDigest{}
 	for _, voter := range voters {
 		if status := statuses[voter.node]; status.GetInstance() == voter.instance {
@@ -163,6 +174,9 @@ func (d *Directory) compareDigests() (verified uint64) {
 	}
 
 	result := compareWithVoters(own, byVoter, len(voters))
+
+	// The result describes r, and must not be applied to a replica that has replaced it during the
+	// poll.
 	if r != d.current.Load() {
 		return 0
 	}
@@ -176,6 +190,8 @@ func (d *Directory) compareDigests() (verified uint64) {
 		d.markDamaged(fmt.Errorf("its state at log index %d differs from that of a majority (%s)",
 			result.index, d.nodeNames(result.differing)))
 	case disputed:
+		// Resetting a replica without a majority could destroy the only correct state, so leave the
+		// decision to the operator.
 		dispute := fmt.Sprintf("this replica and %s differ at log index %d, and no majority decides between them; "+
 			"nothing was reset; start any stopped voters, or compare \"kvtier sessions\" on these nodes and "+
 			"run \"kvtier cluster recover\" on the correct one", d.nodeNames(result.differing), result.index)
@@ -222,6 +238,7 @@ func compareWithVoters(
 ) (result comparison) {
 	quorum := voters/2 + 1
 	for _, mine := range slices.Backward(own) {
+		// Count the voters per hash. Only digests of the same log index and version are comparable.
 		votes := map[string]int{}
 		var differing []placement.NodeID
 		for voter, digests := range byVoter {

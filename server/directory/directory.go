@@ -45,7 +45,7 @@ type Directory struct {
 	// Integrity checks and repair.
 	checkpoints chan checkpoint        // from the state machine to digestLoop
 	digestCost  atomic.Int64           // duration of the last digest
-	dispute     atomic.Pointer[string] // see Status.Dispute
+	dispute     atomic.Pointer[string] // see Status.StateMismatch
 	damage      atomic.Pointer[damage] // set from detection until the new replica has caught up
 	rebuilds    atomic.Int64
 
@@ -83,6 +83,7 @@ func Open(cfg Config) (*Directory, error) {
 		return nil, err
 	}
 
+	// Publish the replica before starting the loops, which all use it.
 	d.readable.Store(r.fsm)
 	d.setReplica(r)
 	d.loops.Go(d.watchdogLoop)
@@ -107,9 +108,14 @@ func (d *Directory) readableFSM() *fsm {
 	if f == current || current.reached.Load() < f.reached.Load() {
 		return f
 	}
+
+	// A replica that is being rebuilt has its own target to reach before it serves reads.
 	if damage := d.damage.Load(); damage != nil && !damage.repairedAt(current.reached.Load()) {
 		return f
 	}
+
+	// The two states may differ in any record, so notify all readers. The swap ensures that only
+	// one caller does.
 	if d.readable.CompareAndSwap(f, current) {
 		d.feed.addAll()
 		d.stateReplaced()
@@ -162,6 +168,8 @@ const restoreCloseTimeout = 10 * time.Second
 // abandons the log and returns paging.ErrIO.
 func (d *Directory) Close() error {
 	d.cancel()
+
+	// Shutting Raft down has to wait for a running restore, so allow more time for one.
 	timeout := d.cfg.StallTimeout
 	if d.StallReason() == "" && len(d.current.Load().restoring) > 0 {
 		timeout = max(timeout, restoreCloseTimeout)
@@ -237,6 +245,7 @@ func (d *Directory) NoQuorumReason() string {
 		return ""
 	}
 
+	// Without a leader Raft cannot tell which voters are alive, so use gossip.
 	seen := map[placement.NodeID]bool{}
 	for _, m := range d.cfg.Peers.Members() {
 		seen[m.ID] = m.Seen
@@ -255,6 +264,7 @@ func (d *Directory) NoQuorumReason() string {
 		}
 	}
 
+	// While a majority is alive, an election can still succeed.
 	if 2*len(unreachable) < voters || len(unreachable) == 0 {
 		return ""
 	}

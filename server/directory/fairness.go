@@ -63,6 +63,7 @@ func (g *proposalGate) enter(ctx context.Context, tenant string) (leave func(), 
 		return func() {}, nil
 	}
 
+	// Always join the queue, so that a new proposal cannot overtake those that are waiting.
 	admitted := make(chan struct{})
 	g.mu.Lock()
 	t := g.tenantLocked(tenant, time.Now())
@@ -83,6 +84,8 @@ func (g *proposalGate) enter(ctx context.Context, tenant string) (leave func(), 
 	case <-ctx.Done():
 	}
 
+	// ctx has ended, but admitLocked may have admitted this waiter in the meantime. The proposal
+	// then counts as in flight, and the caller must call leave.
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
@@ -118,6 +121,7 @@ func (g *proposalGate) tenantLocked(name string, now time.Time) *tenantProposals
 
 // admitLocked admits a tenant's waiters in order, up to its current limit.
 func (g *proposalGate) admitLocked(t *tenantProposals) {
+	// With several active tenants, each gets an equal share, capped at contendedLimit.
 	limit := maxTenantProposals
 	if n := len(g.tenants); n > 1 {
 		limit = max(1, min(g.contendedLimit, maxTenantProposals/n))

@@ -85,6 +85,8 @@ func (f *fsm) apply(l *raft.Log) any {
 
 	f.applied.entries.Add(1)
 	f.applied.bytes.Add(int64(len(l.Data)))
+
+	// Decode before taking the lock, so that readers are blocked only while the command is applied.
 	var command kvtierv1.DirectoryCommand
 	err := proto.Unmarshal(l.Data, &command)
 	var result dirstate.Result
@@ -107,6 +109,8 @@ func (f *fsm) apply(l *raft.Log) any {
 			f.checkpoints <- checkpoint{fsm: f, index: l.Index, state: f.mu.state.Checkpoint()}
 		}
 	}
+
+	// The first error is permanent. Every later entry gets it as its result.
 	if err != nil && wasRunning {
 		f.mu.err = fmt.Errorf("directory entry %d: %w", l.Index, err)
 	}
@@ -153,6 +157,8 @@ func (f *fsm) Snapshot() (raft.FSMSnapshot, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// limitLogBytes counts from the latest snapshot.
 	f.applied.entries.Store(0)
 	f.applied.bytes.Store(0)
 	return fsmSnapshot{snap}, nil
@@ -186,6 +192,7 @@ func (f *fsm) Restore(in io.ReadCloser) error {
 	s, err := dirstate.Restore(bufio.NewReaderSize(in, snapshotBuffer), f.maxClaims)
 	switch {
 	case err != nil && !f.started.Load():
+		// During startup Raft tolerates the error. Keep it so that the caller can report the cause.
 		f.restoreErr = err
 		return err
 	case errors.Is(err, paging.ErrIncompatible): // sent by a leader with a newer version
@@ -207,6 +214,7 @@ func (f *fsm) Restore(in io.ReadCloser) error {
 	f.reached.Store(f.snapshotIndex.Load())
 	f.mu.Unlock()
 
+	// A snapshot can change any record, so every session and this node's claims must be checked again.
 	f.feed.addAll()
 	f.onReplaced()
 	return nil

@@ -377,7 +377,7 @@ func TestEmptyReplicaCannotElectAStaleLeader(t *testing.T) {
 	})
 }
 
-// If all replicas differ, none is reset, and Status.Dispute explains how to recover.
+// If all replicas differ, none is reset, and Status.StateMismatch explains how to recover.
 func TestDisagreementWithoutAMajorityResetsNothing(t *testing.T) {
 	t.Parallel()
 	for _, nodes := range []int{2, 3} {

@@ -44,6 +44,8 @@ func (d *Directory) leaderLoop() {
 			continue
 		}
 
+		// Only the ticker advances the caught-up threshold. A wakeup from RetireVoter can come at
+		// any time, and would leave the followers no time to reach it.
 		switch {
 		case !woken:
 			leader.advance(r.raft)
@@ -51,6 +53,7 @@ func (d *Directory) leaderLoop() {
 			continue // no follower data for this term yet
 		}
 
+		// Change the configuration only after proving that this leader can commit.
 		if !d.commitTick(r, leader.digestDue(d.digestInterval())) {
 			continue
 		}
@@ -135,6 +138,9 @@ func (d *Directory) followerStatus(r *replica, l *leaderState, id replicaID) pla
 	if time.Since(lastContact) < d.cfg.ElectionTimeout && matchIndex >= l.previousIndex {
 		return placement.Replica{ID: id.node, Instance: id.instance, CaughtUp: true}
 	}
+
+	// A new leader has not observed its followers yet, so a follower counts as behind only since
+	// the start of the term.
 	last := l.caughtUpAt[id]
 	if last.Before(l.since) {
 		last = l.since
@@ -191,6 +197,9 @@ func (d *Directory) reconfigure(r *replica, leader *leaderState, running map[pla
 	}
 
 	leader.caughtUpAt = caughtUpAt
+
+	// The directory's state tells which replicas belong to drained nodes, and which to nodes that
+	// it has no record of.
 	d.Read(func(s *dirstate.State) {
 		for i := range replicas {
 			_, drained := s.NodeCordoned(replicas[i].ID)
@@ -201,6 +210,8 @@ func (d *Directory) reconfigure(r *replica, leader *leaderState, running map[pla
 	})
 
 	change, needed := placement.NextChange(replicas, members, d.cfg.ID, d.cfg.ReplaceAfter)
+
+	// The configuration is stable, so tell RetireVoter's callers which nodes are now safe to stop.
 	if !needed {
 		d.retiring.markRetired(replicas, d.cfg.ID)
 		return false
@@ -214,6 +225,8 @@ func (d *Directory) reconfigure(r *replica, leader *leaderState, running map[pla
 	d.log.Info("directory configuration changed",
 		"change", change.Kind.String(), "name", d.NodeName(change.Node), "node", change.Node.Short(),
 		"instance", fmt.Sprintf("%016x", change.Instance), "reason", change.Reason)
+
+	// After a leadership transfer, further changes are up to the new leader.
 	return change.Kind != placement.TransferLeadership
 }
 

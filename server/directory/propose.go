@@ -49,12 +49,15 @@ func (d *Directory) Propose(ctx context.Context, c *kvtierv1.DirectoryCommand) (
 	ctx, cancel := withDeadline(ctx)
 	defer cancel()
 
+	// Wait for the tenant's turn. It keeps the turn across retries, so that they count towards its
+	// limit.
 	leave, err := d.nodeGate.enter(ctx, tenantOf(c))
 	if err != nil {
 		return dirstate.Invalid, err
 	}
 	defer leave()
 
+	// Retry the same bytes, and so the same request ID, until the outcome is known.
 	start := time.Now()
 	delays := backoff.ExponentialBackOff{InitialInterval: minRetryDelay, Multiplier: 2, MaxInterval: maxRetryDelay}
 	for {
@@ -62,6 +65,8 @@ func (d *Directory) Propose(ctx context.Context, c *kvtierv1.DirectoryCommand) (
 		if err == nil || !errors.Is(err, paging.ErrUnavailable) {
 			return r, err
 		}
+
+		// If gossip shows that no quorum is possible, fail early and name the missing voters.
 		if time.Since(start) >= noQuorumGrace {
 			if reason := d.NoQuorumReason(); reason != "" {
 				return dirstate.Invalid, fmt.Errorf("the directory has %s: %w", reason, paging.ErrUnavailable)
@@ -115,6 +120,9 @@ func (d *Directory) proposeOnce(ctx context.Context, command []byte) (dirstate.R
 	if !known {
 		return dirstate.Invalid, fmt.Errorf("the directory has no leader: %w", paging.ErrUnavailable)
 	}
+
+	// On a follower, forward the command. Unless the leader calls it invalid or incompatible, any
+	// failure leaves the outcome unknown and can be retried.
 	if leader != d.cfg.ID {
 		r, err := d.cfg.Peers.Forward(ctx, leader, command)
 		if errors.Is(err, paging.ErrInvalid) || errors.Is(err, paging.ErrIncompatible) {
@@ -154,6 +162,8 @@ func (d *Directory) ProposeAsLeader(ctx context.Context, command []byte) (dirsta
 		return dirstate.Invalid, fmt.Errorf("malformed or unknown directory command: %w", paging.ErrInvalid)
 	}
 
+	// Proposals from all nodes meet here, so the tenants' shares are enforced again for the whole
+	// cluster.
 	leave, err := d.leaderGate.enter(ctx, tenantOf(&c))
 	if err != nil {
 		return dirstate.Invalid, err
@@ -165,7 +175,8 @@ func (d *Directory) ProposeAsLeader(ctx context.Context, command []byte) (dirsta
 		return dirstate.Invalid, raftError(raft.ErrNotLeader)
 	}
 
-	// The state machine must be deterministic, so the command carries the leader's time and budget.
+	// The state machine must be deterministic, so it reads neither a clock nor local
+	// settings. The leader writes the current time and its limit on claims into the command.
 	d.syncClock(r)
 	c.NowUnixMs = d.clock.next(d.cfg.Clock())
 	c.MaxClaims = d.cfg.MaxClaims
@@ -227,6 +238,8 @@ func (d *Directory) commit(ctx context.Context, entries [][]byte) (dirstate.Resu
 // awaitRaft runs call in a goroutine and waits for it or for ctx. Raft futures cannot be cancelled
 // and never complete on a hung disk, so call may outlive awaitRaft.
 func (d *Directory) awaitRaft(ctx context.Context, r *replica, call func() outcome) outcome {
+	// The goroutine keeps its permit until call returns, even if the caller has left. A hung disk
+	// therefore cannot accumulate goroutines.
 	select {
 	case d.raftCallPermits <- struct{}{}:
 	default:
@@ -259,6 +272,8 @@ func (d *Directory) awaitRaft(ctx context.Context, r *replica, call func() outco
 func (r *replica) apply(entries [][]byte, timeout time.Duration) outcome {
 	combined := outcome{result: dirstate.OK}
 	futures := make([]raft.ApplyFuture, 0, len(entries))
+
+	// Enqueue all entries before waiting for any, so that Raft can commit them in one batch.
 	for deadline := time.Now().Add(timeout); len(futures) < len(entries); {
 		remaining := time.Until(deadline)
 		if remaining <= 0 { // the previous entry was not enqueued, so later ones must not be
@@ -285,7 +300,7 @@ func outcomeOf(f raft.ApplyFuture) outcome {
 	case error:
 		return outcome{err: raftError(resp)}
 	default:
-		return outcome{err: fmt.Errorf("directory answered %T: %w", resp, paging.ErrIncompatible)}
+		return outcome{err: fmt.Errorf("directory: unexpected result of type %T: %w", resp, paging.ErrIncompatible)}
 	}
 }
 
@@ -324,6 +339,8 @@ func (d *Directory) ReadLatest(ctx context.Context, fn func(*dirstate.State)) er
 	ctx, cancel := withDeadline(ctx)
 	defer cancel()
 
+	// The barrier applies everything in the log. Checking leadership after the read proves that no
+	// other leader has committed anything newer in the meantime.
 	if err := d.barrier(ctx, r); err != nil {
 		return err
 	}

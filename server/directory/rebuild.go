@@ -62,6 +62,7 @@ func (d *Directory) markDamaged(cause error) {
 // resetDamaged replaces a damaged replica with an empty one, if a healthy majority exists to
 // rebuild it from.
 func (d *Directory) resetDamaged(old *replica) {
+	// A stored damage value is immutable, so edit a copy.
 	next := *d.damage.Load()
 	if time.Since(next.lastAttempt) < resetInterval {
 		return
@@ -82,6 +83,8 @@ func (d *Directory) resetDamaged(old *replica) {
 	d.log.Warn("rebuilding the directory replica from the leader", "damaged_files", quarantinePath)
 	reason := "this replica is being rebuilt"
 	d.stalled.Store(&reason) // if restart fails, the watchdog retries it
+
+	// Setting the target ends awaitsReset, so the empty replica that restart opens is not isolated.
 	next.target = target
 	d.damage.Store(&next)
 	d.clock.reset()
@@ -96,6 +99,8 @@ var errNoHealthyMajority = errors.New("no healthy majority is reachable; start t
 // quarantineIfSafe closes a damaged replica and moves its files aside, provided that a healthy
 // majority exists without it. It returns that majority's commit index and the files' new path.
 func (d *Directory) quarantineIfSafe(old *replica) (target uint64, quarantinePath string, err error) {
+	// A node reports a confirmed index only if it is the leader and has just committed an entry.
+	// Ignore one whose own state is disputed.
 	everyNode := func(placement.NodeID) bool { return true }
 	for _, status := range d.pollReplicas(d.ctx, everyNode, withQuorumCheck, d.cfg.StallTimeout) {
 		if !status.GetDisputed() {
@@ -106,6 +111,7 @@ func (d *Directory) quarantineIfSafe(old *replica) (target uint64, quarantinePat
 		return 0, "", errNoHealthyMajority
 	}
 
+	// Close the replica before moving its files, so that nothing writes to them afterwards.
 	if err := old.close(d.cfg.StallTimeout / 2); err != nil {
 		d.log.Warn("failed to close the damaged directory replica", "err", err)
 	}
@@ -126,6 +132,8 @@ func (d *Directory) finishRebuild(r *replica) {
 
 	d.rebuilds.Add(1)
 	d.log.Info("directory replica was rebuilt", "raft_id", r.id.String())
+
+	// The audit record needs a quorum, so write it without blocking the watchdog.
 	d.loops.Go(func() {
 		ctx, cancel := context.WithTimeout(d.ctx, defaultProposeTimeout)
 		defer cancel()

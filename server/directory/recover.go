@@ -72,6 +72,8 @@ func recoverStores(stores *Stores, node placement.NodeID, requester string) (_ *
 	conf.LogLevel = "off"
 	_, transport := raft.NewInmemTransport("") // only encodes addresses
 
+	// RecoverCluster replays the log, writes a snapshot and replaces the configuration with this
+	// node as the only voter.
 	err = raft.RecoverCluster(conf, fencing, stores.Log, stores.Stable, snapshots, transport, id.asOnlyVoter())
 	if machine.restoreErr != nil {
 		return nil, machine.restoreErr

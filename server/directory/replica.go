@@ -83,6 +83,8 @@ func (d *Directory) openWithTimeout(bootstrap bool) (*replica, error) {
 		err error
 	}
 
+	// done is unbuffered, so the replica has exactly one owner: either the caller receives it, or
+	// the goroutine sees the timeout and closes it.
 	done := make(chan opened)
 	abandoned := make(chan struct{}) // closed on timeout
 	go func() {
@@ -163,6 +165,9 @@ func (d *Directory) openOn(st *Stores, bootstrap bool) (*replica, error) {
 
 	r.calls.ended = make(chan struct{})
 	r.fsm = newFSM(d.cfg.MaxClaims, d.Fail, d.stateReplaced, d.feed)
+
+	// When the disk fails, cut the replica off and stop its state machine at once. The watchdog
+	// restarts Raft later.
 	r.disk = newDiskMonitor(func(err error) {
 		r.transport.isolated.Store(true)
 		r.fsm.stop(err)
@@ -188,6 +193,8 @@ func (d *Directory) start(r *replica, bootstrap bool) error {
 	log := &logCache{monitoredLog: monitoredLog{r.stores.Log, r.disk}}
 	stable := monitoredStable{r.stores.Stable, r.disk}
 	snapshots := monitoredSnapshots{r.stores.Snapshots, r.disk, r.fsm}
+
+	// Bootstrap only empty storage, so that a restart with the same setting keeps the existing log.
 	if bootstrap {
 		known, err := raft.HasExistingState(log, stable, snapshots)
 		if err != nil {
@@ -289,6 +296,7 @@ func (d *Directory) watchdogLoop() {
 			d.log.Error("failed to update the snapshot threshold", "err", err)
 		}
 
+		// At most one repair action runs per tick. The cases are in order of precedence.
 		switch blockedFor, failure := r.disk.longestRunningCall(), r.disk.failure(); {
 		case d.Err() != nil: // a permanent failure; there is nothing to repair
 		case d.awaitsReset():
@@ -321,6 +329,8 @@ func (r *replica) limitLogBytes(limit int64) error {
 	entries := r.fsm.applied.entries.Load()
 	size := r.fsm.applied.bytes.Load()
 	conf := r.raft.ReloadableConfig()
+
+	// Raft has no trigger by size, so lower its threshold to one entry while the limit is exceeded.
 	threshold := uint64(snapshotEntries)
 	if size >= limit {
 		threshold = 1
@@ -331,6 +341,7 @@ func (r *replica) limitLogBytes(limit int64) error {
 
 	conf.SnapshotThreshold = threshold
 	if size >= limit {
+		// Keep only about half of the limit as trailing entries, judging by their mean size.
 		conf.TrailingLogs = uint64(min(trailingLogs, max(1, limit/2*entries/size)))
 	}
 	return r.raft.ReloadConfig(conf)
@@ -363,6 +374,7 @@ func (d *Directory) restart(old *replica) (took time.Duration) {
 	case errors.Is(err, paging.ErrIncompatible):
 		d.Fail(fmt.Errorf("restart after its disk failed: %w", err))
 	default:
+		// The watchdog retries the restart, so log only when the reason changes.
 		if reason := fmt.Sprintf("failing disk: %v", err); reason != d.StallReason() {
 			d.stalled.Store(&reason)
 			d.log.Error("directory replica remains isolated", "err", err)

@@ -134,6 +134,8 @@ func (s segments) repairWAL(meta types.MetaStore) error {
 			}
 		}
 	}
+
+	// Commit even an unchanged state, because that is what rewrites the metadata.
 	return meta.CommitState(state)
 }
 

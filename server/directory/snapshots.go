@@ -70,6 +70,7 @@ func (s *snapshotStore) verifyLatest() (index uint64, err error) {
 		return 0, err
 	}
 
+	// The metadata file has no checksum of its own, so compare it with its copy in the manifest.
 	intact := slices.ContainsFunc(found, func(got *raft.SnapshotMeta) bool {
 		return got.ID == want.ID && got.Index == want.Index && got.Term == want.Term && got.Size == want.Size &&
 			got.ConfigurationIndex == want.ConfigurationIndex &&
@@ -84,6 +85,8 @@ func (s *snapshotStore) verifyLatest() (index uint64, err error) {
 // Open implements raft.SnapshotStore. It returns paging.ErrNotFound if the snapshot has been
 // superseded, and paging.ErrCorrupt if it is damaged.
 func (s *snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
+	// Check the manifest after opening, so that a snapshot that was deleted in between is reported
+	// as superseded and not as damaged.
 	_, contents, err := s.files.Open(id)
 	meta, listed := s.find(id)
 	switch {
@@ -137,6 +140,7 @@ func (s *snapshotStore) removeUnlisted() error {
 		return err
 	}
 	for _, entry := range entries {
+		// A .tmp directory is a snapshot that is still being written.
 		if _, listed := s.find(entry.Name()); !listed && filepath.Ext(entry.Name()) != ".tmp" {
 			if err := os.RemoveAll(filepath.Join(s.dir, entry.Name())); err != nil {
 				return err
@@ -177,6 +181,8 @@ func (s *snapshotSink) Close() error {
 	s.store.finishing.Lock()
 	defer s.store.finishing.Unlock()
 
+	// The order makes a crash safe: finish the files, list the snapshot in the manifest, and only
+	// then delete the snapshots that it displaced.
 	if err := s.SnapshotSink.Close(); err != nil {
 		return err
 	}

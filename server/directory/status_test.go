@@ -16,7 +16,7 @@ import (
 	"github.com/kvtier/kvtier/server/directory/statetest"
 )
 
-// Status.Applied never runs ahead of what Read shows.
+// Status.AppliedIndex never runs ahead of what Read shows.
 func TestAppliedIndexMatchesReads(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

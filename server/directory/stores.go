@@ -45,6 +45,7 @@ func openStores(dir string) (*Stores, error) { return openStoresOn(walfs.New(), 
 // openStoresOn verifies and opens the stores in dir, or creates them. If they are damaged, it
 // returns paging.ErrCorrupt and modifies nothing.
 func openStoresOn(files types.VFS, dir string) (*Stores, error) {
+	// Verify through a read-only view first, because opening for writing repairs and deletes files.
 	verified, err := openReadOnly(files, dir)
 	if errors.Is(err, errNoStores) {
 		err = createStores(dir)
@@ -55,6 +56,7 @@ func openStoresOn(files types.VFS, dir string) (*Stores, error) {
 		return nil, err
 	}
 
+	// The stores are intact or new, so open them for writing.
 	manifest, err := readManifest(dir)
 	if err != nil {
 		return nil, err
@@ -68,6 +70,8 @@ func openStoresOn(files types.VFS, dir string) (*Stores, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// A crash can leave behind a snapshot that the manifest never listed, or no longer lists.
 	if err := snapshots.removeUnlisted(); err != nil {
 		return nil, fmt.Errorf("directory snapshots in %s: %w", dir, err)
 	}
@@ -113,6 +117,8 @@ var errNoStores = fmt.Errorf("there is no Raft log: %w", paging.ErrNotFound)
 // paging.ErrCorrupt if they are damaged.
 func openReadOnly(files types.VFS, dir string) (*Stores, error) {
 	manifest, err := readManifest(dir)
+
+	// A missing manifest means a new replica only if no other data exists. Otherwise it is damage.
 	if errors.Is(err, fs.ErrNotExist) && !hasRaftData(dir) {
 		return nil, errNoStores
 	}
@@ -169,9 +175,13 @@ func verifyLog(dir string, log raft.LogStore, snapshotIndex uint64) error {
 		return err
 	}
 
+	// raft-wal would treat a lost tail as a torn write. The end mark shows that those entries
+	// existed.
 	if reached := max(last, snapshotIndex); reached < end {
 		return fmt.Errorf("the log in %s ends at entry %d, but %d entries were written", dir, reached, end)
 	}
+
+	// The log may be empty. If it is not, it must begin no later than the entry after the snapshot.
 	if last == 0 {
 		return nil
 	}
@@ -179,6 +189,7 @@ func verifyLog(dir string, log raft.LogStore, snapshotIndex uint64) error {
 		return fmt.Errorf("the log in %s starts at entry %d, but no snapshot covers the earlier ones", dir, first)
 	}
 
+	// Reading an entry verifies its checksum.
 	for index := first; index <= last; index++ {
 		if err := log.GetLog(index, &raft.Log{}); err != nil {
 			return fmt.Errorf("read log entry %d: %w", index, err)

@@ -172,7 +172,8 @@ func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 	}
 }
 
-// Open times out wherever the disk hangs, and releases the stores once it responds.
+// Open times out whether the disk hangs while the log is opened or during the first write. It
+// releases the stores once the disk responds again.
 func TestOpenOnAHungDiskIsBounded(t *testing.T) {
 	t.Parallel()
 	const opening, writing, slow = "the log is opened", "the first entry is written", "the disk is only slow"

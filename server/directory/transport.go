@@ -74,6 +74,8 @@ func (t *raftTransport) receiveLoop() {
 
 // dispatch passes an RPC to Raft and relays the response.
 func (t *raftTransport) dispatch(rpc raft.RPC, deliver func(raft.RPC)) {
+	// Intercept the response, so that it can be withheld if the replica is isolated in the
+	// meantime.
 	respond := rpc.RespChan
 	responses := make(chan raft.RPCResponse, 1)
 	rpc.RespChan = responses
@@ -116,6 +118,7 @@ func (t *raftTransport) AppendEntries(
 		return errIsolated
 	}
 
+	// Heartbeats are not retried here, because they are what awaitContact waits for.
 	heartbeat := args.PrevLogEntry == 0 && len(args.Entries) == 0 && args.LeaderCommitIndex == 0
 	for tries := 0; ; tries++ {
 		err := t.NetworkTransport.AppendEntries(id, to, args, resp)
@@ -127,6 +130,7 @@ func (t *raftTransport) AppendEntries(
 		}
 	}
 
+	// Record the response. The leader uses it to decide which followers are alive and caught up.
 	known, ok := t.contacts.Load(id)
 	if !ok {
 		known, _ = t.contacts.LoadOrStore(id, &contact{})

@@ -68,6 +68,8 @@ func (d *Directory) PollVotes(ctx context.Context) (v Votes) {
 	statuses := d.pollReplicas(ctx, isVoter, statusOnly, d.cfg.StallTimeout)
 
 	for _, s := range servers {
+		// A vote belongs to one replica instance, so a node that now runs another instance does not
+		// count as healthy. This node is not polled, and checks itself.
 		healthy := statuses[s.node].GetInstance() == s.instance && !statuses[s.node].GetIsolated()
 		if s.node == d.cfg.ID {
 			healthy = s.replicaID == r.id && d.StallReason() == "" && d.Err() == nil

@@ -117,6 +117,8 @@ func (f *Finder) queryAll(ctx context.Context, addresses []string, founder strin
 	}
 	_ = probes.Wait() // the errors are in errs
 
+	// Sort the responses by cluster membership. The join addresses may include this node's own,
+	// which is ignored.
 	for i, address := range addresses {
 		switch {
 		case errors.Is(errs[i], peer.ErrSelf):

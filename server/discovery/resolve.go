@@ -51,6 +51,8 @@ func (r Resolver) resolve(ctx context.Context, address string) (found []string, 
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", err, paging.ErrInvalid)
 	}
+
+	// An IP literal needs no lookup.
 	if _, err := netip.ParseAddr(host); err == nil {
 		return []string{address}, nil
 	}

@@ -34,6 +34,8 @@ func CheckPaths(cfg config.Config) error {
 	var earlier []location
 	for _, path := range cfg.NVMeDirs {
 		disk := resolveLocation(path)
+
+		// The only place for a disk inside the data directory is the default one.
 		if disk.overlaps(dataDir) && !disk.equals(defaultDisk) {
 			addError("%s overlaps the data directory %s", path, cfg.Dir)
 		}

@@ -56,6 +56,8 @@ type supervisor struct {
 
 // run attaches the disk, and reattaches it after each failure, until ctx ends.
 func (s *supervisor) run(ctx context.Context) {
+	// Signal the end of the first attempt even if it fails, so that a bad disk does not block
+	// startup.
 	markLoaded := sync.OnceFunc(func() { close(s.loaded) })
 	defer markLoaded()
 
@@ -66,6 +68,8 @@ func (s *supervisor) run(ctx context.Context) {
 			markLoaded()
 			since := time.Now()
 			err = s.awaitLoss(ctx)
+
+			// A disk that keeps failing soon after it is attached must not reset the backoff.
 			if time.Since(since) > maxRetryWait {
 				retry.Reset()
 			}
@@ -115,6 +119,7 @@ func (s *supervisor) attach(ctx context.Context) error {
 		return err
 	}
 
+	// Record the driver before loading, so that closeDriver closes it if loading fails.
 	s.mu.Lock()
 	s.driver = driver
 	s.progress = 0

@@ -107,6 +107,9 @@ func (l *Locator) Locate(
 	if err != nil {
 		return nil, err
 	}
+
+	// Another tenant's namespace gives the same error as an unknown one, so that its existence is
+	// not revealed.
 	if ns.Tenant != caller.Tenant && !caller.Admin {
 		return nil, auth.UnknownNamespace(id)
 	}
@@ -226,6 +229,8 @@ func (l *Locator) VerifiedNodeBlocks(
 		})
 	}
 	wg.Wait()
+
+	// Tiers is set only by a successful query, so this drops the peers that did not respond.
 	return slices.DeleteFunc(holdings, func(h *NodeBlocks) bool { return h.Tiers == nil })
 }
 

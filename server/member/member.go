@@ -100,6 +100,8 @@ func Open(cfg Config) (*Members, error) {
 		peer:        cfg.PeerAddress,
 		rpc:         cfg.RPCAddress,
 	}
+
+	// Encode the metadata once to validate it, because NodeMeta cannot return an error later.
 	_, metaErr := ownMeta.encode()
 	writer := &logWriter{log: cfg.Logger, limiter: loglimit.Limiter{Interval: warnInterval}}
 	conf, err := memberlistConfig(&cfg, writer)
@@ -122,6 +124,7 @@ func Open(cfg Config) (*Members, error) {
 		logWriter:     writer,
 	}
 
+	// memberlist.Create already calls the delegates, so they must be complete before it runs.
 	m.conflicts = &conflicts{self: cfg.ID.String(), duplicates: make(chan string, 1)}
 	m.delegate.meta.Store(&ownMeta)
 	m.ctx, m.cancel = context.WithCancel(context.Background())
@@ -349,6 +352,9 @@ func (m *Members) publish(v *placement.View) {
 // known.
 func nextView(old *placement.View, changes map[string]change, now time.Time) *placement.View {
 	nodes := map[placement.NodeID]placement.NodeInfo{}
+
+	// Views are immutable, so build a new one. Nodes that failed more than forgetAfter ago are left
+	// out.
 	for _, n := range old.Nodes {
 		if n.Seen || now.Sub(n.Since) < forgetAfter {
 			nodes[n.ID] = n
@@ -377,6 +383,9 @@ func nextView(old *placement.View, changes map[string]change, now time.Time) *pl
 		}
 
 		n.ID = id
+
+		// n.Since tracks only changes of liveness, so that a metadata update does not reset a
+		// node's downtime.
 		if !known || n.Seen != c.seen || n.Left != left {
 			n.Since = now
 		}
@@ -409,6 +418,9 @@ func (m *Members) rejoinLoop() {
 		if len(lost) == 0 && !alone {
 			m.gossipBlocked.Store(false)
 		}
+
+		// Retry a few failed nodes at a time, in rotation, so that many failures cause no burst of
+		// dials.
 		if len(lost) > 0 && time.Since(lastRetry) >= lostRetryInterval {
 			for i := range min(maxLostPerRetry, len(lost)) {
 				peers = append(peers, lost[(nextLost+i)%len(lost)])
@@ -423,6 +435,9 @@ func (m *Members) rejoinLoop() {
 		if m.cfg.Find != nil && len(peers) > 0 {
 			m.join(m.cfg.Find(m.ctx, peers))
 		}
+
+		// Signal the first attempt whether or not it succeeded, so that startup does not wait for
+		// it forever.
 		if first {
 			close(m.joinAttempted)
 		}
@@ -448,6 +463,8 @@ func (m *Members) join(gossip []string) {
 		}
 	}
 
+	// These addresses came from nodes that answered on their peer port. If every join fails, gossip
+	// itself must be blocked.
 	if len(gossip) > 0 {
 		m.gossipBlocked.Store(len(errs) == len(gossip))
 	}
@@ -533,6 +550,8 @@ func (m *Members) stop(leave bool) error {
 	m.cancel()
 	var err error
 	if leave { // memberlist panics if Leave follows Shutdown
+		// Publish the leaving flag in the metadata first, so that peers can tell a departure from a
+		// failure.
 		info := *m.delegate.meta.Load()
 		info.leaving = true
 		m.delegate.meta.Store(&info)

@@ -165,6 +165,7 @@ func compareLayouts(l *paging.Layout, others []*paging.Layout) (conflict, varian
 
 	var conflicts, variants []string
 	for _, other := range others {
+		// Equal engine layouts that differ in anything else are a conflict too.
 		settingDiff := paging.DiffLayouts(engineSettings(l), engineSettings(other))
 		switch fullDiff := paging.DiffLayouts(l, other); {
 		case fullDiff == "":

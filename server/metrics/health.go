@@ -44,6 +44,8 @@ func (m *Monitor) Health() (state string, problems []string) {
 		node.Directory().Read(func(s *dirstate.State) { cordoned, drained = s.NodeCordoned(m.NodeID) })
 	}
 
+	// The states are in order of precedence. For example, a draining node with problems reports
+	// draining.
 	switch {
 	case m.Attachments.CheckServing() != nil:
 		return stateStopping, problems
@@ -96,6 +98,8 @@ func (m *Monitor) tierProblems() (out []string) {
 		}
 	}
 
+	// An exhausted write budget also makes write-back drop blocks, so report it as the cause in
+	// preference to slow disks.
 	stats := m.Hierarchy.Metrics()
 	dropped := units.Count(int(stats.DroppedWritebacks), "write-back") + " dropped so far"
 	switch {

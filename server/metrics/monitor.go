@@ -159,6 +159,8 @@ func (m *Monitor) clusterSnapshot() *ClusterSnapshot {
 	healthyVoters := s.Directory.Voters - len(m.unreachableVoters(s.Directory.VoterIDs))
 	s.FailureTolerance = healthyVoters - (s.Directory.Voters/2 + 1)
 
+	// Count the nodes that should be running but that gossip does not see. A drained node may have
+	// been stopped on purpose.
 	view := c.Members().View()
 	c.Directory().Read(func(st *dirstate.State) {
 		s.DirectoryClaims, s.MaxClaims = st.Claims(), st.MaxClaims()

@@ -33,6 +33,7 @@ func collectTraffic(emit emitFunc, m *Snapshot) {
 			emit(f, value, append([]string{t.Tenant, t.Model}, labels...)...)
 		}
 
+		// Export hits only for the tiers that this node has.
 		add(requestedTokens, float64(t.Requested()))
 		add(hitTokens, float64(t.HitTokens[paging.TierRAM]), "ram")
 		if m.HBM != nil {

@@ -39,7 +39,7 @@ const (
 	Refused
 	// OutcomeUnknown reports that a Proposal's outcome is unknown.
 	OutcomeUnknown
-	// QueryResult is the result of a Query: Number, Bytes, Blocks and Unavailable.
+	// QueryResult is the result of a Query: Number, Bytes, Blocks and UnavailableBlocks.
 	QueryResult
 	// Copied reports a complete, verified Copy: Number and Bytes.
 	Copied

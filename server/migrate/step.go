@@ -50,6 +50,8 @@ func (m *Machine) isCurrent(e Event) bool { return m.waiting && e.Number == m.nu
 // onRecord advances the migration according to the directory's record.
 func (m *Machine) onRecord(e Event) []Action {
 	r := &e.Record
+
+	// First rule out that the session or its record no longer belongs to this migration.
 	switch {
 	case r.Phase == Gone:
 		return m.finish(Superseded, "the session was closed")
@@ -64,6 +66,8 @@ func (m *Machine) onRecord(e Event) []Action {
 		return m.finish(Superseded, "another migration of the session is running")
 	}
 
+	// The record is this migration's, in its own epoch. A phase advances the machine only from the
+	// state that proposed it, so repeated records are harmless.
 	switch r.Phase {
 	case Active:
 		if m.state == Preparing {
@@ -125,6 +129,9 @@ func (m *Machine) onQueryResult(e Event) []Action {
 	p := &m.progress
 	p.RemainingBytes = e.Bytes
 	p.UnavailableBlocks = e.UnavailableBlocks
+
+	// The session is frozen, so commit once the target has everything. Copy the rest only if that
+	// is expected to fit in the remaining pause.
 	if m.state == Final {
 		switch {
 		case e.Blocks == 0:
@@ -207,11 +214,16 @@ func (m *Machine) onFailure(e Event) []Action {
 	}
 
 	m.waiting = false
+
+	// A failed copy that transferred something has made progress, so the count of consecutive
+	// failures restarts.
 	if e.Bytes > 0 {
 		m.failures = 0
 	}
 
 	m.failures++
+
+	// A lack of space, an incompatible layout and a missing tier count as permanent failures.
 	switch {
 	case e.Failure == NoSpace:
 		return m.abort("the target has no room", e.Now)
@@ -231,11 +243,16 @@ func (m *Machine) onFailure(e Event) []Action {
 // onTick enforces timeouts and triggers retries.
 func (m *Machine) onTick(e Event) []Action {
 	now := e.Now
+
+	// A tick carries the bytes that the running copy has transferred, which shows that it has not
+	// stalled.
 	if e.Bytes > m.workBytes {
 		m.workBytes = e.Bytes
 		m.lastProgress = now
 	}
 
+	// Once a commit or an abort has been proposed, only the directory can decide the outcome, so
+	// the timeouts no longer apply.
 	ending := m.state == Committing || m.state == Aborting
 	switch {
 	case !ending && !now.Before(m.deadline):
@@ -250,6 +267,7 @@ func (m *Machine) onTick(e Event) []Action {
 		return nil
 	}
 
+	// A retry is due. Repeat the state's proposal if it has one, and otherwise query the target.
 	if _, proposes := proposals[m.state]; proposes {
 		return m.propose(m.state, now)
 	}

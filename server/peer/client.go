@@ -78,6 +78,7 @@ func (c *Clients) Close() {
 
 // connFor returns the connection to node, creating it if necessary.
 func (c *Clients) connFor(ctx context.Context, node placement.NodeID) (*clientConn, error) {
+	// Ask the monitor first, so that a call to a node that is known to be down fails at once.
 	alive, err := c.monitor(ctx, node)
 	if err != nil {
 		return nil, err
@@ -89,6 +90,8 @@ func (c *Clients) connFor(ctx context.Context, node placement.NodeID) (*clientCo
 	if c.closed {
 		return nil, fmt.Errorf("call node %s: %w", node.Short(), paging.ErrClosed)
 	}
+
+	// A cancelled connection may still be in the map, because it is removed asynchronously.
 	if conn := c.conns[node]; conn != nil && conn.ctx.Err() == nil {
 		return conn, nil
 	}

@@ -7,11 +7,11 @@ import (
 	"sync"
 )
 
-// corkBytes is the size of each of a Cork's buffers.
+// corkBytes is the size of each of a CorkedConn's buffers.
 const corkBytes = 256 << 10
 
 // CorkedConn wraps the connection underneath TLS to save system calls. Like the TCP_CORK socket option,
-// it can buffer writes until a batch is complete (Hold and Release). It can also read ahead.
+// it can buffer writes until a batch is complete (Cork and Uncork). It can also read ahead.
 // Without it, every 16 KiB TLS record and every frame header would cost a system call.
 type CorkedConn struct {
 	net.Conn
@@ -23,12 +23,12 @@ type CorkedConn struct {
 	readAhead  *bufio.Reader // nil until ReadAhead
 
 	mu   sync.Mutex // a TLS reader occasionally writes too
-	held bool       // writes are buffered; see Hold
+	held bool       // writes are buffered; see Cork
 	buf  []byte
 	err  error // sticky error from an earlier write
 }
 
-// CorkedConnOf returns the Cork below a TLS connection, or nil for a plaintext connection.
+// CorkedConnOf returns the CorkedConn below a TLS connection, or nil for a plaintext connection.
 func CorkedConnOf(c net.Conn) *CorkedConn {
 	if t, ok := c.(*tls.Conn); ok {
 		below, _ := t.NetConn().(*CorkedConn)
@@ -57,8 +57,8 @@ func (c *CorkedConn) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// Write implements net.Conn. Between Hold and Release, errors may be deferred to a later Write or
-// to Release.
+// Write implements net.Conn. Between Cork and Uncork, errors may be deferred to a later Write or
+// to Uncork.
 func (c *CorkedConn) Write(p []byte) (int, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -128,6 +128,9 @@ func (m *Mux) Discover(ctx context.Context, address, founder string) (Introducti
 
 	intro, err := m.requestIntroduction(ctx, address, founder)
 	refused, _ := errors.AsType[*RefusedError](err)
+
+	// A SameNode refusal that carries this process's ID came from its own listener. Another ID
+	// would mean a second process with the same node ID.
 	switch {
 	case err == nil:
 		return intro, nil
@@ -158,9 +161,11 @@ func (m *Mux) requestIntroduction(ctx context.Context, address, founder string) 
 	}
 	defer closeQuietly(raw)
 
+	// The exchange uses blocking I/O, so ctx interrupts it by closing the socket.
 	stop := context.AfterFunc(ctx, func() { closeQuietly(raw) })
 	defer stop()
 
+	// The remote node's ID is not known yet, so none is passed to TLS or named in the hello.
 	conn := raw
 	if m.cfg.TLS != nil {
 		if conn, err = m.cfg.TLS.dial(ctx, raw, placement.NodeID{}); err != nil {
@@ -181,6 +186,8 @@ func (m *Mux) requestIntroduction(ctx context.Context, address, founder string) 
 		return intro, &RefusedError{Reason: reply.refusal, Node: reply.node}
 	}
 
+	// The handshake succeeded. The node ID comes from the welcome, because an Introduction does not
+	// encode it.
 	if _, err := conn.Write((&Introduction{Founder: founder}).encode()); err != nil {
 		return intro, err
 	}

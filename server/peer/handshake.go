@@ -192,6 +192,7 @@ func readHello(r io.Reader) (hello, error) {
 		return hello{}, err
 	}
 
+	// The cluster ID's length is a single byte, so it always fits in buf.
 	b := buf[:helloBytes+int(buf[5])]
 	if _, err := io.ReadFull(r, b[helloBytes:]); err != nil {
 		return hello{}, err

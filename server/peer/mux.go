@@ -174,6 +174,8 @@ func OpenMux(cfg MuxConfig) (*Mux, error) {
 	_, _ = rand.Read(m.processID[:]) // never fails: crypto/rand aborts the process instead
 	m.mu.conns = map[net.Conn]struct{}{}
 	m.mu.serve = map[Kind]func(*Conn){}
+
+	// Without TLS, only loopback addresses may be dialed unless the operator allows otherwise.
 	if m.cfg.Network == nil {
 		m.tcp = &TCP{allowRemote: cfg.TLS != nil || cfg.Insecure}
 		m.cfg.Network = m.tcp
@@ -298,6 +300,8 @@ func (m *Mux) DialKind(ctx context.Context, node placement.NodeID, kind Kind) (*
 	}
 
 	m.dialsFailed.Add(1)
+
+	// A rejection keeps its own sentinel. Any other failure means that the node is unavailable.
 	var refused *RefusedError
 	if errors.As(err, &refused) || errors.Is(err, paging.ErrDenied) || errors.Is(err, paging.ErrIncompatible) {
 		return nil, fmt.Errorf("%s connection to %s: %w", kind, address, err)
@@ -419,6 +423,8 @@ func (m *Mux) serveConn(raw net.Conn) {
 	ctx, cancel := context.WithTimeout(m.ctx, m.cfg.HandshakeTimeout)
 	conn, kind, reason := m.serverHandshake(ctx, raw)
 	cancel()
+
+	// A connection that track evicted has been closed, whatever the result of its handshake.
 	if !m.finishHandshake(raw) {
 		reason = Overloaded
 	}
@@ -430,6 +436,9 @@ func (m *Mux) serveConn(raw net.Conn) {
 	}
 
 	m.accepted.Add(1)
+
+	// A Raft connection outlives this goroutine, and is closed by the caller of Accept. Other kinds
+	// are served here until their handler returns.
 	if kind == Raft {
 		m.enqueueRaft(conn)
 		return
@@ -471,6 +480,7 @@ func (t *trackedConn) Close() error {
 
 // serverHandshake accepts TLS, reads the hello and sends the welcome.
 func (m *Mux) serverHandshake(ctx context.Context, raw net.Conn) (*Conn, Kind, Refusal) {
+	// The handshake uses blocking I/O, so its timeout works by closing the socket.
 	stop := context.AfterFunc(ctx, func() { closeQuietly(raw) })
 	defer stop()
 
@@ -488,6 +498,7 @@ func (m *Mux) serverHandshake(ctx context.Context, raw net.Conn) (*Conn, Kind, R
 		return nil, 0, m.timeoutOr(ctx, Malformed)
 	}
 
+	// Send the welcome even for a refusal, so that the dialer learns the reason.
 	w := m.validateHello(&h, certMatches)
 	if _, err := conn.Write(w.encode()); err != nil && w.refusal == NotRefused {
 		return nil, 0, m.timeoutOr(ctx, Malformed)
@@ -495,6 +506,8 @@ func (m *Mux) serverHandshake(ctx context.Context, raw net.Conn) (*Conn, Kind, R
 	if w.refusal != NotRefused {
 		return nil, 0, w.refusal
 	}
+
+	// If the timeout has already fired, the socket is closed and cannot be handed on.
 	if !stop() {
 		return nil, 0, TooSlow
 	}

@@ -85,6 +85,7 @@ func (s *Server) intercept(
 	_ *grpc.UnaryServerInfo,
 	handler grpc.UnaryHandler,
 ) (any, error) {
+	// Choose the pool by the caller's deadline. A full pool refuses the call instead of queuing it.
 	permits := s.longCalls
 	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) <= shortCallTimeout {
 		permits = s.shortCalls

@@ -25,6 +25,8 @@ func PlanRebalance(u *Usage, o Options) (*Plan, error) {
 		}
 	}
 
+	// A later pass may have moved a session again. Copying it twice would be wasteful, so go
+	// directly if that still fits.
 	if b.movedTwice {
 		if direct, after, ok := collapseMoves(u, o, b.plan); ok {
 			b.plan = direct
@@ -76,6 +78,9 @@ func (b *rebalancer) runPass() (moved bool) {
 	}
 
 	candidates := b.candidates(overloaded)
+
+	// A node must exceed Slack to count as overloaded, but is then unloaded down to half of it.
+	// This gap keeps a small change in usage from causing another plan.
 	for _, cand := range candidates {
 		from := &l.nodes[l.owner[cand.session]]
 		if from.load <= l.opts.Slack/2 {
@@ -103,6 +108,9 @@ func (b *rebalancer) candidates(overloaded []bool) []candidate {
 
 		session := &l.usage.Sessions[i]
 		node := &l.nodes[owner]
+
+		// relief is how much the owner's load would fall without the session. Moving a session that
+		// gives none is pointless.
 		hot := node.hot
 		if l.hot(session) {
 			hot--
@@ -132,6 +140,8 @@ func (b *rebalancer) candidates(overloaded []bool) []candidate {
 		case x.idle != y.idle:
 			return cmp.Compare(y.idle, x.idle)
 		}
+
+		// The ID breaks ties, so that the plan is deterministic.
 		return cmp.Compare(l.usage.Sessions[x.session].ID, l.usage.Sessions[y.session].ID)
 	})
 	return out
@@ -144,6 +154,8 @@ func (b *rebalancer) tryMove(i int) bool {
 	from := l.owner[i]
 	source := &l.nodes[from]
 	session := &l.usage.Sessions[i]
+
+	// Work out the source's load without the session, which limits how loaded the target may become.
 	hot := source.hot
 	if l.hot(session) {
 		hot--
@@ -174,6 +186,7 @@ func (b *rebalancer) tryMove(i int) bool {
 		reason += "; idle for " + session.Idle.Truncate(time.Second).String()
 	}
 
+	// Apply the move to the ledger, so that later candidates see its effect.
 	l.move(i, chosen.node, chosen.tiers)
 	b.movedTwice = b.movedTwice || b.moved[i]
 	b.moved[i] = true

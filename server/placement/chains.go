@@ -72,6 +72,7 @@ func (c *Chains) Add(
 		run.Tip = paging.BlockID{Namespace: ns, Hash: hashes[len(hashes)-1]}
 	}
 
+	// Add the rest of the chain as a new run, and index its blocks for later sessions to branch from.
 	c.ends = append(c.ends, chainEnd{session, len(c.runs)})
 	for i := common; i < len(hashes) && c.room > 0; i++ {
 		index[key(i)] = len(c.runs)
@@ -91,6 +92,8 @@ func (c *Chains) splitAt(i, end int, tip paging.BlockID, bytes func(from, to int
 		return i
 	}
 
+	// The position falls inside this run. Split off its head as the new parent, so that the indexes
+	// of existing runs stay valid.
 	head := ChainRun{Parent: run.Parent, Bytes: bytes(run.first, end), Tip: tip, first: run.first, end: end}
 	for t := range head.Bytes {
 		head.Bytes[t] = min(head.Bytes[t], run.Bytes[t]) // blocks may have changed their tier since
@@ -126,6 +129,8 @@ func (c *Chains) Shared(limit int) (out []ChainRun) {
 		}
 	}
 
+	// A parent starts before its children, so this order puts parents first, and the limit never
+	// keeps a run whose parent was cut.
 	slices.SortStableFunc(shared, func(a, b int) int { return c.runs[a].first - c.runs[b].first })
 	outIndex := map[int]int{-1: -1}
 	for _, i := range shared[:min(len(shared), limit)] {

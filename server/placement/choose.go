@@ -40,6 +40,7 @@ func (c *chooser) evaluate(i int, to int32, accepts func(load float64) bool) (ch
 		return choice{}, false
 	}
 
+	// Only the bytes that the target lacks need room there.
 	missing := l.missingBytes(session, from, to)
 	tiers, fits := target.fit(missing)
 	if !fits {
@@ -114,6 +115,8 @@ func (c *chooser) choose(i int, exhaustive bool, accepts func(load float64) bool
 				maxRoom = max(maxRoom, e.room())
 			}
 		}
+
+		// Remember that no target has this much room, so that larger sessions skip the full scan.
 		if !ok {
 			c.tooLarge = maxRoom + 1
 		}
@@ -123,6 +126,8 @@ func (c *chooser) choose(i int, exhaustive bool, accepts func(load float64) bool
 
 // leastLoaded considers targets in order of load until one fits.
 func (c *chooser) leastLoaded(consider func(to int32) bool) (found bool) {
+	// The heap exposes only its minimum, so pop the targets that do not fit and push them back
+	// afterwards.
 	h := &c.ledger.order
 	c.popped = c.popped[:0]
 	for range maxTries {

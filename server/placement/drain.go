@@ -16,6 +16,7 @@ func PlanDrain(u *Usage, nodes []NodeID, o Options) (*Plan, error) {
 		return nil, err
 	}
 
+	// Exclude all drained nodes from the targets first, so that none receives another's sessions.
 	drained := make([]bool, len(u.Nodes))
 	for _, id := range nodes {
 		i, known := l.index[id]
@@ -89,6 +90,7 @@ func (d *drainPlanner) placeSessions() {
 		}
 	}
 
+	// The most important sessions choose first, in case the targets run out of room.
 	slices.SortFunc(pending, func(a, b int) int { return byImportance(&l.usage.Sessions[a], &l.usage.Sessions[b]) })
 	for placed := true; placed && len(pending) > 0; {
 		placed = false
@@ -105,6 +107,8 @@ func (d *drainPlanner) placeSessions() {
 		pending = rest
 	}
 
+	// Sessions left over because of a limit belong in the next plan. Otherwise they do not fit
+	// anywhere.
 	if d.atLimit() {
 		d.plan.Truncated = len(pending) > 0
 		return
@@ -202,6 +206,8 @@ func (d *drainPlanner) spreadCopies(from int32, bytes int64, hot bool) {
 	slices.SortStableFunc(targets, func(a, b int32) int { return cmp.Compare(l.nodes[a].room(), l.nodes[b].room()) })
 	for k, to := range targets {
 		target := &l.nodes[to]
+
+		// Offer an equal part of what remains, rounded up.
 		part := min(target.room(), (bytes+int64(len(targets)-k)-1)/int64(len(targets)-k))
 		tiers := target.fitBlocks(part, hot)
 		part = tiers.Sum()
@@ -209,6 +215,8 @@ func (d *drainPlanner) spreadCopies(from int32, bytes int64, hot bool) {
 			continue
 		}
 
+		// Count the copy against the target's room, so that the node's other blocks are planned
+		// around it.
 		target.held = target.held.plus(tiers)
 		target.bytes += part
 		bytes -= part

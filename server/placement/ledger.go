@@ -54,6 +54,7 @@ func newLedger(u *Usage, o Options) (*ledger, error) {
 		runs:  map[runKey]runEntry{},
 	}
 
+	// Evictable bytes count as free space, because a cache is normally full.
 	l.nodes = make([]nodeEntry, len(u.Nodes))
 	for i := range u.Nodes {
 		n := &u.Nodes[i]
@@ -77,6 +78,8 @@ func newLedger(u *Usage, o Options) (*ledger, error) {
 		}
 	}
 
+	// Record where the shared runs are before adding the sessions, which count themselves as their
+	// users.
 	for r := range u.Shared {
 		for _, at := range u.Shared[r].Copies {
 			if i, known := l.index[at.Node]; known {
@@ -98,6 +101,8 @@ func newLedger(u *Usage, o Options) (*ledger, error) {
 func (l *ledger) addSession(i int) error {
 	s := &l.usage.Sessions[i]
 	n, known := l.index[s.Owner]
+
+	// A session whose owner is not in the usage is ignored by the planner.
 	if !known {
 		l.owner[i] = -1
 		return nil
@@ -148,6 +153,7 @@ func (l *ledger) recomputeShares() {
 		}
 	}
 
+	// Loads are relative to the totals, so they can be computed only now.
 	l.order = targetHeap{l: l, nodes: l.order.nodes[:0]}
 	for i := range l.nodes {
 		if e := &l.nodes[i]; e.target {
@@ -206,6 +212,8 @@ func (l *ledger) missingBytes(s *SessionUsage, from, to int32) TierBytes {
 // fit assigns bytes to a node's tiers: the source tier if possible, then a slower one, then RAM. It
 // returns false if they do not fit.
 func (e *nodeEntry) fit(b TierBytes) (tiers TierBytes, ok bool) {
+	// Whatever does not fit in a tier spills into the next slower one. What the disk cannot take
+	// goes back to any RAM that is left.
 	var unassigned int64
 	for t := HBM; t <= NVMe; t++ {
 		unassigned += b[t]
@@ -257,6 +265,8 @@ func (l *ledger) move(i int, to int32, tiers TierBytes) {
 		}
 	}
 
+	// Transfer the session's bytes, hot count and traffic. The totals stay as they are until
+	// recomputeShares.
 	l.owner[i] = to
 	source.held, source.bytes = source.held.minus(freed), source.bytes-freed.Sum()
 	target.held, target.bytes = target.held.plus(tiers), target.bytes+tiers.Sum()

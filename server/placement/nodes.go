@@ -23,11 +23,11 @@ type NodeRecord struct {
 	Incarnation Incarnation
 	Status      NodeStatus
 	StatusAge   time.Duration // how long it has had this status
-	Claims      int64
-	Drained     bool // stays departed even while it is alive
-	Cordoned    bool // drained or being drained
-	Removed     bool // permanently removed, even if gossip still lists it
-	Responsive  bool // recently responded to Raft, which overrides gossip
+	Claims      int64         // directory records that the node stores a block
+	Drained     bool          // stays departed even while it is alive
+	Cordoned    bool          // drained or being drained
+	Removed     bool          // permanently removed, even if gossip still lists it
+	Responsive  bool          // recently responded to Raft, which overrides gossip
 }
 
 // NodeTimeouts determines when the leader acts on a failed node.
@@ -112,6 +112,8 @@ func keepCordoned(actions []NodeAction) (out []NodeAction) {
 // nextNodeAction returns the action that is due for one node, or 0 if there is none. r is the
 // directory's record, m is gossip's view, and self reports that the node is the leader.
 func nextNodeAction(r *NodeRecord, m Member, self bool, timeouts NodeTimeouts) NodeActionKind {
+	// A node that answers Raft is alive even if gossip has lost it, unless it announced its
+	// departure.
 	alive := self || (!m.Left && (m.Seen || r.Responsive))
 	inService := r.Status == Up || r.Status == Draining
 	switch {
@@ -132,6 +134,7 @@ func nextNodeAction(r *NodeRecord, m Member, self bool, timeouts NodeTimeouts) N
 	case inService, !m.Left && m.AbsentFor < timeouts.DownAfter:
 		// The node may have just returned, or a new leader may not have heard from it yet.
 		return 0
+	// The node has been away for a while. Its claims are dropped first, and its record only after that.
 	case r.Claims > 0 && r.StatusAge >= timeouts.GracePeriod:
 		return DropClaims
 	case r.Claims == 0 && r.StatusAge >= timeouts.ForgetAfter:

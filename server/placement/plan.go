@@ -53,8 +53,9 @@ type UnplacedData struct {
 	Reason  string // one line
 }
 
-// estimateDuration sets Expected to the transfer time of the busiest node.
+// estimateDuration sets ExpectedDuration to the transfer time of the busiest node.
 func (p *Plan) estimateDuration(l *ledger) {
+	// A transfer occupies both of its nodes.
 	transferred := make([]int64, len(l.nodes))
 	add := func(from, to NodeID, bytes int64) {
 		transferred[l.index[from]] += bytes
@@ -69,6 +70,7 @@ func (p *Plan) estimateDuration(l *ledger) {
 		add(p.Copies[i].From, p.Copies[i].To, p.Copies[i].Bytes)
 	}
 
+	// Nodes transfer in parallel, so the slowest one determines the duration.
 	for i, bytes := range transferred {
 		speed := l.usage.Nodes[i].BytesPerSecond
 		if limit := l.opts.BytesPerSecond; limit > 0 && (speed == 0 || limit < speed) {

@@ -106,6 +106,7 @@ func NextChange(replicas []Replica, members []Member, self NodeID, replaceAfter 
 		byID[m.ID] = m
 	}
 
+	// Sort a copy, so that the choice among equal candidates does not depend on the caller's order.
 	replicas = slices.SortedFunc(slices.Values(replicas),
 		func(a, b Replica) int { return bytes.Compare(a.ID[:], b.ID[:]) })
 	hasReplica := make(map[NodeID]bool, len(replicas))
@@ -113,6 +114,7 @@ func NextChange(replicas []Replica, members []Member, self NodeID, replaceAfter 
 		hasReplica[r.ID] = hasReplica[r.ID] || !r.Superseded
 	}
 
+	// Adding a non-voter cannot affect the quorum, so it comes before any change of voters.
 	if c, ok := addNewMember(members, hasReplica); ok {
 		return c, true
 	}
@@ -201,6 +203,7 @@ func (v *voterTally) countReplicas(replicas []Replica) {
 // addDrainedCandidates lets drained nodes fill the vacancies that remain after all other candidates.
 // Otherwise three nodes, of which one is drained and replaced, could never tolerate a failure again.
 func (v *voterTally) addDrainedCandidates(replicas []Replica) {
+	// If the undrained nodes alone cannot form a quorum, a drained voter could not be stopped safely.
 	if undrained := v.voters - v.lost - v.drained + len(v.candidates); undrained < quorum(v.want) {
 		return
 	}

@@ -73,6 +73,7 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 		)
 	}
 
+	// Migrations come first, then copies, then drops. The truncation below cuts from the end.
 	for i := range p.Migrations {
 		m := &p.Migrations[i]
 		add(
@@ -211,6 +212,7 @@ func (r *Runner) Drain(
 	opts *kvtierv1.PlanOptions,
 	requester string,
 ) ([]byte, error) {
+	// A second request for the same node joins the running drain instead of failing.
 	if id := r.activePlan(drainKind, node); id != nil {
 		return id, r.updateOptions(ctx, id, opts, requester)
 	}
@@ -242,6 +244,7 @@ func (r *Runner) updateOptions(ctx context.Context, id []byte, opts *kvtierv1.Pl
 		p, _ = s.Plan(id)
 	})
 
+	// Merge into a new message, because the plan's record is shared and must not be modified.
 	next := &kvtierv1.PlanOptions{}
 	proto.Merge(next, p.GetOptions())
 	proto.Merge(next, opts) // skips zero fields
@@ -292,6 +295,7 @@ func (r *Runner) startPlan(ctx context.Context, p *kvtierv1.PlanRecord) ([]byte,
 		return nil, err
 	}
 
+	// Wait for the replica on success, so that the caller's next Status call finds the plan.
 	switch result {
 	case dirstate.OK:
 		return p.GetPlan(), r.awaitPlan(ctx, p.GetPlan())
@@ -362,6 +366,7 @@ func (r *Runner) ProposeRebalance(
 		}
 	}
 
+	// Nodes that do not report their usage are planned as down, and are listed in the proposal.
 	usage, unresponsive, err := r.gatherUsage(ctx, opts)
 	if err != nil {
 		return nil, err
@@ -502,6 +507,9 @@ func (r *Runner) List(ctx context.Context, includeEnded bool) ([]*kvtierv1.PlanS
 		} else if err != nil {
 			return nil, err
 		}
+
+		// Replace the steps with their totals in a copy, because the record is shared with the
+		// directory.
 		p := proto.CloneOf(st.GetRecord())
 		p.MigratedSessions, p.CopiedBytes = dirstate.PlanTotals(p)
 		p.Steps = nil

@@ -22,12 +22,12 @@ import (
 const (
 	maxMigrationsPerNode = 2
 	maxMigrationsPerPlan = 8
-	// Small migrations are bound by latency, so up to maxSmallMoves may run while they total at
+	// Small migrations are bound by latency, so up to maxSmallMigrations may run while they total at
 	// most maxSmallBytes.
-	maxSmallMoves   = 32
-	maxSmallBytes   = 32 << 20
-	nodeDownTimeout = 30 * time.Second // before the steps involving a down node fail
-	maxStalls       = 3                // consecutive drain rounds without progress
+	maxSmallMigrations = 32
+	maxSmallBytes      = 32 << 20
+	nodeDownTimeout    = 30 * time.Second // before the steps involving a down node fail
+	maxStalls          = 3                // consecutive drain rounds without progress
 	// handoverTimeout limits waiting for backups to move and for takeovers. It exceeds the session
 	// service's own repair intervals.
 	handoverTimeout = time.Minute
@@ -109,6 +109,8 @@ const (
 // decide returns the next actions for a running or paused plan. It has no side effects.
 func decide(p *dirstate.Plan, obs *observation) decision {
 	d := decision{}
+
+	// The deadline is measured on the directory's clock, so that it survives a change of leader.
 	if ms := p.GetOptions().GetDeadlineMs(); ms > 0 && obs.nowMillis >= p.GetStartedUnixMs()+int64(ms) {
 		d.newState = failed
 		d.reason = "the deadline has passed"
@@ -134,6 +136,8 @@ func decide(p *dirstate.Plan, obs *observation) decision {
 		}
 
 		state, reason, stepPauseReason := evaluateStep(p, step, obs.moves[i], obs)
+
+		// Only a change of state has to be recorded in the directory.
 		if state != step.GetState() {
 			d.results = append(
 				d.results,
@@ -161,12 +165,15 @@ func decide(p *dirstate.Plan, obs *observation) decision {
 		}
 	}
 
+	// A drain also pauses while its own node is down.
 	if pauseReason == "" && p.GetKind() == drainKind {
 		if state, name, _ := obs.node(toNodeID(p.GetNode())); state == nodeDown {
 			pauseReason = "draining node " + name + " is down"
 		}
 	}
 
+	// Pausing and resuming take an iteration of their own, so that no step starts before the new
+	// state is recorded.
 	switch {
 	case pauseReason != "":
 		d.status = pauseReason
@@ -187,6 +194,7 @@ func decide(p *dirstate.Plan, obs *observation) decision {
 		return d
 	}
 
+	// Every migration of the round has ended and is recorded.
 	if p.GetKind() == drainKind {
 		d.finishDrain(p, obs)
 	} else {
@@ -208,6 +216,9 @@ func evaluateStep(
 	to := toNodeID(step.GetTo())
 	_, ownerName, _ := obs.node(current.owner)
 	target, targetName, targetStateAge := obs.node(to)
+
+	// The directory's record of the owner is checked first, because it is authoritative. The source's
+	// progress report and the node states matter only while the session is still on the source.
 	switch {
 	case !known:
 		return stepSkipped, "the session was closed or has expired", ""
@@ -235,6 +246,7 @@ func evaluateStep(
 		return stepFailed, targetName + " is down or cordoned", ""
 	}
 
+	// A drain skips this check, because decide pauses it for as long as its source is down.
 	if source, name, downFor := obs.node(from); source == nodeDown && p.GetKind() != drainKind {
 		if downFor < nodeDownTimeout {
 			return step.GetState(), "", "source node " + name + " is down"
@@ -273,7 +285,7 @@ func (d *decision) selectSteps(p *dirstate.Plan, startable []int, all *inFlight,
 	totalRate := int64(opts.GetTotalBytesPerSecond())
 	perNode := maxMigrationsPerNode
 	limit := maxMigrationsPerPlan
-	smallLimit := maxSmallMoves
+	smallLimit := maxSmallMigrations
 
 	// A draining node enforces rate limits itself. In a rebalance, several sources may share a
 	// target, so each node gets one migration at a time with its full rate.
@@ -281,6 +293,8 @@ func (d *decision) selectSteps(p *dirstate.Plan, startable []int, all *inFlight,
 		perNode = 1
 		smallLimit = 0
 		d.rate = nodeRate
+
+		// Each migration runs at d.rate, so the total limit determines how many can run at once.
 		if totalRate > 0 {
 			if nodeRate == 0 || nodeRate >= totalRate {
 				d.rate = totalRate
@@ -289,6 +303,7 @@ func (d *decision) selectSteps(p *dirstate.Plan, startable []int, all *inFlight,
 		}
 	}
 
+	// A step starts only if the plan, its source and its target all have capacity for it.
 	for _, i := range startable {
 		step := p.GetSteps()[i]
 		from := busy[toNodeID(step.GetFrom())]
@@ -337,6 +352,8 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 			return
 		}
 
+		// Some sessions are on the node and not migrating. Plan another round for them, unless too
+		// many rounds have made no progress.
 		if obs.stalls >= maxStalls {
 			d.newState = failed
 			d.reason = fmt.Sprintf("%s could not be moved: %s",
@@ -356,6 +373,7 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 	case result.GetRemainingBlocks() == 0 && obs.sessions.backups > 0:
 		d.awaitBackups(obs)
 	case result.GetRemainingBlocks() == 0:
+		// Every block has been copied or dropped on request. The reason lists what was lost on the way.
 		d.newState = done
 		var reason []string
 		if n := result.GetDroppedBlocks(); n > 0 {
@@ -428,6 +446,8 @@ func (d *decision) recordCopyResults(p *dirstate.Plan, result *kvtierv1.Evacuate
 			continue
 		}
 
+		// The evacuation reports totals per target, not per step. The first step of each target
+		// gets the whole total, so that no byte is counted twice.
 		r := &kvtierv1.StepResult{Step: uint32(i), State: stepDone}
 		if step.GetKind() == copyKind {
 			to := toNodeID(step.GetTo())

@@ -78,8 +78,8 @@ func startReaders(tc *testCluster, nodes []*testNode) (stop func() (fetches, fai
 	}
 }
 
-// checkDrained verifies that the drained node has left, has no sessions or claims, and is not
-// needed to read any block.
+// checkDrained verifies that the drained node has left, has no sessions or claims (directory
+// records of the blocks that it stores), and is not needed to read any block.
 func checkDrained(t *testing.T, tc *testCluster, drained *testNode) {
 	t.Helper()
 	rest := tc.Running(drained)

@@ -79,6 +79,8 @@ func (d *driver) run() {
 	d.minRemaining = math.MaxUint64
 	d.failingSince = map[route]time.Time{}
 	for {
+		// Read the record on every iteration, because an operator may have cancelled or changed the
+		// plan.
 		p := d.r.plan(d.plan)
 		switch {
 		case p == nil:
@@ -119,6 +121,7 @@ func (d *driver) abortMigrations(p *dirstate.Plan) {
 
 // abortMigration cancels a step's migration if it is running.
 func (d *driver) abortMigration(step *kvtierv1.PlanStep) error {
+	// If the session is gone or has another owner, this step's migration is already over.
 	current, known := d.r.session(step.GetSession())
 	if !known || current.owner != toNodeID(step.GetFrom()) {
 		return nil
@@ -127,6 +130,7 @@ func (d *driver) abortMigration(step *kvtierv1.PlanStep) error {
 	ctx, cancel := context.WithTimeout(d.r.ctx, callTimeout)
 	defer cancel()
 
+	// Abort only a migration that its source reports as running.
 	progress, err := d.r.cfg.Sessions.MigrationProgress(ctx, current.owner, step.GetSession())
 	if err != nil || progress.GetEnded() {
 		return err
@@ -139,6 +143,8 @@ func (d *driver) iterate(p *dirstate.Plan) (moving bool) {
 	ctx := d.r.ctx
 	obs := d.observe(ctx, p)
 	dec := decide(p, obs)
+
+	// Record the step results before acting, because the decision assumes them.
 	if len(dec.results) > 0 {
 		_, err := d.r.propose(ctx, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_UpdatePlanSteps{
 			UpdatePlanSteps: &kvtierv1.UpdatePlanSteps{
@@ -194,6 +200,8 @@ func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decisio
 			return
 		}
 
+		// There is no time left to wait for the vote. Finish the drain anyway, but warn the
+		// operator.
 		if !retired {
 			change.Reason = strings.TrimSuffix(
 				"stopping the node now may lose the directory's quorum (see kvtier nodes); "+change.Reason, "; ")
@@ -203,6 +211,8 @@ func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decisio
 	if dec.newState == done || dec.newState == failed {
 		change.CopiedBytes = uint64(d.copied) + d.evacuationStatus.GetCopiedBytes()
 	}
+
+	// Tell the operator what would be lost by stopping the node now.
 	if dec.newState == failed {
 		if p.GetKind() == drainKind {
 			var known bool
@@ -275,6 +285,7 @@ func (d *driver) observe(ctx context.Context, p *dirstate.Plan) *observation {
 		evacuationStatus: d.evacuationStatus,
 	}
 
+	// Take one snapshot of the nodes and the clock, so that decide sees a consistent view.
 	nodes := map[placement.NodeID]dirstate.Node{}
 	r.directory().Read(func(s *dirstate.State) {
 		obs.nowMillis = s.NowMillis()
@@ -322,6 +333,8 @@ func (d *driver) observe(ctx context.Context, p *dirstate.Plan) *observation {
 		getProgress = r.cfg.Sessions.MigrationProgress // long-poll only the oldest migration
 	}
 
+	// Counting sessions scans the whole directory, and the count matters only once the round's
+	// migrations have ended.
 	if unfinished {
 		d.countedAt = time.Time{}
 	} else if p.GetKind() == drainKind {
@@ -361,6 +374,7 @@ func (r *Runner) countSessions(node placement.NodeID, ignoreOwnerDown bool) (n s
 		}
 	})
 
+	// Count the sessions that the node owns or is receiving, and those that it only backs up.
 	r.eachSession(func(rec *dirstate.Session, _ int64) {
 		owner := toNodeID(rec.GetOwner())
 		state := states[owner]
@@ -403,6 +417,9 @@ func (d *driver) startSteps(ctx context.Context, p *dirstate.Plan, dec *decision
 		}
 
 		callCtx, cancel := context.WithTimeout(ctx, callTimeout)
+
+		// A failed start may mean that the migration is already running, so ask the source before
+		// failing the step.
 		err := d.r.cfg.Sessions.StartMigration(callCtx, step.GetSession(), rt.to, dec.rate, d.stepTimeout(p))
 		if err != nil {
 			m, progressErr := d.r.cfg.Sessions.MigrationProgress(callCtx, rt.from, step.GetSession())
@@ -418,6 +435,8 @@ func (d *driver) startSteps(ctx context.Context, p *dirstate.Plan, dec *decision
 		case ctx.Err() != nil:
 			return false
 		case errors.Is(err, paging.ErrUnavailable), errors.Is(err, context.DeadlineExceeded):
+			// These errors may be temporary, so the step stays pending until the route has been
+			// failing for nodeDownTimeout.
 			failures := d.recordRouteFailure(p, rt, err)
 			skipRoute[rt] = timedOut || len(failures) > 0 // otherwise the error may be specific to this session
 			results = append(results, failures...)
@@ -502,6 +521,8 @@ func (d *driver) madeProgress(p *dirstate.Plan) bool {
 
 // nextRound replans the rest of a drain.
 func (d *driver) nextRound(ctx context.Context, p *dirstate.Plan) {
+	// Pause after a round without progress, so that a temporary problem does not use up maxStalls
+	// at once.
 	if d.madeProgress(p) {
 		d.stalls = 0
 	} else {
@@ -511,6 +532,7 @@ func (d *driver) nextRound(ctx context.Context, p *dirstate.Plan) {
 		}
 	}
 
+	// Remember why migrations failed, because the new round replaces the steps that record it.
 	d.reason = lastFailureReason(p, d.reason)
 	usage, _, err := d.r.gatherUsage(ctx, p.GetOptions(), toNodeID(p.GetNode()))
 	if err != nil {
@@ -545,6 +567,8 @@ func (d *driver) nextRound(ctx context.Context, p *dirstate.Plan) {
 		d.r.log.Warn("cannot replan drain: committing the round failed", "err", err)
 		return
 	}
+
+	// The record now includes the copied bytes, and the new round's routes start without failures.
 	d.copied = 0
 	clear(d.failingSince)
 }
@@ -574,16 +598,19 @@ func (d *driver) evacuate(ctx context.Context, p *dirstate.Plan) {
 		HotWindowMs:    opts.GetHotWindowMs(),
 	}
 
+	// The draining node is the only sender, so the stricter of the two limits applies to it.
 	if total := opts.GetTotalBytesPerSecond(); total > 0 && (req.BytesPerSecond == 0 || total < req.BytesPerSecond) {
 		req.BytesPerSecond = total
 	}
 
+	// The copy steps tell the node how the planner divided the bytes among the targets.
 	for _, step := range p.GetSteps() {
 		if step.GetKind() == copyKind {
 			req.Targets = append(req.Targets, &kvtierv1.EvacuateTarget{Node: step.GetTo(), Bytes: step.GetBytes()})
 		}
 	}
 
+	// After a failed call, the next iteration asks again.
 	if resp, err := d.r.requestEvacuation(ctx, toNodeID(p.GetNode()), req); err == nil {
 		if resp.GetAttempt() > d.attempt { // started by a previous leader, or restarted with new options
 			d.copied += int64(d.evacuationStatus.GetCopiedBytes())
@@ -598,6 +625,7 @@ func (d *driver) evacuate(ctx context.Context, p *dirstate.Plan) {
 
 // publishProgress updates the progress that Status reports.
 func (d *driver) publishProgress(p *dirstate.Plan, obs *observation, dec *decision) {
+	// DoneBytes includes earlier rounds and attempts, whereas Bytes covers only the current ones.
 	live := &kvtierv1.PlanProgress{DoneBytes: p.GetCopiedBytes() + uint64(d.copied), Activity: dec.status}
 	for i, step := range p.GetSteps() {
 		if step.GetKind() != moveKind {
@@ -612,6 +640,8 @@ func (d *driver) publishProgress(p *dirstate.Plan, obs *observation, dec *decisi
 	}
 
 	live.DoneBytes += d.evacuationStatus.GetCopiedBytes()
+
+	// Until the evacuation reports its real size, use the planned size of the copy steps.
 	if d.evacuationStatus != nil {
 		live.Bytes += d.evacuationStatus.GetCopiedBytes() + d.evacuationStatus.GetRemainingBytes()
 	} else {
@@ -632,6 +662,9 @@ func (d *driver) publishProgress(p *dirstate.Plan, obs *observation, dec *decisi
 	if elapsed := now.Sub(d.samples[0].at).Seconds(); elapsed > 0 {
 		live.BytesPerSecond = uint64(max(0, float64(int64(live.GetDoneBytes())-d.samples[0].bytes)/elapsed))
 	}
+
+	// Subtract only what the current round and attempt have copied, because Bytes excludes the
+	// earlier ones.
 	remaining := int64(live.GetBytes()) - int64(live.GetDoneBytes()-p.GetCopiedBytes()-uint64(d.copied))
 	if remaining > 0 && live.GetBytesPerSecond() > 0 {
 		live.TimeRemaining = durationpb.New(

@@ -24,6 +24,9 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// This file copies a draining node's blocks to other nodes. It finds the existing copies through
+// claims, the directory's records that a node stores a block.
+
 const (
 	maxBatchBytes        = 64 << 20
 	batchTimeout         = 20 * time.Second
@@ -79,6 +82,8 @@ func (r *Runner) evacuateLocal(ctx context.Context, req *kvtierv1.EvacuateReques
 //
 //nolint:contextcheck // the attempt outlives the call
 func (r *Runner) ensureEvacuation(ctx context.Context, req *kvtierv1.EvacuateRequest) (*evacuation, error) {
+	// Accept the request only for a drain of this node that the local replica shows. The leader
+	// retries if the replica lags.
 	if p := r.plan(req.GetPlan()); p == nil || dirstate.PlanEnded(p) || toNodeID(p.GetNode()) != r.cfg.Self {
 		return nil, fmt.Errorf("no active drain for this node in the local directory replica: %w",
 			paging.ErrUnavailable)
@@ -91,6 +96,8 @@ func (r *Runner) ensureEvacuation(ctx context.Context, req *kvtierv1.EvacuateReq
 	attempt := req.GetAttempt()
 	unreadable := map[paging.BlockID]int64{}
 	if job != nil {
+		// The driver polls with the same request, so usually the running attempt is the answer. A
+		// replacement gets a higher number, by which the driver recognizes it.
 		if bytes.Equal(job.plan, req.GetPlan()) {
 			if job.attempt >= attempt && job.hasOptions(req) && !job.interrupted() {
 				return job, nil
@@ -98,6 +105,8 @@ func (r *Runner) ensureEvacuation(ctx context.Context, req *kvtierv1.EvacuateReq
 			attempt = max(attempt, job.attempt+1)
 		}
 
+		// Wait for the old attempt without r.mu. Its list of unreadable blocks belongs to its
+		// goroutine until it has ended.
 		job.cancel()
 		select {
 		case <-job.ended:
@@ -196,6 +205,9 @@ func (e *evacuation) run(ctx context.Context) {
 	for range maxPasses {
 		start := time.Now()
 		backlog, finder := e.scan(ctx)
+
+		// The directory may list copies that the previous pass could not confirm, so add those
+		// blocks back to the backlog.
 		backlog = appendMissing(backlog, remaining)
 
 		// Copy the hottest blocks first, and each chain from its start.
@@ -204,6 +216,8 @@ func (e *evacuation) run(ctx context.Context) {
 				bytes.Compare(a.id.Hash[:], b.id.Hash[:]))
 		})
 
+		// Ask the peers for their capacity only once per attempt. sendBatch then subtracts what it
+		// sends.
 		if e.capacity == nil && len(backlog) > 0 {
 			e.capacity = e.queryCapacity(ctx, finder)
 		}
@@ -231,6 +245,8 @@ func (e *evacuation) run(ctx context.Context) {
 			reason = ""
 		}
 
+		// New writes alone do not justify another pass if this one was quick, because a busy engine
+		// would keep the drain going forever.
 		complete := len(remaining) == 0 && (newlyWritten == 0 || time.Since(start) < quickPassDuration)
 		stuck := len(remaining) > 0 && (e.blocked != "" || (len(backlog) > 0 && copied == 0))
 		if complete || stuck {
@@ -238,9 +254,12 @@ func (e *evacuation) run(ctx context.Context) {
 		}
 	}
 
+	// An interrupted attempt reports no result, so that ensureEvacuation starts a new one if needed.
 	if ctx.Err() != nil || !e.planActive() {
 		return
 	}
+
+	// Pass on the block settings last, when the copies exist, and report anything that was lost.
 	for _, note := range []string{e.copySettings(ctx), e.describeLost(remaining)} {
 		if note != "" {
 			reason = strings.TrimSuffix(note+"; "+reason, "; ")
@@ -260,6 +279,8 @@ func (e *evacuation) copySettings(ctx context.Context) string {
 	peers := e.r.newReplicaFinder().up
 	lost := 0
 	for ns, settings := range e.r.tier.AllSettings() {
+		// Each peer applies the settings of the blocks that it stores. The rest are offered to the
+		// next peer.
 		for peer := range peers {
 			settings = e.r.cluster.CopySettings(ctx, peer, ns, settings)
 		}
@@ -333,11 +354,15 @@ func (e *evacuation) reportRemaining(remaining []unreplicatedBlock) {
 func (e *evacuation) scan(ctx context.Context) ([]unreplicatedBlock, *replicaFinder) {
 	finder := e.r.newReplicaFinder()
 	finder.dropUnresponsive(ctx)
+
+	// Record every block that the scan visits, so that verifyReplicated can tell a failed copy from
+	// a block that was written later.
 	finder.seen = &blockSet{}
 	var backlog []unreplicatedBlock
 	var remaining, remainingBytes, dropped, droppedBytes uint64
 	cold := e.coldBefore()
 	finder.eachUnreplicated(func(b unreplicatedBlock) {
+		// With drop-cold, a block that was last used before the cutoff is given up instead of copied.
 		if int64(b.lastUsed) < cold {
 			dropped++
 			droppedBytes += uint64(b.bytes)
@@ -396,12 +421,15 @@ func groupBlocks(backlog []unreplicatedBlock, batchLimit, groupLimit int64) (out
 			secondStart = i
 			secondBytes = 0
 		}
+
+		// Over batchLimit, end the group at the latest change of the last-use time.
 		if groupBytes+b.bytes > batchLimit && secondStart > groupStart {
 			out = append(out, backlog[groupStart:secondStart])
 			groupStart = secondStart
 			groupBytes = secondBytes
 		}
 
+		// Over groupLimit, end the group here, even among blocks with the same time.
 		if groupBytes+b.bytes > groupLimit && i > groupStart {
 			out = append(out, backlog[groupStart:i])
 			groupStart = i
@@ -422,6 +450,8 @@ func makeBatches(finder *replicaFinder, backlog []unreplicatedBlock, batchLimit,
 	}
 
 	for _, blocks := range groupBlocks(backlog, batchLimit, groupLimit) {
+		// open holds the index of the batch that is being filled for each key. A batch never spans
+		// groups.
 		open := map[batchKey]int{}
 		for _, b := range blocks {
 			k := batchKey{b.id.Namespace, b.parts}
@@ -447,6 +477,9 @@ func (e *evacuation) copyPass(
 ) (copied int, reason string) {
 	var arrived []unreplicatedBlock
 	nodeLimiter := e.r.cluster.RateLimiter()
+
+	// Keep groups small relative to the targets, so that the blocks can be spread over several of
+	// them. Batches must also suit both rate limits.
 	groupLimit := int64(maxBatchBytes)
 	if capacities := slices.Collect(maps.Values(e.capacity)); len(capacities) > 0 {
 		groupLimit = slices.Max(capacities)/groupCapacityDivisor + 1
@@ -467,6 +500,9 @@ func (e *evacuation) copyPass(
 		}
 
 		arrived = append(arrived, delivered...)
+
+		// Charge the limiters after sending, so that blocks that the target already had cost
+		// nothing.
 		if e.limiter.Wait(ctx, sent) != nil || nodeLimiter.Wait(ctx, sent) != nil {
 			break
 		}
@@ -487,6 +523,8 @@ func (e *evacuation) sendBatch(
 		blocks[i] = cluster.Block{Hash: b.id.Hash, Parts: work.parts, Position: b.position}
 	}
 
+	// full holds the targets that failed or had no space for this batch. They are skipped until
+	// every target has been tried.
 	full := map[placement.NodeID]bool{}
 	for range maxBatchAttempts {
 		if ctx.Err() != nil || !e.planActive() {
@@ -513,6 +551,8 @@ func (e *evacuation) sendBatch(
 			continue
 		}
 
+		// Send the rest of the group to the same target, and sort the blocks into those that
+		// arrived and those that failed.
 		e.groupTarget = to
 		sent += n
 		hasRoom := true
@@ -541,6 +581,8 @@ func (e *evacuation) sendBatch(
 		e.progress.RemainingBytes -= min(e.progress.RemainingBytes, uint64(n))
 		e.mu.Unlock()
 
+		// Try another target only if this one accepted nothing for lack of space. Other blocks that
+		// failed are left to the next pass.
 		if len(arrived) > 0 || hasRoom {
 			return arrived, sent, lastFailure
 		}
@@ -568,6 +610,7 @@ func (e *evacuation) chooseTarget(
 	full map[placement.NodeID]bool,
 	size int64,
 ) (best placement.NodeID, ok bool) {
+	// The planner's shares are only a guide. Any reachable node with room can be a target.
 	planned := map[placement.NodeID]int64{}
 	for _, t := range e.request.GetTargets() {
 		planned[toNodeID(t.GetNode())] += int64(t.GetBytes())
@@ -595,6 +638,9 @@ func (e *evacuation) chooseTarget(
 		}
 
 		eligible++
+
+		// The group's target beats every other node. Ties go to the lowest ID, because map order is
+		// random.
 		deficit := planned[id] - e.sent[id]
 		if id == e.groupTarget {
 			deficit = math.MaxInt64
@@ -606,6 +652,7 @@ func (e *evacuation) chooseTarget(
 		}
 	}
 
+	// If no node is reachable, that may be temporary, so it does not block the evacuation.
 	if reached > 0 && eligible == 0 {
 		e.blocked = blocked
 	}

@@ -45,8 +45,8 @@ func withCluster(t *testing.T, nodes int, test func(t *testing.T, tc *testCluste
 	withClusterAndClaimBudget(t, nodes, 0, test)
 }
 
-// withClusterAndClaimBudget is withCluster with a limit on the directory's claims. 0 selects the
-// default.
+// withClusterAndClaimBudget is withCluster with a limit on the directory's claims (records that a
+// node stores a block). 0 selects the default.
 func withClusterAndClaimBudget(t *testing.T, nodes int, maxClaims int64, test func(t *testing.T, tc *testCluster)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {

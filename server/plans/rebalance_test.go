@@ -53,7 +53,7 @@ func waitForMigrationsToEnd(tc *testCluster, via *testNode) {
 		return ok
 	})
 
-	for i := range 12 { // a restarted node needs time to see the claims
+	for i := range 12 { // a restarted node needs time to learn where the blocks are
 		tc.Eventually(20*time.Second, fmt.Sprintf("the owner of session %d gets its blocks", i),
 			func() bool { return via.owner(fmt.Sprint("s", i)).fetch(10+i, 20) == 20 })
 	}

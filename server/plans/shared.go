@@ -63,6 +63,7 @@ type sharedRun struct {
 
 // applyShared adds the nodes' shared runs to usage and subtracts them from each session's own bytes.
 func applyShared(usage *placement.Usage, reports map[placement.NodeID][]*kvtierv1.SharedRun) {
+	// Reports name sessions by a hash of their name.
 	sessions := make(map[uint64]*placement.SessionUsage, len(usage.Sessions))
 	for i := range usage.Sessions {
 		sessions[sessionHash(string(usage.Sessions[i].ID))] = &usage.Sessions[i]
@@ -90,6 +91,9 @@ func applyShared(usage *placement.Usage, reports map[placement.NodeID][]*kvtierv
 				perTier := placement.TierBytes{
 					int64(reported.GetHbmBytes()), int64(reported.GetRamBytes()), int64(reported.GetNvmeBytes()),
 				}
+
+				// Runs with the same parent, last block and size on different nodes are copies of
+				// one run.
 				run := sharedRun{-1, reported.GetTip(), perTier.Sum()}
 				if n := len(current.runs); n > 0 {
 					run.parent = current.runs[n-1]
@@ -106,6 +110,8 @@ func applyShared(usage *placement.Usage, reports map[placement.NodeID][]*kvtierv
 					usage.Shared[index].Copies,
 					placement.RunCopy{Node: node, Bytes: perTier},
 				)
+
+				// Clip forces a copy, because sibling runs extend the same parent path.
 				current.runs = append(slices.Clip(current.runs), index)
 				for t := range perTier {
 					current.bytes[t] += perTier[t]

@@ -78,7 +78,7 @@ func (r *Runner) newReplicaFinder() *replicaFinder {
 		for _, n := range s.Nodes() {
 			if n.ID != r.cfg.Self && n.State == nodeUp {
 				finder.up[n.ID] = true
-				finder.trusted[n.ID] = !n.MissedBatch // Gap means that the directory missed claim updates
+				finder.trusted[n.ID] = !n.MissedBatch // after a missed batch, its claims may be wrong
 			}
 		}
 	})
@@ -110,6 +110,8 @@ func (finder *replicaFinder) dropUnresponsive(ctx context.Context) {
 	}
 
 	calls.Wait()
+
+	// Remove the peers only now, because the loop above iterates over finder.up.
 	for _, id := range unresponsive {
 		delete(finder.up, id)
 		delete(finder.trusted, id)
@@ -171,6 +173,7 @@ func (finder *replicaFinder) filterUnreplicated(blocks []tier.BlockState) (out [
 				continue // the namespace was just registered; the next scan sees it
 			}
 
+			// Different peers may store different parts, so subtract the parts of each trusted one.
 			parts := b.Parts
 			holders = s.Locate(cluster.ClaimKey(b.ID.Namespace, b.ID.Hash), holders[:0])
 			for _, holder := range holders {
@@ -206,6 +209,9 @@ func (r *Runner) localUsage(
 
 	sessionBytes := chains.Bytes()
 	resp := &kvtierv1.GetNodeUsageResponse{Shared: encodeShared(chains)}
+
+	// Hot blocks are always copied, whereas a drain may drop cold ones, so the planner needs both
+	// totals.
 	hotSince := time.Now().Add(-hotWindow(req.GetHotWindowMs())).Unix()
 	r.newReplicaFinder().eachUnreplicated(func(b unreplicatedBlock) {
 		if int64(b.lastUsed) >= hotSince {
@@ -304,6 +310,8 @@ func (r *Runner) gatherUsage(
 	shared := map[placement.NodeID][]*kvtierv1.SharedRun{}
 	var mu sync.Mutex
 	var calls sync.WaitGroup
+
+	// Query the live nodes in parallel. A draining node is included, because it is the source.
 	for _, n := range nodes {
 		if n.State != nodeUp && n.State != kvtierv1.NodeState_NODE_STATE_DRAINING {
 			continue
@@ -326,6 +334,8 @@ func (r *Runner) gatherUsage(
 	// Gather the sessions while the node queries run, because those may use up the timeout.
 	sessions, usage, err := r.gatherSessions(ctx, only)
 	calls.Wait()
+
+	// The responses arrive in any order. Sort them so that equal usage gives an equal plan.
 	slices.SortFunc(u.Nodes, func(a, b placement.NodeUsage) int { return slices.Compare(a.ID[:], b.ID[:]) })
 	slices.SortFunc(unresponsive, func(a, b placement.UnplacedData) int { return slices.Compare(a.Node[:], b.Node[:]) })
 	u.Sessions = sessions
@@ -377,6 +387,8 @@ func (r *Runner) gatherSessions(
 	var names []string
 	r.eachSession(func(rec *dirstate.Session, now int64) {
 		owner := toNodeID(rec.GetOwner())
+
+		// A session that is already migrating cannot be planned.
 		if (len(only) > 0 && !slices.Contains(only, owner)) ||
 			rec.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
 			return

@@ -66,6 +66,8 @@ func (e *evacuation) verifyReplicated(
 	targets := slices.Collect(maps.Keys(e.sent))
 	e.mu.Unlock()
 
+	// Check the local blocks in chunks, except cold ones that may be dropped. A pending block is
+	// claimed by a peer but not yet confirmed. An unclaimed one has no known copy.
 	finder := e.r.newReplicaFinder()
 	cold := e.coldBefore()
 	var pending, unclaimed []tier.BlockState
@@ -94,6 +96,8 @@ func (e *evacuation) verifyReplicated(
 		start := time.Now()
 		finder = e.r.newReplicaFinder()
 		stillPending, lost := finder.queryHolders(ctx, pending, targets)
+
+		// Progress restarts the timeout, so that a slow disk is not mistaken for a failing one.
 		if len(stillPending) < len(pending) {
 			until = time.Now().Add(flushTimeout)
 		}
@@ -102,7 +106,10 @@ func (e *evacuation) verifyReplicated(
 		interval = max(claimPollInterval, 4*time.Since(start)) // back off if a poll is expensive
 	}
 
+	// A peer that claims a block but still has not confirmed it is presumably unable to flush.
 	e.markFailingDisks(finder, pending)
+
+	// A block that the pass's scan did not see was written afterwards, so its copy has not failed.
 	for _, b := range append(unclaimed, pending...) {
 		if ns := finder.namespaces[b.ID.Namespace]; ns == nil || !seen.has(&b.ID) {
 			newlyWritten++
@@ -122,6 +129,8 @@ func (finder *replicaFinder) queryHolders(
 	blocks []tier.BlockState,
 	targets []placement.NodeID,
 ) (pending, unclaimed []tier.BlockState) {
+	// Group the blocks by the trusted nodes that claim them, in chunks that keep the directory's
+	// lock short.
 	claims := map[placement.NodeID][]int{}
 	claimed := make([]paging.PartSet, len(blocks))
 	unconfirmed := make([]paging.PartSet, len(blocks))
@@ -142,6 +151,7 @@ func (finder *replicaFinder) queryHolders(
 		})
 	}
 
+	// Add the copies that the directory does not list, and then have each node confirm its blocks.
 	for _, node := range targets {
 		claims[node] = append(claims[node], finder.findUnlisted(ctx, node, blocks, claimed)...)
 	}
@@ -150,6 +160,8 @@ func (finder *replicaFinder) queryHolders(
 		finder.queryNode(ctx, node, blocks, rows, unconfirmed)
 	}
 
+	// A part that a peer claims may still be confirmed, for example after a flush, so it is worth
+	// polling.
 	for i := range blocks {
 		if b := blocks[i]; !unconfirmed[i].IsEmpty() {
 			b.Parts = unconfirmed[i]
@@ -175,6 +187,7 @@ func (finder *replicaFinder) findUnlisted(
 		return nil
 	}
 
+	// One query covers one namespace, so group the blocks by it.
 	rows := map[paging.NamespaceID][]int{}
 	hashes := map[paging.NamespaceID][]paging.BlockHash{}
 	for i := range blocks {
@@ -216,6 +229,8 @@ func (finder *replicaFinder) queryNode(
 		disk bool
 	}
 
+	// Group the blocks by namespace and by whether they must be flushed, because a query has one of
+	// each.
 	rowsByQuery := map[queryKey][]int{}
 	for _, i := range rows {
 		if !unconfirmed[i].IsEmpty() { // skip blocks that another node confirmed
@@ -237,6 +252,9 @@ func (finder *replicaFinder) queryNode(
 		}
 
 		callCtx, cancel := context.WithTimeout(ctx, callTimeout)
+
+		// A block that is on disk here must reach the peer's disk too, or the drain would make it
+		// less durable.
 		query := finder.r.cluster.MissingParts
 		if k.disk {
 			query = finder.r.cluster.UnflushedParts

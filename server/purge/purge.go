@@ -71,6 +71,8 @@ func (m *Manager) Purge(ctx context.Context, s paging.Selector, requester string
 		return m.propose(ctx, node, s, requester)
 	}
 
+	// On a standalone node the saved list is the only record, so the purge takes effect only after
+	// it has been saved.
 	m.saveMu.Lock()
 	defer m.saveMu.Unlock()
 
@@ -96,6 +98,7 @@ func (m *Manager) propose(
 	s paging.Selector,
 	requester string,
 ) (uint64, error) {
+	// Choose the request ID here, so that the command can be recognized in the local replica.
 	var id dirstate.RequestID
 	_, _ = rand.Read(id[:]) // never fails
 	result, err := node.Directory().Propose(ctx, &kvtierv1.DirectoryCommand{
@@ -143,6 +146,8 @@ func (m *Manager) CatchUp(ctx context.Context, node *cluster.Node) {
 	var queries sync.WaitGroup
 	defer queries.Wait()
 
+	// Apply each response as it arrives. An older list never replaces a newer one, so their order
+	// does not matter.
 	queried := 0
 	for _, peer := range node.Members().View().Nodes {
 		if !peer.Seen || peer.ID == node.Self() || queried == startupPeers {

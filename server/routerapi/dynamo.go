@@ -43,6 +43,7 @@ func (api *API) queryTokens(ctx context.Context, c auth.Caller, q *routerQuery) 
 		Instances:   map[string]dynamoMatch{},
 	}
 
+	// Dynamo reports per-rank lengths for GPU memory only, so cap each rank's match at the GPU prefix.
 	for id, m := range found[q.Tenant] {
 		if m.Longest == 0 && !m.Owner {
 			continue

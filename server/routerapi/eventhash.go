@@ -61,6 +61,7 @@ func (x *eventHashIndex) close() {
 
 // maintain builds the index and keeps it current until it is idle or closed.
 func (x *eventHashIndex) maintain(built chan struct{}) {
+	// Subscribe before scanning, so that no change between the two is lost.
 	unsubscribe := x.feed.Subscribe(x.apply)
 	defer unsubscribe()
 
@@ -129,6 +130,7 @@ func (x *eventHashIndex) apply(changes []tier.BlockState, missed bool) {
 		}
 	}
 
+	// Look each namespace up only once per batch.
 	namespaces := map[paging.NamespaceID]*paging.Namespace{}
 	for i := range changes {
 		id := changes[i].ID.Namespace
@@ -189,6 +191,7 @@ func (x *eventHashIndex) lookup(id paging.NamespaceID, hashes []uint64) []paging
 	}
 	x.mu.Unlock()
 
+	// Wait for the first scan only briefly. An incomplete index merely shortens the reported prefix.
 	select {
 	case <-built:
 	case <-time.After(buildTimeout):
@@ -197,6 +200,7 @@ func (x *eventHashIndex) lookup(id paging.NamespaceID, hashes []uint64) []paging
 	x.mu.Lock()
 	defer x.mu.Unlock()
 
+	// During a rebuild, the previous table answers for the blocks that have not been scanned yet.
 	current, previous := x.blocks[id], x.previous[id]
 	blocks := make([]paging.BlockHash, len(hashes))
 	for i, h := range hashes {

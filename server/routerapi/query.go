@@ -55,12 +55,14 @@ func (l *eventHashes) UnmarshalJSON(b []byte) error {
 		return fmt.Errorf("want a list of hashes, got %v", start)
 	}
 
+	// Decode one element at a time, so that an oversized list is not converted beyond the limit.
 	for d.More() && len(*l) < maxQueryBlocks {
 		var x json.Number
 		if err := d.Decode(&x); err != nil {
 			return err
 		}
 
+		// A negative hash comes from SGLang. It stands for the same 64 bits as its unsigned form.
 		h, err := strconv.ParseUint(x.String(), 10, 64)
 		if err != nil {
 			signed, err := strconv.ParseInt(x.String(), 10, 64)
@@ -193,6 +195,9 @@ func (api *API) longestPrefixes(
 	byNode := map[placement.NodeID]*kvtierv1.NodePrefix{}
 	var hashErr error // returned only if no namespace could be queried
 	queried := false
+
+	// A model may have several namespaces, one per layout and salt, and the router does not know
+	// which one an engine uses. Query them all and keep each node's best result.
 	for id, ns := range api.locator.Namespaces() {
 		blockSizeMatches := q.BlockSize == 0 || q.BlockSize == ns.Layout.BlockTokens
 		if ns.Tenant != q.Tenant || ns.Layout.Model != q.Model || !blockSizeMatches {

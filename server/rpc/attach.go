@@ -35,6 +35,7 @@ type attachServer = grpc.BidiStreamingServer[kvtierv1.AttachRequest, kvtierv1.At
 
 // Attach registers an engine and serves its stream. The attachment lasts as long as the call.
 func (p *pagesService) Attach(stream attachServer) error {
+	// An attachment shares memory with the node, which is possible only on the same machine.
 	caller := auth.CallerFrom(stream.Context())
 	if !caller.Local {
 		return fmt.Errorf("attach is only available on the Unix socket; use ReadPages and WritePages over TCP: %w",
@@ -172,6 +173,7 @@ func (s *attachStream) send(m *kvtierv1.AttachResponse) error {
 // sendLease sends the response to a Fetch or an Adopt. If it does not fit in the tenant's budget for
 // unread responses, the lease is released and only that request fails.
 func (s *attachStream) sendLease(m *kvtierv1.AttachResponse) error {
+	// Any error other than an exhausted budget ends the stream.
 	err := s.send(m)
 	if !errors.Is(err, paging.ErrUnavailable) {
 		return err
@@ -190,6 +192,8 @@ func (s *attachStream) sendLease(m *kvtierv1.AttachResponse) error {
 func (s *attachStream) readLoop(result chan<- error, attached <-chan struct{}) {
 	defer s.workers.Wait()
 
+	// The first message is the hello, which the handler processes. Until it has attached the
+	// engine, s.att is unset and no request can be served.
 	err := s.stream.RecvMsg(s.reader.request)
 	result <- err
 	if err != nil {
@@ -293,6 +297,7 @@ func (s *attachStream) serveFetch(requestID uint64, m *kvtierv1.FetchRequest) er
 			return s.sendError(requestID, err)
 		}
 
+		// TryFetch reports false if the fetch needs I/O. It then takes the slow path below.
 		done, err := s.att.TryFetch(&reader.fetch, &reader.fetchReply.fetch)
 		switch {
 		case err != nil:
@@ -365,6 +370,8 @@ func (s *attachStream) fetchSlow(requestID uint64, m *kvtierv1.FetchRequest) err
 // token.
 func (s *attachStream) serveAdopt(requestID uint64, m *kvtierv1.AdoptRequest) error {
 	timer := s.metrics.adopt.start()
+
+	// A lease can be released only by its ID, so a request that wants no response is a protocol error.
 	if requestID == 0 {
 		timer.end(paging.ErrInvalid)
 		return invalid("adopt requires a request_id")
@@ -400,6 +407,7 @@ func (s *attachStream) serveRelease(requestID uint64, m *kvtierv1.ReleaseRequest
 		return s.sendError(requestID, err)
 	}
 
+	// A release with a fence takes effect later, so its response lists no lost leases.
 	s.reader.lost = s.reader.lost[:0]
 	if m.GetWait() != nil {
 		if err := releaseAfter(s.att, m, tokens); err != nil {
@@ -415,6 +423,7 @@ func (s *attachStream) serveRelease(requestID uint64, m *kvtierv1.ReleaseRequest
 		return nil
 	}
 
+	// Reuse the reader's reply message, so that a release allocates nothing.
 	reply := &s.reader.releaseReply
 	reply.release.Lost = s.reader.lost
 	reply.message.Release = &reply.release

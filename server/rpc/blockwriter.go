@@ -94,6 +94,7 @@ func (w *blockWriter) beginPage(ctx context.Context, block, part int, bytes uint
 			bytes, w.layout.Parts[part].Name, w.layout.Parts[part].PageBytes, paging.ErrInvalid)
 	}
 
+	// The first page of a new block ends the previous one, whose buffers are then reused.
 	if block != w.block {
 		if err := w.commitBlock(ctx); err != nil {
 			return nil, err
@@ -156,6 +157,7 @@ func (w *blockWriter) commitBlock(ctx context.Context) error {
 	w.verified = paging.PartSet{}
 	w.corrupt = false
 
+	// A block is stored whole or not at all. A bad block fails only its own outcome, not the stream.
 	switch {
 	case reservation == nil:
 		return nil
@@ -169,6 +171,7 @@ func (w *blockWriter) commitBlock(ctx context.Context) error {
 		return nil
 	}
 
+	// Commit takes one source buffer per part, in the order of the parts.
 	src := make([][]byte, 0, w.parts.Len())
 	for _, part := range w.parts.All() {
 		src = append(src, w.buffers[part])

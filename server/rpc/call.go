@@ -93,6 +93,9 @@ func (c *call) start(ctx context.Context) error {
 	}
 
 	c.stream = stream
+
+	// A call has its permit from the moment its headers arrive, so one that never sends a request
+	// must not keep it.
 	c.firstMessage = time.AfterFunc(requestTimeout, func() {
 		c.abort(fmt.Errorf("the request did not arrive within %v: %w", requestTimeout, paging.ErrExpired))
 	})
@@ -145,6 +148,7 @@ func (c *call) reserve(n int64) error {
 		return invalid("a request without credentials may have at most %d bytes", anonymousRequestBytes)
 	}
 
+	// Charges are rounded up, so most frames fit within what the call has already been charged.
 	if extra := chargeFor(total) - c.charged; extra > 0 {
 		if err := c.conn.guard.requestBytes.TryAcquire(c.caller.Tenant, extra); err != nil {
 			return err
@@ -173,6 +177,8 @@ func (c *call) received(n int) {
 
 	c.conn.mu.Lock()
 	defer c.conn.mu.Unlock()
+
+	// The overhead is not tracked per message, so refund it in proportion to the bytes read.
 	if read := min(c.buffered, int64(n)+messagePrefixBytes); read > 0 {
 		c.overhead -= c.overhead * read / c.buffered
 		c.buffered -= read

@@ -136,6 +136,8 @@ func (c *connection) admitLocked(call *call) error {
 		return err
 	}
 
+	// An authenticated call makes its connection count against the tenant. A connection that has
+	// never authenticated may run only a few calls.
 	if !call.caller.Anonymous() {
 		if err := c.promoteLocked(call.caller, call.creds); err != nil {
 			return err
@@ -151,6 +153,7 @@ func (c *connection) admitLocked(call *call) error {
 
 // Read implements io.Reader. It may block after a frame header, until the frame is accounted for.
 func (c *connection) Read(b []byte) (n int, err error) {
+	// Only an authenticated connection gets a read buffer, so that anonymous ones use little memory.
 	if c.buffer == nil && !c.socket.IsAnonymous() {
 		c.buffer = bufio.NewReaderSize(c.Conn, readBufferBytes)
 	}
@@ -177,6 +180,9 @@ func (c *connection) beforeReceiving(h http2.FrameHeader) error {
 	switch h.Type {
 	case http2.FrameHeaders:
 		c.lastStream = h.StreamID
+
+		// Stop reading new calls while too many refusals are unsent, so that a client that does not
+		// read cannot pile them up.
 		return c.waitUntil(func() bool { return c.refusedCalls < maxRefusedCalls })
 	case http2.FrameData:
 		return c.reserve(h.StreamID, int64(h.Length))
@@ -232,6 +238,7 @@ func (c *connection) waitUntil(done func() bool) error {
 			return nil
 		}
 
+		// Start the timer only now, so that the common case of no wait allocates nothing.
 		if timeout == nil {
 			timeout = time.After(refusalTimeout)
 		}
@@ -319,6 +326,7 @@ func (c *connection) endAllCalls() {
 // reauthenticate aborts the calls whose credentials now map to a different tenant or role, and
 // returns their number. It closes a connection whose credentials have all been revoked.
 func (c *connection) reauthenticate() int {
+	// Collect the calls under the lock and abort them afterwards, because abort takes it too.
 	var revoked []*call
 	c.mu.Lock()
 	for _, call := range c.calls {
@@ -334,6 +342,8 @@ func (c *connection) reauthenticate() int {
 	for _, call := range revoked {
 		call.abort(errRevoked)
 	}
+
+	// Close the connection after a delay, so that the client can read why its calls ended.
 	if c.hasOnlyRevokedCreds() {
 		time.AfterFunc(revocationLinger, func() {
 			if c.hasOnlyRevokedCreds() { // the client may have switched to a new token

@@ -77,6 +77,7 @@ const maxProbes = 8
 
 // find returns the indexes of the first duplicate pair.
 func (f *duplicateFinder) find(hashes []paging.BlockHash) (first, second int, ok bool) {
+	// Use a power of two that keeps the table at most half full.
 	size := 4
 	for size < 2*len(hashes) {
 		size *= 2

@@ -37,6 +37,8 @@ func (s *frameScanner) scan(b []byte, found func(http2.FrameHeader) error) error
 			Flags:    http2.Flags(s.header[4]),
 			StreamID: binary.BigEndian.Uint32(s.header[5:]) &^ (1 << 31),
 		}
+
+		// The next header follows this frame's payload, which may extend into later calls.
 		s.filled, s.skip = 0, int(h.Length)
 		if err := found(h); err != nil {
 			return err

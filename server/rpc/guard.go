@@ -130,6 +130,8 @@ func (g *guard) authorize(c *call) (err error) {
 	if err = c.conn.denied; err == nil {
 		c.caller, err = g.accounts.Authenticate(c.creds)
 	}
+
+	// A public method is allowed even with bad credentials.
 	if err != nil && c.rule.need != auth.Public {
 		return err
 	}
@@ -210,6 +212,8 @@ func (g *guard) protectUnary(handler grpc.MethodHandler) grpc.MethodHandler {
 			if err != nil {
 				return err
 			}
+
+			// The request is no longer needed, so refund it before charging the response.
 			c.requestDone()
 			return c.queueResponse(resp.(proto.Message))
 		})
@@ -285,6 +289,7 @@ func (g *guard) receive(ctx context.Context, c *call, recv func(any) error, m an
 		return c.request.err
 	}
 
+	// Do not start work for a request whose deadline passed while it was arriving.
 	if !c.manyRequests {
 		if err := contextError(ctx); err != nil {
 			return err

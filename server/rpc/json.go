@@ -77,6 +77,7 @@ func (g *guard) serveJSON(w http.ResponseWriter, r *http.Request, m readMethod) 
 		return invalid("the request needs a Content-Length of at most %d bytes", maxJSONRequestBytes)
 	}
 
+	// Take the same permit and charge the same budget as a gRPC call would.
 	c := &call{method: m.name, rule: rules[m.name], caller: auth.CallerFrom(r.Context())}
 	tenant := c.caller.Tenant
 	if err := g.acquire(g.pools[c.rule.pool], tenant); err != nil {
@@ -124,6 +125,8 @@ func (g *guard) invokeJSON(r *http.Request, c *call, m readMethod) ([]byte, erro
 	ctx, cancel := context.WithTimeout(context.WithValue(r.Context(), callKey{}, c), jsonCallTimeout)
 	defer cancel()
 
+	// The generated handler calls decode to fill in its request message, so this is where its IDs
+	// are checked.
 	decode := func(request any) error {
 		body, err := io.ReadAll(r.Body)
 		if err == nil {

@@ -65,6 +65,7 @@ func (p *pagesService) RegisterNamespace(
 		p.OnRegister(ns, rate)
 	}
 
+	// If the request names an attachment, its staging memory may have to grow to fit the new pages.
 	resp := &kvtierv1.RegisterNamespaceResponse{NamespaceId: nsID[:]}
 	if att := callFrom(ctx).attachment; att != nil {
 		extent, bytes, err := att.AddNamespace(ctx, nsID, &ns.Layout)
@@ -109,6 +110,8 @@ func (p *pagesService) resolveChain(
 // Lookup returns the length of the cached prefix without loading or pinning it.
 func (p *pagesService) Lookup(ctx context.Context, m *kvtierv1.LookupRequest) (*kvtierv1.LookupResponse, error) {
 	caller := auth.CallerFrom(ctx)
+
+	// A prefix is always counted from the start of a chain.
 	if m.GetSessionRange().GetFromBlock() != 0 {
 		return nil, invalid("session_range starts at block %d, but a lookup must start at block 0",
 			m.GetSessionRange().GetFromBlock())
@@ -120,6 +123,7 @@ func (p *pagesService) Lookup(ctx context.Context, m *kvtierv1.LookupRequest) (*
 		return nil, err
 	}
 
+	// The decoded hashes live in the pooled decoder, so it is returned only when the call ends.
 	dec := p.decoders.Get().(*decoder)
 	defer p.decoders.Put(dec)
 
@@ -301,6 +305,7 @@ func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) 
 		return nil, err
 	}
 
+	// The timeout limits only this call. The reservation lasts until its TTL ends.
 	callCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 

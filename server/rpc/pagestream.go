@@ -56,6 +56,7 @@ func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream kvtierv1.P
 		return err
 	}
 
+	// A large read is charged to the tenant, under the same limit as a local fetch.
 	done, err := p.Attachments.AdmitFetch(caller.Tenant, len(req.Hashes), req.Parts)
 	if err != nil {
 		return err
@@ -73,6 +74,7 @@ func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream kvtierv1.P
 	}
 	defer pages.Release()
 
+	// Send the header first, so that the client knows which blocks will follow.
 	header := &kvtierv1.ReadPagesHeader{
 		UsableBlocks: uint32(pages.UsableBlocks),
 		UsableTokens: pages.UsableTokens,
@@ -137,6 +139,8 @@ func (p *pagesService) sendPages(stream grpc.ServerStream, pages *tier.PinnedPag
 	for row := range pages.Tiers {
 		for column, part := range pages.Parts.All() {
 			page := pages.Page(row, column)
+
+			// A block need not have a page of every part.
 			if page == nil {
 				continue
 			}
@@ -149,6 +153,8 @@ func (p *pagesService) sendPages(stream grpc.ServerStream, pages *tier.PinnedPag
 				Checksum:  pages.Slots[row*pages.Columns+column].Checksum,
 			}
 
+			// Each chunk points into the pinned page. The tracker records when gRPC has finished
+			// with it.
 			for data := range slices.Chunk(page, wire.MaxChunkBytes) {
 				chunk.Bytes = uint64(len(data))
 				if err := stream.SendMsg(&chunkMessage{Chunk: chunk, data: data, tracker: tracker}); err != nil {
@@ -161,7 +167,8 @@ func (p *pagesService) sendPages(stream grpc.ServerStream, pages *tier.PinnedPag
 	return nil
 }
 
-// WritePages stores streamed pages. A checksum mismatch fails only the affected block.
+// WritePages stores the pages that a remote client sends. A checksum mismatch fails only the
+// affected block.
 func (p *pagesService) WritePages(stream kvtierv1.PagesService_WritePagesServer) error {
 	ctx := stream.Context()
 	caller, err := p.admitPageStream(ctx)
@@ -179,6 +186,7 @@ func (p *pagesService) WritePages(stream kvtierv1.PagesService_WritePagesServer)
 		return err
 	}
 
+	// Close the writer even after a receive error, because that releases its reservation and budget.
 	receiveErr := receivePages(ctx, w, stream)
 	outcomes, closeErr := w.close(ctx)
 	if err := errors.Join(receiveErr, closeErr); err != nil {
@@ -231,6 +239,8 @@ func (p *partialPage) addChunk(ctx context.Context, w *blockWriter, c *kvtierv1.
 	case len(c.GetData()) == 0 || len(c.GetData()) > wire.MaxChunkBytes:
 		return invalid("a chunk of %d bytes, want 1 to %d", len(c.GetData()), wire.MaxChunkBytes)
 	case c.GetOffset() == 0:
+		// Offset 0 starts a new page. The writer returns no buffer if it does not need the page,
+		// whose chunks are then only counted.
 		dst, err := w.beginPage(ctx, int(c.GetBlock()), int(c.GetPart()), c.GetPageBytes())
 		if err != nil {
 			return err

@@ -119,8 +119,10 @@ func (g *guard) resolve(c *call, m any) error {
 	tenant := c.caller.Tenant
 	switch r := m.(type) {
 	case *kvtierv1.AttachRequest:
+		// The Attach stream carries only IDs that are looked up in its own attachment.
 		return nil
 	case *kvtierv1.WritePagesRequest:
+		// Only the header of a write names a namespace. For a chunk, it is nil and has no IDs.
 		m = r.GetHeader()
 	case *kvtierv1.LocateRequest:
 		if c.caller.Admin {
@@ -139,6 +141,9 @@ func (g *guard) resolve(c *call, m any) error {
 	if err := g.resolveAttachment(c, m); err != nil {
 		return err
 	}
+
+	// The namespace is checked against the tenant that the call acts for, which an administrator
+	// may have named.
 	if r, ok := m.(interface{ GetNamespaceId() []byte }); ok && len(r.GetNamespaceId()) > 0 {
 		id, err := decodeNamespaceID(r.GetNamespaceId())
 		if err != nil {
@@ -158,6 +163,7 @@ func (g *guard) resolveAttachment(c *call, m any) error {
 		return nil
 	}
 
+	// Most calls need an active attachment. A ping, RegisterNamespace and OpenSession may omit it.
 	find := g.attachments.FindActive
 	optional := isPing(m)
 	switch m.(type) {
@@ -207,6 +213,7 @@ func bindSessionRequest(caller auth.Caller, m sessionRequest) error {
 		audited = adminNamesTenant || m.GetForced()
 	}
 
+	// Any caller but an administrator acts for its own tenant, whatever the request says.
 	switch {
 	case adminNamesTenant:
 		if err := auth.ValidateTenant(m.GetTenant()); err != nil {

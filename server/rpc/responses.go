@@ -64,6 +64,7 @@ func (c *call) recordSentLocked(n int64) {
 	b.unsent = max(0, b.unsent-n)
 	b.due = max(0, b.due-n)
 
+	// Refund the tenant as the backlog shrinks.
 	if keep := chargeFor(b.unsent); b.charged > keep {
 		c.conn.guard.requestBytes.Release(c.caller.Tenant, b.charged-keep)
 		b.charged = keep
@@ -84,6 +85,8 @@ func (c *connection) recordSent(stream uint32, n int64) {
 func (c *connection) closeIfStalled() {
 	c.mu.Lock()
 	var stalled *call
+
+	// A call that still owes bytes from the previous check has stalled.
 	for _, call := range c.calls {
 		b := &call.backlog
 		if b.due > 0 {

@@ -125,6 +125,9 @@ func New(cfg Config) *Server {
 
 	s := &Server{grpc: grpc.NewServer(opts...), health: health.NewServer(), guard: g, gate: cfg.Gate, creds: creds}
 	s.pages = newPagesService(cfg, g.metrics)
+
+	// Register every service through the guard, including health and reflection, so that no handler
+	// runs unchecked.
 	guarded := guardedServer{s.grpc, g}
 	kvtierv1.RegisterPagesServiceServer(guarded, s.pages)
 	kvtierv1.RegisterAdminServiceServer(guarded, cfg.Admin)

@@ -198,6 +198,7 @@ func resolveSessionRange(
 			r.GetSession(), r.GetFromBlock(), paging.ErrNotFound)
 	}
 
+	// The request may name the namespace too, but it must then be the session's.
 	if given := *f.namespace; len(given) > 0 && !bytes.Equal(given, ns[:]) {
 		return invalid("namespace_id does not match session %q, which uses namespace %s", r.GetSession(), ns.Short())
 	}

@@ -25,6 +25,8 @@ func (s *Service) Append(
 	if err != nil {
 		return nil, err
 	}
+
+	// The source is set when the engine runs on another node, which then has the new blocks' pages.
 	source, hasSource := dirstate.DecodeNodeID(req.GetSource())
 	if !hasSource && len(req.GetSource()) > 0 {
 		return nil, fmt.Errorf("source node id of %d bytes: %w", len(req.GetSource()), paging.ErrInvalid)
@@ -42,6 +44,7 @@ func (s *Service) Append(
 	}
 	defer release()
 
+	// A request that names an epoch is fenced: it fails if the session has changed owner since.
 	if req.GetEpoch() != 0 && req.GetEpoch() != state.epoch {
 		return nil, s.movedError(rec)
 	}
@@ -51,6 +54,7 @@ func (s *Service) Append(
 		return nil, err
 	}
 
+	// An engine may repeat hashes, for example when it retries. Only the rest extend the chain.
 	oldLen := state.chain.End().Blocks
 	added, err := trimOverlap(state.chain, req.GetFirstBlock(), hashes)
 	if err != nil {
@@ -58,6 +62,8 @@ func (s *Service) Append(
 	}
 	if len(added) > 0 {
 		if rec.GetState() == kvtierv1.SessionState_SESSION_STATE_FROZEN {
+			// A frozen session is in the final step of a migration, and its chain must not grow
+			// until the migration commits or aborts.
 			return nil, fmt.Errorf("session %q is being handed over: %w", req.GetSession(), paging.ErrFrozen)
 		}
 		if err := s.checkBlockQuota(fullName, oldLen, uint64(len(added))); err != nil {
@@ -83,6 +89,7 @@ func (s *Service) Append(
 			return nil, err
 		}
 
+		// The record names the backup only if that node has received the whole chain.
 		state.stageAppend(completeBackup(state))
 		if err := s.hashes.commitPendingLocked(ctx, fullName, state); err != nil {
 			return nil, err
@@ -107,6 +114,8 @@ func (s *Service) Append(
 // total comes from the local replica, so concurrent appends can overshoot it slightly.
 func (s *Service) checkBlockQuota(fullName string, current, added uint64) error {
 	tenant, name := splitName(fullName)
+
+	// Two limits apply: the length of one session, and the total length of the tenant's sessions.
 	if current+added > maxBlocks {
 		return fmt.Errorf("session %q has %d blocks and the limit is %d; continue in a new session: %w",
 			name, current, maxBlocks, paging.ErrOverQuota)
@@ -132,6 +141,8 @@ func trimOverlap(c *paging.SessionChain, first uint64, hashes []paging.BlockHash
 			first, end, paging.ErrInvalid)
 	}
 
+	// The hashes at positions that the chain already has must match it, because a chain is
+	// append-only.
 	known, err := c.Hashes(first, min(end, first+uint64(len(hashes))))
 	if err != nil {
 		return nil, err

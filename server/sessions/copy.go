@@ -47,6 +47,8 @@ func (missing *missingBlocks) nextBatch(ns *paging.Namespace, rows []int, limit 
 	b.parts = missing.parts[rows[0]]
 	for n, i := range rows {
 		size := int64(ns.Layout.BytesOf(missing.parts[i]))
+
+		// The first block is always taken, even if it alone exceeds the limit.
 		if n > 0 && (missing.parts[i] != b.parts || b.bytes+size > limit || n == maxBatchBlocks) {
 			return b, rows[n:]
 		}
@@ -78,6 +80,9 @@ func (mg *migration) copyMissing(ctx context.Context, action migrate.Action, arr
 	event := migrate.Event{Kind: migrate.Copied, Number: action.Number}
 	sent, err := mg.replicate(ctx, &missing, arrived)
 	event.Bytes = sent
+
+	// The state machine cancelled this copy, or the node is shutting down, so no result is
+	// expected.
 	if ctx.Err() != nil {
 		return
 	}
@@ -85,6 +90,9 @@ func (mg *migration) copyMissing(ctx context.Context, action migrate.Action, arr
 		m.log.Warn("failed to copy session blocks", "session", mg.fullName, "to", mg.to.Short(), "err", err)
 		event.Kind = migrate.Failed
 		event.Failure = classifyFailure(err)
+
+		// Make later queries treat unreadable pages as absent, so that the next round does not try
+		// to copy them from this node again.
 		if errors.Is(err, errUnreadable) || errors.Is(err, errTemporarilyUnreadable) {
 			mg.mu.Lock()
 			mg.skipUnreadable = true
@@ -127,11 +135,13 @@ func (mg *migration) replicate(
 		return 0, err
 	}
 
+	// Without a requested tier, the blocks go to the target's RAM.
 	target := mg.opts.tier
 	if target == paging.TierNone {
 		target = paging.TierRAM
 	}
 
+	// Two limits apply: the migration's own, and the one that the node's transfers share.
 	nodeLimiter := m.cluster.RateLimiter()
 	var batchBytes atomic.Int64
 	batchBytes.Store(initialBatchBytes)
@@ -150,6 +160,8 @@ func (mg *migration) replicate(
 		}
 
 		calls.Go(func() error {
+			// The call derives its context from ctx, not from sending, so that another batch's
+			// failure does not interrupt it.
 			ctx, cancel := context.WithTimeout(ctx, batchTimeout)
 			defer cancel()
 
@@ -215,6 +227,9 @@ func (m *migrator) findMissing(
 	missing.pages = len(hashes) * len(ns.Layout.Parts)
 	missing.blocks = make([]cluster.Block, len(hashes))
 	missing.parts = make([]paging.PartSet, len(hashes))
+
+	// Offer the target the parts that this node stores of each block. It replies with those that it
+	// lacks.
 	all := ns.Layout.AllParts()
 	localParts := make([]paging.PartSet, len(hashes))
 	lookup := m.tier.StoredParts
@@ -222,7 +237,7 @@ func (m *migrator) findMissing(
 		lookup = m.tier.ReadableParts
 	}
 
-	eachHeld(lookup, id, hashes, func(i int, parts paging.PartSet, _ paging.Tier) {
+	eachStoredBlock(lookup, id, hashes, func(i int, parts paging.PartSet, _ paging.Tier) {
 		localParts[i] = parts
 		if parts.IsEmpty() { // perhaps another node has it
 			parts = ns.Layout.PagesAt(i, all)
@@ -251,7 +266,7 @@ func (m *migrator) findMissing(
 		var elsewhere paging.PartSet
 		m.cluster.Holders(id, hashes[i:i+1], func(_ int, holders []dirstate.Holder) {
 			for _, h := range holders {
-				// Our own claim on a lost block lingers briefly, so ignore it.
+				// The directory may briefly still list this node for a block that it has lost.
 				if h.Node != to && h.Node != m.cfg.Self && m.cluster.Reachable(h.Node) {
 					elsewhere = elsewhere.Union(h.Parts)
 				}
@@ -266,6 +281,7 @@ func (m *migrator) findMissing(
 		}
 	}
 
+	// Restore chain order after appending the blocks that come from third nodes.
 	if len(absent) > 0 {
 		slices.Sort(missing.rows)
 	}

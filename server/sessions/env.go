@@ -104,6 +104,8 @@ func (e *env) mayMigrateOnRequest(rec *dirstate.Session, to placement.NodeID) bo
 // caughtUp reports whether the replica has applied everything committed before this process
 // started, or before it was last rebuilt.
 func (e *env) caughtUp() bool {
+	// The flag stays set once the replica has caught up, but a rebuild makes the replica
+	// untrustworthy again.
 	if !e.hasCaughtUp.Load() && e.cluster.CaughtUp() {
 		e.hasCaughtUp.Store(true)
 	}
@@ -181,6 +183,7 @@ func (e *env) sessionInfo(rec *dirstate.Session) *kvtierv1.SessionInfo {
 		info.Model = ns.Layout.Model
 	}
 
+	// findNode returns an empty record for an unset ID, and names an unknown node by its ID.
 	findNode := func(dir *dirstate.State, b []byte) (node dirstate.Node) {
 		var id placement.NodeID
 		if copy(id[:], b) == len(id) {
@@ -238,6 +241,8 @@ func (e *env) movedError(rec *dirstate.Session) error {
 // forwardError explains why a call did not reach a session's owner. It returns nil and the owner's
 // own errors unchanged.
 func (e *env) forwardError(owner placement.NodeID, fullName string, err error) error {
+	// An error from the owner's handler already explains itself. Any other means that the call did
+	// not arrive.
 	if err == nil || kvstatus.FromNode(err) {
 		return err
 	}
@@ -257,21 +262,24 @@ func (e *env) eachLocalBlock(
 	hashes []paging.BlockHash,
 	f func(i int, parts paging.PartSet, kind paging.Tier),
 ) {
-	eachHeld(e.tier.StoredParts, ns, hashes, f)
+	eachStoredBlock(e.tier.StoredParts, ns, hashes, f)
 }
 
-// eachHeld is like eachLocalBlock with a custom lookup: Hierarchy.Held or Hierarchy.Readable.
-func eachHeld(
+// eachStoredBlock is like eachLocalBlock with a custom lookup: Hierarchy.StoredParts or
+// Hierarchy.ReadableParts.
+func eachStoredBlock(
 	lookup func(paging.NamespaceID, []paging.BlockHash, paging.PartSet) ([]paging.PartSet, []paging.Tier, error),
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
 	f func(i int, parts paging.PartSet, kind paging.Tier),
 ) {
 	first := 0
+
+	// Look the blocks up in chunks, so that a long session does not keep the tier lock for long.
 	for chunk := range slices.Chunk(hashes, usageChunk) {
 		parts, kinds, err := lookup(ns, chunk, paging.PartSet{})
 		for i := range chunk {
-			if err != nil { // unknown namespace, so nothing is held
+			if err != nil { // unknown namespace, so nothing is stored
 				f(first+i, paging.PartSet{}, paging.TierNone)
 			} else {
 				f(first+i, parts[i], kinds[i])

@@ -69,6 +69,9 @@ func (h *hashStore) lockSession(ctx context.Context, fullName string) (state *se
 
 		state.lastUsed = time.Now()
 		h.mu.Unlock()
+
+		// Wait for the session without h.mu, because an append keeps the session locked across disk
+		// and network I/O.
 		select {
 		case state.lock <- struct{}{}:
 		case <-ctx.Done():
@@ -85,6 +88,8 @@ func (h *hashStore) lockSession(ctx context.Context, fullName string) (state *se
 		<-state.lock
 	}
 
+	// On release, record the session's size under h.mu, so that shrinkCache can read it without
+	// locking the session.
 	return state, func() {
 		h.mu.Lock()
 		state.lastUsed = time.Now()
@@ -120,6 +125,8 @@ func (h *hashStore) evict(fullName string) {
 // loadLocked brings an owned session's state up to date with its record. It returns paging.ErrLost
 // if no node has the hashes. The session must be locked.
 func (h *hashStore) loadLocked(ctx context.Context, state *sessionState, rec *dirstate.Session) error {
+	// The cached state may be ahead of the record, because the replica can apply an append after
+	// this node has acknowledged it.
 	if state.chain != nil && state.epoch == rec.GetEpoch() && state.sequence >= rec.GetSequence() {
 		return nil
 	}
@@ -137,6 +144,8 @@ func (h *hashStore) loadLocked(ctx context.Context, state *sessionState, rec *di
 		if stored, unreachable, err = h.recoverHashes(ctx, rec); err != nil {
 			return err
 		}
+
+		// Report the hashes as lost only if every node that may have them has responded.
 		if uint64(len(stored)) < end.Blocks && unreachable != (placement.NodeID{}) {
 			return h.unreachableHolderError(rec, unreachable)
 		}
@@ -151,11 +160,15 @@ func (h *hashStore) loadLocked(ctx context.Context, state *sessionState, rec *di
 			)
 		}
 
+		// Keep the recovered hashes under the current epoch, so that the next load finds them
+		// locally.
 		if err := h.cfg.Store.Put(fullName, rec.GetEpoch(), 0, stored); err != nil {
 			return err
 		}
 	}
 
+	// Rebuild the state from the committed prefix. The backup is reset, so the next append sends it
+	// the whole chain.
 	state.chain = paging.NewSessionChain()
 	state.epoch = rec.GetEpoch()
 	state.sequence = rec.GetSequence()
@@ -206,6 +219,7 @@ func (h *hashStore) committedHashes(rec *dirstate.Session) (hashes []paging.Bloc
 		return nil, false
 	}
 
+	// A snapshot from another epoch may describe a different chain.
 	c := state.committed.Load()
 	if c == nil || c.epoch != rec.GetEpoch() {
 		return nil, false
@@ -228,6 +242,8 @@ func (h *hashStore) shrinkCache() {
 	h.mu.Lock()
 	for fullName, state := range h.mu.cache {
 		all = append(all, entry{fullName, state.lastUsed, state.size})
+
+		// The extra 1 makes sessions without hashes count towards the limit too.
 		total += state.size + 1
 	}
 	h.mu.Unlock()
@@ -259,6 +275,7 @@ func (h *hashStore) lockOwned(
 		return nil, nil, nil, err
 	}
 
+	// Read the record only after locking, because the owner may have changed during the wait.
 	rec = h.records.get(fullName)
 	owned := false
 	switch {
@@ -273,6 +290,8 @@ func (h *hashStore) lockOwned(
 	if err != nil {
 		state.chain = nil
 		release()
+
+		// lockSession may have just created a cache entry, which only an owned session needs.
 		if !owned {
 			h.evict(fullName)
 		}
@@ -359,6 +378,7 @@ func (h *hashStore) commitPendingLocked(ctx context.Context, fullName string, st
 			state.backedUpAt = time.Now()
 		}
 
+		// Every retry uses the same request ID, so the directory applies the append at most once.
 		result, err := h.records.proposeWithID(ctx, fullName, h.cfg.Self, state.epoch, state.requestID,
 			&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Append{Append: state.pending}})
 		switch {
@@ -367,6 +387,7 @@ func (h *hashStore) commitPendingLocked(ctx context.Context, fullName string, st
 			state.publishLocked()
 			return nil
 		case result == dirstate.Frozen:
+			// A migration froze the session first, so this append was rejected.
 			return errors.Join(err, h.rollbackAppendLocked(fullName, state))
 		case result == dirstate.Invalid && errors.Is(err, paging.ErrUnavailable):
 			return err // outcome unknown
@@ -393,6 +414,8 @@ func (h *hashStore) commitPendingLocked(ctx context.Context, fullName string, st
 				return err
 			}
 		default:
+			// The append was rejected, so the cached chain is ahead of the directory. The next use
+			// reloads it.
 			state.chain = nil
 			state.pending = nil
 			return err
@@ -404,6 +427,7 @@ func (h *hashStore) commitPendingLocked(ctx context.Context, fullName string, st
 // rollbackAppendLocked undoes a rejected append locally. The next append overwrites the backup's
 // copy. The session must be locked.
 func (h *hashStore) rollbackAppendLocked(fullName string, state *sessionState) (err error) {
+	// The backup may have the rejected hashes too, so count it as having only the committed prefix.
 	state.pending, state.backupLen = nil, min(state.backupLen, state.applied.Blocks)
 	if state.chain, err = state.chain.Fork(state.applied.Blocks, state.applied.Tokens); err == nil {
 		err = h.cfg.Store.Truncate(fullName, state.epoch, state.applied.Blocks)
@@ -424,9 +448,12 @@ func (h *hashStore) refresh(ctx context.Context, fullName string, used bool) err
 	}
 	defer release()
 
+	// Resolve any earlier append first, because only one can be pending.
 	if err := h.commitPendingLocked(ctx, fullName, state); err != nil {
 		return err
 	}
+
+	// Starting at the end of the chain adds no hashes, but sends the backup those that it lacks.
 	if err := h.persistAndReplicateLocked(ctx, state, fullName, state.chain.End().Blocks); err != nil {
 		return err
 	}
@@ -441,6 +468,8 @@ func (h *hashStore) refresh(ctx context.Context, fullName string, used bool) err
 
 // readAll returns all of a session's hashes, fetching them from other nodes if necessary.
 func (h *hashStore) readAll(ctx context.Context, rec *dirstate.Session) ([]paging.BlockHash, error) {
+	// The owner's chain includes any pending append. It is copied because the caller uses it after
+	// the session lock is released.
 	if ownerOf(rec) == h.cfg.Self {
 		_, state, release, err := h.lockOwned(ctx, rec.GetSession())
 		if err != nil {
@@ -501,6 +530,7 @@ func (h *hashStore) readRange(
 		}
 	}
 
+	// The snapshot cannot answer, so wait for the session lock.
 	_, state, release, err := h.lockOwned(ctx, rec.GetSession()) // the range may be part of a running append
 	if err != nil {
 		return nil, err

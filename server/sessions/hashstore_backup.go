@@ -30,6 +30,8 @@ func (h *hashStore) persistAndReplicateLocked(
 	first uint64,
 ) error {
 	end := state.chain.End()
+
+	// A newly chosen backup is assumed to have none of the hashes.
 	backup := h.chooseBackup(fullName, state.backup)
 	if backup != state.backup {
 		state.backup = backup
@@ -71,6 +73,9 @@ func (h *hashStore) persistAndReplicateLocked(
 			err = h.cfg.Store.Put(fullName, state.epoch, 0, hashes)
 		}
 	}
+
+	// Wait for the backup even if the local write failed, because its goroutine reads state, which
+	// only the session lock protects.
 	if backupErr := <-backupDone; backupErr != nil {
 		h.log.Warn("failed to back up session hashes", "session", fullName, "node", backup.Short(), "err", backupErr)
 		state.backup = placement.NodeID{}
@@ -92,6 +97,8 @@ func (h *hashStore) chooseBackup(fullName string, current placement.NodeID) plac
 		if n.ID == h.cfg.Self || n.State != kvtierv1.NodeState_NODE_STATE_UP || !h.cluster.Reachable(n.ID) {
 			continue
 		}
+
+		// Keeping the current backup avoids sending the whole chain to another node.
 		if n.ID == current {
 			return current
 		}
@@ -152,6 +159,7 @@ func (h *hashStore) storeBackup(ctx context.Context, req *kvtierv1.PutSessionHas
 		return err
 	}
 
+	// A node that is only the backup needs no cache entry for the session once the write is done.
 	rec := h.records.get(req.GetSession())
 	defer func() {
 		release()
@@ -166,6 +174,8 @@ func (h *hashStore) storeBackup(ctx context.Context, req *kvtierv1.PutSessionHas
 	if len(hashes) == 0 || epochEnded || ownsEpoch {
 		return nil
 	}
+
+	// The record may not name this node as the backup yet, so protect the hashes from sweep.
 	h.markWritten(req.GetSession())
 	return h.cfg.Store.PutIfChanged(req.GetSession(), req.GetEpoch(), req.GetFirstBlock(), hashes)
 }
@@ -190,6 +200,7 @@ func (h *hashStore) takeOver(
 	}
 	defer release()
 
+	// The caller read rec without the session lock, so check that it is still current.
 	latest := h.records.get(fullName)
 	switch {
 	case latest == nil:
@@ -210,6 +221,7 @@ func (h *hashStore) takeOver(
 		found = engineHashes[:n]
 	}
 
+	// Truncation is permanent, so avoid it while a node that may have the rest could still respond.
 	if uint64(len(found)) < end.Blocks {
 		if waitForRestart && unreachable == (placement.NodeID{}) {
 			unreachable = h.restartingHolder(rec)
@@ -228,6 +240,9 @@ func (h *hashStore) takeOver(
 	epoch := rec.GetEpoch() + 1
 	chain := paging.NewSessionChain()
 	newEnd := chain.Append(found, tokens)
+
+	// For a complete chain, keep the token count of the record instead of the one derived from the
+	// blocks.
 	if uint64(len(found)) == end.Blocks {
 		newEnd.Tokens = end.Tokens
 	}
@@ -238,6 +253,9 @@ func (h *hashStore) takeOver(
 	lost := end.Blocks - uint64(len(found))
 	state.takeoverEpoch = epoch
 	state.takeoverLost = lost // before proposing, because the response may be lost
+
+	// The command names the sequence that the recovered chain was checked against. The directory
+	// rejects it if the old owner has committed an append since.
 	_, err = h.records.propose(
 		ctx,
 		fullName,
@@ -287,6 +305,8 @@ func (h *hashStore) restoreFromEngine(
 
 	rec := h.records.get(fullName)
 	end := decodeChainEnd(rec.GetChain())
+
+	// The record's running hash proves that the engine's hashes are the session's own.
 	if rec == nil || ownerOf(rec) != h.cfg.Self || end.Blocks == 0 ||
 		paging.VerifiedPrefix(engineHashes, end) != end.Blocks {
 		return lostErr
@@ -300,6 +320,8 @@ func (h *hashStore) recoverHashes(
 	ctx context.Context,
 	rec *dirstate.Session,
 ) (hashes []paging.BlockHash, unreachable placement.NodeID, err error) {
+	// Start with the local copies of all epochs, and ask other nodes only until the chain is
+	// complete.
 	end := decodeChainEnd(rec.GetChain())
 	found, verified, err := h.cfg.Store.longestVerified(rec.GetSession(), end)
 	if err != nil {
@@ -319,10 +341,15 @@ func (h *hashStore) recoverHashes(
 
 		polled[id] = true
 		peerHashes, err := h.fetchHashes(ctx, id, rec)
+
+		// ErrNotFound is a definite answer. After any other error, the node may still have the hashes.
 		if err != nil && !errors.Is(err, paging.ErrNotFound) {
 			unreachable = id
 			continue // another may have them
 		}
+
+		// Trust a peer's copy only as far as it verifies against the record, because it may be from
+		// another epoch.
 		if n := paging.VerifiedPrefix(peerHashes, end); n > verified {
 			found = peerHashes[:n]
 			verified = n
@@ -373,6 +400,8 @@ func (h *hashStore) fetchHashes(
 		if err != nil {
 			return nil, err
 		}
+
+		// The peer has only a prefix of the chain.
 		if len(chunk) == 0 {
 			return out, nil
 		}
@@ -391,6 +420,8 @@ func (h *hashStore) restartingHolder(rec *dirstate.Session) placement.NodeID {
 		var id placement.NodeID
 		copy(id[:], b)
 		node, ok := h.nodeRecord(id)
+
+		// A node that was drained or removed is not expected back.
 		away := node.State == kvtierv1.NodeState_NODE_STATE_DOWN ||
 			(node.State == kvtierv1.NodeState_NODE_STATE_LEFT && !node.Drained() && !node.Removed)
 		if ok && away && !h.cluster.Reachable(id) && now-node.SinceMillis < h.cluster.GracePeriod().Milliseconds() {

@@ -51,6 +51,8 @@ func (r *hashRepairer) repairLoop() {
 		case <-tick.C:
 		}
 
+		// Nothing can be restored into an unusable Store, and a replica that is behind would report
+		// the wrong sessions as missing.
 		if err := r.cfg.Store.check(); err != nil {
 			r.storeErr.Store(new(err.Error()))
 			continue
@@ -60,6 +62,8 @@ func (r *hashRepairer) repairLoop() {
 			continue
 		}
 
+		// A comparison reads the hashes of every session that relies on this node, so repeat it
+		// only when the Store or the replica has been replaced.
 		if replacements := r.cfg.Store.resets.Load() + r.directory().Status().Rebuilds; replacements != comparedAt {
 			comparedAt = replacements
 			missing = r.findMissing()
@@ -70,14 +74,15 @@ func (r *hashRepairer) repairLoop() {
 		r.compared.Store(true)
 
 		if len(missing) > 0 && !time.Now().Before(retryAt) {
+			// Only the first attempt after a comparison logs its failure.
 			missing = r.restoreAll(missing, retryAt.IsZero())
 			retryAt = time.Now().Add(delays.NextBackOff())
 		}
 	}
 }
 
-// mustHold reports whether a record, which may be nil, relies on this node for its hashes.
-func (r *hashRepairer) mustHold(rec *dirstate.Session) bool {
+// mustStore reports whether a record, which may be nil, relies on this node for its hashes.
+func (r *hashRepairer) mustStore(rec *dirstate.Session) bool {
 	return rec.GetChain().GetBlocks() > 0 && (ownerOf(rec) == r.cfg.Self || bytes.Equal(rec.GetBackup(), r.cfg.Self[:]))
 }
 
@@ -90,14 +95,15 @@ func (r *hashRepairer) isStored(rec *dirstate.Session) bool {
 
 // findMissing returns the sessions whose stored hashes do not verify against their records.
 func (r *hashRepairer) findMissing() (sessionNames []string) {
-	var held []*dirstate.Session
+	// Collect the records first, so that the Store is not read under the directory's lock.
+	var required []*dirstate.Session
 	r.eachSession(func(rec *dirstate.Session) {
-		if r.mustHold(rec) {
-			held = append(held, rec)
+		if r.mustStore(rec) {
+			required = append(required, rec)
 		}
 	})
 
-	for _, rec := range held {
+	for _, rec := range required {
 		if r.ctx.Err() != nil {
 			return nil
 		}
@@ -110,6 +116,7 @@ func (r *hashRepairer) findMissing() (sessionNames []string) {
 
 // restoreAll restores the named sessions and returns those that failed.
 func (r *hashRepairer) restoreAll(sessionNames []string, logFailure bool) (failed []string) {
+	// The group has no context, so one failure does not stop the other sessions.
 	errs := make([]error, len(sessionNames))
 	var running errgroup.Group
 	running.SetLimit(maxConcurrentRepairs)
@@ -139,8 +146,9 @@ func (r *hashRepairer) restoreAll(sessionNames []string, logFailure bool) (faile
 
 // restore stores a session's hashes, taken from memory, an earlier epoch or another node.
 func (r *hashRepairer) restore(fullName string) error {
+	// The session may have been closed, migrated or given another backup since the comparison.
 	rec := r.records.get(fullName)
-	if !r.mustHold(rec) {
+	if !r.mustStore(rec) {
 		return nil
 	}
 
@@ -151,11 +159,14 @@ func (r *hashRepairer) restore(fullName string) error {
 	if err != nil {
 		return err
 	}
+
+	// The session may have been closed and reopened with another chain since rec was read.
 	end := decodeChainEnd(rec.GetChain())
 	if paging.VerifiedPrefix(hashes, end) < end.Blocks {
 		return errSessionChanged
 	}
 
+	// The session lock serializes this write with appends and with backup writes.
 	_, release, err := r.lockSession(ctx, fullName)
 	if err != nil {
 		return err
@@ -171,7 +182,7 @@ func (r *hashRepairer) restore(fullName string) error {
 	}
 
 	// The write has replaced any hashes that were appended in the meantime.
-	if latest := r.records.get(fullName); r.mustHold(latest) && !sameChain(rec, latest) && !r.isStored(latest) {
+	if latest := r.records.get(fullName); r.mustStore(latest) && !sameChain(rec, latest) && !r.isStored(latest) {
 		return errSessionChanged
 	}
 	r.restored.Add(1)

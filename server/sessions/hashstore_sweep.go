@@ -24,6 +24,7 @@ func (h *hashStore) markWritten(fullName string) {
 // deletes the hashes if the replica has applied that index and they are still unneeded. sweep takes
 // the previous pass's candidates and returns the new ones, as a map from session to log index.
 func (h *hashStore) sweep(now time.Time, previous map[string]uint64) map[string]uint64 {
+	// End the protection of hashes that have had enough time to appear in a record.
 	h.mu.Lock()
 	for fullName, writtenAt := range h.mu.written {
 		if now.Sub(writtenAt) > sweepGracePeriod {
@@ -32,6 +33,8 @@ func (h *hashStore) sweep(now time.Time, previous map[string]uint64) map[string]
 	}
 	h.mu.Unlock()
 
+	// Classify each stored chain. A session that was already a candidate keeps its original log
+	// index, so that the replica can reach it.
 	status := h.directory().Status()
 	candidates := map[string]uint64{}
 	dropBefore := map[string]uint64{}
@@ -57,6 +60,7 @@ func (h *hashStore) sweep(now time.Time, previous map[string]uint64) map[string]
 		err = errors.Join(err, h.cfg.Store.Drop(fullName, before))
 	}
 
+	// This is the second pass for the previous candidates. deleteObsolete checks each one again.
 	for fullName, logIndex := range candidates {
 		if _, seenBefore := previous[fullName]; seenBefore && status.AppliedIndex >= logIndex {
 			err = errors.Join(err, h.deleteObsolete(fullName))
@@ -77,6 +81,8 @@ func (h *hashStore) obsoleteBefore(fullName string) (before uint64) {
 
 	rec := h.records.get(fullName)
 	switch {
+	// Keep everything while this node has a role in the session, or while its copy may be the only
+	// spare one.
 	case recentlyWritten || (rec != nil && (h.isResponsible(rec) || !h.isReplicatedElsewhere(rec))):
 		return 0
 	case rec != nil:

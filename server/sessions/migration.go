@@ -127,6 +127,9 @@ func (mg *migration) auditDetail(reason string) string {
 // run drives the state machine until the migration ends or the node shuts down.
 func (mg *migration) run(fsm migrate.Machine, actions []migrate.Action) {
 	mg.fsm = fsm
+
+	// mg.stopped is closed before the wait for the workers, so that none stays blocked in
+	// sendEvent.
 	defer func() {
 		mg.stopWork()
 		close(mg.stopped)
@@ -140,6 +143,8 @@ func (mg *migration) run(fsm migrate.Machine, actions []migrate.Action) {
 		mg.migrator.finish(mg, p)
 	}()
 
+	// Each iteration turns one wakeup into an event, steps the state machine and starts the actions
+	// that it returns. Only this goroutine touches the state machine.
 	tick := time.NewTicker(tickInterval)
 	defer tick.Stop()
 
@@ -190,6 +195,9 @@ func (mg *migration) recordEvent(tick migrate.Event) migrate.Event {
 	mg.migrator.directory().Read(func(dir *dirstate.State) { rec, _ = dir.Session(mg.fullName) })
 	r := toRecord(rec)
 	mg.seen = mg.seen || r.MigrationID == mg.id
+
+	// Right after the Prepare, a lagging replica still shows the session as active. The state
+	// machine would take that for an abort.
 	if mg.proposalApplied && !mg.seen && r.Phase == migrate.Active && r.Owner == mg.migrator.cfg.Self {
 		return tick
 	}
@@ -203,6 +211,7 @@ func (mg *migration) execute(actions []migrate.Action) {
 		case migrate.Prepare, migrate.Freeze, migrate.Commit, migrate.Abort:
 			mg.workers.Go(func() { mg.propose(action) })
 		case migrate.Query, migrate.Copy:
+			// At most one query or copy runs at a time, so starting one cancels its predecessor.
 			ctx := mg.newWorkContext()
 			arrived := new(atomic.Int64) // a fresh counter, because a cancelled worker may still add to the old one
 			mg.bytesCopied = arrived
@@ -300,6 +309,9 @@ func (mg *migration) propose(action migrate.Action) {
 // handOver publishes the new owner on both nodes ahead of their replicas, which shortens the pause.
 func (mg *migration) handOver(epoch uint64) {
 	next := mg.migrator.records.get(mg.fullName)
+
+	// Build the record that the commit produces, unless the replica already shows it. If the
+	// session is gone or has changed owner again, there is nothing to publish.
 	switch {
 	case next.GetEpoch() == 0 || next.GetEpoch() > epoch:
 		return
@@ -327,9 +339,13 @@ func (mg *migration) queryTarget(ctx context.Context, action migrate.Action) {
 	defer cancel()
 
 	event := migrate.Event{Kind: migrate.QueryResult, Number: action.Number}
+
+	// The target stores the hashes under the epoch that it will have as the owner.
 	missing, end, err := mg.syncTarget(ctx, uint64(action.Epoch)+1)
 	switch {
 	case err != nil && ctx.Err() != nil && ctx.Err() != context.DeadlineExceeded:
+		// The query was cancelled, so the state machine expects no result. A timeout, in contrast,
+		// is reported as a failure.
 		return
 	case err != nil:
 		mg.migrator.log.Warn("failed to query the migration target",
@@ -337,6 +353,7 @@ func (mg *migration) queryTarget(ctx context.Context, action migrate.Action) {
 		event.Kind = migrate.Failed
 		event.Failure = classifyFailure(err)
 	default:
+		// Keep the result for the copy that follows and for handOver.
 		mg.mu.Lock()
 		mg.missing = missing
 		mg.end = end
@@ -395,7 +412,10 @@ func (mg *migration) sendNewHashes(ctx context.Context, epoch uint64, hashes []p
 		return nil
 	}
 
+	// Each round sends only the hashes that were appended since the previous one.
 	err := m.hashes.sendHashes(ctx, mg.to, mg.fullName, epoch, sent, hashes[sent:])
+
+	// The target no longer has the hashes that were sent earlier, so send the whole chain.
 	if errors.Is(err, paging.ErrNotFound) && sent > 0 {
 		err = m.hashes.sendHashes(ctx, mg.to, mg.fullName, epoch, 0, hashes)
 	}
@@ -445,16 +465,13 @@ func classifyFailure(err error) migrate.Failure {
 // currentProgress returns the progress to report, including the running copy.
 func (mg *migration) currentProgress() *kvtierv1.MigrationProgress {
 	p := mg.fsm.Progress()
+
+	// The state machine counts a copy's bytes when the copy ends, so add those that have arrived so
+	// far.
 	if n := mg.bytesCopied.Load(); n > 0 && (p.State == migrate.Copying || p.State == migrate.FinalCopy) {
-		p.SentBytes, p.RemainingBytes, p.BytesPerSecond = p.SentBytes+n, max(
-			0,
-			p.RemainingBytes-n,
-		), float64(
-			n,
-		)/max(
-			time.Since(mg.copyStart).Seconds(),
-			1e-3,
-		)
+		p.SentBytes += n
+		p.RemainingBytes = max(0, p.RemainingBytes-n)
+		p.BytesPerSecond = float64(n) / max(time.Since(mg.copyStart).Seconds(), 1e-3)
 	}
 
 	out := &kvtierv1.MigrationProgress{

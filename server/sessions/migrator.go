@@ -116,11 +116,15 @@ func (m *migrator) finish(mg *migration, p *kvtierv1.MigrationProgress) {
 	if _, exists := m.ended[mg.fullName]; !exists {
 		m.endedOrder = append(m.endedOrder, mg.fullName)
 	}
+
+	// An orphan is a migration that was resumed only to be aborted.
 	if mg.orphan && m.ended[mg.fullName] != nil {
 		return // keep the result of the migration that was actually requested
 	}
 
 	m.ended[mg.fullName] = p
+
+	// Keep a bounded number of results, and forget the oldest first.
 	if len(m.endedOrder) > maxEndedMigrations {
 		delete(m.ended, m.endedOrder[0])
 		m.endedOrder = m.endedOrder[1:]
@@ -172,6 +176,7 @@ func (m *migrator) awaitEnd(ctx context.Context, fullName string) {
 		return
 	}
 
+	// Bound the number of blocked callers. The others return at once, which only makes them poll.
 	select {
 	case m.longPolls <- struct{}{}:
 	default:
@@ -251,11 +256,15 @@ func (m *migrator) migrateToSelf(ctx context.Context, rec *dirstate.Session, req
 	fullName := rec.GetSession()
 	owner := ownerOf(rec)
 	req := &kvtierv1.MigrateSessionRequest{To: m.cfg.Self.String(), Requester: requester, FollowsRequest: true}
+
+	// Give the migration the caller's deadline, so that it does not run on long after Open has failed.
 	if deadline, ok := ctx.Deadline(); ok {
 		req.Deadline = durationpb.New(max(time.Second, time.Until(deadline)))
 	}
 
 	req.Tenant, req.Session = splitName(fullName)
+
+	// A failure to start is harmless if the session is already migrating here.
 	if _, err := m.cluster.Peer(owner).StartMigration(ctx, req); err != nil && targetOf(rec) != m.cfg.Self {
 		return m.forwardError(owner, fullName, err)
 	}
@@ -280,6 +289,8 @@ func (m *migrator) migrateToSelf(ctx context.Context, rec *dirstate.Session, req
 			return nil // the caller takes it over instead
 		}
 
+		// If neither the owner nor the record knows of the migration, the owner lost it before
+		// proposing its first step.
 		p, err := m.getProgress(ctx, owner, fullName, false /* awaitEnd */)
 		if errors.Is(err, paging.ErrNotFound) && targetOf(m.records.get(fullName)) != m.cfg.Self {
 			p = &kvtierv1.MigrationProgress{Ended: true, Reason: "the owner restarted before the migration began"}
@@ -303,6 +314,7 @@ func (m *migrator) startLocal(
 		return nil, fmt.Errorf("invalid target node %q for session %q: %w", req.GetTo(), fullName, paging.ErrInvalid)
 	}
 
+	// The deadline starts now, so it includes any time that the migration spends in the queue.
 	timeout := cmp.Or(req.GetDeadline().AsDuration(), defaultMigrationTimeout)
 	opts := migrationOptions{
 		rate:      int64(req.GetMaxBytesPerSecond()),
@@ -319,6 +331,7 @@ func (m *migrator) startLocal(
 			timeout, opts.tier, maxMigrationTimeout, paging.ErrInvalid)
 	}
 
+	// Only a node that is up accepts sessions. The other cases differ in the advice that they give.
 	node, ok := m.nodeRecord(to)
 	_, name := splitName(fullName)
 	switch {
@@ -341,6 +354,8 @@ func (m *migrator) startLocal(
 		return nil, m.movedError(rec) // the requesting node's replica may not show the pin yet
 	}
 
+	// The estimate queries the target, so it also detects an unresponsive one before the migration
+	// starts.
 	plan, err := m.estimate(ctx, rec, to, opts.rate, req.GetDryRun())
 	if errors.Is(err, errTargetUnresponsive) {
 		m.log.Warn("migration target is not responding", "session", fullName, "to", to.Short(), "err", err)
@@ -380,6 +395,7 @@ func (m *migrator) estimate(
 		return nil, err
 	}
 
+	// Only the blocks that the target lacks have to be copied, or else recomputed there.
 	missing, err := m.findMissing(ctx, ns, hashes, to, false /* skipUnreadable */)
 	if errors.Is(err, paging.ErrUnavailable) {
 		return nil, fmt.Errorf("%w: %w", errTargetUnresponsive, err)
@@ -388,6 +404,9 @@ func (m *migrator) estimate(
 	}
 
 	tokens := int64(len(missing.rows)) * int64(ns.Layout.BlockTokens)
+
+	// The expected speed is the lowest of the link's bandwidth, the migration's limit and the
+	// node's limit. Zero means unknown or unlimited.
 	var speed float64
 	if dryRun {
 		speed = m.cluster.EstimateBandwidth(ctx, to)
@@ -452,6 +471,8 @@ func (m *migrator) register(mg *migration) error {
 
 	m.running[mg.fullName] = mg
 	m.wg.Add(1)
+
+	// The new migration supersedes the result of the previous one.
 	if !mg.orphan && m.ended[mg.fullName] != nil {
 		delete(m.ended, mg.fullName)
 		m.endedOrder = slices.DeleteFunc(m.endedOrder, func(fullName string) bool { return fullName == mg.fullName })
@@ -462,6 +483,8 @@ func (m *migrator) register(mg *migration) error {
 // optionsOf recovers a migration's options from the session record.
 func (m *migrator) optionsOf(rec *dirstate.Session) migrationOptions {
 	timeout := defaultMigrationTimeout
+
+	// The recorded deadline is on the directory's clock, so convert it through the time remaining.
 	if until := rec.GetMigrationDeadlineUnixMs(); until != 0 {
 		m.directory().Read(
 			func(dir *dirstate.State) { timeout = time.Duration(until-dir.NowMillis()) * time.Millisecond })
@@ -488,11 +511,13 @@ func (m *migrator) resume(rec *dirstate.Session, startup bool) {
 		return
 	}
 
+	// Keep the ID from the record, because the directory accepts only the steps of that migration.
 	mg := newMigration(m, rec.GetSession(), targetOf(rec), opts)
 	mg.id = fsm.ID()
 	mg.seen = true
 	mg.orphan = !startup
 	if err := m.register(mg); err != nil {
+		// ErrInvalid means that the session already has a running migration.
 		if !errors.Is(err, paging.ErrInvalid) {
 			m.log.Warn("cannot resume migration yet", "session", rec.GetSession(), "err", err)
 		}

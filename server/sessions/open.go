@@ -60,6 +60,7 @@ func (s *Service) Open(ctx context.Context, req *kvtierv1.OpenSessionRequest) (*
 		case ownerOf(rec) == s.cfg.Self:
 			return s.reopen(ctx, rec, engineHashes, req)
 		case !s.isServing(ownerOf(rec)):
+			// The owner is down, so no migration is possible and this node takes the session over.
 			err := s.hashes.takeOver(ctx, rec, engineHashes, req.GetRequester(), false /* waitForRestart */)
 			if errors.Is(err, paging.ErrMoved) || errors.Is(err, paging.ErrNotFound) {
 				_, err := s.records.await(ctx, fullName,
@@ -94,6 +95,7 @@ func (s *Service) awaitNewerOwner(ctx context.Context, rec *dirstate.Session) bo
 		return err == nil
 	}
 
+	// A migration to this node may have just committed, so wait briefly for the replica.
 	if targetOf(rec) == s.cfg.Self && waitForEpoch(replicaLagTimeout) {
 		return true
 	}
@@ -101,6 +103,8 @@ func (s *Service) awaitNewerOwner(ctx context.Context, rec *dirstate.Session) bo
 		return false
 	}
 
+	// Otherwise ask the recorded owner. If it reports that the session has moved, the local replica
+	// is about to show that.
 	callCtx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 
@@ -148,6 +152,9 @@ func (s *Service) create(
 		MaxSessions: uint32(s.cfg.MaxPerTenant),
 		Pin:         req.GetPin(),
 	}
+
+	// The first attempt assumes that the directory knows the namespace. If it does not, announce
+	// the namespace once, and then retry until the timeout.
 	for announced := false; ; announced = true {
 		result, err := s.records.propose(ctx, fullName, s.cfg.Self, 0,
 			&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Open{Open: open}})
@@ -229,6 +236,8 @@ func (s *Service) reopen(
 	}
 	defer release()
 
+	// Try to resolve an append with an unknown outcome. The session can be opened even if the
+	// directory rejects that append as frozen or is unavailable.
 	err = s.hashes.commitPendingLocked(ctx, fullName, state)
 	if err != nil && !errors.Is(err, paging.ErrFrozen) && !errors.Is(err, paging.ErrUnavailable) {
 		return nil, err
@@ -246,6 +255,8 @@ func (s *Service) reopen(
 		out.Session.Blocks = state.applied.Blocks
 		out.Session.Tokens = state.applied.Tokens
 	}
+
+	// Report a takeover once, to the first engine that opens the session in the new epoch.
 	if state.takeoverEpoch == rec.GetEpoch() {
 		out.TakenOver = true
 		out.LostBlocks = state.takeoverLost
@@ -273,6 +284,7 @@ func (s *Service) Share(
 		return nil, err
 	}
 
+	// The fork is created on the parent's owner, which has the hashes and the blocks.
 	owner, err := s.records.findOwner(ctx, fullName)
 	if err != nil {
 		return nil, err
@@ -282,6 +294,8 @@ func (s *Service) Share(
 		return resp, s.forwardError(owner, fullName, err)
 	}
 
+	// The parent is locked only while its prefix is taken, so that its appends do not wait for the
+	// fork's commit.
 	rec, state, release, err := s.hashes.lockOwned(ctx, fullName)
 	if err != nil {
 		return nil, err
@@ -335,6 +349,8 @@ func (s *Service) createFork(
 ) (*kvtierv1.SessionInfo, error) {
 	fork, _ := joinName(req.GetTenant(), req.GetFork())
 	errExists := fmt.Errorf("session %q exists: %w", req.GetFork(), paging.ErrInvalid)
+
+	// Lock the fork's name, so that concurrent calls on this node cannot overwrite each other's hashes.
 	state, release, err := s.hashes.lockSession(ctx, fork)
 	if err != nil {
 		return nil, err
@@ -344,10 +360,13 @@ func (s *Service) createFork(
 	if latest := s.records.get(fork); latest != nil {
 		return nil, errExists
 	}
+
+	// A fork shares its parent's blocks but stores its own hashes, so they count against the quota.
 	if err := s.checkBlockQuota(fork, 0, uint64(len(hashes))); err != nil {
 		return nil, err
 	}
 
+	// The fork inherits the parent's retention unless the request sets one.
 	retention := rec.GetRetention()
 	if req.GetRetention() != nil {
 		if retention, err = encodeRetention(req.GetRetention()); err != nil {
@@ -361,6 +380,7 @@ func (s *Service) createFork(
 		return nil, err
 	}
 
+	// No record refers to the hashes yet, so protect them from sweep.
 	s.hashes.markWritten(fork)
 	result, err := s.records.propose(
 		ctx,
@@ -381,6 +401,8 @@ func (s *Service) createFork(
 		return nil, err
 	}
 
+	// A successful proposal does not prove that this call created the session, so compare the
+	// record with what was proposed.
 	latest, err := s.records.await(ctx, fork, func(latest *dirstate.Session) bool { return latest != nil })
 	if err != nil {
 		return nil, err
@@ -425,6 +447,8 @@ func (s *Service) CloseSession(
 		)
 		switch result {
 		case dirstate.OK:
+			// Wait for the replica, so that a later call on this node does not see the closed
+			// session.
 			if epoch != 0 {
 				_, err = s.records.await(ctx, fullName,
 					func(rec *dirstate.Session) bool { return rec == nil || rec.GetEpoch() > epoch })

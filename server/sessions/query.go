@@ -47,6 +47,8 @@ func (s *Service) Get(ctx context.Context, req *kvtierv1.GetSessionRequest) (*kv
 			break // the owner did not respond, so return what is known locally
 		}
 
+		// The recorded owner no longer has the session. Wait for the replica to show why, and try
+		// again.
 		s.records.awaitChange(ctx, rec)
 		if rec = s.records.get(fullName); rec == nil {
 			return nil, s.unknownSessionError(fullName)
@@ -62,8 +64,12 @@ func (s *Service) Get(ctx context.Context, req *kvtierv1.GetSessionRequest) (*kv
 	}
 
 	out := &kvtierv1.GetSessionResponse{Session: s.sessionInfo(rec)}
+
+	// The owner may have acknowledged appends that its own replica does not show yet.
 	end := s.hashes.acknowledgedEnd(rec)
 	out.Session.Blocks, out.Session.Tokens = end.Blocks, end.Tokens
+
+	// The remaining fields need the whole chain, so read it only if one of them was requested.
 	if req.GetToBlock() == 0 && !req.GetPlacement() && !req.GetUsage() {
 		return out, nil
 	}
@@ -108,10 +114,13 @@ func (s *Service) getFromOwner(
 
 	chunkReq := proto.CloneOf(req)
 	for {
+		// A response has at most hashesPerCall hashes, so request a longer range in pieces.
 		if req.GetToBlock() > chunkReq.FromBlock {
 			chunkReq.ToBlock = chunkReq.FromBlock + min(req.GetToBlock()-chunkReq.FromBlock, hashesPerCall)
 		}
 		resp, err := s.cluster.Peer(owner).GetSession(ctx, chunkReq)
+
+		// The first response supplies the session's description. Later ones only add hashes.
 		switch {
 		case err != nil:
 			return nil, err
@@ -131,6 +140,8 @@ func (s *Service) getFromOwner(
 			return nil, fmt.Errorf("block range %d to %d has more than %d blocks: %w",
 				req.GetFromBlock(), to, maxCallHashes, paging.ErrInvalid)
 		}
+
+		// Usage and placement cover the whole session, so only the first call asks for them.
 		chunkReq.FromBlock, chunkReq.Usage, chunkReq.Placement = chunkReq.ToBlock, false, false
 	}
 }
@@ -208,6 +219,8 @@ func (s *Service) placementRuns(rec *dirstate.Session, hashes []paging.BlockHash
 		}
 	})
 
+	// The directory records which nodes store a block but not in which tier, so only local copies
+	// are labelled with one.
 	localTiers := make([]paging.Tier, len(hashes))
 	s.eachLocalBlock(ns, hashes, func(i int, _ paging.PartSet, kind paging.Tier) { localTiers[i] = kind })
 	var locations []string
@@ -223,6 +236,8 @@ func (s *Service) placementRuns(rec *dirstate.Session, hashes []paging.BlockHash
 			}
 		}
 
+		// Sort the locations so that equal sets compare equal. A block with the same set as its
+		// predecessor extends the current run.
 		slices.Sort(locations)
 		if n := len(out); n > 0 && slices.Equal(out[n-1].GetLocations(), locations) {
 			out[n-1].Blocks++
@@ -267,6 +282,8 @@ func (s *Service) List(ctx context.Context, req *kvtierv1.ListSessionsRequest) (
 		owner = &id
 	}
 
+	// Scan one shard per lock acquisition, so that a long listing does not block the directory's
+	// commands. TotalSize counts the matches of all pages.
 	out := &kvtierv1.ListSessionsResponse{}
 	search := strings.ToLower(req.GetSearch())
 	var found []*dirstate.Session
@@ -307,6 +324,8 @@ func (s *Service) List(ctx context.Context, req *kvtierv1.ListSessionsRequest) (
 		fullNames[i] = rec.GetSession()
 	}
 
+	// Only a session's owner knows its usage, so ask only about the sessions on this page.
+	// Estimates are left out.
 	if req.GetUsage() {
 		ctx, cancel := context.WithTimeout(ctx, callTimeout)
 		defer cancel()
@@ -345,6 +364,9 @@ func (s *Service) FindNode(name string) (placement.NodeID, error) {
 	s.directory().Read(func(dir *dirstate.State) {
 		for _, n := range dir.Nodes() {
 			known = append(known, n.Name)
+
+			// Match against all nodes, so that an ambiguous name or prefix is reported instead of
+			// guessed.
 			if n.Name == name ||
 				(len(name) >= 4 && strings.HasPrefix(hex.EncodeToString(n.ID[:]), strings.ToLower(name))) {
 				found = append(found, n)
@@ -383,6 +405,8 @@ func (s *Service) SessionUsage(ctx context.Context, sessions []string) (map[stri
 		}
 	}
 
+	// Query each owner on its own goroutine, so that an unresponsive one does not use up the time
+	// of the others.
 	out := make(map[string]*kvtierv1.SessionUsage, len(sessions))
 	var mu sync.Mutex
 	var calls sync.WaitGroup
@@ -440,6 +464,7 @@ func (s *Service) estimateUsage(fullName string) *kvtierv1.SessionUsage {
 		return nil
 	}
 
+	// Extrapolate from the sizes of the first blocks.
 	sample := min(blocks, estimateSampleBlocks)
 	bytes := uint64(0)
 	for i := range sample {
@@ -475,6 +500,8 @@ func (s *Service) Chains(ctx context.Context, sessions []string) (*placement.Cha
 		if err == nil && ctx.Err() == nil {
 			hashes, err = s.hashes.readAll(ctx, rec)
 		}
+
+		// A session that cannot be read is still reported, so that the planner does not overlook it.
 		if err != nil || ctx.Err() != nil {
 			out.Add(fullName, ns, nil, func(int, int) (b placement.TierBytes) {
 				for _, amount := range s.estimateUsage(fullName).GetTiers() {
@@ -485,6 +512,7 @@ func (s *Service) Chains(ctx context.Context, sessions []string) (*placement.Cha
 			continue
 		}
 
+		// Chains.Add calls the function to get the size of a range of the session's blocks.
 		out.Add(fullName, ns, hashes, func(from, to int) (b placement.TierBytes) {
 			s.eachLocalBlock(ns, hashes[from:to], func(_ int, parts paging.PartSet, kind paging.Tier) {
 				if kind != paging.TierNone {

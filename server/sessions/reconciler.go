@@ -74,6 +74,8 @@ func (r *reconciler) reconcileLoop() {
 // reconcile handles changes to the named sessions or, with all, to every session that concerns this
 // node. With startup, it also resumes interrupted migrations.
 func (r *reconciler) reconcile(sessionNames []string, all, startup bool) {
+	// An active session needs no work unless this node has state for it, so scan the replica only
+	// for migrations that involve this node.
 	if all {
 		sessionNames = sessionNames[:0]
 		r.eachSession(func(rec *dirstate.Session) {
@@ -106,6 +108,8 @@ func (r *reconciler) reconcileSession(fullName string, startup bool) {
 	var rec *dirstate.Session
 	r.directory().Read(func(dir *dirstate.State) { rec, _ = dir.Session(fullName) })
 	moving := rec != nil && rec.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE
+
+	// The replica's record replaces a provisional one once it has reached the same epoch.
 	r.records.dropProvisional(fullName, rec)
 
 	// Track migrations in both directions, so that their completion can be recognized below.
@@ -126,6 +130,7 @@ func (r *reconciler) reconcileSession(fullName string, startup bool) {
 	}
 	r.mu.Unlock()
 
+	// The cached chain is valid only while this node is the owner.
 	if !owned {
 		r.hashes.evict(fullName)
 	}
@@ -137,6 +142,8 @@ func (r *reconciler) reconcileSession(fullName string, startup bool) {
 		r.onDeparture(rec)
 	}
 
+	// Only startup resumes a migration. Later, one that is not running is an orphan, which
+	// abortOrphanedMigrations handles.
 	if running := r.migrator.notifyChanged(fullName); startup && owned && moving && !running {
 		r.migrator.resume(rec, true /* startup */)
 	}
@@ -156,6 +163,8 @@ func (r *reconciler) abortOrphanedMigrations(now time.Time) {
 		running := r.migrator.isRunning(fullName)
 		r.mu.Lock()
 		since, tracked := r.mu.outgoing[fullName]
+
+		// While the migration runs, keep its timestamp fresh, so that orphanDelay counts from its end.
 		if tracked && running {
 			r.mu.outgoing[fullName] = now
 		}
@@ -185,6 +194,7 @@ func (r *reconciler) onArrival(rec *dirstate.Session) {
 // onDeparture passes the settings of a session's blocks to its new owner, and lets the session's
 // retention expire here.
 func (r *reconciler) onDeparture(rec *dirstate.Session) {
+	// This node stored the hashes under the epoch in which it was the owner.
 	hashes, err := r.cfg.Store.Hashes(rec.GetSession(), rec.GetEpoch()-1)
 	if err != nil {
 		return
@@ -235,6 +245,8 @@ func (r *reconciler) maintenanceLoop() {
 				r.reconcile(nil, true /* all */, true /* startup */)
 			}
 
+			// A takeover can fail on many ticks, so its failures are logged only once per
+			// expireInterval.
 			expiryDue := now.Sub(lastExpiry) >= expireInterval
 			r.takeOverIncoming(expiryDue)
 			if resumed {
@@ -276,6 +288,7 @@ func (r *reconciler) maintenanceLoop() {
 // takeOverIncoming takes over sessions whose owner failed while migrating them here, since most of
 // their blocks have arrived. It is called often, so it logs failures only with logErrors.
 func (r *reconciler) takeOverIncoming(logErrors bool) {
+	// Collect the sessions that are due first, because a takeover does I/O and must not run under r.mu.
 	r.mu.Lock()
 	var sessionNames []string
 	for fullName, next := range r.mu.incoming {
@@ -312,11 +325,15 @@ func (r *reconciler) takeOverIncoming(logErrors bool) {
 // expireTimeSlice. It returns where to resume and whether to do so on the next tick.
 func (r *reconciler) expireSessions(shard int) (next int, more bool) {
 	for start := time.Now(); shard < dirstate.Shards && time.Since(start) < expireTimeSlice; {
+		// Fill one command. The scan advances only past a completely visited shard, so a shard that
+		// overflows the command is scanned again.
 		expire := &kvtierv1.ExpireSessions{}
 		for shard < dirstate.Shards && len(expire.GetSessions()) < maxExpiriesPerCommand {
 			r.directory().Read(func(dir *dirstate.State) {
 				if dir.SessionShard(shard, func(rec *dirstate.Session) bool {
 					if dir.Expired(rec) {
+						// With the last-use time, the directory can skip a session that was used
+						// after this scan.
 						expire.Sessions = append(expire.Sessions, rec.GetSession())
 						expire.UsedUnixMs = append(expire.UsedUnixMs, rec.GetUsedUnixMs())
 					}
@@ -327,6 +344,7 @@ func (r *reconciler) expireSessions(shard int) (next int, more bool) {
 			})
 		}
 
+		// The scan has reached the last shard without finding more.
 		if len(expire.GetSessions()) == 0 {
 			return 0, false
 		}
@@ -365,6 +383,9 @@ func (r *reconciler) membersChanged(previous *map[placement.NodeID]bool) bool {
 // resume, whether more work is waiting and whether some of it needs a node that is unavailable.
 func (r *reconciler) repairBackups(from int) (next int, more, blocked bool) {
 	nodes := r.nodeSnapshot()
+
+	// Collect up to one pass of work. The scan continues where the previous one stopped, so that
+	// every shard gets a turn.
 	var toRepair []string
 	for i := range dirstate.Shards {
 		next = (from + i) % dirstate.Shards
@@ -382,6 +403,7 @@ func (r *reconciler) repairBackups(from int) (next int, more, blocked bool) {
 		})
 	}
 
+	// Skip the pass if no node can serve as a backup. It is worth retrying only if another node is up.
 	if len(toRepair) == 0 || r.hashes.chooseBackup(toRepair[0], placement.NodeID{}) == (placement.NodeID{}) {
 		return next, false, len(toRepair) > 0 && len(nodes.up) > 1 // no other node is reachable
 	}
@@ -391,6 +413,8 @@ func (r *reconciler) repairBackups(from int) (next int, more, blocked bool) {
 	running.SetLimit(maxConcurrentRepairs)
 	for _, fullName := range toRepair {
 		running.Go(func() error {
+			// After one repair has found the backup or the directory unavailable, skip the rest of
+			// the pass.
 			if refused.Load() {
 				return nil // the caller retries
 			}
@@ -411,6 +435,8 @@ func (r *reconciler) repairBackups(from int) (next int, more, blocked bool) {
 		})
 	}
 	_ = running.Wait() // failures are logged above
+
+	// Ask for another pass at once only if this one was full and made progress.
 	return next, repairedAny.Load() && !refused.Load() && len(toRepair) >= maxRepairsPerPass, refused.Load()
 }
 

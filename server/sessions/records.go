@@ -54,6 +54,8 @@ func (v *recordView) get(fullName string) (rec *dirstate.Session) {
 	v.directory().Read(func(dir *dirstate.State) { rec, _ = dir.Session(fullName) })
 	v.mu.Lock()
 	defer v.mu.Unlock()
+
+	// A provisional record never revives a session that the replica does not have.
 	if provisional := v.mu.provisional[fullName].record; provisional != nil && rec != nil &&
 		rec.GetEpoch() < provisional.GetEpoch() {
 		return provisional
@@ -88,6 +90,7 @@ func (v *recordView) await(
 	wanted func(*dirstate.Session) bool,
 ) (*dirstate.Session, error) {
 	for {
+		// Take the channel before reading the record, so that a change in between is not missed.
 		v.mu.Lock()
 		changed := v.mu.changed
 		v.mu.Unlock()
@@ -170,6 +173,7 @@ func (v *recordView) proposeWithID(
 		return result, err
 	}
 
+	// Convert the directory's result to the sentinel error that callers branch on.
 	_, name := splitName(fullName)
 	switch result {
 	case dirstate.OK:
@@ -181,6 +185,7 @@ func (v *recordView) proposeWithID(
 	case dirstate.Full:
 		return result, fmt.Errorf("session %q: %w", name, paging.ErrNoSpace)
 	case dirstate.NotOwner, dirstate.Stale:
+		// Name the new owner if the replica already shows it.
 		if rec := v.get(fullName); rec != nil && (ownerOf(rec) != v.cfg.Self || rec.GetEpoch() > epoch) {
 			return result, v.movedError(rec)
 		}
@@ -199,6 +204,8 @@ func (v *recordView) proposeWithID(
 // setProvisional records a committed ownership change ahead of the replica.
 func (v *recordView) setProvisional(rec *dirstate.Session) {
 	v.mu.Lock()
+
+	// Dropping a hint is safe, because the replica catches up on its own.
 	if len(v.mu.provisional) < maxProvisional {
 		v.mu.provisional[rec.GetSession()] = provisionalRecord{rec, time.Now()}
 	}

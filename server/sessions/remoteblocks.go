@@ -46,6 +46,8 @@ func newBlockPuller(e *env) *blockPuller {
 // queue is full. A failure only causes misses, so it is logged and not retried.
 func (p *blockPuller) pull(rec *dirstate.Session, source placement.NodeID, first uint64, hashes []paging.BlockHash) {
 	err := p.tryPull(namespaceOf(rec), source, first, hashes)
+
+	// Apply the retention even after a failure, because some of the blocks may have arrived.
 	p.retainBlocks(rec, hashes)
 	if err == nil || p.ctx.Err() != nil {
 		return
@@ -73,6 +75,7 @@ func (p *blockPuller) tryPull(
 	}
 	defer p.queued.Release(weight)
 
+	// The timeout includes the wait for a permit.
 	ctx, cancel := context.WithTimeout(p.ctx, pullTimeout)
 	defer cancel()
 	if err := p.running.Acquire(ctx, 1); err != nil {

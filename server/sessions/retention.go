@@ -102,6 +102,7 @@ func (s *Service) Retain(
 		return nil, err
 	}
 
+	// The owner has the blocks, so it applies the change.
 	owner, err := s.records.findOwner(ctx, fullName)
 	if err != nil {
 		return nil, err
@@ -117,6 +118,7 @@ func (s *Service) Retain(
 	}
 	defer release()
 
+	// Commit the retention first, so that the blocks change only if the directory accepts it.
 	if err := s.setRetention(ctx, rec, req.GetRetention()); err != nil {
 		return nil, err
 	}
@@ -175,6 +177,9 @@ func (s *Service) touch(rec *dirstate.Session) {
 	var idle time.Duration
 	s.directory().Read(
 		func(dir *dirstate.State) { idle = millis(uint64(max(0, dir.NowMillis()-rec.GetUsedUnixMs()))) })
+
+	// Each update is a Raft commit, so a hit is recorded at most once per interval. A short TTL
+	// shortens the interval, so that a session in use does not expire.
 	interval := touchInterval
 	if ttl := rec.GetRetention().GetTtlMs(); ttl > 0 {
 		interval = min(interval, millis(ttl)/4)

@@ -86,6 +86,7 @@ func New(cfg Config) *Service {
 		cfg.PrefillRate = func(paging.NamespaceID) float64 { return 0 }
 	}
 
+	// The components share one env, whose cluster and tiers are set later, by Start.
 	s := &Service{
 		env:     &env{cfg: cfg, log: cfg.Logger},
 		started: make(chan struct{}),
@@ -115,6 +116,7 @@ func (s *Service) Start(c *cluster.Node, h *tier.Hierarchy) {
 // Close stops all background work. Running migrations resume after the next start. Close the
 // cluster, the tiers and the Store afterwards. It is idempotent.
 func (s *Service) Close() {
+	// Cancel under s.mu, so that runInBackground cannot add a goroutine once Wait has begun.
 	s.mu.Lock()
 	s.cancel()
 	s.mu.Unlock()

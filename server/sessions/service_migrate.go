@@ -31,10 +31,13 @@ func (s *Service) Migrate(
 	var source placement.NodeID
 	var plan *kvtierv1.MigrationPlan
 	if err == nil {
+		// Pass the resolved ID on, so that the owner does not have to resolve the name again.
 		req := proto.CloneOf(req)
 		req.To = to.String()
 		source, plan, err = s.migrator.startAtOwner(ctx, fullName, req)
 	}
+
+	// A refused migration is audited too, unless it was only a dry run.
 	if err != nil {
 		if !req.GetDryRun() {
 			//nolint:contextcheck // the record outlives the call
@@ -72,6 +75,8 @@ func (s *Service) Migrate(
 			)
 		}
 
+		// Report the end at once, a change at most once per pollInterval, and unchanged progress
+		// once per second.
 		changed := time.Since(lastSent) >= pollInterval && !proto.Equal(p, lastProgress)
 		if err == nil && (p.GetEnded() || changed || time.Since(lastSent) >= time.Second) {
 			lastSent = time.Now()
@@ -106,6 +111,7 @@ func (s *Service) inferOutcome(
 	lastProgress *kvtierv1.MigrationProgress,
 	sourceErr error,
 ) (*kvtierv1.MigrationProgress, error) {
+	// The outcome is an abort unless the record shows that the target became the owner.
 	rec := s.records.get(fullName)
 	p := &kvtierv1.MigrationProgress{
 		State:     migrate.Aborted.String(),
@@ -154,6 +160,8 @@ func (s *Service) CancelMigration(
 		return nil, s.unknownSessionError(fullName)
 	}
 
+	// Read the progress before aborting, so that the audit log records only the cancellation of a
+	// migration that was running.
 	progress, err := s.migrator.getProgress(ctx, ownerOf(rec), fullName, false /* awaitEnd */)
 	if err != nil && !errors.Is(err, paging.ErrNotFound) {
 		return nil, err

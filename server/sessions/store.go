@@ -103,6 +103,7 @@ func parseKey(k []byte) (session string, epoch, first uint64, ok bool) {
 // Put durably replaces the hashes from position first on. It returns paging.ErrNotFound if earlier
 // hashes are missing.
 func (s *Store) Put(session string, epoch, first uint64, hashes []paging.BlockHash) error {
+	// The write may outlive this call after a timeout, so it gets its own copy of the hashes.
 	hashes = slices.Clone(hashes)
 	return s.write(session, func(p chunkDB) error { return p.put(session, epoch, first, hashes) })
 }
@@ -112,6 +113,7 @@ func (s *Store) Put(session string, epoch, first uint64, hashes []paging.BlockHa
 func (s *Store) PutIfChanged(session string, epoch, first uint64, hashes []paging.BlockHash) error {
 	hashes = slices.Clone(hashes)
 	return s.write(session, func(p chunkDB) error {
+		// A read must begin at a chunk boundary, and the start of a segment always is one.
 		from := first / paging.SegmentBlocks * paging.SegmentBlocks
 		stored, err := p.read(session, epoch, from, first+uint64(len(hashes)))
 		n := uint64(len(stored))
@@ -125,6 +127,7 @@ func (s *Store) PutIfChanged(session string, epoch, first uint64, hashes []pagin
 // Truncate deletes a session's hashes from position to on.
 func (s *Store) Truncate(session string, epoch, to uint64) error {
 	return s.write(session, func(p chunkDB) error {
+		// Rewrite the last segment from its start, because to may fall inside a chunk.
 		from := to / paging.SegmentBlocks * paging.SegmentBlocks
 		hashes, err := p.read(session, epoch, from, to)
 		if err != nil {
@@ -223,6 +226,7 @@ func (s *Store) longestVerified(
 		return nil, 0, err
 	}
 
+	// Start with the newest epoch, which is the most likely to be complete.
 	for _, epoch := range slices.Backward(epochs) {
 		stored, err := s.Hashes(session, epoch)
 		if err != nil {
@@ -262,6 +266,8 @@ func (p chunkDB) chains(lower, upper []byte) (chains []storedChain, err error) {
 			continue
 		}
 		chains = append(chains, storedChain{session, epoch})
+
+		// Skip the remaining chunks of this chain.
 		ok = it.SeekGE(chunkKey(session, epoch, math.MaxUint64))
 	}
 	return chains, it.Close() // includes any read error
@@ -270,6 +276,8 @@ func (p chunkDB) chains(lower, upper []byte) (chains []storedChain, err error) {
 // put implements Store.Put. If the write completes a segment, the small chunks of that segment are
 // merged into one.
 func (p chunkDB) put(session string, epoch, first uint64, hashes []paging.BlockHash) error {
+	// Read the hashes of the segment that precede first. They must all be stored. If first starts a
+	// segment, the hash before it must be.
 	from := first / paging.SegmentBlocks * paging.SegmentBlocks
 	head, err := p.read(session, epoch, from, first)
 	if err != nil {
@@ -298,6 +306,7 @@ func (p chunkDB) replace(session string, epoch, from uint64, hashes []paging.Blo
 		}
 	}
 
+	// No chunk crosses a segment boundary.
 	for len(hashes) > 0 {
 		n := min(uint64(len(hashes)), paging.SegmentBlocks-from%paging.SegmentBlocks)
 		if err := b.Set(chunkKey(session, epoch, from), paging.PackHashes(hashes[:n]), nil); err != nil {
@@ -359,10 +368,14 @@ func (p chunkDB) read(session string, epoch, from, to uint64) (hashes []paging.B
 		if !valid || len(v)%hashBytes != 0 || first < from || first-from > uint64(len(hashes)) {
 			return hashes, nil // everything after a gap is unusable
 		}
+
+		// Where chunks overlap, the one that starts later wins.
 		hashes = hashes[:first-from]
 		for ; len(v) > 0; v = v[hashBytes:] {
 			hashes = append(hashes, paging.BlockHash(v[:hashBytes]))
 		}
 	}
+
+	// The last chunk may extend beyond the requested range.
 	return hashes[:min(uint64(len(hashes)), to-from)], it.Error()
 }

@@ -42,6 +42,8 @@ func (s *Store) tryUse(op func(*pebbledb.DB) error) (*pebbledb.DB, error) {
 // failed. It returns why the store is unusable, if it is.
 func (s *Store) check() error {
 	db, err := s.tryUse(func(db *pebbledb.DB) error {
+		// Damage that a compaction finds in the background is not returned by any read, so check
+		// the counter.
 		if db.Counts.Corrupt.Load() > 0 {
 			return fmt.Errorf("a table fails its checksum: %w", paging.ErrCorrupt)
 		}
@@ -88,6 +90,7 @@ func (s *Store) openLocked() (*pebbledb.DB, error) {
 		s.damage = err
 	}
 
+	// Keep the damaged files for salvage. If they no longer exist, there is nothing to move.
 	quarantineDir, err := datadir.Quarantine(s.cfg.Dir)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("it is damaged (%w); stop the node and move %s elsewhere: %w", s.damage, s.cfg.Dir, err)
@@ -101,6 +104,8 @@ func (s *Store) openLocked() (*pebbledb.DB, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// A failed salvage is not fatal, because hashRepairer fetches the missing hashes from other nodes.
 	if err := s.salvage(quarantineDir, db); err != nil {
 		s.cfg.Log.Warn("could not salvage the damaged session store", "err", err)
 	}
@@ -132,6 +137,7 @@ func copyReadable(from, to *pebble.DB, start, advance func(*pebble.Iterator) boo
 	}
 	defer func() { _ = it.Close() }() // a read error is expected
 
+	// Commit in batches to bound memory. Only the last commit is synced, which covers the earlier ones.
 	batch := to.NewBatch()
 	for ok := start(it); ok; ok = advance(it) {
 		if err := batch.Set(it.Key(), it.Value(), nil); err != nil {

@@ -26,8 +26,8 @@ type Watch struct {
 	limit        int                 // maximum size of sessionNames
 	removeGone   bool                // stop watching sessions once they are gone
 	tenant       string              // empty means all tenants
-	signal       chan struct{}       // fires when Take has events
-	pending      map[string]struct{} // sessions changed since the last Take; guarded by recordView.mu
+	signal       chan struct{}       // fires when TakeEvents has events
+	pending      map[string]struct{} // sessions changed since the last TakeEvents; guarded by recordView.mu
 	all          bool                // report every session; guarded by recordView.mu
 }
 
@@ -52,7 +52,7 @@ func (s *Service) Watch(tenant string, sessions []string) (*Watch, error) {
 }
 
 // NewDynamicWatch returns a Watch that starts with no sessions. The caller adds up to 65,536 with
-// Add, and each is removed again when it is closed or expires. signal fires when Take has events.
+// Add, and each is removed again when it is closed or expires. signal fires when TakeEvents has events.
 // It must have capacity 1, and may be shared with other event sources.
 func (s *Service) NewDynamicWatch(tenant string, signal chan struct{}) (*Watch, error) {
 	if err := s.ready(); err != nil {
@@ -107,6 +107,8 @@ func (w *Watch) Add(session string) error {
 	}
 
 	w.sessionNames[fullName] = struct{}{}
+
+	// Report the session's current state at once, without waiting for a change.
 	w.pending[fullName] = struct{}{}
 	w.wake()
 	return nil
@@ -127,7 +129,7 @@ func (w *Watch) wake() {
 	}
 }
 
-// Ready returns a channel that fires when Take has events.
+// Ready returns a channel that fires when TakeEvents has events.
 func (w *Watch) Ready() <-chan struct{} { return w.signal }
 
 // TakeEvents returns an event for each session that changed since the last call. It does not block.
@@ -162,6 +164,7 @@ func (w *Watch) TakeEvents() (events []*kvtierv1.SessionEvent) {
 		})
 	}
 
+	// Build the events without the lock, because event takes it to read the record.
 	var gone []string
 	for _, fullName := range sessionNames {
 		e := records.event(fullName)
@@ -238,6 +241,7 @@ func (v *recordView) notify(sessionNames []string, all bool) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 
+	// Closing the channel wakes every waiter, and each one reads its own record again.
 	close(v.mu.changed)
 	v.mu.changed = make(chan struct{})
 	for w := range v.mu.watchers {
@@ -248,6 +252,9 @@ func (v *recordView) notify(sessionNames []string, all bool) {
 				continue
 			}
 			affected = true
+
+			// Bound the memory of a slow reader: forget the individual changes and report every
+			// session instead.
 			if len(w.pending) >= maxPending {
 				w.all = true
 				clear(w.pending)

@@ -71,6 +71,7 @@ func Record(
 			return
 		}
 
+		// Keep a 64-bit key per block instead of its hash. The seed is random for each recording.
 		p := prompt{at: time.Since(start), ns: ns, keys: make([]uint64, len(hashes))}
 		for i := range hashes {
 			p.keys[i] = maphash.Comparable(seed, paging.BlockID{Namespace: id, Hash: hashes[i]})
@@ -99,7 +100,7 @@ func Record(
 	timeout := time.NewTimer(opts.Duration)
 	defer timeout.Stop()
 
-	numbers := numbering{blocks: map[uint64]numberedBlock{}, tenants: map[string]uint32{}}
+	anon := anonymizer{blocks: map[uint64]numberedBlock{}, tenants: map[string]uint32{}}
 	for recorded := uint64(0); recorded < opts.MaxRequests; {
 		select {
 		case <-ctx.Done():
@@ -108,10 +109,10 @@ func Record(
 			return finish("duration")
 		case p := <-queue:
 			queuedBlocks.Add(-int64(len(p.keys)))
-			if len(numbers.blocks)+len(p.keys) > maxBlocks {
+			if len(anon.blocks)+len(p.keys) > maxBlocks {
 				return finish("distinct blocks")
 			}
-			if request := numbers.anonymize(&p); request != nil {
+			if request := anon.anonymize(&p); request != nil {
 				if err := send(&kvtierv1.RecordTraceResponse{Request: request}); err != nil {
 					return err
 				}
@@ -122,9 +123,8 @@ func Record(
 	return finish("requests")
 }
 
-// numbering anonymizes blocks and tenants by giving them sequence numbers, in order of first
-// appearance.
-type numbering struct {
+// anonymizer replaces blocks and tenants with sequence numbers, in order of first appearance.
+type anonymizer struct {
 	blocks  map[uint64]numberedBlock
 	tenants map[string]uint32
 }
@@ -136,32 +136,33 @@ type numberedBlock struct {
 }
 
 // anonymize converts a prompt to a request, or returns nil if it repeats a recent one.
-func (n *numbering) anonymize(p *prompt) *kvtierv1.TraceRequest {
+func (a *anonymizer) anonymize(p *prompt) *kvtierv1.TraceRequest {
 	// One overlong prompt would make the whole trace unreadable, so only its prefix is recorded.
 	keys := p.keys[:min(len(p.keys), sim.MaxInputTokens/int(p.ns.Layout.BlockTokens))]
 
 	now := uint32(p.at.Milliseconds())
-	last, seen := n.blocks[keys[len(keys)-1]]
+	last, seen := a.blocks[keys[len(keys)-1]]
 	if seen && int64(now)-int64(last.recordedMs) < repeatWindow.Milliseconds() {
 		return nil
 	}
 
-	if _, known := n.tenants[p.ns.Tenant]; !known {
-		n.tenants[p.ns.Tenant] = uint32(len(n.tenants))
+	if _, known := a.tenants[p.ns.Tenant]; !known {
+		a.tenants[p.ns.Tenant] = uint32(len(a.tenants))
 	}
 	request := &kvtierv1.TraceRequest{
 		TimestampMs: now,
-		Tenant:      n.tenants[p.ns.Tenant],
+		Tenant:      a.tenants[p.ns.Tenant],
 		BlockTokens: p.ns.Layout.BlockTokens,
 	}
 
+	// Number the new blocks, and note the time on all of them for the repeat check above.
 	for _, key := range keys {
-		block, known := n.blocks[key]
+		block, known := a.blocks[key]
 		if !known {
-			block.number = uint32(len(n.blocks))
+			block.number = uint32(len(a.blocks))
 		}
 		block.recordedMs = now
-		n.blocks[key] = block
+		a.blocks[key] = block
 		request.Blocks = append(request.Blocks, block.number)
 	}
 	return request

@@ -9,7 +9,7 @@ import (
 )
 
 func TestFetchesAfterALookupAreOneRequest(t *testing.T) {
-	numbers := numbering{blocks: map[uint64]numberedBlock{}, tenants: map[string]uint32{}}
+	anon := anonymizer{blocks: map[uint64]numberedBlock{}, tenants: map[string]uint32{}}
 	ns := &paging.Namespace{Layout: paging.Layout{BlockTokens: 16}}
 	for i, x := range []struct {
 		at       time.Duration
@@ -21,7 +21,7 @@ func TestFetchesAfterALookupAreOneRequest(t *testing.T) {
 		{time.Millisecond, []uint64{7, 5}, true},
 		{time.Minute, []uint64{7, 8, 9}, true},
 	} {
-		request := numbers.anonymize(&prompt{at: x.at, ns: ns, keys: x.keys})
+		request := anon.anonymize(&prompt{at: x.at, ns: ns, keys: x.keys})
 		if (request != nil) != x.recorded {
 			t.Errorf("call %d: got %v, want recorded=%v", i, request, x.recorded)
 		}
@@ -29,9 +29,9 @@ func TestFetchesAfterALookupAreOneRequest(t *testing.T) {
 }
 
 func TestOverlongPromptIsTruncated(t *testing.T) {
-	numbers := numbering{blocks: map[uint64]numberedBlock{}, tenants: map[string]uint32{}}
+	anon := anonymizer{blocks: map[uint64]numberedBlock{}, tenants: map[string]uint32{}}
 	ns := &paging.Namespace{Layout: paging.Layout{BlockTokens: paging.MaxBlockTokens}}
-	request := numbers.anonymize(&prompt{ns: ns, keys: make([]uint64, 1<<16)})
+	request := anon.anonymize(&prompt{ns: ns, keys: make([]uint64, 1<<16)})
 
 	if got, want := len(request.GetBlocks()), sim.MaxInputTokens/paging.MaxBlockTokens; got != want {
 		t.Errorf("recorded %d blocks, want %d", got, want)

@@ -82,6 +82,7 @@ func (p *remote) dialControl(ctx context.Context) (*control, error) {
 	}
 	defer func() { <-p.dialing }()
 
+	// Check again, because another caller may have connected while this one waited to dial.
 	p.mu.Lock()
 	c := p.mu.control
 	p.mu.Unlock()
@@ -95,6 +96,7 @@ func (p *remote) dialControl(ctx context.Context) (*control, error) {
 		return nil, err
 	}
 
+	// A successful dial counts as a probe, which makes an unhealthy peer eligible again.
 	c = newControl(p, conn)
 	p.mu.Lock()
 	p.mu.control = c
@@ -111,6 +113,8 @@ func (p *remote) dialControl(ctx context.Context) (*control, error) {
 func (c *control) ping(now time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
+	// Only one ping is outstanding at a time, so each pong is matched with lastPing.
 	if c.mu.awaitingPong || now.Sub(c.mu.lastPing) < c.remote.t.cfg.pingInterval() {
 		return
 	}
@@ -170,6 +174,7 @@ func (c *control) readPongs() error {
 // onControlClosed records the end of a control connection. It counts as a peer failure only if a
 // ping was outstanding.
 func (p *remote) onControlClosed(c *control, err error, pingOutstanding bool) {
+	// If markUnhealthy closed this connection, the failure has been recorded already.
 	p.mu.Lock()
 	current := p.mu.control == c
 	if current {
@@ -219,6 +224,8 @@ func (t *Transport) handleControlFrame(conn *peer.Conn) error {
 	if err != nil {
 		return err
 	}
+
+	// An idle connection may wait long for a header, but the rest of the exchange must be prompt.
 	if err := conn.SetDeadline(time.Now().Add(t.cfg.IOTimeout)); err != nil {
 		return err
 	}
@@ -230,6 +237,7 @@ func (t *Transport) handleControlFrame(conn *peer.Conn) error {
 		return err
 	}
 
+	// The only other frame that this side accepts is a corruption report.
 	payload, err := readPayload(conn, &h, nil)
 	if err != nil {
 		return err

@@ -111,6 +111,9 @@ func (d *download) sendRequest(b *pageBatch, timeout time.Duration) bool {
 
 	b.id = d.mu.nextID
 	b.sentAt = time.Now()
+
+	// An idle connection may have been closed without this side noticing. Remember that it was
+	// reused, so that failOpenBatches can retry instead of blaming the peer.
 	first := len(d.mu.open) == 0
 	if first {
 		d.mu.reusedIdle = d.mu.nextID > 0
@@ -136,12 +139,17 @@ func (d *download) cancel(b *pageBatch) {
 	defer d.mu.Unlock()
 
 	b.cancelled = true
+
+	// The request stays open until the source's end frame arrives, because data for it may be in
+	// flight.
 	if d.mu.open[b.id] == b && !d.mu.ended {
 		if err := d.out.send(header{kind: frameCancel, request: b.id}, nil); err != nil {
 			closeQuietly(d.conn)
 		}
 	}
 
+	// If the reader is writing to one of the batch's slots, interrupt its read with a deadline in
+	// the past and wait until it has released the batch.
 	for d.mu.held == b {
 		if !d.mu.interrupted {
 			d.mu.interrupted = d.conn.SetReadDeadline(time.Unix(1, 0)) == nil
@@ -215,6 +223,8 @@ func (d *download) run() {
 // readFrames dispatches incoming frames, and returns the error that ends the connection.
 func (d *download) readFrames() error {
 	for {
+		// Reset the deadline if a cancellation has expired it, if the long idle timeout now
+		// applies, or if the last refresh was a while ago.
 		d.mu.Lock()
 		idle := len(d.mu.open) == 0
 		refreshDue := time.Since(d.mu.deadlineSetAt) > d.t.cfg.StallTimeout/8
@@ -284,6 +294,7 @@ func (d *download) handlePageFrame(h *header) error {
 			h.index, h.offset, h.length, p.received, len(p.slot), paging.ErrInvalid)
 	}
 
+	// The page is hashed as its fragments arrive, while the data is still in the CPU cache.
 	p.sum = h.value
 	if p.hasher == nil {
 		p.hasher = d.getHasher()
@@ -300,6 +311,7 @@ func (d *download) handlePageFrame(h *header) error {
 // readIntoSlot reads and hashes n bytes of a page. Data for a cancelled batch is discarded.
 func (d *download) readIntoSlot(b *pageBatch, p *batchPage, n uint32) error {
 	for n > 0 {
+		// A cancelled batch's data must still be read, or the following frames would be misaligned.
 		held := d.holdBatch(b)
 		var dst []byte
 		if held {
@@ -320,12 +332,16 @@ func (d *download) readIntoSlot(b *pageBatch, p *batchPage, n uint32) error {
 		}
 
 		got, err := d.in.readInto(dst, header)
+
+		// Bytes beyond dst are the start of the next header.
 		if got > len(dst) {
 			got, d.headerRead = len(dst), got-len(dst)
 		}
 
 		p.received += uint32(got)
 		n -= uint32(got)
+
+		// Hash before releasing the batch, because the caller may reuse the slot afterwards.
 		if held {
 			p.hashReceived()
 			d.releaseBatch()
@@ -358,9 +374,14 @@ func (p *batchPage) hashReceived() {
 func (d *download) verifyPage(b *pageBatch, p *batchPage) {
 	sum := p.hasher.Sum64()
 	d.finishPage(b, p)
+
+	// Part of a cancelled batch may have been discarded, so its checksums mean nothing. The abort
+	// reports its pages.
 	if d.isCancelled(b) {
 		return
 	}
+
+	// Tell the source about the mismatch so that it verifies its copy, and try another source.
 	if sum != p.sum {
 		d.t.metrics.pagesCorrupt.Add(1)
 		d.remote.reportCorruption(b.call.pageID(p.index))
@@ -528,6 +549,7 @@ func (d *download) failOpenBatches(err error) {
 	retry := d.mu.reusedIdle && !isProtocolError(err) && !stalled
 	d.mu.Unlock()
 
+	// During shutdown, fail the pages without retrying.
 	reason := paging.ReasonUnreachable
 	if d.t.ctx.Err() != nil {
 		reason = paging.ReasonStopping

@@ -69,6 +69,7 @@ func (t *Transport) Fetch(ctx context.Context, r *FetchRequest) error {
 	ctx, cancel := context.WithTimeout(ctx, maxServeTime)
 	defer cancel()
 
+	// Starting a page only queues it. The workers and the connections' readers do the rest.
 	call := newCall(ctx, t, r)
 	t.metrics.fetches.Add(1)
 	for i := range r.Pages {
@@ -228,6 +229,8 @@ func (c *fetchCall) retrySameSource(i int, source *remote) bool {
 	}
 
 	p.retries++
+
+	// Clear the source's tried bit, so that assignSource can choose it again.
 	for k, owner := range c.req.Pages[i].Owners[:min(len(c.req.Pages[i].Owners), maxOwners)] {
 		if owner == source.id {
 			p.tried &^= 1 << k
@@ -242,6 +245,8 @@ func (c *fetchCall) retrySameSource(i int, source *remote) bool {
 func (c *fetchCall) assignSource(i int) {
 	c.mu.Lock()
 	p := &c.mu.pages[i]
+
+	// After a failover, the page's bytes no longer count as queued at the previous source.
 	c.unassignLocked(i)
 	reason := c.mu.abortReason
 	if reason == paging.ReasonNone && !p.finished {
@@ -283,6 +288,8 @@ func (c *fetchCall) chooseSourceLocked(i int) *remote {
 	var peers [8]*remote
 	candidates := copies[:0]
 	sources := peers[:0]
+
+	// The candidates are the owners that have not been tried, other than this node.
 	for k, owner := range wanted.Owners[:min(len(wanted.Owners), maxOwners)] {
 		if page.tried>>k&1 == 1 || owner == c.t.self() {
 			continue
@@ -300,6 +307,7 @@ func (c *fetchCall) chooseSourceLocked(i int) *remote {
 		return nil
 	}
 
+	// Mark every occurrence of the source, so that a node listed twice is not tried twice.
 	for k, owner := range wanted.Owners[:min(len(wanted.Owners), maxOwners)] {
 		if owner == sources[best].id {
 			page.tried |= 1 << k
@@ -334,6 +342,8 @@ func (c *fetchCall) finishPage(i int, r Result) {
 
 	p.finished = true
 	c.unassignLocked(i)
+
+	// The sink must not get Done while its Slot call is running. requestSlot delivers the result.
 	if p.slotPending {
 		p.deferred = &r
 		c.mu.Unlock()
@@ -348,6 +358,8 @@ func (c *fetchCall) finishPage(i int, r Result) {
 // deliverResult passes a page's result to the sink and to calls that joined it.
 func (c *fetchCall) deliverResult(i int, r Result, isLeader bool) {
 	c.t.metrics.recordOutcome(reasonOf(r.Err))
+
+	// Deliver to the sink first, so that it has the page before the followers are notified.
 	c.req.Sink.Done(i, r)
 	if isLeader {
 		c.t.flights.finish(c.flightKey(i), c.req.Pages[i].Owners, r)
@@ -410,6 +422,8 @@ func (c *fetchCall) nextBatch(q *sourceQueue) *pageBatch {
 		}
 
 		w := &c.req.Pages[i]
+
+		// A page keeps its slot across failovers, so the sink is asked only on the first attempt.
 		if slot == nil {
 			slot = c.requestSlot(i, w)
 			if slot == nil {
@@ -439,6 +453,8 @@ func (c *fetchCall) popPage(q *sourceQueue, r *PageRequest) (i int, slot []byte,
 			return 0, nil, false
 		}
 		q.pages = q.pages[1:]
+
+		// A page that finished while it was queued, for example through an abort, is skipped.
 		if p := &c.mu.pages[i]; !p.finished {
 			p.slotPending = p.slot == nil
 			return i, p.slot, true
@@ -461,6 +477,7 @@ func (c *fetchCall) requestSlot(i int, w *WantedPage) []byte {
 		err = errShortSlot
 	}
 
+	// The page may have finished while the lock was not held, for example through an abort.
 	c.mu.Lock()
 	p := &c.mu.pages[i]
 	p.slotPending = false
@@ -486,6 +503,8 @@ func (c *fetchCall) sendBatch(source *remote, b *pageBatch) {
 		if c.ctx.Err() != nil {
 			return // abort fails the pages
 		}
+
+		// The source could not be dialed, so try each page's next source.
 		for i := range b.pages {
 			c.failOver(b.pages[i].index, paging.ReasonUnreachable, source.id)
 		}
@@ -509,6 +528,9 @@ func (c *fetchCall) sendBatch(source *remote, b *pageBatch) {
 	b.download.permits.release(1)
 	source.releaseBudget(b.budgetBytes)
 	c.removeBatch(b)
+
+	// Prefer the same source on a new connection, because one broken connection does not mean that
+	// the peer has failed.
 	for i := range b.pages {
 		if !c.retrySameSource(b.pages[i].index, source) {
 			c.failOver(b.pages[i].index, paging.ReasonUnreachable, source.id)
@@ -523,6 +545,8 @@ func (c *fetchCall) reserveCapacity(source *remote, b *pageBatch) error {
 		cost += c.t.inflightCost(int64(len(b.pages[i].slot)))
 	}
 
+	// Take the peer's budget first, so that a batch waiting for a slow peer uses none of the budget
+	// that all peers share.
 	if err := source.inflight.acquire(c.ctx, cost); err != nil {
 		return err
 	}
@@ -532,6 +556,8 @@ func (c *fetchCall) reserveCapacity(source *remote, b *pageBatch) error {
 	}
 
 	b.budgetBytes = cost
+
+	// The connection's permit keeps the open requests within the limit that the source enforces.
 	d, err := source.bulkConn(c.ctx)
 	if err == nil {
 		err = d.permits.acquire(c.ctx, 1)

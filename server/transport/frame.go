@@ -159,6 +159,8 @@ func readHeader(r io.Reader, reader role, scratch []byte, prefilled int) (header
 		return h, err
 	}
 
+	// Check the declared length before any payload is read, so that a peer cannot cause a large
+	// allocation.
 	limit, ok := reader.maxPayload(h.kind)
 	switch {
 	case !ok:

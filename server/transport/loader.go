@@ -56,6 +56,8 @@ func newLoader(limit int64) *loader {
 func (l *loader) enqueue(u *upload, items []loadItem) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
+	// A connection is in the ring exactly while it has queued loads.
 	if len(u.loads.queue) == 0 {
 		l.ring = append(l.ring, u)
 	}
@@ -154,6 +156,8 @@ func (l *loader) nextLoad() (*upload, loadItem, []byte, error) {
 	defer l.mu.Unlock()
 
 	for {
+		// Give each connection one turn, and take the first load that can get a buffer. A connection
+		// without buffers is always within its limit, so even an oversized page is served.
 		for range l.ring {
 			l.turn = (l.turn + 1) % len(l.ring)
 			u := l.ring[l.turn]
@@ -181,6 +185,8 @@ func (l *loader) nextLoad() (*upload, loadItem, []byte, error) {
 			return u, item, buf, err
 		}
 
+		// Exit only when the queues are empty, because every queued load has a reference to its
+		// request that must be dropped.
 		if l.closed && len(l.ring) == 0 {
 			return nil, loadItem{}, nil, nil
 		}

@@ -166,6 +166,8 @@ func (p *remote) onBulkClosed(d *download, err error, peerFailed bool) {
 	}
 	p.mu.Unlock()
 
+	// Only a connection that was still in use can report a failure, so that the connections that
+	// markUnhealthy closes do not report it again.
 	if peerFailed && current && p.t.ctx.Err() == nil {
 		p.t.metrics.recordClose(err)
 		p.markUnhealthy(err)
@@ -183,6 +185,9 @@ func (p *remote) bulkConn(ctx context.Context) (*download, error) {
 	if d != nil || err != nil {
 		return d, err
 	}
+
+	// Only one dial to a peer runs at a time, so that concurrent batches do not open duplicate
+	// connections.
 	if err := p.lockDial(ctx); err != nil {
 		return nil, err
 	}

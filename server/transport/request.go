@@ -126,6 +126,8 @@ func decodeRequest(b []byte) (*PageRequest, error) {
 	blocks := int(binary.LittleEndian.Uint16(b[38:]))
 	r.Generation = binary.LittleEndian.Uint64(b[40:])
 	b = b[requestFixedBytes:]
+
+	// The input comes from the network, so check the counts before indexing by them.
 	validCounts := parts > 0 && parts <= paging.MaxParts && blocks > 0 && blocks <= maxRequestBlocks
 	if !validCounts || len(b) < parts*requestPartBytes {
 		return nil, fmt.Errorf("page request of %d parts and %d blocks with %d bytes: %w",
@@ -165,6 +167,7 @@ func (r *PageRequest) decodeBlocks(b []byte, blocks int) error {
 			block.Parts = block.Parts.WithWord(word, binary.LittleEndian.Uint64(b[paging.HashBytes+8*word:]))
 		}
 
+		// Each block must request only declared parts, whose lengths are known.
 		if block.Parts.IsEmpty() || !declared.Contains(block.Parts) ||
 			len(r.blockIndexes)+block.Parts.Len() > maxRequestPages {
 			return fmt.Errorf("page request with parts %v of %v, %d pages: %w",

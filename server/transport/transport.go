@@ -76,6 +76,8 @@ func (t *Transport) Close() error {
 		return nil
 	}
 
+	// Stop accepting connections, and close the loader last, because uploads return their buffers
+	// to it.
 	t.cfg.Mux.Handle(peer.Control, nil)
 	t.cfg.Mux.Handle(peer.Bulk, nil)
 	t.running.Wait()
@@ -206,6 +208,8 @@ func (t *Transport) probeLoop() {
 // checkPeer does at most one of three things for a peer: it forgets an unused one, redials one
 // without a control connection, or pings it.
 func (t *Transport) checkPeer(p *remote, now time.Time) {
+	// Decide under the lock and act after releasing it. Setting probing ensures that a peer has at
+	// most one redial running.
 	p.mu.Lock()
 	ctl := p.mu.control
 	health := p.mu.health

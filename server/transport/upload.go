@@ -106,6 +106,8 @@ func (t *Transport) serveBulk(conn *peer.Conn) {
 		defer u.batch.splicer.close()
 	}
 
+	// This goroutine is the reader. When it ends, closing the connection unblocks the writer, which
+	// releases all requests.
 	var writer sync.WaitGroup
 	writer.Go(u.writeLoop)
 	t.metrics.recordClose(u.readRequests())
@@ -132,6 +134,7 @@ func (u *upload) readRequests() error {
 			continue
 		}
 
+		// The idle timeout applied only to the header. The payload must follow promptly.
 		if err := u.conn.SetReadDeadline(time.Now().Add(u.t.cfg.IOTimeout)); err != nil {
 			return err
 		}
@@ -165,6 +168,9 @@ func (u *upload) enqueue(id uint64, req *PageRequest) error {
 	u.mu.open[id] = s
 	u.mu.queue = append(u.mu.queue, s)
 	u.t.metrics.backlog.Add(req.bytes)
+
+	// The request's own timeout applies here too, so that work ends when the fetching node has
+	// given up.
 	s.ctx, s.cancel = context.WithTimeout(u.ctx, min(req.timeout, maxServeTime))
 	wake(u.wake)
 	return nil
@@ -179,6 +185,9 @@ func (u *upload) handleCancel(id uint64) {
 	if s := u.mu.open[id]; s != nil {
 		s.cancelled.Store(true)
 		s.cancel()
+
+		// After the end frame, a cancel frame is the acknowledgement. Before it, the writer must
+		// send the end frame.
 		if s.ack != nil {
 			s.ack()
 			delete(u.mu.open, id)
@@ -226,6 +235,8 @@ func (u *upload) writeLoop() {
 	for u.ctx.Err() == nil {
 		waiting := u.admitRequests()
 		u.fillBatch()
+
+		// With nothing to send, wait for work. The wait may itself add a heartbeat to the batch.
 		if u.batch.empty() {
 			if !u.waitForWork(heartbeat, waiting) {
 				return
@@ -235,6 +246,8 @@ func (u *upload) writeLoop() {
 			}
 		}
 
+		// Anything written shows the peer that this node is alive, so it postpones the next
+		// heartbeat.
 		if err := u.flush(); err != nil {
 			u.t.metrics.recordClose(err)
 			closeQuietly(u.conn)
@@ -247,6 +260,7 @@ func (u *upload) writeLoop() {
 // waitForWork blocks until there may be something to send. While requests are open, it adds a
 // heartbeat to the batch when one is due. It returns false once the connection has ended.
 func (u *upload) waitForWork(heartbeat *time.Timer, waiting bool) bool {
+	// With no open request, no heartbeats are needed.
 	if len(u.active) == 0 && !waiting {
 		select {
 		case <-u.wake:
@@ -304,6 +318,8 @@ func (u *upload) admitRequests() (waiting bool) {
 // missing.
 func (u *upload) pinPages(s *servedRequest) {
 	pages, err := u.t.cfg.Source.Open(s.ctx, u.conn.Node, s.req)
+
+	// With s.pages unset, unref will not return the request's share of the budget, so do it here.
 	if err != nil {
 		u.t.serving.release(u.t.serving.capToLimit(s.req.bytes))
 		s.endReason = reasonOf(err)
@@ -327,6 +343,9 @@ func (u *upload) pinPages(s *servedRequest) {
 	}
 
 	u.t.metrics.pagesMissing.Add(int64(len(s.missing) / 8))
+
+	// Each load takes a reference, so that the pages stay pinned until it ends even if the request
+	// is cancelled.
 	if len(items) > 0 {
 		s.loading = len(items)
 		s.refs.Add(int32(len(items)))
@@ -337,6 +356,7 @@ func (u *upload) pinPages(s *servedRequest) {
 // fillBatch adds frames from the active requests, round-robin, until the batch is full or no
 // request has a frame ready.
 func (u *upload) fillBatch() {
+	// notReady counts consecutive requests without a frame. A full round of them ends the loop.
 	for notReady := 0; len(u.active) > 0 && notReady < len(u.active) && !u.batch.full(); {
 		if u.turn >= len(u.active) {
 			u.turn = 0
@@ -373,6 +393,7 @@ func (u *upload) addNextFrame(s *servedRequest) (sent, done bool) {
 		u.nextPage(s)
 	}
 
+	// Report missing pages first, so that the peer can try another source without delay.
 	switch {
 	case len(s.missing) > 0:
 		u.batch.addFrame(header{kind: frameMissing, request: s.id}, s.missing)
@@ -419,6 +440,7 @@ func (u *upload) nextPage(s *servedRequest) {
 
 	switch {
 	case loaded && p.err != nil:
+		// A failed load turns into a missing page, and the rest of the request continues.
 		s.loading--
 		s.missing = appendMissing(s.missing, missingPage{uint32(p.index), reasonOf(p.err)})
 		u.t.metrics.pagesMissing.Add(1)
@@ -471,6 +493,8 @@ func (u *upload) releaseBatch() {
 // releaseRequest drops the writer's reference to a request.
 func (u *upload) releaseRequest(s *servedRequest) {
 	s.cancel()
+
+	// Wake the loader, so that it discards this request's queued loads and drops their references.
 	if s.loading > 0 {
 		u.t.loader.wakeWorkers()
 	}
@@ -594,6 +618,9 @@ func (b *writeBatch) addPageFragment(s *servedRequest) {
 
 	b.out = append(b.out, piece)
 	b.pageBytes += int64(len(piece))
+
+	// The batch references the page's bytes in place, so a load buffer is released only after the
+	// write.
 	page.offset += uint32(len(piece))
 	if int(page.offset) == len(page.bytes) {
 		b.pages++

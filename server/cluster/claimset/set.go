@@ -1,5 +1,6 @@
-// Package claimset selects the blocks that a node claims within its share of the directory. It has
-// no clock and does no I/O, so simulations run the same code as the daemon.
+// Package claimset selects the blocks that a node claims within its share of the directory. A claim
+// is a directory record that a node stores a block. The package has no clock and does no I/O, so
+// simulations run the same code as the daemon.
 package claimset
 
 import (
@@ -106,6 +107,9 @@ func (s *Set) Admits(rank Rank, cost int64) bool {
 	if s.cost+cost <= s.limit || cost > s.limit {
 		return cost <= s.limit
 	}
+
+	// The set is full. A block gets in if its tenant would still be smaller than the largest one,
+	// or if it is hotter than its own tenant's coldest member.
 	own := s.membersOf(rank.Tenant)
 	displacesOtherTenant := own.cost+cost < s.largestTenant(own).cost
 	displacesOwnBlock := own.Len() > 0 && own.entries[0].rank.colderThan(rank)
@@ -119,6 +123,7 @@ func (s *Set) Offer(key placement.BlockKey, rank Rank, cost int64) bool {
 	pos, isMember := s.index[key]
 	switch {
 	case isMember:
+		// A member's cost changes with its parts. Being offered again also clears its stale mark.
 		members = s.tenants[pos.tenant]
 		e := &members.entries[pos.at]
 		s.addCost(members, cost-int64(e.cost))
@@ -136,6 +141,7 @@ func (s *Set) Offer(key placement.BlockKey, rank Rank, cost int64) bool {
 		return false
 	}
 
+	// The set may now exceed its limit. Trimming can release the offered block itself, so check again.
 	s.trim(members)
 	return s.Has(key)
 }
@@ -216,6 +222,8 @@ func (c Histogram) Cutoffs(limit int64) Cutoffs {
 	for i, tenant := range bySize {
 		share := min(totals[tenant], limit/int64(len(bySize)-i))
 		limit -= share
+
+		// Spend the tenant's share on its most recently used blocks. The cutoff is where it runs out.
 		for _, used := range slices.Backward(slices.Sorted(maps.Keys(c[tenant]))) {
 			if share -= c[tenant][used]; share < 0 {
 				cutoffs[tenant] = used

@@ -111,8 +111,8 @@ export class Chart {
 
   /** Returns the samples in uPlot's format: the times, and then the values of each series. */
   #data() {
-    const point = (pick, { deltas, length }) => {
-      const value = deltas && pick(deltas, length);
+    const point = (pick, { deltas, intervalSeconds }) => {
+      const value = deltas && pick(deltas, intervalSeconds);
       return Number.isFinite(value) ? value : null;
     };
     return [

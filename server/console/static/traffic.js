@@ -9,8 +9,8 @@ const RECENT_SECONDS = 60;
 const MAX_STEP_SECONDS = 15;
 
 /**
- * One entry per poll, oldest first. `at` is the Unix time in seconds, `length` the seconds since the previous
- * poll, and `deltas` the increase of each counter in that time. `deltas` is undefined for a gap.
+ * One entry per poll, oldest first. `at` is the Unix time in seconds, `intervalSeconds` the time since the
+ * previous poll, and `deltas` the increase of each counter in that time. `deltas` is undefined for a gap.
  */
 export const samples = [];
 
@@ -51,12 +51,12 @@ export function accumulate(total, counters, factor = 1) {
 
 /**
  * Adds a sample from a list of NodeStatus. In its deltas, `usage` sums usageCounters over all nodes
- * and `byNode` has them per node. `calls` and `bounds` are the counts and upper bounds of the fetch
- * latency histogram.
+ * and `byNode` has them per node. `bucketCounts` and `bounds` are the counts and upper bounds of the
+ * fetch latency histogram.
  */
 export function recordTraffic(nodes) {
   const at = Date.now() / 1000;
-  const deltas = { usage: usageCounters(), calls: [], bounds: [], byNode: new Map() };
+  const deltas = { usage: usageCounters(), bucketCounts: [], bounds: [], byNode: new Map() };
   const byNode = new Map();
 
   // Counters reset when a node restarts, which changes its incarnation. Skip such a node once.
@@ -64,7 +64,7 @@ export function recordTraffic(nodes) {
     const now = {
       incarnation,
       usage: usageCounters(traffic.usage),
-      calls: traffic.fetchLatency.map((b) => Number(b.calls)),
+      bucketCounts: traffic.fetchLatency.map((b) => Number(b.calls)),
     };
     byNode.set(node, now);
 
@@ -72,17 +72,17 @@ export function recordTraffic(nodes) {
     if (before?.incarnation === incarnation) {
       deltas.byNode.set(node, accumulate({ ...now.usage }, before.usage, -1));
       accumulate(deltas.usage, deltas.byNode.get(node));
-      accumulate(deltas.calls, accumulate([...now.calls], before.calls, -1));
+      accumulate(deltas.bucketCounts, accumulate([...now.bucketCounts], before.bucketCounts, -1));
       traffic.fetchLatency.forEach((bucket, i) => (deltas.bounds[i] = bucket.maxSeconds));
     }
   }
 
-  const length = at - previous.at;
-  const isGap = length <= 0 || length > MAX_STEP_SECONDS || deltas.byNode.size === 0;
-  if (length < 0) {
+  const intervalSeconds = at - previous.at;
+  const isGap = intervalSeconds <= 0 || intervalSeconds > MAX_STEP_SECONDS || deltas.byNode.size === 0;
+  if (intervalSeconds < 0) {
     samples.length = 0; // the clock was set back
   }
-  samples.push({ at, length, deltas: isGap ? undefined : deltas });
+  samples.push({ at, intervalSeconds, deltas: isGap ? undefined : deltas });
   samples.splice(
     0,
     samples.findIndex((sample) => sample.at > at - HISTORY_SECONDS),
@@ -92,28 +92,28 @@ export function recordTraffic(nodes) {
 
 /** Returns the deltas of the last minute, for the cluster or for the usage of one node. */
 export function recentDeltas(nodeID) {
-  const total = { usage: usageCounters(), calls: [], bounds: [], length: 0 };
-  for (const { deltas, length } of samples.filter((s) => s.deltas && s.at > previous.at - RECENT_SECONDS)) {
+  const total = { usage: usageCounters(), bucketCounts: [], bounds: [], intervalSeconds: 0 };
+  for (const { deltas, intervalSeconds } of samples.filter((s) => s.deltas && s.at > previous.at - RECENT_SECONDS)) {
     accumulate(total.usage, nodeID ? (deltas.byNode.get(nodeID) ?? {}) : deltas.usage);
-    accumulate(total.calls, deltas.calls);
+    accumulate(total.bucketCounts, deltas.bucketCounts);
     Object.assign(total.bounds, deltas.bounds);
-    total.length += length;
+    total.intervalSeconds += intervalSeconds;
   }
   return total;
 }
 
 /** Describes the time that a result of recentDeltas covers. It is short after the page opens, or after a gap. */
-export function recentPeriod({ length }) {
-  if (length === 0) {
+export function recentPeriod({ intervalSeconds }) {
+  if (intervalSeconds === 0) {
     return "no samples yet";
   }
-  return length >= RECENT_SECONDS ? "last minute" : `last ${Math.ceil(length)} s`;
+  return intervalSeconds >= RECENT_SECONDS ? "last minute" : `last ${Math.ceil(intervalSeconds)} s`;
 }
 
 /** Estimates a quantile of the fetch latency in seconds, as Prometheus does. It is NaN without calls. */
-export function latencyQuantile({ calls, bounds }, quantile) {
-  let rank = quantile * sum(calls, (n) => n);
-  for (const [i, n] of calls.entries()) {
+export function latencyQuantile({ bucketCounts, bounds }, quantile) {
+  let rank = quantile * sum(bucketCounts, (n) => n);
+  for (const [i, n] of bucketCounts.entries()) {
     if (n > 0 && rank <= n) {
       const lower = bounds[i - 1] ?? 0;
       return lower + ((bounds[i] - lower) * rank) / n;

@@ -143,6 +143,7 @@ func (s *State) migrationRequester(rec *Session) (requester, reason string) {
 		return rec.GetMigrationRequester(), ""
 	}
 
+	// Look for an active plan with an unfinished step that matches this migration.
 	var plan *Plan
 	for _, p := range s.plans { // map order is random, so pick the lowest ID
 		if PlanEnded(p) || (plan != nil && bytes.Compare(plan.GetPlan(), p.GetPlan()) < 0) {

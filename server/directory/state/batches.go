@@ -50,6 +50,7 @@ func CutChanges(b []byte, limit int) (head, rest []byte) {
 		return b, nil
 	}
 
+	// While the cut falls between two words of the same block, move it back.
 	for range paging.MaxPartWords - 1 {
 		if placement.BlockKey(b[end:]) == placement.BlockKey(b[end-ChangeBytes:]) {
 			end -= ChangeBytes
@@ -93,6 +94,7 @@ func (s *State) claimBatch(c *kvtierv1.ClaimBatch) Result {
 		return r
 	}
 
+	// A node retries a batch until it learns the outcome, so a duplicate must succeed without effect.
 	switch n.checkSequence(c.GetSequence()) {
 	case Stale:
 		return OK
@@ -110,6 +112,8 @@ func (s *State) applyChanges(n *Node, changes []byte) Result {
 	result := OK
 	var keys [prefetchKeys]placement.BlockKey
 	for len(changes) > 0 {
+		// Prefetch the table slots of a chunk of keys before applying it, so that the CPU cache
+		// misses overlap.
 		var chunk []byte
 		chunk, changes = CutChanges(changes, prefetchKeys)
 		for i := range len(chunk) / ChangeBytes {
@@ -121,11 +125,15 @@ func (s *State) applyChanges(n *Node, changes []byte) Result {
 			k, parts, rest := nextChange(chunk)
 			chunk = rest
 
+			// Only growth is checked against the budget, so a full directory still accepts
+			// releases.
 			before := s.claims.partsOf(&k, n.number)
 			if growth := ClaimCost(parts) - ClaimCost(before); growth > 0 && s.claims.count+growth > s.maxClaims {
 				result = Full
 				continue
 			}
+
+			// Visit the words of the old part set too, so that those that became empty are removed.
 			for word := range parts.Union(before).NumWords() {
 				s.setClaim(n, k, word, parts.Word(word))
 			}
@@ -141,6 +149,7 @@ func (s *State) setClaim(n *Node, k placement.BlockKey, word int, parts uint64) 
 		return
 	}
 
+	// The digest is an XOR of claim hashes, so XOR removes the old claim and adds the new one.
 	digest := &n.digests[bucketOf(&k)]
 	if before != 0 {
 		*digest ^= claimHash(k, word, before)
@@ -184,6 +193,7 @@ func (s *State) claimRepair(c *kvtierv1.ClaimRepair) Result {
 		return r
 	}
 
+	// As for a batch, an old sequence number is a retry and succeeds without effect.
 	switch order := n.checkSequence(c.GetSequence()); {
 	case order == Stale:
 		return OK
@@ -196,6 +206,8 @@ func (s *State) claimRepair(c *kvtierv1.ClaimRepair) Result {
 	if c.GetResetsSequence() {
 		n.MissedBatch = false
 	}
+
+	// Clear the buckets first, so that claims that the node no longer has disappear.
 	s.clearBuckets(n, &selected)
 	return s.applyChanges(n, c.GetClaims())
 }
@@ -233,6 +245,8 @@ func (s *State) dropClaims(c *kvtierv1.DropClaims) Result {
 	if n == nil {
 		return r
 	}
+
+	// The node may have come back since the leader decided to drop its claims.
 	if n.State == kvtierv1.NodeState_NODE_STATE_UP {
 		return Stale
 	}

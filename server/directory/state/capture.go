@@ -89,6 +89,8 @@ func (c *capture) finishShard(i int) []claim {
 		}
 
 		current = current[at:]
+
+		// An old value without parts means that the claim was added after the capture started.
 		if old.parts != 0 {
 			out = append(out, old)
 		}

@@ -119,6 +119,8 @@ func (t *claimTable) put(k placement.BlockKey, node uint16, parts uint64) (befor
 	if parts == 0 {
 		return t.remove(s, k, node)
 	}
+
+	// Grow before the load would exceed 0.8, because probes get long beyond that.
 	if (s.used+1)*5 > s.homeSlots*4 {
 		s.resize(max(12, s.homeSlots+s.homeSlots/3)) // keeps the load between 0.6 and 0.8: 40 to 53 bytes a claim
 	}
@@ -127,6 +129,8 @@ func (t *claimTable) put(k placement.BlockKey, node uint16, parts uint64) (befor
 	if ok {
 		before = s.slots[i].parts
 	}
+
+	// A running snapshot must receive the old value before the slot changes.
 	if before != parts {
 		t.notifyCaptures(claim{key: k, parts: before, node: node})
 	}
@@ -149,6 +153,8 @@ func (t *claimTable) notifyCaptures(old claim) {
 
 // insert puts c into slot i, shifting later claims up to the next gap.
 func (s *claimShard) insert(i int, c claim) {
+	// Each step swaps the carried claim into a slot and picks up the one that was there, until it
+	// picks up an empty slot.
 	for s.used++; c.node != 0; i++ {
 		c, s.slots[i] = s.slots[i], c
 	}
@@ -173,6 +179,8 @@ func (s *claimShard) resize(homeSlots int) {
 		if old[i].node == 0 {
 			continue
 		}
+
+		// The claims are sorted, so each goes to its home slot or to the first free slot after it.
 		next = max(next, s.homeSlot(&old[i].key))
 		s.slots[next] = old[i]
 		next++

@@ -56,6 +56,8 @@ func InspectSnapshot(r io.Reader) (*Summary, error) {
 	counted := &countingReader{r: bufio.NewReaderSize(r, 256<<10)}
 	in := &inspection{claims: make(map[uint16]int64)}
 	err := readRecords(counted, in.visit)
+
+	// The trailer must be the end of the input.
 	if err == nil {
 		var more [1]byte
 		if n, end := counted.r.Read(more[:]); n > 0 || !errors.Is(end, io.EOF) {
@@ -64,6 +66,8 @@ func InspectSnapshot(r io.Reader) (*Summary, error) {
 	}
 
 	in.Bytes = counted.n
+
+	// Attribute the claims to their nodes. Any that are left over name a node without a record.
 	for i := range in.Nodes {
 		n := &in.Nodes[i]
 		n.Claims = in.claims[n.number]

@@ -82,12 +82,14 @@ func validSteps(kind kvtierv1.PlanKind, steps []*kvtierv1.PlanStep) bool {
 		_, validTo := DecodeNodeID(step.GetTo())
 		switch step.GetKind() {
 		case kvtierv1.StepKind_STEP_KIND_MOVE:
+			// A session may be migrated at most once per round.
 			validSession := step.GetSession() != "" && len(step.GetSession()) <= MaxSessionBytes
 			if !validSession || sessions[step.GetSession()] || !validTo || bytes.Equal(step.GetFrom(), step.GetTo()) {
 				return false
 			}
 			sessions[step.GetSession()] = true
 		case kvtierv1.StepKind_STEP_KIND_COPY:
+			// Only a drain copies or drops blocks that belong to no session.
 			if kind != drainPlan || !validTo || bytes.Equal(step.GetFrom(), step.GetTo()) {
 				return false
 			}
@@ -169,6 +171,8 @@ func (s *State) startPlan(c *kvtierv1.StartPlan) Result {
 		case n.State != kvtierv1.NodeState_NODE_STATE_UP && n.State != kvtierv1.NodeState_NODE_STATE_DRAINING:
 			return Stale // its data is unreachable
 		}
+
+		// Cordon the node in the same command, so that it gets no new session once the plan exists.
 		n.Cordon = kvtierv1.Cordon_CORDON_DRAINING
 		s.transition(n, kvtierv1.NodeState_NODE_STATE_DRAINING)
 	case kvtierv1.PlanKind_PLAN_KIND_REBALANCE:
@@ -179,6 +183,7 @@ func (s *State) startPlan(c *kvtierv1.StartPlan) Result {
 		return Invalid
 	}
 
+	// Copy only the fields that the proposer may choose. The state machine sets the progress fields.
 	s.plans[id] = &Plan{
 		Plan:          slices.Clone(id[:]),
 		Kind:          p.GetKind(),
@@ -246,10 +251,13 @@ func (s *State) updateSteps(c *kvtierv1.UpdatePlanSteps) Result {
 	if p == nil {
 		return r
 	}
+
+	// Step indexes are valid only within one round.
 	if c.GetRound() != p.GetRound() {
 		return Stale
 	}
 
+	// Edit a copy, so that an invalid result later in the list leaves the plan unchanged.
 	next := copyPlan(p)
 	for _, result := range c.GetResults() {
 		if int(result.GetStep()) >= len(next.Steps) || result.GetState() < stepPending ||
@@ -279,6 +287,8 @@ func (s *State) startRound(c *kvtierv1.StartPlanRound) Result {
 		return r
 	}
 
+	// Rounds are numbered consecutively, so a delayed command from a former leader cannot replace
+	// the steps again.
 	switch {
 	case c.GetRound() <= p.GetRound():
 		return Stale
@@ -335,6 +345,7 @@ func (s *State) setPlanState(c *kvtierv1.SetPlanState) Result {
 		requester = clusterRequester
 	}
 
+	// Ending a plan also settles its steps and its node, and is audited.
 	if PlanEnded(next) {
 		s.endPlan(next, requester)
 	}
@@ -372,6 +383,8 @@ func (s *State) planSubject(p *Plan) string {
 // endPlan skips a plan's unfinished steps and, after a successful drain, marks the node as drained.
 func (s *State) endPlan(p *Plan, requester string) {
 	p.EndedUnixMs = s.nowMillis
+
+	// Steps are shared with earlier versions of the record, so each is copied before it changes.
 	for i, step := range p.Steps {
 		if !StepEnded(step) {
 			p.Steps[i] = proto.CloneOf(step)
@@ -498,6 +511,8 @@ func (s *State) MigrationRate(node placement.NodeID) (bytesPerSecond int64) {
 		if total > 0 {
 			share = min(share, total/plans/int64(senders))
 		}
+
+		// A share that rounds down to 0 would mean unlimited.
 		bytesPerSecond += max(1, share)
 	}
 	return bytesPerSecond

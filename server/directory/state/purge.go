@@ -81,6 +81,8 @@ func (s *State) purgeNamespaces(c *kvtierv1.PurgeNamespaces) Result {
 	}
 	s.purges = list
 
+	// Find the selected sessions first, and remove them after the scan. Decoding a namespace for
+	// its model is done once per namespace.
 	var closing []string
 	models := map[paging.NamespaceID]string{}
 	s.EachSession(func(rec *Session) bool {
@@ -94,6 +96,7 @@ func (s *State) purgeNamespaces(c *kvtierv1.PurgeNamespaces) Result {
 		return true
 	})
 
+	// The scan order is random, so sort the names to make every replica remove them in the same order.
 	slices.Sort(closing)
 	for _, name := range closing {
 		s.sessions.remove(name)

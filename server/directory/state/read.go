@@ -18,6 +18,9 @@ func (s *State) locate(k *placement.BlockKey, out []Holder) []Holder {
 	s.claims.each(k, func(tag uint16, mask uint64) {
 		number, word := splitTag(tag)
 		n := s.numbers[number]
+
+		// The claims of a down node stay in the table for the grace period, but lookups do not
+		// return them.
 		if n.State != kvtierv1.NodeState_NODE_STATE_UP && n.State != kvtierv1.NodeState_NODE_STATE_DRAINING {
 			return
 		}

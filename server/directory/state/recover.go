@@ -19,6 +19,8 @@ func (s *State) FenceSessions(requester string, lastIndex uint64) (epoch uint64)
 	})
 
 	epoch = highest + epochsPerRecovery
+
+	// Sequence numbers are per epoch, so they restart as they do after a change of owner.
 	for _, rec := range sessions {
 		next := cloneSession(rec)
 		clearMigration(next)

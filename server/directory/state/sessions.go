@@ -190,6 +190,8 @@ func (s *State) applySession(c *kvtierv1.SessionCommand) Result {
 		return Invalid
 	}
 
+	// Open, close and takeover can come from a node other than the owner, and a commit replaces the
+	// owner. Each does its own checks.
 	rec := s.sessions.get(c.GetSession())
 	switch change := c.GetChange().(type) {
 	case *kvtierv1.SessionCommand_Open:
@@ -224,6 +226,7 @@ func (s *State) applySession(c *kvtierv1.SessionCommand) Result {
 		return r
 	}
 
+	// Records are shared with readers and snapshots, so they are never modified in place.
 	next := cloneSession(rec)
 	var r Result
 	switch change := c.GetChange().(type) {
@@ -315,6 +318,8 @@ func (s *State) openSession(name string, node placement.NodeID, rec *Session, c 
 	if owner == nil {
 		return Unknown
 	}
+
+	// The session exists. Opening it again succeeds only for its owner, in the same namespace.
 	if rec != nil {
 		if !bytes.Equal(rec.GetOwner(), node[:]) || !bytes.Equal(rec.GetNamespaceId(), ns[:]) {
 			return NotOwner
@@ -373,6 +378,8 @@ func (s *State) appendSession(rec, next *Session, c *kvtierv1.AppendSession) Res
 		return Invalid
 	}
 
+	// Check the sequence before the frozen state, so that the retry of an append that was applied
+	// before the freeze still succeeds.
 	switch {
 	case c.GetSequence() == rec.GetSequence() && proto.Equal(c.GetChain(), rec.GetChain()):
 		return OK // a retry
@@ -389,6 +396,8 @@ func (s *State) appendSession(rec, next *Session, c *kvtierv1.AppendSession) Res
 	next.Sequence = c.GetSequence()
 	next.Chain = proto.CloneOf(c.GetChain())
 	next.Backup = slices.Clone(c.GetBackup())
+
+	// An append that only repairs the backup is not a use, and must not postpone the session's expiry.
 	if !c.GetUnused() {
 		next.UsedUnixMs = s.nowMillis
 	}
@@ -410,6 +419,8 @@ func (s *State) prepareMigration(rec, next *Session, c *kvtierv1.PrepareMigratio
 	if !ok || len(c.GetMigration()) != len(RequestID{}) || bytes.Equal(rec.GetOwner(), target[:]) {
 		return Invalid
 	}
+
+	// A session has at most one migration at a time.
 	if rec.GetState() != active {
 		if bytes.Equal(rec.GetMigration(), c.GetMigration()) && bytes.Equal(rec.GetTarget(), target[:]) {
 			return OK // a retry
@@ -425,6 +436,8 @@ func (s *State) prepareMigration(rec, next *Session, c *kvtierv1.PrepareMigratio
 		return Full // the target is down or cordoned
 	}
 
+	// The options are part of the record, so that the source can resume the migration after a
+	// restart.
 	next.State = migrating
 	next.Migration = slices.Clone(c.GetMigration())
 	next.Target = slices.Clone(target[:])
@@ -473,6 +486,8 @@ func (s *State) commitMigration(
 	if r := checkOwner(rec, c, node); r != OK {
 		return r
 	}
+
+	// Only a frozen session can be handed over, because only then is its chain final.
 	if rec.GetState() != frozen || !bytes.Equal(rec.GetMigration(), m.GetMigration()) {
 		return NotOwner
 	}
@@ -504,10 +519,15 @@ func (s *State) takeOver(c *kvtierv1.SessionCommand, node placement.NodeID, rec 
 	if rec == nil || s.nodes[node] == nil {
 		return Unknown
 	}
+
+	// The new owner may have recovered only a prefix of the chain, but never more than was
+	// committed.
 	if !validChain(t.GetChain()) || t.GetChain().GetBlocks() > rec.GetChain().GetBlocks() {
 		return Invalid
 	}
 
+	// The takeover is valid only for the exact epoch and sequence whose chain the new owner
+	// recovered.
 	switch {
 	case c.GetEpoch() < rec.GetEpoch():
 		return Stale // another takeover won

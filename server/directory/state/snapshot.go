@@ -73,6 +73,7 @@ func (s *State) snapshotWithoutClaims() *Snapshot {
 		Exclusive: func(f func()) { f() },
 	}
 
+	// A replica's locally configured budget is not replicated state, so it is left out.
 	if s.maxClaimsFromLeader {
 		snap.header.MaxClaims = s.maxClaims
 	}
@@ -157,6 +158,7 @@ func (snap *Snapshot) Write(out io.Writer) error {
 		}
 	}
 
+	// The trailer lets a reader detect both damage and truncation.
 	end := &kvtierv1.DirectoryRecord{
 		Record: &kvtierv1.DirectoryRecord_End{End: &kvtierv1.SnapshotEnd{StateHash: w.hash.Sum(nil)}},
 	}
@@ -180,6 +182,7 @@ func (snap *Snapshot) records() func(yield func(*kvtierv1.DirectoryRecord) bool)
 			}
 		}
 
+		// Namespaces and sessions come from maps. Sorting them makes equal states produce equal bytes.
 		slices.SortFunc(snap.namespaces,
 			func(a, b *kvtierv1.NamespaceRecord) int { return bytes.Compare(a.Namespace, b.Namespace) })
 		for _, ns := range snap.namespaces {
@@ -291,12 +294,15 @@ var errNoSnapshot = fmt.Errorf(
 func readRecords(r io.Reader, visit func(i int, record *kvtierv1.DirectoryRecord) error) error {
 	in := &hashingReader{r: r, hash: sha256.New()}
 	for i := 0; i < maxSnapshotRecords; i++ {
+		// The trailer's hash does not cover the trailer itself, so take the sum before each record.
 		before := in.sum()
 		record := &kvtierv1.DirectoryRecord{}
 		if err := (protodelim.UnmarshalOptions{MaxSize: maxSnapshotRecord}).UnmarshalFrom(in, record); err != nil {
 			if i == 0 {
 				return errNoSnapshot
 			}
+
+			// A complete snapshot ends with its trailer, so EOF here means that it was truncated.
 			if errors.Is(err, io.EOF) {
 				err = io.ErrUnexpectedEOF
 			}
@@ -316,6 +322,9 @@ func readRecords(r io.Reader, visit func(i int, record *kvtierv1.DirectoryRecord
 		if i > 0 && record.GetHeader() != nil {
 			return fmt.Errorf("directory snapshot, record %d: header out of place: %w", i, paging.ErrCorrupt)
 		}
+
+		// Check the version before interpreting anything else, because other versions may encode it
+		// differently.
 		if v := record.GetHeader().GetVersion(); i == 0 && v != snapshotVersion {
 			return fmt.Errorf("directory snapshot: format version %d, this program reads %d: %w",
 				v, snapshotVersion, paging.ErrIncompatible)
@@ -385,6 +394,7 @@ func (s *State) restoreNode(r *kvtierv1.NodeRecord) error {
 		return fmt.Errorf("node record: %w", paging.ErrCorrupt)
 	}
 
+	// Deleted nodes leave gaps in the numbers, which stay nil.
 	for len(s.numbers) <= number {
 		s.numbers = append(s.numbers, nil)
 	}
@@ -433,6 +443,7 @@ func (s *State) restoreClaims(r *kvtierv1.ClaimsRecord) error {
 		return fmt.Errorf("claims record: %w", paging.ErrCorrupt)
 	}
 
+	// Nodes precede claims in a snapshot, so every claim must name a node that is already loaded.
 	claims := make([]claim, 0, len(b)/claimRecordBytes)
 	for ; len(b) > 0; b = b[claimRecordBytes:] {
 		k := placement.BlockKey(b)
@@ -449,6 +460,7 @@ func (s *State) restoreClaims(r *kvtierv1.ClaimsRecord) error {
 		return fmt.Errorf("claims record of shard %d: not in order: %w", r.GetShard(), paging.ErrCorrupt)
 	}
 
+	// Digests and counts are not stored in a snapshot, because they follow from the claims.
 	for _, c := range claims {
 		number, word := splitTag(c.node)
 		n := s.numbers[number]

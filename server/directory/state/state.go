@@ -100,6 +100,8 @@ func New(maxClaims int64) *State {
 // Apply executes a command, which it does not retain. It returns an error only for an unknown
 // command type. The replica must then stop, because its state would diverge.
 func (s *State) Apply(c *kvtierv1.DirectoryCommand) (Result, error) {
+	// Time comes only from the log, so that every replica computes the same state. It never goes
+	// backwards.
 	s.nowMillis = max(s.nowMillis, c.GetNowUnixMs())
 	if c.GetMaxClaims() > 0 {
 		s.maxClaims = c.GetMaxClaims()
@@ -177,9 +179,8 @@ func DecodeNodeID(b []byte) (id placement.NodeID, ok bool) {
 func (s *State) joinNode(c *kvtierv1.JoinNode) Result {
 	id, ok := DecodeNodeID(c.GetNode())
 	if !ok || c.GetIncarnation() == 0 || len(c.GetName()) > maxNameBytes ||
-		len(
-			c.GetPeerAddress(),
-		) > maxAddrBytes || len(c.GetRpcAddress()) > maxAddrBytes || len(c.GetCapacity()) > maxTiers {
+		len(c.GetPeerAddress()) > maxAddrBytes || len(c.GetRpcAddress()) > maxAddrBytes ||
+		len(c.GetCapacity()) > maxTiers {
 		return Invalid
 	}
 
@@ -191,6 +192,8 @@ func (s *State) joinNode(c *kvtierv1.JoinNode) Result {
 		}
 	}
 
+	// Each restart has a higher incarnation, so a lower one is a delayed command or an outdated
+	// copy of the node.
 	inc := placement.Incarnation(c.GetIncarnation())
 	if inc < n.Incarnation {
 		return Stale
@@ -210,6 +213,7 @@ func (s *State) joinNode(c *kvtierv1.JoinNode) Result {
 		n.Capacity = append(n.Capacity, TierBytes{t.GetTier(), t.GetBytes()})
 	}
 
+	// Joining brings back a node that had been removed, but does not lift a cordon.
 	n.Removed, n.Successor = false, placement.NodeID{}
 	s.replacePredecessors(n, c.GetPredecessors())
 	s.markAlive(n)
@@ -302,6 +306,8 @@ func (s *State) removeNode(c *kvtierv1.RemoveNode) Result {
 	}
 
 	n := s.nodes[id]
+
+	// Claims refer to the node by its number, so the number can be freed only when it has none.
 	switch {
 	case n == nil:
 		return OK

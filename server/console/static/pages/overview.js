@@ -15,8 +15,8 @@ const hitRate =
     usage[counter] / usage.tokens;
 const perSecond =
   (counter) =>
-  ({ usage }, length) =>
-    usage[counter] / length;
+  ({ usage }, intervalSeconds) =>
+    usage[counter] / intervalSeconds;
 const quantile = (q) => (deltas) => latencyQuantile(deltas, q);
 
 const CHARTS = [
@@ -96,7 +96,7 @@ function tiles(nodes) {
   const saved = sum(responding, (node) => usageCounters(node.traffic.usage).saved);
   const recent = recentDeltas();
   const [state, tone] = cluster.clusterState();
-  const perSecondRecently = recent.length > 0 ? compact(recent.usage.tokens / recent.length) : NONE;
+  const perSecondRecently = recent.intervalSeconds > 0 ? compact(recent.usage.tokens / recent.intervalSeconds) : NONE;
   const period = recentPeriod(recent);
   return el(
     "div.tiles",
