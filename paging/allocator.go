@@ -115,6 +115,7 @@ func NewAllocator() *Allocator {
 // AddExtent makes the range [start, start+bytes) of an extent available for allocation. It returns
 // ErrInvalid if the range is not aligned to UnitBytes, or if id is 0 or already in use.
 func (a *Allocator) AddExtent(id ExtentID, start, bytes uint64) error {
+	// Units are counted in 32 bits, with room to round up to a whole grain.
 	units := bytes / UnitBytes
 	aligned := start%UnitBytes == 0 && bytes%UnitBytes == 0
 	tooLarge := units > math.MaxUint32-grainUnits || start > math.MaxInt64
@@ -176,6 +177,8 @@ func (a *Allocator) RemoveExtent(id ExtentID) error {
 		"extent %d without pages is not one free run",
 		id,
 	)
+
+	// Indexes into a.extents must stay stable, so the entry is cleared and kept for reuse.
 	a.runs.remove(r)
 	a.usage.CapacityBytes -= uint64(e.units) * UnitBytes
 	a.usage.Extents--
@@ -307,6 +310,7 @@ func (a *Allocator) Free(loc Location) {
 		return
 	}
 
+	// The caller does not pass the page's size. It is recovered from the slot's recorded padding.
 	slab := a.slabs.at(slabID)
 	sizeClass := &a.classes[slab.class]
 	size := sizeClass.usage.SlotBytes - uint64(slab.padding(slot))

@@ -226,6 +226,7 @@ func appendCBORBytes(b, s []byte) []byte {
 // them. first holds extra keys for the first block, such as a cache salt. It returns ErrInvalid if
 // the layout's hash algorithm is unsupported or does not take extra keys.
 func HashTokens(l *Layout, tokens []uint32, first ...ExtraKey) (hashes []BlockHash, err error) {
+	// Select the engine's chain. next hashes one block and advances the chain.
 	step := int(l.BlockTokens)
 	var next func([]uint32) []byte
 	switch {
@@ -261,6 +262,7 @@ func HashTokens(l *Layout, tokens []uint32, first ...ExtraKey) (hashes []BlockHa
 		)
 	}
 
+	// A trailing partial block has no hash. FromEngineHash converts each digest to 32 bytes.
 	for ; step > 0 && len(tokens) >= step; tokens = tokens[step:] {
 		hash, err := FromEngineHash(next(tokens[:step]))
 		if err != nil {

@@ -63,6 +63,7 @@ func (l *Layout) Validate() error {
 		return badLayout("%d parts, want 1 to %d", len(l.Parts), MaxParts)
 	}
 
+	// Each part must be valid on its own and have a unique name.
 	names := make(map[string]int, len(l.Parts))
 	for i := range l.Parts {
 		if err := l.validatePart(i); err != nil {

@@ -101,9 +101,14 @@ func (a *Allocator) isBoundary(pos position) bool {
 func (r *reclaimScan) scanExtent(pos position) (position, bool) {
 	e := &r.allocator.extents[pos.extent]
 	units := r.allocator.classes[r.class].units
+
+	// Skip removed extents and those too small for even one slot.
 	if e.id == 0 || e.units < units {
 		return pos, true
 	}
+
+	// The slabs may have changed since the cursor was saved. If it now points inside one, start
+	// over.
 	if !r.allocator.isBoundary(pos) {
 		pos.grain = 0
 	}
@@ -133,6 +138,7 @@ func (r *reclaimScan) scanExtent(pos position) (position, bool) {
 			window = window[1:]
 		}
 
+		// Prefer the window that evicts the fewest units.
 		if cost < r.bestCost && e.unitsIn(window[0].first, grain-window[0].first) >= units {
 			r.bestCost = cost
 			r.collectOwners(window)
@@ -146,10 +152,13 @@ func (r *reclaimScan) scanExtent(pos position) (position, bool) {
 // slabs of the requested class are excluded, because evicting one of their pages is enough.
 func (r *reclaimScan) evaluate(e *extent, g uint32) (span, bool) {
 	r.work++
+
+	// Free space costs nothing to reclaim.
 	if run, ok := e.tags[g].run(); ok {
 		return span{slab: -1, first: g, grains: r.allocator.runs.records.at(run).grains}, true
 	}
 
+	// A slab costs the units of the pages that would be evicted from it.
 	i, _ := e.tags[g].slab()
 	slab := r.allocator.slabs.at(i)
 	s := span{

@@ -44,6 +44,7 @@ func runIPerf(ctx context.Context, address, port string, receiver, sender []stri
 	ctx, cancel := context.WithTimeout(ctx, 20*time.Second)
 	defer cancel()
 
+	// The server exits after one test (-1), and the client prints its result as JSON (-J).
 	receiver = append(receiver, "-s", "-1", "-B", address, "-p", port)
 	sender = append(sender, "-c", address, "-p", port, "-t", iperfSeconds, "-l", "256K", "-C", congestionControl, "-J")
 	server := exec.CommandContext(ctx, receiver[0], receiver[1:]...)
@@ -61,6 +62,7 @@ func runIPerf(ctx context.Context, address, port string, receiver, sender []stri
 			return rate, nil
 		}
 		if tries == 20 || ctx.Err() != nil {
+			// Kill the server, or the deferred Wait would block until the timeout.
 			cancel()
 			return 0, fmt.Errorf("iperf3: %w", err)
 		}

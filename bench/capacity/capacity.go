@@ -90,6 +90,7 @@ const maxParallel = 4
 
 // Sweep simulates every size. It calls progress after each, never concurrently.
 func Sweep(ctx context.Context, cfg Config, progress func(done, total int64)) (*Report, error) {
+	// A replay with unlimited capacity gives the upper bound on the hit rate.
 	best, err := cfg.replay(sim.Unlimited, 0)
 	if err != nil {
 		return nil, err
@@ -109,6 +110,7 @@ func Sweep(ctx context.Context, cfg Config, progress func(done, total int64)) (*
 		}
 	}
 
+	// Each simulation writes only to its own point. mu serializes the progress calls.
 	var mu sync.Mutex
 	var done int64
 	var runs errgroup.Group
@@ -131,6 +133,7 @@ func Sweep(ctx context.Context, cfg Config, progress func(done, total int64)) (*
 		return nil, err
 	}
 
+	// The points are sorted by RAM and then by NVMe, so the first match is the smallest.
 	reaches := func(p Point) bool { return cfg.TargetHitRate > 0 && p.HitRate >= cfg.TargetHitRate }
 	if i := slices.IndexFunc(report.Points, reaches); i >= 0 {
 		report.Smallest = &report.Points[i]

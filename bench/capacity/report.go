@@ -115,6 +115,8 @@ func (r *Report) WriteHTML(w io.Writer) error {
 func (r *Report) plot(title string, value func(*Point) float64) (string, error) {
 	var ramSizes, nvmeSizes []string
 	var lines [][]float64
+
+	// The points are sorted by RAM, so each line receives its values in the order of the x axis.
 	for i := range r.Points {
 		p := &r.Points[i]
 		if i == 0 || p.RAMBytes != r.Points[i-1].RAMBytes {

@@ -131,6 +131,8 @@ func (l *chatLoad) run(ctx context.Context, onError func(error)) {
 
 		if time.Now().After(nextMigration) {
 			nextMigration = time.Now().Add(migrationInterval)
+
+			// The migration runs alongside later turns, which modify c, so it gets a copy.
 			moving := *c
 			migrations.Go(func() {
 				if err := l.migrate(ctx, moving); err != nil && ctx.Err() == nil {
@@ -152,6 +154,8 @@ func (l *chatLoad) playTurn(ctx context.Context, c *conversation) error {
 		}
 		c.session = ""
 	}
+
+	// Every conversation starts with the same system prompt, which gives them a shared prefix.
 	if c.session == "" {
 		l.started++
 		*c = conversation{session: fmt.Sprintf("%s-%04d", l.model.sessionPrefix, l.started), node: rand.N(len(l.nodes))}
@@ -166,6 +170,7 @@ func (l *chatLoad) playTurn(ctx context.Context, c *conversation) error {
 	}
 	defer session.Close()
 
+	// The turn's own blocks get random hashes, so no other conversation shares them.
 	for range 1 + rand.N(l.model.turnBlocks) {
 		c.hashes = append(c.hashes, workload.TraceBlock(rand.Uint64()))
 	}

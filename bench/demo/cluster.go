@@ -46,6 +46,8 @@ func RunCluster(ctx context.Context, cfg Config) (*ClusterReport, error) {
 	}
 
 	cfg.Node.Args = append([]string{"--http-listen", "off"}, cfg.Node.Args...)
+
+	// One progress bar covers both replays and the session scenario.
 	step := report.Stepper(cfg.Progress, int64(2*n+bench.ScenarioSteps))
 	run := bench.ClusterConfig{
 		Trace:        trace,
@@ -67,6 +69,7 @@ func RunCluster(ctx context.Context, cfg Config) (*ClusterReport, error) {
 		return nil, fmt.Errorf("standalone baseline: %w", err)
 	}
 
+	// Replay the same requests with the same seed, so that the two hit rates are comparable.
 	run.Standalone = false
 	run.Kills = true
 	clustered, err := bench.ReplayCluster(ctx, &run)
@@ -74,6 +77,8 @@ func RunCluster(ctx context.Context, cfg Config) (*ClusterReport, error) {
 		return nil, err
 	}
 
+	// The session scenario starts its own nodes, and takes only the program and its environment
+	// from cfg.
 	session, err := bench.RunSessionScenario(ctx, harness.NodeConfig{Program: cfg.Node.Program, Env: cfg.Node.Env},
 		cfg.TempDir, step)
 	if err != nil {

@@ -62,6 +62,7 @@ func RunLive(ctx context.Context, cfg LiveConfig) (err error) {
 	}
 	defer func() { err = errors.Join(err, work.Close()) }()
 
+	// Each tenant's engines get their own token. The console gets a separate, read-only one.
 	tokens := map[string]string{} // by tenant
 	for _, m := range liveModels {
 		tokens[m.tenant] = rand.Text()
@@ -88,6 +89,8 @@ func RunLive(ctx context.Context, cfg LiveConfig) (err error) {
 			PID:     n.Daemon.PID(),
 		})
 	}
+
+	// The token goes in the fragment, which browsers do not send to the server.
 	live.URL = live.Nodes[0].Console + "#token=" + live.Token
 
 	return runLiveLoad(ctx, cfg, live, tokens)
@@ -136,6 +139,8 @@ func writeLiveConfig(dir string, engineTokens map[string]string, consoleToken st
 	var tenants []object
 	for name, secret := range engineTokens {
 		tokens := []object{{"name": "engine", "secret": secret}}
+
+		// Tokens are listed under tenants, so the console's token goes with whichever comes first.
 		if len(tenants) == 0 {
 			tokens = append(tokens, object{"name": "console", "secret": consoleToken, "role": "read-only"})
 		}

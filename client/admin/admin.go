@@ -180,6 +180,7 @@ func (c *Client) Status(ctx context.Context) (*Status, error) {
 		return nil, err
 	}
 
+	// Problems and Warnings are never nil, so that they encode as [] rather than null in JSON.
 	s := &Status{
 		Node:            hex.EncodeToString(resp.GetNode()),
 		Incarnation:     resp.GetIncarnation(),

@@ -129,6 +129,7 @@ func (c *Client) Nodes(ctx context.Context) ([]NodeStatus, error) {
 			Problems:    append([]string{}, n.GetProblems()...),
 		}
 
+		// The traffic message may be absent, in which case its getters return zeros.
 		t := n.GetTraffic()
 		out[i].Traffic = NodeTraffic{
 			Attachments:     t.GetAttachments(),
@@ -139,6 +140,7 @@ func (c *Client) Nodes(ctx context.Context) ([]NodeStatus, error) {
 			RemoteBytes:     t.GetRemoteBytes(),
 		}
 
+		// A missing timestamp would convert to 1970, so the age stays 0 instead.
 		if n.GetSince().IsValid() {
 			out[i].StateAgeSeconds = time.Since(n.GetSince().AsTime()).Seconds()
 		}
@@ -206,6 +208,7 @@ func (c *Client) Explain(ctx context.Context, r ExplainRequest) (*Explanation, e
 		req.NamespaceId = r.Namespace[:]
 	}
 
+	// Hashes and tokens are sent as packed byte strings.
 	req.BlockHashes = paging.PackHashes(r.Hashes)
 	for _, t := range r.Tokens {
 		req.Tokens = binary.LittleEndian.AppendUint32(req.Tokens, t)
@@ -270,6 +273,7 @@ func (c *Client) RestoreSnapshot(ctx context.Context, r io.Reader) (nodes uint32
 
 	buf := make([]byte, snapshotChunkBytes)
 	for {
+		// A Reader may return data together with an error, so send the data first.
 		n, err := r.Read(buf)
 		if n > 0 && stream.Send(&kvtierv1.RestoreSnapshotRequest{Data: buf[:n]}) != nil {
 			break // CloseAndRecv returns the real error

@@ -159,6 +159,8 @@ func (c *Client) PurgeStatus(ctx context.Context, generation uint64) (*PurgeStat
 
 	status := &PurgeStatus{Generation: generation}
 	for _, n := range resp.GetNodes() {
+		// A node that has applied a later purge has also applied this one. A node that reports an
+		// error may not have, so it counts as pending.
 		state := PurgeDone
 		if n.GetError() != "" || n.GetGeneration() < generation {
 			state = PurgePending

@@ -179,6 +179,7 @@ func decodePlan(status *kvtierv1.PlanStatus) *PlanStatus {
 		Steps:             []PlanStep{},
 	}
 
+	// The elapsed time runs until now, or until the end if the plan has one.
 	out.ElapsedSeconds = time.Since(out.Started).Seconds()
 	if ms := record.GetEndedUnixMs(); ms > 0 {
 		out.ElapsedSeconds = float64(ms-record.GetStartedUnixMs()) / 1e3

@@ -45,6 +45,7 @@ func (c *Client) RecordTrace(
 	o TraceOptions,
 	write func(*TraceRequest) error,
 ) (TraceSummary, error) {
+	// Cancelling closes the stream on every return, including a failed write.
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 

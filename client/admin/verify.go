@@ -99,6 +99,7 @@ func (c *Client) scrub(
 	v *Verification,
 	progress func(Verification),
 ) error {
+	// Under a rate limit, each call reads about a tenth of a second's worth of bytes.
 	req := &kvtierv1.ScrubPagesRequest{Node: node, Repair: o.Repair}
 	if o.BytesPerSecond > 0 {
 		req.MaxBytes = uint64(max(1, o.BytesPerSecond/scrubCallsPerSecond))
@@ -119,6 +120,8 @@ func (c *Client) scrub(
 		v.Repaired += resp.GetRepaired()
 		v.addDetails(resp.GetDetails())
 		progress(*v)
+
+		// The cursor tells the node where to resume. It is 0 after the last batch.
 		if req.Cursor = resp.GetNextCursor(); req.Cursor == 0 {
 			return nil
 		}

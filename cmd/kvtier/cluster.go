@@ -64,6 +64,8 @@ The data directory comes from --dir, KVTIER_DIR or the configuration file, as fo
 		if err != nil {
 			return err
 		}
+
+		// Resolve the directory as serve does, so that both commands find the same one.
 		if options.Dir = cfg.WithDefaults().Dir; options.Dir == "" {
 			return cli.Usagef("cluster recover needs the node's data directory; set --dir")
 		}
@@ -147,6 +149,8 @@ func printRecovery(out *cli.Output, r *server.Recovery, dryRun bool) error {
 		{"other nodes", cmp.Or(strings.Join(output.OtherNodes, ", "), "none")},
 		{"old cluster", r.OldCluster},
 	}
+
+	// The new cluster and the backup exist only after a real recovery.
 	nextSteps := "Dry run: nothing was changed."
 	if !dryRun {
 		rows = append(rows, []string{"new cluster", r.NewCluster}, []string{"backup", r.Backup})

@@ -65,6 +65,7 @@ func (d *drivers) openHBM(
 		cfg.Quotas[t.Name] = int64(t.HBMBytes)
 	}
 
+	// The returned tier closes the device. Until it exists, a failure must close the device here.
 	a, err := hbm.Open(ctx, cfg)
 	if err != nil {
 		return nil, errors.Join(err, device.Close())

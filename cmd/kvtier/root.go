@@ -94,6 +94,8 @@ same machine read them without copying, and the nodes of a cluster share them.
 
 	root.SetOut(stdout)
 	root.SetErr(stderr)
+
+	// Flag errors become usage errors, so that they exit with code 2.
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
 		return cli.Usagef("%w (see %s --help)", err, cmd.CommandPath())
 	})

@@ -101,6 +101,8 @@ func serve(
 	if err != nil {
 		return err
 	}
+
+	// Open has bound the listeners, so a client may connect as soon as it sees the ready line.
 	if err := printReady(out, s); err != nil {
 		return errors.Join(err, s.Close()) //nolint:contextcheck // Close has its own timeout
 	}
@@ -121,6 +123,7 @@ func newLogger(c *config.Config, w io.Writer) (*slog.Logger, *slog.LevelVar) {
 
 // printReady prints the node's addresses. Scripts wait for this line.
 func printReady(out *cli.Output, s *server.Server) error {
+	// Every field is always printed, as "off" if it is disabled, so that scripts can rely on it.
 	listen := config.Off
 	http := config.Off
 	https := config.Off

@@ -36,6 +36,8 @@ func Reserve() (_ *Port, err error) {
 		}
 	}()
 
+	// Bind to port 0, so that the kernel picks the port. The socket never listens, which leaves the
+	// port available to the server.
 	host := [4]byte{127, 0, 0, 1}
 	if err := unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_REUSEADDR, 1); err != nil {
 		return nil, err

@@ -244,6 +244,8 @@ func (c *FDConn) RecvExtents(ctx context.Context) ([]Extent, error) {
 func (c *FDConn) Wait(ctx context.Context, received func(Extent)) error {
 	for !c.violated {
 		f, fds, err := c.recv(ctx)
+
+		// A done frame does not end the wait: the client may use the memory until it hangs up.
 		if err == nil && f.kind == frameDone && len(fds) == 0 {
 			c.finished = true
 			continue
@@ -264,6 +266,8 @@ func (c *FDConn) Wait(ctx context.Context, received func(Extent)) error {
 		closeAll(ctx, fds)
 		switch {
 		case errors.Is(err, paging.ErrClosed) && !errors.Is(err, net.ErrClosed):
+			// EOF can also be an empty packet or a half-close, after which the client may still
+			// read memory.
 			if c.peerHungUp() {
 				return nil
 			}

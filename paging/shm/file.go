@@ -58,6 +58,8 @@ func OpenFile(f *os.File, bytes int64) (*File, error) {
 			paging.ErrIncompatible, err)
 	}
 
+	// The file is now known to be in memory, so fstat cannot block. O_APPEND is refused because it
+	// makes pwrite ignore its offset.
 	err := unix.Fstat(fd, &st)
 	if err == nil {
 		err = unix.Fstatfs(fd, &fs)

@@ -108,6 +108,8 @@ func decodeFrame(b []byte) (*frame, error) {
 		return nil, fmt.Errorf("%w: fd socket frame has version %d, want %d", paging.ErrIncompatible, v, frameVersion)
 	}
 
+	// The socket preserves packet boundaries, so the payload must fill the rest of the packet
+	// exactly.
 	f := &frame{kind: frameKind(le.Uint16(b[6:]))}
 	length := le.Uint32(b[8:])
 	payload := b[headerBytes:]
@@ -142,6 +144,8 @@ func decodeFrame(b []byte) (*frame, error) {
 // decodeExtents decodes the payload of an extents frame.
 func (f *frame) decodeExtents(payload []byte) error {
 	le := binary.LittleEndian
+
+	// The count comes from the peer, so check it against the payload before allocating.
 	f.seq = le.Uint32(payload)
 	n := uint64(le.Uint32(payload[4:]))
 	payload = payload[8:]

@@ -32,6 +32,8 @@ func mapAligned(fd int, bytes int64, prot int) ([]byte, error) {
 		return nil, err
 	}
 
+	// before is the distance to the next 2 MiB boundary. MAP_FIXED is safe here because it replaces
+	// only part of the reservation.
 	before := -uintptr(base) & (hugeBytes - 1)
 	aligned := unsafe.Add(base, before)
 	if _, err = unix.MmapPtr(fd, 0, aligned, uintptr(bytes), prot, unix.MAP_SHARED|unix.MAP_FIXED); err != nil {

@@ -137,6 +137,7 @@ func create(name string, bytes int64, huge bool) (*Memory, error) {
 
 // memfd creates a memfd with the given extra MFD flags and maps it writable.
 func memfd(name string, bytes int64, flags int) (*Memory, error) {
+	// MFD_NOEXEC_SEAL keeps the memory from being made executable. Older kernels reject the flag.
 	flags |= unix.MFD_CLOEXEC | unix.MFD_ALLOW_SEALING
 	fd, err := unix.MemfdCreate(name, flags|unix.MFD_NOEXEC_SEAL)
 	if errors.Is(err, unix.EINVAL) { // a kernel before 6.3
@@ -150,6 +151,8 @@ func memfd(name string, bytes int64, flags int) (*Memory, error) {
 	if flags&unix.MFD_HUGETLB != 0 {
 		m.backing = BackingHuge
 	}
+
+	// A new memfd is empty, so it must be sized before its mapping can be used.
 	if err = unix.Ftruncate(fd, bytes); err == nil {
 		m.data, err = mapAligned(fd, bytes, unix.PROT_READ|unix.PROT_WRITE)
 	}

@@ -28,6 +28,7 @@ takeovers, and node state changes. The cluster keeps 5,000 session records and 5
 			}
 
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				// Without --since, the zero time selects all retained records.
 				var from time.Time
 				if since > 0 {
 					from = time.Now().Add(-since)

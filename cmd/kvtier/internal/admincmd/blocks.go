@@ -56,6 +56,8 @@ func newBlocksList(out *cli.Output, target *cli.Target) *cobra.Command {
 		}
 
 		return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+			// Resolving --namespace may query the node, so the selector is added only after
+			// connecting.
 			if req.Selector, err = filter.resolve(ctx, cmd, a); err != nil {
 				return err
 			}
@@ -127,6 +129,7 @@ const blocksPerCall = 1000
 func listBlocks(ctx context.Context, a *admin.Client, req admin.BlocksRequest, limit int) (blockList, error) {
 	all := blockList{Blocks: []admin.BlockInfo{}}
 	for {
+		// Never ask for more than the limit leaves, so that the last page needs no trimming.
 		req.Limit = blocksPerCall
 		if limit > 0 {
 			req.Limit = min(blocksPerCall, limit-len(all.Blocks))
@@ -138,6 +141,8 @@ func listBlocks(ctx context.Context, a *admin.Client, req admin.BlocksRequest, l
 		}
 
 		all.Blocks = append(all.Blocks, blocks...)
+
+		// Check for the end first: a list of exactly limit blocks is not truncated.
 		if next == "" {
 			return all, nil
 		}
@@ -210,6 +215,8 @@ func newBlocksInspect(out *cli.Output, target *cli.Target) *cobra.Command {
 			if err != nil {
 				return err
 			}
+
+			// Print the block even if it is damaged. The exit code reports the verdict.
 			if out.IsJSON() {
 				err = out.JSON(blockDetail{block, pages})
 			} else {

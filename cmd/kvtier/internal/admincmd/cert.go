@@ -151,6 +151,7 @@ func newCertIssue(out *cli.Output) *cobra.Command {
 				return cli.Usagef("specify exactly one of --node and --client")
 			}
 
+			// A client certificate without --role gets the engine role.
 			request.Identity.Kind = auth.Client
 			request.Identity.Name = client
 			if node != "" {
@@ -160,6 +161,7 @@ func newCertIssue(out *cli.Output) *cobra.Command {
 				request.Identity.Role = auth.RoleNameEngine
 			}
 
+			// --id adds the name by which peers address that particular node.
 			if nodeID != "" {
 				raw, err := hex.DecodeString(nodeID)
 				if err != nil || len(raw) != len(placement.NodeID{}) || node == "" {
@@ -214,6 +216,8 @@ func issueCertificate(caDir, outputDir string, force bool, r *auth.CertRequest) 
 		return nil, err
 	}
 
+	// Report the expiry and identity from the signed certificate, not from the request: the
+	// validity is capped at the CA's expiry.
 	base := filepath.Join(outputDir, string(r.Identity.Kind)+"-"+r.Identity.Name)
 	created.Certificate = base + ".pem"
 	created.Key = base + "-key.pem"

@@ -287,6 +287,7 @@ func printProposal(out *cli.Output, p *admin.Proposal, nodes nodeList) {
 		fmt.Fprintln(out.W)
 	}
 
+	// Steps without a session copy or drop sessionless blocks.
 	var rows [][]string
 	for _, s := range p.Steps[:min(len(p.Steps), maxShownSteps)] {
 		what := s.Session

@@ -81,6 +81,7 @@ requires --namespace, which determines the hash algorithm.`,
 // resolveBlock expands a block hash or hash prefix into req.Hashes. For a prefix, it also sets
 // req.Namespace if that is unset.
 func resolveBlock(ctx context.Context, a *admin.Client, name string, req *admin.ExplainRequest) error {
+	// A full hash needs no lookup, so it also works for blocks that this node does not have.
 	if full, err := hex.DecodeString(name); err == nil && len(full) == len(paging.BlockHash{}) {
 		req.Hashes = []paging.BlockHash{paging.BlockHash(full)}
 		return nil
@@ -108,6 +109,8 @@ func resolveBlock(ctx context.Context, a *admin.Client, name string, req *admin.
 	}
 
 	req.Hashes = []paging.BlockHash{paging.BlockHash(full)}
+
+	// A namespace given by the user takes precedence over the one in which the block was found.
 	if id, err := hex.DecodeString(block.Namespace); err == nil && len(id) == len(req.Namespace) &&
 		req.Namespace == (paging.NamespaceID{}) {
 		req.Namespace = paging.NamespaceID(id)

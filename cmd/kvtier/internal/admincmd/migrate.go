@@ -159,6 +159,8 @@ func migrate(
 		}
 	}
 
+	// A call without an error does not imply success: an aborted migration reports its reason in
+	// the final progress message.
 	switch {
 	case request.DryRun:
 		return nil
@@ -202,6 +204,8 @@ func printMigrationPlan(out *cli.Output, p *client.MigrationPlan, dryRun bool) {
 	}
 
 	fmt.Fprintln(out.W)
+
+	// An estimate of 0 means that it is unknown.
 	switch {
 	case p.RecomputeSeconds > 0 && p.CopySeconds > 0 && p.RecomputeIsCheaper:
 		fmt.Fprintf(out.W, "recomputing would be faster: %s\n", formatEstimate(p.RecomputeSeconds))

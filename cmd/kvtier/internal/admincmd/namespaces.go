@@ -130,6 +130,8 @@ Quotas apply to each node, and are shown as configured on the connected one.`,
 				for _, t := range list.Tenants {
 					rows = append(rows, append(append([]string{t.Name}, usageCells(t.StorageUsage)...), quotaCell(&t)))
 				}
+
+				// The warning is deferred so that it appears below the table.
 				defer warnUnreachable(stderr, list.UnreachableNodes)
 				return out.Table(append(append([]string{"tenant"}, usageHeader...), "quota per node"), rows)
 			})

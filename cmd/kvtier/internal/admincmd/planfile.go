@@ -84,6 +84,7 @@ const planHeader = `# kvtier rebalance plan. You may remove or reorder steps. No
 
 // encodePlan returns a plan as YAML, using node names where they are unambiguous.
 func encodePlan(p *placement.Plan, nodes nodeList) ([]byte, error) {
+	// Moves is never nil, so that a plan without migrations shows an empty list.
 	f := planFile{Version: planVersion, Bytes: p.Bytes, More: p.Truncated, Moves: []planMove{}}
 	if p.ExpectedDuration > 0 {
 		f.Expected = p.ExpectedDuration.String()
@@ -137,10 +138,12 @@ func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 			len(data), maxPlanBytes, paging.ErrInvalid)
 	}
 
+	// Recognize an unrelated file early, because its YAML errors would not be helpful.
 	if !versionLine.Match(data) {
 		return nil, fmt.Errorf("not a plan file; create one with kvtier rebalance plan -f FILE: %w", paging.ErrInvalid)
 	}
 
+	// Reject unknown keys, so that a misspelled one is not silently ignored.
 	dec := yaml.NewDecoder(bytes.NewReader(data))
 	dec.KnownFields(true)
 	if err := dec.Decode(&file); err != nil {
@@ -161,6 +164,8 @@ func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 		validator.check(err == nil, "expected: %q is not a duration", file.Expected)
 	}
 
+	// The operator may have removed steps, so the total is summed from the remaining ones instead
+	// of being read from the file.
 	seen := map[string]bool{}
 	for i, m := range file.Moves {
 		field := fmt.Sprintf("moves[%d]", i)
@@ -198,6 +203,7 @@ func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 		plan.Copies = append(plan.Copies, x)
 	}
 
+	// Drops transfer nothing, so they do not count towards the total.
 	for i, d := range file.Drops {
 		field := fmt.Sprintf("drops[%d]", i)
 		validator.check(d.Bytes >= 0, "%s has negative size %d", field, d.Bytes)

@@ -207,6 +207,8 @@ func (p *purgeCommand) awaitPurge(ctx context.Context, a *admin.Client, generati
 
 // report prints the result, and returns an error unless every node is done.
 func (p *purgeCommand) report(result purgeOutput) error {
+	// Each unfinished node becomes an error, so that scripts do not mistake a partial purge for a
+	// complete one.
 	var rows [][]string
 	var errs []error
 	for i := 0; result.Purge != nil && i < len(result.Purge.Nodes); i++ {

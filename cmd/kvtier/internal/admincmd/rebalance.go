@@ -75,6 +75,8 @@ bytes, recently used sessions or hit traffic.`,
 				}
 
 				nodes, _ := a.Nodes(ctx) // on error, IDs are shown instead of names
+
+				// Write the file first, so that -f also works with JSON output.
 				if file != "" {
 					if err := writePlan(file, proposal, nodes); err != nil {
 						return err
@@ -128,6 +130,7 @@ func proposalToPlan(p *admin.Proposal) (*placement.Plan, error) {
 	}
 
 	for _, s := range p.Steps {
+		// A rebalance consists of migrations only.
 		if s.Kind == "move" {
 			out.Migrations = append(out.Migrations, placement.Migration{
 				Session: placement.SessionID(s.Session),
@@ -180,6 +183,8 @@ func parseSteps(file string, text []byte, nodes nodeList) ([]admin.PlanStep, err
 	if err != nil {
 		return nil, &cli.UsageError{Err: fmt.Errorf("%s: %w", file, err)}
 	}
+
+	// The file format can also express copies and drops, but ApplyPlan accepts only migrations.
 	if len(p.Copies)+len(p.Drops) > 0 {
 		return nil, cli.Usagef("%s: rebalance only migrates sessions; use kvtier drain to copy or drop blocks", file)
 	}
@@ -270,6 +275,7 @@ func followPlan(ctx context.Context, out *cli.Output, stderr io.Writer, a *admin
 		}
 
 		if p.Ended() {
+			// End the progress line before printing the result.
 			line.close()
 			if out.IsJSON() {
 				if err := out.JSON(p); err != nil {
@@ -325,6 +331,9 @@ func newPlanCommand(
 				} else if err != nil {
 					return err
 				}
+
+				// Cancelling a plan that has already ended is not an error, so say that nothing was
+				// cancelled.
 				if verb == "cancel" && p.State != "cancelled" && !out.IsJSON() {
 					fmt.Fprintln(out.W, "no rebalance is running; the last one was:")
 				}

@@ -41,6 +41,7 @@ priority, state (active, migrating or frozen) and idle time.`,
 		Example: "  kvtier sessions list --node gpu-7 --idle 10m\n  kvtier sessions list --state migrating -o json",
 		Args:    cli.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			// The table has a column for each tier, so request the per-tier usage.
 			filter.Usage = true
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				sessions, more, err := a.Sessions(ctx, filter)
@@ -180,6 +181,9 @@ func newSessionsShow(target *cli.Target, out *cli.Output) *cobra.Command {
 				}
 
 				detail := sessionOutput{SessionDetail: s}
+
+				// The audit log identifies a session as "tenant/name". Use the tenant from the
+				// response, because the command line may have omitted it.
 				if detail.History, err = sessionHistory(ctx, a, s.Tenant+"/"+s.Session); err != nil {
 					return err
 				}

@@ -76,6 +76,7 @@ func newSnapshotInspect(out *cli.Output) *cobra.Command {
 			}
 			defer f.Close()
 
+			// A damaged file still yields a partial summary. Print it, and then report the damage.
 			s, readErr := dirstate.InspectSnapshot(f)
 			if readErr != nil && s.Version == 0 { // not even the header is readable
 				return cli.Usagef("%s: %w", args[0], readErr)
@@ -169,11 +170,13 @@ and writes no file. To recover from a lost quorum, use "kvtier cluster recover".
 		Args:    cli.OneArg("the file to write"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				// The snapshot is the only output here, because a summary would corrupt it.
 				if args[0] == "-" {
 					_, err := a.SaveSnapshot(ctx, out.W)
 					return err
 				}
 
+				// The file is created atomically, so a failed download leaves no partial snapshot.
 				bytes, err := createFile(args[0], func(f *os.File) (int64, error) { return a.SaveSnapshot(ctx, f) })
 				if err != nil {
 					return err
@@ -233,6 +236,8 @@ otherwise "kvtier cluster recover" loses less. If other nodes are running, --for
 			defer f.Close()
 
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				// A restore discards newer state, so refuse by default while other nodes are
+				// running.
 				if !force {
 					if status, err := a.Status(ctx); err != nil {
 						return err

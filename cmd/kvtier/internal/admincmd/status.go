@@ -48,6 +48,9 @@ quorum. To check the whole cluster, use "kvtier health".`,
 				} else {
 					err = printStatus(out, s, attached)
 				}
+
+				// The status is printed even without a leader. Only the exit code reports the
+				// failure.
 				if err == nil && lacksLeader(s) {
 					return errors.New("the directory has no leader; see kvtier health")
 				}
@@ -90,6 +93,7 @@ func printStatus(out *cli.Output, s *admin.Status, attached []admin.AttachmentIn
 		{"attachments", fmt.Sprintf("%d, plus %d orphaned", s.Attachments, s.OrphanedClients)},
 	}
 
+	// Only the NVMe tier has disks, and so a write-back queue.
 	for _, t := range s.Tiers {
 		if len(t.Disks) > 0 {
 			rows = append(
@@ -212,6 +216,8 @@ func printTiers(out *cli.Output, tiers []admin.TierStatus) error {
 		if t.Problem != "" && err == nil {
 			_, err = fmt.Fprintf(out.W, "%s: %s\n", t.Tier, t.Problem)
 		}
+
+		// A single device would only repeat the tier's row.
 		if len(t.Devices) > 1 && err == nil {
 			fmt.Fprintln(out.W)
 			err = printDevices(out, t.Devices)

@@ -58,6 +58,9 @@ single sample.`,
 			if interval < 100*time.Millisecond {
 				return cli.Usagef("--interval %v: at least 100ms", interval)
 			}
+
+			// The interactive screen needs a terminal. Pipes and structured output get a single
+			// sample.
 			terminal := false
 			if f, ok := out.W.(*os.File); ok && !out.IsJSON() {
 				terminal = cli.IsTerminal(f)
@@ -121,6 +124,8 @@ func (s *topSampler) next(ctx context.Context, interval time.Duration) (*topOutp
 	}
 
 	sample := &topOutput{Problems: collectProblems(nodes), Moves: []client.SessionInfo{}, Plans: []admin.PlanStatus{}}
+
+	// Use the measured time between samples, which also includes the calls above.
 	sample.Nodes, sample.Traffic = computeTraffic(s.before, nodes, time.Since(s.sampledAt))
 	s.before, s.sampledAt = nodes, time.Now()
 
@@ -157,6 +162,9 @@ func computeTraffic(before, now []admin.NodeStatus, elapsed time.Duration) (out 
 	for _, n := range now {
 		t := n.Traffic
 		baseline := previous[fmt.Sprint(n.Node, n.Incarnation)]
+
+		// Zero counters mean that the node is new or did not respond. Subtracting them would report
+		// its lifetime total as one interval's traffic, or underflow.
 		if baseline == (admin.NodeTraffic{}) || t == (admin.NodeTraffic{}) {
 			baseline = t
 		}
@@ -213,6 +221,8 @@ func printTop(out *cli.Output, sample *topOutput) error {
 			name += "*"
 		}
 		state := displayState(&n.NodeStatus)
+
+		// There is no room for a REACHABLE column, so the state shows an unhealthy node instead.
 		if n.InGossip && !n.Reachable {
 			state = reachability(&n.NodeStatus)
 		}
@@ -232,6 +242,7 @@ func printTop(out *cli.Output, sample *topOutput) error {
 		return err
 	}
 
+	// Plans and problems are free text of any length, so they are wrapped to the screen's width.
 	var operations strings.Builder
 	if err := printOperations(&operations, sample); err != nil {
 		return err

@@ -56,6 +56,7 @@ func (s *topScreen) Update(msg tea.Msg) (tea.Model, tea.Cmd) {
 	var cmd tea.Cmd
 	switch msg := msg.(type) {
 	case topFrame:
+		// A failed sample keeps the previous lines on screen. Sampling continues in either case.
 		if s.failure = msg.err; msg.err == nil {
 			s.lines = strings.Split(strings.TrimRight(msg.text, "\n"), "\n")
 		}
@@ -73,6 +74,7 @@ func (s *topScreen) Update(msg tea.Msg) (tea.Model, tea.Cmd) {
 		}
 	}
 
+	// Any message can change the scroll position, the content or the height, so clamp once here.
 	s.scroll = max(0, min(s.scroll, len(s.lines)-s.visibleLines()))
 	return s, cmd
 }

@@ -123,6 +123,8 @@ func recordTrace(ctx context.Context, a *admin.Client, o admin.TraceOptions, w, 
 	o.Started = func() { fmt.Fprintf(stderr, "recording for up to %v; interrupt to stop early\n", o.Duration) }
 	encoder := json.NewEncoder(w)
 	summary, err := a.RecordTrace(ctx, o, func(r *admin.TraceRequest) error { return encoder.Encode(r) })
+
+	// An error after an interrupt is expected, and the requests written so far are a valid trace.
 	if err != nil && ctx.Err() == nil {
 		return summary.Requests, err
 	}

@@ -102,6 +102,7 @@ func nodesToVerify(ctx context.Context, a *admin.Client, name string) ([]nodeVer
 		nodes = nodes[i : i+1]
 	}
 
+	// A node's stored bytes are the total against which the progress of its scrub is shown.
 	rows := make([]nodeVerification, len(nodes))
 	for i, n := range nodes {
 		rows[i] = nodeVerification{Node: n.Node, Name: nodeList(nodes).displayName(n.Node)}
@@ -187,6 +188,8 @@ func printVerification(out *cli.Output, rows []nodeVerification, o admin.VerifyO
 		for _, detail := range row.Details {
 			notes = append(notes, row.Name+": "+detail)
 		}
+
+		// The details are capped, but the counts are complete.
 		if more := row.Discrepancies() - uint64(len(row.Details)); more > 0 {
 			notes = append(notes, fmt.Sprintf("%s: and %d more", row.Name, more))
 		}

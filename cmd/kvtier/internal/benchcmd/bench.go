@@ -75,6 +75,8 @@ ratios and hit rates are fractions, and *_us fields are in microseconds.`,
 			if err != nil {
 				return err
 			}
+
+			// printReport also returns the benchmark's correctness error, which sets the exit code.
 			return printReport(out, rep)
 		}
 		cmd.AddCommand(sub)
@@ -157,6 +159,7 @@ With --simulate no node is started. Only eviction and replica selection are simu
 			}
 		},
 		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
+			// --full changes only the defaults. Flags that were set explicitly take precedence.
 			if full && !flagSet.Changed("trace") {
 				trace = bench.FullTrace
 			}
@@ -175,6 +178,8 @@ With --simulate no node is started. Only eviction and replica selection are simu
 			if cfg.Trace, err = bench.OpenTrace(trace); err != nil {
 				return nil, &cli.UsageError{Err: err}
 			}
+
+			// A simulation starts no node, so it needs none of the settings below.
 			if sim.enabled {
 				return sim.run(&cfg)
 			}

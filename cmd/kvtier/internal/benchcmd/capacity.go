@@ -115,6 +115,7 @@ func (f *capacityFlags) load(cmd *cobra.Command, stderr io.Writer) (err error) {
 	c.GPULoadBytes, c.NetworkBytes = int64(f.gpuLoad), int64(f.network)
 	c.DiskReadBytes, c.DiskWriteBytes = int64(f.diskRead), int64(f.diskWrite)
 
+	// The floating-point ranges are written as negations so that they also reject NaN.
 	switch {
 	case f.trace == "":
 		return errors.New("--trace is required; record one with kvtier trace record, or use " + bench.FullTrace)
@@ -148,6 +149,8 @@ func (f *capacityFlags) load(cmd *cobra.Command, stderr io.Writer) (err error) {
 	if c.NVMe, err = parseSizes("nvme", f.nvme, 0); err != nil {
 		return err
 	}
+
+	// The model's dimensions replace the default size per token.
 	if f.modelConfig != "" {
 		text, err := os.ReadFile(f.modelConfig)
 		if err == nil {
@@ -201,6 +204,8 @@ func (f *capacityFlags) resolveBlockTokens(stderr io.Writer) error {
 
 	switch {
 	case len(recorded) == 1 && (recorded[0] == 0 || c.BlockTokens == 0):
+		// There is no conflict. Prefer the flag, then the recorded size, and infer it as a last
+		// resort.
 		c.BlockTokens = cmp.Or(c.BlockTokens, recorded[0], sim.InferBlockTokens(c.Requests))
 	case c.BlockTokens == 0:
 		return fmt.Errorf("the trace mixes block sizes %v; select one with --block-tokens, "+
@@ -276,6 +281,7 @@ func (f *capacityFlags) print(out *cli.Output, report *capacity.Report) (err err
 		err = out.Table(report.Header(), report.Rows())
 	}
 
+	// A missed target turns the conclusion into the error, so that it is printed only once.
 	if report.TargetHitRate > 0 && report.Smallest == nil {
 		return errors.Join(err, errors.New(report.Conclusion()))
 	}

@@ -48,6 +48,7 @@ of disk space, and then removes its files.`,
 			return cli.Usagef("--nodes: want 1 to %d", demo.MaxNodes)
 		}
 		if ui {
+			// The default of one node is too small for the live demo, which needs a cluster.
 			if !cmd.Flags().Changed("nodes") {
 				nodes = liveDemoNodes
 			}

@@ -153,11 +153,14 @@ func readSecret(text string) (string, error) {
 
 // tlsConfig returns the TLS configuration for address, or nil for plaintext.
 func (c connection) tlsConfig(address string) (*tls.Config, error) {
+	// A CA or a client certificate implies TLS, even without --tls.
 	if c.TLSCA == "" && !c.TLS && c.TLSCert == "" {
 		return nil, nil //nolint:nilnil // plaintext
 	}
 
 	cfg := &tls.Config{MinVersion: tls.VersionTLS13, ServerName: c.TLSName}
+
+	// A given CA replaces the system's root CAs instead of adding to them.
 	if c.TLSCA != "" {
 		pem, err := os.ReadFile(c.TLSCA)
 		if err != nil {
@@ -180,6 +183,7 @@ func (c connection) tlsConfig(address string) (*tls.Config, error) {
 		cfg.Certificates = []tls.Certificate{pair}
 	}
 
+	// Without --tls-name, the node's certificate must match the host that is dialed.
 	if cfg.ServerName == "" {
 		host, _, err := net.SplitHostPort(address)
 		if err != nil {
@@ -215,6 +219,8 @@ func (t *Target) resolve() (connection, error) {
 		return env, err
 	}
 
+	// Without --context, the environment fills in for missing flags. If that yields an endpoint, no
+	// saved context is consulted.
 	name, explicit := t.context, t.flags
 	if name == "" {
 		name, explicit = os.Getenv("KVTIER_CONTEXT"), t.flags.withFallback(env)
@@ -249,6 +255,8 @@ func (t *Target) Run(ctx context.Context, do func(context.Context, *admin.Client
 	if err != nil {
 		return err
 	}
+
+	// With a single endpoint there is nothing to choose, so skip the probe.
 	if len(endpoints) == 1 {
 		_, err := runAt(ctx, endpoints[0], do)
 		return err

@@ -120,6 +120,7 @@ are saved in ~/.config/kvtier/contexts.yaml.`,
 		ValidArgsFunction: completeContexts,
 		RunE: func(_ *cobra.Command, args []string) error {
 			return updateContexts(func(f *contextFile) (err error) {
+				// For an unknown name, the error makes updateContexts discard the change.
 				_, err = f.find(args[0])
 				f.Current = args[0]
 				return err
@@ -150,6 +151,8 @@ are saved in ~/.config/kvtier/contexts.yaml.`,
 			return updateContexts(func(f *contextFile) (err error) {
 				_, err = f.find(args[0])
 				delete(f.Contexts, args[0])
+
+				// A dangling current context would make later commands fail.
 				if f.Current == args[0] {
 					f.Current = ""
 				}
@@ -176,6 +179,7 @@ func newContextSet() *cobra.Command {
 				return err
 			}
 			return updateContexts(func(f *contextFile) error {
+				// Settings that were not given keep their saved values.
 				c := fromFlags.withFallback(f.Contexts[args[0]])
 				if !c.hasEndpoint() {
 					return Usagef("a context needs --address or --socket")

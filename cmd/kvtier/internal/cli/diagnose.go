@@ -107,8 +107,10 @@ func explainHandshake(err error, usedTLS bool) string {
 			certificateHosts(wrongHost.Certificate), wrongHost.Host)
 	case errors.As(err, &invalid):
 		return "its certificate is invalid: " + invalid.Error()
+	// crypto/tls reports an alert from the server as a "remote error".
 	case errors.As(err, &remote) && remote.Op == "remote error":
 		return fmt.Sprintf("it requires a valid client certificate (%v); use --tls-cert and --tls-key", remote.Err)
+	// An HTTP/1 response or a dropped connection suggests that the port serves another protocol.
 	case errors.As(err, &notTLS) && string(notTLS.RecordHeader[:4]) == "HTTP",
 		errors.Is(err, io.EOF),
 		errors.Is(err, syscall.ECONNRESET):

@@ -82,6 +82,7 @@ func (o *Output) Table(header []string, rows [][]string) error {
 		return err
 	}
 
+	// tabwriter pads the cells before an empty last column, so trim the trailing spaces.
 	for line := range strings.Lines(table.String()) {
 		if _, err := fmt.Fprintln(o.W, strings.TrimRight(line, " \n")); err != nil {
 			return err

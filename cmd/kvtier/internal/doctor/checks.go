@@ -225,6 +225,8 @@ func checkHugePages(_ context.Context, h *Host, c *config.Config) finding {
 		return warn("", "the kernel has no huge pages: %v", err)
 	}
 
+	// A shortage of reserved pages is a failure only if transparent huge pages cannot make up for
+	// it.
 	tooFewReserved := c.HugePages && freeHugePageBytes(h) < int64(c.RAMBytes)
 	if tooFewReserved && (shmemTHPEnabled(h) || h.canCollapse()) {
 		return ok("%d of %d huge pages of %s are free; the rest of the RAM tier gets transparent ones",
@@ -247,6 +249,8 @@ func checkHugePages(_ context.Context, h *Host, c *config.Config) finding {
 	if c.HugePages {
 		return ok("%d of %d huge pages of %s are free", free, total, units.FormatBytes(pageBytes))
 	}
+
+	// Without huge-pages, the tier still gets huge pages if the kernel can collapse small ones.
 	if h.canCollapse() {
 		return ok("no reservation needed: the kernel supports MADV_COLLAPSE")
 	}
@@ -392,6 +396,9 @@ func onEachDisk(
 		worst := ok("not needed: there is no NVMe tier")
 		for i, path := range c.DiskPaths() {
 			var f finding
+
+			// A directory named by nvme-dir must already exist. If it does not, its disk is
+			// probably not mounted.
 			switch info, err := h.statDir(path); {
 			case err != nil:
 				f = fail("set nvme-dir to a directory on the NVMe disk", "%v", err)
@@ -403,6 +410,7 @@ func onEachDisk(
 				f = check(ctx, h, c, info)
 			}
 
+			// Keep the worst verdict, and combine the findings of all disks that share it.
 			if i == 0 || severity(f) > severity(worst) {
 				worst = f
 			} else if severity(f) == severity(worst) {
@@ -429,6 +437,7 @@ func checkDiskSpace(_ context.Context, h *Host, c *config.Config, info dirInfo) 
 		}
 	}
 
+	// Space that the tier already occupies counts as available, because the node reuses it.
 	if bytesPerDisk := (info.free + used) / max(sharingDisks, 1); bytesPerDisk < int64(c.NVMeBytes) {
 		verdict := fail
 		if used > 0 { // a node with existing data must be able to restart

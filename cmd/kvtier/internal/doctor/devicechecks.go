@@ -70,6 +70,7 @@ func checkCUDADevices(_ context.Context, h *Host, c *config.Config) finding {
 		return cudaUnavailable(c, "make the devices visible (CUDA_VISIBLE_DEVICES, /dev/nvidia*)", "no CUDA device")
 	}
 
+	// findErr is reported last, so that its message can list the devices that do exist.
 	configured, findErr := h.FindDevices(*c)
 	var names []string
 	for _, d := range r.Devices {
@@ -83,6 +84,8 @@ func checkCUDADevices(_ context.Context, h *Host, c *config.Config) finding {
 				d.ComputeCapability,
 			),
 		)
+
+		// The HBM budget must fit only on the devices that the node would use.
 		used := slices.ContainsFunc(configured, func(x *attach.Device) bool {
 			return x.Kind != config.DeviceHost && x.Ordinal == d.Ordinal
 		})
@@ -90,6 +93,9 @@ func checkCUDADevices(_ context.Context, h *Host, c *config.Config) finding {
 			return fail("lower hbm: leave room for the model and its activations", "hbm is %s: %s",
 				units.FormatBytes(int64(c.HBMBytes)), names[len(names)-1])
 		}
+
+		// The versions are compared as strings, which is valid only for one digit. A two-digit
+		// major version is always recent enough.
 		major, _, _ := strings.Cut(d.ComputeCapability, ".")
 		if (used || len(configured) == 0) && len(major) == 1 && major < minCompute {
 			return cudaUnavailable(c,

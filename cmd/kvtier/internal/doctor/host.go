@@ -75,6 +75,9 @@ func LocalHost() *Host {
 // statDir describes dir or, if it does not exist, its nearest existing ancestor.
 func statDir(dir string) (dirInfo, error) {
 	info := dirInfo{path: dir, exists: true}
+
+	// A missing directory would be created on its nearest ancestor's file system, so walk up to
+	// that.
 	for {
 		if st, err := os.Stat(info.path); err == nil && st.IsDir() {
 			info.device = st.Sys().(*syscall.Stat_t).Dev
@@ -93,6 +96,7 @@ func statDir(dir string) (dirInfo, error) {
 		return info, fmt.Errorf("statfs %s: %w", info.path, err)
 	}
 
+	// Bavail excludes the blocks that are reserved for root.
 	info.free = int64(st.Bavail) * st.Bsize
 	info.unlimited = st.Blocks == 0
 	info.writable = unix.Access(info.path, unix.W_OK|unix.X_OK) == nil
@@ -174,6 +178,7 @@ func measureDisk(ctx context.Context, dir string) (write, read float64, err erro
 	defer f.Close()
 	defer unix.Munmap(buf) //nolint:errcheck // a mapping made above
 
+	// Avoid writing zeros, which some storage handles faster than real data.
 	for i := range buf {
 		buf[i] = byte(i*7 + i>>8)
 	}
