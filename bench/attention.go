@@ -57,6 +57,7 @@ func Attention(ctx context.Context, cfg AttentionConfig) (*AttentionReport, erro
 			return nil, err
 		}
 
+		// The tolerance check is negated so that a NaN error also fails it.
 		*dtype.out = AttentionResult{
 			BytesPerSecond:    measured.BytesPerSecond,
 			ReadBandwidth:     measured.ReadBytesPerSecond,

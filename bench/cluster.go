@@ -73,6 +73,8 @@ func ReplayCluster(ctx context.Context, cfg *ClusterConfig) (_ *ClusterRun, err 
 	if err := r.OpenEngines(ctx); err != nil {
 		return nil, err
 	}
+
+	// Wait for the voters, because the cluster survives a kill only once it has three.
 	if !cfg.Standalone {
 		if err := r.Fleet.AwaitStable(ctx); err != nil {
 			return nil, err
@@ -116,6 +118,8 @@ func (r *ClusterRun) OpenEngines(ctx context.Context) error {
 			return fmt.Errorf("connect to node %d: %w", i+1, err)
 		}
 
+		// All engines share one seed and one ledger, so each can verify blocks that another one
+		// wrote.
 		e := &workload.Engine{
 			Client:  c,
 			Content: workload.Content{Seed: r.Config.Seed},

@@ -36,6 +36,7 @@ func Commit(ctx context.Context, cfg CommitConfig) (_ *CommitReport, err error) 
 	}
 	defer func() { err = errors.Join(err, work.Close()) }()
 
+	// The node has no disk tier, so write-back cannot compete with the commits.
 	cfg.Node.Dir = work.Dir
 	cfg.Node.NVMe = 0
 	cfg.Node.RAM = max(localRAM, 12*cfg.BatchBytes)
@@ -59,6 +60,9 @@ func Commit(ctx context.Context, cfg CommitConfig) (_ *CommitReport, err error) 
 
 	b := &commitBench{cfg: &cfg, client: c, ns: ns, pages: int(cfg.BatchBytes / cfg.PageBytes)}
 	b.threads = min(runtime.GOMAXPROCS(0), runtime.NumCPU()) // as the node does for a large commit
+
+	// The baseline rotates through eight batches of destination memory, so that it also writes to
+	// memory that is not in the CPU caches.
 	b.src = make([]byte, cfg.BatchBytes)
 	b.dst = make([]byte, 8*cfg.BatchBytes)
 	return b.run(ctx)
@@ -94,6 +98,7 @@ func (b *commitBench) run(ctx context.Context) (*CommitReport, error) {
 	rounds := int(max(1, b.cfg.Bytes/b.cfg.BatchBytes))
 	step := report.Stepper(b.cfg.Progress, int64(warmupBatches+rounds))
 	for i := range warmupBatches + rounds {
+		// Discard the measurements of the warm-up batches.
 		if i == warmupBatches {
 			b.commitTime = 0
 			b.putTime = 0

@@ -59,6 +59,8 @@ func Crash(ctx context.Context, cfg CrashConfig) (_ *CrashReport, err error) {
 	defer func() { err = errors.Join(err, work.Close()) }()
 
 	cfg.Node.Dir = work.Dir
+
+	// A short flush delay starts write-back within a round, so that kills can also interrupt it.
 	cfg.Node.Args = append(
 		[]string{"--http-listen", "off", "--flush-after", "200ms", "--staging", "4MiB"},
 		cfg.Node.Args...)
@@ -187,6 +189,8 @@ func (c *crashBench) runRound(ctx context.Context, round int) error {
 // committed, three are committed durably and three are committed without durability.
 func (c *crashBench) write(ctx context.Context, e *workload.Engine, rng *rand.Rand, first uint64) {
 	var pending *client.Reservation
+
+	// The quota keeps a round from filling the disk, which could evict durable blocks.
 	maxBlocks := uint64(c.cfg.Node.NVMe / crashWriteDivisor / crashBlockSize / crashWriters)
 	for end := first + maxBlocks; first+crashChainBlocks <= end; first += crashChainBlocks {
 		chain := &workload.Chain{
@@ -202,6 +206,8 @@ func (c *crashBench) write(ctx context.Context, e *workload.Engine, rng *rand.Ra
 		stateBefore := c.node.State()
 		switch rng.IntN(8) {
 		case 0, 1:
+			// The newest reservation stays open, so that the kill can find filled but uncommitted
+			// pages.
 			if pending != nil { // abort it to free its staging memory
 				err = pending.Abort(ctx)
 			}
@@ -262,6 +268,7 @@ func (c *crashBench) audit(ctx context.Context) error {
 		uncommitted = append(uncommitted, workload.TraceBlock(1<<63+c.rng.Uint64N(1<<40)))
 	}
 
+	// Set mode looks up each block independently, so one miss does not hide a later hit.
 	lease, err := e.Client.Fetch(
 		ctx,
 		client.FetchRequest{

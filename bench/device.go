@@ -103,6 +103,8 @@ func (b *deviceBench) open() (err error) {
 	if b.allocator, err = host.Open(host.Config{MemoryBytes: 3 * bytes}); err != nil {
 		return err
 	}
+
+	// Host memory has two halves: the source pages, and the destination of the round trip.
 	if b.memory, err = b.allocator.Alloc(2*bytes, gpu.Private); err != nil {
 		return err
 	}
@@ -122,6 +124,7 @@ func (b *deviceBench) open() (err error) {
 		}
 	}
 
+	// Size the output for the smallest pages, which need the most 8-byte checksums.
 	if b.sums, err = b.cfg.Device.Alloc(8*bytes/devicePages[0], gpu.Private); err != nil {
 		return err
 	}
@@ -202,6 +205,7 @@ func (b *deviceBench) measure(ctx context.Context, page int64, step func()) (Dev
 			keepBest(batch.rate, elapsed)
 		}
 
+		// Verify before the memcpy baseline, which overwrites the destination of the round trip.
 		result.WrongPages += b.countWrongPages(toDevice, toHost)
 		keepBest(&result.MemcpyBytesPerSecond, b.memcpy(toHost))
 
@@ -223,6 +227,8 @@ func (b *deviceBench) measure(ctx context.Context, page int64, step func()) (Dev
 		step()
 	}
 
+	// memcpy is the baseline of an emulated device. A real device is compared with one contiguous
+	// copy in the same direction.
 	result.H2DRatio = result.H2DBytesPerSecond / result.MemcpyBytesPerSecond
 	result.D2HRatio = result.D2HBytesPerSecond / result.MemcpyBytesPerSecond
 	result.D2DRatio = result.D2DBytesPerSecond / result.MemcpyBytesPerSecond

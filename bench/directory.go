@@ -106,6 +106,8 @@ type replicaProcess struct {
 
 // launch starts or restarts the process of replica i and reads its peer address.
 func (b *directoryRun) launch(i int) error {
+	// A restarted replica gets the next incarnation. It also gets its claim count, from which it
+	// regenerates the keys that it has claimed.
 	old := b.nodes[i]
 	p := &replicaProcess{exited: make(chan struct{}), incarnation: 1}
 	if old != nil {
@@ -167,6 +169,8 @@ func (b *directoryRun) launch(i int) error {
 		return errors.Join(fmt.Errorf("start %s: %w", program, err), r.Close(), w.Close(), p.log.Close())
 	}
 
+	// Record the process first, so that close kills it on any later error. Closing this process's
+	// write end lets reads see EOF when the replica exits.
 	b.nodes[i] = p
 	p.out = bufio.NewScanner(r)
 	if err := w.Close(); err != nil {
@@ -310,6 +314,7 @@ func (b *directoryRun) awaitVoters(ctx context.Context) error {
 			return err
 		}
 
+		// In a "leader" response, Count is the number of voters.
 		agree := 0
 		for _, resp := range responses {
 			if resp.Leader == responses[0].Leader && resp.Leader > 0 && resp.Count == DirectoryNodes {
@@ -335,6 +340,7 @@ func (b *directoryRun) awaitVoters(ctx context.Context) error {
 // changeClaims adds n claims across the nodes, or releases -n if n is negative. It returns the time
 // until every node has applied them.
 func (b *directoryRun) changeClaims(ctx context.Context, n int64) (time.Duration, error) {
+	// share divides the claims evenly, and gives the remainder to the first nodes.
 	op := "claim"
 	share := func(i int) int64 { return n/DirectoryNodes + min(1, max(0, n%DirectoryNodes-int64(i))) }
 	if n < 0 {
@@ -363,6 +369,9 @@ func (b *directoryRun) changeClaims(ctx context.Context, n int64) (time.Duration
 			b.rep.WrongClaims += max(resp.Count-b.totalClaims(), b.totalClaims()-resp.Count)
 		}
 	}
+
+	// A timeout with the wrong number of claims is a result to report, not a reason to abort the
+	// run.
 	if err != nil && b.rep.WrongClaims > 0 && ctx.Err() == nil {
 		err = nil // reported as WrongClaims
 	}
@@ -384,6 +393,8 @@ func (b *directoryRun) preload(ctx context.Context) error {
 // measure records memory use, claim throughput, GC pauses and lookup latency, and then releases the
 // extra claims.
 func (b *directoryRun) measure(ctx context.Context) error {
+	// Displace the preload's large log entries first, so that they do not count as directory
+	// memory.
 	if _, err := b.nodes[0].call(&replicaRequest{Op: "flush-log-cache"}); err != nil {
 		return err
 	}
@@ -494,6 +505,8 @@ func (b *directoryRun) measurePropagation(ctx context.Context) error {
 		// Cycle through all ordered pairs of nodes.
 		from := n % DirectoryNodes
 		to := (n + 1 + n/DirectoryNodes%2) % DirectoryNodes
+
+		// All replicas run on one machine, so the timestamps of two of them can be subtracted.
 		key := b.claimCounts[from]
 		responses, err := b.callAll(ctx, func(i int) *replicaRequest {
 			switch i {
@@ -561,6 +574,8 @@ func (b *directoryRun) restart(ctx context.Context, i int) error {
 	if err := b.launch(i); err != nil {
 		return err
 	}
+
+	// The new process listens on a new port, so every replica needs the addresses again.
 	if err := b.sendAddresses(ctx); err != nil {
 		return err
 	}

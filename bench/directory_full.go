@@ -45,6 +45,8 @@ func (b *directoryRun) measureFullDirectory(ctx context.Context) (err error) {
 	}
 	defer func() { err = errors.Join(err, fleet.Close(ctx)) }()
 
+	// The writer and the reader use different nodes, so the reader can only find a prompt through
+	// the directory.
 	var probe promptProbe
 	for i, c := range []**client.Client{&probe.writer, &probe.reader} {
 		socket := fleet.Nodes[i].Daemon.Socket()

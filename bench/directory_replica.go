@@ -132,6 +132,8 @@ func RunReplica(ctx context.Context, cfg ReplicaConfig, in io.Reader, out io.Wri
 	defer func() { err = errors.Join(err, r.close()) }()
 
 	r.schedulerDelay.Store(new(report.Latency))
+
+	// Deferred calls run in reverse order, so the probe is cancelled before it is waited for.
 	ctx, cancel := context.WithCancel(ctx)
 	var probe sync.WaitGroup
 	defer probe.Wait()
@@ -140,6 +142,8 @@ func RunReplica(ctx context.Context, cfg ReplicaConfig, in io.Reader, out io.Wri
 	probe.Go(func() { r.probeScheduler(ctx) })
 	r.clients = peer.NewClients(r.mux, nil)
 	r.server = peer.Serve(r.mux, r)
+
+	// The first response is unsolicited. It gives the parent the port that the kernel chose.
 	enc := json.NewEncoder(out)
 	if err := enc.Encode(replicaResponse{Address: r.mux.Addr().String()}); err != nil {
 		return err
@@ -151,6 +155,8 @@ func RunReplica(ctx context.Context, cfg ReplicaConfig, in io.Reader, out io.Wri
 		if err := json.Unmarshal(lines.Bytes(), &req); err != nil {
 			return fmt.Errorf("decode request: %w", err)
 		}
+
+		// A failed request is reported to the parent, and does not end the replica.
 		resp, err := r.handle(ctx, &req)
 		if err != nil {
 			resp.Error = err.Error()
@@ -334,6 +340,9 @@ func (r *replica) open() (err error) {
 func (r *replica) changeClaims(ctx context.Context, n int64) (resp replicaResponse, err error) {
 	from := r.claimCount.Load()
 	parts := paging.PartsOf(0)
+
+	// Setting an empty part set releases a claim. claimCount changes before the claimer is
+	// notified, because it defines the inventory that the claimer reconciles with the directory.
 	if n < 0 {
 		n = -n
 		parts = paging.PartSet{}
@@ -347,6 +356,8 @@ func (r *replica) changeClaims(ctx context.Context, n int64) (resp replicaRespon
 			r.claimCount.Store(i + 1)
 		}
 		r.claimer.Set(claimKey(r.cfg.Node, i), parts)
+
+		// Apply backpressure, so that the claimer's queue does not grow without bound.
 		if i%4096 == 0 {
 			err = r.waitFor(ctx, "space in the claim queue",
 				func() bool { return r.claimer.Metrics().Pending < maxPendingClaims })
@@ -366,6 +377,9 @@ const (
 // pace claims and releases blocks at rate changes per second, leaving the claim set unchanged.
 func (r *replica) pace(ctx context.Context, rate int64) (resp replicaResponse, err error) {
 	const steps = int64(paceDuration / paceStep)
+
+	// Half of the changes are claims and half are releases. Their keys lie beyond claimCount, so
+	// they do not collide with the node's lasting claims.
 	perStep := max(1, rate*int64(paceStep)/int64(2*time.Second))
 	set := func(step int64, parts paging.PartSet) {
 		for i := range perStep {
@@ -378,6 +392,8 @@ func (r *replica) pace(ctx context.Context, rate int64) (resp replicaResponse, e
 	tick := time.NewTicker(paceStep)
 	defer tick.Stop()
 
+	// Each step releases the claims of paceLag steps earlier. The extra steps release the last
+	// ones.
 	for step := range steps + paceLag {
 		if step < steps {
 			set(step, paging.PartsOf(0))
@@ -480,6 +496,7 @@ func (r *replica) lookup(claimsByNode []int64) (replicaResponse, error) {
 	var elapsed report.Latency
 	missing := int64(0)
 	for range lookupRounds {
+		// Draw uniformly from the claims of all nodes. Generating the keys is not timed.
 		for i := range keys {
 			index, node := random.Int64N(total), 1
 			for index >= claimsByNode[node-1] {
@@ -582,6 +599,7 @@ func histogramDelta(name string, before **metrics.Float64Histogram) report.Quant
 		return report.Quantiles{}
 	}
 
+	// The runtime's histogram is cumulative, so subtract the previous reading.
 	now := sample[0].Value.Float64Histogram()
 	counts := slices.Clone(now.Counts)
 	var total uint64
@@ -600,6 +618,8 @@ func histogramDelta(name string, before **metrics.Float64Histogram) report.Quant
 			seen += n
 			if n > 0 && seen >= need {
 				us = now.Buckets[i+1]
+
+				// The last bucket has no finite upper bound, so use its lower bound.
 				if math.IsInf(us, 1) {
 					us = now.Buckets[i]
 				}

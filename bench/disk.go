@@ -42,6 +42,7 @@ func Disk(ctx context.Context, cfg TransferConfig) (_ *DiskReport, err error) {
 	b := &diskBench{transfer: transfer{cfg: &cfg, durable: true}}
 	defer func() { err = errors.Join(err, b.close(ctx), work.Close()) }()
 
+	// RAM is large enough to hold the leases on the whole data set at once.
 	node := cfg.Node
 	node.RAM = max(localRAM, 2*cfg.Bytes)
 	node.NVMe = 2*cfg.Bytes + 64<<20
@@ -93,6 +94,7 @@ func (b *diskBench) measure(ctx context.Context) (*DiskReport, error) {
 		step()
 	}
 
+	// The data set was written once, so the node's total writes give the write amplification.
 	written, err := b.daemons[0].WrittenBytes()
 	r := &DiskReport{
 		PageBytes:          b.cfg.PageBytes,
@@ -102,6 +104,8 @@ func (b *diskBench) measure(ctx context.Context) (*DiskReport, error) {
 		WriteAmplification: float64(written) / float64(len(b.buffer)),
 		WrongPages:         b.wrongPages,
 	}
+
+	// The faster read size is the baseline.
 	for _, rates := range rawRates {
 		r.RawBytesPerSecond = max(r.RawBytesPerSecond, report.Median(rates))
 	}

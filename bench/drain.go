@@ -272,6 +272,7 @@ func startDrainLoad(ctx context.Context, b *transfer) *drainLoad {
 				return
 			}
 
+			// An error, a miss and a failed release all count as a failed fetch.
 			failed := err != nil || len(lease.Misses) > 0
 			if err == nil {
 				failed = lease.Release(ctx) != nil || failed
@@ -362,6 +363,7 @@ func (r *DrainReport) Err() error {
 		)
 	}
 
+	// A bandwidth of 0 means that there were too few samples to measure it.
 	if r.Bandwidth > 0 && r.Bandwidth < minDrainRatio*float64(r.BandwidthLimit) {
 		errs = append(
 			errs,

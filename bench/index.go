@@ -52,6 +52,7 @@ func Index(ctx context.Context, cfg IndexConfig) (_ *IndexReport, err error) {
 		return nil, err
 	}
 
+	// Close and reopen the filled tiers, so that the heap holds only what recovery builds.
 	dir := filepath.Join(work.Dir, "full")
 	if err := b.fill(ctx, dir); err != nil {
 		return nil, err
@@ -161,6 +162,7 @@ func (b *indexBench) fillChain(ctx context.Context, t *tiers, i int) error {
 			return err
 		}
 
+		// Only the index is measured, so every block can have the same contents.
 		var rows []tier.CommitRow
 		for j, o := range outcomes {
 			if o == paging.OutcomeGranted {
@@ -174,6 +176,8 @@ func (b *indexBench) fillChain(ctx context.Context, t *tiers, i int) error {
 		if _, err := reservation.Commit(ctx, rows, tier.CommitOptions{Durable: true}); err != nil {
 			return err
 		}
+
+		// Release whatever the reservation still holds, and continue after the committed blocks.
 		reservation.Abort()
 		first += len(rows)
 	}

@@ -93,6 +93,8 @@ func Local(ctx context.Context, cfg LocalConfig) (_ *LocalReport, err error) {
 	rep := l.report()
 	rep.BytesCopied = after - before
 	rep.IdleBytes = idle
+
+	// Redis cannot map pages, so it is compared with a fetch that also copies every byte.
 	if rep.FetchCopy64US, err = l.measureCopies(ctx, l.fetchInto); err != nil {
 		return nil, err
 	}
@@ -168,6 +170,8 @@ func (l *localBench) fill(ctx context.Context) error {
 			return fmt.Errorf("store chain %d: %w", i, err)
 		}
 
+		// The measurement assumes that every fetch hits, so a block that was not stored is an
+		// error.
 		for _, o := range outcomes {
 			if !o.Stored() {
 				return fmt.Errorf("store chain %d: %v: %w", i, o, paging.ErrNoSpace)
@@ -204,6 +208,7 @@ func (l *localBench) measure(ctx context.Context) error {
 
 	step := report.Stepper(l.cfg.Progress, int64(localWarmupCalls+l.cfg.Calls))
 	for i := range localWarmupCalls + l.cfg.Calls {
+		// Discard the latencies of the warm-up calls.
 		if i == localWarmupCalls {
 			for _, times := range []*report.Latency{&l.fetch, &l.empty, &l.unaryFetch, &l.unaryEmpty, &l.release} {
 				times.Reset()
@@ -252,6 +257,7 @@ func (l *localBench) checkViews(lease *client.Lease, hashes []paging.BlockHash, 
 			return fmt.Errorf("no view of block %d: %w", row, lease.Err())
 		}
 
+		// The page's address proves that it was not copied: it must lie inside a shared mapping.
 		inside, err := l.maps.Contains(view.Bytes())
 		if err != nil {
 			return err

@@ -69,6 +69,7 @@ func Migrate(ctx context.Context, cfg MigrateConfig) (_ *MigrateReport, err erro
 	b := &migration{cfg: &cfg, transfer: transfer{cfg: copyCfg}}
 	defer func() { err = errors.Join(err, b.close(ctx), work.Close()) }()
 
+	// RAM is large enough that storing the session does not start write-back.
 	node := cfg.Node
 	node.RAM = ramWithoutWriteBack(cfg.Bytes)
 	node.NVMe = cfg.Bytes*5/4 + 64<<20
@@ -155,6 +156,8 @@ func (b *migration) awaitNodes(ctx context.Context) error {
 	defer tick.Stop()
 
 	for {
+		// Errors are retried, because the cluster may still be forming. Record the node IDs on the
+		// way, since session events identify the new owner by its ID.
 		nodes, err := b.admin.Nodes(ctx)
 		up := 0
 		for _, n := range nodes {
@@ -381,15 +384,15 @@ func (b *migration) measurePause(ctx context.Context, number int) error {
 	b.baselineGap.Add(baselineGap)
 
 	// Then migrate the session in the background while the appends continue.
-	var moved atomic.Bool
+	var migrated atomic.Bool
 	done := make(chan error, 1)
 	go func() {
 		_, err := b.migrate(ctx, w.name, 1-w.source)
-		moved.Store(true)
+		migrated.Store(true)
 		done <- err
 	}()
 
-	longest, err := w.appendUntil(ctx, &moved)
+	longest, err := w.appendUntil(ctx, &migrated)
 	b.pauses.Add(longest)
 	if err = errors.Join(err, <-done); err != nil {
 		return err
@@ -436,15 +439,17 @@ func (w *sessionWriter) close() {
 }
 
 // appendUntil appends a block every appendInterval and returns the longest gap between appends. It
-// stops appendMargin after moved becomes true, or after appendMargin if moved is nil.
-func (w *sessionWriter) appendUntil(ctx context.Context, moved *atomic.Bool) (longest time.Duration, err error) {
+// stops appendMargin after migrated becomes true, or after appendMargin if migrated is nil.
+func (w *sessionWriter) appendUntil(ctx context.Context, migrated *atomic.Bool) (longest time.Duration, err error) {
 	tick := time.NewTicker(appendInterval)
 	defer tick.Stop()
 
 	last := time.Now()
 	end := last.Add(appendMargin)
-	for waiting := moved != nil; waiting || time.Now().Before(end); {
-		if waiting && moved.Load() {
+	for waiting := migrated != nil; waiting || time.Now().Before(end); {
+		// Keep appending for a margin after the migration, so that the switch to the new owner is
+		// included in the gaps.
+		if waiting && migrated.Load() {
 			waiting = false
 			end = time.Now().Add(appendMargin)
 		}
@@ -469,6 +474,8 @@ func (w *sessionWriter) append(ctx context.Context) error {
 	position := len(w.hashes)
 	hash := workload.TraceBlock(w.firstBlockID + uint64(position))
 	w.hashes = append(w.hashes, hash)
+
+	// Store the block before appending it, as an engine does.
 	if err := w.bench.write(ctx, w.node, position, w.hashes[position:]); err != nil {
 		return err
 	}
@@ -492,6 +499,7 @@ func (w *sessionWriter) append(ctx context.Context) error {
 		return err
 	}
 
+	// The new owner may already have every block, including the one that was just appended.
 	from := int(w.session.Info().Blocks)
 	if from > position {
 		return nil

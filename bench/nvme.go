@@ -43,6 +43,7 @@ const (
 // NVMe compares the NVMe tier with a raw O_DIRECT file. The write baseline uses the fastest of three
 // queue depths: the number of writers, the tier's own depth, and half of that.
 func NVMe(ctx context.Context, cfg NVMeConfig) (_ *NVMeReport, err error) {
+	// The workspace holds a tier and a raw file for each of the two page sizes, plus headroom.
 	work, err := harness.NewWorkspace(cfg.TempDir, 5*cfg.Bytes)
 	if err != nil {
 		return nil, err
@@ -236,6 +237,8 @@ func (b *nvmeBench) measureSmallPages(ctx context.Context, rep *NVMeReport) (err
 
 	rep.WriteBytesPerSecond = tierRate
 	rep.RawWriteBytesPerSecond = rawRate
+
+	// Reopen the tier and drop the caches, so that the reads measure the disk.
 	if err := s.reopenCold(ctx, rep); err != nil {
 		return err
 	}
@@ -322,6 +325,7 @@ func (b *nvmeBench) readRounds(
 	raw *baseline.RawFile,
 	readers int,
 ) (tierRate, rawRate float64, err error) {
+	// The tier and the raw file read the same pages in the same order.
 	order := b.rng.Perm(len(s.pages))
 	var tierRates, rawRates []float64
 	for i := range readBatches {
@@ -406,6 +410,8 @@ func (b *nvmeBench) churn(ctx context.Context, s *tierFixture, rep *NVMeReport) 
 		first += b.rng.IntN(max(1, half-len(s.chunk)/s.pageBytes+1))
 		s.free(first, min(len(s.chunk)/s.pageBytes, half))
 		count := min(s.prepare(first), half)
+
+		// The reader runs only while the write does, so every sample is taken under write load.
 		stop := make(chan struct{})
 		done := make(chan error)
 		go func() { done <- s.readUntil(ctx, stop, readFirst, half, dst, &times) }()

@@ -177,6 +177,7 @@ func (r *ClusterRun) StoreProbes(ctx context.Context, node, count int, durable b
 		client.ReserveRequest{Namespace: e.Namespace, Hashes: hashes, Timeout: workload.ReserveTimeout},
 		client.CommitOptions{Durable: durable},
 		func(row, part int, dst []byte) error {
+			// Record the attempt first, or a later hit on this block would count as a phantom.
 			e.Ledger.BeginCommit(hashes[row])
 			e.Content.Fill(dst, e.PageID(hashes[row], part))
 			return nil
@@ -186,6 +187,7 @@ func (r *ClusterRun) StoreProbes(ctx context.Context, node, count int, durable b
 		return nil, fmt.Errorf("store on node %d: %w", node+1, err)
 	}
 
+	// Any other outcome means that the node did not store a new block.
 	for _, o := range outcomes {
 		if o != client.OutcomeCommitted {
 			return nil, fmt.Errorf("store on node %d: %v: %w", node+1, o, paging.ErrNoSpace)

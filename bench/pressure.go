@@ -172,6 +172,8 @@ func (e *pressureEngine) fetch(ctx context.Context, hashes []paging.BlockHash) (
 			e.err = errors.Join(e.err, page.Close())
 		}
 	}
+
+	// Copy the tiers, so that the result does not refer to the released lease.
 	tiers := slices.Clone(lease.Tiers)
 	e.err = errors.Join(e.err, lease.Release(ctx))
 	return tiers, took

@@ -84,6 +84,8 @@ func Replay(ctx context.Context, cfg ReplayConfig) (_ *ReplayReport, err error) 
 	if err := r.runRequests(ctx); err != nil {
 		return nil, err
 	}
+
+	// Add the disk reads since the last restart. Those before a kill were counted by dispatch.
 	if err := r.countDiskReads(ctx); err != nil {
 		return nil, err
 	}
@@ -123,6 +125,8 @@ func (r *replay) openEngines(ctx context.Context) error {
 		}
 
 		r.engines = append(r.engines, e)
+
+		// Only a local client can map the device pool, so a remote one fetches to RAM.
 		if r.cfg.Node.HBM > 0 && !r.cfg.Stream {
 			e.TargetTier = client.TierHBM
 		}

@@ -145,6 +145,7 @@ func (r *ReplayReport) Rows() []report.Row {
 
 // Err implements Report.
 func (r *ReplayReport) Err() error {
+	// Check that the benchmark's own counts add up, and then that every failure count is zero.
 	var errs []error
 	if r.Requests != r.ServedRequests+r.UnavailableRequests+r.FailedRequests {
 		errs = append(

@@ -96,6 +96,8 @@ func RunSessionScenario(
 	}
 
 	step()
+
+	// Create the session on the first node, and decode it there before it migrates.
 	writer := &sessionWriter{bench: &s.migration, name: "agent", firstBlockID: 1 << 40}
 	defer writer.close()
 
@@ -117,6 +119,8 @@ func RunSessionScenario(
 	}
 
 	step()
+
+	// The session has left the first node, which can now be drained.
 	if err := s.drain(ctx); err != nil {
 		return nil, fmt.Errorf("drain: %w", err)
 	}
@@ -194,7 +198,7 @@ func (s *sessionScenario) migrateDuringAppends(ctx context.Context, writer *sess
 	defer cancel()
 
 	// Migrate in the background. The writer follows the session to its new owner.
-	var moved atomic.Bool
+	var migrated atomic.Bool
 	done := make(chan error, 1)
 	var progress *client.MigrationProgress
 	start := time.Now()
@@ -202,11 +206,12 @@ func (s *sessionScenario) migrateDuringAppends(ctx context.Context, writer *sess
 		var err error
 		progress, err = s.migrate(ctx, writer.name, 1)
 		s.result.Seconds = time.Since(start).Seconds()
-		moved.Store(true)
+		migrated.Store(true)
 		done <- err
 	}()
 
-	longest, err := writer.appendUntil(ctx, &moved)
+	// Receiving from done also makes the goroutine's writes to progress and s.result visible.
+	longest, err := writer.appendUntil(ctx, &migrated)
 	if err = errors.Join(err, <-done); err != nil {
 		return err
 	}

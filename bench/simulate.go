@@ -29,6 +29,7 @@ func Simulate(cfg SimulateConfig) (*SimulateReport, error) {
 		return nil, err
 	}
 
+	// Without a Source, a node cannot read from its peers.
 	cluster := sim.Cluster{Nodes: cfg.Nodes, Route: route}
 	if !cfg.NoDirectory {
 		cluster.Source = leastLoaded

@@ -86,6 +86,7 @@ func (b *transfer) openPair(ctx context.Context, dir string) error {
 			args = append(args, tlsArgs...)
 		}
 
+		// Over the rate-limited link, each node runs in its own network namespace.
 		host := "127.0.0.1"
 		if b.link != nil {
 			if node.Program, err = b.link.WrapProgram(i, b.cfg.Node.Program); err != nil {
@@ -132,8 +133,14 @@ func (b *transfer) openStream(ctx context.Context, dir string) error {
 	node.RAM = max(localRAM, 2*b.cfg.Bytes)
 	node.NVMe = 0
 	node.HBM = 0
+
+	// A remote client receives pages into its read buffer, which must hold a whole batch of
+	// fetches.
 	reader := client.Config{Engine: "bench", ReadBufferBytes: 2 * maxFetchBytes}
 	args := []string{"--http-listen", "off", "--listen", "127.0.0.1:0"}
+
+	// Over the rate-limited link, the node runs at one end and the reader dials from the other. The
+	// address is not loopback, so plaintext must be allowed explicitly.
 	if b.link != nil {
 		var err error
 		if node.Program, err = b.link.WrapProgram(0, b.cfg.Node.Program); err != nil {
@@ -364,6 +371,8 @@ func (b *transfer) measure(ctx context.Context) (*TransferReport, error) {
 			continue
 		}
 
+		// Ratios are computed within each round, so that both sides of one see the same machine
+		// load.
 		rates = append(rates, bytes/b.elapsed.Seconds())
 		baselineRates = append(baselineRates, bytes/b.baselineElapsed.Seconds())
 		ratios = append(ratios, b.baselineElapsed.Seconds()/b.elapsed.Seconds())
@@ -426,7 +435,7 @@ const callsInFlight = 2
 func (b *transfer) fetch(ctx context.Context) error {
 	perCall := int(max(1, maxFetchBytes/b.cfg.PageBytes))
 
-	// Streamed pages use the client's limited private memory, so fetch them in batches.
+	// A remote client receives pages into its limited read buffer, so fetch them in batches.
 	if !b.readsFromPeer {
 		for hashes := range slices.Chunk(b.hashes, perCall) {
 			if err := b.fetchCalls(ctx,
@@ -462,6 +471,8 @@ func (b *transfer) fetchCalls(ctx context.Context, calls [][]paging.BlockHash) e
 		return err
 	}
 
+	// Each goroutine takes the next call from a shared counter. The leases are kept until all calls
+	// have finished.
 	leases := make([]*client.Lease, len(calls))
 	errs := make([]error, len(calls))
 	var next atomic.Int64
@@ -507,6 +518,7 @@ func (b *transfer) verifyAndRelease(ctx context.Context, lease *client.Lease, ha
 		)
 	}
 
+	// A failed Close means that the page changed while it was leased, so it also counts as wrong.
 	for row := range lease.Rows {
 		view, ok := lease.Page(row, 0)
 		if !ok || int64(len(view.Bytes())) != b.cfg.PageBytes ||

@@ -33,6 +33,7 @@ func runLimitedTransfer(ctx context.Context, cfg TransferConfig, open transferOp
 		return r, nil
 	}
 
+	// The link is much slower than loopback, so use half of the data.
 	cfg.Bytes = max(cfg.PageBytes, cfg.Bytes/2)
 	work, err := harness.NewWorkspace(cfg.TempDir, 2*cfg.Bytes)
 	if err != nil {
@@ -57,6 +58,8 @@ func runLimitedTransfer(ctx context.Context, cfg TransferConfig, open transferOp
 	if err == nil {
 		err = b.measureLimited(ctx, &r)
 	}
+
+	// Stop the daemons before removing the namespaces that they run in.
 	return r, errors.Join(err, b.close(ctx), link.Close(ctx))
 }
 

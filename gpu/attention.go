@@ -148,6 +148,7 @@ func (a *Attention) validateTable() error {
 				fmt.Sprintf("0 to MaxPages*Tokens = %d", a.MaxPages*a.Tokens), ErrSeqLen)
 		}
 
+		// Only the entries inside the attention window are read, so the others may hold anything.
 		first, last := a.pagesInUse(seq)
 		for i := first; i < last; i++ {
 			if p := a.Table[i]; p < 0 || int(p) >= a.Pages {
@@ -184,6 +185,8 @@ func (a *Attention) Spans(yield func(Span) bool) {
 			if !yield(Span{page + Addr(a.KOffset), kBytes, false}) {
 				return
 			}
+
+			// In MLA, V is a prefix of the K row, so the K span already covers it.
 			if !a.latent() && !yield(Span{page + Addr(a.VOffset), vBytes, false}) {
 				return
 			}

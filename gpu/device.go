@@ -143,6 +143,8 @@ func ValidateCopies(batch []Copy) error {
 		if c.Bytes <= 0 {
 			return &ArgError{Op: "copy", Arg: fmt.Sprintf("batch[%d].Bytes", i), Got: c.Bytes, Want: "a positive size"}
 		}
+
+		// Rule out address overflow first, because the overlap check below depends on these sums.
 		if n := Addr(c.Bytes); n > maxPool || c.Src+n < c.Src || c.Dst+n < c.Dst {
 			return &FaultError{Op: "copy", Addr: c.Src, Bytes: c.Bytes}
 		}

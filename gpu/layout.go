@@ -138,6 +138,8 @@ func (l *Layout) validateStrides() error {
 		innerName, outerName, innerCount, outerCount = outerName, innerName, outerCount, innerCount
 	}
 
+	// Rows must not overlap along the inner dimension, and each step of the outer dimension must
+	// clear all of them.
 	if innerCount > 1 && inner < row {
 		return layoutErr(innerName, inner, fmt.Sprintf("at least a row of %d bytes", row), ErrStride)
 	}
@@ -148,6 +150,7 @@ func (l *Layout) validateStrides() error {
 		return err
 	}
 
+	// K and V must be distinct rows, except in MLA.
 	if d := l.VOffset - l.KOffset; !l.latent() && d > -row && d < row {
 		return layoutErr("VOffset", l.VOffset,
 			fmt.Sprintf("at least a row of %d bytes away from KOffset %d", row, l.KOffset), ErrStride)

@@ -49,6 +49,7 @@ func (a *Attention) referenceHead(out, query []float64, pool []byte, seq, head i
 	// Softmax-weighted sum of the V rows.
 	var sum float64
 	for i := range scores {
+		// Subtracting the maximum score keeps the exponential from overflowing.
 		weight := math.Exp(scores[i] - maxScore)
 		sum += weight
 		_, v := a.Row(a.Table[seq*a.MaxPages+(start+i)/a.Tokens], (start+i)%a.Tokens, head)

@@ -82,6 +82,8 @@ func NewTCPCopy(ctx context.Context, cfg TCPCopyConfig) (_ *TCPCopy, err error) 
 		cfg.Content.Fill(t.src[i*cfg.PageBytes:][:cfg.PageBytes], paging.PageID{Part: int(i)})
 	}
 
+	// Give each connection a contiguous share of whole pages. The expected checksums are computed
+	// here, so that this work is not part of a timed copy.
 	offset := func(stream int) int64 { return pages * int64(stream) / int64(cfg.Connections) * cfg.PageBytes }
 	for i := range cfg.Connections {
 		s := &copyStream{src: t.src[offset(i):offset(i+1)], dst: t.dst[offset(i):offset(i+1)]}
@@ -106,6 +108,8 @@ func (s *copyStream) connect(ctx context.Context, useTLS bool) error {
 	}
 	defer listener.Close() //nolint:errcheck // the accepted connection outlives it
 
+	// The kernel completes the connection before Accept is called, so one goroutine can open both
+	// ends.
 	dialer := net.Dialer{Control: setCongestionControl}
 	if s.receiver, err = dialer.DialContext(ctx, "tcp", listener.Addr().String()); err != nil {
 		return err
@@ -114,6 +118,7 @@ func (s *copyStream) connect(ctx context.Context, useTLS bool) error {
 		return err
 	}
 
+	// The client does not verify the certificate, so a throwaway self-signed one is enough.
 	_, pair, err := auth.NewAuthority("baseline", time.Now(), time.Hour)
 	if err != nil {
 		return err

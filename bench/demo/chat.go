@@ -133,10 +133,10 @@ func (l *chatLoad) run(ctx context.Context, onError func(error)) {
 			nextMigration = time.Now().Add(migrationInterval)
 
 			// The migration runs alongside later turns, which modify c, so it gets a copy.
-			moving := *c
+			migrating := *c
 			migrations.Go(func() {
-				if err := l.migrate(ctx, moving); err != nil && ctx.Err() == nil {
-					onError(fmt.Errorf("migrate session %s: %w", moving.session, err))
+				if err := l.migrate(ctx, migrating); err != nil && ctx.Err() == nil {
+					onError(fmt.Errorf("migrate session %s: %w", migrating.session, err))
 				}
 			})
 		}
@@ -182,7 +182,7 @@ func (l *chatLoad) playTurn(ctx context.Context, c *conversation) error {
 		return err
 	}
 
-	// If the session moves meanwhile, the next turn appends these blocks again.
+	// If the session migrates meanwhile, the next turn appends these blocks again.
 	if err = session.Append(0, c.hashes); err == nil {
 		err = session.Wait(ctx)
 	}
@@ -192,7 +192,7 @@ func (l *chatLoad) playTurn(ctx context.Context, c *conversation) error {
 	return err
 }
 
-// openSession opens a conversation's session on its owner, following it if it has moved.
+// openSession opens a conversation's session on its owner, following it if it has migrated.
 func (l *chatLoad) openSession(ctx context.Context, c *conversation) (*client.Session, error) {
 	retention := &client.Retention{TTL: sessionTTL, RefreshOnHit: true}
 	options := client.SessionOptions{Name: c.session, Namespace: l.namespace, Retention: retention}
@@ -228,7 +228,7 @@ func (l *chatLoad) servePrompt(ctx context.Context, engine *client.Client, hashe
 	return writer.Store(ctx, &workload.Chain{Hashes: hashes}, lease.UsableBlocks)
 }
 
-// migrate moves a conversation's session to the next node.
+// migrate migrates a conversation's session to the next node.
 func (l *chatLoad) migrate(ctx context.Context, c conversation) error {
 	_, err := l.engines[c.node].MigrateSession(ctx, client.MigrateRequest{
 		Session:           c.session,

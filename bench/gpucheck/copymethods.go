@@ -24,6 +24,7 @@ func measureCopyMethods(ctx context.Context, o options, hasBatchCopy bool) (all 
 			continue
 		}
 
+		// Force the method with the size threshold: either no page uses the copy kernel, or all do.
 		kernelPageBytes := int64(-1)
 		if method == "kernel" {
 			kernelPageBytes = math.MaxInt64
@@ -34,6 +35,7 @@ func measureCopyMethods(ctx context.Context, o options, hasBatchCopy bool) (all 
 			return all, err
 		}
 
+		// A batch of one copy always takes the driver's single-copy path.
 		measured := d
 		if method == "loop" {
 			measured = unbatchedDevice{d}

@@ -73,6 +73,8 @@ func main() {
 	flag.Int64Var(&o.scale, "scale", 1, "divide all workload sizes by this factor")
 	reader := flag.Bool("reader", false, "run as the child process that imports a pool (internal)")
 	flag.Parse()
+
+	// checkCrossProcess runs this program again as its child.
 	if *reader {
 		if err := runReader(o); err != nil {
 			fmt.Fprintln(os.Stderr, err)
@@ -88,6 +90,8 @@ func main() {
 	ctx, cancel := context.WithTimeout(context.Background(), runTimeout)
 	r := run(ctx, o)
 	cancel()
+
+	// Print the report even if checks failed, because it lists the errors.
 	out, err := json.MarshalIndent(r, "", "  ")
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
@@ -115,6 +119,8 @@ func run(ctx context.Context, o options) *result {
 	var err error
 	r.Probe, err = cuda.Probe(o.library)
 	fail("probe", err)
+
+	// Every later check needs a device, so this is the only failure that ends the run.
 	opening := time.Now()
 	d, err := cuda.Open(cuda.Config{Library: o.library, Ordinal: o.ordinal})
 	if err != nil {
@@ -139,6 +145,8 @@ func run(ctx context.Context, o options) *result {
 		fail("attention "+t.String(), err)
 		if err == nil {
 			r.Attention = append(r.Attention, *a)
+
+			// The comparison is negated so that NaN also fails.
 			if !(a.RelErr <= tolerance) {
 				fail("attention "+t.String(), fmt.Errorf("relative error %g exceeds %g", a.RelErr, tolerance))
 			}
@@ -153,6 +161,8 @@ func run(ctx context.Context, o options) *result {
 	r.Torch, err = compareWithTorch(ctx, d, o)
 	fail("torch", err)
 	fail("close", d.Close())
+
+	// The conformance suite runs in its own process, which opens the device itself.
 	r.Conformance = okOrError(runConformance(ctx, o))
 	if r.Conformance != "ok" {
 		fail("conformance", errors.New(r.Conformance))
@@ -240,6 +250,8 @@ func (c *decodeCase) free() error { return errors.Join(c.mem.Free(), c.stream.Cl
 func measureAttention(ctx context.Context, d gpu.Device, t gpu.DType, scale int64) (_ *attentionResult, err error) {
 	batch := 64
 	tokens := int(max(256, 8192/scale))
+
+	// FP32 elements are twice as large, so half the batch uses the same amount of memory.
 	if t == gpu.FP32 {
 		batch = 32
 	}
@@ -250,6 +262,7 @@ func measureAttention(ctx context.Context, d gpu.Device, t gpu.DType, scale int6
 		return nil, err
 	}
 
+	// The first launch also loads the kernel, so its time is reported separately.
 	result := &attentionResult{Type: t.String(), Batch: batch, Tokens: tokens, KVBytes: c.KVBytes()}
 	for i := range 12 {
 		start := time.Now()
@@ -269,6 +282,7 @@ func measureAttention(ctx context.Context, d gpu.Device, t gpu.DType, scale int6
 		return nil, err
 	}
 
+	// The float64 reference is too slow for the large batch, so accuracy is checked on a small one.
 	small, pool, err := newDecodeCase(ctx, d, t, 2, 300)
 	if err != nil {
 		return nil, err
@@ -299,6 +313,8 @@ func checkCrossProcess(ctx context.Context, d gpu.Device, o options) error {
 		binary.LittleEndian.PutUint64(content[i:], rng.Uint64())
 	}
 
+	// The child inherits the exported descriptor, and prints the checksum of the bytes that it
+	// sees.
 	err = upload(ctx, d, s, pool.Addr(), content)
 	if err == nil {
 		err = withExport(pool, func(f *os.File) error {

@@ -22,6 +22,7 @@ func compareWithTorch(ctx context.Context, d gpu.Device, o options) (json.RawMes
 		return json.RawMessage(`"no python3"`), nil
 	}
 
+	// Run the kernel first, so that the exported memory holds both its inputs and its output.
 	c, _, err := newDecodeCase(ctx, d, gpu.BF16, 2, 300)
 	if err != nil {
 		return nil, err
@@ -32,6 +33,8 @@ func compareWithTorch(ctx context.Context, d gpu.Device, o options) (json.RawMes
 		return nil, err
 	}
 
+	// Device addresses are only valid in this process, so the script gets offsets into the
+	// allocation.
 	layout, err := json.Marshal(map[string]any{
 		"library":     o.library,
 		"ordinal":     o.ordinal,

@@ -319,6 +319,7 @@ func NewWorkspace(parent string, bytes int64) (*Workspace, error) {
 		parent = os.TempDir()
 	}
 
+	// Check the free space up front, so that a run does not fail halfway on a full disk.
 	var st unix.Statfs_t
 	if err := unix.Statfs(parent, &st); err != nil {
 		return nil, fmt.Errorf("working directory in %s: %w", parent, err)

@@ -65,6 +65,7 @@ func (f *Fleet) AwaitStable(ctx context.Context) error {
 		return err
 	}
 
+	// A cluster of one or two nodes is stable with a single voter.
 	voters := 1
 	if len(f.Nodes) >= 3 {
 		voters = 3

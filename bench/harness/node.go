@@ -42,6 +42,8 @@ func StartNode(ctx context.Context, cfg NodeConfig) (_ *Node, err error) {
 		}
 	}()
 
+	// Clone the arguments before replacing the ports, because the caller may share them between
+	// nodes.
 	n.Config.Args = slices.Clone(cfg.Args)
 	for i, arg := range cfg.Args {
 		if arg != loopback.AnyPort {
@@ -122,6 +124,7 @@ func (n *Node) Restart(ctx context.Context, stop func(*Daemon) error, whileDown 
 	d := n.Daemon
 	n.mu.Unlock()
 
+	// The lock is not held during the restart, so that clients can still query the node's state.
 	start := time.Now()
 	if err := stop(d); err != nil {
 		return fmt.Errorf("stop node: %w", err)

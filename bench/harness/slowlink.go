@@ -31,6 +31,8 @@ const linkBurst, linkLatency = "1mb", "20ms"
 // create network namespaces.
 func NewSlowLink(ctx context.Context, dir, rate string) (*SlowLink, error) {
 	l := &SlowLink{scripts: dir}
+
+	// The process ID keeps the names of concurrent runs apart.
 	for i := range l.Namespaces {
 		l.Namespaces[i] = fmt.Sprintf("kvtier%d-%d", os.Getpid(), i)
 	}
@@ -44,6 +46,7 @@ func NewSlowLink(ctx context.Context, dir, rate string) (*SlowLink, error) {
 		fmt.Sprintf("ip -n %s link add eth0 type veth peer name eth0 netns %s", l.Namespaces[0], l.Namespaces[1]),
 	}
 
+	// A token bucket filter limits only outgoing traffic, so each end of the link gets its own.
 	for i, netns := range l.Namespaces {
 		steps = append(
 			steps,

@@ -33,6 +33,8 @@ func (c *Credentials) NodeArgs(dir, name string) ([]string, error) {
 	}
 
 	args := []string{"--name", name}
+
+	// Each key is the name of the serve flag that takes the file.
 	files := map[string][]byte{
 		"tls-cert":   pair.Cert,
 		"tls-key":    pair.Key,

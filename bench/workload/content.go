@@ -72,6 +72,7 @@ func (c Content) Fill(dst []byte, id paging.PageID) {
 		return
 	}
 
+	// Four independent words per iteration let the CPU overlap the multiplications.
 	for len(dst) >= 32 {
 		b := dst[:32:32]
 		binary.LittleEndian.PutUint64(b[0:8], word(state, mask))
@@ -82,6 +83,7 @@ func (c Content) Fill(dst []byte, id paging.PageID) {
 		state += mixStep4
 	}
 
+	// Write the tail one word at a time, truncating the last.
 	for ; len(dst) > 0; state += mixStep {
 		var last [8]byte
 		binary.LittleEndian.PutUint64(last[:], word(state, mask))
@@ -98,6 +100,8 @@ func (c Content) Check(src []byte, id paging.PageID) int {
 		return checkKV(src, state, mask)
 	}
 
+	// This mirrors Fill. The differences of four words are combined, so that each chunk needs one
+	// branch.
 	rest := src
 	for len(rest) >= 32 {
 		b := rest[:32:32]
@@ -112,6 +116,7 @@ func (c Content) Check(src []byte, id paging.PageID) int {
 		state += mixStep4
 	}
 
+	// The tail counts as one chunk, so a mismatch anywhere in it reports its start.
 	for at := len(src) - len(rest); len(rest) > 0; state += mixStep {
 		var want [8]byte
 		binary.LittleEndian.PutUint64(want[:], word(state, mask))

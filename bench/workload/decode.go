@@ -109,6 +109,7 @@ func (d *Decoder) buildAttention(p *client.Pool, lease *client.Lease, rows int) 
 		a.Table = append(a.Table, int32(p.Offset(slot)/p.UnitBytes))
 	}
 
+	// The query is random, and shares the scratch memory with the output.
 	a.Q = d.scratch.Addr()
 	a.Out = d.scratch.Addr() + decoderScratchBytes/2
 	a.Pool = d.pool.Addr()

@@ -256,6 +256,7 @@ func (e *Engine) storeBatch(ctx context.Context, c *Chain, next int) (handled in
 		return handled, nil
 	}
 
+	// Filling the pages is not part of the commit latency.
 	bytes := e.fill(reservation, hashes)
 	start := time.Now()
 	outcomes, err := reservation.Commit(ctx, client.CommitOptions{Durable: c.Durable})

@@ -194,6 +194,7 @@ func (s *stream) copyByDriver(batch []gpu.Copy) error {
 		dst[i], src[i], sizes[i] = uint64(c.Dst), uint64(c.Src), uint64(c.Bytes)
 	}
 
+	// One set of attributes applies to the whole batch, starting at index 0.
 	attributes := copyAttributes{srcAccessOrder: accessOrderStream}
 	var index, failed uint64
 	return s.dev.lib.call(

@@ -75,6 +75,8 @@ func Open(cfg Config) (gpu.Device, error) {
 	if cfg.KernelPageBytes == 0 {
 		d.kernelPageBytes = kernelPageBytes
 	}
+
+	// From here on, a failure must release the context, which Close does.
 	if err := lib.call(primaryCtxRetain, uintptr(unsafe.Pointer(&d.ctx)), uintptr(device)); err != nil {
 		return nil, fmt.Errorf("gpu/cuda: context of device %d: %w", cfg.Ordinal, err)
 	}
@@ -314,6 +316,7 @@ func (d *Device) Close() error {
 		)
 	}
 
+	// Driver resources are released with the context current, so the context itself goes last.
 	errs = append(errs, d.inContext(func() error {
 		var errs []error
 		for s := range d.streams {
@@ -358,17 +361,17 @@ func (d *Device) Close() error {
 }
 
 // resolveSpansLocked returns the allocations that contain spans, or a *gpu.FaultError.
-func (d *Device) resolveSpansLocked(op string, spans func(yield func(gpu.Span) bool)) (held []*mem, err error) {
+func (d *Device) resolveSpansLocked(op string, spans func(yield func(gpu.Span) bool)) (mems []*mem, err error) {
 	for span := range spans {
 		m, ok := d.mems.Find(span.Addr, span.Bytes)
 		if !ok || (span.Write && m.readOnly) {
 			return nil, &gpu.FaultError{Op: op, Addr: span.Addr, Bytes: span.Bytes}
 		}
-		if n := len(held); n == 0 || held[n-1] != m { // skip consecutive duplicates
-			held = append(held, m)
+		if n := len(mems); n == 0 || mems[n-1] != m { // skip consecutive duplicates
+			mems = append(mems, m)
 		}
 	}
-	return held, nil
+	return mems, nil
 }
 
 // checkSpans validates the spans of work that will be queued in several parts.

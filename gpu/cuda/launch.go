@@ -126,6 +126,7 @@ func (s *stream) launchAttention(a *gpu.Attention) error {
 	}
 
 	return s.submit(a.Name(), a.Spans, cost{operations: 3, scratch: size}, func() error {
+		// The block table and the lengths are host slices, so upload them ahead of the kernel.
 		buf := s.allocScratchLocked(size)
 		for i, p := range a.Table {
 			binary.LittleEndian.PutUint32(buf.host[4*i:], uint32(p))
@@ -163,6 +164,7 @@ func (s *stream) launchAttention(a *gpu.Attention) error {
 			scaleLog2e:  a.ScaleOrDefault() * math.Log2E,
 		}
 
+		// Like the scale, the cap includes log2(e), because the kernel uses base-2 exponentials.
 		if a.SoftCap != 0 {
 			args.capLog2 = a.SoftCap * math.Log2E
 			args.capIn = 1 / args.capLog2
@@ -238,6 +240,8 @@ func (s *stream) launchPageSumPart(k *gpu.PageSum, chunks int) error {
 		bytes := uint64(k.Bytes)
 		chunks := uint32(chunks)
 		n := uint32(len(k.Pages))
+
+		// Both kernels run on this stream, so the second sees all the hashes of the first.
 		err := s.launchLocked("kv_sum_chunks", [3]uint32{chunks, n, 1}, 128, unsafe.Pointer(&pages),
 			unsafe.Pointer(&bytes), unsafe.Pointer(&sums))
 		if err != nil {

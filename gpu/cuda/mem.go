@@ -88,6 +88,7 @@ func (d *Device) Alloc(size int64, use gpu.AllocKind) (gpu.Mem, error) {
 		}
 	}
 
+	// Shared memory is zeroed before it is returned, because it may hold another process's data.
 	err := d.callUnlocked(func() error {
 		if err := allocate(); err != nil || use == gpu.Private {
 			return err
@@ -232,6 +233,7 @@ func (d *Device) Register(b []byte) (gpu.Mem, error) {
 			return err
 		}
 
+		// The device may see host memory at a different address than the CPU does.
 		err := d.lib.call(memHostGetDevicePointer, uintptr(unsafe.Pointer(&m.addr)), uintptr(unsafe.Pointer(&b[0])), 0)
 		if err != nil {
 			return errors.Join(err, d.lib.unregisterHost(b))

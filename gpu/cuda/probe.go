@@ -17,6 +17,7 @@ func Probe(path string) (Report, error) {
 		return Report{}, err
 	}
 
+	// A driver that is too old still has a version and a list of missing functions to report.
 	r := Report{DriverVersion: l.version, Missing: l.missing, BatchCopies: l.fn[memcpyBatchAsync] != 0}
 	if err != nil {
 		return r, err
@@ -32,6 +33,8 @@ func Probe(path string) (Report, error) {
 		if err != nil {
 			return r, err
 		}
+
+		// A failed query counts as no peer access.
 		for peer := range int(n) {
 			var canAccess int32
 			err := l.call(deviceCanAccessPeer, uintptr(unsafe.Pointer(&canAccess)), uintptr(i), uintptr(peer))

@@ -105,6 +105,8 @@ func testPoolOutlivesExporter(e *env) {
 	size := pool.Size()
 	e.must(s.Fill(pool.Addr(), size, 0x42))
 	e.sync(s)
+
+	// Free the exporter's memory while one import and the descriptor still refer to it.
 	f, err := pool.Export()
 	e.must(err)
 	view, err := e.dev.Import(f, size, gpu.ReadOnly)

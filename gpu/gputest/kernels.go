@@ -35,6 +35,7 @@ func (e *env) newAttentionCase(
 		launch.Pages += (int(n) + l.Tokens - 1) / l.Tokens
 	}
 
+	// The spare pages stay NaN, so a kernel that reads the wrong page produces a wrong result.
 	launch.Pages += 3
 	perm := r.Perm(launch.Pages)
 	launch.pool = bytes.Repeat([]byte{0xff}, int(l.PoolBytes(launch.Pages)))
@@ -59,6 +60,9 @@ func (e *env) newAttentionCase(
 
 	launch.q = make([]byte, launch.QBytes())
 	fillRow(r, qType, launch.q, len(launch.q)/qType.Size())
+
+	// The query, the output and the pool share one allocation. The output starts as NaN, so that an
+	// element that the kernel skips is detected.
 	qBytes := int64(len(launch.q)+255) &^ 255
 	out := (launch.OutBytes() + 255) &^ 255
 	launch.mem = e.alloc(qBytes+out+int64(len(launch.pool)), gpu.Pool)
@@ -102,6 +106,8 @@ func testAttention(e *env) {
 	s, r := e.newStream(), newRand(7, 8)
 	for _, typ := range []gpu.DType{gpu.BF16, gpu.FP16, gpu.FP32} {
 		for i, dim := range []int{64, 96, 128, 256} {
+			// Pair each head dimension with one layout and group size, instead of testing every
+			// combination.
 			l := []gpu.Layout{
 				gpu.NHD(typ, 16, 2, dim), gpu.HND(typ, 64, 2, dim),
 				gpu.Packed(typ, 48, 2, dim), gpu.NHD(typ, 256, 1, dim),
@@ -122,6 +128,7 @@ func testAttention(e *env) {
 			}
 		}
 
+		// MLA has its own layout, in which all query heads share one row per token.
 		launch := e.newAttentionCase(
 			s,
 			r,
@@ -181,6 +188,8 @@ func (e *env) checkNonFinite(s gpu.Stream, r *rand.Rand) {
 func (e *env) injectNonFinite(s gpu.Stream, r *rand.Rand, launch *attentionCase) {
 	e.Helper()
 	what := fmt.Sprint(launch.Type, " d", launch.HeadDim, ":")
+
+	// Corrupt one to three elements of K or V, and record each for the failure message.
 	for range 1 + r.IntN(3) {
 		v := []float64{math.NaN(), math.Inf(1), math.Inf(-1)}[r.IntN(3)]
 		token := r.IntN(37)
@@ -202,6 +211,8 @@ func (e *env) injectNonFinite(s gpu.Stream, r *rand.Rand, launch *attentionCase)
 	}
 
 	e.upload(s, launch.Pool, launch.pool)
+
+	// Each output must be non-finite exactly where the reference is, and accurate elsewhere.
 	for _, splits := range []int{0, 3} {
 		launch.Splits = splits
 		launch.Window = r.IntN(2) * 18
@@ -280,6 +291,8 @@ func testPageSum(e *env) {
 		m := e.alloc(count*n+64, gpu.Pool)
 		want := randomBytes(r, int(count*n))
 		e.upload(s, m.Addr(), want)
+
+		// List the pages in reverse, so that a kernel that assumes consecutive pages fails.
 		k := &gpu.PageSum{Bytes: n, Out: m.Addr() + gpu.Addr(count*n)}
 		for i := range count {
 			k.Pages = append(k.Pages, m.Addr()+gpu.Addr(int64(count-1-i)*n))
@@ -296,6 +309,7 @@ func testPageSum(e *env) {
 		e.free(m)
 	}
 
+	// Invalid addresses are rejected, and a launch without pages succeeds.
 	e.wantError(s.Launch(&gpu.PageSum{Pages: []gpu.Addr{64}, Bytes: 4096, Out: 64}), gpu.ErrFault, "unmapped page")
 	e.wantError(s.Launch(&gpu.PageSum{Pages: []gpu.Addr{8}, Bytes: 4096}), gpu.ErrAlign, "misaligned page")
 	e.must(s.Launch(&gpu.PageSum{Bytes: 16}))

@@ -224,6 +224,8 @@ func testCopyWithinHost(e *env) {
 
 	// The first copy may allocate, which can block.
 	e.must(s.Copy([]gpu.Copy{{Dst: to.Addr(), Src: from.Addr(), Bytes: 16}}))
+
+	// Queue copies behind a wait. A synchronous copy would block here and never reach the signal.
 	e.must(s.Await(slot.Addr(), 1))
 	e.must(s.Copy([]gpu.Copy{{Dst: to.Addr(), Src: from.Addr(), Bytes: size / 2}}))
 	e.must(s.Copy([]gpu.Copy{

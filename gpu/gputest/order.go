@@ -35,6 +35,8 @@ func testWaitOrdersStreams(e *env) {
 	s1, s2 := e.newStream(), e.newStream()
 	a := e.alloc(1<<20, gpu.Private)
 	b := e.alloc(1<<20, gpu.Private)
+
+	// s1 fills a and s2 copies it to b. Only the fences order the two streams.
 	for i := range 50 {
 		e.must(s1.Fill(a.Addr(), 1<<20, byte(i)))
 		f, err := s1.Record()
@@ -122,6 +124,7 @@ func testLateWrites(e *env) {
 		}
 	}
 
+	// Negative control: a lazy device must copy stale bytes if the wait is omitted.
 	if e.Lazy && round(rounds, false) == byte(rounds) {
 		e.Error("the stored bytes were correct even without the wait")
 	}
@@ -222,6 +225,9 @@ func testTimeline(e *env) {
 	b := e.alloc(4096, gpu.Private)
 	e.must(s1.Fill(slots.Addr(), 4096, 0))
 	e.sync(s1)
+
+	// s1 signals ready after filling a, and s2 signals read after copying it. Each waits for the
+	// other's slot before its next turn.
 	ready := slots.Addr()
 	read := slots.Addr() + 8
 	for i := uint64(1); i <= 50; i++ { // no host synchronization in between
@@ -336,6 +342,7 @@ func (e *env) exerciseStream(id byte) error {
 		return err
 	}
 
+	// Cycle through the kinds of allocation, while the other goroutines also allocate and free.
 	for i := range 20 {
 		m, err := e.dev.Alloc(65536, gpu.AllocKind(i%3))
 		if err != nil {

@@ -137,6 +137,8 @@ func (w *randomWork) recordUse(stream int, reg *region) {
 func (w *randomWork) copyPieces(stream int, src, dst *region) {
 	w.Helper()
 	var batch []gpu.Copy
+
+	// The destination offset only advances, because the copies of one batch must not overlap.
 	to := w.rng.IntN(64) * 16
 	for range 1 + w.rng.IntN(8) {
 		n := 16 * (1 + w.rng.IntN(16))

@@ -253,6 +253,8 @@ func (d *Device) close() (streams []*stream, err error) {
 	if d.closed {
 		return nil, nil
 	}
+
+	// Queued work may still access the memory, so nothing can be released yet.
 	if n := d.unfinished.Load(); n > 0 {
 		return nil, fmt.Errorf("%w: %d operations", gpu.ErrBusy, n)
 	}
@@ -301,16 +303,16 @@ func (d *Device) pinLocked(op string, span gpu.Span) (*mem, error) {
 }
 
 // unpin undoes pinLocked for each allocation.
-func (d *Device) unpin(held []*mem) {
+func (d *Device) unpin(pinned []*mem) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	for _, m := range held {
+	for _, m := range pinned {
 		m.pins--
 	}
 }
 
 // pinAll pins every span, or none on error.
-func (d *Device) pinAll(op string, spans func(yield func(gpu.Span) bool)) (held []*mem, err error) {
+func (d *Device) pinAll(op string, spans func(yield func(gpu.Span) bool)) (pinned []*mem, err error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
@@ -321,18 +323,19 @@ func (d *Device) pinAll(op string, spans func(yield func(gpu.Span) bool)) (held 
 	for span := range spans {
 		m, err := d.pinLocked(op, span)
 		if err != nil {
-			for _, m := range held {
+			// Undo the pins taken so far, so that a rejected operation leaves nothing pinned.
+			for _, m := range pinned {
 				m.pins--
 			}
 			return nil, err
 		}
-		if n := len(held); n > 0 && held[n-1] == m { // consecutive spans in one allocation need only one pin
+		if n := len(pinned); n > 0 && pinned[n-1] == m { // consecutive spans in one allocation need only one pin
 			m.pins--
 			continue
 		}
-		held = append(held, m)
+		pinned = append(pinned, m)
 	}
-	return held, nil
+	return pinned, nil
 }
 
 // runAllQueued lets every lazy stream run its queued work, because any of them may signal an

@@ -63,6 +63,9 @@ func (s *space) Import(f *os.File, at, size int64, access gpu.Access) (gpu.Mem, 
 	if s.freed {
 		return nil, gpu.ErrClosed
 	}
+
+	// A mapping at a fixed address would silently replace an existing one. The lock is held until
+	// the insert, so that two imports cannot both find the range free.
 	if !d.mems.IsFree(s.at+gpu.Addr(at), size) {
 		return nil, &gpu.ArgError{Op: "import", Arg: "at", Got: at, Want: "an unmapped range"}
 	}

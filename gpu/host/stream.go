@@ -18,8 +18,8 @@ const queueLength = 1024
 
 // work is one queued operation and the allocations that it pins.
 type work struct {
-	run  func()
-	held []*mem
+	run    func()
+	pinned []*mem
 }
 
 // stream implements gpu.Stream with a queue and a goroutine that runs it in order. On a strict
@@ -70,7 +70,7 @@ func (s *stream) loop() {
 		w := s.queue[0]
 		s.mu.Unlock()
 		w.run()
-		s.dev.unpin(w.held)
+		s.dev.unpin(w.pinned)
 		s.mu.Lock()
 		s.queue = s.queue[1:]
 		s.done++
@@ -102,13 +102,13 @@ func (s *stream) enqueue(w work) error {
 }
 
 // submit pins the spans and queues the function that run returns.
-func (s *stream) submit(op string, spans func(yield func(gpu.Span) bool), run func(held []*mem) func()) error {
-	held, err := s.dev.pinAll(op, spans)
+func (s *stream) submit(op string, spans func(yield func(gpu.Span) bool), run func(pinned []*mem) func()) error {
+	pinned, err := s.dev.pinAll(op, spans)
 	if err != nil {
 		return err
 	}
-	if err := s.enqueue(work{run(held), held}); err != nil {
-		s.dev.unpin(held)
+	if err := s.enqueue(work{run(pinned), pinned}); err != nil {
+		s.dev.unpin(pinned)
 		return err
 	}
 	return nil
@@ -170,18 +170,18 @@ func (s *stream) Copy(batch []gpu.Copy) error {
 		}
 	}
 
-	return s.submit("copy", spans, func(held []*mem) func() {
+	return s.submit("copy", spans, func(pinned []*mem) func() {
 		return func() {
 			for _, c := range batch {
-				copy(sliceOf(held, c.Dst, c.Bytes), sliceOf(held, c.Src, c.Bytes))
+				copy(sliceOf(pinned, c.Dst, c.Bytes), sliceOf(pinned, c.Src, c.Bytes))
 			}
 		}
 	})
 }
 
-// sliceOf returns n bytes at a, which must be inside one of held.
-func sliceOf(held []*mem, a gpu.Addr, n int64) []byte {
-	for _, m := range held {
+// sliceOf returns n bytes at a, which must be inside one of the pinned allocations.
+func sliceOf(pinned []*mem, a gpu.Addr, n int64) []byte {
+	for _, m := range pinned {
 		if a >= m.Addr() && a < m.end() {
 			return m.slice(a, n)
 		}
@@ -196,9 +196,9 @@ func (s *stream) Fill(dst gpu.Addr, n int64, value byte) error {
 	}
 
 	span := func(yield func(gpu.Span) bool) { yield(gpu.Span{Addr: dst, Bytes: n, Write: true}) }
-	return s.submit("fill", span, func(held []*mem) func() {
+	return s.submit("fill", span, func(pinned []*mem) func() {
 		return func() {
-			b := held[0].slice(dst, n)
+			b := pinned[0].slice(dst, n)
 			b[0] = value
 			for done := 1; done < len(b); done *= 2 { // copy is faster than a loop over bytes
 				copy(b[done:], b[:done])
@@ -221,7 +221,7 @@ func (s *stream) Launch(k gpu.Kernel) error {
 		if a.Batch() == 0 {
 			return nil
 		}
-		return s.submit(a.Name(), a.Spans, func(held []*mem) func() { return func() { s.runAttention(&a, held) } })
+		return s.submit(a.Name(), a.Spans, func(pinned []*mem) func() { return func() { s.runAttention(&a, pinned) } })
 	case *gpu.PageSum:
 		if s.dev.cfg.PageSum == nil {
 			break
@@ -231,15 +231,15 @@ func (s *stream) Launch(k gpu.Kernel) error {
 		if len(p.Pages) == 0 {
 			return nil
 		}
-		return s.submit(p.Name(), p.Spans, func(held []*mem) func() { return func() { s.runPageSum(&p, held) } })
+		return s.submit(p.Name(), p.Spans, func(pinned []*mem) func() { return func() { s.runPageSum(&p, pinned) } })
 	}
 	return fmt.Errorf("%w: kernel %s", gpu.ErrUnsupported, k.Name())
 }
 
 // runAttention runs the attention kernel on the pinned allocations.
-func (s *stream) runAttention(a *gpu.Attention, held []*mem) {
-	q := sliceOf(held, a.Q, a.QBytes())
-	out := sliceOf(held, a.Out, a.OutBytes())
+func (s *stream) runAttention(a *gpu.Attention, pinned []*mem) {
+	q := sliceOf(pinned, a.Q, a.QBytes())
+	out := sliceOf(pinned, a.Out, a.OutBytes())
 	var maxPage int32
 	for b, n := range a.SeqLens {
 		first, end := a.Start(b)/a.Tokens, (int(n)+a.Tokens-1)/a.Tokens
@@ -247,16 +247,16 @@ func (s *stream) runAttention(a *gpu.Attention, held []*mem) {
 			maxPage = max(maxPage, page)
 		}
 	}
-	pages := held[len(held)-1] // any allocation can serve as the base pointer
+	pages := pinned[len(pinned)-1] // any allocation can serve as the base pointer
 	pool := pages.uncheckedSlice(a.Pool, a.PoolBytes(int(maxPage)+1))
 	attn.Decoder{ISA: attn.Supported()[0], Workers: s.dev.cfg.Workers}.Decode(a, q, pool, out)
 }
 
 // runPageSum runs the checksum kernel on the pinned allocations.
-func (s *stream) runPageSum(p *gpu.PageSum, held []*mem) {
-	out := sliceOf(held, p.Out, int64(len(p.Pages))*8)
+func (s *stream) runPageSum(p *gpu.PageSum, pinned []*mem) {
+	out := sliceOf(pinned, p.Out, int64(len(p.Pages))*8)
 	for i, page := range p.Pages {
-		sum := s.dev.cfg.PageSum(sliceOf(held, page, p.Bytes))
+		sum := s.dev.cfg.PageSum(sliceOf(pinned, page, p.Bytes))
 		for b := range 8 {
 			out[8*i+b] = byte(sum >> (8 * b))
 		}
@@ -284,8 +284,8 @@ func (s *stream) submitSlotOp(op string, slot gpu.Addr, value uint64, write bool
 		return err
 	}
 	span := func(yield func(gpu.Span) bool) { yield(gpu.Span{Addr: slot, Bytes: 8, Write: write}) }
-	return s.submit(op, span, func(held []*mem) func() {
-		p := (*uint64)(unsafe.Pointer(unsafe.SliceData(held[0].slice(slot, 8))))
+	return s.submit(op, span, func(pinned []*mem) func() {
+		p := (*uint64)(unsafe.Pointer(unsafe.SliceData(pinned[0].slice(slot, 8))))
 		return func() { run(p) }
 	})
 }

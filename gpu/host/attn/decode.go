@@ -165,6 +165,8 @@ func newWorker(isa ISA, a *gpu.Attention, q, pool []byte) *worker {
 
 	w.query, w.sum.states = (*w.floats)[:query], (*w.floats)[query:][:states]
 	w.prefetch = newPrefetchPlan(&a.Layout, 1)
+
+	// The AVX2 kernel keeps two lanes of softmax state per head and prefetches in two streams.
 	if isa == AVX2 {
 		w.lanes = 2
 		w.bias = &bias2
@@ -232,6 +234,8 @@ func (w *worker) prepare(seq int) {
 			state[stateM+m] = noScoreYet
 		}
 
+		// Call i handles one group of a KV head's query heads. If the group is not full, its
+		// remaining queries stay zero.
 		kvHead := i / w.groups
 		first := i % w.groups * groupHeads
 		for h := first; h < min(first+groupHeads, perKV); h++ {
@@ -302,6 +306,8 @@ func (plan *prefetchPlan) targets(head int, p, next blockPos) (k, v int64) {
 
 // processBlock accumulates block p into all heads and prefetches next.
 func (w *worker) processBlock(p, next blockPos) {
+	// Set up one block for each KV head and group of query heads. One kernel call then runs them
+	// all.
 	base := unsafe.Pointer(unsafe.SliceData(w.pool))
 	blocks := w.blocks
 	for head := range w.a.KVHeads {

@@ -54,6 +54,9 @@ func Measure(ctx context.Context, m MeasureConfig) (MeasureResult, error) {
 	}
 
 	perSeq := measureTokens / measurePage
+
+	// Round up to a multiple of the thread count, so that every timed piece has one sequence per
+	// thread.
 	sequences := int(max(1, m.MemoryBytes/(int64(perSeq)*layout.PageStride)))
 	sequences = (sequences + m.Threads - 1) / m.Threads * m.Threads
 	r := rand.New(rand.NewPCG(1, uint64(m.Type)))
@@ -114,6 +117,8 @@ func Measure(ctx context.Context, m MeasureConfig) (MeasureResult, error) {
 	res.ReadBytesPerSecond = float64(len(pool)) / read.best().Seconds()
 	res.Ratio = res.BytesPerSecond / res.ReadBytesPerSecond
 	res.PerSequence = decode.best() / time.Duration(len(decode))
+
+	// The float64 reference is slow, so only the first sequence is checked.
 	firstSequence := *a
 	firstSequence.SeqLens = a.SeqLens[:1]
 	firstSequence.Table = a.Table[:a.MaxPages]

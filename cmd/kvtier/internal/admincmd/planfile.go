@@ -21,14 +21,14 @@ const maxPlanBytes = 256 << 20
 
 // planFile is the editable YAML form of a plan. Operators may remove or reorder steps.
 type planFile struct {
-	Version  int            `yaml:"version"`
-	Bytes    int64          `yaml:"bytes"`
-	Expected string         `yaml:"expected,omitempty"`
-	More     bool           `yaml:"more,omitempty"`
-	Moves    []planMove     `yaml:"moves"`
-	Copies   []planCopy     `yaml:"copies,omitempty"`
-	Drops    []planDrop     `yaml:"drops,omitempty"`
-	Unplaced []planUnplaced `yaml:"unplaced,omitempty"`
+	Version  int             `yaml:"version"`
+	Bytes    int64           `yaml:"bytes"`
+	Expected string          `yaml:"expected,omitempty"`
+	More     bool            `yaml:"more,omitempty"`
+	Moves    []planMigration `yaml:"moves"`
+	Copies   []planCopy      `yaml:"copies,omitempty"`
+	Drops    []planDrop      `yaml:"drops,omitempty"`
+	Unplaced []planUnplaced  `yaml:"unplaced,omitempty"`
 }
 
 // planTiers is a number of bytes per tier.
@@ -38,8 +38,8 @@ type planTiers struct {
 	NVMe int64 `yaml:"nvme,omitempty"`
 }
 
-// planMove is the migration of one session.
-type planMove struct {
+// planMigration is the migration of one session.
+type planMigration struct {
 	Session     string    `yaml:"session"`
 	From        string    `yaml:"from"`
 	To          string    `yaml:"to"`
@@ -84,8 +84,7 @@ const planHeader = `# kvtier rebalance plan. You may remove or reorder steps. No
 
 // encodePlan returns a plan as YAML, using node names where they are unambiguous.
 func encodePlan(p *placement.Plan, nodes nodeList) ([]byte, error) {
-	// Moves is never nil, so that a plan without migrations shows an empty list.
-	f := planFile{Version: planVersion, Bytes: p.Bytes, More: p.Truncated, Moves: []planMove{}}
+	f := planFile{Version: planVersion, Bytes: p.Bytes, More: p.Truncated, Moves: []planMigration{}}
 	if p.ExpectedDuration > 0 {
 		f.Expected = p.ExpectedDuration.String()
 	}
@@ -93,7 +92,7 @@ func encodePlan(p *placement.Plan, nodes nodeList) ([]byte, error) {
 	for _, m := range p.Migrations {
 		f.Moves = append(
 			f.Moves,
-			planMove{
+			planMigration{
 				string(m.Session),
 				nodes.label(m.From),
 				nodes.label(m.To),

@@ -139,11 +139,11 @@ func (s *topSampler) next(ctx context.Context, interval time.Duration) (*topOutp
 // addOperations fetches the running migrations and plans.
 func (t *topOutput) addOperations(ctx context.Context, a *admin.Client) (err error) {
 	for _, state := range []string{"migrating", "frozen"} {
-		moves, _, err := a.Sessions(ctx, client.SessionFilter{State: state, Limit: 20, Usage: true})
+		sessions, _, err := a.Sessions(ctx, client.SessionFilter{State: state, Limit: 20, Usage: true})
 		if err != nil {
 			return err
 		}
-		t.Moves = append(t.Moves, moves...)
+		t.Moves = append(t.Moves, sessions...)
 	}
 	t.Plans, err = a.Plans(ctx)
 	return err
