@@ -132,7 +132,13 @@ func TestHBMOnlyBlocksAreServedToPeers(t *testing.T) {
 		})
 		held, tiers, err := cache.StoredParts(cache.nsID, hbmOnly, paging.PartSet{})
 		if err != nil || !listed || held[0] != paging.PartsOf(0) || tiers[0] != paging.TierHBM {
-			t.Errorf("listed = %v, StoredParts = %v, %v, %v; want part 0 listed and in HBM", listed, held[0], tiers[0], err)
+			t.Errorf(
+				"listed = %v, StoredParts = %v, %v, %v; want part 0 listed and in HBM",
+				listed,
+				held[0],
+				tiers[0],
+				err,
+			)
 		}
 
 		history, _, err := cache.History(cache.nsID, hbmOnly)

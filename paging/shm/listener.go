@@ -92,13 +92,14 @@ func checkReplaceable(path string) error {
 
 // publish sets the socket's permissions and then renames it to its final path.
 func (l *Listener) publish(temporary string, mode fs.FileMode, gid int) error {
-	if err := os.Chmod(temporary, mode.Perm()); err != nil {
-		return err
-	}
+	// Set the group first. Otherwise mode would briefly admit the process's own group.
 	if gid >= 0 {
 		if err := os.Lchown(temporary, -1, gid); err != nil {
 			return err
 		}
+	}
+	if err := os.Chmod(temporary, mode.Perm()); err != nil {
+		return err
 	}
 
 	var st unix.Stat_t

@@ -307,6 +307,14 @@ func (t *regionTable) addReservationRefs(r *region, delta int) {
 // drop unregisters and frees a region that is not in use. Unknown IDs are ignored.
 func (t *regionTable) drop(id uint32) error {
 	t.mu.Lock()
+
+	// Detach ends the references of reservations even if a commit is still reading the region. From
+	// then on only takeIdle, which runs after the last commit, may free it.
+	if t.detached {
+		t.mu.Unlock()
+		return errDetached
+	}
+
 	r := t.byID[id]
 	if r != nil && r.users > 0 {
 		defer t.mu.Unlock()

@@ -12,6 +12,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/tier"
 )
 
 // Offsets that overflow 64 bits could reach memory outside the region.
@@ -114,5 +115,35 @@ func TestProcessAlive(t *testing.T) {
 
 	if processAlive(pid) {
 		t.Error("reaped process reported alive")
+	}
+}
+
+// closeCounter is region memory that counts how often it is closed.
+type closeCounter struct {
+	tier.SharedMemory
+	closed int
+}
+
+func (c *closeCounter) Close() error {
+	c.closed++
+	return nil
+}
+
+// A running commit has no reference to its region once the engine has detached. A DropRegion call
+// that arrives late must therefore not free the memory that the commit is reading.
+func TestRegionIsNotDroppedAfterDetach(t *testing.T) {
+	memory := &closeCounter{}
+	table := regionTable{memory: &memoryPool{}}
+	id, err := table.add(&region{mem: memory})
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	table.detach()
+	if err := table.drop(id); !errors.Is(err, paging.ErrUnknownAttachment) || memory.closed != 0 {
+		t.Errorf("drop = %v with %d closes, want ErrUnknownAttachment and 0", err, memory.closed)
+	}
+	if idle := table.takeIdle(); len(idle) != 1 {
+		t.Errorf("%d regions are left to free after the last commit, want 1", len(idle))
 	}
 }

@@ -13,8 +13,8 @@ import (
 // firstStagingID is the first extent ID for per-attachment memory. Arenas use the IDs below it.
 const firstStagingID = paging.ExtentID(1) << 31
 
-// minStagedPages is how many of its largest pages an attachment should be able to stage at once, so
-// that filling and committing overlap.
+// minStagedPages is the number of maximum-size pages that staging should hold at once, so that
+// filling and committing overlap.
 const minStagedPages = 4
 
 // hostStaging is the memory an engine writes pages to before committing them. A slot is reused only
@@ -70,18 +70,18 @@ func (s *hostStaging) takeExtents() []stagingExtent {
 	return extents
 }
 
-// plannedAttachments is the number of engine processes that can still get a default share of
+// reserveShares is the number of engine processes that can still get a default share of
 // staging once half of the budget is in use.
-const plannedAttachments = 32
+const reserveShares = 32
 
 // stagingShare returns the most staging that an attachment gets without asking for a size. Staging
 // is never taken back from a running engine, so half of the budget is held back for later engines.
 // An attachment gets half of what is available beyond that reserve, or a small fixed share of the
-// reserve if that is more.
+// reserve if that is more, but never more than half of what is available.
 func (p *memoryPool) stagingShare(tenant string) int64 {
 	available := p.stagingLimiter.Available(tenant)
 	heldBack := p.stagingBudget / 2
-	share := max((available-heldBack)/2, heldBack/plannedAttachments)
+	share := max((available-heldBack)/2, heldBack/reserveShares)
 	return min(share, available/2) / paging.UnitBytes * paging.UnitBytes
 }
 
@@ -94,8 +94,8 @@ func (p *memoryPool) initialStagingSize(tenant string, wanted uint64) int64 {
 }
 
 // stagingGrowth returns how many bytes s must grow to hold pages of the given size.
-func (p *memoryPool) stagingGrowth(tenant string, s *hostStaging, page int64) int64 {
-	slot := roundUpToUnit(page)
+func (p *memoryPool) stagingGrowth(tenant string, s *hostStaging, pageBytes int64) int64 {
+	slot := roundUpToUnit(pageBytes)
 	want := max(slot, min(minStagedPages*slot, p.maxStaging, p.stagingShare(tenant)))
 	largest := int64(0)
 	for _, e := range s.extents {
@@ -215,18 +215,18 @@ func (a *Attachment) growStagingUpTo(ctx context.Context, bytes, minimum int64) 
 
 // ensureStaging grows staging to hold pages of the given size. It returns the new extent and the
 // total size, or zeros if nothing was added.
-func (a *Attachment) ensureStaging(ctx context.Context, page int64) (paging.ExtentID, uint64, error) {
+func (a *Attachment) ensureStaging(ctx context.Context, pageBytes int64) (paging.ExtentID, uint64, error) {
 	a.growMu.Lock()
 	defer a.growMu.Unlock()
 
 	a.mu.Lock()
-	bytes := a.mgr.memory.stagingGrowth(a.caller.Tenant, &a.staging, page)
+	bytes := a.mgr.memory.stagingGrowth(a.caller.Tenant, &a.staging, pageBytes)
 	a.mu.Unlock()
 
 	if bytes == 0 {
 		return 0, 0, nil
 	}
-	if err := a.growStagingUpTo(ctx, bytes, roundUpToUnit(page)); err != nil {
+	if err := a.growStagingUpTo(ctx, bytes, roundUpToUnit(pageBytes)); err != nil {
 		return 0, 0, err
 	}
 
@@ -276,7 +276,7 @@ func (a *Attachment) privateExtents() []shm.Extent {
 }
 
 // allocRow allocates a staging slot for each of parts, or none if they do not all fit. columns
-// lists all parts of the write.
+// lists all parts of the write; parts is the subset that this block still needs.
 func (s *hostStaging) allocRow(l *paging.Layout, columns, parts paging.PartSet) (stagedRow, bool) {
 	row := stagedRow{locations: make([]paging.Location, columns.Len()), src: make([][]byte, columns.Len())}
 	for column, part := range columns.All() {
