@@ -310,8 +310,8 @@ func (c *Client) Close() error {
 	return c.closeErr
 }
 
-// localPlane returns the shared-memory plane, for operations that need a local node.
-func (c *Client) localPlane(op string) (*shmPlane, error) {
+// localTransport returns the shared-memory transport, for operations that need a local node.
+func (c *Client) localTransport(op string) (*shmTransport, error) {
 	l, err := c.currentLink()
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", op, err)

@@ -32,12 +32,12 @@ const defaultFenceTimeout = 10 * time.Second
 type Fences struct {
 	Memory []byte
 
-	plane  *shmPlane
-	slots  shm.Fences
-	node   *os.File // handle of the node's process, or nil if unavailable
-	mu     sync.Mutex
-	mem    *shm.Memory
-	closed bool
+	transport *shmTransport
+	slots     shm.Fences
+	node      *os.File // handle of the node's process, or nil if unavailable
+	mu        sync.Mutex
+	mem       *shm.Memory
+	closed    bool
 }
 
 // Fence is reached when its slot holds at least Value.
@@ -54,24 +54,24 @@ type Fence struct {
 // Fences maps the fence slots of the current attachment. The caller must close them. It returns
 // ErrInvalid if Config.Fences is not set.
 func (c *Client) Fences(ctx context.Context) (*Fences, error) {
-	plane, err := c.localPlane("fences")
+	transport, err := c.localTransport("fences")
 	if err != nil {
 		return nil, err
 	}
-	if plane.fenceExtent == 0 {
+	if transport.fenceExtent == 0 {
 		return nil, fmt.Errorf("fences: Config.Fences is not set: %w", paging.ErrInvalid)
 	}
 
 	// The descriptor of the fence page arrives on the fd socket, possibly after the handshake. The
 	// reference keeps it open until it is mapped.
-	m, err := plane.extents.Await(ctx, plane.fenceExtent)
+	m, err := transport.extents.Await(ctx, transport.fenceExtent)
 	if err != nil {
 		return nil, fmt.Errorf("fences: %w", err)
 	}
-	if !plane.extents.Ref([]*shmmap.Mapping{m}) {
+	if !transport.extents.Ref([]*shmmap.Mapping{m}) {
 		return nil, fmt.Errorf("fences: the attachment ended: %w", paging.ErrUnavailable)
 	}
-	defer plane.extents.Unref([]*shmmap.Mapping{m})
+	defer transport.extents.Unref([]*shmmap.Mapping{m})
 
 	if m.File == nil {
 		return nil, fmt.Errorf("fences: extent %d is not a fence page: %w", m.ID, paging.ErrIncompatible)
@@ -86,11 +86,17 @@ func (c *Client) Fences(ctx context.Context) (*Fences, error) {
 
 	// The process handle lets ensureSignal tell a node that has exited from one that has only lost
 	// the connection.
-	node, err := plane.fdConn.OpenProcess()
+	node, err := transport.fdConn.OpenProcess()
 	if err != nil {
 		c.log.Warn("cannot watch the node's process; a lost connection will be treated as its exit", "error", err)
 	}
-	return &Fences{Memory: mem.Bytes(), plane: plane, slots: shm.FencesOf(mem.Bytes()), node: node, mem: mem}, nil
+	return &Fences{
+		Memory:    mem.Bytes(),
+		transport: transport,
+		slots:     shm.FencesOf(mem.Bytes()),
+		node:      node,
+		mem:       mem,
+	}, nil
 }
 
 // Slots returns the number of slots.
@@ -144,9 +150,9 @@ func (f *Fence) raise() {
 	}
 }
 
-// encode validates and encodes a fence for use on the given connection's data plane. A nil fence
+// encode validates and encodes a fence for use on the given connection's transport. A nil fence
 // encodes as nil.
-func (f *Fence) encode(plane dataPlane) (*kvtierv1.Fence, error) {
+func (f *Fence) encode(transport pageTransport) (*kvtierv1.Fence, error) {
 	switch {
 	case f == nil:
 		return nil, nil
@@ -155,7 +161,7 @@ func (f *Fence) encode(plane dataPlane) (*kvtierv1.Fence, error) {
 	case f.Value > shm.MaxFence:
 		return nil, fmt.Errorf("fence value %d must be below 2^63, because devices compare with wraparound: %w",
 			f.Value, paging.ErrInvalid)
-	case f.Fences.plane != plane:
+	case f.Fences.transport != transport:
 		return nil, fmt.Errorf("fence belongs to another attachment: %w", paging.ErrUnavailable)
 	}
 	return &kvtierv1.Fence{Slot: uint32(f.Slot), Value: f.Value, Timeout: conn.EncodeDuration(f.Timeout)}, nil
@@ -211,7 +217,7 @@ func (l *Lease) ReleaseAfter(ctx context.Context, f *Fence) error {
 		return l.Release(ctx)
 	}
 
-	wait, err := f.encode(l.plane)
+	wait, err := f.encode(l.transport)
 	if err != nil {
 		return fmt.Errorf("release after a fence: %w", err)
 	}
@@ -232,14 +238,14 @@ func (l *Lease) ReleaseAfter(ctx context.Context, f *Fence) error {
 		}
 	}
 
-	plane := f.Fences.plane
-	if _, err := plane.release(ctx, &kvtierv1.ReleaseRequest{LeaseIds: []uint64{l.ID}, Wait: wait}); err != nil {
+	transport := f.Fences.transport
+	if _, err := transport.release(ctx, &kvtierv1.ReleaseRequest{LeaseIds: []uint64{l.ID}, Wait: wait}); err != nil {
 		// Resend the release without waiting. The stream may break before it arrives, so keep the
 		// device's view open until the fence is reached.
-		plane.Mux.Post(
+		transport.Mux.Post(
 			func(o *conn.Outbox) { o.Fenced = append(o.Fenced, conn.FencedRelease{LeaseID: l.ID, Wait: wait}) },
 		)
-		plane.client.runWhenReady(deferredAction{ready: f.reached, run: l.dropView})
+		transport.client.runWhenReady(deferredAction{ready: f.reached, run: l.dropView})
 		return nil //nolint:nilerr // the release completes in the background
 	}
 

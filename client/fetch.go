@@ -139,7 +139,7 @@ func (c *Client) Fetch(ctx context.Context, r FetchRequest) (*Lease, error) {
 	}
 
 	c.counts.fetches.Add(1)
-	lease, err := l.plane.fetch(ctx, &r, packed, rows)
+	lease, err := l.transport.fetch(ctx, &r, packed, rows)
 	if err != nil {
 		return nil, fmt.Errorf("fetch: %w", err)
 	}
@@ -180,7 +180,7 @@ func (m Mode) encode() kvtierv1.FetchMode {
 // so that all ranks see the same prefix. token is that fetch's Lease.AdoptToken. An empty parts set
 // means the parts of Config.Ranks. Adopt causes no I/O. The caller must release the lease.
 func (c *Client) Adopt(ctx context.Context, token []byte, parts paging.PartSet) (*Lease, error) {
-	plane, err := c.localPlane("adopt")
+	transport, err := c.localTransport("adopt")
 	if err != nil {
 		return nil, err
 	}
@@ -189,16 +189,16 @@ func (c *Client) Adopt(ctx context.Context, token []byte, parts paging.PartSet) 
 	// overtook the response may have been lost.
 	req := &kvtierv1.AdoptRequest{AdoptToken: token, Parts: parts.Words()}
 	var resp *kvtierv1.AdoptResponse
-	earlyRevocations := plane.leases.earlyRevocationCount.Load()
+	earlyRevocations := transport.leases.earlyRevocationCount.Load()
 	if c.cfg.UnaryCalls {
-		req.Attachment = plane.id
-		err = plane.Unary(ctx, "unary", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
-			resp, err = plane.Pages.Adopt(ctx, req)
+		req.Attachment = transport.id
+		err = transport.Unary(ctx, "unary", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
+			resp, err = transport.Pages.Adopt(ctx, req)
 			return err
 		})
 	} else {
 		var msg *kvtierv1.AttachResponse
-		msg, err = plane.Call(ctx, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Adopt{Adopt: req}},
+		msg, err = transport.Call(ctx, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Adopt{Adopt: req}},
 			c.cfg.CallTimeout)
 		resp = msg.GetAdopt()
 		if err == nil && resp == nil {
@@ -211,10 +211,10 @@ func (c *Client) Adopt(ctx context.Context, token []byte, parts paging.PartSet) 
 
 	lease := &Lease{
 		ID: resp.GetLeaseId(), UsableBlocks: int(resp.GetUsableBlocks()),
-		plane: plane, counts: &c.counts, slots: resp.GetSlots(), earlyRevocationCount: earlyRevocations,
+		transport: transport, counts: &c.counts, slots: resp.GetSlots(), earlyRevocationCount: earlyRevocations,
 	}
 
-	if err := plane.acceptLease(ctx, lease, resp, nil, ModeSet, paging.MaxCallBlocks); err != nil {
+	if err := transport.acceptLease(ctx, lease, resp, nil, ModeSet, paging.MaxCallBlocks); err != nil {
 		return nil, fmt.Errorf("adopt: %w", err)
 	}
 	return lease, nil

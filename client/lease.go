@@ -32,7 +32,7 @@ type Lease struct {
 	AdoptToken   []byte         // for Adopt; nil unless the request set ForGroup
 	TTL          time.Duration
 
-	plane                dataPlane
+	transport            pageTransport
 	counts               *counts
 	cols                 int                // number of parts
 	slots                []byte             // packed references: Rows × cols
@@ -199,7 +199,7 @@ func (l *Lease) finish() {
 	if s&stateFinished != 0 {
 		return
 	}
-	l.plane.freeLease(l, s)
+	l.transport.freeLease(l, s)
 	l.slots = nil
 	l.pages = nil
 }
@@ -249,7 +249,7 @@ func (l *Lease) Release(ctx context.Context) error {
 
 	l.finish()
 	if l.ID != 0 {
-		l.plane.confirmRelease(ctx, l)
+		l.transport.confirmRelease(ctx, l)
 	}
 	return l.lostError()
 }

@@ -8,22 +8,22 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// link is one connection to a node together with its data plane. A failed link is never reused;
+// link is one connection to a node together with its transport. A failed link is never reused;
 // the client's reconnect loop replaces it.
 type link struct {
 	*conn.Conn
-	plane        dataPlane
-	shm          *shmPlane // the same object as plane for a local client, nil for a remote one
+	transport    pageTransport
+	shm          *shmTransport // the same object as transport for a local client, nil for a remote one
 	reservations *reservationTable
 	connectedAt  time.Time
 }
 
-// dataPlane moves page contents between the client and the node. It is chosen when connecting:
-// shmPlane for Config.Socket and streamPlane for Config.Address.
-type dataPlane interface {
-	// handshake prepares the connection and starts the plane's goroutines.
+// pageTransport moves page contents between the client and the node. It is chosen when connecting:
+// shmTransport for Config.Socket and streamTransport for Config.Address.
+type pageTransport interface {
+	// handshake prepares the connection and starts the transport's goroutines.
 	handshake(ctx context.Context) error
-	// shutdown releases the plane's resources after the connection has closed.
+	// shutdown releases the transport's resources after the connection has closed.
 	shutdown()
 
 	// fetch returns a lease of at most rows blocks. packed is the encoded form of r.Hashes.
@@ -61,7 +61,7 @@ func (l *link) attachmentID() []byte {
 func (l *link) shutdown(cause error) {
 	l.Close(cause)
 	l.reservations.close()
-	l.plane.shutdown()
+	l.transport.shutdown()
 }
 
 // connect opens a link and registers the client's namespaces on it.
@@ -86,13 +86,13 @@ func (c *Client) connect(ctx context.Context) (*link, error) {
 	})
 
 	if c.cfg.Socket != "" {
-		l.shm = &shmPlane{Conn: l.Conn, client: c}
-		l.plane = l.shm
+		l.shm = &shmTransport{Conn: l.Conn, client: c}
+		l.transport = l.shm
 	} else {
-		l.plane = &streamPlane{Conn: l.Conn, client: c}
+		l.transport = &streamTransport{Conn: l.Conn, client: c}
 	}
 
-	if err = l.plane.handshake(ctx); err == nil {
+	if err = l.transport.handshake(ctx); err == nil {
 		err = c.registerAllNamespaces(ctx, l)
 	}
 	if err != nil {

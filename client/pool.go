@@ -46,12 +46,12 @@ func (p *Pool) Descriptor(ctx context.Context, id paging.ExtentID) (*os.File, er
 // lease ends with ErrUnavailable. It returns ErrInvalid if the node has no HBM tier or
 // Config.DevicePool is not set.
 func (c *Client) Pool() (*Pool, error) {
-	plane, err := c.localPlane("pool")
+	transport, err := c.localTransport("pool")
 	if err != nil {
 		return nil, err
 	}
-	if plane.extents.Pool == nil {
+	if transport.extents.Pool == nil {
 		return nil, fmt.Errorf("the node has no HBM tier, or Config.DevicePool is not set: %w", paging.ErrInvalid)
 	}
-	return &Pool{PoolInfo: plane.extents.Pool.PoolInfo, extents: plane.extents}, nil
+	return &Pool{PoolInfo: transport.extents.Pool.PoolInfo, extents: transport.extents}, nil
 }

@@ -745,8 +745,8 @@ func TestCloseFreesDeviceMemory(t *testing.T) {
 		t.Fatalf("want 4 reserved rows and 4 leased blocks; Reserve error: %v", err)
 	}
 
-	if held := n.Metrics().HBM.AllocatedBytes; held != before+1<<20 {
-		t.Errorf("%d HBM bytes held with device staging, want 1 MiB more than %d", held, before)
+	if allocated := n.Metrics().HBM.AllocatedBytes; allocated != before+1<<20 {
+		t.Errorf("%d HBM bytes allocated with device staging, want 1 MiB more than %d", allocated, before)
 	}
 
 	_ = c.Close() // with a lease and a reservation open, as in a crash

@@ -38,10 +38,10 @@ type Ticket struct {
 	AdmittedBlocks int    // blocks that will be loaded
 	RefusedBlocks  int    // blocks skipped for lack of space
 
-	plane  *shmPlane
-	blocks int           // number of requested blocks
-	ready  chan int      // capacity: one per block
-	done   chan struct{} // closed at the end
+	transport *shmTransport
+	blocks    int           // number of requested blocks
+	ready     chan int      // capacity: one per block
+	done      chan struct{} // closed at the end
 
 	mu     sync.Mutex
 	seen   []uint64 // bitmap of the blocks sent to ready
@@ -65,13 +65,13 @@ func (c *Client) Prefetch(ctx context.Context, r PrefetchRequest) (*Ticket, erro
 		return nil, fmt.Errorf("prefetch: priority %d, want 0 to 100: %w", r.Priority, paging.ErrInvalid)
 	}
 
-	plane, err := c.localPlane("prefetch")
+	transport, err := c.localTransport("prefetch")
 	if err != nil {
 		return nil, err
 	}
 
 	req := &kvtierv1.PrefetchRequest{
-		Attachment: plane.id, BlockHashes: packed, Parts: r.Parts.Words(),
+		Attachment: transport.id, BlockHashes: packed, Parts: r.Parts.Words(),
 		Tier: kvtierv1.Tier(r.Tier), Priority: uint32(r.Priority), Timeout: conn.EncodeDuration(r.Timeout),
 		SessionRange: (&SessionRange{r.Session, r.From, r.To}).encode(),
 	}
@@ -82,10 +82,10 @@ func (c *Client) Prefetch(ctx context.Context, r PrefetchRequest) (*Ticket, erro
 
 	// Progress events can arrive before the response that names the ticket, so have them buffered
 	// during the call.
-	plane.prefetches.beginCall()
+	transport.prefetches.beginCall()
 	var resp *kvtierv1.PrefetchResponse
-	err = plane.Unary(ctx, "prefetch", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
-		resp, err = plane.Pages.Prefetch(ctx, req)
+	err = transport.Unary(ctx, "prefetch", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
+		resp, err = transport.Pages.Prefetch(ctx, req)
 		return err
 	})
 
@@ -98,7 +98,7 @@ func (c *Client) Prefetch(ctx context.Context, r PrefetchRequest) (*Ticket, erro
 		ID:             resp.GetTicket(),
 		AdmittedBlocks: int(resp.GetAdmittedBlocks()),
 		RefusedBlocks:  int(resp.GetRefusedBlocks()),
-		plane:          plane,
+		transport:      transport,
 		blocks:         maxBlocks,
 		done:           make(chan struct{}),
 		ready:          make(chan int, maxBlocks),
@@ -106,7 +106,7 @@ func (c *Client) Prefetch(ctx context.Context, r PrefetchRequest) (*Ticket, erro
 	}
 
 	// endCall must balance beginCall even if the RPC failed.
-	early := plane.prefetches.endCall(t)
+	early := transport.prefetches.endCall(t)
 	if err != nil {
 		return nil, err
 	}
@@ -232,7 +232,7 @@ func (t *Ticket) update(p *kvtierv1.PrefetchProgress) {
 	t.mu.Unlock()
 
 	if p.GetDone() {
-		t.plane.prefetches.remove(t.ID)
+		t.transport.prefetches.remove(t.ID)
 		t.finish(Reason(p.GetReason()))
 	}
 }
@@ -275,16 +275,16 @@ func (t *Ticket) Cancel(ctx context.Context) error {
 	default:
 	}
 
-	req := &kvtierv1.CancelRequest{Attachment: t.plane.id, Ticket: t.ID}
-	err := t.plane.Unary(ctx, "cancel", t.plane.client.cfg.CallTimeout, func(ctx context.Context) error {
-		_, err := t.plane.Pages.Cancel(ctx, req)
+	req := &kvtierv1.CancelRequest{Attachment: t.transport.id, Ticket: t.ID}
+	err := t.transport.Unary(ctx, "cancel", t.transport.client.cfg.CallTimeout, func(ctx context.Context) error {
+		_, err := t.transport.Pages.Cancel(ctx, req)
 		return err
 	})
 	if err != nil {
 		return err
 	}
 
-	t.plane.prefetches.remove(t.ID)
+	t.transport.prefetches.remove(t.ID)
 	t.finish(ReasonCancelled)
 	return nil
 }

@@ -41,21 +41,21 @@ type RegionRequest struct {
 // Region is engine memory that the node copies pages into and out of. It is valid for one
 // attachment; register it again after ErrNotFound.
 type Region struct {
-	ID    uint32
-	plane *shmPlane
+	ID        uint32
+	transport *shmTransport
 }
 
 // RegisterRegion gives the node access to engine memory. It requires Config.DevicePool unless
 // r.Host is set. It returns ErrInvalid if a page would fall outside the memory.
 func (c *Client) RegisterRegion(ctx context.Context, r RegionRequest) (*Region, error) {
-	plane, err := c.localPlane("register region")
+	transport, err := c.localTransport("register region")
 	if err != nil {
 		return nil, err
 	}
 
 	req := &kvtierv1.RegisterRegionRequest{
-		Attachment:  plane.id,
-		Handle:      plane.lastHandle.Add(1),
+		Attachment:  transport.id,
+		Handle:      transport.lastHandle.Add(1),
 		NamespaceId: r.Namespace[:],
 		Blocks:      uint32(r.Blocks),
 	}
@@ -84,26 +84,27 @@ func (c *Client) RegisterRegion(ctx context.Context, r RegionRequest) (*Region, 
 			return nil, fmt.Errorf("register region: %w", err)
 		}
 	}
-	if err := plane.fdConn.SendRegion(ctx, memory); err != nil {
+	if err := transport.fdConn.SendRegion(ctx, memory); err != nil {
 		return nil, fmt.Errorf("register region: %w", err)
 	}
 
 	var resp *kvtierv1.RegisterRegionResponse
-	err = plane.Unary(ctx, "register region", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
-		resp, err = plane.Pages.RegisterRegion(ctx, req)
+	err = transport.Unary(ctx, "register region", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
+		resp, err = transport.Pages.RegisterRegion(ctx, req)
 		return err
 	})
 	if err != nil {
 		return nil, err
 	}
-	return &Region{ID: resp.GetRegionId(), plane: plane}, nil
+	return &Region{ID: resp.GetRegionId(), transport: transport}, nil
 }
 
 // Unregister removes the region and waits until the node has stopped using it. Its reservations
 // must have ended. Unregister is idempotent.
 func (r *Region) Unregister(ctx context.Context) error {
-	return r.plane.Unary(ctx, "drop region", r.plane.client.cfg.CallTimeout, func(ctx context.Context) error {
-		_, err := r.plane.Pages.DropRegion(ctx, &kvtierv1.DropRegionRequest{Attachment: r.plane.id, RegionId: r.ID})
+	return r.transport.Unary(ctx, "drop region", r.transport.client.cfg.CallTimeout, func(ctx context.Context) error {
+		req := &kvtierv1.DropRegionRequest{Attachment: r.transport.id, RegionId: r.ID}
+		_, err := r.transport.Pages.DropRegion(ctx, req)
 		return err
 	})
 }
@@ -156,9 +157,9 @@ func (c *Client) FetchInto(ctx context.Context, r FetchIntoRequest) (*FetchIntoR
 		)
 	}
 
-	plane := r.Region.plane
+	transport := r.Region.transport
 	req := &kvtierv1.FetchIntoRequest{
-		Attachment:   plane.id,
+		Attachment:   transport.id,
 		Parts:        r.Parts.Words(),
 		RegionId:     r.Region.ID,
 		RegionBlocks: packIndexes(r.Blocks),
@@ -167,8 +168,8 @@ func (c *Client) FetchInto(ctx context.Context, r FetchIntoRequest) (*FetchIntoR
 	req.PrefillTokensPerSecond = c.cfg.fetchPrefillRate(r.ForceLoad)
 
 	var err error
-	if req.Wait, err = r.Wait.encode(plane); err == nil {
-		req.Signal, err = r.Signal.encode(plane)
+	if req.Wait, err = r.Wait.encode(transport); err == nil {
+		req.Signal, err = r.Signal.encode(transport)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("fetch into: %w", err)
@@ -186,12 +187,12 @@ func (c *Client) FetchInto(ctx context.Context, r FetchIntoRequest) (*FetchIntoR
 
 	// The node may wait for the fence and then for the pages, so the call's timeout covers both.
 	var resp *kvtierv1.FetchIntoResponse
-	err = plane.Unary(
+	err = transport.Unary(
 		ctx,
 		"fetch into",
 		r.Timeout+r.Wait.waitTimeout()+c.cfg.CallTimeout,
 		func(ctx context.Context) (err error) {
-			resp, err = plane.Pages.FetchInto(ctx, req)
+			resp, err = transport.Pages.FetchInto(ctx, req)
 			return err
 		},
 	)

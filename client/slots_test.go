@@ -81,19 +81,19 @@ func FuzzSlots(f *testing.F) {
 
 		// Treat the table as a fetch response.
 		c := &Client{}
-		plane := &shmPlane{client: c, extents: set}
+		transport := &shmTransport{client: c, extents: set}
 		lease := &Lease{
 			ID:           1,
 			UsableBlocks: int(usable),
 			Parts:        paging.PartMask(uint64(parts)),
 			slots:        table,
-			plane:        plane,
+			transport:    transport,
 			counts:       &c.counts,
 		}
 
 		if err := lease.validateShape(layout, ModeSet, 1024); err != nil {
 			requireSentinelError(t, err)
-		} else if err := plane.refSlots(cancelled, lease); err != nil {
+		} else if err := transport.refSlots(cancelled, lease); err != nil {
 			requireSentinelError(t, err)
 		} else {
 			readAllPages(t, lease)

@@ -109,7 +109,7 @@ func (c *Client) Reserve(ctx context.Context, r ReserveRequest) (*Reservation, e
 	defer l.reservations.addReserving(-1)
 
 	res := &Reservation{link: l, counts: &c.counts}
-	if err := l.plane.reserve(ctx, res, &r, packed); err != nil {
+	if err := l.transport.reserve(ctx, res, &r, packed); err != nil {
 		return nil, err
 	}
 	return res, nil
@@ -129,7 +129,7 @@ func (res *Reservation) activate() error {
 	}
 
 	if !res.link.reservations.add(res) {
-		res.link.plane.freeReservation(res)
+		res.link.transport.freeReservation(res)
 		return res.link.Err()
 	}
 	return nil
@@ -194,7 +194,7 @@ func (res *Reservation) Slot(row, part int) (paging.Slot, bool) {
 // cases the node may have committed them and reassigned their memory: call Abort and reserve the
 // missing blocks again.
 func (res *Reservation) Commit(ctx context.Context, o CommitOptions) ([]Outcome, error) {
-	req, err := o.encode(res.link.plane)
+	req, err := o.encode(res.link.transport)
 	if err != nil {
 		return nil, fmt.Errorf("commit: %w", err)
 	}
@@ -204,7 +204,7 @@ func (res *Reservation) Commit(ctx context.Context, o CommitOptions) ([]Outcome,
 		return nil, fmt.Errorf("commit: %w", err)
 	}
 
-	outcomes, err := res.link.plane.commit(ctx, res, rows, &o, req)
+	outcomes, err := res.link.transport.commit(ctx, res, rows, &o, req)
 	if err == nil && len(outcomes) != len(rows) {
 		err = fmt.Errorf("commit: %d outcomes for %d rows: %w", len(outcomes), len(rows), paging.ErrInvalid)
 	}
@@ -217,19 +217,19 @@ func (res *Reservation) Commit(ctx context.Context, o CommitOptions) ([]Outcome,
 }
 
 // encode validates the options and converts them to a request, without the rows.
-func (o *CommitOptions) encode(plane dataPlane) (req *kvtierv1.CommitRequest, err error) {
+func (o *CommitOptions) encode(transport pageTransport) (req *kvtierv1.CommitRequest, err error) {
 	req = &kvtierv1.CommitRequest{Durable: o.Durable}
 	if req.Retention, err = encodeRetention(o.Retention); err != nil {
 		return nil, err
 	}
-	if req.Wait, err = o.Wait.encode(plane); err != nil {
+	if req.Wait, err = o.Wait.encode(transport); err != nil {
 		return nil, err
 	}
-	if req.Signal, err = o.Signal.encode(plane); err != nil {
+	if req.Signal, err = o.Signal.encode(transport); err != nil {
 		return nil, err
 	}
 
-	if req.AbortFence, err = o.AbortFence.encode(plane); err != nil {
+	if req.AbortFence, err = o.AbortFence.encode(transport); err != nil {
 		return nil, err
 	}
 	return req, nil
@@ -333,7 +333,7 @@ func (res *Reservation) Abort(ctx context.Context) error {
 	if previous == reservationOrphaned {
 		return nil
 	}
-	return res.link.plane.abort(ctx, res)
+	return res.link.transport.abort(ctx, res)
 }
 
 // orphan records that the attachment has ended. Pages stay writable until Abort but cannot be
@@ -349,6 +349,6 @@ func (res *Reservation) orphan() {
 // free unregisters the reservation, frees its memory and wakes waiting writers.
 func (res *Reservation) free() {
 	res.link.reservations.remove(res)
-	res.link.plane.freeReservation(res)
+	res.link.transport.freeReservation(res)
 	res.link.reservations.notifyFreed()
 }

@@ -102,7 +102,8 @@ func (res *tenantResources) randomRequests(r *rand.Rand, m rpcMethod) (requests 
 		return []proto.Message{req}
 	}
 
-	// A stream starts with its first kind of message, usually a valid one.
+	// The first message of a stream always has the type that opens the stream, and is usually left
+	// valid. Later messages have random types and are always mutated.
 	for i := range 1 + r.IntN(5) {
 		kind := kinds[r.IntN(len(kinds))]
 		if i == 0 {
@@ -164,7 +165,8 @@ func FuzzServices(f *testing.F) {
 
 		conn := res.conn
 		if m.isPeerRPC() {
-			// Peers are trusted to send messages that parse and fit.
+			// The peer service trusts other nodes, so skip inputs that a node would never send:
+			// those that do not parse or are larger than 1 MiB.
 			conn = peerConn
 			if proto.Unmarshal(must(proto.Marshal(last)), requests[0]) != nil || proto.Size(last) > 1<<20 {
 				return
@@ -228,7 +230,9 @@ func dialPeerService(t testing.TB, n testNode, ca *testCA) *grpc.ClientConn {
 	certs := must(
 		auth.LoadCerts(auth.CertFiles{Cert: files.Cert, Key: files.Key, CA: files.CA}, slog.New(slog.DiscardHandler)),
 	)
-	intro := must(
+
+	// Ask the node for its node and cluster IDs, which are needed to dial it as a peer.
+	nodeInfo := must(
 		peer.Discover(
 			t.Context(),
 			peer.DiscoverConfig{ID: placement.NodeID{1}, Address: n.PeerAddr(), TLS: certs.PeerConfig()},
@@ -237,7 +241,7 @@ func dialPeerService(t testing.TB, n testNode, ca *testCA) *grpc.ClientConn {
 
 	mux := must(peer.OpenMux(peer.MuxConfig{
 		ID:               placement.NodeID{1},
-		Cluster:          intro.Cluster,
+		Cluster:          nodeInfo.Cluster,
 		Listen:           anyPort,
 		TLS:              certs.PeerConfig(),
 		HandshakeTimeout: time.Minute,
@@ -245,7 +249,7 @@ func dialPeerService(t testing.TB, n testNode, ca *testCA) *grpc.ClientConn {
 	}))
 	conn := must(grpc.NewClient("passthrough:peer", grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
-			return mux.DialKind(ctx, intro.Node, peer.RPC)
+			return mux.DialKind(ctx, nodeInfo.Node, peer.RPC)
 		})))
 	t.Cleanup(func() {
 		conn.Close()

@@ -178,7 +178,7 @@ func (j *joiner) probe(ctx context.Context, address string) probeResult {
 func (j *joiner) probeAll(ctx context.Context, addresses []string) []probeResult {
 	addresses, err := j.resolver().Resolve(ctx, addresses)
 	if err != nil {
-		j.log.Debug("seed did not resolve", "err", err)
+		j.log.Debug("seed did not resolve", "error", err)
 	}
 	rand.Shuffle(len(addresses), func(a, b int) { addresses[a], addresses[b] = addresses[b], addresses[a] })
 
@@ -199,7 +199,7 @@ func (j *joiner) gossipResolver() func(context.Context, []string) []string {
 		for _, r := range j.probeAll(ctx, peers) {
 			switch {
 			case r.err != nil:
-				j.log.Debug("seed did not respond", "address", r.address, "err", r.err)
+				j.log.Debug("seed did not respond", "address", r.address, "error", r.err)
 			case r.Gossip == "": // it has not joined yet, or is starting
 			case r.Cluster != j.record.Cluster:
 				if suppressed, ok := limiter.Allow(r.address, time.Now()); ok {
@@ -232,7 +232,7 @@ func (j *joiner) persistPeersLoop(members cluster.Members, stop <-chan struct{})
 		// group at its next start.
 		if len(live) > 0 && !slices.Equal(live, recorded) {
 			if err := j.dir.WriteCluster(j.record.Cluster, live); err != nil {
-				j.log.Warn("failed to persist peer addresses", "err", err)
+				j.log.Warn("failed to persist peer addresses", "error", err)
 			} else {
 				recorded = live
 			}

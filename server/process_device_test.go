@@ -100,8 +100,11 @@ func leaseInHBM(ctx context.Context, c *client.Client, hashes []paging.BlockHash
 
 	lease, err := c.Fetch(ctx,
 		client.FetchRequest{Namespace: ns, Hashes: hashes, TargetTier: client.TierHBM, Timeout: 20 * time.Second})
-	if err != nil || lease.UsableBlocks != len(hashes) {
-		return nil, fmt.Errorf("fetched %+v: %w", lease, err)
+	if err != nil {
+		return nil, fmt.Errorf("fetch into HBM: %w", err)
+	}
+	if lease.UsableBlocks != len(hashes) {
+		return nil, fmt.Errorf("fetched %d usable blocks, want %d", lease.UsableBlocks, len(hashes))
 	}
 
 	leased := &leasedPages{lease: lease}
@@ -113,7 +116,7 @@ func leaseInHBM(ctx context.Context, c *client.Client, hashes []paging.BlockHash
 		slot, ok := lease.Slot(row, 0)
 		view, hasPage := lease.Page(row, 0)
 		if !ok || !hasPage {
-			return nil, fmt.Errorf("row %d has no page: %w", row, lease.Err())
+			return nil, errors.Join(fmt.Errorf("row %d has no page", row), lease.Err())
 		}
 		leased.table = append(leased.table, int32(leased.pool.Offset(slot)/leased.pool.UnitBytes))
 		leased.views = append(leased.views, view)
@@ -252,10 +255,10 @@ func runDecoding(socket string) error {
 	}
 }
 
-// runFenced keeps a process alive with a lease that the node must not release yet. In mode
+// runLeaseHolder keeps a process alive with a lease that the node must not release yet. In mode
 // "fenced", the release waits for a fence (a signal that the device has finished reading), which
-// never fires. In mode "unfinished", the process has closed its sockets but has not exited.
-func runFenced(mode, socket string) error {
+// never fires. In mode "disconnected", the process has shut down its sockets but has not exited.
+func runLeaseHolder(mode, socket string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), maxChildLifetime)
 	defer cancel()
 
@@ -273,8 +276,8 @@ func runFenced(mode, socket string) error {
 	if err != nil {
 		return err
 	}
-	if mode == "unfinished" {
-		err = closeSockets()
+	if mode == "disconnected" {
+		err = shutDownSockets()
 	} else {
 		for _, v := range leased.views {
 			err = errors.Join(err, v.Close())
@@ -293,8 +296,9 @@ func runFenced(mode, socket string) error {
 	return err
 }
 
-// closeSockets closes all sockets, as the kernel does when a process exits.
-func closeSockets() error {
+// shutDownSockets calls shutdown(2) on every socket of this process. To the node, the connections
+// look as if the process had exited.
+func shutDownSockets() error {
 	files, err := os.ReadDir("/proc/self/fd")
 	if err != nil {
 		return err
@@ -467,8 +471,8 @@ func TestPagesStayPinnedUntilProcessExits(t *testing.T) {
 	}
 
 	for mode, isWaiting := range map[string]func(m *metrics.Snapshot) bool{
-		"unfinished": func(m *metrics.Snapshot) bool { return m.OrphanedClients == 1 },
-		"fenced":     func(m *metrics.Snapshot) bool { return m.FencedLeases == 1 },
+		"disconnected": func(m *metrics.Snapshot) bool { return m.OrphanedClients == 1 },
+		"fenced":       func(m *metrics.Snapshot) bool { return m.FencedLeases == 1 },
 	} {
 		engine := n.startEngine(t, mode)
 		testutil.Eventually(t, mode+": the release is deferred", func() bool { m := n.Metrics(); return isWaiting(&m) })

@@ -122,8 +122,9 @@ func TestDeviceMemoryOfAKilledEngine(t *testing.T) {
 
 	before := n.Metrics().HBM.AllocatedBytes
 	engine := n.startEngine(t, "region")
-	if held := n.Metrics().HBM.AllocatedBytes; held != before+1<<20 || !regionIsMapped() {
-		t.Fatalf("%d bytes held with device staging, %d before; region mapped: %v", held, before, regionIsMapped())
+	if allocated := n.Metrics().HBM.AllocatedBytes; allocated != before+1<<20 || !regionIsMapped() {
+		t.Fatalf("%d bytes allocated with device staging, %d before; region mapped: %v",
+			allocated, before, regionIsMapped())
 	}
 
 	engine.signal(t, syscall.SIGKILL)

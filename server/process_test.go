@@ -115,8 +115,8 @@ func runChild(spec string) error {
 		return runDecoding(socket)
 	case "region":
 		return runRegion(socket)
-	case "fenced", "unfinished":
-		return runFenced(mode, socket)
+	case "fenced", "disconnected":
+		return runLeaseHolder(mode, socket)
 	}
 
 	ctx, cancel := context.WithTimeout(context.Background(), maxChildLifetime)

@@ -74,7 +74,7 @@ func (r *readiness) check(ctx context.Context, node *cluster.Node, service *sess
 	if !node.CaughtUp() {
 		return reasonReplicaBehind
 	}
-	if change := node.PendingVoteChange(node.Directory().PollVotes(ctx)); change != "" {
+	if change := node.PendingVoterChange(node.Directory().CheckVoters(ctx)); change != "" {
 		return change
 	}
 	if !service.StoreComplete() {

@@ -144,7 +144,7 @@ func TestReloadLimits(t *testing.T) {
 	for range 5 {
 		err = callLookup(t, dialTCP(t, n, insecure.NewCredentials(), tokenA))
 	}
-	if !strings.Contains(err.Error(), "max-connections") {
+	if err == nil || !strings.Contains(err.Error(), "max-connections") {
 		t.Errorf("fifth connection of a tenant: got %v, want an error naming max-connections", err)
 	}
 }
@@ -174,8 +174,8 @@ func TestReloadReportsWhatItCannotApply(t *testing.T) {
 			cfg.RAMBytes, cfg.Tenants[0].RAMBytes = 1<<30, 512<<20
 		}, true, "changing ram needs a restart"},
 		{"RAM size", func(cfg *config.Config) { cfg.RAMBytes = 1 << 30 }, false,
-			"restart the node to apply the change of ram"},
-		{"no tenants", func(cfg *config.Config) { cfg.Tenants = nil }, false, "the change of tenants"},
+			"restart the node to apply the new ram setting"},
+		{"no tenants", func(cfg *config.Config) { cfg.Tenants = nil }, false, "the new tenants setting"},
 		{"valid again", func(*config.Config) {}, false, ""},
 	} {
 		if err := n.reload(c.change); (err != nil) != c.rejected {

@@ -2,6 +2,7 @@ package harness
 
 import (
 	"os"
+	"runtime"
 	"testing"
 	"time"
 )
@@ -20,9 +21,7 @@ func TestProcessCPU(t *testing.T) {
 		}
 	}
 
-	if x == 0 {
-		t.Log("using x keeps the loop from being optimized away")
-	}
+	runtime.KeepAlive(x) // keeps the compiler from removing the loop
 
 	after, err := ProcessCPU(os.Getpid())
 	if elapsed := after - before; err != nil || elapsed < 80*time.Millisecond || elapsed > 5*time.Second {

@@ -326,26 +326,27 @@ func (e *Engine) recordCommit(
 	return nil
 }
 
-// Audit fetches the blocks in set mode, at most batchSize in each call. It returns the number that
-// are intact, and the number of durable blocks that are missing without being reported corrupt.
+// Audit fetches the blocks, at most batchSize in each call. It uses client.ModeSet, so a missing
+// block does not hide the blocks after it. It returns the number of blocks that are intact, and the
+// number of durable blocks that are missing without being reported corrupt.
 func (e *Engine) Audit(
 	ctx context.Context,
 	hashes []paging.BlockHash,
 	batchSize int,
-) (recovered, lostDurable int64, err error) {
+) (intact, lostDurable int64, err error) {
 	for len(hashes) > 0 && err == nil {
 		n := min(batchSize, len(hashes))
-		var batchRecovered, batchLost int64
-		batchRecovered, batchLost, err = e.auditBatch(ctx, hashes[:n])
-		recovered += batchRecovered
+		var batchIntact, batchLost int64
+		batchIntact, batchLost, err = e.auditBatch(ctx, hashes[:n])
+		intact += batchIntact
 		lostDurable += batchLost
 		hashes = hashes[n:]
 	}
-	return recovered, lostDurable, err
+	return intact, lostDurable, err
 }
 
 // auditBatch implements Audit for a single fetch.
-func (e *Engine) auditBatch(ctx context.Context, hashes []paging.BlockHash) (recovered, lostDurable int64, err error) {
+func (e *Engine) auditBatch(ctx context.Context, hashes []paging.BlockHash) (intact, lostDurable int64, err error) {
 	lease, err := e.Client.Fetch(ctx,
 		client.FetchRequest{Namespace: e.Namespace, Hashes: hashes, Mode: client.ModeSet, Timeout: FetchTimeout})
 	if err != nil {
@@ -368,14 +369,14 @@ func (e *Engine) auditBatch(ctx context.Context, hashes []paging.BlockHash) (rec
 		switch {
 		case row < lease.Rows && lease.Tiers[row] != client.TierNone:
 			if e.verifyBlock(lease, row, hash) {
-				recovered++
+				intact++
 			}
 		case e.Ledger.isDurable(hash) && reasons[row] != client.ReasonCorrupt && reasons[row] != client.ReasonWrongPage:
 			lostDurable++
 			e.Stats.RecordError("durable block %s is missing: %v", hash.Short(), reasons[row])
 		}
 	}
-	return recovered, lostDurable, nil
+	return intact, lostDurable, nil
 }
 
 // FillWithoutCommit reserves and fills blocks and returns the open reservation. If the node ever

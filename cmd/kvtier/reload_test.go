@@ -54,7 +54,7 @@ func TestServeReloads(t *testing.T) {
 	// A change that needs a restart is reported. Settings whose defaults derive from max-attachments
 	// must not be listed as changed too.
 	replaceFile(file, tenants+"max-attachments: 2000\nlog-level: error\n")
-	awaitStatus("the-second-token-of-a", "restart the node to apply the change of max-attachments\n")
+	awaitStatus("the-second-token-of-a", "restart the node to apply the new max-attachments setting\n")
 	if reloads := strings.Count(log.String(), "reloaded the configuration"); reloads != 2 {
 		t.Errorf("got %d logged reloads, want 2 (the last one raises the log level):\n%s", reloads, log)
 	}

@@ -77,9 +77,9 @@ func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (
 	timeout := max(healthTimeout, s.Locator.QueryTimeout)
 	dir := node.Directory()
 	nodes := s.knownNodes()
-	var votes directory.Votes
+	var voters directory.VoterHealth
 	var checks sync.WaitGroup
-	checks.Go(func() { votes = dir.PollVotes(ctx) })
+	checks.Go(func() { voters = dir.CheckVoters(ctx) })
 	checks.Go(func() { s.collectUsage(ctx, nodes, timeout) })
 	barrierCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -88,21 +88,21 @@ func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (
 
 	out := &kvtierv1.GetHealthResponse{
 		Quorum:        quorumErr == nil,
-		Voters:        uint32(votes.Total()),
-		HealthyVoters: uint32(len(votes.Healthy)),
+		Voters:        uint32(voters.Total()),
+		HealthyVoters: uint32(len(voters.Healthy)),
 	}
 	if quorumErr != nil {
 		out.Problems = append(out.Problems, "the directory cannot commit: "+quorumErr.Error())
 	} else {
-		out.FailureTolerance = uint32(max(0, votes.Tolerance()))
+		out.FailureTolerance = uint32(max(0, voters.Tolerance()))
 	}
 
 	// List the other problems: unhealthy voters, nodes that are not ready, and sessions without
 	// a backup.
-	for _, id := range votes.Unhealthy {
+	for _, id := range voters.Unhealthy {
 		out.Problems = append(out.Problems, fmt.Sprintf("voter %s (%s) is not working", dir.NodeName(id), id.Short()))
 	}
-	if change := node.PendingVoteChange(votes); change != "" && len(votes.Unhealthy) == 0 {
+	if change := node.PendingVoterChange(voters); change != "" && len(voters.Unhealthy) == 0 {
 		out.Problems = append(out.Problems, change)
 	}
 	addNodeHealth(out, nodes)

@@ -251,7 +251,7 @@ func (r *CertReloader) rejectLocked(sum [sha256.Size]byte, err error) {
 	r.mu.pending = false
 	r.mu.reason = err.Error()
 	r.failures.Add(1)
-	r.log.Warn("rejected new certificates; keeping the previous ones", "err", err)
+	r.log.Warn("rejected new certificates; keeping the previous ones", "error", err)
 }
 
 func (b *certBundle) expired(now time.Time) bool { return now.After(b.cert.Leaf.NotAfter) }

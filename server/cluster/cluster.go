@@ -334,7 +334,7 @@ func (n *Node) Close() error {
 	// A node that will return stays silent, so that peers treat it as down and keep its claims.
 	if drained && n.members != nil {
 		if err := n.members.Leave(); err != nil { // peers will detect the departure anyway
-			n.log.Info("could not announce departure to peers", "err", err)
+			n.log.Info("could not announce departure to peers", "error", err)
 		}
 	}
 	if n.members != nil {

@@ -306,7 +306,7 @@ func TestRollingRestart(t *testing.T) {
 
 // A failed node is skipped as soon as gossip notices, but its claims stay for the grace time. A
 // restart within that time keeps them throughout.
-func TestGraceTime(t *testing.T) {
+func TestGracePeriod(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(tc *testCluster) { tc.GracePeriod = time.Minute }, func(t *testing.T, tc *testCluster) {
 		local, victim := tc.Nodes[0], tc.Nodes[2]

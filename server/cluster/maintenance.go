@@ -126,7 +126,7 @@ func (n *Node) announce(ns *paging.Namespace) (err error) {
 	if now := time.Now(); result != dirstate.OK && now.Sub(n.announcer.lastWarning) >= namespaceScanInterval {
 		n.announcer.lastWarning = now
 		n.log.Warn("the directory refused a namespace, which cannot have sessions; its tenant may have too many",
-			"namespace", ns.ID().Short(), "tenant", ns.Tenant, "result", result.String(), "err", err)
+			"namespace", ns.ID().Short(), "tenant", ns.Tenant, "result", result.String(), "error", err)
 	}
 	return nil
 }

@@ -26,8 +26,8 @@ const (
 	stopCheckInterval = 250 * time.Millisecond
 )
 
-// hasStopped reports whether a node is certainly not running: another node has its address, or it
-// answers neither this node nor, according to gossip, any other. It waits while that is unclear.
+// hasStopped reports whether a node appears to have stopped: either another node has its address,
+// or it does not answer this node and gossip no longer sees it. It waits while that is unclear.
 func (n *Node) hasStopped(ctx context.Context, id placement.NodeID) bool {
 	ctx, cancel := context.WithTimeout(ctx, stopCheckTimeout)
 	defer cancel()
@@ -86,7 +86,8 @@ func (n *Node) findPredecessors(ctx context.Context) ([]*kvtierv1.Predecessor, e
 	// A name that running nodes share, such as a host name, does not identify a predecessor.
 	shared := slices.Contains(stopped, false)
 	if shared {
-		n.log.Warn("another running node has this node's name; commands need their IDs", "name", n.cfg.Name)
+		n.log.Warn("another running node has this node's name; refer to them by ID in commands",
+			"name", n.cfg.Name)
 	}
 
 	var predecessors []*kvtierv1.Predecessor
@@ -115,16 +116,18 @@ func (n *Node) rejoinIfRemoved() {
 	_, _ = n.propose(&kvtierv1.DirectoryCommand{Command: join}) // the next tick retries
 }
 
-// RemoveNode removes a stopped node from the cluster for good. It changes nothing if it returns
-// paging.ErrNotFound, or paging.ErrInvalid because the node is running or needed for the quorum.
-// Without a quorum, it returns paging.ErrUnavailable.
+// RemoveNode removes a stopped node from the cluster permanently.
+//
+// It returns paging.ErrNotFound if the node is unknown, and paging.ErrInvalid if the node is running
+// or is needed for the quorum. In both cases the cluster is unchanged. It returns
+// paging.ErrUnavailable if there is no quorum.
 func (n *Node) RemoveNode(ctx context.Context, id placement.NodeID, requester string) error {
 	// A command that is proposed without a quorum might take effect later, so check that first.
 	d := n.Directory()
-	votes := d.PollVotes(ctx)
-	if votes.Tolerance() < 0 {
+	voters := d.CheckVoters(ctx)
+	if voters.Tolerance() < 0 {
 		return fmt.Errorf("no quorum: %d of %d voters are healthy; start the others or, if they are permanently "+
-			"lost, %s: %w", len(votes.Healthy), votes.Total(), directory.RecoveryAdvice, paging.ErrUnavailable)
+			"lost, %s: %w", len(voters.Healthy), voters.Total(), directory.RecoveryAdvice, paging.ErrUnavailable)
 	}
 
 	rec, known := n.nodeRecord(id)
@@ -132,10 +135,10 @@ func (n *Node) RemoveNode(ctx context.Context, id placement.NodeID, requester st
 		return fmt.Errorf("node %s is not in the cluster: %w", id.Short(), paging.ErrNotFound)
 	}
 
-	// Removing a healthy voter costs one vote, which the quorum must be able to spare.
-	if slices.Contains(votes.Healthy, id) && votes.Tolerance() == 0 {
+	// A healthy voter may be removed only if the other healthy voters still form a quorum.
+	if slices.Contains(voters.Healthy, id) && voters.Tolerance() == 0 {
 		return fmt.Errorf("removing node %s would lose quorum: it is a voter, and only %d of %d are healthy: %w",
-			rec.Name, len(votes.Healthy), votes.Total(), paging.ErrInvalid)
+			rec.Name, len(voters.Healthy), voters.Total(), paging.ErrInvalid)
 	}
 	if id == n.cfg.ID || !n.hasStopped(ctx, id) {
 		return fmt.Errorf("node %s is running and would join again; drain and stop it first: %w",
@@ -158,22 +161,22 @@ func (n *Node) RemoveNode(ctx context.Context, id placement.NodeID, requester st
 	return nil
 }
 
-// PendingVoteChange describes the change of voters that must happen before another node may be
-// stopped, or returns "". It does not count voters that the running nodes cannot replace.
-func (n *Node) PendingVoteChange(votes directory.Votes) (change string) {
+// PendingVoterChange describes the change of voters that must happen before another node may be
+// stopped, or returns "". Unhealthy voters are ignored if no running node can replace them.
+func (n *Node) PendingVoterChange(voters directory.VoterHealth) (change string) {
 	var running, undrained int
 
-	// An unhealthy vote that carries this node's ID, or that of a node it replaced, belongs to a
+	// An unhealthy voter that has this node's ID, or the ID of a node that this node replaced, is a
 	// replica that no longer exists.
 	n.Directory().Read(func(s *dirstate.State) {
-		for _, id := range votes.Unhealthy {
+		for _, id := range voters.Unhealthy {
 			if rec, _ := s.Node(id); id == n.cfg.ID || rec.Successor == n.cfg.ID {
-				change = "the vote of this node's predecessor has not been replaced yet"
+				change = "this node's predecessor is still a voter"
 			}
 		}
 
 		for _, m := range n.members.View().Nodes {
-			if !m.Seen || s.NodeRemoved(m.ID) || slices.Contains(votes.Unhealthy, m.ID) {
+			if !m.Seen || s.NodeRemoved(m.ID) || slices.Contains(voters.Unhealthy, m.ID) {
 				continue
 			}
 			running++
@@ -185,9 +188,9 @@ func (n *Node) PendingVoteChange(votes directory.Votes) (change string) {
 
 	// An even number of voters means that a change is halfway done.
 	want := placement.ExpectedVoters(running, undrained)
-	if change == "" && (len(votes.Healthy) < want || votes.Total()%2 == 0) {
+	if change == "" && (len(voters.Healthy) < want || voters.Total()%2 == 0) {
 		change = fmt.Sprintf("the voters are changing: %d of %d are healthy, and the target is %d",
-			len(votes.Healthy), votes.Total(), want)
+			len(voters.Healthy), voters.Total(), want)
 	}
 	return change
 }

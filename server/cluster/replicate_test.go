@@ -91,7 +91,7 @@ func TestReplicateTo(t *testing.T) {
 }
 
 // QueryStoredParts reports a peer's parts and tier for each block, even if the query needs several calls.
-func TestHeldBy(t *testing.T) {
+func TestQueryStoredParts(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
 		holder := tc.Nodes[0]

@@ -77,7 +77,7 @@ func (d *Dir) RepairRecords(log *slog.Logger) {
 		switch {
 		case isDamaged(d.path, damage) && copyErr == nil:
 			if err := restoreFromCopy(path); err != nil {
-				log.Error("cannot repair a damaged identity file; using its copy", "damage", damage, "err", err)
+				log.Error("cannot repair a damaged identity file; using its copy", "damage", damage, "error", err)
 			} else {
 				log.Warn("restored a damaged identity file from its copy", "damage", damage)
 			}

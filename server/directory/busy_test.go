@@ -93,7 +93,7 @@ func TestLongRestore(t *testing.T) {
 					return
 				}
 				if err != nil || d.StallReason() != "" {
-					t.Errorf("got restore error %v and Stalled() = %q, want neither", err, d.StallReason())
+					t.Errorf("got restore error %v and StallReason() = %q, want neither", err, d.StallReason())
 				}
 
 				tc.awaitSameState(t, 10*time.Second)

@@ -286,7 +286,7 @@ func (c *Claimer) run() {
 		case errors.Is(err, paging.ErrUnavailable):
 			c.sleep(maxRetryDelay) // no quorum; pending changes are kept
 		default:
-			c.cfg.Logger.Error("failed to publish claims", "err", err)
+			c.cfg.Logger.Error("failed to publish claims", "error", err)
 			c.sleep(minReconcileInterval)
 		}
 	}

@@ -164,7 +164,7 @@ func (d *Directory) compareDigests() (verified uint64) {
 	statuses := d.pollReplicas(d.ctx, isVoter, statusOnly, d.cfg.StallTimeout)
 	statuses[d.cfg.ID] = &ReplicaStatus{Instance: r.id.instance, Digests: own}
 
-	// Count a response only if it comes from the replica instance that holds the vote. A rebuilt
+	// Count a response only if it comes from the replica instance that is the voter. A rebuilt
 	// replica on the same node does not.
 	byVoter := map[placement.NodeID][]*kvtierv1.StateDigest{}
 	for _, voter := range voters {

@@ -134,7 +134,7 @@ func (d *Directory) stateReplaced() {
 // last state.
 func (d *Directory) Fail(err error) {
 	if d.failed.CompareAndSwap(nil, &err) {
-		d.log.Error("directory replica stopped", "err", err)
+		d.log.Error("directory replica stopped", "error", err)
 		if r := d.current.Load(); r != nil { // nil during Open
 			r.transport.isolated.Store(true)
 		}

@@ -27,7 +27,7 @@ func (tc *testCluster) repairAndAwaitRejoin(t *testing.T, id placement.NodeID, r
 	testutil.EventuallyWithin(t, 10*time.Second, "the disk failure to be reported",
 		func() bool { return d.StallReason() != "" })
 	if !strings.Contains(d.StallReason(), "disk") {
-		t.Errorf("Stalled() = %q, want it to mention the disk", d.StallReason())
+		t.Errorf("StallReason() = %q, want it to mention the disk", d.StallReason())
 	}
 
 	if err := d.Err(); err != nil {
@@ -325,7 +325,7 @@ func TestFailedLogReopenIsRetried(t *testing.T) {
 		disk.unblockWrites()
 		time.Sleep(3 * time.Second)
 		if reason := tc.node(leader).StallReason(); !strings.Contains(reason, "open refused by the test") {
-			t.Errorf("Stalled() = %q, want the open error", reason)
+			t.Errorf("StallReason() = %q, want the open error", reason)
 		}
 		tc.repairAndAwaitRejoin(t, leader, func() { time.Sleep(5 * time.Second) })
 	})

@@ -337,7 +337,7 @@ func TestDamagedReplicaWaitsForAMajority(t *testing.T) {
 		d := tc.node(damaged)
 		if reason := d.StallReason(); !d.Rebuilding() || !strings.Contains(reason, "kvtier cluster recover") ||
 			!strings.Contains(reason, "corrupt") {
-			t.Errorf("Stalled() = %q, want a pending rebuild with its cause and recovery advice", reason)
+			t.Errorf("StallReason() = %q, want a pending rebuild with its cause and recovery advice", reason)
 		}
 		if !existsUnder("directory") || existsUnder("quarantine/*") {
 			t.Error("the replica was reset")

@@ -218,7 +218,7 @@ func (d *Directory) reconfigure(r *replica, leader *leaderState, running map[pla
 	}
 	if err := d.applyChange(r, change, index); err != nil {
 		d.log.Warn("failed to change the directory configuration",
-			"change", change.Kind.String(), "name", d.NodeName(change.Node), "node", change.Node.Short(), "err", err)
+			"change", change.Kind.String(), "name", d.NodeName(change.Node), "node", change.Node.Short(), "error", err)
 		return false
 	}
 

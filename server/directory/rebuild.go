@@ -113,7 +113,7 @@ func (d *Directory) quarantineIfSafe(old *replica) (target uint64, quarantinePat
 
 	// Close the replica before moving its files, so that nothing writes to them afterwards.
 	if err := old.close(d.cfg.StallTimeout / 2); err != nil {
-		d.log.Warn("failed to close the damaged directory replica", "err", err)
+		d.log.Warn("failed to close the damaged directory replica", "error", err)
 	}
 	quarantinePath, err = d.cfg.Quarantine(d.cfg.Dir)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -138,7 +138,7 @@ func (d *Directory) finishRebuild(r *replica) {
 		ctx, cancel := context.WithTimeout(d.ctx, defaultProposeTimeout)
 		defer cancel()
 		if err := d.Audit(ctx, "cluster", "replica rebuilt", d.NodeName(d.cfg.ID), damage.cause); err != nil {
-			d.log.Warn("failed to record the rebuild in the audit log", "err", err)
+			d.log.Warn("failed to record the rebuild in the audit log", "error", err)
 		}
 	})
 }

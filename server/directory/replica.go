@@ -293,7 +293,7 @@ func (d *Directory) watchdogLoop() {
 		d.syncClock(r)
 		leaders.observe(d, r)
 		if err := r.limitLogBytes(d.cfg.snapshotBytes); err != nil {
-			d.log.Error("failed to update the snapshot threshold", "err", err)
+			d.log.Error("failed to update the snapshot threshold", "error", err)
 		}
 
 		// At most one repair action runs per tick. The cases are in order of precedence.
@@ -358,7 +358,7 @@ func (d *Directory) isolate(reason string) {
 // restart tries to replace an isolated Raft instance and returns how long opening took.
 func (d *Directory) restart(old *replica) (took time.Duration) {
 	if err := old.close(d.cfg.StallTimeout / 2); err != nil {
-		d.log.Warn("failed to close the isolated directory replica", "err", err)
+		d.log.Warn("failed to close the isolated directory replica", "error", err)
 	}
 
 	start := time.Now()
@@ -377,7 +377,7 @@ func (d *Directory) restart(old *replica) (took time.Duration) {
 		// The watchdog retries the restart, so log only when the reason changes.
 		if reason := fmt.Sprintf("failing disk: %v", err); reason != d.StallReason() {
 			d.stalled.Store(&reason)
-			d.log.Error("directory replica remains isolated", "err", err)
+			d.log.Error("directory replica remains isolated", "error", err)
 		}
 	}
 	return took

@@ -475,7 +475,7 @@ func (m *Members) join(gossip []string) {
 				"peers respond on their peer port but not to gossip; check the gossip key and that UDP and TCP are open",
 				"gossip",
 				gossip,
-				"err",
+				"error",
 				err,
 			)
 		}

@@ -44,7 +44,7 @@ type series[T any] struct {
 	read func(*T) float64
 }
 
-// scalar declares a metric without labels, whose value read returns.
+// scalar declares a metric without labels. The read function returns its value.
 func scalar[T any](name, help string, read func(*T) float64) series[T] {
 	return series[T]{newFamily(name, help), read}
 }
@@ -140,7 +140,8 @@ var (
 	portRefused = newFamily("peer_port_refused_total", "Peer connections refused, by reason.", "reason")
 )
 
-// collect exports the snapshot. It omits the series of components that the node does not have.
+// collect exports the snapshot. It omits the series of components that the node does not have,
+// except for the transfer counters, which are always exported.
 func (m *Snapshot) collect(emit emitFunc) {
 	h := &m.Hierarchy
 	collectSeries(emit, nodeSeries, m)
@@ -203,7 +204,8 @@ var (
 		"1 for the current state: joining, ready, degraded, draining, drained or stopping.", "state")
 	nodeProblems  = newFamily("node_problems", "Problems that kvtier status lists.")
 	misconfigured = newFamily("cache_misconfigured",
-		"1 while kvtier status warns that a model gets no benefit, with the likely cause.", "tenant", "model", "cause")
+		"1 while kvtier status warns that a model does not benefit from the cache. cause is the likely reason.",
+		"tenant", "model", "cause")
 )
 
 // collectHealth exports the node's identity, state and findings.

@@ -68,7 +68,11 @@ func (m *Monitor) configProblems() (out []string) {
 		out = append(out, "config: reload failed, still using the previous configuration: "+status.Error)
 	}
 	if len(status.NeedsRestart) > 0 {
-		out = append(out, "config: restart the node to apply the change of "+strings.Join(status.NeedsRestart, ", "))
+		noun := "setting"
+		if len(status.NeedsRestart) > 1 {
+			noun = "settings"
+		}
+		out = append(out, "config: restart the node to apply the new "+strings.Join(status.NeedsRestart, ", ")+" "+noun)
 	}
 	return out
 }

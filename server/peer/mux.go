@@ -353,7 +353,7 @@ func (m *Mux) acceptLoop() {
 			}
 			return
 		case err != nil: // out of descriptors or memory
-			m.log.Warn("accept on the peer port failed", "err", err)
+			m.log.Warn("accept on the peer port failed", "error", err)
 			sleep(m.ctx, acceptRetryDelay)
 			continue
 		}

@@ -16,8 +16,8 @@ type Chains struct {
 	ends []chainEnd
 
 	// index maps the first 8 bytes of a block's hash to the last run of the session that added it.
-	index map[paging.NamespaceID]map[uint64]int
-	room  int // blocks that can still be added to index
+	index      map[paging.NamespaceID]map[uint64]int
+	indexSpace int // blocks that can still be added to index
 }
 
 // chainEnd links a session to its last run.
@@ -49,7 +49,7 @@ func (c *Chains) Add(
 ) {
 	if c.index == nil {
 		c.index = map[paging.NamespaceID]map[uint64]int{}
-		c.room = maxChainBlocks
+		c.indexSpace = maxChainBlocks
 	}
 
 	index := c.index[ns]
@@ -74,9 +74,9 @@ func (c *Chains) Add(
 
 	// Add the rest of the chain as a new run, and index its blocks for later sessions to branch from.
 	c.ends = append(c.ends, chainEnd{session, len(c.runs)})
-	for i := common; i < len(hashes) && c.room > 0; i++ {
+	for i := common; i < len(hashes) && c.indexSpace > 0; i++ {
 		index[key(i)] = len(c.runs)
-		c.room--
+		c.indexSpace--
 	}
 	c.runs = append(c.runs, run)
 }

@@ -10,6 +10,10 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+// A chain is a session's sequence of block hashes. Chains stores the chains as a prefix tree whose
+// nodes are runs: stretches of consecutive blocks that belong to the same sessions. The tip of a run
+// is its last block.
+
 // blockBytes derives a block's size from its hash.
 func blockBytes(hash paging.BlockHash) (b TierBytes) {
 	n := binary.LittleEndian.Uint64(hash[:])
@@ -134,8 +138,9 @@ func TestChainsAreBounded(t *testing.T) {
 			func(from, to int) TierBytes { return TierBytes{RAM: int64(to - from)} })
 	}
 
+	// The first Add initializes the index, so lower its limit only after adding an empty session.
 	c.Add("none", paging.NamespaceID{}, nil, func(int, int) TierBytes { return TierBytes{} })
-	c.room = 60
+	c.indexSpace = 60
 	add("a")
 	add("b")
 	if got := c.Bytes().Sum(); got != 140 {

@@ -114,7 +114,7 @@ func (d *driver) abortMigrations(p *dirstate.Plan) {
 			continue
 		}
 		if err := d.abortMigration(step); err != nil && !errors.Is(err, paging.ErrNotFound) {
-			d.r.log.Warn("could not cancel a migration of an ended plan", "session", step.GetSession(), "err", err)
+			d.r.log.Warn("could not cancel a migration of an ended plan", "session", step.GetSession(), "error", err)
 		}
 	}
 }
@@ -455,7 +455,7 @@ func (d *driver) startSteps(ctx context.Context, p *dirstate.Plan, dec *decision
 	_, err := d.r.propose(ctx, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_UpdatePlanSteps{
 		UpdatePlanSteps: &kvtierv1.UpdatePlanSteps{Plan: d.plan, Round: p.GetRound(), Results: results}}})
 	if err != nil {
-		d.r.log.Warn("failed to record plan progress", "err", err)
+		d.r.log.Warn("failed to record plan progress", "error", err)
 	}
 	return true
 }
@@ -536,7 +536,7 @@ func (d *driver) nextRound(ctx context.Context, p *dirstate.Plan) {
 	d.reason = lastFailureReason(p, d.reason)
 	usage, _, err := d.r.gatherUsage(ctx, p.GetOptions(), toNodeID(p.GetNode()))
 	if err != nil {
-		d.r.log.Warn("cannot replan drain: collecting usage failed", "err", err)
+		d.r.log.Warn("cannot replan drain: collecting usage failed", "error", err)
 		return
 	}
 
@@ -550,7 +550,7 @@ func (d *driver) nextRound(ctx context.Context, p *dirstate.Plan) {
 
 	plan, err := placement.PlanDrain(usage, []placement.NodeID{toNodeID(p.GetNode())}, toPlannerOptions(p.GetOptions()))
 	if err != nil {
-		d.r.log.Warn("cannot replan drain: planning failed", "err", err)
+		d.r.log.Warn("cannot replan drain: planning failed", "error", err)
 		return
 	}
 
@@ -564,7 +564,7 @@ func (d *driver) nextRound(ctx context.Context, p *dirstate.Plan) {
 		},
 	}})
 	if err != nil {
-		d.r.log.Warn("cannot replan drain: committing the round failed", "err", err)
+		d.r.log.Warn("cannot replan drain: committing the round failed", "error", err)
 		return
 	}
 

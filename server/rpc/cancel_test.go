@@ -36,7 +36,7 @@ func TestCancelledCallReleasesGrant(t *testing.T) {
 	}
 
 	// Call the handlers directly, with a context that is cancelled as soon as something is granted.
-	c := &call{rule: rule{need: auth.UsePages}}
+	c := &call{rule: rule{permission: auth.UsePages}}
 	c.caller, _ = node.Accounts.Authenticate(auth.Credentials{Local: true, UID: uint32(os.Geteuid())})
 	must(t, node.server.guard.resolve(c, &kvtierv1.FetchRequest{Attachment: attachmentID}))
 	ctx := cancelledWhen{context.WithValue(t.Context(), callKey{}, c), granted}

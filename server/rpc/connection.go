@@ -47,7 +47,7 @@ var errRevoked = fmt.Errorf("the credentials of this call were revoked or change
 type connection struct {
 	net.Conn // carries plaintext; TLS, if any, is below it
 	socket   *admission.Conn
-	tracked  *trackedConn // wraps this connection for gRPC
+	netConn  *trackedConn // wraps this connection for gRPC
 	guard    *guard
 	creds    auth.Credentials // from the handshake
 	denied   error            // set if the certificate's identity was rejected
@@ -84,7 +84,7 @@ func newConnection(g *guard, socket *admission.Conn, c net.Conn, creds auth.Cred
 		closed:    make(chan struct{}),
 		calls:     map[uint32]*call{},
 	}
-	conn.tracked = newTrackedConn(conn, socket)
+	conn.netConn = newTrackedConn(conn, socket)
 	g.addConn(conn)
 
 	conn.mu.Lock()
@@ -247,7 +247,7 @@ func (c *connection) waitUntil(done func() bool) error {
 		case <-c.closed:
 			return net.ErrClosed
 		case <-timeout:
-			c.tracked.abort()
+			c.netConn.abort()
 			return fmt.Errorf("the client has not read its responses for %v: %w", refusalTimeout, paging.ErrExpired)
 		}
 	}
@@ -347,7 +347,7 @@ func (c *connection) reauthenticate() int {
 	if c.hasOnlyRevokedCreds() {
 		time.AfterFunc(revocationLinger, func() {
 			if c.hasOnlyRevokedCreds() { // the client may have switched to a new token
-				c.tracked.abort()
+				c.netConn.abort()
 			}
 		})
 	}

@@ -87,7 +87,7 @@ func (t *serverCredentials) ServerHandshake(conn net.Conn) (net.Conn, credential
 		conn = t.checkPreface(conn)
 	}
 	info.conn = newConnection(t.guard, socket, conn, creds, denied)
-	return info.conn.tracked, info, nil
+	return info.conn.netConn, info, nil
 }
 
 // setUserTimeout sets TCP_USER_TIMEOUT, so that the kernel closes a connection whose data is never

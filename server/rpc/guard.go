@@ -117,7 +117,7 @@ func (g *guard) admit(ctx context.Context, info *tap.Info) (context.Context, err
 	}
 
 	if err := conn.open(c); errors.Is(err, paging.ErrDenied) {
-		g.denials.Record(c.caller, conn.socket.Source(), c.method, c.rule.need, err)
+		g.denials.Record(c.caller, conn.socket.Source(), c.method, c.rule.permission, err)
 	}
 	if c.caller.Anonymous() {
 		clear(info.Header) // a few compressed bytes can expand to hundreds of fields
@@ -132,10 +132,10 @@ func (g *guard) authorize(c *call) (err error) {
 	}
 
 	// A public method is allowed even with bad credentials.
-	if err != nil && c.rule.need != auth.Public {
+	if err != nil && c.rule.permission != auth.Public {
 		return err
 	}
-	return c.caller.Check(c.rule.need)
+	return c.caller.Check(c.rule.permission)
 }
 
 // acquire takes one permit for a tenant, or returns paging.ErrUnavailable with a retry delay.
@@ -297,7 +297,7 @@ func (g *guard) receive(ctx context.Context, c *call, recv func(any) error, m an
 	}
 	err := g.resolve(c, m)
 	if errors.Is(err, paging.ErrDenied) {
-		g.denials.Record(c.caller, c.conn.socket.Source(), c.method, c.rule.need, err)
+		g.denials.Record(c.caller, c.conn.socket.Source(), c.method, c.rule.permission, err)
 	}
 	return err
 }

@@ -37,7 +37,7 @@ type readMethod struct {
 // addIfReadOnly registers a unary method for JSONRoutes if its rule requires only read permission.
 func (g *guard) addIfReadOnly(service string, m grpc.MethodDesc, impl any) {
 	name := "/" + service + "/" + m.MethodName
-	if need := rules[name].need; need == auth.ReadAdmin || need == auth.ReadTenant {
+	if p := rules[name].permission; p == auth.ReadAdmin || p == auth.ReadTenant {
 		g.readMethods = append(g.readMethods, readMethod{name, impl, m.Handler})
 	}
 }
@@ -49,7 +49,7 @@ func (s *Server) JSONRoutes(prefix string) (routes []auth.Route) {
 	for _, m := range s.guard.readMethods {
 		routes = append(routes, auth.Route{
 			Pattern:    "POST " + prefix + strings.TrimPrefix(m.name, "/kvtier.v1."),
-			Permission: rules[m.name].need,
+			Permission: rules[m.name].permission,
 			MirrorsRPC: true,
 			Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 				w.Header().Set("Cache-Control", "no-store")
@@ -95,7 +95,7 @@ func (g *guard) serveJSON(w http.ResponseWriter, r *http.Request, m readMethod) 
 	if err != nil {
 		return err
 	}
-	if c.rule.need != auth.ReadAdmin { // operators must be able to inspect a node whose budget is used up
+	if c.rule.permission != auth.ReadAdmin { // operators must be able to inspect a node whose budget is used up
 		releaseResponse, err := g.chargeJSON(tenant, int64(len(response)))
 		if err != nil {
 			return err

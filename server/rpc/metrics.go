@@ -18,7 +18,7 @@ import (
 type Metrics struct {
 	InFlight         int    // running calls, excluding Attach streams
 	Connections      int    // authenticated connections
-	RequestBytes     int64  // charged to request-memory
+	RequestBytes     int64  // charged to the --request-memory limit
 	Refused          uint64 // calls rejected by a concurrency limit
 	RefusedPeers     uint64 // connections rejected for their TLS, certificate or HTTP/2 preface
 	ReadPageBytes    uint64 // sent by ReadPages

@@ -91,7 +91,7 @@ func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream kvtierv1.P
 	// SendMsg only queues the data, so wait for gRPC even after an error.
 	start, tracker := time.Now(), newChunkTracker()
 	err = p.sendPages(stream, pages, tracker)
-	tracker.wait(ctx, connFromContext(ctx).tracked)
+	tracker.wait(ctx, connFromContext(ctx).netConn)
 	p.Hierarchy.CountReadWait(req.Namespace, tier.StageNetwork, time.Since(start))
 	return err
 }

@@ -11,8 +11,8 @@ import (
 
 // rule defines the permission that a method requires, and the limit that its calls count against.
 type rule struct {
-	need auth.Permission
-	pool pool
+	permission auth.Permission
+	pool       pool
 }
 
 // pool identifies a limit on concurrent calls.
@@ -29,77 +29,77 @@ const (
 
 // rules has an entry for every method. A method without an entry is denied to all callers.
 var rules = map[string]rule{
-	"/kvtier.v1.PagesService/Attach":            {need: auth.UsePages, pool: attachPool},
-	"/kvtier.v1.PagesService/RegisterNamespace": {need: auth.UsePages},
-	"/kvtier.v1.PagesService/Lookup":            {need: auth.UsePages},
-	"/kvtier.v1.PagesService/Fetch":             {need: auth.UsePages},
-	"/kvtier.v1.PagesService/Adopt":             {need: auth.UsePages},
-	"/kvtier.v1.PagesService/ListSlots":         {need: auth.UsePages},
-	"/kvtier.v1.PagesService/Release":           {need: auth.UsePages},
-	"/kvtier.v1.PagesService/Renew":             {need: auth.UsePages, pool: renewalPool},
-	"/kvtier.v1.PagesService/Reserve":           {need: auth.UsePages},
-	"/kvtier.v1.PagesService/Commit":            {need: auth.UsePages},
-	"/kvtier.v1.PagesService/Abort":             {need: auth.UsePages},
-	"/kvtier.v1.PagesService/Prefetch":          {need: auth.UsePages},
-	"/kvtier.v1.PagesService/Cancel":            {need: auth.UsePages},
-	"/kvtier.v1.PagesService/Retain":            {need: auth.UsePages},
-	"/kvtier.v1.PagesService/Demote":            {need: auth.UsePages},
-	"/kvtier.v1.PagesService/Drop":              {need: auth.UsePages},
-	"/kvtier.v1.PagesService/Pin":               {need: auth.UsePages},
-	"/kvtier.v1.PagesService/ReadPages":         {need: auth.UsePages},
-	"/kvtier.v1.PagesService/WritePages":        {need: auth.UsePages},
-	"/kvtier.v1.PagesService/RegisterRegion":    {need: auth.UsePages},
-	"/kvtier.v1.PagesService/DropRegion":        {need: auth.UsePages},
-	"/kvtier.v1.PagesService/FetchInto":         {need: auth.UsePages},
+	"/kvtier.v1.PagesService/Attach":            {permission: auth.UsePages, pool: attachPool},
+	"/kvtier.v1.PagesService/RegisterNamespace": {permission: auth.UsePages},
+	"/kvtier.v1.PagesService/Lookup":            {permission: auth.UsePages},
+	"/kvtier.v1.PagesService/Fetch":             {permission: auth.UsePages},
+	"/kvtier.v1.PagesService/Adopt":             {permission: auth.UsePages},
+	"/kvtier.v1.PagesService/ListSlots":         {permission: auth.UsePages},
+	"/kvtier.v1.PagesService/Release":           {permission: auth.UsePages},
+	"/kvtier.v1.PagesService/Renew":             {permission: auth.UsePages, pool: renewalPool},
+	"/kvtier.v1.PagesService/Reserve":           {permission: auth.UsePages},
+	"/kvtier.v1.PagesService/Commit":            {permission: auth.UsePages},
+	"/kvtier.v1.PagesService/Abort":             {permission: auth.UsePages},
+	"/kvtier.v1.PagesService/Prefetch":          {permission: auth.UsePages},
+	"/kvtier.v1.PagesService/Cancel":            {permission: auth.UsePages},
+	"/kvtier.v1.PagesService/Retain":            {permission: auth.UsePages},
+	"/kvtier.v1.PagesService/Demote":            {permission: auth.UsePages},
+	"/kvtier.v1.PagesService/Drop":              {permission: auth.UsePages},
+	"/kvtier.v1.PagesService/Pin":               {permission: auth.UsePages},
+	"/kvtier.v1.PagesService/ReadPages":         {permission: auth.UsePages},
+	"/kvtier.v1.PagesService/WritePages":        {permission: auth.UsePages},
+	"/kvtier.v1.PagesService/RegisterRegion":    {permission: auth.UsePages},
+	"/kvtier.v1.PagesService/DropRegion":        {permission: auth.UsePages},
+	"/kvtier.v1.PagesService/FetchInto":         {permission: auth.UsePages},
 
-	"/kvtier.v1.ClusterService/Locate": {need: auth.ReadTenant},
+	"/kvtier.v1.ClusterService/Locate": {permission: auth.ReadTenant},
 
-	"/kvtier.v1.SessionsService/OpenSession":     {need: auth.WriteTenant},
-	"/kvtier.v1.SessionsService/AppendSession":   {need: auth.WriteTenant},
-	"/kvtier.v1.SessionsService/GetSession":      {need: auth.ReadTenant},
-	"/kvtier.v1.SessionsService/ListSessions":    {need: auth.ReadTenant},
-	"/kvtier.v1.SessionsService/ShareSession":    {need: auth.WriteTenant},
-	"/kvtier.v1.SessionsService/RetainSession":   {need: auth.WriteTenant},
-	"/kvtier.v1.SessionsService/CloseSession":    {need: auth.WriteTenant},
-	"/kvtier.v1.SessionsService/WatchSessions":   {need: auth.ReadTenant, pool: watchPool},
-	"/kvtier.v1.SessionsService/MigrateSession":  {need: auth.ReadTenant}, // WriteTenant unless it is a dry run
-	"/kvtier.v1.SessionsService/CancelMigration": {need: auth.WriteTenant},
+	"/kvtier.v1.SessionsService/OpenSession":     {permission: auth.WriteTenant},
+	"/kvtier.v1.SessionsService/AppendSession":   {permission: auth.WriteTenant},
+	"/kvtier.v1.SessionsService/GetSession":      {permission: auth.ReadTenant},
+	"/kvtier.v1.SessionsService/ListSessions":    {permission: auth.ReadTenant},
+	"/kvtier.v1.SessionsService/ShareSession":    {permission: auth.WriteTenant},
+	"/kvtier.v1.SessionsService/RetainSession":   {permission: auth.WriteTenant},
+	"/kvtier.v1.SessionsService/CloseSession":    {permission: auth.WriteTenant},
+	"/kvtier.v1.SessionsService/WatchSessions":   {permission: auth.ReadTenant, pool: watchPool},
+	"/kvtier.v1.SessionsService/MigrateSession":  {permission: auth.ReadTenant}, // WriteTenant unless it is a dry run
+	"/kvtier.v1.SessionsService/CancelMigration": {permission: auth.WriteTenant},
 
-	"/kvtier.v1.AdminService/GetStatus":       {need: auth.ReadAdmin},
-	"/kvtier.v1.AdminService/ListTiers":       {need: auth.ReadAdmin},
-	"/kvtier.v1.AdminService/ListBlocks":      {need: auth.ReadAdmin},
-	"/kvtier.v1.AdminService/GetBlock":        {need: auth.ReadAdmin},
-	"/kvtier.v1.AdminService/ListAttachments": {need: auth.ReadAdmin},
-	"/kvtier.v1.AdminService/ListNodes":       {need: auth.ReadAdmin},
-	"/kvtier.v1.AdminService/InitCluster":     {need: auth.WriteAdmin},
-	"/kvtier.v1.AdminService/RemoveNode":      {need: auth.WriteAdmin},
-	"/kvtier.v1.AdminService/GetHealth":       {need: auth.ReadAdmin},
-	"/kvtier.v1.AdminService/Explain":         {need: auth.ReadAdmin},
-	"/kvtier.v1.AdminService/ListMisses":      {need: auth.ReadAdmin},
-	"/kvtier.v1.AdminService/SaveSnapshot":    {need: auth.ReadAdmin},
-	"/kvtier.v1.AdminService/RestoreSnapshot": {need: auth.WriteAdmin},
-	"/kvtier.v1.AdminService/DrainNode":       {need: auth.WriteAdmin},
-	"/kvtier.v1.AdminService/UndrainNode":     {need: auth.WriteAdmin},
-	"/kvtier.v1.AdminService/PlanRebalance":   {need: auth.ReadAdmin},
-	"/kvtier.v1.AdminService/ApplyPlan":       {need: auth.WriteAdmin},
-	"/kvtier.v1.AdminService/GetPlan":         {need: auth.ReadAdmin},
-	"/kvtier.v1.AdminService/ListPlans":       {need: auth.ReadAdmin},
-	"/kvtier.v1.AdminService/CancelPlan":      {need: auth.WriteAdmin},
-	"/kvtier.v1.AdminService/ListAudit":       {need: auth.ReadAdmin},
-	"/kvtier.v1.AdminService/ListNamespaces":  {need: auth.ReadAdmin},
-	"/kvtier.v1.AdminService/ListTenants":     {need: auth.ReadAdmin},
-	"/kvtier.v1.AdminService/Purge":           {need: auth.WriteAdmin},
-	"/kvtier.v1.AdminService/GetPurgeStatus":  {need: auth.ReadAdmin},
-	"/kvtier.v1.AdminService/RecordTrace":     {need: auth.WriteAdmin},
-	"/kvtier.v1.AdminService/VerifyClaims":    {need: auth.WriteAdmin},
-	"/kvtier.v1.AdminService/ScrubPages":      {need: auth.WriteAdmin},
+	"/kvtier.v1.AdminService/GetStatus":       {permission: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/ListTiers":       {permission: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/ListBlocks":      {permission: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/GetBlock":        {permission: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/ListAttachments": {permission: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/ListNodes":       {permission: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/InitCluster":     {permission: auth.WriteAdmin},
+	"/kvtier.v1.AdminService/RemoveNode":      {permission: auth.WriteAdmin},
+	"/kvtier.v1.AdminService/GetHealth":       {permission: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/Explain":         {permission: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/ListMisses":      {permission: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/SaveSnapshot":    {permission: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/RestoreSnapshot": {permission: auth.WriteAdmin},
+	"/kvtier.v1.AdminService/DrainNode":       {permission: auth.WriteAdmin},
+	"/kvtier.v1.AdminService/UndrainNode":     {permission: auth.WriteAdmin},
+	"/kvtier.v1.AdminService/PlanRebalance":   {permission: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/ApplyPlan":       {permission: auth.WriteAdmin},
+	"/kvtier.v1.AdminService/GetPlan":         {permission: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/ListPlans":       {permission: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/CancelPlan":      {permission: auth.WriteAdmin},
+	"/kvtier.v1.AdminService/ListAudit":       {permission: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/ListNamespaces":  {permission: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/ListTenants":     {permission: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/Purge":           {permission: auth.WriteAdmin},
+	"/kvtier.v1.AdminService/GetPurgeStatus":  {permission: auth.ReadAdmin},
+	"/kvtier.v1.AdminService/RecordTrace":     {permission: auth.WriteAdmin},
+	"/kvtier.v1.AdminService/VerifyClaims":    {permission: auth.WriteAdmin},
+	"/kvtier.v1.AdminService/ScrubPages":      {permission: auth.WriteAdmin},
 
-	"/grpc.health.v1.Health/Check": {need: auth.Public, pool: probePool},
-	"/grpc.health.v1.Health/List":  {need: auth.Public, pool: probePool},
-	"/grpc.health.v1.Health/Watch": {need: auth.Authenticated, pool: probePool},
+	"/grpc.health.v1.Health/Check": {permission: auth.Public, pool: probePool},
+	"/grpc.health.v1.Health/List":  {permission: auth.Public, pool: probePool},
+	"/grpc.health.v1.Health/Watch": {permission: auth.Authenticated, pool: probePool},
 
-	"/grpc.reflection.v1.ServerReflection/ServerReflectionInfo":      {need: auth.Authenticated, pool: probePool},
-	"/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": {need: auth.Authenticated, pool: probePool},
+	"/grpc.reflection.v1.ServerReflection/ServerReflectionInfo":      {permission: auth.Authenticated, pool: probePool},
+	"/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": {permission: auth.Authenticated, pool: probePool},
 }
 
 // resolve restricts the IDs in a request to the caller's tenant, before a handler sees the request.
@@ -112,7 +112,7 @@ var rules = map[string]rule{
 //     regions and all IDs on the Attach stream are looked up only in that attachment.
 //   - namespace_id must belong to the tenant.
 func (g *guard) resolve(c *call, m any) error {
-	if c.rule.need != auth.UsePages && c.rule.need != auth.ReadTenant && c.rule.need != auth.WriteTenant {
+	if p := c.rule.permission; p != auth.UsePages && p != auth.ReadTenant && p != auth.WriteTenant {
 		return nil // the other methods are not scoped to a tenant
 	}
 

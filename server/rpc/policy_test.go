@@ -19,7 +19,7 @@ func TestRulesMatchTheMethods(t *testing.T) {
 	for service, info := range newTestNode(t).server.grpc.GetServiceInfo() {
 		for _, m := range info.Methods {
 			name := "/" + service + "/" + m.Name
-			if rules[name].need == 0 {
+			if rules[name].permission == 0 {
 				t.Errorf("%s has no entry in rules", name)
 			}
 			delete(unused, name)

@@ -25,7 +25,7 @@ const (
 // connection.mu.
 type backlog struct {
 	unsent  int64 // bytes that are queued but not yet written to the connection
-	charged int64 // bytes charged to the tenant's request-memory
+	charged int64 // bytes charged to the tenant's share of the --request-memory limit
 	due     int64 // bytes that must be written before the next check
 }
 
@@ -38,7 +38,7 @@ func (c *call) queueResponse(m proto.Message) error {
 	// Two kinds of response are never charged. Small ones cannot pile up, because gRPC blocks a
 	// sender once 64 KiB are queued. Administrative ones let operators inspect a node whose budget
 	// is used up.
-	exempt := n <= freeRequestBytes || c.rule.need == auth.ReadAdmin || c.rule.need == auth.WriteAdmin
+	exempt := n <= freeRequestBytes || c.rule.permission == auth.ReadAdmin || c.rule.permission == auth.WriteAdmin
 
 	c.conn.mu.Lock()
 	defer c.conn.mu.Unlock()
@@ -106,7 +106,7 @@ func (c *connection) closeIfStalled() {
 
 	if stalled != nil {
 		c.guard.reportStalled(stalled)
-		c.tracked.abort()
+		c.netConn.abort()
 	}
 }
 

@@ -70,7 +70,7 @@ type Config struct {
 	MaxConnections   int
 	MaxAttachments   int
 	MaxCallsInFlight int
-	RequestBytes     *auth.FairLimiter // request-memory, which the router API uses too
+	RequestBytes     *auth.FairLimiter // the --request-memory limit, which the router API uses too
 
 	// Stats optionally traces calls.
 	Stats stats.Handler

@@ -58,6 +58,6 @@ func (m *migrator) auditFailure(requester, action, fullName, reason string) {
 
 	if err := m.directory().Audit(ctx, requester, action, fullName, reason); err != nil {
 		m.log.Warn("could not audit a failed migration", "session", fullName, "requester", requester, "reason",
-			reason, "err", err)
+			reason, "error", err)
 	}
 }

@@ -87,7 +87,7 @@ func (mg *migration) copyMissing(ctx context.Context, action migrate.Action, arr
 		return
 	}
 	if err != nil {
-		m.log.Warn("failed to copy session blocks", "session", mg.fullName, "to", mg.to.Short(), "err", err)
+		m.log.Warn("failed to copy session blocks", "session", mg.fullName, "to", mg.to.Short(), "error", err)
 		event.Kind = migrate.Failed
 		event.Failure = classifyFailure(err)
 

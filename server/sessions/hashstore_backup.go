@@ -77,7 +77,7 @@ func (h *hashStore) persistAndReplicateLocked(
 	// Wait for the backup even if the local write failed, because its goroutine reads state, which
 	// only the session lock protects.
 	if backupErr := <-backupDone; backupErr != nil {
-		h.log.Warn("failed to back up session hashes", "session", fullName, "node", backup.Short(), "err", backupErr)
+		h.log.Warn("failed to back up session hashes", "session", fullName, "node", backup.Short(), "error", backupErr)
 		state.backup = placement.NodeID{}
 		state.backupLen = 0
 	} else {

@@ -139,7 +139,7 @@ func (r *hashRepairer) restoreAll(sessionNames []string, logFailure bool) (faile
 		r.log.Warn("restored session hashes that were missing from the store", "sessions", done)
 	}
 	if firstErr != nil && logFailure && r.ctx.Err() == nil {
-		r.log.Error("cannot restore session hashes; retrying", "sessions", len(failed), "err", firstErr)
+		r.log.Error("cannot restore session hashes; retrying", "sessions", len(failed), "error", firstErr)
 	}
 	return failed
 }

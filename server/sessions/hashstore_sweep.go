@@ -67,7 +67,7 @@ func (h *hashStore) sweep(now time.Time, previous map[string]uint64) map[string]
 		}
 	}
 	if err != nil && h.ctx.Err() == nil {
-		h.log.Warn("failed to delete unused session hashes", "err", err)
+		h.log.Warn("failed to delete unused session hashes", "error", err)
 	}
 	return candidates
 }

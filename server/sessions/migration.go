@@ -349,7 +349,7 @@ func (mg *migration) queryTarget(ctx context.Context, action migrate.Action) {
 		return
 	case err != nil:
 		mg.migrator.log.Warn("failed to query the migration target",
-			"session", mg.fullName, "to", mg.to.Short(), "err", err)
+			"session", mg.fullName, "to", mg.to.Short(), "error", err)
 		event.Kind = migrate.Failed
 		event.Failure = classifyFailure(err)
 	default:

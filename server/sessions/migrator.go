@@ -358,7 +358,7 @@ func (m *migrator) startLocal(
 	// starts.
 	plan, err := m.estimate(ctx, rec, to, opts.rate, req.GetDryRun())
 	if errors.Is(err, errTargetUnresponsive) {
-		m.log.Warn("migration target is not responding", "session", fullName, "to", to.Short(), "err", err)
+		m.log.Warn("migration target is not responding", "session", fullName, "to", to.Short(), "error", err)
 		return nil, fmt.Errorf("node %s is not responding; check it with \"kvtier nodes\": %w",
 			node.Name, paging.ErrUnavailable)
 	} else if err != nil {
@@ -519,7 +519,7 @@ func (m *migrator) resume(rec *dirstate.Session, startup bool) {
 	if err := m.register(mg); err != nil {
 		// ErrInvalid means that the session already has a running migration.
 		if !errors.Is(err, paging.ErrInvalid) {
-			m.log.Warn("cannot resume migration yet", "session", rec.GetSession(), "err", err)
+			m.log.Warn("cannot resume migration yet", "session", rec.GetSession(), "error", err)
 		}
 		return
 	}

@@ -314,7 +314,7 @@ func (r *reconciler) takeOverIncoming(logErrors bool) {
 
 			if logErrors {
 				r.log.Warn("cannot take over an incoming session from its failed owner",
-					"session", fullName, "err", err)
+					"session", fullName, "error", err)
 			}
 		}
 		cancel()
@@ -355,7 +355,7 @@ func (r *reconciler) expireSessions(shard int) (next int, more bool) {
 		cancel()
 		if err != nil {
 			if r.ctx.Err() == nil {
-				r.log.Warn("failed to expire sessions", "sessions", len(expire.GetSessions()), "err", err)
+				r.log.Warn("failed to expire sessions", "sessions", len(expire.GetSessions()), "error", err)
 			}
 			return 0, false
 		}
@@ -426,7 +426,7 @@ func (r *reconciler) repairBackups(from int) (next int, more, blocked bool) {
 			if err == nil {
 				repairedAny.Store(true)
 			} else if !errors.Is(err, paging.ErrMoved) && !errors.Is(err, paging.ErrNotFound) && r.ctx.Err() == nil {
-				r.log.Warn("session has no backup of its hashes", "session", fullName, "err", err)
+				r.log.Warn("session has no backup of its hashes", "session", fullName, "error", err)
 			}
 			if errors.Is(err, paging.ErrUnavailable) {
 				refused.Store(true)

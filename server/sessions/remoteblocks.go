@@ -58,7 +58,7 @@ func (p *blockPuller) pull(rec *dirstate.Session, source placement.NodeID, first
 	p.mu.Unlock()
 	if allowed {
 		p.log.Warn("cannot copy a session's new blocks from its engine's node; they may be recomputed",
-			"session", rec.GetSession(), "from", source.Short(), "err", err, "suppressed", suppressed)
+			"session", rec.GetSession(), "from", source.Short(), "error", err, "suppressed", suppressed)
 	}
 }
 

@@ -107,7 +107,7 @@ func (s *Store) openLocked() (*pebbledb.DB, error) {
 
 	// A failed salvage is not fatal, because hashRepairer fetches the missing hashes from other nodes.
 	if err := s.salvage(quarantineDir, db); err != nil {
-		s.cfg.Log.Warn("could not salvage the damaged session store", "err", err)
+		s.cfg.Log.Warn("could not salvage the damaged session store", "error", err)
 	}
 	return db, nil
 }

@@ -129,7 +129,7 @@ func (p *remote) markUnhealthy(err error) {
 	p.closeConns(control, bulk)
 	p.t.metrics.peerFailures.Add(1)
 	if !wasUnhealthy {
-		p.t.log.Warn("peer marked unhealthy", "node", p.id.Short(), "err", err)
+		p.t.log.Warn("peer marked unhealthy", "node", p.id.Short(), "error", err)
 	}
 }
 

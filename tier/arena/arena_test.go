@@ -85,8 +85,8 @@ func TestLargeNode(t *testing.T) {
 		fill("1")
 		want := budget * 38 / 100
 		for _, tenant := range []string{"0", "1"} {
-			if held := a.AllocatedBytesOf(tenant); held < want-2*gib || held > want+2*gib {
-				t.Errorf("tenant %s holds %d GiB, want about %d", tenant, held/gib, want/gib)
+			if allocated := a.AllocatedBytesOf(tenant); allocated < want-2*gib || allocated > want+2*gib {
+				t.Errorf("tenant %s holds %d GiB, want about %d", tenant, allocated/gib, want/gib)
 			}
 		}
 		if extents := len(*a.table.Load()); extents > 1100 {

@@ -276,7 +276,7 @@ func TestDeviceStagingIsBounded(t *testing.T) {
 
 	if u := a.Usage(); u.AllocatedBytes != before+1<<20 || u.AllocatedBytes > u.BudgetBytes {
 		t.Errorf(
-			"got %d bytes held of a budget of %d, want 1 MiB more than %d",
+			"got %d bytes allocated of a budget of %d, want 1 MiB more than %d",
 			u.AllocatedBytes,
 			u.BudgetBytes,
 			before,
@@ -286,6 +286,6 @@ func TestDeviceStagingIsBounded(t *testing.T) {
 		t.Error(err)
 	}
 	if u := a.Usage(); u.AllocatedBytes != before {
-		t.Errorf("got %d bytes held after closing the staging memory, want %d", u.AllocatedBytes, before)
+		t.Errorf("got %d bytes allocated after closing the staging memory, want %d", u.AllocatedBytes, before)
 	}
 }

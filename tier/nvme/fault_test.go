@@ -418,8 +418,8 @@ func TestSmallFileSystem(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	held := tr.Usage().AllocatedBytes
-	testutil.Eventually(t, "the tier grows", func() bool { return tr.Usage().AllocatedBytes > held })
+	allocated := tr.Usage().AllocatedBytes
+	testutil.Eventually(t, "the tier grows", func() bool { return tr.Usage().AllocatedBytes > allocated })
 	if more := fillTier(t, tr, 1000, 65_536); len(more) == 0 {
 		t.Error("no space after the ballast file was removed")
 	}

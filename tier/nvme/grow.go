@@ -41,7 +41,7 @@ func (t *Tier) beginGrow() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	if t.state != tier.Ready || t.growPauseReason != "" || t.heldBytes+t.segmentSize > t.cfg.BudgetBytes {
+	if t.state != tier.Ready || t.growPauseReason != "" || t.allocatedBytes+t.segmentSize > t.cfg.BudgetBytes {
 		return false
 	}
 
@@ -56,14 +56,15 @@ func (t *Tier) beginGrow() bool {
 	t.growID = t.nextSegment
 	t.growBytes = t.segmentSize
 	t.nextSegment++
-	t.heldBytes += t.growBytes
+	t.allocatedBytes += t.growBytes
 	return true
 }
 
 // reportGrow passes the result of grow to finishGrow, and logs a failure after unlocking.
 func (t *Tier) reportGrow(s *segment, err error) {
-	if held, err := t.finishGrow(s, err); err != nil {
-		t.log.Warn("nvme tier cannot grow", "held_bytes", held, "budget_bytes", t.cfg.BudgetBytes, "error", err)
+	if allocated, err := t.finishGrow(s, err); err != nil {
+		t.log.Warn("nvme tier cannot grow",
+			"allocated_bytes", allocated, "budget_bytes", t.cfg.BudgetBytes, "error", err)
 	}
 }
 
@@ -74,7 +75,7 @@ func (t *Tier) finishGrow(s *segment, err error) (held int64, _ error) {
 
 	t.growing = false
 	if err != nil {
-		t.heldBytes -= t.growBytes
+		t.allocatedBytes -= t.growBytes
 		t.growRetryAt = time.Now().Add(t.growBackoff.NextBackOff())
 		t.growPauseReason = err.Error()
 		t.counters.growErrors.Add(1)
@@ -84,7 +85,7 @@ func (t *Tier) finishGrow(s *segment, err error) (held int64, _ error) {
 		t.counters.segmentsAdded.Add(1)
 	}
 	t.notifySpaceLocked()
-	return t.heldBytes, err
+	return t.allocatedBytes, err
 }
 
 // grow creates the segment file that beginGrow reserved. The file gets its final name only after

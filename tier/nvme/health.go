@@ -276,7 +276,7 @@ func (t *Tier) Usage() tier.Usage {
 
 	u := tier.Usage{
 		State: t.state, Reason: t.reason,
-		BudgetBytes: t.cfg.BudgetBytes, AllocatedBytes: t.heldBytes,
+		BudgetBytes: t.cfg.BudgetBytes, AllocatedBytes: t.allocatedBytes,
 		UsedBytes: t.alloc.usedBytes, PageBytes: t.pageBytes,
 		InFlightBytes: t.inFlightBytes, DeadBytes: t.deadBytes + t.pinnedDeadBytes + t.badSlotBytes,
 		Pages: t.pages,

@@ -190,7 +190,7 @@ func (t *Tier) fitBudget(ctx context.Context, heartbeat *atomic.Int64) error {
 	defer t.mu.Unlock()
 	for _, s := range t.segments {
 		t.alloc.addSegment(s.id, s.bytes)
-		t.heldBytes += s.bytes
+		t.allocatedBytes += s.bytes
 	}
 	return nil
 }

@@ -43,7 +43,7 @@ type space struct {
 	segmentSize int64 // size of the next segment
 	emptySince  map[paging.ExtentID]time.Time
 
-	heldBytes       int64      // all segment files, including one being created
+	allocatedBytes  int64      // all segment files, including one being created
 	pages           int64      // stored pages
 	pageBytes       int64      // total size of the stored pages
 	inFlightBytes   int64      // pages that have a slot but are not committed yet
@@ -107,7 +107,7 @@ func (s *space) emptyBytesLocked() int64 {
 // are too small.
 func (t *Tier) mayGrowLocked() bool {
 	return t.growing || t.droppingBytes > 0 ||
-		(t.growPauseReason == "" && t.heldBytes-t.emptyBytesLocked()+t.segmentSize <= t.cfg.BudgetBytes)
+		(t.growPauseReason == "" && t.allocatedBytes-t.emptyBytesLocked()+t.segmentSize <= t.cfg.BudgetBytes)
 }
 
 // allocRunLocked allocates adjacent slots for the call's page with index first, and for as many of
@@ -169,10 +169,10 @@ func (t *Tier) allocRun(ctx context.Context, call *storeCall, first int) (*run, 
 		// Fail if no segment can hold the page, or if no more space is expected.
 		t.raiseSegmentSizeLocked(int64(bytes))
 		if int64(bytes) > t.segmentSize || (t.deadBytes == 0 && !t.mayGrowLocked()) {
-			held := t.heldBytes
+			allocated := t.allocatedBytes
 			t.mu.Unlock()
 			return nil, fmt.Errorf("no free slot of %d bytes (segments use %d of %d bytes): %w",
-				bytes, held, t.cfg.BudgetBytes, paging.ErrNoSpace)
+				bytes, allocated, t.cfg.BudgetBytes, paging.ErrNoSpace)
 		}
 
 		// Register as a waiter, which makes deletes urgent and lets empty segments that are too small
@@ -366,7 +366,7 @@ func (t *Tier) reclaimSegmentsLocked(bytes int64, mayFree func(owner uint32) boo
 	}
 
 	// need is how far a new segment would exceed the budget once the empty segments are deleted.
-	need := t.heldBytes - t.emptyBytesLocked() + t.segmentSize - t.cfg.BudgetBytes
+	need := t.allocatedBytes - t.emptyBytesLocked() + t.segmentSize - t.cfg.BudgetBytes
 	for id, s := range t.alloc.segments {
 		if need <= 0 || s.used == 0 || t.segments[id].bytes >= bytes {
 			continue
@@ -411,7 +411,7 @@ func (t *Tier) dropSegments(timer *ioTimer, segments []*segment) {
 		}
 
 		t.mu.Lock()
-		t.heldBytes -= s.bytes
+		t.allocatedBytes -= s.bytes
 		t.droppingBytes -= s.bytes
 		t.notifySpaceLocked()
 		t.mu.Unlock()
@@ -439,7 +439,7 @@ func (t *Tier) dropEmptyLocked(now time.Time) {
 
 	// Remove the segments from the allocator now. The preallocator deletes their files later,
 	// without the lock, and they count against the budget until then.
-	excessBytes := t.heldBytes + t.segmentSize - t.cfg.BudgetBytes
+	excessBytes := t.allocatedBytes + t.segmentSize - t.cfg.BudgetBytes
 	for _, id := range empty {
 		s := t.segments[id]
 		idle := emptyBytes-s.bytes >= t.cfg.PreallocateBytes && now.Sub(seen[id]) >= t.cfg.idleTimeout

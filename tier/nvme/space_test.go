@@ -109,7 +109,7 @@ func TestPagesLongerThanSegments(t *testing.T) {
 	p, r := mustStore(t, tr, 1<<40, big)
 	mustLoad(t, tr, 1<<40, p, r)
 	if u := tr.Usage(); u.AllocatedBytes > u.BudgetBytes {
-		t.Errorf("%d bytes held, budget %d", u.AllocatedBytes, u.BudgetBytes)
+		t.Errorf("%d bytes allocated, budget %d", u.AllocatedBytes, u.BudgetBytes)
 	}
 }
 
@@ -387,6 +387,6 @@ func TestSegmentIsDeletedIfRenameFails(t *testing.T) {
 	tr := mustOpen(t, cfg)
 	testutil.Eventually(t, "a segment failed", func() bool { return tr.Metrics().GrowErrors > 0 })
 	if left, err := v.List(segmentDir); len(left) != 0 || err != nil || tr.Usage().AllocatedBytes != 0 {
-		t.Errorf("got files %v, error %v and %d bytes held; want none", left, err, tr.Usage().AllocatedBytes)
+		t.Errorf("got files %v, error %v and %d bytes allocated; want none", left, err, tr.Usage().AllocatedBytes)
 	}
 }

@@ -10,17 +10,17 @@ import (
 func TestAges(t *testing.T) {
 	for age := range numAges {
 		if got := ageBucket(ageStart(age)); got != age {
-			t.Errorf("ageOf(ageStart(%d)) = %d", age, got)
+			t.Errorf("ageBucket(ageStart(%d)) = %d", age, got)
 		}
 		if age > 0 {
 			if got := ageBucket(ageStart(age) - 1); got != age-1 {
-				t.Errorf("ageOf(ageStart(%d) − 1) = %d", age, got)
+				t.Errorf("ageBucket(ageStart(%d) − 1) = %d", age, got)
 			}
 		}
 	}
 
 	if got := ageBucket(math.MaxUint32); got != numAges-1 {
-		t.Errorf("ageOf(max) = %d, want %d", got, numAges-1)
+		t.Errorf("ageBucket(max) = %d, want %d", got, numAges-1)
 	}
 }
 
@@ -57,7 +57,7 @@ func TestSamplerIndex(t *testing.T) {
 			}
 		}
 
-		// Every open entry of the ring must be in the index.
+		// Every ring entry whose key has not been reused yet must be in the index.
 		live := 0
 		for n := s.first; n < s.end; n++ {
 			if s.ring[n&s.mask()].class != classClosed {
@@ -121,7 +121,8 @@ func TestSamplerHazard(t *testing.T) {
 	}
 }
 
-// An access counts once for each age it survives, and once as a hit.
+// An access is counted once as a survivor in each age bucket that it passes without being reused,
+// and once as a hit in the bucket in which it is reused.
 func TestSamplerCountsOnce(t *testing.T) {
 	for _, advanceAt := range []uint32{0, 5, 50, 100, 101, 500} {
 		// Access a key in class 2, advance the cursors, and reuse the key at tick 100 or later. The
@@ -138,9 +139,9 @@ func TestSamplerCountsOnce(t *testing.T) {
 			} else if a == ageBucket(max(100, advanceAt)) {
 				hits = 1
 			}
-			if l := &s.stats[2]; l.survived[a] != survived || l.hits[a] != hits {
+			if got := &s.stats[2]; got.survived[a] != survived || got.hits[a] != hits {
 				t.Errorf("advanced at %d: age %d survived %v times, hit %v times; want %v, %v",
-					advanceAt, a, l.survived[a], l.hits[a], survived, hits)
+					advanceAt, a, got.survived[a], got.hits[a], survived, hits)
 			}
 		}
 	}
@@ -174,13 +175,17 @@ func TestDensityFallsWithAgeAndRisesWithUses(t *testing.T) {
 
 // If half of the blocks are reused between 64 and 80 ticks and none at other times, all ages up to
 // then have the same density: 0.5 hits divided by the expected time in the cache. Later ages have
-// none.
+// a density of zero.
 func TestEnvelope(t *testing.T) {
 	var hazard, slopes [numAges]float64
 	reuseAge := ageBucket(64)
 	hazard[reuseAge] = .5
 	envelopeSlopes(&hazard, &slopes)
-	want := .5 / (64 + 16*.75)
+
+	// Every block stays for the first 64 ticks. Reused blocks then stay for half of the 16-tick
+	// bucket on average, and the others for all of it.
+	const expectedTicks = 64 + .5*8 + .5*16
+	want := .5 / expectedTicks
 	for a := range numAges {
 		if a > reuseAge {
 			want = 0

@@ -86,22 +86,23 @@ func TestBudget(t *testing.T) {
 	}
 
 	if u := a.Usage(); u.AllocatedBytes != u.BudgetBytes || u.UsedBytes > u.AllocatedBytes {
-		t.Errorf("got %d bytes held and %d used, want the whole budget of %d held and no more used",
+		t.Errorf("got %d bytes allocated and %d used, want the whole budget of %d allocated and no more used",
 			u.AllocatedBytes, u.UsedBytes, u.BudgetBytes)
 	}
 
 	a.ReleaseStaging(16 << 20)
 	if got, want := a.Usage().AllocatedBytes, int64(48<<20); got != want {
-		t.Errorf("held %d after releasing staging, want %d", got, want)
+		t.Errorf("allocated %d after releasing staging, want %d", got, want)
 	}
 
-	// With half of the budget free, the arena starts with what fits next to staging.
+	// If the machine has only half of the budget free, the arena opens but stops growing early. The
+	// fake reports 32 MiB free on the first two calls, and 8 MiB less on each later call.
 	var calls atomic.Int64
 	cfg.FreeMemory = func() (int64, error) { return 32<<20 - max(0, calls.Add(1)-2)*(8<<20), nil }
 	small := openArena(t, cfg)
 	testutil.Eventually(t, "growth pauses", func() bool { return small.Usage().Degraded })
 	if u := small.Usage(); u.AllocatedBytes == 0 || u.AllocatedBytes >= 48<<20 {
-		t.Errorf("got %d bytes held with 32 MiB free, want some but less than 48 MiB", u.AllocatedBytes)
+		t.Errorf("got %d bytes allocated with 32 MiB free, want some but less than 48 MiB", u.AllocatedBytes)
 	}
 
 	cfg.FreeMemory = func() (int64, error) { return 16 << 20, nil }
@@ -111,12 +112,12 @@ func TestBudget(t *testing.T) {
 
 	// Invalid configurations are rejected.
 	for name, bad := range map[string]Config{
-		"no budget":                     {},
-		"page size too large":           {BudgetBytes: 8 << 20, MaxPageBytes: 8 << 20},
-		"extent too small for a page":   {BudgetBytes: 64 << 20, MaxPageBytes: 4 << 20, ExtentBytes: 4 << 20},
-		"negative margin":               {BudgetBytes: 64 << 20, MarginBytes: -1},
-		"page size above MaxPageBytes":  {BudgetBytes: 64 << 20, MaxPageBytes: paging.MaxPageBytes + 1},
-		"staging uses the whole budget": {BudgetBytes: 64 << 20, StagingBytes: 64 << 20},
+		"no budget":                      {},
+		"page as large as the budget":    {BudgetBytes: 8 << 20, MaxPageBytes: 8 << 20},
+		"extent too small for a page":    {BudgetBytes: 64 << 20, MaxPageBytes: 4 << 20, ExtentBytes: 4 << 20},
+		"negative margin":                {BudgetBytes: 64 << 20, MarginBytes: -1},
+		"page above paging.MaxPageBytes": {BudgetBytes: 64 << 20, MaxPageBytes: paging.MaxPageBytes + 1},
+		"staging uses the whole budget":  {BudgetBytes: 64 << 20, StagingBytes: 64 << 20},
 	} {
 		if _, err := Open(t.Context(), bad); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: got %v, want %v", name, err, paging.ErrInvalid)
@@ -162,7 +163,7 @@ func TestGrowthWaitsForMemory(t *testing.T) {
 		t.Errorf("got state %v with reason %q, want ready with advice on the memory limit", u.State, u.Reason)
 	}
 	if u.AllocatedBytes >= u.BudgetBytes {
-		t.Errorf("got %d bytes held, want less than the budget of %d", u.AllocatedBytes, u.BudgetBytes)
+		t.Errorf("got %d bytes allocated, want less than the budget of %d", u.AllocatedBytes, u.BudgetBytes)
 	}
 
 	if _, err := a.Alloc("x", 4096, 1, tier.AnyNUMANode); err != nil {

@@ -62,7 +62,7 @@ func (s *sharedArena) store(tenant string, bytes uint32) error {
 	for {
 		ref, err := s.Alloc(tenant, bytes, s.next, tier.AnyNUMANode)
 		if u := s.Usage(); u.AllocatedBytes > u.BudgetBytes {
-			s.t.Fatalf("held %d of %d bytes", u.AllocatedBytes, u.BudgetBytes)
+			s.t.Fatalf("allocated %d of %d bytes", u.AllocatedBytes, u.BudgetBytes)
 		}
 		if err == nil {
 			id := s.Slot(ref, bytes, 0).Extent
@@ -242,7 +242,7 @@ func TestKeptMemoryStaysCharged(t *testing.T) {
 				_ = s.fillTenant("a", 64<<10)
 
 				// Map all of a's extents, as its engine would.
-				held := s.AllocatedBytesOf("a")
+				allocated := s.AllocatedBytesOf("a")
 				mapper := s.NewMapper("a")
 				extents, _ := mapper.Update()
 				var kept []*shm.Memory
@@ -268,8 +268,8 @@ func TestKeptMemoryStaysCharged(t *testing.T) {
 					}
 				}
 				s.checkStored("b", 7*mib, 8*mib) // its guarantee
-				if got := s.AllocatedBytesOf("a"); got != held {
-					t.Errorf("a is charged %d bytes, but maps %d", got, held)
+				if got := s.AllocatedBytesOf("a"); got != allocated {
+					t.Errorf("a is charged %d bytes, but maps %d", got, allocated)
 				}
 				if u := s.Usage(); !u.Degraded || !strings.Contains(u.Reason, `tenant "a" still maps`) {
 					t.Errorf("usage does not name the holder: %+v", u)

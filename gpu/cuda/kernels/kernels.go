@@ -16,7 +16,7 @@ import (
 //go:embed *.ptx.gz
 var files embed.FS
 
-// Modules lists the valid arguments of PTX.
+// Modules lists the names of the embedded modules. Pass one to PTX to get its code.
 var Modules = []string{"pages", "decode_bf16", "decode_fp16", "decode_fp32"}
 
 // PTX returns a module's NUL-terminated text.

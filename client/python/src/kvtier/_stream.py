@@ -1,4 +1,4 @@
-"""The data plane of remote clients: pages are streamed over gRPC and verified by checksum."""
+"""The page transport of remote clients: pages are streamed over gRPC and verified by checksum."""
 
 from __future__ import annotations
 

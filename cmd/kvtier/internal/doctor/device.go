@@ -25,47 +25,47 @@ const deviceOverheadBytes = 16 << 20
 // FindDevices resolves the configured devices and their NUMA nodes without opening them. It returns
 // paging.ErrInvalid for a device that does not exist.
 func (h *Host) FindDevices(c config.Config) (devices attach.Devices, _ error) {
-	names, err := c.ParseDevices()
-	if err != nil || (names[0].Kind == config.DeviceAuto && c.HBMBytes == 0) {
+	specs, err := c.ParseDevices()
+	if err != nil || (specs[0].Kind == config.DeviceAuto && c.HBMBytes == 0) {
 		return nil, err
 	}
 
 	// Load the CUDA driver only if some device may need it.
 	var report cuda.Report
 	var probeErr error
-	if slices.ContainsFunc(names, func(d config.Device) bool { return d.Kind != config.DeviceHost }) {
+	if slices.ContainsFunc(specs, func(d config.Device) bool { return d.Kind != config.DeviceHost }) {
 		report, probeErr = h.probeCUDA()
 	}
 
 	// "all" means every visible CUDA device, or "auto" if there is none.
-	if names[0].Kind == config.DeviceAll {
-		names = nil
+	if specs[0].Kind == config.DeviceAll {
+		specs = nil
 		for _, d := range report.Devices {
-			names = append(names, config.Device{Kind: config.DeviceCUDA, Ordinal: d.Ordinal})
+			specs = append(specs, config.Device{Kind: config.DeviceCUDA, Ordinal: d.Ordinal})
 		}
-		if names == nil {
-			names = []config.Device{{Kind: config.DeviceAuto}}
+		if specs == nil {
+			specs = []config.Device{{Kind: config.DeviceAuto}}
 		}
 	}
 
 	// A missing device is an error only if CUDA was requested explicitly. With "auto", OpenDevice
 	// falls back to emulation.
-	for _, name := range names {
-		d := &attach.Device{Device: name, NUMANode: tier.AnyNUMANode}
+	for _, spec := range specs {
+		d := &attach.Device{Device: spec, NUMANode: tier.AnyNUMANode}
 		switch {
-		case name.Kind != config.DeviceHost && name.Ordinal < len(report.Devices):
-			found := report.Devices[name.Ordinal]
+		case spec.Kind != config.DeviceHost && spec.Ordinal < len(report.Devices):
+			found := report.Devices[spec.Ordinal]
 			d.UUID, d.NUMANode = found.UUID, h.numaNodeOf(found.PCIAddress)
-		case name.Kind == config.DeviceCUDA && probeErr != nil:
+		case spec.Kind == config.DeviceCUDA && probeErr != nil:
 			return nil, fmt.Errorf(
 				"device %v: %w (run kvtier doctor for details): %w",
-				name,
+				spec,
 				probeErr,
 				paging.ErrInvalid,
 			)
-		case name.Kind == config.DeviceCUDA:
+		case spec.Kind == config.DeviceCUDA:
 			return nil, fmt.Errorf("device %v does not exist: %d CUDA devices are visible: %w",
-				name, len(report.Devices), paging.ErrInvalid)
+				spec, len(report.Devices), paging.ErrInvalid)
 		}
 		devices = append(devices, d)
 	}
@@ -83,8 +83,8 @@ func (h *Host) numaNodeOf(address string) int {
 
 // OpenDevice opens one device for an HBM tier of the given size. With "auto", it falls back to
 // emulating one in host memory.
-func OpenDevice(h *Host, name config.Device, hbmBytes int64, log *slog.Logger) (gpu.Device, error) {
-	kind, ordinal := name.Kind, name.Ordinal
+func OpenDevice(h *Host, spec config.Device, hbmBytes int64, log *slog.Logger) (gpu.Device, error) {
+	kind, ordinal := spec.Kind, spec.Ordinal
 	if kind != config.DeviceHost {
 		device, err := cuda.Open(cuda.Config{Library: os.Getenv(config.CUDALibraryEnv), Ordinal: ordinal})
 		switch {
@@ -93,12 +93,12 @@ func OpenDevice(h *Host, name config.Device, hbmBytes int64, log *slog.Logger) (
 			return device, nil
 		case kind == config.DeviceCUDA:
 			return nil, fmt.Errorf("device %s: %w (run kvtier doctor for details): %w",
-				name, err, paging.ErrUnavailable)
+				spec, err, paging.ErrUnavailable)
 		case errors.Is(err, gpu.ErrNoDevice) && !h.hasNVIDIADriver():
 			log.Info("no CUDA device; emulating one in host memory", "reason", err)
 		default: // the GPU is unsupported, faulty or not ready; a degraded node is better than none
 			log.Warn("CUDA device is unusable; emulating one in host memory until restart (see kvtier doctor)",
-				"err", err)
+				"error", err)
 		}
 	}
 

@@ -24,13 +24,13 @@ const defaultTTL = 30 * time.Second
 // finishTimeout limits sending the final frame on the fd socket.
 const finishTimeout = time.Second
 
-// shmPlane is the data plane of a local client, which reads and writes pages in shared memory.
+// shmTransport is the transport of a local client, which reads and writes pages in shared memory.
 //
 // Its connection to the node, called an attachment, has two channels. The gRPC Attach stream
 // carries requests and events. The fd socket, a Unix socket, carries the file descriptors of the
 // node's shared memory extents. The node keeps leased pages intact for as long as the fd socket is
 // open.
-type shmPlane struct {
+type shmTransport struct {
 	*conn.Conn
 	client *Client
 
@@ -48,7 +48,7 @@ type shmPlane struct {
 }
 
 // handshake opens the Attach stream and the fd socket.
-func (p *shmPlane) handshake(ctx context.Context) error {
+func (p *shmTransport) handshake(ctx context.Context) error {
 	c := p.client
 
 	// The stream must outlive ctx, so ctx can only abort the handshake by failing the connection.
@@ -138,7 +138,7 @@ func findFDSocket(grpcSocket string, w *kvtierv1.Welcome) string {
 }
 
 // openFDSocket connects to the fd socket named in w and prepares to map the node's extents.
-func (p *shmPlane) openFDSocket(ctx context.Context, w *kvtierv1.Welcome) error {
+func (p *shmTransport) openFDSocket(ctx context.Context, w *kvtierv1.Welcome) error {
 	fdConn, err := shm.DialFD(ctx, findFDSocket(p.client.cfg.Socket, w))
 	if errors.Is(err, paging.ErrDenied) {
 		return fmt.Errorf("attach: %w", err)
@@ -168,7 +168,7 @@ func (p *shmPlane) openFDSocket(ctx context.Context, w *kvtierv1.Welcome) error 
 
 // attachError converts a handshake error. If the connection has failed, it returns that cause
 // instead.
-func (p *shmPlane) attachError(err error) error {
+func (p *shmTransport) attachError(err error) error {
 	if cause := context.Cause(p.Ctx); cause != nil {
 		return cause
 	}
@@ -203,7 +203,7 @@ func (c *Client) hello() *kvtierv1.Hello {
 }
 
 // receiveExtents maps the extents that the node sends, until the fd socket or the connection closes.
-func (p *shmPlane) receiveExtents() {
+func (p *shmTransport) receiveExtents() {
 	for {
 		extents, err := p.fdConn.RecvExtents(p.Ctx)
 		if err != nil {
@@ -229,7 +229,7 @@ func (p *shmPlane) receiveExtents() {
 
 // unmapExtent unmaps an extent that the node has recalled in order to reuse its memory. The node
 // only recalls extents that no lease refers to.
-func (p *shmPlane) unmapExtent(id paging.ExtentID) {
+func (p *shmTransport) unmapExtent(id paging.ExtentID) {
 	p.extents.Remove(id, func(exported bool) {
 		if exported {
 			release := p.client.cfg.ReleasePoolExtent
@@ -247,7 +247,7 @@ func (p *shmPlane) unmapExtent(id paging.ExtentID) {
 
 // handleEvent dispatches node events, and late responses to cancelled calls. It runs on the stream's
 // reader and must not block.
-func (p *shmPlane) handleEvent(msg *kvtierv1.AttachResponse) {
+func (p *shmTransport) handleEvent(msg *kvtierv1.AttachResponse) {
 	switch m := msg.GetMessage().(type) {
 	case *kvtierv1.AttachResponse_Revocation:
 		p.leases.revoke(m.Revocation.GetLeaseIds())
@@ -266,7 +266,7 @@ func (p *shmPlane) handleEvent(msg *kvtierv1.AttachResponse) {
 
 // shutdown ends all leases and prefetches. Leases with open views keep their mappings, and therefore
 // the fd socket, until the last view is closed.
-func (p *shmPlane) shutdown() {
+func (p *shmTransport) shutdown() {
 	// A failed handshake leaves some of these unset.
 	if p.leases != nil {
 		p.leases.close(p.Err())

@@ -16,8 +16,8 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// This file implements writing for streamPlane. A reservation is a set of private buffers, with one
-// row per granted block. A commit streams the filled rows to the node.
+// This file implements writing for streamTransport. A reservation is a set of private buffers, with
+// one row per granted block. A commit streams the filled rows to the node.
 
 // stagedPages buffers a remote reservation's pages until they are committed.
 type stagedPages struct {
@@ -30,7 +30,7 @@ type stagedPages struct {
 }
 
 // reserve allocates private buffers, within Config.StagingBytes for all reservations together.
-func (p *streamPlane) reserve(ctx context.Context, res *Reservation, r *ReserveRequest, _ []byte) error {
+func (p *streamTransport) reserve(ctx context.Context, res *Reservation, r *ReserveRequest, _ []byte) error {
 	c := p.client
 	ns := c.namespace(r.Namespace)
 	if ns == nil {
@@ -103,7 +103,7 @@ func (s *stagedPages) allocateRow(ns *namespace, position int) {
 //
 // A lookup is conclusive only if every block has a page of every part, and it does not report
 // durability. In other cases the commit detects duplicates.
-func (p *streamPlane) markExisting(ctx context.Context, r *ReserveRequest, ns *namespace, res *Reservation) error {
+func (p *streamTransport) markExisting(ctx context.Context, r *ReserveRequest, ns *namespace, res *Reservation) error {
 	for part := range ns.Layout.Parts {
 		spec := &ns.Layout.Parts[part]
 		sparse := spec.BlocksPerPage > 1 || spec.LastBlocks > 0
@@ -128,7 +128,7 @@ func (p *streamPlane) markExisting(ctx context.Context, r *ReserveRequest, ns *n
 }
 
 // commit sends each run of consecutive blocks in its own WritePages call.
-func (p *streamPlane) commit(
+func (p *streamTransport) commit(
 	ctx context.Context,
 	res *Reservation,
 	rows []int,
@@ -157,7 +157,7 @@ func (p *streamPlane) commit(
 
 // writeRun sends rows, whose blocks are consecutive, in one WritePages call and returns their
 // encoded outcomes.
-func (p *streamPlane) writeRun(
+func (p *streamTransport) writeRun(
 	ctx context.Context,
 	res *Reservation,
 	rows []int,
@@ -213,7 +213,7 @@ func (p *streamPlane) writeRun(
 }
 
 // sendRow sends the pages of a row. block is its index within the call.
-func (p *streamPlane) sendRow(
+func (p *streamTransport) sendRow(
 	transfer *conn.Transfer,
 	stream grpc.ClientStream,
 	res *Reservation,

@@ -42,22 +42,23 @@ func (d *Directory) Barrier(ctx context.Context) error {
 	}
 }
 
-// Votes lists the voters of the Raft configuration. A node that has lost its replica can be in both
-// lists.
-type Votes struct {
+// VoterHealth lists the voters of the Raft configuration by health. A node that has lost its
+// replica can be in both lists.
+type VoterHealth struct {
 	Healthy   []placement.NodeID
 	Unhealthy []placement.NodeID // voters that did not respond, or whose replica is isolated or gone
 }
 
 // Total returns the number of voters.
-func (v Votes) Total() int { return len(v.Healthy) + len(v.Unhealthy) }
+func (v VoterHealth) Total() int { return len(v.Healthy) + len(v.Unhealthy) }
 
 // Tolerance returns how many more voters can fail without a loss of quorum. It is negative if the
 // quorum is lost.
-func (v Votes) Tolerance() int { return len(v.Healthy) - (v.Total()/2 + 1) }
+func (v VoterHealth) Tolerance() int { return len(v.Healthy) - (v.Total()/2 + 1) }
 
-// PollVotes asks every voter for its status, because gossip would take seconds to notice a failure.
-func (d *Directory) PollVotes(ctx context.Context) (v Votes) {
+// CheckVoters asks every voter for its status, because gossip would take seconds to notice a
+// failure.
+func (d *Directory) CheckVoters(ctx context.Context) (v VoterHealth) {
 	r := d.current.Load()
 	servers, _ := r.configuration()
 	servers = slices.DeleteFunc(servers, func(s server) bool { return !s.voter })
@@ -68,7 +69,7 @@ func (d *Directory) PollVotes(ctx context.Context) (v Votes) {
 	statuses := d.pollReplicas(ctx, isVoter, statusOnly, d.cfg.StallTimeout)
 
 	for _, s := range servers {
-		// A vote belongs to one replica instance, so a node that now runs another instance does not
+		// A voter is one replica instance, so a node that now runs another instance does not
 		// count as healthy. This node is not polled, and checks itself.
 		healthy := statuses[s.node].GetInstance() == s.instance && !statuses[s.node].GetIsolated()
 		if s.node == d.cfg.ID {

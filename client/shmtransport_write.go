@@ -11,12 +11,12 @@ import (
 	"github.com/kvtier/kvtier/proto/wire"
 )
 
-// This file implements writing for shmPlane. Reserve grants slots in the staging area, which is
+// This file implements writing for shmTransport. Reserve grants slots in the staging area, which is
 // shared memory that the client may write. The caller fills the slots, and Commit has the node copy
 // them into the cache.
 
 // reserve requests slots in the shared staging area.
-func (p *shmPlane) reserve(ctx context.Context, res *Reservation, r *ReserveRequest, packed []byte) error {
+func (p *shmTransport) reserve(ctx context.Context, res *Reservation, r *ReserveRequest, packed []byte) error {
 	timeout := p.client.cfg.CallTimeout + r.Timeout
 	if r.Timeout == 0 {
 		timeout += wire.DefaultReserveTimeout
@@ -29,7 +29,7 @@ func (p *shmPlane) reserve(ctx context.Context, res *Reservation, r *ReserveRequ
 	}
 
 	if r.Region != nil {
-		if len(r.Blocks) != len(r.Hashes) || r.Region.plane != p {
+		if len(r.Blocks) != len(r.Hashes) || r.Region.transport != p {
 			return fmt.Errorf("reserve: %d region blocks for %d hashes, or the region's attachment has ended: %w",
 				len(r.Blocks), len(r.Hashes), paging.ErrInvalid)
 		}
@@ -72,7 +72,7 @@ func (p *shmPlane) reserve(ctx context.Context, res *Reservation, r *ReserveRequ
 }
 
 // acceptReservation validates a grant, references its staging memory and activates it.
-func (p *shmPlane) acceptReservation(ctx context.Context, res *Reservation, ns *namespace, requested int) error {
+func (p *shmTransport) acceptReservation(ctx context.Context, res *Reservation, ns *namespace, requested int) error {
 	if len(res.Outcomes) != requested {
 		return fmt.Errorf("%d outcomes for %d blocks: %w", len(res.Outcomes), requested, paging.ErrInvalid)
 	}
@@ -110,7 +110,7 @@ func (p *shmPlane) acceptReservation(ctx context.Context, res *Reservation, ns *
 }
 
 // commit has the node copy the rows out of the staging area.
-func (p *shmPlane) commit(
+func (p *shmTransport) commit(
 	ctx context.Context,
 	res *Reservation,
 	rows []int,
@@ -132,7 +132,7 @@ func (p *shmPlane) commit(
 }
 
 // abort ends a reservation on the node. If the node does not respond, the abort is queued instead.
-func (p *shmPlane) abort(ctx context.Context, res *Reservation) error {
+func (p *shmTransport) abort(ctx context.Context, res *Reservation) error {
 	req := &kvtierv1.AbortRequest{Attachment: p.id, Reservation: res.token}
 	noResponse := false
 	err := p.Unary(ctx, "abort", p.client.cfg.CallTimeout, func(ctx context.Context) error {
@@ -155,7 +155,7 @@ func (p *shmPlane) abort(ctx context.Context, res *Reservation) error {
 
 // abandonReservation queues an abort after a Reserve or Abort call got no response. It uses
 // the same connection, so the node sees the cancellation of that call first.
-func (p *shmPlane) abandonReservation(res *Reservation, token []byte) {
+func (p *shmTransport) abandonReservation(res *Reservation, token []byte) {
 	full := false
 	p.Mux.Post(func(o *conn.Outbox) {
 		full = len(o.Aborts) >= conn.MaxPendingAborts
@@ -174,7 +174,7 @@ func (p *shmPlane) abandonReservation(res *Reservation, token []byte) {
 }
 
 // freeReservation drops the reservation's references to staging memory.
-func (p *shmPlane) freeReservation(res *Reservation) {
+func (p *shmTransport) freeReservation(res *Reservation) {
 	res.mu.Lock()
 	mappings := res.mappings
 	res.mappings = nil

@@ -11,12 +11,13 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// This file implements fetching and releasing for shmPlane. The node answers a fetch with a grant:
-// a lease ID and a table of slots, which are the locations of the pages in shared memory. The table
-// has one row per block and one column per part. The client validates it before reading any page.
+// This file implements fetching and releasing for shmTransport. The node answers a fetch with a
+// grant: a lease ID and a table of slots, which are the locations of the pages in shared memory.
+// The table has one row per block and one column per part. The client validates it before reading
+// any page.
 
 // fetch requests a lease and validates the node's grant.
-func (p *shmPlane) fetch(ctx context.Context, r *FetchRequest, packed []byte, rows int) (*Lease, error) {
+func (p *shmTransport) fetch(ctx context.Context, r *FetchRequest, packed []byte, rows int) (*Lease, error) {
 	// Have the node respond with a partial result before the caller's deadline.
 	timeout := r.Timeout
 	if deadline, ok := ctx.Deadline(); ok {
@@ -76,7 +77,7 @@ func (p *shmPlane) fetch(ctx context.Context, r *FetchRequest, packed []byte, ro
 		AdoptToken:           resp.GetAdoptToken(),
 		TTL:                  resp.GetLeaseTtl().AsDuration(),
 		Parts:                r.Parts,
-		plane:                p,
+		transport:            p,
 		counts:               &p.client.counts,
 		slots:                resp.GetSlots(),
 		earlyRevocationCount: earlyRevocations,
@@ -93,7 +94,7 @@ type grant interface {
 
 // acceptLease validates a grant, references its mappings and registers the lease. On failure it
 // releases the grant.
-func (p *shmPlane) acceptLease(
+func (p *shmTransport) acceptLease(
 	ctx context.Context,
 	lease *Lease,
 	resp grant,
@@ -141,7 +142,7 @@ func (p *shmPlane) acceptLease(
 }
 
 // readRemainingSlots completes a slot table that did not fit in its grant.
-func (p *shmPlane) readRemainingSlots(ctx context.Context, lease *Lease, rows int) error {
+func (p *shmTransport) readRemainingSlots(ctx context.Context, lease *Lease, rows int) error {
 	// Bound the table before allocating it, because the row count comes from the node.
 	rowBytes := lease.Parts.Len() * paging.SlotBytes
 	total := len(lease.slots) + rows*rowBytes
@@ -173,7 +174,7 @@ func (p *shmPlane) readRemainingSlots(ctx context.Context, lease *Lease, rows in
 }
 
 // refSlots validates the lease's slots and references their extents.
-func (p *shmPlane) refSlots(ctx context.Context, lease *Lease) error {
+func (p *shmTransport) refSlots(ctx context.Context, lease *Lease) error {
 	mappings, err := p.extents.Resolve(ctx, lease.slots, false /* staging */, lease.inlineMappings[:0])
 	if err != nil {
 		return err
@@ -186,7 +187,7 @@ func (p *shmPlane) refSlots(ctx context.Context, lease *Lease) error {
 }
 
 // release sends a Release request and waits for the response.
-func (p *shmPlane) release(
+func (p *shmTransport) release(
 	ctx context.Context,
 	req *kvtierv1.ReleaseRequest,
 ) (resp *kvtierv1.ReleaseResponse, err error) {
@@ -236,7 +237,7 @@ func (l *Lease) validateShape(ns *namespace, mode Mode, maxRows int) error {
 
 // confirmRelease releases a lease and records whether the node reports its pages as lost. If the
 // call fails, it queues a release that needs no response.
-func (p *shmPlane) confirmRelease(ctx context.Context, lease *Lease) {
+func (p *shmTransport) confirmRelease(ctx context.Context, lease *Lease) {
 	req := &kvtierv1.ReleaseRequest{LeaseIds: []uint64{lease.ID}}
 	resp, err := p.release(ctx, req)
 	if err != nil {
@@ -251,7 +252,7 @@ func (p *shmPlane) confirmRelease(ctx context.Context, lease *Lease) {
 }
 
 // freeLease unregisters the lease, drops its mappings and notifies the node if necessary.
-func (p *shmPlane) freeLease(lease *Lease, state uint64) {
+func (p *shmTransport) freeLease(lease *Lease, state uint64) {
 	p.leases.remove(lease.ID)
 	if len(lease.mappings) > 0 {
 		p.extents.Unref(lease.mappings)
@@ -273,7 +274,7 @@ func (p *shmPlane) freeLease(lease *Lease, state uint64) {
 }
 
 // abandonLease releases a lease, a group fetch or both, without waiting for the node.
-func (p *shmPlane) abandonLease(id uint64, token []byte) {
+func (p *shmTransport) abandonLease(id uint64, token []byte) {
 	if id == 0 && len(token) == 0 {
 		return
 	}

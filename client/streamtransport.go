@@ -14,9 +14,9 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// streamPlane is the data plane of a remote client. It copies pages to and from private memory over
-// gRPC streams, so the node holds no state for its leases and reservations.
-type streamPlane struct {
+// streamTransport is the transport of a remote client. It copies pages to and from private memory
+// over gRPC streams, so the node holds no state for its leases and reservations.
+type streamTransport struct {
 	*conn.Conn
 	client *Client
 
@@ -29,11 +29,11 @@ type streamPlane struct {
 type pageConn struct {
 	conn    *grpc.ClientConn
 	pages   kvtierv1.PagesServiceClient
-	streams int // active streams; guarded by streamPlane.mu
+	streams int // active streams; guarded by streamTransport.mu
 }
 
 // handshake creates the second connection and checks that the node responds on the first.
-func (p *streamPlane) handshake(ctx context.Context) error {
+func (p *streamTransport) handshake(ctx context.Context) error {
 	// The second connection is established on first use.
 	second, err := p.client.cfg.endpoint().Dial()
 	if err != nil {
@@ -45,29 +45,31 @@ func (p *streamPlane) handshake(ctx context.Context) error {
 	return p.ProbeAndMonitor(ctx, p.client.cfg.Address)
 }
 
-func (p *streamPlane) shutdown() {
+func (p *streamTransport) shutdown() {
 	if second := p.pageConns[1].conn; second != nil {
 		_ = second.Close() // fails only if already closed
 	}
 }
 
 // freeLease recycles the lease's buffers and returns their size to the memory budget.
-func (p *streamPlane) freeLease(lease *Lease, _ uint64) {
+func (p *streamTransport) freeLease(lease *Lease, _ uint64) {
 	if lease.bytes > 0 {
 		p.client.buffers.Put(lease.pages, p.client.leasedBytes.Add(-lease.bytes))
 	}
 }
 
 // confirmRelease does nothing, because the node does not know about remote leases.
-func (*streamPlane) confirmRelease(context.Context, *Lease) {}
+func (*streamTransport) confirmRelease(context.Context, *Lease) {}
 
 // abort does nothing, because the node does not know about remote reservations.
-func (*streamPlane) abort(context.Context, *Reservation) error { return nil }
+func (*streamTransport) abort(context.Context, *Reservation) error { return nil }
 
-func (p *streamPlane) freeReservation(res *Reservation) { p.client.stagedBytes.Add(-res.staged.bytes) }
+func (p *streamTransport) freeReservation(res *Reservation) {
+	p.client.stagedBytes.Add(-res.staged.bytes)
+}
 
 // acquirePageConn returns the least busy healthy connection. The caller must release it.
-func (p *streamPlane) acquirePageConn() *pageConn {
+func (p *streamTransport) acquirePageConn() *pageConn {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	best, second := &p.pageConns[0], &p.pageConns[1]
@@ -78,14 +80,14 @@ func (p *streamPlane) acquirePageConn() *pageConn {
 	return best
 }
 
-func (p *streamPlane) releasePageConn(l *pageConn) {
+func (p *streamTransport) releasePageConn(l *pageConn) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	l.streams--
 }
 
 // fetch receives pages into private memory and verifies their checksums.
-func (p *streamPlane) fetch(ctx context.Context, r *FetchRequest, _ []byte, rows int) (*Lease, error) {
+func (p *streamTransport) fetch(ctx context.Context, r *FetchRequest, _ []byte, rows int) (*Lease, error) {
 	first := r.FirstBlock
 	if r.Session != "" {
 		var err error
@@ -120,7 +122,7 @@ func (p *streamPlane) fetch(ctx context.Context, r *FetchRequest, _ []byte, rows
 		&p.client.leasedBytes,
 		p.client.cfg.ReadBufferBytes,
 	)
-	lease := &Lease{Parts: parts, plane: p, counts: &p.client.counts, cols: parts.Len(), bytes: bytes}
+	lease := &Lease{Parts: parts, transport: p, counts: &p.client.counts, cols: parts.Len(), bytes: bytes}
 	if affordable < rows {
 		lease.Misses = []MissRange{{Block: affordable, Count: rows - affordable, Reason: ReasonNoSpace}}
 	}
@@ -151,7 +153,7 @@ func (p *streamPlane) fetch(ctx context.Context, r *FetchRequest, _ []byte, rows
 }
 
 // completeLease fills in a lease from a finished stream.
-func (p *streamPlane) completeLease(lease *Lease, receiver *pagestream.Receiver) {
+func (p *streamTransport) completeLease(lease *Lease, receiver *pagestream.Receiver) {
 	lease.UsableBlocks = receiver.UsableBlocks
 	lease.UsableTokens = receiver.UsableTokens
 	lease.Tiers = decodeEnums[Tier](receiver.Tiers)
@@ -172,7 +174,7 @@ func (p *streamPlane) completeLease(lease *Lease, receiver *pagestream.Receiver)
 }
 
 // readPages runs the ReadPages call for the blocks that receiver expects.
-func (p *streamPlane) readPages(ctx context.Context, r *FetchRequest, receiver *pagestream.Receiver) error {
+func (p *streamTransport) readPages(ctx context.Context, r *FetchRequest, receiver *pagestream.Receiver) error {
 	req := &kvtierv1.ReadPagesRequest{NamespaceId: r.Namespace[:], Parts: receiver.Parts.Words(), Mode: r.Mode.encode()}
 	req.PrefillTokensPerSecond = p.client.cfg.fetchPrefillRate(r.ForceLoad)
 	var err error
@@ -199,7 +201,7 @@ func (p *streamPlane) readPages(ctx context.Context, r *FetchRequest, receiver *
 
 // sessionRows returns the length of the requested session range, querying the node if it is
 // open-ended.
-func (p *streamPlane) sessionRows(ctx context.Context, r *FetchRequest) (int, error) {
+func (p *streamTransport) sessionRows(ctx context.Context, r *FetchRequest) (int, error) {
 	if r.To != 0 {
 		return int(min(r.To-r.From, paging.MaxCallBlocks+1)), nil // the node rejects an oversized range
 	}

@@ -11,12 +11,14 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// newUnservedPlane returns a plane whose stream is not served, so outgoing messages stay in the
-// outbox.
-func newUnservedPlane(t *testing.T) *shmPlane {
+// These tests cover the client's lease table, prefetch table and reconnect backoff without a node.
+
+// newIdleTransport returns a transport that is not connected to a node, so outgoing messages stay
+// in its outbox.
+func newIdleTransport(t *testing.T) *shmTransport {
 	t.Helper()
 	c := &Client{cfg: Config{Socket: "unused"}.withDefaults()}
-	p := &shmPlane{Conn: conn.New(t.Context(), nil, conn.Options{}), client: c, prefetches: newPrefetchTable()}
+	p := &shmTransport{Conn: conn.New(t.Context(), nil, conn.Options{}), client: c, prefetches: newPrefetchTable()}
 	p.Attach(nil, p.handleEvent)
 	p.leases = newLeaseTable(p.Mux, &c.counts, c.cfg.MaxLeaseDuration)
 	return p
@@ -34,7 +36,7 @@ func takeOutbox(m *conn.Mux) *conn.Outbox {
 
 // A revocation that overtakes its lease is acknowledged immediately, and the lease cannot be read.
 func TestRevocationBeforeTheLeaseIsKnown(t *testing.T) {
-	leases := newUnservedPlane(t).leases
+	leases := newIdleTransport(t).leases
 	leases.revoke([]uint64{7})
 	if got := takeOutbox(leases.mux).Revoked; !slices.Equal(got, []uint64{7}) {
 		t.Errorf("acknowledged %v, want 7", got)
@@ -59,9 +61,9 @@ func TestRevocationBeforeTheLeaseIsKnown(t *testing.T) {
 	}
 }
 
-// When the ring of early revocations wraps, leases requested before that count as revoked.
+// When the ring of early revocations wraps, leases requested before the wrap count as revoked.
 func TestEarlyRevocationRingWraps(t *testing.T) {
-	leases := newUnservedPlane(t).leases
+	leases := newIdleTransport(t).leases
 	ids := make([]uint64, len(leases.earlyRevocations)+1)
 	for i := range ids {
 		ids[i] = uint64(i + 1)
@@ -81,10 +83,11 @@ func TestEarlyRevocationRingWraps(t *testing.T) {
 	}
 }
 
-// The node rejects a whole message if one token is malformed, including the releases in it.
-func TestMalformedTokenIsNotSent(t *testing.T) {
-	p := newUnservedPlane(t)
-	p.client.link.Store(&link{Conn: p.Conn, plane: p, shm: p})
+// The client must not send a malformed adopt token, because the node would reject the whole message,
+// including the lease releases in it.
+func TestMalformedAdoptTokenIsNotSent(t *testing.T) {
+	p := newIdleTransport(t)
+	p.client.link.Store(&link{Conn: p.Conn, transport: p, shm: p})
 	if err := p.client.DropGroupFetch([]byte{1}); !errors.Is(err, paging.ErrInvalid) || !takeOutbox(p.Mux).Empty() {
 		t.Errorf("got %v, want ErrInvalid and an empty outbox", err)
 	}
@@ -92,7 +95,7 @@ func TestMalformedTokenIsNotSent(t *testing.T) {
 
 // A lease is renewed at half of its TTL until it has been held for MaxLeaseDuration.
 func TestRenewalIsBounded(t *testing.T) {
-	leases := newUnservedPlane(t).leases
+	leases := newIdleTransport(t).leases
 	leases.maxLeaseDuration = 250 * time.Millisecond
 	begin := time.Unix(1, 0)
 	lease := &Lease{ID: 7, TTL: 100 * time.Millisecond}
@@ -129,8 +132,8 @@ func TestReconnectDelayIsBounded(t *testing.T) {
 // Progress events that overtake the Prefetch response are buffered, up to a limit, and delivered
 // once the ticket is registered.
 func TestProgressBeforeTheTicketIsKnown(t *testing.T) {
-	plane := newUnservedPlane(t)
-	prefetches := plane.prefetches
+	transport := newIdleTransport(t)
+	prefetches := transport.prefetches
 	// Each event reports blocks 1, 9 (out of range) and 1 again, followed by a stray byte.
 	event := func(ticket uint64) *kvtierv1.PrefetchProgress {
 		return &kvtierv1.PrefetchProgress{Ticket: ticket, Ready: []byte{1, 0, 0, 0, 9, 0, 0, 0, 1, 0, 0, 0, 5}}
@@ -151,12 +154,12 @@ func TestProgressBeforeTheTicketIsKnown(t *testing.T) {
 	}
 
 	ticket := &Ticket{
-		ID:     3,
-		plane:  plane,
-		blocks: 2,
-		ready:  make(chan int, 2),
-		done:   make(chan struct{}),
-		seen:   make([]uint64, 1),
+		ID:        3,
+		transport: transport,
+		blocks:    2,
+		ready:     make(chan int, 2),
+		done:      make(chan struct{}),
+		seen:      make([]uint64, 1),
 	}
 
 	for _, p := range prefetches.endCall(ticket) {
