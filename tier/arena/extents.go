@@ -278,7 +278,7 @@ func (a *Arena[M]) assignLocked(e *extent[M], t *tenant[M]) {
 	_ = e.allocator().AddExtent(e.number(), uint64(first), uint64(e.size-first)) // numbers are unique
 
 	t.extents = append(t.extents, e)
-	t.heldBytes += e.size
+	t.allocatedBytes += e.size
 	t.claimedBytes, t.waitUntil = 0, time.Time{}
 	a.notifyLocked(t)
 }
@@ -293,7 +293,7 @@ func (a *Arena[M]) closeMemory(e *extent[M]) {
 // releaseBudgetLocked returns the memory of a closed extent to the budget.
 func (a *Arena[M]) releaseBudgetLocked(e *extent[M]) {
 	if e.tenant != nil {
-		e.tenant.heldBytes -= e.size
+		e.tenant.allocatedBytes -= e.size
 		e.recipient.claimedUntil = time.Now().Add(claimTimeout)
 		a.mu.recalled = slices.DeleteFunc(a.mu.recalled, func(other *extent[M]) bool { return other == e })
 	}

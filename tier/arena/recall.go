@@ -75,7 +75,7 @@ func (a *Arena[M]) recallForLocked(t *tenant[M], slot int64, now time.Time) erro
 	if !now.Before(t.nextRecall) {
 		limit := a.capacity
 		if !a.mayBorrowLocked(t) {
-			limit = t.guarantee - t.heldBytes
+			limit = t.guarantee - t.allocatedBytes
 		}
 
 		want := a.nextExtentBytesLocked(t, slot, limit)
@@ -107,7 +107,7 @@ func (a *Arena[M]) chooseRecallLocked(t *tenant[M], slot, want int64, now time.T
 	tooSmall := func(e *extent[M]) bool { return a.slotSpace(e.size) < slot }
 	if _, canDonate := a.donorStatusLocked(t, now); canDonate {
 		noneFits := !slices.ContainsFunc(t.extents, func(e *extent[M]) bool { return !tooSmall(e) })
-		cannotFit := a.nextExtentBytesLocked(t, slot, t.heldBytes+a.roomLocked(t)) == 0
+		cannotFit := a.nextExtentBytesLocked(t, slot, t.allocatedBytes+a.roomLocked(t)) == 0
 		e := cheapestExtent(t, func(e *extent[M]) bool { return tooSmall(e) && (e.slots == 0 || noneFits) })
 		if e != nil && !cannotFit {
 			return e
@@ -129,9 +129,9 @@ func (a *Arena[M]) chooseRecallLocked(t *tenant[M], slot, want int64, now time.T
 
 		// Unless a quota or guarantee entitles the recipient to the memory, the donor must stay at
 		// least as large as the recipient becomes. Otherwise the memory would move back and forth.
-		entitled := donor.quota > 0 || t.heldBytes+want <= t.guarantee
+		entitled := donor.quota > 0 || t.allocatedBytes+want <= t.guarantee
 		e := cheapestExtent(donor, func(e *extent[M]) bool {
-			return e.slots == 0 || entitled || active-e.size >= max(donor.guarantee, t.heldBytes+want)
+			return e.slots == 0 || entitled || active-e.size >= max(donor.guarantee, t.allocatedBytes+want)
 		})
 		switch {
 		case e == nil:
@@ -147,7 +147,7 @@ func (a *Arena[M]) chooseRecallLocked(t *tenant[M], slot, want int64, now time.T
 // donorStatusLocked returns the bytes of t's extents that are in service, and whether t keeps up with
 // the recalls that it already has.
 func (a *Arena[M]) donorStatusLocked(t *tenant[M], now time.Time) (active int64, canDonate bool) {
-	active = t.heldBytes
+	active = t.allocatedBytes
 	slowDrains, overdue := 0, false
 	for _, e := range a.mu.recalled {
 		if e.tenant != t {
@@ -362,7 +362,7 @@ func (a *Arena[M]) describeStuckRecallsLocked(now time.Time) (lines []string) {
 	// Pinned memory is only reported if the recipient is actually short of its share.
 	mapped, pinned := map[string]int64{}, map[string]int64{}
 	for _, e := range a.mu.recalled {
-		recipientBelowShare := e.recipient.heldBytes < max(e.recipient.guarantee, e.tenant.heldBytes-e.size)
+		recipientBelowShare := e.recipient.allocatedBytes < max(e.recipient.guarantee, e.tenant.allocatedBytes-e.size)
 		if e.reported {
 			mapped[e.tenant.name] += e.size
 		} else if e.state == draining && recipientBelowShare && now.Sub(e.recalledAt) >= unmapReportDelay {
@@ -395,8 +395,8 @@ func (a *Arena[M]) Reclaim(name string, bytes uint32, movable func(owner uint32)
 	// are smaller than the page, so replace those with larger ones, one at a time.
 	t := a.tenantLocked(name)
 	slot, now := SlotSize(bytes), time.Now()
-	if active, _ := a.donorStatusLocked(t, now); active == t.heldBytes && t.pendingBytes == 0 {
-		want := a.nextExtentBytesLocked(t, slot, t.heldBytes)
+	if active, _ := a.donorStatusLocked(t, now); active == t.allocatedBytes && t.pendingBytes == 0 {
+		want := a.nextExtentBytesLocked(t, slot, t.allocatedBytes)
 		e := cheapestExtent(t, func(e *extent[M]) bool { return a.slotSpace(e.size) < slot })
 		if e != nil && want > 0 {
 			a.startRecallLocked(e, t, want, now)

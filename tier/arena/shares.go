@@ -43,12 +43,12 @@ type tenant[M Memory] struct {
 	quota     int64 // limit on the bytes of slots in use; 0 for none
 	guarantee int64 // never lent to others; with a quota, also the limit on its extents
 
-	allocs       []*paging.Allocator // one per NUMA node
-	nextReclaim  int                 // index into allocs
-	extents      []*extent[M]        // in service or draining
-	usedBytes    int64               // bytes of slots in use
-	heldBytes    int64               // bytes of extents, including recalled ones that are not free yet
-	pendingBytes int64               // size of the extent that is being created for it, or 0
+	allocs         []*paging.Allocator // one per NUMA node
+	nextReclaim    int                 // index into allocs
+	extents        []*extent[M]        // in service or draining
+	usedBytes      int64               // bytes of slots in use
+	allocatedBytes int64               // bytes of extents, including recalled ones that are not free yet
+	pendingBytes   int64               // size of the extent that is being created for it, or 0
 
 	// The tenant's claim on memory that is being recalled for it.
 	claimedBytes int64
@@ -191,14 +191,14 @@ func (a *Arena[M]) AllocatedBytesOf(name string) int64 {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if t := a.mu.byName[name]; t != nil {
-		return t.heldBytes
+		return t.allocatedBytes
 	}
 	return 0
 }
 
 // roomLocked returns how many more bytes of extents t may take now. It can be negative.
 func (a *Arena[M]) roomLocked(t *tenant[M]) int64 {
-	own := t.heldBytes + t.pendingBytes
+	own := t.allocatedBytes + t.pendingBytes
 	// unheld is the capacity that no tenant holds. lendable also excludes other tenants' guarantees.
 	unheld, lendable := a.capacity-own, a.capacity-own
 	for _, other := range a.mu.tenants {
@@ -207,7 +207,7 @@ func (a *Arena[M]) roomLocked(t *tenant[M]) int64 {
 		}
 
 		// Memory that was recalled for a smaller tenant must not go back to a larger one.
-		claim := other.heldBytes + other.pendingBytes
+		claim := other.allocatedBytes + other.pendingBytes
 		unheld -= claim
 		if claim+other.claimedBytes <= own {
 			claim += other.claimedBytes
@@ -270,7 +270,7 @@ func (a *Arena[M]) nextExtentBytesLocked(t *tenant[M], slot, room int64) int64 {
 		return spare
 	case a.cfg.FixedSize || room < slot:
 		return 0
-	case room < spare/maxGapDivisor && t.heldBytes >= t.guarantee:
+	case room < spare/maxGapDivisor && t.allocatedBytes >= t.guarantee:
 		return 0 // too small to be worth a file descriptor
 	}
 
