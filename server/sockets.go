@@ -66,9 +66,13 @@ func (s *unixSocket) bind(gid int) error {
 	// publish renames the socket, so Close must remove it under its current name.
 	l.SetUnlinkOnClose(false)
 	s.Listener = l
-	err = os.Chmod(s.boundPath, socketMode)
-	if err == nil && gid >= 0 {
+
+	// Set the group first. Otherwise the mode would briefly admit the process's own group.
+	if gid >= 0 {
 		err = os.Lchown(s.boundPath, -1, gid)
+	}
+	if err == nil {
+		err = os.Chmod(s.boundPath, socketMode)
 	}
 	if err != nil {
 		os.Remove(s.boundPath)
