@@ -38,7 +38,7 @@ class Node:
         node_dir.mkdir(exist_ok=True)
         self.socket = str(node_dir / "k.sock")
         self.name = name
-        self.peers = ""
+        self.peer_address = ""
         self.http = ""
         self._args = [
             binary,
@@ -68,7 +68,7 @@ class Node:
         if not line.startswith("ready"):
             sys.exit(f"the node did not start: {line}")
         fields = dict(word.split("=", 1) for word in line.split() if "=" in word)
-        self.peers = fields["peers"]
+        self.peer_address = fields["peers"]
         self.http = fields["http"]
 
     def claims_of(self, other: Node) -> int:
@@ -111,12 +111,12 @@ class Result(NamedTuple):
 class Table:
     """Times to first token, compared with recomputing the same prompt."""
 
-    def __init__(self, computed: list[Result]) -> None:
-        """Start the table with the baseline results, computed without a cache."""
-        self._want = computed[0].tokens
+    def __init__(self, baseline: list[Result]) -> None:
+        """Start the table with the results of runs without a cache."""
+        self._want = baseline[0].tokens
         self._rows: list[tuple[str, int, float, bool]] = []
         self._problems: list[str] = []
-        self.add("recompute, no cache", computed, 0)
+        self.add("baseline: recompute, no cache", baseline, 0)
 
     def add(self, name: str, results: list[Result], want_hit: int) -> None:
         """Add a row with the median of results, and record a problem if tokens or hits are unexpected."""
@@ -132,7 +132,7 @@ class Table:
     def show(self, title: str) -> None:
         """Print the table. Exit with an error if the output changed or an expected hit was missing."""
         print(f"\n{title}\n")
-        print(f"{'':33} {'tokens hit':>10} {'first token':>12} {'of recompute':>13}  same tokens")
+        print(f"{'':33} {'tokens hit':>10} {'first token':>12} {'vs baseline':>13}  same tokens")
         for name, hit, seconds, same in self._rows:
             ratio = seconds / self._rows[0][2]
             print(f"{name:33} {hit:10} {seconds * 1000:9.1f} ms {ratio:12.3f}x  {'yes' if same else 'NO'}")

@@ -193,7 +193,7 @@ def main() -> None:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvt")))
         engines: list[Engine] = []
         for name in ("first", "second"):
-            node = Node(args.kvtier, directory, name, join=engines[0].node.peers if engines else "")
+            node = Node(args.kvtier, directory, name, join=engines[0].node.peer_address if engines else "")
             stack.callback(node.stop)
             node.start()
             engines.append(Engine(weights, node, directory / f"{name}.log"))

@@ -75,7 +75,7 @@ def main() -> None:
                 table = measure_one_node(args, model, ids, first, client)
 
             # A second node has to fetch the pages from the first.
-            second = Node(args.kvtier, Path(directory), "second", join=first.peers)
+            second = Node(args.kvtier, Path(directory), "second", join=first.peer_address)
             second.start()
             with kvtier.Client(second.socket, engine="demo", stall_timeout=30) as client:
                 client.wait_ready(WAIT_SECONDS)

@@ -100,7 +100,7 @@ def main() -> None:
         engine = Engine(weights, first.socket, args.tokens)
         try:
             table = measure_one_node(args, engine, first, prompt)
-            nodes.append(Node(args.kvtier, Path(directory), "second", join=first.peers))
+            nodes.append(Node(args.kvtier, Path(directory), "second", join=first.peer_address))
             nodes[1].start()
             wait_until("the directory to replicate", lambda: nodes[1].claims_of(first) > args.tokens // BLOCK)
             script = [sys.executable, __file__, weights, f"--tokens={args.tokens}", f"--second={nodes[1].socket}"]

@@ -191,14 +191,15 @@ def test_tier_changes_are_announced(llm: Any, node: Node, router: Router) -> Non
     step_until_idle(llm)
     hashes = vllm_hashes(llm, ids)
     want = {int.from_bytes(name, "big") & (1 << 64) - 1 for name in hashes}
-    announcer = connector_scheduler(llm).announcer
+    event_publisher = connector_scheduler(llm).event_publisher
 
     with local_client(node) as client:
         ns = namespace(llm, client)
         client.demote(ns, hashes)
         eventually("pages on disk", lambda: set(client.lookup(ns, hashes).tiers) == {kvtier.Tier.NVME})
         eventually(
-            "the next tier poll", lambda: {b.location[0] for b in announced_blocks(announcer, want)} == {"STORAGE"}
+            "the next tier poll",
+            lambda: {b.location[0] for b in published_blocks(event_publisher, want)} == {"STORAGE"},
         )
         step_until_idle(llm)  # an idle engine still steps to publish events
         eventually("the event", lambda: want <= set(event_hashes(filter_events(router.poll(), BlockStored, "STORAGE"))))
@@ -211,7 +212,7 @@ def test_tier_changes_are_announced(llm: Any, node: Node, router: Router) -> Non
 
         # Dropped blocks are announced as removed.
         client.drop(ns, hashes)
-        eventually("the next tier poll", lambda: not announced_blocks(announcer, want))
+        eventually("the next tier poll", lambda: not published_blocks(event_publisher, want))
         step_until_idle(llm)
         eventually(
             "the event", lambda: want <= set(event_hashes(filter_events(router.poll(), BlockRemoved, "STORAGE")))
@@ -229,10 +230,10 @@ def test_tier_changes_are_announced(llm: Any, node: Node, router: Router) -> Non
     assert sorted(announced) == sorted([*want, *want]), "blocks stored again are announced again"
 
 
-def announced_blocks(announcer: Any, want: set[int]) -> list[Any]:
-    """Return the announcer's records of the blocks with the given event hashes."""
-    with announcer._lock:
-        return [block for block in announcer._announced.values() if block.hash in want]
+def published_blocks(event_publisher: Any, want: set[int]) -> list[Any]:
+    """Return the event publisher's records of the blocks with the given event hashes."""
+    with event_publisher._lock:
+        return [block for block in event_publisher._published.values() if block.hash in want]
 
 
 def test_loaded_blocks_are_announced_once(llm: Any, node: Node, router: Router) -> None:
@@ -252,8 +253,8 @@ def test_loaded_blocks_are_announced_once(llm: Any, node: Node, router: Router) 
         if block_hash in want
     ]
     assert sorted(reported) == sorted(want)
-    with connector_scheduler(llm).announcer._lock:
-        connector_scheduler(llm).announcer._announced.clear()  # as in an engine that has not seen them
+    with connector_scheduler(llm).event_publisher._lock:
+        connector_scheduler(llm).event_publisher._published.clear()  # as in an engine that has not seen them
 
     clear_vllm_cache(llm)
     assert generate(llm, [ids])[0][1] == 96
@@ -278,18 +279,18 @@ def test_connector_reset_announces_removals(llm: Any, node: Node, router: Router
     connector_scheduler(llm)._salts = HashSalts()  # restore the salt for later tests
     step_until_idle(llm)
     eventually("the event", lambda: want <= set(event_hashes(filter_events(router.poll(), BlockRemoved, "CPU"))))
-    assert not connector_scheduler(llm).announcer._announced
+    assert not connector_scheduler(llm).event_publisher._published
 
 
-def test_announced_blocks_are_bounded(llm: Any, router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
-    announcer = connector_scheduler(llm).announcer
+def test_published_blocks_are_bounded(llm: Any, router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
+    event_publisher = connector_scheduler(llm).event_publisher
     generate(llm, [prompt(100, seed=5)])
     step_until_idle(llm)
-    monkeypatch.setattr(connector_events, "MAX_ANNOUNCED", 2)
-    before = len(announcer._announced)
+    monkeypatch.setattr(connector_events, "MAX_PUBLISHED", 2)
+    before = len(event_publisher._published)
     generate(llm, [prompt(40, seed=6)])
     step_until_idle(llm)
-    assert len(announcer._announced) == before, "each new block evicts an old one"
+    assert len(event_publisher._published) == before, "each new block evicts an old one"
     eventually("the event", lambda: filter_events(router.poll(), BlockRemoved, "CPU"))
 
 

@@ -30,7 +30,7 @@ class KvtierConnector(connector.KvtierConnector):
                 self._earlier_block = load.hashes[0]
 
         for name in scheduler_output.num_scheduled_tokens:
-            request = self.scheduler._requests[name].chain.request
+            request = self.scheduler._requests[name].save_state.request
             if request.num_output_tokens == 2 and (gate := (request.kv_transfer_params or {}).get("gate")):
                 _wait_until_removed(Path(gate))
         return plan

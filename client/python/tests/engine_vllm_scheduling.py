@@ -179,7 +179,7 @@ def test_random_traffic(
         request = engine.add(prompt(rng.randrange(33, 250), i % 3) + prompt(rng.randrange(30), i), rng.randrange(1, 60))
         for _ in range(rng.randrange(6)):
             engine.step()
-            assert engine.metric("borrowed_blocks") <= engine.connector_scheduler._loans.capacity
+            assert engine.metric("borrowed_blocks") <= engine.connector_scheduler._virtual_blocks.capacity
         if i % 5 == 0:
             engine.core.abort_requests([request.request_id])
         if i % 9 == 0:
@@ -227,7 +227,7 @@ def test_each_rank_reads_from_its_own_device(start: Start, nodes: Nodes) -> None
     pools = [worker.connector.worker.link.client.pool() for worker in engine.workers]
     assert (pools[0].name, pools[0].uuid) != (pools[1].name, pools[1].uuid)
     for worker, pool in zip(engine.workers, pools, strict=True):
-        ((lease, _),) = worker.connector.worker._table._loans.values()
+        ((lease, _),) = worker.connector.worker._table._mappings.values()
         assert all(0 < address - pool.address < pool.size for address in lease.addresses(worker.rank))
     engine.drain()
     assert engine.metric("copied_bytes") == 0
@@ -236,13 +236,13 @@ def test_each_rank_reads_from_its_own_device(start: Start, nodes: Nodes) -> None
 def test_loads_copy_after_hbm_has_failed(
     start: Start, node: Node, monkeypatch: pytest.MonkeyPatch, vllm_log: Any
 ) -> None:
-    monkeypatch.setattr("kvtier.vllm.inplace.loans._BORROW_PAUSE", 3600)
+    monkeypatch.setattr("kvtier.vllm.inplace.virtual_blocks._PAUSE_AFTER_FAILURE", 3600)
     engine = start(node, load_mode="in_place", in_place_tier="hbm")
     assert [engine.run(prompt(100)) for _ in range(3)] == [[0], [0], [96]]
     assert "cannot use the HBM tier" in vllm_log.text
 
 
-def test_borrowed_prefixes_use_no_engine_blocks(start: Start, node: Node) -> None:
+def test_mapped_prefixes_use_no_engine_blocks(start: Start, node: Node) -> None:
     engine = start(node, load_mode="in_place", engine={"num_gpu_blocks_override": 30})
     prompts = [prompt(321, seed) for seed in range(6)]
     engine.run(*prompts)
@@ -274,7 +274,7 @@ def start_decoding_in_place(start: Start, node: Node) -> tuple[SimulatedEngine, 
     return engine, request
 
 
-def test_borrowed_pages_outlive_the_request_that_loaded_them(start: Start, node: Node) -> None:
+def test_mapped_pages_outlive_the_request_that_loaded_them(start: Start, node: Node) -> None:
     engine, first_request = start_decoding_in_place(start, node)
     client, ns, hashes = stored_chain(engine)
     client.drop(ns, hashes)  # the second request must not try to save them from vLLM's tensors
@@ -287,7 +287,7 @@ def test_borrowed_pages_outlive_the_request_that_loaded_them(start: Start, node:
 
 
 def wait_for_lost_lease(engine: SimulatedEngine) -> None:
-    ((lease, _),) = engine.workers[0].connector.worker._table._loans.values()
+    ((lease, _),) = engine.workers[0].connector.worker._table._mappings.values()
     eventually("the lease to end", lambda: lease.ended and not engine.connector_scheduler.link.client.attached)
 
 
@@ -449,7 +449,7 @@ def test_skipped_blocks_are_retried(start: Start, node: Node, monkeypatch: pytes
     engine = start(node, engine={"tensor_parallel_size": 2})
     saver = engine.workers[1].connector.worker.saver
     request = engine.add(prompt(100), new=20)
-    engine.connector_scheduler._requests[request.request_id].chain.retry_delay = delay
+    engine.connector_scheduler._requests[request.request_id].save_state.retry_delay = delay
 
     def drain_savers() -> None:
         for worker in engine.workers:

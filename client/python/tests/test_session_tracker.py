@@ -43,8 +43,8 @@ class Engine:
 
     def blocks(self, session: str) -> int:
         """Return the session's length in blocks, or -1 if the node does not know the session."""
-        known = find_session(self.client, session)
-        return known.blocks if known is not None else -1
+        info = find_session(self.client, session)
+        return info.blocks if info is not None else -1
 
     def wait_for_blocks(self, session: str, blocks: int) -> None:
         eventually(f"{blocks} blocks of {session}", lambda: self.blocks(session) == blocks)
@@ -111,7 +111,7 @@ def test_conversation_of_two_turns(nodes: Nodes, engines) -> None:
     engine.save(first, hashes[8:12], 8)
     first.end()
     engine.wait_for_blocks("talk", 12)
-    assert {block_priorities(node)[name.hex()] for name in hashes[:12]} == {70}
+    assert {block_priorities(node)[block_hash.hex()] for block_hash in hashes[:12]} == {70}
 
     # Move the blocks to disk. The second turn must prefetch them.
     eventually("the tracker to drop the session", lambda: not engine.tracker._live)
@@ -174,14 +174,14 @@ def test_regeneration_overlapping_with_stopped_request(nodes: Nodes, engines) ->
     kvtier.append_session(engine.client, "talk", 0, hashes[:8] + other[8:14])
     last = engine.request(SessionParams("talk"), hashes[:11])
     again.end()
-    last.end()  # saves nothing after becoming the only request
+    last.end()  # now the only request, so ending it replaces the chain with its 11 blocks
     engine.wait_for_blocks("talk", 11)
     kvtier.append_session(engine.client, "talk", 0, hashes[:11])
 
 
 def owner_and_epoch(engine: Engine) -> tuple[str, int]:
-    known = kvtier.session_info(engine.client, "talk")
-    return known.owner_name, known.epoch
+    info = kvtier.session_info(engine.client, "talk")
+    return info.owner_name, info.epoch
 
 
 def wait_for_session_error(engine: Engine) -> None:
@@ -195,11 +195,11 @@ def test_migration_during_request(nodes: Nodes, engines, monkeypatch: pytest.Mon
     first_engine = engines(first)
     second_engine = engines(second)
     hashes = chain(6, 40)
-    calls = []
+    owner_lookups = []
 
     def flaky_session_info(client: kvtier.Client, session: str) -> kvtier.SessionInfo:
-        calls.append(session)
-        if len(calls) == 1:  # the next save retries the earlier blocks too
+        owner_lookups.append(session)
+        if len(owner_lookups) == 1:  # fail the first lookup; the next save must retry the earlier blocks too
             raise kvtier.UnavailableError("no quorum")
         return kvtier.session_info(client, session)
 
@@ -215,7 +215,7 @@ def test_migration_during_request(nodes: Nodes, engines, monkeypatch: pytest.Mon
     first_engine.save(session_request, hashes[20:24], 20)
     wait_for_session_error(first_engine)
     first_engine.save(session_request, hashes[24:27], 24)
-    eventually("the owner lookup", lambda: calls)
+    eventually("the owner lookup", lambda: owner_lookups)
     first_engine.save(session_request, hashes[27:30], 27)
     second_engine.wait_for_blocks("talk", 30)
     assert list(first_engine.tracker._owners) == [second.address]
@@ -324,7 +324,7 @@ def test_pending_migration_does_not_block_other_sessions(nodes: Nodes, engines) 
 
 
 @pytest.mark.e2e
-def test_request_without_bring_appends_at_owner(nodes: Nodes, engines) -> None:
+def test_request_with_migrate_here_false_appends_at_owner(nodes: Nodes, engines) -> None:
     first, second = start_two_nodes(nodes)
     first_engine = engines(first)
     second_engine = engines(second)
@@ -366,7 +366,10 @@ def test_closed_session_is_recreated(nodes: Nodes, engines, monkeypatch: pytest.
     hashes = chain(9, 20)
     session_request = engine.request(SessionParams("talk"), hashes[:10])
     engine.wait_for_blocks("talk", 10)
-    for first in range(10, 20, 2):  # more often than the recovery limit, but outside its window
+
+    # Close the session five times. The tracker limits how often it recreates a session within
+    # _RECOVERY_WINDOW, but the window is zero here, so it must recreate the session every time.
+    for first in range(10, 20, 2):
         kvtier.close_session(engine.client, "talk")
         engine.save(session_request, hashes[first : first + 1], first)
         wait_for_session_error(engine)
@@ -380,11 +383,11 @@ def test_standalone_node_applies_retention(nodes: Nodes, engines) -> None:
     engine = engines(node)
     hashes = chain(10, 10)
     engine.request(SessionParams("talk", RETENTION), hashes).end()
-    kept = lambda: set(block_priorities(node).values()) == {70}  # noqa: E731
-    eventually("retention without a session", kept)
+    has_retention = lambda: set(block_priorities(node).values()) == {70}  # noqa: E731
+    eventually("retention without a session", has_retention)
     other = chain(11, 4)
     engine.request(SessionParams("", kvtier.Retention(30)), other).end()
-    eventually("retention alone", lambda: {block_priorities(node)[name.hex()] for name in other} == {30})
+    eventually("retention alone", lambda: {block_priorities(node)[block_hash.hex()] for block_hash in other} == {30})
     eventually("the tracker to drop the sessions", lambda: not engine.tracker._live)
 
 
@@ -406,7 +409,8 @@ def test_session_block_quota_exceeded(nodes: Nodes, engines, caplog: pytest.LogC
     session_request.end()
     eventually("the quota warning", lambda: f"the limit is {limit}" in caplog.text)
     eventually(
-        "retention without a session", lambda: {block_priorities(node)[name.hex()] for name in hashes[:12]} == {70}
+        "retention without a session",
+        lambda: {block_priorities(node)[block_hash.hex()] for block_hash in hashes[:12]} == {70},
     )
     assert engine.blocks("talk") == 0
 

@@ -54,17 +54,17 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
         compat.check_release(self._settings.allow_untested_version, "kvtier.allow_untested_version")
 
         # Inside a MultiConnector, vllm_config is a copy. Only workers can see the original.
-        outer = get_current_vllm_config_or_none() or vllm_config
-        _check_policy(vllm_config.kv_transfer_config, outer.kv_transfer_config)
-        self._in_place_obstacle = support.config_obstacle(outer, self._settings)
+        top_level_config = get_current_vllm_config_or_none() or vllm_config
+        _require_recompute_policy(vllm_config.kv_transfer_config, top_level_config.kv_transfer_config)
+        self._in_place_unsupported_reason = support.config_unsupported_reason(top_level_config, self._settings)
         self._groups = stored_groups(vllm_config, kv_cache_config)
         if len(self._groups) < len(kv_cache_config.kv_cache_groups):
-            self._in_place_obstacle = "vLLM recomputes a part of this model's KV cache after a hit"
+            self._in_place_unsupported_reason = "vLLM recomputes a part of this model's KV cache after a hit"
         self._cleanup = contextlib.ExitStack()
 
     @property
     def requires_kv_delivery(self) -> bool:
-        """False: a dropped save only causes a miss, also for a decode engine."""
+        """False: a dropped save only causes a cache miss. Even a P/D decode instance just recomputes."""
         return False
 
     @classmethod
@@ -94,7 +94,7 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
     def on_new_request(self, request: Any) -> None:
         try:
             self.scheduler.on_new_request(request)
-        except Exception as e:  # it reads the request's parameters and its adapter's files
+        except Exception as e:  # bad kv_transfer_params or unreadable LoRA files must not stop the engine
             log_failure("preparing a request", e)
 
     def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
@@ -124,16 +124,16 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
         return self.scheduler.will_free_blocks()
 
     def reset_cache(self) -> bool:
-        """Hide all previously stored blocks from this engine, as needed after a weight update."""
-        # vLLM's sleep mode resets the cache and then unmaps it. An engine that runs in the caller's
+        """Change the hash salt, so that blocks stored before a weight update no longer match."""
+        # vLLM's sleep mode resets, then unmaps the KV cache. An engine that runs in the caller's
         # process does not wait for pending saves before that, so wait for them here.
         for worker in _workers_in_process:
             worker.saver.drain()
         return self.scheduler.reset()
 
     def take_events(self) -> Iterable[Any]:
-        announcer = self.scheduler.announcer
-        return announcer.take() if announcer is not None else ()
+        event_publisher = self.scheduler.event_publisher
+        return event_publisher.take_events() if event_publisher is not None else ()
 
     def request_finished(self, request: Any, block_ids: Any) -> tuple[bool, dict[str, Any] | None]:
         return False, self.scheduler.on_finished(request)
@@ -143,12 +143,12 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
     # Worker side.
 
     def get_mem_pool_context(self) -> AlignedAllocation | None:
-        return None if self._in_place_obstacle else AlignedAllocation()
+        return None if self._in_place_unsupported_reason else AlignedAllocation()
 
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
         block_count = self._kv_cache_config.num_blocks
         self.worker = Worker(
-            self._vllm_config, self._settings, self._groups, kv_caches, block_count, self._in_place_obstacle
+            self._vllm_config, self._settings, self._groups, kv_caches, block_count, self._in_place_unsupported_reason
         )
         self._cleanup.callback(self.worker.close)
         _workers_in_process.add(self.worker)
@@ -167,16 +167,16 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
         self.worker.finish_step()
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> Any:
-        ended, failed = self.worker.take_finished_loads()
-        return base.KVConnectorTransferResults(finished_recving=ended, failed_recving=failed)
+        finished, failed = self.worker.take_finished_loads()
+        return base.KVConnectorTransferResults(finished_recving=finished, failed_recving=failed)
 
     def build_connector_worker_meta(self) -> StepReport | None:
         return self.worker.take_report()
 
 
-def _check_policy(*transfers: Any) -> None:
+def _require_recompute_policy(*transfer_configs: Any) -> None:
     """Raise IncompatibleError unless every transfer config recomputes after a failed load."""
-    if any(transfer.kv_load_failure_policy != "recompute" for transfer in transfers):
+    if any(config.kv_load_failure_policy != "recompute" for config in transfer_configs):
         raise IncompatibleError(
             'set "kv_load_failure_policy": "recompute", also on any enclosing connector: with '
             '"fail", a lost page fails the request'

@@ -1,7 +1,7 @@
 """Reports blocks stored in kvtier as vLLM KV events: medium CPU for memory, STORAGE for the rest.
 
-vLLM publishes and replays these along with its own events. A block is announced once every worker
-has stored it. A background poller then tracks its moves between tiers.
+vLLM publishes and replays these along with its own events. BlockStored is published once every
+worker has stored a block. A background poller then tracks its moves between tiers.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from vllm.v1.core import kv_cache_utils
 from kvtier.client import Client
 from kvtier.types import Namespace, Tier
 from kvtier.vllm.layout import Group
-from kvtier.vllm.poller import MAX_ANNOUNCED, POLL_BATCH, TierPoller
+from kvtier.vllm.poller import MAX_PUBLISHED, POLL_BATCH, TierPoller
 
 _MAX_PENDING_CHANGES = 65_536  # polling pauses until vLLM collects them
 _OWNER = "kvtier"
@@ -50,51 +50,51 @@ class _Block:
     location: Location
 
 
-class Announcer:
+class EventPublisher:
     """Generates the connector's KV events. Called from vLLM's scheduler thread."""
 
     def __init__(
-        self, client: Client, namespace: Callable[[], Namespace], groups: Sequence[Group], tokens: int
+        self, client: Client, namespace: Callable[[], Namespace], groups: Sequence[Group], block_size: int
     ) -> None:
         self._groups = groups
-        self._tokens = tokens
+        self._block_size = block_size
         self._lock = threading.Lock()
-        self._announced: OrderedDict[bytes, _Block] = OrderedDict()  # least recently polled first
+        self._published: OrderedDict[bytes, _Block] = OrderedDict()  # least recently polled first
         # (block, old location, new location). None means that the block is not stored.
         self._changes: deque[tuple[_Block, Location | None, Location | None]] = deque()
         self._poller = TierPoller(client, namespace, self._next_batch, self._update_tiers)
 
     def stored(self, request: Any, first: int, hashes: Sequence[bytes], stored_mask: int) -> None:
-        """Announce hashes[i], at chain position first + i, for each bit i that is set in stored_mask."""
-        for position, block_hash in enumerate(hashes):
-            if stored_mask >> position & 1:
+        """Queue BlockStored for hashes[i], the request's block first + i, for each bit i set in stored_mask."""
+        for offset, block_hash in enumerate(hashes):
+            if stored_mask >> offset & 1:
                 with self._lock:
-                    if block_hash not in self._announced:
-                        self._announce_locked(block_hash, self._describe_block(request, first + position))
+                    if block_hash not in self._published:
+                        self._publish_locked(block_hash, self._describe_block(request, first + offset))
 
     def clear(self) -> None:
-        """Announce the removal of all blocks. vLLM does so only if it also clears its own cache."""
+        """Queue BlockRemoved for all blocks. vLLM does so only if it also clears its own cache."""
         with self._lock:
-            self._changes.extend((block, block.location, None) for block in self._announced.values())
-            self._announced.clear()
+            self._changes.extend((block, block.location, None) for block in self._published.values())
+            self._published.clear()
 
-    def _announce_locked(self, block_hash: bytes, block: _Block) -> None:
-        self._announced[block_hash] = block
+    def _publish_locked(self, block_hash: bytes, block: _Block) -> None:
+        self._published[block_hash] = block
         self._changes.append((block, None, block.location))
-        if len(self._announced) > MAX_ANNOUNCED:
-            old = self._announced.popitem(last=False)[1]
+        if len(self._published) > MAX_PUBLISHED:
+            old = self._published.popitem(last=False)[1]
             self._changes.append((old, old.location, None))
 
-    def _describe_block(self, request: Any, position: int) -> _Block:
+    def _describe_block(self, request: Any, block_idx: int) -> _Block:
         hashes = request.block_hashes
-        start = position * self._tokens
-        end = (position + 1) * self._tokens
+        start = block_idx * self._block_size
+        end = (block_idx + 1) * self._block_size
         lora = request.lora_request
         extra, _ = kv_cache_utils.generate_block_hash_extra_keys(request, start, end, 0)
         to_event_keys = getattr(kv_cache_utils, "to_event_extra_keys", list)
         return _Block(
-            kv_cache_utils.maybe_convert_block_hash(hashes[position]),
-            kv_cache_utils.maybe_convert_block_hash(hashes[position - 1]) if position else None,
+            kv_cache_utils.maybe_convert_block_hash(hashes[block_idx]),
+            kv_cache_utils.maybe_convert_block_hash(hashes[block_idx - 1]) if block_idx else None,
             list(request.all_token_ids[start:end]),
             to_event_keys([extra])[0],
             (lora.adapter_id, lora.name) if lora is not None else None,
@@ -106,7 +106,7 @@ class Announcer:
         """Return whether events are waiting to be collected."""
         return bool(self._changes)
 
-    def take(self) -> list[Any]:
+    def take_events(self) -> list[Any]:
         """Return the events since the last call, merging consecutive blocks.
 
         A move is reported as a store followed by a removal, so routers never see the block as
@@ -138,7 +138,7 @@ class Announcer:
                 block_hashes=[block.hash for block in run],
                 parent_block_hash=run[0].parent,
                 token_ids=[token for block in run for token in block.tokens],
-                block_size=self._tokens,
+                block_size=self._block_size,
                 lora_id=lora[0] if lora is not None else None,
                 medium=target[0],
                 lora_name=lora[1] if lora is not None else None,
@@ -171,21 +171,21 @@ class Announcer:
     def _next_batch(self) -> list[bytes]:
         """Return the least recently polled blocks."""
         with self._lock:
-            return list(islice(self._announced, POLL_BATCH)) if len(self._changes) < _MAX_PENDING_CHANGES else []
+            return list(islice(self._published, POLL_BATCH)) if len(self._changes) < _MAX_PENDING_CHANGES else []
 
     def _update_tiers(self, hashes: Sequence[bytes], tiers: Sequence[Tier]) -> None:
         """Apply the poller's result: queue a change for each block that has moved or was evicted."""
         with self._lock:
             for block_hash, tier in zip(hashes, tiers, strict=True):
-                block = self._announced.get(block_hash)
+                block = self._published.get(block_hash)
                 if block is None:
                     continue
 
                 location = _MEDIA.get(tier)
                 if location is None:
-                    del self._announced[block_hash]
+                    del self._published[block_hash]
                 else:
-                    self._announced.move_to_end(block_hash)
+                    self._published.move_to_end(block_hash)
 
                 if location != block.location:
                     self._changes.append((block, block.location, location))

@@ -36,8 +36,8 @@ _FAILURE_REASONS = (
 class Fetch:
     """A request's search for its longest stored prefix."""
 
-    chain: list[bytes]  # from position 0
-    first: int  # vLLM has the blocks before this position
+    block_hashes: list[bytes]  # from the request's first block
+    first: int  # index of the first block to fetch; vLLM has the earlier ones
     handover: Handover | None  # blocks to wait for, which a prefill engine is saving
     started: float
     done: bool = False
@@ -94,10 +94,10 @@ class Fetcher:
         self._active.add(fetch)
 
     def _run(self, fetch: Fetch, deadline: float) -> Lease | None:
-        """Lease the prefix for the workers. Returns None while a handover is still on its way."""
+        """Lease the prefix for the workers. Returns None until the prefill engine's blocks are stored."""
         client = self._link.client
         ns = self._link.namespace()
-        awaited = fetch.chain[: fetch.handover.blocks] if fetch.handover is not None else []
+        awaited = fetch.block_hashes[: fetch.handover.blocks] if fetch.handover is not None else []
         may_wait = time.monotonic() < fetch.started + self._settings.handover_timeout
         must_check = len(awaited) > fetch.first and may_wait
         if must_check and client.lookup(ns, awaited, counted=False).usable_blocks < len(awaited):
@@ -108,7 +108,7 @@ class Fetcher:
         timeout = max(deadline - time.monotonic(), 0)
         return client.fetch(
             ns,
-            fetch.chain[fetch.first :],
+            fetch.block_hashes[fetch.first :],
             first_block=fetch.first,
             parts=1,
             for_group=True,
@@ -135,7 +135,7 @@ class Fetcher:
         if cause := next((miss.reason for miss in lease.misses if miss.reason in _FAILURE_REASONS), None):
             self._metrics.add("failed_fetches")
             log_failure("fetch", f"a stored prefix was cut short at block {fetch.end}: {cause.name}")
-        if fetch.handover is not None and fetch.end < min(fetch.handover.blocks, len(fetch.chain)):
+        if fetch.handover is not None and fetch.end < min(fetch.handover.blocks, len(fetch.block_hashes)):
             self._metrics.add("failed_handovers")
             log_failure(
                 "handover",
@@ -167,16 +167,16 @@ class Fetcher:
         except KvtierError as e:
             log_failure("release", e)
 
-    def prefetch(self, take_chains: Callable[[], list[list[bytes]]]) -> None:
-        """Have the node load prompts into RAM, unless the previous ones are still being submitted."""
+    def prefetch(self, take_prompts: Callable[[], list[list[bytes]]]) -> None:
+        """Ask the node to load prompts (lists of block hashes) into RAM, unless a prefetch call is running."""
         idle = self._prefetching is None or self._prefetching.done()
-        if idle and self._link.client.attached and (chains := take_chains()):
-            self._prefetching = self._prefetcher.submit(self._prefetch, chains)
+        if idle and self._link.client.attached and (prompts := take_prompts()):
+            self._prefetching = self._prefetcher.submit(self._prefetch, prompts)
 
-    def _prefetch(self, chains: list[list[bytes]]) -> None:
+    def _prefetch(self, prompts: list[list[bytes]]) -> None:
         try:
-            for chain in filter(None, chains):
-                self._link.client.prefetch(self._link.namespace(), chain)
+            for block_hashes in filter(None, prompts):
+                self._link.client.prefetch(self._link.namespace(), block_hashes)
         except Exception as e:
             log_failure("prefetch", e)
 

@@ -4,7 +4,8 @@ A page is one block of one group on one rank: the block's bytes in each layer, c
 worker knows the layers of its pipeline stage, so each describes its shards in the engine's first
 step. The scheduler combines them into the layout and sends that back.
 
-Chain positions count block hashes. A group with larger blocks has a page at every n-th position.
+Block indexes refer to request.block_hashes, so they count hash blocks of hash_block_size tokens. A
+group whose blocks are n times larger has a page at every n-th index.
 """
 
 from __future__ import annotations
@@ -37,8 +38,8 @@ class Group:
 
     index: int  # among vLLM's groups
     kind: str  # vLLM's name, such as "full_attention"
-    span: int  # chain positions per block
-    last_blocks: int  # trailing positions that a prefix needs; 0 means all
+    span: int  # hash blocks per block of this group
+    last_blocks: int  # trailing hash blocks that a prefix needs; 0 means all
     window: int | None  # sliding window in tokens
     specs: dict[str, Any]  # KVCacheSpec by layer; exact only in a worker
 
@@ -53,7 +54,7 @@ class Group:
         return {name: math.prod(compute_layer_kv_cache_shape_bytes(spec, 1)) for name, spec in self.specs.items()}
 
     def block_ids(self, table: Sequence[Any], first: int, end: int) -> list[int]:
-        """Return the ID of the block that ends at each position from first to end, or 0."""
+        """For each hash block in [first, end), return the ID of the group's block that ends with it, or 0."""
         ids = [0] * (end - first)
         for index in range(first // self.span, min(end // self.span, len(table))):
             ids[(index + 1) * self.span - 1 - first] = table[index].block_id
@@ -136,7 +137,7 @@ def _trailing_tokens_needed(group: compat.CacheGroup) -> int:
 
 
 def describe_shard(group: Group, rank: int, tensor_parallel: int) -> Shard:
-    """Describe a worker's layers of a group. Ranks are numbered stage by stage."""
+    """Describe a worker's layers of a group. rank is pp_rank * tp_size + tp_rank."""
     specs = group.specs.values()
     replicated = all(getattr(spec, "max_tp_shards", None) == 1 for spec in specs)
     stage_start = rank - rank % tensor_parallel

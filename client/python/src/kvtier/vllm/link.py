@@ -1,4 +1,4 @@
-"""A connector process's link to its node."""
+"""A connector process's connection to the kvtier node (the daemon) on its machine."""
 
 from __future__ import annotations
 
@@ -14,10 +14,20 @@ from kvtier.vllm.settings import Settings
 
 
 class NodeLink:
-    """A client and the engine's namespace, which is registered on first use. Thread-safe."""
+    """A client and the engine's namespace, which is registered on first use.
+
+    A namespace holds the pages of engines with the same model, KV cache layout and salt.
+
+    Any thread may use a NodeLink. It needs no lock because registration is idempotent: threads that
+    race in `namespace` each register the same layout and get the same namespace.
+    """
 
     def __init__(self, settings: Settings, engine_id: str, **options: Any) -> None:
-        """Join the engine's group, whose secret derives from the random engine ID. Options go to Client."""
+        """Create the client. `options` are passed to Client.
+
+        The scheduler and workers of one engine form a client group, which lets the workers lease
+        the pages that the scheduler fetched. Each derives the group's secret from the random engine ID.
+        """
         self.client = Client(
             settings.socket,
             token=settings.token,
@@ -37,7 +47,7 @@ class NodeLink:
         self._namespace: Namespace | None = None
 
     def namespace(self) -> Namespace:
-        """Return the namespace. It may call the node, so vLLM's own threads must not use it."""
+        """Return the namespace. It may call the node, so use it only on background threads."""
         if self._namespace is None:
             if self.layout is None:
                 raise UnavailableError("the workers have not described their KV caches yet")
@@ -45,7 +55,10 @@ class NodeLink:
         return self._namespace
 
     def part(self, name: str) -> int:
-        """Return the number of the part with the given name."""
+        """Return the index of the named part, which is one rank's share of a KV cache group.
+
+        Like `namespace`, this may call the node.
+        """
         return [part.name for part in self.namespace().layout.parts].index(name)
 
     def fingerprint(self) -> str:

@@ -60,10 +60,10 @@ class Loader:
     def _run(self, job: LoadJob, writable: Any) -> None:
         try:
             pages = self._locate(job, self._lease(job))
-            if not job.loan:
+            if not job.mapping_id:
                 writable.synchronize()
                 self._copy(pages)
-        except Exception as e:  # vLLM must always learn that the load has ended
+        except Exception as e:  # vLLM must always learn that the load has finished
             log_failure("load", e)
             self._finished.put((job, None))
         else:
@@ -79,7 +79,7 @@ class Loader:
 
         # The scheduler's fetch covers the RAM of its own node. A worker on another machine, or one
         # that reads from its device's pool, fetches for itself.
-        tier = Tier[self._settings.in_place_tier.upper()] if job.loan else Tier.RAM
+        tier = Tier[self._settings.in_place_tier.upper()] if job.mapping_id else Tier.RAM
         if tier is Tier.RAM:
             with contextlib.suppress(NotFoundError):
                 return client.adopt(ns, job.token, parts=parts)

@@ -1,6 +1,7 @@
 """The messages that the connector's scheduler side and its workers exchange in each step.
 
-A "loan" is a load whose pages are read in place instead of copied; see `inplace.loans`.
+A mapping is the set of pages of one load that attention reads in place, through virtual block IDs,
+instead of from a copy in vLLM's KV cache. See `inplace.virtual_blocks`.
 """
 
 from __future__ import annotations
@@ -22,10 +23,10 @@ class LoadJob:
 
     request: str
     token: bytes  # for Client.adopt, which leases the pages that the scheduler fetched
-    first: int  # chain position of hashes[0]
+    first: int  # index of hashes[0] in the request's block hashes
     hashes: list[bytes]
     blocks: BlockIDs
-    loan: int = 0  # if set, the blocks are borrowed under this ID and nothing is copied
+    mapping_id: int = 0  # if nonzero, the blocks are virtual: the pages are mapped and nothing is copied
 
 
 @dataclass
@@ -33,7 +34,7 @@ class SaveJob:
     """Full blocks to store after this step. vLLM does not reuse them until every worker has reported."""
 
     id: int
-    first: int
+    first: int  # index of hashes[0] in the request's block hashes
     hashes: list[bytes]
     blocks: BlockIDs
     retention: Retention | None = None
@@ -44,7 +45,7 @@ class WorkerInfo:
     """A worker's description of its KV cache."""
 
     shards: list[Shard]
-    borrowable_blocks: int  # 0 if it cannot read in place
+    max_virtual_blocks: int  # 0 if it cannot read in place
 
 
 @dataclass
@@ -55,7 +56,7 @@ class StepPlan(base.KVConnectorMetadata):  # type: ignore[misc]
     layout: Layout | None = None  # sent once, before or with the first job
     loads: list[LoadJob] = field(default_factory=list)
     saves: list[SaveJob] = field(default_factory=list)
-    returned_loans: list[int] = field(default_factory=list)  # no request reads these any more
+    freed_mappings: list[int] = field(default_factory=list)  # no request reads these any more
 
 
 @dataclass
@@ -64,11 +65,11 @@ class StepReport(base.KVConnectorWorkerMetadata):  # type: ignore[misc]
 
     workers: list[WorkerInfo] = field(default_factory=list)
     saves: list[tuple[int, int]] = field(default_factory=list)  # job ID, and mask of the hashes not stored
-    ended_loans: list[int] = field(default_factory=list)  # the node is gone or wants these pages back
+    revoked_mappings: list[int] = field(default_factory=list)  # their leases were revoked or disconnected
     counts: list[tuple[str, float]] = field(default_factory=list)  # increments of metrics.COUNTERS
 
     def __bool__(self) -> bool:
-        return bool(self.workers or self.saves or self.ended_loans or self.counts)
+        return bool(self.workers or self.saves or self.revoked_mappings or self.counts)
 
     def aggregate(self, other: StepReport) -> StepReport:
         return StepReport(*(getattr(self, f.name) + getattr(other, f.name) for f in fields(self)))

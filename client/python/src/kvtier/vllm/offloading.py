@@ -331,10 +331,10 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         )
 
     def take_events(self) -> Iterable[Any]:
-        return self._events.take() if self._events is not None else ()
+        return self._events.take_events() if self._events is not None else ()
 
     def drain_jobs(self) -> None:
-        """Wait for running jobs, fail queued ones and hide all previously stored chunks.
+        """Wait for running jobs, fail queued ones and change the salt so that stored chunks no longer match.
 
         vLLM calls this only when it resets its caches, for example after a weight update.
         """

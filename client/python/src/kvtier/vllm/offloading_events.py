@@ -12,7 +12,7 @@ from vllm.v1.kv_offload import base as offload
 
 from kvtier.client import Client
 from kvtier.types import Namespace, Tier
-from kvtier.vllm.poller import MAX_ANNOUNCED, POLL_BATCH, TierPoller
+from kvtier.vllm.poller import MAX_PUBLISHED, POLL_BATCH, TierPoller
 
 _OWNER = "kvtier"
 
@@ -25,7 +25,7 @@ class OffloadingEvents:
         self._locality = locality
         self._lock = threading.Lock()
         # Hash to vLLM key, least recently polled first.
-        self._announced: OrderedDict[bytes, Any] = OrderedDict()
+        self._published: OrderedDict[bytes, Any] = OrderedDict()
         self._events: list[Any] = []
         self._poller = TierPoller(client, namespace, self._next_batch, self._update_tiers)
 
@@ -38,47 +38,47 @@ class OffloadingEvents:
             )
 
     def stored(self, hashes: Sequence[bytes], keys: Sequence[Any]) -> None:
-        """Announce newly stored chunks. Beyond MAX_ANNOUNCED, the oldest are announced as removed."""
+        """Queue events for newly stored chunks. Beyond MAX_PUBLISHED, the oldest are reported as removed."""
         with self._lock:
             new = {
                 block_hash: key
                 for block_hash, key in zip(hashes, keys, strict=True)
-                if block_hash not in self._announced
+                if block_hash not in self._published
             }
-            self._announced.update(new)
+            self._published.update(new)
             self._emit_locked(list(new.values()), removed=False)
             self._emit_locked(
-                [self._announced.popitem(last=False)[1] for _ in range(len(self._announced) - MAX_ANNOUNCED)],
+                [self._published.popitem(last=False)[1] for _ in range(len(self._published) - MAX_PUBLISHED)],
                 removed=True,
             )
 
     def clear(self) -> None:
-        """Announce the removal of all chunks."""
+        """Queue a removal event for all chunks."""
         with self._lock:
-            self._emit_locked(list(self._announced.values()), removed=True)
-            self._announced.clear()
+            self._emit_locked(list(self._published.values()), removed=True)
+            self._published.clear()
 
     def _next_batch(self) -> list[bytes]:
         """Return the least recently polled chunks."""
         with self._lock:
-            return list(islice(self._announced, POLL_BATCH))
+            return list(islice(self._published, POLL_BATCH))
 
     def _update_tiers(self, hashes: Sequence[bytes], tiers: Sequence[Tier]) -> None:
-        """Apply the poller's result: announce the removal of chunks that the node no longer has."""
+        """Apply the poller's result: report the removal of chunks that the node no longer has."""
         with self._lock:
             removed = []
             for block_hash, tier in zip(hashes, tiers, strict=True):
-                if block_hash in self._announced:
-                    self._announced.move_to_end(block_hash)
+                if block_hash in self._published:
+                    self._published.move_to_end(block_hash)
                     if tier is Tier.NONE:
-                        removed.append(self._announced.pop(block_hash))
+                        removed.append(self._published.pop(block_hash))
             self._emit_locked(removed, removed=True)
 
     def pending(self) -> bool:
         """Return whether events are waiting to be collected."""
         return bool(self._events)
 
-    def take(self) -> list[Any]:
+    def take_events(self) -> list[Any]:
         """Return the events since the last call."""
         with self._lock:
             events = self._events

@@ -1,4 +1,4 @@
-"""Polls the location of blocks that were announced to routers, since the node moves and evicts them."""
+"""Polls the location of blocks published in KV events, since the node moves and evicts them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvtier.types import Mode, Namespace, Tier
 
 log = logging.getLogger("kvtier")
 
-MAX_ANNOUNCED = 65_536  # beyond this, the oldest block is announced as removed
+MAX_PUBLISHED = 65_536  # beyond this, the oldest block is reported as removed
 POLL_BATCH = 4096  # blocks per lookup
 _POLL_INTERVAL = 1.0
 

@@ -85,11 +85,11 @@ class HashSalts:
         """Hash an adapter's files. Returns b"" if the engine may have loaded a different version."""
         key = (lora.lora_int_id, lora.lora_path)
         stamps = checkpoint.file_stamps(lora.lora_path)
-        known = self._adapters.get(key)
+        cached = self._adapters.get(key)
 
         # vLLM reads an adapter's files on first use, and again for a request with load_inplace.
-        if known is None or (lora.load_inplace and known[0] != stamps):
-            if known is None and len(self._adapters) >= _MAX_ADAPTERS:
+        if cached is None or (lora.load_inplace and cached[0] != stamps):
+            if cached is None and len(self._adapters) >= _MAX_ADAPTERS:
                 return b""
             if not lora.load_inplace and stamps and max(stamps)[0] >= self._started_ns:
                 stamps = ()
@@ -105,8 +105,8 @@ class HashSalts:
                     lora.lora_name,
                     lora.lora_path,
                 )
-            known = self._adapters[key] = stamps, digest.encode()
-        elif known[0] != stamps and known[1]:
+            cached = self._adapters[key] = stamps, digest.encode()
+        elif cached[0] != stamps and cached[1]:
             log.warning("adapter %s has changed on disk, so its requests bypass the cache", lora.lora_name)
-            known = self._adapters[key] = known[0], b""
-        return known[1]
+            cached = self._adapters[key] = cached[0], b""
+        return cached[1]

@@ -23,7 +23,7 @@ from kvtier.vllm.messages import SaveJob, StepReport
 _RESERVE_TIMEOUT = 0.25  # seconds that the node may spend on freeing space, per call
 _MAX_LAG = 30.0  # seconds after its step at which the rest of a job is skipped
 
-_RESERVE_BLOCKS = 1024  # offered per call; the node grants those that fit the staging area
+_RESERVE_BLOCKS = 1024  # requested per call; the node grants those that fit the staging area
 
 
 class Saver:
@@ -51,7 +51,7 @@ class Saver:
 
     def _run(self, job: SaveJob, computed: Any, deadline: float) -> None:
         """Save this rank's share of a job, and report a mask of the blocks that were not stored."""
-        # Ranks that hold the same bytes take turns.
+        # A shard that is replicated across ranks is saved by one of them, chosen round-robin by job ID.
         unsaved = {
             shard: np.array(job.blocks[shard.group], np.bool_)
             for shard in self._shards
@@ -83,7 +83,7 @@ class Saver:
         ns = self._link.namespace()
         part = self._link.part(shard.name)
 
-        # A reservation covers consecutive positions, so stop at the first page that is not to be saved.
+        # A reservation covers consecutive blocks, so stop at the first page that is not to be saved.
         rows = np.flatnonzero(unsaved)[:_RESERVE_BLOCKS]
         gaps = np.flatnonzero(np.diff(rows) != ns.layout.parts[part].blocks_per_page)
         batch = slice(int(rows[0]), int(rows[gaps[0] if len(gaps) else -1]) + 1)

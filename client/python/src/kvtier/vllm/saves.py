@@ -2,6 +2,9 @@
 
 A save holds a reference to its blocks in vLLM's block pool. Workers can therefore copy at the
 node's pace through a small staging area, and the model thread never waits for them.
+
+Block indexes refer to request.block_hashes. Sets of blocks are bit masks. A session is the node's
+record of one conversation's block hashes, which it uses to prefetch and migrate them.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from typing import Any
 
 from kvtier._integration.sessions import SessionRequest
 from kvtier.types import Retention
-from kvtier.vllm.events import Announcer
+from kvtier.vllm.events import EventPublisher
 from kvtier.vllm.layout import Group
 from kvtier.vllm.logs import log_failure
 from kvtier.vllm.messages import BlockIDs, SaveJob
@@ -26,21 +29,22 @@ _MAX_RETRY_DELAY = 5.0
 
 
 @dataclass(eq=False)
-class Chain:
-    """A request's blocks, and how far they have been saved."""
+class RequestSaveState:
+    """Tracks which of a request's blocks have been saved, and which must be retried."""
 
     request: Any
     salt: bytes | None  # for its block hashes; None bypasses the cache
     retention: Retention | None = None
     session: SessionRequest | None = None
-    offered: int = 0  # number of leading positions that were loaded or sent to the workers
-    skipped: int = 0  # mask of the positions whose save failed and must be retried
+    next_block_to_save: int = 0  # all earlier blocks were loaded or sent to the workers
+    failed_mask: int = 0  # bit i is set if the save of block i failed and must be retried
     retry_at: float = 0.0
     retry_delay: float = _MIN_RETRY_DELAY
-    pending: int = 0  # saves in flight
+    pending_saves: int = 0
     finished: bool = False
 
     def hashes(self, first: int, end: int) -> list[bytes]:
+        """Return the salted hashes of blocks [first, end)."""
         return salted_hashes(self.request.block_hashes[first:end], self.salt or b"")
 
 
@@ -49,11 +53,11 @@ class _Save:
     """A job that some workers have not finished."""
 
     job: SaveJob
-    chain: Chain
+    save_state: RequestSaveState
     blocks: list[Any]  # vLLM's KVCacheBlocks
-    workers: int  # reports to wait for
-    retried: int  # mask of the job's hashes that an earlier job skipped
-    publish: bool  # report the result to the session and to routers
+    pending_reports: int  # workers that have not reported yet
+    retried: int  # mask of the job's hashes that an earlier job failed to store
+    publish: bool  # append the blocks to the session and publish KV events
     failed: int = 0  # mask of the job's hashes that some worker did not store
 
 
@@ -61,63 +65,77 @@ class SavePlanner:
     """Tracks saves from their creation to the last worker's report. Used only on the scheduler thread."""
 
     def __init__(
-        self, manager: Any, groups: Sequence[Group], workers: int, metrics: Metrics, announcer: Announcer | None
+        self,
+        manager: Any,
+        groups: Sequence[Group],
+        num_workers: int,
+        metrics: Metrics,
+        event_publisher: EventPublisher | None,
     ) -> None:
         self._manager = manager
         self._pool = manager.block_pool
         self._groups = {group.index: group for group in groups}
-        self._workers = workers
+        self._num_workers = num_workers
         self._metrics = metrics
-        self._announcer = announcer
+        self._event_publisher = event_publisher
         self._ids = itertools.count(1)
         self._unsent: list[SaveJob] = []
         self._saves: dict[int, _Save] = {}
-        self._idle = False  # the saves hold no references
+        self._idle = False  # if set, pending saves hold no block references; see set_idle
 
     def __len__(self) -> int:
         return len(self._saves)
 
-    def save_blocks(self, chain: Chain, end: int, last_chance: bool = False) -> None:
-        """Save the request's attention blocks before position end, and retry skipped ones when due."""
-        end = min(end, len(chain.request.block_hashes))  # unverified speculative tokens have no hash
-        due = chain.skipped and (last_chance or time.monotonic() >= chain.retry_at)
-        if due and (retried := chain.skipped & ((1 << end) - 1)):
-            chain.skipped ^= retried
-            chain.retry_delay = min(2 * chain.retry_delay, _MAX_RETRY_DELAY)
+    def save_blocks(self, state: RequestSaveState, end: int, retry_now: bool = False) -> None:
+        """Save the request's attention blocks before index `end` that have not been saved yet.
+
+        Failed blocks are retried once their backoff has expired, or immediately if retry_now is set.
+        """
+        end = min(end, len(state.request.block_hashes))  # unverified speculative tokens have no hash
+        due = state.failed_mask and (retry_now or time.monotonic() >= state.retry_at)
+        if due and (retried := state.failed_mask & ((1 << end) - 1)):
+            state.failed_mask ^= retried
+            state.retry_delay = min(2 * state.retry_delay, _MAX_RETRY_DELAY)
             # The lowest and highest set bits delimit the range to retry.
             first = (retried & -retried).bit_length() - 1
-            self._save_range(chain, first, retried.bit_length(), retried >> first)
+            self._save_range(state, first, retried.bit_length(), retried >> first)
 
-        if end > chain.offered:
-            self._save_range(chain, chain.offered, end, 0)
-            chain.offered = end
+        if end > state.next_block_to_save:
+            self._save_range(state, state.next_block_to_save, end, 0)
+            state.next_block_to_save = end
 
-    def _save_range(self, chain: Chain, first: int, end: int, retried: int) -> None:
-        """Create a job for the attention blocks at positions first to end. retried is as in `_Save`."""
-        tables = self._manager.get_blocks(chain.request.request_id).blocks
-        native_blocks = self._pool.num_gpu_blocks  # higher IDs are borrowed pages, which are not in vLLM's tensors
+    def _save_range(self, state: RequestSaveState, first: int, end: int, retried: int) -> None:
+        """Create a job for the attention blocks [first, end). retried is as in `_Save`."""
+        tables = self._manager.get_blocks(state.request.request_id).blocks
+        num_gpu_blocks = self._pool.num_gpu_blocks  # higher IDs are virtual blocks, which are not in vLLM's tensors
         blocks = {
-            index: [block if block < native_blocks else 0 for block in group.block_ids(tables[index], first, end)]
+            index: [block if block < num_gpu_blocks else 0 for block in group.block_ids(tables[index], first, end)]
             for index, group in self._groups.items()
             if not group.recurrent
         }
-        self._add(chain, first, end, blocks, retried=retried, publish=True)
+        self._queue_job(state, first, end, blocks, retried=retried, publish=True)
 
-    def save_state(self, chain: Chain, group: int, block: int, end: int) -> None:
-        """Save the recurrent state after end positions. vLLM soon drops it, so there is no retry."""
-        if group in self._groups and end % self._groups[group].span == 0 and end <= len(chain.request.block_hashes):
-            self._add(chain, end - 1, end, {group: [block]}, retried=0, publish=False)
+    def save_mamba_state(self, state: RequestSaveState, group: int, block: int, end: int) -> None:
+        """Save the Mamba state in `block`, which covers the request's first `end` blocks.
 
-    def _add(self, chain: Chain, first: int, end: int, ids: BlockIDs, *, retried: int, publish: bool) -> None:
+        vLLM frees the state soon afterwards, so a failed save is not retried.
+        """
+        if group in self._groups and end % self._groups[group].span == 0 and end <= len(state.request.block_hashes):
+            self._queue_job(state, end - 1, end, {group: [block]}, retried=0, publish=False)
+
+    def _queue_job(
+        self, state: RequestSaveState, first: int, end: int, ids: BlockIDs, *, retried: int, publish: bool
+    ) -> None:
         """Queue a job and take a reference to its blocks."""
-        job = SaveJob(next(self._ids), first, chain.hashes(first, end), ids, chain.retention)
+        job = SaveJob(next(self._ids), first, state.hashes(first, end), ids, state.retention)
 
-        # Tail first, which is the order in which vLLM frees blocks so that prefixes outlive suffixes.
+        # List the blocks in reverse, as vLLM does when it frees a request. They later enter the free
+        # queue in this order, so the tail of the sequence is evicted before its prefix.
         blocks = [self._pool.blocks[block] for group in ids.values() for block in reversed(group) if block]
         self._pool.touch(blocks)
-        self._saves[job.id] = _Save(job, chain, blocks, self._workers, retried, publish)
+        self._saves[job.id] = _Save(job, state, blocks, self._num_workers, retried, publish)
         self._unsent.append(job)
-        chain.pending += 1
+        state.pending_saves += 1
 
     def take_jobs(self) -> list[SaveJob]:
         """Return the jobs to send with this step."""
@@ -129,8 +147,8 @@ class SavePlanner:
         """Apply one worker's result. Workers run jobs in order, so jobs also complete in order."""
         save = self._saves[job_id]
         save.failed |= failed
-        save.workers -= 1
-        if save.workers:
+        save.pending_reports -= 1
+        if save.pending_reports:
             return
 
         del self._saves[job_id]
@@ -139,40 +157,40 @@ class SavePlanner:
         self._metrics.add("skipped_blocks", (save.failed & ~save.retried).bit_count())
         self._metrics.add("retried_blocks", (save.retried & ~save.failed).bit_count())
 
-        chain = save.chain
-        chain.pending -= 1
+        state = save.save_state
+        state.pending_saves -= 1
         if save.publish:
-            if save.failed and not chain.skipped:
-                chain.retry_at = time.monotonic() + chain.retry_delay
-            chain.skipped |= save.failed << save.job.first
-            self._publish(chain, save.job.first, save.job.hashes, ~save.failed)
-        if chain.finished:
-            self.finish(chain)
+            if save.failed and not state.failed_mask:
+                state.retry_at = time.monotonic() + state.retry_delay
+            state.failed_mask |= save.failed << save.job.first
+            self._publish(state, save.job.first, save.job.hashes, ~save.failed)
+        if state.finished:
+            self.finish(state)
 
-    def on_loaded(self, chain: Chain, hashes: list[bytes], first: int) -> None:
-        """Record that a prefix needs no saving, because its blocks from first on came from the node."""
-        chain.offered = max(chain.offered, len(hashes))
-        self._publish(chain, 0, hashes, -1 << first)
+    def on_loaded(self, state: RequestSaveState, hashes: list[bytes], first: int) -> None:
+        """Record that hashes[first:] were loaded from the node, and start saving after that prefix."""
+        state.next_block_to_save = max(state.next_block_to_save, len(hashes))
+        self._publish(state, 0, hashes, -1 << first)
 
-    def _publish(self, chain: Chain, first: int, hashes: list[bytes], stored: int) -> None:
-        """Report blocks to the request's session and to routers. stored is a mask over hashes."""
+    def _publish(self, state: RequestSaveState, first: int, hashes: list[bytes], stored: int) -> None:
+        """Append blocks to the request's session and publish KV events. stored is a mask over hashes."""
         try:
-            # A session also lists blocks that were not stored. Its next request fills them in.
-            if chain.session is not None:
-                chain.session.saved(first, hashes)
-            if self._announcer is not None:
-                self._announcer.stored(chain.request, first, hashes, stored)
+            # A session also lists blocks that were not stored. Its next request stores them.
+            if state.session is not None:
+                state.session.saved(first, hashes)
+            if self._event_publisher is not None:
+                self._event_publisher.stored(state.request, first, hashes, stored)
         except Exception as e:  # this must not stop the engine
             log_failure("publishing blocks", e)
 
-    def finish(self, chain: Chain) -> None:
-        """Leave the request's session once its saves have completed."""
-        chain.finished = True
-        if not chain.pending and chain.session is not None:
-            chain.session.end()
+    def finish(self, state: RequestSaveState) -> None:
+        """Mark the request as finished. Its session handle is closed once no save is pending."""
+        state.finished = True
+        if not state.pending_saves and state.session is not None:
+            state.session.end()
 
     def set_idle(self, idle: bool) -> None:
-        """Drop the saves' references while the engine has no request, and retake them for the next one.
+        """Drop the saves' references while the engine has no request, and reacquire them when one arrives.
 
         An idle engine allocates nothing, so the blocks stay intact. References would make vLLM
         refuse to reset its prefix cache, and an offline engine does not step to collect reports.
@@ -187,7 +205,7 @@ class SavePlanner:
         return any(block.ref_cnt == 1 for save in self._saves.values() for block in save.blocks)
 
     def reset(self) -> None:
-        """Stop saving and publishing blocks of the old weights. vLLM may unmap them next, to sleep."""
+        """Stop saving and publishing blocks of the old weights. Sleep mode may unmap them next."""
         for job in self._unsent:
             job.blocks = {}
         for save in self._saves.values():

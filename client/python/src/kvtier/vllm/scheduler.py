@@ -1,4 +1,4 @@
-"""The scheduler side of the vLLM connector. It follows requests and plans each step's transfers."""
+"""The scheduler side of the vLLM connector. It tracks requests and plans each step's transfers."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from kvtier._integration.sessions import SessionParams, SessionTracker
 from kvtier.errors import InvalidError
 from kvtier.types import EngineInstance, Tier
 from kvtier.vllm import handover, identity
-from kvtier.vllm.events import Announcer
+from kvtier.vllm.events import EventPublisher
 from kvtier.vllm.fetcher import Fetch, Fetcher
-from kvtier.vllm.inplace.loans import Loans
+from kvtier.vllm.inplace.virtual_blocks import VirtualBlockPool
 from kvtier.vllm.layout import layout_builder, stored_groups
 from kvtier.vllm.link import NodeLink
 from kvtier.vllm.logs import log_failure, warn_if_detached
 from kvtier.vllm.messages import LoadJob, StepPlan, StepReport, WorkerInfo
 from kvtier.vllm.metrics import Metrics, Stats
 from kvtier.vllm.salts import HashSalts
-from kvtier.vllm.saves import Chain, SavePlanner
+from kvtier.vllm.saves import RequestSaveState, SavePlanner
 from kvtier.vllm.settings import Settings
 
 log = logging.getLogger("kvtier")
@@ -37,12 +37,12 @@ _PREFETCH_WINDOW = 32  # queued requests to prefetch for; later ones would evict
 class _Request:
     """The connector's state for one of vLLM's requests."""
 
-    chain: Chain
+    save_state: RequestSaveState
     handover: handover.Handover | None = None
     prefetched: bool = False
     fetch: Fetch | None = None  # until vLLM allocates blocks
     refetches: int = 0
-    cached_positions: int = 0  # in vLLM's own cache, as of the last match_tokens call
+    num_cached_blocks: int = 0  # in vLLM's own cache, as of the last match_tokens call
     loads: int = 0
     loaded: bool = False  # a load has started and no step has used it yet
     computed: int = 0  # tokens that are valid after its last scheduled step
@@ -56,7 +56,7 @@ class _Load:
     owner: _Request
     fetch: Fetch
     blocks: int
-    borrowed: bool
+    in_place: bool  # the pages are mapped instead of copied
     started: float
 
 
@@ -65,8 +65,8 @@ class Scheduler:
 
     A request passes through `on_new_request`, `match_tokens` (which polls a background fetch),
     `on_allocated` (which starts the load) and `on_finished`. In every step, `plan_step` sends jobs
-    to the workers and `on_step_output` applies their reports. A "position" is an index into a
-    request's block hashes.
+    to the workers and `on_step_output` applies their reports. Block indexes and counts refer
+    to request.block_hashes.
 
     vLLM's scheduler calls the methods serially. None of them waits for the node.
     """
@@ -79,7 +79,7 @@ class Scheduler:
         self._alignment = math.lcm(*(group.span for group in self._groups))
         self._manager = manager
         self._role = settings.role
-        self._borrows_hbm = settings.in_place_tier == "hbm"
+        self._maps_hbm = settings.in_place_tier == "hbm"
         self._salts = HashSalts.from_config(vllm_config)
         parallel = vllm_config.parallel_config
         self._worker_count = parallel.tensor_parallel_size * parallel.pipeline_parallel_size
@@ -101,15 +101,17 @@ class Scheduler:
         self.link = NodeLink(settings, vllm_config.kv_transfer_config.engine_id, staging_bytes=4096, instance=instance)
         warn_if_detached(self.link.client)
         self.metrics = Metrics()
-        self.announcer: Announcer | None = None
+        self.event_publisher: EventPublisher | None = None
         if getattr(vllm_config.kv_events_config, "enable_kv_cache_events", False):
             # vLLM keeps few recurrent states, so a router must not expect one for each block.
-            announced = [group for group in self._groups if not group.recurrent]
-            self.announcer = Announcer(self.link.client, self.link.namespace, announced, self._block_tokens)
+            attention_groups = [group for group in self._groups if not group.recurrent]
+            self.event_publisher = EventPublisher(
+                self.link.client, self.link.namespace, attention_groups, self._block_tokens
+            )
         self._sessions = SessionTracker(self.link.client, self.link.namespace)
         self._fetcher = Fetcher(self.link, settings, self.metrics)
-        self._saves = SavePlanner(manager, self._groups, self._worker_count, self.metrics, self.announcer)
-        self._loans = Loans(manager)
+        self._saves = SavePlanner(manager, self._groups, self._worker_count, self.metrics, self.event_publisher)
+        self._virtual_blocks = VirtualBlockPool(manager)
 
         self._requests: dict[str, _Request] = {}
         self._queued: dict[str, _Request] = {}  # not yet looked up, in order of arrival
@@ -120,49 +122,49 @@ class Scheduler:
 
     def on_new_request(self, request: Any) -> None:
         self._saves.set_idle(False)
-        tracked = self._requests[request.request_id] = _Request(Chain(request, None))
-        tracked.chain.salt = self._salts.for_request(request)
-        if tracked.chain.salt is not None:
+        tracked = self._requests[request.request_id] = _Request(RequestSaveState(request, None))
+        tracked.save_state.salt = self._salts.for_request(request)
+        if tracked.save_state.salt is not None:
             self._queued[request.request_id] = tracked
             if self.link.layout is not None:
                 self._apply_params(tracked)
 
     def _apply_params(self, tracked: _Request) -> None:
         """Open the request's session and accept its handover. Invalid parameters are logged and ignored."""
-        chain = tracked.chain
-        params = chain.request.kv_transfer_params
+        state = tracked.save_state
+        params = state.request.kv_transfer_params
         if not isinstance(params, dict):
             params = {}
 
         # The proxy routes by X-Session-ID, which vLLM passes on. Clients never close such sessions.
         fields = params.get("kvtier")
-        if self._is_routed and chain.request.session_id and isinstance(fields, dict | None):
-            fields = {"session": chain.request.session_id, "ttl": self._session_ttl} | (fields or {})
+        if self._is_routed and state.request.session_id and isinstance(fields, dict | None):
+            fields = {"session": state.request.session_id, "ttl": self._session_ttl} | (fields or {})
 
         try:
             if (session := SessionParams.parse(fields)) is not None:
-                chain.retention = session.retention
-                chain.session = self._sessions.begin(
-                    session, chain.hashes(0, chain.request.num_tokens // self._block_tokens)
+                state.retention = session.retention
+                state.session = self._sessions.begin(
+                    session, state.hashes(0, state.request.num_tokens // self._block_tokens)
                 )
         except InvalidError as e:
             log_failure("opening a session", e)
 
         try:
             if params.get(handover.KEY) is not None:
-                offered = handover.Handover.parse(params[handover.KEY])
-                if offered.namespace != self.link.fingerprint():
+                received = handover.Handover.parse(params[handover.KEY])
+                if received.namespace != self.link.fingerprint():
                     raise InvalidError(
-                        f"the prefill engine on node {offered.node} shares no pages with this one: use the same "
+                        f"the prefill engine on node {received.node} shares no pages with this one: use the same "
                         "model, vLLM release, parallel sizes, block size and salt"
                     )
-                tracked.handover = offered
+                tracked.handover = received
         except InvalidError as e:
             self.metrics.add("failed_handovers")
             log_failure("handover", e)
 
-    def _max_loadable_positions(self, tokens: int) -> int:
-        """Return the longest prefix that can be loaded, in positions. vLLM must compute the last token."""
+    def _max_loadable_blocks(self, tokens: int) -> int:
+        """Return the longest prefix that can be loaded, in blocks. vLLM must compute the last token."""
         return (tokens - 1) // self._block_tokens // self._alignment * self._alignment
 
     def match_tokens(self, request: Any, computed: int) -> int | None:
@@ -171,20 +173,20 @@ class Scheduler:
             return None
         tracked = self._requests[request.request_id]
         self._queued.pop(request.request_id, None)
-        first = tracked.cached_positions = computed // self._block_tokens
+        first = tracked.num_cached_blocks = computed // self._block_tokens
 
         # vLLM has evicted blocks that the fetch assumed to be cached, so start over.
         if tracked.fetch is not None and first < tracked.fetch.first:
             tracked.refetches += 1
             self._drop_fetch(tracked)
 
-        end = min(self._max_loadable_positions(request.num_tokens), len(request.block_hashes))
+        end = min(self._max_loadable_blocks(request.num_tokens), len(request.block_hashes))
         exhausted = tracked.loads >= _MAX_LOADS or tracked.refetches > _MAX_REFETCHES
-        if end <= first or exhausted or tracked.chain.salt is None:
+        if end <= first or exhausted or tracked.save_state.salt is None:
             return 0
 
         if tracked.fetch is None:
-            tracked.fetch = Fetch(tracked.chain.hashes(0, end), first, tracked.handover, time.monotonic())
+            tracked.fetch = Fetch(tracked.save_state.hashes(0, end), first, tracked.handover, time.monotonic())
         if not self._fetcher.poll(tracked.fetch):
             return None
         tracked.handover = None
@@ -210,18 +212,22 @@ class Scheduler:
 
         # vLLM may accept fewer tokens than were matched. It then writes to the rest of the last
         # block, so the pages cannot be read in place.
-        first = tracked.cached_positions
+        first = tracked.num_cached_blocks
         surplus = -external_tokens % (self._block_tokens * self._alignment)
         end = first + (external_tokens + surplus) // self._block_tokens
-        job = LoadJob(request.request_id, fetch.lease.adopt_token, fetch.first, fetch.chain[fetch.first : end], {})
-        known = [0] * (first - fetch.first)  # vLLM has cached these since the fetch started
+        job = LoadJob(
+            request.request_id, fetch.lease.adopt_token, fetch.first, fetch.block_hashes[fetch.first : end], {}
+        )
+        already_cached = [0] * (first - fetch.first)  # vLLM has cached these since the fetch started
         if not surplus:
-            job.loan = self._loans.borrow(request.request_id, first, end, unused=len(known))
+            job.mapping_id = self._virtual_blocks.map_blocks(request.request_id, first, end, len(already_cached))
         tables = self._manager.get_blocks(request.request_id).blocks
-        job.blocks = {group.index: known + group.block_ids(tables[group.index], first, end) for group in self._groups}
+        job.blocks = {
+            group.index: already_cached + group.block_ids(tables[group.index], first, end) for group in self._groups
+        }
 
         self._plan.loads.append(job)
-        self._loads[request.request_id] = _Load(tracked, fetch, end - first, bool(job.loan), time.monotonic())
+        self._loads[request.request_id] = _Load(tracked, fetch, end - first, bool(job.mapping_id), time.monotonic())
         self._fetcher.admit(fetch)
         tracked.fetch = None
         tracked.loads += 1
@@ -231,7 +237,7 @@ class Scheduler:
         """Return the tokens of the request's load by the tier in which they were found."""
         load = self._loads[request.request_id]
         assert load.fetch.lease is not None
-        tiers = load.fetch.lease.tiers[load.owner.cached_positions - load.fetch.first :][: load.blocks]
+        tiers = load.fetch.lease.tiers[load.owner.num_cached_blocks - load.fetch.first :][: load.blocks]
         return {tier: blocks * self._block_tokens for tier, blocks in Counter(tiers).items()}
 
     def _on_load_finished(self, load: _Load, failed: bool) -> None:
@@ -241,8 +247,8 @@ class Scheduler:
         if failed:
             self.metrics.add("failed_loads")
             tracked.loaded = False
-            if load.borrowed and self._borrows_hbm:
-                self._loans.pause()
+            if load.in_place and self._maps_hbm:
+                self._virtual_blocks.pause()
 
             # vLLM keeps blocks reserved for the failed load, so a second one might never be admitted.
             tracked.loads = _MAX_LOADS
@@ -250,9 +256,11 @@ class Scheduler:
 
         self.metrics.add("loads")
         self.metrics.add("hit_tokens", load.blocks * self._block_tokens)
-        if tracked.chain.salt is not None:
+        if tracked.save_state.salt is not None:
             self._saves.on_loaded(
-                tracked.chain, load.fetch.chain[: tracked.cached_positions + load.blocks], tracked.cached_positions
+                tracked.save_state,
+                load.fetch.block_hashes[: tracked.num_cached_blocks + load.blocks],
+                tracked.num_cached_blocks,
             )
 
     def on_finished(self, request: Any) -> dict[str, Any] | None:
@@ -263,8 +271,8 @@ class Scheduler:
         if self._may_save(tracked):
             # vLLM's count includes unfinished loads, and ours includes rejected speculative tokens.
             computed = min(tracked.computed, request.num_computed_tokens - request.num_in_flight_tokens)
-            self._saves.save_blocks(tracked.chain, max(computed, 0) // self._block_tokens, last_chance=True)
-        self._saves.finish(tracked.chain)
+            self._saves.save_blocks(tracked.save_state, max(computed, 0) // self._block_tokens, retry_now=True)
+        self._saves.finish(tracked.save_state)
         self._saves.set_idle(not self._requests)
 
         # A prefill engine tells the decode engine which blocks to wait for.
@@ -273,11 +281,11 @@ class Scheduler:
         node = self.link.client.node
         if not (is_prefill and node and self._may_save(tracked)):
             return None
-        blocks = min(self._max_loadable_positions(request.num_prompt_tokens), tracked.chain.offered)
+        blocks = min(self._max_loadable_blocks(request.num_prompt_tokens), tracked.save_state.next_block_to_save)
         return handover.Handover(node.hex(), self.link.fingerprint(), blocks).to_params()
 
     def _may_save(self, tracked: _Request) -> bool:
-        return self._role != "kv_consumer" and tracked.chain.salt is not None and not tracked.stale
+        return self._role != "kv_consumer" and tracked.save_state.salt is not None and not tracked.stale
 
     # Steps.
 
@@ -293,32 +301,34 @@ class Scheduler:
         plan = self._plan
         self._plan = StepPlan()
         plan.saves = self._saves.take_jobs()
-        plan.returned_loans = self._loans.return_unused()
+        plan.freed_mappings = self._virtual_blocks.free_unused()
         return plan
 
     def _plan_saves(self, output: Any) -> None:
         for request_id, tokens in output.num_scheduled_tokens.items():
             tracked = self._requests[request_id]
             tracked.loaded = False
-            tracked.computed = tracked.chain.request.num_computed_tokens + tokens
+            tracked.computed = tracked.save_state.request.num_computed_tokens + tokens
             if self._may_save(tracked):
-                self._saves.save_blocks(tracked.chain, tracked.computed // self._block_tokens)
+                self._saves.save_blocks(tracked.save_state, tracked.computed // self._block_tokens)
 
         # Recurrent states are updated in place. vLLM reports the blocks that hold a final one.
         for request_id, states in output.kv_connector_block_state.boundary_state_offloads.items():
             if (owner := self._requests.get(request_id)) is not None and self._may_save(owner):
                 for group, block, tokens in states:
                     if tokens % self._block_tokens == 0:
-                        self._saves.save_state(owner.chain, group, block, tokens // self._block_tokens)
+                        self._saves.save_mamba_state(owner.save_state, group, block, tokens // self._block_tokens)
 
     def _take_prefetches(self) -> list[list[bytes]]:
         """Return the block hashes of the first queued requests that have not been prefetched yet."""
-        chains = []
+        prompts = []
         for tracked in itertools.islice(self._queued.values(), _PREFETCH_WINDOW):
             if not tracked.prefetched:
                 tracked.prefetched = True
-                chains.append(tracked.chain.hashes(0, self._max_loadable_positions(tracked.chain.request.num_tokens)))
-        return chains
+                prompts.append(
+                    tracked.save_state.hashes(0, self._max_loadable_blocks(tracked.save_state.request.num_tokens))
+                )
+        return prompts
 
     def on_step_output(self, output: Any) -> None:
         """Apply vLLM's KVConnectorOutput, which combines the reports of all workers."""
@@ -328,13 +338,13 @@ class Scheduler:
                 self._add_worker(worker)
             for job_id, failed in report.saves:
                 self._saves.on_report(job_id, failed)
-            for loan in report.ended_loans:
-                self._loans.stop_sharing(loan)
+            for mapping_id in report.revoked_mappings:
+                self._virtual_blocks.evict_from_prefix_cache(mapping_id)
             for counter, amount in report.counts:
                 self.metrics.add(counter, amount)
 
         for request_id in output.finished_recving or ():
-            if (load := self._loads.pop(request_id, None)) is not None:  # otherwise another connector's
+            if (load := self._loads.pop(request_id, None)) is not None:  # else another connector's load
                 self._on_load_finished(load, request_id in output.failed_recving)
 
     def _add_worker(self, worker: WorkerInfo) -> None:
@@ -345,15 +355,15 @@ class Scheduler:
 
         layout = self._build_layout([shard for info in self._workers for shard in info.shards])
         self.link.layout = self._plan.layout = layout
-        self._loans.capacity = min(info.borrowable_blocks for info in self._workers)
+        self._virtual_blocks.capacity = min(info.max_virtual_blocks for info in self._workers)
         log.info("caching %s in blocks of %d tokens and %d parts", layout.model, self._block_tokens, len(layout.parts))
         for tracked in self._queued.values():
             self._apply_params(tracked)
 
     def needs_step(self) -> bool:
         """Return whether an idle engine must step to exchange messages with its workers."""
-        has_events = self.announcer is not None and self.announcer.pending()
-        return self.link.layout is None or len(self._saves) > 0 or has_events or self._loans.has_unused()
+        has_events = self.event_publisher is not None and self.event_publisher.pending()
+        return self.link.layout is None or len(self._saves) > 0 or has_events or self._virtual_blocks.has_unused()
 
     def will_free_blocks(self) -> bool:
         """Return whether waiting for saves frees blocks, so that vLLM need not preempt a request."""
@@ -362,32 +372,34 @@ class Scheduler:
     def take_stats(self) -> Stats | None:
         """Return the changes to the metrics since the last call."""
         self.metrics.values.update(
-            attached=int(self.link.client.attached), borrowed_blocks=self._loans.size, pending_saves=len(self._saves)
+            attached=int(self.link.client.attached),
+            borrowed_blocks=self._virtual_blocks.size,
+            pending_saves=len(self._saves),
         )
         return self.metrics.take_changes()
 
     def reset(self) -> bool:
-        """Hide all stored blocks after a weight update. Returns False if a request has loaded some."""
+        """Change the hash salt after a weight update. Returns False if a request has loaded old blocks."""
         self._salts.reset()
         self._saves.reset()
         for tracked in self._requests.values():
-            chain = tracked.chain
+            state = tracked.save_state
 
             # vLLM can allocate blocks for a fetch some steps before it calls on_allocated.
-            tracked.loaded |= tracked.fetch is not None and chain.request.num_computed_tokens > 0
+            tracked.loaded |= tracked.fetch is not None and state.request.num_computed_tokens > 0
             if not tracked.loaded:
                 self._drop_fetch(tracked)
-            chain.salt = None if tracked.loaded else self._salts.for_request(chain.request)
-            chain.offered = chain.skipped = 0
+            state.salt = None if tracked.loaded else self._salts.for_request(state.request)
+            state.next_block_to_save = state.failed_mask = 0
             tracked.stale = True
 
-        if self.announcer is not None:
-            self.announcer.clear()
+        if self.event_publisher is not None:
+            self.event_publisher.clear()
         return not any(tracked.loaded for tracked in self._requests.values())
 
     def close(self) -> None:
-        if self.announcer is not None:
-            self.announcer.close()
+        if self.event_publisher is not None:
+            self.event_publisher.close()
         self._sessions.close()
         self.link.client.close()
         self._fetcher.close()

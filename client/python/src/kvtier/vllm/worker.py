@@ -25,11 +25,11 @@ from kvtier.vllm.settings import Settings
 
 log = logging.getLogger("kvtier")
 
-_LOADERS = 2  # concurrent loads
+_LOAD_THREADS = 2  # concurrent loads
 
 
 def current_rank(vllm_config: Any) -> int:
-    """Return this worker's rank within its engine, numbered stage by stage."""
+    """Return this worker's rank within its engine, as pp_rank * tp_size + tp_rank."""
     stage_start = parallel_state.get_pp_group().rank_in_group * vllm_config.parallel_config.tensor_parallel_size
     return int(stage_start + parallel_state.get_tensor_model_parallel_rank())
 
@@ -52,7 +52,7 @@ class Worker:
         groups: Sequence[Group],
         caches: Mapping[str, torch.Tensor],
         block_count: int,
-        in_place_obstacle: str,
+        in_place_unsupported_reason: str,
     ) -> None:
         """Raise IncompatibleError if the caches cannot be copied, or read in place when that is required."""
         rank = current_rank(vllm_config)
@@ -63,7 +63,7 @@ class Worker:
             if group.specs
         }
         self._device = next((cache.device for cache in caches.values()), torch.device("cpu"))
-        self._table = self._enable_in_place(vllm_config, settings, groups, caches, in_place_obstacle)
+        self._table = self._enable_in_place(vllm_config, settings, groups, caches, in_place_unsupported_reason)
 
         self.link = NodeLink(
             settings,
@@ -72,10 +72,10 @@ class Worker:
             staging_bytes=settings.staging_bytes,
             device_pool=self._table is not None and settings.in_place_tier == "hbm",
             device=_device_uuid(self._device),
-            max_lease_duration=math.inf,  # a borrowed prefix is read for as long as requests share it
+            max_lease_duration=math.inf,  # mapped pages are read for as long as requests share it
         )
         slot_bytes = max((shard.slot_bytes for shard in self._shards.values()), default=0)
-        save_copier, *load_copiers = (blocks.new_copier(self._device, slot_bytes) for _ in range(1 + _LOADERS))
+        save_copier, *load_copiers = (blocks.new_copier(self._device, slot_bytes) for _ in range(1 + _LOAD_THREADS))
         self._reports: queue.SimpleQueue[StepReport] = queue.SimpleQueue()
         self._plan: StepPlan | None = None  # of the running step
         self.saver = Saver(self.link, rank, self._shards, save_copier, self._reports.put)
@@ -87,16 +87,18 @@ class Worker:
         settings: Settings,
         groups: Sequence[Group],
         caches: Mapping[str, torch.Tensor],
-        obstacle: str,
+        unsupported_reason: str,
     ) -> PageTable | None:
         """Switch the attention layers to in-place reads. Returns None if loads must copy instead."""
         layers = vllm_config.compilation_config.static_forward_context
         shard_blocks = list(self._shards.values())
-        obstacle = obstacle or support.cache_obstacle(groups, shard_blocks, layers)
-        if obstacle and settings.load_mode == "in_place":
-            raise IncompatibleError(f"cannot read pages in place because {obstacle}; or set kvtier.load_mode to auto")
-        if obstacle:
-            log.info("loads copy pages, because %s", obstacle)
+        unsupported_reason = unsupported_reason or support.cache_unsupported_reason(groups, shard_blocks, layers)
+        if unsupported_reason and settings.load_mode == "in_place":
+            raise IncompatibleError(
+                f"cannot read pages in place because {unsupported_reason}; or set kvtier.load_mode to auto"
+            )
+        if unsupported_reason:
+            log.info("loads copy pages, because %s", unsupported_reason)
             return None
 
         table = PageTable(shard_blocks, settings.max_borrowed_bytes)
@@ -123,7 +125,7 @@ class Worker:
                 self._loader.submit(job, writable)
 
     def finish_step(self) -> None:
-        """Queue the step's saves and unmap returned loans. Idempotent.
+        """Queue the step's saves and remove the mappings that the scheduler has freed. Idempotent.
 
         Called once the step's computation is queued on the device.
         """
@@ -138,23 +140,23 @@ class Worker:
                 self.saver.submit(job, computed)
 
         if self._table is not None:
-            if ended := self._table.check():
-                self._reports.put(StepReport(ended_loans=ended))
-            for loan in plan.returned_loans:
-                self._table.unmap(loan)
+            if revoked := self._table.check_leases():
+                self._reports.put(StepReport(revoked_mappings=revoked))
+            for mapping_id in plan.freed_mappings:
+                self._table.unmap(mapping_id)
 
     def take_finished_loads(self) -> tuple[set[str], set[str]]:
-        """Return the requests whose loads have ended since the last call, and those of them that failed.
+        """Return the requests whose loads have finished since the last call, and those of them that failed.
 
-        Failures are never reported by block, because vLLM would then compute into borrowed blocks.
+        Failures are never reported by block, because vLLM would then recompute into virtual blocks.
         """
         loaded = set()
         failed = set()
         for job, pages in self._loader.take_finished():
-            if pages is not None and job.loan:
+            if pages is not None and job.mapping_id:
                 assert self._table is not None
                 try:
-                    self._table.map(job.loan, pages.lease, pages.shards.values())
+                    self._table.map(job.mapping_id, pages.lease, pages.shards.values())
                 except InvalidError as e:
                     log_failure("reading in place", e)
                     pages = None
@@ -163,7 +165,9 @@ class Worker:
                 failed.add(job.request)
             else:
                 loaded.add(job.request)
-                self._reports.put(StepReport(counts=[("in_place_bytes" if job.loan else "copied_bytes", pages.size)]))
+                self._reports.put(
+                    StepReport(counts=[("in_place_bytes" if job.mapping_id else "copied_bytes", pages.size)])
+                )
         return loaded | failed, failed
 
     def take_report(self) -> StepReport | None:

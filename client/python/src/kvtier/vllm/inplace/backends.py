@@ -22,7 +22,7 @@ class TranslatedReads:
     _unit_strided_cache: torch.Tensor
 
     def read_through(self, table: PageTable, cache: torch.Tensor) -> None:
-        """Switch the layer, whose KV cache is given, to translated block tables."""
+        """Make this layer read `cache`, its KV cache tensor, through the offsets in `table`."""
         self.page_table = table
         self._unit_strided_cache = cache.as_strided(
             cache.shape, (UNIT_BYTES // cache.element_size(), *cache.stride()[1:])
@@ -37,7 +37,7 @@ class TranslatedReads:
 class _TranslatedTables:
     """A mixin for a backend's AttentionMetadataBuilder that replaces block IDs with PageTable entries."""
 
-    supports_update_block_table = False  # that shortcut would bypass build
+    supports_update_block_table = False  # update_block_table would skip the translation in build
     vllm_config: Any
     layer_names: list[str]
     _translated: torch.Tensor | None = None  # allocated once, because CUDA graphs capture its address
@@ -59,12 +59,12 @@ class _TranslatedTables:
 
 
 @functools.cache
-def make_in_place_backend(stock: Any) -> type:
+def make_in_place_backend(base_backend: Any) -> type:
     """Derive an in-place backend from CPU_ATTN or TRITON_ATTN."""
-    impl = type("InPlaceImpl", (TranslatedReads, stock.get_impl_cls()), {})
-    builder = type("InPlaceMetadataBuilder", (_TranslatedTables, stock.get_builder_cls()), {})
+    impl = type("InPlaceImpl", (TranslatedReads, base_backend.get_impl_cls()), {})
+    builder = type("InPlaceMetadataBuilder", (_TranslatedTables, base_backend.get_builder_cls()), {})
 
-    class InPlaceBackend(stock):  # type: ignore[misc]
+    class InPlaceBackend(base_backend):  # type: ignore[misc]
         @staticmethod
         def get_impl_cls() -> type:
             return impl
@@ -76,7 +76,7 @@ def make_in_place_backend(stock: Any) -> type:
         @classmethod
         def supported_kv_cache_layouts(cls) -> Any:
             # The CPU kernels accept any block stride, but their backend lists only LBHNC.
-            layouts = stock.supported_kv_cache_layouts()
+            layouts = base_backend.supported_kv_cache_layouts()
             return layouts and (*layouts, KVCacheLayout.BLHNC)
 
     return InPlaceBackend

@@ -26,11 +26,11 @@ def __getattr__(name: str) -> Any:
     if name not in _BACKENDS:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
-    stock = resolve_obj_by_qualname(AttentionBackendEnum[name].value)
+    base_backend = resolve_obj_by_qualname(AttentionBackendEnum[name].value)
     config = get_current_vllm_config_or_none()
     if config is None or getattr(config.kv_transfer_config, "kv_connector", None) != "KvtierConnector":
-        return stock
+        return base_backend
 
     from kvtier.vllm.inplace import backends, support
 
-    return backends.make_in_place_backend(stock) if support.is_requested(config) else stock
+    return backends.make_in_place_backend(base_backend) if support.is_requested(config) else base_backend

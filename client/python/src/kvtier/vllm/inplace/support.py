@@ -1,6 +1,6 @@
 """Decides whether an engine can read pages in place, without copying them into its KV cache.
 
-An "obstacle" is a reason why it cannot, worded to follow "because" in a log or error message.
+The checks return the reason why it cannot, worded to follow "because" in a log or error message.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from kvtier.vllm.settings import Settings
 
 def is_requested(vllm_config: Any) -> bool:
     """Return whether vLLM should be set up for in-place reads, before its KV cache exists."""
-    return not config_obstacle(vllm_config, Settings.from_config(vllm_config))
+    return not config_unsupported_reason(vllm_config, Settings.from_config(vllm_config))
 
 
 def block_major_layout(vllm_config: Any) -> str:
@@ -42,17 +42,17 @@ def unverified_platform(vllm_config: Any) -> str:
     return ""
 
 
-def config_obstacle(vllm_config: Any, settings: Settings) -> str:
-    """Return what in the engine's configuration rules out in-place reads, or an empty string."""
+def config_unsupported_reason(vllm_config: Any, settings: Settings) -> str:
+    """Return why the engine's configuration does not support in-place reads, or "" if it does."""
     if settings.load_mode == "copy":
         return "kvtier.load_mode is copy"
     if settings.load_mode == "auto" and (where := unverified_platform(vllm_config)):
         return f"in-place attention is unverified {where}"
 
-    # Most of these features index vLLM's own tensors by block ID, which a borrowed ID would overrun.
+    # Most of these features index vLLM's own tensors by block ID, which a virtual block ID would overrun.
     model = vllm_config.model_config
     cache = vllm_config.cache_config
-    obstacles = {
+    unsupported = {
         "it needs a CPU or an NVIDIA GPU": not (current_platform.is_cpu() or current_platform.is_cuda()),
         "MultiConnector is in use": vllm_config.kv_transfer_config.kv_connector == "MultiConnector",
         "the model uses latent attention": model.use_mla,
@@ -64,11 +64,11 @@ def config_obstacle(vllm_config: Any, settings: Settings) -> str:
         "microbatching is enabled": vllm_config.parallel_config.use_ubatching,
         "the KV cache is extensible: add --no-enable-extensible-kv-cache": compat.has_extensible_cache(vllm_config),
     }
-    return next((obstacle for obstacle, applies in obstacles.items() if applies), "")
+    return next((reason for reason, applies in unsupported.items() if applies), "")
 
 
-def cache_obstacle(groups: Sequence[Group], blocks: Sequence[Blocks], layers: Mapping[str, Any]) -> str:
-    """Return what in a worker's KV cache or attention layers rules out in-place reads, or an empty string."""
+def cache_unsupported_reason(groups: Sequence[Group], blocks: Sequence[Blocks], layers: Mapping[str, Any]) -> str:
+    """Return why a worker's KV cache or attention layers do not support in-place reads, or "" if they do."""
     if any(group.kind not in ("full_attention", "sliding_window") or group.span != 1 for group in groups):
         return "it needs full or sliding-window attention with one block size"
     if len({spec.dtype for group in groups for spec in group.specs.values()}) != 1:

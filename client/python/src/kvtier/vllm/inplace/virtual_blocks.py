@@ -1,0 +1,127 @@
+"""Assigns virtual block IDs to pages that attention reads in place.
+
+A mapped page stays in the node's shared memory, pinned by a lease, instead of being copied into
+vLLM's KV cache. In block tables it appears as a virtual block: a KVCacheBlock whose ID is
+>= num_gpu_blocks. A mapping is the set of virtual blocks that one load created.
+"""
+
+from __future__ import annotations
+
+import itertools
+import time
+from dataclasses import dataclass
+from typing import Any
+
+from vllm.v1.core.kv_cache_utils import KVCacheBlock
+
+from kvtier.vllm.logs import log_failure
+
+_PAUSE_AFTER_FAILURE = 10.0  # seconds for which loads are copied after a mapping has failed
+
+
+@dataclass
+class _Mapping:
+    """The virtual blocks of one load. They share a lease, so they are freed together."""
+
+    blocks: list[Any]
+    size: int  # pages that the lease pins
+    last_used: Any  # the block last seen in use, which saves a scan in most steps
+
+    def in_use(self) -> bool:
+        """Return whether a request refers to any block. The pool itself holds one reference to each."""
+        if self.last_used.ref_cnt == 1:
+            self.last_used = next((block for block in self.blocks if block.ref_cnt > 1), self.last_used)
+        return bool(self.last_used.ref_cnt > 1)
+
+
+class VirtualBlockPool:
+    """Allocates and frees virtual blocks. Used only on the scheduler thread.
+
+    The pool keeps one reference to each virtual block, so that none enters vLLM's free queue.
+    Requests share virtual blocks through vLLM's prefix cache, so a mapping can outlive the request
+    that loaded it. It is freed when no request refers to any of its blocks.
+
+    Attributes:
+        capacity: The number of pages that every worker can map.
+        size: The number of pages that the current mappings pin.
+    """
+
+    def __init__(self, manager: Any) -> None:
+        self.capacity = 0
+        self.size = 0
+        self._pool = manager.block_pool
+        self._managers = manager.coordinator.single_type_managers
+        self._ids = itertools.count(1)
+        self._mappings: dict[int, _Mapping] = {}
+        self._free_blocks: list[Any] = []
+        self._paused_until = 0.0
+
+    def map_blocks(self, request_id: str, first: int, end: int, already_cached: int) -> int:
+        """Replace the blocks that vLLM allocated for a load with virtual blocks, and free the originals.
+
+        Args:
+            request_id: The loading request.
+            first: Index of the first loaded block.
+            end: Index after the last loaded block.
+            already_cached: Number of earlier blocks that the lease also pins, although vLLM has them.
+
+        Returns:
+            The mapping's ID, or 0 if the load must be copied.
+        """
+        if not self.capacity or time.monotonic() < self._paused_until:
+            return 0
+
+        tables = [manager.req_to_blocks[request_id] for manager in self._managers]
+        entries = [(table, i) for table in tables for i in range(first, end) if not table[i].is_null]
+        size = len(entries) + already_cached * len(tables)
+        if not entries:
+            return 0
+        if self.size + size > self.capacity:
+            log_failure("mapping pages", "kvtier.max_borrowed_bytes is reached, so further loads are copied")
+            return 0
+
+        self._pool.free_blocks([table[i] for table, i in entries])
+        for table, i in entries:
+            table[i] = self._take_block()
+        blocks = [table[i] for table, i in entries]
+
+        mapping_id = next(self._ids)
+        self._mappings[mapping_id] = _Mapping(blocks, size, blocks[0])
+        self.size += size
+        return mapping_id
+
+    def _take_block(self) -> Any:
+        """Return a virtual block, reusing a freed one if possible."""
+        if self._free_blocks:
+            block = self._free_blocks.pop()
+        else:
+            block = KVCacheBlock(len(self._pool.blocks))
+            self._pool.blocks.append(block)
+        block.ref_cnt = 2  # one reference for the request and one for this pool
+        return block
+
+    def pause(self) -> None:
+        """Disable mapping for a while. A copy can succeed where mapping fails, such as when HBM is full."""
+        self._paused_until = time.monotonic() + _PAUSE_AFTER_FAILURE
+
+    def evict_from_prefix_cache(self, mapping_id: int) -> None:
+        """Evict a mapping's blocks from vLLM's prefix cache, so that no new request uses them."""
+        if mapping_id in self._mappings:
+            self._pool.evict_blocks({block.block_id for block in self._mappings[mapping_id].blocks})
+
+    def has_unused(self) -> bool:
+        """Return whether `free_unused` would free a mapping."""
+        return not all(mapping.in_use() for mapping in self._mappings.values())
+
+    def free_unused(self) -> list[int]:
+        """Free the mappings that no request reads, and return their IDs.
+
+        Call this after scheduling, so that workers unmap a block ID one step before it can be reused.
+        """
+        unused = [mapping_id for mapping_id, mapping in self._mappings.items() if not mapping.in_use()]
+        for mapping_id in unused:
+            self.evict_from_prefix_cache(mapping_id)
+            mapping = self._mappings.pop(mapping_id)
+            self._free_blocks += mapping.blocks
+            self.size -= mapping.size
+        return unused
