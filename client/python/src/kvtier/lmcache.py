@@ -172,10 +172,10 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
         """Return the namespace for objects of this scope and shape, registering it on first use."""
         with self._lock:
             self._shapes[scope] = f"{size} {shape}"
-            known = self._namespaces.get((scope, shape))
+            cached = self._namespaces.get((scope, shape))
 
-        if known is not None:
-            return known
+        if cached is not None:
+            return cached
         model, rank, group = scope
         layout = Layout(
             model=model,
@@ -201,10 +201,10 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
         if desc is not None:
             return _shape_of(desc.shapes, desc.dtypes)
         with self._lock:
-            known = self._shapes.get(scope)
-        if known is None:
+            cached = self._shapes.get(scope)
+        if cached is None:
             return None
-        size, shape = known.split(" ", 1)
+        size, shape = cached.split(" ", 1)
         return shape, int(size)
 
     # Storing.
@@ -309,16 +309,16 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
             return self._done[kind].pop(task, None)
 
     def submit_unlock(self, keys: list[Any]) -> None:
-        ended = []
+        unlocked = []
         with self._lock:
             for key in keys:
                 held = self._locks.get(key)
                 if held:
-                    ended.append(held.pop()[0])
+                    unlocked.append(held.pop()[0])
                     self._locked -= 1
                     if not held:
                         del self._locks[key]
-        self._unlock(ended)
+        self._unlock(unlocked)
 
     def _unlock(self, locks: Sequence[_SharedLease]) -> None:
         """Count one unlock per entry, and release each lease that has no locked keys left."""
@@ -327,7 +327,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
                 lock.locked_keys -= 1
                 released = not lock.locked_keys
             if released:
-                with contextlib.suppress(KvtierError):  # if a view exists, the lease ends with it
+                with contextlib.suppress(KvtierError):  # if a page view still exists, release is deferred
                     lock.lease.release(wait=False)
 
     # Loading.

@@ -62,8 +62,10 @@ class SessionParams:
 
     @classmethod
     def parse(cls, value: Any) -> SessionParams | None:
-        """Parse a request's "kvtier" field. Returns None if it sets nothing; raises InvalidError if
-        invalid.
+        """Parse a request's "kvtier" field. Returns None if it sets nothing.
+
+        Raises:
+            InvalidError: The field is malformed.
         """
         if value is None:
             return None
@@ -93,8 +95,8 @@ class _TrackedSession:
     """A session in use by requests. Guarded by the tracker's lock, except where noted."""
 
     params: SessionParams
-    prompt: list[bytes]  # the first request's chain, in case a takeover cannot recover it
-    users: int = 0  # running requests
+    prompt: list[bytes]  # the first request's hashes, used if the owner has failed and its chain is lost
+    active_requests: int = 0
     hashes: list[bytes] = field(default_factory=list)  # the chain of saved blocks
     diverged: bool = False  # hashes no longer extends what was appended
     busy: bool = False  # a worker thread is running or queued
@@ -124,8 +126,9 @@ class SessionRequest:
         self._ended = False
 
     def saved(self, first: int, hashes: Sequence[bytes]) -> None:
-        """Record saved blocks starting at position first. Ignored if that leaves a gap. Does not
-        block.
+        """Record saved blocks, starting at block index `first`, without blocking.
+
+        The call is ignored if it would leave a gap after the blocks recorded so far.
         """
         with self._tracker.lock:
             if self._ended or first > len(self._hashes):
@@ -138,14 +141,14 @@ class SessionRequest:
     def _merge_chain_locked(self) -> None:
         """Extend the session with this request's chain.
 
-        If the chains diverge, this request's replaces the session's only when no other request is
-        using the session.
+        If the chains diverge, this request's chain replaces the session's chain, but only when no
+        other request is using the session.
         """
         tracked = self._tracked
         chain = self._hashes
         common = min(len(tracked.hashes), len(chain))
         if tracked.hashes[common - 1 : common] != chain[common - 1 : common]:  # a block hash covers its whole prefix
-            if tracked.users > 1:
+            if tracked.active_requests > 1:
                 return
             tracked.hashes = []
             tracked.diverged = True
@@ -158,7 +161,7 @@ class SessionRequest:
                 return
             self._merge_chain_locked()  # conflicting requests may have finished by now
             self._ended = True
-            self._tracked.users -= 1
+            self._tracked.active_requests -= 1
         self._tracker.schedule(self._tracked)
 
 
@@ -196,7 +199,7 @@ class SessionTracker:
                     return None
                 tracked = self._live[key] = _TrackedSession(params, list(hashes[:MAX_CALL_BLOCKS]))
 
-            tracked.users += 1
+            tracked.active_requests += 1
             if params.session and hashes:
                 self._prefetchers.submit(self._prefetch, params, list(hashes[:MAX_CALL_BLOCKS]))
         self.schedule(tracked)
@@ -226,16 +229,16 @@ class SessionTracker:
                     hashes = list(tracked.hashes)
                     restart = tracked.diverged
                     tracked.diverged = False
-                    idle = tracked.users == 0
+                    idle = tracked.active_requests == 0
 
                 if not tracked.abandoned:
                     self._append_with_recovery(tracked, hashes, restart, may_migrate)
                 if idle:
                     self._flush(tracked, hashes, may_migrate)
 
-                # Go around again if a request changed the session during the calls above.
+                # Repeat if a request changed the session during the calls above.
                 with self.lock:
-                    if len(tracked.hashes) > len(hashes) or tracked.diverged or (tracked.users == 0) != idle:
+                    if len(tracked.hashes) > len(hashes) or tracked.diverged or (tracked.active_requests == 0) != idle:
                         continue
                     tracked.busy = False
                     if idle:
@@ -250,7 +253,7 @@ class SessionTracker:
             with self.lock:
                 tracked.abandoned = True
                 tracked.busy = False
-                if not tracked.users:
+                if not tracked.active_requests:
                     self._live = {key: other for key, other in self._live.items() if other is not tracked}
 
     def _append_with_recovery(
@@ -291,10 +294,10 @@ class SessionTracker:
         existing = tracked.session.info.blocks
         if tracked.sent < existing and hashes:
             # Resend the last overlapping hash. If the node accepts it, the whole prefix matches.
-            position = min(existing, len(hashes)) - 1
-            if position >= tracked.sent:
-                append_session(tracked.client, tracked.params.session, position, hashes[position : position + 1])
-                tracked.sent = position + 1
+            block_idx = min(existing, len(hashes)) - 1
+            if block_idx >= tracked.sent:
+                append_session(tracked.client, tracked.params.session, block_idx, hashes[block_idx : block_idx + 1])
+                tracked.sent = block_idx + 1
 
         if tracked.sent >= existing:
             tracked.session.append(tracked.sent, hashes[tracked.sent :])
@@ -350,9 +353,9 @@ class SessionTracker:
             raise KvtierError("the session's owner has no TCP address: start it with kvtier serve --listen")
         unused = None
         with self.lock:
-            known = tracked.client = self._owners.get(address)
-            if known is not None:
-                return known
+            cached = tracked.client = self._owners.get(address)
+            if cached is not None:
+                return cached
             if len(self._owners) >= _MAX_OWNER_CLIENTS:
                 used = [each.client for each in self._live.values()]
                 idle = [key for key, client in self._owners.items() if client not in used]
@@ -364,11 +367,11 @@ class SessionTracker:
             unused.close()
         client = self._client.beside(address)
         with self.lock:
-            known = tracked.client = self._owners.setdefault(address, client)
+            cached = tracked.client = self._owners.setdefault(address, client)
 
-        if known is not client:
+        if cached is not client:
             client.close()
-        return known
+        return cached
 
     def _restart(self, tracked: _TrackedSession) -> None:
         """Delete the session so that it can be recreated after a regenerated or edited response."""
@@ -427,8 +430,8 @@ class SessionTracker:
 
     def _retain(self, hashes: list[bytes], retention: Retention) -> None:
         try:
-            for position in range(0, len(hashes), _RETAIN_BATCH):
-                self._client.retain(self._namespace(), hashes[position : position + _RETAIN_BATCH], retention)
+            for block_idx in range(0, len(hashes), _RETAIN_BATCH):
+                self._client.retain(self._namespace(), hashes[block_idx : block_idx + _RETAIN_BATCH], retention)
         except KvtierError as e:
             log.debug("retain: %s", e)
 

@@ -87,7 +87,7 @@ def _hash_key(key: str) -> bytes:
 
 
 def clear() -> None:
-    """Hide all previously stored pages from this engine."""
+    """Change this engine's hash salt, so that previously stored pages no longer match."""
     global _clear_count
     _clear_count += 1
 

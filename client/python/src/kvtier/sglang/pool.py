@@ -102,12 +102,12 @@ class HostPool:
 
         starts = indices[:: self.page_tokens].tolist()
 
-        def put(index: int, page: ByteArray) -> None:
-            into = self.host.get_dummy_flat_data_page()
-            copy_page_to_tensor(into, page)
-            self.host.set_from_flat_data_page(starts[index], into)
+        def copy_to_pool(index: int, page: ByteArray) -> None:
+            target = self.host.get_dummy_flat_data_page()
+            copy_page_to_tensor(target, page)
+            self.host.set_from_flat_data_page(starts[index], target)
 
-        return put
+        return copy_to_pool
 
     def writer(self, keys: list[str], indices: torch.Tensor) -> CopyPage:
         """Return a function that copies pages out of the pool."""
@@ -142,8 +142,8 @@ def _differs_per_rank(host: Any, name: str) -> bool:
     return name == "mamba" or (grouped and not name.startswith("draft"))
 
 
-def copy_page_to_tensor(into: torch.Tensor, page: ByteArray) -> None:
-    flat = into.view(-1).view(torch.uint8)
+def copy_page_to_tensor(target: torch.Tensor, page: ByteArray) -> None:
+    flat = target.view(-1).view(torch.uint8)
     if flat.numel() != page.size:
         raise InvalidError(f"destination has {flat.numel()} bytes, the page has {page.size}")
     flat.numpy()[:] = page

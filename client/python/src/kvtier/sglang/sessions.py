@@ -21,7 +21,7 @@ from kvtier.types import Namespace
 log = logging.getLogger("kvtier")
 
 MAX_SESSIONS = 64  # open at once
-_MAX_LOGGED = 64
+_MAX_LOGGED = 64  # distinct warnings
 
 
 class Sessions:
@@ -92,9 +92,11 @@ class Sessions:
                     return None
                 self._requests[params.session] = session_request
             self._requests.move_to_end(params.session)
-            ended = [self._requests.popitem(last=False)[1] for _ in range(len(self._requests) - MAX_SESSIONS)]
+            evicted_requests = [
+                self._requests.popitem(last=False)[1] for _ in range(len(self._requests) - MAX_SESSIONS)
+            ]
 
-        for evicted in ended:
+        for evicted in evicted_requests:
             evicted.end()
         return session_request
 

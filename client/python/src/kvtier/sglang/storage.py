@@ -74,7 +74,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         revision = str(options.pop("revision", ""))
         self._revision = "+".join(filter(None, (revision, engine_fingerprint(str(storage_config.model_name)))))
         token = str(options.pop("token", ""))
-        stall = float(options.pop("stall_timeout", 0.25))
+        stall_timeout = float(options.pop("stall_timeout", 0.25))
         tls = cluster_tls(options)
         staging = int(options.pop("staging_bytes", 0))
         rate = float(options.pop("prefill_rate", 0))
@@ -90,7 +90,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
             socket,
             token=token,
             engine="sglang",
-            stall_timeout=stall,
+            stall_timeout=stall_timeout,
             staging_bytes=staging,
             prefill_rate=rate,
             cluster_tls=tls,
@@ -222,15 +222,15 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         A pool that stores only trailing pages may not serve shorter prefixes, so SGLang needs each
         rank's full set of lengths.
         """
-        kv = self.batch_exists(keys, extra_info)
-        hits: dict[Any, int] = {hicache_storage.PoolName.KV: kv} if kv else {}
-        restorable = set(range(1, kv + 1))
+        kv_hit_pages = self.batch_exists(keys, extra_info)
+        hits: dict[Any, int] = {hicache_storage.PoolName.KV: kv_hit_pages} if kv_hit_pages else {}
+        restorable = set(range(1, kv_hit_pages + 1))
         for transfer in pool_transfers or ():
             policy = str(getattr(transfer.hit_policy, "value", transfer.hit_policy))
             if policy not in _POLICIES:
                 continue  # SGLang does not rely on a pool that is left out of the result
             trailing = max(1, len(transfer.keys or ())) if policy == "trailing_pages" else 0
-            lengths = restorable_lengths(self._lookup(str(transfer.name), keys[:kv]), trailing)
+            lengths = restorable_lengths(self._lookup(str(transfer.name), keys[:kv_hit_pages]), trailing)
             if lengths:
                 hits[transfer.name] = lengths[-1]
             restorable.intersection_update(lengths)
@@ -259,7 +259,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
     ) -> list[torch.Tensor | None]:
         found: list[torch.Tensor | None] = [None] * len(keys)
 
-        def put(index: int, page: ByteArray) -> None:
+        def copy_out(index: int, page: ByteArray) -> None:
             into = (
                 target_locations[index]
                 if target_locations is not None
@@ -268,7 +268,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
             copy_page_to_tensor(into, page)
             found[index] = into
 
-        succeeded = self._errors_as_miss("get", lambda: self._get(keys, put), [False] * len(keys))
+        succeeded = self._errors_as_miss("get", lambda: self._get(keys, copy_out), [False] * len(keys))
         return [tensor if ok else None for tensor, ok in zip(found, succeeded, strict=True)]
 
     def batch_set(
@@ -299,15 +299,15 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
 
     # Shared by all interfaces.
 
-    def _get(self, keys: list[str], put: CopyPage, name: str = KV) -> list[bool]:
-        """Copy each stored page with put. SGLang uses the pages before the first miss."""
+    def _get(self, keys: list[str], copy_out: CopyPage, name: str = KV) -> list[bool]:
+        """Copy each stored page with copy_out. SGLang uses the pages before the first miss."""
         ns, counted = self._namespace(name), self._counts_toward_hit_rate(name)
         lease = self._client.fetch(ns, hash_keys(keys), mode=Mode.SET, timeout=self._fetch_timeout, counted=counted)
         out = [False] * len(keys)
         for row in range(lease.rows):
             page = lease.page(row)
             if page is not None:
-                put(row, page)
+                copy_out(row, page)
                 out[row] = True
             del page
         lease.release()  # raises LostError if a slot was reused during the copy
@@ -323,7 +323,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         return [outcome.stored for outcome in outcomes]
 
     def clear(self) -> None:
-        """Hide all stored pages from this engine. Other engines still find them."""
+        """Change this engine's hash salt, so that stored pages no longer match. Other engines still find them."""
         clear()
 
     def close(self) -> None:

@@ -7,8 +7,9 @@
 
 `prefixes.generate(input_ids, max_new_tokens=64)` does the same in one call.
 
-A page holds one block's keys and values for all layers of one attention type. A node that is down,
-full or slow never fails a request: it causes a miss, which is counted in `stats`.
+A page holds one block's keys and values for all layers with the same attention window; each such
+set of layers is a part of the namespace. A node (the kvtier daemon) that is down, full or slow
+never fails a request: it causes a miss, which is counted in `stats`.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ _MUST_BE_UNSET = (
     "use_mtp",
 )
 # Other arguments of generate that do not affect keys and values.
-_HARMLESS_ARGUMENTS = (
+_CACHE_SAFE_ARGUMENTS = (
     "attention_mask",  # checked separately for padding
     "generation_config",
     "logits_processor",
@@ -203,10 +204,10 @@ class PrefixCache:
         """Return an empty cache, tagged with the model revision and the tokens that `save` must skip."""
         cache = _unwindowed_cache()
         cache.kvtier_revision = self.layout.revision
-        cache.kvtier_known = skip_tokens
+        cache.kvtier_skip_tokens = skip_tokens
         return cache
 
-    def _is_altered(self) -> bool:
+    def _has_runtime_overrides(self) -> bool:
         """Return whether training mode, autocast or hooks currently change the model's output."""
         return self.model.training or torch.is_autocast_enabled(self.model.device.type) or has_custom_hooks(self.model)
 
@@ -236,7 +237,7 @@ class PrefixCache:
             InvalidError: input_ids has the wrong shape.
         """
         rows = _token_rows(input_ids)
-        if self._is_altered():
+        if self._has_runtime_overrides():
             return Hit(self._empty_cache(skip_tokens=sys.maxsize))
 
         cacheable = len(rows[0]) <= self._max_tokens
@@ -346,15 +347,15 @@ class PrefixCache:
             InvalidError: The cache does not match the model or input_ids.
         """
         rows = _token_rows(input_ids)
-        known = max(skip_tokens, getattr(cache, "kvtier_known", 0))
-        if known > len(rows[0]) or self._is_altered():
+        skip_tokens = max(skip_tokens, getattr(cache, "kvtier_skip_tokens", 0))
+        if skip_tokens > len(rows[0]) or self._has_runtime_overrides():
             return 0
 
         length = self._validate_cache(cache, len(rows))
         if length > self._max_tokens:
             return 0
 
-        first = known // self.block_tokens
+        first = skip_tokens // self.block_tokens
         new = 0
         try:
             self._refresh_layout()
@@ -444,8 +445,8 @@ class PrefixCache:
             masked
             or input_ids.dim() != 2
             or input_ids.shape[1] > self._max_tokens
-            or self._is_altered()
-            or any(name not in _HARMLESS_ARGUMENTS and not hasattr(configs[1], name) for name in options)
+            or self._has_runtime_overrides()
+            or any(name not in _CACHE_SAFE_ARGUMENTS and not hasattr(configs[1], name) for name in options)
             or any(setting(name) not in (None, 1) for name in _MUST_BE_ONE)
             or any(setting(name) for name in _MUST_BE_UNSET)
         )
@@ -549,28 +550,32 @@ def _probe_cache_shape(model: Any, block_tokens: int) -> _Shape:
     windows = _layer_windows(model)
     cache = _prefill(model, 3, 4)
     other = _prefill(model, 3, 5)
-    kept = [layer for layer in cache.layers if getattr(layer, "is_initialized", True) and layer.keys is not None]
-    if len(kept) != len(windows) or any(type(layer) is not cache_utils.DynamicLayer for layer in kept):
+    cached_layers = [
+        layer for layer in cache.layers if getattr(layer, "is_initialized", True) and layer.keys is not None
+    ]
+    if len(cached_layers) != len(windows) or any(
+        type(layer) is not cache_utils.DynamicLayer for layer in cached_layers
+    ):
         raise IncompatibleError(
-            f"{kind} caches {len(kept)} of {len(windows)} layers; layers that share keys are not supported"
+            f"{kind} caches {len(cached_layers)} of {len(windows)} layers; layers that share keys are not supported"
         )
 
     # In a causal model, the first token's keys are the same in both runs.
-    for layer, second in zip(kept, other.layers, strict=True):
+    for layer, second in zip(cached_layers, other.layers, strict=True):
         first = layer.keys[:, :, 0].float()
         repeated = second.keys[:, :, 0].float()
         if (first - repeated).norm() > torch.finfo(layer.keys.dtype).eps ** 0.5 * first.norm():
             raise IncompatibleError(f"the keys of {kind} depend on later tokens, so prefixes cannot be reused")
 
-    dtypes = {tensor.dtype for layer in kept for tensor in (layer.keys, layer.values)}
-    if len(dtypes) != 1 or any(layer.keys.dim() != 4 or layer.keys.shape[2] != 2 for layer in kept):
-        raise IncompatibleError(f"{kind} keeps {dtypes} of shape {tuple(kept[0].keys.shape)}: unknown layout")
+    dtypes = {tensor.dtype for layer in cached_layers for tensor in (layer.keys, layer.values)}
+    if len(dtypes) != 1 or any(layer.keys.dim() != 4 or layer.keys.shape[2] != 2 for layer in cached_layers):
+        raise IncompatibleError(f"{kind} keeps {dtypes} of shape {tuple(cached_layers[0].keys.shape)}: unknown layout")
 
     # Layers with the same window share a part.
     shape = _Shape([], dtypes.pop())
     kinds = sorted(set(windows))
     sizes = [0] * len(kinds)
-    for layer, window in zip(kept, windows, strict=True):
+    for layer, window in zip(cached_layers, windows, strict=True):
         (_, key_heads, _, key_dim), (_, value_heads, _, value_dim) = layer.keys.shape, layer.values.shape
         part = kinds.index(window)
         shape.layers.append(

@@ -21,7 +21,7 @@ _IGNORED_CONFIG_KEYS = (
     "use_cache",
     "_commit_hash",
 )
-_HARMLESS_HOOK_MODULES = ("transformers", "accelerate", "torch")  # their hooks only move or collect tensors
+_CACHE_SAFE_HOOK_MODULES = ("transformers", "accelerate", "torch")  # their hooks only move or collect tensors
 _PEFT_ATTRIBUTES = ("_disable_adapters", "_active_adapter", "merged_adapters", "scaling")
 
 
@@ -99,7 +99,7 @@ def _runtime_settings(model: Any) -> str:
 def has_custom_hooks(model: Any) -> bool:
     """Return whether hooks, such as steering vectors, may change the output of a layer."""
     return any(
-        str(getattr(hook, "__module__", "")).partition(".")[0] not in _HARMLESS_HOOK_MODULES
+        str(getattr(hook, "__module__", "")).partition(".")[0] not in _CACHE_SAFE_HOOK_MODULES
         for module in model.modules()
         for hook in (*module._forward_pre_hooks.values(), *module._forward_hooks.values())
     )
@@ -115,13 +115,13 @@ class ChangeDetector:
     def __init__(self, model: Any) -> None:
         self._model = model
         self._identities, self._runtime_settings = self._snapshot()
-        kinds: dict[tuple[torch.dtype, torch.device], list[torch.Tensor]] = {}
+        by_dtype_and_device: dict[tuple[torch.dtype, torch.device], list[torch.Tensor]] = {}
         for _, weight in _weights(model):
             # Keep a view of one element, to catch writes that bypass the version counter.
             if weight.numel():
                 middle = weight.detach()[tuple(size // 2 for size in weight.shape)]
-                kinds.setdefault((weight.dtype, weight.device), []).append(middle)
-        self._elements = list(kinds.values())
+                by_dtype_and_device.setdefault((weight.dtype, weight.device), []).append(middle)
+        self._elements = list(by_dtype_and_device.values())
         self._values = self._read()
 
     def _snapshot(self) -> tuple[list[tuple[int, int, int]], str]:
