@@ -190,6 +190,41 @@ def test_random_traffic(
     eventually("all leases end", lambda: lease_count(node) == 0)
 
 
+def test_failed_load_does_not_block_loaded_requests(start: Start, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After its load fails, the first request needs blocks that the two requests queued behind it hold."""
+    engine = start(
+        node,
+        MODELS["full+window"],
+        engine={"num_gpu_blocks_override": 24, "max_model_len": 352},
+        load_mode="in_place",
+        max_borrowed_bytes=6 * PAGE_BYTES,
+    )
+    engine.run(prompt(109, 0), prompt(221, 1), prompt(130, 2))
+    engine.clear_vllm_cache()
+
+    # Hold back all loads until the three requests have been admitted. Then fail the first.
+    admitted = threading.Event()
+    real = Loader._lease
+
+    def lease(self: Loader, job: Any) -> Any:
+        assert admitted.wait(120)
+        return (raise_unavailable if job.request == requests[0].request_id else real)(self, job)
+
+    monkeypatch.setattr(Loader, "_lease", lease)
+
+    # The first load is mapped, so it takes no blocks. The others are copied and leave only 7 of
+    # the 23 blocks free, whereas recomputing the first prompt needs 8.
+    requests = []
+    for seed, tokens in enumerate((109, 221, 175)):
+        requests.append(engine.add(prompt(tokens, seed)))
+        engine.step_until(lambda: len(engine.connector_scheduler._loads) == len(requests))
+    assert engine.pool.get_num_free_blocks() == 7
+
+    admitted.set()
+    engine.drain()
+    assert [engine.first_computed[request.request_id] for request in requests] == [0, 192, 128]
+
+
 @both_modes
 def test_wrong_page_is_noticed(start: Start, node: Node, mode: str) -> None:
     """Negative control for the simulated model."""

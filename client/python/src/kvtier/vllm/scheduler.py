@@ -45,6 +45,8 @@ class _Request:
     num_cached_blocks: int = 0  # in vLLM's own cache, as of the last match_tokens call
     loads: int = 0
     loaded: bool = False  # a load has started and no step has used it yet
+    load_failed: bool = False
+    yields_to: list[_Request] | None = None  # requests that must run before it is recomputed; see _must_yield
     computed: int = 0  # tokens that are valid after its last scheduled step
     stale: bool = False  # its blocks predate a weight update
 
@@ -173,6 +175,8 @@ class Scheduler:
             return None
         tracked = self._requests[request.request_id]
         self._queued.pop(request.request_id, None)
+        if tracked.load_failed and self._must_yield(tracked):
+            return None
         first = tracked.num_cached_blocks = computed // self._block_tokens
 
         # vLLM has evicted blocks that the fetch assumed to be cached, so start over.
@@ -191,6 +195,20 @@ class Scheduler:
             return None
         tracked.handover = None
         return max(tracked.fetch.end - first, 0) * self._block_tokens
+
+    def _must_yield(self, tracked: _Request) -> bool:
+        """Return whether a request whose load has failed must let other loaded requests run first.
+
+        Recomputing can take more blocks than vLLM reserved for the load, because mapped pages and
+        pages outside a sliding window take none. vLLM stops at the first queued request that does not
+        fit, so it would never reach the loaded requests behind it, which hold the missing blocks.
+
+        The request yields only to the loads that existed when vLLM first retried it, so it cannot
+        starve. Later loads are admitted only if they leave enough blocks for it.
+        """
+        candidates = self._requests.values() if tracked.yields_to is None else tracked.yields_to
+        tracked.yields_to = [other for other in candidates if other.loaded]
+        return bool(tracked.yields_to)
 
     def _drop_fetch(self, tracked: _Request) -> None:
         if tracked.fetch is not None:
@@ -247,6 +265,7 @@ class Scheduler:
         if failed:
             self.metrics.add("failed_loads")
             tracked.loaded = False
+            tracked.load_failed = True
             if load.in_place and self._maps_hbm:
                 self._virtual_blocks.pause()
 
@@ -267,6 +286,7 @@ class Scheduler:
         """Save the remaining blocks before vLLM frees them. Returns the response's kv_transfer_params."""
         tracked = self._requests.pop(request.request_id)
         self._queued.pop(request.request_id, None)
+        tracked.loaded = False  # no request may keep yielding to it
         self._drop_fetch(tracked)
         if self._may_save(tracked):
             # vLLM's count includes unfinished loads, and ours includes rejected speculative tokens.
