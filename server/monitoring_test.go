@@ -17,7 +17,7 @@ import (
 )
 
 // The node warns about traffic patterns that indicate a misconfigured engine, and about no others.
-func TestStatusNamesMisconfiguredEngines(t *testing.T) {
+func TestStatusReportsMisconfiguredEngines(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
 	cfg.HTTPListen = "127.0.0.1:0"
@@ -83,7 +83,7 @@ func TestStatusNamesMisconfiguredEngines(t *testing.T) {
 		t.Errorf("%s is not set", series)
 	}
 
-	// The warnings end once the traffic behind them is old.
+	// The warnings expire once the traffic that caused them ages out.
 	n.Monitor().Tick(time.Now().Add(time.Hour))
 	n.Monitor().Tick(time.Now().Add(2 * time.Hour))
 	expectWarnings()
@@ -91,14 +91,14 @@ func TestStatusNamesMisconfiguredEngines(t *testing.T) {
 
 // The node recalls memory from a tenant by asking its engines to unmap it. If an engine ignores the
 // request, the status names its tenant.
-func TestStatusNamesTenantThatKeepsRecalledMemory(t *testing.T) {
+func TestStatusReportsTenantThatKeepsRecalledMemory(t *testing.T) {
 	if testing.Short() {
 		t.Skip("the node waits 5 s before it reports the tenant")
 	}
 	t.Parallel()
 	n := startNode(t, configWithQuotas(t, 32<<20, 0, 0))
 
-	// The raw engine maps the extents that it reads, and ignores recalls.
+	// This client speaks the protocol directly. It maps the extents that it reads, and ignores recalls.
 	greedy := n.attachRaw(t, tokenOf(0), &kvtierv1.Hello{})
 	ns := greedy.register(tenantPageBytes, 1)
 	for i := range 512 {

@@ -153,13 +153,13 @@ func (c *catalog) slowestTier(b *block, parts paging.PartSet) paging.Tier {
 // unpin releases a pin on b's copy in l. This may remove the block.
 func (c *catalog) unpin(l *level, b *block) {
 	if l.releasePin(b) {
-		c.applyDeferred(l, b)
+		c.applyPendingRemoval(l, b)
 	}
 }
 
-// applyDeferred carries out a removal that had to wait for the pins of b's copy, or else makes the
+// applyPendingRemoval carries out a removal that had to wait for the pins of b's copy, or else makes the
 // copy evictable. It does nothing while the copy is pinned.
-func (c *catalog) applyDeferred(l *level, b *block) {
+func (c *catalog) applyPendingRemoval(l *level, b *block) {
 	cp := l.copyOf(b)
 	if cp == nil || cp.pins > 0 {
 		return
@@ -312,7 +312,7 @@ func (c *catalog) discardPage(l *level, b *block, part int) {
 func (c *catalog) hideDeviceCopy(l *level, b *block) {
 	l.copyOf(b).flags |= hidden
 	c.changes.record(c.index.namespaceOf(b), &b.hash)
-	c.applyDeferred(l, b)
+	c.applyPendingRemoval(l, b)
 }
 
 // drop hides a block and frees its pages. It returns false if some pages stay allocated until their
@@ -335,7 +335,7 @@ func (c *catalog) drop(b *block) (freedNow bool) {
 	// are unpinned, and otherwise by their last unpin.
 	c.removePages(c.disk, b, n.allParts, false /* evicted */)
 	for _, l := range c.devices {
-		c.applyDeferred(l, b)
+		c.applyPendingRemoval(l, b)
 	}
 	c.unpin(c.ram, b)
 	c.spaceFreed.notify()

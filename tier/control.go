@@ -15,11 +15,12 @@ import (
 const (
 	// MaxPriority is the highest retention priority.
 	MaxPriority = policy.MaxPriority
-	// MaxPin is the longest duration of a Pin.
-	MaxPin = 24 * time.Hour
+	// MaxPinTTL is the longest duration of a Pin.
+	MaxPinTTL = 24 * time.Hour
 )
 
-// forEachBlock calls visit, under the lock, for each of hashes that is in the index.
+// forEachBlock calls visit, under the lock, for each of hashes that is in the index. The lock may
+// be released between blocks.
 func (h *Hierarchy) forEachBlock(ns paging.NamespaceID, hashes []paging.BlockHash, visit func(i int, b *block)) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -80,8 +81,8 @@ type backgroundLoads struct {
 func (l *backgroundLoads) startLocked(b *block, parts paging.PartSet) bool {
 	e := l.evictor
 	needsSpace := !e.scheduler.arrivingPartsLocked(e.catalog.ram, b).Contains(parts)
-	givenUp := needsSpace && l.failures >= maxAllocFailures
-	if givenUp || e.loadInBackgroundLocked(b, parts, allocOptions{}).failed() {
+	tooManyFailures := needsSpace && l.failures >= maxAllocFailures
+	if tooManyFailures || e.loadInBackgroundLocked(b, parts, allocOptions{}).failed() {
 		l.failures++
 		return false
 	}
@@ -105,7 +106,7 @@ func (h *Hierarchy) Retain(
 	})
 }
 
-// Pin keeps blocks in RAM for ttl, up to MaxPin. A ttl of 0 unpins them. Errors are those of
+// Pin keeps blocks in RAM for ttl, up to MaxPinTTL. A ttl of 0 unpins them. It returns the errors of
 // Lookup.
 //
 // ItemDeferred means that the block is still being loaded, and ItemRejected that there was no space
@@ -117,7 +118,7 @@ func (h *Hierarchy) Pin(
 	hashes []paging.BlockHash,
 	ttl time.Duration,
 ) ([]paging.ItemOutcome, error) {
-	until := nowSeconds() + secondsOf(min(ttl, MaxPin))
+	until := nowSeconds() + secondsOf(min(ttl, MaxPinTTL))
 	loads := backgroundLoads{evictor: h.evictor}
 	return h.forEachStored(ns, hashes, func(b *block) paging.ItemOutcome {
 		missing := h.catalog.storedParts(b).Minus(h.catalog.ram.parts(b))
@@ -131,7 +132,7 @@ func (h *Hierarchy) Pin(
 			return paging.ItemRejected
 		case !missing.IsEmpty():
 			return paging.ItemDeferred
-		case ttl > MaxPin:
+		case ttl > MaxPinTTL:
 			return paging.ItemClipped
 		}
 		return paging.ItemAccepted
@@ -139,8 +140,8 @@ func (h *Hierarchy) Pin(
 }
 
 // Demote moves blocks from HBM or RAM (the default) to a lower tier. ItemDeferred means that the
-// block leaves once it is copied and unpinned. ItemRejected means that there is no lower tier or no
-// space in it. Errors are those of Lookup, and paging.ErrInvalid for any other tier.
+// block is evicted once it is copied and unpinned. ItemRejected means that there is no lower tier or no
+// space in it. It returns the errors of Lookup, and paging.ErrInvalid for any other tier.
 func (h *Hierarchy) Demote(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
@@ -176,7 +177,7 @@ func (h *Hierarchy) Demote(
 				continue
 			}
 			l.copyOf(b).flags |= evictPending
-			c.applyDeferred(l, b)
+			c.applyPendingRemoval(l, b)
 			if l.copyID(b) != 0 {
 				outcome = paging.ItemDeferred
 			}
@@ -186,7 +187,7 @@ func (h *Hierarchy) Demote(
 }
 
 // Drop removes blocks from every tier. ItemDeferred means that the block is no longer visible, but
-// a lease still holds its memory. Errors are those of Lookup.
+// a lease still holds its memory. It returns the errors of Lookup.
 func (h *Hierarchy) Drop(ns paging.NamespaceID, hashes []paging.BlockHash) ([]paging.ItemOutcome, error) {
 	h.recovery.rememberDrops(ns, hashes)
 	return h.forEachStored(ns, hashes, func(b *block) paging.ItemOutcome {

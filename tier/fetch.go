@@ -73,7 +73,7 @@ func (h *Hierarchy) Lookup(req FetchRequest) (Prefix, error) {
 //
 // Resident pages are returned without I/O, copying or waiting. Pages that do not arrive before ctx
 // ends are misses, not errors, and so are pages that are predicted to arrive too late. Local loads
-// that have started still complete and are cached. Errors are those of Lookup.
+// that have started still complete and are cached. It returns the errors of Lookup.
 func (h *Hierarchy) Fetch(ctx context.Context, req FetchRequest) (*PinnedPages, error) {
 	f := h.newFetch(req)
 	defer h.recycleFetch(f)

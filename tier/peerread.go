@@ -34,7 +34,7 @@ type peerRow struct {
 }
 
 // OpenPeerReader pins the stored parts of blocks. It does not block and does not affect the hit
-// rate metrics. The caller must Close the reader. Errors are those of Lookup.
+// rate metrics. The caller must Close the reader. It returns the errors of Lookup.
 func (h *Hierarchy) OpenPeerReader(ns paging.NamespaceID, blocks []paging.BlockParts) (*PeerReader, error) {
 	if len(blocks) == 0 || len(blocks) > paging.MaxCallBlocks {
 		return nil, fmt.Errorf("%d blocks, want 1 to %d: %w", len(blocks), paging.MaxCallBlocks, paging.ErrInvalid)

@@ -35,7 +35,7 @@ func (r *retention) settingsOf(b *block, now uint32) (BlockSettings, bool) {
 	return s, s.Retention.Priority > 0 || s.Pin > 0
 }
 
-// Settings returns the settings of those among hashes that have any. Errors are those of Lookup.
+// Settings returns the settings of those among hashes that have any. It returns the errors of Lookup.
 func (h *Hierarchy) Settings(ns paging.NamespaceID, hashes []paging.BlockHash) (found []BlockSettings, err error) {
 	now := nowSeconds()
 	err = h.forEachBlock(ns, hashes, func(_ int, b *block) {
@@ -64,7 +64,7 @@ func (h *Hierarchy) AllSettings() map[paging.NamespaceID][]BlockSettings {
 }
 
 // MergeSettings applies settings without weakening any that a block already has. applied[i] is
-// false if that block is not stored, or its pin exceeds the limits of Pin. Errors are those of
+// false if that block is not stored, or its pin exceeds the limits of Pin. It returns the errors of
 // Lookup.
 func (h *Hierarchy) MergeSettings(ns paging.NamespaceID, settings []BlockSettings) (applied []bool, err error) {
 	hashes := make([]paging.BlockHash, len(settings))
@@ -87,7 +87,7 @@ func (h *Hierarchy) MergeSettings(ns paging.NamespaceID, settings []BlockSetting
 			h.retention.retain(b, want.Retention, now)
 		}
 		if want.Pin > have.Pin {
-			if !h.retention.pin(b, now+secondsOf(min(want.Pin, MaxPin))) {
+			if !h.retention.pin(b, now+secondsOf(min(want.Pin, MaxPinTTL))) {
 				return
 			}
 			if !loads.startLocked(b, c.storedParts(b).Minus(c.ram.parts(b))) {

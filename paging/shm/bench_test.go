@@ -83,7 +83,10 @@ func BenchmarkSendExtent(b *testing.B) {
 
 		r.Close()
 		f, _, err := daemon.recv(b.Context())
-		if err != nil || daemon.handleAck(f, 0) != nil {
+		if err == nil {
+			err = daemon.handleAck(f, 0)
+		}
+		if err != nil {
 			b.Fatal(err)
 		}
 	}

@@ -480,7 +480,7 @@ func Duplicate(f *os.File) (*os.File, error) {
 	return os.NewFile(uintptr(fd), f.Name()), nil
 }
 
-// Discard closes the descriptor of a received extent without mapping it.
+// Discard closes the descriptor of a received extent. Existing mappings are not affected.
 func (e *Extent) Discard() {
 	if e.FD >= 0 {
 		_ = unix.Close(e.FD)

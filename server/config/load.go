@@ -28,7 +28,7 @@ const (
 
 const envPrefix = "KVTIER_"
 
-// otherEnv lists the variables with the KVTIER_ prefix that belong to clients or the tests.
+// otherEnv lists the variables with the KVTIER_ prefix that are not settings.
 var otherEnv = []string{
 	"KVTIER_CONFIG", "KVTIER_ADDRESS", "KVTIER_TOKEN", "KVTIER_CONTEXT", "KVTIER_TLS", "KVTIER_TLS_NAME",
 	"KVTIER_SOAK", "KVTIER_ENGINE_URL", CUDALibraryEnv,
@@ -50,8 +50,8 @@ type Loader struct {
 	Flags *pflag.FlagSet // optional; set up by BindFlags
 }
 
-// Load reads all sources on top of ProcessDefaults and validates the result. It reports all errors
-// together.
+// Load reads all sources on top of ProcessDefaults and validates the result. It reports all parse
+// errors together, or else all validation errors. The disk paths are checked last.
 func (l Loader) Load() (*Config, error) {
 	c := new(ProcessDefaults())
 	settings := c.Settings()
@@ -294,8 +294,8 @@ func (l Loader) readFlags(c *Config, settings []Setting) []error {
 	return errs
 }
 
-// BindFlags defines a flag for each setting. The flags only record their text, so that Load can
-// apply precedence and report all errors together.
+// BindFlags defines a flag for each setting. Except for booleans, the flags only record their text,
+// so that Load can apply precedence and report all errors together.
 func BindFlags(flags *pflag.FlagSet) {
 	defaults := ProcessDefaults()
 	for _, s := range defaults.Settings() {

@@ -16,9 +16,9 @@ import (
 )
 
 const (
-	// freeRequestBytes is what an admitted call may buffer without charge, so that small requests
+	// unchargedRequestBytes is what an admitted call may buffer without charge, so that small requests
 	// get through while their tenant's budget is used up.
-	freeRequestBytes = 16 << 10
+	unchargedRequestBytes = 16 << 10
 	// anonymousRequestBytes is the most that a call without credentials may send.
 	anonymousRequestBytes = 1 << 10
 	// chargeStepBytes is the unit in which buffers are charged, so that most frames need not take
@@ -31,10 +31,10 @@ const (
 )
 
 // call tracks the resources of one gRPC call: its permit in a concurrency pool, and the bytes of
-// its requests and responses that are charged to its tenant's share of the request-memory setting.
+// its requests and responses that are charged to its tenant's request-memory budget.
 //
-// The resources are released once the handler has returned and the HTTP/2 stream has ended. Until
-// both have happened, gRPC may still buffer the call's request or response.
+// The resources are released at the latest when the handler has returned and the HTTP/2 stream has
+// ended. Until both have happened, gRPC may still buffer the call's request or response.
 type call struct {
 	conn   *connection
 	method string
@@ -43,21 +43,21 @@ type call struct {
 	caller auth.Caller
 
 	// Owned by the handler.
-	manyRequests bool // the client sends a stream of messages
-	request      request
-	attachment   *attach.Attachment // the attachment that the request names, if any
-	firstMessage *time.Timer        // aborts the call if no request arrives in time
+	clientStreaming   bool // the client sends a stream of messages
+	request           request
+	attachment        *attach.Attachment // the attachment that the request names, if any
+	firstMessageTimer *time.Timer        // aborts the call if no request arrives in time
 
 	// Guarded by conn.mu.
-	refusal   error        // why the call was refused or aborted
-	hasPermit bool         // the call counts against the pool of its rule
-	finished  bool         // the handler has returned
-	ended     bool         // the HTTP/2 stream has ended
-	stream    serverStream // set while the handler runs
-	buffered  int64        // request bytes that gRPC or the handler holds
-	overhead  int64        // frameOverheadBytes for each buffered frame
-	charged   int64        // bytes charged to the tenant for buffered and overhead
-	backlog   backlog
+	refusal         error        // why the call was refused or aborted
+	hasPermit       bool         // the call counts against its method's concurrency limit
+	handlerReturned bool         // the handler has returned
+	streamEnded     bool         // the HTTP/2 stream has streamEnded
+	stream          serverStream // set while the handler runs
+	buffered        int64        // request bytes that gRPC or the handler holds
+	overhead        int64        // frameOverheadBytes for each buffered frame
+	charged         int64        // bytes charged to the tenant for buffered and overhead
+	backlog         backlog
 }
 
 // serverStream is the part of gRPC's transport stream that its public interface omits. Writing the
@@ -88,7 +88,7 @@ func (c *call) start(ctx context.Context) error {
 	switch {
 	case c.refusal != nil:
 		return c.refusal
-	case c.ended:
+	case c.streamEnded:
 		return context.Canceled
 	}
 
@@ -96,7 +96,7 @@ func (c *call) start(ctx context.Context) error {
 
 	// A call has its permit from the moment its headers arrive, so one that never sends a request
 	// must not keep it.
-	c.firstMessage = time.AfterFunc(requestTimeout, func() {
+	c.firstMessageTimer = time.AfterFunc(requestTimeout, func() {
 		c.abort(fmt.Errorf("the request did not arrive within %v: %w", requestTimeout, paging.ErrExpired))
 	})
 	return nil
@@ -104,11 +104,11 @@ func (c *call) start(ctx context.Context) error {
 
 // finish records that the handler has returned.
 func (c *call) finish() {
-	c.firstMessage.Stop()
+	c.firstMessageTimer.Stop()
 	c.conn.mu.Lock()
 	defer c.conn.mu.Unlock()
 	c.stream = nil
-	c.finished = true
+	c.handlerReturned = true
 	c.releaseIfDoneLocked()
 }
 
@@ -126,7 +126,7 @@ func (c *call) abort(err error) {
 
 // refuseLocked records why the call cannot continue. Only the first reason is kept.
 func (c *call) refuseLocked(err error) {
-	if c.refusal == nil && !c.ended {
+	if c.refusal == nil && !c.streamEnded {
 		c.refusal = err
 		c.conn.refusedCalls++
 	}
@@ -140,7 +140,7 @@ func (c *call) reserve(n int64) error {
 
 	total := c.buffered + n + c.overhead + frameOverheadBytes
 	switch {
-	case c.ended:
+	case c.streamEnded:
 		return nil // gRPC discards the frame
 	case c.refusal != nil:
 		return c.refusal
@@ -160,18 +160,18 @@ func (c *call) reserve(n int64) error {
 	return nil
 }
 
-// chargeFor returns the bytes to charge for n buffered bytes: the amount above freeRequestBytes,
+// chargeFor returns the bytes to charge for n buffered bytes: the amount above unchargedRequestBytes,
 // rounded up to a multiple of chargeStepBytes.
 func chargeFor(n int64) int64 {
-	return (max(0, n-freeRequestBytes) + chargeStepBytes - 1) / chargeStepBytes * chargeStepBytes
+	return (max(0, n-unchargedRequestBytes) + chargeStepBytes - 1) / chargeStepBytes * chargeStepBytes
 }
 
 // received records that the handler has read a message of n bytes. On a client stream, the
-// message's bytes are refunded. A call's single request stays charged, because the handler keeps
+// message's bytes are refunded. A non-streaming request stays charged, because the handler keeps
 // it.
 func (c *call) received(n int) {
-	c.firstMessage.Stop()
-	if !c.manyRequests {
+	c.firstMessageTimer.Stop()
+	if !c.clientStreaming {
 		return
 	}
 
@@ -204,7 +204,7 @@ func (c *call) refundLocked(keep int64) {
 // releaseIfDoneLocked releases the call's bytes and permit if its stream has ended and its handler
 // is not running.
 func (c *call) releaseIfDoneLocked() {
-	if !c.ended || c.stream != nil {
+	if !c.streamEnded || c.stream != nil {
 		return
 	}
 	c.refundLocked(0)

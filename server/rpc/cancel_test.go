@@ -68,7 +68,7 @@ func TestCancelledCallReleasesGrant(t *testing.T) {
 	// The guard does not start a call whose deadline has passed.
 	expired, cancel := context.WithDeadline(t.Context(), time.Unix(1, 0))
 	defer cancel()
-	c.conn, c.firstMessage = &connection{}, time.NewTimer(time.Hour)
+	c.conn, c.firstMessageTimer = &connection{}, time.NewTimer(time.Hour)
 	err = node.server.guard.receive(
 		expired,
 		c,

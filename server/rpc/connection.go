@@ -119,7 +119,7 @@ func (c *connection) open(call *call) error {
 	defer c.mu.Unlock()
 
 	if c.calls == nil {
-		call.ended = true
+		call.streamEnded = true
 		return net.ErrClosed
 	}
 	err := c.admitLocked(call)
@@ -222,7 +222,7 @@ func (c *connection) reserve(stream uint32, n int64) error {
 	}
 
 	// Hold back the frame until the refusal has been written. gRPC then discards the payload.
-	return c.waitUntil(func() bool { return call.ended })
+	return c.waitUntil(func() bool { return call.streamEnded })
 }
 
 // waitUntil blocks the reader until done returns true. done runs under c.mu, and is checked again
@@ -295,7 +295,7 @@ func (c *connection) endCallLocked(stream uint32) {
 	}
 
 	delete(c.calls, stream)
-	call.ended = true
+	call.streamEnded = true
 	call.releaseIfDoneLocked()
 	if call.refusal != nil {
 		c.refusedCalls--

@@ -238,7 +238,7 @@ func (g *guard) protectStream(handler grpc.StreamHandler, manyRequests bool) grp
 	return func(srv any, stream grpc.ServerStream) error {
 		ctx := stream.Context()
 		c := callFrom(ctx)
-		c.manyRequests = manyRequests
+		c.clientStreaming = manyRequests
 		return g.run(ctx, c, func() error { return handler(srv, &guardedStream{stream, g, c}) })
 	}
 }
@@ -290,7 +290,7 @@ func (g *guard) receive(ctx context.Context, c *call, recv func(any) error, m an
 	}
 
 	// Do not start work for a request whose deadline passed while it was arriving.
-	if !c.manyRequests {
+	if !c.clientStreaming {
 		if err := contextError(ctx); err != nil {
 			return err
 		}

@@ -38,11 +38,11 @@ func (c *call) queueResponse(m proto.Message) error {
 	// Two kinds of response are never charged. Small ones cannot pile up, because gRPC blocks a
 	// sender once 64 KiB are queued. Administrative ones let operators inspect a node whose budget
 	// is used up.
-	exempt := n <= freeRequestBytes || c.rule.permission == auth.ReadAdmin || c.rule.permission == auth.WriteAdmin
+	exempt := n <= unchargedRequestBytes || c.rule.permission == auth.ReadAdmin || c.rule.permission == auth.WriteAdmin
 
 	c.conn.mu.Lock()
 	defer c.conn.mu.Unlock()
-	if c.ended {
+	if c.streamEnded {
 		return nil // gRPC discards the response
 	}
 
@@ -95,7 +95,7 @@ func (c *connection) closeIfStalled() {
 
 		// Set the amount that the client must read before the next check.
 		b.due = min(b.unsent, minReadBytes)
-		if call.finished {
+		if call.handlerReturned {
 			b.due = max(b.due, 1) // its status is still to be sent
 		}
 	}

@@ -94,7 +94,7 @@ func TestResponseOverBudgetFailsOnlyItsRequest(t *testing.T) {
 	node := newTestNode(t)
 	stream, _ := node.attach(t)
 
-	// The request is under freeRequestBytes, so it needs no budget. Its response is larger and does.
+	// The request is under unchargedRequestBytes, so it needs no budget. Its response is larger and does.
 	node.RequestBytes.SetTotal(0)
 	fetch := largeFetch()
 	fetch.GetFetch().BlockHashes = packedHashes(500)

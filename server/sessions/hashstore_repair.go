@@ -53,7 +53,7 @@ func (r *hashRepairer) repairLoop() {
 
 		// Nothing can be restored into an unusable Store, and a replica that is behind would report
 		// the wrong sessions as missing.
-		if err := r.cfg.Store.check(); err != nil {
+		if err := r.cfg.Store.repairIfCorrupt(); err != nil {
 			r.storeErr.Store(new(err.Error()))
 			continue
 		}

@@ -31,10 +31,10 @@ type Store struct {
 	cfg    pebbledb.Config
 	resets atomic.Int64 // damaged databases that were replaced
 
-	mu       sync.RWMutex // held exclusively only to replace or close the database
-	db       *pebbledb.DB
-	unusable error // why db is nil
-	damage   error // why the files must be quarantined, until they are
+	mu            sync.RWMutex // held exclusively only to replace or close the database
+	db            *pebbledb.DB
+	openErr       error // why db is nil
+	corruptionErr error // why the files must be quarantined, until they are
 }
 
 // storeCacheBytes can be small, because active sessions are cached by hashStore.
@@ -70,7 +70,7 @@ func (s *Store) Close() error {
 	defer s.mu.Unlock()
 
 	db := s.db
-	s.db, s.unusable = nil, paging.ErrClosed
+	s.db, s.openErr = nil, paging.ErrClosed
 	if db == nil {
 		return nil
 	}
@@ -147,7 +147,7 @@ func (s *Store) Drop(session string, before uint64) error {
 // write runs op with a timeout. op may keep running afterwards, so it must own the memory that it
 // uses.
 func (s *Store) write(session string, op func(p chunkDB) error) error {
-	err := s.use(func(db *pebbledb.DB) error {
+	err := s.withRepair(func(db *pebbledb.DB) error {
 		return db.Write(func(db *pebble.DB) error { return op(chunkDB{db}) })
 	})
 	if err != nil && !errors.Is(err, errGap) {
@@ -164,7 +164,7 @@ func storeError(session string, err error) error {
 // Hashes returns the stored chain, which may be empty. Its tail may come from a failed Put and not
 // be durable.
 func (s *Store) Hashes(session string, epoch uint64) (hashes []paging.BlockHash, err error) {
-	err = s.use(func(db *pebbledb.DB) (err error) {
+	err = s.withRepair(func(db *pebbledb.DB) (err error) {
 		hashes, err = chunkDB{db.Pebble()}.read(session, epoch, 0, math.MaxUint64)
 		return err
 	})
@@ -176,7 +176,7 @@ func (s *Store) Hashes(session string, epoch uint64) (hashes []paging.BlockHash,
 
 // has reports whether the hash at a position is stored.
 func (s *Store) has(session string, epoch, at uint64) (found bool) {
-	_ = s.use(func(db *pebbledb.DB) error { // an unusable store has nothing
+	_ = s.withRepair(func(db *pebbledb.DB) error { // an unusable store has nothing
 		found = chunkDB{db.Pebble()}.has(session, epoch, at)
 		return nil
 	})
@@ -202,7 +202,7 @@ func (s *Store) Each(f func(session string, epoch uint64)) error { return s.each
 func (s *Store) each(lower, upper []byte, f func(session string, epoch uint64)) error {
 	// Collect first, because f may use the Store.
 	var chains []storedChain
-	err := s.use(func(db *pebbledb.DB) (err error) {
+	err := s.withRepair(func(db *pebbledb.DB) (err error) {
 		chains, err = chunkDB{db.Pebble()}.chains(lower, upper)
 		return err
 	})

@@ -14,34 +14,35 @@ import (
 	"github.com/kvtier/kvtier/tier/pebbledb"
 )
 
-// salvageBatchBytes limits the memory for copying chunks out of a damaged database.
+// salvageBatchBytes limits the memory for copying chunks of block hashes out of a damaged database.
 const salvageBatchBytes = 1 << 20
 
-// use runs op on the database. If op finds it damaged, use replaces it and runs op again.
-func (s *Store) use(op func(*pebbledb.DB) error) error {
-	db, err := s.tryUse(op)
+// withRepair runs op on the database. If op finds it damaged, withRepair replaces it and runs op
+// again.
+func (s *Store) withRepair(op func(*pebbledb.DB) error) error {
+	db, err := s.withDB(op)
 	if err == nil || db == nil || !errors.Is(pebbledb.ClassifyError(err), paging.ErrCorrupt) {
 		return err
 	}
-	s.replace(db, err)
-	_, err = s.tryUse(op)
+	s.replaceCorruptDB(db, err)
+	_, err = s.withDB(op)
 	return err
 }
 
-// tryUse runs op and returns the database that it ran on, or nil if there is none.
-func (s *Store) tryUse(op func(*pebbledb.DB) error) (*pebbledb.DB, error) {
+// withDB runs op and returns the database that it ran on, or nil if there is none.
+func (s *Store) withDB(op func(*pebbledb.DB) error) (*pebbledb.DB, error) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 	if s.db == nil {
-		return nil, s.unusable
+		return nil, s.openErr
 	}
 	return s.db, op(s.db)
 }
 
-// check replaces the database if a compaction has found it damaged, and retries a replacement that
-// failed. It returns why the store is unusable, if it is.
-func (s *Store) check() error {
-	db, err := s.tryUse(func(db *pebbledb.DB) error {
+// repairIfCorrupt replaces the database if a compaction has found it damaged, and retries a
+// replacement that failed. It returns an error if the store is still unusable.
+func (s *Store) repairIfCorrupt() error {
+	db, err := s.withDB(func(db *pebbledb.DB) error {
 		// Damage that a compaction finds in the background is not returned by any read, so check
 		// the counter.
 		if db.Counts.Corrupt.Load() > 0 {
@@ -53,31 +54,31 @@ func (s *Store) check() error {
 		return err
 	}
 
-	s.replace(db, err)
-	_, err = s.tryUse((*pebbledb.DB).Failed)
+	s.replaceCorruptDB(db, err)
+	_, err = s.withDB((*pebbledb.DB).Failed)
 	return err
 }
 
-// replace swaps a damaged database for a new one, unless another caller already has. If damaged is
+// replaceCorruptDB swaps a damaged database for a new one, unless another caller already has. If damaged is
 // nil, it retries an earlier replacement that failed.
-func (s *Store) replace(damaged *pebbledb.DB, cause error) {
+func (s *Store) replaceCorruptDB(damaged *pebbledb.DB, cause error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.db != damaged || errors.Is(s.unusable, paging.ErrClosed) {
+	if s.db != damaged || errors.Is(s.openErr, paging.ErrClosed) {
 		return
 	}
 
 	if damaged != nil {
 		_ = damaged.Close(closeTimeout) // on failure it is fenced off from its files
-		s.damage = cause
+		s.corruptionErr = cause
 	}
-	s.db, s.unusable = s.openLocked()
+	s.db, s.openErr = s.openLocked()
 }
 
-// openLocked opens the database. A damaged one is quarantined and replaced by one that holds what
-// could still be read. The rest is restored from other nodes; see hashRepairer.
+// openLocked opens the database. If it is corrupt, it is quarantined and its readable entries are
+// copied to a new one. The rest is restored from other nodes; see hashRepairer.
 func (s *Store) openLocked() (*pebbledb.DB, error) {
-	if s.damage == nil {
+	if s.corruptionErr == nil {
 		// Without its manifest, Pebble would treat the database as a new one.
 		cfg := s.cfg
 		names, _ := cfg.FS.List(cfg.Dir)
@@ -87,17 +88,22 @@ func (s *Store) openLocked() (*pebbledb.DB, error) {
 		if !errors.Is(err, paging.ErrCorrupt) && !errors.Is(err, paging.ErrNotFound) {
 			return db, err
 		}
-		s.damage = err
+		s.corruptionErr = err
 	}
 
 	// Keep the damaged files for salvage. If they no longer exist, there is nothing to move.
 	quarantineDir, err := datadir.Quarantine(s.cfg.Dir)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return nil, fmt.Errorf("it is damaged (%w); stop the node and move %s elsewhere: %w", s.damage, s.cfg.Dir, err)
+		return nil, fmt.Errorf(
+			"the database is damaged (%w); stop the node and move %s elsewhere: %w",
+			s.corruptionErr,
+			s.cfg.Dir,
+			err,
+		)
 	}
 	s.cfg.Log.Error("session store is damaged; rebuilding it from other nodes",
-		"cause", s.damage, "damaged_files", quarantineDir)
-	s.damage = nil
+		"cause", s.corruptionErr, "damaged_files", quarantineDir)
+	s.corruptionErr = nil
 	s.resets.Add(1)
 
 	db, err := pebbledb.Open(nil, s.cfg)

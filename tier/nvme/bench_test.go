@@ -116,7 +116,7 @@ func newRawBench(b *testing.B, bytes uint32, writers int) *rawBench {
 	}
 
 	for i := range n {
-		p := tiertest.Identity(testNS, uint64(i), s.buffers[i%len(s.buffers)])
+		p := tiertest.PageDescriptor(testNS, uint64(i), s.buffers[i%len(s.buffers)])
 		s.pages = append(s.pages, p)
 	}
 

@@ -188,7 +188,7 @@ func (c *crashTest) loadAll(t *testing.T, tr *Tier) {
 		bytes += int64(p.Bytes)
 		if dst, err := load(t.Context(), tr, p, r); err != nil {
 			c.report("page %x: %v", p.ID.Hash[:8], err)
-		} else if tiertest.Identity(testNS, pageNumber(p), dst) != p {
+		} else if tiertest.PageDescriptor(testNS, pageNumber(p), dst) != p {
 			c.report("page %x: wrong bytes", p.ID.Hash[:8])
 		}
 	}

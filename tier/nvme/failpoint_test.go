@@ -34,7 +34,7 @@ func TestFailpointSkipVerify(t *testing.T) {
 	withFailpoint(t, "skip-verify")
 	tr, found := reopen(t, cfg)
 	dst, err := load(t.Context(), tr, pages[0], found[pages[0]])
-	if err != nil || tiertest.Identity(testNS, 0, dst) == pages[0] {
+	if err != nil || tiertest.PageDescriptor(testNS, 0, dst) == pages[0] {
 		t.Errorf("load of a corrupt page: got %v or intact bytes, want wrong bytes and no error", err)
 	}
 }
@@ -46,7 +46,7 @@ func TestFailpointNeighbourPage(t *testing.T) {
 	withFailpoint(t, "neighbour-page")
 	for n := range uint64(4) {
 		p, r := mustStore(t, tr, n, 4096)
-		if dst, err := load(t.Context(), tr, p, r); err == nil && tiertest.Identity(testNS, n, dst) != p {
+		if dst, err := load(t.Context(), tr, p, r); err == nil && tiertest.PageDescriptor(testNS, n, dst) != p {
 			wrong++
 		}
 	}

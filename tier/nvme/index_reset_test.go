@@ -19,7 +19,7 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// storeAndClose leaves a tier with 200 pages in an index table and 10 in the log.
+// storeAndClose leaves a tier with 200 pages in an sstable of the index and 10 in its WAL.
 func storeAndClose(t *testing.T, cfg Config) {
 	t.Helper()
 	tr := mustOpen(t, cfg)
@@ -41,8 +41,8 @@ func countPages(t *testing.T, cfg Config) (pages int, err error) {
 	return pages, errors.Join(err, tr.Close())
 }
 
-// Each kind of index damage makes one start fail with ErrCorrupt and wipes the tier, so that the
-// next start succeeds with an empty one.
+// After each kind of index corruption, opening the tier fails once with ErrCorrupt and wipes it. The
+// next attempt succeeds, and the tier is empty.
 func TestDamagedIndexResetsTheDisk(t *testing.T) {
 	if !testutil.InChild(t) { // Pebble leaks goroutines when it fails to open
 		return
@@ -70,7 +70,7 @@ func TestDamagedIndexResetsTheDisk(t *testing.T) {
 		{"missing version marker", "index/marker.format*", os.Remove},
 		{"empty index", "index/*", os.Remove},
 		{"missing index", "index", os.RemoveAll},
-		{"earlier identity", ownerName, garble},
+		{"owner file names another node", ownerName, garble},
 	} {
 		cfg := diskConfig(t)
 		cfg.Owner = "node"
@@ -103,8 +103,8 @@ func TestDamagedIndexResetsTheDisk(t *testing.T) {
 	}
 }
 
-// An I/O error must not be mistaken for damage. The test fails each index read of a start in turn,
-// and checks that the next start still finds all pages.
+// An I/O error must not be mistaken for corruption. The test injects an error into each index read
+// during startup, one per run, and checks that the next startup still finds all pages.
 func TestTransientErrorsNeverResetTheDisk(t *testing.T) {
 	if !testutil.InChild(t) {
 		return
@@ -133,37 +133,45 @@ func TestTransientErrorsNeverResetTheDisk(t *testing.T) {
 	}
 }
 
-// The disk is reported as lost if its files are removed or its reads keep failing. The path ""
-// removes the whole directory.
+// The disk is reported as lost if its files are removed or its reads keep failing.
 func TestLostDisk(t *testing.T) {
-	for _, removed := range []string{"", indexName, segmentName(1), "nothing, but reads fail"} {
+	for _, test := range []struct {
+		name       string
+		removePath string // relative to the tier's directory; empty to make reads fail instead
+	}{
+		{"directory removed", "."},
+		{"index removed", indexName},
+		{"segment removed", segmentName(1)},
+		{"reads keep failing", ""},
+	} {
 		synctest.Test(t, func(t *testing.T) {
 			mem, f := vfs.NewMem(), &faults{}
 			cfg := memConfig(mem, f)
 			cfg.maintenanceInterval = time.Second
 			tr := mustOpen(t, cfg)
 			p, r := mustStore(t, tr, 1, 4096)
-			failReads := func(err error) {
+			// loadWithReadError makes all reads return err, or succeed if it is nil, and loads the page.
+			loadWithReadError := func(err error) {
 				f.set(func(f *faults) { f.beforeRead = func(string) error { return err } })
 				load(t.Context(), tr, p, r)
 			}
 
 			// A brief read failure must not count as a loss.
-			failReads(unix.EIO)
-			failReads(nil)
+			loadWithReadError(unix.EIO)
+			loadWithReadError(nil)
 			<-time.After(time.Minute)
 			if len(tr.Lost()) != 0 {
 				t.Fatalf("lost after a brief fault: %v", <-tr.Lost())
 			}
 
-			if strings.HasPrefix(removed, "nothing") {
-				failReads(unix.EIO)
-			} else if err := mem.RemoveAll(filepath.Join("tier", removed)); err != nil {
+			if test.removePath == "" {
+				loadWithReadError(unix.EIO)
+			} else if err := mem.RemoveAll(filepath.Join("tier", test.removePath)); err != nil {
 				t.Fatal(err)
 			}
 			<-time.After(time.Minute)
 			if _, _, err := store(t.Context(), tr, 2, 4096); len(tr.Lost()) == 0 || err == nil {
-				t.Errorf("removed %q: the disk is not lost; Store returned %v", removed, err)
+				t.Errorf("%s: the disk is not reported as lost; Store returned %v", test.name, err)
 			}
 		})
 	}

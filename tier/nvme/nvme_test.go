@@ -115,7 +115,7 @@ func mustLoad(t testing.TB, tr *Tier, n uint64, p tier.Page, r tier.Ref) {
 	if err != nil {
 		t.Fatalf("load page %d: %v", n, err)
 	}
-	if tiertest.Identity(testNS, n, dst) != p {
+	if tiertest.PageDescriptor(testNS, n, dst) != p {
 		t.Fatalf("page %d: wrong bytes", n)
 	}
 }

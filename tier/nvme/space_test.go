@@ -182,7 +182,7 @@ func TestAlignment(t *testing.T) {
 			dst = dst[min(shift, len(dst)-bytes):][:bytes]
 			number := uint64(n*1000 + shift)
 			tiertest.FillPage(src, testNS, number)
-			p := tiertest.Identity(testNS, number, src)
+			p := tiertest.PageDescriptor(testNS, number, src)
 			refs := make([]tier.Ref, 1)
 			if err := tr.Store(t.Context(), []tier.Page{p}, [][]byte{src}, []uint32{1}, refs); err != nil {
 				t.Fatal(err)
@@ -197,7 +197,7 @@ func TestAlignment(t *testing.T) {
 			if err := tr.Load(t.Context(), p, refs[0], dst); err != nil {
 				t.Fatal(err)
 			}
-			if got := tiertest.Identity(testNS, number, dst); got != p {
+			if got := tiertest.PageDescriptor(testNS, number, dst); got != p {
 				t.Errorf("%d bytes at %d: wrong bytes", bytes, shift)
 			}
 
@@ -223,7 +223,7 @@ func TestAlignment(t *testing.T) {
 	before := m
 	for n := range uint64(20) {
 		tiertest.FillPage(mem[0], testNS, n)
-		p := tiertest.Identity(testNS, n, mem[0])
+		p := tiertest.PageDescriptor(testNS, n, mem[0])
 		refs := make([]tier.Ref, 1)
 		if err := tr.Store(t.Context(), []tier.Page{p}, [][]byte{mem[0]}, []uint32{1}, refs); err != nil {
 			t.Fatal(err)

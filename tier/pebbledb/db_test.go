@@ -98,7 +98,7 @@ func put(db *DB, key string) error {
 	return db.Write(func(db *pebble.DB) error { return db.Set([]byte(key), []byte("value"), pebble.Sync) })
 }
 
-// Failed reopen attempts are unlimited as long as they leak no instance.
+// Reopening is retried indefinitely, unless the attempts leak Pebble instances.
 func TestReopenAfterFailure(t *testing.T) {
 	if !testutil.InChild(t) {
 		return
@@ -245,7 +245,7 @@ func TestWriteOnAFullDisk(t *testing.T) {
 
 	// Even with free space, later writes are rejected until that operation has ended.
 	full.Store(false)
-	testutil.Eventually(t, "there is room", func() bool { return !db.Stalled() })
+	testutil.Eventually(t, "the stall ends", func() bool { return !db.Stalled() })
 	if err := put(db, "key"); !errors.Is(err, errWritePending) {
 		t.Errorf("Write while an earlier one is pending: %v, want %v", err, errWritePending)
 	}
@@ -257,7 +257,7 @@ func TestWriteOnAFullDisk(t *testing.T) {
 	}
 }
 
-// Calls after Close return ErrClosed rather than a failure.
+// Calls after Close return ErrClosed.
 func TestClosed(t *testing.T) {
 	db, err := Open(nil, Config{Dir: "db", FS: vfs.NewMem()})
 	if err != nil {
@@ -271,7 +271,7 @@ func TestClosed(t *testing.T) {
 	}
 }
 
-// closeFaultFS injects Close and Stat errors, which errorfs does not support.
+// closeFaultFS injects Close and Stat errors into files. errorfs cannot fail a Close.
 type closeFaultFS struct {
 	vfs.FS
 	inject func(op errorfs.Op) error
@@ -303,8 +303,8 @@ func (f closeFaultFile) Stat() (vfs.FileInfo, error) {
 	return info, errors.Join(err, f.inject(errorfs.Op{Kind: errorfs.OpFileStat, Path: f.name}))
 }
 
-// A failed log rotation would make Pebble exit. The instance must be reopened instead, or wait if
-// it only lacks a file descriptor.
+// A failed log rotation would make Pebble exit. The instance must be reopened instead. If the
+// process has only run out of file descriptors, the rotation waits and retries.
 func TestLogRotationFailure(t *testing.T) {
 	if !testutil.InChild(t) {
 		return

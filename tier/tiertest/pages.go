@@ -40,11 +40,11 @@ func Namespace(number int) *paging.Namespace {
 func Page(ns paging.NamespaceID, n uint64, bytes uint32) (tier.Page, []byte) {
 	b := make([]byte, bytes)
 	FillPage(b, ns, n)
-	return Identity(ns, n, b), b
+	return PageDescriptor(ns, n, b), b
 }
 
-// Identity returns the descriptor that test page n of a namespace has if its contents are b.
-func Identity(ns paging.NamespaceID, n uint64, b []byte) tier.Page {
+// PageDescriptor returns the descriptor of test page n of a namespace, with contents b.
+func PageDescriptor(ns paging.NamespaceID, n uint64, b []byte) tier.Page {
 	var hash paging.BlockHash
 	binary.LittleEndian.PutUint64(hash[:], n)
 	return tier.Page{

@@ -111,7 +111,7 @@ func (h *harness) mustLoad(n uint64, p tier.Page, r tier.Ref) {
 	if err := h.tier.Load(h.t.Context(), p, r, dst); err != nil {
 		h.t.Fatalf("load page %d of %d bytes: %v", n, p.Bytes, err)
 	}
-	got := Identity(h.ns, n, dst)
+	got := PageDescriptor(h.ns, n, dst)
 	got.Meta = p.Meta // it may have been updated
 	if got != p {
 		h.t.Fatalf("page %d: got %+v, want %+v", n, got, p)
@@ -399,7 +399,7 @@ func (w *worker) step(t *testing.T) {
 		dst := make([]byte, stored.page.Bytes)
 		if err := w.h.tier.Load(t.Context(), stored.page, stored.ref, dst); err != nil {
 			t.Errorf("load page %d: %v", stored.number, err)
-		} else if got := Identity(w.h.ns, stored.number, dst); got != stored.page {
+		} else if got := PageDescriptor(w.h.ns, stored.number, dst); got != stored.page {
 			t.Errorf("page %d: wrong bytes", stored.number)
 		}
 		w.h.tier.Free(stored.ref)

@@ -25,10 +25,10 @@ type PoolInfo struct {
 	UUID               []byte // nil if the device has none
 	ExtentBytes        int64
 	MaxExtents         int
-	UnitBytes          int64
+	UnitBytes          int64 // slot alignment
 	DeviceStagingBytes int64
-	// Memory is the whole range on a host device. Only leased pages may be read. It is nil on a
-	// GPU, whose extents the engine imports by descriptor.
+	// Memory is the whole range if the device is emulated in host memory. Only leased pages may be
+	// read. It is nil on a GPU, whose extents the engine imports by descriptor.
 	Memory []byte
 
 	stagingExtent paging.ExtentID // 0 without device staging
@@ -49,7 +49,7 @@ type PoolRange struct {
 	PoolInfo
 
 	mu     sync.Mutex
-	memory *shm.Range // nil on a GPU
+	memory *shm.Range // nil on a GPU, and once it is freed
 	mapped int        // number of mapped extents
 	closed bool       // free the range once mapped reaches 0
 }
@@ -113,7 +113,7 @@ func (p *PoolRange) addStaging(m *Mapping, e *shm.Extent) (err error) {
 			e.Bytes, e.ID, p.DeviceStagingBytes, p.stagingExtent, paging.ErrInvalid)
 	}
 
-	if p.memory == nil {
+	if p.Memory == nil {
 		m.File = e.File()
 		return nil
 	}
@@ -141,7 +141,7 @@ func (p *PoolRange) add(m *Mapping, e *shm.Extent) (err error) {
 			e.ID, e.Bytes, p.MaxExtents, p.ExtentBytes, paging.ErrInvalid)
 	}
 
-	if p.memory == nil {
+	if p.Memory == nil {
 		m.File = e.File()
 		return nil
 	}

@@ -153,7 +153,7 @@ func TestPTXAssembles(t *testing.T) {
 
 				clean := strings.Count(string(out), "0 bytes stack frame, 0 bytes spill stores, 0 bytes spill loads")
 				if entries := bytes.Count(text, []byte(".entry ")); clean != entries {
-					t.Errorf("%d of %d kernels use no stack\n%s", clean, entries, out)
+					t.Errorf("only %d of %d kernels are free of stack use and spills\n%s", clean, entries, out)
 				}
 			})
 		}

@@ -128,8 +128,8 @@ var (
 	yamlErrorNoise = regexp.MustCompile(`(unmarshal errors:\n *| (into|in type) admincmd\.\w+)`)
 )
 
-// decodePlan parses a possibly edited plan file and recomputes its totals. It reports all problems
-// together, as paging.ErrInvalid.
+// decodePlan parses a possibly edited plan file and recomputes its total bytes. It reports several
+// problems together, as paging.ErrInvalid.
 func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 	var file planFile
 	if len(data) > maxPlanBytes {

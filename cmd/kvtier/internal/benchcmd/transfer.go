@@ -23,9 +23,9 @@ func transferBenchmarks(nodeConfig func() harness.NodeConfig, tempDir *string) [
 			use: "remote", short: "Compare fetching from a peer with a TCP or TLS copy",
 			bind: func(cmd *cobra.Command) {
 				bindPageBytes(cmd, &remote.PageBytes, 256<<10)
-				cmd.Flags().BoolVar(&remote.TLS, "tls", false, "use TLS, and compare with a plain crypto/tls copy")
+				cmd.Flags().BoolVar(&remote.TLS, "tls", false, "use TLS, and compare with a raw crypto/tls transfer")
 				cmd.Flags().IntVar(&remote.Connections, "connections", transport.DefaultBulkConns,
-					"number of connections between the nodes, and of the baseline")
+					"number of connections between the nodes; the baseline uses as many")
 			},
 			run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
 				if remote.Connections < 1 || remote.Connections > transport.MaxBulkConns {
@@ -142,7 +142,7 @@ within 0.5 to 1.05 times the limit. --full needs about two minutes and 40 GiB of
 			}
 
 			if cfg.BandwidthLimit < 1<<20 {
-				return nil, cli.Usagef("--max-bandwidth: want at least 1MiB")
+				return nil, cli.Usagef("--max-bandwidth: want at least 1MiB per second")
 			}
 
 			rep, err := bench.Drain(ctx, cfg)

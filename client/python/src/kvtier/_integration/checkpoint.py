@@ -31,14 +31,14 @@ _READERS = 8  # parallel readers hide the latency of network filesystems
 
 @dataclass(frozen=True)
 class _TensorIndex:
-    """A file's header and tensor byte ranges. Other formats are split into equal ranges."""
+    """A file's header and tensor byte ranges. Files that are not safetensors are split into equal ranges."""
 
     header: bytes
     tensors: list[tuple[int, int]]
 
 
 def checkpoint_digest(path: str) -> str:
-    """Hash the config and sampled weights of a local file or directory. Returns "" if there are none."""
+    """Hash the config and sampled weights of a local file or directory. Returns "" without weight files."""
     root = Path(path).expanduser()
     files = _weight_files(root)
     if not files:
@@ -78,7 +78,7 @@ def _weight_files(root: Path) -> list[Path]:
 def _read_index(file: Path) -> _TensorIndex | None:
     """Parse a safetensors header. Returns None for other formats and for a malformed header."""
     if file.suffix == ".safetensors":
-        with file.open("rb") as weights, contextlib.suppress(ValueError, KeyError, TypeError):
+        with file.open("rb") as weights, contextlib.suppress(ValueError, KeyError, TypeError, AttributeError):
             length = int.from_bytes(weights.read(8), "little")
             header = weights.read(min(length, _MAX_HEADER_BYTES))
             found = [entry["data_offsets"] for name, entry in json.loads(header).items() if name != "__metadata__"]
