@@ -545,7 +545,7 @@ func TestWildcardListeners(t *testing.T) {
 			}
 		}
 		s, err := first.adminClient(t).Status(t.Context())
-		return err == nil && s.Cluster.Voters == 3 // they reach each other's peer ports
+		return err == nil && s.Cluster != nil && s.Cluster.Voters == 3 // they reach each other's peer ports
 	})
 
 	for _, n := range nodes {

@@ -54,7 +54,10 @@ func TestNodeServesWhileItWaitsForACluster(t *testing.T) {
 	if result := must(adminClient.InitCluster(t.Context(), admin.InitOptions{Force: true})); !result.Created {
 		t.Errorf("forced InitCluster = %+v, want a new cluster", result)
 	}
-	testutil.Eventually(t, "the blocks are claimed", func() bool { return n.Metrics().Cluster.DirectoryClaims == 5 })
+	testutil.Eventually(t, "the blocks are claimed", func() bool {
+		cluster := n.Metrics().Cluster
+		return cluster != nil && cluster.DirectoryClaims == 5
+	})
 	if result := must(adminClient.InitCluster(t.Context(), admin.InitOptions{})); result.Created {
 		t.Errorf("repeated InitCluster = %+v, want the existing cluster", result)
 	}
@@ -86,5 +89,10 @@ func TestSimultaneousInitsCreateOneCluster(t *testing.T) {
 	if results[0].Cluster != results[1].Cluster || results[0].Created == results[1].Created {
 		t.Fatalf("got %+v, want one cluster created by exactly one call", results)
 	}
-	testutil.Eventually(t, "all nodes are members", func() bool { return shared.Metrics().Cluster.NodesSeen == 3 })
+
+	// The third node has no cluster metrics until it has found the new cluster.
+	testutil.Eventually(t, "all nodes are members", func() bool {
+		cluster := shared.Metrics().Cluster
+		return cluster != nil && cluster.NodesSeen == 3
+	})
 }

@@ -159,7 +159,7 @@ func TestPurgeReachesANodeThatReturns(t *testing.T) {
 	// Purge while node c is stopped.
 	testutil.Eventually(t, "the cluster tolerates a failure", func() bool {
 		status, err := adminClient.Status(t.Context())
-		return err == nil && status.Cluster.Voters == 3
+		return err == nil && status.Cluster != nil && status.Cluster.Voters == 3
 	})
 	if err := errors.Join(third.Close(), nodes[2].Stop()); err != nil {
 		t.Fatal(err)

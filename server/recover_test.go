@@ -63,7 +63,8 @@ func (cluster *threeNodeCluster) awaitHealthy(t *testing.T) {
 		a := n.adminClient(t)
 		testutil.Eventually(t, "every node sees three voters and a leader", func() bool {
 			s, err := a.Status(t.Context())
-			return err == nil && s.Cluster.Voters == 3 && s.Cluster.Leader != "" && s.Cluster.NodesSeen == 3
+			return err == nil && s.Cluster != nil && s.Cluster.Voters == 3 && s.Cluster.Leader != "" &&
+				s.Cluster.NodesSeen == 3
 		})
 
 		c := n.client(t, client.Config{Engine: "test"})
@@ -206,7 +207,7 @@ func TestAddressReusedByAnotherCluster(t *testing.T) {
 		a := n.adminClient(t)
 		return func() bool {
 			s, err := a.Status(t.Context())
-			return err == nil && s.Cluster.NodesSeen == want
+			return err == nil && s.Cluster != nil && s.Cluster.NodesSeen == want
 		}
 	}
 

@@ -397,8 +397,8 @@ func (c *sessionCluster) awaitHealthy() (leader int) {
 		lowest, highest := ^uint64(0), uint64(0)
 		for i := range c.Nodes {
 			s, err := c.Status(ctx, i)
-			if err != nil {
-				return false, nil //nolint:nilerr // a busy node may time out
+			if err != nil || s.Cluster == nil {
+				return false, nil //nolint:nilerr // a busy node may time out, or may not have joined yet
 			}
 			last = s
 			allVote := s.Cluster.Voter && s.Cluster.Voters == 3 && s.Cluster.Replicas == 3

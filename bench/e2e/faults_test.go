@@ -313,7 +313,7 @@ func (c *faultCluster) killUntilDetected() (failover, recovery time.Duration) {
 		for _, i := range []int{(outage.Victim + 1) % faultNodes, (outage.Victim + 2) % faultNodes} {
 			if err := harness.Poll(ctx, func() (bool, error) {
 				s, err := c.Fleet.Status(ctx, i)
-				return err == nil && s.Cluster.NodesSeen == faultNodes-1, err
+				return err == nil && s.Cluster != nil && s.Cluster.NodesSeen == faultNodes-1, err
 			}); err != nil {
 				return err
 			}

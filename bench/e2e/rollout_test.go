@@ -290,7 +290,7 @@ func TestDrainedNodeStaysDrainedAndReady(t *testing.T) {
 	r.must(r.Nodes[2].Daemon.Kill())
 	testutil.EventuallyWithin(t, repairTimeout, "the loss of the leader", func() bool {
 		status, err := r.Status(t.Context(), 0)
-		return err == nil && status.Cluster.Leader == ""
+		return err == nil && status.Cluster != nil && status.Cluster.Leader == ""
 	})
 	r.expectCLIOn(0, cliFails, "no leader", "status")
 	r.expectCLIOn(0, cliFails, "no quorum", "nodes", "remove", "n3")
