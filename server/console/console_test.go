@@ -413,7 +413,9 @@ func TestAuthorizationAndEscaping(t *testing.T) {
 	if err := adminClient(t, n).CloseSession(t.Context(), tenant, "closed"+session); err != nil {
 		t.Fatal(err)
 	}
-	attachEngine(t, n, engineToken, "\u202e"+strings.Repeat("W", 200)).fetch(blockHashes(0, 1))
+
+	// Either miss can be listed first, so this one must also be for a block that was never stored.
+	attachEngine(t, n, engineToken, "\u202e"+strings.Repeat("W", 200)).fetch(blockHashes(100, 1))
 
 	// Only a token with at least the read-only role signs in.
 	ui := openTab(t, "https://"+n.Daemon.ReadyField("https")+console.Path+"#/models")
