@@ -64,7 +64,9 @@ func (rsv *reservation) checkRows(rows []uint32) error {
 		case int(row) >= len(rsv.rows):
 			return fmt.Errorf("row %d is out of range: the reservation has %d rows: %w",
 				row, len(rsv.rows), paging.ErrInvalid)
-		case rsv.rows[row].state != rowOpen || seen[row]:
+		case seen[row]:
+			return fmt.Errorf("row %d is listed twice: %w", row, paging.ErrInvalid)
+		case rsv.rows[row].state != rowOpen:
 			return fmt.Errorf("row %d is already committed: %w", row, paging.ErrInvalid)
 		}
 		seen[row] = true

@@ -22,7 +22,8 @@ type Memory interface {
 	Size() int64
 	// FirstOffset returns the offset of the first slot, a multiple of paging.UnitBytes.
 	FirstOffset() int64
-	// Generations returns the extent's generation table.
+	// Generations returns the extent's generation table, whose counters let readers detect that a
+	// slot has been reused.
 	Generations() shm.Generations
 	// Close frees the memory. It is called once, when no slot is in use.
 	Close() error
@@ -33,42 +34,44 @@ type Config[M Memory] struct {
 	Kind paging.Tier
 	Name string // for log messages, such as "RAM tier"
 
-	// BudgetBytes is the hard limit on extents plus staging.
+	// BudgetBytes is the hard limit on extents plus staging, the memory in which engines prepare
+	// pages for a commit.
 	BudgetBytes int64
 	// ExtentBytes is the size of the largest extent.
 	ExtentBytes int64
-	// FixedSize gives every extent that size. Otherwise they shrink as tenants are added.
+	// FixedSize gives every extent the size ExtentBytes. Otherwise they shrink as tenants are added.
 	FixedSize bool
 	// HugePages prefers sizes that are multiples of 2 MiB.
 	HugePages bool
 	// TableBytes returns Memory.FirstOffset for an extent size. It is optional (default: 0).
 	TableBytes func(extentBytes int64) int64
-	// ReservedBytes is the part of the budget kept for staging.
-	ReservedBytes int64
+	// StagingBytes is the part of the budget kept for staging.
+	StagingBytes int64
 	// Quotas lists the tenants; see tier.Arena.SetQuotas.
 	Quotas map[string]int64
 
-	// NUMANodes lists the nodes that the extents are assigned to in turn. It is optional.
+	// NUMANodes lists the nodes over which extents are spread round-robin. It is optional.
 	NUMANodes []int
-	// Creators is the number of extents created concurrently (default: 1).
-	Creators int
+	// CreateWorkers is the number of extents created concurrently (default: 1).
+	CreateWorkers int
 
 	// Create allocates an extent and may be slow.
 	Create func(ctx context.Context, bytes int64, numaNode int) (M, error)
-	// Check returns an error if the machine cannot spare the given bytes. It runs before each
-	// Create.
-	Check func(bytes int64) error
-	// StartSmall lets Open succeed although Check rejects the whole budget. The arena then grows as
-	// far as Check allows.
-	StartSmall bool
+	// CheckMemory returns an error if the machine cannot spare the given bytes. It runs before
+	// each Create.
+	CheckMemory func(bytes int64) error
+	// AllowShortfall lets Open succeed although CheckMemory rejects the whole budget. The arena
+	// then grows as far as CheckMemory allows.
+	AllowShortfall bool
 	// ID derives an extent's public id from its sequence number and its pool index, which is
-	// unique among live extents. With FixedSize, it is less than the extent count at full size.
-	ID func(number uint32, poolIndex int) paging.ExtentID
+	// unique among live extents. With FixedSize, the index is below the number of extents that fit
+	// in the budget.
+	ID func(sequence uint32, poolIndex int) paging.ExtentID
 	// Descriptors returns what to send to an engine for an extent, in order. The pages are in the
 	// last descriptor.
 	Descriptors func(id paging.ExtentID, m M) []shm.Extent
 
-	// Changed is called, without locks held, when a tenant's Mappers have an update. It is optional.
+	// Changed is called, without locks held, when a tenant gains or loses an extent. It is optional.
 	Changed func(tenant string)
 	Logger  *slog.Logger
 }
@@ -89,17 +92,17 @@ type Arena[M Memory] struct {
 	release  chan struct{} // wakes releaseLoop
 	notify   chan struct{} // wakes notifyLoop
 
-	table atomic.Pointer[[]*extent[M]] // indexed by number; copy-on-write, so hits need no lock
+	table atomic.Pointer[[]*extent[M]] // indexed by extent.number; copy-on-write, so hits need no lock
 
 	mu struct {
 		sync.Mutex
-		closed      bool
-		sequence    uint32 // sequence number of the newest extent
-		poolIndexes []bool // pool indexes in use
-		allocated   int64  // bytes of all extents, from before creation until they are free
-		creating    int64  // the part of allocated that is being created
-		grown       bool   // the budget has been filled once
-		growError   string // why growth is paused
+		closed          bool
+		sequence        uint32 // sequence number of the newest extent
+		poolIndexes     []bool // pool indexes in use
+		allocated       int64  // bytes of all extents, from before creation until they are free
+		creating        int64  // the part of allocated that is being created
+		reachedFullSize bool   // extents have filled the budget at least once
+		growError       string // why growth is paused
 
 		spareBytes int64        // size of new spares
 		spares     []*extent[M] // not assigned to a tenant
@@ -115,8 +118,8 @@ type Arena[M Memory] struct {
 }
 
 // Open creates the first extent and continues with the others in the background. It fails if
-// CheckQuotas rejects the quotas, Check rejects the whole budget (see StartSmall), or the first
-// extent cannot be created.
+// CheckQuotas rejects the quotas, CheckMemory rejects the whole budget (see AllowShortfall), or
+// the first extent cannot be created.
 func Open[M Memory](ctx context.Context, cfg Config[M]) (*Arena[M], error) {
 	if len(cfg.NUMANodes) == 0 {
 		cfg.NUMANodes = []int{tier.AnyNUMANode}
@@ -124,7 +127,7 @@ func Open[M Memory](ctx context.Context, cfg Config[M]) (*Arena[M], error) {
 
 	a := &Arena[M]{
 		cfg:      cfg,
-		capacity: cfg.BudgetBytes - cfg.ReservedBytes,
+		capacity: cfg.BudgetBytes - cfg.StagingBytes,
 		grow:     make(chan struct{}, 1),
 		release:  make(chan struct{}, 1),
 		notify:   make(chan struct{}, 1),
@@ -143,7 +146,7 @@ func Open[M Memory](ctx context.Context, cfg Config[M]) (*Arena[M], error) {
 	if err := a.SetQuotas(cfg.Quotas); err != nil {
 		return nil, err
 	}
-	if err := cfg.Check(cfg.BudgetBytes); err != nil && !cfg.StartSmall {
+	if err := cfg.CheckMemory(cfg.BudgetBytes); err != nil && !cfg.AllowShortfall {
 		return nil, err
 	}
 	if err := a.create(ctx, a.startCreateLocked(a.mu.spareBytes, nil)); err != nil {
@@ -151,15 +154,15 @@ func Open[M Memory](ctx context.Context, cfg Config[M]) (*Arena[M], error) {
 	}
 
 	// ctx bounds only Open. The background loops run until Stop.
-	growing, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	loopCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	a.cancel = cancel
 
 	// Stop joins the goroutines.
-	for range max(cfg.Creators, 1) {
-		a.workers.Go(func() { a.growLoop(growing) })
+	for range max(cfg.CreateWorkers, 1) {
+		a.workers.Go(func() { a.growLoop(loopCtx) })
 	}
-	a.workers.Go(func() { a.releaseLoop(growing) })
-	a.workers.Go(func() { a.notifyLoop(growing) })
+	a.workers.Go(func() { a.releaseLoop(loopCtx) })
+	a.workers.Go(func() { a.notifyLoop(loopCtx) })
 	return a, nil
 }
 
@@ -227,28 +230,28 @@ func (a *Arena[M]) allocLocked(t *tenant[M], bytes, owner uint32, numaNode int) 
 	var p paging.Location
 	ok := false
 	if node := slices.Index(a.cfg.NUMANodes, numaNode); node >= 0 && len(a.cfg.NUMANodes) > 1 {
-		local := t.allocs[node : node+1]
-		p, ok = a.allocInLocked(local, bytes, owner)
+		local := t.allocators[node : node+1]
+		p, ok = a.allocSlotLocked(local, bytes, owner)
 		if !ok && a.assignSpareLocked(t, size, node) {
-			p, ok = a.allocInLocked(local, bytes, owner)
+			p, ok = a.allocSlotLocked(local, bytes, owner)
 		}
 	}
 	if !ok {
-		p, ok = a.allocInLocked(t.allocs, bytes, owner)
+		p, ok = a.allocSlotLocked(t.allocators, bytes, owner)
 	}
 	if !ok && a.assignSpareLocked(t, size, tier.AnyNUMANode) {
-		p, ok = a.allocInLocked(t.allocs, bytes, owner)
+		p, ok = a.allocSlotLocked(t.allocators, bytes, owner)
 	}
 	if !ok {
 		return paging.Location{}, a.requestExtentLocked(t, size)
 	}
 
-	// Creating an extent of a custom size takes time, so request the next one as soon as this one
-	// is first used. This requires a quota, which ensures that no other tenant could use the
-	// memory.
+	// If the tenant's next extent cannot be a spare, it will take time to create, so request it as
+	// soon as this one is first used. Only a tenant with a quota does this, because no other tenant
+	// could use its memory.
 	firstSlot := (*a.table.Load())[p.Extent].slots == 1
 	if firstSlot && t.quota > 0 && t.pendingBytes == 0 {
-		if next := a.nextExtentBytesLocked(t, size, a.roomLocked(t)); next != a.mu.spareBytes {
+		if next := a.nextExtentBytesLocked(t, size, a.growthAllowanceLocked(t)); next != a.mu.spareBytes {
 			a.queueExtentLocked(t, next)
 		}
 	}
@@ -257,10 +260,10 @@ func (a *Arena[M]) allocLocked(t *tenant[M], bytes, owner uint32, numaNode int) 
 	return p, nil
 }
 
-// allocInLocked allocates a slot from the first of allocs that has a free one in an in-service
+// allocSlotLocked allocates a slot from the first of allocators that has a free one in an in-service
 // extent.
-func (a *Arena[M]) allocInLocked(allocs []*paging.Allocator, bytes, owner uint32) (paging.Location, bool) {
-	for _, alloc := range allocs {
+func (a *Arena[M]) allocSlotLocked(allocators []*paging.Allocator, bytes, owner uint32) (paging.Location, bool) {
+	for _, alloc := range allocators {
 		for {
 			p, ok := alloc.Alloc(uint64(bytes), owner)
 			if !ok {
@@ -332,8 +335,8 @@ func (a *Arena[M]) Usage() tier.Usage {
 	}
 	u.Reason, u.Degraded = strings.Join(problems, "; "), len(problems) > 0
 
-	// Staging, generation tables and slots count as used. Parked slots hold no pages.
-	u.Growing = !a.mu.grown
+	// Staging, generation tables and slots count as used. Parked slots (see recall) hold no pages.
+	u.Growing = !a.mu.reachedFullSize
 	u.AllocatedBytes = a.mu.allocated + a.mu.stagingBytes
 	u.UsedBytes = a.mu.stagingBytes
 	for _, e := range *a.table.Load() {
@@ -345,7 +348,7 @@ func (a *Arena[M]) Usage() tier.Usage {
 	}
 	for _, t := range a.mu.tenants {
 		u.UsedBytes += t.usedBytes
-		for _, alloc := range t.allocs {
+		for _, alloc := range t.allocators {
 			u.PageBytes += int64(alloc.Usage().PageBytes)
 		}
 	}

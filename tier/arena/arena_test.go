@@ -40,16 +40,16 @@ func TestLargeNode(t *testing.T) {
 		}
 		table := make([]byte, shm.GenTableBytes(gib))
 		a, err := Open(t.Context(), Config[emptyMemory]{
-			BudgetBytes: budget,
-			ExtentBytes: gib,
-			TableBytes:  shm.GenTableBytes,
-			Quotas:      quotas,
-			Creators:    8,
+			BudgetBytes:   budget,
+			ExtentBytes:   gib,
+			TableBytes:    shm.GenTableBytes,
+			Quotas:        quotas,
+			CreateWorkers: 8,
 			Create: func(_ context.Context, bytes int64, _ int) (emptyMemory, error) {
 				time.Sleep(time.Second)
 				return emptyMemory{bytes, table}, nil
 			},
-			Check:       func(int64) error { return nil },
+			CheckMemory: func(int64) error { return nil },
 			ID:          func(sequence uint32, _ int) paging.ExtentID { return paging.ExtentID(sequence) },
 			Descriptors: func(paging.ExtentID, emptyMemory) []shm.Extent { return nil },
 			Logger:      slog.New(slog.DiscardHandler),

@@ -16,10 +16,10 @@
 // # Shares
 //
 // Engines map extents through file descriptors, which cannot be revoked, so a tenant may never
-// return memory that it has received. Every tenant therefore has a guarantee that is not lent to
-// others, even while it is unused: its quota, if it has one. Tenants without a quota are guaranteed
-// equal parts of a quarter of the remaining memory. They also share the rest, which moves from the
-// largest tenant to any that is short of space.
+// return memory that it has received. Every tenant therefore has a guarantee: an amount of memory
+// that is not lent to others, even while it is unused. For a tenant with a quota, that is the
+// quota. Tenants without one are guaranteed equal parts of a quarter of the remaining memory. They
+// also share the rest, which moves from the largest tenant to any that is short of space.
 //
 // An extent never changes tenant. It is recalled, and new memory is created in its place:
 //

@@ -21,15 +21,16 @@ const growRetryInterval = 5 * time.Second
 // maxSequence keeps the ids of RAM extents below those of HBM and staging.
 const maxSequence = 1<<30 - 1
 
-// extentState is the lifecycle stage of an extent; the package comment describes the last three.
+// extentState is the lifecycle stage of an extent. The last three are the steps of a recall, in
+// which the arena takes an extent back to give its memory to another tenant.
 type extentState uint8
 
 const (
 	spare     extentState = iota // not assigned to a tenant
 	inService                    // holds a tenant's pages and accepts new ones
-	draining
-	retired
-	closed
+	draining                     // accepts no new pages, and the existing ones are being evicted
+	retired                      // empty; waiting for the tenant's processes to unmap it
+	closed                       // unmapped; waiting for the memory to be freed
 )
 
 // extent is one contiguous allocation.
@@ -43,24 +44,24 @@ type extent[M Memory] struct {
 	generations shm.Generations
 
 	// Guarded by Arena.mu.
-	state   extentState
-	tenant  *tenant[M] // nil for a spare, and then set once
-	slots   int        // allocated slots
-	mappers int        // processes that have not confirmed unmapping it
-	shared  bool       // a process has received its descriptor
-	recall[M]
+	state     extentState
+	tenant    *tenant[M] // nil for a spare, and then set once
+	slots     int        // allocated slots
+	mappers   int        // processes that have not confirmed unmapping it
+	shared    bool       // a process has received its descriptor
+	recall[M]            // progress of the latest recall
 }
 
 // number identifies the extent in refs and allocators. Unlike the id, it is reused.
 func (e *extent[M]) number() paging.ExtentID { return paging.ExtentID(e.poolIndex + 1) }
 
 // allocator returns the allocator of an extent that belongs to a tenant.
-func (e *extent[M]) allocator() *paging.Allocator { return e.tenant.allocs[e.node] }
+func (e *extent[M]) allocator() *paging.Allocator { return e.tenant.allocators[e.node] }
 
 // growStep is one slow operation of growLoop. The zero value means that there is nothing to do.
 type growStep[M Memory] struct {
-	discard   *extent[M] // a spare to free
-	bytes     int64      // or the size of an extent to create
+	discard   *extent[M] // if set, a spare to free
+	bytes     int64      // if positive, the size of an extent to create
 	poolIndex int
 	tenant    *tenant[M] // the tenant that gets the new extent; nil for a spare
 }
@@ -114,9 +115,9 @@ func (a *Arena[M]) create(ctx context.Context, step growStep[M]) error {
 	// The extents that are being created concurrently draw on the same free memory.
 	a.mu.Lock()
 	creating := a.mu.creating
-	if a.cfg.StartSmall && !a.mu.grown {
+	if a.cfg.AllowShortfall && !a.mu.reachedFullSize {
 		// Staging is allocated later without a check, so leave room for it.
-		creating += max(0, a.cfg.ReservedBytes-a.mu.stagingBytes)
+		creating += max(0, a.cfg.StagingBytes-a.mu.stagingBytes)
 	}
 	a.mu.Unlock()
 
@@ -124,7 +125,7 @@ func (a *Arena[M]) create(ctx context.Context, step growStep[M]) error {
 	// NUMA nodes.
 	var m M
 	node := step.poolIndex % len(a.cfg.NUMANodes)
-	err := a.cfg.Check(creating)
+	err := a.cfg.CheckMemory(creating)
 	if err == nil {
 		m, err = a.cfg.Create(ctx, step.bytes, a.cfg.NUMANodes[node])
 	}
@@ -155,7 +156,7 @@ func (a *Arena[M]) create(ctx context.Context, step growStep[M]) error {
 	}
 	a.setTableLocked(e.number(), e)
 	a.mu.growError = ""
-	a.mu.grown = a.mu.grown || a.mu.allocated-a.mu.creating+a.mu.spareBytes > a.capacity
+	a.mu.reachedFullSize = a.mu.reachedFullSize || a.mu.allocated-a.mu.creating+a.mu.spareBytes > a.capacity
 
 	if step.tenant != nil {
 		a.assignLocked(e, step.tenant)
@@ -176,7 +177,7 @@ func (a *Arena[M]) setTableLocked(number paging.ExtentID, e *extent[M]) {
 // growLoop creates extents up to the budget and replaces recalled ones.
 func (a *Arena[M]) growLoop(ctx context.Context) {
 	for ctx.Err() == nil {
-		// Choose the step under the lock, and carry out its slow part without.
+		// Choose the step under the lock, and release the lock for its slow part.
 		a.mu.Lock()
 		step := a.nextStepLocked()
 		a.mu.Unlock()
@@ -188,7 +189,7 @@ func (a *Arena[M]) growLoop(ctx context.Context) {
 			a.releaseBudgetLocked(step.discard)
 			a.mu.Unlock()
 		case step.bytes > 0:
-			wake(a.grow) // there may be work for another creator
+			wake(a.grow) // there may be work for another growLoop
 			if err := a.create(ctx, step); err != nil {
 				a.pauseGrowth(ctx, err)
 			}
@@ -219,10 +220,11 @@ func (a *Arena[M]) pauseGrowth(ctx context.Context, err error) {
 
 // requestExtentLocked starts creating or recalling an extent for a tenant that cannot use any
 // spare. It returns the error for Alloc.
-func (a *Arena[M]) requestExtentLocked(t *tenant[M], slot int64) error {
+func (a *Arena[M]) requestExtentLocked(t *tenant[M], slotBytes int64) error {
 	now := time.Now()
-	if t.pendingBytes == 0 && !a.queueExtentLocked(t, a.nextExtentBytesLocked(t, slot, a.roomLocked(t))) {
-		return a.recallForLocked(t, slot, now)
+	if t.pendingBytes == 0 &&
+		!a.queueExtentLocked(t, a.nextExtentBytesLocked(t, slotBytes, a.growthAllowanceLocked(t))) {
+		return a.recallForLocked(t, slotBytes, now)
 	}
 
 	// Writers wait for a new extent (ErrGrowing). If its memory was recalled from another tenant,
@@ -247,16 +249,17 @@ func (a *Arena[M]) queueExtentLocked(t *tenant[M], bytes int64) (queued bool) {
 	return true
 }
 
-// assignSpareLocked gives a tenant a spare for slots of the given size, if one suits it and it has
-// room. node is an index into Config.NUMANodes, or tier.AnyNUMANode.
-func (a *Arena[M]) assignSpareLocked(t *tenant[M], slot int64, node int) bool {
+// assignSpareLocked gives a tenant a spare for slots of the given size, if one has a suitable
+// size and the tenant may grow by that much.
+// node is an index into Config.NUMANodes, or tier.AnyNUMANode.
+func (a *Arena[M]) assignSpareLocked(t *tenant[M], slotBytes int64, node int) bool {
 	if len(a.mu.spares) == 0 {
 		return false
 	}
 
-	limit := min(a.roomLocked(t), a.mu.spareBytes)
+	limit := min(a.growthAllowanceLocked(t), a.mu.spareBytes)
 	i := slices.IndexFunc(a.mu.spares, func(e *extent[M]) bool {
-		return e.size <= limit && (node == tier.AnyNUMANode || e.node == node) && a.fitsSlots(t, e.size, slot)
+		return e.size <= limit && (node == tier.AnyNUMANode || e.node == node) && a.fitsSlots(t, e.size, slotBytes)
 	})
 	if i >= 0 {
 		a.assignLocked(a.takeSpareLocked(i), t)
@@ -264,7 +267,7 @@ func (a *Arena[M]) assignSpareLocked(t *tenant[M], slot int64, node int) bool {
 	return i >= 0
 }
 
-// takeSpareLocked removes and returns spare number i.
+// takeSpareLocked removes and returns a.mu.spares[i].
 func (a *Arena[M]) takeSpareLocked(i int) *extent[M] {
 	e := a.mu.spares[i]
 	a.mu.spares = slices.Delete(a.mu.spares, i, i+1)

@@ -36,8 +36,8 @@ const (
 	// claimTimeout is how long freed memory is kept for the tenant that it was recalled for.
 	claimTimeout = 2 * time.Second
 
-	recallSearchInterval = 100 * time.Millisecond // after a search that found no extent
-	drainScanInterval    = 50 * time.Millisecond  // between scans of a draining extent
+	recallSearchInterval = 100 * time.Millisecond // delay after a search that found no extent
+	drainScanInterval    = 50 * time.Millisecond  // delay between scans of a draining extent
 	maxOwnersPerScan     = 1024                   // bounds the time under the hierarchy's lock
 	maxSlowDrains        = 4                      // a tenant with this many slow recalls is not asked for more
 )
@@ -53,16 +53,16 @@ type recall[M Memory] struct {
 	// The allocator cannot exclude an extent, so slots that it picks in a draining extent are
 	// parked: they stay allocated, without a page, until the recall ends.
 	parked      []paging.Location
-	parkedBytes int64 // page bytes
+	parkedBytes int64 // total page size for which the parked slots were allocated
 
 	// Where and when TakeRecalled continues its scan of the extent.
 	scanOffset int64
 	nextScan   time.Time
 }
 
-// recallForLocked recalls extents for a tenant that has no room for another, and returns the error
+// recallForLocked recalls extents for a tenant that cannot otherwise grow, and returns the error
 // for Alloc.
-func (a *Arena[M]) recallForLocked(t *tenant[M], slot int64, now time.Time) error {
+func (a *Arena[M]) recallForLocked(t *tenant[M], slotBytes int64, now time.Time) error {
 	// Count the memory that is already on its way to t.
 	var incoming int64
 	for _, e := range a.mu.recalled {
@@ -78,9 +78,9 @@ func (a *Arena[M]) recallForLocked(t *tenant[M], slot int64, now time.Time) erro
 			limit = t.guarantee - t.allocatedBytes
 		}
 
-		want := a.nextExtentBytesLocked(t, slot, limit)
-		for room := a.roomLocked(t); incoming == 0 || room+incoming < want; {
-			e := a.chooseRecallLocked(t, slot, want, now)
+		want := a.nextExtentBytesLocked(t, slotBytes, limit)
+		for room := a.growthAllowanceLocked(t); incoming == 0 || room+incoming < want; {
+			e := a.chooseRecallLocked(t, slotBytes, want, now)
 			if e == nil {
 				t.nextRecall = now.Add(recallSearchInterval)
 				break
@@ -102,13 +102,13 @@ func (a *Arena[M]) recallForLocked(t *tenant[M], slot int64, now time.Time) erro
 }
 
 // chooseRecallLocked returns the extent to recall so that t can get one of want bytes, or nil.
-func (a *Arena[M]) chooseRecallLocked(t *tenant[M], slot, want int64, now time.Time) *extent[M] {
+func (a *Arena[M]) chooseRecallLocked(t *tenant[M], slotBytes, want int64, now time.Time) *extent[M] {
 	// First try to replace one of the tenant's own extents that is too small for its pages.
-	tooSmall := func(e *extent[M]) bool { return a.slotSpace(e.size) < slot }
+	tooSmall := func(e *extent[M]) bool { return a.slotSpace(e.size) < slotBytes }
 	if _, canDonate := a.donorStatusLocked(t, now); canDonate {
 		noneFits := !slices.ContainsFunc(t.extents, func(e *extent[M]) bool { return !tooSmall(e) })
-		cannotFit := a.nextExtentBytesLocked(t, slot, t.allocatedBytes+a.roomLocked(t)) == 0
-		e := cheapestExtent(t, func(e *extent[M]) bool { return tooSmall(e) && (e.slots == 0 || noneFits) })
+		cannotFit := a.nextExtentBytesLocked(t, slotBytes, t.allocatedBytes+a.growthAllowanceLocked(t)) == 0
+		e := easiestToDrain(t, func(e *extent[M]) bool { return tooSmall(e) && (e.slots == 0 || noneFits) })
 		if e != nil && !cannotFit {
 			return e
 		}
@@ -130,7 +130,7 @@ func (a *Arena[M]) chooseRecallLocked(t *tenant[M], slot, want int64, now time.T
 		// Unless a quota or guarantee entitles the recipient to the memory, the donor must stay at
 		// least as large as the recipient becomes. Otherwise the memory would move back and forth.
 		entitled := donor.quota > 0 || t.allocatedBytes+want <= t.guarantee
-		e := cheapestExtent(donor, func(e *extent[M]) bool {
+		e := easiestToDrain(donor, func(e *extent[M]) bool {
 			return e.slots == 0 || entitled || active-e.size >= max(donor.guarantee, t.allocatedBytes+want)
 		})
 		switch {
@@ -162,9 +162,9 @@ func (a *Arena[M]) donorStatusLocked(t *tenant[M], now time.Time) (active int64,
 	return active, !overdue && slowDrains < maxSlowDrains
 }
 
-// cheapestExtent returns the eligible extent of t that is the easiest to drain, or nil. An extent
+// easiestToDrain returns the eligible extent of t that is the easiest to drain, or nil. An extent
 // that has failed to drain before is the last choice. The newest wins a tie.
-func cheapestExtent[M Memory](t *tenant[M], eligible func(*extent[M]) bool) (best *extent[M]) {
+func easiestToDrain[M Memory](t *tenant[M], eligible func(*extent[M]) bool) (best *extent[M]) {
 	for _, e := range t.extents {
 		if e.state != inService || !eligible(e) {
 			continue
@@ -240,7 +240,7 @@ func (e *extent[M]) unpark() {
 func (a *Arena[M]) retireLocked(e *extent[M]) {
 	t := e.tenant
 	e.unpark()
-	_ = t.allocs[e.node].RemoveExtent(e.number()) // cannot fail: the extent is empty
+	_ = t.allocators[e.node].RemoveExtent(e.number()) // cannot fail: the extent is empty
 	t.extents = slices.DeleteFunc(t.extents, func(other *extent[M]) bool { return other == e })
 
 	e.state, e.retiredAt = retired, time.Now()
@@ -394,19 +394,19 @@ func (a *Arena[M]) Reclaim(name string, bytes uint32, movable func(owner uint32)
 	// The tenant's free space is in slots of the wrong size. Evicting cannot help in extents that
 	// are smaller than the page, so replace those with larger ones, one at a time.
 	t := a.tenantLocked(name)
-	slot, now := SlotSize(bytes), time.Now()
+	slotBytes, now := SlotSize(bytes), time.Now()
 	if active, _ := a.donorStatusLocked(t, now); active == t.allocatedBytes && t.pendingBytes == 0 {
-		want := a.nextExtentBytesLocked(t, slot, t.allocatedBytes)
-		e := cheapestExtent(t, func(e *extent[M]) bool { return a.slotSpace(e.size) < slot })
+		want := a.nextExtentBytesLocked(t, slotBytes, t.allocatedBytes)
+		e := easiestToDrain(t, func(e *extent[M]) bool { return a.slotSpace(e.size) < slotBytes })
 		if e != nil && want > 0 {
 			a.startRecallLocked(e, t, want, now)
 		}
 	}
 
-	// The NUMA nodes take turns.
-	for range t.allocs {
-		t.nextReclaim = (t.nextReclaim + 1) % len(t.allocs)
-		if owners, ok := t.allocs[t.nextReclaim].Reclaim(uint64(bytes), movable); ok && len(owners) > 0 {
+	// Find pages whose eviction frees a large enough slot, trying the NUMA nodes round-robin.
+	for range t.allocators {
+		t.nextReclaim = (t.nextReclaim + 1) % len(t.allocators)
+		if owners, ok := t.allocators[t.nextReclaim].Reclaim(uint64(bytes), movable); ok && len(owners) > 0 {
 			return owners, true
 		}
 	}

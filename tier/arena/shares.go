@@ -21,18 +21,19 @@ const (
 	overheadDivisor = 32
 	overheadBytes   = 4 * paging.UnitBytes
 
-	// Tenants without a quota are guaranteed equal parts of 1/floorDivisor of the capacity that the
+	// Tenants without a quota are guaranteed equal parts of 1/guaranteeDivisor of the capacity that the
 	// quotas leave.
-	floorDivisor  = 4
-	minFloorBytes = 128 << 10
+	guaranteeDivisor  = 4
+	minGuaranteeBytes = 128 << 10
 
 	// An equal share consists of this many extents, so that shares can be balanced finely.
 	extentsPerShare = 16
-	maxSmallExtents = 512 // before rounding; each needs a descriptor
+	// Extents do not shrink below capacity/maxSmallExtents, because each needs a file descriptor.
+	maxSmallExtents = 512
 	hugePageBytes   = 2 << 20
 
-	// A tenant takes a spare if the gap after the last slot is at most the spare's size divided by
-	// these. The second applies to tenants with a quota.
+	// A tenant takes a spare only if the unusable gap after the last slot is small: at most
+	// 1/maxGapDivisor of the spare, or 1/maxQuotaGapDivisor for a tenant with a quota.
 	maxGapDivisor      = 4
 	maxQuotaGapDivisor = 2 * overheadDivisor
 )
@@ -43,8 +44,8 @@ type tenant[M Memory] struct {
 	quota     int64 // limit on the bytes of slots in use; 0 for none
 	guarantee int64 // never lent to others; with a quota, also the limit on its extents
 
-	allocs         []*paging.Allocator // one per NUMA node
-	nextReclaim    int                 // index into allocs
+	allocators     []*paging.Allocator // one per NUMA node
+	nextReclaim    int                 // index into allocators
 	extents        []*extent[M]        // in service or draining
 	usedBytes      int64               // bytes of slots in use
 	allocatedBytes int64               // bytes of extents, including recalled ones that are not free yet
@@ -53,8 +54,8 @@ type tenant[M Memory] struct {
 	// The tenant's claim on memory that is being recalled for it.
 	claimedBytes int64
 	claimedUntil time.Time
-	waitUntil    time.Time // until when its writers should wait rather than evict
-	nextRecall   time.Time // after a search that found nothing to recall
+	waitUntil    time.Time // its writers wait for that memory until then, and evict afterwards
+	nextRecall   time.Time // earliest time to search again after finding nothing to recall
 }
 
 // tenantLocked returns the tenant with the given name, creating it if needed.
@@ -66,7 +67,7 @@ func (a *Arena[M]) tenantLocked(name string) *tenant[M] {
 
 	t = &tenant[M]{name: name}
 	for range a.cfg.NUMANodes {
-		t.allocs = append(t.allocs, paging.NewAllocator())
+		t.allocators = append(t.allocators, paging.NewAllocator())
 	}
 	a.mu.byName[name] = t
 	a.mu.tenants = append(a.mu.tenants, t)
@@ -85,18 +86,19 @@ func (a *Arena[M]) spareBytesFor(tenants int) int64 {
 		return size - size%hugePageBytes
 	}
 
-	// Most page sizes are powers of two, and those then leave no gap.
+	// Round the slot space down to a power of two. Most page sizes are powers of two as well, and
+	// then fill it without a gap.
 	return a.sizeForSpace(1 << (bits.Len64(uint64(size)) - 1))
 }
 
 // SharedExtentBytes returns the largest extent size that lets tenants share capacity bytes evenly.
-// It goes below preferredMin only if a tenant's minimum guarantee does.
+// The result is below preferredMin only if each tenant's guarantee is smaller than that.
 func SharedExtentBytes(capacity int64, tenants int, preferredMin int64) int64 {
 	if tenants <= 1 {
 		return capacity
 	}
 	share := capacity / int64(tenants)
-	size := max(share/extentsPerShare, min(preferredMin, share/floorDivisor), capacity/maxSmallExtents)
+	size := max(share/extentsPerShare, min(preferredMin, share/guaranteeDivisor), capacity/maxSmallExtents)
 	return roundUp(size, paging.UnitBytes)
 }
 
@@ -116,7 +118,7 @@ func minGuarantee(quota, fixedBytes int64) int64 {
 	case fixedBytes > 0:
 		return roundUp(max(quota, 1), fixedBytes)
 	case quota == 0:
-		return minFloorBytes
+		return minGuaranteeBytes
 	}
 	return roundUp(quota+quota/overheadDivisor+overheadBytes, paging.UnitBytes)
 }
@@ -158,16 +160,16 @@ func (a *Arena[M]) SetQuotas(quotas map[string]int64) error {
 	}
 
 	// Compute the guarantee of each tenant that has no quota.
-	rest, sharers := a.capacity, int64(0)
+	remaining, numWithoutQuota := a.capacity, int64(0)
 	for _, quota := range quotas {
 		if quota > 0 {
-			rest -= minGuarantee(quota, a.fixedBytes())
+			remaining -= minGuarantee(quota, a.fixedBytes())
 		} else {
-			sharers++
+			numWithoutQuota++
 		}
 	}
-	floor := rest / floorDivisor / max(sharers, 1)
-	floor -= floor % max(a.fixedBytes(), paging.UnitBytes)
+	equalGuarantee := remaining / guaranteeDivisor / max(numWithoutQuota, 1)
+	equalGuarantee -= equalGuarantee % max(a.fixedBytes(), paging.UnitBytes)
 
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -180,7 +182,7 @@ func (a *Arena[M]) SetQuotas(quotas map[string]int64) error {
 		t := a.tenantLocked(name)
 		t.quota, t.guarantee = quota, minGuarantee(quota, a.fixedBytes())
 		if quota == 0 {
-			t.guarantee = max(t.guarantee, floor)
+			t.guarantee = max(t.guarantee, equalGuarantee)
 		}
 	}
 	return nil
@@ -196,8 +198,8 @@ func (a *Arena[M]) AllocatedBytesOf(name string) int64 {
 	return 0
 }
 
-// roomLocked returns how many more bytes of extents t may take now. It can be negative.
-func (a *Arena[M]) roomLocked(t *tenant[M]) int64 {
+// growthAllowanceLocked returns how many more bytes of extents t may take now. It can be negative.
+func (a *Arena[M]) growthAllowanceLocked(t *tenant[M]) int64 {
 	own := t.allocatedBytes + t.pendingBytes
 	// unheld is the capacity that no tenant holds. lendable also excludes other tenants' guarantees.
 	unheld, lendable := a.capacity-own, a.capacity-own
@@ -248,27 +250,27 @@ func (a *Arena[M]) sizeForSpace(space int64) int64 {
 }
 
 // fitsSlots reports whether an extent of the given size holds t's slots without wasting much.
-func (a *Arena[M]) fitsSlots(t *tenant[M], extentBytes, slot int64) bool {
+func (a *Arena[M]) fitsSlots(t *tenant[M], extentBytes, slotBytes int64) bool {
 	space := a.slotSpace(extentBytes)
 	switch {
-	case space < slot:
+	case space < slotBytes:
 		return false
 	case a.cfg.FixedSize:
 		return true
 	case t.quota > 0:
-		return space%slot <= space/maxQuotaGapDivisor
+		return space%slotBytes <= space/maxQuotaGapDivisor
 	}
-	return extentBytes == a.cfg.ExtentBytes || space%slot <= space/maxGapDivisor
+	return extentBytes == a.cfg.ExtentBytes || space%slotBytes <= space/maxGapDivisor
 }
 
 // nextExtentBytesLocked returns the size of t's next extent for slots of the given size, or 0 if no
-// useful one fits in room.
-func (a *Arena[M]) nextExtentBytesLocked(t *tenant[M], slot, room int64) int64 {
+// useful extent fits in room bytes.
+func (a *Arena[M]) nextExtentBytesLocked(t *tenant[M], slotBytes, room int64) int64 {
 	spare := a.mu.spareBytes
 	switch {
-	case room >= spare && a.fitsSlots(t, spare, slot):
+	case room >= spare && a.fitsSlots(t, spare, slotBytes):
 		return spare
-	case a.cfg.FixedSize || room < slot:
+	case a.cfg.FixedSize || room < slotBytes:
 		return 0
 	case room < spare/maxGapDivisor && t.allocatedBytes >= t.guarantee:
 		return 0 // too small to be worth a file descriptor
@@ -276,9 +278,9 @@ func (a *Arena[M]) nextExtentBytesLocked(t *tenant[M], slot, room int64) int64 {
 
 	// Find the largest whole number of slots that fits. The allocator pads slabs whose slot size is
 	// not a multiple of paging.SlabAlignBytes, so allow for that.
-	for slots := max(1, min(room, spare)/slot); slots > 0; slots -= max(1, slots/overheadDivisor) {
-		space := slots * slot
-		if slots > 1 && slot%paging.SlabAlignBytes != 0 {
+	for slots := max(1, min(room, spare)/slotBytes); slots > 0; slots -= max(1, slots/overheadDivisor) {
+		space := slots * slotBytes
+		if slots > 1 && slotBytes%paging.SlabAlignBytes != 0 {
 			space = roundUp(space+space/maxQuotaGapDivisor, paging.UnitBytes)
 		}
 

@@ -43,7 +43,7 @@ func (s *losableStream) Copy(batch []gpu.Copy) error {
 
 // Losing the device fails the whole batch and bypasses the tier.
 func TestDeviceLost(t *testing.T) {
-	d := &losableDevice{Device: openHostDevice(t, false)}
+	d := &losableDevice{Device: openHostDevice(t, false /* strict */)}
 	a := awaitFullSize(t, openArena(t, Config{Device: d, BudgetBytes: 64 << 20}))
 	b := newBatch(t, a, nil, 65536, 65536, 4096)
 	a.Fill(b.pages, b.bytes, b.refs, b.errs)
@@ -127,6 +127,7 @@ func (s *stallingStream) Record() (gpu.Fence, error) {
 
 // After a failed batch, the device may only write to buffers that were reported as pending.
 func TestCopiesAfterAFailure(t *testing.T) {
+	// withUnknown adds a second destination at an address that the device does not know.
 	unknown := tier.Span{Addr: 1 << 50, Bytes: 65536}
 	withUnknown := func(span tier.Span) [][]tier.Span { return [][]tier.Span{{span}, {unknown}} }
 	for _, c := range []struct {
@@ -158,7 +159,7 @@ func TestCopiesAfterAFailure(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				d := &stallingDevice{Device: openHostDevice(t, false)}
+				d := &stallingDevice{Device: openHostDevice(t, false /* strict */)}
 				var err error
 				if d.gate, err = d.Alloc(4096, gpu.Private); err != nil {
 					t.Fatal(err)
@@ -237,14 +238,14 @@ func (d *limitedDevice) Alloc(size int64, use gpu.AllocKind) (gpu.Mem, error) {
 // for leaks).
 func TestOutOfMemoryAtEachAllocation(t *testing.T) {
 	for n := range 3 { // two lanes' result buffers, then the first extent
-		d := &limitedDevice{Device: openHostDevice(t, false), allocsLeft: n}
+		d := &limitedDevice{Device: openHostDevice(t, false /* strict */), allocsLeft: n}
 		if _, err := Open(t.Context(), Config{Device: d, BudgetBytes: 64 << 20}); !errors.Is(err, paging.ErrNoSpace) {
 			t.Errorf("Open with no memory for allocation %d: got %v, want ErrNoSpace", n, err)
 		}
 	}
 
 	// Later failures only stop growth.
-	d := &limitedDevice{Device: openHostDevice(t, false), allocsLeft: 4}
+	d := &limitedDevice{Device: openHostDevice(t, false /* strict */), allocsLeft: 4}
 	a := openArena(t, Config{Device: d, BudgetBytes: 64 << 20})
 	testutil.Eventually(t, "growth pauses", func() bool { return a.Usage().Reason != "" })
 	if u := a.Usage(); u.Reason == "" || u.State != tier.Ready || u.AllocatedBytes >= u.BudgetBytes {
@@ -261,10 +262,8 @@ func TestOutOfMemoryAtEachAllocation(t *testing.T) {
 
 // Device staging has its own budget, which Close refunds.
 func TestDeviceStagingIsBounded(t *testing.T) {
-	a := awaitFullSize(
-		t,
-		openArena(t, Config{Device: openHostDevice(t, false), BudgetBytes: 64 << 20, StagingBytes: 1 << 20}),
-	)
+	cfg := Config{Device: openHostDevice(t, false /* strict */), BudgetBytes: 64 << 20, StagingBytes: 1 << 20}
+	a := awaitFullSize(t, openArena(t, cfg))
 	before := a.Usage().AllocatedBytes
 	staging, err := a.NewStaging(1 << 20)
 	if err != nil {

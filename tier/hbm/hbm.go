@@ -70,19 +70,19 @@ func Open(ctx context.Context, cfg Config) (_ *Arena, err error) {
 	}
 
 	a.Arena, err = arena.Open(ctx, arena.Config[*memory]{
-		Kind:          paging.TierHBM,
-		Name:          "HBM tier",
-		BudgetBytes:   cfg.BudgetBytes,
-		ExtentBytes:   cfg.ExtentBytes,
-		FixedSize:     true,
-		ReservedBytes: cfg.StagingBytes,
-		Quotas:        cfg.Quotas,
-		Create:        cfg.create,
-		Check:         cfg.checkMemory,
-		ID:            extentID,
-		Descriptors:   descriptors,
-		Changed:       cfg.Changed,
-		Logger:        cfg.Logger,
+		Kind:         paging.TierHBM,
+		Name:         "HBM tier",
+		BudgetBytes:  cfg.BudgetBytes,
+		ExtentBytes:  cfg.ExtentBytes,
+		FixedSize:    true,
+		StagingBytes: cfg.StagingBytes,
+		Quotas:       cfg.Quotas,
+		Create:       cfg.create,
+		CheckMemory:  cfg.checkMemory,
+		ID:           extentID,
+		Descriptors:  descriptors,
+		Changed:      cfg.Changed,
+		Logger:       cfg.Logger,
 	})
 	return a, err
 }
@@ -151,16 +151,13 @@ func (a *Arena) Fill(pages []tier.Page, src [][]byte, refs []tier.Ref, errs []er
 	a.closeMu.RLock()
 	defer a.closeMu.RUnlock()
 
-	if a.closed {
-		for i := range errs {
-			errs[i] = paging.ErrClosed
-		}
+	if a.failIfClosed(errs) {
 		return
 	}
 
 	items := make([]pageTransfer, len(pages))
 	for i, p := range pages {
-		items[i] = pageTransfer{bytes: int64(p.Bytes), wantSum: p.Checksum, slot: a.Addr(refs[i]), src: src[i]}
+		items[i] = pageTransfer{bytes: int64(p.Bytes), wantChecksum: p.Checksum, slot: a.Addr(refs[i]), src: src[i]}
 	}
 	a.transfer(items, errs)
 }
@@ -176,10 +173,10 @@ func (a *Arena) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs [
 		errs[i] = a.CheckLoad(p, refs[i], dst[i])
 		if errs[i] == nil {
 			items = append(items, pageTransfer{
-				bytes:   int64(p.Bytes),
-				wantSum: p.Checksum,
-				slot:    a.Addr(refs[i]),
-				dst:     dst[i],
+				bytes:        int64(p.Bytes),
+				wantChecksum: p.Checksum,
+				slot:         a.Addr(refs[i]),
+				dst:          dst[i],
 			})
 			pageIndexes = append(pageIndexes, i)
 		}
@@ -213,7 +210,7 @@ func (a *Arena) transfer(items []pageTransfer, errs []error) {
 	l := <-a.lanes
 	defer func() { a.lanes <- l }()
 
-	// The device may have failed while we waited, leaving work queued on this lane.
+	// The device may have failed during the wait for a lane, leaving work queued on this lane.
 	if reason := a.failure.Load(); reason != nil {
 		failAll(fmt.Errorf("%s: %w", *reason, paging.ErrUnavailable))
 		return
@@ -242,7 +239,8 @@ func (a *Arena) markFailed(err error) {
 	}
 }
 
-// Alloc implements tier.Arena. The error of a failed device is also paging.ErrUnavailable.
+// Alloc implements tier.Arena. After a device failure, its error matches both paging.ErrNoSpace
+// and paging.ErrUnavailable.
 func (a *Arena) Alloc(tenant string, bytes, owner uint32, numaNode int) (tier.Ref, error) {
 	if a.failure.Load() != nil {
 		return 0, errors.Join(paging.ErrNoSpace, paging.ErrUnavailable)

@@ -18,8 +18,8 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("runtime.ensureSigM")) }
 
-// openHostDevice opens a 1 GiB device that is emulated in host memory. strict sets
-// host.Config.Strict. It is closed when the test ends.
+// openHostDevice opens a 1 GiB device that is emulated in host memory. It is closed when the test
+// ends. For strict, see host.Config.Strict.
 func openHostDevice(t *testing.T, strict bool) gpu.Device {
 	t.Helper()
 	d, err := host.Open(host.Config{MemoryBytes: 1 << 30, PageSum: paging.Checksum, Strict: strict})
@@ -76,16 +76,16 @@ func runConformance(t *testing.T, device func(t *testing.T) gpu.Device) {
 }
 
 func TestConformanceOnHost(t *testing.T) {
-	runConformance(t, func(t *testing.T) gpu.Device { return openHostDevice(t, false) })
+	runConformance(t, func(t *testing.T) gpu.Device { return openHostDevice(t, false /* strict */) })
 }
 
 func TestConformanceOnStrictHost(t *testing.T) {
-	runConformance(t, func(t *testing.T) gpu.Device { return openHostDevice(t, true) })
+	runConformance(t, func(t *testing.T) gpu.Device { return openHostDevice(t, true /* strict */) })
 }
 
 // Open rejects invalid configurations and unsuitable devices.
 func TestConfig(t *testing.T) {
-	d := openHostDevice(t, false)
+	d := openHostDevice(t, false /* strict */)
 	for name, bad := range map[string]Config{
 		"no device":                {BudgetBytes: 8 << 20},
 		"no budget":                {Device: d},
@@ -104,14 +104,20 @@ func TestConfig(t *testing.T) {
 		t.Errorf("extent larger than the device: got %v, want ErrNoSpace", err)
 	}
 
-	noSums, err := host.Open(host.Config{MemoryBytes: 64 << 20})
+	noChecksums, err := host.Open(host.Config{MemoryBytes: 64 << 20})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := Open(t.Context(), Config{Device: noSums, BudgetBytes: 8 << 20}); !errors.Is(err, paging.ErrInvalid) {
+	if _, err := Open(
+		t.Context(),
+		Config{Device: noChecksums, BudgetBytes: 8 << 20},
+	); !errors.Is(
+		err,
+		paging.ErrInvalid,
+	) {
 		t.Errorf("device without checksum support: got %v, want ErrInvalid", err)
 	}
-	closeDevice(t, noSums)
+	closeDevice(t, noChecksums)
 }
 
 // batch holds the parallel slices that the arena's batch calls take.
@@ -161,7 +167,7 @@ func (b *batch) checkErrors(t *testing.T, what string) {
 // Batches work with registered and unregistered memory, and a modified slot is detected on the way
 // out.
 func TestBatches(t *testing.T) {
-	a := awaitFullSize(t, openArena(t, Config{Device: openHostDevice(t, true), BudgetBytes: 64 << 20}))
+	a := awaitFullSize(t, openArena(t, Config{Device: openHostDevice(t, true /* strict */), BudgetBytes: 64 << 20}))
 	ram, err := shm.CreateExtent("kvtier-test", 32<<20, shm.Options{NUMANode: -1})
 	if err != nil {
 		t.Fatal(err)
@@ -216,7 +222,7 @@ func TestBatches(t *testing.T) {
 
 // Engines receive each extent's generation table and then the extent, and can map both read-only.
 func TestExtentDescriptors(t *testing.T) {
-	a := awaitFullSize(t, openArena(t, Config{Device: openHostDevice(t, false), BudgetBytes: 64 << 20}))
+	a := awaitFullSize(t, openArena(t, Config{Device: openHostDevice(t, false /* strict */), BudgetBytes: 64 << 20}))
 	r, err := a.Alloc("x", 4096, 1, tier.AnyNUMANode)
 	if err != nil {
 		t.Fatal(err)

@@ -31,31 +31,31 @@ const (
 
 // pageTransfer is the transfer of one page into an HBM slot, out of it, or both.
 type pageTransfer struct {
-	bytes        int64
-	slot         gpu.Addr
-	wantSum      uint64     // expected checksum
-	acceptAnySum bool       // no expected checksum; accept the computed one
-	src          []byte     // host source, or nil
-	from         []gpu.Copy // device-to-device copies into the slot
-	dst          []byte     // host destination, or nil
-	noSlot       bool       // bypass HBM; the device computes no checksum
+	bytes             int64
+	slot              gpu.Addr
+	wantChecksum      uint64     // expected checksum
+	acceptAnyChecksum bool       // no expected checksum; accept the computed one
+	src               []byte     // host source, or nil
+	gather            []gpu.Copy // copies from engine memory into the slot
+	dst               []byte     // host destination, or nil
+	noSlot            bool       // bypass HBM; the device computes no checksum
 
-	scatter []tier.Span // engine destination, copied from src or the slot
-	sumAt   gpu.Addr    // address that the device checksums; 0 if the host does it
-	sum     uint64      // computed checksum
-	err     error
+	scatter      []tier.Span // engine destination, copied from src or the slot
+	checksumAddr gpu.Addr    // address that the device checksums; 0 if the host does it
+	checksum     uint64      // computed checksum
+	err          error
 }
 
 // lane is a device stream with its scratch buffers. It is not safe for concurrent use.
 type lane struct {
-	stream gpu.Stream
-	sums   gpu.Mem // checksum results, on the device
-	host   []byte  // the bounce buffer, followed by a copy of the results
-	bounce gpu.Mem // the registration of host
+	stream    gpu.Stream
+	checksums gpu.Mem // checksum results, on the device
+	host      []byte  // the bounce buffer, followed by a copy of the results
+	bounce    gpu.Mem // the registration of host
 
 	ctx    context.Context // cancelled by close
 	cancel context.CancelFunc
-	waits  sync.WaitGroup
+	waits  sync.WaitGroup // goroutines that wait for a batch that timed out
 }
 
 // newLane creates a stream on dev and allocates its buffers.
@@ -71,7 +71,7 @@ func newLane(dev gpu.Device) (_ *lane, err error) {
 	if l.stream, err = dev.NewStream(); err != nil {
 		return nil, err
 	}
-	if l.sums, err = dev.Alloc(8*maxBatchPages, gpu.Private); err != nil {
+	if l.checksums, err = dev.Alloc(8*maxBatchPages, gpu.Private); err != nil {
 		return nil, err
 	}
 
@@ -86,7 +86,7 @@ func newLane(dev gpu.Device) (_ *lane, err error) {
 	}
 
 	// A warm-up launch makes the driver allocate its resources before engines fill the device.
-	return l, errors.Join(l.queueChecksums([]pageTransfer{{bytes: 16, sumAt: l.sums.Addr()}}), l.sync())
+	return l, errors.Join(l.queueChecksums([]pageTransfer{{bytes: 16, checksumAddr: l.checksums.Addr()}}), l.sync())
 }
 
 // close frees the lane's resources. It must be idle.
@@ -104,8 +104,8 @@ func (l *lane) close() error {
 	if l.host != nil && freeErr == nil {
 		errs = append(errs, syscall.Munmap(l.host))
 	}
-	if l.sums != nil {
-		errs = append(errs, l.sums.Free())
+	if l.checksums != nil {
+		errs = append(errs, l.checksums.Free())
 	}
 	if l.stream != nil {
 		errs = append(errs, l.stream.Close())
@@ -156,55 +156,55 @@ func (l *lane) runBatch(resolve addrResolver, items []pageTransfer) error {
 // verify compares the items' checksums, computing on the host any that the device could not.
 func (l *lane) verify(items []pageTransfer) (err error) {
 	for i := range items {
-		it := &items[i]
+		item := &items[i]
 
 		// Prefer the checksum that the device computed. Otherwise use the copy in host memory, and
 		// only as a last resort read the slot back.
 		switch {
-		case it.noSlot:
+		case item.noSlot:
 			continue
-		case it.sumAt != 0:
-			it.sum = binary.LittleEndian.Uint64(l.host[bounceBufferBytes+8*i:])
-		case it.dst != nil:
-			it.sum = paging.Checksum(it.dst)
+		case item.checksumAddr != 0:
+			item.checksum = binary.LittleEndian.Uint64(l.host[bounceBufferBytes+8*i:])
+		case item.dst != nil:
+			item.checksum = paging.Checksum(item.dst)
 		default:
-			if it.sum, err = l.sumBounced(it); err != nil {
+			if item.checksum, err = l.checksumOnHost(item); err != nil {
 				return err
 			}
 		}
 
-		if it.acceptAnySum {
-			it.wantSum = it.sum
-		} else if it.sum != it.wantSum {
-			it.err = fmt.Errorf("page on the device has checksum %016x, want %016x: %w",
-				it.sum, it.wantSum, paging.ErrCorrupt)
+		if item.acceptAnyChecksum {
+			item.wantChecksum = item.checksum
+		} else if item.checksum != item.wantChecksum {
+			item.err = fmt.Errorf("page on the device has checksum %016x, want %016x: %w",
+				item.checksum, item.wantChecksum, paging.ErrCorrupt)
 		}
 	}
 	return nil
 }
 
-// canSumOnDevice reports whether a page has the 16-byte alignment that the device's checksum kernel
+// canChecksumOnDevice reports whether a page has the 16-byte alignment that the device's checksum kernel
 // needs.
-func canSumOnDevice(at gpu.Addr, bytes int64) bool { return at%16 == 0 && bytes%16 == 0 }
+func canChecksumOnDevice(at gpu.Addr, bytes int64) bool { return at%16 == 0 && bytes%16 == 0 }
 
 // copyIn queues the copies into the slots.
 func (l *lane) copyIn(resolve addrResolver, items []pageTransfer) error {
 	var batch []gpu.Copy
 	for i := range items {
-		it := &items[i]
-		if it.noSlot {
+		item := &items[i]
+		if item.noSlot {
 			continue
 		}
 
-		batch = append(batch, it.from...)
-		if it.src == nil {
+		batch = append(batch, item.gather...)
+		if item.src == nil {
 			continue
 		}
 
 		// Registered memory joins the batch. Other memory is copied now, through the bounce buffer.
-		if at, ok := resolve(it.src); ok {
-			batch = append(batch, gpu.Copy{Dst: it.slot, Src: at, Bytes: it.bytes})
-		} else if err := l.copyInBounced(it.slot, it.src); err != nil {
+		if at, ok := resolve(item.src); ok {
+			batch = append(batch, gpu.Copy{Dst: item.slot, Src: at, Bytes: item.bytes})
+		} else if err := l.copyInBounced(item.slot, item.src); err != nil {
 			return err
 		}
 	}
@@ -219,18 +219,19 @@ func (l *lane) copyIn(resolve addrResolver, items []pageTransfer) error {
 
 // queueChecksums queues the checksum kernels and the copy of their results to the host.
 func (l *lane) queueChecksums(items []pageTransfer) error {
-	// A launch handles one page size, so group runs of equal size.
+	// A launch handles one page size, so group runs of pages that have the same size and are
+	// checksummed in the same place (device or host).
 	for from := 0; from < len(items); {
 		to := from + 1
 		for to < len(items) && items[to].bytes == items[from].bytes &&
-			(items[to].sumAt == 0) == (items[from].sumAt == 0) {
+			(items[to].checksumAddr == 0) == (items[from].checksumAddr == 0) {
 			to++
 		}
 
-		if items[from].sumAt != 0 {
-			k := gpu.PageSum{Bytes: items[from].bytes, Out: l.sums.Addr() + gpu.Addr(8*from)}
-			for _, it := range items[from:to] {
-				k.Pages = append(k.Pages, it.sumAt)
+		if items[from].checksumAddr != 0 {
+			k := gpu.PageSum{Bytes: items[from].bytes, Out: l.checksums.Addr() + gpu.Addr(8*from)}
+			for _, item := range items[from:to] {
+				k.Pages = append(k.Pages, item.checksumAddr)
 			}
 			if err := l.stream.Launch(&k); err != nil {
 				return deviceError(err)
@@ -239,7 +240,7 @@ func (l *lane) queueChecksums(items []pageTransfer) error {
 		from = to
 	}
 
-	results := gpu.Copy{Dst: l.bounce.Addr() + bounceBufferBytes, Src: l.sums.Addr(), Bytes: int64(8 * len(items))}
+	results := gpu.Copy{Dst: l.bounce.Addr() + bounceBufferBytes, Src: l.checksums.Addr(), Bytes: int64(8 * len(items))}
 	return deviceError(l.stream.Copy([]gpu.Copy{results}))
 }
 
@@ -248,27 +249,27 @@ func (l *lane) queueChecksums(items []pageTransfer) error {
 func (l *lane) copyOut(resolve addrResolver, items []pageTransfer) error {
 	var batch []gpu.Copy
 	for i := range items {
-		it := &items[i]
+		item := &items[i]
 		switch {
-		case it.noSlot:
-		case it.dst == nil:
-			if canSumOnDevice(it.slot, it.bytes) {
-				it.sumAt = it.slot
+		case item.noSlot:
+		case item.dst == nil:
+			if canChecksumOnDevice(item.slot, item.bytes) {
+				item.checksumAddr = item.slot
 			}
 		default:
-			// A registered destination is checksummed in place by the device. For any other, sumAt
+			// A registered destination is checksummed in place by the device. For any other, checksumAddr
 			// stays 0 and verify computes the checksum on the host.
-			at, registered := resolve(it.dst)
+			at, registered := resolve(item.dst)
 			if !registered {
-				if err := l.copyOutBounced(it.dst, it.slot); err != nil {
+				if err := l.copyOutBounced(item.dst, item.slot); err != nil {
 					return err
 				}
 				continue
 			}
 
-			batch = append(batch, gpu.Copy{Dst: at, Src: it.slot, Bytes: it.bytes})
-			if canSumOnDevice(at, it.bytes) {
-				it.sumAt = at
+			batch = append(batch, gpu.Copy{Dst: at, Src: item.slot, Bytes: item.bytes})
+			if canChecksumOnDevice(at, item.bytes) {
+				item.checksumAddr = at
 			}
 		}
 	}
@@ -296,17 +297,17 @@ func (l *lane) copyOutBounced(dst []byte, slot gpu.Addr) error {
 	return l.readInChunks(slot, int64(len(dst)), func(b []byte) { dst = dst[copy(dst, b):] })
 }
 
-// sumBounced computes the checksum of a slot on the host, for pages that the device cannot
+// checksumOnHost computes the checksum of a slot on the host, for pages that the device cannot
 // checksum.
-func (l *lane) sumBounced(it *pageTransfer) (uint64, error) {
+func (l *lane) checksumOnHost(item *pageTransfer) (uint64, error) {
 	var h paging.Hasher
 	h.Reset()
-	err := l.readInChunks(it.slot, it.bytes, func(b []byte) { _, _ = h.Write(b) }) // never fails
+	err := l.readInChunks(item.slot, item.bytes, func(b []byte) { _, _ = h.Write(b) }) // never fails
 	return h.Sum64(), err
 }
 
-// readInChunks passes n bytes of device memory to use, one bounce buffer at a time.
-func (l *lane) readInChunks(at gpu.Addr, n int64, use func(b []byte)) error {
+// readInChunks passes n bytes of device memory to consume, one bounce buffer at a time.
+func (l *lane) readInChunks(at gpu.Addr, n int64, consume func(b []byte)) error {
 	for n > 0 {
 		part := min(n, bounceBufferBytes)
 		if err := l.stream.Copy([]gpu.Copy{{Dst: l.bounce.Addr(), Src: at, Bytes: part}}); err != nil {
@@ -315,7 +316,7 @@ func (l *lane) readInChunks(at gpu.Addr, n int64, use func(b []byte)) error {
 		if err := l.sync(); err != nil {
 			return err
 		}
-		use(l.host[:part])
+		consume(l.host[:part])
 		at += gpu.Addr(part)
 		n -= part
 	}
@@ -354,7 +355,8 @@ func (l *lane) sync() error {
 		return paging.WithPendingIO(deviceError(err), done)
 	}
 
-	// At most one of these runs, because a failed device gets no more batches.
+	// Keep waiting in the background, to report when the buffers are no longer in use. A lane has
+	// at most one such goroutine, because a device that timed out gets no more batches.
 	l.waits.Go(func() {
 		if fence.Wait(l.ctx) == nil {
 			close(done)
@@ -368,17 +370,17 @@ func (l *lane) sync() error {
 // gatherToHost copies the pages that have no HBM slot directly to the host.
 func (l *lane) gatherToHost(items []pageTransfer) error {
 	for i := range items {
-		it := &items[i]
-		if !it.noSlot {
+		item := &items[i]
+		if !item.noSlot {
 			continue
 		}
-		dst := it.dst
-		for _, c := range it.from {
+		dst := item.dst
+		for _, c := range item.gather {
 			if err := l.readInChunks(c.Src, c.Bytes, func(b []byte) { dst = dst[copy(dst, b):] }); err != nil {
 				return err
 			}
 		}
-		it.sum = paging.Checksum(it.dst)
+		item.checksum = paging.Checksum(item.dst)
 	}
 	return nil
 }
@@ -387,24 +389,24 @@ func (l *lane) gatherToHost(items []pageTransfer) error {
 func (l *lane) scatter(resolve addrResolver, items []pageTransfer) error {
 	var batch []gpu.Copy
 	for i := range items {
-		it := &items[i]
-		if !it.noSlot && canSumOnDevice(it.slot, it.bytes) {
-			it.sumAt = it.slot
+		item := &items[i]
+		if !item.noSlot && canChecksumOnDevice(item.slot, item.bytes) {
+			item.checksumAddr = item.slot
 		}
 
 		// The source is the HBM slot unless the item has a host source. Unregistered host memory is
 		// copied span by span through the bounce buffer.
-		at, direct := it.slot, true
-		if it.src != nil {
-			at, direct = resolve(it.src)
+		at, direct := item.slot, true
+		if item.src != nil {
+			at, direct = resolve(item.src)
 		}
 		if direct {
-			batch = append(batch, spanCopies(at, it.scatter, false /* gather */)...)
+			batch = append(batch, spanCopies(at, item.scatter, false /* gather */)...)
 			continue
 		}
 
-		src := it.src
-		for _, s := range it.scatter {
+		src := item.src
+		for _, s := range item.scatter {
 			if err := l.copyInBounced(gpu.Addr(s.Addr), src[:s.Bytes]); err != nil {
 				return err
 			}

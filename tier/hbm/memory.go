@@ -38,8 +38,8 @@ const firstPoolID = paging.ExtentID(1) << 30
 
 // extentID builds an extent's id from its sequence number and, in the low bits, its pool index.
 // Engines use the pool index to place the extent in their address range.
-func extentID(number uint32, poolIndex int) paging.ExtentID {
-	return firstPoolID | paging.ExtentID(number)<<poolIndexBits&(firstPoolID-1) | paging.ExtentID(poolIndex)
+func extentID(sequence uint32, poolIndex int) paging.ExtentID {
+	return firstPoolID | paging.ExtentID(sequence)<<poolIndexBits&(firstPoolID-1) | paging.ExtentID(poolIndex)
 }
 
 // descriptors returns what an engine receives for an extent. The table goes first, so that the

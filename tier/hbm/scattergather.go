@@ -26,19 +26,19 @@ func (a *Arena) Gather(pages []tier.Page, from [][]tier.Span, refs []tier.Ref, h
 
 	items := make([]pageTransfer, len(pages))
 	for i, p := range pages {
-		items[i] = pageTransfer{bytes: int64(p.Bytes), acceptAnySum: true, dst: host[i]}
+		items[i] = pageTransfer{bytes: int64(p.Bytes), acceptAnyChecksum: true, dst: host[i]}
 		if refs[i] != 0 {
 			items[i].slot = a.Addr(refs[i])
-			items[i].from = spanCopies(items[i].slot, from[i], true /* gather */)
+			items[i].gather = spanCopies(items[i].slot, from[i], true /* gather */)
 		} else {
-			items[i].from = sourceCopies(from[i])
+			items[i].gather = sourceCopies(from[i])
 			items[i].noSlot = true
 		}
 	}
 
 	a.transferIsolated(items, errs)
 	for i := range pages {
-		pages[i].Checksum = items[i].sum
+		pages[i].Checksum = items[i].checksum
 	}
 }
 
@@ -76,20 +76,25 @@ func (a *Arena) Scatter(pages []tier.Page, refs []tier.Ref, host [][]byte, to []
 
 	items := make([]pageTransfer, len(refs))
 	for i := range refs {
-		it := pageTransfer{scatter: to[i], src: host[i], bytes: int64(pages[i].Bytes), wantSum: pages[i].Checksum}
+		item := pageTransfer{
+			scatter:      to[i],
+			src:          host[i],
+			bytes:        int64(pages[i].Bytes),
+			wantChecksum: pages[i].Checksum,
+		}
 
 		// Choose what to verify: the source slot, or else a destination that the device can
 		// checksum.
 		switch {
 		case refs[i] != 0:
-			it.slot = a.Addr(refs[i])
-			it.src = nil
-		case len(to[i]) == 1 && canSumOnDevice(gpu.Addr(to[i][0].Addr), it.bytes):
-			it.slot = gpu.Addr(to[i][0].Addr)
+			item.slot = a.Addr(refs[i])
+			item.src = nil
+		case len(to[i]) == 1 && canChecksumOnDevice(gpu.Addr(to[i][0].Addr), item.bytes):
+			item.slot = gpu.Addr(to[i][0].Addr)
 		default:
-			it.noSlot = true
+			item.noSlot = true
 		}
-		items[i] = it
+		items[i] = item
 	}
 	a.transferIsolated(items, errs)
 }

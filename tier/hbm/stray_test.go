@@ -52,9 +52,10 @@ func (s *strayWriteStream) Launch(k gpu.Kernel) error {
 	return errors.Join(s.Stream.Launch(k), s.maybeWrite())
 }
 
-// Whenever a stray write lands during an offload, the page either arrives intact or is rejected.
+// No matter when a stray write lands during a copy from the device to the host, the page either
+// arrives intact or is rejected.
 func TestStrayWriteDuringOffload(t *testing.T) {
-	d := &strayWriteDevice{Device: openHostDevice(t, true)}
+	d := &strayWriteDevice{Device: openHostDevice(t, true /* strict */)}
 	a := awaitFullSize(t, openArena(t, Config{Device: d, BudgetBytes: 64 << 20}))
 	memory, err := shm.CreateExtent("kvtier-test", 1<<20, shm.Options{NUMANode: -1})
 	if err != nil {

@@ -115,12 +115,13 @@ func (d *DB) Write(op func(db *pebble.DB) error) error {
 	timer := time.AfterFunc(writeTimeout, func() { close(stop) })
 	defer timer.Stop()
 
-	// abandonedWrites must count op only from when the caller gives up until op ends. Both events
-	// set finished, in either order, and the second one decrements the count.
-	var finished atomic.Bool
+	// abandonedWrites must count op only from when the caller gives up until op ends. The two
+	// events can happen in either order. The first sets firstEventSeen, and the second decrements
+	// the count.
+	var firstEventSeen atomic.Bool
 	err := in.do(stop, in.fs.fullSignal(), func(db *pebble.DB) error {
 		defer func() {
-			if finished.Swap(true) {
+			if firstEventSeen.Swap(true) {
 				in.abandonedWrites.Add(-1)
 			}
 		}()
@@ -129,7 +130,7 @@ func (d *DB) Write(op func(db *pebble.DB) error) error {
 
 	if errors.Is(err, ErrStopped) || errors.Is(err, errFull) {
 		in.abandonedWrites.Add(1)
-		if finished.Swap(true) {
+		if firstEventSeen.Swap(true) {
 			in.abandonedWrites.Add(-1)
 		}
 	}
@@ -284,24 +285,24 @@ func ClassifyError(err error) error {
 	kind := paging.ErrIO
 	if IsFull(err) {
 		kind = paging.ErrNoSpace
-	} else if isDamage(err) {
+	} else if isCorruption(err) {
 		kind = paging.ErrCorrupt
 	}
 	return fmt.Errorf("%w: %w", err, kind)
 }
 
-// damagePattern matches the errors for damaged files that Pebble does not mark as corruption.
-var damagePattern = regexp.MustCompile(`object size mismatch|unknown to the objstorage provider|` +
+// corruptionPattern matches the errors for corrupt files that Pebble does not mark as corruption.
+var corruptionPattern = regexp.MustCompile(`object size mismatch|unknown to the objstorage provider|` +
 	`(comparer|merger) name from file|may contain relevant WALs`) // the OPTIONS file has no checksum
 
-// isDamage reports whether err proves that the database's files are damaged or incomplete. A failed
+// isCorruption reports whether err proves that the database's files are corrupt or incomplete. A failed
 // system call is no such proof, even if Pebble calls it corruption, because a retry may succeed.
-func isDamage(err error) bool {
+func isCorruption(err error) bool {
 	if errno, ok := errors.AsType[syscall.Errno](err); ok && errno != syscall.ENOENT {
 		return false
 	}
 	return pebble.IsCorruptionError(err) || errors.Is(err, os.ErrNotExist) || errors.Is(err, io.ErrUnexpectedEOF) ||
-		errors.Is(err, pebble.ErrDBNotPristine) || damagePattern.MatchString(err.Error())
+		errors.Is(err, pebble.ErrDBNotPristine) || corruptionPattern.MatchString(err.Error())
 }
 
 // databaseFilePattern matches the names of a database's files.

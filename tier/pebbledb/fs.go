@@ -160,6 +160,8 @@ func (fs *guardFS) openGuarded(
 
 func isLog(name string) bool { return strings.HasSuffix(name, ".log") }
 
+// Create waits before the first attempt after a failed flush or compaction, which keeps Pebble from
+// retrying in a tight loop.
 func (fs *guardFS) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
 	if fs.delayCreate.Swap(false) {
 		select {
@@ -189,7 +191,7 @@ func (fs *guardFS) ReuseForWrite(oldname, newname string, category vfs.DiskWrite
 
 func (fs *guardFS) OpenDir(name string) (vfs.File, error) {
 	// Pebble syncs the directory with each new log, so its errors are fatal too.
-	return fs.openGuarded(name, true, func() (vfs.File, error) { return fs.FS.OpenDir(name) })
+	return fs.openGuarded(name, true /* errorsAreFatal */, func() (vfs.File, error) { return fs.FS.OpenDir(name) })
 }
 
 func (fs *guardFS) Link(oldname, newname string) error {
@@ -228,7 +230,7 @@ type guardFile struct {
 	errorsAreFatal bool // a write-ahead log or its directory
 }
 
-// abandonOnError applies guardFS.abandonOnError to log files only.
+// abandonOnError calls guardFS.abandonOnError if errors on this file are fatal to Pebble.
 func (f *guardFile) abandonOnError(err error) error {
 	if f.errorsAreFatal {
 		return f.fs.abandonOnError(f.name, err)

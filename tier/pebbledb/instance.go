@@ -48,11 +48,12 @@ const (
 	stateFailed
 )
 
-// openTimeout bounds opening. The memtable size limits that work, so only a hung disk reaches it.
+// openTimeout bounds opening. Opening only replays a few small memtables, so it takes this long
+// only on a hung disk.
 const openTimeout = time.Minute
 
-// open opens an instance and fails like Open. leaked reports that it was abandoned inside
-// pebble.Open.
+// open opens an instance, and returns the same errors as Open. leaked is true if the instance was
+// abandoned while pebble.Open was still running.
 func (d *DB) open(stop <-chan struct{}) (in *instance, leaked bool, err error) {
 	if isClosed(stop) {
 		return nil, false, fmt.Errorf("open database %s: %w", d.cfg.Dir, paging.ErrExpired)
@@ -158,6 +159,8 @@ func (in *instance) backgroundError(err error) {
 		blockForever()
 	}
 	in.fs.delayCreate.Store(true)
+
+	// Log at most once a minute.
 	now := time.Now().UnixNano()
 	last := in.lastWarning.Load()
 	if now-last > int64(time.Minute) && in.lastWarning.CompareAndSwap(last, now) {

@@ -22,10 +22,10 @@ const (
 
 // classStats holds the sampled reuse statistics of one class.
 type classStats struct {
-	hits     [numAges]float64 // reused at this age
-	survived [numAges]float64 // outlived this age without reuse
-	blocks   float64          // samples
-	requests float64          // samples, each weighted by 1/request length
+	hits     [numAges]float64 // samples that were reused at this age
+	survived [numAges]float64 // samples that passed this age without reuse
+	blocks   float64          // sampled accesses
+	requests float64          // sampled accesses, each weighted by 1/request length
 }
 
 func (s *classStats) add(other *classStats) {
@@ -47,8 +47,8 @@ func (s *classStats) halve() {
 	s.requests /= 2
 }
 
-// perRequest returns the mean samples per request at a sampling rate of 1 in 1<<shift.
-func (s *classStats) perRequest(shift uint) float64 {
+// samplesPerRequest returns the mean samples per request at a sampling rate of 1 in 1<<shift.
+func (s *classStats) samplesPerRequest(shift uint) float64 {
 	if s.requests == 0 {
 		return 1
 	}
@@ -59,7 +59,7 @@ func (s *classStats) perRequest(shift uint) float64 {
 // given that there was none before. The incoming model is the prior, and counts as much as
 // priorRequests requests.
 func (s *classStats) updateHazard(model *[numAges]float64, priorRequests float64, shift uint) {
-	weight := priorRequests * s.perRequest(shift)
+	weight := priorRequests * s.samplesPerRequest(shift)
 	for a := range numAges {
 		model[a] = (s.hits[a] + float64(weight*model[a])) / (s.hits[a] + s.survived[a] + weight)
 	}

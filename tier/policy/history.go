@@ -16,15 +16,15 @@ const (
 )
 
 // historyShard is one part of the table. Shards grow independently, which keeps rehashing short. An
-// entry packs the upper 56 bits of a hashed key (see mix) with an 8-bit use count. 0 marks an empty
+// entry packs the upper 56 bits of a hashed key (see hashKey) with an 8-bit use count. 0 marks an empty
 // entry.
 type historyShard struct {
 	entries []uint64
 	used    int
 }
 
-// mix spreads the bits of a key (the finaliser of splitmix64).
-func mix(key uint64) uint64 {
+// hashKey spreads the bits of a key (the finaliser of splitmix64).
+func hashKey(key uint64) uint64 {
 	key ^= key >> 30
 	key *= 0xbf58476d1ce4e5b9
 	key ^= key >> 27
@@ -33,23 +33,23 @@ func mix(key uint64) uint64 {
 }
 
 // shard selects a shard by the top 6 bits of a hashed key.
-func (h *history) shard(mixed uint64) *historyShard { return &h.shards[mixed>>(64-6)] }
+func (h *history) shard(keyHash uint64) *historyShard { return &h.shards[keyHash>>(64-6)] }
 
-// set returns the entries that may hold a mixed key.
-func (s *historyShard) set(mixed uint64) []uint64 {
+// set returns the entries that may hold a hashed key.
+func (s *historyShard) set(keyHash uint64) []uint64 {
 	sets := uint64(len(s.entries) / historyWays)
 
 	// Scale the 32 bits below the shard bits to the number of sets.
-	i := (mixed >> 26 & 0xffffffff) * sets >> 32
+	i := (keyHash >> 26 & 0xffffffff) * sets >> 32
 	return s.entries[i*historyWays:][:historyWays]
 }
 
 // put records an evicted block. The capacity grows with the number of resident blocks.
 func (h *history) put(key uint64, uses uint8, resident int) {
-	mixed := mix(key)
-	s := h.shard(mixed)
+	keyHash := hashKey(key)
+	s := h.shard(keyHash)
 	s.grow((minHistoryEntries + resident) / historyShards)
-	s.add(mixed&^0xff | uint64(max(uses, 1)))
+	s.add(keyHash&^0xff | uint64(max(uses, 1)))
 }
 
 // add inserts an entry at the front of its set.
@@ -86,15 +86,15 @@ func (s *historyShard) grow(limit int) {
 
 // pop removes a block and returns its use count, or 0 if it is unknown.
 func (h *history) pop(key uint64) uint8 {
-	mixed := mix(key)
-	s := h.shard(mixed)
+	keyHash := hashKey(key)
+	s := h.shard(keyHash)
 	if len(s.entries) == 0 {
 		return 0
 	}
 
-	set := s.set(mixed)
+	set := s.set(keyHash)
 	for i, e := range set {
-		if e != 0 && (e^mixed)>>8 == 0 { // compare the keys, ignoring the count
+		if e != 0 && (e^keyHash)>>8 == 0 { // compare the keys, ignoring the count
 			copy(set[i:], set[i+1:])
 			set[historyWays-1] = 0
 			s.used--

@@ -1,6 +1,9 @@
 package policy
 
-import "math/bits"
+import (
+	"math"
+	"math/bits"
+)
 
 // hitDensity is the default eviction order. Like LHD (Beckmann et al., NSDI 2018), it evicts the
 // block with the lowest hit density: the fewest expected hits per unit of time in the cache.
@@ -22,7 +25,7 @@ type hitDensity struct {
 	lists    []list // one list per class for each priority in use
 	levels   [MaxPriority + 1]level
 	accesses uint64 // total so far; the policy's clock
-	members  int    // resident blocks, including hidden ones
+	resident int    // number of resident blocks, including hidden ones (see order)
 	history  history
 	sampler  sampler
 
@@ -52,6 +55,8 @@ func classOf(uses uint8, a Access) uint8 {
 	if uses > 1 {
 		return uint8(firstReusedClass + min(bits.Len8(uses), numReusedClasses+1) - 2)
 	}
+
+	// Each length bucket has two classes: one for the last block of a request, one for the others.
 	c := 2 * min(bits.Len32(uint32(max(a.Length, 0))), numLengthBuckets-1)
 	if a.Length > 0 && a.Position == a.Length-1 {
 		c += lastOfRequest
@@ -70,7 +75,7 @@ func (o *hitDensity) tick() uint32 { return uint32(o.accesses >> tickShift) }
 // queue returns the list for a block's priority and class. It creates a priority's lists on first
 // use.
 func (o *hitDensity) queue(n *node) *list {
-	level := &o.levels[n.level]
+	level := &o.levels[n.priority]
 	if level.lists == 0 {
 		level.lists = len(o.lists) + 1
 		for range numClasses {
@@ -83,7 +88,7 @@ func (o *hitDensity) queue(n *node) *list {
 func (o *hitDensity) insert(id ID, a Access) {
 	n := o.blocks.at(id)
 	n.uses = o.history.pop(n.key)
-	o.members++
+	o.resident++
 	o.recordAccess(id, n, a)
 }
 
@@ -95,7 +100,7 @@ func (o *hitDensity) hit(id ID, a Access) {
 // recordAccess reclassifies a hidden block and makes it visible.
 func (o *hitDensity) recordAccess(id ID, n *node, a Access) {
 	o.accesses++
-	if n.uses < 255 {
+	if n.uses < math.MaxUint8 {
 		n.uses++
 	}
 
@@ -108,17 +113,17 @@ func (o *hitDensity) recordAccess(id ID, n *node, a Access) {
 	o.child = a
 	o.childUses = n.uses
 	n.queue = classOf(n.uses, a)
-	blocks := max(a.Length, a.Position+1, 1)
-	o.sampler.record(sample{mix(n.key), o.tick(), n.queue}, float64(blocks), o.members)
-	o.unhide(id, true)
+	requestBlocks := max(a.Length, a.Position+1, 1)
+	o.sampler.record(sample{key: hashKey(n.key), tick: o.tick(), class: n.queue}, float64(requestBlocks), o.resident)
+	o.unhide(id, true /* newest */)
 }
 
 func (o *hitDensity) remove(id ID, evicted bool) {
 	o.hide(id)
-	o.members--
+	o.resident--
 	if evicted {
 		n := o.blocks.at(id)
-		o.history.put(n.key, n.uses, o.members)
+		o.history.put(n.key, n.uses, o.resident)
 	}
 }
 
@@ -129,23 +134,23 @@ func (o *hitDensity) next() (ID, bool) {
 			return o.lowestDensity(o.lists[o.levels[l].lists-1:][:numClasses]), true
 		}
 	}
-	return none, false
+	return noID, false
 }
 
 // lowestDensity compares the oldest block of each class. Ties go to the older block, then to the
 // lower class.
 func (o *hitDensity) lowestDensity(lists []list) ID {
-	best := none
+	best := noID
 	bestDensity := 0.0
 	bestAge := uint32(0)
 	for c := range lists {
 		id := lists[c].oldest
-		if id == none {
+		if id == noID {
 			continue
 		}
 		age := o.tick() - o.blocks.at(id).tick
 		d := o.sampler.density[c][ageBucket(age)]
-		if best == none || d < bestDensity || (d == bestDensity && age > bestAge) {
+		if best == noID || d < bestDensity || (d == bestDensity && age > bestAge) {
 			best = id
 			bestDensity = d
 			bestAge = age
@@ -156,7 +161,7 @@ func (o *hitDensity) lowestDensity(lists []list) ID {
 
 func (o *hitDensity) hide(id ID) {
 	n := o.blocks.at(id)
-	o.levels[n.level].visible--
+	o.levels[n.priority].visible--
 	o.blocks.unlink(o.queue(n), id)
 }
 
@@ -166,7 +171,7 @@ func (o *hitDensity) unhide(id ID, newest bool) {
 		n.tick = o.tick()
 	}
 	o.blocks.push(o.queue(n), id, newest)
-	o.levels[n.level].visible++
+	o.levels[n.priority].visible++
 }
 
 func (o *hitDensity) resize(int64) {}

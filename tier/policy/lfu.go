@@ -62,19 +62,19 @@ func (o *lfu) hit(id ID, a Access) {
 
 // rerank counts an access and returns the block's new key.
 func (o *lfu) rerank(id ID, a Access) rank {
-	m := &o.entries[id]
+	entry := &o.entries[id]
 	o.seq++
-	m.freq++
-	m.seq = o.seq
-	m.score = int64(m.freq)
+	entry.freq++
+	entry.seq = o.seq
+	entry.score = int64(entry.freq)
 	if o.dynamic {
-		m.score += o.cacheAge
+		entry.score += o.cacheAge
 	}
 
 	if o.byDepth {
-		m.tieBreak = -a.Position
+		entry.tieBreak = -a.Position
 	}
-	return m.rank
+	return entry.rank
 }
 
 func (o *lfu) remove(id ID, evicted bool) {
@@ -86,7 +86,7 @@ func (o *lfu) remove(id ID, evicted bool) {
 
 func (o *lfu) next() (ID, bool) {
 	if len(o.heap.Keys) == 0 {
-		return none, false
+		return noID, false
 	}
 	return o.heap.Keys[0].id, true
 }

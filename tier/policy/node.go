@@ -1,7 +1,7 @@
 package policy
 
-// none marks the end of a list.
-const none = ID(1<<32 - 1)
+// noID means "no block". It also marks the end of a list.
+const noID = ID(1<<32 - 1)
 
 // nodeState identifies the list that a block is in.
 type nodeState uint8
@@ -21,16 +21,16 @@ type node struct {
 	tick       uint32 // hitDensity: time of last use
 	queue      uint8  // list index, or class in hitDensity
 	uses       uint8  // s3fifo: counter; hitDensity: number of uses, saturating
-	level      uint8  // retention priority
+	priority   uint8  // retention priority
 	state      nodeState
 }
 
 // list is a doubly linked list over nodes, oldest end first.
 type list struct{ oldest, newest ID }
 
-func newList() list { return list{none, none} }
+func newList() list { return list{noID, noID} }
 
-func (l *list) empty() bool { return l.oldest == none }
+func (l *list) empty() bool { return l.oldest == noID }
 
 const (
 	chunkBits = 12 // allocating 128 KiB chunks avoids copying on growth
@@ -68,8 +68,8 @@ func (b *Blocks) ensure(id ID) *node {
 func (b *Blocks) pushNewest(l *list, id ID) {
 	n := b.at(id)
 	n.prev = l.newest
-	n.next = none
-	if l.newest == none {
+	n.next = noID
+	if l.newest == noID {
 		l.oldest = id
 	} else {
 		b.at(l.newest).next = id
@@ -79,9 +79,9 @@ func (b *Blocks) pushNewest(l *list, id ID) {
 
 func (b *Blocks) pushOldest(l *list, id ID) {
 	n := b.at(id)
-	n.prev = none
+	n.prev = noID
 	n.next = l.oldest
-	if l.oldest == none {
+	if l.oldest == noID {
 		l.newest = id
 	} else {
 		b.at(l.oldest).prev = id
@@ -101,12 +101,12 @@ func (b *Blocks) push(l *list, id ID, newest bool) {
 // unlink removes id from l.
 func (b *Blocks) unlink(l *list, id ID) {
 	n := b.at(id)
-	if n.prev == none {
+	if n.prev == noID {
 		l.oldest = n.next
 	} else {
 		b.at(n.prev).next = n.next
 	}
-	if n.next == none {
+	if n.next == noID {
 		l.newest = n.prev
 	} else {
 		b.at(n.next).prev = n.prev

@@ -39,14 +39,14 @@ func newPrioritized(blocks *Blocks, inner order) *prioritized {
 
 func (l *prioritized) insert(id ID, a Access) {
 	l.order.insert(id, a)
-	if level := l.blocks.at(id).level; level > 0 {
+	if level := l.blocks.at(id).priority; level > 0 {
 		l.order.hide(id)
 		l.blocks.pushNewest(&l.levels[level], id)
 	}
 }
 
 func (l *prioritized) hit(id ID, a Access) {
-	level := l.blocks.at(id).level
+	level := l.blocks.at(id).priority
 	if level == 0 {
 		l.order.hit(id, a)
 		return
@@ -54,16 +54,16 @@ func (l *prioritized) hit(id ID, a Access) {
 
 	// Unhide briefly, so that the inner order counts the hit too.
 	l.blocks.unlink(&l.levels[level], id)
-	l.order.unhide(id, true)
+	l.order.unhide(id, true /* newest */)
 	l.order.hit(id, a)
 	l.order.hide(id)
 	l.blocks.pushNewest(&l.levels[level], id)
 }
 
 func (l *prioritized) remove(id ID, evicted bool) {
-	if level := l.blocks.at(id).level; level > 0 {
+	if level := l.blocks.at(id).priority; level > 0 {
 		l.blocks.unlink(&l.levels[level], id)
-		l.order.unhide(id, false)
+		l.order.unhide(id, false /* newest */)
 	}
 	l.order.remove(id, evicted)
 }
@@ -77,11 +77,11 @@ func (l *prioritized) next() (ID, bool) {
 			return l.levels[i].oldest, true
 		}
 	}
-	return none, false
+	return noID, false
 }
 
 func (l *prioritized) hide(id ID) {
-	if level := l.blocks.at(id).level; level > 0 {
+	if level := l.blocks.at(id).priority; level > 0 {
 		l.blocks.unlink(&l.levels[level], id)
 		return
 	}
@@ -89,7 +89,7 @@ func (l *prioritized) hide(id ID) {
 }
 
 func (l *prioritized) unhide(id ID, newest bool) {
-	if level := l.blocks.at(id).level; level > 0 {
+	if level := l.blocks.at(id).priority; level > 0 {
 		l.blocks.push(&l.levels[level], id, newest)
 		return
 	}

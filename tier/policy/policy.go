@@ -149,7 +149,7 @@ func (p *Policy) Resize(capacity int64) {
 
 // Insert adds a newly resident block and counts an access.
 func (p *Policy) Insert(id ID, a Access) {
-	if id == none {
+	if id == noID {
 		panic("policy: Insert of an invalid ID")
 	}
 
@@ -158,7 +158,7 @@ func (p *Policy) Insert(id ID, a Access) {
 		panic(fmt.Sprintf("policy: Insert of block %d, which is resident", id))
 	}
 
-	*n = node{key: a.Key, weight: max(a.Weight, 1), level: min(a.Priority, MaxPriority), state: ordered}
+	*n = node{key: a.Key, weight: max(a.Weight, 1), priority: min(a.Priority, MaxPriority), state: ordered}
 	p.count++
 	p.used += n.weight
 	p.expiry.set(id, a.Expires)
@@ -189,7 +189,7 @@ func (p *Policy) Miss(key uint64, childUses uint8) (uses uint8) {
 	}
 
 	if uses = max(o.history.pop(key), childUses); uses > 0 {
-		o.history.put(key, uses, o.members)
+		o.history.put(key, uses, o.resident)
 	}
 	return uses
 }
@@ -200,7 +200,7 @@ func (p *Policy) Miss(key uint64, childUses uint8) (uses uint8) {
 func (p *Policy) EvictBefore(id, other ID) {
 	o, supported := p.order.(*hitDensity)
 	n, next := p.blocks.at(id), p.blocks.at(other)
-	sameList := n.state == ordered && next.state == ordered && n.level == next.level && n.queue == next.queue
+	sameList := n.state == ordered && next.state == ordered && n.priority == next.priority && n.queue == next.queue
 	if !supported || !sameList {
 		return
 	}
@@ -210,7 +210,7 @@ func (p *Policy) EvictBefore(id, other ID) {
 	l := o.queue(n)
 	p.blocks.unlink(l, id)
 	n.tick, n.prev, n.next = next.tick, next.prev, other
-	if next.prev == none {
+	if next.prev == noID {
 		l.oldest = id
 	} else {
 		p.blocks.at(next.prev).next = id
@@ -228,19 +228,19 @@ func (p *Policy) Retain(id ID, priority uint8, expires int64) {
 
 // setPriority changes the priority of a block that is not parked, and makes it the newest block of
 // that priority.
-func (p *Policy) setPriority(id ID, n *node, level uint8) {
-	if level != n.level {
+func (p *Policy) setPriority(id ID, n *node, priority uint8) {
+	if priority != n.priority {
 		p.order.hide(id)
-		n.level = level
-		p.order.unhide(id, true)
+		n.priority = priority
+		p.order.unhide(id, true /* newest */)
 	}
 }
 
 // Evict removes a block that was evicted for space. The policy may keep it in its history.
-func (p *Policy) Evict(id ID) { p.remove(id, true) }
+func (p *Policy) Evict(id ID) { p.remove(id, true /* evicted */) }
 
 // Remove removes a block that left for any other reason.
-func (p *Policy) Remove(id ID) { p.remove(id, false) }
+func (p *Policy) Remove(id ID) { p.remove(id, false /* evicted */) }
 
 func (p *Policy) remove(id ID, evicted bool) {
 	n := p.unpark(id)
@@ -260,7 +260,7 @@ func (p *Policy) Victim(now int64, blocked func(ID) bool) (ID, bool) {
 	// Bring the order up to date first: expired blocks lose their priority, and parked blocks that
 	// have become evictable return.
 	p.expireTTLs(now)
-	p.recheck(blocked, recheckLimit)
+	p.recheckParked(blocked, recheckLimit)
 	for range scanLimit {
 		id, ok := p.order.next()
 		if !ok {
@@ -274,12 +274,12 @@ func (p *Policy) Victim(now int64, blocked func(ID) bool) (ID, bool) {
 
 	// After a recheck, the front of the order may be a block that has not been examined, so test
 	// it too.
-	if p.recheck(blocked, recheckLimit) {
+	if p.recheckParked(blocked, recheckLimit) {
 		if id, ok := p.order.next(); ok && (blocked == nil || !blocked(id)) {
 			return id, true
 		}
 	}
-	return none, false
+	return noID, false
 }
 
 // unpark returns a resident block's node, moving it back into the order if it was parked.
@@ -291,7 +291,7 @@ func (p *Policy) unpark(id ID) *node {
 	if n.state == parked {
 		p.blocks.unlink(&p.parked, id)
 		n.state = ordered
-		p.order.unhide(id, true)
+		p.order.unhide(id, true /* newest */)
 	}
 	return n
 }
@@ -308,7 +308,7 @@ func (p *Policy) expireTTLs(now int64) {
 		if n.state == ordered {
 			p.setPriority(d.id, n, 0)
 		} else {
-			n.level = 0 // takes effect when it is unparked
+			n.priority = 0 // takes effect when it is unparked
 		}
 	}
 }
@@ -320,9 +320,9 @@ func (p *Policy) park(id ID) {
 	p.blocks.pushNewest(&p.parked, id)
 }
 
-// recheck returns parked blocks that are now evictable to the order, and reports whether there were
-// any.
-func (p *Policy) recheck(blocked func(ID) bool, limit int) bool {
+// recheckParked examines up to limit parked blocks and moves those that are now evictable back into
+// the order. It reports whether it moved any.
+func (p *Policy) recheckParked(blocked func(ID) bool, limit int) bool {
 	var evictable [recheckLimit]ID
 	n := 0
 
@@ -349,10 +349,11 @@ func (p *Policy) recheck(blocked func(ID) bool, limit int) bool {
 	return n > 0
 }
 
-// restore puts an unlinked, parked block at the eviction end of the order.
+// restore puts a block that was just taken off the parked list back into the order, as the next
+// to be evicted.
 func (p *Policy) restore(id ID) {
 	p.blocks.at(id).state = ordered
-	p.order.unhide(id, false)
+	p.order.unhide(id, false /* newest */)
 }
 
 // Unblock makes a block that Victim skipped the next candidate of its priority. It is only an

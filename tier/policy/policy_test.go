@@ -26,10 +26,10 @@ func forEachPolicy(t *testing.T, f func(t *testing.T, name string)) {
 
 // model tracks the resident blocks independently of the policy.
 type model struct {
-	weight  map[ID]int64
-	level   map[ID]uint8 // retention priority
-	expires map[ID]int64 // when the priority expires; 0 means never
-	blocked map[ID]bool  // blocks that may not be evicted
+	weight   map[ID]int64
+	priority map[ID]uint8 // retention priority
+	expires  map[ID]int64 // when the priority expires; 0 means never
+	blocked  map[ID]bool  // blocks that may not be evicted
 }
 
 // used returns the total weight of the resident blocks.
@@ -48,7 +48,7 @@ func (m *model) rank(id ID, now int64) int {
 	if m.expired(id, now) {
 		return 0
 	}
-	return int(m.level[id])
+	return int(m.priority[id])
 }
 
 // lowestEvictableRank returns the lowest rank among evictable blocks, or -1.
@@ -85,7 +85,7 @@ func runRandomOps(t *testing.T, name string, rng *rand.Rand) {
 	now := int64(1)
 	forget := func(id ID) {
 		delete(m.weight, id)
-		delete(m.level, id)
+		delete(m.priority, id)
 		delete(m.expires, id)
 		delete(m.blocked, id)
 	}
@@ -97,7 +97,7 @@ func runRandomOps(t *testing.T, name string, rng *rand.Rand) {
 		if rng.IntN(4) == 0 {
 			expires = now + rng.Int64N(40)
 		}
-		m.level[id], m.expires[id] = priority, expires
+		m.priority[id], m.expires[id] = priority, expires
 		return priority, expires
 	}
 
@@ -119,7 +119,7 @@ func runRandomOps(t *testing.T, name string, rng *rand.Rand) {
 			p.Insert(id, a)
 		case op < 5:
 			if m.expired(id, now) {
-				m.level[id], m.expires[id] = 0, 0
+				m.priority[id], m.expires[id] = 0, 0
 			}
 			p.Hit(id, Access{Now: now, Position: rng.Int32N(30), Length: rng.Int32N(31)})
 		case op == 5:
@@ -175,17 +175,17 @@ func runRandomOps(t *testing.T, name string, rng *rand.Rand) {
 func checkQueueTotals(t *testing.T, p *Policy, ids int) {
 	t.Helper()
 	sums := map[uint8]int64{}
-	members := 0
+	resident := 0
 	for id := range ids {
 		if n := p.blocks.lookup(ID(id)); n != nil && n.state != absent {
 			sums[n.queue] += n.weight
-			members++
+			resident++
 		}
 	}
 
 	if r, ok := p.order.(*hitDensity); ok {
-		if r.members != members {
-			t.Fatalf("hitDensity counts %d members, want %d", r.members, members)
+		if r.resident != resident {
+			t.Fatalf("hitDensity counts %d resident blocks, want %d", r.resident, resident)
 		}
 		return
 	}
@@ -199,14 +199,19 @@ func checkQueueTotals(t *testing.T, p *Policy, ids int) {
 		if o.weight != [2]int64{sums[small], sums[main]} {
 			t.Fatalf("s3fifo: queue weights = %v, want %v", o.weight, sums)
 		}
-		if o.ghost.weight > o.ghost.limit || len(o.ghost.fifo) > 2*len(o.ghost.at)+65 {
-			t.Fatalf("s3fifo: ghost of %d weighs %d, limit %d, with %d entries",
-				len(o.ghost.at), o.ghost.weight, o.ghost.limit, len(o.ghost.fifo))
+		if o.ghost.weight > o.ghost.limit || len(o.ghost.fifo) > 2*len(o.ghost.seqByKey)+65 {
+			t.Fatalf(
+				"s3fifo: ghost queue has %d keys of weight %d (limit %d) in %d entries; want it within both bounds",
+				len(o.ghost.seqByKey),
+				o.ghost.weight,
+				o.ghost.limit,
+				len(o.ghost.fifo),
+			)
 		}
 	case *wtinylfu:
 		if o.windowWeight != sums[window] || o.mainWeight != sums[probation]+sums[protected] ||
 			o.main.protectedWeight != sums[protected] {
-			t.Fatalf("wtinylfu: window %d, main %d, protected %d; members %v",
+			t.Fatalf("wtinylfu: window %d, main %d, protected %d; want the weights %v",
 				o.windowWeight, o.mainWeight, o.main.protectedWeight, sums)
 		}
 	}
@@ -275,8 +280,8 @@ func TestPriorityAndTTL(t *testing.T) {
 			}
 		}
 
-		ordinary := slices.Sorted(slices.Values(got[:4]))
-		if want := []ID{1, 3, 4, 7}; !slices.Equal(ordinary, want) {
+		unretained := slices.Sorted(slices.Values(got[:4]))
+		if want := []ID{1, 3, 4, 7}; !slices.Equal(unretained, want) {
 			t.Errorf("evicted %v first, want %v", got[:4], want)
 		}
 		if want := []ID{0, 5, 6, 2}; !slices.Equal(got[4:], want) {
@@ -344,7 +349,7 @@ func TestVictimIsBounded(t *testing.T) {
 				Access{Key: uint64(id), Weight: 1, Priority: uint8(id % 3), Position: int32(id % 40), Length: 40})
 		}
 
-		evictable := none
+		evictable := noID
 		checks := 0
 		blocked := func(id ID) bool { checks++; return id != evictable }
 		for range n {
@@ -421,7 +426,7 @@ func TestMisusePanics(t *testing.T) {
 		"Insert of a resident block": func() { p.Insert(1, Access{}) },
 		"Hit of an absent block":     func() { p.Hit(2, Access{}) },
 		"Evict of an unknown block":  func() { p.Evict(1 << 20) },
-		"Insert of the last ID":      func() { p.Insert(none, Access{}) },
+		"Insert of the last ID":      func() { p.Insert(noID, Access{}) },
 	} {
 		func() {
 			defer func() {

@@ -17,13 +17,13 @@ type s3fifo struct {
 	queues   [2]list
 	weight   [2]int64 // per queue, including hidden blocks (see order)
 	smallCap int64
-	pending  ID // the most recently inserted block if it is not queued yet, or none
+	pending  ID // the most recently inserted block if it is not queued yet, or noID
 	ghost    ghost
 }
 
 func newS3FIFO(blocks *Blocks, capacity int64) *s3fifo {
-	o := &s3fifo{blocks: blocks, queues: [2]list{newList(), newList()}, pending: none}
-	o.ghost.at = make(map[uint64]int)
+	o := &s3fifo{blocks: blocks, queues: [2]list{newList(), newList()}, pending: noID}
+	o.ghost.seqByKey = make(map[uint64]int)
 	o.resize(capacity)
 	return o
 }
@@ -40,10 +40,10 @@ func (o *s3fifo) insert(id ID, _ Access) {
 // in small.
 func (o *s3fifo) enqueuePending() {
 	id := o.pending
-	if id == none {
+	if id == noID {
 		return
 	}
-	o.pending = none
+	o.pending = noID
 	q := small
 	if o.ghost.remove(o.blocks.at(id).key) {
 		q = main
@@ -68,7 +68,7 @@ func (o *s3fifo) dequeue(id ID) {
 func (o *s3fifo) hit(id ID, _ Access) {
 	o.enqueuePending()
 	n := o.blocks.at(id)
-	n.uses = min(3, n.uses+1)
+	n.uses = min(3, n.uses+1) // a 2-bit counter, as in the paper
 }
 
 func (o *s3fifo) remove(id ID, evicted bool) {
@@ -99,11 +99,11 @@ func (o *s3fifo) next() (ID, bool) {
 			continue
 		}
 
-		// Otherwise evict from main, where each remaining hit buys a block one more pass through the
-		// queue. The pending block is the last resort.
+		// Otherwise evict from main, where a block is requeued once for each hit that it has had. The
+		// pending block is evicted only if both queues are empty.
 		m := &o.queues[main]
 		if m.empty() {
-			return o.pending, o.pending != none
+			return o.pending, o.pending != noID
 		}
 
 		id := m.oldest
@@ -134,11 +134,11 @@ func (o *s3fifo) resize(capacity int64) {
 
 // ghost is a FIFO of evicted keys with a total weight of at most limit.
 type ghost struct {
-	at     map[uint64]int // key -> sequence number
-	fifo   []ghostEntry   // may contain stale entries; see isLive
-	first  int            // sequence number of fifo[0]
-	weight int64
-	limit  int64
+	seqByKey map[uint64]int // sequence number of each live key
+	fifo     []ghostEntry   // may contain stale entries; see isLive
+	first    int            // sequence number of fifo[0]
+	weight   int64
+	limit    int64
 }
 
 type ghostEntry struct {
@@ -148,20 +148,22 @@ type ghostEntry struct {
 
 func (g *ghost) put(key uint64, weight int64) {
 	g.remove(key)
-	g.at[key] = g.first + len(g.fifo)
+	g.seqByKey[key] = g.first + len(g.fifo)
 	g.fifo = append(g.fifo, ghostEntry{key, weight})
 	g.weight += weight
 	g.trim()
-	if len(g.fifo) > 2*len(g.at)+64 {
+
+	// Compact once stale entries outnumber live ones, which bounds the memory.
+	if len(g.fifo) > 2*len(g.seqByKey)+64 {
 		g.compact()
 	}
 }
 
 func (g *ghost) remove(key uint64) bool {
-	i, ok := g.at[key]
+	i, ok := g.seqByKey[key]
 	if ok {
 		g.weight -= g.fifo[i-g.first].weight
-		delete(g.at, key)
+		delete(g.seqByKey, key)
 	}
 	return ok
 }
@@ -176,7 +178,7 @@ func (g *ghost) trim() {
 	for g.weight > g.limit && len(g.fifo) > 0 {
 		if e := g.fifo[0]; g.isLive(0) {
 			g.weight -= e.weight
-			delete(g.at, e.key)
+			delete(g.seqByKey, e.key)
 		}
 		g.fifo = g.fifo[1:]
 		g.first++
@@ -186,13 +188,13 @@ func (g *ghost) trim() {
 // isLive reports whether fifo[i] is still current, that is, its key has been neither removed nor
 // added again.
 func (g *ghost) isLive(i int) bool {
-	at, ok := g.at[g.fifo[i].key]
+	at, ok := g.seqByKey[g.fifo[i].key]
 	return ok && at == g.first+i
 }
 
 // compact drops the stale entries.
 func (g *ghost) compact() {
-	live := make([]ghostEntry, 0, 2*len(g.at)+64)
+	live := make([]ghostEntry, 0, 2*len(g.seqByKey)+64)
 	for i, e := range g.fifo {
 		if g.isLive(i) {
 			live = append(live, e)
@@ -201,6 +203,6 @@ func (g *ghost) compact() {
 	g.fifo = live
 	g.first = 0
 	for i, e := range live {
-		g.at[e.key] = i
+		g.seqByKey[e.key] = i
 	}
 }

@@ -14,14 +14,14 @@ import "math/bits"
 // that have not been reused yet.
 type sampler struct {
 	ring    []sample        // its length is a power of two
-	first   uint64          // sequence number of the oldest entry; n is at index n & mask()
+	first   uint64          // sequence number of the oldest entry; entry seq is ring[seq&mask()]
 	end     uint64          // sequence number of the next entry
 	cursors [numAges]uint64 // per age, the first entry that is not yet known to have outlived it
-	index   []uint32        // hash table of ring index + 1; 0 is empty
+	index   []uint32        // hash table from key to ring index + 1; 0 marks an empty slot
 	shift   uint            // one in 1<<shift keys is sampled
 
 	stats          [numClasses]classStats
-	samples        int     // since the statistics were last halved
+	samples        int     // entries opened since the statistics were last halved
 	reuseRequests  float64 // estimated total of requests that reused blocks
 	untilRecompute int     // accesses until densities are recomputed
 	density        density
@@ -29,7 +29,7 @@ type sampler struct {
 
 // sample is one sampled access.
 type sample struct {
-	key   uint64 // hashed with mix
+	key   uint64 // hashed with hashKey
 	tick  uint32
 	class uint8 // set to classClosed once the key is reused
 }
@@ -41,10 +41,10 @@ const (
 	maxRingSize     = 1 << 14 // 256 KiB, and half of that for the index
 
 	// The sampling rate is lowered until the ring covers at least minSpanTicks (65,536 accesses),
-	// and at least minSpanTurnovers accesses per resident block. Reuse after a longer time is not
+	// and at least minSpanPerBlock accesses per resident block. Reuse after a longer time is not
 	// observed.
-	minSpanTicks     = 1 << 12
-	minSpanTurnovers = 4
+	minSpanTicks    = 1 << 12
+	minSpanPerBlock = 4
 
 	halfLife = 2 * maxRingSize // samples between halvings of the statistics
 
@@ -77,36 +77,37 @@ func ageStart(age int) uint32 {
 	return uint32(age-octave<<stepBits) << octave
 }
 
-// record processes one access by a request of the given length in blocks.
-func (s *sampler) record(access sample, blocks float64, resident int) {
+// record processes one access by a request of requestBlocks blocks. resident is the number of
+// blocks in the cache.
+func (s *sampler) record(access sample, requestBlocks float64, resident int) {
 	// Recompute the densities periodically, once enough reuse has been observed to estimate them.
 	s.untilRecompute--
 	if s.untilRecompute < 0 {
 		s.untilRecompute = max(minRecomputeInterval, resident/recomputeDivisor)
-		s.advance(access.tick)
+		s.advanceCursors(access.tick)
 		if s.reuseRequests >= minReuseRequests {
 			s.density.compute(&s.stats, s.shift)
 		}
 	}
 
-	if !s.sampled(access.key) {
+	if !s.isSampled(access.key) {
 		return
 	}
 
 	s.stats[access.class].blocks++
-	s.stats[access.class].requests += 1 / blocks
+	s.stats[access.class].requests += 1 / requestBlocks
 
 	// If the key is already in the ring, this access is that entry's reuse.
-	if n, ok := s.lookup(access.key); ok {
-		s.recordReuse(n, access.tick)
+	if seq, ok := s.lookup(access.key); ok {
+		s.recordReuse(seq, access.tick)
 		s.removeFromIndex(access.key)
-		s.reuseRequests += float64(uint64(1)<<s.shift) / blocks
+		s.reuseRequests += float64(uint64(1)<<s.shift) / requestBlocks
 	}
 	if int(s.end-s.first) == len(s.ring) {
 		s.makeRoom(access.tick, resident)
 
 		// makeRoom may have lowered the sampling rate.
-		if !s.sampled(access.key) {
+		if !s.isSampled(access.key) {
 			return
 		}
 	}
@@ -126,26 +127,26 @@ func (s *sampler) record(access sample, blocks float64, resident int) {
 	}
 }
 
-// sampled reports whether a hashed key belongs to the sample.
-func (s *sampler) sampled(mixed uint64) bool { return mixed&(1<<s.shift-1) == 0 }
+// isSampled reports whether a hashed key belongs to the sample.
+func (s *sampler) isSampled(keyHash uint64) bool { return keyHash&(1<<s.shift-1) == 0 }
 
 func (s *sampler) mask() uint64 { return uint64(len(s.ring) - 1) }
 
-// recordReuse counts a hit for entry n, whose key was accessed again, and closes the entry.
-func (s *sampler) recordReuse(n uint64, now uint32) {
-	e := &s.ring[n&s.mask()]
+// recordReuse counts a hit for entry seq, whose key was accessed again, and closes the entry.
+func (s *sampler) recordReuse(seq uint64, now uint32) {
+	e := &s.ring[seq&s.mask()]
 	age := ageBucket(now - e.tick)
 
 	// Credit the ages whose cursors have not reached the entry yet.
-	for a := age - 1; a >= 0 && s.cursors[a] <= n; a-- {
+	for a := age - 1; a >= 0 && s.cursors[a] <= seq; a-- {
 		s.stats[e.class].survived[a]++
 	}
 	s.stats[e.class].hits[age]++
 	e.class = classClosed
 }
 
-// advance moves the cursors past all entries that have outlived their age.
-func (s *sampler) advance(now uint32) {
+// advanceCursors moves the cursors past all entries that have outlived their age.
+func (s *sampler) advanceCursors(now uint32) {
 	for a := range numAges - 1 {
 		c, ageEnd := s.cursors[a], ageStart(a+1)
 		for ; c < s.end; c++ {
@@ -171,7 +172,7 @@ func (s *sampler) makeRoom(now uint32, resident int) {
 
 	// The ring is at its maximum size. If it covers too short a time, sample half as many keys,
 	// which also drops the entries of the others.
-	span := max(minSpanTicks, uint32(minSpanTurnovers*resident>>tickShift))
+	span := max(minSpanTicks, uint32(minSpanPerBlock*resident>>tickShift))
 	if now-s.ring[s.first&s.mask()].tick < span {
 		s.shift++
 		s.rebuild(maxRingSize)
@@ -199,18 +200,18 @@ func (s *sampler) rebuild(size int) {
 	s.index = make([]uint32, 2*size)
 	kept, cursors := uint64(0), s.cursors
 	a := numAges - 1 // the cursors of higher ages point to older entries
-	for n := s.first; ; n++ {
-		// Translate the cursors that point to entry n into the new sequence numbers.
-		for ; a >= 0 && cursors[a] <= n; a-- {
+	for seq := s.first; ; seq++ {
+		// Translate the cursors that point to entry seq into the new sequence numbers.
+		for ; a >= 0 && cursors[a] <= seq; a-- {
 			s.cursors[a] = kept
 		}
 
-		if n == s.end {
+		if seq == s.end {
 			break
 		}
 
-		e := old[n&oldMask]
-		if e.class == classClosed || !s.sampled(e.key) {
+		e := old[seq&oldMask]
+		if e.class == classClosed || !s.isSampled(e.key) {
 			continue
 		}
 
@@ -226,19 +227,19 @@ func (s *sampler) rebuild(size int) {
 // half full.
 
 // homeSlot returns the position at which the probe for a key starts.
-func (s *sampler) homeSlot(mixed uint64) uint32 {
-	return uint32(mixed>>24) & uint32(len(s.index)-1)
+func (s *sampler) homeSlot(keyHash uint64) uint32 {
+	return uint32(keyHash>>24) & uint32(len(s.index)-1)
 }
 
 // find returns the position of a key in the index or, if it is absent, the free position for it.
-func (s *sampler) find(mixed uint64) (at uint32, ok bool) {
+func (s *sampler) find(keyHash uint64) (at uint32, ok bool) {
 	if len(s.index) == 0 {
 		return 0, false
 	}
 	mask := uint32(len(s.index) - 1)
-	at = s.homeSlot(mixed)
+	at = s.homeSlot(keyHash)
 	for ; s.index[at] != 0; at = (at + 1) & mask {
-		if s.ring[s.index[at]-1].key == mixed {
+		if s.ring[s.index[at]-1].key == keyHash {
 			return at, true
 		}
 	}
@@ -246,8 +247,8 @@ func (s *sampler) find(mixed uint64) (at uint32, ok bool) {
 }
 
 // lookup returns the sequence number of a key's entry.
-func (s *sampler) lookup(mixed uint64) (n uint64, ok bool) {
-	at, ok := s.find(mixed)
+func (s *sampler) lookup(keyHash uint64) (seq uint64, ok bool) {
+	at, ok := s.find(keyHash)
 	if !ok {
 		return 0, false
 	}
@@ -255,14 +256,14 @@ func (s *sampler) lookup(mixed uint64) (n uint64, ok bool) {
 	return s.first + (ringIndex-s.first)&s.mask(), true
 }
 
-func (s *sampler) addToIndex(mixed uint64, ringIndex uint32) {
-	at, _ := s.find(mixed)
+func (s *sampler) addToIndex(keyHash uint64, ringIndex uint32) {
+	at, _ := s.find(keyHash)
 	s.index[at] = ringIndex + 1
 }
 
 // removeFromIndex removes a key using backward-shift deletion.
-func (s *sampler) removeFromIndex(mixed uint64) {
-	gap, ok := s.find(mixed)
+func (s *sampler) removeFromIndex(keyHash uint64) {
+	gap, ok := s.find(keyHash)
 	if !ok {
 		return
 	}

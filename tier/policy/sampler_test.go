@@ -33,7 +33,7 @@ func TestSamplerIndex(t *testing.T) {
 	var s sampler
 	last := map[uint64]uint32{} // key -> tick of the last access
 	for i := range uint32(300000) {
-		key := mix(r.Uint64N(40000))
+		key := hashKey(r.Uint64N(40000))
 		s.record(sample{key, i / 10, uint8(key % numClasses)}, 10, 1000)
 		last[key] = i / 10
 
@@ -51,7 +51,8 @@ func TestSamplerIndex(t *testing.T) {
 			}
 
 			found++
-			if e := s.ring[n&s.mask()]; e.key != key || e.tick != tick || !s.sampled(key) || n < s.first || n >= s.end {
+			if e := s.ring[n&s.mask()]; e.key != key || e.tick != tick || !s.isSampled(key) || n < s.first ||
+				n >= s.end {
 				t.Fatalf("access %d: entry %d of %d to %d is %+v, want key %d, tick %d",
 					i, n, s.first, s.end, e, key, tick)
 			}
@@ -95,17 +96,17 @@ func TestSamplerHazard(t *testing.T) {
 	for tick := range uint32(1000) {
 		for range 10 {
 			key++
-			s.record(sample{key: mix(key), tick: tick, class: 3}, 1, 1000)
+			s.record(sample{key: hashKey(key), tick: tick, class: 3}, 1, 1000)
 			if r.Float64() < .3 {
 				reusesByTick[tick+100] = append(reusesByTick[tick+100], key)
 			}
 		}
 		for _, k := range reusesByTick[tick] {
-			s.record(sample{key: mix(k), tick: tick, class: 4}, 1, 1000)
+			s.record(sample{key: hashKey(k), tick: tick, class: 4}, 1, 1000)
 		}
 	}
 
-	s.advance(999)
+	s.advanceCursors(999)
 	reuseAge := ageBucket(100)
 	for a := range numAges {
 		hits := s.stats[3].hits[a]
@@ -128,10 +129,10 @@ func TestSamplerCountsOnce(t *testing.T) {
 		// Access a key in class 2, advance the cursors, and reuse the key at tick 100 or later. The
 		// counts must not depend on when the cursors advanced.
 		var s sampler
-		s.record(sample{key: mix(1), tick: 0, class: 2}, 1, 10)
-		s.advance(advanceAt)
-		s.record(sample{key: mix(1), tick: max(100, advanceAt), class: 3}, 1, 10)
-		s.advance(10000)
+		s.record(sample{key: hashKey(1), tick: 0, class: 2}, 1, 10)
+		s.advanceCursors(advanceAt)
+		s.record(sample{key: hashKey(1), tick: max(100, advanceAt), class: 3}, 1, 10)
+		s.advanceCursors(10000)
 		for a := range numAges {
 			survived, hits := 0.0, 0.0
 			if a < ageBucket(max(100, advanceAt)) {
@@ -233,7 +234,7 @@ func TestHistory(t *testing.T) {
 
 	if recent < minHistoryEntries/2*9/10 || old > minHistoryEntries/20 {
 		t.Errorf(
-			"kept %d of the last %d keys and %d old keys, want 90%% and almost none",
+			"kept %d of the last %d keys and %d old keys, want 90%% and almost noID",
 			recent,
 			minHistoryEntries/2,
 			old,

@@ -65,8 +65,8 @@ const (
 	defaultMargin         = 256 << 20
 
 	// One thread populates a few GB per second, so a large tier uses several.
-	bytesPerCreator = 64 << 30
-	maxCreators     = 8
+	bytesPerCreateWorker = 64 << 30
+	maxCreateWorkers     = 8
 )
 
 // DefaultStagingBytes returns the part of a budget that is kept for staging, and so holds no pages.

@@ -1,3 +1,7 @@
-// Package ram keeps pages in shared memory that engines map: sealed memfd
-// extents (package arena), each with a table of slot generations at its start.
+// Package ram is the host memory tier. It keeps pages in shared memory that engines map and read in
+// place.
+//
+// The memory consists of extents: large sealed memfds, which package arena divides into slots and
+// assigns to tenants. Each extent starts with a table of generation counters, from which a reader
+// can tell that a slot has been reused.
 package ram

@@ -41,7 +41,8 @@ func TestAllocPrefersTheNUMANode(t *testing.T) {
 		return m, err
 	}
 
-	// With one creator per node, two extents are in progress. Only the first extent can be filled.
+	// With one worker per node, two extents are in progress. They are blocked, so only the first
+	// extent can take pages.
 	a := openArena(t, cfg)
 	testutil.Eventually(t, "two extents are populated at once", func() bool { return started.Load() == 3 })
 	refs, err := allocUntilFull(t, a, "x", 1<<20)
@@ -52,8 +53,8 @@ func TestAllocPrefersTheNUMANode(t *testing.T) {
 	close(proceed)
 	awaitFullSize(t, a)
 
-	// expect allocates pages of 1 MiB that prefer one node, and checks that they are on node want.
-	expect := func(pages, preferred, want int) {
+	// allocOnNode allocates pages of 1 MiB that prefer one node, and checks that they are on node want.
+	allocOnNode := func(pages, preferred, want int) {
 		t.Helper()
 		for range pages {
 			r, err := a.Alloc("x", 1<<20, 1, preferred)
@@ -68,11 +69,11 @@ func TestAllocPrefersTheNUMANode(t *testing.T) {
 	}
 
 	// Each node has four extents of seven pages.
-	expect(10, 2, 2)
-	expect(10, 0, 0)
-	expect(18, 2, 2)
-	expect(9, 2, 0) // node 2 is full
-	expect(9, 7, 0) // there is no node 7
+	allocOnNode(10, 2, 2)
+	allocOnNode(10, 0, 0)
+	allocOnNode(18, 2, 2)
+	allocOnNode(9, 2, 0) // node 2 is full
+	allocOnNode(9, 7, 0) // there is no node 7
 	if _, err := a.Alloc("x", 1<<20, 1, 0); err == nil || errors.Is(err, tier.ErrGrowing) {
 		t.Errorf("Alloc in a full arena: got %v, want an error other than ErrGrowing", err)
 	}

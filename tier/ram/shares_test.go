@@ -31,7 +31,7 @@ type sharedArena struct {
 	t             *testing.T
 	pages         map[uint32]storedPage      // by owner, the id that was passed to Alloc
 	extentTenants map[paging.ExtentID]string // the tenant of every extent seen so far
-	next          uint32                     // the owner number of the most recent page
+	lastOwner     uint32                     // the owner number of the most recent page
 }
 
 // storedPage is a page that a tenant has allocated.
@@ -49,18 +49,16 @@ func runWithTenants(t *testing.T, budget int64, quotas map[string]int64, test fu
 	synctest.Test(t, func(t *testing.T) {
 		a := openArena(t, Config{BudgetBytes: budget, StagingBytes: -1, Quotas: quotas})
 		synctest.Wait()
-		test(
-			t,
-			&sharedArena{Arena: a, t: t, pages: map[uint32]storedPage{}, extentTenants: map[paging.ExtentID]string{}},
-		)
+		s := &sharedArena{Arena: a, t: t, pages: map[uint32]storedPage{}, extentTenants: map[paging.ExtentID]string{}}
+		test(t, s)
 	})
 }
 
 // store allocates one page, waiting for extents to be created and recalled.
 func (s *sharedArena) store(tenant string, bytes uint32) error {
-	s.next++
+	s.lastOwner++
 	for {
-		ref, err := s.Alloc(tenant, bytes, s.next, tier.AnyNUMANode)
+		ref, err := s.Alloc(tenant, bytes, s.lastOwner, tier.AnyNUMANode)
 		if u := s.Usage(); u.AllocatedBytes > u.BudgetBytes {
 			s.t.Fatalf("allocated %d of %d bytes", u.AllocatedBytes, u.BudgetBytes)
 		}
@@ -70,7 +68,7 @@ func (s *sharedArena) store(tenant string, bytes uint32) error {
 				s.t.Fatalf("extent %d of %s was reused for %s", id, owner, tenant)
 			}
 			s.extentTenants[id] = tenant
-			s.pages[s.next] = storedPage{tenant: tenant, ref: ref, bytes: bytes}
+			s.pages[s.lastOwner] = storedPage{tenant: tenant, ref: ref, bytes: bytes}
 			return nil
 		}
 		if !errors.Is(err, tier.ErrGrowing) && !errors.Is(err, tier.ErrRecalling) {
@@ -170,7 +168,7 @@ func TestEmptyExtentsMoveBetweenTenants(t *testing.T) {
 	})
 }
 
-// A tenant whose extents are all smaller than its new pages exchanges them.
+// A tenant whose extents are all smaller than its new pages gets larger extents in their place.
 func TestTenantSwitchesToLargerPages(t *testing.T) {
 	runWithTenants(t, 64*mib, map[string]int64{"a": 0, "b": 48 * mib}, func(t *testing.T, s *sharedArena) {
 		_ = s.fillTenant("a", 64<<10)
@@ -186,7 +184,7 @@ func TestTenantSwitchesToLargerPages(t *testing.T) {
 func TestPinnedExtentIsSkipped(t *testing.T) {
 	runWithTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(t *testing.T, s *sharedArena) {
 		_ = s.fillTenant("a", 64<<10)
-		for _, owner := range []uint32{s.next - 1, s.next - 40} { // in the newest extents, which are recalled first
+		for _, owner := range []uint32{s.lastOwner - 1, s.lastOwner - 40} { // in the newest extents, which are recalled first
 			p := s.pages[owner]
 			p.pinned = true
 			s.pages[owner] = p
@@ -220,7 +218,7 @@ func TestPinnedRecalledMemoryIsReported(t *testing.T) {
 			_ = s.fillTenant("b", 64<<10)
 		}
 		if u := s.Usage(); !u.Degraded || !strings.Contains(u.Reason, `leases or pins of tenant "a"`) {
-			t.Errorf("usage does not name the holder: %+v", u)
+			t.Errorf("usage = %+v, want degraded with a reason that names tenant a", u)
 		}
 
 		for owner := range s.pages {
@@ -228,7 +226,7 @@ func TestPinnedRecalledMemoryIsReported(t *testing.T) {
 		}
 		_ = s.fillTenant("b", 64<<10)
 		if u := s.Usage(); u.Degraded {
-			t.Errorf("still impaired: %s", u.Reason)
+			t.Errorf("still degraded after the memory was released: %s", u.Reason)
 		}
 	})
 }
@@ -236,8 +234,8 @@ func TestPinnedRecalledMemoryIsReported(t *testing.T) {
 // Recalled memory stays charged to a tenant whose process keeps it mapped, whether the process
 // ignores the recall, falsely confirms it, or disconnects.
 func TestKeptMemoryStaysCharged(t *testing.T) {
-	for _, how := range []string{"ignores", "lies", "disconnects"} {
-		t.Run(how, func(t *testing.T) {
+	for _, behavior := range []string{"ignores", "confirms falsely", "disconnects"} {
+		t.Run(behavior, func(t *testing.T) {
 			runWithTenants(t, 64*mib, map[string]int64{"a": 0, "b": 0}, func(t *testing.T, s *sharedArena) {
 				_ = s.fillTenant("a", 64<<10)
 
@@ -258,8 +256,8 @@ func TestKeptMemoryStaysCharged(t *testing.T) {
 				for range 8 {
 					_ = s.fillTenant("b", 64<<10)
 					_, recalled := mapper.Update()
-					switch how {
-					case "lies":
+					switch behavior {
+					case "confirms falsely":
 						for _, id := range recalled {
 							mapper.Unmapped(id)
 						}
@@ -272,7 +270,7 @@ func TestKeptMemoryStaysCharged(t *testing.T) {
 					t.Errorf("a is charged %d bytes, but maps %d", got, allocated)
 				}
 				if u := s.Usage(); !u.Degraded || !strings.Contains(u.Reason, `tenant "a" still maps`) {
-					t.Errorf("usage does not name the holder: %+v", u)
+					t.Errorf("usage = %+v, want degraded with a reason that names tenant a", u)
 				}
 
 				// Once the mappings are really gone, b gets its equal share.
@@ -283,7 +281,7 @@ func TestKeptMemoryStaysCharged(t *testing.T) {
 				_ = s.fillTenant("b", 64<<10)
 				s.checkStored("b", 30*mib, 34*mib)
 				if u := s.Usage(); u.Degraded {
-					t.Errorf("still impaired: %s", u.Reason)
+					t.Errorf("still degraded after the memory was released: %s", u.Reason)
 				}
 			})
 		})

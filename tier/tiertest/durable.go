@@ -14,8 +14,8 @@ import (
 // This file holds the conformance tests that only apply to a tier.Durable, whose contents survive a
 // restart.
 
-// survivesRestart checks that pages survive two restarts, and that Recover can drop them.
-func (s Subject) survivesRestart(t *testing.T) {
+// testSurvivesRestart checks that pages survive two restarts, and that Recover can drop them.
+func (s Subject) testSurvivesRestart(t *testing.T) {
 	h := s.open(t)
 	rng := rand.New(rand.NewPCG(testutil.Seed(t), 2))
 
@@ -124,9 +124,9 @@ func recoverAll(
 	return refs
 }
 
-// namespaces checks that namespaces can be registered, dropped and registered again, and that each
+// testNamespaces checks that namespaces can be registered, dropped and registered again, and that each
 // change survives a restart.
-func (s Subject) namespaces(t *testing.T) {
+func (s Subject) testNamespaces(t *testing.T) {
 	first := Namespace(1)
 	second := Namespace(2)
 	second.Salt = []byte{1, 2, 3}

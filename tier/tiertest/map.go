@@ -3,6 +3,7 @@ package tiertest
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 
@@ -26,7 +27,7 @@ type Map struct {
 	namespaces map[namespaceKey]*paging.Namespace
 }
 
-// namespaceKey identifies one generation of a namespace.
+// namespaceKey identifies one generation of a namespace. A purge starts a new generation.
 type namespaceKey struct {
 	id         paging.NamespaceID
 	generation uint64
@@ -63,8 +64,8 @@ func (m *Map) Reopen() *Map {
 // Kind implements tier.Tier.
 func (m *Map) Kind() paging.Tier { return m.kind }
 
-// readyLocked returns an error unless the Map accepts writes.
-func (m *Map) readyLocked() error {
+// checkReadyLocked returns an error unless the Map accepts writes.
+func (m *Map) checkReadyLocked() error {
 	switch m.state {
 	case tier.Ready:
 		return nil
@@ -88,10 +89,11 @@ func (m *Map) Store(ctx context.Context, pages []tier.Page, src [][]byte, owners
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
-	if err := m.readyLocked(); err != nil {
+	if err := m.checkReadyLocked(); err != nil {
 		return err
 	}
 
+	// Validate the whole batch before storing any of it.
 	for i, p := range pages {
 		refs[i] = 0
 		if len(src[i]) != int(p.Bytes) || p.Bytes == 0 {
@@ -146,6 +148,8 @@ func (m *Map) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) err
 			stored.page.Bytes, p.Bytes, paging.ErrInvalid)
 	}
 
+	// If the bytes match the checksum that they were stored with, they are intact but belong to
+	// another page.
 	copy(dst, stored.bytes)
 	if sum := paging.Checksum(dst); sum != p.Checksum {
 		if sum == stored.page.Checksum {
@@ -233,13 +237,10 @@ func (m *Map) Recover(
 		return fmt.Errorf("recovery has already run: %w", paging.ErrInvalid)
 	}
 
-	refs := make([]tier.Ref, 0, len(m.pages))
-	for r := range m.pages {
-		refs = append(refs, r)
-	}
+	refs := slices.Sorted(maps.Keys(m.pages))
 	m.mu.Unlock()
 
-	slices.Sort(refs)
+	// keep runs without the lock, because it may call Load.
 	for _, r := range refs {
 		if err := ctx.Err(); err != nil {
 			return err
@@ -302,11 +303,11 @@ func (m *Map) Namespaces() []tier.StoredNamespace {
 	return list
 }
 
-// Erase implements tier.Durable. A Map keeps nothing of a freed page.
+// Erase implements tier.Durable. There is nothing to erase, because Free discards the bytes.
 func (m *Map) Erase(context.Context) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.readyLocked()
+	return m.checkReadyLocked()
 }
 
 // Reclaim implements tier.Durable. It selects the oldest pages.
@@ -315,12 +316,8 @@ func (m *Map) Reclaim(bytes uint32, movable func(owner uint32) bool) ([]uint32, 
 	defer m.mu.Unlock()
 
 	need := m.used + slotBytes(bytes) - m.budget
-	refs := make([]tier.Ref, 0, len(m.pages))
-	for r := range m.pages {
-		refs = append(refs, r)
-	}
+	refs := slices.Sorted(maps.Keys(m.pages))
 
-	slices.Sort(refs)
 	owners := map[uint32]bool{}
 	var list []uint32
 	for _, r := range refs {

@@ -38,22 +38,22 @@ const Budget = 16 << 20
 
 // Run runs the conformance suite.
 func Run(t *testing.T, s Subject) {
-	t.Run("RoundTrip", s.roundTrip)
-	t.Run("ShortBuffer", s.shortBuffer)
-	t.Run("WrongSum", s.wrongSum)
-	t.Run("WrongIdentity", s.wrongIdentity)
-	t.Run("Full", s.full)
-	t.Run("PartialBatch", s.partialBatch)
-	t.Run("RandomMix", s.randomMix)
-	t.Run("Concurrent", s.concurrent)
-	t.Run("CloseWhileBusy", s.closeWhileBusy)
-	t.Run("AfterClose", s.afterClose)
-	t.Run("Reclaim", s.reclaim)
+	t.Run("RoundTrip", s.testRoundTrip)
+	t.Run("ShortBuffer", s.testShortBuffer)
+	t.Run("WrongChecksum", s.testWrongChecksum)
+	t.Run("WrongIdentity", s.testWrongIdentity)
+	t.Run("Full", s.testFull)
+	t.Run("PartialBatch", s.testPartialBatch)
+	t.Run("RandomMix", s.testRandomMix)
+	t.Run("Concurrent", s.testConcurrent)
+	t.Run("CloseWhileBusy", s.testCloseWhileBusy)
+	t.Run("AfterClose", s.testAfterClose)
+	t.Run("Reclaim", s.testReclaim)
 	if s.Reopen != nil {
-		t.Run("WrongArguments", s.wrongArguments)
-		t.Run("CancelledContext", s.cancelledContext)
-		t.Run("SurvivesRestart", s.survivesRestart)
-		t.Run("Namespaces", s.namespaces)
+		t.Run("WrongArguments", s.testWrongArguments)
+		t.Run("CancelledContext", s.testCancelledContext)
+		t.Run("SurvivesRestart", s.testSurvivesRestart)
+		t.Run("Namespaces", s.testNamespaces)
 	}
 }
 
@@ -83,7 +83,8 @@ func (s Subject) open(t *testing.T) *harness {
 // closeQuietly closes a tier that may already be closed.
 func closeQuietly(tr tier.Tier) { _ = tr.Close() }
 
-// store stores one page with contents b, and checks that a ref is returned exactly on success.
+// store stores one page with contents b, and checks that a ref is returned if and only if
+// Store succeeds.
 func (h *harness) store(p tier.Page, b []byte, owner uint32) (tier.Ref, error) {
 	var refs [1]tier.Ref
 	err := h.tier.Store(h.t.Context(), []tier.Page{p}, [][]byte{b}, []uint32{owner}, refs[:])
@@ -134,8 +135,8 @@ func (h *harness) checkUsage(pages, pageBytes int64) {
 	}
 }
 
-// roundTrip stores, loads and frees pages with sizes around the alignment boundaries.
-func (s Subject) roundTrip(t *testing.T) {
+// testRoundTrip stores, loads and frees pages with sizes around the alignment boundaries.
+func (s Subject) testRoundTrip(t *testing.T) {
 	h := s.open(t)
 	sizes := []uint32{1, 7, 4095, 4096, 4097, 8192, 65535, 65536, 65537, 256 << 10, 1<<20 + 5, 2 << 20, 3<<20 - 4096}
 	var all []storedPage
@@ -168,8 +169,8 @@ func (s Subject) roundTrip(t *testing.T) {
 	}
 }
 
-// wrongArguments checks that inconsistent batches fail with ErrInvalid.
-func (s Subject) wrongArguments(t *testing.T) {
+// testWrongArguments checks that inconsistent batches fail with ErrInvalid.
+func (s Subject) testWrongArguments(t *testing.T) {
 	h := s.open(t)
 	p, b := Page(h.ns, 1, 4096)
 	refs := make([]tier.Ref, 1)
@@ -190,8 +191,8 @@ func (s Subject) wrongArguments(t *testing.T) {
 	h.checkUsage(0, 0)
 }
 
-// shortBuffer checks that loading into a buffer shorter than the page fails with ErrInvalid.
-func (s Subject) shortBuffer(t *testing.T) {
+// testShortBuffer checks that loading into a buffer shorter than the page fails with ErrInvalid.
+func (s Subject) testShortBuffer(t *testing.T) {
 	h := s.open(t)
 	p, r := h.mustStore(2, 4096)
 	if err := h.tier.Load(t.Context(), p, r, make([]byte, 4095)); !errors.Is(err, paging.ErrInvalid) {
@@ -200,8 +201,8 @@ func (s Subject) shortBuffer(t *testing.T) {
 	h.checkUsage(1, 4096)
 }
 
-// wrongSum checks that a checksum mismatch fails with ErrCorrupt and leaves the page intact.
-func (s Subject) wrongSum(t *testing.T) {
+// testWrongChecksum checks that a checksum mismatch fails with ErrCorrupt and leaves the page intact.
+func (s Subject) testWrongChecksum(t *testing.T) {
 	h := s.open(t)
 	p, r := h.mustStore(1, 10000)
 	wrong := p
@@ -212,8 +213,8 @@ func (s Subject) wrongSum(t *testing.T) {
 	h.mustLoad(1, p, r)
 }
 
-// wrongIdentity checks that loading a page from another page's ref fails with ErrCorrupt.
-func (s Subject) wrongIdentity(t *testing.T) {
+// testWrongIdentity checks that loading a page from another page's ref fails with ErrCorrupt.
+func (s Subject) testWrongIdentity(t *testing.T) {
 	h := s.open(t)
 	a, _ := h.mustStore(1, 20000)
 	_, r := h.mustStore(2, 20000)
@@ -222,8 +223,8 @@ func (s Subject) wrongIdentity(t *testing.T) {
 	}
 }
 
-// full fills the tier and checks that freed space is reusable.
-func (s Subject) full(t *testing.T) {
+// testFull fills the tier and checks that freed space is reusable.
+func (s Subject) testFull(t *testing.T) {
 	h := s.open(t)
 
 	// Store 1 MiB pages until the tier is full. Its overhead may take a quarter of the budget.
@@ -236,7 +237,12 @@ func (s Subject) full(t *testing.T) {
 			break
 		}
 		if err != nil || n > Budget/size {
-			t.Fatalf("page %d of 1 MiB under %d MiB: %v", n, Budget>>20, err)
+			t.Fatalf(
+				"store of 1 MiB page %d in a %d MiB tier: got %v, want success, or ErrNoSpace once full",
+				n,
+				Budget>>20,
+				err,
+			)
 		}
 		all = append(all, storedPage{page: p, ref: r})
 	}
@@ -252,16 +258,16 @@ func (s Subject) full(t *testing.T) {
 
 	// Freeing two pages makes room for two new ones.
 	h.tier.Free(all[3].ref, all[4].ref)
-	p5, r5 := h.mustStore(1000, size)
-	p6, r6 := h.mustStore(1001, size)
-	h.mustLoad(1000, p5, r5)
-	h.mustLoad(1001, p6, r6)
+	firstPage, firstRef := h.mustStore(1000, size)
+	secondPage, secondRef := h.mustStore(1001, size)
+	h.mustLoad(1000, firstPage, firstRef)
+	h.mustLoad(1001, secondPage, secondRef)
 	h.mustLoad(5, all[5].page, all[5].ref)
 	h.checkUsage(int64(len(all)), int64(len(all))*size)
 }
 
-// partialBatch stores a batch that only partly fits.
-func (s Subject) partialBatch(t *testing.T) {
+// testPartialBatch stores a batch that only partly fits.
+func (s Subject) testPartialBatch(t *testing.T) {
 	h := s.open(t)
 	const size, n = 1 << 20, 2 * Budget >> 20
 	pages := make([]tier.Page, n)
@@ -274,7 +280,7 @@ func (s Subject) partialBatch(t *testing.T) {
 	}
 
 	if err := h.tier.Store(t.Context(), pages, src, owners, refs); !errors.Is(err, paging.ErrNoSpace) {
-		t.Fatalf("store %d MiB under %d: got %v, want %v", n, Budget>>20, err, paging.ErrNoSpace)
+		t.Fatalf("store of %d MiB in a %d MiB tier: got %v, want %v", n, Budget>>20, err, paging.ErrNoSpace)
 	}
 
 	// The pages that did fit must be readable, and the usage must count only those.
@@ -295,8 +301,8 @@ func (s Subject) partialBatch(t *testing.T) {
 	h.checkUsage(0, 0)
 }
 
-// randomMix checks random stores, loads and frees against a model.
-func (s Subject) randomMix(t *testing.T) {
+// testRandomMix checks random stores, loads and frees against a model.
+func (s Subject) testRandomMix(t *testing.T) {
 	h := s.open(t)
 	rng := rand.New(rand.NewPCG(testutil.Seed(t), 1))
 	var live []storedPage
@@ -340,8 +346,8 @@ func (s Subject) randomMix(t *testing.T) {
 	h.checkUsage(0, 0)
 }
 
-// concurrent runs many callers, each with pages of its own.
-func (s Subject) concurrent(t *testing.T) {
+// testConcurrent runs many callers, each with pages of its own.
+func (s Subject) testConcurrent(t *testing.T) {
 	h := s.open(t)
 	seed := testutil.Seed(t)
 	var wg sync.WaitGroup
@@ -408,8 +414,8 @@ func (w *worker) step(t *testing.T) {
 	}
 }
 
-// cancelledContext checks that calls with a cancelled context either succeed or return ErrExpired.
-func (s Subject) cancelledContext(t *testing.T) {
+// testCancelledContext checks that calls with a cancelled context either succeed or return ErrExpired.
+func (s Subject) testCancelledContext(t *testing.T) {
 	h := s.open(t)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
@@ -437,8 +443,8 @@ func awaitPendingIO(err error) {
 	}
 }
 
-// closeWhileBusy checks that closing under load only produces ErrClosed.
-func (s Subject) closeWhileBusy(t *testing.T) {
+// testCloseWhileBusy checks that closing under load only produces ErrClosed.
+func (s Subject) testCloseWhileBusy(t *testing.T) {
 	h := s.open(t)
 	p, r := h.mustStore(1, 50_000)
 	var wg sync.WaitGroup
@@ -488,8 +494,8 @@ func (s Subject) closeWhileBusy(t *testing.T) {
 	wg.Wait()
 }
 
-// afterClose checks that Close is idempotent and that later calls fail with ErrClosed.
-func (s Subject) afterClose(t *testing.T) {
+// testAfterClose checks that Close is idempotent and that later calls fail with ErrClosed.
+func (s Subject) testAfterClose(t *testing.T) {
 	h := s.open(t)
 	p, r := h.mustStore(1, 4096)
 	for range 2 {
@@ -511,8 +517,8 @@ func (s Subject) afterClose(t *testing.T) {
 	}
 }
 
-// reclaim fills a tier with small pages and makes room for a large one.
-func (s Subject) reclaim(t *testing.T) {
+// testReclaim fills a tier with small pages and makes room for a large one.
+func (s Subject) testReclaim(t *testing.T) {
 	h := s.open(t)
 	reclaim := func(movable func(uint32) bool) ([]uint32, bool) {
 		switch tr := h.tier.(type) {

@@ -15,7 +15,8 @@ type Cluster struct {
 	DiskCapacity int64
 	// Route picks the node that serves a request.
 	Route func(request int) int
-	// Source picks which holder to read a block from. load counts the blocks of this request
+	// Source picks the node to read a block from, among those that have it.
+	// load counts the blocks of this request
 	// already assigned to each node. If nil, there is no directory and nodes only use their own
 	// cache.
 	Source func(holders []int, load []int64) int
@@ -33,7 +34,8 @@ const maxClusterNodes = 1024
 
 // ReplayCluster is like Replay for a cluster with capacity blocks per node. With a directory, a
 // block hits if any node has it. The serving node caches a copy, and the source node records a hit
-// that lacks the request's length. Directory lag is not modelled. The result is deterministic.
+// without knowing the request's length, as it would for a real peer fetch. The directory is always
+// up to date. The result is deterministic.
 func ReplayCluster(name string, capacity int64, t Trace, c Cluster) (ClusterResult, error) {
 	var res ClusterResult
 	if c.Nodes < 1 || c.Nodes > maxClusterNodes {
@@ -128,7 +130,7 @@ func (s *clusterReplay) serve(node int, request *Request) {
 	}
 
 	hits := int64(len(s.sources))
-	s.res.count(&s.trace, request, chain, hits)
+	s.res.addRequest(&s.trace, request, chain, hits)
 	s.res.LocalHits += local
 	s.res.RemoteHits += hits - local
 

@@ -77,7 +77,7 @@ func TestClusterByHand(t *testing.T) {
 	tr := Trace{BlockTokens: 1, Requests: []Request{
 		{InputTokens: 2, Blocks: []uint64{1, 2}}, // node 0 stores 1 and 2
 		{InputTokens: 3, Blocks: []uint64{1, 2, 3}},
-		{InputTokens: 1, Blocks: []uint64{4}}, // evicts 2 from node 0, since node 1 read it before 1
+		{InputTokens: 1, Blocks: []uint64{4}}, // evicts 2 from node 0, where request 1 touched it before block 1
 		{InputTokens: 2, Blocks: []uint64{1, 2}},
 	}}
 

@@ -14,8 +14,8 @@ func Optimal(capacity int64, t Trace) Result {
 	// The heap's top is the block whose next use is furthest away.
 	next := nextUses(&t)
 	cached := make(map[uint64]int) // block -> position in the heap
-	var h minheap.Heap[use]
-	h.Less = func(a, b *use) bool {
+	var h minheap.Heap[cachedBlock]
+	h.Less = func(a, b *cachedBlock) bool {
 		if a.next != b.next {
 			return a.next > b.next
 		}
@@ -25,7 +25,7 @@ func Optimal(capacity int64, t Trace) Result {
 		return a.key < b.key
 	}
 
-	h.Moved = func(u *use, slot int) { cached[u.key] = slot }
+	h.Moved = func(u *cachedBlock, slot int) { cached[u.key] = slot }
 
 	// Admit every block of a request with its next use, and evict only afterwards. A new block can
 	// thus be its own victim, which amounts to not caching it.
@@ -35,7 +35,7 @@ func Optimal(capacity int64, t Trace) Result {
 		chain := t.chain(request)
 		hits, inPrefix := int64(0), true
 		for j, key := range chain {
-			u := use{next[firstAccess+j], int32(j), key}
+			u := cachedBlock{next[firstAccess+j], int32(j), key}
 			slot, ok := cached[key]
 			if ok {
 				res.CachedBlocks++
@@ -51,7 +51,7 @@ func Optimal(capacity int64, t Trace) Result {
 		}
 
 		firstAccess += len(chain)
-		res.count(&t, request, chain, hits)
+		res.addRequest(&t, request, chain, hits)
 		for int64(len(h.Keys)) > capacity {
 			delete(cached, h.Keys[0].key)
 			h.Remove(0)
@@ -61,8 +61,8 @@ func Optimal(capacity int64, t Trace) Result {
 	return res
 }
 
-// use is a cached block with the time of its next use.
-type use struct {
+// cachedBlock is a heap entry: a block and the time of its next use.
+type cachedBlock struct {
 	next     int32 // index of the next request that needs the block
 	position int32 // in its chain
 	key      uint64

@@ -138,8 +138,8 @@ type Result struct {
 	Evicted        int64
 }
 
-// count adds a request whose cached prefix is hits blocks long.
-func (r *Result) count(t *Trace, request *Request, chain []uint64, hits int64) {
+// addRequest counts a request whose cached prefix is hits blocks long.
+func (r *Result) addRequest(t *Trace, request *Request, chain []uint64, hits int64) {
 	r.Requests++
 	r.Blocks += int64(len(chain))
 	r.Hits += hits
@@ -200,7 +200,7 @@ func Replay(name string, capacity int64, t Trace) (Result, error) {
 			}
 		}
 
-		res.count(&t, request, chain, hits)
+		res.addRequest(&t, request, chain, hits)
 		for j := range chain {
 			if !policy.HeadFirst(name) {
 				j = len(chain) - 1 - j

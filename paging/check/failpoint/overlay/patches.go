@@ -104,8 +104,8 @@ var patches = []patch{
 	{
 		// Pages are neither copied to the device nor verified there.
 		file:        "tier/hbm/lane.go",
-		anchor:      "if at, ok := resolve(it.src); ok {",
-		replacement: `if failpoint.On("skip-device-copy") { it.acceptAnySum = true; continue }; $0`,
+		anchor:      "if at, ok := resolve(item.src); ok {",
+		replacement: `if failpoint.On("skip-device-copy") { item.acceptAnyChecksum = true; continue }; $0`,
 	},
 	{
 		// Commit records become durable without a sync of the page bytes.
