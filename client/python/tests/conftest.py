@@ -104,7 +104,7 @@ class Node:
         tasks = Path(f"/proc/{self.pid}/task")
         deadline = time.monotonic() + 60
         while any((task / "stat").read_text().rpartition(")")[2].split()[0] != "T" for task in tasks.iterdir()):
-            assert time.monotonic() < deadline
+            assert time.monotonic() < deadline, "the daemon did not stop"
             time.sleep(0.001)
         self.frozen = True
 
@@ -113,14 +113,14 @@ class Node:
         self.frozen = False
         os.kill(self.pid, signal.SIGCONT)
 
-    def _signal_and_wait(self, number: signal.Signals) -> None:
+    def _signal_and_wait(self, signal_number: signal.Signals) -> None:
         process = self._process
         self._process = None
         if process is None:
             return
 
         process.send_signal(signal.SIGCONT)
-        process.send_signal(number)
+        process.send_signal(signal_number)
         try:
             process.wait(40)
         except subprocess.TimeoutExpired:
@@ -196,12 +196,12 @@ LAYOUT = kvtier.Layout(
 )
 
 
-def eventually(what: str, condition: Callable[[], object], timeout: float = 60.0) -> None:
+def eventually(description: str, condition: Callable[[], object], timeout: float = 60.0) -> None:
     """Wait until condition() is true. The timeout only guards against hangs."""
     deadline = time.monotonic() + timeout
     while not condition():
         if time.monotonic() > deadline:
-            pytest.fail(f"timed out waiting for: {what}")
+            pytest.fail(f"timed out waiting for: {description}")
         time.sleep(0.01)
 
 
@@ -227,9 +227,9 @@ def remote_client(node: Node, **overrides: object) -> kvtier.Client:
 def lease_count(node: Node) -> int:
     """Return the node's lease count, including leases of disconnected clients."""
     with urllib.request.urlopen(f"http://127.0.0.1:{node.http_port}/metrics") as response:
-        found = re.search(r"^kvtier_server_leases (\d+)$", response.read().decode(), re.MULTILINE)
-    assert found is not None
-    return int(found[1])
+        match = re.search(r"^kvtier_server_leases (\d+)$", response.read().decode(), re.MULTILINE)
+    assert match is not None
+    return int(match[1])
 
 
 def token_counts(node: Node, model: str) -> tuple[int, int]:

@@ -28,24 +28,24 @@ QUESTION = "What is this document?"
 
 @pytest.fixture
 def node() -> Iterator[Node]:
-    created = Nodes()
-    yield created(ram="512MiB")
-    created.close()
+    factory = Nodes()
+    yield factory(ram="512MiB")
+    factory.close()
 
 
 def run_script(args: list[str], exit_codes: tuple[int, ...] = (0,), **settings: str) -> str:
     """Run Python with args and extra environment variables, and return its standard output."""
     env = {**os.environ, "VLLM_CPU_KVCACHE_SPACE": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind", **settings}
-    done = subprocess.run([sys.executable, *args], capture_output=True, text=True, timeout=1200, env=env)
-    assert done.returncode in exit_codes, done.stdout[-3000:] + done.stderr[-6000:]
-    return done.stdout
+    result = subprocess.run([sys.executable, *args], capture_output=True, text=True, timeout=1200, env=env)
+    assert result.returncode in exit_codes, result.stdout[-3000:] + result.stderr[-6000:]
+    return result.stdout
 
 
 def parse_answers(output: str) -> list[tuple[int, int, str]]:
     """Return (cached tokens, prompt tokens, generated text) for each answer."""
-    found = re.findall(r"(\d+) of (\d+) prompt tokens were not computed, [\d.]+ s\nanswer: ?(.*)", output)
-    assert found, output
-    return [(int(hit), int(tokens), answer) for hit, tokens, answer in found]
+    answers = re.findall(r"(\d+) of (\d+) prompt tokens were not computed, [\d.]+ s\nanswer: ?(.*)", output)
+    assert answers, output
+    return [(int(hit), int(tokens), answer) for hit, tokens, answer in answers]
 
 
 def run_until_hit(script: str, node: Node, hit: int, **settings: str) -> list[tuple[int, int, str]]:
@@ -54,14 +54,14 @@ def run_until_hit(script: str, node: Node, hit: int, **settings: str) -> list[tu
     On a busy machine, the client's circuit breaker can cause a miss.
     """
     for _ in range(3):
-        found = parse_answers(run_script([str(EXAMPLES / script), f"--socket={node.socket}"], **settings))
-        if found[-1][0] == hit:
+        answers = parse_answers(run_script([str(EXAMPLES / script), f"--socket={node.socket}"], **settings))
+        if answers[-1][0] == hit:
             break
-    return found
+    return answers
 
 
 def test_pretrained_model_output_is_unchanged_by_hits(node: Node) -> None:
-    """The reference is plain transformers."""
+    """On a miss and on a hit, the example prints the same answer as transformers without kvtier."""
     try:
         model_path = example.pretrained()
     except ConnectionError as e:
@@ -84,10 +84,10 @@ class BlockedDownloads(http.server.BaseHTTPRequestHandler):
     """A hub that serves model metadata but blocks file downloads."""
 
     def do_GET(self) -> None:
-        known = self.path.startswith("/api/models/")
-        self.send_response(200 if known else 403)
+        is_metadata = self.path.startswith("/api/models/")
+        self.send_response(200 if is_metadata else 403)
         self.end_headers()
-        if known:
+        if is_metadata:
             self.wfile.write(json.dumps({"id": example.NAME, "sha": "0" * 40}).encode())
 
     do_HEAD = do_GET
@@ -104,18 +104,17 @@ def test_random_weights_are_used_without_hub(node: Node, tmp_path: Path) -> None
     assert "cannot download" in output
     assert "refused" not in output, "the hub must have been reached"
     assert "Random weights" in output
-    ((first, length, answer),) = parse_answers(output)
-    assert first == 0
+    ((first_hit, length, answer),) = parse_answers(output)
+    assert first_hit == 0
     cached_tokens = (length - 1) // 32 * 32
-    assert run_until_hit("transformers_prefix.py", node, cached_tokens, **offline_env) == [
-        (cached_tokens, length, answer)
-    ]
+    answers = run_until_hit("transformers_prefix.py", node, cached_tokens, **offline_env)
+    assert answers == [(cached_tokens, length, answer)]
 
 
 def test_vllm(node: Node) -> None:
     output = run_script([str(EXAMPLES / "vllm_prefix.py"), f"--socket={node.socket}"])
-    (first, length, answer), second = parse_answers(output)
-    assert first == 0
+    (first_hit, length, answer), second = parse_answers(output)
+    assert first_hit == 0
     cached_tokens = (length - 1) // 128 * 128
     if second[0] != cached_tokens:
         second = run_until_hit("vllm_prefix.py", node, cached_tokens)[-1]
@@ -133,5 +132,5 @@ def test_bench_runs_every_measurement() -> None:
     """The benchmark verifies its own pages. Exit code 1 (target missed) is expected on a busy machine."""
     output = run_script(["-m", "kvtier.bench", f"--kvtier={BINARY}", "--rounds=20", "--tokens=256"], exit_codes=(0, 1))
     assert "not measured" not in output
-    for what in ("fetch of 64 local pages", "store, 128 pages", "FetchInto", "prefix of 256", "vLLM miss TTFT"):
-        assert re.search(rf"^{what}.* \d", output, re.MULTILINE), output
+    for label in ("fetch of 64 local pages", "store, 128 pages", "FetchInto", "prefix of 256", "vLLM miss TTFT"):
+        assert re.search(rf"^{label}.* \d", output, re.MULTILINE), output

@@ -19,7 +19,7 @@ def llama(kv_heads: int = 2, layers: int = 4, **overrides: Any) -> Any:
 
 
 def length_dependent_rope(kind: str) -> Any:
-    """RoPE whose frequencies change with the length of the prompt, at 96 tokens."""
+    """Build a model whose RoPE frequencies change once the prompt exceeds 96 tokens."""
     factors = {"short_factor": [1.0] * 16, "long_factor": [4.0] * 16, "original_max_position_embeddings": 96}
     if kind == "longrope":
         return llama(layers=2, rope_parameters={"rope_type": kind, "rope_theta": 1e4, "factor": 4.0, **factors})
@@ -28,7 +28,7 @@ def length_dependent_rope(kind: str) -> Any:
     if kind == "dynamic":
         return llama(layers=2, rope_parameters=dynamic, max_position_embeddings=96)
 
-    layers = {"sliding_attention": {"rope_type": "default", "rope_theta": 1e4}, "full_attention": dynamic}
+    rope_by_layer_type = {"sliding_attention": {"rope_type": "default", "rope_theta": 1e4}, "full_attention": dynamic}
     config = hf.Gemma3TextConfig(
         **{**COMMON, "max_position_embeddings": 96},
         **ATTENTION,
@@ -36,25 +36,25 @@ def length_dependent_rope(kind: str) -> Any:
         num_hidden_layers=2,
         sliding_window=24,
         layer_types=["sliding_attention", "full_attention"],
-        rope_parameters=layers,
+        rope_parameters=rope_by_layer_type,
     )
     return hf.Gemma3ForCausalLM(config)
 
 
 def mistral() -> Any:
-    """Sliding window in every layer."""
+    """Build a model with a sliding window in every layer."""
     config = hf.MistralConfig(**COMMON, **ATTENTION, num_key_value_heads=2, num_hidden_layers=3, sliding_window=24)
     return hf.MistralForCausalLM(config)
 
 
 def gemma2() -> Any:
-    """A sliding window in every other layer, with soft caps."""
+    """Build a model with a sliding window in every other layer, and with logit soft-capping."""
     config = hf.Gemma2Config(**COMMON, **ATTENTION, num_key_value_heads=2, num_hidden_layers=4, sliding_window=40)
     return hf.Gemma2ForCausalLM(config)
 
 
 def deepseek() -> Any:
-    """Multi-head latent attention: keys and values have different widths."""
+    """Build a model with multi-head latent attention, whose keys and values have different widths."""
     config = hf.DeepseekV3Config(
         **COMMON,
         hidden_size=128,

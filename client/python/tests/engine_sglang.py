@@ -47,21 +47,22 @@ LAYOUTS = ("page_first", "page_first_direct", "layer_first", "page_head")
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    created = Nodes()
-    yield created(nvme="256MiB", ram="512MiB", flush_after="50ms", http_listen="127.0.0.1:0")
-    created.close()
+    factory = Nodes()
+    yield factory(nvme="256MiB", ram="512MiB", flush_after="50ms", http_listen="127.0.0.1:0")
+    factory.close()
 
 
 def pool(layout: str, dtype: torch.dtype = torch.float16) -> Any:
     """Create an SGLang host pool for grouped-query attention, with random contents."""
-    device = [torch.zeros(PAGE, HEADS, DIM, dtype=dtype) for _ in range(2 * LAYERS)]
+    device_buffers = [torch.zeros(PAGE, HEADS, DIM, dtype=dtype) for _ in range(2 * LAYERS)]
     pointers = [
-        torch.tensor([t.data_ptr() for t in half], dtype=torch.uint64) for half in (device[:LAYERS], device[LAYERS:])
+        torch.tensor([t.data_ptr() for t in half], dtype=torch.uint64)
+        for half in (device_buffers[:LAYERS], device_buffers[LAYERS:])
     ]
     info = MHABufferInfo(
         buffers=KVBuffers(
-            k=tuple(device[:LAYERS]),
-            v=tuple(device[LAYERS:]),
+            k=tuple(device_buffers[:LAYERS]),
+            v=tuple(device_buffers[LAYERS:]),
             k_data_ptrs=pointers[0],
             v_data_ptrs=pointers[1],
             layout=KVBufferLayout.NHD,
@@ -73,7 +74,7 @@ def pool(layout: str, dtype: torch.dtype = torch.float16) -> Any:
         dtype=dtype,
         device=torch.device("cpu"),
     )
-    created = MHATokenToKVPoolHost(
+    host_pool = MHATokenToKVPoolHost(
         info,
         0,
         0,
@@ -85,8 +86,10 @@ def pool(layout: str, dtype: torch.dtype = torch.float16) -> Any:
         end_layer=LAYERS,
         host_token_capacity=PAGE * PAGES,
     )
-    created.kv_buffer.copy_(torch.randn(created.kv_buffer.shape, generator=torch.Generator().manual_seed(1)).to(dtype))
-    return created
+    host_pool.kv_buffer.copy_(
+        torch.randn(host_pool.kv_buffer.shape, generator=torch.Generator().manual_seed(1)).to(dtype)
+    )
+    return host_pool
 
 
 def config(node: Node, zero_copy: bool, **changes: Any) -> HiCacheStorageConfig:
@@ -120,17 +123,17 @@ def config(node: Node, zero_copy: bool, **changes: Any) -> HiCacheStorageConfig:
 @pytest.fixture
 def backend(node: Node) -> Iterator[Any]:
     """Create backends the way SGLang does: call the factory, then register the pool."""
-    created: list[Any] = []
+    backends: list[Any] = []
 
     def make(host: Any, zero_copy: bool = True, **changes: Any) -> Any:
         storage = StorageBackendFactory.create_backend("dynamic", config(node, zero_copy, **changes), host)
-        created.append(storage)
+        backends.append(storage)
         storage.register_mem_pool_host(host)
         storage._client.wait_ready(5)
         return storage
 
     yield make
-    for storage in created:
+    for storage in backends:
         storage.close()
 
 
@@ -214,21 +217,21 @@ def test_ranks_count_each_token_once(backend: Any, node: Node) -> None:
 def test_single_keys(backend: Any) -> None:
     host = pool("page_first")
     storage = backend(host, zero_copy=False, model_name="single")
-    (name,) = keys(1, seed=4)
+    (key,) = keys(1, seed=4)
     value = page_of(host, 0)
-    assert storage.get(name) is None
-    assert not storage.exists(name)
-    assert storage.set(name, value)
-    assert storage.set(name, value), "storing an existing key succeeds"
-    assert storage.exists(name)
-    assert torch.equal(storage.get(name), value)
+    assert storage.get(key) is None
+    assert not storage.exists(key)
+    assert storage.set(key, value)
+    assert storage.set(key, value), "storing an existing key succeeds"
+    assert storage.exists(key)
+    assert torch.equal(storage.get(key), value)
 
-    into = torch.zeros_like(value)
-    assert storage.get(name, into) is into
-    assert torch.equal(into, value)
-    assert storage.get(name, torch.zeros(3)) is None, "a destination of the wrong size is a miss"
-    assert not storage.set(name + "x", value[:-1]), "a value of the wrong size is rejected"
-    assert not storage.batch_set([name], None)
+    target = torch.zeros_like(value)
+    assert storage.get(key, target) is target
+    assert torch.equal(target, value)
+    assert storage.get(key, torch.zeros(3)) is None, "a destination of the wrong size is a miss"
+    assert not storage.set(key + "x", value[:-1]), "a value of the wrong size is rejected"
+    assert not storage.batch_set([key], None)
     assert storage.set("a key that is not a hex hash", value)
     assert torch.equal(storage.get("a key that is not a hex hash"), value)
 
@@ -254,33 +257,32 @@ def test_nothing_is_shared_between_models_types_layouts_and_ranks(backend: Any) 
         "interface": backend(host, zero_copy=False, model_name="apart"),
     }
 
-    for what, other in others.items():
-        assert other.batch_exists(hashes) == 0, what
-        if what not in ("layout", "type"):
-            continue
-        assert other.batch_get_v1(hashes, indices([0, 1, 2, 3])) == [False] * 4, what
+    for difference, other in others.items():
+        assert other.batch_exists(hashes) == 0, difference
+        if difference in ("layout", "type"):
+            assert other.batch_get_v1(hashes, indices([0, 1, 2, 3])) == [False] * 4, difference
     assert backend(host, model_name="apart").batch_exists(hashes) == 4
 
 
 @pytest.fixture
 def engine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Any]]:
     """Simulate starting a new engine with the given settings in this process."""
-    created: list[Any] = []
+    overrides: list[Any] = []
 
     def start(**settings: Any) -> Any:
-        while created:
-            created.pop().restore()
-        name = os.urandom(4).hex()
-        monkeypatch.setattr(sglang_keys, "_engine_id", lambda: name)
+        while overrides:
+            overrides.pop().restore()
+        engine_id = os.urandom(4).hex()
+        monkeypatch.setattr(sglang_keys, "_engine_id", lambda: engine_id)
         monkeypatch.setattr(sglang_keys, "_clear_count", 0)
         monkeypatch.setattr(sglang_keys, "_updates_at_flush", 0)
-        created.append(runtime_context.get_context().override_server_args(**{"model_path": "org/none", **settings}))
-        created[0].install()
+        overrides.append(runtime_context.get_context().override_server_args(**{"model_path": "org/none", **settings}))
+        overrides[0].install()
         return runtime_context.get_context()
 
     yield start
-    while created:
-        created.pop().restore()
+    while overrides:
+        overrides.pop().restore()
 
 
 def test_clear_hides_pages_from_all_ranks(backend: Any, engine: Any) -> None:
@@ -299,22 +301,22 @@ def test_clear_hides_pages_from_all_ranks(backend: Any, engine: Any) -> None:
     assert storage.batch_exists(hashes) == 4, "an engine that was not cleared still hits"
 
 
-@pytest.mark.parametrize("reported", [{"weight_version": "2"}, {"model_path": "org/none", "load_format": "auto"}])
-def test_weight_update_hides_old_pages(backend: Any, engine: Any, reported: dict[str, str]) -> None:
-    """SGLang logs every update from disk and every named version."""
+@pytest.mark.parametrize("update", [{"weight_version": "2"}, {"model_path": "org/none", "load_format": "auto"}])
+def test_weight_update_hides_old_pages(backend: Any, engine: Any, update: dict[str, str]) -> None:
+    """Both kinds of update that SGLang logs, a named version and a load from disk, hide old pages."""
     context = engine()
     host = pool("page_first")
     hashes = keys(2, seed=52)
-    storage = backend(host, model_name=f"updated/{min(reported)}")
+    storage = backend(host, model_name=f"updated/{min(update)}")
     assert storage.batch_set_v1(hashes, indices([0, 1])) == [True] * 2
 
     context.override("test", schedule_policy="fcfs")
     assert storage.batch_exists(hashes) == 2, "unrelated overrides keep the pages"
-    context.override("test", **reported)
+    context.override("test", **update)
     assert storage.batch_exists(hashes) == 0
     assert storage.batch_set_v1(hashes, indices([0, 1])) == [False] * 2, "stores fail until the cache is flushed"
 
-    host.clear()  # as SGLang flushes its cache
+    host.clear()  # SGLang calls this when it flushes its cache
     assert storage.batch_exists(hashes) == 0
     assert storage.batch_set_v1(hashes[:1], indices([2])) == [True]
     assert storage.batch_exists(hashes) == 1
@@ -334,16 +336,16 @@ def test_ranks_agree_on_salt_after_clear() -> None:
 
 @pytest.fixture
 def engine_hits(backend: Any, engine: Any) -> Callable[..., bool]:
-    """Report whether an engine with the given settings hits. On a miss it stores the pages."""
+    """A function that reports whether an engine with the given settings hits, then stores the page."""
     host = pool("page_first")
     hashes = keys(1, seed=51)
 
     def hits(**settings: Any) -> bool:
         engine(**settings)
         storage = backend(host, model_name="chat")
-        found: bool = storage.batch_exists(hashes) == 1
+        is_hit: bool = storage.batch_exists(hashes) == 1
         assert storage.batch_set_v1(hashes, indices([0])) == [True]
-        return found
+        return is_hit
 
     return hits
 
@@ -373,7 +375,7 @@ def test_changed_weights_under_same_name_miss(backend: Any, engine_hits: Any, tm
 
 
 def test_weights_modified_after_start_are_not_shared(engine_hits: Any, tmp_path: Path) -> None:
-    """The engine may have loaded the previous version."""
+    """The engine may have loaded the previous version of the file, so it must not share pages."""
     assert [engine_hits(model_path=__file__) for _ in range(2)] == [False, True]
     (tmp_path / "model.safetensors").write_bytes(b"1" * 10_000)
     assert [engine_hits(model_path=str(tmp_path)) for _ in range(2)] == [False, False]
@@ -443,7 +445,7 @@ def test_hub_weights_are_read_from_hub_cache(engine_hits: Any, tmp_path: Path) -
 
 @pytest.mark.usefixtures("started_later")
 def test_retrained_adapter_misses(engine_hits: Any, tmp_path: Path) -> None:
-    """SGLang's keys cover only an adapter's name and path."""
+    """SGLang's keys cover only an adapter's name and path, so the namespace must cover its weights."""
     (tmp_path / "adapter_model.safetensors").write_bytes(b"1" * 10_000)
     adapter = LoRARef(LoRARef.deterministic_id("a", str(tmp_path)), "a", str(tmp_path))
     settings = {"model_path": "org/none", "enable_lora": True, "lora_paths": [adapter]}
@@ -471,7 +473,7 @@ def test_latent_pages_are_written_by_one_rank(backend: Any) -> None:
 
 
 def test_comparison_detects_damaged_page(backend: Any) -> None:
-    """Negative control for the other tests."""
+    """Negative control: the page comparison that the other tests rely on detects wrong bytes."""
     host = pool("page_first")
     storage = backend(host, model_name="damaged")
     hashes = keys(1, seed=7)
@@ -513,9 +515,9 @@ def test_node_killed_restarted_and_absent(backend: Any, node: Node) -> None:
 class TestSessions:
     @pytest.fixture
     def node(self) -> Iterator[Node]:
-        created = Nodes()
-        yield created(bootstrap="true", name="only", **CLUSTER)
-        created.close()
+        factory = Nodes()
+        yield factory(bootstrap="true", name="only", **CLUSTER)
+        factory.close()
 
     def extra_info(self, prefix_keys: list[str] | None, params: Any) -> HiCacheStorageExtraInfo:
         return HiCacheStorageExtraInfo(prefix_keys=prefix_keys, extra_info={"kvtier": params})
@@ -526,19 +528,19 @@ class TestSessions:
         hashes = keys(12, seed=30)
         params = {"session": "chat", "priority": 70}
         assert storage.batch_exists(hashes[:6], self.extra_info([], params)) == 0
-        length = lambda: find_session(storage._client, "chat") and find_session(storage._client, "chat").blocks  # noqa: E731
-        eventually("the session to open on first lookup", lambda: length() == 0)
+        session_blocks = lambda: find_session(storage._client, "chat") and find_session(storage._client, "chat").blocks  # noqa: E731
+        eventually("the session to open on first lookup", lambda: session_blocks() == 0)
         assert all(storage.batch_set_v1(hashes[:4], indices([0, 1, 2, 3]), self.extra_info([], params)))
 
-        eventually("appends", lambda: length() == 4)
+        eventually("the pages to be appended", lambda: session_blocks() == 4)
         assert all(storage.batch_set_v1(hashes[4:8], indices([4, 5, 6, 7]), self.extra_info(hashes[:4], params)))
-        eventually("appends", lambda: length() == 8)
+        eventually("the pages to be appended", lambda: session_blocks() == 8)
         assert set(block_priorities(node).values()) == {70}
 
         # The v2 interface appends too.
         kv = PoolTransfer(name=PoolName.KV, keys=hashes[8:10], host_indices=indices([8, 9]))
         assert storage.batch_set_v2([kv], self.extra_info(hashes[:8], params))[PoolName.KV] == [True, True]
-        eventually("appends", lambda: length() == 10)
+        eventually("the pages to be appended", lambda: session_blocks() == 10)
 
         # The next turn arrives at another backend, which continues the same session.
         second_storage = backend(host, model_name="chat")
@@ -549,10 +551,12 @@ class TestSessions:
         )
         assert all(second_storage.batch_set_v1(hashes[10:], indices([10, 11]), self.extra_info(hashes[:10], params)))
 
-        eventually("appends", lambda: length() == 12)
-        rank = backend(host, model_name="chat", tp_rank=1, tp_size=2)
-        assert all(rank.batch_set_v1(hashes[:2], indices([0, 1]), self.extra_info([], params)))
-        eventually("each rank has its own session", lambda: find_session(storage._client, "chat.tp1") is not None)
+        eventually("the pages to be appended", lambda: session_blocks() == 12)
+        second_rank = backend(host, model_name="chat", tp_rank=1, tp_size=2)
+        assert all(second_rank.batch_set_v1(hashes[:2], indices([0, 1]), self.extra_info([], params)))
+        eventually(
+            "the second rank to open its own session", lambda: find_session(storage._client, "chat.tp1") is not None
+        )
 
     def test_first_lookup_opens_session(self, backend: Any, caplog: pytest.LogCaptureFixture) -> None:
         """In a lookup, prefix_keys is None both for an empty prefix and when the option is off."""
@@ -585,7 +589,9 @@ class TestSessions:
         for name in "abc":
             storage.batch_exists(hashes, self.extra_info([], {"session": name}))
         assert list(storage._sessions._requests) == ["b", "c"]
-        eventually("the oldest session to close", lambda: sorted(storage._sessions._tracker._live) == ["b", "c"])
+        eventually(
+            "the oldest session to close", lambda: sorted(storage._sessions._tracker._sessions_in_use) == ["b", "c"]
+        )
 
 
 def test_invalid_config_and_interface_are_rejected(backend: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -606,8 +612,8 @@ def test_invalid_config_and_interface_are_rejected(backend: Any, monkeypatch: py
     with pytest.raises(kvtier.IncompatibleError, match=r"teleport.*works with SGLang"):
         check_interface(newer)
 
-    with monkeypatch.context() as older:
-        older.delattr(HostKVCache, "storage_format_tag")
+    with monkeypatch.context() as patch:
+        patch.delattr(HostKVCache, "storage_format_tag")
         with pytest.raises(kvtier.IncompatibleError, match="no storage_format_tag in HostKVCache"):
             backend(host)
 
@@ -619,7 +625,7 @@ def test_invalid_config_and_interface_are_rejected(backend: Any, monkeypatch: py
 
 
 def test_example_settings_are_valid_server_args(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The engine itself needs a GPU."""
+    """Only the example's settings are checked, because running the engine needs a GPU."""
     monkeypatch.syspath_prepend(str(Path(__file__).parents[3] / "examples"))
     from sglang_prefix import settings
 

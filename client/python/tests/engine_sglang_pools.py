@@ -1,4 +1,4 @@
-"""kvtier.sglang with several pools (the v2 calls), through SGLang's own pools and hybrid controller."""
+"""Tests kvtier.sglang with several pools (the v2 calls), through SGLang's own pools and hybrid controller."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
 STATES = 12
 
 
-def mamba_pool(layout: str = "page_first", side: bool = False) -> Any:
+def mamba_pool(layout: str = "page_first", extra_buffers: bool = False) -> Any:
     """Create an SGLang pool of random recurrent states, one checkpoint per slot."""
     generator = torch.Generator().manual_seed(2)
     conv = (torch.randn(2, STATES, 3, 8, generator=generator), torch.randn(2, STATES, 5, generator=generator))
     info = MambaStateBufferInfo(
         temporal=torch.randn(2, STATES, 4, 8, generator=generator),
         conv=conv,
-        extra_checkpoint_buffers=(torch.randn(STATES, 7, generator=generator),) if side else (),
+        extra_checkpoint_buffers=(torch.randn(STATES, 7, generator=generator),) if extra_buffers else (),
     )
-    created = MambaPoolHost(info, 1.0, 0, device_capacity=STATES, pin_memory=False, layout=layout)
+    host_pool = MambaPoolHost(info, 1.0, 0, device_capacity=STATES, pin_memory=False, layout=layout)
 
-    for buffer in (created.temporal_buffer, *created.conv_buffer, *created.slot_state_buffers):
+    for buffer in (host_pool.temporal_buffer, *host_pool.conv_buffer, *host_pool.slot_state_buffers):
         buffer.copy_(torch.randn(buffer.shape, generator=generator).to(buffer.dtype))
-    return created
+    return host_pool
 
 
 def state_of(host: Any, slot: int) -> torch.Tensor:
@@ -54,45 +54,47 @@ def hybrid(backend: Any) -> Iterator[Any]:  # noqa: F811
     return make
 
 
-def slots(*which: int) -> torch.Tensor:
-    return torch.tensor(which)
+def slots(*slot_numbers: int) -> torch.Tensor:
+    return torch.tensor(slot_numbers)
 
 
 @pytest.mark.parametrize(
-    ("layout", "side"), [("page_first", False), ("page_first_direct", False), ("page_first", True)]
+    ("layout", "extra_buffers"), [("page_first", False), ("page_first_direct", False), ("page_first", True)]
 )
-def test_states_and_windows_round_trip(hybrid: Any, layout: str, side: bool) -> None:
+def test_states_and_windows_round_trip(hybrid: Any, layout: str, extra_buffers: bool) -> None:
     host = pool(layout)
     window = pool(layout)
-    state = mamba_pool(layout, side)
+    state = mamba_pool(layout, extra_buffers)
     window.kv_buffer.neg_()
-    storage = hybrid(host, {PoolName.SWA: window, PoolName.MAMBA: state}, model_name=f"hybrid/{layout}/{side}")
+    storage = hybrid(host, {PoolName.SWA: window, PoolName.MAMBA: state}, model_name=f"hybrid/{layout}/{extra_buffers}")
     hashes = keys(6, seed=20)
     stored = [
         PoolTransfer(PoolName.SWA, indices([0, 1]), keys=hashes[4:], hit_policy=PoolHitPolicy.TRAILING_PAGES),
         PoolTransfer(PoolName.MAMBA, slots(3), keys=hashes[5:], hit_policy=PoolHitPolicy.TRAILING_PAGES),
     ]
-    want = [page_of(host, page) for page in range(6)], [page_of(window, page) for page in (0, 1)], state_of(state, 3)
+    want_pages = [page_of(host, page) for page in range(6)]
+    want_windows = [page_of(window, page) for page in (0, 1)]
+    want_state = state_of(state, 3)
     assert storage.batch_exists_v2(hashes, stored).kv_hit_pages == 0
     assert storage.batch_set_v1(hashes, indices(list(range(6)))) == [True] * 6
     assert storage.batch_exists_v2(hashes, stored).kv_hit_pages == 0, "a prefix without its state is a miss"
     assert storage.batch_set_v2(stored) == {PoolName.SWA: [True, True], PoolName.MAMBA: [True]}
 
-    found = storage.batch_exists_v2(hashes, stored)
-    assert (found.kv_hit_pages, found.restorable_prefix_pages) == (6, [6])
-    assert found.extra_pool_hit_pages == {PoolName.KV: 6, PoolName.SWA: 6, PoolName.MAMBA: 6}
+    result = storage.batch_exists_v2(hashes, stored)
+    assert (result.kv_hit_pages, result.restorable_prefix_pages) == (6, [6])
+    assert result.extra_pool_hit_pages == {PoolName.KV: 6, PoolName.SWA: 6, PoolName.MAMBA: 6}
 
     # Load into other slots and compare.
     loaded = [
         PoolTransfer(PoolName.SWA, indices([10, 11]), keys=hashes[4:]),
         PoolTransfer(PoolName.MAMBA, slots(9), keys=hashes[5:]),
     ]
-    assert not torch.equal(state_of(state, 9), want[2])
+    assert not torch.equal(state_of(state, 9), want_state)
     assert storage.batch_get_v2(loaded) == {PoolName.SWA: [True, True], PoolName.MAMBA: [True]}
-    assert [torch.equal(page_of(window, 10 + i), want[1][i]) for i in range(2)] == [True, True]
-    assert torch.equal(state_of(state, 9), want[2])
+    assert [torch.equal(page_of(window, 10 + i), want_windows[i]) for i in range(2)] == [True, True]
+    assert torch.equal(state_of(state, 9), want_state)
     assert storage.batch_get_v1(hashes, indices(list(range(12, 18)))) == [True] * 6
-    assert all(torch.equal(page_of(host, 12 + i), want[0][i]) for i in range(6)), (
+    assert all(torch.equal(page_of(host, 12 + i), want_pages[i]) for i in range(6)), (
         "the primary pool's pages are stored separately"
     )
 
@@ -104,25 +106,26 @@ def test_reports_all_restorable_lengths(hybrid: Any) -> None:
     storage = hybrid(host, {PoolName.MAMBA: state, PoolName.INDEXER: indexer}, model_name="stops")
     hashes = keys(8, seed=21)
     storage.batch_set_v1(hashes[:7], indices(list(range(7))))
-    # States at radix node boundaries; the last is past the stored pages.
+
+    # Store states after pages 2, 4 and 7. The last lies beyond the stored prefix, so it is unusable.
     for page, slot in ((2, 0), (4, 1), (7, 2)):
         storage.batch_set_v2([PoolTransfer(PoolName.MAMBA, slots(slot), keys=[hashes[page]])])
     mamba = PoolTransfer(PoolName.MAMBA, keys=["-"], hit_policy=PoolHitPolicy.TRAILING_PAGES)
-    found = storage.batch_exists_v2(hashes, [mamba])
-    assert (found.kv_hit_pages, found.restorable_prefix_pages) == (5, [3, 5])
+    result = storage.batch_exists_v2(hashes, [mamba])
+    assert (result.kv_hit_pages, result.restorable_prefix_pages) == (5, [3, 5])
 
     # A pool that needs all of its pages limits the prefix further.
     all_pages = PoolTransfer(PoolName.INDEXER, hit_policy=PoolHitPolicy.ALL_PAGES)
     assert storage.batch_exists_v2(hashes, [mamba, all_pages]).kv_hit_pages == 0
     storage.batch_set_v2([PoolTransfer(PoolName.INDEXER, indices([0, 1, 2, 3]), keys=hashes[:4])])
-    found = storage.batch_exists_v2(hashes, [mamba, all_pages])
-    assert (found.kv_hit_pages, found.restorable_prefix_pages) == (3, [3])
-    assert found.extra_pool_hit_pages == {PoolName.KV: 7, PoolName.MAMBA: 5, PoolName.INDEXER: 4}
+    result = storage.batch_exists_v2(hashes, [mamba, all_pages])
+    assert (result.kv_hit_pages, result.restorable_prefix_pages) == (3, [3])
+    assert result.extra_pool_hit_pages == {PoolName.KV: 7, PoolName.MAMBA: 5, PoolName.INDEXER: 4}
 
     groups = PoolTransfer(PoolName.DRAFT, hit_policy=PoolHitPolicy.BLOCK_GROUPS)
-    found = storage.batch_exists_v2(hashes, [groups])
-    assert found.kv_hit_pages == 7, "a pool with another hit policy does not limit the prefix"
-    assert PoolName.DRAFT not in found.extra_pool_hit_pages
+    result = storage.batch_exists_v2(hashes, [groups])
+    assert result.kv_hit_pages == 7, "a pool with another hit policy does not limit the prefix"
+    assert PoolName.DRAFT not in result.extra_pool_hit_pages
 
 
 def test_hybrid_controller_query_and_load(hybrid: Any) -> None:
@@ -162,18 +165,18 @@ def test_hybrid_controller_query_and_load(hybrid: Any) -> None:
 
 def test_logical_primary_pool(hybrid: Any) -> None:
     """In DeepSeek V4, all data lives in the auxiliary pools."""
-    anchor = LogicalHostPool(PAGE * PAGES, PAGE, "page_first")
-    side = pool("page_first")
-    storage = hybrid(anchor, {PoolName.DEEPSEEK_V4_C4: side}, model_name="logical")
+    primary = LogicalHostPool(PAGE * PAGES, PAGE, "page_first")
+    auxiliary = pool("page_first")
+    storage = hybrid(primary, {PoolName.DEEPSEEK_V4_C4: auxiliary}, model_name="logical")
     hashes = keys(3, seed=23)
     assert storage.batch_set_v1(hashes, indices([0, 1, 2])) == [True] * 3
 
-    wanted = [PoolTransfer(PoolName.DEEPSEEK_V4_C4)]
-    assert storage.batch_exists_v2(hashes, wanted).kv_hit_pages == 0
+    transfers = [PoolTransfer(PoolName.DEEPSEEK_V4_C4)]
+    assert storage.batch_exists_v2(hashes, transfers).kv_hit_pages == 0
     assert storage.batch_set_v2([PoolTransfer(PoolName.DEEPSEEK_V4_C4, indices([0, 1]), keys=hashes[:2])]) == {
         PoolName.DEEPSEEK_V4_C4: [True, True]
     }
-    assert storage.batch_exists_v2(hashes, wanted).kv_hit_pages == 2
+    assert storage.batch_exists_v2(hashes, transfers).kv_hit_pages == 2
     assert storage.batch_get_v1(hashes, indices([4, 5, 6])) == [True] * 3
 
 
@@ -207,8 +210,8 @@ def test_auxiliary_pools_of_mla_model_hit_on_every_rank(hybrid: Any) -> None:
     assert ranks[1].batch_get_v2(transfers) == {t.name: [True, True] for t in transfers}
     windows = [PoolTransfer(PoolName.SWA, indices([0, 1]), keys=hashes)]
     assert ranks[0].batch_set_v2(windows) == {PoolName.SWA: [True, True]}
-    found = [storage.batch_exists_v2(hashes, windows).kv_hit_pages for storage in ranks]
-    assert found == [2, 0], "a rank must not read another rank's heads"
+    result = [storage.batch_exists_v2(hashes, windows).kv_hit_pages for storage in ranks]
+    assert result == [2, 0], "a rank must not read another rank's heads"
 
 
 def test_mla_pages_that_differ_by_rank_are_not_shared(hybrid: Any) -> None:
@@ -224,6 +227,8 @@ def test_errors_are_misses(hybrid: Any, node: Node) -> None:  # noqa: F811
     state = mamba_pool()
     storage = hybrid(host, {PoolName.MAMBA: state}, model_name="wrong")
     hashes = keys(2, seed=25)
+
+    # Invalid calls fail without raising: too few indices, an unregistered pool, and no indices.
     assert storage.batch_set_v2([PoolTransfer(PoolName.MAMBA, slots(0), keys=hashes)]) == {
         PoolName.MAMBA: [False, False]
     }
@@ -231,6 +236,7 @@ def test_errors_are_misses(hybrid: Any, node: Node) -> None:  # noqa: F811
     assert storage.batch_set_v2([PoolTransfer(PoolName.MAMBA, None, keys=hashes)]) == {PoolName.MAMBA: [False, False]}
     assert storage.batch_set_v1(hashes, indices([0])) == [False, False]
 
+    # Valid calls also fail without raising while the node is down.
     node.kill()
     transfer = PoolTransfer(PoolName.MAMBA, slots(0, 1), keys=hashes)
     assert storage.batch_set_v2([transfer]) == {PoolName.MAMBA: [False, False]}

@@ -18,8 +18,8 @@ SHAPE = (4, 8, 64)
 
 @pytest.fixture(params=["local", "remote"])
 def client(request: pytest.FixtureRequest, shared_node: Node) -> Iterator[kvtier.Client]:
-    with (local_client if request.param == "local" else remote_client)(shared_node) as created:
-        yield created
+    with (local_client if request.param == "local" else remote_client)(shared_node) as connected:
+        yield connected
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
@@ -28,7 +28,7 @@ def test_tensors_round_trip_without_warning(client: kvtier.Client, dtype: torch.
     hashes = chain(800 + 2 * client.streamed + (dtype is torch.float16), 3)
     blocks = torch.randn(3, *SHAPE, requires_grad=True).to(dtype)
     client.write(ns, hashes, lambda block, part, page: blocks[block], raise_on_failure=True)
-    before = torch.is_warn_always_enabled()
+    warned_always = torch.is_warn_always_enabled()
     torch.set_warn_always(True)
 
     try:
@@ -36,10 +36,10 @@ def test_tensors_round_trip_without_warning(client: kvtier.Client, dtype: torch.
             warnings.simplefilter("error")
             got = [lease.tensor(row, dtype=dtype, shape=SHAPE) for row in range(lease.rows)]
             assert torch.equal(torch.stack(got), blocks)
-            assert got[0].data_ptr() == lease.page(0).ctypes.data, "nothing is copied"
+            assert got[0].data_ptr() == lease.page(0).ctypes.data, "the tensor must not be a copy"
             del got
     finally:
-        torch.set_warn_always(before)
+        torch.set_warn_always(warned_always)
 
 
 def test_unsuitable_tensors_are_rejected(client: kvtier.Client) -> None:
@@ -47,7 +47,7 @@ def test_unsuitable_tensors_are_rejected(client: kvtier.Client) -> None:
     ns = client.register(LAYOUT)
     hashes = chain(810 + client.streamed, 1)
     block = torch.randn(*SHAPE).half()
-    for wrong, message in (
+    for invalid_tensor, message in (
         (block.transpose(0, 1), "contiguous"),
         (torch.randn(*SHAPE[:-1], 2 * SHAPE[-1]).half()[..., ::2], "contiguous"),
         (block.to("meta"), "value.cpu"),
@@ -55,7 +55,7 @@ def test_unsuitable_tensors_are_rejected(client: kvtier.Client) -> None:
         (block[0], "1024 bytes"),
     ):
         with pytest.raises(kvtier.InvalidError, match=message):
-            client.write(ns, hashes, lambda block, part, page, wrong=wrong: wrong)
+            client.write(ns, hashes, lambda block, part, page, invalid_tensor=invalid_tensor: invalid_tensor)
 
     assert client.lookup(ns, hashes).usable_blocks == 0
     client.write(ns, hashes, lambda *_: block.transpose(0, 1).contiguous(), raise_on_failure=True)

@@ -1,4 +1,4 @@
-"""kvtier.transformers with real models. Run by `make test-engines`; needs torch and transformers."""
+"""Tests kvtier.transformers with small models. Run by `make test-engines`; needs torch and transformers."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ BLOCK = 16
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    created = Nodes()
-    yield created(nvme="512MiB", ram="512MiB")
-    created.close()
+    factory = Nodes()
+    yield factory(nvme="512MiB", ram="512MiB")
+    factory.close()
 
 
 @pytest.fixture(scope="module", params=list(models.MODELS))
@@ -34,8 +34,8 @@ def model(request: pytest.FixtureRequest) -> Any:
 
 @pytest.fixture
 def client(node: Node) -> Iterator[kvtier.Client]:
-    with local_client(node) as created:
-        yield created
+    with local_client(node) as connected:
+        yield connected
 
 
 def assert_same_output(model: Any, prefixes: PrefixCache, ids: torch.Tensor, hit_tokens: int | None = None) -> None:
@@ -59,10 +59,12 @@ def test_slow_save_does_not_block_generation(client: kvtier.Client) -> None:
     model = models.make("gqa")
     ids = models.prompt(100, seed=77)
     want = models.greedy(model, ids)
-    for seconds, failed, hit in ((0.0, 1, 0), (20.0, 0, 0), (20.0, 0, 96)):
-        prefixes = PrefixCache(client, model, block_tokens=BLOCK, save_timeout=seconds)
+
+    # The first save times out, so the second run misses and saves, and the third hits.
+    for save_timeout, failed_saves, hit in ((0.0, 1, 0), (20.0, 0, 0), (20.0, 0, 96)):
+        prefixes = PrefixCache(client, model, block_tokens=BLOCK, save_timeout=save_timeout)
         assert torch.equal(prefixes.generate(ids, **models.options()), want)
-        assert (prefixes.stats.failed_saves, prefixes.stats.restored_tokens) == (failed, hit)
+        assert (prefixes.stats.failed_saves, prefixes.stats.restored_tokens) == (failed_saves, hit)
 
 
 def test_shared_prefixes_that_diverge(model: Any, client: kvtier.Client) -> None:
@@ -86,11 +88,13 @@ def test_batches(model: Any, client: kvtier.Client) -> None:
     ids = models.prompt(70, seed=4000, rows=3)
     assert_same_output(model, prefixes, ids, hit_tokens=0)
     assert_same_output(model, prefixes, ids, hit_tokens=64)
-    mixed = torch.cat([ids[:2], models.prompt(70, seed=4001)], dim=0)
-    assert_same_output(model, prefixes, mixed, hit_tokens=0)
-    longer = torch.cat([ids[:, :40], models.prompt(30, seed=4002, rows=3)], dim=1)
-    longer[0] = ids[0]
-    assert_same_output(model, prefixes, longer, hit_tokens=32)
+
+    # A batch gets only its shortest row's hit.
+    with_new_row = torch.cat([ids[:2], models.prompt(70, seed=4001)], dim=0)
+    assert_same_output(model, prefixes, with_new_row, hit_tokens=0)
+    partly_shared = torch.cat([ids[:, :40], models.prompt(30, seed=4002, rows=3)], dim=1)
+    partly_shared[0] = ids[0]
+    assert_same_output(model, prefixes, partly_shared, hit_tokens=32)
 
 
 def test_four_thousand_tokens(client: kvtier.Client) -> None:
@@ -118,8 +122,8 @@ with kvtier.Client({node.socket!r}, stall_timeout=20, staging_bytes=1 << 20) as 
     out = prefixes.generate(models.prompt(100, seed=6000), **models.options())
     print(prefixes.stats.restored_tokens, out[0].tolist())
 """
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=120, check=True)
-    assert done.stdout.strip() == f"96 {out[0].tolist()}"
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=120, check=True)
+    assert result.stdout.strip() == f"96 {out[0].tolist()}"
 
 
 def test_damaged_page_changes_the_tokens(model: Any, client: kvtier.Client) -> None:
@@ -160,9 +164,9 @@ def test_nothing_is_shared_with_another_model_type_salt_or_shape(client: kvtier.
         "revision": PrefixCache(client, model, block_tokens=BLOCK, revision="2"),
     }
 
-    for what, prefixes in others.items():
+    for case, prefixes in others.items():
         hit = prefixes.restore(ids)
-        assert (hit.tokens, hit.error) == (0, ""), what
+        assert (hit.tokens, hit.error) == (0, ""), case
     assert PrefixCache(client, models.make("gqa", seed=20), block_tokens=BLOCK).restore(ids).tokens == 96
 
 
@@ -174,12 +178,12 @@ def test_half_precision_round_trip_is_exact(client: kvtier.Client, dtype: torch.
     first = prefixes.restore(ids)
     model(input_ids=ids[:, :64], past_key_values=first.cache, use_cache=True)
     prefixes.save(ids[:, :64], first.cache)
-    again = prefixes.restore(ids)
-    assert again.tokens == 64
+    restored = prefixes.restore(ids)
+    assert restored.tokens == 64
 
-    for have, want in zip(again.cache.layers, first.cache.layers, strict=True):
-        assert torch.equal(have.keys, want.keys)
-        assert torch.equal(have.values, want.values)
+    for cached, want in zip(restored.cache.layers, first.cache.layers, strict=True):
+        assert torch.equal(cached.keys, want.keys)
+        assert torch.equal(cached.values, want.values)
 
 
 def test_pages_outside_window_may_be_missing(client: kvtier.Client) -> None:
@@ -194,23 +198,25 @@ def test_pages_outside_window_may_be_missing(client: kvtier.Client) -> None:
 
     def fill(block: int, part: int, page: np.ndarray) -> None:
         into = torch.from_numpy(page).view(torch.float32)
-        for layer, have in zip(prefixes._shape.layers, hit.cache.layers, strict=True):
+        for layer, cached in zip(prefixes._shape.layers, hit.cache.layers, strict=True):
             if layer.part == part:
-                prefixes._fill(layer, have, 0, block_of(part, block) * BLOCK, into)
+                prefixes._copy_layer_to_page(layer, cached, 0, chain_position(part, block) * BLOCK, into)
 
-    def block_of(part: int, block: int) -> int:
+    def chain_position(part: int, block: int) -> int:
         return block + 7 if part == 1 else block
 
     # Store all pages of the full-attention layers, but only the last three window pages.
     client.write(ns, hashes, fill, parts=0b01)
     client.write(ns, hashes[7:], fill, first_block=7, parts=0b10)
     assert_same_output(model, prefixes, ids, hit_tokens=160)
-    # The zeros before the window must not be saved to an empty node, simulated by another salt.
+
+    # Restoring fills the pages before the window with zeros. They must not be saved, even to a node
+    # that lacks those pages, which another salt simulates.
     hit = prefixes.restore(ids)
     model(input_ids=ids[:, 160:], past_key_values=hit.cache, use_cache=True)
-    emptied = PrefixCache(client, model, block_tokens=BLOCK, salt=b"emptied")
-    emptied.save(ids, hit.cache)
-    assert_same_output(model, emptied, ids[:, :81])
+    empty_cache = PrefixCache(client, model, block_tokens=BLOCK, salt=b"emptied")
+    empty_cache.save(ids, hit.cache)
+    assert_same_output(model, empty_cache, ids[:, :81])
 
 
 def test_missing_page_inside_window_is_not_zero_filled(client: kvtier.Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -234,15 +240,15 @@ def test_failed_load_is_recomputed(client: kvtier.Client, monkeypatch: pytest.Mo
     ids = models.prompt(100, seed=9700)
     assert_same_output(model, prefixes, ids)
 
-    def lost(self: kvtier.Lease) -> None:
+    def raise_lost(self: kvtier.Lease) -> None:
         raise kvtier.LostError("a slot was reused")
 
-    monkeypatch.setattr(kvtier.Lease, "check", lost)
+    monkeypatch.setattr(kvtier.Lease, "check", raise_lost)
     assert_same_output(model, prefixes, ids, hit_tokens=0)
     assert prefixes.stats.failed_restores == 1
     monkeypatch.undo()
     assert_same_output(model, prefixes, ids, hit_tokens=96)
-    eventually("all leases are released", lambda: not client._reconnector.conn.leases)
+    eventually("all leases to be released", lambda: not client._reconnector.conn.leases)
 
 
 def test_node_killed_restarted_and_absent(nodes: Nodes) -> None:
@@ -311,7 +317,7 @@ def test_unsupported_options_bypass_cache(client: kvtier.Client) -> None:
     mask = (ids != 0).long()
     shifted = torch.arange(64).expand(2, -1) * 2
 
-    for what, options in {
+    for case, options in {
         "explicit mask": {"attention_mask": mask},
         "mask inferred from padding": {},
         "custom position ids": {"attention_mask": torch.ones_like(ids), "position_ids": shifted},
@@ -321,7 +327,7 @@ def test_unsupported_options_bypass_cache(client: kvtier.Client) -> None:
         overrides = {**models.options(8), **options}
         want = model.generate(ids, **overrides)
         for _ in range(2):
-            assert torch.equal(prefixes.generate(ids, **overrides), want), what
+            assert torch.equal(prefixes.generate(ids, **overrides), want), case
 
     assert prefixes.stats.bypassed == 10
     assert prefixes.stats.saved_blocks == prefixes.stats.failed_saves == 0

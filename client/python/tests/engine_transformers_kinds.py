@@ -21,14 +21,14 @@ SMALL = {**models.COMMON, **models.ATTENTION, "num_key_value_heads": 2, "num_hid
 
 @pytest.fixture
 def client(shared_node: Node) -> Iterator[kvtier.Client]:
-    with local_client(shared_node) as created:
-        yield created
+    with local_client(shared_node) as connected:
+        yield connected
 
 
-def seeded(make: Any, seed: int = 0) -> Any:
+def build_seeded(build: Any, seed: int = 0) -> Any:
     """Build a model in eval mode, with weights determined by seed."""
     torch.manual_seed(seed)
-    return make().eval()
+    return build().eval()
 
 
 @pytest.mark.parametrize(
@@ -60,19 +60,19 @@ def qwen2_vl() -> Any:
 
 
 def test_rope_deltas_of_previous_request_are_reset(client: kvtier.Client) -> None:
-    model = seeded(qwen2_vl)
+    model = build_seeded(qwen2_vl)
     ids = models.prompt(70, seed=210) % 500
     prefixes = PrefixCache(client, model, block_tokens=BLOCK)
     want = models.greedy(model, ids)
-    picture = torch.tensor([[7, 510, *[508] * 16, 511, 8]])
+    image_prompt = torch.tensor([[7, 510, *[508] * 16, 511, 8]])
     image = {
         "pixel_values": torch.randn(64, 3 * 2 * 14 * 14),
         "image_grid_thw": torch.tensor([[1, 8, 8]]),
-        "mm_token_type_ids": (picture == 508).long(),
+        "mm_token_type_ids": (image_prompt == 508).long(),
     }
 
     for restored in (0, 64):
-        prefixes.generate(picture, **image, **models.options(4))
+        prefixes.generate(image_prompt, **image, **models.options(4))
         assert model.model.rope_deltas.item() < 0
         assert torch.equal(prefixes.generate(ids, **models.options()), want)
         assert prefixes.stats.restored_tokens == restored
@@ -104,7 +104,7 @@ def moshi() -> Any:
 
 
 @pytest.mark.parametrize(
-    ("make", "message"),
+    ("build", "message"),
     [
         (paligemma, "later tokens"),
         (lambda: hf.Gemma3ForCausalLM(hf.Gemma3TextConfig(**SMALL, use_bidirectional_attention=True)), "later tokens"),
@@ -114,14 +114,14 @@ def moshi() -> Any:
     ],
     ids=["paligemma", "gemma3", "llama", "moshi", "t5"],
 )
-def test_models_without_reusable_prefixes_are_rejected(client: kvtier.Client, make: Any, message: str) -> None:
+def test_models_without_reusable_prefixes_are_rejected(client: kvtier.Client, build: Any, message: str) -> None:
     with pytest.raises(kvtier.IncompatibleError, match=message):
-        PrefixCache(client, seeded(make), block_tokens=BLOCK)
+        PrefixCache(client, build_seeded(build), block_tokens=BLOCK)
 
 
 def test_casting_after_load_changes_namespace(client: kvtier.Client, tmp_path: Path) -> None:
     """`model.to` also rounds the RoPE frequencies, which are not weights."""
-    model = seeded(lambda: models.llama(layers=1))
+    model = build_seeded(lambda: models.llama(layers=1))
     model.save_pretrained(tmp_path)
     load = type(model).from_pretrained
     revisions = [
@@ -137,10 +137,10 @@ def test_casting_after_load_changes_namespace(client: kvtier.Client, tmp_path: P
 
 def test_one_changed_embedding_changes_namespace(client: kvtier.Client) -> None:
     revisions = set()
-    for word in range(300, 304):
-        model = seeded(lambda: models.llama(layers=1, vocab_size=2048))
+    for token_id in range(300, 304):
+        model = build_seeded(lambda: models.llama(layers=1, vocab_size=2048))
         with torch.no_grad():
-            model.model.embed_tokens.weight[word] *= 1.01
+            model.model.embed_tokens.weight[token_id] *= 1.01
         revisions.add(PrefixCache(client, model).layout.revision)
     assert len(revisions) == 4
 
@@ -154,7 +154,7 @@ def test_temporarily_altered_model_bypasses_cache(client: kvtier.Client) -> None
     assert prefixes.restore(ids).tokens == 64
 
     other = models.prompt(70, seed=221)
-    steer = torch.randn(256)
+    steering_vector = torch.randn(256)
 
     def assert_bypassed() -> Any:
         hit = prefixes.restore(ids)
@@ -171,8 +171,8 @@ def test_temporarily_altered_model_bypasses_cache(client: kvtier.Client) -> None
     caches.append(assert_bypassed())
     model.eval()
     for hook in (
-        model.model.layers[0].register_forward_hook(lambda _, args, out: out + steer),
-        model.model.layers[1].register_forward_pre_hook(lambda _, args: (args[0] + steer, *args[1:])),
+        model.model.layers[0].register_forward_hook(lambda _, args, out: out + steering_vector),
+        model.model.layers[1].register_forward_pre_hook(lambda _, args: (args[0] + steering_vector, *args[1:])),
     ):
         caches.append(assert_bypassed())
         assert torch.equal(prefixes.generate(ids, **models.options(8)), models.greedy(model, ids, 8))
@@ -184,6 +184,6 @@ def test_temporarily_altered_model_bypasses_cache(client: kvtier.Client) -> None
 
 
 def test_model_in_training_mode_is_refused(client: kvtier.Client) -> None:
-    """Its dropout would make the keys of any model look as if they depended on later tokens."""
+    """In training mode, dropout would make the keys of any model look as if they depended on later tokens."""
     with pytest.raises(kvtier.InvalidError, match=r"model\.eval\(\)"):
         PrefixCache(client, models.llama(layers=1).train())

@@ -46,14 +46,14 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     config = tmp_path_factory.mktemp("node") / "config.yaml"
     lines = [f"  - name: {name}\n    tokens: [{{secret: {secret}}}]" for name, secret in SECRETS.items()]
     config.write_text("\n".join(["tenants:", *lines, ""]))
-    created = Nodes()
-    before = os.environ.get("KVTIER_TOKEN")
+    factory = Nodes()
+    previous_token = os.environ.get("KVTIER_TOKEN")
     os.environ["KVTIER_TOKEN"] = SECRETS["ours"]
-    yield created(nvme="512MiB", ram="512MiB", flush_after="50ms", config=str(config))
-    created.close()
+    yield factory(nvme="512MiB", ram="512MiB", flush_after="50ms", config=str(config))
+    factory.close()
     os.environ.pop("KVTIER_TOKEN")
-    if before is not None:
-        os.environ["KVTIER_TOKEN"] = before
+    if previous_token is not None:
+        os.environ["KVTIER_TOKEN"] = previous_token
 
 
 @pytest.fixture(scope="module")
@@ -73,13 +73,13 @@ def weights(tmp_path_factory: pytest.TempPathFactory, model: Any) -> str:
 
 @pytest.fixture(scope="module")
 def llm(node: Node, weights: str) -> Iterator[Any]:
-    """A copying engine with 40 blocks, too few for four 250-token requests."""
+    """An engine that copies pages and has 40 blocks, too few for four 250-token requests."""
     transfer = transfer_config(node.socket, load_mode="copy")
-    created = start_engine(
+    engine = start_engine(
         weights, node.socket, kv_transfer_config=transfer, num_gpu_blocks_override=40, max_model_len=1088
     )
-    yield created
-    created.llm_engine.engine_core.shutdown()
+    yield engine
+    engine.llm_engine.engine_core.shutdown()
 
 
 def connector_scheduler(llm: Any) -> Any:
@@ -106,7 +106,9 @@ def wait_until_stored(llm: Any, node: Node, ids: list[int]) -> None:
     with local_client(node, staging_bytes=1 << 20) as client:
         ns = namespace(llm, client)
         hashes = vllm_hashes(llm, ids)
-        eventually("commit", lambda: not hashes or client.lookup(ns, hashes).usable_blocks == len(hashes))
+        eventually(
+            "the blocks to be committed", lambda: not hashes or client.lookup(ns, hashes).usable_blocks == len(hashes)
+        )
 
 
 def restart_node(llm: Any, node: Node) -> None:
@@ -141,11 +143,11 @@ def vllm_hashes(llm: Any, ids: list[int]) -> list[bytes]:
 
     hash_fn = get_hash_fn_by_name(llm.llm_engine.vllm_config.cache_config.prefix_caching_hash_algo)
     parent = kv_cache_utils.NONE_HASH
-    out = []
+    hashes = []
     for start in range(0, len(ids) - BLOCK + 1, BLOCK):
         parent = kv_cache_utils.hash_block_tokens(hash_fn, parent, ids[start : start + BLOCK], None)
-        out.append(bytes(parent))
-    return out
+        hashes.append(bytes(parent))
+    return hashes
 
 
 @pytest.mark.parametrize("tokens", [1, BLOCK - 1, BLOCK, BLOCK + 1, 2 * BLOCK, 100, 333, 1000])
@@ -187,7 +189,12 @@ def test_preemption(llm: Any, model: Any, monkeypatch: pytest.MonkeyPatch) -> No
     want = [reference_tokens(model, ids, 100) for ids in prompts]
     preempted = []
     real = scheduler(llm)._preempt_request
-    monkeypatch.setattr(scheduler(llm), "_preempt_request", lambda *a, **k: (preempted.append(1), real(*a, **k))[1])
+
+    def record_preemption(*args: Any, **kwargs: Any) -> Any:
+        preempted.append(1)
+        return real(*args, **kwargs)
+
+    monkeypatch.setattr(scheduler(llm), "_preempt_request", record_preemption)
     for _ in range(2):
         clear_vllm_cache(llm)
         assert [tokens for tokens, _ in generate(llm, prompts, new=100)] == want
@@ -201,11 +208,11 @@ def test_failed_load_is_recomputed(llm: Any, node: Node, model: Any, monkeypatch
     generate(llm, [ids])
     wait_until_stored(llm, node, ids)
     clear_vllm_cache(llm)
-    failed = connector_scheduler(llm).metrics.values["failed_loads"]
+    failures_before = connector_scheduler(llm).metrics.values["failed_loads"]
     with monkeypatch.context() as patch:
         patch.setattr(Lease, "addresses", lambda lease, part: np.zeros(lease.rows, np.int64))
         assert generate(llm, [ids])[0][0] == want
-    assert connector_scheduler(llm).metrics.values["failed_loads"] == failed + 1
+    assert connector_scheduler(llm).metrics.values["failed_loads"] == failures_before + 1
 
     clear_vllm_cache(llm)
     assert generate(llm, [ids]) == [(want, 192)]
@@ -226,7 +233,7 @@ def test_damaged_page_changes_the_tokens(llm: Any, node: Node, model: Any) -> No
         with client.fetch(ns, hashes) as lease:
             pages = [lease.page(row).view(np.float32).copy() for row in range(3)]
         client.drop(ns, hashes)
-        eventually("drop", lambda: client.lookup(ns, hashes).usable_blocks == 0)
+        eventually("the blocks to be dropped", lambda: client.lookup(ns, hashes).usable_blocks == 0)
 
         def fill(block: int, part: int, page: np.ndarray) -> None:
             page[:] = (-pages[block]).view(np.uint8)
@@ -254,7 +261,7 @@ def test_node_killed_and_restarted(llm: Any, node: Node, model: Any) -> None:
         eventually("pages on disk", lambda: set(client.lookup(ns, hashes).tiers) == {kvtier.Tier.NVME})
 
     clear_vllm_cache(llm)
-    assert generate(llm, [ids]) == [(want, 288)], "from NVMe, through a background fetch"
+    assert generate(llm, [ids]) == [(want, 288)], "a background fetch must load the prefix from NVMe"
     node.kill()
     clear_vllm_cache(llm)
     assert generate(llm, [ids]) == [(want, 0)], "the engine works without the node"
@@ -262,7 +269,7 @@ def test_node_killed_and_restarted(llm: Any, node: Node, model: Any) -> None:
 
     restart_node(llm, node)
     clear_vllm_cache(llm)
-    assert generate(llm, [ids]) == [(want, 288)], "from NVMe after the restart"
+    assert generate(llm, [ids]) == [(want, 288)], "the prefix must load from NVMe after the restart"
 
 
 def test_node_killed_while_tokens_are_decoded(llm: Any, node: Node, model: Any) -> None:
@@ -300,15 +307,15 @@ def test_interruption_during_load(
     loader = get_kv_transfer_group().worker._loader
     started = threading.Event()
     resume = threading.Event()
-    real = loader._copy
+    real_copy = loader._copy_pages
 
     def paused_copy(*args: Any) -> None:
         started.set()
         assert resume.wait(60)
-        real(*args)
+        real_copy(*args)
 
-    monkeypatch.setattr(loader, "_copy", paused_copy)
-    name = llm.llm_engine.add_request("loads", {"prompt_token_ids": ids}, sampling(NEW_TOKENS, None))
+    monkeypatch.setattr(loader, "_copy_pages", paused_copy)
+    request_id = llm.llm_engine.add_request("loads", {"prompt_token_ids": ids}, sampling(NEW_TOKENS, None))
     tokens = []
     while not started.is_set():
         assert llm.llm_engine.has_unfinished_requests(), "the request should be waiting for its load"
@@ -317,7 +324,7 @@ def test_interruption_during_load(
     if event == "the node is killed":
         node.kill()
     else:
-        llm.llm_engine.abort_request([name or "loads"])
+        llm.llm_engine.abort_request([request_id or "loads"])
 
     resume.set()
     while llm.llm_engine.has_unfinished_requests():
@@ -344,19 +351,19 @@ def test_new_weights_in_a_running_engine(llm: Any, node: Node, model: Any) -> No
     generate(llm, [ids])
     wait_until_stored(llm, node, ids)
     clear_vllm_cache(llm)
-    assert generate(llm, [ids]) == [(want, 96)], "control"
+    assert generate(llm, [ids]) == [(want, 96)], "the prompt must hit before the update"
 
     try:
         core.pause_scheduler(mode="abort", clear_cache=True)
         llm.apply_model(negate_one_weight)
         core.resume_scheduler()
-        ((new, hit),) = generate(llm, [ids])
+        ((new_tokens, hit),) = generate(llm, [ids])
         assert hit == 0
-        assert new != want
+        assert new_tokens != want
 
         def hits() -> bool:
             clear_vllm_cache(llm)
-            return generate(llm, [ids]) == [(new, 96)]
+            return generate(llm, [ids]) == [(new_tokens, 96)]
 
         eventually("a hit with the new weights", hits)
     finally:
@@ -374,25 +381,30 @@ def negate_one_weight(model: Any) -> None:
 def test_second_engine_hits_and_leaks_no_lease_when_killed(llm: Any, node: Node, model: Any, weights: str) -> None:
     """The second engine reads in place, also runs a 4,096-token prompt, and is killed while it holds leased pages."""
     ids = prompt(200, seed=9500)
-    long = prompt(4096, seed=9501)
+    long_prompt = prompt(4096, seed=9501)
     clear_vllm_cache(llm)
     generate(llm, [ids])
     wait_until_stored(llm, node, ids)
-    done = run_child(
-        weights, node.socket, [ids, long], max_model_len=4200, max_num_batched_tokens=1024, kill_during_last_load=True
+    child = run_child(
+        weights,
+        node.socket,
+        [ids, long_prompt],
+        max_model_len=4200,
+        max_num_batched_tokens=1024,
+        kill_during_last_load=True,
     )
-    first, second = parse_report(done, "RESULT")
-    want = reference_tokens(model, long)
-    assert first == [[reference_tokens(model, ids), 192], [want, 0]]
-    assert second[1] == [want, 4096 - BLOCK]
-    assert done.returncode == -signal.SIGKILL
-    assert "LEASE " in done.stdout, done.stderr[-3000:]
+    first_round, second_round = parse_report(child, "RESULT")
+    want = reference_tokens(model, long_prompt)
+    assert first_round == [[reference_tokens(model, ids), 192], [want, 0]]
+    assert second_round[1] == [want, 4096 - BLOCK]
+    assert child.returncode == -signal.SIGKILL
+    assert "LEASE " in child.stdout, child.stderr[-3000:]
 
     with local_client(node, staging_bytes=1 << 20) as client:
         ns = namespace(llm, client)
         hashes = vllm_hashes(llm, ids)
         client.drop(ns, hashes)  # deferred until the lease ends
-        eventually("the dead engine's lease", lambda: set(client.lookup(ns, hashes).tiers) == {kvtier.Tier.NONE})
+        eventually("the dead engine's lease to end", lambda: set(client.lookup(ns, hashes).tiers) == {kvtier.Tier.NONE})
 
 
 def test_different_salt_misses(llm: Any, node: Node, model: Any) -> None:

@@ -32,7 +32,7 @@ def start_engine(checkpoint: str, socket: str, **overrides: Any) -> Any:
     os.environ.update(ENVIRONMENT)
     from vllm import LLM
 
-    # A pipeline on a CPU needs the warm-up, which vLLM runs only when it compiles and is not in CI.
+    # Pipeline parallelism on a CPU needs vLLM's warm-up, which runs only with compilation and outside CI.
     if "pipeline_parallel_size" in overrides:
         os.environ["VLLM_CPU_CI_ENV"] = "0"
         overrides |= {"enforce_eager": False, "compilation_config": {"mode": "DYNAMO_TRACE_ONCE", "backend": "eager"}}
@@ -78,8 +78,8 @@ def sampling(new: int, params: Any) -> Any:
 
 def generate(llm: Any, prompts: list[list[int]], new: int = 16, params: Any = None) -> list[tuple[list[int], int]]:
     """Return the generated tokens and the number of cached tokens for each prompt."""
-    done = llm.generate([{"prompt_token_ids": p} for p in prompts], sampling(new, params), use_tqdm=False)
-    return [(list(o.outputs[0].token_ids), int(o.num_cached_tokens or 0)) for o in done]
+    outputs = llm.generate([{"prompt_token_ids": p} for p in prompts], sampling(new, params), use_tqdm=False)
+    return [(list(o.outputs[0].token_ids), int(o.num_cached_tokens or 0)) for o in outputs]
 
 
 def run_child(weights: str, socket: str, prompts: list[list[int]], **options: Any) -> subprocess.CompletedProcess[str]:
@@ -88,10 +88,10 @@ def run_child(weights: str, socket: str, prompts: list[list[int]], **options: An
     return subprocess.run(args, capture_output=True, text=True, timeout=900)
 
 
-def parse_report(done: subprocess.CompletedProcess[str], label: str) -> Any:
+def parse_report(child: subprocess.CompletedProcess[str], label: str) -> Any:
     """Return the child's RESULT or METRICS."""
-    lines = [line for line in done.stdout.splitlines() if line.startswith(label)]
-    assert lines, f"{done.stdout[-3000:]}\n{done.stderr[-6000:]}"
+    lines = [line for line in child.stdout.splitlines() if line.startswith(label)]
+    assert lines, f"{child.stdout[-3000:]}\n{child.stderr[-6000:]}"
     return json.loads(lines[0].removeprefix(label))
 
 
@@ -104,11 +104,11 @@ def kill_self_on_next_load() -> None:
     """Make the engine kill itself while it holds leased pages."""
     from kvtier.vllm.loader import Loader
 
-    def die(self: Loader, job: Any, lease: Any) -> None:
+    def kill_process(self: Loader, job: Any, lease: Any) -> None:
         print(f"LEASE {lease.id}", flush=True)
         os.kill(os.getpid(), signal.SIGKILL)
 
-    Loader._locate = die  # type: ignore[method-assign]
+    Loader._locate_pages = kill_process  # type: ignore[method-assign]
 
 
 def scheduler(llm: Any) -> Any:
@@ -130,7 +130,7 @@ def main() -> None:
     options = json.loads(sys.argv[3])
     prompts = options.pop("prompts")
     params = options.pop("params", None)
-    die = options.pop("kill_during_last_load", False)
+    kill_during_last_load = options.pop("kill_during_last_load", False)
     force_chunks = options.pop("force_chunks", False)
     llm = start_engine(checkpoint, socket, **options)
     if force_chunks:  # the CPU platform turns chunked prefill off for MLA
@@ -138,14 +138,14 @@ def main() -> None:
         scheduler(llm).max_num_scheduled_tokens = 128
 
     def run_round() -> list[tuple[list[int], int]]:
-        out = [generate(llm, [prompt], params=params)[0] for prompt in prompts]
+        results = [generate(llm, [prompt], params=params)[0] for prompt in prompts]
         step_until_idle(llm)
         assert llm.reset_prefix_cache()
-        return out
+        return results
 
     print("RESULT", json.dumps([run_round(), run_round()]))
     print("METRICS", json.dumps(scheduler(llm).connector.scheduler.metrics.values), flush=True)
-    if die:
+    if kill_during_last_load:
         kill_self_on_next_load()
         generate(llm, prompts[:1])
 

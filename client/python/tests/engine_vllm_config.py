@@ -49,7 +49,9 @@ def caches(config: Any) -> Any:
 def layout(config: Any, caches: Any) -> kvtier.Layout:
     """Return the layout that the connector would build for a single rank."""
     groups = stored_groups(config, caches)
-    return layout_builder(config, caches, groups)([describe_shard(group, 0, 1) for group in groups])
+    return layout_builder(config, caches, groups)(
+        [describe_shard(group, rank=0, tensor_parallel=1) for group in groups]
+    )
 
 
 def test_layouts_differ(config: Any, caches: Any) -> None:
@@ -66,14 +68,14 @@ def test_layouts_differ(config: Any, caches: Any) -> None:
 
 
 def test_image_preprocessing_changes_layout(config: Any, caches: Any) -> None:
-    """vLLM hashes an image before preprocessing."""
+    """vLLM hashes an image before preprocessing, so the layout must cover the preprocessing settings."""
     from vllm.config import MultiModalConfig
 
     def layout_with(**media: Any) -> Any:
-        created = MultiModalConfig(**media)
-        return layout(config_with(config, model_config__multimodal_config=created), caches)
+        media_config = MultiModalConfig(**media)
+        return layout(config_with(config, model_config__multimodal_config=media_config), caches)
 
-    seen = [
+    variants = [
         layout_with(),
         layout_with(mm_processor_kwargs={"size": {"shortest_edge": 224}}),
         layout_with(mm_processor_kwargs={"size": {"shortest_edge": 448}}),
@@ -81,7 +83,7 @@ def test_image_preprocessing_changes_layout(config: Any, caches: Any) -> None:
         layout_with(video_pruning_rate=0.5),
         layout_with(mm_encoder_attn_dtype="fp8"),
     ]
-    assert len(set(seen)) == len(seen)
+    assert len(set(variants)) == len(variants)
 
     for irrelevant in (
         {"mm_processor_kwargs": {"device": "cpu"}},
@@ -89,21 +91,21 @@ def test_image_preprocessing_changes_layout(config: Any, caches: Any) -> None:
         {"limit_per_prompt": {"image": 2}},
         {"skip_mm_profiling": True},
     ):
-        assert layout_with(**irrelevant) == seen[0], irrelevant
+        assert layout_with(**irrelevant) == variants[0], irrelevant
 
 
 def test_quantization_config_changes_layout(config: Any, caches: Any) -> None:
     from vllm.config.quantization import resolve_quantization_config
 
-    seen: Any = []
+    variants: Any = []
     for settings in (None, {"ignore": ["re:.*down_proj"]}, {"linear": "int8_per_channel_static"}, None):
         resolved = resolve_quantization_config("fp8_per_tensor", settings)
         variant = config_with(
             config, model_config__quantization="fp8_per_tensor", model_config__quantization_config=resolved
         )
-        seen.append(layout(variant, caches))
-    assert len(set(seen)) == 3
-    assert seen[0] == seen[3]
+        variants.append(layout(variant, caches))
+    assert len(set(variants)) == 3
+    assert variants[0] == variants[3]
 
 
 def test_salts_cover_media_and_lora_settings(config: Any) -> None:
@@ -118,27 +120,26 @@ def test_salts_cover_media_and_lora_settings(config: Any) -> None:
         )
         assert (HashSalts.from_config(variant).for_request(image) is not None) is cacheable
 
-    assert (
-        HashSalts.from_config(config_with(config, cache_config__enable_prefix_caching=False)).for_request(image)
-        is not None
-    )
+    # A text-only model stays cacheable without prefix caching.
+    text_only = config_with(config, cache_config__enable_prefix_caching=False)
+    assert HashSalts.from_config(text_only).for_request(image) is not None
 
     # The set of LoRA target modules matters, but not their order.
-    applied = []
+    lora_settings = []
     for modules in (None, ["q_proj", "v_proj"], ["v_proj", "q_proj"], ["q_proj"], []):
         variant = copy.copy(config)
         object.__setattr__(variant, "lora_config", LoRAConfig(target_modules=modules))
-        applied.append(HashSalts.from_config(variant)._lora_settings)
-    assert applied[1] == applied[2]
-    assert len(set(applied)) == 4
+        lora_settings.append(HashSalts.from_config(variant)._lora_settings)
+    assert lora_settings[1] == lora_settings[2]
+    assert len(set(lora_settings)) == 4
 
 
 def test_block_shape_and_release_change_layout(config: Any, caches: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Some attention backends separate keys from values, which keeps the size but changes the order."""
     (group,) = caches.kv_cache_groups
     spec = group.kv_cache_spec
-    half = spec.num_kv_heads * spec.head_size * spec.dtype.itemsize
-    split_spec = dataclasses.replace(spec, num_head_slots=2, state_content_bytes=half)
+    key_bytes = spec.num_kv_heads * spec.head_size * spec.dtype.itemsize
+    split_spec = dataclasses.replace(spec, num_head_slots=2, state_content_bytes=key_bytes)
     assert split_spec.page_size_bytes == spec.page_size_bytes
 
     split_caches = dataclasses.replace(caches, kv_cache_groups=[dataclasses.replace(group, kv_cache_spec=split_spec)])
@@ -157,7 +158,7 @@ def test_max_model_len_changes_layout_for_scaled_rope(
     config: Any, caches: Any, model: str, lengths: tuple[int, ...]
 ) -> None:
     """An engine configured for longer prompts uses different RoPE factors even for short ones."""
-    seen: Any = []
+    variants: Any = []
     longrope = {"rope_type": "longrope", "short_factor": [1.0] * 8, "long_factor": [2.0] * 8}
     common = {"hidden_size": 64, "num_attention_heads": 4, "max_position_embeddings": 4096, "pad_token_id": 0}
     hf_config: Any = {
@@ -168,25 +169,25 @@ def test_max_model_len_changes_layout_for_scaled_rope(
 
     for max_model_len in lengths:
         variant = config_with(config, model_config__hf_config=hf_config, model_config__max_model_len=max_model_len)
-        seen.append(layout(variant, caches))
+        variants.append(layout(variant, caches))
 
-    assert seen[0] != seen[-1]
-    assert len(set(seen)) == 2
+    assert variants[0] != variants[-1]
+    assert len(set(variants)) == 2
     if model == "longrope":
-        assert (seen[0], seen[2]) == (seen[1], seen[3])
+        assert (variants[0], variants[2]) == (variants[1], variants[3])
 
     hf_config.max_model_len = max_model_len
     if model == "llama4":
         hf_config.attn_temperature_tuning = not hf_config.attn_temperature_tuning
-    assert layout(variant, caches) == seen[-1], "keys that workers add while loading must not change the layout"
+    assert layout(variant, caches) == variants[-1], "keys that workers add while loading must not change the layout"
 
 
 def test_changed_weights_under_same_name_change_layout(config: Any, caches: Any, tmp_path: Path) -> None:
-    seen: Any = set()
+    variants: Any = set()
     for seed in (1, 2):
         path = save_checkpoint(tmp_path / "model", models.make("gqa", seed=seed))
-        seen.add(layout(config_with(config, model_config__model=path), caches).revision)
-    assert len(seen) == 2
+        variants.add(layout(config_with(config, model_config__model=path), caches).revision)
+    assert len(variants) == 2
 
 
 def test_unsupported_configs_are_rejected(config: Any, caches: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -201,16 +202,16 @@ def test_unsupported_configs_are_rejected(config: Any, caches: Any, monkeypatch:
             layout(config_with(config, **changes), caches)
 
     # LAST pooling, and xxhash with a fixed seed, are accepted.
-    last = PoolerConfig(seq_pooling_type="LAST")
-    assert layout(config_with(config, model_config__pooler_config=last), caches)
+    last_pooling = PoolerConfig(seq_pooling_type="LAST")
+    assert layout(config_with(config, model_config__pooler_config=last_pooling), caches)
     monkeypatch.setenv("PYTHONHASHSEED", "0")
     assert layout(config_with(config, cache_config__prefix_caching_hash_algo="xxhash_cbor"), caches)
 
     # Unsupported KV caches.
-    wrong = copy.copy(caches)
-    object.__setattr__(wrong, "kv_cache_layout", "BHLNC")
+    unsupported_caches = copy.copy(caches)
+    object.__setattr__(unsupported_caches, "kv_cache_layout", "BHLNC")
     with pytest.raises(kvtier.IncompatibleError, match="BHLNC"):
-        stored_groups(config, wrong)
+        stored_groups(config, unsupported_caches)
 
     (group,) = caches.kv_cache_groups
     prefix_lm = dataclasses.replace(group, kv_cache_spec=dataclasses.replace(group.kv_cache_spec, non_causal=True))
@@ -278,19 +279,19 @@ def test_renamed_vllm_fields_are_reported_at_startup(monkeypatch: pytest.MonkeyP
 
 
 def test_remote_checkpoint_is_identified_by_url(config: Any, caches: Any, weights: str) -> None:
-    """vLLM replaces the model path with a local copy of the config."""
-    seen: Any = set()
+    """vLLM replaces the model path with a local copy of the config, so the layout must use the URL."""
+    variants: Any = set()
     for url in ("s3://models/a", "s3://models/a", "s3://models/b"):
         variant = config_with(config, model_config__model=weights, model_config__model_weights=url)
-        seen.add(layout(variant, caches))
-    assert {layout.model for layout in seen} == {"s3://models/a", "s3://models/b"}
-    assert len(seen) == 2
+        variants.add(layout(variant, caches))
+    assert {layout.model for layout in variants} == {"s3://models/a", "s3://models/b"}
+    assert len(variants) == 2
 
 
 def test_hub_commit_changes_layout(config: Any, caches: Any) -> None:
     """vLLM keeps both the requested revision, such as "main", and the resolved commit."""
-    seen: Any = []
+    variants: Any = []
     for commit in ("a" * 40, "b" * 40):
-        main = type("Resolved", (str,), {"resolved": commit})("main")
-        seen.append(layout(config_with(config, model_config__revision=main), caches).revision)
-    assert [revision.partition("+")[0] for revision in seen] == ["a" * 40, "b" * 40]
+        revision_name = type("Resolved", (str,), {"resolved": commit})("main")
+        variants.append(layout(config_with(config, model_config__revision=revision_name), caches).revision)
+    assert [revision.partition("+")[0] for revision in variants] == ["a" * 40, "b" * 40]

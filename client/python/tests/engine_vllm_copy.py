@@ -49,7 +49,7 @@ class Rank:
     def save(self, hashes: list[bytes], ids: Any, computed: Any = COMPLETED_EVENT) -> None:
         self.saver.submit(SaveJob(1, 0, hashes, {0: list(ids)}), computed)
 
-    def failures(self) -> list[int]:
+    def wait_for_failure_masks(self) -> list[int]:
         """Wait for the jobs and return each one's mask of unsaved blocks."""
         self.saver.drain()
         return [failed for report in self._reports for _, failed in report.saves]
@@ -68,12 +68,12 @@ def new_rank(nodes: Nodes) -> Iterator[Callable[..., Rank]]:
 def vllm_caches(name: str, kernel_block: int = 32) -> tuple[dict[str, torch.Tensor], int]:
     """Return vLLM's own views of three layers of nine blocks, and a layer's bytes per block."""
     spec = interface.AttentionSpec(block_size=32, num_kv_heads=2, head_size=5, dtype=torch.float16)
-    page = spec.page_size_bytes
+    layer_bytes = spec.page_size_bytes
     strides = interface.compute_layout_strides(spec, 9, 3, KVCacheLayout[name], None)
-    memory = torch.randint(100, (27 * page,), dtype=torch.int8)
+    memory = torch.randint(100, (27 * layer_bytes,), dtype=torch.int8)
     tensor = interface.KVCacheTensor(len(memory), list("abc"), strides[0], strides[1])
     views = interface.create_kv_cache_views(memory, spec, 9, KVCacheLayout[name], tensor, kernel_block)
-    return dict(zip("abc", views, strict=True)), page
+    return dict(zip("abc", views, strict=True)), layer_bytes
 
 
 @pytest.mark.parametrize(("layout", "kernel_block"), [*((name, 32) for name in CONTIGUOUS_LAYOUTS), ("LBNHC", 16)])
@@ -83,19 +83,19 @@ def test_host_and_device_copies_agree(
 ) -> None:
     monkeypatch.setattr(blocks_module, "BATCH_BYTES", 2 * 4096)
     copiers: list[Copier] = [HostCopier(), DeviceCopier(CPU, 4096)]
-    saved = np.array([1, 2, 3, 7, 5])
-    loaded = np.array([8, 2, 3, 4, 1])
-    for saving, loading in (copiers, copiers[::-1]):
+    saved_ids = np.array([1, 2, 3, 7, 5])
+    loaded_ids = np.array([8, 2, 3, 4, 1])
+    for save_copier, load_copier in (copiers, copiers[::-1]):
         staging = np.zeros(8 * 4096, np.uint8)
         addresses = staging.ctypes.data + 4096 * np.array([0, 1, 4, 5, 2])
-        source, page = vllm_caches(layout, kernel_block)
+        source, layer_bytes = vllm_caches(layout, kernel_block)
         target, _ = vllm_caches(layout, kernel_block)
         want = {name: cache.clone().unflatten(0, (9, -1)) for name, cache in target.items()}
 
-        saving.save(Blocks(dict.fromkeys(order, page), source, 9), saved, addresses, staging)
-        loading.load(Blocks(dict.fromkeys(order, page), target, 9), loaded, addresses)
+        save_copier.save(Blocks(dict.fromkeys(order, layer_bytes), source, 9), saved_ids, addresses, staging)
+        load_copier.load(Blocks(dict.fromkeys(order, layer_bytes), target, 9), loaded_ids, addresses)
         for name in order:
-            want[name][loaded] = source[name].unflatten(0, (9, -1))[saved]
+            want[name][loaded_ids] = source[name].unflatten(0, (9, -1))[saved_ids]
             assert torch.equal(target[name], want[name].flatten(0, 1))
 
 
@@ -103,9 +103,9 @@ def test_host_and_device_copies_agree(
     ("layout", "layer", "extra"), [("LHBNC", "a", 0), ("BHLNC", "a", 0), ("LBHNC", "a", 8), ("LBHNC", "x", 0)]
 )
 def test_unknown_tensors_are_refused(layout: str, layer: str, extra: int) -> None:
-    caches, page = vllm_caches(layout)
+    caches, layer_bytes = vllm_caches(layout)
     with pytest.raises(kvtier.IncompatibleError, match="KV cache"):
-        Blocks({layer: page + extra}, caches, 9)
+        Blocks({layer: layer_bytes + extra}, caches, 9)
 
 
 def is_growing(node: Node) -> bool:
@@ -115,11 +115,13 @@ def is_growing(node: Node) -> bool:
 
 def test_long_prefill_is_saved_whole_in_few_calls(nodes: Nodes, new_rank: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """One rank of Llama-70B at TP=8 saves two steps of 8,192 tokens, each five times the default staging."""
-    blocks = numbered_blocks(80, 513, 8192)
+    blocks = numbered_blocks(layers=80, count=513, size=8192)
     node = nodes(ram="1GiB")
-    eventually("the node has allocated its memory", lambda: not is_growing(node), 120)
+    eventually("the node to allocate its memory", lambda: not is_growing(node), 120)
     rank = new_rank(node, blocks, DeviceCopier(CPU, blocks.slot_bytes))
     calls = []
+
+    # Count the torch calls that copy data.
     for owner, name in ((torch, "index_select"), (torch.Tensor, "copy_")):
         real = getattr(owner, name)
         monkeypatch.setattr(owner, name, lambda *a, real=real, **k: (calls.append(1), real(*a, **k))[1])
@@ -132,7 +134,7 @@ def test_long_prefill_is_saved_whole_in_few_calls(nodes: Nodes, new_rank: Any, m
     assert rank.client.lookup(rank.ns, hashes).usable_blocks == 0
     computed.set()
 
-    assert rank.failures() == [0, 0]
+    assert rank.wait_for_failure_masks() == [0, 0]
     assert len(calls) <= 128
     with rank.client.fetch(rank.ns, hashes) as lease:
         assert lease.usable_blocks == 1024
@@ -141,10 +143,10 @@ def test_long_prefill_is_saved_whole_in_few_calls(nodes: Nodes, new_rank: Any, m
 
 def test_failed_copy_stores_nothing_and_later_jobs_succeed(nodes: Nodes, new_rank: Any) -> None:
     rank = new_rank(nodes(), numbered_blocks(2, 8, 4096), HostCopier())
-    rank.save(chain(1, 2), [1, 8])
-    rank.save(chain(1, 2), [1, 2], SimpleNamespace(synchronize=lambda: 1 / 0))
-    rank.save(chain(2, 3), [1, 0, 3])
-    assert rank.failures() == [0b11, 0b11, 0]
+    rank.save(chain(1, 2), [1, 8])  # block 8 is out of range
+    rank.save(chain(1, 2), [1, 2], SimpleNamespace(synchronize=lambda: 1 / 0))  # the device event raises
+    rank.save(chain(2, 3), [1, 0, 3])  # ID 0 means that there is nothing to save
+    assert rank.wait_for_failure_masks() == [0b11, 0b11, 0]
     assert [bool(tier) for tier in rank.client.lookup(rank.ns, chain(1, 2) + chain(2, 3)).tiers] == [0, 0, 1, 0, 1]
 
 
@@ -152,13 +154,13 @@ def test_full_node_refuses_the_rest_of_a_job(nodes: Nodes, new_rank: Any) -> Non
     rank = new_rank(nodes(), numbered_blocks(1, 2, 4 << 20), HostCopier())
 
     # Fill the node with leased pages, which cannot be evicted.
-    held = []
+    leases = []
     for block in chain(1, 64):
         rank.save([block], [1])
-        rank.failures()
-        held.append(rank.client.fetch(rank.ns, [block]))
+        rank.wait_for_failure_masks()
+        leases.append(rank.client.fetch(rank.ns, [block]))
     rank.save(chain(1, 1) + chain(2, 2), [1, 1, 1])
-    assert rank.failures()[-1] == 0b110
+    assert rank.wait_for_failure_masks()[-1] == 0b110
 
 
 def test_staging_is_registered_once_per_attachment(
@@ -177,7 +179,7 @@ def test_staging_is_registered_once_per_attachment(
         rank = new_rank(node, numbered_blocks(2, 8, 4096), copier)
         for step in range(2):
             rank.save(chain(2 * attachment + step, 1), [1])
-        assert rank.failures() == [0, 0]
+        assert rank.wait_for_failure_masks() == [0, 0]
     copier.close()
     assert calls == [calls[0], -calls[0], calls[2], -calls[2]]
 
@@ -187,10 +189,13 @@ def test_page_table_rejects_unaddressable_pages() -> None:
     base = blocks.views[0].data_ptr()
     table = PageTable([blocks], 2 * 8192)
     lease = kvtier.Lease(parts=0)
+
+    # Two pages that are too far from the KV cache, then two block IDs that are not virtual.
     for block, distance in ((4, 1 << 43), (4, -(1 << 43) - 4096), (3, 0), (6, 0)):
         with pytest.raises(kvtier.InvalidError):
             table.map(1, lease, [(np.array([block]), np.array([base + distance]))])
 
+    # The lowest offset that fits is accepted. Block 4 stays unmapped, so it points to block 0.
     table.map(1, lease, [(np.array([5]), np.array([base - (1 << 43)]))])
     out = torch.empty(3, dtype=torch.int32)
     table.translate(torch.tensor([3, 4, 5]), out)

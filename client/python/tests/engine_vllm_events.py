@@ -49,13 +49,13 @@ DYNAMO = Path(sys.prefix) / "dynamo"
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    created = Nodes()
-    yield created(nvme="256MiB", ram="256MiB", flush_after="50ms", http_listen="127.0.0.1:0")
-    created.close()
+    factory = Nodes()
+    yield factory(nvme="256MiB", ram="256MiB", flush_after="50ms", http_listen="127.0.0.1:0")
+    factory.close()
 
 
 class Router:
-    """A subscriber that replays any events published before it connected."""
+    """A subscriber to vLLM's events that can also request a replay of earlier ones."""
 
     def __init__(self, directory: Path) -> None:
         self.sub = zmq.Context.instance().socket(zmq.SUB)
@@ -82,14 +82,14 @@ class Router:
         replay_socket.setsockopt(zmq.RCVTIMEO, 10_000)
         replay_socket.connect(self.replay_endpoint)
         replay_socket.send_multipart([b"", start.to_bytes(8, "big")])
-        out: dict[int, bytes] = {}
+        batches: dict[int, bytes] = {}
 
         while True:
             _, _, sequence, payload = replay_socket.recv_multipart()
             if sequence == ZmqEventPublisher.END_SEQ:
                 replay_socket.close(0)
-                return out
-            out[int.from_bytes(sequence, "big")] = payload
+                return batches
+            batches[int.from_bytes(sequence, "big")] = payload
 
     def close(self) -> None:
         self.sub.close(0)
@@ -109,7 +109,7 @@ def llm(node: Node, directory: Path) -> Iterator[Any]:
         topic=TOPIC,
     )
     weights = save_checkpoint(directory / "model", models.make("gqa"))
-    created = start_engine(
+    engine = start_engine(
         weights,
         node.socket,
         num_gpu_blocks_override=40,
@@ -117,19 +117,24 @@ def llm(node: Node, directory: Path) -> Iterator[Any]:
         kv_events_config=events,
         prefix_caching_hash_algo="sha256_cbor",  # the node can compute these hashes from tokens
     )
-    yield created
-    created.llm_engine.engine_core.shutdown()
+    yield engine
+    engine.llm_engine.engine_core.shutdown()
 
 
 @pytest.fixture
 def router(directory: Path, llm: Any) -> Iterator[Router]:
-    created = Router(directory)
-    yield created
-    created.close()
+    subscriber = Router(directory)
+    yield subscriber
+    subscriber.close()
 
 
 def filter_events(events: list[Any], kind: type, medium: str | None) -> list[Any]:
     return [event for event in events if isinstance(event, kind) and event.medium == medium]
+
+
+def to_event_hash(block_hash: bytes) -> int:
+    """Return the low 64 bits of a block hash, which identify the block in events."""
+    return int.from_bytes(block_hash, "big") & (1 << 64) - 1
 
 
 def event_hashes(events: list[Any]) -> list[int]:
@@ -141,11 +146,11 @@ def test_stored_events_match_vllm_format(llm: Any, node: Node, router: Router) -
     generate(llm, [ids])
     wait_until_stored(llm, node, ids)
     step_until_idle(llm)
-    eventually("batches", lambda: filter_events(router.poll(), BlockStored, "CPU"))
+    eventually("the BlockStored events", lambda: filter_events(router.poll(), BlockStored, "CPU"))
     events = router.poll()
     gpu = filter_events(events, BlockStored, "GPU")
     cpu = filter_events(events, BlockStored, "CPU")
-    want = [int.from_bytes(name, "big") & (1 << 64) - 1 for name in vllm_hashes(llm, ids)]
+    want = [to_event_hash(block_hash) for block_hash in vllm_hashes(llm, ids)]
     assert event_hashes(cpu) == want
     assert event_hashes(gpu)[:3] == want
     assert [token for event in cpu for token in event.token_ids] == ids[:96]
@@ -173,7 +178,7 @@ def test_events_include_cache_salt(llm: Any, router: Router) -> None:
     ids = prompt(70, seed=2)
     llm.generate([{"prompt_token_ids": ids, "cache_salt": "pepper"}], sampling(1, None), use_tqdm=False)
     step_until_idle(llm)
-    eventually("batches", lambda: len(event_hashes(prompt_events(router, ids))) == 2)
+    eventually("the BlockStored events", lambda: len(event_hashes(prompt_events(router, ids))) == 2)
     keys = [list(key) if key else None for event in prompt_events(router, ids) for key in event.extra_keys]
     assert keys == [["pepper"], None]
 
@@ -190,7 +195,7 @@ def test_tier_changes_are_announced(llm: Any, node: Node, router: Router) -> Non
     wait_until_stored(llm, node, ids)
     step_until_idle(llm)
     hashes = vllm_hashes(llm, ids)
-    want = {int.from_bytes(name, "big") & (1 << 64) - 1 for name in hashes}
+    want = {to_event_hash(block_hash) for block_hash in hashes}
     event_publisher = connector_scheduler(llm).event_publisher
 
     with local_client(node) as client:
@@ -202,7 +207,9 @@ def test_tier_changes_are_announced(llm: Any, node: Node, router: Router) -> Non
             lambda: {b.location[0] for b in published_blocks(event_publisher, want)} == {"STORAGE"},
         )
         step_until_idle(llm)  # an idle engine still steps to publish events
-        eventually("the event", lambda: want <= set(event_hashes(filter_events(router.poll(), BlockStored, "STORAGE"))))
+        eventually(
+            "BlockStored", lambda: want <= set(event_hashes(filter_events(router.poll(), BlockStored, "STORAGE")))
+        )
         events = router.poll()
         assert want <= set(event_hashes(filter_events(events, BlockRemoved, "CPU")))
 
@@ -215,7 +222,7 @@ def test_tier_changes_are_announced(llm: Any, node: Node, router: Router) -> Non
         eventually("the next tier poll", lambda: not published_blocks(event_publisher, want))
         step_until_idle(llm)
         eventually(
-            "the event", lambda: want <= set(event_hashes(filter_events(router.poll(), BlockRemoved, "STORAGE")))
+            "BlockRemoved", lambda: want <= set(event_hashes(filter_events(router.poll(), BlockRemoved, "STORAGE")))
         )
 
     clear_vllm_cache(llm)
@@ -237,12 +244,12 @@ def published_blocks(event_publisher: Any, want: set[int]) -> list[Any]:
 
 
 def test_loaded_blocks_are_announced_once(llm: Any, node: Node, router: Router) -> None:
-    """This includes blocks that another engine stored."""
+    """A load announces only the blocks that this engine has not published, such as those of another engine."""
     ids = prompt(100, seed=4)
     generate(llm, [ids])
     wait_until_stored(llm, node, ids)
     step_until_idle(llm)
-    want = {int.from_bytes(name, "big") & (1 << 64) - 1 for name in vllm_hashes(llm, ids)}
+    want = {to_event_hash(block_hash) for block_hash in vllm_hashes(llm, ids)}
     clear_vllm_cache(llm)
     assert generate(llm, [ids])[0][1] == 96
 
@@ -273,12 +280,12 @@ def test_connector_reset_announces_removals(llm: Any, node: Node, router: Router
     generate(llm, [ids])
     wait_until_stored(llm, node, ids)
     step_until_idle(llm)
-    want = {int.from_bytes(name, "big") & (1 << 64) - 1 for name in vllm_hashes(llm, ids)}
+    want = {to_event_hash(block_hash) for block_hash in vllm_hashes(llm, ids)}
     assert connector_scheduler(llm).reset()
 
     connector_scheduler(llm)._salts = HashSalts()  # restore the salt for later tests
     step_until_idle(llm)
-    eventually("the event", lambda: want <= set(event_hashes(filter_events(router.poll(), BlockRemoved, "CPU"))))
+    eventually("BlockRemoved", lambda: want <= set(event_hashes(filter_events(router.poll(), BlockRemoved, "CPU"))))
     assert not connector_scheduler(llm).event_publisher._published
 
 
@@ -291,7 +298,7 @@ def test_published_blocks_are_bounded(llm: Any, router: Router, monkeypatch: pyt
     generate(llm, [prompt(40, seed=6)])
     step_until_idle(llm)
     assert len(event_publisher._published) == before, "each new block evicts an old one"
-    eventually("the event", lambda: filter_events(router.poll(), BlockRemoved, "CPU"))
+    eventually("BlockRemoved", lambda: filter_events(router.poll(), BlockRemoved, "CPU"))
 
 
 class Llmd:
@@ -334,7 +341,7 @@ class Dynamo:
             "model_name": "model",
             "block_size": BLOCK,
         }
-        eventually("the indexer", lambda: self._try_register(registration))
+        eventually("the indexer to listen", lambda: self._try_register(registration))
 
     def _try_register(self, registration: dict[str, Any]) -> bool:
         """Register the engine with the indexer. Returns False if it is not listening yet."""
@@ -381,36 +388,36 @@ def drop(llm: Any, node: Node, ids: list[int]) -> None:
 
 
 def test_llmd_tracks_block_locations(llm: Any, node: Node, directory: Path) -> None:
-    before = prompt(70, seed=1)
+    earlier_prompt = prompt(70, seed=1)
     ids = prompt(130, seed=2)
-    generate(llm, [before])
-    wait_until_stored(llm, node, before)
+    generate(llm, [earlier_prompt])
+    wait_until_stored(llm, node, earlier_prompt)
     step_until_idle(llm)
     router = Llmd(directory)
 
     try:
-        eventually("earlier events to be replayed", lambda: router.cached_blocks(before).get("cpu") == 2)
+        eventually("earlier events to be replayed", lambda: router.cached_blocks(earlier_prompt).get("cpu") == 2)
         generate(llm, [ids])
         wait_until_stored(llm, node, ids)
         step_until_idle(llm)
         eventually("live events to be indexed", lambda: router.cached_blocks(ids) == {"gpu": 4, "cpu": 4, "all": 4})
-        assert router.cached_blocks([*ids[:64], *before])["cpu"] == 2, "a partial prefix must match"
+        assert router.cached_blocks([*ids[:64], *earlier_prompt])["cpu"] == 2, "a partial prefix must match"
         assert not router.cached_blocks(prompt(70, seed=3))
         demote(llm, node, ids)
 
-        def moved() -> bool:
+        def is_on_disk() -> bool:
             step_until_idle(llm)
-            known = router.cached_blocks(ids)
-            return known.get("storage") == 4 and not known.get("cpu")
+            blocks_by_medium = router.cached_blocks(ids)
+            return blocks_by_medium.get("storage") == 4 and not blocks_by_medium.get("cpu")
 
-        eventually("on disk", moved)
+        eventually("the index to show the blocks on disk", is_on_disk)
         drop(llm, node, ids)
 
-        def gone() -> bool:
+        def is_dropped() -> bool:
             step_until_idle(llm)
             return router.cached_blocks(ids) == {"gpu": 4, "all": 4}
 
-        eventually("dropped", gone)
+        eventually("the index to forget the dropped blocks", is_dropped)
     finally:
         router.close()
 
@@ -425,7 +432,7 @@ def test_dynamo_tracks_block_locations_and_agrees_with_node(llm: Any, node: Node
         eventually("live events to be indexed", lambda: router.cached_blocks(ids).get("cpu") == 128)
         assert llm.reset_prefix_cache()  # emits AllBlocksCleared, so later events describe only kvtier
         generate(llm, [prompt(40, seed=12)])
-        eventually("cleared", lambda: not router.cached_blocks(ids))
+        eventually("the index to be cleared", lambda: not router.cached_blocks(ids))
         ids = prompt(100, seed=13)
         generate(llm, [ids])
         wait_until_stored(llm, node, ids)

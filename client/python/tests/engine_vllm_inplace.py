@@ -23,7 +23,7 @@ import kvtier
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 PAGE_BYTES = 30 * 2 * 3 * 64 * 4 * BLOCK  # layers, keys and values, heads, head size, fp32
-OWN_BLOCKS = 6  # besides vLLM's null block
+OWN_BLOCKS = 6  # in vLLM's own KV cache, besides its null block
 HIT_TOKENS = 2 * BLOCK
 STORY = (
     "{0} kept the lighthouse on a rocky island for forty years. Every evening {0} climbed the stairs, trimmed the "
@@ -47,9 +47,8 @@ def shared_server(node: Node, tmp_path_factory: pytest.TempPathFactory) -> Itera
     }
     flags = [f"--kv-transfer-config={json.dumps(transfer)}", f"--block-size={BLOCK}", "--enforce-eager"]
     flags += [f"--num-gpu-blocks-override={OWN_BLOCKS + 1}", "--max-model-len=160", "--max-num-batched-tokens=160"]
-    with contextlib.closing(
-        Server(node, weights, tmp_path_factory.mktemp("vllm"), [*flags, "--max-num-seqs=8"])
-    ) as server:
+    flags += ["--max-num-seqs=8"]
+    with contextlib.closing(Server(node, weights, tmp_path_factory.mktemp("vllm"), flags)) as server:
         eventually("vLLM to be ready", server.ready, 900)
         yield server
 
@@ -59,7 +58,7 @@ def server(shared_server: Server, node: Node) -> Iterator[Server]:
     """The shared server. On teardown, checks that the test has left no lease behind."""
     yield shared_server
     shared_server.reset_prefix_cache()
-    eventually("all leases end", lambda: lease_count(node) == 0)
+    eventually("all leases to end", lambda: lease_count(node) == 0)
 
 
 def stored_prompt(server: Server, name: str, new: int = 8) -> tuple[list[int], list[int]]:
@@ -106,7 +105,7 @@ def test_failed_load(server: Server) -> None:
 
 
 def test_preemption(server: Server) -> None:
-    """Three requests start with one block of their own each, and grow to three."""
+    """Three requests grow from one to three of vLLM's own blocks each, which exceeds its six."""
     prompts = [stored_prompt(server, name, 1)[0] for name in ("Dmitri", "Elena", "Farid")]
     want = [server.complete(prompt, 70, cache_salt=uuid.uuid4().hex) for prompt in prompts]
     with reading_in_place(server) as counts:
@@ -121,7 +120,7 @@ def paused_in_decode(server: Server, node: Node, prompt: list[int], want: list[i
     gate = Path(node.directory, "gate")
     with reading_in_place(server), ThreadPoolExecutor(1) as thread:
         answer = thread.submit(server.complete, prompt, len(want), kv_transfer_params={"gate": str(gate)})
-        eventually("the request decodes", gate.exists, 300)
+        eventually("the request to start decoding", gate.exists, 300)
         try:
             yield
         finally:
@@ -149,7 +148,7 @@ def test_node_killed_during_decode(server: Server, node: Node) -> None:
     with paused_in_decode(server, node, *stored_prompt(server, "Irene")):
         node.kill()
         node.start()
-    eventually("the scheduler and the worker reconnect", lambda: server.log().count("kvtier: attached") == 2)
+    eventually("the scheduler and the worker to reconnect", lambda: server.log().count("kvtier: attached") == 2)
 
     prompt, want = stored_prompt(server, "Jonas")
     with reading_in_place(server):

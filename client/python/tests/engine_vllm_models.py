@@ -29,7 +29,7 @@ def alternating_window_model() -> Any:
 
 
 def mla_model() -> Any:
-    """The CPU kernel supports only DeepSeek's real latent sizes."""
+    """Build a model with DeepSeek's real latent sizes, the only ones that the CPU kernel supports."""
     sizes = {"hidden_size": 128, "intermediate_size": 256, "num_attention_heads": 4, "num_key_value_heads": 4}
     config = hf.DeepseekV3Config(**models.COMMON, **sizes, num_hidden_layers=2, q_lora_rank=64)
     return hf.DeepseekV3ForCausalLM(config)
@@ -74,17 +74,19 @@ CASES = {
 }
 
 
-def check_warm_equals_cold(done: Any, counter: str) -> None:
+def check_warm_equals_cold(child: Any, counter: str) -> None:
     """Assert that the second round hit and produced the first round's tokens.
 
     counter, if set, names the only metric that may count the loaded bytes.
     """
-    cold, warm = parse_report(done, "RESULT")
+    cold, warm = parse_report(child, "RESULT")
     assert [tokens for tokens, _ in warm] == [tokens for tokens, _ in cold]
     assert all(len(set(tokens)) > 4 for tokens, _ in cold), "a degenerate answer would prove nothing"
-    assert [(before, after > 0) for (_, before), (_, after) in zip(cold, warm, strict=True)] == [(0, True)] * len(cold)
+    assert [(cold_hit, warm_hit > 0) for (_, cold_hit), (_, warm_hit) in zip(cold, warm, strict=True)] == [
+        (0, True)
+    ] * len(cold)
 
-    metrics = parse_report(done, "METRICS")
+    metrics = parse_report(child, "METRICS")
     assert not counter or {"in_place_bytes", "copied_bytes"} & set(metrics) == {counter}
     assert "failed_loads" not in metrics
 
@@ -94,17 +96,17 @@ def test_warm_tokens_equal_cold(nodes: Nodes, tmp_path: Path, case: str) -> None
     build, options, counter = CASES[case]
     torch.manual_seed(3)
 
-    # Some hits must end where a prefill chunk does. Results in bfloat16 and from vLLM's CPU kernels
-    # for MLA depend on batch shapes, and its Mamba kernel cannot keep a state from inside a chunk.
+    # In some cases, a hit must end at a prefill chunk boundary. Results in bfloat16 and from vLLM's
+    # CPU kernels for MLA depend on batch shapes, and the Mamba kernel keeps no state inside a chunk.
     lengths = (260, 270) if case in ("bfloat16", "mla", "mamba", "linear") else (193, 333)
     prompts = [prompt(tokens, seed=tokens) for tokens in lengths]
-    done = run_child(save_checkpoint(tmp_path, build()), nodes().socket, prompts, max_model_len=512, **options)
-    check_warm_equals_cold(done, counter)
+    child = run_child(save_checkpoint(tmp_path, build()), nodes().socket, prompts, max_model_len=512, **options)
+    check_warm_equals_cold(child, counter)
 
 
 def test_two_ranks_read_from_their_own_devices(nodes: Nodes, tmp_path: Path) -> None:
     node = nodes(hbm="64MiB", device="host:0,host:1")
     transfer = transfer_config(node.socket, in_place_tier="hbm")
     weights = save_checkpoint(tmp_path, models.make("gqa"))
-    done = run_child(weights, node.socket, [prompt(200, seed=1)], tensor_parallel_size=2, kv_transfer_config=transfer)
-    check_warm_equals_cold(done, "in_place_bytes")
+    child = run_child(weights, node.socket, [prompt(200, seed=1)], tensor_parallel_size=2, kv_transfer_config=transfer)
+    check_warm_equals_cold(child, "in_place_bytes")

@@ -153,7 +153,7 @@ def test_latent_attention_is_stored_once_for_all_ranks(start: Start, node: Node)
 def test_random_traffic(
     start: Start, node: Node, monkeypatch: pytest.MonkeyPatch, model: str, mode: str, overlap: bool
 ) -> None:
-    """Shared prefixes, preemptions, aborts, failed loads and dropped pages, in a cache that is too small."""
+    """In a small cache, no wrong page is read and no lease leaks despite preemptions, aborts and failures."""
     if mode == "device":
         monkeypatch.setattr(blocks, "new_copier", blocks.DeviceCopier)
     engine = start(
@@ -168,10 +168,12 @@ def test_random_traffic(
     assert engine.run(prompt(170)) == [160]
 
     # Fail the loads of every seventh request.
-    real = Loader._lease
-    monkeypatch.setattr(
-        Loader, "_lease", lambda self, job: (real if int(job.request) % 7 else raise_unavailable)(self, job)
-    )
+    real = Loader._lease_pages
+
+    def lease_or_fail(self: Loader, job: Any) -> Any:
+        return real(self, job) if int(job.request) % 7 else raise_unavailable()
+
+    monkeypatch.setattr(Loader, "_lease_pages", lease_or_fail)
 
     rng = random.Random(1)
     client, ns, _ = stored_chain(engine)
@@ -187,7 +189,7 @@ def test_random_traffic(
 
     engine.drain()
     assert engine.metric("borrowed_blocks") == 0
-    eventually("all leases end", lambda: lease_count(node) == 0)
+    eventually("all leases to end", lambda: lease_count(node) == 0)
 
 
 def test_failed_load_does_not_block_loaded_requests(start: Start, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -204,13 +206,13 @@ def test_failed_load_does_not_block_loaded_requests(start: Start, node: Node, mo
 
     # Hold back all loads until the three requests have been admitted. Then fail the first.
     admitted = threading.Event()
-    real = Loader._lease
+    real = Loader._lease_pages
 
     def lease(self: Loader, job: Any) -> Any:
         assert admitted.wait(120)
         return (raise_unavailable if job.request == requests[0].request_id else real)(self, job)
 
-    monkeypatch.setattr(Loader, "_lease", lease)
+    monkeypatch.setattr(Loader, "_lease_pages", lease)
 
     # The first load is mapped, so it takes no blocks. The others are copied and leave only 7 of
     # the 23 blocks free, whereas recomputing the first prompt needs 8.
@@ -227,7 +229,7 @@ def test_failed_load_does_not_block_loaded_requests(start: Start, node: Node, mo
 
 @both_modes
 def test_wrong_page_is_noticed(start: Start, node: Node, mode: str) -> None:
-    """Negative control for the simulated model."""
+    """Negative control: the simulated model raises when it reads a page with wrong contents."""
     engine = start(node, load_mode=mode)
     engine.run(prompt(100))
     client, ns, hashes = stored_chain(engine)
@@ -273,6 +275,9 @@ def test_loads_copy_after_hbm_has_failed(
 ) -> None:
     monkeypatch.setattr("kvtier.vllm.inplace.virtual_blocks._PAUSE_AFTER_FAILURE", 3600)
     engine = start(node, load_mode="in_place", in_place_tier="hbm")
+
+    # The first run saves, the second fails to load because the node has no HBM, and the third
+    # copies.
     assert [engine.run(prompt(100)) for _ in range(3)] == [[0], [0], [96]]
     assert "cannot use the HBM tier" in vllm_log.text
 
@@ -375,7 +380,7 @@ def test_failed_loads_end_in_recomputation(
 ) -> None:
     engine = start(node, MODELS["full+window"], load_mode=mode, engine={"tensor_parallel_size": 2})
     engine.run(prompt(200))
-    monkeypatch.setattr(engine.workers[1].connector.worker._loader, "_locate", raise_unavailable)
+    monkeypatch.setattr(engine.workers[1].connector.worker._loader, "_locate_pages", raise_unavailable)
     assert engine.run(prompt(200)) == [0]
     assert (engine.metric("failed_loads"), engine.metric("hit_tokens")) == (1, 0)
 
@@ -391,7 +396,7 @@ def test_abort_during_load_saves_nothing(start: Start, node: Node, mode: str) ->
         engine.core.abort_requests([request.request_id])
         assert len(engine.connector_scheduler._saves) == 0, "blocks that were never loaded must not be saved"
     engine.drain()
-    eventually("all leases end", lambda: lease_count(node) == 0)
+    eventually("all leases to end", lambda: lease_count(node) == 0)
 
 
 @both_modes
@@ -420,11 +425,11 @@ def test_unanswered_fetch_becomes_a_miss(start: Start, node: Node, monkeypatch: 
     with pause_calls(fetcher.Fetcher, "_run") as fetching:
         request = engine.add(prompt(200))
         engine.step_until(fetching.is_set)
-        engine.connector_scheduler._requests[request.request_id].fetch.submitted -= 3600
+        engine.connector_scheduler._requests[request.request_id].fetch.submitted -= 3600  # make it overdue
         engine.drain()
     assert (engine.first_computed[request.request_id], engine.metric("failed_fetches")) == (0, 1)
     engine.connector_scheduler._fetcher.close()
-    eventually("the late lease ends", lambda: lease_count(node) == 0)
+    eventually("the late lease to end", lambda: lease_count(node) == 0)
 
 
 def test_queued_requests_pin_a_bounded_number_of_prefixes(start: Start, node: Node) -> None:
@@ -435,10 +440,8 @@ def test_queued_requests_pin_a_bounded_number_of_prefixes(start: Start, node: No
     for tokens in prompts:
         engine.add(tokens)
     engine.step()
-    assert (
-        sum(tracked.fetch.future is not None for tracked in engine.connector_scheduler._requests.values())
-        == fetcher.MAX_FETCHES
-    )
+    tracked_requests = engine.connector_scheduler._requests.values()
+    assert sum(tracked.fetch.future is not None for tracked in tracked_requests) == fetcher.MAX_FETCHES
     engine.drain()
     assert engine.metric("loads") == len(prompts)
 
@@ -547,7 +550,7 @@ def test_decode_engine_waits_for_the_handover(start: Start, nodes: Nodes, model:
     with pause_calls(Saver, "_run"):
         prefill.step_until(prefill.add(prompt(330), new=1).is_finished)
         assert prefill.params["0"]["kvtier_handover"]["node"] == prefill.connector_scheduler.link.client.node.hex()
-        assert decode.run(prompt(330)) == [0], "control: without the handover it does not wait"
+        assert decode.run(prompt(330)) == [0], "control: without a handover, the decode engine does not wait"
 
         decode.clear_vllm_cache()
         request = decode.add(prompt(330), new=40, params=prefill.params["0"])
@@ -562,13 +565,15 @@ def test_bad_handovers_are_reported_and_recomputed(start: Start, node: Node, vll
     engine = start(node, handover_timeout=0.05)
     engine.run(prompt(100), params={"do_remote_decode": True})
     valid = engine.params["0"]["kvtier_handover"]
+
+    # The first handover is well formed, but its blocks belong to another prompt and never arrive.
     for i, handover in enumerate([valid, valid | {"namespace": "other"}, valid | {"blocks": "3"}, 7], 1):
         assert engine.run(prompt(100, seed=i), params={"kvtier_handover": handover}) == [0]
         assert engine.metric("failed_handovers") == i
     assert f"0 of 3 blocks arrived from node {valid['node']}" in vllm_log.text
 
 
-# Failures are visible.
+# Startup, logging and configuration.
 
 
 def test_wrong_socket_warns_and_requests_succeed(start: Start, node: Node, vllm_log: Any) -> None:
@@ -690,7 +695,8 @@ def test_routed_engine_registers_and_opens_session_from_header(start: Start, nod
     engine.add(list(range(2 * BLOCK + 1)), session_id="chat")
     engine.drain()
     eventually(
-        "appends", lambda: getattr(find_session(engine.connector_scheduler.link.client, "chat"), "blocks", 0) == 2
+        "the blocks to be appended",
+        lambda: getattr(find_session(engine.connector_scheduler.link.client, "chat"), "blocks", 0) == 2,
     )
 
     with urllib.request.urlopen(f"http://127.0.0.1:{node.http_port}/route?session=chat&model={weights}") as response:

@@ -35,9 +35,9 @@ CACHED_TOKENS = TOKENS // BLOCK_TOKENS * BLOCK_TOKENS
 
 @pytest.fixture
 def node() -> Iterator[Node]:
-    created = Nodes()
-    yield created(http_listen="127.0.0.1:0")
-    created.close()
+    factory = Nodes()
+    yield factory(http_listen="127.0.0.1:0")
+    factory.close()
 
 
 def environment(node: Node, site: Path) -> dict[str, str]:
@@ -119,8 +119,13 @@ class Server:
 
     def reset_prefix_cache(self) -> None:
         """Wait until the engine is idle, then clear its own cache."""
-        busy = ("num_requests_running", "num_requests_waiting", "kvtier_pending_saves", "kvtier_borrowed_blocks")
-        eventually("an idle engine", lambda: not any(map(self.metrics().get, busy)), 300)
+        activity_gauges = (
+            "num_requests_running",
+            "num_requests_waiting",
+            "kvtier_pending_saves",
+            "kvtier_borrowed_blocks",
+        )
+        eventually("an idle engine", lambda: not any(map(self.metrics().get, activity_gauges)), 300)
         self.request("/reset_prefix_cache", {})
 
     @contextlib.contextmanager
@@ -168,7 +173,7 @@ def readme_flags() -> list[str]:
 
 
 def router_hit(node: Node, model: str, ids: list[int]) -> int:
-    """Ask the node how many tokens it has, as a router does."""
+    """Query the node's router API for the length of the prompt's cached prefix, in tokens."""
     engine = {
         "instance_id": "e",
         "type": "vLLM",
@@ -190,9 +195,9 @@ def test_readme_serve_command(node: Node, weights: str, tmp_path: Path) -> None:
     with contextlib.closing(Server(node, weights, tmp_path, readme_flags())) as server:
         eventually("vLLM to be ready", server.ready, 600)
         with server.counting() as cold:
-            first = server.complete(ids)
+            cold_tokens = server.complete(ids)
         with server.counting() as warm:
-            assert server.complete(ids) == first
+            assert server.complete(ids) == cold_tokens
 
         assert (cold["kvtier_hit_tokens"], warm["kvtier_hit_tokens"]) == (0, CACHED_TOKENS)
         assert metric_total(node, "kvtier_cache_hit_tokens_total") == CACHED_TOKENS

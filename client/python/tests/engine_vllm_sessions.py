@@ -42,23 +42,23 @@ def weights(tmp_path_factory: pytest.TempPathFactory, model: Any) -> str:
 
 @pytest.fixture(scope="module")
 def cluster_nodes() -> Iterator[tuple[Node, Node]]:
-    created = Nodes()
-    yield start_two_nodes(created)
-    created.close()
+    factory = Nodes()
+    yield start_two_nodes(factory)
+    factory.close()
 
 
 @pytest.fixture(scope="module")
 def llm(cluster_nodes: tuple[Node, Node], weights: str) -> Iterator[Any]:
     """An engine on the first node of a two-node cluster."""
-    created = start_engine(weights, cluster_nodes[0].socket, num_gpu_blocks_override=40, max_model_len=1088)
-    yield created
-    created.llm_engine.engine_core.shutdown()
+    engine = start_engine(weights, cluster_nodes[0].socket, num_gpu_blocks_override=40, max_model_len=1088)
+    yield engine
+    engine.llm_engine.engine_core.shutdown()
 
 
 def wait_for_blocks(llm: Any, session: str, blocks: int) -> kvtier.SessionInfo:
     """Wait until the session has the given number of blocks, and return its metadata."""
     client = connector_scheduler(llm).link.client
-    eventually("appends", lambda: getattr(find_session(client, session), "blocks", None) == blocks)
+    eventually("the blocks to be appended", lambda: getattr(find_session(client, session), "blocks", None) == blocks)
     return kvtier.session_info(client, session)
 
 
@@ -69,8 +69,8 @@ def test_two_turns(llm: Any, cluster_nodes: tuple[Node, Node], model: Any) -> No
     step_until_idle(llm)
     assert wait_for_blocks(llm, "chat", 5).tokens == 160
 
-    hashes = [name.hex() for name in vllm_hashes(llm, (ids + answer)[:160])]
-    assert {block_priorities(cluster_nodes[0]).get(name) for name in hashes} == {70}
+    hashes = [block_hash.hex() for block_hash in vllm_hashes(llm, (ids + answer)[:160])]
+    assert {block_priorities(cluster_nodes[0]).get(block_hash) for block_hash in hashes} == {70}
     clear_vllm_cache(llm)
     turn = ids + answer + prompt(40, seed=8501)
     assert generate(llm, [turn], params=params) == [(reference_tokens(model, turn), 160)]
@@ -78,43 +78,48 @@ def test_two_turns(llm: Any, cluster_nodes: tuple[Node, Node], model: Any) -> No
     step_until_idle(llm)
     wait_for_blocks(llm, "chat", (len(turn) + NEW_TOKENS - 1) // BLOCK)
     assert not connector_scheduler(llm)._saves
-    eventually("the tracker to drop the session", lambda: not connector_scheduler(llm)._sessions._live)
+    eventually("the tracker to drop the session", lambda: not connector_scheduler(llm)._sessions._sessions_in_use)
 
 
 def test_regenerated_response(llm: Any) -> None:
+    """A request that diverges from the session's chain replaces that chain."""
     ids = prompt(64, seed=8600)
     params = {"session": "again"}
     generate(llm, [ids + prompt(64, seed=8601)], params=params)
     step_until_idle(llm)
     wait_for_blocks(llm, "again", 4)
-    eventually("the tracker to drop the session", lambda: not connector_scheduler(llm)._sessions._live)
+    eventually("the tracker to drop the session", lambda: not connector_scheduler(llm)._sessions._sessions_in_use)
     other = ids + prompt(33, seed=8602)
     generate(llm, [other], params=params)
     step_until_idle(llm)
     wait_for_blocks(llm, "again", 3)
+
+    # This append would raise if the session's chain differed from the second prompt's.
     kvtier.append_session(connector_scheduler(llm).link.client, "again", 0, vllm_hashes(llm, other))
 
 
 def test_migration_during_decode(llm: Any, cluster_nodes: tuple[Node, Node], model: Any) -> None:
-    """Decoding continues through FROZEN and MOVED, and the new owner receives all blocks."""
+    """Decoding continues while the session migrates, and the new owner receives all blocks."""
     ids = prompt(100, seed=8700)
     steps = 0
-    moved = []
+    migrations = []
     llm.llm_engine.add_request("moving", {"prompt_token_ids": ids}, sampling(200, {"session": "moving"}))
     tokens: list[int] = []
     while llm.llm_engine.has_unfinished_requests():
         steps += 1
         if steps == 40:
-            mover = threading.Thread(
-                target=lambda: moved.append(migrate_session(connector_scheduler(llm).link.client, "moving", "second"))
+            migration_thread = threading.Thread(
+                target=lambda: migrations.append(
+                    migrate_session(connector_scheduler(llm).link.client, "moving", "second")
+                )
             )
-            mover.start()
+            migration_thread.start()
         for out in llm.llm_engine.step():
             tokens = list(out.outputs[0].token_ids)
 
     step_until_idle(llm)
-    mover.join(30)
-    assert moved, "the session must have migrated"
+    migration_thread.join(30)
+    assert migrations, "the session must have migrated"
     assert tokens == reference_tokens(model, ids, 200)
     assert wait_for_blocks(llm, "moving", 299 // BLOCK).owner_name == "second"
 
@@ -123,12 +128,12 @@ def migrate_with_cli(node: Node, session: str, to: str) -> None:
     """Migrate a session with the CLI."""
     args = [str(BINARY), "migrate", session, "--to", to, "--socket", node.socket]
 
-    def moved() -> bool:  # a node takes a moment to appear in the directory
-        done = subprocess.run(args, capture_output=True, text=True, timeout=120)
-        assert not done.returncode or "not found" in done.stderr.lower(), done.stderr
-        return not done.returncode
+    def try_migrate() -> bool:  # a node takes a moment to appear in the directory
+        result = subprocess.run(args, capture_output=True, text=True, timeout=120)
+        assert not result.returncode or "not found" in result.stderr.lower(), result.stderr
+        return not result.returncode
 
-    eventually("the migration", moved)
+    eventually("the migration", try_migrate)
 
 
 def test_session_continues_on_another_node(
@@ -148,8 +153,8 @@ def test_session_continues_on_another_node(
         tiers = client.lookup(client.register(connector_scheduler(llm).link.layout), vllm_hashes(llm, turn)).tiers[:5]
 
     assert set(tiers) <= {kvtier.Tier.RAM, kvtier.Tier.NVME}, "the pages must be on the new owner"
-    first, _ = run_child_twice(weights, cluster_nodes[1].socket, [turn], params=params)
-    assert first == [[reference_tokens(model, turn), 160]]
+    first_round, _ = run_child_twice(weights, cluster_nodes[1].socket, [turn], params=params)
+    assert first_round == [[reference_tokens(model, turn), 160]]
 
 
 def test_engines_at_two_nodes_share_a_prefix(
@@ -166,8 +171,8 @@ def test_engines_at_two_nodes_share_a_prefix(
         assert set(client.lookup(ns, hashes).tiers) == {kvtier.Tier.REMOTE}
 
     turn = shared + prompt(30, seed=8753)
-    first, _ = run_child_twice(weights, cluster_nodes[1].socket, [turn])
-    assert first == [[reference_tokens(model, turn), 128]]
+    first_round, _ = run_child_twice(weights, cluster_nodes[1].socket, [turn])
+    assert first_round == [[reference_tokens(model, turn), 128]]
 
 
 def test_invalid_session_params_are_logged_and_ignored(
@@ -190,4 +195,4 @@ def test_two_ranks(cluster_nodes: tuple[Node, Node], model: Any, weights: str) -
     )
     assert (cold, warm) == ([[reference_tokens(model, ids), 0]], [[reference_tokens(model, ids), 96]])
     with local_client(cluster_nodes[0]) as client:
-        eventually("appends", lambda: getattr(find_session(client, "ranks"), "blocks", None) == 3)
+        eventually("the blocks to be appended", lambda: getattr(find_session(client, "ranks"), "blocks", None) == 3)

@@ -114,7 +114,7 @@ class _Backend:
 class _Sequence:
     """A worker's state for one request."""
 
-    digests: list[int]  # of the tokens up to each position
+    digests: list[int]  # digests[i] covers the tokens up to position i
     tables: list[list[int]]
     computed: int
 
@@ -169,15 +169,22 @@ class SimulatedWorker:
     def execute(self, step: Any, prompts: Callable[[str], Sequence[int]]) -> Any:
         """Run one scheduler step and return its ModelRunnerOutput. prompts maps a request ID to its tokens."""
         # Update the block tables of new and continuing requests.
-        for new in step.scheduled_new_reqs:
-            digests = list(itertools.accumulate(prompts(new.req_id), _extend_digest, initial=0))[1:]
-            self.sequences[new.req_id] = _Sequence(digests, [list(t) for t in new.block_ids], new.num_computed_tokens)
+        for new_request in step.scheduled_new_reqs:
+            digests = list(itertools.accumulate(prompts(new_request.req_id), _extend_digest, initial=0))[1:]
+            self.sequences[new_request.req_id] = _Sequence(
+                digests, [list(t) for t in new_request.block_ids], new_request.num_computed_tokens
+            )
         cached = step.scheduled_cached_reqs
-        for name, added, computed in zip(cached.req_ids, cached.new_block_ids, cached.num_computed_tokens, strict=True):
+        for name, new_block_ids, computed in zip(
+            cached.req_ids, cached.new_block_ids, cached.num_computed_tokens, strict=True
+        ):
             sequence = self.sequences[name]
             sequence.computed = computed
-            for table, ids in zip(sequence.tables, added or (), strict=False):
-                table[0 if name in getattr(cached, "resumed_req_ids", ()) else len(table) :] = ids
+
+            # A request that resumes after a preemption gets a new table. Others extend theirs.
+            is_resumed = name in getattr(cached, "resumed_req_ids", ())
+            for table, ids in zip(sequence.tables, new_block_ids or (), strict=False):
+                table[0 if is_resumed else len(table) :] = ids
 
         # Like vLLM's runner, overwrite new blocks before the connector sees the step.
         for cache in self.caches.values():
@@ -193,8 +200,8 @@ class SimulatedWorker:
             "sampled_token_ids": sampled,
             "kv_connector_output": self.hooks.post_forward(step.finished_req_ids),
         }
-        known = {field.name for field in dataclasses.fields(ModelRunnerOutput)}
-        result = ModelRunnerOutput(**{name: value for name, value in output.items() if name in known})
+        known_fields = {field.name for field in dataclasses.fields(ModelRunnerOutput)}
+        result = ModelRunnerOutput(**{name: value for name, value in output.items() if name in known_fields})
         if add_polled_results := getattr(self.hooks, "transfer_results_taker", lambda: None)():
             add_polled_results(result)
         return result
@@ -217,27 +224,29 @@ class SimulatedWorker:
         layer = self.layers[name]
         cache = self.caches[name]
         words = cache.view(torch.int32).numpy().view(np.uint32)  # block, head, token, word
+
+        # Each expected word depends on the token's prefix, the layer, the rank (except with MLA,
+        # where ranks hold the same bytes) and its own position in the entry.
         seed = zlib.crc32(f"{name} {0 if layer.kind == 'mla' else self.shard}".encode())
         offsets = np.arange(words[0, :, :1].size, dtype=np.uint32).reshape(words.shape[1], 1, -1)
         want = (np.array(sequence.digests, np.uint32) ^ np.uint32(seed))[None, :, None] + offsets
 
-        def pieces(start: int, stop: int) -> Any:
+        def split_by_block(start: int, stop: int) -> Any:
             """Yield the block index, the slots in that block and the expected values for a range of tokens."""
             for index in range(start // block_tokens, -(-stop // block_tokens) if start < stop else 0):
                 low, high = max(start, index * block_tokens), min(stop, (index + 1) * block_tokens)
-                slots = (
-                    slice(0, 1)
-                    if layer.kind == "mamba"
-                    else slice(low - index * block_tokens, high - index * block_tokens)
-                )
+                if layer.kind == "mamba":  # a block holds a single state
+                    slots = slice(0, 1)
+                else:
+                    slots = slice(low - index * block_tokens, high - index * block_tokens)
                 yield index, slots, want[:, low:high]
 
         entries = self.builders[name].build(table).block_table[0].tolist()
-        for index, slots, values in pieces(layer.first_read(sequence.computed), sequence.computed):
+        for index, slots, values in split_by_block(layer.first_read(sequence.computed), sequence.computed):
             block = self.modules[name].impl.forward(None, None, None, None, cache, entries[index])
             if not np.array_equal(block[:, slots], values):
                 raise WrongPageError(f"rank {self.rank}, {name}, position {index}, block {table[index]}")
-        for index, slots, values in pieces(end - 1 if layer.kind == "mamba" else sequence.computed, end):
+        for index, slots, values in split_by_block(end - 1 if layer.kind == "mamba" else sequence.computed, end):
             words[table[index], :, slots] = values
 
     def shutdown(self) -> None:
@@ -271,21 +280,21 @@ class _SimulatedExecutor(Executor):
         if step.total_num_scheduled_tokens:
             self._unsampled.append(output)
             output = None
-        return _resolved(output) if non_block else output
+        return _completed_future(output) if non_block else output
 
     def sample_tokens(self, grammar_output: Any, non_block: bool = False) -> Any:
         output = self._unsampled.popleft()
-        return _resolved(output) if non_block else output
+        return _completed_future(output) if non_block else output
 
 
-def _resolved(value: Any) -> Future[Any]:
+def _completed_future(value: Any) -> Future[Any]:
     future: Future[Any] = Future()
     future.set_result(value)
     return future
 
 
 class SimulatedEngine:
-    """Runs requests. Any step raises WrongPageError if the KV cache is wrong."""
+    """vLLM's engine core with simulated workers. Any step raises WrongPageError if the KV cache is wrong."""
 
     def __init__(
         self,
@@ -297,7 +306,11 @@ class SimulatedEngine:
         engine: dict[str, Any] | None = None,
         **settings: Any,
     ) -> None:
-        """overlap enables asynchronous scheduling, engine has vLLM's options and settings the connector's."""
+        """Start the engine core and its workers.
+
+        overlap enables asynchronous scheduling. engine holds vLLM's options, and settings holds the
+        connector's.
+        """
         os.environ.update(ENVIRONMENT)
         defaults = {"num_gpu_blocks_override": 100, "max_model_len": 600, "max_num_seqs": 8}
         defaults["kv_transfer_config"] = transfer_config(socket, **settings)
@@ -356,10 +369,10 @@ class SimulatedEngine:
     def drain(self) -> None:
         """Step until idle, as vLLM's main loop does, and check that no block has leaked."""
         self.step_until(lambda: not self.scheduler.has_requests() and not self.core.batch_queue)
-        assert self.pool.get_num_free_blocks() == self.pool.num_gpu_blocks - 1
+        assert self.pool.get_num_free_blocks() == self.pool.num_gpu_blocks - 1  # the null block is never free
 
     def run(self, *prompts: list[int], new: int = 4, params: Any = None) -> list[int]:
-        """Clear vLLM's own cache, run the prompts together and return how many tokens each skipped."""
+        """Clear vLLM's own cache, run the prompts together and return each one's cached tokens."""
         self.clear_vllm_cache()
         requests = [self.add(prompt, new, params) for prompt in prompts]
         self.drain()
@@ -375,8 +388,8 @@ class SimulatedEngine:
                 cache.zero_()
 
     def wait_attached(self) -> None:
-        for side in (self.connector_scheduler, *(worker.connector.worker for worker in self.workers)):
-            side.link.client.wait_ready(60)
+        for connector_side in (self.connector_scheduler, *(worker.connector.worker for worker in self.workers)):
+            connector_side.link.client.wait_ready(60)
 
     def close(self) -> None:
         self.core.model_executor.shutdown()

@@ -42,9 +42,9 @@ STORE_OPTIONS = {"trigger": base.StoreTrigger.ON_COMPUTE} if hasattr(base, "Stor
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    created = Nodes()
-    yield created(nvme="256MiB", ram="256MiB", flush_after="50ms", http_listen="127.0.0.1:0")
-    created.close()
+    factory = Nodes()
+    yield factory(nvme="256MiB", ram="256MiB", flush_after="50ms", http_listen="127.0.0.1:0")
+    factory.close()
 
 
 def metrics(node: Node) -> str:
@@ -114,17 +114,17 @@ class Engine:
         self.seen_events = []
         return out
 
-    def step_until(self, what: str, done: Callable[[], bool]) -> None:
+    def step_until(self, description: str, done: Callable[[], bool]) -> None:
         """Step until done() is true, asserting that the manager reports pending work in the meantime."""
         deadline = time.monotonic() + 20
         while not done():
-            assert time.monotonic() < deadline, what
-            assert self.manager.has_pending_work(), f"an idle engine would never see: {what}"
+            assert time.monotonic() < deadline, f"timed out waiting for {description}"
+            assert self.manager.has_pending_work(), f"the manager went idle while waiting for {description}"
             self.step()
             time.sleep(0.002)
 
     def run_until_idle(self) -> None:
-        self.step_until("no work is left", lambda: not self.manager.has_pending_work())
+        self.step_until("all work to finish", lambda: not self.manager.has_pending_work())
 
     def request(self, name: str) -> ReqContext:
         context = ReqContext(name)
@@ -148,18 +148,18 @@ class Engine:
 
     def hits(self, context: ReqContext, keys: list[Any]) -> int:
         """Repeat vLLM's prefix lookup until it resolves, and return the number of leading hits."""
-        seen: list[Any] = []
+        results: list[Any] = []
 
-        def resolved() -> bool:
-            seen[:] = [self.manager.lookup(key, context) for key in keys]
-            return not {LookupResult.RETRY, LookupResult.HIT_PENDING} & set(seen)
+        def is_resolved() -> bool:
+            results[:] = [self.manager.lookup(key, context) for key in keys]
+            return not {LookupResult.RETRY, LookupResult.HIT_PENDING} & set(results)
 
         deadline = time.monotonic() + 20
-        while not resolved():
-            assert time.monotonic() < deadline, seen
+        while not is_resolved():
+            assert time.monotonic() < deadline, results
             self.step()
             time.sleep(0.002)
-        return next((i for i, state in enumerate(seen) if state is not LookupResult.HIT), len(seen))
+        return next((i for i, state in enumerate(results) if state is not LookupResult.HIT), len(results))
 
     def load(self, context: ReqContext, keys: list[Any]) -> list[np.ndarray]:
         spec = self.manager.prepare_load(keys, context)
@@ -171,7 +171,7 @@ class Engine:
         """Empty the host region, so that further hits come from the node."""
         self.manager.reset_cache()
         getattr(self.manager, "on_reset_flushed", lambda: None)()  # newer releases wait for the workers after a reset
-        self.tier._hash_salt = b""
+        self.tier._hash_salt = b""  # undo the reset's new salt, so that stored chunks still match
         self.rows[:] = 0
 
     def close(self) -> None:
@@ -186,21 +186,20 @@ def keys(count: int, seed: int, group: int = 0) -> list[Any]:
 
 def content(key: Any) -> np.ndarray:
     """Return the expected contents of a key's row."""
-    return np.random.default_rng(int.from_bytes(hashlib.sha256(key).digest()[:8], "big")).integers(
-        0, 256, ROW_BYTES, np.uint8
-    )
+    seed = int.from_bytes(hashlib.sha256(key).digest()[:8], "big")
+    return np.random.default_rng(seed).integers(0, 256, ROW_BYTES, np.uint8)
 
 
 @pytest.fixture
 def engine(node: Node) -> Iterator[Callable[..., Engine]]:
-    created: list[Engine] = []
+    drivers: list[Engine] = []
 
     def make(model: str, **overrides: Any) -> Engine:
-        created.append(Engine(offloading_config(node, model, **overrides)))
-        return created[-1]
+        drivers.append(Engine(offloading_config(node, model, **overrides)))
+        return drivers[-1]
 
     yield make
-    for driver in created:
+    for driver in drivers:
         driver.close()
 
 
@@ -228,17 +227,17 @@ def test_chunks_round_trip_and_are_shared_between_engines(engine: Any) -> None:
 
 
 def test_cache_reset_hides_stored_chunks(engine: Any) -> None:
-    """vLLM resets its caches after a weight update."""
+    """vLLM resets its caches after a weight update, so chunks stored before a reset must miss."""
     driver = engine("org/reset", events=True)
     hashes = keys(3, seed=5)
     driver.store("a", hashes)
-    pending = driver.request("waits")
-    assert driver.hits(pending, hashes) == 3
+    pending_request = driver.request("waits")
+    assert driver.hits(pending_request, hashes) == 3
 
     driver.events()
     driver.manager.reset_cache()
     assert driver.events() == [(hashes, True)]
-    assert driver.hits(pending, hashes) == driver.hits(driver.request("b"), hashes) == 0
+    assert driver.hits(pending_request, hashes) == driver.hits(driver.request("b"), hashes) == 0
 
     driver.store("c", hashes)
     other = engine("org/reset")
@@ -254,16 +253,16 @@ def test_load_does_not_wait_for_stores(engine: Any) -> None:
     resume = threading.Event()
     driver.store("a", hashes)
     driver.clear_host_region()
-    waiting = [driver.tier._store_threads.submit(resume.wait, 30) for _ in range(8)]
+    blocked_stores = [driver.tier._store_threads.submit(resume.wait, 30) for _ in range(8)]
     try:
         assert driver.hits(driver.request("b"), hashes) == 2
-        assert not any(future.done() for future in waiting)
+        assert not any(future.done() for future in blocked_stores)
     finally:
         resume.set()
 
 
 def test_thread_exhaustion_fails_only_at_startup(engine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A later error would crash vLLM's scheduler."""
+    """The tier starts all threads up front, because a later error would crash vLLM's scheduler."""
     driver = engine("org/threads")
     hashes = keys(2, seed=7)
     real = threading.Thread.start
@@ -302,16 +301,16 @@ def test_full_node_does_not_hold_rows(nodes: Nodes, monkeypatch: pytest.MonkeyPa
             ns = other.register(LAYOUT)
 
             # Fill the node, then store one chunk and record its reserve timeouts.
-            held = []
+            leases = []
             for number in range(15):
                 hashes = conftest.chain(number, 256)
                 other.write(ns, hashes, lambda block, part, page: page.fill(1))
-                held.append(other.fetch(ns, hashes, mode=kvtier.Mode.SET))  # leased pages cannot be evicted
+                leases.append(other.fetch(ns, hashes, mode=kvtier.Mode.SET))  # leased pages cannot be evicted
             monkeypatch.setattr(Connection, "unary", unary)
             driver.store("a", keys(1, seed=8))
             assert driver.tier.failed_jobs == 1
             assert 0 < sum(timeouts) <= 1
-            del held
+            del leases
     finally:
         driver.close()
 
@@ -319,8 +318,8 @@ def test_full_node_does_not_hold_rows(nodes: Nodes, monkeypatch: pytest.MonkeyPa
 def test_more_chunks_than_the_host_region_holds(engine: Any) -> None:
     driver = engine("org/evict")
     chains = [keys(5, seed=10 + i) for i in range(6)]
-    wants = [driver.store(f"s{i}", chain) for i, chain in enumerate(chains)]
-    for i, (chain, want) in enumerate(zip(chains, wants, strict=True)):
+    contents = [driver.store(f"s{i}", chain) for i, chain in enumerate(chains)]
+    for i, (chain, want) in enumerate(zip(chains, contents, strict=True)):
         context = driver.request(f"l{i}")
         assert driver.hits(context, chain) == 5
         assert all(np.array_equal(a, b) for a, b in zip(driver.load(context, chain), want, strict=True))
@@ -379,13 +378,13 @@ def test_drain_waits_for_running_jobs_and_fails_queued_ones(engine: Any, monkeyp
     started = threading.Event()
     real = driver.tier._store
 
-    def slow(*a: Any) -> Any:
+    def blocking_store(*a: Any) -> Any:
         started.set()
         assert resume.wait(20)
         return real(*a)
 
     # With one thread, the first store blocks and the second stays queued.
-    monkeypatch.setattr(driver.tier, "_store", slow)
+    monkeypatch.setattr(driver.tier, "_store", blocking_store)
     jobs = []
     for i in range(2):
         context = driver.request(f"r{i}")
@@ -422,9 +421,9 @@ def test_events_report_stored_chunks(engine: Any) -> None:
     eventually("the next tier poll", driver.manager.has_pending_work)
     assert driver.events() == [(hashes[1:], True)]
 
-    silent = engine("org/silent")
-    silent.store("a", hashes)
-    assert silent.events() == []
+    without_events = engine("org/silent")
+    without_events.store("a", hashes)
+    assert without_events.events() == []
 
 
 def test_node_killed_and_restarted(engine: Any, node: Node) -> None:
@@ -450,7 +449,7 @@ def test_node_killed_and_restarted(engine: Any, node: Node) -> None:
     node.start()
     driver.tier._client.wait_ready(10)
     context = driver.request("e")
-    assert driver.hits(context, hashes) == 4, "from NVMe"
+    assert driver.hits(context, hashes) == 4, "the chunks must load from NVMe after the restart"
     assert all(np.array_equal(a, content(k)) for a, k in zip(driver.load(context, hashes), hashes, strict=True))
 
 
@@ -465,13 +464,13 @@ def test_fence_protects_rows_reused_while_node_hangs(
     from kvtier._transport.connection import Connection
 
     driver = engine(f"org/hangs-{fenced}", stall_timeout=0.3)
-    assert driver.tier._host is not None, "the region's descriptor was found"
+    assert driver.tier._host_rows is not None, "the tier must have found the host region's descriptor"
     (key,) = keys(1, seed=70)
     context = driver.request("a")
     real = Connection.unary
     calls = []
 
-    def hang(self: Any, method: Any, request: Any, operation: str, *args: Any) -> Any:
+    def hang_on_commit(self: Any, method: Any, request: Any, operation: str, *args: Any) -> Any:
         if operation != "commit":
             return real(self, method, request, operation, *args)
         node.freeze()
@@ -480,7 +479,7 @@ def test_fence_protects_rows_reused_while_node_hangs(
         calls.append(method.future(request, timeout=30, metadata=self.metadata))
         raise kvtier.UnavailableError("the node does not answer")
 
-    monkeypatch.setattr(Connection, "unary", hang)
+    monkeypatch.setattr(Connection, "unary", hang_on_commit)
     monkeypatch.setattr(Connection, "abandon_reservation", lambda *_: None)  # the abort could race with the commit
     prepared = driver.manager.prepare_store([key], context, **STORE_OPTIONS)
     (row,) = prepared.store_spec.chunk_ids
@@ -497,15 +496,15 @@ def test_fence_protects_rows_reused_while_node_hangs(
     monkeypatch.undo()
     client = driver.tier._client
     ns = driver.tier._namespace()
-    name = kvtier.hashing.block_hash(bytes(key))
+    block_hash = kvtier.hashing.block_hash(bytes(key))
     client.wait_ready(20)
     if fenced:
         eventually("the node to reject the copy", lambda: "kvtier_tier_gather_errors_total 1" in metrics(node))
-        assert client.lookup(ns, [name]).usable_blocks == 0
+        assert client.lookup(ns, [block_hash]).usable_blocks == 0
         return
 
-    eventually("the node to commit", lambda: client.lookup(ns, [name]).usable_blocks == 1)
-    with client.fetch(ns, [name]) as lease:
+    eventually("the node to commit", lambda: client.lookup(ns, [block_hash]).usable_blocks == 1)
+    with client.fetch(ns, [block_hash]) as lease:
         assert int(lease.page(0)[0]) == 7, "control: without the fence a wrong page is stored"
 
 

@@ -20,9 +20,9 @@ TIER_MODULE = "kvtier.vllm_tier"
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    created = Nodes()
-    yield created(ram="64MiB")
-    created.close()
+    factory = Nodes()
+    yield factory(ram="64MiB")
+    factory.close()
 
 
 @pytest.fixture(scope="module")
@@ -68,47 +68,47 @@ def caches(**spec: Any) -> Any:
     return KVCacheConfig(40, [], [KVCacheGroupSpec(layers, attention)], kv_cache_layout="LBHNC", hash_block_size=BLOCK)
 
 
-def connector(config: Any, blocks: Any = None) -> Any:
+def connector(config: Any, cache_config: Any = None) -> Any:
     """Create the scheduler's connector through vLLM's factory."""
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
     from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole
 
-    return KVConnectorFactory.create_connector(config, KVConnectorRole.SCHEDULER, blocks or caches())
+    return KVConnectorFactory.create_connector(config, KVConnectorRole.SCHEDULER, cache_config or caches())
 
 
-def namespace(config: Any, blocks: Any = None) -> bytes:
+def namespace(config: Any, cache_config: Any = None) -> bytes:
     """Return the ID of the namespace that the tier registers under this configuration."""
-    created = connector(config, blocks)
+    instance = connector(config, cache_config)
     try:
-        (tier,) = created.connector_scheduler.manager.secondary_tiers
+        (tier,) = instance.connector_scheduler.manager.secondary_tiers
         tier._client.wait_ready(5)
         return bytes(tier._namespace().id)
     finally:
-        created.shutdown()
+        instance.shutdown()
 
 
 def test_settings_that_change_kv_cache_change_namespace(make_config: Any) -> None:
-    """All of them have the same model, layers and sizes."""
+    """The variants all have the same model name, layers and sizes, yet must not share pages."""
     from vllm.config import LoRAConfig
 
     rope = {"rope_parameters": {"rope_type": "default", "rope_theta": 5e5}}
     baseline = make_config()
-    half = caches().kv_cache_groups[0].kv_cache_spec.page_size_bytes // BLOCK // 2
-    seen = {
+    key_bytes = caches().kv_cache_groups[0].kv_cache_spec.page_size_bytes // BLOCK // 2
+    namespaces = {
         "baseline": namespace(baseline),
         "--hf-overrides": namespace(make_config(hf_overrides=rope)),
         "--quantization": namespace(config_with(baseline, model_config__quantization="fp8")),
         "--attention-backend": namespace(config_with(baseline, attention_config__backend="TRITON_ATTN")),
-        "separate keys and values": namespace(baseline, caches(num_head_slots=2, state_content_bytes=half)),
+        "separate keys and values": namespace(baseline, caches(num_head_slots=2, state_content_bytes=key_bytes)),
         "--revision": namespace(make_config(revision="2")),
     }
 
     for modules in (["q_proj"], ["v_proj"]):
         variant = config_with(baseline)
         object.__setattr__(variant, "lora_config", LoRAConfig(target_modules=modules))
-        seen[f"--lora-target-modules {modules}"] = namespace(variant)
-    assert len(set(seen.values())) == len(seen), seen
-    assert namespace(make_config()) == seen["baseline"], "identical engines share a namespace"
+        namespaces[f"--lora-target-modules {modules}"] = namespace(variant)
+    assert len(set(namespaces.values())) == len(namespaces), namespaces
+    assert namespace(make_config()) == namespaces["baseline"], "identical engines share a namespace"
 
 
 def test_builtin_connector_is_rejected(make_config: Any) -> None:
@@ -119,11 +119,11 @@ def test_builtin_connector_is_rejected(make_config: Any) -> None:
 def test_unhashed_media_is_rejected(make_config: Any) -> None:
     from vllm.config import MultiModalConfig
 
-    def config(gigabytes: float, prefixes: bool) -> Any:
+    def config(cache_gb: float, prefix_caching: bool) -> Any:
         return config_with(
             make_config(),
-            model_config__multimodal_config=MultiModalConfig(mm_processor_cache_gb=gigabytes),
-            cache_config__enable_prefix_caching=prefixes,
+            model_config__multimodal_config=MultiModalConfig(mm_processor_cache_gb=cache_gb),
+            cache_config__enable_prefix_caching=prefix_caching,
         )
 
     with pytest.raises(kvtier.IncompatibleError, match="--mm-processor-cache-gb 0 together"):
@@ -132,7 +132,7 @@ def test_unhashed_media_is_rejected(make_config: Any) -> None:
 
 
 def test_vllm_resolves_connector_by_name(make_config: Any) -> None:
-    """This includes connectors inside a MultiConnector, whose metrics come from another process."""
+    """Lookup by name also works inside a MultiConnector, whose metrics come from another process."""
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
     from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole
     from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiConnector
@@ -143,9 +143,8 @@ def test_vllm_resolves_connector_by_name(make_config: Any) -> None:
     assert connector_class.__module__ == "kvtier.vllm.offloading"
     assert KVConnectorFactory.get_connector_class_by_name(connector_class.__name__) is OffloadingConnector
     assert KVConnectorFactory.supports_hma_config(config.kv_transfer_config)
-    assert connector_class.get_required_kvcache_layout(config) == OffloadingConnector.get_required_kvcache_layout(
-        config
-    )
+    want_layout = OffloadingConnector.get_required_kvcache_layout(config)
+    assert connector_class.get_required_kvcache_layout(config) == want_layout
 
     child = {
         name: getattr(config.kv_transfer_config, name)

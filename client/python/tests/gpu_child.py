@@ -28,10 +28,10 @@ CAPTURE_UNSUPPORTED = 900
 CAPTURE_INVALIDATED = 901
 
 
-def stub_counter(what: str) -> int:
+def stub_counter(counter: str) -> int:
     """Return one of the stub driver's counters, such as the number of calls to a function."""
     DRIVER.stub_count.restype = ctypes.c_long
-    return DRIVER.stub_count(what.encode())
+    return DRIVER.stub_count(counter.encode())
 
 
 def device_bytes(memory: Memory, **_: object) -> np.ndarray:
@@ -39,7 +39,7 @@ def device_bytes(memory: Memory, **_: object) -> np.ndarray:
     device = Device()
     base = ctypes.c_uint64()
     size = ctypes.c_size_t()
-    with device._current():
+    with device._use_context():
         begin = ctypes.c_uint64(memory.address)
         assert DRIVER.cuMemGetAddressRange_v2(ctypes.byref(base), ctypes.byref(size), begin) == 0, "nothing is mapped"
     device.close()
@@ -67,7 +67,7 @@ def check_kernel_outlives_last_tensor(client: kvtier.Client, ns: kvtier.Namespac
     gate = np.zeros(1024, np.uint64)
     device = Device()
     stream = ctypes.c_void_p()
-    with device._current():
+    with device._use_context():
         address = ctypes.c_uint64(gate.ctypes.data)
         assert DRIVER.cuMemHostRegister_v2(address, ctypes.c_size_t(gate.nbytes), 0) == 0
         assert DRIVER.cuStreamCreate(ctypes.byref(stream), 1) == 0
@@ -79,9 +79,11 @@ def check_kernel_outlives_last_tensor(client: kvtier.Client, ns: kvtier.Namespac
 
         del lease, page
         time.sleep(0.1)
-        assert set(client.drop(ns, hashes)) == {kvtier.ItemOutcome.DEFERRED}, "the device is still reading"
+        assert set(client.drop(ns, hashes)) == {kvtier.ItemOutcome.DEFERRED}, (
+            "the pages must stay leased while the device reads them"
+        )
         gate[0] = 1
-        eventually("the lease ends", lambda: not client._reconnector.conn.leases)
+        eventually("the lease to end", lambda: not client._reconnector.conn.leases)
         assert DRIVER.cuStreamDestroy_v2(stream) == 0
         assert DRIVER.cuMemHostUnregister(address) == 0
     device.close()
@@ -89,36 +91,38 @@ def check_kernel_outlives_last_tensor(client: kvtier.Client, ns: kvtier.Namespac
 
 def check_releases_wait_for_capture(client: kvtier.Client, ns: kvtier.Namespace, hashes: list[bytes]) -> None:
     """Nothing synchronizes the device during a capture, and leases are released afterwards."""
-    own_lease, dropped, thread_lease = (client.fetch(ns, hashes, target_tier=Tier.HBM, timeout=10) for _ in range(3))
-    before = stub_counter("cuCtxSynchronize")
-    release = threading.Thread(target=thread_lease.release)
+    own_lease, dropped_lease, thread_lease = (
+        client.fetch(ns, hashes, target_tier=Tier.HBM, timeout=10) for _ in range(3)
+    )
+    syncs_before = stub_counter("cuCtxSynchronize")
+    release_thread = threading.Thread(target=thread_lease.release)
     with client.capturing():
-        del dropped
-        release.start()
-        for use in (own_lease.check, own_lease.release):
+        del dropped_lease
+        release_thread.start()
+        for lease_method in (own_lease.check, own_lease.release):
             with pytest.raises(kvtier.InvalidError, match=r"after the Client\.capturing"):
-                use()
+                lease_method()
         time.sleep(0.1)
-        assert (stub_counter("cuCtxSynchronize"), len(client._reconnector.conn.leases)) == (before, 3)
+        assert (stub_counter("cuCtxSynchronize"), len(client._reconnector.conn.leases)) == (syncs_before, 3)
 
-    release.join()
+    release_thread.join()
     own_lease.release()
-    eventually("the leases end", lambda: not client._reconnector.conn.leases)
+    eventually("the leases to end", lambda: not client._reconnector.conn.leases)
 
 
 def check_undeclared_capture(client: kvtier.Client, ns: kvtier.Namespace, hashes: list[bytes]) -> None:
     """A capture outside `Client.capturing` fails synchronization, and pages stay leased until one succeeds."""
     lease = client.fetch(ns, hashes, target_tier=Tier.HBM, timeout=10)
-    for use in (lease.check, lease.release):
+    for lease_method in (lease.check, lease.release):
         DRIVER.stub_fail(b"cuCtxSynchronize", ctypes.c_long(1), CAPTURE_UNSUPPORTED)
         with pytest.raises(kvtier.InvalidError, match=r"error 900.*client\.capturing"):
-            use()
+            lease_method()
 
     # The background release retries after a failed synchronization.
     DRIVER.stub_fail(b"cuCtxSynchronize", ctypes.c_long(1), CAPTURE_INVALIDATED)
     before = stub_counter("cuCtxSynchronize")
-    del lease, use
-    eventually("the lease ends", lambda: not client._reconnector.conn.leases)
+    del lease, lease_method
+    eventually("the lease to end", lambda: not client._reconnector.conn.leases)
     assert stub_counter("cuCtxSynchronize") == before + 2
 
     with pytest.MonkeyPatch.context() as patch:  # the capture outlasts all retries
@@ -129,7 +133,7 @@ def check_undeclared_capture(client: kvtier.Client, ns: kvtier.Namespace, hashes
         time.sleep(0.1)
         assert len(client._reconnector.conn.leases) == 1, "the device may still be reading"
         client.fetch(ns, hashes, target_tier=Tier.HBM, timeout=10)
-        eventually("both leases end", lambda: not client._reconnector.conn.leases)
+        eventually("both leases to end", lambda: not client._reconnector.conn.leases)
 
 
 def check_mapping_during_capture(socket: str, token: str, hashes: list[bytes]) -> None:
@@ -151,7 +155,7 @@ def check_mapping_during_capture(socket: str, token: str, hashes: list[bytes]) -
 
 
 def check_mapping_failure(client: kvtier.Client, ns: kvtier.Namespace, hashes: list[bytes]) -> None:
-    """The client reconnects and leaks nothing; main checks for leaks."""
+    """Driver failures while mapping raise errors, and the client reconnects. `main` checks for leaks."""
     DRIVER.stub_fail(b"cuMemAddressReserve", ctypes.c_long(1), OUT_OF_MEMORY)
     with pytest.raises(kvtier.IncompatibleError, match="cuMemAddressReserve: CUDA error 2"):
         kvtier.Client(client.socket, device_pool=True)
@@ -162,6 +166,7 @@ def check_mapping_failure(client: kvtier.Client, ns: kvtier.Namespace, hashes: l
 
 
 def main(socket: str, other_token: str) -> None:
+    # Replace torch with the few functions that leases call, so that this runs without PyTorch.
     sys.modules["torch"] = SimpleNamespace(  # type: ignore[assignment]
         as_tensor=device_bytes, device=lambda *name: name, from_numpy=lambda array: array
     )
@@ -181,8 +186,9 @@ def main(socket: str, other_token: str) -> None:
             check_read_in_place(other, other_ns, hashes)
         check_kernel_outlives_last_tensor(client, ns, hashes)
 
-    for what in ("ranges", "reserved", "handles", "contexts"):
-        eventually(f"no {what} left", lambda what=what: stub_counter(what) == 0)
+    # All clients are closed, so every driver resource must have been freed.
+    for counter in ("ranges", "reserved", "handles", "contexts"):
+        eventually(f"no {counter} left", lambda counter=counter: stub_counter(counter) == 0)
     assert check.main(["--socket", socket]) == 0
 
 

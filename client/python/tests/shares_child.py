@@ -38,7 +38,7 @@ def main(socket: str, metrics_address: str, *tokens: str) -> None:
 
     tenants: list[tuple[kvtier.Client, kvtier.Namespace]] = []
 
-    def all_have(ram: int, hbm: int) -> bool:
+    def write_and_check_shares(ram: int, hbm: int) -> bool:
         """Write as every tenant, and return whether each then has at least these MiB of RAM and HBM."""
         for tenant in tenants:
             write_and_verify(*tenant)
@@ -50,7 +50,9 @@ def main(socket: str, metrics_address: str, *tokens: str) -> None:
     for token, (ram, hbm) in zip(tokens, [(20, 24), (10, 12)], strict=True):
         client = kvtier.Client(socket, token=token, device_pool=True, stall_timeout=20, call_timeout=20)
         tenants.append((client, client.register(layout)))
-        eventually(f"{ram} MiB of RAM and {hbm} MiB of HBM each", lambda ram=ram, hbm=hbm: all_have(ram, hbm))
+        eventually(
+            f"{ram} MiB of RAM and {hbm} MiB of HBM each", lambda ram=ram, hbm=hbm: write_and_check_shares(ram, hbm)
+        )
 
     for client, _ in tenants:
         # Array libraries need the start of the range to stay mapped.

@@ -26,18 +26,18 @@ PAGE = LAYOUT.parts[0].page_bytes
 
 
 @pytest.mark.parametrize(
-    ("wrong", "message"),
+    ("invalid", "message"),
     [
         (np.zeros(100, np.uint8), f"100 bytes .* for a page of {PAGE}.*length"),
         (np.zeros(PAGE, np.float16), f"{2 * PAGE} bytes .float16.* check element type"),
         (np.zeros((PAGE, 2), np.uint8)[:, 0], "numpy.ascontiguousarray"),
     ],
 )
-def test_pages_of_wrong_size_type_and_strides(shared_node: Node, wrong: np.ndarray, message: str) -> None:
+def test_pages_of_wrong_size_type_and_strides(shared_node: Node, invalid: np.ndarray, message: str) -> None:
     with local_client(shared_node) as local:
         ns = local.register(LAYOUT)
         with pytest.raises(kvtier.InvalidError, match=message):
-            local.write(ns, chain(600, 1), lambda block, part, page: wrong)
+            local.write(ns, chain(600, 1), lambda block, part, page: invalid)
         assert local.lookup(ns, chain(600, 1)).usable_blocks == 0, "nothing may be stored"
 
 
@@ -71,9 +71,9 @@ def test_default_socket_matches_cli(monkeypatch: pytest.MonkeyPatch, name: str) 
         command = shutil.copy(BINARY, directory)  # so that the other user can execute it
         for user in {os.geteuid(), 65534 if os.geteuid() == 0 else os.geteuid()}:
             monkeypatch.setattr(os, "geteuid", lambda user=user: user)
-            other = {"user": user, "group": user, "extra_groups": []} if os.getuid() != user else {}
-            done = subprocess.run([command, "status"], capture_output=True, text=True, timeout=60, **other)
-            assert f"{kvtier.default_socket()}:" in done.stderr, (user, done.stderr)
+            run_as = {"user": user, "group": user, "extra_groups": []} if os.getuid() != user else {}
+            result = subprocess.run([command, "status"], capture_output=True, text=True, timeout=60, **run_as)
+            assert f"{kvtier.default_socket()}:" in result.stderr, (user, result.stderr)
 
 
 def test_world_writable_socket_directory_is_rejected(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -89,14 +89,14 @@ def test_world_writable_socket_directory_is_rejected(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize(
-    ("where", "version", "advice"),
+    ("module", "version", "advice"),
     [(client, 0, "update the client"), (connection, 99, "install the same release")],
 )
 def test_protocol_version_mismatch(
-    shared_node: Node, monkeypatch: pytest.MonkeyPatch, where: object, version: int, advice: str
+    shared_node: Node, monkeypatch: pytest.MonkeyPatch, module: object, version: int, advice: str
 ) -> None:
     """Both the node and the client reject an unsupported protocol version."""
-    monkeypatch.setattr(where, "PROTOCOL_VERSION", version)
+    monkeypatch.setattr(module, "PROTOCOL_VERSION", version)
     with pytest.raises(kvtier.IncompatibleError, match=f"{version}.*{advice}"):
         local_client(shared_node)
 
@@ -104,17 +104,17 @@ def test_protocol_version_mismatch(
 def test_memory_limit_too_low_for_the_staging(shared_node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """The error is injected, because a real address space limit also fails unrelated allocations."""
 
-    def no_memory(*_: object) -> None:
+    def raise_enomem(*_: object) -> None:
         raise OSError(errno.ENOMEM, os.strerror(errno.ENOMEM))
 
-    # Keep the failed connection current, as it is until the reconnect thread is scheduled.
+    # Pause the reconnect thread, so that the failed connection stays current during the check.
     checked = threading.Event()
     with local_client(shared_node, staging_bytes=1 << 20) as local:
         conn = local._connection()
         ns = local.register(LAYOUT)
         publish = local._reconnector._publish
         monkeypatch.setattr(local._reconnector, "_publish", lambda *args: (checked.wait(60), publish(*args)))
-        monkeypatch.setattr(extents, "map_at", no_memory)
+        monkeypatch.setattr(extents, "map_at", raise_enomem)
         try:
             with contextlib.suppress(kvtier.UnavailableError):
                 local.register(dataclasses.replace(LAYOUT, parts=(kvtier.Part("kv", 16 << 20),)))
@@ -157,7 +157,7 @@ def test_node_full(nodes: Nodes) -> None:
         ns = local.register(LAYOUT)
         leases: list[kvtier.Lease] = []
 
-        def fill() -> None:
+        def fill_node() -> None:
             """Fill the node with leased pages, which cannot be evicted."""
             for number in range(700, 800):
                 hashes = chain(number, 64)
@@ -165,7 +165,7 @@ def test_node_full(nodes: Nodes) -> None:
                 leases.append(local.fetch(ns, hashes))
 
         with pytest.raises(kvtier.NoSpaceError, match=r"NO_SPACE.*--ram"):
-            fill()
+            fill_node()
         assert len(leases) > 3
         for lease in leases:
             lease.release()
@@ -179,20 +179,20 @@ def test_node_draining(nodes: Nodes) -> None:
     with local_client(first) as local:
         ns = local.register(LAYOUT)
 
-        def drained() -> bool:
-            done = subprocess.run(
+        def try_drain() -> bool:
+            result = subprocess.run(
                 [str(BINARY), "drain", "first", "--socket", first.socket], capture_output=True, text=True, timeout=60
             )
-            return done.returncode == 0
+            return result.returncode == 0
 
-        eventually("the drain", drained)
+        eventually("the drain", try_drain)
         with pytest.raises(kvtier.UnavailableError, match=r"being drained.*open it at another node"):
             kvtier.Session(local, "late", ns)
         write(local, ns, chain(1, 4))
         assert local.fetch(ns, chain(1, 4)).usable_blocks == 4, "a draining node still serves its engines"
 
 
-@pytest.mark.parametrize("wrong", [True, "ca.pem", b"-----BEGIN"])
-def test_tls_argument_of_wrong_type(wrong: object) -> None:
+@pytest.mark.parametrize("invalid", [True, "ca.pem", b"-----BEGIN"])
+def test_tls_argument_of_wrong_type(invalid: object) -> None:
     with pytest.raises(kvtier.InvalidError, match="ssl_channel_credentials"):
-        kvtier.Client(address="127.0.0.1:1", tls=wrong)
+        kvtier.Client(address="127.0.0.1:1", tls=invalid)

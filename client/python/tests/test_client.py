@@ -28,8 +28,8 @@ from kvtier.v1 import pages_pb2 as pb
 
 @pytest.fixture(params=["local", "remote"])
 def client(request: pytest.FixtureRequest, shared_node: Node):
-    with (local_client if request.param == "local" else remote_client)(shared_node) as created:
-        yield created
+    with (local_client if request.param == "local" else remote_client)(shared_node) as connected:
+        yield connected
 
 
 def layout_with(**fields: object) -> Layout:
@@ -98,14 +98,14 @@ def test_shapes_and_types(client: kvtier.Client) -> None:
     ns = client.register(LAYOUT)
     write(client, ns, hashes)
     with client.fetch(ns, hashes) as lease:
-        half = lease.page(0, 0, dtype=np.float16, shape=(2, 2, 16, 128))
-        assert half.shape == (2, 2, 16, 128)
-        assert half.tobytes() == page_content(hashes[0], 0, 16 << 10).tobytes()
+        float16_view = lease.page(0, 0, dtype=np.float16, shape=(2, 2, 16, 128))
+        assert float16_view.shape == (2, 2, 16, 128)
+        assert float16_view.tobytes() == page_content(hashes[0], 0, 16 << 10).tobytes()
         with pytest.raises(ValueError, match="read-only"):
-            half[0] = 1
+            float16_view[0] = 1
         with pytest.raises(kvtier.InvalidError, match="a page of"):
             lease.page(0, 0, shape=(3, 3))
-        del half
+        del float16_view
 
 
 def test_different_salt_layout_or_dtype_misses(client: kvtier.Client) -> None:
@@ -132,21 +132,22 @@ def test_lease_ends_with_the_last_array(shared_node: Node) -> None:
         write(client, ns, hashes)
         lease = client.fetch(ns, hashes)
         conn = client._reconnector.conn
-        slice_ = lease.page(2, 0)[100:200].view(np.uint16)
+        page_slice = lease.page(2, 0)[100:200].view(np.uint16)
 
         with pytest.raises(kvtier.ViewsInUseError, match="drop every array"):
             lease.release()
         lease_id = lease.id
         del lease
         gc.collect()
-        assert lease_id in conn.leases, "an array made from it still exists"
-        assert np.array_equal(slice_.view(np.uint8), page_content(hashes[2], 0, 16 << 10)[100:200])
+        assert lease_id in conn.leases, "the lease must stay held while an array made from it exists"
+        assert np.array_equal(page_slice.view(np.uint8), page_content(hashes[2], 0, 16 << 10)[100:200])
 
-        del slice_
-        assert lease_id not in conn.leases, "the last array is gone"
-        # The node has seen the release, so the drop is not deferred.
+        del page_slice
+        assert lease_id not in conn.leases, "the lease must end with its last array"
+        # Once the node has seen the release, a drop is no longer deferred.
         eventually(
-            "release", lambda: set(client.drop(ns, hashes)) <= {kvtier.ItemOutcome.ACCEPTED, kvtier.ItemOutcome.MISSING}
+            "the lease to be released",
+            lambda: set(client.drop(ns, hashes)) <= {kvtier.ItemOutcome.ACCEPTED, kvtier.ItemOutcome.MISSING},
         )
 
 
@@ -166,7 +167,7 @@ def test_release(shared_node: Node) -> None:
 
         with pytest.raises(kvtier.ClosedError):
             lease.page(0)
-        eventually("drop", lambda: client.lookup(ns, hashes).usable_blocks == 0)
+        eventually("the deferred drop to finish", lambda: client.lookup(ns, hashes).usable_blocks == 0)
 
 
 def test_prefix_lease_and_first(shared_node: Node) -> None:
@@ -186,11 +187,11 @@ class _FakeLease(kvtier.Lease):
 
     def __init__(self, number: int) -> None:
         super().__init__(parts=0)
-        self._number = number
+        self._fake_id = number
 
     @property
     def id(self) -> int:
-        return self._number
+        return self._fake_id
 
 
 def test_group_fetches_once_and_adopts(shared_node: Node) -> None:
@@ -266,9 +267,9 @@ def test_reserve_fill_commit_by_rows(client: kvtier.Client) -> None:
         assert lease.usable_blocks == 3, "uncommitted rows must miss"
         assert_pages(lease, hashes)
 
-    again = client.reserve(ns, hashes)
-    assert again.outcomes == [kvtier.WriteOutcome.EXISTS] * 3 + [kvtier.WriteOutcome.GRANTED] * 2
-    again.abort()
+    second_reservation = client.reserve(ns, hashes)
+    assert second_reservation.outcomes == [kvtier.WriteOutcome.EXISTS] * 3 + [kvtier.WriteOutcome.GRANTED] * 2
+    second_reservation.abort()
 
 
 def test_exception_in_fill_aborts_reservation(client: kvtier.Client) -> None:
@@ -300,7 +301,7 @@ def test_prefetch_and_retention(nodes: Nodes) -> None:
 
         # Move the blocks to disk, so that the prefetch has something to load.
         client.demote(ns, hashes)
-        eventually("demotion", lambda: set(client.lookup(ns, hashes).tiers) == {kvtier.Tier.NVME})
+        eventually("the blocks to reach the disk", lambda: set(client.lookup(ns, hashes).tiers) == {kvtier.Tier.NVME})
         ticket = client.prefetch(ns, hashes, priority=50)
         assert sorted(ticket) == list(range(8))
         assert ticket.wait(5) is kvtier.Reason.NONE
@@ -317,12 +318,12 @@ def test_progress_before_prefetch_response_is_replayed(shared_node: Node) -> Non
     with local_client(shared_node) as client:
         conn = client._connection()
         conn.prefetches_in_flight = 1
-        for id_ in range(1 << 40, (1 << 40) + 1100):
-            conn._handle_progress(pb.PrefetchProgress(ticket=id_, ready=bytes(4)))
-            conn._handle_progress(pb.PrefetchProgress(ticket=id_, done=True))
+        for ticket_id in range(1 << 40, (1 << 40) + 1100):
+            conn._handle_progress(pb.PrefetchProgress(ticket=ticket_id, ready=bytes(4)))
+            conn._handle_progress(pb.PrefetchProgress(ticket=ticket_id, done=True))
             # Progress for a ticket that is never registered, as after a failed Prefetch call.
-            conn._handle_progress(pb.PrefetchProgress(ticket=-id_ % (1 << 64), done=True))
-            ticket = kvtier.Ticket(conn, id_, 1, 1, 0)
+            conn._handle_progress(pb.PrefetchProgress(ticket=-ticket_id % (1 << 64), done=True))
+            ticket = kvtier.Ticket(conn, ticket_id, blocks=1, admitted=1, refused=0)
             conn.register_ticket(ticket)
             assert (ticket.ended, ticket.ready) == (kvtier.Reason.NONE, [0])
         conn.end_prefetch_call()
@@ -332,9 +333,9 @@ def test_progress_before_prefetch_response_is_replayed(shared_node: Node) -> Non
 def test_bad_input(shared_node: Node) -> None:
     with local_client(shared_node) as client:
         ns = client.register(LAYOUT)
-        for wrong in ([b"short"], chain(1, 1) * (2**20 + 1)):
+        for invalid_hashes in ([b"short"], chain(1, 1) * (2**20 + 1)):
             with pytest.raises(kvtier.InvalidError):
-                client.fetch(ns, wrong)
+                client.fetch(ns, invalid_hashes)
 
         with pytest.raises(kvtier.UnknownNamespaceError, match="register"):
             client.fetch(kvtier.Namespace(bytes(32), LAYOUT), chain(1, 1))
@@ -372,7 +373,7 @@ def test_bad_settings(settings: dict) -> None:
 
 
 def test_namespaces_are_registered_again(shared_node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node drops unused, empty namespaces after a day, and a remote client has no attachment."""
+    """A remote client registers again periodically, because a node drops unused, empty namespaces."""
     with remote_client(shared_node) as client:
         ns = client.register(LAYOUT)
         register = client._register
@@ -405,4 +406,4 @@ def test_streamed_fetch_is_limited_by_budget(shared_node: Node) -> None:
         assert client.read_budget.used > 0
         assert np.array_equal(page, page_content(hashes[4], 0, page.size)), "a private copy outlives its lease"
         del page
-        eventually("budget", lambda: client.read_budget.used == 0)
+        eventually("the read budget to be released", lambda: client.read_budget.used == 0)

@@ -59,10 +59,10 @@ def test_restart_serves_from_nvme_and_keeps_old_views(nodes: Nodes) -> None:
         node.start()
         client.wait_ready(30)
 
-        with client.fetch(ns, hashes, timeout=20) as again:
-            assert again.usable_blocks == 20
-            assert set(again.tiers) == {kvtier.Tier.NVME}
-            assert_pages(again, hashes)
+        with client.fetch(ns, hashes, timeout=20) as new_lease:
+            assert new_lease.usable_blocks == 20
+            assert set(new_lease.tiers) == {kvtier.Tier.NVME}
+            assert_pages(new_lease, hashes)
 
         assert np.array_equal(page, page_content(hashes[3], 0, page.size))
         del page
@@ -86,19 +86,24 @@ def test_durable_write_flushes_existing_ram_blocks(nodes: Nodes, streamed: bool)
 
 
 def test_durable_write_gets_longer_reserve_timeout(shared_node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A non-durable write waits at most one second for space."""
+    """A durable write may wait for its whole timeout, but a non-durable one for at most one second."""
     with local_client(shared_node) as client:
         ns = client.register(LAYOUT)
         timeouts = []
         reserve = client.reserve
-        monkeypatch.setattr(client, "reserve", lambda *a, **k: (timeouts.append(k["timeout"]), reserve(*a, **k))[1])
+
+        def record_timeout(*args: object, **kwargs: object) -> kvtier.Reservation:
+            timeouts.append(kwargs["timeout"])
+            return reserve(*args, **kwargs)
+
+        monkeypatch.setattr(client, "reserve", record_timeout)
         for durable in (False, True):
             write(client, ns, chain(420, 2), durable=durable, timeout=30)
         write(client, ns, chain(420, 2), durable=True)
 
     assert timeouts[0] == 1
     assert 20 < timeouts[1] <= 30
-    assert timeouts[2] == 20
+    assert timeouts[2] == 20, "without a timeout, a durable write uses the client's call_timeout"
 
 
 def test_killed_node_misses_until_reconnect(nodes: Nodes) -> None:
@@ -108,15 +113,15 @@ def test_killed_node_misses_until_reconnect(nodes: Nodes) -> None:
         ns = client.register(LAYOUT)
         write(client, ns, hashes, durable=True)
         node.kill()
-        for each in (client, other):
-            eventually("the disconnect", lambda each=each: not each.attached)
+        for caller in (client, other):
+            eventually("the disconnect", lambda caller=caller: not caller.attached)
             with pytest.raises(kvtier.UnavailableError):
-                each.lookup(ns, hashes)
+                caller.lookup(ns, hashes)
 
         node.start()
-        for each in (client, other):
-            each.wait_ready(30)
-            assert each.fetch(ns, hashes, timeout=20).usable_blocks == 10
+        for caller in (client, other):
+            caller.wait_ready(30)
+            assert caller.fetch(ns, hashes, timeout=20).usable_blocks == 10
 
 
 def test_breaker(freezable_node: Node) -> None:
@@ -140,7 +145,7 @@ def test_breaker(freezable_node: Node) -> None:
             finally:
                 node.thaw()
 
-            eventually("recovery", lambda client=client: client.attached)
+            eventually("the breaker to close", lambda client=client: client.attached)
             with client.fetch(ns, hashes) as lease:
                 assert_pages(lease, hashes)
 
@@ -183,9 +188,12 @@ def test_tenant_isolation(tmp_path: Path, nodes: Nodes) -> None:
     config.write_text("\n".join(["tenants:", *lines, ""]))
     node = nodes(config=str(config))
     hashes = chain(1, 4)
-    small = {"staging_bytes": 1 << 20}
+    small_staging = {"staging_bytes": 1 << 20}
 
-    with local_client(node, token=secrets["a"], **small) as a, local_client(node, token=secrets["b"], **small) as b:
+    with (
+        local_client(node, token=secrets["a"], **small_staging) as a,
+        local_client(node, token=secrets["b"], **small_staging) as b,
+    ):
         assert (a.tenant, b.tenant) == ("a", "b")
         ns_a = a.register(LAYOUT)
         ns_b = b.register(LAYOUT)
@@ -254,7 +262,7 @@ def test_async_waits_take_no_thread(shared_node: Node) -> None:
             ns = await client.register(LAYOUT)
 
             # Start more waits than the client has threads. Another call must still get through.
-            ticket = Ticket(client.client._connection(), 1 << 40, 4, 4, 0)
+            ticket = Ticket(client.client._connection(), 1 << 40, blocks=4, admitted=4, refused=0)
             waits = [asyncio.ensure_future(client.wait(ticket)) for _ in range(50)]
 
             async def all_ready() -> list[int]:
@@ -300,11 +308,11 @@ def test_check_reports_node_failure(
     node = nodes()
     fetch = kvtier.Client.fetch
 
-    def killed(self: kvtier.Client, *args: object, **kwargs: object) -> kvtier.Lease:
+    def kill_node_and_fetch(self: kvtier.Client, *args: object, **kwargs: object) -> kvtier.Lease:
         node.kill()
         return fetch(self, *args, **kwargs)
 
-    monkeypatch.setattr(kvtier.Client, "fetch", killed)
+    monkeypatch.setattr(kvtier.Client, "fetch", kill_node_and_fetch)
     assert check.main(["--socket", node.socket]) == 1
     assert "FAIL  fetch" in capsys.readouterr().out
 
@@ -312,8 +320,8 @@ def test_check_reports_node_failure(
 def test_bench_reports_missing_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(SystemExit, match="--kvtier"):
         runner.main(["--kvtier", str(tmp_path / "kvtier")])
-    ready = kvtier.Client.wait_ready
-    monkeypatch.setattr(kvtier.Client, "wait_ready", lambda self, timeout: ready(self, 0))
+    real_wait_ready = kvtier.Client.wait_ready
+    monkeypatch.setattr(kvtier.Client, "wait_ready", lambda self, timeout: real_wait_ready(self, 0))
     with pytest.raises(SystemExit, match="kvtier serve"):
         runner.main(["--socket", str(tmp_path / "none")])
 
@@ -339,7 +347,7 @@ def test_no_descriptor_leak(nodes: Nodes) -> None:
             with client.fetch(ns, chain(i, 4)) as lease:
                 assert_pages(lease, chain(i, 4))
     del client, lease, ns
-    eventually("descriptors", lambda: len(os.listdir("/proc/self/fd")) <= before + 1)
+    eventually("the descriptors to be closed", lambda: len(os.listdir("/proc/self/fd")) <= before + 1)
 
 
 def test_abandoned_reserve_frees_staging(freezable_node: Node) -> None:
@@ -353,13 +361,13 @@ def test_abandoned_reserve_frees_staging(freezable_node: Node) -> None:
         finally:
             node.thaw()
 
-        eventually("reconnection", lambda: client.attached)
+        eventually("the breaker to close", lambda: client.attached)
 
-        def granted() -> bool:
+        def all_rows_granted() -> bool:
             with client.reserve(ns, chain(1, 8)) as reservation:
                 return reservation.rows == 8
 
-        eventually("free staging space", granted)
+        eventually("free staging space", all_rows_granted)
 
 
 def test_killed_node_raises_only_kvtier_errors(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -410,7 +418,7 @@ def test_killed_node_raises_only_kvtier_errors(nodes: Nodes, monkeypatch: pytest
 
 
 def test_releases_reach_node_after_it_recovers(freezable_node: Node) -> None:
-    """Otherwise staging space and the pages of group fetches would stay pinned for minutes."""
+    """Aborts and releases sent during a hang must arrive, or their memory would stay pinned for minutes."""
     node = freezable_node
     group = {"group": "g", "group_secret": b"x" * 32}
     with local_client(node, stall_timeout=0.2, staging_bytes=256 << 10, **group) as client:
@@ -445,7 +453,7 @@ def test_releases_reach_node_after_it_recovers(freezable_node: Node) -> None:
 
 
 def test_rows_are_closed_after_ambiguous_commit(freezable_node: Node) -> None:
-    """The node may have committed them and reassigned their memory."""
+    """After a commit fails without a response, the node may have committed the rows and reused their memory."""
     node = freezable_node
     with local_client(node, stall_timeout=0.2, staging_bytes=256 << 10) as client:
         client.wait_ready(30)
@@ -483,20 +491,20 @@ def test_commit_can_be_retried_after_overload(nodes: Nodes, monkeypatch: pytest.
                 page = reservation.page(row, part)
                 page[:] = page_content(hashes[row], part, page.size)
 
-        def refuse(*_: object) -> bytes:
-            busy = kvtier.UnavailableError("calls in flight")
-            busy.retry_after = 0.02
-            raise busy
+        def raise_overloaded(*_: object) -> bytes:
+            error = kvtier.UnavailableError("calls in flight")
+            error.retry_after = 0.02
+            raise error
 
         with monkeypatch.context() as patch:
-            patch.setattr(reservation._sink, "commit", refuse)
+            patch.setattr(reservation._sink, "commit", raise_overloaded)
             with pytest.raises(kvtier.UnavailableError):
                 reservation.commit()
         assert reservation.commit() == [kvtier.WriteOutcome.COMMITTED] * 2
 
 
 def test_wait_ready_is_notified_without_polling(freezable_node: Node) -> None:
-    """A missed notification would block until the timeout."""
+    """Recovery, a reconnect and close each wake `wait_ready`, which would otherwise block until its timeout."""
     node = freezable_node
 
     def start_waiter(client: kvtier.Client) -> threading.Thread:
@@ -545,9 +553,11 @@ def test_wait_ready_is_notified_without_polling(freezable_node: Node) -> None:
 def test_socket_directory_at_another_path(nodes: Nodes) -> None:
     """A container may mount the socket directory at a different path than the node uses."""
     node = nodes()
-    moved = node.directory.rename(f"{node.directory}m")
+    moved_directory = node.directory.rename(f"{node.directory}m")
     try:
-        with kvtier.Client(socket=str(moved / "k.sock"), dial_timeout=20.0, call_timeout=20.0, stall_timeout=20.0) as c:
-            c.register(LAYOUT)
+        with kvtier.Client(
+            socket=str(moved_directory / "k.sock"), dial_timeout=20.0, call_timeout=20.0, stall_timeout=20.0
+        ) as client:
+            client.register(LAYOUT)
     finally:
-        moved.rename(node.directory)
+        moved_directory.rename(node.directory)

@@ -25,7 +25,11 @@ def test_store_after_close_fails(shared_node: Node) -> None:
 
 
 def test_slow_call_does_not_reinstate_old_attachment(shared_node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise two calls could share a fence, and an overwritten row could be stored."""
+    """A store that is paused across a reconnect must not reset the list of free fences.
+
+    A fence is the shared counter that cancels a commit. If two calls shared one, an overwritten row
+    could be stored.
+    """
     got_connection = threading.Event()
     fence_acquired = threading.Event()
     with local_client(shared_node, fences=True) as client, open(os.memfd_create("rows"), "wb") as file:

@@ -28,12 +28,12 @@ def imported_modules(path: Path) -> Iterator[str]:
 
 @pytest.mark.parametrize("depth", [None, 2], ids=["modules", "subpackages"])
 def test_no_import_cycles(depth: int | None) -> None:
-    def unit(module: str) -> str:
+    def graph_node(module: str) -> str:
         return ".".join(module.split(".")[:depth])
 
     graph: graphlib.TopologicalSorter[str] = graphlib.TopologicalSorter()
     for module, path in MODULES.items():
-        dependencies = {unit(name) for name in imported_modules(path) if name in MODULES}
-        graph.add(unit(module), *dependencies - {unit(module)})
+        dependencies = {graph_node(name) for name in imported_modules(path) if name in MODULES}
+        graph.add(graph_node(module), *dependencies - {graph_node(module)})
 
     assert "kvtier.client" in list(graph.static_order())  # raises CycleError

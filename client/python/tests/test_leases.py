@@ -17,18 +17,18 @@ from kvtier.lease import LeaseState
 def test_overdue_lease_is_renewed_and_then_revoked(nodes: Nodes) -> None:
     node = nodes()
     hashes = chain(1, 4)
-    with local_client(node) as client, local_client(node, max_lease_duration=0.1) as short_hold:
-        for each in (client, short_hold):
+    with local_client(node) as client, local_client(node, max_lease_duration=0.1) as non_renewing:
+        for each in (client, non_renewing):
             ns = each.register(LAYOUT)
         write(client, ns, hashes)
 
-        # short_hold stops renewing after max_lease_duration, so the node revokes its lease.
+        # non_renewing stops renewing after max_lease_duration, so the node revokes its lease.
         start = time.monotonic()
         ttl = 4.0
-        held = client.fetch(ns, hashes, ttl=ttl)
-        overdue = short_hold.fetch(ns, hashes, ttl=ttl)
+        renewed = client.fetch(ns, hashes, ttl=ttl)
+        overdue = non_renewing.fetch(ns, hashes, ttl=ttl)
         page = overdue.page(0)
-        eventually("revocation", lambda: overdue.ended is not None)
+        eventually("the node to revoke the lease", lambda: overdue.ended is not None)
         assert isinstance(overdue.ended, kvtier.ExpiredError)
 
         with pytest.raises(kvtier.ExpiredError, match="fetch again"):
@@ -36,11 +36,11 @@ def test_overdue_lease_is_renewed_and_then_revoked(nodes: Nodes) -> None:
         assert np.array_equal(page, page_content(hashes[0], 0, page.size)), "existing views stay readable"
         overdue.check()
         eventually("the TTL to pass", lambda: time.monotonic() > start + 1.5 * ttl)
-        assert held.ended is None, "a held lease is renewed automatically"
+        assert renewed.ended is None, "a held lease is renewed automatically"
 
         del page
-        with held:
-            assert_pages(held, hashes)
+        with renewed:
+            assert_pages(renewed, hashes)
 
 
 def test_reused_slot_is_lost(shared_node: Node) -> None:
@@ -82,17 +82,19 @@ def test_revoked_lease_reports_loss_after_last_array(shared_node: Node) -> None:
 
 
 def test_many_revocations_before_registration(shared_node: Node) -> None:
-    """This happens when a process pauses with many fetches in flight."""
+    """Leases revoked before their fetch returns must end, even beyond the 64 IDs that the client remembers."""
     with local_client(shared_node) as client:
         ns = client.register(LAYOUT)
         hashes = chain(303, 2)
         write(client, ns, hashes)
         with client.fetch(ns, hashes) as first:
-            last = first.id + 100
-        client._connection()._revoke(list(range(first.id + 1, last + 1)))
-        got = [client.fetch(ns, hashes) for _ in range(101)]
-        for lease in got:
-            assert (lease.ended is None) == (lease.id > last), f"lease {lease.id} of {first.id} to {last}"
+            last_revoked_id = first.id + 100
+        client._connection()._revoke(list(range(first.id + 1, last_revoked_id + 1)))
+        leases = [client.fetch(ns, hashes) for _ in range(101)]
+        for lease in leases:
+            assert (lease.ended is None) == (lease.id > last_revoked_id), (
+                f"lease {lease.id}; revoked up to {last_revoked_id}"
+            )
             lease.release()
 
 
@@ -108,29 +110,29 @@ def test_release_is_atomic_with_view_creation(shared_node: Node, monkeypatch: py
         for race_at_check in range(1, 4):
             lease = client.fetch(ns, hashes)
             checks = []
-            created = []
-            failed = []
+            views = []
+            errors = []
 
-            def create_view(lease: kvtier.Lease = lease, created: list = created, failed: list = failed) -> None:
+            def create_view(lease: kvtier.Lease = lease, views: list = views, errors: list = errors) -> None:
                 try:
-                    created.append(lease.page(0))
+                    views.append(lease.page(0))
                 except kvtier.ClosedError as e:
-                    failed.append(e)
+                    errors.append(e)
 
-            other = threading.Thread(target=create_view)
+            view_thread = threading.Thread(target=create_view)
 
             def racing_has_views(
                 state: LeaseState,
                 checks: list = checks,
                 race_at_check: int = race_at_check,
-                other: threading.Thread = other,
+                view_thread: threading.Thread = view_thread,
             ) -> bool:
-                found = has_views(state)
-                checks.append(found)
+                result = has_views(state)
+                checks.append(result)
                 if len(checks) == race_at_check:
-                    other.start()
-                    other.join(0.5)  # it may have to wait for the release
-                return found
+                    view_thread.start()
+                    view_thread.join(0.5)  # it may have to wait for the release
+                return result
 
             with monkeypatch.context() as patch:
                 patch.setattr(LeaseState, "has_views", property(racing_has_views))
@@ -141,5 +143,5 @@ def test_release_is_atomic_with_view_creation(shared_node: Node, monkeypatch: py
                     released = False
 
             if len(checks) >= race_at_check:
-                other.join()
-                assert (bool(created), bool(failed)) == (not released, released), race_at_check
+                view_thread.join()
+                assert (bool(views), bool(errors)) == (not released, released), race_at_check

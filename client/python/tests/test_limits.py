@@ -1,4 +1,4 @@
-"""Very long and very short prompts, wide layouts and many extents."""
+"""Tests very long and very short prompts, wide layouts and many extents."""
 
 from __future__ import annotations
 
@@ -15,8 +15,10 @@ from kvtier._memory.extents import SLOT, group_by_extent
 
 
 def test_long_prompt_of_wide_layout(shared_node: Node) -> None:
-    """The slot table takes three messages, and only the last window is stored."""
+    """A fetch works when its slot table needs three messages and the window parts have only their last pages."""
     blocks, window = 1900, 4
+
+    # Part 71 uses full attention. The other parts use a sliding window.
     parts = tuple(kvtier.Part(str(i), 16, last_blocks=0 if i == 71 else window) for i in range(72))
     layout = dataclasses.replace(LAYOUT, parts=parts)
     hashes = chain(1, blocks)
@@ -66,8 +68,8 @@ def open_memory_files() -> set[str]:
 def test_mappings_keep_no_descriptors(shared_node: Node) -> None:
     before = open_memory_files()
     with local_client(shared_node) as client:
-        eventually("extents are mapped", lambda: client.mapped_bytes)
-        eventually("their descriptors are closed", lambda: open_memory_files() <= before)
+        eventually("the extents to be mapped", lambda: client.mapped_bytes)
+        eventually("the extents' descriptors to be closed", lambda: open_memory_files() <= before)
 
 
 def test_group_by_extent() -> None:

@@ -36,19 +36,21 @@ class CacheStateMachine(RuleBasedStateMachine):
     def client(self, streamed: bool) -> kvtier.Client:
         return self.remote if streamed else self.local
 
-    def prefix(self, number: int, limit: int) -> int:
+    def stored_prefix(self, chain_number: int, limit: int) -> int:
         """Return the length of a chain's stored prefix according to the model, up to limit."""
-        return next((i for i in range(limit) if (number, i) not in self.stored), limit)
+        return next((i for i in range(limit) if (chain_number, i) not in self.stored), limit)
 
-    @rule(number=st.integers(0, CHAINS - 1), blocks=st.integers(1, BLOCKS), streamed=st.booleans())
-    def write(self, number: int, blocks: int, streamed: bool) -> None:
+    @rule(chain_number=st.integers(0, CHAINS - 1), blocks=st.integers(1, BLOCKS), streamed=st.booleans())
+    def write(self, chain_number: int, blocks: int, streamed: bool) -> None:
         client = self.client(streamed)
-        write(client, self.ns[client], chain(number, blocks))
-        self.stored |= {(number, i) for i in range(blocks)}
+        write(client, self.ns[client], chain(chain_number, blocks))
+        self.stored |= {(chain_number, i) for i in range(blocks)}
 
-    @rule(number=st.integers(0, CHAINS - 1), blocks=st.integers(1, BLOCKS), rows=st.sets(st.integers(0, BLOCKS - 1)))
-    def reserve_fill_some_and_abort(self, number: int, blocks: int, rows: set[int]) -> None:
-        hashes = chain(number, blocks)
+    @rule(
+        chain_number=st.integers(0, CHAINS - 1), blocks=st.integers(1, BLOCKS), rows=st.sets(st.integers(0, BLOCKS - 1))
+    )
+    def reserve_fill_some_and_abort(self, chain_number: int, blocks: int, rows: set[int]) -> None:
+        hashes = chain(chain_number, blocks)
         with self.local.reserve(self.ns[self.local], hashes) as reservation:
             filled = [row for row in sorted(rows) if row < reservation.rows]
             for row in filled:
@@ -57,22 +59,22 @@ class CacheStateMachine(RuleBasedStateMachine):
                     page[:] = page_content(hashes[reservation.blocks[row]], part, page.size)
             if filled:
                 assert set(reservation.commit(filled)) == {kvtier.WriteOutcome.COMMITTED}
-            self.stored |= {(number, reservation.blocks[row]) for row in filled}
+            self.stored |= {(chain_number, reservation.blocks[row]) for row in filled}
 
-    @rule(number=st.integers(0, CHAINS - 1), blocks=st.integers(1, BLOCKS), streamed=st.booleans())
-    def fetch(self, number: int, blocks: int, streamed: bool) -> None:
+    @rule(chain_number=st.integers(0, CHAINS - 1), blocks=st.integers(1, BLOCKS), streamed=st.booleans())
+    def fetch(self, chain_number: int, blocks: int, streamed: bool) -> None:
         client = self.client(streamed)
-        hashes = chain(number, blocks)
+        hashes = chain(chain_number, blocks)
         lease = client.fetch(self.ns[client], hashes)
-        assert lease.usable_blocks == self.prefix(number, blocks)
+        assert lease.usable_blocks == self.stored_prefix(chain_number, blocks)
         self.leases.append((lease, hashes))
 
-    @rule(number=st.integers(0, CHAINS - 1), streamed=st.booleans())
-    def lookup(self, number: int, streamed: bool) -> None:
+    @rule(chain_number=st.integers(0, CHAINS - 1), streamed=st.booleans())
+    def lookup(self, chain_number: int, streamed: bool) -> None:
         client = self.client(streamed)
-        found = client.lookup(self.ns[client], chain(number, BLOCKS))
-        assert found.usable_blocks == self.prefix(number, BLOCKS)
-        assert {i for i, tier in enumerate(found.tiers) if tier} == {i for n, i in self.stored if n == number}
+        found = client.lookup(self.ns[client], chain(chain_number, BLOCKS))
+        assert found.usable_blocks == self.stored_prefix(chain_number, BLOCKS)
+        assert {i for i, tier in enumerate(found.tiers) if tier} == {i for n, i in self.stored if n == chain_number}
 
     @precondition(lambda self: self.leases)
     @rule(data=st.data())
@@ -90,7 +92,7 @@ class CacheStateMachine(RuleBasedStateMachine):
         try:
             lease.release(wait)
         except kvtier.ViewsInUseError:
-            assert any(name in hashes for _, name in self.arrays)
+            assert any(block_hash in hashes for _, block_hash in self.arrays)
 
     @precondition(lambda self: self.arrays)
     @rule(data=st.data())
@@ -98,17 +100,17 @@ class CacheStateMachine(RuleBasedStateMachine):
         del self.arrays[data.draw(st.integers(0, len(self.arrays) - 1))]
 
     @precondition(lambda self: not self.leases and not self.arrays)
-    @rule(number=st.integers(0, CHAINS - 1), blocks=st.sets(st.integers(0, BLOCKS - 1), min_size=1))
-    def drop(self, number: int, blocks: set[int]) -> None:
-        hashes = chain(number, BLOCKS)
+    @rule(chain_number=st.integers(0, CHAINS - 1), blocks=st.sets(st.integers(0, BLOCKS - 1), min_size=1))
+    def drop(self, chain_number: int, blocks: set[int]) -> None:
+        hashes = chain(chain_number, BLOCKS)
         self.local.renew()  # a round trip, so that earlier one-way releases are processed
         self.local.drop(self.ns[self.local], [hashes[i] for i in sorted(blocks)])
-        self.stored -= {(number, i) for i in blocks}
+        self.stored -= {(chain_number, i) for i in blocks}
 
     @invariant()
     def every_view_shows_its_page(self) -> None:
-        for array, name in self.arrays:
-            assert np.array_equal(array, page_content(name, 0, 16 << 10)[8:-8])
+        for array, block_hash in self.arrays:
+            assert np.array_equal(array, page_content(block_hash, 0, 16 << 10)[8:-8])
 
     def teardown(self) -> None:
         self.arrays.clear()

@@ -36,15 +36,15 @@ from kvtier._memory import fdsocket
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    created = Nodes()
-    yield created(listen="127.0.0.1:0", http_listen="127.0.0.1:0", hbm="64MiB", device="host")
-    created.close()
+    factory = Nodes()
+    yield factory(listen="127.0.0.1:0", http_listen="127.0.0.1:0", hbm="64MiB", device="host")
+    factory.close()
 
 
 @pytest.fixture
 def client(node: Node) -> Iterator[kvtier.Client]:
-    with local_client(node, device_pool=True) as created:
-        yield created
+    with local_client(node, device_pool=True) as connected:
+        yield connected
 
 
 def fetch_to_hbm(client: kvtier.Client, ns: kvtier.Namespace, hashes: list[bytes], **overrides: object) -> kvtier.Lease:
@@ -93,25 +93,25 @@ def test_views_keep_lease_alive(node: Node, client: kvtier.Client) -> None:
     ns = client.register(LAYOUT)
     hashes = chain(3, 4)
     write(client, ns, hashes)
-    eventually("leases of other tests end", lambda: lease_count(node) == 0)
-    for view in (lambda lease: lease.page(2)[100:200], lambda lease: lease.pool()[:10]):
+    eventually("leases of other tests to end", lambda: lease_count(node) == 0)
+    for make_view in (lambda lease: lease.page(2)[100:200], lambda lease: lease.pool()[:10]):
         lease = fetch_to_hbm(client, ns, hashes)
-        held = view(lease)
+        array = make_view(lease)
         with pytest.raises(kvtier.ViewsInUseError):
             lease.release()
         del lease
         gc.collect()
         client.renew()
-        assert lease_count(node) == 1, "an array made from it still exists"
-        del held
-        eventually("the lease ends with the last array", lambda: lease_count(node) == 0)
+        assert lease_count(node) == 1, "the lease must stay held while an array made from it exists"
+        del array
+        eventually("the lease to end with the last array", lambda: lease_count(node) == 0)
 
     lease = fetch_to_hbm(client, ns, hashes)
     lease.release()
     lease.release()
-    for use in (lease.page, lease.pool, lease.block_table):
+    for lease_method in (lease.page, lease.pool, lease.block_table):
         with pytest.raises(kvtier.ClosedError):
-            use(0) if use == lease.page else use()
+            lease_method(0) if lease_method == lease.page else lease_method()
 
 
 def test_block_table_pins_pages_until_release(node: Node, client: kvtier.Client) -> None:
@@ -119,7 +119,7 @@ def test_block_table_pins_pages_until_release(node: Node, client: kvtier.Client)
     ns = client.register(LAYOUT)
     hashes = chain(7, 4)
     write(client, ns, hashes)
-    eventually("leases of other tests end", lambda: lease_count(node) == 0)
+    eventually("leases of other tests to end", lambda: lease_count(node) == 0)
     for release in (True, False):
         with_table = fetch_to_hbm(client, ns, hashes)
         without_table = fetch_to_hbm(client, ns, hashes)
@@ -135,7 +135,7 @@ def test_block_table_pins_pages_until_release(node: Node, client: kvtier.Client)
         if release:
             with_table.release()
         del with_table
-        eventually("the lease ends", lambda: lease_count(node) == 0)
+        eventually("the lease to end", lambda: lease_count(node) == 0)
 
 
 def test_views_outlive_the_node(nodes: Nodes) -> None:
@@ -153,18 +153,18 @@ def test_views_outlive_the_node(nodes: Nodes) -> None:
         node.start()
         client.wait_ready(20)
         write(client, ns, hashes)
-        with fetch_to_hbm(client, ns, hashes) as again:
-            assert_pages(again, hashes)
+        with fetch_to_hbm(client, ns, hashes) as new_lease:
+            assert_pages(new_lease, hashes)
         assert np.array_equal(page, page_content(hashes[3], 0, page.size))
 
 
 def test_closed_client_releases_device_leases(node: Node) -> None:
-    """Without a done frame, the node would hold device pages until the process exits."""
+    """The client sends a done frame on the fd socket, or the node would hold its pages until process exit."""
     with local_client(node) as other:
         ns = other.register(LAYOUT)
         hashes = chain(5, 4)
         write(other, ns, hashes)
-        eventually("leases of other tests end", lambda: lease_count(node) == 0)
+        eventually("leases of other tests to end", lambda: lease_count(node) == 0)
         client = local_client(node, device_pool=True)
         client.register(LAYOUT)
         page = fetch_to_hbm(client, ns, hashes).page(1)
@@ -172,22 +172,22 @@ def test_closed_client_releases_device_leases(node: Node) -> None:
         assert lease_count(node) == 1
         assert np.array_equal(page, page_content(hashes[1], 0, page.size))
         del page
-        eventually("the lease ends", lambda: lease_count(node) == 0)
+        eventually("the lease to end", lambda: lease_count(node) == 0)
 
 
 def test_forked_child_does_not_release_parent_leases(tmp_path: Path) -> None:
-    """The parent's device may still be reading the pages."""
+    """A child must not send the done frame, because the parent's device may still be reading the pages."""
     path = str(tmp_path / "fd.sock")
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         listener.bind(path)
         listener.listen()
         fd_conn = fdsocket.FDConn(path, bytes(16), 5)
         fd_conn.device = True
-        node, _ = listener.accept()
+        node_socket, _ = listener.accept()
 
-    with node:
-        node.settimeout(5)
-        assert node.recv(64) == fdsocket.frame(fdsocket._HELLO, bytes(16))
+    with node_socket:
+        node_socket.settimeout(5)
+        assert node_socket.recv(64) == fdsocket.frame(fdsocket._HELLO, bytes(16))
 
         # Finalizing the connection in a child must send nothing.
         child = os.fork()
@@ -197,14 +197,14 @@ def test_forked_child_does_not_release_parent_leases(tmp_path: Path) -> None:
 
         os.waitpid(child, 0)
 
-        node.settimeout(0)
+        node_socket.settimeout(0)
         with pytest.raises(BlockingIOError):
-            node.recv(64)
+            node_socket.recv(64)
 
         # In the parent, it sends the done frame and closes the socket.
-        node.settimeout(5)
+        node_socket.settimeout(5)
         del fd_conn
-        assert [node.recv(64), node.recv(64)] == [fdsocket.frame(fdsocket._DONE, b""), b""]
+        assert [node_socket.recv(64), node_socket.recv(64)] == [fdsocket.frame(fdsocket._DONE, b""), b""]
 
 
 def test_invalid_pool_requests(node: Node, client: kvtier.Client, shared_node: Node) -> None:
@@ -254,9 +254,9 @@ def test_several_cuda_devices(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setenv("CUDA_STUB_DEVICES", "3")
     node = nodes(hbm="32MiB", device="all")
     child = [sys.executable, Path(__file__).with_name("ranks_child.py"), node.socket, "3"]
-    done = subprocess.run(child, capture_output=True, text=True, timeout=120)
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.splitlines() == [f"Stub GPU {rank}" for rank in range(3)]
+    result = subprocess.run(child, capture_output=True, text=True, timeout=120)
+    assert result.returncode == 0, result.stderr
+    assert result.stdout.splitlines() == [f"Stub GPU {rank}" for rank in range(3)]
 
     # A page prefetched to the wrong device would have been promoted a second time.
     tiers = subprocess.check_output([BINARY, "tiers", f"--socket={node.socket}", "--output=json"], timeout=60)
@@ -276,9 +276,9 @@ def test_cuda_pool(nodes: Nodes, tmp_path: Path) -> None:
     with pytest.raises(kvtier.IncompatibleError, match="Stub GPU 0, which this process cannot use"):
         local_client(node, device_pool=True)
     child = [sys.executable, Path(__file__).with_name("gpu_child.py"), node.socket, token]
-    done = subprocess.run(child, capture_output=True, text=True, timeout=120)
-    assert done.returncode == 0, done.stderr
-    assert "device pool: cuda, Stub GPU 0" in done.stdout
+    result = subprocess.run(child, capture_output=True, text=True, timeout=120)
+    assert result.returncode == 0, result.stderr
+    assert "device pool: cuda, Stub GPU 0" in result.stdout
 
 
 @pytest.mark.parametrize("device", ["host", pytest.param("cuda:0", marks=pytest.mark.e2e)])
@@ -292,5 +292,5 @@ def test_recalled_memory_is_unmapped(nodes: Nodes, tmp_path: Path, request: pyte
     node = nodes(ram="32MiB", hbm="32MiB", device=device, config=str(config), metrics_listen="127.0.0.1:0")
 
     child = [sys.executable, Path(__file__).with_name("shares_child.py"), node.socket, node.metrics, *tokens]
-    done = subprocess.run(child, capture_output=True, text=True, timeout=180)
-    assert done.returncode == 0, done.stderr
+    result = subprocess.run(child, capture_output=True, text=True, timeout=180)
+    assert result.returncode == 0, result.stderr

@@ -102,8 +102,8 @@ os.page = client.fetch(ns, chain(311, 1)).page(0)  # collected after the package
 
 def test_exit_with_a_live_view_is_quiet(shared_node: Node) -> None:
     script = EXITING_CHILD.format(tests=str(Path(__file__).parent), socket=shared_node.socket)
-    done = subprocess.run([sys.executable, "-c", script], check=True, capture_output=True, text=True, timeout=120)
-    assert "Exception ignored" not in done.stderr
+    result = subprocess.run([sys.executable, "-c", script], check=True, capture_output=True, text=True, timeout=120)
+    assert "Exception ignored" not in result.stderr
 
 
 # Forks with an AsyncClient, whose thread pool does not exist in the child.
@@ -157,8 +157,8 @@ def test_exit_without_close(shared_node: Node) -> None:
         f"import kvtier; c = kvtier.Client({shared_node.socket!r}, stall_timeout=30, dial_timeout=30); "
         "print(c.attached)"
     )
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=120, check=True)
-    assert (done.stdout.strip(), done.stderr) == ("True", "")
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=120, check=True)
+    assert (result.stdout.strip(), result.stderr) == ("True", "")
 
 
 def test_killed_process_leaves_no_lease(nodes: Nodes) -> None:
@@ -173,8 +173,8 @@ def test_killed_process_leaves_no_lease(nodes: Nodes) -> None:
             "l = c.fetch(c.register(LAYOUT), chain(310, 4)); p = l.page(0); print(l.id, flush=True)\n"
             "os.kill(os.getpid(), signal.SIGKILL)"
         )
-        done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=120)
-        assert done.returncode == -signal.SIGKILL
-        assert int(done.stdout) > 0
+        result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=120)
+        assert result.returncode == -signal.SIGKILL
+        assert int(result.stdout) > 0
         client.drop(ns, chain(310, 4))
-        eventually("the dead process's lease", lambda: client.lookup(ns, chain(310, 4)).usable_blocks == 0)
+        eventually("the dead process's lease to end", lambda: client.lookup(ns, chain(310, 4)).usable_blocks == 0)

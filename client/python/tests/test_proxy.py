@@ -35,6 +35,8 @@ BODY = b"prompt " * 300_000  # exceeds nginx's default limit and its memory buff
 
 
 class EchoHandler(http.server.BaseHTTPRequestHandler):
+    """Responds with the engine's name and a summary of the request that it received."""
+
     server: EchoEngine
 
     def do_POST(self) -> None:
@@ -72,8 +74,8 @@ class EchoEngine(http.server.ThreadingHTTPServer):
 
 @pytest.fixture
 def stack(nodes: Nodes) -> Iterator[contextlib.ExitStack]:
-    with contextlib.ExitStack() as created:
-        yield created
+    with contextlib.ExitStack() as exit_stack:
+        yield exit_stack
 
 
 def start_engines(stack: contextlib.ExitStack, *nodes: Node) -> list[EchoEngine]:
@@ -112,7 +114,7 @@ def send(proxy: Proxy, session: str | None = "talk") -> str:
 
 
 def wait_for_route(proxy: Proxy, engine: str, sessions: tuple[str | None, ...] = ("talk",)) -> None:
-    """Wait until consecutive requests reach one engine. The fallback would alternate."""
+    """Wait until consecutive requests reach one engine. Without a route, nginx would alternate between engines."""
     eventually(f"a route to {engine}", lambda: all(send(proxy, each) == engine for each in sessions * 4))
 
 
@@ -134,7 +136,7 @@ def test_traffic_follows_migration_and_drain(engines: list[EchoEngine], proxy: P
     migrate_session(first.adapter.client, "talk", "second")
     wait_for_route(proxy, "second")
 
-    running = second.adapter.request(SessionParams("talk"), HASHES[:8])
+    running_request = second.adapter.request(SessionParams("talk"), HASHES[:8])
     second.adapter.wait_for_blocks("talk", 8)
     subprocess.run([BINARY, "drain", "second", "--socket", first.node.socket], check=True, timeout=120)
     wait_for_route(proxy, "first", ("talk", None, "a&model=x y/z", *"bcdefgh"))
@@ -143,11 +145,13 @@ def test_traffic_follows_migration_and_drain(engines: list[EchoEngine], proxy: P
     eventually("the query to show the drain", lambda: query(second.node) == want)
 
     # Blocks that a request saves after the drain are still copied to the new owner.
-    second.adapter.save(running, HASHES[8:], 8)
-    running.end()
+    second.adapter.save(running_request, HASHES[8:], 8)
+    running_request.end()
     with local_client(first.node) as client:
         ns = client.register(VLLM_LAYOUT)
-        eventually("the last blocks", lambda: set(client.lookup(ns, HASHES).tiers) == {kvtier.Tier.RAM})
+        eventually(
+            "the last blocks to reach the new owner", lambda: set(client.lookup(ns, HASHES).tiers) == {kvtier.Tier.RAM}
+        )
         second.node.kill()
         with client.fetch(ns, HASHES) as lease:
             assert lease.usable_blocks == 12
@@ -195,7 +199,6 @@ def test_mutual_tls(nodes: Nodes, stack: contextlib.ExitStack, tmp_path: Path) -
     (directives,) = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs/guides/session-routing.md").read_text(), re.DOTALL)
     directives = directives.replace("/etc/kvtier", str(tmp_path)).replace("MODEL", LAYOUT.model)
     https_site = site_config(LAYOUT.model, [node.https for node in cluster], [engine.address for engine in engines])
-    with contextlib.closing(
-        Proxy(tmp_path, re.sub(r"proxy_pass http://kvtier_nodes.*", directives, https_site))
-    ) as proxy:
+    https_site = re.sub(r"proxy_pass http://kvtier_nodes.*", directives, https_site)
+    with contextlib.closing(Proxy(tmp_path, https_site)) as proxy:
         wait_for_route(proxy, "first")

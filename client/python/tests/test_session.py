@@ -1,4 +1,4 @@
-"""Sessions over two real nodes."""
+"""Tests opening, appending to, watching and migrating sessions on real nodes."""
 
 from __future__ import annotations
 
@@ -33,20 +33,23 @@ def test_migration_during_appends(nodes: Nodes) -> None:
 
             # Migrate the session while a watcher follows it.
             events: list[kvtier.SessionEvent] = []
-            watcher = threading.Thread(
-                target=lambda: [
-                    events.append(e) for e in iter_until(kvtier.watch(source, ["s"]), lambda e: e.epoch == 2 or e.gone)
-                ]
-            )
+
+            def watch_until_migrated() -> None:
+                for event in kvtier.watch(source, ["s"]):
+                    events.append(event)
+                    if event.epoch == 2 or event.gone:
+                        return
+
+            watcher = threading.Thread(target=watch_until_migrated)
             watcher.start()
 
-            def moved() -> bool:
+            def try_migrate() -> bool:
                 try:  # the second node takes a moment to appear in the directory
                     return list(kvtier.migrate(source, "s", "second"))[-1].state == "done"
                 except kvtier.NotFoundError:
                     return False
 
-            eventually("the migration", moved)
+            eventually("the migration", try_migrate)
             watcher.join(60)
             assert events[-1].owner_address == second.address
 
@@ -76,14 +79,6 @@ def test_migration_during_appends(nodes: Nodes) -> None:
         with pytest.raises(kvtier.MovedError, match="pinned"):
             kvtier.Session(source, "s", ns, migrate_here=True)
         kvtier.close_session(target, "s")
-
-
-def iter_until(events, stop):
-    """Yield events up to and including the first one for which stop is true."""
-    for e in events:
-        yield e
-        if stop(e):
-            return
 
 
 def test_appends_survive_node_restart(nodes: Nodes) -> None:

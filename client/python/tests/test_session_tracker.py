@@ -57,14 +57,14 @@ class Engine:
 @pytest.fixture
 def engines() -> Iterator[object]:
     """A factory of Engines, which are closed on teardown."""
-    created: list[Engine] = []
+    started: list[Engine] = []
 
     def make(node: Node, **overrides: Any) -> Engine:
-        created.append(Engine(node, **overrides))
-        return created[-1]
+        started.append(Engine(node, **overrides))
+        return started[-1]
 
     yield make
-    for engine in created:
+    for engine in started:
         engine.close()
 
 
@@ -78,13 +78,13 @@ def start_two_nodes(nodes: Nodes, **flags: str) -> tuple[Node, Node]:
 def migrate_session(client: kvtier.Client, session: str, to: str) -> None:
     """Migrate a session to the named node and wait for the migration to finish."""
 
-    def moved() -> bool:
+    def try_migrate() -> bool:
         try:  # a node takes a moment to appear in the directory
             return list(kvtier.migrate(client, session, to))[-1].state == "done"
         except kvtier.NotFoundError:
             return False
 
-    eventually("the migration", moved)
+    eventually("the migration", try_migrate)
 
 
 def find_session(client: kvtier.Client, session: str) -> kvtier.SessionInfo | None:
@@ -114,13 +114,13 @@ def test_conversation_of_two_turns(nodes: Nodes, engines) -> None:
     assert {block_priorities(node)[block_hash.hex()] for block_hash in hashes[:12]} == {70}
 
     # Move the blocks to disk. The second turn must prefetch them.
-    eventually("the tracker to drop the session", lambda: not engine.tracker._live)
+    eventually("the tracker to drop the session", lambda: not engine.tracker._sessions_in_use)
     engine.client.demote(engine.ns, hashes[:12])
     on_disk = lambda: set(engine.client.lookup(engine.ns, hashes[:12]).tiers) == {kvtier.Tier.NVME}  # noqa: E731
     eventually("pages on disk", on_disk)
     second = engine.request(SessionParams("talk", RETENTION), hashes[:20], saved=0)
     in_ram = lambda: set(engine.client.lookup(engine.ns, hashes[:12]).tiers) == {kvtier.Tier.RAM}  # noqa: E731
-    eventually("the prompt is prefetched when the request is first seen", in_ram)
+    eventually("the second request to prefetch its prompt", in_ram)
     engine.save(second, hashes[12:20], 12)  # leaves a gap, so it is ignored
     assert engine.blocks("talk") == 12
 
@@ -135,10 +135,10 @@ def test_regenerated_response(nodes: Nodes, engines) -> None:
     other = chain(3, 20)
     engine.request(SessionParams("talk"), hashes[:12]).end()
     engine.wait_for_blocks("talk", 12)
-    again = hashes[:8] + other[8:14]
-    engine.request(SessionParams("talk"), again).end()  # shares the first 8 blocks
+    regenerated = hashes[:8] + other[8:14]
+    engine.request(SessionParams("talk"), regenerated).end()  # shares the first 8 blocks
     engine.wait_for_blocks("talk", 14)
-    kvtier.append_session(engine.client, "talk", 0, again)  # raises if the chain differs
+    kvtier.append_session(engine.client, "talk", 0, regenerated)  # raises if the chain differs
 
     with pytest.raises(kvtier.InvalidError):
         kvtier.append_session(engine.client, "talk", 0, hashes[:12])
@@ -166,15 +166,15 @@ def test_regeneration_overlapping_with_stopped_request(nodes: Nodes, engines) ->
     other = chain(16, 20)
 
     # A diverging request replaces the chain once the earlier request has ended.
-    stopped = engine.request(SessionParams("talk"), hashes[:12])
-    again = engine.request(SessionParams("talk"), hashes[:8] + other[8:10])
-    stopped.end()
-    engine.save(again, other[10:14], 10)
+    stopped_request = engine.request(SessionParams("talk"), hashes[:12])
+    regeneration = engine.request(SessionParams("talk"), hashes[:8] + other[8:10])
+    stopped_request.end()
+    engine.save(regeneration, other[10:14], 10)
     engine.wait_for_blocks("talk", 14)
     kvtier.append_session(engine.client, "talk", 0, hashes[:8] + other[8:14])
-    last = engine.request(SessionParams("talk"), hashes[:11])
-    again.end()
-    last.end()  # now the only request, so ending it replaces the chain with its 11 blocks
+    last_request = engine.request(SessionParams("talk"), hashes[:11])
+    regeneration.end()
+    last_request.end()  # now the only request, so ending it replaces the chain with its 11 blocks
     engine.wait_for_blocks("talk", 11)
     kvtier.append_session(engine.client, "talk", 0, hashes[:11])
 
@@ -186,7 +186,7 @@ def owner_and_epoch(engine: Engine) -> tuple[str, int]:
 
 def wait_for_session_error(engine: Engine) -> None:
     """Wait until the engine notices that its session was closed or migrated."""
-    tracked = engine.tracker._live["talk"]
+    tracked = engine.tracker._sessions_in_use["talk"]
     eventually("the session error", lambda: tracked.session is not None and tracked.session.error is not None)
 
 
@@ -206,7 +206,7 @@ def test_migration_during_request(nodes: Nodes, engines, monkeypatch: pytest.Mon
     monkeypatch.setattr(tracking, "session_info", flaky_session_info)
     monkeypatch.setattr(tracking, "_MAX_OWNER_CLIENTS", 1)
     # Fill the cache of owner clients with an unused one, which must be evicted and closed.
-    unused = first_engine.tracker._owners["another:1"] = first_engine.client.beside(second.address)
+    unused_client = first_engine.tracker._owner_clients["another:1"] = first_engine.client.beside(second.address)
 
     # Migrate the session while its request is running. Later blocks go to the new owner.
     session_request = first_engine.request(SessionParams("talk", RETENTION), hashes[:20])
@@ -218,10 +218,10 @@ def test_migration_during_request(nodes: Nodes, engines, monkeypatch: pytest.Mon
     eventually("the owner lookup", lambda: owner_lookups)
     first_engine.save(session_request, hashes[27:30], 27)
     second_engine.wait_for_blocks("talk", 30)
-    assert list(first_engine.tracker._owners) == [second.address]
+    assert list(first_engine.tracker._owner_clients) == [second.address]
 
     with pytest.raises(kvtier.ClosedError):
-        unused.wait_ready(0)
+        unused_client.wait_ready(0)
     session_request.end()
     second_engine.wait_for_blocks("talk", 30)  # appended at its new owner
     assert owner_and_epoch(second_engine) == ("second", 2)
@@ -239,7 +239,7 @@ def test_requests_do_not_undo_a_migration(nodes: Nodes, engines) -> None:
         for each in (first_engine, second_engine):
             each.wait_for_blocks("talk", len(hashes))
         request.end()
-        eventually("the tracker to drop the session", lambda: not engine.tracker._live)
+        eventually("the tracker to drop the session", lambda: not engine.tracker._sessions_in_use)
 
     take_turn(first_engine, chain(6, 5))
     migrate_session(first_engine.client, "talk", "second")
@@ -255,16 +255,16 @@ def test_requests_do_not_undo_a_migration(nodes: Nodes, engines) -> None:
 def start_mtls_nodes(nodes: Nodes, directory: Path, **listeners: str) -> tuple[Node, Node, dict[str, str]]:
     """Start two nodes that require mTLS, and return them with an engine's TLS settings."""
 
-    def cert(*args: str) -> None:
+    def run_cert_command(*args: str) -> None:
         subprocess.run([str(BINARY), "cert", *args], check=True, capture_output=True, timeout=30, cwd=directory)
 
-    cert("ca", "--dir", ".")
-    cert("gossip-key", "--file", "gossip.key")
-    cert("issue", "--dir", ".", "--client", "engine", "--role", "engine", "--tenant", "default")
-    created: list[Node] = []
+    run_cert_command("ca", "--dir", ".")
+    run_cert_command("gossip-key", "--file", "gossip.key")
+    run_cert_command("issue", "--dir", ".", "--client", "engine", "--role", "engine", "--tenant", "default")
+    cluster: list[Node] = []
     for name in ("first", "second"):
-        cert("issue", "--dir", ".", "--node", name, "--host", "127.0.0.1", "--host", "kvtier.internal")
-        joins = {"join": created[0].peers} if created else {"bootstrap": "true"}
+        run_cert_command("issue", "--dir", ".", "--node", name, "--host", "127.0.0.1", "--host", "kvtier.internal")
+        membership_flags = {"join": cluster[0].peers} if cluster else {"bootstrap": "true"}
         files = {
             "tls_cert": f"node-{name}.pem",
             "tls_key": f"node-{name}-key.pem",
@@ -272,9 +272,9 @@ def start_mtls_nodes(nodes: Nodes, directory: Path, **listeners: str) -> tuple[N
             "gossip_key": "gossip.key",
         }
         flags = {flag: str(directory / file) for flag, file in files.items()}
-        created.append(nodes(name=name, tls_client_auth="true", **joins, **flags, **CLUSTER, **listeners))
+        cluster.append(nodes(name=name, tls_client_auth="true", **membership_flags, **flags, **CLUSTER, **listeners))
     client_files = {"tls_ca": "ca.pem", "tls_cert": "client-engine.pem", "tls_key": "client-engine-key.pem"}
-    return created[0], created[1], {key: str(directory / file) for key, file in client_files.items()}
+    return cluster[0], cluster[1], {key: str(directory / file) for key, file in client_files.items()}
 
 
 @pytest.mark.e2e
@@ -287,8 +287,8 @@ def test_migration_during_request_with_mtls(nodes: Nodes, engines, tmp_path: Pat
 
     # Only an engine with TLS credentials can keep appending at the new owner.
     for session, want_blocks, settings in (
-        ("without", 10, {"dial_timeout": 4.0}),
-        ("with", 20, {"cluster_tls": cluster_tls(dict(files))}),
+        ("without-tls", 10, {"dial_timeout": 4.0}),
+        ("with-tls", 20, {"cluster_tls": cluster_tls(dict(files))}),
     ):
         first_engine = engines(first, **settings)
         session_request = first_engine.request(SessionParams(session), hashes[:10])
@@ -296,7 +296,10 @@ def test_migration_during_request_with_mtls(nodes: Nodes, engines, tmp_path: Pat
         migrate_session(first_engine.client, session, "second")
         first_engine.save(session_request, hashes[10:], 10)
         session_request.end()
-        eventually("the tracker to drop the session", lambda first_engine=first_engine: not first_engine.tracker._live)
+        eventually(
+            "the tracker to drop the session",
+            lambda first_engine=first_engine: not first_engine.tracker._sessions_in_use,
+        )
         second_engine.wait_for_blocks(session, want_blocks)
 
 
@@ -387,8 +390,11 @@ def test_standalone_node_applies_retention(nodes: Nodes, engines) -> None:
     eventually("retention without a session", has_retention)
     other = chain(11, 4)
     engine.request(SessionParams("", kvtier.Retention(30)), other).end()
-    eventually("retention alone", lambda: {block_priorities(node)[block_hash.hex()] for block_hash in other} == {30})
-    eventually("the tracker to drop the sessions", lambda: not engine.tracker._live)
+    eventually(
+        "the retention of a request that names no session",
+        lambda: {block_priorities(node)[block_hash.hex()] for block_hash in other} == {30},
+    )
+    eventually("the tracker to drop the sessions", lambda: not engine.tracker._sessions_in_use)
 
 
 @pytest.mark.e2e
@@ -450,6 +456,5 @@ def test_valid_session_params() -> None:
     assert SessionParams.parse({}) is None
     assert SessionParams.parse({"session": "s"}) == SessionParams("s")
     assert SessionParams.parse({"session": "s", "priority": 70, "ttl": 3600}) == SessionParams("s", RETENTION)
-    assert SessionParams.parse({"priority": 1, "migrate_here": False}) == SessionParams(
-        "", kvtier.Retention(1), migrate_here=False
-    )
+    retention_only = SessionParams("", kvtier.Retention(1), migrate_here=False)
+    assert SessionParams.parse({"priority": 1, "migrate_here": False}) == retention_only

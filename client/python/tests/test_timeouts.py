@@ -62,7 +62,7 @@ def test_call_timeout_applies_when_node_hangs(nodes: Nodes, streamed: bool) -> N
 
 
 def test_call_racing_with_breaker_fails_fast(freezable_node: Node) -> None:
-    """The call obtained the connection just before the breaker opened."""
+    """A call that obtained the connection just before the circuit breaker opened must also fail at once."""
     node = freezable_node
     with local_client(node, stall_timeout=1.0, call_timeout=600.0) as client:
         ns = client.register(LAYOUT)
@@ -152,32 +152,32 @@ def test_other_transfers_do_not_mask_hung_node(freezable_node: Node) -> None:
     with remote_client(node, stall_timeout=1.0) as client:
         eventually("the connection", lambda: client.attached)
         ns = client.register(LAYOUT)
-        slow, other = (client.reserve(ns, chain(i, 1), durable=True) for i in range(2))
+        slow_reservation, other_reservation = (client.reserve(ns, chain(i, 1), durable=True) for i in range(2))
         conn = client._connection()
         errors = []
 
         def commit_slowly() -> None:
             try:
-                slow.commit(durable=True, timeout=3600)
+                slow_reservation.commit(durable=True, timeout=3600)
             except kvtier.KvtierError as e:
                 errors.append(type(e))
 
         # One transfer waits indefinitely. When a second one stalls, the breaker must fail the first
         # too.
-        waiting = threading.Thread(target=commit_slowly)
+        commit_thread = threading.Thread(target=commit_slowly)
         node.freeze()
         try:
-            waiting.start()
+            commit_thread.start()
             eventually("the transfer to start", lambda: conn._transfers)
             conn.timeouts = dataclasses.replace(conn.timeouts, call=3.0)
             with pytest.raises(kvtier.ExpiredError):
-                other.commit()
-            eventually("the breaker", lambda: conn.breaker_open)
-            waiting.join(60)
+                other_reservation.commit()
+            eventually("the breaker to open", lambda: conn.breaker_open)
+            commit_thread.join(60)
             assert errors == [kvtier.UnavailableError]
         finally:
             node.thaw()
-            waiting.join()
+            commit_thread.join()
 
 
 @pytest.mark.e2e
@@ -196,17 +196,17 @@ def test_stalled_stream_fails_without_waiting_for_breaker(nodes: Nodes) -> None:
                 errors.append(type(e))
 
         conn.timeouts = dataclasses.replace(conn.timeouts, call=2.0)
-        committing = threading.Thread(target=commit)
+        commit_thread = threading.Thread(target=commit)
         node.freeze()
         try:
-            committing.start()
+            commit_thread.start()
             eventually("the transfer to start", lambda: conn._transfers)
             conn.timeouts = dataclasses.replace(conn.timeouts, call=3600.0)  # affects only later calls
             eventually("the commit to fail", lambda: errors)
             assert errors == [kvtier.ExpiredError]
         finally:
             node.thaw()
-            committing.join()
+            commit_thread.join()
 
 
 def test_close_during_reconnect(shared_node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -225,35 +225,35 @@ def test_close_during_reconnect(shared_node: Node, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(reconnector, "_connect", connect_after_close)
     old_conn.fail(kvtier.UnavailableError("lost"))
     assert started.wait(60)
-    closing = threading.Thread(target=client.close, daemon=True)
-    closing.start()
-    closing.join(60)
-    assert not closing.is_alive()
+    close_thread = threading.Thread(target=client.close, daemon=True)
+    close_thread.start()
+    close_thread.join(60)
+    assert not close_thread.is_alive()
 
 
-@pytest.mark.parametrize("where", ["_register", "_attach"])
-def test_close_while_reconnecting_to_hung_node(nodes: Nodes, monkeypatch: pytest.MonkeyPatch, where: str) -> None:
+@pytest.mark.parametrize("method", ["_register", "_attach"])
+def test_close_while_reconnecting_to_hung_node(nodes: Nodes, monkeypatch: pytest.MonkeyPatch, method: str) -> None:
     node = nodes()
     client = local_client(node, call_timeout=600.0, dial_timeout=600.0)
     for i in range(3):
         client.register(layout_with(model=f"model {i}"))
 
     frozen = threading.Event()
-    owner = client if where == "_register" else client._reconnector
-    real = getattr(owner, where)
+    owner = client if method == "_register" else client._reconnector
+    real = getattr(owner, method)
 
     def hang(*args: Any) -> Any:
         node.freeze()
         frozen.set()
         return real(*args)
 
-    monkeypatch.setattr(owner, where, hang)
+    monkeypatch.setattr(owner, method, hang)
     client._connection().fail(kvtier.UnavailableError("lost"))
     assert frozen.wait(60)
-    closing = threading.Thread(target=client.close, daemon=True)
-    closing.start()
-    closing.join(60)
-    assert not closing.is_alive()
+    close_thread = threading.Thread(target=client.close, daemon=True)
+    close_thread.start()
+    close_thread.join(60)
+    assert not close_thread.is_alive()
 
 
 def test_reconnect_registers_all_namespaces(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -273,7 +273,7 @@ def test_reconnect_registers_all_namespaces(nodes: Nodes, monkeypatch: pytest.Mo
         monkeypatch.setattr(client, "_register", time_out_second_call)
         node.kill()
         node.start()
-        eventually("all namespaces are registered again", lambda: len(calls) == 5)
+        eventually("all namespaces to be registered again", lambda: len(calls) == 5)
         client.wait_ready(60)
         for ns in namespaces:
             assert client.lookup(ns, chain(1, 1)).usable_blocks == 0
@@ -284,18 +284,18 @@ def test_round_trip_estimate_ignores_outlier(shared_node: Node, monkeypatch: pyt
     unary = Connection.unary
     calls = []
 
-    def slow(conn: Connection, *call: Any, **overrides: Any) -> Any:
+    def delay_second_call(conn: Connection, *call: Any, **overrides: Any) -> Any:
         answer = unary(conn, *call, **overrides)
         calls.append(call)
         if len(calls) == 2:
             time.sleep(2)
         return answer
 
-    monkeypatch.setattr(Connection, "unary", slow)
+    monkeypatch.setattr(Connection, "unary", delay_second_call)
     with remote_client(shared_node, stall_timeout=0.1) as client:
         conn = client._reconnector.conn
         assert conn is not None
-        assert conn._stall_timeout < 0.1 + 2 * 2
+        assert conn._stall_timeout < 0.1 + 2 * 2, "the 2 s outlier must not count as the round-trip time"
 
 
 @pytest.mark.parametrize("streamed", [False, True])
@@ -331,7 +331,7 @@ def test_interrupted_fetch_leaks_no_lease(nodes: Nodes) -> None:
             raise _InterruptError
 
         def interrupt() -> None:
-            eventually("the call", lambda: mux.waiting)
+            eventually("the call to be sent", lambda: mux.waiting)
             signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
 
         # Interrupt the fetch while it waits for the frozen node, which grants the lease later.
@@ -348,7 +348,7 @@ def test_interrupted_fetch_leaks_no_lease(nodes: Nodes) -> None:
             signal.signal(signal.SIGUSR1, before)
             node.thaw()
         with client.fetch(ns, hashes):  # ordered after the interrupted fetch on the stream
-            eventually("the end of the lease", lambda: lease_count(node) == 1)
+            eventually("the interrupted fetch's lease to end", lambda: lease_count(node) == 1)
 
 
 class _SlowProxy:
@@ -356,7 +356,7 @@ class _SlowProxy:
 
     def __init__(self, address: str, delay: float = 0.0) -> None:
         host, _, port = address.rpartition(":")
-        self._to = (host, int(port))
+        self._upstream_address = (host, int(port))
         self._delay = delay
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
@@ -367,7 +367,7 @@ class _SlowProxy:
         with contextlib.suppress(OSError):
             while True:
                 downstream = self._listener.accept()[0]
-                upstream = socket.create_connection(self._to)
+                upstream = socket.create_connection(self._upstream_address)
                 for source, sink in ((downstream, upstream), (upstream, downstream)):
                     pipe: queue.Queue[tuple[float, bytes]] = queue.Queue(1)
                     threading.Thread(target=self._read, args=(source, pipe), daemon=True).start()
@@ -420,18 +420,18 @@ def test_slow_transfer_does_not_open_breaker(shared_node: Node) -> None:
         conn = client._connection()
         leases = []
         proxy.slow = True
-        fetching = threading.Thread(target=lambda: leases.append(client.fetch(ns, hashes)))
-        fetching.start()
-        eventually("pages", lambda: conn._transfers)
+        fetch_thread = threading.Thread(target=lambda: leases.append(client.fetch(ns, hashes)))
+        fetch_thread.start()
+        eventually("the page transfer to start", lambda: conn._transfers)
         assert client.lookup(ns, hashes).usable_blocks == 4
-        fetching.join()
+        fetch_thread.join()
         assert leases[0].usable_blocks == 4
     proxy.close()
 
 
 @pytest.mark.e2e
 def test_durable_commit_may_idle_for_its_whole_timeout(nodes: Nodes) -> None:
-    """Other streams are cancelled after call_timeout without progress."""
+    """Unlike other streams, a durable commit is not cancelled after call_timeout without progress."""
     node = nodes(listen="127.0.0.1:0", nvme="128MiB")
     with remote_client(node) as client:
         ns = client.register(LAYOUT)
@@ -455,13 +455,13 @@ def test_thread_exhaustion_makes_stream_unavailable(shared_node: Node, monkeypat
         reservation = client.reserve(ns, chain(721, 1))
         start = threading.Thread.start
 
-        def refuse(thread: threading.Thread) -> None:
+        def start_unless_refused(thread: threading.Thread) -> None:
             if thread.name == "kvtier-progress":
                 raise RuntimeError("can't start new thread")
             start(thread)
 
         with monkeypatch.context() as patch:
-            patch.setattr(threading.Thread, "start", refuse)
+            patch.setattr(threading.Thread, "start", start_unless_refused)
             for call in (lambda: client.fetch(ns, hashes), reservation.commit):
                 with pytest.raises(kvtier.UnavailableError, match="thread"):
                     call()
@@ -497,21 +497,21 @@ def test_cancelled_async_open_closes_client(nodes: Nodes) -> None:
 
 
 def test_cleanup_after_cancel_runs_off_event_loop(shared_node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """This holds even if the result was ready when the caller was cancelled."""
+    """Cleanup runs on a pool thread even if the result was ready when the caller was cancelled."""
     futures = []
     cleanups = []  # (class, whether its cleanup ran on the event loop's thread)
     wrap = asyncio.wrap_future
 
-    def wrapped(future: Any) -> Any:
+    def record_future(future: Any) -> Any:
         futures.append(future)
         return wrap(future)
 
     def record_calls(owner: type, name: str) -> None:
-        end = getattr(owner, name)
+        real_method = getattr(owner, name)
 
         def record(instance: Any) -> None:
             cleanups.append((owner, threading.current_thread() is threading.main_thread()))
-            end(instance)
+            real_method(instance)
 
         monkeypatch.setattr(owner, name, record)
 
@@ -520,13 +520,13 @@ def test_cleanup_after_cancel_runs_off_event_loop(shared_node: Node, monkeypatch
         task = asyncio.ensure_future(call)
         while not futures:
             await asyncio.sleep(0)
-        eventually("its result", lambda: futures[0].done())  # the loop does not see it yet
+        eventually("the call to finish", lambda: futures[0].done())  # the loop does not see it yet
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
 
     async def run() -> None:
-        monkeypatch.setattr(asyncio, "wrap_future", wrapped)
+        monkeypatch.setattr(asyncio, "wrap_future", record_future)
         settings = {"stall_timeout": 30, "dial_timeout": 30}
         record_calls(kvtier.Client, "close")
         await cancel_when_done(AsyncClient.open(shared_node.socket, **settings))
@@ -541,10 +541,10 @@ def test_cleanup_after_cancel_runs_off_event_loop(shared_node: Node, monkeypatch
     assert cleanups[:2] == [(kvtier.Client, False), (kvtier.Reservation, False)]
 
 
-@pytest.mark.parametrize("last", [False, True])
-def test_cancelled_write_discards_pages_filled_later(shared_node: Node, last: bool) -> None:
-    """The caller may already have reused the source memory."""
-    hashes = chain(740 + last, 4)
+@pytest.mark.parametrize("block_in_last_page", [False, True])
+def test_cancelled_write_discards_pages_filled_later(shared_node: Node, block_in_last_page: bool) -> None:
+    """After cancelling, the caller may reuse the source memory, so later pages must not be committed."""
+    hashes = chain(740 + block_in_last_page, 4)
     source = np.ones(64 << 10, np.uint8)
     filled = []
     reading = threading.Event()
@@ -553,7 +553,7 @@ def test_cancelled_write_discards_pages_filled_later(shared_node: Node, last: bo
     # Block in the first or the last page until the write is cancelled and its source overwritten.
     def fill(block: int, part: int, page: np.ndarray) -> np.ndarray:
         filled.append((block, part))
-        if filled[-1] == ((3, 1) if last else (0, 0)):
+        if filled[-1] == ((3, 1) if block_in_last_page else (0, 0)):
             reading.set()
             assert overwritten.wait(60)
         return source[: page.size]
@@ -572,7 +572,7 @@ def test_cancelled_write_discards_pages_filled_later(shared_node: Node, last: bo
         source[:] = 2
         overwritten.set()
         writer._threads.shutdown()
-        assert len(filled) == (8 if last else 1)
+        assert len(filled) == (8 if block_in_last_page else 1)
         assert set(client.lookup(ns, hashes).tiers) == {kvtier.Tier.NONE}
 
 
@@ -581,12 +581,12 @@ def test_async_client_starts_all_threads_or_fails(shared_node: Node, monkeypatch
     start = threading.Thread.start
     before = set(threading.enumerate())
 
-    def refuse(thread: threading.Thread) -> None:
+    def start_unless_refused(thread: threading.Thread) -> None:
         if thread.name == "kvtier-aio_1":
             raise RuntimeError("can't start new thread")
         start(thread)
 
-    monkeypatch.setattr(threading.Thread, "start", refuse)
+    monkeypatch.setattr(threading.Thread, "start", start_unless_refused)
     with pytest.raises(RuntimeError, match="thread"):
         asyncio.run(AsyncClient.open(shared_node.socket, dial_timeout=30))
 

@@ -89,9 +89,9 @@ def test_block_hash(engine_hash: bytes) -> None:
         with pytest.raises(kvtier.InvalidError):
             hashing.block_hash(engine_hash)
         return
-    name = hashing.block_hash(engine_hash)
-    assert len(name) == 32
-    assert (name == engine_hash) == (len(engine_hash) == 32)
+    block_hash = hashing.block_hash(engine_hash)
+    assert len(block_hash) == 32
+    assert (block_hash == engine_hash) == (len(engine_hash) == 32)
 
 
 @given(st.lists(st.integers(0, 2**32 - 1), max_size=70), st.integers(1, 9))
@@ -159,8 +159,8 @@ def status_with(detail: types_pb2.ErrorDetail) -> bytes:
     """Encode a google.rpc.Status with one detail, independently of the library under test."""
     url = b"type.googleapis.com/kvtier.v1.ErrorDetail"
     packed = detail.SerializeToString()
-    any_ = b"\x0a" + bytes([len(url)]) + url + b"\x12" + bytes([len(packed)]) + packed
-    return b"\x08\x05" + b"\x12\x01x" + b"\x1a" + bytes([len(any_)]) + any_
+    any_message = b"\x0a" + bytes([len(url)]) + url + b"\x12" + bytes([len(packed)]) + packed
+    return b"\x08\x05" + b"\x12\x01x" + b"\x1a" + bytes([len(any_message)]) + any_message
 
 
 def test_status_detail_round_trip() -> None:
@@ -179,16 +179,16 @@ def test_breaker_counts_only_on_time_ticks(ticks: list[tuple[float, bool, bool]]
     breaker = CircuitBreaker(0.008)
     now = 0.0
     responses = 0
-    silent = 0.0
+    silent_seconds = 0.0
     for gap, busy, responded in ticks:
         now += gap
         responses += responded
         was_open = breaker.open
         action = breaker.tick(now, int(busy), responses)
-        silent = 0.0 if responded else silent + gap
+        silent_seconds = 0.0 if responded else silent_seconds + gap
         if action is BreakerAction.TRIP:
             assert not was_open
-            assert silent >= (STALL_TICKS - 1) * 0.006
+            assert silent_seconds >= (STALL_TICKS - 1) * 0.006  # a tick lasts at least 3/4 of the interval
 
         if action is BreakerAction.RESET:
             assert was_open
@@ -198,12 +198,14 @@ def test_breaker_counts_only_on_time_ticks(ticks: list[tuple[float, bool, bool]]
 
 def test_breaker_pings_trips_and_resets() -> None:
     breaker = CircuitBreaker(0.008)
-    actions = [breaker.tick(i * 0.008, 1, 7) for i in range(8)]
+    actions = [breaker.tick(i * 0.008, in_flight=1, responses=7) for i in range(8)]
     assert actions.index(BreakerAction.PING) < actions.index(BreakerAction.TRIP)
     assert breaker.open
-    assert breaker.tick(1.0, 0, 8) is BreakerAction.RESET
-    late = CircuitBreaker(0.008)
-    assert {late.tick(i * 0.05, 1, 7) for i in range(50)} == {BreakerAction.NONE}, "late ticks prove nothing"
+    assert breaker.tick(1.0, in_flight=0, responses=8) is BreakerAction.RESET
+    late_breaker = CircuitBreaker(0.008)
+    assert {late_breaker.tick(i * 0.05, in_flight=1, responses=7) for i in range(50)} == {BreakerAction.NONE}, (
+        "late ticks must not count toward opening the breaker"
+    )
 
 
 @given(st.lists(st.sampled_from([(RELEASE, 1), (RELEASE, 2), (REVOKED, 3), None]), max_size=40))
@@ -230,15 +232,15 @@ def test_mux_batches_all_notifications(items: list[tuple[str, int] | None]) -> N
 @given(st.integers(0, 1000), st.lists(st.integers(1, 400), max_size=10))
 def test_budget_never_exceeds_limit(limit: int, sizes: list[int]) -> None:
     budget = _stream.Budget(limit)
-    count, taken = budget.acquire(sizes)
-    assert taken == sum(sizes[:count]) <= limit
-    assert count == len(sizes) or taken + sizes[count] > limit
-    budget.release(taken)
+    count, acquired = budget.acquire(sizes)
+    assert acquired == sum(sizes[:count]) <= limit
+    assert count == len(sizes) or acquired + sizes[count] > limit
+    budget.release(acquired)
     assert budget.used == 0
 
 
 def test_budget_release_from_finalizer_during_acquire() -> None:
-    """Garbage collection can run on the thread that holds the lock."""
+    """Garbage collection can run on the thread that holds the lock, so `release` must not need it."""
     budget = _stream.Budget(100)
     counts = []
     budget.acquire([60])
@@ -248,18 +250,18 @@ def test_budget_release_from_finalizer_during_acquire() -> None:
         budget.release(60)
         yield 10
 
-    taking = threading.Thread(target=lambda: counts.append(budget.acquire(sizes())), daemon=True)
-    taking.start()
-    taking.join(20)
+    acquire_thread = threading.Thread(target=lambda: counts.append(budget.acquire(sizes())), daemon=True)
+    acquire_thread.start()
+    acquire_thread.join(20)
     assert counts == [(2, 20)]
     assert budget.used == 20
 
 
 @given(st.integers(0, 40), st.integers(1, 4))
-def test_pages_at(position: int, per: int) -> None:
-    parts = (*LAYOUT.parts, kvtier.Part("wide", 4096, blocks_per_page=per))
+def test_pages_at(position: int, blocks_per_page: int) -> None:
+    parts = (*LAYOUT.parts, kvtier.Part("wide", 4096, blocks_per_page=blocks_per_page))
     layout = types.Layout(**{**LAYOUT.__dict__, "parts": parts})
-    assert layout.pages_at(position, 0b111) == 0b11 | (0b100 if (position + 1) % per == 0 else 0)
+    assert layout.pages_at(position, 0b111) == 0b11 | (0b100 if (position + 1) % blocks_per_page == 0 else 0)
 
 
 def test_wire_layout_has_every_field() -> None:
@@ -302,11 +304,11 @@ def make_receiver(blocks: int) -> _stream._PageReceiver:
     return receiver
 
 
-def page_chunks(block: int, part: int, cut: int, damage: bool = False) -> list[pb.ReadPagesResponse]:
-    """Return a page as two chunks, split at offset cut. With damage, the checksum does not match."""
+def page_chunks(block: int, part: int, cut: int, corrupt: bool = False) -> list[pb.ReadPagesResponse]:
+    """Return a page as two chunks, split at offset cut. With corrupt, the checksum does not match."""
     page = np.full(LAYOUT.parts[part].page_bytes, block + 1, np.uint8)
     checksum = hashing.page_checksum(page)
-    if damage:
+    if corrupt:
         page[7] ^= 1
 
     cuts = [0, cut, page.size]
@@ -321,18 +323,20 @@ def page_chunks(block: int, part: int, cut: int, damage: bool = False) -> list[p
 
 
 @given(st.integers(1, 5), st.integers(1, 4095), st.none() | st.tuples(st.integers(0, 4), st.integers(0, 1)))
-def test_corrupt_streamed_page_ends_prefix(blocks: int, cut: int, damaged: tuple[int, int] | None) -> None:
+def test_corrupt_streamed_page_ends_prefix(blocks: int, cut: int, corrupted: tuple[int, int] | None) -> None:
     receiver = make_receiver(blocks)
     for block in range(blocks):
         for part in range(2):
-            for piece in page_chunks(block, part, cut, damaged == (block, part)):
-                receiver.handle(piece)
+            for chunk in page_chunks(block, part, cut, corrupted == (block, part)):
+                receiver.handle(chunk)
 
     receiver.finish()
     lease = receiver.lease(_stream._BudgetShare(_stream.Budget(0), 0))
-    is_damaged = damaged is not None and damaged[0] < blocks
-    assert lease.usable_blocks == (damaged[0] if is_damaged else blocks)
-    assert [(s.block, s.reason) for s in lease.misses] == ([(damaged[0], types.Reason.CORRUPT)] if is_damaged else [])
+    has_corrupt_page = corrupted is not None and corrupted[0] < blocks
+    assert lease.usable_blocks == (corrupted[0] if has_corrupt_page else blocks)
+    assert [(s.block, s.reason) for s in lease.misses] == (
+        [(corrupted[0], types.Reason.CORRUPT)] if has_corrupt_page else []
+    )
 
     for row in range(lease.rows):
         assert (lease.page(row) == row + 1).all()
@@ -342,47 +346,55 @@ def test_corrupt_streamed_page_ends_prefix(blocks: int, cut: int, damaged: tuple
 @given(st.data())
 def test_truncated_prefix_has_all_required_pages(data: st.DataObject) -> None:
     """A shorter prefix may need sliding-window or multi-block pages that the node did not send."""
-    kinds = data.draw(st.lists(st.tuples(st.integers(0, 3), st.integers(1, 2)), min_size=1, max_size=3))
-    parts = tuple(kvtier.Part(f"{i}", 4096, per, last) for i, (last, per) in enumerate(kinds))
+    part_shapes = data.draw(st.lists(st.tuples(st.integers(0, 3), st.integers(1, 2)), min_size=1, max_size=3))
+    parts = tuple(
+        kvtier.Part(f"{i}", 4096, blocks_per_page, last_blocks)
+        for i, (last_blocks, blocks_per_page) in enumerate(part_shapes)
+    )
     layout = types.Layout(**{**LAYOUT.__dict__, "parts": parts})
     first = 2 * data.draw(st.integers(0, 2))
     blocks = 2 * data.draw(st.integers(1, 5))
 
-    def needed(usable: int) -> set[tuple[int, int]]:
+    def required_pages(usable: int) -> set[tuple[int, int]]:
         """Return the (row, part) of every page that a prefix of this length needs."""
         rows = range(usable)
-        ends = {i: [r for r in rows if (first + r + 1) % part.blocks_per_page == 0] for i, part in enumerate(parts)}
+        rows_with_page = {
+            i: [r for r in rows if (first + r + 1) % part.blocks_per_page == 0] for i, part in enumerate(parts)
+        }
         return {
-            (r, i) for i, page_rows in ends.items() for r in page_rows if r >= usable - (parts[i].last_blocks or usable)
+            (r, i)
+            for i, page_rows in rows_with_page.items()
+            for r in page_rows
+            if r >= usable - (parts[i].last_blocks or usable)
         }
 
     # Send the pages that the full prefix needs, some of them with a wrong checksum.
-    sent = needed(blocks)
-    damaged = data.draw(st.sets(st.sampled_from(sorted(sent)), max_size=3)) if sent else set()
+    sent = required_pages(blocks)
+    corrupted = data.draw(st.sets(st.sampled_from(sorted(sent)), max_size=3)) if sent else set()
     receiver = _stream._PageReceiver(layout, first, blocks, layout.all_parts, types.Mode.PREFIX)
     header = pb.ReadPagesHeader(usable_blocks=blocks, parts=[layout.all_parts])
     receiver.handle(pb.ReadPagesResponse(header=header))
     page = np.ones(4096, np.uint8)
 
     for block, part in sorted(sent):
-        checksum = hashing.page_checksum(page) ^ ((block, part) in damaged)
+        checksum = hashing.page_checksum(page) ^ ((block, part) in corrupted)
         chunk = pb.PageChunk(block=block, part=part, data=page.tobytes(), page_bytes=page.size, checksum=checksum)
         receiver.handle(pb.ReadPagesResponse(chunk=chunk))
 
     # The lease must be the longest prefix whose pages all arrived intact.
     receiver.finish()
     lease = receiver.lease(_stream._BudgetShare(_stream.Budget(0), 0))
-    step = max(per for _, per in kinds)
-    valid_lengths = [n for n in range(0, blocks + 1, step) if needed(n) <= sent - damaged]
+    step = max(blocks_per_page for _, blocks_per_page in part_shapes)
+    valid_lengths = [n for n in range(0, blocks + 1, step) if required_pages(n) <= sent - corrupted]
     assert (lease.usable_blocks, lease.rows) == (valid_lengths[-1], valid_lengths[-1])
-    for row, part in needed(lease.usable_blocks):
+    for row, part in required_pages(lease.usable_blocks):
         assert lease.page(row, part) is not None
 
 
 @given(st.lists(st.integers(0, 7), max_size=10))
 def test_out_of_order_chunks_are_rejected(order: list[int]) -> None:
     receiver = make_receiver(2)
-    chunks = [piece for block in range(2) for part in range(2) for piece in page_chunks(block, part, 1000)]
+    chunks = [chunk for block in range(2) for part in range(2) for chunk in page_chunks(block, part, 1000)]
     complete: set[int] = set()
     last = -1
     for index in order:

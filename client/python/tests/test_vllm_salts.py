@@ -20,25 +20,29 @@ def fake_request(lora: Any = None, images: tuple[str, ...] = ()) -> SimpleNamesp
 
 def write_adapter(directory: Path, weights: bytes) -> None:
     """Write a checkpoint of two tensors, of which only the second varies."""
-    same = bytes(1 << 20)
+    fixed_tensor = bytes(1 << 20)
     header = json.dumps(
         {
-            "q": {"dtype": "U8", "shape": [len(same)], "data_offsets": [0, len(same)]},
-            "v": {"dtype": "U8", "shape": [len(weights)], "data_offsets": [len(same), len(same) + len(weights)]},
+            "q": {"dtype": "U8", "shape": [len(fixed_tensor)], "data_offsets": [0, len(fixed_tensor)]},
+            "v": {
+                "dtype": "U8",
+                "shape": [len(weights)],
+                "data_offsets": [len(fixed_tensor), len(fixed_tensor) + len(weights)],
+            },
         }
     ).encode()
     directory.mkdir(exist_ok=True)
-    new = directory / "new"
-    new.write_bytes(len(header).to_bytes(8, "little") + header + same + weights)
-    os.replace(new, directory / "adapter_model.safetensors")
+    temporary = directory / "new"
+    temporary.write_bytes(len(header).to_bytes(8, "little") + header + fixed_tensor + weights)
+    os.replace(temporary, directory / "adapter_model.safetensors")
 
 
 def test_adapter_weights_are_part_of_block_hashes(tmp_path: Path) -> None:
-    """vLLM's hashes cover only an adapter's name and path."""
+    """vLLM's hashes cover only an adapter's name and path, so the salt must cover its weights."""
     salts = HashSalts()
 
-    def salt(number: int, inplace: bool = False, path: str = str(tmp_path)) -> bytes | None:
-        lora = SimpleNamespace(lora_int_id=number, lora_name="a", lora_path=path, load_inplace=inplace)
+    def salt(adapter_id: int, inplace: bool = False, path: str = str(tmp_path)) -> bytes | None:
+        lora = SimpleNamespace(lora_int_id=adapter_id, lora_name="a", lora_path=path, load_inplace=inplace)
         return salts.for_request(fake_request(lora))
 
     write_adapter(tmp_path, b"1" * 4096)
@@ -64,17 +68,17 @@ def test_adapter_target_layers_change_salt(tmp_path: Path) -> None:
     lora = SimpleNamespace(lora_int_id=1, lora_name="a", lora_path=str(tmp_path), load_inplace=True)
     lora_request = fake_request(lora)
     base_request = fake_request()
-    seen = [
+    salt_pairs = [
         (salts.for_request(lora_request), salts.for_request(base_request))
         for salts in (HashSalts("q"), HashSalts("v"), HashSalts("q"))
     ]
-    assert seen[0] == seen[2]
-    assert seen[0][0] != seen[1][0]
-    assert seen[0][1] == seen[1][1], "without an adapter they share pages"
+    assert salt_pairs[0] == salt_pairs[2]
+    assert salt_pairs[0][0] != salt_pairs[1][0]
+    assert salt_pairs[0][1] == salt_pairs[1][1], "requests without an adapter must share pages"
 
 
 def test_unhashed_media_bypasses_cache() -> None:
-    assert HashSalts().for_request(fake_request(images=("1",))) == b"", "control"
+    assert HashSalts().for_request(fake_request(images=("1",))) == b"", "control: hashed media needs no salt"
     salts = HashSalts(unhashed_media=True)
     for _ in range(2):  # before and after a weight update
         assert salts.for_request(fake_request()) is not None
@@ -83,26 +87,26 @@ def test_unhashed_media_bypasses_cache() -> None:
 
 
 def test_one_changed_tensor_changes_digest(tmp_path: Path) -> None:
-    seen = set()
+    digests = set()
     for weights in (b"1" * (1 << 20), b"2" * (1 << 20)):
         write_adapter(tmp_path, weights)
-        seen |= {checkpoint_digest(str(tmp_path)), checkpoint_digest(str(tmp_path / "adapter_model.safetensors"))}
+        digests |= {checkpoint_digest(str(tmp_path)), checkpoint_digest(str(tmp_path / "adapter_model.safetensors"))}
         (tmp_path / "model.gguf").write_bytes(bytes(8 << 20) + weights + bytes(8 << 20))
-        seen.add(checkpoint_digest(str(tmp_path / "model.gguf")))
+        digests.add(checkpoint_digest(str(tmp_path / "model.gguf")))
         (tmp_path / "model.gguf").unlink()
     (tmp_path / "config.json").write_text('{"rope_theta": 1}')
-    assert len(seen | {checkpoint_digest(str(tmp_path))}) == 5, "a directory with one file has that file's digest"
+    assert len(digests | {checkpoint_digest(str(tmp_path))}) == 5, "a directory with one file has that file's digest"
     assert checkpoint_digest(str(tmp_path / "none")) == checkpoint_digest("org/model") == ""
 
 
 def test_preprocessor_config_changes_digest(tmp_path: Path) -> None:
     write_adapter(tmp_path, b"1")
-    seen = {checkpoint_digest(str(tmp_path))}
+    digests = {checkpoint_digest(str(tmp_path))}
     for name in ("preprocessor_config.json", "processor_config.json", "video_preprocessor_config.json"):
         for size in (224, 448):
             (tmp_path / name).write_text(f'{{"size": {size}}}')
-            seen.add(checkpoint_digest(str(tmp_path)))
-    assert len(seen) == 7
+            digests.add(checkpoint_digest(str(tmp_path)))
+    assert len(digests) == 7
 
 
 def test_checkpoint_sampling_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

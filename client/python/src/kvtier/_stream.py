@@ -94,6 +94,8 @@ def _fetch_bytes_per_block(layout: Layout, first: int, blocks: int, parts: int, 
     for part in (layout.parts[i] for i in part_numbers(parts)):
         step = max(part.blocks_per_page, 1)
         end = part.last_blocks + step - 1 if part.last_blocks and mode is Mode.PREFIX else blocks
+
+        # A part has a page at every step-th chain position. Start at the first such block.
         sizes[-(first + 1) % step : end : step] += part.page_bytes
     return list(sizes.tolist())
 
@@ -117,7 +119,7 @@ class _ProgressTimer:
                 self._cancel()
                 return
             self._progressed.clear()
-            self._done.wait(self.limit / 4)
+            self._done.wait(self.limit / 4)  # avoids waking up for every message
 
     def reset(self) -> None:
         self._progressed.set()
@@ -181,20 +183,22 @@ def fetch(
     pack_hashes(hashes)  # validates the hashes
 
     # Request only the blocks that fit the budget, and report the rest as misses.
-    count, acquired = budget.acquire(_fetch_bytes_per_block(ns.layout, first, len(hashes), parts, mode))
-    receiver = _PageReceiver(ns.layout, first, count, parts, mode)
-    if count < len(hashes):
-        receiver.misses.append(MissRange(count, len(hashes) - count, Reason.NO_SPACE))
+    affordable_blocks, acquired_bytes = budget.acquire(
+        _fetch_bytes_per_block(ns.layout, first, len(hashes), parts, mode)
+    )
+    receiver = _PageReceiver(ns.layout, first, affordable_blocks, parts, mode)
+    if affordable_blocks < len(hashes):
+        receiver.misses.append(MissRange(affordable_blocks, len(hashes) - affordable_blocks, Reason.NO_SPACE))
 
     try:
-        if count:
-            _receive(conn, receiver, ns, hashes[:count], stream_timeout, prefill_rate, counted)
-        held = sum(page.size for page in receiver.pages or () if page is not None)
-        budget.release(acquired - held)
-        acquired = held
-        return receiver.lease(_BudgetShare(budget, acquired))
+        if affordable_blocks:
+            _receive(conn, receiver, ns, hashes[:affordable_blocks], stream_timeout, prefill_rate, counted)
+        received_bytes = sum(page.size for page in receiver.pages or () if page is not None)
+        budget.release(acquired_bytes - received_bytes)
+        acquired_bytes = received_bytes
+        return receiver.lease(_BudgetShare(budget, acquired_bytes))
     except BaseException:
-        budget.release(acquired)
+        budget.release(acquired_bytes)
         raise
 
 
@@ -284,12 +288,9 @@ class _PageReceiver:
         self.usable_blocks = header.usable_blocks
         self.tiers = header.tiers
         self.rows = self.requested if self.mode is Mode.SET else self.usable_blocks
-        if (
-            self.pages is not None
-            or self.usable_blocks > self.requested
-            or len(header.tiers) not in (0, self.rows)
-            or decode_parts(header.parts) != self.parts
-        ):
+        is_duplicate = self.pages is not None
+        counts_match = self.usable_blocks <= self.requested and len(header.tiers) in (0, self.rows)
+        if is_duplicate or not counts_match or decode_parts(header.parts) != self.parts:
             raise InvalidError(
                 f"fetch: unexpected header with {header.usable_blocks} blocks, {len(header.tiers)} tiers, part mask "
                 f"{decode_parts(header.parts):#x}"
@@ -306,14 +307,15 @@ class _PageReceiver:
 
         # The first chunk starts a new page, which must be one that the layout has at this position.
         if chunk.offset == 0:
-            want = self.layout.parts[chunk.part].page_bytes
+            page_bytes = self.layout.parts[chunk.part].page_bytes
             has_page = self.layout.pages_at(self.first + chunk.block, self.parts) >> chunk.part & 1
-            if chunk.page_bytes != want or not has_page or self.pages[self._index(chunk.block, chunk.part)] is not None:
+            is_duplicate = self.pages[self._index(chunk.block, chunk.part)] is not None
+            if chunk.page_bytes != page_bytes or not has_page or is_duplicate:
                 raise InvalidError(
                     f"fetch: unexpected or duplicate page of {chunk.page_bytes} bytes for block {chunk.block} part "
                     f"{chunk.part}"
                 )
-            self._page = np.empty(want, np.uint8)
+            self._page = np.empty(page_bytes, np.uint8)
             self._position = (chunk.block, chunk.part)
             self._received_bytes = 0
             self._checksum = chunk.checksum
@@ -350,14 +352,16 @@ class _PageReceiver:
     def finish_after_timeout(self) -> None:
         """Keep the pages that arrived in time and report the others as TIMEOUT misses."""
         self._page = None
-        rows = self.rows
-        reported = {block for miss in self.misses for block in range(miss.block, miss.block + miss.count)}
+        announced_rows = self.rows
+        reported_rows = {block for miss in self.misses for block in range(miss.block, miss.block + miss.count)}
         self.finish()
-        if self.mode is Mode.PREFIX and self.rows < rows:
-            self.misses.append(MissRange(self.rows, rows - self.rows, Reason.TIMEOUT))
+        if self.mode is Mode.PREFIX and self.rows < announced_rows:
+            self.misses.append(MissRange(self.rows, announced_rows - self.rows, Reason.TIMEOUT))
         elif self.mode is Mode.SET:
-            late = (row for row in range(rows) if row not in reported and not self._is_complete(row))
-            self.misses += [MissRange(row, 1, Reason.TIMEOUT) for row in late]
+            late_rows = (
+                row for row in range(announced_rows) if row not in reported_rows and not self._is_complete(row)
+            )
+            self.misses += [MissRange(row, 1, Reason.TIMEOUT) for row in late_rows]
 
     def finish(self) -> None:
         """Trim the result to the blocks that arrived intact."""
@@ -439,10 +443,10 @@ class _StreamSink:
             return False
 
         self._bytes += acquired
-        present = self._ns.layout.pages_at(position, self._parts)
+        part_mask = self._ns.layout.pages_at(position, self._parts)
         for part in self._columns:
             size = self._ns.layout.parts[part].page_bytes
-            self._pages.append(np.empty(size, np.uint8) if present >> part & 1 else None)
+            self._pages.append(np.empty(size, np.uint8) if part_mask >> part & 1 else None)
         self.blocks.append(block)
         return True
 
@@ -480,6 +484,9 @@ class _StreamSink:
         )
         conn = self._conn
         conn.begin_call()
+
+        # The timer needs the call, which needs the generator, so the timer is added to this list
+        # later.
         timers: list[_ProgressTimer] = []
 
         def messages() -> Iterator[pb.WritePagesRequest]:
@@ -546,8 +553,8 @@ def reserve(
 
     pack_hashes(hashes)  # validates the hashes
     outcomes = [WriteOutcome.NOT_REACHED] * len(hashes)
-    selected = [layout.parts[part] for part in part_numbers(parts)]
-    if not durable and all(p.blocks_per_page == 1 and not p.last_blocks for p in selected):
+    selected_parts = [layout.parts[part] for part in part_numbers(parts)]
+    if not durable and all(p.blocks_per_page == 1 and not p.last_blocks for p in selected_parts):
         # A lookup is conclusive only if every block has a page of every part, and it does not
         # report durability. In other cases the commit detects duplicates.
         for i, tier in enumerate(lookup().tiers):

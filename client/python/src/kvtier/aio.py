@@ -70,6 +70,7 @@ class AsyncClient:
             try:
                 return await asyncio.wrap_future(future)
             except asyncio.CancelledError:
+                # The client is still being created. Close it once it exists.
                 opener.submit(lambda: future.result()._shutdown())
                 raise
         finally:
@@ -97,12 +98,12 @@ class AsyncClient:
             with contextlib.suppress(KvtierError):
                 undo(future.result())
 
-        def done(ended: Future[T]) -> None:
-            if not ended.cancelled() and ended.exception() is None:
+        def on_done(finished_call: Future[T]) -> None:
+            if not finished_call.cancelled() and finished_call.exception() is None:
                 with contextlib.suppress(RuntimeError):  # closing the client has released everything
                     self._threads.submit(release)
 
-        future.add_done_callback(done)
+        future.add_done_callback(on_done)
 
     async def wait_ready(self, timeout: float) -> None:
         """See `Client.wait_ready`."""

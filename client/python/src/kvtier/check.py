@@ -114,15 +114,17 @@ def host_pool(size: str, path: str = "/dev/shm") -> str:
 
     # "G" and "GiB" are binary units; "GB" is decimal.
     unit = (match[2] or "").upper()
-    wanted = int(match[1]) * (1024 if "I" in unit or len(unit) == 1 else 1000) ** " KMGT".index(unit[:1] or " ")
-    free = shutil.disk_usage(path).free
-    if wanted > free:
+    base = 1024 if "I" in unit or len(unit) == 1 else 1000
+    exponent = " KMGT".index(unit[:1] or " ")
+    wanted_bytes = int(match[1]) * base**exponent
+    free_bytes = shutil.disk_usage(path).free
+    if wanted_bytes > free_bytes:
         raise NoSpaceError(
-            f"{path} has {free >> 20} MiB free but vLLM's host pool needs {wanted >> 20} MiB: enlarge "
+            f"{path} has {free_bytes >> 20} MiB free but vLLM's host pool needs {wanted_bytes >> 20} MiB: enlarge "
             "it (docker run --shm-size, or an emptyDir with medium: Memory), or lower "
             "cpu_bytes_to_use"
         )
-    return f"{wanted >> 20} MiB fit into {path}"
+    return f"{wanted_bytes >> 20} MiB fit into {path}"
 
 
 def _check_file_limit() -> None:

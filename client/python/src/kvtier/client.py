@@ -463,15 +463,25 @@ class Client:
         conn = self._connection()
         if not hashes:  # a prompt that is shorter than one block
             return Lease(parts=parts)
-        rate = 0.0 if force_load else self._prefill_rate
+        prefill_rate = 0.0 if force_load else self._prefill_rate
         if conn.streamed:
             if target_tier is Tier.HBM:
                 raise InvalidError(_REMOTE_POOL_ERROR)
             return _stream.fetch(
-                self.read_budget, conn, ns, hashes, first_block, parts, mode, timeout, call_timeout, rate, counted
+                self.read_budget,
+                conn,
+                ns,
+                hashes,
+                first_block,
+                parts,
+                mode,
+                timeout,
+                call_timeout,
+                prefill_rate,
+                counted,
             )
 
-        rpc_timeout, timeout = self._split_timeout(timeout, call_timeout, 0)
+        rpc_timeout, timeout = self._split_timeout(timeout, call_timeout, minimum=0)
         request = pb.FetchRequest(
             namespace_id=ns.id,
             block_hashes=pack_hashes(hashes),
@@ -483,7 +493,7 @@ class Client:
             lease_ttl=to_duration(ttl),
             for_group=for_group,
             uncounted=not counted,
-            prefill_tokens_per_second=rate,
+            prefill_tokens_per_second=prefill_rate,
             first_block=first_block,
         )
         deadline = time.monotonic() + rpc_timeout
@@ -511,8 +521,9 @@ class Client:
         deadline: float,
     ) -> Lease:
         """Validate the node's grant, resolve its slots and register the lease for renewal."""
-        fetched = grant if isinstance(grant, pb.FetchResponse) else None
-        misses = decode_misses(fetched.misses) if fetched is not None else []
+        # Only the response to a fetch carries misses, a TTL, a token count and an adopt token.
+        fetch_response = grant if isinstance(grant, pb.FetchResponse) else None
+        misses = decode_misses(fetch_response.misses) if fetch_response is not None else []
         if not grant.lease_id:
             return Lease(parts=parts, misses=misses)
 
@@ -531,17 +542,17 @@ class Client:
         check_lengths(slots, columns, ns)
         assert conn.extents is not None
         maps = conn.extents.resolve(slots, staging=False)
-        ttl = (from_duration(fetched.lease_ttl) if fetched is not None else 0) or conn.ttl
+        ttl = (from_duration(fetch_response.lease_ttl) if fetch_response is not None else 0) or conn.ttl
         state = LeaseState(conn, grant.lease_id, maps, slots, ttl)
         conn.register_lease(state)
         return Lease(
             parts=parts or ns.layout.all_parts,
             usable_blocks=grant.usable_blocks,
-            usable_tokens=fetched.usable_tokens if fetched is not None else 0,
+            usable_tokens=fetch_response.usable_tokens if fetch_response is not None else 0,
             rows=rows,
             tiers=decode_tiers(tier_bytes),
             misses=misses,
-            adopt_token=fetched.adopt_token if fetched is not None else b"",
+            adopt_token=fetch_response.adopt_token if fetch_response is not None else b"",
             state=state,
         )
 
@@ -778,7 +789,7 @@ class Client:
         if not 0 <= priority <= 100:
             raise InvalidError(f"prefetch: priority {priority}, want 0 to 100")
         if not hashes:
-            ticket = Ticket(conn, 0, 0, 0, 0)
+            ticket = Ticket(conn, ticket=0, blocks=0, admitted=0, refused=0)
             ticket.finish(Reason.NONE)
             return ticket
 
@@ -792,6 +803,7 @@ class Client:
             timeout=to_duration(timeout),
         )
 
+        # Progress can arrive before the response. The connection buffers it while this count is nonzero.
         with conn.lock:
             conn.prefetches_in_flight += 1
         try:
@@ -896,9 +908,9 @@ def _read_remaining_slots(
     while filled < slots.size:
         request = pb.ListSlotsRequest(attachment=conn.attachment, lease_id=lease_id, first_row=filled // columns)
         response = conn.unary(conn.pages.ListSlots, request, "list slots", max(deadline - time.monotonic(), 0))
-        more = _decode_rows(response.slots, columns)[: slots.size - filled]
-        slots[filled : filled + more.size] = more
-        filled += more.size
+        next_slots = _decode_rows(response.slots, columns)[: slots.size - filled]
+        slots[filled : filled + next_slots.size] = next_slots
+        filled += next_slots.size
     return slots
 
 

@@ -52,7 +52,7 @@ class VLLMChain:
     def __init__(self, algorithm: str = VLLM_SHA256, seed: str = VLLM_DEFAULT_SEED) -> None:
         if algorithm not in (VLLM_SHA256, VLLM_XXHASH):
             raise InvalidError(f"hash algorithm {algorithm!r}, want {VLLM_SHA256} or {VLLM_XXHASH}")
-        self._sha = algorithm == VLLM_SHA256
+        self._use_sha256 = algorithm == VLLM_SHA256
         self.digest = self._hash(cbor2.dumps(seed, canonical=True))  # parent of the next block
 
     def next(self, tokens: Sequence[int], extra: Sequence[ExtraKey] = ()) -> bytes:
@@ -76,7 +76,7 @@ class VLLMChain:
         return self.digest
 
     def _hash(self, data: bytes) -> bytes:
-        return hashlib.sha256(data).digest() if self._sha else xxhash.xxh3_128_digest(data)
+        return hashlib.sha256(data).digest() if self._use_sha256 else xxhash.xxh3_128_digest(data)
 
 
 class SGLangChain:

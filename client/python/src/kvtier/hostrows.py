@@ -21,7 +21,7 @@ from kvtier.v1 import pages_pb2 as pb
 
 _BATCH_BYTES = 64 << 20  # per commit, to keep each call short
 _MIN_RESERVE_TIMEOUT = 0.02  # seconds; enough for a node that has free space
-_FULL = (WriteOutcome.NO_SPACE, WriteOutcome.OVER_QUOTA)
+_NO_SPACE_OUTCOMES = (WriteOutcome.NO_SPACE, WriteOutcome.OVER_QUOTA)
 
 
 class HostRows:
@@ -55,7 +55,7 @@ class HostRows:
         self._lock = threading.Lock()
         self._attachment = b""
         self._regions: dict[bytes, int] = {}  # region ID by namespace, for the current attachment
-        self._handles = 0
+        self._last_handle = 0
         self._fences: npt.NDArray[np.uint64] = np.empty(0, np.uint64)
         self._free_fences: list[int] = []
 
@@ -71,8 +71,8 @@ class HostRows:
             ns: A registered namespace.
             hashes: Block hashes.
             rows: The row index of each block.
-            timeout: Total seconds that the node may spend freeing space; 0 means 1. Does not limit
-                copying.
+            timeout: Total seconds that the node may spend freeing space; 0 means 1 second. It
+                does not limit the time spent copying.
 
         Returns:
             One outcome per block.
@@ -93,7 +93,9 @@ class HostRows:
             remaining = max(deadline - time.monotonic(), _MIN_RESERVE_TIMEOUT)
             batch = slice(len(outcomes), len(outcomes) + batch_rows)
             outcomes += self._store_batch(ns, hashes[batch], rows[batch], remaining)
-            if outcomes[-1] in (*_FULL, WriteOutcome.NOT_REACHED):
+
+            # Once the node has run out of space, later batches would fail too.
+            if outcomes[-1] in (*_NO_SPACE_OUTCOMES, WriteOutcome.NOT_REACHED):
                 outcomes += [WriteOutcome.NOT_REACHED] * (len(hashes) - len(outcomes))
         return outcomes
 
@@ -135,7 +137,7 @@ class HostRows:
             raise
         finally:
             with self._lock:
-                if fences is self._fences:
+                if fences is self._fences:  # otherwise the fence belongs to an earlier attachment
                     self._free_fences.append(slot)
 
     def _acquire_fence(self, ns: Namespace) -> tuple[Connection, int, npt.NDArray[np.uint64], int]:
@@ -159,8 +161,8 @@ class HostRows:
 
     def _register(self, conn: Connection, ns: Namespace) -> int:
         """Send the file to the node, register it as a region of ns and return the region's ID."""
-        self._handles += 1
-        handle = self._handles
+        self._last_handle += 1
+        handle = self._last_handle
         conn.send_memory(handle, os.fstat(self._fd).st_size, self._fd)
         request = pb.RegisterRegionRequest(
             attachment=conn.attachment,
@@ -195,9 +197,12 @@ def find_mapping_fd(address: int) -> int | None:
     """
     for line in Path("/proc/self/maps").read_text().splitlines():
         address_range, flags, offset, device, inode = line.split()[:5]
-        start, _ = (int(place, 16) for place in address_range.split("-"))
-        if start != address or flags[3] != "s" or int(offset, 16):
+        start, _ = (int(bound, 16) for bound in address_range.split("-"))
+        is_shared = flags[3] == "s"
+        if start != address or not is_shared or int(offset, 16) != 0:
             continue
+
+        # Look for a descriptor with the mapping's device and inode.
         major, minor = (int(number, 16) for number in device.split(":"))
         for name in os.listdir("/proc/self/fd"):
             with contextlib.suppress(OSError):

@@ -85,7 +85,7 @@ class LeaseState:
         # list.pop is atomic, which makes this a lock-free once flag.
         self._once = [True]
         self._final_check_done = False
-        self._forks = fork.count()
+        self._fork_count = fork.count()
 
     def view(self, extent: int, writable: bool) -> Any:
         """Return a view that pins the lease: an extent, or the whole device pool if extent is 0.
@@ -158,8 +158,11 @@ class LeaseState:
         except IndexError:
             return
 
-        if self._is_exiting() or self._forks != fork.count():
+        if self._is_exiting() or self._fork_count != fork.count():
             return  # the lease ends with this process, or belongs to its parent
+
+        # The generations must be checked after the device's last read, unless the caller has
+        # already checked them or nobody is left to ask for the result.
         pool = self.pool
         on_synced = self._check_and_release
         if self._final_check_done:
@@ -199,8 +202,10 @@ class LeaseState:
 
         used, extents, bounds = group_by_extent(self.slots)
         units = used["offset"].astype(np.intp) // UNIT_BYTES
-        current = [maps[extent].generations[units[bounds[i] : bounds[i + 1]]] for i, extent in enumerate(extents)]
-        if (np.concatenate(current) != used["generation"]).any():
+        current_generations = [
+            maps[extent].generations[units[bounds[i] : bounds[i + 1]]] for i, extent in enumerate(extents)
+        ]
+        if (np.concatenate(current_generations) != used["generation"]).any():
             self.lost = True
 
 
@@ -384,12 +389,12 @@ class Lease:
         Raises:
             InvalidError: The lease was not fetched with target_tier=Tier.HBM.
         """
-        base: ByteArray | Memory = self._pool_state().view(0, False)
+        base: ByteArray | Memory = self._pool_state().view(0, writable=False)
         return base
 
     def pool_tensor(self, dtype: torch.dtype | None = None) -> torch.Tensor:
         """Return `pool()` as a torch tensor of the given dtype, for use with torch.as_strided."""
-        base = self._pool_state().view(0, True)
+        base = self._pool_state().view(0, writable=True)
         return as_tensor(base.tensor() if self._on_gpu else base, dtype, None)
 
     def _pool_state(self) -> LeaseState:
@@ -436,13 +441,13 @@ class Lease:
 
         stale = state.is_stale()  # raises during a graph capture, before anything is released
 
-        # With confirm, release_lease below notifies the node, so the state must not notify it too.
-        confirm = wait and state.end_reason is None
-        if not state.release("" if confirm else RELEASE):  # another thread created a view in the meantime
+        # When waiting, release_lease below notifies the node, so the state must not notify it too.
+        wait_for_node = wait and state.end_reason is None
+        if not state.release("" if wait_for_node else RELEASE):  # another thread created a view in the meantime
             raise ViewsInUseError(f"lease {self.id}: arrays made from it still exist")
 
         self._released = True
-        if confirm:
+        if wait_for_node:
             stale = state.conn.release_lease(state.id) or stale
 
         if stale:

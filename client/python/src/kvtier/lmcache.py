@@ -6,6 +6,8 @@ Each LMCache object is one page, copied once between LMCache's memory and the no
 covers the key's model, rank and group, and the tensor shapes and dtypes. The block hash covers the
 chunk hash and the cache salt. Locks on resident objects are leases. Tasks never raise: an
 unavailable node causes misses and failed stores.
+
+In this module, a row is an index into a task's list of keys.
 """
 
 from __future__ import annotations
@@ -58,7 +60,7 @@ _PARAMS = (
     "prefill_rate",
 )
 
-_Scope = tuple[str, int, int]  # a key's model, rank and object group
+_Scope = tuple[str, int, int]  # a key's model, rank and object group, which select its namespace
 
 
 class _SharedLease:
@@ -86,7 +88,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
         super().__init__(0)  # no capacity limit: the node handles eviction
         self._salt = str(options.get("salt", "")).encode()
         self._revision = str(options.get("revision", ""))
-        self._chunk = int(options.get("chunk_size", 256))
+        self._chunk_tokens = int(options.get("chunk_size", 256))
         self._fetch_timeout = float(options.get("fetch_timeout", 2.0))
         self._client = Client(
             parse_endpoint(str(options.get("endpoint", ""))),
@@ -101,14 +103,14 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
         self._load_threads = ThreadPoolExecutor(_TRANSFER_THREADS, thread_name_prefix="kvtier-l2-load")
         self._lookup_threads = ThreadPoolExecutor(_LOOKUP_THREADS, thread_name_prefix="kvtier-l2-lookup")
         self._lock = threading.Lock()  # guards the fields below
-        self._last_task_id = self._running = 0
+        self._last_task_id = self._running_tasks = 0
         self._closed = False
-        self._done: dict[str, dict[int, Any]] = {"store": {}, "lookup": {}, "load": {}}
+        self._results: dict[str, dict[int, Any]] = {"store": {}, "lookup": {}, "load": {}}
         self._shapes: dict[_Scope, str] = {}  # "<object size> <shape>", as last seen
         self._namespaces: dict[tuple[_Scope, str], Namespace] = {}
         # By key, oldest first: the lease and row of each lock that LMCache holds.
         self._locks: OrderedDict[Any, list[tuple[_SharedLease, int]]] = OrderedDict()
-        self._locked = 0  # total number of locks
+        self._lock_count = 0  # total number of locks
         self.failed = 0  # tasks that failed or were rejected
 
     # Events.
@@ -132,7 +134,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
 
         def finish(task: int, result: Any) -> None:
             with self._lock:
-                self._done[kind][task] = result
+                self._results[kind][task] = result
                 if not self._closed:
                     event.notify()
 
@@ -149,7 +151,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
                 result = fallback()
 
             with self._lock:
-                self._running -= 1
+                self._running_tasks -= 1
             finish(task, result)
 
         # Submit under the lock: once close() has set _closed, it shuts the executors down, and a
@@ -157,9 +159,9 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
         with self._lock:
             self._last_task_id += 1
             task = self._last_task_id
-            if not self._closed and self._running < _MAX_TASKS:
+            if not self._closed and self._running_tasks < _MAX_TASKS:
                 threads.submit(run, task)
-                self._running += 1
+                self._running_tasks += 1
                 return task
 
         self.failed += 1
@@ -186,16 +188,16 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
             engine_layout=f"lmcache/rank{rank:#x}/group{group}/{blake3.blake3(shape.encode()).hexdigest(16)}",
             engine_epoch=_EPOCH,
             hash_algorithm="lmcache/chunk",
-            block_tokens=self._chunk,
+            block_tokens=self._chunk_tokens,
             parts=(Part("object", size),),
         )
-        created = self._client.register(layout, self._salt)
+        ns = self._client.register(layout, self._salt)
 
         with self._lock:
-            self._namespaces[scope, shape] = created
-        return created
+            self._namespaces[scope, shape] = ns
+        return ns
 
-    def _shape(self, scope: _Scope, descs: Any) -> tuple[str, int] | None:
+    def _find_shape(self, scope: _Scope, descs: Any) -> tuple[str, int] | None:
         """Return a scope's shape and object size from LMCache's descriptor, or else from earlier use."""
         desc = (descs or {}).get(scope[2])
         if desc is not None:
@@ -231,21 +233,21 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
                 page[:] = buffers[index]
 
             outcomes = self._client.write(ns, [_hash_key(keys[row]) for row in batch], fill, timeout=_STORE_TIMEOUT)
-            new = [keys[row] for row, o in zip(batch, outcomes, strict=True) if o is WriteOutcome.COMMITTED]
-            if new:
-                self._notify_keys_stored(new, [size] * len(new))
+            new_keys = [keys[row] for row, o in zip(batch, outcomes, strict=True) if o is WriteOutcome.COMMITTED]
+            if new_keys:
+                self._notify_keys_stored(new_keys, [size] * len(new_keys))
 
             refused = [o for o in outcomes if not o.stored]
             if refused:
                 raise InvalidError(f"{len(refused)} of {len(batch)} objects were not stored: {refused[0].name}")
-            written_bytes += size * len(new)
+            written_bytes += size * len(new_keys)
         return written_bytes
 
     def pop_completed_store_tasks(self) -> dict[int, Any]:
         with self._lock:
-            out = self._done["store"]
-            self._done["store"] = {}
-            return out
+            results = self._results["store"]
+            self._results["store"] = {}
+            return results
 
     # Lookups lease resident objects but load nothing from disk, because LMCache also looks up
     # objects that it already has.
@@ -262,7 +264,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
 
     def _lookup_and_lock(self, scope: _Scope, rows: list[int], keys: list[Any], descs: Any) -> list[int]:
         """Return the rows whose objects are stored in any tier, and lock those that are in RAM."""
-        shape = self._shape(scope, descs)
+        shape = self._find_shape(scope, descs)
         if shape is None:
             return []
 
@@ -287,26 +289,26 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
             lease.release(wait=False)
             return
 
-        lock = _SharedLease(lease, len(resident))
+        shared_lease = _SharedLease(lease, len(resident))
         with self._lock:
             for index, key in resident:
-                self._locks.setdefault(key, []).append((lock, index))
-            self._locked += len(resident)
+                self._locks.setdefault(key, []).append((shared_lease, index))
+            self._lock_count += len(resident)
 
             # Drop the oldest locks beyond the limit.
-            released: list[_SharedLease] = []
-            while self._locked > _MAX_LOCKS:
+            unlocked: list[_SharedLease] = []
+            while self._lock_count > _MAX_LOCKS:
                 _, dropped = self._locks.popitem(last=False)
-                self._locked -= len(dropped)
-                released.extend(lock_ref for lock_ref, _ in dropped)
-        self._unlock(released)
+                self._lock_count -= len(dropped)
+                unlocked.extend(dropped_lease for dropped_lease, _ in dropped)
+        self._unlock(unlocked)
 
     def query_lookup_and_lock_result(self, task_id: int) -> Any:
         return self._pop_result("lookup", task_id)
 
     def _pop_result(self, kind: str, task: int) -> Any:
         with self._lock:
-            return self._done[kind].pop(task, None)
+            return self._results[kind].pop(task, None)
 
     def submit_unlock(self, keys: list[Any]) -> None:
         unlocked = []
@@ -315,7 +317,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
                 held = self._locks.get(key)
                 if held:
                     unlocked.append(held.pop()[0])
-                    self._locked -= 1
+                    self._lock_count -= 1
                     if not held:
                         del self._locks[key]
         self._unlock(unlocked)
@@ -325,8 +327,8 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
         for lock in locks:
             with self._lock:
                 lock.locked_keys -= 1
-                released = not lock.locked_keys
-            if released:
+                was_last = not lock.locked_keys
+            if was_last:
                 with contextlib.suppress(KvtierError):  # if a page view still exists, release is deferred
                     lock.lease.release(wait=False)
 
@@ -336,14 +338,14 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
         deadline = time.monotonic() + self._fetch_timeout  # includes time queued for a thread
 
         def load() -> Any:
-            out = Bitmap(len(keys))
+            loaded_rows = Bitmap(len(keys))
             for scope, rows in _group_by_scope(keys).items():
                 for row in self._load(scope, rows, keys, objects, deadline):
-                    out.set(row)
-            loaded = [key for row, key in enumerate(keys) if out.test(row)]
-            if loaded:
-                self._notify_keys_accessed(loaded)
-            return out
+                    loaded_rows.set(row)
+            loaded_keys = [key for row, key in enumerate(keys) if loaded_rows.test(row)]
+            if loaded_keys:
+                self._notify_keys_accessed(loaded_keys)
+            return loaded_rows
 
         return self._submit("load", self._load_threads, self._load_event, load, lambda: Bitmap(len(keys)))
 
@@ -365,8 +367,8 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
             by_shape.setdefault(_shape_of_object(objects[row]), []).append(row)
 
         for shape, batch in by_shape.items():
-            # A timeout of 0 fetches only resident pages.
             hashes = [_hash_key(keys[row]) for row in batch]
+            # After the deadline the timeout is 0, which fetches only resident pages.
             remaining = max(deadline - time.monotonic(), 0)
             try:
                 ns = self._namespace(scope, *shape)
@@ -389,7 +391,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
     def delete(self, keys: list[Any]) -> None:
         """Delete objects synchronously. Nothing is deleted if the node is unreachable."""
         for scope, rows in _group_by_scope(keys).items():
-            shape = self._shape(scope, None)
+            shape = self._find_shape(scope, None)
             if shape is None:
                 continue
 
@@ -400,8 +402,8 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
                 log.debug("delete: %s", e)
                 continue
 
-            removed = (ItemOutcome.ACCEPTED, ItemOutcome.DEFERRED)
-            dropped = [key for key, outcome in zip(batch, outcomes, strict=True) if outcome in removed]
+            removed_outcomes = (ItemOutcome.ACCEPTED, ItemOutcome.DEFERRED)
+            dropped = [key for key, outcome in zip(batch, outcomes, strict=True) if outcome in removed_outcomes]
             if dropped:
                 self._notify_keys_deleted(dropped, [shape[1]] * len(dropped))
 
@@ -415,8 +417,8 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
                 "is_healthy": self._client.attached,
                 "type": "kvtier",
                 "socket": self._client.socket,
-                "locked_keys": self._locked,
-                "tasks": self._running,
+                "locked_keys": self._lock_count,
+                "tasks": self._running_tasks,
                 "failed_tasks": self.failed,
             }
 
@@ -430,9 +432,9 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
         for threads in (self._lookup_threads, self._load_threads, self._store_threads):
             threads.shutdown()
         with self._lock:
-            held = [lock_ref for locks in self._locks.values() for lock_ref, _ in locks]
+            held = [shared_lease for locks in self._locks.values() for shared_lease, _ in locks]
             self._locks.clear()
-            self._locked = 0
+            self._lock_count = 0
 
         self._unlock(held)
         self._client.close()
@@ -452,11 +454,11 @@ def _counts_toward_hit_rate(scope: _Scope) -> bool:
 
 def _group_by_scope(keys: Sequence[Any]) -> dict[_Scope, list[int]]:
     """Group the indexes of keys by model, rank and object group."""
-    out: dict[_Scope, list[int]] = {}
+    rows_by_scope: dict[_Scope, list[int]] = {}
     for row, key in enumerate(keys):
         scope = (key.model_name, key.kv_rank, key.object_group_id)
-        out.setdefault(scope, []).append(row)
-    return out
+        rows_by_scope.setdefault(scope, []).append(row)
+    return rows_by_scope
 
 
 def _hash_key(key: Any) -> bytes:

@@ -36,7 +36,7 @@ class Ticket:
     def update(self, progress: pb.PrefetchProgress) -> None:
         """Apply a progress event from the node. For internal use."""
         with self.changed:
-            count = len(progress.ready) // 4
+            count = len(progress.ready) // 4  # packed 32-bit block indexes
             for block in struct.unpack_from(f"<{count}I", progress.ready):
                 if block < self._blocks and block not in self._seen and self._ended is None:
                     self._seen.add(block)

@@ -137,7 +137,7 @@ class Reservation:
 
     @property
     def memory(self) -> ByteArray:
-        """The staging area around the pages, to register with a device. Reservations share the object."""
+        """The whole staging area, for registering with a device. All reservations return the same array."""
         return self._staging().memory
 
     def _staging(self) -> _SharedMemorySink:
@@ -176,19 +176,19 @@ class Reservation:
         """
         self.conn.check_not_forked("the reservation")
         retention_proto = retention.to_proto() if retention is not None else None
-        sink, selected = self._begin_commit(rows)
+        sink, selected_rows = self._begin_commit(rows)
         try:
-            outcomes = sink.commit(selected, durable, retention_proto, timeout)
-            if len(outcomes) != len(selected):
-                raise InvalidError(f"commit: {len(outcomes)} outcomes for {len(selected)} rows")
+            outcomes = sink.commit(selected_rows, durable, retention_proto, timeout)
+            if len(outcomes) != len(selected_rows):
+                raise InvalidError(f"commit: {len(outcomes)} outcomes for {len(selected_rows)} rows")
         except BaseException as e:
             overloaded = isinstance(e, UnavailableError) and e.retry_after
-            self._end_commit(None, selected if overloaded else ())
+            self._end_commit(None, selected_rows if overloaded else ())
             raise
 
-        out = decode_write_outcomes(outcomes)
-        self._end_commit(out)
-        return out
+        decoded = decode_write_outcomes(outcomes)
+        self._end_commit(decoded)
+        return decoded
 
     def _begin_commit(self, rows: Sequence[int] | None) -> tuple[Sink, list[int]]:
         """Close the rows to further use and return them with the sink that holds their pages."""
@@ -337,18 +337,16 @@ def reservation_from_response(
     parts = decode_parts(response.parts)
     reservation = Reservation(conn, response.outcomes, parts, from_duration(response.in_flight_for))
     columns = part_numbers(parts)
-    want = reservation.rows * len(columns) * SLOT.itemsize
-    granted = reservation.rows > 0
-    if (
-        len(response.outcomes) != requested
-        or len(response.slots) != want
-        or (granted and (not want or len(response.reservation) != 16))
-    ):
+    table_bytes = reservation.rows * len(columns) * SLOT.itemsize
+    has_grants = reservation.rows > 0
+    sizes_match = len(response.outcomes) == requested and len(response.slots) == table_bytes
+    has_slots_and_token = table_bytes > 0 and len(response.reservation) == 16
+    if not sizes_match or (has_grants and not has_slots_and_token):
         raise InvalidError(
             f"reserve: malformed response with {len(response.outcomes)} outcomes and "
             f"{len(response.slots)} bytes of slots for {requested} blocks"
         )
-    if not granted:
+    if not has_grants:
         return reservation
 
     slots = np.frombuffer(response.slots, SLOT)
@@ -382,13 +380,13 @@ _STAGING_TIMEOUT = 5.0
 _MAX_RESERVE_TIMEOUT = 1.0  # seconds that the node may spend on eviction
 _MAX_DURABLE_RESERVE_TIMEOUT = 600.0  # seconds that it may spend flushing existing blocks
 
-_FULL = (WriteOutcome.NO_SPACE, WriteOutcome.OVER_QUOTA)
+_NO_SPACE_OUTCOMES = (WriteOutcome.NO_SPACE, WriteOutcome.OVER_QUOTA)
 _OUTCOME_ERRORS = {
     WriteOutcome.NO_SPACE: NoSpaceError,
     WriteOutcome.OVER_QUOTA: OverQuotaError,
     WriteOutcome.EXPIRED: ExpiredError,
 }
-_UNDECIDED = (WriteOutcome.STAGING_FULL, WriteOutcome.NOT_REACHED, *_FULL)
+_BATCH_ENDING_OUTCOMES = (WriteOutcome.STAGING_FULL, WriteOutcome.NOT_REACHED, *_NO_SPACE_OUTCOMES)
 
 
 class Writer:
@@ -421,9 +419,10 @@ class Writer:
         self._raise_on_failure = raise_on_failure
         self._deadline = None if timeout is None else time.monotonic() + timeout
         self._outcomes = [WriteOutcome.NOT_REACHED] * len(hashes)
-        self._next = 0  # first block without a final outcome
+        self._next_block = 0  # first block without a final outcome
         self._batch_size = _INITIAL_BATCH
-        self._last_freed = (-1, 0.0)  # the last staging_free_count seen, and when
+        self._last_free_count = -1  # the last staging_free_count seen
+        self._last_free_time = 0.0  # when that count was first seen
         self._stopped = False
 
     def stop(self) -> None:
@@ -431,9 +430,9 @@ class Writer:
         self._stopped = True
 
     def run(self) -> list[WriteOutcome]:
-        while self._next < len(self._hashes):
+        while self._next_block < len(self._hashes):
             self._write_batch()
-            if self._next < len(self._hashes) and self._outcomes[self._next] in _FULL:
+            if self._next_block < len(self._hashes) and self._outcomes[self._next_block] in _NO_SPACE_OUTCOMES:
                 break
         if self._raise_on_failure:
             _require_stored(self._outcomes)
@@ -448,35 +447,35 @@ class Writer:
 
         remaining = self._deadline - time.monotonic()
         if remaining <= 0:
-            raise ExpiredError(f"write: timed out after {self._next} of {len(self._hashes)} blocks")
+            raise ExpiredError(f"write: timed out after {self._next_block} of {len(self._hashes)} blocks")
         return remaining
 
     def _write_batch(self) -> None:
         """Write the leading blocks that fit the staging area, or wait for space."""
         remaining = self._check_deadline()
-        hashes = self._hashes[self._next : self._next + self._batch_size]
+        hashes = self._hashes[self._next_block : self._next_block + self._batch_size]
         with self._reserve(
             self._ns,
             hashes,
-            first_block=self._first_block + self._next,
+            first_block=self._first_block + self._next_block,
             parts=self._parts,
             timeout=self._reserve_timeout(remaining),
             durable=self._durable,
             call_timeout=remaining,
         ) as reservation:
             # Count the leading blocks that the node granted or that need no write.
-            decided = len(reservation.outcomes)
+            handled_blocks = len(reservation.outcomes)
             for i, outcome in enumerate(reservation.outcomes):
-                if outcome in _UNDECIDED:
-                    decided = i
+                if outcome in _BATCH_ENDING_OUTCOMES:
+                    handled_blocks = i
                     break
 
             # Record the blocks that need no write, and the one at which the node ran out of space.
-            for i in range(min(decided + 1, len(reservation.outcomes))):
-                if reservation.outcomes[i] is not WriteOutcome.GRANTED and (
-                    i < decided or reservation.outcomes[i] in _FULL
-                ):
-                    self._outcomes[self._next + i] = reservation.outcomes[i]
+            for i in range(min(handled_blocks + 1, len(reservation.outcomes))):
+                outcome = reservation.outcomes[i]
+                needs_no_write = i < handled_blocks and outcome is not WriteOutcome.GRANTED
+                if needs_no_write or outcome in _NO_SPACE_OUTCOMES:
+                    self._outcomes[self._next_block + i] = outcome
 
             if reservation.rows:
                 try:
@@ -484,12 +483,14 @@ class Writer:
                 except ExpiredError:
                     reservation.abort(wait=False)  # the deadline has passed
                     raise
-            elif not decided:
-                if reservation.outcomes[0] not in _FULL:
+            elif not handled_blocks:
+                if reservation.outcomes[0] not in _NO_SPACE_OUTCOMES:
                     self._wait_for_staging(reservation)
                 return
-        self._next += decided
-        self._batch_size = min(max(2 * decided, _MIN_BATCH), self._ns.layout.max_call_blocks)
+
+        # Size the next batch from what fitted this time, with room to grow.
+        self._next_block += handled_blocks
+        self._batch_size = min(max(2 * handled_blocks, _MIN_BATCH), self._ns.layout.max_call_blocks)
 
     def _reserve_timeout(self, remaining: float | None) -> float:
         """Return the seconds that the node may spend on a Reserve call."""
@@ -506,18 +507,19 @@ class Writer:
                 if page is None:
                     continue
                 self._check_deadline()
-                value = self._fill(self._next + block, part, page)
+                value = self._fill(self._next_block + block, part, page)
                 if value is not None:
-                    copy_into_page(page, value, f"block {self._next + block} part {part}")
+                    copy_into_page(page, value, f"block {self._next_block + block} part {part}")
 
         outcomes = reservation.commit(durable=self._durable, retention=self._retention, timeout=self._check_deadline())
         for block, outcome in zip(reservation.blocks, outcomes, strict=True):
-            self._outcomes[self._next + block] = outcome
+            self._outcomes[self._next_block + block] = outcome
 
     def _wait_for_staging(self, reservation: Reservation) -> None:
         """Wait for another reservation of this client to free staging space."""
         conn = reservation.conn
         with conn.lock:
+            # If no other writer exists before or after the wait, the staging area was already empty.
             no_other_writers = not conn.reservations and not conn.reserves_in_flight
             conn.staging_freed.wait(_STAGING_POLL_INTERVAL)
             if no_other_writers and not conn.reservations and not conn.reserves_in_flight:
@@ -525,9 +527,10 @@ class Writer:
             free_count = conn.staging_free_count
             now = time.monotonic()
 
-        if free_count != self._last_freed[0]:
-            self._last_freed = free_count, now
-        elif self._deadline is None and now - self._last_freed[1] > _STAGING_TIMEOUT:
+        if free_count != self._last_free_count:
+            self._last_free_count = free_count
+            self._last_free_time = now
+        elif self._deadline is None and now - self._last_free_time > _STAGING_TIMEOUT:
             raise NoSpaceError(
                 f"write: open reservations have held all staging space for {_STAGING_TIMEOUT:g} s: commit or "
                 "abort them first, raise staging_bytes, or pass a timeout to wait longer"

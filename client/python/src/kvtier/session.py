@@ -149,9 +149,9 @@ class Session:
         self._client = client
         self._name = name
         self._source = source
-        self._forks = fork.count()
+        self._fork_count = fork.count()
         self.changed = ObservableCondition()
-        self._blocks = response.session.blocks  # acknowledged by a quorum
+        self._acked_blocks = response.session.blocks  # number of blocks that a quorum has acknowledged
         self._pending: list[bytes] = []  # queued blocks, which follow the acknowledged ones
         self._error: KvtierError | None = None
         self._thread = threading.Thread(target=self._append_loop, name=f"kvtier-session-{name}", daemon=True)
@@ -173,19 +173,19 @@ class Session:
         with self.changed:
             if self._error is not None:
                 raise copy_error(self._error)
-            end = self._blocks + len(self._pending)
+            end = self._acked_blocks + len(self._pending)
             if first_block > end:
                 raise InvalidError(
                     f"session {self._name}: cannot append at position {first_block}, the chain ends at {end}"
                 )
-            new = hashes[end - first_block :]
-            if len(self._pending) + len(new) > _MAX_PENDING_BLOCKS:
+            new_hashes = hashes[end - first_block :]
+            if len(self._pending) + len(new_hashes) > _MAX_PENDING_BLOCKS:
                 raise NoSpaceError(f"session {self._name}: append queue is full ({len(self._pending)} blocks)")
-            self._pending.extend(new)
+            self._pending.extend(new_hashes)
             self.changed.notify_all()
 
     def _check_not_forked(self) -> None:
-        if self._forks != fork.count():
+        if self._fork_count != fork.count():
             raise ForkedError(f"session {self._name}")
 
     @property
@@ -193,7 +193,7 @@ class Session:
         """The number of blocks acknowledged by a quorum."""
         self._check_not_forked()
         with self.changed:
-            return self._blocks
+            return self._acked_blocks
 
     @property
     def error(self) -> KvtierError | None:
@@ -206,7 +206,7 @@ class Session:
         """Return the position and hashes of unacknowledged blocks, to resend them to a new owner."""
         self._check_not_forked()
         with self.changed:
-            return self._blocks, list(self._pending)
+            return self._acked_blocks, list(self._pending)
 
     def wait(self, timeout: float) -> None:
         """Wait until all queued blocks are acknowledged.
@@ -231,7 +231,7 @@ class Session:
 
     def close(self) -> None:
         """Stop appending, without sending queued blocks. The session remains in the cluster. Idempotent."""
-        if self._forks == fork.count():
+        if self._fork_count == fork.count():
             self._stop(ClosedError(f"session {self._name}"))
             self._thread.join()
 
@@ -256,7 +256,7 @@ class Session:
                     self.changed.wait()
                 if self._error is not None:
                     return
-                first = self._blocks
+                first = self._acked_blocks
                 batch = self._pending[:_APPEND_BATCH]
 
             try:
@@ -271,7 +271,7 @@ class Session:
             else:
                 backoff = _MIN_BACKOFF
                 with self.changed:
-                    self._blocks += len(batch)
+                    self._acked_blocks += len(batch)
                     del self._pending[: len(batch)]
                     self.changed.notify_all()
 
@@ -393,7 +393,9 @@ def migrate(
         )
 
     conn = client._connection()
-    return EventStream(conn, conn.sessions.MigrateSession, "migrate session", request, decode, lambda p: p.ended)
+    return EventStream(
+        conn, conn.sessions.MigrateSession, "migrate session", request, decode, is_last=lambda p: p.ended
+    )
 
 
 def watch(client: Client, sessions: Sequence[str] = ()) -> EventStream[SessionEvent]:
@@ -416,7 +418,7 @@ def watch(client: Client, sessions: Sequence[str] = ()) -> EventStream[SessionEv
 
     request = pb.WatchSessionsRequest(sessions=sessions)
     conn = client._connection()
-    return EventStream(conn, conn.sessions.WatchSessions, "watch sessions", request, decode, lambda _: False)
+    return EventStream(conn, conn.sessions.WatchSessions, "watch sessions", request, decode, is_last=lambda _: False)
 
 
 def _state_name(state: int) -> str:
@@ -473,7 +475,6 @@ def close_session(client: Client, session: str) -> None:
         client: Client of any node in the cluster.
         session: Session name.
     """
+    request = pb.CloseSessionRequest(session=session)
     conn = client._connection()
-    conn.unary(
-        conn.sessions.CloseSession, pb.CloseSessionRequest(session=session), "close session", client.timeouts.call
-    )
+    conn.unary(conn.sessions.CloseSession, request, "close session", client.timeouts.call)

@@ -183,16 +183,17 @@ class Layout:
         Returns:
             The prefix length in blocks.
         """
+        # A prefix must end where every part has a page, which is at each multiple of step.
         step = math.lcm(*(max(self.parts[part].blocks_per_page, 1) for part in part_numbers(parts)))
         usable = min_prefix = 0  # min_prefix is the shortest prefix whose windows skip all missing pages
         for block in range(blocks):
             position = first + block
             missing = self.pages_at(position, parts) & ~present_parts(block)
             for part in part_numbers(missing) if missing else ():
-                last = self.parts[part].last_blocks
-                if not last:
+                window_blocks = self.parts[part].last_blocks
+                if not window_blocks:  # every longer prefix would need this page too
                     return usable
-                min_prefix = max(min_prefix, block + last + 1)
+                min_prefix = max(min_prefix, block + window_blocks + 1)
             if (position + 1) % step == 0 and block + 1 >= min_prefix:
                 usable = block + 1
         return usable
@@ -309,8 +310,8 @@ def pack_hashes(hashes: Sequence[bytes]) -> bytes:
         raise InvalidError(f"{len(hashes)} blocks in one call, at most {MAX_CALL_BLOCKS} allowed: split the request")
 
     packed = b"".join(hashes)
-    if len(packed) != BLOCK_HASH_BYTES * len(hashes) or any(len(n) != BLOCK_HASH_BYTES for n in hashes):
-        index = next(i for i, n in enumerate(hashes) if len(n) != BLOCK_HASH_BYTES)
+    if len(packed) != BLOCK_HASH_BYTES * len(hashes) or any(len(h) != BLOCK_HASH_BYTES for h in hashes):
+        index = next(i for i, h in enumerate(hashes) if len(h) != BLOCK_HASH_BYTES)
         raise InvalidError(
             f"block hash {index} has {len(hashes[index])} bytes, want {BLOCK_HASH_BYTES}: see kvtier.hashing.block_hash"
         )
@@ -318,7 +319,7 @@ def pack_hashes(hashes: Sequence[bytes]) -> bytes:
 
 
 def decode_tiers(values: bytes) -> tuple[Tier, ...]:
-    return tuple(Tier(o) if o <= Tier.REMOTE else Tier.NONE for o in values)
+    return tuple(Tier(value) if value <= Tier.REMOTE else Tier.NONE for value in values)
 
 
 def decode_reason(value: int) -> Reason:
@@ -336,7 +337,7 @@ def decode_item_outcomes(values: Iterable[int]) -> list[ItemOutcome]:
 
 
 def decode_misses(ranges: Iterable[pages_pb2.MissRange]) -> list[MissRange]:
-    return [MissRange(s.block, s.count, decode_reason(s.reason)) for s in ranges]
+    return [MissRange(miss.block, miss.count, decode_reason(miss.reason)) for miss in ranges]
 
 
 def part_numbers(parts: int) -> list[int]:

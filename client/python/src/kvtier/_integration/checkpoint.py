@@ -54,19 +54,19 @@ def checkpoint_digest(path: str) -> str:
     # equal ranges, each of which counts as a tensor.
     parsed = [_read_index(file) for file in files]
     ranges_per_file = max(_MAX_SAMPLES // max(parsed.count(None), 1), 1)
-    indexes = [found or _uniform_index(file, ranges_per_file) for file, found in zip(files, parsed, strict=True)]
+    indexes = [index or _uniform_index(file, ranges_per_file) for file, index in zip(files, parsed, strict=True)]
     tensor_count = max(sum(len(index.tensors) for index in indexes), 1)
-    samples = min(max(_MAX_SAMPLES // tensor_count, 1), _MAX_SAMPLES_PER_TENSOR)
+    samples_per_tensor = min(max(_MAX_SAMPLES // tensor_count, 1), _MAX_SAMPLES_PER_TENSOR)
     with ThreadPoolExecutor(_READERS) as readers:
-        for part in readers.map(_digest_file, files, indexes, repeat(samples)):
-            digest.update(part)
+        for file_digest in readers.map(_digest_file, files, indexes, repeat(samples_per_tensor)):
+            digest.update(file_digest)
     return digest.hexdigest(16)
 
 
 def file_stamps(path: str) -> tuple[tuple[int, str, int, int], ...]:
     """Return (ctime, name, inode, size) for each weight file, to detect changes cheaply."""
-    found = [(file.name, file.stat()) for file in _weight_files(Path(path).expanduser())]
-    return tuple((stat.st_ctime_ns, name, stat.st_ino, stat.st_size) for name, stat in found)
+    stats = [(file.name, file.stat()) for file in _weight_files(Path(path).expanduser())]
+    return tuple((stat.st_ctime_ns, name, stat.st_ino, stat.st_size) for name, stat in stats)
 
 
 def _weight_files(root: Path) -> list[Path]:
@@ -79,10 +79,13 @@ def _read_index(file: Path) -> _TensorIndex | None:
     """Parse a safetensors header. Returns None for other formats and for a malformed header."""
     if file.suffix == ".safetensors":
         with file.open("rb") as weights, contextlib.suppress(ValueError, KeyError, TypeError, AttributeError):
-            length = int.from_bytes(weights.read(8), "little")
-            header = weights.read(min(length, _MAX_HEADER_BYTES))
-            found = [entry["data_offsets"] for name, entry in json.loads(header).items() if name != "__metadata__"]
-            return _TensorIndex(header, [(8 + length + begin, 8 + length + end) for begin, end in sorted(found)])
+            # The file holds an 8-byte header length, the JSON header, and then the tensor data.
+            header_bytes = int.from_bytes(weights.read(8), "little")
+            header = weights.read(min(header_bytes, _MAX_HEADER_BYTES))
+            ranges = [entry["data_offsets"] for name, entry in json.loads(header).items() if name != "__metadata__"]
+            return _TensorIndex(
+                header, [(8 + header_bytes + begin, 8 + header_bytes + end) for begin, end in sorted(ranges)]
+            )
     return None
 
 
@@ -98,7 +101,9 @@ def _digest_file(file: Path, index: _TensorIndex, samples: int) -> bytes:
     digest = blake3.blake3(f"{file.name} {file.stat().st_size} ".encode() + index.header)
     with file.open("rb", buffering=0) as weights:
         for begin, end in index.tensors:
-            last = max(end - _SAMPLE_BYTES, begin)
-            for offset in sorted({begin + (last - begin) * (2 * i + 1) // (2 * samples) for i in range(samples)}):
+            last_offset = max(end - _SAMPLE_BYTES, begin)
+            for offset in sorted(
+                {begin + (last_offset - begin) * (2 * i + 1) // (2 * samples) for i in range(samples)}
+            ):
                 digest.update(os.pread(weights.fileno(), min(_SAMPLE_BYTES, end - offset), offset))
     return digest.digest()

@@ -56,7 +56,11 @@ LMCACHE: Requirements = {
 
 
 def check_engine(adapter: type, required: Requirements, supported: str, other_problems: Sequence[str] = ()) -> None:
-    """Raise IncompatibleError if adapter lacks an abstract method or the engine lacks a requirement."""
+    """Raise IncompatibleError if adapter lacks an abstract method or the engine lacks a requirement.
+
+    `supported` names the engine and its supported versions, such as "LMCache 0.5.7".
+    `other_problems` lists incompatibilities that the caller has already found.
+    """
     unimplemented = [f"{name} is not implemented" for name in sorted(getattr(adapter, "__abstractmethods__", ()))]
     problems = [*unimplemented, *_find_missing(required), *other_problems]
     if problems:

@@ -105,9 +105,9 @@ class _TrackedSession:
     session: Session | None = None
     client: Client | None = None  # connected to the session's owner
     moved: bool = False  # another node owns it: append there instead of migrating it back
-    restart: bool = False  # delete and recreate the session before the next append
-    pin: bool = False  # the deleted session was pinned, so its replacement must be too
-    sent: int = 0  # leading hashes already appended or queued
+    needs_restart: bool = False  # delete and recreate the session before the next append
+    needs_pin: bool = False  # the deleted session was pinned, so its replacement must be too
+    sent_blocks: int = 0  # leading hashes already appended or queued
     recoveries: int = 0
     last_recovery: float = 0.0
 
@@ -177,14 +177,14 @@ class SessionTracker:
         self._client = client
         self._namespace = namespace
         self.lock = threading.Lock()
-        self._live: dict[str, _TrackedSession] = {}
-        self._owners: dict[str, Client] = {}
+        self._sessions_in_use: dict[str, _TrackedSession] = {}
+        self._owner_clients: dict[str, Client] = {}
         self._threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="kvtier-sessions")
         self._prefetchers = ThreadPoolExecutor(_PREFETCHERS, thread_name_prefix="kvtier-prefetch")
         self._migrators = ThreadPoolExecutor(_MIGRATORS, thread_name_prefix="kvtier-migrate")
         self._closed = False
-        self._logged: set[str] = set()
-        self.refused = 0  # requests rejected because of MAX_SESSIONS
+        self._logged_errors: set[str] = set()
+        self.refused = 0  # requests served without a session because of MAX_SESSIONS
 
     def begin(self, params: SessionParams, hashes: Sequence[bytes]) -> SessionRequest | None:
         """Start a request, given its prompt's block hashes. Returns None if closed or at the limit."""
@@ -192,12 +192,12 @@ class SessionTracker:
             if self._closed:
                 return None
             key = params.session or f"\0{id(params)}"  # retention-only requests get a unique key
-            tracked = self._live.get(key)
+            tracked = self._sessions_in_use.get(key)
             if tracked is None:
-                if len(self._live) >= MAX_SESSIONS:
+                if len(self._sessions_in_use) >= MAX_SESSIONS:
                     self.refused += 1
                     return None
-                tracked = self._live[key] = _TrackedSession(params, list(hashes[:MAX_CALL_BLOCKS]))
+                tracked = self._sessions_in_use[key] = _TrackedSession(params, list(hashes[:MAX_CALL_BLOCKS]))
 
             tracked.active_requests += 1
             if params.session and hashes:
@@ -238,13 +238,17 @@ class SessionTracker:
 
                 # Repeat if a request changed the session during the calls above.
                 with self.lock:
-                    if len(tracked.hashes) > len(hashes) or tracked.diverged or (tracked.active_requests == 0) != idle:
+                    chain_changed = len(tracked.hashes) > len(hashes) or tracked.diverged
+                    idleness_changed = (tracked.active_requests == 0) != idle
+                    if chain_changed or idleness_changed:
                         continue
                     tracked.busy = False
                     if idle:
-                        self._live = {key: other for key, other in self._live.items() if other is not tracked}
+                        self._sessions_in_use = {
+                            key: other for key, other in self._sessions_in_use.items() if other is not tracked
+                        }
                     return
-        except _MigrationNeededError:  # switch pools, so that other sessions are not delayed
+        except _MigrationNeededError:  # continue on a migration thread, to not delay other sessions
             with self.lock:
                 if not self._closed:
                     self._migrators.submit(self._sync_session, tracked, may_migrate=True)
@@ -254,7 +258,9 @@ class SessionTracker:
                 tracked.abandoned = True
                 tracked.busy = False
                 if not tracked.active_requests:
-                    self._live = {key: other for key, other in self._live.items() if other is not tracked}
+                    self._sessions_in_use = {
+                        key: other for key, other in self._sessions_in_use.items() if other is not tracked
+                    }
 
     def _append_with_recovery(
         self, tracked: _TrackedSession, hashes: list[bytes], restart: bool, may_migrate: bool
@@ -262,10 +268,10 @@ class SessionTracker:
         """Open the session if necessary and append the new blocks."""
         if not tracked.params.session:
             return
-        tracked.restart = tracked.restart or restart
+        tracked.needs_restart = tracked.needs_restart or restart
         while True:
             try:
-                if tracked.restart:
+                if tracked.needs_restart:
                     self._restart(tracked)
                 self._append(tracked, hashes, may_migrate)
                 return
@@ -283,7 +289,8 @@ class SessionTracker:
             self._open_at_owner(tracked)
         elif tracked.session is None:
             try:
-                self._open(tracked, self._client, self._namespace(), may_migrate and tracked.params.migrate_here)
+                migrate_here = may_migrate and tracked.params.migrate_here
+                self._open(tracked, self._client, self._namespace(), migrate_here)
             except MovedError:
                 if tracked.params.migrate_here and not may_migrate:
                     raise _MigrationNeededError from None
@@ -291,17 +298,17 @@ class SessionTracker:
 
         assert tracked.session is not None
         assert tracked.client is not None
-        existing = tracked.session.info.blocks
-        if tracked.sent < existing and hashes:
+        owner_blocks = tracked.session.info.blocks
+        if tracked.sent_blocks < owner_blocks and hashes:
             # Resend the last overlapping hash. If the node accepts it, the whole prefix matches.
-            block_idx = min(existing, len(hashes)) - 1
-            if block_idx >= tracked.sent:
+            block_idx = min(owner_blocks, len(hashes)) - 1
+            if block_idx >= tracked.sent_blocks:
                 append_session(tracked.client, tracked.params.session, block_idx, hashes[block_idx : block_idx + 1])
-                tracked.sent = block_idx + 1
+                tracked.sent_blocks = block_idx + 1
 
-        if tracked.sent >= existing:
-            tracked.session.append(tracked.sent, hashes[tracked.sent :])
-            tracked.sent = max(tracked.sent, len(hashes))
+        if tracked.sent_blocks >= owner_blocks:
+            tracked.session.append(tracked.sent_blocks, hashes[tracked.sent_blocks :])
+            tracked.sent_blocks = max(tracked.sent_blocks, len(hashes))
 
     def _open(self, tracked: _TrackedSession, client: Client, ns: Namespace, migrate_here: bool) -> None:
         tracked.session = Session(
@@ -311,13 +318,13 @@ class SessionTracker:
             retention=tracked.params.retention,
             hashes=tracked.prompt,
             migrate_here=migrate_here,
-            pin=tracked.pin,
+            pin=tracked.needs_pin,
             source=self._client.node,
             timeout=_MIGRATION_TIMEOUT if migrate_here else None,
         )
         tracked.client = client
-        tracked.pin = False
-        tracked.sent = 0
+        tracked.needs_pin = False
+        tracked.sent_blocks = 0
 
     def _prepare_retry(self, tracked: _TrackedSession, error: KvtierError) -> bool:
         """Update the session's state after an error and return whether to retry."""
@@ -327,16 +334,17 @@ class SessionTracker:
         if tracked.recoveries > _MAX_RECOVERIES:
             return False
 
+        # The session has migrated or no longer exists, so the next attempt must reopen it.
         if isinstance(error, (MovedError, NotFoundError, LostError)):
             self._close_handle(tracked)
             tracked.moved = isinstance(error, MovedError)
             return True
 
         # InvalidError from an open local session means that the chains conflict: recreate it.
-        tracked.restart = (
+        tracked.needs_restart = (
             isinstance(error, InvalidError) and tracked.client is self._client and tracked.session is not None
         )
-        return tracked.restart
+        return tracked.needs_restart
 
     def _open_at_owner(self, tracked: _TrackedSession) -> None:
         """Reopen a migrated session on its new owner, which will receive the next request."""
@@ -351,23 +359,25 @@ class SessionTracker:
         """Return a cached client for address, evicting an unused one if the cache is full."""
         if not address:
             raise KvtierError("the session's owner has no TCP address: start it with kvtier serve --listen")
-        unused = None
+        evicted_client = None
         with self.lock:
-            cached = tracked.client = self._owners.get(address)
+            cached = tracked.client = self._owner_clients.get(address)
             if cached is not None:
                 return cached
-            if len(self._owners) >= _MAX_OWNER_CLIENTS:
-                used = [each.client for each in self._live.values()]
-                idle = [key for key, client in self._owners.items() if client not in used]
-                if not idle:
+            if len(self._owner_clients) >= _MAX_OWNER_CLIENTS:
+                clients_in_use = [other.client for other in self._sessions_in_use.values()]
+                idle_addresses = [key for key, client in self._owner_clients.items() if client not in clients_in_use]
+                if not idle_addresses:
                     raise UnavailableError(f"already appending to sessions on {_MAX_OWNER_CLIENTS} other nodes")
-                unused = self._owners.pop(idle[0])
+                evicted_client = self._owner_clients.pop(idle_addresses[0])
 
-        if unused is not None:
-            unused.close()
+        # Closing and connecting can block, so they happen outside the lock. If another thread
+        # connects to the same address meanwhile, the first client to be cached is kept.
+        if evicted_client is not None:
+            evicted_client.close()
         client = self._client.beside(address)
         with self.lock:
-            cached = tracked.client = self._owners.setdefault(address, client)
+            cached = tracked.client = self._owner_clients.setdefault(address, client)
 
         if cached is not client:
             client.close()
@@ -383,16 +393,16 @@ class SessionTracker:
             current = session_info(self._client, tracked.params.session)
             if current.owner != tracked.session.info.owner:
                 raise MovedError(f"the session has migrated to node {current.owner_name}")
-            tracked.pin = current.pinned
+            tracked.needs_pin = current.pinned
             self._close_handle(tracked)
             close_session(self._client, tracked.params.session)
-        tracked.restart = False
+        tracked.needs_restart = False
 
     def _close_handle(self, tracked: _TrackedSession) -> None:
         session = tracked.session
         tracked.session = None
         tracked.client = None
-        tracked.sent = 0
+        tracked.sent_blocks = 0
         tracked.moved = False
         if session is not None:
             session.close()
@@ -400,16 +410,19 @@ class SessionTracker:
     def _abandon_session(self, tracked: _TrackedSession, reason: KvtierError) -> None:
         """Stop appending to a session after an error that retries cannot fix."""
         with self.lock:  # warn once per error: a standalone node rejects every session
-            quiet = self._closed or str(reason) in self._logged or len(self._logged) >= _MAX_LOGGED
+            quiet = self._closed or str(reason) in self._logged_errors or len(self._logged_errors) >= _MAX_LOGGED
             if not quiet:
-                self._logged.add(str(reason))
+                self._logged_errors.add(str(reason))
         level = logging.DEBUG if quiet else logging.WARNING
         log.log(level, "stopped appending to session %s; its blocks remain cached: %s", tracked.params.session, reason)
         self._close_handle(tracked)
         tracked.abandoned = True
 
     def _flush(self, tracked: _TrackedSession, hashes: list[bytes], may_migrate: bool) -> None:
-        """Wait briefly for queued appends after the last request, then close the handle."""
+        """Wait briefly for queued appends after the last request, then close the handle.
+
+        If no session is open, the requested retention is applied to the blocks directly.
+        """
         deadline = time.monotonic() + _FLUSH_TIMEOUT
         while tracked.session is not None and tracked.client is not None and tracked.client.attached:
             try:
@@ -439,7 +452,7 @@ class SessionTracker:
         """Wait briefly for queued appends, then stop. The sessions remain in the cluster."""
         with self.lock:
             self._closed = True
-            live = list(self._live.values())
+            live = list(self._sessions_in_use.values())
 
         for threads in (self._threads, self._prefetchers, self._migrators):
             threads.shutdown(wait=False, cancel_futures=True)
@@ -453,5 +466,5 @@ class SessionTracker:
                 log.debug("session %s: %s", tracked.params.session, e)
             if session is not None:
                 session.close()
-        for client in list(self._owners.values()):
+        for client in list(self._owner_clients.values()):
             client.close()

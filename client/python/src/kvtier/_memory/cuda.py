@@ -15,7 +15,7 @@ _LIBRARY = "libcuda.so.1"
 _POSIX_FD = 1  # CU_MEM_HANDLE_TYPE_POSIX_FILE_DESCRIPTOR
 _DEVICE = 1  # CU_MEM_LOCATION_TYPE_DEVICE
 _READ = 1  # CU_MEM_ACCESS_FLAGS_PROT_READ
-_CAPTURING = range(900, 908)  # the CUDA_ERROR_STREAM_CAPTURE_* codes
+_CAPTURE_ERRORS = range(900, 908)  # the CUDA_ERROR_STREAM_CAPTURE_* codes
 _RELAXED = 2  # CU_STREAM_CAPTURE_MODE_RELAXED
 
 
@@ -67,7 +67,7 @@ class _Driver:
         except AttributeError as e:
             raise CudaError("the CUDA driver is older than version 525 (CUDA 12)") from e
 
-        _check("cuInit", self._library.cuInit(0))
+        _check_result("cuInit", self._library.cuInit(0))
         self._calls = {}
         for name, version in _VERSIONS.items():
             pointer = ctypes.c_void_p()
@@ -82,10 +82,10 @@ class _Driver:
 
     def __call__(self, name: str, *args: Any) -> None:
         """Call a driver function. Arguments other than 32-bit integers must be ctypes values."""
-        _check(name, self._calls[name](*args))
+        _check_result(name, self._calls[name](*args))
 
 
-def _check(name: str, code: int) -> None:
+def _check_result(name: str, code: int) -> None:
     if code:
         raise CudaError(f"{name}: CUDA error {code}", code)
 
@@ -106,17 +106,17 @@ class Device:
     def _find_ordinal(self, uuid: bytes) -> int:
         count = ctypes.c_int()
         handle = ctypes.c_int()
-        found = ctypes.create_string_buffer(16)
+        device_uuid = ctypes.create_string_buffer(16)
         self._driver("cuDeviceGetCount", ctypes.byref(count))
         for ordinal in range(count.value):
             self._driver("cuDeviceGet", ctypes.byref(handle), ordinal)
-            self._driver("cuDeviceGetUuid", found, handle)
-            if found.raw == uuid:
+            self._driver("cuDeviceGetUuid", device_uuid, handle)
+            if device_uuid.raw == uuid:
                 return ordinal
         raise CudaError(f"device {uuid.hex()} is not among the {count.value} visible devices")
 
     @contextlib.contextmanager
-    def _current(self) -> Iterator[_Driver]:
+    def _use_context(self) -> Iterator[_Driver]:
         """Make the device's context current on this thread, then restore the engine's context."""
         self._driver("cuCtxPushCurrent", self._context)
         try:
@@ -140,7 +140,7 @@ class Device:
         """Reserve size bytes of device address space and return the start address."""
         address = ctypes.c_uint64()
         zero = ctypes.c_uint64(0)
-        with self._current() as driver:
+        with self._use_context() as driver:
             driver("cuMemAddressReserve", ctypes.byref(address), ctypes.c_size_t(size), ctypes.c_size_t(0), zero, zero)
         return address.value
 
@@ -150,7 +150,7 @@ class Device:
         pointer = ctypes.c_uint64(address)
         length = ctypes.c_size_t(size)
         access = _AccessDesc(_DEVICE, self._handle.value, _READ)
-        with self._current() as driver:
+        with self._use_context() as driver:
             driver("cuMemImportFromShareableHandle", ctypes.byref(handle), ctypes.c_void_p(fd), _POSIX_FD)
             try:
                 driver("cuMemMap", pointer, length, ctypes.c_size_t(0), handle, ctypes.c_uint64(0))
@@ -163,18 +163,18 @@ class Device:
                 raise
 
     def unmap(self, address: int, size: int) -> None:
-        with self._current() as driver:
+        with self._use_context() as driver:
             driver("cuMemUnmap", ctypes.c_uint64(address), ctypes.c_size_t(size))
 
     def free(self, address: int, size: int) -> None:
         """Free reserved address space that has no mappings left."""
-        with self._current() as driver:
+        with self._use_context() as driver:
             driver("cuMemAddressFree", ctypes.c_uint64(address), ctypes.c_size_t(size))
 
     def read(self, address: int, size: int) -> bytes:
         """Copy device memory to the host."""
         buffer = ctypes.create_string_buffer(size)
-        with self._current() as driver:
+        with self._use_context() as driver:
             driver("cuMemcpyDtoH", buffer, ctypes.c_uint64(address), ctypes.c_size_t(size))
         return buffer.raw
 
@@ -188,10 +188,10 @@ class Device:
             CudaError: A graph capture was in progress and is now invalid.
         """
         try:
-            with self._current() as driver:
+            with self._use_context() as driver:
                 driver("cuCtxSynchronize")
         except CudaError as e:
-            if e.code in _CAPTURING:
+            if e.code in _CAPTURE_ERRORS:
                 raise
 
     def close(self) -> None:

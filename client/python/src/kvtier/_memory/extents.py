@@ -40,7 +40,7 @@ ByteArray = npt.NDArray[np.uint8]
 
 MAX_MAPPINGS = 1 << 16  # sanity limit on extents per attachment
 _HUGE_PAGE_BYTES = 2 << 20  # huge pages need mappings with this alignment
-_INVALID_OFFSET_BITS = np.uint64(1 << 63 | UNIT_BYTES - 1)  # would overflow, or not aligned
+_INVALID_OFFSET_BITS = np.uint64(1 << 63 | UNIT_BYTES - 1)  # set in a huge or unaligned offset
 
 
 def group_by_extent(slots: SlotTable) -> tuple[SlotTable, list[int], list[int]]:
@@ -73,10 +73,10 @@ class Mapping:
         """Map the extent. The caller keeps ownership of its descriptor."""
         self.id = extent.id
         self.staging = extent.kind == KIND_STAGING
-        shared = extent.kind in (KIND_RAM, KIND_POOL_TABLE)
-        self.fd_conn = fd_conn if shared else None
-        extent.check(EXTENT_SEALS if shared else STAGING_SEALS)
-        protection = mmap.PROT_READ if shared else mmap.PROT_READ | mmap.PROT_WRITE
+        read_only = extent.kind in (KIND_RAM, KIND_POOL_TABLE)
+        self.fd_conn = fd_conn if read_only else None
+        extent.check(EXTENT_SEALS if read_only else STAGING_SEALS)
+        protection = mmap.PROT_READ if read_only else mmap.PROT_READ | mmap.PROT_WRITE
 
         # The mmap module keeps a descriptor for every file that it maps, and a large node has more
         # extents than the usual limit. So mmap only reserves the address range, and map_at
@@ -102,7 +102,7 @@ class Mapping:
         self.first_slot = 0  # offset of the first slot
 
         # A RAM extent starts with a table of generations, 8 bytes per 4 KiB unit.
-        if shared:
+        if read_only:
             units = extent.bytes // UNIT_BYTES
             self.generations = self.bytes[: units * 8].view("<u8")
             self.first_slot = -(-units * 8 // UNIT_BYTES) * UNIT_BYTES
@@ -126,14 +126,14 @@ class PoolExtent(Mapping):
 
 def slot_addresses(slots: SlotTable, maps: dict[int, Mapping]) -> npt.NDArray[np.int64]:
     """Return each slot's address in this process, or 0 if it is empty. maps comes from `ExtentSet.resolve`."""
-    used = slots["bytes"] != 0
+    has_page = slots["bytes"] != 0
     pool = next((mapping.pool for mapping in maps.values()), None)
     if pool is not None:
-        return np.where(used, pool.address + pool.offsets(slots), 0)
+        return np.where(has_page, pool.address + pool.offsets(slots), 0)
 
     extents = sorted(maps)
     starts = np.array([*(maps[extent].address for extent in extents), 0], np.int64)
-    return np.where(used, starts[np.searchsorted(extents, slots["extent"])] + slots["offset"].astype(np.int64), 0)
+    return np.where(has_page, starts[np.searchsorted(extents, slots["extent"])] + slots["offset"].astype(np.int64), 0)
 
 
 class ExtentSet:
@@ -177,7 +177,7 @@ class ExtentSet:
                 os.close(extent.fd)
 
     def remove(self, extent: int) -> None:
-        """Unmap an extent that the node has recalled (asked to have back), and confirm to the node.
+        """Unmap an extent that the node has recalled (asked to have back), and notify the node.
 
         The node recalls only extents to which no lease refers.
         """
@@ -222,9 +222,9 @@ class ExtentSet:
         deadline = time.monotonic() + self._timeout
         with self._changed:
             while True:
-                found = self._by_id.get(extent)
-                if found is not None:
-                    return found
+                mapping = self._by_id.get(extent)
+                if mapping is not None:
+                    return mapping
                 if self._fd_conn is None:
                     raise UnavailableError("the attachment ended")
                 remaining = deadline - time.monotonic()
@@ -246,6 +246,7 @@ class ExtentSet:
         if (offsets & _INVALID_OFFSET_BITS).any():
             raise InvalidError("slot outside its extent, or not aligned")
 
+        # Checking the lowest start and the highest end in each extent covers all of its slots.
         starts = np.minimum.reduceat(offsets, bounds[:-1]).tolist()
         ends = np.maximum.reduceat(offsets + used["bytes"], bounds[:-1]).tolist()
         for (extent, mapping), start, end in zip(mappings.items(), starts, ends, strict=True):

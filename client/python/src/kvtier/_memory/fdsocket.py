@@ -62,12 +62,12 @@ class Extent:
         if status.st_size != self.bytes or not stat.S_ISREG(status.st_mode):
             raise VersionError(f"extent {self.id} has {status.st_size} bytes, the node announced {self.bytes}")
         try:
-            actual = fcntl.fcntl(self.fd, _F_GET_SEALS)
+            actual_seals = fcntl.fcntl(self.fd, _F_GET_SEALS)
         except OSError:
-            actual = 0
-        if actual & seals != seals:
+            actual_seals = 0
+        if actual_seals & seals != seals:
             raise VersionError(
-                f"extent {self.id} has seals {actual:#x}, want {seals:#x}: it could be modified or truncated"
+                f"extent {self.id} has seals {actual_seals:#x}, want {seals:#x}: it could be modified or truncated"
             )
 
 
@@ -111,7 +111,7 @@ class FDConn:
     device = False
 
     def __init__(self, path: str, attachment: bytes, timeout: float) -> None:
-        self._forks = fork.count()
+        self._fork_count = fork.count()
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         try:
             self._socket.settimeout(timeout)
@@ -129,6 +129,7 @@ class FDConn:
 
     def send_memory(self, handle: int, size: int, fd: int) -> None:
         """Send a shared-memory file to the node. RegisterRegion refers to it by handle."""
+        # The payload starts with a sequence number (0) and the number of entries (1).
         packet = frame(_EXTENTS, struct.pack("<II", 0, 1) + _ENTRY.pack(handle, _KIND_FILE, size))
         try:
             socket.send_fds(self._socket, [packet], [fd])
@@ -157,8 +158,11 @@ class FDConn:
                 raise UnavailableError("the node closed the fd socket")
             if flags & (socket.MSG_CTRUNC | socket.MSG_TRUNC):
                 raise InvalidError("fd socket message was truncated: raise the open file limit (ulimit -n)")
+
+            # An unmap frame carries only the 4-byte ID of the recalled extent.
             if packet == frame(_UNMAP, packet[-4:]) and not descriptors:
                 return int.from_bytes(packet[-4:], "little")
+
             sequence, entries = decode_extents(packet)
             if len(descriptors) != len(entries):
                 raise InvalidError(f"{len(entries)} extents came with {len(descriptors)} descriptors")
@@ -173,7 +177,7 @@ class FDConn:
         if is_exiting():  # this module's globals may be gone, and the node notices the exit
             return
         with contextlib.suppress(OSError, AttributeError):
-            if self.device and self._forks == fork.count():
+            if self.device and self._fork_count == fork.count():
                 self._socket.setblocking(False)
                 self._socket.send(frame(_DONE, b""))  # if lost, the node waits for this process to exit
         with contextlib.suppress(OSError, AttributeError):

@@ -182,42 +182,42 @@ class _CaptureGuard:
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
-        self._threads: list[int] = []  # threads that are capturing
-        self._syncs = 0  # synchronizations in progress
+        self._capturing_threads: list[int] = []  # threads that are capturing
+        self._active_syncs = 0  # synchronizations in progress
 
     @contextlib.contextmanager
     def capturing(self) -> Iterator[None]:
         """Mark this thread as capturing, after running synchronizations have finished."""
         thread = threading.get_ident()
         with self._changed:
-            self._threads.append(thread)  # blocks new synchronizations
+            self._capturing_threads.append(thread)  # blocks new synchronizations
 
         try:
             with self._changed:
-                self._changed.wait_for(lambda: not self._syncs)
+                self._changed.wait_for(lambda: not self._active_syncs)
             yield
         finally:
             with self._changed:
-                self._threads.remove(thread)
+                self._capturing_threads.remove(thread)
                 self._changed.notify_all()
 
     @contextlib.contextmanager
     def not_capturing(self) -> Iterator[None]:
         """Wait until no thread is capturing. Raises InvalidError if the calling thread is."""
         with self._changed:
-            if threading.get_ident() in self._threads:
+            if threading.get_ident() in self._capturing_threads:
                 raise InvalidError(
                     "cannot check or release a GPU lease while capturing a CUDA graph: do it after the "
                     "Client.capturing() block"
                 )
-            self._changed.wait_for(lambda: not self._threads)
-            self._syncs += 1
+            self._changed.wait_for(lambda: not self._capturing_threads)
+            self._active_syncs += 1
 
         try:
             yield
         finally:
             with self._changed:
-                self._syncs -= 1
+                self._active_syncs -= 1
                 self._changed.notify_all()
 
 
@@ -394,11 +394,11 @@ def map_pool(arenas: Any, fd_conn: FDConn) -> PoolMapping | None:
     for arena in arenas:
         if arena.tier != types_pb2.TIER_HBM:
             continue
-        fits = (
+        size_supported = (
             0 < arena.max_extents <= _MAX_POOL_EXTENTS
             and 0 < _range_bytes(arena.max_extents, arena.extent_bytes) <= _MAX_BYTES
         )
-        if not fits or arena.extent_bytes % UNIT_BYTES:
+        if not size_supported or arena.extent_bytes % UNIT_BYTES:
             raise VersionError(f"unsupported device pool: {arena.max_extents} extents of {arena.extent_bytes} bytes")
         fd_conn.device = True
         return HostPoolMapping(arena, fd_conn) if arena.device == HOST else CudaPoolMapping(arena, fd_conn)

@@ -20,8 +20,9 @@ class BreakerAction(enum.Enum):
 class CircuitBreaker:
     """Opens when calls are in flight and the node sends nothing for STALL_TICKS intervals.
 
-    Late ticks are ignored. They mean that this process was descheduled or waiting for the GIL, and
-    a node on the same machine may not have had a chance to run either.
+    A tick is silent if no response has arrived since the previous one. Late ticks are not counted.
+    They mean that this process was descheduled or waiting for the GIL, and a node on the same
+    machine may not have had a chance to run either.
     """
 
     def __init__(self, interval: float) -> None:

@@ -172,7 +172,7 @@ class Connection:
         self._stream: Any = None
         self._reader: threading.Thread | None = None
         self._was_ready = False
-        self._forks = fork.count()
+        self._fork_count = fork.count()
         fork.keep_after_fork(self)
 
     # Connecting.
@@ -277,7 +277,7 @@ class Connection:
     @property
     def forked(self) -> bool:
         """Whether this process is a fork of the one that opened the connection."""
-        return self._forks != fork.count()
+        return self._fork_count != fork.count()
 
     def check_not_forked(self, subject: str) -> None:
         """Raise ForkedError, naming subject, in a forked child."""
@@ -395,6 +395,8 @@ class Connection:
             self._handle_progress(message.prefetch)
         elif kind == "stopping":
             log.info("node is stopping within %.1f s", from_duration(message.stopping.timeout))
+
+        # A response arrives here if its caller has stopped waiting, so release what it grants.
         elif kind == "fetch":
             self.abandon(message.fetch.lease_id, message.fetch.adopt_token)
         elif kind == "adopt":
@@ -441,11 +443,11 @@ class Connection:
                 raise InvalidError(f"the node granted lease {state.id} twice")
             self.leases[state.id] = weakref.ref(state)
             # Lease IDs increase, so assume that any ID up to the highest dropped one was revoked.
-            early = state.id in self._early_revocations or state.id <= self._max_dropped_revocation
+            already_revoked = state.id in self._early_revocations or state.id <= self._max_dropped_revocation
 
         if state.renew_at < self._next_wakeup:
             self.wake()
-        if early:
+        if already_revoked:
             state.end(_revoked_error(state.id), REVOKED)
 
     def forget_lease(self, lease_id: int, notification: str) -> None:
@@ -517,13 +519,13 @@ class Connection:
     def _poll_timeout_ms(self, interval: float | None) -> int:
         """Return the time until the next tick or lease renewal."""
         self._next_wakeup = math.inf  # any lease registered during this scan wakes the watchdog
-        due = min((state.renew_at for state in self._renewable_leases()), default=None)
-        wait = 3600.0 if interval is None else interval
+        next_renewal = min((state.renew_at for state in self._renewable_leases()), default=None)
+        wait_seconds = 3600.0 if interval is None else interval
         now = time.monotonic()
-        if due is not None:
-            wait = min(wait, max(due - now, 0))
-        self._next_wakeup = now + wait
-        return int(wait * 1000) + 1
+        if next_renewal is not None:
+            wait_seconds = min(wait_seconds, max(next_renewal - now, 0))
+        self._next_wakeup = now + wait_seconds
+        return int(wait_seconds * 1000) + 1
 
     def _renewable_leases(self) -> list[TrackedLease]:
         states = (ref() for ref in list(self.leases.values()))
@@ -535,9 +537,11 @@ class Connection:
 
     def _in_flight(self) -> int:
         """Return the number of calls for which the breaker expects a response."""
-        if self._responses_at_stall == self.responses:
+        if self._responses_at_stall == self.responses:  # no response since a page stream stalled
             return 1
-        return self.mux.waiting + len(self._calls) if not self._transfers else 0
+        if self._transfers:  # the breaker is suspended; see track_transfer
+            return 0
+        return self.mux.waiting + len(self._calls)
 
     def _receive_extents(self, fd_conn: FDConn) -> None:
         """Handle one frame from the fd socket: map new extents, or unmap one that the node recalls."""
@@ -562,7 +566,8 @@ class Connection:
             self.mux.fail_all(
                 UnavailableError(f"the node was silent for {self._stall_timeout * 1000:.0f} ms"), closing=False
             )
-            # Same order as track_transfer, so no call is missed.
+            # track_transfer adds a call to _transfers before removing it from _calls. Copying
+            # _calls first therefore misses no call.
             for call in (*self._calls.copy(), *self._transfers.copy()):
                 call.cancel()
         elif action is BreakerAction.RESET:
@@ -594,12 +599,12 @@ class Connection:
 
     def _renew_leases(self, now: float) -> None:
         """Renew leases that have used half of their TTL, until they reach max_lease_duration."""
-        due: dict[float, list[int]] = {}
+        due_by_ttl: dict[float, list[int]] = {}
         for state in self._renewable_leases():
             if state.renew_at <= now:
-                due.setdefault(state.ttl, []).append(state.id)
+                due_by_ttl.setdefault(state.ttl, []).append(state.id)
                 state.renew_at = now + max(state.ttl / 2, _MIN_RENEW_INTERVAL)
-        for ttl, ids in due.items():
+        for ttl, ids in due_by_ttl.items():
             self.mux.send(
                 pb.AttachRequest(renew=pb.RenewRequest(lease_ids=ids, lease_ttl=to_duration(ttl))), want_response=False
             )

@@ -43,7 +43,7 @@ class Reconnector:
         self._timeouts = timeouts
         self._hello = hello
         self._restore = restore
-        self._forks = fork.count()
+        self._fork_count = fork.count()
         self._changed = threading.Condition()  # notified on connect, recovery and close
         self._previous: tuple[bytes, weakref.ref[FDConn]] | None = None  # the most recent attachment
         self.conn: Connection | None = None
@@ -54,18 +54,16 @@ class Reconnector:
 
     def start(self) -> None:
         """Try to connect once, then start the background thread. Only permanent errors are raised."""
-        first: Connection | None = None
+        conn: Connection | None = None
         try:
-            first = self._connect()
+            conn = self._connect()
         except KvtierError as e:
             if isinstance(e, _PERMANENT_ERRORS):
                 raise
             self._last_error = _unavailable(e)
 
-        self.conn = first
-        self._thread = threading.Thread(
-            target=self._reconnect_loop, args=(first,), name="kvtier-reconnect", daemon=True
-        )
+        self.conn = conn
+        self._thread = threading.Thread(target=self._reconnect_loop, args=(conn,), name="kvtier-reconnect", daemon=True)
         self._thread.start()
 
     def _connect(self) -> Connection:
@@ -90,9 +88,13 @@ class Reconnector:
         """Attach to a local node, naming the previous attachment if its memory is no longer mapped."""
         hello = pb.Hello()
         hello.CopyFrom(self._hello)
-        if self._previous is not None and self._previous[1]() is None:
-            # Nothing is mapped any more, so the node can free its leases.
-            hello.previous_attachment = self._previous[0]
+        if self._previous is not None:
+            # Every mapping keeps the fd socket alive. Once the socket has been collected, nothing is
+            # mapped any more, so the node can free the old attachment's leases.
+            previous_id, previous_fd_conn = self._previous
+            if previous_fd_conn() is None:
+                hello.previous_attachment = previous_id
+
         fd_conn = conn.attach(hello)
         self._previous = (conn.attachment, fd_conn)
 
@@ -137,7 +139,7 @@ class Reconnector:
     def _publish(self, conn: Connection | None, error: KvtierError | None) -> None:
         """Make conn the current connection, or record why there is none, and wake waiters."""
         with self._changed:
-            if error is not None:  # first, because connection() reads both without the lock
+            if error is not None:  # set before conn, because connection() reads both without the lock
                 self._last_error = _unavailable(error)
             self.conn = conn
             self._changed.notify_all()
@@ -149,7 +151,7 @@ class Reconnector:
     @property
     def forked(self) -> bool:
         """Whether this process is a fork of the one that created the client."""
-        return self._forks != fork.count()
+        return self._fork_count != fork.count()
 
     def check_not_forked(self) -> None:
         """Raise ForkedError in a forked child."""

@@ -31,8 +31,8 @@ from kvtier.types import Layout, Namespace, Part, pack_hashes
 from kvtier.v1 import pages_pb2 as pb
 from kvtier.v1.pages_pb2_grpc import PagesServiceStub
 
-_PAGES = 64
-_CHUNK = 64 << 10
+_FETCH_PAGES = 64
+_CHECKSUM_CHUNK_BYTES = 64 << 10
 
 
 @contextlib.contextmanager
@@ -92,34 +92,34 @@ def _time_alternating(a: Callable[[], object], b: Callable[[], object], rounds: 
 
     An extra tenth of the rounds runs first as a warm-up and is not recorded.
     """
-    out: tuple[list[float], list[float]] = ([], [])
+    timings: tuple[list[float], list[float]] = ([], [])
     for i in range(-rounds // 10, rounds):
-        for samples, action in zip(out, (a, b), strict=True):
+        for samples, action in zip(timings, (a, b), strict=True):
             start = time.perf_counter()
             action()
             if i >= 0:
                 samples.append(time.perf_counter() - start)
-    return out
+    return timings
 
 
 def bench_fetch(client: Client, ns: Namespace, hashes: Sequence[bytes], rounds: int) -> None:
     """Compare fetching and releasing resident pages with an empty gRPC call."""
     channel = Target(socket=client.socket).channel()
-    pages = PagesServiceStub(channel)
+    stub = PagesServiceStub(channel)
     attachment = client.attachment
 
-    def empty() -> None:
-        pages.Renew(pb.RenewRequest(attachment=attachment))
+    def empty_call() -> None:
+        stub.Renew(pb.RenewRequest(attachment=attachment))
 
-    def get() -> None:
+    def fetch_and_release() -> None:
         lease = client.fetch(ns, hashes)
         assert lease.usable_blocks == len(hashes)
         lease.release(wait=False)
 
-    calls, fetches = _time_alternating(empty, get, rounds)
+    call_times, fetch_times = _time_alternating(empty_call, fetch_and_release, rounds)
     channel.close()
-    baseline = statistics.median(calls)
-    measured = statistics.median(fetches)
+    baseline = statistics.median(call_times)
+    measured = statistics.median(fetch_times)
     _report(
         "fetch of 64 local pages, p50",
         f"{measured * 1e6:.0f} us",
@@ -128,7 +128,12 @@ def bench_fetch(client: Client, ns: Namespace, hashes: Sequence[bytes], rounds: 
         target=2.0,
         at_most=True,
     )
-    _report("  p95", f"{_percentile(fetches, 0.95) * 1e6:.0f} us", "", f"of {_percentile(calls, 0.95) * 1e6:.0f} us")
+    _report(
+        "  p95",
+        f"{_percentile(fetch_times, 0.95) * 1e6:.0f} us",
+        "",
+        f"of {_percentile(call_times, 0.95) * 1e6:.0f} us",
+    )
 
 
 def bench_views(client: Client, ns: Namespace, hashes: Sequence[bytes], rounds: int) -> None:
@@ -151,49 +156,49 @@ def bench_views(client: Client, ns: Namespace, hashes: Sequence[bytes], rounds: 
     )
 
 
-def _copy_and_checksum(into: ByteArray, pages: ByteArray) -> None:
+def _copy_and_checksum(destinations: ByteArray, pages: ByteArray) -> None:
     """Copy each page and hash it while it is still in the CPU cache."""
-    for to, page in zip(into, pages, strict=True):
-        to[:] = page
-        view = memoryview(to)
-        for offset in range(0, to.size, _CHUNK):
-            xxhash.xxh3_64_intdigest(view[offset : offset + _CHUNK])
+    for destination, page in zip(destinations, pages, strict=True):
+        destination[:] = page
+        view = memoryview(destination)
+        for offset in range(0, destination.size, _CHECKSUM_CHUNK_BYTES):
+            xxhash.xxh3_64_intdigest(view[offset : offset + _CHECKSUM_CHUNK_BYTES])
 
 
 def bench_store(client: Client, page_bytes: int, pages: int, rounds: int) -> None:
     """Compare a write with two copies and one XXH3 pass on a single thread."""
     ns = client.register(_layout(page_bytes))
     source = np.frombuffer(os.urandom(page_bytes), np.uint8)
-    first, second = np.empty((2, pages, page_bytes), np.uint8)
-    first.fill(1)
-    second.fill(1)
-    stored: list[bytes] = []
+    staging, ram_tier = np.empty((2, pages, page_bytes), np.uint8)
+    staging.fill(1)
+    ram_tier.fill(1)
+    stored_hashes: list[bytes] = []
 
     def fill(block: int, part: int, page: ByteArray) -> None:
         page[:] = source
 
     def write() -> None:
-        stored[:] = [os.urandom(32) for _ in range(pages)]
-        outcomes = client.write(ns, stored, fill)
+        stored_hashes[:] = [os.urandom(32) for _ in range(pages)]
+        outcomes = client.write(ns, stored_hashes, fill)
         assert all(o.stored for o in outcomes), outcomes
 
     def drop() -> None:
-        if stored:
-            client.drop(ns, stored)
+        if stored_hashes:
+            client.drop(ns, stored_hashes)
 
     def baseline() -> None:
         drop()  # kept out of the timed write
         start = time.perf_counter()
         for i in range(pages):  # the engine's copy into staging
-            first[i] = source
-        _copy_and_checksum(second, first)  # the node's copy into the RAM tier
-        baselines.append(time.perf_counter() - start)
+            staging[i] = source
+        _copy_and_checksum(ram_tier, staging)  # the node's copy into the RAM tier
+        baseline_times.append(time.perf_counter() - start)
 
-    baselines: list[float] = []
-    _, writes = _time_alternating(baseline, write, rounds)
+    baseline_times: list[float] = []
+    _, write_times = _time_alternating(baseline, write, rounds)
     drop()
-    baseline_time = statistics.median(baselines)
-    measured = statistics.median(writes)
+    baseline_time = statistics.median(baseline_times)
+    measured = statistics.median(write_times)
     speed = page_bytes * pages / measured / 1e9
     _report(
         f"store, {pages} pages of {page_bytes >> 10} KiB",
@@ -234,9 +239,9 @@ def bench_host_rows(socket: str, page_bytes: int, pages: int, rounds: int) -> No
         os.close(fd)
 
         # Pages are stored from the first half of the file and loaded into the second.
-        regions = np.frombuffer(memory, np.uint8).reshape(2, pages, page_bytes)
-        regions[0] = np.frombuffer(os.urandom(page_bytes), np.uint8)
-        into = np.ones((pages, page_bytes), np.uint8)
+        halves = np.frombuffer(memory, np.uint8).reshape(2, pages, page_bytes)
+        halves[0] = np.frombuffer(os.urandom(page_bytes), np.uint8)
+        baseline_copy = np.ones((pages, page_bytes), np.uint8)
         hashes: list[bytes] = []
         store_times = []
         load_times = []
@@ -251,19 +256,19 @@ def bench_host_rows(socket: str, page_bytes: int, pages: int, rounds: int) -> No
             committed = time.perf_counter()
             usable = _fetch_into(client, ns, host, hashes, range(pages, 2 * pages))
             fetched = time.perf_counter()
-            _copy_and_checksum(into, regions[0])
+            _copy_and_checksum(baseline_copy, halves[0])
             if i >= 0:
                 baselines.append(time.perf_counter() - fetched)
                 store_times.append(committed - start)
                 load_times.append(fetched - committed)
 
             assert usable == pages == sum(o.stored for o in outcomes), (usable, outcomes)
-            assert np.array_equal(regions[0], regions[1])
-            regions[1] = 0
+            assert np.array_equal(halves[0], halves[1])
+            halves[1] = 0
 
         client.drop(ns, hashes)
         host.close()
-        del regions
+        del halves
 
     for label, samples in (("store", store_times), ("FetchInto", load_times)):
         measured = statistics.median(samples)
@@ -284,7 +289,7 @@ def bench_transformers(client: Client, tokens: int, rounds: int) -> None:
     from kvtier.bench import transformers_model
 
     result = transformers_model.measure(client, tokens, rounds)
-    warm = result["warm"]
+    hit_seconds = result["warm"]
     lower_bound = result["lower_bound"]
     recompute = result["recompute"]
     _report(
@@ -297,8 +302,8 @@ def bench_transformers(client: Client, tokens: int, rounds: int) -> None:
     )
     _report(
         f"prefix of {tokens} tokens ({result['mib']:.0f} MiB)",
-        f"{warm * 1e3:.0f} ms",
-        f"{recompute / warm:.1f} x faster",
+        f"{hit_seconds * 1e3:.0f} ms",
+        f"{recompute / hit_seconds:.1f} x faster",
         f"recompute, {recompute * 1e3:.0f} ms",
     )
     _report(
@@ -332,7 +337,10 @@ def bench_vllm(socket: str, tokens: int, rounds: int, model: str) -> None:
 def _report(
     label: str, measured: str, ratio: str, baseline: str, target: float | None = None, at_most: bool = False
 ) -> None:
-    """Print one result. The ratio must be at least target, or with at_most, no more than target."""
+    """Print one result, and record it in _missed_targets if it misses its target.
+
+    The ratio must be at least target, or with at_most, no more than target.
+    """
     verdict = ""
     if target is not None:
         value = float(ratio.split()[0])
@@ -365,7 +373,7 @@ def _run(socket: str, args: argparse.Namespace) -> None:
     with Client(socket, engine="kvtier.bench", stall_timeout=2.0) as client:
         client.wait_ready(10)
         ns = client.register(_layout(64 << 10))
-        hashes = [os.urandom(32) for _ in range(_PAGES)]
+        hashes = [os.urandom(32) for _ in range(_FETCH_PAGES)]
 
         def fill(block: int, part: int, page: ByteArray) -> None:
             page.fill(block)
@@ -373,9 +381,9 @@ def _run(socket: str, args: argparse.Namespace) -> None:
         client.write(ns, hashes, fill)
         bench_fetch(client, ns, hashes, args.rounds)
         bench_views(client, ns, hashes, max(args.rounds // 10, 1))
-        bench_store(client, 256 << 10, 128, max(args.rounds // 100, 2))
+        bench_store(client, page_bytes=256 << 10, pages=128, rounds=max(args.rounds // 100, 2))
         client.drop(ns, hashes)
-        bench_host_rows(socket, 256 << 10, 128, max(args.rounds // 100, 2))
+        bench_host_rows(socket, page_bytes=256 << 10, pages=128, rounds=max(args.rounds // 100, 2))
         if args.tokens:
             bench_transformers(client, args.tokens, max(args.rounds // 400, 1))
     if args.tokens:

@@ -13,7 +13,7 @@ import transformers
 from kvtier.client import Client
 from kvtier.transformers.cache import PrefixCache
 
-_BLOCK = 128
+_BLOCK_TOKENS = 128
 
 
 def small_model(**overrides: Any) -> Any:
@@ -42,46 +42,46 @@ def _time(action: Callable[[], object]) -> float:
 def measure(client: Client, tokens: int, rounds: int) -> dict[str, float]:
     """Measure the time to first token for a recompute, a miss, a hit and a hit's lower bound."""
     model = small_model()
-    prefixes = PrefixCache(client, model, block_tokens=_BLOCK, salt=str(time.time_ns()).encode())
+    prefix_cache = PrefixCache(client, model, block_tokens=_BLOCK_TOKENS, salt=str(time.time_ns()).encode())
     ids = torch.randint(1, 500, (1, tokens + 1), generator=torch.Generator().manual_seed(1))
 
-    def first_token(cache: Any) -> None:
+    def generate_first_token(cache: Any) -> None:
         with torch.no_grad():
-            done = cache.get_seq_length()
-            model(input_ids=ids[:, done:], past_key_values=cache, use_cache=True, logits_to_keep=1)
+            cached_tokens = cache.get_seq_length()
+            model(input_ids=ids[:, cached_tokens:], past_key_values=cache, use_cache=True, logits_to_keep=1)
 
     def recompute() -> None:
-        first_token(transformers.DynamicCache())
+        generate_first_token(transformers.DynamicCache())
 
-    def with_cache() -> None:
-        first_token(prefixes.restore(ids).cache)
+    def restore_and_generate() -> None:
+        generate_first_token(prefix_cache.restore(ids).cache)
 
     recompute()
     recompute_time = statistics.median(_time(recompute) for _ in range(rounds))
     # Time the failed restore on its own. The difference of two full prefills would be mostly noise.
-    missed = statistics.median(_time(lambda: prefixes.restore(ids)) for _ in range(rounds * 10))
+    miss_time = statistics.median(_time(lambda: prefix_cache.restore(ids)) for _ in range(rounds * 10))
 
     # Store the prompt, then time hits.
-    hit = prefixes.restore(ids)
-    first_token(hit.cache)
-    prefixes.save(ids, hit.cache)
-    warm = [_time(with_cache) for _ in range(rounds * 3)]
+    hit = prefix_cache.restore(ids)
+    generate_first_token(hit.cache)
+    prefix_cache.save(ids, hit.cache)
+    hit_times = [_time(restore_and_generate) for _ in range(rounds * 3)]
 
-    full = prefixes.restore(ids).cache
-    layers = [(layer.keys, layer.values) for layer in full.layers]
+    full_cache = prefix_cache.restore(ids).cache
+    layers = [(layer.keys, layer.values) for layer in full_cache.layers]
 
     def lower_bound() -> None:
         """Copy the cache once and compute one token."""
         cache = transformers.DynamicCache()
         for index, (keys, values) in enumerate(layers):
             cache.update(keys, values, index)
-        first_token(cache)
+        generate_first_token(cache)
 
     lower_bound_times = [_time(lower_bound) for _ in range(rounds * 3)]
     return {
         "recompute": recompute_time,
-        "miss_overhead": 1 + missed / recompute_time,
-        "warm": statistics.median(warm),
+        "miss_overhead": 1 + miss_time / recompute_time,
+        "warm": statistics.median(hit_times),
         "lower_bound": statistics.median(lower_bound_times),
-        "mib": sum(p.page_bytes for p in prefixes.layout.parts) * (tokens // _BLOCK) / 2**20,
+        "mib": sum(p.page_bytes for p in prefix_cache.layout.parts) * (tokens // _BLOCK_TOKENS) / 2**20,
     }

@@ -1,4 +1,4 @@
-"""Compares vLLM with the connector, reading in place, against stock vLLM.
+"""Compares vLLM with the kvtier connector (load_mode=in_place) against stock vLLM.
 
 Both engines run as they do when serving, with the scheduler and the worker in processes of their own.
 Memory and thread placement vary from one start to the next, so both are restarted several times.
@@ -21,12 +21,12 @@ from typing import Any
 
 from kvtier.bench.transformers_model import small_model
 
-_BLOCK = 32
-_DECODED = 16  # tokens
+_BLOCK_TOKENS = 32
+_DECODE_TOKENS = 16
 _WARMUP_ROUNDS = 2
 _ROUNDS_PER_START = 20
-_PAUSE = 0.1  # lets the previous request's writes and spinning threads finish
-_SETTINGS = {
+_PAUSE_SECONDS = 0.1  # lets the previous request's writes and spinning threads finish
+_ENGINE_ENV = {
     "VLLM_CPU_KVCACHE_SPACE": "1",
     "VLLM_CPU_OMP_THREADS_BIND": "nobind",
     "VLLM_LOGGING_LEVEL": "ERROR",
@@ -57,16 +57,16 @@ def measure(socket: str, tokens: int, rounds: int, model: str = "") -> dict[str,
             for start in range(-(-rounds // _ROUNDS_PER_START))
         ]
 
-    out = {}
+    comparisons = {}
     for kind in TARGETS:
         ratios = [[connector / stock for stock, connector in pairs[kind]] for pairs in starts]
         stock, connector = (
             statistics.median(pair[side] for pairs in starts for pair in pairs[kind]) for side in (0, 1)
         )
-        out[kind] = Comparison(
+        comparisons[kind] = Comparison(
             stock, connector, statistics.median(itertools.chain(*ratios)), _confidence_interval(ratios)
         )
-    return out
+    return comparisons
 
 
 def _measure_start(
@@ -83,14 +83,14 @@ def _measure_start(
         for engine in engines.values():
             engine.recv()  # wait until it is ready
 
-        for number in range(_WARMUP_ROUNDS + rounds):
+        for round_index in range(_WARMUP_ROUNDS + rounds):
             prompt = random.choices(range(512), k=tokens + 1)
             for kind in TARGETS:
                 elapsed = {}
-                for name in sockets if number % 2 else reversed(sockets):
-                    engines[name].send((kind, prompt))
-                    elapsed[name] = engines[name].recv()
-                if number >= _WARMUP_ROUNDS:
+                for engine_socket in sockets if round_index % 2 else reversed(sockets):
+                    engines[engine_socket].send((kind, prompt))
+                    elapsed[engine_socket] = engines[engine_socket].recv()
+                if round_index >= _WARMUP_ROUNDS:
                     pairs[kind].append((elapsed[""], elapsed[socket]))
     return pairs
 
@@ -115,7 +115,7 @@ def _engine(model: str, tokens: int, socket: str) -> Iterator[Connection]:
 
 def _serve(pipe: Connection, model: str, tokens: int, socket: str) -> None:
     """Run in an engine process: time each request that arrives on pipe, until it is closed."""
-    os.environ.update(_SETTINGS)
+    os.environ.update(_ENGINE_ENV)
     from vllm import LLM
 
     transfer = {
@@ -134,9 +134,9 @@ def _serve(pipe: Connection, model: str, tokens: int, socket: str) -> None:
         skip_tokenizer_init=True,
         dtype="float32",
         enforce_eager=True,
-        block_size=_BLOCK,
-        max_model_len=tokens + _BLOCK,
-        max_num_batched_tokens=tokens + _BLOCK,
+        block_size=_BLOCK_TOKENS,
+        max_model_len=tokens + _BLOCK_TOKENS,
+        max_num_batched_tokens=tokens + _BLOCK_TOKENS,
         kv_transfer_config=transfer if socket else None,
     )
     core = llm.llm_engine.engine_core
@@ -145,9 +145,9 @@ def _serve(pipe: Connection, model: str, tokens: int, socket: str) -> None:
     try:
         while True:
             kind, prompt = pipe.recv()
-            if socket:
+            if socket:  # a hit must come from kvtier, not from vLLM's own prefix cache
                 llm.reset_prefix_cache()
-            time.sleep(_PAUSE)
+            time.sleep(_PAUSE_SECONDS)
             pipe.send(_time_request(llm.llm_engine, kind, prompt))
     except EOFError:
         core.shutdown()
@@ -157,7 +157,7 @@ def _time_request(engine: Any, kind: str, prompt: list[int]) -> float:
     """Return the seconds to the first token, or for "decode step", the mean seconds per later token."""
     from vllm import SamplingParams
 
-    decoded = _DECODED if kind == "decode step" else 0
+    decoded = _DECODE_TOKENS if kind == "decode step" else 0
     sampling = SamplingParams(temperature=0, max_tokens=1 + decoded, ignore_eos=True, detokenize=False)
     times = [time.perf_counter()]
     engine.add_request(kind, {"prompt_token_ids": prompt}, sampling)
@@ -166,8 +166,10 @@ def _time_request(engine: Any, kind: str, prompt: list[int]) -> float:
             times.append(time.perf_counter())
             cached = output.num_cached_tokens or 0
 
-    assert cached == (0 if kind == "miss TTFT" else (len(prompt) - 1) // _BLOCK * _BLOCK), f"{kind}: {cached} cached"
-    time.sleep(_PAUSE)
+    assert cached == (0 if kind == "miss TTFT" else (len(prompt) - 1) // _BLOCK_TOKENS * _BLOCK_TOKENS), (
+        f"{kind}: {cached} cached"
+    )
+    time.sleep(_PAUSE_SECONDS)
     return (times[-1] - times[1]) / decoded if decoded else times[1] - times[0]
 
 
@@ -181,4 +183,4 @@ def _confidence_interval(starts: Sequence[Sequence[float]]) -> tuple[float, floa
         )
 
     medians = sorted(resample() for _ in range(1000))
-    return medians[25], medians[974]
+    return medians[25], medians[974]  # the 2.5th and 97.5th percentiles

@@ -48,11 +48,11 @@ def hash_keys(keys: Sequence[str]) -> list[bytes]:
     if updates != _updates_at_flush:
         raise UnavailableError("SGLang has not flushed its cache since its weights were updated")
     salt = f"{_engine_id()} {_clear_count} {updates} ".encode() if _clear_count or updates else b""
-    return [blake3.blake3(salt + name).digest() if salt else name for name in map(_hash_key, keys)]
+    return [blake3.blake3(salt + key_hash).digest() if salt else key_hash for key_hash in map(_hash_key, keys)]
 
 
 def track_flushes(pool: Any) -> None:
-    """Wrap pool.clear, which SGLang calls whenever it flushes its cache."""
+    """Wrap pool.clear to record the number of weight updates whenever SGLang flushes its cache."""
     clear = pool.clear
     if "clear" not in vars(pool):  # not wrapped yet
 
@@ -111,8 +111,8 @@ def engine_fingerprint(model_name: str) -> str:
         return checkpoint_digest(model_name)
 
     inputs: dict[str, Any] = {name: value for name, value in args.items() if _SETTING_PATTERN.search(name)}
-    for path, revision in _CHECKPOINTS.items():
-        inputs[path] = _weights_digest(args[path], args[revision], args["download_dir"])
+    for path_setting, revision_setting in _CHECKPOINTS.items():
+        inputs[path_setting] = _weights_digest(args[path_setting], args[revision_setting], args["download_dir"])
 
     inputs["scales"] = checkpoint_digest(args["quantization_param_path"] or "")
     inputs["random"] = args["load_format"] == "dummy"
@@ -122,31 +122,34 @@ def engine_fingerprint(model_name: str) -> str:
     inputs["adapters"] = sorted(
         (adapter["lora_id"], _weights_digest(adapter["lora_path"])) for adapter in adapters or ()
     )
+
+    # Some RoPE variants make the keys depend on the context length.
     config = Path(_resolve_path(args["model_path"], args["revision"], args["download_dir"]), "config.json")
     config_text = args["json_model_override_args"].encode() + (config.read_bytes() if config.is_file() else b"")
-    if b"longrope" in config_text or b"dynamic" in config_text:  # these RoPE variants depend on the context length
+    if b"longrope" in config_text or b"dynamic" in config_text:
         inputs["context_length"] = args["context_length"]
     return blake3.blake3(json.dumps(inputs, sort_keys=True, default=str).encode()).hexdigest(16)
 
 
-def _weights_digest(path: str | None, revision: str | None = None, cache: str | None = None) -> str:
+def _weights_digest(path: str | None, revision: str | None = None, cache_dir: str | None = None) -> str:
     """Hash a checkpoint. A remote one is identified by name and revision only."""
     if not path:
         return ""
-    digest = checkpoint_digest(_resolve_path(path, revision, cache)) or f"{path}@{revision}"
+    digest = checkpoint_digest(_resolve_path(path, revision, cache_dir)) or f"{path}@{revision}"
     # If a file changed after startup, the engine may have loaded the old version, so it must not
     # share pages. Files in the hub cache are immutable and are not checked.
-    if max(file_stamps(path), default=(0,))[0] / 1e9 <= psutil.Process().create_time():
+    last_change_ns = max(file_stamps(path), default=(0,))[0]
+    if last_change_ns / 1e9 <= psutil.Process().create_time():
         return digest
     log.warning("%s was modified after this engine started, so its pages are not shared with other engines", path)
     return f"{digest} {_engine_id()}"
 
 
-def _resolve_path(path: str, revision: str | None, cache: str | None) -> str:
+def _resolve_path(path: str, revision: str | None, cache_dir: str | None) -> str:
     """Return a checkpoint's local path, looking in the hub cache if necessary."""
     if not os.path.exists(path):
         with contextlib.suppress(ImportError, OSError, ValueError):
             from huggingface_hub import snapshot_download
 
-            return str(snapshot_download(path, revision=revision, cache_dir=cache, local_files_only=True))
+            return str(snapshot_download(path, revision=revision, cache_dir=cache_dir, local_files_only=True))
     return path

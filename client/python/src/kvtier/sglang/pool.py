@@ -51,7 +51,7 @@ class HostPool:
 
     def _build_layout(self, config: Any, revision: str) -> Layout:
         pool = self.host
-        size, access = self._page_size()
+        page_bytes, access_method = self._page_size()
         tag = getattr(pool, "storage_format_tag", None)
         rank = "all" if self.replicated else f"{config.tp_rank}"
         placement = [
@@ -70,18 +70,22 @@ class HostPool:
             kv_heads=int(getattr(pool, "head_num", 0) or 0),
             head_dim=int(getattr(pool, "head_dim", 0) or 0),
             engine_layout="/".join(
-                ["sglang", *auxiliary, self.order, access, *placement, *([str(tag)] if tag else [])]
+                ["sglang", *auxiliary, self.order, access_method, *placement, *([str(tag)] if tag else [])]
             ),
             engine_epoch=_EPOCH,
             tensor_parallel=max(int(config.tp_size), 1),
             pipeline_parallel=max(int(config.pp_size), 1),
             hash_algorithm=SGLANG,
             block_tokens=self.page_tokens,
-            parts=(Part("page", size),),
+            parts=(Part("page", page_bytes),),
         )
 
     def _page_size(self) -> tuple[int, str]:
-        """Return the page size and the access method, preferring pointers if the pool offers them."""
+        """Return the page size and the access method.
+
+        If an auxiliary pool turns out to offer no pointers, this clears by_pointer and falls back
+        to flat tensors.
+        """
         if self.by_pointer:
             try:
                 _, sizes = self.host.get_page_buffer_meta(torch.arange(self.page_tokens))
@@ -95,10 +99,10 @@ class HostPool:
 
     def reader(self, keys: list[str], indices: torch.Tensor) -> CopyPage:
         """Return a function that copies pages into the pool. indices has page_tokens entries per key."""
-        self._check(keys, indices)
+        self._check_indices(keys, indices)
         if self.by_pointer:
-            located = self._locate(keys, indices)
-            return lambda index, page: _scatter_page(page, located[index])
+            fragments_by_key = self._locate_fragments(keys, indices)
+            return lambda index, page: _scatter_page(page, fragments_by_key[index])
 
         starts = indices[:: self.page_tokens].tolist()
 
@@ -111,25 +115,25 @@ class HostPool:
 
     def writer(self, keys: list[str], indices: torch.Tensor) -> CopyPage:
         """Return a function that copies pages out of the pool."""
-        self._check(keys, indices)
+        self._check_indices(keys, indices)
         if self.by_pointer:
-            located = self._locate(keys, indices)
-            return lambda index, page: _gather_page(page, located[index])
+            fragments_by_key = self._locate_fragments(keys, indices)
+            return lambda index, page: _gather_page(page, fragments_by_key[index])
         starts = indices[:: self.page_tokens].tolist()
         return lambda index, page: copy_tensor_to_page(page, self.host.get_data_page(starts[index], flat=True))
 
-    def _check(self, keys: list[str], indices: torch.Tensor) -> None:
+    def _check_indices(self, keys: list[str], indices: torch.Tensor) -> None:
         if len(indices) != len(keys) * self.page_tokens:
             raise InvalidError(
                 f"{len(indices)} indices for {len(keys)} pages of {self.page_tokens} in pool {self.name}"
             )
 
-    def _locate(self, keys: list[str], indices: torch.Tensor) -> list[Fragments]:
+    def _locate_fragments(self, keys: list[str], indices: torch.Tensor) -> list[Fragments]:
         """Return the fragments in the pool that make up each key's page."""
         pointers, sizes = self.host.get_page_buffer_meta(indices)
-        per_page = len(pointers) // max(len(keys), 1)
+        fragments_per_page = len(pointers) // max(len(keys), 1)
         fragments = list(zip(pointers, sizes, strict=True))
-        return [fragments[offset * per_page : (offset + 1) * per_page] for offset in range(len(keys))]
+        return [fragments[i * fragments_per_page : (i + 1) * fragments_per_page] for i in range(len(keys))]
 
 
 def _differs_per_rank(host: Any, name: str) -> bool:
@@ -138,8 +142,8 @@ def _differs_per_rank(host: Any, name: str) -> bool:
     A grouped-query draft pool differs too, but SGLang stores only the first rank's. Sharing it is
     safe because the target model verifies every draft.
     """
-    grouped = any(kind.__name__ == "MHATokenToKVPoolHost" for kind in type(host).__mro__)
-    return name == "mamba" or (grouped and not name.startswith("draft"))
+    is_grouped_query = any(kind.__name__ == "MHATokenToKVPoolHost" for kind in type(host).__mro__)
+    return name == "mamba" or (is_grouped_query and not name.startswith("draft"))
 
 
 def copy_page_to_tensor(target: torch.Tensor, page: ByteArray) -> None:
@@ -158,18 +162,18 @@ def copy_tensor_to_page(page: ByteArray, value: torch.Tensor) -> None:
 
 def _scatter_page(page: ByteArray, fragments: Fragments) -> None:
     _check_fragments(page, fragments)
-    offset = page.ctypes.data
+    address = page.ctypes.data
     for pointer, size in fragments:
-        ctypes.memmove(pointer, offset, size)
-        offset += size
+        ctypes.memmove(pointer, address, size)
+        address += size
 
 
 def _gather_page(page: ByteArray, fragments: Fragments) -> None:
     _check_fragments(page, fragments)
-    offset = page.ctypes.data
+    address = page.ctypes.data
     for pointer, size in fragments:
-        ctypes.memmove(offset, pointer, size)
-        offset += size
+        ctypes.memmove(address, pointer, size)
+        address += size
 
 
 def _check_fragments(page: ByteArray, fragments: Fragments) -> None:
@@ -184,13 +188,16 @@ def leading_hits(present: list[bool]) -> int:
 
 
 def restorable_lengths(present: list[bool], trailing: int) -> list[int]:
-    """Return, in ascending order, the prefix lengths whose last `trailing` pages (0: all) are present."""
+    """Return, in ascending order, the prefix lengths whose last `trailing` pages are present.
+
+    If trailing is 0, all pages of the prefix must be present.
+    """
     if not trailing:
         return list(range(1, leading_hits(present) + 1))
-    out = []
-    run = 0
+    lengths = []
+    consecutive_hits = 0
     for length, hit in enumerate(present, 1):
-        run = run + 1 if hit else 0
-        if run >= min(trailing, length):
-            out.append(length)
-    return out
+        consecutive_hits = consecutive_hits + 1 if hit else 0
+        if consecutive_hits >= min(trailing, length):
+            lengths.append(length)
+    return lengths

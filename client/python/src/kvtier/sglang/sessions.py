@@ -39,7 +39,7 @@ class Sessions:
         self._suffix = suffix
         self._lock = threading.Lock()
         self._requests: OrderedDict[str, SessionRequest] = OrderedDict()
-        self._logged: set[str] = set()
+        self._logged_warnings: set[str] = set()
         self._has_prefix_keys = False  # set once SGLang has passed prefix keys
 
     def params(self, extra_info: Any) -> SessionParams | None:
@@ -92,9 +92,10 @@ class Sessions:
                     return None
                 self._requests[params.session] = session_request
             self._requests.move_to_end(params.session)
-            evicted_requests = [
-                self._requests.popitem(last=False)[1] for _ in range(len(self._requests) - MAX_SESSIONS)
-            ]
+
+            # Close the least recently used sessions beyond the limit.
+            excess = len(self._requests) - MAX_SESSIONS
+            evicted_requests = [self._requests.popitem(last=False)[1] for _ in range(excess)]
 
         for evicted in evicted_requests:
             evicted.end()
@@ -102,9 +103,9 @@ class Sessions:
 
     def _warn_once(self, message: str) -> None:
         with self._lock:
-            if message in self._logged or len(self._logged) >= _MAX_LOGGED:
+            if message in self._logged_warnings or len(self._logged_warnings) >= _MAX_LOGGED:
                 return
-            self._logged.add(message)
+            self._logged_warnings.add(message)
         log.warning("pages are stored without a session: %s", message)
 
     def close(self) -> None:

@@ -76,8 +76,8 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         token = str(options.pop("token", ""))
         stall_timeout = float(options.pop("stall_timeout", 0.25))
         tls = cluster_tls(options)
-        staging = int(options.pop("staging_bytes", 0))
-        rate = float(options.pop("prefill_rate", 0))
+        staging_bytes = int(options.pop("staging_bytes", 0))
+        prefill_rate = float(options.pop("prefill_rate", 0))
         if options:
             raise InvalidError(
                 f"unknown keys {sorted(options)} in the extra config; valid keys are endpoint, token, salt, revision, "
@@ -91,13 +91,13 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
             token=token,
             engine="sglang",
             stall_timeout=stall_timeout,
-            staging_bytes=staging,
-            prefill_rate=rate,
+            staging_bytes=staging_bytes,
+            prefill_rate=prefill_rate,
             cluster_tls=tls,
         )
         self._lock = threading.Lock()
         self._pools: dict[str, HostPool] = {}
-        self._registered: dict[str, Namespace] = {}
+        self._namespaces: dict[str, Namespace] = {}
         self._sessions = Sessions(self._client, self._namespace, hash_keys, _rank_suffix(storage_config))
 
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
@@ -124,9 +124,9 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         if layout is None:
             raise InvalidError(f"host pool {name} holds no bytes")
         with self._lock:
-            if name not in self._registered:
-                self._registered[name] = self._client.register(layout, self._salt)
-            return self._registered[name]
+            if name not in self._namespaces:
+                self._namespaces[name] = self._client.register(layout, self._salt)
+            return self._namespaces[name]
 
     def _counts_toward_hit_rate(self, name: str) -> bool:
         """Return whether calls for this pool count toward the node's hit rate.
@@ -181,14 +181,14 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
 
     def _load(self, name: str, keys: list[str], indices: torch.Tensor) -> list[bool]:
         """Load pages into a pool and return each key's success. Errors become misses."""
-        return self._errors_as_miss("get", lambda: self._read(name, keys, indices), [False] * len(keys))
+        return self._errors_as_miss("get", lambda: self._read_into_pool(name, keys, indices), [False] * len(keys))
 
     def _store(self, name: str, keys: list[str], indices: torch.Tensor, extra_info: Any) -> list[bool]:
         """Store a pool's pages, append them to the call's session and return each key's success."""
         params = self._errors_as_miss("session", lambda: self._sessions.params(extra_info), None)
         retention = params.retention if params is not None else None
         succeeded = self._errors_as_miss(
-            "set", lambda: self._write(name, keys, indices, retention), [False] * len(keys)
+            "set", lambda: self._write_from_pool(name, keys, indices, retention), [False] * len(keys)
         )
         if name == KV:
             self._notify_session(self._sessions.on_stored, keys[: leading_hits(succeeded)], extra_info)
@@ -204,15 +204,17 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         if keys and extra_info is not None:
             self._errors_as_miss("session", notify, None)
 
-    def _read(self, name: str, keys: list[str], indices: torch.Tensor) -> list[bool]:
+    def _read_into_pool(self, name: str, keys: list[str], indices: torch.Tensor) -> list[bool]:
         pool = self._pool(name)
-        return [True] * len(keys) if pool.logical else self._get(keys, pool.reader(keys, indices), name)
+        return [True] * len(keys) if pool.logical else self._fetch_pages(keys, pool.reader(keys, indices), name)
 
-    def _write(
+    def _write_from_pool(
         self, name: str, keys: list[str], indices: torch.Tensor, retention: Retention | None = None
     ) -> list[bool]:
         pool = self._pool(name)
-        return [True] * len(keys) if pool.logical else self._set(keys, pool.writer(keys, indices), name, retention)
+        return (
+            [True] * len(keys) if pool.logical else self._write_pages(keys, pool.writer(keys, indices), name, retention)
+        )
 
     # The v2 interface: auxiliary pools.
 
@@ -224,6 +226,9 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         """
         kv_hit_pages = self.batch_exists(keys, extra_info)
         hits: dict[Any, int] = {hicache_storage.PoolName.KV: kv_hit_pages} if kv_hit_pages else {}
+
+        # Start from every prefix of the primary pool, and keep the lengths that each auxiliary pool
+        # can also serve.
         restorable = set(range(1, kv_hit_pages + 1))
         for transfer in pool_transfers or ():
             policy = str(getattr(transfer.hit_policy, "value", transfer.hit_policy))
@@ -234,8 +239,10 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
             if lengths:
                 hits[transfer.name] = lengths[-1]
             restorable.intersection_update(lengths)
-        common = sorted(restorable)
-        return hicache_storage.PoolTransferResult(common[-1] if common else 0, hits, restorable_prefix_pages=common)
+        common_lengths = sorted(restorable)
+        return hicache_storage.PoolTransferResult(
+            common_lengths[-1] if common_lengths else 0, hits, restorable_prefix_pages=common_lengths
+        )
 
     def batch_get_v2(self, transfers: Any, extra_info: Any = None) -> dict[str, list[bool]]:
         return {pool_transfer.name: self._transfer(pool_transfer, self._load) for pool_transfer in transfers}
@@ -257,19 +264,19 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
     def batch_get(
         self, keys: list[str], target_locations: Sequence[torch.Tensor] | None = None, target_sizes: Any = None
     ) -> list[torch.Tensor | None]:
-        found: list[torch.Tensor | None] = [None] * len(keys)
+        tensors: list[torch.Tensor | None] = [None] * len(keys)
 
         def copy_out(index: int, page: ByteArray) -> None:
-            into = (
+            target = (
                 target_locations[index]
                 if target_locations is not None
                 else self.mem_pool_host.get_dummy_flat_data_page()
             )
-            copy_page_to_tensor(into, page)
-            found[index] = into
+            copy_page_to_tensor(target, page)
+            tensors[index] = target
 
-        succeeded = self._errors_as_miss("get", lambda: self._get(keys, copy_out), [False] * len(keys))
-        return [tensor if ok else None for tensor, ok in zip(found, succeeded, strict=True)]
+        succeeded = self._errors_as_miss("get", lambda: self._fetch_pages(keys, copy_out), [False] * len(keys))
+        return [tensor if ok else None for tensor, ok in zip(tensors, succeeded, strict=True)]
 
     def batch_set(
         self,
@@ -285,7 +292,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         def fill(index: int, page: ByteArray) -> None:
             copy_tensor_to_page(page, tensors[index])
 
-        return all(self._errors_as_miss("set", lambda: self._set(keys, fill), [False]))
+        return all(self._errors_as_miss("set", lambda: self._write_pages(keys, fill), [False]))
 
     def get(
         self, key: str, target_location: torch.Tensor | None = None, target_sizes: Any = None
@@ -299,21 +306,23 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
 
     # Shared by all interfaces.
 
-    def _get(self, keys: list[str], copy_out: CopyPage, name: str = KV) -> list[bool]:
+    def _fetch_pages(self, keys: list[str], copy_out: CopyPage, name: str = KV) -> list[bool]:
         """Copy each stored page with copy_out. SGLang uses the pages before the first miss."""
         ns, counted = self._namespace(name), self._counts_toward_hit_rate(name)
         lease = self._client.fetch(ns, hash_keys(keys), mode=Mode.SET, timeout=self._fetch_timeout, counted=counted)
-        out = [False] * len(keys)
+        succeeded = [False] * len(keys)
         for row in range(lease.rows):
             page = lease.page(row)
             if page is not None:
                 copy_out(row, page)
-                out[row] = True
+                succeeded[row] = True
             del page
         lease.release()  # raises LostError if a slot was reused during the copy
-        return out
+        return succeeded
 
-    def _set(self, keys: list[str], fill: CopyPage, name: str = KV, retention: Retention | None = None) -> list[bool]:
+    def _write_pages(
+        self, keys: list[str], fill: CopyPage, name: str = KV, retention: Retention | None = None
+    ) -> list[bool]:
         """Write the pages that the node lacks, using fill, and return whether each key is stored."""
         if not self._is_storage_writer and self._pool(name).replicated:
             return [True] * len(keys)  # another rank stores the same bytes

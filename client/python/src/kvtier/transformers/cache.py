@@ -245,11 +245,10 @@ class PrefixCache:
         self.stats.prompt_tokens += len(rows) * len(rows[0])
         try:
             self._refresh_layout()
-            hit = (
-                self._restore([self.hashes(row)[:max_blocks] for row in rows])
-                if max_blocks
-                else Hit(self._empty_cache())
-            )
+            if max_blocks:
+                hit = self._restore([self.hashes(row)[:max_blocks] for row in rows])
+            else:
+                hit = Hit(self._empty_cache())
         except Exception as e:
             self.stats.failed_restores += 1
             self._record_failure("restore", e)
@@ -274,12 +273,15 @@ class PrefixCache:
 
         if any(lease.usable_blocks < blocks for lease in leases):
             return Hit(self._empty_cache())
+
         # Pages before a sliding window are filled with zeros, so `save` must skip the prefix.
         cache = self._empty_cache(skip_tokens=blocks * self.block_tokens)
-        pages = [[self._pages(lease, part, blocks) for part in range(len(self._shape.parts))] for lease in leases]
+        pages = [
+            [self._part_tensors(lease, part, blocks) for part in range(len(self._shape.parts))] for lease in leases
+        ]
         for index, layer in enumerate(self._shape.layers):
             part_pages = [row[layer.part] for row in pages]
-            keys, values = self._gather(part_pages, layer)
+            keys, values = self._gather_layer(part_pages, layer)
             cache.update(keys.to(layer.device), values.to(layer.device), index)
 
         # Drop the views, then verify that no slot was reused during the copy.
@@ -298,19 +300,19 @@ class PrefixCache:
                 module.rope_deltas = None
         return Hit(cache, blocks * self.block_tokens, tiers)
 
-    def _pages(self, lease: Lease, part: int, blocks: int) -> list[torch.Tensor]:
+    def _part_tensors(self, lease: Lease, part: int, blocks: int) -> list[torch.Tensor]:
         """Return a part's pages as tensors. Pages outside the window become zeros, which the mask hides."""
         name, _, elements = self._shape.parts[part]
-        last = self.layout.parts[part].last_blocks or blocks
-        out = []
+        required_blocks = self.layout.parts[part].last_blocks or blocks
+        tensors = []
         for row in range(blocks):
             page = lease.tensor(row, part, dtype=self._shape.dtype)
-            if page is None and row >= blocks - last:
+            if page is None and row >= blocks - required_blocks:
                 raise LostError(f"the page of block {row} part {name} is missing")
-            out.append(page if page is not None else torch.zeros(elements, dtype=self._shape.dtype))
-        return out
+            tensors.append(page if page is not None else torch.zeros(elements, dtype=self._shape.dtype))
+        return tensors
 
-    def _gather(self, rows: list[list[torch.Tensor]], layer: _Layer) -> tuple[torch.Tensor, torch.Tensor]:
+    def _gather_layer(self, rows: list[list[torch.Tensor]], layer: _Layer) -> tuple[torch.Tensor, torch.Tensor]:
         """Copy one layer's keys and values out of the pages of all rows."""
         key_heads, key_dim = layer.key
         value_heads, value_dim = layer.value
@@ -355,8 +357,8 @@ class PrefixCache:
         if length > self._max_tokens:
             return 0
 
-        first = skip_tokens // self.block_tokens
-        new = 0
+        first_block = skip_tokens // self.block_tokens
+        new_blocks = 0
         try:
             self._refresh_layout()
             if getattr(cache, "kvtier_revision", self.layout.revision) != self.layout.revision:
@@ -364,14 +366,14 @@ class PrefixCache:
             ns = self._namespace()
             deadline = time.monotonic() + self._save_timeout
             for index, row in enumerate(rows):
-                hashes = self.hashes(row[:length])[first:]
+                hashes = self.hashes(row[:length])[first_block:]
                 if hashes:
-                    new += self._save_row(ns, cache, index, hashes, first, deadline)
+                    new_blocks += self._save_row(ns, cache, index, hashes, first_block, deadline)
         except Exception as e:
             self.stats.failed_saves += 1
             self._record_failure("save", e)
-        self.stats.saved_blocks += new
-        return new
+        self.stats.saved_blocks += new_blocks
+        return new_blocks
 
     def _save_row(self, ns: Namespace, cache: Any, row: int, hashes: list[bytes], first: int, deadline: float) -> int:
         """Store the blocks of one batch row and return how many were new."""
@@ -381,13 +383,13 @@ class PrefixCache:
             start = (first + block) * self.block_tokens
             for layer, cached in zip(self._shape.layers, cache.layers, strict=True):
                 if layer.part == part:
-                    self._fill(layer, cached, row, start, into)
+                    self._copy_layer_to_page(layer, cached, row, start, into)
 
         remaining = deadline - time.monotonic()
         outcomes = self.client.write(ns, hashes, fill, first_block=first, retention=self._retention, timeout=remaining)
         return sum(outcome.name == "COMMITTED" for outcome in outcomes)
 
-    def _fill(self, layer: _Layer, cached: Any, row: int, start: int, into: torch.Tensor) -> None:
+    def _copy_layer_to_page(self, layer: _Layer, cached: Any, row: int, start: int, into: torch.Tensor) -> None:
         """Copy one block of a layer's keys and values, from token start on, into its page."""
         tokens = self.block_tokens
         offset = layer.offset
@@ -421,34 +423,38 @@ class PrefixCache:
 
     def _record_failure(self, operation: str, e: Exception) -> None:
         self.stats.last_error = str(e)
-        (log.debug if isinstance(e, KvtierError) else log.exception)("%s: %s", operation, e)
+        log_method = log.debug if isinstance(e, KvtierError) else log.exception
+        log_method("%s: %s", operation, e)
 
     def _should_bypass(self, input_ids: torch.Tensor, options: dict[str, Any]) -> bool:
         """Return whether the KV cache depends on more than the tokens, or generate needs its own cache."""
         configs = [options.get("generation_config"), self.model.generation_config]
 
-        def setting(name: str) -> Any:
+        def get_setting(name: str) -> Any:
             candidates = [options.get(name), *(getattr(config, name, None) for config in configs)]
             return next((value for value in candidates if value is not None), None)
 
         mask = options.get("attention_mask")
         if mask is None:  # without a mask, generate infers padding from pad_token_id
-            pad = setting("pad_token_id")
-            eos = setting("eos_token_id")
+            pad = get_setting("pad_token_id")
+            eos = get_setting("eos_token_id")
             eos = eos.tolist() if isinstance(eos, torch.Tensor) else eos
-            padded = pad is not None and pad not in (eos if isinstance(eos, list) else [eos])
-            masked = padded and bool((input_ids == pad).any())
+            has_distinct_pad = pad is not None and pad not in (eos if isinstance(eos, list) else [eos])
+            has_padding = has_distinct_pad and bool((input_ids == pad).any())
         else:
-            masked = mask.shape != input_ids.shape or not bool((mask == 1).all())
+            has_padding = mask.shape != input_ids.shape or not bool((mask == 1).all())
 
         return (
-            masked
+            has_padding
             or input_ids.dim() != 2
             or input_ids.shape[1] > self._max_tokens
             or self._has_runtime_overrides()
-            or any(name not in _CACHE_SAFE_ARGUMENTS and not hasattr(configs[1], name) for name in options)
-            or any(setting(name) not in (None, 1) for name in _MUST_BE_ONE)
-            or any(setting(name) for name in _MUST_BE_UNSET)
+            or any(
+                name not in _CACHE_SAFE_ARGUMENTS and not hasattr(self.model.generation_config, name)
+                for name in options
+            )
+            or any(get_setting(name) not in (None, 1) for name in _MUST_BE_ONE)
+            or any(get_setting(name) for name in _MUST_BE_UNSET)
         )
 
     def generate(self, input_ids: torch.Tensor | None = None, **options: Any) -> Any:
@@ -516,21 +522,21 @@ def _token_rows(input_ids: torch.Tensor) -> list[list[int]]:
 
 def _layer_windows(model: Any) -> list[int]:
     """Return each layer's window, 0 for full attention. Raises IncompatibleError for other layer types."""
-    out = []
+    windows = []
     for i, layer in enumerate(cache_utils.DynamicCache(config=model.config).layers):
         if type(layer) is cache_utils.DynamicLayer:
-            out.append(0)
+            windows.append(0)
         elif type(layer) is cache_utils.DynamicSlidingWindowLayer:
-            out.append(int(layer.sliding_window))
+            windows.append(int(layer.sliding_window))
         else:
             raise IncompatibleError(
                 f"layer {i} of {type(model).__name__} keeps a {type(layer).__name__}: only keys and values of full and "
                 "sliding-window attention can be stored page by page"
             )
-    return out
+    return windows
 
 
-def _prefill(model: Any, *tokens: int) -> Any:
+def _run_prefill(model: Any, *tokens: int) -> Any:
     """Run the model on tokens and return the resulting cache."""
     cache = _unwindowed_cache()
     ids = torch.tensor([tokens], device=model.device)
@@ -541,48 +547,52 @@ def _prefill(model: Any, *tokens: int) -> Any:
 
 def _probe_cache_shape(model: Any, block_tokens: int) -> _Shape:
     """Determine the shape of the model's KV cache by running it on two tokens."""
-    kind = type(model).__name__
+    model_name = type(model).__name__
     if model.config.is_encoder_decoder:
-        raise IncompatibleError(f"{kind} has an encoder; only decoder-only models are supported")
+        raise IncompatibleError(f"{model_name} has an encoder; only decoder-only models are supported")
     if model.config.model_type in _NEEDS_WINDOW_EVICTION:
-        raise IncompatibleError(f"{kind} needs a cache that drops what is outside its window")
+        raise IncompatibleError(f"{model_name} needs a cache that drops what is outside its window")
 
     windows = _layer_windows(model)
-    cache = _prefill(model, 3, 4)
-    other = _prefill(model, 3, 5)
+
+    # Run two prompts that share their first token and differ in the second.
+    cache = _run_prefill(model, 3, 4)
+    other_cache = _run_prefill(model, 3, 5)
     cached_layers = [
         layer for layer in cache.layers if getattr(layer, "is_initialized", True) and layer.keys is not None
     ]
-    if len(cached_layers) != len(windows) or any(
-        type(layer) is not cache_utils.DynamicLayer for layer in cached_layers
-    ):
+    all_dynamic = all(type(layer) is cache_utils.DynamicLayer for layer in cached_layers)
+    if len(cached_layers) != len(windows) or not all_dynamic:
         raise IncompatibleError(
-            f"{kind} caches {len(cached_layers)} of {len(windows)} layers; layers that share keys are not supported"
+            f"{model_name} caches {len(cached_layers)} of {len(windows)} layers; "
+            "layers that share keys are not supported"
         )
 
     # In a causal model, the first token's keys are the same in both runs.
-    for layer, second in zip(cached_layers, other.layers, strict=True):
-        first = layer.keys[:, :, 0].float()
-        repeated = second.keys[:, :, 0].float()
-        if (first - repeated).norm() > torch.finfo(layer.keys.dtype).eps ** 0.5 * first.norm():
-            raise IncompatibleError(f"the keys of {kind} depend on later tokens, so prefixes cannot be reused")
+    for layer, other_layer in zip(cached_layers, other_cache.layers, strict=True):
+        keys = layer.keys[:, :, 0].float()
+        other_keys = other_layer.keys[:, :, 0].float()
+        if (keys - other_keys).norm() > torch.finfo(layer.keys.dtype).eps ** 0.5 * keys.norm():
+            raise IncompatibleError(f"the keys of {model_name} depend on later tokens, so prefixes cannot be reused")
 
     dtypes = {tensor.dtype for layer in cached_layers for tensor in (layer.keys, layer.values)}
     if len(dtypes) != 1 or any(layer.keys.dim() != 4 or layer.keys.shape[2] != 2 for layer in cached_layers):
-        raise IncompatibleError(f"{kind} keeps {dtypes} of shape {tuple(cached_layers[0].keys.shape)}: unknown layout")
+        raise IncompatibleError(
+            f"{model_name} keeps {dtypes} of shape {tuple(cached_layers[0].keys.shape)}: unknown layout"
+        )
 
     # Layers with the same window share a part.
     shape = _Shape([], dtypes.pop())
-    kinds = sorted(set(windows))
-    sizes = [0] * len(kinds)
+    part_windows = sorted(set(windows))
+    part_elements = [0] * len(part_windows)
     for layer, window in zip(cached_layers, windows, strict=True):
         (_, key_heads, _, key_dim), (_, value_heads, _, value_dim) = layer.keys.shape, layer.values.shape
-        part = kinds.index(window)
+        part = part_windows.index(window)
         shape.layers.append(
-            _Layer(part, (key_heads, key_dim), (value_heads, value_dim), window, layer.keys.device, sizes[part])
+            _Layer(part, (key_heads, key_dim), (value_heads, value_dim), window, layer.keys.device, part_elements[part])
         )
-        sizes[part] += (key_heads * key_dim + value_heads * value_dim) * block_tokens
-    shape.parts = [(f"window-{w}" if w else "full", w, n) for w, n in zip(kinds, sizes, strict=True)]
+        part_elements[part] += (key_heads * key_dim + value_heads * value_dim) * block_tokens
+    shape.parts = [(f"window-{w}" if w else "full", w, n) for w, n in zip(part_windows, part_elements, strict=True)]
     return shape
 
 
@@ -605,7 +615,7 @@ def _build_layout(model: Any, shape: _Shape, block_tokens: int, model_id: str, r
     else:
         attention = "gqa"
 
-    size = shape.dtype.itemsize
+    element_bytes = shape.dtype.itemsize
     return Layout(
         model=model_id or config.name_or_path or type(model).__name__,
         revision="+".join(filter(None, (revision or getattr(config, "_commit_hash", None), fingerprint(model)))),
@@ -621,7 +631,7 @@ def _build_layout(model: Any, shape: _Shape, block_tokens: int, model_id: str, r
         hash_seed=seed,
         block_tokens=block_tokens,
         parts=tuple(
-            Part(name, elements * size, last_blocks=_window_blocks(window, block_tokens))
+            Part(name, elements * element_bytes, last_blocks=_window_blocks(window, block_tokens))
             for name, window, elements in shape.parts
         ),
     )

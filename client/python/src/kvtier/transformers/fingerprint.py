@@ -121,17 +121,20 @@ class ChangeDetector:
             if weight.numel():
                 middle = weight.detach()[tuple(size // 2 for size in weight.shape)]
                 by_dtype_and_device.setdefault((weight.dtype, weight.device), []).append(middle)
-        self._elements = list(by_dtype_and_device.values())
-        self._values = self._read()
+        self._sample_views = list(by_dtype_and_device.values())
+        self._sample_values = self._read_samples()
 
     def _snapshot(self) -> tuple[list[tuple[int, int, int]], str]:
         """Return each weight's identity, address and version counter, and the runtime settings."""
         identities = [(id(w), w.data_ptr(), 0 if w.is_inference() else w._version) for _, w in _weights(self._model)]
         return identities, _runtime_settings(self._model)
 
-    def _read(self) -> list[bytes]:
+    def _read_samples(self) -> list[bytes]:
         """Read the sampled elements, with one transfer per dtype and device."""
-        return [torch.stack(kind).cpu().view(torch.uint8).numpy().tobytes() for kind in self._elements]
+        return [torch.stack(views).cpu().view(torch.uint8).numpy().tobytes() for views in self._sample_views]
 
     def changed(self) -> bool:
-        return self._snapshot() != (self._identities, self._runtime_settings) or self._read() != self._values
+        return (
+            self._snapshot() != (self._identities, self._runtime_settings)
+            or self._read_samples() != self._sample_values
+        )

@@ -80,28 +80,28 @@ def block_rows(name: str, caches: Mapping[str, torch.Tensor], block_bytes: int, 
         raise IncompatibleError(f"vLLM registered no KV cache for layer {name}")
 
     # A backend may divide each block into several smaller ones.
-    pieces = max(block_bytes // cache[0].nbytes, 1)
-    block = cache[:pieces]
-    if not _is_dense(block) or block.nbytes != block_bytes or len(cache) < count * pieces:
+    sub_blocks = max(block_bytes // cache[0].nbytes, 1)
+    block = cache[:sub_blocks]
+    if not _is_dense(block) or block.nbytes != block_bytes or len(cache) < count * sub_blocks:
         raise IncompatibleError(
             f"unknown KV cache layout: layer {name} has shape {tuple(cache.shape)} and strides {cache.stride()}, "
             f"but its group specifies {count} blocks of {block_bytes} contiguous bytes"
         )
-    return cache.as_strided((count, block.numel()), (cache.stride(0) * pieces, 1)).view(torch.uint8)
+    return cache.as_strided((count, block.numel()), (cache.stride(0) * sub_blocks, 1)).view(torch.uint8)
 
 
 def _is_dense(block: torch.Tensor) -> bool:
     """Return whether a block has no gaps. Any dimension order is fine, as the namespace records it."""
-    end = 1
+    dense_stride = 1
     for stride, size in sorted(zip(block.stride(), block.shape, strict=True)):
-        if size > 1 and stride != end:
+        if size > 1 and stride != dense_stride:
             return False
-        end *= size
+        dense_stride *= size
     return True
 
 
 def _append_layer(view: torch.Tensor, rows: torch.Tensor) -> torch.Tensor | None:
-    """Extend a view by a layer, if the layer continues its pattern."""
+    """Extend a view by one layer. Returns None if a single strided view cannot cover both."""
     count, layers, size = view.shape
     distance = rows.data_ptr() - view[:, -1].data_ptr()
     same_buffer = rows.untyped_storage().data_ptr() == view.untyped_storage().data_ptr()
@@ -139,14 +139,16 @@ class HostCopier:
     """Copies for a KV cache in host memory. Uses numpy, since torch's threads would slow the model."""
 
     def save(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array, staging: ByteArray) -> None:
-        for cache, pages in self._pairs(blocks, ids, addresses):
+        for cache, pages in self._paired_views(blocks, ids, addresses):
             pages[:] = cache
 
     def load(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array) -> None:
-        for cache, pages in self._pairs(blocks, ids, addresses):
+        for cache, pages in self._paired_views(blocks, ids, addresses):
             cache[:] = pages
 
-    def _pairs(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array) -> Iterator[tuple[ByteArray, ByteArray]]:
+    def _paired_views(
+        self, blocks: Blocks, ids: Int64Array, addresses: Int64Array
+    ) -> Iterator[tuple[ByteArray, ByteArray]]:
         """Yield matching views of vLLM's cache and the node's pages, for each run that is contiguous in both."""
         blocks.check(ids)
         for start, end in _contiguous_runs((np.diff(ids) == 1) & (np.diff(addresses) == blocks.slot_bytes)):
@@ -191,17 +193,19 @@ class DeviceCopier:
     def load(self, blocks: Blocks, ids: Int64Array, addresses: Int64Array) -> None:
         with self._on_stream():
             if not self._pinned:
-                pin = self._device.type != "cpu"
-                self._pinned = [torch.empty_like(self._buffer, device="cpu", pin_memory=pin) for _ in range(2)]
+                pin_memory = self._device.type != "cpu"
+                self._pinned = [torch.empty_like(self._buffer, device="cpu", pin_memory=pin_memory) for _ in range(2)]
             buffers = itertools.cycle([(pinned, self._module.Event()) for pinned in self._pinned])
 
             for index, sources, batch in self._batches(blocks, ids, addresses):
                 # Fill one pinned buffer while the other is being transferred.
                 pinned, transferred = next(buffers)
                 transferred.synchronize()
-                slot = blocks.slot_bytes
-                for start, end in _contiguous_runs(np.diff(sources) == slot):
-                    ctypes.memmove(pinned.data_ptr() + start * slot, int(sources[start]), (end - start) * slot)
+                slot_bytes = blocks.slot_bytes
+                for start, end in _contiguous_runs(np.diff(sources) == slot_bytes):
+                    ctypes.memmove(
+                        pinned.data_ptr() + start * slot_bytes, int(sources[start]), (end - start) * slot_bytes
+                    )
                 batch.copy_(pinned[: batch.numel()].view_as(batch), non_blocking=True)
                 transferred.record(self._stream)
 
@@ -222,6 +226,7 @@ class DeviceCopier:
 
     @contextlib.contextmanager
     def _on_stream(self) -> Iterator[None]:
+        """Run the block on the copier's stream, and wait for its work to finish on exit."""
         self._module.set_device(self._device)  # a new thread starts on device 0
         with torch.inference_mode(), self._module.stream(self._stream):
             try:

@@ -52,8 +52,8 @@ TIER: Requirements = {
 
 def release() -> tuple[int, int]:
     """Return vLLM's major and minor version, or (0, 0) for a build without one."""
-    found = re.match(r"(\d+)\.(\d+)", vllm.__version__)
-    return (int(found[1]), int(found[2])) if found else (0, 0)
+    match = re.match(r"(\d+)\.(\d+)", vllm.__version__)
+    return (int(match[1]), int(match[2])) if match else (0, 0)
 
 
 def release_name() -> str:
@@ -62,7 +62,7 @@ def release_name() -> str:
 
 
 def check_release(allow_untested: bool, setting: str) -> None:
-    """Raise IncompatibleError for an untested release, where a change could go unnoticed until a request."""
+    """Raise IncompatibleError for an untested release, which might otherwise fail only while serving."""
     if not (OLDEST <= release() <= NEWEST or allow_untested):
         raise IncompatibleError(
             f"vLLM {vllm.__version__} is untested; this adapter works with {SUPPORTED_VERSIONS}: install one of "
@@ -88,9 +88,8 @@ class CacheGroup:
     @property
     def keeps_states(self) -> bool:
         """Whether a Mamba group keeps its states at block boundaries."""
-        return getattr(self.policy, "mamba_cache_mode", "") == "align" or getattr(
-            self.policy, "enable_prefix_caching", False
-        )
+        is_aligned = getattr(self.policy, "mamba_cache_mode", "") == "align"
+        return is_aligned or getattr(self.policy, "enable_prefix_caching", False)
 
 
 def cache_groups(kv_cache_config: Any) -> list[CacheGroup]:
@@ -111,10 +110,10 @@ def _cache_group(group: Any) -> CacheGroup:
 
     spec = group.kv_cache_spec
     by_layer = getattr(spec, "kv_cache_specs", {})  # set if the layers differ in shape
-    first = next(iter(by_layer.values()), spec)
+    first_spec = next(iter(by_layer.values()), spec)
     return CacheGroup(
-        KVCacheSpecRegistry.get_manager_class(first).__name__,
-        first,
+        KVCacheSpecRegistry.get_manager_class(first_spec).__name__,
+        first_spec,
         kv_cache_interface.get_kv_cache_spec_kind(spec).value,
         spec.block_size,
         {name: by_layer.get(name, spec) for name in group.layer_names},

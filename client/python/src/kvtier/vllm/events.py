@@ -82,8 +82,8 @@ class EventPublisher:
         self._published[block_hash] = block
         self._changes.append((block, None, block.location))
         if len(self._published) > MAX_PUBLISHED:
-            old = self._published.popitem(last=False)[1]
-            self._changes.append((old, old.location, None))
+            oldest = self._published.popitem(last=False)[1]
+            self._changes.append((oldest, oldest.location, None))
 
     def _describe_block(self, request: Any, block_idx: int) -> _Block:
         hashes = request.block_hashes
@@ -121,7 +121,8 @@ class EventPublisher:
 
         # Collect runs of blocks that made the same move, and emit the events of each run.
         for block, source, target in changes:
-            if run and ((source, target) != move or (target is not None and not _follows(run[-1], block))):
+            breaks_chain = bool(run) and target is not None and not _continues_event(run[-1], block)
+            if run and ((source, target) != move or breaks_chain):
                 events += self._stored_events(run, move[1]) + self._removed_events(run, move[0])
                 run = []
             run.append(block)
@@ -169,7 +170,7 @@ class EventPublisher:
         ]
 
     def _next_batch(self) -> list[bytes]:
-        """Return the least recently polled blocks."""
+        """Return the least recently polled blocks, or none while too many changes await collection."""
         with self._lock:
             return list(islice(self._published, POLL_BATCH)) if len(self._changes) < _MAX_PENDING_CHANGES else []
 
@@ -195,7 +196,7 @@ class EventPublisher:
         self._poller.close()
 
 
-def _follows(previous: _Block, block: _Block) -> bool:
+def _continues_event(previous: _Block, block: _Block) -> bool:
     """Return whether block can continue the same BlockStored event as previous."""
     return block.parent == previous.hash and block.lora == previous.lora and block.session == previous.session
 

@@ -39,11 +39,11 @@ class Fetch:
     block_hashes: list[bytes]  # from the request's first block
     first: int  # index of the first block to fetch; vLLM has the earlier ones
     handover: Handover | None  # blocks to wait for, which a prefill engine is saving
-    started: float
+    started: float  # monotonic time of the first poll
     done: bool = False
-    lease: Lease | None = None  # set if it is done and found something
+    lease: Lease | None = None  # set once the fetch is done, unless it found nothing
     future: Future[Lease | None] | None = None
-    submitted: float = 0.0
+    submitted: float = 0.0  # monotonic time of the latest attempt
 
     @property
     def end(self) -> int:
@@ -97,10 +97,13 @@ class Fetcher:
         """Lease the prefix for the workers. Returns None until the prefill engine's blocks are stored."""
         client = self._link.client
         ns = self._link.namespace()
-        awaited = fetch.block_hashes[: fetch.handover.blocks] if fetch.handover is not None else []
+
+        # In prefill/decode disaggregation, wait up to handover_timeout for the prefill engine's
+        # blocks to be stored.
+        handover_hashes = fetch.block_hashes[: fetch.handover.blocks] if fetch.handover is not None else []
         may_wait = time.monotonic() < fetch.started + self._settings.handover_timeout
-        must_check = len(awaited) > fetch.first and may_wait
-        if must_check and client.lookup(ns, awaited, counted=False).usable_blocks < len(awaited):
+        must_check = len(handover_hashes) > fetch.first and may_wait
+        if must_check and client.lookup(ns, handover_hashes, counted=False).usable_blocks < len(handover_hashes):
             return None
 
         # A group fetch pins all parts. The scheduler reads no pages, so it asks for only one part to
@@ -112,7 +115,7 @@ class Fetcher:
             first_block=fetch.first,
             parts=1,
             for_group=True,
-            force_load=bool(awaited),
+            force_load=bool(handover_hashes),
             timeout=timeout,
         )
 
@@ -151,8 +154,11 @@ class Fetcher:
 
     def release(self, fetch: Fetch) -> None:
         """End a fetch and unpin its pages. Leases that workers have adopted are not affected."""
+        # A running attempt cannot be cancelled, so unpin its result when it arrives.
         if fetch.future is not None and not fetch.future.cancel():
-            fetch.future.add_done_callback(lambda late: self._unpin(None if late.exception() else late.result()))
+            fetch.future.add_done_callback(
+                lambda attempt: self._unpin(None if attempt.exception() else attempt.result())
+            )
         self._unpin(fetch.lease)
         fetch.future = fetch.lease = None
         fetch.done = True

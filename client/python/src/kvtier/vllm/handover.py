@@ -27,7 +27,7 @@ class Handover:
 
     @classmethod
     def parse(cls, value: Any) -> Handover:
-        """Raise InvalidError unless value has the form that `to_params` gives it."""
+        """Parse the value that `to_params` stores under KEY. Raises InvalidError if it is malformed."""
         match value:
             case {"node": str(node), "namespace": str(namespace), "blocks": int(blocks)} if (
                 node.isalnum() and len(node) <= 64 and blocks >= 0

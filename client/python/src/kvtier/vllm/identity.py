@@ -100,11 +100,11 @@ def _fingerprint(vllm_config: Any) -> str:
     """Hash the model's config and, for a local checkpoint, a sample of its weights."""
     model = vllm_config.model_config
     config = model.hf_config.to_dict()
-    for volatile in ("_name_or_path", "transformers_version", "architectures", "_commit_hash"):
-        config.pop(volatile, None)
+    for ignored_key in ("_name_or_path", "transformers_version", "architectures", "_commit_hash"):
+        config.pop(ignored_key, None)
 
-    lengths = _length_dependent_settings(model, config)
-    digest = blake3.blake3(json.dumps([config, *lengths], sort_keys=True, default=str).encode())
+    length_settings = _length_dependent_settings(model, config)
+    digest = blake3.blake3(json.dumps([config, *length_settings], sort_keys=True, default=str).encode())
     dummy_seed = getattr(model, "seed", 0) if vllm_config.load_config.load_format == "dummy" else ""
     digest.update(f"{model.quantization} {dummy_seed}".encode())
     overrides = [model.quantization_config, model.model_class_overrides, _media_settings(model)]
@@ -121,11 +121,11 @@ def _media_settings(model: Any) -> dict[str, Any]:
     config = model.multimodal_config
     if config is None:
         return {}
-    out = {
+    settings = {
         field.name: getattr(config, field.name) for field in fields(config) if field.name not in _IGNORED_MEDIA_FIELDS
     }
-    processor = out.get("mm_processor_kwargs") or {}
-    return {**out, "mm_processor_kwargs": {name: processor[name] for name in processor if name != "device"}}
+    processor = settings.get("mm_processor_kwargs") or {}
+    return {**settings, "mm_processor_kwargs": {name: processor[name] for name in processor if name != "device"}}
 
 
 def _length_dependent_settings(model: Any, config: Any) -> list[Any]:
@@ -134,19 +134,19 @@ def _length_dependent_settings(model: Any, config: Any) -> list[Any]:
     Also removes from config the keys that workers add while loading the model, so that they compute
     the same fingerprint as the scheduler.
     """
-    longest = _initial_max_len(model)
-    out = []
+    max_len = _initial_max_len(model)
+    settings = []
     for section in _nested_dicts(config):
         if section.get("rope_type") == "longrope":  # separate factors for short and long prompts
-            out.append(longest > section["original_max_position_embeddings"])
+            settings.append(max_len > section["original_max_position_embeddings"])
         elif section.get("rope_type") == "dynamic":  # some models scale by the maximum length
-            out.append(longest)
+            settings.append(max_len)
         section.pop("max_model_len", None)
         if "attn_temperature_tuning" in section:
             del section["attn_temperature_tuning"]
             generation = {**model.try_get_generation_config(), **model.override_generation_config}
-            out.append(generation.get("attn_temperature_tuning", longest > _LLAMA4_TUNING_THRESHOLD))
-    return sorted(out)
+            settings.append(generation.get("attn_temperature_tuning", max_len > _LLAMA4_TUNING_THRESHOLD))
+    return sorted(settings)
 
 
 def _initial_max_len(model: Any) -> int:

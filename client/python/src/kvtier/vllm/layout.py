@@ -162,19 +162,19 @@ def layout_builder(vllm_config: Any, kv_cache_config: Any, groups: Sequence[Grou
     cache = vllm_config.cache_config
     parallel = vllm_config.parallel_config
     algorithm, seed = identity.hash_settings(cache.prefix_caching_hash_algo)
-    names = {"full_attention": "gqa", "mla_attention": "mla", "mamba": "ssm"}
-    kinds = {names.get(group.kind, "window") for group in groups}
+    attention_by_kind = {"full_attention": "gqa", "mla_attention": "mla", "mamba": "ssm"}
+    attention_types = {attention_by_kind.get(group.kind, "window") for group in groups}
     spec = next((spec for group in groups if not group.recurrent for spec in group.specs.values()), None)
 
     # Only the order inside a block is named, so that copying and in-place engines share pages.
     order = kv_cache_config.kv_cache_layout[2:]
     platform = current_platform.device_name  # device_type is "cuda" on AMD GPUs too
-    common = Layout(
+    base_layout = Layout(
         model=identity.checkpoint_name(model),
         revision=identity.content_revision(vllm_config),
         dtype=str(model.dtype).removeprefix("torch."),
         kv_dtype=str(getattr(spec, "dtype", model.dtype)).removeprefix("torch.") + f"/{cache.cache_dtype}",
-        attention=kinds.pop() if len(kinds) == 1 else "hybrid",
+        attention=attention_types.pop() if len(attention_types) == 1 else "hybrid",
         layers=0,
         kv_heads=getattr(spec, "num_kv_heads", 0),
         head_dim=getattr(spec, "head_size", 0),
@@ -188,7 +188,7 @@ def layout_builder(vllm_config: Any, kv_cache_config: Any, groups: Sequence[Grou
         block_tokens=kv_cache_config.hash_block_size,
         parts=(),
     )
-    return functools.partial(_add_parts, common, {group.index: group for group in groups})
+    return functools.partial(_add_parts, base_layout, {group.index: group for group in groups})
 
 
 def _add_parts(layout: Layout, groups: Mapping[int, Group], shards: Sequence[Shard]) -> Layout:
@@ -198,5 +198,7 @@ def _add_parts(layout: Layout, groups: Mapping[int, Group], shards: Sequence[Sha
         Part(shard.name, shard.page_bytes, groups[shard.group].span, groups[shard.group].last_blocks, shard.ranks)
         for shard in distinct
     ]
+
+    # Count each layer once, on the first tensor-parallel rank of its pipeline stage.
     layers = sum(shard.layers for shard in distinct if shard.ranks[0] % layout.tensor_parallel == 0)
     return dataclasses.replace(layout, layers=layers, parts=tuple(parts))

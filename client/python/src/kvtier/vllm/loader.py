@@ -59,17 +59,17 @@ class Loader:
 
     def _run(self, job: LoadJob, writable: Any) -> None:
         try:
-            pages = self._locate(job, self._lease(job))
+            pages = self._locate_pages(job, self._lease_pages(job))
             if not job.mapping_id:
                 writable.synchronize()
-                self._copy(pages)
+                self._copy_pages(pages)
         except Exception as e:  # vLLM must always learn that the load has finished
             log_failure("load", e)
             self._finished.put((job, None))
         else:
             self._finished.put((job, pages))
 
-    def _lease(self, job: LoadJob) -> Lease:
+    def _lease_pages(self, job: LoadJob) -> Lease:
         """Lease this worker's parts of the job's blocks."""
         client = self._link.client
         ns = self._link.namespace()
@@ -78,7 +78,7 @@ class Loader:
             return Lease(parts=0)
 
         # The scheduler's fetch covers the RAM of its own node. A worker on another machine, or one
-        # that reads from its device's pool, fetches for itself.
+        # that reads from its device's pool, makes its own fetch.
         tier = Tier[self._settings.in_place_tier.upper()] if job.mapping_id else Tier.RAM
         if tier is Tier.RAM:
             with contextlib.suppress(NotFoundError):
@@ -95,7 +95,7 @@ class Loader:
             timeout=timeout,
         )
 
-    def _locate(self, job: LoadJob, lease: Lease) -> Pages:
+    def _locate_pages(self, job: LoadJob, lease: Lease) -> Pages:
         """Pair each block ID with its page's address. Raises NotFoundError if a page is missing."""
         pages = Pages(lease, {})
         for shard in self._shards:
@@ -112,7 +112,7 @@ class Loader:
             pages.shards[shard] = ids[rows], addresses[rows]
         return pages
 
-    def _copy(self, pages: Pages) -> None:
+    def _copy_pages(self, pages: Pages) -> None:
         copier = self._copiers.pop()
         try:
             for shard, (ids, addresses) in pages.shards.items():

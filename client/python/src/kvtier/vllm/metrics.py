@@ -69,8 +69,8 @@ class Exporter(KVConnectorPromMetrics):  # type: ignore[misc]
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._series = {}
-        for name, text in (COUNTERS | GAUGES).items():
-            options = {"name": f"vllm:kvtier_{name}", "documentation": text, "labelnames": self._labelnames}
+        for name, help_text in (COUNTERS | GAUGES).items():
+            options = {"name": f"vllm:kvtier_{name}", "documentation": help_text, "labelnames": self._labelnames}
             if name in GAUGES:
                 metric = self._gauge_cls(**options, multiprocess_mode="mostrecent")
             else:

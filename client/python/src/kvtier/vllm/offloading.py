@@ -134,8 +134,8 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         warn_if_detached(self._client)
 
         # If the host region is a shared file, the node reads stored rows directly from it.
-        region = find_mapping_fd(self._rows.ctypes.data)
-        self._host = HostRows(self._client, region, self._row_bytes, rows) if region is not None else None
+        region_fd = find_mapping_fd(self._rows.ctypes.data)
+        self._host_rows = HostRows(self._client, region_fd, self._row_bytes, rows) if region_fd is not None else None
         self._registered: Namespace | None = None
         self._register_lock = threading.Lock()
 
@@ -248,26 +248,28 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         """Run a transfer on a background thread and queue its result, also if it fails."""
         start = time.monotonic()
         succeeded = [False] * len(keys)
-        new = []
+        new_keys = []
         try:
             if len(rows) != len(keys) or any(not 0 <= row < len(self._rows) for row in rows):
                 raise InvalidError(
                     f"job {job.job_id}: want one row below {len(self._rows)} for each of {len(keys)} keys, "
                     f"got {len(rows)} rows"
                 )
-            succeeded, new = transfer(keys, rows)
+            succeeded, new_keys = transfer(keys, rows)
         except Exception as e:  # an unreported job would hold its rows forever
             log_failure("load" if job.is_promotion else "store", e)
-        self._finished.put((self._result(job, keys, succeeded, time.monotonic() - start), new, self._hash_salt))
+        self._finished.put(
+            (self._job_result(job, keys, succeeded, time.monotonic() - start), new_keys, self._hash_salt)
+        )
 
-    def _result(self, job: Any, keys: list[Any], succeeded: list[bool], seconds: float) -> Any:
-        done = [key for key, ok in zip(keys, succeeded, strict=True) if ok]
+    def _job_result(self, job: Any, keys: list[Any], succeeded: list[bool], seconds: float) -> Any:
+        succeeded_keys = [key for key, ok in zip(keys, succeeded, strict=True) if ok]
         return base.JobResult(
             job.job_id,
-            len(done) == len(keys),
-            successful_keys=done if job.is_promotion and len(done) < len(keys) else None,
+            len(succeeded_keys) == len(keys),
+            successful_keys=succeeded_keys if job.is_promotion and len(succeeded_keys) < len(keys) else None,
             transfer_time=seconds,
-            transfer_bytes=len(done) * self._row_bytes,
+            transfer_bytes=len(succeeded_keys) * self._row_bytes,
         )
 
     def _store(self, keys: list[Any], rows: list[int]) -> tuple[list[bool], list[Any]]:
@@ -277,15 +279,15 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
             page[:] = self._rows[rows[index]]
 
         hashes = self._hashes(keys)
-        if self._host is not None:
-            outcomes = self._host.store(self._namespace(), hashes, rows, timeout=_STORE_TIMEOUT)
+        if self._host_rows is not None:
+            outcomes = self._host_rows.store(self._namespace(), hashes, rows, timeout=_STORE_TIMEOUT)
         else:
             outcomes = self._client.write(self._namespace(), hashes, fill, timeout=_STORE_TIMEOUT)
-        new = [key for key, outcome in zip(keys, outcomes, strict=True) if outcome is WriteOutcome.COMMITTED]
-        return [outcome.stored for outcome in outcomes], new
+        new_keys = [key for key, outcome in zip(keys, outcomes, strict=True) if outcome is WriteOutcome.COMMITTED]
+        return [outcome.stored for outcome in outcomes], new_keys
 
     def _load(self, keys: list[Any], rows: list[int], deadline: float) -> tuple[list[bool], list[Any]]:
-        """Copy pages into rows. Returns each key's success, and no new keys, in the form of `_store`."""
+        """Copy pages into rows. Returns each key's success and, to match `_store`, an empty list."""
         hashes = self._hashes(keys)
         succeeded = [False] * len(keys)
         remaining = max(deadline - time.monotonic(), 0)  # 0 fetches only resident pages
@@ -300,18 +302,18 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         return succeeded, []
 
     def get_finished_jobs(self) -> Iterable[Any]:
-        out = []
+        results = []
         with contextlib.suppress(queue.Empty):
             while True:
-                result, new, salt = self._finished.get_nowait()
+                result, new_keys, salt = self._finished.get_nowait()
                 job, _ = self._jobs.pop(result.job_id, (None, None))
-                out.append(result)
+                results.append(result)
                 if not result.success:
                     self.failed_jobs += 1
                     self._mark_misses(job, result)
-                if self._events is not None and new and salt == self._hash_salt:
-                    self._events.stored(self._hashes(new), new)
-        return out
+                if self._events is not None and new_keys and salt == self._hash_salt:
+                    self._events.stored(self._hashes(new_keys), new_keys)
+        return results
 
     def _mark_misses(self, job: Any, result: Any) -> None:
         """Turn keys that failed to load into misses for the requests that wait for them."""
@@ -350,9 +352,8 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         """Fail the queued jobs and wait for the running ones."""
         for job, future in list(self._jobs.values()):
             if future.cancel():
-                self._finished.put(
-                    (self._result(job, list(job.keys), [False] * len(job.keys), 0.0), [], self._hash_salt)
-                )
+                result = self._job_result(job, list(job.keys), succeeded=[False] * len(job.keys), seconds=0.0)
+                self._finished.put((result, [], self._hash_salt))
         wait([future for _, future in self._jobs.values() if not future.cancelled()])
 
     def shutdown(self) -> None:
@@ -362,8 +363,8 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
             self._events.close()
         for threads in (self._lookup_thread, self._load_threads, self._store_threads):
             threads.shutdown()
-        if self._host is not None:
-            self._host.close()
+        if self._host_rows is not None:
+            self._host_rows.close()
         self._client.close()
         self._rows = np.empty((0, 0), np.uint8)  # vLLM unmaps the region next
 

@@ -40,17 +40,17 @@ class OffloadingEvents:
     def stored(self, hashes: Sequence[bytes], keys: Sequence[Any]) -> None:
         """Queue events for newly stored chunks. Beyond MAX_PUBLISHED, the oldest are reported as removed."""
         with self._lock:
-            new = {
+            new_chunks = {
                 block_hash: key
                 for block_hash, key in zip(hashes, keys, strict=True)
                 if block_hash not in self._published
             }
-            self._published.update(new)
-            self._emit_locked(list(new.values()), removed=False)
-            self._emit_locked(
-                [self._published.popitem(last=False)[1] for _ in range(len(self._published) - MAX_PUBLISHED)],
-                removed=True,
-            )
+            self._published.update(new_chunks)
+            self._emit_locked(list(new_chunks.values()), removed=False)
+
+            excess = len(self._published) - MAX_PUBLISHED
+            oldest_keys = [self._published.popitem(last=False)[1] for _ in range(excess)]
+            self._emit_locked(oldest_keys, removed=True)
 
     def clear(self) -> None:
         """Queue a removal event for all chunks."""

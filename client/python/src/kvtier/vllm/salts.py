@@ -91,6 +91,8 @@ class HashSalts:
         if cached is None or (lora.load_inplace and cached[0] != stamps):
             if cached is None and len(self._adapters) >= _MAX_ADAPTERS:
                 return b""
+
+            # If the files changed after the engine started, vLLM may have loaded either version.
             if not lora.load_inplace and stamps and max(stamps)[0] >= self._started_ns:
                 stamps = ()
                 digest = ""
@@ -107,6 +109,7 @@ class HashSalts:
                 )
             cached = self._adapters[key] = stamps, digest.encode()
         elif cached[0] != stamps and cached[1]:
+            # The files changed after they were hashed. Clear the digest, so that this warns only once.
             log.warning("adapter %s has changed on disk, so its requests bypass the cache", lora.lora_name)
             cached = self._adapters[key] = cached[0], b""
         return cached[1]

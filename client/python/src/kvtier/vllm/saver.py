@@ -21,7 +21,7 @@ from kvtier.vllm.messages import SaveJob, StepReport
 # vLLM cannot reuse a job's blocks until it is reported, so these limit how long a slow node
 # can hold them.
 _RESERVE_TIMEOUT = 0.25  # seconds that the node may spend on freeing space, per call
-_MAX_LAG = 30.0  # seconds after its step at which the rest of a job is skipped
+_MAX_LAG = 30.0  # seconds after submission; the blocks of a job that are left by then are skipped
 
 _RESERVE_BLOCKS = 1024  # requested per call; the node grants those that fit the staging area
 
@@ -58,21 +58,21 @@ class Saver:
             if shard.group in job.blocks and shard.ranks[job.id % len(shard.ranks)] == self._rank
         }
 
-        written = 0
+        written_bytes = 0
         try:
             computed.synchronize()
             for shard, rows in unsaved.items():
                 while rows.any():
                     if time.monotonic() > deadline:
                         raise ExpiredError(f"the node is more than {_MAX_LAG:g} s behind the engine")
-                    written += self._save_batch(job, shard, rows)
+                    written_bytes += self._save_batch(job, shard, rows)
         except Exception as e:  # this only causes a retry or a later miss
             log_failure("save", e)
 
-        failed = 0
+        failed_mask = 0
         for rows in unsaved.values():
-            failed |= int.from_bytes(np.packbits(rows, bitorder="little").tobytes(), "little")
-        self._report(StepReport(saves=[(job.id, failed)], counts=[("saved_bytes", written)]))
+            failed_mask |= int.from_bytes(np.packbits(rows, bitorder="little").tobytes(), "little")
+        self._report(StepReport(saves=[(job.id, failed_mask)], counts=[("saved_bytes", written_bytes)]))
 
     def _save_batch(self, job: SaveJob, shard: Shard, unsaved: npt.NDArray[np.bool_]) -> int:
         """Store the first unsaved blocks and clear their flags. Returns the bytes written.

@@ -92,20 +92,20 @@ class SavePlanner:
         Failed blocks are retried once their backoff has expired, or immediately if retry_now is set.
         """
         end = min(end, len(state.request.block_hashes))  # unverified speculative tokens have no hash
-        due = state.failed_mask and (retry_now or time.monotonic() >= state.retry_at)
-        if due and (retried := state.failed_mask & ((1 << end) - 1)):
-            state.failed_mask ^= retried
+        retry_due = state.failed_mask and (retry_now or time.monotonic() >= state.retry_at)
+        if retry_due and (retry_mask := state.failed_mask & ((1 << end) - 1)):
+            state.failed_mask ^= retry_mask
             state.retry_delay = min(2 * state.retry_delay, _MAX_RETRY_DELAY)
             # The lowest and highest set bits delimit the range to retry.
-            first = (retried & -retried).bit_length() - 1
-            self._save_range(state, first, retried.bit_length(), retried >> first)
+            first = (retry_mask & -retry_mask).bit_length() - 1
+            self._save_range(state, first, retry_mask.bit_length(), retry_mask >> first)
 
         if end > state.next_block_to_save:
-            self._save_range(state, state.next_block_to_save, end, 0)
+            self._save_range(state, state.next_block_to_save, end, retried=0)
             state.next_block_to_save = end
 
     def _save_range(self, state: RequestSaveState, first: int, end: int, retried: int) -> None:
-        """Create a job for the attention blocks [first, end). retried is as in `_Save`."""
+        """Create a job for the attention blocks [first, end). retried masks those that failed before."""
         tables = self._manager.get_blocks(state.request.request_id).blocks
         num_gpu_blocks = self._pool.num_gpu_blocks  # higher IDs are virtual blocks, which are not in vLLM's tensors
         blocks = {
@@ -170,7 +170,8 @@ class SavePlanner:
     def on_loaded(self, state: RequestSaveState, hashes: list[bytes], first: int) -> None:
         """Record that hashes[first:] were loaded from the node, and start saving after that prefix."""
         state.next_block_to_save = max(state.next_block_to_save, len(hashes))
-        self._publish(state, 0, hashes, -1 << first)
+        loaded_mask = -1 << first  # every bit from first upward
+        self._publish(state, 0, hashes, loaded_mask)
 
     def _publish(self, state: RequestSaveState, first: int, hashes: list[bytes], stored: int) -> None:
         """Append blocks to the request's session and publish KV events. stored is a mask over hashes."""

@@ -44,11 +44,11 @@ class _Request:
     refetches: int = 0
     num_cached_blocks: int = 0  # in vLLM's own cache, as of the last match_tokens call
     loads: int = 0
-    loaded: bool = False  # a load has started and no step has used it yet
+    has_unused_load: bool = False  # a load has started and no step has used it yet
     load_failed: bool = False
     yields_to: list[_Request] | None = None  # requests that must run before it is recomputed; see _must_yield
-    computed: int = 0  # tokens that are valid after its last scheduled step
-    stale: bool = False  # its blocks predate a weight update
+    computed_tokens: int = 0  # tokens that are valid after its last scheduled step
+    has_stale_blocks: bool = False  # its blocks predate a weight update
 
 
 @dataclass
@@ -124,7 +124,7 @@ class Scheduler:
 
     def on_new_request(self, request: Any) -> None:
         self._saves.set_idle(False)
-        tracked = self._requests[request.request_id] = _Request(RequestSaveState(request, None))
+        tracked = self._requests[request.request_id] = _Request(RequestSaveState(request, salt=None))
         tracked.save_state.salt = self._salts.for_request(request)
         if tracked.save_state.salt is not None:
             self._queued[request.request_id] = tracked
@@ -185,8 +185,8 @@ class Scheduler:
             self._drop_fetch(tracked)
 
         end = min(self._max_loadable_blocks(request.num_tokens), len(request.block_hashes))
-        exhausted = tracked.loads >= _MAX_LOADS or tracked.refetches > _MAX_REFETCHES
-        if end <= first or exhausted or tracked.save_state.salt is None:
+        out_of_attempts = tracked.loads >= _MAX_LOADS or tracked.refetches > _MAX_REFETCHES
+        if end <= first or out_of_attempts or tracked.save_state.salt is None:
             return 0
 
         if tracked.fetch is None:
@@ -205,9 +205,12 @@ class Scheduler:
 
         The request yields only to the loads that existed when vLLM first retried it, so it cannot
         starve. Later loads are admitted only if they leave enough blocks for it.
+
+        This also updates `tracked.yields_to`: the first call records those requests, and later calls
+        remove the ones that have since been scheduled, failed to load or finished.
         """
         candidates = self._requests.values() if tracked.yields_to is None else tracked.yields_to
-        tracked.yields_to = [other for other in candidates if other.loaded]
+        tracked.yields_to = [other for other in candidates if other.has_unused_load]
         return bool(tracked.yields_to)
 
     def _drop_fetch(self, tracked: _Request) -> None:
@@ -218,8 +221,8 @@ class Scheduler:
     def on_allocated(self, request: Any, external_tokens: int) -> None:
         """Start the request's load, if vLLM has accepted one from this connector."""
         tracked = self._requests[request.request_id]
-        tracked.computed = 0
-        tracked.stale = False
+        tracked.computed_tokens = 0
+        tracked.has_stale_blocks = False
         fetch = tracked.fetch
         if not external_tokens:
             self._drop_fetch(tracked)
@@ -231,13 +234,13 @@ class Scheduler:
         # vLLM may accept fewer tokens than were matched. It then writes to the rest of the last
         # block, so the pages cannot be read in place.
         first = tracked.num_cached_blocks
-        surplus = -external_tokens % (self._block_tokens * self._alignment)
-        end = first + (external_tokens + surplus) // self._block_tokens
+        surplus_tokens = -external_tokens % (self._block_tokens * self._alignment)
+        end = first + (external_tokens + surplus_tokens) // self._block_tokens
         job = LoadJob(
             request.request_id, fetch.lease.adopt_token, fetch.first, fetch.block_hashes[fetch.first : end], {}
         )
         already_cached = [0] * (first - fetch.first)  # vLLM has cached these since the fetch started
-        if not surplus:
+        if not surplus_tokens:
             job.mapping_id = self._virtual_blocks.map_blocks(request.request_id, first, end, len(already_cached))
         tables = self._manager.get_blocks(request.request_id).blocks
         job.blocks = {
@@ -249,7 +252,7 @@ class Scheduler:
         self._fetcher.admit(fetch)
         tracked.fetch = None
         tracked.loads += 1
-        tracked.loaded = True
+        tracked.has_unused_load = True
 
     def hit_tiers(self, request: Any) -> dict[Tier, int]:
         """Return the tokens of the request's load by the tier in which they were found."""
@@ -264,7 +267,7 @@ class Scheduler:
         tracked = load.owner
         if failed:
             self.metrics.add("failed_loads")
-            tracked.loaded = False
+            tracked.has_unused_load = False
             tracked.load_failed = True
             if load.in_place and self._maps_hbm:
                 self._virtual_blocks.pause()
@@ -286,11 +289,12 @@ class Scheduler:
         """Save the remaining blocks before vLLM frees them. Returns the response's kv_transfer_params."""
         tracked = self._requests.pop(request.request_id)
         self._queued.pop(request.request_id, None)
-        tracked.loaded = False  # no request may keep yielding to it
+        tracked.has_unused_load = False  # no request may keep yielding to it
         self._drop_fetch(tracked)
         if self._may_save(tracked):
-            # vLLM's count includes unfinished loads, and ours includes rejected speculative tokens.
-            computed = min(tracked.computed, request.num_computed_tokens - request.num_in_flight_tokens)
+            # vLLM's count includes unfinished loads, and computed_tokens includes rejected
+            # speculative tokens, so take the minimum.
+            computed = min(tracked.computed_tokens, request.num_computed_tokens - request.num_in_flight_tokens)
             self._saves.save_blocks(tracked.save_state, max(computed, 0) // self._block_tokens, retry_now=True)
         self._saves.finish(tracked.save_state)
         self._saves.set_idle(not self._requests)
@@ -305,7 +309,7 @@ class Scheduler:
         return handover.Handover(node.hex(), self.link.fingerprint(), blocks).to_params()
 
     def _may_save(self, tracked: _Request) -> bool:
-        return self._role != "kv_consumer" and tracked.save_state.salt is not None and not tracked.stale
+        return self._role != "kv_consumer" and tracked.save_state.salt is not None and not tracked.has_stale_blocks
 
     # Steps.
 
@@ -325,12 +329,13 @@ class Scheduler:
         return plan
 
     def _plan_saves(self, output: Any) -> None:
+        """Record each scheduled request's progress, and queue saves of the blocks that the step completes."""
         for request_id, tokens in output.num_scheduled_tokens.items():
             tracked = self._requests[request_id]
-            tracked.loaded = False
-            tracked.computed = tracked.save_state.request.num_computed_tokens + tokens
+            tracked.has_unused_load = False
+            tracked.computed_tokens = tracked.save_state.request.num_computed_tokens + tokens
             if self._may_save(tracked):
-                self._saves.save_blocks(tracked.save_state, tracked.computed // self._block_tokens)
+                self._saves.save_blocks(tracked.save_state, tracked.computed_tokens // self._block_tokens)
 
         # Recurrent states are updated in place. vLLM reports the blocks that hold a final one.
         for request_id, states in output.kv_connector_block_state.boundary_state_offloads.items():
@@ -340,14 +345,13 @@ class Scheduler:
                         self._saves.save_mamba_state(owner.save_state, group, block, tokens // self._block_tokens)
 
     def _take_prefetches(self) -> list[list[bytes]]:
-        """Return the block hashes of the first queued requests that have not been prefetched yet."""
+        """Mark the first queued requests as prefetched, and return the hashes of those that were not yet."""
         prompts = []
         for tracked in itertools.islice(self._queued.values(), _PREFETCH_WINDOW):
             if not tracked.prefetched:
                 tracked.prefetched = True
-                prompts.append(
-                    tracked.save_state.hashes(0, self._max_loadable_blocks(tracked.save_state.request.num_tokens))
-                )
+                end = self._max_loadable_blocks(tracked.save_state.request.num_tokens)
+                prompts.append(tracked.save_state.hashes(0, end))
         return prompts
 
     def on_step_output(self, output: Any) -> None:
@@ -364,7 +368,7 @@ class Scheduler:
                 self.metrics.add(counter, amount)
 
         for request_id in output.finished_recving or ():
-            if (load := self._loads.pop(request_id, None)) is not None:  # else another connector's load
+            if (load := self._loads.pop(request_id, None)) is not None:  # else it is another connector's
                 self._on_load_finished(load, request_id in output.failed_recving)
 
     def _add_worker(self, worker: WorkerInfo) -> None:
@@ -406,16 +410,16 @@ class Scheduler:
             state = tracked.save_state
 
             # vLLM can allocate blocks for a fetch some steps before it calls on_allocated.
-            tracked.loaded |= tracked.fetch is not None and state.request.num_computed_tokens > 0
-            if not tracked.loaded:
+            tracked.has_unused_load |= tracked.fetch is not None and state.request.num_computed_tokens > 0
+            if not tracked.has_unused_load:
                 self._drop_fetch(tracked)
-            state.salt = None if tracked.loaded else self._salts.for_request(state.request)
+            state.salt = None if tracked.has_unused_load else self._salts.for_request(state.request)
             state.next_block_to_save = state.failed_mask = 0
-            tracked.stale = True
+            tracked.has_stale_blocks = True
 
         if self.event_publisher is not None:
             self.event_publisher.clear()
-        return not any(tracked.loaded for tracked in self._requests.values())
+        return not any(tracked.has_unused_load for tracked in self._requests.values())
 
     def close(self) -> None:
         if self.event_publisher is not None:

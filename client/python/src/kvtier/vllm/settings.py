@@ -42,7 +42,7 @@ class Settings:
 
     @classmethod
     def from_config(cls, vllm_config: Any) -> Settings:
-        """Raise InvalidError for an unknown key or an invalid value."""
+        """Parse the settings. Raises InvalidError for an unknown key or an invalid value."""
         transfer = vllm_config.kv_transfer_config
         extra = transfer.kv_connector_extra_config or {}
         options = {k.removeprefix("kvtier."): v for k, v in extra.items() if k.startswith("kvtier.")}
@@ -58,17 +58,17 @@ class Settings:
             socket=parse_endpoint(str(options.get("endpoint", ""))),
             token=str(options.get("token", os.environ.get("KVTIER_TOKEN", ""))),
             salt=str(options.get("salt", "")).encode(),
-            stall_timeout=_number(options, "stall_timeout", 0.25),
-            fetch_timeout=_number(options, "fetch_timeout", 2.0),
-            handover_timeout=_number(options, "handover_timeout", 5.0),
-            staging_bytes=int(_number(options, "staging_bytes", 0)),
-            prefill_rate=_number(options, "prefill_rate", 0),
-            load_mode=_choice(options, "load_mode", ("auto", "in_place", "copy")),
-            in_place_tier=_choice(options, "in_place_tier", ("ram", "hbm") if on_cpu else ("hbm",)),
-            max_borrowed_bytes=int(_number(options, "max_borrowed_bytes", 4 << 30)),
-            allow_untested_version=_choice(options, "allow_untested_version", (False, True)),
+            stall_timeout=_get_number(options, "stall_timeout", 0.25),
+            fetch_timeout=_get_number(options, "fetch_timeout", 2.0),
+            handover_timeout=_get_number(options, "handover_timeout", 5.0),
+            staging_bytes=int(_get_number(options, "staging_bytes", 0)),
+            prefill_rate=_get_number(options, "prefill_rate", 0),
+            load_mode=_get_choice(options, "load_mode", ("auto", "in_place", "copy")),
+            in_place_tier=_get_choice(options, "in_place_tier", ("ram", "hbm") if on_cpu else ("hbm",)),
+            max_borrowed_bytes=int(_get_number(options, "max_borrowed_bytes", 4 << 30)),
+            allow_untested_version=_get_choice(options, "allow_untested_version", (False, True)),
             engine_url=_engine_url(options),
-            session_ttl=_number(options, "session_ttl", 3600),
+            session_ttl=_get_number(options, "session_ttl", 3600),
             cluster_tls=cluster_tls(options),
         )
 
@@ -79,8 +79,8 @@ def _engine_url(options: dict[str, Any]) -> str:
     Otherwise a node that starts after the engine would reject every attempt to attach.
     """
     url = str(options.get("engine_url", os.environ.get("KVTIER_ENGINE_URL", ""))).removesuffix("/")
-    parts = re.fullmatch(r"https?://([A-Za-z0-9][A-Za-z0-9.-]{0,252}|\[[0-9A-Fa-f:.]+\])(?::([1-9][0-9]*))?", url)
-    if url and not (parts and _is_connectable(parts[1]) and int(parts[2] or 80) < 1 << 16):
+    match = re.fullmatch(r"https?://([A-Za-z0-9][A-Za-z0-9.-]{0,252}|\[[0-9A-Fa-f:.]+\])(?::([1-9][0-9]*))?", url)
+    if url and not (match and _is_connectable(match[1]) and int(match[2] or 80) < 1 << 16):
         raise InvalidError(f"kvtier.engine_url is {url!r}, want the http://host:port at which a proxy reaches vLLM")
     return url
 
@@ -93,7 +93,7 @@ def _is_connectable(host: str) -> bool:
     return not (address.is_unspecified or address.is_multicast or address.is_link_local)
 
 
-def _number(options: dict[str, Any], key: str, default: float) -> float:
+def _get_number(options: dict[str, Any], key: str, default: float) -> float:
     """Return a setting that must be a finite, non-negative number."""
     try:
         value = float(options.get(key, default))
@@ -104,7 +104,7 @@ def _number(options: dict[str, Any], key: str, default: float) -> float:
     return value
 
 
-def _choice(options: dict[str, Any], key: str, choices: tuple[Any, ...]) -> Any:
+def _get_choice(options: dict[str, Any], key: str, choices: tuple[Any, ...]) -> Any:
     """Return a setting whose default is the first choice."""
     value = options.get(key, choices[0])
     if value not in choices:

@@ -54,7 +54,12 @@ class Worker:
         block_count: int,
         in_place_unsupported_reason: str,
     ) -> None:
-        """Raise IncompatibleError if the caches cannot be copied, or read in place when that is required."""
+        """Describe the rank's KV cache, connect to the node and start the transfer threads.
+
+        Raises:
+            IncompatibleError: The caches cannot be copied, or load_mode requires in-place reads and
+                they are not supported.
+        """
         rank = current_rank(vllm_config)
         tensor_parallel = vllm_config.parallel_config.tensor_parallel_size
         self._shards = {
@@ -72,7 +77,7 @@ class Worker:
             staging_bytes=settings.staging_bytes,
             device_pool=self._table is not None and settings.in_place_tier == "hbm",
             device=_device_uuid(self._device),
-            max_lease_duration=math.inf,  # mapped pages are read for as long as requests share it
+            max_lease_duration=math.inf,  # mapped pages are read for as long as requests share them
         )
         slot_bytes = max((shard.slot_bytes for shard in self._shards.values()), default=0)
         save_copier, *load_copiers = (blocks.new_copier(self._device, slot_bytes) for _ in range(1 + _LOAD_THREADS))
@@ -105,13 +110,13 @@ class Worker:
         for name, cache in caches.items():
             layers[name].impl.read_through(table, cache)
         log.info("attention reads up to %d blocks in place from %s", table.capacity, settings.in_place_tier.upper())
-        if unverified := support.unverified_platform(vllm_config):
-            log.warning("in-place attention is unverified %s", unverified)
+        if platform := support.unverified_platform(vllm_config):
+            log.warning("in-place attention is unverified %s", platform)
         return table
 
     def start_loads(self, plan: StepPlan) -> None:
         """Begin a step: apply the scheduler's plan and queue its loads."""
-        self.finish_step()  # with speculative decoding, vLLM skips this call on early pipeline stages
+        self.finish_step()  # with speculative decoding, vLLM skips wait_for_save on early pipeline stages
         self._plan = plan
         if plan.describe:
             capacity = self._table.capacity if self._table is not None else 0
@@ -127,7 +132,8 @@ class Worker:
     def finish_step(self) -> None:
         """Queue the step's saves and remove the mappings that the scheduler has freed. Idempotent.
 
-        Called once the step's computation is queued on the device.
+        Called once the step's computation is queued on the device. It also reports the mappings
+        whose leases have ended.
         """
         plan = self._plan
         self._plan = None
@@ -165,9 +171,8 @@ class Worker:
                 failed.add(job.request)
             else:
                 loaded.add(job.request)
-                self._reports.put(
-                    StepReport(counts=[("in_place_bytes" if job.mapping_id else "copied_bytes", pages.size)])
-                )
+                counter = "in_place_bytes" if job.mapping_id else "copied_bytes"
+                self._reports.put(StepReport(counts=[(counter, pages.size)]))
         return loaded | failed, failed
 
     def take_report(self) -> StepReport | None:

@@ -50,8 +50,8 @@ class _TranslatedTables:
 
         ids = metadata.block_table
         if self._translated is None:
-            padded = self.vllm_config.compilation_config.max_cudagraph_capture_size or 0
-            rows = max(self.vllm_config.scheduler_config.max_num_seqs, padded, len(ids))
+            max_graph_rows = self.vllm_config.compilation_config.max_cudagraph_capture_size or 0
+            rows = max(self.vllm_config.scheduler_config.max_num_seqs, max_graph_rows, len(ids))
             self._translated = ids.new_zeros(rows * ids.stride(0))
         metadata.block_table = self._translated[: ids.numel()].view(ids.shape)
         table.translate(ids, metadata.block_table)

@@ -74,8 +74,10 @@ def cache_unsupported_reason(groups: Sequence[Group], blocks: Sequence[Blocks], 
     if len({spec.dtype for group in groups for spec in group.specs.values()}) != 1:
         return "it needs a KV cache of one precision"
 
-    cached = [layer for layer in layers.values() if hasattr(layer, "kv_cache")]
-    if not cached or not all(isinstance(getattr(layer, "impl", None), TranslatedReads) for layer in cached):
+    caching_layers = [layer for layer in layers.values() if hasattr(layer, "kv_cache")]
+    if not caching_layers or not all(
+        isinstance(getattr(layer, "impl", None), TranslatedReads) for layer in caching_layers
+    ):
         return (
             "kvtier's attention backend is not in use: install the package with pip, allow kvtier in VLLM_PLUGINS, "
             "and on a GPU add --attention-backend TRITON_ATTN"
@@ -83,9 +85,9 @@ def cache_unsupported_reason(groups: Sequence[Group], blocks: Sequence[Blocks], 
 
     # One table serves all groups, so a block must start at the same address in each.
     views = [view for group_blocks in blocks for view in group_blocks.views]
-    starts = {(view.data_ptr(), view.stride(0)) for view in views}
-    if len(starts) != 1 or not all(view[0].is_contiguous() for view in views):
+    bases_and_strides = {(view.data_ptr(), view.stride(0)) for view in views}
+    if len(bases_and_strides) != 1 or not all(view[0].is_contiguous() for view in views):
         return "the KV cache layout does not keep a block's layers together: unset VLLM_KV_CACHE_LAYOUT"
-    if any(value % UNIT_BYTES for value in starts.pop()):
+    if any(value % UNIT_BYTES for value in bases_and_strides.pop()):
         return f"blocks are not aligned to {UNIT_BYTES} bytes: use a larger --block-size"
     return ""

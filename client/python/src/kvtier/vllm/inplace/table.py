@@ -27,7 +27,7 @@ class AlignedAllocation(torch.overrides.TorchFunctionMode):  # type: ignore[misc
 
         (size,) = args
         if torch.device(kwargs["device"]).type == "cpu":
-            # The heap can be tens of TiB away from mapped files, which a table entry cannot span.
+            # Use mmap: the heap can be tens of TiB away from mapped files, too far for a table entry.
             memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
             return torch.frombuffer(memory, dtype=torch.int8).zero_()
         padded = func(size + UNIT_BYTES, **kwargs)
