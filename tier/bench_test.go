@@ -87,8 +87,8 @@ func BenchmarkLookup64(b *testing.B) {
 	hashes := promptHashes(3, 64)
 	b.ReportAllocs()
 	for b.Loop() {
-		if p, err := cache.Lookup(tier.FetchRequest{Namespace: cache.nsID, Hashes: hashes}); err != nil ||
-			p.UsableBlocks != 64 {
+		p, err := cache.Lookup(tier.FetchRequest{Namespace: cache.nsID, Hashes: hashes})
+		if err != nil || p.UsableBlocks != 64 {
 			b.Fatalf("Lookup = %+v, %v; want 64 usable blocks", p, err)
 		}
 	}
@@ -102,7 +102,7 @@ func TestHitPathAllocations(t *testing.T) {
 
 	cache := openFilledCache(t, 1024)
 	before := cache.Metrics()
-	allocs := func(n int) float64 {
+	allocsPerFetch := func(n int) float64 {
 		req := tier.FetchRequest{Namespace: cache.nsID, Hashes: promptHashes(1, n)}
 		return testing.AllocsPerRun(200, func() {
 			pinned, err := cache.Fetch(t.Context(), req)
@@ -113,13 +113,13 @@ func TestHitPathAllocations(t *testing.T) {
 		})
 	}
 
-	if one, many := allocs(1), allocs(64); many > one || many > 8 {
+	if one, many := allocsPerFetch(1), allocsPerFetch(64); many > one || many > 8 {
 		t.Errorf("got %v allocations for 64 blocks and %v for one, want a constant of at most 8", many, one)
 	}
 
 	after := cache.Metrics()
 	if after.LoadedBytes != before.LoadedBytes || after.CommittedBytes != before.CommittedBytes {
-		t.Errorf("a hit moved bytes: %+v", after)
+		t.Errorf("RAM hits loaded or committed bytes; metrics: %+v", after)
 	}
 }
 
@@ -138,7 +138,7 @@ func (d *indexOnlyDisk) Namespaces() []tier.StoredNamespace {
 func (d *indexOnlyDisk) Recover(
 	ctx context.Context,
 	keep func(tier.Record) (uint32, bool),
-	_ func(done, about int64),
+	_ func(done, total int64),
 ) error {
 	id := d.ns.ID()
 	rng := rand.New(rand.NewPCG(1, 1))
@@ -178,30 +178,27 @@ func BenchmarkIndex(b *testing.B) {
 
 // BenchmarkDisk stores and loads pages through a real disk.
 func BenchmarkDisk(b *testing.B) {
-	const bytes, blocks = 256 << 10, 2048
+	const pageBytes, blocks = 256 << 10, 2048
 	d, err := nvme.Open(b.Context(), nvme.Config{Dir: b.TempDir(), BudgetBytes: 1 << 30})
 	if err != nil {
 		b.Fatal(err)
 	}
 
 	b.Cleanup(func() { d.Close() })
-	cache := openCache(b, singlePartNamespace(bytes), 128*mib, tier.Config{}, d)
-	page := make([]byte, bytes)
+	cache := openCache(b, singlePartNamespace(pageBytes), 128*mib, tier.Config{}, d)
+	page := make([]byte, pageBytes)
 	prompt := 0 // the next prompt to write
 	b.Run("write", func(b *testing.B) {
-		b.SetBytes(bytes * blocks)
+		b.SetBytes(pageBytes * blocks)
 		for b.Loop() {
 			for i := 0; i < blocks; i += 64 {
 				hashes := promptHashesFrom(prompt, i, 64)
-				reservation, _, _, err := cache.Reserve(
-					b.Context(),
-					tier.ReserveRequest{
-						Namespace:  cache.nsID,
-						Hashes:     hashes,
-						FirstBlock: i,
-						Deadline:   time.Now().Add(time.Minute),
-					},
-				)
+				reservation, _, _, err := cache.Reserve(b.Context(), tier.ReserveRequest{
+					Namespace:  cache.nsID,
+					Hashes:     hashes,
+					FirstBlock: i,
+					Deadline:   time.Now().Add(time.Minute),
+				})
 				if err != nil || reservation == nil {
 					b.Fatal(err)
 				}
@@ -222,7 +219,7 @@ func BenchmarkDisk(b *testing.B) {
 	})
 
 	b.Run("read", func(b *testing.B) {
-		b.SetBytes(bytes * 64)
+		b.SetBytes(pageBytes * 64)
 		i := 0
 		for b.Loop() {
 			pinned, err := cache.Fetch(b.Context(),

@@ -1,6 +1,7 @@
 package tier
 
 import (
+	"math"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
@@ -39,17 +40,17 @@ func newCatalog(cfg *Config, metrics *Metrics) *catalog {
 	c := &catalog{index: newIndex(), disks: newDiskSet(cfg.Disks), metrics: metrics}
 	c.changes = changeLog{enabled: cfg.TrackChanges, signal: make(chan struct{}, 1)}
 
-	inMemory := func(kind paging.Tier, a Arena) *level {
+	newMemoryLevel := func(kind paging.Tier, a Arena) *level {
 		budget := a.Usage().BudgetBytes
 		return &level{kind: kind, arena: a, free: a.Free, budget: budget, policyName: cfg.RAMPolicy, index: c.index}
 	}
 	for i, device := range cfg.Devices {
-		l := inMemory(paging.TierHBM, device)
+		l := newMemoryLevel(paging.TierHBM, device)
 		l.device = i
 		l.copyIDs = make(map[blockID]uint32)
 		c.devices = append(c.devices, l)
 	}
-	c.ram = inMemory(paging.TierRAM, cfg.Arena)
+	c.ram = newMemoryLevel(paging.TierRAM, cfg.Arena)
 	c.disk = &level{kind: paging.TierNVMe, free: c.disks.free, policyName: cfg.DiskPolicy, index: c.index}
 	for _, d := range cfg.Disks {
 		c.disk.budget += d.BudgetBytes
@@ -157,8 +158,8 @@ func (c *catalog) unpin(l *level, b *block) {
 	}
 }
 
-// applyPendingRemoval carries out a removal that had to wait for the pins of b's copy, or else makes the
-// copy evictable. It does nothing while the copy is pinned.
+// applyPendingRemoval removes b's copy in l if its removal was deferred while it was pinned, and
+// otherwise makes the copy evictable. It does nothing while the copy is pinned.
 func (c *catalog) applyPendingRemoval(l *level, b *block) {
 	cp := l.copyOf(b)
 	if cp == nil || cp.pins > 0 {
@@ -167,9 +168,9 @@ func (c *catalog) applyPendingRemoval(l *level, b *block) {
 
 	// Remove the copy if no reader can use it, or if its eviction was only waiting for a lower
 	// level to receive the pages.
-	useless := cp.units == 0 || cp.has(hidden) || b.has(dropped)
-	demoted := cp.has(evictPending) && c.partsMissingBelow(l, b).IsEmpty()
-	if useless || demoted {
+	isUnusable := cp.units == 0 || cp.has(hidden) || b.has(dropped)
+	isDemoted := cp.has(evictPending) && c.partsMissingBelow(l, b).IsEmpty()
+	if isUnusable || isDemoted {
 		c.removePages(l, b, c.index.namespaceOf(b).allParts, false /* evicted */)
 	} else {
 		l.makeEvictable(b, cp)
@@ -383,7 +384,8 @@ func (c *catalog) markClean(b *block) {
 	}
 }
 
-// metaRefreshSeconds is how precisely the disks remember a block's last use after a crash.
+// metaRefreshSeconds is how often a block's last-use time is rewritten on disk. After a crash, the
+// recovered time may be this much too old.
 const metaRefreshSeconds = 600
 
 // recordHit reports a hit to the eviction policies. The hit also counts in the levels below the one
@@ -400,7 +402,7 @@ func (c *catalog) recordHit(h hit) {
 	// Update the last use on disk at the first hit, and then once per metaRefreshSeconds.
 	staleOnDisk := b.hits == 0 || b.lastUsed/metaRefreshSeconds != h.now/metaRefreshSeconds
 	b.lastUsed = h.now
-	b.hits = min(b.hits, 254) + 1
+	b.hits = min(b.hits, math.MaxUint8-1) + 1
 	if len(c.disks) == 0 {
 		return
 	}
@@ -409,8 +411,9 @@ func (c *catalog) recordHit(h hit) {
 		c.persistMeta(b)
 	}
 
-	// Write a reused block to disk soon, even if the disk has evicted it before. A block that has
-	// just arrived from a peer, or that only lacks spare window pages on disk, is not urgent.
+	// Write a reused block to disk soon, even if the disk has evicted it before. A block is not
+	// urgent if it has just arrived from a peer, or if the disk only lacks sliding-window pages
+	// that no request is likely to need (see windowTracker).
 	if !h.remote && !c.index.namespaceOf(b).spareParts(b).Contains(c.partsMissingBelow(c.ram, b)) {
 		c.markDirty(b, flushSoon)
 	}

@@ -16,11 +16,11 @@ const maxChanges = 1 << 17
 
 // changeLog records blocks that were added, changed or removed. Guarded by the indexLock.
 type changeLog struct {
-	enabled  bool
-	signal   chan struct{} // holds a token while items is not empty
-	items    []changedBlock
-	recycled []changedBlock // recycled buffer for items
-	missed   bool           // changes were dropped since the last call of Changes
+	enabled    bool
+	signal     chan struct{} // holds a token while items is not empty
+	items      []changedBlock
+	recycled   []changedBlock // the previous items slice, kept for reuse
+	overflowed bool           // changes were dropped since the last call of Changes
 }
 
 // changedBlock identifies a block in the feed. It remains valid after the block is removed.
@@ -46,7 +46,7 @@ func (c *changeLog) record(n *namespace, hash *paging.BlockHash) {
 	}
 
 	if len(c.items) >= maxChanges {
-		c.missed = true
+		c.overflowed = true
 		return
 	}
 
@@ -63,10 +63,10 @@ func (c *changeLog) record(n *namespace, hash *paging.BlockHash) {
 }
 
 // Changes waits for blocks to be added, changed or removed, and appends their current state to out.
-// If missed is true, the feed overflowed and the caller must resynchronize with ScanBlocks.
+// If overflowed is true, changes were lost and the caller must resynchronize with ScanBlocks.
 //
 // It requires Config.TrackChanges and supports a single consumer. The only error is ctx's.
-func (h *Hierarchy) Changes(ctx context.Context, out []BlockState) (_ []BlockState, missed bool, err error) {
+func (h *Hierarchy) Changes(ctx context.Context, out []BlockState) (_ []BlockState, overflowed bool, err error) {
 	select {
 	case <-h.catalog.changes.signal:
 	case <-ctx.Done():
@@ -77,7 +77,7 @@ func (h *Hierarchy) Changes(ctx context.Context, out []BlockState) (_ []BlockSta
 	h.mu.Lock()
 	c := &h.catalog.changes
 	items := c.items
-	missed, c.missed = c.missed, false
+	overflowed, c.overflowed = c.overflowed, false
 	c.items = c.recycled
 	c.recycled = nil
 	h.mu.Unlock()
@@ -101,7 +101,7 @@ func (h *Hierarchy) Changes(ctx context.Context, out []BlockState) (_ []BlockSta
 		c.recycled = items[:0]
 		h.mu.Unlock()
 	}
-	return out, missed, nil
+	return out, overflowed, nil
 }
 
 // changeBatchSize is the number of changes resolved per lock hold, which takes well under 1 ms.
@@ -110,7 +110,7 @@ const changeBatchSize = 1024
 // currentState returns the current state of a changed block.
 func (c *catalog) currentState(changed *changedBlock) BlockState {
 	if b := c.index.find(changed.ns.current(), &changed.hash); b != nil {
-		return c.describeHeld(b)
+		return c.blockState(b)
 	}
 	return BlockState{ID: paging.BlockID{Namespace: changed.ns.id, Hash: changed.hash}}
 }
@@ -125,19 +125,19 @@ func (h *Hierarchy) ScanBlocks(f func(BlockState)) {
 		h.mu.Lock()
 		from = c.index.walk(from, func(b *block) {
 			if c.index.isVisible(b) && !c.storedParts(b).IsEmpty() {
-				batch = append(batch, c.describeHeld(b))
+				batch = append(batch, c.blockState(b))
 			}
 		})
 		h.mu.Unlock()
 
-		for _, held := range batch {
-			f(held)
+		for _, state := range batch {
+			f(state)
 		}
 	}
 }
 
-// describeHeld returns the current state of b.
-func (c *catalog) describeHeld(b *block) BlockState {
+// blockState returns the current state of b.
+func (c *catalog) blockState(b *block) BlockState {
 	return BlockState{
 		ID:       paging.BlockID{Namespace: c.index.namespaceOf(b).id, Hash: b.hash},
 		Parts:    c.storedParts(b),

@@ -129,8 +129,8 @@ func (res *Reservation) claimRows(rows []CommitRow, out []paging.Outcome, now ti
 	return nil
 }
 
-// parallelCopyBytes is the amount of copying (a few hundred microseconds) that justifies waking
-// another CPU.
+// parallelCopyBytes is the smallest copy that justifies waking another CPU. It takes a few hundred
+// microseconds.
 const parallelCopyBytes = 2 << 20
 
 // copyRows copies the granted rows whose source is not on the device.
@@ -145,13 +145,13 @@ func (res *Reservation) copyRows(rows []CommitRow, out []paging.Outcome) {
 // copierPool is a semaphore for the extra goroutines that large copies use.
 type copierPool chan struct{}
 
-// run calls do(i) for each i in [0, n). bytes is the total that these calls copy. Large copies are
-// spread over idle CPUs, because one core cannot saturate the memory bus.
-func (p copierPool) run(n int, bytes int64, do func(i int)) {
+// run calls copyItem(i) for each i in [0, n). bytes is the total that these calls copy. Large
+// copies are spread over idle CPUs, because one core cannot saturate the memory bus.
+func (p copierPool) run(n int, bytes int64, copyItem func(i int)) {
 	var next atomic.Int64
-	work := func() {
+	copyUntilDone := func() {
 		for i := next.Add(1) - 1; i < int64(n); i = next.Add(1) - 1 {
-			do(int(i))
+			copyItem(int(i))
 		}
 	}
 
@@ -162,14 +162,14 @@ func (p copierPool) run(n int, bytes int64, do func(i int)) {
 		case p <- struct{}{}:
 			helpers.Go(func() {
 				defer func() { <-p }()
-				work()
+				copyUntilDone()
 			})
 			continue
 		default: // every CPU is already copying
 		}
 		break
 	}
-	work()
+	copyUntilDone()
 	helpers.Wait()
 }
 
@@ -223,7 +223,8 @@ func (res *Reservation) copyRow(r CommitRow) (err error) {
 	return nil
 }
 
-// compareRow compares a repeated commit with the stored checksums. Unreadable pages count as equal.
+// compareRow compares the source pages of a repeated commit with the stored checksums. A source
+// page that cannot be read counts as equal.
 func (res *Reservation) compareRow(r CommitRow) paging.Outcome {
 	row := &res.rows[r.Row]
 	page := 0

@@ -29,8 +29,9 @@ type Config struct {
 
 	// MaxPageBytes is the largest page that RegisterNamespace accepts. 0 disables the check.
 	MaxPageBytes int64
-	// MaxNamespaces limits the registered namespaces (default: 65,536), of which paging.WithinShare
-	// limits each tenant's share. Empty, unreferenced namespaces expire after 24 hours without use.
+	// MaxNamespaces limits the registered namespaces (default: 65,536). One tenant may use only
+	// part of that; see paging.WithinShare. Empty, unreferenced namespaces expire after 24 hours
+	// without use.
 	MaxNamespaces int
 	// MaxIndexBytes limits the memory of the index; see IndexBytesPerBlock. At the limit, new blocks
 	// evict old ones even if the tiers have space. 0 means unlimited.
@@ -42,8 +43,8 @@ type Config struct {
 	// IncompleteTimeout is how long a block waits for its remaining parts (default: 60 s).
 	IncompleteTimeout time.Duration
 
-	// PrefillRate, in tokens per second, is used to estimate Traffic.PrefillSavedSeconds for engines that do
-	// not report their own rate (default: DefaultPrefillRate).
+	// PrefillRate, in tokens per second, is used to estimate Traffic.PrefillSavedSeconds for
+	// engines that do not report their own rate (default: DefaultPrefillRate).
 	PrefillRate float64
 
 	Logger *slog.Logger // receives state changes; optional

@@ -46,12 +46,8 @@ func (h *Hierarchy) forEachStored(
 	apply func(b *block) paging.ItemOutcome,
 ) ([]paging.ItemOutcome, error) {
 	if len(hashes) == 0 || len(hashes) > paging.MaxCallBlocks {
-		return nil, fmt.Errorf(
-			"%d block hashes, want 1 to %d: %w",
-			len(hashes),
-			paging.MaxCallBlocks,
-			paging.ErrInvalid,
-		)
+		return nil, fmt.Errorf("%d block hashes, want 1 to %d: %w",
+			len(hashes), paging.MaxCallBlocks, paging.ErrInvalid)
 	}
 
 	out := make([]paging.ItemOutcome, len(hashes))

@@ -32,7 +32,7 @@ func newCutoff(ctx context.Context, now time.Time, blocksPerSecond float64) cuto
 	c := cutoff{blocksPerSecond: blocksPerSecond}
 	if deadline, ok := ctx.Deadline(); ok {
 		c.deadline = deadline
-		c.safeDeadline = now.Add(deadline.Sub(now) / 5 * 4)
+		c.safeDeadline = now.Add(deadline.Sub(now) / 5 * 4) // 80%
 	}
 	return c
 }
@@ -68,11 +68,11 @@ func (c *cutoff) rowsWorthLoading(now time.Time, arrivals []float64) (rows int) 
 // time.
 func (l *loader) applyCutoffLocked(finished bool) (grown bool) {
 	c, now := &l.cutoff, time.Now()
-	due := !now.Before(c.nextCheck)
+	isCheckDue := !now.Before(c.nextCheck)
 	if finished {
-		due = c.fullPlanRows > 0
+		isCheckDue = c.fullPlanRows > 0
 	}
-	if !due || (c.deadline.IsZero() && c.blocksPerSecond <= 0) {
+	if !isCheckDue || (c.deadline.IsZero() && c.blocksPerSecond <= 0) {
 		return false
 	}
 
@@ -86,9 +86,9 @@ func (l *loader) applyCutoffLocked(finished bool) (grown bool) {
 
 	// Start from the full plan every time, so that rows that were cut earlier can return if their
 	// source has become faster.
-	uncut := l.planLocked(l.maxRows)
-	rows := c.rowsWorthLoading(now, l.predictArrivalsLocked(uncut, forecasts))
-	if rows < uncut {
+	fullRows := l.planLocked(l.maxRows)
+	rows := c.rowsWorthLoading(now, l.predictArrivalsLocked(fullRows, forecasts))
+	if rows < fullRows {
 		l.probeLocked(rows)
 	}
 	if l.req.Mode == ModeSet {
@@ -99,8 +99,8 @@ func (l *loader) applyCutoffLocked(finished bool) (grown bool) {
 	// In prefix mode, replan within the new length. With sliding-window attention, not every length
 	// is usable.
 	c.fullPlanRows = 0
-	if rows < uncut {
-		c.fullPlanRows = uncut
+	if rows < fullRows {
+		c.fullPlanRows = fullRows
 		rows = l.planLocked(rows)
 	}
 	grown = rows > l.plannedRows
@@ -148,8 +148,8 @@ func (l *loader) predictArrivalsLocked(rows int, forecasts []laneForecast) []flo
 	// The sources work in parallel, and each delivers its pages in row order. A prefix is therefore
 	// complete when its slowest source has delivered its share.
 	arrivals := make([]float64, rows)
-	bytes := make([]int64, len(forecasts))
-	latest := 0.0
+	bytesBySource := make([]int64, len(forecasts))
+	latestArrival := 0.0
 	for i := range rows {
 		l.h.mu.maybeYield((1 + l.parts.Len()) * lookupCost)
 		wanted := l.ns.neededParts(l.req.FirstBlock+rows, l.req.FirstBlock+i, l.parts)
@@ -164,10 +164,10 @@ func (l *loader) predictArrivalsLocked(rows int, forecasts []laneForecast) []flo
 			if b != nil && !l.rows[i].skipDisk && c.disk.ref(b, part) != 0 {
 				source = c.disks.diskOf(c.disk.ref(b, part)).num
 			}
-			bytes[source] += int64(l.ns.pageBytes[part])
-			latest = max(latest, forecasts[source].seconds(bytes[source]))
+			bytesBySource[source] += int64(l.ns.pageBytes[part])
+			latestArrival = max(latestArrival, forecasts[source].seconds(bytesBySource[source]))
 		}
-		arrivals[i] = latest
+		arrivals[i] = latestArrival
 	}
 	return arrivals
 }

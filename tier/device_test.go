@@ -18,7 +18,8 @@ import (
 
 // These tests cover the HBM tier, on a device that is emulated in host memory. Promoting copies a
 // page from RAM to HBM, and offloading copies it back. Staging is device memory in which an engine
-// prepares pages for a commit, and a row is one block of a request.
+// prepares pages for a commit, and a row is one block of a request. A lease is a fetch result that
+// has not been released.
 
 // openDevice opens an HBM arena on an emulated device. Half of budget is a single extent for pages,
 // and the other half is available for staging.
@@ -30,16 +31,13 @@ func openDevice(t testing.TB, budget int64) *hbm.Arena {
 	}
 
 	budget = max(budget, mib)
-	arena, err := hbm.Open(
-		t.Context(),
-		hbm.Config{
-			Device:       device,
-			BudgetBytes:  budget,
-			StagingBytes: budget/2 - budget/2%4096,
-			MaxPageBytes: 4096,
-			ExtentBytes:  budget / 2,
-		},
-	)
+	arena, err := hbm.Open(t.Context(), hbm.Config{
+		Device:       device,
+		BudgetBytes:  budget,
+		StagingBytes: budget/2 - budget/2%4096,
+		MaxPageBytes: 4096,
+		ExtentBytes:  budget / 2,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -138,15 +136,12 @@ func TestGatherWithPendingIO(t *testing.T) {
 			cache.expectLeakedSlots = shutdown // quarantined slots stay allocated
 			before := cache.ram.Usage().UsedBytes
 			hashes := promptHashes(1, 2)
-			reservation, _, _, err := cache.Reserve(
-				t.Context(),
-				tier.ReserveRequest{
-					Namespace: cache.nsID,
-					Hashes:    hashes,
-					Deadline:  time.Now().Add(time.Minute),
-					Target:    paging.TierHBM,
-				},
-			)
+			reservation, _, _, err := cache.Reserve(t.Context(), tier.ReserveRequest{
+				Namespace: cache.nsID,
+				Hashes:    hashes,
+				Deadline:  time.Now().Add(time.Minute),
+				Target:    paging.TierHBM,
+			})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -216,11 +211,8 @@ func TestDevicePromotes(t *testing.T) {
 		cache.checkServedFrom(first, paging.TierRAM)
 		extents, _ := device.NewMapper(cache.ns.Tenant).Update()
 		if first.UsableBlocks != 8 || first.Slots[0].Extent != extents[0].ID {
-			t.Fatalf(
-				"got %d usable blocks and slot %+v, want 8 in the device's extent",
-				first.UsableBlocks,
-				first.Slots[0],
-			)
+			t.Fatalf("got %d usable blocks and slot %+v, want 8 in the device's extent",
+				first.UsableBlocks, first.Slots[0])
 		}
 		m := cache.Metrics()
 		allPromoted := m.PromotedPages == 8 && m.DeviceBlocks == 8 && m.DeviceBytes == 8*devicePageBytes
@@ -231,7 +223,7 @@ func TestDevicePromotes(t *testing.T) {
 		// Now the NoWait fetch hits in HBM.
 		noWait, err := cache.Fetch(cache.t.Context(), noWaitRequest)
 		if err != nil || noWait == nil {
-			t.Fatalf("pages on the device were not granted at once: %v", err)
+			t.Fatalf("NoWait fetch of pages in HBM returned nothing; error: %v", err)
 		}
 
 		cache.checkServedFrom(noWait, paging.TierHBM)
@@ -299,13 +291,13 @@ func TestHBMOnlyPagesAreOffloaded(t *testing.T) {
 			t.Error("nothing was offloaded before eviction")
 		}
 		if got := cache.fetchPrefixLen(hashes); got != 8 {
-			t.Errorf("%d of 8 blocks are left", got)
+			t.Errorf("got %d usable blocks after the eviction from HBM, want 8", got)
 		}
 	})
 }
 
 // Corruption in HBM is detected on offload, and another copy is used.
-func TestDeviceCopyIsDamaged(t *testing.T) {
+func TestCorruptHBMCopyIsReplaced(t *testing.T) {
 	runWithDevice(t, tier.Config{}, func(t *testing.T, cache *testCache, device *hbm.Arena) {
 		// Leave the blocks in HBM and on disk only, and corrupt block 2 in HBM.
 		hashes := promptHashes(1, 4)
@@ -336,7 +328,7 @@ func TestDeviceCopyIsDamaged(t *testing.T) {
 }
 
 // Corruption in RAM is detected on promotion, and the block is dropped.
-func TestRAMCopyIsDamaged(t *testing.T) {
+func TestCorruptRAMCopyIsDroppedOnPromotion(t *testing.T) {
 	runWithDevice(t, tier.Config{}, func(t *testing.T, cache *testCache, _ *hbm.Arena) {
 		hashes := promptHashes(1, 3)
 		cache.putPrefix(hashes)
@@ -345,11 +337,8 @@ func TestRAMCopyIsDamaged(t *testing.T) {
 		pinned.Release()
 		pinned = cache.fetchToHBM(hashes)
 		if pinned.UsableBlocks != 1 || pinned.Misses[0].Reason != paging.ReasonCorrupt {
-			t.Errorf(
-				"got %d usable blocks and misses %+v, want 1 and ReasonCorrupt",
-				pinned.UsableBlocks,
-				pinned.Misses,
-			)
+			t.Errorf("got %d usable blocks and misses %+v, want 1 and ReasonCorrupt",
+				pinned.UsableBlocks, pinned.Misses)
 		}
 
 		pinned.Release()
@@ -364,8 +353,8 @@ func TestRetentionOnTheDevice(t *testing.T) {
 	runWithDevice(t, tier.Config{}, func(t *testing.T, cache *testCache, _ *hbm.Arena) {
 		retained := promptHashes(1, 16)
 		unretained := promptHashes(2, 16)
-		more := promptHashes(3, 8)
-		for _, hashes := range [][]paging.BlockHash{retained, unretained, more} {
+		evicting := promptHashes(3, 8)
+		for _, hashes := range [][]paging.BlockHash{retained, unretained, evicting} {
 			cache.putPrefix(hashes)
 		}
 
@@ -375,7 +364,7 @@ func TestRetentionOnTheDevice(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		cache.fetchToHBM(more).Release()
+		cache.fetchToHBM(evicting).Release()
 		for i, hash := range retained {
 			if cache.OnDevice(0, paging.BlockID{Namespace: cache.nsID, Hash: hash}).IsEmpty() {
 				t.Errorf("retained block %d was evicted from HBM before unretained ones", i)
@@ -384,7 +373,7 @@ func TestRetentionOnTheDevice(t *testing.T) {
 	})
 }
 
-// Dropped or corrupt HBM blocks keep their slots until their lease is released.
+// Dropped HBM blocks keep their slots until their lease is released.
 func TestDeviceDropUnderLease(t *testing.T) {
 	runWithDevice(t, tier.Config{}, func(t *testing.T, cache *testCache, device *hbm.Arena) {
 		hashes := promptHashes(1, 4)
@@ -395,7 +384,7 @@ func TestDeviceDropUnderLease(t *testing.T) {
 			t.Errorf("Drop of a leased block = %v, %v; want ItemDeferred", out, err)
 		}
 		if cache.fetchPrefixLen(hashes) != 0 {
-			t.Error("a dropped block was granted")
+			t.Error("a fetch returned a dropped block")
 		}
 
 		cache.verifyPages(pinned, hashes)
@@ -435,15 +424,8 @@ func TestCommitFromTheDevice(t *testing.T) {
 			copy(memory[offset+half:], page[:half])
 			copy(memory[offset:], page[half:])
 			base := staging.Addr() + uint64(offset)
-			rows = append(
-				rows,
-				tier.CommitRow{
-					Row: i,
-					Device: [][]tier.Span{
-						{{Addr: base + uint64(half), Bytes: int64(half)}, {Addr: base, Bytes: int64(half)}},
-					},
-				},
-			)
+			spans := []tier.Span{{Addr: base + uint64(half), Bytes: int64(half)}, {Addr: base, Bytes: int64(half)}}
+			rows = append(rows, tier.CommitRow{Row: i, Device: [][]tier.Span{spans}})
 		}
 
 		// Row 3 has an unmapped address. It fails alone, and succeeds once the address is corrected.
@@ -548,13 +530,8 @@ func (cache *testCache) stageRows(
 		page := cache.expectedPage(hash, 0)
 		lastByte := copy(memory[i*devicePageBytes:], page) - 1 + i*devicePageBytes
 		memory[lastByte] ^= flipMask
-		rows = append(
-			rows,
-			tier.CommitRow{
-				Row:    i,
-				Device: [][]tier.Span{{{Addr: staging.Addr() + uint64(i*devicePageBytes), Bytes: devicePageBytes}}},
-			},
-		)
+		span := tier.Span{Addr: staging.Addr() + uint64(i*devicePageBytes), Bytes: devicePageBytes}
+		rows = append(rows, tier.CommitRow{Row: i, Device: [][]tier.Span{{span}}})
 	}
 	return rows
 }
@@ -601,31 +578,31 @@ func TestReserveOnTheDevice(t *testing.T) {
 		// With the rest of HBM leased, a new reservation fails.
 		others := promptHashes(2, 40)
 		cache.putPrefix(others)
-		full := cache.fetchToHBM(others) // lease the rest of HBM
-		if full.UsableBlocks != 32-5 {
-			t.Errorf("got %d usable blocks, want the 27 that fit in HBM", full.UsableBlocks)
+		filler := cache.fetchToHBM(others) // lease the rest of HBM
+		if filler.UsableBlocks != 32-5 {
+			t.Errorf("got %d usable blocks, want the 27 that fit in HBM", filler.UsableBlocks)
 		}
-		if none, out := cache.reserveOnDevice(promptHashes(3, 1), time.Minute); none != nil ||
-			out[0] != paging.OutcomeNoSpace {
+		refused, out := cache.reserveOnDevice(promptHashes(3, 1), time.Minute)
+		if refused != nil || out[0] != paging.OutcomeNoSpace {
 			t.Errorf("Reserve on a full device = %v, want OutcomeNoSpace", out)
 		}
 
 		// The existing reservation still commits, but only from valid device addresses.
-		rows := cache.stageRows(staging, memory, hashes, 0)
-		_, err = reservation.Commit(t.Context(),
-			[]tier.CommitRow{{Row: 0, Src: [][]byte{memory[:devicePageBytes]}}}, tier.CommitOptions{})
+		rows := cache.stageRows(staging, memory, hashes, 0 /* flipMask */)
+		hostRows := []tier.CommitRow{{Row: 0, Src: [][]byte{memory[:devicePageBytes]}}}
+		_, err = reservation.Commit(t.Context(), hostRows, tier.CommitOptions{})
 		if !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("commit of a host page to an HBM reservation: got %v, want ErrInvalid", err)
 		}
 
-		good := rows[1].Device[0][0].Addr
+		validAddr := rows[1].Device[0][0].Addr
 		rows[1].Device[0][0].Addr = unmappedAddr
 		out, err = reservation.Commit(t.Context(), rows[:3], tier.CommitOptions{})
 		if err != nil || out[0] != paging.OutcomeCommitted || out[1] != paging.OutcomeNotReached {
 			t.Fatalf("Commit = %v, %v; want row 0 committed and row 1 not reached", out, err)
 		}
 
-		rows[1].Device[0][0].Addr = good
+		rows[1].Device[0][0].Addr = validAddr
 		out, err = reservation.Commit(t.Context(), rows[1:2], tier.CommitOptions{})
 		if err != nil || out[0] != paging.OutcomeCommitted {
 			t.Fatalf("retry of the failed row: got %v, %v; want OutcomeCommitted", out, err)
@@ -635,7 +612,7 @@ func TestReserveOnTheDevice(t *testing.T) {
 		pinned := cache.fetchToHBM(hashes[:3])
 		cache.checkServedFrom(pinned, paging.TierHBM)
 		pinned.Release()
-		full.Release()
+		filler.Release()
 		reservation.Abort()
 		if m := cache.Metrics(); m.DeviceInFlight != 0 || m.PromotedPages != 27 {
 			t.Errorf("got %d bytes still reserved and %d pages promoted, want 0 and 27",
@@ -643,13 +620,10 @@ func TestReserveOnTheDevice(t *testing.T) {
 		}
 
 		// An expired reservation frees its slots too.
-		late, _ := cache.reserveOnDevice(promptHashes(4, 2), time.Second)
+		expired, _ := cache.reserveOnDevice(promptHashes(4, 2), time.Second)
 		time.Sleep(2 * time.Second)
-		out, err = late.Commit(
-			t.Context(),
-			cache.stageRows(staging, memory, promptHashes(4, 2), 0),
-			tier.CommitOptions{},
-		)
+		rows = cache.stageRows(staging, memory, promptHashes(4, 2), 0 /* flipMask */)
+		out, err = expired.Commit(t.Context(), rows, tier.CommitOptions{})
 		if err != nil || out[0] != paging.OutcomeExpired {
 			t.Errorf("Commit after the deadline = %v, %v; want OutcomeExpired", out, err)
 		}
@@ -677,7 +651,8 @@ func TestDuplicateFromTheDevice(t *testing.T) {
 		// The first two commits have the same bytes. The third differs in one bit.
 		wants := []paging.Outcome{paging.OutcomeCommitted, paging.OutcomeDuplicate, paging.OutcomeDuplicateDivergent}
 		for i, want := range wants {
-			rows := cache.stageRows(staging, memory, hashes, byte(i/2))
+			flipMask := byte(i / 2) // non-zero only for the third commit
+			rows := cache.stageRows(staging, memory, hashes, flipMask)
 			out, err := reservation.Commit(t.Context(), rows, tier.CommitOptions{})
 			if err != nil || out[0] != want || out[1] != want {
 				t.Errorf("commit %d: %v, %v, want %v", i, out, err, want)
@@ -730,8 +705,8 @@ func TestDemoteFromTheDevice(t *testing.T) {
 		demote(paging.TierHBM, paging.ItemAccepted)
 		cache.fetchToHBM(hashes).Release()
 		demote(paging.TierRAM, paging.ItemAccepted)
-		if ram, _ := cache.Resident(paging.BlockID{Namespace: cache.nsID, Hash: hashes[0]}); inHBM(0).IsEmpty() ||
-			!ram.IsEmpty() {
+		ram, _ = cache.Resident(paging.BlockID{Namespace: cache.nsID, Hash: hashes[0]})
+		if inHBM(0).IsEmpty() || !ram.IsEmpty() {
 			t.Errorf("after demotion from RAM: got parts %v in HBM and %v in RAM, want only HBM", inHBM(0), ram)
 		}
 

@@ -31,7 +31,7 @@ func (d *gatedDevice) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, 
 	d.Arena.LoadAll(pages, refs, dst, errs)
 }
 
-// evictUntilHBMOnly fills RAM with other blocks, and returns one of hashes that is now only in HBM.
+// evictUntilHBMOnly fills RAM with prompt 99, and returns one of hashes that is now only in HBM.
 func (cache *testCache) evictUntilHBMOnly(hashes []paging.BlockHash) paging.BlockHash {
 	cache.t.Helper()
 	cache.putPrefix(promptHashes(99, 60)) // fill RAM with other blocks
@@ -45,16 +45,23 @@ func (cache *testCache) evictUntilHBMOnly(hashes []paging.BlockHash) paging.Bloc
 	return hashes[hbmOnly]
 }
 
+// openCacheOnDevice opens a cache on device and stores a prompt in HBM. It then fills RAM with
+// prompt 99, and returns a list of one block that is now only in HBM.
+func openCacheOnDevice(t *testing.T, device tier.Device) (cache *testCache, hbmOnly []paging.BlockHash) {
+	t.Helper()
+	cfg := tier.Config{Devices: []tier.Device{device}}
+	cache = openCache(t, singlePartNamespace(devicePageBytes), deviceTestRAMBytes, cfg)
+	hashes := promptHashes(1, 8)
+	cache.putPrefix(hashes)
+	cache.fetchToHBM(hashes).Release()
+	return cache, []paging.BlockHash{cache.evictUntilHBMOnly(hashes)}
+}
+
 // A second Demote must not start a second offload.
 func TestDemoteDuringOffload(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		device := &gatedDevice{Arena: openDevice(t, deviceBudget), gate: make(chan struct{})}
-		cfg := tier.Config{Devices: []tier.Device{device}}
-		cache := openCache(t, singlePartNamespace(devicePageBytes), deviceTestRAMBytes, cfg)
-		hashes := promptHashes(1, 8)
-		cache.putPrefix(hashes)
-		cache.fetchToHBM(hashes).Release()
-		hbmOnly := []paging.BlockHash{cache.evictUntilHBMOnly(hashes)}
+		cache, hbmOnly := openCacheOnDevice(t, device)
 		for range 2 {
 			out, err := cache.Demote(cache.nsID, hbmOnly, paging.TierHBM)
 			requireItemOutcomes(t, out, err, paging.ItemDeferred)
@@ -68,7 +75,8 @@ func TestDemoteDuringOffload(t *testing.T) {
 	})
 }
 
-// Another caller may drop a corrupt page during verification, even without a disk.
+// Verification of a block tolerates another caller dropping its corrupt HBM copy meanwhile, even
+// on a node without a disk.
 func TestVerifyRacesWithCorruptionReport(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		device := &gatedDevice{Arena: openDevice(t, deviceBudget)}
@@ -84,7 +92,8 @@ func TestVerifyRacesWithCorruptionReport(t *testing.T) {
 			device.onLoad = nil
 			pinned.Damaged(0, 1)
 		}
-		_, copies, err := cache.Block(t.Context(), paging.BlockID{Namespace: cache.nsID, Hash: hashes[0]}, true)
+		id := paging.BlockID{Namespace: cache.nsID, Hash: hashes[0]}
+		_, copies, err := cache.Block(t.Context(), id, true /* verify */)
 		if err != nil || len(copies) != 3 || copies[1].Verdict != "ok" || copies[2].Verdict != "ok" {
 			t.Errorf("Block = %+v, %v; want 3 copies, the last two ok", copies, err)
 		}
@@ -134,20 +143,14 @@ func TestCommitWhileCorruptCopyIsLeased(t *testing.T) {
 func TestFetchToAFailedDevice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		device := &failingDevice{Arena: openDevice(t, deviceBudget)}
-		cfg := tier.Config{Devices: []tier.Device{device}}
-		cache := openCache(t, singlePartNamespace(devicePageBytes), deviceTestRAMBytes, cfg)
-		hashes := promptHashes(1, 8)
-		cache.putPrefix(hashes)
-		cache.fetchToHBM(hashes).Release()
-		cache.evictUntilHBMOnly(hashes)
+		cache, _ := openCacheOnDevice(t, device)
+
+		// Fail the device, and request one of the blocks that fill RAM.
 		device.failed = true
 		pinned := cache.fetchToHBM(promptHashesFrom(99, 50, 1))
 		if pinned.UsableBlocks != 0 || pinned.Misses[0].Reason != paging.ReasonNoSpace {
-			t.Errorf(
-				"got %d usable blocks and misses %+v, want 0 and ReasonNoSpace",
-				pinned.UsableBlocks,
-				pinned.Misses,
-			)
+			t.Errorf("got %d usable blocks and misses %+v, want 0 and ReasonNoSpace",
+				pinned.UsableBlocks, pinned.Misses)
 		}
 		pinned.Release()
 	})
@@ -201,12 +204,7 @@ func (d *pendingLoadDevice) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]
 func TestOffloadWithPendingIO(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		device := &pendingLoadDevice{Arena: openDevice(t, deviceBudget), done: make(chan struct{})}
-		cfg := tier.Config{Devices: []tier.Device{device}}
-		cache := openCache(t, singlePartNamespace(devicePageBytes), deviceTestRAMBytes, cfg)
-		hashes := promptHashes(1, 8)
-		cache.putPrefix(hashes)
-		cache.fetchToHBM(hashes).Release()
-		hbmOnly := []paging.BlockHash{cache.evictUntilHBMOnly(hashes)}
+		cache, hbmOnly := openCacheOnDevice(t, device)
 		device.fail = true
 		start := time.Now()
 		if cache.fetchPrefixLen(hbmOnly) != 0 || time.Since(start) > 0 || len(device.pendingBuffers) != 1 {

@@ -22,7 +22,7 @@ type DiskStatus struct {
 	// while it is detached.
 	State              State
 	QueuedPages        int64   // waiting to be read
-	ReadBytesPerSecond float64 // throughput when last saturated; 0 if that was not recently
+	ReadBytesPerSecond float64 // throughput while saturated; 0 if the disk has not been saturated recently
 }
 
 // disk is the state of one disk. Guarded by the indexLock.
@@ -33,12 +33,12 @@ type disk struct {
 	state      State
 	unreadable bool // the last read returned paging.ErrUnavailable
 
-	// drops holds the blocks dropped while the disk was loading or detached, so that recovering its
-	// index does not restore them. Beyond maxRememberedDrops, whole namespaces are listed, with a
-	// zero hash.
-	drops map[paging.BlockID]bool
+	// droppedBlocks holds the blocks dropped while the disk was loading or detached, so that
+	// recovering its index does not restore them. Beyond maxRememberedDrops entries, an entry with a
+	// zero hash stands for a whole namespace.
+	droppedBlocks map[paging.BlockID]bool
 
-	eraseAfter uint64 // number of the purge for which this disk must be erased, or 0
+	eraseAfter uint64 // the purge request (see purger.requested) that needs an erase of this disk, or 0
 	erasing    bool
 
 	writes       int       // running write-back batches
@@ -83,8 +83,8 @@ func (s diskSet) free(refs ...Ref) {
 	}
 }
 
-// anyIn reports whether a disk is in the given state.
-func (s diskSet) anyIn(state State) bool {
+// anyInState reports whether any disk is in the given state.
+func (s diskSet) anyInState(state State) bool {
 	for _, d := range s {
 		if d.state == state {
 			return true

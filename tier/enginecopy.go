@@ -35,13 +35,13 @@ func (res *Reservation) expireLateReads(rows []CommitRow, out []paging.Outcome) 
 	}
 }
 
-// WriteTo copies the pinned RAM pages into engine memory. The function to returns the destination
-// of each page. All writes have ended when it returns.
+// WriteTo copies the pinned RAM pages into engine memory. It calls destination to get the writer
+// for each page. All writes have ended when WriteTo returns.
 //
 // The result has one reason per row: ReasonNone on success, ReasonIO if the writer failed,
 // ReasonCorrupt if the RAM copy is bad (the block is then dropped), and ReasonCancelled or
 // ReasonTimeout if ctx ended. The destination of a failed row is undefined.
-func (pinned *PinnedPages) WriteTo(ctx context.Context, to func(row, part int) io.WriterAt) []paging.Reason {
+func (pinned *PinnedPages) WriteTo(ctx context.Context, destination func(row, part int) io.WriterAt) []paging.Reason {
 	reasons := make([]paging.Reason, len(pinned.Tiers))
 	var bytes int64
 	for i := range pinned.Slots {
@@ -51,7 +51,8 @@ func (pinned *PinnedPages) WriteTo(ctx context.Context, to func(row, part int) i
 	pinned.h.copiers.run(len(reasons), bytes, func(row int) {
 		for column, part := range pinned.Parts.All() {
 			if page := pinned.Page(row, column); page != nil {
-				reasons[row] = writePage(ctx, to(row, part), page, pinned.Slots[row*pinned.Columns+column].Checksum)
+				checksum := pinned.Slots[row*pinned.Columns+column].Checksum
+				reasons[row] = writePage(ctx, destination(row, part), page, checksum)
 			}
 			if reasons[row] == paging.ReasonCorrupt {
 				pinned.discardCorrupt(row, part)

@@ -172,7 +172,7 @@ func TestWriteToEngine(t *testing.T) {
 	// A failed write affects only its own row.
 	memory.beforeWrite = func(row int) error {
 		if row == 5 {
-			return errors.New("cut off")
+			return errors.New("injected failure")
 		}
 		return nil
 	}
@@ -213,7 +213,7 @@ func TestWriteToDropsCorruptPage(t *testing.T) {
 	memory := &engineMemory{data: make([]byte, len(hashes)*rowBytes)}
 	pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
 	pinned.Page(1, 0)[7000] ^= 4
-	for range 2 { // the second time it is dropped already
+	for range 2 { // the second call finds the block already dropped
 		reason := pinned.WriteTo(t.Context(), memory.rowWriter)
 		if !slices.Equal(reason, []paging.Reason{paging.ReasonNone, paging.ReasonCorrupt, paging.ReasonNone}) {
 			t.Errorf("WriteTo = %v, want only row 1 corrupt", reason)

@@ -31,7 +31,7 @@ type evictor struct {
 // allocOptions describes the caller of an allocation. The zero value is a caller that cannot wait.
 type allocOptions struct {
 	waitUntil time.Time // wait for a dirty victim until then, rather than drop it
-	numaNodes []int     // preferred node by part; nil for no preference
+	numaNodes []int     // preferred NUMA node by part; nil for no preference
 
 	// A prefetch only evicts idle blocks of at most its own priority.
 	prefetch bool
@@ -47,8 +47,8 @@ type allocFailure struct {
 func (f allocFailure) failed() bool { return f.reason != paging.ReasonNone }
 
 const (
-	maxEvictions     = 1024 // per slot, before the allocator chooses a slab
-	maxOffloads      = 16   // offloads from HBM to RAM started per slot
+	maxEvictions     = 1024 // evictions for one slot, after which the allocator chooses a slab
+	maxOffloads      = 16   // offloads from HBM to RAM that one slot's allocation may start
 	strandedDivisor  = 8    // up to 1/8 of a tenant's space may be stranded
 	recentUseSeconds = 10   // how long a use protects a block from prefetches
 
@@ -61,8 +61,8 @@ const (
 	growthPollInterval  = time.Millisecond // an arena does not signal that it has grown
 )
 
-// writebackDeadline returns how long a call may wait for write-back: half of its time, which leaves
-// the rest for its own work.
+// writebackDeadline returns the time until which a call may wait for write-back. That is halfway to
+// ctx's deadline, which leaves the other half for the call's own work.
 func writebackDeadline(ctx context.Context, now time.Time) time.Time {
 	if deadline, ok := ctx.Deadline(); ok {
 		return now.Add(deadline.Sub(now) / 2)
@@ -102,16 +102,16 @@ func (e *evictor) allocLocked(
 func (e *evictor) allocSlotLocked(l *level, b *block, part int, opt allocOptions) (Ref, allocFailure) {
 	n := e.catalog.index.namespaceOf(b)
 	share := l.shareOf(b)
-	node := AnyNUMANode
+	numaNode := AnyNUMANode
 	if l == e.catalog.ram && part < len(opt.numaNodes) {
-		node = opt.numaNodes[part]
+		numaNode = opt.numaNodes[part]
 	}
 
 	var failure allocFailure
 	offloads := 0
 	for round := 0; round < 2*maxEvictions && offloads < maxOffloads; round++ {
-		e.mu.holdCost += allocCost / 2
-		ref, err := l.arena.Alloc(n.tenant.name, n.pageBytes[part], b.id, node)
+		e.mu.costSinceAcquire += allocCost / 2
+		ref, err := l.arena.Alloc(n.tenant.name, n.pageBytes[part], b.id, numaNode)
 		failure = allocFailure{reason: paging.ReasonNoSpace}
 		switch {
 		case err == nil:
@@ -144,10 +144,10 @@ func (e *evictor) allocSlotLocked(l *level, b *block, part int, opt allocOptions
 		// The arena has no free slot, so choose victims. A prefetch is speculative, and fails rather
 		// than evict a block that is more valuable.
 		victims, parts := e.chooseVictimsLocked(l, n, part, failure.reason, round)
-		protected := func(victim *block) bool {
+		isProtected := func(victim *block) bool {
 			return opt.prefetch && e.protectedFromPrefetchLocked(victim, opt.priority)
 		}
-		if slices.ContainsFunc(victims, protected) {
+		if slices.ContainsFunc(victims, isProtected) {
 			return 0, failure
 		}
 		if len(victims) == 0 {
@@ -157,7 +157,7 @@ func (e *evictor) allocSlotLocked(l *level, b *block, part int, opt allocOptions
 		// Evict each victim, unless it should first be flushed to disk or offloaded to RAM.
 		for _, victim := range victims {
 			switch {
-			case !l.evictable(victim): // pinned or removed on the way to evicting an earlier victim
+			case !l.evictable(victim): // handling an earlier victim has pinned or removed it
 			case l == e.catalog.ram && e.flusher.expediteLocked(victim, parts, opt.waitUntil):
 				failure.retryAfter = max(time.Until(opt.waitUntil), time.Microsecond)
 				return 0, failure
@@ -170,18 +170,19 @@ func (e *evictor) allocSlotLocked(l *level, b *block, part int, opt allocOptions
 	}
 
 	// Blocks that are on their way to a lower level will be evictable soon.
-	draining := e.flusher.writingLocked(n.tenant)
+	victimsInTransit := e.flusher.isWritingLocked(n.tenant)
 	if l != e.catalog.ram {
-		draining = e.scheduler.fromDevice[l.device].busy()
+		victimsInTransit = e.scheduler.fromDevice[l.device].busy()
 	}
-	if draining && failure.retryAfter == 0 {
+	if victimsInTransit && failure.retryAfter == 0 {
 		failure.retryAfter = diskRecheckInterval
 	}
 	return 0, failure
 }
 
-// evictRecalledLocked evicts blocks from the extents that the level's arena is taking back. Blocks
-// that are pinned, or can be copied to a lower level first, are marked for eviction later.
+// evictRecalledLocked evicts blocks from the extents (shared memory allocations) that the level's
+// arena is taking back from a tenant. Blocks that are pinned, or can be copied to a lower level
+// first, are marked for eviction later.
 func (e *evictor) evictRecalledLocked(l *level) {
 	c := e.catalog
 	for _, owner := range l.arena.TakeRecalled() {
@@ -190,7 +191,7 @@ func (e *evictor) evictRecalledLocked(l *level) {
 			continue // only reserved so far, or already evicted
 		}
 
-		e.mu.holdCost += allocCost
+		e.mu.costSinceAcquire += allocCost
 		all := c.index.namespaceOf(b).allParts
 		switch {
 		case !l.evictable(b),
@@ -220,10 +221,10 @@ func (e *evictor) chooseVictimsLocked(
 	if victim != nil {
 		// Stranded space is free, but in slots of other sizes. Follow the policy unless its victim
 		// frees no slot of the right size and too much space is stranded.
-		stranded := share.capacity - share.used()
-		fragmented := round == maxEvictions || stranded > share.capacity/strandedDivisor+n.slotBytes[part]
-		fits := index.namespaceOf(victim).hasSlotSize(parts.Intersect(l.parts(victim)), n.slotBytes[part])
-		if fits || !fragmented || reason == paging.ReasonOverQuota {
+		strandedBytes := share.capacity - share.used()
+		fragmented := round == maxEvictions || strandedBytes > share.capacity/strandedDivisor+n.slotBytes[part]
+		freesRightSize := index.namespaceOf(victim).hasSlotSize(parts.Intersect(l.parts(victim)), n.slotBytes[part])
+		if freesRightSize || !fragmented || reason == paging.ReasonOverQuota {
 			return []*block{victim}, parts
 		}
 		priority = victim.priority

@@ -15,12 +15,12 @@ import (
 // twoPageSizesNamespace is a layout with one large and one small page per block.
 func twoPageSizesNamespace() *paging.Namespace {
 	ns := tiertest.Namespace(1)
-	long := ns.Layout.Parts[0]
-	long.PageBytes = 64 << 10
-	short := long
-	short.Name = "short"
-	short.PageBytes = 13_000
-	ns.Layout.Parts = []paging.Part{long, short}
+	large := ns.Layout.Parts[0]
+	large.PageBytes = 64 << 10
+	small := large
+	small.Name = "short"
+	small.PageBytes = 13_000
+	ns.Layout.Parts = []paging.Part{large, small}
 	return ns
 }
 
@@ -28,7 +28,7 @@ func twoPageSizesNamespace() *paging.Namespace {
 // whole segment to be reclaimed.
 func TestFullDiskEvictsOnlyWhatIsNeeded(t *testing.T) {
 	const budget, chainBlocks = 16 << 20, 12
-	for name, part := range map[string]paging.PartSet{
+	for name, parts := range map[string]paging.PartSet{
 		"whole blocks": {},
 		"large pages":  paging.PartsOf(0),
 		"small pages":  paging.PartsOf(1),
@@ -44,12 +44,8 @@ func TestFullDiskEvictsOnlyWhatIsNeeded(t *testing.T) {
 
 			// Start with blocks that have only the given parts, as a crash could leave them.
 			for i := range 4 {
-				cache.put(
-					promptHashesFrom(1, i*chainBlocks, chainBlocks),
-					i*chainBlocks,
-					part,
-					tier.CommitOptions{Durable: true},
-				)
+				first := i * chainBlocks
+				cache.put(promptHashesFrom(1, first, chainBlocks), first, parts, tier.CommitOptions{Durable: true})
 			}
 
 			// Write three times the disk's size in whole blocks of 80 KiB, counting the evictions.
@@ -59,8 +55,8 @@ func TestFullDiskEvictsOnlyWhatIsNeeded(t *testing.T) {
 				next := promptHashes(2+i, chainBlocks)
 				cache.putDurable(next)
 
-				// Concurrent batches may overshoot a little. A segment holds pages of up to 64
-				// blocks.
+				// Allow three evictions per new block, since concurrent batches may evict a little
+				// too much. Reclaiming a whole segment would evict up to 64 blocks.
 				evicted := before - cache.countOnDisk(hashes)
 				if evicted > 3*chainBlocks || cache.countOnDisk(next) < chainBlocks {
 					t.Errorf("evicted %d of %d blocks from disk for %d new ones, %d of them stored",
@@ -81,15 +77,11 @@ func TestFullRAMEvictsOnlyWhatIsNeeded(t *testing.T) {
 	const budget, chainBlocks = 64 << 20, 12
 	cache := openCache(t, twoPageSizesNamespace(), budget, tier.Config{})
 	for i := range 8 {
-		cache.put(
-			promptHashesFrom(1, i*chainBlocks, chainBlocks),
-			i*chainBlocks,
-			paging.PartsOf(1),
-			tier.CommitOptions{},
-		)
+		first := i * chainBlocks
+		cache.put(promptHashesFrom(1, first, chainBlocks), first, paging.PartsOf(1), tier.CommitOptions{})
 	}
 
-	present := func(hashes []paging.BlockHash) (n int) {
+	countInRAM := func(hashes []paging.BlockHash) (n int) {
 		for _, hash := range hashes {
 			if ram, _ := cache.inRAMAndOnDisk(hash); ram {
 				n++
@@ -101,12 +93,12 @@ func TestFullRAMEvictsOnlyWhatIsNeeded(t *testing.T) {
 	// Write twice the size of RAM in whole blocks of 80 KiB, counting the evictions.
 	var hashes []paging.BlockHash
 	for i := range 2 * budget / (80 << 10) / chainBlocks {
-		before := present(hashes)
+		before := countInRAM(hashes)
 		next := promptHashes(2+i, chainBlocks)
 		cache.putPrefix(next)
-		if evicted := before - present(hashes); evicted > chainBlocks+1 || present(next) < chainBlocks {
+		if evicted := before - countInRAM(hashes); evicted > chainBlocks+1 || countInRAM(next) < chainBlocks {
 			t.Errorf("evicted %d of %d blocks from RAM for %d new ones, %d of them stored",
-				evicted, before, chainBlocks, present(next))
+				evicted, before, chainBlocks, countInRAM(next))
 		}
 		hashes = append(hashes, next...)
 	}

@@ -54,14 +54,14 @@ func (h *Hierarchy) CheckInvariants() {
 	assertf(m.RequestedBlocks == m.DeviceHitBlocks+m.RAMHitBlocks+m.DiskHitBlocks+m.RemoteHitBlocks+m.MissedBlocks,
 		"hits and misses do not add up to the requested blocks: %+v", *m)
 
-	held := int64(0)
+	pinnedByPrefetch := int64(0)
 	for _, pin := range h.retention.prefetches.byCopy {
 		if pin.counted {
-			held++
+			pinnedByPrefetch++
 		}
 	}
-	assertf(m.PrefetchBlocks == m.PrefetchUseful+m.PrefetchLate+m.PrefetchWasted+held,
-		"prefetch outcomes and %d held blocks do not add up: %+v", held, *m)
+	assertf(m.PrefetchBlocks == m.PrefetchUseful+m.PrefetchLate+m.PrefetchWasted+pinnedByPrefetch,
+		"prefetch outcomes and %d held blocks do not add up: %+v", pinnedByPrefetch, *m)
 }
 
 // checkBlock checks that the flags and copies of b agree with the components that track them.
@@ -82,7 +82,8 @@ func (h *Hierarchy) checkBlock(b *block) {
 		assertf(pin.bytes >= n.slotBytesOf(c.ram.parts(b)), "block %d: parts in RAM that its pin does not count", id)
 	}
 	if cp := c.ram.copyOf(b); cp != nil {
-		assertf(!cp.has(flushing) || (cp.pins > 0 && cp.dirty != notDirty), "block %d is flushed but not pinned", id)
+		pinnedAndDirty := cp.pins > 0 && cp.dirty != notDirty
+		assertf(!cp.has(flushing) || pinnedAndDirty, "block %d is flushing but unpinned or clean", id)
 		assertf(cp.dirty == notDirty || c.disk.copyOf(b).pins > 0, "block %d is dirty but has no disk copy", id)
 	}
 }
@@ -92,8 +93,8 @@ func (h *Hierarchy) checkBlock(b *block) {
 func (h *Hierarchy) checkLevel(l *level, blocks []*block) {
 	c := h.catalog
 	counted := make([]tenantShare, len(l.shares))
-	inPolicies := make([]int, len(l.shares))
-	var pages, withPages int64
+	policyEntries := make([]int, len(l.shares))
+	var pages, nonEmptyCopies int64
 	for _, b := range blocks {
 		n := c.index.namespaceOf(b)
 		cp, s := l.copyOf(b), &counted[n.tenant.num]
@@ -117,25 +118,25 @@ func (h *Hierarchy) checkLevel(l *level, blocks []*block) {
 			}
 		}
 
-		what := fmt.Sprintf("block %d in %v", b.id, l.kind)
-		assertf(cp.block == b.id && cp.bytes() == n.slotBytesOf(present), "%s: %+v with parts %v", what, *cp, present)
-		assertf(!present.Overlaps(arriving), "%s: a present part is arriving", what)
+		label := fmt.Sprintf("block %d in %v", b.id, l.kind)
+		assertf(cp.block == b.id && cp.bytes() == n.slotBytesOf(present), "%s: %+v with parts %v", label, *cp, present)
+		assertf(!present.Overlaps(arriving), "%s: a present part is arriving", label)
 		assertf(cp.has(userPinned) == hasKey(h.retention.pins.byCopy, copyKey{b.id, l}),
-			"%s: the userPinned flag is wrong", what)
+			"%s: the userPinned flag is wrong", label)
 		assertf(cp.has(prefetched) == hasKey(h.retention.prefetches.byCopy, copyKey{b.id, l}),
-			"%s: the prefetched flag is wrong", what)
+			"%s: the prefetched flag is wrong", label)
 		if cp.pins == 0 {
 			assertf(cp.units > 0 && arriving.IsEmpty() && !cp.has(hidden) && !b.has(dropped),
-				"%s is unpinned, but is empty, loading, hidden or dropped", what)
-			assertf(cp.has(inPolicy) || h.recovery.unordered, "%s is unpinned but not in the policy", what)
+				"%s is unpinned, but is empty, loading, hidden or dropped", label)
+			assertf(cp.has(inPolicy) || h.recovery.hasUnorderedBlocks, "%s is unpinned but not in the policy", label)
 		}
 
 		*s.counter(cp) += cp.bytes()
 		s.reserved += n.slotBytesOf(arriving)
 		pages += int64(present.Len() + arriving.Len())
-		withPages += int64(min(cp.units, 1))
+		nonEmptyCopies += int64(min(cp.units, 1))
 		if cp.has(inPolicy) {
-			inPolicies[n.tenant.num]++
+			policyEntries[n.tenant.num]++
 		}
 	}
 
@@ -146,11 +147,11 @@ func (h *Hierarchy) checkLevel(l *level, blocks []*block) {
 			"%v: %+v, counted %+v", l.kind, *s, got)
 		assertf(l == c.disk || s.reserved == got.reserved,
 			"%v: %d reserved, counted %d", l.kind, s.reserved, got.reserved)
-		assertf(s.policy.Len() == inPolicies[i],
-			"%v: %d in the policy, counted %d", l.kind, s.policy.Len(), inPolicies[i])
+		assertf(s.policy.Len() == policyEntries[i],
+			"%v: %d in the policy, counted %d", l.kind, s.policy.Len(), policyEntries[i])
 		assertf(l != c.disk || s.quota == 0 || s.used() <= s.quota, "tenant %d exceeds its disk quota", i)
 	}
-	assertf(l.blocks == withPages, "%v: %d blocks, counted %d", l.kind, l.blocks, withPages)
+	assertf(l.blocks == nonEmptyCopies, "%v: %d blocks, counted %d", l.kind, l.blocks, nonEmptyCopies)
 
 	// Compare the level with the disks' running writes, or with its arena.
 	if l == c.disk {

@@ -27,14 +27,14 @@ func TestFailpointReusedSlots(t *testing.T) {
 			cache.putPrefix(promptHashes(c, 40))
 		}
 
-		wrong := 0
+		changedPages := 0
 		for i, hash := range hashes {
 			if !bytes.Equal(pinned.Page(i, 0), cache.expectedPage(hash, 0)) {
-				wrong++
+				changedPages++
 			}
 		}
 
-		if wrong == 0 {
+		if changedPages == 0 {
 			t.Error("leased slots were reused, but no page changed")
 		}
 		pinned.Release()

@@ -63,7 +63,7 @@ func (h *Hierarchy) Lookup(req FetchRequest) (Prefix, error) {
 		if req.Mode == ModeSet {
 			available = p.Tiers
 		}
-		h.countMissesLocked(f.ns, &req, f.missesLocked(p.UsableBlocks, available), true /* lookup */)
+		h.countMissesLocked(f.ns, &req, f.missesLocked(p.UsableBlocks, available), true /* isLookup */)
 	}
 	return p, nil
 }
@@ -115,7 +115,7 @@ type fetch struct {
 	resultBytes int64 // total size of the returned pages
 
 	peerParts      []paging.PartSet // per row, what peers claim to have; nil if not looked up
-	unreachableRow int              // 1 + the first missing row, if an unreachable peer has it; else 0
+	unreachableRow int              // index plus one of the first missing row if an unreachable peer has it; else 0
 }
 
 // fetchRow is the state of one requested block.
@@ -333,17 +333,18 @@ func (f *fetch) setPinsLocked(i int, pins rowPins) {
 		f.pinnedEnd = max(f.pinnedEnd, i+1)
 	}
 
-	// Pin before unpinning, which could remove the block.
+	// Take the new pins before releasing the old ones, because an unpin could remove the block. The
+	// levels are listed in the order of the rowPins bits.
 	b := c.index.at(row.ref.id)
-	// The levels are listed in the order of the rowPins bits.
+	added, released := pins&^held, held&^pins
 	levels := [...]*level{f.target, c.ram, c.disk}
 	for bit, l := range levels {
-		if (pins&^held)>>bit&1 == 1 {
+		if added&(1<<bit) != 0 {
 			l.pin(b)
 		}
 	}
 	for bit, l := range levels {
-		if (held&^pins)>>bit&1 == 1 {
+		if released&(1<<bit) != 0 {
 			c.unpin(l, b)
 		}
 	}
@@ -457,8 +458,8 @@ func (f *fetch) recordPromptLocked() {
 		}
 		number := f.h.prompts.add(prompt{length: int32(f.req.FirstBlock + len(f.rows)), started: f.now, parent: parent})
 
-		// Go from tail to head, passing each policy the use count that it returned for the next
-		// block.
+		// Report the misses from tail to head. Each policy returns a use count for a block, and
+		// takes it as an argument for the block before it.
 		c, tenant := f.h.catalog, f.ns.tenant.num
 		var ramUses, diskUses uint8
 		for i := min(len(f.rows), f.plannedRows+promptEntries) - 1; i >= f.plannedRows; i-- {
@@ -475,42 +476,44 @@ func (f *fetch) recordPromptLocked() {
 // trackWindowsLocked reports to the windowTracker where the request diverges from the stored
 // chains. It only applies to requests for both full-attention and sliding-window parts.
 func (f *fetch) trackWindowsLocked() {
-	full := f.parts.Minus(f.ns.windowedParts)
-	if full.IsEmpty() || full == f.parts {
+	fullAttention := f.parts.Minus(f.ns.windowedParts)
+	if fullAttention.IsEmpty() || fullAttention == f.parts {
 		return
 	}
 
 	// Count the leading blocks whose full-attention pages are stored.
-	matched := f.ns.usablePrefix(f.req.FirstBlock, len(f.rows), full, func(i int) (parts paging.PartSet) {
+	storedParts := func(i int) (parts paging.PartSet) {
 		f.maybeYieldLocked()
 		if b := f.blockLocked(i); b != nil {
 			parts = f.h.catalog.storedParts(b)
 		}
 		return parts
-	})
-	if matched == 0 || f.blockLocked(matched-1) == nil {
+	}
+	matchedBlocks := f.ns.usablePrefix(f.req.FirstBlock, len(f.rows), fullAttention, storedParts)
+	if matchedBlocks == 0 || f.blockLocked(matchedBlocks-1) == nil {
 		return
 	}
 
-	if matched == len(f.rows) {
-		f.h.windows.addEnd(chainKey{ns: f.ns, length: f.req.FirstBlock + matched}, nil) // decoding continues from here
+	if matchedBlocks == len(f.rows) {
+		// The whole prompt is stored, so the engine's decoded blocks will continue the chain here.
+		f.h.windows.addEnd(chainKey{ns: f.ns, length: f.req.FirstBlock + matchedBlocks}, nil)
 	}
 
 	// Keep the window pages of the last matched blocks, and mark the earlier ones as spare. If
 	// another chain continues from the last matched block, this is a branch point.
-	branches := f.blockLocked(matched - 1).has(continued)
-	for i := range matched {
+	isBranchPoint := f.blockLocked(matchedBlocks - 1).has(continued)
+	for i := range matchedBlocks {
 		f.h.mu.maybeYield(2 * lookupCost)
 		b := f.blockLocked(i)
 		if b == nil {
 			continue
 		}
 
-		inLastWindow := i >= matched-f.ns.windowBlocks
-		if inLastWindow && branches {
+		inLastWindow := i >= matchedBlocks-f.ns.windowBlocks
+		if inLastWindow && isBranchPoint {
 			b.flags |= beforeBranch
 		}
-		if i < matched-1 {
+		if i < matchedBlocks-1 {
 			b.flags |= continued
 		}
 		f.h.windows.setInterior(b, !inLastWindow)
@@ -584,7 +587,7 @@ func (f *fetch) countTrafficLocked(pinned *PinnedPages) {
 		return
 	}
 
-	// A group fetch pins RAM, but its ranks read from HBM any block that is there too.
+	// A fetch for a group of ranks pins RAM, but the ranks read a block from HBM if it is there too.
 	c, hits := f.h.catalog, pinned.Tiers
 	if f.req.ForGroup && len(c.devices) > 0 {
 		hits = slices.Clone(hits)
@@ -626,8 +629,8 @@ func (f *fetch) addToResultLocked(pinned *PinnedPages, i int) {
 	pinned.ids[i] = b.id
 }
 
-// missesLocked groups the missed rows into ranges by reason. Those are the rows from first on that
-// have no source in tiers.
+// missesLocked groups the missed rows, from index first on, into ranges by reason. A row has missed
+// if its entry in tiers is absent or TierNone.
 func (f *fetch) missesLocked(first int, tiers []paging.Tier) (ranges []paging.MissRange) {
 	for i := first; i < len(f.rows); i++ {
 		if i < len(tiers) && tiers[i] != paging.TierNone {
@@ -660,7 +663,7 @@ func (f *fetch) missReasonLocked(i int) paging.Reason {
 	// A block with no stored pages may still be on its way, or on a peer that is down. A complete
 	// block that a ResidentOnly fetch skipped counts as a timeout, since it only needed loading.
 	switch {
-	case stored.IsEmpty() && b != nil && f.h.inFlightLocked(b):
+	case stored.IsEmpty() && b != nil && f.h.isInFlightLocked(b):
 		return paging.ReasonInFlight
 	case stored.IsEmpty() && f.unreachableRow == i+1:
 		return paging.ReasonUnreachable

@@ -19,13 +19,13 @@ import (
 // HBM for the given number of pages.
 func runWithLongPrefix(
 	t *testing.T,
-	pages int64,
+	hbmPages int64,
 	f func(t *testing.T, cache *testCache, disk *tiertest.Faulty, hashes []paging.BlockHash),
 ) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := newFakeDisk(8 * mib)
 		t.Cleanup(func() { disk.Close() })
-		device := openDevice(t, 2*pages*devicePageBytes)
+		device := openDevice(t, 2*hbmPages*devicePageBytes)
 		cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{Devices: []tier.Device{device}}, disk)
 		hashes := promptHashes(1, 150)
 		for first := 0; first < len(hashes); first += 30 {
@@ -65,12 +65,11 @@ func TestChunkedFetch(t *testing.T) {
 		}
 
 		m := cache.Metrics()
-		if m.PinnedSets != before.PinnedSets+1 || m.Fetches != before.Fetches+1 ||
-			m.RequestedBlocks != before.RequestedBlocks+150 ||
-			m.DiskHitBlocks != before.DiskHitBlocks+150 ||
-			m.LeasedBytes != 0 {
+		countedOnce := m.PinnedSets == before.PinnedSets+1 && m.Fetches == before.Fetches+1
+		allFromDisk := m.RequestedBlocks == before.RequestedBlocks+150 && m.DiskHitBlocks == before.DiskHitBlocks+150
+		if !countedOnce || !allFromDisk || m.LeasedBytes != 0 {
 			t.Errorf(
-				"%d holds, %d fetches, %d requested, %d from disk, %d bytes of RAM leased; "+
+				"%d pinned sets, %d fetches, %d requested, %d from disk, %d bytes of RAM leased; "+
 					"want 1, 1, 150, 150 and 0",
 				m.PinnedSets-before.PinnedSets,
 				m.Fetches-before.Fetches,
@@ -83,12 +82,13 @@ func TestChunkedFetch(t *testing.T) {
 		again := cache.fetchToHBM(hashes) // resident now, so not chunked
 		cache.checkServedFrom(again, paging.TierHBM)
 		if !pinned.Release() || !again.Release() || cache.Metrics().PinnedSets != before.PinnedSets {
-			t.Errorf("got %d holds after the release, want none from these fetches", cache.Metrics().PinnedSets)
+			t.Errorf("got %d pinned sets after the release, want none from these fetches", cache.Metrics().PinnedSets)
 		}
 	})
 }
 
-// A chunked fetch that runs out of HBM, blocks or time returns the head and counts each row once.
+// A chunked fetch ends early if HBM is full, a block is missing or the caller cancels. It then
+// returns the blocks before that point, and counts each requested block once.
 func TestChunkedFetchEndsEarly(t *testing.T) {
 	runWithLongPrefix(t, 100, func(t *testing.T, cache *testCache, _ *tiertest.Faulty, hashes []paging.BlockHash) {
 		before := cache.Metrics()
@@ -134,11 +134,11 @@ func TestChunkedFetchEndsEarly(t *testing.T) {
 func (cache *testCache) checkRowCounts(pinned *tier.PinnedPages, before tier.Metrics) {
 	cache.t.Helper()
 	end := pinned.UsableBlocks
-	for _, s := range pinned.Misses {
-		if s.Block != end {
+	for _, miss := range pinned.Misses {
+		if miss.Block != end {
 			cache.t.Errorf("got misses %v, want contiguous ranges from block %d on", pinned.Misses, pinned.UsableBlocks)
 		}
-		end += s.Count
+		end += miss.Count
 	}
 
 	m := cache.Metrics()

@@ -52,14 +52,11 @@ func TestSetFetchIntoFullHBM(t *testing.T) {
 	filler := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:128], Target: paging.TierHBM})
 	defer filler.Release()
 
-	pinned := cache.fetch(
-		t.Context(),
-		tier.FetchRequest{
-			Hashes: slices.Repeat(hashes[128:], paging.MaxCallBlocks),
-			Mode:   tier.ModeSet,
-			Target: paging.TierHBM,
-		},
-	)
+	pinned := cache.fetch(t.Context(), tier.FetchRequest{
+		Hashes: slices.Repeat(hashes[128:], paging.MaxCallBlocks),
+		Mode:   tier.ModeSet,
+		Target: paging.TierHBM,
+	})
 	defer pinned.Release()
 
 	noSpace := len(pinned.Misses) == 1 && pinned.Misses[0].Reason == paging.ReasonNoSpace
@@ -89,7 +86,7 @@ func TestSetFetchToHBMLargerThanRAM(t *testing.T) {
 		})
 		defer pinned.Release()
 		if pinned.UsableBlocks < 100 {
-			t.Errorf("HBM for 256 pages: got %d usable blocks, want at least 100; misses %v",
+			t.Errorf("HBM for 128 pages: got %d usable blocks, want at least 100; misses %v",
 				pinned.UsableBlocks, pinned.Misses)
 		}
 	})
@@ -128,20 +125,20 @@ func TestLargeRequestOverQuota(t *testing.T) {
 		}
 
 		// Tenant a leases its whole RAM quota, so its HBM-only block cannot be offloaded to RAM.
-		cold := promptHashes(1, 1)
-		hot := promptHashes(2, 20)
-		tenantB.putDurable(hot)
-		tenantA.putPrefix(cold)
-		tenantA.fetchToHBM(cold).Release()
-		tenantA.putPrefix(hot) // evicts cold from RAM, leaving it only in HBM
-		filler := tenantA.fetch(t.Context(), tier.FetchRequest{Hashes: hot})
+		hbmOnly := promptHashes(1, 1)
+		leased := promptHashes(2, 20)
+		tenantB.putDurable(leased)
+		tenantA.putPrefix(hbmOnly)
+		tenantA.fetchToHBM(hbmOnly).Release()
+		tenantA.putPrefix(leased) // evicts the first block from RAM, leaving it only in HBM
+		filler := tenantA.fetch(t.Context(), tier.FetchRequest{Hashes: leased})
 		defer filler.Release()
 
-		// Each call needs RAM for the cold block 1,000 times.
-		many := slices.Repeat(cold, 1000)
-		for what, call := range map[string]func() error{
+		// Each call needs RAM for the HBM-only block 1,000 times.
+		repeated := slices.Repeat(hbmOnly, 1000)
+		for name, call := range map[string]func() error{
 			"fetch": func() error {
-				pinned := tenantA.fetch(t.Context(), tier.FetchRequest{Hashes: many, Mode: tier.ModeSet})
+				pinned := tenantA.fetch(t.Context(), tier.FetchRequest{Hashes: repeated, Mode: tier.ModeSet})
 				defer pinned.Release()
 				overQuota := len(pinned.Misses) == 1 && pinned.Misses[0].Reason == paging.ReasonOverQuota
 				if filler.UsableBlocks != 20 || pinned.UsableBlocks != 0 || !overQuota {
@@ -150,14 +147,14 @@ func TestLargeRequestOverQuota(t *testing.T) {
 				}
 				return nil
 			},
-			"pin":    func() error { return checkAllRejected(tenantA.Pin(tenantA.nsID, many, time.Hour)) },
-			"demote": func() error { return checkAllRejected(tenantA.Demote(tenantA.nsID, many, paging.TierHBM)) },
-			"flush":  func() error { _, err := tenantA.RequestFlush(tenantA.nsID, many); return err },
+			"pin":    func() error { return checkAllRejected(tenantA.Pin(tenantA.nsID, repeated, time.Hour)) },
+			"demote": func() error { return checkAllRejected(tenantA.Demote(tenantA.nsID, repeated, paging.TierHBM)) },
+			"flush":  func() error { _, err := tenantA.RequestFlush(tenantA.nsID, repeated); return err },
 		} {
 			counter.searches = 0
 			if err := call(); err != nil || counter.searches == 0 || counter.searches > 32 {
 				t.Errorf("%s: got error %v and %d searches for space, want nil and 1 to 32",
-					what, err, counter.searches)
+					name, err, counter.searches)
 			}
 		}
 	})

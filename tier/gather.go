@@ -18,11 +18,8 @@ import (
 func (res *Reservation) checkDeviceLocked(r CommitRow) error {
 	switch {
 	case res.device == nil:
-		return fmt.Errorf(
-			"row %d is in device memory, but this node does not manage that device: %w",
-			r.Row,
-			paging.ErrInvalid,
-		)
+		return fmt.Errorf("row %d is in device memory, but this node does not manage that device: %w",
+			r.Row, paging.ErrInvalid)
 	case len(r.Device) != res.parts.Len():
 		return fmt.Errorf("row %d with %d pages, want %d: %w", r.Row, len(r.Device), res.parts.Len(), paging.ErrInvalid)
 	}
@@ -57,22 +54,22 @@ type gatherBatch struct {
 // gatherRows copies the granted device rows into their RAM slots and, space permitting, into HBM
 // slots. If a page fails, its row stays open with OutcomeNotReached.
 func (res *Reservation) gatherRows(ctx context.Context, rows []CommitRow, out []paging.Outcome) {
-	var gathered []int
+	var deviceRows []int
 	for i, r := range rows {
 		if r.Device != nil && out[i] == paging.OutcomeGranted {
-			gathered = append(gathered, i)
+			deviceRows = append(deviceRows, i)
 		}
 	}
-	if len(gathered) == 0 {
+	if len(deviceRows) == 0 {
 		return
 	}
 
 	h := res.h
 
-	// Build the batch under the lock, and run it without.
+	// Build the batch under the lock, and run it after unlocking.
 	var batch gatherBatch
 	h.mu.Lock()
-	for _, i := range gathered {
+	for _, i := range deviceRows {
 		res.addToGatherLocked(&batch, rows[i])
 		h.mu.maybeYield(2 * lookupCost)
 	}
@@ -97,7 +94,7 @@ func (res *Reservation) gatherRows(ctx context.Context, rows []CommitRow, out []
 	}
 
 	// Distribute the per-page results to the rows.
-	for _, i := range gathered {
+	for _, i := range deviceRows {
 		row := &res.rows[rows[i].Row]
 		for j := range row.sums {
 			row.sums[j] = batch.pages[j].Checksum

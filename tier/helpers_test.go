@@ -159,16 +159,13 @@ func (cache *testCache) putWithTimeout(
 	ctx, cancel := context.WithTimeout(cache.t.Context(), timeout)
 	defer cancel()
 
-	reservation, out, _, err := cache.Reserve(
-		ctx,
-		tier.ReserveRequest{
-			Namespace:  cache.nsID,
-			Hashes:     hashes,
-			FirstBlock: first,
-			Parts:      parts,
-			Deadline:   time.Now().Add(time.Minute),
-		},
-	)
+	reservation, out, _, err := cache.Reserve(ctx, tier.ReserveRequest{
+		Namespace:  cache.nsID,
+		Hashes:     hashes,
+		FirstBlock: first,
+		Parts:      parts,
+		Deadline:   time.Now().Add(time.Minute),
+	})
 	if err != nil {
 		cache.t.Fatal(err)
 	}

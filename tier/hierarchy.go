@@ -125,8 +125,8 @@ func (h *Hierarchy) targetLevel(kind paging.Tier, device int) (*level, error) {
 	return h.catalog.devices[device], nil
 }
 
-// inFlightLocked reports whether pages of b are being written or loaded into RAM.
-func (h *Hierarchy) inFlightLocked(b *block) bool {
+// isInFlightLocked reports whether pages of b are being written or loaded into RAM.
+func (h *Hierarchy) isInFlightLocked(b *block) bool {
 	_, reserved := h.catalog.index.reserved[b.id]
 	return reserved || !h.scheduler.arrivingPartsLocked(h.catalog.ram, b).IsEmpty()
 }
@@ -168,10 +168,10 @@ func (h *Hierarchy) Tick() {
 	}
 
 	// Deleting a namespace from a disk is I/O, so it happens after unlocking.
-	writes := h.namespaces.expire(uint32(now.Unix()))
+	diskDeletes := h.namespaces.expire(uint32(now.Unix()))
 	h.mu.Unlock()
-	for _, write := range writes {
-		if err := write(); err != nil {
+	for _, deleteFromDisk := range diskDeletes {
+		if err := deleteFromDisk(); err != nil {
 			h.cfg.Logger.Warn("failed to delete an expired namespace from disk", "error", err)
 		}
 	}
@@ -217,8 +217,8 @@ func (h *Hierarchy) Close(ctx context.Context) error {
 // disk. It uses at most a quarter of ctx's remaining time, leaving the rest for write-back.
 func (h *Hierarchy) offloadDevicesLocked(ctx context.Context) {
 	c := h.catalog
-	if !c.disks.anyIn(Ready) {
-		return // nothing survives shutdown
+	if !c.disks.anyInState(Ready) {
+		return // no disk can take the blocks
 	}
 
 	deadline := time.Now().Add(time.Minute)
@@ -234,7 +234,7 @@ func (h *Hierarchy) offloadDevicesLocked(ctx context.Context) {
 			blocks = append(blocks, c.index.at(id))
 		}
 	}
-	slices.SortFunc(blocks, hottestFirst)
+	slices.SortFunc(blocks, compareHottestFirst)
 
 	// Start one offload per block, then wait until all have finished. A block's record may be freed
 	// or reused during a wait, which is harmless.
@@ -242,11 +242,8 @@ func (h *Hierarchy) offloadDevicesLocked(ctx context.Context) {
 	for ctx.Err() == nil && (len(blocks) > 0 || flow.pendingPages > 0) {
 		var failure allocFailure
 		if len(blocks) > 0 {
-			failure = h.evictor.loadInBackgroundLocked(
-				blocks[0],
-				c.partsOnlyOnDevices(blocks[0]),
-				allocOptions{waitUntil: deadline},
-			)
+			parts := c.partsOnlyOnDevices(blocks[0])
+			failure = h.evictor.loadInBackgroundLocked(blocks[0], parts, allocOptions{waitUntil: deadline})
 		}
 
 		switch {

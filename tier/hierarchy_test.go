@@ -156,11 +156,8 @@ func TestExpiredFetchReturnsResidentBlocks(t *testing.T) {
 		pinned := cache.fetch(ctx, tier.FetchRequest{Hashes: hashes})
 		wantMisses := []paging.MissRange{{Block: 3, Count: 3, Reason: paging.ReasonCancelled}}
 		if pinned.UsableBlocks != 3 || !slices.Equal(pinned.Misses, wantMisses) {
-			t.Errorf(
-				"got %d usable blocks and misses %+v, want 3 usable and 3 cancelled",
-				pinned.UsableBlocks,
-				pinned.Misses,
-			)
+			t.Errorf("got %d usable blocks and misses %+v, want 3 usable and 3 cancelled",
+				pinned.UsableBlocks, pinned.Misses)
 		}
 		pinned.Release()
 	})
@@ -181,11 +178,8 @@ func TestRAMFullOfLeases(t *testing.T) {
 		start := time.Now()
 		pinned := cache.fetch(timeoutContext(t, time.Minute), tier.FetchRequest{Hashes: promptHashes(9, 1)})
 		if pinned.UsableBlocks != 0 || pinned.Misses[0].Reason != paging.ReasonNoSpace {
-			t.Errorf(
-				"got %d usable blocks and misses %+v, want 0 and ReasonNoSpace",
-				pinned.UsableBlocks,
-				pinned.Misses,
-			)
+			t.Errorf("got %d usable blocks and misses %+v, want 0 and ReasonNoSpace",
+				pinned.UsableBlocks, pinned.Misses)
 		}
 
 		pinned.Release()
@@ -330,7 +324,7 @@ func TestFailedLoads(t *testing.T) {
 				want = 10
 			}
 			if got := cache.fetchPrefixLen(hashes); got != want {
-				t.Errorf("%v: usable %d afterwards, want %d", test.err, got, want)
+				t.Errorf("%v: got %d usable blocks after the disk recovered, want %d", test.err, got, want)
 			}
 
 			m := cache.Metrics()
@@ -369,11 +363,11 @@ func TestCommitTwice(t *testing.T) {
 		}
 
 		// Commit row 0 three times: twice with the same bytes, then with different ones.
-		other := []tier.CommitRow{{Row: 0, Src: [][]byte{make([]byte, pageBytes)}}}
+		differentBytes := []tier.CommitRow{{Row: 0, Src: [][]byte{make([]byte, pageBytes)}}}
 		wants := []paging.Outcome{paging.OutcomeCommitted, paging.OutcomeDuplicate, paging.OutcomeDuplicateDivergent}
 		for i, want := range wants {
-			if got := commit([][]tier.CommitRow{rows, rows, other}[i]); got != want {
-				t.Errorf("commit %d: %d, want %d", i, got, want)
+			if got := commit([][]tier.CommitRow{rows, rows, differentBytes}[i]); got != want {
+				t.Errorf("commit %d: got %v, want %v", i, got, want)
 			}
 		}
 
@@ -382,14 +376,11 @@ func TestCommitTwice(t *testing.T) {
 		}
 
 		// A second reservation finds block 0 stored and block 1 still reserved.
-		_, out, wait, err := cache.Reserve(
-			t.Context(),
-			tier.ReserveRequest{
-				Namespace: cache.nsID,
-				Hashes:    append(promptHashes(1, 2), hashes...),
-				Deadline:  time.Now().Add(time.Second),
-			},
-		)
+		_, out, wait, err := cache.Reserve(t.Context(), tier.ReserveRequest{
+			Namespace: cache.nsID,
+			Hashes:    append(promptHashes(1, 2), hashes...),
+			Deadline:  time.Now().Add(time.Second),
+		})
 		want := slices.Repeat([]paging.Outcome{paging.OutcomeExists, paging.OutcomeInFlight}, 2)
 		if err != nil || !slices.Equal(out, want) || wait != time.Minute {
 			t.Errorf("second Reserve = %v, %v, %v; want Exists and InFlight with a retry in a minute", out, wait, err)
@@ -437,7 +428,7 @@ func TestReservationExpires(t *testing.T) {
 
 		// After the deadline, other writers get the space and the blocks, and the first writer's
 		// commit fails.
-		late := cache.commitRow(first, 0, hashes[0], paging.PartsOf(0))
+		lateRow := cache.commitRow(first, 0, hashes[0], paging.PartsOf(0))
 		time.Sleep(time.Minute)
 		if out := cache.putPrefix(promptHashes(2, 1)); out[0] != paging.OutcomeCommitted {
 			t.Errorf("put after the deadline = %v, want OutcomeCommitted", out)
@@ -447,7 +438,7 @@ func TestReservationExpires(t *testing.T) {
 		if out[0] != paging.OutcomeGranted {
 			t.Errorf("Reserve of the same blocks after the deadline = %v, want OutcomeGranted", out[:2])
 		}
-		out, err := first.Commit(t.Context(), []tier.CommitRow{late}, tier.CommitOptions{})
+		out, err := first.Commit(t.Context(), []tier.CommitRow{lateRow}, tier.CommitOptions{})
 		if err != nil || out[0] != paging.OutcomeExpired {
 			t.Errorf("late Commit = %v, %v; want OutcomeExpired", out, err)
 		}
@@ -469,16 +460,13 @@ func TestIncompleteBlocks(t *testing.T) {
 		// commit writes one part of a block, and declares that both parts are expected.
 		commit := func(hash paging.BlockHash, part int) paging.Outcome {
 			parts := paging.PartsOf(part)
-			reservation, out, _, err := cache.Reserve(
-				t.Context(),
-				tier.ReserveRequest{
-					Namespace:     cache.nsID,
-					Hashes:        []paging.BlockHash{hash},
-					Parts:         parts,
-					ExpectedParts: paging.PartsOf(0, 1),
-					Deadline:      time.Now().Add(time.Minute),
-				},
-			)
+			reservation, out, _, err := cache.Reserve(t.Context(), tier.ReserveRequest{
+				Namespace:     cache.nsID,
+				Hashes:        []paging.BlockHash{hash},
+				Parts:         parts,
+				ExpectedParts: paging.PartsOf(0, 1),
+				Deadline:      time.Now().Add(time.Minute),
+			})
 			if err != nil || reservation == nil {
 				t.Fatalf("reserve part %d: %v, %v", part, out, err)
 			}
@@ -562,16 +550,13 @@ func TestDemoteOfIncompleteBlocks(t *testing.T) {
 
 		cache := openCache(t, testNamespaces()["ranks"], mib, tier.Config{}, disk)
 		hashes := promptHashes(1, 1)
-		reservation, _, _, err := cache.Reserve(
-			t.Context(),
-			tier.ReserveRequest{
-				Namespace:     cache.nsID,
-				Hashes:        hashes,
-				Parts:         paging.PartsOf(0),
-				ExpectedParts: paging.PartsOf(0, 1),
-				Deadline:      time.Now().Add(time.Minute),
-			},
-		)
+		reservation, _, _, err := cache.Reserve(t.Context(), tier.ReserveRequest{
+			Namespace:     cache.nsID,
+			Hashes:        hashes,
+			Parts:         paging.PartsOf(0),
+			ExpectedParts: paging.PartsOf(0, 1),
+			Deadline:      time.Now().Add(time.Minute),
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -614,16 +599,13 @@ func TestRanksThatWriteMoreThanRAMHolds(t *testing.T) {
 		hashes := promptHashes(1, ramPages+20)
 		for rank := range 2 {
 			parts := paging.PartsOf(rank)
-			reservation, _, _, err := cache.Reserve(
-				t.Context(),
-				tier.ReserveRequest{
-					Namespace:     cache.nsID,
-					Hashes:        hashes,
-					Parts:         parts,
-					ExpectedParts: paging.PartsOf(0, 1),
-					Deadline:      time.Now().Add(time.Minute),
-				},
-			)
+			reservation, _, _, err := cache.Reserve(t.Context(), tier.ReserveRequest{
+				Namespace:     cache.nsID,
+				Hashes:        hashes,
+				Parts:         parts,
+				ExpectedParts: paging.PartsOf(0, 1),
+				Deadline:      time.Now().Add(time.Minute),
+			})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -688,23 +670,23 @@ func TestHungReadsDoNotBlockOthers(t *testing.T) {
 			return nil
 		})
 
-		usable := func(hashes []paging.BlockHash) int {
+		countUsable := func(hashes []paging.BlockHash) int {
 			pinned := cache.fetch(timeoutContext(t, 2*time.Second), tier.FetchRequest{Hashes: hashes})
 			defer pinned.Release()
 			return pinned.UsableBlocks
 		}
 
-		if n := usable(hung); n != 0 {
-			t.Errorf("got %d blocks whose reads hang", n)
+		if n := countUsable(hung); n != 0 {
+			t.Errorf("got %d usable blocks although their reads hang, want 0", n)
 		}
 
 		time.Sleep(time.Minute)
-		if n := usable(healthy); n != 1 {
+		if n := countUsable(healthy); n != 1 {
 			t.Error("a healthy block was not loaded while other reads hang")
 		}
 
 		close(diskRecovered)
-		if n := usable(hung); n != len(hung) {
+		if n := countUsable(hung); n != len(hung) {
 			t.Errorf("read %d of %d blocks after the disk recovered", n, len(hung))
 		}
 	})
@@ -715,7 +697,7 @@ type abortingReader struct{ reservation **tier.Reservation }
 
 func (r abortingReader) ReadAt([]byte, int64) (int, error) {
 	(*r.reservation).Abort()
-	return 0, errors.New("cut off")
+	return 0, errors.New("injected failure")
 }
 
 // If a reservation is aborted while Commit is copying a row, and the copy then fails, the row's

@@ -97,18 +97,18 @@ func (h *Hierarchy) History(
 	}
 
 	// Collect the entries of the requested blocks, in batches that keep lock holds short.
-	wanted := make(map[uint64]*blockHistory, len(hashes))
+	historyByKey := make(map[uint64]*blockHistory, len(hashes))
 	for i := range hashes {
-		wanted[h.catalog.index.hash(n.num, &hashes[i])] = &blockHistory{}
+		historyByKey[h.catalog.index.hash(n.num, &hashes[i])] = &blockHistory{}
 	}
 
-	for at, end := 0, 1; at < end; at += historyBatchSize {
+	for start, end := 0, 1; start < end; start += historyBatchSize {
 		h.mu.Lock()
 		end = len(h.catalog.history.entries)
 		complete = end < historySize
-		for _, e := range h.catalog.history.entries[min(at, end):min(at+historyBatchSize, end)] {
-			if p, ok := wanted[e.key]; ok {
-				p.add(e)
+		for _, e := range h.catalog.history.entries[min(start, end):min(start+historyBatchSize, end)] {
+			if summary, ok := historyByKey[e.key]; ok {
+				summary.add(e)
 			}
 		}
 		h.mu.Unlock()
@@ -120,13 +120,13 @@ func (h *Hierarchy) History(
 	defer h.mu.Unlock()
 
 	for i := range hashes {
-		out[i] = wanted[h.catalog.index.hash(n.num, &hashes[i])].record()
+		out[i] = historyByKey[h.catalog.index.hash(n.num, &hashes[i])].record()
 		switch b := h.catalog.index.find(n, &hashes[i]); {
 		case b == nil:
-		case h.catalog.storedParts(b).IsEmpty() && h.inFlightLocked(b):
+		case h.catalog.storedParts(b).IsEmpty() && h.isInFlightLocked(b):
 			out[i] = RemovalRecord{Reason: RemovalPending, At: time.Unix(int64(nowSeconds()), 0)}
 		default:
-			out[i].Block = h.catalog.describeHeld(b)
+			out[i].Block = h.catalog.blockState(b)
 		}
 		h.mu.maybeYield(2 * lookupCost)
 	}

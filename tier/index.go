@@ -35,7 +35,7 @@ type blockFlags uint8
 
 const (
 	dropped    blockFlags = 1 << iota // no longer found by its hash; freed once unpinned
-	incomplete                        // waits for more parts
+	incomplete                        // waiting for other ranks to write their parts
 	hasTTL                            // its priority expires
 	staleMeta                         // the disks have not recorded its last use
 
@@ -182,7 +182,7 @@ func (idx *index) insert(n *namespace, hash *paging.BlockHash) *block {
 	if (s.used+1)*5 > len(s.entries)*4 {
 		s.grow()
 	}
-	s.put(h>>32<<32 | uint64(id))
+	s.put(h>>32<<32 | uint64(id)) // upper 32 bits of the hash, then the id
 	s.used++
 	return b
 }
@@ -252,14 +252,14 @@ func (idx *index) remove(b *block) {
 	*b = block{epoch: b.epoch + 1}
 }
 
-// sumsOf returns a block's page checksums by part. Those of absent pages are arbitrary.
+// sumsOf returns a block's page checksums by part. The entries for absent pages are arbitrary.
 func (idx *index) sumsOf(b *block) []uint64 {
 	parts := idx.namespaceOf(b).numParts
 	return idx.sums[parts].row(b.sums, parts)
 }
 
-// describePage describes a stored page to a driver. It leaves out the key, which is too slow to
-// compute under the lock; see setStorageKeys.
+// describePage returns the Page by which a driver identifies a stored page. It leaves out the key,
+// which is too slow to compute under the lock; see setStorageKeys.
 func (idx *index) describePage(b *block, part int) Page {
 	n := idx.namespaceOf(b)
 	return Page{

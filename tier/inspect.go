@@ -194,7 +194,7 @@ func (h *Hierarchy) inspectPagesLocked(ctx context.Context, b *block, v *verifie
 				Bytes:    int64(n.pageBytes[part]),
 				Checksum: c.index.sumsOf(b)[part],
 				Tier:     l.kind,
-				Location: c.describePlace(l, l.ref(b, part)),
+				Location: c.describeLocation(l, l.ref(b, part)),
 			}
 			if v != nil {
 				h.verifyLocked(ctx, v, l, b, &page)
@@ -214,8 +214,8 @@ func (h *Hierarchy) inspectPagesLocked(ctx context.Context, b *block, v *verifie
 	return copies
 }
 
-// describePlace formats the location of a page for operators.
-func (c *catalog) describePlace(l *level, ref Ref) string {
+// describeLocation formats the location of a page for operators.
+func (c *catalog) describeLocation(l *level, ref Ref) string {
 	if l == c.disk {
 		segment := driverRef(ref) >> DurableOffsetBits
 		offset := uint64(ref&(1<<DurableOffsetBits-1)) * paging.UnitBytes

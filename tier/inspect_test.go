@@ -77,7 +77,7 @@ func TestVerify(t *testing.T) {
 		hash := promptHashesFrom(1, 5, 1)[0]
 		cache.put([]paging.BlockHash{hash}, 5, allParts, tier.CommitOptions{Durable: true})
 		id := paging.BlockID{Namespace: cache.nsID, Hash: hash}
-		info, pages, err := cache.Block(t.Context(), id, true)
+		info, pages, err := cache.Block(t.Context(), id, true /* verify */)
 		if err != nil || len(pages) != 2 || pages[0].Verdict != "ok" || pages[1].Verdict != "ok" {
 			t.Fatalf("Block = %+v, %v; want 2 copies, both ok", pages, err)
 		}
@@ -88,7 +88,8 @@ func TestVerify(t *testing.T) {
 
 		time.Sleep(tier.DefaultFlushDelay + time.Second) // let the block's old queue entry drain
 		disk.SetLoad(func(context.Context, tier.Page) error { return paging.ErrCorrupt })
-		if _, pages, err = cache.Block(t.Context(), id, true); err != nil || pages[1].Verdict != "corrupt" {
+		_, pages, err = cache.Block(t.Context(), id, true /* verify */)
+		if err != nil || pages[1].Verdict != "corrupt" {
 			t.Errorf("Block = %+v, %v; want a corrupt disk copy", pages, err)
 		}
 		if ram, onDisk := cache.inRAMAndOnDisk(hash); !ram || onDisk {
@@ -99,7 +100,7 @@ func TestVerify(t *testing.T) {
 		if _, onDisk := cache.inRAMAndOnDisk(hash); !onDisk {
 			t.Error("the good copy in RAM was not written again")
 		}
-		_, _, err = cache.Block(t.Context(), paging.BlockID{Namespace: cache.nsID}, false)
+		_, _, err = cache.Block(t.Context(), paging.BlockID{Namespace: cache.nsID}, false /* verify */)
 		if !errors.Is(err, paging.ErrNotFound) {
 			t.Errorf("Block of an unknown hash: got %v, want ErrNotFound", err)
 		}
@@ -116,7 +117,8 @@ func TestCloseDuringVerify(t *testing.T) {
 		disk.SetLoad(func(context.Context, tier.Page) error { <-readDone; return nil })
 		var verified, closed atomic.Bool
 		go func() {
-			_, _, _ = cache.Block(t.Context(), paging.BlockID{Namespace: cache.nsID, Hash: hashes[0]}, true)
+			id := paging.BlockID{Namespace: cache.nsID, Hash: hashes[0]}
+			_, _, _ = cache.Block(t.Context(), id, true /* verify */)
 			verified.Store(true)
 		}()
 
@@ -146,7 +148,7 @@ func TestCloseDuringVerify(t *testing.T) {
 func TestWrongArguments(t *testing.T) {
 	runWithoutDisk(t, func(t *testing.T, cache *testCache) {
 		hashes := promptHashes(1, 2)
-		soon := time.Now().Add(time.Minute)
+		deadline := time.Now().Add(time.Minute)
 		fetch := func(r tier.FetchRequest) error {
 			_, err := cache.Fetch(t.Context(), r)
 			return err
@@ -159,15 +161,15 @@ func TestWrongArguments(t *testing.T) {
 
 		bad := *cache.ns
 		bad.Layout.Parts = []paging.Part{{Name: "p", BlocksPerPage: 1}}
-		_, badLayout := cache.RegisterNamespace(&bad)
-		_, lookup := cache.Lookup(tier.FetchRequest{Namespace: paging.NamespaceID{}, Hashes: hashes})
+		_, badLayoutErr := cache.RegisterNamespace(&bad)
+		_, lookupErr := cache.Lookup(tier.FetchRequest{Namespace: paging.NamespaceID{}, Hashes: hashes})
 		for _, test := range []struct {
-			what string
+			name string
 			err  error
 			want error
 		}{
 			{"unknown namespace", fetch(tier.FetchRequest{Hashes: hashes}), paging.ErrUnknownNamespace},
-			{"lookup in an unknown namespace", lookup, paging.ErrUnknownNamespace},
+			{"lookup in an unknown namespace", lookupErr, paging.ErrUnknownNamespace},
 			{"no hashes", fetch(tier.FetchRequest{Namespace: cache.nsID}), paging.ErrInvalid},
 			{
 				"too many blocks",
@@ -182,32 +184,33 @@ func TestWrongArguments(t *testing.T) {
 				fetch(tier.FetchRequest{Namespace: cache.nsID, Hashes: hashes, Parts: paging.PartsOf(1)}),
 				paging.ErrInvalid,
 			},
-			{"negative position", fetch(tier.FetchRequest{
-				Namespace:  cache.nsID,
-				Hashes:     hashes,
-				FirstBlock: -1}), paging.ErrInvalid,
+			{
+				"negative position",
+				fetch(tier.FetchRequest{Namespace: cache.nsID, Hashes: hashes, FirstBlock: -1}),
+				paging.ErrInvalid,
 			},
 			{
 				"HBM target without a device",
 				fetch(tier.FetchRequest{Namespace: cache.nsID, Hashes: hashes, Target: paging.TierHBM}),
 				paging.ErrInvalid,
 			},
-			{"unknown mode", fetch(tier.FetchRequest{
-				Namespace: cache.nsID,
-				Hashes:    hashes,
-				Mode:      2}), paging.ErrInvalid,
-			},
-			{"empty reservation", reserve(tier.ReserveRequest{
-				Namespace: cache.nsID,
-				Deadline:  soon}), paging.ErrInvalid,
+			{
+				"unknown mode",
+				fetch(tier.FetchRequest{Namespace: cache.nsID, Hashes: hashes, Mode: 2}),
+				paging.ErrInvalid,
 			},
 			{
-				"unknown wanted part",
+				"empty reservation",
+				reserve(tier.ReserveRequest{Namespace: cache.nsID, Deadline: deadline}),
+				paging.ErrInvalid,
+			},
+			{
+				"unknown expected part",
 				reserve(tier.ReserveRequest{
 					Namespace:     cache.nsID,
 					Hashes:        hashes,
 					ExpectedParts: paging.PartsOf(1),
-					Deadline:      soon,
+					Deadline:      deadline,
 				}),
 				paging.ErrInvalid,
 			},
@@ -216,10 +219,10 @@ func TestWrongArguments(t *testing.T) {
 				reserve(tier.ReserveRequest{Namespace: cache.nsID, Hashes: hashes, Deadline: time.Now()}),
 				paging.ErrExpired,
 			},
-			{"bad layout", badLayout, paging.ErrBadLayout},
+			{"bad layout", badLayoutErr, paging.ErrBadLayout},
 		} {
 			if !errors.Is(test.err, test.want) {
-				t.Errorf("%s: got %v, want %v", test.what, test.err, test.want)
+				t.Errorf("%s: got %v, want %v", test.name, test.err, test.want)
 			}
 		}
 

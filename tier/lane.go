@@ -39,7 +39,7 @@ type flow struct {
 	// Peers differ in speed, so each flow measures the ones that it reads from.
 	peerMeter rateMeter
 
-	keepDamaged    bool // do not discard a stored page whose read fails
+	keepCorrupt    bool // do not discard a stored page whose read fails
 	discardedPages int  // stored pages discarded after a failed read
 }
 
@@ -49,7 +49,7 @@ type waiter struct {
 	row  int // for a fetch, the index of the block in its request
 }
 
-// transferResult tells a flow's owner that one transfer has ended.
+// transferResult reports the end of one transfer to the request that owns the flow.
 type transferResult struct {
 	row    int
 	from   paging.Tier
@@ -80,7 +80,7 @@ func (f *flow) queueOn(l *lane) *flowQueue {
 	return q
 }
 
-// push appends a transfer, and enters the queue in the lane's rotation if it was empty.
+// push appends a transfer. A queue that was empty joins the end of the lane's waiting list.
 func (q *flowQueue) push(t *transfer) {
 	if q.transfers.len() == 0 {
 		q.lane.waiting = append(q.lane.waiting, q)
@@ -91,11 +91,11 @@ func (q *flowQueue) push(t *transfer) {
 
 // clear empties the queue and returns what it held.
 func (q *flowQueue) clear() fifo[*transfer] {
-	held := q.transfers
+	removed := q.transfers
 	q.transfers = fifo[*transfer]{}
 	q.queuedBytes = 0
 	q.lane.waiting = slices.DeleteFunc(q.lane.waiting, func(other *flowQueue) bool { return other == q })
-	return held
+	return removed
 }
 
 // laneLimits bounds the size and number of the batches on a lane.
@@ -117,14 +117,14 @@ type laneLimits struct {
 // bus, or the network. It decides what runs next and does no I/O. Guarded by the indexLock.
 type lane struct {
 	laneLimits
-	stage        Stage        // what time spent on this lane is reported as
-	waiting      []*flowQueue // queues that are not empty, least recently served first
-	queuedPages  int64
-	running      int // batches
-	hung         int // running batches that no longer count against depth
-	runningBytes int64
-	turns        int // batches started so far
-	meter        rateMeter
+	stage          Stage        // the stage to which time on this lane is charged
+	waiting        []*flowQueue // queues that are not empty, least recently served first
+	queuedPages    int64
+	running        int // batches
+	hung           int // running batches that no longer count against depth
+	runningBytes   int64
+	startedBatches int
+	meter          rateMeter
 }
 
 // Every fairnessInterval-th batch ignores priorities, so that a busy lane does not starve
@@ -171,10 +171,10 @@ func (l *lane) nextBatch() *transferBatch {
 			l.waiting = append(l.waiting, q)
 		}
 		if len(batch.transfers) == 0 {
-			continue // other flows have run them
+			continue // other flows have already started all of these transfers
 		}
 
-		l.turns++
+		l.startedBatches++
 		l.queuedPages -= int64(len(batch.transfers))
 		l.running++
 		l.runningBytes += batch.bytes
@@ -198,7 +198,7 @@ func (l *lane) nextQueue() int {
 		switch {
 		// Skip a flow that has reached its limit on running work.
 		case q.running >= 2 && atLimit:
-		case q.flow.priority == demandPriority || (l.turns+1)%fairnessInterval == 0:
+		case q.flow.priority == demandPriority || (l.startedBatches+1)%fairnessInterval == 0:
 			return i
 		case l.running-l.hung >= l.depth-l.depth/4: // keep some depth free for waiting callers
 		case best < 0 || q.flow.priority > l.waiting[best].flow.priority:
@@ -220,9 +220,9 @@ func (l *lane) finishBatch(batch *transferBatch) {
 // laneForecast predicts how long a lane needs for the transfers of one flow.
 type laneForecast struct {
 	rate           float64 // bytes per second; 0 if unknown
-	runningBytes   int64   // of other flows
-	queuedBytes    int64   // of the other flows that take turns with this one
-	competingFlows int64   // the number of those flows
+	runningBytes   int64   // bytes that other flows have running
+	queuedBytes    int64   // bytes queued by the other flows that take turns with this one
+	competingFlows int64   // number of those flows
 }
 
 // forecast returns the lane's current speed and the work that competes with f.
@@ -274,24 +274,24 @@ const (
 	slowReadTime  = 10 * time.Millisecond
 )
 
-// record adds a successful transfer. backlog is true if more work was waiting when it ended.
-func (m *rateMeter) record(start, end time.Time, bytes int64, backlog bool) {
+// record adds a successful transfer. hasBacklog is true if more work was waiting when it ended.
+func (m *rateMeter) record(start, end time.Time, bytes int64, hasBacklog bool) {
 	// Discard the old measurement if it is stale, or if this transfer was more than twice as fast.
-	took := end.Sub(start)
+	elapsed := end.Sub(start)
 	rate := m.rate(end)
-	recovered := rate > 0 && float64(bytes) > 2*rate*took.Seconds()
+	recovered := rate > 0 && float64(bytes) > 2*rate*elapsed.Seconds()
 	if recovered || end.Sub(m.last) > rateLifetime {
 		*m = rateMeter{}
 	}
 
 	// A fast transfer with nothing queued behind it shows that the resource is not saturated.
-	if !backlog && (bytes < slowReadBytes || took < slowReadTime) {
+	if !hasBacklog && (bytes < slowReadBytes || elapsed < slowReadTime) {
 		m.current = rateWindow{}
 		return
 	}
 
 	// Overlapping transfers must not count the same time twice.
-	m.current.busy += min(took, end.Sub(m.last))
+	m.current.busy += min(elapsed, end.Sub(m.last))
 	m.current.bytes += bytes
 	m.current.samples++
 	m.last = end

@@ -133,14 +133,14 @@ func (l *level) guaranteedBytes(s *tenantShare) int64 {
 	}
 
 	// Tenants without a quota divide the rest of the budget equally.
-	rest, sharers := l.budget, int64(0)
+	unassignedBytes, tenantsWithoutQuota := l.budget, int64(0)
 	for _, other := range l.shares {
-		rest -= other.quota
+		unassignedBytes -= other.quota
 		if other.quota == 0 {
-			sharers++
+			tenantsWithoutQuota++
 		}
 	}
-	return max(0, rest) / sharers
+	return max(0, unassignedBytes) / tenantsWithoutQuota
 }
 
 // shareOf returns the share of the tenant that owns b.
@@ -346,8 +346,8 @@ func (l *level) freePages(b *block, parts paging.PartSet) (bytes int64) {
 	return bytes
 }
 
-// addToPolicy inserts b's copy, if it has one, into the eviction policy. It returns false if the
-// policy already knew it. length is the request's chain length, or 0 if unknown.
+// addToPolicy inserts b's copy, if it has one, into the eviction policy. It returns false if there
+// is no copy or the policy already has it. length is the request's chain length, or 0 if unknown.
 func (l *level) addToPolicy(b *block, length int32) bool {
 	c := l.copyOf(b)
 	if c == nil || c.has(inPolicy) {
@@ -438,7 +438,7 @@ const (
 )
 
 // chooseVictim returns the tenant's next block to evict and the parts to take from it, or nil. It
-// passes over the blocks that exclude reports; exclude may be nil.
+// skips the blocks for which exclude returns true; exclude may be nil.
 func (l *level) chooseVictim(s *tenantShare, exclude func(*block) bool) (*block, paging.PartSet) {
 	if s.dirty+s.clean == 0 {
 		return nil, paging.PartSet{}
@@ -457,7 +457,7 @@ func (l *level) chooseVictim(s *tenantShare, exclude func(*block) bool) (*block,
 	}
 
 	// Otherwise ask the policy. It sets aside the copies that cannot be evicted now.
-	blocked := func(id policy.ID) bool {
+	isBlocked := func(id policy.ID) bool {
 		c := l.copies.at(uint32(id))
 		if c.pins > 0 {
 			c.flags |= skipped
@@ -466,7 +466,7 @@ func (l *level) chooseVictim(s *tenantShare, exclude func(*block) bool) (*block,
 	}
 	now := time.Now().Unix()
 	for range min(maxVictimCalls, 2+s.policy.Len()/16) {
-		if id, ok := s.policy.Victim(now, blocked); ok {
+		if id, ok := s.policy.Victim(now, isBlocked); ok {
 			b := l.index.at(l.copies.at(uint32(id)).block)
 			return b, l.index.namespaceOf(b).allParts
 		}

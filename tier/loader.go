@@ -86,14 +86,14 @@ func (l *loader) runLocked() {
 		// limits allow. It then waits for whatever can unblock it.
 		l.collectLocked()
 		l.applyCutoffLocked(false /* finished */)
-		blocked := l.startRowsLocked()
+		spaceFailure := l.startRowsLocked()
 
 		switch {
 		case len(l.flow.results) > 0: // more transfers ended while the lock was released
 		case l.flow.pendingPages > 0:
 			l.waitForTransfersLocked()
-		case blocked.failed():
-			h.evictor.waitForSpaceLocked(l.ctx, blocked)
+		case spaceFailure.failed():
+			h.evictor.waitForSpaceLocked(l.ctx, spaceFailure)
 		// Every planned row is ready. Finish, unless the cutoff now allows a longer plan.
 		case l.nextRow >= l.plannedRows && l.arrived.len() == 0 && !l.applyCutoffLocked(true /* finished */):
 			l.setReasons(l.plannedRows, l.cutoff.fullPlanRows, paging.ReasonTooSlow)
@@ -143,17 +143,17 @@ func (l *loader) collectLocked() {
 	}
 	l.flow.results = l.flow.results[:0]
 
-	lost := false
+	anyRowFailed := false
 	for _, result := range failed {
 		// A peer may have a good copy of what the disk could not deliver.
 		if result.from != paging.TierNVMe || !l.retryOnPeersLocked(result.row) {
 			l.rows[result.row].reason = result.reason
-			lost = true
+			anyRowFailed = true
 		}
 	}
 
-	// A lost row may end the prefix. Replan once for all the failures of this round.
-	if lost && l.req.Mode == ModePrefix {
+	// A failed row may end the prefix. Replan once for all the failures of this round.
+	if anyRowFailed && l.req.Mode == ModePrefix {
 		l.replans++
 		l.setPlanLocked(l.planLocked(l.plannedRows))
 	}
@@ -207,7 +207,7 @@ func (l *loader) startRowsLocked() allocFailure {
 		failure := l.advanceRowLocked(i)
 
 		// Move on after success. Otherwise wait for space, free some, or mark the row as a miss.
-		full := failure.reason == paging.ReasonNoSpace || failure.reason == paging.ReasonOverQuota
+		isFull := failure.reason == paging.ReasonNoSpace || failure.reason == paging.ReasonOverQuota
 		switch {
 		case !failure.failed() && isNew:
 			l.nextRow++
@@ -215,11 +215,11 @@ func (l *loader) startRowsLocked() allocFailure {
 			l.arrived.pop()
 		case failure.retryAfter > 0:
 			return failure
-		case full && l.target.kind == paging.TierHBM && l.flow.pendingPages+len(l.flow.results) > 0:
+		case isFull && l.target.kind == paging.TierHBM && l.flow.pendingPages+len(l.flow.results) > 0:
 			return failure // rows release their RAM when they reach HBM
-		case full && l.releaseTailLocked(i): // retry with the space of a later row
+		case isFull && l.releaseTailLocked(i): // retry with the space of a later row
 		default:
-			if full {
+			if isFull {
 				l.countAllocFailureLocked(i, failure.reason)
 			}
 			l.markMissedLocked(i, failure.reason)
@@ -306,7 +306,7 @@ func (l *loader) ensureBlockLocked(i int) *block {
 }
 
 // releaseTailLocked unpins the last row after i that holds memory, and reports whether there was
-// one. A prefix that does not fit is thus served from its head.
+// one. As a result, a prefix that does not fit in the target keeps its first rows.
 func (l *loader) releaseTailLocked(i int) bool {
 	if l.req.Mode != ModePrefix || l.alloc.prefetch {
 		return false

@@ -27,9 +27,9 @@ const maxHandoffYields = 1000
 // buffered block cannot be removed: it is still pinned, and Release calls Lock before unpinning.
 type indexLock struct {
 	sync.Mutex
-	hits     []hit
-	applyHit func(hit)
-	holdCost int // cost of the work done since the lock was acquired
+	hits             []hit
+	applyHit         func(hit)
+	costSinceAcquire int // cost of the work done since the lock was acquired
 
 	waiting  atomic.Int32  // goroutines that found the mutex held
 	handoffs atomic.Uint32 // counts acquisitions by such goroutines
@@ -59,7 +59,7 @@ func (l *indexLock) lockDeferringHits() {
 		l.waiting.Add(-1)
 		l.handoffs.Add(1)
 	}
-	l.holdCost = 0
+	l.costSinceAcquire = 0
 }
 
 // bufferHit records a hit on a pinned block.
@@ -82,8 +82,8 @@ func (l *indexLock) applyHits() {
 // the lock if the total exceeds maxHoldCost. Any block that the caller has not pinned may be gone
 // afterwards.
 func (l *indexLock) maybeYield(cost int) {
-	l.holdCost += cost
-	if l.holdCost > maxHoldCost {
+	l.costSinceAcquire += cost
+	if l.costSinceAcquire > maxHoldCost {
 		l.yield()
 	}
 }

@@ -52,7 +52,7 @@ type Metrics struct {
 	DeviceEvictedBytes  int64 // slot bytes
 	FlushedBlocks       int64 // blocks written to disk
 	FlushedBytes        int64
-	StoreErrors         int64 // failed batches, excluding the next two counters
+	StoreErrors         int64 // failed batches, excluding Bypasses and DiskFullBatches
 	Bypasses            int64 // batches rejected by a bypassed disk
 	DiskFullBatches     int64 // batches for which no space could be freed
 	EvictedBlocks       int64 // evicted from RAM
@@ -164,10 +164,11 @@ func (h *Hierarchy) Metrics() Metrics {
 		m.LoadQueuePages += l.queuedPages
 	}
 
-	m.Bypassed = !c.disks.anyIn(Ready) && !c.disks.anyIn(Loading)
+	m.Bypassed = !c.disks.anyInState(Ready) && !c.disks.anyInState(Loading)
 	m.WritebackLagging = c.dirty.droppedWithin(time.Minute)
 
-	// The write budget is exhausted if working disks cannot take the first block of some queue.
+	// The write budget counts as exhausted if the disks work, but none has budget left for the
+	// first block of some queue.
 	for _, q := range c.dirty.all() {
 		m.WritebackQueueBlocks += int64(len(q.entries))
 		if q.front != 0 && !m.Bypassed && !h.flusher.canWriteLocked(c.index.at(q.front), false /* withoutDelay */) {

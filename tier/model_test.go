@@ -48,10 +48,10 @@ type modelTest struct {
 	*testCache
 	rng            *rand.Rand
 	everythingFits bool // nothing is evicted, so everything in the model must be served
-	faulty         *tiertest.Faulty
+	faultyDisk     *tiertest.Faulty
 	device         *hbm.Arena                          // nil without an HBM tier
 	stored         map[paging.BlockHash]paging.PartSet // the model
-	holds          []heldFetch
+	heldFetches    []heldFetch
 	reservations   []openReservation
 	prefetches     []*tier.PrefetchHandle
 }
@@ -84,23 +84,18 @@ const smallBudget, largeBudget = 1 << 20, 16 << 20
 
 // TestRandomOperations runs the model test for each layout on several combinations of tiers.
 func TestRandomOperations(t *testing.T) {
+	openFakeDisk := func(*testing.T) tier.Durable { return tiertest.NewMap(paging.TierNVMe, 3*smallBudget/2) }
 	for name, ns := range testNamespaces() {
 		t.Run("ram/"+name, func(t *testing.T) { runRandomOps(t, ns, smallBudget, nil) })
 		t.Run("device/"+name, func(t *testing.T) { runRandomOpsWithHBM(t, ns, smallBudget, smallBudget/2, nil) })
 		t.Run("device-large/"+name, func(t *testing.T) { runRandomOpsWithHBM(t, ns, smallBudget, largeBudget, nil) })
-		t.Run("device-map/"+name, func(t *testing.T) {
-			runRandomOpsWithHBM(t, ns, smallBudget, smallBudget/2,
-				func(t *testing.T) tier.Durable { return tiertest.NewMap(paging.TierNVMe, 3*smallBudget/2) })
+		t.Run("device-fake-disk/"+name, func(t *testing.T) {
+			runRandomOpsWithHBM(t, ns, smallBudget, smallBudget/2, openFakeDisk)
 		})
 
-		t.Run("ample/"+name, func(t *testing.T) { runRandomOps(t, ns, largeBudget, nil) })
-		t.Run("map/"+name, func(t *testing.T) {
-			runRandomOps(
-				t,
-				ns,
-				smallBudget,
-				func(t *testing.T) tier.Durable { return tiertest.NewMap(paging.TierNVMe, 3*smallBudget/2) },
-			)
+		t.Run("ram-large/"+name, func(t *testing.T) { runRandomOps(t, ns, largeBudget, nil) })
+		t.Run("fake-disk/"+name, func(t *testing.T) {
+			runRandomOps(t, ns, smallBudget, openFakeDisk)
 		})
 
 		t.Run("nvme/"+name, func(t *testing.T) {
@@ -141,8 +136,8 @@ func runRandomOpsWithHBM(
 		if disk != nil {
 			d := disk(t)
 			t.Cleanup(func() { d.Close() })
-			m.faulty = &tiertest.Faulty{Durable: d}
-			disks = append(disks, m.faulty, tiertest.NewMap(paging.TierNVMe, smallBudget/4))
+			m.faultyDisk = &tiertest.Faulty{Durable: d}
+			disks = append(disks, m.faultyDisk, tiertest.NewMap(paging.TierNVMe, smallBudget/4))
 		}
 		if hbmBytes > 0 {
 			m.device = openDevice(t, hbmBytes)
@@ -157,8 +152,8 @@ func runRandomOpsWithHBM(
 		}
 
 		// Release everything and check that nothing leaked.
-		for len(m.holds) > 0 {
-			m.releaseHold(0)
+		for len(m.heldFetches) > 0 {
+			m.releaseFetch(0)
 		}
 
 		for _, pending := range m.reservations {
@@ -169,7 +164,7 @@ func runRandomOpsWithHBM(
 			p.Cancel()
 		}
 
-		if m.faulty != nil {
+		if m.faultyDisk != nil {
 			m.clearFaults()
 		}
 
@@ -177,8 +172,9 @@ func runRandomOpsWithHBM(
 		m.Tick()
 		synctest.Wait()
 		m.CheckInvariants()
-		if metrics := m.Metrics(); metrics.PinnedSets != 0 || metrics.Reservations != 0 || metrics.LeasedBytes != 0 ||
-			metrics.InFlightBytes != 0 {
+		metrics := m.Metrics()
+		leakedHandles := metrics.PinnedSets != 0 || metrics.Reservations != 0
+		if leakedHandles || metrics.LeasedBytes != 0 || metrics.InFlightBytes != 0 {
 			t.Errorf("resources leaked after everything was released: %+v", metrics)
 		}
 	})
@@ -191,8 +187,8 @@ func (m *modelTest) step() {
 		m.randomPut()
 	case op < 50:
 		m.randomFetch()
-	case op < 60 && len(m.holds) > 0:
-		m.releaseHold(m.rng.IntN(len(m.holds)))
+	case op < 60 && len(m.heldFetches) > 0:
+		m.releaseFetch(m.rng.IntN(len(m.heldFetches)))
 	case op < 65:
 		m.randomReserve()
 	case op < 75 && len(m.reservations) > 0:
@@ -246,7 +242,8 @@ func (m *modelTest) applyOutcome(hash paging.BlockHash, position int, parts pagi
 		m.stored[hash] = m.stored[hash].Union(pages)
 	case paging.OutcomeExists:
 		if !m.stored[hash].Contains(pages) {
-			m.t.Fatalf("block %x exists with parts %v, stored were %v", blockNumber(hash), pages, m.stored[hash])
+			m.t.Fatalf("block %x is reported to exist with parts %v, but the model has %v",
+				blockNumber(hash), pages, m.stored[hash])
 		}
 	case paging.OutcomeNoSpace, paging.OutcomeNotReached:
 		if m.everythingFits {
@@ -290,9 +287,9 @@ func (m *modelTest) randomFetch() {
 
 	pinned := m.fetch(ctx, req)
 	m.checkFetchResult(pinned, req)
-	m.holds = append(m.holds, heldFetch{pinned, hashes})
-	if len(m.holds) > 8 || m.rng.IntN(2) == 0 {
-		m.releaseHold(0)
+	m.heldFetches = append(m.heldFetches, heldFetch{pinned, hashes})
+	if len(m.heldFetches) > 8 || m.rng.IntN(2) == 0 {
+		m.releaseFetch(0)
 	}
 }
 
@@ -315,7 +312,7 @@ func (m *modelTest) checkFetchResult(pinned *tier.PinnedPages, req tier.FetchReq
 			want = layout.NeededParts(req.FirstBlock+pinned.UsableBlocks, req.FirstBlock+row, req.Parts)
 		}
 		if !storedParts(row).Contains(want) {
-			m.t.Fatalf("granted row %d with parts %v, stored were %v", row, want, storedParts(row))
+			m.t.Fatalf("row %d was returned with parts %v, but the model has %v", row, want, storedParts(row))
 		}
 
 		col := 0
@@ -348,25 +345,21 @@ func (m *modelTest) checkFetchResult(pinned *tier.PinnedPages, req tier.FetchReq
 		m.t.Fatalf("%d rows granted and %d missed of %d", granted, missed, len(req.Hashes))
 	}
 	if m.everythingFits && req.Mode == tier.ModePrefix {
-		if best := layout.UsablePrefix(
-			req.FirstBlock,
-			len(req.Hashes),
-			req.Parts,
-			storedParts,
-		); pinned.UsableBlocks != best {
-			m.t.Fatalf("got %d usable blocks, want %d", pinned.UsableBlocks, best)
+		wantBlocks := layout.UsablePrefix(req.FirstBlock, len(req.Hashes), req.Parts, storedParts)
+		if pinned.UsableBlocks != wantBlocks {
+			m.t.Fatalf("got %d usable blocks, want %d", pinned.UsableBlocks, wantBlocks)
 		}
 	}
 }
 
-// releaseHold verifies the pages of holds[i] and releases them twice, which must be harmless.
-func (m *modelTest) releaseHold(i int) {
+// releaseFetch verifies the pages of heldFetches[i] and releases them twice, which must be harmless.
+func (m *modelTest) releaseFetch(i int) {
 	m.t.Helper()
-	hold := m.holds[i]
-	m.holds = append(m.holds[:i], m.holds[i+1:]...)
-	m.verifyPages(hold.pinned, hold.hashes)
+	held := m.heldFetches[i]
+	m.heldFetches = append(m.heldFetches[:i], m.heldFetches[i+1:]...)
+	m.verifyPages(held.pinned, held.hashes)
 	for range 2 {
-		if !hold.pinned.Release() {
+		if !held.pinned.Release() {
 			m.t.Fatal("a slot was reused while it was held")
 		}
 	}
@@ -392,10 +385,8 @@ func (m *modelTest) randomReserve() {
 	}
 
 	if reservation != nil {
-		m.reservations = append(
-			m.reservations,
-			openReservation{reservation, hashes, out, parts, map[paging.BlockHash]bool{}},
-		)
+		pending := openReservation{reservation, hashes, out, parts, map[paging.BlockHash]bool{}}
+		m.reservations = append(m.reservations, pending)
 	}
 }
 
@@ -522,13 +513,13 @@ var errDisk = errors.New("test: the disk fails")
 
 // randomFault injects or clears a disk fault.
 func (m *modelTest) randomFault() {
-	if m.faulty == nil {
+	if m.faultyDisk == nil {
 		return
 	}
 
 	m.clearFaults()
 	var calls atomic.Int64
-	everyThird := func(err error) error {
+	failEveryThirdCall := func(err error) error {
 		if calls.Add(1)%3 == 0 {
 			return err
 		}
@@ -537,26 +528,30 @@ func (m *modelTest) randomFault() {
 
 	switch m.rng.IntN(8) {
 	case 0:
-		m.faulty.SetLoad(func(context.Context, tier.Page) error { return paging.ErrCorrupt })
+		m.faultyDisk.SetLoad(func(context.Context, tier.Page) error { return paging.ErrCorrupt })
 	case 1:
-		m.faulty.SetLoad(
-			func(context.Context, tier.Page) error { time.Sleep(50 * time.Millisecond); return paging.ErrIO },
-		)
+		m.faultyDisk.SetLoad(func(context.Context, tier.Page) error {
+			time.Sleep(50 * time.Millisecond)
+			return paging.ErrIO
+		})
 	case 2:
-		m.faulty.SetStore(func(context.Context, []tier.Page) error { return everyThird(errDisk) })
+		m.faultyDisk.SetStore(func(context.Context, []tier.Page) error { return failEveryThirdCall(errDisk) })
 	case 3:
-		m.faulty.SetStore(func(context.Context, []tier.Page) error { return paging.ErrUnavailable })
-		m.faulty.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })
+		m.faultyDisk.SetStore(func(context.Context, []tier.Page) error { return paging.ErrUnavailable })
+		m.faultyDisk.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })
 	case 4:
-		m.faulty.SetStore(func(context.Context, []tier.Page) error { time.Sleep(20 * time.Millisecond); return nil })
+		m.faultyDisk.SetStore(func(context.Context, []tier.Page) error {
+			time.Sleep(20 * time.Millisecond)
+			return nil
+		})
 	case 5:
-		m.faulty.SetLoad(func(context.Context, tier.Page) error { return paging.ErrUnavailable })
+		m.faultyDisk.SetLoad(func(context.Context, tier.Page) error { return paging.ErrUnavailable })
 	}
 }
 
 // clearFaults makes the disk healthy again.
 func (m *modelTest) clearFaults() {
-	m.faulty.SetLoad(nil)
-	m.faulty.SetStore(nil)
-	m.faulty.SetUsage(nil)
+	m.faultyDisk.SetLoad(nil)
+	m.faultyDisk.SetStore(nil)
+	m.faultyDisk.SetUsage(nil)
 }

@@ -44,7 +44,7 @@ type namespace struct {
 	successor *namespace
 }
 
-// current returns the generation that has replaced n, or n itself.
+// current returns the namespace that has replaced n after purges, or n itself if it was not purged.
 func (n *namespace) current() *namespace {
 	for n.successor != nil {
 		n = n.successor
@@ -147,30 +147,34 @@ func (n *namespace) pagesAt(position int, parts paging.PartSet) paging.PartSet {
 	return n.spec.Layout.PagesAt(position, parts)
 }
 
-// neededParts returns those of parts that a prefix of usable blocks needs at the given position. It
-// is Layout.NeededParts with a fast path for simple layouts.
-func (n *namespace) neededParts(usable, position int, parts paging.PartSet) paging.PartSet {
+// neededParts returns those of parts that a prefix of prefixBlocks blocks needs at the given
+// position. It is Layout.NeededParts with a fast path for simple layouts.
+func (n *namespace) neededParts(prefixBlocks, position int, parts paging.PartSet) paging.PartSet {
 	if n.simpleLayout {
-		if position < usable {
+		if position < prefixBlocks {
 			return parts
 		}
 		return paging.PartSet{}
 	}
-	return n.spec.Layout.NeededParts(usable, position, parts)
+	return n.spec.Layout.NeededParts(prefixBlocks, position, parts)
 }
 
 // usablePrefix returns how many of the blocks from position first on form a usable prefix, given
 // the parts that each has. It is Layout.UsablePrefix with a fast path for simple layouts.
-func (n *namespace) usablePrefix(first, blocks int, parts paging.PartSet, have func(row int) paging.PartSet) int {
+func (n *namespace) usablePrefix(
+	first, blocks int,
+	parts paging.PartSet,
+	storedParts func(row int) paging.PartSet,
+) int {
 	if n.simpleLayout {
 		for i := range blocks {
-			if !have(i).Contains(parts) {
+			if !storedParts(i).Contains(parts) {
 				return i
 			}
 		}
 		return blocks
 	}
-	return n.spec.Layout.UsablePrefix(first, blocks, parts, have)
+	return n.spec.Layout.UsablePrefix(first, blocks, parts, storedParts)
 }
 
 // maxPosition bounds positions in a chain.

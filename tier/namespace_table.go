@@ -60,7 +60,7 @@ func (t *namespaceTable) add(ns *paging.Namespace, id paging.NamespaceID) (previ
 		return nil, nil
 	}
 
-	// Reject a page size that could never be allocated now, rather than fail every write later.
+	// If a page could never be allocated, reject the layout now rather than fail every write later.
 	for _, p := range ns.Layout.Parts {
 		if t.maxPageBytes > 0 && int64(p.PageBytes) > t.maxPageBytes {
 			return nil, fmt.Errorf("%w: part %q has pages of %d bytes, but this node's limit is %d; "+
@@ -165,11 +165,11 @@ func (t *namespaceTable) ensureTenant(name string) *tenant {
 }
 
 // namespaceIdleSeconds is how long an empty, unused namespace stays registered.
-const namespaceIdleSeconds = 24 * 60 * 60 // seconds
+const namespaceIdleSeconds = 24 * 60 * 60
 
-// expire removes idle namespaces from the table and the disk drivers in one step, so that a
-// concurrent registration is new to both. The caller runs the returned functions after unlocking to
-// persist the removals.
+// expire removes idle namespaces from the table and the disk drivers in one hold of the lock, so
+// that a concurrent registration finds the namespace in both or in neither. The caller runs the
+// returned functions after unlocking to persist the removals.
 func (t *namespaceTable) expire(now uint32) (writes []func() error) {
 	if now < t.nextIdleCheck {
 		return nil
@@ -215,10 +215,10 @@ func (h *Hierarchy) RegisterNamespace(ns *paging.Namespace) (paging.NamespaceID,
 	}
 
 	// An accidental layout change looks like a cold cache, so point it out.
-	if differs := paging.DiffLayouts(&previous.spec.Layout, &ns.Layout); differs != "" {
+	if difference := paging.DiffLayouts(&previous.spec.Layout, &ns.Layout); difference != "" {
 		h.cfg.Logger.Info("model registered with a different layout; it shares no pages with the earlier namespace",
 			"namespace", id.Short(), "before", previous.id.Short(),
-			"model", ns.Layout.Model, "tenant", ns.Tenant, "differs", differs)
+			"model", ns.Layout.Model, "tenant", ns.Tenant, "differs", difference)
 	}
 	return id, nil
 }

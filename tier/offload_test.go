@@ -59,11 +59,8 @@ func TestHBMHitsRefreshLowerTiers(t *testing.T) {
 			if lower == paging.TierNVMe {
 				disks = append(disks, tiertest.NewMap(paging.TierNVMe, 100*devicePageBytes))
 			}
-			runWithDevice(
-				t,
-				tier.Config{},
-				func(t *testing.T, cache *testCache, _ *hbm.Arena) { checkHitsRefreshTier(t, cache, lower) },
-				disks...)
+			test := func(t *testing.T, cache *testCache, _ *hbm.Arena) { checkHitsRefreshTier(t, cache, lower) }
+			runWithDevice(t, tier.Config{}, test, disks...)
 		})
 	}
 }
@@ -71,11 +68,11 @@ func TestHBMHitsRefreshLowerTiers(t *testing.T) {
 // checkHitsRefreshTier keeps hitting some blocks in HBM while other writes overflow the lower tier,
 // and checks that the blocks keep their copies there.
 func checkHitsRefreshTier(t *testing.T, cache *testCache, lower paging.Tier) {
-	durable := tier.CommitOptions{Durable: lower == paging.TierNVMe}
+	options := tier.CommitOptions{Durable: lower == paging.TierNVMe}
 	hot := promptHashes(1, 8)
-	cache.put(hot, 0, allParts, durable)
+	cache.put(hot, 0, allParts, options)
 	cache.fetchToHBM(hot).Release()
-	if durable.Durable {
+	if options.Durable {
 		if _, err := cache.Demote(cache.nsID, hot, paging.TierRAM); err != nil {
 			t.Fatal(err)
 		}
@@ -86,12 +83,12 @@ func checkHitsRefreshTier(t *testing.T, cache *testCache, lower paging.Tier) {
 		pinned := cache.fetchToHBM(hot)
 		cache.checkServedFrom(pinned, paging.TierHBM)
 		pinned.Release()
-		cache.put(promptHashesFrom(2, 10*i, 10), 10*i, allParts, durable)
+		cache.put(promptHashesFrom(2, 10*i, 10), 10*i, allParts, options)
 	}
 
 	for i, hash := range hot {
-		if ram, disk := cache.inRAMAndOnDisk(hash); ram != (lower == paging.TierRAM) ||
-			disk != (lower == paging.TierNVMe) {
+		ram, disk := cache.inRAMAndOnDisk(hash)
+		if ram != (lower == paging.TierRAM) || disk != (lower == paging.TierNVMe) {
 			t.Errorf("block %d: in RAM %v, on disk %v, want it in %v", i, ram, disk, lower)
 		}
 	}
@@ -130,15 +127,10 @@ func TestHBMOnlyBlocksAreServedToPeers(t *testing.T) {
 		cache.ScanBlocks(func(b tier.BlockState) {
 			listed = listed || (b.ID == id && b.Parts == paging.PartsOf(0) && b.Disk.IsEmpty())
 		})
-		held, tiers, err := cache.StoredParts(cache.nsID, hbmOnly, paging.PartSet{})
-		if err != nil || !listed || held[0] != paging.PartsOf(0) || tiers[0] != paging.TierHBM {
-			t.Errorf(
-				"listed = %v, StoredParts = %v, %v, %v; want part 0 listed and in HBM",
-				listed,
-				held[0],
-				tiers[0],
-				err,
-			)
+		storedParts, tiers, err := cache.StoredParts(cache.nsID, hbmOnly, paging.PartSet{})
+		if err != nil || !listed || storedParts[0] != paging.PartsOf(0) || tiers[0] != paging.TierHBM {
+			t.Errorf("listed = %v, StoredParts = %v, %v, %v; want part 0 listed and in HBM",
+				listed, storedParts[0], tiers[0], err)
 		}
 
 		history, _, err := cache.History(cache.nsID, hbmOnly)
@@ -194,7 +186,7 @@ func TestHBMOnlyPartCompletesBlock(t *testing.T) {
 		time.Sleep(2 * time.Minute)
 		cache.Tick()
 		if got := cache.fetchPrefixLen(hashes); got != 8 {
-			t.Errorf("%d of 8 blocks are left", got)
+			t.Errorf("got %d usable blocks after the timeout, want 8", got)
 		}
 	})
 }
@@ -242,9 +234,9 @@ func TestCloseFlushesHBMOnlyBlocks(t *testing.T) {
 		if err := cache.Close(timeoutContext(t, time.Minute)); err != nil {
 			t.Fatal(err)
 		}
-		again := openCache(t, singlePartNamespace(devicePageBytes), mib, tier.Config{}, disk.Reopen())
-		if got := again.fetchPrefixLen(hashes); got != len(hashes) {
-			t.Errorf("%d of %d blocks are left", got, len(hashes))
+		restarted := openCache(t, singlePartNamespace(devicePageBytes), mib, tier.Config{}, disk.Reopen())
+		if got := restarted.fetchPrefixLen(hashes); got != len(hashes) {
+			t.Errorf("got %d usable blocks after the restart, want %d", got, len(hashes))
 		}
 	})
 }
@@ -256,21 +248,21 @@ func TestRequestFlushOfHBMOnlyBlocks(t *testing.T) {
 		cache, _ := openWithHBMOnlyBlocks(t, hashes)
 
 		// Poll, as a drain does: the blocks must first be offloaded and then written.
-		saved := 0
+		flushedBlocks := 0
 		for range 10 {
 			parts, err := cache.RequestFlush(cache.nsID, hashes)
 			if err != nil {
 				t.Fatal(err)
 			}
-			saved = 0
+			flushedBlocks = 0
 			for _, p := range parts {
-				saved += p.Len()
+				flushedBlocks += p.Len()
 			}
 			synctest.Wait()
 		}
 
-		if saved != len(hashes) {
-			t.Errorf("%d of %d blocks are on disk", saved, len(hashes))
+		if flushedBlocks != len(hashes) {
+			t.Errorf("%d of %d blocks are on disk", flushedBlocks, len(hashes))
 		}
 	})
 }

@@ -57,7 +57,7 @@ func (h *Hierarchy) OpenPeerReader(ns paging.NamespaceID, blocks []paging.BlockP
 		row := &r.rows[i]
 		b := c.index.find(n, &want.Hash)
 		if b != nil {
-			row.inFlight = h.inFlightLocked(b)
+			row.inFlight = h.isInFlightLocked(b)
 			row.stored = c.storedParts(b).Intersect(want.Parts)
 		}
 

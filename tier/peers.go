@@ -64,11 +64,11 @@ func (f *fetch) locateOnPeersLocked() {
 		remote := f.peerParts[start : start+len(hashes)]
 		peers.Locate(f.req.Namespace, hashes, remote)
 		for i := range hashes {
-			anywhere := local[i].Union(remote[i])
-			prefixEnded = prefixEnded || (stopAtGap && !anywhere.Contains(f.parts))
+			availableParts := local[i].Union(remote[i])
+			prefixEnded = prefixEnded || (stopAtGap && !availableParts.Contains(f.parts))
 
 			// Only the first missing block needs a precise reason.
-			if anywhere.IsEmpty() && !sawMissingBlock {
+			if availableParts.IsEmpty() && !sawMissingBlock {
 				sawMissingBlock = true
 				if peers.HasUnreachableHolder(f.req.Namespace, hashes[i]) {
 					// Store the index plus one, because 0 means that no row is unreachable.

@@ -22,7 +22,7 @@ import (
 type fakePeer struct {
 	*testCache
 	fetchedPages atomic.Int64
-	// before, if set, runs before each page is copied. An error fails that page.
+	// beforeRead, if set, runs before each page is copied. An error fails that page.
 	beforeRead func(ctx context.Context, p tier.RemotePage) error
 }
 
@@ -65,9 +65,9 @@ func (peer *fakePeer) copyPage(ctx context.Context, ns paging.NamespaceID, p tie
 	}
 	defer reader.Close()
 
-	b, sum, onDisk, reason := reader.Page(0, p.Part)
+	b, sum, needsLoad, reason := reader.Page(0, p.Part)
 	switch {
-	case onDisk:
+	case needsLoad:
 		return reader.Load(ctx, 0, p.Part, p.Dst)
 	case reason != paging.ReasonNone:
 		return 0, paging.ErrNotFound
@@ -81,15 +81,15 @@ func (peer *fakePeer) copyPage(ctx context.Context, ns paging.NamespaceID, p tie
 func runWithPeer(t *testing.T, test func(t *testing.T, cache *testCache, peer *fakePeer)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
-		node := func(cfg tier.Config) *testCache {
+		openNode := func(cfg tier.Config) *testCache {
 			disk := newFakeDisk(4 * mib)
 			t.Cleanup(func() { disk.Close() })
 			cache := openCache(t, singlePartNamespace(pageBytes), mib, cfg, disk)
 			cache.disk = disk
 			return cache
 		}
-		peer := &fakePeer{testCache: node(tier.Config{})}
-		test(t, node(tier.Config{Peers: peer, TrackChanges: true}), peer)
+		peer := &fakePeer{testCache: openNode(tier.Config{})}
+		test(t, openNode(tier.Config{Peers: peer, TrackChanges: true}), peer)
 	})
 }
 
@@ -129,11 +129,8 @@ func TestFetchFromAnotherNode(t *testing.T) {
 
 		pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
 		if pinned.UsableBlocks != 6 || !slices.Equal(pinned.Tiers, wantTiers[:6]) {
-			t.Fatalf(
-				"got %d usable blocks from %v, want 2 from RAM and 4 from the peer",
-				pinned.UsableBlocks,
-				pinned.Tiers,
-			)
+			t.Fatalf("got %d usable blocks from %v, want 2 from RAM and 4 from the peer",
+				pinned.UsableBlocks, pinned.Tiers)
 		}
 
 		pinned.Release()
@@ -156,7 +153,7 @@ func TestFetchFromAnotherNode(t *testing.T) {
 			t.Errorf("want 4 remote hits, and hits and misses that add up; got %+v", m)
 		}
 		if s := peer.Metrics(); s.ServedPages != 4 || s.PinnedSets != 0 {
-			t.Errorf("the peer served %d pages and has %d holds, want 4 and 0", s.ServedPages, s.PinnedSets)
+			t.Errorf("the peer served %d pages and has %d pinned sets, want 4 and 0", s.ServedPages, s.PinnedSets)
 		}
 	})
 }
@@ -166,12 +163,10 @@ func TestLocalFetchSkipsPeers(t *testing.T) {
 	runWithPeer(t, func(t *testing.T, cache *testCache, peer *fakePeer) {
 		hashes := promptHashes(1, 2)
 		peer.putPrefix(hashes)
-		for _, req := range []tier.FetchRequest{{Hashes: hashes, ResidentOnly: true}} {
-			pinned := cache.fetch(t.Context(), req)
-			pinned.Release()
-			if pinned.UsableBlocks != 0 || peer.fetchedPages.Load() != 0 {
-				t.Errorf("%+v: got %d usable blocks, want 0 and no reads from the peer", req, pinned.UsableBlocks)
-			}
+		pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, ResidentOnly: true})
+		pinned.Release()
+		if reads := peer.fetchedPages.Load(); pinned.UsableBlocks != 0 || reads != 0 {
+			t.Errorf("got %d usable blocks and %d peer reads, want 0 of each", pinned.UsableBlocks, reads)
 		}
 	})
 }
@@ -204,7 +199,7 @@ func TestRemoteMissReasons(t *testing.T) {
 					err, pinned.UsableBlocks, pinned.Misses, want)
 			}
 			synctest.Wait()
-			if in, _ := cache.inRAMAndOnDisk(hashes[3]); !in {
+			if inRAM, _ := cache.inRAMAndOnDisk(hashes[3]); !inRAM {
 				t.Errorf("%v: the received page was not cached", err)
 			}
 		})
@@ -212,7 +207,7 @@ func TestRemoteMissReasons(t *testing.T) {
 }
 
 // A corrupt disk copy is dropped and the block is read from a peer.
-func TestDamagedCopyIsReplacedFromAnotherNode(t *testing.T) {
+func TestCorruptDiskCopyIsReplacedFromPeer(t *testing.T) {
 	runWithPeer(t, func(t *testing.T, cache *testCache, peer *fakePeer) {
 		hashes := promptHashes(1, 3)
 		cache.putOnDiskOnly(hashes)
@@ -334,11 +329,8 @@ func TestWriteAndRemoteLoadOfSameBlock(t *testing.T) {
 		pinned := cache.fetch(timeoutContext(t, time.Second), tier.FetchRequest{Hashes: hashes[:1]})
 		pinned.Release()
 		if pinned.UsableBlocks != 0 || pinned.Misses[0].Reason != paging.ReasonInFlight {
-			t.Errorf(
-				"got %d usable blocks and misses %v, want 0 and ReasonInFlight",
-				pinned.UsableBlocks,
-				pinned.Misses,
-			)
+			t.Errorf("got %d usable blocks and misses %v, want 0 and ReasonInFlight",
+				pinned.UsableBlocks, pinned.Misses)
 		}
 
 		reservation.Abort()
@@ -422,21 +414,21 @@ func TestChangeFeedConverges(t *testing.T) {
 	runWithPeer(t, func(t *testing.T, cache *testCache, peer *fakePeer) {
 		reported := map[paging.BlockHash]paging.PartSet{}
 
-		// drain applies all pending changes to reported.
-		drain := func() {
+		// applyChanges applies all pending changes to reported.
+		applyChanges := func() {
 			synctest.Wait()
 			ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
 			defer cancel()
 
 			for {
-				held, missed, err := cache.Changes(ctx, nil)
+				changed, missed, err := cache.Changes(ctx, nil)
 				if errors.Is(err, context.DeadlineExceeded) {
 					return
 				}
 				if err != nil || missed {
 					t.Fatalf("Changes: got missed = %v and error %v, want neither", missed, err)
 				}
-				for _, block := range held {
+				for _, block := range changed {
 					reported[block.ID.Hash] = block.Parts
 				}
 			}
@@ -451,7 +443,7 @@ func TestChangeFeedConverges(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
-			drain()
+			applyChanges()
 		}
 
 		stored := map[paging.BlockHash]paging.PartSet{}
@@ -485,27 +477,24 @@ func TestPeerReader(t *testing.T) {
 		cache.putPrefix(hashes[:1])
 		cache.putOnDiskOnly(hashes[1:2])
 		firstPart := paging.PartsOf(0)
-		reader, err := cache.OpenPeerReader(
-			cache.nsID,
-			[]paging.BlockParts{
-				{Hash: hashes[0], Parts: firstPart},
-				{Hash: hashes[1], Parts: firstPart},
-				{Hash: hashes[2], Parts: firstPart},
-			},
-		)
+		reader, err := cache.OpenPeerReader(cache.nsID, []paging.BlockParts{
+			{Hash: hashes[0], Parts: firstPart},
+			{Hash: hashes[1], Parts: firstPart},
+			{Hash: hashes[2], Parts: firstPart},
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		b, sum, onDisk, reason := reader.Page(0, 0)
-		if onDisk || reason != paging.ReasonNone || paging.Checksum(b) != sum ||
+		b, sum, needsLoad, reason := reader.Page(0, 0)
+		if needsLoad || reason != paging.ReasonNone || paging.Checksum(b) != sum ||
 			string(b) != string(cache.expectedPage(hashes[0], 0)) {
 			t.Error("the page in RAM is not served correctly")
 		}
 
-		_, _, onDisk, reason = reader.Page(1, 0)
-		if !onDisk || reason != paging.ReasonNone {
-			t.Errorf("Page on disk: got load = %v and reason %v, want true and none", onDisk, reason)
+		_, _, needsLoad, reason = reader.Page(1, 0)
+		if !needsLoad || reason != paging.ReasonNone {
+			t.Errorf("Page on disk: got load = %v and reason %v, want true and none", needsLoad, reason)
 		}
 
 		dst := make([]byte, pageBytes)
@@ -636,16 +625,13 @@ func TestMissingPartFromAnotherNode(t *testing.T) {
 
 		// Write part 0 locally, and declare that part 1 is expected too. The fetch gets it from the
 		// peer.
-		reservation, _, _, err := cache.Reserve(
-			t.Context(),
-			tier.ReserveRequest{
-				Namespace:     cache.nsID,
-				Hashes:        hashes,
-				Parts:         paging.PartsOf(0),
-				ExpectedParts: paging.PartsOf(0, 1),
-				Deadline:      time.Now().Add(time.Minute),
-			},
-		)
+		reservation, _, _, err := cache.Reserve(t.Context(), tier.ReserveRequest{
+			Namespace:     cache.nsID,
+			Hashes:        hashes,
+			Parts:         paging.PartsOf(0),
+			ExpectedParts: paging.PartsOf(0, 1),
+			Deadline:      time.Now().Add(time.Minute),
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -672,7 +658,8 @@ func TestMissingPartFromAnotherNode(t *testing.T) {
 	})
 }
 
-// While a fetch reads from peers, other callers must not cancel its disk loads.
+// A fetch that waits for both a peer and the disk keeps its disk load when another fetch that
+// shares the load times out.
 func TestDiskLoadsSurviveDuringRemoteLoad(t *testing.T) {
 	runWithPeer(t, func(t *testing.T, cache *testCache, peer *fakePeer) {
 		busy := promptHashes(2, 8)

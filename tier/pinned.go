@@ -109,9 +109,9 @@ func (pinned *PinnedPages) MarkRevoked() {
 	}
 }
 
-// Damaged handles an engine's report that it received a corrupt page. It returns true, and drops
-// the cached copy, if that copy is itself corrupt. An HBM copy is always assumed to be. A RAM copy
-// is verified first, since the transfer may have caused the damage. Call it before Release.
+// Damaged handles an engine's report that it received a corrupt page. If the cached copy is itself
+// corrupt, Damaged drops it and returns true. An HBM copy is assumed to be corrupt. A RAM copy is
+// verified first, since the transfer may have corrupted the page. Call it before Release.
 func (pinned *PinnedPages) Damaged(row, column int) bool {
 	sum := pinned.Slots[row*pinned.Columns+column].Checksum
 	if pinned.level.kind == paging.TierRAM && paging.Checksum(pinned.Page(row, column)) == sum {

@@ -18,8 +18,8 @@ import (
 //
 // A pin ends with the block's first use, at the deadline, or on Cancel.
 
-// maxLoadingPrefetches limits the prefetches that load at the same time. One tenant may use three
-// quarters of the limit, which is 1,024; see paging.WithinShare.
+// maxLoadingPrefetches limits the prefetches that load at the same time. The value lets one
+// tenant have 1,024, since paging.WithinShare allows it three quarters of the limit.
 const maxLoadingPrefetches = 1365
 
 // PrefetchRequest describes a Prefetch.
@@ -120,8 +120,8 @@ func (p *PrefetchHandle) admitLocked(l *loader, until uint32) {
 	h := p.h
 
 	// Find the first row that exceeds the tenant's budget or the limit on loading prefetches.
-	freeBytes := h.retention.prefetchRoom(p.target, l.ns.tenant)
-	notResident := 0
+	freeBytes := h.retention.prefetchBytesLeft(p.target, l.ns.tenant)
+	missingBlocks := 0
 	for i := range l.plannedRows {
 		h.mu.maybeYield(lookupCost)
 		wanted, b := l.wantedPartsLocked(i), l.blockLocked(i)
@@ -130,10 +130,10 @@ func (p *PrefetchHandle) admitLocked(l *loader, until uint32) {
 			freeBytes -= l.ns.slotBytesOf(wanted)
 		}
 		if !wanted.IsEmpty() && (b == nil || !p.target.parts(b).Contains(wanted)) {
-			notResident++
+			missingBlocks++
 		}
 
-		tooManyLoading := notResident > 0 &&
+		tooManyLoading := missingBlocks > 0 &&
 			!paging.WithinShare(l.ns.tenant.prefetches, h.prefetches, 0, maxLoadingPrefetches)
 		if freeBytes < 0 || tooManyLoading {
 			l.maxRows = min(l.maxRows, i)
@@ -168,7 +168,7 @@ func (p *PrefetchHandle) admitLocked(l *loader, until uint32) {
 			p.AdmittedBlocks++
 		}
 	}
-	p.RefusedBlocks = max(0, notResident-p.AdmittedBlocks)
+	p.RefusedBlocks = max(0, missingBlocks-p.AdmittedBlocks)
 }
 
 // reportLocked queues a resident row for Next, unless it has been reported before.
@@ -247,9 +247,9 @@ func (p *PrefetchHandle) Cancel() {
 	p.h.mu.Lock()
 	defer p.h.mu.Unlock()
 
-	held := p.pinned
+	pinned := p.pinned
 	p.pinned = nil
-	for _, ref := range held {
+	for _, ref := range pinned {
 		p.unpinLocked(ref)
 		p.h.mu.maybeYield(4 * lookupCost)
 	}

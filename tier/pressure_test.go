@@ -144,15 +144,15 @@ func TestDiskNeverLowersTheRAMHitRate(t *testing.T) {
 	for name, workload := range workloads {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				run := func(disks ...tier.Durable) tier.Metrics {
+				runWorkload := func(disks ...tier.Durable) tier.Metrics {
 					cache := openCache(t, singlePartNamespace(4*kib), 3*mib, tier.Config{}, disks...)
 					workload(cache)
 					return cache.Metrics()
 				}
 
-				want := run().RAMHitBlocks
+				want := runWorkload().RAMHitBlocks
 				for rate, keepsUp := range map[int64]bool{8 * kib: false, 256 * kib: false, 64 * mib: true} {
-					m := run(limitWrites(newFakeDisk(16*mib), rate))
+					m := runWorkload(limitWrites(newFakeDisk(16*mib), rate))
 					if m.RAMHitBlocks < want*95/100 || want == 0 {
 						t.Errorf("disk at %d B/s: got %d RAM hits, want 95%% of the %d without a disk",
 							rate, m.RAMHitBlocks, want)
@@ -256,7 +256,7 @@ func hashesOf(r sim.Request) (hashes []paging.BlockHash) {
 }
 
 // On a recorded trace, the real cache gets nearly as many hits as a simulation of its eviction
-// policy. With disks, they provide the capacity and RAM is a quarter of their size.
+// policy. In the case with disks, the disks provide the capacity and RAM is a quarter of their size.
 func TestHitRateMatchesTheSimulator(t *testing.T) {
 	if testing.Short() {
 		t.Skip("replays 70,000 blocks per case")
@@ -302,7 +302,7 @@ func TestTraceHitRateWithMixedPageSizes(t *testing.T) {
 
 	trace := loadConversationTrace(t)
 	synctest.Test(t, func(t *testing.T) {
-		run := func(first, second uint64) (hits int) {
+		countHits := func(first, second uint64) (hits int) {
 			models := openTwoModels(t, 8000*36*kib, first, second)
 			for _, r := range trace.Requests {
 				conversation := r.Blocks[min(1, len(r.Blocks)-1)]
@@ -311,10 +311,10 @@ func TestTraceHitRateWithMixedPageSizes(t *testing.T) {
 			return hits
 		}
 
-		equal, mixed := run(36*kib, 36*kib), run(32*kib, 40*kib)
-		t.Logf("%d hits with two page sizes, %d with one", mixed, equal)
-		if mixed < equal*97/100 {
-			t.Errorf("got %d hits with two page sizes, want at least 97%% of %d", mixed, equal)
+		sameSizeHits, mixedSizeHits := countHits(36*kib, 36*kib), countHits(32*kib, 40*kib)
+		t.Logf("%d hits with two page sizes, %d with one", mixedSizeHits, sameSizeHits)
+		if mixedSizeHits < sameSizeHits*97/100 {
+			t.Errorf("got %d hits with two page sizes, want at least 97%% of %d", mixedSizeHits, sameSizeHits)
 		}
 	})
 }
@@ -331,7 +331,7 @@ func slidingWindowNamespace() *paging.Namespace {
 }
 
 // Conversations hit on every turn because window pages that are no longer needed are evicted first.
-// They need 10 MiB, or 50 MiB with all their window pages.
+// The conversations need 10 MiB of cache, but would need 50 MiB with all their window pages.
 func TestSlidingWindowConversationsHit(t *testing.T) {
 	for _, c := range []struct {
 		ram, disk int64
@@ -385,20 +385,18 @@ func TestWriteBudgetGoesToValuableBlocks(t *testing.T) {
 		cache := openCache(t, singlePartNamespace(4*kib), mib, tier.Config{Disks: disks}, newFakeDisk(16*mib))
 		cache.saveInSteps(promptHashes(1, 1000), 0, 16)
 
-		reused, important := promptHashes(2, 64), promptHashes(3, 64)
+		reused, highPriority := promptHashes(2, 64), promptHashes(3, 64)
 		cache.saveInSteps(reused, 0, 16)
 		cache.fetchPrefixLen(reused)
-		cache.put(important, 0, allParts, tier.CommitOptions{Retention: &paging.Retention{Priority: 10}})
+		cache.put(highPriority, 0, allParts, tier.CommitOptions{Retention: &paging.Retention{Priority: 10}})
 		synctest.Wait()
-		if cache.countOnDisk(reused) != 64 || cache.countOnDisk(important) != 64 {
-			t.Errorf(
-				"%d reused and %d important blocks on disk, want 64",
-				cache.countOnDisk(reused),
-				cache.countOnDisk(important),
-			)
+		if cache.countOnDisk(reused) != 64 || cache.countOnDisk(highPriority) != 64 {
+			t.Errorf("%d reused and %d important blocks on disk, want 64",
+				cache.countOnDisk(reused), cache.countOnDisk(highPriority))
 		}
 
-		// A durable commit gets what is left, and learns which blocks were refused.
+		// A durable commit uses the rest of the budget, and its outcomes show which blocks were
+		// refused.
 		durable := promptHashes(4, 150)
 		for i, outcome := range cache.putDurable(durable) {
 			if onDisk := cache.countOnDisk(durable[i:i+1]) == 1; onDisk != (outcome == paging.OutcomeCommitted) {
@@ -423,8 +421,9 @@ func TestIndexMemoryIsBounded(t *testing.T) {
 				t.Fatalf("the hot prompt has %d hits, want 16", got)
 			}
 		}
-		if m := cache.Metrics(); m.Blocks != 500 || m.IndexEvictedBlocks == 0 ||
-			cache.fetchPrefixLen(promptHashes(100, 16)) != 16 {
+		m := cache.Metrics()
+		newest := promptHashes(100, 16)
+		if m.Blocks != 500 || m.IndexEvictedBlocks == 0 || cache.fetchPrefixLen(newest) != 16 {
 			t.Errorf("got %d blocks and %d index evictions, want 500 that include the newest prompt",
 				m.Blocks, m.IndexEvictedBlocks)
 		}
@@ -488,8 +487,8 @@ func TestSmallerIndexKeepsPrioritiesAndHeads(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := tiertest.NewMap(paging.TierNVMe, 8*mib)
 		before := openCache(t, singlePartNamespace(4*kib), mib, tier.Config{}, disk)
-		important, long := promptHashes(1, 10), promptHashes(2, 400)
-		before.put(important, 0, allParts, tier.CommitOptions{Retention: &paging.Retention{Priority: 100}})
+		highPriority, long := promptHashes(1, 10), promptHashes(2, 400)
+		before.put(highPriority, 0, allParts, tier.CommitOptions{Retention: &paging.Retention{Priority: 100}})
 		for first := 0; first < len(long); first += 100 {
 			time.Sleep(time.Second)
 			before.put(long[first:first+100], first, allParts, tier.CommitOptions{Durable: true})
@@ -500,12 +499,9 @@ func TestSmallerIndexKeepsPrioritiesAndHeads(t *testing.T) {
 
 		cfg := tier.Config{MaxIndexBytes: 200 * tier.IndexBytesPerBlock(1)}
 		cache := openCache(t, singlePartNamespace(4*kib), mib, cfg, disk.Reopen())
-		if cache.fetchPrefixLen(important) != 10 || cache.fetchPrefixLen(long) < 50 {
-			t.Errorf(
-				"%d important blocks and %d of the long prompt are usable, want 10 and at least 50",
-				cache.fetchPrefixLen(important),
-				cache.fetchPrefixLen(long),
-			)
+		if cache.fetchPrefixLen(highPriority) != 10 || cache.fetchPrefixLen(long) < 50 {
+			t.Errorf("%d important blocks and %d of the long prompt are usable, want 10 and at least 50",
+				cache.fetchPrefixLen(highPriority), cache.fetchPrefixLen(long))
 		}
 	})
 }

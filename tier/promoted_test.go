@@ -8,23 +8,23 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// Under memory pressure, with prefetches and timeouts, at least 90% of the pages loaded from disk
+// Under memory pressure, and with prefetches, at least 90% of the pages loaded from disk
 // are used before they are evicted.
 func TestLoadedPagesAreUsed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const requests, blocks, page = 50, 60, 4096
+		const prompts, blocks, pageBytes = 50, 60, 4096
 		disk := newFakeDisk(64 * mib)
 		t.Cleanup(func() { disk.Close() })
-		cache := openCache(t, singlePartNamespace(page), 256*page, tier.Config{}, disk)
-		for prompt := range requests {
+		cache := openCache(t, singlePartNamespace(pageBytes), 256*pageBytes, tier.Config{}, disk)
+		for prompt := range prompts {
 			cache.putOnDiskOnly(promptHashes(prompt, blocks))
 		}
 
 		// Fetch each prompt three times, in a scattered order. RAM holds only about four of them.
 		// Every fifth fetch reads half a prompt, and every second one is preceded by a prefetch.
 		before := cache.Metrics()
-		for step := range 3 * requests {
-			prompt := step * 17 % requests
+		for step := range 3 * prompts {
+			prompt := step * 17 % prompts
 			hashes := promptHashes(prompt, blocks)
 			if step%5 == 4 {
 				hashes = hashes[:blocks/2]
@@ -52,7 +52,7 @@ func TestLoadedPagesAreUsed(t *testing.T) {
 		loaded := m.LoadedPages - before.LoadedPages
 		used := m.DiskHitBlocks - before.DiskHitBlocks + m.PrefetchUseful
 		t.Logf("%d pages loaded, %d of them used", loaded, used)
-		if loaded < requests*blocks || float64(used) < 0.9*float64(loaded) {
+		if loaded < prompts*blocks || float64(used) < 0.9*float64(loaded) {
 			t.Errorf("%d of %d loaded pages were used, want at least 90%%", used, loaded)
 		}
 	})

@@ -32,9 +32,9 @@ type prompt struct {
 }
 
 const (
-	promptEntries = 1 << 17
-	maxPrompts    = 1 << 12
-	promptProbes  = 16 // blocks of a write to look up, in case some entries are lost
+	promptEntries = 1 << 17 // size of promptTable.blocks
+	maxPrompts    = 1 << 12 // size of promptTable.prompts
+	promptProbes  = 16      // blocks of a write to look up, in case some entries are lost
 )
 
 // add starts a prompt and returns its number.
@@ -85,8 +85,9 @@ const maxStepGapSeconds = 10
 // its head, and a restart or a smaller disk would keep the tail, which is useless without the head.
 func (t *promptTable) chainStart(n *namespace, first, end int, p *prompt, now uint32) uint32 {
 	started := now
-	if previous := t.steps[first%len(t.steps)]; previous.ns == n && previous.end == first &&
-		now-previous.at <= maxStepGapSeconds {
+	previous := t.steps[first%len(t.steps)]
+	continuesPrevious := previous.ns == n && previous.end == first && now-previous.at <= maxStepGapSeconds
+	if continuesPrevious {
 		started = previous.started
 	}
 	if p != nil && now-p.started <= maxStepGapSeconds {

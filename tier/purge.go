@@ -74,10 +74,10 @@ func (h *Hierarchy) Generation(id paging.NamespaceID) uint64 {
 type PurgeProgress struct {
 	Dropping     bool     // blocks are still being removed
 	ErasingDisks []string // disks that may still contain purged bytes
-	OfflineDisks []string // such disks that cannot be written; they are erased when they return
+	OfflineDisks []string // disks that need an erase but cannot be written until they return
 }
 
-// PurgeProgress reports how far the removal of purged pages has come.
+// PurgeProgress reports the progress of the removal of purged pages.
 func (h *Hierarchy) PurgeProgress() PurgeProgress {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -124,15 +124,15 @@ func (p *purger) run() {
 
 		// Erase the disks in parallel. Detached disks are not waited for, because AttachDisk
 		// restarts the purger.
-		waiting := false
+		erasePending := false
 		for _, d := range p.catalog.disks {
 			if d.eraseAfter != 0 && d.eraseAfter <= p.swept && d.state == Ready && !d.erasing {
 				d.erasing = true
 				p.lifecycle.workers.Go(func() { p.erase(d) })
 			}
-			waiting = waiting || (d.eraseAfter != 0 && d.driver != nil)
+			erasePending = erasePending || (d.eraseAfter != 0 && d.driver != nil)
 		}
-		if !waiting {
+		if !erasePending {
 			return
 		}
 		p.mu.wait(p.lifecycle.requestCtx, nil, purgePollInterval)
@@ -147,14 +147,14 @@ func (p *purger) sweepLocked() {
 
 	// Drop the blocks of every namespace that has a successor, and remember those that the flusher
 	// is still writing.
-	var writing []blockRef
+	var flushingBlocks []blockRef
 	for from := blockID(1); from != 0 && !p.lifecycle.closed; p.mu.yield() {
 		from = c.index.walk(from, func(b *block) {
 			if c.index.namespaceOf(b).successor == nil {
 				return
 			}
 			if isFlushing(b) {
-				writing = append(writing, b.ref())
+				flushingBlocks = append(flushingBlocks, b.ref())
 			}
 			c.drop(b)
 			p.mu.maybeYield(allocCost) // a drop costs about as much as an eviction
@@ -162,7 +162,7 @@ func (p *purger) sweepLocked() {
 	}
 
 	// An erase only covers pages that are already freed, so wait for the running writes.
-	for _, ref := range writing {
+	for _, ref := range flushingBlocks {
 		for b := c.index.at(ref.id); b.epoch == ref.epoch && isFlushing(b) && !p.lifecycle.closed; {
 			p.mu.wait(p.lifecycle.requestCtx, c.spaceFreed.next(), purgePollInterval)
 		}

@@ -46,23 +46,19 @@ func TestTenantCannotTakeAllNamespaces(t *testing.T) {
 				ns := singlePartNamespace(4096)
 				ns.Tenant, ns.Salt, ns.Layout.Parts = tenant, fmt.Append(nil, salt), nil
 				for part := range c.parts {
-					ns.Layout.Parts = append(
-						ns.Layout.Parts,
-						paging.Part{
-							Name:          fmt.Sprint(part, strings.Repeat("x", 1000)),
-							PageBytes:     4096,
-							BlocksPerPage: 1,
-						},
-					)
+					ns.Layout.Parts = append(ns.Layout.Parts, paging.Part{
+						Name:          fmt.Sprint(part, strings.Repeat("x", 1000)),
+						PageBytes:     4096,
+						BlocksPerPage: 1,
+					})
 				}
 				_, err := cache.RegisterNamespace(ns)
 				return err
 			}
 
-			var err error
-
 			// One tenant registers namespaces until it is refused. Other tenants can still
 			// register.
+			var err error
 			for salt := 0; err == nil && salt < 2000; salt++ {
 				err = register("hostile", salt)
 			}
@@ -88,11 +84,11 @@ func TestTenantCannotTakeAllNamespaces(t *testing.T) {
 // largest user of the disk.
 func TestDiskQuotaIsGuaranteed(t *testing.T) {
 	t.Parallel()
-	const page = 64 << 10
-	ns := singlePartNamespace(page)
-	quotas := map[string]tier.Quota{ns.Tenant: {DiskBytes: 48 * page}, "hostile": {}}
+	const pageBytes = 64 << 10
+	ns := singlePartNamespace(pageBytes)
+	quotas := map[string]tier.Quota{ns.Tenant: {DiskBytes: 48 * pageBytes}, "hostile": {}}
 	cache := &testCache{t: t, ns: ns, ram: openSharedRAM(t, ns.Tenant, "hostile")}
-	cache.start(tier.Config{Arena: cache.ram, Quotas: quotas}, tiertest.NewMap(paging.TierNVMe, 64*page))
+	cache.start(tier.Config{Arena: cache.ram, Quotas: quotas}, tiertest.NewMap(paging.TierNVMe, 64*pageBytes))
 	hostile := cache.asTenant("hostile")
 
 	for i := range 48 {
@@ -102,7 +98,7 @@ func TestDiskQuotaIsGuaranteed(t *testing.T) {
 		hostile.putDurable(promptHashes(i, 1))
 	}
 
-	if usage := cache.Tenants(); usage[0].DiskBytes != 48*page || usage[1].DiskBytes == 0 {
+	if usage := cache.Tenants(); usage[0].DiskBytes != 48*pageBytes || usage[1].DiskBytes == 0 {
 		t.Errorf("got usage %+v, want the first tenant at its quota and the second above 0", usage)
 	}
 }
@@ -110,8 +106,8 @@ func TestDiskQuotaIsGuaranteed(t *testing.T) {
 // A tenant can pin blocks even after another tenant has reached the node's limit on pins.
 func TestPinsOfOneTenantLeaveRoomForAnother(t *testing.T) {
 	t.Parallel()
-	const page = 64 << 10
-	cache := &testCache{t: t, ns: singlePartNamespace(page), ram: openSharedRAM(t, "a", "b")}
+	const pageBytes = 64 << 10
+	cache := &testCache{t: t, ns: singlePartNamespace(pageBytes), ram: openSharedRAM(t, "a", "b")}
 	cache.start(tier.Config{Arena: cache.ram})
 
 	for _, c := range []struct {
@@ -146,33 +142,34 @@ func openSharedRAM(t *testing.T, tenants ...string) *ram.Arena {
 // flushed first, so none is lost.
 func TestSetQuotasMovesMemoryWithoutLosingBlocks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const page, blocks = 64 << 10, 200
-		ns := singlePartNamespace(page)
-		old := &testCache{t: t, ns: ns, ram: openSharedRAM(t, ns.Tenant)}
-		old.start(tier.Config{Arena: old.ram}, tiertest.NewMap(paging.TierNVMe, 64*mib))
+		const pageBytes, blocks = 64 << 10, 200
+		ns := singlePartNamespace(pageBytes)
+		existing := &testCache{t: t, ns: ns, ram: openSharedRAM(t, ns.Tenant)}
+		existing.start(tier.Config{Arena: existing.ram}, tiertest.NewMap(paging.TierNVMe, 64*mib))
 		for i := range blocks {
-			old.putPrefix(promptHashes(i, 1))
+			existing.putPrefix(promptHashes(i, 1))
 		}
 
 		// An invalid set of quotas changes nothing.
-		tooMuch := map[string]tier.Quota{ns.Tenant: {RAMBytes: 1 << 20}, "new": {DiskBytes: 65 << 20}}
-		if err := old.SetQuotas(tooMuch); !errors.Is(err, paging.ErrInvalid) || old.Tenants()[0].Quota.RAMBytes != 0 {
+		excessiveQuotas := map[string]tier.Quota{ns.Tenant: {RAMBytes: 1 << 20}, "new": {DiskBytes: 65 << 20}}
+		err := existing.SetQuotas(excessiveQuotas)
+		if !errors.Is(err, paging.ErrInvalid) || existing.Tenants()[0].Quota.RAMBytes != 0 {
 			t.Errorf("disk quota larger than the disk: got %v and %+v, want ErrInvalid and no change",
-				err, old.Tenants())
+				err, existing.Tenants())
 		}
-		if err := old.SetQuotas(map[string]tier.Quota{ns.Tenant: {}, "new": {RAMBytes: 12 << 20}}); err != nil {
+		if err := existing.SetQuotas(map[string]tier.Quota{ns.Tenant: {}, "new": {RAMBytes: 12 << 20}}); err != nil {
 			t.Fatal(err)
 		}
 
-		added := old.asTenant("new")
+		added := existing.asTenant("new")
 		for i := range blocks {
 			added.putPrefix(promptHashes(i, 1))
 		}
-		if got := old.Tenants()[1].RAMBytes; got != 12<<20 {
+		if got := existing.Tenants()[1].RAMBytes; got != 12<<20 {
 			t.Errorf("the new tenant has %d bytes of RAM, want its quota", got)
 		}
 		for i := range blocks {
-			if old.fetchPrefixLen(promptHashes(i, 1)) != 1 {
+			if existing.fetchPrefixLen(promptHashes(i, 1)) != 1 {
 				t.Fatalf("block %d of the old tenant is lost", i)
 			}
 		}

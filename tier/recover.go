@@ -145,10 +145,10 @@ type recovery struct {
 	namespaces    *namespaceTable
 	maxIndexBytes int64
 
-	unordered bool // some recovered blocks are not in the disk policy yet
+	hasUnorderedBlocks bool // some recovered blocks are not in the disk policy yet
 }
 
-// maxRememberedDrops limits the entries of disk.drops that name single blocks.
+// maxRememberedDrops limits the entries of disk.droppedBlocks that name single blocks.
 const maxRememberedDrops = 1 << 18
 
 // rememberDrops records dropped blocks for each disk that is loading or detached, so that addPage
@@ -162,14 +162,14 @@ func (r *recovery) rememberDrops(ns paging.NamespaceID, hashes []paging.BlockHas
 			if d.state == Ready || d.state == Bypass || r.namespaces.byID[ns] == nil {
 				break
 			}
-			if d.drops == nil {
-				d.drops = make(map[paging.BlockID]bool)
+			if d.droppedBlocks == nil {
+				d.droppedBlocks = make(map[paging.BlockID]bool)
 			}
 			// Past the limit, record the zero hash, which makes addPage discard the whole namespace.
-			if len(d.drops) >= maxRememberedDrops {
+			if len(d.droppedBlocks) >= maxRememberedDrops {
 				hash = paging.BlockHash{}
 			}
-			d.drops[paging.BlockID{Namespace: ns, Hash: hash}] = true
+			d.droppedBlocks[paging.BlockID{Namespace: ns, Hash: hash}] = true
 			r.mu.maybeYield(2 * lookupCost)
 		}
 	}
@@ -186,20 +186,20 @@ func (r *recovery) makeRoomLocked(n *namespace, meta uint64) bool {
 	for !c.index.hasRoom(n, r.maxIndexBytes) {
 		// The victim must rank below the new block. If no sampled block does, the new block is the
 		// one that is discarded.
-		var worst *block
+		var victim *block
 		rank := MetaRank(meta)
 		for range min(evictionSamples, c.index.blocks.last) {
 			b := c.index.at(1 + rand.Uint32N(c.index.blocks.last))
 			if c.disk.evictable(b) && b.ramCopy == 0 && MetaRank(packMeta(b)) < rank {
-				worst, rank = b, MetaRank(packMeta(b))
+				victim, rank = b, MetaRank(packMeta(b))
 			}
 		}
 
 		c.metrics.IndexEvictedBlocks++
-		if worst == nil {
+		if victim == nil {
 			return false
 		}
-		c.evict(c.disk, worst, c.index.namespaceOf(worst).allParts)
+		c.evict(c.disk, victim, c.index.namespaceOf(victim).allParts)
 	}
 	return true
 }
@@ -213,10 +213,13 @@ func (r *recovery) addPage(d *disk, rec Record) (owner uint32, ok bool) {
 	n := r.namespaces.byID[rec.ID.Namespace]
 
 	// Discard pages that are purged, do not match their layout, or have been dropped.
-	if n == nil || n.generation != rec.Generation || part < 0 || part >= n.numParts || rec.Bytes != n.pageBytes[part] {
+	if n == nil || n.generation != rec.Generation {
 		return 0, false
 	}
-	if d.drops[rec.ID.BlockID] || d.drops[paging.BlockID{Namespace: n.id}] {
+	if part < 0 || part >= n.numParts || rec.Bytes != n.pageBytes[part] {
+		return 0, false
+	}
+	if d.droppedBlocks[rec.ID.BlockID] || d.droppedBlocks[paging.BlockID{Namespace: n.id}] {
 		return 0, false
 	}
 
@@ -240,7 +243,7 @@ func (r *recovery) addPage(d *disk, rec Record) (owner uint32, ok bool) {
 	c.index.sumsOf(b)[part] = rec.Checksum
 	c.disk.addPage(b, part, d.levelRef(rec.Ref))
 	c.changes.record(n, &b.hash)
-	r.unordered = true
+	r.hasUnorderedBlocks = true
 	return b.id, true
 }
 
@@ -251,11 +254,11 @@ func (r *recovery) endLoadingLocked(d *disk, state State) {
 	c.dirty.changed.notify()
 	c.spaceFreed.notify()
 	if state == Ready {
-		d.drops = nil
+		d.droppedBlocks = nil
 	}
 
 	// The disks share one eviction order, so it is best restored when all are loaded.
-	if !c.disks.anyIn(Loading) {
+	if !c.disks.anyInState(Loading) {
 		r.restoreOrderLocked()
 	}
 }
@@ -263,37 +266,38 @@ func (r *recovery) endLoadingLocked(d *disk, state State) {
 // restoreOrderLocked inserts the recovered blocks into the disk policies from least to most recently
 // used, tails before heads. It releases the lock periodically.
 func (r *recovery) restoreOrderLocked() {
-	if !r.unordered {
+	if !r.hasUnorderedBlocks {
 		return
 	}
-	r.unordered = false
+	r.hasUnorderedBlocks = false
 
-	type use struct {
-		key   uint64
-		block blockRef
+	type recoveredBlock struct {
+		sortKey uint64
+		block   blockRef
 	}
 
 	// Collect the blocks in short holds of the lock, and sort them without it.
 	c := r.catalog
 	count := c.disk.copies.len()
 	r.mu.Unlock()
-	uses := make([]use, 0, count)
+	recovered := make([]recoveredBlock, 0, count)
 	for from := blockID(1); from != 0; {
 		r.mu.Lock()
 		from = c.index.walk(from, func(b *block) {
 			if cp := c.disk.copyOf(b); cp != nil && cp.units > 0 && !cp.has(inPolicy) {
 				// The key sorts by last use, then by descending chain position.
-				uses = append(uses, use{uint64(b.lastUsed)<<32 | uint64(math.MaxUint32-b.position), b.ref()})
+				sortKey := uint64(b.lastUsed)<<32 | uint64(math.MaxUint32-b.position)
+				recovered = append(recovered, recoveredBlock{sortKey, b.ref()})
 			}
 		})
 		r.mu.Unlock()
 	}
-	slices.SortFunc(uses, func(a, b use) int { return cmp.Compare(a.key, b.key) })
+	slices.SortFunc(recovered, func(a, b recoveredBlock) int { return cmp.Compare(a.sortKey, b.sortKey) })
 	r.mu.Lock()
 
 	// Skip the blocks that were removed while the lock was released.
-	for _, u := range uses {
-		if b := c.index.resolve(u.block); b != nil {
+	for _, entry := range recovered {
+		if b := c.index.resolve(entry.block); b != nil {
 			c.disk.addToPolicy(b, 0)
 		}
 		r.mu.maybeYield(2 * lookupCost)

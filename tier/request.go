@@ -34,7 +34,7 @@ type FetchRequest struct {
 	NoWait       bool        // if anything needs loading, return nil without side effects
 
 	// Positions gives each block's chain position in ModeSet. If nil, blocks are consecutive from
-	// First.
+	// FirstBlock.
 	Positions []uint32
 	// Migration marks a transfer of blocks to this node, which does not count as hits or misses.
 	// It has a lower priority than engines' loads, and is never shortened for being slow.

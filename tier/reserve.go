@@ -87,7 +87,7 @@ func (h *Hierarchy) Reserve(
 	// for space, so a row is checked again before each attempt.
 	out = make([]paging.Outcome, len(req.Hashes))
 	opt := allocOptions{waitUntil: writebackDeadline(ctx, now), numaNodes: req.NUMANodes}
-	granted, refusal := 0, paging.ReasonNone
+	granted, stopReason := 0, paging.ReasonNone
 	for i := 0; i < len(req.Hashes) && !h.lifecycle.closed; {
 		var delay time.Duration
 		var failure allocFailure
@@ -107,7 +107,7 @@ func (h *Hierarchy) Reserve(
 			if h.reservations.expireLocked(time.Now()) || res.waitForSpaceLocked(ctx, failure) {
 				continue
 			}
-			refusal = failure.reason
+			stopReason = failure.reason
 			break
 		}
 		if out[i] == paging.OutcomeGranted {
@@ -119,7 +119,7 @@ func (h *Hierarchy) Reserve(
 
 	// Every rank reserves the same blocks, so count only the call that includes part 0.
 	if res.parts.Has(0) {
-		res.ns.traffic().countWrite(refusal)
+		res.ns.traffic().countWrite(stopReason)
 	}
 	res.recordStepLocked(req.Hashes)
 
@@ -158,7 +158,7 @@ func (h *Hierarchy) newReservationLocked(req ReserveRequest, now time.Time) (*Re
 		return nil, err
 	}
 	if !n.allParts.Contains(req.ExpectedParts) {
-		return nil, fmt.Errorf("wanted part set %v is invalid for a layout with %d parts: %w",
+		return nil, fmt.Errorf("expected part set %v is invalid for a layout with %d parts: %w",
 			req.ExpectedParts, n.numParts, paging.ErrInvalid)
 	}
 	if !req.Deadline.After(now) {
@@ -281,13 +281,13 @@ func (res *Reservation) freeRowLocked(row *reservationRow) {
 // until releaseSlotsLocked.
 func (res *Reservation) unreserveLocked(row *reservationRow) {
 	res.h.catalog.ram.pin(res.h.catalog.index.at(row.block.id))
-	all := res.h.catalog.index.reserved
-	reserved := all[row.block.id]
+	reservedByBlock := res.h.catalog.index.reserved
+	reserved := reservedByBlock[row.block.id]
 	reserved.parts = reserved.parts.Minus(row.parts)
 	if reserved.parts.IsEmpty() {
-		delete(all, row.block.id)
+		delete(reservedByBlock, row.block.id)
 	} else {
-		all[row.block.id] = reserved
+		reservedByBlock[row.block.id] = reserved
 	}
 }
 

@@ -9,9 +9,9 @@ import (
 
 // Timed pins may hold at most a tenant's limit divided by these numbers.
 const (
-	pinDivisor         = 4 // blocks held by Pin; the same fraction applies to all of RAM
+	pinLimitDivisor    = 4 // blocks held by Pin; the same fraction applies to all of RAM
 	prefetchDivisor    = 4 // unused prefetched blocks in RAM
-	prefetchHBMDivisor = 2 // unused prefetched blocks in HBM, which writers can do without
+	prefetchHBMDivisor = 2 // unused prefetched blocks in HBM; writes need no HBM, so they may use more
 )
 
 // retention implements the time-based rules that keep or remove a block:
@@ -105,8 +105,9 @@ func (r *retention) pin(b *block, until uint32) bool {
 	// The node-wide limit only applies once the tenant exceeds the same fraction of its guaranteed
 	// RAM, so other tenants' pins cannot keep it from pinning.
 	tenantBytes := r.pins.bytes[share] + extraBytes
-	nodeFull := r.pins.totalBytes+extraBytes > ram.budget/pinDivisor
-	if tenantBytes > share.limit/pinDivisor || (nodeFull && tenantBytes > ram.guaranteedBytes(share)/pinDivisor) {
+	nodeFull := r.pins.totalBytes+extraBytes > ram.budget/pinLimitDivisor
+	if tenantBytes > share.limit/pinLimitDivisor ||
+		(nodeFull && tenantBytes > ram.guaranteedBytes(share)/pinLimitDivisor) {
 		return false
 	}
 
@@ -117,8 +118,8 @@ func (r *retention) pin(b *block, until uint32) bool {
 // unpin undoes pin. This may remove the block.
 func (r *retention) unpin(b *block) { r.pins.remove(r.catalog.ram, b) }
 
-// prefetchRoom returns how many more bytes a tenant's prefetches may hold in a level.
-func (r *retention) prefetchRoom(l *level, t *tenant) int64 {
+// prefetchBytesLeft returns how many more bytes a tenant's prefetches may hold in a level.
+func (r *retention) prefetchBytesLeft(l *level, t *tenant) int64 {
 	share := l.shares[t.num]
 	if l.kind == paging.TierHBM {
 		return share.limit/prefetchHBMDivisor - r.prefetches.bytes[share]
@@ -138,7 +139,7 @@ func (r *retention) startPrefetch(l *level, b *block, pin timedPin) {
 			pin.owner = nil // two prefetches share the pin, so neither may cancel it
 		}
 	}
-	if pin.bytes-old.bytes > r.prefetchRoom(l, n.tenant) {
+	if pin.bytes-old.bytes > r.prefetchBytesLeft(l, n.tenant) {
 		return
 	}
 
@@ -155,11 +156,11 @@ func (r *retention) prefetchOwner(l *level, b *block) *PrefetchHandle {
 	return pin.owner
 }
 
-// endPrefetch releases a prefetch's pin, if there is one, and increments the counter outcome if the
+// endPrefetch releases a prefetch's pin, if there is one, and increments *outcomeCounter if the
 // prefetch had to load the block. This may remove the block.
-func (r *retention) endPrefetch(l *level, b *block, outcome *int64) {
+func (r *retention) endPrefetch(l *level, b *block, outcomeCounter *int64) {
 	if r.prefetches.remove(l, b).counted {
-		*outcome++
+		*outcomeCounter++
 	}
 }
 
@@ -290,8 +291,8 @@ func (t *timedPins) remove(l *level, b *block) timedPin {
 	return pin
 }
 
-// expire calls end, which must remove the pin, for each one that is due.
-func (t *timedPins) expire(now uint32, yield func(), end func(*level, *block)) {
+// expire calls removePin for each pin that is due, and yield between pins.
+func (t *timedPins) expire(now uint32, yield func(), removePin func(*level, *block)) {
 	if now < t.nextExpiry {
 		return
 	}
@@ -299,7 +300,7 @@ func (t *timedPins) expire(now uint32, yield func(), end func(*level, *block)) {
 	t.nextExpiry = math.MaxUint32
 	for key, pin := range t.byCopy {
 		if pin.until <= now {
-			end(key.level, t.catalog.index.at(key.block))
+			removePin(key.level, t.catalog.index.at(key.block))
 		} else {
 			t.nextExpiry = min(t.nextExpiry, pin.until)
 		}

@@ -42,7 +42,8 @@ func TestPin(t *testing.T) {
 		out, err := cache.Pin(cache.nsID, pinned, time.Hour)
 		requireItemOutcomes(t, out, err, paging.ItemAccepted)
 
-		// Only six more blocks fit under the limit, and their TTL is clipped to 24 hours.
+		// Only six more blocks fit under the limit, and their TTL is clipped to 24 hours. The other
+		// four are not pinned, which is also reported as ItemClipped.
 		cache.putDurable(promptHashes(2, 10))
 		out, err = cache.Pin(cache.nsID, promptHashes(2, 10), 48*time.Hour)
 		if err != nil || !allItemsAre(out[:6], paging.ItemClipped) || !allItemsAre(out[6:], paging.ItemClipped) {
@@ -58,10 +59,8 @@ func TestPin(t *testing.T) {
 			cache.putPrefix(promptHashes(c, 40))
 		}
 
-		if got := cache.fetch(
-			t.Context(),
-			tier.FetchRequest{Hashes: pinned, ResidentOnly: true},
-		); got.UsableBlocks != 10 {
+		got := cache.fetch(t.Context(), tier.FetchRequest{Hashes: pinned, ResidentOnly: true})
+		if got.UsableBlocks != 10 {
 			t.Errorf("%d of 10 pinned blocks are in RAM", got.UsableBlocks)
 		} else {
 			got.Release()
@@ -93,14 +92,14 @@ func TestPinCountsLaterParts(t *testing.T) {
 		out, err := cache.Pin(cache.nsID, hashes, time.Hour)
 		requireItemOutcomes(t, out, err, paging.ItemAccepted)
 		if got := cache.Metrics().PinnedBytes; got != 20*8192 {
-			t.Errorf("%d bytes pinned of the first parts, want %d", got, 20*8192)
+			t.Errorf("got %d bytes pinned with only part 0 stored, want %d", got, 20*8192)
 		}
 
 		cache.put(hashes, 0, paging.PartsOf(1), tier.CommitOptions{})
 		got := cache.Metrics().PinnedBytes
 		limit := int64(mib) / 4
 		if got > limit || got < limit-3*8192 || got%(2*8192) != 0 {
-			t.Errorf("%d bytes pinned with the second parts, want whole blocks of nearly %d", got, limit)
+			t.Errorf("got %d bytes pinned with both parts stored, want whole blocks totalling nearly %d", got, limit)
 		}
 
 		cache.CheckInvariants()
@@ -158,11 +157,8 @@ func TestRetainOrdersEviction(t *testing.T) {
 		// After its TTL, the second prompt is evicted like any other.
 		retainedLeft, expiringLeft = cache.fetchPrefixLen(retained), cache.fetchPrefixLen(expiring)
 		if retainedLeft != 10 || expiringLeft != 0 {
-			t.Errorf(
-				"got %d and %d usable blocks after the second chain's TTL, want 10 and 0",
-				retainedLeft,
-				expiringLeft,
-			)
+			t.Errorf("got %d and %d usable blocks after the second chain's TTL, want 10 and 0",
+				retainedLeft, expiringLeft)
 		}
 
 		// Priorities are clipped to 100.
@@ -184,7 +180,8 @@ func TestRefreshOnHit(t *testing.T) {
 			cache.fetchPrefixLen(hashes)
 		}
 
-		info, _, err := cache.Block(t.Context(), paging.BlockID{Namespace: cache.nsID, Hash: hashes[0]}, false)
+		id := paging.BlockID{Namespace: cache.nsID, Hash: hashes[0]}
+		info, _, err := cache.Block(t.Context(), id, false /* verify */)
 		if err != nil || info.Priority != 7 || info.Retained != time.Minute || info.Hits != 5 {
 			t.Errorf("Block = %+v, %v; want priority 7, a fresh TTL and 5 hits", info, err)
 		}
@@ -207,67 +204,68 @@ func TestHitAfterTTL(t *testing.T) {
 		if got := cache.fetchPrefixLen(hashes); got != len(hashes) {
 			cache.t.Fatalf("got %d usable blocks, want %d", got, len(hashes))
 		}
-		info, _, err := cache.Block(cache.t.Context(), paging.BlockID{Namespace: cache.nsID, Hash: hashes[0]}, false)
+		id := paging.BlockID{Namespace: cache.nsID, Hash: hashes[0]}
+		info, _, err := cache.Block(cache.t.Context(), id, false /* verify */)
 		if err != nil || info.Priority != 0 || info.Retained != 0 {
 			cache.t.Errorf("Block after the hit = %+v, %v; want no priority or TTL", info, err)
 		}
 	}
 
-	t.Run("ram", func(t *testing.T) {
+	t.Run("a hit keeps blocks in RAM", func(t *testing.T) {
 		runWithoutDisk(t, func(t *testing.T, cache *testCache) {
-			hit := promptHashes(1, 10)
+			reused := promptHashes(1, 10)
 			other := promptHashes(2, 10)
-			cache.put(hit, 0, allParts, retained)
+			cache.put(reused, 0, allParts, retained)
 			cache.put(other, 0, allParts, unretained)
-			hitAfterTTL(cache, hit)
+			hitAfterTTL(cache, reused)
 			cache.put(promptHashes(3, ramPages-12), 0, allParts, unretained)
-			if left, otherLeft := cache.fetchPrefixLen(hit), cache.fetchPrefixLen(other); left != 10 ||
-				otherLeft == 10 {
+			left, otherLeft := cache.fetchPrefixLen(reused), cache.fetchPrefixLen(other)
+			if left != 10 || otherLeft == 10 {
 				t.Errorf("got %d hit blocks and %d others, want 10 and fewer than 10", left, otherLeft)
 			}
 		})
 	})
 
-	t.Run("ram without a refresh", func(t *testing.T) {
+	t.Run("blocks without a hit leave RAM", func(t *testing.T) {
 		runWithoutDisk(t, func(t *testing.T, cache *testCache) {
-			old := promptHashes(1, 10)
+			expired := promptHashes(1, 10)
 			other := promptHashes(2, 10)
 			cache.put(other, 0, allParts, tier.CommitOptions{Retention: &paging.Retention{Priority: 1}})
-			cache.put(old, 0, allParts, retained)
+			cache.put(expired, 0, allParts, retained)
 			time.Sleep(2 * time.Minute)
 			for c := 3; c < 6; c++ {
 				cache.put(promptHashes(c, 40), 0, allParts, unretained)
 			}
-			if left, otherLeft := cache.fetchPrefixLen(old), cache.fetchPrefixLen(other); left == 10 ||
-				otherLeft != 10 {
+			left, otherLeft := cache.fetchPrefixLen(expired), cache.fetchPrefixLen(other)
+			if left == 10 || otherLeft != 10 {
 				t.Errorf("got %d expired blocks and %d others, want fewer than 10 and 10", left, otherLeft)
 			}
 		})
 	})
 
-	t.Run("disk", func(t *testing.T) {
+	t.Run("a hit keeps blocks on disk", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			disk := tiertest.NewMap(paging.TierNVMe, 40*pageBytes)
 			defer disk.Close()
 
 			cache := openCache(t, testNamespaces()["single"], mib, tier.Config{}, disk)
-			hit := promptHashes(1, 10)
+			reused := promptHashes(1, 10)
 			other := promptHashes(2, 10)
 			cache.put(other, 0, allParts, unretained)
-			cache.put(hit, 0, allParts, retained)
-			for _, hashes := range [][]paging.BlockHash{hit, other} {
+			cache.put(reused, 0, allParts, retained)
+			for _, hashes := range [][]paging.BlockHash{reused, other} {
 				if _, err := cache.Demote(cache.nsID, hashes, paging.TierRAM); err != nil {
 					t.Fatal(err)
 				}
 			}
 
-			hitAfterTTL(cache, hit)
-			if _, err := cache.Demote(cache.nsID, hit, paging.TierRAM); err != nil {
+			hitAfterTTL(cache, reused)
+			if _, err := cache.Demote(cache.nsID, reused, paging.TierRAM); err != nil {
 				t.Fatal(err)
 			}
 
 			cache.put(promptHashes(3, 25), 0, allParts, unretained)
-			if left, otherLeft := cache.countOnDisk(hit), cache.countOnDisk(other); left != 10 || otherLeft == 10 {
+			if left, otherLeft := cache.countOnDisk(reused), cache.countOnDisk(other); left != 10 || otherLeft == 10 {
 				t.Errorf("got %d hit blocks and %d others on disk, want 10 and fewer than 10", left, otherLeft)
 			}
 		})
@@ -342,17 +340,10 @@ func TestPrefetch(t *testing.T) {
 
 		// Prefetched blocks stay in RAM until they are fetched, and then count as useful.
 		p := prefetch(hashes)
-		if rows, reason := awaitReadyRows(
-			t,
-			p,
-		); p.AdmittedBlocks != 10 || len(rows) != 10 ||
-			reason != paging.ReasonNone {
-			t.Errorf(
-				"got %d blocks admitted, %v ready and reason %v; want all 10 ready",
-				p.AdmittedBlocks,
-				rows,
-				reason,
-			)
+		rows, reason := awaitReadyRows(t, p)
+		if p.AdmittedBlocks != 10 || len(rows) != 10 || reason != paging.ReasonNone {
+			t.Errorf("got %d blocks admitted, %v ready and reason %v; want all 10 ready",
+				p.AdmittedBlocks, rows, reason)
 		}
 
 		for c := 2; c < 5; c++ { // prefetched blocks must survive this pressure
@@ -505,7 +496,7 @@ func TestTenants(t *testing.T) {
 
 		for _, u := range tenantA.Tenants() {
 			if q := u.Quota; u.Tenant == "a" && (u.RAMBytes > q.RAMBytes || u.DiskBytes > q.DiskBytes) {
-				t.Errorf("over the quota: %+v", u)
+				t.Errorf("tenant a exceeds its quota: %+v", u)
 			}
 		}
 
@@ -535,8 +526,8 @@ func TestOtherLayoutOfAModel(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if p, err := cache.Lookup(tier.FetchRequest{Namespace: id, Hashes: promptHashes(1, 3)}); err != nil ||
-				p.UsableBlocks != 0 {
+			p, err := cache.Lookup(tier.FetchRequest{Namespace: id, Hashes: promptHashes(1, 3)})
+			if err != nil || p.UsableBlocks != 0 {
 				t.Errorf("got %d usable blocks under the other layout, want 0; error: %v", p.UsableBlocks, err)
 			}
 		}
@@ -574,7 +565,7 @@ func TestIdleNamespacesExpire(t *testing.T) {
 		}
 
 		if again, err := cache.RegisterNamespace(second); err != nil || again != id {
-			t.Errorf("registering it again: %v", err)
+			t.Errorf("registering the expired namespace again: got %v, %v; want %v", again, err, id)
 		}
 	})
 }
@@ -671,7 +662,7 @@ func TestRegisterDuringNamespaceExpiry(t *testing.T) {
 		cache.ram = openRAM(t, mib, ram.Config{})
 		cache.start(tier.Config{Arena: cache.ram}, again)
 		if got := cache.fetchPrefixLen(hashes); got != 2 {
-			t.Errorf("%d of 2 durable blocks are there after a restart", got)
+			t.Errorf("%d of 2 durable blocks are usable after a restart", got)
 		}
 	})
 }

@@ -95,15 +95,15 @@ const (
 )
 
 // newScheduler creates the lanes for the disks, devices and network of cfg.
-func newScheduler(cfg *Config, life *lifecycle, c *catalog) *scheduler {
+func newScheduler(cfg *Config, lc *lifecycle, c *catalog) *scheduler {
 	s := &scheduler{
-		mu:         life.mu,
-		lifecycle:  life,
+		mu:         lc.mu,
+		lifecycle:  lc,
 		catalog:    c,
 		devices:    cfg.Devices,
 		peers:      cfg.Peers,
 		arriving:   make(map[copyKey][]*transfer),
-		background: &flow{ctx: life.requestCtx, priority: demandPriority},
+		background: &flow{ctx: lc.requestCtx, priority: demandPriority},
 	}
 
 	// A disk merges the adjacent pages of a batch into one read. At the default depth, a flow has
@@ -218,8 +218,8 @@ func (s *scheduler) withdrawLocked(f *flow, firstRow int) {
 
 	// Rebuild the queues with only the transfers that the flow still waits for.
 	for _, q := range f.queues {
-		for held := q.clear(); held.len() > 0; {
-			if t := held.pop(); slices.ContainsFunc(t.waiters, func(w waiter) bool { return w.flow == f }) {
+		for queued := q.clear(); queued.len() > 0; {
+			if t := queued.pop(); slices.ContainsFunc(t.waiters, func(w waiter) bool { return w.flow == f }) {
 				q.push(t)
 			}
 		}
@@ -322,7 +322,7 @@ func (s *scheduler) startRemoteLocked(batch *transferBatch) {
 			defer s.mu.Unlock()
 
 			if err == nil {
-				f.peerMeter.record(start, time.Now(), batch.transfers[i].bytes, true)
+				f.peerMeter.record(start, time.Now(), batch.transfers[i].bytes, true /* hasBacklog */)
 			}
 			s.finishLocked(batch.transfers[i], f, sum, err)
 		})
@@ -385,7 +385,7 @@ func (s *scheduler) startLocalLocked(batch *transferBatch) {
 
 // errCorruptInRAM means that a copy from RAM to HBM failed because the RAM page is corrupt, rather
 // than because of the device.
-var errCorruptInRAM = fmt.Errorf("the copy in RAM is damaged: %w", paging.ErrCorrupt)
+var errCorruptInRAM = fmt.Errorf("the copy in RAM is corrupt: %w", paging.ErrCorrupt)
 
 // callDriver moves the pages of one batch and returns an error for each. disk is the driver for a
 // batch of disk reads, or nil if that disk is detached.
@@ -454,11 +454,11 @@ func (s *scheduler) finishLocked(t *transfer, runner *flow, sum uint64, err erro
 	}
 
 	// On success the slot passes to the catalog, so releaseLocked must not free it. A transfer that
-	// never ran says nothing about its source, which is kept.
+	// never ran is no evidence against its source page, so that page is kept.
 	reason := paging.ReasonNone
 	switch {
 	case err == nil:
-		s.countLocked(t)
+		s.countTransferLocked(t)
 		if t.to != nil {
 			c.publish(t.to, b, t.part, t.slot, sum)
 			t.slot = 0
@@ -525,8 +525,8 @@ func (s *scheduler) notifyLocked(w waiter, t *transfer, reason paging.Reason, ru
 	f.results = append(f.results, result)
 }
 
-// countLocked records a successful transfer.
-func (s *scheduler) countLocked(t *transfer) {
+// countTransferLocked records a successful transfer.
+func (s *scheduler) countTransferLocked(t *transfer) {
 	m := s.catalog.metrics
 	switch t.from {
 	case nil:
@@ -576,7 +576,7 @@ func (s *scheduler) handleErrorLocked(t *transfer, runner *flow, err error) pagi
 		c.metrics.LoadErrors++
 	}
 
-	// Keep the source page unless the error shows that it is damaged.
+	// Keep the source page unless the error shows that it is corrupt.
 	switch {
 	case t.from == c.ram && !errors.Is(err, errCorruptInRAM): // the device is at fault
 		return reason
@@ -586,12 +586,12 @@ func (s *scheduler) handleErrorLocked(t *transfer, runner *flow, err error) pagi
 	case errors.Is(err, paging.ErrNoSpace),
 		errors.Is(err, paging.ErrInvalid) && t.buffer != nil: // the page is intact
 		return reason
-	case runner.keepDamaged:
+	case runner.keepCorrupt:
 		return reason
 	}
 
-	// The source is damaged. If it was in HBM and another device or a disk has the page, the
-	// waiters request it again from there.
+	// The source is corrupt or unreadable. If it was in HBM and another device or a disk has the
+	// page, the waiters request it again from there.
 	c.metrics.DroppedCopies++
 	runner.discardedPages++
 	c.discardPage(t.from, b, t.part)

@@ -46,26 +46,22 @@ func (cache *testCache) awaitPrefetch(req tier.PrefetchRequest) (rows int) {
 // A short fetch is not queued behind all the reads of a long one.
 func TestFetchesTakeTurns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		cache := openCache(
-			t,
-			singlePartNamespace(256*kib),
-			64*mib,
-			tier.Config{},
-			limitReads(newFakeDisk(64*mib), 64*mib),
-		)
+		disk := limitReads(newFakeDisk(64*mib), 64*mib)
+		cache := openCache(t, singlePartNamespace(256*kib), 64*mib, tier.Config{}, disk)
 		long, short := promptHashes(1, 200), promptHashes(2, 8)
 		cache.putAndDemote(long)
 		cache.putAndDemote(short)
-		_, alone := cache.timedFetch(time.Minute, tier.FetchRequest{Hashes: short})
+		_, uncontended := cache.timedFetch(time.Minute, tier.FetchRequest{Hashes: short})
 		cache.demoteFromRAM(short)
 
 		var wg sync.WaitGroup
 		defer wg.Wait()
 		wg.Go(func() { cache.fetchPrefixLen(long) })
 		synctest.Wait()
-		if got, took := cache.timedFetch(time.Minute, tier.FetchRequest{Hashes: short}); got.UsableBlocks != 8 ||
-			took > 3*alone {
-			t.Errorf("got %d blocks in %v, want 8 in at most 3 times the uncontended %v", got.UsableBlocks, took, alone)
+		got, took := cache.timedFetch(time.Minute, tier.FetchRequest{Hashes: short})
+		if got.UsableBlocks != 8 || took > 3*uncontended {
+			t.Errorf("got %d blocks in %v, want 8 in at most 3 times the uncontended %v",
+				got.UsableBlocks, took, uncontended)
 		}
 	})
 }
@@ -127,7 +123,8 @@ func TestFetchSkipsWhatIsFasterToCompute(t *testing.T) {
 			t.Errorf("prefetch: got %d blocks, want 64", got)
 		}
 
-		// The first refused fetch probes the disk, and the next one finds it recovered.
+		// Make the disk fast. The first fetch still skips it but reads one page as a probe, so the
+		// next fetch sees the new speed.
 		limitReads(disk, 1000*mib)
 		fetch(0, tier.FetchRequest{PrefillRate: 10000})
 		time.Sleep(time.Millisecond)
@@ -140,9 +137,9 @@ func TestFetchSkipsWhatIsFasterToCompute(t *testing.T) {
 // Writes and reads of one prompt are spread over all disks.
 func TestDisksShareTheLoad(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		// run times writing and reading 16 MiB with count disks. Four must be 3.5 times as fast as
-		// one.
-		run := func(count int) (write, read time.Duration) {
+		// timeWithDisks measures writing and reading 16 MiB with count disks. Four disks must be 3.5
+		// times as fast as one.
+		timeWithDisks := func(count int) (write, read time.Duration) {
 			var disks []tier.Durable
 			for range count {
 				disks = append(disks, limitReads(limitWrites(newFakeDisk(32*mib), 8*mib), 8*mib))
@@ -156,8 +153,8 @@ func TestDisksShareTheLoad(t *testing.T) {
 			return write, read
 		}
 
-		write1, read1 := run(1)
-		write4, read4 := run(4)
+		write1, read1 := timeWithDisks(1)
+		write4, read4 := timeWithDisks(4)
 		if write4 > write1*10/35 || read4 > read1*10/35 {
 			t.Errorf("four disks write in %v and read in %v; one takes %v and %v", write4, read4, write1, read1)
 		}
@@ -167,20 +164,20 @@ func TestDisksShareTheLoad(t *testing.T) {
 // When one disk fails, writes move to the other, and only the failed disk's pages are lost.
 func TestFailedDiskCostsOnlyItsOwnPages(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		bad, good := newFakeDisk(8*mib), newFakeDisk(8*mib)
-		cache := openCache(t, singlePartNamespace(4*kib), 4*mib, tier.Config{}, bad, good)
+		failing, healthy := newFakeDisk(8*mib), newFakeDisk(8*mib)
+		cache := openCache(t, singlePartNamespace(4*kib), 4*mib, tier.Config{}, failing, healthy)
 		before := promptHashes(1, 256)
 		cache.putAndDemote(before)
-		lost := int(bad.Usage().Pages)
+		lostPages := int(failing.Usage().Pages)
 
 		// Durable commits move to the other disk.
-		bad.SetStore(func(context.Context, []tier.Page) error { return paging.ErrIO })
+		failing.SetStore(func(context.Context, []tier.Page) error { return paging.ErrIO })
 		cache.putAndDemote(promptHashes(2, 256))
 
 		cache.DetachDisk(0)
 		got, _ := cache.timedFetch(time.Minute, tier.FetchRequest{Hashes: before, Mode: tier.ModeSet})
-		if lost == 0 || got.UsableBlocks != 256-lost || cache.fetchPrefixLen(promptHashes(2, 256)) != 256 {
-			t.Errorf("%d of 256 blocks are left after losing %d", got.UsableBlocks, lost)
+		if lostPages == 0 || got.UsableBlocks != 256-lostPages || cache.fetchPrefixLen(promptHashes(2, 256)) != 256 {
+			t.Errorf("%d of 256 blocks are left after losing %d", got.UsableBlocks, lostPages)
 		}
 	})
 }

@@ -11,7 +11,8 @@ import (
 )
 
 // This file implements scrubbing: reading stored pages and comparing them with their checksums, to
-// find corruption before a fetch does.
+// find corruption before a fetch does. A copy of a page is called damaged if it is corrupt or cannot
+// be read.
 
 // maxScrubTime limits one call of Scrub, so that its caller can report progress.
 const maxScrubTime = time.Second
@@ -56,7 +57,8 @@ func (h *Hierarchy) Scrub(ctx context.Context, req ScrubRequest) (ScrubResult, e
 	v := &verifier{repair: req.Repair}
 	deadline := time.Now().Add(maxScrubTime)
 	for id := blockID(req.Cursor + 1); id <= index.blocks.last; id++ {
-		// Hold a reference across the unlock, because the record may be freed or reused.
+		// maybeYield may release the lock, and the record may then be freed or reused. Resolving the
+		// ref afterwards detects that.
 		ref := index.at(id).ref()
 		h.mu.maybeYield(lookupCost)
 		if h.lifecycle.closed {
@@ -123,7 +125,7 @@ func (h *Hierarchy) verifyLocked(ctx context.Context, v *verifier, l *level, b *
 		v.buffer = shm.AlignedBytes(int(page.Bytes))
 	}
 	ref := l.ref(b, page.Part)
-	f := &flow{priority: migrationPriority, keepDamaged: !v.repair}
+	f := &flow{priority: migrationPriority, keepCorrupt: !v.repair}
 	_, err := h.scheduler.readLocked(ctx, f, l, b, page.Part, v.buffer[:page.Bytes])
 	if err == nil {
 		return

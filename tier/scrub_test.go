@@ -34,7 +34,7 @@ func TestScrubDropsDamagedPagesOnlyOnRequest(t *testing.T) {
 		onDisk, inRAM := promptHashes(1, 4), promptHashes(2, 1)
 		cache.putOnDiskOnly(onDisk)
 		cache.putPrefix(inRAM)
-		if pages, damaged := cache.scrub(t, false); pages != 5 || len(damaged) != 0 {
+		if pages, damaged := cache.scrub(t, false /* repair */); pages != 5 || len(damaged) != 0 {
 			t.Fatalf("intact cache: got %d pages and damage %+v, want 5 and none", pages, damaged)
 		}
 
@@ -55,7 +55,7 @@ func TestScrubDropsDamagedPagesOnlyOnRequest(t *testing.T) {
 			}
 		}
 
-		if pages, damaged := cache.scrub(t, false); pages != 3 || len(damaged) != 0 {
+		if pages, damaged := cache.scrub(t, false /* repair */); pages != 3 || len(damaged) != 0 {
 			t.Errorf("after the repair: got %d pages and damage %+v, want 3 and none", pages, damaged)
 		}
 		if ram, _ := cache.inRAMAndOnDisk(onDisk[0]); ram {

@@ -35,7 +35,8 @@ func (r *retention) settingsOf(b *block, now uint32) (BlockSettings, bool) {
 	return s, s.Retention.Priority > 0 || s.Pin > 0
 }
 
-// Settings returns the settings of those among hashes that have any. It returns the errors of Lookup.
+// Settings returns the settings of the given blocks, omitting blocks that have none. It returns the
+// errors of Lookup.
 func (h *Hierarchy) Settings(ns paging.NamespaceID, hashes []paging.BlockHash) (found []BlockSettings, err error) {
 	now := nowSeconds()
 	err = h.forEachBlock(ns, hashes, func(_ int, b *block) {

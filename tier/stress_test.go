@@ -43,8 +43,8 @@ func TestConcurrentUse(t *testing.T) {
 
 			// Run maintenance and admin calls concurrently until the workers are done.
 			stop := make(chan struct{})
-			var checking sync.WaitGroup
-			checking.Go(func() {
+			var maintenance sync.WaitGroup
+			maintenance.Go(func() {
 				for {
 					select {
 					case <-stop:
@@ -59,7 +59,7 @@ func TestConcurrentUse(t *testing.T) {
 
 			wg.Wait()
 			close(stop)
-			checking.Wait()
+			maintenance.Wait()
 		})
 	}
 }
@@ -193,11 +193,8 @@ func TestCloseWhileTheDiskHangs(t *testing.T) {
 		wg.Go(func() {
 			pinned := cache.fetch(timeoutContext(t, time.Hour), tier.FetchRequest{Hashes: promptHashes(1, 20)})
 			if pinned.UsableBlocks != 0 || pinned.Misses[0].Reason != paging.ReasonStopping {
-				t.Errorf(
-					"got %d usable blocks and misses %+v, want 0 and ReasonStopping",
-					pinned.UsableBlocks,
-					pinned.Misses,
-				)
+				t.Errorf("got %d usable blocks and misses %+v, want 0 and ReasonStopping",
+					pinned.UsableBlocks, pinned.Misses)
 			}
 			pinned.Release()
 		})

@@ -198,10 +198,10 @@ type Durable interface {
 	// paging.ErrClosed or ctx's error.
 	Erase(ctx context.Context) error
 
-	// Reclaim selects a cheap set of movable owners whose eviction frees a slot of the given size,
-	// for use when free space is too fragmented. movable reports whether an owner may be evicted.
-	// ok is false if there is no such set. Reclaim frees nothing itself. movable must not call the
-	// tier.
+	// Reclaim selects owners whose eviction frees a slot of the given size and loses few bytes. It
+	// is for use when free space is too fragmented. movable reports whether an owner may be
+	// evicted, and must not call the tier. ok is false if no such owners exist. Reclaim frees
+	// nothing itself.
 	Reclaim(bytes uint32, movable func(owner uint32) bool) (owners []uint32, ok bool)
 }
 
@@ -238,7 +238,7 @@ func (s State) String() string {
 //
 //	PageBytes + InFlightBytes + DeadBytes <= UsedBytes <= AllocatedBytes <= BudgetBytes
 //
-// The first difference is padding inside slots.
+// UsedBytes exceeds the sum on its left by the padding inside slots.
 type Usage struct {
 	State    State
 	Reason   string // why the tier is not Ready, or a note for operators

@@ -16,11 +16,12 @@ import (
 //
 // Every token of a prompt counts once, as a hit or as a miss, however many calls it takes:
 //
-//   - A hit counts when a fetch delivers it. What a lookup finds may be gone by then.
+//   - A hit counts when a fetch delivers it, because a block that a lookup finds may be evicted
+//     before the fetch.
 //   - A miss counts in a lookup too, because an engine then fetches only the hits. Further lookups
 //     and one fetch that run into the same miss do not count it again.
 //   - Ranks that read different parts of the same blocks count only in the call with part 0.
-//   - Calls with FetchRequest.Uncounted, prefetches and migrations count no tokens.
+//   - Calls with FetchRequest.SkipHitStats, prefetches and migrations count no tokens.
 type Traffic struct {
 	HitTokens               [paging.TierRemote + 1]int64 // by the slowest tier that had to be read
 	MissedTokens            [paging.NumReasons]int64
@@ -75,12 +76,12 @@ func (t *Traffic) addScaled(other *Traffic, sign int64) {
 	t.RehashedPrompts += sign * other.RehashedPrompts
 }
 
-// countWrite counts a call of Reserve, which stopped early unless refusal is ReasonNone.
-func (t *Traffic) countWrite(refusal paging.Reason) {
+// countWrite counts a call of Reserve, which stopped early unless stopReason is ReasonNone.
+func (t *Traffic) countWrite(stopReason paging.Reason) {
 	t.Writes++
-	if refusal == paging.ReasonOverQuota {
+	if stopReason == paging.ReasonOverQuota {
 		t.OverQuotaWrites++
-	} else if refusal != paging.ReasonNone {
+	} else if stopReason != paging.ReasonNone {
 		t.NoSpaceWrites++
 	}
 }
@@ -196,8 +197,8 @@ func (h *Hierarchy) NamespaceReads() map[paging.NamespaceID]NamespaceReads {
 	return all
 }
 
-// CountDelivery counts the tokens of a request that its caller has served through Uncounted fetches.
-// hits has the source tier of each block that was delivered.
+// CountDelivery counts the tokens of a request that its caller has served through fetches with
+// SkipHitStats set. hits has the source tier of each block that was delivered.
 func (h *Hierarchy) CountDelivery(req *FetchRequest, hits []paging.Tier, misses []paging.MissRange) {
 	h.mu.lockDeferringHits()
 	defer h.mu.Unlock()
@@ -233,7 +234,8 @@ func (h *Hierarchy) countDeliveryLocked(
 	}
 	blocks[paging.TierNone] = 0
 
-	// Fetches with ForceLoad carry no prefill rate, so the namespace remembers the last reported one.
+	// A fetch that must load every block carries no prefill rate, so the namespace remembers the
+	// last reported one.
 	if req.PrefillRate > 0 {
 		n.prefillRate = req.PrefillRate
 	}
@@ -244,11 +246,11 @@ func (h *Hierarchy) countDeliveryLocked(
 	t.HitBlocks += total
 	n.reads.HitBlocks += total
 	t.PrefillSavedSeconds += float64(total*blockTokens) / cmp.Or(n.prefillRate, h.cfg.PrefillRate)
-	h.countMissesLocked(n, req, misses, false /* lookup */)
+	h.countMissesLocked(n, req, misses, false /* isLookup */)
 }
 
 // countMissesLocked counts one read and its misses, except for those that a lookup has just counted.
-func (h *Hierarchy) countMissesLocked(n *namespace, req *FetchRequest, misses []paging.MissRange, lookup bool) {
+func (h *Hierarchy) countMissesLocked(n *namespace, req *FetchRequest, misses []paging.MissRange, isLookup bool) {
 	n.reads.Calls++
 	if len(misses) == 0 {
 		return
@@ -262,19 +264,19 @@ func (h *Hierarchy) countMissesLocked(n *namespace, req *FetchRequest, misses []
 	alreadyCounted, total := 0, 0
 	for _, miss := range misses {
 		key := h.catalog.index.hash(n.num, &hashes[miss.Block])
-		alreadyCounted = max(alreadyCounted, h.lookupMisses.find(key, now, !lookup))
+		alreadyCounted = max(alreadyCounted, h.lookupMisses.find(key, now, !isLookup))
 
 		repeated := min(alreadyCounted, miss.Count)
 		alreadyCounted -= repeated
 		total += miss.Count
 
-		t, fresh := n.traffic(), int64(miss.Count-repeated)
-		t.MissedTokens[miss.Reason] += fresh * int64(n.spec.Layout.BlockTokens)
-		t.MissedBlocks += fresh
-		n.reads.MissedBlocks += fresh
+		t, newMisses := n.traffic(), int64(miss.Count-repeated)
+		t.MissedTokens[miss.Reason] += newMisses * int64(n.spec.Layout.BlockTokens)
+		t.MissedBlocks += newMisses
+		n.reads.MissedBlocks += newMisses
 	}
 
-	if lookup {
+	if isLookup {
 		h.lookupMisses.add(h.catalog.index.hash(n.num, &hashes[misses[0].Block]), now, total)
 	}
 }
@@ -291,7 +293,7 @@ type missTable [4096]struct {
 // prompt.
 const missLifetimeSeconds = 10
 
-// find returns the number of blocks of an entry, or 0, and removes it if asked to.
+// find returns the block count stored under key, or 0. If remove is set, it deletes the entry.
 func (t *missTable) find(key uint64, now uint32, remove bool) (blocks int) {
 	e := &t[key%uint64(len(t))]
 	if e.key != key || now-e.at > missLifetimeSeconds {

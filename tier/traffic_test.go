@@ -53,11 +53,15 @@ func TestEachTokenCountsOnce(t *testing.T) {
 		hits, misses int64 // blocks
 	}{
 		{"fetch", func(e engineCalls) { e.read(10, prefix) }, 4, 6},
-		{"two prompts", func(e engineCalls) { e.read(10, prefix); e.read(10, prefix) }, 8, 12},
+		{"the same prompt fetched twice", func(e engineCalls) { e.read(10, prefix); e.read(10, prefix) }, 8, 12},
 		{"lookup, then fetch the hits", func(e engineCalls) { e.lookup(prefix); e.read(4, prefix) }, 4, 6},
 		{"lookup, then fetch everything", func(e engineCalls) { e.lookup(prefix); e.read(10, prefix) }, 4, 6},
 		{"lookup, then fetch a set", func(e engineCalls) { e.lookup(prefix); e.read(10, set) }, 4, 6},
-		{"polling", func(e engineCalls) { e.lookup(prefix); e.lookup(prefix); e.read(4, prefix) }, 4, 6},
+		{"two lookups, then fetch the hits", func(e engineCalls) {
+			e.lookup(prefix)
+			e.lookup(prefix)
+			e.read(4, prefix)
+		}, 4, 6},
 		{"the same prompt much later", func(e engineCalls) {
 			e.lookup(prefix)
 			time.Sleep(time.Minute)
@@ -71,7 +75,7 @@ func TestEachTokenCountsOnce(t *testing.T) {
 			}
 			e.lookup(prefix)
 		}, 0, 12},
-		{"ranks", func(e engineCalls) {
+		{"each rank reads its own part", func(e engineCalls) {
 			for rank := range 2 {
 				e.lookup(tier.FetchRequest{Parts: paging.PartsOf(rank)})
 				e.read(4, tier.FetchRequest{Parts: paging.PartsOf(rank)})
@@ -79,7 +83,7 @@ func TestEachTokenCountsOnce(t *testing.T) {
 		}, 4, 6},
 		{"a gap ends a prefix", func(e engineCalls) { e.store(5, 10); e.lookup(prefix); e.read(4, prefix) }, 4, 6},
 		{"a gap in a set", func(e engineCalls) { e.store(5, 10); e.lookup(set); e.read(10, set) }, 9, 1},
-		{"uncounted", func(e engineCalls) {
+		{"SkipHitStats", func(e engineCalls) {
 			e.lookup(tier.FetchRequest{SkipHitStats: true})
 			e.read(10, tier.FetchRequest{SkipHitStats: true})
 		}, 0, 0},
@@ -102,7 +106,7 @@ func TestEachTokenCountsOnce(t *testing.T) {
 						got.Hits()/tokens, got.Requested()/tokens, test.hits, test.hits+test.misses)
 				}
 
-				// Exactly the calls that count a miss log it.
+				// RecentMisses lists a miss if and only if the calls counted one.
 				logged := e.RecentMisses(paging.Selector{}, 10)
 				if len(logged) != min(int(test.misses), 1) || (len(logged) > 0 && logged[0].Position != 4) {
 					t.Errorf("logged %+v; want block 4 if the calls count misses, and otherwise nothing", logged)
@@ -114,7 +118,10 @@ func TestEachTokenCountsOnce(t *testing.T) {
 
 // The saved prefill time uses the configured rate until an engine reports its own.
 func TestPrefillTimeSavedPrefersTheEngineRate(t *testing.T) {
-	e := engineCalls{openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{PrefillRate: 2}), promptHashes(1, 4)}
+	e := engineCalls{
+		openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{PrefillRate: 2}),
+		promptHashes(1, 4),
+	}
 	e.store(0, 4)
 	e.read(4, tier.FetchRequest{})
 	e.read(4, tier.FetchRequest{PrefillRate: 8})
@@ -150,7 +157,8 @@ func TestHitsAndWaitsByStage(t *testing.T) {
 	})
 }
 
-// With one more reader than the disk has concurrent reads, that reader's wait counts as queue time.
+// If the readers outnumber the disk's read depth by one, the extra reader's wait for its turn counts
+// as queue time.
 func TestWaitingBehindOtherReadsIsQueueTime(t *testing.T) {
 	runWithDisk(t, func(t *testing.T, cache *testCache, disk *tiertest.Faulty) {
 		const readers = tier.DefaultReadDepth + 1
@@ -173,7 +181,7 @@ func TestWaitingBehindOtherReadsIsQueueTime(t *testing.T) {
 // affected.
 func TestModelsAreLimitedPerTenant(t *testing.T) {
 	cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{})
-	use := func(tenant, model string) {
+	lookUpModel := func(tenant, model string) {
 		ns := singlePartNamespace(pageBytes)
 		ns.Tenant, ns.Layout.Model = tenant, model
 		id, err := cache.RegisterNamespace(ns)
@@ -185,9 +193,9 @@ func TestModelsAreLimitedPerTenant(t *testing.T) {
 		}
 	}
 	for i := range 100 {
-		use("hostile", fmt.Sprint("model-", i))
+		lookUpModel("hostile", fmt.Sprint("model-", i))
 	}
-	use("polite", "llama")
+	lookUpModel("polite", "llama")
 
 	all := cache.Traffic()
 	if len(all) != tier.MaxModelsPerTenant+2 || all[len(all)-1].Model != "llama" {

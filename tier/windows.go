@@ -27,7 +27,7 @@ type windowTracker struct {
 	ends    map[chainKey]chainEnds
 }
 
-// chainKey identifies the end of a chain as closely as a write can. Engines write a chain in steps
+// chainKey identifies the end of a chain, though not always uniquely. Engines write a chain in steps
 // and do not name the parent block, so a write is matched to its chain by position and prompt.
 type chainKey struct {
 	ns     *namespace
@@ -61,11 +61,11 @@ func (w *windowTracker) recordWrite(n *namespace, first int, parts paging.PartSe
 	}
 
 	index := w.catalog.index
-	from, to := chainKey{ns: n, length: first}, chainKey{ns: n, length: first + len(blocks)}
+	startKey, endKey := chainKey{ns: n, length: first}, chainKey{ns: n, length: first + len(blocks)}
 	if p != nil {
-		from.prompt = p.number
-		if to.length < int(p.length) {
-			to.prompt = p.number
+		startKey.prompt = p.number
+		if endKey.length < int(p.length) {
+			endKey.prompt = p.number
 		}
 
 		// The previous turn keeps its window until the next fetch, in case this turn is regenerated.
@@ -76,11 +76,11 @@ func (w *windowTracker) recordWrite(n *namespace, first int, parts paging.PartSe
 
 	// This write continues one of the chains that end at its first position. If that is the last
 	// such chain, their final windows are no longer at an end and are reclassified too.
-	if ends := w.ends[from]; ends.chains > 1 {
-		w.ends[from] = chainEnds{chains: ends.chains - 1, blocks: ends.blocks}
+	if ends := w.ends[startKey]; ends.chains > 1 {
+		w.ends[startKey] = chainEnds{chains: ends.chains - 1, blocks: ends.blocks}
 	} else {
 		blocks = slices.Concat(ends.blocks, blocks)
-		delete(w.ends, from)
+		delete(w.ends, startKey)
 	}
 
 	// Blocks within one window of the new end keep their window pages. The others are interior.
@@ -91,7 +91,7 @@ func (w *windowTracker) recordWrite(n *namespace, first int, parts paging.PartSe
 			continue
 		}
 
-		successors := to.length - 1 - int(b.position)
+		successors := endKey.length - 1 - int(b.position)
 		if successors > 0 {
 			b.flags |= continued
 		}
@@ -100,7 +100,7 @@ func (w *windowTracker) recordWrite(n *namespace, first int, parts paging.PartSe
 		}
 		w.setInterior(b, successors >= n.windowBlocks)
 	}
-	w.addEnd(to, lastWindow)
+	w.addEnd(endKey, lastWindow)
 }
 
 // addEnd records one more chain that a write may continue.

@@ -121,10 +121,10 @@ type flushBatch struct {
 
 // flushedBlock is one block of a flushBatch.
 type flushedBlock struct {
-	block   *block
-	ns      *namespace
-	parts   paging.PartSet // being written
-	handled paging.PartSet // parts, plus the spare window pages that are not worth writing
+	block        *block
+	ns           *namespace
+	parts        paging.PartSet // being written
+	handledParts paging.PartSet // parts, plus the spare window pages that are not worth writing
 }
 
 // run starts batches until Close. It then flushes everything, hottest first, until the shutdown
@@ -143,11 +143,11 @@ func (f *flusher) run() {
 	f.sortHottestFirstLocked()
 	for f.lifecycle.ioCtx.Err() == nil {
 		f.startBatchesLocked()
-		active := func(d *disk) bool {
+		isActive := func(d *disk) bool {
 			willRetry := d.state == Ready && !d.writable(time.Now()) && f.backlogLocked() > 0
 			return d.writes > 0 || willRetry
 		}
-		if !slices.ContainsFunc(f.catalog.disks, active) {
+		if !slices.ContainsFunc(f.catalog.disks, isActive) {
 			return
 		}
 		f.mu.wait(f.lifecycle.ioCtx, dirty.changed.next(), diskRecheckInterval)
@@ -184,7 +184,7 @@ func (f *flusher) startBatchesLocked() (pause time.Duration) {
 
 	// No notification arrives when a delay ends, a write budget refills or a bypassed disk
 	// recovers, so poll while any of those could allow a write.
-	if f.backlogLocked() > 0 || c.disks.anyIn(Bypass) {
+	if f.backlogLocked() > 0 || c.disks.anyInState(Bypass) {
 		return min(diskRecheckInterval, max(f.delay, 10*time.Millisecond))
 	}
 	return time.Hour
@@ -193,7 +193,7 @@ func (f *flusher) startBatchesLocked() (pause time.Duration) {
 // availableDisksLocked returns the disks that can start a batch, best first.
 func (f *flusher) availableDisksLocked() (disks []*disk) {
 	now := time.Now()
-	free := make([]int64, len(f.catalog.disks))
+	freeByDisk := make([]int64, len(f.catalog.disks))
 	for _, d := range f.catalog.disks {
 		// A bypassed disk returns to service once its pause is over and its driver reports that it
 		// has recovered.
@@ -203,19 +203,20 @@ func (f *flusher) availableDisksLocked() (disks []*disk) {
 		}
 		if d.writable(now) && d.writes < batchesPerDisk {
 			disks = append(disks, d)
-			free[d.num] = freeBytes(d.driver)
+			freeByDisk[d.num] = freeBytes(d.driver)
 		}
 	}
 
 	// Writing to a full disk evicts, which is needless while another has plenty of space.
-	hasPlenty := func(d *disk) bool { return free[d.num] > d.BudgetBytes/8 && d.WriteBudget == nil }
-	if slices.ContainsFunc(disks, hasPlenty) {
-		disks = slices.DeleteFunc(disks, func(d *disk) bool { return free[d.num] < d.BudgetBytes/fullDiskDivisor })
+	hasAmpleSpace := func(d *disk) bool { return freeByDisk[d.num] > d.BudgetBytes/8 && d.WriteBudget == nil }
+	if slices.ContainsFunc(disks, hasAmpleSpace) {
+		isFull := func(d *disk) bool { return freeByDisk[d.num] < d.BudgetBytes/fullDiskDivisor }
+		disks = slices.DeleteFunc(disks, isFull)
 	}
 
 	// Prefer the disk with the fewest running batches, and then the one with the most free space.
 	slices.SortFunc(disks, func(a, b *disk) int {
-		return cmp.Or(cmp.Compare(a.writes, b.writes), cmp.Compare(free[b.num], free[a.num]))
+		return cmp.Or(cmp.Compare(a.writes, b.writes), cmp.Compare(freeByDisk[b.num], freeByDisk[a.num]))
 	})
 	return disks
 }
@@ -225,8 +226,8 @@ func (f *flusher) nextBatchLocked(d *disk, limit int64) *flushBatch {
 	c := f.catalog
 	now := time.Now()
 	batch := &flushBatch{disk: d, driver: d.driver}
-	takeFrom := func(q *blockList, due func() bool) {
-		for q.front != 0 && batch.bytes < limit && len(batch.pages) < maxBatchPages && due() {
+	takeFrom := func(q *blockList, isDue func() bool) {
+		for q.front != 0 && batch.bytes < limit && len(batch.pages) < maxBatchPages && isDue() {
 			if !f.addToBatchLocked(batch, c.index.at(q.front), now) {
 				return
 			}
@@ -261,9 +262,10 @@ func (f *flusher) addToBatchLocked(batch *flushBatch, b *block, now time.Time) b
 	n := c.index.namespaceOf(b)
 	cp := c.ram.copyOf(b)
 
-	// Leave out spare window pages if write-back is lagging or has a budget.
-	handled := c.partsMissingBelow(c.ram, b)
-	parts := handled
+	// If write-back is lagging or has a budget, leave out the sliding-window pages that no request
+	// is likely to need (spare pages; see windowTracker).
+	handledParts := c.partsMissingBelow(c.ram, b)
+	parts := handledParts
 	if cp.dirty < flushNow && (batch.disk.WriteBudget != nil || c.dirty.droppedWithin(lagPeriod)) {
 		parts = parts.Minus(n.spareParts(b))
 	}
@@ -303,7 +305,7 @@ func (f *flusher) addToBatchLocked(batch *flushBatch, b *block, now time.Time) b
 	c.disk.shareOf(b).reserved += bytes
 	batch.disk.writingBytes += bytes
 	batch.bytes += bytes
-	batch.blocks = append(batch.blocks, flushedBlock{block: b, ns: n, parts: parts, handled: handled})
+	batch.blocks = append(batch.blocks, flushedBlock{block: b, ns: n, parts: parts, handledParts: handledParts})
 	for _, part := range parts.All() {
 		batch.pages = append(batch.pages, c.index.describePage(b, part))
 		batch.src = append(batch.src, c.ram.arena.Bytes(c.ram.ref(b, part), n.pageBytes[part]))
@@ -353,8 +355,8 @@ func (f *flusher) write(batch *flushBatch) {
 // store writes the batch's pages, evicting from the disk as needed.
 func (f *flusher) store(batch *flushBatch) (err error) {
 	// Evict up front, because slots are only reusable once their index records are deleted.
-	if short := batch.bytes - freeBytes(batch.driver); short > 0 {
-		f.makeSpace(batch, short, false /* fragmented */)
+	if missingBytes := batch.bytes - freeBytes(batch.driver); missingBytes > 0 {
+		f.makeSpace(batch, missingBytes, false /* fragmented */)
 	}
 
 	// Retry after storing a missing namespace or freeing more space. In the second half of the
@@ -434,10 +436,8 @@ func (f *flusher) recordErrorLocked(d *disk, err error) {
 
 // otherDiskWritableLocked reports whether a disk other than d accepts writes now.
 func (f *flusher) otherDiskWritableLocked(d *disk) bool {
-	return slices.ContainsFunc(
-		f.catalog.disks,
-		func(other *disk) bool { return other != d && other.writable(time.Now()) },
-	)
+	isOtherWritable := func(other *disk) bool { return other != d && other.writable(time.Now()) }
+	return slices.ContainsFunc(f.catalog.disks, isOtherWritable)
 }
 
 // finishBlockLocked publishes the pages of one block if all of them were written, and queues what
@@ -446,7 +446,7 @@ func (f *flusher) finishBlockLocked(batch *flushBatch, fb flushedBlock, refs []R
 	c, b := f.catalog, fb.block
 	cp := c.ram.copyOf(b)
 	cp.flags &^= flushing
-	next := cp.dirty
+	nextUrgency := cp.dirty
 
 	// A page that reached the disk counts against the write budget, even if it is freed again
 	// because the rest of its block failed.
@@ -468,23 +468,23 @@ func (f *flusher) finishBlockLocked(batch *flushBatch, fb flushedBlock, refs []R
 	case written:
 		c.metrics.FlushedBlocks++
 		c.metrics.FlushedBytes += fb.ns.pageBytesOf(fb.parts)
-		if next < flushNow && fb.handled.Contains(c.partsMissingBelow(c.ram, b)) {
-			next = notDirty
+		if nextUrgency < flushNow && fb.handledParts.Contains(c.partsMissingBelow(c.ram, b)) {
+			nextUrgency = notDirty
 		}
 	case f.otherDiskWritableLocked(batch.disk): // retry on another disk
 	case errors.Is(err, paging.ErrNoSpace):
 		c.metrics.DroppedWritebacks++
-		next = notDirty
+		nextUrgency = notDirty
 	default:
-		next = min(next, flushSoon) // ends the wait of a durable commit
+		nextUrgency = min(nextUrgency, flushSoon) // ends the wait of a durable commit
 	}
 
-	if next == notDirty || b.has(dropped) || c.partsMissingBelow(c.ram, b).IsEmpty() {
+	if nextUrgency == notDirty || b.has(dropped) || c.partsMissingBelow(c.ram, b).IsEmpty() {
 		c.markClean(b)
 		return
 	}
-	c.ram.setDirty(b, next)
-	c.dirty.queue(fb.ns.tenant, next).pushBack(b.id, fb.ns.blockSlotBytes)
+	c.ram.setDirty(b, nextUrgency)
+	c.dirty.queue(fb.ns.tenant, nextUrgency).pushBack(b.id, fb.ns.blockSlotBytes)
 }
 
 // canWriteLocked reports whether a disk can be expected to write a dirty block. Unless withoutDelay
@@ -516,8 +516,8 @@ func (f *flusher) expediteLocked(b *block, parts paging.PartSet, deadline time.T
 	return true
 }
 
-// writingLocked reports whether blocks of a tenant are being written.
-func (f *flusher) writingLocked(t *tenant) bool { return f.catalog.disk.shares[t.num].reserved > 0 }
+// isWritingLocked reports whether blocks of a tenant are being written.
+func (f *flusher) isWritingLocked(t *tenant) bool { return f.catalog.disk.shares[t.num].reserved > 0 }
 
 // durableWrite is a block that a caller needs on disk.
 type durableWrite struct {
@@ -558,9 +558,9 @@ func (f *flusher) awaitDurableLocked(ctx context.Context, writes []durableWrite)
 	for _, w := range writes {
 		for !c.disk.parts(w.block).Contains(w.parts) {
 			cp := c.ram.copyOf(w.block)
-			expected := cp.dirty == flushNow &&
+			writeExpected := cp.dirty == flushNow &&
 				(cp.has(flushing) || f.canWriteLocked(w.block, false /* withoutDelay */))
-			if !expected || w.block.has(dropped) || ctx.Err() != nil || f.lifecycle.ioCtx.Err() != nil {
+			if !writeExpected || w.block.has(dropped) || ctx.Err() != nil || f.lifecycle.ioCtx.Err() != nil {
 				*w.outcome = paging.OutcomeNotDurable
 				c.metrics.NotDurableBlocks++
 				break
@@ -587,15 +587,15 @@ func (f *flusher) sortHottestFirstLocked() {
 			blocks = append(blocks, f.catalog.index.at(id))
 		}
 
-		slices.SortFunc(blocks, hottestFirst)
+		slices.SortFunc(blocks, compareHottestFirst)
 		for _, b := range slices.Backward(blocks) {
 			q.expedite(b.id)
 		}
 	}
 }
 
-// hottestFirst orders blocks by priority, then recency, then chain position.
-func hottestFirst(a, b *block) int {
+// compareHottestFirst orders blocks by priority, then recency, then chain position.
+func compareHottestFirst(a, b *block) int {
 	return cmp.Or(
 		cmp.Compare(b.priority, a.priority),
 		cmp.Compare(b.lastUsed, a.lastUsed),

@@ -45,10 +45,8 @@ func (f *flusher) makeSpace(batch *flushBatch, bytes int64, fragmented bool) boo
 	}
 	shortage[batch.disk.num] = bytes
 	freesNothingNeeded := func(b *block) bool {
-		return !slices.ContainsFunc(
-			c.disk.refsOf(b),
-			func(ref Ref) bool { return ref != 0 && shortage[c.disks.diskOf(ref).num] > 0 },
-		)
+		isOnFullDisk := func(ref Ref) bool { return ref != 0 && shortage[c.disks.diskOf(ref).num] > 0 }
+		return !slices.ContainsFunc(c.disk.refsOf(b), isOnFullDisk)
 	}
 
 	for shortage[batch.disk.num] > 0 {
@@ -75,16 +73,16 @@ func (f *flusher) makeSpace(batch *flushBatch, bytes int64, fragmented bool) boo
 // reclaimLocked evicts the blocks that a driver selects to free slots for pages of one size. The
 // victims have at most the priority of the block being written. They belong to the same tenant, or
 // to a tenant that is further over its quota.
-func (f *flusher) reclaimLocked(driver Durable, pageBytes uint32, bytes int64, writing *block) (evicted bool) {
+func (f *flusher) reclaimLocked(driver Durable, pageBytes uint32, bytes int64, incoming *block) (evicted bool) {
 	c := f.catalog
-	writer := c.disk.shareOf(writing)
+	writer := c.disk.shareOf(incoming)
 	movable := func(owner uint32) bool {
 		if owner == 0 || !c.disk.evictable(c.index.at(owner)) {
 			return false
 		}
 		b := c.index.at(owner)
 		s := c.disk.shareOf(b)
-		return b.priority <= writing.priority && (s == writer || s.bytesOverQuota() > writer.bytesOverQuota())
+		return b.priority <= incoming.priority && (s == writer || s.bytesOverQuota() > writer.bytesOverQuota())
 	}
 
 	// The driver only names the owners. Evicting them is what frees their slots, and an owner's
@@ -124,19 +122,19 @@ func (f *flusher) evictForQuotaLocked(s *tenantShare, bytes int64) bool {
 // counts. The writer evicts its own blocks if its excess is at least the average, and otherwise
 // those of the tenant with the largest excess.
 func (f *flusher) victimTenantLocked(writer *tenantShare) *tenantShare {
-	var total, users int64
+	var totalExcess, tenantCount int64
 	largest := writer
 	for _, s := range f.catalog.disk.shares {
-		total += s.bytesOverQuota()
+		totalExcess += s.bytesOverQuota()
 		if s.bytesOverQuota() > 0 || s == writer {
-			users++
+			tenantCount++
 		}
 		if s.bytesOverQuota() > largest.bytesOverQuota() {
 			largest = s
 		}
 	}
 
-	if writer.bytesOverQuota() >= total/users {
+	if writer.bytesOverQuota() >= totalExcess/tenantCount {
 		return writer
 	}
 	return largest

@@ -57,7 +57,7 @@ func TestWritebackTriggers(t *testing.T) {
 		if cache.countOnDisk(idle) != 1 {
 			t.Error("the idle block is not on disk after FlushDelay")
 		}
-		if got := disk.Stores.Load(); got > 6 { // two may be repeated after storing the namespace
+		if got := disk.Stores.Load(); got > 6 { // two batches may be retried after the namespace is stored
 			t.Errorf("got %d batches for 4 blocks, want at most 6", got)
 		}
 	})
@@ -75,9 +75,9 @@ func TestRequestFlush(t *testing.T) {
 			{paging.PartsOf(0), paging.PartsOf(0), {}},
 		}
 		for round, want := range wants {
-			saved, err := cache.RequestFlush(cache.nsID, hashes)
-			if err != nil || !slices.Equal(saved, want) {
-				t.Errorf("RequestFlush call %d = %v, %v; want %v", round, saved, err, want)
+			flushed, err := cache.RequestFlush(cache.nsID, hashes)
+			if err != nil || !slices.Equal(flushed, want) {
+				t.Errorf("RequestFlush call %d = %v, %v; want %v", round, flushed, err, want)
 			}
 			time.Sleep(time.Second)
 		}
@@ -90,9 +90,9 @@ func TestRequestFlush(t *testing.T) {
 	// Without a disk, a block in RAM is reported at once.
 	cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{})
 	cache.putPrefix(promptHashes(1, 1))
-	saved, err := cache.RequestFlush(cache.nsID, promptHashes(1, 2))
-	if err != nil || !slices.Equal(saved, []paging.PartSet{paging.PartsOf(0), {}}) {
-		t.Errorf("RequestFlush without a disk = %v, %v; want only the stored block", saved, err)
+	flushed, err := cache.RequestFlush(cache.nsID, promptHashes(1, 2))
+	if err != nil || !slices.Equal(flushed, []paging.PartSet{paging.PartsOf(0), {}}) {
+		t.Errorf("RequestFlush without a disk = %v, %v; want only the stored block", flushed, err)
 	}
 }
 
@@ -231,7 +231,7 @@ func TestDiskEviction(t *testing.T) {
 
 		cache := openCache(t, singlePartNamespace(pageBytes), mib, tier.Config{}, disk)
 		cache.putOnDiskOnly(promptHashes(1, 40))
-		kept := cache.fetch(t.Context(), tier.FetchRequest{Hashes: promptHashes(1, 10)})
+		leased := cache.fetch(t.Context(), tier.FetchRequest{Hashes: promptHashes(1, 10)})
 		for c := 2; c < 6; c++ {
 			cache.putOnDiskOnly(promptHashes(c, 40))
 		}
@@ -247,10 +247,10 @@ func TestDiskEviction(t *testing.T) {
 			t.Errorf("%d of the oldest 30 blocks are on disk, want 0", got)
 		}
 
-		cache.verifyPages(kept, promptHashes(1, 10))
-		kept.Release()
+		cache.verifyPages(leased, promptHashes(1, 10))
+		leased.Release()
 		if got := cache.fetchPrefixLen(promptHashes(1, 40)); got != 10 {
-			t.Errorf("usable %d of the blocks that were held in RAM, want 10", got)
+			t.Errorf("got %d usable blocks, want the 10 that were leased in RAM", got)
 		}
 	})
 }
@@ -278,10 +278,10 @@ func TestDiskEvictedBlocksAreDiscardable(t *testing.T) {
 
 		time.Sleep(time.Minute)
 		if got := cache.Metrics().FlushedBlocks - stored; got < 8 || cache.countOnDisk(promptHashes(1, 10)) < 8 {
-			t.Errorf("%d of the 10 blocks that were used again were written again", got)
+			t.Errorf("%d of the 10 reused blocks were flushed again, want at least 8", got)
 		}
 
-		// The blocks that it displaced leave RAM without being flushed again.
+		// The blocks that the first chain displaced from disk leave RAM without being flushed again.
 		cache.putPrefix(promptHashes(3, ramPages-3))
 		if m := cache.Metrics(); m.EvictedLastCopies == 0 {
 			t.Errorf("no block was evicted without a disk copy: %+v", m)
@@ -296,7 +296,7 @@ func TestTailsAreEvictedFirst(t *testing.T) {
 		cache.putPrefix(promptHashes(2, 30))
 		got := cache.fetchPrefixLen(promptHashes(1, 40))
 		if want := ramPages - 30; got < want-2 || got > want {
-			t.Errorf("usable %d of the first chain, want its head of %d", got, want)
+			t.Errorf("got %d usable blocks of the first chain, want about its first %d", got, want)
 		}
 	})
 }
@@ -304,7 +304,7 @@ func TestTailsAreEvictedFirst(t *testing.T) {
 // If Close has time for only one round of writes, it flushes the most recently used blocks.
 func TestCloseWritesTheHottestFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const pageBytes, batch = 16 << 10, 80 // two batches of 1/64 of RAM
+		const pageBytes, blocksPerRound = 16 << 10, 80 // two batches of 1/64 of RAM
 		m := tiertest.NewMap(paging.TierNVMe, 64*mib)
 		disk := &tiertest.Faulty{Durable: m}
 		arena := openRAM(t, 40*mib, ram.Config{})
@@ -343,8 +343,8 @@ func TestCloseWritesTheHottestFirst(t *testing.T) {
 		if got := cache.countOnDisk(hashes[200:]); got != 40 {
 			t.Errorf("%d of the 40 hottest blocks are on disk", got)
 		}
-		if got := cache.countOnDisk(hashes); got != batch {
-			t.Errorf("%d blocks on disk, want those of one round, %d", got, batch)
+		if got := cache.countOnDisk(hashes); got != blocksPerRound {
+			t.Errorf("%d blocks on disk, want those of one round, %d", got, blocksPerRound)
 		}
 	})
 }
@@ -463,8 +463,8 @@ func TestDurableCommitFailsFast(t *testing.T) {
 		synctest.Wait() // keep the disk busy
 		hashes := promptHashes(2, 1)
 		start := time.Now()
-		stored := make(chan []paging.Outcome)
-		go func() { stored <- cache.putDurable(hashes) }()
+		outcomes := make(chan []paging.Outcome)
+		go func() { outcomes <- cache.putDurable(hashes) }()
 		synctest.Wait()
 		pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
 		defer pinned.Release()
@@ -472,7 +472,7 @@ func TestDurableCommitFailsFast(t *testing.T) {
 		if _, err := cache.Drop(cache.nsID, hashes); err != nil {
 			t.Fatal(err)
 		}
-		if out := <-stored; out[0] != paging.OutcomeNotDurable || time.Since(start) > 0 {
+		if out := <-outcomes; out[0] != paging.OutcomeNotDurable || time.Since(start) > 0 {
 			t.Errorf("put of a dropped block = %v after %v, want OutcomeNotDurable at once", out, time.Since(start))
 		}
 	})
@@ -521,9 +521,9 @@ func TestHungWriteBypassesDisk(t *testing.T) {
 		hang := make(chan struct{})
 		defer close(hang)
 
-		disk.SetStore(
-			func(context.Context, []tier.Page) error { return paging.WithPendingIO(paging.ErrUnavailable, hang) },
-		)
+		disk.SetStore(func(context.Context, []tier.Page) error {
+			return paging.WithPendingIO(paging.ErrUnavailable, hang)
+		})
 		disk.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })
 		hashes := promptHashes(1, 200)
 		for i := 0; i < 200; i += 20 {
@@ -600,13 +600,11 @@ func TestDurableReserveFlushesExistingBlocks(t *testing.T) {
 		}
 
 		disk.SetStore(nil)
-		if out := reserve(); !allOutcomesAre(out[:3], paging.OutcomeExists) || out[3] != paging.OutcomeGranted ||
-			cache.countOnDisk(hashes) != 3 {
-			t.Errorf(
-				"durable Reserve = %v with %d blocks on disk, want 3 existing and on disk",
-				out,
-				cache.countOnDisk(hashes),
-			)
+		out := reserve()
+		wantOutcomes := allOutcomesAre(out[:3], paging.OutcomeExists) && out[3] == paging.OutcomeGranted
+		if !wantOutcomes || cache.countOnDisk(hashes) != 3 {
+			t.Errorf("durable Reserve = %v with %d blocks on disk, want 3 existing and on disk",
+				out, cache.countOnDisk(hashes))
 		}
 	})
 }
@@ -645,10 +643,10 @@ func TestDurableWaitPreventsEviction(t *testing.T) {
 		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(time.Second); return nil })
 		go cache.put(busy, 0, paging.PartsOf(0), tier.CommitOptions{Durable: true})
 		synctest.Wait()
-		reserve(hash, paging.PartsOf(1), false)
+		reserve(hash, paging.PartsOf(1), false /* durable */)
 		start := time.Now()
 		go func() {
-			out := reserve(hash, paging.PartsOf(0), true)
+			out := reserve(hash, paging.PartsOf(0), true /* durable */)
 			if out[0] != paging.OutcomeExists || time.Since(start) > 2*time.Second {
 				t.Errorf("durable Reserve = %v after %v, want OutcomeExists within 2s", out, time.Since(start))
 			}
@@ -657,7 +655,7 @@ func TestDurableWaitPreventsEviction(t *testing.T) {
 		synctest.Wait()
 
 		// Demand more than all of RAM while that call is waiting.
-		reserve(promptHashes(3, 2*ramPages), paging.PartsOf(0), false)
+		reserve(promptHashes(3, 2*ramPages), paging.PartsOf(0), false /* durable */)
 		if _, onDisk := cache.Resident(paging.BlockID{Namespace: cache.nsID, Hash: hash[0]}); onDisk.IsEmpty() {
 			t.Fatal("the block is not on disk")
 		}

@@ -11,42 +11,44 @@ import (
 // Valuable writes may use the rest. Spent bytes expire after 24 hours.
 func TestWriteBudget(t *testing.T) {
 	t.Parallel()
+	const ordinary, valuable = false, true
 	now := time.Unix(1_800_000_000, 0)
 	budget := tier.NewWriteBudget(1600)
 
-	// expect writes single bytes until the budget refuses one, and checks how many it allowed.
-	expect := func(what string, valuable bool, want int) {
+	// expectAllowed writes single bytes until the budget refuses one, and checks how many it
+	// allowed.
+	expectAllowed := func(step string, isValuable bool, want int) {
 		t.Helper()
 		got := 0
-		for ; got <= 1600 && budget.Allows(now, 1, valuable); got++ {
+		for ; got <= 1600 && budget.Allows(now, 1, isValuable); got++ {
 			budget.Spend(now, 1)
 		}
 		if got != want {
-			t.Fatalf("%s: wrote %d bytes, want %d", what, got, want)
+			t.Fatalf("%s: wrote %d bytes, want %d", step, got, want)
 		}
 	}
 
 	for range 12 {
-		expect("ordinary writes in one hour", false, 100)
+		expectAllowed("ordinary writes in one hour", ordinary, 100)
 		now = now.Add(time.Hour)
 	}
-	expect("ordinary writes with 3/4 spent", false, 0)
-	expect("valuable writes", true, 400)
+	expectAllowed("ordinary writes with 3/4 spent", ordinary, 0)
+	expectAllowed("valuable writes", valuable, 400)
 
 	history := budget.History()
 	budget = tier.NewWriteBudget(1600)
 	budget.Restore(history)
 	now = now.Add(12 * time.Hour)
-	expect("after a restart, within 24 hours", true, 0)
+	expectAllowed("after a restart, within 24 hours", valuable, 0)
 	now = now.Add(10 * time.Minute)
-	expect("after the first hour's writes expired", true, 100)
+	expectAllowed("after the first hour's writes expired", valuable, 100)
 
 	now = now.AddDate(-1, 0, 0)
-	expect("after the clock was set back", true, 0)
+	expectAllowed("after the clock was set back", valuable, 0)
 	now = now.Add(25 * time.Hour)
-	expect("a day later", true, 1600)
+	expectAllowed("a day later", valuable, 1600)
 
-	if unlimited := tier.NewWriteBudget(0); !unlimited.Allows(now, 1<<60, false) {
+	if unlimited := tier.NewWriteBudget(0); !unlimited.Allows(now, 1<<60, ordinary) {
 		t.Error("an unlimited budget refused a write")
 	}
 }

@@ -40,9 +40,9 @@ func (h hole) units() tier.Ref { return h.end - h.start }
 // zoneUnits units, each with a sorted list of the slots that start in it. This bounds the cost of
 // an insertion.
 type segmentSlots struct {
-	bounds hole // spans the entire segment
-	used   int  // number of slots
-	zones  [][]slot
+	bounds    hole // spans the entire segment
+	slotCount int
+	zones     [][]slot
 }
 
 const zoneUnits = 8192
@@ -87,7 +87,7 @@ func (a *allocator) removeSegment(id paging.ExtentID) {
 // emptySegments returns the segments without slots, in ascending order.
 func (a *allocator) emptySegments() (ids []paging.ExtentID) {
 	for id, s := range a.segments {
-		if s.used == 0 {
+		if s.slotCount == 0 {
 			ids = append(ids, id)
 		}
 	}
@@ -167,7 +167,7 @@ func (a *allocator) allocAt(r tier.Ref, bytes, owner uint32) bool {
 		*zone = append(make([]slot, 0, n+n/8+4), *zone...)
 	}
 	*zone = slices.Insert(*zone, i, slot{unit: uint32(r - s.bounds.start), bytes: bytes, owner: owner})
-	s.used++
+	s.slotCount++
 	a.usedBytes += int64(roundUp(int(bytes)))
 	return true
 }
@@ -183,7 +183,7 @@ func (a *allocator) free(r tier.Ref) {
 	if len(*zone) < cap(*zone)/4 {
 		*zone = append([]slot(nil), *zone...)
 	}
-	s.used--
+	s.slotCount--
 	a.usedBytes -= int64(roundUp(int(bytes)))
 
 	// Merge the freed space with the holes on either side.

@@ -11,8 +11,8 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// Allocates pages of random sizes, evicting the slots that reclaim selects. A model of the used
-// units checks that slots never overlap and that the usage counter is exact.
+// The test allocates pages of random sizes, and evicts the slots that reclaim selects. A model of
+// the used 4 KiB units checks that slots never overlap and that the usage counter is exact.
 func TestAllocatorAgainstModel(t *testing.T) {
 	t.Parallel()
 	const segmentBytes = 40 << 20 // more than one zone
@@ -34,27 +34,27 @@ func TestAllocatorAgainstModel(t *testing.T) {
 		return bytes
 	}
 
-	const largest = 256 << 10
+	const maxPageBytes = 256 << 10
 	for owner := range uint32(3000) {
 		// Make room for the page. One owner in five may not be evicted.
-		bytes := 1 + rng.Uint32N(largest)
+		bytes := 1 + rng.Uint32N(maxPageBytes)
 		movable := func(other uint32) bool { return other%5 != owner%5 }
 		victims, ok := a.reclaim(bytes, movable)
-		var evicted uint32
+		var evictedBytes uint32
 		for _, victim := range victims {
 			ok = ok && movable(victim)
-			evicted += free(victim)
+			evictedBytes += free(victim)
 		}
 
 		// The page must now fit, and reclaim must not have evicted much more than necessary.
 		r := a.alloc(bytes, owner)
-		if !ok || r == 0 || evicted > bytes+largest {
-			t.Fatalf("reclaim of %d bytes evicted %d and returned %v; then got ref %d", bytes, evicted, ok, r)
+		if !ok || r == 0 || evictedBytes > bytes+maxPageBytes {
+			t.Fatalf("reclaim of %d bytes evicted %d and returned %v; then got ref %d", bytes, evictedBytes, ok, r)
 		}
 		refs[owner] = r
 		for unit := range unitsOf(bytes) {
 			if usedUnits[r+unit] || locationOf(r+unit).Offset >= segmentBytes || a.allocAt(r+unit, 1, 0) {
-				t.Fatalf("the slot at %v overlaps another, a hole or the end", locationOf(r))
+				t.Fatalf("the slot at %v overlaps another slot, free space or the end of its segment", locationOf(r))
 			}
 			usedUnits[r+unit] = true
 		}

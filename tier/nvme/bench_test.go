@@ -84,14 +84,11 @@ type rawBench struct {
 func newRawBench(b *testing.B, bytes uint32, writers int) *rawBench {
 	dir := benchDir(b)
 	n := benchBytes / int(bytes)
-	tr := mustOpen(
-		b,
-		Config{
-			Dir:              filepath.Join(dir, "tier"),
-			BudgetBytes:      benchBytes + benchBytes/4,
-			PreallocateBytes: benchBytes + benchBytes/4,
-		},
-	)
+	tr := mustOpen(b, Config{
+		Dir:              filepath.Join(dir, "tier"),
+		BudgetBytes:      benchBytes + benchBytes/4,
+		PreallocateBytes: benchBytes + benchBytes/4,
+	})
 	testutil.Eventually(b, "segments allocated",
 		func() bool { return tr.Usage().AllocatedBytes >= benchBytes+benchBytes/8 })
 	v := &diskVolume{dir: dir, direct: true, bounces: &bouncePool{}}
@@ -126,8 +123,8 @@ func newRawBench(b *testing.B, bytes uint32, writers int) *rawBench {
 	return s
 }
 
-// timed runs f and records its duration under the name of a stage.
-func (s *rawBench) timed(stage string, f func()) {
+// timeStage runs f and records its duration under the name of a stage.
+func (s *rawBench) timeStage(stage string, f func()) {
 	start := time.Now()
 	f()
 	s.times[stage] = append(s.times[stage], time.Since(start))
@@ -145,9 +142,9 @@ func (s *rawBench) runRound(b *testing.B) {
 
 // rawWrite writes every page to the raw file and syncs it.
 func (s *rawBench) rawWrite(b *testing.B) {
-	s.timed("raw-write", func() {
+	s.timeStage("raw-write", func() {
 		var next atomic.Int64
-		s.parallel(s.writers, func(int) {
+		s.runParallel(s.writers, func(int) {
 			for {
 				i := int(next.Add(1) - 1)
 				if i >= len(s.refs) {
@@ -165,8 +162,8 @@ func (s *rawBench) rawWrite(b *testing.B) {
 	})
 }
 
-// parallel runs f on n goroutines and waits for them.
-func (s *rawBench) parallel(n int, f func(int)) {
+// runParallel runs f on n goroutines and waits for them.
+func (s *rawBench) runParallel(n int, f func(int)) {
 	var wg sync.WaitGroup
 	for i := range n {
 		wg.Go(func() { f(i) })
@@ -177,9 +174,9 @@ func (s *rawBench) parallel(n int, f func(int)) {
 // tierWrite stores 8 MiB batches, like write-back.
 func (s *rawBench) tierWrite(b *testing.B) {
 	batch := 8 << 20 / int(s.bytes)
-	s.timed("tier-write", func() {
+	s.timeStage("tier-write", func() {
 		var next atomic.Int64
-		s.parallel(s.writers, func(int) {
+		s.runParallel(s.writers, func(int) {
 			for {
 				i := int(next.Add(int64(batch))) - batch
 				if i >= len(s.refs) {
@@ -203,7 +200,7 @@ func (s *rawBench) tierWrite(b *testing.B) {
 // rawRead reads every page of the raw file in random order.
 func (s *rawBench) rawRead(b *testing.B) {
 	order := rand.Perm(len(s.refs))
-	s.timed("raw-read", func() {
+	s.timeStage("raw-read", func() {
 		for k, i := range order {
 			if err := s.raw.ReadAt([][]byte{s.buffers[k%len(s.buffers)]}, int64(i)*int64(s.bytes)); err != nil {
 				b.Error(err)
@@ -215,7 +212,7 @@ func (s *rawBench) rawRead(b *testing.B) {
 // tierRead loads every page of the tier in random order.
 func (s *rawBench) tierRead(b *testing.B) {
 	order := rand.Perm(len(s.refs))
-	s.timed("tier-read", func() {
+	s.timeStage("tier-read", func() {
 		for k, i := range order {
 			// A context that cannot be cancelled makes the read run inline.
 			if err := s.tr.Load(context.Background(), s.pages[i], s.refs[i], s.buffers[k%len(s.buffers)]); err != nil {
@@ -261,14 +258,11 @@ func BenchmarkRecover(b *testing.B) {
 	// Write only records, since no page is loaded.
 	var records []record
 	for n := range uint32(pages) {
-		records = append(
-			records,
-			record{
-				ref:       refOf(paging.Location{Extent: 1, Offset: uint64(n) * paging.UnitBytes}),
-				namespace: 1,
-				bytes:     4096,
-			},
-		)
+		records = append(records, record{
+			ref:       refOf(paging.Location{Extent: 1, Offset: uint64(n) * paging.UnitBytes}),
+			namespace: 1,
+			bytes:     4096,
+		})
 		if len(records) == 4096 {
 			if err := tr.index.commit(records, nil); err != nil {
 				b.Fatal(err)

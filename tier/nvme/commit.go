@@ -48,14 +48,14 @@ type metaUpdate struct {
 type commitQueue struct {
 	wake chan struct{} // capacity 1
 
-	mu      sync.Mutex
-	runs    []*run
-	deletes []tier.Ref
-	updates map[tier.Ref]metaUpdate
-	since   time.Time // when the oldest delete was queued
-	urgent  bool      // a Store is waiting for the slots of the queued deletes
-	paused  bool      // the index has failed; deletes wait until it reopens
-	closed  bool
+	mu             sync.Mutex
+	runs           []*run
+	deletes        []tier.Ref
+	updates        map[tier.Ref]metaUpdate
+	oldestDeleteAt time.Time // when the oldest pending delete was queued
+	urgent         bool      // a Store is waiting for the slots of the queued deletes
+	paused         bool      // the index has failed; deletes wait until it reopens
+	closed         bool
 }
 
 func (q *commitQueue) init() { q.wake = make(chan struct{}, 1) }
@@ -75,7 +75,7 @@ func (q *commitQueue) remove(refs []tier.Ref, urgent bool) {
 	}
 	q.mu.Lock()
 	if len(q.deletes) == 0 {
-		q.since = time.Now()
+		q.oldestDeleteAt = time.Now()
 	}
 	q.deletes = append(q.deletes, refs...)
 	for _, r := range refs {
@@ -139,7 +139,7 @@ func (q *commitQueue) close() {
 func (q *commitQueue) nextGroup() (group, bool) {
 	for {
 		q.mu.Lock()
-		untilDue := time.Until(q.since.Add(deleteDelay))
+		untilDue := time.Until(q.oldestDeleteAt.Add(deleteDelay))
 		hasDeletes := len(q.deletes) > 0 && !q.paused
 		deletesDue := hasDeletes && (q.urgent || q.closed || untilDue <= 0 || len(q.deletes) >= deleteBatchSize)
 		hasUpdates := len(q.updates) > 0 && !q.paused
@@ -210,7 +210,7 @@ func (t *Tier) committer(timer *ioTimer) {
 
 // commitGroup makes one group durable and reports the results to the waiting Store calls.
 func (t *Tier) commitGroup(g group) {
-	runs := t.dropAbandoned(g.runs)
+	runs := t.failAbandonedRuns(g.runs)
 
 	// Page bytes must be durable before any record points to them.
 	runs = t.syncSegments(runs)
@@ -230,20 +230,20 @@ func (t *Tier) commitGroup(g group) {
 	}
 
 	if err := t.index.commit(records, g.deletes); err != nil {
-		t.commitFailed(runs, g.deletes, err)
+		t.handleCommitError(runs, g.deletes, err)
 		return
 	}
 
-	// The batch is durable. Only now may Store report its pages, and may the slots of the deleted
-	// records be reused.
+	// The batch is durable. From here on, Store may report its pages, and the slots of the deleted
+	// records may be reused.
 	t.counters.groups.Add(1)
 	t.counters.groupPages.Add(int64(len(records) - len(g.updates)))
 	t.publish(runs)
 	t.finishDeletes(g.deletes)
 }
 
-// dropAbandoned frees the runs whose Store has already returned, and returns the others.
-func (t *Tier) dropAbandoned(runs []*run) []*run {
+// failAbandonedRuns frees the runs whose Store has already returned, and returns the others.
+func (t *Tier) failAbandonedRuns(runs []*run) []*run {
 	live := runs[:0]
 	for _, r := range runs {
 		if r.call.isAbandoned() {
@@ -286,38 +286,39 @@ func (t *Tier) syncSegments(runs []*run) []*run {
 
 	// Each run has noted its segment's failure count. If the count has changed since, the run's
 	// bytes may be lost.
-	live := runs[:0]
+	durable := runs[:0]
 	for _, r := range runs {
 		if r.seg.syncFailures.Load() != r.syncFailures {
 			t.failRun(r, fmt.Errorf("segment %d: sync failed after the write: %w", r.seg.id, paging.ErrIO))
 			continue
 		}
-		live = append(live, r)
+		durable = append(durable, r)
 	}
-	return live
+	return durable
 }
 
-// commitFailed handles a failed index write, after which the group's records may or may not exist.
-// Their slots are marked dead, and are not reused until the reopened index has deleted the records.
-func (t *Tier) commitFailed(runs []*run, deletes []tier.Ref, err error) {
+// handleCommitError handles a failed index write, after which the group's records may or may not
+// exist. Their slots are marked dead, and are not reused until the reopened index has deleted the
+// records.
+func (t *Tier) handleCommitError(runs []*run, deletes []tier.Ref, err error) {
 	t.queue.pause()
 	t.bypass("index: " + err.Error())
 	t.counters.writeErrors.Add(1)
-	uncertain := append([]tier.Ref(nil), deletes...)
+	mayExist := append([]tier.Ref(nil), deletes...)
 	t.mu.Lock()
 	for _, r := range runs {
 		for _, rec := range r.call.records[r.first:r.end] {
 			t.inFlightBytes -= int64(rec.bytes)
 			t.deadBytes += int64(rec.bytes)
 			t.alloc.slotAt(rec.ref).owner = deadOwner
-			uncertain = append(uncertain, rec.ref)
+			mayExist = append(mayExist, rec.ref)
 		}
 	}
 	t.mu.Unlock()
 
 	// Queue a delete for every record that may exist. The queue is paused, so the deletes run once
 	// the index has reopened.
-	t.queue.remove(uncertain, false)
+	t.queue.remove(mayExist, false /* urgent */)
 	for _, r := range runs {
 		r.call.fail(r.first, r.end, fmt.Errorf("commit to the index: %w: %w", err, paging.ErrIO))
 	}
@@ -331,7 +332,7 @@ func (t *Tier) publish(runs []*run) {
 			t.inFlightBytes -= int64(rec.bytes)
 			t.pageBytes += int64(rec.bytes)
 			t.pages++
-			r.seg.written = rec.ref
+			r.seg.writtenSlot = rec.ref
 			t.counters.storedBytes.Add(int64(rec.bytes))
 		}
 	}

@@ -26,13 +26,16 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
+// These tests corrupt a tier's pages, index records and directory, and check that the tier detects
+// it and loses only the affected pages. A ref is the address of a page in a segment file.
+
 // diskConfig configures a small tier in a new directory.
 func diskConfig(t testing.TB) Config {
 	return Config{
 		Dir:              filepath.Join(t.TempDir(), "tier"),
-		BudgetBytes:      testBudget,
-		SegmentBytes:     testSegment,
-		PreallocateBytes: testSegment,
+		BudgetBytes:      testBudgetBytes,
+		SegmentBytes:     testSegmentBytes,
+		PreallocateBytes: testSegmentBytes,
 	}
 }
 
@@ -119,7 +122,7 @@ func TestCorruptPageWithHungIndex(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	// Load the damaged page while index reads hang.
+	// Load the corrupt page while index reads hang.
 	index.enabled.Store(true)
 	ended := make(chan error, 1)
 	go func() {
@@ -188,14 +191,14 @@ func TestFlippedBit(t *testing.T) {
 		t.Errorf("load of a flipped bit: got %v, want %v", err, paging.ErrCorrupt)
 	}
 	if m := tr.Metrics(); m.CorruptPages != 1 || m.WrongPages != 0 {
-		t.Errorf("counted %d corrupt, %d identity mismatches, want 1 and 0", m.CorruptPages, m.WrongPages)
+		t.Errorf("counted %d corrupt and %d wrong pages, want 1 and 0", m.CorruptPages, m.WrongPages)
 	}
 
 	mustLoad(t, tr, 0, pages[0], found[pages[0]])
 	mustLoad(t, tr, 2, pages[2], found[pages[2]])
 	tr.Free(found[pages[1]])
 	if u := tr.Usage(); u.Pages != 2 {
-		t.Errorf("%d pages after the damaged one was freed, want 2", u.Pages)
+		t.Errorf("%d pages after the corrupt one was freed, want 2", u.Pages)
 	}
 }
 
@@ -224,7 +227,7 @@ func TestSwappedPages(t *testing.T) {
 	}
 
 	if m := tr.Metrics(); m.CorruptPages != 2 || m.WrongPages != 2 {
-		t.Errorf("counted %d corrupt, %d identity mismatches, want 2 and 2", m.CorruptPages, m.WrongPages)
+		t.Errorf("counted %d corrupt and %d wrong pages, want 2 and 2", m.CorruptPages, m.WrongPages)
 	}
 	mustLoad(t, tr, 1, pages[1], found[pages[1]])
 }
@@ -304,7 +307,7 @@ func TestSegmentThatCannotBeOpened(t *testing.T) {
 	mem := vfs.NewMem()
 	tr := mustOpen(t, memConfig(mem, nil))
 	p, r := mustStore(t, tr, 1, 4096)
-	q, _ := mustStore(t, tr, 2, testSegment) // in another segment
+	q, _ := mustStore(t, tr, 2, testSegmentBytes) // in another segment
 	if err := tr.Close(); err != nil {
 		t.Fatal(err)
 	}
@@ -349,8 +352,8 @@ func TestMissingSegment(t *testing.T) {
 	}
 
 	// The number of the lost segment is not used again.
-	more := fillTier(t, tr, 1000, 20_480)
-	for _, r := range more {
+	newRefs := fillTier(t, tr, 1000, 20_480)
+	for _, r := range newRefs {
 		if locationOf(r).Extent == missing {
 			t.Fatalf("segment %d was reused", missing)
 		}
@@ -361,7 +364,7 @@ func TestMissingSegment(t *testing.T) {
 	}
 
 	_, reopened := reopen(t, cfg)
-	if want := len(found) + len(more); len(reopened) != want {
+	if want := len(found) + len(newRefs); len(reopened) != want {
 		t.Errorf("%d pages after another restart, want %d", len(reopened), want)
 	}
 }
@@ -372,15 +375,15 @@ func TestForeignRecords(t *testing.T) {
 	mem := vfs.NewMem()
 	tr := mustOpen(t, memConfig(mem, nil))
 	p, r := mustStore(t, tr, 1, 4096)
-	m := tr.index
+	index := tr.index
 
 	// Write five well-formed records that each contradict the tier's state.
-	good := record{ref: refOf(paging.Location{Extent: 1, Offset: 4096}), namespace: 1, bytes: 4096}
-	overrunning := good
-	unknownNamespace := good
-	outsideSegment := good
-	zeroKey := good
-	wrongKey := good
+	valid := record{ref: refOf(paging.Location{Extent: 1, Offset: 4096}), namespace: 1, bytes: 4096}
+	overrunning := valid
+	unknownNamespace := valid
+	outsideSegment := valid
+	zeroKey := valid
+	wrongKey := valid
 	overrunning.ref = r + 100
 	overrunning.bytes = 8192 // beyond the end of the segment
 	unknownNamespace.namespace = 99
@@ -390,7 +393,8 @@ func TestForeignRecords(t *testing.T) {
 	zeroKey.bytes = 4096 * 4
 	wrongKey.ref = r + 4
 	wrongKey.key = p.Key // the key of another page
-	if err := m.commit([]record{overrunning, unknownNamespace, outsideSegment, zeroKey, wrongKey}, nil); err != nil {
+	invalid := []record{overrunning, unknownNamespace, outsideSegment, zeroKey, wrongKey}
+	if err := index.commit(invalid, nil); err != nil {
 		t.Fatal(err)
 	}
 
@@ -398,11 +402,11 @@ func TestForeignRecords(t *testing.T) {
 	raw := map[string][]byte{
 		"p":                             []byte("short key"),
 		"p12345678":                     []byte("no record"),
-		string(appendPageKey(nil, r+7)): withBitFlipped(appendRecord(nil, &good)), // fails its checksum
-		string(appendPageKey(nil, r+8)): appendRecord(nil, &good),                 // stored under another slot's key
+		string(appendPageKey(nil, r+7)): withBitFlipped(appendRecord(nil, &valid)), // fails its checksum
+		string(appendPageKey(nil, r+8)): appendRecord(nil, &valid),                 // stored under another slot's key
 	}
 
-	err := m.Do(nil, func(db *pebble.DB) error {
+	err := index.Do(nil, func(db *pebble.DB) error {
 		for k, v := range raw {
 			if err := db.Set([]byte(k), v, pebble.Sync); err != nil {
 				return err
@@ -580,7 +584,7 @@ func TestTwoOpeners(t *testing.T) {
 	cfg := diskConfig(t)
 	tr := mustOpen(t, cfg)
 	if _, err := Open(t.Context(), cfg); !errors.Is(err, ErrInUse) || !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("a second opener: %v, want %v", err, ErrInUse)
+		t.Errorf("second Open: got %v, want %v", err, ErrInUse)
 	}
 
 	mustStore(t, tr, 1, 4096)
@@ -588,7 +592,7 @@ func TestTwoOpeners(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, found := reopen(t, cfg); len(found) != 1 {
-		t.Errorf("after the first has closed: %d pages, want 1", len(found))
+		t.Errorf("got %d pages after the first tier closed, want 1", len(found))
 	}
 }
 
@@ -609,7 +613,7 @@ func TestConfig(t *testing.T) {
 // Any input either fails to decode or round-trips exactly.
 func FuzzRecord(f *testing.F) {
 	page, _ := tiertest.Page(testNS, 3, 5000)
-	good := record{
+	valid := record{
 		ref:       1<<32 | 7,
 		namespace: 2,
 		hash:      page.ID.Hash,
@@ -620,13 +624,13 @@ func FuzzRecord(f *testing.F) {
 		meta:      9,
 	}
 
-	f.Add(appendPageKey(nil, good.ref), appendRecord(nil, &good))
+	f.Add(appendPageKey(nil, valid.ref), appendRecord(nil, &valid))
 	f.Add([]byte("p"), []byte{recordV1})
 	f.Fuzz(func(t *testing.T, key, value []byte) {
 		rec, err := decodeRecord(key, value)
 		if err != nil {
 			if !errors.Is(err, paging.ErrCorrupt) && !errors.Is(err, paging.ErrIncompatible) {
-				t.Errorf("error %v is not typed", err)
+				t.Errorf("got error %v, want ErrCorrupt or ErrIncompatible", err)
 			}
 			return
 		}
@@ -637,10 +641,10 @@ func FuzzRecord(f *testing.F) {
 }
 
 // Every single-bit flip in a record is detected.
-func TestRecordDamage(t *testing.T) {
+func TestRecordCorruptionIsDetected(t *testing.T) {
 	t.Parallel()
 	page, _ := tiertest.Page(testNS, 3, 5000)
-	good := record{
+	valid := record{
 		ref:       1<<32 | 7,
 		namespace: 2,
 		hash:      page.ID.Hash,
@@ -651,10 +655,10 @@ func TestRecordDamage(t *testing.T) {
 		meta:      9,
 	}
 
-	key := appendPageKey(nil, good.ref)
-	value := appendRecord(nil, &good)
-	if rec, err := decodeRecord(key, value); err != nil || rec != good {
-		t.Fatalf("decoded %+v, %v, want %+v", rec, err, good)
+	key := appendPageKey(nil, valid.ref)
+	value := appendRecord(nil, &valid)
+	if rec, err := decodeRecord(key, value); err != nil || rec != valid {
+		t.Fatalf("decoded %+v, %v, want %+v", rec, err, valid)
 	}
 
 	for bit := range 8 * len(value) {

@@ -38,18 +38,18 @@ func TestCrash(t *testing.T) {
 
 // crashTest holds the file system and the model of its contents across simulated crashes.
 type crashTest struct {
-	rng  *rand.Rand
-	fs   *vfs.MemFS
-	next uint64 // the number of the next page to store
+	rng      *rand.Rand
+	fs       *vfs.MemFS
+	nextPage uint64 // the number of the next page to store
 
 	stored, recovered int64 // page totals over all rounds
 
-	mu       sync.Mutex
-	durable  map[tier.Page]bool // pages for which Store has returned a ref
-	freeing  map[tier.Page]bool // pages that have been, or are about to be, passed to Free
-	refs     map[tier.Page]tier.Ref
-	ops      int      // operations completed in this round
-	problems []string // violations found in this round
+	mu           sync.Mutex
+	durable      map[tier.Page]bool // pages for which Store has returned a ref
+	freeing      map[tier.Page]bool // pages that have been, or are about to be, passed to Free
+	refs         map[tier.Page]tier.Ref
+	completedOps int      // operations completed in this round
+	problems     []string // violations found in this round
 }
 
 // report records a violation. It is safe for concurrent use.
@@ -84,7 +84,7 @@ func (c *crashTest) runRound(t *testing.T) []string {
 	crash := make(chan struct{})
 	var wg sync.WaitGroup
 	stop := make(chan struct{})
-	c.ops = 0
+	c.completedOps = 0
 	for range 3 {
 		rng := rand.New(rand.NewPCG(c.rng.Uint64(), 0))
 		wg.Go(func() {
@@ -97,8 +97,8 @@ func (c *crashTest) runRound(t *testing.T) []string {
 
 				c.step(t, tr, rng)
 				c.mu.Lock()
-				c.ops++
-				if c.ops == crashAt {
+				c.completedOps++
+				if c.completedOps == crashAt {
 					close(crash)
 				}
 				c.mu.Unlock()
@@ -138,7 +138,7 @@ func (c *crashTest) copyPageSet(m map[tier.Page]bool) map[tier.Page]bool {
 // recoverAll checks the recovered pages against the model and then updates it.
 func (c *crashTest) recoverAll(t *testing.T, tr *Tier) {
 	refs := map[tier.Page]tier.Ref{}
-	var dropped []tier.Page
+	var rejected []tier.Page
 	err := tr.Recover(t.Context(), func(rec tier.Record) (uint32, bool) {
 		if _, twice := refs[rec.Page]; twice {
 			c.report("page %x recovered twice", rec.ID.Hash[:8])
@@ -146,7 +146,7 @@ func (c *crashTest) recoverAll(t *testing.T, tr *Tier) {
 
 		// Reject one page in ten, to exercise deletes during recovery.
 		if c.rng.IntN(10) == 0 {
-			dropped = append(dropped, rec.Page)
+			rejected = append(rejected, rec.Page)
 			return 0, false
 		}
 		refs[rec.Page] = rec.Ref
@@ -157,7 +157,7 @@ func (c *crashTest) recoverAll(t *testing.T, tr *Tier) {
 		return
 	}
 
-	for _, p := range dropped {
+	for _, p := range rejected {
 		delete(c.durable, p)
 	}
 
@@ -211,8 +211,8 @@ func (c *crashTest) step(t *testing.T, tr *Tier, rng *rand.Rand) {
 	owners := make([]uint32, n)
 	refs := make([]tier.Ref, n)
 	c.mu.Lock()
-	first := c.next
-	c.next += uint64(n)
+	first := c.nextPage
+	c.nextPage += uint64(n)
 	c.mu.Unlock()
 
 	sizes := [...]uint32{100, 4096, 20_000, 65_536}

@@ -13,6 +13,8 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+// This file validates, locks and wipes the directory that holds a tier's files.
+
 // The entries of a tier's directory (docs/reference/formats.md). They are created in this order, so
 // that any state left by a crash can be told apart from a foreign directory.
 const (
@@ -43,14 +45,14 @@ func Check(dir string) error {
 		}
 		defer lock.Close()
 	}
-	_, err := new(directory).check(vol, dir)
+	_, err := new(directory).inspect(vol, dir)
 	return err
 }
 
 // directory is a tier's locked directory, with what Open found in it.
 type directory struct {
 	lock     io.Closer
-	fresh    bool // creation has not finished, so there are no pages
+	isNew    bool // creation has not finished, so there are no pages
 	hasIndex bool
 	entries  []entry // contents of the segment directory
 }
@@ -61,7 +63,7 @@ func openDirectory(vol volume, path string, mustExist bool) (*directory, error) 
 	// Check before creating the directory or the lock file, so that a foreign directory is not
 	// modified.
 	d := new(directory)
-	if _, err := d.check(vol, path); err != nil {
+	if _, err := d.inspect(vol, path); err != nil {
 		return nil, err
 	}
 	if !mustExist {
@@ -88,7 +90,7 @@ func openDirectory(vol volume, path string, mustExist bool) (*directory, error) 
 // initialize repeats the check under the lock, in case another process changed the directory, and
 // writes the format file if it is missing.
 func (d *directory) initialize(vol volume, path string) error {
-	formatted, err := d.check(vol, path)
+	formatted, err := d.inspect(vol, path)
 	if err != nil || formatted {
 		return err
 	}
@@ -98,9 +100,9 @@ func (d *directory) initialize(vol volume, path string) error {
 	return nil
 }
 
-// check verifies, without modifying anything, that the directory belongs to a tier. It reports
-// whether the format file exists.
-func (d *directory) check(vol volume, path string) (formatted bool, err error) {
+// inspect verifies, without modifying any file, that the directory belongs to a tier, and records
+// its contents in d. It reports whether the format file exists.
+func (d *directory) inspect(vol volume, path string) (formatted bool, err error) {
 	if formatted, err = checkDirectory(vol, path); err != nil {
 		return false, err
 	}
@@ -117,7 +119,7 @@ func (d *directory) check(vol volume, path string) (formatted bool, err error) {
 	}
 
 	// The segment directory is created last, after the index, so it marks a completed creation.
-	d.fresh = !hasEntry(root, segmentDir)
+	d.isNew = !hasEntry(root, segmentDir)
 	d.hasIndex = hasEntry(root, indexName)
 	return formatted, nil
 }
@@ -206,17 +208,17 @@ func segmentNumber(name string) (paging.ExtentID, bool) {
 // isSegment reports whether e is a segment file, finished or not.
 func (e entry) isSegment() bool {
 	_, ok := segmentNumber(strings.TrimSuffix(e.name, tmpSuffix))
-	return ok && !e.dir
+	return ok && !e.isDir
 }
 
-// empty reports whether a segment was truncated to less than one 4 KiB unit.
-func (e entry) empty() bool { return e.bytes >= 0 && e.bytes < paging.UnitBytes }
+// isTruncated reports whether a segment was truncated to less than one 4 KiB unit.
+func (e entry) isTruncated() bool { return e.bytes >= 0 && e.bytes < paging.UnitBytes }
 
 // removeLeftovers deletes temporary files and truncated segments.
 func removeLeftovers(vol volume, entries []entry) error {
 	var errs []error
 	for _, e := range entries {
-		if strings.HasSuffix(e.name, tmpSuffix) || e.empty() {
+		if strings.HasSuffix(e.name, tmpSuffix) || e.isTruncated() {
 			if err := vol.Remove(filepath.Join(segmentDir, e.name)); err != nil && !errors.Is(err, os.ErrNotExist) {
 				errs = append(errs, err)
 			}
@@ -250,7 +252,7 @@ func (t *Tier) checkOwner() error {
 		return err
 	}
 	if owner := strings.TrimSpace(string(text)); owner != t.cfg.Owner {
-		return fmt.Errorf("they were left by an earlier node identity, %.64q: %w", owner, paging.ErrCorrupt)
+		return fmt.Errorf("the pages were left by an earlier node identity, %.64q: %w", owner, paging.ErrCorrupt)
 	}
 	return nil
 }

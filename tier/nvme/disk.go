@@ -56,7 +56,7 @@ func (v *diskVolume) List(dir string) ([]entry, error) {
 		if errors.Is(err, os.ErrNotExist) {
 			continue
 		}
-		e := entry{name: d.Name(), bytes: -1, dir: d.IsDir()}
+		e := entry{name: d.Name(), bytes: -1, isDir: d.IsDir()}
 		if err == nil {
 			e.bytes = info.Size()
 		}
@@ -258,13 +258,13 @@ func (f *diskFile) read(bufs [][]byte, offset int64) error {
 	return nil
 }
 
-// tail pairs the partial last unit of a page with the whole unit of a bounce buffer that replaces
-// it during I/O.
-type tail struct{ partial, unit []byte }
+// pageTail pairs the partial last unit of a page with the whole unit of a bounce buffer that
+// replaces it during I/O.
+type pageTail struct{ partial, unit []byte }
 
 // buildIOVector converts pages to an I/O vector of whole units. If there are tails, the caller
 // must return their shared bounce buffer to the pool.
-func (f *diskFile) buildIOVector(bufs [][]byte) (vec [][]byte, tails []tail, bounce []byte) {
+func (f *diskFile) buildIOVector(bufs [][]byte) (vec [][]byte, tails []pageTail, bounce []byte) {
 	vec = make([][]byte, 0, len(bufs)+1)
 	for _, b := range bufs {
 		aligned := len(b) &^ (paging.UnitBytes - 1)
@@ -279,20 +279,20 @@ func (f *diskFile) buildIOVector(bufs [][]byte) (vec [][]byte, tails []tail, bou
 			bounce = f.bounces.get()
 		}
 		unit := bounce[len(tails)*paging.UnitBytes:][:paging.UnitBytes]
-		tails = append(tails, tail{b[aligned:], unit})
+		tails = append(tails, pageTail{b[aligned:], unit})
 		vec = append(vec, unit)
 	}
 	return vec, tails, bounce
 }
 
 // readAligned reads into aligned memory.
-func (f *diskFile) readAligned(call vectoredIO, bufs [][]byte, offset int64) error {
+func (f *diskFile) readAligned(readOrWrite vectoredIO, bufs [][]byte, offset int64) error {
 	vec, tails, bounce := f.buildIOVector(bufs)
 	if bounce != nil {
 		defer f.bounces.put(bounce)
 	}
 
-	if err := f.transfer(call, vec, offset); err != nil {
+	if err := f.transfer(readOrWrite, vec, offset); err != nil {
 		return err
 	}
 	for _, t := range tails {
@@ -362,10 +362,10 @@ const maxVector = 1024
 // vectoredIO is preadv or pwritev.
 type vectoredIO func(fd int, iovs [][]byte, offset int64) (int, error)
 
-// transfer repeats call until all of vec is transferred. It modifies vec.
-func (f *diskFile) transfer(call vectoredIO, vec [][]byte, offset int64) error {
+// transfer repeats readOrWrite until all of vec is transferred. It modifies vec.
+func (f *diskFile) transfer(readOrWrite vectoredIO, vec [][]byte, offset int64) error {
 	for len(vec) > 0 {
-		n, err := call(f.fd, vec[:min(len(vec), maxVector)], offset)
+		n, err := readOrWrite(f.fd, vec[:min(len(vec), maxVector)], offset)
 		if err == unix.EINTR || err == unix.EAGAIN { //nolint:errorlint // a bare errno
 			continue
 		}

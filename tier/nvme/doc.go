@@ -1,6 +1,8 @@
 // Package nvme stores pages on a local disk. Page bytes live in slots of segment files and move
 // directly to and from the caller's memory with O_DIRECT. A Pebble index holds one small record per
-// page. # Terms
+// page.
+//
+// # Terms
 //
 //   - A unit is 4 KiB, the granularity of allocation and of I/O.
 //   - A slot is the range of units that holds one page. A ref (tier.Ref) is a slot's address: its
@@ -37,7 +39,7 @@
 //
 // Write errors, a full disk or a hung disk put the tier in bypass. Store then fails fast with
 // paging.ErrUnavailable, Load keeps working, and the tier probes until writes succeed again. Index
-// writes wait for space on a full disk. A damaged index or a change of owner resets the tier. A disk
+// writes wait for space on a full disk. A corrupt index or a change of owner resets the tier. A disk
 // that is wiped, removed or unreadable is reported by Tier.Lost.
 //
 // # Goroutines

@@ -26,7 +26,7 @@ func withFailpoint(t *testing.T, name string) {
 	t.Cleanup(func() { failpoint.Set() })
 }
 
-// Without checksum verification, a damaged page reaches the caller.
+// Without checksum verification, a corrupt page reaches the caller.
 func TestFailpointSkipVerify(t *testing.T) {
 	cfg := diskConfig(t)
 	pages, refs := populateTier(t, cfg, 1, 10_000)
@@ -42,16 +42,16 @@ func TestFailpointSkipVerify(t *testing.T) {
 // If reads use the offset of an adjacent slot, another page's bytes reach the caller.
 func TestFailpointNeighbourPage(t *testing.T) {
 	tr := mustOpen(t, memConfig(vfs.NewMem(), nil))
-	wrong := 0
+	wrongReads := 0
 	withFailpoint(t, "neighbour-page")
 	for n := range uint64(4) {
 		p, r := mustStore(t, tr, n, 4096)
 		if dst, err := load(t.Context(), tr, p, r); err == nil && tiertest.PageDescriptor(testNS, n, dst) != p {
-			wrong++
+			wrongReads++
 		}
 	}
 
-	if wrong == 0 {
+	if wrongReads == 0 {
 		t.Error("the failpoint caused no wrong read")
 	}
 }

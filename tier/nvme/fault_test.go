@@ -21,6 +21,9 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
+// These tests inject hung and failing I/O and full disks. A tier that cannot write enters bypass:
+// it rejects writes but serves reads, until a probe (a small test write) succeeds.
+
 // awaitState waits until the tier is in the state want.
 func awaitState(t *testing.T, tr *Tier, want tier.State) {
 	t.Helper()
@@ -50,7 +53,7 @@ func TestHungRead(t *testing.T) {
 	cfg.HangTimeout = 2 * time.Second
 	tr := mustOpen(t, cfg)
 	hung, hungRef := mustStore(t, tr, 1, 70_000)
-	good, goodRef := mustStore(t, tr, 2, testSegment) // in another segment
+	healthy, healthyRef := mustStore(t, tr, 2, testSegmentBytes) // in another segment
 
 	// Block all reads of the first page's segment until release is closed.
 	release := make(chan struct{})
@@ -86,7 +89,7 @@ func TestHungRead(t *testing.T) {
 	}
 
 	// Other reads and writes keep working.
-	mustLoad(t, tr, 2, good, goodRef)
+	mustLoad(t, tr, 2, healthy, healthyRef)
 	testutil.Eventually(t, "the hang is noticed", func() bool { return tr.Metrics().HungReads == 1 })
 	mustStore(t, tr, 3, 4096) // a hung read must not throttle writes
 
@@ -332,7 +335,7 @@ func TestNoRoomToGrow(t *testing.T) {
 	t.Parallel()
 	f := &faults{}
 	var free atomic.Int64
-	free.Store(4 * testSegment)
+	free.Store(4 * testSegmentBytes)
 	f.freeBytes = free.Load
 	cfg := memConfig(vfs.NewMem(), f)
 	cfg.growWait = time.Millisecond
@@ -342,8 +345,8 @@ func TestNoRoomToGrow(t *testing.T) {
 	// Without free space, only the two preallocated segments can be filled.
 	free.Store(0)
 	n := len(fillTier(t, tr, 0, 65_536))
-	if n != 2*testSegment/65_536 {
-		t.Errorf("%d pages before the disk was full, want %d", n, 2*testSegment/65_536)
+	if n != 2*testSegmentBytes/65_536 {
+		t.Errorf("%d pages before the disk was full, want %d", n, 2*testSegmentBytes/65_536)
 	}
 
 	u := tr.Usage()
@@ -352,7 +355,8 @@ func TestNoRoomToGrow(t *testing.T) {
 	}
 
 	free.Store(1 << 40)
-	testutil.Eventually(t, "the tier grows again", func() bool { return tr.Usage().AllocatedBytes > 2*testSegment })
+	hasGrown := func() bool { return tr.Usage().AllocatedBytes > 2*testSegmentBytes }
+	testutil.Eventually(t, "the tier grows again", hasGrown)
 	mustStore(t, tr, 1000, 65_536)
 }
 
@@ -405,8 +409,8 @@ func TestSmallFileSystem(t *testing.T) {
 
 	tr := mustOpen(t, cfg)
 	t.Cleanup(func() { tr.Close() })
-	small := fillTier(t, tr, 0, 65_536)
-	if len(small) == 0 {
+	firstRefs := fillTier(t, tr, 0, 65_536)
+	if len(firstRefs) == 0 {
 		t.Fatal("no page was stored on the half-empty file system")
 	}
 	if u := tr.Usage(); u.State != tier.Ready || !strings.Contains(u.Reason, "cannot grow") ||
@@ -428,7 +432,7 @@ func TestSmallFileSystem(t *testing.T) {
 	// bypassed.
 	writeFile(t, ballast, "")
 	fillFile(t, ballast)
-	tr.Free(small...)
+	tr.Free(firstRefs...)
 	last := tier.Page{}
 	lastRef := tier.Ref(0)
 	for n := uint64(1 << 20); tr.Usage().State == tier.Ready; n += 256 {
@@ -515,7 +519,7 @@ func TestWrittenBeforeAFailedSync(t *testing.T) {
 	startStore(2)
 	<-syncing
 	startStore(3)
-	testutil.Eventually(t, "the second page is written", func() bool { return tr.Metrics().Uncommitted == 1 })
+	testutil.Eventually(t, "page 3 is written", func() bool { return tr.Metrics().Uncommitted == 1 })
 
 	// Remove page 3 from the commit queue, so that the test can sync it after the failure.
 	tr.queue.mu.Lock()
@@ -536,13 +540,14 @@ func TestWrittenBeforeAFailedSync(t *testing.T) {
 	}
 }
 
-// An unwritable slot fails one page. If the whole disk was failing, such slots are reused.
+// An unwritable slot fails one page and is taken out of service. If the whole disk then turns out
+// to be failing, the slot is returned to service.
 func TestUnwritableSlot(t *testing.T) {
 	t.Parallel()
 	f := &faults{}
 	tr := mustOpen(t, memConfig(vfs.NewMem(), f))
 	_, first := mustStore(t, tr, 1, 20_000)
-	bad := locationOf(first)
+	badSlot := locationOf(first)
 	failWritesIf := func(shouldFail func(name string, offset int64) bool) {
 		f.set(func(f *faults) {
 			f.beforeWrite = func(name string, offset int64) error {
@@ -555,7 +560,7 @@ func TestUnwritableSlot(t *testing.T) {
 	}
 
 	failWritesIf(func(name string, offset int64) bool {
-		return name == segmentName(bad.Extent) && offset == int64(bad.Offset)
+		return name == segmentName(badSlot.Extent) && offset == int64(badSlot.Offset)
 	})
 
 	// Only the store that gets the bad slot fails, and that slot is retired.

@@ -10,6 +10,9 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// This file adds segment files (the files that hold page bytes) in the background, so that a Store
+// rarely has to wait for one.
+
 // Backoff range for retrying a failed segment allocation.
 const (
 	minGrowWait = time.Second
@@ -23,7 +26,7 @@ const (
 // faster, but would double the bytes written until the disk is full.
 func (t *Tier) preallocator(timer *ioTimer) {
 	for {
-		t.dropSegments(timer, t.takeDropped())
+		t.deleteSegments(timer, t.takeSegmentsToDelete())
 		if t.beginGrow() {
 			t.reportGrow(t.grow(timer))
 			continue
@@ -47,7 +50,7 @@ func (t *Tier) beginGrow() bool {
 
 	// Stop once enough empty space is ready, unless a waiting Store may need a larger segment.
 	emptyBytes := t.emptyBytesLocked()
-	storeNeedsSegment := t.waiting > 0 && t.alloc.bestFit(t.segmentSize) == 0
+	storeNeedsSegment := t.waitingStores > 0 && t.alloc.bestFit(t.segmentSize) == 0
 	if !storeNeedsSegment && emptyBytes > 0 && emptyBytes+t.segmentSize > t.cfg.PreallocateBytes {
 		return false
 	}
@@ -68,8 +71,9 @@ func (t *Tier) reportGrow(s *segment, err error) {
 	}
 }
 
-// finishGrow puts a new segment into service, or records the failure and schedules a retry.
-func (t *Tier) finishGrow(s *segment, err error) (held int64, _ error) {
+// finishGrow puts a new segment into service, or records the failure and schedules a retry. It
+// returns the total size of the segments, and err unchanged.
+func (t *Tier) finishGrow(s *segment, err error) (allocatedBytes int64, _ error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 

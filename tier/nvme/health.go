@@ -160,7 +160,7 @@ func (t *Tier) maintenanceLoop() {
 		t.checkReadable(now)
 		t.mu.Lock()
 		if t.state == tier.Ready {
-			t.dropEmptyLocked(now)
+			t.retireEmptySegmentsLocked(now)
 		}
 
 		probeDue := t.state == tier.Bypass && !t.isLost.Load() && !now.Before(t.probeAt)
@@ -169,9 +169,9 @@ func (t *Tier) maintenanceLoop() {
 			t.growPauseReason = ""
 		}
 
-		hasDropped := len(t.dropped) > 0
+		hasSegmentsToDelete := len(t.segmentsToDelete) > 0
 		t.mu.Unlock()
-		if retryGrow || hasDropped {
+		if retryGrow || hasSegmentsToDelete {
 			wake(t.growNow)
 		}
 		if probeDue {
@@ -192,7 +192,7 @@ func (t *Tier) checkHealth(now time.Time) {
 	}
 
 	t.mu.Lock()
-	for rd := range t.running {
+	for rd := range t.runningReads {
 		if rd.timer.exceeds(now, t.cfg.HangTimeout) {
 			hungReads++
 		}
@@ -216,7 +216,7 @@ func (t *Tier) checkHealth(now time.Time) {
 
 // probe ends the bypass if the disk accepts writes again.
 func (t *Tier) probe() {
-	err := t.tryWrite()
+	err := t.checkWritable()
 	if err == nil {
 		t.resumeWrites()
 		t.queue.resume()
@@ -233,8 +233,8 @@ func (t *Tier) probe() {
 	t.probeAt = time.Now().Add(t.probeBackoff.NextBackOff())
 }
 
-// tryWrite returns nil if both the segments and the index can be written.
-func (t *Tier) tryWrite() error {
+// checkWritable returns nil if both the segments and the index can be written.
+func (t *Tier) checkWritable() error {
 	if t.counters.hungWrites.Load() > 0 {
 		return errors.New("disk writes are hung")
 	}
@@ -282,7 +282,7 @@ func (t *Tier) Usage() tier.Usage {
 		Pages: t.pages,
 	}
 
-	// Report the most serious problem. A warning from the volume does not count as an impairment.
+	// Report the most serious problem. A warning from the volume does not set Degraded.
 	if u.Reason == "" && (t.readsHung || t.readsFailing.Load()) {
 		u.Reason = "disk reads are failing"
 	}

@@ -146,7 +146,7 @@ type storedNamespaces struct {
 // namespaces reads all persisted namespaces. It skips invalid ones, whose pages Recover then drops
 // and counts.
 func (idx *index) namespaces(stop <-chan struct{}, heartbeat *atomic.Int64) (*storedNamespaces, error) {
-	r := &storedNamespaces{byNumber: map[uint32]tier.StoredNamespace{}, next: 1}
+	stored := &storedNamespaces{byNumber: map[uint32]tier.StoredNamespace{}, next: 1}
 	err := idx.Do(stop, func(db *pebble.DB) error {
 		it, err := db.NewIter(
 			&pebble.IterOptions{LowerBound: []byte{namespacePrefix}, UpperBound: []byte{namespacePrefix + 1}},
@@ -160,8 +160,11 @@ func (idx *index) namespaces(stop <-chan struct{}, heartbeat *atomic.Int64) (*st
 			ns, err := paging.DecodeNamespace(it.Value())
 			if key := it.Key(); err == nil && len(key) == namespaceKeyBytes {
 				number := binary.BigEndian.Uint32(key[1:])
-				r.byNumber[number] = tier.StoredNamespace{Namespace: ns, Generation: binary.BigEndian.Uint64(key[5:])}
-				r.next = max(r.next, number+1)
+				stored.byNumber[number] = tier.StoredNamespace{
+					Namespace:  ns,
+					Generation: binary.BigEndian.Uint64(key[5:]),
+				}
+				stored.next = max(stored.next, number+1)
 			}
 		}
 
@@ -178,14 +181,14 @@ func (idx *index) namespaces(stop <-chan struct{}, heartbeat *atomic.Int64) (*st
 			return err
 		}
 		if len(value) == 4 {
-			r.next = max(r.next, binary.LittleEndian.Uint32(value))
+			stored.next = max(stored.next, binary.LittleEndian.Uint32(value))
 		}
 		return closer.Close()
 	})
 	if err != nil {
 		return nil, err
 	}
-	return r, nil
+	return stored, nil
 }
 
 // putNamespace persists a namespace under a new number.

@@ -20,6 +20,9 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
+// These tests make writes to the Pebble index fail or hang. The tier must then enter bypass, in
+// which it rejects writes but serves reads, and recover without losing acknowledged pages.
+
 // faultyIndex injects errors into writes of the index.
 type faultyIndex struct {
 	err atomic.Pointer[error]
@@ -84,7 +87,7 @@ func TestIndexDiskFull(t *testing.T) {
 
 	reopened, found := reopen(t, memConfig(mem, nil))
 	if len(found) != 1 || found[q] == 0 {
-		t.Errorf("after a restart %d pages, want the one stored last", len(found))
+		t.Errorf("got %d pages after a restart, want only the one stored last", len(found))
 	}
 	mustLoad(t, reopened, 3, q, found[q])
 }
@@ -197,14 +200,14 @@ func TestOpenThatCannotFlush(t *testing.T) {
 		cfg.index = errorfs.Wrap(mem, index)
 		var log strings.Builder
 		cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
-		reopens := make(chan error, 1)
+		openErr := make(chan error, 1)
 		go func() {
 			_, err := Open(t.Context(), cfg)
-			reopens <- err
+			openErr <- err
 		}()
 
 		select {
-		case err := <-reopens:
+		case err := <-openErr:
 			if !errors.Is(err, fault.want) {
 				t.Errorf("open without room for a table (%v): %v, want %v", fault.err, err, fault.want)
 			}
@@ -283,7 +286,7 @@ func TestFailedSyncOfTheIndex(t *testing.T) {
 	}
 
 	mem := vfs.NewMem()
-	var armed, syncs, reopens atomic.Int32 // once armed is set, the next log sync fails
+	var failNextSync, syncs, reopens atomic.Int32
 	cfg := memConfig(mem, nil)
 	cfg.index = errorfs.Wrap(mem, errorfs.InjectorFunc(func(op errorfs.Op) error {
 		// The index writes a probe file before each attempt to reopen.
@@ -291,7 +294,7 @@ func TestFailedSyncOfTheIndex(t *testing.T) {
 			reopens.Add(1)
 		}
 		isSync := op.Kind == errorfs.OpFileSync || op.Kind == errorfs.OpFileSyncData || op.Kind == errorfs.OpFileSyncTo
-		if armed.Load() == 0 || !isSync || !strings.HasSuffix(op.Path, ".log") {
+		if failNextSync.Load() == 0 || !isSync || !strings.HasSuffix(op.Path, ".log") {
 			return nil
 		}
 		if syncs.Add(1) == 1 {
@@ -302,7 +305,7 @@ func TestFailedSyncOfTheIndex(t *testing.T) {
 
 	tr := mustOpen(t, cfg)
 	p, r := mustStore(t, tr, 1, 4096)
-	armed.Store(1)
+	failNextSync.Store(1)
 	if _, ref, err := store(t.Context(), tr, 2, 4096); err == nil || ref != 0 {
 		t.Errorf("Store with a failed index sync = ref %d, %v; want ref 0 and an error", ref, err)
 	}

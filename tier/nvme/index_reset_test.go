@@ -43,23 +43,23 @@ func countPages(t *testing.T, cfg Config) (pages int, err error) {
 
 // After each kind of index corruption, opening the tier fails once with ErrCorrupt and wipes it. The
 // next attempt succeeds, and the tier is empty.
-func TestDamagedIndexResetsTheDisk(t *testing.T) {
+func TestCorruptIndexResetsTheDisk(t *testing.T) {
 	if !testutil.InChild(t) { // Pebble leaks goroutines when it fails to open
 		return
 	}
 
 	truncate := func(name string) error { return os.Truncate(name, 20) }
 	garble := func(name string) error { return os.WriteFile(name, []byte(strings.Repeat("garbage", 99)), 0o600) }
-	flip := func(name string) error {
+	flipBit := func(name string) error {
 		b, err := os.ReadFile(name)
 		return errors.Join(err, os.WriteFile(name, withBitFlipped(b), 0o600))
 	}
 
 	for _, c := range []struct {
 		name, files string
-		damage      func(name string) error
+		corrupt     func(name string) error
 	}{
-		{"flipped bit", "index/*.sst", flip},
+		{"flipped bit", "index/*.sst", flipBit},
 		{"missing table", "index/*.sst", os.Remove},
 		{"truncated table", "index/*.sst", truncate},
 		{"missing manifest", "index/MANIFEST*", os.Remove},
@@ -77,7 +77,7 @@ func TestDamagedIndexResetsTheDisk(t *testing.T) {
 		storeAndClose(t, cfg)
 		files, _ := filepath.Glob(filepath.Join(cfg.Dir, c.files))
 		for _, name := range files {
-			if err := c.damage(name); err != nil {
+			if err := c.corrupt(name); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -185,7 +185,7 @@ func TestFileSystemWithoutASize(t *testing.T) {
 	}
 	t.Cleanup(func() { unix.Unmount(dir, unix.MNT_DETACH) })
 
-	tr := mustOpen(t, Config{Dir: dir, BudgetBytes: testBudget, MustExist: true, ProbeFirst: true})
+	tr := mustOpen(t, Config{Dir: dir, BudgetBytes: testBudgetBytes, MustExist: true, ProbeFirst: true})
 	p, r := mustStore(t, tr, 1, 5000)
 	mustLoad(t, tr, 1, p, r)
 }

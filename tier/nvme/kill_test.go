@@ -31,7 +31,7 @@ func TestKill(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "tier")
 	for round := range testutil.Rounds(1, 4) {
 		acknowledged := runAndKill(t, dir, uint64(round)<<32, 20+rng.IntN(400))
-		tr, found := reopen(t, Config{Dir: dir, BudgetBytes: testBudget, SegmentBytes: testSegment})
+		tr, found := reopen(t, Config{Dir: dir, BudgetBytes: testBudgetBytes, SegmentBytes: testSegmentBytes})
 
 		// Verify every recovered page, and free a third of them.
 		recovered := map[uint64]bool{}
@@ -45,7 +45,7 @@ func TestKill(t *testing.T) {
 
 		for n := range acknowledged {
 			if !recovered[n] {
-				t.Errorf("round %d: page %x was stored and is gone", round, n)
+				t.Errorf("round %d: page %x was acknowledged but not recovered", round, n)
 			}
 		}
 
@@ -105,15 +105,12 @@ func runAndKill(t *testing.T, dir string, first uint64, lines int) map[uint64]bo
 // runUntilKilled stores and frees pages until it is killed. It prints "+N" after storing page N,
 // and "-N" before freeing it.
 func runUntilKilled(t *testing.T) {
-	tr, found := reopen(
-		t,
-		Config{
-			Dir:              os.Getenv(killDirEnv),
-			BudgetBytes:      testBudget,
-			SegmentBytes:     testSegment,
-			PreallocateBytes: testSegment,
-		},
-	)
+	tr, found := reopen(t, Config{
+		Dir:              os.Getenv(killDirEnv),
+		BudgetBytes:      testBudgetBytes,
+		SegmentBytes:     testSegmentBytes,
+		PreallocateBytes: testSegmentBytes,
+	})
 	var live []tier.Page
 	refs := map[tier.Page]tier.Ref{}
 	for p, r := range found {

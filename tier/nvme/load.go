@@ -25,7 +25,7 @@ const maxReadBytes = bounceBytes
 type read struct {
 	seg    *segment
 	offset int64
-	bytes  int64 // whole units
+	bytes  int64 // rounded up to whole 4 KiB units
 	pages  []pageRead
 	inline bool // runs on the caller's goroutine
 	timer  ioTimer
@@ -49,7 +49,7 @@ func (t *Tier) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) er
 
 // LoadAll implements tier.Durable. Reads normally run on the reader goroutines, so that they can be
 // abandoned when ctx ends. If ctx cannot be cancelled, a lone read runs inline, which saves two
-// context switches (40 of 300 µs on a busy machine).
+// context switches (about 40 µs of a 300 µs read on a busy machine).
 func (t *Tier) LoadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
 	start := time.Now()
 	reads := t.beginReads(pages, refs, dst, errs, ctx.Done() == nil)
@@ -66,12 +66,12 @@ func (t *Tier) LoadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref, 
 
 	// Verify each read's pages while the later reads are still running.
 	for _, rd := range reads {
-		abandoned := t.awaitRead(ctx, rd)
+		abandonErr := t.awaitRead(ctx, rd)
 		t.counters.readTime.observe(time.Since(start))
 		for i := range rd.pages {
 			switch p := &rd.pages[i]; {
-			case abandoned != nil:
-				errs[p.index] = abandoned
+			case abandonErr != nil:
+				errs[p.index] = abandonErr
 			case p.err != nil:
 				errs[p.index] = p.err
 			default:
@@ -110,7 +110,7 @@ func (t *Tier) beginReads(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs
 			at := locationOf(p.ref)
 			rd = &read{seg: t.segments[at.Extent], offset: int64(at.Offset), done: make(chan struct{})}
 			reads = append(reads, rd)
-			t.running[rd] = struct{}{}
+			t.runningReads[rd] = struct{}{}
 			t.pacer.beginRead()
 		}
 		rd.pages = sorted[i-len(rd.pages) : i+1]
@@ -142,7 +142,7 @@ func (t *Tier) admitReadLocked(p pageRead, bytes uint32) error {
 func (t *Tier) endRead(rd *read) {
 	t.pacer.endRead()
 	t.mu.Lock()
-	delete(t.running, rd)
+	delete(t.runningReads, rd)
 	for _, p := range rd.pages {
 		t.unpinLocked(p.ref)
 	}
@@ -256,12 +256,12 @@ func (t *Tier) probeRead(timer *ioTimer, suspect *segment) error {
 	other := suspect
 	t.mu.Lock()
 	for _, s := range t.segments {
-		if s != suspect && s.written != 0 {
+		if s != suspect && s.writtenSlot != 0 {
 			other = s
 			break
 		}
 	}
-	offset := int64(locationOf(other.written).Offset)
+	offset := int64(locationOf(other.writtenSlot).Offset)
 	t.mu.Unlock()
 
 	b := t.bounces.get()
@@ -295,10 +295,10 @@ func (t *Tier) verify(ctx context.Context, p tier.Page, dst []byte) error {
 	}
 
 	// If the bytes are those of another stored page, the read or write went to the wrong place,
-	// which is a different fault from damaged media.
+	// which is a different fault from corrupt media.
 	t.counters.corrupt.Add(1)
 	if other, ok := t.findPageByChecksum(ctx, sum, p.Bytes); ok {
-		t.counters.identity.Add(1)
+		t.counters.wrongPages.Add(1)
 		return fmt.Errorf("part %d of %s holds the bytes of part %d of %s: %w",
 			p.ID.Part, p.ID.Hash.Short(), other.part, other.hash.Short(), paging.ErrWrongPage)
 	}

@@ -60,7 +60,7 @@ func TestReadsAndStoresOverlap(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := &faults{}
 		tr := mustOpen(t, memConfig(vfs.NewMem(), f))
-		pages, refs := storeBatch(t, tr, 0, 6, testSegment)
+		pages, refs := storeBatch(t, tr, 0, 6, testSegmentBytes)
 		reading, writing, release := make(chan bool, 6), make(chan bool, 4), make(chan struct{})
 		f.set(func(f *faults) {
 			f.beforeRead = func(string) error { reading <- true; <-release; return nil }
@@ -70,8 +70,8 @@ func TestReadsAndStoresOverlap(t *testing.T) {
 		var calls sync.WaitGroup
 		calls.Go(func() { loadAll(t, tr, pages, refs) })
 		synctest.Wait()
-		calls.Go(func() { storeBatch(t, tr, 10, 2, testSegment) })
-		calls.Go(func() { storeBatch(t, tr, 20, 2, testSegment) })
+		calls.Go(func() { storeBatch(t, tr, 10, 2, testSegmentBytes) })
+		calls.Go(func() { storeBatch(t, tr, 20, 2, testSegmentBytes) })
 		synctest.Wait()
 		if len(reading) != tr.cfg.ReadDepth || len(writing) != 4 {
 			t.Errorf("%d reads and %d writes in flight, want %d and 4", len(reading), len(writing), tr.cfg.ReadDepth)

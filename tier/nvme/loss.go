@@ -11,6 +11,9 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// This file detects a lost disk: one that was wiped or removed, or can no longer be read. A lost
+// disk stays in bypass, in which the tier rejects writes, until the caller reopens it.
+
 const (
 	// lossCheckTicks is the number of maintenance intervals between checks for a lost disk.
 	lossCheckTicks = 4

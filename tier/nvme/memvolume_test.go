@@ -84,7 +84,7 @@ func (v *memVolume) List(dir string) ([]entry, error) {
 		if err != nil {
 			return nil, err
 		}
-		entries = append(entries, entry{name: name, bytes: info.Size(), dir: info.IsDir()})
+		entries = append(entries, entry{name: name, bytes: info.Size(), isDir: info.IsDir()})
 	}
 	return entries, err
 }

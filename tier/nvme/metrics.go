@@ -112,7 +112,7 @@ type counters struct {
 	storedBytes, writeBytes, readBytes                        atomic.Int64
 	writes, reads, groups, groupPages, segmentSyncs           atomic.Int64
 	readErrors, writeErrors, growErrors                       atomic.Int64
-	corrupt, identity                                         atomic.Int64
+	corrupt, wrongPages                                       atomic.Int64
 	abandonedReads, hungReads, hungWrites, bypasses           atomic.Int64
 	segmentsAdded, segmentsRemoved, recordsDropped, recovered atomic.Int64
 	writeTime, readTime                                       latency
@@ -147,7 +147,7 @@ func (t *Tier) Metrics() Metrics {
 		WriteErrors:      c.writeErrors.Load(),
 		GrowErrors:       c.growErrors.Load(),
 		CorruptPages:     c.corrupt.Load(),
-		WrongPages:       c.identity.Load(),
+		WrongPages:       c.wrongPages.Load(),
 		IndexCorrupt:     indexCounts.Corrupt.Load(),
 		AbandonedReads:   c.abandonedReads.Load(),
 		HungReads:        c.hungReads.Load(),

@@ -27,11 +27,11 @@ type namespace struct {
 }
 
 // setNamespaces installs the namespaces that Open read from the index.
-func (t *Tier) setNamespaces(known *storedNamespaces) {
-	for number, ns := range known.byNumber {
+func (t *Tier) setNamespaces(stored *storedNamespaces) {
+	for number, ns := range stored.byNumber {
 		t.addNamespaceLocked(number, namespaceKey{ns.ID(), ns.Generation}, ns.Namespace)
 	}
-	t.nextNamespaceNumber = known.next
+	t.nextNamespaceNumber = stored.next
 }
 
 // addNamespaceLocked registers a namespace under a number, and makes future segments large enough
@@ -98,10 +98,10 @@ func (t *Tier) PutNamespace(ns *paging.Namespace, generation uint64) error {
 		return nil
 	}
 
-	// Take the number under the lock and write it to the index without. A failed write leaves the
-	// number unused.
+	// Take the number under the lock, and write it to the index after unlocking. A failed write
+	// leaves the number unused.
 	number := t.nextNamespaceNumber
-	stop := t.bypassed
+	bypassed := t.bypassed
 	t.nextNamespaceNumber++
 	t.mu.Unlock()
 
@@ -112,7 +112,7 @@ func (t *Tier) PutNamespace(ns *paging.Namespace, generation uint64) error {
 		return fmt.Errorf("put namespace %s: %w", id.Short(), err)
 	}
 	put := func() error { return t.index.putNamespace(number, generation, encoded) }
-	if err := t.writeNamespace(stop, put); err != nil {
+	if err := t.writeNamespace(bypassed, put); err != nil {
 		return fmt.Errorf("put namespace %s: %w: %w", id.Short(), err, paging.ErrUnavailable)
 	}
 
@@ -152,11 +152,11 @@ func (t *Tier) DropNamespace(id paging.NamespaceID, generation uint64) (write fu
 		delete(t.namespaces, number)
 	}
 
-	stop := t.bypassed
+	bypassed := t.bypassed
 	return func() error {
 		for _, number := range namespaceNumbers {
 			drop := func() error { return t.index.dropNamespace(number, generation) }
-			if err := t.writeNamespace(stop, drop); err != nil {
+			if err := t.writeNamespace(bypassed, drop); err != nil {
 				return fmt.Errorf("drop namespace %s: %w: %w", id.Short(), err, paging.ErrUnavailable)
 			}
 		}

@@ -65,7 +65,7 @@ const (
 	committerTimer = iota
 	preallocatorTimer
 	namespaceTimer
-	backgroundTimers // their number
+	backgroundTimers // number of background timers
 )
 
 // Open opens or creates a tier. Call Recover before storing or loading pages. ctx bounds the wait
@@ -73,8 +73,8 @@ const (
 //
 // On error, all resources are released and existing data is untouched, with two exceptions. If the
 // disk hangs for a minute (paging.ErrIO), resources are released once it responds. If the index is
-// damaged or incomplete, or the tier has another owner (paging.ErrCorrupt), the tier is wiped so that
-// the next Open starts empty.
+// corrupt or incomplete, or the tier has another owner (paging.ErrCorrupt), the tier is wiped so
+// that the next Open starts empty.
 func Open(ctx context.Context, cfg Config) (*Tier, error) {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
@@ -133,13 +133,13 @@ func (t *Tier) openContents(ctx context.Context, dir *directory, heartbeat *atom
 	if err := t.prepareIndex(dir); err != nil {
 		return err
 	}
-	idx, err := openIndex(ctx.Done(), t.indexConfig(dir.fresh))
+	idx, err := openIndex(ctx.Done(), t.indexConfig(dir.isNew))
 	if err != nil {
 		return err
 	}
 
 	t.index = idx
-	if dir.fresh {
+	if dir.isNew {
 		if err := t.vol.Mkdir(segmentDir); err != nil {
 			return fmt.Errorf("create segments: %w", err)
 		}
@@ -167,11 +167,11 @@ func (t *Tier) prepareIndex(dir *directory) error {
 		return err
 	}
 
-	indexCfg := t.indexConfig(dir.fresh)
+	indexCfg := t.indexConfig(dir.isNew)
 	switch {
-	case !dir.fresh && !dir.hasIndex:
+	case !dir.isNew && !dir.hasIndex:
 		return fmt.Errorf("the index is missing: %w", paging.ErrCorrupt)
-	case dir.fresh && dir.hasIndex: // left by a reset or an interrupted creation
+	case dir.isNew && dir.hasIndex: // left by a reset or an interrupted creation
 		if err := pebbledb.Remove(indexCfg.FS, indexCfg.Dir); err != nil {
 			return fmt.Errorf("remove the old index: %w", err)
 		}
@@ -191,7 +191,7 @@ func (t *Tier) prepareIndex(dir *directory) error {
 func (t *Tier) openSegments(entries []entry, heartbeat *atomic.Int64) error {
 	for _, e := range entries {
 		id, ok := segmentNumber(e.name)
-		if !ok || e.empty() {
+		if !ok || e.isTruncated() {
 			continue
 		}
 
@@ -263,10 +263,10 @@ func (t *Tier) close() error {
 	t.queue.close()
 
 	// Wait for the workers on another goroutine, because one of them may be stuck in disk I/O.
-	ended := make(chan struct{})
+	workersDone := make(chan struct{})
 	go func() {
 		t.workers.Wait()
-		close(ended)
+		close(workersDone)
 	}()
 
 	wait := closeTimeout
@@ -278,7 +278,7 @@ func (t *Tier) close() error {
 	defer timeout.Stop()
 
 	select {
-	case <-ended:
+	case <-workersDone:
 		return errors.Join(t.index.Close(closeTimeout), t.releaseFiles())
 	case <-timeout.C:
 	}
@@ -286,14 +286,14 @@ func (t *Tier) close() error {
 	// Closing the index may unblock the workers.
 	indexErr := t.index.Close(stalledCloseTimeout)
 	select {
-	case <-ended:
+	case <-workersDone:
 		return errors.Join(indexErr, t.releaseFiles())
 	default:
 	}
 
 	// Still hung. Release the files in the background once the disk responds.
 	go func() {
-		<-ended
+		<-workersDone
 		t.releaseFiles() //nolint:errcheck // Close has already returned
 	}()
 	return errors.Join(fmt.Errorf("the disk is not responding: %w", paging.ErrIO), indexErr)
@@ -310,7 +310,7 @@ func (t *Tier) releaseFiles() error {
 		errs = append(errs, s.file.Close())
 	}
 
-	for _, s := range t.dropped { // left on disk as empty segments
+	for _, s := range t.segmentsToDelete { // left on disk as empty segments
 		errs = append(errs, s.file.Close())
 	}
 

@@ -28,8 +28,8 @@ func TestMain(m *testing.M) {
 
 // Small dimensions for tests in memory.
 const (
-	testBudget  = 4 << 20
-	testSegment = 256 << 10
+	testBudgetBytes  = 4 << 20
+	testSegmentBytes = 256 << 10
 )
 
 // memConfig configures an in-memory tier.
@@ -40,9 +40,9 @@ func memConfig(fs vfs.FS, f *faults) Config {
 
 	return Config{
 		Dir:              "tier",
-		BudgetBytes:      testBudget,
-		SegmentBytes:     testSegment,
-		PreallocateBytes: 2 * testSegment,
+		BudgetBytes:      testBudgetBytes,
+		SegmentBytes:     testSegmentBytes,
+		PreallocateBytes: 2 * testSegmentBytes,
 		ReadDepth:        4,
 		testingKnobs: testingKnobs{
 			volume: &memVolume{fs: fs, dir: "tier", faults: f}, index: fs,

@@ -8,8 +8,8 @@ import (
 )
 
 const (
-	// The bytes in flight are limited to bytesPerWrite times the depth. A higher limit would only
-	// add read latency.
+	// The bytes in flight are limited to bytesPerWrite times the depth (the allowed number of
+	// concurrent writes). A higher limit would only add read latency.
 	bytesPerWrite = 1 << 20
 
 	// While reads are pending, the write depth is divided by contendedDepthDivisor.
@@ -27,7 +27,7 @@ type pacer struct {
 	mu            sync.Mutex
 	cond          sync.Cond               // L is mu
 	reads         int                     // pending reads
-	hung          int                     // hung reads, which do not throttle writes
+	hungReads     int                     // hung reads, which do not throttle writes
 	writes        int                     // running writes
 	bytes         int64                   // total size of the running writes
 	bucket        tokenbucket.TokenBucket // in bytes, without burst
@@ -52,7 +52,7 @@ func (p *pacer) beginRead() {
 func (p *pacer) endRead() {
 	p.mu.Lock()
 	p.reads--
-	if p.reads <= p.hung {
+	if p.reads <= p.hungReads {
 		p.cond.Broadcast()
 	}
 	p.mu.Unlock()
@@ -61,8 +61,8 @@ func (p *pacer) endRead() {
 // setHung updates the number of hung reads.
 func (p *pacer) setHung(reads int) {
 	p.mu.Lock()
-	if p.hung != reads {
-		p.hung = reads
+	if p.hungReads != reads {
+		p.hungReads = reads
 		p.cond.Broadcast()
 	}
 	p.mu.Unlock()
@@ -71,10 +71,10 @@ func (p *pacer) setHung(reads int) {
 // beginWrite waits until a write of n bytes may start. It returns false after close.
 func (p *pacer) beginWrite(n int64) bool {
 	p.mu.Lock()
-	counted := false
+	delayCounted := false
 	for !p.closed && !p.canWriteLocked(n) {
-		if p.reads > p.hung && !counted {
-			counted = true
+		if p.reads > p.hungReads && !delayCounted {
+			delayCounted = true
 			p.delayedWrites++
 		}
 		p.cond.Wait()
@@ -123,7 +123,7 @@ func (p *pacer) canWriteLocked(n int64) bool {
 	}
 
 	depth := p.depth
-	if p.reads > p.hung {
+	if p.reads > p.hungReads {
 		depth /= contendedDepthDivisor
 	}
 	return p.writes < depth && p.bytes+n <= int64(depth)*bytesPerWrite

@@ -104,23 +104,25 @@ func TestBadSector(t *testing.T) {
 	f := &faults{}
 	tr := mustOpen(t, memConfig(vfs.NewMem(), f))
 	p, r := mustStore(t, tr, 1, 70_000)
-	q, good := mustStore(t, tr, 2, testSegment) // in another segment
-	var fails atomic.Int32                      // number of upcoming reads of the first page's segment that fail
+	q, otherRef := mustStore(t, tr, 2, testSegmentBytes) // in another segment
+
+	// The next readsToFail reads of the first page's segment fail.
+	var readsToFail atomic.Int32
 	name := segmentName(locationOf(r).Extent)
 	f.set(func(f *faults) {
 		f.beforeRead = func(file string) error {
-			if file == name && fails.Add(-1) >= 0 {
+			if file == name && readsToFail.Add(-1) >= 0 {
 				return unix.EIO
 			}
 			return nil
 		}
 	})
 
-	fails.Store(1)
+	readsToFail.Store(1)
 	mustLoad(t, tr, 1, p, r)
-	fails.Store(2)
+	readsToFail.Store(2)
 	if _, err := load(t.Context(), tr, p, r); !errors.Is(err, paging.ErrIO) || errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("load from a bad sector: %v, want %v", err, paging.ErrIO)
 	}
-	mustLoad(t, tr, 2, q, good)
+	mustLoad(t, tr, 2, q, otherRef)
 }

@@ -25,9 +25,9 @@ func (t *Tier) Recover(
 ) error {
 	t.mu.Lock()
 	state := t.state
-	repeated := t.recovering
+	alreadyCalled := t.recovering
 	t.recovering = true
-	if state != tier.Closed && !repeated {
+	if state != tier.Closed && !alreadyCalled {
 		t.workers.Add(1) // Close must not release the files while recovery is moving pages
 	}
 	t.mu.Unlock()
@@ -35,7 +35,7 @@ func (t *Tier) Recover(
 	if state == tier.Closed {
 		return paging.ErrClosed
 	}
-	if repeated {
+	if alreadyCalled {
 		return fmt.Errorf("recovery has already run: %w", paging.ErrInvalid)
 	}
 	if progress == nil {
@@ -90,7 +90,7 @@ func (t *Tier) recover(
 // finishRecovery makes the tier Ready and queues the dropped records for deletion.
 func (t *Tier) finishRecovery(deletes []tier.Ref) {
 	// Queue the deletes first, because a Store may reuse the ref of a record that has no slot.
-	t.queue.remove(deletes, false)
+	t.queue.remove(deletes, false /* urgent */)
 	t.mu.Lock()
 	if t.state == tier.Loading {
 		t.state = tier.Ready
@@ -167,7 +167,7 @@ func (t *Tier) restoreSlot(rec *record) (namespaceKey, bool) {
 		return namespaceKey{}, false
 	}
 
-	t.segments[id].written = rec.ref
+	t.segments[id].writtenSlot = rec.ref
 	t.pageBytes += int64(rec.bytes)
 	t.pages++
 	return ns.namespaceKey, true

@@ -85,7 +85,7 @@ func (t *Tier) readBlocks(ctx context.Context, heartbeat *atomic.Int64) ([]store
 	seed := maphash.MakeSeed()
 	byFingerprint := map[uint64]int{}
 	var blocks []storedBlock
-	add := func(rec record) {
+	addPage := func(rec record) {
 		fingerprint := maphash.Comparable(seed, rec.hash) + uint64(rec.namespace)
 		i, ok := byFingerprint[fingerprint]
 		if !ok {
@@ -94,7 +94,7 @@ func (t *Tier) readBlocks(ctx context.Context, heartbeat *atomic.Int64) ([]store
 			blocks = append(blocks, storedBlock{})
 		}
 
-		t.segments[locationOf(rec.ref).Extent].written = rec.ref
+		t.segments[locationOf(rec.ref).Extent].writtenSlot = rec.ref
 		b := &blocks[i]
 		b.rank = max(b.rank, tier.MetaRank(rec.meta))
 		b.bytes += int64(roundUp(int(rec.bytes)))
@@ -106,7 +106,7 @@ func (t *Tier) readBlocks(ctx context.Context, heartbeat *atomic.Int64) ([]store
 
 		// Skip invalid records and those without a segment. Recovery drops them afterwards.
 		if rec, err := decodeRecord(key, value); err == nil && t.segments[locationOf(rec.ref).Extent] != nil {
-			add(rec)
+			addPage(rec)
 		}
 		return nil
 	})
@@ -133,8 +133,8 @@ type shrinkPlan struct {
 // is truncated to fit the budget.
 func (p *shrinkPlan) selectSegments(segments []*segment, budget int64) {
 	keptBytes := map[paging.ExtentID]int64{}
-	for i, room := 0, budget; i < len(p.kept) && room > 0; i++ {
-		room -= p.kept[i].bytes
+	for i, freeBytes := 0, budget; i < len(p.kept) && freeBytes > 0; i++ {
+		freeBytes -= p.kept[i].bytes
 		for _, page := range p.kept[i].pages {
 			keptBytes[locationOf(page.from).Extent] += int64(page.bytes)
 		}
@@ -164,28 +164,28 @@ func (p *shrinkPlan) selectSegments(segments []*segment, budget int64) {
 // selectBlocks keeps the most valuable blocks that fit by size, and leaves their pages in place
 // where it can.
 func (p *shrinkPlan) selectBlocks() {
-	var room, largest int64
+	var freeBytes, largestSegmentBytes int64
 	for id, bytes := range p.sizes {
 		p.alloc.addSegment(id, bytes)
-		room += bytes
-		largest = max(largest, bytes)
+		freeBytes += bytes
+		largestSegmentBytes = max(largestSegmentBytes, bytes)
 	}
 
 	// Visit the blocks from most to least valuable. A block that does not fit is skipped, and a
 	// smaller one may still take the remaining room.
-	tooLarge := func(page storedPage) bool { return int64(page.bytes) > largest }
+	tooLarge := func(page storedPage) bool { return int64(page.bytes) > largestSegmentBytes }
 	candidates := p.kept
 	p.kept = p.kept[:0]
 	for _, b := range candidates {
 		p.heartbeat.Add(1)
-		if b.bytes > room || slices.ContainsFunc(b.pages, tooLarge) {
+		if b.bytes > freeBytes || slices.ContainsFunc(b.pages, tooLarge) {
 			p.dropped = append(p.dropped, b)
 			continue
 		}
 
 		// Claim the current slot of each page that lies in the space that remains. placeBlocks finds
 		// slots for the others.
-		room -= b.bytes
+		freeBytes -= b.bytes
 		p.kept = append(p.kept, b)
 		for i, page := range b.pages {
 			if p.alloc.allocAt(page.from, page.bytes, 0) {
@@ -326,7 +326,7 @@ func (t *Tier) truncateSegments(sizes map[paging.ExtentID]int64, heartbeat *atom
 
 		case bytes < s.bytes:
 			s.bytes = bytes
-			s.written = 0
+			s.writtenSlot = 0
 			err = s.file.Truncate(bytes)
 		}
 		if err != nil {

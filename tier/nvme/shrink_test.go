@@ -20,7 +20,8 @@ func storeRankedBlocks(t *testing.T, cfg Config) (pages []tier.Page) {
 	t.Helper()
 	var src [][]byte
 
-	// Three chains of 16 blocks: one with a high priority, then a newer and an older one without.
+	// Three chains of 16 blocks: one with a high priority, then a newer and an older one with
+	// priority 0.
 	for _, chain := range []struct{ priority, lastUsed uint64 }{{100, 1}, {0, 3}, {0, 2}} {
 		for position := range uint64(16) {
 			block := uint64(len(pages))
@@ -95,7 +96,7 @@ func TestCrashDuringShrink(t *testing.T) {
 	t.Parallel()
 	mem := vfs.NewCrashableMem()
 	ranked := storeRankedBlocks(t, memConfig(mem, nil))
-	halved := func(fs vfs.FS, f *faults) Config {
+	halfBudgetConfig := func(fs vfs.FS, f *faults) Config {
 		cfg := memConfig(fs, f)
 		cfg.BudgetBytes /= 2
 		return cfg
@@ -111,8 +112,8 @@ func TestCrashDuringShrink(t *testing.T) {
 	}
 
 	f := &faults{beforeSync: saveCrashState, beforeDirOp: func(_, name string) error { return saveCrashState(name) }}
-	checkMostValuableKept(t, halved(mem, f), ranked)
+	checkMostValuableKept(t, halfBudgetConfig(mem, f), ranked)
 	for _, fs := range crashes {
-		checkMostValuableKept(t, halved(fs, nil), ranked)
+		checkMostValuableKept(t, halfBudgetConfig(fs, nil), ranked)
 	}
 }

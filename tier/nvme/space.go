@@ -31,7 +31,7 @@ type segment struct {
 	id           paging.ExtentID
 	file         file
 	bytes        int64
-	written      tier.Ref     // some slot that has been written, or 0; guarded by Tier.mu
+	writtenSlot  tier.Ref     // some slot that has been written, or 0; guarded by Tier.mu
 	syncFailures atomic.Int32 // failed syncs, each of which invalidates the uncommitted writes
 }
 
@@ -43,21 +43,21 @@ type space struct {
 	segmentSize int64 // size of the next segment
 	emptySince  map[paging.ExtentID]time.Time
 
-	allocatedBytes  int64      // all segment files, including one being created
-	pages           int64      // stored pages
-	pageBytes       int64      // total size of the stored pages
-	inFlightBytes   int64      // pages that have a slot but are not committed yet
-	deadBytes       int64      // freed pages whose records are not deleted yet
-	pinnedDeadBytes int64      // freed pages that are still being read
-	droppingBytes   int64      // segments being deleted
-	dropped         []*segment // segments waiting for the preallocator to delete them
+	allocatedBytes   int64      // all segment files, including one being created
+	pages            int64      // stored pages
+	pageBytes        int64      // total size of the stored pages
+	inFlightBytes    int64      // pages that have a slot but are not committed yet
+	deadBytes        int64      // freed pages whose records are not deleted yet
+	pinnedDeadBytes  int64      // freed pages that are still being read
+	droppingBytes    int64      // segments being deleted
+	segmentsToDelete []*segment // segments waiting for the preallocator to delete them
 
-	running map[*read]struct{}    // queued or running reads
-	pinned  map[tier.Ref]int32    // reads per slot
-	deleted map[tier.Ref]struct{} // deleted from the index but still pinned
-	waiting int                   // Store calls waiting for space
+	runningReads       map[*read]struct{}    // queued or running reads
+	readPins           map[tier.Ref]int32    // number of reads that use each slot
+	deletedWhilePinned map[tier.Ref]struct{} // slots that the last read must free
+	waitingStores      int                   // Store calls waiting for space
 
-	badSlots     []tier.Ref // slots owned by badSlotOwner
+	badSlots     []tier.Ref // slots taken out of service after a write error
 	badSlotBytes int64      // page bytes of those slots
 
 	growing         bool            // a segment is being created
@@ -80,9 +80,9 @@ func (s *space) init(segmentBytes int64) {
 	s.nextSegment = 1
 	s.segmentSize = segmentBytes
 	s.emptySince = map[paging.ExtentID]time.Time{}
-	s.running = map[*read]struct{}{}
-	s.pinned = map[tier.Ref]int32{}
-	s.deleted = map[tier.Ref]struct{}{}
+	s.runningReads = map[*read]struct{}{}
+	s.readPins = map[tier.Ref]int32{}
+	s.deletedWhilePinned = map[tier.Ref]struct{}{}
 	s.changed = make(chan struct{})
 	s.namespaceNumbers = map[namespaceKey]uint32{}
 	s.namespaces = map[uint32]namespace{}
@@ -150,7 +150,7 @@ func (t *Tier) allocRun(ctx context.Context, call *storeCall, first int) (*run, 
 	defer func() {
 		if waited {
 			t.mu.Lock()
-			t.waiting--
+			t.waitingStores--
 			t.mu.Unlock()
 		}
 	}()
@@ -179,7 +179,7 @@ func (t *Tier) allocRun(ctx context.Context, call *storeCall, first int) (*run, 
 		// be replaced.
 		if !waited {
 			waited = true
-			t.waiting++
+			t.waitingStores++
 		}
 
 		// Read the channels before unlocking, so that a notification after the failed attempt is not
@@ -254,7 +254,7 @@ func (t *Tier) queueDeletes(refs []tier.Ref) {
 			dead = append(dead, r)
 		}
 	}
-	urgent := t.waiting > 0
+	urgent := t.waitingStores > 0
 	t.mu.Unlock()
 	t.queue.remove(dead, urgent)
 }
@@ -267,7 +267,7 @@ func (s *space) pageAtLocked(r tier.Ref) *slot {
 	return nil
 }
 
-// markDeadLocked turns a stored page into a dead slot.
+// markDeadLocked turns a stored page into a dead slot. It returns false if r holds no page.
 func (t *Tier) markDeadLocked(r tier.Ref) bool {
 	s := t.pageAtLocked(r)
 	if s == nil {
@@ -300,8 +300,8 @@ func (t *Tier) finishDeletes(refs []tier.Ref) {
 		t.deadBytes -= int64(bytes)
 
 		// The last reader frees a pinned slot.
-		if t.pinned[r] > 0 {
-			t.deleted[r] = struct{}{}
+		if t.readPins[r] > 0 {
+			t.deletedWhilePinned[r] = struct{}{}
 			t.pinnedDeadBytes += int64(bytes)
 			continue
 		}
@@ -319,18 +319,19 @@ func (t *Tier) pinLocked(r tier.Ref, bytes uint32) error {
 	if s.bytes != bytes {
 		return fmt.Errorf("stored page has %d bytes, but %d were requested: %w", s.bytes, bytes, paging.ErrInvalid)
 	}
-	t.pinned[r]++
+	t.readPins[r]++
 	return nil
 }
 
+// unpinLocked undoes pinLocked. It frees the slot if its record was deleted during the reads.
 func (t *Tier) unpinLocked(r tier.Ref) {
-	t.pinned[r]--
-	if t.pinned[r] > 0 {
+	t.readPins[r]--
+	if t.readPins[r] > 0 {
 		return
 	}
-	delete(t.pinned, r)
-	if _, ok := t.deleted[r]; ok {
-		delete(t.deleted, r)
+	delete(t.readPins, r)
+	if _, ok := t.deletedWhilePinned[r]; ok {
+		delete(t.deletedWhilePinned, r)
 		t.pinnedDeadBytes -= int64(t.alloc.slotAt(r).bytes)
 		t.alloc.free(r)
 		t.notifySpaceLocked()
@@ -365,10 +366,11 @@ func (t *Tier) reclaimSegmentsLocked(bytes int64, mayFree func(owner uint32) boo
 		return nil, false
 	}
 
-	// need is how far a new segment would exceed the budget once the empty segments are deleted.
-	need := t.allocatedBytes - t.emptyBytesLocked() + t.segmentSize - t.cfg.BudgetBytes
+	// excessBytes is how far a new segment would exceed the budget after the empty segments are
+	// deleted.
+	excessBytes := t.allocatedBytes - t.emptyBytesLocked() + t.segmentSize - t.cfg.BudgetBytes
 	for id, s := range t.alloc.segments {
-		if need <= 0 || s.used == 0 || t.segments[id].bytes >= bytes {
+		if excessBytes <= 0 || s.slotCount == 0 || t.segments[id].bytes >= bytes {
 			continue
 		}
 
@@ -380,28 +382,28 @@ func (t *Tier) reclaimSegmentsLocked(bytes int64, mayFree func(owner uint32) boo
 			}
 			found = append(found, slot.owner)
 		}
-		if len(found) == s.used {
+		if len(found) == s.slotCount {
 			owners = append(owners, found...)
-			need -= t.segments[id].bytes
+			excessBytes -= t.segments[id].bytes
 		}
 	}
-	if need > 0 {
+	if excessBytes > 0 {
 		return nil, false
 	}
 	return owners, true
 }
 
-// takeDropped returns and clears the list of segments to delete.
-func (t *Tier) takeDropped() []*segment {
+// takeSegmentsToDelete returns and clears the list of segments to delete.
+func (t *Tier) takeSegmentsToDelete() []*segment {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	segments := t.dropped
-	t.dropped = nil
+	segments := t.segmentsToDelete
+	t.segmentsToDelete = nil
 	return segments
 }
 
-// dropSegments deletes segment files.
-func (t *Tier) dropSegments(timer *ioTimer, segments []*segment) {
+// deleteSegments deletes segment files.
+func (t *Tier) deleteSegments(timer *ioTimer, segments []*segment) {
 	for _, s := range segments {
 		timer.begin()
 		err := errors.Join(s.file.Close(), t.vol.Remove(segmentName(s.id)))
@@ -419,31 +421,31 @@ func (t *Tier) dropSegments(timer *ioTimer, segments []*segment) {
 	}
 }
 
-// dropEmptyLocked queues empty segments for deletion if they are idle and exceed the preallocation
-// target, or if a larger segment needs their budget.
-func (t *Tier) dropEmptyLocked(now time.Time) {
+// retireEmptySegmentsLocked queues empty segments for deletion if they are idle and exceed the
+// preallocation target, or if a larger segment needs their budget.
+func (t *Tier) retireEmptySegmentsLocked(now time.Time) {
 	// Update the time since which each segment has been empty.
 	empty := t.alloc.emptySegments()
-	seen := make(map[paging.ExtentID]time.Time, len(empty))
+	emptySince := make(map[paging.ExtentID]time.Time, len(empty))
 	var emptyBytes int64
 	for _, id := range empty {
 		since, ok := t.emptySince[id]
 		if !ok {
 			since = now
 		}
-		seen[id] = since
+		emptySince[id] = since
 		emptyBytes += t.segments[id].bytes
 	}
 
-	t.emptySince = seen
+	t.emptySince = emptySince
 
 	// Remove the segments from the allocator now. The preallocator deletes their files later,
 	// without the lock, and they count against the budget until then.
 	excessBytes := t.allocatedBytes + t.segmentSize - t.cfg.BudgetBytes
 	for _, id := range empty {
 		s := t.segments[id]
-		idle := emptyBytes-s.bytes >= t.cfg.PreallocateBytes && now.Sub(seen[id]) >= t.cfg.idleTimeout
-		tooSmall := t.waiting > 0 && excessBytes > 0 && s.bytes < t.segmentSize
+		idle := emptyBytes-s.bytes >= t.cfg.PreallocateBytes && now.Sub(emptySince[id]) >= t.cfg.idleTimeout
+		tooSmall := t.waitingStores > 0 && excessBytes > 0 && s.bytes < t.segmentSize
 		if !idle && !tooSmall {
 			continue
 		}
@@ -454,7 +456,7 @@ func (t *Tier) dropEmptyLocked(now time.Time) {
 		emptyBytes -= s.bytes
 		excessBytes -= s.bytes
 		t.droppingBytes += s.bytes
-		t.dropped = append(t.dropped, s)
+		t.segmentsToDelete = append(t.segmentsToDelete, s)
 	}
 }
 

@@ -41,13 +41,9 @@ func TestIdleSegmentsAreDeleted(t *testing.T) {
 		return n
 	}
 
-	if u := tr.Usage(); u.AllocatedBytes != testBudget || segmentFileBytes() > testBudget {
-		t.Errorf(
-			"a full tier holds %d bytes, %d in files, want the budget of %d",
-			u.AllocatedBytes,
-			segmentFileBytes(),
-			testBudget,
-		)
+	if u := tr.Usage(); u.AllocatedBytes != testBudgetBytes || segmentFileBytes() > testBudgetBytes {
+		t.Errorf("a full tier holds %d bytes, %d in files, want the budget of %d",
+			u.AllocatedBytes, segmentFileBytes(), testBudgetBytes)
 	}
 
 	tr.Free(refs...)
@@ -65,13 +61,13 @@ func TestIdleSegmentsAreDeleted(t *testing.T) {
 }
 
 // Space freed by one page size is usable by another.
-func TestSpaceMovesBetweenSizeClasses(t *testing.T) {
+func TestFreedSpaceIsReusedByOtherPageSizes(t *testing.T) {
 	t.Parallel()
 	tr := mustOpen(t, memConfig(vfs.NewMem(), nil))
-	for round, bytes := range []uint32{4096, 65_536, 20_000, testSegment, 4096} {
+	for round, bytes := range []uint32{4096, 65_536, 20_000, testSegmentBytes, 4096} {
 		refs := fillTier(t, tr, uint64(round)<<32, bytes)
 		u := tr.Usage()
-		want := int64(testBudget/testSegment) * (testSegment / int64(roundUp(int(bytes))))
+		want := int64(testBudgetBytes/testSegmentBytes) * (testSegmentBytes / int64(roundUp(int(bytes))))
 		if int64(len(refs)) != want || u.Pages != want {
 			t.Errorf("%d pages of %d bytes fit, %d counted, want %d", len(refs), bytes, u.Pages, want)
 		}
@@ -83,30 +79,30 @@ func TestSpaceMovesBetweenSizeClasses(t *testing.T) {
 func TestPagesLongerThanSegments(t *testing.T) {
 	t.Parallel()
 	tr := mustOpen(t, memConfig(vfs.NewMem(), nil))
-	small := fillTier(t, tr, 0, 4096)
-	const big = 3*testSegment + 100
-	if _, _, err := store(t.Context(), tr, 1<<40, big); !errors.Is(err, paging.ErrNoSpace) {
-		t.Fatalf("store of %d bytes in a full tier: %v, want %v", big, err, paging.ErrNoSpace)
+	smallRefs := fillTier(t, tr, 0, 4096)
+	const largePageBytes = 3*testSegmentBytes + 100
+	if _, _, err := store(t.Context(), tr, 1<<40, largePageBytes); !errors.Is(err, paging.ErrNoSpace) {
+		t.Fatalf("store of %d bytes in a full tier: %v, want %v", largePageBytes, err, paging.ErrNoSpace)
 	}
-	if _, ok := tr.Reclaim(big, func(uint32) bool { return false }); ok {
+	if _, ok := tr.Reclaim(largePageBytes, func(uint32) bool { return false }); ok {
 		t.Error("reclaimed although nothing is movable")
 	}
 
 	// Freeing the pages that Reclaim selects must make room. Each page's owner is its index in
-	// small.
-	owners, ok := tr.Reclaim(big, func(uint32) bool { return true })
+	// smallRefs.
+	owners, ok := tr.Reclaim(largePageBytes, func(uint32) bool { return true })
 	if !ok {
 		t.Fatal("Reclaim failed although every page is movable")
 	}
-	if limit := 5 * testSegment / 4096; len(owners) > limit {
+	if limit := 5 * testSegmentBytes / 4096; len(owners) > limit {
 		t.Errorf("Reclaim selected %d pages, want at most %d", len(owners), limit)
 	}
 
 	for _, o := range owners {
-		tr.Free(small[o])
+		tr.Free(smallRefs[o])
 	}
 
-	p, r := mustStore(t, tr, 1<<40, big)
+	p, r := mustStore(t, tr, 1<<40, largePageBytes)
 	mustLoad(t, tr, 1<<40, p, r)
 	if u := tr.Usage(); u.AllocatedBytes > u.BudgetBytes {
 		t.Errorf("%d bytes allocated, budget %d", u.AllocatedBytes, u.BudgetBytes)
@@ -118,8 +114,8 @@ func TestPageLongerThanBudget(t *testing.T) {
 	t.Parallel()
 	tr := mustOpen(t, memConfig(vfs.NewMem(), nil))
 	testutil.Eventually(t, "the segments are preallocated",
-		func() bool { return tr.Usage().AllocatedBytes == 2*testSegment })
-	if _, _, err := store(t.Context(), tr, 1, testBudget+1); !errors.Is(err, paging.ErrNoSpace) {
+		func() bool { return tr.Usage().AllocatedBytes == 2*testSegmentBytes })
+	if _, _, err := store(t.Context(), tr, 1, testBudgetBytes+1); !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("store of more than the budget: %v, want %v", err, paging.ErrNoSpace)
 	}
 }
@@ -129,11 +125,11 @@ func TestNamespaceRaisesSegmentSize(t *testing.T) {
 	t.Parallel()
 	tr := mustOpen(t, memConfig(vfs.NewMem(), nil))
 	ns := tiertest.Namespace(2)
-	ns.Layout.Parts[0].PageBytes = 2 * testSegment
+	ns.Layout.Parts[0].PageBytes = 2 * testSegmentBytes
 	if err := tr.PutNamespace(ns, 0); err != nil {
 		t.Fatal(err)
 	}
-	mustStore(t, tr, 1, 2*testSegment)
+	mustStore(t, tr, 1, 2*testSegmentBytes)
 }
 
 // A segment number is not reused while records may refer to it.
@@ -175,12 +171,12 @@ func TestAlignment(t *testing.T) {
 	// Store and load pages of several sizes, at aligned and unaligned memory offsets.
 	mem := alignedBuffers(t, 2, 64<<10)
 	for n, bytes := range []int{1, 4095, 4096, 5000, 64 << 10, 64<<10 - 1} {
-		for _, shift := range []int{0, 1, 513} {
+		for _, offset := range []int{0, 1, 513} {
 			src := mem[0][:cap(mem[0])]
 			dst := mem[1][:cap(mem[1])]
-			src = src[min(shift, len(src)-bytes):][:bytes]
-			dst = dst[min(shift, len(dst)-bytes):][:bytes]
-			number := uint64(n*1000 + shift)
+			src = src[min(offset, len(src)-bytes):][:bytes]
+			dst = dst[min(offset, len(dst)-bytes):][:bytes]
+			number := uint64(n*1000 + offset)
 			tiertest.FillPage(src, testNS, number)
 			p := tiertest.PageDescriptor(testNS, number, src)
 			refs := make([]tier.Ref, 1)
@@ -198,7 +194,7 @@ func TestAlignment(t *testing.T) {
 				t.Fatal(err)
 			}
 			if got := tiertest.PageDescriptor(testNS, number, dst); got != p {
-				t.Errorf("%d bytes at %d: wrong bytes", bytes, shift)
+				t.Errorf("%d bytes at %d: wrong bytes", bytes, offset)
 			}
 
 			// Restore the marker over the page, so that any other value is outside it.
@@ -207,7 +203,7 @@ func TestAlignment(t *testing.T) {
 			}
 			for i, c := range guard {
 				if c != 0xEE {
-					t.Fatalf("%d bytes at %d: byte %d beyond the page was written", bytes, shift, i)
+					t.Fatalf("%d bytes at %d: byte %d beyond the page was written", bytes, offset, i)
 				}
 			}
 		}

@@ -43,7 +43,7 @@ type run struct {
 	call         *storeCall
 	seg          *segment
 	offset       int64
-	bytes        int64 // whole units
+	bytes        int64 // rounded up to whole 4 KiB units
 	first, end   int   // the run's pages are call.records[first:end]
 	syncFailures int32 // value of seg.syncFailures when the write began
 }
@@ -105,9 +105,9 @@ func (t *Tier) newStoreCall(pages []tier.Page, src [][]byte, owners []uint32, re
 // submitStore allocates slots and sends the pages to the writers. Once a page finds no slot, pages
 // of at least that size fail immediately.
 func (t *Tier) submitStore(ctx context.Context, call *storeCall) {
-	tooLarge := uint32(math.MaxUint32) // the smallest page that found no slot
+	smallestFailedBytes := uint32(math.MaxUint32) // size of the smallest page that found no slot
 	for i := 0; i < len(call.records); {
-		if call.records[i].bytes >= tooLarge {
+		if call.records[i].bytes >= smallestFailedBytes {
 			call.fail(i, i+1, paging.ErrNoSpace)
 			i++
 			continue
@@ -121,7 +121,7 @@ func (t *Tier) submitStore(ctx context.Context, call *storeCall) {
 			i = r.end
 			t.sendToWriter(ctx, r)
 		case errors.Is(err, paging.ErrNoSpace):
-			tooLarge = call.records[i].bytes
+			smallestFailedBytes = call.records[i].bytes
 			call.fail(i, i+1, err)
 			i++
 		default:
@@ -274,15 +274,15 @@ func (t *Tier) writer(timer *ioTimer) {
 			return
 		}
 
-		// Store has already returned, and so the pages would only be deleted again.
+		// Skip the write if Store has already returned, since the pages would only be deleted again.
 		if r.call.isAbandoned() {
 			r.call.releaseSource()
 			t.failRun(r, paging.ErrExpired)
 			continue
 		}
 
-		// A written run goes to the committer. After a failure, the slots are reused only if the
-		// error says nothing about them, as with a shutdown or a full disk.
+		// A written run goes to the committer. After a failure, the slots are reused only if they
+		// cannot have caused the error, as with a shutdown or a full disk.
 		err := t.writeRun(timer, r)
 		r.call.releaseSource()
 		switch {
@@ -309,7 +309,7 @@ func (t *Tier) writeRun(timer *ioTimer, r *run) error {
 		err = t.writeAt(timer, r.seg, bufs, r.offset, r.bytes)
 	}
 	if err != nil {
-		return t.writeFailed(r.seg, err)
+		return t.handleWriteError(r.seg, err)
 	}
 
 	t.writeFailures.Store(0)
@@ -346,8 +346,8 @@ func (t *Tier) writeAt(timer *ioTimer, s *segment, bufs [][]byte, offset, bytes 
 // maxWriteFailures is the number of consecutive write errors that triggers a bypass.
 const maxWriteFailures = 3
 
-// writeFailed counts and classifies a write error, and bypasses the disk if needed.
-func (t *Tier) writeFailed(s *segment, err error) error {
+// handleWriteError counts and classifies a write error, and bypasses the disk if needed.
+func (t *Tier) handleWriteError(s *segment, err error) error {
 	if errors.Is(err, paging.ErrClosed) {
 		return err
 	}

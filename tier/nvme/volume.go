@@ -52,5 +52,5 @@ type file interface {
 type entry struct {
 	name  string
 	bytes int64 // -1 if stat failed
-	dir   bool
+	isDir bool
 }

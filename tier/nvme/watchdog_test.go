@@ -115,16 +115,16 @@ func testSlowDisk(t *testing.T) {
 	cfg := memConfig(mem, nil)
 	cfg.stallTimeout = 2 * time.Second
 	tr = mustOpenUnrecovered(t, cfg)
-	var read atomic.Int32
+	var recovered atomic.Int32
 	start := time.Now()
 	err := tr.Recover(t.Context(), func(tier.Record) (uint32, bool) {
 		<-time.After(150 * time.Millisecond)
-		read.Add(1)
+		recovered.Add(1)
 		return 1, true
 	}, nil)
-	if err != nil || read.Load() != 20 || time.Since(start) < cfg.stallTimeout {
+	if err != nil || recovered.Load() != 20 || time.Since(start) < cfg.stallTimeout {
 		t.Errorf("recovered %d records in %v with error %v, want 20 in more than the stall timeout",
-			read.Load(), time.Since(start), err)
+			recovered.Load(), time.Since(start), err)
 	}
 }
 
