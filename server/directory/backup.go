@@ -19,9 +19,9 @@ import (
 // maxBackupBytes limits a restored snapshot to about 300 million claims.
 const maxBackupBytes = 8 << 30
 
-// SaveSnapshot writes a snapshot that includes everything committed before the call. It does not block
-// commands. It returns paging.ErrUnavailable, before writing anything, if no quorum confirms what
-// has been committed or if this replica does not catch up.
+// SaveSnapshot writes a snapshot that includes everything committed before the call. It does not
+// block commands. It returns paging.ErrUnavailable, before writing anything, if no quorum confirms
+// what has been committed or if this replica does not catch up.
 func (d *Directory) SaveSnapshot(ctx context.Context, w io.Writer) error {
 	f, err := d.awaitCommitted(ctx)
 	if err != nil {
@@ -32,14 +32,15 @@ func (d *Directory) SaveSnapshot(ctx context.Context, w io.Writer) error {
 		return err
 	}
 	snap.SetLogPosition(index, term)
-	buffered := bufio.NewWriterSize(w, snapshotBuffer)
+	buffered := bufio.NewWriterSize(w, snapshotBufferBytes)
 	if err := snap.Write(buffered); err != nil {
 		return err
 	}
 	return buffered.Flush()
 }
 
-// SaveSnapshot may have to wait for an election, and for the replica to catch up.
+// SaveSnapshot polls for up to saveTimeout (or StallTimeout, if that is longer), because it may
+// have to wait for an election and for the replica to catch up.
 const (
 	saveTimeout      = 5 * time.Second
 	savePollInterval = 20 * time.Millisecond
@@ -63,7 +64,8 @@ func (d *Directory) awaitCommitted(ctx context.Context) (*fsm, error) {
 			return nil, fmt.Errorf("%s; save on another node: %w", reason, paging.ErrUnavailable)
 		}
 
-		// Fix the target index once. Asking again would chase the commits that follow the call.
+		// Keep the first index that the leader confirms. Asking again would raise the target with
+		// every later commit.
 		if committed == 0 {
 			committed = d.committedIndex(ctx)
 		}
@@ -81,7 +83,7 @@ func (d *Directory) awaitCommitted(ctx context.Context) (*fsm, error) {
 		// The wait has ended. Report whether this replica is behind or no leader confirmed an index.
 		if committed != 0 {
 			return nil, fmt.Errorf("a snapshot would omit committed changes: this replica has applied the log up to "+
-				"index %d of %d; try again, or save on the leader: %w", f.reached.Load(), committed, paging.ErrUnavailable)
+				"index %d of %d; try again, or save on the leader: %w", f.reachedIndex.Load(), committed, paging.ErrUnavailable)
 		}
 		reason := cmp.Or(d.NoQuorumReason(), "no leader confirmed a quorum; if it is permanently lost, "+RecoveryAdvice)
 		return nil, fmt.Errorf("cannot tell whether a snapshot would omit committed changes: %s: %w",
@@ -127,13 +129,13 @@ func (d *Directory) RestoreSnapshot(ctx context.Context, r io.Reader) error {
 	}
 
 	// Raft needs the size in advance, and the snapshot must be validated before Raft sees it.
-	f, size, err := d.spool(ctx, r)
+	f, size, err := d.spoolAndValidate(ctx, r)
 	if err != nil {
 		return err
 	}
 	defer f.Close() // also aborts a restore that is still reading
 
-	barrierCtx, cancel := withDeadline(ctx)
+	barrierCtx, cancel := withDefaultTimeout(ctx)
 	defer cancel()
 
 	// Raft refuses to restore until a new leader has applied its log.
@@ -164,9 +166,9 @@ func (d *Directory) RestoreSnapshot(ctx context.Context, r io.Reader) error {
 	return nil
 }
 
-// spool copies a snapshot to an unlinked temporary file, validates it and rewinds. The caller
+// spoolAndValidate copies a snapshot to an unlinked temporary file, validates it and rewinds. The caller
 // closes the file.
-func (d *Directory) spool(ctx context.Context, r io.Reader) (_ *os.File, size int64, err error) {
+func (d *Directory) spoolAndValidate(ctx context.Context, r io.Reader) (_ *os.File, size int64, err error) {
 	f, err := os.CreateTemp(d.cfg.Dir, "restore-*")
 	if err != nil {
 		return nil, 0, fmt.Errorf("restore directory: %w", err)
@@ -197,7 +199,7 @@ func (d *Directory) spool(ctx context.Context, r io.Reader) (_ *os.File, size in
 	}
 
 	// Raft panics if a restore fails, so do a trial restore first.
-	in := bufio.NewReaderSize(contextReader{ctx, f}, snapshotBuffer)
+	in := bufio.NewReaderSize(contextReader{ctx, f}, snapshotBufferBytes)
 	s, err := dirstate.Restore(in, d.cfg.MaxClaims)
 	if err != nil {
 		return nil, 0, err

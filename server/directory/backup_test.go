@@ -18,20 +18,21 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// After a restore, nodes repair what the snapshot lacks: later claims, releases and restarts.
+// After a snapshot is restored, nodes publish the claims, releases and restarts that followed it
+// again, until the directory matches their inventories (the blocks that they hold).
 func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		tc := newCluster(t, 3)
 		tc.awaitVoters(t, 3)
 		r := rand.New(rand.NewPCG(testutil.Seed(t), 6))
-		steady := statetest.NodeID(1)
+		notRestarted := statetest.NodeID(1)
 		restarted := statetest.NodeID(2)
 		inventories := map[placement.NodeID]*fakeInventory{}
 		claimers := map[placement.NodeID]*Claimer{}
 
 		// Two nodes publish their claims before the snapshot is saved.
-		for _, id := range []placement.NodeID{steady, restarted} {
+		for _, id := range []placement.NodeID{notRestarted, restarted} {
 			inventories[id] = newFakeInventory()
 			for range 500 {
 				inventories[id].set(statetest.RandomKey(r, 100_000), paging.PartsOf(0))
@@ -41,7 +42,7 @@ func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 		}
 
 		var saved bytes.Buffer
-		if err := tc.node(steady).SaveSnapshot(t.Context(), &saved); err != nil {
+		if err := tc.node(notRestarted).SaveSnapshot(t.Context(), &saved); err != nil {
 			t.Fatal(err)
 		}
 
@@ -56,7 +57,7 @@ func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 				claimers[id].Set(k, parts)
 			}
 
-			for k := range inventory.held { // release some of the saved claims
+			for k := range inventory.held { // release one arbitrary claim
 				inventory.set(k, paging.PartSet{})
 				claimers[id].Set(k, paging.PartSet{})
 				break
@@ -123,7 +124,7 @@ func TestRestoreRefused(t *testing.T) {
 		flipped := slices.Clone(intact)
 		flipped[len(flipped)/2] ^= 4
 		d := tc.node(leader)
-		d.cfg.MaxClaims = 999 // nothing was claimed yet
+		d.cfg.MaxClaims = 999 // one less than the oversized snapshot needs
 		cancelled, cancel := context.WithCancel(t.Context())
 		cancel()
 		for what, c := range map[string]struct {
@@ -132,7 +133,7 @@ func TestRestoreRefused(t *testing.T) {
 			data []byte
 			want error
 		}{
-			"on a follower":         {t.Context(), tc.otherRunning(leader), intact, paging.ErrUnavailable},
+			"on a follower":         {t.Context(), tc.otherRunningNode(leader), intact, paging.ErrUnavailable},
 			"flipped bit":           {t.Context(), d, flipped, paging.ErrCorrupt},
 			"truncated":             {t.Context(), d, intact[:len(intact)-1], paging.ErrCorrupt},
 			"trailing data":         {t.Context(), d, append(slices.Clone(intact), 0), paging.ErrCorrupt},
@@ -142,7 +143,7 @@ func TestRestoreRefused(t *testing.T) {
 			"cancelled context":     {cancelled, d, intact, context.Canceled},
 		} {
 			if err := c.node.RestoreSnapshot(c.ctx, bytes.NewReader(c.data)); !errors.Is(err, c.want) {
-				t.Errorf("%s: %v, want %v", what, err, c.want)
+				t.Errorf("%s: got %v, want %v", what, err, c.want)
 			}
 		}
 
@@ -157,8 +158,8 @@ func TestRestoreRefused(t *testing.T) {
 	})
 }
 
-// otherRunning returns a running node other than id.
-func (tc *testCluster) otherRunning(id placement.NodeID) *Directory {
+// otherRunningNode returns a running node other than id.
+func (tc *testCluster) otherRunningNode(id placement.NodeID) *Directory {
 	for _, n := range tc.upNodes() {
 		if n.id != id {
 			return n.dir

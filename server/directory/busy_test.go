@@ -16,10 +16,13 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// These tests check that a replica that is slow because it has a lot of work is not mistaken for
+// one with a hung disk, which the watchdog would isolate from the cluster.
+
 // slowSnapshots delays reading the first snapshot that is opened.
 type slowSnapshots struct {
 	raft.SnapshotStore
-	delay atomic.Int64
+	delay atomic.Int64 // a time.Duration
 }
 
 func (s *slowSnapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
@@ -42,7 +45,7 @@ func (r *slowReader) Read(b []byte) (int, error) {
 // Neither the watchdog nor Close may shut Raft down during a slow restore, because it would panic.
 func TestLongRestore(t *testing.T) {
 	t.Parallel()
-	for what, stopped := range map[string]bool{"runs to completion": false, "node is stopped": true} {
+	for what, stopDuringRestore := range map[string]bool{"runs to completion": false, "node is stopped": true} {
 		t.Run(what, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				tc := newCluster(t, 3)
@@ -50,8 +53,8 @@ func TestLongRestore(t *testing.T) {
 
 				// Give a follower a snapshot store that takes 5 seconds to read, and make it the
 				// leader.
-				old := tc.leader(t, 5*time.Second)
-				leader := nodeAfter(old)
+				oldLeader := tc.leader(t, 5*time.Second)
+				leader := nodeAfter(oldLeader)
 				tc.kill(t, leader)
 				slow := &slowSnapshots{SnapshotStore: tc.disk(leader).snapshots}
 				slow.delay.Store(int64(5 * time.Second))
@@ -60,12 +63,12 @@ func TestLongRestore(t *testing.T) {
 				tc.awaitVoters(t, 3)
 				tc.awaitSameState(t, 5*time.Second)
 				transfer := tc.configChange(placement.TransferLeadership, leader)
-				err := tc.node(old).applyChange(tc.node(old).current.Load(), transfer, 0)
+				err := tc.node(oldLeader).applyChange(tc.node(oldLeader).current.Load(), transfer, 0)
 				if err != nil {
 					t.Fatal(err)
 				}
 
-				testutil.EventuallyWithin(t, 5*time.Second, "the next leader",
+				testutil.EventuallyWithin(t, 5*time.Second, "the slow node to become leader",
 					func() bool { return tc.leader(t, 5*time.Second) == leader })
 
 				// Save a snapshot, commit one more command, and restore the snapshot.
@@ -80,7 +83,7 @@ func TestLongRestore(t *testing.T) {
 				done := make(chan error)
 				start := time.Now()
 				go func() { done <- d.RestoreSnapshot(t.Context(), &saved) }()
-				if stopped {
+				if stopDuringRestore {
 					time.Sleep(time.Second)
 					tc.kill(t, leader)
 				}
@@ -89,7 +92,7 @@ func TestLongRestore(t *testing.T) {
 				if took := time.Since(start); took < 5*time.Second {
 					t.Errorf("test setup: the restore took %v, want at least 5s", took)
 				}
-				if stopped {
+				if stopDuringRestore {
 					return
 				}
 				if err != nil || d.StallReason() != "" {

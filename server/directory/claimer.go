@@ -44,18 +44,18 @@ type ClaimerConfig struct {
 }
 
 const (
-	maxPending            = 1 << 20         // further changes are dropped and recovered by reconciliation
-	maxBatchesPerProposal = 5               // as many as fit in a command
-	minReconcileInterval  = 5 * time.Second // rate-limits RequestReconcile
-	repairDelay           = 50 * time.Millisecond
+	maxPending            = 1 << 20               // queued changes; further ones are left to reconciliation
+	maxBatchesPerProposal = 5                     // as many as fit in a command
+	minReconcileInterval  = 5 * time.Second       // rate-limits RequestReconcile
+	repairDelay           = 50 * time.Millisecond // pause between the entries of a repair
 	claimProposeTimeout   = 10 * time.Second
-	recordCheckInterval   = 2 * time.Second
+	recordCheckInterval   = 2 * time.Second // longest time between calls of checkOwnRecord
 	catchUpPollInterval   = 5 * time.Millisecond
 	sequenceWaitTimeout   = time.Second      // before assuming that the replica's sequence has diverged
 	minBatchDelay         = time.Millisecond // long enough to collect the blocks of one commit
 )
 
-// maxProposalChanges is the number of encoded entries in one proposal.
+// maxProposalChanges is the maximum number of encoded changes in one proposal.
 const maxProposalChanges = maxBatchesPerProposal * dirstate.MaxBatchChanges
 
 // Claimer keeps this node's claims (its block location records in the directory) equal to its
@@ -66,8 +66,9 @@ const maxProposalChanges = maxBatchesPerProposal * dirstate.MaxBatchChanges
 // latency, which is why a proposal can carry several batches.
 //
 // After a restart, a gap or an overflow, the Claimer reconciles: it compares per-bucket digests
-// with the directory and resends the buckets that differ. A gap is a batch that the directory never
-// applied. A bucket is a fixed range of block keys, and its digest is a hash of the claims in it.
+// with the directory and repairs (resends) the buckets that differ. A gap is a batch that the
+// directory never applied, and an overflow is a change that did not fit in the queue. A bucket is a
+// fixed range of block keys, and its digest is a hash of the claims in it.
 //
 // Set and RequestReconcile are safe for concurrent use and never block.
 type Claimer struct {
@@ -78,10 +79,10 @@ type Claimer struct {
 	loop   sync.WaitGroup
 	wake   chan struct{}
 
-	// Owned by the loop.
+	// Owned by the goroutine that calls run.
 	joined        bool
-	sequence      uint64
-	sequenceGap   bool // the directory missed a batch; the next repair resets the sequence
+	sequence      uint64 // of the last batch that the directory applied
+	sequenceGap   bool   // the directory missed a batch; the next repair resets the sequence
 	lastReconcile time.Time
 	lastBatch     time.Time
 
@@ -93,7 +94,7 @@ type Claimer struct {
 	metrics            ClaimerMetrics
 
 	// For Flush.
-	requests          uint64 // calls of Set and RequestReconcile
+	requests          uint64 // calls of Set, RequestReconcile and Flush
 	committedRequests uint64 // how many of those the directory has committed
 	committedSequence uint64 // the sequence number at that point
 }
@@ -153,8 +154,8 @@ func (c *Claimer) Close() {
 func (c *Claimer) Set(k placement.BlockKey, parts paging.PartSet) {
 	c.mu.Lock()
 
-	// A later change of a block replaces the pending one. If the queue is full, a change of another
-	// block is dropped and left to a reconciliation.
+	// A block's new change replaces its pending one. If the block has none and the queue is full,
+	// drop the change and let a reconciliation recover it.
 	if _, known := c.pending[k]; known || len(c.pending) < maxPending {
 		c.pending[k] = parts
 	} else {
@@ -359,13 +360,9 @@ func (c *Claimer) join() (err error) {
 	}
 	if r != dirstate.OK {
 		c.updateMetrics(func(m *ClaimerMetrics) { m.Refused++ })
-		return fmt.Errorf(
-			"the directory rejected node %s, incarnation %d (%v): another process has its ID, or its data directory is outdated: %w",
-			c.self.Short(),
-			c.cfg.Self.GetIncarnation(),
-			r,
-			paging.ErrDenied,
-		)
+		return fmt.Errorf("the directory rejected node %s, incarnation %d (%v): "+
+			"another process has its ID, or its data directory is outdated: %w",
+			c.self.Short(), c.cfg.Self.GetIncarnation(), r, paging.ErrDenied)
 	}
 
 	// The directory's claims for this node may not match its inventory, so reconcile. Clearing
@@ -393,7 +390,7 @@ func (c *Claimer) updateMetrics(f func(*ClaimerMetrics)) {
 
 // takePending removes and encodes up to one proposal of changes, and returns their number n.
 // Releases come first, so that they make room for the new claims in a full directory. If no changes
-// remain, it also returns the number of requests so far.
+// remain, it also returns c.requests, for markCommitted; otherwise requests is 0.
 func (c *Claimer) takePending() (changes []byte, n int, requests uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -404,7 +401,8 @@ func (c *Claimer) takePending() (changes []byte, n int, requests uint64) {
 	for k, parts := range c.pending {
 		// A block with many parts takes several encoded entries, which must all fit in this
 		// proposal.
-		if (len(changes)+len(claims))/dirstate.ChangeBytes+max(parts.NumWords(), 1) > maxProposalChanges {
+		encoded := (len(changes) + len(claims)) / dirstate.ChangeBytes
+		if encoded+max(parts.NumWords(), 1) > maxProposalChanges {
 			break
 		}
 		if parts.IsEmpty() {
@@ -456,7 +454,8 @@ func countBatches(changes []byte) int {
 	}
 }
 
-// handleResult processes the result of a proposal of the given number of entries and changes.
+// handleResult updates the sequence number and the metrics after a proposal of n changes in the
+// given number of log entries. If necessary, it schedules a reconciliation or a rejoin.
 func (c *Claimer) handleResult(r dirstate.Result, entries, n int) error {
 	switch r {
 	case dirstate.OK, dirstate.Full:
@@ -490,14 +489,17 @@ func (c *Claimer) handleResult(r dirstate.Result, entries, n int) error {
 	return fmt.Errorf("claims refused by the directory: %v: %w", r, paging.ErrInvalid)
 }
 
-// beginReconcile reports whether a reconciliation is due and, if so, clears the request.
+// beginReconcile reports whether a reconciliation is due and, if so, clears the request and
+// discards the pending changes.
 func (c *Claimer) beginReconcile() bool {
 	since := time.Since(c.lastReconcile)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
 	// A requested reconciliation is rate-limited. A routine one runs every ReconcileInterval.
-	if (!c.reconcileRequested || since < minReconcileInterval) && since < c.cfg.ReconcileInterval {
+	requestDue := c.reconcileRequested && since >= minReconcileInterval
+	routineDue := since >= c.cfg.ReconcileInterval
+	if !requestDue && !routineDue {
 		return false
 	}
 	c.reconcileRequested = false
@@ -545,7 +547,7 @@ func (c *Claimer) reconcile() error {
 		}
 		differing = differing[n:]
 
-		// A repair of many buckets takes long, and must not hide new blocks until it ends.
+		// Repairing many buckets is slow, so publish new changes between the repairs.
 		if changes, n, _ := c.takePending(); n > 0 {
 			if err := c.sendBatch(changes, n); err != nil {
 				return err
@@ -708,7 +710,9 @@ func (c *Claimer) waitForWork() {
 	case <-c.ctx.Done():
 	case <-timer.C:
 	case <-c.wake:
-		c.sleep(max(min(minBatchDelay, c.cfg.BatchInterval), c.cfg.BatchInterval-time.Since(c.lastBatch)))
+		minDelay := min(minBatchDelay, c.cfg.BatchInterval)
+		untilNextBatch := c.cfg.BatchInterval - time.Since(c.lastBatch)
+		c.sleep(max(minDelay, untilNextBatch))
 	}
 }
 

@@ -144,7 +144,7 @@ func TestClaimsFollowTheInventory(t *testing.T) {
 			tc.start(t, leader, joinExisting)
 		}
 
-		claimer.RequestReconcile() // a peer asked for a block that was claimed and is not held
+		claimer.RequestReconcile() // as when a peer asks for a claimed block that the node lacks
 		tc.waitForClaims(t, id, inventory, 20*time.Second)
 		if m := claimer.Metrics(); (lost > 0 && m.RepairedBuckets == 0) || m.Pending != 0 {
 			t.Errorf("%d updates were lost; got metrics %+v, want repaired buckets and nothing pending", lost, m)
@@ -168,10 +168,15 @@ func TestManyClaimsAtOnce(t *testing.T) {
 		tc.awaitVoters(t, 3)
 		leader := tc.leader(t, 10*time.Second)
 		for i := range 2 { // on the leader, then on a follower
-			id := statetest.NodeID((int(leader[0])-1+i)%3 + 1)
+			id := leader
+			if i == 1 {
+				id = nodeAfter(leader)
+			}
 			inventory := newFakeInventory()
 			claimer := startClaimer(t, tc, id, 1, inventory)
-			for claimer.Metrics().DigestComparisons == 0 { // otherwise reconciliation would publish some of the claims
+
+			// Wait for the initial reconciliation, which would otherwise publish some claims.
+			for claimer.Metrics().DigestComparisons == 0 {
 				time.Sleep(time.Millisecond)
 			}
 
@@ -213,8 +218,8 @@ func TestProposalSplitting(t *testing.T) {
 		changes = dirstate.AppendChange(changes, statetest.SpreadKey(i), paging.PartsOf(0))
 	}
 
-	o := &claimingNode{id: statetest.NodeID(1), incarnation: 1}
-	entries, err := encodeEntries(statetest.ClaimBatch(o.id, o.incarnation, 7, changes))
+	node := &claimingNode{id: statetest.NodeID(1), incarnation: 1}
+	entries, err := encodeEntries(statetest.ClaimBatch(node.id, node.incarnation, 7, changes))
 	if err != nil || len(entries) != 3 {
 		t.Fatalf("got %d entries, %v; want 3", len(entries), err)
 	}
@@ -235,7 +240,7 @@ func TestProposalSplitting(t *testing.T) {
 	if !bytes.Equal(got, changes) {
 		t.Error("the entries do not add up to the original changes")
 	}
-	if entries, err := encodeEntries(statetest.Join(o.id, 1, "n")); err != nil || len(entries) != 1 {
+	if entries, err := encodeEntries(statetest.Join(node.id, 1, "n")); err != nil || len(entries) != 1 {
 		t.Errorf("a join takes %d entries, %v; want 1", len(entries), err)
 	}
 }
@@ -263,7 +268,7 @@ func TestClaimPropagationDelay(t *testing.T) {
 	})
 }
 
-// Of two processes with one ID, the older incarnation is rejected.
+// If two processes use the same node ID, the one with the older incarnation cannot join.
 func TestOlderIncarnationIsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -275,7 +280,12 @@ func TestOlderIncarnationIsRejected(t *testing.T) {
 		startClaimer(t, tc, statetest.NodeID(1), 7, inventory)
 		tc.waitForClaims(t, statetest.NodeID(1), inventory, 10*time.Second)
 		old := startClaimer(t, tc, statetest.NodeID(1), 6, newFakeInventory())
-		testutil.EventuallyWithin(t, 10*time.Second, "refusal", func() bool { return old.Metrics().Refused > 0 })
+		testutil.EventuallyWithin(
+			t,
+			10*time.Second,
+			"the join to be rejected",
+			func() bool { return old.Metrics().Refused > 0 },
+		)
 		tc.waitForClaims(t, statetest.NodeID(1), inventory, 10*time.Second)
 	})
 }
@@ -289,19 +299,8 @@ func TestReconcileWaitsForBatchInFlight(t *testing.T) {
 		id := statetest.NodeID(1)
 		other := statetest.NodeID(9)
 		proposeBatch := func(sequence uint64, k placement.BlockKey) {
-			tc.propose(
-				t,
-				id,
-				&kvtierv1.DirectoryCommand{
-					Command: &kvtierv1.DirectoryCommand_ClaimBatch{ClaimBatch: &kvtierv1.ClaimBatch{
-						Node:        other[:],
-						Incarnation: 1,
-						Sequence:    sequence,
-						Changes:     dirstate.AppendChange(nil, k, paging.PartsOf(0)),
-					}},
-				},
-				5*time.Second,
-			)
+			changes := dirstate.AppendChange(nil, k, paging.PartsOf(0))
+			tc.propose(t, id, statetest.ClaimBatch(other, 1, sequence, changes), 5*time.Second)
 		}
 
 		// A node joins and claims a block. It is then marked down and its claims are dropped.
@@ -310,22 +309,16 @@ func TestReconcileWaitsForBatchInFlight(t *testing.T) {
 			5*time.Second)
 		r := rand.New(rand.NewPCG(1, 1))
 		proposeBatch(1, statetest.RandomKey(r, 1000))
-		tc.propose(
-			t,
-			id,
-			&kvtierv1.DirectoryCommand{
-				Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{
-					Node: other[:], Incarnation: 1, State: kvtierv1.NodeState_NODE_STATE_DOWN}},
-			},
-			5*time.Second,
-		)
-		tc.propose(
-			t,
-			id,
-			&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_DropClaims{DropClaims: &kvtierv1.DropClaims{
-				Node: other[:], Incarnation: 1, ToShard: dirstate.Shards}}},
-			5*time.Second,
-		)
+		markDown := &kvtierv1.DirectoryCommand{
+			Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{
+				Node: other[:], Incarnation: 1, State: kvtierv1.NodeState_NODE_STATE_DOWN}},
+		}
+		tc.propose(t, id, markDown, 5*time.Second)
+		dropClaims := &kvtierv1.DirectoryCommand{
+			Command: &kvtierv1.DirectoryCommand_DropClaims{DropClaims: &kvtierv1.DropClaims{
+				Node: other[:], Incarnation: 1, ToShard: dirstate.Shards}},
+		}
+		tc.propose(t, id, dropClaims, 5*time.Second)
 
 		// Its claimer has sent batch 2, which commits only while awaitDigests is waiting.
 		c := &Claimer{
@@ -337,17 +330,17 @@ func TestReconcileWaitsForBatchInFlight(t *testing.T) {
 			sequenceGap: true,
 		}
 
-		late := statetest.RandomKey(r, 1000)
+		lateKey := statetest.RandomKey(r, 1000)
 		var inFlight sync.WaitGroup
 		inFlight.Go(func() {
 			time.Sleep(sequenceWaitTimeout / 2)
-			proposeBatch(2, late)
+			proposeBatch(2, lateKey)
 		})
 
 		digests, err := c.awaitDigests()
 		inFlight.Wait()
-		_, want := dirstate.ClaimDigest(late, paging.PartsOf(0))
-		if err != nil || digests == nil || digests[bucketOf(&late)] != want {
+		_, want := dirstate.ClaimDigest(lateKey, paging.PartsOf(0))
+		if err != nil || digests == nil || digests[bucketOf(&lateKey)] != want {
 			t.Errorf("got digests that lack the batch in flight: %v", err)
 		}
 
@@ -402,28 +395,28 @@ func TestClaimsAfterTwoRestores(t *testing.T) {
 			}
 		}
 
-		before := save()
+		beforeJoin := save()
 		inventory := newFakeInventory()
 		claimer := startClaimer(t, tc, id, 1, inventory)
 		claimKeys := func(from, to int) {
 			for i := from; i < to; i++ {
 				inventory.set(statetest.SpreadKey(i), paging.PartsOf(0))
 				claimer.Set(statetest.SpreadKey(i), paging.PartsOf(0))
-				time.Sleep(10 * time.Millisecond) // a batch each
+				time.Sleep(10 * time.Millisecond) // so that each claim gets its own batch
 			}
 			tc.waitForClaims(t, id, inventory, 20*time.Second)
 		}
 
 		claimKeys(0, 200)
-		after := save()
-		restore(before)
+		afterClaims := save()
+		restore(beforeJoin)
 		claimKeys(200, 210)
-		restore(after)
+		restore(afterClaims)
 		claimKeys(210, 220)
 	})
 }
 
-// A bucket larger than one entry is repaired completely.
+// A digest bucket whose claims do not fit in one log entry is repaired completely.
 func TestRepairOfALargeBucket(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

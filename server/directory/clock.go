@@ -14,20 +14,20 @@ import (
 // The exception is a node that has seen no other leader since it started. The whole cluster may
 // have been off for days, so such a node jumps to its wall clock.
 type clock struct {
-	mu     sync.Mutex
-	last   time.Time // latest directory time observed or issued
-	at     time.Time // local time at that moment
-	synced bool      // last is current, not replayed from an old log
+	mu        sync.Mutex
+	last      time.Time // latest directory time observed or issued
+	lastLocal time.Time // local time at that moment
+	synced    bool      // last is current, not replayed from an old log
 }
 
-// observe records the directory's time. live means that it was committed after this process
-// started.
-func (c *clock) observe(now time.Time, millis int64, live bool) {
+// observe records the directory's time, clockMillis, at the local time now. live means that the
+// command with that timestamp was committed after this process started.
+func (c *clock) observe(now time.Time, clockMillis int64, live bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if t := time.UnixMilli(millis); t.After(c.last) {
+	if t := time.UnixMilli(clockMillis); t.After(c.last) {
 		c.last = t
-		c.at = now
+		c.lastLocal = now
 	}
 	c.synced = c.synced || live
 }
@@ -44,10 +44,11 @@ func (c *clock) next(now time.Time) int64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	wall := now.Round(0)             // strip the monotonic reading
-	elapsed := max(0, now.Sub(c.at)) // concurrent callers may arrive out of order
+	wall := now.Round(0)                    // strip the monotonic reading
+	elapsed := max(0, now.Sub(c.lastLocal)) // concurrent callers may arrive out of order
 
-	// Use the wall clock if it is within 25% of the elapsed time, and otherwise the nearer limit.
+	// The clock may advance by 75% to 125% of the elapsed time. Use the wall clock if it is in that
+	// range, and otherwise the nearer end of the range. An unsynced clock may jump forward.
 	switch earliest, latest := c.last.Add(elapsed-elapsed/4), c.last.Add(elapsed+elapsed/4); {
 	case !c.synced && wall.After(c.last), wall.After(earliest) && wall.Before(latest):
 		c.last = wall
@@ -57,12 +58,12 @@ func (c *clock) next(now time.Time) int64 {
 		c.last = latest
 	}
 
-	c.at = c.at.Add(elapsed)
+	c.lastLocal = c.lastLocal.Add(elapsed)
 	c.synced = true
 	return c.last.UnixMilli()
 }
 
 // syncClock feeds the state machine's time to the clock.
 func (d *Directory) syncClock(r *replica) {
-	d.clock.observe(d.cfg.Clock(), r.fsm.millis.Load(), r.fsm.index.Load() > r.lastIndexAtOpen)
+	d.clock.observe(d.cfg.Clock(), r.fsm.clockMillis.Load(), r.fsm.index.Load() > r.lastIndexAtOpen)
 }

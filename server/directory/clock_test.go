@@ -9,10 +9,10 @@ import (
 func TestLeaderClock(t *testing.T) {
 	start := time.UnixMilli(1_700_000_000_000)
 	for what, test := range map[string]struct {
-		ahead  time.Duration // offset of the local clock from the directory's
-		live   bool          // the last observed command was committed after this process started
-		passed time.Duration // local time since that command
-		want   time.Duration // how far the directory's clock advances
+		ahead   time.Duration // offset of the local clock from the directory's
+		live    bool          // the last observed command was committed after this process started
+		elapsed time.Duration // local time since that command
+		want    time.Duration // how far the directory's clock advances
 	}{
 		"clock ahead after a full outage":  {72 * time.Hour, false, time.Second, 72*time.Hour + time.Second},
 		"clock behind after a full outage": {-time.Hour, false, 4 * time.Second, 3 * time.Second},
@@ -20,13 +20,13 @@ func TestLeaderClock(t *testing.T) {
 		"a second ahead":                   {time.Second, true, time.Minute, time.Minute + time.Second},
 		"a day ahead":                      {24 * time.Hour, true, time.Minute, 75 * time.Second},
 		"a day behind":                     {-24 * time.Hour, true, time.Minute, 45 * time.Second},
-		"a day ahead, many commands":       {24 * time.Hour, true, 100 * time.Microsecond, 0},
+		"a day ahead, under 1 ms elapsed":  {24 * time.Hour, true, 100 * time.Microsecond, 0},
 		"long partition":                   {0, true, time.Hour, time.Hour},
 	} {
 		var leaderClock clock
 		now := start.Add(test.ahead)
 		leaderClock.observe(now, start.UnixMilli(), test.live)
-		if got := leaderClock.next(now.Add(test.passed)) - start.UnixMilli(); got != test.want.Milliseconds() {
+		if got := leaderClock.next(now.Add(test.elapsed)) - start.UnixMilli(); got != test.want.Milliseconds() {
 			t.Errorf("%s: the clock advanced by %d ms, want %v", what, got, test.want)
 		}
 	}

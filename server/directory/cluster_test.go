@@ -35,10 +35,10 @@ type testCluster struct {
 	linkDown      map[[2]placement.NodeID]bool
 	blackhole     map[[2]placement.NodeID]bool // links that accept data but never deliver it
 	raftBlocked   map[placement.NodeID]bool    // nodes that gossip sees but Raft cannot reach
-	membersDelay  time.Duration                // delay of Members
+	membersDelay  time.Duration                // how long Members blocks
 	downtime      time.Duration                // reported downtime of failed nodes
 	conns         map[net.Conn][2]placement.NodeID
-	dropResponse  func() bool // optional; drops the response to a forwarded command
+	dropResponse  func() bool // optional; reports whether to drop a forwarded command's response
 	root          string      // if set, replicas keep real files under it
 	snapshotBytes int64       // overrides Config.snapshotBytes
 }
@@ -122,10 +122,10 @@ func (n *testNode) ReplicaStatus(ctx context.Context, id placement.NodeID, confi
 
 func (n *testNode) Members() []placement.Member {
 	n.cluster.mu.Lock()
-	slow := n.cluster.membersDelay
+	delay := n.cluster.membersDelay
 	n.cluster.mu.Unlock()
 
-	time.Sleep(slow)
+	time.Sleep(delay)
 	n.cluster.mu.Lock()
 	defer n.cluster.mu.Unlock()
 
@@ -172,7 +172,7 @@ func (tc *testCluster) setBlackhole(a, b placement.NodeID, blackhole bool) {
 	tc.closeConnsLocked(func(p [2]placement.NodeID) bool { return p == linkBetween(a, b) })
 }
 
-// closeConnsLocked closes the connections of every link that matches. w.mu must be held.
+// closeConnsLocked closes the connections of every link that matches. tc.mu must be held.
 func (tc *testCluster) closeConnsLocked(match func([2]placement.NodeID) bool) {
 	for c, p := range tc.conns {
 		if match(p) {
@@ -278,7 +278,7 @@ func (tc *testCluster) start(t *testing.T, id placement.NodeID, bootstrap bool) 
 	tc.mu.Unlock()
 }
 
-// kill stops a node abruptly and keeps its disk.
+// kill cuts a node's connections and closes its replica. The disk is kept for a restart.
 func (tc *testCluster) kill(t *testing.T, id placement.NodeID) {
 	t.Helper()
 	tc.mu.Lock()
@@ -313,7 +313,7 @@ func (tc *testCluster) kill(t *testing.T, id placement.NodeID) {
 func (tc *testCluster) leader(t *testing.T, within time.Duration) placement.NodeID {
 	t.Helper()
 	var leader placement.NodeID
-	testutil.EventuallyWithin(t, within, "leader", func() bool {
+	testutil.EventuallyWithin(t, within, "the nodes to agree on a leader", func() bool {
 		seen := map[placement.NodeID]bool{}
 		for _, n := range tc.upNodes() {
 			if n.dir.StallReason() != "" {
@@ -380,7 +380,7 @@ func (tc *testCluster) propose(
 // awaitSameState waits until all nodes that are up hold the same state.
 func (tc *testCluster) awaitSameState(t *testing.T, within time.Duration) {
 	t.Helper()
-	testutil.EventuallyWithin(t, within, "agreement of all replicas", func() bool {
+	testutil.EventuallyWithin(t, within, "all replicas to have the same state", func() bool {
 		hashes := map[[32]byte]bool{}
 		for _, n := range tc.upNodes() {
 			n.dir.Read(func(s *dirstate.State) { hashes[hashWithoutClock(s)] = true })
@@ -448,8 +448,8 @@ func TestLeaderKilled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		tc := newCluster(t, 3)
 		tc.awaitVoters(t, 3)
-		old := tc.leader(t, 5*time.Second)
-		tc.kill(t, old)
+		oldLeader := tc.leader(t, 5*time.Second)
+		tc.kill(t, oldLeader)
 		start := time.Now()
 		other := tc.upNodes()[0].id
 		if r := tc.propose(t, other, statetest.Join(other, 1, "after"), 5*time.Second); r != dirstate.OK {
@@ -459,7 +459,7 @@ func TestLeaderKilled(t *testing.T) {
 		if took := time.Since(start); took > 2*time.Second {
 			t.Errorf("writes resumed after %v, more than 2 s", took)
 		}
-		tc.start(t, old, joinExisting)
+		tc.start(t, oldLeader, joinExisting)
 		tc.awaitSameState(t, 10*time.Second)
 	})
 }
@@ -471,12 +471,12 @@ func TestLeaderDiskHangs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		tc := newCluster(t, 3)
 		tc.awaitVoters(t, 3)
-		old := tc.leader(t, 5*time.Second)
-		tc.nodes[old].disk.blockWrites()
+		oldLeader := tc.leader(t, 5*time.Second)
+		tc.nodes[oldLeader].disk.blockWrites()
 		start := time.Now()
 		var other placement.NodeID
 		for _, n := range tc.upNodes() {
-			if n.id != old {
+			if n.id != oldLeader {
 				other = n.id
 			}
 		}
@@ -488,25 +488,25 @@ func TestLeaderDiskHangs(t *testing.T) {
 		if took := time.Since(start); took > 5*time.Second {
 			t.Errorf("another leader committed after %v, more than 5 s", took)
 		}
-		if tc.node(old).StallReason() == "" {
+		if tc.node(oldLeader).StallReason() == "" {
 			t.Error("the old leader does not report a stalled disk")
 		}
 
-		err := tc.node(old).ReadLatest(t.Context(), func(*dirstate.State) {})
+		err := tc.node(oldLeader).ReadLatest(t.Context(), func(*dirstate.State) {})
 		if !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("linearizable read on the isolated leader: got %v, want ErrUnavailable", err)
 		}
 
 		// The old leader rejoins once its disk responds.
-		tc.nodes[old].disk.unblockWrites()
+		tc.nodes[oldLeader].disk.unblockWrites()
 		testutil.EventuallyWithin(t, 10*time.Second, "the old leader to rejoin",
-			func() bool { return tc.node(old).StallReason() == "" })
+			func() bool { return tc.node(oldLeader).StallReason() == "" })
 		tc.awaitSameState(t, 10*time.Second)
 	})
 }
 
-// A follower whose log refuses one append catches up without a restart of the leader
-// (hashicorp/raft#612), or of its node.
+// A follower whose log refuses one append catches up without any node being restarted
+// (hashicorp/raft#612).
 func TestFollowerRefusesOneAppend(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -536,16 +536,16 @@ func TestInterruptedHandOver(t *testing.T) {
 		tc := newCluster(t, 3)
 		tc.awaitVoters(t, 3)
 		for round := range 5 {
-			old := tc.leader(t, 10*time.Second)
+			oldLeader := tc.leader(t, 10*time.Second)
 			var others []placement.NodeID
 			for i := range 3 {
-				if id := statetest.NodeID(i + 1); id != old {
+				if id := statetest.NodeID(i + 1); id != oldLeader {
 					others = append(others, id)
 				}
 			}
 
-			tc.setBlackhole(old, others[0], true)
-			d := tc.node(old)
+			tc.setBlackhole(oldLeader, others[0], true)
+			d := tc.node(oldLeader)
 			for range 1 + connPoolSize { // use up the stale pooled connections
 				err := d.applyChange(d.current.Load(), tc.configChange(placement.TransferLeadership, others[0]), 0)
 				if err == nil {
@@ -557,16 +557,16 @@ func TestInterruptedHandOver(t *testing.T) {
 			start := time.Now()
 			tc.propose(t, others[1], statetest.Join(statetest.NodeID(50), uint64(round+1), "n"), 10*time.Second)
 			t.Logf("resumed after %v", time.Since(start))
-			tc.setBlackhole(old, others[0], false)
+			tc.setBlackhole(oldLeader, others[0], false)
 			testutil.EventuallyWithin(t, 20*time.Second, "the old leader to rejoin",
-				func() bool { return tc.node(old).StallReason() == "" })
-			tc.propose(t, old, statetest.Join(statetest.NodeID(51), uint64(round+1), "n"), 10*time.Second)
+				func() bool { return tc.node(oldLeader).StallReason() == "" })
+			tc.propose(t, oldLeader, statetest.Join(statetest.NodeID(51), uint64(round+1), "n"), 10*time.Second)
 			tc.awaitSameState(t, 10*time.Second)
 		}
 	})
 }
 
-// Rapid leader changes neither overlap the leader's work nor leave a node with a wrong role
+// After many rapid leader changes, commands still commit and every node reports its correct role
 // (hashicorp/raft#426).
 func TestLeadershipFlaps(t *testing.T) {
 	t.Parallel()
@@ -590,7 +590,7 @@ func TestLeadershipFlaps(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			testutil.EventuallyWithin(t, time.Second, "other leader",
+			testutil.EventuallyWithin(t, time.Second, "the target to become leader",
 				func() bool { last = tc.leader(t, time.Second); return last == to })
 		}
 
@@ -599,13 +599,12 @@ func TestLeadershipFlaps(t *testing.T) {
 		tc.awaitSameState(t, 5*time.Second)
 		leader := tc.leader(t, time.Second)
 		for _, n := range tc.upNodes() {
-			if want := map[bool]string{true: "leader", false: "follower"}[n.id == leader]; n.dir.Status().Role != want {
-				t.Errorf(
-					"node %s has the role %s, but the leader is %s",
-					n.id.Short(),
-					n.dir.Status().Role,
-					leader.Short(),
-				)
+			want := "follower"
+			if n.id == leader {
+				want = "leader"
+			}
+			if role := n.dir.Status().Role; role != want {
+				t.Errorf("node %s has the role %s, but the leader is %s", n.id.Short(), role, leader.Short())
 			}
 		}
 	})
@@ -618,7 +617,7 @@ func TestReturningReplicaCatchesUpPromptly(t *testing.T) {
 		tc := newCluster(t, 3)
 		tc.awaitVoters(t, 3)
 		tc.mu.Lock()
-		tc.downtime = time.Second // too short to be replaced
+		tc.downtime = time.Second // too short for the leader to replace the voter
 		tc.mu.Unlock()
 
 		leader := tc.leader(t, 5*time.Second)
@@ -638,27 +637,27 @@ func TestReturningReplicaCatchesUpPromptly(t *testing.T) {
 }
 
 // A leader that is partitioned from both followers refuses writes and linearizable reads.
-func TestMinorityRefuses(t *testing.T) {
+func TestMinorityRefusesWritesAndReads(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		tc := newCluster(t, 3)
 		tc.awaitVoters(t, 3)
-		old := tc.leader(t, 5*time.Second)
+		oldLeader := tc.leader(t, 5*time.Second)
 		for _, n := range tc.upNodes() {
-			if n.id != old {
-				tc.setLinkDown(old, n.id, true)
+			if n.id != oldLeader {
+				tc.setLinkDown(oldLeader, n.id, true)
 			}
 		}
 
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 		defer cancel()
 
-		_, err := tc.node(old).Propose(ctx, statetest.Join(old, 9, "minority"))
+		_, err := tc.node(oldLeader).Propose(ctx, statetest.Join(oldLeader, 9, "minority"))
 		if !errors.Is(err, paging.ErrUnavailable) {
 			t.Fatalf("proposal in the minority: got %v, want ErrUnavailable", err)
 		}
 
-		err = tc.node(old).ReadLatest(t.Context(), func(*dirstate.State) {})
+		err = tc.node(oldLeader).ReadLatest(t.Context(), func(*dirstate.State) {})
 		if !errors.Is(err, paging.ErrUnavailable) {
 			t.Fatalf("linearizable read in the minority: got %v, want ErrUnavailable", err)
 		}
@@ -666,9 +665,9 @@ func TestMinorityRefuses(t *testing.T) {
 		// After the partition heals, writes succeed and all replicas agree.
 		var other placement.NodeID
 		for _, n := range tc.upNodes() {
-			if n.id != old {
+			if n.id != oldLeader {
 				other = n.id
-				tc.setLinkDown(old, n.id, false)
+				tc.setLinkDown(oldLeader, n.id, false)
 			}
 		}
 		tc.propose(t, other, statetest.Join(other, 9, "majority"), 10*time.Second)
@@ -677,7 +676,7 @@ func TestMinorityRefuses(t *testing.T) {
 }
 
 // Commands retried while leaders are killed take effect exactly once: each
-// batch flips a claim, so a duplicate or lost batch is detected.
+// batch adds or releases a claim, so a duplicate or lost batch is detected.
 func TestRetriedCommandsApplyOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -686,7 +685,7 @@ func TestRetriedCommandsApplyOnce(t *testing.T) {
 		r := rand.New(rand.NewPCG(testutil.Seed(t), 3))
 		id := statetest.NodeID(40)
 		tc.propose(t, statetest.NodeID(1), statetest.Join(id, 1, "claimer"), 10*time.Second)
-		o := &claimingNode{id: id, incarnation: 1}
+		claimant := &claimingNode{id: id, incarnation: 1}
 		want := map[placement.BlockKey]paging.PartSet{}
 		for i := range 500 {
 			// Crash and restart the leader every 60 batches.
@@ -700,11 +699,16 @@ func TestRetriedCommandsApplyOnce(t *testing.T) {
 			k := statetest.RandomKey(r, 50)
 			want[k] = paging.PartsOf(0).Minus(want[k])
 			up := tc.upNodes()
-			c := statetest.ClaimBatch(o.id, o.incarnation, o.sequence+1, dirstate.AppendChange(nil, k, want[k]))
+			c := statetest.ClaimBatch(
+				claimant.id,
+				claimant.incarnation,
+				claimant.sequence+1,
+				dirstate.AppendChange(nil, k, want[k]),
+			)
 			if res := tc.propose(t, up[r.IntN(len(up))].id, c, 20*time.Second); res != dirstate.OK {
 				t.Fatalf("batch %d: got %v, want OK", i, res)
 			}
-			o.sequence++
+			claimant.sequence++
 		}
 
 		tc.awaitSameState(t, 10*time.Second)
@@ -728,7 +732,7 @@ func TestLeaderRefusesUnknownCommands(t *testing.T) {
 		unknownCommand := protowire.AppendTag(nil, 99, protowire.BytesType)
 		unknownCommand = protowire.AppendBytes(unknownCommand, []byte("of a later version"))
 		if _, err := d.ProposeAsLeader(t.Context(), unknownCommand); !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("proposed: %v, want %v", err, paging.ErrInvalid)
+			t.Errorf("ProposeAsLeader: got %v, want %v", err, paging.ErrInvalid)
 		}
 		if last := d.current.Load().raft.LastIndex(); last != before {
 			t.Errorf("the log grew from %d to %d", before, last)
@@ -736,7 +740,7 @@ func TestLeaderRefusesUnknownCommands(t *testing.T) {
 	})
 }
 
-// claimingNode is a simulated node's side of the claim protocol.
+// claimingNode is a simulated node that sends claim batches, with its last sequence number.
 type claimingNode struct {
 	id          placement.NodeID
 	incarnation uint64

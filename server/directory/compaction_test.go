@@ -77,22 +77,27 @@ func TestLogIsBoundedInBytes(t *testing.T) {
 		tc.snapshotBytes = 1 << 20
 		tc.start(t, id, joinExisting)
 		tc.leader(t, 10*time.Second)
-		o := &claimingNode{id: id, incarnation: 1}
+		claimant := &claimingNode{id: id, incarnation: 1}
 		tc.propose(t, id, statetest.Join(id, 1, "n"), 5*time.Second)
-		const entries = 60 // of 96 KiB
+		const entries = 60 // each of 96 KiB
 		for i := range entries {
 			var changes []byte
 			for j := range dirstate.MaxBatchChanges {
 				changes = dirstate.AppendChange(changes, statetest.SpreadKey(i*dirstate.MaxBatchChanges+j),
 					paging.PartsOf(0))
 			}
-			o.sequence++
-			tc.propose(t, id, statetest.ClaimBatch(o.id, o.incarnation, o.sequence, changes), 5*time.Second)
+			claimant.sequence++
+			tc.propose(
+				t,
+				id,
+				statetest.ClaimBatch(claimant.id, claimant.incarnation, claimant.sequence, changes),
+				5*time.Second,
+			)
 		}
 
-		// The log shrinks to the limit.
+		// The log shrinks to the limit of 1 MiB.
 		log := tc.nodes[id].disk
-		testutil.EventuallyWithin(t, 3*snapshotCheckInterval, "shorter log", func() bool {
+		testutil.EventuallyWithin(t, 3*snapshotCheckInterval, "the log to shrink", func() bool {
 			first, err := log.FirstIndex()
 			if err != nil {
 				t.Fatal(err)

@@ -38,7 +38,7 @@ type Config struct {
 	Dir       string // log and snapshots; created if it does not exist
 	Peers     Peers
 	Bootstrap bool  // create a new cluster if Dir is empty
-	MaxClaims int64 // claim budget; the default is DefaultMaxClaims
+	MaxClaims int64 // limit on claims (block locations); the default is DefaultMaxClaims
 
 	// OpenStores opens Raft's storage. The default keeps it in files under Dir.
 	OpenStores func(dir string) (*Stores, error)
@@ -132,8 +132,8 @@ const (
 	commitTimeout = 10 * time.Millisecond
 )
 
-// raft returns the hashicorp/raft configuration of replica self.
-func (c *Config) raft(self replicaID) *raft.Config {
+// raftConfig returns the hashicorp/raft configuration of replica self.
+func (c *Config) raftConfig(self replicaID) *raft.Config {
 	rc := raft.DefaultConfig()
 	rc.LocalID = self.raftID()
 	rc.HeartbeatTimeout = c.ElectionTimeout

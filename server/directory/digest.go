@@ -23,9 +23,9 @@ import (
 const (
 	minDigestInterval = 5 * time.Second
 	maxDigestInterval = 10 * time.Minute
-	digestCostFactor  = 100 // between those limits, digests take 1% of one CPU
+	digestCostFactor  = 100 // interval per unit of hashing time, so digests take 1% of one CPU
 	compareInterval   = time.Second
-	retainedDigests   = 4 // replicas finish at different times
+	retainedDigests   = 4 // more than one, because replicas finish hashing at different times
 )
 
 // ReplicaStatus is the status that a replica reports to other replicas.
@@ -58,7 +58,7 @@ func (h *digestHistory) all() []*kvtierv1.StateDigest {
 
 // digestInterval returns the time that the leader leaves between digests.
 func (d *Directory) digestInterval() time.Duration {
-	return min(max(minDigestInterval, digestCostFactor*time.Duration(d.digestCost.Load())), maxDigestInterval)
+	return min(max(minDigestInterval, digestCostFactor*time.Duration(d.digestNanos.Load())), maxDigestInterval)
 }
 
 // ReplicaStatus returns this replica's status. With confirmQuorum, a leader first commits an
@@ -118,7 +118,8 @@ func (d *Directory) pollReplicas(
 	return statuses
 }
 
-// digestLoop computes digests, and compares the latest until the result is certain.
+// digestLoop computes digests, and compares the latest with the voters' until a majority confirms
+// it.
 func (d *Directory) digestLoop() {
 	tick := time.NewTicker(compareInterval)
 	defer tick.Stop()
@@ -137,7 +138,7 @@ func (d *Directory) digestLoop() {
 				d.markDamaged(fmt.Errorf("its state at log index %d cannot be encoded: %w", c.index, err))
 				continue
 			}
-			d.digestCost.Store(int64(time.Since(start)))
+			d.digestNanos.Store(int64(time.Since(start)))
 			unverified = &kvtierv1.StateDigest{Index: c.index, Version: dirstate.DigestVersion, Hash: hash}
 			c.fsm.digests.add(unverified)
 		case <-tick.C:
@@ -164,8 +165,8 @@ func (d *Directory) compareDigests() (verified uint64) {
 	statuses := d.pollReplicas(d.ctx, isVoter, statusOnly, d.cfg.StallTimeout)
 	statuses[d.cfg.ID] = &ReplicaStatus{Instance: r.id.instance, Digests: own}
 
-	// Count a response only if it comes from the replica instance that is the voter. A rebuilt
-	// replica on the same node does not.
+	// Count a response only if it comes from the replica instance that has the vote. A rebuilt
+	// replica on the same node has another instance (see replicaID).
 	byVoter := map[placement.NodeID][]*kvtierv1.StateDigest{}
 	for _, voter := range voters {
 		if status := statuses[voter.node]; status.GetInstance() == voter.instance {

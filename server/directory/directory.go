@@ -34,17 +34,18 @@ type Directory struct {
 	// One permit per goroutine that is waiting for Raft.
 	raftCallPermits chan struct{}
 
-	// Each tenant's share of the proposals that start here, and of those that this node commits.
+	// nodeGate limits each tenant's share of the proposals that start on this node, and leaderGate
+	// its share of those that this node commits as leader.
 	nodeGate, leaderGate proposalGate
 
-	current  atomic.Pointer[replica]
-	readable atomic.Pointer[fsm]    // see readableFSM
-	stalled  atomic.Pointer[string] // why the replica is isolated, if it is
-	failed   atomic.Pointer[error]  // a permanent failure, if any
+	current     atomic.Pointer[replica]
+	readable    atomic.Pointer[fsm]    // see readableFSM
+	stallReason atomic.Pointer[string] // why the replica is isolated, if it is
+	failed      atomic.Pointer[error]  // a permanent failure, if any
 
 	// Integrity checks and repair.
 	checkpoints chan checkpoint        // from the state machine to digestLoop
-	digestCost  atomic.Int64           // duration of the last digest
+	digestNanos atomic.Int64           // how long the last digest took to compute
 	dispute     atomic.Pointer[string] // see Status.StateMismatch
 	damage      atomic.Pointer[damage] // set from detection until the new replica has caught up
 	rebuilds    atomic.Int64
@@ -71,8 +72,8 @@ func Open(cfg Config) (*Directory, error) {
 		raftCallPermits: make(chan struct{}, maxProposals),
 		feed:            newSessionFeed(),
 	}
-	d.nodeGate.contendedLimit = contendedOnNode
-	d.leaderGate.contendedLimit = contendedOnLeader
+	d.nodeGate.contendedLimit = contendedLimitOnNode
+	d.leaderGate.contendedLimit = contendedLimitOnLeader
 	d.checkpoints = make(chan checkpoint, 1)
 	d.retiring.wake = make(chan struct{}, 1)
 	d.retiring.nodes = map[placement.NodeID]*retirement{}
@@ -95,7 +96,7 @@ func Open(cfg Config) (*Directory, error) {
 // setReplica makes r the current Raft instance.
 func (d *Directory) setReplica(r *replica) {
 	d.current.Store(r)
-	if d.Err() != nil { // Fail ran before r was visible to it
+	if d.Err() != nil { // Fail has already run, and could not isolate r
 		r.transport.isolated.Store(true)
 	}
 }
@@ -105,12 +106,12 @@ func (d *Directory) setReplica(r *replica) {
 func (d *Directory) readableFSM() *fsm {
 	f := d.readable.Load()
 	current := d.current.Load().fsm
-	if f == current || current.reached.Load() < f.reached.Load() {
+	if f == current || current.reachedIndex.Load() < f.reachedIndex.Load() {
 		return f
 	}
 
 	// A replica that is being rebuilt has its own target to reach before it serves reads.
-	if damage := d.damage.Load(); damage != nil && !damage.repairedAt(current.reached.Load()) {
+	if damage := d.damage.Load(); damage != nil && !damage.isRepairedAt(current.reachedIndex.Load()) {
 		return f
 	}
 
@@ -118,13 +119,13 @@ func (d *Directory) readableFSM() *fsm {
 	// one caller does.
 	if d.readable.CompareAndSwap(f, current) {
 		d.feed.addAll()
-		d.stateReplaced()
+		d.notifyStateReplaced()
 	}
 	return current
 }
 
-// stateReplaced notifies the Claimer that a snapshot was loaded.
-func (d *Directory) stateReplaced() {
+// notifyStateReplaced notifies the Claimer that a snapshot was loaded.
+func (d *Directory) notifyStateReplaced() {
 	if callback := d.onReplaced.Load(); callback != nil {
 		(*callback)()
 	}
@@ -151,10 +152,10 @@ func (d *Directory) Err() error {
 
 // StallReason returns why the replica is temporarily isolated, or "".
 func (d *Directory) StallReason() string {
-	if damage := d.damage.Load(); damage != nil && damage.target == 0 {
+	if damage := d.damage.Load(); damage != nil && damage.target == 0 { // not reset yet
 		return damage.String()
 	}
-	if reason := d.stalled.Load(); reason != nil {
+	if reason := d.stallReason.Load(); reason != nil {
 		return *reason
 	}
 	return ""
@@ -210,7 +211,7 @@ func (d *Directory) Locate(
 // LongestApply returns the longest time that applying a command took, including lock waits, since
 // the previous call.
 func (d *Directory) LongestApply() time.Duration {
-	return time.Duration(d.current.Load().fsm.longest.Swap(0))
+	return time.Duration(d.current.Load().fsm.longestApply.Swap(0))
 }
 
 // Leader returns the current leader, if this replica knows one.
@@ -238,8 +239,8 @@ func (d *Directory) LastContact(node placement.NodeID) (last time.Time) {
 	return last
 }
 
-// NoQuorumReason describes the missing voters and the remedy if there is no leader and too few voters are
-// alive to elect one. Otherwise it returns "".
+// NoQuorumReason describes the missing voters and the remedy if there is no leader and too few
+// voters are alive to elect one. Otherwise it returns "".
 func (d *Directory) NoQuorumReason() string {
 	if _, hasLeader := d.Leader(); hasLeader {
 		return ""
@@ -270,14 +271,9 @@ func (d *Directory) NoQuorumReason() string {
 	}
 
 	slices.Sort(unreachable)
-	return fmt.Sprintf(
-		"no quorum: %d of %d voters are unreachable: %s; "+
-			"start them or, if they are permanently lost, %s",
-		len(unreachable),
-		voters,
-		strings.Join(unreachable, ", "),
-		RecoveryAdvice,
-	)
+	return fmt.Sprintf("no quorum: %d of %d voters are unreachable: %s; "+
+		"start them or, if they are permanently lost, %s",
+		len(unreachable), voters, strings.Join(unreachable, ", "), RecoveryAdvice)
 }
 
 // RecoveryAdvice is the remedy for a permanently lost quorum.

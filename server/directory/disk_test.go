@@ -21,9 +21,9 @@ type testDisk struct {
 	mu                sync.Mutex
 	hang              chan struct{} // if set, writes block on it
 	appendFailures    int           // number of appends to fail
-	broken            error         // if set, all writes return it
+	writeErr          error         // if set, all writes return it
 	readsUntilFailure int           // countdown to a failing read; 0 disables it
-	failOpens         int           // number of opens to fail
+	openFailures      int           // number of opens to fail
 	onRead            func()        // optional hook for entry reads
 }
 
@@ -31,12 +31,12 @@ func newTestDisk() *testDisk {
 	return &testDisk{InmemStore: raft.NewInmemStore(), snapshots: raft.NewInmemSnapshotStore()}
 }
 
-// open is a Config.OpenStores function.
+// open returns the disk as Stores, or an injected error. Tests call it from Config.OpenStores.
 func (s *testDisk) open() (*Stores, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.failOpens > 0 {
-		s.failOpens--
+	if s.openFailures > 0 {
+		s.openFailures--
 		return nil, errors.New("open refused by the test")
 	}
 	return &Stores{Log: s, Stable: s, Snapshots: s.snapshots, Close: func() error { return nil }}, nil
@@ -45,12 +45,12 @@ func (s *testDisk) open() (*Stores, error) {
 // injectWriteFault blocks while writes hang, then returns the injected write error, if any.
 func (s *testDisk) injectWriteFault() error {
 	s.mu.Lock()
-	hang, broken := s.hang, s.broken
+	hang, writeErr := s.hang, s.writeErr
 	s.mu.Unlock()
 	if hang != nil {
 		<-hang
 	}
-	return broken
+	return writeErr
 }
 
 func (s *testDisk) StoreLogs(l []*raft.Log) error {
@@ -97,11 +97,11 @@ func (s *testDisk) GetLog(index uint64, l *raft.Log) error {
 	s.mu.Lock()
 	fail := s.readsUntilFailure == 1
 	s.readsUntilFailure = max(0, s.readsUntilFailure-1)
-	read := s.onRead
+	onRead := s.onRead
 	s.mu.Unlock()
 
-	if read != nil {
-		read()
+	if onRead != nil {
+		onRead()
 	}
 	if fail {
 		return errors.New("read refused by the test")
@@ -137,7 +137,7 @@ func (s *testDisk) failAppends(n int) {
 func (s *testDisk) setBroken(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.broken = err
+	s.writeErr = err
 }
 
 // failRead makes the n-th read of an entry from now on fail.
@@ -162,7 +162,8 @@ type fakePageCache struct {
 	syncFailures int // number of syncs to fail
 }
 
-// cachedFile is a file of a fakePageCache. Reads and writes use cache; Sync copies it to disk.
+// cachedFile is a file of a fakePageCache. Reads and writes use cache; Sync copies the dirty ranges
+// to disk.
 type cachedFile struct {
 	parent      *fakePageCache
 	cache, disk []byte

@@ -54,7 +54,8 @@ func (m *diskMonitor) fail(err error) error {
 	return m.failure()
 }
 
-// write runs a write, unless an earlier call has failed.
+// write calls do and records its failure. If an earlier call has failed, it returns that error
+// without calling do.
 func (m *diskMonitor) write(do func() error) error {
 	if err := m.failure(); err != nil {
 		return err
@@ -66,7 +67,7 @@ func (m *diskMonitor) write(do func() error) error {
 	return nil
 }
 
-// trackCall records the start of a storage call. The caller calls end when it returns.
+// trackCall records the start of a storage call. The caller calls end when that call returns.
 func (m *diskMonitor) trackCall() (end func()) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -97,7 +98,8 @@ type monitoredLog struct {
 	disk *diskMonitor
 }
 
-// GetLog implements raft.LogStore. An unreadable entry is returned as a no-op.
+// GetLog implements raft.LogStore. An unreadable entry is recorded as a disk failure and returned
+// as a no-op entry.
 func (s monitoredLog) GetLog(index uint64, l *raft.Log) error {
 	err := s.LogStore.GetLog(index, l)
 	if err == nil || (errors.Is(err, raft.ErrLogNotFound) && s.disk.failure() == nil) {
@@ -168,7 +170,7 @@ func (s monitoredSnapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, 
 	case !s.fsm.started.Load():
 		s.fsm.restoreErr = err // Raft only logs it
 		return nil, nil, err
-	case errors.Is(err, paging.ErrNotFound): // just superseded
+	case errors.Is(err, paging.ErrNotFound): // a newer snapshot has just replaced this one
 		return nil, nil, err
 	}
 	_ = s.disk.fail(err)

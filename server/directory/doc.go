@@ -12,5 +12,5 @@
 //     (diskmonitor.go).
 //   - Stored data is verified (stores.go), and replicas compare digests of their state (digest.go).
 //     A replica that fails either check is replaced by a new one (rebuild.go).
-//   - Recover founds a new cluster on one replica after the quorum is lost.
+//   - Recover starts a new cluster from one replica after the quorum is lost.
 package directory

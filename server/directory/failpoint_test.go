@@ -9,29 +9,31 @@ import (
 	"github.com/kvtier/kvtier/paging/testutil"
 )
 
-// Negative controls: each failpoint must produce a non-linearizable history.
+// This is the negative control for TestLinearizable. Each failpoint injects a bug, which must make
+// a recorded history of claim writes and reads non-linearizable.
 func TestFailpointIsFound(t *testing.T) {
 	for _, name := range []string{"drop-claim-releases", "apply-older-sequences", "read-cut-off"} {
 		t.Run(name, func(t *testing.T) {
 			failpoint.Set(name)
 			t.Cleanup(func() { failpoint.Set() })
-			n := 0
-			for range 10 { // about one history in 60 misses a stale read
-				n = countViolations(recordHistory(t, testutil.Rounds(2000, 12_000)))
-				if n > 0 {
+			violations := 0
+			// Record several histories, because about one in 60 does not expose the bug.
+			for range 10 {
+				violations = countViolations(recordHistory(t, testutil.Rounds(2000, 12_000)))
+				if violations > 0 {
 					break
 				}
 			}
 
-			t.Logf("%d of %d blocks are not linearizable", n, historyKeys)
-			if n == 0 {
+			t.Logf("%d of %d blocks are not linearizable", violations, historyKeys)
+			if violations == 0 {
 				t.Error("the failpoint was not detected")
 			}
 		})
 	}
 
 	failpoint.Set()
-	if n := countViolations(recordHistory(t, testutil.Rounds(2000, 12_000)/4)); n != 0 {
-		t.Errorf("%d violations without a failpoint", n)
+	if violations := countViolations(recordHistory(t, testutil.Rounds(2000, 12_000)/4)); violations != 0 {
+		t.Errorf("%d violations without a failpoint", violations)
 	}
 }

@@ -18,8 +18,8 @@ const (
 
 	// While tenants compete, each has at most this many proposals in flight. Raft commits them in one
 	// batch, so a command never queues behind more than a batch of any other tenant.
-	contendedOnNode   = 8
-	contendedOnLeader = 32
+	contendedLimitOnNode   = 8
+	contendedLimitOnLeader = 32
 
 	// A tenant counts as competing for this long after its last proposal.
 	tenantIdleTimeout = 10 * time.Second
@@ -56,8 +56,8 @@ func tenantOf(c *kvtierv1.DirectoryCommand) string {
 	return ""
 }
 
-// enter waits for the tenant's turn, or returns paging.ErrUnavailable when ctx ends. The caller
-// calls leave after the proposal.
+// enter waits until the tenant may start another proposal, or returns paging.ErrUnavailable when
+// ctx ends. The caller calls leave after the proposal.
 func (g *proposalGate) enter(ctx context.Context, tenant string) (leave func(), err error) {
 	if tenant == "" {
 		return func() {}, nil

@@ -15,7 +15,7 @@ import (
 // A tenant that floods the gate never delays another, and gets fewer slots while they compete.
 func TestProposalGate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := &proposalGate{contendedLimit: contendedOnNode}
+		g := &proposalGate{contendedLimit: contendedLimitOnNode}
 
 		// flood makes many proposals that take a second each, and returns how many start at once.
 		flood := func(whileFlooding func()) int64 {
@@ -53,8 +53,8 @@ func TestProposalGate(t *testing.T) {
 		if got := flood(checkOtherTenantNotDelayed); got != maxTenantProposals {
 			t.Errorf("a sole tenant had %d proposals in flight, want %d", got, maxTenantProposals)
 		}
-		if got := flood(checkOtherTenantNotDelayed); got != contendedOnNode {
-			t.Errorf("a competing tenant had %d proposals in flight, want %d", got, contendedOnNode)
+		if got := flood(checkOtherTenantNotDelayed); got != contendedLimitOnNode {
+			t.Errorf("a competing tenant had %d proposals in flight, want %d", got, contendedLimitOnNode)
 		}
 		time.Sleep(2 * tenantIdleTimeout)
 		if got := flood(func() {}); got != maxTenantProposals {

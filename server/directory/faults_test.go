@@ -46,22 +46,18 @@ func TestFollowerCannotSaveItsTerm(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		tc := newCluster(t, 3)
 		tc.awaitVoters(t, 3)
-		old := tc.leader(t, 5*time.Second)
+		oldLeader := tc.leader(t, 5*time.Second)
 		var others []placement.NodeID
 		for _, n := range tc.upNodes() {
-			if n.id != old {
+			if n.id != oldLeader {
 				others = append(others, n.id)
 			}
 		}
 
+		// Break one follower's disk, and start a new term by making the other follower the leader.
 		tc.disk(others[0]).setBroken(syscall.EROFS)
-		err := tc.node(
-			old,
-		).applyChange(
-			tc.node(old).current.Load(),
-			tc.configChange(placement.TransferLeadership, others[1]),
-			0,
-		)
+		d := tc.node(oldLeader)
+		err := d.applyChange(d.current.Load(), tc.configChange(placement.TransferLeadership, others[1]), 0)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -77,19 +73,19 @@ func TestLeaderDiskFails(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			tc := newCluster(t, 3)
 			tc.awaitVoters(t, 3)
-			old := tc.leader(t, 5*time.Second)
-			tc.disk(old).setBroken(fault)
+			oldLeader := tc.leader(t, 5*time.Second)
+			tc.disk(oldLeader).setBroken(fault)
 			start := time.Now()
-			tc.propose(t, nodeAfter(old), statetest.Join(statetest.NodeID(50), 1, "after"),
+			tc.propose(t, nodeAfter(oldLeader), statetest.Join(statetest.NodeID(50), 1, "after"),
 				10*time.Second)
 			if took := time.Since(start); took > 2*time.Second {
 				t.Errorf("%v: committed after %v, more than 2 s", fault, took)
 			}
 
-			if current := tc.leader(t, time.Second); current == old {
+			if current := tc.leader(t, time.Second); current == oldLeader {
 				t.Errorf("%v: the node with the broken disk is still the leader", fault)
 			}
-			tc.repairAndAwaitRejoin(t, old, func() { tc.disk(old).setBroken(nil) })
+			tc.repairAndAwaitRejoin(t, oldLeader, func() { tc.disk(oldLeader).setBroken(nil) })
 		})
 	}
 }
@@ -130,7 +126,7 @@ func TestEntryCannotBeRead(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		tc.disk(id).failRead(1 + int(last) + 20) // skip Raft's startup reads
+		tc.disk(id).failRead(1 + int(last) + 20) // after Raft's startup reads, 20 entries into the replay
 		tc.start(t, id, joinExisting)
 		tc.repairAndAwaitRejoin(t, id, func() {
 			tc.node(id).Read(func(s *dirstate.State) {
@@ -151,25 +147,23 @@ func TestStartOnABrokenDisk(t *testing.T) {
 		tc.kill(t, id)
 		n := tc.nodes[id]
 		for what, fault := range map[string]func(){
-			"no writes": func() { n.disk.setBroken(syscall.EROFS) },
-			"no reads":  func() { n.disk.failRead(3) },
+			"writes fail":  func() { n.disk.setBroken(syscall.EROFS) },
+			"a read fails": func() { n.disk.failRead(3) },
 		} {
 			fault()
-			d, err := Open(
-				Config{
-					ID:         id,
-					Dir:        t.TempDir(),
-					Peers:      n,
-					OpenStores: func(string) (*Stores, error) { return n.disk.open() },
-				},
-			)
+			d, err := Open(Config{
+				ID:         id,
+				Dir:        t.TempDir(),
+				Peers:      n,
+				OpenStores: func(string) (*Stores, error) { return n.disk.open() },
+			})
 			if err == nil {
 				t.Errorf("%s: Open succeeded, want an error; Close returned %v", what, d.Close())
 			} else if !strings.Contains(err.Error(), "restart the node") {
 				t.Errorf("%s: %q does not say what to do", what, err)
 			}
 
-			if what == "no writes" && !errors.Is(err, syscall.EROFS) {
+			if what == "writes fail" && !errors.Is(err, syscall.EROFS) {
 				t.Errorf("%s: got %v, want EROFS", what, err)
 			}
 			n.disk.setBroken(nil)
@@ -188,15 +182,13 @@ func TestRealLogAfterAFailedWrite(t *testing.T) {
 		files := &fakePageCache{files: map[string]*cachedFile{}}
 		open := func(dir string) *Directory {
 			t.Helper()
-			d, err := Open(
-				Config{
-					ID:         id,
-					Dir:        dir,
-					Peers:      tc.nodes[id],
-					Bootstrap:  true,
-					OpenStores: func(dir string) (*Stores, error) { return openStoresOn(files, dir) },
-				},
-			)
+			d, err := Open(Config{
+				ID:         id,
+				Dir:        dir,
+				Peers:      tc.nodes[id],
+				Bootstrap:  true,
+				OpenStores: func(dir string) (*Stores, error) { return openStoresOn(files, dir) },
+			})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -226,9 +218,9 @@ func TestRealLogAfterAFailedWrite(t *testing.T) {
 			}
 		}
 
-		// All of them are there before and after a power loss.
+		// All 15 joins are visible before and after a power loss.
 		for range 2 {
-			testutil.EventuallyWithin(t, 5*time.Second, "state with 15 nodes", func() (all bool) {
+			testutil.EventuallyWithin(t, 5*time.Second, "all 15 joins to be visible", func() (all bool) {
 				d.Read(func(s *dirstate.State) { all = len(s.Nodes()) == 15 })
 				return all
 			})
@@ -241,8 +233,8 @@ func TestRealLogAfterAFailedWrite(t *testing.T) {
 	})
 }
 
-// After a Raft restart, reads keep using the old state until the new one has caught up. The feed
-// then reports all sessions.
+// After a Raft restart, reads keep using the old state until the new one has caught up. The session
+// feed then reports that all sessions may have changed.
 func TestReadsAreMonotonicAcrossRaftRestart(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -261,7 +253,12 @@ func TestReadsAreMonotonicAcrossRaftRestart(t *testing.T) {
 		// A failed append makes the follower restart Raft.
 		first := d.current.Load()
 		tc.disk(id).failAppends(1)
-		testutil.EventuallyWithin(t, 5*time.Second, "broken disk", func() bool { return d.StallReason() != "" })
+		testutil.EventuallyWithin(
+			t,
+			5*time.Second,
+			"the disk failure to be reported",
+			func() bool { return d.StallReason() != "" },
+		)
 		tc.setRaftBlocked(id, true) // keep the new instance from learning the commit index
 		testutil.EventuallyWithin(t, 5*time.Second, "Raft to restart", func() bool { return d.current.Load() != first })
 		for range 100 {
@@ -272,13 +269,13 @@ func TestReadsAreMonotonicAcrossRaftRestart(t *testing.T) {
 		}
 
 		if d.Status().AppliedIndex == 0 {
-			t.Error("Status.Applied does not match what Read shows")
+			t.Error("Status.AppliedIndex does not match what Read shows")
 		}
 
-		// Once it can reach the leader, it switches to the new state.
+		// Once the follower can reach the leader, it switches to the new state.
 		tc.setRaftBlocked(id, false)
 		tc.propose(t, tc.leader(t, 10*time.Second), statetest.Join(statetest.NodeID(51), 1, "after"), 10*time.Second)
-		testutil.EventuallyWithin(t, 10*time.Second, "the later state",
+		testutil.EventuallyWithin(t, 10*time.Second, "Read to show the later command",
 			func() bool { return hasNodeRecord(statetest.NodeID(51)) })
 		if _, all, err := d.SessionFeed().Next(t.Context()); err != nil || !all {
 			t.Errorf("the feed reported all = %v, %v; want true", all, err)
@@ -286,7 +283,7 @@ func TestReadsAreMonotonicAcrossRaftRestart(t *testing.T) {
 	})
 }
 
-// Reopening backs off while appends keep failing, up to one minute.
+// While appends keep failing, the delay between attempts to reopen the log grows to one minute.
 func TestDiskThatOnlyRefusesAppends(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -317,7 +314,7 @@ func TestFailedLogReopenIsRetried(t *testing.T) {
 		leader := tc.leader(t, 5*time.Second)
 		disk := tc.disk(leader)
 		disk.mu.Lock()
-		disk.failOpens = 10
+		disk.openFailures = 10
 		disk.mu.Unlock()
 
 		disk.blockWrites()
@@ -350,10 +347,10 @@ func TestRestoredSnapshotCannotBeRead(t *testing.T) {
 		disk.snapshots = unreadableSnapshots{healthy}
 		tc.start(t, leader, joinExisting)
 		tc.awaitSameState(t, 10*time.Second)
-		to := tc.configChange(placement.TransferLeadership, leader)
-		if current := tc.node(tc.leader(t, 5*time.Second)); current != tc.node(leader) {
+		transfer := tc.configChange(placement.TransferLeadership, leader)
+		if d := tc.node(tc.leader(t, 5*time.Second)); d != tc.node(leader) {
 			testutil.EventuallyWithin(t, 10*time.Second, "the handover to the node with the bad disk",
-				func() bool { return current.applyChange(current.current.Load(), to, 0) == nil })
+				func() bool { return d.applyChange(d.current.Load(), transfer, 0) == nil })
 		}
 
 		testutil.EventuallyWithin(t, 5*time.Second, "the node to become leader",
@@ -397,7 +394,8 @@ func TestReadLatestHonorsDeadline(t *testing.T) {
 	})
 }
 
-// No response is sent after isolation, because it may depend on an unsaved term.
+// A replica that is isolated while it handles an RPC returns an error instead of its response,
+// which may depend on a term that was not saved.
 func TestNoResponseAfterIsolation(t *testing.T) {
 	for _, isolated := range []bool{false, true} {
 		transport := &raftTransport{done: make(chan struct{})}

@@ -5,9 +5,9 @@ import (
 	"sync"
 )
 
-// maxFeed limits the queued session names. On overflow, the feed reports that all sessions may have
+// maxFeedNames limits the queued session names. On overflow, the feed reports that all sessions may have
 // changed.
-const maxFeed = 1 << 16
+const maxFeedNames = 1 << 16
 
 // SessionFeed reports which sessions have changed in the local replica.
 type SessionFeed struct {
@@ -15,7 +15,7 @@ type SessionFeed struct {
 	mu     struct {
 		sync.Mutex
 		names map[string]struct{}
-		all   bool
+		all   bool // any session may have changed
 	}
 }
 
@@ -32,7 +32,7 @@ func (d *Directory) SessionFeed() *SessionFeed { return d.feed }
 func (f *SessionFeed) add(names []string) {
 	f.mu.Lock()
 	for _, name := range names {
-		if f.mu.all || len(f.mu.names) >= maxFeed {
+		if f.mu.all || len(f.mu.names) >= maxFeedNames {
 			f.mu.all = true
 			clear(f.mu.names)
 			break
@@ -61,7 +61,7 @@ func (f *SessionFeed) wake() {
 }
 
 // Next blocks until sessions are created, changed or removed, or until ctx ends. It returns their
-// names in no particular order, or all if any session may have changed. The changes are already
+// names in no particular order, or sets all if any session may have changed. The changes are already
 // visible to Read.
 func (f *SessionFeed) Next(ctx context.Context) (names []string, all bool, err error) {
 	select {

@@ -22,31 +22,31 @@ import (
 // take the read lock. The first command that cannot be applied stops the fsm permanently, because
 // skipping it would make this replica diverge.
 type fsm struct {
-	maxClaims  int64
-	onFailure  func(error) // called once on a permanent failure
-	onReplaced func()      // called after a snapshot is loaded
-	feed       *SessionFeed
-	longest    atomic.Int64 // see Directory.LongestApply
+	maxClaims    int64
+	onFailure    func(error) // called once on a permanent failure
+	onReplaced   func()      // called after a snapshot is loaded
+	feed         *SessionFeed
+	longestApply atomic.Int64 // see Directory.LongestApply
 
 	// index is the log index of the last applied command, or 0 right after a snapshot. It is
 	// written under mu. Raft's AppliedIndex is no substitute: it counts entries that are only
 	// queued.
 	index atomic.Uint64
-	// reached is like index, but after a snapshot it is that snapshot's log index.
-	reached atomic.Uint64
+	// reachedIndex is like index, but after a snapshot it is that snapshot's log index.
+	reachedIndex atomic.Uint64
 	// snapshotIndex is the log index of the most recently opened snapshot.
 	snapshotIndex atomic.Uint64
 
 	digests     digestHistory
 	checkpoints chan<- checkpoint // nil disables digests
 
-	millis atomic.Int64 // the state machine's clock
+	clockMillis atomic.Int64 // the state machine's clock
 
 	disk       *diskMonitor
 	started    atomic.Bool // startup is over; before that, Raft tolerates a failed restore
 	restoreErr error       // why a snapshot failed to load during startup
 
-	applied struct { // since the last snapshot
+	applied struct { // commands applied since the last snapshot
 		entries, bytes atomic.Int64
 	}
 
@@ -99,12 +99,13 @@ func (f *fsm) apply(l *raft.Log) any {
 	if err == nil && wasRunning {
 		result, err = f.mu.state.Apply(&command)
 		f.mu.term = l.Term
-		f.millis.Store(f.mu.state.NowMillis())
+		f.clockMillis.Store(f.mu.state.NowMillis())
 		f.index.Store(l.Index)
-		f.reached.Store(l.Index)
+		f.reachedIndex.Store(l.Index)
 		changedSessions = f.mu.state.TakeChangedSessions()
 
-		// Skip the digest while the last one is waiting, as happens when a log is replayed.
+		// A tick can request a digest of the state. Skip it if digestLoop has not received the
+		// previous checkpoint yet, as happens when a log is replayed.
 		if command.GetTick().GetDigest() && len(f.checkpoints) < cap(f.checkpoints) {
 			f.checkpoints <- checkpoint{fsm: f, index: l.Index, state: f.mu.state.Checkpoint()}
 		}
@@ -119,8 +120,8 @@ func (f *fsm) apply(l *raft.Log) any {
 	f.mu.Unlock()
 
 	// Run the notifications outside the lock.
-	if took := int64(time.Since(start)); took > f.longest.Load() {
-		f.longest.Store(took) // Apply is called by one goroutine
+	if took := int64(time.Since(start)); took > f.longestApply.Load() {
+		f.longestApply.Store(took) // Apply is called by one goroutine
 	}
 	if len(changedSessions) > 0 {
 		f.feed.add(changedSessions)
@@ -189,7 +190,7 @@ func (f *fsm) snapshot() (snap *dirstate.Snapshot, index, term uint64, err error
 func (f *fsm) Restore(in io.ReadCloser) error {
 	defer in.Close()
 
-	s, err := dirstate.Restore(bufio.NewReaderSize(in, snapshotBuffer), f.maxClaims)
+	s, err := dirstate.Restore(bufio.NewReaderSize(in, snapshotBufferBytes), f.maxClaims)
 	switch {
 	case err != nil && !f.started.Load():
 		// During startup Raft tolerates the error. Keep it so that the caller can report the cause.
@@ -209,9 +210,9 @@ func (f *fsm) Restore(in io.ReadCloser) error {
 	s.TakeChangedSessions()
 	f.mu.state = s
 	f.mu.term = 0
-	f.millis.Store(s.NowMillis())
+	f.clockMillis.Store(s.NowMillis())
 	f.index.Store(0)
-	f.reached.Store(f.snapshotIndex.Load())
+	f.reachedIndex.Store(f.snapshotIndex.Load())
 	f.mu.Unlock()
 
 	// A snapshot can change any record, so every session and this node's claims must be checked again.
@@ -227,14 +228,14 @@ func (f *fsm) read(fn func(*dirstate.State)) {
 	fn(f.mu.state)
 }
 
-const snapshotBuffer = 256 << 10
+const snapshotBufferBytes = 256 << 10
 
 // fsmSnapshot implements raft.FSMSnapshot.
 type fsmSnapshot struct{ snap *dirstate.Snapshot }
 
 // Persist implements raft.FSMSnapshot. It runs concurrently with Apply.
 func (p fsmSnapshot) Persist(sink raft.SnapshotSink) error {
-	w := bufio.NewWriterSize(sink, snapshotBuffer)
+	w := bufio.NewWriterSize(sink, snapshotBufferBytes)
 	err := p.snap.Write(w)
 	if err == nil {
 		err = w.Flush()

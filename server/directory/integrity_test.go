@@ -127,7 +127,8 @@ func TestDamagedStoresNeverReturnWrongData(t *testing.T) {
 		t.Fatalf("got %v, want a manifest, an end mark, two segments and a snapshot", slices.Collect(maps.Keys(files)))
 	}
 	for path, intact := range files {
-		check := func(what string, mustDetect bool) {
+		// Damage may go unreported only if it does not change what Raft reads.
+		checkDetectedOrHarmless := func(what string, mustDetect bool) {
 			got, err := describeStores(dir)
 			if !isDamage(err) && (mustDetect || err != nil || got != want) {
 				t.Fatalf("%s, %s: the damage was not detected: error %v, contents:\n%s", path, what, err, got)
@@ -142,17 +143,17 @@ func TestDamagedStoresNeverReturnWrongData(t *testing.T) {
 			flipped := []byte(intact)
 			flipped[offset] ^= 1 << (offset % 8)
 			must(t, os.WriteFile(path, flipped, 0o600))
-			check(fmt.Sprint("flip in byte ", offset), false)
+			checkDetectedOrHarmless(fmt.Sprint("flip in byte ", offset), false)
 
 			if offset%8 == 0 {
 				must(t, os.WriteFile(path, []byte(intact[:offset]), 0o600))
-				check(fmt.Sprint("cut at ", offset), offset == 0)
+				checkDetectedOrHarmless(fmt.Sprint("truncated at byte ", offset), offset == 0)
 			}
 		}
 
 		// A failed open for writing must not modify the damaged files.
 		must(t, os.Remove(path))
-		check("deleted", true)
+		checkDetectedOrHarmless("deleted", true)
 		before := readFiles(t, dir)
 		if st, err := openStores(dir); err == nil {
 			must(t, st.Close()) // a snapshot's contents are verified later
@@ -164,7 +165,7 @@ func TestDamagedStoresNeverReturnWrongData(t *testing.T) {
 }
 
 // newClusterOnDisk returns n replicas with real files. Their logs contain a node named "needle", a
-// marker that flipInLog can find and corrupt.
+// marker that damageLog can find and damage.
 func newClusterOnDisk(t *testing.T, n int) *testCluster {
 	t.Helper()
 	tc := newClusterIn(t, n, t.TempDir())
@@ -174,9 +175,10 @@ func newClusterOnDisk(t *testing.T, n int) *testCluster {
 	return tc
 }
 
-// flipInLog corrupts the marker "needle" in a replica's log. The returned function reports whether
-// the damaged segment exists under a glob pattern, relative to the node's data directory.
-func (tc *testCluster) flipInLog(t *testing.T, id placement.NodeID) (existsUnder func(pattern string) bool) {
+// damageLog changes the marker "needle" to "oeedle" in a replica's log. The returned function
+// reports whether the damaged segment exists under a glob pattern, relative to the node's data
+// directory.
+func (tc *testCluster) damageLog(t *testing.T, id placement.NodeID) (existsUnder func(pattern string) bool) {
 	t.Helper()
 	readStart := func(path string) []byte {
 		f, err := os.Open(path)
@@ -230,8 +232,8 @@ func (tc *testCluster) awaitReplaced(t *testing.T, old replicaID) {
 	tc.awaitSameState(t, 10*time.Second)
 }
 
-// corruptState changes a replica's state without going through Raft, as a memory error would.
-func (tc *testCluster) corruptState(t *testing.T, id placement.NodeID, name string) {
+// damageState changes a replica's state without going through Raft, as a memory error would.
+func (tc *testCluster) damageState(t *testing.T, id placement.NodeID, name string) {
 	t.Helper()
 	f := tc.node(id).current.Load().fsm
 	f.mu.Lock()
@@ -242,26 +244,28 @@ func (tc *testCluster) corruptState(t *testing.T, id placement.NodeID, name stri
 	_, err = state.Apply(statetest.Join(statetest.NodeID(50), 1, name))
 	must(t, err)
 
-	// Undo the count of commands, so that only the name differs.
+	// Apply counted the join as a command. Undo that, so that only the node's name differs.
 	changed = editSnapshot(state, func(h *kvtierv1.SnapshotHeader) { h.Applied-- })
 	f.mu.state, err = dirstate.Restore(bytes.NewReader(changed), DefaultMaxClaims)
 	must(t, err)
 }
 
-// A replica that is corrupt, diverged or deleted is rebuilt from the others, in either role.
+// A replica that is damaged, has diverged or was deleted is rebuilt from the others, whether it was
+// the leader or a follower.
 func TestDamagedReplicaIsRebuilt(t *testing.T) {
 	t.Parallel()
 
-	// Each fault damages a node and returns a check of what the rebuild must leave behind.
-	faults := map[string]func(*testing.T, *testCluster, placement.NodeID) (check func() bool){
+	// Each fault damages a node. The function that it returns is called after the rebuild, and
+	// reports whether the expected files were quarantined and the rebuild was counted.
+	faults := map[string]func(*testing.T, *testCluster, placement.NodeID) (hasExpectedResult func() bool){
 		"flipped bit": func(t *testing.T, tc *testCluster, id placement.NodeID) func() bool {
 			tc.kill(t, id)
-			existsUnder := tc.flipInLog(t, id)
+			existsUnder := tc.damageLog(t, id)
 			tc.start(t, id, bootstrapCluster)
 			return func() bool { return existsUnder("quarantine/*") && tc.node(id).Status().Rebuilds == 1 }
 		},
 		"flipped bit while running": func(t *testing.T, tc *testCluster, id placement.NodeID) func() bool {
-			existsUnder := tc.flipInLog(t, id)
+			existsUnder := tc.damageLog(t, id)
 			r := tc.node(id).current.Load()
 			for index := range r.raft.LastIndex() { // as if a follower needed the old entries
 				must(t, monitoredLog{r.stores.Log, r.disk}.GetLog(index+1, &raft.Log{}))
@@ -269,7 +273,7 @@ func TestDamagedReplicaIsRebuilt(t *testing.T) {
 			return func() bool { return existsUnder("quarantine/*") }
 		},
 		"diverged state": func(t *testing.T, tc *testCluster, id placement.NodeID) func() bool {
-			tc.corruptState(t, id, "other")
+			tc.damageState(t, id, "other")
 			return func() bool {
 				kept, _ := filepath.Glob(filepath.Join(tc.dirOf(id), "../quarantine/*"))
 				return len(kept) == 1 && tc.node(id).Status().Rebuilds == 1
@@ -291,20 +295,18 @@ func TestDamagedReplicaIsRebuilt(t *testing.T) {
 					tc := newClusterOnDisk(t, 3)
 					id := tc.leader(t, 5*time.Second)
 					if role == "follower" {
-						id = tc.otherRunning(id).cfg.ID
+						id = tc.otherRunningNode(id).cfg.ID
 					}
 
 					old := tc.node(id).current.Load().id
-					check := inject(t, tc, id)
+					hasExpectedResult := inject(t, tc, id)
 					tc.awaitReplaced(t, old)
-					if !check() {
-						t.Errorf(
-							"the damaged files were not kept, or the rebuild not counted: %+v",
-							tc.node(id).Status(),
-						)
+					if !hasExpectedResult() {
+						status := tc.node(id).Status()
+						t.Errorf("the damaged files were not kept, or the rebuild was not counted: %+v", status)
 					}
 
-					// The healthy replicas stay as they are, also in later comparisons.
+					// Later digest comparisons cause no dispute and no further rebuild.
 					time.Sleep(3 * minDigestInterval)
 					for _, n := range tc.upNodes() {
 						if s := n.dir.Status(); s.StateMismatch != "" || s.Rebuilding ||
@@ -321,7 +323,7 @@ func TestDamagedReplicaIsRebuilt(t *testing.T) {
 	}
 }
 
-// A damaged replica resets nothing until a majority exists without it.
+// A damaged replica keeps its files in place until the other voters form a majority without it.
 func TestDamagedReplicaWaitsForAMajority(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -330,7 +332,7 @@ func TestDamagedReplicaWaitsForAMajority(t *testing.T) {
 		old := tc.node(damaged).current.Load().id
 		tc.kill(t, damaged)
 		tc.kill(t, stopped)
-		existsUnder := tc.flipInLog(t, damaged)
+		existsUnder := tc.damageLog(t, damaged)
 		tc.start(t, damaged, joinExisting)
 
 		time.Sleep(time.Minute)
@@ -351,8 +353,8 @@ func TestDamagedReplicaWaitsForAMajority(t *testing.T) {
 	})
 }
 
-// A replica that has lost its log must not vote as its predecessor. It could elect a node that
-// lacks a committed entry.
+// A replica that has lost its log must not vote under its old Raft ID, because it could elect a
+// node that lacks a committed entry.
 func TestEmptyReplicaCannotElectAStaleLeader(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -384,7 +386,7 @@ func TestDisagreementWithoutAMajorityResetsNothing(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			tc := newClusterOnDisk(t, nodes)
 			for i := 2; i <= nodes; i++ {
-				tc.corruptState(t, statetest.NodeID(i), fmt.Sprint("version", i))
+				tc.damageState(t, statetest.NodeID(i), fmt.Sprint("version", i))
 			}
 
 			time.Sleep(4 * minDigestInterval)
@@ -393,12 +395,8 @@ func TestDisagreementWithoutAMajorityResetsNothing(t *testing.T) {
 					t.Errorf("node %s of %d was reset", n.id.Short(), nodes)
 				}
 			}
-			if dispute := tc.node(
-				statetest.NodeID(2),
-			).Status().StateMismatch; !strings.Contains(
-				dispute,
-				"cluster recover",
-			) {
+			dispute := tc.node(statetest.NodeID(2)).Status().StateMismatch
+			if !strings.Contains(dispute, "cluster recover") {
 				t.Errorf("%d nodes: got dispute %q, want recovery advice", nodes, dispute)
 			}
 		})
@@ -406,13 +404,13 @@ func TestDisagreementWithoutAMajorityResetsNothing(t *testing.T) {
 }
 
 // A replica compares its digest only with those of the same log index and version.
-func TestOnlyComparableDigestsAreJudged(t *testing.T) {
+func TestOnlyMatchingDigestsAreCompared(t *testing.T) {
 	digest := func(index uint64, version uint32, hash string) []*kvtierv1.StateDigest {
 		return []*kvtierv1.StateDigest{{Index: index, Version: version, Hash: []byte(hash)}}
 	}
 	own := digest(10, 1, "a")
 	for name, c := range map[string]struct {
-		second, third []*kvtierv1.StateDigest
+		second, third []*kvtierv1.StateDigest // digests of the other two voters
 		want          verdict
 	}{
 		"one agrees":                     {digest(10, 1, "a"), digest(10, 1, "b"), agreed},

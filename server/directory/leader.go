@@ -30,13 +30,13 @@ func (d *Directory) leaderLoop() {
 
 	var leader leaderState
 	for {
-		woken := false
+		wokenEarly := false
 		select {
 		case <-d.ctx.Done():
 			return
 		case <-tick.C:
 		case <-d.retiring.wake:
-			woken = true
+			wokenEarly = true
 		}
 
 		r := d.current.Load()
@@ -44,10 +44,11 @@ func (d *Directory) leaderLoop() {
 			continue
 		}
 
-		// Only the ticker advances the caught-up threshold. A wakeup from RetireVoter can come at
-		// any time, and would leave the followers no time to reach it.
+		// Only the ticker raises the log index that a follower needs to count as caught up. A
+		// wakeup from RetireVoter can come at any time, and would leave the followers no time to
+		// reach it.
 		switch {
-		case !woken:
+		case !wokenEarly:
 			leader.advance(r.raft)
 		case leader.term != r.raft.CurrentTerm():
 			continue // no follower data for this term yet
@@ -70,14 +71,14 @@ func (d *Directory) leaderLoop() {
 // leaderState tracks the followers during one term. It is owned by leaderLoop.
 type leaderState struct {
 	term          uint64
-	since         time.Time
-	lastIndex     uint64                  // at the latest tick
+	since         time.Time               // when leaderLoop first saw this term
+	lastIndex     uint64                  // last log index at the latest tick
 	previousIndex uint64                  // at the tick before; a follower that has it is caught up
 	caughtUpAt    map[replicaID]time.Time // when each replica was last caught up
 	lastDigest    time.Time
 }
 
-// advance updates the state on each tick.
+// advance records the log's last index on each tick, and resets the state in a new term.
 func (l *leaderState) advance(r *raft.Raft) {
 	last := r.LastIndex()
 	if term := r.CurrentTerm(); term != l.term {
@@ -114,10 +115,9 @@ func (d *Directory) runningInstances(r *replica) map[placement.NodeID]uint64 {
 
 	// The replica of a removed node counts as gone, unless it still responds.
 	d.Read(func(s *dirstate.State) {
-		maps.DeleteFunc(
-			running,
-			func(node placement.NodeID, _ uint64) bool { return s.NodeRemoved(node) && !responding[node] },
-		)
+		maps.DeleteFunc(running, func(node placement.NodeID, _ uint64) bool {
+			return s.NodeRemoved(node) && !responding[node]
+		})
 	})
 	running[d.cfg.ID] = r.id.instance
 
@@ -149,9 +149,9 @@ func (d *Directory) followerStatus(r *replica, l *leaderState, id replicaID) pla
 }
 
 // commitTick proposes a tick, which advances the directory's clock and proves that this leader can
-// commit.
+// commit. It reports whether the tick was committed, and isolates the replica if it timed out.
 func (d *Directory) commitTick(r *replica, digest bool) bool {
-	reached := r.fsm.reached.Load()
+	reached := r.fsm.reachedIndex.Load()
 	ctx, cancel := context.WithTimeout(d.ctx, d.cfg.StallTimeout)
 	defer cancel()
 
@@ -159,8 +159,9 @@ func (d *Directory) commitTick(r *replica, digest bool) bool {
 
 	// A leader that cannot commit isolates itself: its disk may be failing in a way that no single
 	// call shows. One that is restoring or replaying its log is merely busy.
-	busy := len(r.restoring) > 0 || r.fsm.reached.Load() != reached
-	if err != nil && d.ctx.Err() == nil && ctx.Err() != nil && r.raft.State() == raft.Leader && !busy {
+	busy := len(r.restoring) > 0 || r.fsm.reachedIndex.Load() != reached
+	timedOut := err != nil && d.ctx.Err() == nil && ctx.Err() != nil
+	if timedOut && r.raft.State() == raft.Leader && !busy {
 		d.isolate(fmt.Sprintf("stalled disk: the leader could not commit within %v", d.cfg.StallTimeout))
 	}
 	return err == nil
@@ -261,7 +262,7 @@ type retiringVoters struct {
 
 // retirement records when RetireVoter was last called for a node, and when the node was last found
 // safe to stop.
-type retirement struct{ requested, done time.Time }
+type retirement struct{ requestedAt, safeAt time.Time }
 
 // RetireVoter asks the leader to move a node's vote and leadership elsewhere. It reports whether
 // the node can now be stopped without an election or a loss of quorum. Callers must poll: the
@@ -277,8 +278,8 @@ func (d *Directory) RetireVoter(id placement.NodeID) bool {
 		retiring.nodes[id] = entry
 	}
 
-	entry.requested = time.Now()
-	if time.Since(entry.done) < retireTTL {
+	entry.requestedAt = time.Now()
+	if time.Since(entry.safeAt) < retireTTL {
 		return true
 	}
 
@@ -294,7 +295,7 @@ func (v *retiringVoters) isRetiring(id placement.NodeID) bool {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	entry := v.nodes[id]
-	return entry != nil && time.Since(entry.requested) < retireTTL
+	return entry != nil && time.Since(entry.requestedAt) < retireTTL
 }
 
 // markRetired records which nodes are safe to stop, once the configuration is stable.
@@ -304,10 +305,10 @@ func (v *retiringVoters) markRetired(replicas []placement.Replica, self placemen
 	for id, entry := range v.nodes {
 		i := slices.IndexFunc(replicas, func(r placement.Replica) bool { return r.ID == id })
 		switch {
-		case time.Since(entry.requested) >= retireTTL:
+		case time.Since(entry.requestedAt) >= retireTTL:
 			delete(v.nodes, id)
 		case (i < 0 || replicas[i].Drained) && placement.CanStopDrained(replicas, self):
-			entry.done = time.Now()
+			entry.safeAt = time.Now()
 		}
 	}
 }

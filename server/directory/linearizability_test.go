@@ -57,13 +57,13 @@ var claimsModel = porcupine.Model{
 	},
 	Init: func() any { return blockClaims{} },
 	Step: func(state, input, output any) (bool, any) {
-		h := state.(blockClaims)
+		claims := state.(blockClaims)
 		a := input.(access)
 		if !a.write {
-			return output.(blockClaims) == h, h
+			return output.(blockClaims) == claims, claims
 		}
-		h[a.owner] = a.parts
-		return true, h
+		claims[a.owner] = a.parts
+		return true, claims
 	},
 }
 
@@ -80,15 +80,15 @@ func countViolations(history []porcupine.Operation) int {
 
 // recorder collects a history. Its logical clock also orders events at the same fake time.
 type recorder struct {
-	tc    *testCluster
-	seed  uint64
-	until int // number of operations to record
+	tc      *testCluster
+	seed    uint64
+	wantOps int // number of operations to record
 
 	mu    sync.Mutex
 	clock int64
 	ops   []porcupine.Operation
 
-	faults [4]int // counts by kind; owned by injectFaults
+	faultCounts [4]int // by kind of fault; owned by injectFaults
 }
 
 // tick advances the logical clock and returns its value.
@@ -103,10 +103,11 @@ func (r *recorder) tick() int64 {
 func (r *recorder) done() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return len(r.ops) >= r.until
+	return len(r.ops) >= r.wantOps
 }
 
-// add records operations that have just finished together.
+// add records operations that started at the logical time call and have just finished together.
+// outputs is nil for writes.
 func (r *recorder) add(client int, call int64, accesses []access, outputs []blockClaims) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -155,8 +156,8 @@ func (r *recorder) proposeUntilKnown(random *rand.Rand, c *kvtierv1.DirectoryCom
 // restart.
 func (r *recorder) runOwner(t *testing.T, i int) {
 	random := rand.New(rand.NewPCG(r.seed, uint64(100+i)))
-	o := &claimingNode{id: statetest.NodeID(firstOwnerID + i), incarnation: 1}
-	if res := r.proposeUntilKnown(random, statetest.Join(o.id, 1, "owner")); res != dirstate.OK {
+	owner := &claimingNode{id: statetest.NodeID(firstOwnerID + i), incarnation: 1}
+	if res := r.proposeUntilKnown(random, statetest.Join(owner.id, 1, "owner")); res != dirstate.OK {
 		t.Errorf("join: got %v, want OK", res)
 		return
 	}
@@ -168,10 +169,13 @@ func (r *recorder) runOwner(t *testing.T, i int) {
 
 		// Occasionally restart. A batch of the previous incarnation must then be rejected.
 		if random.IntN(400) == 0 {
-			o.incarnation++
-			o.sequence = 0
-			if res := r.proposeUntilKnown(random, statetest.Join(o.id, o.incarnation, "owner")); res != dirstate.OK {
-				t.Errorf("join of incarnation %d: got %v, want OK", o.incarnation, res)
+			owner.incarnation++
+			owner.sequence = 0
+			if res := r.proposeUntilKnown(
+				random,
+				statetest.Join(owner.id, owner.incarnation, "owner"),
+			); res != dirstate.OK {
+				t.Errorf("join of incarnation %d: got %v, want OK", owner.incarnation, res)
 			}
 			if last != nil {
 				if res := r.proposeUntilKnown(random, last); res != dirstate.Stale {
@@ -208,21 +212,21 @@ func (r *recorder) runOwner(t *testing.T, i int) {
 			continue
 		}
 
-		c := statetest.ClaimBatch(o.id, o.incarnation, o.sequence+1, changes)
+		c := statetest.ClaimBatch(owner.id, owner.incarnation, owner.sequence+1, changes)
 		call := r.tick()
 		if res := r.proposeUntilKnown(random, c); res != dirstate.OK {
-			t.Errorf("batch %d: got %v, want OK", o.sequence+1, res)
+			t.Errorf("batch %d: got %v, want OK", owner.sequence+1, res)
 			return
 		}
 
 		r.add(i, call, accesses, nil)
-		o.sequence++
+		owner.sequence++
 		previous = last
 		last = c
 	}
 }
 
-// runReader does linearizable reads on nodes that believe they lead.
+// runReader tries linearizable reads on random nodes, and records those that succeed.
 func (r *recorder) runReader(i int) {
 	random := rand.New(rand.NewPCG(r.seed, uint64(200+i)))
 	for !r.done() {
@@ -254,7 +258,7 @@ func (r *recorder) runReader(i int) {
 func (r *recorder) injectFaults(t *testing.T) {
 	random := rand.New(rand.NewPCG(r.seed, 300))
 	pause := func(minMillis int) { time.Sleep(time.Duration(minMillis+random.IntN(400)) * time.Millisecond) }
-	for round := random.IntN(len(r.faults)); !r.done(); round++ {
+	for round := random.IntN(len(r.faultCounts)); !r.done(); round++ {
 		pause(200)
 		victim := r.pickVictim(random)
 		var others []placement.NodeID
@@ -264,8 +268,8 @@ func (r *recorder) injectFaults(t *testing.T) {
 			}
 		}
 
-		kind := round % len(r.faults)
-		r.faults[kind]++
+		kind := round % len(r.faultCounts)
+		r.faultCounts[kind]++
 		switch kind {
 		case 0: // crash the node
 			r.tc.kill(t, victim)
@@ -314,17 +318,17 @@ func recordHistory(t *testing.T, operations int) (history []porcupine.Operation)
 	synctest.Test(t, func(t *testing.T) {
 		tc := newCluster(t, 3)
 		tc.awaitVoters(t, 3)
-		lost := rand.New(rand.NewPCG(seed, 400))
+		random := rand.New(rand.NewPCG(seed, 400))
 		var mu sync.Mutex
 		tc.mu.Lock()
 		tc.dropResponse = func() bool {
 			mu.Lock()
 			defer mu.Unlock()
-			return lost.IntN(20) == 0
+			return random.IntN(20) == 0
 		}
 		tc.mu.Unlock()
 
-		r := &recorder{tc: tc, seed: seed, until: operations}
+		r := &recorder{tc: tc, seed: seed, wantOps: operations}
 		var clients sync.WaitGroup
 		for i := range historyOwners {
 			clients.Go(func() { r.runOwner(t, i) })
@@ -338,7 +342,7 @@ func recordHistory(t *testing.T, operations int) (history []porcupine.Operation)
 		clients.Wait()
 		history = r.ops
 		t.Logf("%d kills, %d nodes cut off, %d links cut, %d disks hung",
-			r.faults[0], r.faults[1], r.faults[2], r.faults[3])
+			r.faultCounts[0], r.faultCounts[1], r.faultCounts[2], r.faultCounts[3])
 	})
 	return history
 }
@@ -375,13 +379,13 @@ func TestViolationsAreFound(t *testing.T) {
 		return porcupine.Operation{Input: access{}, Output: blockClaims{parts}, Call: call, Return: ret}
 	}
 
-	// A history's index is its number of violations.
+	// The first history has no violation, and the second has one.
 	for want, history := range [][]porcupine.Operation{
 		{ // linearizable: reads that overlap a write may see either value
 			set(1, 2, paging.PartsOf(0)), get(3, 4, paging.PartsOf(0)),
 			set(5, 9, paging.PartMask(2)), get(6, 7, paging.PartsOf(0)), get(8, 10, paging.PartMask(2)),
 		},
-		{set(1, 2, paging.PartsOf(0)), set(3, 4, paging.PartMask(2)), get(5, 6, paging.PartsOf(0))}, // an older state
+		{set(1, 2, paging.PartsOf(0)), set(3, 4, paging.PartMask(2)), get(5, 6, paging.PartsOf(0))}, // a stale read
 	} {
 		if got := countViolations(history); got != want {
 			t.Errorf("%d violations, want %d in %s", got, want, fmt.Sprint(history))

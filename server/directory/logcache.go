@@ -7,8 +7,8 @@ import (
 )
 
 const (
-	logCacheBytes = 4 << 20
-	entryBytes    = 128 // estimated overhead per entry
+	logCacheBytes      = 4 << 20
+	entryOverheadBytes = 128 // estimated overhead per entry
 )
 
 // logCache keeps the newest log entries in memory for replication, and always at least one. Unlike
@@ -48,23 +48,24 @@ func (s *logCache) StoreLogs(logs []*raft.Log) error {
 	defer s.mu.Unlock()
 
 	for _, log := range logs {
+		// The cached indexes must be consecutive, so empty the cache at a gap.
 		if n := len(s.entries); n > 0 && log.Index != s.entries[n-1].Index+1 {
 			s.evictLocked(n)
 		}
 		s.entries = append(s.entries, log)
-		s.bytes += sizeOf(log)
+		s.bytes += cachedEntryBytes(log)
 	}
 
 	// Evict the oldest entries until the cache is within its limit.
 	toEvict := 0
 	for remaining := s.bytes; remaining > logCacheBytes && toEvict < len(s.entries)-1; toEvict++ {
-		remaining -= sizeOf(s.entries[toEvict])
+		remaining -= cachedEntryBytes(s.entries[toEvict])
 	}
 	s.evictLocked(toEvict)
 	return nil
 }
 
-// DeleteRange implements raft.LogStore.
+// DeleteRange implements raft.LogStore. It empties the cache if the range overlaps it.
 func (s *logCache) DeleteRange(low, high uint64) error {
 	s.mu.Lock()
 	if n := len(s.entries); n > 0 && low <= s.entries[n-1].Index && high >= s.entries[0].Index {
@@ -77,11 +78,13 @@ func (s *logCache) DeleteRange(low, high uint64) error {
 // evictLocked drops the oldest n entries.
 func (s *logCache) evictLocked(n int) {
 	for i, log := range s.entries[:n] {
-		s.bytes -= sizeOf(log)
+		s.bytes -= cachedEntryBytes(log)
 		s.entries[i] = nil
 	}
 	s.entries = s.entries[n:]
 }
 
-// sizeOf estimates the memory that a cached entry takes.
-func sizeOf(log *raft.Log) int { return len(log.Data) + len(log.Extensions) + entryBytes }
+// cachedEntryBytes estimates the memory that a cached entry takes.
+func cachedEntryBytes(log *raft.Log) int {
+	return len(log.Data) + len(log.Extensions) + entryOverheadBytes
+}

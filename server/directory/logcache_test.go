@@ -20,7 +20,7 @@ func TestLogCache(t *testing.T) {
 	first := uint64(1)
 	last := uint64(0)
 	term := uint64(1)
-	fromMemory := 0
+	cacheHits := 0
 	for range 2000 {
 		switch rng.IntN(12) {
 		case 0: // a new leader replaces the tail
@@ -40,7 +40,7 @@ func TestLogCache(t *testing.T) {
 				}
 				first = to + 1
 			}
-		default:
+		default: // new entries are appended
 			logs := make([]*raft.Log, 1+rng.IntN(3))
 			for i := range logs {
 				last++
@@ -62,23 +62,16 @@ func TestLogCache(t *testing.T) {
 		wantErr := store.GetLog(index, &want)
 		if !errors.Is(err, wantErr) || got.Index != want.Index || got.Term != want.Term ||
 			len(got.Data) != len(want.Data) {
-			t.Fatalf(
-				"seed %d: entry %d: got term %v, %v; want term %v, %v",
-				seed,
-				index,
-				got.Term,
-				err,
-				want.Term,
-				wantErr,
-			)
+			t.Fatalf("seed %d: entry %d: got term %v, %v; want term %v, %v",
+				seed, index, got.Term, err, want.Term, wantErr)
 		}
 
 		if n := len(cache.entries); n > 0 && err == nil && index >= cache.entries[0].Index {
-			fromMemory++
+			cacheHits++
 		}
 	}
 
-	if fromMemory == 0 {
-		t.Error("nothing was read from memory")
+	if cacheHits == 0 {
+		t.Error("no read was served from the cache")
 	}
 }

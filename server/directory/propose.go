@@ -46,11 +46,11 @@ func (d *Directory) Propose(ctx context.Context, c *kvtierv1.DirectoryCommand) (
 		return dirstate.Invalid, err
 	}
 
-	ctx, cancel := withDeadline(ctx)
+	ctx, cancel := withDefaultTimeout(ctx)
 	defer cancel()
 
-	// Wait for the tenant's turn. It keeps the turn across retries, so that they count towards its
-	// limit.
+	// Wait until the tenant may start another proposal. The proposal counts towards the tenant's
+	// limit until its last retry has ended.
 	leave, err := d.nodeGate.enter(ctx, tenantOf(c))
 	if err != nil {
 		return dirstate.Invalid, err
@@ -121,8 +121,8 @@ func (d *Directory) proposeOnce(ctx context.Context, command []byte) (dirstate.R
 		return dirstate.Invalid, fmt.Errorf("the directory has no leader: %w", paging.ErrUnavailable)
 	}
 
-	// On a follower, forward the command. Unless the leader calls it invalid or incompatible, any
-	// failure leaves the outcome unknown and can be retried.
+	// On a follower, forward the command. Unless the leader rejects it as invalid or incompatible,
+	// any failure leaves the outcome unknown and can be retried.
 	if leader != d.cfg.ID {
 		r, err := d.cfg.Peers.Forward(ctx, leader, command)
 		if errors.Is(err, paging.ErrInvalid) || errors.Is(err, paging.ErrIncompatible) {
@@ -162,8 +162,8 @@ func (d *Directory) ProposeAsLeader(ctx context.Context, command []byte) (dirsta
 		return dirstate.Invalid, fmt.Errorf("malformed or unknown directory command: %w", paging.ErrInvalid)
 	}
 
-	// Proposals from all nodes meet here, so the tenants' shares are enforced again for the whole
-	// cluster.
+	// The leader receives the proposals of all nodes, so the tenants' shares are enforced again for
+	// the whole cluster.
 	leave, err := d.leaderGate.enter(ctx, tenantOf(&c))
 	if err != nil {
 		return dirstate.Invalid, err
@@ -222,7 +222,8 @@ type outcome struct {
 // first result that rejects an entry, then Full, then OK.
 func (o outcome) combine(next outcome) outcome {
 	rejected := o.result != dirstate.OK && o.result != dirstate.Full
-	if o.err != nil || (next.err == nil && (rejected || next.result == dirstate.OK)) {
+	nextIsWorse := next.err != nil || (!rejected && next.result != dirstate.OK)
+	if o.err != nil || !nextIsWorse {
 		return o
 	}
 	return next
@@ -336,7 +337,7 @@ func (d *Directory) ReadLatest(ctx context.Context, fn func(*dirstate.State)) er
 		return fmt.Errorf("this node is not the directory leader: %w", paging.ErrUnavailable)
 	}
 
-	ctx, cancel := withDeadline(ctx)
+	ctx, cancel := withDefaultTimeout(ctx)
 	defer cancel()
 
 	// The barrier applies everything in the log. Checking leadership after the read proves that no
@@ -359,8 +360,8 @@ func (d *Directory) barrier(ctx context.Context, r *replica) error {
 	return d.awaitRaft(ctx, r, func() outcome { return outcome{err: raftError(r.raft.Barrier(timeout).Error())} }).err
 }
 
-// withDeadline applies the default timeout if ctx has no deadline.
-func withDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
+// withDefaultTimeout applies the default timeout if ctx has no deadline.
+func withDefaultTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
 	if _, has := ctx.Deadline(); has {
 		return context.WithCancel(ctx)
 	}

@@ -15,7 +15,7 @@ import (
 // Barrier waits until the local replica has applied everything that was committed before the call.
 // It needs a quorum, and fails like Propose.
 func (d *Directory) Barrier(ctx context.Context) error {
-	ctx, cancel := withDeadline(ctx)
+	ctx, cancel := withDefaultTimeout(ctx)
 	defer cancel()
 
 	// Commit an empty command, and wait until its request ID appears in the local replica.
@@ -85,18 +85,18 @@ func (d *Directory) CheckVoters(ctx context.Context) (v VoterHealth) {
 	return v
 }
 
-// leaderLog logs changes of the leader. It is owned by watchdogLoop.
-type leaderLog struct {
+// leaderChangeLogger logs changes of the leader. It is owned by watchdogLoop.
+type leaderChangeLogger struct {
 	leader placement.NodeID // zero if there is none
 	name   string
 }
 
 // observe logs the current leader if it has changed. A new replica learns the leader's ID before
 // its name, so it logs the leader a second time once it has the name.
-func (l *leaderLog) observe(d *Directory, r *replica) {
-	var current leaderLog
+func (l *leaderChangeLogger) observe(d *Directory, r *replica) {
+	var current leaderChangeLogger
 	if leader, ok := d.Leader(); ok {
-		current = leaderLog{leader, d.NodeName(leader)}
+		current = leaderChangeLogger{leader, d.NodeName(leader)}
 	}
 
 	switch {

@@ -39,13 +39,15 @@ func (w *logWriter) Write(line []byte) (int, error) {
 
 // throttleKey returns the key by which a line is throttled: its message and its peer.
 func throttleKey(line []byte) string {
+	// A line has the form "message: key=value ...". The message ends at the last colon before the
+	// first "=".
 	text, _, _ := bytes.Cut(line, []byte("="))
 	if i := bytes.LastIndexByte(text, ':'); i >= 0 {
 		text = text[:i]
 	}
 
-	_, peer, named := bytes.Cut(line, []byte("peer="))
-	if !named {
+	_, peer, hasPeer := bytes.Cut(line, []byte("peer="))
+	if !hasPeer {
 		return string(text)
 	}
 	if i := bytes.IndexAny(peer, " \n"); i >= 0 {

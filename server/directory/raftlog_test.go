@@ -12,7 +12,8 @@ import (
 	"github.com/hashicorp/go-hclog"
 )
 
-// Repeated lines are logged every 30 s per peer, with a count. New ones are logged immediately.
+// A repeated line is logged every 30 s per peer, with the number of repetitions suppressed. A new
+// line is logged immediately.
 func TestRaftLogLinesAreRateLimited(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -34,7 +35,8 @@ func TestRaftLogLinesAreRateLimited(t *testing.T) {
 		// Each peer's line appears at 0, 30 and 60 s. Its last two appearances each suppress 29
 		// lines.
 		got := out.String()
-		for text, want := range map[string]int{"peer=aa": 3, "peer=bb": 3, "failed to commit": 1, "suppressed=29": 4, "\n": 7} {
+		wantCounts := map[string]int{"peer=aa": 3, "peer=bb": 3, "failed to commit": 1, "suppressed=29": 4, "\n": 7}
+		for text, want := range wantCounts {
 			if n := strings.Count(got, text); n != want {
 				t.Errorf("%q was logged %d times, want %d", text, n, want)
 			}

@@ -36,8 +36,8 @@ func (m *damage) String() string {
 	return fmt.Sprintf("this replica is damaged (%s) and was not reset: %s", m.cause, m.resetError)
 }
 
-// repairedAt reports whether a new replica that has applied index has caught up.
-func (m *damage) repairedAt(index uint64) bool { return m.target != 0 && index >= m.target }
+// isRepairedAt reports whether a new replica that has applied index has caught up.
+func (m *damage) isRepairedAt(index uint64) bool { return m.target != 0 && index >= m.target }
 
 // Rebuilding reports whether the replica was found damaged and its replacement has not caught up
 // yet. Read then shows an empty, stale or wrong state, which is good enough only for hints.
@@ -82,7 +82,7 @@ func (d *Directory) resetDamaged(old *replica) {
 
 	d.log.Warn("rebuilding the directory replica from the leader", "damaged_files", quarantinePath)
 	reason := "this replica is being rebuilt"
-	d.stalled.Store(&reason) // if restart fails, the watchdog retries it
+	d.stallReason.Store(&reason) // if restart fails, the watchdog retries it
 
 	// Setting the target ends awaitsReset, so the empty replica that restart opens is not isolated.
 	next.target = target
@@ -125,7 +125,7 @@ func (d *Directory) quarantineIfSafe(old *replica) (target uint64, quarantinePat
 // finishRebuild ends a rebuild once reads have switched to r.
 func (d *Directory) finishRebuild(r *replica) {
 	damage := d.damage.Load()
-	caughtUp := damage != nil && !r.closed && damage.repairedAt(r.fsm.reached.Load()) && d.readableFSM() == r.fsm
+	caughtUp := damage != nil && !r.closed && damage.isRepairedAt(r.fsm.reachedIndex.Load()) && d.readableFSM() == r.fsm
 	if !caughtUp || !d.damage.CompareAndSwap(damage, nil) {
 		return
 	}

@@ -15,10 +15,10 @@ import (
 
 // Recovery describes the state that a recovered cluster starts with.
 type Recovery struct {
-	LastIndex  uint64    // of the last log entry that is kept, committed or not
-	LastTerm   uint64    // of that entry
+	LastIndex  uint64    // index of the last log entry that is kept, committed or not
+	LastTerm   uint64    // term of that entry
 	LastChange time.Time // the directory's clock at that entry
-	Epoch      uint64    // of every session afterwards
+	Epoch      uint64    // the ownership epoch of every session after the recovery
 	Sessions   int
 	Claims     int64
 	Nodes      []dirstate.Node

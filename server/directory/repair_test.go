@@ -12,18 +12,19 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// countingInventory counts scans.
+// countingInventory is an inventory (the blocks that a node holds) that counts its scans.
 type countingInventory struct {
 	*fakeInventory
 	scans atomic.Int64
 }
 
-func (l *countingInventory) ForEachStored(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet)) {
-	l.scans.Add(1)
-	l.fakeInventory.ForEachStored(buckets, f)
+func (c *countingInventory) ForEachStored(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet)) {
+	c.scans.Add(1)
+	c.fakeInventory.ForEachStored(buckets, f)
 }
 
-// A full repair scans the inventory once for the digests and once per 64 buckets.
+// When a Claimer must send all its claims, it scans the inventory once to compute its digests, and
+// then once for every 64 buckets (ranges of block keys) that it sends.
 func TestRepairLimitsInventoryScans(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -34,17 +35,16 @@ func TestRepairLimitsInventoryScans(t *testing.T) {
 			inventory.set(statetest.SpreadKey(i), paging.PartsOf(0))
 		}
 
-		claimer, err := NewClaimer(
-			ClaimerConfig{Directory: tc.node(id), Inventory: inventory, Self: statetest.Join(id, 1, "n").GetJoinNode()},
-		)
+		self := statetest.Join(id, 1, "n").GetJoinNode()
+		claimer, err := NewClaimer(ClaimerConfig{Directory: tc.node(id), Inventory: inventory, Self: self})
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer claimer.Close()
 
 		tc.waitForClaims(t, id, inventory.fakeInventory, time.Minute)
-		if m, scans := claimer.Metrics(), inventory.scans.Load(); m.Batches < 30 ||
-			scans > 1+dirstate.BucketCount/bucketsPerScan {
+		m, scans := claimer.Metrics(), inventory.scans.Load()
+		if m.Batches < 30 || scans > 1+dirstate.BucketCount/bucketsPerScan {
 			t.Errorf("got %d batches and %d inventory scans, want at least 30 and at most 17", m.Batches, scans)
 		}
 	})

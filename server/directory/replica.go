@@ -23,7 +23,7 @@ type replica struct {
 	transport       *raftTransport
 	stores          *Stores
 	disk            *diskMonitor
-	opened          time.Time
+	openedAt        time.Time
 	lastIndexAtOpen uint64
 	closed          bool // owned by watchdogLoop, then by Close
 
@@ -78,18 +78,18 @@ func (r *replica) drainCalls() <-chan struct{} {
 // openWithTimeout opens the first Raft instance in a goroutine, because file system calls cannot be
 // cancelled.
 func (d *Directory) openWithTimeout(bootstrap bool) (*replica, error) {
-	type opened struct {
+	type openResult struct {
 		r   *replica
 		err error
 	}
 
 	// done is unbuffered, so the replica has exactly one owner: either the caller receives it, or
 	// the goroutine sees the timeout and closes it.
-	done := make(chan opened)
+	done := make(chan openResult)
 	abandoned := make(chan struct{}) // closed on timeout
 	go func() {
-		var o opened
-		o.r, o.err = d.openFirst(bootstrap)
+		var o openResult
+		o.r, o.err = d.openAtStartup(bootstrap)
 		select {
 		case done <- o:
 		case <-abandoned:
@@ -114,9 +114,9 @@ func (d *Directory) openWithTimeout(bootstrap bool) (*replica, error) {
 
 const diskAdvice = "check the kernel log (dmesg), then restart the node or rejoin with another data directory"
 
-// openFirst opens the Raft instance at startup. If the storage is damaged, it returns an isolated
+// openAtStartup opens the Raft instance at startup. If the storage is damaged, it returns an isolated
 // in-memory instance instead.
-func (d *Directory) openFirst(bootstrap bool) (*replica, error) {
+func (d *Directory) openAtStartup(bootstrap bool) (*replica, error) {
 	if d.cfg.Dir != "" {
 		if err := os.MkdirAll(d.cfg.Dir, 0o700); err != nil {
 			return nil, fmt.Errorf("directory: %w", err)
@@ -128,10 +128,8 @@ func (d *Directory) openFirst(bootstrap bool) (*replica, error) {
 		d.markDamaged(err)
 		memory := raft.NewInmemStore()
 		noClose := func() error { return nil }
-		return d.openOn(
-			&Stores{Log: memory, Stable: memory, Snapshots: raft.NewDiscardSnapshotStore(), Close: noClose},
-			false,
-		)
+		placeholder := &Stores{Log: memory, Stable: memory, Snapshots: raft.NewDiscardSnapshotStore(), Close: noClose}
+		return d.openOnStores(placeholder, false)
 	}
 	if errors.Is(err, paging.ErrIO) || errors.Is(err, syscall.EIO) {
 		return nil, fmt.Errorf("%w; %s", err, diskAdvice)
@@ -145,11 +143,11 @@ func (d *Directory) open(bootstrap bool) (*replica, error) {
 	if err != nil {
 		return nil, err
 	}
-	return d.openOn(st, bootstrap)
+	return d.openOnStores(st, bootstrap)
 }
 
-// openOn starts a Raft instance, which takes ownership of st.
-func (d *Directory) openOn(st *Stores, bootstrap bool) (*replica, error) {
+// openOnStores starts a Raft instance, which takes ownership of st.
+func (d *Directory) openOnStores(st *Stores, bootstrap bool) (*replica, error) {
 	id, err := loadReplicaID(d.cfg.ID, st.Stable)
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("directory in %s: %w: %w", d.cfg.Dir, err, paging.ErrIO), st.Close())
@@ -159,12 +157,12 @@ func (d *Directory) openOn(st *Stores, bootstrap bool) (*replica, error) {
 		id:        id,
 		stores:    st,
 		transport: newRaftTransport(d.cfg.Peers, id),
-		opened:    time.Now(),
+		openedAt:  time.Now(),
 		restoring: make(chan struct{}, 1),
 	}
 
 	r.calls.ended = make(chan struct{})
-	r.fsm = newFSM(d.cfg.MaxClaims, d.Fail, d.stateReplaced, d.feed)
+	r.fsm = newFSM(d.cfg.MaxClaims, d.Fail, d.notifyStateReplaced, d.feed)
 
 	// When the disk fails, cut the replica off and stop its state machine at once. The watchdog
 	// restarts Raft later.
@@ -189,18 +187,18 @@ func (d *Directory) openOn(st *Stores, bootstrap bool) (*replica, error) {
 // start wraps r's stores in its diskMonitor and starts Raft. With bootstrap, empty storage is first
 // initialized as a cluster of one.
 func (d *Directory) start(r *replica, bootstrap bool) error {
-	conf := d.cfg.raft(r.id)
+	conf := d.cfg.raftConfig(r.id)
 	log := &logCache{monitoredLog: monitoredLog{r.stores.Log, r.disk}}
 	stable := monitoredStable{r.stores.Stable, r.disk}
 	snapshots := monitoredSnapshots{r.stores.Snapshots, r.disk, r.fsm}
 
 	// Bootstrap only empty storage, so that a restart with the same setting keeps the existing log.
 	if bootstrap {
-		known, err := raft.HasExistingState(log, stable, snapshots)
+		hasState, err := raft.HasExistingState(log, stable, snapshots)
 		if err != nil {
 			return err
 		}
-		if !known {
+		if !hasState {
 			err := raft.BootstrapCluster(conf, log, stable, snapshots, r.transport, r.id.asOnlyVoter())
 			if err != nil {
 				return err
@@ -273,7 +271,7 @@ const (
 // recovers. Without this, a leader with a hung disk would stay leader forever. It also rebuilds a
 // damaged replica.
 func (d *Directory) watchdogLoop() {
-	var leaders leaderLog
+	var leaderChanges leaderChangeLogger
 	var nextRestart time.Time // earliest time of the next restart
 	delays := backoff.ExponentialBackOff{InitialInterval: minReopenDelay, Multiplier: 2, MaxInterval: maxReopenDelay}
 	delay := delays.NextBackOff()
@@ -287,11 +285,11 @@ func (d *Directory) watchdogLoop() {
 		case <-tick.C:
 		}
 
-		d.readableFSM() // switch over even if there are no readers
+		d.readableFSM() // moves reads to a restarted instance, even if nothing calls Read
 		r := d.current.Load()
 		d.finishRebuild(r)
 		d.syncClock(r)
-		leaders.observe(d, r)
+		leaderChanges.observe(d, r)
 		if err := r.limitLogBytes(d.cfg.snapshotBytes); err != nil {
 			d.log.Error("failed to update the snapshot threshold", "error", err)
 		}
@@ -302,17 +300,15 @@ func (d *Directory) watchdogLoop() {
 		case d.awaitsReset():
 			d.resetDamaged(r)
 		case blockedFor > d.cfg.StallTimeout:
-			d.isolate(
-				fmt.Sprintf("stalled disk: a write to the directory log in %s has been blocked for over %v",
-					d.cfg.Dir, d.cfg.StallTimeout),
-			)
-		case failure != nil && d.stalled.Load() == nil:
+			d.isolate(fmt.Sprintf("stalled disk: a write to the directory log in %s has been blocked for over %v",
+				d.cfg.Dir, d.cfg.StallTimeout))
+		case failure != nil && d.stallReason.Load() == nil:
 			d.isolate(fmt.Sprintf("failing disk: in %s %v", d.cfg.Dir, failure))
-		case d.stalled.Load() != nil && blockedFor == 0 && !time.Now().Before(nextRestart):
+		case d.stallReason.Load() != nil && blockedFor == 0 && !time.Now().Before(nextRestart):
 			// No call is blocked any more, so restart Raft. Back off while restarts do not help.
 			switch {
 			case r.closed: // the last reopen failed; keep the delay
-			case r.disk.appended.Load() || time.Since(r.opened) > maxReopenDelay:
+			case r.disk.appended.Load() || time.Since(r.openedAt) > maxReopenDelay:
 				delays.Reset()
 				delay = delays.NextBackOff()
 			default:
@@ -349,7 +345,7 @@ func (r *replica) limitLogBytes(limit int64) error {
 
 // isolate disconnects the replica until its disk recovers.
 func (d *Directory) isolate(reason string) {
-	if d.stalled.CompareAndSwap(nil, &reason) {
+	if d.stallReason.CompareAndSwap(nil, &reason) {
 		d.current.Load().transport.isolated.Store(true)
 		d.log.Error("directory replica isolated", "reason", reason)
 	}
@@ -367,7 +363,7 @@ func (d *Directory) restart(old *replica) (took time.Duration) {
 	switch {
 	case err == nil:
 		d.setReplica(r)
-		d.stalled.Store(nil)
+		d.stallReason.Store(nil)
 		d.log.Info("directory replica is rejoining", "raft_id", r.id.String())
 	case isDamage(err):
 		d.markDamaged(err)
@@ -376,7 +372,7 @@ func (d *Directory) restart(old *replica) (took time.Duration) {
 	default:
 		// The watchdog retries the restart, so log only when the reason changes.
 		if reason := fmt.Sprintf("failing disk: %v", err); reason != d.StallReason() {
-			d.stalled.Store(&reason)
+			d.stallReason.Store(&reason)
 			d.log.Error("directory replica remains isolated", "error", err)
 		}
 	}

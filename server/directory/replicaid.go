@@ -13,10 +13,10 @@ import (
 )
 
 // replicaID is a replica's Raft ID and address.
-//
-// The instance is drawn at random when the storage is created, and is kept in it. A node that loses
-// its storage, for any reason, thus returns as a replica that Raft has never seen. It cannot
-// vote twice in a term, or count as holding entries that it has lost.
+// The instance is a random number that is chosen when the replica's storage is created, and is
+// saved in that storage. A node that loses its storage, for any reason, thus returns as a replica
+// that Raft has never seen. It cannot vote twice in a term, or count as holding entries that it has
+// lost.
 type replicaID struct {
 	node     placement.NodeID
 	instance uint64 // never 0

@@ -113,8 +113,9 @@ func (s segments) repairWAL(meta types.MetaStore) error {
 		case errors.Is(err, fs.ErrNotExist): // the node stopped before creating it
 		case err != nil:
 			return err
-		// Start a new tail segment. The full one is sealed, or replaced if it has no valid entry.
 		case full:
+			// Start a new tail segment. The full one is sealed, or replaced if it has no valid
+			// entry.
 			next := types.SegmentInfo{
 				ID:         state.NextSegmentID,
 				BaseIndex:  max(tail.BaseIndex, last+1),

@@ -187,7 +187,8 @@ func (s *snapshotSink) Close() error {
 		return err
 	}
 	err := s.store.manifest.update(func(r *manifestRecord) {
-		// Of two snapshots at one position, the later wins: recovery rewrites the state there.
+		// If two snapshots have the same log position, the newer must come first, because Recover
+		// writes a changed state at an existing position.
 		all := append([]raft.SnapshotMeta{s.meta}, r.Snapshots...)
 		slices.SortStableFunc(all, func(a, b raft.SnapshotMeta) int {
 			return cmp.Or(cmp.Compare(b.Term, a.Term), cmp.Compare(b.Index, a.Index))

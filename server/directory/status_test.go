@@ -35,7 +35,7 @@ func TestAppliedIndexMatchesReads(t *testing.T) {
 			}
 
 			if st := d.Status(); st.AppliedIndex != visible || st.ApplyLag == 0 {
-				t.Errorf("Status has Applied %d and ApplyLag %d, but Read shows entry %d",
+				t.Errorf("Status has AppliedIndex %d and ApplyLag %d, but Read shows entry %d",
 					st.AppliedIndex, st.ApplyLag, visible)
 			}
 		})
@@ -47,7 +47,7 @@ func TestAppliedIndexMatchesReads(t *testing.T) {
 	})
 }
 
-// Fail also takes effect while Raft is being restarted.
+// If Fail is called while Raft is being restarted, the new instance stays isolated.
 func TestFailDuringARestart(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -70,8 +70,8 @@ func TestFailDuringARestart(t *testing.T) {
 	})
 }
 
-// Without a quorum, proposals fail quickly and name the missing voters. A missing minority does not
-// cause that.
+// Without a quorum, proposals fail quickly and name the missing voters. While only a minority of
+// the voters is down, they succeed.
 func TestLostQuorumIsReported(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -83,16 +83,16 @@ func TestLostQuorumIsReported(t *testing.T) {
 		}
 
 		tc.kill(t, statetest.NodeID(3))
-		tc.propose(t, first, statetest.Join(statetest.NodeID(50), 1, "by two"), 5*time.Second)
+		tc.propose(t, first, statetest.Join(statetest.NodeID(50), 1, "two voters up"), 5*time.Second)
 		tc.kill(t, statetest.NodeID(2))
 		d := tc.node(first)
-		testutil.EventuallyWithin(t, 5*time.Second, "no leader",
+		testutil.EventuallyWithin(t, 5*time.Second, "the leader to step down",
 			func() bool { _, hasLeader := d.Leader(); return !hasLeader })
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
 
 		start := time.Now()
-		_, err := d.Propose(ctx, statetest.Join(statetest.NodeID(51), 1, "by one"))
+		_, err := d.Propose(ctx, statetest.Join(statetest.NodeID(51), 1, "one voter up"))
 		took := time.Since(start)
 		if !errors.Is(err, paging.ErrUnavailable) ||
 			!strings.Contains(err.Error(), "2 of 3 voters are unreachable: gpu-2, gpu-3;") ||
@@ -101,7 +101,7 @@ func TestLostQuorumIsReported(t *testing.T) {
 		}
 
 		tc.start(t, statetest.NodeID(2), joinExisting)
-		tc.propose(t, first, statetest.Join(statetest.NodeID(52), 1, "by two again"), 10*time.Second)
+		tc.propose(t, first, statetest.Join(statetest.NodeID(52), 1, "two voters up again"), 10*time.Second)
 		if reason := d.NoQuorumReason(); reason != "" {
 			t.Errorf("NoQuorumReason() = %q with two of three voters, want it empty", reason)
 		}

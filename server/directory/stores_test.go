@@ -41,7 +41,7 @@ func TestStoresCanBeReopened(t *testing.T) {
 // A log whose tail was replaced by a new leader is readable after a restart.
 func TestTruncatedLogIsReadAfterARestart(t *testing.T) {
 	dir := t.TempDir()
-	const kept, truncated = 5, 10
+	const kept, written = 5, 10
 	st, err := openStores(dir)
 	if err != nil {
 		t.Fatal(err)
@@ -55,11 +55,11 @@ func TestTruncatedLogIsReadAfterARestart(t *testing.T) {
 	}
 
 	// Write ten entries in term 1, then replace the last five with one entry of term 2.
-	for i := uint64(1); i <= truncated; i++ {
+	for i := uint64(1); i <= written; i++ {
 		store(i, 1)
 	}
 
-	if err := st.Log.DeleteRange(kept+1, truncated); err != nil {
+	if err := st.Log.DeleteRange(kept+1, written); err != nil {
 		t.Fatal(err)
 	}
 
@@ -99,10 +99,10 @@ func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 		torn      bool   // corrupt the last write
 		kept      uint64 // entries that must survive
 	}{
-		{"intact log", 1, false, false, 4},
-		{"the last sync failed", 1, true, false, 4},
-		{"the last entry is torn", 1, true, true, 3},
-		{"the only batch is torn", 4, true, true, 0},
+		{what: "intact log", batch: 1, kept: 4},
+		{what: "the last sync failed", batch: 1, syncFails: true, kept: 4},
+		{what: "the last entry is torn", batch: 1, syncFails: true, torn: true, kept: 3},
+		{what: "the only batch is torn", batch: 4, syncFails: true, torn: true, kept: 0},
 	} {
 		files := &fakePageCache{files: map[string]*cachedFile{}}
 		dir := t.TempDir()
@@ -115,26 +115,19 @@ func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 			return st
 		}
 
-		check := func(err error) {
-			t.Helper()
-			if err != nil {
-				t.Fatal(err)
-			}
-		}
-
 		// Shrink the first segment so that four entries fill it.
-		check(open().Close())
+		must(t, open().Close())
 		meta, err := readManifest(dir)
-		check(err)
+		must(t, err)
 		state, err := meta.Load(dir)
-		check(err)
+		must(t, err)
 		state.Segments[0].SizeLimit = 4096
-		check(errors.Join(meta.CommitState(state), meta.Close()))
+		must(t, errors.Join(meta.CommitState(state), meta.Close()))
 
 		entry := func(i uint64) *raft.Log { return &raft.Log{Index: i, Term: 1, Data: make([]byte, 1000)} }
 		st := open()
 		for batch := range slices.Chunk([]*raft.Log{entry(1), entry(2), entry(3), entry(4)}, c.batch) {
-			last := batch[len(batch)-1].Index == 4 // it fills the segment
+			last := batch[len(batch)-1].Index == 4 // this batch fills the segment
 			if last && c.syncFails {
 				files.failSyncs(1)
 			}
@@ -143,7 +136,7 @@ func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 			}
 		}
 
-		check(st.Close()) // possibly before the segment is rotated
+		must(t, st.Close()) // possibly before the segment is rotated
 		for _, f := range files.files {
 			if c.torn {
 				f.cache[len(f.cache)-100]++ // in the last entry
@@ -166,18 +159,18 @@ func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 					t.Errorf("%s: entry %d: %v, %v", c.what, i+1, l.Index, err)
 				}
 			}
-			check(st.Close())
+			must(t, st.Close())
 			files.losePower()
 		}
 	}
 }
 
 // Open times out whether the disk hangs while the log is opened or during the first write. It
-// releases the stores once the disk responds again.
+// releases the stores once the disk responds again. A disk that is merely slow causes no error.
 func TestOpenOnAHungDiskIsBounded(t *testing.T) {
 	t.Parallel()
-	const opening, writing, slow = "the log is opened", "the first entry is written", "the disk is only slow"
-	for _, scenario := range []string{opening, writing, slow} {
+	const hangOnOpen, hangOnWrite, slow = "hang on open", "hang on the first write", "the disk is only slow"
+	for _, scenario := range []string{hangOnOpen, hangOnWrite, slow} {
 		synctest.Test(t, func(t *testing.T) {
 			const openDelay = 40 * time.Second
 			unblock := make(chan struct{})
@@ -187,32 +180,31 @@ func TestOpenOnAHungDiskIsBounded(t *testing.T) {
 				disk: newTestDisk(),
 			}
 
-			if scenario == writing {
+			if scenario == hangOnWrite {
 				n.disk.hang = unblock
 			}
 
 			dir := t.TempDir()
 			start := time.Now()
-			d, err := Open(
-				Config{ID: n.id, Dir: dir, Peers: n, Bootstrap: true, OpenStores: func(string) (*Stores, error) {
-					switch scenario {
-					case slow:
-						time.Sleep(openDelay)
-					case opening:
-						<-unblock
-					}
+			openTestStores := func(string) (*Stores, error) {
+				switch scenario {
+				case slow:
+					time.Sleep(openDelay)
+				case hangOnOpen:
+					<-unblock
+				}
 
-					return &Stores{
-						Log:       n.disk,
-						Stable:    n.disk.InmemStore,
-						Snapshots: n.disk.snapshots,
-						Close: func() error {
-							closed.Add(1)
-							return nil
-						},
-					}, nil
-				}},
-			)
+				return &Stores{
+					Log:       n.disk,
+					Stable:    n.disk.InmemStore,
+					Snapshots: n.disk.snapshots,
+					Close: func() error {
+						closed.Add(1)
+						return nil
+					},
+				}, nil
+			}
+			d, err := Open(Config{ID: n.id, Dir: dir, Peers: n, Bootstrap: true, OpenStores: openTestStores})
 			took := time.Since(start)
 			if scenario == slow {
 				if err != nil || took < openDelay {

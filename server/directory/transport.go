@@ -33,7 +33,7 @@ type raftTransport struct {
 	receiver sync.WaitGroup
 }
 
-// contact is what AppendEntries responses reveal about a follower.
+// contact records a follower's latest AppendEntries response.
 type contact struct {
 	at         atomic.Int64  // time of the last response, relative to raftTransport.start
 	matchIndex atomic.Uint64 // last log entry that the follower is known to have
@@ -144,11 +144,12 @@ func (t *raftTransport) AppendEntries(
 	return nil
 }
 
-// awaitContact waits up to a minute for a follower to respond again.
+// awaitContact waits up to a minute for a follower to respond again, and reports whether the call
+// should be retried.
 func (t *raftTransport) awaitContact(id raft.ServerID) bool {
 	since := time.Now()
-	end := time.NewTimer(time.Minute)
-	defer end.Stop()
+	timeout := time.NewTimer(time.Minute)
+	defer timeout.Stop()
 
 	poll := time.NewTicker(contactPollInterval)
 	defer poll.Stop()
@@ -159,7 +160,7 @@ func (t *raftTransport) awaitContact(id raft.ServerID) bool {
 			if at, _ := t.lastContact(id); at.After(since) {
 				return !t.isolated.Load()
 			}
-		case <-end.C:
+		case <-timeout.C:
 			return false
 		case <-t.done:
 			return false
@@ -309,7 +310,7 @@ func (s *streamLayer) Accept() (net.Conn, error) {
 type acceptedConn struct {
 	net.Conn
 	instance uint64
-	checked  bool
+	checked  bool // the preface has been read and verified
 }
 
 // Read implements net.Conn.

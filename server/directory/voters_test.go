@@ -11,7 +11,7 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// Two nodes have one voter. A third node makes all three voters.
+// A cluster of two nodes has one voter. When a third node joins, all three become voters.
 func TestVotersGrowWithTheCluster(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -32,7 +32,8 @@ func (s *Service) Append(
 		return nil, fmt.Errorf("source node id of %d bytes: %w", len(req.GetSource()), paging.ErrInvalid)
 	}
 
-	// With a stale record and a damaged Store, an append could overwrite committed hashes on the backup.
+	// Wait for the directory replica. With a stale record and a damaged Store, an append could
+	// overwrite committed hashes on the backup.
 	if err := s.awaitCaughtUp(ctx); err != nil {
 		return nil, fmt.Errorf("session %q: %w", req.GetSession(), err)
 	}
@@ -49,7 +50,7 @@ func (s *Service) Append(
 		return nil, s.movedError(rec)
 	}
 
-	// An earlier append with an unknown outcome may be in the log, so it must come first.
+	// An earlier append with an unknown outcome may be in the Raft log, so commit it first.
 	if err := s.hashes.commitPendingLocked(ctx, fullName, state); err != nil {
 		return nil, err
 	}
@@ -90,7 +91,7 @@ func (s *Service) Append(
 		}
 
 		// The record names the backup only if that node has received the whole chain.
-		state.stageAppend(completeBackup(state))
+		state.stageAppend(completeBackupID(state))
 		if err := s.hashes.commitPendingLocked(ctx, fullName, state); err != nil {
 			return nil, err
 		}
@@ -101,7 +102,7 @@ func (s *Service) Append(
 	} else if len(hashes) > 0 {
 		// An append that only repeats known hashes still goes through the log, because another node
 		// may have just closed the session.
-		state.stageAppend(completeBackup(state))
+		state.stageAppend(completeBackupID(state))
 		if err := s.hashes.commitPendingLocked(ctx, fullName, state); err != nil {
 			return nil, err
 		}
@@ -151,14 +152,9 @@ func trimOverlap(c *paging.SessionChain, first uint64, hashes []paging.BlockHash
 	for i := range known {
 		if known[i] != hashes[i] {
 			at := first + uint64(i)
-			return nil, fmt.Errorf(
-				"block %d is %s, not %s: the chains diverge; share the first %d blocks under a new name, or close the session first: %w",
-				at,
-				known[i].Short(),
-				hashes[i].Short(),
-				at,
-				paging.ErrInvalid,
-			)
+			return nil, fmt.Errorf("block %d is %s, not %s: the chains diverge; "+
+				"share the first %d blocks under a new name, or close the session first: %w",
+				at, known[i].Short(), hashes[i].Short(), at, paging.ErrInvalid)
 		}
 	}
 	return hashes[len(known):], nil

@@ -13,7 +13,7 @@ const (
 )
 
 const (
-	maxAuditedFailures = 100 // per requester and hour, so that a retry loop cannot flush the audit log
+	maxAuditedFailures = 100 // per requester and hour, so that a retry loop cannot fill the audit log
 	auditTimeout       = time.Second
 )
 
@@ -25,7 +25,8 @@ type auditLimiter struct {
 	counts map[string]int
 }
 
-// allow reports whether another failure may be audited, and whether it is the last one this hour.
+// allow counts a failure and reports whether it may be audited, and whether it is the last one this
+// hour.
 func (l *auditLimiter) allow(requester string, now time.Time) (ok, last bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

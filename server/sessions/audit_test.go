@@ -58,7 +58,7 @@ func TestRequesterIsAudited(t *testing.T) {
 		awaitAudited("session moved", "engine of t")
 		tc.awaitOwner("s", nodeB)
 		nodeB.Crash()
-		tc.Eventually(30*time.Second, "the takeover", func() bool {
+		tc.Eventually(30*time.Second, "the takeover to succeed", func() bool {
 			_, err := nodeC.open("s", func(r *kvtierv1.OpenSessionRequest) { r.Requester = "another engine of t" })
 			return err == nil
 		})

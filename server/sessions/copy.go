@@ -20,6 +20,8 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// This file finds the blocks that a migration's target lacks, and copies them in batches.
+
 // Batch sizes adapt to the link. Large batches keep a fast link busy; small ones let a slow link
 // finish in time and report progress.
 const (
@@ -27,8 +29,8 @@ const (
 	maxBatchBytes     = 64 << 20
 	maxBatchBlocks    = 4096
 
-	fastBatch = 200 * time.Millisecond // a faster batch doubles the size
-	slowBatch = 2 * time.Second        // a slower batch halves it
+	fastBatchDuration = 200 * time.Millisecond // a faster batch doubles the size
+	slowBatchDuration = 2 * time.Second        // a slower batch halves it
 
 	batchTimeout         = 30 * time.Second
 	maxConcurrentBatches = 2 // overlaps one batch's round trip with the next one's transfer
@@ -41,8 +43,8 @@ type batch struct {
 	bytes  int64
 }
 
-// nextBatch takes a batch of at least one block from the front of rows and returns the remaining
-// rows.
+// nextBatch takes a batch of at least one block from the front of rows (indexes into
+// missing.blocks), and returns the remaining rows. limit is in bytes.
 func (missing *missingBlocks) nextBatch(ns *paging.Namespace, rows []int, limit int64) (b batch, rest []int) {
 	b.parts = missing.parts[rows[0]]
 	for n, i := range rows {
@@ -61,24 +63,24 @@ func (missing *missingBlocks) nextBatch(ns *paging.Namespace, rows []int, limit 
 // nextBatchBytes adapts the batch size to the duration of the previous batch.
 func nextBatchBytes(bytes int64, took time.Duration) int64 {
 	switch {
-	case took < fastBatch:
+	case took < fastBatchDuration:
 		return min(2*bytes, maxBatchBytes)
-	case took > slowBatch:
+	case took > slowBatchDuration:
 		return max(bytes/2, 1)
 	}
 	return bytes
 }
 
 // copyMissing copies the blocks that the latest query found missing and reports the outcome to the
-// state machine. It adds the bytes to arrived as they reach the target.
-func (mg *migration) copyMissing(ctx context.Context, action migrate.Action, arrived *atomic.Int64) {
+// state machine. It adds the bytes to arrivedBytes as they reach the target.
+func (mg *migration) copyMissing(ctx context.Context, action migrate.Action, arrivedBytes *atomic.Int64) {
 	m := mg.migrator
 	mg.mu.Lock()
 	missing := mg.missing
 	mg.mu.Unlock()
 
 	event := migrate.Event{Kind: migrate.Copied, Number: action.Number}
-	sent, err := mg.replicate(ctx, &missing, arrived)
+	sent, err := mg.replicate(ctx, &missing, arrivedBytes)
 	event.Bytes = sent
 
 	// The state machine cancelled this copy, or the node is shutting down, so no result is
@@ -102,8 +104,8 @@ func (mg *migration) copyMissing(ctx context.Context, action migrate.Action, arr
 		switch {
 		case errors.Is(err, errUnreadable):
 			event.Failure = migrate.Unreadable
-		// The query already accepted the layout, so the tier must be the problem.
 		case mg.opts.tier == paging.TierHBM && event.Failure == migrate.Incompatible:
+			// The target accepted the layout during the query, so the tier must be the problem.
 			event.Failure = migrate.NoTier
 		}
 	}
@@ -122,7 +124,7 @@ var errTemporarilyUnreadable = fmt.Errorf("pages are temporarily unreadable: %w"
 func (mg *migration) replicate(
 	ctx context.Context,
 	missing *missingBlocks,
-	arrived *atomic.Int64,
+	arrivedBytes *atomic.Int64,
 ) (sent int64, err error) {
 	m := mg.migrator
 	rec := m.records.get(mg.fullName)
@@ -148,26 +150,26 @@ func (mg *migration) replicate(
 
 	// A failure ends sending, but lets the other running batch finish. The permit is taken before a
 	// batch is built, so that its size and its rate limit are current.
-	calls, sending := errgroup.WithContext(ctx)
+	calls, sendCtx := errgroup.WithContext(ctx)
 	permits := semaphore.NewWeighted(maxConcurrentBatches)
 	var total atomic.Int64
-	for rows := missing.rows; len(rows) > 0 && permits.Acquire(sending, 1) == nil; {
+	for rows := missing.rows; len(rows) > 0 && permits.Acquire(sendCtx, 1) == nil; {
 		size := batchBytes.Load()
 		var b batch
 		b, rows = missing.nextBatch(ns, rows, min(mg.limiter.ChunkBytes(size), nodeLimiter.ChunkBytes(size)))
-		if mg.limiter.Wait(sending, b.bytes) != nil || nodeLimiter.Wait(sending, b.bytes) != nil {
+		if mg.limiter.Wait(sendCtx, b.bytes) != nil || nodeLimiter.Wait(sendCtx, b.bytes) != nil {
 			break
 		}
 
 		calls.Go(func() error {
-			// The call derives its context from ctx, not from sending, so that another batch's
+			// The call derives its context from ctx, not from sendCtx, so that another batch's
 			// failure does not interrupt it.
 			ctx, cancel := context.WithTimeout(ctx, batchTimeout)
 			defer cancel()
 
 			start := time.Now()
 			bytes, reasons, err := m.cluster.ReplicateTo(ctx, mg.to, ns, b.blocks, b.parts, target)
-			arrived.Add(bytes)
+			arrivedBytes.Add(bytes)
 			total.Add(bytes)
 			for _, reason := range reasons {
 				err = cmp.Or(err, replicationError(reason))
@@ -208,8 +210,8 @@ type missingBlocks struct {
 	blocks []cluster.Block  // the whole chain
 	rows   []int            // ascending indexes of the missing blocks that can be copied
 	parts  []paging.PartSet // per block of the chain: the parts to copy
-	bytes  int64
-	pages  int // blocks times parts of the whole chain
+	bytes  int64            // total size of the parts to copy
+	pages  int              // blocks times parts of the whole chain
 	// unavailable counts the missing blocks that no node has.
 	unavailable int
 }
@@ -261,7 +263,7 @@ func (m *migrator) findMissing(
 		}
 	}
 
-	// The target can fetch blocks that this node lacks from third nodes.
+	// The target can fetch blocks that this node lacks from other peers.
 	for _, i := range absent {
 		var elsewhere paging.PartSet
 		m.cluster.Holders(id, hashes[i:i+1], func(_ int, holders []dirstate.Holder) {
@@ -281,7 +283,7 @@ func (m *migrator) findMissing(
 		}
 	}
 
-	// Restore chain order after appending the blocks that come from third nodes.
+	// Restore chain order after appending the blocks that come from other peers.
 	if len(absent) > 0 {
 		slices.Sort(missing.rows)
 	}

@@ -21,7 +21,7 @@ func TestDrainingNodeTakesNoSession(t *testing.T) {
 		target.cordon()
 
 		if _, err := target.open("s", migrateOnOpen); !errors.Is(err, paging.ErrMoved) {
-			t.Errorf("a request on a draining node must be referred to the owner: %v", err)
+			t.Errorf("migrating open on a draining node: got %v, want ErrMoved", err)
 		}
 		_, err := target.open("new", nil)
 		if !errors.Is(err, paging.ErrUnavailable) || !strings.Contains(err.Error(), "drained") {

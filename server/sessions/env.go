@@ -32,7 +32,7 @@ type env struct {
 	cluster *cluster.Node
 	tier    *tier.Hierarchy
 
-	hasCaughtUp atomic.Bool // set once the replica has caught up after the start; see caughtUp
+	hasCaughtUp atomic.Bool // set once the replica has caught up after the start; see isCaughtUp
 }
 
 // ownerOf returns the node that owns a session, or the zero ID if rec is nil.
@@ -87,9 +87,8 @@ func (e *env) isServing(id placement.NodeID) bool {
 }
 
 // mayMigrateOnRequest reports whether a session may migrate to a node because an engine there
-// received a request for it. That must not undo an operator's placement, whether it is in progress
-// or complete. A complete one leaves the session pinned to its owner for as long as the owner is
-// up.
+// received a request for it. It may not if it is already migrating elsewhere, if that node is
+// draining or drained, or if an operator has pinned the session to an owner that is up.
 func (e *env) mayMigrateOnRequest(rec *dirstate.Session, to placement.NodeID) bool {
 	if len(rec.GetTarget()) > 0 {
 		return targetOf(rec) == to
@@ -101,9 +100,9 @@ func (e *env) mayMigrateOnRequest(rec *dirstate.Session, to placement.NodeID) bo
 	return !pinHolds && !target.Cordoned()
 }
 
-// caughtUp reports whether the replica has applied everything committed before this process
+// isCaughtUp reports whether the replica has applied everything committed before this process
 // started, or before it was last rebuilt.
-func (e *env) caughtUp() bool {
+func (e *env) isCaughtUp() bool {
 	// The flag stays set once the replica has caught up, but a rebuild makes the replica
 	// untrustworthy again.
 	if !e.hasCaughtUp.Load() && e.cluster.CaughtUp() {
@@ -115,7 +114,7 @@ func (e *env) caughtUp() bool {
 // awaitCaughtUp waits for the replica to replay its log after a restart. Until then it shows stale
 // owners.
 func (e *env) awaitCaughtUp(ctx context.Context) error {
-	if e.caughtUp() {
+	if e.isCaughtUp() {
 		return nil
 	}
 
@@ -125,7 +124,7 @@ func (e *env) awaitCaughtUp(ctx context.Context) error {
 	tick := time.NewTicker(catchUpPollInterval)
 	defer tick.Stop()
 
-	for !e.caughtUp() {
+	for !e.isCaughtUp() {
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
@@ -203,7 +202,7 @@ func (e *env) sessionInfo(rec *dirstate.Session) *kvtierv1.SessionInfo {
 			owner.State == kvtierv1.NodeState_NODE_STATE_DRAINING
 		info.TargetName = findNode(dir, rec.GetTarget()).Name
 		info.BackupName = findNode(dir, rec.GetBackup()).Name
-		info.Idle = durationpb.New(millis(uint64(max(0, dir.NowMillis()-rec.GetUsedUnixMs()))))
+		info.Idle = durationpb.New(durationFromMillis(uint64(max(0, dir.NowMillis()-rec.GetUsedUnixMs()))))
 	})
 	return info
 }
@@ -211,7 +210,7 @@ func (e *env) sessionInfo(rec *dirstate.Session) *kvtierv1.SessionInfo {
 // unknownSessionError returns paging.ErrNotFound, or paging.ErrUnavailable while the replica is
 // still replaying its log and cannot know.
 func (e *env) unknownSessionError(fullName string) error {
-	if !e.caughtUp() {
+	if !e.isCaughtUp() {
 		_, name := splitName(fullName)
 		return fmt.Errorf("session %q: the local directory replica is behind: %w", name, paging.ErrUnavailable)
 	}
@@ -238,8 +237,8 @@ func (e *env) movedError(rec *dirstate.Session) error {
 		name, where, rec.GetEpoch(), paging.ErrMoved)
 }
 
-// forwardError explains why a call did not reach a session's owner. It returns nil and the owner's
-// own errors unchanged.
+// forwardError explains why a call did not reach a session's owner. If err is nil or comes from the
+// owner's handler, it is returned unchanged.
 func (e *env) forwardError(owner placement.NodeID, fullName string, err error) error {
 	// An error from the owner's handler already explains itself. Any other means that the call did
 	// not arrive.
@@ -275,8 +274,8 @@ func eachStoredBlock(
 ) {
 	first := 0
 
-	// Look the blocks up in chunks, so that a long session does not keep the tier lock for long.
-	for chunk := range slices.Chunk(hashes, usageChunk) {
+	// Look the blocks up in chunks, to limit how long the tier lock is held.
+	for chunk := range slices.Chunk(hashes, lookupChunkBlocks) {
 		parts, kinds, err := lookup(ns, chunk, paging.PartSet{})
 		for i := range chunk {
 			if err != nil { // unknown namespace, so nothing is stored

@@ -12,10 +12,11 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// Negative controls: each failpoint must cause lost blocks, wrong pages or accepted stale appends.
+// These are negative controls. Each failpoint injects a bug, which its test must detect as lost
+// blocks, wrong pages or accepted stale appends.
 func TestFailpointIsFound(t *testing.T) {
 	t.Cleanup(func() { failpoint.Set() })
-	for name, measure := range map[string]func(*testing.T) int{
+	for name, runScenario := range map[string]func(*testing.T) int{
 		"skip-target-check":   countMissingAfterMigration,
 		"skip-receive-verify": countWrongPagesAfterMigration,
 		"drop-freeze":         countMissingAfterLateAppends,
@@ -23,11 +24,11 @@ func TestFailpointIsFound(t *testing.T) {
 		"lose-segment":        countLostInTakeover,
 	} {
 		failpoint.Set()
-		if n := measure(t); n != 0 {
-			t.Errorf("%d violations without a failpoint", n)
+		if n := runScenario(t); n != 0 {
+			t.Errorf("%s: %d violations without the failpoint, want 0", name, n)
 		}
 		failpoint.Set(name)
-		n := measure(t)
+		n := runScenario(t)
 		t.Logf("%s: %d", name, n)
 		if n == 0 {
 			t.Errorf("failpoint %s was not detected", name)
@@ -91,7 +92,11 @@ func countLostInTakeover(t *testing.T) (lost int) {
 		nodeA.writeAndAppend("s", chainA, 0, 600)
 		nodeA.writeAndAppend("s", chainA, 600, 600) // a segment becomes full
 		nodeA.Crash()
-		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !nodeB.svc.isServing(nodeA.ID) })
+		tc.Eventually(
+			30*time.Second,
+			"the owner to be marked down",
+			func() bool { return !nodeB.svc.isServing(nodeA.ID) },
+		)
 		lost = int(nodeB.mustOpen("s", nil).GetLostBlocks())
 	})
 	return lost

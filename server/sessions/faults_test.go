@@ -18,18 +18,18 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// stateHook is a log handler that calls a hook whenever a migration enters a state, before that
+// migrationStateHook is a log handler that calls a hook whenever a migration enters a state, before that
 // state's actions run.
-type stateHook struct {
+type migrationStateHook struct {
 	slog.Handler
 	hook func(session, state string)
 }
 
-func (s *stateHook) Enabled(context.Context, slog.Level) bool { return true }
-func (s *stateHook) WithAttrs([]slog.Attr) slog.Handler       { return s }
-func (s *stateHook) WithGroup(string) slog.Handler            { return s }
+func (s *migrationStateHook) Enabled(context.Context, slog.Level) bool { return true }
+func (s *migrationStateHook) WithAttrs([]slog.Attr) slog.Handler       { return s }
+func (s *migrationStateHook) WithGroup(string) slog.Handler            { return s }
 
-func (s *stateHook) Handle(_ context.Context, r slog.Record) error {
+func (s *migrationStateHook) Handle(_ context.Context, r slog.Record) error {
 	if r.Message != "session migration" {
 		return nil
 	}
@@ -55,8 +55,8 @@ func (tc *testCluster) checkConverged(session string, successor *testNode, want 
 	tc.T.Helper()
 	var owner *testNode
 
-	// agreed reports whether all nodes name the same owner, which is either up or known to be down.
-	agreed := func() bool {
+	// nodesAgree reports whether all nodes name the same owner, which is either up or known to be down.
+	nodesAgree := func() bool {
 		var candidate *testNode
 		epoch := uint64(0)
 		for _, m := range tc.Nodes {
@@ -81,22 +81,22 @@ func (tc *testCluster) checkConverged(session string, successor *testNode, want 
 		return candidate.IsUp() || !successor.svc.isServing(candidate.ID)
 	}
 
-	tc.Eventually(40*time.Second, "one owner of "+session, agreed)
+	tc.Eventually(40*time.Second, "the nodes to agree on the owner of "+session, nodesAgree)
 	if !owner.IsUp() {
-		tc.Eventually(40*time.Second, session+" is taken over", func() bool {
+		tc.Eventually(40*time.Second, session+" to be taken over", func() bool {
 			opened, err := successor.open(session, nil)
 			if err == nil && opened.GetLostBlocks() != 0 {
 				tc.T.Errorf("%s: %d blocks are lost", session, opened.GetLostBlocks())
 			}
 			return err == nil
 		})
-		tc.Eventually(40*time.Second, "one owner of "+session, agreed)
+		tc.Eventually(40*time.Second, "the nodes to agree on the owner of "+session, nodesAgree)
 	}
 
 	// The owner has the expected chain and accepts another append.
-	tc.Eventually(40*time.Second, "the chain of "+session,
-		func() bool { hashes, err := owner.hashes(session); return err == nil && slices.Equal(hashes, want) })
-	owner.ReadLocal(want)
+	tc.Eventually(40*time.Second, "the owner to return the chain of "+session,
+		func() bool { hashes, err := owner.readHashes(session); return err == nil && slices.Equal(hashes, want) })
+	owner.ReadLocal(want) // checks the contents of the pages that it has
 	var err error
 	for range 20 {
 		if _, err = owner.append(session, len(want), chain(77, len(want), 1)); err == nil {
@@ -171,26 +171,26 @@ func TestKilledAtEachState(t *testing.T) {
 	// The full matrix is slow, so it runs only with KVTIER_TORTURE. By default, one of each victim's
 	// two variants is limited to defaultStates. With -short, a variant uses a single state.
 	for v, victim := range []string{"source", "target", "leader", "requester"} {
-		for _, comesBack := range []bool{false, true} {
+		for _, restarts := range []bool{false, true} {
 			states := allStates
-			if os.Getenv("KVTIER_TORTURE") == "" && comesBack == (v%2 == 0) {
+			if os.Getenv("KVTIER_TORTURE") == "" && restarts == (v%2 == 0) {
 				states = defaultStates[victim]
 			}
 			if testing.Short() && len(states) > 0 {
 				states = states[(2*v+1)%len(states):][:1]
 			}
 			if len(states) > 0 {
-				t.Run(fmt.Sprintf("%s, comes back: %v", strings.ReplaceAll(victim, " ", "-"), comesBack),
-					func(t *testing.T) { crashInEachState(t, victim, comesBack, states) })
+				t.Run(fmt.Sprintf("%s, restarts: %v", strings.ReplaceAll(victim, " ", "-"), restarts),
+					func(t *testing.T) { crashInEachState(t, victim, restarts, states) })
 			}
 		}
 	}
 }
 
 // crashInEachState runs one migration per state and crashes the victim (a role, such as "source")
-// when the migration enters that state. If comesBack is set, the victim restarts before the cluster
+// when the migration enters that state. If restarts is set, the victim restarts before the cluster
 // converges.
-func crashInEachState(t *testing.T, victim string, comesBack bool, states []string) {
+func crashInEachState(t *testing.T, victim string, restarts bool, states []string) {
 	type transition struct{ session, state string }
 	var transitions chan transition // must be created inside the synctest bubble
 	appended := make(map[string]int)
@@ -202,13 +202,13 @@ func crashInEachState(t *testing.T, victim string, comesBack bool, states []stri
 		tc = starting
 		transitions = make(chan transition, 256)
 		starting.configure = func(c *Config) {
-			c.Logger = slog.New(&stateHook{hook: func(session, state string) {
+			c.Logger = slog.New(&migrationStateHook{hook: func(session, state string) {
 				source := tc.Nodes[slices.IndexFunc(tc.Nodes, func(m *testNode) bool { return m.ID == c.Self })]
 				crashState, _, _ := strings.Cut(strings.TrimPrefix(session, "at-"), ".")
 				switch {
 				case crashState == "final-copy" && state == "freezing" && appended[session] == 0:
 					appended[session] = 1 // late enough to need a final copy
-					source.put(chain(6, 80, 1), 80)
+					source.writePages(chain(6, 80, 1), 80)
 					if _, err := source.append(session, 80, chain(6, 80, 1)); err != nil {
 						t.Error(err)
 					}
@@ -270,28 +270,28 @@ func crashInEachState(t *testing.T, victim string, comesBack bool, states []stri
 				}
 			}
 
-			dead := map[string]*testNode{
+			crashed := map[string]*testNode{
 				"source": source, "target": target, "leader": leader, "requester": requester,
 			}[victim]
-			dead.Crash()
-			if comesBack {
+			crashed.Crash()
+			if restarts {
 				time.Sleep(300 * time.Millisecond)
-				dead.Start()
-				dead.waitCaughtUp(session)
+				crashed.Start()
+				crashed.waitCaughtUp(session)
 			}
 
 			tc.checkConverged(session, successor, chain(1+i, 0, 80+appended[session]))
 			<-migrateErr
-			if !comesBack {
-				dead.Start()
-				dead.waitCaughtUp(session)
+			if !restarts {
+				crashed.Start()
+				crashed.waitCaughtUp(session)
 			}
 		}
 	})
 }
 
-// countMissingAfterLateAppends appends in every migration state and counts the blocks that the new owner
-// is missing.
+// countMissingAfterLateAppends appends in every migration state and counts the blocks that the new
+// owner is missing.
 func countMissingAfterLateAppends(t *testing.T) (absent int) {
 	var tc *testCluster
 	var rejections []error
@@ -300,13 +300,13 @@ func countMissingAfterLateAppends(t *testing.T) (absent int) {
 	withCluster(t, 3, func(starting *testCluster) {
 		tc = starting
 		starting.configure = func(c *Config) {
-			c.Logger = slog.New(&stateHook{hook: func(session, state string) {
+			c.Logger = slog.New(&migrationStateHook{hook: func(session, state string) {
 				if seen[state] || state == "done" {
 					return
 				}
 				seen[state] = true
 				source := tc.Nodes[0]
-				source.put(chain(chainA, n, 1), n)
+				source.writePages(chain(chainA, n, 1), n)
 				if _, err := source.append(session, n, chain(chainA, n, 1)); err == nil {
 					n++
 				} else {
@@ -381,8 +381,8 @@ func TestStaleAppends(t *testing.T) {
 	}
 }
 
-// shortTimeouts makes migrations time out quickly.
-func shortTimeouts(tc *testCluster) {
+// useShortTimeouts makes migrations time out quickly.
+func useShortTimeouts(tc *testCluster) {
 	tc.configure = func(c *Config) {
 		c.Limits = migrate.Limits{
 			QueryTimeout:     time.Second,
@@ -395,7 +395,7 @@ func shortTimeouts(tc *testCluster) {
 // waitForMigration returns a migration's final progress.
 func (m *testNode) waitForMigration(session string) (p *kvtierv1.MigrationProgress) {
 	m.tc.T.Helper()
-	m.tc.Eventually(2*time.Minute, "the migration of "+session+" ended", func() bool {
+	m.tc.Eventually(2*time.Minute, "the migration of "+session+" to end", func() bool {
 		var err error
 		p, err = m.svc.MigrationProgress(context.Background(), m.ID, "t/"+session)
 		return err == nil && p.GetEnded()
@@ -406,7 +406,7 @@ func (m *testNode) waitForMigration(session string) (p *kvtierv1.MigrationProgre
 // A cut or slow link only delays or aborts a migration.
 func TestLinkDuringCopy(t *testing.T) {
 	t.Parallel()
-	withCluster(t, 3, shortTimeouts, func(t *testing.T, tc *testCluster) {
+	withCluster(t, 3, useShortTimeouts, func(t *testing.T, tc *testCluster) {
 		nodeA, nodeB := tc.Nodes[1], tc.Nodes[2]
 		n := 200
 		nodeA.mustOpen("s", nil)
@@ -464,7 +464,7 @@ func TestInvalidMigrationsAreRejected(t *testing.T) {
 		err := nodeA.svc.StartMigration(t.Context(), "t/lost", nodeB.ID, noRateLimit, time.Minute)
 		if !errors.Is(err, paging.ErrUnavailable) ||
 			!strings.Contains(err.Error(), "is down; open the session on another node") {
-			t.Errorf("a session whose owner is down: %v", err)
+			t.Errorf("migrating a session whose owner is down: got %v, want ErrUnavailable with advice", err)
 		}
 
 		for _, c := range []struct {
@@ -492,7 +492,7 @@ func TestTargetIsFull(t *testing.T) {
 		var releases []func()
 		for c, n := range []int{1022, 2} { // together they fill the target's RAM
 			other := chain(2+c, 0, n)
-			target.put(other, 0)
+			target.writePages(other, 0)
 			releases = append(releases, target.pin(other))
 		}
 
@@ -553,7 +553,7 @@ func TestQuorumIsLost(t *testing.T) {
 			withCluster(t, 3, func(tc *testCluster) {
 				reached = make(chan struct{}, 1)
 				tc.configure = func(c *Config) {
-					c.Logger = slog.New(&stateHook{hook: func(_, s string) {
+					c.Logger = slog.New(&migrationStateHook{hook: func(_, s string) {
 						if s == state {
 							tc.Net.Isolate(1, len(tc.Nodes), true)
 							select {
@@ -598,14 +598,10 @@ func TestQuorumIsLost(t *testing.T) {
 				})
 
 				if state == "append" {
-					tc.Eventually(
-						10*time.Second,
-						"the append",
-						func() bool {
-							r, err := source.append("s", 50, chain(chainA, 50, 2))
-							return err == nil && r.GetBlocks() == 52
-						},
-					)
+					tc.Eventually(10*time.Second, "the repeated append to succeed", func() bool {
+						r, err := source.append("s", 50, chain(chainA, 50, 2))
+						return err == nil && r.GetBlocks() == 52
+					})
 				}
 				tc.checkConverged("s", target, chain(chainA, 0, n))
 			})
@@ -619,7 +615,7 @@ func TestAbortWithoutAQuorum(t *testing.T) {
 	var isolated atomic.Bool
 	withCluster(t, 3, func(tc *testCluster) {
 		tc.configure = func(c *Config) {
-			c.Logger = slog.New(&stateHook{hook: func(_, s string) {
+			c.Logger = slog.New(&migrationStateHook{hook: func(_, s string) {
 				if s == "aborting" && !isolated.Swap(true) {
 					tc.Net.Isolate(1, len(tc.Nodes), true)
 				}
@@ -653,7 +649,7 @@ func TestAbortWithoutAQuorum(t *testing.T) {
 		}
 
 		tc.Eventually(5*time.Second, "the abort to start", isolated.Load)
-		target.Crash() // before it takes the session over from a node that seems down
+		target.Crash() // otherwise it would take the session over from the isolated owner
 		time.Sleep(2 * callTimeout)
 		if source.svc.records.get("t/s").GetState() == kvtierv1.SessionState_SESSION_STATE_ACTIVE {
 			t.Fatal("test setup: the abort committed although there was no quorum")
@@ -672,7 +668,7 @@ func TestMigrateOnOpenSurvivesOwnerRestart(t *testing.T) {
 	withCluster(t, 3, func(tc *testCluster) {
 		reached = make(chan struct{}, 1)
 		tc.configure = func(c *Config) {
-			c.Logger = slog.New(&stateHook{hook: func(_, s string) {
+			c.Logger = slog.New(&migrationStateHook{hook: func(_, s string) {
 				if s == "preparing" && len(reached) == 0 {
 					tc.Net.SetCut(1, 0, true) // the link to the leader
 					reached <- struct{}{}
@@ -685,19 +681,16 @@ func TestMigrateOnOpenSurvivesOwnerRestart(t *testing.T) {
 		nodeA.writeAndAppend("s", chainA, 0, 50)
 		ended := make(chan error, 1)
 		go func() {
-			_, err := nodeB.svc.Open(
-				context.Background(),
-				&kvtierv1.OpenSessionRequest{
-					Session:     "s",
-					Tenant:      "t",
-					NamespaceId: tc.NamespaceID[:],
-					Elsewhere:   kvtierv1.Elsewhere_ELSEWHERE_MIGRATE,
-				},
-			)
+			_, err := nodeB.svc.Open(context.Background(), &kvtierv1.OpenSessionRequest{
+				Session:     "s",
+				Tenant:      "t",
+				NamespaceId: tc.NamespaceID[:],
+				Elsewhere:   kvtierv1.Elsewhere_ELSEWHERE_MIGRATE,
+			})
 			ended <- err
 		}()
 
-		tc.Eventually(5*time.Second, "the migration begins", func() bool { return len(reached) > 0 })
+		tc.Eventually(5*time.Second, "the migration to begin", func() bool { return len(reached) > 0 })
 		time.Sleep(300 * time.Millisecond) // let the response arrive
 		nodeA.Crash()
 		tc.Net.Reset(nodeA.Index, 0) // drop in-flight data

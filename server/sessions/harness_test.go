@@ -88,9 +88,9 @@ func (m *testNode) newServices(clusterCfg *cluster.Config) ([]clustertest.Servic
 	return []clustertest.Service{m.svc}, m.store.Close
 }
 
-// put stores the pages of blocks, the first of which is at position first of its chain. The pages
+// writePages stores the pages of blocks, the first of which is at position first of its chain. The pages
 // have the standard test contents.
-func (m *testNode) put(hashes []paging.BlockHash, first int) {
+func (m *testNode) writePages(hashes []paging.BlockHash, first int) {
 	m.Write(hashes, first, clustertest.Page)
 }
 
@@ -135,15 +135,12 @@ func (m *testNode) append(
 ) (*kvtierv1.AppendSessionResponse, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
-	return m.svc.Append(
-		ctx,
-		&kvtierv1.AppendSessionRequest{
-			Session:     session,
-			Tenant:      "t",
-			FirstBlock:  uint64(first),
-			BlockHashes: paging.PackHashes(hashes),
-		},
-	)
+	return m.svc.Append(ctx, &kvtierv1.AppendSessionRequest{
+		Session:     session,
+		Tenant:      "t",
+		FirstBlock:  uint64(first),
+		BlockHashes: paging.PackHashes(hashes),
+	})
 }
 
 // writeAndAppend stores n blocks of a test chain, starting at block first, and appends them to a
@@ -151,14 +148,14 @@ func (m *testNode) append(
 func (m *testNode) writeAndAppend(session string, chainID, first, n int) {
 	m.tc.T.Helper()
 	hashes := chain(chainID, first, n)
-	m.put(hashes, first)
+	m.writePages(hashes, first)
 	if resp, err := m.append(session, first, hashes); err != nil || resp.GetBlocks() != uint64(first+n) {
 		m.tc.T.Fatalf("append of blocks %d to %d: %v, %v", first, first+n, resp, err)
 	}
 }
 
-// get returns this node's view of a session.
-func (m *testNode) get(session string) *kvtierv1.SessionInfo {
+// getSession returns this node's view of a session.
+func (m *testNode) getSession(session string) *kvtierv1.SessionInfo {
 	m.tc.T.Helper()
 	resp, err := m.svc.Get(context.Background(), &kvtierv1.GetSessionRequest{Session: session, Tenant: "t"})
 	if err != nil {
@@ -197,7 +194,7 @@ func (m *testNode) mustMigrate(session string, to *testNode) *kvtierv1.Migration
 	m.tc.T.Helper()
 	p, _, err := m.migrate(session, to, nil)
 	if err != nil || p.GetState() != migrate.Done.String() {
-		m.tc.T.Fatalf("move of %s to node %d: %v, %v", session, to.Index, p, err)
+		m.tc.T.Fatalf("migration of %s to node %d: %v, %v", session, to.Index, p, err)
 	}
 	return p
 }
@@ -205,7 +202,7 @@ func (m *testNode) mustMigrate(session string, to *testNode) *kvtierv1.Migration
 // awaitOwner waits until all nodes agree that want owns the session, and returns its epoch.
 func (tc *testCluster) awaitOwner(session string, want *testNode) (epoch uint64) {
 	tc.T.Helper()
-	tc.Eventually(20*time.Second, fmt.Sprintf("node %d owns %s", want.Index, session), func() bool {
+	tc.Eventually(20*time.Second, fmt.Sprintf("node %d to own %s", want.Index, session), func() bool {
 		for _, m := range tc.Nodes {
 			if !m.IsUp() {
 				continue

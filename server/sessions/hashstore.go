@@ -31,9 +31,9 @@ type hashStore struct {
 	*env
 	records *recordView
 
-	needsRepair atomic.Bool  // some sessions may have no backup
-	takenOver   atomic.Int64 // sessions taken over from failed owners
-	lostBlocks  atomic.Int64 // blocks lost in those takeovers
+	needsBackupRepair atomic.Bool  // some sessions may have no backup
+	takenOver         atomic.Int64 // sessions taken over from failed owners
+	lostBlocks        atomic.Int64 // blocks lost in those takeovers
 
 	mu struct {
 		sync.Mutex
@@ -93,11 +93,11 @@ func (h *hashStore) lockSession(ctx context.Context, fullName string) (state *se
 	return state, func() {
 		h.mu.Lock()
 		state.lastUsed = time.Now()
-		state.size = 0
+		state.hashCount = 0
 		if state.chain != nil {
-			state.size = int(state.chain.End().Blocks)
+			state.hashCount = int(state.chain.End().Blocks)
 		} else if c := state.committed.Load(); c != nil {
-			state.size = len(c.hashes)
+			state.hashCount = len(c.hashes)
 		}
 		h.mu.Unlock()
 		<-state.lock
@@ -151,13 +151,9 @@ func (h *hashStore) loadLocked(ctx context.Context, state *sessionState, rec *di
 		}
 		if uint64(len(stored)) < end.Blocks {
 			_, name := splitName(fullName)
-			return fmt.Errorf(
-				"the hashes of %d of %d blocks of session %q were lost with the nodes that stored them; reopen it with the engine's chain, or close it: %w",
-				end.Blocks-uint64(len(stored)),
-				end.Blocks,
-				name,
-				paging.ErrLost,
-			)
+			return fmt.Errorf("the hashes of %d of %d blocks of session %q were lost with the nodes that stored "+
+				"them; reopen it with the engine's chain, or close it: %w",
+				end.Blocks-uint64(len(stored)), end.Blocks, name, paging.ErrLost)
 		}
 
 		// Keep the recovered hashes under the current epoch, so that the next load finds them
@@ -190,8 +186,9 @@ func (h *hashStore) loadLocked(ctx context.Context, state *sessionState, rec *di
 		if err != nil {
 			return err
 		}
+		// The earlier write may not have been synced, so make sure that the hashes are durable.
 		err = h.cfg.Store.PutIfChanged(fullName, rec.GetEpoch(), end.Blocks, uncommitted)
-		if err != nil { // they may not be synced yet
+		if err != nil {
 			state.chain = nil
 			return err
 		}
@@ -219,7 +216,7 @@ func (h *hashStore) committedHashes(rec *dirstate.Session) (hashes []paging.Bloc
 		return nil, false
 	}
 
-	// A snapshot from another epoch may describe a different chain.
+	// Hashes from another epoch may describe a different chain.
 	c := state.committed.Load()
 	if c == nil || c.epoch != rec.GetEpoch() {
 		return nil, false
@@ -241,10 +238,10 @@ func (h *hashStore) shrinkCache() {
 	total := 0
 	h.mu.Lock()
 	for fullName, state := range h.mu.cache {
-		all = append(all, entry{fullName, state.lastUsed, state.size})
+		all = append(all, entry{fullName, state.lastUsed, state.hashCount})
 
 		// The extra 1 makes sessions without hashes count towards the limit too.
-		total += state.size + 1
+		total += state.hashCount + 1
 	}
 	h.mu.Unlock()
 
@@ -310,15 +307,15 @@ type sessionState struct {
 	sequence      uint64                  // of the last append known to be applied
 	applied       paging.SessionEnd       // end of the chain after that append
 	pending       *kvtierv1.AppendSession // an append whose outcome is unknown
-	requestID     []byte                  // makes retries of it idempotent
-	backedUpAt    time.Time               // when the backup received its hashes
+	requestID     []byte                  // makes retries of the pending append idempotent
+	backedUpAt    time.Time               // when the backup received the pending append's hashes
 	backup        placement.NodeID
 	backupLen     uint64 // number of hashes that the backup has
 	takeoverEpoch uint64 // epoch of a takeover not yet reported to an engine
 	takeoverLost  uint64 // blocks lost in that takeover
 
-	lastUsed time.Time // guarded by hashStore.mu
-	size     int       // number of hashes; guarded by hashStore.mu
+	lastUsed  time.Time // guarded by hashStore.mu
+	hashCount int       // number of hashes; guarded by hashStore.mu
 
 	committed atomic.Pointer[committedChain] // written under lock, read without it
 }
@@ -356,8 +353,8 @@ func (state *sessionState) stageAppend(backup []byte) {
 	state.backedUpAt = time.Now()
 }
 
-// completeBackup returns the backup node's ID if it has the whole chain, and otherwise nil.
-func completeBackup(state *sessionState) []byte {
+// completeBackupID returns the backup node's ID if it has the whole chain, and otherwise nil.
+func completeBackupID(state *sessionState) []byte {
 	if state.backup == (placement.NodeID{}) || state.backupLen == 0 || state.backupLen < state.chain.End().Blocks {
 		return nil
 	}
@@ -369,12 +366,13 @@ func completeBackup(state *sessionState) []byte {
 func (h *hashStore) commitPendingLocked(ctx context.Context, fullName string, state *sessionState) error {
 	for state.pending != nil {
 		if len(state.pending.GetBackup()) > 0 && time.Since(state.backedUpAt) > sweepGracePeriod/2 {
-			// No record names the backup yet, so its sweep may have deleted the hashes. Resend them.
+			// No record names the backup yet, so that node may have deleted the hashes as unused
+			// (see sweep). Resend them.
 			state.backupLen = 0
 			if err := h.persistAndReplicateLocked(ctx, state, fullName, state.chain.End().Blocks); err != nil {
 				return err
 			}
-			state.pending.Backup = completeBackup(state)
+			state.pending.Backup = completeBackupID(state)
 			state.backedUpAt = time.Now()
 		}
 
@@ -461,7 +459,7 @@ func (h *hashStore) refresh(ctx context.Context, fullName string, used bool) err
 		return fmt.Errorf("no backup node accepted the hashes: %w", paging.ErrUnavailable)
 	}
 
-	state.stageAppend(completeBackup(state))
+	state.stageAppend(completeBackupID(state))
 	state.pending.Unused = !used
 	return h.commitPendingLocked(ctx, fullName, state)
 }
@@ -488,8 +486,8 @@ func (h *hashStore) readAll(ctx context.Context, rec *dirstate.Session) ([]pagin
 	return hashes, err
 }
 
-// readRange returns a range of a session's hashes. Engines call it on every request, so for a
-// cached session its cost must not depend on the chain's length.
+// readRange returns a session's hashes in [from, to), where to 0 means the end. Engines call it on
+// every request, so for a cached session its cost must not depend on the chain's length.
 func (h *hashStore) readRange(
 	ctx context.Context,
 	rec *dirstate.Session,
@@ -519,7 +517,7 @@ func (h *hashStore) readRange(
 		return hashes[from:to], nil
 	}
 
-	// Within an epoch the chain only grows, so an older snapshot is valid for an explicit range.
+	// Within an epoch the chain only grows, so older cached hashes are valid for an explicit range.
 	if hashes, current := h.committedHashes(rec); current || to > 0 {
 		end := to
 		if end == 0 {
@@ -530,7 +528,7 @@ func (h *hashStore) readRange(
 		}
 	}
 
-	// The snapshot cannot answer, so wait for the session lock.
+	// The cached hashes do not cover the range, so wait for the session lock.
 	_, state, release, err := h.lockOwned(ctx, rec.GetSession()) // the range may be part of a running append
 	if err != nil {
 		return nil, err

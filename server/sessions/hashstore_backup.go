@@ -205,7 +205,7 @@ func (h *hashStore) takeOver(
 	switch {
 	case latest == nil:
 		return notFound(fullName)
-	case !sameChain(rec, latest): // a concurrent takeover won, or the chain grew
+	case !isSameVersion(rec, latest): // a concurrent takeover won, or the chain grew
 		return h.movedError(latest)
 	}
 
@@ -345,7 +345,7 @@ func (h *hashStore) recoverHashes(
 		// ErrNotFound is a definite answer. After any other error, the node may still have the hashes.
 		if err != nil && !errors.Is(err, paging.ErrNotFound) {
 			unreachable = id
-			continue // another may have them
+			continue // another node may have them
 		}
 
 		// Trust a peer's copy only as far as it verifies against the record, because it may be from
@@ -382,15 +382,12 @@ func (h *hashStore) fetchHashes(
 ) (out []paging.BlockHash, err error) {
 	for first, to := uint64(0), rec.GetChain().GetBlocks(); first < to; {
 		ctx, cancel := context.WithTimeout(ctx, callTimeout)
-		resp, err := h.cluster.Peer(from).GetSessionHashes(
-			ctx,
-			&kvtierv1.GetSessionHashesRequest{
-				Session:   rec.GetSession(),
-				FromBlock: first,
-				ToBlock:   min(to, first+hashesPerCall),
-				Chain:     rec.GetChain(),
-			},
-		)
+		resp, err := h.cluster.Peer(from).GetSessionHashes(ctx, &kvtierv1.GetSessionHashesRequest{
+			Session:   rec.GetSession(),
+			FromBlock: first,
+			ToBlock:   min(to, first+hashesPerCall),
+			Chain:     rec.GetChain(),
+		})
 		cancel()
 		if err != nil {
 			return nil, err
@@ -412,7 +409,7 @@ func (h *hashStore) fetchHashes(
 }
 
 // restartingHolder returns the session's owner or backup if it has been down for less than the
-// grace time and so may come back. Otherwise it returns the zero ID.
+// grace period and so may come back. Otherwise it returns the zero ID.
 func (h *hashStore) restartingHolder(rec *dirstate.Session) placement.NodeID {
 	var now int64
 	h.directory().Read(func(dir *dirstate.State) { now = dir.NowMillis() })
@@ -422,9 +419,10 @@ func (h *hashStore) restartingHolder(rec *dirstate.Session) placement.NodeID {
 		node, ok := h.nodeRecord(id)
 
 		// A node that was drained or removed is not expected back.
-		away := node.State == kvtierv1.NodeState_NODE_STATE_DOWN ||
+		mayReturn := node.State == kvtierv1.NodeState_NODE_STATE_DOWN ||
 			(node.State == kvtierv1.NodeState_NODE_STATE_LEFT && !node.Drained() && !node.Removed)
-		if ok && away && !h.cluster.Reachable(id) && now-node.SinceMillis < h.cluster.GracePeriod().Milliseconds() {
+		if ok && mayReturn && !h.cluster.Reachable(id) &&
+			now-node.SinceMillis < h.cluster.GracePeriod().Milliseconds() {
 			return id
 		}
 	}
@@ -439,7 +437,7 @@ func (h *hashStore) unreachableHolderError(rec *dirstate.Session, holder placeme
 		name, node.Name, paging.ErrUnavailable)
 }
 
-// sameChain reports whether two records have the same epoch and sequence. The second may be nil.
-func sameChain(rec, latest *dirstate.Session) bool {
+// isSameVersion reports whether two records have the same epoch and sequence. The second may be nil.
+func isSameVersion(rec, latest *dirstate.Session) bool {
 	return latest != nil && latest.GetEpoch() == rec.GetEpoch() && latest.GetSequence() == rec.GetSequence()
 }

@@ -41,7 +41,7 @@ func (r *hashRepairer) repairLoop() {
 	defer tick.Stop()
 
 	delays := backoff.ExponentialBackOff{InitialInterval: time.Second, Multiplier: 2, MaxInterval: maxRestoreRetryDelay}
-	comparedAt := int64(-1) // the number of replacements at the last comparison
+	comparedReplacements := int64(-1) // the number of replacements at the last comparison
 	var missing []string
 	var retryAt time.Time
 	for {
@@ -53,19 +53,19 @@ func (r *hashRepairer) repairLoop() {
 
 		// Nothing can be restored into an unusable Store, and a replica that is behind would report
 		// the wrong sessions as missing.
-		if err := r.cfg.Store.repairIfCorrupt(); err != nil {
+		if err := r.cfg.Store.repairIfDamaged(); err != nil {
 			r.storeErr.Store(new(err.Error()))
 			continue
 		}
 		r.storeErr.Store(nil)
-		if !r.caughtUp() {
+		if !r.isCaughtUp() {
 			continue
 		}
 
 		// A comparison reads the hashes of every session that relies on this node, so repeat it
 		// only when the Store or the replica has been replaced.
-		if replacements := r.cfg.Store.resets.Load() + r.directory().Status().Rebuilds; replacements != comparedAt {
-			comparedAt = replacements
+		if replacements := r.cfg.Store.resets.Load() + r.directory().Status().Rebuilds; replacements != comparedReplacements {
+			comparedReplacements = replacements
 			missing = r.findMissing()
 			retryAt = time.Time{}
 			delays.Reset()
@@ -81,8 +81,9 @@ func (r *hashRepairer) repairLoop() {
 	}
 }
 
-// mustStore reports whether a record, which may be nil, relies on this node for its hashes.
-func (r *hashRepairer) mustStore(rec *dirstate.Session) bool {
+// isRequiredHere reports whether a record, which may be nil, has blocks and names this node as its
+// owner or backup.
+func (r *hashRepairer) isRequiredHere(rec *dirstate.Session) bool {
 	return rec.GetChain().GetBlocks() > 0 && (ownerOf(rec) == r.cfg.Self || bytes.Equal(rec.GetBackup(), r.cfg.Self[:]))
 }
 
@@ -98,7 +99,7 @@ func (r *hashRepairer) findMissing() (sessionNames []string) {
 	// Collect the records first, so that the Store is not read under the directory's lock.
 	var required []*dirstate.Session
 	r.eachSession(func(rec *dirstate.Session) {
-		if r.mustStore(rec) {
+		if r.isRequiredHere(rec) {
 			required = append(required, rec)
 		}
 	})
@@ -148,7 +149,7 @@ func (r *hashRepairer) restoreAll(sessionNames []string, logFailure bool) (faile
 func (r *hashRepairer) restore(fullName string) error {
 	// The session may have been closed, migrated or given another backup since the comparison.
 	rec := r.records.get(fullName)
-	if !r.mustStore(rec) {
+	if !r.isRequiredHere(rec) {
 		return nil
 	}
 
@@ -181,8 +182,12 @@ func (r *hashRepairer) restore(fullName string) error {
 		return err
 	}
 
-	// The write has replaced any hashes that were appended in the meantime.
-	if latest := r.records.get(fullName); r.mustStore(latest) && !sameChain(rec, latest) && !r.isStored(latest) {
+	// The write may have overwritten hashes that were appended in the meantime. If so, the session
+	// must be restored again.
+	if latest := r.records.get(
+		fullName,
+	); r.isRequiredHere(latest) && !isSameVersion(rec, latest) &&
+		!r.isStored(latest) {
 		return errSessionChanged
 	}
 	r.restored.Add(1)

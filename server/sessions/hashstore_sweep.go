@@ -48,10 +48,10 @@ func (h *hashStore) sweep(now time.Time, previous map[string]uint64) map[string]
 			return
 		}
 
-		// Older epochs can go as soon as the current one is completely stored.
+		// Older epochs can be deleted as soon as the current one is completely stored.
 		rec := h.records.get(fullName)
 		if end := rec.GetChain().GetBlocks(); rec != nil && h.isResponsible(rec) && epoch < rec.GetEpoch() &&
-			(end == 0 || h.cfg.Store.has(fullName, rec.GetEpoch(), end-1)) {
+			(end == 0 || h.cfg.Store.hasHashAt(fullName, rec.GetEpoch(), end-1)) {
 			dropBefore[fullName] = rec.GetEpoch()
 		}
 	})
@@ -81,9 +81,9 @@ func (h *hashStore) obsoleteBefore(fullName string) (before uint64) {
 
 	rec := h.records.get(fullName)
 	switch {
-	// Keep everything while this node has a role in the session, or while its copy may be the only
-	// spare one.
 	case recentlyWritten || (rec != nil && (h.isResponsible(rec) || !h.isReplicatedElsewhere(rec))):
+		// Keep everything while this node has a role in the session, or while its copy may be the
+		// only one besides the owner's.
 		return 0
 	case rec != nil:
 		return math.MaxUint64

@@ -23,7 +23,7 @@ func (m *testNode) backup(session string) *testNode {
 	return m.tc.Nodes[id[0]-1]
 }
 
-// Backups are spread evenly even for similar session IDs. Forks get one promptly.
+// Backups are spread evenly even for similar session IDs. A fork gets a backup promptly.
 func TestBackups(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
@@ -38,7 +38,7 @@ func TestBackups(t *testing.T) {
 
 		for _, m := range tc.Nodes[1:] {
 			if backupCounts[m] < 8 {
-				t.Errorf("node %d backs up %d of 60 sessions", m.Index, backupCounts[m])
+				t.Errorf("node %d backs up %d of 60 sessions, want at least 8", m.Index, backupCounts[m])
 			}
 		}
 
@@ -47,7 +47,7 @@ func TestBackups(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		tc.Eventually(3*time.Second, "another node backs up a fork", func() bool { return owner.backup("fork") != nil })
+		tc.Eventually(3*time.Second, "the fork to get a backup", func() bool { return owner.backup("fork") != nil })
 	})
 }
 
@@ -91,7 +91,7 @@ func TestHashesOfARange(t *testing.T) {
 			for _, span := range [][2]uint64{{0, blocks + 1}, {5, 4}, {blocks + 1, 0}} {
 				_, _, err := m.svc.Hashes(t.Context(), "t", "s", span[0], span[1])
 				if !errors.Is(err, paging.ErrInvalid) {
-					t.Errorf("node %d, blocks %d to %d: %v", m.Index, span[0], span[1], err)
+					t.Errorf("node %d, blocks %d to %d: got %v, want ErrInvalid", m.Index, span[0], span[1], err)
 				}
 			}
 		}
@@ -149,7 +149,7 @@ func TestHashesDuringAnAppend(t *testing.T) {
 		}
 
 		tc.Net.Heal()
-		tc.Eventually(30*time.Second, "the append",
+		tc.Eventually(30*time.Second, "the repeated append to succeed",
 			func() bool { _, err := owner.append("s", 50, chain(chainA, 50, 2)); return err == nil })
 		if got, err := hashes(0, 0); err != nil || !slices.Equal(got, chain(chainA, 0, 52)) {
 			t.Errorf("got %d hashes, %v; want all 52", len(got), err)
@@ -157,8 +157,8 @@ func TestHashesDuringAnAppend(t *testing.T) {
 	})
 }
 
-// If an append stays pending for minutes, the backup sweeps its hashes. They must be sent again
-// before the append commits.
+// If an append stays pending for minutes, the backup deletes its hashes as unused. They must be
+// sent again before the append commits.
 func TestBackupAfterLongPartition(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 5, nil, func(t *testing.T, tc *testCluster) {
@@ -168,7 +168,7 @@ func TestBackupAfterLongPartition(t *testing.T) {
 		}
 
 		owner.mustOpen("s", nil)
-		tc.Eventually(time.Second, "the peer has applied its log",
+		tc.Eventually(time.Second, "the peer to apply its log",
 			func() bool {
 				return peer.svc.records.get("t/s") != nil && peer.Cluster.Directory().Status().ApplyLag == 0
 			})
@@ -192,7 +192,11 @@ func TestBackupAfterLongPartition(t *testing.T) {
 		_, err := owner.append("s", 0, chain(chainA, 0, 10))
 		if !errors.Is(err, paging.ErrUnavailable) ||
 			hashesOnBackup() != 10 {
-			t.Fatalf("without a quorum: %v, %d hashes at the backup", err, hashesOnBackup())
+			t.Fatalf(
+				"append without a quorum: got %v and %d hashes on the backup, want ErrUnavailable and 10",
+				err,
+				hashesOnBackup(),
+			)
 		}
 
 		time.Sleep(3 * time.Minute)
@@ -201,7 +205,7 @@ func TestBackupAfterLongPartition(t *testing.T) {
 		}
 
 		tc.Net.Heal()
-		tc.Eventually(30*time.Second, "an append",
+		tc.Eventually(30*time.Second, "the repeated append to succeed",
 			func() bool { _, err := owner.append("s", 0, chain(chainA, 0, 10)); return err == nil })
 		if backup := owner.backup("s"); backup == nil {
 			t.Error("the session has no backup after the append committed")

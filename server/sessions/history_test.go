@@ -39,7 +39,7 @@ type process struct {
 type recorder struct {
 	tc        *testCluster
 	seed      uint64
-	until     int                                   // number of operations to record
+	wantOps   int                                   // number of operations to record
 	processes [historyNodes]atomic.Pointer[process] // nil while the node is down
 	lastTag   atomic.Uint32                         // source of the unique numbers that identify appended blocks
 
@@ -63,7 +63,7 @@ func (r *recorder) tick() int64 {
 func (r *recorder) done() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return len(r.ops) >= r.until
+	return len(r.ops) >= r.wantOps
 }
 
 // add records a finished operation.
@@ -183,27 +183,24 @@ func (c *client) run() {
 	c.flushUnknown()
 }
 
-// flushUnknown records the operations with unknown outcomes. The faults are over, so they can no
-// longer take effect.
+// flushUnknown records the operations with unknown outcomes. They get an infinite return time, so
+// the checker may order them anywhere after their start.
 func (c *client) flushUnknown() {
 	for _, op := range c.unknown {
 		c.mu.Lock()
 		c.counts[op.input.kind][1]++
-		c.ops = append(
-			c.ops,
-			porcupine.Operation{
-				ClientId: c.id,
-				Input:    op.input,
-				Output:   opOutput{},
-				Call:     op.call,
-				Return:   math.MaxInt64,
-			},
-		)
+		c.ops = append(c.ops, porcupine.Operation{
+			ClientId: c.id,
+			Input:    op.input,
+			Output:   opOutput{},
+			Call:     op.call,
+			Return:   math.MaxInt64,
+		})
 		c.mu.Unlock()
 	}
 }
 
-// append extends the chain as a node sees it.
+// append reads the chain from a node and appends up to three new blocks to it there.
 func (c *client) append(node int, p *process) {
 	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
 	_, hashes, err := p.svc.Hashes(ctx, "t", c.name, 0, 0)
@@ -226,15 +223,12 @@ func (c *client) append(node int, p *process) {
 	toAppend := hashesOfTags(input.first, input.blocks)
 	c.tc.Nodes[node].storeBestEffort(p, toAppend, input.first)
 	_, _ = c.callUntilKnown(1+c.random.IntN(3), input, func(ctx context.Context, p *process) (opOutput, error) {
-		resp, err := p.svc.Append(
-			ctx,
-			&kvtierv1.AppendSessionRequest{
-				Session:     c.name,
-				Tenant:      "t",
-				FirstBlock:  uint64(input.first),
-				BlockHashes: paging.PackHashes(toAppend),
-			},
-		)
+		resp, err := p.svc.Append(ctx, &kvtierv1.AppendSessionRequest{
+			Session:     c.name,
+			Tenant:      "t",
+			FirstBlock:  uint64(input.first),
+			BlockHashes: paging.PackHashes(toAppend),
+		})
 		return opOutput{known: true, blocks: int(resp.GetBlocks()), epoch: resp.GetEpoch()}, err
 	})
 }
@@ -244,15 +238,12 @@ func (m *testNode) storeBestEffort(p *process, hashes []paging.BlockHash, first 
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 
-	reservation, outcomes, _, err := p.tiers.Reserve(
-		ctx,
-		tier.ReserveRequest{
-			Namespace:  m.tc.NamespaceID,
-			Hashes:     hashes,
-			FirstBlock: first,
-			Deadline:   time.Now().Add(time.Second),
-		},
-	)
+	reservation, outcomes, _, err := p.tiers.Reserve(ctx, tier.ReserveRequest{
+		Namespace:  m.tc.NamespaceID,
+		Hashes:     hashes,
+		FirstBlock: first,
+		Deadline:   time.Now().Add(time.Second),
+	})
 	if err != nil || reservation == nil {
 		return
 	}
@@ -293,8 +284,8 @@ func (c *client) openAt(node int, kind opKind) {
 	}
 }
 
-// migrate asks any node to migrate the session, and sometimes cancels that. Only migrations to node 0
-// pin it, so that opens can still move it.
+// migrate asks any node to migrate the session, and sometimes cancels the migration. Only
+// migrations to node 0 pin the session, so that opens can usually still move it.
 func (c *client) migrate(p *process, to int) {
 	if !c.migrationLocks[c.session].TryLock() {
 		return
@@ -335,7 +326,7 @@ func (c *client) migrate(p *process, to int) {
 	}
 }
 
-// read does a linearizable read on a node that believes it is the leader.
+// read tries a linearizable read on a random node, and records it if it succeeds.
 func (c *client) read() {
 	p := c.processes[c.random.IntN(historyNodes)].Load()
 	if p == nil {
@@ -428,7 +419,7 @@ func (r *recorder) injectFaults() {
 // recordHistory records a history under faults and checks the final state.
 func recordHistory(t *testing.T, seed uint64, operations int) (history []porcupine.Operation) {
 	withCluster(t, historyNodes, func(tc *testCluster) { tc.RAMMiB = 8 }, func(t *testing.T, tc *testCluster) {
-		r := &recorder{tc: tc, seed: seed, until: operations}
+		r := &recorder{tc: tc, seed: seed, wantOps: operations}
 		for i, m := range tc.Nodes {
 			r.processes[i].Store(&process{m.svc, m.Cluster, m.Tiers})
 		}
@@ -490,7 +481,7 @@ func (r *recorder) checkFinalState(t *testing.T) {
 				return true
 			}
 			owner = r.tc.Nodes[r.tc.ownerIndex(record)]
-			got, err := owner.hashes(name)
+			got, err := owner.readHashes(name)
 			hashes = got
 			return err == nil && uint64(len(got)) == record.GetChain().GetBlocks() &&
 				hashOf(tagsOf(got)) == decodeChainEnd(record.GetChain()).Hash

@@ -32,7 +32,7 @@ func TestTargetBecomesFullHalfWay(t *testing.T) {
 		releases := []func(){target.pin(chain(chainA, 0, n/2))}
 		for chainID, size := 2, 256; size > 0; chainID++ { // fill the remaining space
 			before := target.Tiers.Metrics().LeasedBytes
-			target.put(chain(chainID, 0, size), 0)
+			target.writePages(chain(chainID, 0, size), 0)
 			releases = append(releases, target.pin(chain(chainID, 0, size)))
 			if target.Tiers.Metrics().LeasedBytes < before+int64(size)*pageBytes {
 				size /= 4
@@ -57,7 +57,8 @@ func TestTargetBecomesFullHalfWay(t *testing.T) {
 	})
 }
 
-// Of two concurrent migrations of one session, one succeeds and the other gets an error.
+// Of two concurrent migrations of one session, at least one succeeds, and each success raises the
+// epoch by one.
 func TestTwoMigrationsOfOneSession(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
@@ -111,14 +112,14 @@ func TestMillionTokensMigration(t *testing.T) {
 		const blocks, stored = 62_500, 700
 		hashes := chain(chainA, 0, blocks)
 		nodeA.mustOpen("s", nil)
-		nodeA.put(hashes[:stored], 0)
+		nodeA.writePages(hashes[:stored], 0)
 		appended, err := nodeA.append("s", 0, hashes)
 		if err != nil || appended.GetTokens() != uint64(blocks*tc.Namespace.Layout.BlockTokens) {
 			t.Fatalf("append = %v, %v; want a million tokens", appended, err)
 		}
 
 		// Only the first 700 blocks have pages, and the target already has 100 of those.
-		nodeB.put(hashes[:100], 0)
+		nodeB.writePages(hashes[:100], 0)
 		p := nodeA.mustMigrate("s", nodeB)
 		if p.GetSentBytes() != (stored-100)*pageBytes || p.GetLostBlocks() != blocks-stored ||
 			p.GetPause().AsDuration() > 50*time.Millisecond {
@@ -133,7 +134,11 @@ func TestMillionTokensMigration(t *testing.T) {
 		// The new owner appends and crashes. A third node takes over with every hash.
 		nodeB.writeAndAppend("s", chainA, blocks, 1)
 		nodeB.Crash()
-		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !nodeC.svc.isServing(nodeB.ID) })
+		tc.Eventually(
+			30*time.Second,
+			"the owner to be marked down",
+			func() bool { return !nodeC.svc.isServing(nodeB.ID) },
+		)
 		got := nodeC.mustOpen("s", nil)
 		if got.GetLostBlocks() != 0 || got.GetSession().GetBlocks() != blocks+1 {
 			t.Errorf("takeover: got %v, want every block and none lost", got)

@@ -28,18 +28,19 @@ func (m *testNode) closeSession(session string) {
 	}
 }
 
-// hashes reads a session's chain through this node.
-func (m *testNode) hashes(session string) ([]paging.BlockHash, error) {
+// readHashes reads a session's chain through this node.
+func (m *testNode) readHashes(session string) ([]paging.BlockHash, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 	defer cancel()
 	_, hashes, err := m.svc.Hashes(ctx, "t", session, 0, 0)
 	return hashes, err
 }
 
-// waitCaughtUp waits until a restarted node agrees with the others.
+// waitCaughtUp waits until a restarted node is connected to the others and agrees with them on the
+// session's epoch.
 func (m *testNode) waitCaughtUp(session string) {
 	m.tc.T.Helper()
-	m.tc.Eventually(30*time.Second, "a node is back", func() bool {
+	m.tc.Eventually(30*time.Second, "the restarted node to catch up", func() bool {
 		if _, ok := m.Cluster.Directory().Leader(); !ok {
 			return false
 		}
@@ -79,7 +80,7 @@ func TestSessionIDReuse(t *testing.T) {
 				owner.waitCaughtUp("s")
 				got = owner.mustOpen("s", nil).GetSession()
 				if got.GetBlocks() != 0 {
-					t.Fatalf("after a restart: %v", got)
+					t.Fatalf("after a restart: got %v, want an empty session", got)
 				}
 			}
 
@@ -121,7 +122,7 @@ func TestClosedMigrationLeavesNothing(t *testing.T) {
 			func() bool { return target.svc.records.get("t/s") == nil })
 		target.mustOpen("s", nil)
 		target.writeAndAppend("s", chainB, 0, 3)
-		if hashes, err := target.hashes("s"); err != nil || !slices.Equal(hashes, chain(chainB, 0, 3)) {
+		if hashes, err := target.readHashes("s"); err != nil || !slices.Equal(hashes, chain(chainB, 0, 3)) {
 			t.Errorf("got %d hashes, %v; want the new session's 3", len(hashes), err)
 		}
 	})
@@ -141,15 +142,9 @@ func TestLateClose(t *testing.T) {
 		nodeB.mustOpen("s", nil)
 
 		// A close of the first session arrives after the name was reused.
-		result, _ := nodeA.svc.records.propose(
-			t.Context(),
-			"t/s",
-			nodeA.ID,
-			oldEpoch,
-			&kvtierv1.SessionCommand{
-				Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{Forced: true}},
-			},
-		)
+		result, _ := nodeA.svc.records.propose(t.Context(), "t/s", nodeA.ID, oldEpoch, &kvtierv1.SessionCommand{
+			Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{Forced: true}},
+		})
 		if result != dirstate.Stale {
 			t.Errorf("close with the old epoch: got %v, want Stale", result)
 		}
@@ -166,7 +161,7 @@ func TestLateClose(t *testing.T) {
 
 		nodeB.mustOpen("new", nil)
 		if lagging.svc.records.get("t/new") != nil {
-			t.Fatal("the replica is not lagging")
+			t.Fatal("test setup: the replica is not lagging")
 		}
 
 		lagging.closeSession("new")
@@ -178,7 +173,7 @@ func TestLateClose(t *testing.T) {
 	})
 }
 
-// A rejected append never reappears.
+// An append that the directory rejected does not reappear after the owner restarts.
 func TestRefusedAppendIsNotKept(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
@@ -206,18 +201,14 @@ func TestRefusedAppendIsNotKept(t *testing.T) {
 		}
 
 		state.stageAppend(nil)
-		propose(
-			&kvtierv1.SessionCommand{
-				Change: &kvtierv1.SessionCommand_Prepare{
-					Prepare: &kvtierv1.PrepareMigration{Migration: migrationID, Target: nodeB.ID[:]},
-				},
+		propose(&kvtierv1.SessionCommand{
+			Change: &kvtierv1.SessionCommand_Prepare{
+				Prepare: &kvtierv1.PrepareMigration{Migration: migrationID, Target: nodeB.ID[:]},
 			},
-		)
-		propose(
-			&kvtierv1.SessionCommand{
-				Change: &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMigration{Migration: migrationID}},
-			},
-		)
+		})
+		propose(&kvtierv1.SessionCommand{
+			Change: &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMigration{Migration: migrationID}},
+		})
 		if err := nodeA.svc.hashes.commitPendingLocked(t.Context(), "t/s", state); !errors.Is(err, paging.ErrFrozen) {
 			t.Fatalf("append to a frozen session: got %v, want ErrFrozen", err)
 		}
@@ -229,14 +220,14 @@ func TestRefusedAppendIsNotKept(t *testing.T) {
 		nodeA.Start()
 		nodeA.waitCaughtUp("s")
 		nodeA.writeAndAppend("s", chainA, 1020, 10)
-		if hashes, err := nodeA.hashes("s"); err != nil || !slices.Equal(hashes, chain(chainA, 0, 1030)) {
+		if hashes, err := nodeA.readHashes("s"); err != nil || !slices.Equal(hashes, chain(chainA, 0, 1030)) {
 			t.Errorf("got %d hashes, %v; want the 1030 acknowledged ones", len(hashes), err)
 		}
 	})
 }
 
-// A delayed prepare is aborted by the owner and does not overwrite the requested migration's
-// result.
+// A delayed prepare (a migration's first command) is aborted by the owner and does not overwrite
+// the requested migration's result.
 func TestLatePrepare(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
@@ -266,8 +257,8 @@ func TestLatePrepare(t *testing.T) {
 		tc.awaitOwner("s", source)
 		source.writeAndAppend("s", chainA, 50, 1)
 
-		// Occupy every slot, so that the stray prepare arrives while a requested migration is
-		// queued.
+		// Take every migration permit, so that the stray prepare arrives while a requested
+		// migration is queued.
 		for range cap(source.svc.migrator.slots) {
 			source.svc.migrator.slots <- struct{}{}
 		}
@@ -282,7 +273,7 @@ func TestLatePrepare(t *testing.T) {
 			<-source.svc.migrator.slots
 		}
 
-		tc.Eventually(10*time.Second, "the migration ended", func() bool {
+		tc.Eventually(10*time.Second, "the migration to end", func() bool {
 			p, err := source.svc.MigrationProgress(t.Context(), source.ID, "t/s")
 			return err == nil && p.GetEnded()
 		})
@@ -308,9 +299,9 @@ func TestHashesAreLost(t *testing.T) {
 		owner.mustOpen("s", nil)
 		owner.writeAndAppend("s", chainA, 0, 1500)
 		var backup *testNode
-		tc.Eventually(time.Second, "a backup", func() bool {
+		tc.Eventually(time.Second, "a backup to be recorded", func() bool {
 			for _, m := range tc.Nodes {
-				if owner.get("s").GetBackupName() == "node"+string(rune('0'+m.Index)) {
+				if owner.getSession("s").GetBackupName() == "node"+string(rune('0'+m.Index)) {
 					backup = m
 				}
 			}
@@ -332,7 +323,7 @@ func TestHashesAreLost(t *testing.T) {
 
 		// The owner recovers its hashes from the backup.
 		restartWithEmptyStore(owner)
-		if hashes, err := owner.hashes("s"); err != nil || !slices.Equal(hashes, chain(chainA, 0, 1500)) {
+		if hashes, err := owner.readHashes("s"); err != nil || !slices.Equal(hashes, chain(chainA, 0, 1500)) {
 			t.Fatalf("after wiping the owner's store: got %d hashes, %v; want 1500", len(hashes), err)
 		}
 
@@ -343,7 +334,7 @@ func TestHashesAreLost(t *testing.T) {
 		owner.wipeStore()
 		owner.Start()
 		owner.waitCaughtUp("s")
-		if hashes, err := owner.hashes("s"); err != nil || len(hashes) != 1501 {
+		if hashes, err := owner.readHashes("s"); err != nil || len(hashes) != 1501 {
 			t.Fatalf("after wiping the backup and then the owner: got %d hashes, %v; want 1501", len(hashes), err)
 		}
 
@@ -356,7 +347,7 @@ func TestHashesAreLost(t *testing.T) {
 		_, err := owner.open("s",
 			func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = paging.PackHashes(chain(chainB, 0, 1501)) })
 		if !errors.Is(err, paging.ErrLost) {
-			t.Fatalf("open with a different chain: %v", err)
+			t.Fatalf("open with a different chain: got %v, want ErrLost", err)
 		}
 
 		repaired, err := owner.open("s",
@@ -373,7 +364,11 @@ func TestHashesAreLost(t *testing.T) {
 		backup.Crash()
 		backup.wipeStore()
 		backup.Start()
-		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !other.svc.isServing(owner.ID) })
+		tc.Eventually(
+			30*time.Second,
+			"the owner to be marked down",
+			func() bool { return !other.svc.isServing(owner.ID) },
+		)
 		got := other.mustOpen("s",
 			func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = paging.PackHashes(chain(chainA, 0, 1100)) })
 		if !got.GetTakenOver() || got.GetLostBlocks() != 1502-1024 || got.GetSession().GetBlocks() != 1024 {
@@ -402,7 +397,11 @@ func TestFormerOwnerKeepsHashes(t *testing.T) {
 
 		source.mustMigrate("s", target)
 		target.Crash()
-		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !successor.svc.isServing(target.ID) })
+		tc.Eventually(
+			30*time.Second,
+			"the owner to be marked down",
+			func() bool { return !successor.svc.isServing(target.ID) },
+		)
 		got := successor.mustOpen("s", nil)
 		if !got.GetTakenOver() || got.GetLostBlocks() != 0 || got.GetSession().GetBlocks() != 700 {
 			t.Errorf("got %v, want a takeover that keeps all 700 blocks", got)
@@ -420,7 +419,11 @@ func TestTakeOverWaitsForHashes(t *testing.T) {
 
 		// Find the node that holds the backup, and another one to take the session over.
 		var backup, successor *testNode
-		tc.Eventually(time.Second, "a backup", func() bool { return owner.get("s").GetBackupName() != "" })
+		tc.Eventually(
+			time.Second,
+			"a backup to be recorded",
+			func() bool { return owner.getSession("s").GetBackupName() != "" },
+		)
 		for _, m := range tc.Nodes[:3] {
 			switch hashes, _ := m.svc.cfg.Store.Hashes("t/s", 1); {
 			case len(hashes) == 100:
@@ -432,7 +435,11 @@ func TestTakeOverWaitsForHashes(t *testing.T) {
 
 		// The takeover fails while the backup is unreachable, and loses nothing afterwards.
 		owner.Crash()
-		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !successor.svc.isServing(owner.ID) })
+		tc.Eventually(
+			30*time.Second,
+			"the owner to be marked down",
+			func() bool { return !successor.svc.isServing(owner.ID) },
+		)
 		tc.Net.SetCut(successor.Index, backup.Index, true)
 		_, err := successor.open("s", nil)
 		if !errors.Is(err, paging.ErrUnavailable) && !errors.Is(err, paging.ErrExpired) {
@@ -459,7 +466,7 @@ func TestTakeOverFromAnOwnerThatIsBack(t *testing.T) {
 
 		// The owner is partitioned, is marked down, and then appends again while still marked down.
 		tc.Net.Isolate(owner.Index, len(tc.Nodes), true)
-		tc.Eventually(30*time.Second, "the owner is recorded as down",
+		tc.Eventually(30*time.Second, "the owner to be marked down",
 			func() bool { return !other.svc.isServing(owner.ID) })
 		before := other.svc.records.get("t/s")
 		tc.Gossip.Freeze(true) // keep it marked down
@@ -475,10 +482,10 @@ func TestTakeOverFromAnOwnerThatIsBack(t *testing.T) {
 		// Neither the stale record nor the current one allows a takeover.
 		err := other.svc.hashes.takeOver(t.Context(), before, nil, "", false /* waitForRestart */)
 		if !errors.Is(err, paging.ErrMoved) {
-			t.Errorf("takeover with a stale record: %v", err)
+			t.Errorf("takeover with a stale record: got %v, want ErrMoved", err)
 		}
 		if got, err := other.open("s", nil); !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("taken over from an owner that is back: %v, %v", got, err)
+			t.Errorf("open while the owner is active again = %v, %v; want ErrUnavailable", got, err)
 		}
 
 		tc.Gossip.Freeze(false)
@@ -529,15 +536,12 @@ func TestConcurrentCalls(t *testing.T) {
 		forkErrs := make([]error, 4)
 		for i := range forkErrs {
 			calls.Go(func() {
-				_, forkErrs[i] = nodeA.svc.Share(
-					t.Context(),
-					&kvtierv1.ShareSessionRequest{
-						Session: []string{"s", "p"}[i%2],
-						Tenant:  "t",
-						Fork:    "f",
-						Blocks:  uint64(30 + i),
-					},
-				)
+				_, forkErrs[i] = nodeA.svc.Share(t.Context(), &kvtierv1.ShareSessionRequest{
+					Session: []string{"s", "p"}[i%2],
+					Tenant:  "t",
+					Fork:    "f",
+					Blocks:  uint64(30 + i),
+				})
 			})
 		}
 
@@ -545,7 +549,7 @@ func TestConcurrentCalls(t *testing.T) {
 		winner := -1
 		for i, err := range forkErrs {
 			if err == nil && winner >= 0 {
-				t.Errorf("two forks of one name: %v", forkErrs)
+				t.Errorf("more than one call created the fork; errors: %v", forkErrs)
 			} else if err == nil {
 				winner = i
 			}
@@ -554,13 +558,17 @@ func TestConcurrentCalls(t *testing.T) {
 		nodeA.Crash()
 		nodeA.Start()
 		nodeA.waitCaughtUp("f")
-		if hashes, err := nodeA.hashes("f"); err != nil || !slices.Equal(hashes, chain(1+winner%2, 0, 30+winner)) {
+		if hashes, err := nodeA.readHashes("f"); err != nil || !slices.Equal(hashes, chain(1+winner%2, 0, 30+winner)) {
 			t.Errorf("fork %d: %d hashes, %v", winner, len(hashes), err)
 		}
 
 		// Five calls race to take the session over and repeat the same append.
 		nodeA.Crash()
-		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !nodeB.svc.isServing(nodeA.ID) })
+		tc.Eventually(
+			30*time.Second,
+			"the owner to be marked down",
+			func() bool { return !nodeB.svc.isServing(nodeA.ID) },
+		)
 		for range 5 {
 			calls.Go(func() {
 				if _, err := nodeB.open("s", nil); err != nil {
@@ -586,7 +594,7 @@ func TestConcurrentCalls(t *testing.T) {
 		}
 		hashes, err := nodeB.svc.cfg.Store.Hashes("t/s", nodeB.svc.records.get("t/s").GetEpoch())
 		if err != nil || !slices.Equal(hashes, chain(chainA, 0, 63)) {
-			t.Errorf("%d hashes are stored, %v", len(hashes), err)
+			t.Errorf("got %d stored hashes, %v; want the 63 acknowledged ones", len(hashes), err)
 		}
 	})
 }
@@ -631,7 +639,7 @@ func TestHashesOutliveTheQuorum(t *testing.T) {
 		owner.Start()
 		time.Sleep(10 * time.Minute)
 		if kept, err := owner.store.Hashes("t/s", 1); err != nil || len(kept) != 100 {
-			t.Errorf("%d hashes are stored, %v", len(kept), err)
+			t.Errorf("got %d stored hashes, %v; want 100", len(kept), err)
 		}
 
 		for _, m := range tc.Nodes[:2] {
@@ -666,11 +674,11 @@ func TestHashesAreSwept(t *testing.T) {
 
 		owner.writeAndAppend("s", chainB, 5, 5)
 		owner.closeSession("s")
-		tc.Eventually(3*time.Minute, "the hashes are gone", func() bool { return storedEpochs() == 0 })
+		tc.Eventually(3*time.Minute, "the hashes to be deleted", func() bool { return storedEpochs() == 0 })
 	})
 }
 
-// A backup that rejects writes is retried occasionally, without flooding the log.
+// A backup that rejects writes is retried occasionally, without flooding the Raft log.
 func TestBackupRejectsWrites(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
@@ -703,14 +711,14 @@ func TestUseRestartsSessionTTL(t *testing.T) {
 		owner.writeAndAppend("s", chainA, 0, 3)
 		for range 18 {
 			time.Sleep(5 * time.Second)
-			if hashes, err := owner.hashes("s"); err != nil || len(hashes) != 3 {
-				t.Fatalf("a session that is used: %d hashes, %v", len(hashes), err)
+			if hashes, err := owner.readHashes("s"); err != nil || len(hashes) != 3 {
+				t.Fatalf("session in use: got %d hashes, %v; want 3", len(hashes), err)
 			}
 		}
 
 		time.Sleep(20*time.Second + 2*expireInterval)
-		if hashes, err := owner.hashes("s"); !errors.Is(err, paging.ErrNotFound) {
-			t.Errorf("unused session: %d hashes, %v", len(hashes), err)
+		if hashes, err := owner.readHashes("s"); !errors.Is(err, paging.ErrNotFound) {
+			t.Errorf("unused session: got %d hashes, %v; want ErrNotFound", len(hashes), err)
 		}
 	})
 }

@@ -20,10 +20,11 @@ import (
 // blocks and can grow once there is room.
 func TestBlockQuotas(t *testing.T) {
 	t.Parallel()
+	limitSessions := func(tc *testCluster) { tc.configure = func(c *Config) { c.MaxPerTenant = 3 } }
 	withCluster(
 		t,
 		1,
-		func(tc *testCluster) { tc.configure = func(c *Config) { c.MaxPerTenant = 3 } },
+		limitSessions,
 		func(t *testing.T, tc *testCluster) {
 			owner := tc.Nodes[0]
 			owner.mustOpen("long", nil)
@@ -54,7 +55,7 @@ func TestBlockQuotas(t *testing.T) {
 			// Repeating an append needs no quota, and closing a session frees its quota.
 			got, err := owner.append("long", maxBlocks-1, hashes[maxBlocks-1:])
 			if err != nil || got.GetBlocks() != maxBlocks {
-				t.Errorf("repeated append: %v, %v", got, err)
+				t.Errorf("repeated append = %v, %v; want success", got, err)
 			}
 
 			_, err = owner.svc.CloseSession(t.Context(), &kvtierv1.CloseSessionRequest{Tenant: "t", Session: "long"})
@@ -110,17 +111,13 @@ func TestMigrationKeepsItsLimits(t *testing.T) {
 		source.writeAndAppend("s", chainA, 0, 600) // most of it is on disk
 		start := time.Now()
 
-		// So slow that no page reaches the target, which has no HBM.
-		source.startMigration(
-			"s",
-			target,
-			&kvtierv1.MigrateSessionRequest{
-				MaxBytesPerSecond: 1,
-				Tier:              kvtierv1.Tier_TIER_HBM,
-				Deadline:          durationpb.New(40 * time.Second),
-				Requester:         "maria",
-			},
-		)
+		// The rate is so low that no page reaches the target, which has no HBM.
+		source.startMigration("s", target, &kvtierv1.MigrateSessionRequest{
+			MaxBytesPerSecond: 1,
+			Tier:              kvtierv1.Tier_TIER_HBM,
+			Deadline:          durationpb.New(40 * time.Second),
+			Requester:         "maria",
+		})
 		time.Sleep(2 * time.Second)
 		source.Crash()
 		source.Start()
@@ -186,7 +183,7 @@ func TestDeadlineIncludesQueueTime(t *testing.T) {
 				return !source.svc.migrator.isRunning("t/first") && !source.svc.migrator.isRunning("t/second")
 			})
 		if took := time.Since(start); took < 29*time.Second || took > 32*time.Second {
-			t.Errorf("the second was aborted after %v, not 30 s", took)
+			t.Errorf("the second migration was aborted after %v, not 30 s", took)
 		}
 		tc.awaitOwner("first", target)
 		tc.awaitOwner("second", source)
@@ -204,11 +201,9 @@ func TestFailedMigrationsAreAudited(t *testing.T) {
 			target.Cluster.Directory().Read(func(s *dirstate.State) {
 				s.Audit(func(r *dirstate.AuditRecord) {
 					if strings.HasPrefix(r.GetAction(), "session") {
-						lines = append(
-							lines,
-							fmt.Sprintf("%s: %s %s %s",
-								r.GetRequester(), r.GetAction(), r.GetSubject(), r.GetOutcome()),
-						)
+						line := fmt.Sprintf("%s: %s %s %s",
+							r.GetRequester(), r.GetAction(), r.GetSubject(), r.GetOutcome())
+						lines = append(lines, line)
 					}
 				})
 			})
@@ -257,7 +252,7 @@ func TestFailedMigrationsAreAudited(t *testing.T) {
 		for range maxAuditedFailures {
 			mustFailToMigrate("s", owner, unchanged)
 		}
-		checkAudit(maxAuditedFailures+1, "maria: ") // this node's limit plus one from the owner
+		checkAudit(maxAuditedFailures+1, "maria: ") // the limit on node via, plus the owner's abort
 	})
 }
 

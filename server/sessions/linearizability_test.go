@@ -33,7 +33,7 @@ const (
 type opKind uint8
 
 func (v opKind) String() string {
-	return [...]string{"append", "open", "migrating open", "move to", "close", "read"}[v]
+	return [...]string{"append", "open", "migrating open", "migrate to", "close", "read"}[v]
 }
 
 const (
@@ -50,7 +50,7 @@ type opInput struct {
 	session int
 	kind    opKind
 	node    int
-	first   int
+	first   int    // position of the first appended block
 	blocks  string // the appended blocks, as tags
 }
 
@@ -161,6 +161,8 @@ func (state modelState) step(in opInput, out opOutput) (next []modelState) {
 		}
 		return nil
 	case opOpen, opOpenMigrate:
+		// An open creates the session, takes it over, migrates it or leaves it unchanged. A new
+		// session's epoch is higher than any earlier one of that name, by an unknown amount.
 		created := modelState{exists: true, owner: in.node, epoch: state.epoch + 1, epochIsLowerBound: true}
 		switch {
 		case out.known && out.takenOver:
@@ -178,6 +180,7 @@ func (state modelState) step(in opInput, out opOutput) (next []modelState) {
 		}
 		return []modelState{state}
 	case opMigrate:
+		// A migration can succeed only if the session exists and another node owns it.
 		switch {
 		case state.exists && state.owner != in.node && out.known:
 			return []modelState{state.withOwner(in.node, n)}
@@ -188,11 +191,11 @@ func (state modelState) step(in opInput, out opOutput) (next []modelState) {
 		}
 		return []modelState{state}
 	case opClose:
-		gone := modelState{epoch: state.epoch, epochIsLowerBound: state.epochIsLowerBound}
+		closed := modelState{epoch: state.epoch, epochIsLowerBound: state.epochIsLowerBound}
 		if out.known {
-			return []modelState{gone}
+			return []modelState{closed}
 		}
-		return []modelState{state, gone}
+		return []modelState{state, closed}
 	}
 
 	// What remains is a read, which must match the state exactly.
@@ -275,36 +278,36 @@ func countViolations(t *testing.T, history []porcupine.Operation) (n int) {
 
 // describeViolation describes the point at which a history cannot be linearized.
 func describeViolation(history []porcupine.Operation, info porcupine.LinearizationInfo) string {
-	var best []int
+	var longest []int
 	for _, state := range info.PartialLinearizations()[history[0].Input.(opInput).session] {
-		if len(state) > len(best) {
-			best = state
+		if len(state) > len(longest) {
+			longest = state
 		}
 	}
 
-	show := func(out *strings.Builder, i int) {
+	printOp := func(out *strings.Builder, i int) {
 		op := history[i]
 		fmt.Fprintf(out, "  client %d, %d to %d: %v: %v\n", op.ClientId, op.Call, op.Return, op.Input, op.Output)
 	}
 
 	ordered := map[int]bool{}
 	out := &strings.Builder{}
-	fmt.Fprintf(out, "session %d: %d of %d operations can be ordered; the last:\n",
-		history[0].Input.(opInput).session, len(best), len(history))
+	fmt.Fprintf(out, "session %d: %d of %d operations can be ordered; the last of them:\n",
+		history[0].Input.(opInput).session, len(longest), len(history))
 	states := []modelState{{}}
-	for k, i := range best {
+	for k, i := range longest {
 		ordered[i] = true
 		var next []modelState
 		for _, state := range states {
 			next = append(next, state.step(history[i].Input.(opInput), history[i].Output.(opOutput))...)
 		}
 		states = next[:min(len(next), 4)]
-		if k >= len(best)-8 {
-			show(out, i)
+		if k >= len(longest)-8 {
+			printOp(out, i)
 		}
 	}
 
-	fmt.Fprintf(out, "leaves %v; the next:\n", states)
+	fmt.Fprintf(out, "possible states after them: %v; the next operations:\n", states)
 	var rest []int
 	for i := range history {
 		if !ordered[i] {
@@ -314,7 +317,7 @@ func describeViolation(history []porcupine.Operation, info porcupine.Linearizati
 
 	slices.SortFunc(rest, func(a, b int) int { return cmp.Compare(history[a].Return, history[b].Return) })
 	for _, i := range rest[:min(len(rest), 8)] {
-		show(out, i)
+		printOp(out, i)
 	}
 	return out.String()
 }
@@ -338,7 +341,7 @@ func TestOwnershipIsLinearizable(t *testing.T) {
 	}
 }
 
-// Many short histories with different faults.
+// Many short histories, each with its own seed and faults, are linearizable.
 func TestRandomSessions(t *testing.T) {
 	t.Parallel()
 	first, rounds := clustertest.Seeds(2, 20)

@@ -42,9 +42,9 @@ func (s *Service) Metrics() Metrics {
 	out.MigrationsDone = outcomes.done
 	out.MigrationsAborted = outcomes.aborted
 	out.MigrationsSuperseded = outcomes.superseded
-	out.MigratedBytes = outcomes.bytes
-	out.PauseTime = outcomes.paused
-	if s.ready() != nil {
+	out.MigratedBytes = outcomes.sentBytes
+	out.PauseTime = outcomes.pauseTime
+	if s.checkReady() != nil {
 		return out
 	}
 
@@ -66,8 +66,8 @@ func (m *migrator) stats() (outcomes outcomeCounts, running int) {
 
 // outcomeCounts counts finished migrations.
 type outcomeCounts struct {
-	done, aborted, superseded, bytes int64
-	paused                           time.Duration
+	done, aborted, superseded, sentBytes int64
+	pauseTime                            time.Duration
 }
 
 // count adds a finished migration, given its final progress.
@@ -75,11 +75,11 @@ func (c *outcomeCounts) count(p *kvtierv1.MigrationProgress) {
 	switch p.GetState() {
 	case migrate.Done.String():
 		c.done++
-		c.paused += p.GetPause().AsDuration()
+		c.pauseTime += p.GetPause().AsDuration()
 	case migrate.Aborted.String():
 		c.aborted++
 	case migrate.Superseded.String():
 		c.superseded++
 	}
-	c.bytes += int64(p.GetSentBytes())
+	c.sentBytes += int64(p.GetSentBytes())
 }

@@ -45,7 +45,7 @@ type migration struct {
 	fsm             migrate.Machine
 	cancelWork      context.CancelFunc // cancels the running query or copy, if any
 	workers         sync.WaitGroup
-	seen            bool      // the replica has shown this migration
+	seenInReplica   bool      // the replica has shown this migration
 	proposalApplied bool      // one of its proposals was applied
 	copyStart       time.Time // start of the latest copy
 
@@ -160,7 +160,7 @@ func (mg *migration) run(fsm migrate.Machine, actions []migrate.Action) {
 			event = migrate.Event{Kind: migrate.Cancel, Text: reason}
 		case <-tick.C:
 			// The tick is still delivered afterwards, because the abort may need a retry.
-			if reason := mg.targetProblem(); reason != "" {
+			if reason := mg.targetIneligibleReason(); reason != "" {
 				mg.execute(mg.fsm.Step(migrate.Event{Kind: migrate.TargetIneligible, Now: time.Now(), Text: reason}))
 			}
 		case <-mg.migrator.ctx.Done():
@@ -176,12 +176,12 @@ func (mg *migration) run(fsm migrate.Machine, actions []migrate.Action) {
 
 		event.Now = time.Now()
 		mg.execute(mg.fsm.Step(event))
-		mg.publish()
+		mg.publishProgress()
 	}
 }
 
-// targetProblem returns why the target is no longer eligible, or "".
-func (mg *migration) targetProblem() string {
+// targetIneligibleReason returns why the target is no longer eligible, or "".
+func (mg *migration) targetIneligibleReason() string {
 	if node, ok := mg.migrator.nodeRecord(mg.to); !ok || node.State != kvtierv1.NodeState_NODE_STATE_UP {
 		return "is recorded as " + dirstate.NodeStateName(node.State)
 	}
@@ -193,12 +193,12 @@ func (mg *migration) targetProblem() string {
 func (mg *migration) recordEvent(tick migrate.Event) migrate.Event {
 	var rec *dirstate.Session
 	mg.migrator.directory().Read(func(dir *dirstate.State) { rec, _ = dir.Session(mg.fullName) })
-	r := toRecord(rec)
-	mg.seen = mg.seen || r.MigrationID == mg.id
+	r := toMigrateRecord(rec)
+	mg.seenInReplica = mg.seenInReplica || r.MigrationID == mg.id
 
 	// Right after the Prepare, a lagging replica still shows the session as active. The state
 	// machine would take that for an abort.
-	if mg.proposalApplied && !mg.seen && r.Phase == migrate.Active && r.Owner == mg.migrator.cfg.Self {
+	if mg.proposalApplied && !mg.seenInReplica && r.Phase == migrate.Active && r.Owner == mg.migrator.cfg.Self {
 		return tick
 	}
 	return migrate.Event{Kind: migrate.Recorded, Record: r}
@@ -229,7 +229,7 @@ func (mg *migration) execute(actions []migrate.Action) {
 		case migrate.Notify:
 			mg.migrator.log.Info("session migration",
 				"session", mg.fullName, "to", mg.to.Short(), "state", action.State.String(), "reason", action.Text)
-			mg.publish()
+			mg.publishProgress()
 		}
 	}
 }
@@ -250,7 +250,7 @@ func (mg *migration) stopWork() {
 	}
 }
 
-// sendEvent delivers a worker's result to run.
+// sendEvent delivers a worker's result to the run loop.
 func (mg *migration) sendEvent(event migrate.Event) {
 	select {
 	case mg.events <- event:
@@ -258,7 +258,7 @@ func (mg *migration) sendEvent(event migrate.Event) {
 	}
 }
 
-// propose commits one phase change of the migration and reports the outcome to run.
+// propose commits one phase change of the migration and reports the outcome to the run loop.
 func (mg *migration) propose(action migrate.Action) {
 	ctx, cancel := context.WithTimeout(mg.migrator.ctx, callTimeout)
 	defer cancel()
@@ -306,7 +306,8 @@ func (mg *migration) propose(action migrate.Action) {
 	mg.sendEvent(event)
 }
 
-// handOver publishes the new owner on both nodes ahead of their replicas, which shortens the pause.
+// handOver makes the new owner visible on the source and the target before their directory replicas
+// show it, so that appends resume sooner. It also drops this node's cached hashes.
 func (mg *migration) handOver(epoch uint64) {
 	next := mg.migrator.records.get(mg.fullName)
 
@@ -333,7 +334,8 @@ func (mg *migration) handOver(epoch uint64) {
 	mg.migrator.hashes.evict(mg.fullName)
 }
 
-// queryTarget sends new hashes to the target, asks which blocks it needs and reports to run.
+// queryTarget sends new hashes to the target, asks which blocks it needs and sends the result to
+// the run loop.
 func (mg *migration) queryTarget(ctx context.Context, action migrate.Action) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
@@ -380,7 +382,8 @@ func (mg *migration) syncTarget(
 
 	sendErr := make(chan error, 1)
 
-	// Both calls count towards the pause, so run them in parallel.
+	// Sending the hashes and finding the missing blocks both lengthen the time for which a frozen
+	// session rejects appends, so run them in parallel.
 	go func() { sendErr <- mg.sendNewHashes(ctx, epoch, hashes) }()
 	defer func() { err = errors.Join(<-sendErr, err) }()
 
@@ -487,9 +490,8 @@ func (mg *migration) currentProgress() *kvtierv1.MigrationProgress {
 	}
 
 	if p.BytesPerSecond > 0 {
-		out.TimeRemaining = durationpb.New(
-			time.Duration(float64(p.RemainingBytes) / p.BytesPerSecond * float64(time.Second)),
-		)
+		seconds := float64(p.RemainingBytes) / p.BytesPerSecond
+		out.TimeRemaining = durationpb.New(time.Duration(seconds * float64(time.Second)))
 	}
 	if rec := mg.migrator.records.get(mg.fullName); rec != nil {
 		out.Owner = rec.GetOwner()
@@ -498,9 +500,9 @@ func (mg *migration) currentProgress() *kvtierv1.MigrationProgress {
 	return out
 }
 
-// publish makes the current progress visible to pollers. The final progress is published by
+// publishProgress makes the current progress visible to pollers. The final progress is published by
 // migrator.finish instead.
-func (mg *migration) publish() {
+func (mg *migration) publishProgress() {
 	p := mg.currentProgress()
 	mg.migrator.mu.Lock()
 	defer mg.migrator.mu.Unlock()

@@ -47,7 +47,7 @@ func TestExpiryWaitsForMigration(t *testing.T) {
 		})
 
 		if _, err := target.append("s", 200, chain(chainA, 200, 1)); !errors.Is(err, paging.ErrNotFound) {
-			t.Errorf("append after expiry: %v", err)
+			t.Errorf("append after expiry: got %v, want ErrNotFound", err)
 		}
 		tc.waitIdle()
 	})
@@ -216,11 +216,17 @@ func TestDiskFailsAtTheSource(t *testing.T) {
 				source.writeAndAppend("s", chainA, 0, 600)
 				source.FaultyDisk.SetLoad(load)
 				p := source.mustMigrate("s", target)
-				have := target.countHeld(hashes)
-				partlyCopied := have > 0 && p.GetLostBlocks() > 0
-				accountedFor := have+int(p.GetLostBlocks()) == len(hashes) && p.GetSentBytes() == uint64(have)*pageBytes
+				heldBlocks := target.countHeld(hashes)
+				partlyCopied := heldBlocks > 0 && p.GetLostBlocks() > 0
+				accountedFor := heldBlocks+int(p.GetLostBlocks()) == len(hashes) &&
+					p.GetSentBytes() == uint64(heldBlocks)*pageBytes
 				if !partlyCopied || !accountedFor {
-					t.Errorf("%d of %d blocks are at the target, %v", have, len(hashes), p)
+					t.Errorf(
+						"%d of %d blocks are at the target, progress %v; want some copied and the rest reported as lost",
+						heldBlocks,
+						len(hashes),
+						p,
+					)
 				}
 				source.FaultyDisk.SetLoad(nil)
 				tc.checkConverged("s", target, hashes)
@@ -259,7 +265,7 @@ func TestMigrationResumesAfterRestart(t *testing.T) {
 func TestStopBeforeProposal(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		for i, sameChain := range []bool{true, false} {
+		for i, continuesChain := range []bool{true, false} {
 			owner := tc.Nodes[0]
 			session := string(rune('p' + i))
 			owner.mustOpen(session, nil)
@@ -282,14 +288,14 @@ func TestStopBeforeProposal(t *testing.T) {
 			owner.waitCaughtUp(session)
 
 			// The engine can continue that chain, but not replace the five hashes.
-			if sameChain {
+			if continuesChain {
 				owner.writeAndAppend(session, 1+i, 50, 7)
 			} else if _, err := owner.append(session, 50, chain(9, 50, 2)); !errors.Is(err, paging.ErrInvalid) {
 				t.Errorf("divergent append: got %v, want ErrInvalid", err)
 			}
 
 			want := chain(1+i, 0, 55)
-			if sameChain {
+			if continuesChain {
 				want = chain(1+i, 0, 57)
 			}
 			tc.checkConverged(session, tc.Nodes[1], want)
@@ -323,10 +329,10 @@ func TestSourceDiesWhileAnotherNodeWaits(t *testing.T) {
 
 		p, _, err := requester.migrate("s", target,
 			func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = 20 * pageBytes })
-		have := target.ReadLocal(chain(chainA, 0, 200))
-		if err != nil || p.GetState() != migrate.Done.String() || have == 200 ||
-			int(p.GetLostBlocks()) != 200-have {
-			t.Errorf("the new owner has %d of 200 blocks; reported: %v, %v", have, p, err)
+		heldBlocks := target.ReadLocal(chain(chainA, 0, 200))
+		if err != nil || p.GetState() != migrate.Done.String() || heldBlocks == 200 ||
+			int(p.GetLostBlocks()) != 200-heldBlocks {
+			t.Errorf("the new owner has %d of 200 blocks; reported: %v, %v", heldBlocks, p, err)
 		}
 	})
 }

@@ -102,7 +102,7 @@ func (m *migrator) notifyAll() {
 	}
 }
 
-// finish unregisters a migration and keeps its result.
+// finish unregisters a migration, keeps its result and wakes those who wait for its end.
 func (m *migrator) finish(mg *migration, p *kvtierv1.MigrationProgress) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -176,7 +176,7 @@ func (m *migrator) awaitEnd(ctx context.Context, fullName string) {
 		return
 	}
 
-	// Bound the number of blocked callers. The others return at once, which only makes them poll.
+	// Bound the number of blocked callers. The others return at once and poll again later.
 	select {
 	case m.longPolls <- struct{}{}:
 	default:
@@ -447,7 +447,7 @@ func (m *migrator) launch(rec *dirstate.Session, to placement.NodeID, opts migra
 		defer func() { <-m.slots }()
 		limits := m.cfg.Limits
 		limits.Timeout = opts.remaining() // time spent in the queue counts
-		fsm, actions := migrate.Start(mg.id, toRecord(rec), to, limits, time.Now())
+		fsm, actions := migrate.Start(mg.id, toMigrateRecord(rec), to, limits, time.Now())
 		mg.run(fsm, actions)
 	}()
 	return nil
@@ -500,13 +500,13 @@ func (m *migrator) optionsOf(rec *dirstate.Session) migrationOptions {
 }
 
 // resume picks up a migration that the directory shows but that is not running. At startup it was
-// interrupted by the restart and continues. Otherwise it stems from a delayed proposal and is
-// aborted.
+// interrupted by the restart and continues. Otherwise it is an orphan, left by a delayed proposal,
+// and is aborted.
 func (m *migrator) resume(rec *dirstate.Session, startup bool) {
 	opts := m.optionsOf(rec)
 	limits := m.cfg.Limits
 	limits.Timeout = opts.remaining()
-	fsm, actions, ok := migrate.Resume(toRecord(rec), m.cfg.Self, limits, time.Now())
+	fsm, actions, ok := migrate.Resume(toMigrateRecord(rec), m.cfg.Self, limits, time.Now())
 	if !ok {
 		return
 	}
@@ -514,7 +514,7 @@ func (m *migrator) resume(rec *dirstate.Session, startup bool) {
 	// Keep the ID from the record, because the directory accepts only the steps of that migration.
 	mg := newMigration(m, rec.GetSession(), targetOf(rec), opts)
 	mg.id = fsm.ID()
-	mg.seen = true
+	mg.seenInReplica = true
 	mg.orphan = !startup
 	if err := m.register(mg); err != nil {
 		// ErrInvalid means that the session already has a running migration.
@@ -535,8 +535,8 @@ func (m *migrator) resume(rec *dirstate.Session, startup bool) {
 	}()
 }
 
-// toRecord converts a session record for the state machine.
-func toRecord(rec *dirstate.Session) (r migrate.Record) {
+// toMigrateRecord converts a session record for the state machine.
+func toMigrateRecord(rec *dirstate.Session) (r migrate.Record) {
 	if rec == nil {
 		return r
 	}

@@ -64,7 +64,7 @@ func (s *Service) Open(ctx context.Context, req *kvtierv1.OpenSessionRequest) (*
 			err := s.hashes.takeOver(ctx, rec, engineHashes, req.GetRequester(), false /* waitForRestart */)
 			if errors.Is(err, paging.ErrMoved) || errors.Is(err, paging.ErrNotFound) {
 				_, err := s.records.await(ctx, fullName,
-					func(latest *dirstate.Session) bool { return !sameChain(rec, latest) })
+					func(latest *dirstate.Session) bool { return !isSameVersion(rec, latest) })
 				if err != nil {
 					return nil, err
 				}
@@ -203,13 +203,9 @@ func (s *Service) announce(ctx context.Context, ns *paging.Namespace) error {
 // sessionLimitError explains why the directory refused a new session on this node.
 func (s *Service) sessionLimitError(session string) error {
 	if node, ok := s.nodeRecord(s.cfg.Self); ok && node.Cordoned() {
-		return fmt.Errorf(
-			"session %q: node %s is being drained and accepts no sessions; open it at another node or run \"kvtier undrain %s\": %w",
-			session,
-			node.Name,
-			node.Name,
-			paging.ErrUnavailable,
-		)
+		return fmt.Errorf("session %q: node %s is being drained and accepts no sessions; "+
+			"open it at another node or run \"kvtier undrain %s\": %w",
+			session, node.Name, node.Name, paging.ErrUnavailable)
 	}
 
 	return fmt.Errorf("session %q: the tenant has reached its limit of %d sessions; close some or let them expire: %w",
@@ -265,8 +261,8 @@ func (s *Service) reopen(
 	return out, nil
 }
 
-// millis converts milliseconds to a Duration, saturating on overflow.
-func millis(ms uint64) time.Duration {
+// durationFromMillis converts milliseconds to a Duration, saturating on overflow.
+func durationFromMillis(ms uint64) time.Duration {
 	return time.Duration(min(ms, uint64(1<<63-1)/uint64(time.Millisecond))) * time.Millisecond
 }
 
@@ -380,7 +376,7 @@ func (s *Service) createFork(
 		return nil, err
 	}
 
-	// No record refers to the hashes yet, so protect them from sweep.
+	// No record refers to the hashes yet, so protect them from hashStore.sweep.
 	s.hashes.markWritten(fork)
 	result, err := s.records.propose(
 		ctx,
@@ -411,7 +407,7 @@ func (s *Service) createFork(
 		return nil, errExists // a concurrent call created it
 	}
 
-	s.hashes.needsRepair.Store(true) // the fork has no backup yet
+	s.hashes.needsBackupRepair.Store(true) // the fork has no backup yet
 	state.chain = nil
 	return s.sessionInfo(latest), s.hashes.loadLocked(ctx, state, latest)
 }
@@ -434,17 +430,11 @@ func (s *Service) CloseSession(
 		rec := s.records.get(fullName)
 		epoch := rec.GetEpoch()
 		s.expireRetention(ctx, req, rec)
-		result, err := s.records.propose(
-			ctx,
-			fullName,
-			s.cfg.Self,
-			epoch,
-			&kvtierv1.SessionCommand{
-				Change: &kvtierv1.SessionCommand_Close{
-					Close: &kvtierv1.CloseSession{Forced: true, Requester: req.GetRequester()},
-				},
+		result, err := s.records.propose(ctx, fullName, s.cfg.Self, epoch, &kvtierv1.SessionCommand{
+			Change: &kvtierv1.SessionCommand_Close{
+				Close: &kvtierv1.CloseSession{Forced: true, Requester: req.GetRequester()},
 			},
-		)
+		})
 		switch result {
 		case dirstate.OK:
 			// Wait for the replica, so that a later call on this node does not see the closed

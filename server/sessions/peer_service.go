@@ -27,7 +27,7 @@ func (p peerService) PutSessionHashes(
 	ctx context.Context,
 	req *kvtierv1.PutSessionHashesRequest,
 ) (*kvtierv1.PutSessionHashesResponse, error) {
-	if err := p.service.running(); err != nil {
+	if err := p.service.checkRunning(); err != nil {
 		return nil, err
 	}
 	return &kvtierv1.PutSessionHashesResponse{}, p.service.hashes.storeBackup(ctx, req)
@@ -39,7 +39,7 @@ func (p peerService) GetSessionHashes(
 	_ context.Context,
 	req *kvtierv1.GetSessionHashesRequest,
 ) (*kvtierv1.GetSessionHashesResponse, error) {
-	if err := p.service.running(); err != nil {
+	if err := p.service.checkRunning(); err != nil {
 		return nil, err
 	}
 
@@ -62,7 +62,7 @@ func (p peerService) NotifyOwner(
 	ctx context.Context,
 	req *kvtierv1.NotifyOwnerRequest,
 ) (*kvtierv1.NotifyOwnerResponse, error) {
-	if err := p.service.ready(); err != nil {
+	if err := p.service.checkReady(); err != nil {
 		return nil, err
 	}
 
@@ -82,7 +82,7 @@ func (p peerService) GetSessionUsage(
 	ctx context.Context,
 	req *kvtierv1.GetSessionUsageRequest,
 ) (*kvtierv1.GetSessionUsageResponse, error) {
-	if err := p.service.ready(); err != nil {
+	if err := p.service.checkReady(); err != nil {
 		return nil, err
 	}
 	if n := len(req.GetSessions()); n > maxPageSize {
@@ -91,12 +91,13 @@ func (p peerService) GetSessionUsage(
 	return &kvtierv1.GetSessionUsageResponse{Sessions: p.service.localUsages(ctx, req.GetSessions())}, nil
 }
 
-// GetMigration does not require ownership: the source still reports a migration that has finished.
+// GetMigration returns the progress of this node's latest migration of a session. It does not
+// require ownership, because the source still reports a migration that has finished.
 func (p peerService) GetMigration(
 	ctx context.Context,
 	req *kvtierv1.GetMigrationRequest,
 ) (*kvtierv1.MigrationProgress, error) {
-	if err := p.service.ready(); err != nil {
+	if err := p.service.checkReady(); err != nil {
 		return nil, err
 	}
 	return p.service.migrator.getProgress(ctx, p.service.cfg.Self, req.GetSession(), req.GetAwaitEnd())

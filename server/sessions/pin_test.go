@@ -39,7 +39,7 @@ func TestPinHoldsWhileOwnerIsHealthy(t *testing.T) {
 					t.Fatalf("open at the former owner: got %v, want ErrMoved", err)
 				}
 				if _, _, err := nodeA.migrate("s", nodeA, markAsEngineRequest); !errors.Is(err, paging.ErrMoved) {
-					t.Fatalf("request from a node that does not know of the pin: %v", err)
+					t.Fatalf("engine request to migrate the pinned session: got %v, want ErrMoved", err)
 				}
 
 				disable(nodeB)
@@ -51,7 +51,7 @@ func TestPinHoldsWhileOwnerIsHealthy(t *testing.T) {
 
 				// The pin is gone, so an open can move the session again.
 				if info := nodeC.mustOpen("s", migrateOnOpen).GetSession(); info.GetPinned() {
-					t.Errorf("still pinned: %v", info)
+					t.Errorf("got session %v, want it unpinned", info)
 				}
 			})
 		})
@@ -65,9 +65,10 @@ func TestOwnerPullsBlocksAppendedFromAnotherNode(t *testing.T) {
 		owner, source := tc.Nodes[0], tc.Nodes[1]
 		owner.mustOpen("s", nil)
 		owner.writeAndAppend("s", chainA, 0, 10)
-		source.put(chain(chainA, 10, 5), 10)
+		source.writePages(chain(chainA, 10, 5), 10)
 
-		// The engine failed to store the sixth block.
+		// The append lists six blocks, but the engine stored only five. The first attempt has a
+		// truncated source ID.
 		req := &kvtierv1.AppendSessionRequest{
 			Session:     "s",
 			Tenant:      "t",
@@ -76,14 +77,14 @@ func TestOwnerPullsBlocksAppendedFromAnotherNode(t *testing.T) {
 			Source:      source.ID[:3],
 		}
 		if _, err := owner.svc.Append(t.Context(), req); !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("malformed source: %v", err)
+			t.Errorf("malformed source: got %v, want ErrInvalid", err)
 		}
 		req.Source = source.ID[:]
 		if _, err := owner.svc.Append(t.Context(), req); err != nil {
 			t.Fatal(err)
 		}
 
-		time.Sleep(5 * time.Second) // fake time
+		time.Sleep(5 * time.Second) // let the background copy finish
 		source.Crash()
 		if got := owner.ReadLocal(chain(chainA, 0, 15)); got != 15 {
 			t.Errorf("%d of 15 blocks are at the owner", got)

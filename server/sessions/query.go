@@ -56,7 +56,7 @@ func (s *Service) Get(ctx context.Context, req *kvtierv1.GetSessionRequest) (*kv
 	}
 
 	// After a restart, rec may come from an old snapshot.
-	if !s.caughtUp() {
+	if !s.isCaughtUp() {
 		if err := s.awaitCaughtUp(ctx); err != nil {
 			return nil, fmt.Errorf("session %q: %w", req.GetSession(), err)
 		}
@@ -147,8 +147,9 @@ func (s *Service) getFromOwner(
 }
 
 // Hashes returns a session's namespace and its block hashes in the range [from, to), where to 0
-// means the end. The caller must not modify them. On the owner this counts as a use, and committed
-// hashes are returned without waiting for appends.
+// means the end. The caller must not modify them. On the owner, committed hashes are returned
+// without waiting for appends, and the call restarts the session's TTL if its retention has
+// RefreshOnHit.
 //
 // It returns paging.ErrNotFound, paging.ErrInvalid or paging.ErrUnavailable.
 func (s *Service) Hashes(
@@ -174,10 +175,10 @@ func (s *Service) Hashes(
 	return namespaceOf(rec), hashes, nil
 }
 
-// usageChunk limits the blocks examined per hold of the tier lock.
-const usageChunk = 4096
+// lookupChunkBlocks limits the blocks examined each time the tier lock is taken.
+const lookupChunkBlocks = 4096
 
-// tierUsage sums up local blocks by tier.
+// tierUsage counts the given blocks and their bytes by local tier.
 func (s *Service) tierUsage(ns paging.NamespaceID, hashes []paging.BlockHash) *kvtierv1.SessionUsage {
 	u := &kvtierv1.SessionUsage{}
 	namespace, err := s.namespace(ns)
@@ -256,7 +257,7 @@ const (
 // List lists sessions in order of tenant and name. An empty tenant means all.
 func (s *Service) List(ctx context.Context, req *kvtierv1.ListSessionsRequest) (*kvtierv1.ListSessionsResponse, error) {
 	s.awaitRebuild(ctx)
-	if err := s.ready(); err != nil {
+	if err := s.checkReady(); err != nil {
 		return nil, err
 	}
 
@@ -355,7 +356,7 @@ func firstSessions(found []*dirstate.Session, limit int) []*dirstate.Session {
 // FindNode resolves a node name or an ID prefix of at least 4 hex digits. It returns
 // paging.ErrNotFound, or paging.ErrInvalid if several nodes match.
 func (s *Service) FindNode(name string) (placement.NodeID, error) {
-	if err := s.ready(); err != nil {
+	if err := s.checkReady(); err != nil {
 		return placement.NodeID{}, err
 	}
 
@@ -394,7 +395,7 @@ func (s *Service) FindNode(name string) (placement.NodeID, error) {
 // does not respond before ctx ends, its sessions get an estimate with Known unset. Unknown sessions
 // are omitted.
 func (s *Service) SessionUsage(ctx context.Context, sessions []string) (map[string]*kvtierv1.SessionUsage, error) {
-	if err := s.ready(); err != nil {
+	if err := s.checkReady(); err != nil {
 		return nil, err
 	}
 
@@ -483,7 +484,7 @@ func (s *Service) estimateUsage(fullName string) *kvtierv1.SessionUsage {
 // Chains returns the prefix tree of the given owned sessions, with their local tier usage. A
 // session whose hashes cannot be read before ctx ends is estimated as unshared and in RAM.
 func (s *Service) Chains(ctx context.Context, sessions []string) (*placement.Chains, error) {
-	if err := s.ready(); err != nil {
+	if err := s.checkReady(); err != nil {
 		return nil, err
 	}
 

@@ -29,11 +29,11 @@ const (
 	sweepGracePeriod      = time.Minute     // newer hashes may not be in any record yet
 	takeOverTimeout       = 10 * time.Second
 	takeOverRetryDelay    = 2 * time.Second        // each attempt reads all of a session's hashes
-	maxExpiriesPerCommand = 1024                   // sessions per command
-	expireTimeSlice       = 100 * time.Millisecond // then other maintenance gets a turn
+	maxExpiriesPerCommand = 1024                   // sessions
+	expireTimeSlice       = 100 * time.Millisecond // longest run of expireSessions per tick
 	maxRepairsPerPass     = 512                    // sessions per pass
 	maxConcurrentRepairs  = 16
-	touchInterval         = time.Minute
+	touchInterval         = time.Minute // between updates of a session's last-use time
 )
 
 // reconciler keeps this node's state consistent with the directory. It follows record changes,
@@ -107,7 +107,7 @@ func (r *reconciler) trackedSessions() (sessionNames []string) {
 func (r *reconciler) reconcileSession(fullName string, startup bool) {
 	var rec *dirstate.Session
 	r.directory().Read(func(dir *dirstate.State) { rec, _ = dir.Session(fullName) })
-	moving := rec != nil && rec.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE
+	migrating := rec != nil && rec.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE
 
 	// The replica's record replaces a provisional one once it has reached the same epoch.
 	r.records.dropProvisional(fullName, rec)
@@ -115,7 +115,7 @@ func (r *reconciler) reconcileSession(fullName string, startup bool) {
 	// Track migrations in both directions, so that their completion can be recognized below.
 	r.mu.Lock()
 	_, wasIncoming := r.mu.incoming[fullName]
-	if !moving || targetOf(rec) != r.cfg.Self {
+	if !migrating || targetOf(rec) != r.cfg.Self {
 		delete(r.mu.incoming, fullName)
 	} else if !wasIncoming {
 		r.mu.incoming[fullName] = time.Time{}
@@ -123,9 +123,9 @@ func (r *reconciler) reconcileSession(fullName string, startup bool) {
 
 	owned := rec != nil && ownerOf(rec) == r.cfg.Self
 	_, wasOutgoing := r.mu.outgoing[fullName]
-	if owned && moving && !wasOutgoing {
+	if owned && migrating && !wasOutgoing {
 		r.mu.outgoing[fullName] = time.Now()
-	} else if !owned || !moving {
+	} else if !owned || !migrating {
 		delete(r.mu.outgoing, fullName)
 	}
 	r.mu.Unlock()
@@ -144,13 +144,13 @@ func (r *reconciler) reconcileSession(fullName string, startup bool) {
 
 	// Only startup resumes a migration. Later, one that is not running is an orphan, which
 	// abortOrphanedMigrations handles.
-	if running := r.migrator.notifyChanged(fullName); startup && owned && moving && !running {
+	if running := r.migrator.notifyChanged(fullName); startup && owned && migrating && !running {
 		r.migrator.resume(rec, true /* startup */)
 	}
 }
 
 // orphanDelay is how long a record may show a migration that is not running. Until then, the
-// replica may simply lag behind its end.
+// replica may simply not show yet that the migration has ended.
 const orphanDelay = time.Second
 
 // abortOrphanedMigrations aborts migrations that the directory shows but this node is not running.
@@ -177,13 +177,14 @@ func (r *reconciler) abortOrphanedMigrations(now time.Time) {
 
 // onArrival applies a session's retention after it has migrated here.
 func (r *reconciler) onArrival(rec *dirstate.Session) {
-	r.hashes.needsRepair.Store(true) // the new epoch has no backup yet
+	r.hashes.needsBackupRepair.Store(true) // the new epoch has no backup yet
 	hashes, err := r.cfg.Store.Hashes(rec.GetSession(), rec.GetEpoch())
 	if err != nil || rec.GetRetention().GetPriority() == 0 {
 		return
 	}
 
-	// Merge, because the previous owner may already have passed on higher priorities of single blocks.
+	// Merge, because the previous owner may already have passed on higher priorities for individual
+	// blocks.
 	settings := make([]tier.BlockSettings, len(hashes))
 	for i := range hashes {
 		settings[i] = tier.BlockSettings{Hash: hashes[i], Retention: toTierRetention(rec.GetRetention())}
@@ -239,9 +240,9 @@ func (r *reconciler) maintenanceLoop() {
 			}
 
 			// While the replica replays its log, it shows migrations that ended long ago.
-			if !resumed && r.caughtUp() {
+			if !resumed && r.isCaughtUp() {
 				resumed = true
-				r.hashes.needsRepair.Store(true)
+				r.hashes.needsBackupRepair.Store(true)
 				r.reconcile(nil, true /* all */, true /* startup */)
 			}
 
@@ -265,18 +266,18 @@ func (r *reconciler) maintenanceLoop() {
 			if now.Sub(lastSweep) >= sweepInterval {
 				lastSweep = now
 				sweepCandidates = r.hashes.sweep(now, sweepCandidates)
-				r.hashes.needsRepair.Store(true)
+				r.hashes.needsBackupRepair.Store(true)
 			}
 
 			// Repair backups on request, after a membership change, or to retry a failed repair.
 			retry := !retryRepairAt.IsZero() && now.After(retryRepairAt)
 			if resumed && now.Sub(lastRepair) >= repairInterval &&
-				(r.hashes.needsRepair.Swap(false) || r.membersChanged(&members) || retry) {
+				(r.hashes.needsBackupRepair.Swap(false) || r.membersChanged(&members) || retry) {
 				lastRepair = now
 				shard, moreRepairs, blocked := r.repairBackups(repairShard)
 				repairShard, retryRepairAt = shard, time.Time{}
 				if moreRepairs {
-					r.hashes.needsRepair.Store(true)
+					r.hashes.needsBackupRepair.Store(true)
 				} else if blocked {
 					retryRepairAt = time.Now().Add(repairRetryDelay)
 				}
@@ -300,14 +301,14 @@ func (r *reconciler) takeOverIncoming(logErrors bool) {
 
 	for _, fullName := range sessionNames {
 		rec := r.records.get(fullName)
-		if rec == nil || !migrate.ShouldTakeOver(toRecord(rec), r.cfg.Self, !r.isServing(ownerOf(rec))) {
+		if rec == nil || !migrate.ShouldTakeOver(toMigrateRecord(rec), r.cfg.Self, !r.isServing(ownerOf(rec))) {
 			continue
 		}
 
 		ctx, cancel := context.WithTimeout(r.ctx, takeOverTimeout)
 		if err := r.hashes.takeOver(ctx, rec, nil, "", true /* waitForRestart */); err != nil {
 			r.mu.Lock()
-			if _, moving := r.mu.incoming[fullName]; moving {
+			if _, migrating := r.mu.incoming[fullName]; migrating {
 				r.mu.incoming[fullName] = time.Now().Add(takeOverRetryDelay)
 			}
 			r.mu.Unlock()
@@ -330,7 +331,7 @@ func (r *reconciler) expireSessions(shard int) (next int, more bool) {
 		expire := &kvtierv1.ExpireSessions{}
 		for shard < dirstate.Shards && len(expire.GetSessions()) < maxExpiriesPerCommand {
 			r.directory().Read(func(dir *dirstate.State) {
-				if dir.SessionShard(shard, func(rec *dirstate.Session) bool {
+				visitedAll := dir.SessionShard(shard, func(rec *dirstate.Session) bool {
 					if dir.Expired(rec) {
 						// With the last-use time, the directory can skip a session that was used
 						// after this scan.
@@ -338,7 +339,8 @@ func (r *reconciler) expireSessions(shard int) (next int, more bool) {
 						expire.UsedUnixMs = append(expire.UsedUnixMs, rec.GetUsedUnixMs())
 					}
 					return len(expire.GetSessions()) < maxExpiriesPerCommand
-				}) {
+				})
+				if visitedAll {
 					shard++
 				}
 			})
@@ -365,7 +367,7 @@ func (r *reconciler) expireSessions(shard int) (next int, more bool) {
 
 // membersChanged reports whether a node was added, removed, cordoned (marked as draining or
 // drained) or uncordoned since previous, which it updates. Backups must leave removed and cordoned
-// nodes, and a new node can take the backups that had no place.
+// nodes, and a new node can take the backups for which no node was available.
 func (r *reconciler) membersChanged(previous *map[placement.NodeID]bool) bool {
 	current := map[placement.NodeID]bool{}
 	r.directory().Read(func(dir *dirstate.State) {
@@ -395,7 +397,7 @@ func (r *reconciler) repairBackups(from int) (next int, more, blocked bool) {
 
 		r.directory().Read(func(dir *dirstate.State) {
 			dir.SessionShard(next, func(rec *dirstate.Session) bool {
-				if nodes.mustRepair(rec, r.cfg.Self) {
+				if nodes.isRepairerOf(rec, r.cfg.Self) {
 					toRepair = append(toRepair, rec.GetSession())
 				}
 				return len(toRepair) < maxRepairsPerPass
@@ -408,14 +410,14 @@ func (r *reconciler) repairBackups(from int) (next int, more, blocked bool) {
 		return next, false, len(toRepair) > 0 && len(nodes.up) > 1 // no other node is reachable
 	}
 
-	var repairedAny, refused atomic.Bool
+	var repairedAny, unavailable atomic.Bool
 	var running errgroup.Group
 	running.SetLimit(maxConcurrentRepairs)
 	for _, fullName := range toRepair {
 		running.Go(func() error {
 			// After one repair has found the backup or the directory unavailable, skip the rest of
 			// the pass.
-			if refused.Load() {
+			if unavailable.Load() {
 				return nil // the caller retries
 			}
 
@@ -429,7 +431,7 @@ func (r *reconciler) repairBackups(from int) (next int, more, blocked bool) {
 				r.log.Warn("session has no backup of its hashes", "session", fullName, "error", err)
 			}
 			if errors.Is(err, paging.ErrUnavailable) {
-				refused.Store(true)
+				unavailable.Store(true)
 			}
 			return nil
 		})
@@ -437,7 +439,9 @@ func (r *reconciler) repairBackups(from int) (next int, more, blocked bool) {
 	_ = running.Wait() // failures are logged above
 
 	// Ask for another pass at once only if this one was full and made progress.
-	return next, repairedAny.Load() && !refused.Load() && len(toRepair) >= maxRepairsPerPass, refused.Load()
+	blocked = unavailable.Load()
+	more = repairedAny.Load() && !blocked && len(toRepair) >= maxRepairsPerPass
+	return next, more, blocked
 }
 
 // repairBackup gives a session a new backup, after taking it over if its owner is gone.

@@ -231,7 +231,8 @@ func (v *recordView) provisionalSessions() []string {
 	return slices.Collect(maps.Keys(v.mu.provisional))
 }
 
-// dropProvisional removes a provisional record once the replica's record, applied, supersedes it.
+// dropProvisional removes a provisional record if the replica's record (applied) has reached its
+// epoch or no longer exists.
 func (v *recordView) dropProvisional(fullName string, applied *dirstate.Session) {
 	v.mu.Lock()
 	defer v.mu.Unlock()

@@ -61,6 +61,7 @@ func (snap nodeSnapshot) successorOf(rec *dirstate.Session) (placement.NodeID, b
 		return placement.NodeID{}, false
 	}
 
+	// Prefer the migration target, then the owner's replacement, then the backup.
 	for _, id := range []placement.NodeID{targetOf(rec), snap.nodes[ownerOf(rec)].Successor, backupOf(rec)} {
 		if snap.isUp(id) {
 			return id, true
@@ -69,8 +70,9 @@ func (snap nodeSnapshot) successorOf(rec *dirstate.Session) (placement.NodeID, b
 	return snap.up[0], true
 }
 
-// mustRepair reports whether a node has to take a session over or give it a new backup.
-func (snap nodeSnapshot) mustRepair(rec *dirstate.Session, node placement.NodeID) bool {
+// isRepairerOf reports whether a session needs a takeover or a new backup, and node is the one that
+// must provide it.
+func (snap nodeSnapshot) isRepairerOf(rec *dirstate.Session, node placement.NodeID) bool {
 	if rec.GetChain().GetBlocks() == 0 {
 		return false
 	}
@@ -88,6 +90,8 @@ func (snap nodeSnapshot) awaitsSecondCopy(rec *dirstate.Session) bool {
 		return false
 	}
 
+	// Find the node that will own the session: the successor of a removed owner, or else a running
+	// owner that has lost its backup. The second copy needs another node that is up.
 	holder, orphaned := snap.successorOf(rec)
 	if !orphaned {
 		holder = ownerOf(rec)

@@ -30,7 +30,8 @@ func TestDamagedStoreIsReplaced(t *testing.T) {
 		}
 	}
 
-	// Reopening moves the first half into a table. The second stays in the log.
+	// Write the sessions in two halves. Reopening flushes the first half to an sstable, and the
+	// second stays in Pebble's write-ahead log.
 	original := filepath.Join(t.TempDir(), "sessions")
 	for half := range 2 {
 		s, err := OpenStore(original, nil, nil)
@@ -47,24 +48,24 @@ func TestDamagedStoreIsReplaced(t *testing.T) {
 	for _, file := range files {
 		intact, err := os.ReadFile(filepath.Join(original, file.Name()))
 		must(err)
-		versions := map[string][]byte{"deleted": nil}
+		damagedVersions := map[string][]byte{"deleted": nil}
 		if len(intact) > 0 {
-			versions["truncated"] = intact[:len(intact)/2]
+			damagedVersions["truncated"] = intact[:len(intact)/2]
 			for _, offset := range []int{1, len(intact) / 2, len(intact) - 2} {
 				flipped := slices.Clone(intact)
 				flipped[offset] ^= 0x10
-				versions[fmt.Sprint("flipped at ", offset)] = flipped
+				damagedVersions[fmt.Sprint("flipped at ", offset)] = flipped
 			}
 		}
 
-		// Pebble does not report these as corruption.
+		// Also change settings in the OPTIONS file, which Pebble does not report as damage.
 		for _, setting := range []string{"comparer=", "merger=", "wal_dir="} {
 			if strings.Contains(string(intact), setting) {
-				versions["another "+setting] = []byte(strings.Replace(string(intact), setting, setting+"x", 1))
+				damagedVersions["another "+setting] = []byte(strings.Replace(string(intact), setting, setting+"x", 1))
 			}
 		}
 
-		for fault, contents := range versions {
+		for fault, contents := range damagedVersions {
 			dir := filepath.Join(t.TempDir(), "sessions")
 			must(os.CopyFS(dir, os.DirFS(original)))
 			must(os.Remove(filepath.Join(dir, file.Name())))
@@ -119,7 +120,7 @@ func TestLostStoresAreRestoredInTurn(t *testing.T) {
 			m.Crash()
 			m.wipeStore()
 			m.Start()
-			tc.Eventually(20*time.Second, "the restored hashes",
+			tc.Eventually(20*time.Second, "the hashes to be restored",
 				func() bool { return m.hasStoredChain("s", chain(chainA, 0, 100)) && len(m.svc.Problems()) == 0 })
 		}
 
@@ -153,7 +154,7 @@ func TestMissingHashesAreReported(t *testing.T) {
 		}
 
 		backup.Start()
-		tc.Eventually(2*time.Minute, "the restored hashes",
+		tc.Eventually(2*time.Minute, "the hashes to be restored",
 			func() bool { return owner.hasStoredChain("s", chain(chainA, 0, 100)) && len(owner.svc.Problems()) == 0 })
 	})
 }

@@ -27,19 +27,19 @@ func TestAppendDuringLogReplayIsRetryable(t *testing.T) {
 		// A replica applies its log only once it hears from a leader.
 		tc.Net.Isolate(owner.Index, len(tc.Nodes), true)
 		owner.Start()
-		appended := func() bool {
+		tryAppend := func() bool {
 			_, err := owner.append("s", 10, chain(chainA, 10, 1))
 			if errors.Is(err, paging.ErrNotFound) || (err != nil && !errors.Is(err, paging.ErrUnavailable)) {
 				t.Fatalf("append after the restart: got %v, want success or ErrUnavailable", err)
 			}
 			return err == nil
 		}
-		if appended() {
+		if tryAppend() {
 			t.Fatal("an isolated node acknowledged an append")
 		}
 
 		tc.Net.Heal()
-		tc.Eventually(time.Minute, "the append succeeds", appended)
+		tc.Eventually(time.Minute, "the append to succeed", tryAppend)
 	})
 }
 
@@ -49,7 +49,7 @@ func TestRepeatedAppendToAClosedSession(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		owner := tc.Nodes[2]
 		if tc.Leader() != tc.Nodes[0] {
-			t.Fatal("test setup: another node leads")
+			t.Fatal("test setup: node 0 is not the leader")
 		}
 
 		owner.mustOpen("s", nil)
@@ -66,23 +66,23 @@ func TestRepeatedAppendToAClosedSession(t *testing.T) {
 // An engine can open a migrated session on the target even if the target's replica lags.
 func TestOpenOnLaggingTarget(t *testing.T) {
 	t.Parallel()
-	cut := func(tc *testCluster, isCut bool) {
+	setLeaderTargetCut := func(tc *testCluster, isCut bool) {
 		tc.Net.SetCut(0, 2, isCut)
 		tc.Net.SetCut(2, 0, isCut)
 	}
 
 	withCluster(t, 3, func(tc *testCluster) {
 		tc.configure = func(c *Config) {
-			c.Logger = slog.New(&stateHook{hook: func(_, s string) {
+			c.Logger = slog.New(&migrationStateHook{hook: func(_, s string) {
 				if s == "freezing" {
-					cut(tc, true) // between the leader and the target
+					setLeaderTargetCut(tc, true)
 				}
 			}})
 		}
 	}, func(t *testing.T, tc *testCluster) {
 		source, target := tc.Nodes[1], tc.Nodes[2]
 		if tc.Leader() != tc.Nodes[0] {
-			t.Fatal("test setup: another node leads")
+			t.Fatal("test setup: node 0 is not the leader")
 		}
 
 		source.mustOpen("s", nil)
@@ -98,7 +98,7 @@ func TestOpenOnLaggingTarget(t *testing.T) {
 
 		go func() {
 			time.Sleep(2 * replicaLagTimeout)
-			cut(tc, false)
+			setLeaderTargetCut(tc, false)
 		}()
 
 		if _, err := target.open("s", nil); err != nil {
@@ -117,7 +117,7 @@ func TestTakeOverFromLaggingBackup(t *testing.T) {
 		owner := tc.Nodes[3]
 		backupNode := tc.Nodes[4]
 		if tc.Leader() != leader {
-			t.Fatal("test setup: another node leads")
+			t.Fatal("test setup: node 0 is not the leader")
 		}
 
 		// Find a session name whose backup is backupNode.
@@ -131,7 +131,7 @@ func TestTakeOverFromLaggingBackup(t *testing.T) {
 		}
 
 		owner.writeAndAppend(session, chainA, 0, 10)
-		tc.Eventually(time.Second, "the backup shows the first append",
+		tc.Eventually(time.Second, "the backup to show the first append",
 			func() bool { return backupNode.svc.records.get("t/"+session).GetSequence() == 1 })
 
 		// Cut off from the leader, the backup receives the next hashes but not their record.
@@ -139,7 +139,11 @@ func TestTakeOverFromLaggingBackup(t *testing.T) {
 		tc.Net.SetCut(backupNode.Index, leader.Index, true)
 		owner.writeAndAppend(session, chainA, 10, 10)
 		owner.Crash()
-		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !successor.svc.isServing(owner.ID) })
+		tc.Eventually(
+			30*time.Second,
+			"the owner to be marked down",
+			func() bool { return !successor.svc.isServing(owner.ID) },
+		)
 		if backupNode.svc.records.get("t/"+session).GetSequence() != 1 {
 			t.Fatal("test setup: the backup is not behind")
 		}

@@ -10,7 +10,7 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// A target with little free RAM receives a large session in chunks and flushes them, without
+// A target with little free RAM receives a large session in chunks and flushes them to disk, without
 // starving its own engine.
 func TestMigrationToASmallTarget(t *testing.T) {
 	t.Parallel()
@@ -19,7 +19,7 @@ func TestMigrationToASmallTarget(t *testing.T) {
 		target.Crash()
 		tc.RAMMiB = 1 // 256 pages
 		target.Start()
-		tc.Eventually(20*time.Second, "the small node is back",
+		tc.Eventually(20*time.Second, "the target to rejoin",
 			func() bool {
 				return source.svc.isServing(target.ID) && source.Cluster.Reachable(target.ID) &&
 					target.Cluster.Reachable(source.ID)
@@ -28,7 +28,7 @@ func TestMigrationToASmallTarget(t *testing.T) {
 		source.mustOpen("s", nil)
 		source.writeAndAppend("s", chainA, 0, n)
 		pinnedBlocks := chain(chainB, 0, 200)
-		target.put(pinnedBlocks, 0)
+		target.writePages(pinnedBlocks, 0)
 		release := target.pin(pinnedBlocks)
 		defer release()
 
@@ -43,7 +43,7 @@ func TestMigrationToASmallTarget(t *testing.T) {
 				case <-stop:
 					return
 				case <-time.After(20 * time.Millisecond):
-					target.put(chain(chainC, written, 1), written)
+					target.writePages(chain(chainC, written, 1), written)
 					written++
 				}
 			}
@@ -59,19 +59,19 @@ func TestMigrationToASmallTarget(t *testing.T) {
 		}
 
 		tc.awaitOwner("s", target)
-		have := 0
+		storedBlocks := 0
 		target.svc.eachLocalBlock(
 			tc.NamespaceID,
 			chain(chainA, 0, n),
 			func(_ int, parts paging.PartSet, _ paging.Tier) {
 				if !parts.IsEmpty() {
-					have++
+					storedBlocks++
 				}
 			},
 		)
 
-		if have != n {
-			t.Errorf("%d of %d blocks are at the target", have, n)
+		if storedBlocks != n {
+			t.Errorf("%d of %d blocks are at the target", storedBlocks, n)
 		}
 		if m := target.Tiers.Metrics(); m.PinnedSets != 1 {
 			t.Errorf("%d sets of pages are pinned, want only the one that this test pinned", m.PinnedSets)
@@ -86,7 +86,7 @@ func TestSingleNodeHasNoBackup(t *testing.T) {
 		owner := tc.Nodes[0]
 		owner.mustOpen("s", nil)
 		owner.writeAndAppend("s", chainA, 0, 3)
-		if backup := owner.get("s").GetBackupName(); backup != "" {
+		if backup := owner.getSession("s").GetBackupName(); backup != "" {
 			t.Errorf("got backup %q, want none", backup)
 		}
 	})
@@ -132,14 +132,14 @@ func TestTouchIsRateLimited(t *testing.T) {
 		owner.writeAndAppend("s", chainA, 0, 3)
 		before := owner.svc.records.get("t/s").GetSequence()
 		for range 600 { // a minute
-			if _, err := owner.hashes("s"); err != nil {
+			if _, err := owner.readHashes("s"); err != nil {
 				t.Fatal(err)
 			}
 			time.Sleep(100 * time.Millisecond)
 		}
 
 		if after := owner.svc.records.get("t/s").GetSequence(); after > before+1 {
-			t.Errorf("%d commands for 600 hits in a minute", after-before)
+			t.Errorf("got %d commands for 600 hits in a minute, want at most 1", after-before)
 		}
 	})
 }

@@ -30,7 +30,7 @@ func TestHashesOutliveTheDirectory(t *testing.T) {
 			m.Crash()
 		}
 
-		// Restart one node with an empty Raft log, and give its sweep time to run.
+		// Restart one node with an empty Raft log, and give it time to delete unused hashes.
 		owner.Raft = clustertest.NewRaftStorage()
 		owner.Start()
 		time.Sleep(2 * time.Minute)
@@ -74,12 +74,12 @@ func TestAppendAfterARestore(t *testing.T) {
 			if took := time.Since(start); took > time.Second {
 				t.Errorf("the append took %v, want at most 1 s", took)
 			}
-			if hashes, err := owner.hashes(session); err != nil || !slices.Equal(hashes, chain(chainA, 0, 14)) {
+			if hashes, err := owner.readHashes(session); err != nil || !slices.Equal(hashes, chain(chainA, 0, 14)) {
 				t.Errorf("got %d hashes, %v; want 14", len(hashes), err)
 			}
 
 			tc.Eventually(time.Second, "all blocks in the directory",
-				func() bool { return owner.get(session).GetBlocks() == 14 })
+				func() bool { return owner.getSession(session).GetBlocks() == 14 })
 		}
 	})
 }

@@ -19,8 +19,8 @@ import (
 // A session's retention is the eviction priority and TTL of its blocks. The directory stores it in
 // the session's record, and the owner applies it to the blocks in its tiers.
 
-// retainChunk limits the blocks updated per hold of the tier lock.
-const retainChunk = 4096
+// retainChunkBlocks limits the blocks updated each time the tier lock is taken.
+const retainChunkBlocks = 4096
 
 // residualRetentionTTL is how long blocks keep their priority after their session is closed or
 // migrates away. Other sessions may share them, so hits extend it.
@@ -47,7 +47,11 @@ func residualRetention(r *kvtierv1.RetainSession) *kvtierv1.RetainSession {
 
 // toTierRetention converts a record's retention to the form that the tiers use.
 func toTierRetention(r *kvtierv1.RetainSession) paging.Retention {
-	return paging.Retention{Priority: uint8(r.GetPriority()), TTL: millis(r.GetTtlMs()), RefreshOnHit: r.GetRefresh()}
+	return paging.Retention{
+		Priority:     uint8(r.GetPriority()),
+		TTL:          durationFromMillis(r.GetTtlMs()),
+		RefreshOnHit: r.GetRefresh(),
+	}
 }
 
 // encodeRetention validates a retention from the API and converts it to the form that a record
@@ -71,7 +75,7 @@ func encodeRetention(r *kvtierv1.Retention) (*kvtierv1.RetainSession, error) {
 func decodeRetention(r *kvtierv1.RetainSession) *kvtierv1.Retention {
 	out := &kvtierv1.Retention{Priority: r.GetPriority(), RefreshOnHit: r.GetRefresh()}
 	if r.GetTtlMs() > 0 {
-		out.Ttl = durationpb.New(millis(r.GetTtlMs()))
+		out.Ttl = durationpb.New(durationFromMillis(r.GetTtlMs()))
 	}
 	return out
 }
@@ -85,7 +89,7 @@ func (e *env) retainBlocks(rec *dirstate.Session, hashes []paging.BlockHash) {
 
 // applyRetention sets the retention of a session's local blocks.
 func (e *env) applyRetention(rec *dirstate.Session, r *kvtierv1.RetainSession, hashes []paging.BlockHash) {
-	for chunk := range slices.Chunk(hashes, retainChunk) {
+	for chunk := range slices.Chunk(hashes, retainChunkBlocks) {
 		// This fails only for an unknown namespace, which has no local blocks.
 		_, _ = e.tier.Retain(namespaceOf(rec), chunk, toTierRetention(r))
 	}
@@ -133,8 +137,17 @@ func (s *Service) Retain(
 		s.applyRetention(rec, retention, hashes)
 	}
 	if requester := req.GetRequester(); requester != "" && err == nil {
-		err := s.directory().Audit(ctx, requester, "session retention changed", fullName,
-			fmt.Sprintf("priority %d, time to live %v", retention.GetPriority(), millis(retention.GetTtlMs())))
+		err := s.directory().Audit(
+			ctx,
+			requester,
+			"session retention changed",
+			fullName,
+			fmt.Sprintf(
+				"priority %d, time to live %v",
+				retention.GetPriority(),
+				durationFromMillis(retention.GetTtlMs()),
+			),
+		)
 		if err != nil {
 			return nil, fmt.Errorf("retention of session %q was changed, but writing the audit log failed: %w",
 				req.GetSession(), err)
@@ -161,14 +174,11 @@ func (s *Service) expireRetention(ctx context.Context, req *kvtierv1.CloseSessio
 	if residual := residualRetention(rec.GetRetention()); residual != nil {
 		ctx, cancel := context.WithTimeout(ctx, replicaLagTimeout)
 		defer cancel()
-		_, _ = s.Retain(
-			ctx,
-			&kvtierv1.RetainSessionRequest{
-				Tenant:    req.GetTenant(),
-				Session:   req.GetSession(),
-				Retention: decodeRetention(residual),
-			},
-		)
+		_, _ = s.Retain(ctx, &kvtierv1.RetainSessionRequest{
+			Tenant:    req.GetTenant(),
+			Session:   req.GetSession(),
+			Retention: decodeRetention(residual),
+		})
 	}
 }
 
@@ -176,13 +186,15 @@ func (s *Service) expireRetention(ctx context.Context, req *kvtierv1.CloseSessio
 func (s *Service) touch(rec *dirstate.Session) {
 	var idle time.Duration
 	s.directory().Read(
-		func(dir *dirstate.State) { idle = millis(uint64(max(0, dir.NowMillis()-rec.GetUsedUnixMs()))) })
+		func(dir *dirstate.State) {
+			idle = durationFromMillis(uint64(max(0, dir.NowMillis()-rec.GetUsedUnixMs())))
+		})
 
 	// Each update is a Raft commit, so a hit is recorded at most once per interval. A short TTL
 	// shortens the interval, so that a session in use does not expire.
 	interval := touchInterval
 	if ttl := rec.GetRetention().GetTtlMs(); ttl > 0 {
-		interval = min(interval, millis(ttl)/4)
+		interval = min(interval, durationFromMillis(ttl)/4)
 	}
 
 	if idle < interval {
@@ -204,16 +216,16 @@ func (s *Service) touch(rec *dirstate.Session) {
 	})
 }
 
-// copySettings passes the priorities and pins of blocks to a session's new owner, and reports those
-// that it could not apply.
+// copySettings passes the priorities and pins of blocks to a session's new owner, and logs and
+// audits any that the owner did not apply.
 func (m *migrator) copySettings(rec *dirstate.Session, settings []tier.BlockSettings) {
-	lost := len(m.cluster.CopySettings(m.ctx, placement.NodeID(rec.GetOwner()), namespaceOf(rec), settings))
-	if lost == 0 || m.ctx.Err() != nil {
+	failedBlocks := len(m.cluster.CopySettings(m.ctx, placement.NodeID(rec.GetOwner()), namespaceOf(rec), settings))
+	if failedBlocks == 0 || m.ctx.Err() != nil {
 		return
 	}
 
 	m.log.Warn("the session's new owner did not apply the priority or pin of some blocks",
-		"session", rec.GetSession(), "blocks", lost)
+		"session", rec.GetSession(), "blocks", failedBlocks)
 	m.auditFailure("cluster", "block settings lost", rec.GetSession(),
-		fmt.Sprintf("the priority or pin of %d blocks was not preserved", lost))
+		fmt.Sprintf("the priority or pin of %d blocks was not preserved", failedBlocks))
 }

@@ -10,6 +10,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+	"unicode"
 
 	dirstate "github.com/kvtier/kvtier/server/directory/state"
 
@@ -69,7 +70,7 @@ type Service struct {
 	mu      sync.Mutex    // orders cancel with starting goroutines in loops
 	cancel  context.CancelFunc
 	loops   sync.WaitGroup
-	touches chan struct{} // one permit per running touch
+	touches chan struct{} // one permit per running update of a last-use time
 
 	appends        atomic.Int64
 	appendedBlocks atomic.Int64
@@ -133,9 +134,9 @@ func (s *Service) runInBackground(f func()) {
 	}
 }
 
-// ready returns an error unless the service is running and can trust the directory replica.
-func (s *Service) ready() error {
-	if err := s.running(); err != nil {
+// checkReady returns an error unless the service is running and can trust the directory replica.
+func (s *Service) checkReady() error {
+	if err := s.checkRunning(); err != nil {
 		return err
 	}
 	if s.directory().Rebuilding() {
@@ -149,13 +150,13 @@ var errRebuilding = fmt.Errorf("the local directory replica is damaged and not y
 
 // awaitRebuild waits briefly for a damaged replica to be rebuilt, which usually takes seconds.
 func (s *Service) awaitRebuild(ctx context.Context) {
-	if errors.Is(s.ready(), errRebuilding) {
-		_ = s.awaitCaughtUp(ctx) // the caller's next check of ready reports any failure
+	if errors.Is(s.checkReady(), errRebuilding) {
+		_ = s.awaitCaughtUp(ctx) // the caller's next checkReady reports any failure
 	}
 }
 
-// running returns an error unless the service has started and is not closed.
-func (s *Service) running() error {
+// checkRunning returns an error unless the service has started and is not closed.
+func (s *Service) checkRunning() error {
 	select {
 	case <-s.started:
 	default:
@@ -177,8 +178,9 @@ func joinName(tenant, name string) (string, error) {
 			name, tenant, dirstate.MaxSessionBytes-1, paging.ErrInvalid)
 	}
 
+	// Invalid UTF-8 decodes to the replacement character, so it is rejected too.
 	for _, r := range name {
-		if r <= ' ' || r == '/' || r == 0x7f || r == '�' {
+		if r <= ' ' || r == '/' || r == 0x7f || r == unicode.ReplacementChar {
 			return "", fmt.Errorf("session name %q must be printable and contain no spaces or \"/\": %w",
 				name, paging.ErrInvalid)
 		}
@@ -224,13 +226,13 @@ func encodeChainEnd(e paging.SessionEnd) *kvtierv1.SessionChain {
 	return c
 }
 
-// parseRequest checks that the service is running, and validates a request's session name and
+// parseRequest checks that the service is ready, and validates a request's session name and
 // hashes.
 func (s *Service) parseRequest(
 	tenant, session string,
 	packed []byte,
 ) (fullName string, hashes []paging.BlockHash, err error) {
-	if err := s.ready(); err != nil {
+	if err := s.checkReady(); err != nil {
 		return "", nil, err
 	}
 	if fullName, err = joinName(tenant, session); err != nil {

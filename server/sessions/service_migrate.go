@@ -52,7 +52,7 @@ func (s *Service) Migrate(
 		return err
 	}
 
-	// Poll the source and forward its progress. If it stays silent, infer the outcome from the
+	// Poll the source and forward its progress. If it stops responding, infer the outcome from the
 	// session's record.
 	start := time.Now()
 	lastResponse := time.Now()
@@ -68,11 +68,9 @@ func (s *Service) Migrate(
 			p, err = s.inferOutcome(ctx, fullName, epoch, to, lastProgress, err)
 		}
 		if err != nil && time.Since(lastResponse) >= sourceSilentTimeout {
-			return fmt.Errorf(
-				"cannot get migration status of session %q; the migration will finish or abort on its own; check the owner with \"kvtier sessions show\": %w",
-				req.GetSession(),
-				err,
-			)
+			return fmt.Errorf("cannot get migration status of session %q; "+
+				"the migration will finish or abort on its own; check the owner with \"kvtier sessions show\": %w",
+				req.GetSession(), err)
 		}
 
 		// Report the end at once, a change at most once per pollInterval, and unchanged progress
@@ -123,7 +121,7 @@ func (s *Service) inferOutcome(
 	}
 
 	switch {
-	case rec == nil && s.caughtUp():
+	case rec == nil && s.isCaughtUp():
 		p.Reason = "the session was closed or has expired"
 	case rec.GetEpoch() != epoch+1: // no new owner yet, or several since
 		return nil, sourceErr
@@ -192,7 +190,7 @@ func (s *Service) StartMigration(
 	rate int64,
 	timeout time.Duration,
 ) error {
-	if err := s.ready(); err != nil {
+	if err := s.checkReady(); err != nil {
 		return err
 	}
 	req := &kvtierv1.MigrateSessionRequest{
@@ -211,7 +209,7 @@ func (s *Service) MigrationProgress(
 	source placement.NodeID,
 	fullName string,
 ) (*kvtierv1.MigrationProgress, error) {
-	if err := s.ready(); err != nil {
+	if err := s.checkReady(); err != nil {
 		return nil, err
 	}
 	return s.migrator.getProgress(ctx, source, fullName, false /* awaitEnd */)
@@ -223,7 +221,7 @@ func (s *Service) AwaitMigration(
 	source placement.NodeID,
 	fullName string,
 ) (*kvtierv1.MigrationProgress, error) {
-	if err := s.ready(); err != nil {
+	if err := s.checkReady(); err != nil {
 		return nil, err
 	}
 	return s.migrator.getProgress(ctx, source, fullName, true /* awaitEnd */)
@@ -231,7 +229,7 @@ func (s *Service) AwaitMigration(
 
 // AbortMigration cancels a session's migration, if there is one.
 func (s *Service) AbortMigration(ctx context.Context, fullName string) error {
-	if err := s.ready(); err != nil {
+	if err := s.checkReady(); err != nil {
 		return err
 	}
 

@@ -31,11 +31,11 @@ func TestSessionGrows(t *testing.T) {
 		r, err := nodeA.append("s", 50, chain(chainA, 50, 1100))
 		if err != nil || r.GetBlocks() != 1150 ||
 			r.GetTokens() != 1150*uint64(tc.Namespace.Layout.BlockTokens) {
-			t.Errorf("an append that overlaps: %v, %v", r, err)
+			t.Errorf("overlapping append = %v, %v; want 1150 blocks", r, err)
 		}
 
 		if r, err := nodeA.append("s", 0, chain(chainA, 0, 1150)); err != nil || r.GetBlocks() != 1150 {
-			t.Errorf("repeated append: %v, %v", r, err)
+			t.Errorf("repeated append = %v, %v; want 1150 blocks", r, err)
 		}
 		if _, err := nodeA.append("s", 1151, chain(chainA, 1151, 1)); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("append after a gap: got %v, want ErrInvalid", err)
@@ -54,23 +54,22 @@ func TestSessionGrows(t *testing.T) {
 
 		// It can read the session, though. The last 50 blocks were appended without their pages.
 		tc.Eventually(time.Second, "a backup to be recorded",
-			func() bool { return nodeB.get("s").GetBackupName() != "" && nodeB.get("s").GetBlocks() == 1150 })
+			func() bool {
+				return nodeB.getSession("s").GetBackupName() != "" && nodeB.getSession("s").GetBlocks() == 1150
+			})
 		ns, hashes, err := nodeB.svc.Hashes(t.Context(), "t", "s", 1000, 1100)
 		if err != nil || ns != tc.NamespaceID || !slices.Equal(hashes, chain(chainA, 1000, 100)) {
 			t.Errorf("hashes at another node: %d, %v", len(hashes), err)
 		}
 
-		got, err := nodeB.svc.Get(
-			t.Context(),
-			&kvtierv1.GetSessionRequest{
-				Session:   "s",
-				Tenant:    "t",
-				Usage:     true,
-				Placement: true,
-				FromBlock: 3,
-				ToBlock:   5,
-			},
-		)
+		got, err := nodeB.svc.Get(t.Context(), &kvtierv1.GetSessionRequest{
+			Session:   "s",
+			Tenant:    "t",
+			Usage:     true,
+			Placement: true,
+			FromBlock: 3,
+			ToBlock:   5,
+		})
 		if err != nil || got.GetSession().GetAbsentBlocks() != 50 || len(got.GetRuns()) != 2 ||
 			!slices.Equal(got.GetBlockHashes(), paging.PackHashes(chain(chainA, 3, 2))) {
 			t.Errorf("Get = %v, %v; want 50 absent blocks, 2 runs and the hashes of blocks 3 and 4", got, err)
@@ -79,10 +78,10 @@ func TestSessionGrows(t *testing.T) {
 		// The session and its last append survive a restart.
 		nodeA.Crash()
 		nodeA.Start()
-		tc.Eventually(20*time.Second, "the owner is back",
+		tc.Eventually(20*time.Second, "the owner to rejoin",
 			func() bool { return nodeA.svc.records.get("t/s") != nil && nodeA.svc.isServing(nodeA.ID) })
 		if got := nodeA.mustOpen("s", nil).GetSession(); got.GetBlocks() != 1150 || got.GetEpoch() != 1 {
-			t.Errorf("after a restart: %v", got)
+			t.Errorf("after a restart: got %v, want 1150 blocks at epoch 1", got)
 		}
 
 		nodeA.writeAndAppend("s", chainA, 1150, 1)
@@ -105,7 +104,7 @@ func TestSessionMigrates(t *testing.T) {
 		nodeA.writeAndAppend("s", chainA, 0, 300)
 
 		// The target already has the first 100 of the 300 blocks.
-		nodeB.put(chain(chainA, 0, 100), 0)
+		nodeB.writePages(chain(chainA, 0, 100), 0)
 		_, plan, err := tc.Nodes[2].migrate("s", nodeB, func(r *kvtierv1.MigrateSessionRequest) { r.DryRun = true })
 		if err != nil || plan.GetMissingBlocks() != 200 || plan.GetMissingBytes() != 200*pageBytes {
 			t.Fatalf("dry run = %v, %v; want 200 missing blocks", plan, err)
@@ -161,7 +160,7 @@ func TestAppendsDuringMigration(t *testing.T) {
 		var longest time.Duration
 		last := time.Now()
 		for range 200 {
-			owner.put(chain(chainA, n, 1), n)
+			owner.writePages(chain(chainA, n, 1), n)
 			_, err := owner.append("s", n, chain(chainA, n, 1))
 			switch {
 			case err == nil:
@@ -201,15 +200,19 @@ func TestTakeOver(t *testing.T) {
 		nodeA, nodeB := tc.Nodes[2], tc.Nodes[1]
 		nodeA.mustOpen("s", nil)
 		nodeA.writeAndAppend("s", chainA, 0, 1500)
-		backup := tc.Nodes[0].get("s").GetBackupName()
+		backup := tc.Nodes[0].getSession("s").GetBackupName()
 		tc.Eventually(time.Second, "a backup to be recorded",
-			func() bool { backup = tc.Nodes[0].get("s").GetBackupName(); return backup != "" })
+			func() bool { backup = tc.Nodes[0].getSession("s").GetBackupName(); return backup != "" })
 		nodeA.Crash()
 		if _, err := nodeB.open("s", nil); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("open before the owner is marked down: got %v, want ErrMoved", err)
 		}
 
-		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !nodeB.svc.isServing(nodeA.ID) })
+		tc.Eventually(
+			30*time.Second,
+			"the owner to be marked down",
+			func() bool { return !nodeB.svc.isServing(nodeA.ID) },
+		)
 		got := nodeB.mustOpen("s", nil)
 		if !got.GetTakenOver() || got.GetLostBlocks() != 0 || got.GetSession().GetBlocks() != 1500 ||
 			got.GetSession().GetEpoch() != 2 {
@@ -238,7 +241,7 @@ func TestTakeOver(t *testing.T) {
 }
 
 // The target takes over when the source fails. If only the source has the hashes, the target waits
-// for it until the grace time ends or an engine opens the session.
+// for it until the grace period ends or an engine opens the session.
 func TestTakenOverByTheTarget(t *testing.T) {
 	t.Parallel()
 	for _, scenario := range []string{"owner returns", "owner stays down", "engine opens the session"} {
@@ -261,8 +264,11 @@ func TestTakenOverByTheTarget(t *testing.T) {
 					}
 				}
 
-				tc.Eventually(20*time.Second, "the owner is down",
-					func() bool { return !target.svc.isServing(source.ID) })
+				tc.Eventually(
+					20*time.Second,
+					"the owner to be marked down",
+					func() bool { return !target.svc.isServing(source.ID) },
+				)
 				switch scenario {
 				case "owner returns":
 					time.Sleep(time.Minute)
@@ -272,8 +278,11 @@ func TestTakenOverByTheTarget(t *testing.T) {
 					return
 				case "owner stays down":
 					time.Sleep(9 * time.Minute)
-					if x := target.svc.records.get("t/s"); ownerOf(x) != source.ID || x.GetChain().GetBlocks() != 300 {
-						t.Errorf("taken over without its hashes: %v", x)
+					if rec := target.svc.records.get(
+						"t/s",
+					); ownerOf(rec) != source.ID ||
+						rec.GetChain().GetBlocks() != 300 {
+						t.Errorf("taken over without its hashes: %v", rec)
 					}
 					time.Sleep(time.Minute)
 					tc.awaitOwner("s", target)
@@ -307,17 +316,17 @@ func TestShare(t *testing.T) {
 			t.Fatalf("Share = %v, %v; want a fork of s with 20 blocks on node0", r, err)
 		}
 
-		source.put(chain(chainB, 20, 5), 20)
+		source.writePages(chain(chainB, 20, 5), 20)
 		if got, err := source.append("f", 20, chain(chainB, 20, 5)); err != nil || got.GetBlocks() != 25 {
 			t.Errorf("append to the fork = %v, %v; want 25 blocks", got, err)
 		}
 
 		source.writeAndAppend("s", chainA, 30, 1)
 		if after := source.Tiers.Metrics(); after.MigratedBlocks != before.MigratedBlocks {
-			t.Error("blocks were copied")
+			t.Error("creating the fork copied blocks")
 		}
 
-		// The prefix that both have is sent once.
+		// When both sessions migrate, their shared prefix is sent only once.
 		if p := source.mustMigrate("s", target); p.GetSentBytes() != 31*pageBytes {
 			t.Errorf("got progress %v, want 31 pages sent", p)
 		}
@@ -330,10 +339,11 @@ func TestShare(t *testing.T) {
 // An expired session frees room under the tenant's session limit.
 func TestSessionLimitAndExpiry(t *testing.T) {
 	t.Parallel()
+	limitSessions := func(tc *testCluster) { tc.configure = func(c *Config) { c.MaxPerTenant = 2 } }
 	withCluster(
 		t,
 		2,
-		func(tc *testCluster) { tc.configure = func(c *Config) { c.MaxPerTenant = 2 } },
+		limitSessions,
 		func(t *testing.T, tc *testCluster) {
 			owner := tc.Nodes[0]
 			owner.mustOpen("short", func(r *kvtierv1.OpenSessionRequest) {
@@ -342,7 +352,7 @@ func TestSessionLimitAndExpiry(t *testing.T) {
 
 			owner.mustOpen("long", nil)
 			if _, err := owner.open("more", nil); !errors.Is(err, paging.ErrOverQuota) {
-				t.Errorf("over the tenant's limit: %v", err)
+				t.Errorf("open over the tenant's limit: got %v, want ErrOverQuota", err)
 			}
 
 			// Watch from another node until the short session expires.
@@ -393,7 +403,7 @@ func TestBackupAfterMigration(t *testing.T) {
 		source.writeAndAppend("s", chainA, 0, 5)
 		source.mustMigrate("s", target)
 		tc.Eventually(4*time.Second, "a backup to be recorded",
-			func() bool { return target.get("s").GetBackupName() != "" })
+			func() bool { return target.getSession("s").GetBackupName() != "" })
 	})
 }
 

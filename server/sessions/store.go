@@ -31,10 +31,10 @@ type Store struct {
 	cfg    pebbledb.Config
 	resets atomic.Int64 // damaged databases that were replaced
 
-	mu            sync.RWMutex // held exclusively only to replace or close the database
-	db            *pebbledb.DB
-	openErr       error // why db is nil
-	corruptionErr error // why the files must be quarantined, until they are
+	mu        sync.RWMutex // held exclusively only to replace or close the database
+	db        *pebbledb.DB
+	openErr   error // why db is nil
+	damageErr error // why the files must be quarantined, until they are
 }
 
 // storeCacheBytes can be small, because active sessions are cached by hashStore.
@@ -64,7 +64,8 @@ func OpenStore(dir string, fs vfs.FS, log *slog.Logger) (*Store, error) {
 // closeTimeout is how long Close waits for the disk.
 const closeTimeout = 10 * time.Second
 
-// Close closes the store. If it cannot be written, it is abandoned as it is.
+// Close closes the store. If the disk does not accept writes, it gives up and leaves the files as
+// they are.
 func (s *Store) Close() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -100,8 +101,8 @@ func parseKey(k []byte) (session string, epoch, first uint64, ok bool) {
 	return string(k[:at]), binary.BigEndian.Uint64(k[at+1:]), binary.BigEndian.Uint64(k[at+9:]), true
 }
 
-// Put durably replaces the hashes from position first on. It returns paging.ErrNotFound if earlier
-// hashes are missing.
+// Put durably replaces all hashes at positions >= first with the given ones. It returns
+// paging.ErrNotFound if earlier hashes are missing.
 func (s *Store) Put(session string, epoch, first uint64, hashes []paging.BlockHash) error {
 	// The write may outlive this call after a timeout, so it gets its own copy of the hashes.
 	hashes = slices.Clone(hashes)
@@ -124,7 +125,7 @@ func (s *Store) PutIfChanged(session string, epoch, first uint64, hashes []pagin
 	})
 }
 
-// Truncate deletes a session's hashes from position to on.
+// Truncate deletes a session's hashes at positions >= to.
 func (s *Store) Truncate(session string, epoch, to uint64) error {
 	return s.write(session, func(p chunkDB) error {
 		// Rewrite the last segment from its start, because to may fall inside a chunk.
@@ -174,10 +175,10 @@ func (s *Store) Hashes(session string, epoch uint64) (hashes []paging.BlockHash,
 	return hashes, nil
 }
 
-// has reports whether the hash at a position is stored.
-func (s *Store) has(session string, epoch, at uint64) (found bool) {
+// hasHashAt reports whether the hash at a position is stored.
+func (s *Store) hasHashAt(session string, epoch, at uint64) (found bool) {
 	_ = s.withRepair(func(db *pebbledb.DB) error { // an unusable store has nothing
-		found = chunkDB{db.Pebble()}.has(session, epoch, at)
+		found = chunkDB{db.Pebble()}.hasHashAt(session, epoch, at)
 		return nil
 	})
 	return found
@@ -277,13 +278,13 @@ func (p chunkDB) chains(lower, upper []byte) (chains []storedChain, err error) {
 // merged into one.
 func (p chunkDB) put(session string, epoch, first uint64, hashes []paging.BlockHash) error {
 	// Read the hashes of the segment that precede first. They must all be stored. If first starts a
-	// segment, the hash before it must be.
+	// segment, the last hash of the previous segment must be stored.
 	from := first / paging.SegmentBlocks * paging.SegmentBlocks
 	head, err := p.read(session, epoch, from, first)
 	if err != nil {
 		return err
 	}
-	if uint64(len(head)) != first-from || (first > 0 && first == from && !p.has(session, epoch, first-1)) {
+	if uint64(len(head)) != first-from || (first > 0 && first == from && !p.hasHashAt(session, epoch, first-1)) {
 		return errGap
 	}
 
@@ -294,7 +295,7 @@ func (p chunkDB) put(session string, epoch, first uint64, hashes []paging.BlockH
 	return p.replace(session, epoch, from, slices.Concat(head, hashes))
 }
 
-// replace durably replaces everything from the chunk boundary from on.
+// replace durably replaces all hashes at positions >= from, which must be a chunk boundary.
 func (p chunkDB) replace(session string, epoch, from uint64, hashes []paging.BlockHash) error {
 	b := p.NewBatch()
 	if overwrites, err := p.hasChunkFrom(session, epoch, from); err != nil {
@@ -320,12 +321,10 @@ func (p chunkDB) replace(session string, epoch, from uint64, hashes []paging.Blo
 
 // hasChunkFrom reports whether a chunk starts at or after a position.
 func (p chunkDB) hasChunkFrom(session string, epoch, from uint64) (bool, error) {
-	it, err := p.NewIter(
-		&pebble.IterOptions{
-			LowerBound: chunkKey(session, epoch, from),
-			UpperBound: chunkKey(session, epoch, math.MaxUint64),
-		},
-	)
+	it, err := p.NewIter(&pebble.IterOptions{
+		LowerBound: chunkKey(session, epoch, from),
+		UpperBound: chunkKey(session, epoch, math.MaxUint64),
+	})
 	if err != nil {
 		return false, err
 	}
@@ -333,8 +332,8 @@ func (p chunkDB) hasChunkFrom(session string, epoch, from uint64) (bool, error) 
 	return found, it.Close()
 }
 
-// has reports whether a chunk covers position at. It returns false after a read error.
-func (p chunkDB) has(session string, epoch, at uint64) bool {
+// hasHashAt reports whether a chunk covers position at. It returns false after a read error.
+func (p chunkDB) hasHashAt(session string, epoch, at uint64) bool {
 	it, err := p.NewIter(
 		&pebble.IterOptions{LowerBound: chunkKey(session, epoch, 0), UpperBound: chunkKey(session, epoch, at+1)})
 	if err != nil {

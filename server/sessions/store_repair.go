@@ -24,7 +24,7 @@ func (s *Store) withRepair(op func(*pebbledb.DB) error) error {
 	if err == nil || db == nil || !errors.Is(pebbledb.ClassifyError(err), paging.ErrCorrupt) {
 		return err
 	}
-	s.replaceCorruptDB(db, err)
+	s.replaceDamagedDB(db, err)
 	_, err = s.withDB(op)
 	return err
 }
@@ -39,9 +39,9 @@ func (s *Store) withDB(op func(*pebbledb.DB) error) (*pebbledb.DB, error) {
 	return s.db, op(s.db)
 }
 
-// repairIfCorrupt replaces the database if a compaction has found it damaged, and retries a
+// repairIfDamaged replaces the database if a compaction has found it damaged, and retries a
 // replacement that failed. It returns an error if the store is still unusable.
-func (s *Store) repairIfCorrupt() error {
+func (s *Store) repairIfDamaged() error {
 	db, err := s.withDB(func(db *pebbledb.DB) error {
 		// Damage that a compaction finds in the background is not returned by any read, so check
 		// the counter.
@@ -54,14 +54,14 @@ func (s *Store) repairIfCorrupt() error {
 		return err
 	}
 
-	s.replaceCorruptDB(db, err)
+	s.replaceDamagedDB(db, err)
 	_, err = s.withDB((*pebbledb.DB).Failed)
 	return err
 }
 
-// replaceCorruptDB swaps a damaged database for a new one, unless another caller already has. If damaged is
-// nil, it retries an earlier replacement that failed.
-func (s *Store) replaceCorruptDB(damaged *pebbledb.DB, cause error) {
+// replaceDamagedDB swaps a damaged database for a new one, unless another caller already has. If
+// damaged is nil, it retries an earlier replacement that failed.
+func (s *Store) replaceDamagedDB(damaged *pebbledb.DB, cause error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.db != damaged || errors.Is(s.openErr, paging.ErrClosed) {
@@ -69,16 +69,16 @@ func (s *Store) replaceCorruptDB(damaged *pebbledb.DB, cause error) {
 	}
 
 	if damaged != nil {
-		_ = damaged.Close(closeTimeout) // on failure it is fenced off from its files
-		s.corruptionErr = cause
+		_ = damaged.Close(closeTimeout) // even if this fails, it can no longer modify its files
+		s.damageErr = cause
 	}
 	s.db, s.openErr = s.openLocked()
 }
 
-// openLocked opens the database. If it is corrupt, it is quarantined and its readable entries are
+// openLocked opens the database. If it is damaged, it is quarantined and its readable entries are
 // copied to a new one. The rest is restored from other nodes; see hashRepairer.
 func (s *Store) openLocked() (*pebbledb.DB, error) {
-	if s.corruptionErr == nil {
+	if s.damageErr == nil {
 		// Without its manifest, Pebble would treat the database as a new one.
 		cfg := s.cfg
 		names, _ := cfg.FS.List(cfg.Dir)
@@ -88,22 +88,18 @@ func (s *Store) openLocked() (*pebbledb.DB, error) {
 		if !errors.Is(err, paging.ErrCorrupt) && !errors.Is(err, paging.ErrNotFound) {
 			return db, err
 		}
-		s.corruptionErr = err
+		s.damageErr = err
 	}
 
 	// Keep the damaged files for salvage. If they no longer exist, there is nothing to move.
 	quarantineDir, err := datadir.Quarantine(s.cfg.Dir)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return nil, fmt.Errorf(
-			"the database is damaged (%w); stop the node and move %s elsewhere: %w",
-			s.corruptionErr,
-			s.cfg.Dir,
-			err,
-		)
+		return nil, fmt.Errorf("the database is damaged (%w); stop the node and move %s elsewhere: %w",
+			s.damageErr, s.cfg.Dir, err)
 	}
 	s.cfg.Log.Error("session store is damaged; rebuilding it from other nodes",
-		"cause", s.corruptionErr, "damaged_files", quarantineDir)
-	s.corruptionErr = nil
+		"cause", s.damageErr, "damaged_files", quarantineDir)
+	s.damageErr = nil
 	s.resets.Add(1)
 
 	db, err := pebbledb.Open(nil, s.cfg)

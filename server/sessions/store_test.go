@@ -144,7 +144,7 @@ func TestLongestVerifiedAcrossEpochs(t *testing.T) {
 	}
 
 	if got, verified, err := s.longestVerified("t/s", end); err != nil || verified != 2000 || len(got) != 2000 {
-		t.Errorf("got %d hashes, %d verified, %v", len(got), verified, err)
+		t.Errorf("got %d hashes, %d verified, %v; want 2000", len(got), verified, err)
 	}
 
 	// With the best copy overwritten, only the first complete segment can be verified.
@@ -156,7 +156,7 @@ func TestLongestVerifiedAcrossEpochs(t *testing.T) {
 	}
 }
 
-// On-disk corruption causes a read error, not a crash.
+// Damage on disk causes a read error, not a crash.
 func TestDamagedHashes(t *testing.T) {
 	fs := vfs.NewMem()
 	s := mustOpenStore(t, fs)
@@ -202,7 +202,7 @@ func TestDamagedHashes(t *testing.T) {
 
 	reopen()
 	if got, err := s.Hashes("t/s", 1); damaged == 0 || !errors.Is(err, paging.ErrIO) {
-		t.Errorf("%d files are damaged: %d hashes, %v", damaged, len(got), err)
+		t.Errorf("after damaging %d files: got %d hashes, %v; want ErrIO", damaged, len(got), err)
 	}
 	if err := s.Put("t/other", 1, 0, testHashes(1, 0, 3)); err != nil {
 		t.Error(err)
@@ -233,7 +233,7 @@ func TestStoreWriteFailure(t *testing.T) {
 	diskFull.Store(true)
 	for range 2 {
 		if err := s.Put("t/s", 1, 3, testHashes(1, 3, 5)); !errors.Is(err, paging.ErrIO) {
-			t.Errorf("write to a failed disk: %v", err)
+			t.Errorf("write to a failed disk: got %v, want ErrIO", err)
 		}
 		if got, err := s.Hashes("t/s", 1); err != nil || !slices.Equal(got[:3], testHashes(1, 0, 3)) {
 			t.Errorf("got %d hashes, %v; want the 3 stored before the failure", len(got), err)
@@ -251,7 +251,7 @@ func TestStoreRecoversFromFullDisk(t *testing.T) {
 		return
 	}
 
-	for what, fails := range map[string]func(op errorfs.Op) bool{
+	for what, shouldFail := range map[string]func(op errorfs.Op) bool{
 		"all writes": func(op errorfs.Op) bool { return op.Kind.ReadOrWrite() == errorfs.OpIsWrite },
 		"syncs": func(op errorfs.Op) bool {
 			return op.Kind == errorfs.OpFileSync || op.Kind == errorfs.OpFileSyncData || op.Kind == errorfs.OpFileSyncTo
@@ -260,7 +260,7 @@ func TestStoreRecoversFromFullDisk(t *testing.T) {
 		var diskFull atomic.Bool
 		mem := vfs.NewMem()
 		s := mustOpenStore(t, errorfs.Wrap(mem, errorfs.InjectorFunc(func(op errorfs.Op) error {
-			if diskFull.Load() && fails(op) {
+			if diskFull.Load() && shouldFail(op) {
 				return syscall.ENOSPC
 			}
 			return nil

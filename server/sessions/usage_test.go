@@ -8,7 +8,8 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// An unresponsive owner does not delay the others. Its sessions are estimated from their length.
+// In SessionUsage, an unresponsive owner does not delay the others. Its sessions are estimated from
+// their length.
 func TestUsageWithUnresponsiveOwner(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
@@ -20,7 +21,7 @@ func TestUsageWithUnresponsiveOwner(t *testing.T) {
 		}
 
 		all := []string{"t/a", "t/b", "t/c", "t/d", "t/missing"}
-		tc.Eventually(10*time.Second, "all sessions are known", func() bool {
+		tc.Eventually(10*time.Second, "the caller to see all sessions", func() bool {
 			for _, fullName := range all[:4] {
 				if caller.svc.records.get(fullName).GetChain().GetBlocks() != 100 {
 					return false
@@ -29,9 +30,9 @@ func TestUsageWithUnresponsiveOwner(t *testing.T) {
 			return true
 		})
 
-		silent := tc.Nodes[1]
-		tc.Net.SetCut(caller.Index, silent.Index, true)
-		tc.Net.SetCut(silent.Index, caller.Index, true)
+		unresponsive := tc.Nodes[1]
+		tc.Net.SetCut(caller.Index, unresponsive.Index, true)
+		tc.Net.SetCut(unresponsive.Index, caller.Index, true)
 		ctx, cancel := context.WithTimeout(t.Context(), 4*time.Second)
 		defer cancel()
 
@@ -58,7 +59,7 @@ func TestChainsOfForks(t *testing.T) {
 		m := tc.Nodes[0]
 		m.mustOpen("a", nil)
 		m.writeAndAppend("a", chainA, 0, 100)
-		tc.Eventually(10*time.Second, "the session is known",
+		tc.Eventually(10*time.Second, "the replica to show the session",
 			func() bool { return m.svc.records.get("t/a").GetChain().GetBlocks() == 100 })
 		_, err := m.svc.Share(t.Context(),
 			&kvtierv1.ShareSessionRequest{Session: "a", Tenant: "t", Fork: "b", Blocks: 60})
@@ -67,18 +68,18 @@ func TestChainsOfForks(t *testing.T) {
 		}
 
 		m.writeAndAppend("b", chainB, 60, 10)
-		tc.Eventually(10*time.Second, "the fork is known",
+		tc.Eventually(10*time.Second, "the replica to show the fork",
 			func() bool { return m.svc.records.get("t/b").GetChain().GetBlocks() == 70 })
 		cancelled, cancel := context.WithCancel(t.Context())
 		cancel()
-		check := func(ctx context.Context, want int64) {
+		checkTotalBlocks := func(ctx context.Context, want int64) {
 			got, err := m.svc.Chains(ctx, []string{"t/a", "t/b", "t/missing"})
 			if err != nil || got.Bytes().Sum() != want*pageBytes {
 				t.Errorf("Chains = %v bytes, %v; want %d blocks", got.Bytes(), err, want)
 			}
 		}
-		check(t.Context(), 110)
-		check(cancelled, 170)
+		checkTotalBlocks(t.Context(), 110)
+		checkTotalBlocks(cancelled, 170)
 	})
 }
 
@@ -97,7 +98,11 @@ func TestMigrationDoesNotResetIdleTime(t *testing.T) {
 			tc.awaitOwner("s", owner)
 			tc.Eventually(time.Minute, "a backup to be recorded",
 				func() bool { return len(owner.svc.records.get("t/s").GetBackup()) > 0 })
-			if got, want := owner.get("s").GetIdle().AsDuration(), time.Since(used); (got - want).Abs() > time.Second {
+			if got, want := owner.getSession(
+				"s",
+			).GetIdle().AsDuration(), time.Since(
+				used,
+			); (got - want).Abs() > time.Second {
 				t.Errorf("idle for %v, want about %v", got, want)
 			}
 		}
@@ -110,7 +115,7 @@ func TestMigrationDoesNotResetIdleTime(t *testing.T) {
 		nodeB.Crash()
 		checkIdle(nodeC)
 		nodeC.writeAndAppend("s", chainA, 40, 1)
-		tc.Eventually(time.Second, "an append counts as an access",
-			func() bool { return nodeC.get("s").GetIdle().AsDuration() < 2*time.Second })
+		tc.Eventually(time.Second, "the append to reset the idle time",
+			func() bool { return nodeC.getSession("s").GetIdle().AsDuration() < 2*time.Second })
 	})
 }

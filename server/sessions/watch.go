@@ -14,7 +14,7 @@ import (
 const (
 	maxWatched        = 1024  // sessions per Watch
 	maxDynamicWatched = 65536 // sessions per Watch created by NewDynamicWatch
-	maxPending        = 4096  // queued changes; on overflow, every watched session is reported
+	maxPendingChanges = 4096  // queued changes; on overflow, every watched session is reported
 )
 
 // Watch reports changes to sessions. Each event carries the current state, so consecutive changes
@@ -35,7 +35,7 @@ type Watch struct {
 // tenant the whole cluster. The first events give the current state. The caller must close the
 // Watch and limit how many are open.
 func (s *Service) Watch(tenant string, sessions []string) (*Watch, error) {
-	if err := s.ready(); err != nil {
+	if err := s.checkReady(); err != nil {
 		return nil, err
 	}
 
@@ -52,10 +52,10 @@ func (s *Service) Watch(tenant string, sessions []string) (*Watch, error) {
 }
 
 // NewDynamicWatch returns a Watch that starts with no sessions. The caller adds up to 65,536 with
-// Add, and each is removed again when it is closed or expires. signal fires when TakeEvents has events.
-// It must have capacity 1, and may be shared with other event sources.
+// Add, and each is removed again when it is closed or expires. signal fires when TakeEvents has
+// events. It must have capacity 1, and may be shared with other event sources.
 func (s *Service) NewDynamicWatch(tenant string, signal chan struct{}) (*Watch, error) {
-	if err := s.ready(); err != nil {
+	if err := s.checkReady(); err != nil {
 		return nil, err
 	}
 
@@ -164,10 +164,10 @@ func (w *Watch) TakeEvents() (events []*kvtierv1.SessionEvent) {
 		})
 	}
 
-	// Build the events without the lock, because event takes it to read the record.
+	// Build the events without the lock, because currentEvent takes it to read the record.
 	var gone []string
 	for _, fullName := range sessionNames {
-		e := records.event(fullName)
+		e := records.currentEvent(fullName)
 		events = append(events, e)
 		if e.GetGone() && w.removeGone {
 			gone = append(gone, fullName)
@@ -191,8 +191,8 @@ func (w *Watch) remove(sessionNames []string) {
 	}
 }
 
-// event describes a session's current state.
-func (v *recordView) event(fullName string) *kvtierv1.SessionEvent {
+// currentEvent describes a session's current state.
+func (v *recordView) currentEvent(fullName string) *kvtierv1.SessionEvent {
 	tenant, name := splitName(fullName)
 	e := &kvtierv1.SessionEvent{Session: name, Tenant: tenant}
 	rec := v.get(fullName)
@@ -255,7 +255,7 @@ func (v *recordView) notify(sessionNames []string, all bool) {
 
 			// Bound the memory of a slow reader: forget the individual changes and report every
 			// session instead.
-			if len(w.pending) >= maxPending {
+			if len(w.pending) >= maxPendingChanges {
 				w.all = true
 				clear(w.pending)
 			} else {

@@ -14,16 +14,16 @@ import (
 
 // Audit log limits and fixed strings. They are part of the replicated state and must not change.
 const (
-	maxAuditRecords   = 5_000 // records per ring
-	auditPerRecord    = 1024  // per snapshot record
-	maxAuditRequester = 128   // field lengths in bytes; longer text is truncated
-	maxAuditAction    = 64
-	maxAuditSubject   = 160
-	maxAuditOutcome   = 256
-	clusterRequester  = "cluster" // the actor of automatic changes
-	sessionMigrated   = "session moved"
-	sessionTakenOver  = "session taken over"
-	sessionClosed     = "session closed by force"
+	maxAuditRecords      = 5_000 // records per ring
+	auditRecordsPerChunk = 1024  // audit records per snapshot record
+	maxAuditRequester    = 128   // field lengths in bytes; longer text is truncated
+	maxAuditAction       = 64
+	maxAuditSubject      = 160
+	maxAuditOutcome      = 256
+	clusterRequester     = "cluster" // the actor of automatic changes
+	sessionMigrated      = "session moved"
+	sessionTakenOver     = "session taken over"
+	sessionClosed        = "session closed by force"
 )
 
 // AuditRecord is an immutable entry of the audit log.
@@ -32,8 +32,8 @@ type AuditRecord = kvtierv1.AuditRecord
 // auditLog keeps the most recent records. Ownership changes have their own ring, because they come
 // by the thousand and would otherwise push out operator actions.
 type auditLog struct {
-	actions, owners auditRing
-	last            uint64 // number of the last record
+	actions, ownerChanges auditRing
+	lastNumber            uint64 // number of the last record
 }
 
 // auditRing holds up to maxAuditRecords records.
@@ -45,7 +45,7 @@ type auditRing struct {
 // ringFor returns the ring that a record belongs to.
 func (l *auditLog) ringFor(r *AuditRecord) *auditRing {
 	if r.GetAction() == sessionMigrated || r.GetAction() == sessionTakenOver {
-		return &l.owners
+		return &l.ownerChanges
 	}
 	return &l.actions
 }
@@ -58,7 +58,7 @@ func (l *auditLog) add(r *AuditRecord) {
 		ring.ring[ring.next] = r
 		ring.next = (ring.next + 1) % maxAuditRecords
 	}
-	l.last = r.Number
+	l.lastNumber = r.Number
 }
 
 // at returns the i-th oldest record, or nil at the end.
@@ -72,13 +72,13 @@ func (l *auditRing) at(i int) *AuditRecord {
 // each merges the two rings, oldest first.
 func (l *auditLog) each(f func(*AuditRecord)) {
 	for i, k := 0, 0; ; {
-		act := l.actions.at(i)
-		owner := l.owners.at(k)
+		action := l.actions.at(i)
+		owner := l.ownerChanges.at(k)
 		switch {
-		case act == nil && owner == nil:
+		case action == nil && owner == nil:
 			return
-		case owner == nil || (act != nil && act.GetNumber() < owner.GetNumber()):
-			f(act)
+		case owner == nil || (action != nil && action.GetNumber() < owner.GetNumber()):
+			f(action)
 			i++
 		default:
 			f(owner)
@@ -90,7 +90,7 @@ func (l *auditLog) each(f func(*AuditRecord)) {
 // audit appends a record with the current command's time.
 func (s *State) audit(requester, action, subject, outcome string) {
 	s.auditLog.add(&AuditRecord{
-		Number:    s.auditLog.last + 1,
+		Number:    s.auditLog.lastNumber + 1,
 		UnixMs:    s.nowMillis,
 		Requester: truncate(requester, maxAuditRequester),
 		Action:    truncate(action, maxAuditAction),
@@ -116,7 +116,7 @@ func (s *State) appendAudit(c *kvtierv1.AppendAudit) Result {
 	return OK
 }
 
-// nodeDisplayName returns a node's display name.
+// nodeDisplayName returns a node's name, or its short ID if the name is unknown.
 func (s *State) nodeDisplayName(node []byte) string {
 	id, ok := DecodeNodeID(node)
 	if n := s.nodes[id]; ok && n != nil && n.Name != "" {
@@ -125,15 +125,11 @@ func (s *State) nodeDisplayName(node []byte) string {
 	return id.Short()
 }
 
-// auditOwner records an ownership change.
-func (s *State) auditOwner(requester, action, reason string, from, to *Session) {
-	s.audit(
-		requester,
-		action,
-		to.GetSession(),
-		fmt.Sprintf("from %s to %s, epoch %d%s",
-			s.nodeDisplayName(from.GetOwner()), s.nodeDisplayName(to.GetOwner()), to.GetEpoch(), reason),
-	)
+// auditOwnerChange records an ownership change.
+func (s *State) auditOwnerChange(requester, action, reason string, from, to *Session) {
+	outcome := fmt.Sprintf("from %s to %s, epoch %d%s",
+		s.nodeDisplayName(from.GetOwner()), s.nodeDisplayName(to.GetOwner()), to.GetEpoch(), reason)
+	s.audit(requester, action, to.GetSession(), outcome)
 }
 
 // migrationRequester returns who requested a session's migration. If the migration is a step of a
@@ -172,7 +168,7 @@ func (s *State) migrationRequester(rec *Session) (requester, reason string) {
 // restoreAudit loads audit records from a snapshot. It returns false if they are invalid.
 func (s *State) restoreAudit(r *kvtierv1.AuditRecords) bool {
 	for _, rec := range r.GetRecords() {
-		if rec.GetNumber() <= s.auditLog.last || len(s.auditLog.ringFor(rec).ring) == maxAuditRecords {
+		if rec.GetNumber() <= s.auditLog.lastNumber || len(s.auditLog.ringFor(rec).ring) == maxAuditRecords {
 			return false
 		}
 		s.auditLog.add(rec)
@@ -184,7 +180,7 @@ func (s *State) restoreAudit(r *kvtierv1.AuditRecords) bool {
 func (l *auditLog) records() (out []*kvtierv1.AuditRecords) {
 	l.each(func(r *AuditRecord) {
 		n := len(out) - 1
-		if n < 0 || len(out[n].Records) == auditPerRecord {
+		if n < 0 || len(out[n].Records) == auditRecordsPerChunk {
 			out = append(out, &kvtierv1.AuditRecords{})
 			n++
 		}

@@ -13,8 +13,8 @@ import (
 // incarnation. If the directory misses a batch, it flags a gap. The node then sends a repair, which
 // replaces all its claims in some digest buckets (see BucketCount).
 
-// ChangeBytes is the encoded size of a claim change: a block key and one word of a part set. Each
-// further word repeats the key.
+// ChangeBytes is the encoded size of a claim change: a block key and one 64-bit word of the set of
+// parts that the node holds. Each further word repeats the key.
 const ChangeBytes = 24
 
 // Batch limits keep log entries small and quick to apply.
@@ -81,9 +81,9 @@ func (n *Node) checkSequence(sequence uint64) Result {
 	return OK
 }
 
-// claimBatch applies a node's next batch. An old sequence number is a retry and succeeds without
+// applyClaimBatch applies a node's next batch. An old sequence number is a retry and succeeds without
 // effect. After a gap, the node is only flagged for repair.
-func (s *State) claimBatch(c *kvtierv1.ClaimBatch) Result {
+func (s *State) applyClaimBatch(c *kvtierv1.ClaimBatch) Result {
 	changes := c.GetChanges()
 	if len(changes)%ChangeBytes != 0 || len(changes) > MaxBatchChanges*ChangeBytes || len(changes) > MaxBatchBytes {
 		return Invalid
@@ -110,12 +110,12 @@ func (s *State) claimBatch(c *kvtierv1.ClaimBatch) Result {
 // the node finds them by comparing digests.
 func (s *State) applyChanges(n *Node, changes []byte) Result {
 	result := OK
-	var keys [prefetchKeys]placement.BlockKey
+	var keys [prefetchBatchKeys]placement.BlockKey
 	for len(changes) > 0 {
 		// Prefetch the table slots of a chunk of keys before applying it, so that the CPU cache
 		// misses overlap.
 		var chunk []byte
-		chunk, changes = CutChanges(changes, prefetchKeys)
+		chunk, changes = CutChanges(changes, prefetchBatchKeys)
 		for i := range len(chunk) / ChangeBytes {
 			keys[i] = placement.BlockKey(chunk[i*ChangeBytes:])
 		}
@@ -161,9 +161,9 @@ func (s *State) setClaim(n *Node, k placement.BlockKey, word int, parts uint64) 
 	}
 }
 
-// claimRepair replaces a node's claims in the given buckets. It consumes a sequence number like a
+// applyClaimRepair replaces a node's claims in the given buckets. It consumes a sequence number like a
 // batch, and may skip a gap.
-func (s *State) claimRepair(c *kvtierv1.ClaimRepair) Result {
+func (s *State) applyClaimRepair(c *kvtierv1.ClaimRepair) Result {
 	var selected [BucketCount]bool
 	validBuckets := len(c.GetBuckets())%2 == 0 && len(c.GetBuckets()) <= 2*BucketCount // 2 bytes each
 	validClaims := len(c.GetClaims())%ChangeBytes == 0 && len(c.GetClaims()) <= MaxBatchBytes
@@ -223,13 +223,13 @@ func (s *State) clearBuckets(n *Node, selected *[BucketCount]bool) {
 		// Collect first: removing a claim shifts its neighbors.
 		owned = owned[:0]
 		for _, c := range s.claims.shards[i].slots {
-			if number, _ := splitTag(c.node); number == n.number && selected[bucketOf(&c.key)] {
+			if number, _ := splitTag(c.tag); number == n.number && selected[bucketOf(&c.key)] {
 				owned = append(owned, c)
 			}
 		}
 
 		for _, c := range owned {
-			_, word := splitTag(c.node)
+			_, word := splitTag(c.tag)
 			s.setClaim(n, c.key, word, 0)
 		}
 	}

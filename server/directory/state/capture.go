@@ -14,7 +14,7 @@ type capture struct {
 
 // capturedShard is a capture's view of one shard.
 type capturedShard struct {
-	read   bool
+	isRead bool
 	claims []claim // the shard's contents when it was read
 	undo   []claim // old values, oldest first; no parts means that the claim did not exist
 }
@@ -34,7 +34,7 @@ func (c *capture) end() {
 // recordUndo logs a claim's old value before shard i changes.
 func (c *capture) recordUndo(i int, old claim) {
 	shard := &c.shards[i]
-	if shard.read {
+	if shard.isRead {
 		return
 	}
 	shard.undo = append(shard.undo, old)
@@ -50,14 +50,14 @@ func (c *capture) recordUndo(i int, old claim) {
 func (c *capture) read(i int, into []claim) {
 	shard := &c.shards[i]
 	s := &c.table.shards[i]
-	if shard.read {
+	if shard.isRead {
 		return
 	}
 
-	shard.read = true
+	shard.isRead = true
 	shard.claims = slices.Grow(into[:0], s.used) // slots are already sorted
 	for _, held := range s.slots {
-		if held.node != 0 {
+		if held.tag != 0 {
 			shard.claims = append(shard.claims, held)
 		}
 	}
@@ -98,5 +98,5 @@ func (c *capture) finishShard(i int) []claim {
 	return append(out, current...)
 }
 
-// compareClaims orders claims by key, then by node.
-func compareClaims(a, b claim) int { return a.compare(&b.key, b.node) }
+// compareClaims orders claims by key, then by tag.
+func compareClaims(a, b claim) int { return a.compare(&b.key, b.tag) }

@@ -31,13 +31,13 @@ const bucketsPerShard = BucketCount / Shards
 type claim struct {
 	key   placement.BlockKey
 	parts uint64
-	node  uint16 // the holder's number and the word's index (see wordTag); 0 marks an empty slot
+	tag   uint16 // the holder's number and the word's index (see wordTag); 0 marks an empty slot
 }
 
-// wordShift is the position of the word index in claim.node. Node numbers stay below it.
+// wordShift is the position of the word index in claim.tag. Node numbers stay below it.
 const wordShift = 14
 
-// wordTag returns the claim.node of one word of a node's part set.
+// wordTag returns the claim.tag of one word of a node's part set.
 func wordTag(number uint16, word int) uint16 { return number | uint16(word)<<wordShift }
 
 // splitTag is the inverse of wordTag.
@@ -61,9 +61,12 @@ type claimShard struct {
 	used      int
 }
 
-// shardTail is the initial overflow space. At load 0.8, about one shard in a thousand must extend
+// overflowSlots is the initial overflow space. At load 0.8, about one shard in a thousand must extend
 // it.
-const shardTail = 16
+const overflowSlots = 16
+
+// minHomeSlots is the smallest size of a shard that has claims.
+const minHomeSlots = 12
 
 // shardOf returns a block's shard. It uses key bits that homeSlot does not.
 //
@@ -86,27 +89,26 @@ func (s *claimShard) homeSlot(k *placement.BlockKey) int {
 // prefetch pulls the keys' slots into the CPU cache. Its loads are independent, so their cache
 // misses overlap.
 //
+//nolint:unparam // the result keeps the compiler from removing the loads
 //go:noinline
-func (t *claimTable) prefetch(
-	keys []placement.BlockKey,
-) (sum uint16) { //nolint:unparam // the result keeps the loads alive
+func (t *claimTable) prefetch(keys []placement.BlockKey) (sum uint16) {
 	for i := range keys {
 		if s := &t.shards[shardOf(&keys[i])]; s.homeSlots > 0 {
 			at := s.homeSlot(&keys[i])
-			sum += s.slots[at].node + s.slots[at+2].node + s.slots[at+4].node
+			sum += s.slots[at].tag + s.slots[at+2].tag + s.slots[at+4].tag
 		}
 	}
 	return sum
 }
 
-// prefetchKeys is the prefetch batch size, chosen to fit the L1 cache.
-const prefetchKeys = 128
+// prefetchBatchKeys is the prefetch batch size, chosen to fit the L1 cache.
+const prefetchBatchKeys = 128
 
-// find returns the slot of (k, node), or its insertion point.
-func (s *claimShard) find(k *placement.BlockKey, node uint16) (int, bool) {
+// find returns the slot of (k, tag), or its insertion point.
+func (s *claimShard) find(k *placement.BlockKey, tag uint16) (int, bool) {
 	i := s.homeSlot(k)
-	for ; s.slots[i].node != 0; i++ {
-		if order := s.slots[i].compare(k, node); order >= 0 {
+	for ; s.slots[i].tag != 0; i++ {
+		if order := s.slots[i].compare(k, tag); order >= 0 {
 			return i, order == 0
 		}
 	}
@@ -114,32 +116,33 @@ func (s *claimShard) find(k *placement.BlockKey, node uint16) (int, bool) {
 }
 
 // put sets a claim and returns its previous parts. An empty set removes it.
-func (t *claimTable) put(k placement.BlockKey, node uint16, parts uint64) (before uint64) {
+func (t *claimTable) put(k placement.BlockKey, tag uint16, parts uint64) (before uint64) {
 	s := &t.shards[shardOf(&k)]
 	if parts == 0 {
-		return t.remove(s, k, node)
+		return t.remove(s, k, tag)
 	}
 
-	// Grow before the load would exceed 0.8, because probes get long beyond that.
+	// Grow before the load would exceed 0.8, because probes get long beyond that. Growing by a
+	// third keeps the load above 0.6, so a claim takes 40 to 53 bytes.
 	if (s.used+1)*5 > s.homeSlots*4 {
-		s.resize(max(12, s.homeSlots+s.homeSlots/3)) // keeps the load between 0.6 and 0.8: 40 to 53 bytes a claim
+		s.resize(max(minHomeSlots, s.homeSlots+s.homeSlots/3))
 	}
 
-	i, ok := s.find(&k, node)
+	i, ok := s.find(&k, tag)
 	if ok {
 		before = s.slots[i].parts
 	}
 
 	// A running snapshot must receive the old value before the slot changes.
 	if before != parts {
-		t.notifyCaptures(claim{key: k, parts: before, node: node})
+		t.notifyCaptures(claim{key: k, parts: before, tag: tag})
 	}
 	if ok {
 		s.slots[i].parts = parts
 		return before
 	}
 
-	s.insert(i, claim{key: k, parts: parts, node: node})
+	s.insert(i, claim{key: k, parts: parts, tag: tag})
 	t.count++
 	return 0
 }
@@ -155,7 +158,7 @@ func (t *claimTable) notifyCaptures(old claim) {
 func (s *claimShard) insert(i int, c claim) {
 	// Each step swaps the carried claim into a slot and picks up the one that was there, until it
 	// picks up an empty slot.
-	for s.used++; c.node != 0; i++ {
+	for s.used++; c.tag != 0; i++ {
 		c, s.slots[i] = s.slots[i], c
 	}
 	if i == len(s.slots) {
@@ -166,17 +169,17 @@ func (s *claimShard) insert(i int, c claim) {
 // extend grows the overflow tail.
 func (s *claimShard) extend() {
 	old := s.slots
-	s.slots = make([]claim, len(old)+shardTail+len(old)/64)
+	s.slots = make([]claim, len(old)+overflowSlots+len(old)/64)
 	copy(s.slots, old)
 }
 
 // resize rehashes the shard in one pass.
 func (s *claimShard) resize(homeSlots int) {
 	old := s.slots
-	s.homeSlots, s.slots = homeSlots, make([]claim, homeSlots+shardTail)
+	s.homeSlots, s.slots = homeSlots, make([]claim, homeSlots+overflowSlots)
 	next := 0
 	for i := range old {
-		if old[i].node == 0 {
+		if old[i].tag == 0 {
 			continue
 		}
 
@@ -199,7 +202,7 @@ func (t *claimTable) load(shard int, claims []claim) bool {
 
 	s := &t.shards[shard]
 	end := len(s.slots)
-	for end > 0 && s.slots[end-1].node == 0 {
+	for end > 0 && s.slots[end-1].tag == 0 {
 		end--
 	}
 
@@ -211,18 +214,18 @@ func (t *claimTable) load(shard int, claims []claim) bool {
 	}
 
 	s.slots, s.used = all, s.used+len(claims)
-	s.resize(max(12, s.used+s.used/2))
+	s.resize(max(minHomeSlots, s.used+s.used/2))
 	t.count += int64(len(claims))
 	return true
 }
 
 // remove deletes a claim from shard s and returns its previous parts.
-func (t *claimTable) remove(s *claimShard, k placement.BlockKey, node uint16) uint64 {
+func (t *claimTable) remove(s *claimShard, k placement.BlockKey, tag uint16) uint64 {
 	if s.used == 0 {
 		return 0
 	}
 
-	i, ok := s.find(&k, node)
+	i, ok := s.find(&k, tag)
 	if !ok {
 		return 0
 	}
@@ -233,7 +236,7 @@ func (t *claimTable) remove(s *claimShard, k placement.BlockKey, node uint16) ui
 	t.count--
 
 	// Shift displaced claims back towards their home slots.
-	for ; s.slots[i+1].node != 0 && s.homeSlot(&s.slots[i+1].key) <= i; i++ {
+	for ; s.slots[i+1].tag != 0 && s.homeSlot(&s.slots[i+1].key) <= i; i++ {
 		s.slots[i] = s.slots[i+1]
 	}
 	s.slots[i] = claim{}
@@ -241,13 +244,13 @@ func (t *claimTable) remove(s *claimShard, k placement.BlockKey, node uint16) ui
 }
 
 // each calls f with every claim of k, ordered by word and then by node number.
-func (t *claimTable) each(k *placement.BlockKey, f func(node uint16, parts uint64)) {
+func (t *claimTable) each(k *placement.BlockKey, f func(tag uint16, parts uint64)) {
 	s := &t.shards[shardOf(k)]
 	if s.used == 0 {
 		return
 	}
-	for i, _ := s.find(k, 0); s.slots[i].key == *k && s.slots[i].node != 0; i++ {
-		f(s.slots[i].node, s.slots[i].parts)
+	for i, _ := s.find(k, 0); s.slots[i].key == *k && s.slots[i].tag != 0; i++ {
+		f(s.slots[i].tag, s.slots[i].parts)
 	}
 }
 
@@ -261,15 +264,15 @@ func (t *claimTable) partsOf(k *placement.BlockKey, node uint16) (parts paging.P
 	return parts
 }
 
-// compare orders claims by key, then by node.
-func (c *claim) compare(k *placement.BlockKey, node uint16) int {
+// compare orders claims by key, then by tag.
+func (c *claim) compare(k *placement.BlockKey, tag uint16) int {
 	if a, b := binary.BigEndian.Uint64(c.key[:]), binary.BigEndian.Uint64(k[:]); a != b {
 		return compareResult(a < b)
 	}
 	if a, b := binary.BigEndian.Uint64(c.key[8:]), binary.BigEndian.Uint64(k[8:]); a != b {
 		return compareResult(a < b)
 	}
-	return int(c.node) - int(node)
+	return int(c.tag) - int(tag)
 }
 
 // compareResult converts the outcome of comparing two unequal values to -1 or 1.

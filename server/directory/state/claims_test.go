@@ -15,11 +15,11 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// A batch adds claims only up to the budget.
+// A batch adds claims only up to the budget, the limit that New is given.
 func TestClaimBudget(t *testing.T) {
 	s := New(10)
 	node := &claimingNode{id: statetest.NodeID(1), incarnation: 1}
-	mt := &modelTest{owners: []*claimingNode{node}, replicas: []*State{s}, r: rand.New(rand.NewPCG(1, 1))}
+	mt := &modelTest{nodes: []*claimingNode{node}, replicas: []*State{s}, r: rand.New(rand.NewPCG(1, 1))}
 	mt.apply(mt.joinCommand(0))
 	var b []byte
 	for i := range 12 {
@@ -46,10 +46,10 @@ func TestClaimTable(t *testing.T) {
 	var table claimTable
 	model := map[modelKey]uint64{}
 	type capturedView struct {
-		capture *capture
-		model   map[modelKey]uint64
-		next    int // next shard to read
-		count   int
+		capture   *capture
+		model     map[modelKey]uint64
+		nextShard int // next shard to read
+		count     int
 	}
 
 	var views []*capturedView
@@ -62,21 +62,22 @@ func TestClaimTable(t *testing.T) {
 		if len(views) > 0 && r.IntN(10) == 0 { // read the next shard of one capture
 			i := r.IntN(len(views))
 			view := views[i]
-			view.capture.read(view.next, nil)
-			claims := view.capture.finishShard(view.next)
+			view.capture.read(view.nextShard, nil)
+			claims := view.capture.finishShard(view.nextShard)
 			if !slices.IsSortedFunc(claims, compareClaims) {
-				t.Fatalf("shard %d is not in order", view.next)
+				t.Fatalf("shard %d is not in order", view.nextShard)
 			}
 
 			for _, c := range claims {
-				if want := view.model[modelKey{int(c.node), c.key}]; want != c.parts || shardOf(&c.key) != view.next {
-					t.Fatalf("shard %d: node %d had %b of %v, want %b", view.next, c.node, c.parts, c.key, want)
+				if want := view.model[modelKey{int(c.tag), c.key}]; want != c.parts ||
+					shardOf(&c.key) != view.nextShard {
+					t.Fatalf("shard %d: node %d had %b of %v, want %b", view.nextShard, c.tag, c.parts, c.key, want)
 				}
 			}
 
 			view.count += len(claims)
-			view.next++
-			if view.next == Shards {
+			view.nextShard++
+			if view.nextShard == Shards {
 				if view.count != len(view.model) {
 					t.Fatalf("the capture has %d claims, want %d", view.count, len(view.model))
 				}
@@ -107,8 +108,8 @@ func TestClaimTable(t *testing.T) {
 	}
 }
 
-// Many holders of a shard's first and last blocks displace other claims and overflow the tail. All
-// must stay sorted and reachable.
+// When blocks have many holders, their claims displace others from their home slots and run past
+// the end of the shard, which must grow. All claims must stay sorted and reachable.
 func TestPopularBlocks(t *testing.T) {
 	const holders = 200
 	var table claimTable
@@ -120,8 +121,8 @@ func TestPopularBlocks(t *testing.T) {
 		}
 	}
 
-	// check verifies that every key is held by exactly count nodes, numbered upwards from node.
-	check := func(node, count int) {
+	// checkHolders verifies that every key is held by exactly count nodes, numbered upwards from node.
+	checkHolders := func(node, count int) {
 		t.Helper()
 		for _, k := range keys {
 			next := node
@@ -137,11 +138,11 @@ func TestPopularBlocks(t *testing.T) {
 		}
 
 		s := &table.shards[0]
-		claims := slices.DeleteFunc(slices.Clone(s.slots), func(c claim) bool { return c.node == 0 })
+		claims := slices.DeleteFunc(slices.Clone(s.slots), func(c claim) bool { return c.tag == 0 })
 		countsMatch := len(claims) == s.used && s.used == count*len(keys)
-		lastSlotEmpty := s.slots[len(s.slots)-1].node == 0
+		lastSlotEmpty := s.slots[len(s.slots)-1].tag == 0
 		if !slices.IsSortedFunc(claims, compareClaims) || !countsMatch || !lastSlotEmpty {
-			t.Fatalf("%d claims out of order, or the shard's last slot is not empty", s.used)
+			t.Fatalf("the shard's %d claims are out of order or miscounted, or its last slot is not empty", s.used)
 		}
 	}
 
@@ -149,14 +150,14 @@ func TestPopularBlocks(t *testing.T) {
 		for _, k := range keys {
 			table.put(k, uint16(node), uint64(node))
 		}
-		check(node, holders-node+1)
+		checkHolders(node, holders-node+1)
 	}
 
 	for node := 1; node < holders; node++ {
 		for _, k := range keys {
 			table.put(k, uint16(node), 0)
 		}
-		check(node+1, holders-node)
+		checkHolders(node+1, holders-node)
 	}
 }
 
@@ -164,7 +165,7 @@ func TestPopularBlocks(t *testing.T) {
 func stateWithClaims(n int) *State {
 	s := New(1 << 40)
 	node := &claimingNode{id: statetest.NodeID(1), incarnation: 1}
-	mt := &modelTest{owners: []*claimingNode{node}, replicas: []*State{s}, r: rand.New(rand.NewPCG(1, 1))}
+	mt := &modelTest{nodes: []*claimingNode{node}, replicas: []*State{s}, r: rand.New(rand.NewPCG(1, 1))}
 	mt.apply(mt.joinCommand(0))
 	var b []byte
 	for i := range n {
@@ -218,8 +219,9 @@ func BenchmarkApplyBatch4096(b *testing.B) {
 	b.Run("5M-snapshot", func(b *testing.B) { benchmarkApply(b, 5_000_000, true) })
 }
 
-// benchmarkApply measures full batches. If captured is set, a snapshot is open during each one.
-func benchmarkApply(b *testing.B, claims int, captured bool) {
+// benchmarkApply measures full batches. If duringSnapshot is set, a snapshot is open during each
+// one.
+func benchmarkApply(b *testing.B, claims int, duringSnapshot bool) {
 	s := stateWithClaims(claims)
 	node := &claimingNode{id: statetest.NodeID(1), incarnation: 1, sequence: s.Nodes()[0].Sequence}
 	r := rand.New(rand.NewPCG(1, 2))
@@ -234,7 +236,7 @@ func benchmarkApply(b *testing.B, claims int, captured bool) {
 	b.ReportAllocs()
 	for b.Loop() {
 		var snap *Snapshot
-		if captured {
+		if duringSnapshot {
 			snap = s.Snapshot()
 		}
 
@@ -243,7 +245,7 @@ func benchmarkApply(b *testing.B, claims int, captured bool) {
 		if r != OK || err != nil {
 			b.Fatal(r, err)
 		}
-		if captured {
+		if duringSnapshot {
 			snap.Close()
 		}
 	}
@@ -252,7 +254,7 @@ func benchmarkApply(b *testing.B, claims int, captured bool) {
 // crowdedShardState returns a state in which all of the given number of claims share one shard.
 func crowdedShardState(claims int) *State {
 	s := stateWithClaims(1)
-	node := s.numbers[s.Nodes()[0].number]
+	node := s.nodesByNumber[s.Nodes()[0].number]
 	for i := range claims {
 		key := statetest.SpreadKey(i)
 		key[15] = 7 // selects the shard

@@ -23,18 +23,18 @@ type request struct {
 }
 
 // add records a result, evicting the oldest one if the table is full.
-func (l *dedupTable) add(id RequestID, r Result) {
-	if len(l.ring) < maxRequests {
-		l.ring = append(l.ring, request{id, r})
+func (t *dedupTable) add(id RequestID, r Result) {
+	if len(t.ring) < maxRequests {
+		t.ring = append(t.ring, request{id, r})
 	} else {
-		delete(l.results, l.ring[l.next].id)
-		l.ring[l.next] = request{id, r}
-		l.next = (l.next + 1) % maxRequests
+		delete(t.results, t.ring[t.next].id)
+		t.ring[t.next] = request{id, r}
+		t.next = (t.next + 1) % maxRequests
 	}
-	l.results[id] = r
+	t.results[id] = r
 }
 
 // all returns a copy of the requests, oldest first.
-func (l *dedupTable) all() []request {
-	return append(append(make([]request, 0, len(l.ring)), l.ring[l.next:]...), l.ring[:l.next]...)
+func (t *dedupTable) all() []request {
+	return append(append(make([]request, 0, len(t.ring)), t.ring[t.next:]...), t.ring[:t.next]...)
 }

@@ -15,14 +15,14 @@ const DigestVersion = 1
 // It covers the same records as a snapshot, except that each node's claims are represented by the
 // digests that Apply maintains. Its cost therefore does not depend on the number of claims.
 type Checkpoint struct {
-	rest   *Snapshot // everything except the claims
-	claims []byte    // a combined digest and a claim count per node
+	withoutClaims *Snapshot
+	claims        []byte // a combined digest and a claim count per node
 }
 
 // Checkpoint captures the state cheaply. Like Snapshot, it must not run concurrently with reads.
 func (s *State) Checkpoint() *Checkpoint {
-	c := &Checkpoint{rest: s.snapshotWithoutClaims()}
-	for _, n := range s.numbers {
+	c := &Checkpoint{withoutClaims: s.snapshotWithoutClaims()}
+	for _, n := range s.nodesByNumber {
 		if n == nil {
 			continue
 		}
@@ -41,7 +41,7 @@ func (s *State) Checkpoint() *Checkpoint {
 // so damaged that it cannot be encoded.
 func (c *Checkpoint) Digest() ([]byte, error) {
 	w := &recordWriter{w: io.Discard, hash: sha256.New()}
-	for record := range c.rest.records() {
+	for record := range c.withoutClaims.records() {
 		if err := w.write(record); err != nil {
 			return nil, err
 		}

@@ -23,7 +23,7 @@ func digestOf(t *testing.T, c *Checkpoint) string {
 // A replica that has loaded a snapshot must agree with one that has applied the log.
 func TestDigestSurvivesASnapshot(t *testing.T) {
 	s := New(1 << 40)
-	for i, c := range everyCommand() {
+	for i, c := range sampleCommands() {
 		var saved bytes.Buffer
 		if _, err := s.Apply(c); err != nil {
 			t.Fatal(err)

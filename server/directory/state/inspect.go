@@ -17,7 +17,7 @@ import (
 type Summary struct {
 	Version    uint32
 	Time       time.Time // the state machine's clock
-	Applied    uint64    // commands
+	Applied    uint64    // number of commands applied
 	LogIndex   uint64    // last log entry included; 0 if unknown
 	LogTerm    uint64
 	Nodes      []NodeSummary // in order of their numbers
@@ -60,7 +60,7 @@ func InspectSnapshot(r io.Reader) (*Summary, error) {
 	// The trailer must be the end of the input.
 	if err == nil {
 		var more [1]byte
-		if n, end := counted.r.Read(more[:]); n > 0 || !errors.Is(end, io.EOF) {
+		if n, readErr := counted.r.Read(more[:]); n > 0 || !errors.Is(readErr, io.EOF) {
 			err = fmt.Errorf("directory snapshot has trailing data: %w", paging.ErrCorrupt)
 		}
 	}
@@ -95,7 +95,7 @@ func (c *countingReader) Read(p []byte) (int, error) {
 // inspection accumulates a Summary.
 type inspection struct {
 	Summary
-	claims map[uint16]int64 // by node number
+	claims map[uint16]int64 // claim counts by node number
 }
 
 // visit adds one snapshot record to the summary.

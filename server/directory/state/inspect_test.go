@@ -15,10 +15,10 @@ import (
 	"github.com/kvtier/kvtier/server/directory/statetest"
 )
 
-// InspectSnapshot summarizes an intact snapshot exactly, and a corrupt one up to the damage.
+// InspectSnapshot summarizes an intact snapshot exactly, and a corrupt one as far as it can be read.
 func TestInspectSnapshot(t *testing.T) {
 	s := New(1 << 40)
-	for _, c := range everyCommand() {
+	for _, c := range sampleCommands() {
 		if _, err := s.Apply(c); err != nil {
 			t.Fatal(err)
 		}
@@ -39,8 +39,8 @@ func TestInspectSnapshot(t *testing.T) {
 
 	want := &Summary{
 		Version:    snapshotVersion,
-		Time:       time.UnixMilli(1_700_000_000_000 + int64(len(everyCommand())) - 1),
-		Applied:    uint64(len(everyCommand())),
+		Time:       time.UnixMilli(1_700_000_000_000 + int64(len(sampleCommands())) - 1),
+		Applied:    uint64(len(sampleCommands())),
 		LogIndex:   42,
 		LogTerm:    7,
 		Namespaces: []NamespaceSummary{{Tenant: "t", Model: "m"}},
@@ -52,19 +52,16 @@ func TestInspectSnapshot(t *testing.T) {
 	}
 
 	for _, n := range s.Nodes() {
-		want.Nodes = append(
-			want.Nodes,
-			NodeSummary{
-				ID:          n.ID,
-				Incarnation: n.Incarnation,
-				Name:        n.Name,
-				PeerAddress: n.PeerAddress,
-				State:       n.State,
-				MissedBatch: n.MissedBatch,
-				Claims:      n.Claims,
-				number:      n.number,
-			},
-		)
+		want.Nodes = append(want.Nodes, NodeSummary{
+			ID:          n.ID,
+			Incarnation: n.Incarnation,
+			Name:        n.Name,
+			PeerAddress: n.PeerAddress,
+			State:       n.State,
+			MissedBatch: n.MissedBatch,
+			Claims:      n.Claims,
+			number:      n.number,
+		})
 	}
 
 	for id := range s.namespaces {

@@ -8,7 +8,8 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// namespaceRenewInterval is the granularity of namespace announcement times.
+// A node announces a namespace with a PutNamespace command. The recorded time of the announcement
+// is renewed at most once per namespaceRenewInterval.
 const namespaceRenewInterval = time.Hour
 
 // namespaceTotals tracks the number and size of namespaces, for enforcing each tenant's share. It

@@ -20,12 +20,12 @@ import (
 
 // Plan limits.
 const (
-	MaxPlanSteps  = 2048      // per round
-	MaxPlanBytes  = 384 << 10 // per record, so that it fits in a command
-	planHeadBytes = 4 << 10   // reserved for fields other than steps
-	maxPlans      = 64        // active plans
-	maxEndedPlans = 32        // ended plans that are kept
-	maxPlanText   = 256       // bytes per reason; longer text is truncated
+	MaxPlanSteps     = 2048      // per round
+	MaxPlanBytes     = 384 << 10 // per record, so that it fits in a command
+	planFixedBytes   = 4 << 10   // reserved for fields other than steps
+	maxActivePlans   = 64        // active plans
+	maxEndedPlans    = 32        // ended plans that are kept
+	maxPlanTextBytes = 256       // bytes per reason; longer text is truncated
 )
 
 // Plan is an immutable plan record. Updates replace it.
@@ -56,8 +56,8 @@ func toPlanID(b []byte) (id planID, ok bool) {
 func PlanEnded(p *Plan) bool { return p.GetState() != planRunning && p.GetState() != planPaused }
 
 // StepEnded reports whether a step has ended.
-func StepEnded(x *kvtierv1.PlanStep) bool {
-	return x.GetState() != stepPending && x.GetState() != stepRunning
+func StepEnded(step *kvtierv1.PlanStep) bool {
+	return step.GetState() != stepPending && step.GetState() != stepRunning
 }
 
 // Plan looks up a plan, which the caller must not modify.
@@ -101,7 +101,7 @@ func validSteps(kind kvtierv1.PlanKind, steps []*kvtierv1.PlanStep) bool {
 			return false
 		}
 
-		if !validFrom || len(step.GetRationale()) > maxPlanText {
+		if !validFrom || len(step.GetRationale()) > maxPlanTextBytes {
 			return false
 		}
 	}
@@ -110,7 +110,7 @@ func validSteps(kind kvtierv1.PlanKind, steps []*kvtierv1.PlanStep) bool {
 
 // FitSteps returns how many leading steps fit into one plan.
 func FitSteps(steps []*kvtierv1.PlanStep) int {
-	room := MaxPlanBytes - planHeadBytes
+	room := MaxPlanBytes - planFixedBytes
 	for i, step := range steps[:min(len(steps), MaxPlanSteps)] {
 		room -= proto.Size(step) + 4 // plus the field's tag and length
 		if room < 0 {
@@ -120,8 +120,8 @@ func FitSteps(steps []*kvtierv1.PlanStep) int {
 	return min(len(steps), MaxPlanSteps)
 }
 
-// pendingCopies returns pending copies of steps.
-func pendingCopies(steps []*kvtierv1.PlanStep) []*kvtierv1.PlanStep {
+// cloneAsPending returns copies of steps that are pending and have no progress.
+func cloneAsPending(steps []*kvtierv1.PlanStep) []*kvtierv1.PlanStep {
 	out := make([]*kvtierv1.PlanStep, len(steps))
 	for i, step := range steps {
 		out[i] = proto.CloneOf(step)
@@ -144,18 +144,18 @@ func (s *State) startPlan(c *kvtierv1.StartPlan) Result {
 	}
 
 	// Allow only one rebalance, and one drain per node, at a time.
-	running := 0
+	activePlans := 0
 	for _, other := range s.plans {
 		if PlanEnded(other) {
 			continue
 		}
-		running++
+		activePlans++
 		if other.GetKind() == p.GetKind() && bytes.Equal(other.GetNode(), p.GetNode()) {
 			return Full
 		}
 	}
 
-	if running >= maxPlans {
+	if activePlans >= maxActivePlans {
 		return Full
 	}
 
@@ -169,12 +169,12 @@ func (s *State) startPlan(c *kvtierv1.StartPlan) Result {
 		case n == nil:
 			return Unknown
 		case n.State != kvtierv1.NodeState_NODE_STATE_UP && n.State != kvtierv1.NodeState_NODE_STATE_DRAINING:
-			return Stale // its data is unreachable
+			return Stale // a node that is not running cannot send its data
 		}
 
 		// Cordon the node in the same command, so that it gets no new session once the plan exists.
 		n.Cordon = kvtierv1.Cordon_CORDON_DRAINING
-		s.transition(n, kvtierv1.NodeState_NODE_STATE_DRAINING)
+		s.changeNodeState(n, kvtierv1.NodeState_NODE_STATE_DRAINING)
 	case kvtierv1.PlanKind_PLAN_KIND_REBALANCE:
 		if len(p.GetNode()) != 0 {
 			return Invalid
@@ -190,7 +190,7 @@ func (s *State) startPlan(c *kvtierv1.StartPlan) Result {
 		Node:          slices.Clone(p.GetNode()),
 		Options:       proto.CloneOf(p.GetOptions()),
 		Requester:     truncate(p.GetRequester(), maxAuditRequester),
-		Steps:         pendingCopies(p.GetSteps()),
+		Steps:         cloneAsPending(p.GetSteps()),
 		State:         planRunning,
 		Round:         1,
 		StartedUnixMs: s.nowMillis,
@@ -272,7 +272,7 @@ func (s *State) updateSteps(c *kvtierv1.UpdatePlanSteps) Result {
 
 		step := proto.CloneOf(old)
 		step.State = result.GetState()
-		step.Reason = truncate(result.GetReason(), maxPlanText)
+		step.Reason = truncate(result.GetReason(), maxPlanTextBytes)
 		step.DoneBytes = result.GetDoneBytes()
 		next.Steps[result.GetStep()] = step
 	}
@@ -302,7 +302,7 @@ func (s *State) startRound(c *kvtierv1.StartPlanRound) Result {
 	next.MigratedSessions, next.CopiedBytes = PlanTotals(p)
 	next.CopiedBytes += c.GetCopiedBytes()
 	next.Round = c.GetRound()
-	next.Steps = pendingCopies(c.GetSteps())
+	next.Steps = cloneAsPending(c.GetSteps())
 	s.plans[id] = next
 	return OK
 }
@@ -336,7 +336,7 @@ func (s *State) setPlanState(c *kvtierv1.SetPlanState) Result {
 
 	next := copyPlan(p)
 	next.State = c.GetState()
-	next.Reason = truncate(c.GetReason(), maxPlanText)
+	next.Reason = truncate(c.GetReason(), maxPlanTextBytes)
 	next.RemainingBytes = c.GetRemainingBytes()
 	next.RemainingSessions = c.GetRemainingSessions()
 	next.CopiedBytes += c.GetCopiedBytes()
@@ -345,7 +345,7 @@ func (s *State) setPlanState(c *kvtierv1.SetPlanState) Result {
 		requester = clusterRequester
 	}
 
-	// Ending a plan also settles its steps and its node, and is audited.
+	// Ending a plan skips its unfinished steps, may mark its node as drained, and is audited.
 	if PlanEnded(next) {
 		s.endPlan(next, requester)
 	}
@@ -397,7 +397,7 @@ func (s *State) endPlan(p *Plan, requester string) {
 		id, _ := DecodeNodeID(p.GetNode())
 		if n := s.nodes[id]; n != nil && p.State == planDone && n.State == kvtierv1.NodeState_NODE_STATE_DRAINING {
 			n.Cordon = kvtierv1.Cordon_CORDON_DRAINED
-			s.transition(n, kvtierv1.NodeState_NODE_STATE_LEFT)
+			s.changeNodeState(n, kvtierv1.NodeState_NODE_STATE_LEFT)
 		}
 	}
 	outcomes := map[kvtierv1.PlanState]string{planDone: " done", planFailed: " stopped", planCancelled: " cancelled"}
@@ -417,10 +417,10 @@ func (s *State) prunePlans() {
 		return
 	}
 
-	first := slices.MinFunc(ended, func(a, b *Plan) int {
+	oldest := slices.MinFunc(ended, func(a, b *Plan) int {
 		return cmp.Or(cmp.Compare(a.GetEndedUnixMs(), b.GetEndedUnixMs()), bytes.Compare(a.GetPlan(), b.GetPlan()))
 	})
-	delete(s.plans, planID(first.GetPlan()))
+	delete(s.plans, planID(oldest.GetPlan()))
 }
 
 // cancelDrain cancels a node's running drain, if it has one.
@@ -457,7 +457,7 @@ func (s *State) undrainNode(c *kvtierv1.UndrainNode) Result {
 
 	n.Cordon = kvtierv1.Cordon_CORDON_UNSPECIFIED
 	if n.State == kvtierv1.NodeState_NODE_STATE_DRAINING || n.State == kvtierv1.NodeState_NODE_STATE_LEFT {
-		s.transition(n, kvtierv1.NodeState_NODE_STATE_UP)
+		s.changeNodeState(n, kvtierv1.NodeState_NODE_STATE_UP)
 	}
 	s.audit(c.GetRequester(), "node undrained", s.nodeDisplayName(id[:]), "")
 	return OK
@@ -471,7 +471,7 @@ func (s *State) undrainNode(c *kvtierv1.UndrainNode) Result {
 func (s *State) MigrationRate(node placement.NodeID) (bytesPerSecond int64) {
 	// Find the strictest limits. 0 means unlimited.
 	var perNode, total, plans int64
-	tighten := func(limit *int64, value uint64) {
+	lowerLimit := func(limit *int64, value uint64) {
 		if n := int64(min(value, math.MaxInt64)); n > 0 && (*limit == 0 || n < *limit) {
 			*limit = n
 		}
@@ -480,8 +480,8 @@ func (s *State) MigrationRate(node placement.NodeID) (bytesPerSecond int64) {
 	for _, p := range s.plans {
 		if !PlanEnded(p) {
 			plans++
-			tighten(&perNode, p.GetOptions().GetNodeBytesPerSecond())
-			tighten(&total, p.GetOptions().GetTotalBytesPerSecond())
+			lowerLimit(&perNode, p.GetOptions().GetNodeBytesPerSecond())
+			lowerLimit(&total, p.GetOptions().GetTotalBytesPerSecond())
 		}
 	}
 
@@ -532,7 +532,7 @@ func countSenders(p *Plan, node placement.NodeID) (senders int, sends bool) {
 // restorePlan loads a plan from a snapshot. It returns false if the plan is invalid.
 func (s *State) restorePlan(p *Plan) bool {
 	id, ok := toPlanID(p.GetPlan())
-	if !ok || s.plans[id] != nil || len(s.plans) >= maxPlans+maxEndedPlans || p.GetRound() == 0 ||
+	if !ok || s.plans[id] != nil || len(s.plans) >= maxActivePlans+maxEndedPlans || p.GetRound() == 0 ||
 		!validSteps(p.GetKind(), p.GetSteps()) {
 		return false
 	}
@@ -550,11 +550,11 @@ func (n *Node) Drained() bool { return n.Cordon == kvtierv1.Cordon_CORDON_DRAINE
 func (s *State) markAlive(n *Node) {
 	switch n.Cordon {
 	case kvtierv1.Cordon_CORDON_DRAINING:
-		s.transition(n, kvtierv1.NodeState_NODE_STATE_DRAINING)
+		s.changeNodeState(n, kvtierv1.NodeState_NODE_STATE_DRAINING)
 	case kvtierv1.Cordon_CORDON_DRAINED:
-		s.transition(n, kvtierv1.NodeState_NODE_STATE_LEFT)
+		s.changeNodeState(n, kvtierv1.NodeState_NODE_STATE_LEFT)
 	default:
-		s.transition(n, kvtierv1.NodeState_NODE_STATE_UP)
+		s.changeNodeState(n, kvtierv1.NodeState_NODE_STATE_UP)
 	}
 }
 

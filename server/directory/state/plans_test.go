@@ -114,9 +114,9 @@ func auditEntry(what string) *kvtierv1.DirectoryCommand {
 	}
 }
 
-// everyPlanCommand returns the plan and audit commands of everyCommand. They drain node a to node
+// samplePlanCommands returns the plan and audit commands of sampleCommands. They drain node a to node
 // b.
-func everyPlanCommand(a, b *claimingNode) []*kvtierv1.DirectoryCommand {
+func samplePlanCommands(a, b *claimingNode) []*kvtierv1.DirectoryCommand {
 	step := &kvtierv1.PlanStep{
 		Kind:    kvtierv1.StepKind_STEP_KIND_MOVE,
 		Session: "t/s",
@@ -184,7 +184,8 @@ func TestUpdatePlanOptions(t *testing.T) {
 	f.mustApply(Stale, setPlanDeadline(plan1, 6000))
 }
 
-// FitSteps agrees with the state machine's limits for any name length.
+// The state machine accepts as many steps as FitSteps allows, and rejects 40 more, for session
+// names of various lengths.
 func TestFitSteps(t *testing.T) {
 	f := newSessionFixture(t)
 	for plan, length := range map[byte]int{1: 4, 2: MaxSessionBytes / 2, 3: MaxSessionBytes - 2} {
@@ -204,20 +205,15 @@ func TestFitSteps(t *testing.T) {
 			want  Result
 		}{{n + 40, Invalid}, {n, OK}} {
 			if r, err := f.s.Apply(startDrain(plan, plan, steps[:c.steps]...)); r != c.want || err != nil {
-				t.Errorf(
-					"%d steps with session names of %d bytes: got %v, %v; want %v",
-					c.steps,
-					length,
-					r,
-					err,
-					c.want,
-				)
+				t.Errorf("%d steps with session names of %d bytes: got %v, %v; want %v",
+					c.steps, length, r, err, c.want)
 			}
 		}
 	}
 }
 
-// A drain cordons its node until an undrain, whatever happens to the node or the plan meanwhile.
+// A drain cordons its node (the node accepts no new sessions) until an undrain, whatever happens to
+// the node or the plan meanwhile.
 func TestDrainOfANode(t *testing.T) {
 	f := newSessionFixture(t)
 	up := kvtierv1.NodeState_NODE_STATE_UP
@@ -305,23 +301,19 @@ func TestDrainOfANode(t *testing.T) {
 	}
 
 	if got := f.auditTrail(); !slices.Equal(got, want) {
-		t.Errorf("trail %s\nwant %s", strings.Join(got, "; "), strings.Join(want, "; "))
+		t.Errorf("got audit trail %s\nwant %s", strings.Join(got, "; "), strings.Join(want, "; "))
 	}
 }
 
-// A rebalance needs valid steps, only one runs at a time, and few ended ones are kept.
+// A rebalance needs valid steps, only one runs at a time, and at most maxEndedPlans ended ones are
+// kept.
 func TestOnlyOneRebalance(t *testing.T) {
 	f := newSessionFixture(t)
 
 	// A rebalance may not move a session twice, copy blocks or exceed the step limit.
 	f.mustApply(Invalid, startRebalance(plan1, moveStep("t/a", node1, node2), moveStep("t/a", node1, node3)))
-	f.mustApply(
-		Invalid,
-		startRebalance(
-			plan1,
-			&kvtierv1.PlanStep{Kind: kvtierv1.StepKind_STEP_KIND_COPY, From: nodeID(node1), To: nodeID(node2)},
-		),
-	)
+	copyStep := &kvtierv1.PlanStep{Kind: kvtierv1.StepKind_STEP_KIND_COPY, From: nodeID(node1), To: nodeID(node2)}
+	f.mustApply(Invalid, startRebalance(plan1, copyStep))
 	f.mustApply(Invalid, startRebalance(plan1, make([]*kvtierv1.PlanStep, MaxPlanSteps+1)...))
 
 	// A second rebalance can start only after the first has ended.
@@ -344,25 +336,19 @@ func TestOnlyOneRebalance(t *testing.T) {
 func TestAuditIsBounded(t *testing.T) {
 	f := newSessionFixture(t)
 	long := strings.Repeat("é", 400)
-	f.mustApply(
-		OK,
-		&kvtierv1.DirectoryCommand{
-			Command: &kvtierv1.DirectoryCommand_AppendAudit{
-				AppendAudit: &kvtierv1.AppendAudit{
-					Requester: "x" + long,
-					Action:    "x" + long,
-					Subject:   long,
-					Outcome:   "x" + long,
-				},
+	f.mustApply(OK, &kvtierv1.DirectoryCommand{
+		Command: &kvtierv1.DirectoryCommand_AppendAudit{
+			AppendAudit: &kvtierv1.AppendAudit{
+				Requester: "x" + long,
+				Action:    "x" + long,
+				Subject:   long,
+				Outcome:   "x" + long,
 			},
 		},
-	)
-	f.mustApply(
-		Invalid,
-		&kvtierv1.DirectoryCommand{
-			Command: &kvtierv1.DirectoryCommand_AppendAudit{AppendAudit: &kvtierv1.AppendAudit{Action: "no name"}},
-		},
-	)
+	})
+	f.mustApply(Invalid, &kvtierv1.DirectoryCommand{
+		Command: &kvtierv1.DirectoryCommand_AppendAudit{AppendAudit: &kvtierv1.AppendAudit{Action: "no name"}},
+	})
 	f.s = snapshotAndRestore(t, f.s)
 	for i := range maxAuditRecords + 10 {
 		f.mustApply(OK, auditEntry(fmt.Sprint(i)))
@@ -380,14 +366,11 @@ func TestAuditIsBounded(t *testing.T) {
 		last = r.GetAction()
 	})
 
+	// Of the 15 records that were evicted, 4 are joins of the fixture, 1 is the long record and 10
+	// are from the loop.
 	if n != maxAuditRecords || first != 16 || last != fmt.Sprint(maxAuditRecords+9) {
-		t.Errorf(
-			"got %d records, from number %d to action %q; want only the newest %d",
-			n,
-			first,
-			last,
-			maxAuditRecords,
-		)
+		t.Errorf("got %d records, from number %d to action %q; want only the newest %d",
+			n, first, last, maxAuditRecords)
 	}
 }
 
@@ -460,22 +443,16 @@ func TestRandomPlanCommands(t *testing.T) {
 		got, err := f.s.Apply(c)
 		otherResult, otherErr := other.s.Apply(c)
 		if err != nil || otherErr != nil || got != otherResult {
-			t.Fatalf(
-				"step %d: the replicas returned %v, %v and %v, %v; want equal results",
-				i,
-				got,
-				err,
-				otherResult,
-				otherErr,
-			)
+			t.Fatalf("step %d: the replicas returned %v, %v and %v, %v; want equal results",
+				i, got, err, otherResult, otherErr)
 		}
 
 		// Within a round, a step that has ended keeps its state.
 		results[got]++
 		if after, exists := f.s.Plan(testPlanID(plan)); existed && exists && after.GetRound() == before.GetRound() {
-			for k, x := range before.GetSteps() {
-				if y := after.GetSteps()[k]; StepEnded(x) && y.GetState() != x.GetState() {
-					t.Fatalf("step %d: %v became %v by %v", i, x, y, c)
+			for k, oldStep := range before.GetSteps() {
+				if newStep := after.GetSteps()[k]; StepEnded(oldStep) && newStep.GetState() != oldStep.GetState() {
+					t.Fatalf("step %d: %v became %v by %v", i, oldStep, newStep, c)
 				}
 			}
 		}
@@ -492,7 +469,7 @@ func TestRandomPlanCommands(t *testing.T) {
 		for _, p := range f.s.Plans() {
 			key := p.GetKind().String() + string(p.GetNode())
 			if !PlanEnded(p) && running[key] {
-				t.Fatalf("step %d: two plans of %s", i, key)
+				t.Fatalf("step %d: two active plans have the kind and node %q", i, key)
 			}
 			running[key] = running[key] || !PlanEnded(p)
 		}
@@ -547,20 +524,10 @@ func TestMigrationRate(t *testing.T) {
 	checkRates(500, 500, 0, 0)
 
 	// A rebalance is a third plan. Its share is divided among the nodes that are sending.
-	f.mustApply(
-		OK,
-		withLimits(
-			startRebalance(
-				plan3,
-				moveStep("a", node3, node4),
-				moveStep("b", node4, node3),
-				moveStep("c", node4, node3),
-			),
-			3000,
-			1200,
-		),
-	)
-	checkRates(333, 333, 0, 0) // nothing moves yet
+	rebalance := startRebalance(plan3,
+		moveStep("a", node3, node4), moveStep("b", node4, node3), moveStep("c", node4, node3))
+	f.mustApply(OK, withLimits(rebalance, 3000, 1200))
+	checkRates(333, 333, 0, 0) // no step of the rebalance is running yet
 	startSteps(plan3, step0)
 	checkRates(333, 333, 333, 0)
 	startSteps(plan3, step1, step2)

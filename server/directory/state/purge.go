@@ -23,7 +23,8 @@ func EncodeSelector(s paging.Selector) *kvtierv1.NamespaceSelector {
 	return m
 }
 
-// DecodeSelector is the inverse of EncodeSelector. It returns paging.ErrInvalid.
+// DecodeSelector is the inverse of EncodeSelector. It returns paging.ErrInvalid for a malformed
+// selector.
 func DecodeSelector(m *kvtierv1.NamespaceSelector) (paging.Selector, error) {
 	s := paging.Selector{Tenant: m.GetTenant(), Model: m.GetModel()}
 	if len(s.Tenant)+len(s.Model) > maxSelectorBytes {
@@ -47,7 +48,7 @@ func EncodePurges(list paging.PurgeList) (records []*kvtierv1.PurgeRecord) {
 	return records
 }
 
-// DecodePurges is the inverse of EncodePurges. It returns paging.ErrCorrupt.
+// DecodePurges is the inverse of EncodePurges. It returns paging.ErrCorrupt for a malformed list.
 func DecodePurges(records []*kvtierv1.PurgeRecord) (list paging.PurgeList, err error) {
 	for _, r := range records {
 		selector, err := DecodeSelector(r.GetSelector())
@@ -81,9 +82,9 @@ func (s *State) purgeNamespaces(c *kvtierv1.PurgeNamespaces) Result {
 	}
 	s.purges = list
 
-	// Find the selected sessions first, and remove them after the scan. Decoding a namespace for
-	// its model is done once per namespace.
-	var closing []string
+	// Find the selected sessions first, and remove them after the scan. Cache each namespace's
+	// model, so that it is decoded only once.
+	var toClose []string
 	models := map[paging.NamespaceID]string{}
 	s.EachSession(func(rec *Session) bool {
 		id := paging.NamespaceID(rec.GetNamespaceId())
@@ -91,19 +92,19 @@ func (s *State) purgeNamespaces(c *kvtierv1.PurgeNamespaces) Result {
 			models[id] = s.modelOf(id)
 		}
 		if selector.Covers(paging.Selector{Tenant: TenantOf(rec.GetSession()), Model: models[id], Namespace: id}) {
-			closing = append(closing, rec.GetSession())
+			toClose = append(toClose, rec.GetSession())
 		}
 		return true
 	})
 
 	// The scan order is random, so sort the names to make every replica remove them in the same order.
-	slices.Sort(closing)
-	for _, name := range closing {
+	slices.Sort(toClose)
+	for _, name := range toClose {
 		s.sessions.remove(name)
 	}
 
 	s.audit(c.GetRequester(), "purge", selector.String(),
-		fmt.Sprintf("generation %d, closed sessions: %d", list.Latest(), len(closing)))
+		fmt.Sprintf("generation %d, closed sessions: %d", list.Latest(), len(toClose)))
 	return OK
 }
 

@@ -17,15 +17,16 @@ func (s *State) locate(k *placement.BlockKey, out []Holder) []Holder {
 	first := len(out)
 	s.claims.each(k, func(tag uint16, mask uint64) {
 		number, word := splitTag(tag)
-		n := s.numbers[number]
+		n := s.nodesByNumber[number]
 
-		// The claims of a down node stay in the table for the grace period, but lookups do not
-		// return them.
+		// The claims of a down node stay in the table until the leader drops them, but lookups do
+		// not return them.
 		if n.State != kvtierv1.NodeState_NODE_STATE_UP && n.State != kvtierv1.NodeState_NODE_STATE_DRAINING {
 			return
 		}
 
-		// A higher word extends the holder that a lower one added, if any.
+		// Each claim covers one 64-bit word of a part set. If an earlier word has already added
+		// this node, merge the parts into that entry.
 		for i := first; word > 0 && i < len(out); i++ {
 			if out[i].Node == n.ID {
 				out[i].Parts = out[i].Parts.WithWord(word, mask)
@@ -44,8 +45,9 @@ func (s *State) locate(k *placement.BlockKey, out []Holder) []Holder {
 func (s *State) ForEachDownHolder(k placement.BlockKey, f func(node placement.NodeID)) {
 	s.claims.each(&k, func(tag uint16, _ uint64) {
 		number, word := splitTag(tag)
+		// A node has one claim per 64-bit word of its part set. Report it only for the last.
 		isLastWord := word+1 == s.claims.partsOf(&k, number).NumWords()
-		if n := s.numbers[number]; isLastWord && n.State == kvtierv1.NodeState_NODE_STATE_DOWN {
+		if n := s.nodesByNumber[number]; isLastWord && n.State == kvtierv1.NodeState_NODE_STATE_DOWN {
 			f(n.ID)
 		}
 	})
@@ -54,7 +56,7 @@ func (s *State) ForEachDownHolder(k placement.BlockKey, f func(node placement.No
 // LocateAll is a batched Locate, about three times as fast. It appends each key's number of holders
 // to counts, and the holders themselves to holders.
 func (s *State) LocateAll(keys []placement.BlockKey, counts []int, holders []Holder) ([]int, []Holder) {
-	for chunk := range slices.Chunk(keys, prefetchKeys) {
+	for chunk := range slices.Chunk(keys, prefetchBatchKeys) {
 		s.claims.prefetch(chunk)
 		for i := range chunk {
 			before := len(holders)
@@ -73,7 +75,7 @@ func (s *State) Nodes() []Node {
 // AllNodes is like Nodes, but includes removed nodes.
 func (s *State) AllNodes() []Node {
 	out := make([]Node, 0, len(s.nodes))
-	for _, n := range s.numbers {
+	for _, n := range s.nodesByNumber {
 		if n != nil {
 			c := *n
 			c.Capacity = slices.Clone(n.Capacity)
@@ -123,8 +125,8 @@ func (s *State) Namespace(id paging.NamespaceID) ([]byte, bool) {
 	return ns.GetNamespace(), ok
 }
 
-// Namespaces calls f with each namespace's encoding, which it must not modify, and the time of its
-// last announcement, to the hour.
+// Namespaces calls f with each namespace's encoding, which it must not modify, and the time at
+// which a node last announced it (accurate to an hour).
 func (s *State) Namespaces(f func(id paging.NamespaceID, encoded []byte, putMillis int64)) {
 	for id, rec := range s.namespaces {
 		f(id, rec.GetNamespace(), rec.GetSinceUnixMs())
@@ -172,11 +174,11 @@ func (s *State) ClaimsOf(id placement.NodeID, shard int, f func(placement.BlockK
 		return
 	}
 
-	// A wide part set takes several adjacent claims.
+	// A block with more than 64 parts can have several adjacent claims. Report it only once.
 	var last *placement.BlockKey
 	slots := s.claims.shards[shard].slots
 	for i := range slots {
-		if number, _ := splitTag(slots[i].node); number == n.number && (last == nil || *last != slots[i].key) {
+		if number, _ := splitTag(slots[i].tag); number == n.number && (last == nil || *last != slots[i].key) {
 			last = &slots[i].key
 			f(*last)
 		}

@@ -10,10 +10,11 @@ import (
 // its vote, other nodes take over its sessions, and finally the record is deleted. If the node
 // turns out to be alive, it joins again.
 
-// replacePredecessors removes the nodes that n succeeds, and passes their drain state on to n.
+// replacePredecessors removes the nodes that n replaces, and passes their drain state on to n.
 func (s *State) replacePredecessors(n *Node, predecessors []*kvtierv1.Predecessor) {
 	for _, p := range predecessors {
-		// A node that has restarted since it was found dead is alive.
+		// If the predecessor has restarted since it was found dead, its incarnation no longer
+		// matches and it is not replaced.
 		old, _ := s.lookupIncarnation(p.GetNode(), p.GetIncarnation())
 		if old == nil || old == n || old.Removed || old.Name != n.Name {
 			continue

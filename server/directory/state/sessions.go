@@ -35,7 +35,7 @@ const (
 	maxPriority        = 100
 	maxRequesterBytes  = 64
 	maxMigrationMillis = 366 * 24 * 3600 * 1000
-	rejoinMillis       = 10_000 // a returning node is marked up within this time
+	rejoinMillis       = 10_000 // a returning node is marked up within this time; see isOwnerAlive
 )
 
 // Session is an immutable session record. Updates replace it, so readers and snapshots can share
@@ -112,7 +112,8 @@ func (t *sessionTable) remove(name string) {
 		return
 	}
 
-	t.closedEpoch = max(t.closedEpoch, rec.Epoch+1) // a migration target may already store hashes for the next epoch
+	// Count the next epoch as used too, because a migration target may already store hashes for it.
+	t.closedEpoch = max(t.closedEpoch, rec.Epoch+1)
 	delete(t.writableShard(sessionShard(name)), name)
 	t.count--
 	tenant := TenantOf(name)
@@ -138,8 +139,9 @@ func (s *State) TakeChangedSessions() []string {
 	return out
 }
 
-// freeze shares all shards with a snapshot.
-func (t *sessionTable) freeze() *[Shards]map[string]*Session {
+// shareWithSnapshot returns the shards for a snapshot, and marks them to be copied before the next
+// write.
+func (t *sessionTable) shareWithSnapshot() *[Shards]map[string]*Session {
 	shards := t.shards
 	for i := range t.shared {
 		t.shared[i] = true
@@ -264,7 +266,8 @@ func NextOwner(rec *Session, owner placement.NodeID) *Session {
 	next.Migrations = rec.GetMigrations() + 1
 	next.Backup = nil
 
-	// A takeover ends the pin, unless it completes a migration whose source has failed.
+	// A pinned session does not follow engine requests to other nodes. It is pinned only if a
+	// migration asked for that and the new owner is that migration's target.
 	next.Pinned = rec.GetMigrationPins() && bytes.Equal(rec.GetTarget(), owner[:])
 	return next
 }
@@ -328,7 +331,7 @@ func (s *State) openSession(name string, node placement.NodeID, rec *Session, c 
 	}
 
 	if !acceptsSessions(owner) {
-		return Full // the node is cordoned
+		return Full // the node is draining or drained
 	}
 	if _, known := s.namespaces[ns]; !known {
 		return Unknown
@@ -433,7 +436,7 @@ func (s *State) prepareMigration(rec, next *Session, c *kvtierv1.PrepareMigratio
 	case n == nil:
 		return Unknown
 	case n.State != kvtierv1.NodeState_NODE_STATE_UP:
-		return Full // the target is down or cordoned
+		return Full // the target is down, draining or drained
 	}
 
 	// The options are part of the record, so that the source can resume the migration after a
@@ -445,8 +448,8 @@ func (s *State) prepareMigration(rec, next *Session, c *kvtierv1.PrepareMigratio
 	next.MigrationBytesPerSecond = c.GetBytesPerSecond()
 	next.MigrationTier = c.GetTier()
 	next.MigrationPins = c.GetPin()
-	if within := c.GetTimeoutMs(); within > 0 {
-		next.MigrationDeadlineUnixMs = s.nowMillis + int64(min(within, maxMigrationMillis))
+	if timeoutMillis := c.GetTimeoutMs(); timeoutMillis > 0 {
+		next.MigrationDeadlineUnixMs = s.nowMillis + int64(min(timeoutMillis, maxMigrationMillis))
 	}
 	return OK
 }
@@ -500,13 +503,13 @@ func (s *State) commitMigration(
 	next := NextOwner(rec, target)
 	s.sessions.put(next)
 	requester, reason := s.migrationRequester(rec)
-	s.auditOwner(requester, sessionMigrated, reason, rec, next)
+	s.auditOwnerChange(requester, sessionMigrated, reason, rec, next)
 	return OK
 }
 
-// ownerAlive reports whether a session's owner may still be active: it is not marked down, or it
+// isOwnerAlive reports whether a session's owner may still be active: it is not marked down, or it
 // has used the session very recently despite that.
-func (s *State) ownerAlive(rec *Session, owner *Node) bool {
+func (s *State) isOwnerAlive(rec *Session, owner *Node) bool {
 	if owner == nil || owner.State == kvtierv1.NodeState_NODE_STATE_LEFT {
 		return false
 	}
@@ -538,7 +541,7 @@ func (s *State) takeOver(c *kvtierv1.SessionCommand, node placement.NodeID, rec 
 	}
 
 	// The owner must be down, and the new owner must accept sessions.
-	if owner, _ := DecodeNodeID(rec.GetOwner()); owner == node || s.ownerAlive(rec, s.nodes[owner]) {
+	if owner, _ := DecodeNodeID(rec.GetOwner()); owner == node || s.isOwnerAlive(rec, s.nodes[owner]) {
 		return OwnerAlive
 	}
 	if n := s.nodes[node]; !acceptsSessions(n) && (n.Drained() || !bytes.Equal(rec.GetTarget(), node[:])) {
@@ -550,12 +553,12 @@ func (s *State) takeOver(c *kvtierv1.SessionCommand, node placement.NodeID, rec 
 	if owner, _ := DecodeNodeID(rec.GetOwner()); s.nodes[owner] != nil && s.nodes[owner].Successor == node {
 		next.Pinned = next.Pinned || rec.GetPinned() // a replacement node inherits the pin
 	}
-	if t.GetRequester() != "" { // an automatic takeover is not a use
+	if t.GetRequester() != "" { // an automatic takeover does not postpone expiry
 		next.UsedUnixMs = s.nowMillis
 	}
 
 	s.sessions.put(next)
-	s.auditOwner(cmp.Or(t.GetRequester(), clusterRequester), sessionTakenOver, "", rec, next)
+	s.auditOwnerChange(cmp.Or(t.GetRequester(), clusterRequester), sessionTakenOver, "", rec, next)
 	return OK
 }
 
@@ -565,10 +568,11 @@ func (s *State) Expired(rec *Session) bool {
 	return ttl > 0 && s.nowMillis-rec.GetUsedUnixMs() > int64(min(ttl, math.MaxInt64)) && s.mayExpire(rec)
 }
 
-// mayExpire defers expiry during a migration, unless the source is down.
+// mayExpire reports whether a session may expire now. A migrating one may not, unless its owner is
+// down.
 func (s *State) mayExpire(rec *Session) bool {
 	owner, _ := DecodeNodeID(rec.GetOwner())
-	return rec.GetState() == active || !s.ownerAlive(rec, s.nodes[owner])
+	return rec.GetState() == active || !s.isOwnerAlive(rec, s.nodes[owner])
 }
 
 // expireSessions removes the listed sessions, except those used since the leader listed them.

@@ -143,15 +143,11 @@ func (f *sessionFixture) openSession(node byte) *kvtierv1.DirectoryCommand {
 
 // appendBlocks returns the command with which node extends the session to the given position.
 func appendBlocks(node byte, epoch uint64, at position) *kvtierv1.DirectoryCommand {
-	return sessionCommand(
-		node,
-		epoch,
-		&kvtierv1.SessionCommand{
-			Change: &kvtierv1.SessionCommand_Append{
-				Append: &kvtierv1.AppendSession{Sequence: at.sequence, Chain: chainOf(at.blocks, 1)},
-			},
+	return sessionCommand(node, epoch, &kvtierv1.SessionCommand{
+		Change: &kvtierv1.SessionCommand_Append{
+			Append: &kvtierv1.AppendSession{Sequence: at.sequence, Chain: chainOf(at.blocks, 1)},
 		},
-	)
+	})
 }
 
 // migrationID returns the ID of test migration i.
@@ -159,66 +155,46 @@ func migrationID(i byte) []byte { return bytes.Repeat([]byte{i}, 16) }
 
 // prepareCommand returns the command with which node starts migrating the session to target.
 func prepareCommand(node byte, epoch uint64, migration, target byte) *kvtierv1.DirectoryCommand {
-	return sessionCommand(
-		node,
-		epoch,
-		&kvtierv1.SessionCommand{
-			Change: &kvtierv1.SessionCommand_Prepare{
-				Prepare: &kvtierv1.PrepareMigration{Migration: migrationID(migration), Target: nodeID(target)},
-			},
+	return sessionCommand(node, epoch, &kvtierv1.SessionCommand{
+		Change: &kvtierv1.SessionCommand_Prepare{
+			Prepare: &kvtierv1.PrepareMigration{Migration: migrationID(migration), Target: nodeID(target)},
 		},
-	)
+	})
 }
 
 // freezeCommand returns the command with which node stops appends for the migration's final copy.
 func freezeCommand(node byte, epoch uint64, migration byte) *kvtierv1.DirectoryCommand {
-	return sessionCommand(
-		node,
-		epoch,
-		&kvtierv1.SessionCommand{
-			Change: &kvtierv1.SessionCommand_Freeze{
-				Freeze: &kvtierv1.FreezeMigration{Migration: migrationID(migration)},
-			},
+	return sessionCommand(node, epoch, &kvtierv1.SessionCommand{
+		Change: &kvtierv1.SessionCommand_Freeze{
+			Freeze: &kvtierv1.FreezeMigration{Migration: migrationID(migration)},
 		},
-	)
+	})
 }
 
 // commitCommand returns the command with which node passes ownership to the migration's target.
 func commitCommand(node byte, epoch uint64, migration byte) *kvtierv1.DirectoryCommand {
-	return sessionCommand(
-		node,
-		epoch,
-		&kvtierv1.SessionCommand{
-			Change: &kvtierv1.SessionCommand_Commit{
-				Commit: &kvtierv1.CommitMigration{Migration: migrationID(migration)},
-			},
+	return sessionCommand(node, epoch, &kvtierv1.SessionCommand{
+		Change: &kvtierv1.SessionCommand_Commit{
+			Commit: &kvtierv1.CommitMigration{Migration: migrationID(migration)},
 		},
-	)
+	})
 }
 
 // abortCommand returns the command with which node cancels a migration and keeps the session.
 func abortCommand(node byte, epoch uint64, migration byte) *kvtierv1.DirectoryCommand {
-	return sessionCommand(
-		node,
-		epoch,
-		&kvtierv1.SessionCommand{
-			Change: &kvtierv1.SessionCommand_Abort{Abort: &kvtierv1.AbortMigration{Migration: migrationID(migration)}},
-		},
-	)
+	return sessionCommand(node, epoch, &kvtierv1.SessionCommand{
+		Change: &kvtierv1.SessionCommand_Abort{Abort: &kvtierv1.AbortMigration{Migration: migrationID(migration)}},
+	})
 }
 
 // takeOver returns the command with which node takes the session from a failed owner. epoch and
 // at.sequence are the last that node has seen, and at.blocks is how many blocks it keeps.
 func takeOver(node byte, epoch uint64, at position) *kvtierv1.DirectoryCommand {
-	return sessionCommand(
-		node,
-		epoch,
-		&kvtierv1.SessionCommand{
-			Change: &kvtierv1.SessionCommand_TakeOver{
-				TakeOver: &kvtierv1.TakeOver{Chain: chainOf(at.blocks, 1), Sequence: at.sequence},
-			},
+	return sessionCommand(node, epoch, &kvtierv1.SessionCommand{
+		Change: &kvtierv1.SessionCommand_TakeOver{
+			TakeOver: &kvtierv1.TakeOver{Chain: chainOf(at.blocks, 1), Sequence: at.sequence},
 		},
-	)
+	})
 }
 
 // closeSession returns the command with which node closes the session.
@@ -250,10 +226,10 @@ func TestSessionMoves(t *testing.T) {
 	f.mustApply(Invalid, prepareCommand(node1, epoch1, migration1, node1)) // to itself
 	f.mustApply(Unknown, prepareCommand(node1, epoch1, migration1, unknownNode))
 	f.mustApply(OK, setNodeState(node3, kvtierv1.NodeState_NODE_STATE_DRAINING))
-	f.mustApply(Full, prepareCommand(node1, epoch1, migration1, node3)) // to a node that drains
+	f.mustApply(Full, prepareCommand(node1, epoch1, migration1, node3)) // to a draining node
 	f.mustApply(OK, prepareCommand(node1, epoch1, migration1, node2))
 	f.mustApply(OK, prepareCommand(node1, epoch1, migration1, node2))       // a retry
-	f.mustApply(NotOwner, prepareCommand(node1, epoch1, migration2, node4)) // two at once
+	f.mustApply(NotOwner, prepareCommand(node1, epoch1, migration2, node4)) // a second migration
 
 	// Appends continue until the freeze, which must precede the commit.
 	f.mustApply(NotOwner, commitCommand(node1, epoch1, migration1)) // not frozen
@@ -349,14 +325,20 @@ func TestRecoveryFencesEarlierEpochs(t *testing.T) {
 	f.mustApply(Stale, appendBlocks(node1, epoch1, position{sequence: 2, blocks: 6}))
 	f.mustApply(Stale, commitCommand(node1, epoch1, migration1))
 	f.mustApply(Stale, appendBlocks(node2, 1000, position{sequence: 1, blocks: 6}))
-	f.mustApply(Invalid, appendBlocks(node1, epoch, position{sequence: 1, blocks: 4})) // the blocks are kept
-	f.mustApply(OK, appendBlocks(node1, epoch, position{sequence: 1, blocks: 6}))      // and the freeze has ended
+	f.mustApply(
+		Invalid,
+		appendBlocks(node1, epoch, position{sequence: 1, blocks: 4}),
+	) // would shorten the chain of 5 blocks
+	f.mustApply(
+		OK,
+		appendBlocks(node1, epoch, position{sequence: 1, blocks: 6}),
+	) // the session is no longer frozen
 
 	// A new session also starts above the fence, because the lost voters may have known its name.
-	unknown := f.openSession(node2)
-	unknown.GetSession().Session = "known only to the lost voters"
-	f.mustApply(OK, unknown)
-	if rec, _ := f.s.Session(unknown.GetSession().GetSession()); rec.GetEpoch() <= epoch {
+	openNew := f.openSession(node2)
+	openNew.GetSession().Session = "known only to the lost voters"
+	f.mustApply(OK, openNew)
+	if rec, _ := f.s.Session(openNew.GetSession().GetSession()); rec.GetEpoch() <= epoch {
 		t.Errorf("a new session has epoch %d, the fence is %d", rec.GetEpoch(), epoch)
 	}
 }

@@ -26,11 +26,11 @@ const snapshotVersion = 1
 
 // Snapshot record sizes.
 const (
-	claimRecordBytes   = 26      // key 16, parts 8, node 2
-	claimsPerRecord    = 8192    // 208 KiB
-	maxSnapshotRecord  = 4 << 20 // anything longer is corrupt
-	requestsPerRecord  = 16384
-	maxSnapshotRecords = 1 << 24
+	claimRecordBytes       = 26      // one claim: key 16, parts 8, tag 2
+	claimsPerRecord        = 8192    // 208 KiB
+	maxSnapshotRecordBytes = 4 << 20 // anything longer is corrupt
+	requestsPerRecord      = 16384
+	maxSnapshotRecords     = 1 << 24
 )
 
 // Snapshot is a point-in-time view of a State. It stays valid while further commands are applied.
@@ -66,7 +66,7 @@ func (s *State) snapshotWithoutClaims() *Snapshot {
 			ClosedEpoch: s.sessions.closedEpoch,
 			Purges:      EncodePurges(s.purges),
 		},
-		sessions:  s.sessions.freeze(),
+		sessions:  s.sessions.shareWithSnapshot(),
 		requests:  s.requests.all(),
 		plans:     s.Plans(),
 		audit:     s.auditLog.records(),
@@ -78,7 +78,7 @@ func (s *State) snapshotWithoutClaims() *Snapshot {
 		snap.header.MaxClaims = s.maxClaims
 	}
 
-	for _, n := range s.numbers {
+	for _, n := range s.nodesByNumber {
 		if n != nil {
 			snap.nodes = append(snap.nodes, n.record())
 		}
@@ -191,17 +191,16 @@ func (snap *Snapshot) records() func(yield func(*kvtierv1.DirectoryRecord) bool)
 			}
 		}
 
-		for part := range slices.Chunk(snap.requests, requestsPerRecord) {
-			if !yield(
-				&kvtierv1.DirectoryRecord{Record: &kvtierv1.DirectoryRecord_Requests{Requests: encodeRequests(part)}},
-			) {
+		for chunk := range slices.Chunk(snap.requests, requestsPerRecord) {
+			record := &kvtierv1.DirectoryRecord_Requests{Requests: encodeRequests(chunk)}
+			if !yield(&kvtierv1.DirectoryRecord{Record: record}) {
 				return
 			}
 		}
 
 		for _, shard := range snap.sessions {
-			for _, x := range sortedSessions(shard) {
-				if !yield(&kvtierv1.DirectoryRecord{Record: &kvtierv1.DirectoryRecord_Session{Session: x}}) {
+			for _, session := range sortedSessions(shard) {
+				if !yield(&kvtierv1.DirectoryRecord{Record: &kvtierv1.DirectoryRecord_Session{Session: session}}) {
 					return
 				}
 			}
@@ -228,12 +227,9 @@ func (snap *Snapshot) records() func(yield func(*kvtierv1.DirectoryRecord) bool)
 		for shard := range Shards {
 			snap.Exclusive(func() { snap.claims.read(shard, claims) })
 			claims = snap.claims.finishShard(shard)
-			for part := range slices.Chunk(claims, claimsPerRecord) {
-				if !yield(
-					&kvtierv1.DirectoryRecord{
-						Record: &kvtierv1.DirectoryRecord_Claims{Claims: encodeClaims(shard, part)},
-					},
-				) {
+			for chunk := range slices.Chunk(claims, claimsPerRecord) {
+				record := &kvtierv1.DirectoryRecord_Claims{Claims: encodeClaims(shard, chunk)}
+				if !yield(&kvtierv1.DirectoryRecord{Record: record}) {
 					return
 				}
 			}
@@ -257,7 +253,7 @@ func encodeClaims(shard int, claims []claim) *kvtierv1.ClaimsRecord {
 	for i := range claims {
 		b = append(b, claims[i].key[:]...)
 		b = binary.LittleEndian.AppendUint64(b, claims[i].parts)
-		b = binary.LittleEndian.AppendUint16(b, claims[i].node)
+		b = binary.LittleEndian.AppendUint16(b, claims[i].tag)
 	}
 	return &kvtierv1.ClaimsRecord{Shard: uint32(shard), Claims: b}
 }
@@ -279,13 +275,13 @@ func (s *State) Hash() [sha256.Size]byte {
 // Restore reads a snapshot. It returns paging.ErrCorrupt or paging.ErrIncompatible if it cannot.
 func Restore(r io.Reader, maxClaims int64) (*State, error) {
 	s := New(maxClaims)
-	if err := readRecords(r, s.restore); err != nil {
+	if err := readRecords(r, s.restoreRecord); err != nil {
 		return nil, err
 	}
 	return s, nil
 }
 
-var errNoSnapshot = fmt.Errorf(
+var errNotASnapshot = fmt.Errorf(
 	"not a directory snapshot, or its header is corrupt (create one with \"kvtier snapshot save\"): %w",
 	paging.ErrCorrupt,
 )
@@ -297,9 +293,9 @@ func readRecords(r io.Reader, visit func(i int, record *kvtierv1.DirectoryRecord
 		// The trailer's hash does not cover the trailer itself, so take the sum before each record.
 		before := in.sum()
 		record := &kvtierv1.DirectoryRecord{}
-		if err := (protodelim.UnmarshalOptions{MaxSize: maxSnapshotRecord}).UnmarshalFrom(in, record); err != nil {
+		if err := (protodelim.UnmarshalOptions{MaxSize: maxSnapshotRecordBytes}).UnmarshalFrom(in, record); err != nil {
 			if i == 0 {
-				return errNoSnapshot
+				return errNotASnapshot
 			}
 
 			// A complete snapshot ends with its trailer, so EOF here means that it was truncated.
@@ -310,7 +306,7 @@ func readRecords(r io.Reader, visit func(i int, record *kvtierv1.DirectoryRecord
 		}
 
 		if i == 0 && record.GetHeader() == nil {
-			return errNoSnapshot
+			return errNotASnapshot
 		}
 		if end := record.GetEnd(); end != nil {
 			if !bytes.Equal(end.GetStateHash(), before) {
@@ -337,8 +333,8 @@ func readRecords(r io.Reader, visit func(i int, record *kvtierv1.DirectoryRecord
 	return fmt.Errorf("directory snapshot has no trailer: %w", paging.ErrCorrupt)
 }
 
-// restore loads one snapshot record into s.
-func (s *State) restore(_ int, record *kvtierv1.DirectoryRecord) error {
+// restoreRecord loads one snapshot record into s.
+func (s *State) restoreRecord(_ int, record *kvtierv1.DirectoryRecord) error {
 	switch r := record.GetRecord().(type) {
 	case *kvtierv1.DirectoryRecord_Header:
 		s.nowMillis = r.Header.GetNowUnixMs()
@@ -390,13 +386,13 @@ func (s *State) restoreNode(r *kvtierv1.NodeRecord) error {
 	id, ok := DecodeNodeID(r.GetJoined().GetNode())
 	number := int(r.GetNumber())
 	if !ok || number < 1 || number > maxNodes || s.nodes[id] != nil ||
-		(number < len(s.numbers) && s.numbers[number] != nil) {
+		(number < len(s.nodesByNumber) && s.nodesByNumber[number] != nil) {
 		return fmt.Errorf("node record: %w", paging.ErrCorrupt)
 	}
 
 	// Deleted nodes leave gaps in the numbers, which stay nil.
-	for len(s.numbers) <= number {
-		s.numbers = append(s.numbers, nil)
+	for len(s.nodesByNumber) <= number {
+		s.nodesByNumber = append(s.nodesByNumber, nil)
 	}
 
 	j := r.GetJoined()
@@ -420,7 +416,7 @@ func (s *State) restoreNode(r *kvtierv1.NodeRecord) error {
 	for _, t := range j.GetCapacity() {
 		n.Capacity = append(n.Capacity, TierBytes{t.GetTier(), t.GetBytes()})
 	}
-	s.nodes[id], s.numbers[number] = n, n
+	s.nodes[id], s.nodesByNumber[number] = n, n
 	return nil
 }
 
@@ -450,10 +446,11 @@ func (s *State) restoreClaims(r *kvtierv1.ClaimsRecord) error {
 		parts := binary.LittleEndian.Uint64(b[len(k):])
 		tag := binary.LittleEndian.Uint16(b[ChangeBytes:])
 		number, _ := splitTag(tag)
-		if int(number) >= len(s.numbers) || s.numbers[number] == nil || parts == 0 || shardOf(&k) != int(r.GetShard()) {
+		knownNode := int(number) < len(s.nodesByNumber) && s.nodesByNumber[number] != nil
+		if !knownNode || parts == 0 || shardOf(&k) != int(r.GetShard()) {
 			return fmt.Errorf("claim of %v by node number %d: %w", k, number, paging.ErrCorrupt)
 		}
-		claims = append(claims, claim{key: k, parts: parts, node: tag})
+		claims = append(claims, claim{key: k, parts: parts, tag: tag})
 	}
 
 	if !s.claims.load(int(r.GetShard()), claims) {
@@ -462,8 +459,8 @@ func (s *State) restoreClaims(r *kvtierv1.ClaimsRecord) error {
 
 	// Digests and counts are not stored in a snapshot, because they follow from the claims.
 	for _, c := range claims {
-		number, word := splitTag(c.node)
-		n := s.numbers[number]
+		number, word := splitTag(c.tag)
+		n := s.nodesByNumber[number]
 		n.digests[bucketOf(&c.key)] ^= claimHash(c.key, word, c.parts)
 		n.Claims++
 	}
@@ -472,9 +469,9 @@ func (s *State) restoreClaims(r *kvtierv1.ClaimsRecord) error {
 
 // hashingReader hashes exactly the bytes that are read from it.
 type hashingReader struct {
-	r    io.Reader
-	hash hash.Hash
-	one  [1]byte
+	r       io.Reader
+	hash    hash.Hash
+	byteBuf [1]byte
 }
 
 func (h *hashingReader) Read(p []byte) (int, error) {
@@ -485,8 +482,8 @@ func (h *hashingReader) Read(p []byte) (int, error) {
 
 // ReadByte implements io.ByteReader, which protodelim needs.
 func (h *hashingReader) ReadByte() (byte, error) {
-	_, err := io.ReadFull(h, h.one[:])
-	return h.one[0], err
+	_, err := io.ReadFull(h, h.byteBuf[:])
+	return h.byteBuf[0], err
 }
 
 func (h *hashingReader) sum() []byte { return h.hash.Sum(nil) }

@@ -41,9 +41,9 @@ type Node struct {
 	Capacity    []TierBytes // sorted by tier
 	State       kvtierv1.NodeState
 	SinceMillis int64            // when State was entered
-	Sequence    uint64           // last claim sequence applied in this incarnation
+	Sequence    uint64           // of the last claim batch applied in this incarnation
 	MissedBatch bool             // claims may be missing; the node must repair them
-	Claims      int64            // claims held
+	Claims      int64            // number of claims that the node has
 	Cordon      kvtierv1.Cordon  // set while the node is draining or drained
 	Removed     bool             // permanently gone; see removal.go
 	Successor   placement.NodeID // the node that replaced it, if any
@@ -67,20 +67,20 @@ type Holder struct {
 // State is the directory's state machine. Reads may run concurrently with each other, but not with
 // Apply or Snapshot.
 type State struct {
-	maxClaims           int64
-	maxClaimsFromLeader bool
+	maxClaims           int64 // the claim budget: a limit on the total number of claims
+	maxClaimsFromLeader bool  // maxClaims came from a command, not from local configuration
 
-	nowMillis  int64  // latest timestamp of any command
-	applied    uint64 // number of commands applied
-	nodes      map[placement.NodeID]*Node
-	numbers    []*Node                                          // by node number, starting at 1; nil entries are free
-	namespaces map[paging.NamespaceID]*kvtierv1.NamespaceRecord // records are immutable, because snapshots share them
-	claims     claimTable
-	sessions   sessionTable
-	requests   dedupTable
-	plans      map[planID]*Plan
-	auditLog   auditLog
-	purges     paging.PurgeList
+	nowMillis     int64  // latest timestamp of any command
+	applied       uint64 // number of commands applied
+	nodes         map[placement.NodeID]*Node
+	nodesByNumber []*Node                                          // numbers start at 1; nil entries are free
+	namespaces    map[paging.NamespaceID]*kvtierv1.NamespaceRecord // records are immutable, because snapshots share them
+	claims        claimTable
+	sessions      sessionTable
+	requests      dedupTable
+	plans         map[planID]*Plan
+	auditLog      auditLog
+	purges        paging.PurgeList
 
 	namespaceTotals namespaceTotals
 }
@@ -88,12 +88,12 @@ type State struct {
 // New returns an empty state. maxClaims applies until a command carries the leader's budget.
 func New(maxClaims int64) *State {
 	return &State{
-		maxClaims:  maxClaims,
-		nodes:      map[placement.NodeID]*Node{},
-		numbers:    make([]*Node, 1),
-		namespaces: map[paging.NamespaceID]*kvtierv1.NamespaceRecord{},
-		requests:   dedupTable{results: map[RequestID]Result{}},
-		plans:      map[planID]*Plan{},
+		maxClaims:     maxClaims,
+		nodes:         map[placement.NodeID]*Node{},
+		nodesByNumber: make([]*Node, 1),
+		namespaces:    map[paging.NamespaceID]*kvtierv1.NamespaceRecord{},
+		requests:      dedupTable{results: map[RequestID]Result{}},
+		plans:         map[planID]*Plan{},
 	}
 }
 
@@ -129,9 +129,9 @@ func (s *State) Apply(c *kvtierv1.DirectoryCommand) (Result, error) {
 func (s *State) apply(c *kvtierv1.DirectoryCommand) (Result, error) {
 	switch c := c.GetCommand().(type) {
 	case *kvtierv1.DirectoryCommand_ClaimBatch:
-		return s.claimBatch(c.ClaimBatch), nil
+		return s.applyClaimBatch(c.ClaimBatch), nil
 	case *kvtierv1.DirectoryCommand_ClaimRepair:
-		return s.claimRepair(c.ClaimRepair), nil
+		return s.applyClaimRepair(c.ClaimRepair), nil
 	case *kvtierv1.DirectoryCommand_DropClaims:
 		return s.dropClaims(c.DropClaims), nil
 	case *kvtierv1.DirectoryCommand_Tick:
@@ -213,15 +213,15 @@ func (s *State) joinNode(c *kvtierv1.JoinNode) Result {
 		n.Capacity = append(n.Capacity, TierBytes{t.GetTier(), t.GetBytes()})
 	}
 
-	// Joining brings back a node that had been removed, but does not lift a cordon.
+	// Joining brings back a node that had been removed, but a draining or drained node stays so.
 	n.Removed, n.Successor = false, placement.NodeID{}
 	s.replacePredecessors(n, c.GetPredecessors())
 	s.markAlive(n)
 	return OK
 }
 
-// transition changes a node's state and records the change in the audit log.
-func (s *State) transition(n *Node, state kvtierv1.NodeState) {
+// changeNodeState changes a node's state and records the change in the audit log.
+func (s *State) changeNodeState(n *Node, state kvtierv1.NodeState) {
 	if n.State != state {
 		s.audit(clusterRequester, "node "+NodeStateName(state), s.nodeDisplayName(n.ID[:]), "")
 		n.State = state
@@ -236,19 +236,20 @@ func (s *State) addNode(id placement.NodeID) *Node {
 		return nil
 	}
 
-	number := slices.Index(s.numbers[1:], nil) + 1
+	number := slices.Index(s.nodesByNumber[1:], nil) + 1
 	if number == 0 {
-		number = len(s.numbers)
-		s.numbers = append(s.numbers, nil)
+		number = len(s.nodesByNumber)
+		s.nodesByNumber = append(s.nodesByNumber, nil)
 	}
 
 	n := &Node{ID: id, number: uint16(number), digests: new([BucketCount]uint64)}
 	s.nodes[id] = n
-	s.numbers[number] = n
+	s.nodesByNumber[number] = n
 	return n
 }
 
-// lookupIncarnation returns a node's record if the incarnation matches.
+// lookupIncarnation returns a node's record if the incarnation matches. Otherwise it returns nil,
+// and the Result gives the reason.
 func (s *State) lookupIncarnation(node []byte, incarnation uint64) (*Node, Result) {
 	id, ok := DecodeNodeID(node)
 	if !ok {
@@ -282,13 +283,13 @@ func (s *State) setNodeState(c *kvtierv1.SetNodeState) Result {
 	}
 
 	switch c.GetState() {
-	case kvtierv1.NodeState_NODE_STATE_UP: // must not undo a cordon
+	case kvtierv1.NodeState_NODE_STATE_UP: // a draining or drained node stays so
 		s.markAlive(n)
 	case kvtierv1.NodeState_NODE_STATE_DRAINING:
 		n.Cordon = kvtierv1.Cordon_CORDON_DRAINING
-		s.transition(n, c.GetState())
+		s.changeNodeState(n, c.GetState())
 	default:
-		s.transition(n, c.GetState())
+		s.changeNodeState(n, c.GetState())
 	}
 	return OK
 }
@@ -316,6 +317,6 @@ func (s *State) removeNode(c *kvtierv1.RemoveNode) Result {
 	}
 
 	delete(s.nodes, id)
-	s.numbers[n.number] = nil
+	s.nodesByNumber[n.number] = nil
 	return OK
 }

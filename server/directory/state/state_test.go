@@ -14,7 +14,7 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// claimingNode is a simulated node's side of the claim protocol.
+// claimingNode is a simulated node that sends claim batches, with its last sequence number.
 type claimingNode struct {
 	id          placement.NodeID
 	incarnation uint64
@@ -30,7 +30,7 @@ type modelKey struct {
 // modelTest applies the same commands to several replicas and tracks the expected claims in a map.
 type modelTest struct {
 	r        *rand.Rand
-	owners   []*claimingNode
+	nodes    []*claimingNode
 	model    map[modelKey]paging.PartSet
 	replicas []*State
 	millis   int64
@@ -40,7 +40,7 @@ type modelTest struct {
 func newModelTest(seed uint64, nodes, replicas int) *modelTest {
 	mt := &modelTest{r: rand.New(rand.NewPCG(seed, 1)), model: map[modelKey]paging.PartSet{}}
 	for i := range nodes {
-		mt.owners = append(mt.owners, &claimingNode{id: statetest.NodeID(i + 1), incarnation: 1})
+		mt.nodes = append(mt.nodes, &claimingNode{id: statetest.NodeID(i + 1), incarnation: 1})
 	}
 	for range replicas {
 		mt.replicas = append(mt.replicas, New(1<<40))
@@ -72,7 +72,7 @@ func (mt *modelTest) apply(c *kvtierv1.DirectoryCommand) Result {
 
 // joinCommand returns the command with which node i joins in its current incarnation.
 func (mt *modelTest) joinCommand(i int) *kvtierv1.DirectoryCommand {
-	node := mt.owners[i]
+	node := mt.nodes[i]
 	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_JoinNode{JoinNode: &kvtierv1.JoinNode{
 		Node: node.id[:], Incarnation: node.incarnation, Name: "n", PeerAddress: "127.0.0.1:1",
 	}}}
@@ -81,7 +81,7 @@ func (mt *modelTest) joinCommand(i int) *kvtierv1.DirectoryCommand {
 // randomBatch returns node i's next claim batch, with up to the given number of changes, and a
 // function that applies the batch to the model.
 func (mt *modelTest) randomBatch(i, changes int) (*kvtierv1.DirectoryCommand, func()) {
-	node := mt.owners[i]
+	node := mt.nodes[i]
 	var b []byte
 	seen := map[placement.BlockKey]paging.PartSet{}
 	for range changes {
@@ -89,7 +89,7 @@ func (mt *modelTest) randomBatch(i, changes int) (*kvtierv1.DirectoryCommand, fu
 		if _, dup := seen[k]; dup {
 			continue
 		}
-		parts := paging.PartMask(mt.r.Uint64N(4)) // 0 releases
+		parts := paging.PartMask(mt.r.Uint64N(4)) // an empty mask releases the claim
 		if mt.r.IntN(4) == 0 {
 			parts = parts.With(mt.r.IntN(paging.MaxParts))
 		}
@@ -97,7 +97,7 @@ func (mt *modelTest) randomBatch(i, changes int) (*kvtierv1.DirectoryCommand, fu
 		b = AppendChange(b, k, parts)
 	}
 
-	commit := func() {
+	updateModel := func() {
 		for k, parts := range seen {
 			if parts.IsEmpty() {
 				delete(mt.model, modelKey{i, k})
@@ -106,7 +106,7 @@ func (mt *modelTest) randomBatch(i, changes int) (*kvtierv1.DirectoryCommand, fu
 			}
 		}
 	}
-	return statetest.ClaimBatch(node.id, node.incarnation, node.sequence+1, b), commit
+	return statetest.ClaimBatch(node.id, node.incarnation, node.sequence+1, b), updateModel
 }
 
 // checkAgainstModel compares the replicas with each other, and their claims and digests with the
@@ -135,32 +135,32 @@ func (mt *modelTest) checkAgainstModel(t *testing.T) {
 		holders := mt.replicas[0].Locate(mk.key, nil)
 		found := false
 		for _, h := range holders {
-			found = found || (h.Node == mt.owners[mk.node].id && h.Parts == parts)
+			found = found || (h.Node == mt.nodes[mk.node].id && h.Parts == parts)
 		}
 		if !found {
 			t.Fatalf("block %v of node %d with parts %v is not among %v", mk.key, mk.node, parts, holders)
 		}
 	}
 
-	for i, node := range mt.owners {
+	for i, node := range mt.nodes {
 		if got, ok := mt.replicas[0].Digests(node.id); !ok || *got != digests[i] {
-			t.Fatalf("digests of node %d differ from its inventory", i)
+			t.Fatalf("digests of node %d differ from those of the model", i)
 		}
 	}
 }
 
 // applyRandomCommand applies one random command and updates the model.
 func (mt *modelTest) applyRandomCommand(t *testing.T) {
-	i := mt.r.IntN(len(mt.owners))
-	node := mt.owners[i]
+	i := mt.r.IntN(len(mt.nodes))
+	node := mt.nodes[i]
 	switch p := mt.r.IntN(100); {
 	case p < 80: // the next batch
-		c, commit := mt.randomBatch(i, 1+mt.r.IntN(40))
+		c, updateModel := mt.randomBatch(i, 1+mt.r.IntN(40))
 		if r := mt.apply(c); r != OK {
 			t.Fatalf("batch %d of node %d: got %v, want OK", node.sequence+1, i, r)
 		}
 		node.sequence++
-		commit()
+		updateModel()
 		if p < 10 { // a retry changes nothing
 			if r := mt.apply(c); r != OK {
 				t.Fatalf("retried batch: got %v, want OK", r)
@@ -172,7 +172,7 @@ func (mt *modelTest) applyRandomCommand(t *testing.T) {
 		if r := mt.apply(c); r != Gap {
 			t.Fatalf("batch after a sequence gap: got %v, want Gap", r)
 		}
-		mt.repair(t, i)
+		mt.sendRepair(t, i)
 	case p < 90: // a batch from before a restart
 		c, _ := mt.randomBatch(i, 5)
 		c.GetClaimBatch().Incarnation--
@@ -183,23 +183,21 @@ func (mt *modelTest) applyRandomCommand(t *testing.T) {
 		node.incarnation++
 		node.sequence = 0
 		mt.apply(mt.joinCommand(i))
-		mt.repair(t, i)
+		mt.sendRepair(t, i)
 	case p < 97: // a drain
-		mt.apply(
-			&kvtierv1.DirectoryCommand{
-				Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{
-					Node: node.id[:], Incarnation: node.incarnation, State: kvtierv1.NodeState_NODE_STATE_DRAINING,
-				}},
-			},
-		)
+		mt.apply(&kvtierv1.DirectoryCommand{
+			Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{
+				Node: node.id[:], Incarnation: node.incarnation, State: kvtierv1.NodeState_NODE_STATE_DRAINING,
+			}},
+		})
 	default:
-		mt.repair(t, i)
+		mt.sendRepair(t, i)
 	}
 }
 
-// repair sends a node's full inventory for some buckets.
-func (mt *modelTest) repair(t *testing.T, i int) {
-	node := mt.owners[i]
+// sendRepair resends all of node i's claims in a random range of digest buckets.
+func (mt *modelTest) sendRepair(t *testing.T, i int) {
+	node := mt.nodes[i]
 	from := mt.r.IntN(BucketCount)
 	to := min(BucketCount, from+1+mt.r.IntN(200))
 	var buckets, claims []byte
@@ -236,8 +234,8 @@ func TestReplicasAgreeThroughSnapshots(t *testing.T) {
 	for i := range randomSteps() {
 		mt.applyRandomCommand(t)
 		if mt.r.IntN(randomSteps()/40) == 0 { // one replica goes through a snapshot
-			victim := mt.r.IntN(3)
-			mt.replicas[victim] = snapshotAndRestore(t, mt.replicas[victim])
+			restored := mt.r.IntN(3)
+			mt.replicas[restored] = snapshotAndRestore(t, mt.replicas[restored])
 		}
 		if i%(randomSteps()/4) == 0 {
 			mt.checkAgainstModel(t)
@@ -367,24 +365,22 @@ func TestDeadNodeIsSkippedThenForgotten(t *testing.T) {
 	mt := newModelTest(testutil.Seed(t), 2, 1)
 	s := mt.replicas[0]
 	k := placement.BlockKey{1}
-	for i, node := range mt.owners {
+	for i, node := range mt.nodes {
 		mt.apply(statetest.ClaimBatch(node.id, node.incarnation, 1, AppendChange(nil, k, paging.PartMask(uint64(i+1)))))
 	}
 
-	node := mt.owners[0]
+	node := mt.nodes[0]
 	setState := func(state kvtierv1.NodeState) Result {
-		return mt.apply(
-			&kvtierv1.DirectoryCommand{
-				Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{
-					Node: node.id[:], Incarnation: node.incarnation, State: state,
-				}},
-			},
-		)
+		return mt.apply(&kvtierv1.DirectoryCommand{
+			Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{
+				Node: node.id[:], Incarnation: node.incarnation, State: state,
+			}},
+		})
 	}
 
 	// Lookups skip a node that is down.
 	setState(kvtierv1.NodeState_NODE_STATE_DOWN)
-	if got := s.Locate(k, nil); len(got) != 1 || got[0].Node != mt.owners[1].id {
+	if got := s.Locate(k, nil); len(got) != 1 || got[0].Node != mt.nodes[1].id {
 		t.Fatalf("holders while node 0 is down: got %v, want only node 1", got)
 	}
 
@@ -397,11 +393,9 @@ func TestDeadNodeIsSkippedThenForgotten(t *testing.T) {
 	}
 
 	remove := func() Result {
-		return mt.apply(
-			&kvtierv1.DirectoryCommand{
-				Command: &kvtierv1.DirectoryCommand_RemoveNode{RemoveNode: &kvtierv1.RemoveNode{Node: node.id[:]}},
-			},
-		)
+		return mt.apply(&kvtierv1.DirectoryCommand{
+			Command: &kvtierv1.DirectoryCommand_RemoveNode{RemoveNode: &kvtierv1.RemoveNode{Node: node.id[:]}},
+		})
 	}
 
 	// A node can be removed only after its claims are dropped, which requires it to be down.
@@ -441,20 +435,20 @@ func TestTenantCannotTakeAllNamespaces(t *testing.T) {
 		ns.Layout.Layers = uint32(n)
 		return ns
 	}
-	put := func(tenant string, n int) Result {
+	announce := func(tenant string, n int) Result {
 		r, _ := s.Apply(PutNamespaceCommand(namespace(tenant, n)))
 		return r
 	}
 
 	n := 0
-	for n < 1000 && put("hostile", n) == OK {
+	for n < 1000 && announce("hostile", n) == OK {
 		n++
 	}
 	s = snapshotAndRestore(t, s)
-	if got := put("hostile", n); got != Full || s.AdmitsNamespace(namespace("hostile", n)) {
+	if got := announce("hostile", n); got != Full || s.AdmitsNamespace(namespace("hostile", n)) {
 		t.Fatalf("namespace %d of one tenant: got %v, want Full and no admission", n, got)
 	}
-	if got := put("hostile", 0); got != OK {
+	if got := announce("hostile", 0); got != OK {
 		t.Errorf("renewing at the limit: got %v, want OK", got)
 	}
 
@@ -463,7 +457,7 @@ func TestTenantCannotTakeAllNamespaces(t *testing.T) {
 	_, _ = s.Apply(&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_RemoveNamespace{
 		RemoveNamespace: &kvtierv1.RemoveNamespace{NamespaceId: id[:]},
 	}})
-	if again, other := put("hostile", n), put("other", 0); again != OK || other != OK {
+	if again, other := announce("hostile", n), announce("other", 0); again != OK || other != OK {
 		t.Errorf("after a removal: %v; another tenant: %v; want OK for both", again, other)
 	}
 }

@@ -23,14 +23,14 @@ var rewrite = flag.Bool("rewrite", false, "regenerate this version's fixtures; a
 
 // Each version's fixtures are a log of commands and the resulting snapshot. Released ones never
 // change.
-const fixtures = "testdata/v1"
+const fixtureDir = "testdata/v1"
 
-// everyCommand returns a history of node, namespace, claim, plan and audit commands. The fixtures
+// sampleCommands returns a history of node, namespace, claim, plan and audit commands. The fixtures
 // were generated from it.
-func everyCommand() []*kvtierv1.DirectoryCommand {
+func sampleCommands() []*kvtierv1.DirectoryCommand {
 	a := &claimingNode{id: statetest.NodeID(1), incarnation: 3}
 	b := &claimingNode{id: statetest.NodeID(2), incarnation: 1}
-	gone := statetest.NodeID(3)
+	removedNode := statetest.NodeID(3)
 	ns := paging.Namespace{Tenant: "t", Layout: paging.Layout{
 		Model:         "m",
 		KVDType:       "bf16",
@@ -69,7 +69,7 @@ func everyCommand() []*kvtierv1.DirectoryCommand {
 	commands := []*kvtierv1.DirectoryCommand{
 		joinA,
 		statetest.Join(b.id, 1, "b"),
-		statetest.Join(gone, 1, "gone"),
+		statetest.Join(removedNode, 1, "gone"),
 		{Command: &kvtierv1.DirectoryCommand_PutNamespace{PutNamespace: &kvtierv1.PutNamespace{Namespace: encoded}}},
 		{Command: &kvtierv1.DirectoryCommand_PutNamespace{PutNamespace: &kvtierv1.PutNamespace{Namespace: salted}}},
 		{
@@ -102,13 +102,13 @@ func everyCommand() []*kvtierv1.DirectoryCommand {
 		},
 		{
 			Command: &kvtierv1.DirectoryCommand_SetNodeState{
-				SetNodeState: &kvtierv1.SetNodeState{Node: gone[:], Incarnation: 1, State: down},
+				SetNodeState: &kvtierv1.SetNodeState{Node: removedNode[:], Incarnation: 1, State: down},
 			},
 		},
-		{Command: &kvtierv1.DirectoryCommand_RemoveNode{RemoveNode: &kvtierv1.RemoveNode{Node: gone[:]}}},
+		{Command: &kvtierv1.DirectoryCommand_RemoveNode{RemoveNode: &kvtierv1.RemoveNode{Node: removedNode[:]}}},
 	}
 
-	commands = append(commands, everyPlanCommand(a, b)...)
+	commands = append(commands, samplePlanCommands(a, b)...)
 	for i, c := range commands {
 		c.NowUnixMs = 1_700_000_000_000 + int64(i)
 	}
@@ -135,14 +135,15 @@ func applyLog(t testing.TB, log []byte) (*State, []Result) {
 	return s, results
 }
 
-// Version 1 logs and snapshots keep their meaning.
+// The log and the snapshot that version 1 wrote still produce the same state, and that state is
+// still encoded to the same bytes.
 func TestRecordsOfVersion1(t *testing.T) {
-	commands := filepath.Join(fixtures, "commands")
-	snapshot := filepath.Join(fixtures, "snapshot")
-	hash := filepath.Join(fixtures, "hash")
+	commands := filepath.Join(fixtureDir, "commands")
+	snapshot := filepath.Join(fixtureDir, "snapshot")
+	hash := filepath.Join(fixtureDir, "hash")
 	if *rewrite {
 		var log, snap bytes.Buffer
-		for _, c := range everyCommand() {
+		for _, c := range sampleCommands() {
 			if _, err := protodelim.MarshalTo(&log, c); err != nil {
 				t.Fatal(err)
 			}
@@ -154,7 +155,7 @@ func TestRecordsOfVersion1(t *testing.T) {
 		}
 
 		sum := s.Hash()
-		if err := os.MkdirAll(fixtures, 0o755); err != nil {
+		if err := os.MkdirAll(fixtureDir, 0o755); err != nil {
 			t.Fatal(err)
 		}
 
@@ -167,7 +168,7 @@ func TestRecordsOfVersion1(t *testing.T) {
 		}
 	}
 
-	read := func(path string) []byte {
+	readFile := func(path string) []byte {
 		b, err := os.ReadFile(path)
 		if err != nil {
 			t.Fatal(err)
@@ -176,22 +177,22 @@ func TestRecordsOfVersion1(t *testing.T) {
 	}
 
 	// Replaying the log and restoring the snapshot must both give the recorded hash.
-	want := strings.TrimSpace(string(read(hash)))
-	s, results := applyLog(t, read(commands))
+	want := strings.TrimSpace(string(readFile(hash)))
+	s, results := applyLog(t, readFile(commands))
 	for i, r := range results {
 		if r != OK {
 			t.Errorf("command %d: got %v, want OK", i, r)
 		}
 	}
 
-	for what, s := range map[string]*State{"log": s, "snapshot": mustRestore(t, read(snapshot))} {
+	for what, s := range map[string]*State{"log": s, "snapshot": mustRestore(t, readFile(snapshot))} {
 		if sum := s.Hash(); hex.EncodeToString(sum[:]) != want {
 			t.Errorf("the %s gives state %x, version 1 had %s", what, sum, want)
 		}
 	}
 
 	var again bytes.Buffer
-	if err := s.Snapshot().Write(&again); err != nil || !bytes.Equal(again.Bytes(), read(snapshot)) {
+	if err := s.Snapshot().Write(&again); err != nil || !bytes.Equal(again.Bytes(), readFile(snapshot)) {
 		t.Errorf("the snapshot encoding has changed (%v); increase snapshotVersion", err)
 	}
 }
@@ -243,7 +244,7 @@ func TestLaterVersionIsRefused(t *testing.T) {
 // takes most of the time.
 func FuzzApply(f *testing.F) {
 	var log bytes.Buffer
-	for _, c := range everyCommand() {
+	for _, c := range sampleCommands() {
 		if _, err := protodelim.MarshalTo(&log, c); err != nil {
 			f.Fatal(err)
 		}
@@ -255,7 +256,7 @@ func FuzzApply(f *testing.F) {
 	var history bytes.Buffer
 	for i := range 12 {
 		c, _ := mt.randomBatch(i%3, 20)
-		mt.owners[i%3].sequence++
+		mt.nodes[i%3].sequence++
 		if _, err := protodelim.MarshalTo(&history, c); err != nil {
 			f.Fatal(err)
 		}
@@ -278,13 +279,13 @@ func FuzzApply(f *testing.F) {
 				t.Fatalf("one replica returned %v, %v, the other %v, %v", r1, err1, r2, err2)
 			}
 			if err1 != nil {
-				return // both stop
+				return // an unknown command stops both replicas
 			}
 			restored = snapshotAndRestore(t, restored)
 		}
 
 		if replayed.Hash() != restored.Hash() {
-			t.Fatal("two replicas of one log differ")
+			t.Fatal("two replicas that applied the same log differ")
 		}
 		checkCounts(t, replayed)
 		checkCounts(t, restored)
@@ -299,17 +300,17 @@ func checkCounts(t *testing.T, s *State) {
 	total := int64(0)
 	for i := range s.claims.shards {
 		for _, c := range s.claims.shards[i].slots {
-			if c.node == 0 {
+			if c.tag == 0 {
 				continue
 			}
 			total++
-			number, word := splitTag(c.node)
+			number, word := splitTag(c.tag)
 			claims[number]++
 			if digests[number] == nil {
 				digests[number] = new([BucketCount]uint64)
 			}
-			bucket, part := ClaimDigest(c.key, paging.PartSet{}.WithWord(word, c.parts))
-			digests[number][bucket] ^= part
+			bucket, contribution := ClaimDigest(c.key, paging.PartSet{}.WithWord(word, c.parts))
+			digests[number][bucket] ^= contribution
 		}
 	}
 

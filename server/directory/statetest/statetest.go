@@ -17,7 +17,7 @@ func Join(id placement.NodeID, incarnation uint64, name string) *kvtierv1.Direct
 	}}}
 }
 
-// FlipBit returns a copy of b with one bit inverted.
+// FlipBit returns a copy of b with the lowest bit of byte at inverted.
 func FlipBit(b []byte, at int) []byte {
 	b = slices.Clone(b)
 	b[at] ^= 1
@@ -27,7 +27,7 @@ func FlipBit(b []byte, at int) []byte {
 // NodeID returns the ID of test node i.
 func NodeID(i int) placement.NodeID { return placement.NodeID{0: byte(i), 15: 0xaa} }
 
-// RandomKey returns one of space distinct block keys.
+// RandomKey returns a random block key from a fixed set of size space.
 func RandomKey(r *rand.Rand, space int) (k placement.BlockKey) {
 	// Multiply by large odd constants, so that the few keys are spread out like real hashes.
 	x := uint64(r.IntN(space)+1) * 0x9e3779b97f4a7c15
