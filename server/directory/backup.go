@@ -83,7 +83,8 @@ func (d *Directory) awaitCommitted(ctx context.Context) (*fsm, error) {
 		// The wait has ended. Report whether this replica is behind or no leader confirmed an index.
 		if committed != 0 {
 			return nil, fmt.Errorf("a snapshot would omit committed changes: this replica has applied the log up to "+
-				"index %d of %d; try again, or save on the leader: %w", f.reachedIndex.Load(), committed, paging.ErrUnavailable)
+				"index %d of %d; try again, or save on the leader: %w",
+				f.reachedIndex.Load(), committed, paging.ErrUnavailable)
 		}
 		reason := cmp.Or(d.NoQuorumReason(), "no leader confirmed a quorum; if it is permanently lost, "+RecoveryAdvice)
 		return nil, fmt.Errorf("cannot tell whether a snapshot would omit committed changes: %s: %w",
@@ -166,8 +167,8 @@ func (d *Directory) RestoreSnapshot(ctx context.Context, r io.Reader) error {
 	return nil
 }
 
-// spoolAndValidate copies a snapshot to an unlinked temporary file, validates it and rewinds. The caller
-// closes the file.
+// spoolAndValidate copies a snapshot to an unlinked temporary file, validates it and rewinds. The
+// caller closes the file.
 func (d *Directory) spoolAndValidate(ctx context.Context, r io.Reader) (_ *os.File, size int64, err error) {
 	f, err := os.CreateTemp(d.cfg.Dir, "restore-*")
 	if err != nil {

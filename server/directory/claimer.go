@@ -31,8 +31,8 @@ type ClaimerConfig struct {
 	Self      *kvtierv1.JoinNode // this node's record, with the current incarnation
 	Inventory Inventory
 
-	// Predecessors, if set, returns the nodes that this one replaces. It is called before each attempt
-	// to join, which is retried if it returns paging.ErrUnavailable.
+	// Predecessors, if set, returns the nodes that this one replaces. It is called before each
+	// attempt to join, which is retried if it returns paging.ErrUnavailable.
 	Predecessors func(context.Context) ([]*kvtierv1.Predecessor, error)
 
 	// BatchInterval is the minimum time between batches. The default is 5 ms. After an idle period,
@@ -295,7 +295,8 @@ func (c *Claimer) run() {
 
 // syncClaims joins, reconciles and sends batches until nothing is pending.
 func (c *Claimer) syncClaims() error {
-	// Check this node's record first, because a failed check clears c.joined and requires a new join.
+	// Check this node's record first, because a failed check clears c.joined and requires a new
+	// join.
 	c.checkOwnRecord()
 	if err := c.verifyRecord(); err != nil {
 		return err

@@ -350,8 +350,8 @@ func (tc *testCluster) upNodes() []*testNode {
 	return out
 }
 
-// awaitVoters waits until every node sees the given number of voters. Before that, a crash could lose
-// the quorum.
+// awaitVoters waits until every node sees the given number of voters. Before that, a crash could
+// lose the quorum.
 func (tc *testCluster) awaitVoters(t *testing.T, want int) {
 	t.Helper()
 	testutil.EventuallyWithin(t, 20*time.Second, fmt.Sprintf("%d voters", want), func() bool {

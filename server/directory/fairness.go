@@ -16,8 +16,8 @@ const (
 	// maxTenantProposals leaves a quarter of the proposals for the cluster's own commands.
 	maxTenantProposals = maxProposals * 3 / 4
 
-	// While tenants compete, each has at most this many proposals in flight. Raft commits them in one
-	// batch, so a command never queues behind more than a batch of any other tenant.
+	// While tenants compete, each has at most this many proposals in flight. Raft commits them in
+	// one batch, so a command never queues behind more than a batch of any other tenant.
 	contendedLimitOnNode   = 8
 	contendedLimitOnLeader = 32
 

@@ -5,8 +5,8 @@ import (
 	"sync"
 )
 
-// maxFeedNames limits the queued session names. On overflow, the feed reports that all sessions may have
-// changed.
+// maxFeedNames limits the queued session names. On overflow, the feed reports that all sessions may
+// have changed.
 const maxFeedNames = 1 << 16
 
 // SessionFeed reports which sessions have changed in the local replica.

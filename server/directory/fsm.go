@@ -215,7 +215,8 @@ func (f *fsm) Restore(in io.ReadCloser) error {
 	f.reachedIndex.Store(f.snapshotIndex.Load())
 	f.mu.Unlock()
 
-	// A snapshot can change any record, so every session and this node's claims must be checked again.
+	// A snapshot can change any record, so every session and this node's claims must be checked
+	// again.
 	f.feed.addAll()
 	f.onReplaced()
 	return nil

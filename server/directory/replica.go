@@ -114,8 +114,8 @@ func (d *Directory) openWithTimeout(bootstrap bool) (*replica, error) {
 
 const diskAdvice = "check the kernel log (dmesg), then restart the node or rejoin with another data directory"
 
-// openAtStartup opens the Raft instance at startup. If the storage is damaged, it returns an isolated
-// in-memory instance instead.
+// openAtStartup opens the Raft instance at startup. If the storage is damaged, it returns an
+// isolated in-memory instance instead.
 func (d *Directory) openAtStartup(bootstrap bool) (*replica, error) {
 	if d.cfg.Dir != "" {
 		if err := os.MkdirAll(d.cfg.Dir, 0o700); err != nil {

@@ -18,8 +18,8 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// migrationStateHook is a log handler that calls a hook whenever a migration enters a state, before that
-// state's actions run.
+// migrationStateHook is a log handler that calls a hook whenever a migration enters a state, before
+// that state's actions run.
 type migrationStateHook struct {
 	slog.Handler
 	hook func(session, state string)
@@ -55,7 +55,8 @@ func (tc *testCluster) checkConverged(session string, successor *testNode, want 
 	tc.T.Helper()
 	var owner *testNode
 
-	// nodesAgree reports whether all nodes name the same owner, which is either up or known to be down.
+	// nodesAgree reports whether all nodes name the same owner, which is either up or known to be
+	// down.
 	nodesAgree := func() bool {
 		var candidate *testNode
 		epoch := uint64(0)

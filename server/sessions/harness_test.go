@@ -88,8 +88,8 @@ func (m *testNode) newServices(clusterCfg *cluster.Config) ([]clustertest.Servic
 	return []clustertest.Service{m.svc}, m.store.Close
 }
 
-// writePages stores the pages of blocks, the first of which is at position first of its chain. The pages
-// have the standard test contents.
+// writePages stores the pages of blocks, the first of which is at position first of its chain. The
+// pages have the standard test contents.
 func (m *testNode) writePages(hashes []paging.BlockHash, first int) {
 	m.Write(hashes, first, clustertest.Page)
 }

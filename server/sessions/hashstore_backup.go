@@ -342,7 +342,8 @@ func (h *hashStore) recoverHashes(
 		polled[id] = true
 		peerHashes, err := h.fetchHashes(ctx, id, rec)
 
-		// ErrNotFound is a definite answer. After any other error, the node may still have the hashes.
+		// ErrNotFound is a definite answer. After any other error, the node may still have the
+		// hashes.
 		if err != nil && !errors.Is(err, paging.ErrNotFound) {
 			unreachable = id
 			continue // another node may have them

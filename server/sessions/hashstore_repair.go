@@ -64,7 +64,8 @@ func (r *hashRepairer) repairLoop() {
 
 		// A comparison reads the hashes of every session that relies on this node, so repeat it
 		// only when the Store or the replica has been replaced.
-		if replacements := r.cfg.Store.resets.Load() + r.directory().Status().Rebuilds; replacements != comparedReplacements {
+		replacements := r.cfg.Store.resets.Load() + r.directory().Status().Rebuilds
+		if replacements != comparedReplacements {
 			comparedReplacements = replacements
 			missing = r.findMissing()
 			retryAt = time.Time{}

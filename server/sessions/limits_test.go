@@ -21,50 +21,45 @@ import (
 func TestBlockQuotas(t *testing.T) {
 	t.Parallel()
 	limitSessions := func(tc *testCluster) { tc.configure = func(c *Config) { c.MaxPerTenant = 3 } }
-	withCluster(
-		t,
-		1,
-		limitSessions,
-		func(t *testing.T, tc *testCluster) {
-			owner := tc.Nodes[0]
-			owner.mustOpen("long", nil)
-			owner.mustOpen("short", nil)
-			hashes := chain(chainA, 0, maxBlocks)
-			for first := 0; first < maxBlocks; first += maxCallHashes {
-				if _, err := owner.append("long", first, hashes[first:first+maxCallHashes]); err != nil {
-					t.Fatal(err)
-				}
-			}
-
-			checkOverQuota := func(session string, first int, reason string) {
-				t.Helper()
-				_, err := owner.append(session, first, chain(chainA, first, 1))
-				if !errors.Is(err, paging.ErrOverQuota) || !strings.Contains(err.Error(), reason) {
-					t.Errorf("append to %s over the quota: got %v, want ErrOverQuota", session, err)
-				}
-			}
-
-			checkOverQuota("long", maxBlocks, `session "long" has 1048576 blocks and the limit is 1048576`)
-			checkOverQuota("short", 0, "the tenant's sessions have 1048576 blocks and the limit is 1048576")
-			_, err := owner.svc.Share(t.Context(),
-				&kvtierv1.ShareSessionRequest{Tenant: "t", Session: "long", Fork: "fork", Blocks: 1})
-			if !errors.Is(err, paging.ErrOverQuota) {
-				t.Errorf("fork over the tenant's quota: got %v, want ErrOverQuota", err)
-			}
-
-			// Repeating an append needs no quota, and closing a session frees its quota.
-			got, err := owner.append("long", maxBlocks-1, hashes[maxBlocks-1:])
-			if err != nil || got.GetBlocks() != maxBlocks {
-				t.Errorf("repeated append = %v, %v; want success", got, err)
-			}
-
-			_, err = owner.svc.CloseSession(t.Context(), &kvtierv1.CloseSessionRequest{Tenant: "t", Session: "long"})
-			if err != nil {
+	withCluster(t, 1, limitSessions, func(t *testing.T, tc *testCluster) {
+		owner := tc.Nodes[0]
+		owner.mustOpen("long", nil)
+		owner.mustOpen("short", nil)
+		hashes := chain(chainA, 0, maxBlocks)
+		for first := 0; first < maxBlocks; first += maxCallHashes {
+			if _, err := owner.append("long", first, hashes[first:first+maxCallHashes]); err != nil {
 				t.Fatal(err)
 			}
-			owner.writeAndAppend("short", chainA, 0, 1)
-		},
-	)
+		}
+
+		checkOverQuota := func(session string, first int, reason string) {
+			t.Helper()
+			_, err := owner.append(session, first, chain(chainA, first, 1))
+			if !errors.Is(err, paging.ErrOverQuota) || !strings.Contains(err.Error(), reason) {
+				t.Errorf("append to %s over the quota: got %v, want ErrOverQuota", session, err)
+			}
+		}
+
+		checkOverQuota("long", maxBlocks, `session "long" has 1048576 blocks and the limit is 1048576`)
+		checkOverQuota("short", 0, "the tenant's sessions have 1048576 blocks and the limit is 1048576")
+		_, err := owner.svc.Share(t.Context(),
+			&kvtierv1.ShareSessionRequest{Tenant: "t", Session: "long", Fork: "fork", Blocks: 1})
+		if !errors.Is(err, paging.ErrOverQuota) {
+			t.Errorf("fork over the tenant's quota: got %v, want ErrOverQuota", err)
+		}
+
+		// Repeating an append needs no quota, and closing a session frees its quota.
+		got, err := owner.append("long", maxBlocks-1, hashes[maxBlocks-1:])
+		if err != nil || got.GetBlocks() != maxBlocks {
+			t.Errorf("repeated append = %v, %v; want success", got, err)
+		}
+
+		_, err = owner.svc.CloseSession(t.Context(), &kvtierv1.CloseSessionRequest{Tenant: "t", Session: "long"})
+		if err != nil {
+			t.Fatal(err)
+		}
+		owner.writeAndAppend("short", chainA, 0, 1)
+	})
 }
 
 // The copy timeout applies to stalls, not to total time, so a large throttled migration succeeds

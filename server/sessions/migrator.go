@@ -257,7 +257,8 @@ func (m *migrator) migrateToSelf(ctx context.Context, rec *dirstate.Session, req
 	owner := ownerOf(rec)
 	req := &kvtierv1.MigrateSessionRequest{To: m.cfg.Self.String(), Requester: requester, FollowsRequest: true}
 
-	// Give the migration the caller's deadline, so that it does not run on long after Open has failed.
+	// Give the migration the caller's deadline, so that it does not run on long after Open has
+	// failed.
 	if deadline, ok := ctx.Deadline(); ok {
 		req.Deadline = durationpb.New(max(time.Second, time.Until(deadline)))
 	}

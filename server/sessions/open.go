@@ -346,7 +346,8 @@ func (s *Service) createFork(
 	fork, _ := joinName(req.GetTenant(), req.GetFork())
 	errExists := fmt.Errorf("session %q exists: %w", req.GetFork(), paging.ErrInvalid)
 
-	// Lock the fork's name, so that concurrent calls on this node cannot overwrite each other's hashes.
+	// Lock the fork's name, so that concurrent calls on this node cannot overwrite each other's
+	// hashes.
 	state, release, err := s.hashes.lockSession(ctx, fork)
 	if err != nil {
 		return nil, err

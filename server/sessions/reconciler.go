@@ -164,7 +164,8 @@ func (r *reconciler) abortOrphanedMigrations(now time.Time) {
 		r.mu.Lock()
 		since, tracked := r.mu.outgoing[fullName]
 
-		// While the migration runs, keep its timestamp fresh, so that orphanDelay counts from its end.
+		// While the migration runs, keep its timestamp fresh, so that orphanDelay counts from its
+		// end.
 		if tracked && running {
 			r.mu.outgoing[fullName] = now
 		}
@@ -289,7 +290,8 @@ func (r *reconciler) maintenanceLoop() {
 // takeOverIncoming takes over sessions whose owner failed while migrating them here, since most of
 // their blocks have arrived. It is called often, so it logs failures only with logErrors.
 func (r *reconciler) takeOverIncoming(logErrors bool) {
-	// Collect the sessions that are due first, because a takeover does I/O and must not run under r.mu.
+	// Collect the sessions that are due first, because a takeover does I/O and must not run under
+	// r.mu.
 	r.mu.Lock()
 	var sessionNames []string
 	for fullName, next := range r.mu.incoming {
@@ -405,7 +407,8 @@ func (r *reconciler) repairBackups(from int) (next int, more, blocked bool) {
 		})
 	}
 
-	// Skip the pass if no node can serve as a backup. It is worth retrying only if another node is up.
+	// Skip the pass if no node can serve as a backup. It is worth retrying only if another node is
+	// up.
 	if len(toRepair) == 0 || r.hashes.chooseBackup(toRepair[0], placement.NodeID{}) == (placement.NodeID{}) {
 		return next, false, len(toRepair) > 0 && len(nodes.up) > 1 // no other node is reachable
 	}

@@ -340,58 +340,53 @@ func TestShare(t *testing.T) {
 func TestSessionLimitAndExpiry(t *testing.T) {
 	t.Parallel()
 	limitSessions := func(tc *testCluster) { tc.configure = func(c *Config) { c.MaxPerTenant = 2 } }
-	withCluster(
-		t,
-		2,
-		limitSessions,
-		func(t *testing.T, tc *testCluster) {
-			owner := tc.Nodes[0]
-			owner.mustOpen("short", func(r *kvtierv1.OpenSessionRequest) {
-				r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(20 * time.Second)}
-			})
+	withCluster(t, 2, limitSessions, func(t *testing.T, tc *testCluster) {
+		owner := tc.Nodes[0]
+		owner.mustOpen("short", func(r *kvtierv1.OpenSessionRequest) {
+			r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(20 * time.Second)}
+		})
 
-			owner.mustOpen("long", nil)
-			if _, err := owner.open("more", nil); !errors.Is(err, paging.ErrOverQuota) {
-				t.Errorf("open over the tenant's limit: got %v, want ErrOverQuota", err)
-			}
+		owner.mustOpen("long", nil)
+		if _, err := owner.open("more", nil); !errors.Is(err, paging.ErrOverQuota) {
+			t.Errorf("open over the tenant's limit: got %v, want ErrOverQuota", err)
+		}
 
-			// Watch from another node until the short session expires.
-			tc.awaitOwner("short", owner)
-			watch, err := tc.Nodes[1].svc.Watch("t", []string{"short"})
+		// Watch from another node until the short session expires.
+		tc.awaitOwner("short", owner)
+		watch, err := tc.Nodes[1].svc.Watch("t", []string{"short"})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer watch.Close()
+
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+
+		for gone := false; !gone; {
+			events, err := watch.Next(ctx)
 			if err != nil {
 				t.Fatal(err)
 			}
-			defer watch.Close()
+			gone = events[0].GetGone()
+		}
 
-			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-			defer cancel()
+		owner.mustOpen("more", nil)
+		tc.awaitOwner("more", owner)
 
-			for gone := false; !gone; {
-				events, err := watch.Next(ctx)
-				if err != nil {
-					t.Fatal(err)
-				}
-				gone = events[0].GetGone()
-			}
+		// List returns the two remaining sessions, one per page.
+		list, err := tc.Nodes[1].svc.List(t.Context(), &kvtierv1.ListSessionsRequest{Tenant: "t", PageSize: 1})
+		if err != nil || len(list.GetSessions()) != 1 || list.GetSessions()[0].GetSession() != "long" ||
+			list.GetNextPageToken() == "" {
+			t.Fatalf("first page = %v, %v; want session long and a page token", list, err)
+		}
 
-			owner.mustOpen("more", nil)
-			tc.awaitOwner("more", owner)
-
-			// List returns the two remaining sessions, one per page.
-			list, err := tc.Nodes[1].svc.List(t.Context(), &kvtierv1.ListSessionsRequest{Tenant: "t", PageSize: 1})
-			if err != nil || len(list.GetSessions()) != 1 || list.GetSessions()[0].GetSession() != "long" ||
-				list.GetNextPageToken() == "" {
-				t.Fatalf("first page = %v, %v; want session long and a page token", list, err)
-			}
-
-			list, err = tc.Nodes[1].svc.List(t.Context(),
-				&kvtierv1.ListSessionsRequest{Node: "node0", PageToken: list.GetNextPageToken(), Usage: true})
-			if err != nil || len(list.GetSessions()) != 1 || list.GetSessions()[0].GetSession() != "more" ||
-				list.GetNextPageToken() != "" {
-				t.Fatalf("last page = %v, %v; want session more and no page token", list, err)
-			}
-		},
-	)
+		list, err = tc.Nodes[1].svc.List(t.Context(),
+			&kvtierv1.ListSessionsRequest{Node: "node0", PageToken: list.GetNextPageToken(), Usage: true})
+		if err != nil || len(list.GetSessions()) != 1 || list.GetSessions()[0].GetSession() != "more" ||
+			list.GetNextPageToken() != "" {
+			t.Fatalf("last page = %v, %v; want session more and no page token", list, err)
+		}
+	})
 }
 
 // A migrated session gets a backup promptly even when idle, because its source may be stopped next.

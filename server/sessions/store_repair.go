@@ -107,7 +107,8 @@ func (s *Store) openLocked() (*pebbledb.DB, error) {
 		return nil, err
 	}
 
-	// A failed salvage is not fatal, because hashRepairer fetches the missing hashes from other nodes.
+	// A failed salvage is not fatal, because hashRepairer fetches the missing hashes from other
+	// nodes.
 	if err := s.salvage(quarantineDir, db); err != nil {
 		s.cfg.Log.Warn("could not salvage the damaged session store", "error", err)
 	}
@@ -139,7 +140,8 @@ func copyReadable(from, to *pebble.DB, start, advance func(*pebble.Iterator) boo
 	}
 	defer func() { _ = it.Close() }() // a read error is expected
 
-	// Commit in batches to bound memory. Only the last commit is synced, which covers the earlier ones.
+	// Commit in batches to bound memory. Only the last commit is synced, which covers the earlier
+	// ones.
 	batch := to.NewBatch()
 	for ok := start(it); ok; ok = advance(it) {
 		if err := batch.Set(it.Key(), it.Value(), nil); err != nil {

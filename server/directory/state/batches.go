@@ -81,8 +81,8 @@ func (n *Node) checkSequence(sequence uint64) Result {
 	return OK
 }
 
-// applyClaimBatch applies a node's next batch. An old sequence number is a retry and succeeds without
-// effect. After a gap, the node is only flagged for repair.
+// applyClaimBatch applies a node's next batch. An old sequence number is a retry and succeeds
+// without effect. After a gap, the node is only flagged for repair.
 func (s *State) applyClaimBatch(c *kvtierv1.ClaimBatch) Result {
 	changes := c.GetChanges()
 	if len(changes)%ChangeBytes != 0 || len(changes) > MaxBatchChanges*ChangeBytes || len(changes) > MaxBatchBytes {
@@ -94,7 +94,8 @@ func (s *State) applyClaimBatch(c *kvtierv1.ClaimBatch) Result {
 		return r
 	}
 
-	// A node retries a batch until it learns the outcome, so a duplicate must succeed without effect.
+	// A node retries a batch until it learns the outcome, so a duplicate must succeed without
+	// effect.
 	switch n.checkSequence(c.GetSequence()) {
 	case Stale:
 		return OK
@@ -161,8 +162,8 @@ func (s *State) setClaim(n *Node, k placement.BlockKey, word int, parts uint64) 
 	}
 }
 
-// applyClaimRepair replaces a node's claims in the given buckets. It consumes a sequence number like a
-// batch, and may skip a gap.
+// applyClaimRepair replaces a node's claims in the given buckets. It consumes a sequence number
+// like a batch, and may skip a gap.
 func (s *State) applyClaimRepair(c *kvtierv1.ClaimRepair) Result {
 	var selected [BucketCount]bool
 	validBuckets := len(c.GetBuckets())%2 == 0 && len(c.GetBuckets()) <= 2*BucketCount // 2 bytes each

@@ -61,8 +61,8 @@ type claimShard struct {
 	used      int
 }
 
-// overflowSlots is the initial overflow space. At load 0.8, about one shard in a thousand must extend
-// it.
+// overflowSlots is the initial overflow space. At load 0.8, about one shard in a thousand must
+// extend it.
 const overflowSlots = 16
 
 // minHomeSlots is the smallest size of a shard that has claims.

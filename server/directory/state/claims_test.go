@@ -121,7 +121,8 @@ func TestPopularBlocks(t *testing.T) {
 		}
 	}
 
-	// checkHolders verifies that every key is held by exactly count nodes, numbered upwards from node.
+	// checkHolders verifies that every key is held by exactly count nodes, numbered upwards from
+	// node.
 	checkHolders := func(node, count int) {
 		t.Helper()
 		for _, k := range keys {

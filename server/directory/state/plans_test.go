@@ -114,8 +114,8 @@ func auditEntry(what string) *kvtierv1.DirectoryCommand {
 	}
 }
 
-// samplePlanCommands returns the plan and audit commands of sampleCommands. They drain node a to node
-// b.
+// samplePlanCommands returns the plan and audit commands of sampleCommands. They drain node a to
+// node b.
 func samplePlanCommands(a, b *claimingNode) []*kvtierv1.DirectoryCommand {
 	step := &kvtierv1.PlanStep{
 		Kind:    kvtierv1.StepKind_STEP_KIND_MOVE,

@@ -97,7 +97,8 @@ func (s *State) purgeNamespaces(c *kvtierv1.PurgeNamespaces) Result {
 		return true
 	})
 
-	// The scan order is random, so sort the names to make every replica remove them in the same order.
+	// The scan order is random, so sort the names to make every replica remove them in the same
+	// order.
 	slices.Sort(toClose)
 	for _, name := range toClose {
 		s.sessions.remove(name)

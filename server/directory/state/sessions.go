@@ -400,7 +400,8 @@ func (s *State) appendSession(rec, next *Session, c *kvtierv1.AppendSession) Res
 	next.Chain = proto.CloneOf(c.GetChain())
 	next.Backup = slices.Clone(c.GetBackup())
 
-	// An append that only repairs the backup is not a use, and must not postpone the session's expiry.
+	// An append that only repairs the backup is not a use, and must not postpone the session's
+	// expiry.
 	if !c.GetUnused() {
 		next.UsedUnixMs = s.nowMillis
 	}

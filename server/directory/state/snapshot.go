@@ -182,7 +182,8 @@ func (snap *Snapshot) records() func(yield func(*kvtierv1.DirectoryRecord) bool)
 			}
 		}
 
-		// Namespaces and sessions come from maps. Sorting them makes equal states produce equal bytes.
+		// Namespaces and sessions come from maps. Sorting them makes equal states produce equal
+		// bytes.
 		slices.SortFunc(snap.namespaces,
 			func(a, b *kvtierv1.NamespaceRecord) int { return bytes.Compare(a.Namespace, b.Namespace) })
 		for _, ns := range snap.namespaces {
