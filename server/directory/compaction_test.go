@@ -114,6 +114,15 @@ func TestLogIsBoundedInBytes(t *testing.T) {
 			return size <= 1<<20
 		})
 
+		// Once the entries are small again, the full trailing log returns, so that a follower that
+		// lags a little does not need a snapshot.
+		for n := range uint64(trailingLogs) {
+			tc.propose(t, id, statetest.Join(statetest.NodeID(2), n+1, "m"), 5*time.Second)
+		}
+		testutil.EventuallyWithin(t, 3*snapshotCheckInterval, "the trailing log to grow back", func() bool {
+			return tc.node(id).current.Load().raft.ReloadableConfig().TrailingLogs == trailingLogs
+		})
+
 		// The compaction loses no claim.
 		tc.kill(t, id)
 		tc.start(t, id, joinExisting)

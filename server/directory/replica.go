@@ -324,21 +324,27 @@ func (d *Directory) watchdogLoop() {
 func (r *replica) limitLogBytes(limit int64) error {
 	entries := r.fsm.applied.entries.Load()
 	size := r.fsm.applied.bytes.Load()
-	conf := r.raft.ReloadableConfig()
+	if entries == 0 || size == 0 {
+		entries, size = 0, 0 // a snapshot may be resetting the two counters
+	}
+	current := r.raft.ReloadableConfig()
+	conf := current
 
 	// Raft has no trigger by size, so lower its threshold to one entry while the limit is exceeded.
-	threshold := uint64(snapshotEntries)
+	conf.SnapshotThreshold = snapshotEntries
 	if size >= limit {
-		threshold = 1
-	}
-	if conf.SnapshotThreshold == threshold {
-		return nil
+		conf.SnapshotThreshold = 1
 	}
 
-	conf.SnapshotThreshold = threshold
-	if size >= limit {
-		// Keep only about half of the limit as trailing entries, judging by their mean size.
+	// Keep only about half of the limit as trailing entries, judging by their mean size. The counts
+	// restart at each snapshot, so the mean is used only once it covers the entries that will be
+	// kept.
+	if size >= limit || entries >= trailingLogs {
 		conf.TrailingLogs = uint64(min(trailingLogs, max(1, limit/2*entries/size)))
+	}
+
+	if conf == current {
+		return nil
 	}
 	return r.raft.ReloadConfig(conf)
 }
