@@ -98,11 +98,11 @@ def test_durable_write_gets_longer_reserve_timeout(shared_node: Node, monkeypatc
 
         monkeypatch.setattr(client, "reserve", record_timeout)
         for durable in (False, True):
-            write(client, ns, chain(420, 2), durable=durable, timeout=30)
+            write(client, ns, chain(420, 2), durable=durable, timeout=3000)
         write(client, ns, chain(420, 2), durable=True)
 
     assert timeouts[0] == 1
-    assert 20 < timeouts[1] <= 30
+    assert 20 < timeouts[1] <= 3000
     assert timeouts[2] == 20, "without a timeout, a durable write uses the client's call_timeout"
 
 

@@ -179,6 +179,7 @@ def test_breaker_counts_only_on_time_ticks(ticks: list[tuple[float, bool, bool]]
     breaker = CircuitBreaker(0.008)
     now = 0.0
     responses = 0
+    responses_at_trip = 0
     silent_seconds = 0.0
     for gap, busy, responded in ticks:
         now += gap
@@ -188,11 +189,12 @@ def test_breaker_counts_only_on_time_ticks(ticks: list[tuple[float, bool, bool]]
         silent_seconds = 0.0 if responded else silent_seconds + gap
         if action is BreakerAction.TRIP:
             assert not was_open
+            responses_at_trip = responses
             assert silent_seconds >= (STALL_TICKS - 1) * 0.006  # a tick lasts at least 3/4 of the interval
 
         if action is BreakerAction.RESET:
             assert was_open
-            assert responded or responses
+            assert responses > responses_at_trip, "only a new response may reset the breaker"
         assert breaker.open == ((was_open or action is BreakerAction.TRIP) and action is not BreakerAction.RESET)
 
 

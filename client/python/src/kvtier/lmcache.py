@@ -132,27 +132,28 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
         If the task fails or too many are running, its result is fallback().
         """
 
-        def finish(task: int, result: Any) -> None:
+        def finish(task: int, result: Any, failed: bool) -> None:
             with self._lock:
+                self.failed += failed
                 self._results[kind][task] = result
                 if not self._closed:
                     event.notify()
 
         def run(task: int) -> None:
+            failed = True
             try:
                 result = action()
+                failed = False
             except KvtierError as e:
-                self.failed += 1
                 log.debug("%s: %s", kind, e)
                 result = fallback()
             except Exception:  # LMCache waits for the result of every task
-                self.failed += 1
                 log.exception("%s", kind)
                 result = fallback()
 
             with self._lock:
                 self._running_tasks -= 1
-            finish(task, result)
+            finish(task, result, failed)
 
         # Submit under the lock: once close() has set _closed, it shuts the executors down, and a
         # submission would raise.
@@ -164,8 +165,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
                 self._running_tasks += 1
                 return task
 
-        self.failed += 1
-        finish(task, fallback())
+        finish(task, fallback(), failed=True)
         return task
 
     # Namespaces.
