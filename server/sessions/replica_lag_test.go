@@ -190,10 +190,16 @@ func TestOpenRightAfterCloseElsewhere(t *testing.T) {
 		owner := tc.Nodes[2]
 		owner.mustOpen("s", nil)
 		owner.writeAndAppend("s", chainA, 0, 10)
-		tc.Leader().closeSession("s")
+
+		// Keep the close from reaching the owner's replica until the owner has started to reopen.
+		leader := tc.Leader()
+		tc.Net.SetCut(leader.Index, owner.Index, true)
+		leader.closeSession("s")
 		if owner.svc.records.get("t/s") == nil {
 			t.Fatal("test setup: the owner's replica shows the close already")
 		}
+		time.AfterFunc(time.Millisecond, func() { tc.Net.SetCut(leader.Index, owner.Index, false) })
+
 		if blocks := owner.mustOpen("s", nil).GetSession().GetBlocks(); blocks != 0 {
 			t.Errorf("the reopened session has %d blocks, want 0", blocks)
 		}

@@ -45,6 +45,7 @@ type Config struct {
 	MaxPerTenant int // sessions per tenant; the default is DefaultLimit
 
 	// MaxMigrations limits concurrent outgoing migrations; further ones queue. The default is 4.
+	// Migrations that resume after a restart do not count against it.
 	MaxMigrations int
 	Limits        migrate.Limits
 

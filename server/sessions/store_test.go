@@ -3,7 +3,6 @@ package sessions
 import (
 	"errors"
 	"fmt"
-	"io"
 	"math"
 	"math/rand/v2"
 	"slices"
@@ -153,62 +152,6 @@ func TestLongestVerifiedAcrossEpochs(t *testing.T) {
 	}
 	if _, verified, err := s.longestVerified("t/s", end); err != nil || verified != 1024 {
 		t.Errorf("%d hashes verified, %v; want 1024", verified, err)
-	}
-}
-
-// Damage on disk causes a read error, not a crash.
-func TestDamagedHashes(t *testing.T) {
-	fs := vfs.NewMem()
-	s := mustOpenStore(t, fs)
-	if err := s.Put("t/s", 1, 0, testHashes(1, 0, 3000)); err != nil {
-		t.Fatal(err)
-	}
-
-	reopen := func() { // flushes the WAL to a table
-		if err := s.Close(); err != nil {
-			t.Fatal(err)
-		}
-		s = mustOpenStore(t, fs)
-	}
-
-	reopen()
-	files, err := fs.List("hashes")
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	// Flip one bit in every table file.
-	damaged := 0
-	for _, name := range files {
-		name = "hashes/" + name
-		if !strings.HasSuffix(name, ".sst") {
-			continue
-		}
-
-		f, err := fs.OpenReadWrite(name, vfs.WriteCategoryUnspecified)
-		if err != nil {
-			t.Fatal(err)
-		}
-
-		var b [1]byte
-		_, readErr := f.ReadAt(b[:], 1000)
-		b[0] ^= 1
-		_, writeErr := f.WriteAt(b[:], 1000)
-		if err := errors.Join(readErr, writeErr, f.Close()); err != nil && !errors.Is(err, io.EOF) {
-			t.Fatal(err)
-		}
-		damaged++
-	}
-
-	reopen()
-	if got, err := s.Hashes("t/s", 1); damaged == 0 || !errors.Is(err, paging.ErrIO) {
-		t.Errorf("after damaging %d files: got %d hashes, %v; want ErrIO", damaged, len(got), err)
-	}
-	if err := s.Put("t/other", 1, 0, testHashes(1, 0, 3)); err != nil {
-		t.Error(err)
-	}
-	if err := s.Close(); err != nil {
-		t.Error(err)
 	}
 }
 

@@ -252,18 +252,18 @@ func (s *rawBench) report(b *testing.B) {
 // BenchmarkRecover reads an index of 200,000 pages.
 func BenchmarkRecover(b *testing.B) {
 	const pages = 200_000
-	cfg := Config{Dir: filepath.Join(benchDir(b), "tier"), BudgetBytes: 1 << 30, PreallocateBytes: 1}
+	cfg := Config{Dir: filepath.Join(benchDir(b), "tier"), BudgetBytes: 4 << 30, PreallocateBytes: 1}
+	cfg.SegmentBytes = 1 << 30 // all records refer to the first segment
 	tr := mustOpen(b, cfg)
 
 	// Write only records, since no page is loaded.
 	var records []record
-	for n := range uint32(pages) {
-		records = append(records, record{
-			ref:       refOf(paging.Location{Extent: 1, Offset: uint64(n) * paging.UnitBytes}),
-			namespace: 1,
-			bytes:     4096,
-		})
-		if len(records) == 4096 {
+	contents := make([]byte, paging.UnitBytes)
+	for n := range uint64(pages) {
+		page := tiertest.PageDescriptor(testNS, n, contents)
+		ref := refOf(paging.Location{Extent: 1, Offset: n * paging.UnitBytes})
+		records = append(records, newRecord(&page, 1 /* namespace */, ref))
+		if len(records) == 4096 || n == pages-1 {
 			if err := tr.index.commit(records, nil); err != nil {
 				b.Fatal(err)
 			}
@@ -286,6 +286,9 @@ func BenchmarkRecover(b *testing.B) {
 		}
 		spent += time.Since(start)
 		b.StopTimer()
+		if got := tr.Usage().Pages; got != pages {
+			b.Fatalf("recovered %d pages, want %d", got, pages)
+		}
 		tr.Close()
 		b.StartTimer()
 	}

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -46,8 +47,9 @@ func awaitBypass(t *testing.T, tr *Tier, page tier.Page, r tier.Ref, reason stri
 
 // A hung read ends at the caller's deadline, does not block other I/O, and keeps its slot until it
 // completes.
-func TestHungRead(t *testing.T) {
-	t.Parallel()
+func TestHungRead(t *testing.T) { synctest.Test(t, testHungRead) }
+
+func testHungRead(t *testing.T) {
 	f := &faults{}
 	cfg := memConfig(vfs.NewMem(), f)
 	cfg.HangTimeout = 2 * time.Second
@@ -120,8 +122,9 @@ func TestHungRead(t *testing.T) {
 }
 
 // When every reader hangs, loads fail fast instead of queueing.
-func TestAllReadersHang(t *testing.T) {
-	t.Parallel()
+func TestAllReadersHang(t *testing.T) { synctest.Test(t, testAllReadersHang) }
+
+func testAllReadersHang(t *testing.T) {
 	f := &faults{}
 	cfg := memConfig(vfs.NewMem(), f)
 	cfg.HangTimeout = 2 * time.Second
@@ -150,8 +153,9 @@ func TestAllReadersHang(t *testing.T) {
 }
 
 // A hung write ends at the caller's deadline and puts the tier in bypass until it completes.
-func TestHungWrite(t *testing.T) {
-	t.Parallel()
+func TestHungWrite(t *testing.T) { synctest.Test(t, testHungWrite) }
+
+func testHungWrite(t *testing.T) {
 	f := &faults{}
 	cfg := memConfig(vfs.NewMem(), f)
 	cfg.HangTimeout = 2 * time.Second

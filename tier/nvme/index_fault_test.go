@@ -8,6 +8,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -226,7 +227,9 @@ func TestOpenThatCannotFlush(t *testing.T) {
 }
 
 // PutNamespace times out on a hung index, and retries leak no goroutines.
-func TestNamespaceOnHungIndex(t *testing.T) {
+func TestNamespaceOnHungIndex(t *testing.T) { synctest.Test(t, testNamespaceOnHungIndex) }
+
+func testNamespaceOnHungIndex(t *testing.T) {
 	mem := vfs.NewMem()
 	index := &hungIndexWrites{release: make(chan struct{})}
 	cfg := memConfig(mem, nil)
