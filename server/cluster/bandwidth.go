@@ -22,33 +22,33 @@ const (
 // EstimateBandwidth returns the bandwidth to a peer in bytes per second, or 0 if unknown. It
 // returns the higher of a fresh probe and the page throughput that the peer has measured. That
 // throughput alone would underestimate the link if recent requests were small.
-func (n *Node) EstimateBandwidth(ctx context.Context, to placement.NodeID) (speed float64) {
-	bytes := minProbeBytes
+func (n *Node) EstimateBandwidth(ctx context.Context, to placement.NodeID) (bytesPerSecond float64) {
+	probeBytes := minProbeBytes
 
 	// The result of the first probe determines the size of the second.
 	for range 2 {
 		start := time.Now()
-		reported, err := n.probeBandwidth(ctx, to, bytes)
+		reported, err := n.probeBandwidth(ctx, to, probeBytes)
 		if err != nil {
 			break
 		}
-		speed = max(speed, reported)
+		bytesPerSecond = max(bytesPerSecond, reported)
 		if took := time.Since(start).Seconds(); took > 0 {
-			speed = max(speed, float64(bytes)/took)
+			bytesPerSecond = max(bytesPerSecond, float64(probeBytes)/took)
 		}
-		bytes = int(min(max(speed*probeDuration.Seconds(), minProbeBytes), maxProbeBytes))
+		probeBytes = int(min(max(bytesPerSecond*probeDuration.Seconds(), minProbeBytes), maxProbeBytes))
 	}
-	return speed
+	return bytesPerSecond
 }
 
 // probeBandwidth sends padding to a peer and returns the page throughput that the peer reports.
-func (n *Node) probeBandwidth(ctx context.Context, to placement.NodeID, bytes int) (reported float64, err error) {
-	padding := make([]byte, min(bytes, probeCallBytes))
-	rates := make([]float64, (bytes+probeCallBytes-1)/probeCallBytes)
+func (n *Node) probeBandwidth(ctx context.Context, to placement.NodeID, probeBytes int) (reported float64, err error) {
+	padding := make([]byte, min(probeBytes, probeCallBytes))
+	rates := make([]float64, (probeBytes+probeCallBytes-1)/probeCallBytes)
 	var calls errgroup.Group
 	for i := range rates {
 		calls.Go(func() error {
-			size := min(bytes-i*probeCallBytes, probeCallBytes)
+			size := min(probeBytes-i*probeCallBytes, probeCallBytes)
 			resp, err := n.Peer(to).ProbeBandwidth(ctx, &kvtierv1.ProbeBandwidthRequest{Padding: padding[:size]})
 			if rate := resp.GetBytesPerSecond(); rate > 0 { // also rejects NaN
 				rates[i] = rate

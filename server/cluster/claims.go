@@ -135,7 +135,7 @@ func (p *claimPublisher) updateLimit() int64 {
 	defer p.mu.Unlock()
 
 	var budget, claimedByOthers int64
-	var others []int64
+	var otherClaimCounts []int64
 	p.directory.Read(func(s *dirstate.State) {
 		budget = s.MaxClaims()
 		_, p.drained = s.NodeCordoned(p.self)
@@ -145,14 +145,14 @@ func (p *claimPublisher) updateLimit() int64 {
 			}
 			claimedByOthers += node.Claims
 			if node.State != kvtierv1.NodeState_NODE_STATE_LEFT {
-				others = append(others, node.Claims)
+				otherClaimCounts = append(otherClaimCounts, node.Claims)
 			}
 		}
 	})
 
 	// A node that is above its share shrinks within a second, unless it is down. Until then, new
 	// blocks displace this node's own claims instead of being refused by the directory.
-	limit := min(fairShare(budget-budget/slackDivisor, others), budget-claimedByOthers)
+	limit := min(fairShare(budget-budget/slackDivisor, otherClaimCounts), budget-claimedByOthers)
 	if p.drained {
 		limit = 0
 	}
@@ -177,20 +177,20 @@ func (p *claimPublisher) maintain(ctx context.Context) {
 
 		p.updateLimit()
 		p.mu.Lock()
-		needed := p.overflowed || p.unclaimed.Load() > 0
+		needsRescan := p.overflowed || p.unclaimed.Load() > 0
 		p.mu.Unlock()
 
 		// A rescan reads every block, so the pause after one grows with its duration.
-		if start := time.Now(); needed && !start.Before(nextScan) {
+		if start := time.Now(); needsRescan && !start.Before(nextScan) {
 			p.rescan(p.claimLocked)
 			nextScan = start.Add(min(rescanDutyCycle*time.Since(start), maxRescanInterval))
 		}
 	}
 }
 
-// rescan makes the claimed set equal to the hottest stored blocks. It calls admitted, with p.mu
+// rescan makes the claimed set equal to the hottest stored blocks. It calls onAdded, with p.mu
 // held, for each block that it adds.
-func (p *claimPublisher) rescan(admitted func(placement.BlockKey, paging.BlockID)) {
+func (p *claimPublisher) rescan(onAdded func(placement.BlockKey, paging.BlockID)) {
 	p.scanMu.Lock()
 	defer p.scanMu.Unlock()
 
@@ -204,7 +204,7 @@ func (p *claimPublisher) rescan(admitted func(placement.BlockKey, paging.BlockID
 
 	// Blocks are listed in any order. Without a cutoff, many cold blocks would be claimed only to
 	// be displaced a moment later.
-	cutoffs, blocks := p.findCutoffs(limit)
+	cutoffs, storedBlocks := p.findCutoffs(limit)
 	p.hier.ScanBlocks(func(b tier.BlockState) {
 		if b.LastUsed < cutoffs[b.Tenant] {
 			return
@@ -215,7 +215,7 @@ func (p *claimPublisher) rescan(admitted func(placement.BlockKey, paging.BlockID
 		defer p.mu.Unlock()
 		wasClaimed := p.claimed.Has(key)
 		if p.claimed.Offer(key, rankOf(&b), dirstate.ClaimCost(b.Parts)) && !wasClaimed {
-			admitted(key, b.ID)
+			onAdded(key, b.ID)
 		}
 	})
 
@@ -224,28 +224,26 @@ func (p *claimPublisher) rescan(admitted func(placement.BlockKey, paging.BlockID
 	p.checkOverflowLocked()
 	p.claimed.RemoveStale()
 
-	// Count the blocks that did not fit, and warn when there first are any.
+	// Count the blocks that did not fit, and warn when that count rises from zero.
 	var unclaimed int64
 	if len(cutoffs) > 0 && !p.drained {
-		unclaimed = max(0, blocks-int64(p.claimed.Len()))
+		unclaimed = max(0, storedBlocks-int64(p.claimed.Len()))
 	}
 	if p.unclaimed.Swap(unclaimed) == 0 && unclaimed > 0 {
-		p.log.Warn(
-			"claim budget exceeded; the coldest blocks are not visible to peers",
-			"blocks", blocks, "share", limit,
-		)
+		p.log.Warn("claim budget exceeded; the coldest blocks are not visible to peers",
+			"blocks", storedBlocks, "share", limit)
 	}
 }
 
 // findCutoffs counts the stored blocks, and returns for each tenant the last-use time below which
 // its blocks do not fit within limit.
-func (p *claimPublisher) findCutoffs(limit int64) (cutoffs claimset.Cutoffs, blocks int64) {
+func (p *claimPublisher) findCutoffs(limit int64) (cutoffs claimset.Cutoffs, storedBlocks int64) {
 	histogram := claimset.Histogram{}
 	p.hier.ScanBlocks(func(b tier.BlockState) {
 		histogram.Add(rankOf(&b), dirstate.ClaimCost(b.Parts))
-		blocks++
+		storedBlocks++
 	})
-	return histogram.Cutoffs(limit), blocks
+	return histogram.Cutoffs(limit), storedBlocks
 }
 
 // claimLocked publishes a block that a rescan found. It reads the parts again, because the change
@@ -302,21 +300,21 @@ func (p *claimPublisher) wouldClaim(b *tier.BlockState) bool {
 const headroomDivisor = 4
 
 // fairShare returns this node's max-min fair share of budget, given the other nodes' claim counts.
-// It sorts others.
-func fairShare(budget int64, others []int64) int64 {
-	slices.Sort(others)
-	share := budget / int64(len(others)+1)
+// It sorts otherClaimCounts in place.
+func fairShare(budget int64, otherClaimCounts []int64) int64 {
+	slices.Sort(otherClaimCounts)
+	share := budget / int64(len(otherClaimCounts)+1)
 	headroom := max(share/headroomDivisor, 1)
 
 	// From the smallest node up: a node below the equal share keeps its claims plus headroom, and
 	// the remaining nodes divide the rest.
-	for i, claims := range others {
+	for i, claims := range otherClaimCounts {
 		claims += headroom
 		if claims >= share {
 			break
 		}
 		budget -= claims
-		share = budget / int64(len(others)-i)
+		share = budget / int64(len(otherClaimCounts)-i)
 	}
 	return share
 }

@@ -10,8 +10,8 @@ func TestFairShare(t *testing.T) {
 		want   int64
 	}{
 		{600, nil, 600},
-		{600, []int64{0, 0}, 500},     // each keeps 50 of headroom
-		{600, []int64{200, 200}, 200}, // all want more
+		{600, []int64{0, 0}, 500},     // each idle node keeps 50 claims of headroom
+		{600, []int64{200, 200}, 200}, // all nodes use their full share
 		{600, []int64{250, 0}, 275},   // two nodes split what the idle one leaves
 		{600, []int64{500, 50}, 250},  // the node above its share must shrink
 		{600, []int64{600, 0}, 275},

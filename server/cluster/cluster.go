@@ -189,14 +189,14 @@ func New(cfg Config) (_ *Node, err error) {
 	}
 
 	// Start the page transport and the peer RPCs, which the directory needs to reach the leader.
-	pages := transport.Config{
+	transportConfig := transport.Config{
 		Mux:          n.mux,
 		Source:       (*pageSource)(n),
 		BulkConns:    cfg.PeerConnections,
 		StallTimeout: cfg.PeerTimeout,
 		Logger:       n.log,
 	}
-	if n.pages, err = transport.Open(pages); err != nil {
+	if n.pages, err = transport.Open(transportConfig); err != nil {
 		return nil, err
 	}
 
@@ -240,7 +240,7 @@ func Advertised(advertise string, at net.Addr) string {
 }
 
 // Start begins serving and claiming the pages of h, which must have been opened with this Node as
-// its Peers and be the source of feed. Call it once, before any Fetch on h.
+// its Peers. feed must report the changes of h. Call Start once, before any Fetch on h.
 func (n *Node) Start(h *tier.Hierarchy, feed *changefeed.Feed) error {
 	n.tier.Store(h)
 	n.claims = &claimPublisher{self: n.cfg.ID, hier: h, directory: n.Directory(), log: n.log}
@@ -270,7 +270,7 @@ func (n *Node) registration() *kvtierv1.JoinNode {
 }
 
 // CaughtUp reports whether the local replica has applied everything committed before this process
-// started. That is the case once it contains this incarnation's join, unless it is damaged.
+// started. That is the case once it contains this incarnation's join, unless it is being rebuilt.
 func (n *Node) CaughtUp() bool {
 	rec, ok := n.nodeRecord(n.cfg.ID)
 	return ok && rec.Incarnation == n.cfg.Incarnation && !n.Directory().Rebuilding()
@@ -307,8 +307,8 @@ func (n *Node) Holders(ns paging.NamespaceID, hashes []paging.BlockHash, f func(
 func (n *Node) Members() Members { return n.members }
 
 // Close stops the node. To its peers this looks like a crash, so its claims survive a restart
-// within the grace time. Only a drained node announces its departure. Close the Hierarchy
-// afterwards. Close is idempotent.
+// within the grace period. (Claims are the directory's records of the blocks that a node stores.)
+// Only a drained node announces its departure. Close the Hierarchy afterwards. Close is idempotent.
 func (n *Node) Close() error {
 	// Stop the users of the directory and the network first, and the peer port that carries their
 	// traffic last. Any component may be nil, because New calls Close when it fails.

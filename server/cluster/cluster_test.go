@@ -47,11 +47,8 @@ func TestNodesAreOneCache(t *testing.T) {
 				t.Errorf("node %d: got %d blocks of a chain spread over three nodes, want 20", node.Index, got)
 			}
 			if got := node.fetchablePrefix(tc.twoRankNamespaceID, hashes); got != 20 {
-				t.Errorf(
-					"node %d: got %d blocks of a chain whose parts are on different nodes, want 20",
-					node.Index,
-					got,
-				)
+				t.Errorf("node %d: got %d blocks of a chain whose parts are on different nodes, want 20",
+					node.Index, got)
 			}
 		}
 		tc.waitForClaims()
@@ -65,9 +62,9 @@ func TestCloseIsolatedLeader(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		leader := tc.WaitForLeader(5 * time.Second)
 		tc.Net.Isolate(leader.Index, len(tc.Nodes), true)
-		var waiting sync.WaitGroup
+		var proposals sync.WaitGroup
 		for range 20 {
-			waiting.Go(func() {
+			proposals.Go(func() {
 				ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 				defer cancel()
 				_, err := leader.Cluster.Directory().Propose(ctx, joinCommand(9))
@@ -85,7 +82,7 @@ func TestCloseIsolatedLeader(t *testing.T) {
 		if took := time.Since(start); took > 2*time.Second {
 			t.Errorf("Close took %v, want at most 2s", took)
 		}
-		waiting.Wait()
+		proposals.Wait()
 	})
 }
 
@@ -97,8 +94,8 @@ func joinCommand(id byte) *kvtierv1.DirectoryCommand {
 	}}}
 }
 
-// A node whose peer port breaks while gossip still works is skipped within two seconds, even if no
-// caller waits that long.
+// A node whose peer port breaks while gossip still works is skipped within two seconds, even if
+// every fetch times out sooner than that.
 func TestBrokenDataPort(t *testing.T) {
 	t.Parallel()
 	for _, direction := range []struct {
@@ -139,15 +136,14 @@ func TestBrokenDataPort(t *testing.T) {
 				if got.took > 50*time.Millisecond {
 					t.Errorf("an unhealthy node delayed a fetch by %v", got.took)
 				}
-				if got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: replicated},
-					time.Second); got.usable != len(replicated) ||
-					got.took > 50*time.Millisecond {
+				got, _ = local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: replicated}, time.Second)
+				if got.usable != len(replicated) || got.took > 50*time.Millisecond {
 					t.Errorf("got %d of %d replicated blocks in %v, want all within 50ms; misses: %v",
 						got.usable, len(replicated), got.took, got.misses)
 				}
 
 				tc.Net.Heal()
-				tc.Eventually(10*time.Second, "the node is used again",
+				tc.Eventually(10*time.Second, "the repaired node to be used again",
 					func() bool { return local.fetchablePrefix(tc.NamespaceID, unreplicated) == len(unreplicated) })
 			})
 		})
@@ -194,11 +190,11 @@ func TestMinority(t *testing.T) {
 		}
 
 		// Store a chain on each minority node and one in the majority, then partition the cluster.
-		own := chain(1, 0, 8)
+		localChain := chain(1, 0, 8)
 		reachable := chain(2, 0, 8)
 		unreachable := chain(3, 0, 8)
-		fresh := chain(4, 0, 8)
-		minority[0].put(tc.NamespaceID, own, 0, onePart)
+		storedDuringPartition := chain(4, 0, 8)
+		minority[0].put(tc.NamespaceID, localChain, 0, onePart)
 		minority[1].put(tc.NamespaceID, reachable, 0, onePart)
 		majority[2].put(tc.NamespaceID, unreachable, 0, onePart)
 		tc.waitForClaims()
@@ -217,7 +213,7 @@ func TestMinority(t *testing.T) {
 			hashes []paging.BlockHash
 			want   int
 		}{
-			{"on the local node", own, 8},
+			{"on the local node", localChain, 8},
 			{"on a reachable node", reachable, 8},
 			{"on an unreachable node", unreachable, 0},
 		} {
@@ -241,8 +237,8 @@ func TestMinority(t *testing.T) {
 
 		// Both sides keep caching. The minority's new claims (directory records of the blocks that
 		// it stores) are published after the partition heals.
-		node.put(tc.NamespaceID, fresh, 0, onePart)
-		if got := node.fetchablePrefix(tc.NamespaceID, fresh); got != 8 {
+		node.put(tc.NamespaceID, storedDuringPartition, 0, onePart)
+		if got := node.fetchablePrefix(tc.NamespaceID, storedDuringPartition); got != 8 {
 			t.Errorf("minority: got %d of 8 blocks that were stored without a quorum", got)
 		}
 		if got := majority[0].fetchablePrefix(tc.NamespaceID, unreachable); got != 8 {
@@ -252,7 +248,7 @@ func TestMinority(t *testing.T) {
 		tc.Net.Heal()
 		tc.waitForClaims()
 		tc.Eventually(10*time.Second, "the minority's new blocks to become visible",
-			func() bool { return majority[2].fetchablePrefix(tc.NamespaceID, fresh) == 8 })
+			func() bool { return majority[2].fetchablePrefix(tc.NamespaceID, storedDuringPartition) == 8 })
 	})
 }
 
@@ -266,15 +262,15 @@ func TestRollingRestart(t *testing.T) {
 		defer close(stop)
 
 		// Each node keeps a third of one chain pinned on its disk.
-		kept := chain(500, 0, 60)
+		pinnedChain := chain(500, 0, 60)
 		for i, node := range tc.Nodes {
-			node.put(tc.NamespaceID, kept[20*i:20*i+20], 20*i, onePart)
+			node.put(tc.NamespaceID, pinnedChain[20*i:20*i+20], 20*i, onePart)
 			node.withTiers(func(h *tier.Hierarchy) error {
-				_, err := h.Demote(tc.NamespaceID, kept[20*i:20*i+20], paging.TierRAM)
+				_, err := h.Demote(tc.NamespaceID, pinnedChain[20*i:20*i+20], paging.TierRAM)
 				return err
 			})
 			node.withTiers(func(h *tier.Hierarchy) error {
-				_, err := h.Pin(tc.NamespaceID, kept[20*i:20*i+20], time.Hour)
+				_, err := h.Pin(tc.NamespaceID, pinnedChain[20*i:20*i+20], time.Hour)
 				return err
 			})
 		}
@@ -293,8 +289,8 @@ func TestRollingRestart(t *testing.T) {
 			tc.Leader()
 			tc.Eventually(repairPeriod, "every node to fetch all blocks", func() bool {
 				for _, x := range tc.Nodes {
-					got, ok := x.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: kept}, time.Second)
-					if !ok || got.usable != len(kept) {
+					got, ok := x.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: pinnedChain}, time.Second)
+					if !ok || got.usable != len(pinnedChain) {
 						return false
 					}
 				}
@@ -304,8 +300,8 @@ func TestRollingRestart(t *testing.T) {
 	})
 }
 
-// A failed node is skipped as soon as gossip notices, but its claims stay for the grace time. A
-// restart within that time keeps them throughout.
+// A failed node is skipped as soon as gossip notices, but its claims (the directory's records of the
+// blocks that it stores) stay for the grace period. A restart within that period keeps them.
 func TestGracePeriod(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(tc *testCluster) { tc.GracePeriod = time.Minute }, func(t *testing.T, tc *testCluster) {
@@ -313,7 +309,9 @@ func TestGracePeriod(t *testing.T) {
 		hashes := chain(1, 0, 50)
 		victim.put(tc.NamespaceID, hashes, 0, onePart)
 		tc.waitForClaims()
-		claims := func() (n int64, state kvtierv1.NodeState) {
+
+		// victimClaims returns the victim's claim count and state in the local node's replica.
+		victimClaims := func() (n int64, state kvtierv1.NodeState) {
 			local.Cluster.Directory().Read(func(s *dirstate.State) {
 				for _, x := range s.Nodes() {
 					if x.ID == victim.ID {
@@ -335,18 +333,18 @@ func TestGracePeriod(t *testing.T) {
 			}
 		}
 
-		// A restart within the grace time keeps the claims and needs no repair.
+		// A restart within the grace period keeps the claims and needs no repair.
 		victim.Shutdown()
 		time.Sleep(10 * time.Second)
 		victim.Start()
 		checkNever("claims were dropped despite a timely restart", 20*time.Second,
-			func() bool { n, _ := claims(); return n != 50 })
+			func() bool { n, _ := victimClaims(); return n != 50 })
 		if metrics := victim.Cluster.Claimer().Metrics(); metrics.DigestComparisons == 0 ||
 			metrics.RepairedBuckets > 0 {
 			t.Errorf("after a restart: got claimer metrics %+v, want a comparison and no repairs", metrics)
 		}
 
-		// After a crash, fetches skip the node at once, but its claims stay for the grace time.
+		// After a crash, fetches skip the node at once, but its claims stay for the grace period.
 		victim.Crash()
 		time.Sleep(clustertest.MaxFailureDelay + clustertest.GossipInterval)
 		got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes}, time.Second)
@@ -355,13 +353,17 @@ func TestGracePeriod(t *testing.T) {
 		}
 
 		tc.Eventually(10*time.Second, "the node to be marked down", func() bool {
-			_, state := claims()
+			_, state := victimClaims()
 			return state == kvtierv1.NodeState_NODE_STATE_DOWN
 		})
 
-		checkNever("claims were dropped before the grace time", 55*time.Second,
-			func() bool { n, _ := claims(); return n != 50 })
-		tc.Eventually(15*time.Second, "its claims are dropped", func() bool { n, _ := claims(); return n == 0 })
+		checkNever("claims were dropped before the grace period ended", 55*time.Second,
+			func() bool { n, _ := victimClaims(); return n != 50 })
+		tc.Eventually(
+			15*time.Second,
+			"the node's claims to be dropped",
+			func() bool { n, _ := victimClaims(); return n == 0 },
+		)
 		victim.Start()
 		tc.waitForClaims()
 	})
@@ -401,44 +403,40 @@ func TestGossipFailureAloneDoesNotMarkDown(t *testing.T) {
 func TestRemovedNodeRejoins(t *testing.T) {
 	t.Parallel()
 	for _, scenario := range []struct {
-		name string
-		jump time.Duration // how far the clocks advance, twice
+		name      string
+		clockJump time.Duration // how far the clocks advance, twice
 	}{{"claims dropped", 2 * time.Minute}, {"record removed", 25 * time.Hour}} {
 		t.Run(scenario.name, func(t *testing.T) {
-			withCluster(
-				t,
-				3,
-				func(tc *testCluster) { tc.GracePeriod = time.Minute },
-				func(t *testing.T, tc *testCluster) {
-					// Isolate a node, and advance the clocks until the leader gives up on it.
-					lost := tc.Nodes[2]
-					lost.put(tc.NamespaceID, chain(1, 0, 50), 0, onePart)
-					tc.waitForClaims()
-					tc.Net.Isolate(lost.Index, 3, true)
+			configure := func(tc *testCluster) { tc.GracePeriod = time.Minute }
+			withCluster(t, 3, configure, func(t *testing.T, tc *testCluster) {
+				// Isolate a node, and advance the clocks until the leader gives up on it.
+				lost := tc.Nodes[2]
+				lost.put(tc.NamespaceID, chain(1, 0, 50), 0, onePart)
+				tc.waitForClaims()
+				tc.Net.Isolate(lost.Index, 3, true)
+				time.Sleep(15 * time.Second)
+				for range 2 { // the first jump drops the claims; the second may remove the record
+					for _, node := range tc.Nodes {
+						node.SetSkew(time.Until(node.Now()) + scenario.clockJump)
+					}
 					time.Sleep(15 * time.Second)
-					for range 2 { // first the claims go, then the record
-						for _, node := range tc.Nodes {
-							node.SetSkew(time.Until(node.Now()) + scenario.jump)
+				}
+
+				if scenario.clockJump > 24*time.Hour {
+					tc.Nodes[0].Cluster.Directory().Read(func(s *dirstate.State) {
+						if n := len(s.Nodes()); n != 2 {
+							t.Errorf("got %d nodes in the directory, want 2", n)
 						}
-						time.Sleep(15 * time.Second)
-					}
+					})
+				}
 
-					if scenario.jump > 24*time.Hour {
-						tc.Nodes[0].Cluster.Directory().Read(func(s *dirstate.State) {
-							if n := len(s.Nodes()); n != 2 {
-								t.Errorf("got %d nodes in the directory, want 2", n)
-							}
-						})
-					}
-
-					// After the partition heals, the node publishes its blocks again.
-					tc.Net.Heal()
-					tc.Leader()
-					tc.waitForClaims()
-					tc.Eventually(10*time.Second, "its blocks are found",
-						func() bool { return tc.Nodes[0].fetchablePrefix(tc.NamespaceID, chain(1, 0, 50)) == 50 })
-				},
-			)
+				// After the partition heals, the node publishes its blocks again.
+				tc.Net.Heal()
+				tc.Leader()
+				tc.waitForClaims()
+				tc.Eventually(10*time.Second, "the rejoined node's blocks to be found",
+					func() bool { return tc.Nodes[0].fetchablePrefix(tc.NamespaceID, chain(1, 0, 50)) == 50 })
+			})
 		})
 	}
 }
@@ -451,18 +449,18 @@ func TestLostNodeIsRemoved(t *testing.T) {
 		i := slices.IndexFunc(tc.Nodes, func(node *testNode) bool { return !node.Cluster.Directory().Status().Voter })
 		tc.Nodes[i].Crash()
 		time.Sleep(15 * time.Second)
-		for range 2 { // first its claims go, then the record
+		for range 2 { // the first jump drops the node's claims, and the second removes its record
 			for _, node := range tc.Running() {
 				node.SetSkew(time.Until(node.Now()) + 25*time.Hour)
 			}
 			time.Sleep(15 * time.Second)
 		}
 
-		known := 0
+		nodeCount := 0
 		leader := tc.Leader()
-		leader.Cluster.Directory().Read(func(s *dirstate.State) { known = len(s.Nodes()) })
-		if st := leader.Cluster.Directory().Status(); known != 3 || st.Replicas != 3 || st.Voters != 3 {
-			t.Errorf("%d nodes are known, %d replicas, %d voters, want 3 of each", known, st.Replicas, st.Voters)
+		leader.Cluster.Directory().Read(func(s *dirstate.State) { nodeCount = len(s.Nodes()) })
+		if st := leader.Cluster.Directory().Status(); nodeCount != 3 || st.Replicas != 3 || st.Voters != 3 {
+			t.Errorf("%d nodes are known, %d replicas, %d voters, want 3 of each", nodeCount, st.Replicas, st.Voters)
 		}
 	})
 }
@@ -471,10 +469,10 @@ func TestLostNodeIsRemoved(t *testing.T) {
 func TestRefusedCommandIsNotRetried(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		huge := tiertest.Namespace(8)
-		huge.Salt = make([]byte, 1<<20)
+		oversizedNamespace := tiertest.Namespace(8)
+		oversizedNamespace.Salt = make([]byte, 1<<20)
 		for _, node := range tc.Nodes {
-			for _, c := range []*kvtierv1.DirectoryCommand{dirstate.PutNamespaceCommand(huge), {}} {
+			for _, c := range []*kvtierv1.DirectoryCommand{dirstate.PutNamespaceCommand(oversizedNamespace), {}} {
 				_, err := node.Cluster.Directory().Propose(t.Context(), c)
 				if !errors.Is(err, paging.ErrInvalid) || errors.Is(err, paging.ErrUnavailable) {
 					t.Errorf("got %v, want only ErrInvalid", err)
@@ -484,11 +482,11 @@ func TestRefusedCommandIsNotRetried(t *testing.T) {
 
 		// A refused namespace does not block the next announcement.
 		next := tiertest.Namespace(9)
-		tc.Nodes[1].Cluster.Announce(huge)
+		tc.Nodes[1].Cluster.Announce(oversizedNamespace)
 		tc.Nodes[1].Cluster.Announce(next)
-		tc.Eventually(time.Second, "the next namespace is announced", func() (known bool) {
-			tc.Nodes[1].Cluster.Directory().Read(func(s *dirstate.State) { _, known = s.Namespace(next.ID()) })
-			return known
+		tc.Eventually(time.Second, "the next namespace to be announced", func() (isKnown bool) {
+			tc.Nodes[1].Cluster.Directory().Read(func(s *dirstate.State) { _, isKnown = s.Namespace(next.ID()) })
+			return isKnown
 		})
 	})
 }
@@ -498,17 +496,17 @@ func TestRefusedCommandIsNotRetried(t *testing.T) {
 func TestNamespaceExpiry(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		known := func(ns *paging.Namespace) (ok bool) {
+		isKnown := func(ns *paging.Namespace) (ok bool) {
 			tc.Nodes[0].Cluster.Directory().Read(func(s *dirstate.State) { _, ok = s.Namespace(ns.ID()) })
 			return ok
 		}
 
-		tc.Eventually(5*time.Second, "namespaces are announced",
-			func() bool { return known(tc.Namespace) && known(tc.twoRankNamespace) })
+		tc.Eventually(5*time.Second, "both namespaces to be announced",
+			func() bool { return isKnown(tc.Namespace) && isKnown(tc.twoRankNamespace) })
 		unused := tiertest.Namespace(8)
 		late := tiertest.Namespace(9)
 		tc.Nodes[0].Cluster.Announce(unused)
-		tc.Eventually(5*time.Second, "the unused namespace is announced", func() bool { return known(unused) })
+		tc.Eventually(5*time.Second, "the unused namespace to be announced", func() bool { return isKnown(unused) })
 
 		// Announce a namespace while the node has no quorum.
 		tc.Net.Isolate(0, 3, true)
@@ -520,9 +518,9 @@ func TestNamespaceExpiry(t *testing.T) {
 		tc.Nodes[0].Cluster.Announce(late)
 		time.Sleep(10 * time.Second)
 		tc.Net.Heal()
-		tc.Eventually(30*time.Second, "the announcement to be retried", func() bool { return known(late) })
+		tc.Eventually(30*time.Second, "the announcement to be retried", func() bool { return isKnown(late) })
 
-		// Advance the clocks by 26 hours in steps of two, announcing only one namespace.
+		// Advance the clocks by 26 hours in two-hour steps, announcing only one namespace.
 		for range 13 {
 			for _, node := range tc.Nodes {
 				node.SetSkew(time.Until(node.Now()) + 2*time.Hour)
@@ -534,13 +532,13 @@ func TestNamespaceExpiry(t *testing.T) {
 		}
 
 		tc.Eventually(2*cluster.NamespaceScanInterval, "the unused namespace to expire",
-			func() bool { return !known(unused) })
-		if !known(tc.Namespace) {
+			func() bool { return !isKnown(unused) })
+		if !isKnown(tc.Namespace) {
 			t.Error("a namespace in use was removed")
 		}
 
 		tc.Eventually(2*cluster.NamespaceScanInterval, "a namespace in use to be announced again",
-			func() bool { return known(tc.twoRankNamespace) })
+			func() bool { return isKnown(tc.twoRankNamespace) })
 	})
 }
 
@@ -591,16 +589,16 @@ func TestDuplicateIDAfterStartup(t *testing.T) {
 
 		// The other nodes elect a new leader. The old one refuses proposals but serves its own
 		// blocks.
-		rest := slices.DeleteFunc(tc.Running(), func(node *testNode) bool { return node == leader })
+		otherNodes := slices.DeleteFunc(tc.Running(), func(node *testNode) bool { return node == leader })
 		tc.Eventually(10*time.Second, "a new leader", func() bool {
-			next, ok := rest[0].Cluster.Directory().Leader()
+			next, ok := otherNodes[0].Cluster.Directory().Leader()
 			return ok && next != leader.ID
 		})
 
 		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 		defer cancel()
 
-		if _, err := rest[0].Cluster.Directory().Propose(ctx, joinCommand(9)); err != nil {
+		if _, err := otherNodes[0].Cluster.Directory().Propose(ctx, joinCommand(9)); err != nil {
 			t.Errorf("proposal on another node: %v", err)
 		}
 		_, err = leader.Cluster.Directory().Propose(ctx, joinCommand(10))

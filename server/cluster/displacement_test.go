@@ -40,7 +40,11 @@ func TestFullDirectoryListsTheHottestBlocks(t *testing.T) {
 
 		// Reading an old prompt makes it hot again.
 		first.ReadLocal(chain(0, 0, 5))
-		tc.Eventually(5*time.Second, "a hit restores a claim", func() bool { return canLocate(second, 0) })
+		tc.Eventually(
+			5*time.Second,
+			"the hit to restore the prompt's claims",
+			func() bool { return canLocate(second, 0) },
+		)
 
 		// The second node gains its share without displacing the first node's hottest prompt.
 		writePrompts(second, first, 100, 130)

@@ -75,7 +75,8 @@ func withCluster(t *testing.T, nodes int, configure func(*testCluster), test fun
 	})
 }
 
-// claimDiff describes how this node's replica differs from what owner holds, or returns "".
+// claimDiff compares the blocks that owner stores with owner's claims (block location records) in
+// this node's directory replica. It describes the first difference, or returns "".
 func (node *testNode) claimDiff(owner *testNode) (difference string) {
 	var held []tier.BlockState
 	owner.Tiers.ScanBlocks(func(b tier.BlockState) { held = append(held, b) })
@@ -121,23 +122,23 @@ const repairPeriod = 20 * time.Second
 // waitForClaims waits until every replica matches what the nodes hold.
 func (tc *testCluster) waitForClaims() {
 	tc.T.Helper()
-	var last string
+	var lastDiff string
 	start := time.Now()
 	for {
-		last = ""
+		lastDiff = ""
 		for _, node := range tc.Running() {
 			for _, owner := range tc.Running() {
 				if d := node.claimDiff(owner); d != "" {
-					last = d
+					lastDiff = d
 				}
 			}
 		}
 
-		if last == "" {
+		if lastDiff == "" {
 			return
 		}
 		if time.Since(start) > repairPeriod {
-			tc.T.Fatalf("claims did not converge within %v: %s", repairPeriod, last)
+			tc.T.Fatalf("claims did not converge within %v: %s", repairPeriod, lastDiff)
 		}
 		time.Sleep(50 * time.Millisecond)
 	}
@@ -179,24 +180,22 @@ func (node *testNode) put(ns paging.NamespaceID, hashes []paging.BlockHash, firs
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
 
-	reservation, outcomes, _, err := tiers.Reserve(
-		ctx,
-		tier.ReserveRequest{
-			Namespace:  ns,
-			Hashes:     hashes,
-			FirstBlock: first,
-			Parts:      parts,
-			Deadline:   time.Now().Add(time.Minute),
-		},
-	)
-	stored := 0
+	req := tier.ReserveRequest{
+		Namespace:  ns,
+		Hashes:     hashes,
+		FirstBlock: first,
+		Parts:      parts,
+		Deadline:   time.Now().Add(time.Minute),
+	}
+	reservation, outcomes, _, err := tiers.Reserve(ctx, req)
+	storedBlocks := 0
 	for _, outcome := range outcomes {
 		if outcome == paging.OutcomeExists {
-			stored++
+			storedBlocks++
 		}
 	}
 	if err != nil || reservation == nil {
-		return stored
+		return storedBlocks
 	}
 	defer reservation.Abort()
 
@@ -223,16 +222,16 @@ func (node *testNode) put(ns paging.NamespaceID, hashes []paging.BlockHash, firs
 
 	got, err := reservation.Commit(ctx, rows, tier.CommitOptions{})
 	if err != nil {
-		return stored
+		return storedBlocks
 	}
 
 	for _, outcome := range got {
 		if outcome == paging.OutcomeCommitted || outcome == paging.OutcomeDuplicate ||
 			outcome == paging.OutcomeDuplicateDivergent {
-			stored++
+			storedBlocks++
 		}
 	}
-	return stored
+	return storedBlocks
 }
 
 // fetchResult summarizes a fetch.
@@ -244,14 +243,14 @@ type fetchResult struct {
 }
 
 // fetch fetches, verifies and releases blocks. It returns false if the node is down.
-func (node *testNode) fetch(req tier.FetchRequest, within time.Duration) (fetchResult, bool) {
+func (node *testNode) fetch(req tier.FetchRequest, timeout time.Duration) (fetchResult, bool) {
 	tiers, release, ok := node.Acquire()
 	if !ok {
 		return fetchResult{}, false
 	}
 	defer release()
 
-	ctx, cancel := context.WithTimeout(context.Background(), within)
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 
 	start := time.Now()
@@ -293,7 +292,11 @@ func (node *testNode) fetchablePrefix(ns paging.NamespaceID, hashes []paging.Blo
 }
 
 // clusterWidePrefix returns the length of the prefix that the running nodes hold together.
-func (tc *testCluster) clusterWidePrefix(ns paging.NamespaceID, hashes []paging.BlockHash, all paging.PartSet) int {
+func (tc *testCluster) clusterWidePrefix(
+	ns paging.NamespaceID,
+	hashes []paging.BlockHash,
+	allParts paging.PartSet,
+) int {
 	parts := make([]paging.PartSet, len(hashes))
 	for _, node := range tc.Running() {
 		held, _, err := node.Tiers.StoredParts(ns, hashes, paging.PartSet{})
@@ -306,7 +309,7 @@ func (tc *testCluster) clusterWidePrefix(ns paging.NamespaceID, hashes []paging.
 	}
 
 	for i := range parts {
-		if parts[i] != all {
+		if parts[i] != allParts {
 			return i
 		}
 	}

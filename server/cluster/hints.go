@@ -34,26 +34,22 @@ type hints struct {
 }
 
 func newHints() (*hints, error) {
-	peerMisses, err := ristretto.NewCache(
-		&ristretto.Config[uint64, struct{}]{
-			NumCounters:        10 * maxHints,
-			MaxCost:            maxHints,
-			BufferItems:        64,
-			IgnoreInternalCost: true,
-		},
-	)
+	peerMisses, err := ristretto.NewCache(&ristretto.Config[uint64, struct{}]{
+		NumCounters:        10 * maxHints,
+		MaxCost:            maxHints,
+		BufferItems:        64,
+		IgnoreInternalCost: true,
+	})
 	if err != nil {
 		return nil, fmt.Errorf("hints: %w", err)
 	}
 
-	localMisses, err := ristretto.NewCache(
-		&ristretto.Config[uint64, time.Time]{
-			NumCounters:        10 * maxHints,
-			MaxCost:            maxHints,
-			BufferItems:        64,
-			IgnoreInternalCost: true,
-		},
-	)
+	localMisses, err := ristretto.NewCache(&ristretto.Config[uint64, time.Time]{
+		NumCounters:        10 * maxHints,
+		MaxCost:            maxHints,
+		BufferItems:        64,
+		IgnoreInternalCost: true,
+	})
 	if err != nil {
 		peerMisses.Close()
 		return nil, fmt.Errorf("hints: %w", err)
@@ -73,7 +69,8 @@ func (h *hints) close() {
 	h.localMisses.Close()
 }
 
-// hintKey combines a block and a node into a key of peerMisses.
+// hintKey combines a block and a node into a key of peerMisses. The multiplier (2^64 divided by the
+// golden ratio) spreads the bits of the node ID.
 func hintKey(k placement.BlockKey, node placement.NodeID) uint64 {
 	return binary.LittleEndian.Uint64(k[:]) ^ binary.LittleEndian.Uint64(node[:])*0x9e3779b97f4a7c15
 }

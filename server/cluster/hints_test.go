@@ -41,7 +41,7 @@ func TestHints(t *testing.T) {
 		if h.recordLocalMiss(block, time.Now().Add(staleClaimDelay-time.Millisecond)) ||
 			!h.recordLocalMiss(block, time.Now().Add(staleClaimDelay)) ||
 			h.recordLocalMiss(otherBlock, time.Now().Add(staleClaimDelay)) {
-			t.Error("a repeated local miss did not flag a stale claim")
+			t.Error("a local miss must flag a stale claim only for the same block and only after staleClaimDelay")
 		}
 
 		h.close() // late calls must be harmless

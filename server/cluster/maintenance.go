@@ -31,17 +31,17 @@ const (
 // announcer schedules namespace announcements. Every node periodically renews its namespaces in the
 // directory, and the leader removes those that are no longer renewed.
 type announcer struct {
-	pending chan *paging.Namespace
-	next    time.Time // when to renew all namespaces
+	pending     chan *paging.Namespace
+	nextRenewal time.Time // when to renew all namespaces
 
 	lastCheck   time.Time // last check for namespaces missing from the directory
 	lastWarning time.Time
 }
 
-// scheduleRetry moves the next full announcement forward to at most delay from now.
+// scheduleRetry ensures that the next full announcement happens no later than now+delay.
 func (a *announcer) scheduleRetry(now time.Time, delay time.Duration) {
-	if next := now.Add(delay); next.Before(a.next) {
-		a.next = next
+	if next := now.Add(delay); next.Before(a.nextRenewal) {
+		a.nextRenewal = next
 	}
 }
 
@@ -71,9 +71,9 @@ func (n *Node) announceLoop() {
 		case now := <-tick.C:
 			// All namespaces are renewed once per announceInterval. In between, a more frequent
 			// check announces only those that the directory lacks.
-			renew := !now.Before(n.announcer.next)
+			renew := !now.Before(n.announcer.nextRenewal)
 			if renew {
-				n.announcer.next = now.Add(announceInterval)
+				n.announcer.nextRenewal = now.Add(announceInterval)
 			}
 			checkDue := now.Sub(n.announcer.lastCheck) >= namespaceScanInterval
 			if (renew || checkDue) && n.announceAll(renew) != nil {
@@ -83,7 +83,8 @@ func (n *Node) announceLoop() {
 	}
 }
 
-// maintenanceLoop runs the leader's periodic work until Close.
+// maintenanceLoop runs until Close. It rejoins the cluster if this node was removed, and runs the
+// leader's periodic work while this node is the leader.
 func (n *Node) maintenanceLoop() {
 	tick := time.NewTicker(maintenanceInterval)
 	defer tick.Stop()
@@ -152,14 +153,14 @@ func (n *Node) announceAll(renew bool) error {
 func (n *Node) runLeaderTasks(now time.Time) {
 	// Collect the node records and the expired namespaces under one read lock.
 	var records []placement.NodeRecord
-	var stale []paging.NamespaceID
+	var expiredNamespaces []paging.NamespaceID
 	var expiredBefore int64
 	n.Directory().Read(func(s *dirstate.State) {
-		clock := s.NowMillis()
+		directoryNowMillis := s.NowMillis()
 		for _, node := range s.AllNodes() {
 			records = append(records, placement.NodeRecord{
 				ID: node.ID, Incarnation: node.Incarnation, Status: placement.NodeStatus(node.State),
-				StatusAge:  time.Duration(clock-node.SinceMillis) * time.Millisecond,
+				StatusAge:  time.Duration(directoryNowMillis-node.SinceMillis) * time.Millisecond,
 				Claims:     node.Claims,
 				Drained:    node.Drained(),
 				Cordoned:   node.Cordoned() && !node.Removed,
@@ -173,10 +174,10 @@ func (n *Node) runLeaderTasks(now time.Time) {
 		}
 
 		n.lastNamespaceScan = now
-		expiredBefore = clock - namespaceTTL.Milliseconds()
+		expiredBefore = directoryNowMillis - namespaceTTL.Milliseconds()
 		s.Namespaces(func(id paging.NamespaceID, _ []byte, announcedAt int64) {
-			if announcedAt < expiredBefore && len(stale) < maxPendingNamespaces {
-				stale = append(stale, id)
+			if announcedAt < expiredBefore && len(expiredNamespaces) < maxPendingNamespaces {
+				expiredNamespaces = append(expiredNamespaces, id)
 			}
 		})
 	})
@@ -194,7 +195,7 @@ func (n *Node) runLeaderTasks(now time.Time) {
 		}
 	}
 
-	for _, id := range stale {
+	for _, id := range expiredNamespaces {
 		// The command carries the cutoff, so that the directory keeps a namespace that was
 		// announced after this scan.
 		_, err := n.propose(&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_RemoveNamespace{

@@ -157,7 +157,8 @@ func (s peerService) pullBlocks(
 		return nil, err
 	}
 
-	// The pages are fetched from the source through the page transport, which skips an unhealthy peer.
+	// The pages are fetched from the source through the page transport, which skips an unhealthy
+	// peer.
 	if !s.node.Reachable(source) {
 		return nil, fmt.Errorf("target cannot reach source node %s yet: %w", source.Short(), paging.ErrUnavailable)
 	}
@@ -182,8 +183,8 @@ func (s peerService) pullBlocks(
 		p.placement = (*place)(ns, cmp.Or(parts, ns.Layout.AllParts()))
 	}
 
-	flush := p.target == paging.TierNVMe
-	if flush {
+	flushToDisk := p.target == paging.TierNVMe
+	if flushToDisk {
 		p.target = paging.TierRAM // pages reach the disk through RAM
 	}
 
@@ -204,7 +205,7 @@ func (s peerService) pullBlocks(
 	}
 
 	// Only start the flush. The source polls GetMissingParts to learn when it is complete.
-	if flush {
+	if flushToDisk {
 		if _, err := h.RequestFlush(p.namespace, hashes); err != nil {
 			return nil, err
 		}

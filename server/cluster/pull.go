@@ -11,7 +11,7 @@ import (
 
 const (
 	// pullRAMDivisor limits the pages that one pull pins to 1/pullRAMDivisor of RAM, leaving room
-	// for local engines. Four migrations with two calls each pin at most half.
+	// for local engines. Four migrations with two concurrent pulls each pin at most half of RAM.
 	pullRAMDivisor = 16
 	// spaceTimeout is how long a pull waits for space without progress. Space appears as earlier
 	// pages are flushed to disk.
@@ -25,7 +25,7 @@ type pull struct {
 	hier      *tier.Hierarchy
 	namespace paging.NamespaceID
 	hashes    []paging.BlockHash
-	positions []uint32 // of each block in its chain
+	positions []uint32 // each block's index in its chain
 	parts     paging.PartSet
 	target    paging.Tier
 	placement tier.Placement
@@ -34,21 +34,21 @@ type pull struct {
 
 // run fetches the blocks in chunks that fit this node's RAM. Once a chunk runs out of space, the
 // remaining blocks fail with the same reason.
-func (p *pull) run(ctx context.Context, size func(i int) int64) error {
+func (p *pull) run(ctx context.Context, blockBytes func(i int) int64) error {
 	limit := p.hier.RAMBytes() / pullRAMDivisor
 	var chunk []int
-	var bytes int64
+	var chunkBytes int64
 	noSpaceReason := paging.ReasonNone
 	for i := range p.hashes {
 		// A chunk's pages are pinned together, so fetch the chunk before it exceeds the limit. A
 		// single larger block forms a chunk of its own.
-		if len(chunk) > 0 && bytes+size(i) > limit {
+		if len(chunk) > 0 && chunkBytes+blockBytes(i) > limit {
 			var err error
 			if noSpaceReason, err = p.fetchChunk(ctx, chunk); err != nil {
 				return err
 			}
 			chunk = chunk[:0]
-			bytes = 0
+			chunkBytes = 0
 		}
 
 		// Once a chunk has failed for lack of space, later blocks are not attempted.
@@ -57,7 +57,7 @@ func (p *pull) run(ctx context.Context, size func(i int) int64) error {
 			continue
 		}
 		chunk = append(chunk, i)
-		bytes += size(i)
+		chunkBytes += blockBytes(i)
 	}
 
 	if len(chunk) == 0 {
@@ -70,23 +70,23 @@ func (p *pull) run(ctx context.Context, size func(i int) int64) error {
 // fetchChunk fetches the given blocks, retrying as long as space keeps appearing. If it gives up,
 // noSpaceReason is ReasonNoSpace or ReasonOverQuota. blocks holds indexes into p.hashes.
 func (p *pull) fetchChunk(ctx context.Context, blocks []int) (noSpaceReason paging.Reason, err error) {
-	var refused []int
+	var unfetched []int
 	deadline := time.Now().Add(spaceTimeout)
 	for {
-		refused, noSpaceReason, err = p.tryFetch(ctx, blocks)
+		unfetched, noSpaceReason, err = p.tryFetch(ctx, blocks)
 		switch {
 		case err != nil:
 			return noSpaceReason, err
-		case len(refused) == 0:
+		case len(unfetched) == 0:
 			return paging.ReasonNone, nil
-		case len(refused) < len(blocks):
+		case len(unfetched) < len(blocks):
 			// Some blocks fitted, so space is still appearing.
 			deadline = time.Now().Add(spaceTimeout)
 		case time.Now().After(deadline):
 			return noSpaceReason, nil
 		}
 
-		blocks = refused
+		blocks = unfetched
 		timer := time.NewTimer(spaceRetryInterval)
 		select {
 		case <-timer.C:
@@ -98,7 +98,7 @@ func (p *pull) fetchChunk(ctx context.Context, blocks []int) (noSpaceReason pagi
 }
 
 // tryFetch makes one attempt and returns the blocks that did not fit.
-func (p *pull) tryFetch(ctx context.Context, blocks []int) (refused []int, noSpaceReason paging.Reason, err error) {
+func (p *pull) tryFetch(ctx context.Context, blocks []int) (unfetched []int, noSpaceReason paging.Reason, err error) {
 	// Clear the reasons that an earlier attempt left for these blocks.
 	hashes := make([]paging.BlockHash, len(blocks))
 	positions := make([]uint32, len(blocks))
@@ -137,13 +137,13 @@ func (p *pull) tryFetch(ctx context.Context, blocks []int) (refused []int, noSpa
 		for k := miss.Block; k < miss.Block+miss.Count; k++ {
 			p.reasons[blocks[k]] = byte(miss.Reason)
 			if miss.Reason == paging.ReasonNoSpace || miss.Reason == paging.ReasonOverQuota {
-				refused = append(refused, blocks[k])
+				unfetched = append(unfetched, blocks[k])
 				noSpaceReason = miss.Reason
 			}
 		}
 	}
 	if p.target != paging.TierHBM {
-		return refused, noSpaceReason, nil
+		return unfetched, noSpaceReason, nil
 	}
 
 	// The blocks have arrived either way, so a full or failed device does not fail the pull.
@@ -154,7 +154,7 @@ func (p *pull) tryFetch(ctx context.Context, blocks []int) (refused []int, noSpa
 		}
 		promoted.Release()
 	}
-	return refused, noSpaceReason, nil
+	return unfetched, noSpaceReason, nil
 }
 
 // PlacementFunc returns where parts of a namespace are needed on this node.

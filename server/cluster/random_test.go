@@ -38,7 +38,7 @@ func TestRandomClusters(t *testing.T) {
 const (
 	faultRounds   = 2
 	faultDuration = 12 * time.Second
-	chains        = 12
+	chainCount    = 12
 	chainBlocks   = 24
 )
 
@@ -86,7 +86,7 @@ func (node *testNode) runLoad(rng *rand.Rand, stop <-chan struct{}) {
 			parts = []paging.PartSet{rank0, rank1, bothRanks}[rng.IntN(3)]
 		}
 
-		chainID := rng.IntN(chains)
+		chainID := rng.IntN(chainCount)
 		switch rng.IntN(10) {
 		case 0, 1, 2: // write the end of a prefix
 			n := 1 + rng.IntN(chainBlocks)
@@ -98,21 +98,17 @@ func (node *testNode) runLoad(rng *rand.Rand, stop <-chan struct{}) {
 				return err
 			})
 		case 4: // delete blocks
-			node.withTiers(
-				func(h *tier.Hierarchy) error {
-					_, err := h.Drop(ns, chain(chainID, rng.IntN(chainBlocks), 3))
-					return err
-				},
-			)
-		case 5:
 			node.withTiers(func(h *tier.Hierarchy) error {
-				p, err := h.Prefetch(
-					tier.PrefetchRequest{
-						Namespace: ns,
-						Hashes:    chain(chainID, 0, chainBlocks),
-						Deadline:  time.Now().Add(2 * time.Second),
-					},
-				)
+				_, err := h.Drop(ns, chain(chainID, rng.IntN(chainBlocks), 3))
+				return err
+			})
+		case 5: // start a prefetch and cancel it
+			node.withTiers(func(h *tier.Hierarchy) error {
+				p, err := h.Prefetch(tier.PrefetchRequest{
+					Namespace: ns,
+					Hashes:    chain(chainID, 0, chainBlocks),
+					Deadline:  time.Now().Add(2 * time.Second),
+				})
 				if err == nil {
 					defer p.Cancel()
 				}
@@ -130,10 +126,10 @@ func (node *testNode) fetchRandom(rng *rand.Rand, ns paging.NamespaceID, chainID
 	if rng.IntN(4) == 0 {
 		req.Mode = tier.ModeSet
 	}
-	within := time.Duration(50+rng.IntN(3000)) * time.Millisecond
-	got, ok := node.fetch(req, within)
-	if ok && got.took > within+100*time.Millisecond {
-		node.tc.T.Errorf("a Fetch at node %d took %v, its deadline was %v", node.Index, got.took, within)
+	timeout := time.Duration(50+rng.IntN(3000)) * time.Millisecond
+	got, ok := node.fetch(req, timeout)
+	if ok && got.took > timeout+100*time.Millisecond {
+		node.tc.T.Errorf("a Fetch at node %d took %v, its deadline was %v", node.Index, got.took, timeout)
 	}
 }
 
@@ -238,13 +234,13 @@ func (tc *testCluster) checkFetchesMatchCluster(rng *rand.Rand) {
 	time.Sleep(cluster.PeerMissTTL) // let the miss hints expire
 	for range 8 {
 		node := pick(rng, tc.Nodes)
-		chainID := rng.IntN(chains)
+		chainID := rng.IntN(chainCount)
 		hashes := chain(chainID, 0, chainBlocks)
 		for _, x := range []struct {
-			ns  paging.NamespaceID
-			all paging.PartSet
+			ns       paging.NamespaceID
+			allParts paging.PartSet
 		}{{tc.NamespaceID, onePart}, {tc.twoRankNamespaceID, bothRanks}} {
-			want := tc.clusterWidePrefix(x.ns, hashes, x.all)
+			want := tc.clusterWidePrefix(x.ns, hashes, x.allParts)
 			got, ok := node.fetch(tier.FetchRequest{Namespace: x.ns, Hashes: hashes}, 5*time.Second)
 
 			// While RAM is full of dirty pages, a Fetch returns a shorter prefix. Retry after the
@@ -255,7 +251,7 @@ func (tc *testCluster) checkFetchesMatchCluster(rng *rand.Rand) {
 			}
 
 			// Fetching may have evicted other local blocks.
-			after := tc.clusterWidePrefix(x.ns, hashes, x.all)
+			after := tc.clusterWidePrefix(x.ns, hashes, x.allParts)
 			if !ok || got.usable < min(want, after) || got.usable > max(want, after) {
 				tc.T.Errorf("node %d got %d blocks of chain %d, want %d; misses: %v",
 					node.Index, got.usable, chainID, want, got.misses)

@@ -14,8 +14,8 @@ import (
 // transfer stays within the rate, and rate changes apply to callers that are already waiting. A nil
 // RateLimiter is unlimited. It is safe for concurrent use.
 type RateLimiter struct {
-	rate func() int64  // current bytes per second; 0 means unlimited
-	turn chan struct{} // held by the caller at the head of the queue
+	rate      func() int64  // current bytes per second; 0 means unlimited
+	queueHead chan struct{} // held by the caller at the head of the queue
 
 	mu     sync.Mutex
 	bucket tokenbucket.TokenBucket
@@ -38,7 +38,7 @@ func NewRateLimiter(bytesPerSecond int64) *RateLimiter {
 
 // newDynamicLimiter returns a limiter that calls rate for the current limit.
 func newDynamicLimiter(rate func() int64) *RateLimiter {
-	l := &RateLimiter{rate: rate, turn: make(chan struct{}, 1)}
+	l := &RateLimiter{rate: rate, queueHead: make(chan struct{}, 1)}
 	l.bucket.Init(0, 0)
 	return l
 }
@@ -69,8 +69,8 @@ func (l *RateLimiter) Wait(ctx context.Context, bytes int64) error {
 
 	// Only the caller at the head of the queue draws from the bucket, which keeps waiters in order.
 	select {
-	case l.turn <- struct{}{}:
-		defer func() { <-l.turn }()
+	case l.queueHead <- struct{}{}:
+		defer func() { <-l.queueHead }()
 	case <-ctx.Done():
 		return ctx.Err()
 	}
@@ -125,8 +125,9 @@ func (l *RateLimiter) adjust(delta int64) time.Duration {
 }
 
 // RateLimiter returns the limiter shared by all migrations and drains leaving this node. Its rate
-// is the lower of Config.MigrationBandwidth and the node's share of the running plans' limits. Each node
-// computes that from its own replica, so the limit survives a leader change.
+// is the lower of Config.MigrationBandwidth and the node's share of the limits of running drain and
+// rebalance plans. Each node computes its share from its own directory replica, so the limit
+// survives a leader change.
 func (n *Node) RateLimiter() *RateLimiter { return n.limiter }
 
 // SetMigrationBandwidth replaces Config.MigrationBandwidth, also for running migrations.

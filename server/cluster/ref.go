@@ -12,15 +12,15 @@ import (
 //
 // A standalone process has a nil *Ref. Ref is safe for concurrent use.
 type Ref struct {
-	node    atomic.Pointer[Node]
-	waiting atomic.Pointer[string]
+	node       atomic.Pointer[Node]
+	waitReason atomic.Pointer[string]
 }
 
 // Set publishes the started Node. Call it once.
 func (r *Ref) Set(n *Node) { r.node.Store(n) }
 
 // SetWaiting records why the process has not joined yet.
-func (r *Ref) SetWaiting(reason string) { r.waiting.Store(&reason) }
+func (r *Ref) SetWaiting(reason string) { r.waitReason.Store(&reason) }
 
 // Node returns the Node, or nil if the process is standalone or has not joined yet.
 func (r *Ref) Node() *Node {
@@ -35,7 +35,7 @@ func (r *Ref) WaitReason() string {
 	if r == nil || r.Node() != nil {
 		return ""
 	}
-	if reason := r.waiting.Load(); reason != nil {
+	if reason := r.waitReason.Load(); reason != nil {
 		return "this node has not joined a cluster yet: " + *reason
 	}
 	return "this node has not joined a cluster yet"

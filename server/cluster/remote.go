@@ -90,13 +90,13 @@ func (n *Node) visitHolders(
 		keys[i] = ClaimKey(ns, hashes[i])
 	}
 
-	var counts []int
-	var all []dirstate.Holder
+	var holderCounts []int
+	var chunkHolders []dirstate.Holder
 	for first := 0; first < len(keys); first += locateChunk {
 		chunk := keys[first:min(first+locateChunk, len(keys))]
-		counts, all = n.Directory().Locate(chunk, counts[:0], all[:0])
-		rest := all
-		for i, count := range counts {
+		holderCounts, chunkHolders = n.Directory().Locate(chunk, holderCounts[:0], chunkHolders[:0])
+		rest := chunkHolders
+		for i, count := range holderCounts {
 			f(first+i, chunk[i], n.pullSources.prepend(chunk[i], rest[:count]))
 			rest = rest[count:]
 		}
@@ -112,15 +112,15 @@ func (n *Node) FetchRemote(
 ) {
 	// A block's pages are adjacent, so group them and look each block up once.
 	var hashes []paging.BlockHash
-	firsts := make([]int, 0, len(pages)+1) // index of each block's first page
+	firstPageOf := make([]int, 0, len(pages)+1) // index of each block's first page
 	for i := range pages {
 		if i == 0 || pages[i].Hash != pages[i-1].Hash {
 			hashes = append(hashes, pages[i].Hash)
-			firsts = append(firsts, i)
+			firstPageOf = append(firstPageOf, i)
 		}
 	}
 
-	firsts = append(firsts, len(pages))
+	firstPageOf = append(firstPageOf, len(pages))
 	sink := &fetchSink{n: n, pages: pages, keys: make([]placement.BlockKey, len(pages)), done: done}
 	req := transport.FetchRequest{Namespace: ns, Pages: make([]transport.WantedPage, len(pages)), Sink: sink}
 	req.Generation = n.tier.Load().Generation(ns)
@@ -133,7 +133,7 @@ func (n *Node) FetchRemote(
 			func(h dirstate.Holder) bool {
 				return !reachability.isReachablePeer(h.Node) || n.hints.hasPeerMiss(k, h.Node)
 			})
-		for i := firsts[block]; i < firsts[block+1]; i++ {
+		for i := firstPageOf[block]; i < firstPageOf[block+1]; i++ {
 			page := &pages[i]
 			sink.keys[i] = k
 			wanted := &req.Pages[i]

@@ -13,6 +13,14 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// demoteToDisk moves blocks from the node's RAM to its disk.
+func (node *testNode) demoteToDisk(ns paging.NamespaceID, hashes []paging.BlockHash) {
+	node.withTiers(func(h *tier.Hierarchy) error {
+		_, err := h.Demote(ns, hashes, paging.TierRAM)
+		return err
+	})
+}
+
 // Repeated requests for a claimed but absent block make the holder withdraw the claim, which is the
 // directory's record that it stores the block.
 func TestStaleClaimIsWithdrawn(t *testing.T) {
@@ -27,7 +35,7 @@ func TestStaleClaimIsWithdrawn(t *testing.T) {
 
 		// Claim a block that the owner does not store, and request it until the claim disappears.
 		owner.Cluster.Claimer().Set(cluster.ClaimKey(tc.NamespaceID, hashes[0]), onePart)
-		tc.Eventually(time.Second, "the claim is seen", func() bool { return local.claimDiff(owner) != "" })
+		tc.Eventually(time.Second, "the claim to appear", func() bool { return local.claimDiff(owner) != "" })
 		for start := time.Now(); local.claimDiff(owner) != ""; time.Sleep(100 * time.Millisecond) {
 			if time.Since(start) > 20*time.Second {
 				t.Fatal("the stale claim was not withdrawn")
@@ -53,9 +61,7 @@ func TestCorruptSourcePage(t *testing.T) {
 		onDisk := chain(2, 0, 3)
 		owner.put(tc.NamespaceID, inRAM, 0, onePart)
 		owner.put(tc.NamespaceID, onDisk, 0, onePart)
-		owner.withTiers(
-			func(h *tier.Hierarchy) error { _, err := h.Demote(tc.NamespaceID, onDisk, paging.TierRAM); return err },
-		)
+		owner.demoteToDisk(tc.NamespaceID, onDisk)
 		tc.waitForClaims()
 		pinned, err := owner.Tiers.Fetch(context.Background(),
 			tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: inRAM})
@@ -96,10 +102,10 @@ func TestCorruptRAMCopyFallsBackToDisk(t *testing.T) {
 		owner := tc.Nodes[1]
 		hashes := chain(1, 0, 3)
 		owner.put(tc.NamespaceID, hashes, 0, onePart)
-		owner.withTiers(
-			func(h *tier.Hierarchy) error { _, err := h.Demote(tc.NamespaceID, hashes, paging.TierRAM); return err },
-		)
+		owner.demoteToDisk(tc.NamespaceID, hashes)
 		tc.waitForClaims()
+
+		// Load the pages back into RAM, and corrupt the RAM copy of the middle block.
 		pinned, err := owner.Tiers.Fetch(context.Background(),
 			tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes})
 		if err != nil || pinned.UsableBlocks != 3 {
@@ -109,7 +115,7 @@ func TestCorruptRAMCopyFallsBackToDisk(t *testing.T) {
 		pinned.Page(1, 0)[100] ^= 1
 		pinned.Release()
 		local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes}, time.Second)
-		tc.Eventually(2*time.Second, "the page comes from the disk", func() bool {
+		tc.Eventually(2*time.Second, "the source to serve its disk copy", func() bool {
 			got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes}, time.Second)
 			return got.usable == 3
 		})
@@ -124,12 +130,7 @@ func TestCorruptLocalPartIsFetchedRemotely(t *testing.T) {
 		local := tc.Nodes[0]
 		hashes := chain(1, 0, 4)
 		local.put(tc.twoRankNamespaceID, hashes, 0, rank0)
-		local.withTiers(
-			func(h *tier.Hierarchy) error {
-				_, err := h.Demote(tc.twoRankNamespaceID, hashes, paging.TierRAM)
-				return err
-			},
-		)
+		local.demoteToDisk(tc.twoRankNamespaceID, hashes)
 		tc.Nodes[1].put(tc.twoRankNamespaceID, hashes, 0, rank0)
 		tc.Nodes[2].put(tc.twoRankNamespaceID, hashes, 0, rank1)
 		tc.waitForClaims()
@@ -142,7 +143,7 @@ func TestCorruptLocalPartIsFetchedRemotely(t *testing.T) {
 	})
 }
 
-// Tier calls may race with Close.
+// Locate and FetchRemote may run concurrently with Close, and every page still gets its callback.
 func TestCallsWhileClosing(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
@@ -159,15 +160,15 @@ func TestCallsWhileClosing(t *testing.T) {
 			})
 
 			calls.Go(func() {
-				done := 0
+				callbacks := 0
 				dst := make([]byte, pageBytes)
 				for i := range 50 {
 					local.Cluster.FetchRemote(context.Background(), tc.NamespaceID,
-						[]tier.RemotePage{{Hash: hashes[i], Dst: dst}}, func(int, uint64, error) { done++ })
+						[]tier.RemotePage{{Hash: hashes[i], Dst: dst}}, func(int, uint64, error) { callbacks++ })
 				}
 
-				if done != 50 {
-					t.Errorf("got %d completion callbacks, want 50", done)
+				if callbacks != 50 {
+					t.Errorf("got %d completion callbacks, want 50", callbacks)
 				}
 			})
 		}
@@ -189,18 +190,11 @@ func TestDiskHangsUnderARemoteRead(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		local := tc.Nodes[0]
 		owner := tc.Nodes[1]
-		hung := chain(1, 0, 6)
-		readable := chain(2, 0, 6)
-		for _, hashes := range [][]paging.BlockHash{hung, readable} {
+		hungChain := chain(1, 0, 6)
+		readableChain := chain(2, 0, 6)
+		for _, hashes := range [][]paging.BlockHash{hungChain, readableChain} {
 			owner.put(tc.NamespaceID, hashes, 0, onePart)
-			owner.withTiers(
-				func(h *tier.Hierarchy) error {
-					_, err := h.Demote(
-						tc.NamespaceID, hashes, paging.TierRAM,
-					)
-					return err
-				},
-			)
+			owner.demoteToDisk(tc.NamespaceID, hashes)
 		}
 
 		tc.waitForClaims()
@@ -210,7 +204,7 @@ func TestDiskHangsUnderARemoteRead(t *testing.T) {
 		defer close(unblock)
 
 		owner.FaultyDisk.SetLoad(func(ctx context.Context, p tier.Page) error {
-			if !slices.Contains(hung, p.ID.Hash) {
+			if !slices.Contains(hungChain, p.ID.Hash) {
 				return nil
 			}
 			<-ctx.Done()
@@ -218,14 +212,14 @@ func TestDiskHangsUnderARemoteRead(t *testing.T) {
 		})
 
 		for range 3 {
-			got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hung}, 500*time.Millisecond)
+			got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hungChain}, 500*time.Millisecond)
 			if got.usable != 0 || got.took > 600*time.Millisecond {
 				t.Errorf("got %d blocks from a hung disk in %v, want none within 600ms", got.usable, got.took)
 			}
 		}
 
-		tc.Eventually(10*time.Second, "other pages are read",
-			func() bool { return local.fetchablePrefix(tc.NamespaceID, readable) == 6 })
+		tc.Eventually(10*time.Second, "the other chain to be readable",
+			func() bool { return local.fetchablePrefix(tc.NamespaceID, readableChain) == 6 })
 		start := time.Now()
 		if err := owner.Cluster.Close(); err != nil {
 			t.Error(err)
@@ -240,13 +234,13 @@ func TestDiskHangsUnderARemoteRead(t *testing.T) {
 // A node that has applied a purge must not get the pages back from one that has not.
 func TestPeersInDifferentGenerationsShareNothing(t *testing.T) {
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
-		behind, ahead := tc.Nodes[0], tc.Nodes[1]
+		unpurgedNode, purgedNode := tc.Nodes[0], tc.Nodes[1]
 		hashes := chain(1, 0, 4)
-		behind.Write(hashes, 0, clustertest.Page)
+		unpurgedNode.Write(hashes, 0, clustertest.Page)
 		time.Sleep(time.Second)
 
-		ahead.Tiers.SetPurges(paging.PurgeList{{Generation: 1}})
-		if got := ahead.Read(hashes); got != 0 {
+		purgedNode.Tiers.SetPurges(paging.PurgeList{{Generation: 1}})
+		if got := purgedNode.Read(hashes); got != 0 {
 			t.Errorf("fetched %d purged blocks from a peer", got)
 		}
 	})

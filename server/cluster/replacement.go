@@ -63,7 +63,8 @@ func (n *Node) findPredecessors(ctx context.Context) ([]*kvtierv1.Predecessor, e
 		return nil, nil
 	}
 
-	// A new replica may be empty only because it is behind, so catch up and check again.
+	// The local replica may lack this node's record only because it lags, so catch up and check
+	// again.
 	if err := n.Directory().Barrier(ctx); err != nil {
 		return nil, err
 	}
@@ -84,8 +85,8 @@ func (n *Node) findPredecessors(ctx context.Context) ([]*kvtierv1.Predecessor, e
 	checks.Wait()
 
 	// A name that running nodes share, such as a host name, does not identify a predecessor.
-	shared := slices.Contains(stopped, false)
-	if shared {
+	nameIsShared := slices.Contains(stopped, false)
+	if nameIsShared {
 		n.log.Warn("another running node has this node's name; refer to them by ID in commands",
 			"name", n.cfg.Name)
 	}
@@ -93,12 +94,10 @@ func (n *Node) findPredecessors(ctx context.Context) ([]*kvtierv1.Predecessor, e
 	var predecessors []*kvtierv1.Predecessor
 	for i, node := range sameName {
 		// If the name is shared, only a stopped node at this node's own address counts as replaced.
-		if stopped[i] && (!shared || node.PeerAddress == n.PeerAddress()) {
+		if stopped[i] && (!nameIsShared || node.PeerAddress == n.PeerAddress()) {
 			n.log.Info("replacing a stopped node of the same name", "name", node.Name, "node", node.ID.Short())
-			predecessors = append(
-				predecessors,
-				&kvtierv1.Predecessor{Node: node.ID[:], Incarnation: uint64(node.Incarnation)},
-			)
+			predecessors = append(predecessors,
+				&kvtierv1.Predecessor{Node: node.ID[:], Incarnation: uint64(node.Incarnation)})
 		}
 	}
 	return predecessors, nil
@@ -175,6 +174,7 @@ func (n *Node) PendingVoterChange(voters directory.VoterHealth) (change string) 
 			}
 		}
 
+		// Count the live nodes that could be voters, which determines how many voters to expect.
 		for _, m := range n.members.View().Nodes {
 			if !m.Seen || s.NodeRemoved(m.ID) || slices.Contains(voters.Unhealthy, m.ID) {
 				continue
@@ -187,10 +187,10 @@ func (n *Node) PendingVoterChange(voters directory.VoterHealth) (change string) 
 	})
 
 	// An even number of voters means that a change is halfway done.
-	want := placement.ExpectedVoters(running, undrained)
-	if change == "" && (len(voters.Healthy) < want || voters.Total()%2 == 0) {
+	wantVoters := placement.ExpectedVoters(running, undrained)
+	if change == "" && (len(voters.Healthy) < wantVoters || voters.Total()%2 == 0) {
 		change = fmt.Sprintf("the voters are changing: %d of %d are healthy, and the target is %d",
-			len(voters.Healthy), voters.Total(), want)
+			len(voters.Healthy), voters.Total(), wantVoters)
 	}
 	return change
 }

@@ -160,7 +160,8 @@ func (n *Node) PullFrom(
 	return reasons, nil
 }
 
-// QueryStoredParts asks a peer which parts of each block it holds, and the slowest tier that they are in.
+// QueryStoredParts asks a peer which parts of each block it holds, and the slowest tier that they
+// are in.
 func (n *Node) QueryStoredParts(
 	ctx context.Context,
 	node placement.NodeID,
@@ -227,14 +228,14 @@ func (s *pullSources) add(
 		defer s.mu.Unlock()
 
 		for _, k := range keys {
-			rest := s.holders[k]
-			if i := slices.Index(rest, holder); i >= 0 {
-				rest = slices.Delete(slices.Clone(rest), i, i+1)
+			remaining := s.holders[k]
+			if i := slices.Index(remaining, holder); i >= 0 {
+				remaining = slices.Delete(slices.Clone(remaining), i, i+1)
 			}
-			if len(rest) == 0 {
+			if len(remaining) == 0 {
 				delete(s.holders, k)
 			} else {
-				s.holders[k] = rest
+				s.holders[k] = remaining
 			}
 		}
 	}

@@ -45,14 +45,8 @@ func TestReplicateTo(t *testing.T) {
 
 		// Replicating blocks 1 to 5 copies one page of block 1 and both pages of blocks 2 and 3.
 		before := target.Tiers.Metrics()
-		bytes, reasons, err := source.ReplicateTo(
-			t.Context(),
-			target.ID,
-			tc.twoRankNamespace,
-			blocks[1:],
-			bothRanks,
-			paging.TierRAM,
-		)
+		bytes, reasons, err := source.ReplicateTo(t.Context(), target.ID, tc.twoRankNamespace, blocks[1:], bothRanks,
+			paging.TierRAM)
 		if err != nil || bytes != 5*pageBytes {
 			t.Fatalf("ReplicateTo copied %d bytes, %v; want 5 pages", bytes, err)
 		}
@@ -90,7 +84,8 @@ func TestReplicateTo(t *testing.T) {
 	})
 }
 
-// QueryStoredParts reports a peer's parts and tier for each block, even if the query needs several calls.
+// QueryStoredParts reports a peer's parts and tier for each block, even if the query needs several
+// calls.
 func TestQueryStoredParts(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {

@@ -47,7 +47,8 @@ func (n *Node) CopySettings(
 		}
 
 		// After a failure resp is nil, so no block counts as applied.
-		for i, applied := 0, resp.GetApplied(); i < len(chunk); i++ {
+		applied := resp.GetApplied()
+		for i := range chunk {
 			if i >= len(applied) || !applied[i] {
 				remaining = append(remaining, chunk[i])
 			}

@@ -5,8 +5,6 @@ import (
 	"fmt"
 	"time"
 
-	dirstate "github.com/kvtier/kvtier/server/directory/state"
-
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/server/transport"
@@ -30,7 +28,8 @@ func (s *pageSource) Open(_ context.Context, _ placement.NodeID, r *transport.Pa
 		return nil, err
 	}
 
-	// One of the two nodes has not applied a purge yet.
+	// A purge raises the namespace's generation. If the generations differ, one of the two nodes has
+	// not applied a purge yet, so they must not share pages.
 	if reader.Generation() != r.Generation {
 		reader.Close()
 		return nil, fmt.Errorf("namespace %s is in another generation: %w", r.Namespace.Short(),
@@ -53,13 +52,13 @@ func (n *Node) checkStaleClaims(r *transport.PageRequest, p *servedPages) {
 	now := time.Now()
 
 	// Look at each missing block once, although it may have several pages in the request.
-	for i, last := 0, -1; i < r.Len(); i++ {
+	for i, lastBlock := 0, -1; i < r.Len(); i++ {
 		block, _, _ := r.At(i)
-		if block == last || p.Page(i).Reason != paging.ReasonNotFound {
+		if block == lastBlock || p.Page(i).Reason != paging.ReasonNotFound {
 			continue
 		}
 
-		last = block
+		lastBlock = block
 		k := ClaimKey(r.Namespace, r.Blocks[block].Hash)
 		if !n.hints.recordLocalMiss(k, now) {
 			continue
@@ -67,8 +66,7 @@ func (n *Node) checkStaleClaims(r *transport.PageRequest, p *servedPages) {
 
 		// The requests may stem from a peer's lagging replica, so reconcile only if the local
 		// replica still shows the claim.
-		var holders []dirstate.Holder
-		_, holders = n.Directory().Locate([]placement.BlockKey{k}, nil, nil)
+		_, holders := n.Directory().Locate([]placement.BlockKey{k}, nil, nil)
 		for _, h := range holders {
 			if h.Node == n.cfg.ID {
 				claimer.RequestReconcile()

@@ -62,12 +62,13 @@ func (n *Node) VerifyClaims(ctx context.Context, repair bool) (ClaimReport, erro
 	}
 	defer p.verifying.Store(false)
 
-	// Publish the pending claims first, so that few blocks become suspects.
+	// A suspect is a discrepancy that has not been confirmed yet. Publish the pending claims first,
+	// so that there are few suspects.
 	if err := p.flush(ctx); err != nil {
 		return ClaimReport{}, err
 	}
 	blocks, suspects := p.findSuspects()
-	if err := p.confirm(ctx, suspects); err != nil {
+	if err := p.confirmSuspects(ctx, suspects); err != nil {
 		return ClaimReport{}, err
 	}
 
@@ -79,7 +80,7 @@ func (n *Node) VerifyClaims(ctx context.Context, repair bool) (ClaimReport, erro
 	// Reconcile and check the suspects again. Those that disappear count as repaired.
 	p.log.Warn("repairing claims that differ from the stored blocks", "blocks", len(suspects))
 	p.claimer.RequestReconcile()
-	err := p.confirm(ctx, suspects)
+	err := p.confirmSuspects(ctx, suspects)
 	report.Repaired = len(report.Discrepancies) - len(suspects)
 	return report, err
 }
@@ -101,7 +102,7 @@ func (p *claimPublisher) flush(ctx context.Context) error {
 // that it returns must be confirmed.
 func (p *claimPublisher) findSuspects() (blocks int, suspects map[placement.BlockKey]Discrepancy) {
 	suspects = map[placement.BlockKey]Discrepancy{}
-	add := func(d Discrepancy) {
+	addSuspect := func(d Discrepancy) {
 		if len(suspects) < maxDiscrepancies {
 			suspects[d.Key] = d
 		}
@@ -116,7 +117,7 @@ func (p *claimPublisher) findSuspects() (blocks int, suspects map[placement.Bloc
 
 		d := Discrepancy{Key: key, ID: b.ID, Stored: b.Parts, Claimed: p.claimedParts(key)}
 		if p.isWrongClaim(&d) {
-			add(d)
+			addSuspect(d)
 		}
 	})
 	slices.Sort(stored)
@@ -131,15 +132,15 @@ func (p *claimPublisher) findSuspects() (blocks int, suspects map[placement.Bloc
 
 		for _, key := range keys {
 			if _, found := slices.BinarySearch(stored, binary.LittleEndian.Uint64(key[:])); !found {
-				add(Discrepancy{Key: key, Claimed: p.claimedParts(key)})
+				addSuspect(Discrepancy{Key: key, Claimed: p.claimedParts(key)})
 			}
 		}
 	}
 	return len(stored), suspects
 }
 
-// confirm removes the suspects that change or disappear once pending claims are published.
-func (p *claimPublisher) confirm(ctx context.Context, suspects map[placement.BlockKey]Discrepancy) error {
+// confirmSuspects removes the suspects that change or disappear once pending claims are published.
+func (p *claimPublisher) confirmSuspects(ctx context.Context, suspects map[placement.BlockKey]Discrepancy) error {
 	for round := 0; round < confirmations && len(suspects) > 0; round++ {
 		if err := p.flush(ctx); err != nil {
 			return err

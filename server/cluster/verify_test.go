@@ -19,9 +19,9 @@ type claimCounts struct{ missing, stale, repaired int }
 const withRepair, reportOnly = true, false
 
 // checkClaims verifies a node's claims and compares the counts in the report.
-func (m *testNode) checkClaims(t *testing.T, repair bool, want claimCounts) {
+func (node *testNode) checkClaims(t *testing.T, repair bool, want claimCounts) {
 	t.Helper()
-	report, err := m.Cluster.VerifyClaims(t.Context(), repair)
+	report, err := node.Cluster.VerifyClaims(t.Context(), repair)
 
 	gotStale := 0
 	for _, d := range report.Discrepancies {
@@ -44,7 +44,7 @@ func TestVerifyClaimsRepairsOnlyOnRequest(t *testing.T) {
 		node.checkClaims(t, reportOnly, claimCounts{})
 		time.Sleep(time.Minute) // write-back publishes the blocks again
 
-		// Withdraw two claims, widen one, and claim a block that was never stored.
+		// Withdraw two claims, add a part to one, and claim a block that was never stored.
 		claimer := node.Cluster.Claimer()
 		claimer.Set(cluster.ClaimKey(tc.NamespaceID, hashes[0]), paging.PartSet{})
 		claimer.Set(cluster.ClaimKey(tc.NamespaceID, hashes[1]), paging.PartSet{})
@@ -88,7 +88,7 @@ func TestVerifyClaimsNeedsAQuorum(t *testing.T) {
 		node := tc.Follower()
 		tc.Net.Isolate(node.Index, len(tc.Nodes), true)
 		node.Write(chain(1, 0, 1), 0, clustertest.Page)
-		if report, err := node.Cluster.VerifyClaims(t.Context(), false); !errors.Is(err, paging.ErrUnavailable) {
+		if report, err := node.Cluster.VerifyClaims(t.Context(), reportOnly); !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("got %+v, %v; want ErrUnavailable", report, err)
 		}
 	})

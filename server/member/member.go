@@ -23,24 +23,24 @@ import (
 
 // With these settings, a 64-node cluster detects a failure in 4 to 6 s.
 const (
-	probeInterval     = 500 * time.Millisecond
-	probeTimeout      = 200 * time.Millisecond
-	gossipInterval    = 100 * time.Millisecond
-	pushPullInterval  = 10 * time.Second
-	suspicionMult     = 3
-	suspicionMaxMult  = 2
-	reclaimAfter      = 100 * time.Millisecond // after this, a dead node may return with a new address
-	forgetAfter       = 24 * time.Hour
-	rejoinInterval    = time.Second
-	startupJoinWindow = 15 * time.Second // peers keep our old address until they declare it dead
-	lostRetryInterval = 5 * time.Second
-	maxLostPerRetry   = 4 // failed nodes contacted per retry, in rotation
-	leaveTimeout      = 2 * time.Second
-	warnInterval      = time.Minute
-	maxAwareness      = 2 // a slow machine may probe this much slower
-	streamTimeout     = 3 * time.Second
-	maxViewNodes      = 1024
-	maxClusterBytes   = 255
+	probeInterval       = 500 * time.Millisecond
+	probeTimeout        = 200 * time.Millisecond
+	gossipInterval      = 100 * time.Millisecond
+	pushPullInterval    = 10 * time.Second
+	suspicionMult       = 3
+	suspicionMaxMult    = 2
+	reclaimAfter        = 100 * time.Millisecond // after this, a dead node may return with a new address
+	forgetAfter         = 24 * time.Hour
+	rejoinInterval      = time.Second
+	startupJoinWindow   = 15 * time.Second // peers keep our old address until they declare it dead
+	failedRetryInterval = 5 * time.Second
+	maxFailedPerRetry   = 4 // failed nodes contacted per retry, in rotation
+	leaveTimeout        = 2 * time.Second
+	warnInterval        = time.Minute
+	maxAwareness        = 2 // a slow machine may probe this much slower
+	streamTimeout       = 3 * time.Second
+	maxViewNodes        = 1024
+	maxClusterBytes     = 255
 )
 
 // Config configures Members.
@@ -222,6 +222,8 @@ func (w *logWriter) Write(line []byte) (int, error) {
 
 	text := string(bytes.TrimSpace(line))
 	w.log.Debug("gossip", "line", text)
+
+	// memberlist appends the sender's address to errors about incoming packets and streams.
 	if bytes.Contains(line, []byte(" from=")) {
 		w.refused.Add(1)
 		w.mu.Lock()
@@ -411,22 +413,22 @@ func (m *Members) rejoinLoop() {
 	defer tick.Stop()
 
 	start := time.Now()
-	lastRetry, nextLost := start, 0
+	lastRetry, nextFailed := start, 0
 	for first := true; ; first = false {
 		var peers []string
-		lost, alone := m.lostPeers()
-		if len(lost) == 0 && !alone {
+		failed, alone := m.failedPeers()
+		if len(failed) == 0 && !alone {
 			m.gossipBlocked.Store(false)
 		}
 
 		// Retry a few failed nodes at a time, in rotation, so that many failures cause no burst of
 		// dials.
-		if len(lost) > 0 && time.Since(lastRetry) >= lostRetryInterval {
-			for i := range min(maxLostPerRetry, len(lost)) {
-				peers = append(peers, lost[(nextLost+i)%len(lost)])
+		if len(failed) > 0 && time.Since(lastRetry) >= failedRetryInterval {
+			for i := range min(maxFailedPerRetry, len(failed)) {
+				peers = append(peers, failed[(nextFailed+i)%len(failed)])
 			}
 			lastRetry = time.Now()
-			nextLost += maxLostPerRetry
+			nextFailed += maxFailedPerRetry
 		}
 
 		if time.Since(start) < startupJoinWindow || alone {
@@ -452,9 +454,9 @@ func (m *Members) rejoinLoop() {
 
 // join contacts nodes one at a time, because memberlist's Join cannot be cancelled and Close waits
 // for it.
-func (m *Members) join(gossip []string) {
+func (m *Members) join(gossipAddresses []string) {
 	var errs []error
-	for _, address := range gossip {
+	for _, address := range gossipAddresses {
 		if m.ctx.Err() != nil {
 			return
 		}
@@ -465,39 +467,35 @@ func (m *Members) join(gossip []string) {
 
 	// These addresses came from nodes that answered on their peer port. If every join fails, gossip
 	// itself must be blocked.
-	if len(gossip) > 0 {
-		m.gossipBlocked.Store(len(errs) == len(gossip))
+	if len(gossipAddresses) > 0 {
+		m.gossipBlocked.Store(len(errs) == len(gossipAddresses))
 	}
-	if err := errors.Join(errs...); err != nil && len(errs) == len(gossip) {
+	if err := errors.Join(errs...); err != nil && len(errs) == len(gossipAddresses) {
 		if now := time.Now(); now.Sub(m.lastWarning) >= warnInterval {
 			m.lastWarning = now
-			m.cfg.Logger.Warn(
-				"peers respond on their peer port but not to gossip; check the gossip key and that UDP and TCP are open",
-				"gossip",
-				gossip,
-				"error",
-				err,
-			)
+			const message = "peers respond on their peer port but not to gossip; " +
+				"check the gossip key and that UDP and TCP are open"
+			m.cfg.Logger.Warn(message, "gossip", gossipAddresses, "error", err)
 		}
 	}
 }
 
-// lostPeers returns the peer addresses of failed nodes, except addresses that a live node has taken
+// failedPeers returns the peer addresses of failed nodes, except addresses that a live node has taken
 // over. alone reports that no other node is alive.
-func (m *Members) lostPeers() (peers []string, alone bool) {
+func (m *Members) failedPeers() (peers []string, alone bool) {
 	alone = true
-	taken := map[string]bool{}
+	addressInUse := map[string]bool{}
 	for _, n := range m.view.Load().Nodes {
 		switch {
 		case n.ID == m.cfg.ID:
-			taken[n.PeerAddress] = true
+			addressInUse[n.PeerAddress] = true
 		case n.Seen:
-			alone, taken[n.PeerAddress] = false, true
+			alone, addressInUse[n.PeerAddress] = false, true
 		case !n.Left && n.PeerAddress != "":
 			peers = append(peers, n.PeerAddress)
 		}
 	}
-	return slices.DeleteFunc(peers, func(address string) bool { return taken[address] }), alone
+	return slices.DeleteFunc(peers, func(address string) bool { return addressInUse[address] }), alone
 }
 
 // View returns the current view, which is never nil.

@@ -28,13 +28,13 @@ type fakeNetwork struct {
 	mu          sync.Mutex
 	transports  map[string]*fakeTransport
 	unreachable map[string]bool // by address
-	side        map[string]bool // one side of a partition
+	splitOff    map[string]bool // one side of a partition
 	lastHost    int
 	key         byte // gossip key for new nodes
 }
 
 func newFakeNetwork(t *testing.T) *fakeNetwork {
-	// Runs last: probes that the library left running end by their timeouts.
+	// This cleanup runs last. It waits for the probes that memberlist left running to time out.
 	t.Cleanup(func() { time.Sleep(2 * streamTimeout) })
 	return &fakeNetwork{transports: map[string]*fakeTransport{}, unreachable: map[string]bool{}, key: 7}
 }
@@ -64,7 +64,7 @@ func (f *fakeNetwork) newTransport() *fakeTransport {
 func (f *fakeNetwork) route(from, to string) *fakeTransport {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.unreachable[from] || f.unreachable[to] || f.side[from] != f.side[to] {
+	if f.unreachable[from] || f.unreachable[to] || f.splitOff[from] != f.splitOff[to] {
 		return nil
 	}
 	return f.transports[to]
@@ -78,12 +78,12 @@ func (f *fakeNetwork) setUnreachable(addr string, unreachable bool) {
 }
 
 // partition separates the given addresses from the rest. nil heals the partition.
-func (f *fakeNetwork) partition(side []string) {
+func (f *fakeNetwork) partition(splitOff []string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.side = map[string]bool{}
-	for _, addr := range side {
-		f.side[addr] = true
+	f.splitOff = map[string]bool{}
+	for _, addr := range splitOff {
+		f.splitOff[addr] = true
 	}
 }
 
@@ -98,7 +98,7 @@ func (tr *fakeTransport) WriteTo(b []byte, to string) (time.Time, error) {
 	if peer := tr.f.route(tr.addr.String(), to); peer != nil {
 		select {
 		case peer.packets <- &memberlist.Packet{Buf: bytes.Clone(b), From: tr.addr, Timestamp: now}:
-		default: // a full socket buffer drops
+		default: // drop the packet, as a full socket buffer would
 		}
 	}
 	return now, nil
@@ -189,19 +189,19 @@ func TestNodesJoinAndDetectFailure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFakeNetwork(t)
 		first, addr := startMember(t, f, memberSpec{id: 1, cluster: "c", incarnation: 1})
-		all := []*Members{first}
-		var last string
+		members := []*Members{first}
+		var lastAddr string
 		for i := 2; i <= 5; i++ {
 			m, nodeAddr := startMember(t, f, memberSpec{id: i, cluster: "c", incarnation: 1}, addr)
-			all = append(all, m)
-			last = nodeAddr
+			members = append(members, m)
+			lastAddr = nodeAddr
 		}
 
 		testutil.EventuallyWithin(t, 10*time.Second, "view of five nodes",
-			func() bool { return countSeen(first) == 5 && countSeen(all[4]) == 5 })
-		f.setUnreachable(last, true)
+			func() bool { return countSeen(first) == 5 && countSeen(members[4]) == 5 })
+		f.setUnreachable(lastAddr, true)
 		took := testutil.EventuallyWithin(t, 10*time.Second, "view of four nodes",
-			func() bool { return countSeen(first) == 4 && countSeen(all[3]) == 4 })
+			func() bool { return countSeen(first) == 4 && countSeen(members[3]) == 4 })
 		if took > 5*time.Second {
 			t.Errorf("the failure was detected after %v, more than 5 s", took)
 		}
@@ -211,48 +211,44 @@ func TestNodesJoinAndDetectFailure(t *testing.T) {
 			t.Errorf("got view entry %+v for the failed node, want it listed as neither seen nor left", dead)
 		}
 
-		f.setUnreachable(last, false)
+		f.setUnreachable(lastAddr, false)
 		testutil.EventuallyWithin(t, 60*time.Second, "healed view",
-			func() bool { return countSeen(first) == 5 && countSeen(all[4]) == 5 })
+			func() bool { return countSeen(first) == 5 && countSeen(members[4]) == 5 })
 	})
 }
 
 // A partition heals even without seeds and after memberlist has forgotten the other side.
 func TestLongSplitHeals(t *testing.T) {
-	for _, side := range []int{1, 2} { // how many of the four nodes are split off
+	for _, splitOff := range []int{1, 2} { // how many of the four nodes are split off
 		synctest.Test(t, func(t *testing.T) {
 			f := newFakeNetwork(t)
 			first, addr := startMember(t, f, memberSpec{id: 1, cluster: "c", incarnation: 1})
-			all := []*Members{first}
+			members := []*Members{first}
 			addrs := []string{addr}
 			for i := 2; i <= 4; i++ {
 				m, nodeAddr := startMember(t, f, memberSpec{id: i, cluster: "c", incarnation: 1}, addr)
-				all = append(all, m)
+				members = append(members, m)
 				addrs = append(addrs, nodeAddr)
 			}
 
 			// eachSees returns a condition that holds when node i sees want[i] nodes.
 			eachSees := func(want ...int) func() bool {
 				return func() bool {
-					return !slices.ContainsFunc(
-						[]int{0, 1, 2, 3},
-						func(i int) bool { return countSeen(all[i]) != want[i] },
-					)
+					return !slices.ContainsFunc([]int{0, 1, 2, 3},
+						func(i int) bool { return countSeen(members[i]) != want[i] })
 				}
 			}
 
 			testutil.EventuallyWithin(t, 10*time.Second, "view of four nodes", eachSees(4, 4, 4, 4))
-			f.partition(addrs[:side])
-			testutil.EventuallyWithin(
-				t,
-				10*time.Second,
-				"split",
-				eachSees([][]int{{1, 3, 3, 3}, {2, 2, 2, 2}}[side-1]...),
-			)
+			f.partition(addrs[:splitOff])
+			wantSeen := map[int][]int{1: {1, 3, 3, 3}, 2: {2, 2, 2, 2}}[splitOff]
+			testutil.EventuallyWithin(t, 10*time.Second, "each side to see only itself", eachSees(wantSeen...))
+
+			// Keep the partition until memberlist has forgotten the other side.
 			time.Sleep(5 * time.Minute)
 			f.partition(nil)
-			t.Logf("%d | %d: together after %v",
-				side, 4-side, testutil.EventuallyWithin(t, 15*time.Second, "one cluster", eachSees(4, 4, 4, 4)))
+			took := testutil.EventuallyWithin(t, 15*time.Second, "the partition to heal", eachSees(4, 4, 4, 4))
+			t.Logf("a partition of %d and %d nodes healed after %v", splitOff, 4-splitOff, took)
 		})
 	}
 }
@@ -270,8 +266,8 @@ func TestLostNodeWhoseAddressIsTaken(t *testing.T) {
 		{ID: id(6), PeerAddress: "a:4", Left: true},
 	}})
 
-	if lost, alone := m.lostPeers(); !slices.Equal(lost, []string{"a:3"}) || alone {
-		t.Errorf("lostPeers() = %q, %v; want a:3, false", lost, alone)
+	if failed, alone := m.failedPeers(); !slices.Equal(failed, []string{"a:3"}) || alone {
+		t.Errorf("failedPeers() = %q, %v; want a:3, false", failed, alone)
 	}
 }
 
@@ -286,18 +282,18 @@ func TestLargestCluster(t *testing.T) {
 
 		f := newFakeNetwork(t)
 		first, addr := startMember(t, f, memberSpec{id: 1, cluster: "c", incarnation: 1})
-		all := []*Members{first}
+		members := []*Members{first}
 		addrs := []string{addr}
 		for i := 2; i <= size; i++ {
 			m, nodeAddr := startMember(t, f, memberSpec{id: i, cluster: "c", incarnation: 1}, addr)
-			all = append(all, m)
+			members = append(members, m)
 			addrs = append(addrs, nodeAddr)
 		}
 
 		// allSee returns a condition that holds when the first observers nodes each see want nodes.
 		allSee := func(observers, want int) func() bool {
 			return func() bool {
-				for _, m := range all[:observers] {
+				for _, m := range members[:observers] {
 					if countSeen(m) != want {
 						return false
 					}
@@ -407,12 +403,8 @@ func TestOtherClusterIsNeverListed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFakeNetwork(t)
 		var out bytes.Buffer
-		a, addrA := startMemberWithLog(
-			t,
-			f,
-			memberSpec{id: 1, cluster: "cluster-a", incarnation: 1},
-			slog.New(slog.NewTextHandler(&out, nil)),
-		)
+		a, addrA := startMemberWithLog(t, f, memberSpec{id: 1, cluster: "cluster-a", incarnation: 1},
+			slog.New(slog.NewTextHandler(&out, nil)))
 		b, _ := startMember(t, f, memberSpec{id: 2, cluster: "cluster-b", incarnation: 1}, addrA)
 		time.Sleep(time.Minute)
 		if countSeen(a) != 1 || countSeen(b) != 1 {
@@ -438,12 +430,8 @@ func TestWrongGossipKey(t *testing.T) {
 		b, _ := startMember(t, f, memberSpec{id: 2, cluster: "c", incarnation: 1}, addrA)
 		time.Sleep(time.Minute)
 		if countSeen(a) != 1 || countSeen(b) != 1 || a.Refused() == 0 {
-			t.Errorf(
-				"nodes with different keys see %d and %d nodes; %d packets were refused; want 1, 1 and some",
-				countSeen(a),
-				countSeen(b),
-				a.Refused(),
-			)
+			t.Errorf("nodes with different keys see %d and %d nodes; %d packets were refused; want 1, 1 and some",
+				countSeen(a), countSeen(b), a.Refused())
 		}
 		if a.GossipBlocked() || !b.GossipBlocked() {
 			t.Errorf("GossipBlocked: seed %v, joiner %v; want false and true", a.GossipBlocked(), b.GossipBlocked())
@@ -454,8 +442,8 @@ func TestWrongGossipKey(t *testing.T) {
 // blackHoleTransport makes every dial time out.
 type blackHoleTransport struct{ *fakeTransport }
 
-func (blackHoleTransport) DialTimeout(to string, within time.Duration) (net.Conn, error) {
-	time.Sleep(within)
+func (blackHoleTransport) DialTimeout(to string, timeout time.Duration) (net.Conn, error) {
+	time.Sleep(timeout)
 	return nil, fmt.Errorf("%s does not answer", to)
 }
 
@@ -493,7 +481,7 @@ func TestCloseWithUnreachableSeeds(t *testing.T) {
 
 // Metadata either fits in a gossip message and round-trips, or fails to encode.
 func TestMetadataFitsOrIsRefused(t *testing.T) {
-	for n := range 600 { // one long field, then two
+	for n := range 600 { // below 300 only the name grows; from 300 on, the RPC address grows too
 		m := meta{
 			id:          placement.NodeID{1},
 			incarnation: 9,

@@ -20,14 +20,14 @@ type Advice struct {
 
 // Advise estimates both options for the bytes and tokens that the target is missing.
 func Advise(bytes, tokens int64, r Rates) (a Advice) {
-	a.Copy = timeFor(bytes, r.BytesPerSecond)
-	a.Recompute = timeFor(tokens, r.PrefillTokensPerSecond)
+	a.Copy = durationAtRate(bytes, r.BytesPerSecond)
+	a.Recompute = durationAtRate(tokens, r.PrefillTokensPerSecond)
 	a.RecomputeIsCheaper = bytes > 0 && r.BytesPerSecond > 0 && r.PrefillTokensPerSecond > 0 && a.Recompute < a.Copy
 	return a
 }
 
-// timeFor returns amount/perSecond, capped at a year to avoid overflow.
-func timeFor(amount int64, perSecond float64) time.Duration {
+// durationAtRate returns amount/perSecond, capped at a year to avoid overflow.
+func durationAtRate(amount int64, perSecond float64) time.Duration {
 	if perSecond <= 0 || amount <= 0 {
 		return 0
 	}

@@ -81,7 +81,11 @@ func (l Limits) withDefaults() Limits {
 	return l
 }
 
-// Machine is the state of one migration. It is not safe for concurrent use. Copies are independent.
+// Machine is the state of one session migration. It alternates between a Query, which asks the
+// target what it lacks, and a Copy, which sends those blocks; one such pair is a round, and either
+// action is called work. Once little remains, it freezes the session, copies the rest and commits.
+//
+// A Machine is not safe for concurrent use. It shares no state, so it may be copied by value.
 type Machine struct {
 	id     placement.MigrationID
 	source placement.NodeID
@@ -97,14 +101,14 @@ type Machine struct {
 	lastProgress      time.Time // when it last made progress
 	pages             int       // number of pages in the session at the latest Query
 	frozenAt          time.Time // zero until the freeze
-	number            int       // identifies the latest Query or Copy
-	waiting           bool      // a Query or Copy is running
+	workNumber        int       // identifies the latest Query or Copy
+	workRunning       bool      // a Query or Copy is running
 	failures          int       // consecutive failures without progress
-	rounds            int       // complete rounds
+	completedRounds   int       // rounds whose Copy succeeded
 	lastRoundComplete bool      // the latest round's Copy succeeded
 	lastRoundBytes    int64     // size of the latest round
-	pending           int64     // bytes of that round not yet transferred
-	speed             float64   // bytes per second of the latest Copy; 0 if unknown
+	roundBytesLeft    int64     // bytes of that round not yet transferred
+	bytesPerSecond    float64   // bytes per second of the latest Copy; 0 if unknown
 
 	progress Progress
 }
@@ -114,7 +118,7 @@ type Progress struct {
 	State             State
 	Round             int
 	MissingBytes      int64         // total bytes found missing, including later appends
-	SentBytes         int64         // bytes
+	SentBytes         int64         // total bytes transferred
 	RemainingBytes    int64         // bytes missing at the latest Query
 	UnavailableBlocks int           // blocks that no node has
 	Pause             time.Duration // how long the session was frozen
@@ -153,7 +157,7 @@ func ShouldTakeOver(r Record, self placement.NodeID, ownerDown bool) bool {
 func (m *Machine) Progress() Progress {
 	p := m.progress
 	p.State = m.state
-	p.BytesPerSecond = m.speed
+	p.BytesPerSecond = m.bytesPerSecond
 	return p
 }
 
@@ -165,8 +169,8 @@ func (m *Machine) newAction(k ActionKind) Action {
 	return Action{Kind: k, Epoch: m.epoch, MigrationID: m.id, Target: m.target}
 }
 
-// enter changes state and returns the matching Notify.
-func (m *Machine) enter(s State) Action {
+// enterState changes state and returns the matching Notify.
+func (m *Machine) enterState(s State) Action {
 	m.state = s
 	a := m.newAction(Notify)
 	a.State = s
@@ -178,12 +182,12 @@ var proposals = map[State]ActionKind{Preparing: Prepare, Freezing: Freeze, Commi
 
 // propose enters a state that waits for the directory, or repeats its proposal.
 func (m *Machine) propose(s State, now time.Time) []Action {
-	m.waiting = false
+	m.workRunning = false
 	m.retryAt = now.Add(m.limits.RetryDelay)
 	if m.state == s {
 		return []Action{m.newAction(proposals[s])}
 	}
-	return []Action{m.enter(s), m.newAction(proposals[s])}
+	return []Action{m.enterState(s), m.newAction(proposals[s])}
 }
 
 // startQuery enters state s and asks the target which blocks it is missing.
@@ -195,25 +199,25 @@ func (m *Machine) startQuery(s State, now time.Time) []Action {
 // earlier ones are ignored.
 func (m *Machine) startWork(s State, k ActionKind, now time.Time) (out []Action) {
 	if m.state != s {
-		out = append(out, m.enter(s))
+		out = append(out, m.enterState(s))
 	}
-	m.number++
-	m.waiting = true
+	m.workNumber++
+	m.workRunning = true
 	m.workStart = now
 	m.workBytes = 0
 	m.lastProgress = now
 	a := m.newAction(k)
-	a.Number = m.number
+	a.Number = m.workNumber
 	return append(out, a)
 }
 
-// abort starts aborting. A commit that is already proposed may still win.
+// abort starts aborting. A commit that is already proposed may still be applied first.
 func (m *Machine) abort(reason string, now time.Time) (out []Action) {
 	if m.state == Aborting {
 		return nil
 	}
 	m.progress.Reason = reason
-	if m.waiting {
+	if m.workRunning {
 		out = append(out, m.newAction(Stop))
 	}
 	out = append(out, m.propose(Aborting, now)...)
@@ -223,18 +227,18 @@ func (m *Machine) abort(reason string, now time.Time) (out []Action) {
 
 // finish enters a terminal state.
 func (m *Machine) finish(s State, reason string) (out []Action) {
-	if m.waiting {
+	if m.workRunning {
 		out = append(out, m.newAction(Stop))
 	}
 
-	m.waiting = false
+	m.workRunning = false
 	if s == Done {
 		m.progress.Reason = ""
 	} else if m.progress.Reason == "" {
 		m.progress.Reason = reason
 	}
 
-	a := m.enter(s)
+	a := m.enterState(s)
 	a.Text = m.progress.Reason
 	return append(out, m.newAction(Release), a)
 }

@@ -86,7 +86,7 @@ func runScriptLine(t *testing.T, m *Machine, now *time.Time, fields []string) (a
 		return m.Step(tick)
 	}
 
-	event := Event{Now: *now, Number: m.number}
+	event := Event{Now: *now, Number: m.workNumber}
 	record := Record{Owner: nodeA, Epoch: 7, MigrationID: placement.MigrationID{1}, Target: nodeB}
 
 	// Options of the form key=value override the defaults. The other words are arguments.
@@ -122,7 +122,7 @@ func runScriptLine(t *testing.T, m *Machine, now *time.Time, fields []string) (a
 		}
 	}
 
-	number := func(i int) (n int64) {
+	intArgument := func(i int) (n int64) {
 		if i < len(words) {
 			_, _ = fmt.Sscan(words[i], &n)
 		}
@@ -147,14 +147,14 @@ func runScriptLine(t *testing.T, m *Machine, now *time.Time, fields []string) (a
 		event.Record.Phase = phases[words[0]]
 	case "missing":
 		event.Kind = QueryResult
-		event.Blocks = int(number(0))
-		event.Bytes = number(1)
+		event.Blocks = int(intArgument(0))
+		event.Bytes = intArgument(1)
 	case "copied":
 		event.Kind = Copied
-		event.Bytes = number(0)
+		event.Bytes = intArgument(0)
 	case "failed":
 		event.Kind = Failed
-		event.Bytes = number(1)
+		event.Bytes = intArgument(1)
 		event.Failure = map[string]Failure{
 			"unreachable": Unreachable, "unreadable": Unreadable, "noroom": NoSpace,
 			"incompatible": Incompatible, "notier": NoTier,
@@ -211,7 +211,7 @@ func TestShouldTakeOver(t *testing.T) {
 				t.Errorf("phase %d, owner down %v: ShouldTakeOver = %v, want %v", phase, down, got, want)
 			}
 			if ShouldTakeOver(r, nodeC, down) || ShouldTakeOver(r, nodeA, down) {
-				t.Error("a node that is not the target takes it over")
+				t.Error("a node other than the target would take the session over")
 			}
 		}
 	}

@@ -16,18 +16,18 @@ type cluster struct {
 	seed uint64
 	now  time.Time
 
-	record   Record // the directory's record of the session
-	owners   map[placement.Epoch]placement.NodeID
-	inFlight []Action // proposals that are not in the log yet
-	quorum   bool
-	sourceUp bool
-	targetUp bool
+	record    Record // the directory's record of the session
+	owners    map[placement.Epoch]placement.NodeID
+	inFlight  []Action // proposals that are not in the log yet
+	hasQuorum bool
+	sourceUp  bool
+	targetUp  bool
 
-	chain    int          // blocks of the session
-	onTarget map[int]bool // blocks that the target has
-	query    *Action      // the running Query, or nil
-	copies   []int        // blocks of the running copy
-	copy     Action       // the running Copy
+	chainBlocks  int          // blocks of the session
+	onTarget     map[int]bool // blocks that the target has
+	runningQuery *Action      // the running Query, or nil
+	blocksToCopy []int        // blocks of the running copy
+	runningCopy  Action       // the running Copy
 
 	m              Machine
 	running        bool // the source is running m
@@ -42,25 +42,25 @@ func (c *cluster) execute(actions []Action) {
 	for _, a := range actions {
 		switch a.Kind {
 		case Prepare, Freeze, Commit, Abort:
-			if a.Kind == Commit && c.missing() != nil {
-				c.t.Fatalf("seed %d: a commit while the target lacks %v", c.seed, c.missing())
+			if a.Kind == Commit && c.missingBlocks() != nil {
+				c.t.Fatalf("seed %d: a commit while the target lacks %v", c.seed, c.missingBlocks())
 			}
 			c.inFlight = append(c.inFlight, a)
 		case Query:
-			c.query = &a
+			c.runningQuery = &a
 		case Copy:
-			c.copy, c.copies = a, c.missing()
+			c.runningCopy, c.blocksToCopy = a, c.missingBlocks()
 		case Stop, Release:
-			c.query = nil
-			c.copies = nil
-			c.copy = Action{}
+			c.runningQuery = nil
+			c.blocksToCopy = nil
+			c.runningCopy = Action{}
 		}
 	}
 }
 
-// missing returns the blocks that the target does not have.
-func (c *cluster) missing() (out []int) {
-	for b := range c.chain {
+// missingBlocks returns the blocks that the target does not have.
+func (c *cluster) missingBlocks() (out []int) {
+	for b := range c.chainBlocks {
 		if !c.onTarget[b] {
 			out = append(out, b)
 		}
@@ -68,20 +68,20 @@ func (c *cluster) missing() (out []int) {
 	return out
 }
 
-// step delivers an event to the machine if its node is running.
-func (c *cluster) step(e Event) {
+// deliverEvent delivers an event to the machine if its node is running.
+func (c *cluster) deliverEvent(e Event) {
 	if c.running {
 		e.Now = c.now
 		c.execute(c.m.Step(e))
 	}
 }
 
-// apply models the directory's state machine.
-func (c *cluster) apply(a Action) {
+// applyProposal models the directory's state machine.
+func (c *cluster) applyProposal(a Action) {
 	rec := &c.record
-	legal := a.Epoch == rec.Epoch && rec.Owner == nodeA
+	accepted := a.Epoch == rec.Epoch && rec.Owner == nodeA
 	switch {
-	case !legal:
+	case !accepted:
 	case a.Kind == Prepare && (rec.Phase == Active || (rec.Phase == Migrating && rec.MigrationID == a.MigrationID)):
 		rec.Phase = Migrating
 		rec.MigrationID = a.MigrationID
@@ -93,7 +93,7 @@ func (c *cluster) apply(a Action) {
 	case a.Kind == Abort && (rec.Phase == Active || rec.MigrationID == a.MigrationID):
 		*rec = Record{Phase: Active, Owner: rec.Owner, Epoch: rec.Epoch}
 	default:
-		legal = false
+		accepted = false
 	}
 
 	if previous, seen := c.owners[rec.Epoch]; seen && previous != rec.Owner {
@@ -103,21 +103,21 @@ func (c *cluster) apply(a Action) {
 	c.owners[rec.Epoch] = rec.Owner
 	switch {
 	case c.dropsResponses && c.rng.IntN(2) == 0: // the response is lost
-		c.step(Event{Kind: OutcomeUnknown, Proposal: a.Kind})
-	case !legal:
-		c.step(Event{Kind: Refused, Proposal: a.Kind, Text: "by the directory"})
+		c.deliverEvent(Event{Kind: OutcomeUnknown, Proposal: a.Kind})
+	case !accepted:
+		c.deliverEvent(Event{Kind: Refused, Proposal: a.Kind, Text: "by the directory"})
 	}
-	c.step(Event{Kind: Recorded, Record: *rec})
+	c.deliverEvent(Event{Kind: Recorded, Record: *rec})
 }
 
-// restart simulates the source's recovery.
-func (c *cluster) restart() {
+// restartSource simulates the source's recovery.
+func (c *cluster) restartSource() {
 	m, actions, ok := Resume(c.record, nodeA, Limits{}, c.now)
 	c.m = m
 	c.running = ok
-	c.query = nil
-	c.copies = nil
-	c.copy = Action{}
+	c.runningQuery = nil
+	c.blocksToCopy = nil
+	c.runningCopy = Action{}
 	c.execute(actions)
 }
 
@@ -129,39 +129,39 @@ func (c *cluster) randomStep(faults bool) {
 	r := c.rng
 	c.now = c.now.Add(time.Duration(r.IntN(40)) * time.Millisecond)
 	switch n := r.IntN(12); {
-	case n < 3 && c.quorum && len(c.inFlight) > 0: // the directory receives a proposal
+	case n < 3 && c.hasQuorum && len(c.inFlight) > 0: // the directory receives a proposal
 		k := r.IntN(len(c.inFlight))
 		a := c.inFlight[k]
 		if !faults || r.IntN(4) > 0 { // otherwise it is delivered twice
 			c.inFlight = append(c.inFlight[:k], c.inFlight[k+1:]...)
 		}
 		if !faults || r.IntN(8) > 0 { // else it is lost
-			c.apply(a)
+			c.applyProposal(a)
 		}
-	case n < 5 && c.query != nil: // the running query ends
-		a := *c.query
-		c.query = nil
+	case n < 5 && c.runningQuery != nil: // the running query ends
+		a := *c.runningQuery
+		c.runningQuery = nil
 		if !c.targetUp {
-			c.step(Event{Kind: Failed, Number: a.Number, Failure: Unreachable})
+			c.deliverEvent(Event{Kind: Failed, Number: a.Number, Failure: Unreachable})
 			return
 		}
-		missingBlocks := len(c.missing())
-		c.step(
+		missingBlocks := len(c.missingBlocks())
+		c.deliverEvent(
 			Event{Kind: QueryResult, Number: a.Number, Blocks: missingBlocks, Bytes: int64(missingBlocks) * blockBytes},
 		)
-	case n < 8 && len(c.copies) > 0 && c.targetUp: // the running copy delivers up to 20 blocks
-		for range min(20, len(c.copies)) {
-			c.onTarget[c.copies[0]] = true
-			c.copies = c.copies[1:]
+	case n < 8 && len(c.blocksToCopy) > 0 && c.targetUp: // the running copy delivers up to 20 blocks
+		for range min(20, len(c.blocksToCopy)) {
+			c.onTarget[c.blocksToCopy[0]] = true
+			c.blocksToCopy = c.blocksToCopy[1:]
 			c.sentBlocks++
 		}
-		if len(c.copies) == 0 {
-			a := c.copy
+		if len(c.blocksToCopy) == 0 {
+			a := c.runningCopy
 			sent := int64(c.sentBlocks) * blockBytes
-			c.step(Event{Kind: Copied, Number: a.Number, Bytes: sent - c.m.progress.SentBytes})
+			c.deliverEvent(Event{Kind: Copied, Number: a.Number, Bytes: sent - c.m.progress.SentBytes})
 		}
-	case n == 8 && c.record.Phase != Frozen && c.record.Owner == nodeA && c.sourceUp && c.quorum:
-		c.chain++ // the engine appends a block and the append commits
+	case n == 8 && c.record.Phase != Frozen && c.record.Owner == nodeA && c.sourceUp && c.hasQuorum:
+		c.chainBlocks++ // the engine appends a block and the append commits
 	case n == 9 && faults:
 		c.injectFault()
 	default:
@@ -170,13 +170,13 @@ func (c *cluster) randomStep(faults bool) {
 		otherMigration := c.running && c.record.MigrationID != c.m.id
 		noMachine := c.sourceUp && !c.running && c.record.Owner == nodeA
 		if c.record.Phase >= Migrating && (otherMigration || noMachine) {
-			c.restart()
-			c.step(Event{Kind: Cancel, Text: "orphaned"})
+			c.restartSource()
+			c.deliverEvent(Event{Kind: Cancel, Text: "orphaned"})
 		}
 		if c.running && c.m.state.Ended() {
 			c.running = false
 		}
-		c.step(Event{Kind: Tick})
+		c.deliverEvent(Event{Kind: Tick})
 	}
 }
 
@@ -186,37 +186,35 @@ func (c *cluster) injectFault() {
 	case 0: // the source is killed
 		c.sourceUp = false
 		c.running = false
-		c.query = nil
-		c.copies = nil
+		c.runningQuery = nil
+		c.blocksToCopy = nil
 	case 1: // the source restarts
 		if !c.sourceUp {
 			c.sourceUp = true
-			c.restart()
+			c.restartSource()
 		}
 	case 2: // the target fails or recovers
 		c.targetUp = !c.targetUp
 		if !c.targetUp && c.rng.IntN(2) == 0 {
-			c.step(Event{Kind: TargetIneligible, Text: "is down"})
+			c.deliverEvent(Event{Kind: TargetIneligible, Text: "is down"})
 		}
 	case 3: // leader failure: proposals in flight may or may not survive
-		c.quorum = !c.quorum
+		c.hasQuorum = !c.hasQuorum
 	case 4: // an operator may cancel the migration
 		if c.rng.IntN(4) == 0 {
-			c.step(Event{Kind: Cancel, Text: "by an operator"})
+			c.deliverEvent(Event{Kind: Cancel, Text: "by an operator"})
 		}
 	case 5: // another node takes over from a dead owner
-		if !c.sourceUp && c.quorum && ShouldTakeOver(c.record, nodeB, true) {
+		if !c.sourceUp && c.hasQuorum && ShouldTakeOver(c.record, nodeB, true) {
 			c.record = Record{Phase: Active, Owner: nodeB, Epoch: c.record.Epoch + 1}
 			c.owners[c.record.Epoch] = nodeB
 		}
 	case 6: // a delayed response
-		c.step(
-			Event{
-				Kind:    []EventKind{QueryResult, Copied, Failed}[c.rng.IntN(3)],
-				Number:  c.m.number - 1,
-				Failure: NoSpace,
-			},
-		)
+		c.deliverEvent(Event{
+			Kind:    []EventKind{QueryResult, Copied, Failed}[c.rng.IntN(3)],
+			Number:  c.m.workNumber - 1,
+			Failure: NoSpace,
+		})
 	case 7: // the network starts or stops losing responses
 		c.dropsResponses = !c.dropsResponses
 	}
@@ -226,21 +224,21 @@ func (c *cluster) injectFault() {
 // third of them.
 func newCluster(t *testing.T, seed uint64) *cluster {
 	c := &cluster{
-		t:        t,
-		seed:     seed,
-		rng:      rand.New(rand.NewPCG(seed, 3)),
-		now:      start,
-		quorum:   true,
-		sourceUp: true,
-		targetUp: true,
-		owners:   map[placement.Epoch]placement.NodeID{1: nodeA},
-		onTarget: map[int]bool{},
-		chain:    200,
-		running:  true,
+		t:           t,
+		seed:        seed,
+		rng:         rand.New(rand.NewPCG(seed, 3)),
+		now:         start,
+		hasQuorum:   true,
+		sourceUp:    true,
+		targetUp:    true,
+		owners:      map[placement.Epoch]placement.NodeID{1: nodeA},
+		onTarget:    map[int]bool{},
+		chainBlocks: 200,
+		running:     true,
 	}
 
 	c.record = Record{Phase: Active, Owner: nodeA, Epoch: 1}
-	for b := range c.chain {
+	for b := range c.chainBlocks {
 		c.onTarget[b] = c.rng.IntN(3) == 0 // shared with others, or from an earlier migration
 	}
 
@@ -261,16 +259,16 @@ func TestRandomMigrations(t *testing.T) {
 		}
 
 		// End all faults and let the migration settle.
-		c.quorum = true
+		c.hasQuorum = true
 		c.targetUp = true
 		c.dropsResponses = false
 		if !c.sourceUp {
 			c.sourceUp = true
-			c.restart()
+			c.restartSource()
 		}
 
-		turns := 0
-		for ; turns < 6000 && (c.running || len(c.inFlight) > 0 || c.record.Phase != Active); turns++ {
+		steps := 0
+		for ; steps < 6000 && (c.running || len(c.inFlight) > 0 || c.record.Phase != Active); steps++ {
 			c.randomStep(withoutFaults)
 		}
 
@@ -278,7 +276,7 @@ func TestRandomMigrations(t *testing.T) {
 		stayed := rec.Owner == nodeA && rec.Epoch == 1
 		moved := rec.Owner == nodeB && rec.Epoch == 2
 		if rec.Phase != Active || c.running || (!stayed && !moved) {
-			t.Fatalf("seed %d: after %d turns without a fault: %+v, machine %v", seed, turns, rec, c.m.Progress())
+			t.Fatalf("seed %d: after %d steps without a fault: %+v, machine %v", seed, steps, rec, c.m.Progress())
 		}
 		finalOwners[rec.Owner]++
 	}
@@ -288,33 +286,33 @@ func TestRandomMigrations(t *testing.T) {
 	}
 }
 
-// Without a fault each byte that the target lacks is sent once.
+// Without faults, each byte that the target lacks is sent once.
 func TestRandomMigrationsSendOnce(t *testing.T) {
-	done := 0
+	completed := 0
 	for seed := range uint64(300) {
 		c := newCluster(t, seed)
-		missing := len(c.missing())
-		initialBlocks := c.chain
-		for turns := 0; c.running && turns < 5000; turns++ {
+		missingBlocks := len(c.missingBlocks())
+		initialBlocks := c.chainBlocks
+		for steps := 0; c.running && steps < 5000; steps++ {
 			c.randomStep(withoutFaults)
 		}
 
 		p := c.m.Progress()
-		missing += c.chain - initialBlocks
-		if p.State == Done &&
-			(c.sentBlocks != missing || p.SentBytes != int64(missing)*blockBytes || p.MissingBytes != p.SentBytes) {
-			t.Errorf("seed %d: %d blocks were missing, %d were sent; %+v", seed, missing, c.sentBlocks, p)
+		missingBlocks += c.chainBlocks - initialBlocks
+		sentOnce := c.sentBlocks == missingBlocks && p.SentBytes == int64(missingBlocks)*blockBytes
+		if p.State == Done && (!sentOnce || p.MissingBytes != p.SentBytes) {
+			t.Errorf("seed %d: %d blocks were missing, %d were sent; %+v", seed, missingBlocks, c.sentBlocks, p)
 		}
 		if p.State != Done && p.State != Aborted {
 			t.Fatalf("seed %d: got %+v, want Done or Aborted", seed, p)
 		}
 
 		if p.State == Done {
-			done++
+			completed++
 		}
 	}
 
-	if done < 200 {
-		t.Errorf("only %d of 300 moves without a fault were done", done)
+	if completed < 200 {
+		t.Errorf("only %d of 300 fault-free migrations completed, want at least 200", completed)
 	}
 }

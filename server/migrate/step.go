@@ -45,19 +45,20 @@ func (m *Machine) Step(e Event) []Action {
 }
 
 // isCurrent reports whether a result belongs to the running Query or Copy.
-func (m *Machine) isCurrent(e Event) bool { return m.waiting && e.Number == m.number }
+func (m *Machine) isCurrent(e Event) bool { return m.workRunning && e.Number == m.workNumber }
 
 // onRecord advances the migration according to the directory's record.
 func (m *Machine) onRecord(e Event) []Action {
 	r := &e.Record
 
 	// First rule out that the session or its record no longer belongs to this migration.
+	targetIsNextOwner := r.Epoch == m.epoch+1 && r.Owner == m.target
 	switch {
 	case r.Phase == Gone:
 		return m.finish(Superseded, "the session was closed")
 	case r.Epoch < m.epoch:
 		return nil // stale record from a lagging replica
-	case r.Epoch == m.epoch+1 && r.Owner == m.target && r.Phase != Gone && m.mayHaveCommitted():
+	case targetIsNextOwner && m.mayHaveCommitted():
 		m.recordPause(e.Now)
 		return m.finish(Done, "")
 	case r.Epoch > m.epoch || r.Owner != m.source:
@@ -124,7 +125,7 @@ func (m *Machine) pauseLimit() time.Duration {
 
 // onQueryResult decides whether to copy another round, freeze, commit or abort.
 func (m *Machine) onQueryResult(e Event) []Action {
-	m.waiting = false
+	m.workRunning = false
 	m.pages = e.Pages
 	p := &m.progress
 	p.RemainingBytes = e.Bytes
@@ -136,7 +137,7 @@ func (m *Machine) onQueryResult(e Event) []Action {
 		switch {
 		case e.Blocks == 0:
 			return m.propose(Committing, e.Now)
-		case m.speed > 0 && m.estimate(e.Bytes) > m.pauseLimit()-e.Now.Sub(m.frozenAt):
+		case m.bytesPerSecond > 0 && m.estimateCopyTime(e.Bytes) > m.pauseLimit()-e.Now.Sub(m.frozenAt):
 			return m.abort(fmt.Sprintf("copying the remaining %d bytes would block appends for too long", e.Bytes),
 				e.Now)
 		}
@@ -145,13 +146,13 @@ func (m *Machine) onQueryResult(e Event) []Action {
 
 	// Pre-copy converges while each round is at least an eighth smaller. An interrupted round is no
 	// evidence either way.
-	converging := !m.lastRoundComplete || m.rounds < 2 || e.Bytes < m.lastRoundBytes-m.lastRoundBytes/8
+	converging := !m.lastRoundComplete || m.completedRounds < 2 || e.Bytes < m.lastRoundBytes-m.lastRoundBytes/8
 	switch {
-	case e.Blocks == 0 || m.estimate(e.Bytes) <= m.limits.TargetPause:
+	case e.Blocks == 0 || m.estimateCopyTime(e.Bytes) <= m.limits.TargetPause:
 		return m.propose(Freezing, e.Now)
-	case m.rounds >= m.limits.MaxRounds || !converging:
+	case m.completedRounds >= m.limits.MaxRounds || !converging:
 		// Appends keep up with the copy, so another round would not help.
-		if m.estimate(e.Bytes) > m.limits.MaxPause/2 {
+		if m.estimateCopyTime(e.Bytes) > m.limits.MaxPause/2 {
 			return m.abort(
 				fmt.Sprintf("pre-copy does not converge: %d bytes remain after %d rounds", e.Bytes, p.Round), e.Now)
 		}
@@ -163,19 +164,19 @@ func (m *Machine) onQueryResult(e Event) []Action {
 // startRound starts copying the blocks that the query result e found missing.
 func (m *Machine) startRound(s State, e Event) []Action {
 	m.progress.Round++
-	m.progress.MissingBytes += max(0, e.Bytes-m.pending) // a failed round's remainder is already counted
+	m.progress.MissingBytes += max(0, e.Bytes-m.roundBytesLeft) // a failed round's remainder is already counted
 	m.lastRoundBytes = e.Bytes
-	m.pending = e.Bytes
+	m.roundBytesLeft = e.Bytes
 	m.lastRoundComplete = false
 	return m.startWork(s, Copy, e.Now)
 }
 
-// estimate returns the time to copy bytes, which is infinite until a speed has been measured.
-func (m *Machine) estimate(bytes int64) time.Duration {
-	if m.speed == 0 {
+// estimateCopyTime returns the time to copy bytes, which is infinite until a speed has been measured.
+func (m *Machine) estimateCopyTime(bytes int64) time.Duration {
+	if m.bytesPerSecond == 0 {
 		return math.MaxInt64
 	}
-	return timeFor(bytes, m.speed)
+	return durationAtRate(bytes, m.bytesPerSecond)
 }
 
 // queryState returns Checking before the freeze and Final after it.
@@ -190,19 +191,19 @@ func (m *Machine) queryState() State {
 // speed.
 func (m *Machine) recordTransfer(e Event) {
 	m.progress.SentBytes += e.Bytes
-	m.pending = max(0, m.pending-e.Bytes)
+	m.roundBytesLeft = max(0, m.roundBytesLeft-e.Bytes)
 	if e.Bytes > 0 {
-		m.speed = float64(e.Bytes) / max(e.Now.Sub(m.workStart), time.Microsecond).Seconds()
+		m.bytesPerSecond = float64(e.Bytes) / max(e.Now.Sub(m.workStart), time.Microsecond).Seconds()
 	}
 }
 
 // onCopied queries again after every round: only the target's index proves that it kept the blocks.
 func (m *Machine) onCopied(e Event) []Action {
 	m.recordTransfer(e)
-	m.pending = 0
+	m.roundBytesLeft = 0
 	m.lastRoundComplete = true
 	m.failures = 0
-	m.rounds++
+	m.completedRounds++
 	return m.startQuery(m.queryState(), e.Now)
 }
 
@@ -213,7 +214,7 @@ func (m *Machine) onFailure(e Event) []Action {
 		m.recordTransfer(e)
 	}
 
-	m.waiting = false
+	m.workRunning = false
 
 	// A failed copy that transferred something has made progress, so the count of consecutive
 	// failures restarts.
@@ -253,17 +254,17 @@ func (m *Machine) onTick(e Event) []Action {
 
 	// Once a commit or an abort has been proposed, only the directory can decide the outcome, so
 	// the timeouts no longer apply.
-	ending := m.state == Committing || m.state == Aborting
+	isEnding := m.state == Committing || m.state == Aborting
 	switch {
-	case !ending && !now.Before(m.deadline):
+	case !isEnding && !now.Before(m.deadline):
 		return m.abort("the migration timed out", now)
-	case !ending && !m.frozenAt.IsZero() && now.Sub(m.frozenAt) >= m.pauseLimit():
+	case !isEnding && !m.frozenAt.IsZero() && now.Sub(m.frozenAt) >= m.pauseLimit():
 		return m.abort("appends were blocked for too long", now)
-	case m.waiting && now.Sub(m.lastProgress) >= m.stallTimeout():
-		return append(
-			[]Action{m.newAction(Stop)},
-			m.onFailure(Event{Now: now, Failure: Unreachable, Bytes: m.workBytes})...)
-	case m.waiting || now.Before(m.retryAt):
+	case m.workRunning && now.Sub(m.lastProgress) >= m.stallTimeout():
+		// Treat a stalled Query or Copy as a failure to reach the target.
+		failure := Event{Now: now, Failure: Unreachable, Bytes: m.workBytes}
+		return append([]Action{m.newAction(Stop)}, m.onFailure(failure)...)
+	case m.workRunning || now.Before(m.retryAt):
 		return nil
 	}
 

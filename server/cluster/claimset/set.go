@@ -12,12 +12,12 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// Rank orders the blocks of one tenant from cold to hot.
+// Rank orders the blocks of one tenant from cold (least recently used) to hot.
 type Rank struct {
 	Tenant   uint32 // a small number, used as a slice index
 	LastUsed uint32 // time of the last use
 	Batch    uint32 // orders uses at the same time; higher is later
-	Position uint32 // in the chain; a block is useless without those before it
+	Position uint32 // index in the chain; later blocks are colder, as they need the earlier ones
 }
 
 func (r Rank) colderThan(other Rank) bool {
@@ -41,7 +41,7 @@ type Set struct {
 }
 
 // position locates a member: its tenant's heap and its index in that heap.
-type position struct{ tenant, at uint32 }
+type position struct{ tenant, heapIndex uint32 }
 
 // New returns an empty set. It calls released for each block that stops being a member.
 func New(limit int64, released func(placement.BlockKey)) *Set {
@@ -125,14 +125,14 @@ func (s *Set) Offer(key placement.BlockKey, rank Rank, cost int64) bool {
 	case isMember:
 		// A member's cost changes with its parts. Being offered again also clears its stale mark.
 		members = s.tenants[pos.tenant]
-		e := &members.entries[pos.at]
+		e := &members.entries[pos.heapIndex]
 		s.addCost(members, cost-int64(e.cost))
 		e.cost = uint8(cost)
 		e.stale = false
 		if e.rank.colderThan(rank) {
 			rank.Tenant = pos.tenant
 			e.rank = rank
-			heap.Fix(members, int(pos.at))
+			heap.Fix(members, int(pos.heapIndex))
 		}
 	case s.Admits(rank, cost):
 		s.addCost(members, cost)
@@ -141,7 +141,8 @@ func (s *Set) Offer(key placement.BlockKey, rank Rank, cost int64) bool {
 		return false
 	}
 
-	// The set may now exceed its limit. Trimming can release the offered block itself, so check again.
+	// The set may now exceed its limit. Trimming can release the offered block itself, so check
+	// again.
 	s.trim(members)
 	return s.Has(key)
 }
@@ -156,8 +157,8 @@ func (s *Set) addCost(members *rankHeap, cost int64) {
 func (s *Set) Remove(key placement.BlockKey) {
 	if pos, ok := s.index[key]; ok {
 		members := s.tenants[pos.tenant]
-		s.addCost(members, -int64(members.entries[pos.at].cost))
-		heap.Remove(members, int(pos.at))
+		s.addCost(members, -int64(members.entries[pos.heapIndex].cost))
+		heap.Remove(members, int(pos.heapIndex))
 		s.released(key)
 	}
 }
@@ -188,7 +189,8 @@ func (s *Set) RemoveStale() {
 	}
 }
 
-// trim releases the largest tenant's coldest members until the set is within its limit.
+// trim releases the largest tenant's coldest members until the set is within its limit. If
+// tenants are equally large, grown loses a member first.
 func (s *Set) trim(grown *rankHeap) {
 	for s.cost > s.limit {
 		s.Remove(s.largestTenant(grown).entries[0].key)
@@ -224,9 +226,9 @@ func (c Histogram) Cutoffs(limit int64) Cutoffs {
 		limit -= share
 
 		// Spend the tenant's share on its most recently used blocks. The cutoff is where it runs out.
-		for _, used := range slices.Backward(slices.Sorted(maps.Keys(c[tenant]))) {
-			if share -= c[tenant][used]; share < 0 {
-				cutoffs[tenant] = used
+		for _, lastUsed := range slices.Backward(slices.Sorted(maps.Keys(c[tenant]))) {
+			if share -= c[tenant][lastUsed]; share < 0 {
+				cutoffs[tenant] = lastUsed
 				break
 			}
 		}

@@ -22,22 +22,22 @@ func TestColdestMembersAreReleased(t *testing.T) {
 		{'b', Rank{LastUsed: 1, Position: 1}, 1, true, ""},
 		{'c', Rank{LastUsed: 2}, 2, true, ""},
 		{'d', Rank{LastUsed: 1, Position: 1}, 1, false, ""},           // a tie displaces nothing
-		{'e', Rank{LastUsed: 1, Batch: 1, Position: 9}, 1, true, "b"}, // the later block of a chain goes first
+		{'e', Rank{LastUsed: 1, Batch: 1, Position: 9}, 1, true, "b"}, // b is later in its chain than a
 		{'a', Rank{LastUsed: 5}, 1, true, ""},
 		{'a', Rank{LastUsed: 1}, 1, true, ""}, // an outdated rank is ignored
 		{'f', Rank{LastUsed: 3}, 2, true, "ec"},
-		{'g', Rank{LastUsed: 9}, 5, false, ""}, // larger than the limit
+		{'g', Rank{LastUsed: 9}, 5, false, ""}, // the cost exceeds the limit
 		{'a', Rank{LastUsed: 5}, 3, true, "f"},
 		{'h', Rank{LastUsed: 1}, 1, true, ""},
 	} {
 		released = ""
 		got := s.Offer(placement.BlockKey{step.key}, step.rank, step.cost)
-		if got != step.member ||
-			released != step.released {
+		if got != step.member || released != step.released {
 			t.Fatalf("step %d: member %v, released %q; want %+v", i, got, released, step)
 		}
 	}
 
+	// Of the members a and h, only h is offered again, so a is stale. A limit of 0 then releases h.
 	s.MarkStale()
 	s.Offer(placement.BlockKey{'h'}, Rank{}, 1)
 	s.RemoveStale()
@@ -49,12 +49,12 @@ func TestColdestMembersAreReleased(t *testing.T) {
 
 // A tenant with many hot blocks gets no more than an equal share of what smaller tenants leave.
 func TestBusyTenantKeepsToAnEqualShare(t *testing.T) {
-	s, census := New(100, func(placement.BlockKey) {}), Histogram{}
+	s, histogram := New(100, func(placement.BlockKey) {}), Histogram{}
 	offer := func(tenant uint32, from, blocks int) {
 		for used := from; used < from+blocks; used++ {
 			rank := Rank{Tenant: tenant, LastUsed: uint32(used)}
 			s.Offer(placement.BlockKey{byte(tenant), byte(used)}, rank, 1)
-			census.Add(rank, 1)
+			histogram.Add(rank, 1)
 		}
 	}
 
@@ -64,7 +64,7 @@ func TestBusyTenantKeepsToAnEqualShare(t *testing.T) {
 	if got, want := s.Coldest(), (Cutoffs{0: 0, 1: 210, 2: 20}); !maps.Equal(got, want) {
 		t.Errorf("coldest members: %v, want %v, which is 20, 40 and 40 blocks", got, want)
 	}
-	if got, want := census.Cutoffs(100), (Cutoffs{1: 209, 2: 19}); !maps.Equal(got, want) {
+	if got, want := histogram.Cutoffs(100), (Cutoffs{1: 209, 2: 19}); !maps.Equal(got, want) {
 		t.Errorf("cutoffs: %v, want %v", got, want)
 	}
 }

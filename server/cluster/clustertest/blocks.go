@@ -22,7 +22,7 @@ func Chain(chain, first, count int) []paging.BlockHash {
 	return hashes
 }
 
-// Page returns the standard contents of a block.
+// Page returns the deterministic page contents that Read expects for a block.
 func Page(ns paging.NamespaceID, hash paging.BlockHash) []byte {
 	page := make([]byte, PageBytes)
 	tiertest.FillPage(page, ns, binary.LittleEndian.Uint64(hash[:]))

@@ -17,7 +17,8 @@ import (
 // PageBytes is the page size of the test namespace.
 const PageBytes = 4096
 
-// Env is what the nodes of a test cluster share. Nodes read the settings each time they start.
+// Env holds the network, namespaces and settings that the nodes of a test cluster share. Nodes read
+// the settings each time they start.
 type Env struct {
 	T      *testing.T
 	Net    *Fabric
@@ -28,7 +29,7 @@ type Env struct {
 	ExtraNamespaces []*paging.Namespace
 
 	RAMMiB             int64
-	DiskMiB            int64 // applies when the cluster starts
+	DiskMiB            int64 // read only once, by Cluster.Start
 	TickTiers          bool  // run the tiers' periodic maintenance
 	MaxClaims          int64
 	GracePeriod        time.Duration

@@ -192,6 +192,7 @@ func (l *listener) Close() error {
 		delete(l.p.f.listeners, l.address)
 		l.p.f.mu.Unlock()
 
+		// Close the connections that were dialed but never accepted.
 		close(l.done)
 		for {
 			select {
@@ -212,8 +213,8 @@ type flow struct {
 	from, to      int
 	changed       *sync.Cond
 	queue         []packet
-	bytes         int
-	last          time.Time // arrival time of the last packet
+	queuedBytes   int
+	lastArrival   time.Time // arrival time of the last packet
 	writeClosed   bool      // by the sender
 	readClosed    bool      // by the receiver
 	broken        bool      // reset
@@ -223,8 +224,8 @@ type flow struct {
 
 // packet is written data that becomes readable at a given time.
 type packet struct {
-	at time.Time
-	b  []byte
+	arrival time.Time
+	data    []byte
 }
 
 // newFlowLocked creates and registers one direction of a connection.
@@ -237,19 +238,19 @@ func (f *Fabric) newFlowLocked(from, to int) *flow {
 
 // waitLocked blocks until the flow changes or the earliest non-zero time arrives.
 func (fl *flow) waitLocked(times ...time.Time) {
-	var first time.Time
+	var earliest time.Time
 	for _, t := range times {
-		if !t.IsZero() && (first.IsZero() || t.Before(first)) {
-			first = t
+		if !t.IsZero() && (earliest.IsZero() || t.Before(earliest)) {
+			earliest = t
 		}
 	}
 
-	if first.IsZero() {
+	if earliest.IsZero() {
 		fl.changed.Wait()
 		return
 	}
 
-	timer := time.AfterFunc(time.Until(first), func() {
+	timer := time.AfterFunc(time.Until(earliest), func() {
 		fl.f.mu.Lock()
 		defer fl.f.mu.Unlock()
 		fl.changed.Broadcast()
@@ -268,7 +269,7 @@ func (fl *flow) read(b []byte) (int, error) {
 	for {
 		now := time.Now()
 		cut := fl.f.cut[[2]int{fl.from, fl.to}]
-		var next time.Time
+		var nextArrival time.Time
 		switch {
 		case fl.readClosed:
 			return 0, net.ErrClosed
@@ -277,25 +278,25 @@ func (fl *flow) read(b []byte) (int, error) {
 		case !fl.readDeadline.IsZero() && !now.Before(fl.readDeadline):
 			return 0, os.ErrDeadlineExceeded
 		case cut: // nothing arrives until the link is restored
-		case len(fl.queue) > 0 && !now.Before(fl.queue[0].at):
+		case len(fl.queue) > 0 && !now.Before(fl.queue[0].arrival):
 			return fl.dequeueLocked(b), nil
 		case len(fl.queue) > 0:
-			next = fl.queue[0].at
+			nextArrival = fl.queue[0].arrival
 		case fl.writeClosed:
 			return 0, io.EOF
 		}
-		fl.waitLocked(fl.readDeadline, next)
+		fl.waitLocked(fl.readDeadline, nextArrival)
 	}
 }
 
 // dequeueLocked moves data from the first queued packet into b and returns its length.
 func (fl *flow) dequeueLocked(b []byte) int {
-	n := copy(b, fl.queue[0].b)
-	fl.queue[0].b = fl.queue[0].b[n:]
-	if len(fl.queue[0].b) == 0 {
+	n := copy(b, fl.queue[0].data)
+	fl.queue[0].data = fl.queue[0].data[n:]
+	if len(fl.queue[0].data) == 0 {
 		fl.queue = fl.queue[1:]
 	}
-	fl.bytes -= n
+	fl.queuedBytes -= n
 	fl.changed.Broadcast()
 	return n
 }
@@ -314,24 +315,24 @@ func (fl *flow) write(b []byte) (n int, err error) {
 			return n, errReset
 		case !fl.writeDeadline.IsZero() && !now.Before(fl.writeDeadline):
 			return n, os.ErrDeadlineExceeded
-		case fl.bytes == flowBytes:
+		case fl.queuedBytes == flowBytes:
 			fl.waitLocked(fl.writeDeadline)
 			continue
 		}
 
-		step := min(len(b), flowBytes-fl.bytes)
+		chunkBytes := min(len(b), flowBytes-fl.queuedBytes)
 		delay := max(fl.f.delays[[2]int{fl.from, fl.to}], baseDelay)
 
 		// Keep packets in order when the delay shrinks.
-		fl.last = now.Add(delay)
-		if len(fl.queue) > 0 && fl.queue[len(fl.queue)-1].at.After(fl.last) {
-			fl.last = fl.queue[len(fl.queue)-1].at
+		fl.lastArrival = now.Add(delay)
+		if len(fl.queue) > 0 && fl.queue[len(fl.queue)-1].arrival.After(fl.lastArrival) {
+			fl.lastArrival = fl.queue[len(fl.queue)-1].arrival
 		}
 
-		fl.queue = append(fl.queue, packet{fl.last, slices.Clone(b[:step])})
-		fl.bytes += step
-		n += step
-		b = b[step:]
+		fl.queue = append(fl.queue, packet{fl.lastArrival, slices.Clone(b[:chunkBytes])})
+		fl.queuedBytes += chunkBytes
+		n += chunkBytes
+		b = b[chunkBytes:]
 		fl.changed.Broadcast()
 	}
 	return n, nil
@@ -356,7 +357,7 @@ func (c *fabricConn) Close() error {
 	c.out.writeClosed = true
 	c.in.readClosed = true
 	c.in.queue = nil
-	c.in.bytes = 0
+	c.in.queuedBytes = 0
 	c.in.changed.Broadcast()
 	c.out.changed.Broadcast()
 	for _, fl := range []*flow{c.in, c.out} {

@@ -12,8 +12,8 @@ import (
 // through others, and learns of each change after a random delay. Nodes are identified by their
 // index in the cluster.
 type Gossip struct {
-	f    *Fabric
-	seed uint64
+	fabric *Fabric
+	seed   uint64
 
 	mu     sync.Mutex
 	nodes  map[int]placement.NodeInfo // every node ever started
@@ -30,8 +30,14 @@ const (
 )
 
 // NewGossip returns simulated gossip on f. seed determines the delays.
-func NewGossip(f *Fabric, seed uint64) *Gossip {
-	return &Gossip{f: f, seed: seed, nodes: map[int]placement.NodeInfo{}, up: map[int]bool{}, mute: map[int]bool{}}
+func NewGossip(fabric *Fabric, seed uint64) *Gossip {
+	return &Gossip{
+		fabric: fabric,
+		seed:   seed,
+		nodes:  map[int]placement.NodeInfo{},
+		up:     map[int]bool{},
+		mute:   map[int]bool{},
+	}
 }
 
 // Freeze stops or resumes updates of all views.
@@ -59,7 +65,7 @@ func (g *Gossip) reachableLocked(i int) map[int]bool {
 	seen := map[int]bool{i: true}
 	for queue := []int{i}; len(queue) > 0; queue = queue[1:] {
 		for j, up := range g.up {
-			if up && !seen[j] && !g.mute[queue[0]] && !g.mute[j] && g.f.Connected(queue[0], j) {
+			if up && !seen[j] && !g.mute[queue[0]] && !g.mute[j] && g.fabric.Connected(queue[0], j) {
 				seen[j] = true
 				queue = append(queue, j)
 			}
@@ -75,13 +81,13 @@ type Member struct {
 	rng        *rand.Rand
 	stop       chan struct{}
 	loop       sync.WaitGroup
-	close      sync.Once
+	closeOnce  sync.Once
 	duplicates chan string
 
-	mu      sync.Mutex
-	view    *placement.View
-	changed chan struct{}
-	due     map[int]time.Time // when this member will notice each pending change
+	mu       sync.Mutex
+	view     *placement.View
+	changed  chan struct{}
+	noticeAt map[int]time.Time // when this member will notice each pending change
 }
 
 // Join starts node i's gossip.
@@ -99,7 +105,7 @@ func (g *Gossip) Join(i int, info placement.NodeInfo) *Member {
 		duplicates: make(chan string, 1),
 		view:       &placement.View{},
 		changed:    make(chan struct{}),
-		due:        map[int]time.Time{},
+		noticeAt:   map[int]time.Time{},
 	}
 
 	m.updateView()
@@ -153,19 +159,19 @@ func (m *Member) updateView() {
 		case i == m.self && !listed: // a node sees itself at once
 			viewChanged = true
 		case unchanged, !listed && !info.Seen: // nothing to notice
-			delete(m.due, i)
+			delete(m.noticeAt, i)
 			info = before
-		case m.due[i].IsZero(): // a new change: choose when it will be noticed
+		case m.noticeAt[i].IsZero(): // a new change: choose when it will be noticed
 			maxDelay := MaxRecoveryDelay
 			if !info.Seen {
 				maxDelay = MaxFailureDelay
 			}
-			m.due[i] = now.Add(time.Duration(m.rng.Int64N(int64(maxDelay))))
+			m.noticeAt[i] = now.Add(time.Duration(m.rng.Int64N(int64(maxDelay))))
 			info = before
-		case now.Before(m.due[i]): // not noticed yet
+		case now.Before(m.noticeAt[i]): // not noticed yet
 			info = before
 		default: // noticed now
-			delete(m.due, i)
+			delete(m.noticeAt, i)
 			viewChanged = true
 		}
 
@@ -200,9 +206,9 @@ func (m *Member) Address() string { return "gossip" }
 
 // JoinAttempted implements cluster.Members.
 func (*Member) JoinAttempted() <-chan struct{} {
-	tried := make(chan struct{})
-	close(tried)
-	return tried
+	attempted := make(chan struct{})
+	close(attempted)
+	return attempted
 }
 
 // Conflicts implements cluster.Members.
@@ -232,7 +238,7 @@ func (m *Member) Leave() error {
 
 // Close implements cluster.Members.
 func (m *Member) Close() error {
-	m.close.Do(func() {
+	m.closeOnce.Do(func() {
 		m.g.setUp(m.self, false)
 		close(m.stop)
 		m.loop.Wait()

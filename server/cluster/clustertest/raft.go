@@ -17,9 +17,9 @@ import (
 type RaftStorage struct {
 	*raft.InmemStore
 
-	mu       sync.Mutex
-	snapshot *memorySnapshot // the latest complete one, if any
-	hang     chan struct{}   // if set, writes block until it is closed
+	mu        sync.Mutex
+	snapshot  *memorySnapshot // the latest complete one, if any
+	unblocked chan struct{}   // if set, writes block until it is closed
 }
 
 // NewRaftStorage returns empty storage.
@@ -32,11 +32,11 @@ func (m *RaftStorage) Hang(hang bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	switch {
-	case hang && m.hang == nil:
-		m.hang = make(chan struct{})
-	case !hang && m.hang != nil:
-		close(m.hang)
-		m.hang = nil
+	case hang && m.unblocked == nil:
+		m.unblocked = make(chan struct{})
+	case !hang && m.unblocked != nil:
+		close(m.unblocked)
+		m.unblocked = nil
 	}
 }
 
@@ -48,10 +48,10 @@ func (m *RaftStorage) Open(string) (*directory.Stores, error) {
 // lockToWrite acquires m.mu once writes are unblocked.
 func (m *RaftStorage) lockToWrite() {
 	m.mu.Lock()
-	for m.hang != nil {
-		hang := m.hang
+	for m.unblocked != nil {
+		unblocked := m.unblocked
 		m.mu.Unlock()
-		<-hang
+		<-unblocked
 		m.mu.Lock()
 	}
 }
