@@ -10,8 +10,8 @@ import (
 // corkBytes is the size of each of a CorkedConn's buffers.
 const corkBytes = 256 << 10
 
-// CorkedConn wraps the connection underneath TLS to save system calls. Like the TCP_CORK socket option,
-// it can buffer writes until a batch is complete (Cork and Uncork). It can also read ahead.
+// CorkedConn wraps the connection underneath TLS to save system calls. Like the TCP_CORK socket
+// option, it can buffer writes until a batch is complete (Cork and Uncork). It can also read ahead.
 // Without it, every 16 KiB TLS record and every frame header would cost a system call.
 type CorkedConn struct {
 	net.Conn
@@ -22,17 +22,17 @@ type CorkedConn struct {
 	readLimit  int
 	readAhead  *bufio.Reader // nil until ReadAhead
 
-	mu   sync.Mutex // a TLS reader occasionally writes too
-	held bool       // writes are buffered; see Cork
-	buf  []byte
-	err  error // sticky error from an earlier write
+	mu     sync.Mutex // a TLS reader occasionally writes too
+	corked bool       // writes are buffered; see Cork
+	buf    []byte
+	err    error // sticky error from an earlier write
 }
 
 // CorkedConnOf returns the CorkedConn below a TLS connection, or nil for a plaintext connection.
 func CorkedConnOf(c net.Conn) *CorkedConn {
 	if t, ok := c.(*tls.Conn); ok {
-		below, _ := t.NetConn().(*CorkedConn)
-		return below
+		underlying, _ := t.NetConn().(*CorkedConn)
+		return underlying
 	}
 	return nil
 }
@@ -66,7 +66,7 @@ func (c *CorkedConn) Write(p []byte) (int, error) {
 	if c.err != nil {
 		return 0, c.err
 	}
-	if !c.held {
+	if !c.corked {
 		return c.Conn.Write(p)
 	}
 	if len(c.buf)+len(p) > corkBytes {
@@ -91,7 +91,7 @@ func (c *CorkedConn) Cork() {
 	if c.buf == nil {
 		c.buf = make([]byte, 0, corkBytes)
 	}
-	c.held = true
+	c.corked = true
 }
 
 // Uncork flushes the buffer and stops buffering.
@@ -99,6 +99,6 @@ func (c *CorkedConn) Uncork() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.flushLocked()
-	c.held = false
+	c.corked = false
 	return c.err
 }

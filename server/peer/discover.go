@@ -106,11 +106,11 @@ func Discover(ctx context.Context, cfg DiscoverConfig) (Introduction, error) {
 	}
 
 	if m.cfg.Network == nil {
-		local, err := isLoopback(cfg.Address)
+		loopback, err := isLoopback(cfg.Address)
 		if err != nil {
 			return Introduction{}, fmt.Errorf("%w: %w", err, paging.ErrInvalid)
 		}
-		m.cfg.Network = &TCP{allowRemote: local || cfg.TLS != nil || cfg.Insecure}
+		m.cfg.Network = &TCP{allowRemote: loopback || cfg.TLS != nil || cfg.Insecure}
 	}
 
 	return m.Discover(ctx, cfg.Address, "")

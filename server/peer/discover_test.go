@@ -15,7 +15,7 @@ import (
 // when the node has the caller's ID and when discovery is disabled.
 func TestDiscover(t *testing.T) {
 	network := new(peertest.Pipes)
-	open := func(address string, gossip func() string) *Mux {
+	openMux := func(address string, gossip func() string) *Mux {
 		m, err := OpenMux(MuxConfig{
 			ID:      placement.NodeID{1},
 			Cluster: "the-cluster",
@@ -31,10 +31,10 @@ func TestDiscover(t *testing.T) {
 		return m
 	}
 
-	open("one:1", func() string { return "one:2" })
+	openMux("one:1", func() string { return "one:2" })
 	got, err := Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{9}, Address: "one:1", Network: network})
-	if want := (Introduction{Cluster: "the-cluster", Node: placement.NodeID{1}, Gossip: "one:2"}); err != nil ||
-		got != want {
+	want := Introduction{Cluster: "the-cluster", Node: placement.NodeID{1}, Gossip: "one:2"}
+	if err != nil || got != want {
 		t.Errorf("got %+v, %v, want %+v", got, err, want)
 	}
 	_, err = Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{9}, Address: "missing:1", Network: network})
@@ -48,7 +48,7 @@ func TestDiscover(t *testing.T) {
 		t.Errorf("same node ID: got %v, want a SameNode refusal", err)
 	}
 
-	open("closed:1", nil)
+	openMux("closed:1", nil)
 	_, err = Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{9}, Address: "closed:1", Network: network})
 	if !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("discovery disabled: got %v, want ErrUnavailable", err)
@@ -58,7 +58,7 @@ func TestDiscover(t *testing.T) {
 // Only a different process with the same ID is a duplicate.
 func TestIsDuplicate(t *testing.T) {
 	network := new(peertest.Pipes)
-	open := func(id byte, address string) *Mux {
+	openMux := func(id byte, address string) *Mux {
 		m, err := OpenMux(MuxConfig{
 			ID:      placement.NodeID{id},
 			Cluster: "the-cluster",
@@ -74,9 +74,9 @@ func TestIsDuplicate(t *testing.T) {
 		return m
 	}
 
-	original := open(1, "one:1")
-	duplicate := open(1, "copy:1")
-	open(2, "two:1")
+	original := openMux(1, "one:1")
+	duplicate := openMux(1, "copy:1")
+	openMux(2, "two:1")
 	for _, c := range []struct {
 		m       *Mux
 		address string
@@ -94,11 +94,8 @@ func TestIsDuplicate(t *testing.T) {
 	}
 
 	// One refusal each for the node itself and its duplicate. They are counted asynchronously.
-	testutil.Eventually(
-		t,
-		"both refusals are counted",
-		func() bool { return original.Metrics().Refused["same_node"] >= 2 },
-	)
+	testutil.Eventually(t, "both refusals to be counted",
+		func() bool { return original.Metrics().Refused["same_node"] >= 2 })
 	if n := original.Metrics().Refused["same_node"]; n != 2 {
 		t.Errorf("%d refusals are counted, want 2", n)
 	}

@@ -164,16 +164,16 @@ func (h *hello) encode() []byte {
 	copy(b[16:], h.from[:])
 	copy(b[32:], h.to[:])
 	b = append(b, h.cluster...)
-	binary.LittleEndian.PutUint64(b[48:], helloSum(b))
+	binary.LittleEndian.PutUint64(b[48:], helloChecksum(b))
 	return b
 }
 
-// helloSum returns the checksum of an encoded hello. It skips the checksum field itself.
-func helloSum(b []byte) uint64 {
-	var whole [helloBytes - 8 + maxClusterBytes]byte
-	n := copy(whole[:], b[:48])
-	n += copy(whole[n:], b[helloBytes:])
-	return paging.Checksum(whole[:n])
+// helloChecksum returns the checksum of an encoded hello. It skips the checksum field itself.
+func helloChecksum(b []byte) uint64 {
+	var covered [helloBytes - 8 + maxClusterBytes]byte
+	n := copy(covered[:], b[:48])
+	n += copy(covered[n:], b[helloBytes:])
+	return paging.Checksum(covered[:n])
 }
 
 // errBadHandshake means that the other side does not speak the peer protocol.
@@ -197,7 +197,7 @@ func readHello(r io.Reader) (hello, error) {
 	if _, err := io.ReadFull(r, b[helloBytes:]); err != nil {
 		return hello{}, err
 	}
-	if binary.LittleEndian.Uint64(b[48:]) != helloSum(b) {
+	if binary.LittleEndian.Uint64(b[48:]) != helloChecksum(b) {
 		return hello{}, errBadHandshake
 	}
 

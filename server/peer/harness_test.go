@@ -80,9 +80,9 @@ func (c *cluster) muxConfig(id placement.NodeID) MuxConfig {
 	return cfg
 }
 
-// add starts a node that accepts control connections and discards their data. The node is closed
+// addNode starts a node that accepts control connections and discards their data. The node is closed
 // when the test ends. configure may be nil.
-func (c *cluster) add(id byte, configure func(*MuxConfig)) *node {
+func (c *cluster) addNode(id byte, configure func(*MuxConfig)) *node {
 	c.t.Helper()
 	cfg := c.muxConfig(placement.NodeID{id})
 	if configure != nil {

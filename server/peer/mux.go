@@ -115,7 +115,7 @@ func isLoopback(address string) (bool, error) {
 //
 // Each incoming connection gets a goroutine, which runs the handshake and then dispatches the
 // connection. Raft connections are queued for Accept; other kinds go to the handler set with
-// Handle. The port may be reachable by strangers, so the number of connections, the number of
+// Handle. The port may be reachable by untrusted hosts, so the number of connections, the number of
 // unfinished handshakes and the time for each handshake are all limited.
 //
 // It is safe for concurrent use.
@@ -143,7 +143,7 @@ type Mux struct {
 		conns  map[net.Conn]struct{} // incoming
 		// Connections that have not finished their handshake.
 		handshaking []net.Conn
-		serve       map[Kind]func(*Conn) // see Handle
+		handlers    map[Kind]func(*Conn) // see Handle
 	}
 }
 
@@ -173,7 +173,7 @@ func OpenMux(cfg MuxConfig) (*Mux, error) {
 	m := &Mux{cfg: cfg, log: cfg.Logger, raft: make(chan net.Conn, raftBacklog)}
 	_, _ = rand.Read(m.processID[:]) // never fails: crypto/rand aborts the process instead
 	m.mu.conns = map[net.Conn]struct{}{}
-	m.mu.serve = map[Kind]func(*Conn){}
+	m.mu.handlers = map[Kind]func(*Conn){}
 
 	// Without TLS, only loopback addresses may be dialed unless the operator allows otherwise.
 	if m.cfg.Network == nil {
@@ -187,7 +187,7 @@ func OpenMux(cfg MuxConfig) (*Mux, error) {
 		return nil, fmt.Errorf("peer port on %s: %w", cfg.Listen, err)
 	}
 	if cfg.Gossip != nil || cfg.Reserve != nil {
-		m.mu.serve[discover] = m.serveDiscovery
+		m.mu.handlers[discover] = m.serveDiscovery
 	}
 	m.running.Go(m.acceptLoop)
 	return m, nil
@@ -221,14 +221,14 @@ func (m *Mux) Addr() net.Addr { return m.listener.Addr() }
 // Accept and Dial return paging.ErrClosed. Close the Mux's users first. It is idempotent.
 func (m *Mux) Close() error {
 	m.mu.Lock()
-	first := !m.mu.closed
+	isFirstClose := !m.mu.closed
 	m.mu.closed = true
 	for c := range m.mu.conns {
 		closeQuietly(c)
 	}
 	m.mu.Unlock()
 
-	if !first {
+	if !isFirstClose {
 		return nil
 	}
 
@@ -264,17 +264,17 @@ func (m *Mux) Dial(ctx context.Context, node placement.NodeID) (net.Conn, error)
 
 // Handle sets the handler for a kind of connection; nil removes it. The Mux closes each connection
 // when its handler returns.
-func (m *Mux) Handle(kind Kind, serve func(*Conn)) {
+func (m *Mux) Handle(kind Kind, handler func(*Conn)) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.mu.serve[kind] = serve
+	m.mu.handlers[kind] = handler
 }
 
 // acceptsKind reports whether a new connection of the given kind can be served now.
 func (m *Mux) acceptsKind(kind Kind) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return (kind == Raft && len(m.raft) < raftBacklog) || m.mu.serve[kind] != nil
+	return (kind == Raft && len(m.raft) < raftBacklog) || m.mu.handlers[kind] != nil
 }
 
 // DialKind connects to a node within HandshakeTimeout. It returns a *RefusedError,
@@ -358,7 +358,7 @@ func (m *Mux) acceptLoop() {
 			continue
 		}
 
-		if !m.track(c) {
+		if !m.trackConn(c) {
 			m.refused[Overloaded].Add(1)
 			closeQuietly(c)
 			continue
@@ -377,8 +377,8 @@ func sleep(ctx context.Context, d time.Duration) {
 	}
 }
 
-// track registers an incoming connection. It returns false if the Mux is full or closed.
-func (m *Mux) track(c net.Conn) bool {
+// trackConn registers an incoming connection. It returns false if the Mux is full or closed.
+func (m *Mux) trackConn(c net.Conn) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
@@ -411,8 +411,8 @@ func (m *Mux) finishHandshake(c net.Conn) bool {
 	return i >= 0
 }
 
-// untrack frees an incoming connection's place under MaxConns.
-func (m *Mux) untrack(c net.Conn) {
+// untrackConn frees an incoming connection's place under MaxConns.
+func (m *Mux) untrackConn(c net.Conn) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	delete(m.mu.conns, c)
@@ -424,14 +424,14 @@ func (m *Mux) serveConn(raw net.Conn) {
 	conn, kind, reason := m.serverHandshake(ctx, raw)
 	cancel()
 
-	// A connection that track evicted has been closed, whatever the result of its handshake.
+	// A connection that trackConn evicted has been closed, whatever the result of its handshake.
 	if !m.finishHandshake(raw) {
 		reason = Overloaded
 	}
 	if reason != NotRefused {
 		m.refused[reason].Add(1)
 		closeQuietly(raw)
-		m.untrack(raw)
+		m.untrackConn(raw)
 		return
 	}
 
@@ -445,14 +445,14 @@ func (m *Mux) serveConn(raw net.Conn) {
 	}
 
 	m.mu.Lock()
-	serve := m.mu.serve[kind]
+	handler := m.mu.handlers[kind]
 	m.mu.Unlock()
 
-	if serve != nil {
-		serve(conn)
+	if handler != nil {
+		handler(conn)
 	}
 	closeQuietly(raw)
-	m.untrack(raw)
+	m.untrackConn(raw)
 }
 
 // enqueueRaft passes a connection to Accept, or closes it if the backlog is full.
@@ -462,7 +462,7 @@ func (m *Mux) enqueueRaft(conn *Conn) {
 	default:
 		m.refused[Overloaded].Add(1)
 		closeQuietly(conn)
-		m.untrack(conn.raw)
+		m.untrackConn(conn.raw)
 	}
 }
 
@@ -474,7 +474,7 @@ type trackedConn struct {
 
 // Close implements net.Conn.
 func (t *trackedConn) Close() error {
-	t.mux.untrack(t.raw)
+	t.mux.untrackConn(t.raw)
 	return t.Conn.Close()
 }
 
@@ -551,7 +551,7 @@ func (m *Mux) Metrics() MuxMetrics {
 
 	if m.tcp != nil {
 		out.CongestionSet = m.tcp.congestionSet.Load()
-		out.CongestionSetFailed = m.tcp.congestionUnset.Load()
+		out.CongestionSetFailed = m.tcp.congestionSetFailed.Load()
 	}
 
 	m.mu.Lock()

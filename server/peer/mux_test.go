@@ -35,7 +35,7 @@ func TestMuxConfigIsValidated(t *testing.T) {
 // A Raft connection carries data both ways and is forgotten once closed.
 func TestRaftConnections(t *testing.T) {
 	forEachNetwork(t, func(t *testing.T, c *cluster) {
-		a, b := c.add(1, nil), c.add(2, nil)
+		a, b := c.addNode(1, nil), c.addNode(2, nil)
 
 		// Node a echoes five bytes.
 		var wg sync.WaitGroup
@@ -79,7 +79,7 @@ func TestRaftConnections(t *testing.T) {
 // Close is idempotent, drops queued connections and fails later calls.
 func TestClosedMux(t *testing.T) {
 	c := newCluster(t, new(peertest.Pipes))
-	a, b := c.add(1, nil), c.add(2, nil)
+	a, b := c.addNode(1, nil), c.addNode(2, nil)
 	queued, err := b.mux.Dial(t.Context(), a.id) // never accepted
 	if err != nil {
 		t.Fatal(err)
@@ -134,7 +134,7 @@ func TestRefusals(t *testing.T) {
 		{WrongKind, func(h *hello) { h.kind = 77 }, paging.ErrUnavailable},
 	} {
 		c := newCluster(t, new(peertest.Pipes))
-		n := c.add(1, nil)
+		n := c.addNode(1, nil)
 		h := valid
 		test.corrupt(&h)
 		conn, err := c.net.Dial(t.Context(), n.mux.Addr().String())
@@ -173,11 +173,11 @@ func TestRefusals(t *testing.T) {
 // Dial returns the reason for which the other node refused the handshake.
 func TestDialerSeesRefusals(t *testing.T) {
 	c := newCluster(t, new(peertest.Pipes))
-	a := c.add(1, nil)
-	otherCluster := c.add(2, func(m *MuxConfig) { m.Cluster = "another" })
-	newer := c.add(3, func(m *MuxConfig) { m.Versions = Versions{Version + 1, Version + 2} })
+	a := c.addNode(1, nil)
+	otherCluster := c.addNode(2, func(m *MuxConfig) { m.Cluster = "another" })
+	newer := c.addNode(3, func(m *MuxConfig) { m.Versions = Versions{Version + 1, Version + 2} })
 	c.setAddress(placement.NodeID{4}, a.mux.Addr().String()) // node 1 now has node 4's address
-	b := c.add(5, nil)
+	b := c.addNode(5, nil)
 	var refused *RefusedError
 	_, err := otherCluster.mux.Dial(t.Context(), a.id)
 	if !errors.As(err, &refused) || refused.Reason != WrongCluster || !errors.Is(err, paging.ErrDenied) {
@@ -202,7 +202,7 @@ func TestDialerSeesRefusals(t *testing.T) {
 // Connections that speak another protocol are closed without a reply and counted.
 func TestForeignBytes(t *testing.T) {
 	forEachNetwork(t, func(t *testing.T, c *cluster) {
-		n := c.add(1, nil)
+		n := c.addNode(1, nil)
 		reason := "malformed"
 		if c.ca != nil {
 			reason = "tls"
@@ -219,7 +219,7 @@ func TestForeignBytes(t *testing.T) {
 		hello := (&hello{kind: Bulk, from: placement.NodeID{2}, to: n.id, cluster: "test"}).encode()
 		hello[20] ^= 1
 
-		// Random bytes, an HTTP request, the start of a Python pickle and the damaged hello.
+		// Random bytes, an HTTP request, the start of a Python pickle and the corrupt hello.
 		inputs := [][]byte{random, []byte("GET / HTTP/1.1\r\n\r\n"), []byte("\x80\x04\x95\x10\x00\x00\x00"), hello}
 		if c.ca == nil {
 			// The start of a TLS handshake. A TLS listener would wait for the rest.
@@ -251,7 +251,7 @@ func TestForeignBytes(t *testing.T) {
 func TestSlowHandshake(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, new(peertest.Pipes))
-		n := c.add(1, func(m *MuxConfig) { m.HandshakeTimeout = 3 * time.Second })
+		n := c.addNode(1, func(m *MuxConfig) { m.HandshakeTimeout = 3 * time.Second })
 		for _, prefix := range []string{"", "kvtp", "kvtp\x02"} {
 			start := time.Now()
 			conn, err := c.net.Dial(t.Context(), n.mux.Addr().String())
@@ -282,13 +282,13 @@ func TestSlowHandshake(t *testing.T) {
 func TestTooManyConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, new(peertest.Pipes))
-		n := c.add(1, func(m *MuxConfig) { m.MaxConns = maxHandshakes + 40 })
+		n := c.addNode(1, func(m *MuxConfig) { m.MaxConns = maxHandshakes + 40 })
 		helloFor := func(kind Kind) []byte {
 			h := hello{kind: kind, versions: Versions{1, 1}, from: placement.NodeID{2}, to: n.id, cluster: "test"}
 			return h.encode()
 		}
 
-		// dial connects to the node and sends greeting, unless it is nil.
+		// dial connects to the node and sends encodedHello, unless it is nil.
 		dial := func(encodedHello []byte) net.Conn {
 			conn, err := c.net.Dial(t.Context(), n.mux.Addr().String())
 			if err != nil {

@@ -36,9 +36,9 @@ func (s stubService) PullBlocks(
 
 // serveRPC serves handle on node 1 and returns a function that calls it from node 2.
 func (c *cluster) serveRPC(handle handlerFunc) (*Server, handlerFunc) {
-	server := Serve(c.add(1, nil).mux, stubService{handle: handle})
+	server := Serve(c.addNode(1, nil).mux, stubService{handle: handle})
 	c.t.Cleanup(server.Close)
-	clients := NewClients(c.add(2, nil).mux, nil)
+	clients := NewClients(c.addNode(2, nil).mux, nil)
 	c.t.Cleanup(clients.Close)
 
 	return server, func(ctx context.Context, payload []byte) ([]byte, error) {
@@ -125,14 +125,13 @@ func TestShortAndLongCallsHaveSeparateLimits(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			// A call with a payload blocks until its deadline. One without returns at once.
-			server, call := newCluster(t, new(peertest.Pipes)).serveRPC(
-				func(ctx context.Context, payload []byte) ([]byte, error) {
-					if len(payload) > 0 {
-						<-ctx.Done()
-					}
-					return nil, ctx.Err()
-				},
-			)
+			c := newCluster(t, new(peertest.Pipes))
+			server, call := c.serveRPC(func(ctx context.Context, payload []byte) ([]byte, error) {
+				if len(payload) > 0 {
+					<-ctx.Done()
+				}
+				return nil, ctx.Err()
+			})
 
 			saturated, cancel := context.WithTimeout(t.Context(), timeouts.saturated)
 			defer cancel()

@@ -27,9 +27,9 @@ const congestionControl = "cubic"
 
 // TCP is the production Network. The zero value allows only loopback addresses.
 type TCP struct {
-	allowRemote     bool         // allow non-loopback addresses
-	congestionSet   atomic.Int64 // sockets that use congestionControl
-	congestionUnset atomic.Int64 // sockets on which setting it failed
+	allowRemote         bool         // allow non-loopback addresses
+	congestionSet       atomic.Int64 // sockets that use congestionControl
+	congestionSetFailed atomic.Int64 // sockets on which setting it failed
 }
 
 // Listen implements Network.
@@ -57,7 +57,7 @@ func (n *TCP) configureSocket(_, address string, c syscall.RawConn) error {
 		if unix.SetsockoptString(int(fd), unix.IPPROTO_TCP, unix.TCP_CONGESTION, congestionControl) == nil {
 			n.congestionSet.Add(1)
 		} else {
-			n.congestionUnset.Add(1)
+			n.congestionSetFailed.Add(1)
 		}
 	})
 }

@@ -127,13 +127,11 @@ func (t *TLS) verifyServer(chain []*x509.Certificate, roots *x509.CertPool, node
 		intermediates.AddCert(c)
 	}
 
-	_, err := chain[0].Verify(
-		x509.VerifyOptions{
-			Roots:         roots,
-			Intermediates: intermediates,
-			KeyUsages:     []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
-		},
-	)
+	_, err := chain[0].Verify(x509.VerifyOptions{
+		Roots:         roots,
+		Intermediates: intermediates,
+		KeyUsages:     []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
+	})
 	if err != nil {
 		return err
 	}

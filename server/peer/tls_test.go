@@ -18,12 +18,12 @@ func TestCertificates(t *testing.T) {
 	ca := peertest.NewAuthority(t)
 	otherCA := peertest.NewAuthority(t)
 	node2 := placement.NodeID{2}
-	expired := func(c *x509.Certificate) {
+	makeExpired := func(c *x509.Certificate) {
 		c.NotBefore = time.Now().Add(-2 * time.Hour)
 		c.NotAfter = time.Now().Add(-time.Hour)
 	}
 
-	onlyServer := func(c *x509.Certificate) { c.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth} }
+	makeServerOnly := func(c *x509.Certificate) { c.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth} }
 	fromOtherCA := issueTLS(otherCA, NodeName(node2), nil)
 	fromOtherCA.Roots = ca.Roots
 	for _, c := range []struct {
@@ -35,15 +35,15 @@ func TestCertificates(t *testing.T) {
 		{"valid certificate", issueTLS(ca, NodeName(node2), nil), NotRefused, true},
 		{"certificate of another node", issueTLS(ca, NodeName(placement.NodeID{3}), nil), WrongName, false},
 		{"wildcard certificate", issueTLS(ca, "*.node.kvtier", nil), WrongName, false},
-		{"expired certificate", issueTLS(ca, NodeName(node2), expired), NoTLS, false},
-		{"server-only certificate", issueTLS(ca, NodeName(node2), onlyServer), NoTLS, true},
+		{"expired certificate", issueTLS(ca, NodeName(node2), makeExpired), NoTLS, false},
+		{"server-only certificate", issueTLS(ca, NodeName(node2), makeServerOnly), NoTLS, true},
 		{"certificate from another CA", fromOtherCA, NoTLS, false},
 		{"no certificate", nil, NoTLS, false},
 	} {
 		t.Run(c.what, func(t *testing.T) {
 			cl := newCluster(t, nil) // use TCP: on an unbuffered pipe, the TLS alert and the hello would deadlock
-			a := cl.add(1, func(m *MuxConfig) { m.TLS = issueTLS(ca, NodeName(placement.NodeID{1}), nil) })
-			b := cl.add(2, func(m *MuxConfig) { m.TLS = c.tls })
+			a := cl.addNode(1, func(m *MuxConfig) { m.TLS = issueTLS(ca, NodeName(placement.NodeID{1}), nil) })
+			b := cl.addNode(2, func(m *MuxConfig) { m.TLS = c.tls })
 			conn, err := b.mux.Dial(t.Context(), a.id)
 			if (err == nil) != (c.refusal == NotRefused) {
 				t.Fatalf("dial to node 1: got %v, want refusal %q", err, c.refusal)
@@ -66,8 +66,8 @@ func TestCertificates(t *testing.T) {
 	}
 }
 
-// TestPlaintextIsLoopbackOnly checks that without TLS, a Mux neither listens on nor dials other
-// addresses than loopback, unless Insecure is set.
+// TestPlaintextIsLoopbackOnly checks that without TLS, a Mux listens on and dials only loopback
+// addresses, unless Insecure is set.
 func TestPlaintextIsLoopbackOnly(t *testing.T) {
 	resolve := func(placement.NodeID) (string, bool) { return "192.0.2.1:7441", true }
 	for _, listen := range []string{"0.0.0.0:0", ":0", "[::]:0", "192.0.2.1:0", "example.org:0"} {

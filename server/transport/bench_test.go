@@ -27,9 +27,9 @@ func mapArena(b *testing.B, bytes int) []byte {
 
 // arenaSource is a Source of equally sized pages in one mapping. Page i has the hash hashOf(i).
 type arenaSource struct {
-	mem  []byte
-	page int      // bytes per page
-	sums []uint64 // by page
+	mem       []byte
+	pageBytes int      // bytes per page
+	checksums []uint64 // by page
 }
 
 func (r *arenaSource) Open(_ context.Context, _ placement.NodeID, q *PageRequest) (Pages, error) {
@@ -46,7 +46,7 @@ type arenaPages struct {
 func (p *arenaPages) Page(i int) Content {
 	row, _, length := p.request.At(i)
 	n := blockNumber(p.request.Blocks[row].Hash)
-	return Content{Bytes: p.source.mem[n*p.source.page:][:length], Checksum: p.source.sums[n]}
+	return Content{Bytes: p.source.mem[n*p.source.pageBytes:][:length], Checksum: p.source.checksums[n]}
 }
 func (p *arenaPages) Load(context.Context, int, []byte) (uint64, error) { return 0, paging.ErrIO }
 func (p *arenaPages) Close()                                            {}
@@ -58,12 +58,12 @@ func blockNumber(n paging.BlockHash) int {
 
 // arenaSink is a Sink whose slots are in an arena.
 type arenaSink struct {
-	mem    []byte
-	page   int
-	failed int
+	mem       []byte
+	pageBytes int
+	failed    int
 }
 
-func (d *arenaSink) Slot(i int) ([]byte, error) { return d.mem[i*d.page:][:d.page], nil }
+func (d *arenaSink) Slot(i int) ([]byte, error) { return d.mem[i*d.pageBytes:][:d.pageBytes], nil }
 func (d *arenaSink) Done(_ int, r Result) {
 	if r.Err != nil {
 		d.failed++
@@ -77,24 +77,24 @@ const benchArenaBytes = 256 << 20
 // hash per 64 KiB. Both run in this process, in alternating rounds.
 func BenchmarkPages(b *testing.B) {
 	for _, c := range []struct {
-		name string
-		page int
-		tls  bool
+		name      string
+		pageBytes int
+		tls       bool
 	}{
-		{name: "256KiB", page: 256 << 10},
-		{name: "2MiB", page: 2 << 20},
-		{name: "tls/16KiB", page: 16 << 10, tls: true},
-		{name: "tls/256KiB", page: 256 << 10, tls: true},
+		{name: "256KiB", pageBytes: 256 << 10},
+		{name: "2MiB", pageBytes: 2 << 20},
+		{name: "tls/16KiB", pageBytes: 16 << 10, tls: true},
+		{name: "tls/256KiB", pageBytes: 256 << 10, tls: true},
 	} {
-		page := c.page
+		pageBytes := c.pageBytes
 		b.Run(c.name, func(b *testing.B) {
 			src := mapArena(b, benchArenaBytes)
 			dst := mapArena(b, benchArenaBytes)
-			numPages := benchArenaBytes / page
-			source := &arenaSource{mem: src, page: page, sums: make([]uint64, numPages)}
+			numPages := benchArenaBytes / pageBytes
+			source := &arenaSource{mem: src, pageBytes: pageBytes, checksums: make([]uint64, numPages)}
 			for i := range numPages {
-				fillPattern(src[i*page:][:page], 1, hashOf(i), 0)
-				source.sums[i] = paging.Checksum(src[i*page:][:page])
+				fillPattern(src[i*pageBytes:][:pageBytes], 1, hashOf(i), 0)
+				source.checksums[i] = paging.Checksum(src[i*pageBytes:][:pageBytes])
 			}
 
 			// Start two nodes. The second fetches from the first.
@@ -127,12 +127,12 @@ func BenchmarkPages(b *testing.B) {
 			}
 
 			// Request every page.
-			baseline := newBaselineCopy(b, src, page)
-			sink := &arenaSink{mem: dst, page: page}
+			baseline := newBaselineCopy(b, src, pageBytes)
+			sink := &arenaSink{mem: dst, pageBytes: pageBytes}
 			req := &FetchRequest{Namespace: ns, Sink: sink}
 			owners := []placement.NodeID{{1}}
 			for i := range numPages {
-				req.Pages = append(req.Pages, WantedPage{Hash: hashOf(i), Bytes: uint32(page), Owners: owners})
+				req.Pages = append(req.Pages, WantedPage{Hash: hashOf(i), Bytes: uint32(pageBytes), Owners: owners})
 			}
 
 			// Time both methods in each round. The first round is a warm-up and is not counted.
@@ -140,23 +140,23 @@ func BenchmarkPages(b *testing.B) {
 			var fetchTime, baselineTime, fetchCPU, baselineCPU time.Duration
 			warmUp := true
 			for b.Loop() {
-				t0, c0 := time.Now(), cpuTime()
+				baselineStart, cpuBefore := time.Now(), cpuTime()
 				baseline.copy(b, dst)
-				t1, c1 := time.Now(), cpuTime()
+				fetchStart, cpuBetween := time.Now(), cpuTime()
 				if err := nodes[1].Fetch(b.Context(), req); err != nil || sink.failed > 0 {
 					b.Fatalf("Fetch: %v, with %d failed pages", err, sink.failed)
 				}
 
-				t2, c2 := time.Now(), cpuTime()
+				fetchEnd, cpuAfter := time.Now(), cpuTime()
 				if warmUp {
 					warmUp = false
 					continue
 				}
 
-				baselineTime += t1.Sub(t0)
-				fetchTime += t2.Sub(t1)
-				baselineCPU = baselineCPU + c1 - c0
-				fetchCPU = fetchCPU + c2 - c1
+				baselineTime += fetchStart.Sub(baselineStart)
+				fetchTime += fetchEnd.Sub(fetchStart)
+				baselineCPU += cpuBetween - cpuBefore
+				fetchCPU += cpuAfter - cpuBetween
 			}
 
 			gigabytes := float64(b.N-1) * benchArenaBytes / 1e9
@@ -179,17 +179,17 @@ func cpuTime() time.Duration {
 // baselineCopy is the baseline: the sender writes four pages at a time, and the receiver reads them
 // directly into an arena and hashes them in 64 KiB chunks.
 type baselineCopy struct {
-	page  int
-	conn  net.Conn
-	start chan struct{} // starts a round at the sender
-	sums  []uint64      // by chunk
+	pageBytes int
+	conn      net.Conn
+	start     chan struct{} // starts a round at the sender
+	checksums []uint64      // by chunk
 }
 
 // newBaselineCopy connects to a sender goroutine that writes all of src once per call of copy.
-func newBaselineCopy(b *testing.B, src []byte, page int) *baselineCopy {
-	p := &baselineCopy{page: page, start: make(chan struct{})}
+func newBaselineCopy(b *testing.B, src []byte, pageBytes int) *baselineCopy {
+	p := &baselineCopy{pageBytes: pageBytes, start: make(chan struct{})}
 	for rest := src; len(rest) > 0; rest = rest[paging.ChunkBytes:] {
-		p.sums = append(p.sums, xxh3.Hash(rest[:paging.ChunkBytes]))
+		p.checksums = append(p.checksums, xxh3.Hash(rest[:paging.ChunkBytes]))
 	}
 
 	var network peer.TCP
@@ -214,8 +214,8 @@ func newBaselineCopy(b *testing.B, src []byte, page int) *baselineCopy {
 				var out net.Buffers
 				for range 4 {
 					if len(rest) > 0 {
-						out = append(out, rest[:page])
-						rest = rest[page:]
+						out = append(out, rest[:pageBytes])
+						rest = rest[pageBytes:]
 					}
 				}
 				if _, err := out.WriteTo(c); err != nil {
@@ -244,7 +244,7 @@ func (p *baselineCopy) copy(b *testing.B, dst []byte) {
 			}
 			got += n
 		}
-		if xxh3.Hash(chunk) != p.sums[offset/paging.ChunkBytes] {
+		if xxh3.Hash(chunk) != p.checksums[offset/paging.ChunkBytes] {
 			b.Fatal("wrong bytes")
 		}
 	}

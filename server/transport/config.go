@@ -79,10 +79,10 @@ func (c Config) withDefaults() (Config, error) {
 	// By default, allow two full requests per connection: a connection stays busy only if its next
 	// request is sent before the current one ends.
 	c.BulkConns = cmp.Or(c.BulkConns, DefaultBulkConns)
-	window := max(64<<20, 2*maxBatchBytes*int64(c.BulkConns))
-	c.PeerBytes = cmp.Or(c.PeerBytes, window)
-	c.TotalBytes = cmp.Or(c.TotalBytes, 4*window)
-	c.ServeBytes = cmp.Or(c.ServeBytes, 4*window)
+	defaultPeerBytes := max(64<<20, 2*maxBatchBytes*int64(c.BulkConns))
+	c.PeerBytes = cmp.Or(c.PeerBytes, defaultPeerBytes)
+	c.TotalBytes = cmp.Or(c.TotalBytes, 4*defaultPeerBytes)
+	c.ServeBytes = cmp.Or(c.ServeBytes, 4*defaultPeerBytes)
 
 	c.LoadBytes = cmp.Or(c.LoadBytes, 32<<20)
 	c.IOTimeout = cmp.Or(c.IOTimeout, 5*time.Second)

@@ -69,7 +69,7 @@ func (p *remote) controlConn(ctx context.Context) (*control, error) {
 	if c != nil {
 		return c, nil
 	}
-	if p.unhealthy() {
+	if p.isUnhealthy() {
 		return nil, fmt.Errorf("node %s is marked unhealthy: %w", p.id.Short(), paging.ErrUnavailable)
 	}
 	return p.dialControl(ctx)

@@ -12,8 +12,8 @@ import (
 	"github.com/kvtier/kvtier/server/peer"
 )
 
-// readStep is the most data read before hashing it, so that it is still in the CPU cache.
-const readStep = 4 * paging.ChunkBytes
+// maxReadBytes is the most data read before hashing it, so that it is still in the CPU cache.
+const maxReadBytes = 4 * paging.ChunkBytes
 
 // download is the fetching side of a bulk connection. Its reader goroutine writes page data
 // straight into the destination slots, and its outbox sends requests and cancellations. Each
@@ -44,14 +44,14 @@ type download struct {
 	}
 
 	// Owned by the reader.
-	in           *scatterReader
-	scratch      [headerBytes]byte // the next header
-	headerRead   int               // bytes of it that were read along with the previous frame
-	payload      []byte            // reused for the payload of frameMissing
-	discard      []byte            // receives the data of cancelled batches
-	freeHashers  []*paging.Hasher
-	lastBatchEnd time.Time // when the previous batch ended
-	unreleased   int64     // in-flight bytes of finished pages; see budgetReleaseBytes
+	in              *scatterReader
+	scratch         [headerBytes]byte // the next header
+	headerRead      int               // bytes of it that were read along with the previous frame
+	payload         []byte            // reused for the payload of frameMissing
+	discard         []byte            // receives the data of cancelled batches
+	freeHashers     []*paging.Hasher
+	lastBatchEnd    time.Time // when the previous batch ended
+	unreleasedBytes int64     // in-flight bytes of finished pages; see budgetReleaseBytes
 }
 
 // pageBatch is one request: some pages of one Fetch, from one source.
@@ -318,12 +318,12 @@ func (d *download) readIntoSlot(b *pageBatch, p *batchPage, n uint32) error {
 			dst = p.slot[p.received:]
 		} else {
 			if d.discard == nil {
-				d.discard = make([]byte, readStep)
+				d.discard = make([]byte, maxReadBytes)
 			}
 			dst = d.discard
 		}
 
-		dst = dst[:min(len(dst), int(n), readStep)]
+		dst = dst[:min(len(dst), int(n), maxReadBytes)]
 
 		// The last read also picks up the next header, which saves a system call per frame.
 		var header []byte
@@ -414,8 +414,8 @@ func (d *download) finishPage(b *pageBatch, p *batchPage) {
 	b.budgetBytes -= cost
 	d.mu.Unlock()
 
-	d.unreleased += cost
-	if d.unreleased >= budgetReleaseBytes {
+	d.unreleasedBytes += cost
+	if d.unreleasedBytes >= budgetReleaseBytes {
 		d.releaseBudget()
 	}
 }
@@ -427,9 +427,9 @@ const budgetReleaseBytes = maxBatchBytes / 4
 
 // releaseBudget returns the accumulated bytes of finished pages to the in-flight budgets.
 func (d *download) releaseBudget() {
-	if d.unreleased > 0 {
-		d.remote.releaseBudget(d.unreleased)
-		d.unreleased = 0
+	if d.unreleasedBytes > 0 {
+		d.remote.releaseBudget(d.unreleasedBytes)
+		d.unreleasedBytes = 0
 	}
 }
 

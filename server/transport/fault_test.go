@@ -52,13 +52,8 @@ func TestDisconnectMidPage(t *testing.T) {
 				return nil
 			})
 
-			sink := newSink(
-				t,
-				wantedPage(block0, part0, size, a, b),
-				wantedPage(block1, part0, size, a, b),
-				wantedPage(block2, part0, size, a),
-				wantedPage(block3, part0, size, b),
-			)
+			sink := newSink(t, wantedPage(block0, part0, size, a, b), wantedPage(block1, part0, size, a, b),
+				wantedPage(block2, part0, size, a), wantedPage(block3, part0, size, b))
 			mustFetch(t, local, sink)
 			for _, i := range []int{0, 1, 3} {
 				sink.checkPage(i)
@@ -110,9 +105,9 @@ func TestFlippedBit(t *testing.T) {
 		// With two sources, the second one supplies the page.
 		flipBitInNextPage(network, a, offset)
 		twoSources := newSink(t, wantedPage(block1, part0, size, a, b))
-		local.remote(b.id).assigned.Add(1 << 30) // make b look busy, so that a is tried first
+		local.remote(b.id).assignedBytes.Add(1 << 30) // make b look busy, so that a is tried first
 		mustFetch(t, local, twoSources)
-		local.remote(b.id).assigned.Add(-1 << 30)
+		local.remote(b.id).assignedBytes.Add(-1 << 30)
 		twoSources.checkPage(0)
 		if r := twoSources.result(0); r.From != b.id {
 			t.Errorf("bit of byte %d flipped: the page came from %s, want source b", offset, r.From.Short())
@@ -127,9 +122,9 @@ func TestFlippedBit(t *testing.T) {
 	// A corrupt header closes the connection.
 	flipBitInNextPage(network, a, 20)
 	twoSources := newSink(t, wantedPage(block1, part0, size, a, b))
-	local.remote(b.id).assigned.Add(1 << 30)
+	local.remote(b.id).assignedBytes.Add(1 << 30)
 	mustFetch(t, local, twoSources)
-	local.remote(b.id).assigned.Add(-1 << 30)
+	local.remote(b.id).assignedBytes.Add(-1 << 30)
 	twoSources.checkPage(0)
 	if got := local.Metrics().ProtocolViolations; got != 1 {
 		t.Errorf("%d violations counted, want 1", got)
@@ -205,9 +200,8 @@ func dialRawBulk(t *testing.T, from *node, to *node) *peer.Conn {
 // sendRequest writes a page request with the given ID to a raw bulk connection.
 func sendRequest(t *testing.T, conn *peer.Conn, id uint64, r *PageRequest) {
 	t.Helper()
-	if _, err := conn.Write(
-		appendFrame(nil, header{kind: frameRequest, request: id}, r.encode(time.Minute)),
-	); err != nil {
+	frame := appendFrame(nil, header{kind: frameRequest, request: id}, r.encode(time.Minute))
+	if _, err := conn.Write(frame); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -221,13 +215,9 @@ func TestSlowReaderIsDisconnected(t *testing.T) {
 		a.src.put(hashOf(block1), part0, 1<<20, onDisk)
 
 		// Node b requests two pages and does not read the response.
-		slow := dialRawBulk(t, b, a)
-		sendRequest(
-			t,
-			slow,
-			1,
-			requestOf(pageSpec{block: 0, part: 0, bytes: 1 << 20}, pageSpec{block: 1, part: 0, bytes: 1 << 20}),
-		)
+		slowConn := dialRawBulk(t, b, a)
+		request := requestOf(pageSpec{block: 0, part: 0, bytes: 1 << 20}, pageSpec{block: 1, part: 0, bytes: 1 << 20})
+		sendRequest(t, slowConn, 1, request)
 		synctest.Wait()
 		if a.src.pins.Load() != 1 {
 			t.Fatal("the source has no pins")
@@ -245,7 +235,7 @@ func TestSlowReaderIsDisconnected(t *testing.T) {
 		bytesRead := 0
 		for {
 			time.Sleep(time.Second)
-			n, err := slow.Read(make([]byte, 1000))
+			n, err := slowConn.Read(make([]byte, 1000))
 			bytesRead += n
 			if err != nil {
 				break
@@ -259,11 +249,8 @@ func TestSlowReaderIsDisconnected(t *testing.T) {
 		synctest.Wait()
 		if got := a.Metrics(); a.src.pins.Load() != 0 || got.PinnedBytes != 0 || got.BacklogBytes != 0 ||
 			got.Timeouts != 1 {
-			t.Errorf(
-				"after the disconnect: %d pins, %+v; want no pins, no backlog and 1 timeout",
-				a.src.pins.Load(),
-				got,
-			)
+			t.Errorf("after the disconnect: %d pins, %+v; want no pins, no backlog and 1 timeout",
+				a.src.pins.Load(), got)
 		}
 	})
 }
@@ -322,17 +309,14 @@ func TestCancel(t *testing.T) {
 			t.Error("the slot was written after Done")
 		}
 		if got := local.Metrics(); a.src.pins.Load() != 0 || got.InFlightBytes != 0 {
-			t.Errorf(
-				"after the cancellation: %d pins and %d bytes in flight, want none",
-				a.src.pins.Load(),
-				got.InFlightBytes,
-			)
+			t.Errorf("after the cancellation: %d pins and %d bytes in flight, want none",
+				a.src.pins.Load(), got.InFlightBytes)
 		}
 
 		// The same connection serves the next fetch.
-		again := newSink(t, wantedPage(block1, part0, 70000, a))
-		mustFetch(t, local, again)
-		again.checkAllPages()
+		nextSink := newSink(t, wantedPage(block1, part0, 70000, a))
+		mustFetch(t, local, nextSink)
+		nextSink.checkAllPages()
 		if dials := network.dialCount(a.address()); dials > 2 { // one bulk, one control
 			t.Errorf("%d dials: the cancellation closed a connection", dials)
 		}
@@ -397,8 +381,8 @@ func TestBusySourceIsNotAStall(t *testing.T) {
 		a.src.put(hashOf(block0), part0, 70000, inRAM)
 
 		// Occupy the source's whole budget for ten seconds, while other fetches keep timing out.
-		all := a.serving.limit
-		if err := a.serving.acquire(t.Context(), all); err != nil {
+		wholeBudget := a.serveBudget.limit
+		if err := a.serveBudget.acquire(t.Context(), wholeBudget); err != nil {
 			t.Fatal(err)
 		}
 
@@ -410,7 +394,7 @@ func TestBusySourceIsNotAStall(t *testing.T) {
 				}
 				cancel()
 			}
-			a.serving.release(all)
+			a.serveBudget.release(wholeBudget)
 		}()
 
 		sink := newSink(t, wantedPage(block0, part0, 70000, a))
@@ -456,7 +440,7 @@ func TestBlackHole(t *testing.T) {
 			t.Error("want only the broken source to be unhealthy")
 		}
 
-		// Later fetches do not wait for it, and probes back off.
+		// Later fetches do not wait for the silent source, and probes back off.
 		before := network.dialCount(a.address())
 		start = time.Now()
 		for range 60 {

@@ -172,7 +172,7 @@ func (c *fetchCall) startPage(i int) {
 	c.mu.Unlock()
 
 	if !isLeader {
-		c.t.metrics.pagesJoined.Add(1)
+		c.t.metrics.pagesCoalesced.Add(1)
 		return
 	}
 	c.assignSource(i)
@@ -252,7 +252,7 @@ func (c *fetchCall) assignSource(i int) {
 	if reason == paging.ReasonNone && !p.finished {
 		if source := c.chooseSourceLocked(i); source != nil {
 			p.source = source
-			source.assigned.Add(int64(c.req.Pages[i].Bytes))
+			source.assignedBytes.Add(int64(c.req.Pages[i].Bytes))
 			c.queueLocked(source, i)
 			c.mu.Unlock()
 			return
@@ -273,7 +273,7 @@ func (c *fetchCall) assignSource(i int) {
 // unassignLocked removes page i from its source's count of assigned bytes, if it has a source.
 func (c *fetchCall) unassignLocked(i int) {
 	if p := &c.mu.pages[i]; p.source != nil {
-		p.source.assigned.Add(-int64(c.req.Pages[i].Bytes))
+		p.source.assignedBytes.Add(-int64(c.req.Pages[i].Bytes))
 		p.source = nil
 	}
 }
@@ -416,8 +416,8 @@ func (c *fetchCall) drainQueue(source *remote, q *sourceQueue) {
 func (c *fetchCall) nextBatch(q *sourceQueue) *pageBatch {
 	b := &pageBatch{call: c, req: &PageRequest{Namespace: c.req.Namespace, Generation: c.req.Generation}}
 	for {
-		i, slot, more := c.popPage(q, b.req)
-		if !more {
+		i, slot, popped := c.popPage(q, b.req)
+		if !popped {
 			break
 		}
 
@@ -441,8 +441,8 @@ func (c *fetchCall) nextBatch(q *sourceQueue) *pageBatch {
 }
 
 // popPage removes the next queued page if it fits into r, and returns its slot if it already has
-// one. more is false if the queue is empty or the page does not fit.
-func (c *fetchCall) popPage(q *sourceQueue, r *PageRequest) (i int, slot []byte, more bool) {
+// one. popped is false if the queue is empty or the page does not fit.
+func (c *fetchCall) popPage(q *sourceQueue, r *PageRequest) (i int, slot []byte, popped bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 

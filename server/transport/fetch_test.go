@@ -35,21 +35,15 @@ func TestPagesArrive(t *testing.T) {
 		sink.checkAllPages()
 
 		// Both sides update their metrics asynchronously.
-		testutil.Eventually(
-			t,
-			"the in-flight bytes to drop to 0",
-			func() bool { return b.Metrics().InFlightBytes == 0 },
-		)
+		testutil.Eventually(t, "the in-flight bytes to drop to 0",
+			func() bool { return b.Metrics().InFlightBytes == 0 })
 		testutil.Eventually(t, "the source to unpin its pages",
-			func() bool { receiver := a.Metrics(); return receiver.PinnedBytes == 0 && receiver.BacklogBytes == 0 })
+			func() bool { m := a.Metrics(); return m.PinnedBytes == 0 && m.BacklogBytes == 0 })
 		receiver, source := b.Metrics(), a.Metrics()
 		if receiver.PagesReceived != int64(len(pages)) || source.PagesLoaded != 7 ||
 			source.BytesSent != receiver.BytesReceived {
-			t.Errorf(
-				"receiver %+v, source %+v; want every page received, 7 loaded and equal byte counts",
-				receiver,
-				source,
-			)
+			t.Errorf("receiver %+v, source %+v; want every page received, 7 loaded and equal byte counts",
+				receiver, source)
 		}
 	})
 }
@@ -70,7 +64,7 @@ func TestConcurrentFetches(t *testing.T) {
 		const blocks = 40
 		for i := range blocks {
 			for k, n := range nodes {
-				if (i+k)%3 != 0 { // each page is at two of the three
+				if (i+k)%3 != 0 { // each page is stored on two of the three nodes
 					n.src.put(hashOf(i), part0, 20000+100*i, i%4 == 0)
 					n.src.put(hashOf(i), part1, 90000, i%5 == 0)
 				}
@@ -85,11 +79,8 @@ func TestConcurrentFetches(t *testing.T) {
 					r := rand.New(rand.NewPCG(uint64(k), uint64(round)))
 					var pages []WantedPage
 					for _, i := range r.Perm(blocks)[:20] {
-						pages = append(
-							pages,
-							wantedPage(i, part0, 20000+100*i, nodes...),
-							wantedPage(i, part1, 90000, nodes...),
-						)
+						pages = append(pages, wantedPage(i, part0, 20000+100*i, nodes...),
+							wantedPage(i, part1, 90000, nodes...))
 					}
 
 					sink := newSink(t, pages...)
@@ -293,11 +284,7 @@ func TestConcurrentFetchesAreDeduplicated(t *testing.T) {
 	}
 
 	// The source counts a page after its write returns, which may be after the page has arrived.
-	testutil.Eventually(
-		t,
-		"the source to count the page",
-		func() bool { return a.Metrics().PagesSent > 0 },
-	)
+	testutil.Eventually(t, "the source to count the page", func() bool { return a.Metrics().PagesSent > 0 })
 	if sent := a.Metrics().PagesSent; leaders != 1 || sent != 1 {
 		t.Errorf("got %d leaders and %d transfers of the page, want 1 of each", leaders, sent)
 	}

@@ -10,7 +10,7 @@ import (
 )
 
 // This file defines the frames of bulk and control connections. A frame is a 40-byte header
-// followed by an optional payload. The header has its own checksum, so a damaged length is detected
+// followed by an optional payload. The header has its own checksum, so a corrupt length is detected
 // before it is used.
 //
 // Several frames report the source's backlog: the page bytes of all its open requests.

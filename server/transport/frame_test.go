@@ -371,13 +371,13 @@ func FuzzStreams(f *testing.F) {
 
 		// Then to the fetching side, as the response to a request for two pages.
 		remoteNode := newRemote(n.Transport, placement.NodeID{9})
-		down := newDownload(remoteNode, connWithInput(b))
+		downloader := newDownload(remoteNode, connWithInput(b))
 		sink := newSink(t, wantedPage(block0, part0, 64), wantedPage(block1, part0, 64))
 		call := newCall(t.Context(), n.Transport, sink.req)
 		batch := &pageBatch{call: call, req: requestOf(
 			pageSpec{block: 0, part: 0, bytes: 64},
 			pageSpec{block: 1, part: 0, bytes: 64},
-		), download: down}
+		), download: downloader}
 		for i := range sink.req.Pages {
 			call.mu.pages[i].isLeader = n.flights.leadOrFollow(call.flightKey(i), call, i)
 			slot, _ := sink.Slot(i)
@@ -388,9 +388,9 @@ func FuzzStreams(f *testing.F) {
 		batch.budgetBytes = 128
 		_ = remoteNode.inflight.acquire(t.Context(), 128)
 		_ = n.inflight.acquire(t.Context(), 128)
-		_ = down.permits.acquire(t.Context(), 1)
-		down.sendRequest(batch, time.Second)
-		down.run()
+		_ = downloader.permits.acquire(t.Context(), 1)
+		downloader.sendRequest(batch, time.Second)
+		downloader.run()
 		<-call.done
 		call.workers.Wait()
 		for i := range sink.req.Pages {

@@ -28,8 +28,8 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 type faultyNetwork struct {
 	mu sync.Mutex
 	peertest.Pipes
-	dials map[string]int          // dial attempts by address
-	holes map[string]*atomic.Bool // addresses whose traffic is silently dropped
+	dials      map[string]int          // dial attempts by address
+	blackHoles map[string]*atomic.Bool // addresses whose traffic is silently dropped
 	// Called for data read after the handshake. It may modify b, or return an error to disconnect.
 	readHook  func(address string, conn *faultyConn, b []byte) error
 	writeHook func(conn *faultyConn) (disconnect bool) // called before each write after the handshake
@@ -109,10 +109,10 @@ func (m *faultyNetwork) onWrite(writeHook func(conn *faultyConn) (disconnect boo
 func (m *faultyNetwork) blackHole(address string) *atomic.Bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.holes[address] == nil {
-		m.holes[address] = new(atomic.Bool)
+	if m.blackHoles[address] == nil {
+		m.blackHoles[address] = new(atomic.Bool)
 	}
-	return m.holes[address]
+	return m.blackHoles[address]
 }
 
 // dialCount returns how often an address has been dialed.
@@ -123,16 +123,16 @@ func (m *faultyNetwork) dialCount(address string) int {
 }
 
 func newFaultyNetwork() *faultyNetwork {
-	return &faultyNetwork{dials: map[string]int{}, holes: map[string]*atomic.Bool{}}
+	return &faultyNetwork{dials: map[string]int{}, blackHoles: map[string]*atomic.Bool{}}
 }
 
 func (m *faultyNetwork) Dial(ctx context.Context, address string) (net.Conn, error) {
-	hole := m.blackHole(address)
+	blackHoled := m.blackHole(address)
 	m.mu.Lock()
 	m.dials[address]++
 	m.mu.Unlock()
 
-	if hole.Load() {
+	if blackHoled.Load() {
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
@@ -141,7 +141,7 @@ func (m *faultyNetwork) Dial(ctx context.Context, address string) (net.Conn, err
 	if err != nil {
 		return nil, err
 	}
-	return &faultyConn{Conn: conn, address: address, network: m, blackHoled: hole}, nil
+	return &faultyConn{Conn: conn, address: address, network: m, blackHoled: blackHoled}, nil
 }
 
 // Sizes of the handshake messages, which the hooks skip. The format is frozen.

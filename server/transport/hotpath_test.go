@@ -57,24 +57,22 @@ func TestFetchAllocations(t *testing.T) {
 	// newFetcher starts two nodes with pages of the given size. The function that it returns
 	// fetches a number of pages and reports the average allocations per fetch.
 	newFetcher := func(page int) func(pages int) float64 {
-		source := &arenaSource{mem: make([]byte, page*8), page: page}
+		source := &arenaSource{mem: make([]byte, page*8), pageBytes: page}
 		for i := range 8 {
 			fillPattern(source.mem[i*page:][:page], 1, hashOf(i), 0)
-			source.sums = append(source.sums, paging.Checksum(source.mem[i*page:][:page]))
+			source.checksums = append(source.checksums, paging.Checksum(source.mem[i*page:][:page]))
 		}
 
 		c := newCluster(t, nil)
 		c.add(1, func(_ *peer.MuxConfig, cfg *Config) { cfg.Source = source })
 		local := c.add(2, nil)
-		sink := &arenaSink{mem: make([]byte, maxPages*page), page: page}
+		sink := &arenaSink{mem: make([]byte, maxPages*page), pageBytes: page}
 		owners := []placement.NodeID{{1}}
 		return func(pages int) float64 {
 			req := &FetchRequest{Namespace: ns, Sink: sink}
 			for i := range pages {
-				req.Pages = append(
-					req.Pages,
-					WantedPage{Hash: hashOf(i % 8), Part: i / 8 % paging.MaxParts, Bytes: uint32(page), Owners: owners},
-				)
+				req.Pages = append(req.Pages,
+					WantedPage{Hash: hashOf(i % 8), Part: i / 8 % paging.MaxParts, Bytes: uint32(page), Owners: owners})
 			}
 
 			return testing.AllocsPerRun(5, func() {
@@ -88,9 +86,9 @@ func TestFetchAllocations(t *testing.T) {
 	// Compare two fetches of small pages, to separate the cost per page from the cost per call.
 	fetchSmall := newFetcher(4 << 10)
 	fetchLarge := newFetcher(256 << 10)
-	few := fetchSmall(64)
-	many := fetchSmall(512)
-	if perPage := (many - few) / (512 - 64); perPage > 4 {
+	allocsFor64 := fetchSmall(64)
+	allocsFor512 := fetchSmall(512)
+	if perPage := (allocsFor512 - allocsFor64) / (512 - 64); perPage > 4 {
 		t.Errorf("%.1f allocations per additional page, want at most 4", perPage)
 	}
 
@@ -172,15 +170,15 @@ func TestBatchUnderTLS(t *testing.T) {
 	}
 
 	var batch writeBatch
-	fill := func() {
+	fillBatch := func() {
 		for i := range pages {
 			s := &servedRequest{id: 7, current: outgoingPage{index: uint32(i), bytes: page, sum: 9}, sending: true}
 			batch.addPageFragment(s)
 		}
 	}
 
-	// The cork merges the TLS records of a batch into a few writes.
-	fill()
+	// CorkedConn merges the TLS records of a batch into a few writes.
+	fillBatch()
 	before := raw.writes.Load()
 	if err := batch.writeTo(server, peer.CorkedConnOf(server)); err != nil {
 		t.Fatal(err)
@@ -195,7 +193,7 @@ func TestBatchUnderTLS(t *testing.T) {
 
 	// A failed socket write is reported for the batch and for later writes.
 	batch.reset()
-	fill()
+	fillBatch()
 	raw.fail.Store(true)
 	if err := batch.writeTo(server, peer.CorkedConnOf(server)); !errors.Is(err, errInjected) {
 		t.Errorf("batch on a failing socket: got %v, want the injected error", err)

@@ -44,9 +44,9 @@ func TestBudget(t *testing.T) {
 		acquireAsync(abandoned, 90)
 		acquireAsync(t.Context(), 10) // fits, but must wait its turn
 		notify := make(chan struct{}, 1)
-		last := b.enqueue(10, notify)
+		lastWaiter := b.enqueue(10, notify)
 		withdrawn := b.enqueue(10, nil)
-		if last.isGranted() {
+		if lastWaiter.isGranted() {
 			t.Error("a small request overtook earlier ones")
 		}
 
@@ -57,7 +57,7 @@ func TestBudget(t *testing.T) {
 		b.release(60)
 		synctest.Wait()
 		bothAcquired := slices.Equal(order, []int64{80, 10}) || slices.Equal(order, []int64{10, 80})
-		if !bothAcquired || !last.isGranted() || b.inUse() != 100 {
+		if !bothAcquired || !lastWaiter.isGranted() || b.inUse() != 100 {
 			t.Errorf("acquired %v with %d bytes in use, want 80 and 10 with 100 in use", order, b.inUse())
 		}
 
@@ -68,7 +68,7 @@ func TestBudget(t *testing.T) {
 		}
 
 		// Once everything is released, a request for the whole budget is granted.
-		b.cancelWaiter(last)
+		b.cancelWaiter(lastWaiter)
 		b.release(90)
 		wg.Wait()
 		if b.capToLimit(1000) != 100 || b.capToLimit(7) != 7 || !b.enqueue(100, nil).isGranted() {
@@ -81,7 +81,7 @@ func TestBudget(t *testing.T) {
 func TestInFlightIsBounded(t *testing.T) {
 	c := newCluster(t, newFaultyNetwork())
 	a, b := c.add(1, nil), c.add(2, nil)
-	const page, perPeer, total = 64 << 10, 300 << 10, 500 << 10
+	const pageBytes, perPeer, total = 64 << 10, 300 << 10, 500 << 10
 	local := c.add(3, func(_ *peer.MuxConfig, cfg *Config) {
 		cfg.PeerBytes = perPeer
 		cfg.TotalBytes = total
@@ -90,8 +90,8 @@ func TestInFlightIsBounded(t *testing.T) {
 	var pages []WantedPage
 	for i := range 60 {
 		for _, n := range []*node{a, b} {
-			n.src.put(hashOf(i), int(n.id[0]), page, i%7 == 0)
-			pages = append(pages, wantedPage(i, int(n.id[0]), page, n))
+			n.src.put(hashOf(i), int(n.id[0]), pageBytes, i%7 == 0)
+			pages = append(pages, wantedPage(i, int(n.id[0]), pageBytes, n))
 		}
 	}
 
@@ -132,7 +132,7 @@ func storeMax(a *atomic.Int64, n int64) {
 // A source under heavy load stays within its pin and buffer limits.
 func TestServingIsBounded(t *testing.T) {
 	c := newCluster(t, newFaultyNetwork())
-	const page, serveBytes, loadBytes = 64 << 10, 200 << 10, 256 << 10
+	const pageBytes, serveBytes, loadBytes = 64 << 10, 200 << 10, 256 << 10
 	a := c.add(1, func(_ *peer.MuxConfig, cfg *Config) {
 		cfg.ServeBytes = serveBytes
 		cfg.LoadBytes = loadBytes
@@ -152,15 +152,15 @@ func TestServingIsBounded(t *testing.T) {
 
 	var pages []WantedPage
 	for i := range 40 {
-		a.src.put(hashOf(i), part0, page-i, onDisk)
-		pages = append(pages, wantedPage(i, part0, page-i, a))
+		a.src.put(hashOf(i), part0, pageBytes-i, onDisk)
+		pages = append(pages, wantedPage(i, part0, pageBytes-i, a))
 	}
 
 	var wg sync.WaitGroup
 
 	// Three nodes fetch all pages at once.
 	for id := range byte(3) {
-		n := c.add(10+id, func(_ *peer.MuxConfig, cfg *Config) { cfg.PeerBytes = 2 * page })
+		n := c.add(10+id, func(_ *peer.MuxConfig, cfg *Config) { cfg.PeerBytes = 2 * pageBytes })
 		wg.Go(func() {
 			sink := newSink(t, pages...)
 			mustFetch(t, n, sink)
@@ -176,7 +176,7 @@ func TestServingIsBounded(t *testing.T) {
 
 	// An oversized page is still served.
 	a.src.put(hashOf(99), part0, 1<<20, onDisk) // larger than both limits
-	sink := newSink(t, wantedPage(99, part0, 1<<20, a), wantedPage(block1, part0, page-1, a))
+	sink := newSink(t, wantedPage(99, part0, 1<<20, a), wantedPage(block1, part0, pageBytes-1, a))
 	mustFetch(t, c.add(20, nil), sink)
 	sink.checkAllPages()
 	testutil.Eventually(t, "the source to unpin its pages",
@@ -194,7 +194,7 @@ func TestServingInOrder(t *testing.T) {
 		a.src.beforeLoad = func(ctx context.Context, _ *storedPage) error { <-loads; return nil }
 		first := newSink(t, wantedPage(block1, part0, smallBytes, a))
 		large := newSink(t, wantedPage(block0, part0, largeBytes, a))
-		last := newSink(t, wantedPage(block1, part0, smallBytes, a))
+		lastSink := newSink(t, wantedPage(block1, part0, smallBytes, a))
 
 		// Start three fetches in turn. The first blocks in its disk read, the large page needs the
 		// whole budget, and the last would fit but must wait behind it.
@@ -205,15 +205,15 @@ func TestServingInOrder(t *testing.T) {
 			name string
 			from *node
 			sink *testSink
-		}{{"small", b, first}, {"large", local, large}, {"small again", b, last}} {
+		}{{"small", b, first}, {"large", local, large}, {"small again", b, lastSink}} {
 			call.sink.onDone = func(int, Result) {
 				mu.Lock()
 				defer mu.Unlock()
 				order = append(order, call.name)
 			}
-			if call.sink == last { // identical concurrent requests would be deduplicated
+			if call.sink == lastSink { // identical concurrent requests would be deduplicated
 				a.src.put(hashOf(block2), part0, smallBytes, onDisk)
-				last.req.Pages[0].Hash = hashOf(block2)
+				lastSink.req.Pages[0].Hash = hashOf(block2)
 			}
 			calls.Go(func() { mustFetch(t, call.from, call.sink) })
 			synctest.Wait()
@@ -233,7 +233,7 @@ func TestServingInOrder(t *testing.T) {
 			t.Errorf("got serving order %v, want the arrival order", order)
 		}
 
-		for _, sink := range []*testSink{first, large, last} {
+		for _, sink := range []*testSink{first, large, lastSink} {
 			sink.checkAllPages()
 		}
 	})
@@ -242,21 +242,21 @@ func TestServingInOrder(t *testing.T) {
 // A peer that stops reading holds only its share of the load buffers.
 func TestStalledPeerHoldsOnlyItsBufferShare(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const page, loadBytes = 64 << 10, 512 << 10
+		const pageBytes, loadBytes = 64 << 10, 512 << 10
 		_, a, b, local := startThreeNodes(t, func(_ *peer.MuxConfig, cfg *Config) { cfg.LoadBytes = loadBytes })
 		var requested []pageSpec
 		var pages []WantedPage
 		for i := range 20 {
-			a.src.put(hashOf(i), part0, page, onDisk)
-			requested = append(requested, pageSpec{block: i, part: 0, bytes: page})
-			pages = append(pages, wantedPage(i, part0, page, a))
+			a.src.put(hashOf(i), part0, pageBytes, onDisk)
+			requested = append(requested, pageSpec{block: i, part: 0, bytes: pageBytes})
+			pages = append(pages, wantedPage(i, part0, pageBytes, a))
 		}
 
 		// Node b requests all pages and never reads the response.
 		slow := dialRawBulk(t, b, a)
 		sendRequest(t, slow, 1, requestOf(requested...))
 		synctest.Wait()
-		if got := a.Metrics(); got.BufferedBytes > loadBytes/4 || got.PagesLoaded != loadBytes/4/page {
+		if got := a.Metrics(); got.BufferedBytes > loadBytes/4 || got.PagesLoaded != loadBytes/4/pageBytes {
 			t.Errorf("loaded %d pages and buffered %d bytes for a stalled peer, want a quarter of LoadBytes",
 				got.PagesLoaded, got.BufferedBytes)
 		}
@@ -315,11 +315,8 @@ func TestManySmallRequests(t *testing.T) {
 
 	wg.Wait()
 	if got := a.Metrics(); got.ProtocolViolations != 0 || local.Metrics().PeerFailures != 0 {
-		t.Errorf(
-			"got %d violations and %d peer failures, want none",
-			got.ProtocolViolations,
-			local.Metrics().PeerFailures,
-		)
+		t.Errorf("got %d violations and %d peer failures, want none",
+			got.ProtocolViolations, local.Metrics().PeerFailures)
 	}
 }
 

@@ -14,19 +14,19 @@ import (
 // buffers outside the arena. It serves connections round-robin and caps the buffers of each, so
 // that a slow peer cannot starve the others.
 type loader struct {
-	limit   int64 // total buffer bytes
-	perConn int64 // buffer bytes per connection
-	workers sync.WaitGroup
+	limit        int64 // total buffer bytes
+	perConnLimit int64 // buffer bytes per connection
+	workers      sync.WaitGroup
 
-	mu          sync.Mutex
-	ready       *sync.Cond // signalled on new work, freed buffers and close
-	closed      bool
-	ring        []*upload        // connections with queued loads, served round-robin
-	turn        int              // index in ring of the connection that was considered last
-	held        int64            // bytes of all buffers
-	quarantined int64            // bytes that abandoned disk reads may still write to
-	closing     chan struct{}    // closed by close
-	free        map[int][][]byte // free buffers by length
+	mu               sync.Mutex
+	ready            *sync.Cond // signalled on new work, freed buffers and close
+	closed           bool
+	ring             []*upload        // connections with queued loads, served round-robin
+	turn             int              // index in ring of the connection that was considered last
+	mappedBytes      int64            // bytes of all buffers
+	quarantinedBytes int64            // bytes that abandoned disk reads may still write to
+	closing          chan struct{}    // closed by close
+	free             map[int][][]byte // free buffers by length
 }
 
 // loadItem is one page to load.
@@ -44,7 +44,7 @@ type loadedPage struct {
 }
 
 func newLoader(limit int64) *loader {
-	l := &loader{limit: limit, perConn: max(limit/4, 1), free: map[int][][]byte{}, closing: make(chan struct{})}
+	l := &loader{limit: limit, perConnLimit: max(limit/4, 1), free: map[int][][]byte{}, closing: make(chan struct{})}
 	l.ready = sync.NewCond(&l.mu)
 	for range loadWorkers {
 		l.workers.Go(l.run)
@@ -81,7 +81,7 @@ func (l *loader) quarantine(u *upload, buf []byte, done <-chan struct{}) {
 	defer l.mu.Unlock()
 
 	u.loads.bytes -= int64(len(buf))
-	l.quarantined += int64(len(buf))
+	l.quarantinedBytes += int64(len(buf))
 	l.ready.Broadcast()
 	l.workers.Go(func() {
 		select {
@@ -91,7 +91,7 @@ func (l *loader) quarantine(u *upload, buf []byte, done <-chan struct{}) {
 		}
 		l.mu.Lock()
 		defer l.mu.Unlock()
-		l.quarantined -= int64(len(buf))
+		l.quarantinedBytes -= int64(len(buf))
 		l.free[len(buf)] = append(l.free[len(buf)], buf)
 		l.ready.Broadcast()
 	})
@@ -119,8 +119,8 @@ func (l *loader) close() error {
 	if err := l.trimLocked(0); err != nil {
 		return err
 	}
-	if l.held != l.quarantined {
-		return fmt.Errorf("transport: leaked %d bytes of load buffers", l.held-l.quarantined)
+	if l.mappedBytes != l.quarantinedBytes {
+		return fmt.Errorf("transport: leaked %d bytes of load buffers", l.mappedBytes-l.quarantinedBytes)
 	}
 	return nil
 }
@@ -167,7 +167,7 @@ func (l *loader) nextLoad() (*upload, loadItem, []byte, error) {
 
 			// Loads of ended requests need no buffer and are returned immediately.
 			err := item.request.ctx.Err()
-			overConnLimit := u.loads.bytes > 0 && u.loads.bytes+size > l.perConn
+			overConnLimit := u.loads.bytes > 0 && u.loads.bytes+size > l.perConnLimit
 			if err == nil && overConnLimit {
 				continue
 			}
@@ -218,7 +218,7 @@ func (l *loader) allocLocked(size int64) ([]byte, error) {
 	if err := l.trimLocked(max(l.limit-size, 0)); err != nil {
 		return nil, err
 	}
-	if l.held > 0 && l.held+size > l.limit {
+	if l.mappedBytes > 0 && l.mappedBytes+size > l.limit {
 		return nil, nil
 	}
 
@@ -226,19 +226,19 @@ func (l *loader) allocLocked(size int64) ([]byte, error) {
 	if err != nil {
 		return nil, fmt.Errorf("map %d-byte buffer: %w: %w", size, paging.ErrNoSpace, err)
 	}
-	l.held += size
+	l.mappedBytes += size
 	return buf, nil
 }
 
 // trimLocked unmaps free buffers until at most target bytes are mapped.
 func (l *loader) trimLocked(target int64) error {
 	for size, free := range l.free {
-		for l.held > target && len(free) > 0 {
+		for l.mappedBytes > target && len(free) > 0 {
 			if err := unix.Munmap(free[len(free)-1]); err != nil {
 				return fmt.Errorf("unmap %d-byte buffer: %w", size, err)
 			}
 			free = free[:len(free)-1]
-			l.held -= int64(size)
+			l.mappedBytes -= int64(size)
 		}
 		l.free[size] = free
 		if len(free) == 0 {
@@ -252,5 +252,5 @@ func (l *loader) trimLocked(target int64) error {
 func (l *loader) heldBytes() int64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.held
+	return l.mappedBytes
 }

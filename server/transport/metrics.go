@@ -12,7 +12,7 @@ type counters struct {
 	pagesReceived   atomic.Int64
 	bytesReceived   atomic.Int64
 	pagesCorrupt    atomic.Int64
-	pagesJoined     atomic.Int64
+	pagesCoalesced  atomic.Int64
 	sourceFailovers atomic.Int64
 	outcomes        [256]atomic.Int64 // pages by Reason
 	peerFailures    atomic.Int64
@@ -26,9 +26,9 @@ type counters struct {
 	corruptionReports atomic.Int64
 	backlog           atomic.Int64 // page bytes of open incoming requests
 
-	violations      atomic.Int64
-	timeouts        atomic.Int64
-	truncatedFrames atomic.Int64
+	protocolViolations atomic.Int64
+	timeouts           atomic.Int64
+	truncatedFrames    atomic.Int64
 }
 
 // recordOutcome counts a finished page. The reason is ReasonNone for a page that arrived.
@@ -49,7 +49,7 @@ func (c *counters) recordClose(err error) {
 	switch {
 	case err == nil:
 	case isProtocolError(err):
-		c.violations.Add(1)
+		c.protocolViolations.Add(1)
 	case isTimeout(err):
 		c.timeouts.Add(1)
 	case isTruncated(err):
@@ -97,7 +97,7 @@ func (t *Transport) Metrics() Metrics {
 		PagesReceived:      c.pagesReceived.Load(),
 		BytesReceived:      c.bytesReceived.Load(),
 		PagesCorrupt:       c.pagesCorrupt.Load(),
-		PagesCoalesced:     c.pagesJoined.Load(),
+		PagesCoalesced:     c.pagesCoalesced.Load(),
 		SourceFailovers:    c.sourceFailovers.Load(),
 		PagesFailed:        map[string]int64{},
 		InFlightBytes:      t.inflight.inUse(),
@@ -110,9 +110,9 @@ func (t *Transport) Metrics() Metrics {
 		LoadsFailed:        c.loadsFailed.Load(),
 		CorruptionReports:  c.corruptionReports.Load(),
 		BacklogBytes:       c.backlog.Load(),
-		PinnedBytes:        t.serving.inUse(),
+		PinnedBytes:        t.serveBudget.inUse(),
 		BufferedBytes:      t.loader.heldBytes(),
-		ProtocolViolations: c.violations.Load(),
+		ProtocolViolations: c.protocolViolations.Load(),
 		Timeouts:           c.timeouts.Load(),
 		TruncatedFrames:    c.truncatedFrames.Load(),
 	}
@@ -122,7 +122,7 @@ func (t *Transport) Metrics() Metrics {
 	}
 
 	for _, p := range t.peers() {
-		if p.unhealthy() {
+		if p.isUnhealthy() {
 			m.UnhealthyPeers++
 		}
 	}

@@ -22,14 +22,14 @@ type remote struct {
 	id       placement.NodeID
 	inflight *budget // bytes requested and not yet received
 
-	assigned atomic.Int64  // bytes of pages currently assigned to this source
-	dialing  chan struct{} // held while dialing; capacity 1
+	assignedBytes atomic.Int64  // bytes of pages currently assigned to this source
+	dialing       chan struct{} // held while dialing; capacity 1
 
 	mu struct {
 		sync.Mutex
 		health         placement.Health
 		rtt            time.Duration
-		speed          float64   // bytes per second over all connections
+		bytesPerSecond float64   // bytes per second over all connections
 		unsampledBytes int64     // received since sampledAt
 		sampledAt      time.Time // when speed was last updated
 		backlog        int64     // bytes that the peer still has to send to other nodes
@@ -66,12 +66,12 @@ func (p *remote) candidate() placement.Copy {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return placement.Copy{
-		Node: p.id, RoundTrip: p.mu.rtt, QueuedBytes: p.assigned.Load() + p.mu.backlog,
-		BytesPerSecond: p.mu.speed, Excluded: p.mu.health.Unhealthy(),
+		Node: p.id, RoundTrip: p.mu.rtt, QueuedBytes: p.assignedBytes.Load() + p.mu.backlog,
+		BytesPerSecond: p.mu.bytesPerSecond, Excluded: p.mu.health.Unhealthy(),
 	}
 }
 
-func (p *remote) unhealthy() bool {
+func (p *remote) isUnhealthy() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.mu.health.Unhealthy()
@@ -84,7 +84,9 @@ func (p *remote) releaseBudget(bytes int64) {
 }
 
 // setBacklogLocked records the peer's reported backlog, minus this node's own share.
-func (p *remote) setBacklogLocked(backlog int64) { p.mu.backlog = max(backlog-p.assigned.Load(), 0) }
+func (p *remote) setBacklogLocked(backlog int64) {
+	p.mu.backlog = max(backlog-p.assignedBytes.Load(), 0)
+}
 
 // recordResponse updates the estimates after a completed request.
 func (p *remote) recordResponse(bytes int64, took time.Duration, backlog int64) {
@@ -100,7 +102,7 @@ func (p *remote) recordResponse(bytes int64, took time.Duration, backlog int64) 
 	// inflate the rate, so its bytes carry over to the next sample.
 	interval := min(took, now.Sub(p.mu.sampledAt))
 	if p.mu.unsampledBytes > 0 && interval > 0 && interval >= took/2 {
-		p.mu.speed = movingAverage(p.mu.speed, float64(p.mu.unsampledBytes)/interval.Seconds())
+		p.mu.bytesPerSecond = movingAverage(p.mu.bytesPerSecond, float64(p.mu.unsampledBytes)/interval.Seconds())
 		p.mu.unsampledBytes = 0
 		p.mu.sampledAt = now
 	}
@@ -262,6 +264,6 @@ func (p *remote) state() PeerState {
 	defer p.mu.Unlock()
 	return PeerState{
 		Node: p.id, Unhealthy: p.mu.health.Unhealthy(), Failures: p.mu.health.Failures, RTT: p.mu.rtt,
-		BytesPerSecond: p.mu.speed, InFlightBytes: inFlight,
+		BytesPerSecond: p.mu.bytesPerSecond, InFlightBytes: inFlight,
 	}
 }

@@ -13,7 +13,7 @@ type Source interface {
 	// error fails all pages with the matching reason. ctx ends with the request.
 	Open(ctx context.Context, from placement.NodeID, r *PageRequest) (Pages, error)
 	// ReportCorruption is called when a page sent from this node failed its checksum at the
-	// receiver, so the local copy may be damaged. It must not block.
+	// receiver, so the local copy may be corrupt. It must not block.
 	ReportCorruption(from placement.NodeID, p paging.PageID)
 }
 

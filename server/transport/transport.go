@@ -18,17 +18,17 @@ import (
 // connections share: the byte budgets, the disk loader and one remote per peer. The package comment
 // describes the protocol. It is safe for concurrent use.
 type Transport struct {
-	cfg      Config
-	log      *slog.Logger
-	ctx      context.Context // ends with Close
-	cancel   context.CancelFunc
-	running  sync.WaitGroup // calls, connections, the prober
-	inflight *budget        // bytes requested from all peers and not yet received
-	serving  *budget        // bytes pinned for peers
-	loader   *loader
-	flights  *flightGroup
-	probes   chan struct{} // one permit per running probe
-	metrics  counters
+	cfg         Config
+	log         *slog.Logger
+	ctx         context.Context // ends with Close
+	cancel      context.CancelFunc
+	running     sync.WaitGroup // calls, connections, the prober
+	inflight    *budget        // bytes requested from all peers and not yet received
+	serveBudget *budget        // bytes pinned for peers
+	loader      *loader
+	flights     *flightGroup
+	probes      chan struct{} // one permit per running probe
+	metrics     counters
 
 	mu struct {
 		sync.Mutex
@@ -46,7 +46,7 @@ func Open(cfg Config) (*Transport, error) {
 	}
 
 	t := &Transport{
-		cfg: cfg, log: cfg.Logger, inflight: newBudget(cfg.TotalBytes), serving: newBudget(cfg.ServeBytes),
+		cfg: cfg, log: cfg.Logger, inflight: newBudget(cfg.TotalBytes), serveBudget: newBudget(cfg.ServeBytes),
 		loader: newLoader(cfg.LoadBytes), flights: newFlightGroup(),
 		probes: make(chan struct{}, maxProbes),
 	}
@@ -64,7 +64,7 @@ func Open(cfg Config) (*Transport, error) {
 // running Pages.Load calls. Close the Source afterwards. It is idempotent.
 func (t *Transport) Close() error {
 	t.mu.Lock()
-	first := !t.mu.closed
+	isFirstClose := !t.mu.closed
 	t.mu.closed = true
 	t.cancel() // first, so that the closed connections are not mistaken for peer failures
 	for conn := range t.mu.conns {
@@ -72,7 +72,7 @@ func (t *Transport) Close() error {
 	}
 	t.mu.Unlock()
 
-	if !first {
+	if !isFirstClose {
 		return nil
 	}
 
@@ -165,7 +165,7 @@ func (t *Transport) Reachable(id placement.NodeID) bool {
 	t.mu.Lock()
 	p := t.mu.peers[id]
 	t.mu.Unlock()
-	return p == nil || !p.unhealthy()
+	return p == nil || !p.isUnhealthy()
 }
 
 // Peers returns the state of recently used peers, in no particular order.
@@ -205,8 +205,8 @@ func (t *Transport) probeLoop() {
 	}
 }
 
-// checkPeer does at most one of three things for a peer: it forgets an unused one, redials one
-// without a control connection, or pings it.
+// checkPeer forgets a peer if it is unused, redials it if it has no control connection, and
+// otherwise pings it.
 func (t *Transport) checkPeer(p *remote, now time.Time) {
 	// Decide under the lock and act after releasing it. Setting probing ensures that a peer has at
 	// most one redial running.
@@ -215,21 +215,21 @@ func (t *Transport) checkPeer(p *remote, now time.Time) {
 	health := p.mu.health
 	idle := now.Sub(p.mu.lastUsed)
 	backingOff := health.Unhealthy() && !health.ProbeDue(now)
-	probe := ctl == nil && !p.mu.probing && !backingOff
-	if probe {
+	shouldRedial := ctl == nil && !p.mu.probing && !backingOff
+	if shouldRedial {
 		select {
 		case t.probes <- struct{}{}:
 			p.mu.probing = true
 		default: // too many probes are running; retry on the next tick
-			probe = false
+			shouldRedial = false
 		}
 	}
 	p.mu.Unlock()
 
 	switch {
-	case idle > peerIdleTimeout && !probe && p.inflight.inUse() == 0:
+	case idle > peerIdleTimeout && !shouldRedial && p.inflight.inUse() == 0:
 		t.removePeer(p)
-	case probe:
+	case shouldRedial:
 		t.running.Go(func() { t.redial(p) })
 	case ctl != nil:
 		ctl.ping(now)

@@ -69,15 +69,15 @@ type servedRequest struct {
 	ack    context.CancelFunc // ends awaitAck, if set
 
 	// Owned by the writer.
-	waiter    *waiter       // place in the queue of Transport.serving; nil once admitted
-	endReason paging.Reason // why the whole request failed
-	resident  []uint16      // indexes of the unsent pages that are in RAM
-	missing   []byte        // unsent frameMissing payload
-	loading   int           // outstanding loads
-	current   outgoingPage
-	sending   bool            // current is set
-	spliced   bool            // the kernel references this request's pages
-	awaitAck  context.Context // if set, the pages stay pinned until it ends
+	waiter       *waiter       // place in the queue of Transport.serving; nil once admitted
+	endReason    paging.Reason // why the whole request failed
+	unsentInRAM  []uint16      // indexes of the unsent pages that are in RAM
+	missing      []byte        // unsent frameMissing payload
+	pendingLoads int           // outstanding loads
+	current      outgoingPage
+	sending      bool            // current is set
+	spliced      bool            // the kernel references this request's pages
+	awaitAck     context.Context // if set, the pages stay pinned until it ends
 }
 
 // outgoingPage is the page being written.
@@ -221,7 +221,7 @@ func (u *upload) unref(s *servedRequest) {
 	s.loaded = nil
 	if s.pages != nil {
 		s.pages.Close()
-		u.t.serving.release(u.t.serving.capToLimit(s.req.bytes))
+		u.t.serveBudget.release(u.t.serveBudget.capToLimit(s.req.bytes))
 	}
 }
 
@@ -294,7 +294,7 @@ func (u *upload) admitRequests() (waiting bool) {
 		s := u.mu.queue[0]
 		unexpired := s.ctx.Err() == nil
 		if unexpired && s.waiter == nil {
-			s.waiter = u.t.serving.enqueue(u.t.serving.capToLimit(s.req.bytes), u.wake)
+			s.waiter = u.t.serveBudget.enqueue(u.t.serveBudget.capToLimit(s.req.bytes), u.wake)
 		}
 		if unexpired && !s.waiter.isGranted() {
 			u.mu.Unlock()
@@ -321,7 +321,7 @@ func (u *upload) pinPages(s *servedRequest) {
 
 	// With s.pages unset, unref will not return the request's share of the budget, so do it here.
 	if err != nil {
-		u.t.serving.release(u.t.serving.capToLimit(s.req.bytes))
+		u.t.serveBudget.release(u.t.serveBudget.capToLimit(s.req.bytes))
 		s.endReason = reasonOf(err)
 		return
 	}
@@ -338,7 +338,7 @@ func (u *upload) pinPages(s *servedRequest) {
 		case len(c.Bytes) != int(length):
 			s.missing = appendMissing(s.missing, missingPage{uint32(i), ReasonMismatch})
 		default:
-			s.resident = append(s.resident, uint16(i))
+			s.unsentInRAM = append(s.unsentInRAM, uint16(i))
 		}
 	}
 
@@ -347,7 +347,7 @@ func (u *upload) pinPages(s *servedRequest) {
 	// Each load takes a reference, so that the pages stay pinned until it ends even if the request
 	// is cancelled.
 	if len(items) > 0 {
-		s.loading = len(items)
+		s.pendingLoads = len(items)
 		s.refs.Add(int32(len(items)))
 		u.t.loader.enqueue(u, items)
 	}
@@ -387,10 +387,11 @@ func (u *upload) addNextFrame(s *servedRequest) (sent, done bool) {
 		if s.endReason == paging.ReasonNone {
 			s.endReason = reasonOf(err)
 		}
-		return true, u.addEndFrame(s)
+		u.addEndFrame(s)
+		return true, true
 	}
 	if !s.sending {
-		u.nextPage(s)
+		u.selectNextPage(s)
 	}
 
 	// Report missing pages first, so that the peer can try another source without delay.
@@ -400,22 +401,24 @@ func (u *upload) addNextFrame(s *servedRequest) (sent, done bool) {
 		s.missing = nil
 	case s.sending:
 		u.batch.addPageFragment(s)
-	case s.loading > 0: // wait for the loader
+	case s.pendingLoads > 0: // wait for the loader
 		return false, false
 	default:
-		return true, u.addEndFrame(s)
+		u.addEndFrame(s)
+		return true, true
 	}
 	return true, false
 }
 
-// addEndFrame adds the last frame of a request to the batch. It always returns true.
-func (u *upload) addEndFrame(s *servedRequest) bool {
+// addEndFrame adds the last frame of a request to the batch, and removes the request's bytes from
+// the backlog.
+func (u *upload) addEndFrame(s *servedRequest) {
 	end := header{kind: frameEnd, flags: uint8(s.endReason), request: s.id}
 	u.mu.Lock()
 
 	// Spliced pages must stay pinned until the peer has read them. Ask for an acknowledgement.
 	if s.spliced && !s.cancelled.Load() {
-		s.awaitAck, s.ack = context.WithTimeout(u.ctx, ackTimeouts*u.t.cfg.IOTimeout)
+		s.awaitAck, s.ack = context.WithTimeout(u.ctx, ackTimeoutFactor*u.t.cfg.IOTimeout)
 		end.index = 1 // see frameEnd
 	} else {
 		delete(u.mu.open, s.id)
@@ -424,11 +427,10 @@ func (u *upload) addEndFrame(s *servedRequest) bool {
 
 	end.value = uint64(max(u.t.metrics.backlog.Add(-s.req.bytes), 0))
 	u.batch.addFrame(end, nil)
-	return true
 }
 
-// nextPage selects the next page to send. Loaded pages go first, to free their buffers.
-func (u *upload) nextPage(s *servedRequest) {
+// selectNextPage selects the next page to send. Loaded pages go first, to free their buffers.
+func (u *upload) selectNextPage(s *servedRequest) {
 	u.mu.Lock()
 	var p loadedPage
 	loaded := len(s.loaded) > 0
@@ -441,20 +443,20 @@ func (u *upload) nextPage(s *servedRequest) {
 	switch {
 	case loaded && p.err != nil:
 		// A failed load turns into a missing page, and the rest of the request continues.
-		s.loading--
+		s.pendingLoads--
 		s.missing = appendMissing(s.missing, missingPage{uint32(p.index), reasonOf(p.err)})
 		u.t.metrics.pagesMissing.Add(1)
 		if p.buf != nil {
 			u.t.loader.release(u, p.buf)
 		}
 	case loaded:
-		s.loading--
+		s.pendingLoads--
 		_, _, length := s.req.At(p.index)
 		s.current = outgoingPage{index: uint32(p.index), bytes: p.buf[:length], sum: p.sum, buf: p.buf}
 		s.sending = true
-	case len(s.resident) > 0:
-		i := int(s.resident[0])
-		s.resident = s.resident[1:]
+	case len(s.unsentInRAM) > 0:
+		i := int(s.unsentInRAM[0])
+		s.unsentInRAM = s.unsentInRAM[1:]
 		c := s.pages.Page(i)
 		s.current = outgoingPage{index: uint32(i), bytes: c.Bytes, sum: c.Checksum}
 		s.sending = true
@@ -495,14 +497,14 @@ func (u *upload) releaseRequest(s *servedRequest) {
 	s.cancel()
 
 	// Wake the loader, so that it discards this request's queued loads and drops their references.
-	if s.loading > 0 {
+	if s.pendingLoads > 0 {
 		u.t.loader.wakeWorkers()
 	}
 	if s.sending && s.current.buf != nil {
 		u.t.loader.release(u, s.current.buf)
 	}
 	if s.waiter != nil { // it was never admitted
-		u.t.serving.cancelWaiter(s.waiter)
+		u.t.serveBudget.cancelWaiter(s.waiter)
 	}
 
 	s.current = outgoingPage{}
@@ -531,19 +533,19 @@ func (u *upload) abortAll() {
 	u.cancel()
 	u.releaseBatch()
 	u.mu.Lock()
-	rest := u.mu.queue
+	queued := u.mu.queue
 	u.mu.queue = nil
 	u.mu.Unlock()
-	for _, s := range append(u.active, rest...) {
+	for _, s := range append(u.active, queued...) {
 		u.t.metrics.backlog.Add(-s.req.bytes)
 		u.releaseRequest(s)
 	}
 	u.active = nil
 }
 
-// ackTimeouts is the time, in IOTimeouts, that a peer has to acknowledge spliced pages: one for the
-// last write and two for data in the socket buffers.
-const ackTimeouts = 3
+// ackTimeoutFactor is the time, in IOTimeouts, that a peer has to acknowledge spliced pages: one
+// for the last write and two for data in the socket buffers.
+const ackTimeoutFactor = 3
 
 // Limits of a writeBatch.
 const (
@@ -598,16 +600,14 @@ func (b *writeBatch) addPageFragment(s *servedRequest) {
 	page := &s.current
 	piece := page.bytes[page.offset:]
 	piece = piece[:min(len(piece), framePageBytes)]
-	b.addHeader(
-		&header{
-			kind:    framePage,
-			length:  uint32(len(piece)),
-			request: s.id,
-			index:   page.index,
-			offset:  page.offset,
-			value:   page.sum,
-		},
-	)
+	b.addHeader(&header{
+		kind:    framePage,
+		length:  uint32(len(piece)),
+		request: s.id,
+		index:   page.index,
+		offset:  page.offset,
+		value:   page.sum,
+	})
 
 	// Load buffers are reused right after the write, so only arena pages can be spliced.
 	if b.splicer != nil && page.buf == nil && len(piece) >= minSpliceBytes {
