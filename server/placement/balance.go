@@ -25,8 +25,8 @@ func PlanRebalance(u *Usage, o Options) (*Plan, error) {
 		}
 	}
 
-	// A later pass may have moved a session again. Copying it twice would be wasteful, so go
-	// directly if that still fits.
+	// A later pass may have moved a session again. Copying it twice would be wasteful, so send it
+	// directly to its final node if the plan still fits that way.
 	if b.movedTwice {
 		if direct, after, ok := collapseMoves(u, o, b.plan); ok {
 			b.plan = direct
@@ -55,10 +55,10 @@ type rebalancer struct {
 // candidate is a session on an overloaded node. Loads are rounded to powers of two, so that similar
 // values tie and the idle time decides.
 type candidate struct {
-	session int
-	load    int // binary exponent of the node's load
-	size    int // binary exponent of the load that moving the session removes
-	idle    time.Duration
+	session        int
+	loadExponent   int // binary exponent of the node's load
+	reliefExponent int // binary exponent of the load that moving the session removes
+	idle           time.Duration
 }
 
 // runPass moves sessions off overloaded nodes and reports whether any moved.
@@ -68,7 +68,7 @@ func (b *rebalancer) runPass() (moved bool) {
 	overloaded := make([]bool, len(l.nodes))
 	anyOverloaded := false
 	for i := range l.nodes {
-		if e := &l.nodes[i]; e.target && e.load > l.opts.Slack {
+		if e := &l.nodes[i]; e.isTarget && e.load > l.opts.Slack {
 			overloaded[i], anyOverloaded = true, true
 		}
 	}
@@ -97,7 +97,7 @@ func (b *rebalancer) runPass() (moved bool) {
 
 // candidates orders the sessions to consider. The most overloaded nodes go first, because space is
 // limited. Large sessions precede small ones, which can fill the remainder. Among similar sizes,
-// the idlest is the least disruptive.
+// the session that has been idle longest goes first, because moving it is the least disruptive.
 func (b *rebalancer) candidates(overloaded []bool) []candidate {
 	l := b.ledger
 	var out []candidate
@@ -109,34 +109,24 @@ func (b *rebalancer) candidates(overloaded []bool) []candidate {
 		session := &l.usage.Sessions[i]
 		node := &l.nodes[owner]
 
-		// relief is how much the owner's load would fall without the session. Moving a session that
-		// gives none is pointless.
-		hot := node.hot
-		if l.hot(session) {
-			hot--
-		}
-
-		relief := node.load - l.loadWith(
-			node,
-			node.bytes-session.Bytes.Sum(),
-			hot,
-			node.traffic-session.HitBytesPerSecond,
-		)
+		// relief is how much the owner's load would fall without the session. If it would not fall,
+		// moving the session is pointless.
+		relief := node.load - l.loadWithout(node, session)
 		if relief <= 0 {
 			continue
 		}
 
-		_, load := math.Frexp(node.load)
-		_, size := math.Frexp(relief)
-		out = append(out, candidate{i, load, size, session.Idle})
+		_, loadExponent := math.Frexp(node.load)
+		_, reliefExponent := math.Frexp(relief)
+		out = append(out, candidate{i, loadExponent, reliefExponent, session.Idle})
 	}
 
 	slices.SortFunc(out, func(x, y candidate) int {
 		switch {
-		case x.load != y.load:
-			return y.load - x.load
-		case x.size != y.size:
-			return y.size - x.size
+		case x.loadExponent != y.loadExponent:
+			return y.loadExponent - x.loadExponent
+		case x.reliefExponent != y.reliefExponent:
+			return y.reliefExponent - x.reliefExponent
 		case x.idle != y.idle:
 			return cmp.Compare(y.idle, x.idle)
 		}
@@ -156,26 +146,16 @@ func (b *rebalancer) tryMove(i int) bool {
 	session := &l.usage.Sessions[i]
 
 	// Work out the source's load without the session, which limits how loaded the target may become.
-	hot := source.hot
-	if l.hot(session) {
-		hot--
-	}
+	sourceLoadAfter := l.loadWithout(source, session)
 
-	sourceLoadAfter := l.loadWith(
-		source,
-		source.bytes-session.Bytes.Sum(),
-		hot,
-		source.traffic-session.HitBytesPerSecond,
-	)
-
-	// Require a margin for small sessions, or a slight change in usage would move them back.
-	margin := max(0, l.opts.Slack/4*(1+max(0, sourceLoadAfter))-2*(source.load-sourceLoadAfter))
+	// A small session must leave the target less loaded than the source by a margin, or a slight
+	// change in usage would move it back. The margin is a quarter of Slack, scaled by the source's
+	// remaining load, and shrinks to 0 as the load that the move removes grows.
+	removedLoad := source.load - sourceLoadAfter
+	margin := max(0, l.opts.Slack/4*(1+max(0, sourceLoadAfter))-2*removedLoad)
 	maxLoad := max(l.opts.Slack/2, sourceLoadAfter-margin)
-	chosen, ok := b.chooser.choose(
-		i,
-		quickSearch,
-		func(load float64) bool { return load <= maxLoad && load < source.load },
-	)
+	acceptsLoad := func(load float64) bool { return load <= maxLoad && load < source.load }
+	chosen, ok := b.chooser.choose(i, quickSearch, acceptsLoad)
 	if !ok {
 		return false
 	}

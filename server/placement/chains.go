@@ -8,9 +8,9 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Chains finds the prefixes that a node's sessions share. A block hash covers everything before it,
-// so the chains form a radix tree whose edges are runs of blocks. The zero value is empty. It is
-// not safe for concurrent use.
+// Chains finds the prefixes that a node's sessions share. A session's chain is its sequence of block
+// hashes. A hash covers everything before it, so the chains form a radix tree whose edges are runs
+// of consecutive blocks. The zero value is empty. It is not safe for concurrent use.
 type Chains struct {
 	runs []ChainRun
 	ends []chainEnd
@@ -37,15 +37,15 @@ type ChainRun struct {
 	Tip      paging.BlockID // its last block
 	Sessions []string       // sessions whose last shared run this is
 
-	first, end int // positions in a chain
+	first, end int // the run covers chain positions [first, end)
 }
 
-// Add inserts a session's chain. bytes returns the local size of the blocks in [from, to).
+// Add inserts a session's chain. sizeOf returns the local size of the blocks in [from, to).
 func (c *Chains) Add(
 	session string,
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
-	bytes func(from, to int) TierBytes,
+	sizeOf func(from, to int) TierBytes,
 ) {
 	if c.index == nil {
 		c.index = map[paging.NamespaceID]map[uint64]int{}
@@ -60,21 +60,21 @@ func (c *Chains) Add(
 
 	// The known blocks form a prefix of the chain, so a binary search finds where it branches off.
 	key := func(i int) uint64 { return binary.LittleEndian.Uint64(hashes[i][:]) }
-	common := sort.Search(len(hashes), func(i int) bool { _, known := index[key(i)]; return !known })
-	run := ChainRun{Parent: -1, first: common, end: len(hashes)}
-	if common > 0 {
-		tip := paging.BlockID{Namespace: ns, Hash: hashes[common-1]}
-		run.Parent = c.splitAt(index[key(common-1)], common, tip, bytes)
+	commonBlocks := sort.Search(len(hashes), func(i int) bool { _, known := index[key(i)]; return !known })
+	run := ChainRun{Parent: -1, first: commonBlocks, end: len(hashes)}
+	if commonBlocks > 0 {
+		tip := paging.BlockID{Namespace: ns, Hash: hashes[commonBlocks-1]}
+		run.Parent = c.splitAt(index[key(commonBlocks-1)], commonBlocks, tip, sizeOf)
 	}
 
-	run.Bytes = bytes(common, len(hashes))
+	run.Bytes = sizeOf(commonBlocks, len(hashes))
 	if len(hashes) > 0 {
 		run.Tip = paging.BlockID{Namespace: ns, Hash: hashes[len(hashes)-1]}
 	}
 
 	// Add the rest of the chain as a new run, and index its blocks for later sessions to branch from.
 	c.ends = append(c.ends, chainEnd{session, len(c.runs)})
-	for i := common; i < len(hashes) && c.indexSpace > 0; i++ {
+	for i := commonBlocks; i < len(hashes) && c.indexSpace > 0; i++ {
 		index[key(i)] = len(c.runs)
 		c.indexSpace--
 	}
@@ -82,7 +82,7 @@ func (c *Chains) Add(
 }
 
 // splitAt returns the ancestor of run i that ends at position end, splitting a run if necessary.
-func (c *Chains) splitAt(i, end int, tip paging.BlockID, bytes func(from, to int) TierBytes) int {
+func (c *Chains) splitAt(i, end int, tip paging.BlockID, sizeOf func(from, to int) TierBytes) int {
 	for c.runs[i].first >= end {
 		i = c.runs[i].Parent
 	}
@@ -94,7 +94,7 @@ func (c *Chains) splitAt(i, end int, tip paging.BlockID, bytes func(from, to int
 
 	// The position falls inside this run. Split off its head as the new parent, so that the indexes
 	// of existing runs stay valid.
-	head := ChainRun{Parent: run.Parent, Bytes: bytes(run.first, end), Tip: tip, first: run.first, end: end}
+	head := ChainRun{Parent: run.Parent, Bytes: sizeOf(run.first, end), Tip: tip, first: run.first, end: end}
 	for t := range head.Bytes {
 		head.Bytes[t] = min(head.Bytes[t], run.Bytes[t]) // blocks may have changed their tier since
 	}

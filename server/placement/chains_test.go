@@ -21,8 +21,8 @@ func blockBytes(hash paging.BlockHash) (b TierBytes) {
 	return b
 }
 
-// sumOf returns the total size of blocks.
-func sumOf(hashes []paging.BlockHash) (sum TierBytes) {
+// totalBytesOf returns the total size of blocks.
+func totalBytesOf(hashes []paging.BlockHash) (sum TierBytes) {
 	for _, hash := range hashes {
 		sum = sum.plus(blockBytes(hash))
 	}
@@ -59,25 +59,21 @@ func TestChains(t *testing.T) {
 		tree := &Chains{}
 		sessionsPerBlock := map[paging.BlockID]int{}
 		for i, hashes := range chains {
-			tree.Add(
-				fmt.Sprint(i),
-				namespaces[i],
-				hashes,
-				func(from, to int) TierBytes { return sumOf(hashes[from:to]) },
-			)
+			tree.Add(fmt.Sprint(i), namespaces[i], hashes,
+				func(from, to int) TierBytes { return totalBytesOf(hashes[from:to]) })
 			for _, hash := range hashes {
 				sessionsPerBlock[paging.BlockID{Namespace: namespaces[i], Hash: hash}]++
 			}
 		}
 
 		// The total counts each distinct block once.
-		var all TierBytes
+		var wantTotal TierBytes
 		for id := range sessionsPerBlock {
-			all = all.plus(blockBytes(id.Hash))
+			wantTotal = wantTotal.plus(blockBytes(id.Hash))
 		}
 
-		if got := tree.Bytes(); got != all {
-			t.Fatalf("seed %d: Bytes() = %v, want %v", seed, got, all)
+		if got := tree.Bytes(); got != wantTotal {
+			t.Fatalf("seed %d: Bytes() = %v, want %v", seed, got, wantTotal)
 		}
 
 		// Add up each session's shared bytes along its path to the root.
@@ -106,7 +102,7 @@ func TestChains(t *testing.T) {
 			for n < len(hashes) && sessionsPerBlock[paging.BlockID{Namespace: namespaces[i], Hash: hashes[n]}] > 1 {
 				n++
 			}
-			if want := sumOf(hashes[:n]); got[i] != want {
+			if want := totalBytesOf(hashes[:n]); got[i] != want {
 				t.Errorf("seed %d: session %d shares %v, want %v", seed, i, got[i], want)
 			}
 		}
@@ -159,7 +155,7 @@ func TestChainsWithInvalidHashes(t *testing.T) {
 				hashes[k][0] = byte(r.IntN(20))
 			}
 			c.Add(fmt.Sprint(i), paging.NamespaceID{}, hashes,
-				func(from, to int) TierBytes { return sumOf(hashes[from:to]) })
+				func(from, to int) TierBytes { return totalBytesOf(hashes[from:to]) })
 		}
 
 		c.Bytes()

@@ -4,18 +4,18 @@ import (
 	"container/heap"
 )
 
-// maxTries limits the targets examined per session before falling back to a full scan.
-const maxTries = 16
+// maxTargetsTried limits the targets examined per session before falling back to a full scan.
+const maxTargetsTried = 16
 
 // Values for the exhaustive parameter of choose.
 const exhaustiveSearch, quickSearch = true, false
 
 // choice is a target for a session.
 type choice struct {
-	node    int32     // index into ledger.nodes
-	missing int64     // bytes to copy
-	tiers   TierBytes // those bytes by destination tier
-	score   float64   // lower is better
+	node         int32     // index into ledger.nodes
+	missingBytes int64     // bytes to copy
+	tiers        TierBytes // those bytes by destination tier
+	score        float64   // lower is better
 }
 
 // chooser picks the target node of a session's migration. It prefers nodes with a low load and
@@ -25,8 +25,8 @@ type chooser struct {
 	ledger *ledger
 	// tooLarge, if not 0, is a session size known to fit on no target. It is used only during a
 	// drain, where free space never grows.
-	tooLarge int64
-	popped   []int32 // scratch space for leastLoaded
+	minUnplaceableBytes int64
+	popped              []int32 // scratch space for tryLeastLoaded
 }
 
 // evaluate scores node to as the target of session i. It returns false if the session does not fit
@@ -36,27 +36,28 @@ func (c *chooser) evaluate(i int, to int32, accepts func(load float64) bool) (ch
 	session := &l.usage.Sessions[i]
 	from := l.owner[i]
 	target := &l.nodes[to]
-	if !target.target || to == from {
+	if !target.isTarget || to == from {
 		return choice{}, false
 	}
 
 	// Only the bytes that the target lacks need room there.
-	missing := l.missingBytes(session, from, to)
-	tiers, fits := target.fit(missing)
+	missingBytes := l.missingBytes(session, from, to)
+	tiers, fits := target.assignToTiers(missingBytes)
 	if !fits {
 		return choice{}, false
 	}
 
-	load := l.loadAfter(session, to, missing.Sum())
+	load := l.loadAfter(session, to, missingBytes.Sum())
 	if !accepts(load) {
 		return choice{}, false
 	}
 
-	total := max(1, session.Bytes.Sum()+l.sharedBytes(session))
+	sessionBytes := max(1, session.Bytes.Sum()+l.sharedBytes(session))
 
-	// Prefer targets that already have the data, by up to one Slack of load.
-	score := load + l.opts.Slack*float64(missing.Sum())/float64(total)
-	return choice{node: to, missing: missing.Sum(), tiers: tiers, score: score}, true
+	// Add a penalty for the fraction of the session that must be copied. A target that has none of
+	// it scores as if its load were higher by Options.Slack.
+	score := load + l.opts.Slack*float64(missingBytes.Sum())/float64(sessionBytes)
+	return choice{node: to, missingBytes: missingBytes.Sum(), tiers: tiers, score: score}, true
 }
 
 // sharedBytes returns the size of the prefix that a session shares with others.
@@ -67,15 +68,15 @@ func (l *ledger) sharedBytes(s *SessionUsage) (sum int64) {
 	return sum
 }
 
-// loadAfter returns the load that node to would have after receiving a session, of which it lacks
-// missing bytes.
-func (l *ledger) loadAfter(s *SessionUsage, to int32, missing int64) float64 {
+// loadAfter returns the load that node to would have after receiving a session, for which it must
+// copy missingBytes.
+func (l *ledger) loadAfter(s *SessionUsage, to int32, missingBytes int64) float64 {
 	e := &l.nodes[to]
 	hot := e.hot
-	if l.hot(s) {
+	if l.isHot(s) {
 		hot++
 	}
-	return l.loadWith(e, e.bytes+missing, hot, e.traffic+s.HitBytesPerSecond)
+	return l.loadWith(e, e.bytes+missingBytes, hot, e.traffic+s.HitBytesPerSecond)
 }
 
 // choose picks the best target among the nodes that hold the session's shared blocks and the least
@@ -83,7 +84,7 @@ func (l *ledger) loadAfter(s *SessionUsage, to int32, missing int64) float64 {
 func (c *chooser) choose(i int, exhaustive bool, accepts func(load float64) bool) (best choice, ok bool) {
 	l := c.ledger
 	s := &l.usage.Sessions[i]
-	if ownBytes := s.Bytes.Sum(); exhaustive && c.tooLarge > 0 && ownBytes >= c.tooLarge {
+	if ownBytes := s.Bytes.Sum(); exhaustive && c.minUnplaceableBytes > 0 && ownBytes >= c.minUnplaceableBytes {
 		return choice{}, false
 	}
 
@@ -98,39 +99,39 @@ func (c *chooser) choose(i int, exhaustive bool, accepts func(load float64) bool
 
 	// Try the nodes that already hold part of the session.
 	for _, r := range s.Shared {
-		at := l.usage.Shared[r].Copies
-		for k := 0; k < len(at) && k < maxTries; k++ {
-			if to, known := l.index[at[k].Node]; known {
+		copies := l.usage.Shared[r].Copies
+		for k := 0; k < len(copies) && k < maxTargetsTried; k++ {
+			if to, known := l.index[copies[k].Node]; known {
 				consider(to)
 			}
 		}
 	}
 
 	// Try the least loaded nodes and, as a last resort, every node.
-	if !c.leastLoaded(consider) && !ok && exhaustive {
+	if !c.tryLeastLoaded(consider) && !ok && exhaustive {
 		var maxRoom int64
 		for to := range l.nodes {
-			if e := &l.nodes[to]; e.target && int32(to) != l.owner[i] {
+			if e := &l.nodes[to]; e.isTarget && int32(to) != l.owner[i] {
 				consider(int32(to))
-				maxRoom = max(maxRoom, e.room())
+				maxRoom = max(maxRoom, e.freeBytes())
 			}
 		}
 
 		// Remember that no target has this much room, so that larger sessions skip the full scan.
 		if !ok {
-			c.tooLarge = maxRoom + 1
+			c.minUnplaceableBytes = maxRoom + 1
 		}
 	}
 	return best, ok
 }
 
-// leastLoaded considers targets in order of load until one fits.
-func (c *chooser) leastLoaded(consider func(to int32) bool) (found bool) {
+// tryLeastLoaded considers targets in order of load until one fits.
+func (c *chooser) tryLeastLoaded(consider func(to int32) bool) (found bool) {
 	// The heap exposes only its minimum, so pop the targets that do not fit and push them back
 	// afterwards.
 	h := &c.ledger.order
 	c.popped = c.popped[:0]
-	for range maxTries {
+	for range maxTargetsTried {
 		if h.Len() == 0 {
 			break
 		}

@@ -34,12 +34,12 @@ func collapseMoves(u *Usage, o Options, p *Plan) (direct *Plan, l *ledger, ok bo
 		}
 
 		missing := l.missingBytes(&u.Sessions[i], from, to)
-		tiers, fits := l.nodes[to].fit(missing)
+		tiers, fits := l.nodes[to].assignToTiers(missing)
 		if !fits {
 			return nil, nil, false
 		}
 		l.move(i, to, tiers)
-		direct.add(l, i, from, choice{node: to, missing: missing.Sum(), tiers: tiers}, m.Reason)
+		direct.add(l, i, from, choice{node: to, missingBytes: missing.Sum(), tiers: tiers}, m.Reason)
 	}
 	return direct, l, true
 }

@@ -24,10 +24,10 @@ func PlanDrain(u *Usage, nodes []NodeID, o Options) (*Plan, error) {
 			return nil, fmt.Errorf("drain %s: %w", id.Short(), ErrUnknownNode)
 		}
 		drained[i] = true
-		l.nodes[i].target = false
+		l.nodes[i].isTarget = false
 	}
 
-	if !slices.ContainsFunc(l.nodes, func(e nodeEntry) bool { return e.target }) {
+	if !slices.ContainsFunc(l.nodes, func(e nodeEntry) bool { return e.isTarget }) {
 		return nil, fmt.Errorf("drain of %s: no live node would remain to take %d sessions: %w",
 			joinNodeNames(l, drained), countSessionsOn(l, drained), ErrNoTarget)
 	}
@@ -63,8 +63,8 @@ func joinNodeNames(l *ledger, selected []bool) (s string) {
 
 // countSessionsOn counts the sessions that the selected nodes own.
 func countSessionsOn(l *ledger, selected []bool) (n int) {
-	for _, at := range l.owner {
-		if at >= 0 && selected[at] {
+	for _, owner := range l.owner {
+		if owner >= 0 && selected[owner] {
 			n++
 		}
 	}
@@ -84,27 +84,30 @@ type drainPlanner struct {
 func (d *drainPlanner) placeSessions() {
 	l := d.ledger
 	var pending []int
-	for i, at := range l.owner {
-		if at >= 0 && d.drained[at] {
+	for i, owner := range l.owner {
+		if owner >= 0 && d.drained[owner] {
 			pending = append(pending, i)
 		}
 	}
 
 	// The most important sessions choose first, in case the targets run out of room.
-	slices.SortFunc(pending, func(a, b int) int { return byImportance(&l.usage.Sessions[a], &l.usage.Sessions[b]) })
-	for placed := true; placed && len(pending) > 0; {
-		placed = false
-		d.chooser.tooLarge = 0
+	slices.SortFunc(
+		pending,
+		func(a, b int) int { return compareImportance(&l.usage.Sessions[a], &l.usage.Sessions[b]) },
+	)
+	for madeProgress := true; madeProgress && len(pending) > 0; {
+		madeProgress = false
+		d.chooser.minUnplaceableBytes = 0
 		l.recomputeShares()
-		var rest []int
+		var stillPending []int
 		for _, i := range pending {
 			if d.atLimit() || !d.placeSession(i) {
-				rest = append(rest, i)
+				stillPending = append(stillPending, i)
 			} else {
-				placed = true
+				madeProgress = true
 			}
 		}
-		pending = rest
+		pending = stillPending
 	}
 
 	// Sessions left over because of a limit belong in the next plan. Otherwise they do not fit
@@ -122,8 +125,8 @@ func (d *drainPlanner) placeSessions() {
 	}
 }
 
-// byImportance orders sessions by descending priority, then most recently used first.
-func byImportance(a, b *SessionUsage) int {
+// compareImportance orders sessions by descending priority, then most recently used first.
+func compareImportance(a, b *SessionUsage) int {
 	switch {
 	case a.Priority != b.Priority:
 		return b.Priority - a.Priority
@@ -151,7 +154,7 @@ func (d *drainPlanner) placeSession(i int) bool {
 	from := l.owner[i]
 	s := &l.usage.Sessions[i]
 	reason := l.name(from) + " is being drained; " + l.name(chosen.node) + " is " + loadText(l.nodes[chosen.node].load)
-	if shared := s.Bytes.Sum() + l.sharedBytes(s) - chosen.missing; shared > 0 {
+	if shared := s.Bytes.Sum() + l.sharedBytes(s) - chosen.missingBytes; shared > 0 {
 		reason += " and has " + units.FormatBytes(shared) + " of it"
 	}
 
@@ -163,13 +166,13 @@ func (d *drainPlanner) placeSession(i int) bool {
 // add appends the migration of session i to the plan.
 func (p *Plan) add(l *ledger, i int, from int32, target choice, reason string) {
 	s := &l.usage.Sessions[i]
-	p.Bytes += target.missing
+	p.Bytes += target.missingBytes
 	p.Migrations = append(p.Migrations, Migration{
 		Session: s.ID,
 		From:    l.nodes[from].usage.ID,
 		To:      l.nodes[target.node].usage.ID,
 		Epoch:   s.Epoch,
-		Bytes:   target.missing,
+		Bytes:   target.missingBytes,
 		Tiers:   target.tiers,
 		Reason:  reason,
 	})
@@ -197,35 +200,38 @@ func (d *drainPlanner) spreadCopies(from int32, bytes int64, hot bool) {
 	l.recomputeShares()
 	targets := make([]int32, 0, l.order.Len())
 	for i := range l.nodes {
-		if l.nodes[i].target && l.nodes[i].room() > 0 {
+		if l.nodes[i].isTarget && l.nodes[i].freeBytes() > 0 {
 			targets = append(targets, int32(i))
 		}
 	}
 
 	// Fill the smallest target first, so that the others absorb what it cannot take.
-	slices.SortStableFunc(targets, func(a, b int32) int { return cmp.Compare(l.nodes[a].room(), l.nodes[b].room()) })
+	slices.SortStableFunc(
+		targets,
+		func(a, b int32) int { return cmp.Compare(l.nodes[a].freeBytes(), l.nodes[b].freeBytes()) },
+	)
 	for k, to := range targets {
 		target := &l.nodes[to]
 
 		// Offer an equal part of what remains, rounded up.
-		part := min(target.room(), (bytes+int64(len(targets)-k)-1)/int64(len(targets)-k))
-		tiers := target.fitBlocks(part, hot)
-		part = tiers.Sum()
-		if part == 0 {
+		shareBytes := min(target.freeBytes(), (bytes+int64(len(targets)-k)-1)/int64(len(targets)-k))
+		tiers := target.assignBlocksToTiers(shareBytes, hot)
+		shareBytes = tiers.Sum()
+		if shareBytes == 0 {
 			continue
 		}
 
 		// Count the copy against the target's room, so that the node's other blocks are planned
 		// around it.
-		target.held = target.held.plus(tiers)
-		target.bytes += part
-		bytes -= part
-		d.plan.Bytes += part
+		target.unevictable = target.unevictable.plus(tiers)
+		target.bytes += shareBytes
+		bytes -= shareBytes
+		d.plan.Bytes += shareBytes
 		d.plan.Copies = append(d.plan.Copies, BlockCopy{
 			From:   l.nodes[from].usage.ID,
 			To:     target.usage.ID,
 			Hot:    hot,
-			Bytes:  part,
+			Bytes:  shareBytes,
 			Tiers:  tiers,
 			Reason: "only " + l.name(from) + " holds these blocks; " + l.name(to) + " takes a share",
 		})
@@ -241,14 +247,14 @@ func (d *drainPlanner) spreadCopies(from int32, bytes int64, hot bool) {
 	}
 }
 
-// fitBlocks assigns hot blocks to RAM first and cold blocks to disk first.
-func (e *nodeEntry) fitBlocks(bytes int64, hot bool) (tiers TierBytes) {
+// assignBlocksToTiers assigns hot blocks to RAM first and cold blocks to disk first.
+func (e *nodeEntry) assignBlocksToTiers(bytes int64, hot bool) (tiers TierBytes) {
 	order := [...]int{NVMe, RAM}
 	if hot {
 		order = [...]int{RAM, NVMe}
 	}
 	for _, t := range order {
-		tiers[t] = min(bytes, max(0, e.limit[t]-e.held[t]))
+		tiers[t] = min(bytes, max(0, e.limit[t]-e.unevictable[t]))
 		bytes -= tiers[t]
 	}
 	return tiers

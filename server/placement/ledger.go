@@ -17,23 +17,23 @@ type ledger struct {
 	nodes []nodeEntry
 	owner []int32 // node index per session; -1 if unknown
 	runs  map[runKey]runEntry
-	order targetHeap
+	order targetHeap // the targets, least loaded first
 
 	// Totals over the eligible targets, computed by recomputeShares.
-	total struct{ bytes, hot, traffic, budget, speed int64 }
+	total struct{ bytes, hot, traffic, budget, bandwidth int64 }
 }
 
 // nodeEntry is the projected state of one node.
 type nodeEntry struct {
-	usage     *NodeUsage
-	target    bool      // may receive data
-	held      TierBytes // bytes that cannot be evicted
-	limit     TierBytes // maximum for held
-	bytes     int64     // bytes that belong to sessions
-	hot       int64     // sessions used within Options.HotWindow
-	traffic   int64     // hit throughput in bytes per second
-	load      float64   // excess over the fair share; 0.2 is 20%
-	heapIndex int       // -1 if not in the heap
+	usage       *NodeUsage
+	isTarget    bool      // may receive data
+	unevictable TierBytes // bytes that cannot be evicted
+	limit       TierBytes // maximum for unevictable
+	bytes       int64     // bytes that belong to sessions
+	hot         int64     // sessions used within Options.HotWindow
+	traffic     int64     // hit throughput in bytes per second
+	load        float64   // excess over the fair share; 0.2 is 20%
+	heapIndex   int       // -1 if not in the heap
 }
 
 // runKey identifies the copy of a shared run on one node.
@@ -42,7 +42,7 @@ type runKey struct{ run, node int32 }
 // runEntry describes the copy of a shared run on one node.
 type runEntry struct {
 	users int32     // the node's sessions that include the run
-	at    TierBytes // the run's size in each tier
+	bytes TierBytes // the run's size in each tier
 }
 
 // newLedger returns the ledger before any step. It fails if the usage is inconsistent.
@@ -58,21 +58,21 @@ func newLedger(u *Usage, o Options) (*ledger, error) {
 	l.nodes = make([]nodeEntry, len(u.Nodes))
 	for i := range u.Nodes {
 		n := &u.Nodes[i]
-		if _, twice := l.index[n.ID]; twice {
+		if _, duplicate := l.index[n.ID]; duplicate {
 			return nil, fmt.Errorf("node %s is named twice", n.ID)
 		}
 
 		l.index[n.ID] = int32(i)
 		e := &l.nodes[i]
 		*e = nodeEntry{
-			usage:     n,
-			target:    n.Status == Up,
-			held:      n.Used.minus(n.Evictable),
-			traffic:   n.HitBytesPerSecond,
-			heapIndex: -1,
+			usage:       n,
+			isTarget:    n.Status == Up,
+			unevictable: n.Used.minus(n.Evictable),
+			traffic:     n.HitBytesPerSecond,
+			heapIndex:   -1,
 		}
 
-		e.bytes = e.held.Sum() - n.ImmovableBytes
+		e.bytes = e.unevictable.Sum() - n.ImmovableBytes
 		for t, b := range n.Budget {
 			e.limit[t] = int64(l.opts.MaxUtilization * float64(b))
 		}
@@ -81,9 +81,9 @@ func newLedger(u *Usage, o Options) (*ledger, error) {
 	// Record where the shared runs are before adding the sessions, which count themselves as their
 	// users.
 	for r := range u.Shared {
-		for _, at := range u.Shared[r].Copies {
-			if i, known := l.index[at.Node]; known {
-				l.runs[runKey{int32(r), i}] = runEntry{at: at.Bytes}
+		for _, runCopy := range u.Shared[r].Copies {
+			if i, known := l.index[runCopy.Node]; known {
+				l.runs[runKey{int32(r), i}] = runEntry{bytes: runCopy.Bytes}
 			}
 		}
 	}
@@ -97,7 +97,7 @@ func newLedger(u *Usage, o Options) (*ledger, error) {
 	return l, nil
 }
 
-// addSession counts session i on its owner.
+// addSession adds session i to its owner's count of hot sessions and to the users of its shared runs.
 func (l *ledger) addSession(i int) error {
 	s := &l.usage.Sessions[i]
 	n, known := l.index[s.Owner]
@@ -109,7 +109,7 @@ func (l *ledger) addSession(i int) error {
 	}
 
 	l.owner[i] = n
-	if l.hot(s) {
+	if l.isHot(s) {
 		l.nodes[n].hot++
 	}
 
@@ -125,8 +125,8 @@ func (l *ledger) addSession(i int) error {
 	return nil
 }
 
-// hot reports whether a session was used recently.
-func (l *ledger) hot(s *SessionUsage) bool { return s.Idle < l.opts.HotWindow }
+// isHot reports whether a session was used within Options.HotWindow.
+func (l *ledger) isHot(s *SessionUsage) bool { return s.Idle < l.opts.HotWindow }
 
 // name returns the display name of node i.
 func (l *ledger) name(i int32) string {
@@ -142,21 +142,21 @@ func (l *ledger) recomputeShares() {
 	l.total.hot = 0
 	l.total.traffic = 0
 	l.total.budget = 0
-	l.total.speed = 0
+	l.total.bandwidth = 0
 	for i := range l.nodes {
-		if e := &l.nodes[i]; e.target {
+		if e := &l.nodes[i]; e.isTarget {
 			l.total.bytes += e.bytes
 			l.total.hot += e.hot
 			l.total.traffic += e.traffic
 			l.total.budget += e.usage.Budget.Sum()
-			l.total.speed += bandwidthOf(e.usage)
+			l.total.bandwidth += bandwidthOf(e.usage)
 		}
 	}
 
 	// Loads are relative to the totals, so they can be computed only now.
 	l.order = targetHeap{l: l, nodes: l.order.nodes[:0]}
 	for i := range l.nodes {
-		if e := &l.nodes[i]; e.target {
+		if e := &l.nodes[i]; e.isTarget {
 			e.load = l.loadWith(e, e.bytes, e.hot, e.traffic)
 			e.heapIndex = len(l.order.nodes)
 			l.order.nodes = append(l.order.nodes, int32(i))
@@ -180,16 +180,26 @@ const (
 	minFairTraffic     = 0.01 // of a node's bandwidth
 )
 
-// loadWith returns a node's weighted excess over its share for the given usage.
+// loadWithout returns the load that a node would have after one of its sessions has left.
+func (l *ledger) loadWithout(e *nodeEntry, s *SessionUsage) float64 {
+	hot := e.hot
+	if l.isHot(s) {
+		hot--
+	}
+	return l.loadWith(e, e.bytes-s.Bytes.Sum(), hot, e.traffic-s.HitBytesPerSecond)
+}
+
+// loadWith returns the load that a node would have with the given session bytes, hot sessions and
+// hit traffic: the weighted mean of its relative excess over its fair share of each.
 func (l *ledger) loadWith(e *nodeEntry, bytes, hot, traffic int64) float64 {
 	w := &l.opts.Weights
 	budget := float64(e.usage.Budget.Sum())
-	speed := float64(bandwidthOf(e.usage))
+	bandwidth := float64(bandwidthOf(e.usage))
 	share := budget / max(1, float64(l.total.budget))
-	speedShare := speed / max(1, float64(l.total.speed))
+	bandwidthShare := bandwidth / max(1, float64(l.total.bandwidth))
 	load := w.Bytes*excess(bytes, float64(l.total.bytes)*share, minFairFill*budget) +
 		w.HotSessions*excess(hot, float64(l.total.hot)*share, minFairHotSessions) +
-		w.HitTraffic*excess(traffic, float64(l.total.traffic)*speedShare, minFairTraffic*speed)
+		w.HitTraffic*excess(traffic, float64(l.total.traffic)*bandwidthShare, minFairTraffic*bandwidth)
 	return load / (w.Bytes + w.HotSessions + w.HitTraffic)
 }
 
@@ -203,32 +213,32 @@ func (l *ledger) missingBytes(s *SessionUsage, from, to int32) TierBytes {
 	b := s.Bytes
 	for _, r := range s.Shared {
 		if _, atTarget := l.runs[runKey{r, to}]; !atTarget {
-			b = b.plus(l.runs[runKey{r, from}].at)
+			b = b.plus(l.runs[runKey{r, from}].bytes)
 		}
 	}
 	return b
 }
 
-// fit assigns bytes to a node's tiers: the source tier if possible, then a slower one, then RAM. It
-// returns false if they do not fit.
-func (e *nodeEntry) fit(b TierBytes) (tiers TierBytes, ok bool) {
+// assignToTiers assigns bytes to a node's tiers: the source tier if possible, then a slower one,
+// then RAM. It returns false if they do not fit.
+func (e *nodeEntry) assignToTiers(b TierBytes) (tiers TierBytes, ok bool) {
 	// Whatever does not fit in a tier spills into the next slower one. What the disk cannot take
 	// goes back to any RAM that is left.
 	var unassigned int64
 	for t := HBM; t <= NVMe; t++ {
 		unassigned += b[t]
-		tiers[t] = min(unassigned, max(0, e.limit[t]-e.held[t]))
+		tiers[t] = min(unassigned, max(0, e.limit[t]-e.unevictable[t]))
 		unassigned -= tiers[t]
 	}
-	extraRAM := min(unassigned, max(0, e.limit[RAM]-e.held[RAM]-tiers[RAM]))
+	extraRAM := min(unassigned, max(0, e.limit[RAM]-e.unevictable[RAM]-tiers[RAM]))
 	tiers[RAM] += extraRAM
 	return tiers, unassigned == extraRAM
 }
 
-// room returns the node's free bytes over all tiers.
-func (e *nodeEntry) room() (sum int64) {
+// freeBytes returns the node's free bytes over all tiers.
+func (e *nodeEntry) freeBytes() (sum int64) {
 	for t := range e.limit {
-		sum += max(0, e.limit[t]-e.held[t])
+		sum += max(0, e.limit[t]-e.unevictable[t])
 	}
 	return sum
 }
@@ -249,7 +259,7 @@ func (l *ledger) move(i int, to int32, tiers TierBytes) {
 		sourceRun, atSource := l.runs[sourceKey]
 		targetRun, atTarget := l.runs[targetKey]
 		if !atTarget && atSource {
-			targetRun.at = takeSlowest(&unassigned, l.usage.Shared[r].Bytes)
+			targetRun.bytes = takeSlowest(&unassigned, l.usage.Shared[r].Bytes)
 		}
 		if atTarget || atSource {
 			targetRun.users++
@@ -258,7 +268,7 @@ func (l *ledger) move(i int, to int32, tiers TierBytes) {
 
 		sourceRun.users--
 		if atSource && sourceRun.users <= 0 {
-			freed = freed.plus(sourceRun.at)
+			freed = freed.plus(sourceRun.bytes)
 			delete(l.runs, sourceKey)
 		} else if atSource {
 			l.runs[sourceKey] = sourceRun
@@ -268,9 +278,9 @@ func (l *ledger) move(i int, to int32, tiers TierBytes) {
 	// Transfer the session's bytes, hot count and traffic. The totals stay as they are until
 	// recomputeShares.
 	l.owner[i] = to
-	source.held, source.bytes = source.held.minus(freed), source.bytes-freed.Sum()
-	target.held, target.bytes = target.held.plus(tiers), target.bytes+tiers.Sum()
-	if l.hot(s) {
+	source.unevictable, source.bytes = source.unevictable.minus(freed), source.bytes-freed.Sum()
+	target.unevictable, target.bytes = target.unevictable.plus(tiers), target.bytes+tiers.Sum()
+	if l.isHot(s) {
 		source.hot--
 		target.hot++
 	}
@@ -281,8 +291,8 @@ func (l *ledger) move(i int, to int32, tiers TierBytes) {
 	l.updateLoad(to)
 }
 
-// takeSlowest removes bytes starting with the slowest tier, because a chain's start is its coldest
-// part.
+// takeSlowest subtracts bytes from *from and returns how much it took from each tier. It starts with
+// the slowest tier, because a shared prefix is the coldest part of a chain.
 func takeSlowest(from *TierBytes, bytes int64) (b TierBytes) {
 	for t := NVMe; t >= 0; t-- {
 		b[t] = min(bytes, from[t])
@@ -294,7 +304,7 @@ func takeSlowest(from *TierBytes, bytes int64) (b TierBytes) {
 
 // updateLoad recomputes the load of node i and its position in the heap.
 func (l *ledger) updateLoad(i int32) {
-	if e := &l.nodes[i]; e.target {
+	if e := &l.nodes[i]; e.isTarget {
 		e.load = l.loadWith(e, e.bytes, e.hot, e.traffic)
 		if e.heapIndex >= 0 {
 			heap.Fix(&l.order, e.heapIndex)

@@ -23,7 +23,7 @@ type NodeRecord struct {
 	Incarnation Incarnation
 	Status      NodeStatus
 	StatusAge   time.Duration // how long it has had this status
-	Claims      int64         // directory records that the node stores a block
+	Claims      int64         // number of its claims: directory records that it stores a block
 	Drained     bool          // stays departed even while it is alive
 	Cordoned    bool          // drained or being drained
 	Removed     bool          // permanently removed, even if gossip still lists it
@@ -84,7 +84,7 @@ func NextNodeActions(
 			out = append(out, NodeAction{kind, r})
 		}
 	}
-	out = keepCordoned(out)
+	out = keepCordonedRecords(out)
 	slices.SortStableFunc(out, func(a, b NodeAction) int { return int(a.Kind) - int(b.Kind) })
 	return out
 }
@@ -93,9 +93,9 @@ func NextNodeActions(
 // leave room in the directory for new nodes.
 const maxStoppedCordoned = 512
 
-// keepCordoned drops the actions that would forget a cordoned node, which would then return to
+// keepCordonedRecords drops the actions that would forget a cordoned node, which would then return to
 // service when it starts. Beyond maxStoppedCordoned, those stopped longest are forgotten anyway.
-func keepCordoned(actions []NodeAction) (out []NodeAction) {
+func keepCordonedRecords(actions []NodeAction) (out []NodeAction) {
 	var stopped []NodeAction
 	for _, action := range actions {
 		if action.Kind == Forget && action.Node.Cordoned {
@@ -131,10 +131,11 @@ func nextNodeAction(r *NodeRecord, m Member, self bool, timeouts NodeTimeouts) N
 		return MarkDeparted
 	case inService && m.AbsentFor >= timeouts.DownAfter:
 		return MarkDown
-	case inService, !m.Left && m.AbsentFor < timeouts.DownAfter:
+	case inService || (!m.Left && m.AbsentFor < timeouts.DownAfter):
 		// The node may have just returned, or a new leader may not have heard from it yet.
 		return 0
-	// The node has been away for a while. Its claims are dropped first, and its record only after that.
+	// The node has been away for a while. Its claims are dropped first, and its record only after
+	// that.
 	case r.Claims > 0 && r.StatusAge >= timeouts.GracePeriod:
 		return DropClaims
 	case r.Claims == 0 && r.StatusAge >= timeouts.ForgetAfter:

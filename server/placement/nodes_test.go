@@ -20,7 +20,7 @@ func TestNodes(t *testing.T) {
 	datadriven.RunTest(t, "testdata/nodes", func(t *testing.T, d *datadriven.TestData) string {
 		watched := "1h"
 		d.MaybeScanArgs(t, "watched", &watched)
-		duration := func(s string) time.Duration {
+		parseDuration := func(s string) time.Duration {
 			v, err := time.ParseDuration(s)
 			if err != nil {
 				d.Fatalf(t, "%v", err)
@@ -41,7 +41,7 @@ func TestNodes(t *testing.T) {
 				ID:          NodeID{byte(n)},
 				Incarnation: 1,
 				Status:      statuses[fields[1]],
-				StatusAge:   duration(fields[2]),
+				StatusAge:   parseDuration(fields[2]),
 			}
 			member := Member{ID: record.ID, Seen: true}
 			inGossip := true
@@ -60,7 +60,7 @@ func TestNodes(t *testing.T) {
 				case "gone":
 					i++
 					member.Seen = false
-					member.AbsentFor = duration(fields[i])
+					member.AbsentFor = parseDuration(fields[i])
 				case "left":
 					member.Seen = false
 					member.Left = true
@@ -76,7 +76,7 @@ func TestNodes(t *testing.T) {
 		}
 
 		var out strings.Builder
-		for _, x := range NextNodeActions(records, members, NodeID{1}, duration(watched), timeouts) {
+		for _, x := range NextNodeActions(records, members, NodeID{1}, parseDuration(watched), timeouts) {
 			fmt.Fprintf(&out, "%d: %v\n", x.Node.ID[0], x.Kind)
 		}
 
@@ -87,7 +87,8 @@ func TestNodes(t *testing.T) {
 	})
 }
 
-// A drained node stays drained however long it is stopped, until such nodes crowd the directory.
+// A drained node stays drained however long it is stopped, unless more than maxStoppedCordoned
+// such nodes are recorded. Then the one that has been stopped longest is forgotten.
 func TestStoppedDrainedNodesAreRemembered(t *testing.T) {
 	timeouts := NodeTimeouts{DownAfter: time.Second, GracePeriod: time.Minute, ForgetAfter: time.Hour}
 	var records []NodeRecord

@@ -9,7 +9,7 @@ type Plan struct {
 	Drops      []BlockDrop
 	// Unplaced lists what cannot be moved, and why.
 	Unplaced []UnplacedData
-	// Truncated reports that a limit truncated the plan.
+	// Truncated reports that Options.MaxMigrations or MaxBytes cut the plan short.
 	Truncated bool
 	// Bytes to copy and the estimated duration, which is 0 if unknown.
 	Bytes            int64
@@ -72,13 +72,13 @@ func (p *Plan) estimateDuration(l *ledger) {
 
 	// Nodes transfer in parallel, so the slowest one determines the duration.
 	for i, bytes := range transferred {
-		speed := l.usage.Nodes[i].BytesPerSecond
-		if limit := l.opts.BytesPerSecond; limit > 0 && (speed == 0 || limit < speed) {
-			speed = limit
+		bytesPerSecond := l.usage.Nodes[i].BytesPerSecond
+		if limit := l.opts.BytesPerSecond; limit > 0 && (bytesPerSecond == 0 || limit < bytesPerSecond) {
+			bytesPerSecond = limit
 		}
-		if bytes > 0 && speed > 0 {
+		if bytes > 0 && bytesPerSecond > 0 {
 			p.ExpectedDuration = max(p.ExpectedDuration,
-				time.Duration(float64(bytes)/float64(speed)*float64(time.Second)).Round(time.Millisecond))
+				time.Duration(float64(bytes)/float64(bytesPerSecond)*float64(time.Second)).Round(time.Millisecond))
 		}
 	}
 }

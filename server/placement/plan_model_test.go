@@ -36,8 +36,8 @@ func (model *clusterModel) session(id SessionID) *SessionUsage {
 	return &model.u.Sessions[i]
 }
 
-// runAt returns the index of node among the holders of shared run r, or -1.
-func (model *clusterModel) runAt(r int32, node NodeID) int {
+// findRunCopy returns the index of node among the holders of shared run r, or -1.
+func (model *clusterModel) findRunCopy(r int32, node NodeID) int {
 	return slices.IndexFunc(model.u.Shared[r].Copies, func(a RunCopy) bool { return a.Node == node })
 }
 
@@ -55,15 +55,15 @@ func (model *clusterModel) countRunUsers(r int32, node NodeID) (n int) {
 func (model *clusterModel) missingBytes(s *SessionUsage, to NodeID) (sum int64) {
 	sum = s.Bytes.Sum()
 	for _, r := range s.Shared {
-		if model.runAt(r, to) < 0 && model.runAt(r, s.Owner) >= 0 {
+		if model.findRunCopy(r, to) < 0 && model.findRunCopy(r, s.Owner) >= 0 {
 			sum += model.u.Shared[r].Bytes
 		}
 	}
 	return sum
 }
 
-// put adds bytes to a node, evicting as needed.
-func (n *NodeUsage) put(b TierBytes) {
+// addBytes adds bytes to a node, evicting as needed.
+func (n *NodeUsage) addBytes(b TierBytes) {
 	held := n.Used.minus(n.Evictable).plus(b)
 	for t := range b {
 		n.Used[t] = min(max(n.Used[t]+b[t], held[t]), max(n.Budget[t], held[t]))
@@ -76,15 +76,15 @@ func (model *clusterModel) move(m *Migration) {
 	s := model.session(m.Session)
 	source, target := model.node[m.From], model.node[m.To]
 	freed, targetTiers := s.Bytes, m.Tiers
-	target.put(m.Tiers)
+	target.addBytes(m.Tiers)
 	s.Owner = m.To
 	s.Epoch++
 
 	// A shared run is copied into the target's slowest tiers, and freed on the source when its last
 	// session leaves.
 	for _, r := range s.Shared {
-		sourceCopy := model.runAt(r, m.From)
-		if sourceCopy >= 0 && model.runAt(r, m.To) < 0 {
+		sourceCopy := model.findRunCopy(r, m.From)
+		if sourceCopy >= 0 && model.findRunCopy(r, m.To) < 0 {
 			var runBytes TierBytes
 			size := model.u.Shared[r].Bytes
 			for _, t := range []int{NVMe, RAM, HBM} {
@@ -115,7 +115,7 @@ func applyPlan(u *Usage, p *Plan) *Usage {
 	}
 
 	for _, c := range p.Copies {
-		model.node[c.To].put(c.Tiers)
+		model.node[c.To].addBytes(c.Tiers)
 		if n := model.node[c.From]; c.Hot {
 			n.UnreplicatedHotBytes -= c.Bytes
 		} else {
@@ -177,7 +177,7 @@ func checkPlan(t *testing.T, u *Usage, p *Plan, o Options) {
 			t.Errorf("invalid copy %+v", c)
 		}
 		checkFits(c.To, c.Tiers)
-		model.node[c.To].put(c.Tiers)
+		model.node[c.To].addBytes(c.Tiers)
 		checkReason(c.Reason)
 		bytes += c.Bytes
 	}

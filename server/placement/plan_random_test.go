@@ -55,8 +55,8 @@ func randomUsage(r *rand.Rand, nodes, sessions int) *Usage {
 		n.Used = n.Used.plus(s.Bytes)
 		n.HitBytesPerSecond += s.HitBytesPerSecond
 		for _, run := range s.Shared {
-			w := clusterModel{u: u}
-			if w.runAt(run, n.ID) < 0 {
+			model := clusterModel{u: u}
+			if model.findRunCopy(run, n.ID) < 0 {
 				b := TierBytes{RAM: u.Shared[run].Bytes}
 				u.Shared[run].Copies = append(u.Shared[run].Copies, RunCopy{n.ID, b})
 				n.Used = n.Used.plus(b)
@@ -101,7 +101,7 @@ func nodeLoads(t *testing.T, u *Usage, o Options) map[NodeID]float64 {
 	l.recomputeShares()
 	out := map[NodeID]float64{}
 	for i := range l.nodes {
-		if l.nodes[i].target {
+		if l.nodes[i].isTarget {
 			out[l.nodes[i].usage.ID] = l.nodes[i].load
 		}
 	}
@@ -134,10 +134,10 @@ func TestRandomRebalance(t *testing.T) {
 		}
 
 		after := applyPlan(usage, plan)
-		before, now := highestLoad(usage), highestLoad(after)
-		gotWorse := now > max(before+1e-9, options.withDefaults().Slack)
+		before, highestAfter := highestLoad(usage), highestLoad(after)
+		gotWorse := highestAfter > max(before+1e-9, options.withDefaults().Slack)
 		if gotWorse && len(usage.Shared) == 0 {
-			t.Errorf("seed %d: the highest load rose from %.2f to %.2f", seed, before, now)
+			t.Errorf("seed %d: the highest load rose from %.2f to %.2f", seed, before, highestAfter)
 		}
 		if followUp, _ := PlanRebalance(after, options); !followUp.Empty() {
 			t.Fatalf("seed %d: a plan of %d moves is followed by one of %d: %s",
@@ -159,15 +159,16 @@ func TestRandomRebalance(t *testing.T) {
 	}
 }
 
-// checkNoMoveBack checks that a small change in usage moves no session back. It skips shared blocks,
-// whose duplication changes the totals too much.
+// checkNoMoveBack checks that a small change in usage moves no session back. It exempts clusters
+// with shared blocks, whose duplication changes the totals too much.
 func checkNoMoveBack(t *testing.T, r *rand.Rand, seed uint64, u *Usage, p *Plan, o Options) {
 	t.Helper()
-	from := map[SessionID]NodeID{}
+	originalOwner := map[SessionID]NodeID{}
 	for _, m := range p.Migrations {
-		from[m.Session] = m.From
+		originalOwner[m.Session] = m.From
 	}
 
+	// Change each node's RAM usage and hit traffic by up to 0.5%.
 	for i := range u.Nodes {
 		n := &u.Nodes[i]
 		n.Evictable[RAM] += n.Used.minus(n.Evictable)[RAM] * int64(r.IntN(2)) / 200
@@ -180,7 +181,7 @@ func checkNoMoveBack(t *testing.T, r *rand.Rand, seed uint64, u *Usage, p *Plan,
 	}
 
 	for _, m := range again.Migrations {
-		if a, moved := from[m.Session]; moved && a == m.To && len(u.Shared) == 0 {
+		if a, moved := originalOwner[m.Session]; moved && a == m.To && len(u.Shared) == 0 {
 			t.Errorf("seed %d: %s goes back to %d: %s", seed, m.Session, m.To[0], m.Reason)
 		}
 	}
@@ -266,28 +267,25 @@ func checkDrained(t *testing.T, before, after *Usage, drained map[NodeID]bool, p
 	}
 }
 
-// bigUsage returns a large cluster in which a tenth of the sessions share prefixes and a fifth of
-// the nodes have triple load.
-func bigUsage(nodes, sessions int) *Usage {
+// largeClusterUsage returns a large cluster in which a tenth of the sessions share prefixes and a
+// fifth of the nodes have triple load.
+func largeClusterUsage(nodes, sessions int) *Usage {
 	u := &Usage{Shared: make([]SharedRun, 100)}
 	for i := range u.Shared {
 		u.Shared[i].Bytes = 1 << 30
 	}
 
 	for i := range nodes {
-		u.Nodes = append(
-			u.Nodes,
-			NodeUsage{
-				ID:             NodeID{byte(i), byte(i >> 8)},
-				Status:         Up,
-				Budget:         TierBytes{0, 512 << 30, 8 << 40},
-				BytesPerSecond: 5e9,
-			},
-		)
+		u.Nodes = append(u.Nodes, NodeUsage{
+			ID:             NodeID{byte(i), byte(i >> 8)},
+			Status:         Up,
+			Budget:         TierBytes{0, 512 << 30, 8 << 40},
+			BytesPerSecond: 5e9,
+		})
 	}
 
 	r := rand.New(rand.NewPCG(1, 1))
-	w := clusterModel{u: u}
+	model := clusterModel{u: u}
 	for i := range sessions {
 		owner := r.IntN(nodes)
 		if i%10 >= 6 {
@@ -308,7 +306,7 @@ func bigUsage(nodes, sessions int) *Usage {
 		if i%10 == 0 {
 			run := int32(r.IntN(100))
 			s.Shared = []int32{run}
-			if w.runAt(run, n.ID) < 0 {
+			if model.findRunCopy(run, n.ID) < 0 {
 				u.Shared[run].Copies = append(u.Shared[run].Copies, RunCopy{n.ID, TierBytes{RAM: 1 << 30}})
 				n.Used[RAM] += 1 << 30
 			}
@@ -329,7 +327,7 @@ func BenchmarkPlan(b *testing.B) {
 	reportGoalFraction := func(b *testing.B) {
 		b.ReportMetric(float64(b.Elapsed())/float64(b.N)/float64(planGoal), "of-goal")
 	}
-	u := bigUsage(1000, 1_000_000)
+	u := largeClusterUsage(1000, 1_000_000)
 	o := Options{Weights: Weights{Bytes: 1, HotSessions: 0.5, HitTraffic: 0.5}}
 	b.Run("rebalance", func(b *testing.B) {
 		b.ReportAllocs()
@@ -365,7 +363,7 @@ func BenchmarkPlan(b *testing.B) {
 // growth gives a ratio near 10, and quadratic growth one near 100.
 func BenchmarkPlanScaling(b *testing.B) {
 	const nodes = 200
-	small, large := bigUsage(nodes, 20_000), bigUsage(nodes, 200_000)
+	small, large := largeClusterUsage(nodes, 20_000), largeClusterUsage(nodes, 200_000)
 	timePlan := func(usage *Usage) time.Duration {
 		start := time.Now()
 		if plan, err := PlanRebalance(usage, Options{}); err != nil || plan.Empty() {

@@ -24,22 +24,22 @@ const defaultBytesPerSecond = 1e9
 // ChooseCopy returns the index of the source expected to deliver a page soonest, preferring earlier
 // ones on a tie. It returns false if all are excluded.
 func ChooseCopy(copies []Copy, bytes int64) (best int, ok bool) {
-	var minCost float64
+	var minSeconds float64
 	for i := range copies {
 		c := &copies[i]
 		if c.Excluded {
 			continue
 		}
 
-		speed := c.BytesPerSecond
-		if speed <= 0 {
-			speed = defaultBytesPerSecond
+		bytesPerSecond := c.BytesPerSecond
+		if bytesPerSecond <= 0 {
+			bytesPerSecond = defaultBytesPerSecond
 		}
 
-		cost := c.RoundTrip.Seconds() + float64(max(c.QueuedBytes, 0)+bytes)/speed
-		if !ok || cost < minCost {
+		seconds := c.RoundTrip.Seconds() + float64(max(c.QueuedBytes, 0)+bytes)/bytesPerSecond
+		if !ok || seconds < minSeconds {
 			best = i
-			minCost = cost
+			minSeconds = seconds
 			ok = true
 		}
 	}
@@ -55,15 +55,15 @@ const (
 // Health is an immutable circuit breaker state for one peer. The zero value is healthy.
 type Health struct {
 	Failures int       // since the last successful request
-	HalfOpen bool      // half-open: a probe has succeeded since the last failure
+	HalfOpen bool      // a probe has succeeded since the last failure
 	ProbeAt  time.Time // time of the next probe
 }
 
 // Unhealthy reports whether the peer must be skipped: from a failure until a successful probe.
 func (h Health) Unhealthy() bool { return h.Failures > 0 && !h.HalfOpen }
 
-// AfterFailure returns the state after a failure. Only a successful request resets the backoff; a probe
-// does not.
+// AfterFailure returns the state after a failure. Only a successful request resets the backoff; a
+// probe does not.
 func (h Health) AfterFailure(now time.Time) Health {
 	wait := minProbeDelay << min(h.Failures, 10)
 	return Health{Failures: h.Failures + 1, ProbeAt: now.Add(min(wait, maxProbeDelay))}

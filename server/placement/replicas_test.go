@@ -14,17 +14,18 @@ func TestCopies(t *testing.T) {
 	datadriven.RunTest(t, "testdata/copies", func(t *testing.T, d *datadriven.TestData) string {
 		switch d.Cmd {
 		case "choose":
-			return chooseScript(t, d)
+			return runChooseScript(t, d)
 		case "health":
-			return healthScript(t, d)
+			return runHealthScript(t, d)
 		}
 		return "no such command\n"
 	})
 }
 
-// chooseScript reads one source per line, such as "7 distance=1ms queued=1000000 speed=1000000000",
-// where "out" excludes the source. It prints the order in which the sources would be tried.
-func chooseScript(t *testing.T, d *datadriven.TestData) string {
+// runChooseScript reads one source per line, such as "7 distance=1ms queued=1000000
+// speed=1000000000", where "out" excludes the source. It prints the order in which the sources
+// would be tried.
+func runChooseScript(t *testing.T, d *datadriven.TestData) string {
 	var bytes int64
 	d.ScanArgs(t, "bytes", &bytes)
 	var copies []Copy
@@ -63,10 +64,10 @@ func chooseScript(t *testing.T, d *datadriven.TestData) string {
 	}
 }
 
-// healthScript reads one event per line: "fail", "reach" (a successful probe) or "serve" (a
+// runHealthScript reads one event per line: "fail", "reach" (a successful probe) or "serve" (a
 // successful request), followed by its time. After each, it prints whether the peer is skipped
 // ("out") and whether a probe is due.
-func healthScript(t *testing.T, d *datadriven.TestData) string {
+func runHealthScript(t *testing.T, d *datadriven.TestData) string {
 	start := time.Unix(1000, 0)
 	var h Health
 	var out strings.Builder

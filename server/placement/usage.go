@@ -77,7 +77,7 @@ type SharedRun struct {
 	Copies []RunCopy // nodes that hold it
 }
 
-// RunCopy identifies a run on one node.
+// RunCopy is one node's copy of a SharedRun.
 type RunCopy struct {
 	Node  NodeID
 	Bytes TierBytes // sums to SharedRun.Bytes
@@ -100,8 +100,8 @@ type Weights struct {
 // Options tunes the planner. Zero values select the defaults.
 type Options struct {
 	Weights Weights
-	// Slack is how far a node may exceed its share before sessions move; the default is 0.10. For
-	// hysteresis, a plan continues down to half of it.
+	// Slack is the fraction by which a node may exceed its fair share before sessions move; the
+	// default is 0.10. For hysteresis, a plan then unloads the node to within half that fraction.
 	Slack float64
 	// MaxUtilization is the usable fraction of each tier. The default is 0.95.
 	MaxUtilization float64

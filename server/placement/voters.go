@@ -7,6 +7,8 @@ import (
 	"time"
 )
 
+// This file decides which nodes are voters in the directory's Raft group. See NextChange.
+
 // Member is a node as gossip sees it.
 type Member struct {
 	ID        NodeID
@@ -43,7 +45,7 @@ const (
 	TransferLeadership
 )
 
-// String is the lower-case verb.
+// String returns the change as a lower-case verb, for logs.
 func (k ChangeKind) String() string {
 	return [...]string{"none", "add", "promote", "demote", "remove", "hand over to"}[k]
 }
@@ -56,8 +58,8 @@ type Change struct {
 	Reason   string
 }
 
-// change returns a Change that applies to r.
-func (r Replica) change(kind ChangeKind, reason string) Change {
+// newChange returns a Change that applies to r.
+func (r Replica) newChange(kind ChangeKind, reason string) Change {
 	return Change{Kind: kind, Node: r.ID, Instance: r.Instance, Reason: reason}
 }
 
@@ -81,8 +83,8 @@ func votersFor(n int) int {
 // ExpectedVoters returns the minimum number of healthy voters that NextChange converges to, given
 // the number of running nodes and how many of them are not drained.
 func ExpectedVoters(running, undrained int) int {
-	if want := votersFor(running); undrained >= quorum(want) {
-		return want
+	if wantVoters := votersFor(running); undrained >= quorum(wantVoters) {
+		return wantVoters
 	}
 	return 1
 }
@@ -128,7 +130,7 @@ func NextChange(replicas []Replica, members []Member, self NodeID, replaceAfter 
 		clusterSize++
 	}
 
-	v.want = votersFor(clusterSize)
+	v.wantVoters = votersFor(clusterSize)
 	v.countReplicas(replicas)
 	v.addDrainedCandidates(replicas)
 	c, ok := v.nextChange(replicas)
@@ -141,25 +143,26 @@ func addNewMember(members []Member, hasReplica map[NodeID]bool) (Change, bool) {
 		func(a, b Member) int { return bytes.Compare(a.ID[:], b.ID[:]) })
 	for _, m := range members {
 		if m.Seen && !m.Left && !hasReplica[m.ID] {
-			return Replica{ID: m.ID, Instance: m.Instance}.change(AddReplica, "it joined"), true
+			return Replica{ID: m.ID, Instance: m.Instance}.newChange(AddReplica, "it joined"), true
 		}
 	}
 	return Change{}, false
 }
 
-// voterTally summarizes the configuration for one decision.
+// voterTally summarizes the Raft configuration for one decision. A voter is lost if it has left or
+// has been behind for replaceAfter, and healthy if it is neither lost nor drained.
 type voterTally struct {
 	byID         map[NodeID]Member
 	self         NodeID
 	replaceAfter time.Duration
-	want         int // desired number of voters
+	wantVoters   int // desired number of voters
 
-	voters        int // in the configuration
-	lost          int // lost voters
-	drained       int // drained voters that are not lost
-	following     int // voters that follow the log, including the leader
-	leaderDrained bool
-	candidates    []Replica // non-voters eligible for promotion
+	voters          int // all voters in the configuration
+	lostVoters      int // see isLost
+	drainedVoters   int // drained voters that are not lost
+	followingVoters int // voters that follow the log, including the leader
+	leaderDrained   bool
+	candidates      []Replica // non-voters eligible for promotion
 }
 
 // hasLeft reports whether a replica is permanently gone.
@@ -188,14 +191,14 @@ func (v *voterTally) countReplicas(replicas []Replica) {
 		v.voters++
 		v.leaderDrained = v.leaderDrained || (r.isCurrentOn(v.self) && r.Drained)
 		if v.isFollowing(r) {
-			v.following++
+			v.followingVoters++
 		}
 
 		switch {
 		case v.isLost(r):
-			v.lost++
+			v.lostVoters++
 		case r.Drained:
-			v.drained++
+			v.drainedVoters++
 		}
 	}
 }
@@ -204,12 +207,12 @@ func (v *voterTally) countReplicas(replicas []Replica) {
 // Otherwise three nodes, of which one is drained and replaced, could never tolerate a failure again.
 func (v *voterTally) addDrainedCandidates(replicas []Replica) {
 	// If the undrained nodes alone cannot form a quorum, a drained voter could not be stopped safely.
-	if undrained := v.voters - v.lost - v.drained + len(v.candidates); undrained < quorum(v.want) {
+	if undrained := v.voters - v.lostVoters - v.drainedVoters + len(v.candidates); undrained < quorum(v.wantVoters) {
 		return
 	}
 
 	for _, r := range replicas {
-		vacant := v.voters-v.lost+len(v.candidates) < v.want
+		vacant := v.voters-v.lostVoters+len(v.candidates) < v.wantVoters
 		if vacant && !r.Voter && r.Drained && v.isFollowing(r) && v.byID[r.ID].Seen {
 			v.candidates = append(v.candidates, r)
 		}
@@ -222,14 +225,14 @@ func quorum(voters int) int { return voters/2 + 1 }
 func (v *voterTally) keepsQuorum(c Change, replicas []Replica) bool {
 	switch c.Kind {
 	case Promote:
-		return v.following+1 >= quorum(v.voters+1)
+		return v.followingVoters+1 >= quorum(v.voters+1)
 	case Demote:
-		rest := v.following
+		followingAfter := v.followingVoters
 		i := slices.IndexFunc(replicas, func(r Replica) bool { return r.ID == c.Node && r.Instance == c.Instance })
 		if v.isFollowing(replicas[i]) {
-			rest--
+			followingAfter--
 		}
-		return rest >= quorum(v.voters-1)
+		return followingAfter >= quorum(v.voters-1)
 	case AddReplica, RemoveReplica, TransferLeadership:
 	}
 	return true
@@ -257,20 +260,20 @@ func CanStopDrained(replicas []Replica, self NodeID) bool {
 // surplus voter, then the removal of a departed non-voter. The caller checks that it keeps the
 // quorum.
 func (v *voterTally) nextChange(replicas []Replica) (Change, bool) {
-	healthy := v.voters - v.lost - v.drained
-	even := v.voters%2 == 0
+	healthy := v.voters - v.lostVoters - v.drainedVoters
+	isEven := v.voters%2 == 0
 
 	// Promote first. A single candidate is promoted only if the number of voters can end up odd:
 	// it is even now, or another voter is about to be demoted.
-	canEndOdd := len(v.candidates) > 1 || (len(v.candidates) == 1 && (even || v.lost+v.drained > 0))
-	if healthy < v.want && canEndOdd {
-		return v.candidates[0].change(Promote, "more responsive voters are needed"), true
+	canEndOdd := len(v.candidates) > 1 || (len(v.candidates) == 1 && (isEven || v.lostVoters+v.drainedVoters > 0))
+	if healthy < v.wantVoters && canEndOdd {
+		return v.candidates[0].newChange(Promote, "more responsive voters are needed"), true
 	}
 
 	// Demote a lost voter if the count is even or too high, or to let a drained voter retire.
-	if even || v.voters > v.want || (v.drained > 0 && healthy > 0) {
+	if isEven || v.voters > v.wantVoters || (v.drainedVoters > 0 && healthy > 0) {
 		if i := slices.IndexFunc(replicas, func(r Replica) bool { return r.Voter && v.isLost(r) }); i >= 0 {
-			return replicas[i].change(Demote, "it is unresponsive"), true
+			return replicas[i].newChange(Demote, "it is unresponsive"), true
 		}
 	}
 
@@ -280,7 +283,7 @@ func (v *voterTally) nextChange(replicas []Replica) (Change, bool) {
 
 	// Demote a surplus voter. An even count is left alone if the leader is drained, because the
 	// leader will transfer its leadership and then lose its own vote.
-	if healthy > v.want || (even && (healthy == 0 || !v.leaderDrained)) {
+	if healthy > v.wantVoters || (isEven && (healthy == 0 || !v.leaderDrained)) {
 		if c, ok := v.demoteSurplus(replicas); ok {
 			return c, true
 		}
@@ -290,7 +293,7 @@ func (v *voterTally) nextChange(replicas []Replica) (Change, bool) {
 	for _, r := range replicas {
 		stopped := !v.byID[r.ID].Seen && (r.Unknown || (r.Drained && v.isLost(r)))
 		if !r.Voter && !r.isCurrentOn(v.self) && (v.hasLeft(r) || stopped) {
-			return r.change(RemoveReplica, "it has left permanently"), true
+			return r.newChange(RemoveReplica, "it has left permanently"), true
 		}
 	}
 	return Change{}, false
@@ -299,8 +302,11 @@ func (v *voterTally) nextChange(replicas []Replica) (Change, bool) {
 // demoteSurplus demotes the least useful voter: an unresponsive one, else a drained one, else the
 // highest ID.
 func (v *voterTally) demoteSurplus(replicas []Replica) (Change, bool) {
-	rest := slices.DeleteFunc(slices.Clone(replicas), func(r Replica) bool { return !r.Voter || r.isCurrentOn(v.self) })
-	if len(rest) == 0 {
+	otherVoters := slices.DeleteFunc(
+		slices.Clone(replicas),
+		func(r Replica) bool { return !r.Voter || r.isCurrentOn(v.self) },
+	)
+	if len(otherVoters) == 0 {
 		return Change{}, false
 	}
 
@@ -314,10 +320,10 @@ func (v *voterTally) demoteSurplus(replicas []Replica) (Change, bool) {
 		return 2
 	}
 
-	least := slices.MinFunc(rest, func(a, b Replica) int {
+	leastUseful := slices.MinFunc(otherVoters, func(a, b Replica) int {
 		return cmp.Or(cmp.Compare(usefulness(a), usefulness(b)), bytes.Compare(b.ID[:], a.ID[:]))
 	})
-	return least.change(Demote, "fewer voters are enough"), true
+	return leastUseful.newChange(Demote, "fewer voters are enough"), true
 }
 
 // retireDrained moves the leadership off a drained leader, or demotes a drained voter.
@@ -330,20 +336,20 @@ func (v *voterTally) retireDrained(replicas []Replica, healthy int) (Change, boo
 		if i < 0 {
 			return Change{}, false
 		}
-		return replicas[i].change(TransferLeadership, "the leader is drained"), true
+		return replicas[i].newChange(TransferLeadership, "the leader is drained"), true
 	}
 
 	// A drained voter keeps its vote if it has no replacement and the healthy voters form a quorum
 	// without it, or if demoting it now would lose the quorum.
-	noReplacement := healthy < v.want && v.voters <= v.want
-	neededNow := v.following-1 < quorum(v.voters-1)
+	noReplacement := healthy < v.wantVoters && v.voters <= v.wantVoters
+	neededNow := v.followingVoters-1 < quorum(v.voters-1)
 	if (noReplacement && healthy >= quorum(v.voters)) || neededNow {
 		return Change{}, false
 	}
 
 	for _, r := range replicas {
 		if r.Voter && r.Drained && !v.isLost(r) {
-			return r.change(Demote, "it is drained and can be stopped"), true
+			return r.newChange(Demote, "it is drained and can be stopped"), true
 		}
 	}
 	return Change{}, false

@@ -80,7 +80,7 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 		// Build a random configuration. Node 1 is the leader, and any other node may have failed.
 		var replicas []Replica
 		var members []Member
-		down := 0
+		failedNodes := 0
 		for i := range 1 + r.IntN(9) {
 			id := NodeID{byte(i + 1)}
 			m := Member{ID: id, Seen: true}
@@ -93,7 +93,7 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 				}
 				replica.CaughtUp = false
 				replica.BehindFor = []time.Duration{time.Second, time.Minute}[r.IntN(2)]
-				down++
+				failedNodes++
 			}
 			members = append(members, m)
 			replicas = append(replicas, replica)
@@ -101,9 +101,9 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 
 		self := NodeID{1}
 
-		// counts returns the number of voters, of responsive voters, of responsive voters that are
-		// not drained, and of responsive replicas that are not drained.
-		counts := func() (voters, responsive, healthy, undrained int) {
+		// countVoters returns the number of voters, of responsive voters, of responsive voters that
+		// are not drained, and of responsive replicas that are not drained.
+		countVoters := func() (voters, responsive, healthy, undrained int) {
 			for _, replica := range replicas {
 				if replica.CaughtUp && !replica.Drained {
 					undrained++
@@ -123,7 +123,7 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 
 		// Apply changes until none is left, checking each one.
 		before := describeReplicas(replicas)
-		votersBefore, responsiveBefore, _, _ := counts()
+		votersBefore, responsiveBefore, _, _ := countVoters()
 		converged := false
 		for range 40 {
 			c, ok := NextChange(replicas, members, self, 10*time.Second)
@@ -132,7 +132,7 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 				break
 			}
 
-			voters, responsive, _, _ := counts()
+			voters, responsive, _, _ := countVoters()
 			to := replicas[slices.IndexFunc(replicas, func(replica Replica) bool { return replica.ID == c.Node })]
 			if (c.Kind == Promote || c.Kind == TransferLeadership) && !to.CaughtUp {
 				t.Fatalf("%s %d, which is not following the leader: %s", c.Kind, c.Node[0], before)
@@ -142,36 +142,32 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 			}
 
 			replicas = applyChange(replicas, c)
-			votersAfter, responsiveAfter, _, _ := counts()
+			votersAfter, responsiveAfter, _, _ := countVoters()
 			if responsive > voters/2 && responsiveAfter <= votersAfter/2 {
 				t.Fatalf("%s %d loses the quorum: %s", c.Kind, c.Node[0], before)
 			}
-			if slices.ContainsFunc(
-				replicas,
-				func(replica Replica) bool { return replica.ID == self && !replica.Voter },
-			) {
+			isNonVotingLeader := func(replica Replica) bool { return replica.ID == self && !replica.Voter }
+			if slices.ContainsFunc(replicas, isNonVotingLeader) {
 				t.Fatalf("the leader has no vote: %s", before)
 			}
 		}
 
 		if !converged {
-			t.Fatalf("never settles: %s", before)
+			t.Fatalf("the changes do not terminate: %s", before)
 		}
 
-		voters, responsive, healthy, undrained := counts()
+		voters, responsive, healthy, undrained := countVoters()
 
 		// A replica that failed only recently will recover or be replaced.
-		recentFailure := slices.ContainsFunc(
-			replicas,
-			func(replica Replica) bool { return replica.BehindFor == time.Second },
-		)
+		failedRecently := func(replica Replica) bool { return replica.BehindFor == time.Second }
+		recentFailure := slices.ContainsFunc(replicas, failedRecently)
 		if !recentFailure && voters%2 == 0 && responsive > voters/2 {
 			t.Fatalf("%s becomes %s: an even number of voters", before, describeReplicas(replicas))
 		}
 		if recentFailure || undrained == 0 || responsiveBefore <= votersBefore/2 {
 			continue
 		}
-		if down > 0 {
+		if failedNodes > 0 {
 			casesWithFailure++
 		}
 

@@ -40,7 +40,7 @@ func checkOptions(opts *kvtierv1.PlanOptions) error {
 // toPlannerOptions converts API options to the input of package placement.
 func toPlannerOptions(opts *kvtierv1.PlanOptions) placement.Options {
 	return placement.Options{
-		DropCold: opts.GetDropCold(), HotWindow: hotWindow(opts.GetHotWindowMs()),
+		DropCold: opts.GetDropCold(), HotWindow: hotWindowOf(opts.GetHotWindowMs()),
 		MaxMigrations: dirstate.MaxPlanSteps / 2, // the other half is for copies
 	}
 }
@@ -62,15 +62,12 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 	}
 
 	add := func(step *kvtierv1.PlanStep, targetTiers placement.TierBytes) {
-		out.Steps = append(
-			out.Steps,
-			&kvtierv1.PlannedStep{
-				Step:      step,
-				HbmBytes:  uint64(targetTiers[placement.HBM]),
-				RamBytes:  uint64(targetTiers[placement.RAM]),
-				NvmeBytes: uint64(targetTiers[placement.NVMe]),
-			},
-		)
+		out.Steps = append(out.Steps, &kvtierv1.PlannedStep{
+			Step:      step,
+			HbmBytes:  uint64(targetTiers[placement.HBM]),
+			RamBytes:  uint64(targetTiers[placement.RAM]),
+			NvmeBytes: uint64(targetTiers[placement.NVMe]),
+		})
 	}
 
 	// Migrations come first, then copies, then drops. The truncation below cuts from the end.
@@ -78,7 +75,7 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 		m := &p.Migrations[i]
 		add(
 			&kvtierv1.PlanStep{
-				Kind:      moveKind,
+				Kind:      migrationKind,
 				Session:   string(m.Session),
 				Epoch:     uint64(m.Epoch),
 				From:      bytes.Clone(m.From[:]),
@@ -129,15 +126,12 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 	out.Steps = out.Steps[:fit]
 	for i := range p.Unplaced {
 		u := &p.Unplaced[i]
-		out.Unplaced = append(
-			out.Unplaced,
-			&kvtierv1.UnplacedData{
-				Session: string(u.Session),
-				Node:    bytes.Clone(u.Node[:]),
-				Bytes:   uint64(u.Bytes),
-				Reason:  u.Reason,
-			},
-		)
+		out.Unplaced = append(out.Unplaced, &kvtierv1.UnplacedData{
+			Session: string(u.Session),
+			Node:    bytes.Clone(u.Node[:]),
+			Bytes:   uint64(u.Bytes),
+			Reason:  u.Reason,
+		})
 	}
 	return out
 }
@@ -150,7 +144,7 @@ func (r *Runner) ProposeDrain(
 	node placement.NodeID,
 	opts *kvtierv1.PlanOptions,
 ) (*kvtierv1.PlanProposal, error) {
-	if err := errors.Join(r.ready(), checkOptions(opts)); err != nil {
+	if err := errors.Join(r.checkReady(), checkOptions(opts)); err != nil {
 		return nil, err
 	}
 
@@ -160,10 +154,10 @@ func (r *Runner) ProposeDrain(
 	}
 
 	options := toPlannerOptions(opts)
-	options.BytesPerSecond = r.copySpeed(ctx, usage, node, opts)
+	options.BytesPerSecond = r.estimateCopyRate(ctx, usage, node, opts)
 	p, err := placement.PlanDrain(usage, []placement.NodeID{node}, options)
 	switch {
-	case errors.Is(err, placement.ErrUnknownNode) && r.activePlan(drainKind, node) != nil:
+	case errors.Is(err, placement.ErrUnknownNode) && r.findActivePlan(drainKind, node) != nil:
 		return &kvtierv1.PlanProposal{}, nil // the drain is paused and will replan when the node is back
 	case errors.Is(err, placement.ErrUnknownNode):
 		return nil, fmt.Errorf("the node is down or already drained; see \"kvtier nodes\": %w", paging.ErrUnavailable)
@@ -176,9 +170,9 @@ func (r *Runner) ProposeDrain(
 	return toProposal(p), nil
 }
 
-// copySpeed estimates a node's outgoing bytes per second, capped by the options, or returns 0. It
-// probes the link from here to that node or, for the local node, to any live peer.
-func (r *Runner) copySpeed(
+// estimateCopyRate estimates a node's outgoing bytes per second, capped by the options, or returns
+// 0. It probes the link from here to that node or, for the local node, to any live peer.
+func (r *Runner) estimateCopyRate(
 	ctx context.Context,
 	u *placement.Usage,
 	node placement.NodeID,
@@ -213,22 +207,19 @@ func (r *Runner) Drain(
 	requester string,
 ) ([]byte, error) {
 	// A second request for the same node joins the running drain instead of failing.
-	if id := r.activePlan(drainKind, node); id != nil {
+	if id := r.findActivePlan(drainKind, node); id != nil {
 		return id, r.updateOptions(ctx, id, opts, requester)
 	}
 
-	id, err := r.startPlan(
-		ctx,
-		&kvtierv1.PlanRecord{
-			Kind:      drainKind,
-			Node:      node[:],
-			Options:   opts,
-			Requester: requester,
-			Steps:     proposalSteps(p),
-		},
-	)
+	id, err := r.startPlan(ctx, &kvtierv1.PlanRecord{
+		Kind:      drainKind,
+		Node:      node[:],
+		Options:   opts,
+		Requester: requester,
+		Steps:     proposalSteps(p),
+	})
 	if errors.Is(err, paging.ErrNoSpace) {
-		if other := r.activePlan(drainKind, node); other != nil {
+		if other := r.findActivePlan(drainKind, node); other != nil {
 			return other, r.updateOptions(ctx, other, opts, requester) // a concurrent request started it
 		}
 	}
@@ -257,19 +248,16 @@ func (r *Runner) updateOptions(ctx context.Context, id []byte, opts *kvtierv1.Pl
 	}
 
 	// A rejection only means that the plan has just ended.
-	_, err := r.propose(
-		ctx,
-		&kvtierv1.DirectoryCommand{
-			Command: &kvtierv1.DirectoryCommand_SetPlanOptions{
-				SetPlanOptions: &kvtierv1.SetPlanOptions{Plan: id, Options: next, Requester: requester},
-			},
+	_, err := r.propose(ctx, &kvtierv1.DirectoryCommand{
+		Command: &kvtierv1.DirectoryCommand_SetPlanOptions{
+			SetPlanOptions: &kvtierv1.SetPlanOptions{Plan: id, Options: next, Requester: requester},
 		},
-	)
+	})
 	return err
 }
 
-// activePlan returns the ID of the running rebalance, or of node's running drain, or nil.
-func (r *Runner) activePlan(kind kvtierv1.PlanKind, node placement.NodeID) (id []byte) {
+// findActivePlan returns the ID of the running rebalance, or of node's running drain, or nil.
+func (r *Runner) findActivePlan(kind kvtierv1.PlanKind, node placement.NodeID) (id []byte) {
 	r.directory().Read(func(s *dirstate.State) {
 		for _, p := range s.Plans() {
 			if !dirstate.PlanEnded(p) && p.GetKind() == kind && (kind != drainKind || toNodeID(p.GetNode()) == node) {
@@ -285,12 +273,9 @@ func (r *Runner) activePlan(kind kvtierv1.PlanKind, node placement.NodeID) (id [
 func (r *Runner) startPlan(ctx context.Context, p *kvtierv1.PlanRecord) ([]byte, error) {
 	p.Plan = make([]byte, 16)
 	_, _ = rand.Read(p.Plan) // never fails
-	result, err := r.propose(
-		ctx,
-		&kvtierv1.DirectoryCommand{
-			Command: &kvtierv1.DirectoryCommand_StartPlan{StartPlan: &kvtierv1.StartPlan{Plan: p}},
-		},
-	)
+	result, err := r.propose(ctx, &kvtierv1.DirectoryCommand{
+		Command: &kvtierv1.DirectoryCommand_StartPlan{StartPlan: &kvtierv1.StartPlan{Plan: p}},
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -327,18 +312,15 @@ func (r *Runner) awaitPlan(ctx context.Context, id []byte) error {
 // Undrain returns a draining or drained node to service. It is idempotent, and returns
 // paging.ErrNotFound or paging.ErrUnavailable.
 func (r *Runner) Undrain(ctx context.Context, node placement.NodeID, requester string) error {
-	if err := r.ready(); err != nil {
+	if err := r.checkReady(); err != nil {
 		return err
 	}
 
-	result, err := r.propose(
-		ctx,
-		&kvtierv1.DirectoryCommand{
-			Command: &kvtierv1.DirectoryCommand_UndrainNode{
-				UndrainNode: &kvtierv1.UndrainNode{Node: node[:], Requester: requester},
-			},
+	result, err := r.propose(ctx, &kvtierv1.DirectoryCommand{
+		Command: &kvtierv1.DirectoryCommand_UndrainNode{
+			UndrainNode: &kvtierv1.UndrainNode{Node: node[:], Requester: requester},
 		},
-	)
+	})
 	switch {
 	case err != nil:
 		return err
@@ -355,7 +337,7 @@ func (r *Runner) ProposeRebalance(
 	req *kvtierv1.PlanRebalanceRequest,
 ) (*kvtierv1.PlanProposal, error) {
 	opts := req.GetOptions()
-	if err := errors.Join(r.ready(), checkOptions(opts)); err != nil {
+	if err := errors.Join(r.checkReady(), checkOptions(opts)); err != nil {
 		return nil, err
 	}
 
@@ -373,7 +355,7 @@ func (r *Runner) ProposeRebalance(
 	}
 
 	options := toPlannerOptions(opts)
-	options.BytesPerSecond = r.copySpeed(ctx, usage, r.cfg.Self, opts)
+	options.BytesPerSecond = r.estimateCopyRate(ctx, usage, r.cfg.Self, opts)
 	options.Weights = placement.Weights{
 		Bytes:       req.GetWeightBytes(),
 		HotSessions: req.GetWeightHotSessions(),
@@ -403,24 +385,21 @@ func (r *Runner) Apply(
 	opts *kvtierv1.PlanOptions,
 	requester string,
 ) ([]byte, error) {
-	if err := errors.Join(r.ready(), checkOptions(opts)); err != nil {
+	if err := errors.Join(r.checkReady(), checkOptions(opts)); err != nil {
 		return nil, err
 	}
-	return r.startPlan(
-		ctx,
-		&kvtierv1.PlanRecord{
-			Kind:      kvtierv1.PlanKind_PLAN_KIND_REBALANCE,
-			Options:   opts,
-			Requester: requester,
-			Steps:     steps,
-		},
-	)
+	return r.startPlan(ctx, &kvtierv1.PlanRecord{
+		Kind:      kvtierv1.PlanKind_PLAN_KIND_REBALANCE,
+		Options:   opts,
+		Requester: requester,
+		Steps:     steps,
+	})
 }
 
 // Status returns a plan's record and progress, or paging.ErrNotFound. An empty ID selects the
 // running or most recent rebalance.
 func (r *Runner) Status(ctx context.Context, id []byte) (*kvtierv1.PlanStatus, error) {
-	if err := r.ready(); err != nil {
+	if err := r.checkReady(); err != nil {
 		return nil, err
 	}
 
@@ -464,7 +443,7 @@ func (r *Runner) Status(ctx context.Context, id []byte) (*kvtierv1.PlanStatus, e
 
 // DrainStatus returns the status of a node's most recent drain, or paging.ErrNotFound.
 func (r *Runner) DrainStatus(ctx context.Context, node placement.NodeID) (*kvtierv1.PlanStatus, error) {
-	if err := r.ready(); err != nil {
+	if err := r.checkReady(); err != nil {
 		return nil, err
 	}
 
@@ -486,7 +465,7 @@ func (r *Runner) DrainStatus(ctx context.Context, node placement.NodeID) (*kvtie
 // List returns the running plans and, if includeEnded is set, the retained ones that have ended. They
 // are oldest first and have totals instead of steps.
 func (r *Runner) List(ctx context.Context, includeEnded bool) ([]*kvtierv1.PlanStatus, error) {
-	if err := r.ready(); err != nil {
+	if err := r.checkReady(); err != nil {
 		return nil, err
 	}
 
@@ -527,17 +506,14 @@ func (r *Runner) Cancel(ctx context.Context, id []byte, requester string) (*kvti
 		return nil, err
 	}
 
-	result, err := r.propose(
-		ctx,
-		&kvtierv1.DirectoryCommand{
-			Command: &kvtierv1.DirectoryCommand_SetPlanState{SetPlanState: &kvtierv1.SetPlanState{
-				Plan:      st.GetRecord().GetPlan(),
-				State:     kvtierv1.PlanState_PLAN_STATE_CANCELLED,
-				Reason:    "cancelled",
-				Requester: requester,
-			}},
-		},
-	)
+	result, err := r.propose(ctx, &kvtierv1.DirectoryCommand{
+		Command: &kvtierv1.DirectoryCommand_SetPlanState{SetPlanState: &kvtierv1.SetPlanState{
+			Plan:      st.GetRecord().GetPlan(),
+			State:     kvtierv1.PlanState_PLAN_STATE_CANCELLED,
+			Reason:    "cancelled",
+			Requester: requester,
+		}},
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -559,7 +535,7 @@ func (r *Runner) Cancel(ctx context.Context, id []byte, requester string) (*kvti
 
 // Audit returns the newest audit records since a time, at most limit of them, oldest first.
 func (r *Runner) Audit(since time.Time, limit int) ([]*dirstate.AuditRecord, error) {
-	if err := r.ready(); err != nil {
+	if err := r.checkReady(); err != nil {
 		return nil, err
 	}
 

@@ -21,7 +21,7 @@ func (m *testNode) restartWithDisk(bytes int64) {
 	m.Crash()
 	m.Disk = tiertest.NewMap(paging.TierNVMe, bytes)
 	m.Start()
-	m.tc.Eventually(time.Minute, "the node is back", func() bool {
+	m.tc.Eventually(time.Minute, "the node to rejoin", func() bool {
 		for _, other := range m.tc.Running(m) {
 			if other.StateOf(m.ID) != nodeUp || !other.Cluster.Reachable(m.ID) || !m.Cluster.Reachable(other.ID) {
 				return false
@@ -57,14 +57,14 @@ func TestDrainWithoutRoom(t *testing.T) {
 		drained.put(3, 3000)
 		time.Sleep(20 * time.Second) // wait for write-back
 		p := target.waitForPlan(target.startDrain(drained, nil), 10*time.Minute)
-		if p.GetState() != failed || !strings.Contains(p.GetReason(), "room") ||
+		if p.GetState() != planFailed || !strings.Contains(p.GetReason(), "room") ||
 			p.GetRemainingBytes() < 3000*pageBytes-(4<<20)-uint64(tc.RAMMiB<<20) {
 			t.Errorf("the drain is %v with %d bytes left (%s), want it to fail for lack of room",
 				p.GetState(), p.GetRemainingBytes(), p.GetReason())
 		}
 
 		t.Logf("%v: %s; the other node has %d", p.GetState(), p.GetReason(), target.countHeld(3, 3000))
-		if s, n := target.StateOf(drained.ID), drained.countHeld(3, 3000); s != draining || n != 3000 {
+		if s, n := target.StateOf(drained.ID), drained.countHeld(3, 3000); s != nodeDraining || n != 3000 {
 			t.Errorf("the node is %v with %d blocks, want draining with 3000", s, n)
 		}
 	})
@@ -82,7 +82,7 @@ func TestDrainWaitsForDisks(t *testing.T) {
 		drained.put(4, 100)
 		target.fetch(4, 100) // these are only in RAM on both nodes
 		time.Sleep(9 * time.Second)
-		target.waitForPlanState(target.startDrain(drained, nil), done)
+		target.waitForPlanState(target.startDrain(drained, nil), planDone)
 		drained.Crash()
 		target.Crash()
 		target.Start()
@@ -98,13 +98,13 @@ func TestDrainWaitsForDisks(t *testing.T) {
 func TestDrainOfTheBackup(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		a := tc.Leader()
+		leader := tc.Leader()
 		for _, name := range []string{"s0", "s1", "s2", "s3", "s4", "s5"} {
-			a.createSession(name, 10+int(name[1]), 20)
+			leader.createSession(name, 10+int(name[1]), 20)
 		}
 
 		backupOf := func(name string) (id [16]byte) {
-			a.Cluster.Directory().Read(func(s *dirstate.State) {
+			leader.Cluster.Directory().Read(func(s *dirstate.State) {
 				rec, _ := s.Session("t/" + name)
 				id = toNodeID(rec.GetBackup())
 			})
@@ -115,10 +115,10 @@ func TestDrainOfTheBackup(t *testing.T) {
 		// test node's ID is its index plus 1.
 		time.Sleep(40 * time.Second)
 		drained := tc.Nodes[backupOf("s0")[0]-1]
-		a.waitForPlanState(a.startDrain(drained, &kvtierv1.PlanOptions{}), done)
+		leader.waitForPlanState(leader.startDrain(drained, &kvtierv1.PlanOptions{}), planDone)
 		for _, name := range []string{"s0", "s1", "s2", "s3", "s4", "s5"} {
 			if id := backupOf(name); id == drained.ID || id == ([16]byte{}) {
-				t.Errorf("the hashes of %s are stored by node %x", name, id[:1])
+				t.Errorf("the backup of session %s is on node %x, want a node other than the drained one", name, id[:1])
 			}
 		}
 	})
@@ -130,7 +130,7 @@ func TestDrainToAFullNode(t *testing.T) {
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
 		target := tc.Running(drained)[0]
-		for c := range 10 { // unlike the incoming blocks, these have had hits
+		for c := range 10 { // fill the target with blocks that, unlike the incoming ones, have had hits
 			target.put(10+c, 400)
 			for range 3 {
 				time.Sleep(20 * time.Second)
@@ -142,7 +142,7 @@ func TestDrainToAFullNode(t *testing.T) {
 		time.Sleep(5 * time.Minute)
 		p := target.waitForPlan(target.startDrain(drained, nil), 10*time.Minute)
 		t.Logf("%v: %s; the target has %d blocks", p.GetState(), p.GetReason(), target.countHeld(3, 2500))
-		if p.GetState() != done || target.countHeld(3, 2500) != 2500 {
+		if p.GetState() != planDone || target.countHeld(3, 2500) != 2500 {
 			t.Errorf("the drain is %v (%s), want done with all 2500 blocks copied", p.GetState(), p.GetReason())
 		}
 	})
@@ -153,34 +153,34 @@ func TestDrainOfABrokenDisk(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
-		rest := tc.Running(drained)
+		otherNodes := tc.Running(drained)
 		drained.createSession("a", 1, 40)
 		drained.put(3, 300)
 		time.Sleep(20 * time.Second) // wait for write-back
 		drained.Crash()              // so that the blocks are only on its disk
-		broken := slices.Concat(chain(3, 300)[100:110], chain(1, 40)[20:23])
+		unreadableHashes := slices.Concat(chain(3, 300)[100:110], chain(1, 40)[20:23])
 		drained.LoadFault = func(_ context.Context, p tier.Page) error {
-			if slices.Contains(broken, p.ID.Hash) {
+			if slices.Contains(unreadableHashes, p.ID.Hash) {
 				return paging.ErrIO
 			}
 			return nil
 		}
 
 		drained.Start()
-		tc.Eventually(time.Minute, "the node is back", func() bool {
-			return rest[0].StateOf(drained.ID) == nodeUp && rest[0].Cluster.Reachable(drained.ID) &&
-				drained.Cluster.Reachable(rest[0].ID)
+		tc.Eventually(time.Minute, "the node to rejoin", func() bool {
+			return otherNodes[0].StateOf(drained.ID) == nodeUp && otherNodes[0].Cluster.Reachable(drained.ID) &&
+				drained.Cluster.Reachable(otherNodes[0].ID)
 		})
 
 		time.Sleep(5 * time.Second)
-		p := rest[0].waitForPlanState(rest[0].startDrain(drained, nil), done)
+		p := otherNodes[0].waitForPlanState(otherNodes[0].startDrain(drained, nil), planDone)
 		for _, want := range []string{"blocks of 1 session could not be read", "10 blocks (40 KiB) could not be read"} {
 			if !strings.Contains(p.GetReason(), want) {
 				t.Errorf("the drain ended with %q, want %q", p.GetReason(), want)
 			}
 		}
 
-		if n := rest[0].fetch(3, 300); n != 100 {
+		if n := otherNodes[0].fetch(3, 300); n != 100 {
 			t.Errorf("fetched a prefix of %d blocks, want 100", n)
 		}
 	})
@@ -192,25 +192,32 @@ func TestDrainWithUnreadableDisk(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
-		rest := tc.Running(drained)
+		otherNodes := tc.Running(drained)
 		drained.createSession("a", 1, 40)
 		time.Sleep(20 * time.Second) // wait for write-back
 		drained.Crash()              // so that the blocks are only on its disk
 		drained.LoadFault = func(context.Context, tier.Page) error { return paging.ErrUnavailable }
 		drained.Start()
-		tc.Eventually(time.Minute, "the node is back", func() bool {
-			return rest[0].StateOf(drained.ID) == nodeUp && rest[0].Cluster.Reachable(drained.ID) &&
-				drained.Cluster.Reachable(rest[0].ID)
+		tc.Eventually(time.Minute, "the node to rejoin", func() bool {
+			return otherNodes[0].StateOf(drained.ID) == nodeUp && otherNodes[0].Cluster.Reachable(drained.ID) &&
+				drained.Cluster.Reachable(otherNodes[0].ID)
 		})
 
 		time.Sleep(5 * time.Second)
-		p := rest[0].waitForPlanState(rest[0].startDrain(drained, nil), failed)
+		p := otherNodes[0].waitForPlanState(otherNodes[0].startDrain(drained, nil), planFailed)
 		if !strings.Contains(p.GetReason(), "40 blocks (160 KiB) could not be copied") ||
-			rest[0].owner("a") == drained {
-			t.Errorf("the drain ended with %q, the session is at node %d", p.GetReason(), rest[0].owner("a").Index)
+			otherNodes[0].owner("a") == drained {
+			t.Errorf(
+				"the drain ended with %q, the session is at node %d",
+				p.GetReason(),
+				otherNodes[0].owner("a").Index,
+			)
 		}
 		time.Sleep(2 * time.Minute) // let the blocks become cold
-		rest[0].waitForPlanState(rest[0].startDrain(drained, &kvtierv1.PlanOptions{DropCold: true}), done)
+		otherNodes[0].waitForPlanState(
+			otherNodes[0].startDrain(drained, &kvtierv1.PlanOptions{DropCold: true}),
+			planDone,
+		)
 	})
 }
 
@@ -220,15 +227,15 @@ func TestDescribeLost(t *testing.T) {
 	b := paging.BlockID{Hash: paging.BlockHash{2}}
 	e := &evacuation{unreadable: map[paging.BlockID]int64{a: pageBytes, b: pageBytes}}
 	for _, c := range []struct {
-		left []unreplicatedBlock
-		want string
+		remaining []unreplicatedBlock
+		want      string
 	}{
 		{[]unreplicatedBlock{{id: a}, {id: b}}, ""},
 		{[]unreplicatedBlock{{id: b}}, "1 block (4 KiB)"},
 		{nil, "2 blocks (8 KiB)"},
 	} {
-		if got := e.describeLost(c.left); !strings.HasPrefix(got, c.want) || (c.want == "" && got != "") {
-			t.Errorf("describeLost with %d blocks remaining = %q, want %q", len(c.left), got, c.want)
+		if got := e.describeLost(c.remaining); !strings.HasPrefix(got, c.want) || (c.want == "" && got != "") {
+			t.Errorf("describeLost with %d blocks remaining = %q, want %q", len(c.remaining), got, c.want)
 		}
 	}
 }

@@ -46,13 +46,13 @@ type observation struct {
 	node func(placement.NodeID) (state kvtierv1.NodeState, name string, since time.Duration)
 	// session returns a session's ownership, or false if it does not exist.
 	session func(string) (ownership, bool)
-	// moves holds the known migration progress by step index.
-	moves map[int]*kvtierv1.MigrationProgress
+	// migrations holds the known migration progress by step index.
+	migrations map[int]*kvtierv1.MigrationProgress
 	// sessions counts the sessions that block a drain.
 	sessions sessionCount
 	// evacuationStatus is the progress of the latest evacuation attempt, if known.
 	evacuationStatus *kvtierv1.EvacuateResponse
-	stalls           int    // consecutive rounds without progress
+	stalledRounds    int    // consecutive rounds without progress
 	reason           string // the last migration failure of an earlier round
 	// blockedFor is the time since sessions.backups plus sessions.awaitingTakeover last decreased.
 	blockedFor time.Duration
@@ -61,10 +61,10 @@ type observation struct {
 // sessionCount counts the sessions that involve a node.
 type sessionCount struct {
 	owned int // owned by the node or migrating to it
-	// moving counts the owned sessions that are migrating in either direction.
-	moving int
+	// migrating counts the owned sessions that are migrating in either direction.
+	migrating int
 
-	// awaitingTakeover counts the moving sessions whose source is down. The node must take them
+	// awaitingTakeover counts the migrating sessions whose source is down. The node must take them
 	// over.
 	awaitingTakeover int
 	// backups counts the sessions whose backup should move off the node. ownerDownBackups counts
@@ -87,14 +87,14 @@ type decision struct {
 
 const (
 	// Short names for protobuf enum values.
-	running = kvtierv1.PlanState_PLAN_STATE_RUNNING
-	paused  = kvtierv1.PlanState_PLAN_STATE_PAUSED
-	done    = kvtierv1.PlanState_PLAN_STATE_DONE
-	failed  = kvtierv1.PlanState_PLAN_STATE_FAILED
+	planRunning = kvtierv1.PlanState_PLAN_STATE_RUNNING
+	planPaused  = kvtierv1.PlanState_PLAN_STATE_PAUSED
+	planDone    = kvtierv1.PlanState_PLAN_STATE_DONE
+	planFailed  = kvtierv1.PlanState_PLAN_STATE_FAILED
 
-	drainKind = kvtierv1.PlanKind_PLAN_KIND_DRAIN
-	moveKind  = kvtierv1.StepKind_STEP_KIND_MOVE
-	copyKind  = kvtierv1.StepKind_STEP_KIND_COPY
+	drainKind     = kvtierv1.PlanKind_PLAN_KIND_DRAIN
+	migrationKind = kvtierv1.StepKind_STEP_KIND_MOVE
+	copyKind      = kvtierv1.StepKind_STEP_KIND_COPY
 
 	stepPending = kvtierv1.StepState_STEP_STATE_PENDING
 	stepRunning = kvtierv1.StepState_STEP_STATE_RUNNING
@@ -112,7 +112,7 @@ func decide(p *dirstate.Plan, obs *observation) decision {
 
 	// The deadline is measured on the directory's clock, so that it survives a change of leader.
 	if ms := p.GetOptions().GetDeadlineMs(); ms > 0 && obs.nowMillis >= p.GetStartedUnixMs()+int64(ms) {
-		d.newState = failed
+		d.newState = planFailed
 		d.reason = "the deadline has passed"
 		return d
 	}
@@ -123,7 +123,7 @@ func decide(p *dirstate.Plan, obs *observation) decision {
 	unfinished, pauseReason := 0, ""
 	var startable []int
 	for i, step := range p.GetSteps() {
-		if step.GetKind() != moveKind || dirstate.StepEnded(step) {
+		if step.GetKind() != migrationKind || dirstate.StepEnded(step) {
 			continue
 		}
 
@@ -135,19 +135,16 @@ func decide(p *dirstate.Plan, obs *observation) decision {
 			}
 		}
 
-		state, reason, stepPauseReason := evaluateStep(p, step, obs.moves[i], obs)
+		state, reason, stepPauseReason := evaluateStep(p, step, obs.migrations[i], obs)
 
 		// Only a change of state has to be recorded in the directory.
 		if state != step.GetState() {
-			d.results = append(
-				d.results,
-				&kvtierv1.StepResult{
-					Step:      uint32(i),
-					State:     state,
-					Reason:    reason,
-					DoneBytes: obs.moves[i].GetSentBytes(),
-				},
-			)
+			d.results = append(d.results, &kvtierv1.StepResult{
+				Step:      uint32(i),
+				State:     state,
+				Reason:    reason,
+				DoneBytes: obs.migrations[i].GetSentBytes(),
+			})
 		}
 
 		switch {
@@ -156,8 +153,8 @@ func decide(p *dirstate.Plan, obs *observation) decision {
 			unfinished++
 		case state == stepRunning:
 			unfinished++
-			for _, l := range []*inFlight{total, perNode[from], perNode[to]} {
-				l.add(step)
+			for _, counter := range []*inFlight{total, perNode[from], perNode[to]} {
+				counter.add(step)
 			}
 		case state == stepPending:
 			unfinished++
@@ -177,13 +174,13 @@ func decide(p *dirstate.Plan, obs *observation) decision {
 	switch {
 	case pauseReason != "":
 		d.status = pauseReason
-		if p.GetState() == running {
-			d.newState = paused
+		if p.GetState() == planRunning {
+			d.newState = planPaused
 			d.reason = pauseReason
 		}
 		return d
-	case p.GetState() == paused:
-		d.newState = running
+	case p.GetState() == planPaused:
+		d.newState = planRunning
 		return d
 	case unfinished > 0:
 		d.selectSteps(p, startable, total, perNode)
@@ -258,28 +255,34 @@ func evaluateStep(
 
 // inFlight counts running migrations.
 type inFlight struct {
-	moves int
-	bytes uint64
+	migrations int
+	bytes      uint64
 }
 
 // add counts a step's migration as running.
-func (l *inFlight) add(step *kvtierv1.PlanStep) {
-	l.moves++
-	l.bytes += step.GetBytes()
+func (counter *inFlight) add(step *kvtierv1.PlanStep) {
+	counter.migrations++
+	counter.bytes += step.GetBytes()
 }
 
 // admits reports whether another migration may start, under the normal limit or the one for small
-// migrations.
-func (l *inFlight) admits(step *kvtierv1.PlanStep, limit, smallLimit int) bool {
-	if l.moves < limit || (l.moves < smallLimit && l.bytes+step.GetBytes() <= maxSmallBytes) {
+// migrations. A refusal also uses up the allowance for small migrations, to keep the steps in order.
+func (counter *inFlight) admits(step *kvtierv1.PlanStep, limit, smallLimit int) bool {
+	if counter.migrations < limit ||
+		(counter.migrations < smallLimit && counter.bytes+step.GetBytes() <= maxSmallBytes) {
 		return true
 	}
-	l.bytes = maxSmallBytes + 1 // keep later small steps from overtaking this one
+	counter.bytes = maxSmallBytes + 1 // keep later small steps from overtaking this one
 	return false
 }
 
 // selectSteps chooses the steps to start now.
-func (d *decision) selectSteps(p *dirstate.Plan, startable []int, all *inFlight, busy map[placement.NodeID]*inFlight) {
+func (d *decision) selectSteps(
+	p *dirstate.Plan,
+	startable []int,
+	total *inFlight,
+	inFlightByNode map[placement.NodeID]*inFlight,
+) {
 	opts := p.GetOptions()
 	nodeRate := int64(opts.GetNodeBytesPerSecond())
 	totalRate := int64(opts.GetTotalBytesPerSecond())
@@ -306,14 +309,14 @@ func (d *decision) selectSteps(p *dirstate.Plan, startable []int, all *inFlight,
 	// A step starts only if the plan, its source and its target all have capacity for it.
 	for _, i := range startable {
 		step := p.GetSteps()[i]
-		from := busy[toNodeID(step.GetFrom())]
-		to := busy[toNodeID(step.GetTo())]
-		if !all.admits(step, limit, smallLimit) || !from.admits(step, perNode, smallLimit) ||
+		from := inFlightByNode[toNodeID(step.GetFrom())]
+		to := inFlightByNode[toNodeID(step.GetTo())]
+		if !total.admits(step, limit, smallLimit) || !from.admits(step, perNode, smallLimit) ||
 			!to.admits(step, perNode, smallLimit) {
 			continue
 		}
-		for _, l := range []*inFlight{all, from, to} {
-			l.add(step)
+		for _, counter := range []*inFlight{total, from, to} {
+			counter.add(step)
 		}
 		d.start = append(d.start, i)
 	}
@@ -329,9 +332,9 @@ func (d *decision) finishRebalance(p *dirstate.Plan) {
 		}
 	}
 
-	d.newState = done
+	d.newState = planDone
 	if failures > 0 {
-		d.newState, d.reason = failed, fmt.Sprintf("%d of %d sessions were not migrated: %s",
+		d.newState, d.reason = planFailed, fmt.Sprintf("%d of %d sessions were not migrated: %s",
 			failures, len(p.GetSteps()), reason)
 	}
 }
@@ -340,12 +343,13 @@ func (d *decision) finishRebalance(p *dirstate.Plan) {
 func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 	if n := obs.sessions.owned; n > 0 {
 		// Migrations started outside the drain finish on their own, unless their source is down.
-		if n == obs.sessions.moving {
+		if n == obs.sessions.migrating {
 			d.status = "waiting for " + units.Count(n, "migration") + " started outside the drain (see kvtier sessions)"
 			if n == obs.sessions.awaitingTakeover && obs.blockedFor >= handoverTimeout {
-				d.newState = failed
+				d.newState = planFailed
 				d.reason = fmt.Sprintf(
-					"the node cannot take over %s from failed sources (see its log); start those nodes or open the sessions elsewhere",
+					"the node cannot take over %s from failed sources (see its log); "+
+						"start those nodes or open the sessions elsewhere",
 					units.Count(n, "session"),
 				)
 			}
@@ -354,8 +358,8 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 
 		// Some sessions are on the node and not migrating. Plan another round for them, unless too
 		// many rounds have made no progress.
-		if obs.stalls >= maxStalls {
-			d.newState = failed
+		if obs.stalledRounds >= maxStalls {
+			d.newState = planFailed
 			d.reason = fmt.Sprintf("%s could not be moved: %s",
 				units.Count(n, "session"), lastFailureReason(p, cmp.Or(obs.reason, "no live node has room")))
 			return
@@ -373,8 +377,9 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 	case result.GetRemainingBlocks() == 0 && obs.sessions.backups > 0:
 		d.awaitBackups(obs)
 	case result.GetRemainingBlocks() == 0:
-		// Every block has been copied or dropped on request. The reason lists what was lost on the way.
-		d.newState = done
+		// Every block has been copied or dropped on request. The reason lists what was lost on the
+		// way.
+		d.newState = planDone
 		var reason []string
 		if n := result.GetDroppedBlocks(); n > 0 {
 			reason = append(reason, fmt.Sprintf("%d cold blocks were dropped as requested", n))
@@ -398,8 +403,8 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 		d.reason = strings.Join(reason, "; ")
 		d.status = "transferring the node's Raft vote"
 		d.recordCopyResults(p, result)
-	case obs.stalls >= maxStalls:
-		d.newState = failed
+	case obs.stalledRounds >= maxStalls:
+		d.newState = planFailed
 		d.reason = fmt.Sprintf(
 			"%s (%s) could not be copied: %s",
 			units.Count(int(result.GetRemainingBlocks()), "block"),
@@ -422,12 +427,13 @@ func (d *decision) awaitBackups(obs *observation) {
 		return
 	}
 
-	d.newState = failed
+	d.newState = planFailed
 	d.reason = fmt.Sprintf("no other node accepts the backups of %s; see the owners' logs",
 		units.Count(n.backups, "session"))
 	if n.ownerDownBackups == n.backups {
 		d.reason = fmt.Sprintf(
-			"the node has the only record of %s whose owners are down; start the owners, open the sessions elsewhere, or discard them with --drop-cold",
+			"the node has the only record of %s whose owners are down; "+
+				"start the owners, open the sessions elsewhere, or discard them with --drop-cold",
 			units.Count(n.backups, "session"),
 		)
 	}
@@ -442,7 +448,7 @@ func (d *decision) recordCopyResults(p *dirstate.Plan, result *kvtierv1.Evacuate
 
 	dropped := result.GetDroppedBytes()
 	for i, step := range p.GetSteps() {
-		if step.GetKind() == moveKind || dirstate.StepEnded(step) {
+		if step.GetKind() == migrationKind || dirstate.StepEnded(step) {
 			continue
 		}
 

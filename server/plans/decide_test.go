@@ -20,15 +20,15 @@ func allNodesUp(placement.NodeID) (kvtierv1.NodeState, string, time.Duration) {
 func TestDecideWithLaggingReplica(t *testing.T) {
 	from := placement.NodeID{1}
 	to := placement.NodeID{2}
-	p := &dirstate.Plan{Kind: kvtierv1.PlanKind_PLAN_KIND_REBALANCE, State: running, Steps: []*kvtierv1.PlanStep{
-		{Kind: moveKind, Session: "t/s", Epoch: 3, From: from[:], To: to[:], State: stepRunning},
+	p := &dirstate.Plan{Kind: kvtierv1.PlanKind_PLAN_KIND_REBALANCE, State: planRunning, Steps: []*kvtierv1.PlanStep{
+		{Kind: migrationKind, Session: "t/s", Epoch: 3, From: from[:], To: to[:], State: stepRunning},
 	}}
 
 	current := ownership{from, 3}
 	obs := &observation{
-		node:    allNodesUp,
-		session: func(string) (ownership, bool) { return current, true },
-		moves:   map[int]*kvtierv1.MigrationProgress{0: {Ended: true, State: "done", Owner: to[:], Epoch: 4}},
+		node:       allNodesUp,
+		session:    func(string) (ownership, bool) { return current, true },
+		migrations: map[int]*kvtierv1.MigrationProgress{0: {Ended: true, State: "done", Owner: to[:], Epoch: 4}},
 	}
 
 	if d := decide(p, obs); len(d.results) != 0 || d.newState != 0 {
@@ -45,12 +45,23 @@ func TestDecideWithLaggingReplica(t *testing.T) {
 func TestLastMigrationFails(t *testing.T) {
 	from := placement.NodeID{1}
 	to := placement.NodeID{2}
-	step := &kvtierv1.PlanStep{Kind: moveKind, Session: "t/s", Epoch: 3, From: from[:], To: to[:], State: stepRunning}
-	p := &dirstate.Plan{Kind: kvtierv1.PlanKind_PLAN_KIND_REBALANCE, State: running, Steps: []*kvtierv1.PlanStep{step}}
+	step := &kvtierv1.PlanStep{
+		Kind:    migrationKind,
+		Session: "t/s",
+		Epoch:   3,
+		From:    from[:],
+		To:      to[:],
+		State:   stepRunning,
+	}
+	p := &dirstate.Plan{
+		Kind:  kvtierv1.PlanKind_PLAN_KIND_REBALANCE,
+		State: planRunning,
+		Steps: []*kvtierv1.PlanStep{step},
+	}
 	obs := &observation{
-		node:    allNodesUp,
-		session: func(string) (ownership, bool) { return ownership{from, 3}, true },
-		moves:   map[int]*kvtierv1.MigrationProgress{0: {Ended: true, Reason: "the disk is full"}},
+		node:       allNodesUp,
+		session:    func(string) (ownership, bool) { return ownership{from, 3}, true },
+		migrations: map[int]*kvtierv1.MigrationProgress{0: {Ended: true, Reason: "the disk is full"}},
 	}
 
 	d := decide(p, obs)
@@ -61,7 +72,7 @@ func TestLastMigrationFails(t *testing.T) {
 	step.State = d.results[0].GetState()
 	step.Reason = d.results[0].GetReason()
 	d = decide(p, obs)
-	if d.newState != failed ||
+	if d.newState != planFailed ||
 		d.reason != "1 of 1 sessions were not migrated: t/s: migration failed: the disk is full" {
 		t.Errorf("after the step's failure is recorded: got %+v, want the plan to fail", d)
 	}
@@ -71,20 +82,24 @@ func TestLastMigrationFails(t *testing.T) {
 func TestMigrationWhoseTargetIsDown(t *testing.T) {
 	from := placement.NodeID{1}
 	to := placement.NodeID{2}
-	p := &dirstate.Plan{Kind: kvtierv1.PlanKind_PLAN_KIND_REBALANCE, State: running, Steps: []*kvtierv1.PlanStep{
-		{Kind: moveKind, Session: "t/s", Epoch: 3, From: from[:], To: to[:], State: stepRunning},
+	p := &dirstate.Plan{Kind: kvtierv1.PlanKind_PLAN_KIND_REBALANCE, State: planRunning, Steps: []*kvtierv1.PlanStep{
+		{Kind: migrationKind, Session: "t/s", Epoch: 3, From: from[:], To: to[:], State: stepRunning},
 	}}
 
-	for since, want := range map[time.Duration]kvtierv1.StepState{time.Second: stepPending, nodeDownTimeout: stepFailed} {
+	wantByDowntime := map[time.Duration]kvtierv1.StepState{time.Second: stepPending, nodeDownTimeout: stepFailed}
+	for downtime, want := range wantByDowntime {
 		d := decide(p, &observation{
 			node: func(id placement.NodeID) (kvtierv1.NodeState, string, time.Duration) {
-				return map[bool]kvtierv1.NodeState{false: nodeUp, true: nodeDown}[id == to], "n", since
+				if id == to {
+					return nodeDown, "n", downtime
+				}
+				return nodeUp, "n", downtime
 			},
-			session: func(string) (ownership, bool) { return ownership{from, 3}, true },
-			moves:   map[int]*kvtierv1.MigrationProgress{0: {Ended: true, Reason: "it is down"}},
+			session:    func(string) (ownership, bool) { return ownership{from, 3}, true },
+			migrations: map[int]*kvtierv1.MigrationProgress{0: {Ended: true, Reason: "it is down"}},
 		})
 		if len(d.results) != 1 || d.results[0].GetState() != want {
-			t.Errorf("down for %v: %+v, want %v", since, d, want)
+			t.Errorf("down for %v: %+v, want %v", downtime, d, want)
 		}
 	}
 }
@@ -92,7 +107,7 @@ func TestMigrationWhoseTargetIsDown(t *testing.T) {
 // A drain waits for session backups to move, and explains why if they do not.
 func TestBackupsBlockDrain(t *testing.T) {
 	node := placement.NodeID{1}
-	p := &dirstate.Plan{Kind: drainKind, Node: node[:], State: running}
+	p := &dirstate.Plan{Kind: drainKind, Node: node[:], State: planRunning}
 	for _, c := range []struct {
 		sessions   sessionCount
 		blockedFor time.Duration
@@ -100,9 +115,9 @@ func TestBackupsBlockDrain(t *testing.T) {
 		reason     string
 	}{
 		{sessionCount{backups: 3}, 0, 0, ""},
-		{sessionCount{backups: 3, ownerDownBackups: 2}, handoverTimeout, failed, "no other node accepts"},
-		{sessionCount{backups: 2, ownerDownBackups: 2}, handoverTimeout, failed, "whose owners are down"},
-		{sessionCount{}, time.Hour, done, ""},
+		{sessionCount{backups: 3, ownerDownBackups: 2}, handoverTimeout, planFailed, "no other node accepts"},
+		{sessionCount{backups: 2, ownerDownBackups: 2}, handoverTimeout, planFailed, "whose owners are down"},
+		{sessionCount{}, time.Hour, planDone, ""},
 	} {
 		d := decide(p, &observation{
 			node:             allNodesUp,

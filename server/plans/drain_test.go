@@ -19,9 +19,9 @@ import (
 )
 
 const (
-	left      = kvtierv1.NodeState_NODE_STATE_LEFT
-	draining  = kvtierv1.NodeState_NODE_STATE_DRAINING
-	cancelled = kvtierv1.PlanState_PLAN_STATE_CANCELLED
+	nodeLeft      = kvtierv1.NodeState_NODE_STATE_LEFT
+	nodeDraining  = kvtierv1.NodeState_NODE_STATE_DRAINING
+	planCancelled = kvtierv1.PlanState_PLAN_STATE_CANCELLED
 )
 
 // writeTestChains writes chains 1 to 4 to the node that will be drained. The first two are
@@ -49,12 +49,12 @@ func checkAllChainsReadable(t *testing.T, nodes []*testNode) {
 	}
 }
 
-// startReaders fetches chains until stop is called, which returns the total and incomplete fetch
-// counts.
-func startReaders(tc *testCluster, nodes []*testNode) (stop func() (fetches, failed int)) {
+// startReaders fetches the test chains in the background until stop is called. stop returns how many
+// fetches ran and how many of them missed blocks.
+func startReaders(tc *testCluster, nodes []*testNode) (stop func() (fetches, incomplete int)) {
 	ended := make(chan struct{})
 	var wg sync.WaitGroup
-	var fetches, bad int
+	var fetches, incomplete int
 	wg.Go(func() {
 		for i := 0; ; i++ {
 			select {
@@ -66,7 +66,7 @@ func startReaders(tc *testCluster, nodes []*testNode) (stop func() (fetches, fai
 			c := 1 + i%len(testChainBlocks)
 			fetches++
 			if m.fetch(c, testChainBlocks[c]) != testChainBlocks[c] {
-				bad++
+				incomplete++
 			}
 		}
 	})
@@ -74,7 +74,7 @@ func startReaders(tc *testCluster, nodes []*testNode) (stop func() (fetches, fai
 	return func() (int, int) {
 		close(ended)
 		wg.Wait()
-		return fetches, bad
+		return fetches, incomplete
 	}
 }
 
@@ -82,19 +82,25 @@ func startReaders(tc *testCluster, nodes []*testNode) (stop func() (fetches, fai
 // records of the blocks that it stores), and is not needed to read any block.
 func checkDrained(t *testing.T, tc *testCluster, drained *testNode) {
 	t.Helper()
-	rest := tc.Running(drained)
-	tc.Eventually(10*time.Second, "the node has left", func() bool { return rest[0].StateOf(drained.ID) == left })
-	if n := rest[0].runner.countSessions(drained.ID, false).owned; n != 0 {
+	otherNodes := tc.Running(drained)
+	tc.Eventually(
+		10*time.Second,
+		"the node to leave",
+		func() bool { return otherNodes[0].StateOf(drained.ID) == nodeLeft },
+	)
+	if n := otherNodes[0].runner.countSessions(drained.ID, false).owned; n != 0 {
 		t.Errorf("the drained node still owns %d sessions, want 0", n)
 	}
 
-	tc.Eventually(20*time.Second, "the claims of the node are gone", func() bool {
+	tc.Eventually(20*time.Second, "the node's claims to be released", func() bool {
 		var claims int64
-		rest[0].Cluster.Directory().Read(func(s *dirstate.State) { n, _ := s.Node(drained.ID); claims = n.Claims })
+		otherNodes[0].Cluster.Directory().Read(
+			func(s *dirstate.State) { n, _ := s.Node(drained.ID); claims = n.Claims },
+		)
 		return claims == 0
 	})
 	drained.Crash()
-	checkAllChainsReadable(t, rest)
+	checkAllChainsReadable(t, otherNodes)
 }
 
 // A drain moves a node's sessions and unreplicated blocks without failing a single read.
@@ -102,11 +108,11 @@ func TestDrain(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
-		rest := tc.Running(drained)
-		writeTestChains(drained, rest[0])
-		stop := startReaders(tc, rest)
-		id := rest[0].startDrain(drained, nil)
-		p := rest[1].waitForPlanState(id, done)
+		otherNodes := tc.Running(drained)
+		writeTestChains(drained, otherNodes[0])
+		stop := startReaders(tc, otherNodes)
+		id := otherNodes[0].startDrain(drained, nil)
+		p := otherNodes[1].waitForPlanState(id, planDone)
 		if fetches, incomplete := stop(); incomplete > 0 || fetches == 0 {
 			t.Errorf("%d of %d fetches failed", incomplete, fetches)
 		}
@@ -116,47 +122,49 @@ func TestDrain(t *testing.T) {
 		}
 
 		for _, name := range []string{"a", "b"} {
-			if o := rest[0].owner(name); o == drained || o == nil {
+			if o := otherNodes[0].owner(name); o == drained || o == nil {
 				t.Errorf("session %s was not moved off the drained node", name)
 			}
 		}
 
-		checkAllChainsReadable(t, []*testNode{drained}) // it keeps serving
+		checkAllChainsReadable(t, []*testNode{drained}) // the drained node keeps serving reads
 
 		// The audit log records each stage.
-		var trail []string
-		rest[0].Cluster.Directory().Read(func(s *dirstate.State) {
-			s.Audit(func(r *dirstate.AuditRecord) { trail = append(trail, r.GetRequester()+": "+r.GetAction()) })
+		var auditTrail []string
+		otherNodes[0].Cluster.Directory().Read(func(s *dirstate.State) {
+			s.Audit(
+				func(r *dirstate.AuditRecord) { auditTrail = append(auditTrail, r.GetRequester()+": "+r.GetAction()) },
+			)
 		})
 
 		for _, want := range []string{
 			"operator: drain started", "operator: session moved", "cluster: drain done", "cluster: node left",
 		} {
-			if !slices.Contains(trail, want) {
-				t.Errorf("%q is not in the audit trail %q", want, trail)
+			if !slices.Contains(auditTrail, want) {
+				t.Errorf("%q is not in the audit trail %q", want, auditTrail)
 			}
 		}
 
 		checkDrained(t, tc, drained)
 		tc.Eventually(10*time.Second, "the departure to be announced", func() bool {
-			info, _ := rest[0].Cluster.Members().View().Find(drained.ID)
+			info, _ := otherNodes[0].Cluster.Members().View().Find(drained.ID)
 			return info.Left
 		})
 
 		// The node stays drained after a restart, until an operator undrains it.
 		drained.Start()
-		tc.Eventually(20*time.Second, "the node is seen again",
-			func() bool { return rest[0].Cluster.Reachable(drained.ID) })
-		if s := rest[0].StateOf(drained.ID); s != left {
+		tc.Eventually(20*time.Second, "the node to be reachable again",
+			func() bool { return otherNodes[0].Cluster.Reachable(drained.ID) })
+		if s := otherNodes[0].StateOf(drained.ID); s != nodeLeft {
 			t.Errorf("the drained node is %v after a restart", s)
 		}
-		if err := rest[0].runner.Undrain(context.Background(), drained.ID, "operator"); err != nil {
+		if err := otherNodes[0].runner.Undrain(context.Background(), drained.ID, "operator"); err != nil {
 			t.Fatal(err)
 		}
 
 		tc.Eventually(20*time.Second, "the node to be up and publish claims", func() bool {
 			var n dirstate.Node
-			rest[0].Cluster.Directory().Read(func(s *dirstate.State) { n, _ = s.Node(drained.ID) })
+			otherNodes[0].Cluster.Directory().Read(func(s *dirstate.State) { n, _ = s.Node(drained.ID) })
 			return n.State == nodeUp && n.Claims > 0
 		})
 	})
@@ -168,7 +176,7 @@ func TestDrainOfTheLeader(t *testing.T) {
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Leader()
 		writeTestChains(drained, tc.Running(drained)[0])
-		tc.Running(drained)[0].waitForPlanState(drained.startDrain(drained, nil), done)
+		tc.Running(drained)[0].waitForPlanState(drained.startDrain(drained, nil), planDone)
 		checkDrained(t, tc, drained)
 	})
 }
@@ -180,12 +188,12 @@ func TestDrainOfTwoNodes(t *testing.T) {
 		drained := tc.Follower()
 		alsoDrained := tc.Running(drained, tc.Leader())[0]
 		writeTestChains(drained, alsoDrained)
-		alsoDrained.fetch(3, 100) // each holds what the other has
-		rest := tc.Running(drained, alsoDrained)
-		firstPlan := rest[0].startDrain(drained, nil)
-		secondPlan := rest[0].startDrain(alsoDrained, nil)
-		rest[0].waitForPlanState(firstPlan, done)
-		rest[0].waitForPlanState(secondPlan, done)
+		alsoDrained.fetch(3, 100) // now only the two drained nodes hold chains 3 and 4
+		otherNodes := tc.Running(drained, alsoDrained)
+		firstPlan := otherNodes[0].startDrain(drained, nil)
+		secondPlan := otherNodes[0].startDrain(alsoDrained, nil)
+		otherNodes[0].waitForPlanState(firstPlan, planDone)
+		otherNodes[0].waitForPlanState(secondPlan, planDone)
 		alsoDrained.Crash()
 		checkDrained(t, tc, drained)
 	})
@@ -196,7 +204,7 @@ func TestDrainOfTheLastNode(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
-		a.waitForPlanState(a.startDrain(b, nil), done) // nothing to do
+		a.waitForPlanState(a.startDrain(b, nil), planDone) // b is empty, so this ends at once
 		_, err := a.runner.ProposeDrain(t.Context(), a.ID, nil)
 		if !errors.Is(err, paging.ErrUnavailable) {
 			t.Fatalf("drain of the last node: got %v, want ErrUnavailable", err)
@@ -207,36 +215,36 @@ func TestDrainOfTheLastNode(t *testing.T) {
 	})
 }
 
-// throttled limits a plan's rate so that it takes several seconds.
-var throttled = &kvtierv1.PlanOptions{NodeBytesPerSecond: 100 << 10}
+// throttledOptions limits a plan's rate so that it takes several seconds.
+var throttledOptions = &kvtierv1.PlanOptions{NodeBytesPerSecond: 100 << 10}
 
 // An undrain cancels the plan and its migrations, and brings the node back up.
 func TestUndrainDuringDrain(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
-		rest := tc.Running(drained)
-		writeTestChains(drained, rest[0])
-		id := rest[0].startDrain(drained, throttled)
+		otherNodes := tc.Running(drained)
+		writeTestChains(drained, otherNodes[0])
+		id := otherNodes[0].startDrain(drained, throttledOptions)
 		tc.Eventually(10*time.Second, "the drain to start", func() bool {
-			s, err := rest[0].runner.Status(context.Background(), id)
+			s, err := otherNodes[0].runner.Status(context.Background(), id)
 			return err == nil && s.GetLive().GetDoneBytes() > 0
 		})
 
-		if err := rest[0].runner.Undrain(t.Context(), drained.ID, "operator"); err != nil {
+		if err := otherNodes[0].runner.Undrain(t.Context(), drained.ID, "operator"); err != nil {
 			t.Fatal(err)
 		}
 
-		rest[0].waitForPlanState(id, cancelled)
+		otherNodes[0].waitForPlanState(id, planCancelled)
 		tc.Eventually(10*time.Second, "all migrations to end", func() bool {
 			allActive := true
 			for _, name := range []string{"t/a", "t/b"} {
-				rest[0].Cluster.Directory().Read(func(s *dirstate.State) {
+				otherNodes[0].Cluster.Directory().Read(func(s *dirstate.State) {
 					rec, _ := s.Session(name)
 					allActive = allActive && rec.GetState() == kvtierv1.SessionState_SESSION_STATE_ACTIVE
 				})
 			}
-			return allActive && rest[0].StateOf(drained.ID) == nodeUp
+			return allActive && otherNodes[0].StateOf(drained.ID) == nodeUp
 		})
 		checkAllChainsReadable(t, tc.Nodes)
 	})
@@ -247,9 +255,9 @@ func TestCancelDuringDrain(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
-		rest := tc.Running(drained)
-		writeTestChains(drained, rest[0])
-		id := rest[0].startDrain(drained, throttled)
+		otherNodes := tc.Running(drained)
+		writeTestChains(drained, otherNodes[0])
+		id := otherNodes[0].startDrain(drained, throttledOptions)
 		tc.Eventually(time.Minute, "the evacuation to start", func() bool {
 			drained.runner.mu.Lock()
 			job := drained.runner.mu.job
@@ -257,10 +265,10 @@ func TestCancelDuringDrain(t *testing.T) {
 			return job != nil && job.snapshot().GetCopiedBytes() > 0
 		})
 
-		if _, err := rest[0].runner.Cancel(t.Context(), id, "operator"); err != nil {
+		if _, err := otherNodes[0].runner.Cancel(t.Context(), id, "operator"); err != nil {
 			t.Fatal(err)
 		}
-		if s := rest[0].StateOf(drained.ID); s != draining {
+		if s := otherNodes[0].StateOf(drained.ID); s != nodeDraining {
 			t.Errorf("the node is %v after its drain was cancelled", s)
 		}
 
@@ -268,7 +276,7 @@ func TestCancelDuringDrain(t *testing.T) {
 		job := drained.runner.mu.job
 		drained.runner.mu.Unlock()
 
-		tc.Eventually(10*time.Second, "the copying ends", func() bool {
+		tc.Eventually(10*time.Second, "the evacuation to end", func() bool {
 			select {
 			case <-job.ended:
 				return true
@@ -279,8 +287,8 @@ func TestCancelDuringDrain(t *testing.T) {
 
 		checkAllChainsReadable(t, tc.Nodes)
 
-		// It can be drained again.
-		rest[0].waitForPlanState(rest[0].startDrain(drained, nil), done)
+		// The node can be drained again.
+		otherNodes[0].waitForPlanState(otherNodes[0].startDrain(drained, nil), planDone)
 		checkDrained(t, tc, drained)
 	})
 }
@@ -291,24 +299,28 @@ func TestLeaderDiesDuringDrain(t *testing.T) {
 	withCluster(t, 5, func(t *testing.T, tc *testCluster) {
 		leader := tc.Leader()
 		drained := tc.Follower()
-		rest := tc.Running(drained, leader)
-		writeTestChains(drained, rest[0])
-		id := rest[0].startDrain(drained, throttled)
-		tc.Eventually(time.Minute, "a session has moved", func() bool {
-			return rest[0].owner("a") != drained || rest[0].owner("b") != drained
+		otherNodes := tc.Running(drained, leader)
+		writeTestChains(drained, otherNodes[0])
+		id := otherNodes[0].startDrain(drained, throttledOptions)
+		tc.Eventually(time.Minute, "a session to move", func() bool {
+			return otherNodes[0].owner("a") != drained || otherNodes[0].owner("b") != drained
 		})
 
 		leader.Crash()
-		p := rest[0].waitForPlan(id, 10*time.Minute)
-		if p.GetState() != done {
+		p := otherNodes[0].waitForPlan(id, 10*time.Minute)
+		if p.GetState() != planDone {
 			t.Fatalf("got plan %v, want it done", p)
 		}
 
-		tc.Eventually(10*time.Second, "the node has left", func() bool { return rest[0].StateOf(drained.ID) == left })
+		tc.Eventually(
+			10*time.Second,
+			"the node to leave",
+			func() bool { return otherNodes[0].StateOf(drained.ID) == nodeLeft },
+		)
 		leader.Start()
 		tc.Eventually(20*time.Second, "the old leader to rejoin and reach its peers", func() bool {
-			return rest[0].StateOf(leader.ID) == nodeUp &&
-				!slices.ContainsFunc(rest, func(m *testNode) bool { return !leader.Cluster.Reachable(m.ID) })
+			return otherNodes[0].StateOf(leader.ID) == nodeUp &&
+				!slices.ContainsFunc(otherNodes, func(m *testNode) bool { return !leader.Cluster.Reachable(m.ID) })
 		})
 		checkDrained(t, tc, drained)
 	})
@@ -319,28 +331,29 @@ func TestTargetDiesDuringDrain(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
-		rest := tc.Running(drained, tc.Leader())
+		otherNodes := tc.Running(drained, tc.Leader())
 		writeTestChains(drained, tc.Leader())
-		id := rest[0].startDrain(drained, throttled)
+		id := otherNodes[0].startDrain(drained, throttledOptions)
 
 		// Prefer a migration target that is neither the leader nor the node that the test reads
 		// from.
 		var victim *testNode
-		for _, s := range rest[0].runner.plan(id).GetSteps() {
-			if to := tc.Nodes[s.GetTo()[0]-1]; s.GetKind() == moveKind && to != tc.Leader() && to != rest[0] {
+		for _, s := range otherNodes[0].runner.plan(id).GetSteps() {
+			if to := tc.Nodes[s.GetTo()[0]-1]; s.GetKind() == migrationKind && to != tc.Leader() &&
+				to != otherNodes[0] {
 				victim = to
 			}
 		}
 
 		if victim == nil {
-			victim = rest[1]
+			victim = otherNodes[1]
 		}
 
 		victim.Crash()
-		stop := startReaders(tc, []*testNode{rest[0]})
-		rest[0].waitForPlanState(id, done)
-		if fetches, bad := stop(); bad > 0 {
-			t.Errorf("%d of %d fetches failed", bad, fetches)
+		stop := startReaders(tc, []*testNode{otherNodes[0]})
+		otherNodes[0].waitForPlanState(id, planDone)
+		if fetches, incomplete := stop(); incomplete > 0 {
+			t.Errorf("%d of %d fetches failed", incomplete, fetches)
 		}
 		checkDrained(t, tc, drained)
 	})
@@ -351,20 +364,20 @@ func TestDeadline(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
-		rest := tc.Running(drained)
-		writeTestChains(drained, rest[0])
-		id := rest[0].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10, DeadlineMs: 6000})
+		otherNodes := tc.Running(drained)
+		writeTestChains(drained, otherNodes[0])
+		id := otherNodes[0].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10, DeadlineMs: 6000})
 		start := time.Now()
-		p := rest[0].waitForPlanState(id, failed)
+		p := otherNodes[0].waitForPlanState(id, planFailed)
 		if took := time.Since(start); took > 10*time.Second {
-			t.Errorf("a deadline of 6 s took %v", took)
+			t.Errorf("a drain with a deadline of 6 s failed after %v, want at most 10 s", took)
 		}
 
 		if (p.GetRemainingSessions() == 0 && p.GetRemainingBytes() == 0) ||
 			!strings.Contains(p.GetReason(), "deadline") {
 			t.Errorf("got plan %v, want remaining work and the deadline as the reason", p)
 		}
-		if s := rest[0].StateOf(drained.ID); s != draining {
+		if s := otherNodes[0].StateOf(drained.ID); s != nodeDraining {
 			t.Errorf("the node is %v, want draining", s)
 		}
 		checkAllChainsReadable(t, tc.Nodes)
@@ -376,15 +389,10 @@ func TestDeadlineDuringEvacuation(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
-		rest := tc.Running(drained)
+		otherNodes := tc.Running(drained)
 		drained.put(3, 500)
-		p := rest[0].waitForPlanState(
-			rest[0].startDrain(
-				drained,
-				&kvtierv1.PlanOptions{NodeBytesPerSecond: 50 * pageBytes, DeadlineMs: 6000},
-			),
-			failed,
-		)
+		options := &kvtierv1.PlanOptions{NodeBytesPerSecond: 50 * pageBytes, DeadlineMs: 6000}
+		p := otherNodes[0].waitForPlanState(otherNodes[0].startDrain(drained, options), planFailed)
 		if copied := p.GetCopiedBytes(); copied < 100*pageBytes || copied+p.GetRemainingBytes() > 520*pageBytes ||
 			copied+p.GetRemainingBytes() < 480*pageBytes {
 			t.Errorf("%d bytes were copied and %d are left, of %d", copied, p.GetRemainingBytes(), 500*pageBytes)
@@ -397,18 +405,18 @@ func TestDropCold(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
-		rest := tc.Running(drained)
+		otherNodes := tc.Running(drained)
 		drained.put(5, 50)
 		time.Sleep(10 * time.Second)
-		writeTestChains(drained, rest[0])
-		p := rest[0].waitForPlanState(
-			rest[0].startDrain(drained, &kvtierv1.PlanOptions{DropCold: true, HotWindowMs: 5000}), done)
+		writeTestChains(drained, otherNodes[0])
+		p := otherNodes[0].waitForPlanState(
+			otherNodes[0].startDrain(drained, &kvtierv1.PlanOptions{DropCold: true, HotWindowMs: 5000}), planDone)
 		if !strings.Contains(p.GetReason(), "50 cold blocks were dropped") {
 			t.Errorf("got plan %v, want it to report 50 dropped cold blocks", p)
 		}
 
 		checkDrained(t, tc, drained)
-		if n := rest[0].fetch(5, 50); n != 0 {
+		if n := otherNodes[0].fetch(5, 50); n != 0 {
 			t.Errorf("%d cold blocks were copied, want 0", n)
 		}
 	})
@@ -419,12 +427,12 @@ func TestBandwidth(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
-		rest := tc.Running(drained)
+		otherNodes := tc.Running(drained)
 		drained.put(3, 500)
 		const rate = 200 << 10
 		start := time.Now()
-		id := rest[0].startDrain(drained, &kvtierv1.PlanOptions{TotalBytesPerSecond: rate})
-		if p := rest[0].waitForPlanState(id, done); p.GetCopiedBytes() != 500*pageBytes {
+		id := otherNodes[0].startDrain(drained, &kvtierv1.PlanOptions{TotalBytesPerSecond: rate})
+		if p := otherNodes[0].waitForPlanState(id, planDone); p.GetCopiedBytes() != 500*pageBytes {
 			t.Fatalf("got plan %v, want 500 pages copied", p)
 		}
 
@@ -442,13 +450,13 @@ func TestRebalance(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		overloaded := tc.Follower()
-		rest := tc.Running(overloaded)
+		otherNodes := tc.Running(overloaded)
 		for i := range 12 {
 			overloaded.createSession(fmt.Sprint("s", i), 10+i, 20)
 		}
 
 		request := &kvtierv1.PlanRebalanceRequest{WeightBytes: 1}
-		plan, err := rest[0].runner.ProposeRebalance(t.Context(), request)
+		plan, err := otherNodes[0].runner.ProposeRebalance(t.Context(), request)
 		if err != nil || len(plan.GetSteps()) < 6 {
 			t.Fatalf("ProposeRebalance: got %d steps, %v; want at least 6", len(plan.GetSteps()), err)
 		}
@@ -459,33 +467,52 @@ func TestRebalance(t *testing.T) {
 		}
 
 		// Sessions that migrate or close in the meantime are skipped.
-		err = overloaded.svc.StartMigration(t.Context(), steps[0].GetSession(), uninvolvedNode(rest, steps[0]).ID, 0,
-			time.Minute)
+		err = overloaded.sessionService.StartMigration(
+			t.Context(),
+			steps[0].GetSession(),
+			uninvolvedNode(otherNodes, steps[0]).ID,
+			0,
+			time.Minute,
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		_, closed, _ := strings.Cut(steps[1].GetSession(), "/")
-		_, err = overloaded.svc.CloseSession(t.Context(), &kvtierv1.CloseSessionRequest{Tenant: "t", Session: closed})
+		_, closedSession, _ := strings.Cut(steps[1].GetSession(), "/")
+		_, err = overloaded.sessionService.CloseSession(
+			t.Context(),
+			&kvtierv1.CloseSessionRequest{Tenant: "t", Session: closedSession},
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		tc.Eventually(10*time.Second, "the migration to finish",
-			func() bool { current, _ := rest[0].runner.session(steps[0].GetSession()); return current.epoch == 2 })
-		id, err := rest[0].runner.Apply(t.Context(), steps, nil, "operator")
+			func() bool {
+				current, _ := otherNodes[0].runner.session(steps[0].GetSession())
+				return current.epoch == 2
+			})
+		id, err := otherNodes[0].runner.Apply(t.Context(), steps, nil, "operator")
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		if _, err := rest[0].runner.Apply(t.Context(), steps, nil, "operator"); !errors.Is(err, paging.ErrNoSpace) {
+		if _, err := otherNodes[0].runner.Apply(
+			t.Context(),
+			steps,
+			nil,
+			"operator",
+		); !errors.Is(
+			err,
+			paging.ErrNoSpace,
+		) {
 			t.Errorf("Apply during another rebalance = %v, want ErrNoSpace", err)
 		}
 
 		// The two stale steps are skipped, and every other session is on its target.
-		p := rest[0].waitForPlanState(id, done)
+		p := otherNodes[0].waitForPlanState(id, planDone)
 		for i, s := range p.GetSteps() {
-			current, known := rest[0].runner.session(s.GetSession())
+			current, known := otherNodes[0].runner.session(s.GetSession())
 			want := stepDone
 			if i < 2 {
 				want = stepSkipped
@@ -505,14 +532,14 @@ func TestRebalance(t *testing.T) {
 			return unreplicated == 20*(len(overloaded.runner.sessionsOf(overloaded.ID))+1)
 		})
 
-		again, err := rest[0].runner.ProposeRebalance(t.Context(), request)
+		again, err := otherNodes[0].runner.ProposeRebalance(t.Context(), request)
 		if err != nil || len(again.GetSteps()) > 2 {
 			t.Errorf("follow-up plan, want at most the two skipped steps: %v, %v", again, err)
 		}
 
 		tc.Eventually(5*time.Second, "another node to see that the plan is done", func() bool {
-			st, err := rest[1].runner.Status(context.Background(), nil)
-			return err == nil && st.GetRecord().GetState() == done
+			st, err := otherNodes[1].runner.Status(context.Background(), nil)
+			return err == nil && st.GetRecord().GetState() == planDone
 		})
 	})
 }
@@ -532,10 +559,10 @@ func TestStopBeginsNoEvacuation(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
-		rest := tc.Running(drained)
-		writeTestChains(drained, rest[0])
-		id := rest[0].startDrain(drained, throttled)
-		tc.Eventually(5*time.Second, "the node knows of its drain",
+		otherNodes := tc.Running(drained)
+		writeTestChains(drained, otherNodes[0])
+		id := otherNodes[0].startDrain(drained, throttledOptions)
+		tc.Eventually(5*time.Second, "the node to see its drain plan",
 			func() bool { return drained.runner.plan(id) != nil })
 		drained.runner.Close()
 		_, err := drained.runner.ensureEvacuation(t.Context(), &kvtierv1.EvacuateRequest{Plan: id, Attempt: 100})
@@ -550,26 +577,26 @@ func TestInterruptedEvacuationRestarts(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
-		rest := tc.Running(drained)
+		otherNodes := tc.Running(drained)
 		drained.put(3, 300)
-		id := rest[0].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 64 << 10})
+		id := otherNodes[0].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 64 << 10})
 		job := func() *evacuation {
 			drained.runner.mu.Lock()
 			defer drained.runner.mu.Unlock()
 			return drained.runner.mu.job
 		}
 
-		tc.Eventually(10*time.Second, "the node copies", func() bool { return job() != nil })
+		tc.Eventually(10*time.Second, "the evacuation to start", func() bool { return job() != nil })
 		interrupted := job()
 		interrupted.cancel()
 		<-interrupted.ended
-		rest[0].waitForPlanState(id, done)
+		otherNodes[0].waitForPlanState(id, planDone)
 		drained.Crash()
-		if n := rest[0].fetch(3, 300); n != 300 {
-			t.Errorf("the others have %d of 300 blocks", n)
+		if n := otherNodes[0].fetch(3, 300); n != 300 {
+			t.Errorf("the other nodes hold %d of 300 blocks", n)
 		}
 
-		if unknown := (&evacuation{r: rest[0].runner, plan: []byte("unknown plan")}); !unknown.planActive() {
+		if unknown := (&evacuation{r: otherNodes[0].runner, plan: []byte("unknown plan")}); !unknown.isPlanActive() {
 			t.Error("an unknown plan was treated as ended")
 		}
 	})
@@ -580,8 +607,8 @@ func TestDrainWhileItsEnginesWrite(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
-		rest := tc.Running(drained)
-		writeTestChains(drained, rest[0])
+		otherNodes := tc.Running(drained)
+		writeTestChains(drained, otherNodes[0])
 
 		// Write one block every 20 ms throughout the drain.
 		stop := make(chan struct{})
@@ -601,18 +628,18 @@ func TestDrainWhileItsEnginesWrite(t *testing.T) {
 		}()
 
 		start := time.Now()
-		p := rest[0].waitForPlan(rest[0].startDrain(drained, nil), 2*time.Minute)
+		p := otherNodes[0].waitForPlan(otherNodes[0].startDrain(drained, nil), 2*time.Minute)
 		took := time.Since(start)
 		before := int(written.Load())
 		close(stop)
 		<-ended
 		t.Logf("%v after %v: %q, %d blocks were written", p.GetState(), took, p.GetReason(), before)
-		if p.GetState() != done || took > 20*time.Second || !strings.Contains(p.GetReason(), "still writing") {
+		if p.GetState() != planDone || took > 20*time.Second || !strings.Contains(p.GetReason(), "still writing") {
 			t.Errorf("the drain is %v after %v: %s", p.GetState(), took, p.GetReason())
 		}
 
 		checkDrained(t, tc, drained)
-		if got := rest[0].fetch(9, before); got < before-25 { // allow for the last half second of writes
+		if got := otherNodes[0].fetch(9, before); got < before-25 { // allow for the last half second of writes
 			t.Errorf("%d of %d blocks written during the drain were copied", got, before)
 		}
 	})
@@ -623,21 +650,21 @@ func TestDrainedNodeDies(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
-		rest := tc.Running(drained)
-		writeTestChains(drained, rest[0])
-		id := rest[0].startDrain(drained, throttled)
-		tc.Eventually(time.Minute, "a session has moved",
-			func() bool { return rest[0].owner("a") != drained || rest[0].owner("b") != drained })
+		otherNodes := tc.Running(drained)
+		writeTestChains(drained, otherNodes[0])
+		id := otherNodes[0].startDrain(drained, throttledOptions)
+		tc.Eventually(time.Minute, "a session to move",
+			func() bool { return otherNodes[0].owner("a") != drained || otherNodes[0].owner("b") != drained })
 		drained.Crash()
-		tc.Eventually(time.Minute, "the plan waits", func() bool {
-			p := rest[0].runner.plan(id)
-			return p.GetState() == paused && strings.Contains(p.GetReason(), "is down")
+		tc.Eventually(time.Minute, "the plan to pause", func() bool {
+			p := otherNodes[0].runner.plan(id)
+			return p.GetState() == planPaused && strings.Contains(p.GetReason(), "is down")
 		})
 
 		drained.Start()
-		rest[0].waitForPlanState(id, done)
-		ownsSessions := rest[0].owner("a") == drained || rest[0].owner("b") == drained
-		if s := rest[0].StateOf(drained.ID); s != left || ownsSessions {
+		otherNodes[0].waitForPlanState(id, planDone)
+		ownsSessions := otherNodes[0].owner("a") == drained || otherNodes[0].owner("b") == drained
+		if s := otherNodes[0].StateOf(drained.ID); s != nodeLeft || ownsSessions {
 			t.Errorf("the node is %v (owns sessions: %v), want it to have left without sessions", s, ownsSessions)
 		}
 	})
@@ -651,7 +678,7 @@ func TestDrainConfirmsCopiesBeyondTheClaimBudget(t *testing.T) {
 		drained := tc.Follower()
 		drained.Write(clustertest.Chain(1, 0, 60), 0, clustertest.Page)
 		leader := tc.Leader()
-		if p := leader.waitForPlanState(leader.startDrain(drained, nil), done); p.GetRemainingBytes() != 0 {
+		if p := leader.waitForPlanState(leader.startDrain(drained, nil), planDone); p.GetRemainingBytes() != 0 {
 			t.Errorf("got plan %v, want no remaining bytes", p)
 		}
 	})
@@ -682,10 +709,10 @@ func TestDrainAndMigrationPreserveBlockSettings(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		target.waitForPlanState(id, done)
-		tc.Eventually(time.Minute, "the settings follow the session", func() bool { return hasSettings(1) })
+		target.waitForPlanState(id, planDone)
+		tc.Eventually(time.Minute, "the settings to follow the session", func() bool { return hasSettings(1) })
 
-		p := target.waitForPlanState(target.startDrain(drained, nil), done)
+		p := target.waitForPlanState(target.startDrain(drained, nil), planDone)
 		if p.GetReason() != "" || !hasSettings(3) || !hasSettings(4) {
 			t.Errorf("the settings did not follow the drain: %q", p.GetReason())
 		}
@@ -702,7 +729,7 @@ func TestDrainReportsLostBlockSettings(t *testing.T) {
 		drained.Tiers.Retain(tc.NamespaceID, chain(3, 2), paging.Retention{Priority: 90})
 		time.Sleep(2 * defaultHotWindow)
 
-		p := target.waitForPlanState(target.startDrain(drained, &kvtierv1.PlanOptions{DropCold: true}), done)
+		p := target.waitForPlanState(target.startDrain(drained, &kvtierv1.PlanOptions{DropCold: true}), planDone)
 		if !strings.Contains(p.GetReason(), "priority or pin of 2 blocks") {
 			t.Errorf("the drain ended with %q, want it to report the lost settings of 2 blocks", p.GetReason())
 		}

@@ -45,20 +45,20 @@ type driver struct {
 	plan []byte
 
 	// Owned by run.
-	attempt          uint32                     // current evacuation attempt
-	stalls           int                        // consecutive rounds without progress
-	reason           string                     // the last migration failure of an earlier round
-	moved            int64                      // sessions migrated when the round began
-	minRemaining     uint64                     // fewest blocks that any attempt left
-	copied           int64                      // bytes copied by this round's earlier attempts
-	retireStart      time.Time                  // when the transfer of the node's Raft vote was first requested
-	evacuationStatus *kvtierv1.EvacuateResponse // latest report of the current attempt, or nil
-	lastReport       time.Time                  // time of the last evacuation report known to be fresh
-	samples          []rateSample               // for the reported throughput
-	count            sessionCount               // cached by blockingSessions
-	countedAt        time.Time                  // zero if count is stale
-	countDecreasedAt time.Time                  // when the backups and takeovers in count last decreased
-	failingSince     map[route]time.Time        // since when migrations on a route have failed to start
+	attempt            uint32                     // current evacuation attempt
+	stalledRounds      int                        // consecutive rounds without progress
+	reason             string                     // the last migration failure of an earlier round
+	migratedSessions   int64                      // sessions migrated when the round began
+	minRemainingBlocks uint64                     // fewest blocks that any attempt left
+	copiedBytes        int64                      // bytes copied by this round's earlier attempts
+	retireStart        time.Time                  // when the transfer of the node's Raft vote was first requested
+	evacuationStatus   *kvtierv1.EvacuateResponse // latest report of the current attempt, or nil
+	lastReport         time.Time                  // time of the last evacuation report known to be fresh
+	samples            []rateSample               // for the reported throughput
+	count              sessionCount               // cached by blockingSessions
+	countedAt          time.Time                  // zero if count is stale
+	countDecreasedAt   time.Time                  // when the backups and takeovers in count last decreased
+	failingSince       map[route]time.Time        // since when migrations on a route have failed to start
 
 	mu   sync.Mutex
 	live *kvtierv1.PlanProgress // the latest progress, for Status
@@ -69,14 +69,14 @@ type route struct{ from, to placement.NodeID }
 
 // rateSample is the cumulative bytes copied at a point in time.
 type rateSample struct {
-	at    time.Time
+	time  time.Time
 	bytes int64
 }
 
 // run drives the plan until it ends, this node loses leadership or the Runner closes.
 func (d *driver) run() {
 	d.attempt = 1
-	d.minRemaining = math.MaxUint64
+	d.minRemainingBlocks = math.MaxUint64
 	d.failingSince = map[route]time.Time{}
 	for {
 		// Read the record on every iteration, because an operator may have cancelled or changed the
@@ -104,13 +104,13 @@ func (d *driver) run() {
 
 // abortMigrations cancels the migrations still running for a failed or cancelled plan.
 func (d *driver) abortMigrations(p *dirstate.Plan) {
-	if p.GetState() == done {
+	if p.GetState() == planDone {
 		return
 	}
 
 	// Ending a plan marks its unfinished steps as skipped.
 	for _, step := range p.GetSteps() {
-		if step.GetKind() != moveKind || step.GetState() != stepSkipped {
+		if step.GetKind() != migrationKind || step.GetState() != stepSkipped {
 			continue
 		}
 		if err := d.abortMigration(step); err != nil && !errors.Is(err, paging.ErrNotFound) {
@@ -139,7 +139,7 @@ func (d *driver) abortMigration(step *kvtierv1.PlanStep) error {
 }
 
 // iterate observes, decides and acts once. It reports whether migrations are running.
-func (d *driver) iterate(p *dirstate.Plan) (moving bool) {
+func (d *driver) iterate(p *dirstate.Plan) (migrating bool) {
 	ctx := d.r.ctx
 	obs := d.observe(ctx, p)
 	dec := decide(p, obs)
@@ -158,7 +158,7 @@ func (d *driver) iterate(p *dirstate.Plan) (moving bool) {
 		}
 	}
 
-	if dec.newState != done && !dec.evacuate {
+	if dec.newState != planDone && !dec.evacuate {
 		d.retireStart = time.Time{} // the directory may restore the vote meanwhile
 	}
 
@@ -174,7 +174,7 @@ func (d *driver) iterate(p *dirstate.Plan) (moving bool) {
 
 	attempted := d.startSteps(ctx, p, &dec)
 	d.publishProgress(p, obs, &dec)
-	return attempted || len(obs.moves) > 0
+	return attempted || len(obs.migrations) > 0
 }
 
 // changeState proposes the plan's new state. Before a drain is marked done, it makes sure that the
@@ -183,7 +183,7 @@ func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decisio
 	change := &kvtierv1.SetPlanState{
 		Plan: d.plan, State: dec.newState, Reason: dec.reason, RemainingBytes: dec.bytesRemaining,
 	}
-	if dec.newState == done && p.GetKind() == drainKind {
+	if dec.newState == planDone && p.GetKind() == drainKind {
 		// Move the node's Raft vote elsewhere, so that stopping the node cannot cost the quorum.
 		retired := d.r.directory().RetireVoter(toNodeID(p.GetNode()))
 		if d.retireStart.IsZero() {
@@ -208,22 +208,22 @@ func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decisio
 		}
 	}
 
-	if dec.newState == done || dec.newState == failed {
-		change.CopiedBytes = uint64(d.copied) + d.evacuationStatus.GetCopiedBytes()
+	if dec.newState == planDone || dec.newState == planFailed {
+		change.CopiedBytes = uint64(d.copiedBytes) + d.evacuationStatus.GetCopiedBytes()
 	}
 
 	// Tell the operator what would be lost by stopping the node now.
-	if dec.newState == failed {
+	if dec.newState == planFailed {
 		if p.GetKind() == drainKind {
 			var known bool
 			change.RemainingSessions, change.RemainingBytes, known = d.r.remainingWork(ctx, p)
-			blocks := units.FormatBytes(int64(change.GetRemainingBytes())) + " that no other node holds"
+			remainingData := units.FormatBytes(int64(change.GetRemainingBytes())) + " that no other node holds"
 			if !known {
-				blocks = "an unknown amount of unreplicated data (the node is not responding)"
+				remainingData = "an unknown amount of unreplicated data (the node is not responding)"
 			}
 
 			change.Reason = fmt.Sprintf("%s; left: %s, and %s",
-				dec.reason, units.Count(int(change.GetRemainingSessions()), "session"), blocks)
+				dec.reason, units.Count(int(change.GetRemainingSessions()), "session"), remainingData)
 		}
 	}
 
@@ -241,7 +241,8 @@ func (d *driver) confirmNoSessions(ctx context.Context, p *dirstate.Plan) bool {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 
-	// Only a barrier; counting locks one shard at a time.
+	// The empty read only waits for the local replica to catch up. The count then locks the
+	// directory one shard at a time.
 	err := d.r.directory().ReadLatest(ctx, func(*dirstate.State) {})
 	d.countedAt = time.Time{}
 	n := d.blockingSessions(p)
@@ -264,23 +265,23 @@ func (r *Runner) remainingWork(ctx context.Context, p *dirstate.Plan) (sessions,
 }
 
 // session returns a session's ownership from the local replica.
-func (r *Runner) session(name string) (at ownership, known bool) {
+func (r *Runner) session(name string) (current ownership, known bool) {
 	r.directory().Read(func(s *dirstate.State) {
 		if rec, ok := s.Session(name); ok {
-			at = ownership{toNodeID(rec.GetOwner()), rec.GetEpoch()}
+			current = ownership{toNodeID(rec.GetOwner()), rec.GetEpoch()}
 			known = true
 		}
 	})
-	return at, known
+	return current, known
 }
 
 // observe collects the input for decide.
 func (d *driver) observe(ctx context.Context, p *dirstate.Plan) *observation {
 	r := d.r
 	obs := &observation{
-		moves:            map[int]*kvtierv1.MigrationProgress{},
+		migrations:       map[int]*kvtierv1.MigrationProgress{},
 		session:          r.session,
-		stalls:           d.stalls,
+		stalledRounds:    d.stalledRounds,
 		reason:           d.reason,
 		evacuationStatus: d.evacuationStatus,
 	}
@@ -308,7 +309,7 @@ func (d *driver) observe(ctx context.Context, p *dirstate.Plan) *observation {
 	timedOut := map[placement.NodeID]bool{}
 	unfinished := false
 	for i, step := range p.GetSteps() {
-		if step.GetKind() != moveKind || dirstate.StepEnded(step) {
+		if step.GetKind() != migrationKind || dirstate.StepEnded(step) {
 			continue
 		}
 
@@ -320,9 +321,9 @@ func (d *driver) observe(ctx context.Context, p *dirstate.Plan) *observation {
 
 		callCtx, cancel := context.WithTimeout(ctx, callTimeout)
 		if m, err := getProgress(callCtx, from, step.GetSession()); err == nil {
-			obs.moves[i] = m
+			obs.migrations[i] = m
 		} else if errors.Is(err, paging.ErrNotFound) { // the source restarted
-			obs.moves[i] = &kvtierv1.MigrationProgress{
+			obs.migrations[i] = &kvtierv1.MigrationProgress{
 				Ended:  true,
 				Reason: "the source node has no record of the migration",
 			}
@@ -364,12 +365,12 @@ func (d *driver) blockingSessions(p *dirstate.Plan) sessionCount {
 // backups whose owner is down.
 func (r *Runner) countSessions(node placement.NodeID, ignoreOwnerDown bool) (n sessionCount) {
 	states := map[placement.NodeID]kvtierv1.NodeState{}
-	up := 0
+	upNodes := 0
 	r.directory().Read(func(s *dirstate.State) {
 		for _, rec := range s.Nodes() {
 			states[rec.ID] = rec.State
 			if rec.State == nodeUp {
-				up++
+				upNodes++
 			}
 		}
 	})
@@ -382,7 +383,7 @@ func (r *Runner) countSessions(node placement.NodeID, ignoreOwnerDown bool) (n s
 		case owner == node || (len(rec.GetTarget()) > 0 && toNodeID(rec.GetTarget()) == node):
 			n.owned++
 			if rec.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
-				n.moving++
+				n.migrating++
 				if state == nodeDown || state == 0 {
 					n.awaitingTakeover++
 				}
@@ -394,7 +395,7 @@ func (r *Runner) countSessions(node placement.NodeID, ignoreOwnerDown bool) (n s
 				n.backups++
 				n.ownerDownBackups++
 			}
-		case up > 1 || (up == 1 && state != nodeUp): // only if another node could hold the backup
+		case upNodes > 1 || (upNodes == 1 && state != nodeUp): // only if another node could hold the backup
 			n.backups++
 		}
 	})
@@ -475,15 +476,12 @@ func (d *driver) recordRouteFailure(p *dirstate.Plan, rt route, err error) (out 
 	}
 
 	for i, step := range p.GetSteps() {
-		if step.GetKind() == moveKind && step.GetState() == stepPending && routeOf(step) == rt {
-			out = append(
-				out,
-				&kvtierv1.StepResult{
-					Step:   uint32(i),
-					State:  stepFailed,
-					Reason: fmt.Sprintf("could not start the migration for %v: %v", nodeDownTimeout, err),
-				},
-			)
+		if step.GetKind() == migrationKind && step.GetState() == stepPending && routeOf(step) == rt {
+			out = append(out, &kvtierv1.StepResult{
+				Step:   uint32(i),
+				State:  stepFailed,
+				Reason: fmt.Sprintf("could not start the migration for %v: %v", nodeDownTimeout, err),
+			})
 		}
 	}
 	return out
@@ -503,18 +501,18 @@ func (d *driver) stepTimeout(p *dirstate.Plan) time.Duration {
 // madeProgress reports whether a round migrated a session or left fewer blocks than ever before.
 // Bytes copied do not count, because the targets may have evicted them.
 func (d *driver) madeProgress(p *dirstate.Plan) bool {
-	moved := int64(p.GetMigratedSessions())
+	migratedSessions := int64(p.GetMigratedSessions())
 	for _, step := range p.GetSteps() {
-		if step.GetKind() == moveKind && step.GetState() == stepDone {
-			moved++
+		if step.GetKind() == migrationKind && step.GetState() == stepDone {
+			migratedSessions++
 		}
 	}
 
-	progressed := moved > d.moved
-	d.moved = max(d.moved, moved)
-	if d.evacuationStatus.GetEnded() && d.evacuationStatus.GetRemainingBlocks() < d.minRemaining {
+	progressed := migratedSessions > d.migratedSessions
+	d.migratedSessions = max(d.migratedSessions, migratedSessions)
+	if d.evacuationStatus.GetEnded() && d.evacuationStatus.GetRemainingBlocks() < d.minRemainingBlocks {
 		progressed = true
-		d.minRemaining = d.evacuationStatus.GetRemainingBlocks()
+		d.minRemainingBlocks = d.evacuationStatus.GetRemainingBlocks()
 	}
 	return progressed
 }
@@ -524,9 +522,9 @@ func (d *driver) nextRound(ctx context.Context, p *dirstate.Plan) {
 	// Pause after a round without progress, so that a temporary problem does not use up maxStalls
 	// at once.
 	if d.madeProgress(p) {
-		d.stalls = 0
+		d.stalledRounds = 0
 	} else {
-		d.stalls++
+		d.stalledRounds++
 		if !sleep(ctx, stallDelay) {
 			return
 		}
@@ -560,7 +558,7 @@ func (d *driver) nextRound(ctx context.Context, p *dirstate.Plan) {
 			Plan:        d.plan,
 			Round:       p.GetRound() + 1,
 			Steps:       proposalSteps(toProposal(plan)),
-			CopiedBytes: uint64(d.copied),
+			CopiedBytes: uint64(d.copiedBytes),
 		},
 	}})
 	if err != nil {
@@ -569,13 +567,13 @@ func (d *driver) nextRound(ctx context.Context, p *dirstate.Plan) {
 	}
 
 	// The record now includes the copied bytes, and the new round's routes start without failures.
-	d.copied = 0
+	d.copiedBytes = 0
 	clear(d.failingSince)
 }
 
 // nextAttempt arranges a new evacuation attempt if the last one has ended.
 func (d *driver) nextAttempt() {
-	d.copied += int64(d.evacuationStatus.GetCopiedBytes())
+	d.copiedBytes += int64(d.evacuationStatus.GetCopiedBytes())
 	if d.evacuationStatus.GetEnded() {
 		d.attempt++
 		d.lastReport = time.Now()
@@ -613,7 +611,7 @@ func (d *driver) evacuate(ctx context.Context, p *dirstate.Plan) {
 	// After a failed call, the next iteration asks again.
 	if resp, err := d.r.requestEvacuation(ctx, toNodeID(p.GetNode()), req); err == nil {
 		if resp.GetAttempt() > d.attempt { // started by a previous leader, or restarted with new options
-			d.copied += int64(d.evacuationStatus.GetCopiedBytes())
+			d.copiedBytes += int64(d.evacuationStatus.GetCopiedBytes())
 			d.attempt = resp.GetAttempt()
 		}
 		d.evacuationStatus = resp
@@ -626,16 +624,16 @@ func (d *driver) evacuate(ctx context.Context, p *dirstate.Plan) {
 // publishProgress updates the progress that Status reports.
 func (d *driver) publishProgress(p *dirstate.Plan, obs *observation, dec *decision) {
 	// DoneBytes includes earlier rounds and attempts, whereas Bytes covers only the current ones.
-	live := &kvtierv1.PlanProgress{DoneBytes: p.GetCopiedBytes() + uint64(d.copied), Activity: dec.status}
+	live := &kvtierv1.PlanProgress{DoneBytes: p.GetCopiedBytes() + uint64(d.copiedBytes), Activity: dec.status}
 	for i, step := range p.GetSteps() {
-		if step.GetKind() != moveKind {
+		if step.GetKind() != migrationKind {
 			continue
 		}
 		live.Bytes += step.GetBytes()
 		if dirstate.StepEnded(step) {
 			live.DoneBytes += step.GetDoneBytes()
 		} else {
-			live.DoneBytes += obs.moves[i].GetSentBytes()
+			live.DoneBytes += obs.migrations[i].GetSentBytes()
 		}
 	}
 
@@ -655,17 +653,17 @@ func (d *driver) publishProgress(p *dirstate.Plan, obs *observation, dec *decisi
 	// Estimate the throughput over a sliding window, and from it the remaining time.
 	now := time.Now()
 	d.samples = append(d.samples, rateSample{now, int64(live.GetDoneBytes())})
-	for len(d.samples) > maxRateSamples || (len(d.samples) > 2 && now.Sub(d.samples[0].at) > rateWindow) {
+	for len(d.samples) > maxRateSamples || (len(d.samples) > 2 && now.Sub(d.samples[0].time) > rateWindow) {
 		d.samples = d.samples[1:]
 	}
 
-	if elapsed := now.Sub(d.samples[0].at).Seconds(); elapsed > 0 {
+	if elapsed := now.Sub(d.samples[0].time).Seconds(); elapsed > 0 {
 		live.BytesPerSecond = uint64(max(0, float64(int64(live.GetDoneBytes())-d.samples[0].bytes)/elapsed))
 	}
 
 	// Subtract only what the current round and attempt have copied, because Bytes excludes the
 	// earlier ones.
-	remaining := int64(live.GetBytes()) - int64(live.GetDoneBytes()-p.GetCopiedBytes()-uint64(d.copied))
+	remaining := int64(live.GetBytes()) - int64(live.GetDoneBytes()-p.GetCopiedBytes()-uint64(d.copiedBytes))
 	if remaining > 0 && live.GetBytesPerSecond() > 0 {
 		live.TimeRemaining = durationpb.New(
 			time.Duration(float64(remaining) / float64(live.GetBytesPerSecond()) * float64(time.Second)))
@@ -678,7 +676,7 @@ func (d *driver) publishProgress(p *dirstate.Plan, obs *observation, dec *decisi
 
 // localProgress returns the progress of a plan that this node drives.
 func (r *Runner) localProgress(req *kvtierv1.GetPlanProgressRequest) (*kvtierv1.PlanProgress, error) {
-	if err := r.ready(); err != nil {
+	if err := r.checkReady(); err != nil {
 		return nil, err
 	}
 

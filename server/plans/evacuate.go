@@ -54,11 +54,11 @@ type evacuation struct {
 	ended   chan struct{}
 
 	// Owned by run.
-	capacity     map[placement.NodeID]int64 // bytes that each target can still accept
-	failingDisks map[placement.NodeID]bool  // targets that fail to flush
-	groupTarget  placement.NodeID           // target of the current group of blocks, if chosen; see groupBlocks
-	blocked      string                     // why no target can accept more; empty until then
-	unreadable   map[paging.BlockID]int64   // sizes of blocks that could not be read, across attempts
+	capacityBytes map[placement.NodeID]int64 // bytes that each target can still accept
+	failingDisks  map[placement.NodeID]bool  // targets that fail to flush
+	groupTarget   placement.NodeID           // target of the current group of blocks, if chosen; see groupBlocks
+	blockedReason string                     // why no target can accept more; empty until then
+	unreadable    map[paging.BlockID]int64   // sizes of blocks that could not be read, across attempts
 
 	mu       sync.Mutex
 	progress *kvtierv1.EvacuateResponse
@@ -67,7 +67,7 @@ type evacuation struct {
 
 // evacuateLocal starts the requested attempt if necessary and returns its progress.
 func (r *Runner) evacuateLocal(ctx context.Context, req *kvtierv1.EvacuateRequest) (*kvtierv1.EvacuateResponse, error) {
-	if err := r.ready(); err != nil {
+	if err := r.checkReady(); err != nil {
 		return nil, err
 	}
 	job, err := r.ensureEvacuation(ctx, req)
@@ -99,7 +99,7 @@ func (r *Runner) ensureEvacuation(ctx context.Context, req *kvtierv1.EvacuateReq
 		// The driver polls with the same request, so usually the running attempt is the answer. A
 		// replacement gets a higher number, by which the driver recognizes it.
 		if bytes.Equal(job.plan, req.GetPlan()) {
-			if job.attempt >= attempt && job.hasOptions(req) && !job.interrupted() {
+			if job.attempt >= attempt && job.hasOptions(req) && !job.wasInterrupted() {
 				return job, nil
 			}
 			attempt = max(attempt, job.attempt+1)
@@ -159,9 +159,9 @@ func (e *evacuation) hasOptions(req *kvtierv1.EvacuateRequest) bool {
 		e.request.GetHotWindowMs() == req.GetHotWindowMs()
 }
 
-// interrupted reports whether the attempt stopped without a result, because its plan appeared to
+// wasInterrupted reports whether the attempt stopped without a result, because its plan appeared to
 // have ended.
-func (e *evacuation) interrupted() bool {
+func (e *evacuation) wasInterrupted() bool {
 	select {
 	case <-e.ended:
 		return !e.snapshot().GetEnded()
@@ -190,9 +190,9 @@ func (e *evacuation) updateProgress(f func(p *kvtierv1.EvacuateResponse)) {
 	f(e.progress)
 }
 
-// planActive reports whether the plan is still running. An unknown plan counts as running, because
+// isPlanActive reports whether the plan is still running. An unknown plan counts as running, because
 // the replica may be replaying its log.
-func (e *evacuation) planActive() bool {
+func (e *evacuation) isPlanActive() bool {
 	p := e.r.plan(e.plan)
 	return p == nil || !dirstate.PlanEnded(p)
 }
@@ -204,7 +204,7 @@ func (e *evacuation) run(ctx context.Context) {
 	remaining := []unreplicatedBlock(nil)
 	for range maxPasses {
 		start := time.Now()
-		backlog, finder := e.scan(ctx)
+		backlog, finder := e.scanBacklog(ctx)
 
 		// The directory may list copies that the previous pass could not confirm, so add those
 		// blocks back to the backlog.
@@ -218,8 +218,8 @@ func (e *evacuation) run(ctx context.Context) {
 
 		// Ask the peers for their capacity only once per attempt. sendBatch then subtracts what it
 		// sends.
-		if e.capacity == nil && len(backlog) > 0 {
-			e.capacity = e.queryCapacity(ctx, finder)
+		if e.capacityBytes == nil && len(backlog) > 0 {
+			e.capacityBytes = e.queryCapacity(ctx, finder)
 		}
 		if len(backlog) > 0 && len(finder.up) == 0 {
 			reason = "no other node is up"
@@ -227,7 +227,7 @@ func (e *evacuation) run(ctx context.Context) {
 		}
 
 		copied, problem := e.copyPass(ctx, backlog, finder)
-		if ctx.Err() != nil || !e.planActive() {
+		if ctx.Err() != nil || !e.isPlanActive() {
 			return
 		}
 
@@ -237,7 +237,7 @@ func (e *evacuation) run(ctx context.Context) {
 		e.reportRemaining(remaining)
 		switch {
 		case len(remaining) > 0:
-			reason = cmp.Or(e.blocked, problem,
+			reason = cmp.Or(e.blockedReason, problem,
 				"other nodes did not keep the copied blocks: they are full or went down")
 		case newlyWritten > 0:
 			reason = "engines are still writing to the node; their latest blocks were not copied"
@@ -248,14 +248,14 @@ func (e *evacuation) run(ctx context.Context) {
 		// New writes alone do not justify another pass if this one was quick, because a busy engine
 		// would keep the drain going forever.
 		complete := len(remaining) == 0 && (newlyWritten == 0 || time.Since(start) < quickPassDuration)
-		stuck := len(remaining) > 0 && (e.blocked != "" || (len(backlog) > 0 && copied == 0))
+		stuck := len(remaining) > 0 && (e.blockedReason != "" || (len(backlog) > 0 && copied == 0))
 		if complete || stuck {
 			break
 		}
 	}
 
 	// An interrupted attempt reports no result, so that ensureEvacuation starts a new one if needed.
-	if ctx.Err() != nil || !e.planActive() {
+	if ctx.Err() != nil || !e.isPlanActive() {
 		return
 	}
 
@@ -350,8 +350,8 @@ func (e *evacuation) reportRemaining(remaining []unreplicatedBlock) {
 	})
 }
 
-// scan returns the blocks to copy, according to the local tiers and the directory.
-func (e *evacuation) scan(ctx context.Context) ([]unreplicatedBlock, *replicaFinder) {
+// scanBacklog returns the blocks to copy, according to the local tiers and the directory.
+func (e *evacuation) scanBacklog(ctx context.Context) ([]unreplicatedBlock, *replicaFinder) {
 	finder := e.r.newReplicaFinder()
 	finder.dropUnresponsive(ctx)
 
@@ -360,10 +360,10 @@ func (e *evacuation) scan(ctx context.Context) ([]unreplicatedBlock, *replicaFin
 	finder.seen = &blockSet{}
 	var backlog []unreplicatedBlock
 	var remaining, remainingBytes, dropped, droppedBytes uint64
-	cold := e.coldBefore()
+	coldCutoff := e.coldBefore()
 	finder.eachUnreplicated(func(b unreplicatedBlock) {
 		// With drop-cold, a block that was last used before the cutoff is given up instead of copied.
-		if int64(b.lastUsed) < cold {
+		if int64(b.lastUsed) < coldCutoff {
 			dropped++
 			droppedBytes += uint64(b.bytes)
 			return
@@ -396,7 +396,7 @@ func (e *evacuation) maxHotAge() time.Duration {
 	var now int64
 	e.r.directory().Read(func(s *dirstate.State) { now = s.NowMillis() })
 	elapsed := time.Duration(now-e.r.plan(e.plan).GetStartedUnixMs()) * time.Millisecond
-	return elapsed + hotWindow(e.request.GetHotWindowMs())
+	return elapsed + hotWindowOf(e.request.GetHotWindowMs())
 }
 
 // batch is the blocks of one ReplicateTo call.
@@ -450,17 +450,17 @@ func makeBatches(finder *replicaFinder, backlog []unreplicatedBlock, batchLimit,
 	}
 
 	for _, blocks := range groupBlocks(backlog, batchLimit, groupLimit) {
-		// open holds the index of the batch that is being filled for each key. A batch never spans
-		// groups.
-		open := map[batchKey]int{}
+		// openBatches holds the index of the batch that is being filled for each key. A batch never
+		// spans groups.
+		openBatches := map[batchKey]int{}
 		for _, b := range blocks {
 			k := batchKey{b.id.Namespace, b.parts}
-			i, ok := open[k]
+			i, ok := openBatches[k]
 			if !ok || out[i].bytes+b.bytes > batchLimit || len(out[i].blocks) == cluster.MaxCallBlocks {
 				i = len(out)
 				out = append(out,
-					batch{ns: finder.namespaces[b.id.Namespace], parts: b.parts, startsGroup: len(open) == 0})
-				open[k] = i
+					batch{ns: finder.namespaces[b.id.Namespace], parts: b.parts, startsGroup: len(openBatches) == 0})
+				openBatches[k] = i
 			}
 			out[i].blocks = append(out[i].blocks, b)
 			out[i].bytes += b.bytes
@@ -481,13 +481,13 @@ func (e *evacuation) copyPass(
 	// Keep groups small relative to the targets, so that the blocks can be spread over several of
 	// them. Batches must also suit both rate limits.
 	groupLimit := int64(maxBatchBytes)
-	if capacities := slices.Collect(maps.Values(e.capacity)); len(capacities) > 0 {
+	if capacities := slices.Collect(maps.Values(e.capacityBytes)); len(capacities) > 0 {
 		groupLimit = slices.Max(capacities)/groupCapacityDivisor + 1
 	}
 
 	batchLimit := min(groupLimit, e.limiter.ChunkBytes(maxBatchBytes), nodeLimiter.ChunkBytes(maxBatchBytes))
 	for _, next := range makeBatches(finder, backlog, batchLimit, groupLimit) {
-		if !e.planActive() || e.blocked != "" { // do not let colder blocks take the remaining space
+		if !e.isPlanActive() || e.blockedReason != "" { // do not let colder blocks take the remaining space
 			break
 		}
 		if next.startsGroup {
@@ -523,20 +523,20 @@ func (e *evacuation) sendBatch(
 		blocks[i] = cluster.Block{Hash: b.id.Hash, Parts: work.parts, Position: b.position}
 	}
 
-	// full holds the targets that failed or had no space for this batch. They are skipped until
-	// every target has been tried.
-	full := map[placement.NodeID]bool{}
+	// skippedTargets holds the targets that failed or had no space for this batch. They are skipped
+	// until every target has been tried.
+	skippedTargets := map[placement.NodeID]bool{}
 	for range maxBatchAttempts {
-		if ctx.Err() != nil || !e.planActive() {
+		if ctx.Err() != nil || !e.isPlanActive() {
 			return arrived, sent, ""
 		}
 
-		to, ok := e.chooseTarget(finder, full, work.bytes)
-		if e.blocked != "" {
-			return arrived, sent, e.blocked
+		to, ok := e.chooseTarget(finder, skippedTargets, work.bytes)
+		if e.blockedReason != "" {
+			return arrived, sent, e.blockedReason
 		}
 		if !ok { // all targets are full; wait for them to flush
-			clear(full)
+			clear(skippedTargets)
 			if !sleep(ctx, batchRetryDelay) {
 				return arrived, sent, lastFailure
 			}
@@ -547,7 +547,7 @@ func (e *evacuation) sendBatch(
 		n, reasons, err := e.r.cluster.ReplicateTo(callCtx, to, work.ns, blocks, work.parts, paging.TierNVMe)
 		cancel()
 		if err != nil {
-			full[to], lastFailure = true, err.Error()
+			skippedTargets[to], lastFailure = true, err.Error()
 			continue
 		}
 
@@ -570,8 +570,8 @@ func (e *evacuation) sendBatch(
 			}
 		}
 
-		if _, known := e.capacity[to]; known {
-			e.capacity[to] -= n
+		if _, known := e.capacityBytes[to]; known {
+			e.capacityBytes[to] -= n
 		}
 
 		e.mu.Lock()
@@ -586,7 +586,7 @@ func (e *evacuation) sendBatch(
 		if len(arrived) > 0 || hasRoom {
 			return arrived, sent, lastFailure
 		}
-		full[to] = true
+		skippedTargets[to] = true
 	}
 	return arrived, sent, lastFailure
 }
@@ -604,10 +604,10 @@ func sleep(ctx context.Context, d time.Duration) bool {
 }
 
 // chooseTarget returns the current group's target if it is usable, and otherwise the node furthest
-// below its planned share. If no reachable node can ever accept the batch, it sets e.blocked.
+// below its planned share. If no reachable node can ever accept the batch, it sets e.blockedReason.
 func (e *evacuation) chooseTarget(
 	finder *replicaFinder,
-	full map[placement.NodeID]bool,
+	skippedTargets map[placement.NodeID]bool,
 	size int64,
 ) (best placement.NodeID, ok bool) {
 	// The planner's shares are only a guide. Any reachable node with room can be a target.
@@ -620,24 +620,24 @@ func (e *evacuation) chooseTarget(
 	defer e.mu.Unlock()
 
 	var maxDeficit int64
-	reached := 0
-	eligible := 0
-	blocked := reasonNoRoom
+	reachableTargets := 0
+	eligibleTargets := 0
+	blockedReason := reasonNoRoom
 	for id := range finder.up {
 		if !e.r.cluster.Reachable(id) {
 			continue
 		}
 
-		reached++
+		reachableTargets++
 		if e.failingDisks[id] {
-			blocked = reasonFailingDisks
+			blockedReason = reasonFailingDisks
 			continue
 		}
-		if room, known := e.capacity[id]; known && room < size {
+		if room, known := e.capacityBytes[id]; known && room < size {
 			continue
 		}
 
-		eligible++
+		eligibleTargets++
 
 		// The group's target beats every other node. Ties go to the lowest ID, because map order is
 		// random.
@@ -645,7 +645,8 @@ func (e *evacuation) chooseTarget(
 		if id == e.groupTarget {
 			deficit = math.MaxInt64
 		}
-		if !full[id] && (!ok || deficit > maxDeficit || (deficit == maxDeficit && bytes.Compare(id[:], best[:]) < 0)) {
+		if !skippedTargets[id] &&
+			(!ok || deficit > maxDeficit || (deficit == maxDeficit && bytes.Compare(id[:], best[:]) < 0)) {
 			best = id
 			maxDeficit = deficit
 			ok = true
@@ -653,8 +654,8 @@ func (e *evacuation) chooseTarget(
 	}
 
 	// If no node is reachable, that may be temporary, so it does not block the evacuation.
-	if reached > 0 && eligible == 0 {
-		e.blocked = blocked
+	if reachableTargets > 0 && eligibleTargets == 0 {
+		e.blockedReason = blockedReason
 	}
 	return best, ok
 }
@@ -668,23 +669,21 @@ const (
 // awaitClaims waits until the local replica shows the targets' claims, so that the next pass does
 // not copy the blocks again.
 func (e *evacuation) awaitClaims(ctx context.Context, arrived []unreplicatedBlock) {
-	held := make([]tier.BlockState, len(arrived))
+	unclaimed := make([]tier.BlockState, len(arrived))
 	for i, b := range arrived {
-		held[i] = tier.BlockState{ID: b.id, Parts: b.parts, LastUsed: b.lastUsed, Position: b.position}
+		unclaimed[i] = tier.BlockState{ID: b.id, Parts: b.parts, LastUsed: b.lastUsed, Position: b.position}
 	}
 
-	for deadline := time.Now().Add(claimTimeout); len(held) > 0 && time.Now().Before(deadline); {
-		finder, rest := e.r.newReplicaFinder(), held[:0]
-		for chunk := range slices.Chunk(held, lookupChunk) {
+	for deadline := time.Now().Add(claimTimeout); len(unclaimed) > 0 && time.Now().Before(deadline); {
+		finder, stillUnclaimed := e.r.newReplicaFinder(), unclaimed[:0]
+		for chunk := range slices.Chunk(unclaimed, lookupChunkBlocks) {
 			for _, b := range finder.filterUnreplicated(chunk) {
-				rest = append(
-					rest,
-					tier.BlockState{ID: b.id, Parts: b.parts, LastUsed: b.lastUsed, Position: b.position},
-				)
+				stillUnclaimed = append(stillUnclaimed,
+					tier.BlockState{ID: b.id, Parts: b.parts, LastUsed: b.lastUsed, Position: b.position})
 			}
 		}
-		held = rest
-		if len(held) > 0 && !sleep(ctx, claimPollInterval) {
+		unclaimed = stillUnclaimed
+		if len(unclaimed) > 0 && !sleep(ctx, claimPollInterval) {
 			return
 		}
 	}

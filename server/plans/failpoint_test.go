@@ -14,11 +14,11 @@ func TestFailpointIsFound(t *testing.T) {
 	t.Cleanup(func() { failpoint.Set() })
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
-		rest := tc.Running(drained)
+		otherNodes := tc.Running(drained)
 		drained.put(3, 100)
-		rest[0].waitForPlanState(rest[0].startDrain(drained, nil), done)
+		otherNodes[0].waitForPlanState(otherNodes[0].startDrain(drained, nil), planDone)
 		drained.Crash()
-		if got := rest[0].fetch(3, 100); got == 100 {
+		if got := otherNodes[0].fetch(3, 100); got == 100 {
 			t.Error("no block was lost despite the failpoint")
 		}
 	})

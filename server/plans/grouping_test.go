@@ -18,8 +18,8 @@ func TestGroupBlocks(t *testing.T) {
 		{"9999", 10, 50, "9999"},                   // one prompt stays whole
 		{"999988877", 10, 50, "9999 888 77"},       // each prompt gets its own group
 		{"998877665", 40, 50, "9988 7766 5"},       // small prompts share a batch
-		{"9888777", 40, 50, "9888 777"},            // but are not split to fill one
-		{"999999999999", 10, 50, "99999 99999 99"}, // over the group limit
+		{"9888777", 40, 50, "9888 777"},            // a prompt is not split to fill a batch
+		{"999999999999", 10, 50, "99999 99999 99"}, // a prompt over the group limit is split
 		{"999999877", 30, 50, "99999 98 77"},
 		{"98765", 5, 5, "9 8 7 6 5"}, // a block is never split
 	} {
@@ -49,7 +49,7 @@ func TestDrainKeepsPromptsWhole(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
-		rest := tc.Running(drained)
+		otherNodes := tc.Running(drained)
 		const prompts, blocks = 12, 30
 		for prompt := range prompts {
 			drained.put(10+prompt, blocks)
@@ -61,11 +61,11 @@ func TestDrainKeepsPromptsWhole(t *testing.T) {
 			drained.fetch(10+prompt, blocks)
 		}
 
-		rest[0].waitForPlanState(rest[0].startDrain(drained, throttled), done)
+		otherNodes[0].waitForPlanState(otherNodes[0].startDrain(drained, throttledOptions), planDone)
 		wholeOnFirst := 0
 		for prompt := range prompts {
-			onFirst := rest[0].countHeld(10+prompt, blocks)
-			onSecond := rest[1].countHeld(10+prompt, blocks)
+			onFirst := otherNodes[0].countHeld(10+prompt, blocks)
+			onSecond := otherNodes[1].countHeld(10+prompt, blocks)
 			if onFirst != blocks && onSecond != blocks {
 				t.Errorf("prompt %d: the nodes have %d and %d of %d blocks", prompt, onFirst, onSecond, blocks)
 			} else if onFirst == blocks {

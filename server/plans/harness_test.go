@@ -34,9 +34,9 @@ type testNode struct {
 	tc *testCluster
 	fs *vfs.MemFS // survives restarts
 
-	store  *sessions.Store
-	svc    *sessions.Service
-	runner *Runner
+	store          *sessions.Store
+	sessionService *sessions.Service
+	runner         *Runner
 }
 
 // withCluster runs a test against a converged cluster in fake time.
@@ -68,10 +68,10 @@ func (m *testNode) newServices(cfg *cluster.Config) ([]clustertest.Service, func
 	if m.store, err = sessions.OpenStore("hashes", m.fs, cfg.Logger); err != nil {
 		m.tc.T.Fatal(err)
 	}
-	m.svc = sessions.New(sessions.Config{Self: m.ID, Store: m.store, Logger: cfg.Logger})
-	m.runner = New(Config{Self: m.ID, Sessions: m.svc, Logger: cfg.Logger, Tiers: m.tierBytes})
-	cfg.PeerService = m.runner.PeerService(m.svc.PeerService(cfg.PeerService))
-	return []clustertest.Service{m.svc, m.runner}, m.store.Close
+	m.sessionService = sessions.New(sessions.Config{Self: m.ID, Store: m.store, Logger: cfg.Logger})
+	m.runner = New(Config{Self: m.ID, Sessions: m.sessionService, Logger: cfg.Logger, Tiers: m.tierBytes})
+	cfg.PeerService = m.runner.PeerService(m.sessionService.PeerService(cfg.PeerService))
+	return []clustertest.Service{m.sessionService, m.runner}, m.store.Close
 }
 
 // tierBytes returns the node's budget and usage per tier. It has no HBM.
@@ -91,19 +91,19 @@ func (m *testNode) put(chainID, n int) {
 	m.tc.T.Helper()
 	hashes := chain(chainID, n)
 	m.write(chainID, 0, n)
-	m.tc.Eventually(10*time.Second, "claims", func() bool {
-		all := true
+	m.tc.Eventually(10*time.Second, "the claims to reach every replica", func() bool {
+		allClaimed := true
 		for _, other := range m.tc.Nodes {
 			if !other.IsUp() {
 				continue
 			}
 			other.Cluster.Directory().Read(func(s *dirstate.State) {
 				for _, hash := range hashes {
-					all = all && len(s.Locate(cluster.ClaimKey(m.tc.NamespaceID, hash), nil)) > 0
+					allClaimed = allClaimed && len(s.Locate(cluster.ClaimKey(m.tc.NamespaceID, hash), nil)) > 0
 				}
 			})
 		}
-		return all
+		return allClaimed
 	})
 }
 
@@ -126,14 +126,17 @@ func (m *testNode) createSession(name string, chainID, n int) {
 	defer cancel()
 
 	m.put(chainID, n)
-	_, err := m.svc.Open(ctx,
+	_, err := m.sessionService.Open(ctx,
 		&kvtierv1.OpenSessionRequest{Session: name, Tenant: "t", NamespaceId: m.tc.NamespaceID[:]})
 	if err != nil {
 		m.tc.T.Fatal(err)
 	}
 
 	packed := paging.PackHashes(chain(chainID, n))
-	_, err = m.svc.Append(ctx, &kvtierv1.AppendSessionRequest{Session: name, Tenant: "t", BlockHashes: packed})
+	_, err = m.sessionService.Append(
+		ctx,
+		&kvtierv1.AppendSessionRequest{Session: name, Tenant: "t", BlockHashes: packed},
+	)
 	if err != nil {
 		m.tc.T.Fatal(err)
 	}
@@ -167,7 +170,7 @@ func (m *testNode) startDrain(node *testNode, options *kvtierv1.PlanOptions) []b
 }
 
 // waitForPlan waits until this node's replica shows that a plan has ended.
-func (m *testNode) waitForPlan(id []byte, within time.Duration) (p *dirstate.Plan) {
+func (m *testNode) waitForPlan(id []byte, timeout time.Duration) (p *dirstate.Plan) {
 	m.tc.T.Helper()
 	start := time.Now()
 	for {
@@ -175,8 +178,8 @@ func (m *testNode) waitForPlan(id []byte, within time.Duration) (p *dirstate.Pla
 		if p != nil && dirstate.PlanEnded(p) {
 			return p
 		}
-		if time.Since(start) > within {
-			m.tc.T.Fatalf("the plan has not ended within %v: %v", within, p)
+		if time.Since(start) > timeout {
+			m.tc.T.Fatalf("the plan has not ended within %v: %v", timeout, p)
 		}
 		time.Sleep(20 * time.Millisecond)
 	}

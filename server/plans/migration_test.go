@@ -26,17 +26,18 @@ func TestDrainOfManySmallSessions(t *testing.T) {
 
 			start := time.Now()
 			id := tc.Running(drained)[0].startDrain(drained, opts)
-			tc.Eventually(time.Minute, "all sessions have moved",
+			tc.Eventually(time.Minute, "all sessions to move",
 				func() bool { return tc.Leader().runner.countSessions(drained.ID, false).owned == 0 })
 			if took := time.Since(start); took > 3*time.Second {
 				t.Errorf("options %v: 200 sessions moved in %v, want at most 3 s", opts, took)
 			}
-			tc.Running(drained)[0].waitForPlanState(id, done)
+			tc.Running(drained)[0].waitForPlanState(id, planDone)
 		})
 	}
 }
 
-// A node runs two large migrations or many small ones, in order. A rate-limited rebalance runs one.
+// A node runs two large migrations at a time, or many small ones, and starts them in plan order. In
+// a rate-limited rebalance it runs only one at a time.
 func TestMigrationConcurrency(t *testing.T) {
 	const large = maxSmallBytes
 	for _, c := range []struct {
@@ -59,20 +60,17 @@ func TestMigrationConcurrency(t *testing.T) {
 	} {
 		from := placement.NodeID{1}
 		to := placement.NodeID{2}
-		p := &dirstate.Plan{Kind: c.kind, Node: from[:], State: running, Options: c.options}
+		p := &dirstate.Plan{Kind: c.kind, Node: from[:], State: planRunning, Options: c.options}
 		for i, bytes := range c.bytes {
-			p.Steps = append(
-				p.Steps,
-				&kvtierv1.PlanStep{
-					Kind:    moveKind,
-					Session: fmt.Sprint("t/", i),
-					Epoch:   1,
-					From:    from[:],
-					To:      to[:],
-					Bytes:   bytes,
-					State:   stepPending,
-				},
-			)
+			p.Steps = append(p.Steps, &kvtierv1.PlanStep{
+				Kind:    migrationKind,
+				Session: fmt.Sprint("t/", i),
+				Epoch:   1,
+				From:    from[:],
+				To:      to[:],
+				Bytes:   bytes,
+				State:   stepPending,
+			})
 		}
 
 		d := decide(p, &observation{
@@ -91,43 +89,51 @@ func TestDrainWhileASessionLeaves(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
-		rest := tc.Running(drained)
+		otherNodes := tc.Running(drained)
 		drained.createSession("slow", 1, 400)
 		drained.createSession("other", 2, 40)
-		err := drained.svc.StartMigration(t.Context(), "t/slow", rest[1].ID, 40<<10, 10*time.Minute)
-		if err != nil { // 40 s
+
+		// At 40 KiB/s, this migration takes 40 s.
+		err := drained.sessionService.StartMigration(t.Context(), "t/slow", otherNodes[1].ID, 40<<10, 10*time.Minute)
+		if err != nil {
 			t.Fatal(err)
 		}
 
 		time.Sleep(time.Second)
-		id := rest[0].startDrain(drained, nil)
-		tc.Eventually(10*time.Second, "the other session has moved",
-			func() bool { return rest[0].owner("other") != drained })
-		if rest[0].owner("slow") != drained {
+		id := otherNodes[0].startDrain(drained, nil)
+		tc.Eventually(10*time.Second, "the other session to move",
+			func() bool { return otherNodes[0].owner("other") != drained })
+		if otherNodes[0].owner("slow") != drained {
 			t.Error("the slow migration finished too early")
 		}
 
-		rest[0].waitForPlanState(id, done)
-		if rest[0].owner("slow") != rest[1] {
-			t.Error("the session is not where it was sent")
+		otherNodes[0].waitForPlanState(id, planDone)
+		if otherNodes[0].owner("slow") != otherNodes[1] {
+			t.Error("the slow session is not on its migration's target")
 		}
 	})
 }
 
-// A draining target takes over from its failed source, and the session is then moved on.
+// A draining target takes over from its failed source, and the drain then migrates the session again.
 func TestDrainOfATargetWhoseSourceDied(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
 		leader, source := tc.Leader(), tc.Follower()
 		target := tc.Running(source, leader)[0]
 		source.createSession("a", 1, 400)
-		if err := source.svc.StartMigration(t.Context(), "t/a", target.ID, 40<<10, 10*time.Minute); err != nil {
+		if err := source.sessionService.StartMigration(
+			t.Context(),
+			"t/a",
+			target.ID,
+			40<<10,
+			10*time.Minute,
+		); err != nil {
 			t.Fatal(err)
 		}
 
 		time.Sleep(time.Second)
 		source.Crash()
-		leader.waitForPlanState(leader.startDrain(target, nil), done)
+		leader.waitForPlanState(leader.startDrain(target, nil), planDone)
 		if o := leader.owner("a"); o == source || o == target {
 			t.Errorf("the session is at node %d, want neither the failed source nor the drained target", o.Index)
 		}
@@ -139,23 +145,25 @@ func TestDrainWithUnreachableTarget(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
 		leader, drained := tc.Leader(), tc.Follower()
-		rest := tc.Running(leader, drained)
+		otherNodes := tc.Running(leader, drained)
 		for i := range 9 {
 			drained.createSession(fmt.Sprint("s", i), 10+i, 20)
 		}
 
-		tc.Net.SetCut(drained.Index, rest[0].Index, true)
-		tc.Net.SetCut(rest[0].Index, drained.Index, true)
+		tc.Net.SetCut(drained.Index, otherNodes[0].Index, true)
+		tc.Net.SetCut(otherNodes[0].Index, drained.Index, true)
 		id := leader.startDrain(drained, nil)
 		if !slices.ContainsFunc(leader.runner.plan(id).GetSteps(),
-			func(s *kvtierv1.PlanStep) bool { return s.GetKind() == moveKind && toNodeID(s.GetTo()) == rest[0].ID }) {
+			func(s *kvtierv1.PlanStep) bool {
+				return s.GetKind() == migrationKind && toNodeID(s.GetTo()) == otherNodes[0].ID
+			}) {
 			t.Fatal("no step uses the unreachable target")
 		}
 
-		p := leader.waitForPlanState(id, done)
+		p := leader.waitForPlanState(id, planDone)
 		t.Logf("%v: %q", time.Duration(p.GetEndedUnixMs()-p.GetStartedUnixMs())*time.Millisecond, p.GetReason())
 		for i := range 9 {
-			if o := leader.owner(fmt.Sprint("s", i)); o == drained || o == rest[0] {
+			if o := leader.owner(fmt.Sprint("s", i)); o == drained || o == otherNodes[0] {
 				t.Errorf("session %d is at node %d, want neither the drained nor the unreachable node", i, o.Index)
 			}
 		}
@@ -169,7 +177,13 @@ func TestDrainWithBlockedTakeover(t *testing.T) {
 		leader, source := tc.Leader(), tc.Follower()
 		source.createSession("a", 1, 400)
 		target := tc.Running(source, leader)[0]
-		if err := source.svc.StartMigration(t.Context(), "t/a", target.ID, 40<<10, 10*time.Minute); err != nil {
+		if err := source.sessionService.StartMigration(
+			t.Context(),
+			"t/a",
+			target.ID,
+			40<<10,
+			10*time.Minute,
+		); err != nil {
 			t.Fatal(err)
 		}
 
@@ -186,7 +200,7 @@ func TestDrainWithBlockedTakeover(t *testing.T) {
 		}
 
 		source.Crash()
-		p := leader.waitForPlanState(leader.startDrain(target, nil), failed)
+		p := leader.waitForPlanState(leader.startDrain(target, nil), planFailed)
 		if !strings.Contains(p.GetReason(), "cannot take over 1 session") {
 			t.Errorf("the drain ended with %q, want it to report the blocked takeover", p.GetReason())
 		}

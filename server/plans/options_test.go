@@ -17,28 +17,30 @@ func TestUpdateRunningDrain(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
-		rest := tc.Running(drained)
+		otherNodes := tc.Running(drained)
 		drained.put(3, 1000)
 		start := time.Now()
-		id := rest[0].startDrain(
+
+		// At this rate, the drain would take 200 s.
+		id := otherNodes[0].startDrain(
 			drained,
 			&kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10, DeadlineMs: 600_000},
-		) // takes 200 s
+		)
 		time.Sleep(10 * time.Second)
-		again := rest[1].startDrain(drained, nil)
+		again := otherNodes[1].startDrain(drained, nil)
 		if string(again) != string(id) ||
-			rest[0].runner.plan(id).GetOptions().GetNodeBytesPerSecond() != 20<<10 {
-			t.Errorf("a request without options changed the plan: %v", rest[0].runner.plan(id))
+			otherNodes[0].runner.plan(id).GetOptions().GetNodeBytesPerSecond() != 20<<10 {
+			t.Errorf("a request without options changed the plan: %v", otherNodes[0].runner.plan(id))
 		}
 
-		_, err := rest[0].runner.Drain(t.Context(), drained.ID, nil, &kvtierv1.PlanOptions{DeadlineMs: 5000},
+		_, err := otherNodes[0].runner.Drain(t.Context(), drained.ID, nil, &kvtierv1.PlanOptions{DeadlineMs: 5000},
 			"operator")
 		if !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("setting a deadline that has passed: got %v, want ErrInvalid", err)
 		}
 
-		rest[1].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 1 << 20})
-		p := rest[0].waitForPlanState(id, done)
+		otherNodes[1].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 1 << 20})
+		p := otherNodes[0].waitForPlanState(id, planDone)
 		if o := p.GetOptions(); o.GetDeadlineMs() != 600_000 || o.GetNodeBytesPerSecond() != 1<<20 {
 			t.Errorf("got options %v, want the old deadline and the new rate", o)
 		}
@@ -53,45 +55,50 @@ func TestEnableDropColdDuringDrain(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
-		rest := tc.Running(drained)
+		otherNodes := tc.Running(drained)
 		drained.put(3, 1000)
 		time.Sleep(2 * time.Minute)
-		id := rest[0].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10})
+		id := otherNodes[0].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10})
 		time.Sleep(10 * time.Second)
-		_, err := rest[0].runner.Drain(context.Background(), drained.ID, nil, &kvtierv1.PlanOptions{DropCold: true},
-			"operator")
+		_, err := otherNodes[0].runner.Drain(
+			context.Background(),
+			drained.ID,
+			nil,
+			&kvtierv1.PlanOptions{DropCold: true},
+			"operator",
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		start := time.Now()
-		p := rest[0].waitForPlanState(id, done)
+		p := otherNodes[0].waitForPlanState(id, planDone)
 		if took := time.Since(start); took > 10*time.Second ||
-			rest[0].countHeld(3, 1000)+rest[1].countHeld(3, 1000) == 1000 {
+			otherNodes[0].countHeld(3, 1000)+otherNodes[1].countHeld(3, 1000) == 1000 {
 			t.Errorf("the drain took %v (%s), want at most 10 s and some blocks dropped", took, p.GetReason())
 		}
 	})
 }
 
-// Updates also work after a leader change, although the new leader does not know the attempt
-// number.
+// A drain's options can be updated after a leader change, although the new leader does not know
+// which evacuation attempt the draining node is running.
 func TestUpdateDrainAfterLeaderChange(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
 		leader := tc.Leader()
 		drained := tc.Follower()
-		rest := tc.Running(drained, leader)
+		otherNodes := tc.Running(drained, leader)
 		drained.put(3, 1000)
-		id := rest[0].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 19 << 10})
+		id := otherNodes[0].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 19 << 10})
 		time.Sleep(5 * time.Second)
-		rest[0].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10})
+		otherNodes[0].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10})
 		time.Sleep(5 * time.Second)
 		leader.Crash()
 		tc.Leader() // waits for the election
 		time.Sleep(5 * time.Second)
 		start := time.Now()
-		rest[0].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 1 << 20})
-		rest[0].waitForPlanState(id, done)
+		otherNodes[0].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 1 << 20})
+		otherNodes[0].waitForPlanState(id, planDone)
 		if took := time.Since(start); took > 20*time.Second {
 			t.Errorf("a drain whose limit was raised took another %v", took)
 		}
@@ -104,18 +111,18 @@ func TestDrainOfANodeThatWentDown(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
-		rest := tc.Running(drained)
+		otherNodes := tc.Running(drained)
 		drained.put(3, 300)
-		id := rest[0].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 64 << 10})
+		id := otherNodes[0].startDrain(drained, &kvtierv1.PlanOptions{NodeBytesPerSecond: 64 << 10})
 		time.Sleep(time.Second)
 		drained.Crash()
-		tc.Eventually(20*time.Second, "the node is recorded as down",
-			func() bool { return rest[0].StateOf(drained.ID) == nodeDown })
-		if again := rest[0].startDrain(drained, &kvtierv1.PlanOptions{}); !bytes.Equal(again, id) {
+		tc.Eventually(20*time.Second, "the node to be marked down",
+			func() bool { return otherNodes[0].StateOf(drained.ID) == nodeDown })
+		if again := otherNodes[0].startDrain(drained, &kvtierv1.PlanOptions{}); !bytes.Equal(again, id) {
 			t.Errorf("plan %x, want %x", again, id)
 		}
 		drained.Start()
-		rest[0].waitForPlanState(id, done)
+		otherNodes[0].waitForPlanState(id, planDone)
 	})
 }
 
@@ -129,14 +136,9 @@ func TestDropColdOfALongDrain(t *testing.T) {
 		target.restartWithDisk(4 << 20)
 		drained.put(3, 3000)
 		time.Sleep(20 * time.Second) // wait for write-back
-		p := target.waitForPlan(
-			target.startDrain(
-				drained,
-				&kvtierv1.PlanOptions{DropCold: true, HotWindowMs: 25_000, NodeBytesPerSecond: 30 * pageBytes},
-			),
-			10*time.Minute,
-		)
-		if p.GetState() != failed || !strings.Contains(p.GetReason(), "room") {
+		options := &kvtierv1.PlanOptions{DropCold: true, HotWindowMs: 25_000, NodeBytesPerSecond: 30 * pageBytes}
+		p := target.waitForPlan(target.startDrain(drained, options), 10*time.Minute)
+		if p.GetState() != planFailed || !strings.Contains(p.GetReason(), "room") {
 			t.Errorf("the drain is %v (%s) with %d of 3000 blocks copied, want it to fail for lack of room",
 				p.GetState(), p.GetReason(), target.countHeld(3, 3000))
 		}

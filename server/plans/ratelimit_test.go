@@ -88,7 +88,7 @@ func TestTwoDrainsKeepOneLimit(t *testing.T) {
 	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
 		sourceA := tc.Follower()
 		sourceB := tc.Running(sourceA, tc.Leader())[0]
-		rest := tc.Running(sourceA, sourceB)
+		otherNodes := tc.Running(sourceA, sourceB)
 		for i := range 8 {
 			sourceA.createSession(fmt.Sprint("a", i), 100+i, 120)
 			sourceB.createSession(fmt.Sprint("b", i), 200+i, 80)
@@ -97,26 +97,26 @@ func TestTwoDrainsKeepOneLimit(t *testing.T) {
 		sourceA.put(3, 500)
 		sourceB.put(4, 200)
 		const limit = 200 << 10
-		meter := newTrafficMeter(rest)
+		meter := newTrafficMeter(otherNodes)
 		opts := &kvtierv1.PlanOptions{TotalBytesPerSecond: limit}
-		first := rest[0].startDrain(sourceA, opts)
-		second := rest[1].startDrain(sourceB, opts)
-		ended := func(id []byte) bool {
-			p := rest[0].runner.plan(id)
-			return p.GetState() == done || p.GetState() == failed
+		first := otherNodes[0].startDrain(sourceA, opts)
+		second := otherNodes[1].startDrain(sourceB, opts)
+		hasEnded := func(id []byte) bool {
+			p := otherNodes[0].runner.plan(id)
+			return p.GetState() == planDone || p.GetState() == planFailed
 		}
 
-		meter.sampleUntil(tc, "the sessions have moved", func() bool {
-			ownedByA := rest[0].runner.countSessions(sourceA.ID, false /* ignoreOwnerDown */).owned
-			ownedByB := rest[0].runner.countSessions(sourceB.ID, false /* ignoreOwnerDown */).owned
+		meter.sampleUntil(tc, "the sessions to move", func() bool {
+			ownedByA := otherNodes[0].runner.countSessions(sourceA.ID, false /* ignoreOwnerDown */).owned
+			ownedByB := otherNodes[0].runner.countSessions(sourceB.ID, false /* ignoreOwnerDown */).owned
 			return ownedByA+ownedByB == 0
 		})
 
 		meter.checkLimit(t, "migrations of two drains", allNodes, limit)
-		meter.sampleUntil(tc, "both are drained", func() bool { return ended(first) && ended(second) })
+		meter.sampleUntil(tc, "both drains to end", func() bool { return hasEnded(first) && hasEnded(second) })
 		meter.checkLimit(t, "two drains", allNodes, limit)
 		for _, id := range [][]byte{first, second} {
-			rest[0].waitForPlanState(id, done)
+			otherNodes[0].waitForPlanState(id, planDone)
 		}
 	})
 }
@@ -126,8 +126,8 @@ func TestTwoDrainsToOneNode(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		target := tc.Leader()
-		rest := tc.Running(target)
-		sourceA, sourceB := rest[0], rest[1]
+		otherNodes := tc.Running(target)
+		sourceA, sourceB := otherNodes[0], otherNodes[1]
 		for i := range 4 {
 			sourceA.createSession(fmt.Sprint("a", i), 100+i, 60)
 			sourceB.createSession(fmt.Sprint("b", i), 200+i, 60)
@@ -140,8 +140,8 @@ func TestTwoDrainsToOneNode(t *testing.T) {
 		opts := &kvtierv1.PlanOptions{NodeBytesPerSecond: limit}
 		first := target.startDrain(sourceA, opts)
 		second := target.startDrain(sourceB, opts)
-		meter.sampleUntil(tc, "both are drained", func() bool {
-			return target.runner.plan(first).GetState() == done && target.runner.plan(second).GetState() == done
+		meter.sampleUntil(tc, "both drains to end", func() bool {
+			return target.runner.plan(first).GetState() == planDone && target.runner.plan(second).GetState() == planDone
 		})
 		meter.checkLimit(t, "two drains to one node", 0, limit)
 	})
@@ -160,7 +160,7 @@ func TestNodeBandwidthLimitIsShared(t *testing.T) {
 			func() bool {
 				return tc.Leader().StateOf(limited.ID) == nodeUp && limited.Cluster.Reachable(tc.Leader().ID)
 			})
-		rest := tc.Running(limited)
+		otherNodes := tc.Running(limited)
 		var names []string
 		for i := range 8 {
 			names = append(names, fmt.Sprint("s", i))
@@ -168,10 +168,10 @@ func TestNodeBandwidthLimitIsShared(t *testing.T) {
 		}
 
 		limited.put(3, 300)
-		meter := newTrafficMeter(rest)
-		to := rest[0].ID
+		meter := newTrafficMeter(otherNodes)
+		to := otherNodes[0].ID
 		for _, name := range names[:6] {
-			if err := limited.svc.StartMigration(t.Context(), "t/"+name, to, 0, 10*time.Minute); err != nil {
+			if err := limited.sessionService.StartMigration(t.Context(), "t/"+name, to, 0, 10*time.Minute); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -179,7 +179,7 @@ func TestNodeBandwidthLimitIsShared(t *testing.T) {
 		meter.sampleUntil(tc, "five sessions to move", func() bool {
 			n := 0
 			for _, name := range names[:6] {
-				if current, _ := rest[0].runner.session("t/" + name); current.owner == to {
+				if current, _ := otherNodes[0].runner.session("t/" + name); current.owner == to {
 					n++
 				}
 			}
@@ -187,8 +187,12 @@ func TestNodeBandwidthLimitIsShared(t *testing.T) {
 		})
 
 		meter.checkLimit(t, "migrations", allNodes, limit)
-		id := rest[0].startDrain(limited, nil)
-		meter.sampleUntil(tc, "the drain to finish", func() bool { return rest[0].runner.plan(id).GetState() == done })
+		id := otherNodes[0].startDrain(limited, nil)
+		meter.sampleUntil(
+			tc,
+			"the drain to finish",
+			func() bool { return otherNodes[0].runner.plan(id).GetState() == planDone },
+		)
 		meter.checkLimit(t, "migrations and a drain", allNodes, limit)
 
 		// A limited node sends a tenth of a second's bytes at a time. Other nodes do not split

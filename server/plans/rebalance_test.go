@@ -14,15 +14,15 @@ import (
 )
 
 // startSlowRebalance puts twelve sessions on the node overloaded, and requests a throttled
-// rebalance from the node via. It returns once the first session has moved.
-func startSlowRebalance(tc *testCluster, overloaded, via *testNode) (id []byte, steps []*kvtierv1.PlanStep) {
+// rebalance through coordinator. It returns once the first session has moved.
+func startSlowRebalance(tc *testCluster, overloaded, coordinator *testNode) (id []byte, steps []*kvtierv1.PlanStep) {
 	tc.T.Helper()
 	for i := range 12 {
 		overloaded.createSession(fmt.Sprint("s", i), 10+i, 20)
 	}
 
-	plan, err := via.runner.ProposeRebalance(tc.T.Context(),
-		&kvtierv1.PlanRebalanceRequest{WeightBytes: 1, Options: throttled})
+	plan, err := coordinator.runner.ProposeRebalance(tc.T.Context(),
+		&kvtierv1.PlanRebalanceRequest{WeightBytes: 1, Options: throttledOptions})
 	if err != nil || len(plan.GetSteps()) < 6 {
 		tc.T.Fatalf("ProposeRebalance: got %d steps, %v; want at least 6", len(plan.GetSteps()), err)
 	}
@@ -31,31 +31,31 @@ func startSlowRebalance(tc *testCluster, overloaded, via *testNode) (id []byte, 
 		steps = append(steps, s.GetStep())
 	}
 
-	if id, err = via.runner.Apply(tc.T.Context(), steps, throttled, "operator"); err != nil {
+	if id, err = coordinator.runner.Apply(tc.T.Context(), steps, throttledOptions, "operator"); err != nil {
 		tc.T.Fatal(err)
 	}
 
-	tc.Eventually(time.Minute, "a session has moved", func() bool {
-		p := via.runner.plan(id)
+	tc.Eventually(time.Minute, "a session to move", func() bool {
+		p := coordinator.runner.plan(id)
 		return slices.ContainsFunc(p.GetSteps(), func(s *kvtierv1.PlanStep) bool { return s.GetState() == stepDone })
 	})
 	return id, steps
 }
 
 // waitForMigrationsToEnd waits until no session is migrating and every owner can read its blocks.
-func waitForMigrationsToEnd(tc *testCluster, via *testNode) {
+func waitForMigrationsToEnd(tc *testCluster, coordinator *testNode) {
 	tc.T.Helper()
 	tc.Eventually(20*time.Second, "all migrations to end", func() bool {
 		ok := true
-		via.runner.eachSession(func(s *dirstate.Session, _ int64) {
+		coordinator.runner.eachSession(func(s *dirstate.Session, _ int64) {
 			ok = ok && s.GetState() == kvtierv1.SessionState_SESSION_STATE_ACTIVE
 		})
 		return ok
 	})
 
 	for i := range 12 { // a restarted node needs time to learn where the blocks are
-		tc.Eventually(20*time.Second, fmt.Sprintf("the owner of session %d gets its blocks", i),
-			func() bool { return via.owner(fmt.Sprint("s", i)).fetch(10+i, 20) == 20 })
+		tc.Eventually(20*time.Second, fmt.Sprintf("the owner of session %d to fetch its blocks", i),
+			func() bool { return coordinator.owner(fmt.Sprint("s", i)).fetch(10+i, 20) == 20 })
 	}
 }
 
@@ -64,25 +64,25 @@ func TestRebalanceIsCancelled(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		overloaded := tc.Follower()
-		rest := tc.Running(overloaded)
-		id, steps := startSlowRebalance(tc, overloaded, rest[0])
-		all, err := rest[0].runner.List(t.Context(), false)
-		if err != nil || len(all) != 1 || all[0].GetRecord().GetMigratedSessions() == 0 ||
-			len(all[0].GetRecord().GetSteps()) != 0 {
-			t.Errorf("List = %v, %v; want one running plan with totals but no steps", all, err)
+		otherNodes := tc.Running(overloaded)
+		id, steps := startSlowRebalance(tc, overloaded, otherNodes[0])
+		listed, err := otherNodes[0].runner.List(t.Context(), false)
+		if err != nil || len(listed) != 1 || listed[0].GetRecord().GetMigratedSessions() == 0 ||
+			len(listed[0].GetRecord().GetSteps()) != 0 {
+			t.Errorf("List = %v, %v; want one running plan with totals but no steps", listed, err)
 		}
 
-		if _, err := rest[0].runner.Cancel(t.Context(), nil, "operator"); err != nil {
+		if _, err := otherNodes[0].runner.Cancel(t.Context(), nil, "operator"); err != nil {
 			t.Fatal(err)
 		}
 
-		p := rest[0].waitForPlanState(id, cancelled)
-		waitForMigrationsToEnd(tc, rest[0])
+		p := otherNodes[0].waitForPlanState(id, planCancelled)
+		waitForMigrationsToEnd(tc, otherNodes[0])
 
 		// Finished steps have moved their sessions, and skipped ones have not.
 		moved := 0
 		for i, s := range p.GetSteps() {
-			current, _ := rest[0].runner.session(s.GetSession())
+			current, _ := otherNodes[0].runner.session(s.GetSession())
 			if s.GetState() == stepDone {
 				moved++
 			}
@@ -96,12 +96,12 @@ func TestRebalanceIsCancelled(t *testing.T) {
 		if moved == 0 || moved == len(steps) {
 			t.Errorf("%d of %d sessions moved, want some but not all", moved, len(steps))
 		}
-		if all, err := rest[0].runner.List(t.Context(), false); err != nil || len(all) != 0 {
-			t.Errorf("running plans after the cancellation: %v, %v", all, err)
+		if listed, err := otherNodes[0].runner.List(t.Context(), false); err != nil || len(listed) != 0 {
+			t.Errorf("running plans after the cancellation: %v, %v", listed, err)
 		}
 
 		// The next plan has at most the remaining steps.
-		again, err := rest[0].runner.ProposeRebalance(t.Context(), &kvtierv1.PlanRebalanceRequest{WeightBytes: 1})
+		again, err := otherNodes[0].runner.ProposeRebalance(t.Context(), &kvtierv1.PlanRebalanceRequest{WeightBytes: 1})
 		if n := len(again.GetSteps()); err != nil || n == 0 || n > len(steps)-moved {
 			t.Errorf("the next plan has %d steps, after %d of %d: %v", n, moved, len(steps), err)
 		}
@@ -123,8 +123,8 @@ func TestRebalanceIsCancelledDuringFailover(t *testing.T) {
 			})
 			return found
 		}
-		step := &kvtierv1.PlanStep{Kind: moveKind, Session: "t/s", From: source.ID[:], To: target.ID[:], Epoch: 1}
-		id, err := source.runner.Apply(t.Context(), []*kvtierv1.PlanStep{step}, throttled, "operator")
+		step := &kvtierv1.PlanStep{Kind: migrationKind, Session: "t/s", From: source.ID[:], To: target.ID[:], Epoch: 1}
+		id, err := source.runner.Apply(t.Context(), []*kvtierv1.PlanStep{step}, throttledOptions, "operator")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -147,12 +147,12 @@ func TestLeaderDiesDuringRebalance(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 5, func(t *testing.T, tc *testCluster) {
 		leader, overloaded := tc.Leader(), tc.Follower()
-		rest := tc.Running(overloaded, leader)
-		id, steps := startSlowRebalance(tc, overloaded, rest[0])
+		otherNodes := tc.Running(overloaded, leader)
+		id, steps := startSlowRebalance(tc, overloaded, otherNodes[0])
 		leader.Crash()
-		p := rest[0].waitForPlan(id, 10*time.Minute)
+		p := otherNodes[0].waitForPlan(id, 10*time.Minute)
 		for i, s := range p.GetSteps() {
-			current, _ := rest[0].runner.session(s.GetSession())
+			current, _ := otherNodes[0].runner.session(s.GetSession())
 			to := toNodeID(steps[i].GetTo())
 
 			// Only steps that target the failed node may fail.
@@ -166,8 +166,10 @@ func TestLeaderDiesDuringRebalance(t *testing.T) {
 
 		leader.Start()
 		tc.Eventually(30*time.Second, "the node to rejoin",
-			func() bool { return rest[0].StateOf(leader.ID) == nodeUp && rest[0].Cluster.Reachable(leader.ID) })
-		waitForMigrationsToEnd(tc, rest[0])
+			func() bool {
+				return otherNodes[0].StateOf(leader.ID) == nodeUp && otherNodes[0].Cluster.Reachable(leader.ID)
+			})
+		waitForMigrationsToEnd(tc, otherNodes[0])
 	})
 }
 
@@ -176,7 +178,7 @@ func TestPlanPauses(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
 		overloaded := tc.Follower()
-		rest := tc.Running(overloaded)
+		otherNodes := tc.Running(overloaded)
 		id, steps := startSlowRebalance(tc, overloaded, tc.Leader())
 		var victim *testNode
 		for _, s := range tc.Leader().runner.plan(id).GetSteps() {
@@ -191,7 +193,7 @@ func TestPlanPauses(t *testing.T) {
 
 		victim.Crash()
 		tc.Eventually(20*time.Second, "the plan to pause",
-			func() bool { return tc.Leader().runner.plan(id).GetState() == paused })
+			func() bool { return tc.Leader().runner.plan(id).GetState() == planPaused })
 		name := fmt.Sprint("node", victim.Index)
 		st, err := tc.Leader().runner.Status(context.Background(), id)
 		if err != nil || st.GetRecord().GetReason() != "target node "+name+" is down" {
@@ -200,14 +202,14 @@ func TestPlanPauses(t *testing.T) {
 
 		victim.Start()
 		tc.Eventually(30*time.Second, "the plan to resume",
-			func() bool { s := tc.Leader().runner.plan(id).GetState(); return s == running || s == done })
+			func() bool { s := tc.Leader().runner.plan(id).GetState(); return s == planRunning || s == planDone })
 		p := tc.Leader().waitForPlan(id, 10*time.Minute)
 		for i, s := range p.GetSteps() {
 			if s.GetState() != stepDone && toNodeID(s.GetTo()) != victim.ID {
 				t.Errorf("step %d is %v: %s", i, s.GetState(), s.GetReason())
 			}
 		}
-		waitForMigrationsToEnd(tc, rest[0])
+		waitForMigrationsToEnd(tc, otherNodes[0])
 	})
 }
 
@@ -216,31 +218,38 @@ func TestDriverIgnoresItsEarlierMigration(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		leader := tc.Leader()
-		rest := tc.Running(leader)
+		otherNodes := tc.Running(leader)
 		leader.createSession("a", 1, 100)
-		if err := leader.svc.StartMigration(t.Context(), "t/a", rest[0].ID, 0, time.Minute); err != nil {
+		if err := leader.sessionService.StartMigration(
+			t.Context(),
+			"t/a",
+			otherNodes[0].ID,
+			0,
+			time.Minute,
+		); err != nil {
 			t.Fatal(err)
 		}
 
-		tc.Eventually(time.Minute, "the migration to finish", func() bool { return leader.owner("a") == rest[0] })
+		tc.Eventually(time.Minute, "the migration to finish", func() bool { return leader.owner("a") == otherNodes[0] })
 		time.Sleep(5 * time.Second) // let the nodes' cached peer misses expire; see cluster.PeerMissTTL
 		current, _ := leader.runner.session("t/a")
 		id, err := leader.runner.Apply(t.Context(), []*kvtierv1.PlanStep{
 			{
-				Kind:    moveKind,
+				Kind:    migrationKind,
 				Session: "t/a",
 				Epoch:   current.epoch,
-				From:    rest[0].ID[:],
-				To:      rest[1].ID[:],
+				From:    otherNodes[0].ID[:],
+				To:      otherNodes[1].ID[:],
 				Bytes:   100 * pageBytes,
 			},
-		}, throttled, "operator")
+		}, throttledOptions, "operator")
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		p := leader.waitForPlanState(id, done)
-		if s := p.GetSteps()[0]; s.GetState() != stepDone || s.GetDoneBytes() == 0 || leader.owner("a") != rest[1] {
+		p := leader.waitForPlanState(id, planDone)
+		if s := p.GetSteps()[0]; s.GetState() != stepDone || s.GetDoneBytes() == 0 ||
+			leader.owner("a") != otherNodes[1] {
 			t.Errorf("the step ended %v (%s), %d bytes; the session is at node %d",
 				s.GetState(), s.GetReason(), s.GetDoneBytes(), leader.owner("a").Index)
 		}
@@ -252,21 +261,21 @@ func TestPlanOmitsUnresponsiveNode(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		overloaded := tc.Follower()
-		rest := tc.Running(overloaded)
+		otherNodes := tc.Running(overloaded)
 		for i := range 12 {
 			overloaded.createSession(fmt.Sprint("s", i), 10+i, 20)
 		}
 
-		via, silent := rest[0], rest[1]
-		tc.Net.SetCut(via.Index, silent.Index, true)
-		tc.Net.SetCut(silent.Index, via.Index, true)
-		plan, err := via.runner.ProposeRebalance(t.Context(), &kvtierv1.PlanRebalanceRequest{WeightBytes: 1})
+		coordinator, silent := otherNodes[0], otherNodes[1]
+		tc.Net.SetCut(coordinator.Index, silent.Index, true)
+		tc.Net.SetCut(silent.Index, coordinator.Index, true)
+		plan, err := coordinator.runner.ProposeRebalance(t.Context(), &kvtierv1.PlanRebalanceRequest{WeightBytes: 1})
 		if err != nil || len(plan.GetSteps()) == 0 {
 			t.Fatalf("ProposeRebalance = %v, %v; want at least one step", plan, err)
 		}
 
 		for _, s := range plan.GetSteps() {
-			if toNodeID(s.GetStep().GetTo()) != via.ID {
+			if toNodeID(s.GetStep().GetTo()) != coordinator.ID {
 				t.Errorf("got step %v, want only the responsive node as a target", s)
 			}
 		}
@@ -306,7 +315,7 @@ func TestRebalanceConverges(t *testing.T) {
 		if err != nil || len(steps) != 8 {
 			t.Fatalf("%d steps, want 8: %v", len(steps), err)
 		}
-		overloaded.waitForPlanState(id, done)
+		overloaded.waitForPlanState(id, planDone)
 		for _, wait := range []time.Duration{0, 3 * time.Minute} {
 			time.Sleep(wait)
 			if again := plan(); len(again) != 0 {

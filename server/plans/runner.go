@@ -28,7 +28,7 @@ type Config struct {
 }
 
 const (
-	scanInterval      = 500 * time.Millisecond // for plans without a driver
+	scanInterval      = 500 * time.Millisecond // how often the leader looks for plans without a driver
 	driveInterval     = 100 * time.Millisecond
 	busyDriveInterval = 5 * time.Millisecond // while migrations are running
 	callTimeout       = 3 * time.Second
@@ -54,9 +54,9 @@ type Runner struct {
 
 	mu struct {
 		sync.Mutex
-		drivers map[string]*driver // by plan
-		job     *evacuation        // the latest evacuation attempt of this node, if any
-		traffic traffic            // hit throughput, for the planner
+		drivers    map[string]*driver // by plan
+		job        *evacuation        // the latest evacuation attempt of this node, if any
+		hitTraffic hitTraffic         // hit throughput, for the planner
 	}
 }
 
@@ -88,8 +88,8 @@ func (r *Runner) Close() {
 	r.loops.Wait()
 }
 
-// ready returns an error unless the Runner has started and is not closed.
-func (r *Runner) ready() error {
+// checkReady returns an error unless the Runner has started and is not closed.
+func (r *Runner) checkReady() error {
 	select {
 	case <-r.started:
 	default:
@@ -108,17 +108,17 @@ func (r *Runner) runLoop() {
 	tick := time.NewTicker(scanInterval)
 	defer tick.Stop()
 
-	// inherited holds the plans that were active while this node was a follower. One that is
+	// inherited holds the plans that were active while this node was a follower. A plan that is
 	// cancelled right after a failover still needs a driver, to abort its migrations.
 	var inherited []*dirstate.Plan
-	var sampled time.Time
+	var lastSample time.Time
 	for {
 		select {
 		case <-r.ctx.Done():
 			return
 		case now := <-tick.C:
-			if now.Sub(sampled) >= sampleInterval {
-				sampled = now
+			if now.Sub(lastSample) >= sampleInterval {
+				lastSample = now
 				r.sampleTraffic(now)
 			}
 			if !r.isLeader() {

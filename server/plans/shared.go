@@ -106,10 +106,8 @@ func applyShared(usage *placement.Usage, reports map[placement.NodeID][]*kvtierv
 					usage.Shared = append(usage.Shared, placement.SharedRun{Bytes: run.bytes})
 				}
 
-				usage.Shared[index].Copies = append(
-					usage.Shared[index].Copies,
-					placement.RunCopy{Node: node, Bytes: perTier},
-				)
+				usage.Shared[index].Copies = append(usage.Shared[index].Copies,
+					placement.RunCopy{Node: node, Bytes: perTier})
 
 				// Clip forces a copy, because sibling runs extend the same parent path.
 				current.runs = append(slices.Clip(current.runs), index)

@@ -23,7 +23,7 @@ func (m *testNode) createWithPrefix(name string, prefixChain, prefixBlocks, suff
 	defer cancel()
 
 	m.write(suffixChain, prefixBlocks, n)
-	opened, err := m.svc.Open(ctx,
+	opened, err := m.sessionService.Open(ctx,
 		&kvtierv1.OpenSessionRequest{Session: name, Tenant: "t", NamespaceId: m.tc.NamespaceID[:]})
 	if err != nil {
 		m.tc.T.Fatal(err)
@@ -36,28 +36,27 @@ func (m *testNode) createWithPrefix(name string, prefixChain, prefixBlocks, suff
 		packed = append(packed, hash[:]...)
 	}
 
-	_, err = m.svc.Append(ctx,
+	_, err = m.sessionService.Append(ctx,
 		&kvtierv1.AppendSessionRequest{Session: name, Tenant: "t", FirstBlock: existing, BlockHashes: packed})
 	if err != nil {
 		m.tc.T.Fatal(err)
 	}
 }
 
-// fork creates the session fork from the first blocks of session name.
-func (m *testNode) fork(name, fork string, blocks uint64) {
+// fork creates a session named forkName that shares the given number of leading blocks with the
+// session called name.
+func (m *testNode) fork(name, forkName string, blocks uint64) {
 	m.tc.T.Helper()
 	m.tc.Eventually(10*time.Second, "the append to be applied", func() (applied bool) {
-		m.Cluster.Directory().Read(
-			func(s *dirstate.State) {
-				rec, _ := s.Session("t/" + name)
-				applied = rec.GetChain().GetBlocks() >= blocks
-			},
-		)
+		m.Cluster.Directory().Read(func(s *dirstate.State) {
+			rec, _ := s.Session("t/" + name)
+			applied = rec.GetChain().GetBlocks() >= blocks
+		})
 		return applied
 	})
 
-	_, err := m.svc.Share(m.tc.T.Context(),
-		&kvtierv1.ShareSessionRequest{Session: name, Tenant: "t", Fork: fork, Blocks: blocks})
+	_, err := m.sessionService.Share(m.tc.T.Context(),
+		&kvtierv1.ShareSessionRequest{Session: name, Tenant: "t", Fork: forkName, Blocks: blocks})
 	if err != nil {
 		m.tc.T.Fatal(err)
 	}
@@ -105,12 +104,12 @@ func TestDrainOfForks(t *testing.T) {
 
 		plan, err := target.runner.ProposeDrain(t.Context(), source.ID, nil)
 		if err != nil || int64(plan.GetBytes()) != want || len(plan.GetSteps()) != 8 {
-			t.Errorf("a plan of %d bytes, want %d: %v, %v", plan.GetBytes(), want, plan, err)
+			t.Errorf("got a plan of %d bytes, want %d bytes in 8 steps: %v, %v", plan.GetBytes(), want, plan, err)
 		}
 
 		// The rate limit makes the sessions migrate one after another.
 		before := target.Tiers.Metrics().RemoteBytes
-		target.waitForPlanState(target.startDrain(source, &kvtierv1.PlanOptions{NodeBytesPerSecond: 1 << 20}), done)
+		target.waitForPlanState(target.startDrain(source, &kvtierv1.PlanOptions{NodeBytesPerSecond: 1 << 20}), planDone)
 		if got := target.Tiers.Metrics().RemoteBytes - before; got != want {
 			t.Errorf("%d bytes were copied, want %d", got, want)
 		}
@@ -148,12 +147,12 @@ func TestRebalanceOfForks(t *testing.T) {
 		}
 
 		before := target.Tiers.Metrics().RemoteBytes
-		id, err := target.runner.Apply(t.Context(), steps, throttled, "operator")
+		id, err := target.runner.Apply(t.Context(), steps, throttledOptions, "operator")
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		target.waitForPlanState(id, done)
+		target.waitForPlanState(id, planDone)
 		if got := target.Tiers.Metrics().RemoteBytes - before; got != int64(plan.GetBytes()) {
 			t.Errorf("%d bytes were copied, the plan said %d", got, plan.GetBytes())
 		}
@@ -164,8 +163,8 @@ func TestRebalanceOfForks(t *testing.T) {
 	})
 }
 
-// usageOfChains returns the planner input and the report for sessions with the given chains of one-byte
-// blocks.
+// usageOfChains returns the planner input and the report for sessions with the given chains of
+// one-byte blocks.
 func usageOfChains(chains [][]paging.BlockHash) (*placement.Usage, []*kvtierv1.SharedRun) {
 	c := &placement.Chains{}
 	node := placement.NodeID{1}
@@ -193,7 +192,7 @@ func TestSharedRunReportIsBounded(t *testing.T) {
 	}
 
 	u, report := usageOfChains(identical)
-	for _, run := range report { // as large as they can be
+	for _, run := range report { // use large sizes, which have the longest encoding
 		run.HbmBytes = 1 << 48
 		run.RamBytes = 1 << 48
 		run.NvmeBytes = 1 << 48

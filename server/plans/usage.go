@@ -24,18 +24,18 @@ import (
 // defaultHotWindow is how long a block or session stays hot after its last use.
 const defaultHotWindow = time.Minute
 
-// hotWindow converts the hot window option to a duration. 0 selects the default.
-func hotWindow(ms uint64) time.Duration {
+// hotWindowOf converts the hot window option to a duration. 0 selects the default.
+func hotWindowOf(ms uint64) time.Duration {
 	if ms == 0 {
 		return defaultHotWindow
 	}
 	return time.Duration(ms) * time.Millisecond
 }
 
-// traffic estimates this node's hit throughput.
-type traffic struct {
-	at             time.Time
-	blocks         int64 // hits so far
+// hitTraffic estimates this node's hit throughput.
+type hitTraffic struct {
+	sampledAt      time.Time
+	hitBlocks      int64 // cumulative hits at sampledAt
 	bytesPerSecond int64
 }
 
@@ -47,12 +47,12 @@ func (r *Runner) sampleTraffic(now time.Time) {
 	hits := m.DeviceHitBlocks + m.RAMHitBlocks + m.DiskHitBlocks
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	t := &r.mu.traffic
-	if took := now.Sub(t.at).Seconds(); !t.at.IsZero() && took > 0 && m.Blocks > 0 {
-		t.bytesPerSecond = int64(float64(hits-t.blocks) * float64(used.Sum()) / float64(m.Blocks) / took)
+	t := &r.mu.hitTraffic
+	if took := now.Sub(t.sampledAt).Seconds(); !t.sampledAt.IsZero() && took > 0 && m.Blocks > 0 {
+		t.bytesPerSecond = int64(float64(hits-t.hitBlocks) * float64(used.Sum()) / float64(m.Blocks) / took)
 	}
-	t.at = now
-	t.blocks = hits
+	t.sampledAt = now
+	t.hitBlocks = hits
 }
 
 // replicaFinder works out which local blocks have no copy on another live node. It relies on
@@ -78,7 +78,7 @@ func (r *Runner) newReplicaFinder() *replicaFinder {
 		for _, n := range s.Nodes() {
 			if n.ID != r.cfg.Self && n.State == nodeUp {
 				finder.up[n.ID] = true
-				finder.trusted[n.ID] = !n.MissedBatch // after a missed batch, its claims may be wrong
+				finder.trusted[n.ID] = !n.MissedBatch // a lost batch of updates may leave wrong claims
 			}
 		}
 	})
@@ -138,12 +138,12 @@ func newUnreplicatedBlock(ns *paging.Namespace, b *tier.BlockState, parts paging
 	}
 }
 
-// lookupChunk limits the lookups per hold of the directory lock.
-const lookupChunk = 2048
+// lookupChunkBlocks limits the lookups per hold of the directory lock.
+const lookupChunkBlocks = 2048
 
 // eachUnreplicated calls f with every local block that has parts no trusted peer claims.
 func (finder *replicaFinder) eachUnreplicated(f func(unreplicatedBlock)) {
-	chunk := make([]tier.BlockState, 0, lookupChunk)
+	chunk := make([]tier.BlockState, 0, lookupChunkBlocks)
 	flush := func() {
 		for _, b := range finder.filterUnreplicated(chunk) {
 			f(b)
@@ -156,7 +156,7 @@ func (finder *replicaFinder) eachUnreplicated(f func(unreplicatedBlock)) {
 
 	finder.r.tier.ScanBlocks(func(b tier.BlockState) {
 		chunk = append(chunk, b)
-		if len(chunk) == lookupChunk {
+		if len(chunk) == lookupChunkBlocks {
 			flush()
 		}
 	})
@@ -195,7 +195,7 @@ func (r *Runner) localUsage(
 	ctx context.Context,
 	req *kvtierv1.GetNodeUsageRequest,
 ) (*kvtierv1.GetNodeUsageResponse, error) {
-	if err := r.ready(); err != nil {
+	if err := r.checkReady(); err != nil {
 		return nil, err
 	}
 
@@ -212,7 +212,7 @@ func (r *Runner) localUsage(
 
 	// Hot blocks are always copied, whereas a drain may drop cold ones, so the planner needs both
 	// totals.
-	hotSince := time.Now().Add(-hotWindow(req.GetHotWindowMs())).Unix()
+	hotSince := time.Now().Add(-hotWindowOf(req.GetHotWindowMs())).Unix()
 	r.newReplicaFinder().eachUnreplicated(func(b unreplicatedBlock) {
 		if int64(b.lastUsed) >= hotSince {
 			resp.UnreplicatedHotBytes += uint64(b.bytes)
@@ -230,19 +230,16 @@ func (r *Runner) localUsage(
 
 	budget, used := r.cfg.Tiers()
 	for i, t := range []kvtierv1.Tier{kvtierv1.Tier_TIER_HBM, kvtierv1.Tier_TIER_RAM, kvtierv1.Tier_TIER_NVME} {
-		resp.Tiers = append(
-			resp.Tiers,
-			&kvtierv1.TierUse{
-				Tier:         t,
-				BudgetBytes:  uint64(budget[i]),
-				UsedBytes:    uint64(used[i]),
-				SessionBytes: uint64(sessionBytes[i]),
-			},
-		)
+		resp.Tiers = append(resp.Tiers, &kvtierv1.TierUse{
+			Tier:         t,
+			BudgetBytes:  uint64(budget[i]),
+			UsedBytes:    uint64(used[i]),
+			SessionBytes: uint64(sessionBytes[i]),
+		})
 	}
 
 	r.mu.Lock()
-	resp.HitBytesPerSecond = uint64(max(0, r.mu.traffic.bytesPerSecond))
+	resp.HitBytesPerSecond = uint64(max(0, r.mu.hitTraffic.bytesPerSecond))
 	r.mu.Unlock()
 	return resp, nil
 }
@@ -294,12 +291,12 @@ func (r *Runner) sessionsOf(node placement.NodeID) (out []string) {
 	return out
 }
 
-// gatherUsage collects the planner's input. If only is not empty, it includes just those nodes'
+// gatherUsage collects the planner's input. If onlyNodes is not empty, it includes just those nodes'
 // sessions. Nodes that do not respond in time are treated as down and listed in unresponsive.
 func (r *Runner) gatherUsage(
 	ctx context.Context,
 	o *kvtierv1.PlanOptions,
-	only ...placement.NodeID,
+	onlyNodes ...placement.NodeID,
 ) (u *placement.Usage, unresponsive []placement.UnplacedData, err error) {
 	ctx, cancel := context.WithTimeout(ctx, gatherTimeout)
 	defer cancel()
@@ -325,21 +322,21 @@ func (r *Runner) gatherUsage(
 			defer mu.Unlock()
 			if err != nil {
 				node.Status = placement.Down
-				unresponsive = append(unresponsive, unresponsiveNote(&n, slices.Contains(only, n.ID)))
+				unresponsive = append(unresponsive, unresponsiveNote(&n, slices.Contains(onlyNodes, n.ID)))
 			}
 			u.Nodes, shared[n.ID] = append(u.Nodes, node), resp.GetShared()
 		})
 	}
 
 	// Gather the sessions while the node queries run, because those may use up the timeout.
-	sessions, usage, err := r.gatherSessions(ctx, only)
+	sessions, usage, err := r.gatherSessions(ctx, onlyNodes)
 	calls.Wait()
 
 	// The responses arrive in any order. Sort them so that equal usage gives an equal plan.
 	slices.SortFunc(u.Nodes, func(a, b placement.NodeUsage) int { return slices.Compare(a.ID[:], b.ID[:]) })
 	slices.SortFunc(unresponsive, func(a, b placement.UnplacedData) int { return slices.Compare(a.Node[:], b.Node[:]) })
 	u.Sessions = sessions
-	apportionTraffic(u, usage, hotWindow(o.GetHotWindowMs()))
+	apportionTraffic(u, usage, hotWindowOf(o.GetHotWindowMs()))
 	applyShared(u, shared)
 	return u, unresponsive, err
 }
@@ -351,7 +348,8 @@ func unresponsiveNote(n *dirstate.Node, drained bool) placement.UnplacedData {
 		Reason: n.Name + " did not report its usage in time and is left out of the plan",
 	}
 	if drained {
-		note.Reason = n.Name + " did not report its usage in time; session sizes are estimated, and other blocks are planned during the copy"
+		note.Reason = n.Name + " did not report its usage in time; " +
+			"session sizes are estimated, and other blocks are planned during the copy"
 	}
 	return note
 }
@@ -361,7 +359,7 @@ func decodeUsage(node *placement.NodeUsage, resp *kvtierv1.GetNodeUsageResponse)
 	node.UnreplicatedHotBytes = int64(resp.GetUnreplicatedHotBytes())
 	node.UnreplicatedColdBytes = int64(resp.GetUnreplicatedColdBytes())
 	node.HitBytesPerSecond = int64(resp.GetHitBytesPerSecond())
-	hot := node.UnreplicatedHotBytes
+	hotBytesLeft := node.UnreplicatedHotBytes
 	for _, use := range resp.GetTiers() {
 		t, ok := tierIndex(use.GetTier())
 		if !ok {
@@ -372,24 +370,24 @@ func decodeUsage(node *placement.NodeUsage, resp *kvtierv1.GetNodeUsageResponse)
 		// A cache is always full, so count as evictable everything except sessions and unreplicated
 		// hot blocks.
 		nonSession := max(0, node.Used[t]-int64(use.GetSessionBytes()))
-		stationary := min(nonSession, hot)
-		hot -= stationary
-		node.Evictable[t] = nonSession - stationary
-		node.ImmovableBytes += stationary
+		immovable := min(nonSession, hotBytesLeft)
+		hotBytesLeft -= immovable
+		node.Evictable[t] = nonSession - immovable
+		node.ImmovableBytes += immovable
 	}
 }
 
 // gatherSessions returns the active sessions of the given nodes, or of all nodes, with their usage.
 func (r *Runner) gatherSessions(
 	ctx context.Context,
-	only []placement.NodeID,
+	onlyNodes []placement.NodeID,
 ) (out []placement.SessionUsage, usage map[string]*kvtierv1.SessionUsage, err error) {
 	var names []string
 	r.eachSession(func(rec *dirstate.Session, now int64) {
 		owner := toNodeID(rec.GetOwner())
 
 		// A session that is already migrating cannot be planned.
-		if (len(only) > 0 && !slices.Contains(only, owner)) ||
+		if (len(onlyNodes) > 0 && !slices.Contains(onlyNodes, owner)) ||
 			rec.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
 			return
 		}
@@ -414,24 +412,24 @@ func (r *Runner) gatherSessions(
 
 // apportionTraffic sets each session's size and hit throughput. Hits are not counted per session,
 // so a node's throughput is divided among its hot sessions by size.
-func apportionTraffic(u *placement.Usage, usage map[string]*kvtierv1.SessionUsage, hot time.Duration) {
+func apportionTraffic(u *placement.Usage, usage map[string]*kvtierv1.SessionUsage, hotWindow time.Duration) {
 	total := map[placement.NodeID]int64{}
 	for i := range u.Sessions {
 		session := &u.Sessions[i]
 		session.Bytes = tierBytes(usage[string(session.ID)])
-		if session.Idle < hot {
+		if session.Idle < hotWindow {
 			total[session.Owner] += session.Bytes.Sum()
 		}
 	}
 
-	traffic := map[placement.NodeID]int64{}
+	hitTraffic := map[placement.NodeID]int64{}
 	for i := range u.Nodes {
-		traffic[u.Nodes[i].ID] = u.Nodes[i].HitBytesPerSecond
+		hitTraffic[u.Nodes[i].ID] = u.Nodes[i].HitBytesPerSecond
 	}
 
 	for i := range u.Sessions {
-		if session := &u.Sessions[i]; session.Idle < hot && total[session.Owner] > 0 {
-			session.HitBytesPerSecond = int64(float64(traffic[session.Owner]) * float64(session.Bytes.Sum()) /
+		if session := &u.Sessions[i]; session.Idle < hotWindow && total[session.Owner] > 0 {
+			session.HitBytesPerSecond = int64(float64(hitTraffic[session.Owner]) * float64(session.Bytes.Sum()) /
 				float64(total[session.Owner]))
 		}
 	}

@@ -23,9 +23,9 @@ import (
 // hold the blocks. This file implements that check.
 
 const (
-	verifyChunk  = 65536            // blocks per round of queries
-	flushTimeout = 10 * time.Second // for peers to make any progress flushing
-	maxFill      = 0.95             // usable fraction of a tier, as in the planner
+	verifyChunkBlocks = 65536            // blocks per round of queries
+	flushTimeout      = 10 * time.Second // for peers to make any progress flushing
+	maxUtilization    = 0.95             // usable fraction of a tier, as in the planner
 )
 
 // blockSet is a compact set of blocks, keyed by 8 bytes of the claim key. It may hold millions.
@@ -69,9 +69,9 @@ func (e *evacuation) verifyReplicated(
 	// Check the local blocks in chunks, except cold ones that may be dropped. A pending block is
 	// claimed by a peer but not yet confirmed. An unclaimed one has no known copy.
 	finder := e.r.newReplicaFinder()
-	cold := e.coldBefore()
+	coldCutoff := e.coldBefore()
 	var pending, unclaimed []tier.BlockState
-	chunk := make([]tier.BlockState, 0, verifyChunk)
+	chunk := make([]tier.BlockState, 0, verifyChunkBlocks)
 	flush := func() {
 		chunkPending, chunkUnclaimed := finder.queryHolders(ctx, chunk, targets)
 		pending = append(pending, chunkPending...)
@@ -80,9 +80,9 @@ func (e *evacuation) verifyReplicated(
 	}
 
 	e.r.tier.ScanBlocks(func(b tier.BlockState) {
-		if int64(b.LastUsed) >= cold {
+		if int64(b.LastUsed) >= coldCutoff {
 			chunk = append(chunk, b)
-			if len(chunk) == verifyChunk {
+			if len(chunk) == verifyChunkBlocks {
 				flush()
 			}
 		}
@@ -92,14 +92,15 @@ func (e *evacuation) verifyReplicated(
 
 	// Poll the remaining blocks for as long as their number keeps shrinking.
 	interval := claimPollInterval
-	for until := time.Now().Add(flushTimeout); len(pending) > 0 && time.Now().Before(until) && sleep(ctx, interval); {
+	deadline := time.Now().Add(flushTimeout)
+	for len(pending) > 0 && time.Now().Before(deadline) && sleep(ctx, interval) {
 		start := time.Now()
 		finder = e.r.newReplicaFinder()
 		stillPending, lost := finder.queryHolders(ctx, pending, targets)
 
 		// Progress restarts the timeout, so that a slow disk is not mistaken for a failing one.
 		if len(stillPending) < len(pending) {
-			until = time.Now().Add(flushTimeout)
+			deadline = time.Now().Add(flushTimeout)
 		}
 		pending = stillPending
 		unclaimed = append(unclaimed, lost...)
@@ -123,21 +124,22 @@ func (e *evacuation) verifyReplicated(
 // queryHolders asks the nodes that claim the blocks to confirm them, and to flush those that are on
 // disk here. It returns the claimed parts that are not confirmed yet, and the unclaimed parts.
 //
-// A full directory does not list every copy, so what the targets of the drain hold counts as claimed.
+// A full directory does not list every copy, so blocks that the drain's targets report holding also
+// count as claimed.
 func (finder *replicaFinder) queryHolders(
 	ctx context.Context,
 	blocks []tier.BlockState,
 	targets []placement.NodeID,
 ) (pending, unclaimed []tier.BlockState) {
-	// Group the blocks by the trusted nodes that claim them, in chunks that keep the directory's
-	// lock short.
+	// Group the blocks by the trusted nodes that claim them, in chunks so that the directory's lock
+	// is held only briefly.
 	claims := map[placement.NodeID][]int{}
 	claimed := make([]paging.PartSet, len(blocks))
 	unconfirmed := make([]paging.PartSet, len(blocks))
-	for first := 0; first < len(blocks); first += lookupChunk {
+	for first := 0; first < len(blocks); first += lookupChunkBlocks {
 		finder.r.directory().Read(func(s *dirstate.State) {
 			var holders []dirstate.Holder
-			for i := first; i < min(first+lookupChunk, len(blocks)); i++ {
+			for i := first; i < min(first+lookupChunkBlocks, len(blocks)); i++ {
 				b := &blocks[i]
 				unconfirmed[i] = b.Parts
 				holders = s.Locate(cluster.ClaimKey(b.ID.Namespace, b.ID.Hash), holders[:0])
@@ -273,7 +275,7 @@ func (finder *replicaFinder) queryNode(
 // markFailingDisks excludes, as targets, responsive nodes that did not flush the given blocks.
 func (e *evacuation) markFailingDisks(finder *replicaFinder, blocks []tier.BlockState) {
 	finder.r.directory().Read(func(s *dirstate.State) {
-		for i := range blocks[:min(len(blocks), lookupChunk)] {
+		for i := range blocks[:min(len(blocks), lookupChunkBlocks)] {
 			for _, holder := range s.Locate(cluster.ClaimKey(blocks[i].ID.Namespace, blocks[i].ID.Hash), nil) {
 				if finder.trusted[holder.Node] {
 					e.failingDisks[holder.Node] = true
@@ -307,9 +309,9 @@ func (e *evacuation) queryCapacity(ctx context.Context, finder *replicaFinder) m
 
 // capacityOf returns the available bytes on a node's disk, or in its RAM if it has no disk.
 func capacityOf(usage *kvtierv1.GetNodeUsageResponse) (room int64) {
-	for _, use := range usage.GetTiers() { // NVMe comes last and wins
+	for _, use := range usage.GetTiers() { // NVMe is listed last, so it overrides RAM
 		if use.GetBudgetBytes() > 0 && use.GetTier() != kvtierv1.Tier_TIER_HBM {
-			usable := int64(maxFill * float64(use.GetBudgetBytes()))
+			usable := int64(maxUtilization * float64(use.GetBudgetBytes()))
 			reserved := int64(min(use.GetSessionBytes()+usage.GetUnreplicatedHotBytes(), math.MaxInt64))
 			room = usable - reserved
 		}

@@ -10,8 +10,8 @@ import (
 )
 
 // canCommit reports whether a proposal succeeds within the timeout.
-func (m *testNode) canCommit(within time.Duration) bool {
-	ctx, cancel := context.WithTimeout(context.Background(), within)
+func (m *testNode) canCommit(timeout time.Duration) bool {
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	return m.Cluster.Directory().Audit(ctx, "test", "probe", "", "") == nil
 }
@@ -19,13 +19,13 @@ func (m *testNode) canCommit(within time.Duration) bool {
 // stopDrained stops drained nodes at once and checks that the rest keep their quorum and leader.
 func (tc *testCluster) stopDrained(nodes ...*testNode) {
 	tc.T.Helper()
-	rest := tc.Running(nodes...)
-	leader, _ := rest[0].Cluster.Directory().Leader()
+	otherNodes := tc.Running(nodes...)
+	leader, _ := otherNodes[0].Cluster.Directory().Leader()
 	for _, drained := range nodes {
 		drained.Crash()
 	}
 
-	for _, m := range rest {
+	for _, m := range otherNodes {
 		if !m.canCommit(time.Second) {
 			tc.T.Errorf("node %d: cannot commit after the drained nodes stopped", m.Index)
 		}
@@ -44,17 +44,17 @@ func TestDrainedLeaderHandsOverVote(t *testing.T) {
 			t.Fatal("the leader has no vote")
 		}
 
-		rest := tc.Running(drained)
-		rest[0].waitForPlanState(rest[0].startDrain(drained, nil), done)
-		tc.Eventually(10*time.Second, "another node has its vote", func() bool {
-			s := rest[0].Cluster.Directory().Status()
+		otherNodes := tc.Running(drained)
+		otherNodes[0].waitForPlanState(otherNodes[0].startDrain(drained, nil), planDone)
+		tc.Eventually(10*time.Second, "another node to take over the vote", func() bool {
+			s := otherNodes[0].Cluster.Directory().Status()
 			return s.Voters == 3 && !drained.Cluster.Directory().Status().Voter
 		})
 
 		tc.stopDrained(drained)
 		drained.Start()
-		tc.Eventually(20*time.Second, "the node is seen again",
-			func() bool { return rest[0].Cluster.Reachable(drained.ID) })
+		tc.Eventually(20*time.Second, "the node to be reachable again",
+			func() bool { return otherNodes[0].Cluster.Reachable(drained.ID) })
 		time.Sleep(15 * time.Second)
 		if s := drained.Cluster.Directory().Status(); s.Voter {
 			t.Error("a drained node that is back has a vote again")
@@ -67,14 +67,14 @@ func TestDrainOfTheOnlyVoter(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
 		drained := tc.Leader()
-		rest := tc.Running(drained)
+		otherNodes := tc.Running(drained)
 		drained.createSession("a", 1, 40)
 		drained.put(3, 100)
-		rest[0].waitForPlanState(rest[0].startDrain(drained, nil), done)
+		otherNodes[0].waitForPlanState(otherNodes[0].startDrain(drained, nil), planDone)
 		tc.stopDrained(drained)
 		for c, n := range map[int]int{1: 40, 3: 100} {
-			if got := rest[0].fetch(c, n); got != n {
-				t.Errorf("%d of %d blocks of chain %d", got, n, c)
+			if got := otherNodes[0].fetch(c, n); got != n {
+				t.Errorf("fetched %d of %d blocks of chain %d, want all", got, n, c)
 			}
 		}
 	})
@@ -86,21 +86,21 @@ func TestDrainOfTwoVotersAtOnce(t *testing.T) {
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Leader()
 		other := tc.Running(drained)[0]
-		last := tc.Running(drained, other)[0]
-		firstPlan := last.startDrain(drained, nil)
-		secondPlan := last.startDrain(other, nil)
-		last.waitForPlanState(firstPlan, done)
-		last.waitForPlanState(secondPlan, done)
+		survivor := tc.Running(drained, other)[0]
+		firstPlan := survivor.startDrain(drained, nil)
+		secondPlan := survivor.startDrain(other, nil)
+		survivor.waitForPlanState(firstPlan, planDone)
+		survivor.waitForPlanState(secondPlan, planDone)
 		tc.stopDrained(drained, other)
 		for _, m := range []*testNode{drained, other} {
 			m.Start()
-			if err := last.runner.Undrain(t.Context(), m.ID, "operator"); err != nil {
+			if err := survivor.runner.Undrain(t.Context(), m.ID, "operator"); err != nil {
 				t.Fatal(err)
 			}
 		}
 
-		tc.Eventually(30*time.Second, "all three vote",
-			func() bool { return last.Cluster.Directory().Status().Voters == 3 })
+		tc.Eventually(30*time.Second, "all three nodes to be voters",
+			func() bool { return survivor.Cluster.Directory().Status().Voters == 3 })
 	})
 }
 
@@ -110,9 +110,9 @@ func TestDrainedVoterWithoutReplacement(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Leader()
-		rest := tc.Running(drained)
-		rest[0].waitForPlanState(rest[0].startDrain(drained, nil), done)
-		if s := rest[0].Cluster.Directory().Status(); s.Voters != 3 {
+		otherNodes := tc.Running(drained)
+		otherNodes[0].waitForPlanState(otherNodes[0].startDrain(drained, nil), planDone)
+		if s := otherNodes[0].Cluster.Directory().Status(); s.Voters != 3 {
 			t.Errorf("got %d voters while the drained node still runs, want 3", s.Voters)
 		}
 
@@ -126,22 +126,26 @@ func TestDrainedVoterWithoutReplacement(t *testing.T) {
 func TestDrainWhileAnotherVoterIsDown(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
-		last, drained := tc.Leader(), tc.Follower()
-		other := tc.Running(last, drained)[0]
+		survivor, drained := tc.Leader(), tc.Follower()
+		other := tc.Running(survivor, drained)[0]
 		other.Crash()
-		tc.Eventually(time.Minute, "a node is down", func() bool { return last.StateOf(other.ID) == nodeDown })
-		last.waitForPlanState(last.startDrain(drained, nil), done)
+		tc.Eventually(
+			time.Minute,
+			"the crashed node to be marked down",
+			func() bool { return survivor.StateOf(other.ID) == nodeDown },
+		)
+		survivor.waitForPlanState(survivor.startDrain(drained, nil), planDone)
 		tc.stopDrained(drained)
 		for _, m := range []*testNode{drained, other} {
 			m.Start()
 		}
 
-		if err := last.runner.Undrain(t.Context(), drained.ID, "operator"); err != nil {
+		if err := survivor.runner.Undrain(t.Context(), drained.ID, "operator"); err != nil {
 			t.Fatal(err)
 		}
 
-		tc.Eventually(30*time.Second, "all three vote",
-			func() bool { return last.Cluster.Directory().Status().Voters == 3 })
+		tc.Eventually(30*time.Second, "all three nodes to be voters",
+			func() bool { return survivor.Cluster.Directory().Status().Voters == 3 })
 	})
 }
 
@@ -153,13 +157,13 @@ func TestDrainOfAVoterThatIsNeeded(t *testing.T) {
 		drained := tc.Leader()
 		other := tc.Running(drained)[0]
 		other.Raft.Hang(true)
-		time.Sleep(5 * time.Second) // it does not answer the leader
+		time.Sleep(5 * time.Second) // long enough for the leader to see that the node does not respond
 		defer other.Raft.Hang(false)
 
 		id := drained.startDrain(drained, nil)
 		time.Sleep(retireVoterTimeout / 2)
 		drained.write(9, 0, 50)
-		p := drained.waitForPlanState(id, done)
+		p := drained.waitForPlanState(id, planDone)
 		took := time.Duration(p.GetEndedUnixMs()-p.GetStartedUnixMs()) * time.Millisecond
 		if took < retireVoterTimeout || !strings.Contains(p.GetReason(), "quorum") {
 			t.Errorf("the drain ended after %v: %q", took, p.GetReason())
@@ -181,7 +185,7 @@ func TestDeadlineWhileAVoteIsNeeded(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		defer other.Raft.Hang(false)
 
-		p := drained.waitForPlanState(drained.startDrain(drained, &kvtierv1.PlanOptions{DeadlineMs: 12_000}), done)
+		p := drained.waitForPlanState(drained.startDrain(drained, &kvtierv1.PlanOptions{DeadlineMs: 12_000}), planDone)
 		if !strings.Contains(p.GetReason(), "quorum") {
 			t.Errorf("the drain ended with %q, want a quorum warning", p.GetReason())
 		}
@@ -210,7 +214,7 @@ func TestVoteTransferIsRetried(t *testing.T) {
 			}
 
 			other.Raft.Hang(false)
-			if p := other.waitForPlanState(id, done); p.GetReason() != "" {
+			if p := other.waitForPlanState(id, planDone); p.GetReason() != "" {
 				t.Errorf("partitioned %v: the drain ended with %q", partitioned, p.GetReason())
 			}
 
