@@ -1,6 +1,7 @@
 package member
 
 import (
+	"cmp"
 	"net"
 	"sync"
 
@@ -25,7 +26,7 @@ type gatedTransport struct {
 	running sync.WaitGroup
 }
 
-// listen binds the gossip port, and stores it in conf if it was 0.
+// listen binds the gossip port, and stores it in those of conf's ports that were 0.
 func listen(conf *memberlist.Config) (_ *gatedTransport, err error) {
 	t := &gatedTransport{streams: make(chan net.Conn), stop: make(chan struct{})}
 	for range maxBindAttempts {
@@ -42,7 +43,7 @@ func listen(conf *memberlist.Config) (_ *gatedTransport, err error) {
 
 	if conf.BindPort == 0 {
 		conf.BindPort = t.GetAutoBindPort()
-		conf.AdvertisePort = conf.BindPort
+		conf.AdvertisePort = cmp.Or(conf.AdvertisePort, conf.BindPort)
 	}
 	t.running.Go(t.admitLoop)
 	return t, nil

@@ -203,21 +203,21 @@ func TestRequestRefused(t *testing.T) {
 	// Offsets of the part table and the block table. Bytes 36 and 38 hold their lengths.
 	const parts, blocks = requestFixedBytes, requestFixedBytes + 2*requestPartBytes
 	for what, corrupt := range map[string]func(b []byte) []byte{
-		"truncated header":   func(b []byte) []byte { return b[:requestFixedBytes-1] },
-		"last byte missing":  func(b []byte) []byte { return b[:len(b)-1] },
-		"trailing byte":      func(b []byte) []byte { return append(b, 0) },
-		"no parts":           func(b []byte) []byte { b[36] = 0; return b },
-		"65 parts":           func(b []byte) []byte { b[36] = 65; return b },
-		"no blocks":          func(b []byte) []byte { b[38] = 0; return b },
-		"part 64":            func(b []byte) []byte { b[parts+requestPartBytes] = 64; return b },
-		"parts out of order": func(b []byte) []byte { b[parts+requestPartBytes] = 1; return b },
-		"non-zero padding":   func(b []byte) []byte { b[parts+1] = 1; return b },
-		"zero page length":   func(b []byte) []byte { clear(b[parts+4 : parts+8]); return b },
-		"oversized page":     func(b []byte) []byte { b[parts+7] = 0x80; return b },
-		"batch too large":    func(b []byte) []byte { b[parts+6] = 0x70; return b },
-		"empty part set":     func(b []byte) []byte { clear(b[blocks+32 : blocks+40]); return b },
-		"undeclared part":    func(b []byte) []byte { b[blocks+32] |= 8; return b },
-		"unused part":        func(b []byte) []byte { b[blocks+32] &^= 4; return b },
+		"truncated header":                 func(b []byte) []byte { return b[:requestFixedBytes-1] },
+		"last byte missing":                func(b []byte) []byte { return b[:len(b)-1] },
+		"trailing byte":                    func(b []byte) []byte { return append(b, 0) },
+		"no parts":                         func(b []byte) []byte { b[36] = 0; return b },
+		"too many parts":                   func(b []byte) []byte { b[36], b[37] = 1, 1; return b }, // 257
+		"no blocks":                        func(b []byte) []byte { b[38] = 0; return b },
+		"blocks lack the word for part 64": func(b []byte) []byte { b[parts+requestPartBytes] = 64; return b },
+		"parts out of order":               func(b []byte) []byte { b[parts+requestPartBytes] = 1; return b },
+		"non-zero padding":                 func(b []byte) []byte { b[parts+1] = 1; return b },
+		"zero page length":                 func(b []byte) []byte { clear(b[parts+4 : parts+8]); return b },
+		"oversized page":                   func(b []byte) []byte { b[parts+7] = 0x80; return b },
+		"batch too large":                  func(b []byte) []byte { b[parts+6] = 0x70; return b },
+		"empty part set":                   func(b []byte) []byte { clear(b[blocks+32 : blocks+40]); return b },
+		"undeclared part":                  func(b []byte) []byte { b[blocks+32] |= 8; return b },
+		"unused part":                      func(b []byte) []byte { b[blocks+32] &^= 4; return b },
 	} {
 		if _, err := decodeRequest(corrupt(validRequest())); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: %v, want %v", what, err, paging.ErrInvalid)
