@@ -30,7 +30,7 @@ func TestAdmin(t *testing.T) {
 	engine := n.attachRaw(
 		t,
 		noToken,
-		&kvtierv1.Hello{Engine: "vllm", EngineVersion: "1.2", GroupId: "g", GroupSecret: secret},
+		&kvtierv1.Hello{Engine: "vllm", EngineVersion: "1.2", GroupId: "g", GroupSecret: groupSecret},
 	)
 	ns := engine.register(4096, onePart)
 	hashes := blockHashes(0, 30)
@@ -53,15 +53,15 @@ func TestAdmin(t *testing.T) {
 		t.Errorf("committed blocks %v, want 30", got)
 	}
 
-	origin := ""
+	ramSetting := ""
 	for _, c := range status.GetConfig() {
 		if c.GetName() == "ram" {
-			origin = c.GetValue() + " from " + c.GetOrigin()
+			ramSetting = c.GetValue() + " from " + c.GetOrigin()
 		}
 	}
 
-	if origin != "32MiB from flag" {
-		t.Errorf("ram setting: got %q, want 32MiB from flag", origin)
+	if ramSetting != "32MiB from flag" {
+		t.Errorf("ram setting: got %q, want 32MiB from flag", ramSetting)
 	}
 
 	// ListTiers reports the stored and leased bytes of the only tier.
@@ -113,7 +113,7 @@ func TestAdmin(t *testing.T) {
 	// ListAttachments describes the engine.
 	attachments, err := admin.ListAttachments(t.Context(), &kvtierv1.ListAttachmentsRequest{})
 	if err != nil || len(attachments.GetAttachments()) != 1 {
-		t.Fatal(attachments, err)
+		t.Fatalf("ListAttachments = %v, %v; want one attachment", attachments, err)
 	}
 	if a := attachments.GetAttachments()[0]; a.GetEngine() != "vllm 1.2" || a.GetGroup() != "g" ||
 		a.GetState() != "attached" ||
@@ -137,33 +137,34 @@ func TestCountersAreConsistent(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	requested, hits := 0, 0
+	requestedBlocks, hitBlocks := 0, 0
 	for i := range 10 {
 		hashes := blockHashes(0, 4*(i+1)) // each request extends the one before it
 		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 		if err != nil || l.UsableBlocks != 4*i {
-			t.Fatalf("request %d: %d usable, %v", i, l.UsableBlocks, err)
+			t.Fatalf("request %d: got %d usable blocks, %v; want %d", i, l.UsableBlocks, err, 4*i)
 		}
 		if l.ID != 0 {
 			checkLease(t, l, hashes, onePart)
 		}
 
-		requested += len(hashes)
-		hits += 4 * i
+		requestedBlocks += len(hashes)
+		hitBlocks += 4 * i
+		missedBlocks := requestedBlocks - hitBlocks
 		write(t, c, ns, hashes)
-		m := scrape(t, "http://"+n.HTTPAddr().String()+"/metrics")
+		values := scrape(t, "http://"+n.HTTPAddr().String()+"/metrics")
 		for name, want := range map[string]int{
-			`kvtier_cache_requested_tokens_total{model="m",tenant="default"}`:                 16 * requested,
-			`kvtier_cache_hit_tokens_total{model="m",tenant="default",tier="ram"}`:            16 * hits,
-			`kvtier_cache_missed_tokens_total{model="m",reason="not_found",tenant="default"}`: 16 * (requested - hits),
-			`kvtier_cache_read_bytes_total{model="m",tenant="default"}`:                       4096 * hits,
+			`kvtier_cache_requested_tokens_total{model="m",tenant="default"}`:                 16 * requestedBlocks,
+			`kvtier_cache_hit_tokens_total{model="m",tenant="default",tier="ram"}`:            16 * hitBlocks,
+			`kvtier_cache_missed_tokens_total{model="m",reason="not_found",tenant="default"}`: 16 * missedBlocks,
+			`kvtier_cache_read_bytes_total{model="m",tenant="default"}`:                       4096 * hitBlocks,
 			`kvtier_cache_written_bytes_total{model="m",tenant="default"}`:                    4096 * len(hashes),
 			"kvtier_tier_committed_blocks_total":                                              4 * (i + 1),
 			"kvtier_server_leases":                                                            0,
 			"kvtier_server_reservations":                                                      0,
 		} {
-			if m[name] != fmt.Sprint(want) {
-				t.Errorf("request %d: %s is %q, want %d", i, name, m[name], want)
+			if values[name] != fmt.Sprint(want) {
+				t.Errorf("request %d: %s is %q, want %d", i, name, values[name], want)
 			}
 		}
 	}
@@ -241,17 +242,18 @@ func TestIDPrefixes(t *testing.T) {
 	c := n.client(t, client.Config{Engine: "test"})
 	adminClient := n.adminClient(t)
 
-	// Find and register two namespaces whose IDs share their first four digits.
+	// Vary the model name until two namespace IDs share their first four hex digits, and register
+	// both.
 	byPrefix := map[string]paging.Namespace{}
 	var ids []string
-	var digits string
+	var sharedPrefix string
 	for i := 0; ids == nil; i++ {
 		ns := testNamespace(1000, onePart)
 		ns.Layout.Model = strconv.Itoa(i)
 		ns.Tenant = "default"
-		digits = ns.ID().String()[:4]
-		other, known := byPrefix[digits]
-		byPrefix[digits] = ns
+		sharedPrefix = ns.ID().String()[:4]
+		other, known := byPrefix[sharedPrefix]
+		byPrefix[sharedPrefix] = ns
 		if !known {
 			continue
 		}
@@ -275,7 +277,7 @@ func TestIDPrefixes(t *testing.T) {
 			}
 		}
 		if b, _, err := adminClient.Block(t.Context(), id[:16]+"/"+hash[:16], false); err != nil || b.Namespace != id {
-			t.Errorf("block by ID prefix: %+v, %v", b, err)
+			t.Errorf("Block by ID prefixes = %+v, %v; want a block of namespace %s", b, err, id)
 		}
 	}
 
@@ -285,14 +287,14 @@ func TestIDPrefixes(t *testing.T) {
 			strings.Contains(err.Error(), ids[1][:16])
 	}
 
-	if _, err := adminClient.Namespace(t.Context(), digits); !listsCandidates(err) {
+	if _, err := adminClient.Namespace(t.Context(), sharedPrefix); !listsCandidates(err) {
 		t.Errorf("ambiguous namespace prefix: got %v, want ErrInvalid listing both", err)
 	}
 	if _, _, err := adminClient.Block(t.Context(), hash, false); !listsCandidates(err) {
-		t.Errorf("same hash in two namespaces: %v", err)
+		t.Errorf("same hash in two namespaces: got %v, want ErrInvalid listing both", err)
 	}
 	if _, err := adminClient.Namespace(t.Context(), ids[0][:16]+"0000"); !errors.Is(err, paging.ErrUnknownNamespace) {
-		t.Errorf("prefix without a match: %v", err)
+		t.Errorf("prefix without a match: got %v, want ErrUnknownNamespace", err)
 	}
 
 	for _, bad := range []string{"", "abc", "wxyz", hash + "00"} {

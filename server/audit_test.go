@@ -14,17 +14,18 @@ import (
 	"github.com/kvtier/kvtier/server/config"
 )
 
-// auditor checks that operations add audit records. seen counts the records already examined.
+// auditor checks that operations add records to the audit log.
 type auditor struct {
 	t     *testing.T
 	admin *admin.Client
-	seen  int
+	seen  int // number of records that earlier checks have consumed
 }
 
-// expectRecord runs do, and checks that it adds an audit record with the given actor and action.
-func (a *auditor) expectRecord(actor, action string, do func() error) {
+// expectRecord runs operation, and checks that it adds an audit record with the given requester and
+// action.
+func (a *auditor) expectRecord(requester, action string, operation func() error) {
 	a.t.Helper()
-	if err := do(); err != nil {
+	if err := operation(); err != nil {
 		a.t.Errorf("%s: %v", action, err)
 		return
 	}
@@ -39,8 +40,8 @@ func (a *auditor) expectRecord(actor, action string, do func() error) {
 		unseen = records[min(a.seen, len(records)):]
 		for _, r := range unseen {
 			if r.Action == action {
-				if r.Requester != actor {
-					a.t.Errorf("%s of %s: by %q, want %q", action, r.Subject, r.Requester, actor)
+				if r.Requester != requester {
+					a.t.Errorf("%s of %s: got requester %q, want %q", action, r.Subject, r.Requester, requester)
 				}
 				a.seen = len(records)
 				return true
@@ -85,7 +86,7 @@ func TestAuditRecordsTokenName(t *testing.T) {
 		appendAll(t, s, hashes[:n])
 	}
 
-	adminClient, err := admin.Open(withLongTimeouts(client.Config{Socket: first.Config.Socket, Token: tokenOps}))
+	adminClient, err := admin.Open(withLongTimeouts(client.Config{Socket: first.Config.Socket, Token: tokenOperator}))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -114,29 +115,24 @@ func TestAuditRecordsTokenName(t *testing.T) {
 			return "", err
 		}
 
-		return adminClient.ApplyPlan(
-			t.Context(),
-			[]admin.PlanStep{
-				{
-					Kind:    "move",
-					Session: "a/" + session,
-					From:    detail.Owner,
-					To:      nodeID(t, adminClient, to),
-					Epoch:   detail.Epoch,
-				},
-			},
-			admin.PlanOptions{NodeBytesPerSecond: rate},
-		)
+		move := admin.PlanStep{
+			Kind:    "move",
+			Session: "a/" + session,
+			From:    detail.Owner,
+			To:      nodeID(t, adminClient, to),
+			Epoch:   detail.Epoch,
+		}
+		return adminClient.ApplyPlan(t.Context(), []admin.PlanStep{move}, admin.PlanOptions{NodeBytesPerSecond: rate})
 	}
 
-	// Session operations. A rate of 10,000 bytes per second leaves time to cancel, and 0 is
-	// unlimited.
+	// Session operations. A migration at slowRate lasts long enough to be cancelled.
+	const unlimitedRate, slowRate = 0, 10_000 // bytes per second
 	openSession("moved", 10)
-	audit.expectRecord(operator, "session moved", func() error { return migrate("moved", "second", 0) })
+	audit.expectRecord(operator, "session moved", func() error { return migrate("moved", "second", unlimitedRate) })
 	openSession("slow", 100)
 	audit.expectRecord(operator, "session migration cancelled", func() error {
 		ended := make(chan error, 1)
-		go func() { ended <- migrate("slow", "third", 10_000) }()
+		go func() { ended <- migrate("slow", "third", slowRate) }()
 		testutil.Eventually(t, "the migration is running", func() bool {
 			s, err := adminClient.Session(t.Context(), "a", "slow")
 			return err == nil && s.State == "migrating"
@@ -155,7 +151,7 @@ func TestAuditRecordsTokenName(t *testing.T) {
 
 	// Plans and snapshots.
 	audit.expectRecord(operator, "rebalance started",
-		func() error { _, err := applyMovePlan(third, "slow", 10_000); return err })
+		func() error { _, err := applyMovePlan(third, "slow", slowRate); return err })
 	audit.expectRecord(operator, "rebalance cancelled",
 		func() error { _, err := adminClient.CancelPlan(t.Context(), ""); return err })
 	testutil.Eventually(t, "the migration ends", func() bool {
@@ -163,11 +159,8 @@ func TestAuditRecordsTokenName(t *testing.T) {
 		return err == nil && s.State == "active"
 	})
 
-	audit.expectRecord(
-		operator,
-		"session moved",
-		func() error { _, err := applyMovePlan(third, "slow", 0); return err },
-	)
+	audit.expectRecord(operator, "session moved",
+		func() error { _, err := applyMovePlan(third, "slow", unlimitedRate); return err })
 
 	drain := func() error {
 		_, err := adminClient.Drain(t.Context(), "third", admin.PlanOptions{}, false, /* dryRun */
@@ -205,8 +198,8 @@ func nodeID(t *testing.T, adminClient *admin.Client, n testNode) string {
 	return ""
 }
 
-// Over TLS, the actor is the certificate's name. An engine closing its own session is too common to
-// audit.
+// Over TLS, the audit log names the caller's certificate. An engine that closes its own session is
+// not audited, because that happens too often.
 func TestAuditRecordsCertificateName(t *testing.T) {
 	t.Parallel()
 	ca := newTestCA(t, "c")

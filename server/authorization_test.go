@@ -160,8 +160,8 @@ var allowedCallers = map[string]roles{
 	"POST /unregister":         tenantWriters,
 }
 
-// routeKey returns the entry of an HTTP route in allowedCallers.
-func routeKey(pattern string) string {
+// allowedCallersKey returns the entry of an HTTP route in allowedCallers.
+func allowedCallersKey(pattern string) string {
 	if method, ok := strings.CutPrefix(pattern, "POST "+console.APIPath); ok {
 		return strings.Replace(method, "/", ".", 1)
 	}
@@ -293,25 +293,25 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 	nodeCert := ca.issue(auth.Identity{Kind: auth.Node, Name: "n1"}, issuedNow)
 	engineCert := ca.issue(auth.Identity{Kind: auth.Client, Name: "e", Role: "engine", Tenant: "a"}, issuedNow)
 
-	// allowed looks up a call in allowedCallers and marks its entry as used.
-	unused := maps.Clone(allowedCallers)
-	allowed := func(key string, role roles) bool {
+	// isAllowed looks up a call in allowedCallers and marks its entry as used.
+	unusedEntries := maps.Clone(allowedCallers)
+	isAllowed := func(key string, role roles) bool {
 		if allowedCallers[key] == 0 {
 			t.Fatalf("%s has no entry in allowedCallers", key)
 		}
-		delete(unused, key)
+		delete(unusedEntries, key)
 		return allowedCallers[key]&role != 0
 	}
 
-	// A malformed request fails with ErrDenied only if the caller is not authorized, and cannot
-	// change any state.
+	// Every RPC is sent a malformed request, which cannot change any state. The call fails with
+	// ErrDenied only if the caller is not authorized.
 	malformed := &emptypb.Empty{}
 	malformed.ProtoReflect().SetUnknown([]byte{0xff})
 
-	// check compares a call's outcome with allowedCallers and counts the denials.
+	// checkAccess compares a call's outcome with allowedCallers and counts the denials.
 	var denied, deniedAdmin uint64
-	check := func(key, caller string, role roles, wasDenied bool, result any) {
-		if wasDenied == allowed(key, role) {
+	checkAccess := func(key, caller string, role roles, wasDenied bool, result any) {
+		if wasDenied == isAllowed(key, role) {
 			t.Errorf("%s as %s: got denied=%v, want %v: %v", key, caller, wasDenied, !wasDenied, result)
 		}
 		if wasDenied {
@@ -333,8 +333,8 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 		{"node", asNode, nodeCert, ""},
 		{"engine by token", asEngine, nil, tokenB},
 		{"engine by certificate", asEngine, engineCert, ""},
-		{"read-only", asReadOnly, nil, tokenRead},
-		{"operator", asOperator, nil, tokenOps},
+		{"read-only", asReadOnly, nil, tokenReadOnly},
+		{"operator", asOperator, nil, tokenOperator},
 		{"owner", asOwner, nil, ""},
 	} {
 		conn := dialTCP(t, n, ca.creds(c.cert), c.token)
@@ -358,11 +358,11 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 			if err = kvstatus.Err(err); !kvstatus.FromNode(err) {
 				t.Errorf("%s as %s: %v, want a typed error", m.key(), c.name, err)
 			}
-			check(m.key(), c.name, c.role, errors.Is(err, paging.ErrDenied), err)
+			checkAccess(m.key(), c.name, c.role, errors.Is(err, paging.ErrDenied), err)
 
 			// A stream is authorized once, so each of its messages must allow the same roles.
 			for _, kind := range m.messageKinds() {
-				if key := m.key() + "." + string(kind.Name()); allowed(key, c.role) != allowed(m.key(), c.role) {
+				if key := m.key() + "." + string(kind.Name()); isAllowed(key, c.role) != isAllowed(m.key(), c.role) {
 					t.Errorf("%s allows different roles than its stream", key)
 				}
 			}
@@ -377,16 +377,16 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 		https := &http.Client{Transport: &http.Transport{TLSClientConfig: ca.clientConfig(c.cert)}}
 		for _, pattern := range n.HTTPPatterns() {
 			method, path, _ := strings.Cut(pattern, " ")
-			slow := strings.HasPrefix(path, "/debug/pprof/") && !strings.HasSuffix(path, "/")
-			if slow && allowed(pattern, c.role) {
+			isSlowProfile := strings.HasPrefix(path, "/debug/pprof/") && !strings.HasSuffix(path, "/")
+			if isSlowProfile && isAllowed(pattern, c.role) {
 				continue
 			}
 
 			code, body := sendHTTP(t, https, method, "https://"+n.HTTPSAddr().String()+path, c.token, "")
-			check(routeKey(pattern), c.name, c.role, code == http.StatusForbidden, body)
+			checkAccess(allowedCallersKey(pattern), c.name, c.role, code == http.StatusForbidden, body)
 			if c.cert == nil {
 				code, body = sendHTTP(t, http.DefaultClient, method, "http://"+n.HTTPAddr().String()+path, c.token, "")
-				check(routeKey(pattern), c.name, c.role, code == http.StatusForbidden, body)
+				checkAccess(allowedCallersKey(pattern), c.name, c.role, code == http.StatusForbidden, body)
 			}
 
 			// The metrics listener serves the same three routes to everyone.
@@ -403,8 +403,8 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 		}
 	}
 
-	if len(unused) > 0 {
-		t.Errorf("allowedCallers lists calls that do not exist: %v", slices.Collect(maps.Keys(unused)))
+	if len(unusedEntries) > 0 {
+		t.Errorf("allowedCallers lists calls that do not exist: %v", slices.Collect(maps.Keys(unusedEntries)))
 	}
 	if m := n.Metrics(); m.Denied != denied || m.DeniedAdmin != deniedAdmin {
 		t.Errorf("counted %d denials, %d administrative; want %d and %d", m.Denied, m.DeniedAdmin, denied, deniedAdmin)
@@ -465,8 +465,8 @@ func newTenantResources(t testing.TB, n testNode, tenant, token, session string,
 	}
 
 	res := &tenantResources{
-		e,
-		map[protoreflect.Name]any{
+		rawEngine: e,
+		fields: map[protoreflect.Name]any{
 			"tenant":              tenant,
 			"namespace_id":        ns,
 			"session":             session,
@@ -507,18 +507,10 @@ func newTenantResources(t testing.TB, n testNode, tenant, token, session string,
 func (res *tenantResources) openSession() {
 	sessions := kvtierv1.NewSessionsServiceClient(res.conn)
 	name := res.fields["session"].(string)
-	must(
-		sessions.OpenSession(
-			res.ctx,
-			&kvtierv1.OpenSessionRequest{Session: name, NamespaceId: res.fields["namespace_id"].([]byte)},
-		),
-	)
-	must(
-		sessions.AppendSession(
-			res.ctx,
-			&kvtierv1.AppendSessionRequest{Session: name, BlockHashes: packHashes(tenantBlocks)},
-		),
-	)
+	openRequest := &kvtierv1.OpenSessionRequest{Session: name, NamespaceId: res.fields["namespace_id"].([]byte)}
+	must(sessions.OpenSession(res.ctx, openRequest))
+	appendRequest := &kvtierv1.AppendSessionRequest{Session: name, BlockHashes: packHashes(tenantBlocks)}
+	must(sessions.AppendSession(res.ctx, appendRequest))
 }
 
 // setField sets a field to value, or appends it to a list.
@@ -561,8 +553,8 @@ func fitsField(field protoreflect.FieldDescriptor, value any) bool {
 }
 
 // probe sends a request of method m that is valid except that field holds id. It returns a
-// description of the outcome that can be compared between tenants. kind selects the message of a
-// client stream, and is nil for other methods.
+// description of the outcome that can be compared between tenants. kind selects the message type of
+// a client stream, and is nil for other methods.
 func (res *tenantResources) probe(m rpcMethod, kind, field protoreflect.FieldDescriptor, id any) string {
 	req := res.validRequest(field.ContainingMessage())
 	if field.Name() == "session_range" {
@@ -577,7 +569,8 @@ func (res *tenantResources) probe(m rpcMethod, kind, field protoreflect.FieldDes
 		req = envelope
 	}
 
-	// Everything except a message on the open Attach stream is a call of its own.
+	// Unary calls and the hello of a new Attach stream each need a call of their own. The other
+	// Attach messages are sent on the engine's open stream, further down.
 	if m.Name() != "Attach" || kind.Name() == "hello" {
 		response, err := m.call(res.ctx, res.conn, req)
 		if err != nil {
@@ -610,7 +603,8 @@ func (res *tenantResources) probe(m rpcMethod, kind, field protoreflect.FieldDes
 	}
 }
 
-// tenantSpecificText matches what differs between two tenants that do the same things.
+// tenantSpecificText matches the IDs, session names and tenant names that differ between two
+// tenants that make the same calls.
 var tenantSpecificText = regexp.MustCompile(`\b[0-9a-f]{8,}\b|session-\w|\b[abcz]\b`)
 
 // describeResponse renders the parts of a response that could reveal something about another tenant.
@@ -629,13 +623,13 @@ func describeResponse(m protoreflect.Message) string {
 			text := v.String()
 			switch {
 			case field.Message() != nil && field.Message().ParentFile().Package() == "google.protobuf":
-				continue // times
+				continue // timestamps and durations differ between any two calls
 			case field.Message() != nil:
 				text = describeResponse(v.Message())
 			case field.Kind() == protoreflect.BytesKind && len(v.Bytes()) >= 16:
 				text = fmt.Sprint(len(v.Bytes()), " bytes")
 			case field.Name() == "epoch" || field.Name() == "staging_extent":
-				continue
+				continue // these counters depend on the order of the calls
 			}
 			parts = append(parts, fmt.Sprintf("%s: %s", field.Name(), text))
 		}
@@ -658,8 +652,9 @@ func unknownIDLike(id any) any {
 	return id // a region ID; the control tenant has no region with that number
 }
 
-// Tenant b puts each of a's IDs into every request that has a field for it. Tenant c does the same with
-// IDs that do not exist. Both must get the same responses, and a's state must not change.
+// Tenant b (the attacker) puts each ID of tenant a (the victim) into every request that has a field
+// for it. Tenant c (the control) does the same with IDs that do not exist. Both must get the same
+// responses, and the victim's state must not change.
 func TestForeignIDsLookUnknown(t *testing.T) {
 	t.Parallel()
 	n, _ := startNodeWithAuth(t)

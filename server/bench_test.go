@@ -39,12 +39,12 @@ func benchmarkFetch(b *testing.B, unary bool) {
 	for offset := 0; offset < len(hashes); offset += 64 {
 		for _, o := range write(b, c, ns, hashes[offset:offset+64]) {
 			if o != client.OutcomeCommitted {
-				b.Fatal(o)
+				b.Fatalf("write: got outcome %v, want committed", o)
 			}
 		}
 	}
 
-	var empty, fetch []time.Duration
+	var emptyTimes, fetchTimes []time.Duration
 	offset := 0
 	b.ReportAllocs()
 	for b.Loop() {
@@ -53,11 +53,11 @@ func benchmarkFetch(b *testing.B, unary bool) {
 			b.Fatal(err)
 		}
 
-		empty = append(empty, time.Since(start))
+		emptyTimes = append(emptyTimes, time.Since(start))
 		req := client.FetchRequest{Namespace: ns, Hashes: hashes[offset : offset+64]}
 		start = time.Now()
 		l, err := c.Fetch(b.Context(), req)
-		fetch = append(fetch, time.Since(start))
+		fetchTimes = append(fetchTimes, time.Since(start))
 		if err != nil || l.UsableBlocks != 64 {
 			b.Fatal(err)
 		}
@@ -66,7 +66,7 @@ func benchmarkFetch(b *testing.B, unary bool) {
 	}
 
 	median := func(d []time.Duration) time.Duration { slices.Sort(d); return d[len(d)/2] }
-	medianEmpty, medianFetch := median(empty), median(fetch)
+	medianEmpty, medianFetch := median(emptyTimes), median(fetchTimes)
 	b.ReportMetric(float64(medianEmpty.Nanoseconds())/1e3, "empty-us")
 	b.ReportMetric(float64(medianFetch.Nanoseconds())/1e3, "fetch-us")
 	b.ReportMetric(float64(medianFetch)/float64(medianEmpty), "ratio")

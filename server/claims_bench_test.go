@@ -17,8 +17,8 @@ func BenchmarkClaimVisibility(b *testing.B) {
 	b.Run("full", func(b *testing.B) { benchmarkClaimVisibility(b, 75_000) })
 }
 
-// benchmarkClaimVisibility runs the benchmark on a node that already holds stored blocks.
-func benchmarkClaimVisibility(b *testing.B, stored int) {
+// benchmarkClaimVisibility runs the benchmark on a node that already holds storedBlocks blocks.
+func benchmarkClaimVisibility(b *testing.B, storedBlocks int) {
 	const promptBlocks = 64
 
 	cfg := clusterConfig(b, "")
@@ -36,10 +36,10 @@ func benchmarkClaimVisibility(b *testing.B, stored int) {
 		}
 	}
 
-	// publish writes a new prompt and returns how long the peer took to find it.
-	publish := func() time.Duration {
-		hashes := blockHashes(stored, promptBlocks)
-		stored += promptBlocks
+	// writeAndAwaitPeer writes a new prompt and returns how long the peer took to find it.
+	writeAndAwaitPeer := func() time.Duration {
+		hashes := blockHashes(storedBlocks, promptBlocks)
+		storedBlocks += promptBlocks
 		write(b, writer, ns, hashes)
 		for start := time.Now(); time.Since(start) < time.Minute; time.Sleep(time.Millisecond) {
 			if p, _ := reader.Lookup(b.Context(), ns, hashes, paging.PartSet{}); p.UsableBlocks == promptBlocks {
@@ -50,12 +50,12 @@ func benchmarkClaimVisibility(b *testing.B, stored int) {
 		return 0
 	}
 
-	write(b, writer, ns, blockHashes(0, stored))
-	publish() // waits for the cluster to form
+	write(b, writer, ns, blockHashes(0, storedBlocks))
+	writeAndAwaitPeer() // waits for the cluster to form
 
 	var delays []time.Duration
 	for b.Loop() {
-		delays = append(delays, publish())
+		delays = append(delays, writeAndAwaitPeer())
 	}
 	slices.Sort(delays)
 	b.ReportMetric(delays[len(delays)/2].Seconds()*1e3, "p50-ms")

@@ -149,7 +149,9 @@ func TestExplain(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	// Prepare one block for each verdict in want below. Block 5 is never written.
+	// Prepare one block for each verdict in want below. Block 0 is in the first node's RAM and
+	// block 1 on its disk. Block 2 is on the second node, which has dropped block 3 and holds block
+	// 4 under another layout. Block 5 is never written, and block 6 lacks one of its two parts.
 	hashes := blockHashes(0, 7)
 	write(t, firstClient, ns, hashes[:1])
 	write(t, firstClient, ns, hashes[1:2])
@@ -195,7 +197,7 @@ func TestExplain(t *testing.T) {
 		t.Errorf("Explain of tokens without a namespace: got %v, want ErrInvalid", err)
 	}
 
-	// A slow peer is omitted from a response, so retry.
+	// The list omits the usage of a peer that responds too slowly, so retry.
 	testutil.Eventually(t, "both nodes report their usage", func() bool {
 		nodes, err := adminClient.Nodes(t.Context())
 		return err == nil && len(nodes) == 2 && !slices.ContainsFunc(nodes, func(n admin.NodeStatus) bool {
@@ -215,7 +217,7 @@ func TestExplain(t *testing.T) {
 			locations[0].Tiers[client.TierRAM] == 1 && locations[0].Tiers[client.TierNVMe] == 2
 	})
 
-	verdict := func(hash paging.BlockHash) string {
+	explainBlock := func(hash paging.BlockHash) string {
 		explanation, err := adminClient.Explain(
 			t.Context(),
 			admin.ExplainRequest{Namespace: ns, Hashes: []paging.BlockHash{hash}},
@@ -226,15 +228,16 @@ func TestExplain(t *testing.T) {
 		return explanation.Blocks[0].Verdict
 	}
 
-	// A dropped block's claim is stale for only milliseconds, so retry until one is observed.
-	for i, seen := 0, false; !seen; i++ {
+	// After a block is dropped, its claim is outdated for only milliseconds. Repeat with new blocks
+	// until Explain sees such a claim.
+	for i, sawStaleClaim := 0, false; !sawStaleClaim; i++ {
 		stale := blockHashes(1000+i, 1)
 		write(t, secondClient, ns, stale)
-		testutil.Eventually(t, "the block is claimed", func() bool { return verdict(stale[0]) == "hit_remote" })
+		testutil.Eventually(t, "the block is claimed", func() bool { return explainBlock(stale[0]) == "hit_remote" })
 		if _, err := secondClient.Drop(t.Context(), ns, stale); err != nil {
 			t.Fatal(err)
 		}
-		seen = verdict(stale[0]) == "claim_outdated"
+		sawStaleClaim = explainBlock(stale[0]) == "claim_outdated"
 		if i == 100 {
 			t.Fatal("never observed a stale claim")
 		}
@@ -249,7 +252,7 @@ func TestExplain(t *testing.T) {
 	}
 
 	testutil.Eventually(t, "the owner is reported unreachable",
-		func() bool { return verdict(hashes[2]) == "owner_unreachable" })
+		func() bool { return explainBlock(hashes[2]) == "owner_unreachable" })
 	for range 2 { // the second fetch already knows that the peer has failed
 		l, err := firstClient.Fetch(t.Context(),
 			client.FetchRequest{Namespace: ns, Hashes: hashes[2:3], FirstBlock: 2, Timeout: time.Minute})
@@ -257,7 +260,7 @@ func TestExplain(t *testing.T) {
 			t.Fatal(err)
 		}
 		if len(l.Misses) != 1 ||
-			(l.Misses[0].Reason != client.ReasonUnreachable && verdict(hashes[2]) == "owner_unreachable") {
+			(l.Misses[0].Reason != client.ReasonUnreachable && explainBlock(hashes[2]) == "owner_unreachable") {
 			t.Errorf("fetch from a stopped node: %+v, want unreachable", l.Misses)
 		}
 		l.ReleaseAsync()
@@ -267,6 +270,7 @@ func TestExplain(t *testing.T) {
 		return // the rest waits for failure detection
 	}
 
+	// isDownWithClaims reports whether a node is marked down and has at least that many claims.
 	isDownWithClaims := func(claims int64) bool {
 		nodes, err := adminClient.Nodes(t.Context())
 		return err == nil &&
@@ -275,12 +279,14 @@ func TestExplain(t *testing.T) {
 	}
 
 	testutil.Eventually(t, "the directory marks the node down", func() bool { return isDownWithClaims(0) })
-	if got := verdict(hashes[2]); got != "owner_unreachable" && isDownWithClaims(1) { // its claims are dropped soon
+	// The claims of a down node are dropped soon, so the verdict holds only while they exist.
+	if got := explainBlock(hashes[2]); got != "owner_unreachable" && isDownWithClaims(1) {
 		t.Errorf("verdict for a block on a down node: got %s, want owner_unreachable", got)
 	}
 
-	testutil.Eventually(t, "its claims are dropped", func() bool { return verdict(hashes[2]) != "owner_unreachable" })
-	if got := verdict(hashes[2]); got != "unknown" {
+	testutil.Eventually(t, "the down node's claims are dropped",
+		func() bool { return explainBlock(hashes[2]) != "owner_unreachable" })
+	if got := explainBlock(hashes[2]); got != "unknown" {
 		t.Errorf("verdict after the claims were dropped: got %s, want unknown", got)
 	}
 }
@@ -345,7 +351,8 @@ func TestExplainUnclaimedBlock(t *testing.T) {
 	})
 }
 
-// Explain covers removed blocks and blocks of another tenant.
+// Explain identifies a block that was evicted, lost its lease, belongs to another tenant or is
+// still being written.
 func TestExplainRemovedBlock(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, twoTenantsConfig(t))
@@ -382,7 +389,7 @@ func TestExplainRemovedBlock(t *testing.T) {
 	churnRAM(t, e, ns, size, 2*int(n.Config.RAMBytes))
 	other.put(other.register(size, onePart), hashes[2:3])
 	e.reserve(ns, hashes[3:4], time.Minute)
-	adminClient, err := admin.Open(withLongTimeouts(client.Config{Socket: n.Config.Socket, Token: tokenOps}))
+	adminClient, err := admin.Open(withLongTimeouts(client.Config{Socket: n.Config.Socket, Token: tokenOperator}))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -403,8 +410,8 @@ func TestExplainRemovedBlock(t *testing.T) {
 	}
 }
 
-// A snapshot can be saved on any node and restored on the leader. Newer claims are then rebuilt
-// from the nodes' contents.
+// A snapshot of the directory can be saved on any node and restored on the leader. The nodes then
+// claim again the blocks that they stored after the snapshot.
 func TestDirectorySnapshot(t *testing.T) {
 	t.Parallel()
 	first := startNode(t, clusterConfig(t, ""))
@@ -436,9 +443,9 @@ func TestDirectorySnapshot(t *testing.T) {
 		t.Errorf("restore on a follower: got %v, want ErrUnavailable", err)
 	}
 
-	damaged := slices.Clone(saved.Bytes())
-	damaged[len(damaged)/2] ^= 1
-	_, _, err = first.adminClient(t).RestoreSnapshot(t.Context(), bytes.NewReader(damaged))
+	corrupt := slices.Clone(saved.Bytes())
+	corrupt[len(corrupt)/2] ^= 1
+	_, _, err = first.adminClient(t).RestoreSnapshot(t.Context(), bytes.NewReader(corrupt))
 	if !errors.Is(err, paging.ErrCorrupt) {
 		t.Errorf("restore of a corrupt snapshot: got %v, want ErrCorrupt", err)
 	}
@@ -452,8 +459,8 @@ func TestDirectorySnapshot(t *testing.T) {
 		func() bool { return fetchPrefix(t, secondClient, ns, hashes, onePart) == 20 })
 }
 
-// A node with a replica but neither copy of cluster.json may neither bootstrap nor join, until the
-// replica is removed too.
+// cluster.json records a node's cluster, and has a backup copy. A node that has lost both copies
+// but still has its Raft replica may neither bootstrap nor join, until the replica is removed too.
 func TestReplicaWithoutClusterRecordIsRefused(t *testing.T) {
 	t.Parallel()
 	other := startNode(t, clusterConfig(t, ""))
@@ -479,7 +486,7 @@ func TestReplicaWithoutClusterRecordIsRefused(t *testing.T) {
 		}
 
 		if _, err := os.Stat(record); !os.IsNotExist(err) {
-			t.Errorf("join %q: cluster.json: %v", join, err)
+			t.Errorf("join %q: stat cluster.json: got %v, want it not to exist", join, err)
 		}
 	}
 
@@ -515,7 +522,7 @@ func TestFailedFirstStartLeavesNoClusterRecord(t *testing.T) {
 // Nodes with wildcard listeners advertise a usable address for each port.
 func TestWildcardListeners(t *testing.T) {
 	t.Parallel()
-	open := func(join, advertise string) testNode {
+	startWildcardNode := func(join, advertise string) testNode {
 		cfg := clusterConfig(t, join)
 		cfg.Listen = "0.0.0.0:0"
 		cfg.PeerListen = "0.0.0.0:0"
@@ -525,8 +532,10 @@ func TestWildcardListeners(t *testing.T) {
 		return startNode(t, cfg)
 	}
 
-	first := open("", "127.0.0.1:0") // explicit, because the machine may have several addresses
-	nodes := []testNode{first, open(first.PeerAddr(), ""), open(first.PeerAddr(), "")}
+	// The first node's address is explicit, because the machine may have several.
+	first := startWildcardNode("", "127.0.0.1:0")
+	second, third := startWildcardNode(first.PeerAddr(), ""), startWildcardNode(first.PeerAddr(), "")
+	nodes := []testNode{first, second, third}
 	testutil.Eventually(t, "all nodes advertise usable addresses", func() bool {
 		for _, n := range nodes {
 			known, err := n.adminClient(t).Nodes(t.Context())
@@ -574,7 +583,7 @@ func TestListenFailurePreventsJoin(t *testing.T) {
 		}
 		for _, name := range []string{"cluster.json", "directory"} {
 			if _, err := os.Stat(filepath.Join(cfg.Dir, name)); !os.IsNotExist(err) {
-				t.Errorf("%s: the node joined the cluster: %s: %v", what, name, err)
+				t.Errorf("%s in use: stat %s: got %v, want it not to exist", what, name, err)
 			}
 		}
 	}
@@ -595,7 +604,8 @@ func TestFailedStartReleasesItsPorts(t *testing.T) {
 		t.Fatal(errors.Join(errors.New("Open succeeded on a peer port that is in use"), s.Close()))
 	}
 
-	// A child process of another test holds a copy of every socket between its fork and its exec.
+	// Retry, because a child process of another test holds a copy of every socket between its fork
+	// and its exec.
 	testutil.Eventually(t, "the http-listen address is free again", func() bool {
 		again, err := new(net.ListenConfig).Listen(t.Context(), "tcp", cfg.HTTPListen)
 		return err == nil && again.Close() == nil
@@ -621,8 +631,9 @@ func TestRestoreImmediatelyAfterStartup(t *testing.T) {
 	})
 }
 
-// A node started from a copy of a running node's data directory is refused with the original's
-// address, whichever seed it uses. Once its identity is removed it joins as a new node.
+// A node that starts from a copy of a running node's data directory is refused, whichever join
+// address it uses. The error names the original's address. Once its identity files are removed, the
+// copy joins as a new node.
 func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 	t.Parallel()
 	original := startNode(t, clusterConfig(t, ""))
@@ -663,9 +674,9 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 
 	adminClient := third.adminClient(t)
 
-	// listed reports whether n is up with the given incarnation and number of claims. The address
+	// isListed reports whether n is up with the given incarnation and number of claims. The address
 	// comes from gossip and the rest from the directory, and either may be updated first.
-	listed := func(n testNode, incarnation, claims uint64) bool {
+	isListed := func(n testNode, incarnation, claims uint64) bool {
 		nodes, err := adminClient.Nodes(t.Context())
 		if err != nil {
 			t.Fatal(err)
@@ -675,9 +686,10 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 			return serving && x.Incarnation == incarnation && x.Claims == claims
 		})
 	}
-	testutil.Eventually(t, "the original is back", func() bool { return listed(original, 2, 20) })
+	testutil.Eventually(t, "the original is back", func() bool { return isListed(original, 2, 20) })
 
-	// The copy is refused without a seed, through the original and through a third node.
+	// The copy is refused with no join address, with that of the original and with that of a third
+	// node.
 	for _, join := range []string{"", original.PeerAddr(), third.PeerAddr()} {
 		copied.Join = join
 		refused := original.Metrics().Cluster.Mux.Refused["same_node"]
@@ -700,8 +712,8 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 		t.Error("the third node counted no conflict")
 	}
 
-	// A busy node can briefly drop out of gossip.
-	testutil.Eventually(t, "the original's record is unchanged", func() bool { return listed(original, 2, 20) })
+	// Retry, because a busy node can briefly drop out of gossip.
+	testutil.Eventually(t, "the original's record is unchanged", func() bool { return isListed(original, 2, 20) })
 
 	// Nodes do not fetch from a restarted peer until a health probe has reached it. The list of
 	// nodes does not show that state, so retry.
@@ -718,7 +730,7 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 	copied.Join = third.PeerAddr()
 	newNode := startNode(t, copied)
 	testutil.Eventually(t, "the copy joins as a new node",
-		func() bool { return listed(newNode, 1, 0) })
+		func() bool { return isListed(newNode, 1, 0) })
 	if disk := newNode.Metrics().NVMe; disk.Resets != 1 || disk.Pages != 0 {
 		t.Errorf("the disk of the earlier identity was not reset: %+v", disk)
 	}

@@ -42,7 +42,7 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 	hashes := blockHashes(0, 3)
 	var wg sync.WaitGroup
 	errs := make(chan error, writers+readers)
-	hits := make(chan int, readers)
+	pagesPerReader := make(chan int, readers)
 
 	// startClient runs f on its own client and goroutine.
 	startClient := func(f func(c *client.Client, ns paging.NamespaceID) error) {
@@ -78,8 +78,8 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 	// The readers verify every page that they get.
 	for range readers {
 		startClient(func(c *client.Client, ns paging.NamespaceID) error {
-			found := 0
-			defer func() { hits <- found }()
+			pagesRead := 0
+			defer func() { pagesPerReader <- pagesRead }()
 
 			for range iterations {
 				l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
@@ -96,7 +96,7 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 						if err := v.Close(); err != nil {
 							return err
 						}
-						found++
+						pagesRead++
 					}
 				}
 
@@ -109,7 +109,7 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 	}
 
 	wg.Wait()
-	total := 0
+	totalPagesRead := 0
 	for range writers + readers {
 		if err := <-errs; err != nil {
 			t.Error(err)
@@ -117,17 +117,18 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 	}
 
 	for range readers {
-		total += <-hits
+		totalPagesRead += <-pagesPerReader
 	}
 
 	// Some reads must have hit, and nothing may stay leased or reserved.
-	if total == 0 {
+	if totalPagesRead == 0 {
 		t.Error("test is ineffective: no read was a hit")
 	}
 	if m := n.Metrics(); m.Leases != 0 || m.Reservations != 0 || m.Hierarchy.PinnedSets != 0 ||
 		m.Hierarchy.Reservations != 0 ||
 		m.Hierarchy.LeasedBytes != 0 {
-		t.Errorf("leaked %d leases, %d reservations, %d holds", m.Leases, m.Reservations, m.Hierarchy.PinnedSets)
+		t.Errorf("leaked %d leases, %d reservations and %d sets of pinned pages",
+			m.Leases, m.Reservations, m.Hierarchy.PinnedSets)
 	}
 }
 
@@ -158,7 +159,7 @@ func TestParallelPageStreams(t *testing.T) {
 				errs <- err
 				return
 			}
-			errs <- checkStream(s.Recv, len(hashes), pageBytes)
+			errs <- verifyPageStream(s.Recv, len(hashes), pageBytes)
 		})
 	}
 
@@ -173,8 +174,9 @@ func TestParallelPageStreams(t *testing.T) {
 	testutil.Eventually(t, "nothing is pinned", func() bool { return n.Metrics().Hierarchy.PinnedSets == 0 })
 }
 
-// checkStream receives whole pages and compares each with its checksum.
-func checkStream(recv func() (*kvtierv1.ReadPagesResponse, error), pages, pageBytes int) error {
+// verifyPageStream receives the given number of pages from a ReadPages stream, and compares each
+// with its checksum.
+func verifyPageStream(recv func() (*kvtierv1.ReadPagesResponse, error), pages, pageBytes int) error {
 	if m, err := recv(); err != nil || int(m.GetHeader().GetUsableBlocks()) != pages {
 		return fmt.Errorf("header %v: %w", m.GetHeader(), err)
 	}

@@ -65,11 +65,8 @@ func TestJSONServesOnlyReadMethods(t *testing.T) {
 	n, _ := startNodeWithAuth(t)
 	for _, m := range methodsOf("kvtier.v1") {
 		want := allowedCallers[m.key()]&asReadOnly != 0 && !m.IsStreamingServer() && !m.IsStreamingClient()
-		code, body := doRequest(
-			t,
-			http.DefaultClient,
-			n.jsonRequest(t, strings.Replace(m.key(), ".", "/", 1), tokenOps, "?"),
-		)
+		req := n.jsonRequest(t, strings.Replace(m.key(), ".", "/", 1), tokenOperator, "?")
+		code, body := doRequest(t, http.DefaultClient, req)
 		if served := code != http.StatusMethodNotAllowed; served != want || (served && code != http.StatusBadRequest) {
 			t.Errorf("%s: got %d %s, want served=%v", m.key(), code, body, want)
 		}
@@ -89,21 +86,25 @@ func TestJSONWithoutTenants(t *testing.T) {
 		change func(*http.Request)
 		want   int
 	}
-	host := func(name string) func(*http.Request) { return func(r *http.Request) { r.Host = name } }
+	withHost := func(name string) func(*http.Request) { return func(r *http.Request) { r.Host = name } }
 	for _, c := range []testCase{
-		{"the node's user", func(*http.Request) {}, http.StatusOK},
-		{"a forwarded port", host("localhost:8080"), http.StatusOK},
-		{"a forwarded IPv6 port", host("[::1]:8080"), http.StatusOK},
-		{"DNS rebinding", host("localhost.example.com:7445"), http.StatusForbidden},
+		{"request by the node's own user", func(*http.Request) {}, http.StatusOK},
+		{"forwarded localhost port", withHost("localhost:8080"), http.StatusOK},
+		{"forwarded IPv6 loopback port", withHost("[::1]:8080"), http.StatusOK},
+		{"DNS rebinding", withHost("localhost.example.com:7445"), http.StatusForbidden},
 		{
-			"a form on another site",
+			"form posted by another site",
 			func(r *http.Request) { r.Header.Set("Content-Type", "text/plain") },
 			http.StatusBadRequest,
 		},
-		{"a preflight", func(r *http.Request) { r.Method = http.MethodOptions }, http.StatusMethodNotAllowed},
-		{"a profile", func(r *http.Request) { r.Method, r.URL.Path = http.MethodGet, "/debug/pprof/" }, http.StatusOK},
-		{"a link", func(r *http.Request) { r.Method = http.MethodGet }, http.StatusNotFound},
-		{"a body of unknown length", func(r *http.Request) { r.ContentLength = -1 }, http.StatusBadRequest},
+		{"CORS preflight", func(r *http.Request) { r.Method = http.MethodOptions }, http.StatusMethodNotAllowed},
+		{
+			"pprof index",
+			func(r *http.Request) { r.Method, r.URL.Path = http.MethodGet, "/debug/pprof/" },
+			http.StatusOK,
+		},
+		{"GET from a link on another site", func(r *http.Request) { r.Method = http.MethodGet }, http.StatusNotFound},
+		{"body of unknown length", func(r *http.Request) { r.ContentLength = -1 }, http.StatusBadRequest},
 	} {
 		req := n.jsonRequest(t, "AdminService/GetStatus", "", "{}")
 		c.change(req)
@@ -120,11 +121,8 @@ func TestJSONWithoutTenants(t *testing.T) {
 			return dialAs(network, 61001)(ctx, address)
 		}
 		otherUser := &http.Client{Transport: &http.Transport{DialContext: dial}}
-		if code, body := doRequest(
-			t,
-			otherUser,
-			n.jsonRequest(t, "AdminService/GetStatus", "", "{}"),
-		); code != http.StatusForbidden {
+		req := n.jsonRequest(t, "AdminService/GetStatus", noToken, "{}")
+		if code, body := doRequest(t, otherUser, req); code != http.StatusForbidden {
 			t.Errorf("request by another user: got %d %.200s, want 403", code, body)
 		}
 	})
@@ -139,10 +137,10 @@ func TestJSONSessionSearch(t *testing.T) {
 
 	// want is the first session, followed by the total number of matches.
 	for _, c := range []struct{ token, tenant, search, want string }{
-		{tokenRead, "", "", "Session-a of 2"},
-		{tokenRead, "", "sESSION-B", "Session-b of 1"},
-		{tokenRead, "", "b/", "Session-b of 1"},
-		{tokenRead, "a", "-b", " of 0"},
+		{tokenReadOnly, "", "", "Session-a of 2"},
+		{tokenReadOnly, "", "sESSION-B", "Session-b of 1"},
+		{tokenReadOnly, "", "b/", "Session-b of 1"},
+		{tokenReadOnly, "a", "-b", " of 0"},
 		{tokenB, "a", "", "Session-b of 1"},
 		{tokenB, "", "-a", " of 0"},
 	} {
@@ -160,7 +158,7 @@ func TestJSONSessionSearch(t *testing.T) {
 	}
 }
 
-// A JSON call holds one of the permits that gRPC calls use, and returns it.
+// A running JSON call counts against max-calls-in-flight, the same limit as gRPC calls.
 func TestJSONCallsShareTheCallLimit(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
@@ -172,8 +170,8 @@ func TestJSONCallsShareTheCallLimit(t *testing.T) {
 		return err == nil
 	}
 
-	// Each of these JSON calls holds a permit while it waits for a body that never comes. A call
-	// can be refused because the gRPC check holds the last permit, so each attempt opens another
+	// Each of these JSON calls counts against the limit while it waits for a body that never comes.
+	// Such a call can itself be refused while grpcWorks is running, so each attempt opens another
 	// one.
 	var stalled []net.Conn
 	testutil.Eventually(t, "gRPC calls are refused", func() bool {
@@ -199,24 +197,28 @@ func TestExplainRecentMisses(t *testing.T) {
 	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
 	ns, otherLayout := e.register(4096, onePart), e.register(8192, onePart)
 
-	dropped, foreign, fresh := blockHashes(0, 3), blockHashes(10, 1), blockHashes(20, 1)
+	dropped, inOtherLayout, neverStored := blockHashes(0, 3), blockHashes(10, 1), blockHashes(20, 1)
 	e.put(ns, dropped)
 	must(e.pages.Drop(e.ctx, &kvtierv1.DropRequest{NamespaceId: ns, BlockHashes: packHashes(dropped[2:])}))
-	e.put(otherLayout, foreign)
+	e.put(otherLayout, inOtherLayout)
 
 	want := map[string]kvtierv1.Verdict{
-		string(dropped[2][:]): kvtierv1.Verdict_VERDICT_DROPPED,
-		string(foreign[0][:]): kvtierv1.Verdict_VERDICT_LAYOUT_DIFFERS,
-		string(fresh[0][:]):   kvtierv1.Verdict_VERDICT_NEVER_STORED,
+		string(dropped[2][:]):       kvtierv1.Verdict_VERDICT_DROPPED,
+		string(inOtherLayout[0][:]): kvtierv1.Verdict_VERDICT_LAYOUT_DIFFERS,
+		string(neverStored[0][:]):   kvtierv1.Verdict_VERDICT_NEVER_STORED,
 	}
 
 	// Look the blocks up while they are missing, and then store them.
-	for _, prompt := range [][]byte{packHashes(dropped), packHashes(foreign), packHashes(fresh), packHashes(fresh)} {
+	prompts := [][]byte{
+		packHashes(dropped), packHashes(inOtherLayout),
+		packHashes(neverStored), packHashes(neverStored), // a repeated miss is listed once
+	}
+	for _, prompt := range prompts {
 		must(e.pages.Lookup(e.ctx, &kvtierv1.LookupRequest{NamespaceId: ns, BlockHashes: prompt}))
 	}
 	e.put(ns, dropped[2:])
-	e.put(ns, foreign)
-	e.put(ns, fresh)
+	e.put(ns, inOtherLayout)
+	e.put(ns, neverStored)
 
 	// Each block is a hit now, but Explain still gives the cause of the earlier miss.
 	list := &kvtierv1.ListMissesResponse{}
@@ -234,19 +236,15 @@ func TestExplainRecentMisses(t *testing.T) {
 		if block.GetVerdict() != kvtierv1.Verdict_VERDICT_HIT_HERE ||
 			block.GetAtMiss().GetVerdict() != want[string(miss.GetBlockHash())] ||
 			miss.GetPosition() != miss.GetPromptBlocks()-1 {
-			t.Errorf("miss %v: %v", miss, block)
+			t.Errorf("miss %v: got %v, want a hit now and the cause of the miss at the last block", miss, block)
 		}
 	}
 
 	// The node keeps only the last 8 misses of each namespace, so many misses in one namespace do
 	// not displace those of another.
 	for i := range 20 {
-		must(
-			e.pages.Lookup(
-				e.ctx,
-				&kvtierv1.LookupRequest{NamespaceId: otherLayout, BlockHashes: packHashes(blockHashes(100+i, 1))},
-			),
-		)
+		req := &kvtierv1.LookupRequest{NamespaceId: otherLayout, BlockHashes: packHashes(blockHashes(100+i, 1))}
+		must(e.pages.Lookup(e.ctx, req))
 	}
 	n.callJSON(t, "AdminService/ListMisses", "", &kvtierv1.ListMissesRequest{}, list)
 	if got := len(list.GetMisses()); got != len(want)+8 {

@@ -44,12 +44,8 @@ func TestSocketsInAContainer(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer os.Rename(mountPath, dir)
-	c := must(
-		client.Open(
-			t.Context(),
-			withLongTimeouts(client.Config{Socket: filepath.Join(mountPath, filepath.Base(cfg.Socket))}),
-		),
-	)
+	mountedSocket := filepath.Join(mountPath, filepath.Base(cfg.Socket))
+	c := must(client.Open(t.Context(), withLongTimeouts(client.Config{Socket: mountedSocket})))
 	defer c.Close()
 	write(t, c, must(c.RegisterNamespace(t.Context(), testNamespace(4096, onePart))), blockHashes(0, 4))
 }
@@ -61,8 +57,8 @@ func TestCertificateFromAMountedSecret(t *testing.T) {
 	ca := newTestCA(t, "c")
 	dir := t.TempDir()
 
-	// mount writes a new version of the Secret and points the link at it, as the kubelet does.
-	mount := func(version string) {
+	// mountSecret writes a new version of the Secret and points the link at it, as the kubelet does.
+	mountSecret := func(version string) {
 		pair := must(ca.ca.Issue(auth.CertRequest{
 			Identity: auth.Identity{
 				Kind: auth.Node,
@@ -86,12 +82,12 @@ func TestCertificateFromAMountedSecret(t *testing.T) {
 		}
 	}
 
-	mount("first")
+	mountSecret("first")
 	n := startPlaintextNode(t, func(cfg *config.Config) {
 		cfg.TLS = config.TLS{Cert: dir + "/tls.crt", Key: dir + "/tls.key", CA: dir + "/ca.crt"}
 		cfg.GossipKey = dir + "/gossip.key"
 	})
-	mount("second")
+	mountSecret("second")
 	testutil.Eventually(t, "the certificate is rotated",
 		func() bool { return n.Metrics().TLS.Identity.Name == "second" })
 
@@ -99,7 +95,7 @@ func TestCertificateFromAMountedSecret(t *testing.T) {
 	// certificate does not cover its advertised IP address.
 	conf := ca.clientConfig(nil)
 	conf.ServerName = "pod-7.kvtier.svc"
-	if err := callGetStatus(t, dialTCP(t, n, credentials.NewTLS(conf), tokenOps)); err != nil {
+	if err := callGetStatus(t, dialTCP(t, n, credentials.NewTLS(conf), tokenOperator)); err != nil {
 		t.Error(err)
 	}
 	if warnings := must(n.adminClient(t).Status(t.Context())).Warnings; len(warnings) != 1 ||
@@ -108,6 +104,8 @@ func TestCertificateFromAMountedSecret(t *testing.T) {
 	}
 }
 
+// If the certificate does not cover the node's IP address but has a name that resolves to it, the
+// node advertises that name.
 func TestNodeAdvertisesTheNameInItsCertificate(t *testing.T) {
 	t.Parallel()
 	ca := newTestCA(t, "c")

@@ -38,12 +38,14 @@ func TestForeignLockFileIsRefused(t *testing.T) {
 	}
 }
 
-// Sockets may be inside the data directory. Those left by a crash do not prevent a restart, even
-// with a different socket path.
+// The node's sockets may be inside its data directory. Sockets that a crash left there do not
+// prevent a restart, even if the socket path has changed.
 func TestSocketsInTheDataDirectory(t *testing.T) {
 	t.Parallel()
 	cfg := ramAndDiskConfig(t)
 	outsideSocket := cfg.Socket
+
+	// Restart the node with each socket path in turn. All but the last are in the data directory.
 	for _, socket := range []string{"k.sock", "run/k.sock", "run/k.sock", "k.sock", outsideSocket} {
 		cfg.Socket = socket
 		if socket != outsideSocket {
@@ -72,8 +74,8 @@ func TestSocketsInTheDataDirectory(t *testing.T) {
 		}
 	}
 
-	// With an unrelated file in a directory that the node has used, the error advises moving that
-	// file instead of choosing another directory.
+	// A file that does not belong to kvtier prevents startup. This directory already holds a cache,
+	// so the error must advise moving the file away, and not switching to an empty directory.
 	if err := os.WriteFile(filepath.Join(cfg.Dir, "notes"), []byte("text"), 0o600); err != nil {
 		t.Fatal(err)
 	}

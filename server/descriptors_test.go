@@ -90,7 +90,9 @@ func TestRegionFDWithBlockingClose(t *testing.T) {
 		}()
 	}
 
-	<-detached // the second engine detaches immediately
+	// The first engine is stuck closing its descriptor, but the second detaches immediately. The
+	// node must still serve other engines and shut down.
+	<-detached
 	other := n.attachRaw(t, noToken, &kvtierv1.Hello{})
 	other.reserve(other.register(4096, onePart), blockHashes(0, 4), 50*time.Millisecond)
 	testutil.Eventually(t, "the reservation of another engine expires",
@@ -114,8 +116,8 @@ func TestUnregisteredRegionFDsAreEvicted(t *testing.T) {
 
 	// Send one descriptor more than the node keeps. Each is a pipe, so that the test sees when the
 	// node closes it.
-	const regions = 17
-	var readEnds [regions]*os.File // read ends; the node has the write ends
+	const descriptorCount = 17
+	var readEnds [descriptorCount]*os.File // read ends; the node has the write ends
 	for i := range readEnds {
 		var fds [2]int
 		if err := unix.Pipe2(fds[:], unix.O_CLOEXEC|unix.O_NONBLOCK); err != nil {
@@ -129,19 +131,19 @@ func TestUnregisteredRegionFDsAreEvicted(t *testing.T) {
 	_, err = attachment.RegisterRegion(
 		t.Context(),
 		paging.NamespaceID{},
-		&kvtierv1.RegisterRegionRequest{Handle: regions},
+		&kvtierv1.RegisterRegionRequest{Handle: descriptorCount},
 	)
 	if !errors.Is(err, paging.ErrUnknownNamespace) {
 		t.Errorf("registering the last descriptor with an unknown namespace: got %v, want ErrUnknownNamespace", err)
 	}
 
 	// The first descriptor was evicted, and the last was closed by the failed registration.
-	for _, i := range []int{0, regions - 1} {
+	for _, i := range []int{0, descriptorCount - 1} {
 		if err := readEnds[i].SetReadDeadline(time.Now().Add(time.Minute)); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := readEnds[i].Read(make([]byte, 1)); !errors.Is(err, io.EOF) {
-			t.Errorf("region %d is still open: %v", i+1, err)
+			t.Errorf("reading the pipe of descriptor %d: got %v, want EOF because the node has closed it", i+1, err)
 		}
 	}
 	attachment.Detach()

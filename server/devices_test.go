@@ -57,21 +57,19 @@ func startTPEngine(t *testing.T, cfg config.Config, drivers server.Drivers, tp i
 	e.scheduler = connect(client.Config{})
 	for rank := range tp {
 		device := cfg.Devices[tp-1-rank]
-		e.ranks = append(
-			e.ranks,
-			connect(client.Config{Ranks: []uint32{uint32(rank)}, Device: device, DevicePool: true}),
-		)
+		rankConfig := client.Config{Ranks: []uint32{uint32(rank)}, Device: device, DevicePool: true}
+		e.ranks = append(e.ranks, connect(rankConfig))
 	}
 	return e
 }
 
-// read fetches a rank's pages, verifies them and returns the number of blocks. A zero timeout only
-// accepts pages that are in RAM or HBM.
-func (e *tpEngine) read(
+// fetchAndVerify fetches a rank's pages into targetTier, verifies them and returns the number of
+// blocks. With a zero timeout, it gets only the pages that are already in RAM or HBM.
+func (e *tpEngine) fetchAndVerify(
 	t *testing.T,
 	rank int,
 	hashes []paging.BlockHash,
-	from client.Tier,
+	targetTier client.Tier,
 	timeout time.Duration,
 ) int {
 	t.Helper()
@@ -81,7 +79,7 @@ func (e *tpEngine) read(
 			Namespace:  e.ns,
 			Hashes:     hashes,
 			Parts:      paging.PartsOf(rank),
-			TargetTier: from,
+			TargetTier: targetTier,
 			Timeout:    timeout,
 		},
 	)
@@ -116,7 +114,7 @@ func (e *tpEngine) checkResident(t *testing.T, hashes []paging.BlockHash) {
 	// A read promotes any page that is not on its device yet, which would raise the usage.
 	checkUsage()
 	for rank := range e.ranks {
-		if got := e.read(t, rank, hashes, client.TierHBM, 0); got != len(hashes) {
+		if got := e.fetchAndVerify(t, rank, hashes, client.TierHBM, 0); got != len(hashes) {
 			t.Errorf("rank %d has %d of %d blocks in HBM", rank, got, len(hashes))
 		}
 	}
@@ -134,11 +132,10 @@ func TestPrefetchSendsEachRankToItsDevice(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if reason, err := ticket.Wait(
-		t.Context(),
-	); err != nil || reason != client.ReasonNone ||
-		ticket.AdmittedBlocks != 6 {
-		t.Fatalf("prefetch of %d blocks: %v, %v", ticket.AdmittedBlocks, reason, err)
+	reason, err := ticket.Wait(t.Context())
+	if err != nil || reason != client.ReasonNone || ticket.AdmittedBlocks != 6 {
+		t.Fatalf("prefetch admitted %d blocks and ended with %v, %v; want all 6 loaded",
+			ticket.AdmittedBlocks, reason, err)
 	}
 	e.checkResident(t, hashes)
 
@@ -182,7 +179,7 @@ func TestMigrationSendsEachRankToItsDevice(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	// The target may not be reachable yet.
+	// Retry, because the target node may not be reachable yet.
 	testutil.Eventually(t, "the session migrates", func() bool {
 		_, err := source.scheduler.MigrateSession(
 			t.Context(),
@@ -220,12 +217,12 @@ func TestFailedDeviceLeavesTheOthersServing(t *testing.T) {
 
 	// Device 0 fails to open, and device 1 fails once failed is set.
 	drivers.HBM = func(
-		ctx context.Context, cfg config.Config, d config.Device, log *slog.Logger, added func(string),
+		ctx context.Context, cfg config.Config, d config.Device, log *slog.Logger, extentsChanged func(string),
 	) (attach.HBM, error) {
 		if d.Ordinal == 0 {
 			return nil, paging.ErrUnavailable
 		}
-		hbm, err := open(ctx, cfg, d, log, added)
+		hbm, err := open(ctx, cfg, d, log, extentsChanged)
 		if d.Ordinal == 1 {
 			return failingHBM{hbm, &failed}, err
 		}
@@ -236,18 +233,18 @@ func TestFailedDeviceLeavesTheOthersServing(t *testing.T) {
 	e := startTPEngine(t, servertest.Config(t), drivers, 3)
 	hashes := blockHashes(0, 6)
 	write(t, e.scheduler, e.ns, hashes)
-	e.read(t, 1, hashes, client.TierHBM, time.Minute)
+	e.fetchAndVerify(t, 1, hashes, client.TierHBM, time.Minute)
 	failed.Store(true)
 	testutil.Eventually(t, "the failed device's pages are dropped",
 		func() bool { return e.node.Metrics().Hierarchy.DeviceBlocks == 0 })
 
 	// The failed device serves nothing, but every rank can still read from some tier.
-	if got := e.read(t, 1, hashes, client.TierHBM, time.Minute); got != 0 {
+	if got := e.fetchAndVerify(t, 1, hashes, client.TierHBM, time.Minute); got != 0 {
 		t.Errorf("the failed device served %d blocks", got)
 	}
-	for rank, from := range []client.Tier{client.TierHBM, client.TierRAM, client.TierRAM} {
-		if got := e.read(t, rank, hashes, from, time.Minute); got != 6 {
-			t.Errorf("rank %d read %d blocks from %v", rank, got, from)
+	for rank, targetTier := range []client.Tier{client.TierHBM, client.TierRAM, client.TierRAM} {
+		if got := e.fetchAndVerify(t, rank, hashes, targetTier, time.Minute); got != 6 {
+			t.Errorf("rank %d read %d blocks from %v, want 6", rank, got, targetTier)
 		}
 	}
 
@@ -288,9 +285,9 @@ func TestPagesPreferTheNUMANodeOfTheirRank(t *testing.T) {
 		return devices, err
 	}
 	drivers.RAM = func(
-		ctx context.Context, cfg config.Config, log *slog.Logger, added func(string),
+		ctx context.Context, cfg config.Config, log *slog.Logger, extentsChanged func(string),
 	) (_ attach.RAM, err error) {
-		recorder.RAM, err = base.RAM(ctx, cfg, log, added)
+		recorder.RAM, err = base.RAM(ctx, cfg, log, extentsChanged)
 		return &recorder, err
 	}
 

@@ -18,17 +18,17 @@ import (
 
 // diskRun is the result of writing one prompt to new disks and reading it back.
 type diskRun struct {
-	write, read   time.Duration
-	pagesPerRead  float64
-	amplification float64 // bytes written by the process, according to the kernel, per page byte
+	writeTime, readTime time.Duration
+	pagesPerRead        float64
+	writeAmplification  float64 // bytes written by the process, according to the kernel, per page byte
 }
 
 // diskRunBytes is the size of the prompt.
 const diskRunBytes = 160 << 20
 
-// measureDisks starts a node with count disks, and times writing a prompt to them and reading it
+// measureDisks starts a node with diskCount disks, and times writing a prompt to them and reading it
 // back.
-func measureDisks(b *testing.B, count, pageBytes int, open disks.OpenFunc) (run diskRun) {
+func measureDisks(b *testing.B, diskCount, pageBytes int, open disks.OpenFunc) (run diskRun) {
 	must := func(err error) {
 		b.Helper()
 		if err != nil {
@@ -45,7 +45,7 @@ func measureDisks(b *testing.B, count, pageBytes int, open disks.OpenFunc) (run 
 
 	cfg := ramAndDiskConfig(b)
 	cfg.RAMBytes, cfg.StagingBytes, cfg.NVMeBytes = 2*diskRunBytes, 16<<20, 1<<30
-	for range count {
+	for range diskCount {
 		cfg.NVMeDirs = append(cfg.NVMeDirs, b.TempDir())
 	}
 	drivers := servertest.Drivers()
@@ -61,14 +61,14 @@ func measureDisks(b *testing.B, count, pageBytes int, open disks.OpenFunc) (run 
 	start := time.Now()
 	write(b, c, ns, hashes)
 	awaitOnDisk(b, n)
-	run.write = time.Since(start)
+	run.writeTime = time.Since(start)
 
 	// Evict the pages from RAM, and time fetching them from disk.
 	_, err = c.Demote(b.Context(), ns, hashes, client.TierRAM)
 	must(err)
 	start = time.Now()
 	lease, err := c.Fetch(b.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: time.Minute})
-	run.read = time.Since(start)
+	run.readTime = time.Since(start)
 	must(err)
 	if hits := n.Metrics().Hierarchy.DiskHitBlocks; hits != int64(len(hashes)) {
 		b.Fatalf("%d of %d blocks came from disk", hits, len(hashes))
@@ -76,7 +76,7 @@ func measureDisks(b *testing.B, count, pageBytes int, open disks.OpenFunc) (run 
 
 	run.pagesPerRead = float64(len(hashes)) / float64(n.Metrics().Disks[0].IO.Reads)
 	must(errors.Join(lease.Release(b.Context()), c.Close(), n.Stop()))
-	run.amplification = (writtenBytes() - before) / diskRunBytes
+	run.writeAmplification = (writtenBytes() - before) / diskRunBytes
 	return run
 }
 
@@ -84,11 +84,11 @@ func measureDisks(b *testing.B, count, pageBytes int, open disks.OpenFunc) (run 
 func BenchmarkDiskPageSizes(b *testing.B) {
 	for b.Loop() {
 		small, large := measureDisks(b, 1, 32<<10, disks.OpenNVMe), measureDisks(b, 1, 640<<10, disks.OpenNVMe)
-		b.ReportMetric(diskRunBytes/large.read.Seconds()/1e6, "large-read-MB/s")
-		b.ReportMetric(large.read.Seconds()/small.read.Seconds(), "small/large-read")
+		b.ReportMetric(diskRunBytes/large.readTime.Seconds()/1e6, "large-read-MB/s")
+		b.ReportMetric(large.readTime.Seconds()/small.readTime.Seconds(), "small/large-read")
 		b.ReportMetric(small.pagesPerRead, "small-pages/read")
-		b.ReportMetric(small.amplification, "small-write-amp")
-		b.ReportMetric(large.amplification, "large-write-amp")
+		b.ReportMetric(small.writeAmplification, "small-write-amp")
+		b.ReportMetric(large.writeAmplification, "large-write-amp")
 	}
 }
 
@@ -124,7 +124,7 @@ func BenchmarkDiskScaling(b *testing.B) {
 
 	for b.Loop() {
 		one, four := measureDisks(b, 1, 640<<10, open), measureDisks(b, 4, 640<<10, open)
-		b.ReportMetric(one.write.Seconds()/four.write.Seconds(), "write-speedup")
-		b.ReportMetric(one.read.Seconds()/four.read.Seconds(), "read-speedup")
+		b.ReportMetric(one.writeTime.Seconds()/four.writeTime.Seconds(), "write-speedup")
+		b.ReportMetric(one.readTime.Seconds()/four.readTime.Seconds(), "read-speedup")
 	}
 }

@@ -57,7 +57,7 @@ func TestPrefetchEndsAtItsDeadline(t *testing.T) {
 		t.Errorf("Wait = %v, %v; want a timeout", reason, err)
 	}
 
-	// Reads that have started continue.
+	// The loads that are still queued are cancelled. Reads that have already started stay blocked.
 	testutil.Eventually(t, "the queued loads are cancelled",
 		func() bool { return n.Metrics().Hierarchy.LoadQueuePages == 0 })
 	if m := n.Metrics().Hierarchy; m.PrefetchWasted != int64(ticket.AdmittedBlocks) || m.PrefetchPinnedBytes != 0 {
@@ -135,7 +135,7 @@ func TestCommitTimeoutInvalidatesStaging(t *testing.T) {
 		func() bool { return n.Metrics().Hierarchy.CommittedBlocks == 1 })
 	close(ctx.expiredCh)
 	if err := <-ended; !errors.Is(err, paging.ErrExpired) && !errors.Is(err, context.DeadlineExceeded) {
-		t.Fatalf("commit blocked by the disk: %v", err)
+		t.Fatalf("commit blocked by the disk: got %v, want a timeout", err)
 	}
 
 	// The second reservation may reuse the slot, so the first must no longer expose it.
@@ -189,9 +189,8 @@ func TestDiskMetrics(t *testing.T) {
 
 	http.DefaultClient.CloseIdleConnections()
 	values := map[string]float64{}
-	for _, m := range regexp.MustCompile(`(?m)^(kvtier_disk_\w+)\{.*\} (\S+)$`).FindAllStringSubmatch(
-		string(text), -1,
-	) {
+	diskSeries := regexp.MustCompile(`(?m)^(kvtier_disk_\w+)\{.*\} (\S+)$`) // captures the name and the value
+	for _, m := range diskSeries.FindAllStringSubmatch(string(text), -1) {
 		if values[m[1]], err = strconv.ParseFloat(m[2], 64); err != nil {
 			t.Fatal(err)
 		}
@@ -268,14 +267,14 @@ func TestShutdownWithHungDisk(t *testing.T) {
 	cfg := ramAndDiskConfig(t)
 	cfg.ShutdownTimeout = 200 * time.Millisecond
 	unblock := make(chan struct{})
-	var hangs atomic.Bool
+	var writeIsHung atomic.Bool
 	drivers := servertest.Drivers()
 	openDisk := drivers.NVMe
 	drivers.NVMe = func(ctx context.Context, cfg nvme.Config) (tier.Durable, error) {
 		d, err := openDisk(ctx, cfg)
 		disk := &tiertest.Faulty{Durable: d}
 		disk.SetStore(func(context.Context, []tier.Page) error {
-			hangs.Store(true)
+			writeIsHung.Store(true)
 			<-unblock
 			return nil
 		})
@@ -300,7 +299,7 @@ func TestShutdownWithHungDisk(t *testing.T) {
 
 	// Stop the node while a write is hung.
 	write(t, c, ns, blockHashes(0, 4))
-	testutil.Eventually(t, "a write hangs", hangs.Load)
+	testutil.Eventually(t, "a write hangs", writeIsHung.Load)
 	stop()
 	select {
 	case err = <-ended:
@@ -319,15 +318,16 @@ func TestShutdownWithHungDisk(t *testing.T) {
 	})
 }
 
-// unusableRAM is a RAM tier whose methods panic if they are called.
-type unusableRAM struct{ attach.RAM }
+// panickingRAM is a RAM tier whose methods panic if they are called.
+type panickingRAM struct{ attach.RAM }
 
-// A typed nil pointer returned with a driver's error must not be closed.
+// If a driver returns an error together with a typed nil pointer, Open must not call Close on that
+// pointer.
 func TestDriverOpenFailure(t *testing.T) {
 	t.Parallel()
 	drivers := servertest.Drivers()
 	drivers.RAM = func(context.Context, config.Config, *slog.Logger, func(string)) (attach.RAM, error) {
-		return (*unusableRAM)(nil), paging.ErrIncompatible
+		return (*panickingRAM)(nil), paging.ErrIncompatible
 	}
 	_, err := server.Open(t.Context(), ramAndDiskConfig(t), server.Options{Drivers: drivers})
 	if !errors.Is(err, paging.ErrIncompatible) {
@@ -335,7 +335,7 @@ func TestDriverOpenFailure(t *testing.T) {
 	}
 }
 
-// hungDisk times out when its index is read.
+// hungDisk fails to load its index with the I/O error that a hung disk would cause.
 type hungDisk struct{ tier.Durable }
 
 func (hungDisk) Recover(context.Context, func(tier.Record) (uint32, bool), func(done, about int64)) error {
@@ -369,7 +369,7 @@ func TestStartWithHungDisk(t *testing.T) {
 }
 
 // A corrupt index resets the disk tier once, after which it works normally.
-func TestStartWithADamagedIndex(t *testing.T) {
+func TestStartWithACorruptIndex(t *testing.T) {
 	t.Parallel()
 
 	// Flip a bit among an SSTable's page records, or near the start of the manifest.
@@ -386,12 +386,12 @@ func TestStartWithADamagedIndex(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			damaged, err := filepath.Glob(filepath.Join(cfg.Dir, "nvme", "index", file))
-			if err != nil || len(damaged) == 0 {
-				t.Fatal(damaged, err)
+			indexFiles, err := filepath.Glob(filepath.Join(cfg.Dir, "nvme", "index", file))
+			if err != nil || len(indexFiles) == 0 {
+				t.Fatalf("Glob = %v, %v; want at least one index file", indexFiles, err)
 			}
 
-			for _, name := range damaged {
+			for _, name := range indexFiles {
 				b, err := os.ReadFile(name)
 				if err != nil {
 					t.Fatal(err)

@@ -23,16 +23,16 @@ func allowPlaintextPeers(cfg *config.Config) {
 	cfg.InsecureListeners = []string{config.PeerListener, config.GossipListener}
 }
 
-// A single node with tenants needs no certificates, and admits no local user to its peer port.
+// A single node with tenants needs no certificates. Without them it rejects every peer, so that
+// another user on the same machine cannot pose as a cluster member.
 func TestSingleNodeRejectsAllPeers(t *testing.T) {
 	t.Parallel()
 	n := startPlaintextNode(t, func(*config.Config) {})
 	ca := newTestCA(t, "stranger")
 	files := tlsFiles(t)
 	ca.writeNodeFiles(files, "n1")
-	certs := must(
-		auth.LoadCerts(auth.CertFiles{Cert: files.Cert, Key: files.Key, CA: files.CA}, slog.New(slog.DiscardHandler)),
-	)
+	certFiles := auth.CertFiles{Cert: files.Cert, Key: files.Key, CA: files.CA}
+	certs := must(auth.LoadCerts(certFiles, slog.New(slog.DiscardHandler)))
 
 	// The peer port rejects both plaintext and a certificate from an unrelated CA.
 	for _, tls := range []*peer.TLS{nil, certs.PeerConfig()} {
@@ -67,9 +67,9 @@ func TestSingleNodeRejectsAllPeers(t *testing.T) {
 	}
 }
 
-// A cluster with tenants needs TLS and a gossip key, or an opt-out for each. That applies even on
-// loopback, and even if the node has no join address and knows its peers only from its data
-// directory.
+// A cluster with tenants needs TLS and a gossip key, unless the insecure-listener setting opts the
+// peer port and gossip out of them. That applies even on loopback, and even if the node has no join
+// address and knows its peers only from its data directory.
 func TestLoopbackClusterWithTenantsMustOptOut(t *testing.T) {
 	t.Parallel()
 	first := startPlaintextNode(t, allowPlaintextPeers)

@@ -40,18 +40,19 @@ func liveMemoryBytes() int64 {
 	return int64(m.HeapAlloc + m.StackInuse)
 }
 
-// unfinishedCalls returns the bytes of a gRPC connection that starts calls with 4 MiB requests and
-// sends only the given number of bytes of each.
-func unfinishedCalls(method, token string, calls, sent int) []byte {
+// encodeUnfinishedCalls returns the bytes of a gRPC connection whose calls each announce a 4 MiB
+// request, but send only sentBytes of it.
+func encodeUnfinishedCalls(method, token string, calls, sentBytes int) []byte {
 	// A gRPC message starts with a compression flag and a 4-byte length.
-	body := make([]byte, max(sent, 5))
+	body := make([]byte, max(sentBytes, 5))
 	binary.BigEndian.PutUint32(body[1:], 4<<20)
-	return rawCalls(method, token, calls, body[:sent], false)
+	return encodeCalls(method, token, calls, body[:sentBytes], false /* complete */)
 }
 
-// rawCalls returns the bytes of a gRPC connection that sends body on each of its calls and accepts no
-// response. If complete is false, the requests never end.
-func rawCalls(method, token string, calls int, body []byte, complete bool) []byte {
+// encodeCalls returns the bytes of a gRPC connection that sends body on each of its calls. Its
+// flow-control window is zero, so the node can send no response. If complete is false, the requests
+// never end.
+func encodeCalls(method, token string, calls int, body []byte, complete bool) []byte {
 	out := bytes.NewBufferString(http2.ClientPreface)
 	frames := http2.NewFramer(out, nil)
 	_ = frames.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize}) // responses cannot be sent
@@ -146,7 +147,7 @@ func TestAnonymousCallersHoldLittleMemory(t *testing.T) {
 	cluster := must(tlsNode.adminClient(t).Status(t.Context())).Cluster.Cluster
 	gossip := append([]byte("\xf4"+string(rune(len(cluster)))+cluster+"\x0a\x01\x00\x00\x00"), make([]byte, 190<<10)...)
 
-	const lookup, check = "/kvtier.v1.PagesService/Lookup", "/grpc.health.v1.Health/Check"
+	const lookup, healthCheck = "/kvtier.v1.PagesService/Lookup", "/grpc.health.v1.Health/Check"
 	grpcAddr := plaintextNode.Addr().String()
 	for _, attack := range []struct {
 		name             string
@@ -155,9 +156,9 @@ func TestAnonymousCallersHoldLittleMemory(t *testing.T) {
 		conns            int
 		payload          []byte
 	}{
-		{"large requests", plaintextNode, "tcp", grpcAddr, 8, unfinishedCalls(lookup, "", 24, 2<<20)},
-		{"many calls", plaintextNode, "tcp", grpcAddr, 100, unfinishedCalls(lookup, "", 100, 1000)},
-		{"health checks", plaintextNode, "tcp", grpcAddr, 100, unfinishedCalls(check, "", 20, 900)},
+		{"large requests", plaintextNode, "tcp", grpcAddr, 8, encodeUnfinishedCalls(lookup, "", 24, 2<<20)},
+		{"many calls", plaintextNode, "tcp", grpcAddr, 100, encodeUnfinishedCalls(lookup, "", 100, 1000)},
+		{"health checks", plaintextNode, "tcp", grpcAddr, 100, encodeUnfinishedCalls(healthCheck, "", 20, 900)},
 		{"HTTP headers", plaintextNode, "tcp", plaintextNode.MetricsAddr().String(), 100, []byte(header.String())},
 		{"TLS handshakes", tlsNode, "tcp", tlsNode.HTTPSAddr().String(), 100, tlsHello},
 	} {
@@ -174,18 +175,18 @@ func TestAnonymousCallersHoldLittleMemory(t *testing.T) {
 		if attack.node == plaintextNode {
 			conn := dialTCP(t, plaintextNode, insecure.NewCredentials(), tokenA)
 			if err := callLookup(t, conn); !errors.Is(err, paging.ErrUnknownNamespace) {
-				t.Errorf("%s: a tenant's call: %v", attack.name, err)
+				t.Errorf("%s: a tenant's lookup: got %v, want ErrUnknownNamespace", attack.name, err)
 			}
 			conn.Close()
 		}
 
-		var held int64
+		var heldBytes int64
 		for range 2 {
-			held = max(held, liveMemoryBytes()-before)
+			heldBytes = max(heldBytes, liveMemoryBytes()-before)
 		}
-		t.Logf("%s: %.1f MiB", attack.name, float64(held)/(1<<20))
-		if held > 32<<20 && !raceEnabled {
-			t.Errorf("%s: anonymous callers hold %d MiB", attack.name, held>>20)
+		t.Logf("%s: %.1f MiB", attack.name, float64(heldBytes)/(1<<20))
+		if heldBytes > 32<<20 && !raceEnabled {
+			t.Errorf("%s: anonymous callers hold %d MiB", attack.name, heldBytes>>20)
 		}
 
 		f.stop()
@@ -194,18 +195,19 @@ func TestAnonymousCallersHoldLittleMemory(t *testing.T) {
 	}
 }
 
-// A tenant's unfinished requests stay within its share of request-memory, and the rest of the node
-// works.
+// A tenant's unfinished requests stay within its share of request-memory, and other tenants are
+// still served. Half of each limit is shared, and the other half is reserved in equal parts for the
+// two tenants and for callers without a tenant.
 func TestTenantCannotTakeAllRequestMemory(t *testing.T) {
 	t.Parallel()
 	n := startPlaintextNode(t, func(cfg *config.Config) { cfg.RequestBytes = 24 << 20 })
 	var f flood
 	defer f.stop()
-	f.add(t, "tcp", n.Addr().String(), 2, unfinishedCalls("/kvtier.v1.PagesService/Lookup", tokenA, 8, 2<<20))
+	f.add(t, "tcp", n.Addr().String(), 2, encodeUnfinishedCalls("/kvtier.v1.PagesService/Lookup", tokenA, 8, 2<<20))
 
 	testutil.Eventually(t, "a call of tenant a is refused", func() bool { return n.Metrics().RPC.Refused > 0 })
-	if held := n.Metrics().RPC.RequestBytes; held > 16<<20 {
-		t.Errorf("tenant a holds %d bytes, want at most 16 MiB (the shared half plus its reserved sixth)", held)
+	if heldBytes := n.Metrics().RPC.RequestBytes; heldBytes > 16<<20 {
+		t.Errorf("tenant a holds %d bytes, want at most 16 MiB (the shared half plus its reserved sixth)", heldBytes)
 	}
 
 	tenantB := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
@@ -253,11 +255,12 @@ func TestUnreadResponsesAreBounded(t *testing.T) {
 	body := append(binary.BigEndian.AppendUint32([]byte{0}, uint32(len(request))), request...)
 	var f flood
 	defer f.stop()
-	f.add(t, "tcp", n.Addr().String(), 1, rawCalls("/kvtier.v1.SessionsService/GetSession", tokenA, 24, body, true))
+	calls := encodeCalls("/kvtier.v1.SessionsService/GetSession", tokenA, 24, body, true /* complete */)
+	f.add(t, "tcp", n.Addr().String(), 1, calls)
 
 	testutil.Eventually(t, "a response is refused", func() bool { return n.Metrics().RPC.Refused > 0 })
-	if held := n.Metrics().RPC.RequestBytes; held < 1<<20 || held > 16<<20 {
-		t.Errorf("tenant a is charged %d bytes, want 1 to 16 MiB", held)
+	if heldBytes := n.Metrics().RPC.RequestBytes; heldBytes < 1<<20 || heldBytes > 16<<20 {
+		t.Errorf("tenant a is charged %d bytes, want 1 to 16 MiB", heldBytes)
 	}
 
 	// The node closes the connection after 30 seconds. With -short, close it here instead of
@@ -276,12 +279,12 @@ func TestTenantCannotTakeAllConnections(t *testing.T) {
 	for i := range 9 { // the limit is 8: the shared half plus the tenant's reserved sixth
 		err := callLookup(t, dialTCP(t, n, insecure.NewCredentials(), tokenA))
 		if refused := strings.Contains(err.Error(), "max-connections"); refused != (i == 8) {
-			t.Errorf("connection %d of tenant a: %v", i, err)
+			t.Errorf("connection %d of tenant a: got %v, want only connection 8 refused", i, err)
 		}
 	}
 	err := callLookup(t, dialTCP(t, n, insecure.NewCredentials(), tokenB))
 	if !errors.Is(err, paging.ErrUnknownNamespace) {
-		t.Errorf("tenant b: %v", err)
+		t.Errorf("lookup by tenant b: got %v, want ErrUnknownNamespace", err)
 	}
 }
 
@@ -302,7 +305,7 @@ func TestTenantCannotTakeAllRouterSlots(t *testing.T) {
 		return status == http.StatusServiceUnavailable
 	})
 	if status, reply := n.post(t, "/query", query, tokenB); status != http.StatusOK {
-		t.Errorf("tenant b: %d %s", status, reply)
+		t.Errorf("query by tenant b: got %d %s, want 200", status, reply)
 	}
 }
 

@@ -36,9 +36,9 @@ const (
 // init", and package discovery elects one node, the founder, to create it.
 type formation struct {
 	joiner *joiner
-	ref    *cluster.Ref
+	ref    *cluster.Ref // holds the cluster node once this node has joined
 	finder *discovery.Finder
-	port   *peer.Mux
+	port   *peer.Mux // the peer port, on which other nodes contact this one
 
 	// startMember starts the node's cluster components, which take ownership of the peer port.
 	startMember func(ctx context.Context, port *peer.Mux) error
@@ -48,9 +48,9 @@ type formation struct {
 	// lock is held while the node joins or creates a cluster. It is a channel so that waiting for
 	// it can be cancelled.
 	lock    chan struct{}
-	stopped bool // guarded by lock
+	stopped bool // no further attempts are allowed; guarded by lock
 
-	lastLog time.Time // guarded by lock
+	lastWarning time.Time // when a failed attempt was last logged; guarded by lock
 }
 
 // openFormation opens the peer port, on which the node answers other nodes that look for a cluster.
@@ -149,8 +149,8 @@ func (f *formation) tryJoin(ctx context.Context, survey discovery.Survey) {
 	}
 	if err := f.joinLocked(ctx, survey); err != nil && !f.stopped {
 		f.ref.SetWaiting(err.Error())
-		if time.Since(f.lastLog) >= joinLogInterval {
-			f.lastLog = time.Now()
+		if time.Since(f.lastWarning) >= joinLogInterval {
+			f.lastWarning = time.Now()
 			f.joiner.log.Warn("cannot join a cluster yet; serving the local cache and retrying", "reason", err)
 		}
 	}
@@ -215,12 +215,12 @@ func (f *formation) initCluster(
 	}
 
 	// Choose addresses that the other waiting nodes can reach. Also check ctx: a cancelled survey
-	// finds no nodes, which with --force would wrongly elect this node.
-	var others []string
+	// finds no nodes, so with --force this node would wrongly elect itself.
+	var waitingAddresses []string
 	for _, n := range survey.Waiting {
-		others = append(others, n.Address)
+		waitingAddresses = append(waitingAddresses, n.Address)
 	}
-	addresses, err := f.joiner.cfg.ResolveAddresses(ctx, nil, others...)
+	addresses, err := f.joiner.cfg.ResolveAddresses(ctx, nil, waitingAddresses...)
 	if err := errors.Join(err, ctx.Err()); err != nil {
 		return nil, err
 	}

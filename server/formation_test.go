@@ -64,13 +64,13 @@ func TestNodeServesWhileItWaitsForACluster(t *testing.T) {
 }
 
 // Two nodes run InitCluster at the same time, and only one cluster may result. Their only join
-// address is a third node, which knows neither of them.
+// address is that of a third node, whose own join address names neither of them.
 func TestSimultaneousInitsCreateOneCluster(t *testing.T) {
 	t.Parallel()
-	shared := startNode(t, clusterConfig(t, "127.0.0.1:1"))
+	joinTarget := startNode(t, clusterConfig(t, "127.0.0.1:1"))
 	founders := []testNode{
-		startNode(t, clusterConfig(t, shared.PeerAddr())),
-		startNode(t, clusterConfig(t, shared.PeerAddr())),
+		startNode(t, clusterConfig(t, joinTarget.PeerAddr())),
+		startNode(t, clusterConfig(t, joinTarget.PeerAddr())),
 	}
 
 	clients := []*admin.Client{founders[0].adminClient(t), founders[1].adminClient(t)}
@@ -92,7 +92,7 @@ func TestSimultaneousInitsCreateOneCluster(t *testing.T) {
 
 	// The third node has no cluster metrics until it has found the new cluster.
 	testutil.Eventually(t, "all nodes are members", func() bool {
-		cluster := shared.Metrics().Cluster
+		cluster := joinTarget.Metrics().Cluster
 		return cluster != nil && cluster.NodesSeen == 3
 	})
 }

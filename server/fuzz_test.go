@@ -34,7 +34,8 @@ import (
 // fuzzCallTimeout ends the calls that would wait for an event, such as a watch.
 const fuzzCallTimeout = 100 * time.Millisecond
 
-// mutate replaces about one field in three with a boundary value or a random one.
+// mutate replaces about one field in three with a boundary value or a random one. depth limits how
+// many levels of nested messages it changes.
 func (res *tenantResources) mutate(r *rand.Rand, m protoreflect.Message, depth int) {
 	fields := m.Descriptor().Fields()
 	for i := range fields.Len() {
@@ -148,7 +149,7 @@ func FuzzServices(f *testing.F) {
 	}
 
 	n, ca := startNodeWithAuth(f)
-	res := newTenantResources(f, n, "b", tokenOps, "session-b", 1)
+	res := newTenantResources(f, n, "b", tokenOperator, "session-b", 1)
 	peerConn := dialPeerService(f, n, ca)
 
 	f.Fuzz(func(t *testing.T, method uint8, seed uint64, raw []byte) {
@@ -209,14 +210,8 @@ func FuzzRouterAPI(f *testing.F) {
 
 	f.Fuzz(func(t *testing.T, route uint8, body string) {
 		method, path, _ := strings.Cut(routes[int(route)%len(routes)], " ")
-		code, reply := sendHTTP(
-			t,
-			http.DefaultClient,
-			method,
-			"http://"+n.HTTPAddr().String()+path+"?model=m",
-			tokenOps,
-			body,
-		)
+		url := "http://" + n.HTTPAddr().String() + path + "?model=m"
+		code, reply := sendHTTP(t, http.DefaultClient, method, url, tokenOperator, body)
 		if code == http.StatusInternalServerError {
 			t.Errorf("%s: internal server error: %s", path, reply)
 		}
@@ -227,17 +222,12 @@ func FuzzRouterAPI(f *testing.F) {
 func dialPeerService(t testing.TB, n testNode, ca *testCA) *grpc.ClientConn {
 	files := tlsFiles(t)
 	ca.writeNodeFiles(files, "n1")
-	certs := must(
-		auth.LoadCerts(auth.CertFiles{Cert: files.Cert, Key: files.Key, CA: files.CA}, slog.New(slog.DiscardHandler)),
-	)
+	certFiles := auth.CertFiles{Cert: files.Cert, Key: files.Key, CA: files.CA}
+	certs := must(auth.LoadCerts(certFiles, slog.New(slog.DiscardHandler)))
 
 	// Ask the node for its node and cluster IDs, which are needed to dial it as a peer.
-	nodeInfo := must(
-		peer.Discover(
-			t.Context(),
-			peer.DiscoverConfig{ID: placement.NodeID{1}, Address: n.PeerAddr(), TLS: certs.PeerConfig()},
-		),
-	)
+	discoverConfig := peer.DiscoverConfig{ID: placement.NodeID{1}, Address: n.PeerAddr(), TLS: certs.PeerConfig()}
+	nodeInfo := must(peer.Discover(t.Context(), discoverConfig))
 
 	mux := must(peer.OpenMux(peer.MuxConfig{
 		ID:               placement.NodeID{1},
@@ -255,9 +245,8 @@ func dialPeerService(t testing.TB, n testNode, ca *testCA) *grpc.ClientConn {
 		conn.Close()
 		mux.Close()
 	})
-	must(
-		kvtierv1.NewPeerServiceClient(conn).
-			GetNodeStatus(t.Context(), &kvtierv1.GetNodeStatusRequest{}, grpc.WaitForReady(true)),
-	)
+	// Make one call, so that the connection is established before the fuzzer's short timeouts apply.
+	peerClient := kvtierv1.NewPeerServiceClient(conn)
+	must(peerClient.GetNodeStatus(t.Context(), &kvtierv1.GetNodeStatusRequest{}, grpc.WaitForReady(true)))
 	return conn
 }

@@ -18,8 +18,8 @@ import (
 // scheduler fetches blocks for the whole group and gets an adopt token. With that token, each
 // worker adopts (takes its own lease on) the parts of the blocks that its rank needs.
 
-// secret authenticates the members of the test groups.
-var secret = bytes.Repeat([]byte("s"), 16)
+// groupSecret authenticates the members of the test groups.
+var groupSecret = bytes.Repeat([]byte("s"), 16)
 
 // tensorParallelNamespace returns a layout with one part per rank and one replicated part.
 func tensorParallelNamespace(ranks int) paging.Namespace {
@@ -39,7 +39,7 @@ func TestAdopt(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
 	joinGroup := func(ranks ...uint32) *client.Client {
-		return n.client(t, client.Config{Group: "g", GroupSecret: secret, Ranks: ranks})
+		return n.client(t, client.Config{Group: "g", GroupSecret: groupSecret, Ranks: ranks})
 	}
 
 	worker0, worker1 := joinGroup(0), joinGroup(1)
@@ -53,7 +53,7 @@ func TestAdopt(t *testing.T) {
 	hashes := blockHashes(0, 4)
 	for _, w := range []*client.Client{worker0, worker1} {
 		if id, err := w.RegisterNamespace(t.Context(), layout); err != nil || id != ns {
-			t.Fatal(id, err)
+			t.Fatalf("RegisterNamespace = %v, %v; want %v", id, err, ns)
 		}
 		write(t, w, ns, hashes)
 	}
@@ -67,9 +67,9 @@ func TestAdopt(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	pinned := n.Metrics().Hierarchy.LeasedBytes
-	if pinned != 4*3*4096 {
-		t.Errorf("the token pins %d bytes, want %d", pinned, 4*3*4096)
+	pinnedBytes := n.Metrics().Hierarchy.LeasedBytes
+	if pinnedBytes != 4*3*4096 {
+		t.Errorf("the token pins %d bytes, want %d", pinnedBytes, 4*3*4096)
 	}
 
 	// Each rank gets its own part and the replicated part 2.
@@ -77,7 +77,8 @@ func TestAdopt(t *testing.T) {
 	for rank, w := range []*client.Client{worker0, worker1} {
 		workerLease, err := w.Adopt(t.Context(), l.AdoptToken, paging.PartSet{})
 		if err != nil || workerLease.UsableBlocks != 4 || workerLease.Parts != paging.PartMask(1<<2|1<<rank) {
-			t.Fatalf("rank %d adopts: %+v, %v", rank, workerLease, err)
+			t.Fatalf("rank %d: Adopt = %+v, %v; want 4 blocks with its own part and the replicated one",
+				rank, workerLease, err)
 		}
 
 		for row := range workerLease.Rows {
@@ -95,9 +96,9 @@ func TestAdopt(t *testing.T) {
 		adopted = append(adopted, workerLease)
 	}
 
-	if m := n.Metrics(); m.AdoptTokens != 0 || m.Hierarchy.LeasedBytes != pinned {
+	if m := n.Metrics(); m.AdoptTokens != 0 || m.Hierarchy.LeasedBytes != pinnedBytes {
 		t.Errorf("after all ranks adopted: %d tokens, %d bytes pinned, want 0 and %d",
-			m.AdoptTokens, m.Hierarchy.LeasedBytes, pinned)
+			m.AdoptTokens, m.Hierarchy.LeasedBytes, pinnedBytes)
 	}
 
 	if _, err := worker0.Adopt(t.Context(), l.AdoptToken, paging.PartSet{}); !errors.Is(err, paging.ErrNotFound) {
@@ -121,7 +122,7 @@ func TestAdoptByLateRank(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
 	joinGroup := func(ranks ...uint32) *client.Client {
-		return n.client(t, client.Config{Group: "g", GroupSecret: secret, Ranks: ranks})
+		return n.client(t, client.Config{Group: "g", GroupSecret: groupSecret, Ranks: ranks})
 	}
 
 	writer := n.client(t, client.Config{})
@@ -146,11 +147,11 @@ func TestAdoptByLateRank(t *testing.T) {
 	}
 	defer l.ReleaseAsync()
 
-	late := joinGroup(1)
-	if _, err := late.RegisterNamespace(t.Context(), tensorParallelNamespace(2)); err != nil {
+	lateRank := joinGroup(1)
+	if _, err := lateRank.RegisterNamespace(t.Context(), tensorParallelNamespace(2)); err != nil {
 		t.Fatal(err)
 	}
-	if got, err := late.Adopt(t.Context(), l.AdoptToken, paging.PartSet{}); !errors.Is(err, paging.ErrNotFound) {
+	if got, err := lateRank.Adopt(t.Context(), l.AdoptToken, paging.PartSet{}); !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("Adopt = %+v, %v; want ErrNotFound", got, err)
 	}
 }
@@ -161,8 +162,8 @@ func TestReplicatedPartIsAdoptedByEachRank(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	layout := testNamespace(4096, onePart)
 	layout.Layout.TP = 2
-	worker0 := n.client(t, client.Config{Group: "g", GroupSecret: secret, Ranks: []uint32{0}})
-	worker1 := n.client(t, client.Config{Group: "g", GroupSecret: secret, Ranks: []uint32{1}})
+	worker0 := n.client(t, client.Config{Group: "g", GroupSecret: groupSecret, Ranks: []uint32{0}})
+	worker1 := n.client(t, client.Config{Group: "g", GroupSecret: groupSecret, Ranks: []uint32{1}})
 	ns, err := worker0.RegisterNamespace(t.Context(), layout)
 	if err != nil {
 		t.Fatal(err)
@@ -193,7 +194,7 @@ func TestReplicatedPartIsAdoptedByEachRank(t *testing.T) {
 func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	hello := func() *kvtierv1.Hello { return &kvtierv1.Hello{GroupId: "g", GroupSecret: secret} }
+	hello := func() *kvtierv1.Hello { return &kvtierv1.Hello{GroupId: "g", GroupSecret: groupSecret} }
 	e := n.attachRaw(t, noToken, hello())
 	ns := e.register(4096, onePart)
 	hashes := blockHashes(0, 2)
@@ -223,7 +224,7 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 	kept := fetchForGroup()
 
 	// The token is useless to another group, or without the secret.
-	other := n.attachRaw(t, noToken, &kvtierv1.Hello{GroupId: "h", GroupSecret: secret})
+	other := n.attachRaw(t, noToken, &kvtierv1.Hello{GroupId: "h", GroupSecret: groupSecret})
 	_, err = other.pages.Adopt(
 		other.ctx,
 		&kvtierv1.AdoptRequest{Attachment: other.id, AdoptToken: kept.GetAdoptToken()},
@@ -280,7 +281,7 @@ func TestFetchWithPrefixLease(t *testing.T) {
 		t.Fatalf("Fetch = %v, %v; want 3 usable blocks", res, err)
 	}
 
-	for i, s := range e.slots(res.GetSlots()) {
+	for i, s := range e.decodeSlots(res.GetSlots()) {
 		if !bytes.Equal(e.slotBytes(s), expectedPage(4096, hashes[5+i], 0)) {
 			t.Errorf("block %d: wrong bytes", 5+i)
 		}

@@ -11,14 +11,14 @@ import (
 	"github.com/kvtier/kvtier/paging/testutil"
 )
 
-// hotBlocks is the number of blocks that are kept only in HBM.
-const hotBlocks = 16
+// hbmOnlyBlocks is the number of blocks that are kept only in HBM.
+const hbmOnlyBlocks = 16
 
-// startWithHBMOnlyBlocks starts two nodes and returns the hot blocks, which exist only in the first
-// node's HBM.
+// startWithHBMOnlyBlocks starts two nodes and returns the hashes of blocks that exist only in the
+// first node's HBM.
 func startWithHBMOnlyBlocks(
 	t *testing.T,
-) (nodes [2]testNode, clients [2]*client.Client, ns paging.NamespaceID, hot []paging.BlockHash) {
+) (nodes [2]testNode, clients [2]*client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) {
 	t.Helper()
 	cfg := clusterConfig(t, "")
 	cfg.Name = "first"
@@ -36,24 +36,24 @@ func startWithHBMOnlyBlocks(
 		}
 	}
 
-	// Lease the hot blocks in HBM, so that they stay there.
+	// Lease the blocks in HBM, so that they stay there.
 	c := clients[0]
 	adminClient := nodes[0].adminClient(t)
-	hot = blockHashes(0, hotBlocks)
-	write(t, c, ns, hot)
+	hashes = blockHashes(0, hbmOnlyBlocks)
+	write(t, c, ns, hashes)
 	lease, err := c.Fetch(t.Context(),
-		client.FetchRequest{Namespace: ns, Hashes: hot, TargetTier: client.TierHBM, Timeout: 10 * time.Second})
-	if err != nil || lease.UsableBlocks != hotBlocks {
-		t.Fatalf("Fetch = %+v, %v; want %d usable blocks", lease, err, hotBlocks)
+		client.FetchRequest{Namespace: ns, Hashes: hashes, TargetTier: client.TierHBM, Timeout: 10 * time.Second})
+	if err != nil || lease.UsableBlocks != hbmOnlyBlocks {
+		t.Fatalf("Fetch = %+v, %v; want %d usable blocks", lease, err, hbmOnlyBlocks)
 	}
 
-	// Write other blocks until they have evicted the hot blocks from RAM and disk.
-	from := 1000
+	// Write other blocks until they have evicted the leased blocks from RAM and disk.
+	nextBlock := 1000
 	testutil.Eventually(t, "RAM and disk hold only other blocks", func() bool {
-		others := blockHashes(from, 500)
-		from += len(others)
+		others := blockHashes(nextBlock, 500)
+		nextBlock += len(others)
 		write(t, c, ns, others)
-		return !slices.ContainsFunc(hot, func(hash paging.BlockHash) bool {
+		return !slices.ContainsFunc(hashes, func(hash paging.BlockHash) bool {
 			b, _, err := adminClient.Block(t.Context(), hash.String(), false)
 			if err != nil {
 				t.Fatal(err)
@@ -62,8 +62,9 @@ func startWithHBMOnlyBlocks(
 		})
 	})
 
-	for ; from > 1000; from -= 500 { // free some space
-		if _, err := c.Drop(t.Context(), ns, blockHashes(from-500, 500)); err != nil {
+	// Drop the other blocks again, so that RAM and disk have room for the HBM-only ones.
+	for ; nextBlock > 1000; nextBlock -= 500 {
+		if _, err := c.Drop(t.Context(), ns, blockHashes(nextBlock-500, 500)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -71,25 +72,27 @@ func startWithHBMOnlyBlocks(
 	if err := lease.Release(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	return nodes, clients, ns, hot
+	return nodes, clients, ns, hashes
 }
 
 // HBM-only blocks are visible to peers and operators, and survive a clean restart.
 func TestHBMOnlyBlocksAreShared(t *testing.T) {
 	t.Parallel()
-	nodes, clients, ns, hot := startWithHBMOnlyBlocks(t)
+	nodes, clients, ns, hashes := startWithHBMOnlyBlocks(t)
 	testutil.Eventually(t, "the second node has the first half",
-		func() bool { return fetchPrefix(t, clients[1], ns, hot[:hotBlocks/2], onePart) == hotBlocks/2 })
+		func() bool {
+			return fetchPrefix(t, clients[1], ns, hashes[:hbmOnlyBlocks/2], onePart) == hbmOnlyBlocks/2
+		})
 	for _, n := range nodes {
-		x, err := n.adminClient(t).Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: hot})
-		if err != nil || x.UsableBlocks != hotBlocks {
-			t.Errorf("Explain = %+v, %v; want all hot blocks usable", x, err)
+		x, err := n.adminClient(t).Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: hashes})
+		if err != nil || x.UsableBlocks != hbmOnlyBlocks {
+			t.Errorf("Explain = %+v, %v; want all blocks usable", x, err)
 		}
 	}
 
-	locations, usable, err := clients[1].Locate(t.Context(), ns, hot, true)
-	if err != nil || usable != hotBlocks {
-		t.Errorf("Locate = %+v, %d, %v; want all hot blocks usable", locations, usable, err)
+	locations, usable, err := clients[1].Locate(t.Context(), ns, hashes, true)
+	if err != nil || usable != hbmOnlyBlocks {
+		t.Errorf("Locate = %+v, %d, %v; want all blocks usable", locations, usable, err)
 	}
 	if err := clients[0].Close(); err != nil {
 		t.Error(err)
@@ -104,15 +107,16 @@ func TestHBMOnlyBlocksAreShared(t *testing.T) {
 	if _, err := c.RegisterNamespace(t.Context(), testNamespace(64<<10, onePart)); err != nil {
 		t.Fatal(err)
 	}
-	if got := fetchPrefix(t, c, ns, hot, onePart); got != hotBlocks || restarted.Metrics().Hierarchy.RemotePages != 0 {
-		t.Errorf("%d of %d blocks after a restart, %d from the other node",
-			got, hotBlocks, restarted.Metrics().Hierarchy.RemotePages)
+	got := fetchPrefix(t, c, ns, hashes, onePart)
+	if got != hbmOnlyBlocks || restarted.Metrics().Hierarchy.RemotePages != 0 {
+		t.Errorf("%d of %d blocks after a restart, with %d pages from the other node; want all and 0",
+			got, hbmOnlyBlocks, restarted.Metrics().Hierarchy.RemotePages)
 	}
 }
 
 func TestDrainCopiesHBMOnlyBlocks(t *testing.T) {
 	t.Parallel()
-	nodes, clients, ns, hot := startWithHBMOnlyBlocks(t)
+	nodes, clients, ns, hashes := startWithHBMOnlyBlocks(t)
 	adminClient, err := admin.Open(withLongTimeouts(client.Config{Socket: nodes[1].Config.Socket}))
 	if err != nil {
 		t.Fatal(err)
@@ -136,7 +140,7 @@ func TestDrainCopiesHBMOnlyBlocks(t *testing.T) {
 	if err := nodes[0].Stop(); err != nil {
 		t.Fatal(err)
 	}
-	if got := fetchPrefix(t, clients[1], ns, hot, onePart); got != hotBlocks {
-		t.Errorf("%d of %d blocks after the drain", got, hotBlocks)
+	if got := fetchPrefix(t, clients[1], ns, hashes, onePart); got != hbmOnlyBlocks {
+		t.Errorf("%d of %d blocks after the drain", got, hbmOnlyBlocks)
 	}
 }

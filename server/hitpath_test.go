@@ -34,8 +34,8 @@ func TestHitPathAllocations(t *testing.T) {
 
 	before := n.Metrics().Hierarchy
 
-	// allocs returns the allocations of one fetch and release of that many blocks.
-	allocs := func(blocks int) float64 {
+	// countAllocs returns the allocations of one fetch and release of that many blocks.
+	countAllocs := func(blocks int) float64 {
 		r := attach.FetchRequest{
 			FetchRequest: tier.FetchRequest{Namespace: ns, Hashes: hashes[:blocks]},
 			Timeout:      time.Second,
@@ -51,7 +51,7 @@ func TestHitPathAllocations(t *testing.T) {
 		})
 	}
 
-	if one, many := allocs(1), allocs(64); many > one || many > 10 {
+	if one, many := countAllocs(1), countAllocs(64); many > one || many > 10 {
 		t.Errorf("%v allocations for 64 blocks and %v for one, want no growth and at most 10", many, one)
 	}
 

@@ -28,7 +28,7 @@ type httpServer struct {
 func newHTTPServer(l net.Listener, refused *atomic.Uint64, log *slog.Logger) *httpServer {
 	mux := http.NewServeMux()
 	tracker := &httpConnTracker{open: map[net.Conn]*connActivity{}, refused: refused}
-	return &httpServer{l, mux, &http.Server{
+	server := &http.Server{
 		Handler:           tracker.markRequests(mux),
 		ConnContext:       tracker.onConnect,
 		ConnState:         tracker.onStateChange,
@@ -41,7 +41,8 @@ func newHTTPServer(l net.Listener, refused *atomic.Uint64, log *slog.Logger) *ht
 		MaxHeaderBytes: 4 << 10,
 
 		ErrorLog: slog.NewLogLogger(log.Handler(), slog.LevelDebug), // any client can cause TLS errors
-	}}
+	}
+	return &httpServer{listener: l, mux: mux, server: server}
 }
 
 // httpConnTracker counts connections that send data but no valid request. net/http rejects those
@@ -56,7 +57,7 @@ type httpConnTracker struct {
 // connActivity records what a connection has sent.
 type connActivity struct {
 	socket      *admission.Conn
-	localUser   func() (uid uint32, ok bool) // looked up on first use
+	localUser   func() (uid uint32, ok bool) // the owner of a loopback client; looked up on first use
 	sentData    bool                         // guarded by httpConnTracker.mu
 	sentRequest atomic.Bool
 }
@@ -79,7 +80,8 @@ func (t *httpConnTracker) onConnect(ctx context.Context, c net.Conn) context.Con
 	return context.WithValue(ctx, activityKey{}, activity)
 }
 
-// markRequests wraps h to record that a connection delivered a valid request.
+// markRequests wraps h to record that a connection delivered a valid request. It also disables
+// keep-alive on connections that have not authenticated.
 func (t *httpConnTracker) markRequests(h http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		activity := req.Context().Value(activityKey{}).(*connActivity)

@@ -46,8 +46,9 @@ type joiner struct {
 	record    *datadir.ClusterRecord // nil until a new node has found its cluster
 }
 
-// loadSecrets loads the gossip key and the TLS settings of the peer port. If one of these listeners
-// must reject all connections, it gets a random secret that no other process knows.
+// loadSecrets loads the gossip key and the TLS settings of the peer port. If the configuration
+// requires either listener to reject all connections, that listener gets a random secret that no
+// other process knows.
 func (j *joiner) loadSecrets(certs *auth.CertReloader, m config.Membership) (err error) {
 	switch {
 	case j.cfg.GossipKey != "":
@@ -98,14 +99,14 @@ func (j *joiner) findOwnName(ctx context.Context, names []string, ip string) str
 
 	// A single join address is the DNS name of the whole cluster, such as a Kubernetes Service.
 	// Skip that name even if it currently resolves only to this node.
-	var service string
+	var serviceLabel string
 	if seeds := j.cfg.Seeds(); len(seeds) == 1 {
 		host, _, _ := net.SplitHostPort(seeds[0])
-		service, _, _ = strings.Cut(host, ".")
+		serviceLabel, _, _ = strings.Cut(host, ".")
 	}
 
 	for _, name := range names {
-		if label, _, _ := strings.Cut(name, "."); label == "*" || label == service {
+		if label, _, _ := strings.Cut(name, "."); label == "*" || label == serviceLabel {
 			continue
 		}
 		found, _ := j.resolver().Resolve(ctx, []string{net.JoinHostPort(name, "0")}) // empty on error
@@ -219,22 +220,22 @@ func (j *joiner) persistPeersLoop(members cluster.Members, stop <-chan struct{})
 	recorded := j.record.Peers
 	for {
 		changed := members.Changed()
-		var live []string
+		var liveAddresses []string
 		for _, m := range members.View().Nodes {
-			if m.Seen && m.ID != j.identity.Node && len(live) < maxRecordedPeers {
-				live = append(live, m.PeerAddress)
+			if m.Seen && m.ID != j.identity.Node && len(liveAddresses) < maxRecordedPeers {
+				liveAddresses = append(liveAddresses, m.PeerAddress)
 			}
 		}
 
-		slices.Sort(live)
+		slices.Sort(liveAddresses)
 
 		// Never record an empty list, because a node without recorded peers bootstraps a new Raft
 		// group at its next start.
-		if len(live) > 0 && !slices.Equal(live, recorded) {
-			if err := j.dir.WriteCluster(j.record.Cluster, live); err != nil {
+		if len(liveAddresses) > 0 && !slices.Equal(liveAddresses, recorded) {
+			if err := j.dir.WriteCluster(j.record.Cluster, liveAddresses); err != nil {
 				j.log.Warn("failed to persist peer addresses", "error", err)
 			} else {
-				recorded = live
+				recorded = liveAddresses
 			}
 		}
 

@@ -66,7 +66,7 @@ func TestOverdueLeaseIsRevokedNotFreed(t *testing.T) {
 
 	if m := n.Metrics(); revoked[0] != l.GetLeaseId() || m.OverdueLeases != 1 || m.Leases != 1 ||
 		m.Hierarchy.LeasedBytes == 0 {
-		t.Errorf("revoked %v of %d; overdue %d, leases %d, leased bytes %d",
+		t.Errorf("revoked %v, want lease %d; %d overdue of %d leases with %d bytes, want 1 of 1 still pinned",
 			revoked, l.GetLeaseId(), m.OverdueLeases, m.Leases, m.Hierarchy.LeasedBytes)
 	}
 
@@ -83,18 +83,19 @@ func TestOverdueLeaseIsRevokedNotFreed(t *testing.T) {
 		func() bool { m := n.Metrics(); return m.Leases == 0 && m.Hierarchy.LeasedBytes == 0 })
 }
 
-// churnRAM writes total bytes of new blocks, to evict everything that is evictable.
-func churnRAM(t testing.TB, e *rawEngine, ns []byte, bytesPerBlock, total int) {
+// churnRAM writes totalBytes of new blocks, to evict everything that is evictable.
+func churnRAM(t testing.TB, e *rawEngine, ns []byte, bytesPerBlock, totalBytes int) {
 	t.Helper()
-	for first := 0; first < total/bytesPerBlock; first += 8 {
+	for first := 0; first < totalBytes/bytesPerBlock; first += 8 {
 		hashes := blockHashes(1<<20+first, 8)
 		for len(hashes) > 0 {
-			o := e.put(ns, hashes)
-			done := len(o)
-			if i := bytes.IndexByte(o, stagingFull); i >= 0 {
-				done = i
+			// Retry from the first block that did not fit in the engine's staging memory.
+			outcomes := e.put(ns, hashes)
+			handled := len(outcomes)
+			if i := bytes.IndexByte(outcomes, stagingFull); i >= 0 {
+				handled = i
 			}
-			hashes = hashes[done:]
+			hashes = hashes[handled:]
 		}
 	}
 }
@@ -111,7 +112,7 @@ func TestStreamBreaksWhileProcessLives(t *testing.T) {
 	e.put(ns, hashes)
 	e.reserve(ns, blockHashes(100, 1), time.Minute)
 	l := e.fetch(ns, hashes, time.Millisecond)
-	slots := e.slots(l.GetSlots())
+	slots := e.decodeSlots(l.GetSlots())
 	e.slotBytes(slots[0]) // map the extent
 	e.conn.Close()
 	testutil.Eventually(t, "the node notices the broken stream",
@@ -120,8 +121,8 @@ func TestStreamBreaksWhileProcessLives(t *testing.T) {
 		t.Errorf("%d leases and %d reservations in quarantine, want 1 and 0", m.Leases, m.Reservations)
 	}
 
-	// Its reservation is freed, but its leased pages survive eviction pressure.
-	testutil.Eventually(t, "others can write its half-written block",
+	// The broken attachment's reservation is freed, but its leased pages survive eviction pressure.
+	testutil.Eventually(t, "another engine can write the reserved block",
 		func() bool { return bytes.Equal(other.put(ns, blockHashes(100, 1)), []byte{committed}) })
 	churnRAM(t, other, ns, 64<<10, 64<<20)
 	for i, s := range slots {
@@ -277,7 +278,7 @@ func TestShutdownNotifiesEngines(t *testing.T) {
 	}
 }
 
-// Shutdown ends stalled page streams with ErrUnavailable. Stop fails if it exceeds its timeout.
+// Shutdown ends stalled page streams with ErrUnavailable, and still finishes within its timeout.
 func TestStopEndsStreams(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
@@ -350,7 +351,7 @@ func TestClientSurvivesRestart(t *testing.T) {
 
 	l, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: blockHashes(0, 4)})
 	if err != nil || l.UsableBlocks != 0 {
-		t.Errorf("RAM-only blocks after a restart: %d usable, %v", l.UsableBlocks, err)
+		t.Errorf("RAM-only blocks after a restart: got %d usable, %v; want none", l.UsableBlocks, err)
 	}
 	write(t, c, ns, blockHashes(0, 4))
 }
@@ -365,26 +366,26 @@ func TestTwoNodesOnOneSocket(t *testing.T) {
 	}
 }
 
-// If a client wrongly ends its quarantine while still reading, it can detect every reused slot by
-// its generation.
+// A client may wrongly end its quarantine while it is still reading. It can then detect every
+// reused slot, because the node increases a slot's generation counter before reusing it.
 func TestSlotReuseChangesGeneration(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
 	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
 	other := n.attachRaw(t, noToken, &kvtierv1.Hello{})
-	ns := e.register(childPageBytes, onePart)
+	ns := e.register(enginePageBytes, onePart)
 	hashes := blockHashes(0, 16)
 	e.put(ns, hashes)
-	slots := e.slots(e.fetch(ns, hashes, time.Minute).GetSlots())
+	slots := e.decodeSlots(e.fetch(ns, hashes, time.Minute).GetSlots())
 	e.slotBytes(slots[0])                                              // map the extent
 	n.attachRaw(t, noToken, &kvtierv1.Hello{PreviousAttachment: e.id}) // wrongly declares that e has stopped reading
 	testutil.Eventually(t, "the lease ends", func() bool { return n.Metrics().Leases == 0 })
-	churnRAM(t, other, ns, childPageBytes, 64<<20)
+	churnRAM(t, other, ns, enginePageBytes, 64<<20)
 
 	// Every slot whose contents changed must have a new generation.
 	reused := 0
 	for i, s := range slots {
-		intact := bytes.Equal(e.slotBytes(s), expectedPage(childPageBytes, hashes[i], 0))
+		intact := bytes.Equal(e.slotBytes(s), expectedPage(enginePageBytes, hashes[i], 0))
 		sameGeneration := shm.GenerationsOf(e.awaitExtent(uint32(s.Extent)).Bytes()).Load(s.Offset) == s.Generation
 		if !sameGeneration {
 			reused++

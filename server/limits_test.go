@@ -18,18 +18,20 @@ import (
 // many engines.
 
 const (
-	hybridRanks  = 8
-	hybridWindow = 4 // blocks
+	hybridRanks        = 8
+	hybridWindowBlocks = 4 // blocks
 )
 
-// hybridNamespace has nine KV groups on eight ranks. Only the first group has no sliding window.
+// hybridNamespace returns the namespace of a hybrid-attention model with nine KV cache groups on
+// eight ranks, which makes 72 parts. The first group uses full attention, and the others a sliding
+// window.
 func hybridNamespace() paging.Namespace {
 	ns := testNamespace(0, 0)
 	ns.Layout.TP = hybridRanks
 	for i := range uint32(9 * hybridRanks) {
 		part := paging.Part{Name: fmt.Sprint(i), PageBytes: 16, BlocksPerPage: 1, Ranks: []uint32{i % hybridRanks}}
 		if i >= hybridRanks {
-			part.LastBlocks = hybridWindow
+			part.LastBlocks = hybridWindowBlocks
 		}
 		ns.Layout.Parts = append(ns.Layout.Parts, part)
 	}
@@ -42,7 +44,7 @@ func TestLongPromptOfWideLayout(t *testing.T) {
 	checkLongPrompt(t, 1900)
 }
 
-// This needs about 8 GiB of memory, because a page takes at least 4 KiB.
+// BenchmarkMillionTokenPrompt needs about 8 GiB of memory, because a page takes at least 4 KiB.
 func BenchmarkMillionTokenPrompt(b *testing.B) {
 	for b.Loop() {
 		checkLongPrompt(b, 65536)
@@ -55,46 +57,47 @@ func checkLongPrompt(t testing.TB, blocks int) {
 	namespace := hybridNamespace()
 	layout := &namespace.Layout
 	hashes := blockHashes(0, blocks)
-	must := func(step string, err error) {
+	checkStep := func(step string, err error) {
 		t.Helper()
 		if err != nil {
 			t.Fatalf("%s: %v", step, err)
 		}
 	}
 
-	start := func(name, join string) testNode {
+	startSizedNode := func(name, join string) testNode {
 		cfg := clusterConfig(t, join)
 		cfg.Name = name
 		cfg.Listen = "127.0.0.1:0"
 		cfg.RAMBytes = units.Size(blocks*hybridRanks*paging.UnitBytes*3/2 + 32<<20)
 		return startNode(t, cfg)
 	}
-	source := start("source", "")
-	target := start("target", source.PeerAddr())
+	source := startSizedNode("source", "")
+	target := startSizedNode("target", source.PeerAddr())
 
 	// The remote client's memory limit fits the prompt only if sliding-window parts are counted for
 	// the last window alone, and not for every block.
-	secret := bytes.Repeat([]byte{1}, 16)
-	scheduler := source.client(t, client.Config{Group: "g", GroupSecret: secret})
-	worker := source.client(t, client.Config{Group: "g", GroupSecret: secret, Ranks: []uint32{0, 1, 2, 3, 4, 5, 6, 7}})
+	engineSecret := bytes.Repeat([]byte{1}, 16)
+	scheduler := source.client(t, client.Config{Group: "g", GroupSecret: engineSecret})
+	worker := source.client(t,
+		client.Config{Group: "g", GroupSecret: engineSecret, Ranks: []uint32{0, 1, 2, 3, 4, 5, 6, 7}})
 	remote, err := client.Open(ctx,
 		withLongTimeouts(client.Config{Address: target.Addr().String(), ReadBufferBytes: int64(blocks) * 256}))
-	must("connect", err)
+	checkStep("connect", err)
 	defer remote.Close()
 
 	var ns paging.NamespaceID
 	for _, c := range []*client.Client{scheduler, worker, remote} {
 		ns, err = c.RegisterNamespace(ctx, namespace)
-		must("register", err)
+		checkStep("register", err)
 	}
 
-	// Write the full-attention parts for all blocks, and the sliding-window parts only for the last
-	// window, so that no shorter prefix is usable. The writer is not in the group, because a
-	// group's blocks count as incomplete until they have all parts.
+	// Write the full-attention parts for all blocks, and all parts (an empty set) only for the last
+	// window, so that no shorter prefix is usable. The writer is not in the scheduler's group,
+	// because a group's blocks count as incomplete until they have all parts.
 	writer := source.client(t, client.Config{})
 	_, err = writer.RegisterNamespace(ctx, namespace)
-	must("register", err)
-	for first, parts := range map[int]paging.PartSet{0: paging.AllParts(hybridRanks), blocks - hybridWindow: {}} {
+	checkStep("register", err)
+	for first, parts := range map[int]paging.PartSet{0: paging.AllParts(hybridRanks), blocks - hybridWindowBlocks: {}} {
 		r := client.ReserveRequest{
 			Namespace:  ns,
 			Hashes:     hashes[first:],
@@ -106,24 +109,24 @@ func checkLongPrompt(t testing.TB, blocks int) {
 			fillPage(dst, r.Hashes[row], part)
 			return nil
 		})
-		must("write", err)
+		checkStep("write", err)
 	}
 
-	// Look up, prefetch and fetch the prompt. The worker then takes its leases in two sets of
-	// parts.
+	// Look up, prefetch and fetch the prompt. The worker then adopts the scheduler's fetch in two
+	// steps: first part 70 alone, and then all other parts.
 	if p, err := scheduler.Lookup(ctx, ns, hashes, paging.PartSet{}); err != nil || p.UsableBlocks != blocks {
 		t.Fatalf("lookup: %d usable blocks, %v", p.UsableBlocks, err)
 	}
 	ticket, err := scheduler.Prefetch(ctx, client.PrefetchRequest{Namespace: ns, Hashes: hashes})
-	must("prefetch", err)
-	must("cancel prefetch", ticket.Cancel(ctx))
+	checkStep("prefetch", err)
+	checkStep("cancel prefetch", ticket.Cancel(ctx))
 
 	lease, err := scheduler.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: hashes, ForGroup: true})
-	must("fetch", err)
+	checkStep("fetch", err)
 	checkNeededPages(t, lease, layout, hashes)
 	for _, parts := range []paging.PartSet{paging.PartsOf(70), layout.AllParts().Without(70)} {
 		adopted, err := worker.Adopt(ctx, lease.AdoptToken, parts)
-		must("adopt", err)
+		checkStep("adopt", err)
 		checkNeededPages(t, adopted, layout, hashes)
 	}
 
@@ -139,7 +142,7 @@ func checkLongPrompt(t testing.TB, blocks int) {
 	// Migrate the prompt as a session. Once the source has dropped its copy, the target serves it
 	// over TCP.
 	session, err := scheduler.OpenSession(ctx, client.SessionOptions{Name: "s", Namespace: ns})
-	must("open session", err)
+	checkStep("open session", err)
 	defer session.Close()
 	appendAll(t, session, hashes)
 
@@ -152,9 +155,9 @@ func checkLongPrompt(t testing.TB, blocks int) {
 	})
 
 	_, err = scheduler.Drop(ctx, ns, hashes)
-	must("drop", err)
+	checkStep("drop", err)
 	lease, err = remote.Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "s"})
-	must("streamed fetch", err)
+	checkStep("streamed fetch", err)
 	checkNeededPages(t, lease, layout, hashes)
 }
 

@@ -25,7 +25,7 @@ import (
 //
 // Startup has two steps, because a new node may wait a long time for its cluster. open creates the
 // services so that the APIs can refer to them, and start connects them to the cluster once it is
-// known. Until then, they reject calls.
+// known. Until then, the services reject calls.
 type membership struct {
 	ref          *cluster.Ref // nil on a standalone node
 	joiner       *joiner
@@ -36,8 +36,8 @@ type membership struct {
 	plans        *plans.Runner
 	cluster      *cluster.Node // used only by start and close; other code goes through ref
 
-	peers     deferredPeers
-	queries   peerQueries
+	peers     deferredPeers // how the tiers reach the cluster
+	queries   peerQueries   // answers the admin and router queries of other nodes
 	prefill   prefillRates
 	readiness readiness
 }
@@ -63,9 +63,10 @@ func (m *membership) open(j *joiner, tiers *tierSet) (err error) {
 	return nil
 }
 
-// start writes the cluster record and starts this node as a member of that cluster. port is the
-// peer port if it is already open, and rpcListener is the address of the gRPC TCP listener, if any.
-func (m *membership) start(port *peer.Mux, tiers *tierSet, rpcListener net.Addr) (err error) {
+// start writes the cluster record (the file that stores the cluster's ID and peer addresses) and
+// starts this node as a member of that cluster. port is the peer port if it is already open, and
+// rpcAddr is the address of the gRPC TCP listener, if any.
+func (m *membership) start(port *peer.Mux, tiers *tierSet, rpcAddr net.Addr) (err error) {
 	j := m.joiner
 	firstStart := !j.dir.Has(datadir.ClusterFile)
 	if err := j.dir.WriteCluster(j.record.Cluster, j.record.Peers); err != nil {
@@ -82,7 +83,7 @@ func (m *membership) start(port *peer.Mux, tiers *tierSet, rpcListener net.Addr)
 		}
 	}()
 
-	m.cluster, err = m.newClusterNode(port, tiers, rpcListener)
+	m.cluster, err = m.newClusterNode(port, tiers, rpcAddr)
 	if _, ok := errors.AsType[*cluster.DuplicateNodeIDError](err); ok {
 		return j.explainDuplicateID(err)
 	}
@@ -110,7 +111,7 @@ func (m *membership) initCluster(
 }
 
 // newClusterNode configures gossip and creates the cluster node, without starting it.
-func (m *membership) newClusterNode(port *peer.Mux, tiers *tierSet, rpcListener net.Addr) (*cluster.Node, error) {
+func (m *membership) newClusterNode(port *peer.Mux, tiers *tierSet, rpcAddr net.Addr) (*cluster.Node, error) {
 	j := m.joiner
 	gossip := member.Config{
 		ID:          j.identity.Node,
@@ -125,8 +126,8 @@ func (m *membership) newClusterNode(port *peer.Mux, tiers *tierSet, rpcListener 
 		Logger:      j.log,
 	}
 
-	if rpcListener != nil && j.addresses.RPC != config.Off {
-		gossip.RPCAddress = cluster.Advertised(j.addresses.RPC, rpcListener)
+	if rpcAddr != nil && j.addresses.RPC != config.Off {
+		gossip.RPCAddress = cluster.Advertised(j.addresses.RPC, rpcAddr)
 	}
 
 	// Only the node that created the cluster has no recorded peers. Once it has seen a peer, it
@@ -165,19 +166,21 @@ func (m *membership) newClusterNode(port *peer.Mux, tiers *tierSet, rpcListener 
 	})
 }
 
-// announceNamespace publishes a newly registered namespace. It does nothing on a standalone node.
+// announceNamespace stores the prefill rate of a newly registered namespace, and publishes the
+// namespace to the cluster. It does nothing on a standalone node.
 func (m *membership) announceNamespace(ns *paging.Namespace, prefillRate float64) {
 	if m.ref != nil {
 		m.prefill.set(ns.ID(), prefillRate)
 	}
 
-	// A node announces all of its namespaces when it joins.
+	// A node that has not joined yet skips this step. It announces all of its namespaces when it
+	// joins.
 	if node := m.ref.Node(); node != nil {
 		node.Announce(ns)
 	}
 }
 
-// close stops the components that exist, each before the components that it depends on.
+// close stops the components that were created, in reverse order of their dependencies.
 func (m *membership) close() (err error) {
 	if m.plans != nil {
 		m.plans.Close()

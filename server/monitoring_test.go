@@ -2,7 +2,7 @@ package server_test
 
 import (
 	"errors"
-	"fmt"
+
 	"os"
 	"slices"
 	"strings"
@@ -53,13 +53,13 @@ func TestStatusReportsMisconfiguredEngines(t *testing.T) {
 
 	// The first two models are fine. "consumer" never stores, "mixed" runs with two parallelism
 	// settings, and "unseeded" gives the same data different hashes.
-	same, unique := func(int) int { return 0 }, func(i int) int { return i }
-	sendPrompts("healthy", 1, same, same)
-	sendPrompts("cold", 1, unique, unique)
-	sendPrompts("consumer", 1, same, nil)
-	sendPrompts("mixed", 1, same, same)
-	sendPrompts("mixed", 2, unique, unique)
-	sendPrompts("unseeded", 1, unique, same)
+	sameSeed, uniqueSeed := func(int) int { return 0 }, func(i int) int { return i }
+	sendPrompts("healthy", 1, sameSeed, sameSeed)
+	sendPrompts("cold", 1, uniqueSeed, uniqueSeed)
+	sendPrompts("consumer", 1, sameSeed, nil)
+	sendPrompts("mixed", 1, sameSeed, sameSeed)
+	sendPrompts("mixed", 2, uniqueSeed, uniqueSeed)
+	sendPrompts("unseeded", 1, uniqueSeed, sameSeed)
 
 	expectWarnings := func(want ...string) {
 		t.Helper()
@@ -73,12 +73,7 @@ func TestStatusReportsMisconfiguredEngines(t *testing.T) {
 	}
 	expectWarnings("stored nothing", "2 and 1", "PYTHONHASHSEED")
 
-	series := fmt.Sprintf(
-		"kvtier_cache_misconfigured{cause=%q,model=%q,tenant=%q}",
-		"never_stores",
-		"consumer",
-		"default",
-	)
+	const series = `kvtier_cache_misconfigured{cause="never_stores",model="consumer",tenant="default"}`
 	if scrape(t, "http://"+n.HTTPAddr().String()+"/metrics")[series] != "1" {
 		t.Errorf("%s is not set", series)
 	}
@@ -98,23 +93,25 @@ func TestStatusReportsTenantThatKeepsRecalledMemory(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, configWithQuotas(t, 32<<20, 0, 0))
 
-	// This client speaks the protocol directly. It maps the extents that it reads, and ignores recalls.
-	greedy := n.attachRaw(t, tokenOf(0), &kvtierv1.Hello{})
-	ns := greedy.register(tenantPageBytes, 1)
+	// The hoarder uses the wire protocol directly. It maps the shared memory that it reads, and
+	// ignores recalls.
+	hoarder := n.attachRaw(t, tokenOf(0), &kvtierv1.Hello{})
+	ns := hoarder.register(tenantPageBytes, 1)
 	for i := range 512 {
 		hashes := blockHashes(i, 1)
-		greedy.put(ns, hashes)
-		fetched := greedy.fetch(ns, hashes, time.Minute)
-		for _, slot := range greedy.slots(fetched.GetSlots()) {
-			greedy.slotBytes(slot)
+		hoarder.put(ns, hashes)
+		fetched := hoarder.fetch(ns, hashes, time.Minute)
+		for _, slot := range hoarder.decodeSlots(fetched.GetSlots()) {
+			hoarder.slotBytes(slot)
 		}
-		greedy.release(fetched.GetLeaseId())
+		hoarder.release(fetched.GetLeaseId())
 	}
 
-	victim, admin, next := n.tenantClient(t, 1, client.Config{}), n.adminClient(t), 0
+	// The second tenant's writes make the node recall memory from the first.
+	victim, admin, nextBlock := n.tenantClient(t, 1, client.Config{}), n.adminClient(t), 0
 	testutil.Eventually(t, "status names the tenant", func() bool {
-		write(t, victim.Client, victim.ns, blockHashes(next, 4))
-		next += 4
+		write(t, victim.Client, victim.ns, blockHashes(nextBlock, 4))
+		nextBlock += 4
 		status, err := admin.Status(t.Context())
 		return err == nil && strings.Contains(strings.Join(status.Problems, "\n"), `tenant "t0" still maps`)
 	})
@@ -152,9 +149,9 @@ func TestCallMetricsHaveCodesAndNoUnusedMethods(t *testing.T) {
 	cfg := servertest.Config(t)
 	cfg.HTTPListen = "127.0.0.1:0"
 	n := startNode(t, cfg)
-	if _, err := n.client(t, client.Config{}).Lookup(t.Context(), paging.NamespaceID{}, blockHashes(0, 1),
-		paging.PartSet{}); err == nil {
-		t.Fatal("looked up an unknown namespace")
+	c := n.client(t, client.Config{})
+	if _, err := c.Lookup(t.Context(), paging.NamespaceID{}, blockHashes(0, 1), paging.PartSet{}); err == nil {
+		t.Fatal("a lookup in an unknown namespace succeeded")
 	}
 
 	values := scrape(t, "http://"+n.HTTPAddr().String()+"/metrics")

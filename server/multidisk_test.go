@@ -47,15 +47,15 @@ func TestInvalidDiskPathsAreRejected(t *testing.T) {
 
 	// This disk belongs to another owner, so opening it would reset it and change its files.
 	disk := t.TempDir()
-	earlier, err := nvme.Open(t.Context(), nvme.Config{Dir: disk, BudgetBytes: 1 << 20, Owner: "earlier"})
+	foreignDisk, err := nvme.Open(t.Context(), nvme.Config{Dir: disk, BudgetBytes: 1 << 20, Owner: "earlier"})
 	link := filepath.Join(t.TempDir(), "link")
-	if err != nil || errors.Join(earlier.Close(), os.Symlink(disk, link)) != nil {
+	if err != nil || errors.Join(foreignDisk.Close(), os.Symlink(disk, link)) != nil {
 		t.Fatal("cannot prepare the disk:", err)
 	}
 
 	cfg := ramAndDiskConfig(t)
 	before := readTree(t, disk)
-	for second, want := range map[string]string{
+	for secondPath, want := range map[string]string{
 		disk + "/":            "duplicate",
 		link:                  "duplicate",
 		link + "/missing":     "nested",
@@ -64,13 +64,13 @@ func TestInvalidDiskPathsAreRejected(t *testing.T) {
 		cfg.Dir + "/sessions": "overlaps the data directory",
 		other.NVMeDirs[0]:     "in use",
 	} {
-		cfg.NVMeDirs = []string{disk, second}
+		cfg.NVMeDirs = []string{disk, secondPath}
 		_, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})
-		if err == nil || !strings.Contains(err.Error(), second) || !strings.Contains(err.Error(), want) {
-			t.Fatalf("%s: %v, want an error with the path and %q", second, err, want)
+		if err == nil || !strings.Contains(err.Error(), secondPath) || !strings.Contains(err.Error(), want) {
+			t.Fatalf("%s: %v, want an error with the path and %q", secondPath, err, want)
 		}
 		if _, err := os.Stat(cfg.Dir); err == nil || !maps.Equal(before, readTree(t, disk)) {
-			t.Fatalf("%s: files were changed", second)
+			t.Fatalf("%s: files were changed", secondPath)
 		}
 	}
 }
@@ -98,7 +98,7 @@ func TestNodeServesWhileItsIndexLoads(t *testing.T) {
 	t.Parallel()
 	cfg := ramAndDiskConfig(t)
 	n := startNode(t, cfg)
-	ns, old := writeAndFlush(t, n, n.client(t, client.Config{}), 20)
+	ns, oldBlocks := writeAndFlush(t, n, n.client(t, client.Config{}), 20)
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
 	}
@@ -130,13 +130,13 @@ func TestNodeServesWhileItsIndexLoads(t *testing.T) {
 		checkLease(t, l, hashes, onePart)
 	}
 
-	fresh := blockHashes(100, 5)
-	write(t, c, ns, fresh)
-	checkHits(fresh)
+	newBlocks := blockHashes(100, 5)
+	write(t, c, ns, newBlocks)
+	checkHits(newBlocks)
 
 	endStall()
 	testutil.Eventually(t, "the disk is retried", func() bool { return n.Metrics().NVMe.State == tier.Ready })
-	checkHits(old)
+	checkHits(oldBlocks)
 	if d := n.Metrics().Disks[0]; d.Failures != 1 || d.Resets != 0 {
 		t.Errorf("%d failures and %d resets, want 1 and 0", d.Failures, d.Resets)
 	}
@@ -155,24 +155,24 @@ func TestWriteBudgetIsReportedAndSurvivesARestart(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		durable := 0
-		for one := range slices.Chunk(blockHashes(1000*run, 40), 1) {
+		durableCommits := 0
+		for block := range slices.Chunk(blockHashes(1000*run, 40), 1) {
 			outcomes, err := c.WriteBlocks(
 				t.Context(),
 				client.ReserveRequest{
 					Namespace: ns,
-					Hashes:    one,
+					Hashes:    block,
 					Timeout:   longTimeout,
 				},
 				client.CommitOptions{Durable: true},
-				func(_, part int, dst []byte) error { fillPage(dst, one[0], part); return nil },
+				func(_, part int, dst []byte) error { fillPage(dst, block[0], part); return nil },
 			)
 			if err == nil && outcomes[0] == client.OutcomeCommitted {
-				durable++
+				durableCommits++
 			}
 		}
-		if durable != wantDurable {
-			t.Errorf("run %d: %d durable commits, want %d", run, durable, wantDurable)
+		if durableCommits != wantDurable {
+			t.Errorf("run %d: %d durable commits, want %d", run, durableCommits, wantDurable)
 		}
 
 		write(t, c, ns, blockHashes(1000*run+100, 400)) // more than RAM

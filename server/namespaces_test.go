@@ -16,8 +16,9 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// The namespaces of an attached engine do not expire while it is idle, up to a limit on their
-// number. After the engine detaches, they are kept for at least a day and then expire.
+// An unused namespace normally expires after a day. Those of an attached engine do not, up to a
+// limit on their number. After the engine detaches, they are kept for at least a day and then
+// expire.
 func TestIdleEngineKeepsNamespaces(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -105,13 +105,13 @@ func TestStreamedClient(t *testing.T) {
 	hashes := blockHashes(0, 3)
 	for i, o := range write(t, remote, ns, hashes) {
 		if o != client.OutcomeCommitted {
-			t.Errorf("block %d: %v", i, o)
+			t.Errorf("block %d: got %v, want committed", i, o)
 		}
 	}
 
 	for i, o := range write(t, remote, ns, hashes) {
 		if o != client.OutcomeExists {
-			t.Errorf("block %d again: %v", i, o)
+			t.Errorf("second write of block %d: got %v, want exists", i, o)
 		}
 	}
 
@@ -158,7 +158,7 @@ func dialTCP(t testing.TB, n testNode, creds credentials.TransportCredentials, t
 	return conn
 }
 
-// Over TCP, the token decides what a caller may do, and TLS is required.
+// Over TCP, the token determines what a caller may do, and a node with a certificate requires TLS.
 func TestTCPAuthorization(t *testing.T) {
 	t.Parallel()
 	cfg := twoTenantsConfig(t)
@@ -168,25 +168,25 @@ func TestTCPAuthorization(t *testing.T) {
 	n := startNode(t, cfg)
 	secure := credentials.NewTLS(&tls.Config{RootCAs: pool})
 	for _, c := range []struct {
-		name  string
-		creds credentials.TransportCredentials
-		token string
-		pages error // expected from a Lookup in an unknown namespace
-		admin error // expected from GetStatus
+		name          string
+		creds         credentials.TransportCredentials
+		token         string
+		wantLookupErr error // expected from a Lookup in an unknown namespace
+		wantStatusErr error // expected from GetStatus
 	}{
 		{"engine", secure, tokenA, paging.ErrUnknownNamespace, paging.ErrDenied},
-		{"operator", secure, tokenOps, paging.ErrUnknownNamespace, nil},
-		{"read-only", secure, tokenRead, paging.ErrDenied, nil},
+		{"operator", secure, tokenOperator, paging.ErrUnknownNamespace, nil},
+		{"read-only", secure, tokenReadOnly, paging.ErrDenied, nil},
 		{"no token", secure, "", paging.ErrDenied, paging.ErrDenied},
 		{"wrong token", secure, tokenA + "x", paging.ErrDenied, paging.ErrDenied},
 		{"no tls", insecure.NewCredentials(), tokenA, paging.ErrUnavailable, paging.ErrUnavailable},
 	} {
 		conn := dialTCP(t, n, c.creds, c.token)
-		if err := callLookup(t, conn); !errors.Is(err, c.pages) {
-			t.Errorf("%s: lookup: %v, want %v", c.name, err, c.pages)
+		if err := callLookup(t, conn); !errors.Is(err, c.wantLookupErr) {
+			t.Errorf("%s: lookup: %v, want %v", c.name, err, c.wantLookupErr)
 		}
-		if err := callGetStatus(t, conn); !errors.Is(err, c.admin) {
-			t.Errorf("%s: status: %v, want %v", c.name, err, c.admin)
+		if err := callGetStatus(t, conn); !errors.Is(err, c.wantStatusErr) {
+			t.Errorf("%s: status: %v, want %v", c.name, err, c.wantStatusErr)
 		}
 	}
 
@@ -333,7 +333,7 @@ func TestBrokenUploads(t *testing.T) {
 	}
 
 	// A malformed sequence of chunks fails the whole upload.
-	more := blockHashes(10, 2)
+	unstored := blockHashes(10, 2)
 	for name, chunks := range map[string][]*kvtierv1.WritePagesRequest{
 		"truncated page":       {chunk(0, 0, 0, page(0)[:100], 0)},
 		"gap":                  {chunk(0, 0, 0, page(0)[:100], 0), chunk(0, 0, 200, page(0)[200:], 0)},
@@ -345,7 +345,7 @@ func TestBrokenUploads(t *testing.T) {
 		"empty chunk":          {chunk(0, 0, 0, nil, 0)},
 		"nonzero first offset": {chunk(0, 0, 5, page(0)[5:], 0)},
 	} {
-		if _, err := upload(more, chunks...); !errors.Is(err, paging.ErrInvalid) {
+		if _, err := upload(unstored, chunks...); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: %v, want invalid", name, err)
 		}
 	}
@@ -355,10 +355,10 @@ func TestBrokenUploads(t *testing.T) {
 			m.Hierarchy.Reservations, m.RPC.CorruptUploads)
 	}
 
-	// Only the two intact blocks were stored.
+	// Only the two blocks with correct checksums were stored.
 	const absent, inRAM = 0, byte(kvtierv1.Tier_TIER_RAM)
 	res, err := e.pages.Lookup(e.ctx,
-		&kvtierv1.LookupRequest{NamespaceId: ns, BlockHashes: packHashes(append(hashes, more[0]))})
+		&kvtierv1.LookupRequest{NamespaceId: ns, BlockHashes: packHashes(append(hashes, unstored[0]))})
 	if err != nil || !bytes.Equal(res.GetTiers(), []byte{inRAM, absent, inRAM, absent}) {
 		t.Errorf("got tiers %v, %v; want only blocks 0 and 2 in RAM", res.GetTiers(), err)
 	}

@@ -167,7 +167,7 @@ func TestWriteAndReadInPlace(t *testing.T) {
 	hashes := blockHashes(0, 64)
 	for i, o := range write(t, c, ns, hashes) {
 		if o != client.OutcomeCommitted {
-			t.Errorf("block %d: %v", i, o)
+			t.Errorf("block %d: got %v, want committed", i, o)
 		}
 	}
 
@@ -186,7 +186,8 @@ func TestWriteAndReadInPlace(t *testing.T) {
 
 	checkLease(t, l, hashes, twoParts)
 	if m := n.Metrics(); m.Leases != 0 || m.LeasedBytes != 0 || m.Reservations != 0 {
-		t.Errorf("metrics after release: leases %d, bytes %d, reservations %d", m.Leases, m.LeasedBytes, m.Reservations)
+		t.Errorf("after the release: %d leases, %d leased bytes and %d reservations, want none",
+			m.Leases, m.LeasedBytes, m.Reservations)
 	}
 	_, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: paging.NamespaceID{1}, Hashes: hashes})
 	if !errors.Is(err, paging.ErrUnknownNamespace) {
@@ -201,5 +202,5 @@ func fillBytes(b []byte, x byte) {
 	}
 }
 
-// childPageBytes is the page size used by helper processes and the slot reuse test.
-const childPageBytes = 64 << 10
+// enginePageBytes is the page size of the engines in the process tests and the slot reuse test.
+const enginePageBytes = 64 << 10

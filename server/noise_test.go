@@ -50,9 +50,9 @@ func noiseLength(round int) int {
 	return 1 + round*997%maxNoiseBytes
 }
 
-// sendNoise opens connections, writes a preface and noise to each, and waits for the server to
-// close them. Half of them stay silent instead of half-closing, except with -short, which does not
-// wait for handshake timeouts.
+// sendNoise opens one connection per round, writes a preface and noise to each, and waits for the
+// node to close them. Half of the connections then close their write side, and the others stay
+// silent until the node's handshake timeout. With -short, all of them close their write side.
 func sendNoise(t *testing.T, network, address, preface string, seed uint64, rounds int) {
 	t.Helper()
 	var wg sync.WaitGroup
@@ -113,8 +113,8 @@ func sendNoiseUDP(t *testing.T, address, preface string, seed uint64, rounds int
 	}
 }
 
-// processBytes returns the memory mapped by the Go runtime.
-func processBytes() uint64 {
+// runtimeMappedBytes returns the memory mapped by the Go runtime.
+func runtimeMappedBytes() uint64 {
 	s := []metrics.Sample{{Name: "/memory/classes/total:bytes"}}
 	metrics.Read(s)
 	return s[0].Value.Uint64()
@@ -173,16 +173,17 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 		return strings.Count(before, " up 1 true ") == 2 && strings.Count(before, " 20\n") == 2
 	})
 
-	memory := processBytes()
+	bytesBefore := runtimeMappedBytes()
 
-	// Each listener has its own valid prefaces and its own counter of refusals.
+	// Each listener has its own valid prefaces and its own counter of refusals. A gossip preface is
+	// the cluster's label followed by a memberlist message type.
 	const http2Preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 	gossipLabel := "\xf4" + string(rune(len(record.Cluster))) + record.Cluster
-	rpc := func() uint64 { return n.Metrics().RPC.RefusedPeers }
-	http := func() uint64 { return n.Metrics().HTTPRefused }
-	fdConns := func() uint64 { return n.Metrics().FDConnsRefused }
-	gossip := func() uint64 { return uint64(n.Metrics().Cluster.GossipRefused) }
-	peers := func() (sum uint64) {
+	grpcRefusals := func() uint64 { return n.Metrics().RPC.RefusedPeers }
+	httpRefusals := func() uint64 { return n.Metrics().HTTPRefused }
+	fdSocketRefusals := func() uint64 { return n.Metrics().FDConnsRefused }
+	gossipRefusals := func() uint64 { return uint64(n.Metrics().Cluster.GossipRefused) }
+	peerRefusals := func() (sum uint64) {
 		for _, x := range n.Metrics().Cluster.Mux.Refused {
 			sum += uint64(x)
 		}
@@ -192,30 +193,30 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 	rounds := testRounds(t, 20)
 	type target struct{ network, address, preface string }
 	var wg sync.WaitGroup
-	for i, port := range []struct {
-		what    string
-		count   func() uint64
-		targets []target
+	for i, listener := range []struct {
+		name          string
+		countRefusals func() uint64
+		targets       []target
 	}{
-		{"gRPC", rpc, []target{
+		{"gRPC", grpcRefusals, []target{
 			{"unix", n.Config.Socket, ""},
 			{"unix", n.Config.Socket, http2Preface},
 			{"tcp", n.Addr().String(), ""},
 			{"tcp", n.Addr().String(), http2Preface},
 		}},
-		{"HTTP", http, []target{
+		{"HTTP", httpRefusals, []target{
 			{"tcp", n.HTTPAddr().String(), ""},
 			{"tcp", n.HTTPAddr().String(), "GET /metrics HTTP/1.1\r\nHost: x\r\n"},
 		}},
-		{"fd socket", fdConns, []target{
+		{"fd socket", fdSocketRefusals, []target{
 			{"unixpacket", n.Config.FDSocket, ""},
 			{"unixpacket", n.Config.FDSocket, "KVTH\x01\x00\x01\x00\x10\x00\x00\x00"},
 		}},
-		{"peer port", peers, []target{
+		{"peer port", peerRefusals, []target{
 			{"tcp", n.PeerAddr(), ""},
 			{"tcp", n.PeerAddr(), "kvtp\x01\x24"},
 		}},
-		{"gossip", gossip, []target{
+		{"gossip", gossipRefusals, []target{
 			{"tcp", n.GossipAddr(), ""},
 			{"tcp", n.GossipAddr(), gossipLabel + "\x06"},
 			{"tcp", n.GossipAddr(), gossipLabel + "\x09"},
@@ -226,11 +227,11 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 			{"udp", n.GossipAddr(), gossipLabel + "\x09"},
 		}},
 	} {
-		countBefore := port.count()
-		var done sync.WaitGroup
-		for j, x := range port.targets {
+		countBefore := listener.countRefusals()
+		var senders sync.WaitGroup
+		for j, x := range listener.targets {
 			seed := uint64(1000*i + 100*j)
-			done.Go(func() {
+			senders.Go(func() {
 				if x.network == "udp" {
 					sendNoiseUDP(t, x.address, x.preface, seed, rounds)
 				} else {
@@ -240,15 +241,17 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 		}
 
 		wg.Go(func() {
-			done.Wait()
+			senders.Wait()
 
 			// Noise can be valid by chance, and UDP packets can be lost.
-			want := uint64(rounds * len(port.targets) * 9 / 10)
+			want := uint64(rounds * len(listener.targets) * 9 / 10)
 			tick := time.NewTicker(10 * time.Millisecond)
 			defer tick.Stop()
-			for deadline := time.Now().Add(closeTimeout); port.count() < countBefore+want; <-tick.C {
+			deadline := time.Now().Add(closeTimeout)
+			for ; listener.countRefusals() < countBefore+want; <-tick.C {
 				if time.Now().After(deadline) {
-					t.Errorf("%s: counted %d refusals, want %d", port.what, port.count()-countBefore, want)
+					t.Errorf("%s: counted %d refusals, want %d",
+						listener.name, listener.countRefusals()-countBefore, want)
 					return
 				}
 			}
@@ -258,14 +261,14 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 	wg.Wait()
 
 	// Afterwards, memory is bounded and the node and its cluster still work.
-	const allowed = 256 << 20
-	if more := processBytes() - memory; more > allowed {
-		t.Errorf("memory grew by %d bytes, want at most %d", more, allowed)
+	const maxGrowthBytes = 256 << 20
+	if growth := runtimeMappedBytes() - bytesBefore; growth > maxGrowthBytes {
+		t.Errorf("memory grew by %d bytes, want at most %d", growth, maxGrowthBytes)
 	}
 
 	t.Logf("the cluster was\n%s\nand is\n%s", before, describeCluster())
 
-	// A busy node can briefly drop out of gossip.
+	// Retry, because a busy node can briefly drop out of gossip.
 	testutil.Eventually(t, "the cluster state is unchanged", func() bool { return describeCluster() == before })
 	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
 	if o := e.put(e.register(4096, onePart), blockHashes(0, 1)); !bytes.Equal(o, []byte{committed}) {

@@ -42,7 +42,7 @@ func writeAndFlush(t testing.TB, n testNode, c *client.Client, blocks int) (pagi
 	hashes := blockHashes(0, blocks)
 	for i, o := range write(t, c, ns, hashes) {
 		if o != client.OutcomeCommitted {
-			t.Fatalf("block %d: %v", i, o)
+			t.Fatalf("block %d: got %v, want committed", i, o)
 		}
 	}
 	awaitOnDisk(t, n)
@@ -66,7 +66,7 @@ func TestDiskPagesAreReadableAndSurviveRestart(t *testing.T) {
 	ns, hashes := writeAndFlush(t, n, c, 400) // 25 MiB
 	readAll := func(n testNode) {
 		t.Helper()
-		fromDisk := n.Metrics().Hierarchy.DiskHitBlocks
+		diskHitsBefore := n.Metrics().Hierarchy.DiskHitBlocks
 		for offset := 0; offset < len(hashes); offset += 50 {
 			l, err := c.Fetch(
 				t.Context(),
@@ -83,13 +83,13 @@ func TestDiskPagesAreReadableAndSurviveRestart(t *testing.T) {
 			checkLease(t, l, hashes[offset:offset+50], onePart)
 		}
 
-		if n.Metrics().Hierarchy.DiskHitBlocks == fromDisk {
+		if n.Metrics().Hierarchy.DiskHitBlocks == diskHitsBefore {
 			t.Error("nothing came from disk")
 		}
 	}
 
 	readAll(n)
-	first := n.Metrics()
+	beforeRestart := n.Metrics()
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
 	}
@@ -101,13 +101,14 @@ func TestDiskPagesAreReadableAndSurviveRestart(t *testing.T) {
 
 	testutil.Eventually(t, "the client reattaches", func() bool { return restarted.Metrics().Attachments == 1 })
 	readAll(restarted)
-	if m := restarted.Metrics(); m.Hierarchy.Blocks != first.Hierarchy.Blocks || m.Hierarchy.CorruptPages != 0 {
-		t.Errorf("%d blocks after the restart, %d before", m.Hierarchy.Blocks, first.Hierarchy.Blocks)
+	if m := restarted.Metrics(); m.Hierarchy.Blocks != beforeRestart.Hierarchy.Blocks || m.Hierarchy.CorruptPages != 0 {
+		t.Errorf("%d blocks and %d corrupt pages after the restart, want %d and 0",
+			m.Hierarchy.Blocks, m.Hierarchy.CorruptPages, beforeRestart.Hierarchy.Blocks)
 	}
 }
 
-// A fetch that waits for the disk does not block its stream. With a zero timeout it returns only
-// resident pages.
+// With a zero timeout, a fetch returns only the pages that are in RAM. With a longer one, it waits
+// for the disk. Either way it is counted once.
 func TestFetchFromDiskHonorsTimeout(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, ramAndDiskConfig(t))
@@ -119,11 +120,8 @@ func TestFetchFromDiskHonorsTimeout(t *testing.T) {
 	}
 
 	if l.UsableBlocks == 0 || l.UsableBlocks == len(hashes) || l.Misses[0].Reason != client.ReasonTimeout {
-		t.Errorf(
-			"fetch with zero timeout: %d usable, misses %v; want some hits and timeout misses",
-			l.UsableBlocks,
-			l.Misses,
-		)
+		t.Errorf("fetch with zero timeout: %d usable, misses %v; want some hits and timeout misses",
+			l.UsableBlocks, l.Misses)
 	}
 
 	for _, tier := range l.Tiers {
@@ -175,7 +173,7 @@ func TestDurableCommit(t *testing.T) {
 
 	for i, o := range outcomes {
 		if o != client.OutcomeCommitted {
-			t.Errorf("block %d: %v", i, o)
+			t.Errorf("block %d: got %v, want committed", i, o)
 		}
 	}
 
@@ -212,7 +210,7 @@ func TestDurableWriteFlushesExistingBlock(t *testing.T) {
 				client.CommitOptions{Durable: durable},
 				func(row, part int, dst []byte) error { fillPage(dst, hashes[row], part); return nil })
 			if err != nil || slices.ContainsFunc(out, func(o client.Outcome) bool { return o != want }) {
-				t.Errorf("client %d, durable %v: %v, %v", i, durable, out, err)
+				t.Errorf("client %d, durable %v: got %v, %v; want all %v", i, durable, out, err, want)
 			}
 		}
 
@@ -292,7 +290,7 @@ func TestPrefetchEnds(t *testing.T) {
 		res, err := e.pages.Prefetch(e.ctx,
 			&kvtierv1.PrefetchRequest{Attachment: e.id, NamespaceId: ns[:], BlockHashes: packHashes(hashes[:10])})
 		if err != nil || res.GetTicket() == 0 {
-			t.Fatal(res, err)
+			t.Fatalf("Prefetch = %v, %v; want a ticket", res, err)
 		}
 		return res.GetTicket()
 	}
@@ -328,7 +326,7 @@ func TestRetentionCalls(t *testing.T) {
 	c := n.client(t, client.Config{})
 	ns, hashes := writeAndFlush(t, n, c, 20)
 	absent := blockHashes(9000, 1)
-	check := func(what string, got []client.ItemOutcome, err error, want ...client.ItemOutcome) {
+	checkOutcomes := func(what string, got []client.ItemOutcome, err error, want ...client.ItemOutcome) {
 		t.Helper()
 		if err != nil || len(got) != len(want) {
 			t.Fatalf("%s: %v, %v", what, got, err)
@@ -342,23 +340,23 @@ func TestRetentionCalls(t *testing.T) {
 
 	storedAndAbsent := []paging.BlockHash{hashes[0], absent[0]}
 	got, err := c.Retain(t.Context(), ns, storedAndAbsent, client.Retention{Priority: 80, TTL: time.Minute})
-	check("retain", got, err, client.ItemAccepted, client.ItemMissing)
+	checkOutcomes("retain", got, err, client.ItemAccepted, client.ItemMissing)
 	got, err = c.Pin(t.Context(), ns, storedAndAbsent, time.Minute)
-	check("pin", got, err, client.ItemAccepted, client.ItemMissing)
+	checkOutcomes("pin", got, err, client.ItemAccepted, client.ItemMissing)
 
 	// Dropping a leased block is deferred until its lease ends.
 	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[1:2], FirstBlock: 1})
 	if err != nil || l.UsableBlocks != 1 {
-		t.Fatal(l, err)
+		t.Fatalf("Fetch = %+v, %v; want 1 usable block", l, err)
 	}
 
 	got, err = c.Drop(t.Context(), ns, hashes[1:3])
-	check("drop", got, err, client.ItemDeferred, client.ItemAccepted)
+	checkOutcomes("drop", got, err, client.ItemDeferred, client.ItemAccepted)
 	checkLease(t, l, hashes[1:2], onePart)
 	got, err = c.Drop(t.Context(), ns, hashes[1:3])
-	check("drop again", got, err, client.ItemMissing, client.ItemMissing)
+	checkOutcomes("drop again", got, err, client.ItemMissing, client.ItemMissing)
 	got, err = c.Demote(t.Context(), ns, hashes[5:6], client.TierNone)
-	check("demote", got, err, client.ItemAccepted)
+	checkOutcomes("demote", got, err, client.ItemAccepted)
 }
 
 // A second node cannot open a data directory that is in use.
@@ -458,7 +456,7 @@ func TestSaltsAndLayoutsAreIsolated(t *testing.T) {
 		return l.UsableBlocks
 	}
 
-	check := func(when string) {
+	checkIsolated := func(when string) {
 		t.Helper()
 		own, salt, layout := countHits(salted), countHits(otherSalt), countHits(otherLayout)
 		if own != len(hashes) || salt != 0 || layout != 0 {
@@ -467,18 +465,18 @@ func TestSaltsAndLayoutsAreIsolated(t *testing.T) {
 		}
 	}
 
-	check("in RAM")
+	checkIsolated("in RAM")
 	awaitOnDisk(t, n)
 	if _, err := c.Demote(t.Context(), ns, hashes, client.TierRAM); err != nil {
 		t.Fatal(err)
 	}
 
-	check("demoted")
+	checkIsolated("demoted")
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
 	}
 
 	restarted := startNode(t, cfg)
 	c = restarted.client(t, client.Config{})
-	check("after a restart")
+	checkIsolated("after a restart")
 }

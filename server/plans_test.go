@@ -23,10 +23,10 @@ func TestDrainByAnOperator(t *testing.T) {
 	cfg = clusterConfig(t, first.PeerAddr())
 	cfg.Name = "second"
 	second := startNode(t, cfg)
-	local := first.client(t, client.Config{Engine: "test"})
-	remote := second.client(t, client.Config{Engine: "test", PrefillRate: 1000})
+	firstClient := first.client(t, client.Config{Engine: "test"})
+	secondClient := second.client(t, client.Config{Engine: "test", PrefillRate: 1000})
 	var ns paging.NamespaceID
-	for _, c := range []*client.Client{local, remote} {
+	for _, c := range []*client.Client{firstClient, secondClient} {
 		var err error
 		if ns, err = c.RegisterNamespace(t.Context(), testNamespace(10000, twoParts)); err != nil {
 			t.Fatal(err)
@@ -35,8 +35,8 @@ func TestDrainByAnOperator(t *testing.T) {
 
 	// The second node holds 200 blocks, 50 of which belong to a session.
 	hashes := blockHashes(0, 200)
-	write(t, remote, ns, hashes)
-	s, err := remote.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns})
+	write(t, secondClient, ns, hashes)
+	s, err := secondClient.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -58,16 +58,16 @@ func TestDrainByAnOperator(t *testing.T) {
 
 	// A migration dry run estimates the time to recompute the session from the engine's prefill
 	// rate.
-	var move *client.MigrationPlan
+	var migrationPlan *client.MigrationPlan
 	_, err = adminClient.MigrateSession(t.Context(),
 		client.MigrateRequest{Session: "s", To: "first", DryRun: true},
-		func(p *client.MigrationPlan, _ *client.MigrationProgress) { move = p })
+		func(p *client.MigrationPlan, _ *client.MigrationProgress) { migrationPlan = p })
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	if move.MissingTokens == 0 || move.RecomputeSeconds != float64(move.MissingTokens)/1000 {
-		t.Errorf("plan with a prefill rate of 1000 tokens/s: %+v", move)
+	if migrationPlan.MissingTokens == 0 || migrationPlan.RecomputeSeconds != float64(migrationPlan.MissingTokens)/1000 {
+		t.Errorf("got plan %+v, want the missing tokens recomputed at 1000 tokens/s", migrationPlan)
 	}
 
 	// Draining an unknown node fails.
@@ -78,7 +78,7 @@ func TestDrainByAnOperator(t *testing.T) {
 	}
 
 	// Drain the second node, first as a dry run. Both runs propose to move the session.
-	var plan *admin.Proposal
+	var proposal *admin.Proposal
 	for _, dryRun := range []bool{true, false} {
 		finalStatus, err := adminClient.Drain(
 			t.Context(),
@@ -87,17 +87,17 @@ func TestDrainByAnOperator(t *testing.T) {
 			dryRun,
 			func(p *admin.Proposal, _ *admin.PlanStatus) {
 				if p != nil {
-					plan = p
+					proposal = p
 				}
 			},
 		)
 		switch {
 		case err != nil:
 			t.Fatal(err)
-		case len(plan.Steps) == 0 || plan.Steps[0].Kind != "move" || plan.Steps[0].Session != "default/s":
-			t.Errorf("got proposal %+v, want it to start by moving session default/s", plan)
-		case plan.ExpectedSeconds <= 0:
-			t.Errorf("no duration estimate: %+v", plan)
+		case len(proposal.Steps) == 0 || proposal.Steps[0].Kind != "move" || proposal.Steps[0].Session != "default/s":
+			t.Errorf("got proposal %+v, want it to start by moving session default/s", proposal)
+		case proposal.ExpectedSeconds <= 0:
+			t.Errorf("no duration estimate: %+v", proposal)
 		case dryRun != (finalStatus == nil):
 			t.Errorf("dry run %v: got final status %+v, want one only for a real drain", dryRun, finalStatus)
 		case !dryRun && (finalStatus.State != "done" || finalStatus.MigratedSessions != 1 ||
@@ -107,10 +107,10 @@ func TestDrainByAnOperator(t *testing.T) {
 	}
 
 	// Both nodes can still serve every block.
-	if n := fetchPrefix(t, local, ns, hashes, twoParts); n != 200 {
+	if n := fetchPrefix(t, firstClient, ns, hashes, twoParts); n != 200 {
 		t.Errorf("%d of 200 blocks after the drain", n)
 	}
-	if n := fetchPrefix(t, remote, ns, hashes, twoParts); n != 200 {
+	if n := fetchPrefix(t, secondClient, ns, hashes, twoParts); n != 200 {
 		t.Errorf("the drained node serves %d of 200 blocks", n)
 	}
 
@@ -120,19 +120,19 @@ func TestDrainByAnOperator(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	started := false
+	hasDrainRecord := false
 	for _, r := range records {
-		started = started ||
+		hasDrainRecord = hasDrainRecord ||
 			(r.Action == "drain started" && r.Subject == "second" && r.Requester == fmt.Sprintf("uid %d", os.Getuid()))
 	}
 
-	if !started {
-		t.Errorf("the audit log lacks the drain's actor: %+v", records)
+	if !hasDrainRecord {
+		t.Errorf("the audit log does not name the user who started the drain: %+v", records)
 	}
 
 	// Return the node to service.
 	if name, drained, err := adminClient.Undrain(t.Context(), "second"); err != nil || !drained || name != "second" {
-		t.Errorf("undrain: %q, %v", name, err)
+		t.Errorf("Undrain = %q, %v, %v; want node second, previously drained", name, drained, err)
 	}
 
 	testutil.Eventually(t, "the node is back in service", func() bool {

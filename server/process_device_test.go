@@ -139,7 +139,7 @@ func (d *decoder) decode(ctx context.Context, leased *leasedPages, hashes []pagi
 		QType:    gpu.FP32,
 		MaxPages: len(hashes),
 		Table:    leased.table,
-		SeqLens:  []int32{int32(16*len(hashes) - 5)},
+		SeqLens:  []int32{int32(16*len(hashes) - 5)}, // the last block is only partly filled
 	}
 
 	attention.PageBytes = decodeLayout.PageStride
@@ -182,16 +182,17 @@ func (d *decoder) decode(ctx context.Context, leased *leasedPages, hashes []pagi
 	return nil
 }
 
-// decodingEngine decodes over the pages it holds in every pool it has attached to.
+// decodingEngine is an engine that runs attention over leased pages. It keeps one lease for each
+// node process that it has attached to.
 type decodingEngine struct {
 	*client.Client
 	*decoder
 	leases []*leasedPages
 }
 
-// execute runs one command from the parent. "attach" first leases the pages in the node's current
+// runCommand runs one command from the parent. "attach" first leases the pages in the node's current
 // pool. Every command then decodes over all leases and prints "correct" and their number.
-func (e *decodingEngine) execute(ctx context.Context, line string) error {
+func (e *decodingEngine) runCommand(ctx context.Context, line string) error {
 	if strings.TrimSpace(line) == "attach" {
 		if err := e.Ready(ctx); err != nil {
 			return err
@@ -217,8 +218,8 @@ func (e *decodingEngine) execute(ctx context.Context, line string) error {
 	return nil
 }
 
-// runDecoding runs a decodingEngine that executes commands from standard input until it closes.
-func runDecoding(socket string) error {
+// runDecodingEngine runs a decodingEngine that executes commands from standard input until it closes.
+func runDecodingEngine(socket string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), maxChildLifetime)
 	defer cancel()
 
@@ -247,7 +248,7 @@ func runDecoding(socket string) error {
 			return d.close()
 		}
 		if err == nil {
-			err = e.execute(ctx, line)
+			err = e.runCommand(ctx, line)
 		}
 		if err != nil {
 			return err
@@ -262,11 +263,8 @@ func runLeaseHolder(mode, socket string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), maxChildLifetime)
 	defer cancel()
 
-	c, err := client.Open(
-		ctx,
-		withLongTimeouts(
-			client.Config{Socket: socket, Engine: mode, StagingBytes: 1 << 20, DevicePool: true, Fences: true}),
-	)
+	cfg := client.Config{Socket: socket, Engine: mode, StagingBytes: 1 << 20, DevicePool: true, Fences: true}
+	c, err := client.Open(ctx, withLongTimeouts(cfg))
 	if err != nil {
 		return err
 	}
@@ -484,7 +482,7 @@ func TestPagesStayPinnedUntilProcessExits(t *testing.T) {
 		}
 
 		if m := n.Metrics(); m.Leases != 1 || !isWaiting(&m) {
-			t.Errorf("%s: %d leases while the process lives", mode, m.Leases)
+			t.Errorf("%s: %d leases while the process is alive, want 1 whose release is deferred", mode, m.Leases)
 		}
 
 		engine.signal(t, syscall.SIGKILL)

@@ -30,7 +30,7 @@ func startRegionCopies(ctx context.Context, c *client.Client, ns paging.Namespac
 	if err != nil {
 		return err
 	}
-	if err := errors.Join(os.Remove(f.Name()), f.Truncate(int64(len(hashes)*childPageBytes))); err != nil {
+	if err := errors.Join(os.Remove(f.Name()), f.Truncate(int64(len(hashes)*enginePageBytes))); err != nil {
 		return err
 	}
 
@@ -38,9 +38,9 @@ func startRegionCopies(ctx context.Context, c *client.Client, ns paging.Namespac
 		Namespace: ns,
 		File:      f,
 		Host:      true,
-		Bytes:     int64(len(hashes) * childPageBytes),
+		Bytes:     int64(len(hashes) * enginePageBytes),
 		Blocks:    len(hashes),
-		Parts:     []client.RegionPart{{BlockStride: childPageBytes}},
+		Parts:     []client.RegionPart{{BlockStride: enginePageBytes}},
 	})
 	if err != nil {
 		return err
@@ -109,7 +109,7 @@ func countRegionFDs(t *testing.T) (n int) {
 func TestEngineKilledDuringRegionCopy(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
-	ns := e.register(childPageBytes, onePart)
+	ns := e.register(enginePageBytes, onePart)
 	e.put(ns, blockHashes(0, 16))
 	for range testRounds(t, 5) {
 		c := n.startEngine(t, "copying")

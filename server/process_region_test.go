@@ -22,24 +22,20 @@ import (
 // regionMemfdName identifies the engine's region among the node's memory mappings.
 const regionMemfdName = "kvtier-killed-engine-region"
 
-// runRegion acts as an engine that holds three resources until it is killed: a lease, staging
+// runRegionEngine acts as an engine that holds three resources until it is killed: a lease, staging
 // memory in HBM, and a region (engine memory that the node maps in order to copy pages into it).
-func runRegion(socket string) error {
+func runRegionEngine(socket string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), maxChildLifetime)
 	defer cancel()
 
-	c, err := client.Open(
-		ctx,
-		withLongTimeouts(
-			client.Config{
-				Socket:             socket,
-				Engine:             "region",
-				StagingBytes:       1 << 20,
-				DevicePool:         true,
-				DeviceStagingBytes: 1 << 20,
-			},
-		),
-	)
+	cfg := client.Config{
+		Socket:             socket,
+		Engine:             "region",
+		StagingBytes:       1 << 20,
+		DevicePool:         true,
+		DeviceStagingBytes: 1 << 20,
+	}
+	c, err := client.Open(ctx, withLongTimeouts(cfg))
 	if err != nil {
 		return err
 	}
@@ -54,6 +50,7 @@ func runRegion(socket string) error {
 		return err
 	}
 
+	// Register a memory file as the region. On the emulated GPU, it stands in for device memory.
 	pageBytes := decodeLayout.PageStride
 	memory, err := shm.CreateStaging(regionMemfdName, 16*pageBytes)
 	if err != nil {
@@ -111,7 +108,7 @@ func TestDeviceMemoryOfAKilledEngine(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	testutil.Eventually(t, "the pool has grown", func() bool { return !n.Metrics().HBM.Growing })
+	testutil.Eventually(t, "the HBM tier has finished growing", func() bool { return !n.Metrics().HBM.Growing })
 	regionIsMapped := func() bool {
 		maps, err := os.ReadFile("/proc/self/maps")
 		if err != nil {

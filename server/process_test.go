@@ -112,9 +112,9 @@ func runChild(spec string) error {
 	case "device-node":
 		return runNode(socket, devicePoolBytes)
 	case "decoding":
-		return runDecoding(socket)
+		return runDecodingEngine(socket)
 	case "region":
-		return runRegion(socket)
+		return runRegionEngine(socket)
 	case "fenced", "disconnected":
 		return runLeaseHolder(mode, socket)
 	}
@@ -131,7 +131,7 @@ func runChild(spec string) error {
 	}
 	defer c.Close()
 
-	ns, err := c.RegisterNamespace(ctx, testNamespace(childPageBytes, onePart))
+	ns, err := c.RegisterNamespace(ctx, testNamespace(enginePageBytes, onePart))
 	if err != nil {
 		return err
 	}
@@ -153,11 +153,11 @@ func runChild(spec string) error {
 			views = append(views, v)
 		}
 	case "filling":
-		a, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Hashes: blockHashes(1000, 4)})
-		if err != nil || a.Rows() != 4 {
-			return fmt.Errorf("reserved %d rows: %w", a.Rows(), err)
+		reservation, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Hashes: blockHashes(1000, 4)})
+		if err != nil || reservation.Rows() != 4 {
+			return fmt.Errorf("reserved %d rows: %w", reservation.Rows(), err)
 		}
-		fillPage(a.Page(0, 0), hashes[0], 0)
+		fillPage(reservation.Page(0, 0), hashes[0], 0)
 	case "copying":
 		if err := startRegionCopies(ctx, c, ns, hashes); err != nil {
 			return err
@@ -173,7 +173,7 @@ func runChild(spec string) error {
 	lost := 0
 	wrong := 0
 	for i, v := range views {
-		same := bytes.Equal(v.Bytes(), expectedPage(childPageBytes, hashes[i], 0))
+		same := bytes.Equal(v.Bytes(), expectedPage(enginePageBytes, hashes[i], 0))
 		switch err := v.Close(); {
 		case errors.Is(err, paging.ErrLost):
 			lost++
@@ -254,31 +254,33 @@ func (c *child) signal(t testing.TB, s os.Signal) {
 func TestEngineKilled(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
-	ns := e.register(childPageBytes, onePart)
+	ns := e.register(enginePageBytes, onePart)
 	e.put(ns, blockHashes(0, 16))
-	base := n.Metrics()
-	maps := countStagingMappings(t)
+	baseline := n.Metrics()
+	baselineMappings := countStagingMappings(t)
 	for range testRounds(t, 3) {
 		for _, mode := range []string{"reading", "filling", "mapped"} {
 			c := n.startEngine(t, mode)
-			held := n.Metrics()
-			missingLease := mode == "reading" && held.Leases == 0
-			missingReservation := mode == "filling" && held.Reservations == 0
-			if missingLease || missingReservation || held.Attachments != 2 {
+			beforeKill := n.Metrics()
+			missingLease := mode == "reading" && beforeKill.Leases == 0
+			missingReservation := mode == "filling" && beforeKill.Reservations == 0
+			if missingLease || missingReservation || beforeKill.Attachments != 2 {
 				t.Errorf("%s: %d leases, %d reservations, %d attachments before the kill",
-					mode, held.Leases, held.Reservations, held.Attachments)
+					mode, beforeKill.Leases, beforeKill.Reservations, beforeKill.Attachments)
 			}
 
 			c.signal(t, syscall.SIGKILL)
 			testutil.Eventually(t, mode+": all resources are released", func() bool {
 				m := n.Metrics()
 				return m.Attachments == 1 && m.OrphanedClients == 0 && m.Leases == 0 && m.Reservations == 0 &&
-					m.StagingBytes == base.StagingBytes && m.Hierarchy.LeasedBytes == 0 && m.Hierarchy.Reservations == 0
+					m.StagingBytes == baseline.StagingBytes &&
+					m.Hierarchy.LeasedBytes == 0 && m.Hierarchy.Reservations == 0
 			})
 		}
 	}
 
-	testutil.Eventually(t, "their staging memory is unmapped", func() bool { return countStagingMappings(t) == maps })
+	testutil.Eventually(t, "the staging memory of the killed engines is unmapped",
+		func() bool { return countStagingMappings(t) == baselineMappings })
 	if o := e.put(ns, blockHashes(1000, 4)); !bytes.Equal(o, bytes.Repeat([]byte{committed}, 4)) {
 		t.Errorf("writing the blocks that the killed engines had reserved: got outcomes %v, want all committed", o)
 	}
@@ -299,12 +301,12 @@ func countStagingMappings(t testing.TB) int {
 func TestEngineStopped(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
-	ns := e.register(childPageBytes, onePart)
+	ns := e.register(enginePageBytes, onePart)
 	e.put(ns, blockHashes(0, 16))
 	c := n.startEngine(t, "stopped")
 	c.signal(t, syscall.SIGSTOP)
 	testutil.Eventually(t, "the lease is overdue", func() bool { return n.Metrics().OverdueLeases == 1 })
-	churnRAM(t, e, ns, childPageBytes, 64<<20)
+	churnRAM(t, e, ns, enginePageBytes, 64<<20)
 	if m := n.Metrics(); m.Leases != 1 || m.Hierarchy.EvictedBlocks == 0 {
 		t.Errorf("%d leases, %d blocks evicted: want its lease kept under pressure",
 			m.Leases, m.Hierarchy.EvictedBlocks)
@@ -341,7 +343,7 @@ func TestNodeKilled(t *testing.T) {
 		}
 		_, err = c.Lookup(t.Context(), ns, blockHashes(0, 1), paging.PartSet{})
 		if !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("round %d: call to a killed node: %v", round, err)
+			t.Errorf("round %d: call to a killed node: got %v, want ErrUnavailable", round, err)
 		}
 
 		if err := c.Close(); err != nil {
@@ -384,19 +386,17 @@ func runLocker(path string) error {
 // by a crash does not.
 func TestLockHeldByAnotherProcess(t *testing.T) {
 	cfg := ramAndDiskConfig(t)
-	files := []string{cfg.Dir, cfg.Socket + ".lock"}
+	socketLock := cfg.Socket + ".lock"
 	if err := startNode(t, cfg).Stop(); err != nil { // populate the directory
 		t.Fatal(err)
 	}
 
-	for _, f := range files[1:] {
-		if err := os.Chmod(f, 0o400); err != nil { // read permission is enough to lock
-			t.Fatal(err)
-		}
+	if err := os.Chmod(socketLock, 0o400); err != nil { // read permission is enough to lock
+		t.Fatal(err)
 	}
 
 	// Another process locks the data directory, and then the socket's lock file.
-	for _, f := range files {
+	for _, f := range []string{cfg.Dir, socketLock} {
 		before := readTree(t, cfg.Dir)
 		locker := startChild(t, "locker", f)
 		s, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})
@@ -412,7 +412,7 @@ func TestLockHeldByAnotherProcess(t *testing.T) {
 			}
 		}
 
-		if after := readTree(t, cfg.Dir); f != files[1] && len(after) != len(before) {
+		if after := readTree(t, cfg.Dir); f != socketLock && len(after) != len(before) {
 			t.Errorf("%s: got %d files, want the original %d", f, len(after), len(before))
 		}
 		locker.signal(t, syscall.SIGKILL)
@@ -479,7 +479,7 @@ func TestStartOnAFullDisk(t *testing.T) {
 	m := n.Metrics()
 	if m.NVMe.State != tier.Bypass ||
 		!strings.Contains(m.Disks[0].Reason, "file system of "+cfg.DiskPaths()[0]+" is full") {
-		t.Errorf("NVMe usage with a full disk: %+v", m.Disks)
+		t.Errorf("got disks %+v, want the disk bypassed because it is full", m.Disks)
 	}
 
 	c = n.client(t, client.Config{})
@@ -500,7 +500,7 @@ func TestStartOnAFullDisk(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	// The filler file is empty again, so the original blocks are back.
+	// The file system has free space again, so the node serves the original blocks from disk.
 	n = startNode(t, cfg)
 	c = n.client(t, client.Config{})
 	l, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: 10 * time.Second})

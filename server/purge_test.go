@@ -55,8 +55,8 @@ func (e twoModelEngine) writeDurably(t *testing.T, ns paging.NamespaceID, hashes
 	}
 }
 
-// segmentsContain reports whether the data files of the node's disk tier contain the page of
-// any of the blocks.
+// segmentsContain reports whether the segments (the data files of the node's disk tier) contain the
+// page of any of the blocks.
 func (n testNode) segmentsContain(t *testing.T, hashes []paging.BlockHash) (found bool) {
 	t.Helper()
 	segments, _ := filepath.Glob(filepath.Join(n.Config.Dir, datadir.NVMeDir, "segments", "*.seg"))
@@ -75,7 +75,7 @@ func (n testNode) segmentsContain(t *testing.T, hashes []paging.BlockHash) (foun
 // awaitPurge waits until the nodes, in order of name, are in the given states.
 func awaitPurge(t *testing.T, adminClient *admin.Client, states ...string) {
 	t.Helper()
-	testutil.Eventually(t, "the purge has progressed", func() bool {
+	testutil.Eventually(t, "the nodes reach the expected purge states", func() bool {
 		status, err := adminClient.PurgeStatus(t.Context(), 0)
 		return err == nil && slices.EqualFunc(status.Nodes, states,
 			func(n admin.NodePurgeStatus, state string) bool { return n.State == state })
@@ -174,14 +174,15 @@ func TestPurgeReachesANodeThatReturns(t *testing.T) {
 	if err != nil || len(list.Namespaces) != 2 || list.Namespaces[0].Sessions != 1 ||
 		list.Namespaces[1].StorageUsage != (admin.StorageUsage{}) ||
 		!slices.Equal(list.UnreachableNodes, []string{"c"}) {
-		t.Errorf("namespaces after the purge: %+v, %v", list, err)
+		t.Errorf("namespaces after the purge: got %+v, %v; want usage only for the kept model, and c unreachable",
+			list, err)
 	}
 	records, err := adminClient.Audit(t.Context(), time.Time{}, 100)
 	if err != nil || !slices.ContainsFunc(records, func(r admin.AuditRecord) bool { return r.Action == "purge" }) {
-		t.Errorf("audit log: %+v, %v", records, err)
+		t.Errorf("got audit log %+v, %v; want a purge record", records, err)
 	}
 
-	// Node c purges on its return. The same blocks can then be cached again.
+	// Node c carries out the purge when it restarts. The same blocks can then be cached again.
 	nodes[2] = startNode(t, nodes[2].Config)
 	third = nodes[2].connectTwoModelEngine(t)
 	awaitPurge(t, adminClient, admin.PurgeDone, admin.PurgeDone, admin.PurgeDone)
@@ -192,7 +193,7 @@ func TestPurgeReachesANodeThatReturns(t *testing.T) {
 	}
 
 	third.writeDurably(t, third.purged, hashes)
-	testutil.Eventually(t, "the nodes share the new generation",
+	testutil.Eventually(t, "a peer finds the blocks that were written after the purge",
 		func() bool { return fetchPrefix(t, first.Client, first.purged, hashes, onePart) == 4 })
 
 	// A node that restarts without a quorum cannot know which nodes exist, so cluster-wide queries
@@ -202,12 +203,14 @@ func TestPurgeReachesANodeThatReturns(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	alone := startNode(t, nodes[0].Config).adminClient(t)
+	loneNodeAdmin := startNode(t, nodes[0].Config).adminClient(t)
 	queries := map[string]func(context.Context) (any, error){
-		"purge status": func(ctx context.Context) (any, error) { return alone.PurgeStatus(ctx, 0) },
-		"namespaces":   func(ctx context.Context) (any, error) { return alone.Namespaces(ctx, paging.Selector{}) },
-		"tenants":      func(ctx context.Context) (any, error) { return alone.Tenants(ctx) },
-		"audit":        func(ctx context.Context) (any, error) { return alone.Audit(ctx, time.Time{}, 100) },
+		"purge status": func(ctx context.Context) (any, error) { return loneNodeAdmin.PurgeStatus(ctx, 0) },
+		"namespaces": func(ctx context.Context) (any, error) {
+			return loneNodeAdmin.Namespaces(ctx, paging.Selector{})
+		},
+		"tenants": func(ctx context.Context) (any, error) { return loneNodeAdmin.Tenants(ctx) },
+		"audit":   func(ctx context.Context) (any, error) { return loneNodeAdmin.Audit(ctx, time.Time{}, 100) },
 	}
 	var calls sync.WaitGroup
 	for name, query := range queries {

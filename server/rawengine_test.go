@@ -124,8 +124,8 @@ func (e *rawEngine) awaitExtent(id uint32) *shm.Memory {
 	return e.mapped[paging.ExtentID(id)]
 }
 
-// slots decodes packed slot references.
-func (e *rawEngine) slots(packed []byte) []paging.Slot {
+// decodeSlots decodes the packed slot references of a response.
+func (e *rawEngine) decodeSlots(packed []byte) []paging.Slot {
 	e.t.Helper()
 	var out []paging.Slot
 	for offset := 0; offset < len(packed); offset += paging.SlotBytes {
@@ -184,8 +184,8 @@ func wireLayout(pageBytes uint64, parts int) *kvtierv1.Layout {
 // packHashes concatenates hashes, as requests carry them.
 func packHashes(hashes []paging.BlockHash) []byte {
 	var b []byte
-	for _, n := range hashes {
-		b = append(b, n[:]...)
+	for _, hash := range hashes {
+		b = append(b, hash[:]...)
 	}
 	return b
 }
@@ -216,7 +216,7 @@ func (e *rawEngine) commit(reservation []byte) []byte {
 	return res.GetOutcomes()
 }
 
-// put writes blocks of one part and returns their outcomes.
+// put reserves, fills and commits blocks that have one part each, and returns their outcomes.
 func (e *rawEngine) put(ns []byte, hashes []paging.BlockHash) []byte {
 	e.t.Helper()
 	r := e.reserve(ns, hashes, time.Minute)
@@ -225,7 +225,7 @@ func (e *rawEngine) put(ns []byte, hashes []paging.BlockHash) []byte {
 	}
 
 	row := 0
-	slots := e.slots(r.GetSlots())
+	slots := e.decodeSlots(r.GetSlots())
 	for i, o := range r.GetOutcomes() {
 		if o == byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_GRANTED) {
 			fillPage(e.slotBytes(slots[row]), hashes[i], 0)

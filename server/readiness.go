@@ -25,15 +25,15 @@ type readiness struct {
 	ready  atomic.Bool
 	reason atomic.Pointer[string] // why the node was not ready at the last check
 
-	// Only run uses these. awaitingBackup lists the sessions that lacked a backup at the first scan
-	// and still do. Later sessions are ignored, because in a busy cluster some session has always
-	// just migrated and is waiting for its backup.
+	// Only the run goroutine uses these fields. awaitingBackup lists the sessions that had no
+	// backup copy at the first scan and still have none. Later sessions are ignored, because in a
+	// busy cluster some session has always just migrated and is waiting for its backup.
 	scanned        bool
 	awaitingBackup []string
 }
 
-// notReady returns why a cluster member is not ready yet, or "". A standalone node is always ready.
-func (m *membership) notReady() string {
+// notReadyReason returns why a cluster member is not ready yet, or "". A standalone node is always ready.
+func (m *membership) notReadyReason() string {
 	if m.ref == nil || m.readiness.ready.Load() {
 		return ""
 	}
@@ -51,7 +51,7 @@ const reasonReplicaBehind = "the directory replica has not caught up yet"
 // run checks the node until it is ready or ctx ends.
 func (r *readiness) run(ctx context.Context, node *cluster.Node, service *sessions.Service, log *slog.Logger) {
 	for {
-		reason := r.check(ctx, node, service)
+		reason := r.findNotReadyReason(ctx, node, service)
 		if reason == "" {
 			r.ready.Store(true)
 			log.Info("node is ready")
@@ -67,10 +67,10 @@ func (r *readiness) run(ctx context.Context, node *cluster.Node, service *sessio
 	}
 }
 
-// check returns why the node is not ready, or "" if it is.
-func (r *readiness) check(ctx context.Context, node *cluster.Node, service *sessions.Service) string {
-	// The checks below read the local replica. Once it has caught up, it shows whether this node
-	// has replaced an earlier one.
+// findNotReadyReason returns why the node is not ready, or "" if it is.
+func (r *readiness) findNotReadyReason(ctx context.Context, node *cluster.Node, service *sessions.Service) string {
+	// The checks below read this node's replica of the directory (the cluster's Raft state). A
+	// replica that lags would not show, for example, that this node has replaced an earlier one.
 	if !node.CaughtUp() {
 		return reasonReplicaBehind
 	}
@@ -81,6 +81,7 @@ func (r *readiness) check(ctx context.Context, node *cluster.Node, service *sess
 		return "this node's copies of session hashes are being verified or restored"
 	}
 
+	// Wait for the backups of the sessions that had only one copy at the first scan.
 	if r.scanned {
 		r.awaitingBackup = service.FilterSingleCopySessions(r.awaitingBackup)
 	} else {

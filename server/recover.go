@@ -33,14 +33,14 @@ type Recovery struct {
 	Backup     string // path of the backup; empty in a dry run
 }
 
-// RecoverCluster turns a stopped node into the only voter of a new cluster, which has everything in
-// that node's Raft log. Use it only if the quorum is permanently lost.
+// RecoverCluster turns a stopped node into the only voter of a new cluster. The new cluster starts
+// with everything in that node's replica, its copy of the Raft log. Use it only if the quorum is
+// permanently lost.
 //
-// It changes nothing if it returns paging.ErrUnavailable because the node is running,
-// paging.ErrNotFound because there is no replica, or paging.ErrCorrupt because the replica is
-// damaged.
+// It changes nothing if it returns paging.ErrUnavailable (the node is running), paging.ErrNotFound
+// (there is no replica) or paging.ErrCorrupt (the replica is corrupt).
 func RecoverCluster(opts RecoverOptions) (*Recovery, error) {
-	// Check first, because Open would create the directory.
+	// Read the cluster record first, because datadir.Open would create a missing directory.
 	record, err := datadir.ReadCluster(opts.Dir)
 	if err != nil {
 		return nil, err
@@ -63,11 +63,12 @@ func RecoverCluster(opts RecoverOptions) (*Recovery, error) {
 		return nil, err
 	}
 
+	// Verify the replica before changing anything. A dry run stops after that.
 	result := &Recovery{Node: identity.Node, OldCluster: record.Cluster}
-	replica := dir.Path(datadir.RaftDir)
-	if result.Recovery, err = directory.PlanRecovery(replica, identity.Node); err != nil {
+	replicaDir := dir.Path(datadir.RaftDir)
+	if result.Recovery, err = directory.PlanRecovery(replicaDir, identity.Node); err != nil {
 		return nil, fmt.Errorf("cannot recover from %s, and nothing was changed; use another node or, if no "+
-			"replica is intact, restore a saved snapshot (see docs/guides/cluster.md): %w", replica, err)
+			"replica is intact, restore a saved snapshot (see docs/guides/cluster.md): %w", replicaDir, err)
 	}
 	if opts.DryRun {
 		return result, nil
@@ -86,7 +87,7 @@ func RecoverCluster(opts RecoverOptions) (*Recovery, error) {
 	dir.RepairRecords(slog.New(slog.DiscardHandler))
 	result.NewCluster = uuid.NewString()
 	if err = dir.WriteCluster(result.NewCluster, nil); err == nil {
-		result.Recovery, err = directory.Recover(replica, identity.Node, opts.Requester)
+		result.Recovery, err = directory.Recover(replicaDir, identity.Node, opts.Requester)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("recovery is incomplete; run it again, or restore the backup in %s: %w",

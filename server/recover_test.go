@@ -97,7 +97,7 @@ func (cluster *threeNodeCluster) restart(t *testing.T, i int, configure func(*co
 // keepConfig is the argument to restart that changes nothing.
 func keepConfig(*config.Config) {}
 
-// wipeClusterState removes a node's cluster record and replica.
+// wipeClusterState removes a node's cluster record and its replica of the Raft log.
 func wipeClusterState(t *testing.T, cfg *config.Config) {
 	t.Helper()
 	if err := os.Remove(filepath.Join(cfg.Dir, "cluster.json")); err != nil {
@@ -147,11 +147,10 @@ func TestRecoveryFromLostQuorum(t *testing.T) {
 	// The other nodes join the new cluster after removing their old state.
 	cluster.restart(t, 0, keepConfig)
 	for _, i := range []int{1, 2} {
-		cluster.restart(
-			t,
-			i,
-			func(cfg *config.Config) { wipeClusterState(t, cfg); cfg.Join = cluster.nodes[0].PeerAddr() },
-		)
+		cluster.restart(t, i, func(cfg *config.Config) {
+			wipeClusterState(t, cfg)
+			cfg.Join = cluster.nodes[0].PeerAddr()
+		})
 	}
 	cluster.awaitHealthy(t)
 
@@ -182,7 +181,7 @@ func (cluster *threeNodeCluster) appendToSession(t *testing.T, from, to int) cli
 	return opened
 }
 
-// All nodes restart at new addresses and find each other through one seed.
+// All nodes restart at new addresses and find each other through one join address.
 func TestAllAddressesChange(t *testing.T) {
 	t.Parallel()
 	cluster := startThreeNodeCluster(t)
@@ -199,10 +198,10 @@ func TestAllAddressesChange(t *testing.T) {
 func TestAddressReusedByAnotherCluster(t *testing.T) {
 	t.Parallel()
 	first := startNode(t, clusterConfig(t, ""))
-	peers, gossip := testutil.ReserveAddress(t), testutil.ReserveAddress(t)
+	peerAddress, gossipAddress := testutil.ReserveAddress(t), testutil.ReserveAddress(t)
 	cfg := clusterConfig(t, first.PeerAddr())
-	cfg.PeerListen, cfg.GossipListen = peers, gossip
-	moved := startNode(t, cfg)
+	cfg.PeerListen, cfg.GossipListen = peerAddress, gossipAddress
+	movedNode := startNode(t, cfg)
 	seesNodes := func(n testNode, want uint32) func() bool {
 		a := n.adminClient(t)
 		return func() bool {
@@ -212,13 +211,13 @@ func TestAddressReusedByAnotherCluster(t *testing.T) {
 	}
 
 	testutil.Eventually(t, "the first node sees both nodes", seesNodes(first, 2))
-	if err := moved.Stop(); err != nil {
+	if err := movedNode.Stop(); err != nil {
 		t.Fatal(err)
 	}
 
 	// A node of a new cluster takes over both of the stopped node's ports.
 	cfg = clusterConfig(t, "")
-	cfg.PeerListen, cfg.GossipListen = peers, gossip
+	cfg.PeerListen, cfg.GossipListen = peerAddress, gossipAddress
 	otherCluster := startNode(t, cfg)
 	testutil.Eventually(t, "traffic for the stopped node is refused", func() bool {
 		m := otherCluster.Metrics().Cluster
@@ -230,18 +229,18 @@ func TestAddressReusedByAnotherCluster(t *testing.T) {
 	})
 
 	// The stopped node returns on other ports.
-	cfg = moved.Config
+	cfg = movedNode.Config
 	cfg.PeerListen, cfg.GossipListen = anyPort, anyPort
 	cfg.Bootstrap = false
 	cfg.Join = ""
-	moved = startNode(t, cfg)
+	movedNode = startNode(t, cfg)
 	testutil.Eventually(t, "the node is found at its new address", seesNodes(first, 2))
-	testutil.Eventually(t, "the node finds the first node", seesNodes(moved, 2))
+	testutil.Eventually(t, "the node finds the first node", seesNodes(movedNode, 2))
 
 	// A busy node may drop out of gossip for a moment, so only too many nodes are an error.
 	for want, n := range map[uint32]testNode{1: otherCluster, 2: first} {
 		if s, err := n.adminClient(t).Status(t.Context()); err != nil || s.Cluster.NodesSeen > want {
-			t.Errorf("a cluster of %d nodes has the status %+v, %v", want, s.Cluster, err)
+			t.Errorf("got cluster status %+v, %v; want at most %d nodes", s.Cluster, err, want)
 		}
 	}
 

@@ -42,20 +42,20 @@ func (l *liveConfig) currentStatus() metrics.ConfigStatus {
 
 // Reload applies the settings of next that can change while the node runs, and ends the calls whose
 // credentials are no longer valid. The node's status lists other changed settings as needing a
-// restart. If next is invalid, Reload changes nothing, and both returns the error and shows it in
-// the status.
+// restart. If next is invalid, Reload changes nothing. It returns the error, which the status also
+// shows.
 func (s *Server) Reload(next config.Config) error {
 	s.live.reloading.Lock()
 	defer s.live.reloading.Unlock()
 
-	// cfg combines the reloadable settings of next with the current values of all others. apply
-	// validates that combination too.
-	cfg, restart := s.live.current().Reload(next)
+	// cfg combines the reloadable settings of next with the current values of all others.
+	// applyConfig validates that combination too.
+	cfg, needsRestart := s.live.current().Reload(next)
 	err := next.Validate()
 	if err == nil {
-		err = s.apply(&cfg)
-		if err != nil && len(restart) > 0 {
-			err = fmt.Errorf("%w (changing %s needs a restart)", err, strings.Join(restart, ", "))
+		err = s.applyConfig(&cfg)
+		if err != nil && len(needsRestart) > 0 {
+			err = fmt.Errorf("%w (changing %s needs a restart)", err, strings.Join(needsRestart, ", "))
 		}
 	}
 	if err != nil {
@@ -64,22 +64,23 @@ func (s *Server) Reload(next config.Config) error {
 	}
 
 	// The new accounts are in effect, so end the running calls that they no longer authorize.
-	ended := s.rpc.Reauthenticate()
+	revokedCalls := s.rpc.Reauthenticate()
 
 	s.live.mu.Lock()
 	s.live.cfg = cfg
-	s.live.status.Error, s.live.status.NeedsRestart = "", restart
+	s.live.status.Error, s.live.status.NeedsRestart = "", needsRestart
 	s.live.mu.Unlock()
 
-	s.log.Info("reloaded the configuration", "tenants", len(cfg.Tenants), "revoked_calls", ended)
-	if len(restart) > 0 {
-		s.log.Warn("some changed settings take effect only after a restart", "settings", strings.Join(restart, ","))
+	s.log.Info("reloaded the configuration", "tenants", len(cfg.Tenants), "revoked_calls", revokedCalls)
+	if len(needsRestart) > 0 {
+		s.log.Warn("some changed settings take effect only after a restart",
+			"settings", strings.Join(needsRestart, ","))
 	}
 	return nil
 }
 
-// apply passes cfg to the components, or returns an error and changes nothing.
-func (s *Server) apply(cfg *config.Config) error {
+// applyConfig passes cfg to the components, or returns an error and changes nothing.
+func (s *Server) applyConfig(cfg *config.Config) error {
 	if err := cfg.Validate(); err != nil {
 		return err
 	}
@@ -88,7 +89,7 @@ func (s *Server) apply(cfg *config.Config) error {
 	if err := s.tiers.hier.SetQuotas(cfg.Quotas()); err != nil {
 		return err
 	}
-	s.accounts.Update(accountsOf(cfg.Tenants))
+	s.accounts.Update(tenantAccounts(cfg.Tenants))
 
 	s.rpc.SetLimits(cfg.MaxConnections, cfg.MaxCallsInFlight, int64(cfg.RequestBytes))
 	s.tiers.disks.SetWriteBudget(int64(cfg.NVMeWriteBudget))

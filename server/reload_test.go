@@ -41,17 +41,16 @@ func TestRevokingATokenEndsItsStreams(t *testing.T) {
 
 	// In addition to its Attach stream, tenant a opens a watch and an upload.
 	remote := dialTCP(t, n, insecure.NewCredentials(), tokenA)
-	watch := must(
-		kvtierv1.NewSessionsServiceClient(remote).WatchSessions(t.Context(), &kvtierv1.WatchSessionsRequest{}),
-	)
+	sessions := kvtierv1.NewSessionsServiceClient(remote)
+	watch := must(sessions.WatchSessions(t.Context(), &kvtierv1.WatchSessionsRequest{}))
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	defer cancel()
 	upload := must(kvtierv1.NewPagesServiceClient(remote).WritePages(ctx))
 	testutil.Eventually(t, "the upload waits for its header", func() bool { return n.Metrics().RPC.InFlight == 1 })
 
 	// Replace the token of tenant a.
-	const rotated = "the-new-token-of-tenant-a"
-	err := n.reload(func(cfg *config.Config) { cfg.Tenants[0].Tokens = []config.Token{{Secret: rotated}} })
+	const newTokenA = "the-new-token-of-tenant-a"
+	err := n.reload(func(cfg *config.Config) { cfg.Tenants[0].Tokens = []config.Token{{Secret: newTokenA}} })
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -81,25 +80,22 @@ func TestRevokingATokenEndsItsStreams(t *testing.T) {
 		t.Errorf("HTTP query with the old token: got status %d, want 403", status)
 	}
 	engineB.put(engineB.register(4096, onePart), blockHashes(0, 4))
-	newEngineA := n.attachRaw(t, rotated, &kvtierv1.Hello{})
+	newEngineA := n.attachRaw(t, newTokenA, &kvtierv1.Hello{})
 	lease := newEngineA.fetch(newEngineA.register(4096, onePart), blockHashes(0, 4), time.Minute)
 	if hits := lease.GetUsableBlocks(); hits != 4 {
 		t.Errorf("the new token finds %d of the tenant's 4 blocks", hits)
 	}
 }
 
-// A tenant that is added can store at once, and a changed quota applies to its next writes.
+// A newly added tenant can store blocks immediately, and a changed quota applies to its next
+// writes.
 func TestReloadTenantsAndQuotas(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, twoTenantsConfig(t))
 	setQuota := func(ram units.Size) {
 		t.Helper()
-		if err := n.reload(func(cfg *config.Config) {
-			cfg.Tenants = append(
-				cfg.Tenants,
-				config.Tenant{Name: "c", Tokens: []config.Token{{Secret: tokenC}}, RAMBytes: ram},
-			)
-		}); err != nil {
+		tenant := config.Tenant{Name: "c", Tokens: []config.Token{{Secret: tokenC}}, RAMBytes: ram}
+		if err := n.reload(func(cfg *config.Config) { cfg.Tenants = append(cfg.Tenants, tenant) }); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -187,10 +183,10 @@ func TestReloadReportsWhatItCannotApply(t *testing.T) {
 		}
 
 		if err := callLookup(t, dialRaw(t, n.Config.Socket, tokenA)); !errors.Is(err, paging.ErrUnknownNamespace) {
-			t.Errorf("%s: tenant a: %v", c.name, err)
+			t.Errorf("%s: lookup by tenant a: got %v, want ErrUnknownNamespace", c.name, err)
 		}
 		if err := callLookup(t, dialRaw(t, n.Config.Socket, noToken)); !errors.Is(err, paging.ErrDenied) {
-			t.Errorf("%s: without a token: %v", c.name, err)
+			t.Errorf("%s: lookup without a token: got %v, want ErrDenied", c.name, err)
 		}
 	}
 }

@@ -13,8 +13,8 @@ import (
 	"github.com/kvtier/kvtier/paging/testutil"
 )
 
-// startNamed starts a cluster member with the given name. An empty join bootstraps a cluster.
-func startNamed(t *testing.T, name, join string) testNode {
+// startNamedNode starts a cluster member with the given name. An empty join bootstraps a cluster.
+func startNamedNode(t *testing.T, name, join string) testNode {
 	cfg := clusterConfig(t, join)
 	cfg.Name = name
 	return startNode(t, cfg)
@@ -32,11 +32,11 @@ func awaitHealthy(t *testing.T, adminClient *admin.Client, nodes int) {
 // A new node can replace a stopped node of the same name, but never a running one.
 func TestNodeWithSameNameDoesNotReplaceLiveNode(t *testing.T) {
 	t.Parallel()
-	first := startNamed(t, "a", "")
+	first := startNamedNode(t, "a", "")
 	adminClient := first.adminClient(t)
 	awaitHealthy(t, adminClient, 1)
 
-	startNamed(t, "a", first.PeerAddr())
+	startNamedNode(t, "a", first.PeerAddr())
 	awaitHealthy(t, adminClient, 2)
 	records := fmt.Sprint(must(adminClient.Audit(t.Context(), time.Time{}, 100)))
 	if strings.Contains(records, "node replaced") {
@@ -47,15 +47,15 @@ func TestNodeWithSameNameDoesNotReplaceLiveNode(t *testing.T) {
 // Only a stopped node can be removed from the cluster.
 func TestRemoveNode(t *testing.T) {
 	t.Parallel()
-	first := startNamed(t, "a", "")
-	second := startNamed(t, "b", first.PeerAddr())
+	first := startNamedNode(t, "a", "")
+	second := startNamedNode(t, "b", first.PeerAddr())
 	adminClient := first.adminClient(t)
 	awaitHealthy(t, adminClient, 2)
 
 	for node, want := range map[string]string{"a": "would lose quorum", "b": "is running"} {
 		_, err := adminClient.RemoveNode(t.Context(), node)
 		if !errors.Is(err, paging.ErrInvalid) || !strings.Contains(err.Error(), want) {
-			t.Errorf("%s: %v, want %q", node, err, want)
+			t.Errorf("RemoveNode(%s): got %v, want ErrInvalid with %q", node, err, want)
 		}
 	}
 

@@ -22,7 +22,7 @@ func TestInvalidRequests(t *testing.T) {
 	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
 	ns := e.register(4096, twoParts)
 	hashes := packHashes(blockHashes(0, 3))
-	tooMany := make([]byte, (paging.MaxCallBlocks+1)*32)
+	tooManyHashes := make([]byte, (paging.MaxCallBlocks+1)*32)
 	withDuplicate := append(append([]byte(nil), hashes...), hashes[:32]...)
 	unknownNS := append([]byte(nil), ns...)
 	unknownNS[0] ^= 1
@@ -38,10 +38,10 @@ func TestInvalidRequests(t *testing.T) {
 	}
 
 	for _, c := range []struct {
-		name string
-		do   func(context.Context) error
-		want error
-		text string // expected in the error message
+		name     string
+		send     func(context.Context) error
+		want     error
+		wantText string // expected in the error message
 	}{
 		{
 			"unknown namespace",
@@ -66,7 +66,7 @@ func TestInvalidRequests(t *testing.T) {
 		{"no block", fetch(&kvtierv1.FetchRequest{NamespaceId: ns}), paging.ErrInvalid, "at least one"},
 		{
 			"too many blocks",
-			fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: tooMany}),
+			fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: tooManyHashes}),
 			paging.ErrInvalid,
 			"1048576",
 		},
@@ -143,9 +143,9 @@ func TestInvalidRequests(t *testing.T) {
 			return err
 		}, paging.ErrInvalid, "deadline"},
 	} {
-		err := kvstatus.Err(c.do(t.Context()))
-		if !errors.Is(err, c.want) || (err != nil && !strings.Contains(err.Error(), c.text)) {
-			t.Errorf("%s: got %v, want %v naming %q", c.name, err, c.want, c.text)
+		err := kvstatus.Err(c.send(t.Context()))
+		if !errors.Is(err, c.want) || (err != nil && !strings.Contains(err.Error(), c.wantText)) {
+			t.Errorf("%s: got %v, want %v naming %q", c.name, err, c.want, c.wantText)
 		}
 	}
 

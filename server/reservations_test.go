@@ -23,7 +23,7 @@ import (
 // that it can write) for each page. The engine fills the slots, and Commit then publishes the
 // pages. These tests cover late, concurrent and misbehaving writers.
 
-// Wire values of the outcomes.
+// Wire values of the outcomes that Reserve and Commit report for each block.
 const (
 	granted     = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_GRANTED)
 	exists      = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_EXISTS)
@@ -69,7 +69,7 @@ func TestCommitAfterDeadline(t *testing.T) {
 	}
 
 	l := slowWriter.fetch(ns, hashes, time.Minute)
-	for i, s := range slowWriter.slots(l.GetSlots()) {
+	for i, s := range slowWriter.decodeSlots(l.GetSlots()) {
 		if !bytes.Equal(slowWriter.slotBytes(s), expectedPage(4096, hashes[i], 0)) {
 			t.Errorf("block %d: wrong bytes", i)
 		}
@@ -77,7 +77,7 @@ func TestCommitAfterDeadline(t *testing.T) {
 
 	slowWriter.release(l.GetLeaseId())
 	if m := n.Metrics(); m.ReservationsExpired+uint64(m.Hierarchy.ExpiredReservations) == 0 || m.Reservations != 1 {
-		t.Errorf("%d expired and %d open reservations, want only the one in flight",
+		t.Errorf("%d expired and %d open reservations, want at least 1 expired and exactly 1 open",
 			m.ReservationsExpired, m.Reservations)
 	}
 }
@@ -116,7 +116,7 @@ func TestWriteIntoStagingDuringAndAfterCommit(t *testing.T) {
 	for round := range 20 {
 		hashes := blockHashes(round, 1)
 		r := e.reserve(ns, hashes, time.Minute)
-		staging := e.slotBytes(e.slots(r.GetSlots())[0])
+		staging := e.slotBytes(e.decodeSlots(r.GetSlots())[0])
 
 		// Keep overwriting the staging slot while the node commits it.
 		stop := make(chan struct{})
@@ -133,20 +133,20 @@ func TestWriteIntoStagingDuringAndAfterCommit(t *testing.T) {
 		})
 
 		if got := e.commit(r.GetReservation()); !bytes.Equal(got, []byte{committed}) {
-			t.Fatalf("round %d: %v", round, got)
+			t.Fatalf("round %d: got outcomes %v, want committed", round, got)
 		}
 
 		l := e.fetch(ns, hashes, time.Minute)
-		slot := e.slots(l.GetSlots())[0]
-		first := bytes.Clone(e.slotBytes(slot))
+		slot := e.decodeSlots(l.GetSlots())[0]
+		published := bytes.Clone(e.slotBytes(slot))
 		close(stop)
 		overwriter.Wait()
 		fillBytes(staging, 0xee)
-		if sum := paging.Checksum(first); sum != slot.Checksum {
+		if sum := paging.Checksum(published); sum != slot.Checksum {
 			t.Errorf("round %d: the page has checksum %x, announced %x", round, sum, slot.Checksum)
 		}
 
-		if !bytes.Equal(first, e.slotBytes(slot)) {
+		if !bytes.Equal(published, e.slotBytes(slot)) {
 			t.Errorf("round %d: a published page changed", round)
 		}
 		e.release(l.GetLeaseId())
@@ -160,33 +160,33 @@ func TestLateFillOfAnExpiredReservation(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
 	ns := e.register(64<<10, onePart)
-	late := e.reserve(ns, blockHashes(0, 2), 20*time.Millisecond)
+	expiredReservation := e.reserve(ns, blockHashes(0, 2), 20*time.Millisecond)
 	testutil.Eventually(t, "the reservation expires", func() bool { return n.Metrics().ReservationsExpired == 1 })
 
-	isLateSlot := map[paging.Slot]bool{}
-	lateSlots := e.slots(late.GetSlots())
-	for _, s := range lateSlots {
-		isLateSlot[s] = true
+	isExpiredSlot := map[paging.Slot]bool{}
+	expiredSlots := e.decodeSlots(expiredReservation.GetSlots())
+	for _, s := range expiredSlots {
+		isExpiredSlot[s] = true
 	}
 
 	// New reservations must get other slots, so that late writes do not affect them.
 	for round := 1; round < 30; round++ {
 		hashes := blockHashes(10*round, 2)
 		r := e.reserve(ns, hashes, time.Minute)
-		for i, s := range e.slots(r.GetSlots()) {
-			if isLateSlot[s] {
+		for i, s := range e.decodeSlots(r.GetSlots()) {
+			if isExpiredSlot[s] {
 				t.Fatalf("round %d: the expired reservation's staging was reused", round)
 			}
 			fillPage(e.slotBytes(s), hashes[i], 0)
 		}
 
-		for _, s := range lateSlots { // the late fill
+		for _, s := range expiredSlots { // the late fill
 			fillBytes(e.slotBytes(s), byte(round))
 		}
 
 		e.commit(r.GetReservation())
 		l := e.fetch(ns, hashes, time.Minute)
-		for i, s := range e.slots(l.GetSlots()) {
+		for i, s := range e.decodeSlots(l.GetSlots()) {
 			if !bytes.Equal(e.slotBytes(s), expectedPage(64<<10, hashes[i], 0)) {
 				t.Fatalf("round %d: wrong bytes", round)
 			}
@@ -194,7 +194,7 @@ func TestLateFillOfAnExpiredReservation(t *testing.T) {
 		e.release(l.GetLeaseId())
 	}
 
-	if got := e.commit(late.GetReservation()); !bytes.Equal(got, []byte{expired, expired}) {
+	if got := e.commit(expiredReservation.GetReservation()); !bytes.Equal(got, []byte{expired, expired}) {
 		t.Errorf("late commit: got outcomes %v, want all expired", got)
 	}
 
@@ -202,8 +202,8 @@ func TestLateFillOfAnExpiredReservation(t *testing.T) {
 	var reused bool
 	for round := 100; round < 130 && !reused; round++ {
 		r := e.reserve(ns, blockHashes(10*round, 16), time.Minute)
-		for _, s := range e.slots(r.GetSlots()) {
-			reused = reused || isLateSlot[s]
+		for _, s := range e.decodeSlots(r.GetSlots()) {
+			reused = reused || isExpiredSlot[s]
 		}
 		_, err := e.pages.Abort(e.ctx, &kvtierv1.AbortRequest{Attachment: e.id, Reservation: r.GetReservation()})
 		if err != nil {
@@ -216,8 +216,8 @@ func TestLateFillOfAnExpiredReservation(t *testing.T) {
 	}
 }
 
-// The default staging size always leaves room for another process, such as the scheduler after all
-// workers.
+// An engine process with the default staging size always leaves room for another one, such as a
+// scheduler that attaches after all workers.
 func TestStagingForOneMoreEngine(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
@@ -249,13 +249,14 @@ func TestStagingOfOnePage(t *testing.T) {
 	cfg := servertest.Config(t)
 	cfg.RAMBytes = 64 << 20
 	n := startNode(t, cfg)
-	const pageBytes, shared, own, clients = 4096, 800, 200, 8
+	const pageBytes, sharedBlocks, ownBlocks, clients = 4096, 800, 200, 8
 	var wg sync.WaitGroup
 	errs := make(chan error, clients)
 	for i := range clients {
 		c := n.client(t, client.Config{StagingBytes: pageBytes})
 		wg.Go(func() {
-			errs <- writeInRounds(t, c, pageBytes, append(blockHashes(0, shared), blockHashes(10000*(i+1), own)...))
+			hashes := append(blockHashes(0, sharedBlocks), blockHashes(10000*(i+1), ownBlocks)...)
+			errs <- writeWithSmallStaging(t, c, pageBytes, hashes)
 		})
 	}
 
@@ -272,10 +273,11 @@ func TestStagingOfOnePage(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// Read back the shared blocks (set 0), and then the blocks of each client.
 	for i := range clients + 1 {
-		hashes := blockHashes(10000*i, own)
+		hashes := blockHashes(10000*i, ownBlocks)
 		if i == 0 {
-			hashes = blockHashes(0, shared)
+			hashes = blockHashes(0, sharedBlocks)
 		}
 		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 		if err != nil || l.UsableBlocks != len(hashes) {
@@ -284,15 +286,15 @@ func TestStagingOfOnePage(t *testing.T) {
 		checkLease(t, l, hashes, onePart)
 	}
 
-	if m := n.Metrics(); m.Hierarchy.CommittedBlocks != shared+clients*own || m.Reservations != 0 {
+	if m := n.Metrics(); m.Hierarchy.CommittedBlocks != sharedBlocks+clients*ownBlocks || m.Reservations != 0 {
 		t.Errorf("%d blocks were committed, want %d; %d reservations open",
-			m.Hierarchy.CommittedBlocks, shared+clients*own, m.Reservations)
+			m.Hierarchy.CommittedBlocks, sharedBlocks+clients*ownBlocks, m.Reservations)
 	}
 }
 
-// writeInRounds writes blocks through a client with little staging memory. It returns an error
+// writeWithSmallStaging writes blocks through a client with little staging memory. It returns an error
 // unless every block is stored or being written by another client.
-func writeInRounds(t testing.TB, c *client.Client, pageBytes uint64, hashes []paging.BlockHash) error {
+func writeWithSmallStaging(t testing.TB, c *client.Client, pageBytes uint64, hashes []paging.BlockHash) error {
 	ns, err := c.RegisterNamespace(t.Context(), testNamespace(pageBytes, onePart))
 	if err != nil {
 		return err
@@ -366,8 +368,8 @@ func TestReserveOutcomes(t *testing.T) {
 	}
 }
 
-// A client that lost the Reserve response can abort with the token it chose, with or without a
-// response.
+// A client that never received the Reserve response can still abort, using the reservation token
+// that it chose. An abort on the Attach stream works whether or not it asks for a response.
 func TestAbortOnTheStream(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
@@ -391,7 +393,7 @@ func TestAbortOnTheStream(t *testing.T) {
 		})
 
 		if !errors.Is(kvstatus.Err(err), paging.ErrInvalid) {
-			t.Errorf("second reservation with the same token: %v, %v", other, err)
+			t.Errorf("second reservation with the same token: got %v, %v; want ErrInvalid", other, err)
 		}
 
 		abort := &kvtierv1.AttachRequest{

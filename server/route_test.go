@@ -81,22 +81,22 @@ func TestRouteIsScopedByTenantAndModel(t *testing.T) {
 		return strings.Contains(reply, "epoch")
 	})
 
-	// route returns the expected response for an engine and the session's owner.
-	route := func(url, id, owner string) string {
+	// routeResponse returns the expected response for an engine and the session's owner.
+	routeResponse := func(url, id, owner string) string {
 		return `{"url":"` + url + `","instance_id":"` + id + `","node":"n","draining":false,"owner":` + owner + `}`
 	}
-	owned := route("http://a", "m", `{"node":"n","epoch":1,"pinned":false}`)
+	withOwner := routeResponse("http://a", "m", `{"node":"n","epoch":1,"pinned":false}`)
 	for _, c := range []struct {
 		token, params string
 		status        int
 		body          string
 	}{
-		{tokenA, "model=m&session=s", http.StatusOK, owned},
-		{tokenRead, "model=m&session=s&tenant_id=a", http.StatusOK, owned},
-		{tokenA, "model=other&session=s", http.StatusOK, route("http://a-other", "other", "null")},
-		{tokenB, "model=m&session=s", http.StatusOK, route("http://b", "m", "null")},
-		{tokenB, "model=m&session=unknown", http.StatusOK, route("http://b", "m", "null")},
-		{tokenB, "model=m&session=../a/s", http.StatusOK, route("http://b", "m", "null")},
+		{tokenA, "model=m&session=s", http.StatusOK, withOwner},
+		{tokenReadOnly, "model=m&session=s&tenant_id=a", http.StatusOK, withOwner},
+		{tokenA, "model=other&session=s", http.StatusOK, routeResponse("http://a-other", "other", "null")},
+		{tokenB, "model=m&session=s", http.StatusOK, routeResponse("http://b", "m", "null")},
+		{tokenB, "model=m&session=unknown", http.StatusOK, routeResponse("http://b", "m", "null")},
+		{tokenB, "model=m&session=../a/s", http.StatusOK, routeResponse("http://b", "m", "null")},
 		{tokenB, "model=other", http.StatusNotFound, "engine_url"},
 		{tokenB, "model=m&session=s&tenant_id=a", http.StatusForbidden, "tenant"},
 		{"", "model=m&session=s", http.StatusForbidden, "token"},
@@ -133,12 +133,12 @@ func TestRouterRequiresClientCertificate(t *testing.T) {
 
 	for _, path := range []string{"/query", "/query_by_hash", "/register", "/unregister"} {
 		if status, reply := n.post(t, path, struct{}{}, noToken); status != http.StatusForbidden {
-			t.Errorf("%s over plain HTTP: %d %s", path, status, reply)
+			t.Errorf("%s over plain HTTP: got %d %s, want 403", path, status, reply)
 		}
 	}
 
-	// engineOf returns the TLS settings of an engine whose certificate comes from issuer.
-	engineOf := func(issuer *testCA, tenant string) *tls.Config {
+	// engineTLS returns the TLS settings of an engine whose certificate comes from issuer.
+	engineTLS := func(issuer *testCA, tenant string) *tls.Config {
 		id := auth.Identity{Kind: auth.Client, Name: "x", Role: auth.RoleNameEngine, Tenant: tenant}
 		return ca.clientConfig(issuer.issue(id, issuedNow))
 	}
@@ -146,15 +146,15 @@ func TestRouterRequiresClientCertificate(t *testing.T) {
 		conf   *tls.Config
 		status int // 0 if the handshake must fail
 	}{
-		"same tenant":    {engineOf(ca, auth.DefaultTenant), http.StatusOK},
-		"another tenant": {engineOf(ca, "other"), http.StatusNotFound},
+		"same tenant":    {engineTLS(ca, auth.DefaultTenant), http.StatusOK},
+		"another tenant": {engineTLS(ca, "other"), http.StatusNotFound},
 		"node certificate": {ca.clientConfig(ca.issue(auth.Identity{Kind: auth.Node, Name: "two"}, issuedNow)),
 			http.StatusForbidden},
 		"plain HTTP":     {nil, http.StatusForbidden},
 		"no certificate": {ca.clientConfig(nil), 0},
-		"another CA":     {engineOf(newTestCA(t, "c"), auth.DefaultTenant), 0},
+		"another CA":     {engineTLS(newTestCA(t, "c"), auth.DefaultTenant), 0},
 	} {
-		// On a busy machine, the handshake can time out.
+		// Retry, because the TLS handshake can time out on a busy machine.
 		testutil.Eventually(t, name+" gets its status", func() bool {
 			status, body := n.getRoute(t, c.conf, "", "model=m")
 			if status != 0 && status != c.status {

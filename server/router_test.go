@@ -55,8 +55,9 @@ func (n testNode) post(t testing.TB, path string, body any, token string) (int, 
 	return resp.StatusCode, string(reply)
 }
 
-// awaitResponse repeats a query until its response is want. A single response may omit a slow peer.
-func (n testNode) awaitResponse(t testing.TB, want string, query map[string]any) {
+// awaitQueryResponse repeats a query until its response is want. It retries because a response may
+// omit a slow peer.
+func (n testNode) awaitQueryResponse(t testing.TB, want string, query map[string]any) {
 	t.Helper()
 	var got string
 	defer func() {
@@ -112,7 +113,7 @@ func TestRouterAPI(t *testing.T) {
 
 	hashes, err := paging.HashTokens(&layout.Layout, tokens)
 	if err != nil || len(hashes) != 6 {
-		t.Fatal(len(hashes), err)
+		t.Fatalf("HashTokens = %d hashes, %v; want 6", len(hashes), err)
 	}
 
 	var ns paging.NamespaceID
@@ -124,7 +125,8 @@ func TestRouterAPI(t *testing.T) {
 		write(t, c, ns, hashes[:2+2*i])
 	}
 
-	// An engine registers on the second node. The first node has none, so it is listed by name.
+	// An engine registers on the second node. The first node has no registered engine, so responses
+	// list it under its node name.
 	register := map[string]any{
 		"endpoint":    "tcp://10.0.0.1:5557",
 		"type":        "vLLM",
@@ -153,7 +155,8 @@ func TestRouterAPI(t *testing.T) {
 		})
 	}
 
-	// Each tier's count includes the faster tiers, and all of the tenant's instances are listed.
+	// Demote two blocks to disk and register more instances. In the response, the count of each
+	// tier includes the faster tiers, and every instance that matches the query is listed.
 	demoted, err := second.client(t, client.Config{Engine: "test"}).Demote(t.Context(), ns, hashes[2:4], client.TierRAM)
 	if err != nil {
 		t.Fatal(demoted, err)
@@ -176,12 +179,12 @@ func TestRouterAPI(t *testing.T) {
 		`"vllm-2":{"longest_matched":32,"GPU":0,"CPU":32,"DISK":32,"DP":{"0":32}}}}`
 
 	// The response settles once the demoted blocks have left RAM.
-	first.awaitResponse(t, want, map[string]any{"model": "m", "token_ids": tokens, "block_size": 16})
+	first.awaitQueryResponse(t, want, map[string]any{"model": "m", "token_ids": tokens, "block_size": 16})
 	want = `{"default":{"vllm-1":{"longest_matched":0,"GPU":0,"CPU":0,"DISK":0,"DP":{"0":0}},` +
 		`"vllm-2":{"longest_matched":0,"GPU":0,"CPU":0,"DISK":0,"DP":{"0":0}}}}`
 
 	// An uncached prompt lists the same instances with no match.
-	second.awaitResponse(t, want, map[string]any{"model": "m", "token_ids": tokens[1:], "block_size": 16})
+	second.awaitQueryResponse(t, want, map[string]any{"model": "m", "token_ids": tokens[1:], "block_size": 16})
 
 	// Remove the extra instances, and query in Dynamo's format.
 	for _, id := range []string{"vllm-2", "vllm-3", "vllm-4"} {
@@ -194,7 +197,7 @@ func TestRouterAPI(t *testing.T) {
 	want = `{"scores":{},"frequencies":[],"instances":{` +
 		`"first":{"longest_matched":32,"gpu":0,"cpu":32,"disk":32,"dp":{"0":0}},` +
 		`"vllm-1":{"longest_matched":64,"gpu":0,"cpu":32,"disk":64,"dp":{"0":0}}}}`
-	first.awaitResponse(t, want, map[string]any{"model_name": "m", "token_ids": tokens})
+	first.awaitQueryResponse(t, want, map[string]any{"model_name": "m", "token_ids": tokens})
 	body := map[string]any{"model": "m", "token_ids": tokens, "block_size": 16, "instance_id": "vllm-1"}
 	testutil.Eventually(t, "only the requested instance is listed", func() bool {
 		_, reply := first.post(t, "/query", body, noToken)
@@ -230,10 +233,9 @@ func TestRouterAPI(t *testing.T) {
 
 	register["instance_id"] = "vllm-1"
 	_, reply := second.post(t, "/unregister", register, noToken)
-	if reply != fmt.Sprintln(
-		`{"removed_instances":["vllm-1|default|0"],"status":"unregistered successfully"}`,
-	) {
-		t.Errorf("unregister: %s", reply)
+	want = `{"removed_instances":["vllm-1|default|0"],"status":"unregistered successfully"}` + "\n"
+	if reply != want {
+		t.Errorf("unregister: got %s, want %s", reply, want)
 	}
 }
 
@@ -309,7 +311,7 @@ func TestRouterEngineHashFormats(t *testing.T) {
 	})
 }
 
-// Requests with stalled bodies are limited in number, and so in memory.
+// The node limits the number of requests whose bodies have stalled, which bounds their memory.
 func TestRouterLimitsConcurrency(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
@@ -353,13 +355,13 @@ func TestRouterRequiresToken(t *testing.T) {
 	}
 
 	if status, reply := n.post(t, "/query", query, secret); status != http.StatusOK {
-		t.Errorf("with a token: %d %s", status, reply)
+		t.Errorf("query with a token: got %d %s, want 200", status, reply)
 	}
 
 	delete(query, "tenant_id")
 	if status, reply := n.post(t, "/query", query, secret); status != http.StatusOK ||
 		!strings.Contains(reply, `"a"`) {
-		t.Errorf("tenant implied by the token: %d %s", status, reply)
+		t.Errorf("query without tenant_id: got %d %s, want 200 for the token's tenant", status, reply)
 	}
 
 	query["tenant_id"] = "b"
@@ -368,7 +370,8 @@ func TestRouterRequiresToken(t *testing.T) {
 	}
 }
 
-// Tenants that exist only in certificates are hidden from unauthenticated HTTP callers.
+// A tenant can be named by a client certificate without being configured. An unauthenticated HTTP
+// caller cannot act for such a tenant.
 func TestRouterHidesCertificateTenants(t *testing.T) {
 	t.Parallel()
 	cfg := clusterConfig(t, "")
@@ -386,7 +389,7 @@ func TestRouterHidesCertificateTenants(t *testing.T) {
 		}
 
 		if status, reply := n.post(t, path, body, noToken); status != http.StatusForbidden {
-			t.Errorf("%s as tenant chat, without a token: %d %s", path, status, reply)
+			t.Errorf("%s as tenant chat, without a token: got %d %s, want 403", path, status, reply)
 		}
 	}
 }
@@ -412,7 +415,7 @@ func TestRouterReadOnlyCannotRegister(t *testing.T) {
 		for path, want := range map[string]int{
 			"/query": http.StatusOK, "/register": http.StatusForbidden, "/unregister": http.StatusForbidden,
 		} {
-			if status, reply := n.post(t, path, body, tokenRead); status != want {
+			if status, reply := n.post(t, path, body, tokenReadOnly); status != want {
 				t.Errorf("%s of tenant %s: got %d %s, want %d", path, tenant, status, reply, want)
 			}
 		}
@@ -448,7 +451,7 @@ func TestRouterInstanceLimitIsFair(t *testing.T) {
 		registered++
 	}
 
-	if registered < 100 || register(tokenB, "theirs") != http.StatusOK {
+	if registered < 100 || register(tokenB, "instance-of-b") != http.StatusOK {
 		t.Errorf("tenant a registered %d instances, want at least 100 and room left for b", registered)
 	}
 
@@ -460,6 +463,6 @@ func TestRouterInstanceLimitIsFair(t *testing.T) {
 	other := startNode(t, cfg)
 	testutil.Eventually(t, "a peer lists the instance", func() bool {
 		_, reply := other.post(t, "/query", map[string]any{"model": "m", "token_ids": []int{1}}, tokenB)
-		return strings.Contains(reply, "theirs")
+		return strings.Contains(reply, "instance-of-b")
 	})
 }

@@ -18,24 +18,12 @@ func (s *Server) httpRoutes() (api, metrics []auth.Route) {
 	metrics = s.monitor.Routes()
 	api = slices.Concat(metrics, s.router.Routes(), console.Routes(), s.rpc.JSONRoutes(console.APIPath))
 	if s.cfg.Pprof {
-		api = append(
-			api,
-			auth.Route{
-				Pattern:    "GET /debug/pprof/",
-				Permission: auth.WriteAdmin,
-				Handler:    http.HandlerFunc(pprof.Index),
-			},
-			auth.Route{
-				Pattern:    "GET /debug/pprof/profile",
-				Permission: auth.WriteAdmin,
-				Handler:    http.HandlerFunc(pprof.Profile),
-			},
-			auth.Route{
-				Pattern:    "GET /debug/pprof/trace",
-				Permission: auth.WriteAdmin,
-				Handler:    http.HandlerFunc(pprof.Trace),
-			},
-		)
+		addProfileRoute := func(pattern string, handler http.HandlerFunc) {
+			api = append(api, auth.Route{Pattern: pattern, Permission: auth.WriteAdmin, Handler: handler})
+		}
+		addProfileRoute("GET /debug/pprof/", pprof.Index)
+		addProfileRoute("GET /debug/pprof/profile", pprof.Profile)
+		addProfileRoute("GET /debug/pprof/trace", pprof.Trace)
 	}
 
 	// The metrics listener needs no credentials. It is off unless an operator sets metrics-listen.
@@ -70,9 +58,9 @@ func (g *httpGuard) register(h *httpServer, routes []auth.Route) {
 	}
 }
 
-// admit authorizes a request and returns its caller. The first authenticated request on a
-// connection moves the connection out of the admission gate and counts it against the caller's
-// tenant.
+// admit authorizes a request and returns its caller. A new connection counts against the limit on
+// unauthenticated connections (see admission.Gate). Its first authenticated request makes it count
+// against the caller's tenant instead.
 func (g *httpGuard) admit(w http.ResponseWriter, r *http.Request, route auth.Route) (auth.Caller, error) {
 	conn := r.Context().Value(activityKey{}).(*connActivity)
 	socket := conn.socket

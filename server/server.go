@@ -77,8 +77,8 @@ type Server struct {
 	listeners listeners
 	member    membership // zero on a standalone node
 
-	// Services. attachments, which manages the local engines, is atomic because the RAM and HBM
-	// tiers call extentsChanged from goroutines that start before it is set.
+	// Services. attachments manages the local engines. It is atomic because the RAM and HBM tiers
+	// call extentsChanged from goroutines that start before it is set.
 	attachments atomic.Pointer[attach.Manager]
 	purges      *purge.Manager
 	accounts    *auth.Accounts
@@ -94,9 +94,9 @@ type Server struct {
 	closed      chan struct{}
 }
 
-// Open validates cfg, opens the tiers, binds the sockets and joins the cluster, if it exists yet. ctx
-// limits only the startup. Clients can connect afterwards and are served once Serve runs. On error, Open
-// releases everything it acquired.
+// Open validates cfg, opens the tiers, binds the sockets and joins the cluster if it already
+// exists. ctx limits only the startup. Clients can connect afterwards and are served once Serve
+// runs. On error, Open releases everything it acquired.
 func Open(ctx context.Context, cfg config.Config, o Options) (*Server, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -141,7 +141,8 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 		return err
 	}
 
-	// Check the advertised addresses before any memory is allocated.
+	// Check the security of the listeners and the advertised addresses before any memory is
+	// allocated.
 	clustered := record != nil || s.cfg.WantsCluster()
 	membership := config.Membership{
 		Member:   clustered,
@@ -158,7 +159,8 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 	var addresses config.Addresses
 	var peers tier.Peers
 	if clustered {
-		// Until a join address resolves, a wildcard listener may have no address to advertise.
+		// A wildcard listener chooses the address to advertise from the route to a peer. A new node
+		// whose join addresses do not resolve yet may therefore have none, which is not an error.
 		addresses, err = s.cfg.ResolveAddresses(ctx, record)
 		if err != nil && (record != nil || !s.cfg.AwaitsDNS(ctx)) {
 			return err
@@ -174,9 +176,9 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 		return err
 	}
 
-	// Start a new incarnation of this node. If the data directory's disk is failing, a standalone
-	// node uses a temporary identity instead. It then leaves diskOwner empty, because a disk is
-	// reset when its owner changes.
+	// Increase the node's incarnation, which counts its starts. If that cannot be written because
+	// the disk is failing, a standalone node uses a temporary identity instead. It then leaves
+	// diskOwner empty, because a cache disk is reset when its owner changes.
 	var diskOwner string
 	if s.identity, err = s.dir.BumpIncarnation(); err != nil {
 		if clustered || !isDiskFault(err) {
@@ -205,10 +207,10 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 		return err
 	}
 
-	// Opening a disk may reset or shrink it, so the local settings must have been accepted by now.
+	// Opening a disk may reset or shrink it, so do it only after the steps above have succeeded.
 	s.tiers.disks.Start(ctx, s.tiers.hier, diskOwner)
-	loading, cancel := context.WithTimeout(ctx, diskLoadWait)
-	s.AwaitDisks(loading)
+	loadCtx, cancel := context.WithTimeout(ctx, diskLoadWait)
+	s.AwaitDisks(loadCtx)
 	cancel()
 
 	// Build the services and join the cluster. Only then make the Unix socket visible to clients.
@@ -273,6 +275,7 @@ func (s *Server) startClusterMember(ctx context.Context, port *peer.Mux) error {
 	s.member.queries.ready.Store(true)
 	s.workers.Go(func() { s.member.joiner.persistPeersLoop(node.Members(), s.ctx.Done()) })
 	s.workers.Go(func() { s.member.readiness.run(s.ctx, node, s.member.sessions, s.log) })
+	// Apply the purges that this node has missed, and then follow new ones.
 	s.purges.CatchUp(ctx, node)
 	s.workers.Go(func() { s.purges.Follow(s.ctx.Done()) })
 	return nil
@@ -283,8 +286,9 @@ func (s *Server) startClusterMember(ctx context.Context, port *peer.Mux) error {
 func (s *Server) openPurges() error {
 	saved, err := s.dir.LoadPurges(s.log)
 	if errors.Is(err, paging.ErrCorrupt) {
-		// Without the list, pages stored since a purge have an unknown generation and are dropped.
-		// A cluster member gets the list back from the directory.
+		// Each purge raises the generation of its namespaces. Without the list, pages stored since
+		// a purge have an unknown generation and are dropped. A cluster member gets the list back
+		// from the Raft directory.
 		s.log.Warn("the list of purges is lost; on a standalone node, repeat any purge that a disk has missed",
 			"error", err)
 	} else if err != nil {
@@ -331,7 +335,7 @@ func (s *Server) checkAdvertisedName(ctx context.Context) {
 // buildServices creates the APIs on top of the tiers and the cluster.
 func (s *Server) buildServices(version string, started time.Time) {
 	hier := s.tiers.hier
-	accounts := auth.NewAccounts(accountsOf(s.cfg.Tenants), uint32(os.Geteuid()))
+	accounts := auth.NewAccounts(tenantAccounts(s.cfg.Tenants), uint32(os.Geteuid()))
 	s.accounts, s.live.cfg = accounts, s.cfg
 	denials := auth.NewDenials(s.log)
 	requestBytes := accounts.NewLimiter(int64(s.cfg.RequestBytes), "")
@@ -370,7 +374,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 		Gate:        s.listeners.gate,
 		Denials:     denials,
 		Config:      s.live.currentStatus,
-		NotReady:    s.member.notReady,
+		NotReady:    s.member.notReadyReason,
 		Certs:       s.certs,
 		Cluster:     s.member.ref,
 		Sessions:    s.member.sessions,
@@ -436,8 +440,8 @@ func (s *Server) buildServices(version string, started time.Time) {
 	s.member.queries.admin, s.member.queries.router = adminService, s.router
 }
 
-// accountsOf converts the configured tenants to their credentials.
-func accountsOf(tenants []config.Tenant) (accounts []auth.Account) {
+// tenantAccounts converts the configured tenants to their credentials.
+func tenantAccounts(tenants []config.Tenant) (accounts []auth.Account) {
 	for _, t := range tenants {
 		a := auth.Account{Tenant: t.Name, UIDs: t.UIDs}
 		for _, token := range t.Tokens {
@@ -450,7 +454,7 @@ func accountsOf(tenants []config.Tenant) (accounts []auth.Account) {
 }
 
 // extentsChanged notifies a tenant's attached engines that the tenant has gained or lost an extent
-// of shared memory. It does nothing before the attachment manager exists.
+// (one shared memory allocation). It does nothing before the attachment manager exists.
 func (s *Server) extentsChanged(tenant string) {
 	if m := s.attachments.Load(); m != nil {
 		m.ExtentsChanged(tenant)
@@ -518,7 +522,7 @@ func (s *Server) Metrics() metrics.Snapshot { return s.monitor.Snapshot() }
 // nil after a clean shutdown.
 func (s *Server) Serve(ctx context.Context) error {
 	failed := make(chan error, 5) // one per listener
-	start := func(name string, serve func() error) {
+	startListener := func(name string, serve func() error) {
 		s.workers.Go(func() {
 			if err := serve(); err != nil {
 				failed <- fmt.Errorf("%s: %w", name, err)
@@ -528,18 +532,18 @@ func (s *Server) Serve(ctx context.Context) error {
 
 	l := &s.listeners
 	s.rpc.SetServing(true)
-	start("unix socket", func() error { return s.rpc.Serve(l.unix) })
+	startListener("unix socket", func() error { return s.rpc.Serve(l.unix) })
 	if l.tcp != nil {
-		start("tcp listener", func() error { return s.rpc.Serve(l.tcp) })
+		startListener("tcp listener", func() error { return s.rpc.Serve(l.tcp) })
 	}
 	if l.http != nil {
-		start("http listener", l.http.serve)
+		startListener("http listener", l.http.serve)
 	}
 	if l.https != nil {
-		start("https listener", l.https.serve)
+		startListener("https listener", l.https.serve)
 	}
 	if l.metrics != nil {
-		start("metrics listener", l.metrics.serve)
+		startListener("metrics listener", l.metrics.serve)
 	}
 
 	s.attachments.Load().StartFDServer(l.fd) //nolint:contextcheck // runs until Close

@@ -19,7 +19,7 @@ import (
 // Every call that takes block hashes gives the same result for the equivalent session range.
 func TestSessionRangeOfAMillionTokens(t *testing.T) {
 	t.Parallel()
-	const blocks, stored = 62_500, 3000 // 16 tokens per block
+	const sessionBlocks, storedBlocks = 62_500, 3000 // 16 tokens per block
 	n := startNode(t, clusterConfig(t, ""))
 	c := n.client(t, client.Config{Engine: "test"})
 	ns, err := c.RegisterNamespace(t.Context(), testNamespace(64, onePart))
@@ -28,8 +28,8 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 	}
 
 	// The session has all the blocks, but only the first 3,000 are stored.
-	hashes := blockHashes(0, blocks)
-	write(t, c, ns, hashes[:stored])
+	hashes := blockHashes(0, sessionBlocks)
+	write(t, c, ns, hashes[:storedBlocks])
 	session, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "long", Namespace: ns})
 	if err != nil {
 		t.Fatal(err)
@@ -43,22 +43,22 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	all := client.SessionRange{Session: "long"}
+	wholeSession := client.SessionRange{Session: "long"}
 	detail, err := c.Session(ctx, "", "long")
-	if err != nil || detail.Blocks != blocks || detail.Tokens != 1_000_000 || detail.AbsentBlocks != blocks-stored ||
-		len(detail.Ranges) != 2 {
-		t.Errorf("Session = %+v, %v; want %d blocks, %d of them stored", detail, err, blocks, stored)
+	if err != nil || detail.Blocks != sessionBlocks || detail.Tokens != 1_000_000 ||
+		detail.AbsentBlocks != sessionBlocks-storedBlocks || len(detail.Ranges) != 2 {
+		t.Errorf("Session = %+v, %v; want %d blocks, %d of them stored", detail, err, sessionBlocks, storedBlocks)
 	}
 
-	p, err := c.LookupSession(ctx, all, paging.PartSet{})
-	if err != nil || p.UsableBlocks != stored || len(p.Tiers) != blocks {
+	p, err := c.LookupSession(ctx, wholeSession, paging.PartSet{})
+	if err != nil || p.UsableBlocks != storedBlocks || len(p.Tiers) != sessionBlocks {
 		t.Errorf("lookup: %d usable of %d, %v", p.UsableBlocks, len(p.Tiers), err)
 	}
 
 	// Fetch the whole session, for which To may be 0, and then a range in the middle.
-	for _, to := range []uint64{0, blocks} {
+	for _, to := range []uint64{0, sessionBlocks} {
 		l, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "long", To: to})
-		if err != nil || l.Rows != stored {
+		if err != nil || l.Rows != storedBlocks {
 			t.Fatalf("fetch: %v, %v", l, err)
 		}
 		checkLease(t, l, hashes, onePart)
@@ -72,8 +72,8 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 	checkLease(t, l, hashes[1000:], onePart)
 
 	// The boundary range has one stored block and one missing block.
-	boundary := client.SessionRange{Session: "long", From: stored - 1, To: stored + 1}
-	for verb, do := range map[string]func(client.SessionRange) ([]client.ItemOutcome, error){
+	boundary := client.SessionRange{Session: "long", From: storedBlocks - 1, To: storedBlocks + 1}
+	for verb, apply := range map[string]func(client.SessionRange) ([]client.ItemOutcome, error){
 		"retain": func(r client.SessionRange) ([]client.ItemOutcome, error) {
 			return c.RetainRange(ctx, r, client.Retention{Priority: 70, TTL: time.Hour})
 		},
@@ -82,12 +82,12 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 			return c.DemoteRange(ctx, r, client.TierRAM)
 		},
 	} {
-		out, err := do(boundary)
+		out, err := apply(boundary)
 		if err != nil || len(out) != 2 || out[0] == client.ItemMissing || out[1] != client.ItemMissing {
 			t.Errorf("%s of the boundary range: got %v, %v; want only the second block missing", verb, out, err)
 		}
-		if out, err := do(all); err != nil || len(out) != blocks {
-			t.Errorf("%s of all: %d outcomes, %v", verb, len(out), err)
+		if out, err := apply(wholeSession); err != nil || len(out) != sessionBlocks {
+			t.Errorf("%s of the whole session: got %d outcomes, %v; want one per block", verb, len(out), err)
 		}
 	}
 
@@ -115,9 +115,8 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 		t.Errorf("drop: %v, %v", out, err)
 	}
 
-	if l, err := c.Fetch(ctx,
-		client.FetchRequest{Namespace: ns, Session: "long", Timeout: 10 * time.Second}); err != nil ||
-		l.Rows != 2000 {
+	l, err = c.Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "long", Timeout: 10 * time.Second})
+	if err != nil || l.Rows != 2000 {
 		t.Errorf("fetch after the drop = %v, %v; want 2000 blocks", l, err)
 	} else {
 		checkLease(t, l, hashes, onePart)

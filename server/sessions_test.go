@@ -247,14 +247,14 @@ func dialRemote(t *testing.T, n testNode) *client.Client {
 }
 
 // awaitSessionEvent reads the Attach stream until a session event matches.
-func (e *rawEngine) awaitSessionEvent(what string, wanted func(*kvtierv1.SessionEvent) bool) {
+func (e *rawEngine) awaitSessionEvent(what string, matches func(*kvtierv1.SessionEvent) bool) {
 	e.t.Helper()
 	for {
 		m, err := e.stream.Recv()
 		if err != nil {
 			e.t.Fatalf("%s: %v", what, err)
 		}
-		if ev := m.GetSession(); ev != nil && wanted(ev) {
+		if ev := m.GetSession(); ev != nil && matches(ev) {
 			return
 		}
 	}
@@ -272,7 +272,7 @@ func TestSessionEvents(t *testing.T) {
 		&kvtierv1.OpenSessionRequest{Session: "s", NamespaceId: ns, Attachment: make([]byte, 16)},
 	)
 	if !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
-		t.Errorf("open with an unknown attachment: %v", err)
+		t.Errorf("open with an unknown attachment: got %v, want ErrUnknownAttachment", err)
 	}
 
 	opened, err := sessions.OpenSession(
@@ -296,17 +296,17 @@ func TestSessionEvents(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	seen := map[string]bool{}
+	isGone := map[string]bool{}
 	for range 2 {
 		m, err := watch.Recv()
 		if err != nil {
 			t.Fatal(err)
 		}
-		seen[m.GetEvent().GetSession()] = m.GetEvent().GetGone()
+		isGone[m.GetEvent().GetSession()] = m.GetEvent().GetGone()
 	}
 
-	if gone, known := seen["s"]; gone || !known || !seen["other"] {
-		t.Errorf("initial events: %v, want s present and other absent", seen)
+	if gone, known := isGone["s"]; gone || !known || !isGone["other"] {
+		t.Errorf("initial events: %v, want s present and other absent", isGone)
 	}
 
 	// An append and a close each produce an event.
@@ -361,7 +361,7 @@ func TestSessionEvents(t *testing.T) {
 	}
 }
 
-// A standalone node rejects session calls and explains how to enable them.
+// A standalone node rejects session calls with ErrIncompatible.
 func TestNoSessionsWithoutACluster(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))

@@ -61,8 +61,8 @@ func (n testNode) tenantClient(t testing.TB, tenant int, cfg client.Config) tena
 	return tenantClient{c, ns}
 }
 
-// read verifies the leading blocks that are cached, and returns their number.
-func (c tenantClient) read(t testing.TB, hashes []paging.BlockHash) int {
+// fetchAndVerify verifies the leading blocks that are cached, and returns their number.
+func (c tenantClient) fetchAndVerify(t testing.TB, hashes []paging.BlockHash) int {
 	t.Helper()
 	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: c.ns, Hashes: hashes, Timeout: time.Minute})
 	if err != nil {
@@ -110,7 +110,7 @@ func TestFiftyTenantsCanStore(t *testing.T) {
 				c := n.tenantClient(t, tenant, client.Config{})
 				hashes := blockHashes(0, 4)
 				write(t, c.Client, c.ns, hashes)
-				if got := c.read(t, hashes); got != len(hashes) {
+				if got := c.fetchAndVerify(t, hashes); got != len(hashes) {
 					t.Errorf("tenant %d reads %d of %d blocks", tenant, got, len(hashes))
 				}
 			}
@@ -177,8 +177,8 @@ func TestEqualTenantsGetEqualShares(t *testing.T) {
 	})
 }
 
-// A hostile tenant lowers another tenant's hits by less than 1%. The victim's working set is twice
-// its quota, so any memory taken from it would cost hits.
+// A hostile tenant lowers another tenant's hit count by less than 1%. The victim's working set is
+// twice its quota, so any memory taken from it would cost hits.
 func TestHostileTenantBarelyChangesHitRate(t *testing.T) {
 	t.Parallel()
 	const quotaBlocks, requests = 128, 1200
@@ -211,7 +211,7 @@ func TestHostileTenantBarelyChangesHitRate(t *testing.T) {
 		r := rand.New(rand.NewPCG(1, 2))
 		for i := range requests {
 			block := blockHashes(min(r.IntN(2*quotaBlocks), r.IntN(2*quotaBlocks)), 1)
-			if victim.read(t, block) == 1 {
+			if victim.fetchAndVerify(t, block) == 1 {
 				hits++
 			} else {
 				write(t, victim.Client, victim.ns, block)
@@ -233,7 +233,7 @@ func TestHostileTenantBarelyChangesHitRate(t *testing.T) {
 	}
 }
 
-// One tenant's lease records cannot exhaust the node's memory.
+// One tenant cannot exhaust the node's memory with the bookkeeping for its leases.
 func TestTenantCannotTakeAllRecords(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, configWithQuotas(t, 32<<20, 0, 0))
@@ -262,11 +262,12 @@ func TestTenantCannotTakeAllRecords(t *testing.T) {
 
 	other := n.tenantClient(t, 1, client.Config{})
 	write(t, other.Client, other.ns, blockHashes(0, 4))
-	if got := other.read(t, blockHashes(0, 4)); got != 4 {
+	if got := other.fetchAndVerify(t, blockHashes(0, 4)); got != 4 {
 		t.Errorf("the other tenant reads %d of 4 blocks", got)
 	}
 }
 
+// Device staging is GPU memory in which an engine prepares pages. One tenant cannot take all of it.
 func TestTenantCannotTakeAllDeviceStaging(t *testing.T) {
 	t.Parallel()
 	cfg := configWithQuotas(t, 32<<20, 0, 0)
@@ -278,17 +279,18 @@ func TestTenantCannotTakeAllDeviceStaging(t *testing.T) {
 
 	var err error
 	for err == nil {
-		err = n.attachError(t, tokenOf(0), hello())
+		err = n.tryAttach(t, tokenOf(0), hello())
 	}
 	if !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("attach beyond the tenant's share: got %v, want ErrNoSpace", err)
 	}
-	if err := n.attachError(t, tokenOf(1), hello()); err != nil {
-		t.Errorf("the other tenant: %v", err)
+	if err := n.tryAttach(t, tokenOf(1), hello()); err != nil {
+		t.Errorf("attach by the other tenant: %v", err)
 	}
 }
 
-// Memory moves back and forth while both tenants read in place.
+// The node recalls memory from each of two tenants in turn, while both read their pages in shared
+// memory. Every read must be correct.
 func TestRecallUnderLoad(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, configWithQuotas(t, 16<<20, 0, 0))
@@ -300,7 +302,7 @@ func TestRecallUnderLoad(t *testing.T) {
 				all := blockHashes(1000*round+tenant*500, 160)
 				for first := 0; first < len(all); first += 8 {
 					write(t, c.Client, c.ns, all[first:first+8])
-					c.read(t, all[first:first+8])
+					c.fetchAndVerify(t, all[first:first+8])
 				}
 				if _, err := c.Drop(t.Context(), c.ns, all); err != nil {
 					t.Error(err)

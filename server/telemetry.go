@@ -38,12 +38,13 @@ func openTracing(ctx context.Context, endpoint string, id datadir.Identity, log 
 	}
 
 	// OpenTelemetry reports export failures only to a process-wide handler.
-	otel.SetErrorHandler(
-		otel.ErrorHandlerFunc(
-			func(err error) { log.Warn("failed to export traces", "endpoint", endpoint, "error", err) }),
-	)
+	logExportError := func(err error) { log.Warn("failed to export traces", "endpoint", endpoint, "error", err) }
+	otel.SetErrorHandler(otel.ErrorHandlerFunc(logExportError))
+
+	// An empty RetryConfig disables retries.
 	opts := []otlptracegrpc.Option{
-		otlptracegrpc.WithEndpoint(endpoint), otlptracegrpc.WithTimeout(traceExportTimeout),
+		otlptracegrpc.WithEndpoint(endpoint),
+		otlptracegrpc.WithTimeout(traceExportTimeout),
 		otlptracegrpc.WithRetry(otlptracegrpc.RetryConfig{}),
 	}
 

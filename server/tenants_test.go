@@ -22,13 +22,13 @@ import (
 )
 
 const (
-	tokenA    = "the-token-of-tenant-a"
-	tokenB    = "the-token-of-tenant-b"
-	tokenOps  = "the-token-of-operators"
-	tokenRead = "the-token-to-look-only"
+	tokenA        = "the-token-of-tenant-a"
+	tokenB        = "the-token-of-tenant-b"
+	tokenOperator = "the-token-of-operators"
+	tokenReadOnly = "the-token-to-look-only"
 )
 
-// twoTenantsConfig returns a node with tenant a, which has a RAM quota, and tenant b, which also
+// twoTenantsConfig configures a node with tenant a, which has a RAM quota, and tenant b, which also
 // has an operator and a read-only token.
 func twoTenantsConfig(t testing.TB) config.Config {
 	t.Helper()
@@ -39,8 +39,8 @@ func twoTenantsConfig(t testing.TB) config.Config {
 			Name: "b",
 			Tokens: []config.Token{
 				{Secret: tokenB},
-				{Name: "on-call", Secret: tokenOps, Role: "operator"},
-				{Secret: tokenRead, Role: "read-only"},
+				{Name: "on-call", Secret: tokenOperator, Role: "operator"},
+				{Secret: tokenReadOnly, Role: "read-only"},
 			},
 		},
 	}
@@ -84,7 +84,7 @@ func TestTenantIsolation(t *testing.T) {
 	}
 
 	if foreignErr, unknownErr := errorText(nsA), errorText(unknownNS); foreignErr != unknownErr {
-		t.Errorf("A's namespace: %q, unknown namespace: %q", foreignErr, unknownErr)
+		t.Errorf("error for A's namespace is %q, want the same as for an unknown one: %q", foreignErr, unknownErr)
 	}
 
 	// The same hashes miss in B's own namespace.
@@ -92,7 +92,7 @@ func TestTenantIsolation(t *testing.T) {
 		&kvtierv1.LookupRequest{NamespaceId: nsB, BlockHashes: packHashes(hashes)})
 	if err != nil || res.GetUsableBlocks() != 0 ||
 		bytes.Contains(res.GetTiers(), []byte{byte(kvtierv1.Tier_TIER_RAM)}) {
-		t.Errorf("A's hashes in B's namespace: %v, %v", res, err)
+		t.Errorf("lookup of A's hashes in B's namespace = %v, %v; want only misses", res, err)
 	}
 
 	// B can neither look up nor drop A's blocks.
@@ -133,13 +133,13 @@ func TestTenantIsolation(t *testing.T) {
 	}
 }
 
-// mappedMemory returns all memory that an engine has been sent.
+// mappedMemory returns a copy of all shared memory that an engine has mapped.
 func mappedMemory(t testing.TB, e *rawEngine) []byte {
 	t.Helper()
 
 	// Read one of the tenant's own pages, so that its RAM extent is mapped.
 	lease := e.fetch(e.register(4096, onePart), blockHashes(storedBlockNumber(e), 1), time.Minute)
-	e.slotBytes(e.slots(lease.GetSlots())[0])
+	e.slotBytes(e.decodeSlots(lease.GetSlots())[0])
 
 	var all []byte
 	for _, m := range e.mapped {
@@ -203,15 +203,15 @@ func TestTenantQuota(t *testing.T) {
 	}
 
 	if want := byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_OVER_QUOTA); outcome != want {
-		t.Errorf("a tenant at its quota, all leased: outcome %d, want %d", outcome, want)
+		t.Errorf("write by a tenant whose whole quota is leased: got outcome %d, want %d", outcome, want)
 	}
 	if o := b.put(nsB, blockHashes(0, 1)); !bytes.Equal(o, []byte{committed}) {
 		t.Errorf("write by another tenant: got outcomes %v, want committed", o)
 	}
 }
 
-// attachError attaches an engine and returns the error. The stream stays open until the test ends.
-func (n testNode) attachError(t testing.TB, token string, hello *kvtierv1.Hello) error {
+// tryAttach attaches an engine and returns the error. The stream stays open until the test ends.
+func (n testNode) tryAttach(t testing.TB, token string, hello *kvtierv1.Hello) error {
 	t.Helper()
 	hello.ProtocolVersion = wire.ProtocolVersion
 	stream, err := kvtierv1.NewPagesServiceClient(dialRaw(t, n.Config.Socket, token)).Attach(t.Context())
@@ -237,7 +237,7 @@ func TestTenantCannotTakeAllAttachments(t *testing.T) {
 			n := startNode(t, cfg)
 			var err error
 			for range cfg.MaxAttachments + 1 {
-				if err = n.attachError(t, tokenA, &kvtierv1.Hello{StagingBytes: c.staging}); err != nil {
+				if err = n.tryAttach(t, tokenA, &kvtierv1.Hello{StagingBytes: c.staging}); err != nil {
 					break
 				}
 			}
@@ -268,7 +268,7 @@ func TestTenantCannotTakeAllCalls(t *testing.T) {
 	_, err := a.pages.Commit(a.ctx,
 		&kvtierv1.CommitRequest{Attachment: a.id, Reservation: make([]byte, 16), Wait: unsignalled})
 	if !errors.Is(kvstatus.Err(err), paging.ErrNotFound) { // waiting would give ErrExpired
-		t.Errorf("fenced commit of an unknown reservation: %v", err)
+		t.Errorf("fenced commit of an unknown reservation: got %v, want ErrNotFound", err)
 	}
 
 	reservation := a.reserve(nsA, blockHashes(0, 1), time.Minute).GetReservation()

@@ -19,10 +19,10 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// Drivers open the storage tiers. The server closes what they return.
+// Drivers holds the functions that open the storage tiers. The server closes what they return.
 //
-// The RAM and HBM drivers must call changed whenever a tenant gains or loses memory, without
-// holding their own locks.
+// The RAM and HBM drivers must call changed whenever a tenant gains or loses memory. They must not
+// hold their own locks during that call.
 type Drivers struct {
 	// RAM is required.
 	RAM func(ctx context.Context, cfg config.Config, log *slog.Logger, changed func(tenant string)) (attach.RAM, error)
@@ -122,7 +122,7 @@ func (t *tierSet) openDevices(ctx context.Context, extentsChanged func(tenant st
 	return opened, nil
 }
 
-// usage returns the budget and the used bytes of each tier, for the planner.
+// usage returns the budget and the used bytes of each tier, for drain and rebalance plans.
 func (t *tierSet) usage() (budget, used placement.TierBytes) {
 	u := t.ram.Usage()
 	budget[placement.RAM], used[placement.RAM] = u.BudgetBytes, u.PageBytes
@@ -163,8 +163,8 @@ func (t *tierSet) close(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// isDiskFault reports whether err comes from a full or failing disk, which a node can tolerate, as
-// opposed to a misconfiguration, which should abort startup.
+// isDiskFault reports whether err comes from a full or failing disk, which a node can tolerate. A
+// misconfiguration, in contrast, should abort startup.
 func isDiskFault(err error) bool {
 	isAny := func(targets ...error) bool {
 		return slices.ContainsFunc(targets, func(target error) bool { return errors.Is(err, target) })

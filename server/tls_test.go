@@ -107,11 +107,12 @@ func tlsFiles(t testing.TB) config.TLS {
 	return config.TLS{Cert: filepath.Join(dir, "cert"), Key: filepath.Join(dir, "key"), CA: filepath.Join(dir, "ca")}
 }
 
-// Access is determined by the certificate's identity, unless a token overrides it.
+// A client certificate determines the caller's tenant and role, unless the call also carries a
+// token, which overrides it.
 func TestCertificateAuthorization(t *testing.T) {
 	t.Parallel()
 	ca := newTestCA(t, "c")
-	foreign := newTestCA(t, "c")
+	foreignCA := newTestCA(t, "c")
 	otherCluster := newTestCA(t, "d")
 	cfg := twoTenantsConfig(t)
 	cfg.TLS = tlsFiles(t)
@@ -125,11 +126,12 @@ func TestCertificateAuthorization(t *testing.T) {
 
 	engine := clientIdentity(auth.RoleNameEngine, "a")
 	for _, c := range []struct {
-		name         string
-		keyPair      *auth.KeyPair
-		token        string
-		pages, admin error // expected from a Lookup in an unknown namespace, and from GetStatus
-		refused      bool  // counted as a refused connection; these cases come last
+		name          string
+		keyPair       *auth.KeyPair
+		token         string
+		wantLookupErr error // expected from a Lookup in an unknown namespace
+		wantStatusErr error // expected from GetStatus
+		refused       bool  // counted as a refused connection; these cases come last
 	}{
 		{"engine", ca.issue(engine, issuedNow), "", paging.ErrUnknownNamespace, paging.ErrDenied, false},
 		{
@@ -159,7 +161,7 @@ func TestCertificateAuthorization(t *testing.T) {
 		{
 			"engine with an operator's token",
 			ca.issue(engine, issuedNow),
-			tokenOps,
+			tokenOperator,
 			paging.ErrUnknownNamespace,
 			nil,
 			false,
@@ -177,7 +179,7 @@ func TestCertificateAuthorization(t *testing.T) {
 		{
 			"unknown tenant",
 			ca.issue(clientIdentity(auth.RoleNameOperator, "z"), issuedNow),
-			tokenOps,
+			tokenOperator,
 			paging.ErrDenied,
 			paging.ErrDenied,
 			true,
@@ -186,7 +188,7 @@ func TestCertificateAuthorization(t *testing.T) {
 			true},
 		{
 			"another authority",
-			foreign.issue(engine, issuedNow),
+			foreignCA.issue(engine, issuedNow),
 			tokenA,
 			paging.ErrUnavailable,
 			paging.ErrUnavailable,
@@ -204,20 +206,20 @@ func TestCertificateAuthorization(t *testing.T) {
 	} {
 		before := n.Metrics().RPC.RefusedPeers
 		conn := dialTCP(t, n, ca.creds(c.keyPair), c.token)
-		if err := callLookup(t, conn); !errors.Is(err, c.pages) {
-			t.Errorf("%s: lookup: %v, want %v", c.name, err, c.pages)
+		if err := callLookup(t, conn); !errors.Is(err, c.wantLookupErr) {
+			t.Errorf("%s: lookup: %v, want %v", c.name, err, c.wantLookupErr)
 		}
-		if err := callGetStatus(t, conn); !errors.Is(err, c.admin) {
-			t.Errorf("%s: status: %v, want %v", c.name, err, c.admin)
+		if err := callGetStatus(t, conn); !errors.Is(err, c.wantStatusErr) {
+			t.Errorf("%s: status: %v, want %v", c.name, err, c.wantStatusErr)
 		}
 
 		// The client can see the failure before the node counts it.
-		count := func() uint64 { return n.Metrics().RPC.RefusedPeers }
-		if !c.refused && count() != 0 {
-			t.Errorf("%s: %d connections refused", c.name, count())
+		countRefused := func() uint64 { return n.Metrics().RPC.RefusedPeers }
+		if !c.refused && countRefused() != 0 {
+			t.Errorf("%s: %d connections refused", c.name, countRefused())
 		}
 		if c.refused {
-			testutil.Eventually(t, c.name+" is counted", func() bool { return count() > before })
+			testutil.Eventually(t, c.name+" is counted as refused", func() bool { return countRefused() > before })
 		}
 		if err := conn.Close(); err != nil {
 			t.Error(err)
@@ -247,7 +249,7 @@ func callGetStatus(t testing.TB, conn *grpc.ClientConn) error {
 func TestCertificatesAreReloadedWhileConnected(t *testing.T) {
 	t.Parallel()
 	ca := newTestCA(t, "c")
-	next := newTestCA(t, "c")
+	nextCA := newTestCA(t, "c")
 	cfg := twoTenantsConfig(t)
 	cfg.TLS = tlsFiles(t)
 	cfg.Listen = "127.0.0.1:0"
@@ -271,20 +273,20 @@ func TestCertificatesAreReloadedWhileConnected(t *testing.T) {
 		t.Errorf("got problems %v, %v; want a failed TLS reload", res.GetProblems(), err)
 	}
 	if err := callGetStatus(t, dialTCP(t, n, ca.creds(ca.issue(operator, issuedNow)), noToken)); err != nil {
-		t.Errorf("with a bad file in place: %v", err)
+		t.Errorf("new connection while the certificate file is invalid: %v", err)
 	}
 
 	// After a rotation to a new CA, new connections need a certificate from that CA.
-	next.writeNodeFiles(cfg.TLS, "renewed")
+	nextCA.writeNodeFiles(cfg.TLS, "renewed")
 	testutil.Eventually(t, "the new certificate is loaded", func() bool { return n.Metrics().TLS.Reloads == 1 })
 	if st := n.Metrics().TLS; st.Identity.Name != "renewed" || st.Reason != "" {
 		t.Errorf("got TLS status %+v, want the renewed identity and no error", st)
 	}
-	if err := callGetStatus(t, dialTCP(t, n, next.creds(next.issue(operator, issuedNow)), noToken)); err != nil {
+	if err := callGetStatus(t, dialTCP(t, n, nextCA.creds(nextCA.issue(operator, issuedNow)), noToken)); err != nil {
 		t.Errorf("client certificate from the new CA: %v", err)
 	}
 
-	err = callGetStatus(t, dialTCP(t, n, next.creds(ca.issue(operator, issuedNow)), noToken))
+	err = callGetStatus(t, dialTCP(t, n, nextCA.creds(ca.issue(operator, issuedNow)), noToken))
 	if !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("client certificate from the old CA: got %v, want ErrUnavailable", err)
 	}
@@ -304,7 +306,7 @@ func TestRandomBytesIntoTLS(t *testing.T) {
 	cfg.Listen = "127.0.0.1:0"
 	ca.writeNodeFiles(cfg.TLS, "one")
 	n := startNode(t, cfg)
-	var all sync.WaitGroup
+	var senders sync.WaitGroup
 	before := n.Metrics().RPC.RefusedPeers
 	rounds := testRounds(t, 20)
 
@@ -312,10 +314,10 @@ func TestRandomBytesIntoTLS(t *testing.T) {
 	// preface.
 	prefaces := []string{"", "\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"}
 	for i, preface := range prefaces {
-		all.Go(func() { sendNoise(t, "tcp", n.Addr().String(), preface, uint64(i), rounds) })
+		senders.Go(func() { sendNoise(t, "tcp", n.Addr().String(), preface, uint64(i), rounds) })
 	}
 
-	all.Wait()
+	senders.Wait()
 	testutil.Eventually(t, "all refusals are counted",
 		func() bool { return n.Metrics().RPC.RefusedPeers == before+uint64(rounds*len(prefaces)) })
 	conn := dialTCP(t, n, ca.creds(nil), noToken)
@@ -329,7 +331,7 @@ func TestRandomBytesIntoTLS(t *testing.T) {
 func TestClusterMutualTLS(t *testing.T) {
 	t.Parallel()
 	ca := newTestCA(t, "c")
-	foreign := newTestCA(t, "c")
+	foreignCA := newTestCA(t, "c")
 	otherCluster := newTestCA(t, "d")
 	key := filepath.Join(t.TempDir(), "gossip.key")
 	if err := os.WriteFile(key, []byte(auth.NewGossipKey()), 0o600); err != nil {
@@ -372,7 +374,7 @@ func TestClusterMutualTLS(t *testing.T) {
 	}
 
 	// This node trusts the right CA, but presents a certificate from another one.
-	foreignCert := nodeConfig(foreign, "three", first.PeerAddr())
+	foreignCert := nodeConfig(foreignCA, "three", first.PeerAddr())
 	if err := os.WriteFile(foreignCert.TLS.CA, ca.pair.Cert, 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -387,7 +389,7 @@ func TestClusterMutualTLS(t *testing.T) {
 		cfg  config.Config
 		want string
 	}{
-		"another authority": {nodeConfig(foreign, "three", first.PeerAddr()),
+		"another authority": {nodeConfig(foreignCA, "three", first.PeerAddr()),
 			"its certificate is not signed by this node's tls.ca"},
 		"right CA, foreign certificate": {foreignCert, "it rejected this node's certificate"},
 		"another cluster": {nodeConfig(otherCluster, "three", first.PeerAddr()),
@@ -403,7 +405,7 @@ func TestClusterMutualTLS(t *testing.T) {
 			if err == nil {
 				defer s.Close()
 				if err = s.JoinError(); err == nil {
-					t.Errorf("%s: joined", what)
+					t.Errorf("%s: the node joined the cluster, want it rejected", what)
 					return
 				}
 			}

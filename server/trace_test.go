@@ -12,8 +12,8 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// A trace contains only the lookups of the selected model, with blocks replaced by sequence
-// numbers.
+// A trace contains only the lookups of the selected model, with block hashes replaced by sequence
+// numbers. The engine has two models, named "kept" and "purged", and the trace selects "kept".
 func TestRecordTrace(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))

@@ -27,12 +27,14 @@ func dialAs(network string, uid int) func(context.Context, string) (net.Conn, er
 		runtime.LockOSThread()
 		defer runtime.UnlockOSThread()
 
-		_, _, errno := syscall.RawSyscall(syscall.SYS_SETRESUID, ^uintptr(0), uintptr(uid), ^uintptr(0))
+		// The raw system call changes the effective UID of this thread only.
+		const unchanged = ^uintptr(0)
+		_, _, errno := syscall.RawSyscall(syscall.SYS_SETRESUID, unchanged, uintptr(uid), unchanged)
 		if errno != 0 {
 			return nil, errno
 		}
 		defer func() {
-			if _, _, errno := syscall.RawSyscall(syscall.SYS_SETRESUID, ^uintptr(0), 0, ^uintptr(0)); errno != 0 {
+			if _, _, errno := syscall.RawSyscall(syscall.SYS_SETRESUID, unchanged, 0, unchanged); errno != 0 {
 				panic(errno) // the thread must not be reused with the wrong UID
 			}
 		}()
@@ -89,7 +91,8 @@ func TestTenantByUser(t *testing.T) {
 	for uid, want := range map[int]string{61001: "a", 61002: "b", 61003: "", 0: ""} {
 		tenant, err, adminErr := tenantOf(uid)
 		if tenant != want || (want == "") != errors.Is(err, paging.ErrDenied) {
-			t.Errorf("uid %d is tenant %q, %v, want %q", uid, tenant, err, want)
+			t.Errorf("Attach as uid %d: got tenant %q, %v; want %q, or ErrDenied if that is empty",
+				uid, tenant, err, want)
 		}
 		if (uid == 0) != (adminErr == nil) {
 			t.Errorf("GetStatus as uid %d: got %v, want success only for root", uid, adminErr)

@@ -20,7 +20,7 @@ const minTokenTTL = 10 * time.Minute
 // sharedPins is a reference-counted set of pinned pages.
 type sharedPins struct {
 	*tier.PinnedPages
-	pool HBM // the device that holds them; nil for RAM
+	pool HBM // the HBM tier that holds the pages; nil if they are in RAM
 	refs atomic.Int32
 }
 
@@ -46,17 +46,17 @@ func (s *sharedPins) Release() (intact bool) {
 // The token holds one reference to the pins until every rank has adopted its parts, the scheduler
 // releases it, it expires or the group ends. Each adopted lease holds its own reference.
 type groupFetch struct {
-	pins      *sharedPins
-	namespace paging.NamespaceID
-	layout    *paging.Layout
-	first     int // position of the first block
-	usable    int // number of leading blocks that were fetched
-	deadline  time.Time
-	pages     int                       // charged against the group's page limit
-	pending   map[uint32]paging.PartSet // parts each rank has yet to adopt; guarded by group.mu
+	pins           *sharedPins
+	namespace      paging.NamespaceID
+	layout         *paging.Layout
+	firstBlock     int // position of the first block in its chain
+	usableBlocks   int // number of leading blocks that were fetched
+	deadline       time.Time
+	costPages      int                       // bookkeeping cost, charged against the group's limit
+	unadoptedParts map[uint32]paging.PartSet // by rank; guarded by group.mu
 }
 
-// anyRank is the only key of groupFetch.pending in a group whose members declared no ranks.
+// anyRank is the only key of groupFetch.unadoptedParts in a group whose members declared no ranks.
 const anyRank = ^uint32(0)
 
 // partsByRankLocked returns the subset of parts that each rank reads. A replicated part must be
@@ -77,13 +77,13 @@ func (g *group) partsByRankLocked(l *paging.Layout, parts paging.PartSet) map[ui
 // markAdopted records that ranks have adopted parts. An empty list means all ranks.
 func (f *groupFetch) markAdopted(parts paging.PartSet, ranks []uint32) {
 	clearParts := func(rank uint32) {
-		f.pending[rank] = f.pending[rank].Minus(parts)
-		if f.pending[rank].IsEmpty() {
-			delete(f.pending, rank)
+		f.unadoptedParts[rank] = f.unadoptedParts[rank].Minus(parts)
+		if f.unadoptedParts[rank].IsEmpty() {
+			delete(f.unadoptedParts, rank)
 		}
 	}
 
-	if _, unranked := f.pending[anyRank]; unranked {
+	if _, unranked := f.unadoptedParts[anyRank]; unranked {
 		clearParts(anyRank)
 		return
 	}
@@ -94,7 +94,7 @@ func (f *groupFetch) markAdopted(parts paging.PartSet, ranks []uint32) {
 		return
 	}
 
-	for rank := range f.pending {
+	for rank := range f.unadoptedParts {
 		clearParts(rank)
 	}
 }
@@ -114,18 +114,18 @@ func (g *group) registerFetch(fetch *groupFetch, parts paging.PartSet) (ID, erro
 	}
 
 	// The token keeps the slot table and one entry per rank in memory, so charge for both.
-	fetch.pending = g.partsByRankLocked(fetch.layout, parts)
-	fetch.pages = len(fetch.pins.Slots) + len(fetch.pending)
-	if g.pages+fetch.pages > maxLeasedPages {
+	fetch.unadoptedParts = g.partsByRankLocked(fetch.layout, parts)
+	fetch.costPages = len(fetch.pins.Slots) + len(fetch.unadoptedParts)
+	if g.costPages+fetch.costPages > maxLeasedPages {
 		return ID{}, fmt.Errorf("group's adopt tokens would exceed the limit of %d pages; adopt or release some: %w",
 			maxLeasedPages, paging.ErrUnavailable)
 	}
 
-	if err := g.quota.acquire(fetch.pages); err != nil {
+	if err := g.quota.acquire(fetch.costPages); err != nil {
 		return ID{}, err
 	}
 
-	g.pages += fetch.pages
+	g.costPages += fetch.costPages
 	g.fetches[token] = fetch
 	return token, nil
 }
@@ -143,14 +143,15 @@ func (g *group) acquireFetch(token ID) (*groupFetch, *sharedPins, error) {
 
 var errUnknownToken = fmt.Errorf("adopt token was fully adopted, released or has expired: %w", paging.ErrNotFound)
 
-// markAdopted records that ranks now lease parts. The last adoption removes the token.
+// markAdopted records that ranks now hold leases on parts. The last adoption removes the token and
+// drops its reference to the pins.
 func (g *group) markAdopted(token ID, parts paging.PartSet, ranks []uint32) {
 	g.mu.Lock()
 	fetch, ok := g.fetches[token]
 	fullyAdopted := false
 	if ok {
 		fetch.markAdopted(parts, ranks)
-		fullyAdopted = len(fetch.pending) == 0
+		fullyAdopted = len(fetch.unadoptedParts) == 0
 		if fullyAdopted {
 			g.removeTokenLocked(token, fetch)
 		}
@@ -165,8 +166,8 @@ func (g *group) markAdopted(token ID, parts paging.PartSet, ranks []uint32) {
 // removeTokenLocked removes a token. The caller must release its pins.
 func (g *group) removeTokenLocked(token ID, fetch *groupFetch) {
 	delete(g.fetches, token)
-	g.quota.release(fetch.pages)
-	g.pages -= fetch.pages
+	g.quota.release(fetch.costPages)
+	g.costPages -= fetch.costPages
 }
 
 // releaseToken removes a token and releases its pins. Unknown tokens are ignored.

@@ -38,9 +38,11 @@ var (
 // expire a day after their last use.
 const MaxKeptNamespaces = 1024
 
-// Attachment is the server-side state of one engine process. It coordinates the lifetimes of the
-// tables below, each of which owns one kind of resource. Its methods are safe for concurrent use,
-// and borrow the slices in a request only until they return.
+// Attachment is the server-side state of one engine process: its leases (rights to read pinned
+// pages), reservations (writes in progress), staging (memory in which it prepares pages) and
+// regions (its own memory that the node may access). Each kind of resource has its own table, and
+// Attachment coordinates their lifetimes. Its methods are safe for concurrent use, and borrow the
+// slices in a request only until they return.
 //
 // An engine has two connections to the node: the gRPC Attach stream, and the fd socket, a Unix
 // socket that passes memory descriptors. Memory that the engine can read is freed only after both
@@ -57,7 +59,7 @@ type Attachment struct {
 	group      *group // nil if not in a group
 	attachedAt time.Time
 
-	instance *kvtierv1.EngineInstance // its registration for routers, or nil
+	instance *kvtierv1.EngineInstance // how request routers find the engine, or nil
 
 	ended  chan struct{}   // closed when the node ends the stream
 	ctx    context.Context // cancelled when the attachment is gone or the manager closes
@@ -123,8 +125,8 @@ func (a *Attachment) Err() error {
 	return a.err
 }
 
-// activeLocked reports whether the attachment may acquire new resources.
-func (a *Attachment) activeLocked() bool { return a.state == attached && a.err == nil }
+// isActiveLocked reports whether the attachment may acquire new resources.
+func (a *Attachment) isActiveLocked() bool { return a.state == attached && a.err == nil }
 
 // hasFDConnLocked reports whether the engine is connected to the fd socket.
 func (a *Attachment) hasFDConnLocked() bool { return a.wakeSender != nil }
@@ -133,7 +135,7 @@ func (a *Attachment) hasFDConnLocked() bool { return a.wakeSender != nil }
 func (a *Attachment) endStream(cause error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if a.activeLocked() {
+	if a.isActiveLocked() {
 		a.err = cause
 		close(a.ended)
 	}
@@ -173,12 +175,12 @@ func (a *Attachment) Detach() {
 		a.mgr.groups.leave(a.group, a.ranks)
 	}
 	a.mgr.log.Info("engine detached", "attachment", a.id.Short(), "engine", a.engine, "tenant", a.caller.Tenant)
-	a.maybeFree()
+	a.freeIfUnmapped()
 }
 
-// maybeFree ends the quarantine if the process can no longer read its slots: the fd socket is
-// closed, or the client confirmed that it has unmapped everything.
-func (a *Attachment) maybeFree() {
+// freeIfUnmapped ends the quarantine and frees the attachment's memory if the process can no longer
+// read it: the fd socket is closed, or the client confirmed that it has unmapped everything.
+func (a *Attachment) freeIfUnmapped() {
 	a.mu.Lock()
 	mayStillRead := a.hasFDConnLocked() && !a.unmapped
 	if a.state != quarantined || mayStillRead {
@@ -197,7 +199,7 @@ func (a *Attachment) maybeFree() {
 		pins.Release()
 	}
 
-	// Cancel first, so that a blocked descriptor send gives up its lock.
+	// Cancel first, so that a blocked descriptor send releases sendFDMu.
 	a.cancel()
 	a.sendFDMu.Lock()
 	a.mgr.memory.freeFences(fenceMem)
@@ -210,8 +212,8 @@ func (a *Attachment) maybeFree() {
 		return
 	}
 
-	// Closing a descriptor supplied by the engine can block indefinitely. The attachment keeps its
-	// permit until then, which bounds the number of these goroutines.
+	// Closing a descriptor supplied by the engine can block indefinitely. The attachment counts
+	// against max-attachments until that has finished, which bounds the number of these goroutines.
 	go func() {
 		for _, fd := range unregistered {
 			_ = fd.file.Close()
@@ -221,7 +223,7 @@ func (a *Attachment) maybeFree() {
 }
 
 // takeMemoryLocked removes the staging memory and regions for the caller to free. It returns
-// nothing while a commit is reading from them; the last commit calls it again.
+// nothing while a commit is reading from them. In that case, the last commit calls it again.
 func (a *Attachment) takeMemoryLocked() ([]stagingExtent, []tier.SharedMemory) {
 	extents := a.staging.takeExtents()
 	if a.staging.commits > 0 {
@@ -242,7 +244,7 @@ func (a *Attachment) discard() {
 	a.mu.Lock()
 	a.unmapped = true
 	a.mu.Unlock()
-	a.maybeFree()
+	a.freeIfUnmapped()
 }
 
 // sweep asks the engine to return the leases that are past their deadline, and expires reservations

@@ -41,13 +41,13 @@ func TestRefusedAttachLeaksNoContext(t *testing.T) {
 	}
 }
 
-// observedRAM calls a hook when staging memory is released.
-type observedRAM struct {
+// releaseHookRAM calls a hook when staging memory is released.
+type releaseHookRAM struct {
 	RAM
 	onRelease func()
 }
 
-func (w *observedRAM) ReleaseStaging(int64) { w.onRelease() }
+func (w *releaseHookRAM) ReleaseStaging(int64) { w.onRelease() }
 
 // When the last commit frees the staging memory, it must hold sendFDMu. Otherwise the closed
 // descriptor's number could be reused for other memory while it is being sent to the engine.
@@ -59,12 +59,15 @@ func TestStagingCloseExcludesDescriptorSends(t *testing.T) {
 
 	a, freed := &Attachment{}, false
 	a.mgr = &Manager{
-		memory: memoryPool{stagingLimiter: auth.NewAccounts(nil, 0).NewLimiter(0), ram: &observedRAM{onRelease: func() {
-			freed = true
-			if a.sendFDMu.TryLock() {
-				t.Error("staging was closed without holding sendFDMu")
-			}
-		}}},
+		memory: memoryPool{
+			stagingLimiter: auth.NewAccounts(nil, 0).NewLimiter(0),
+			ram: &releaseHookRAM{onRelease: func() {
+				freed = true
+				if a.sendFDMu.TryLock() {
+					t.Error("staging was closed without holding sendFDMu")
+				}
+			}},
+		},
 	}
 
 	if err := a.staging.addExtent(stagingExtent{id: 1, mem: mem}); err != nil {
@@ -77,7 +80,7 @@ func TestStagingCloseExcludesDescriptorSends(t *testing.T) {
 		t.Fatal("staging was taken during a commit")
 	}
 
-	a.endCommit(ID{}, &reservation{open: 1}, nil)
+	a.endCommit(ID{}, &reservation{unfinishedRows: 1}, nil)
 	if !freed {
 		t.Error("staging was not freed")
 	}
@@ -109,9 +112,12 @@ func TestFreedStagingIsEmpty(t *testing.T) {
 		t.Fatal("no blocks are allocated after a write to staging")
 	}
 
-	pool := &memoryPool{stagingLimiter: auth.NewAccounts(nil, 0).NewLimiter(0), ram: &observedRAM{onRelease: func() {}}}
+	pool := &memoryPool{
+		stagingLimiter: auth.NewAccounts(nil, 0).NewLimiter(0),
+		ram:            &releaseHookRAM{onRelease: func() {}},
+	}
 	pool.freeStaging([]stagingExtent{{id: 1, mem: mem}})
 	if got := allocatedBlocks(); got != 0 {
-		t.Errorf("%d blocks are still allocated", got)
+		t.Errorf("%d file system blocks are still allocated after freeing the staging memory", got)
 	}
 }

@@ -76,8 +76,8 @@ func (ds Devices) find(name string) (*Device, error) {
 		paging.ErrInvalid)
 }
 
-// ofRank returns the device of a rank that has not named one, or nil if there are no devices.
-func (ds Devices) ofRank(rank uint32) *Device {
+// defaultForRank returns the device of a rank that has not named one, or nil if there are no devices.
+func (ds Devices) defaultForRank(rank uint32) *Device {
 	if len(ds) == 0 {
 		return nil
 	}
@@ -91,10 +91,10 @@ type engineDevice struct {
 	numaNodes []int   // the NUMA node of gpu, once per part; nil if unknown
 }
 
-// choose returns the device of an engine with the given device name and ranks. wantsPool means that
-// the engine wants to map the device pool, the memory of the HBM tier. A process that names no
-// device or rank and does not want the pool, such as a scheduler, gets no device.
-func (ds Devices) choose(name string, ranks []uint32, wantsPool bool) (d engineDevice, err error) {
+// chooseForEngine returns the device of an engine with the given device name and ranks. wantsPool
+// means that the engine wants to map the device pool, the memory of the HBM tier. A process that
+// names no device or rank and does not want the pool, such as a scheduler, gets no device.
+func (ds Devices) chooseForEngine(name string, ranks []uint32, wantsPool bool) (d engineDevice, err error) {
 	switch {
 	case name != "":
 		// Without a pool the device is only a hint, so it may be one that the node does not manage.
@@ -102,9 +102,9 @@ func (ds Devices) choose(name string, ranks []uint32, wantsPool bool) (d engineD
 			return engineDevice{}, err
 		}
 	case len(ranks) > 0:
-		d.gpu = ds.ofRank(ranks[0])
+		d.gpu = ds.defaultForRank(ranks[0])
 	case wantsPool:
-		d.gpu = ds.ofRank(0)
+		d.gpu = ds.defaultForRank(0)
 	}
 
 	if d.gpu != nil && wantsPool {
@@ -152,8 +152,8 @@ func (a *Attachment) placement(ns paging.NamespaceID, layout *paging.Layout, par
 // preferredNUMANodes returns the NUMA node for each part, as placement does. It skips computing the
 // placement if the engine has its own device or no device has a known NUMA node.
 func (a *Attachment) preferredNUMANodes(ns paging.NamespaceID, layout *paging.Layout) []int {
-	known := func(d *Device) bool { return d.NUMANode != tier.AnyNUMANode }
-	if a.gpu != nil || !slices.ContainsFunc(a.mgr.devices, known) {
+	hasKnownNUMANode := func(d *Device) bool { return d.NUMANode != tier.AnyNUMANode }
+	if a.gpu != nil || !slices.ContainsFunc(a.mgr.devices, hasKnownNUMANode) {
 		return a.numaNodes
 	}
 	return a.placement(ns, layout, layout.AllParts()).NUMANodes
@@ -190,19 +190,20 @@ func (m *Manager) placeByRank(
 			i = slices.IndexFunc(readers, func(a *Attachment) bool { return len(a.ranks) == 0 })
 		}
 		if i < 0 {
-			return m.devices.ofRank(rank)
+			return m.devices.defaultForRank(rank)
 		}
 		return readers[i].gpu
 	}
 
-	// A part without ranks is read by all of them.
+	// A part that lists no ranks is read by every rank.
 	var allRanks []uint32
 	for rank := range min(max(layout.TP, 1), tier.MaxDevices) {
 		allRanks = append(allRanks, rank)
 	}
 
+	// Put each part on the device of every rank that reads it, and on the NUMA node of the first.
 	p := tier.Placement{NUMANodes: slices.Repeat([]int{tier.AnyNUMANode}, len(layout.Parts))}
-	partsOn := map[*Device]paging.PartSet{}
+	partsByDevice := map[*Device]paging.PartSet{}
 	for _, part := range parts.Intersect(layout.AllParts()).All() {
 		ranks := layout.Parts[part].Ranks
 		if len(ranks) == 0 {
@@ -210,15 +211,15 @@ func (m *Manager) placeByRank(
 		}
 		for _, rank := range ranks[:min(len(ranks), tier.MaxDevices)] {
 			d := deviceOf(rank)
-			partsOn[d] = partsOn[d].With(part)
+			partsByDevice[d] = partsByDevice[d].With(part)
 		}
 		p.NUMANodes[part] = deviceOf(ranks[0]).NUMANode
 	}
 
 	// A device without an HBM tier affects only the choice of NUMA node.
 	for _, d := range m.devices {
-		if d.HBM != nil && !partsOn[d].IsEmpty() {
-			p.Devices = append(p.Devices, tier.DeviceParts{Device: d.Index, Parts: partsOn[d]})
+		if d.HBM != nil && !partsByDevice[d].IsEmpty() {
+			p.Devices = append(p.Devices, tier.DeviceParts{Device: d.Index, Parts: partsByDevice[d]})
 		}
 	}
 	return p

@@ -37,7 +37,7 @@ func (p *memoryPool) allocDeviceStaging(hbm HBM, tenant string, bytes int64) (ti
 		return nil, err
 	}
 
-	// The device rounds the size up, so it is only known now.
+	// Charge the tenant after allocating, because the device rounds the size up.
 	limiter, charged := p.deviceLimiters[hbm], mem.Bytes()
 	if err := limiter.TryAcquire(tenant, charged); err != nil {
 		//nolint:errorlint // must not also match ErrUnavailable
@@ -49,7 +49,8 @@ func (p *memoryPool) allocDeviceStaging(hbm HBM, tenant string, bytes int64) (ti
 // newDeviceStaging allocates up to wanted bytes, halving the size until it fits the tenant's share
 // of the HBM budget.
 func (p *memoryPool) newDeviceStaging(hbm HBM, tenant string, wanted uint64) (deviceStaging, error) {
-	bytes := int64(min(roundUpToUnit(wanted), 1<<46))
+	const maxBytes = 1 << 46 // keeps the engine's request within the range of int64
+	bytes := int64(min(roundUpToUnit(wanted), maxBytes))
 	for {
 		mem, err := p.allocDeviceStaging(hbm, tenant, bytes)
 		if errors.Is(err, paging.ErrNoSpace) && bytes > paging.UnitBytes {
@@ -95,19 +96,20 @@ func (p *memoryPool) freeDevice(all []tier.SharedMemory) {
 	}
 }
 
-// allocRow is like hostStaging.allocRow, in device memory.
+// allocRow allocates a device staging slot for each of parts, or none if they do not all fit.
+// columns lists all parts of the write, and parts is the subset that this block still needs.
 func (d *deviceStaging) allocRow(l *paging.Layout, columns, parts paging.PartSet) (stagedRow, bool) {
 	row := stagedRow{locations: make([]paging.Location, columns.Len()), spans: make([][]tier.Span, columns.Len())}
 	for column, part := range columns.All() {
 		if parts.Has(part) {
 			bytes := l.Parts[part].PageBytes
-			place, ok := d.slots.Alloc(bytes, 0)
+			location, ok := d.slots.Alloc(bytes, 0)
 			if !ok {
 				d.freeSlots(row.locations)
 				return stagedRow{}, false
 			}
-			row.locations[column] = place
-			row.spans[column] = []tier.Span{{Addr: d.mem.Addr() + place.Offset, Bytes: int64(bytes)}}
+			row.locations[column] = location
+			row.spans[column] = []tier.Span{{Addr: d.mem.Addr() + location.Offset, Bytes: int64(bytes)}}
 		}
 	}
 	return row, true

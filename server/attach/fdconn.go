@@ -14,7 +14,8 @@ import (
 // This file tracks an attachment's connection to the fd socket: the Unix socket over which the node
 // sends memory descriptors to the engine, and whose closing shows that the engine has exited.
 
-// newMappers returns a Mapper for each arena that the engine is allowed to map.
+// newMappers returns a Mapper for each arena (the memory of the RAM or HBM tier) that the engine is
+// allowed to map.
 func (a *Attachment) newMappers() []arena.Mapper {
 	mappers := []arena.Mapper{a.mgr.memory.ram.NewMapper(a.caller.Tenant)}
 	if a.hbm != nil {
@@ -41,13 +42,14 @@ func (a *Attachment) connectFD() (<-chan struct{}, error) {
 	return a.wakeSender, nil
 }
 
-// disconnectFD records that the process has exited or unmapped everything.
+// disconnectFD records that the process has exited or unmapped everything. It ends the Attach
+// stream, and frees the attachment if the stream has already been detached.
 func (a *Attachment) disconnectFD() {
 	a.mu.Lock()
 	a.wakeSender = nil
 	a.mu.Unlock()
 	a.endStream(errFDConnClosed)
-	a.maybeFree()
+	a.freeIfUnmapped()
 }
 
 // extentsChanged wakes the descriptor sender, if there is one.
@@ -60,11 +62,13 @@ func (a *Attachment) extentsChanged() {
 // deviceIdlePollInterval is how often fences are rechecked after the fd socket has closed.
 const deviceIdlePollInterval = 10 * time.Millisecond
 
-// awaitDeviceIdle waits, after the fd socket has closed, until the engine's device can no longer
-// read pages. A killed process closes its socket while its kernels may still be running.
+// awaitDeviceIdle runs after the fd socket has closed. It ends the Attach stream, and waits until
+// the engine's device can no longer read pages. A killed process closes its socket while its
+// kernels may still be running.
 //
-// The device is idle once the process has exited, or once all lease fences are reached and the
-// engine has declared that it is done with the HBM pool.
+// The device is idle once the process has exited. It is also idle once it has signaled the fences
+// of all released leases, provided that the engine does not map the HBM tier or has declared that
+// it has finished with it.
 func (a *Attachment) awaitDeviceIdle(conn *shm.FDConn) error {
 	a.endStream(errFDConnClosed)
 	for {
@@ -73,7 +77,7 @@ func (a *Attachment) awaitDeviceIdle(conn *shm.FDConn) error {
 		ctx := a.ctx
 		cancel := context.CancelFunc(func() {})
 		if a.hbm == nil || conn.Finished() {
-			if a.fencedLeases() == 0 {
+			if a.countFencedLeases() == 0 {
 				return nil
 			}
 			ctx, cancel = context.WithTimeout(ctx, deviceIdlePollInterval)
@@ -90,8 +94,8 @@ func (a *Attachment) awaitDeviceIdle(conn *shm.FDConn) error {
 	}
 }
 
-// fencedLeases returns the number of released leases that still wait for their fence.
-func (a *Attachment) fencedLeases() int {
+// countFencedLeases returns the number of released leases that still wait for their fence.
+func (a *Attachment) countFencedLeases() int {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return len(a.leases.fenced)

@@ -24,8 +24,9 @@ const (
 	acceptRetryDelay   = 100 * time.Millisecond
 )
 
-// fdServer serves the fd socket. It passes memory descriptors to engines, and treats the end of a
-// connection as proof that the process no longer maps that memory.
+// fdServer serves the fd socket, the Unix socket that passes memory descriptors to engines. Each
+// descriptor is an extent: one shared memory allocation. The end of a connection is taken as proof
+// that the process no longer maps that memory.
 type fdServer struct {
 	ctx         context.Context
 	log         *slog.Logger

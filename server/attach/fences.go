@@ -23,9 +23,9 @@ type Fence struct {
 	Timeout time.Duration // limits the wait
 }
 
-// fenceTable owns an attachment's fence slots, and counts the calls that may access the engine's
-// memory. The slots stay mapped while they have users, who access them without the lock. It is safe
-// for concurrent use.
+// fenceTable owns an attachment's fence slots (the shared counters), and counts the calls that may
+// access the engine's memory. The slots stay mapped while they have users, who access them without
+// the lock. It is safe for concurrent use.
 type fenceTable struct {
 	id      paging.ExtentID   // 0 if the engine requested no fences
 	ctx     context.Context   // ends all waits when the attachment is gone
@@ -97,7 +97,7 @@ func (f *fenceTable) release() {
 }
 
 // beginCall validates the fences and registers a call that may access the engine's memory. abort is
-// the fence that the caller will pass to notReached. Any fence may be nil. On success the caller
+// the fence that the caller will pass to newAbortCheck. Any fence may be nil. On success the caller
 // must call end on the result.
 func (f *fenceTable) beginCall(wait, signal, abort *Fence) (fencedCall, error) {
 	slots, err := f.acquire(wait, signal, abort)
@@ -183,17 +183,18 @@ type fencedCall struct {
 	abandoned    bool // shutdown interrupted a device write to the engine's memory
 }
 
-// notReached returns a function that reports whether the engine has not yet signaled abort. It
-// returns nil if abort is nil.
-func (f *fencedCall) notReached(abort *Fence) func() bool {
+// newAbortCheck returns a function that returns true as long as the engine has not signaled abort.
+// It returns nil if abort is nil.
+func (f *fencedCall) newAbortCheck(abort *Fence) func() bool {
 	if abort == nil {
 		return nil
 	}
 	return func() bool { return f.slots.Load(int(abort.Slot)) < abort.Value }
 }
 
-// end signals the fence even if the call failed, so that the engine's device never waits forever.
-// An abandoned call signals nothing, because its write may still be in flight.
+// end signals f.signal even if the call failed, so that the engine's device never waits forever,
+// and unregisters the call. An abandoned call does neither, because its write may still be in
+// flight.
 func (f *fencedCall) end() {
 	if f.abandoned {
 		return
@@ -204,7 +205,8 @@ func (f *fencedCall) end() {
 	f.table.endCall()
 }
 
-// await waits for the engine's fence, or returns paging.ErrExpired. Later calls return immediately.
+// await waits for the engine to signal f.wait, or returns paging.ErrExpired. Later calls return
+// immediately.
 func (f *fencedCall) await(ctx context.Context) error {
 	w := f.wait
 	if w == nil {

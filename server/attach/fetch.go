@@ -15,7 +15,8 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// FetchRequest asks for a lease on pages. With ForGroup, the response also has an adopt token.
+// FetchRequest asks for a lease on pages. With ForGroup, the response also has an adopt token, with
+// which the other ranks of the engine can lease the same pages; see groupFetch.
 type FetchRequest struct {
 	tier.FetchRequest
 	PrefixLease uint64        // lease on the preceding blocks of the chain; 0 if none
@@ -73,7 +74,7 @@ func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layou
 		return req, nil, a.mgr.devices.noHBMError(a.gpu)
 	}
 	req.Device = a.deviceIndex()
-	req.SkipHitStats = r.SkipHitStats || (a.duplicatesRankZero() && !r.ForGroup)
+	req.SkipHitStats = r.SkipHitStats || (a.readsSameBlocksAsRankZero() && !r.ForGroup)
 
 	if layout, err = a.resolveLayout(r.Namespace); err != nil {
 		return req, nil, err
@@ -97,9 +98,9 @@ func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layou
 	return req, layout, err
 }
 
-// duplicatesRankZero reports whether the attachment has ranks, none of which is rank 0. Such ranks
+// readsSameBlocksAsRankZero reports whether the attachment has ranks, none of which is rank 0. Such ranks
 // read the same blocks as rank 0, so their reads are left out of the hit rate.
-func (a *Attachment) duplicatesRankZero() bool {
+func (a *Attachment) readsSameBlocksAsRankZero() bool {
 	return len(a.ranks) > 0 && !slices.Contains(a.ranks, 0)
 }
 
@@ -157,12 +158,12 @@ func (a *Attachment) grantLease(
 		}
 		pins = shared.ref()
 		token, err := a.group.registerFetch(&groupFetch{
-			pins:      shared.ref(),
-			namespace: r.Namespace,
-			layout:    layout,
-			first:     resolved.FirstBlock,
-			usable:    pages.UsableBlocks,
-			deadline:  time.Now().Add(max(minTokenTTL, r.TTL, a.mgr.cfg.LeaseTTL)),
+			pins:         shared.ref(),
+			namespace:    r.Namespace,
+			layout:       layout,
+			firstBlock:   resolved.FirstBlock,
+			usableBlocks: pages.UsableBlocks,
+			deadline:     time.Now().Add(max(minTokenTTL, r.TTL, a.mgr.cfg.LeaseTTL)),
 		}, resolved.Parts)
 		if err != nil {
 			pins.Release()
@@ -192,7 +193,7 @@ func (a *Attachment) grantLease(
 		table:     table,
 		namespace: r.Namespace,
 		endBlock:  resolved.FirstBlock + pages.UsableBlocks,
-		pages:     entryCostPages + len(pages.Slots),
+		costPages: entryCostPages + len(pages.Slots),
 		bytes:     bytes,
 	}, ttl)
 	if err != nil && resp.AdoptToken != nil {
@@ -207,7 +208,7 @@ func (a *Attachment) addLease(l *lease, ttl time.Duration) (uint64, error) {
 	l.deadline = time.Now().Add(ttl)
 	err := errDetached
 	a.mu.Lock()
-	if a.activeLocked() {
+	if a.isActiveLocked() {
 		err = a.leases.tryAdd(id, l)
 	}
 	a.mu.Unlock()
@@ -254,8 +255,8 @@ func (a *Attachment) Adopt(token ID, parts paging.PartSet) (*kvtierv1.AdoptRespo
 		pins:      pins,
 		table:     table,
 		namespace: fetch.namespace,
-		endBlock:  fetch.first + fetch.usable,
-		pages:     entryCostPages + table.rows()*parts.Len(),
+		endBlock:  fetch.firstBlock + fetch.usableBlocks,
+		costPages: entryCostPages + table.rows()*parts.Len(),
 		bytes:     table.pageBytes(),
 	}, a.mgr.cfg.LeaseTTL)
 	if err != nil {
@@ -267,7 +268,7 @@ func (a *Attachment) Adopt(token ID, parts paging.PartSet) (*kvtierv1.AdoptRespo
 	a.group.markAdopted(token, parts, a.ranks)
 	return &kvtierv1.AdoptResponse{
 		LeaseId:       id,
-		UsableBlocks:  uint32(fetch.usable),
+		UsableBlocks:  uint32(fetch.usableBlocks),
 		Slots:         slots,
 		RemainingRows: remaining,
 		Parts:         parts.Words(),
@@ -332,7 +333,8 @@ func (a *Attachment) Renew(ids []uint64, ttl time.Duration, unknown []uint64) []
 	return unknown
 }
 
-// ConfirmRevoked ends leases that the client has returned in response to a revocation.
+// ConfirmRevoked ends leases that the client has returned in response to a revocation, the node's
+// request to give up an overdue lease.
 func (a *Attachment) ConfirmRevoked(ids []uint64) {
 	var ended []pinSet
 	a.mu.Lock()
@@ -361,7 +363,8 @@ func (a *Attachment) ConfirmRevoked(ids []uint64) {
 // fencePollInterval is how often the fences of released leases are checked.
 const fencePollInterval = 2 * time.Millisecond
 
-// ReleaseAfter releases the leases once the engine's device reaches f.
+// ReleaseAfter releases the leases once the engine's device has signaled the fence f. It does not
+// wait for that.
 func (a *Attachment) ReleaseAfter(ids []uint64, f *Fence) error {
 	slots, err := a.fences.acquire(f)
 	if err != nil {

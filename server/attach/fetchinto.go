@@ -66,12 +66,12 @@ func (a *Attachment) FetchInto(ctx context.Context, r *FetchIntoRequest) (*kvtie
 	}
 
 	// Several chunks may request the same block, so count hits and misses once, from the final result.
-	r.Parts, r.SkipHitStats = transfer.parts, a.duplicatesRankZero()
-	a.mgr.hier.CountDelivery(&r.FetchRequest, transfer.tiers[:transfer.done], transfer.misses)
+	r.Parts, r.SkipHitStats = transfer.parts, a.readsSameBlocksAsRankZero()
+	a.mgr.hier.CountDelivery(&r.FetchRequest, transfer.tiers[:transfer.copiedBlocks], transfer.misses)
 
 	return &kvtierv1.FetchIntoResponse{
-		UsableBlocks: uint32(transfer.done),
-		UsableTokens: uint64(transfer.done) * uint64(layout.BlockTokens),
+		UsableBlocks: uint32(transfer.copiedBlocks),
+		UsableTokens: uint64(transfer.copiedBlocks) * uint64(layout.BlockTokens),
 		Tiers:        AppendEnums(nil, transfer.tiers),
 		Misses:       EncodeMisses(transfer.misses, 0),
 	}, nil
@@ -102,9 +102,9 @@ type regionCopy struct {
 	fence    *fencedCall
 	deadline time.Time // for loads, if the request has a timeout
 
-	done   int                // leading blocks copied so far
-	tiers  []paging.Tier      // source tier of each block
-	misses []paging.MissRange // from the latest chunk
+	copiedBlocks int                // length of the prefix copied so far
+	tiers        []paging.Tier      // source tier of each block
+	misses       []paging.MissRange // from the latest chunk
 }
 
 // run copies as many leading blocks as are available, and records the result in c.
@@ -120,22 +120,22 @@ func (c *regionCopy) run(ctx context.Context) error {
 	}
 
 	// The rest passes through RAM, in several chunks if it does not fit at once.
-	for c.done < len(hashes) {
-		before := c.done
-		if err := c.copyChunk(ctx, paging.TierRAM, hashes[c.done:]); err != nil {
+	for c.copiedBlocks < len(hashes) {
+		before := c.copiedBlocks
+		if err := c.copyChunk(ctx, paging.TierRAM, hashes[c.copiedBlocks:]); err != nil {
 			return err
 		}
 		ramFull := len(c.misses) > 0 && c.misses[0].Reason == paging.ReasonNoSpace
-		if c.done == before || !ramFull || !c.splittable() {
+		if c.copiedBlocks == before || !ramFull || !c.isSplittable() {
 			break
 		}
 	}
 	return nil
 }
 
-// splittable reports whether the prefix can be cut at any block. That is not the case with
+// isSplittable reports whether the prefix can be cut at any block. That is not the case with
 // sliding-window parts or pages that span several blocks.
-func (c *regionCopy) splittable() bool {
+func (c *regionCopy) isSplittable() bool {
 	for _, part := range c.parts.All() {
 		if p := &c.layout.Parts[part]; p.LastBlocks != 0 || p.BlocksPerPage > 1 {
 			return false
@@ -171,9 +171,9 @@ func (c *regionCopy) countLeadingInHBM() (int, error) {
 	return n, nil
 }
 
-// copyChunk fetches the next blocks into the given tier, copies them to the region and advances
-// c.done.
-func (c *regionCopy) copyChunk(ctx context.Context, via paging.Tier, hashes []paging.BlockHash) error {
+// copyChunk fetches the next blocks into sourceTier, copies them to the region and advances
+// c.copiedBlocks.
+func (c *regionCopy) copyChunk(ctx context.Context, sourceTier paging.Tier, hashes []paging.BlockHash) error {
 	loadCtx := ctx
 	if c.request.Timeout > 0 {
 		var cancel context.CancelFunc
@@ -186,14 +186,14 @@ func (c *regionCopy) copyChunk(ctx context.Context, via paging.Tier, hashes []pa
 	pinned, err := c.hier.Fetch(loadCtx, tier.FetchRequest{
 		Namespace:    c.request.Namespace,
 		Hashes:       hashes,
-		FirstBlock:   c.request.FirstBlock + c.done,
+		FirstBlock:   c.request.FirstBlock + c.copiedBlocks,
 		Parts:        c.parts,
-		Target:       via,
+		Target:       sourceTier,
 		Device:       c.request.Device,
 		NUMANodes:    c.request.NUMANodes,
 		PrefillRate:  c.request.PrefillRate,
 		SkipHitStats: true,
-		ResidentOnly: via == paging.TierHBM || c.request.Timeout <= 0,
+		ResidentOnly: sourceTier == paging.TierHBM || c.request.Timeout <= 0,
 	})
 	if err != nil {
 		return err
@@ -206,29 +206,29 @@ func (c *regionCopy) copyChunk(ctx context.Context, via paging.Tier, hashes []pa
 	}
 
 	// Convert the result from positions in the chunk to positions in the request.
-	c.tiers = append(c.tiers[:min(c.done, len(c.tiers))], pinned.Tiers...)
+	c.tiers = append(c.tiers[:min(c.copiedBlocks, len(c.tiers))], pinned.Tiers...)
 	c.misses = slices.Clone(pinned.Misses)
 	for i := range c.misses {
-		c.misses[i].Block += c.done
+		c.misses[i].Block += c.copiedBlocks
 	}
 	if c.region.file != nil {
 		c.writeToFile(ctx, pinned)
 		return nil
 	}
 
-	firstCorrupt, err := c.scatter(pinned, via == paging.TierHBM)
+	firstCorrupt, err := c.copyToDevice(pinned, sourceTier == paging.TierHBM)
 	if firstCorrupt < pinned.UsableBlocks {
-		// If the HBM copy was corrupt, run retries the block through RAM.
+		// If the corrupt page was in HBM, run retries the block through RAM.
 		c.truncate(firstCorrupt, paging.ReasonCorrupt)
 	} else {
-		c.done += pinned.UsableBlocks
+		c.copiedBlocks += pinned.UsableBlocks
 	}
 	return err
 }
 
-// scatter copies pinned pages into a device region. It returns the first row with a corrupt source
-// page, or the number of rows if there is none.
-func (c *regionCopy) scatter(pinned *tier.PinnedPages, fromHBM bool) (firstBad int, err error) {
+// copyToDevice copies pinned pages into a region in device memory. It returns the first row (block)
+// with a corrupt source page, or the number of rows if there is none.
+func (c *regionCopy) copyToDevice(pinned *tier.PinnedPages, fromHBM bool) (firstFailedRow int, err error) {
 	// A source page is named by its ref if it is in HBM, and by its bytes if it is in RAM.
 	var b scatterBatch
 	for i, s := range pinned.Slots {
@@ -247,7 +247,7 @@ func (c *regionCopy) scatter(pinned *tier.PinnedPages, fromHBM bool) (firstBad i
 		b.pages = append(b.pages, tier.Page{Bytes: s.Bytes, Checksum: s.Checksum})
 		b.refs = append(b.refs, ref)
 		b.host = append(b.host, page)
-		b.dst = append(b.dst, c.region.spans(c.request.Blocks[c.done+row], pinned.Parts.PartAt(column)))
+		b.dst = append(b.dst, c.region.spans(c.request.Blocks[c.copiedBlocks+row], pinned.Parts.PartAt(column)))
 		b.slotIndex = append(b.slotIndex, i)
 	}
 
@@ -258,7 +258,7 @@ func (c *regionCopy) scatter(pinned *tier.PinnedPages, fromHBM bool) (firstBad i
 		c.hier.CountReadWait(c.request.Namespace, tier.StageDevice, time.Since(start))
 	}
 
-	firstBad = len(pinned.Tiers)
+	firstFailedRow = len(pinned.Tiers)
 	for j, err := range errs {
 		if done := paging.PendingIO(err); done != nil {
 			// The device may still be copying, so neither side's memory can be released yet.
@@ -269,35 +269,38 @@ func (c *regionCopy) scatter(pinned *tier.PinnedPages, fromHBM bool) (firstBad i
 			}
 		}
 
-		// A damaged source page is a miss rather than a failure of the call.
+		// A corrupt source page is a miss rather than a failure of the call.
 		if row := b.slotIndex[j] / pinned.Columns; errors.Is(err, paging.ErrCorrupt) &&
 			pinned.Damaged(row, b.slotIndex[j]%pinned.Columns) {
-			firstBad, errs[j] = min(firstBad, row), nil
+			firstFailedRow, errs[j] = min(firstFailedRow, row), nil
 		}
 	}
-	return firstBad, errors.Join(errs...)
+	return firstFailedRow, errors.Join(errs...)
 }
 
 // writeToFile copies pinned pages into a memory file. The first failed row ends the prefix.
 func (c *regionCopy) writeToFile(ctx context.Context, pinned *tier.PinnedPages) {
 	reasons := pinned.WriteTo(ctx, func(row, part int) io.WriterAt {
-		return hostPage{c.region.file, c.region.spans(c.request.Blocks[c.done+row], part)}
+		return hostPage{c.region.file, c.region.spans(c.request.Blocks[c.copiedBlocks+row], part)}
 	})
-	firstBad := slices.IndexFunc(reasons, func(r paging.Reason) bool { return r != paging.ReasonNone })
-	if firstBad < 0 {
-		c.done += pinned.UsableBlocks
+	firstFailedRow := slices.IndexFunc(reasons, func(r paging.Reason) bool { return r != paging.ReasonNone })
+	if firstFailedRow < 0 {
+		c.copiedBlocks += pinned.UsableBlocks
 		return
 	}
-	c.truncate(firstBad, reasons[firstBad])
+	c.truncate(firstFailedRow, reasons[firstFailedRow])
 }
 
-// truncate keeps the first rows of the current chunk and reports all later blocks as misses.
+// truncate keeps the given number of leading rows of the current chunk, or none if the prefix
+// cannot be cut there. It reports all later blocks as misses.
 func (c *regionCopy) truncate(rows int, reason paging.Reason) {
-	if c.splittable() {
-		c.done += rows
+	if c.isSplittable() {
+		c.copiedBlocks += rows
 	}
-	c.tiers = c.tiers[:c.done]
-	c.misses = []paging.MissRange{{Block: c.done, Count: len(c.request.Blocks) - c.done, Reason: reason}}
+	c.tiers = c.tiers[:c.copiedBlocks]
+	c.misses = []paging.MissRange{
+		{Block: c.copiedBlocks, Count: len(c.request.Blocks) - c.copiedBlocks, Reason: reason},
+	}
 }
 
 // scatterBatch holds the parallel argument slices of one Scatter call.

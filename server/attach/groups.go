@@ -26,12 +26,12 @@ type group struct {
 	key    groupKey
 	secret []byte
 
-	mu      sync.Mutex
-	members int                // attachments with an open stream
-	ranks   map[uint32]int     // number of members that declared each rank
-	fetches map[ID]*groupFetch // by adopt token; nil once the group has ended
-	pages   int                // pages held by adopt tokens
-	quota   pageQuota
+	mu        sync.Mutex
+	members   int                // attachments with an open stream
+	ranks     map[uint32]int     // number of members that declared each rank
+	fetches   map[ID]*groupFetch // by adopt token; nil once the group has ended
+	costPages int                // total bookkeeping cost of the adopt tokens
+	quota     pageQuota
 }
 
 // groupTable holds the groups of a node.
@@ -71,10 +71,10 @@ func (gs *groupTable) join(key groupKey, secret []byte, ranks []uint32) (*group,
 	defer g.mu.Unlock()
 
 	// Several members may declare the same rank, so only new ranks count against the limit.
-	added := slices.DeleteFunc(slices.Clone(ranks), func(r uint32) bool { return g.ranks[r] > 0 })
-	if len(g.ranks)+len(added) > wire.MaxRanks {
+	newRanks := slices.DeleteFunc(slices.Clone(ranks), func(r uint32) bool { return g.ranks[r] > 0 })
+	if len(g.ranks)+len(newRanks) > wire.MaxRanks {
 		return nil, fmt.Errorf("group %q has %d ranks; adding %d would exceed the limit of %d: %w",
-			key.name, len(g.ranks), len(added), wire.MaxRanks, paging.ErrInvalid)
+			key.name, len(g.ranks), len(newRanks), wire.MaxRanks, paging.ErrInvalid)
 	}
 
 	g.members++
@@ -97,19 +97,19 @@ func (gs *groupTable) leave(g *group, ranks []uint32) {
 	}
 
 	// Take the tokens under the locks, and unpin their pages afterwards.
-	var dropped []*groupFetch
+	var endedFetches []*groupFetch
 	if g.members == 0 {
 		delete(gs.byKey, g.key)
 		for _, fetch := range g.fetches {
-			dropped = append(dropped, fetch)
+			endedFetches = append(endedFetches, fetch)
 		}
 		g.fetches = nil
-		g.quota.release(g.pages)
+		g.quota.release(g.costPages)
 	}
 	g.mu.Unlock()
 	gs.mu.Unlock()
 
-	for _, fetch := range dropped {
+	for _, fetch := range endedFetches {
 		fetch.pins.Release()
 	}
 }

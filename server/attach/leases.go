@@ -68,9 +68,10 @@ func (a *Attachment) bookkeepingQuota() pageQuota {
 	return pageQuota{a.mgr.groups.pageLimiter, a.caller.Tenant}
 }
 
-// AdmitFetch checks the size of a fetch. It charges a large one to the tenant until
-// done is called, because the slot table takes memory even if every block misses. It returns
-// paging.ErrInvalid or paging.ErrUnavailable.
+// AdmitFetch checks the size of a fetch. A large fetch is charged to the tenant until done is
+// called, because its table of page locations takes memory even if every block misses. AdmitFetch
+// returns paging.ErrInvalid for too many pages, and paging.ErrUnavailable if the tenant's quota is
+// used up.
 func (m *Manager) AdmitFetch(tenant string, blocks int, parts paging.PartSet) (done func(), err error) {
 	if blocks <= maxMessageRows(parts) {
 		return func() {}, nil
@@ -94,15 +95,15 @@ type pinSet interface {
 	Release() (intact bool)
 }
 
-// lease is an attachment's right to read pinned slots. Its deadline triggers a revocation request
-// but never frees memory.
+// lease is an attachment's right to read pinned pages. After its deadline, the node asks the engine
+// to return it (a revocation), but never frees its memory.
 type lease struct {
 	pins      pinSet
 	table     slotTable
 	namespace paging.NamespaceID
 	endBlock  int // chain position after the last leased block
 	deadline  time.Time
-	pages     int   // cost charged to the bookkeeping quota
+	costPages int   // cost charged to the bookkeeping quota
 	bytes     int64 // total size of the leased pages
 	overdue   bool  // the deadline has passed, so the node wants the lease back
 }
@@ -110,13 +111,13 @@ type lease struct {
 // leaseTable holds the leases of one attachment. It is not safe for concurrent use and never reads
 // the clock.
 type leaseTable struct {
-	held     map[uint64]*lease
-	fenced   map[uint64]Fence // leases that end when a fence is reached
-	quota    pageQuota
-	pages    int       // total over held
-	bytes    int64     // total over held
-	overdue  int       // number of overdue leases
-	earliest time.Time // lower bound of the pending deadlines; zero if none
+	held      map[uint64]*lease
+	fenced    map[uint64]Fence // leases that end when a fence is reached
+	quota     pageQuota
+	costPages int       // sum over the leases in held
+	bytes     int64     // sum over the leases in held
+	overdue   int       // number of overdue leases
+	earliest  time.Time // lower bound of the pending deadlines; zero if none
 }
 
 // tryAdd inserts a new lease if the attachment's limits and the tenant's quota allow it.
@@ -125,12 +126,12 @@ func (t *leaseTable) tryAdd(id uint64, l *lease) error {
 		return fmt.Errorf("attachment has reached the limit of %d leases; release some: %w",
 			maxLeases, paging.ErrUnavailable)
 	}
-	if t.pages+l.pages > maxLeasedPages {
+	if t.costPages+l.costPages > maxLeasedPages {
 		return fmt.Errorf("attachment leases %d pages; %d more would exceed the limit of %d: %w",
-			t.pages, l.pages, maxLeasedPages, paging.ErrUnavailable)
+			t.costPages, l.costPages, maxLeasedPages, paging.ErrUnavailable)
 	}
 
-	if err := t.quota.acquire(l.pages); err != nil {
+	if err := t.quota.acquire(l.costPages); err != nil {
 		return err
 	}
 	t.add(id, l)
@@ -143,7 +144,7 @@ func (t *leaseTable) add(id uint64, l *lease) {
 		t.held = map[uint64]*lease{}
 	}
 	t.held[id] = l
-	t.pages += l.pages
+	t.costPages += l.costPages
 	t.bytes += l.bytes
 	t.trackDeadline(l.deadline)
 }
@@ -165,8 +166,8 @@ func (t *leaseTable) remove(id uint64) (pins pinSet, ok bool) {
 
 	delete(t.held, id)
 	delete(t.fenced, id)
-	t.quota.release(l.pages)
-	t.pages -= l.pages
+	t.quota.release(l.costPages)
+	t.costPages -= l.costPages
 	t.bytes -= l.bytes
 	if l.overdue {
 		t.overdue--
@@ -174,8 +175,8 @@ func (t *leaseTable) remove(id uint64) (pins pinSet, ok bool) {
 	return l.pins, true
 }
 
-// releaseAfter schedules a lease to end when f is reached. From then on it is neither renewed nor
-// revoked. Unknown leases are ignored.
+// releaseAfter schedules a lease to end when the engine's device signals the fence f. From then on
+// the lease is neither renewed nor revoked. Unknown leases are ignored.
 func (t *leaseTable) releaseAfter(id uint64, f Fence) {
 	l, ok := t.held[id]
 	if !ok {
@@ -220,7 +221,7 @@ func (t *leaseTable) removeAll() []pinSet {
 	for _, l := range t.held {
 		pins = append(pins, l.pins)
 	}
-	t.quota.release(t.pages)
+	t.quota.release(t.costPages)
 	*t = leaseTable{quota: t.quota}
 	return pins
 }

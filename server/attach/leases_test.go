@@ -44,7 +44,7 @@ func TestLeaseDeadlineCountsAndNeverFrees(t *testing.T) {
 	pins := &fakePins{}
 	table.add(7, &lease{pins: pins, deadline: atSecond(10), bytes: 100})
 	if due := table.sweep(atSecond(9)); due != nil {
-		t.Errorf("before the deadline: due %v", due)
+		t.Errorf("sweep before the deadline = %v, want none", due)
 	}
 	if due := table.sweep(atSecond(10)); !slices.Equal(due, []uint64{7}) {
 		t.Errorf("at the deadline: due %v, want [7]", due)
@@ -62,12 +62,12 @@ func TestLeaseDeadlineCountsAndNeverFrees(t *testing.T) {
 		t.Errorf("renew: overdue %d, want 0", table.overdue)
 	}
 	if due := table.sweep(atSecond(20)); len(due) != 1 {
-		t.Errorf("after the renewed deadline: due %v", due)
+		t.Errorf("sweep at the renewed deadline = %v, want one lease", due)
 	}
 
 	got, ok := table.remove(7)
 	if !ok || got != pinSet(pins) || table.bytes != 0 || table.overdue != 0 {
-		t.Errorf("remove: ok %v, bytes %d, overdue %d", ok, table.bytes, table.overdue)
+		t.Errorf("remove: ok %v, %d bytes and %d overdue left; want true, 0 and 0", ok, table.bytes, table.overdue)
 	}
 	if _, ok := table.remove(7); ok || table.renew(7, atSecond(1)) {
 		t.Error("a removed lease is still in the table")
@@ -79,31 +79,31 @@ func TestLeasesAgreeWithModel(t *testing.T) {
 	const seed = 1
 	rnd := rand.New(rand.NewPCG(seed, 2))
 	var table leaseTable
-	model := map[uint64]int{} // id → deadline
+	deadlines := map[uint64]int{} // id → deadline
 	overdue := map[uint64]bool{}
 	fenced := map[uint64]uint64{} // id → value of its fence
-	next, signaled := uint64(0), uint64(0)
+	lastID, signaled := uint64(0), uint64(0)
 	for now := range 2000 {
 		switch rnd.IntN(6) {
 		case 0, 1: // add
-			next++
+			lastID++
 			deadline := now + rnd.IntN(30)
-			table.add(next, &lease{pins: &fakePins{}, deadline: atSecond(deadline), bytes: 10})
-			model[next] = deadline
+			table.add(lastID, &lease{pins: &fakePins{}, deadline: atSecond(deadline), bytes: 10})
+			deadlines[lastID] = deadline
 		case 2: // remove
-			id := uint64(rnd.IntN(int(next) + 1))
-			_, held := model[id]
+			id := uint64(rnd.IntN(int(lastID) + 1))
+			_, held := deadlines[id]
 			if _, ok := table.remove(id); ok != held {
 				t.Fatalf("seed %d: remove %d: %v, want %v", seed, id, ok, held)
 			}
-			delete(model, id)
+			delete(deadlines, id)
 			delete(overdue, id)
 			delete(fenced, id)
 		case 4: // release after a fence
-			id := uint64(rnd.IntN(int(next) + 1))
+			id := uint64(rnd.IntN(int(lastID) + 1))
 			value := signaled + uint64(rnd.IntN(20))
 			table.releaseAfter(id, Fence{Value: value})
-			if _, held := model[id]; held {
+			if _, held := deadlines[id]; held {
 				fenced[id] = value
 				delete(overdue, id)
 			}
@@ -113,7 +113,7 @@ func TestLeasesAgreeWithModel(t *testing.T) {
 			for id, value := range fenced {
 				if value <= signaled {
 					delete(fenced, id)
-					delete(model, id)
+					delete(deadlines, id)
 					ended = ended[1:]
 				}
 			}
@@ -122,9 +122,9 @@ func TestLeasesAgreeWithModel(t *testing.T) {
 				t.Fatalf("seed %d: %d leases ended before their fence", seed, len(ended))
 			}
 		case 3: // renew, which a fenced lease refuses
-			id := uint64(rnd.IntN(int(next) + 1))
+			id := uint64(rnd.IntN(int(lastID) + 1))
 			deadline := now + rnd.IntN(30)
-			_, held := model[id]
+			_, held := deadlines[id]
 			if _, fenced := fenced[id]; fenced {
 				held = false
 			}
@@ -133,33 +133,33 @@ func TestLeasesAgreeWithModel(t *testing.T) {
 			}
 
 			if held {
-				model[id] = deadline
+				deadlines[id] = deadline
 				delete(overdue, id)
 			}
 		}
 
 		// A sweep reports exactly the unfenced leases that have just become overdue.
 		for _, id := range table.sweep(atSecond(now)) {
-			if _, fenced := fenced[id]; fenced || model[id] > now || overdue[id] {
-				t.Fatalf("seed %d: lease %d due at %d swept at %d", seed, id, model[id], now)
+			if _, fenced := fenced[id]; fenced || deadlines[id] > now || overdue[id] {
+				t.Fatalf("seed %d: lease %d due at %d swept at %d", seed, id, deadlines[id], now)
 			}
 			overdue[id] = true
 		}
 
-		for id, deadline := range model {
+		for id, deadline := range deadlines {
 			if _, fenced := fenced[id]; deadline <= now && !overdue[id] && !fenced {
 				t.Fatalf("seed %d: lease %d due at %d not swept at %d", seed, id, deadline, now)
 			}
 		}
 
-		if table.overdue != len(overdue) || table.bytes != int64(10*len(model)) {
+		if table.overdue != len(overdue) || table.bytes != int64(10*len(deadlines)) {
 			t.Fatalf("seed %d: overdue %d want %d, bytes %d want %d",
-				seed, table.overdue, len(overdue), table.bytes, 10*len(model))
+				seed, table.overdue, len(overdue), table.bytes, 10*len(deadlines))
 		}
 	}
 
-	if pins := table.removeAll(); len(pins) != len(model) || table.bytes != 0 {
-		t.Errorf("removeAll returned %d pin sets, want %d", len(pins), len(model))
+	if pins := table.removeAll(); len(pins) != len(deadlines) || table.bytes != 0 {
+		t.Errorf("removeAll returned %d pin sets, want %d", len(pins), len(deadlines))
 	}
 }
 
@@ -187,15 +187,15 @@ func TestRevocationDoesNotEndFencedLease(t *testing.T) {
 
 	revoked := a.TakeEvents()[0].GetRevocation().GetLeaseIds()
 	a.ConfirmRevoked(revoked)
-	if len(revoked) != 2 || a.fencedLeases() != 1 || fencedPins.released != 0 || unfencedPins.released != 1 {
+	if len(revoked) != 2 || a.countFencedLeases() != 1 || fencedPins.released != 0 || unfencedPins.released != 1 {
 		t.Errorf("%d revoked, %d fenced, released %d and %d times; want 2, 1, 0 and 1",
-			len(revoked), a.fencedLeases(), fencedPins.released, unfencedPins.released)
+			len(revoked), a.countFencedLeases(), fencedPins.released, unfencedPins.released)
 	}
 
 	a.Release([]uint64{7}, nil, nil) // a plain release overrides the fence
-	if a.fencedLeases() != 0 || fencedPins.released != 1 {
+	if a.countFencedLeases() != 0 || fencedPins.released != 1 {
 		t.Errorf("after a plain release: %d fenced leases, released %d times; want 0 and 1",
-			a.fencedLeases(), fencedPins.released)
+			a.countFencedLeases(), fencedPins.released)
 	}
 }
 
@@ -227,26 +227,26 @@ func TestUnreadRevocationsAreBounded(t *testing.T) {
 func TestLeasedPagesAreBounded(t *testing.T) {
 	mgr := &Manager{}
 	a := &Attachment{mgr: mgr}
-	lease := func() (*fakePins, uint64, error) {
+	addLease := func() (*fakePins, uint64, error) {
 		pins := &fakePins{}
-		id, err := a.addLease(&lease{pins: pins, pages: maxLeasedPages / 2, bytes: 1}, time.Minute)
+		id, err := a.addLease(&lease{pins: pins, costPages: maxLeasedPages / 2, bytes: 1}, time.Minute)
 		return pins, id, err
 	}
 
-	_, first, err := lease()
+	_, first, err := addLease()
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, _, err := lease(); err != nil {
+	if _, _, err := addLease(); err != nil {
 		t.Fatal(err)
 	}
-	if pins, _, err := lease(); !errors.Is(err, paging.ErrUnavailable) || pins.released != 1 {
-		t.Errorf("lease over the page limit: %v, pins released %d times", err, pins.released)
+	if pins, _, err := addLease(); !errors.Is(err, paging.ErrUnavailable) || pins.released != 1 {
+		t.Errorf("lease over the page limit: got %v with %d releases, want ErrUnavailable and 1", err, pins.released)
 	}
 
 	a.leases.remove(first)
-	if _, _, err := lease(); err != nil {
-		t.Errorf("after one was released: %v", err)
+	if _, _, err := addLease(); err != nil {
+		t.Errorf("new lease after another was released: %v", err)
 	}
 }
 
@@ -264,25 +264,25 @@ func TestLeasedPagesOfANodeAreBounded(t *testing.T) {
 	}
 
 	a, b := newAttachment(), newAttachment()
-	lease := func(attachment *Attachment, pages int) (id uint64, err error) {
-		return attachment.addLease(&lease{pins: &fakePins{}, pages: pages}, time.Minute)
+	addLease := func(attachment *Attachment, pages int) (id uint64, err error) {
+		return attachment.addLease(&lease{pins: &fakePins{}, costPages: pages}, time.Minute)
 	}
 
 	// Two attachments lease 9 of the node's 10 pages, so 2 more do not fit.
-	if _, err := lease(a, 6); err != nil {
+	if _, err := addLease(a, 6); err != nil {
 		t.Fatal(err)
 	}
 
-	id, err := lease(b, 3)
+	id, err := addLease(b, 3)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := lease(b, 2); !errors.Is(err, paging.ErrUnavailable) {
+	if _, err := addLease(b, 2); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("11 pages with a limit of 10: got %v, want ErrUnavailable", err)
 	}
 
-	// A group fetch costs 3 pages: 2 slots and 1 pending rank.
-	register := func() error {
+	// A group fetch costs 3 costPages: 2 slots and 1 pending rank.
+	registerGroupFetch := func() error {
 		_, err := g.registerFetch(
 			&groupFetch{
 				pins:   &sharedPins{PinnedPages: &tier.PinnedPages{Slots: make([]paging.Slot, 2)}},
@@ -293,13 +293,13 @@ func TestLeasedPagesOfANodeAreBounded(t *testing.T) {
 		return err
 	}
 
-	if err := register(); !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("group fetch over the limit: %v", err)
+	if err := registerGroupFetch(); !errors.Is(err, paging.ErrUnavailable) {
+		t.Errorf("group fetch over the limit: got %v, want ErrUnavailable", err)
 	}
 
 	b.leases.remove(id)
-	if err := register(); err != nil {
-		t.Errorf("after a lease ended: %v", err)
+	if err := registerGroupFetch(); err != nil {
+		t.Errorf("group fetch after a lease ended: %v", err)
 	}
 
 	a.leases.removeAll()
@@ -309,7 +309,8 @@ func TestLeasedPagesOfANodeAreBounded(t *testing.T) {
 	}
 }
 
-// A group fetch keeps one entry per rank, and each rank adopts only the parts it reads.
+// A group fetch is a fetch that an engine's scheduler shares with its ranks (worker processes). It
+// keeps one entry per rank, and each rank adopts, or leases, only the parts that it reads.
 func TestGroupFetchWithManyRanks(t *testing.T) {
 	var groups groupTable
 	ranks := make([]uint32, wire.MaxRanks)
@@ -323,27 +324,28 @@ func TestGroupFetchWithManyRanks(t *testing.T) {
 	}
 	_, err = groups.join(groupKey{"t", "g"}, []byte("0123456789abcdef"), []uint32{5000})
 	if !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("join over the rank limit: %v", err)
+		t.Errorf("join over the rank limit: got %v, want ErrInvalid", err)
 	}
 
 	layout := &paging.Layout{Parts: make([]paging.Part, paging.MaxParts)}
 	layout.Parts[1].Ranks = []uint32{3, 7}
 	pending := g.partsByRankLocked(layout, layout.AllParts())
 	if len(pending) != len(ranks) || pending[3] != layout.AllParts() || pending[4] != layout.AllParts().Without(1) {
-		t.Errorf("%d readers, rank 3 reads %v, rank 4 %v", len(pending), pending[3], pending[4])
+		t.Errorf("got %d ranks; rank 3 reads %v and rank 4 reads %v; want all ranks, and no part 1 for rank 4",
+			len(pending), pending[3], pending[4])
 	}
 
 	// The first 1000 ranks adopt everything, and the rest all but part 0.
-	fetch := &groupFetch{pending: pending}
+	fetch := &groupFetch{unadoptedParts: pending}
 	fetch.markAdopted(layout.AllParts(), ranks[:1000])
 	fetch.markAdopted(layout.AllParts().Without(0), ranks[1000:])
-	if len(fetch.pending) != len(ranks)-1000 || fetch.pending[1001] != paging.PartsOf(0) {
-		t.Errorf("%d ranks are left", len(fetch.pending))
+	if len(fetch.unadoptedParts) != len(ranks)-1000 || fetch.unadoptedParts[1001] != paging.PartsOf(0) {
+		t.Errorf("%d ranks have unadopted parts, want %d with only part 0", len(fetch.unadoptedParts), len(ranks)-1000)
 	}
 
 	fetch.markAdopted(layout.AllParts(), nil)
-	if len(fetch.pending) != 0 {
-		t.Errorf("%d ranks are left after all adopted", len(fetch.pending))
+	if len(fetch.unadoptedParts) != 0 {
+		t.Errorf("%d ranks are left after all adopted", len(fetch.unadoptedParts))
 	}
 }
 
@@ -372,13 +374,14 @@ func TestRefusedAdoptionKeepsToken(t *testing.T) {
 	}
 
 	a := &Attachment{mgr: &Manager{}, group: g}
-	a.leases.pages = maxLeasedPages
+	a.leases.costPages = maxLeasedPages
 	if _, err := a.Adopt(token, paging.PartSet{}); !errors.Is(err, paging.ErrUnavailable) || pins.refs.Load() != 1 {
-		t.Fatalf("adopt over the limit: %v, %d references", err, pins.refs.Load())
+		t.Fatalf("adopt over the limit: got %v with %d references, want ErrUnavailable and 1", err, pins.refs.Load())
 	}
 
-	a.leases.pages = 0
+	a.leases.costPages = 0
 	if _, err := a.Adopt(token, paging.PartSet{}); err != nil || g.tokenCount() != 0 || pins.refs.Load() != 1 {
-		t.Errorf("adopt again: %v, %d tokens, %d references", err, g.tokenCount(), pins.refs.Load())
+		t.Errorf("second adopt: got %v with %d tokens and %d references, want nil, 0 and 1",
+			err, g.tokenCount(), pins.refs.Load())
 	}
 }

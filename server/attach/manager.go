@@ -37,7 +37,8 @@ type Options struct {
 	Logger    *slog.Logger
 }
 
-// Manager creates attachments and owns the limits they share. It is safe for concurrent use.
+// Manager creates attachments, one per local engine process, and owns the limits that they share.
+// It is safe for concurrent use.
 type Manager struct {
 	cfg     config.Config
 	log     *slog.Logger
@@ -136,11 +137,11 @@ func (m *Manager) Attach(
 
 	// A client that reconnects names its old attachment, whose memory can then be freed at once.
 	if previous := hello.GetPreviousAttachment(); len(previous) > 0 {
-		m.endPrevious(caller, ID(previous))
+		m.endPreviousAttachment(caller, ID(previous))
 	}
 
 	ranks := slices.Compact(slices.Sorted(slices.Values(hello.GetRanks())))
-	device, err := m.devices.choose(hello.GetDevice(), ranks, hello.GetDevicePool())
+	device, err := m.devices.chooseForEngine(hello.GetDevice(), ranks, hello.GetDevicePool())
 	if err != nil {
 		return nil, nil, err
 	}
@@ -234,19 +235,20 @@ func (m *Manager) newWelcome(a *Attachment) *kvtierv1.Welcome {
 	return w
 }
 
-// endPrevious frees an attachment whose client has reattached and unmapped the old memory.
-func (m *Manager) endPrevious(caller auth.Caller, id ID) {
+// endPreviousAttachment frees an attachment whose client has reattached and unmapped the old memory.
+func (m *Manager) endPreviousAttachment(caller auth.Caller, id ID) {
 	a, err := m.Find(caller, id)
 	if err != nil {
 		return // already gone, or from before a restart
 	}
 	a.endStream(fmt.Errorf("client reattached: %w", paging.ErrUnknownAttachment))
 
-	// With fenced leases the device may still be reading; awaitDeviceIdle frees it later.
+	// If some released leases still wait for their fences, the device may still be reading. The
+	// attachment is then freed when its fd socket closes; see awaitDeviceIdle.
 	a.mu.Lock()
 	a.unmapped = len(a.leases.fenced) == 0
 	a.mu.Unlock()
-	a.maybeFree()
+	a.freeIfUnmapped()
 }
 
 // Find returns one of the caller's attachments, even if it is quarantined, or
@@ -254,7 +256,7 @@ func (m *Manager) endPrevious(caller auth.Caller, id ID) {
 func (m *Manager) Find(caller auth.Caller, id ID) (*Attachment, error) {
 	a, err := m.attachments.findForUID(id, caller.UID)
 	if err != nil || a.caller.Tenant != caller.Tenant || !caller.Local {
-		return nil, unknownAttachment(id)
+		return nil, newUnknownAttachmentError(id)
 	}
 	return a, nil
 }

@@ -13,10 +13,11 @@ import (
 	"github.com/kvtier/kvtier/tier/arena"
 )
 
-// Mappable is an arena whose memory engines can map.
+// Mappable is an arena (the memory of the RAM or HBM tier) that engines can map. An arena consists
+// of extents, which are shared memory allocations.
 type Mappable interface {
-	// NewMapper tracks the memory that is sent to one process of a tenant. An HBM extent is two
-	// descriptors: its generation table, then its memory.
+	// NewMapper returns a tracker of the extents that are sent to one process of a tenant. An HBM
+	// extent is sent as two descriptors: first its table of slot generations, and then its memory.
 	NewMapper(tenant string) arena.Mapper
 }
 
@@ -73,13 +74,13 @@ func (a *Attachment) describeArenas() []*kvtierv1.Arena {
 		{Id: stagingArena, Device: "host", SlotAlignBytes: paging.UnitBytes},
 	}
 
-	device := cmp.Or(a.gpu, a.mgr.devices.ofRank(0))
+	device := cmp.Or(a.gpu, a.mgr.devices.defaultForRank(0))
 	if device == nil || device.HBM == nil {
 		return arenas
 	}
 
 	pool := device.HBM.Pool()
-	onDevice := func(id uint32) *kvtierv1.Arena {
+	newDeviceArena := func(id uint32) *kvtierv1.Arena {
 		described := &kvtierv1.Arena{
 			Id:             id,
 			Device:         pool.Driver,
@@ -92,9 +93,9 @@ func (a *Attachment) describeArenas() []*kvtierv1.Arena {
 		return described
 	}
 
-	hbm := onDevice(poolArena)
+	hbm := newDeviceArena(poolArena)
 	hbm.Tier = kvtierv1.Tier_TIER_HBM
 	hbm.ExtentBytes = uint64(pool.ExtentBytes)
 	hbm.MaxExtents = uint32(pool.MaxExtents)
-	return append(arenas, hbm, onDevice(deviceStagingArena))
+	return append(arenas, hbm, newDeviceArena(deviceStagingArena))
 }

@@ -40,33 +40,35 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 		return nil, err
 	}
 
-	// Take a share of the node's budget for prefetched pages in flight. It limits how many blocks load
-	// at a time, not how many the request covers.
+	// Take a share of the node's budget for prefetched bytes in flight; one request gets at most
+	// about a quarter of it. The share limits how many blocks load at a time, not how many the
+	// request covers. Without any share, all blocks are refused.
 	blockBytes := meanBlockBytes(layout, req.Parts, len(req.Hashes))
 	budget, tenant := a.mgr.prefetchLimiter, a.caller.Tenant
-	wanted := min(int64(len(req.Hashes)), int64(a.mgr.cfg.PrefetchBytes)/4/blockBytes+1)
-	blocks := int(min(wanted, budget.Available(tenant)/blockBytes))
+	wantedBlocks := min(int64(len(req.Hashes)), int64(a.mgr.cfg.PrefetchBytes)/4/blockBytes+1)
+	grantedBlocks := int(min(wantedBlocks, budget.Available(tenant)/blockBytes))
 	resp := &kvtierv1.PrefetchResponse{
 		RequestedBlocks: uint32(len(req.Hashes)),
 		RefusedBlocks:   uint32(len(req.Hashes)),
 	}
-	if blocks == 0 || budget.TryAcquire(tenant, int64(blocks)*blockBytes) != nil {
+	if grantedBlocks == 0 || budget.TryAcquire(tenant, int64(grantedBlocks)*blockBytes) != nil {
 		return resp, nil
 	}
 
-	req.MaxLoadingBytes = int64(blocks) * blockBytes
-	unusedBudget := int64(blocks) * blockBytes
-	defer func() { budget.Release(tenant, unusedBudget) }()
+	req.MaxLoadingBytes = int64(grantedBlocks) * blockBytes
+	unusedBudgetBytes := int64(grantedBlocks) * blockBytes
+	defer func() { budget.Release(tenant, unusedBudgetBytes) }()
 
-	// The request itself is kept in memory until it has loaded.
-	quota, pages := a.bookkeepingQuota(), requestCostPages(len(req.Hashes))
-	if quota.acquire(pages) != nil {
+	// The request itself stays in memory until its pages have loaded, so charge it to the tenant's
+	// bookkeeping quota.
+	quota, costPages := a.bookkeepingQuota(), requestCostPages(len(req.Hashes))
+	if quota.acquire(costPages) != nil {
 		return resp, nil
 	}
 	loading := false
 	defer func() {
 		if !loading {
-			quota.release(pages)
+			quota.release(costPages)
 		}
 	}()
 
@@ -78,29 +80,29 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 	// Register the prefetch even if nothing has to be loaded, so that Detach stops it.
 	ticket := a.mgr.nextID()
 	ctx, cancel := context.WithDeadline(a.ctx, req.Deadline)
-	p := &prefetch{handle: handle, cancel: cancel, deadline: req.Deadline, reported: handle.admitted == 0}
+	p := &prefetch{handle: handle, cancel: cancel, deadline: req.Deadline, reported: handle.admittedBlocks == 0}
 	if !a.prefetches.add(ticket, p) {
 		p.stop()
 		return nil, errDetached
 	}
 
-	resp.RefusedBlocks = uint32(handle.refused)
-	if handle.admitted == 0 {
+	resp.RefusedBlocks = uint32(handle.refusedBlocks)
+	if handle.admittedBlocks == 0 {
 		return resp, nil
 	}
 
 	// The admitted blocks stay charged to the budget until they have been loaded.
-	inFlight := int64(min(handle.admitted, blocks)) * blockBytes
-	unusedBudget -= inFlight
+	inFlightBytes := int64(min(handle.admittedBlocks, grantedBlocks)) * blockBytes
+	unusedBudgetBytes -= inFlightBytes
 	loading = true
 	a.mgr.workers.Go(func() {
 		a.prefetches.trackProgress(ctx, p, a.outbox.signal)
-		budget.Release(tenant, inFlight)
-		quota.release(pages)
+		budget.Release(tenant, inFlightBytes)
+		quota.release(costPages)
 	})
 
 	resp.Ticket = ticket
-	resp.AdmittedBlocks = uint32(handle.admitted)
+	resp.AdmittedBlocks = uint32(handle.admittedBlocks)
 	return resp, nil
 }
 
@@ -119,13 +121,13 @@ func meanBlockBytes(l *paging.Layout, parts paging.PartSet, blocks int) int64 {
 	return max(1, total/int64(max(blocks, 1)))
 }
 
-// prefetchGroup combines the hierarchy's prefetches for one request. A request for HBM has one per
+// multiDevicePrefetch combines the hierarchy's prefetches for one request. A request for HBM has one per
 // device, and any other request has exactly one.
-type prefetchGroup struct {
-	handles           []*tier.PrefetchHandle
-	admitted, refused int // numbers of blocks; each is the maximum over the handles
+type multiDevicePrefetch struct {
+	handles                       []*tier.PrefetchHandle
+	admittedBlocks, refusedBlocks int // each is the maximum over the handles
 
-	// Used only by next.
+	// Used only by awaitProgress.
 	finished int     // number of handles that are done
 	arrivals []uint8 // per block: handles that have reported it
 	reason   paging.Reason
@@ -133,7 +135,7 @@ type prefetchGroup struct {
 
 // startPrefetch starts one prefetch in the hierarchy for each device that needs the pages, or a
 // single one if the target is not HBM.
-func (a *Attachment) startPrefetch(req tier.PrefetchRequest, layout *paging.Layout) (*prefetchGroup, error) {
+func (a *Attachment) startPrefetch(req tier.PrefetchRequest, layout *paging.Layout) (*multiDevicePrefetch, error) {
 	placement := a.placement(req.Namespace, layout, req.Parts)
 	req.NUMANodes = placement.NUMANodes
 	if req.Target != paging.TierHBM {
@@ -144,7 +146,7 @@ func (a *Attachment) startPrefetch(req tier.PrefetchRequest, layout *paging.Layo
 
 	// The devices share the budget for bytes in flight equally.
 	req.MaxLoadingBytes /= int64(len(placement.Devices))
-	g := &prefetchGroup{arrivals: make([]uint8, len(req.Hashes))}
+	g := &multiDevicePrefetch{arrivals: make([]uint8, len(req.Hashes))}
 	for _, target := range placement.Devices {
 		req.Device, req.Parts = target.Device, target.Parts
 		handle, err := a.mgr.hier.Prefetch(req)
@@ -154,14 +156,16 @@ func (a *Attachment) startPrefetch(req tier.PrefetchRequest, layout *paging.Layo
 		}
 
 		g.handles = append(g.handles, handle)
-		g.admitted = max(g.admitted, handle.AdmittedBlocks)
-		g.refused = max(g.refused, handle.RefusedBlocks)
+		g.admittedBlocks = max(g.admittedBlocks, handle.AdmittedBlocks)
+		g.refusedBlocks = max(g.refusedBlocks, handle.RefusedBlocks)
 	}
 	return g, nil
 }
 
-// next is like tier.PrefetchHandle.Next. A block is ready once every device has it.
-func (g *prefetchGroup) next(ctx context.Context) (ready []int, done bool, reason paging.Reason, err error) {
+// awaitProgress is like tier.PrefetchHandle.Next. A block is ready once every device has it.
+func (g *multiDevicePrefetch) awaitProgress(
+	ctx context.Context,
+) (ready []int, done bool, reason paging.Reason, err error) {
 	for len(ready) == 0 && g.finished < len(g.handles) {
 		blocks, finished, reason, err := g.handles[g.finished].Next(ctx)
 		if err != nil {
@@ -183,7 +187,7 @@ func (g *prefetchGroup) next(ctx context.Context) (ready []int, done bool, reaso
 }
 
 // cancel cancels the prefetch on every device.
-func (g *prefetchGroup) cancel() {
+func (g *multiDevicePrefetch) cancel() {
 	for _, handle := range g.handles {
 		handle.Cancel()
 	}
@@ -199,7 +203,7 @@ func (a *Attachment) CancelPrefetch(ticket uint64) {
 // prefetch is the state of one Prefetch call, which the engine identifies by a number called its
 // ticket. The hierarchy pins the loaded pages until they are used or the deadline passes.
 type prefetch struct {
-	handle   *prefetchGroup
+	handle   *multiDevicePrefetch
 	cancel   context.CancelFunc
 	deadline time.Time
 
@@ -286,7 +290,7 @@ func (t *prefetchTable) close() {
 func (t *prefetchTable) trackProgress(ctx context.Context, p *prefetch, notify chan<- struct{}) {
 	for {
 		// An error means that ctx has ended. The engine still gets a final event with the reason.
-		ready, done, reason, err := p.handle.next(ctx)
+		ready, done, reason, err := p.handle.awaitProgress(ctx)
 		if err != nil {
 			p.handle.cancel()
 			done = true

@@ -31,20 +31,21 @@ type region struct {
 // spans returns the address ranges of one page.
 func (r *region) spans(block uint32, part int) []tier.Span {
 	p := r.placements[part]
-	piece := int64(r.layout.Parts[part].PageBytes) / int64(p.Pieces)
+	pieceBytes := int64(r.layout.Parts[part].PageBytes) / int64(p.Pieces)
 	spans := make([]tier.Span, p.Pieces)
-	at := r.mem.Addr() + p.Offset + uint64(block)*p.BlockStride
+	pageAddr := r.mem.Addr() + p.Offset + uint64(block)*p.BlockStride
 	for i := range spans {
-		spans[i] = tier.Span{Addr: at + uint64(i)*p.PieceStride, Bytes: piece}
+		spans[i] = tier.Span{Addr: pageAddr + uint64(i)*p.PieceStride, Bytes: pieceBytes}
 	}
 	return spans
 }
 
-// locateRow returns the locations of a block's pages in the region.
+// locateRow returns the locations of a block's pages in the region. columns lists all parts of the
+// write, and parts is the subset that this block still needs.
 func (r *region) locateRow(block uint32, columns, parts paging.PartSet) stagedRow {
 	row := stagedRow{locations: make([]paging.Location, columns.Len())}
 	if r.file != nil {
-		row.from = make([]io.ReaderAt, columns.Len())
+		row.readers = make([]io.ReaderAt, columns.Len())
 	} else {
 		row.spans = make([][]tier.Span, columns.Len())
 	}
@@ -53,7 +54,7 @@ func (r *region) locateRow(block uint32, columns, parts paging.PartSet) stagedRo
 		switch {
 		case !parts.Has(part):
 		case r.file != nil:
-			row.from[column] = hostPage{r.file, r.spans(block, part)}
+			row.readers[column] = hostPage{r.file, r.spans(block, part)}
 		default:
 			row.spans[column] = r.spans(block, part)
 		}
@@ -64,7 +65,7 @@ func (r *region) locateRow(block uint32, columns, parts paging.PartSet) stagedRo
 // setLayout stores the placement of each part, after checking that all pages are inside the region
 // and do not overlap. The input is untrusted: an unchecked offset could reach another tenant's
 // memory.
-func (r *region) setLayout(parts []*kvtierv1.RegionPart, bytes uint64) error {
+func (r *region) setLayout(parts []*kvtierv1.RegionPart, regionBytes uint64) error {
 	for i, p := range parts {
 		if int(p.Part) >= len(r.layout.Parts) || r.parts.Has(int(p.Part)) {
 			return fmt.Errorf("parts[%d].part %d is a duplicate or exceeds the layout's %d parts: %w",
@@ -75,10 +76,10 @@ func (r *region) setLayout(parts []*kvtierv1.RegionPart, bytes uint64) error {
 			p.Pieces = 1
 		}
 
-		page := r.layout.Parts[p.Part].PageBytes
-		if p.Pieces > maxPieces || page%uint64(p.Pieces) != 0 {
+		pageBytes := r.layout.Parts[p.Part].PageBytes
+		if p.Pieces > maxPieces || pageBytes%uint64(p.Pieces) != 0 {
 			return fmt.Errorf("parts[%d].pieces is %d: must be 1 to %d and divide the page size %d: %w",
-				i, p.Pieces, maxPieces, page, paging.ErrInvalid)
+				i, p.Pieces, maxPieces, pageBytes, paging.ErrInvalid)
 		}
 
 		if p.Pieces == 1 {
@@ -94,14 +95,14 @@ func (r *region) setLayout(parts []*kvtierv1.RegionPart, bytes uint64) error {
 
 		// The last piece of the last block must end inside the region.
 		hi, end := bits.Mul64(uint64(r.blocks-1), p.BlockStride)
-		outside := hi != 0 || end > bytes // checked before the addition, which could wrap around
-		end += p.Offset + uint64(p.Pieces-1)*p.PieceStride + page/uint64(p.Pieces)
-		if outside || end > bytes {
+		outside := hi != 0 || end > regionBytes // checked before the addition, which could wrap around
+		end += p.Offset + uint64(p.Pieces-1)*p.PieceStride + pageBytes/uint64(p.Pieces)
+		if outside || end > regionBytes {
 			return fmt.Errorf("parts[%d]: %d blocks end at byte %d, beyond the region size %d: %w",
-				i, r.blocks, end, bytes, paging.ErrInvalid)
+				i, r.blocks, end, regionBytes, paging.ErrInvalid)
 		}
 
-		if !piecesDisjoint(p, page/uint64(p.Pieces), uint64(r.blocks)) {
+		if !piecesDisjoint(p, pageBytes/uint64(p.Pieces), uint64(r.blocks)) {
 			return fmt.Errorf("parts[%d]: pages overlap with block_stride %d and piece_stride %d: %w",
 				i, p.BlockStride, p.PieceStride, paging.ErrInvalid)
 		}
@@ -127,15 +128,12 @@ func (r *region) checkPartsDisjoint() error {
 	for _, part := range r.parts.All() {
 		p := r.placements[part]
 		for k := range uint64(p.Pieces) {
-			ranges = append(
-				ranges,
-				stridedRange{
-					part,
-					int64(p.Offset + k*p.PieceStride),
-					int64(r.layout.Parts[part].PageBytes / uint64(p.Pieces)),
-					int64(p.BlockStride),
-				},
-			)
+			ranges = append(ranges, stridedRange{
+				part:   part,
+				offset: int64(p.Offset + k*p.PieceStride),
+				bytes:  int64(r.layout.Parts[part].PageBytes / uint64(p.Pieces)),
+				stride: int64(p.BlockStride),
+			})
 		}
 	}
 
@@ -162,7 +160,9 @@ func (a *stridedRange) overlaps(b *stridedRange, blocks int64) bool {
 		return a.offset < b.offset+(blocks-1)*b.stride+b.bytes && b.offset < a.offset+(blocks-1)*a.stride+a.bytes
 	}
 
-	// Block x+d of a overlaps block x of b if from < d*stride < to. Test the smallest such d.
+	// Let d be the distance in blocks. Block x+d of a overlaps block x of b if from < d*stride <
+	// to. Find the smallest d that is above the lower bound and within the region, and test it
+	// against the upper bound.
 	from := b.offset - a.offset - a.bytes
 	to := b.offset - a.offset + b.bytes
 	d := from / a.stride

@@ -205,7 +205,7 @@ func (t *regionTable) awaitFD(ctx context.Context, handle uint32) (regionFD, err
 	}
 }
 
-// importMemory sets r's memory to that behind a descriptor, and takes ownership of the descriptor.
+// importMemory makes the memory behind fd the memory of r. It takes ownership of fd.
 func (t *regionTable) importMemory(r *region, fd regionFD) (err error) {
 	if fd.kind == shm.KindFile {
 		if r.file, err = shm.OpenFile(fd.file, fd.bytes); err != nil {
@@ -272,8 +272,8 @@ func (t *regionTable) acquire(
 			len(blocks), hashCount, paging.ErrInvalid)
 	}
 
-	// setLayout proved that the first r.blocks blocks lie inside the memory. Any other could reach
-	// memory that belongs to another tenant.
+	// setLayout has checked only that the first r.blocks blocks lie inside the memory. A higher
+	// block number could reach memory that belongs to another tenant.
 	for i, b := range blocks {
 		if b >= r.blocks {
 			return nil, fmt.Errorf("region_blocks[%d] is %d, but the region has %d blocks: %w",

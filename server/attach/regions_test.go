@@ -15,7 +15,8 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// Offsets that overflow 64 bits could reach memory outside the region.
+// A region is engine memory that the node copies pages to or from. Its offsets must not overflow 64
+// bits, or they could reach memory outside the region.
 func TestRegionRejectsOverflow(t *testing.T) {
 	r := region{layout: &paging.Layout{Parts: []paging.Part{{PageBytes: 4096}}}, blocks: 1<<20 + 1}
 	part := &kvtierv1.RegionPart{Offset: 1 << 40, BlockStride: 1<<44 - 1<<20} // the last block begins at 2^64
@@ -26,6 +27,8 @@ func TestRegionRejectsOverflow(t *testing.T) {
 
 // Overlapping parts are rejected, even if they overlap only across different blocks.
 func TestRegionRejectsOverlappingParts(t *testing.T) {
+	// The first part has one page every two page sizes, starting at offset 0. Each case places the
+	// second part.
 	const page, blocks = 4096, 10
 	for name, c := range map[string]struct {
 		second *kvtierv1.RegionPart
@@ -46,7 +49,10 @@ func TestRegionRejectsOverlappingParts(t *testing.T) {
 		"pieces overlap a block": {&kvtierv1.RegionPart{Part: 1, Offset: page, BlockStride: 4 * page, Pieces: 2,
 			PieceStride: page}, paging.ErrInvalid},
 	} {
-		r := region{layout: &paging.Layout{Parts: []paging.Part{{PageBytes: page}, {PageBytes: page}}}, blocks: blocks}
+		r := region{
+			layout: &paging.Layout{Parts: []paging.Part{{PageBytes: page}, {PageBytes: page}}},
+			blocks: blocks,
+		}
 		err := r.setLayout([]*kvtierv1.RegionPart{{BlockStride: 2 * page}, c.second}, 100*page)
 		if !errors.Is(err, c.want) {
 			t.Errorf("%s: %v, want %v", name, err, c.want)

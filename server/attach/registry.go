@@ -49,12 +49,12 @@ func (r *registry) findForUID(id ID, uid uint32) (*Attachment, error) {
 	defer r.mu.RUnlock()
 	a, ok := r.byID[id]
 	if !ok || a.caller.UID != uid {
-		return nil, unknownAttachment(id)
+		return nil, newUnknownAttachmentError(id)
 	}
 	return a, nil
 }
 
-func unknownAttachment(id ID) error {
+func newUnknownAttachmentError(id ID) error {
 	return fmt.Errorf("attachment %s: %w", id.Short(), paging.ErrUnknownAttachment)
 }
 

@@ -13,13 +13,17 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
+// This file implements writes, which have two phases. Reserve grants space in a tier and a staging
+// slot (memory that the engine can write) for each page. The engine fills the slots, and Commit then
+// copies the pages into the tier. A row is one block of the write, and its columns are the parts.
+
 // stagedRow locates the source pages of one block, with one entry per part of the write. Only one
-// of src, spans and from is set.
+// of src, spans and readers is set.
 type stagedRow struct {
 	locations []paging.Location // Extent is 0 where there is no page
 	src       [][]byte          // pages in host staging
 	spans     [][]tier.Span     // pages in device memory
-	from      []io.ReaderAt     // pages in an engine's memory file
+	readers   []io.ReaderAt     // pages in an engine's memory file
 }
 
 // estimateFreeRows returns about how many blocks fit in the allocator, at least 1. It keeps the
@@ -122,7 +126,7 @@ func (a *Attachment) Reserve(ctx context.Context, r *ReserveRequest) (*kvtierv1.
 		return nil, err
 	}
 
-	rsv := &reservation{parts: req.Parts, deadline: r.Deadline, pages: requestCostPages(len(req.Hashes))}
+	rsv := &reservation{parts: req.Parts, deadline: r.Deadline, costPages: requestCostPages(len(req.Hashes))}
 	if err := a.acquireSource(rsv, r); err != nil {
 		return nil, err
 	}
@@ -170,7 +174,7 @@ func (a *Attachment) admitReservation(l *paging.Layout, rsv *reservation) (int, 
 	a.mu.Lock()
 	defer a.mu.Unlock()
 
-	if !a.activeLocked() {
+	if !a.isActiveLocked() {
 		return 0, errDetached
 	}
 	if err := a.reservations.checkLimit(); err != nil {
@@ -202,28 +206,28 @@ func (a *Attachment) openReservation(
 	a.mu.Lock()
 	defer a.mu.Unlock()
 
-	if !a.activeLocked() {
+	if !a.isActiveLocked() {
 		return nil, errDetached
 	}
 	if err := a.reservations.add(token, rsv); err != nil {
 		return nil, err
 	}
 
-	// After the first row that does not fit, return all later rows too: a chain with a gap cannot
-	// be used as a prefix.
-	full := false
+	// After the first row that does not fit, give up all later rows too: a chain of blocks with a
+	// gap cannot be used as a prefix.
+	stagingFull := false
 	for i, o := range outcomes {
 		if o != paging.OutcomeGranted {
 			continue
 		}
 
 		var staged stagedRow
-		if !full {
+		if !stagingFull {
 			var ok bool
 			staged, ok = a.stageLocked(l, rsv, i)
-			full = !ok
+			stagingFull = !ok
 		}
-		if full {
+		if stagingFull {
 			rsv.space.ReleaseRow(i)
 			outcomes[i] = paging.OutcomeStagingFull
 			continue
@@ -237,7 +241,7 @@ func (a *Attachment) openReservation(
 		return nil, nil
 	}
 
-	rsv.open = len(rsv.rows)
+	rsv.unfinishedRows = len(rsv.rows)
 	if rsv.region != nil {
 		a.regions.addReservationRefs(rsv.region, 1) // dropped by dropRegionRef
 	}
@@ -302,7 +306,7 @@ func (a *Attachment) Commit(ctx context.Context, r *CommitRequest) ([]byte, erro
 
 	// The source is checked again after the copy, so that torn pages are never published.
 	opt := r.CommitOptions
-	opt.SourceUnchanged = fence.notReached(r.AbortFence)
+	opt.SourceUnchanged = fence.newAbortCheck(r.AbortFence)
 	if rsv.region != nil && rsv.region.file == nil {
 		opt.SourceUnchanged = withLivenessCheck(a.caller.PID, opt.SourceUnchanged)
 	}
@@ -313,7 +317,7 @@ func (a *Attachment) Commit(ctx context.Context, r *CommitRequest) ([]byte, erro
 			Row:    rsv.rows[row].row,
 			Src:    rsv.rows[row].src,
 			Device: rsv.rows[row].spans,
-			From:   rsv.rows[row].from,
+			From:   rsv.rows[row].readers,
 		}
 	}
 
@@ -405,7 +409,7 @@ func (a *Attachment) finishRowsLocked(token ID, rsv *reservation, rows []uint32)
 			continue
 		}
 		r.state = rowDone
-		rsv.open--
+		rsv.unfinishedRows--
 		if rsv.onDevice {
 			a.device.freeSlots(r.locations)
 		} else {
@@ -413,7 +417,7 @@ func (a *Attachment) finishRowsLocked(token ID, rsv *reservation, rows []uint32)
 		}
 	}
 
-	if rsv.open == 0 {
+	if rsv.unfinishedRows == 0 {
 		rsv.space.Abort() // does not affect committed rows
 		rsv.dropRegionRef(&a.regions)
 		a.reservations.remove(token, rsv)

@@ -20,9 +20,9 @@ type reservation struct {
 	deadline       time.Time
 	expired        bool
 	rows           []reservationRow
-	open           int // rows not yet committed or aborted
+	unfinishedRows int // rows not yet committed or aborted
 	space          *tier.Reservation
-	pages          int      // cost charged to the bookkeeping quota while it is in the reservationTable
+	costPages      int      // charged to the bookkeeping quota while in the reservationTable
 	onDevice       bool     // staged in device memory
 	region         *region  // region that already holds the pages; nil if they are staged
 	blocks         []uint32 // region block for each block hash
@@ -105,7 +105,7 @@ func (t *reservationTable) add(token ID, rsv *reservation) error {
 	if _, open := t.byToken[token]; open {
 		return fmt.Errorf("reservation %s is already open; choose another token: %w", token.Short(), paging.ErrInvalid)
 	}
-	if err := t.quota.acquire(rsv.pages); err != nil {
+	if err := t.quota.acquire(rsv.costPages); err != nil {
 		return err
 	}
 
@@ -130,7 +130,7 @@ func (t *reservationTable) get(token ID) (*reservation, error) {
 func (t *reservationTable) remove(token ID, rsv *reservation) {
 	if t.byToken[token] == rsv {
 		delete(t.byToken, token)
-		t.quota.release(rsv.pages)
+		t.quota.release(rsv.costPages)
 	}
 }
 
@@ -138,7 +138,7 @@ func (t *reservationTable) remove(token ID, rsv *reservation) {
 func (t *reservationTable) removeAll() []*reservation {
 	all := slices.Collect(maps.Values(t.byToken))
 	for _, rsv := range all {
-		t.quota.release(rsv.pages)
+		t.quota.release(rsv.costPages)
 	}
 	t.byToken = nil
 	return all

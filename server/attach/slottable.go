@@ -22,21 +22,22 @@ type slotTable struct {
 
 func (t *slotTable) rows() int { return len(t.slots) / max(t.pinned.Len(), 1) }
 
-// appendRows encodes as many rows from first on as fit in one message, and returns how many remain.
+// appendRows encodes as many rows as fit in one message, starting at row first. It also returns how
+// many rows remain.
 func (t *slotTable) appendRows(dst []byte, first int) (encoded []byte, remaining uint32) {
 	end := min(t.rows(), first+maxMessageRows(t.parts))
-	t.each(first, end, func(slot *paging.Slot) { dst = paging.AppendSlot(dst, *slot) })
+	t.forEachSlot(first, end, func(slot *paging.Slot) { dst = paging.AppendSlot(dst, *slot) })
 	return dst, uint32(t.rows() - end)
 }
 
 // pageBytes returns the total size of the table's pages.
 func (t *slotTable) pageBytes() (bytes int64) {
-	t.each(0, t.rows(), func(slot *paging.Slot) { bytes += int64(slot.Bytes) })
+	t.forEachSlot(0, t.rows(), func(slot *paging.Slot) { bytes += int64(slot.Bytes) })
 	return bytes
 }
 
-// each calls f with the slots of rows [first, end) in row-major order.
-func (t *slotTable) each(first, end int, f func(*paging.Slot)) {
+// forEachSlot calls f with the slots of rows [first, end) in row-major order.
+func (t *slotTable) forEachSlot(first, end int, f func(*paging.Slot)) {
 	columns := make([]uint8, 0, paging.MaxParts)
 	for _, part := range t.parts.All() {
 		columns = append(columns, uint8(t.pinned.Column(part)))

@@ -70,18 +70,19 @@ func (s *hostStaging) takeExtents() []stagingExtent {
 	return extents
 }
 
-// reserveShares is the number of engine processes that can still get a default share of
-// staging once half of the budget is in use.
-const reserveShares = 32
+// heldBackShares is the number of engine processes that can still get a default share of staging
+// once half of the budget is in use.
+const heldBackShares = 32
 
-// stagingShare returns the most staging that an attachment gets without asking for a size. Staging
-// is never taken back from a running engine, so half of the budget is held back for later engines.
-// An attachment gets half of what is available beyond that reserve, or a small fixed share of the
-// reserve if that is more, but never more than half of what is available.
+// stagingShare returns the most staging that an attachment gets without asking for a size.
+//
+// Staging is never taken back from a running engine, so half of the budget is held back for later
+// engines. An attachment gets half of what is available beyond that amount, or 1/heldBackShares of
+// that amount if that is more. It never gets more than half of what is available.
 func (p *memoryPool) stagingShare(tenant string) int64 {
 	available := p.stagingLimiter.Available(tenant)
 	heldBack := p.stagingBudget / 2
-	share := max((available-heldBack)/2, heldBack/reserveShares)
+	share := max((available-heldBack)/2, heldBack/heldBackShares)
 	return min(share, available/2) / paging.UnitBytes * paging.UnitBytes
 }
 
@@ -95,16 +96,16 @@ func (p *memoryPool) initialStagingSize(tenant string, wanted uint64) int64 {
 
 // stagingGrowth returns how many bytes s must grow to hold pages of the given size.
 func (p *memoryPool) stagingGrowth(tenant string, s *hostStaging, pageBytes int64) int64 {
-	slot := roundUpToUnit(pageBytes)
-	want := max(slot, min(minStagedPages*slot, p.maxStaging, p.stagingShare(tenant)))
-	largest := int64(0)
+	slotBytes := roundUpToUnit(pageBytes)
+	wantBytes := max(slotBytes, min(minStagedPages*slotBytes, p.maxStaging, p.stagingShare(tenant)))
+	largestExtent := int64(0)
 	for _, e := range s.extents {
-		largest = max(largest, e.mem.Size())
+		largestExtent = max(largestExtent, e.mem.Size())
 	}
-	if s.bytes >= want && largest >= slot {
+	if s.bytes >= wantBytes && largestExtent >= slotBytes {
 		return 0
 	}
-	return max(slot, want-s.bytes)
+	return max(slotBytes, wantBytes-s.bytes)
 }
 
 // roundUpToUnit rounds a size up to the slot alignment, paging.UnitBytes.
@@ -238,13 +239,13 @@ func (a *Attachment) ensureStaging(ctx context.Context, pageBytes int64) (paging
 // ensureStagingForBlock grows staging to hold one block, if the budget allows. It is not called until
 // the first write, because a scheduler registers the parts of all ranks and writes none of them.
 func (a *Attachment) ensureStagingForBlock(ctx context.Context, l *paging.Layout, parts paging.PartSet) {
-	var missing, largest int64
+	var missingBytes, largestSlot int64
 	for _, part := range parts.All() {
 		slot := roundUpToUnit(int64(l.Parts[part].PageBytes))
-		missing += slot
-		largest = max(largest, slot)
+		missingBytes += slot
+		largestSlot = max(largestSlot, slot)
 	}
-	if missing == 0 || missing > a.mgr.memory.maxStaging {
+	if missingBytes == 0 || missingBytes > a.mgr.memory.maxStaging {
 		return
 	}
 
@@ -254,13 +255,13 @@ func (a *Attachment) ensureStagingForBlock(ctx context.Context, l *paging.Layout
 	// A page cannot span extents, so only whole slots count.
 	a.mu.Lock()
 	for _, e := range a.staging.extents {
-		missing -= e.mem.Size() / largest * largest
+		missingBytes -= e.mem.Size() / largestSlot * largestSlot
 	}
 	a.mu.Unlock()
 
-	if missing > 0 {
+	if missingBytes > 0 {
 		// On failure, the write reports OutcomeStagingFull.
-		_ = a.growStaging(ctx, (missing+largest-1)/largest*largest)
+		_ = a.growStaging(ctx, (missingBytes+largestSlot-1)/largestSlot*largestSlot)
 	}
 }
 

@@ -134,12 +134,10 @@ func (m *Manager) Problems() (out []string) {
 		a.mu.Unlock()
 
 		if orphaned && age >= orphanThreshold {
-			out = append(
-				out,
-				fmt.Sprintf(
-					"process %d (%s) detached %v ago but keeps its fd socket open; stop it to unpin its pages",
-					a.caller.PID, a.engine, age.Round(time.Second)),
-			)
+			problem := fmt.Sprintf(
+				"process %d (%s) detached %v ago but keeps its fd socket open; stop it to unpin its pages",
+				a.caller.PID, a.engine, age.Round(time.Second))
+			out = append(out, problem)
 		}
 	}
 	return out

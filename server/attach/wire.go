@@ -23,7 +23,7 @@ func randomID() ID {
 // Short returns a prefix of the ID for logs and errors. The full ID is a secret.
 func (id ID) Short() string { return hex.EncodeToString(id[:4]) }
 
-// ResolveParts validates a requested part set against the layout. Zero means all parts.
+// ResolveParts validates a requested part set against the layout. An empty set means all parts.
 func ResolveParts(l *paging.Layout, parts paging.PartSet) (paging.PartSet, error) {
 	return resolvePartsOr(l, parts, l.AllParts())
 }
@@ -60,14 +60,11 @@ func AppendEnums[E ~uint8](dst []byte, values []E) []byte {
 func EncodeMisses(misses []paging.MissRange, offset int) []*kvtierv1.MissRange {
 	var out []*kvtierv1.MissRange
 	for _, m := range misses {
-		out = append(
-			out,
-			&kvtierv1.MissRange{
-				Block:  uint32(offset + m.Block),
-				Count:  uint32(m.Count),
-				Reason: kvtierv1.Reason(m.Reason),
-			},
-		)
+		out = append(out, &kvtierv1.MissRange{
+			Block:  uint32(offset + m.Block),
+			Count:  uint32(m.Count),
+			Reason: kvtierv1.Reason(m.Reason),
+		})
 	}
 	return out
 }

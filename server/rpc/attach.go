@@ -130,10 +130,10 @@ type attachStream struct {
 // readerState is owned by the reader goroutine. Its messages are reused to keep the hit path free
 // of allocations.
 type readerState struct {
-	decoder decoder
-	request *kvtierv1.AttachRequest
-	fetch   attach.FetchRequest
-	lost    []uint64 // lease IDs for the response to a Release or Renew
+	decoder       decoder
+	request       *kvtierv1.AttachRequest
+	fetch         attach.FetchRequest
+	replyLeaseIDs []uint64 // the lost leases of a Release, or the unknown ones of a Renew
 
 	fetchReply   fetchReply
 	releaseReply struct {
@@ -170,8 +170,8 @@ func (s *attachStream) send(m *kvtierv1.AttachResponse) error {
 	return s.stream.SendMsg(m)
 }
 
-// sendLease sends the response to a Fetch or an Adopt. If it does not fit in the tenant's budget for
-// unread responses, the lease is released and only that request fails.
+// sendLease sends the response to a Fetch or an Adopt. If the response does not fit in the tenant's
+// budget for unread responses, the lease is released and only that request fails.
 func (s *attachStream) sendLease(m *kvtierv1.AttachResponse) error {
 	// Any error other than an exhausted budget ends the stream.
 	err := s.send(m)
@@ -371,7 +371,8 @@ func (s *attachStream) fetchSlow(requestID uint64, m *kvtierv1.FetchRequest) err
 func (s *attachStream) serveAdopt(requestID uint64, m *kvtierv1.AdoptRequest) error {
 	timer := s.metrics.adopt.start()
 
-	// A lease can be released only by its ID, so a request that wants no response is a protocol error.
+	// Without a response the client would never learn the lease ID, and so could not release the
+	// lease.
 	if requestID == 0 {
 		timer.end(paging.ErrInvalid)
 		return invalid("adopt requires a request_id")
@@ -408,14 +409,14 @@ func (s *attachStream) serveRelease(requestID uint64, m *kvtierv1.ReleaseRequest
 	}
 
 	// A release with a fence takes effect later, so its response lists no lost leases.
-	s.reader.lost = s.reader.lost[:0]
+	s.reader.replyLeaseIDs = s.reader.replyLeaseIDs[:0]
 	if m.GetWait() != nil {
 		if err := releaseAfter(s.att, m, tokens); err != nil {
 			timer.end(err)
 			return s.sendError(requestID, err)
 		}
 	} else {
-		s.reader.lost = s.att.Release(m.GetLeaseIds(), tokens, s.reader.lost)
+		s.reader.replyLeaseIDs = s.att.Release(m.GetLeaseIds(), tokens, s.reader.replyLeaseIDs)
 	}
 
 	if requestID == 0 {
@@ -425,7 +426,7 @@ func (s *attachStream) serveRelease(requestID uint64, m *kvtierv1.ReleaseRequest
 
 	// Reuse the reader's reply message, so that a release allocates nothing.
 	reply := &s.reader.releaseReply
-	reply.release.Lost = s.reader.lost
+	reply.release.Lost = s.reader.replyLeaseIDs
 	reply.message.Release = &reply.release
 	reply.response.RequestId = requestID
 	reply.response.Message = &reply.message
@@ -458,14 +459,14 @@ func (s *attachStream) serveRenew(requestID uint64, m *kvtierv1.RenewRequest) er
 		return s.sendError(requestID, err)
 	}
 
-	s.reader.lost = s.att.Renew(m.GetLeaseIds(), ttl, s.reader.lost[:0])
+	s.reader.replyLeaseIDs = s.att.Renew(m.GetLeaseIds(), ttl, s.reader.replyLeaseIDs[:0])
 	if requestID == 0 {
 		timer.end(nil)
 		return nil
 	}
 
 	reply := &s.reader.renewReply
-	reply.renew.Unknown = s.reader.lost
+	reply.renew.Unknown = s.reader.replyLeaseIDs
 	reply.message.Renew = &reply.renew
 	reply.response.RequestId = requestID
 	reply.response.Message = &reply.message

@@ -234,6 +234,9 @@ func fetchMessage(hashes []byte, timeout time.Duration) *kvtierv1.AttachRequest 
 	}}}
 }
 
+// unstoredHash returns the packed hash of a block that neither the node nor its peers have.
+func unstoredHash() []byte { return packedHashes(65)[64*paging.HashBytes:] }
+
 // slowHashes returns two packed hashes, of which the first must come from slowPeers.
 func slowHashes() []byte {
 	b := packedHashes(2)
@@ -266,12 +269,9 @@ func TestStreamServesEachMessageType(t *testing.T) {
 	}
 
 	// A miss carries no lease or slots from the earlier hits.
-	send(t, stream, 3, fetchMessage(packedHashes(65)[64*32:], 0))
-	if miss := recv(
-		t,
-		stream,
-	).GetFetch(); miss.GetLeaseId() != 0 || len(miss.GetSlots()) != 0 ||
-		miss.GetLeaseTtl() != nil {
+	send(t, stream, 3, fetchMessage(unstoredHash(), 0))
+	miss := recv(t, stream).GetFetch()
+	if miss.GetLeaseId() != 0 || len(miss.GetSlots()) != 0 || miss.GetLeaseTtl() != nil {
 		t.Errorf("miss after a hit: got %v, want no lease or slots", miss)
 	}
 
@@ -304,15 +304,12 @@ func TestStreamServesEachMessageType(t *testing.T) {
 	}
 
 	send(t, stream, 51, releaseMessage(fenced))
-	if m := recv(
-		t,
-		stream,
-	); m.GetRequestId() != 51 || m.GetRelease() == nil ||
-		node.Attachments.Stats().FencedLeases != 1 {
+	m := recv(t, stream)
+	if m.GetRequestId() != 51 || m.GetRelease() == nil || node.Attachments.Stats().FencedLeases != 1 {
 		t.Errorf("release with a fence: got %v, want a response to request 51 and one fenced lease", m)
 	}
 
-	for name, corrupt := range map[string]func(r *kvtierv1.ReleaseRequest){
+	for name, makeInvalid := range map[string]func(r *kvtierv1.ReleaseRequest){
 		"with adopt tokens": func(r *kvtierv1.ReleaseRequest) { r.AdoptTokens = [][]byte{make([]byte, 16)} },
 		"slot out of range": func(r *kvtierv1.ReleaseRequest) { r.Wait = &kvtierv1.Fence{Slot: 1 << 20, Value: 4} },
 		"value too large":   func(r *kvtierv1.ReleaseRequest) { r.Wait = &kvtierv1.Fence{Slot: 3, Value: 1 << 63} },
@@ -321,7 +318,7 @@ func TestStreamServesEachMessageType(t *testing.T) {
 		},
 	} {
 		bad := &kvtierv1.ReleaseRequest{LeaseIds: []uint64{3}, Wait: fenced.GetWait()}
-		corrupt(bad)
+		makeInvalid(bad)
 		send(t, stream, 52, releaseMessage(bad))
 		if m := recv(t, stream); m.GetError().GetCode() != kvtierv1.ErrorCode_ERROR_CODE_INVALID {
 			t.Errorf("release with a fence, %s: got %v, want INVALID", name, m)
@@ -375,7 +372,7 @@ func TestInvalidSlowFetchIsCounted(t *testing.T) {
 	}
 
 	failures := node.server.pages.metrics.fetch.errors.WithLabelValues("stream/Fetch", "InvalidArgument")
-	testutil.Eventually(t, "the failure to be counted", func() bool {
+	testutil.Eventually(t, "the failure is counted", func() bool {
 		var sample dto.Metric
 		return failures.Write(&sample) == nil && sample.GetCounter().GetValue() == 1
 	})
@@ -454,12 +451,11 @@ func TestStreamDeliversEvents(t *testing.T) {
 	}
 
 	close(node.slowPeers)
-	if e := recv(
-		t,
-		stream,
-	).GetPrefetch(); e.GetTicket() != prefetch.GetTicket() || len(e.GetReady()) != 4 ||
-		!e.GetDone() {
-		t.Errorf("prefetch event: got %v, want the prefetch done with one block ready", e)
+	const bytesPerIndex = 4 // Ready packs block indexes as uint32
+	progress := recv(t, stream).GetPrefetch()
+	if progress.GetTicket() != prefetch.GetTicket() || len(progress.GetReady()) != bytesPerIndex ||
+		!progress.GetDone() {
+		t.Errorf("prefetch event: got %v, want the prefetch done with one block ready", progress)
 	}
 
 	// The shutdown notice arrives before the stream ends.

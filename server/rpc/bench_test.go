@@ -18,12 +18,8 @@ func BenchmarkStream(b *testing.B) {
 	for b.Loop() {
 		// A renewal of no leases measures the bare round trip.
 		start := time.Now()
-		send(
-			b,
-			stream,
-			1,
-			&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Renew{Renew: &kvtierv1.RenewRequest{}}},
-		)
+		renew := &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Renew{Renew: &kvtierv1.RenewRequest{}}}
+		send(b, stream, 1, renew)
 		recv(b, stream)
 		emptyTimes = append(emptyTimes, time.Since(start))
 

@@ -20,7 +20,7 @@ type blockWriter struct {
 	chain
 	hier          *tier.Hierarchy
 	counters      *streamCounters
-	first         int // chain position of hashes[0]
+	firstBlock    int // chain position of hashes[0]
 	options       tier.CommitOptions
 	deadline      time.Time
 	outcomes      []byte   // a paging.Outcome per block
@@ -30,7 +30,7 @@ type blockWriter struct {
 	// The block being received.
 	block       int               // -1 before the first page
 	reservation *tier.Reservation // nil if the block is not being stored
-	reserved    paging.PartSet    // parts that the reservation needs
+	reserved    paging.PartSet    // parts that the node does not have yet
 	verified    paging.PartSet    // parts that arrived and passed their checksum
 	corrupt     bool              // a page failed its checksum
 
@@ -50,7 +50,7 @@ func (p *pagesService) newBlockWriter(
 		return nil, invalid("the first message of WritePages must be the header")
 	}
 
-	w := &blockWriter{hier: p.Hierarchy, counters: &p.counters, first: int(h.GetFirstBlock()), block: -1}
+	w := &blockWriter{hier: p.Hierarchy, counters: &p.counters, firstBlock: int(h.GetFirstBlock()), block: -1}
 	w.deadline, _ = ctx.Deadline()
 	w.options.Durable = h.GetDurable()
 	if w.options.Retention, err = decodeRetention(h.GetRetention()); err != nil {
@@ -87,7 +87,7 @@ func (w *blockWriter) beginPage(ctx context.Context, block, part int, bytes uint
 		return nil, fmt.Errorf(
 			"got block %d after block %d of %d; blocks must be in range and in ascending order: %w",
 			block, w.block, len(w.outcomes), paging.ErrInvalid)
-	case part >= len(w.layout.Parts) || !w.layout.PagesAt(w.first+block, w.parts).Has(part):
+	case part >= len(w.layout.Parts) || !w.layout.PagesAt(w.firstBlock+block, w.parts).Has(part):
 		return nil, fmt.Errorf("block %d has no page of part %d in this write: %w", block, part, paging.ErrInvalid)
 	case bytes != w.layout.Parts[part].PageBytes:
 		return nil, fmt.Errorf("page has %d bytes, but part %q has pages of %d: %w",
@@ -131,7 +131,7 @@ func (w *blockWriter) finishPage(sum uint64) {
 func (w *blockWriter) reserveBlock(ctx context.Context, block int) error {
 	w.block = block
 	reservation, outcomes, _, err := w.hier.Reserve(ctx, tier.ReserveRequest{
-		Namespace: w.namespace, Hashes: w.hashes[block : block+1], FirstBlock: w.first + block,
+		Namespace: w.namespace, Hashes: w.hashes[block : block+1], FirstBlock: w.firstBlock + block,
 		Parts: w.parts, Deadline: w.deadline, Durable: w.options.Durable,
 	})
 	if err != nil {
@@ -187,6 +187,7 @@ func (w *blockWriter) commitBlock(ctx context.Context) error {
 }
 
 // close commits the last block, unless the stream was cancelled, and returns an outcome per block.
+// It also refunds the charge for the buffers.
 func (w *blockWriter) close(ctx context.Context) ([]byte, error) {
 	defer w.releaseBudget()
 	if err := ctx.Err(); err != nil {

@@ -52,12 +52,12 @@ type call struct {
 	refusal         error        // why the call was refused or aborted
 	hasPermit       bool         // the call counts against its method's concurrency limit
 	handlerReturned bool         // the handler has returned
-	streamEnded     bool         // the HTTP/2 stream has streamEnded
+	streamEnded     bool         // the HTTP/2 stream has ended
 	stream          serverStream // set while the handler runs
 	buffered        int64        // request bytes that gRPC or the handler holds
 	overhead        int64        // frameOverheadBytes for each buffered frame
 	charged         int64        // bytes charged to the tenant for buffered and overhead
-	backlog         backlog
+	backlog         backlog      // response bytes that gRPC has not written yet
 }
 
 // serverStream is the part of gRPC's transport stream that its public interface omits. Writing the
@@ -94,8 +94,8 @@ func (c *call) start(ctx context.Context) error {
 
 	c.stream = stream
 
-	// A call has its permit from the moment its headers arrive, so one that never sends a request
-	// must not keep it.
+	// A call holds its permit from the moment its headers arrive. Abort it if no request follows,
+	// so that it cannot keep the permit forever.
 	c.firstMessageTimer = time.AfterFunc(requestTimeout, func() {
 		c.abort(fmt.Errorf("the request did not arrive within %v: %w", requestTimeout, paging.ErrExpired))
 	})
@@ -132,9 +132,9 @@ func (c *call) refuseLocked(err error) {
 	}
 }
 
-// reserve accounts for a DATA frame of n bytes. It returns an error, and changes nothing, if the
-// frame must not be buffered now.
-func (c *call) reserve(n int64) error {
+// chargeFrame accounts for a DATA frame of n bytes. It returns an error, and changes nothing, if
+// the frame must not be buffered now.
+func (c *call) chargeFrame(n int64) error {
 	c.conn.mu.Lock()
 	defer c.conn.mu.Unlock()
 
@@ -166,10 +166,10 @@ func chargeFor(n int64) int64 {
 	return (max(0, n-unchargedRequestBytes) + chargeStepBytes - 1) / chargeStepBytes * chargeStepBytes
 }
 
-// received records that the handler has read a message of n bytes. On a client stream, the
+// recordReceived records that the handler has read a message of n bytes. On a client stream, the
 // message's bytes are refunded. A non-streaming request stays charged, because the handler keeps
 // it.
-func (c *call) received(n int) {
+func (c *call) recordReceived(n int) {
 	c.firstMessageTimer.Stop()
 	if !c.clientStreaming {
 		return
@@ -186,8 +186,8 @@ func (c *call) received(n int) {
 	c.refundLocked(chargeFor(c.buffered + c.overhead))
 }
 
-// requestDone refunds the request of a unary call, whose handler has returned a response.
-func (c *call) requestDone() {
+// refundRequest refunds the request of a unary call, whose handler has returned a response.
+func (c *call) refundRequest() {
 	c.conn.mu.Lock()
 	defer c.conn.mu.Unlock()
 	c.refundLocked(0)

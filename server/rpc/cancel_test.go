@@ -12,14 +12,14 @@ import (
 	"github.com/kvtier/kvtier/server/auth"
 )
 
-// cancelledWhen is a context whose Err reports cancellation while cond holds.
-type cancelledWhen struct {
+// conditionalContext is a context whose Err reports cancellation while isCancelled returns true.
+type conditionalContext struct {
 	context.Context
-	cond func() bool
+	isCancelled func() bool
 }
 
-func (c cancelledWhen) Err() error {
-	if c.cond() {
+func (c conditionalContext) Err() error {
+	if c.isCancelled() {
 		return context.Canceled
 	}
 	return nil
@@ -30,7 +30,7 @@ func TestCancelledCallReleasesGrant(t *testing.T) {
 	node := newTestNode(t)
 	_, attachmentID := node.attach(t)
 	service := node.server.pages
-	granted := func() bool {
+	hasGrant := func() bool {
 		s := node.Attachments.Stats()
 		return s.Leases+s.AdoptTokens+s.Reservations > 0
 	}
@@ -38,8 +38,8 @@ func TestCancelledCallReleasesGrant(t *testing.T) {
 	// Call the handlers directly, with a context that is cancelled as soon as something is granted.
 	c := &call{rule: rule{permission: auth.UsePages}}
 	c.caller, _ = node.Accounts.Authenticate(auth.Credentials{Local: true, UID: uint32(os.Geteuid())})
-	must(t, node.server.guard.resolve(c, &kvtierv1.FetchRequest{Attachment: attachmentID}))
-	ctx := cancelledWhen{context.WithValue(t.Context(), callKey{}, c), granted}
+	must(t, node.server.guard.scopeToTenant(c, &kvtierv1.FetchRequest{Attachment: attachmentID}))
+	ctx := conditionalContext{context.WithValue(t.Context(), callKey{}, c), hasGrant}
 	_, err := service.Fetch(
 		ctx,
 		&kvtierv1.FetchRequest{
@@ -49,7 +49,7 @@ func TestCancelledCallReleasesGrant(t *testing.T) {
 			ForGroup:    true,
 		},
 	)
-	if !errors.Is(err, context.Canceled) || granted() {
+	if !errors.Is(err, context.Canceled) || hasGrant() {
 		t.Errorf("Fetch: got %v with %+v, want context.Canceled and nothing granted", err, node.Attachments.Stats())
 	}
 
@@ -58,10 +58,10 @@ func TestCancelledCallReleasesGrant(t *testing.T) {
 		&kvtierv1.ReserveRequest{
 			Attachment:  attachmentID,
 			NamespaceId: testNamespaceID(),
-			BlockHashes: packedHashes(65)[64*32:],
+			BlockHashes: unstoredHash(),
 		},
 	)
-	if !errors.Is(err, context.Canceled) || granted() {
+	if !errors.Is(err, context.Canceled) || hasGrant() {
 		t.Errorf("Reserve: got %v with %+v, want context.Canceled and nothing granted", err, node.Attachments.Stats())
 	}
 
@@ -69,12 +69,8 @@ func TestCancelledCallReleasesGrant(t *testing.T) {
 	expired, cancel := context.WithDeadline(t.Context(), time.Unix(1, 0))
 	defer cancel()
 	c.conn, c.firstMessageTimer = &connection{}, time.NewTimer(time.Hour)
-	err = node.server.guard.receive(
-		expired,
-		c,
-		func(any) error { return nil },
-		&kvtierv1.FetchRequest{Attachment: attachmentID},
-	)
+	recvNothing := func(any) error { return nil }
+	err = node.server.guard.receive(expired, c, recvNothing, &kvtierv1.FetchRequest{Attachment: attachmentID})
 	if !errors.Is(err, paging.ErrExpired) {
 		t.Errorf("a call whose deadline passed before it began: got %v, want ErrExpired", err)
 	}

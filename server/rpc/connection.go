@@ -27,8 +27,8 @@ const (
 
 	// refusalTimeout is how long a client may leave a refusal unread before it loses its connection.
 	refusalTimeout = 10 * time.Second
-	// revocationLinger lets a client read why its calls ended before its connection is closed.
-	revocationLinger = time.Second
+	// revokedCloseDelay lets a client read why its calls ended before its connection is closed.
+	revokedCloseDelay = time.Second
 )
 
 var errRevoked = fmt.Errorf("the credentials of this call were revoked or changed: %w", paging.ErrDenied)
@@ -45,12 +45,12 @@ var errRevoked = fmt.Errorf("the credentials of this call were revoked or change
 // authenticates on it. A call that fails authorization or exceeds a limit is refused: it stays in
 // calls until its error status has been written.
 type connection struct {
-	net.Conn // carries plaintext; TLS, if any, is below it
-	socket   *admission.Conn
-	netConn  *trackedConn // wraps this connection for gRPC
-	guard    *guard
-	creds    auth.Credentials // from the handshake
-	denied   error            // set if the certificate's identity was rejected
+	net.Conn    // carries plaintext; TLS, if any, is below it
+	socket      *admission.Conn
+	netConn     *trackedConn // wraps this connection for gRPC
+	guard       *guard
+	creds       auth.Credentials // from the handshake
+	identityErr error            // set if the certificate's identity was rejected
 
 	// Owned by gRPC's reader.
 	in         frameScanner
@@ -67,30 +67,36 @@ type connection struct {
 	calls        map[uint32]*call // by stream ID, until they end on the wire
 	refusedCalls int              // number of entries in calls that have a refusal
 	latestCreds  auth.Credentials // of the latest authenticated call
-	readCheck    *time.Timer      // runs closeIfStalled
+	stallCheck   *time.Timer      // runs closeIfStalled
 }
 
 // newConnection wraps c, the result of the handshake on socket, and registers it with the guard. If
 // the handshake's credentials identify a tenant, the connection counts against that tenant at once.
-func newConnection(g *guard, socket *admission.Conn, c net.Conn, creds auth.Credentials, denied error) *connection {
+func newConnection(
+	g *guard,
+	socket *admission.Conn,
+	c net.Conn,
+	creds auth.Credentials,
+	identityErr error,
+) *connection {
 	conn := &connection{
-		Conn:      c,
-		socket:    socket,
-		guard:     g,
-		creds:     creds,
-		denied:    denied,
-		in:        frameScanner{skip: len(preface)},
-		callEnded: make(chan struct{}, 1),
-		closed:    make(chan struct{}),
-		calls:     map[uint32]*call{},
+		Conn:        c,
+		socket:      socket,
+		guard:       g,
+		creds:       creds,
+		identityErr: identityErr,
+		in:          frameScanner{skip: len(preface)},
+		callEnded:   make(chan struct{}, 1),
+		closed:      make(chan struct{}),
+		calls:       map[uint32]*call{},
 	}
 	conn.netConn = newTrackedConn(conn, socket)
 	g.addConn(conn)
 
 	conn.mu.Lock()
 	defer conn.mu.Unlock()
-	conn.readCheck = time.AfterFunc(readCheckInterval, conn.closeIfStalled)
-	if caller, err := g.accounts.Authenticate(creds); err == nil && denied == nil && !caller.Anonymous() {
+	conn.stallCheck = time.AfterFunc(stallCheckInterval, conn.closeIfStalled)
+	if caller, err := g.accounts.Authenticate(creds); err == nil && identityErr == nil && !caller.Anonymous() {
 		_ = conn.promoteLocked(caller, creds) // each call tries again, and reports the error
 	}
 	return conn
@@ -112,13 +118,14 @@ func (c *connection) promoteLocked(caller auth.Caller, creds auth.Credentials) e
 	return nil
 }
 
-// open registers the call whose headers were read last, and returns its refusal, if any.
-func (c *connection) open(call *call) error {
+// openCall registers the call whose headers were read last, and returns its refusal, if any.
+func (c *connection) openCall(call *call) error {
 	// Authenticating under the lock ensures that reauthenticate misses no call.
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
 	if c.calls == nil {
+		// The connection has closed.
 		call.streamEnded = true
 		return net.ErrClosed
 	}
@@ -143,7 +150,7 @@ func (c *connection) admitLocked(call *call) error {
 			return err
 		}
 	} else if c.socket.IsAnonymous() && len(c.calls)-c.refusedCalls >= maxAnonymousCalls {
-		return c.guard.overloaded("concurrent calls without credentials", paging.ErrUnavailable)
+		return c.guard.refuseOverLimit("concurrent calls without credentials", paging.ErrUnavailable)
 	}
 
 	err := c.guard.acquire(c.guard.pools[call.rule.pool], call.caller.Tenant)
@@ -185,7 +192,7 @@ func (c *connection) beforeReceiving(h http2.FrameHeader) error {
 		// read cannot pile them up.
 		return c.waitUntil(func() bool { return c.refusedCalls < maxRefusedCalls })
 	case http2.FrameData:
-		return c.reserve(h.StreamID, int64(h.Length))
+		return c.admitDataFrame(h.StreamID, int64(h.Length))
 	case http2.FrameRSTStream:
 		c.endCall(h.StreamID)
 	default:
@@ -193,9 +200,9 @@ func (c *connection) beforeReceiving(h http2.FrameHeader) error {
 	return nil
 }
 
-// reserve charges n bytes to a stream's call. If they do not fit, it ends the call, after which gRPC
-// discards them.
-func (c *connection) reserve(stream uint32, n int64) error {
+// admitDataFrame charges a DATA frame of n bytes to a stream's call. If the frame does not fit in
+// the tenant's budget within budgetWait, the call is aborted, after which gRPC discards the frame.
+func (c *connection) admitDataFrame(stream uint32, n int64) error {
 	c.mu.Lock()
 	call := c.calls[stream]
 	refused := call != nil && call.refusal != nil
@@ -206,17 +213,17 @@ func (c *connection) reserve(stream uint32, n int64) error {
 
 	if !refused {
 		// The budget frees up as the tenant's other calls consume their requests.
-		err := call.reserve(n)
+		err := call.chargeFrame(n)
 		for waited := time.Duration(0); errors.Is(err, paging.ErrUnavailable) && waited < budgetWait; {
 			time.Sleep(budgetPollInterval)
 			waited += budgetPollInterval
-			err = call.reserve(n)
+			err = call.chargeFrame(n)
 		}
 		if err == nil {
 			return nil
 		}
 		if errors.Is(err, paging.ErrUnavailable) {
-			err = c.guard.overloaded("request bytes in flight (request-memory)", err)
+			err = c.guard.refuseOverLimit("request bytes in flight (request-memory)", err)
 		}
 		call.abort(err)
 	}
@@ -255,8 +262,8 @@ func (c *connection) waitUntil(done func() bool) error {
 
 // Write implements io.Writer. It refunds response bytes and ends calls as their frames are written.
 func (c *connection) Write(b []byte) (int, error) {
-	// Release before writing, so that a client that has received its response finds its permit
-	// free.
+	// Update the accounting before writing, so that a client that has received its response can
+	// start another call without exceeding its limit.
 	_ = c.out.scan(b, func(h http2.FrameHeader) error {
 		isStatus := h.Type == http2.FrameHeaders && h.Flags.Has(http2.FlagHeadersEndStream)
 		switch {
@@ -319,7 +326,7 @@ func (c *connection) endAllCalls() {
 			c.endCallLocked(stream)
 		}
 		c.calls = nil
-		c.readCheck.Stop()
+		c.stallCheck.Stop()
 	})
 }
 
@@ -345,7 +352,7 @@ func (c *connection) reauthenticate() int {
 
 	// Close the connection after a delay, so that the client can read why its calls ended.
 	if c.hasOnlyRevokedCreds() {
-		time.AfterFunc(revocationLinger, func() {
+		time.AfterFunc(revokedCloseDelay, func() {
 			if c.hasOnlyRevokedCreds() { // the client may have switched to a new token
 				c.netConn.abort()
 			}

@@ -49,7 +49,7 @@ func (t *serverCredentials) ServerHandshake(conn net.Conn) (net.Conn, credential
 	socket.NeverBlockWrites()
 
 	var creds auth.Credentials
-	var denied error
+	var identityErr error
 	info := connInfo{CommonAuthInfo: credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity}}
 	switch _, local := socket.Conn.(*net.UnixConn); {
 	case local:
@@ -70,7 +70,7 @@ func (t *serverCredentials) ServerHandshake(conn net.Conn) (net.Conn, credential
 
 		// crypto/tls has already verified the chain.
 		if client, ok := tlsInfo.(credentials.TLSInfo); ok && len(client.State.PeerCertificates) > 0 {
-			creds.Identity, denied = t.certs.ClientIdentity(client.State.PeerCertificates[0])
+			creds.Identity, identityErr = t.certs.ClientIdentity(client.State.PeerCertificates[0])
 		}
 	}
 
@@ -81,12 +81,12 @@ func (t *serverCredentials) ServerHandshake(conn net.Conn) (net.Conn, credential
 
 	// A client whose identity is rejected keeps its connection, so that its calls can fail with the
 	// reason.
-	if _, err := t.guard.accounts.Authenticate(creds); denied != nil || err != nil {
+	if _, err := t.guard.accounts.Authenticate(creds); identityErr != nil || err != nil {
 		t.refused.Add(1)
 	} else {
 		conn = t.checkPreface(conn)
 	}
-	info.conn = newConnection(t.guard, socket, conn, creds, denied)
+	info.conn = newConnection(t.guard, socket, conn, creds, identityErr)
 	return info.conn.netConn, info, nil
 }
 

@@ -129,18 +129,19 @@ func probeForDuplicate(
 	return 0, 0, false, false
 }
 
-// check returns paging.ErrInvalid if there is a duplicate.
-func (f *duplicateFinder) check(hashes []paging.BlockHash) error {
+// rejectDuplicates returns paging.ErrInvalid if there is a duplicate.
+func (f *duplicateFinder) rejectDuplicates(hashes []paging.BlockHash) error {
 	if first, second, ok := f.find(hashes); ok {
 		return invalid("block_hashes: block %d repeats block %d (%s)", second, first, hashes[first].Short())
 	}
 	return nil
 }
 
-// decodeDuration returns def for an absent or zero duration, and rejects values outside [0, limit].
-func decodeDuration(field string, d *durationpb.Duration, def, limit time.Duration) (time.Duration, error) {
+// decodeDuration returns defaultValue for an absent or zero duration, and rejects values outside
+// [0, limit].
+func decodeDuration(field string, d *durationpb.Duration, defaultValue, limit time.Duration) (time.Duration, error) {
 	if d == nil {
-		return def, nil
+		return defaultValue, nil
 	}
 
 	v := d.AsDuration()
@@ -148,7 +149,7 @@ func decodeDuration(field string, d *durationpb.Duration, def, limit time.Durati
 	case d.CheckValid() != nil || v < 0:
 		return 0, invalid("%s is not a valid duration", field)
 	case v == 0:
-		return def, nil
+		return defaultValue, nil
 	case v > limit:
 		return 0, invalid("%s is %v, at most %v", field, v, limit)
 	}
@@ -274,7 +275,7 @@ func (d *decoder) decodeHashes(b []byte) ([]paging.BlockHash, error) {
 		return nil, err
 	}
 	d.hashes = hashes
-	return hashes, d.duplicates.check(hashes)
+	return hashes, d.duplicates.rejectDuplicates(hashes)
 }
 
 // maxLeaseTTL limits a requested lease lifetime. Clients that need longer must renew.

@@ -32,9 +32,9 @@ func TestDecodeHashes(t *testing.T) {
 		b    []byte
 		want string // error substring; empty for success
 	}{
-		{"one", packedHashes(1), ""},
-		{"maximum", packedHashes(paging.MaxCallBlocks), ""},
-		{"none", nil, "at least one"},
+		{"one hash", packedHashes(1), ""},
+		{"maximum number of hashes", packedHashes(paging.MaxCallBlocks), ""},
+		{"no hashes", nil, "at least one"},
 		{"too many", packedHashes(paging.MaxCallBlocks + 1), "at most 1048576"},
 		{"truncated", packedHashes(2)[:63], "multiple of 32"},
 		{"repeated", repeated, "block 3 repeats block 1"},
@@ -111,20 +111,20 @@ func BenchmarkFindDuplicate64(b *testing.B) {
 }
 
 func TestDecodeDuration(t *testing.T) {
-	const def, limit = time.Second, time.Minute
+	const defaultValue, limit = time.Second, time.Minute
 	for _, c := range []struct {
 		d    *durationpb.Duration
 		want time.Duration // -1: an error
 	}{
-		{nil, def},
-		{durationpb.New(0), def},
+		{nil, defaultValue},
+		{durationpb.New(0), defaultValue},
 		{durationpb.New(limit), limit},
 		{durationpb.New(limit + 1), -1},
 		{durationpb.New(-1), -1},
 		{&durationpb.Duration{Seconds: 1, Nanos: -5}, -1},
 		{&durationpb.Duration{Seconds: 1 << 62}, -1},
 	} {
-		got, err := decodeDuration("timeout", c.d, def, limit)
+		got, err := decodeDuration("timeout", c.d, defaultValue, limit)
 		if c.want < 0 {
 			if !errors.Is(err, paging.ErrInvalid) {
 				t.Errorf("%v: got %v, %v, want an error", c.d, got, err)

@@ -52,7 +52,7 @@ const (
 //  1. admit decides from a call's headers, before any of its body is buffered. It looks up the
 //     method's rule (policy.go) and takes a permit from the rule's pool, a limit on concurrent calls.
 //  2. protectUnary and protectStream wrap the handler. They check that the IDs in each message belong
-//     to the caller's tenant (resolve), measure the call and convert its error to a gRPC status.
+//     to the caller's tenant (scopeToTenant), measure the call and convert its error to a gRPC status.
 type guard struct {
 	accounts    *auth.Accounts
 	denials     *auth.Denials
@@ -78,7 +78,7 @@ type guard struct {
 // callLimiter is the limiter of a pool.
 type callLimiter struct {
 	*auth.FairLimiter
-	what string // what is limited, for error messages
+	description string // what is limited, for error messages
 }
 
 func newGuard(cfg Config) *guard {
@@ -116,18 +116,19 @@ func (g *guard) admit(ctx context.Context, info *tap.Info) (context.Context, err
 		c.creds.Authorization = values[0]
 	}
 
-	if err := conn.open(c); errors.Is(err, paging.ErrDenied) {
+	if err := conn.openCall(c); errors.Is(err, paging.ErrDenied) {
 		g.denials.Record(c.caller, conn.socket.Source(), c.method, c.rule.permission, err)
 	}
 	if c.caller.Anonymous() {
-		clear(info.Header) // a few compressed bytes can expand to hundreds of fields
+		// Free the headers, because a few compressed bytes can expand to hundreds of fields.
+		clear(info.Header)
 	}
 	return context.WithValue(auth.NewContext(ctx, &c.caller), callKey{}, c), nil
 }
 
 // authorize sets c.caller, and returns paging.ErrDenied unless it may call the method.
 func (g *guard) authorize(c *call) (err error) {
-	if err = c.conn.denied; err == nil {
+	if err = c.conn.identityErr; err == nil {
 		c.caller, err = g.accounts.Authenticate(c.creds)
 	}
 
@@ -141,15 +142,15 @@ func (g *guard) authorize(c *call) (err error) {
 // acquire takes one permit for a tenant, or returns paging.ErrUnavailable with a retry delay.
 func (g *guard) acquire(l callLimiter, tenant string) error {
 	if err := l.TryAcquire(tenant, 1); err != nil {
-		return g.overloaded(l.what, err)
+		return g.refuseOverLimit(l.description, err)
 	}
 	return nil
 }
 
-// overloaded counts a refusal caused by the named limit, and returns an error with a retry delay.
-func (g *guard) overloaded(what string, err error) error {
+// refuseOverLimit counts a refusal caused by the named limit, and returns an error with a retry delay.
+func (g *guard) refuseOverLimit(description string, err error) error {
 	g.refused.Add(1)
-	return kvstatus.WithRetry(fmt.Errorf("too many %s: %w", what, err), refusalRetryDelay)
+	return kvstatus.WithRetry(fmt.Errorf("too many %s: %w", description, err), refusalRetryDelay)
 }
 
 // addConn registers an open connection, so that reauthenticate visits it.
@@ -166,7 +167,8 @@ func (g *guard) removeConn(c *connection) {
 	delete(g.conns, c)
 }
 
-// reauthenticate ends the calls whose credentials have lost their rights, and returns their number.
+// reauthenticate ends the calls whose credentials were revoked or changed, and returns their
+// number.
 func (g *guard) reauthenticate() (ended int) {
 	g.mu.Lock()
 	conns := slices.Collect(maps.Keys(g.conns))
@@ -214,16 +216,16 @@ func (g *guard) protectUnary(handler grpc.MethodHandler) grpc.MethodHandler {
 			}
 
 			// The request is no longer needed, so refund it before charging the response.
-			c.requestDone()
+			c.refundRequest()
 			return c.queueResponse(resp.(proto.Message))
 		})
 		return resp, err
 	}
 }
 
-// withDeadlineMargin makes a call time out slightly before its client does, unless it belongs to
-// the PagesService. Such a call may wait for other nodes, and the client should learn which one
-// failed instead of seeing only its own deadline.
+// withDeadlineMargin makes a call time out slightly before its client does. A call may wait for
+// other nodes, and the client should learn which one failed instead of seeing only its own
+// deadline. Calls of the PagesService keep their whole deadline.
 func withDeadlineMargin(ctx context.Context, method string) (context.Context, context.CancelFunc) {
 	deadline, ok := ctx.Deadline()
 	if !ok || strings.HasPrefix(method, pagesPrefix) {
@@ -232,13 +234,13 @@ func withDeadlineMargin(ctx context.Context, method string) (context.Context, co
 	return context.WithDeadline(ctx, deadline.Add(-min(time.Until(deadline)/10, maxDeadlineMargin)))
 }
 
-// protectStream wraps a streaming handler with the guard's checks and accounting. manyRequests is
+// protectStream wraps a streaming handler with the guard's checks and accounting. clientStreaming is
 // true if the client streams its requests.
-func (g *guard) protectStream(handler grpc.StreamHandler, manyRequests bool) grpc.StreamHandler {
+func (g *guard) protectStream(handler grpc.StreamHandler, clientStreaming bool) grpc.StreamHandler {
 	return func(srv any, stream grpc.ServerStream) error {
 		ctx := stream.Context()
 		c := callFrom(ctx)
-		c.clientStreaming = manyRequests
+		c.clientStreaming = clientStreaming
 		return g.run(ctx, c, func() error { return handler(srv, &guardedStream{stream, g, c}) })
 	}
 }
@@ -278,13 +280,13 @@ func (g *guard) run(ctx context.Context, c *call, handler func() error) (err err
 	return kvstatus.Status(err)
 }
 
-// receive reads a request into m, and checks its IDs with resolve.
+// receive reads a request into m, and checks its IDs with scopeToTenant.
 func (g *guard) receive(ctx context.Context, c *call, recv func(any) error, m any) error {
 	c.request = request{message: m}
 	if err := recv(&c.request); err != nil {
 		return err
 	}
-	c.received(c.request.wireBytes)
+	c.recordReceived(c.request.wireBytes)
 	if c.request.err != nil {
 		return c.request.err
 	}
@@ -295,7 +297,7 @@ func (g *guard) receive(ctx context.Context, c *call, recv func(any) error, m an
 			return err
 		}
 	}
-	err := g.resolve(c, m)
+	err := g.scopeToTenant(c, m)
 	if errors.Is(err, paging.ErrDenied) {
 		g.denials.Record(c.caller, c.conn.socket.Source(), c.method, c.rule.permission, err)
 	}

@@ -115,12 +115,13 @@ func (g *guard) chargeJSON(tenant string, n int64) (release func(), err error) {
 		return func() {}, nil
 	}
 	if err := g.requestBytes.TryAcquire(tenant, n); err != nil {
-		return nil, g.overloaded("buffered bytes (request-memory)", err)
+		return nil, g.refuseOverLimit("buffered bytes (request-memory)", err)
 	}
 	return func() { g.requestBytes.Release(tenant, n) }, nil
 }
 
-// invokeJSON decodes and resolves the request, calls the method and returns its encoded response.
+// invokeJSON decodes the request, restricts it to the caller's tenant, calls the method and returns
+// the encoded response.
 func (g *guard) invokeJSON(r *http.Request, c *call, m readMethod) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(context.WithValue(r.Context(), callKey{}, c), jsonCallTimeout)
 	defer cancel()
@@ -135,7 +136,7 @@ func (g *guard) invokeJSON(r *http.Request, c *call, m readMethod) ([]byte, erro
 		if err != nil {
 			return invalid("malformed JSON body: %.200v", err)
 		}
-		return g.resolve(c, request)
+		return g.scopeToTenant(c, request)
 	}
 	response, err := m.handler(m.impl, ctx, decode, nil)
 	if err != nil {

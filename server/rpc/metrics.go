@@ -16,10 +16,10 @@ import (
 
 // Metrics holds the server's counters since startup.
 type Metrics struct {
-	InFlight         int    // running calls, excluding Attach streams
+	InFlight         int    // running calls that count against --max-calls-in-flight
 	Connections      int    // authenticated connections
 	RequestBytes     int64  // charged to the --request-memory limit
-	Refused          uint64 // calls rejected by a concurrency limit
+	Refused          uint64 // calls and connections rejected by a limit
 	RefusedPeers     uint64 // connections rejected for their TLS, certificate or HTTP/2 preface
 	ReadPageBytes    uint64 // sent by ReadPages
 	WrittenPageBytes uint64 // received by WritePages
@@ -48,10 +48,10 @@ func (s *Server) FetchLatency() []*kvtierv1.LatencyBucket { return s.guard.metri
 
 // callMetrics holds the Prometheus latency and error series of every method.
 type callMetrics struct {
-	collectors []prometheus.Collector
-	byMethod   map[string]*methodMetrics
-	other      *methodMetrics
-	reads      []*methodMetrics // the methods that fetch pages
+	collectors  []prometheus.Collector
+	byMethod    map[string]*methodMetrics
+	other       *methodMetrics
+	readMethods []*methodMetrics // the methods that fetch pages
 
 	// Messages on the Attach stream.
 	fetch, adopt, release, renew *methodMetrics
@@ -81,7 +81,7 @@ func newCallMetrics() *callMetrics {
 		Help: "Failed calls by method and gRPC status code.",
 	}, []string{"method", "code"})
 
-	series := func(method string) *methodMetrics {
+	newMethodMetrics := func(method string) *methodMetrics {
 		m := &methodMetrics{name: method, errors: failures}
 		m.latency = sync.OnceValue(func() prometheus.Observer {
 			m.called.Store(true)
@@ -93,24 +93,24 @@ func newCallMetrics() *callMetrics {
 	m := &callMetrics{
 		collectors: []prometheus.Collector{latency, failures},
 		byMethod:   map[string]*methodMetrics{},
-		other:      series("other"),
-		fetch:      series("stream/Fetch"),
-		adopt:      series("stream/Adopt"),
-		release:    series("stream/Release"),
-		renew:      series("stream/Renew"),
+		other:      newMethodMetrics("other"),
+		fetch:      newMethodMetrics("stream/Fetch"),
+		adopt:      newMethodMetrics("stream/Adopt"),
+		release:    newMethodMetrics("stream/Release"),
+		renew:      newMethodMetrics("stream/Renew"),
 	}
 
 	for _, service := range services {
 		prefix := "/" + service.ServiceName + "/"
 		for _, method := range service.Methods {
-			m.byMethod[prefix+method.MethodName] = series(method.MethodName)
+			m.byMethod[prefix+method.MethodName] = newMethodMetrics(method.MethodName)
 		}
 		for _, stream := range service.Streams {
-			m.byMethod[prefix+stream.StreamName] = series(stream.StreamName)
+			m.byMethod[prefix+stream.StreamName] = newMethodMetrics(stream.StreamName)
 		}
 	}
 
-	m.reads = []*methodMetrics{
+	m.readMethods = []*methodMetrics{
 		m.fetch,
 		m.byMethod[kvtierv1.PagesService_Fetch_FullMethodName],
 		m.byMethod[kvtierv1.PagesService_FetchInto_FullMethodName],
@@ -132,18 +132,18 @@ func (m *callMetrics) fetchLatency() []*kvtierv1.LatencyBucket {
 		buckets[i] = &kvtierv1.LatencyBucket{MaxSeconds: bound}
 	}
 
-	for _, method := range m.reads {
+	for _, method := range m.readMethods {
 		var sample dto.Metric
 		if !method.called.Load() || method.latency().(prometheus.Metric).Write(&sample) != nil {
 			continue
 		}
 
-		var counted uint64
+		var previousCount uint64
 		for i, b := range sample.GetHistogram().GetBucket() {
-			buckets[i].Calls += b.GetCumulativeCount() - counted
-			counted = b.GetCumulativeCount()
+			buckets[i].Calls += b.GetCumulativeCount() - previousCount
+			previousCount = b.GetCumulativeCount()
 		}
-		buckets[len(buckets)-1].Calls += sample.GetHistogram().GetSampleCount() - counted
+		buckets[len(buckets)-1].Calls += sample.GetHistogram().GetSampleCount() - previousCount
 	}
 	return buckets
 }

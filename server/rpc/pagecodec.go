@@ -136,7 +136,7 @@ func (t *chunkTracker) wait(ctx context.Context, conn *trackedConn) {
 	case <-ctx.Done():
 	}
 
-	t.detachUnread()
+	t.copyUnreadBuffers()
 
 	// The writer may be blocked mid-frame on a client that has stopped reading. Closing the
 	// connection is the only way to interrupt it.
@@ -149,12 +149,12 @@ func (t *chunkTracker) wait(ctx context.Context, conn *trackedConn) {
 	}
 }
 
-// detachUnread switches the buffers that gRPC has not read to private copies.
-func (t *chunkTracker) detachUnread() {
+// copyUnreadBuffers switches the buffers that gRPC has not read to private copies.
+func (t *chunkTracker) copyUnreadBuffers() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for b := range t.live {
-		if !b.exposed {
+		if !b.readByGRPC {
 			b.data = bytes.Clone(b.data)
 			t.removeLocked(b)
 		}
@@ -172,15 +172,15 @@ type chunkBuffer struct {
 	refs    atomic.Int32
 
 	// Guarded by tracker.mu.
-	data    []byte
-	exposed bool // data has been returned to gRPC
+	data       []byte
+	readByGRPC bool // data has been returned to gRPC
 }
 
 // ReadOnlyData implements mem.Buffer.
 func (b *chunkBuffer) ReadOnlyData() []byte {
 	b.tracker.mu.Lock()
 	defer b.tracker.mu.Unlock()
-	b.exposed = true
+	b.readByGRPC = true
 	return b.data
 }
 

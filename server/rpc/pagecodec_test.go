@@ -69,16 +69,16 @@ func TestChunkEncodingMatchesProtobuf(t *testing.T) {
 // buffer, and that the connection is closed only if a write is stuck.
 func TestChunkTrackerWait(t *testing.T) {
 	for _, c := range []struct {
-		name      string
-		cancelled bool
-		read      bool          // gRPC has obtained the bytes
-		freeAfter time.Duration // 0 if gRPC never frees the buffer
-		want      time.Duration // how long wait blocks
+		name         string
+		cancelled    bool
+		grpcHasBytes bool          // gRPC has obtained the bytes
+		freeAfter    time.Duration // 0 if gRPC never frees the buffer
+		want         time.Duration // how long wait blocks
 	}{
-		{name: "slow client", read: true, freeAfter: time.Hour, want: time.Hour},
-		{name: "dropped unread", cancelled: true},
-		{name: "freed after cancel", cancelled: true, read: true, freeAfter: time.Second, want: time.Second},
-		{name: "stuck in a write", cancelled: true, read: true, want: stuckWriteTimeout},
+		{name: "slow client", grpcHasBytes: true, freeAfter: time.Hour, want: time.Hour},
+		{name: "cancelled before gRPC read the bytes", cancelled: true},
+		{name: "freed after cancel", cancelled: true, grpcHasBytes: true, freeAfter: time.Second, want: time.Second},
+		{name: "stuck in a write", cancelled: true, grpcHasBytes: true, want: stuckWriteTimeout},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			// Send two chunks. The first is freed normally, and the second is still queued.
@@ -99,7 +99,7 @@ func TestChunkTrackerWait(t *testing.T) {
 			if c.cancelled {
 				cancel()
 			}
-			if c.read {
+			if c.grpcHasBytes {
 				queued.ReadOnlyData()
 			}
 			if c.freeAfter > 0 {
@@ -114,7 +114,7 @@ func TestChunkTrackerWait(t *testing.T) {
 
 			// The slot is reused now. A late read must still see the original page.
 			page[0] = 0xff
-			if !c.read && queued.ReadOnlyData()[0] != 0 {
+			if !c.grpcHasBytes && queued.ReadOnlyData()[0] != 0 {
 				t.Errorf("%s: gRPC can still read the unpinned page", c.name)
 			}
 
@@ -215,18 +215,18 @@ func TestStalledClientNeverSeesReusedSlots(t *testing.T) {
 // test.
 type stallingConn struct {
 	net.Conn
-	read    int
-	stopped <-chan struct{}
-	stop    func()
+	bytesRead int
+	stopped   <-chan struct{}
+	stop      func()
 }
 
 func (c *stallingConn) Read(b []byte) (int, error) {
-	if c.read > 64<<10 {
+	if c.bytesRead > 64<<10 {
 		<-c.stopped
 		return 0, io.EOF
 	}
 	n, err := c.Conn.Read(b[:min(len(b), 4096)])
-	c.read += n
+	c.bytesRead += n
 	return n, err
 }
 

@@ -78,7 +78,7 @@ func (p *pagesService) RegisterNamespace(
 	return resp, nil
 }
 
-// chain is a decoded list of blocks in a namespace that belongs to the caller.
+// chain is a decoded list of consecutive blocks in a namespace that belongs to the caller.
 type chain struct {
 	namespace paging.NamespaceID
 	hashes    []paging.BlockHash

@@ -35,14 +35,14 @@ func (p *pagesService) admitPageStream(ctx context.Context) (auth.Caller, error)
 	if !ok {
 		return caller, invalid("a page stream needs a deadline of at most %v", wire.MaxPageStreamDuration)
 	}
-	if left := time.Until(deadline); left > wire.MaxPageStreamDuration+time.Minute {
+	if remaining := time.Until(deadline); remaining > wire.MaxPageStreamDuration+time.Minute {
 		return caller, invalid("the stream's deadline is in %v; the limit is %v",
-			left.Round(time.Second), wire.MaxPageStreamDuration)
+			remaining.Round(time.Second), wire.MaxPageStreamDuration)
 	}
 	return caller, p.Attachments.CheckServing()
 }
 
-// ReadPages streams pages directly from the arena. They stay pinned for as long as gRPC can read
+// ReadPages streams pages directly from the RAM tier. They stay pinned for as long as gRPC can read
 // them. A client that stops reading in the middle of a page loses its connection after the deadline.
 func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream kvtierv1.PagesService_ReadPagesServer) error {
 	ctx := stream.Context()

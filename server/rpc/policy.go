@@ -22,7 +22,7 @@ const (
 	callPool    pool = iota // max-calls-in-flight
 	attachPool              // Attach streams, including those that have not sent their hello yet
 	watchPool               // session watches
-	renewalPool             // Renew, which is also the ping: refusing it would make a busy node look hung
+	renewalPool             // Renew is also the liveness ping, so it must work on a busy node
 	probePool               // health and reflection
 	numPools
 )
@@ -102,7 +102,7 @@ var rules = map[string]rule{
 	"/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": {permission: auth.Authenticated, pool: probePool},
 }
 
-// resolve restricts the IDs in a request to the caller's tenant, before a handler sees the request.
+// scopeToTenant restricts the IDs in a request to the caller's tenant, before a handler sees it.
 // It finds the IDs by field name, so it covers new methods too. An ID of another tenant gives the
 // same error as an unknown ID.
 //
@@ -111,7 +111,7 @@ var rules = map[string]rule{
 //   - attachment must be the caller's own. Leases, prefetch tickets, reservations, adopt tokens,
 //     regions and all IDs on the Attach stream are looked up only in that attachment.
 //   - namespace_id must belong to the tenant.
-func (g *guard) resolve(c *call, m any) error {
+func (g *guard) scopeToTenant(c *call, m any) error {
 	if p := c.rule.permission; p != auth.UsePages && p != auth.ReadTenant && p != auth.WriteTenant {
 		return nil // the other methods are not scoped to a tenant
 	}
@@ -126,6 +126,7 @@ func (g *guard) resolve(c *call, m any) error {
 		m = r.GetHeader()
 	case *kvtierv1.LocateRequest:
 		if c.caller.Admin {
+			// An administrator may locate the blocks of any tenant.
 			return nil
 		}
 	case sessionRequest:

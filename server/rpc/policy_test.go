@@ -35,17 +35,17 @@ func TestRulesMatchTheMethods(t *testing.T) {
 func TestBindSessionRequest(t *testing.T) {
 	engine := auth.Caller{Tenant: "a", Role: auth.RoleEngine}
 	operator := auth.Caller{Tenant: "b", Role: auth.RoleOperator, Admin: true}
-	reader := auth.Caller{Tenant: "b", Role: auth.RoleReadOnly, Admin: true}
+	readOnly := auth.Caller{Tenant: "b", Role: auth.RoleReadOnly, Admin: true}
 	root := auth.Caller{Local: true, Admin: true}
 
 	const audited, notAudited = true, false
 	for i, c := range []struct {
-		caller  auth.Caller
-		request sessionRequest
-		named   string // the tenant in the request
-		tenant  string // the tenant that the call must act for
-		audited bool   // the requester must be set
-		err     error
+		caller        auth.Caller
+		request       sessionRequest
+		requestTenant string // the tenant in the request
+		wantTenant    string // the tenant that the call must act for
+		audited       bool   // the requester must be set
+		err           error
 	}{
 		{engine, &kvtierv1.OpenSessionRequest{}, "", "a", audited, nil},
 		{engine, &kvtierv1.OpenSessionRequest{}, "b", "a", audited, nil},
@@ -63,13 +63,13 @@ func TestBindSessionRequest(t *testing.T) {
 		{operator, &kvtierv1.CloseSessionRequest{}, "a", "a", audited, nil},
 		{operator, &kvtierv1.GetSessionRequest{}, "a/b", "", notAudited, paging.ErrInvalid},
 		{operator, &kvtierv1.GetSessionRequest{}, strings.Repeat("a", 1<<16), "", notAudited, paging.ErrInvalid},
-		{reader, &kvtierv1.MigrateSessionRequest{DryRun: true}, "a", "a", audited, nil},
-		{reader, &kvtierv1.MigrateSessionRequest{}, "a", "", notAudited, paging.ErrDenied},
+		{readOnly, &kvtierv1.MigrateSessionRequest{DryRun: true}, "a", "a", audited, nil},
+		{readOnly, &kvtierv1.MigrateSessionRequest{}, "a", "", notAudited, paging.ErrDenied},
 		{root, &kvtierv1.GetSessionRequest{}, "", "", notAudited, paging.ErrInvalid},
 		{root, &kvtierv1.ListSessionsRequest{}, "", "", notAudited, nil},
 		{root, &kvtierv1.CloseSessionRequest{}, "a", "a", audited, nil},
 	} {
-		setField(c.request, "tenant", c.named)
+		setField(c.request, "tenant", c.requestTenant)
 		setField(c.request, "requester", "forged")
 		if err := bindSessionRequest(c.caller, c.request); cmp.Or(err, c.err) != nil {
 			if !errors.Is(err, c.err) {
@@ -85,8 +85,9 @@ func TestBindSessionRequest(t *testing.T) {
 		if c.audited {
 			want = c.caller.String()
 		}
-		if c.request.GetTenant() != c.tenant || requester != want {
-			t.Errorf("case %d: acts for %q as %q, want %q as %q", i, c.request.GetTenant(), requester, c.tenant, want)
+		if c.request.GetTenant() != c.wantTenant || requester != want {
+			t.Errorf("case %d: got tenant %q and requester %q, want %q and %q",
+				i, c.request.GetTenant(), requester, c.wantTenant, want)
 		}
 	}
 }

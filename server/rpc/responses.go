@@ -15,8 +15,8 @@ import (
 // connection is therefore the only way to get the memory back from a client that does not read.
 
 const (
-	// readCheckInterval is how often a connection checks that its client reads its responses.
-	readCheckInterval = 15 * time.Second
+	// stallCheckInterval is how often a connection checks that its client reads its responses.
+	stallCheckInterval = 15 * time.Second
 	// minReadBytes is how much of each call's backlog the client must read between two checks.
 	minReadBytes = 64 << 10
 )
@@ -49,7 +49,7 @@ func (c *call) queueResponse(m proto.Message) error {
 	b := &c.backlog
 	if extra := chargeFor(b.unsent+n) - b.charged; extra > 0 && !exempt {
 		if err := c.conn.guard.requestBytes.TryAcquire(c.caller.Tenant, extra); err != nil {
-			return c.conn.guard.overloaded("unread response bytes (request-memory)", err)
+			return c.conn.guard.refuseOverLimit("unread response bytes (request-memory)", err)
 		}
 		b.charged += extra
 	}
@@ -86,7 +86,8 @@ func (c *connection) closeIfStalled() {
 	c.mu.Lock()
 	var stalled *call
 
-	// A call that still owes bytes from the previous check has stalled.
+	// A call has stalled if its client has not read the bytes that were due since the previous
+	// check.
 	for _, call := range c.calls {
 		b := &call.backlog
 		if b.due > 0 {
@@ -100,7 +101,7 @@ func (c *connection) closeIfStalled() {
 		}
 	}
 	if stalled == nil && c.calls != nil {
-		c.readCheck.Reset(readCheckInterval)
+		c.stallCheck.Reset(stallCheckInterval)
 	}
 	c.mu.Unlock()
 

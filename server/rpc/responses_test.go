@@ -103,7 +103,7 @@ func TestResponseOverBudgetFailsOnlyItsRequest(t *testing.T) {
 		t.Fatalf("got %v, want ErrUnavailable", err)
 	}
 	if held := node.Hierarchy.Metrics().PinnedSets; held != 0 {
-		t.Errorf("the failed fetch still holds pages (%d holds)", held)
+		t.Errorf("the failed fetch left %d sets of pages pinned, want 0", held)
 	}
 
 	send(t, stream, 3, fetchMessage(packedHashes(2), 0))

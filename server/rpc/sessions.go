@@ -75,7 +75,7 @@ func (s *sessionsService) ListSessions(
 	return s.sessions.List(ctx, m)
 }
 
-// ShareSession shares a session's blocks.
+// ShareSession creates a new session that shares a prefix of another session's blocks.
 func (s *sessionsService) ShareSession(
 	ctx context.Context,
 	m *kvtierv1.ShareSessionRequest,
