@@ -7,6 +7,7 @@ import (
 	"os"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -56,15 +57,18 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 		})
 	}
 
-	// All writers store the same three blocks. The first also drops them in every third iteration.
+	// All writers store the same three blocks. The first also drops them in every third iteration,
+	// except its last, so the blocks are cached once all writers have finished.
 	iterations := testRounds(t, 60)
+	var finishedWriters atomic.Int32
 	for writer := range writers {
 		startClient(func(c *client.Client, ns paging.NamespaceID) error {
+			defer finishedWriters.Add(1)
 			for i := range iterations {
 				_, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes},
 					client.CommitOptions{},
 					func(row, part int, dst []byte) error { fillPage(dst, hashes[row], part); return nil })
-				if err == nil && writer == 0 && i%3 == 0 {
+				if err == nil && writer == 0 && i%3 == 0 && i < iterations-1 {
 					_, err = c.Drop(t.Context(), ns, hashes)
 				}
 				if err != nil {
@@ -75,13 +79,15 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 		})
 	}
 
-	// The readers verify every page that they get.
+	// The readers verify every page that they get. They continue until they have made one fetch
+	// after the last write, which must hit.
 	for range readers {
 		startClient(func(c *client.Client, ns paging.NamespaceID) error {
 			pagesRead := 0
 			defer func() { pagesPerReader <- pagesRead }()
 
-			for range iterations {
+			for i, writesDone := 0, false; i < iterations || !writesDone; i++ {
+				writesDone = finishedWriters.Load() == writers
 				l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 				if err != nil {
 					return err

@@ -157,7 +157,8 @@ func (s *Server) SetServing(ok bool) {
 // Serve accepts connections on l until Stop. It takes ownership of l.
 func (s *Server) Serve(l net.Listener) error { return s.grpc.Serve(s.gate.Listen(l)) }
 
-// SetLimits changes the limits of Config. Running calls are not affected.
+// SetLimits changes the limits of Config. Running calls are not affected. gRPC cannot change its
+// limit on the streams of one connection, so that stays at the initial MaxCallsInFlight.
 func (s *Server) SetLimits(maxConnections, maxCallsInFlight int, requestBytes int64) {
 	s.guard.connections.SetTotal(int64(maxConnections))
 	s.guard.pools[callPool].SetTotal(int64(maxCallsInFlight))
