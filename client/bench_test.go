@@ -21,7 +21,7 @@ func storeChain(b testing.TB, blocks int) (*client.Client, client.FetchRequest) 
 	return c, client.FetchRequest{Namespace: ns, Hashes: hashes, Parts: paging.PartsOf(0)}
 }
 
-// The baseline for Fetch: an empty call on the same stream.
+// BenchmarkEmptyCall is the baseline for Fetch. It makes an empty call on the same stream.
 func BenchmarkEmptyCall(b *testing.B) {
 	c, _ := storeChain(b, 1)
 	b.ReportAllocs()
@@ -63,7 +63,7 @@ func BenchmarkFetch64Parallel(b *testing.B) {
 	})
 }
 
-// Opening and closing the view of one page.
+// BenchmarkPage measures opening and closing the view of one page.
 func BenchmarkPage(b *testing.B) {
 	c, request := storeChain(b, 64)
 	lease, err := c.Fetch(b.Context(), request)
@@ -77,7 +77,7 @@ func BenchmarkPage(b *testing.B) {
 	for b.Loop() {
 		view, ok := lease.Page(row, 0)
 		if !ok {
-			b.Fatal("no page")
+			b.Fatal("Page returned no view of a leased page")
 		}
 		if err := view.Close(); err != nil {
 			b.Fatal(err)
@@ -135,7 +135,7 @@ func benchmarkTransfer(b *testing.B, bytes int64, transfer func(c *client.Client
 		b.Fatal(err)
 	}
 
-	if err := transfer(c, ns); err != nil { // warm up and store the pages
+	if err := transfer(c, ns); err != nil { // warms up, and stores the pages for later fetches
 		b.Fatal(err)
 	}
 

@@ -39,20 +39,20 @@ type Client struct {
 	buffers     pagestream.BufferPool // free page buffers of remote leases
 	stagedBytes atomic.Int64          // bytes held by remote reservations
 	lastLeaseID atomic.Uint64         // last ID assigned to a remote lease
-	counts      counts
+	counts      clientCounters
 
 	sessions sessionRegistry
 
 	namespaces atomic.Pointer[map[paging.NamespaceID]*namespace] // copy-on-write under mu
 
-	mu           sync.Mutex
-	connectErr   error         // why link is nil
-	changed      chan struct{} // closed and replaced when the connection state changes
-	closedLinks  []*link       // closed links with open views or reservations
-	previousID   []byte        // ID of the most recently ended attachment
-	previousLink *link         // its link, until the last view is closed
-	closed       bool
-	closeErr     error
+	mu                   sync.Mutex
+	connectErr           error         // the error that calls return while link is nil
+	changed              chan struct{} // closed and replaced when the connection state changes
+	closedLinks          []*link       // closed links with open views or reservations
+	previousAttachmentID []byte        // ID of the most recently ended attachment
+	previousLink         *link         // that attachment's link, until its last view is closed
+	closed               bool
+	closeErr             error
 
 	deferred []deferredAction // actions that wait for a fence; see runWhenReady
 }
@@ -129,12 +129,12 @@ func (c *Client) reconnectLoop(l *link) {
 			return
 		}
 
-		// Log each distinct error once, so that a long outage does not flood the log.
+		// Do not log the same error twice in a row, so that a long outage does not flood the log.
 		var err error
 		switch l, err = c.connect(c.ctx); {
 		case err == nil:
 			lastLogged = ""
-			c.counts.attached.Add(1)
+			c.counts.reconnects.Add(1)
 			c.log.Info("attached")
 		case err.Error() != lastLogged && c.ctx.Err() == nil:
 			lastLogged = err.Error()
@@ -149,7 +149,7 @@ func (c *Client) reconnectLoop(l *link) {
 	}
 }
 
-// awaitFailure waits for l to fail and then shuts it down.
+// awaitFailure waits for l to fail, and then clears the current link and shuts l down.
 func (c *Client) awaitFailure(l *link) {
 	<-l.Ctx.Done()
 	err := l.Err()
@@ -164,7 +164,7 @@ func (c *Client) awaitFailure(l *link) {
 
 	// Remember the attachment, so that the next handshake can tell the node to free its leases.
 	if l.shm != nil {
-		c.previousID = l.shm.id
+		c.previousAttachmentID = l.shm.id
 		c.previousLink = l
 		c.closedLinks = append(c.closedLinks, l)
 		c.pruneClosedLinksLocked()
@@ -256,7 +256,7 @@ func (c *Client) currentLink() (*link, error) {
 		return l, nil
 	}
 
-	c.counts.unavailable.Add(1)
+	c.counts.unavailableCalls.Add(1)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
@@ -298,9 +298,9 @@ func (c *Client) Close() error {
 	// Report the views and reservations that still keep memory mapped.
 	var errs []error
 	for _, l := range c.closedLinks {
-		if leases, n := l.shm.leases.openViews(); n > 0 {
+		if leaseIDs, views := l.shm.leases.openViews(); views > 0 {
 			errs = append(errs,
-				fmt.Errorf("client closed with %d views open on leases %d: %w", n, leases, paging.ErrInvalid))
+				fmt.Errorf("client closed with %d views open on leases %d: %w", views, leaseIDs, paging.ErrInvalid))
 		}
 		if n := l.reservations.count(); n > 0 {
 			errs = append(errs, fmt.Errorf("client closed with %d reservations open: %w", n, paging.ErrInvalid))

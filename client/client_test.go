@@ -36,12 +36,8 @@ func TestWriteAndReadInPlace(t *testing.T) {
 	lease := mustFetch(t, c, ns, chain(1, 120))
 	restNotFound := len(lease.Misses) == 1 && lease.Misses[0].Reason == client.ReasonNotFound
 	if lease.UsableBlocks != 100 || lease.Rows != 100 || !restNotFound {
-		t.Errorf(
-			"Fetch: got %d usable blocks, %d rows and misses %v; want 100, 100 and one not_found range",
-			lease.UsableBlocks,
-			lease.Rows,
-			lease.Misses,
-		)
+		t.Errorf("Fetch: got %d usable blocks, %d rows and misses %v; want 100, 100 and one not_found range",
+			lease.UsableBlocks, lease.Rows, lease.Misses)
 	}
 	if err := verifyLease(lease, hashes, testParts); err != nil {
 		t.Error(err)
@@ -132,13 +128,13 @@ func TestFetchSetAndCompleteMiss(t *testing.T) {
 	}
 
 	lease.ReleaseAsync()
-	testutil.Eventually(t, "one-way release", func() bool { return n.leaseCount() == 0 })
+	testutil.Eventually(t, "the asynchronous release to reach the node", func() bool { return n.leaseCount() == 0 })
 
-	none := mustFetch(t, c, ns, chain(2, 3))
-	if none.ID != 0 || none.UsableBlocks != 0 {
-		t.Errorf("complete miss returned lease %d with %d blocks", none.ID, none.UsableBlocks)
+	missLease := mustFetch(t, c, ns, chain(2, 3))
+	if missLease.ID != 0 || missLease.UsableBlocks != 0 {
+		t.Errorf("complete miss returned lease %d with %d blocks", missLease.ID, missLease.UsableBlocks)
 	}
-	if err := none.Release(t.Context()); err != nil {
+	if err := missLease.Release(t.Context()); err != nil {
 		t.Errorf("release of an empty lease: %v", err)
 	}
 }
@@ -201,7 +197,7 @@ func TestArgumentsAreChecked(t *testing.T) {
 		call func() error
 		want error
 	}{
-		"no hashes is a miss": {func() error {
+		"fetch without hashes succeeds": {func() error {
 			lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns})
 			if err != nil {
 				return err
@@ -216,11 +212,11 @@ func TestArgumentsAreChecked(t *testing.T) {
 			_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: paging.NamespaceID{1}, Hashes: chain(1, 1)})
 			return err
 		}, paging.ErrUnknownNamespace},
-		"expired": {func() error {
+		"expired context": {func() error {
 			_, err := c.Fetch(expired, client.FetchRequest{Namespace: ns, Hashes: chain(1, 1)})
 			return err
 		}, paging.ErrExpired},
-		"expired matches DeadlineExceeded": {func() error {
+		"expired context matches DeadlineExceeded": {func() error {
 			_, err := c.Lookup(expired, ns, chain(1, 1), paging.PartSet{})
 			return err
 		}, context.DeadlineExceeded},
@@ -339,7 +335,7 @@ func TestCloseReportsOpenViews(t *testing.T) {
 	}
 
 	if err := c.Close(); !errors.Is(err, paging.ErrInvalid) || !strings.Contains(err.Error(), "1 views open") {
-		t.Errorf("close with an open view: %v", err)
+		t.Errorf("Close with an open view = %v, want ErrInvalid that reports the view", err)
 	}
 	if err := checkPage(hashes[2], 0, view.Bytes()); err != nil {
 		t.Errorf("after close: %v", err)
@@ -356,7 +352,7 @@ func TestCloseReportsOpenViews(t *testing.T) {
 		t.Errorf("close of the view: %v", err)
 	}
 
-	testutil.Eventually(t, "end of the fd socket after the last view", func() bool {
+	testutil.Eventually(t, "the fd socket to close after the last view", func() bool {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		return n.fdConnsClosed == 1
@@ -377,7 +373,7 @@ func TestReleaseWithOpenViews(t *testing.T) {
 	secondView, _ := lease.Page(1, 1)
 	err := lease.Release(t.Context())
 	if !errors.Is(err, paging.ErrInvalid) || !strings.Contains(err.Error(), "2 views") {
-		t.Errorf("release with two views open: %v", err)
+		t.Errorf("Release with two views open = %v, want ErrInvalid that reports both", err)
 	}
 
 	if _, ok := lease.Page(0, 0); ok {
@@ -394,9 +390,9 @@ func TestReleaseWithOpenViews(t *testing.T) {
 	}
 
 	secondView.Close()
-	testutil.Eventually(t, "release by the last view", func() bool { return n.leaseCount() == 0 })
+	testutil.Eventually(t, "closing the last view to release the lease", func() bool { return n.leaseCount() == 0 })
 	if err := lease.Release(t.Context()); err != nil {
-		t.Errorf("release afterwards: %v", err)
+		t.Errorf("second Release: %v", err)
 	}
 }
 
@@ -413,18 +409,15 @@ func TestLastViewAcknowledgesRevocation(t *testing.T) {
 	withoutView := mustFetch(t, c, ns, hashes)
 	view, _ := withView.Page(1, 0)
 	n.revokeAllLeases()
-	acknowledged := func(id uint64) bool {
+	isAcknowledged := func(id uint64) bool {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		return slices.Contains(n.revokedLeases, id)
 	}
 
-	testutil.Eventually(
-		t,
-		"acknowledgement of the lease without views",
-		func() bool { return acknowledged(withoutView.ID) },
-	)
-	if acknowledged(withView.ID) {
+	testutil.Eventually(t, "the revocation of the lease without views to be acknowledged",
+		func() bool { return isAcknowledged(withoutView.ID) })
+	if isAcknowledged(withView.ID) {
 		t.Fatal("revocation acknowledged while a view is open")
 	}
 	if _, ok := withView.Page(0, 0); ok {
@@ -442,7 +435,7 @@ func TestLastViewAcknowledgesRevocation(t *testing.T) {
 		t.Errorf("the view of a revoked lease: %v", err)
 	}
 
-	testutil.Eventually(t, "acknowledgement after the last view", func() bool { return acknowledged(withView.ID) })
+	testutil.Eventually(t, "acknowledgement after the last view", func() bool { return isAcknowledged(withView.ID) })
 	for _, lease := range []*client.Lease{withView, withoutView} {
 		if err := lease.Release(t.Context()); err != nil {
 			t.Errorf("release after revocation: %v", err)
@@ -518,13 +511,13 @@ func TestLeasesAreRenewedWhileHeld(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	renewed := func() int {
+	renewalCount := func() int {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		return len(n.renewedLeases)
 	}
 
-	testutil.Eventually(t, "renewals", func() bool { return renewed() >= 3 })
+	testutil.Eventually(t, "three renewals", func() bool { return renewalCount() >= 3 })
 	if err := lease.Release(t.Context()); err != nil {
 		t.Error(err)
 	}
@@ -617,7 +610,7 @@ func TestPrefetch(t *testing.T) {
 		t.Errorf("the prefetch ended with %v, %v; want no reason or error", reason, err)
 	}
 
-	// Without one, the prefetch keeps running until it is cancelled or the node stops.
+	// With priority 0, the prefetch keeps running until it is cancelled or the node stops.
 	running, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: chain(1, 9)})
 	if err != nil {
 		t.Fatal(err)

@@ -44,19 +44,21 @@ type Config struct {
 	// Ranks lists the ranks that this process reads and writes. Empty means all.
 	Ranks []uint32
 
-	// DevicePool requests access to the node's HBM tier, if it has one. It requires Socket. See
-	// Client.Pool.
+	// DevicePool requests access to the node's HBM tier (pages in GPU memory), if it has one. It
+	// requires Socket. See Client.Pool.
 	DevicePool bool
-	// ReleasePoolExtent is called when the node recalls an extent that Pool.Descriptor has exported.
-	// It must unmap the extent from the device and close the descriptor before it returns. If it is
-	// nil, such extents stay charged to the tenant, unused, until the client closes.
+	// ReleasePoolExtent is called when the node takes back an extent (one allocation of the pool)
+	// that Pool.Descriptor has exported. It must unmap the extent from the device and close the
+	// descriptor before it returns. If it is nil, such extents stay charged to the tenant, unused,
+	// until the client closes.
 	ReleasePoolExtent func(id paging.ExtentID)
 	// Device is the GPU that the engine runs on: its UUID, or the node's name for it, such as "cuda:3".
 	// By default, the node's devices are assigned to the ranks in order.
 	Device string
 	// DeviceStagingBytes is the size of the writable device memory used by reservations with TierHBM.
 	DeviceStagingBytes int64
-	// Fences requests fence slots. See Client.Fences.
+	// Fences requests shared counters that order device work with the node's memory accesses. See
+	// Client.Fences.
 	Fences bool
 
 	// StagingBytes is the size of the memory for uncommitted pages. The default is chosen by the
@@ -68,7 +70,7 @@ type Config struct {
 
 	// PrefillRate is the engine's prefill speed in tokens per second, or 0 if unknown. The node
 	// uses it to compare the cost of migrating a session with recomputing it.
-	// Fetches also skip blocks that would load more slowly, unless they set ForceLoad.
+	// Fetches also skip blocks that are faster to recompute than to load, unless they set ForceLoad.
 	PrefillRate float64
 
 	// CallTimeout limits calls whose context has no deadline, on top of any timeout in the request.
@@ -97,10 +99,10 @@ type Config struct {
 }
 
 const (
-	defaultStagingBytes = 64 << 20
-	defaultPrivateBytes = 1 << 30
-	defaultDialTimeout  = 2 * time.Second
-	defaultMaxHold      = 10 * time.Minute
+	defaultStagingBytes     = 64 << 20
+	defaultReadBufferBytes  = 1 << 30
+	defaultDialTimeout      = 2 * time.Second
+	defaultMaxLeaseDuration = 10 * time.Minute
 )
 
 // withDefaults returns a copy of c with defaults in place of zero values, and with Ranks sorted.
@@ -109,11 +111,11 @@ func (c Config) withDefaults() Config {
 		c.StagingBytes = defaultStagingBytes
 	}
 
-	c.ReadBufferBytes = cmp.Or(c.ReadBufferBytes, defaultPrivateBytes)
+	c.ReadBufferBytes = cmp.Or(c.ReadBufferBytes, defaultReadBufferBytes)
 	c.CallTimeout = cmp.Or(c.CallTimeout, conn.DefaultCallTimeout)
 	c.StallTimeout = cmp.Or(c.StallTimeout, conn.DefaultStallTimeout)
 	c.DialTimeout = cmp.Or(c.DialTimeout, defaultDialTimeout)
-	c.MaxLeaseDuration = cmp.Or(c.MaxLeaseDuration, defaultMaxHold)
+	c.MaxLeaseDuration = cmp.Or(c.MaxLeaseDuration, defaultMaxLeaseDuration)
 
 	if c.framePool == nil {
 		c.framePool = pagestream.NewFramePool()
@@ -141,40 +143,40 @@ func (c *Config) endpoint() conn.Endpoint {
 // validate reports all invalid fields at once.
 func (c *Config) validate() error {
 	errs := []error{c.endpoint().Validate()}
-	invalid := func(format string, args ...any) {
+	addError := func(format string, args ...any) {
 		errs = append(errs, fmt.Errorf("client config: "+format+": %w", append(args, paging.ErrInvalid)...))
 	}
 
 	for name, s := range map[string]string{"Engine": c.Engine, "EngineVersion": c.EngineVersion, "Group": c.Group} {
 		if len(s) > wire.MaxNameBytes {
-			invalid("%s has %d bytes, at most %d", name, len(s), wire.MaxNameBytes)
+			addError("%s has %d bytes, at most %d", name, len(s), wire.MaxNameBytes)
 		}
 	}
 
 	secretBytes := len(c.GroupSecret)
 	if (c.Group != "" || secretBytes > 0) && (secretBytes < wire.MinSecretBytes || secretBytes > wire.MaxSecretBytes) {
-		invalid("GroupSecret has %d bytes, want %d to %d", secretBytes, wire.MinSecretBytes, wire.MaxSecretBytes)
+		addError("GroupSecret has %d bytes, want %d to %d", secretBytes, wire.MinSecretBytes, wire.MaxSecretBytes)
 	}
 	if c.Group == "" && len(c.GroupSecret) > 0 {
-		invalid("GroupSecret requires Group")
+		addError("GroupSecret requires Group")
 	}
 
 	if c.StagingBytes < 0 || c.ReadBufferBytes < 0 || c.DeviceStagingBytes < 0 {
-		invalid("StagingBytes, ReadBufferBytes and DeviceStagingBytes must not be negative")
+		addError("StagingBytes, ReadBufferBytes and DeviceStagingBytes must not be negative")
 	}
 	if c.PrefillRate != 0 && (!(c.PrefillRate >= 1) || math.IsInf(c.PrefillRate, 0)) { // also rejects NaN
-		invalid("PrefillRate is %v, want at least 1 token per second, or 0 if unknown", c.PrefillRate)
+		addError("PrefillRate is %v, want at least 1 token per second, or 0 if unknown", c.PrefillRate)
 	}
 	if c.CallTimeout < 0 || c.StallTimeout < 0 || c.DialTimeout < 0 || c.MaxLeaseDuration < 0 {
-		invalid("timeouts must not be negative")
+		addError("timeouts must not be negative")
 	}
 	return errors.Join(errs...)
 }
 
 // fetchPrefillRate returns the prefill rate to send with a fetch. The node skips blocks that would
 // load more slowly than that rate, so 0 makes it load all of them.
-func (c *Config) fetchPrefillRate(mustLoad bool) float64 {
-	if mustLoad {
+func (c *Config) fetchPrefillRate(forceLoad bool) float64 {
+	if forceLoad {
 		return 0
 	}
 	return c.PrefillRate

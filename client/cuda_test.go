@@ -108,7 +108,7 @@ func TestCUDAEndToEnd(t *testing.T) {
 
 	hbmLease := fetchToHBM(t, c, ns, deviceHashes)
 	if hbmLease.UsableBlocks != 5 || hbmLease.Tiers[0] != client.TierHBM {
-		t.Errorf("%d blocks from %v after a commit on the device", hbmLease.UsableBlocks, hbmLease.Tiers)
+		t.Errorf("got %d blocks from %v, want 5 from HBM", hbmLease.UsableBlocks, hbmLease.Tiers)
 	}
 
 	e.checkLease(hbmLease, deviceHashes)
@@ -268,8 +268,8 @@ func (e *cudaEngine) checkFences(ns paging.NamespaceID, hashes []paging.BlockHas
 
 	const (
 		startGate = iota // raised by the test to let the device proceed
-		written          // raised by the device after it has written the pages
-		read             // raised by the device after it has read a page
+		writeDone        // raised by the device after it has written the pages
+		readDone         // raised by the device after it has read a page
 	)
 	fenceAddr := func(slot int) gpu.Addr { return slots.Addr() + gpu.Addr(8*slot) }
 	reservation, err := e.c.Reserve(e.t.Context(),
@@ -295,21 +295,21 @@ func (e *cudaEngine) checkFences(ns paging.NamespaceID, hashes []paging.BlockHas
 		}
 	}
 
-	if err := errors.Join(append(errs, e.stream.Signal(fenceAddr(written), 1))...); err != nil {
+	if err := errors.Join(append(errs, e.stream.Signal(fenceAddr(writeDone), 1))...); err != nil {
 		e.t.Fatal(err)
 	}
 
 	// A commit times out while the device is blocked, and succeeds once it has written.
-	early := fences.At(written, 1)
-	early.Timeout = time.Millisecond
-	_, err = reservation.Commit(e.t.Context(), client.CommitOptions{Wait: early})
+	shortWait := fences.At(writeDone, 1)
+	shortWait.Timeout = time.Millisecond
+	_, err = reservation.Commit(e.t.Context(), client.CommitOptions{Wait: shortWait})
 	if !errors.Is(err, paging.ErrExpired) {
-		e.t.Errorf("commit before the device has written: %v", err)
+		e.t.Errorf("commit before the device has written: got %v, want ErrExpired", err)
 	}
 
 	done := make(chan error, 1)
 	go func() {
-		_, err := reservation.Commit(e.t.Context(), client.CommitOptions{Wait: fences.At(written, 1)})
+		_, err := reservation.Commit(e.t.Context(), client.CommitOptions{Wait: fences.At(writeDone, 1)})
 		done <- err
 	}()
 
@@ -332,8 +332,8 @@ func (e *cudaEngine) checkFences(ns paging.NamespaceID, hashes []paging.BlockHas
 		e.stream.Copy(
 			[]gpu.Copy{{Dst: e.hostMem.Addr(), Src: e.deviceAddr(slot, gpu.ReadOnly), Bytes: int64(slot.Bytes)}},
 		),
-		e.stream.Signal(fenceAddr(read), 1),
-		lease.ReleaseAfter(e.t.Context(), fences.At(read, 1)),
+		e.stream.Signal(fenceAddr(readDone), 1),
+		lease.ReleaseAfter(e.t.Context(), fences.At(readDone, 1)),
 	)
 	if err != nil {
 		e.t.Fatal(err)
@@ -344,7 +344,7 @@ func (e *cudaEngine) checkFences(ns paging.NamespaceID, hashes []paging.BlockHas
 	if err != nil {
 		e.t.Fatal(err)
 	}
-	if fences.Load(read) != 1 {
+	if fences.Load(readDone) != 1 {
 		e.t.Error("the device finished reading but did not signal the fence")
 	}
 
@@ -375,7 +375,7 @@ func (e *cudaEngine) checkInvalidRegion(ns paging.NamespaceID) {
 	}
 
 	if _, err := e.c.RegisterRegion(e.t.Context(), request); !errors.Is(err, paging.ErrInvalid) {
-		e.t.Errorf("registering a regular file: %v", err)
+		e.t.Errorf("registering a regular file: got %v, want ErrInvalid", err)
 	}
 	if err := f.Close(); err != nil {
 		e.t.Error(err)
@@ -383,7 +383,7 @@ func (e *cudaEngine) checkInvalidRegion(ns paging.NamespaceID) {
 }
 
 // checkRegion commits pages from an engine allocation and fetches them into other blocks of it.
-// Part 0 has two pieces and part 1 has one.
+// In the allocation, a page of part 0 is split into two pieces, and a page of part 1 is contiguous.
 func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHash) {
 	e.t.Helper()
 	const blocks, kvPageBytes, indexPageBytes = 16, 16 << 10, 4096
@@ -409,19 +409,19 @@ func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHas
 	}
 
 	// The same memory can be registered twice, but not with a wrong length.
-	other, err := e.c.RegisterRegion(e.t.Context(), request) // K and V may share an allocation
+	duplicate, err := e.c.RegisterRegion(e.t.Context(), request) // K and V may share an allocation
 	if err != nil {
 		e.t.Fatal(err)
 	}
 
 	region, err := e.c.RegisterRegion(e.t.Context(), request)
-	if err := errors.Join(err, other.Unregister(e.t.Context())); err != nil {
+	if err := errors.Join(err, duplicate.Unregister(e.t.Context())); err != nil {
 		e.t.Fatal(err)
 	}
 
 	request.Bytes *= 2
 	if _, err := e.c.RegisterRegion(e.t.Context(), request); !errors.Is(err, paging.ErrInvalid) {
-		e.t.Errorf("a region longer than its memory: %v", err)
+		e.t.Errorf("a region longer than its memory: got %v, want ErrInvalid", err)
 	}
 	if err := f.Close(); err != nil {
 		e.t.Error(err)
@@ -457,7 +457,7 @@ func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHas
 	for i, hash := range hashes {
 		fillPage(hash, 0, e.hostBytes[:kvPageBytes])
 		fillPage(hash, 1, e.hostBytes[kvPageBytes:][:indexPageBytes])
-		copyPages(srcBlocks[i], true)
+		copyPages(srcBlocks[i], true /* toRegion */)
 	}
 
 	reservation, err := e.c.Reserve(e.t.Context(),
@@ -483,22 +483,19 @@ func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHas
 			e.t.Fatal(err)
 		}
 
-		got, err := e.c.FetchInto(
-			e.t.Context(),
-			client.FetchIntoRequest{
-				Namespace: ns,
-				Hashes:    hashes,
-				Region:    region,
-				Blocks:    dstBlocks,
-				Timeout:   20 * time.Second,
-			},
-		)
+		got, err := e.c.FetchInto(e.t.Context(), client.FetchIntoRequest{
+			Namespace: ns,
+			Hashes:    hashes,
+			Region:    region,
+			Blocks:    dstBlocks,
+			Timeout:   20 * time.Second,
+		})
 		if err != nil || got.UsableBlocks != len(hashes) || got.Tiers[0] != tier {
 			e.t.Fatalf("from %v: %+v, %v", tier, got, err)
 		}
 
 		for i, hash := range hashes {
-			copyPages(dstBlocks[i], false)
+			copyPages(dstBlocks[i], false /* toRegion */)
 			err := errors.Join(
 				checkPage(hash, 0, e.hostBytes[:kvPageBytes]),
 				checkPage(hash, 1, e.hostBytes[kvPageBytes:][:indexPageBytes]),

@@ -82,12 +82,8 @@ func TestDaemonLocalAndRemote(t *testing.T) {
 
 		lease := mustFetch(t, c, ns, chain(1, 70))
 		if lease.UsableBlocks != 60 || len(lease.Misses) == 0 || lease.Misses[0].Block != 60 {
-			t.Errorf(
-				"remote=%v: got %d blocks and misses %v, want 60 blocks and then a miss",
-				remote,
-				lease.UsableBlocks,
-				lease.Misses,
-			)
+			t.Errorf("remote=%v: got %d blocks and misses %v, want 60 blocks and then a miss",
+				remote, lease.UsableBlocks, lease.Misses)
 		}
 		if err := errors.Join(c.Renew(t.Context(), 0), c.Renew(t.Context(), time.Minute, lease)); err != nil {
 			t.Errorf("remote=%v: %v", remote, err)
@@ -96,20 +92,17 @@ func TestDaemonLocalAndRemote(t *testing.T) {
 			t.Errorf("remote=%v: %v", remote, err)
 		}
 
-		set, err := c.Fetch(
-			t.Context(),
-			client.FetchRequest{
-				Namespace: ns,
-				Hashes:    []paging.BlockHash{hashes[50], chain(9, 1)[0], hashes[3]},
-				Mode:      client.ModeSet,
-			},
-		)
-		if err != nil || set.UsableBlocks != 2 || set.Rows != 3 {
-			t.Fatalf("remote=%v: set fetch = %+v, %v; want 2 usable of 3 rows", remote, set, err)
+		setLease, err := c.Fetch(t.Context(), client.FetchRequest{
+			Namespace: ns,
+			Hashes:    []paging.BlockHash{hashes[50], chain(9, 1)[0], hashes[3]},
+			Mode:      client.ModeSet,
+		})
+		if err != nil || setLease.UsableBlocks != 2 || setLease.Rows != 3 {
+			t.Fatalf("remote=%v: set fetch = %+v, %v; want 2 usable of 3 rows", remote, setLease, err)
 		}
 
 		for row, hash := range map[int]paging.BlockHash{0: hashes[50], 2: hashes[3]} {
-			view, ok := set.Page(row, 1)
+			view, ok := setLease.Page(row, 1)
 			if !ok {
 				t.Errorf("remote=%v: row %d of the set has no page", remote, row)
 				continue
@@ -119,12 +112,12 @@ func TestDaemonLocalAndRemote(t *testing.T) {
 			}
 		}
 
-		if _, ok := set.Page(1, 0); ok {
+		if _, ok := setLease.Page(1, 0); ok {
 			t.Errorf("remote=%v: got a page of a block that is not stored", remote)
 		}
-		set.ReleaseAsync()
+		setLease.ReleaseAsync()
 	}
-	testutil.Eventually(t, "no lease left", func() bool { return n.Metrics().Leases == 0 })
+	testutil.Eventually(t, "all leases to be released", func() bool { return n.Metrics().Leases == 0 })
 }
 
 // A fetch can continue the prefix that an existing lease holds.
@@ -166,16 +159,16 @@ func TestDaemonRetentionAndPrefetch(t *testing.T) {
 	mustWrite(t, c, ns, hashes)
 
 	// checkOutcomes fails the test unless every outcome is one of want.
-	checkOutcomes := func(verb string, outcomes []client.ItemOutcome, err error, want ...client.ItemOutcome) {
+	checkOutcomes := func(op string, outcomes []client.ItemOutcome, err error, want ...client.ItemOutcome) {
 		t.Helper()
 		if err != nil {
-			t.Errorf("%s: %v", verb, err)
+			t.Errorf("%s: %v", op, err)
 			return
 		}
 
 		for i, o := range outcomes {
 			if !slices.Contains(want, o) {
-				t.Errorf("%s: block %d: %v, want %v", verb, i, o, want)
+				t.Errorf("%s: block %d: %v, want %v", op, i, o, want)
 			}
 		}
 	}
@@ -191,7 +184,7 @@ func TestDaemonRetentionAndPrefetch(t *testing.T) {
 	checkOutcomes("retain of missing blocks", outcomes, err, client.ItemMissing)
 	outcomes, err = c.Demote(t.Context(), ns, hashes, client.TierRAM)
 	checkOutcomes("demote", outcomes, err, client.ItemAccepted, client.ItemDeferred)
-	testutil.Eventually(t, "demotion", func() bool {
+	testutil.Eventually(t, "all blocks to be demoted to NVMe", func() bool {
 		prefix, err := c.Lookup(t.Context(), ns, hashes, paging.PartSet{})
 		return err == nil && prefix.UsableBlocks == 8 &&
 			!slices.ContainsFunc(prefix.Tiers, func(tier client.Tier) bool { return tier != client.TierNVMe })
@@ -276,24 +269,24 @@ func TestDaemonRestart(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	again, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: 20 * time.Second})
-	if err != nil || again.UsableBlocks != 20 {
-		t.Fatalf("durable pages after the restart: %+v, %v", again, err)
+	newLease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: 20 * time.Second})
+	if err != nil || newLease.UsableBlocks != 20 {
+		t.Fatalf("durable pages after the restart: %+v, %v", newLease, err)
 	}
-	if err := verifyLease(again, hashes, testParts); err != nil {
+	if err := verifyLease(newLease, hashes, testParts); err != nil {
 		t.Error(err)
 	}
-	if again.Tiers[0] != client.TierNVMe {
-		t.Errorf("served from %v, want NVMe", again.Tiers[0])
+	if newLease.Tiers[0] != client.TierNVMe {
+		t.Errorf("served from %v, want NVMe", newLease.Tiers[0])
 	}
 
 	if err := checkPage(hashes[3], 0, view.Bytes()); err != nil {
 		t.Errorf("an open view after reconnecting: %v", err)
 	}
-	if err := errors.Join(view.Close(), lease.Release(t.Context()), again.Release(t.Context())); err != nil {
+	if err := errors.Join(view.Close(), lease.Release(t.Context()), newLease.Release(t.Context())); err != nil {
 		t.Error(err)
 	}
-	testutil.Eventually(t, "no lease left", func() bool { return n.Metrics().Leases == 0 })
+	testutil.Eventually(t, "all leases to be released", func() bool { return n.Metrics().Leases == 0 })
 }
 
 // Writes exceed RAM while 32 readers read in place. No reader may see a wrong or lost page.
@@ -303,7 +296,7 @@ func TestDaemonUnderEvictionPressure(t *testing.T) {
 	n := startDaemon(t, func(cfg *config.Config) { cfg.RAMBytes = 8 << 20 })
 	c := openClient(t, localDaemonConfig(n))
 	ns := registerNamespace(t, c)
-	const chains, length = 40, 20 // 16 MiB
+	const chains, length = 40, 20 // 16 MiB in total, twice the size of RAM
 	var work sync.WaitGroup
 	for w := range 4 {
 		work.Go(func() {
@@ -347,7 +340,7 @@ func TestDaemonUnderEvictionPressure(t *testing.T) {
 	}
 
 	work.Wait()
-	testutil.Eventually(t, "no lease left", func() bool {
+	testutil.Eventually(t, "all leases to be released", func() bool {
 		m := n.Metrics()
 		return m.Leases == 0 && m.Hierarchy.LeasedBytes == 0
 	})
@@ -357,6 +350,7 @@ func TestDaemonUnderEvictionPressure(t *testing.T) {
 	}
 }
 
+// Eight writers complete although the staging area has room for only one page at a time.
 func TestDaemonWithOnePageOfStaging(t *testing.T) {
 	t.Parallel()
 

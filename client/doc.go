@@ -1,10 +1,13 @@
 // Package client is the Go client for kvtier. Operator calls are in package admin.
+// A block is the KV cache of a fixed number of tokens. It is stored as one page per part, such as
+// one page per tensor-parallel rank.
 //
 // # Local and remote clients
 //
 // With Config.Socket, the client attaches to a node on the same machine. It receives file
-// descriptors over the fd socket, maps its tenant's extents read-only and its staging area
-// read-write, and accesses pages in place. With Config.Address, the same API streams pages over
+// descriptors over a second Unix socket, the fd socket, and accesses pages in place. It maps the
+// extents (shared memory allocations) that hold its tenant's pages read-only, and the staging area
+// in which it prepares new pages read-write. With Config.Address, the same API streams pages over
 // gRPC into private memory.
 //
 // # Reading
@@ -12,10 +15,10 @@
 // Fetch returns a Lease, which pins a set of pages. Lease.Page opens a View of one page without
 // copying it. Close every view, and end every lease with Release or ReleaseAsync.
 //
-// The node does not reuse leased memory while it believes that the client is alive. That belief can
-// be wrong, for example if the process is suspended for a long time. Each slot therefore has a
-// generation number, and View.Close returns ErrLost if it has changed. Treat a lost page as a miss
-// and discard anything computed from it.
+// The node does not reuse leased memory while it believes that the client is alive. The node can be
+// wrong, for example if the process is suspended for a long time. Each slot (the location of one
+// page) therefore has a generation number, and View.Close returns ErrLost if it has changed. Treat
+// a lost page as a miss and discard anything computed from it.
 //
 // # Writing
 //

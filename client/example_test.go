@@ -60,14 +60,14 @@ func Example() {
 
 	lease, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: hashes})
 	if err != nil {
-		panic(err) // paging.ErrUnavailable is a miss: compute the blocks
+		panic(err) // a real engine treats paging.ErrUnavailable as a miss and computes the blocks
 	}
 	defer lease.ReleaseAsync()
 
 	for row := range lease.UsableBlocks {
 		view, ok := lease.Page(row, 0)
 		if !ok {
-			break // revoked meanwhile: a miss
+			break // the node has revoked the lease, so treat the remaining blocks as a miss
 		}
 		first := view.Bytes()[0] // the attention kernel reads it in place
 		if err := view.Close(); err != nil {

@@ -27,8 +27,9 @@ import (
 
 const testTenant = "default"
 
-// fakeNode is a fake node that implements the protocol with real sealed extents. It has no tiers
-// and no eviction, and lets tests inject faults and protocol violations.
+// fakeNode implements the node's side of the protocol for client tests. It keeps pages in real
+// extents (sealed shared-memory files), but has no tiers and no eviction. Tests can inject faults
+// and protocol violations.
 type fakeNode struct {
 	kvtierv1.UnimplementedPagesServiceServer
 
@@ -438,12 +439,10 @@ func (n *fakeNode) Attach(stream grpc.BidiStreamingServer[kvtierv1.AttachRequest
 	}
 	n.mu.Unlock()
 
-	err = a.send(
-		&kvtierv1.AttachResponse{
-			RequestId: first.GetRequestId(),
-			Message:   &kvtierv1.AttachResponse_Welcome{Welcome: welcome},
-		},
-	)
+	err = a.send(&kvtierv1.AttachResponse{
+		RequestId: first.GetRequestId(),
+		Message:   &kvtierv1.AttachResponse_Welcome{Welcome: welcome},
+	})
 	if err != nil {
 		return err
 	}

@@ -295,6 +295,7 @@ func (n *fakeNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out
 		ttl = r.GetTtl().AsDuration()
 	}
 
+	// Grant the blocks in order, skipping repeated and stored ones, until staging is full.
 	reservation := &fakeReservation{deadline: time.Now().Add(ttl)}
 	seen := map[paging.BlockHash]bool{}
 	for i, hash := range hashes {
@@ -326,14 +327,14 @@ func (n *fakeNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out
 }
 
 // grantRow appends a row to the reservation, with one of a's staging slots for each part in pages.
-// It appends one encoded slot per part in parts to refs, and returns the result. key identifies the
-// block; its part is ignored.
+// It appends one encoded slot per part in parts to slotTable, and returns the result. key
+// identifies the block; its part is ignored.
 func (reservation *fakeReservation) grantRow(
 	a *fakeAttachment,
 	layout *paging.Layout,
 	parts, pages paging.PartSet,
 	key pageKey,
-	refs []byte,
+	slotTable []byte,
 ) []byte {
 	var keys []pageKey
 	var slots []paging.Slot
@@ -355,20 +356,19 @@ func (reservation *fakeReservation) grantRow(
 			keys = append(keys, key)
 			slots = append(slots, slot)
 		}
-		refs = paging.AppendSlot(refs, slot)
+		slotTable = paging.AppendSlot(slotTable, slot)
 	}
 	reservation.keys = append(reservation.keys, keys)
 	reservation.slots = append(reservation.slots, slots)
 	reservation.uncommitted = append(reservation.uncommitted, true)
-	return refs
+	return slotTable
 }
 
 // Commit copies the given rows from staging into extents and frees their staging slots.
 func (n *fakeNode) Commit(_ context.Context, r *kvtierv1.CommitRequest) (*kvtierv1.CommitResponse, error) {
 	if n.overloaded.Load() {
-		return nil, kvstatus.Status(
-			kvstatus.WithRetry(fmt.Errorf("calls in flight: %w", paging.ErrUnavailable), time.Millisecond),
-		)
+		err := fmt.Errorf("calls in flight: %w", paging.ErrUnavailable)
+		return nil, kvstatus.Status(kvstatus.WithRetry(err, time.Millisecond))
 	}
 
 	a, err := n.findAttachment(r.GetAttachment())
@@ -389,6 +389,7 @@ func (n *fakeNode) Commit(_ context.Context, r *kvtierv1.CommitRequest) (*kvtier
 		rows = append(rows, int(binary.LittleEndian.Uint32(b)))
 	}
 
+	// A row's outcome is the highest-numbered outcome of its pages, so that a duplicate page shows.
 	resp := &kvtierv1.CommitResponse{}
 	for _, row := range rows {
 		outcome := kvtierv1.WriteOutcome_WRITE_OUTCOME_COMMITTED
@@ -623,15 +624,9 @@ func (n *fakeNode) WritePages(
 
 		outcome := kvtierv1.WriteOutcome_WRITE_OUTCOME_CORRUPT
 		if paging.Checksum(page) == chunk.GetChecksum() {
+			key := pageKey{paging.NamespaceID(header.GetNamespaceId()), hashes[chunk.GetBlock()], int(chunk.GetPart())}
 			n.mu.Lock()
-			outcome, err = n.storeLocked(
-				pageKey{
-					paging.NamespaceID(header.GetNamespaceId()),
-					hashes[chunk.GetBlock()],
-					int(chunk.GetPart()),
-				},
-				page,
-			)
+			outcome, err = n.storeLocked(key, page)
 			n.mu.Unlock()
 			if err != nil {
 				return kvstatus.Status(err)

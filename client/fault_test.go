@@ -43,7 +43,7 @@ func TestOpenWithoutNode(t *testing.T) {
 	defer cancel()
 
 	if err := c.Ready(ctx); !errors.Is(err, paging.ErrUnavailable) || !errors.Is(err, context.DeadlineExceeded) {
-		t.Errorf("ready without a node: %v", err)
+		t.Errorf("Ready without a node = %v, want ErrUnavailable and DeadlineExceeded", err)
 	}
 
 	n.start(t)
@@ -70,7 +70,7 @@ func TestNodeRestart(t *testing.T) {
 
 	// Once the node stops, only the extent with the open view stays mapped.
 	n.stop()
-	testutil.Eventually(t, "calls without a node", func() bool {
+	testutil.Eventually(t, "calls to fail with ErrUnavailable", func() bool {
 		_, err := c.Lookup(t.Context(), ns, hashes, paging.PartSet{})
 		return errors.Is(err, paging.ErrUnavailable)
 	})
@@ -100,11 +100,11 @@ func TestNodeRestart(t *testing.T) {
 	}
 
 	mustWrite(t, c, ns, chain(2, 10)) // the namespace was registered again
-	again := mustFetch(t, c, ns, chain(2, 10))
-	if err := verifyLease(again, chain(2, 10), testParts); err != nil {
+	newLease := mustFetch(t, c, ns, chain(2, 10))
+	if err := verifyLease(newLease, chain(2, 10), testParts); err != nil {
 		t.Error(err)
 	}
-	if err := again.Release(t.Context()); err != nil {
+	if err := newLease.Release(t.Context()); err != nil {
 		t.Error(err)
 	}
 
@@ -152,7 +152,7 @@ func TestReattachReportsPreviousAttachment(t *testing.T) {
 		t.Errorf("previous attachment not reported although no view is open: %x", got)
 	}
 
-	testutil.Eventually(t, "end of the first fd socket", func() bool { return closedFDConns() == 1 })
+	testutil.Eventually(t, "the first fd socket to close", func() bool { return closedFDConns() == 1 })
 
 	if err := c.Ready(t.Context()); err != nil {
 		t.Fatal(err)
@@ -176,7 +176,7 @@ func TestReattachReportsPreviousAttachment(t *testing.T) {
 	if err := view.Close(); err != nil {
 		t.Error(err)
 	}
-	testutil.Eventually(t, "end of the second fd socket", func() bool { return closedFDConns() == 2 })
+	testutil.Eventually(t, "the second fd socket to close", func() bool { return closedFDConns() == 2 })
 }
 
 func TestOpenFailsIfNodeRejectsClient(t *testing.T) {
@@ -212,7 +212,7 @@ func TestBreaker(t *testing.T) {
 	n.freeze()
 	var calls sync.WaitGroup
 	for name, call := range map[string]func() error{
-		"on the stream": func() error {
+		"Attach stream": func() error {
 			_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)})
 			return err
 		},
@@ -220,7 +220,7 @@ func TestBreaker(t *testing.T) {
 	} {
 		calls.Go(func() {
 			if err := call(); !errors.Is(err, paging.ErrUnavailable) {
-				t.Errorf("call %s to a silent node: %v", name, err)
+				t.Errorf("%s call to a frozen node: got %v, want ErrUnavailable", name, err)
 			}
 		})
 	}
@@ -229,7 +229,7 @@ func TestBreaker(t *testing.T) {
 	// opens.
 	calls.Wait()
 
-	// The Unavailable counter below proves that these calls were never sent.
+	// The UnavailableCalls counter below proves that these calls were never sent.
 	for range 1000 {
 		_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)})
 		if !errors.Is(err, paging.ErrUnavailable) {
@@ -241,15 +241,12 @@ func TestBreaker(t *testing.T) {
 		t.Errorf("release while the breaker is open: %v", err)
 	}
 	if got := c.Metrics(); got.Stalls == 0 || got.UnavailableCalls < 1000 {
-		t.Errorf(
-			"counted %d stalls and %d unavailable calls, want at least 1 and 1000",
-			got.Stalls,
-			got.UnavailableCalls,
-		)
+		t.Errorf("counted %d stalls and %d unavailable calls, want at least 1 and 1000",
+			got.Stalls, got.UnavailableCalls)
 	}
 
 	n.unfreeze()
-	testutil.Eventually(t, "calls after the node is back", func() bool {
+	testutil.Eventually(t, "calls to succeed again", func() bool {
 		return c.Renew(t.Context(), 0) == nil
 	})
 
@@ -282,7 +279,7 @@ func TestReleasesReachNodeAfterRecovery(t *testing.T) {
 		t.Errorf("abort on an unresponsive node: %v", err)
 	}
 
-	testutil.Eventually(t, "the breaker",
+	testutil.Eventually(t, "the breaker to open",
 		func() bool { return errors.Is(c.Renew(t.Context(), 0), paging.ErrUnavailable) })
 	if err := reservations[1].Abort(t.Context()); err != nil {
 		t.Errorf("abort while the breaker is open: %v", err)
@@ -336,14 +333,14 @@ func TestAbandonedFetchIsReleased(t *testing.T) {
 		_, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)})
 		cancel()
 		if !errors.Is(err, paging.ErrExpired) || !errors.Is(err, context.DeadlineExceeded) {
-			t.Fatalf("fetch beyond its deadline: %v", err)
+			t.Fatalf("Fetch past its deadline = %v, want ErrExpired and DeadlineExceeded", err)
 		}
 		n.unfreeze()
 		if err := c.Renew(t.Context(), 0); err != nil { // a round trip flushes earlier requests
 			t.Fatal(err)
 		}
 	}
-	testutil.Eventually(t, "the release", func() bool { return n.leaseCount() == 0 })
+	testutil.Eventually(t, "the lease to be released", func() bool { return n.leaseCount() == 0 })
 }
 
 // A call that blocks the Attach stream does not block pings, and ends at Config.CallTimeout.
@@ -387,17 +384,17 @@ func TestMalformedResponsesAreRejected(t *testing.T) {
 	}
 
 	for name, corrupt := range map[string]func(*kvtierv1.FetchResponse){
-		"offset beyond the extent": editSlot(func(s *paging.Slot) { s.Offset = 1 << 40 }),
-		"offset that wraps":        editSlot(func(s *paging.Slot) { s.Offset = ^uint64(0) &^ 4095 }),
-		"end beyond the extent":    editSlot(func(s *paging.Slot) { s.Offset = 1<<20 - 4096; s.Bytes = 4097 }),
-		"offset in the table":      editSlot(func(s *paging.Slot) { s.Offset = 0 }),
-		"unaligned offset":         editSlot(func(s *paging.Slot) { s.Offset += 8 }),
-		"length of another part":   editSlot(func(s *paging.Slot) { s.Bytes = 16 << 10 }),
-		"length of 4 GiB":          editSlot(func(s *paging.Slot) { s.Bytes = 1<<32 - 1 }),
-		"a slot in staging":        editSlot(func(s *paging.Slot) { s.Extent = 1 }),
-		"unknown extent":           editSlot(func(s *paging.Slot) { s.Extent = 77 }),
-		"half a slot":              func(r *kvtierv1.FetchResponse) { r.Slots = r.GetSlots()[:48] },
-		"no slots":                 func(r *kvtierv1.FetchResponse) { r.Slots = nil },
+		"offset beyond the extent":   editSlot(func(s *paging.Slot) { s.Offset = 1 << 40 }),
+		"offset that wraps":          editSlot(func(s *paging.Slot) { s.Offset = ^uint64(0) &^ 4095 }),
+		"end beyond the extent":      editSlot(func(s *paging.Slot) { s.Offset = 1<<20 - 4096; s.Bytes = 4097 }),
+		"offset in generation table": editSlot(func(s *paging.Slot) { s.Offset = 0 }),
+		"unaligned offset":           editSlot(func(s *paging.Slot) { s.Offset += 8 }),
+		"length of another part":     editSlot(func(s *paging.Slot) { s.Bytes = 16 << 10 }),
+		"length of 4 GiB":            editSlot(func(s *paging.Slot) { s.Bytes = 1<<32 - 1 }),
+		"a slot in staging":          editSlot(func(s *paging.Slot) { s.Extent = 1 }),
+		"unknown extent":             editSlot(func(s *paging.Slot) { s.Extent = 77 }),
+		"truncated slot table":       func(r *kvtierv1.FetchResponse) { r.Slots = r.GetSlots()[:48] },
+		"no slots":                   func(r *kvtierv1.FetchResponse) { r.Slots = nil },
 		"more rows than blocks": func(r *kvtierv1.FetchResponse) {
 			r.Slots = append(r.GetSlots(), r.GetSlots()...)
 		},
@@ -461,7 +458,7 @@ func TestConcurrentReaders(t *testing.T) {
 	}
 
 	readers.Wait()
-	testutil.Eventually(t, "every release", func() bool { return n.leaseCount() == 0 })
+	testutil.Eventually(t, "all leases to be released", func() bool { return n.leaseCount() == 0 })
 	if got := c.Metrics(); got.Leases != 0 || got.Views != 0 {
 		t.Errorf("%d leases, %d views left", got.Leases, got.Views)
 	}
@@ -513,9 +510,10 @@ func TestReadersWritersAndRestarts(t *testing.T) {
 
 	// Restart the node five times, each time after the workers have made progress.
 	for range 5 {
-		testutil.Eventually(t, "attachment", func() bool { return c.Ready(ctx) == nil && c.Metrics().Fetches > 0 })
+		testutil.Eventually(t, "the client to attach and fetch",
+			func() bool { return c.Ready(ctx) == nil && c.Metrics().Fetches > 0 })
 		before := c.Metrics().Pages
-		testutil.Eventually(t, "reads", func() bool { return c.Metrics().Pages > before+200 })
+		testutil.Eventually(t, "200 more pages to be read", func() bool { return c.Metrics().Pages > before+200 })
 		n.stop()
 		n.start(t)
 	}
@@ -529,7 +527,7 @@ func TestReadersWritersAndRestarts(t *testing.T) {
 
 func TestCloseLeaksNothing(t *testing.T) {
 	n := startFakeNode(t)
-	descriptors := func() int {
+	countFDs := func() int {
 		fds, err := os.ReadDir("/proc/self/fd")
 		if err != nil {
 			t.Fatal(err)
@@ -549,8 +547,8 @@ func TestCloseLeaksNothing(t *testing.T) {
 	}
 
 	for remote, cfg := range clientConfigs(n) {
-		before := descriptors()
-		maps := countMappings(t)
+		before := countFDs()
+		mappingsBefore := countMappings(t)
 		for range 5 {
 			c, err := client.Open(t.Context(), cfg)
 			if err != nil {
@@ -576,13 +574,10 @@ func TestCloseLeaksNothing(t *testing.T) {
 			}
 		}
 
-		testutil.Eventually(t, fmt.Sprintf("remote=%v: descriptors", remote),
-			func() bool { return descriptors() <= before })
-		testutil.Eventually(
-			t,
-			fmt.Sprintf("remote=%v: mappings", remote),
-			func() bool { return countMappings(t) <= maps },
-		)
+		testutil.Eventually(t, fmt.Sprintf("remote=%v: file descriptors to be closed", remote),
+			func() bool { return countFDs() <= before })
+		testutil.Eventually(t, fmt.Sprintf("remote=%v: extents to be unmapped", remote),
+			func() bool { return countMappings(t) <= mappingsBefore })
 	}
 }
 
@@ -603,10 +598,10 @@ func TestReadyReturnsWhenNodeRecovers(t *testing.T) {
 		return errors.Is(err, paging.ErrUnavailable)
 	})
 
-	refused := c.Metrics().UnavailableCalls
+	callsBefore := c.Metrics().UnavailableCalls
 	ready := make(chan error)
 	go func() { ready <- c.Ready(t.Context()) }()
-	testutil.Eventually(t, "Ready to block", func() bool { return c.Metrics().UnavailableCalls > refused })
+	testutil.Eventually(t, "Ready to block", func() bool { return c.Metrics().UnavailableCalls > callsBefore })
 	n.unfreeze()
 	select {
 	case err := <-ready:

@@ -25,22 +25,23 @@ const defaultFenceTimeout = 10 * time.Second
 // Fences is a page of counters shared with the node. They order the engine's device work with the
 // node's accesses to the same memory. Each slot is a little-endian uint64 that starts at 0.
 //
-// After registering Memory with a device, a stream can raise a slot behind its kernels
-// (gpu.Stream.Signal, cuStreamWriteValue64) or wait for one (Await, cuStreamWaitValue64). Values
-// must increase and stay below 2^63, and only one side may raise a given slot. Fences belong to one
-// attachment and stay mapped until Close.
+// After registering Memory with a device, a stream can raise (increase) a slot once its earlier
+// kernels have finished, with gpu.Stream.Signal or cuStreamWriteValue64. It can wait for a slot with
+// gpu.Stream.Await or cuStreamWaitValue64. Values must stay below 2^63, and only one side may raise
+// a given slot. Fences belong to one attachment (one connection to the local node) and stay mapped
+// until Close.
 type Fences struct {
 	Memory []byte
 
-	transport *shmTransport
-	slots     shm.Fences
-	node      *os.File // handle of the node's process, or nil if unavailable
-	mu        sync.Mutex
-	mem       *shm.Memory
-	closed    bool
+	transport   *shmTransport
+	slots       shm.Fences
+	nodeProcess *os.File // handle of the node's process, or nil if unavailable
+	mu          sync.Mutex
+	mem         *shm.Memory
+	closed      bool
 }
 
-// Fence is reached when its slot holds at least Value.
+// Fence is a condition on one slot of Fences. It is reached when the slot holds at least Value.
 type Fence struct {
 	Fences *Fences
 	Slot   int
@@ -86,16 +87,16 @@ func (c *Client) Fences(ctx context.Context) (*Fences, error) {
 
 	// The process handle lets ensureSignal tell a node that has exited from one that has only lost
 	// the connection.
-	node, err := transport.fdConn.OpenProcess()
+	nodeProcess, err := transport.fdConn.OpenProcess()
 	if err != nil {
 		c.log.Warn("cannot watch the node's process; a lost connection will be treated as its exit", "error", err)
 	}
 	return &Fences{
-		Memory:    mem.Bytes(),
-		transport: transport,
-		slots:     shm.FencesOf(mem.Bytes()),
-		node:      node,
-		mem:       mem,
+		Memory:      mem.Bytes(),
+		transport:   transport,
+		slots:       shm.FencesOf(mem.Bytes()),
+		nodeProcess: nodeProcess,
+		mem:         mem,
 	}, nil
 }
 
@@ -127,18 +128,19 @@ func (f *Fences) Close() error {
 	}
 	f.closed = true
 	err := f.mem.Close()
-	if f.node != nil {
-		err = errors.Join(err, f.node.Close())
+	if f.nodeProcess != nil {
+		err = errors.Join(err, f.nodeProcess.Close())
 	}
 	return err
 }
 
 // nodeStoppedAccess reports whether the node has stopped accessing this engine's memory, because it
-// marked the attachment as ended or because its process exited.
+// marked the attachment as ended or because its process exited. It also returns true if that cannot
+// be determined, because the slots are closed or there is no process handle.
 func (f *Fences) nodeStoppedAccess() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.closed || f.slots.Ended() || f.node == nil || shm.ProcessEnded(f.node)
+	return f.closed || f.slots.Ended() || f.nodeProcess == nil || shm.ProcessEnded(f.nodeProcess)
 }
 
 // raise signals the fence unless its slots have been closed.
@@ -186,13 +188,11 @@ func (c *Client) ensureSignal(f *Fence, err error) {
 	case errors.Is(err, paging.ErrExpired), errors.Is(err, paging.ErrUnavailable), errors.Is(err, context.Canceled):
 		// The node may still be accessing the memory, even if the connection is gone. Raising the
 		// fence is only safe once it has stopped.
-		c.runWhenReady(
-			deferredAction{
-				ready:      func() bool { return f.reached() || f.Fences.nodeStoppedAccess() },
-				run:        f.raise,
-				runOnClose: true,
-			},
-		)
+		c.runWhenReady(deferredAction{
+			ready:      func() bool { return f.reached() || f.Fences.nodeStoppedAccess() },
+			run:        f.raise,
+			runOnClose: true,
+		})
 	default:
 		// The node rejected the call and will not touch the memory.
 		f.raise()
@@ -242,13 +242,14 @@ func (l *Lease) ReleaseAfter(ctx context.Context, f *Fence) error {
 	if _, err := transport.release(ctx, &kvtierv1.ReleaseRequest{LeaseIds: []uint64{l.ID}, Wait: wait}); err != nil {
 		// Resend the release without waiting. The stream may break before it arrives, so keep the
 		// device's view open until the fence is reached.
-		transport.Mux.Post(
-			func(o *conn.Outbox) { o.Fenced = append(o.Fenced, conn.FencedRelease{LeaseID: l.ID, Wait: wait}) },
-		)
+		release := conn.FencedRelease{LeaseID: l.ID, Wait: wait}
+		transport.Mux.Post(func(o *conn.Outbox) { o.Fenced = append(o.Fenced, release) })
 		transport.client.runWhenReady(deferredAction{ready: f.reached, run: l.dropView})
 		return nil //nolint:nilerr // the release completes in the background
 	}
 
+	// The node now keeps the pages pinned until the fence is reached, so free the lease locally
+	// without sending a second release.
 	l.state.Or(stateReleaseSent)
 	l.dropView()
 	return nil

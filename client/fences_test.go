@@ -68,17 +68,17 @@ func newFencedEngineWithConfig(t *testing.T, cfg client.Config) *fencedEngine {
 	e := &fencedEngine{Client: openClient(t, cfg), t: t}
 
 	// Register a single-part namespace and a region of shared memory.
-	layout := testNamespace()
-	layout.Layout.Parts = layout.Layout.Parts[:1]
-	staged, err := shm.CreateStaging("kvtier-test-engine", fencedBlocks*fencedPageBytes)
+	namespace := testNamespace()
+	namespace.Layout.Parts = namespace.Layout.Parts[:1]
+	engineMem, err := shm.CreateStaging("kvtier-test-engine", fencedBlocks*fencedPageBytes)
 	e.must(err)
-	t.Cleanup(func() { _ = staged.Close() })
-	e.memory = staged.Bytes()
-	e.ns, err = e.RegisterNamespace(t.Context(), layout)
+	t.Cleanup(func() { _ = engineMem.Close() })
+	e.memory = engineMem.Bytes()
+	e.ns, err = e.RegisterNamespace(t.Context(), namespace)
 	e.must(err)
 	e.fences, err = e.Fences(t.Context())
 	e.must(err)
-	fd, err := syscall.Dup(staged.FD())
+	fd, err := syscall.Dup(engineMem.FD())
 	e.must(err)
 	file := os.NewFile(uintptr(fd), "engine")
 	defer file.Close()
@@ -86,7 +86,7 @@ func newFencedEngineWithConfig(t *testing.T, cfg client.Config) *fencedEngine {
 	e.region, err = e.RegisterRegion(t.Context(), client.RegionRequest{
 		Namespace: e.ns,
 		File:      file,
-		Bytes:     staged.Size(),
+		Bytes:     engineMem.Size(),
 		Blocks:    fencedBlocks,
 		Parts:     []client.RegionPart{{Part: 0, BlockStride: fencedPageBytes}},
 	})
@@ -236,7 +236,7 @@ func TestFetchIntoBetweenFences(t *testing.T) {
 	queueLateWrite()
 	e.sync() // startGate is already raised, so the write runs at once
 	if bytes.Count(e.memory, []byte{0xee}) != len(e.memory) {
-		t.Error("the late write would not have been noticed")
+		t.Error("the unfenced late write did not overwrite the region, so the test cannot detect a wrong order")
 	}
 	e.close()
 }
@@ -266,11 +266,12 @@ func TestCommitBetweenFences(t *testing.T) {
 	defer reservation.Abort(context.WithoutCancel(t.Context()))
 
 	// The first commit times out. The rows stay open and the signal is still raised.
-	early := e.fences.At(engineDone, 1)
-	early.Timeout = time.Millisecond
-	_, err = reservation.Commit(t.Context(), client.CommitOptions{Wait: early, Signal: e.fences.At(nodeDone, 1)})
+	shortWait := e.fences.At(engineDone, 1)
+	shortWait.Timeout = time.Millisecond
+	_, err = reservation.Commit(t.Context(), client.CommitOptions{Wait: shortWait, Signal: e.fences.At(nodeDone, 1)})
 	if !errors.Is(err, paging.ErrExpired) || e.fences.Load(nodeDone) != 1 {
-		t.Errorf("commit before the engine has written: %v, slot at %d", err, e.fences.Load(nodeDone))
+		t.Errorf("commit before the engine has written: got %v and signal %d, want ErrExpired and 1",
+			err, e.fences.Load(nodeDone))
 	}
 
 	done := make(chan error, 1)
@@ -288,7 +289,7 @@ func TestCommitBetweenFences(t *testing.T) {
 	e.sync()
 	e.must(<-done)
 	if bytes.Count(e.memory, []byte{0xee}) != len(e.memory) {
-		t.Error("the blocks were not used again after the signal")
+		t.Error("the device did not overwrite the region after the node's signal")
 	}
 
 	lease := mustFetch(t, e.Client, e.ns, hashes)
@@ -309,54 +310,53 @@ func TestEngineThatNeverSignals(t *testing.T) {
 	clear(e.memory)
 
 	// A fetch whose wait fence times out writes nothing but still raises its signal.
-	never := e.fences.At(neverRaised, 1)
-	never.Timeout = time.Millisecond
-	_, err := e.fetchInto(hashes, never, e.fences.At(nodeDone, 1))
+	neverReached := e.fences.At(neverRaised, 1)
+	neverReached.Timeout = time.Millisecond
+	_, err := e.fetchInto(hashes, neverReached, e.fences.At(nodeDone, 1))
 	if !errors.Is(err, paging.ErrExpired) || e.fences.Load(nodeDone) != 1 {
-		t.Errorf("fence timeout: %v, slot at %d", err, e.fences.Load(nodeDone))
+		t.Errorf("FetchInto with an unreached fence: got %v and signal %d, want ErrExpired and 1",
+			err, e.fences.Load(nodeDone))
 	}
 
 	if bytes.Count(e.memory, []byte{0}) != len(e.memory) {
 		t.Error("blocks that the engine still uses were written")
 	}
 
-	// Release a lease behind the same fence. This is allowed only once its views are closed.
+	// Make a lease's release wait for the same fence. This is allowed only once its views are
+	// closed.
 	lease := fetchToHBM(t, e.Client, e.ns, hashes)
 	view, ok := lease.Page(0, 0)
 	if !ok {
 		t.Fatal("Page returned no view of a leased page")
 	}
-	if err := lease.ReleaseAfter(t.Context(), never); !errors.Is(err, paging.ErrInvalid) {
+	if err := lease.ReleaseAfter(t.Context(), neverReached); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("release with a view open: got %v, want ErrInvalid", err)
 	}
 
 	slot, _ := lease.Slot(0, 0)
 	pool, err := e.Pool()
-	e.must(err, view.Close(), lease.ReleaseAfter(t.Context(), never))
+	e.must(err, view.Close(), lease.ReleaseAfter(t.Context(), neverReached))
 	pageBytes := pool.Memory[pool.Offset(slot):][:slot.Bytes]
 
 	// Many calls waiting for fences must not block other work.
-	never.Timeout = time.Minute
+	neverReached.Timeout = time.Minute
 	waitCtx, stop := context.WithCancel(t.Context())
-	ended := make(chan error, 8)
-	for range cap(ended) {
+	results := make(chan error, 8)
+	for range cap(results) {
 		go func() {
-			_, err := e.FetchInto(
-				waitCtx,
-				client.FetchIntoRequest{
-					Namespace: e.ns,
-					Hashes:    hashes,
-					Region:    e.region,
-					Blocks:    []int{0, 1, 2, 3},
-					Wait:      never,
-				},
-			)
-			ended <- err
+			_, err := e.FetchInto(waitCtx, client.FetchIntoRequest{
+				Namespace: e.ns,
+				Hashes:    hashes,
+				Region:    e.region,
+				Blocks:    []int{0, 1, 2, 3},
+				Wait:      neverReached,
+			})
+			results <- err
 		}()
 	}
 
-	testutil.Eventually(t, "the calls to block", func() bool { return n.Metrics().RPC.InFlight == cap(ended) })
-	for i := range 60 { // more than the pool holds
+	testutil.Eventually(t, "the calls to block", func() bool { return n.Metrics().RPC.InFlight == cap(results) })
+	for i := range 60 { // writes more pages than the HBM tier holds
 		otherHashes := chain(100+i, 40)
 		other.write(otherHashes)
 		hbmLease := fetchToHBM(t, other.Client, other.ns, otherHashes)
@@ -374,7 +374,7 @@ func TestEngineThatNeverSignals(t *testing.T) {
 	// The fenced lease kept its page through all of that eviction.
 	m := n.Metrics()
 	if m.FencedLeases != 1 || m.Leases != 1 || m.FencesExpired != 1 || m.LeasedBytes == 0 {
-		t.Errorf("%d leases wait for a fence, %d are held, %d bytes, %d fences expired",
+		t.Errorf("got %d fenced leases, %d leases, %d leased bytes and %d expired fences; want 1, 1, some and 1",
 			m.FencedLeases, m.Leases, m.LeasedBytes, m.FencesExpired)
 	}
 
@@ -383,26 +383,26 @@ func TestEngineThatNeverSignals(t *testing.T) {
 	}
 
 	stop()
-	for range cap(ended) {
-		if err := <-ended; err == nil {
+	for range cap(results) {
+		if err := <-results; err == nil {
 			t.Error("a call succeeded without its fence")
 		}
 	}
 
 	// Reaching the fence releases the pages.
 	e.fences.Signal(neverRaised, 1)
-	testutil.Eventually(t, "the lease ends", func() bool {
+	testutil.Eventually(t, "the lease to be released", func() bool {
 		m := n.Metrics()
 		return m.FencedLeases == 0 && m.Leases == 0 && m.LeasedBytes == 0
 	})
 
-	again := fetchToHBM(t, e.Client, e.ns, hashes)
-	e.must(again.ReleaseAfter(t.Context(), e.fences.At(neverRaised, 2)))
+	secondLease := fetchToHBM(t, e.Client, e.ns, hashes)
+	e.must(secondLease.ReleaseAfter(t.Context(), e.fences.At(neverRaised, 2)))
 	testutil.Eventually(t, "another lease to wait for its fence", func() bool { return n.Metrics().FencedLeases == 1 })
 
 	// Closing the client does not release a page that its device is still reading.
 	e.must(e.Close())
-	testutil.Eventually(t, "the detach", func() bool { return n.Metrics().Attachments == 1 })
+	testutil.Eventually(t, "the client to detach", func() bool { return n.Metrics().Attachments == 1 })
 	for i := range 20 {
 		otherHashes := chain(200+i, 40)
 		other.write(otherHashes)
@@ -527,7 +527,7 @@ func TestFencedReleaseLostInTransit(t *testing.T) {
 
 	proxy.closeConns()
 	proxy.dropping.Store(false)
-	testutil.Eventually(t, "the reconnect",
+	testutil.Eventually(t, "the client to reconnect",
 		func() bool { return c.Metrics().Reconnects == 1 && c.Renew(t.Context(), 0) == nil })
 	if m := n.Metrics(); m.Leases != 1 {
 		t.Errorf("%d leases while the device reads, want 1", m.Leases)
@@ -554,8 +554,8 @@ func TestSignalWaitsForNodeAfterDisconnect(t *testing.T) {
 	e.write(hashes)
 
 	// An open view makes the node keep the attachment's state after the connection is lost.
-	held := fetchToHBM(t, e.Client, e.ns, hashes)
-	view, ok := held.Page(0, 0)
+	lease := fetchToHBM(t, e.Client, e.ns, hashes)
+	view, ok := lease.Page(0, 0)
 	if !ok {
 		t.Fatal("Page returned no view of a leased page")
 	}
@@ -563,19 +563,19 @@ func TestSignalWaitsForNodeAfterDisconnect(t *testing.T) {
 	// Disconnect the client while the node waits for the engine's fence.
 	wait := e.fences.At(engineDone, 1)
 	wait.Timeout = time.Minute
-	ended := make(chan error, 1)
+	results := make(chan error, 1)
 	go func() {
 		_, err := e.fetchInto(hashes, wait, e.fences.At(nodeDone, 1))
-		ended <- err
+		results <- err
 	}()
 
 	testutil.Eventually(t, "the call to block", func() bool { return n.Metrics().RPC.InFlight > 0 })
 	proxy.closeClientConns()
-	if err := <-ended; !errors.Is(err, paging.ErrUnavailable) {
+	if err := <-results; !errors.Is(err, paging.ErrUnavailable) {
 		t.Fatalf("FetchInto = %v, want ErrUnavailable", err)
 	}
 
-	testutil.Eventually(t, "the reconnect",
+	testutil.Eventually(t, "the client to reconnect",
 		func() bool { return e.Metrics().Reconnects == 1 && e.Renew(t.Context(), 0) == nil })
 	if e.fences.Load(nodeDone) != 0 {
 		t.Error("signal raised before the node wrote the memory")
@@ -606,17 +606,17 @@ func TestSignalIsRaisedWhenNodeExits(t *testing.T) {
 	e.must(e.stream.Await(e.fenceAddr(nodeDone), 1))
 	wait := e.fences.At(neverRaised, 1)
 	wait.Timeout = time.Minute
-	ended := make(chan error, 1)
+	results := make(chan error, 1)
 	go func() {
 		_, err := e.fetchInto(hashes, wait, e.fences.At(nodeDone, 1))
-		ended <- err
+		results <- err
 	}()
 
 	testutil.Eventually(t, "the call to block", func() bool { return n.Metrics().RPC.InFlight > 0 })
 	if err := n.Stop(); err != nil {
 		t.Error(err)
 	}
-	if err := <-ended; err == nil {
+	if err := <-results; err == nil {
 		t.Error("the call succeeded unexpectedly")
 	}
 
@@ -668,9 +668,9 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 	cfg := localDaemonConfig(n)
 	cfg.DevicePool = true
 	c := openClient(t, cfg)
-	layout := testNamespace()
-	layout.Layout.Parts = layout.Layout.Parts[:1]
-	ns, err := c.RegisterNamespace(t.Context(), layout)
+	namespace := testNamespace()
+	namespace.Layout.Parts = namespace.Layout.Parts[:1]
+	ns, err := c.RegisterNamespace(t.Context(), namespace)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -691,13 +691,13 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 	}
 
 	// Fetch the whole prefix into a region.
-	staged, err := shm.CreateStaging("kvtier-test-engine", blocks*fencedPageBytes)
+	engineMem, err := shm.CreateStaging("kvtier-test-engine", blocks*fencedPageBytes)
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer staged.Close()
+	defer engineMem.Close()
 
-	fd, err := syscall.Dup(staged.FD())
+	fd, err := syscall.Dup(engineMem.FD())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -705,16 +705,13 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 	file := os.NewFile(uintptr(fd), "engine")
 	defer file.Close()
 
-	region, err := c.RegisterRegion(
-		t.Context(),
-		client.RegionRequest{
-			Namespace: ns,
-			File:      file,
-			Bytes:     staged.Size(),
-			Blocks:    blocks,
-			Parts:     []client.RegionPart{{BlockStride: fencedPageBytes}},
-		},
-	)
+	region, err := c.RegisterRegion(t.Context(), client.RegionRequest{
+		Namespace: ns,
+		File:      file,
+		Bytes:     engineMem.Size(),
+		Blocks:    blocks,
+		Parts:     []client.RegionPart{{BlockStride: fencedPageBytes}},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -724,23 +721,20 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 		blockIDs[i] = i
 	}
 
-	got, err := c.FetchInto(
-		t.Context(),
-		client.FetchIntoRequest{
-			Namespace: ns,
-			Hashes:    hashes,
-			Region:    region,
-			Blocks:    blockIDs,
-			Timeout:   30 * time.Second,
-		},
-	)
+	got, err := c.FetchInto(t.Context(), client.FetchIntoRequest{
+		Namespace: ns,
+		Hashes:    hashes,
+		Region:    region,
+		Blocks:    blockIDs,
+		Timeout:   30 * time.Second,
+	})
 	allServed := err == nil && got.UsableBlocks == blocks && len(got.Misses) == 0
 	if !allServed || len(got.Tiers) != blocks || got.UsableTokens != 16*blocks {
 		t.Fatalf("FetchInto = %+v, %v; want all 800 blocks", got, err)
 	}
 
 	for row, hash := range hashes {
-		if err := checkPage(hash, 0, staged.Bytes()[row*fencedPageBytes:][:fencedPageBytes]); err != nil {
+		if err := checkPage(hash, 0, engineMem.Bytes()[row*fencedPageBytes:][:fencedPageBytes]); err != nil {
 			t.Fatalf("row %d: %v", row, err)
 		}
 	}
@@ -751,11 +745,8 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 	if err != nil || lease.UsableBlocks != blocks {
 		t.Fatalf("got %d usable blocks, want 800; error: %v", lease.UsableBlocks, err)
 	}
-	if err := errors.Join(
-		verifyLease(lease, hashes, 1),
-		lease.Release(t.Context()),
-		region.Unregister(t.Context()),
-	); err != nil {
+	err = errors.Join(verifyLease(lease, hashes, 1), lease.Release(t.Context()), region.Unregister(t.Context()))
+	if err != nil {
 		t.Error(err)
 	}
 }

@@ -35,7 +35,7 @@ const (
 type FetchRequest struct {
 	Namespace  paging.NamespaceID
 	Hashes     []paging.BlockHash // in chain order
-	FirstBlock int                // chain position of Hashes[0]
+	FirstBlock int                // position of Hashes[0] in the prompt's chain of blocks
 	// PrefixLease is the ID of an active lease on the blocks before FirstBlock, or 0.
 	PrefixLease uint64
 	Parts       paging.PartSet // empty means all parts of the layout
@@ -156,11 +156,7 @@ func (r *FetchRequest) encodeBlocks() (packed []byte, rows int, err error) {
 	if len(r.Hashes) > 0 || r.Mode == ModeSet || (r.To != 0 && r.To <= r.From) {
 		return nil, 0, fmt.Errorf(
 			"blocks %d to %d of session %q: want a non-empty range, ModePrefix and no block hashes: %w",
-			r.From,
-			r.To,
-			r.Session,
-			paging.ErrInvalid,
-		)
+			r.From, r.To, r.Session, paging.ErrInvalid)
 	}
 	return nil, (&SessionRange{r.Session, r.From, r.To}).maxBlocks(), nil
 }
@@ -185,11 +181,11 @@ func (c *Client) Adopt(ctx context.Context, token []byte, parts paging.PartSet) 
 		return nil, err
 	}
 
-	// Read the revocation count before sending, so that register can tell whether a revocation that
-	// overtook the response may have been lost.
+	// Read the revocation count before sending, so that leaseTable.register can tell whether a
+	// revocation that arrived before the response may have been lost.
 	req := &kvtierv1.AdoptRequest{AdoptToken: token, Parts: parts.Words()}
 	var resp *kvtierv1.AdoptResponse
-	earlyRevocations := transport.leases.earlyRevocationCount.Load()
+	revocationCount := transport.leases.earlyRevocationCount.Load()
 	if c.cfg.UnaryCalls {
 		req.Attachment = transport.id
 		err = transport.Unary(ctx, "unary", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
@@ -209,9 +205,11 @@ func (c *Client) Adopt(ctx context.Context, token []byte, parts paging.PartSet) 
 		return nil, fmt.Errorf("adopt: %w", err)
 	}
 
+	// An adopted lease has no request of its own to validate the rows against, so only the general
+	// limits apply.
 	lease := &Lease{
 		ID: resp.GetLeaseId(), UsableBlocks: int(resp.GetUsableBlocks()),
-		transport: transport, counts: &c.counts, slots: resp.GetSlots(), earlyRevocationCount: earlyRevocations,
+		transport: transport, counts: &c.counts, slots: resp.GetSlots(), earlyRevocationCount: revocationCount,
 	}
 
 	if err := transport.acceptLease(ctx, lease, resp, nil, ModeSet, paging.MaxCallBlocks); err != nil {

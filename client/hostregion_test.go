@@ -19,8 +19,9 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// hostPool simulates an engine's host pool: a shared-memory file with one row per block. The first
-// part is split into two padded pieces.
+// hostPool simulates an engine's KV cache in host memory: a shared-memory file with one row per
+// block. The page of part 0 is split in two, with one piece at the start of each half of the row.
+// The page of part 1 follows the first piece.
 type hostPool struct {
 	*os.File
 	t testing.TB
@@ -164,16 +165,13 @@ func TestHostRegion(t *testing.T) {
 
 	// Fetch seven blocks, of which six are stored, into other rows.
 	dstRows := []int{4, 5, 6, 9, 10, 2, 0}
-	got, err := c.FetchInto(
-		t.Context(),
-		client.FetchIntoRequest{
-			Namespace: ns,
-			Hashes:    chain(1, 7),
-			Region:    region,
-			Blocks:    dstRows,
-			Timeout:   20 * time.Second,
-		},
-	)
+	got, err := c.FetchInto(t.Context(), client.FetchIntoRequest{
+		Namespace: ns,
+		Hashes:    chain(1, 7),
+		Region:    region,
+		Blocks:    dstRows,
+		Timeout:   20 * time.Second,
+	})
 	if err != nil || got.UsableBlocks != 6 || len(got.Misses) != 1 {
 		t.Fatalf("FetchInto = %+v, %v; want 6 blocks and one miss range", got, err)
 	}
@@ -227,7 +225,7 @@ func TestHostRegion(t *testing.T) {
 		client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: dstRows[:6]})
 	wantMisses := []client.MissRange{{Block: 2, Count: 4, Reason: client.ReasonIO}}
 	if err != nil || got.UsableBlocks != 2 || len(got.Tiers) != 2 || !slices.Equal(got.Misses, wantMisses) {
-		t.Errorf("fetch into a truncated file: %+v, %v", got, err)
+		t.Errorf("FetchInto a truncated file = %+v, %v; want 2 blocks, then I/O misses", got, err)
 	}
 
 	pool.checkRow(dstRows[0], hashes[0])
@@ -301,11 +299,8 @@ func TestHostRegionAfterARestart(t *testing.T) {
 	if request.Region, err = c.RegisterRegion(t.Context(), pool.regionRequest(ns)); err != nil {
 		t.Fatal(err)
 	}
-	if got, err := c.FetchInto(
-		t.Context(),
-		request,
-	); err != nil || got.UsableBlocks != 3 ||
-		got.Tiers[0] != client.TierNVMe {
+	got, err := c.FetchInto(t.Context(), request)
+	if err != nil || got.UsableBlocks != 3 || got.Tiers[0] != client.TierNVMe {
 		t.Fatalf("FetchInto = %+v, %v; want 3 blocks from NVMe", got, err)
 	}
 
@@ -352,14 +347,14 @@ func TestHostRegionTruncatedDuringCopy(t *testing.T) {
 		}
 	})
 
-	truncated := 0
+	partialCopies := 0
 	for i := range 200 {
 		got, err := c.FetchInto(t.Context(), request)
 		if err != nil {
 			t.Fatal(err)
 		}
 		if got.UsableBlocks < len(hashes) {
-			truncated++
+			partialCopies++
 		}
 		pool.commitRows(c, ns, region, chain(2+i, 2), []int{10, 11}, client.CommitOptions{})
 	}
@@ -368,13 +363,13 @@ func TestHostRegionTruncatedDuringCopy(t *testing.T) {
 	truncator.Wait()
 	truncateAndRestore()
 	if got, err := c.FetchInto(t.Context(), request); err != nil || got.UsableBlocks != len(hashes) {
-		t.Errorf("after restoring the file: %+v, %v", got, err)
+		t.Errorf("FetchInto after restoring the file = %+v, %v; want all blocks", got, err)
 	}
 
 	for i, hash := range hashes {
 		pool.checkRow(rows[i], hash)
 	}
-	t.Logf("%d of 200 copies hit a truncated file", truncated)
+	t.Logf("%d of 200 copies hit a truncated file", partialCopies)
 }
 
 // A host region must be a writable shared-memory file that is large enough for its blocks.
@@ -384,13 +379,13 @@ func TestHostRegionRefused(t *testing.T) {
 	n := startDaemon(t, func(*config.Config) {})
 	c := openClient(t, localDaemonConfig(n))
 	ns, pool := registerNamespace(t, c), newHostPool(t)
-	disk, err := os.Create(filepath.Join(t.TempDir(), "rows"))
+	diskFile, err := os.Create(filepath.Join(t.TempDir(), "rows"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer disk.Close()
+	defer diskFile.Close()
 
-	if err := disk.Truncate(hostBlocks * hostRowBytes); err != nil {
+	if err := diskFile.Truncate(hostBlocks * hostRowBytes); err != nil {
 		t.Fatal(err)
 	}
 
@@ -408,24 +403,24 @@ func TestHostRegionRefused(t *testing.T) {
 	}
 	defer readOnly.Close()
 
-	appended, err := os.OpenFile(fdPath, os.O_RDWR|os.O_APPEND, 0)
+	appendOnly, err := os.OpenFile(fdPath, os.O_RDWR|os.O_APPEND, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer appended.Close()
+	defer appendOnly.Close()
 
 	for name, mutate := range map[string]func(r *client.RegionRequest){
-		"file on disk":    func(r *client.RegionRequest) { r.File = disk },
+		"file on disk":    func(r *client.RegionRequest) { r.File = diskFile },
 		"pipe":            func(r *client.RegionRequest) { r.File = pipe },
 		"read-only":       func(r *client.RegionRequest) { r.File = readOnly },
-		"append mode":     func(r *client.RegionRequest) { r.File = appended },
+		"append mode":     func(r *client.RegionRequest) { r.File = appendOnly },
 		"wrong length":    func(r *client.RegionRequest) { r.Bytes += hostRowBytes },
 		"too many blocks": func(r *client.RegionRequest) { r.Blocks++ },
 	} {
 		bad := pool.regionRequest(ns)
 		mutate(&bad)
 		var fs syscall.Statfs_t
-		if bad.File == disk && syscall.Fstatfs(int(disk.Fd()), &fs) == nil && fs.Type == tmpfsMagic {
+		if bad.File == diskFile && syscall.Fstatfs(int(diskFile.Fd()), &fs) == nil && fs.Type == tmpfsMagic {
 			t.Log("skipping the file on disk: the temporary directory is a tmpfs")
 			continue
 		}
@@ -439,16 +434,13 @@ func TestHostRegionRefused(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	_, err = c.Reserve(
-		t.Context(),
-		client.ReserveRequest{
-			Namespace: ns,
-			Hashes:    chain(1, 1),
-			Region:    region,
-			Blocks:    []int{1},
-			Tier:      client.TierHBM,
-		},
-	)
+	_, err = c.Reserve(t.Context(), client.ReserveRequest{
+		Namespace: ns,
+		Hashes:    chain(1, 1),
+		Region:    region,
+		Blocks:    []int{1},
+		Tier:      client.TierHBM,
+	})
 	if !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("HBM reservation from a host region: got %v, want ErrInvalid", err)
 	}

@@ -17,10 +17,11 @@ import (
 //
 // A remote client's pages are private copies and stay readable whatever happens to the node.
 //
-// A local lease is renewed automatically for up to Config.MaxLeaseDuration. It ends early if the node
-// revokes it, the attachment is lost or the client is closed. Page then fails and Err gives the
-// reason, but open views stay readable and View.Close still verifies them. A revocation is
-// acknowledged only after the last view is closed or, if Slot was called, after Release.
+// A local lease is renewed automatically for up to Config.MaxLeaseDuration. It ends early if the
+// node revokes it, the connection to the node (the attachment) is lost or the client is closed.
+// Page then fails and Err gives the reason, but open views stay readable and View.Close still
+// verifies them. The client acknowledges a revocation only after the last view is closed or, if
+// Slot was called, after Release.
 type Lease struct {
 	ID           uint64         // 0 if nothing was granted
 	UsableBlocks int            // number of blocks granted
@@ -33,11 +34,11 @@ type Lease struct {
 	TTL          time.Duration
 
 	transport            pageTransport
-	counts               *counts
+	counts               *clientCounters
 	cols                 int                // number of parts
-	slots                []byte             // packed references: Rows × cols
-	mappings             []*shmmap.Mapping  // referenced extents
-	inlineMappings       [2]*shmmap.Mapping // backs mappings without an allocation
+	slots                []byte             // encoded page locations, Rows × cols of them
+	mappings             []*shmmap.Mapping  // the shared memory extents that hold the pages
+	inlineMappings       [2]*shmmap.Mapping // initial storage of mappings, to avoid an allocation
 	pages                []pagestream.Page  // replaces slots in a remote lease
 	bytes                int64              // total size of pages
 	earlyRevocationCount uint64             // leaseTable.earlyRevocationCount when the request was sent
@@ -57,7 +58,7 @@ const (
 	stateDetached    = 1 << 34 // its attachment is gone
 	stateReleaseSent = 1 << 35 // the releasing call notifies the node, so finish must not
 	stateFinished    = 1 << 36 // its resources have been freed
-	stateDeviceView  = 1 << 37 // one counted view stands for a device and lasts until release
+	stateDeviceView  = 1 << 37 // Slot was called, so a device counts as one view until release
 	stateEnded       = stateReleased | stateRevoked | stateDetached
 )
 
@@ -123,7 +124,7 @@ func (v *View) Bytes() []byte { return v.data }
 // and before acting irreversibly on the data.
 func (v *View) Check() error {
 	if v.mapping != nil && v.mapping.Generations.Load(v.offset) != v.gen {
-		v.lease.counts.lost.Add(1)
+		v.lease.counts.lostViews.Add(1)
 		v.lease.lost.Store(true)
 		return fmt.Errorf("page at %d of extent %d: its slot was reused while it was read: %w",
 			v.offset, v.mapping.ID, paging.ErrLost)
@@ -186,7 +187,8 @@ func (l *Lease) dropView() {
 	}
 }
 
-// end prevents new views. The lease is freed now, or when its last view is closed.
+// end sets flag, one of the stateEnded bits, which prevents new views.
+// The lease is freed now, or when its last view is closed.
 func (l *Lease) end(flag uint64) {
 	if old := l.state.Or(flag); old&viewsMask == 0 {
 		l.finish()

@@ -34,7 +34,8 @@ func takeOutbox(m *conn.Mux) *conn.Outbox {
 	return &queued
 }
 
-// A revocation that overtakes its lease is acknowledged immediately, and the lease cannot be read.
+// A revocation that arrives before the response that grants its lease is acknowledged immediately,
+// and the lease cannot be read.
 func TestRevocationBeforeTheLeaseIsKnown(t *testing.T) {
 	leases := newIdleTransport(t).leases
 	leases.revoke([]uint64{7})
@@ -61,7 +62,8 @@ func TestRevocationBeforeTheLeaseIsKnown(t *testing.T) {
 	}
 }
 
-// When the ring of early revocations wraps, leases requested before the wrap count as revoked.
+// The lease table remembers revocations of unknown leases in a fixed ring. When the ring wraps,
+// leases requested before the wrap count as revoked.
 func TestEarlyRevocationRingWraps(t *testing.T) {
 	leases := newIdleTransport(t).leases
 	ids := make([]uint64, len(leases.earlyRevocations)+1)
@@ -140,7 +142,7 @@ func TestProgressBeforeTheTicketIsKnown(t *testing.T) {
 	}
 
 	prefetches.handleProgress(event(3)) // no call is in flight
-	if len(prefetches.early) != 0 {
+	if len(prefetches.earlyEvents) != 0 {
 		t.Error("event for an unknown ticket was buffered")
 	}
 
@@ -149,17 +151,17 @@ func TestProgressBeforeTheTicketIsKnown(t *testing.T) {
 		prefetches.handleProgress(event(3))
 	}
 
-	if got := len(prefetches.early[3]); got != maxEarlyEvents {
+	if got := len(prefetches.earlyEvents[3]); got != maxEarlyEvents {
 		t.Errorf("%d events buffered, want %d", got, maxEarlyEvents)
 	}
 
 	ticket := &Ticket{
-		ID:        3,
-		transport: transport,
-		blocks:    2,
-		ready:     make(chan int, 2),
-		done:      make(chan struct{}),
-		seen:      make([]uint64, 1),
+		ID:              3,
+		transport:       transport,
+		requestedBlocks: 2,
+		ready:           make(chan int, 2),
+		done:            make(chan struct{}),
+		seen:            make([]uint64, 1),
 	}
 
 	for _, p := range prefetches.endCall(ticket) {
@@ -172,7 +174,7 @@ func TestProgressBeforeTheTicketIsKnown(t *testing.T) {
 	if len(ticket.ready) != 0 {
 		t.Error("duplicate or unrequested block reported")
 	}
-	if len(prefetches.early) != 0 {
+	if len(prefetches.earlyEvents) != 0 {
 		t.Error("events are kept after the last call has returned")
 	}
 

@@ -16,10 +16,11 @@ import (
 // minRenewInterval limits the renewal rate for very short leases.
 const minRenewInterval = 50 * time.Millisecond
 
-// leaseTable tracks the leases of one attachment. It renews them and applies revocations.
+// leaseTable tracks the leases of one attachment, which is one connection to the local node. It
+// renews them before they expire, and ends those that the node revokes.
 type leaseTable struct {
 	mux              *conn.Mux
-	counts           *counts
+	counts           *clientCounters
 	maxLeaseDuration time.Duration // Config.MaxLeaseDuration
 	wakeup           chan struct{} // signaled when renewDue moves earlier
 
@@ -35,17 +36,18 @@ type leaseTable struct {
 	earlyRevocationCount atomic.Uint64
 }
 
-func newLeaseTable(m *conn.Mux, stats *counts, maxLeaseDuration time.Duration) *leaseTable {
+func newLeaseTable(m *conn.Mux, counts *clientCounters, maxLeaseDuration time.Duration) *leaseTable {
 	return &leaseTable{
 		mux:              m,
-		counts:           stats,
+		counts:           counts,
 		maxLeaseDuration: maxLeaseDuration,
 		wakeup:           make(chan struct{}, 1),
 		leases:           map[uint64]*Lease{},
 	}
 }
 
-// register starts renewing a lease and accepts revocations for it.
+// register starts renewing a lease and accepts revocations for it. If a revocation has already
+// arrived, or may have, the lease is marked as revoked.
 func (t *leaseTable) register(lease *Lease, now time.Time) error {
 	lease.renewAt = now.Add(max(lease.TTL/2, minRenewInterval))
 	lease.renewUntil = now.Add(t.maxLeaseDuration)
@@ -59,7 +61,8 @@ func (t *leaseTable) register(lease *Lease, now time.Time) error {
 		return fmt.Errorf("node granted lease %d twice: %w", lease.ID, paging.ErrInvalid)
 	}
 
-	// If the ring wrapped while the fetch was in flight, a revocation may have been overwritten.
+	// If the ring wrapped while the fetch was in flight, this lease's revocation may have been
+	// overwritten, so assume that it was revoked.
 	wrapped := t.earlyRevocationCount.Load()-lease.earlyRevocationCount > uint64(len(t.earlyRevocations))
 	if wrapped || slices.Contains(t.earlyRevocations[:], lease.ID) {
 		lease.state.Or(stateRevoked)
@@ -93,7 +96,7 @@ func (t *leaseTable) revoke(ids []uint64) {
 	}
 	t.mu.Unlock()
 
-	t.counts.revoked.Add(int64(len(known)))
+	t.counts.revokedLeases.Add(int64(len(known)))
 	for _, lease := range known {
 		lease.end(stateRevoked)
 	}
@@ -195,7 +198,7 @@ func (t *leaseTable) renewDueLeases(now time.Time) {
 
 	// Renewals are one-way messages, so a slow node does not block this loop.
 	for ttl, ids := range due {
-		t.counts.renewed.Add(int64(len(ids)))
+		t.counts.renewedLeases.Add(int64(len(ids)))
 		t.mux.Post(func(o *conn.Outbox) { o.Renewals = append(o.Renewals, conn.Renewal{TTL: ttl, LeaseIDs: ids}) })
 	}
 }

@@ -46,7 +46,8 @@ func chain(id, n int) []paging.BlockHash {
 func fillPage(hash paging.BlockHash, part int, dst []byte) {
 	seed := binary.LittleEndian.Uint64(hash[:])<<32 ^ binary.LittleEndian.Uint64(hash[8:])<<8 ^ uint64(part)
 
-	// Not a divisor of any slot or chunk size, so that shifted data is detected.
+	// Generate one period of pseudo-random bytes and repeat it. The period divides no slot or chunk
+	// size, so that shifted data is detected.
 	const period = 1016
 	for i := 0; i+8 <= min(period, len(dst)); i += 8 {
 		seed = seed*6364136223846793005 + 1442695040888963407

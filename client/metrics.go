@@ -5,11 +5,11 @@ import (
 	"sync/atomic"
 )
 
-// counts accumulates a client's statistics across reconnects. Metrics documents each counter.
-type counts struct {
-	fetches, pages, streamed, committed atomic.Int64
-	revoked, renewed, lost, corrupt     atomic.Int64
-	attached, stalls, unavailable       atomic.Int64
+// clientCounters accumulates a client's statistics across reconnects. Metrics documents each one.
+type clientCounters struct {
+	fetches, pages, streamedBytes, committedRows          atomic.Int64
+	revokedLeases, renewedLeases, lostViews, corruptPages atomic.Int64
+	reconnects, stalls, unavailableCalls                  atomic.Int64
 }
 
 // Metrics is a snapshot of a client's counters and resource usage.
@@ -36,18 +36,19 @@ func (c *Client) Metrics() Metrics {
 	m := Metrics{
 		Fetches:          c.counts.fetches.Load(),
 		Pages:            c.counts.pages.Load(),
-		StreamedBytes:    c.counts.streamed.Load(),
-		CommittedRows:    c.counts.committed.Load(),
-		RevokedLeases:    c.counts.revoked.Load(),
-		RenewedLeases:    c.counts.renewed.Load(),
-		LostViews:        c.counts.lost.Load(),
-		CorruptPages:     c.counts.corrupt.Load(),
-		Reconnects:       c.counts.attached.Load(),
+		StreamedBytes:    c.counts.streamedBytes.Load(),
+		CommittedRows:    c.counts.committedRows.Load(),
+		RevokedLeases:    c.counts.revokedLeases.Load(),
+		RenewedLeases:    c.counts.renewedLeases.Load(),
+		LostViews:        c.counts.lostViews.Load(),
+		CorruptPages:     c.counts.corruptPages.Load(),
+		Reconnects:       c.counts.reconnects.Load(),
 		Stalls:           c.counts.stalls.Load(),
-		UnavailableCalls: c.counts.unavailable.Load(),
+		UnavailableCalls: c.counts.unavailableCalls.Load(),
 		ReadBufferBytes:  c.leasedBytes.Load() + c.stagedBytes.Load(),
 	}
 
+	// Leases with open views outlive their connection, so count those of closed links too.
 	c.mu.Lock()
 	links := slices.Clone(c.closedLinks)
 	c.mu.Unlock()

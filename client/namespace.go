@@ -14,7 +14,8 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// namespace is a registered namespace, kept for validation and for registering it again.
+// namespace is a model's page layout that this client has registered with the node. The client keeps
+// it to validate page sizes, and to register it again after a reconnect.
 type namespace struct {
 	paging.Namespace
 	pageBytes []uint64 // per part
@@ -55,17 +56,19 @@ func (c *Client) RegisterNamespace(ctx context.Context, ns paging.Namespace) (pa
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	next := maps.Clone(c.registered())
+	next := maps.Clone(c.registeredNamespaces())
 	next[id] = n
 	c.namespaces.Store(&next)
 	return id, nil
 }
 
-// registered returns the namespaces that this client has registered. The map must not be modified.
-func (c *Client) registered() map[paging.NamespaceID]*namespace { return *c.namespaces.Load() }
+// registeredNamespaces returns this client's namespaces. The map must not be modified.
+func (c *Client) registeredNamespaces() map[paging.NamespaceID]*namespace {
+	return *c.namespaces.Load()
+}
 
 // namespace returns a namespace that this client has registered, or nil.
-func (c *Client) namespace(id paging.NamespaceID) *namespace { return c.registered()[id] }
+func (c *Client) namespace(id paging.NamespaceID) *namespace { return c.registeredNamespaces()[id] }
 
 // registerNamespace registers n with the node over l and returns the ID that the node computed.
 func (c *Client) registerNamespace(ctx context.Context, l *link, n *namespace) (id paging.NamespaceID, err error) {
@@ -121,7 +124,7 @@ func (c *Client) refreshNamespaces(l *link) {
 // registerAllNamespaces registers all known namespaces on l. A rejection is only logged, so that
 // the other namespaces remain usable.
 func (c *Client) registerAllNamespaces(ctx context.Context, l *link) error {
-	for id, n := range c.registered() {
+	for id, n := range c.registeredNamespaces() {
 		_, err := c.registerNamespace(ctx, l, n)
 		switch {
 		case err == nil:
@@ -191,16 +194,16 @@ func (n *namespace) chargeBudget(
 		current := used.Load()
 		var bytes int64
 		count := 0
-		charged := parts
+		chargedParts := parts
 		for ; count < blocks; count++ {
 			if mode == ModePrefix {
-				charged = n.Layout.WithinWindow(count, charged)
+				chargedParts = n.Layout.WithinWindow(count, chargedParts)
 			}
-			more := n.blockBytes(first+count, charged)
-			if current+bytes+more > limit {
+			blockBytes := n.blockBytes(first+count, chargedParts)
+			if current+bytes+blockBytes > limit {
 				break
 			}
-			bytes += more
+			bytes += blockBytes
 		}
 
 		if used.CompareAndSwap(current, current+bytes) {

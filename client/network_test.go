@@ -23,10 +23,11 @@ import (
 type network struct {
 	rtt            time.Duration
 	bytesPerSecond int   // from the node to the client; 0 is unlimited
-	delayedCall    int64 // if not 0, the unary call with this ordinal is delayed by a second
+	delayedCall    int64 // if not 0, the nth unary call is delayed by a second
 }
 
-// withNetwork runs test in fake time over the given network, with default client timeouts.
+// withNetwork runs test in fake time over the given network, with default client timeouts: the
+// circuit breaker opens after about 50ms of silence, and a page stream may be idle for 5s.
 func withNetwork(t *testing.T, link network, test func(*testing.T, *fakeNode, client.Config)) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newFakeNode(t)
@@ -53,9 +54,9 @@ func withNetwork(t *testing.T, link network, test func(*testing.T, *fakeNode, cl
 			),
 		)
 		kvtierv1.RegisterPagesServiceServer(server, n)
-		pipes := bufconn.Listen(64 << 10)
+		listener := bufconn.Listen(64 << 10)
 		served := make(chan error)
-		go func() { served <- server.Serve(freezableListener{slowListener{pipes, link.bytesPerSecond}, n}) }()
+		go func() { served <- server.Serve(freezableListener{slowListener{listener, link.bytesPerSecond}, n}) }()
 		t.Cleanup(func() {
 			n.unfreeze()
 			server.Stop()
@@ -68,7 +69,7 @@ func withNetwork(t *testing.T, link network, test func(*testing.T, *fakeNode, cl
 		})
 
 		test(t, n, client.Config{Address: "far:1", Dial: func(ctx context.Context, _, _ string) (net.Conn, error) {
-			return pipes.DialContext(ctx)
+			return listener.DialContext(ctx)
 		}})
 	})
 }
@@ -123,10 +124,10 @@ func TestHighLatencyDoesNotTripBreaker(t *testing.T) {
 		n.freeze()
 		start := time.Now()
 		if _, err := c.Lookup(t.Context(), ns, hashes, paging.PartSet{}); !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("call to a silent node: got %v, want ErrUnavailable", err)
+			t.Errorf("call to a frozen node: got %v, want ErrUnavailable", err)
 		}
 		if took := time.Since(start); took > 50*time.Millisecond+3*rtt { // a response may still be in transit
-			t.Errorf("a silent node delayed a call for %v", took)
+			t.Errorf("a frozen node delayed a call for %v", took)
 		}
 	})
 }
@@ -143,12 +144,12 @@ func TestNodeHangsDuringPageStreams(t *testing.T) {
 		for range 3 {
 			_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 			if !errors.Is(err, paging.ErrUnavailable) {
-				t.Errorf("fetch from an unresponsive node: got %v, want ErrUnavailable", err)
+				t.Errorf("fetch from a frozen node: got %v, want ErrUnavailable", err)
 			}
 		}
 
 		if took := time.Since(start); took > 50*time.Millisecond {
-			t.Errorf("a silent node delayed fetches for %v", took)
+			t.Errorf("a frozen node delayed fetches for %v", took)
 		}
 
 		n.unfreeze()
@@ -170,12 +171,12 @@ func TestNodeHangsDuringPageStreams(t *testing.T) {
 		start = time.Now()
 		for i, want := range []error{paging.ErrExpired, paging.ErrUnavailable, paging.ErrUnavailable} {
 			if _, err := reservations[i].Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, want) {
-				t.Errorf("commit %d to a silent node: %v, want %v", i, err, want)
+				t.Errorf("commit %d to a frozen node: %v, want %v", i, err, want)
 			}
 		}
 
 		if took := time.Since(start); took > 5*time.Second+50*time.Millisecond {
-			t.Errorf("a silent node delayed commits for %v", took)
+			t.Errorf("a frozen node delayed commits for %v", took)
 		}
 	})
 }
@@ -188,10 +189,10 @@ func TestRoundTripEstimateIgnoresOutlier(t *testing.T) {
 		n.freeze()
 		start := time.Now()
 		if _, err := c.Lookup(t.Context(), ns, chain(1, 1), paging.PartSet{}); !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("call to a silent node: got %v, want ErrUnavailable", err)
+			t.Errorf("call to a frozen node: got %v, want ErrUnavailable", err)
 		}
 		if took := time.Since(start); took > 50*time.Millisecond {
-			t.Errorf("a silent node delayed a call for %v", took)
+			t.Errorf("a frozen node delayed a call for %v", took)
 		}
 	})
 }
@@ -210,8 +211,8 @@ func TestOtherTransfersDoNotMaskHungNode(t *testing.T) {
 			}
 		}
 
-		// commit starts a commit with a 20s deadline and returns a channel for its result.
-		commit := func(reservation *client.Reservation, durable bool) <-chan error {
+		// startCommit starts a commit with a 20s deadline and returns a channel for its result.
+		startCommit := func(reservation *client.Reservation, durable bool) <-chan error {
 			done := make(chan error, 1)
 			go func() {
 				ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
@@ -222,26 +223,28 @@ func TestOtherTransfersDoNotMaskHungNode(t *testing.T) {
 			return done
 		}
 
+		// A durable commit survives a freeze that is longer than the 5s idle timeout.
 		n.freeze()
-		durable := commit(reservations[0], true)
+		durableResult := startCommit(reservations[0], true /* durable */)
 		time.Sleep(7 * time.Second)
 		n.unfreeze()
-		if err := <-durable; err != nil {
+		if err := <-durableResult; err != nil {
 			t.Errorf("durable commit delayed by less than its deadline: %v", err)
 		}
 
+		// When an ordinary commit times out, the breaker opens and fails the durable one too.
 		n.freeze()
 		start := time.Now()
-		durable = commit(reservations[1], true)
-		if err := <-commit(reservations[2], false); !errors.Is(err, paging.ErrExpired) {
-			t.Errorf("commit to an unresponsive node: got %v, want ErrExpired", err)
+		durableResult = startCommit(reservations[1], true /* durable */)
+		if err := <-startCommit(reservations[2], false /* durable */); !errors.Is(err, paging.ErrExpired) {
+			t.Errorf("commit to a frozen node: got %v, want ErrExpired", err)
 		}
-		if err := <-durable; !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("durable commit to an unresponsive node: got %v, want ErrUnavailable", err)
+		if err := <-durableResult; !errors.Is(err, paging.ErrUnavailable) {
+			t.Errorf("durable commit to a frozen node: got %v, want ErrUnavailable", err)
 		}
 
 		if took := time.Since(start); took > 5*time.Second+50*time.Millisecond {
-			t.Errorf("a silent node delayed commits for %v", took)
+			t.Errorf("a frozen node delayed commits for %v", took)
 		}
 	})
 }
@@ -261,10 +264,10 @@ func TestStalledStreamFailsAtIdleTimeout(t *testing.T) {
 		n.freeze()
 		start := time.Now()
 		if _, err := reservation.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrExpired) {
-			t.Errorf("commit to an unresponsive node: got %v, want ErrExpired", err)
+			t.Errorf("commit to a frozen node: got %v, want ErrExpired", err)
 		}
 		if took := time.Since(start); took != 5*time.Second {
-			t.Errorf("a silent node delayed a commit for %v, want the idle timeout of 5s", took)
+			t.Errorf("a frozen node delayed a commit for %v, want the idle timeout of 5s", took)
 		}
 	})
 }

@@ -74,7 +74,7 @@ func TestPagesOnTheDevice(t *testing.T) {
 			page := pool.Memory[offset : offset+int64(slot.Bytes)]
 			aligned := offset%pool.UnitBytes == 0
 			if err := checkPage(hash, 1, page); err != nil || !aligned {
-				t.Errorf("row %d at %d of the pool: %v", row, offset, err)
+				t.Errorf("row %d at pool offset %d: want an aligned, intact page; error: %v", row, offset, err)
 			}
 		}
 
@@ -205,7 +205,7 @@ func checkAttentionInPlace(
 		slot := stagingSlot
 		if row < len(hashes) {
 			slot, _ = lease.Slot(row, 0)
-			deviceAddr(slot, gpu.ReadOnly)
+			deviceAddr(slot, gpu.ReadOnly) // on a GPU, this imports the slot's extent
 		}
 		attention.Table = append(attention.Table, int32(pool.Offset(slot)/pool.UnitBytes))
 		reference.Table = append(reference.Table, int32(row))
@@ -310,7 +310,7 @@ func TestPoolOutlivesItsDaemon(t *testing.T) {
 	}
 
 	restarted := servertest.Start(t, n.Config, servertest.Drivers())
-	testutil.Eventually(t, "attached again", func() bool { return c.Ready(t.Context()) == nil })
+	testutil.Eventually(t, "the client to reconnect", func() bool { return c.Ready(t.Context()) == nil })
 	mustWrite(t, c, ns, hashes)
 	next := fetchToHBM(t, c, ns, hashes)
 	err := errors.Join(verifyLease(next, hashes, testParts), checkPage(hashes[0], 0, view.Bytes()), view.Close(),
@@ -319,10 +319,10 @@ func TestPoolOutlivesItsDaemon(t *testing.T) {
 		t.Error(err)
 	}
 	lease.ReleaseAsync()
-	testutil.Eventually(t, "no lease left", func() bool { return restarted.Metrics().Leases == 0 })
+	testutil.Eventually(t, "all leases to be released", func() bool { return restarted.Metrics().Leases == 0 })
 }
 
-// Slot may race with a release or the end of the attachment.
+// Slot never returns an empty slot as valid while it races with a release.
 func TestSlotWhileTheLeaseEnds(t *testing.T) {
 	t.Parallel()
 
@@ -390,7 +390,7 @@ func TestWriteOnTheDevice(t *testing.T) {
 	// After the commit, both tiers serve the pages.
 	lease := fetchToHBM(t, c, ns, hashes)
 	if lease.Tiers[0] != client.TierHBM || lease.UsableBlocks != 8 {
-		t.Errorf("%d blocks from %v after a commit on the device", lease.UsableBlocks, lease.Tiers)
+		t.Errorf("got %d blocks from %v, want 8 from HBM", lease.UsableBlocks, lease.Tiers)
 	}
 
 	ramLease := mustFetch(t, c, ns, hashes)
@@ -412,12 +412,8 @@ func TestWriteOnTheDevice(t *testing.T) {
 	// Demotion removes the HBM copies.
 	out, err := c.Demote(t.Context(), ns, hashes, client.TierHBM)
 	if err != nil || out[0] != client.ItemAccepted || n.Metrics().Hierarchy.DeviceBlocks != 0 {
-		t.Errorf(
-			"Demote from HBM = %v, %v with %d blocks left; want it accepted and none left",
-			out,
-			err,
-			n.Metrics().Hierarchy.DeviceBlocks,
-		)
+		t.Errorf("Demote from HBM = %v, %v with %d blocks left; want it accepted and none left",
+			out, err, n.Metrics().Hierarchy.DeviceBlocks)
 	}
 
 	// A client without device staging cannot reserve in HBM.
@@ -437,9 +433,9 @@ func startWithWrappedHBM(t *testing.T, inner *attach.HBM, wrapper attach.HBM) (*
 	conf.HBMBytes = 32 << 20
 	openHBM := drivers.HBM
 	drivers.HBM = func(
-		ctx context.Context, cfg config.Config, name config.Device, log *slog.Logger, added func(string),
+		ctx context.Context, cfg config.Config, name config.Device, log *slog.Logger, changed func(string),
 	) (_ attach.HBM, err error) {
-		*inner, err = openHBM(ctx, cfg, name, log, added)
+		*inner, err = openHBM(ctx, cfg, name, log, changed)
 		return wrapper, err
 	}
 
@@ -471,11 +467,11 @@ func engineMemory(t *testing.T, bytes int64) (*shm.Memory, *os.File) {
 // recordingHBM is an HBM tier that records where committed pages are stored.
 type recordingHBM struct {
 	attach.HBM
-	gathered []tier.Ref
+	committedRefs []tier.Ref
 }
 
 func (r *recordingHBM) Gather(pages []tier.Page, from [][]tier.Span, refs []tier.Ref, host [][]byte, errs []error) {
-	r.gathered = append(r.gathered, refs...)
+	r.committedRefs = append(r.committedRefs, refs...)
 	r.HBM.Gather(pages, from, refs, host, errs)
 }
 
@@ -596,7 +592,7 @@ func TestRegion(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := region.Unregister(t.Context()); !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("drop with an open reservation: got %v, want ErrUnavailable", err)
+		t.Errorf("Unregister with an open reservation: got %v, want ErrUnavailable", err)
 	}
 
 	out, err := reservation.Commit(t.Context(), client.CommitOptions{})
@@ -613,16 +609,13 @@ func TestRegion(t *testing.T) {
 
 	// Fetch seven blocks, of which six are stored, into other blocks of the region.
 	dstBlocks := []int{4, 5, 6, 9, 10, 11, 12}
-	got, err := c.FetchInto(
-		t.Context(),
-		client.FetchIntoRequest{
-			Namespace: ns,
-			Hashes:    chain(1, 7),
-			Region:    region,
-			Blocks:    dstBlocks,
-			Timeout:   20 * time.Second,
-		},
-	)
+	got, err := c.FetchInto(t.Context(), client.FetchIntoRequest{
+		Namespace: ns,
+		Hashes:    chain(1, 7),
+		Region:    region,
+		Blocks:    dstBlocks,
+		Timeout:   20 * time.Second,
+	})
 	if err != nil || got.UsableBlocks != 6 || len(got.Misses) != 1 {
 		t.Fatalf("FetchInto = %+v, %v; want 6 blocks and one miss range", got, err)
 	}
@@ -641,17 +634,14 @@ func TestRegion(t *testing.T) {
 	}
 
 	clear(mem.Bytes())
-	device.Bytes(device.gathered[2*testParts], kvPageBytes)[100] ^= 1 // part 0 of the third block
-	got, err = c.FetchInto(
-		t.Context(),
-		client.FetchIntoRequest{
-			Namespace: ns,
-			Hashes:    hashes,
-			Region:    region,
-			Blocks:    dstBlocks[:6],
-			Timeout:   20 * time.Second,
-		},
-	)
+	device.Bytes(device.committedRefs[2*testParts], kvPageBytes)[100] ^= 1 // part 0 of the third block
+	got, err = c.FetchInto(t.Context(), client.FetchIntoRequest{
+		Namespace: ns,
+		Hashes:    hashes,
+		Region:    region,
+		Blocks:    dstBlocks[:6],
+		Timeout:   20 * time.Second,
+	})
 	allServed := err == nil && got.UsableBlocks == 6 && len(got.Misses) == 0
 	if !allServed || got.Tiers[1] != client.TierHBM || got.Tiers[2] != client.TierRAM {
 		t.Fatalf("FetchInto = %+v, %v; want 6 blocks, the third from RAM", got, err)
@@ -660,7 +650,7 @@ func TestRegion(t *testing.T) {
 	for i, hash := range hashes {
 		for part := range 2 {
 			if err := checkPage(hash, part, slices.Concat(pieces(dstBlocks[i], part)...)); err != nil {
-				t.Errorf("after damage: %v", err)
+				t.Errorf("after corrupting a page in HBM: %v", err)
 			}
 		}
 	}
@@ -707,14 +697,14 @@ func TestRegion(t *testing.T) {
 		t.Errorf("duplicate destination block: got %v, want ErrInvalid", err)
 	}
 
-	// Drop is idempotent, and a dropped region cannot be used.
+	// Unregister is idempotent, and an unregistered region cannot be used.
 	if err := errors.Join(region.Unregister(t.Context()), region.Unregister(t.Context())); err != nil {
 		t.Error(err)
 	}
 	_, err = c.FetchInto(t.Context(),
 		client.FetchIntoRequest{Namespace: ns, Hashes: hashes[:1], Region: region, Blocks: []int{1}})
 	if !errors.Is(err, paging.ErrNotFound) {
-		t.Errorf("a region that was dropped: got %v, want ErrNotFound", err)
+		t.Errorf("an unregistered region: got %v, want ErrNotFound", err)
 	}
 }
 
@@ -723,7 +713,7 @@ func TestCloseFreesDeviceMemory(t *testing.T) {
 	t.Parallel()
 
 	n := startDaemon(t, func(cfg *config.Config) { cfg.HBMBytes = 32 << 20 })
-	testutil.Eventually(t, "the pool has grown", func() bool { return !n.Metrics().HBM.Growing })
+	testutil.Eventually(t, "the HBM tier to finish growing", func() bool { return !n.Metrics().HBM.Growing })
 	before := n.Metrics().HBM.AllocatedBytes
 	cfg := localDaemonConfig(n)
 	cfg.DevicePool = true

@@ -38,10 +38,10 @@ type Ticket struct {
 	AdmittedBlocks int    // blocks that will be loaded
 	RefusedBlocks  int    // blocks skipped for lack of space
 
-	transport *shmTransport
-	blocks    int           // number of requested blocks
-	ready     chan int      // capacity: one per block
-	done      chan struct{} // closed at the end
+	transport       *shmTransport
+	requestedBlocks int
+	ready           chan int      // indexes of loaded blocks; has room for all of them
+	done            chan struct{} // closed when the prefetch ends
 
 	mu     sync.Mutex
 	seen   []uint64 // bitmap of the blocks sent to ready
@@ -95,14 +95,14 @@ func (c *Client) Prefetch(ctx context.Context, r PrefetchRequest) (*Ticket, erro
 	}
 
 	t := &Ticket{
-		ID:             resp.GetTicket(),
-		AdmittedBlocks: int(resp.GetAdmittedBlocks()),
-		RefusedBlocks:  int(resp.GetRefusedBlocks()),
-		transport:      transport,
-		blocks:         maxBlocks,
-		done:           make(chan struct{}),
-		ready:          make(chan int, maxBlocks),
-		seen:           make([]uint64, (maxBlocks+63)/64),
+		ID:              resp.GetTicket(),
+		AdmittedBlocks:  int(resp.GetAdmittedBlocks()),
+		RefusedBlocks:   int(resp.GetRefusedBlocks()),
+		transport:       transport,
+		requestedBlocks: maxBlocks,
+		done:            make(chan struct{}),
+		ready:           make(chan int, maxBlocks),
+		seen:            make([]uint64, (maxBlocks+63)/64),
 	}
 
 	// endCall must balance beginCall even if the RPC failed.
@@ -142,22 +142,22 @@ func (r *PrefetchRequest) encodeBlocks() (packed []byte, maxBlocks int, err erro
 // Tickets. Events arrive on the Attach stream and can overtake the unary response that carries the
 // ticket's ID.
 type prefetchTable struct {
-	mu     sync.Mutex
-	byID   map[uint64]*Ticket
-	calls  int                                     // Prefetch calls in flight
-	early  map[uint64][]*kvtierv1.PrefetchProgress // events for tickets not yet registered
-	closed bool
+	mu          sync.Mutex
+	byID        map[uint64]*Ticket
+	activeCalls int                                     // Prefetch calls in flight
+	earlyEvents map[uint64][]*kvtierv1.PrefetchProgress // events for tickets not yet registered
+	closed      bool
 }
 
 func newPrefetchTable() *prefetchTable {
-	return &prefetchTable{byID: map[uint64]*Ticket{}, early: map[uint64][]*kvtierv1.PrefetchProgress{}}
+	return &prefetchTable{byID: map[uint64]*Ticket{}, earlyEvents: map[uint64][]*kvtierv1.PrefetchProgress{}}
 }
 
 // beginCall starts buffering events for unknown tickets, until the matching endCall.
 func (table *prefetchTable) beginCall() {
 	table.mu.Lock()
 	defer table.mu.Unlock()
-	table.calls++
+	table.activeCalls++
 }
 
 func (table *prefetchTable) remove(id uint64) {
@@ -182,11 +182,11 @@ func (table *prefetchTable) endCall(t *Ticket) []*kvtierv1.PrefetchProgress {
 	table.mu.Lock()
 	defer table.mu.Unlock()
 
-	table.calls--
-	early := table.early[t.ID]
-	delete(table.early, t.ID)
-	if table.calls == 0 {
-		clear(table.early)
+	table.activeCalls--
+	early := table.earlyEvents[t.ID]
+	delete(table.earlyEvents, t.ID)
+	if table.activeCalls == 0 {
+		clear(table.earlyEvents)
 	}
 	if t.ID == 0 {
 		return nil
@@ -205,9 +205,9 @@ func (table *prefetchTable) endCall(t *Ticket) []*kvtierv1.PrefetchProgress {
 func (table *prefetchTable) handleProgress(p *kvtierv1.PrefetchProgress) {
 	table.mu.Lock()
 	t := table.byID[p.GetTicket()]
-	hasRoom := len(table.early) < maxEarlyEvents && len(table.early[p.GetTicket()]) < maxEarlyEvents
-	if t == nil && table.calls > 0 && hasRoom {
-		table.early[p.GetTicket()] = append(table.early[p.GetTicket()], p)
+	hasRoom := len(table.earlyEvents) < maxEarlyEvents && len(table.earlyEvents[p.GetTicket()]) < maxEarlyEvents
+	if t == nil && table.activeCalls > 0 && hasRoom {
+		table.earlyEvents[p.GetTicket()] = append(table.earlyEvents[p.GetTicket()], p)
 	}
 	table.mu.Unlock()
 	if t != nil {
@@ -223,7 +223,7 @@ func (t *Ticket) update(p *kvtierv1.PrefetchProgress) {
 	// Ready is a packed list of 32-bit block indexes. Ignore any that is out of range or repeated.
 	for b := p.GetReady(); len(b) >= 4 && !t.ended; b = b[4:] {
 		block := int(binary.LittleEndian.Uint32(b))
-		if block >= t.blocks || t.seen[block/64]>>(block%64)&1 == 1 {
+		if block >= t.requestedBlocks || t.seen[block/64]>>(block%64)&1 == 1 {
 			continue
 		}
 		t.seen[block/64] |= 1 << (block % 64)

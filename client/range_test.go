@@ -45,12 +45,13 @@ func TestStreamedRangeSendsNoHashes(t *testing.T) {
 	if err := errors.Join(verifyLease(lease, hashes[10:25], testParts), lease.Release(t.Context())); err != nil {
 		t.Error(err)
 	}
-	if sessions.ranges != 1 {
-		t.Errorf("%d streams used a session range, want 1", sessions.ranges)
+	if sessions.rangeReads != 1 {
+		t.Errorf("%d streams used a session range, want 1", sessions.rangeReads)
 	}
 }
 
-// Covers open-ended ranges, ranges beyond the memory budget and ranges past the session's end.
+// A remote client fetches the stored part of a session range, as far as its read buffer allows. A
+// range past the session's end is an error.
 func TestStreamedRanges(t *testing.T) {
 	t.Parallel()
 
@@ -98,33 +99,32 @@ func TestStreamedRanges(t *testing.T) {
 		}
 
 		if lease.UsableBlocks != test.usable || miss.Count != test.missed || miss.Block != test.firstMiss {
-			t.Errorf("blocks %d to %d: %d usable, %v", test.from, test.to, lease.UsableBlocks, lease.Misses)
+			t.Errorf("case %+v: got %d usable blocks and misses %v", test, lease.UsableBlocks, lease.Misses)
 		}
-		if err := errors.Join(
-			verifyLease(lease, hashes[test.from:], testParts),
-			lease.Release(t.Context()),
-		); err != nil {
+		err = errors.Join(verifyLease(lease, hashes[test.from:], testParts), lease.Release(t.Context()))
+		if err != nil {
 			t.Error(err)
 		}
 	}
 
 	// Invalid ranges and unknown sessions are errors, not misses.
 	for _, test := range []struct {
-		r    client.FetchRequest
-		want error
+		request client.FetchRequest
+		want    error
 	}{
 		{client.FetchRequest{Namespace: ns, Session: "s", From: 38, To: 41}, paging.ErrInvalid},
 		{client.FetchRequest{Namespace: ns, Session: "s", From: 40}, paging.ErrNotFound},
 		{client.FetchRequest{Namespace: ns, Session: "missing"}, paging.ErrNotFound},
 		{client.FetchRequest{Namespace: ns, Session: "missing", To: 3}, paging.ErrNotFound},
 	} {
-		if _, err := remote.Fetch(t.Context(), test.r); !errors.Is(err, test.want) {
-			t.Errorf("blocks %d to %d of %s: %v, want %v", test.r.From, test.r.To, test.r.Session, err, test.want)
+		if _, err := remote.Fetch(t.Context(), test.request); !errors.Is(err, test.want) {
+			t.Errorf("blocks %d to %d of %s: %v, want %v",
+				test.request.From, test.request.To, test.request.Session, err, test.want)
 		}
 	}
 
 	if m := remote.Metrics(); m.ReadBufferBytes != 0 {
-		t.Errorf("%d private bytes are still held, want 0", m.ReadBufferBytes)
+		t.Errorf("%d read buffer bytes are still held, want 0", m.ReadBufferBytes)
 	}
 }
 
@@ -173,12 +173,9 @@ func TestFetchIntoByRange(t *testing.T) {
 	// fetchInto copies the session's blocks, starting at position from, into the given region
 	// blocks.
 	fetchInto := func(from uint64, blockIDs ...int) (*client.FetchIntoResult, error) {
-		return c.FetchInto(
-			t.Context(),
-			client.FetchIntoRequest{
-				Session: "s", From: from, Region: region, Blocks: blockIDs, Timeout: 20 * time.Second,
-			},
-		)
+		return c.FetchInto(t.Context(), client.FetchIntoRequest{
+			Session: "s", From: from, Region: region, Blocks: blockIDs, Timeout: 20 * time.Second,
+		})
 	}
 
 	for _, test := range []struct {
@@ -193,14 +190,15 @@ func TestFetchIntoByRange(t *testing.T) {
 		clear(mem.Bytes())
 		got, err := fetchInto(test.from, test.blockIDs...)
 		if err != nil || got.UsableBlocks != test.usable {
-			t.Fatalf("from %d into %v: %+v, %v", test.from, test.blockIDs, got, err)
+			t.Fatalf("case %+v: FetchInto = %+v, %v", test, got, err)
 		}
 
 		for i, block := range test.blockIDs {
 			for part := range 2 {
 				err := checkPage(hashes[test.from+uint64(i)], part, page(block, part))
 				if wantCopied := i < test.usable; (err == nil) != wantCopied {
-					t.Errorf("block %d of the session in block %d: %v", test.from+uint64(i), block, err)
+					t.Errorf("session block %d in region block %d: want copied = %v; content check: %v",
+						test.from+uint64(i), block, wantCopied, err)
 				}
 			}
 		}

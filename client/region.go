@@ -39,7 +39,7 @@ type RegionRequest struct {
 }
 
 // Region is engine memory that the node copies pages into and out of. It is valid for one
-// attachment; register it again after ErrNotFound.
+// connection to the node, so register it again after ErrNotFound.
 type Region struct {
 	ID        uint32
 	transport *shmTransport
@@ -150,11 +150,7 @@ func (c *Client) FetchInto(ctx context.Context, r FetchIntoRequest) (*FetchIntoR
 	if r.Region == nil || len(r.Blocks) == 0 || len(r.Hashes) != wantHashes {
 		return nil, fmt.Errorf(
 			"fetch into: need a region and one source per block; got %d blocks, %d hashes and session %q: %w",
-			len(r.Blocks),
-			len(r.Hashes),
-			r.Session,
-			paging.ErrInvalid,
-		)
+			len(r.Blocks), len(r.Hashes), r.Session, paging.ErrInvalid)
 	}
 
 	transport := r.Region.transport
@@ -187,15 +183,11 @@ func (c *Client) FetchInto(ctx context.Context, r FetchIntoRequest) (*FetchIntoR
 
 	// The node may wait for the fence and then for the pages, so the call's timeout covers both.
 	var resp *kvtierv1.FetchIntoResponse
-	err = transport.Unary(
-		ctx,
-		"fetch into",
-		r.Timeout+r.Wait.waitTimeout()+c.cfg.CallTimeout,
-		func(ctx context.Context) (err error) {
-			resp, err = transport.Pages.FetchInto(ctx, req)
-			return err
-		},
-	)
+	timeout := r.Timeout + r.Wait.waitTimeout() + c.cfg.CallTimeout
+	err = transport.Unary(ctx, "fetch into", timeout, func(ctx context.Context) (err error) {
+		resp, err = transport.Pages.FetchInto(ctx, req)
+		return err
+	})
 
 	// A device may be waiting for the signal, so it must be raised even if the call failed.
 	c.ensureSignal(r.Signal, err)

@@ -23,9 +23,9 @@ func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
 	_, cfg := startWithWrappedHBM(t, &device.HBM, device)
 	c := openClient(t, cfg)
 	const blocks, kvPageBytes, indexPageBytes, blocksPerPage = 8, 16 << 10, 4096, 4
-	layout := testNamespace()
-	layout.Layout.Parts[1].BlocksPerPage = blocksPerPage
-	ns, err := c.RegisterNamespace(t.Context(), layout)
+	namespace := testNamespace()
+	namespace.Layout.Parts[1].BlocksPerPage = blocksPerPage
+	ns, err := c.RegisterNamespace(t.Context(), namespace)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -62,7 +62,7 @@ func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
 		t.Fatalf("Commit = %v, %v; want all stored", out, err)
 	}
 
-	lastPage := device.Bytes(device.gathered[len(device.gathered)-1], indexPageBytes)
+	lastPage := device.Bytes(device.committedRefs[len(device.committedRefs)-1], indexPageBytes)
 	if err := checkPage(hashes[blocks-1], 1, lastPage); err != nil {
 		t.Fatal(err)
 	}
@@ -80,7 +80,7 @@ func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
 		mustWrite(t, c, fillerNS, chain(promptID, 200))
 		promptID++
 		return !slices.ContainsFunc(hashes, func(hash paging.BlockHash) bool {
-			b, _, err := adminClient.Block(t.Context(), hash.String(), false)
+			b, _, err := adminClient.Block(t.Context(), hash.String(), false /* verify */)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -95,27 +95,20 @@ func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
 	// Corrupt the page that covers the last four blocks. Only the first four can still be fetched.
 	lastPage[100] ^= 1
 	clear(mem.Bytes())
-	got, err := c.FetchInto(
-		t.Context(),
-		client.FetchIntoRequest{
-			Namespace: ns,
-			Hashes:    hashes,
-			Region:    region,
-			Blocks:    blockIDs,
-			Timeout:   20 * time.Second,
-		},
-	)
+	got, err := c.FetchInto(t.Context(), client.FetchIntoRequest{
+		Namespace: ns,
+		Hashes:    hashes,
+		Region:    region,
+		Blocks:    blockIDs,
+		Timeout:   20 * time.Second,
+	})
 	if err != nil || got.UsableBlocks != blocksPerPage {
 		t.Fatalf("FetchInto = %+v, %v; want %d blocks", got, err, blocksPerPage)
 	}
 
-	errs := []error{
-		checkPage(
-			hashes[blocksPerPage-1],
-			1,
-			mem.Bytes()[blocks*kvPageBytes+(blocksPerPage-1)*indexPageBytes:][:indexPageBytes],
-		),
-	}
+	// A multi-block page is stored with the last block that it covers.
+	indexPage := mem.Bytes()[blocks*kvPageBytes+(blocksPerPage-1)*indexPageBytes:][:indexPageBytes]
+	errs := []error{checkPage(hashes[blocksPerPage-1], 1, indexPage)}
 	for i, hash := range hashes[:blocksPerPage] {
 		errs = append(errs, checkPage(hash, 0, mem.Bytes()[i*kvPageBytes:][:kvPageBytes]))
 	}
@@ -128,7 +121,7 @@ func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
 // corruptingHBM is an HBM tier that corrupts one RAM page while copying pages to an engine.
 type corruptingHBM struct {
 	attach.HBM
-	page int // index in the batch, or -1
+	page int // index in the batch of the page to corrupt, or -1 once that is done
 }
 
 func (d *corruptingHBM) Scatter(pages []tier.Page, refs []tier.Ref, host [][]byte, to [][]tier.Span, errs []error) {
@@ -150,16 +143,13 @@ func TestFetchIntoStopsBeforeCorruptPage(t *testing.T) {
 	hashes := chain(1, 6)
 	mustWrite(t, c, ns, hashes)
 	mem, file := engineMemory(t, int64(len(hashes))*kvPageBytes)
-	region, err := c.RegisterRegion(
-		t.Context(),
-		client.RegionRequest{
-			Namespace: ns,
-			File:      file,
-			Bytes:     mem.Size(),
-			Blocks:    len(hashes),
-			Parts:     []client.RegionPart{{BlockStride: kvPageBytes}},
-		},
-	)
+	region, err := c.RegisterRegion(t.Context(), client.RegionRequest{
+		Namespace: ns,
+		File:      file,
+		Bytes:     mem.Size(),
+		Blocks:    len(hashes),
+		Parts:     []client.RegionPart{{BlockStride: kvPageBytes}},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}

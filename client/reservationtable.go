@@ -6,14 +6,14 @@ import (
 	"sync"
 )
 
-// reservationTable tracks the open reservations of a link, so that writers can wait for staging
-// space.
+// reservationTable tracks the open reservations (writes in progress) of one connection to the node.
+// Reservations share a limited staging area, so the table also lets writers wait for space in it.
 type reservationTable struct {
 	pollLock chan struct{} // semaphore held by the one writer that is polling for space
 
 	mu           sync.Mutex
 	reservations map[*Reservation]struct{}
-	reserving    int           // Reserve calls in flight
+	activeCalls  int           // Reserve calls in flight
 	freed        chan struct{} // closed and replaced whenever staging space is freed
 	closed       bool
 }
@@ -26,11 +26,11 @@ func newReservationTable() *reservationTable {
 	}
 }
 
-// busy reports whether any reservation is open or being requested.
-func (t *reservationTable) busy() bool {
+// hasReservations reports whether any reservation is open or being requested.
+func (t *reservationTable) hasReservations() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return len(t.reservations)+t.reserving > 0
+	return len(t.reservations)+t.activeCalls > 0
 }
 
 // add registers a reservation. It returns false if the table is closed.
@@ -75,11 +75,11 @@ func (t *reservationTable) count() int {
 	return len(t.reservations)
 }
 
-// addReserving adjusts the number of Reserve calls in flight by n.
-func (t *reservationTable) addReserving(n int) {
+// addActiveCalls adjusts the number of Reserve calls in flight by n.
+func (t *reservationTable) addActiveCalls(n int) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.reserving += n
+	t.activeCalls += n
 }
 
 // notifyFreed wakes the writers that are waiting for staging space.

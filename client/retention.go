@@ -10,6 +10,9 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
+// This file has the calls that control which blocks stay cached, and in which tier. Each comes in
+// two forms: one takes block hashes, and the other a range of a session's blocks.
+
 // Retain sets the eviction hint of blocks and returns one outcome per block.
 func (c *Client) Retain(
 	ctx context.Context,
@@ -44,7 +47,7 @@ func (c *Client) Demote(
 }
 
 // Drop removes blocks from every tier of the node and returns one outcome per block. A leased block
-// is ItemDeferred until it is released.
+// is reported as ItemDeferred, and is removed once it is released.
 func (c *Client) Drop(ctx context.Context, ns paging.NamespaceID, hashes []paging.BlockHash) ([]ItemOutcome, error) {
 	return c.callPerBlock(ctx, "drop", hashes, func(ctx context.Context, l *link, packed []byte) ([]byte, error) {
 		resp, err := l.Pages.Drop(ctx, &kvtierv1.DropRequest{NamespaceId: ns[:], BlockHashes: packed})
@@ -53,7 +56,8 @@ func (c *Client) Drop(ctx context.Context, ns paging.NamespaceID, hashes []pagin
 }
 
 // Pin keeps blocks in RAM for ttl, or unpins them if ttl is 0, and returns one outcome per block.
-// Pins are ItemClipped beyond 24 hours, or beyond a quarter of the tier or of the tenant's quota.
+// The outcome is ItemClipped if ttl exceeds 24 hours, or if the pinned blocks would exceed a quarter
+// of the tier or of the tenant's quota.
 func (c *Client) Pin(
 	ctx context.Context,
 	ns paging.NamespaceID,
@@ -170,54 +174,38 @@ func (c *Client) RetainRange(ctx context.Context, r SessionRange, hint Retention
 		return nil, fmt.Errorf("retain: %w", err)
 	}
 
-	return c.callPerRange(
-		ctx,
-		"retain",
-		r,
-		func(ctx context.Context, l *link, blocks *kvtierv1.SessionRange) ([]byte, error) {
-			resp, err := l.Pages.Retain(ctx, &kvtierv1.RetainRequest{SessionRange: blocks, Retention: retention})
-			return resp.GetOutcomes(), err
-		},
-	)
+	call := func(ctx context.Context, l *link, blocks *kvtierv1.SessionRange) ([]byte, error) {
+		resp, err := l.Pages.Retain(ctx, &kvtierv1.RetainRequest{SessionRange: blocks, Retention: retention})
+		return resp.GetOutcomes(), err
+	}
+	return c.callPerRange(ctx, "retain", r, call)
 }
 
 // DemoteRange is like Demote for a session range.
 func (c *Client) DemoteRange(ctx context.Context, r SessionRange, from Tier) ([]ItemOutcome, error) {
-	return c.callPerRange(
-		ctx,
-		"demote",
-		r,
-		func(ctx context.Context, l *link, blocks *kvtierv1.SessionRange) ([]byte, error) {
-			resp, err := l.Pages.Demote(ctx, &kvtierv1.DemoteRequest{SessionRange: blocks, From: kvtierv1.Tier(from)})
-			return resp.GetOutcomes(), err
-		},
-	)
+	call := func(ctx context.Context, l *link, blocks *kvtierv1.SessionRange) ([]byte, error) {
+		resp, err := l.Pages.Demote(ctx, &kvtierv1.DemoteRequest{SessionRange: blocks, From: kvtierv1.Tier(from)})
+		return resp.GetOutcomes(), err
+	}
+	return c.callPerRange(ctx, "demote", r, call)
 }
 
 // DropRange is like Drop for a session range.
 func (c *Client) DropRange(ctx context.Context, r SessionRange) ([]ItemOutcome, error) {
-	return c.callPerRange(
-		ctx,
-		"drop",
-		r,
-		func(ctx context.Context, l *link, blocks *kvtierv1.SessionRange) ([]byte, error) {
-			resp, err := l.Pages.Drop(ctx, &kvtierv1.DropRequest{SessionRange: blocks})
-			return resp.GetOutcomes(), err
-		},
-	)
+	call := func(ctx context.Context, l *link, blocks *kvtierv1.SessionRange) ([]byte, error) {
+		resp, err := l.Pages.Drop(ctx, &kvtierv1.DropRequest{SessionRange: blocks})
+		return resp.GetOutcomes(), err
+	}
+	return c.callPerRange(ctx, "drop", r, call)
 }
 
 // PinRange is like Pin for a session range.
 func (c *Client) PinRange(ctx context.Context, r SessionRange, ttl time.Duration) ([]ItemOutcome, error) {
-	return c.callPerRange(
-		ctx,
-		"pin",
-		r,
-		func(ctx context.Context, l *link, blocks *kvtierv1.SessionRange) ([]byte, error) {
-			resp, err := l.Pages.Pin(ctx, &kvtierv1.PinRequest{SessionRange: blocks, Ttl: conn.EncodeDuration(ttl)})
-			return resp.GetOutcomes(), err
-		},
-	)
+	call := func(ctx context.Context, l *link, blocks *kvtierv1.SessionRange) ([]byte, error) {
+		resp, err := l.Pages.Pin(ctx, &kvtierv1.PinRequest{SessionRange: blocks, Ttl: conn.EncodeDuration(ttl)})
+		return resp.GetOutcomes(), err
+	}
+	return c.callPerRange(ctx, "pin", r, call)
 }
 
 // callPerRange runs an RPC that returns one outcome per block of a session range.

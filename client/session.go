@@ -60,9 +60,12 @@ type SessionEvent struct {
 	Blocks       uint64
 }
 
-// Session is an open session to which the engine appends blocks. Appends are queued and sent in
-// order by a background goroutine, which retries during a migration, a loss of quorum or a node
-// restart. The session is reopened automatically after a reconnect. It is safe for concurrent use.
+// Session is the client's handle of a session: a named, append-only chain of blocks, typically one
+// conversation, that one node owns.
+//
+// Appends are queued and sent in order by a background goroutine, which retries during a migration,
+// a loss of quorum or a node restart.
+// The session is reopened automatically after a reconnect. It is safe for concurrent use.
 type Session struct {
 	c      *Client
 	opts   SessionOptions
@@ -75,12 +78,12 @@ type Session struct {
 	info         SessionInfo
 	takenOver    bool               // this node took the session over from a failed owner
 	lostBlocks   uint64             // trailing blocks lost in takeovers
-	blocks       uint64             // acknowledged by a quorum
+	ackedBlocks  uint64             // length of the chain that a quorum has acknowledged
 	queued       []paging.BlockHash // appended by the caller, but not yet acknowledged
 	openedOn     *link              // the link on which the session was last opened
 	running      bool               // appendLoop is running
 	reportedGone bool               // an event reported the session as gone
-	changed      chan struct{}      // closed and replaced when blocks or err change
+	changed      chan struct{}      // closed and replaced when ackedBlocks or err changes
 	err          error              // set once appending has stopped
 	closed       bool
 	events       chan SessionEvent
@@ -169,14 +172,11 @@ func (s *Session) open(ctx context.Context, l *link, hashes []paging.BlockHash) 
 	// acknowledged blocks were lost, and the queued ones no longer continue it.
 	switch {
 	case firstOpen:
-		s.blocks = s.info.Blocks
-	case s.info.Blocks < s.blocks:
+		s.ackedBlocks = s.info.Blocks
+	case s.info.Blocks < s.ackedBlocks:
 		return fmt.Errorf(
 			"the last %d blocks were lost in a node failure: open the session again and append from block %d: %w",
-			s.blocks-s.info.Blocks,
-			s.info.Blocks,
-			paging.ErrLost,
-		)
+			s.ackedBlocks-s.info.Blocks, s.info.Blocks, paging.ErrLost)
 	}
 	return nil
 }
@@ -217,7 +217,7 @@ func (s *Session) TakenOver() (taken bool, lostBlocks uint64) {
 func (s *Session) Blocks() (appended, queued uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.blocks, uint64(len(s.queued))
+	return s.ackedBlocks, uint64(len(s.queued))
 }
 
 // Append queues hashes, starting at chain position first, without blocking. Positions that were
@@ -227,7 +227,7 @@ func (s *Session) Append(first uint64, hashes []paging.BlockHash) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	chainEnd := s.blocks + uint64(len(s.queued))
+	chainEnd := s.ackedBlocks + uint64(len(s.queued))
 	switch {
 	case s.err != nil:
 		return s.err
@@ -239,13 +239,13 @@ func (s *Session) Append(first uint64, hashes []paging.BlockHash) error {
 	}
 
 	// Queue only the hashes beyond the end of the chain, which makes repeated appends harmless.
-	fresh := hashes[chainEnd-first:]
-	if len(s.queued)+len(fresh) > maxQueuedBlocks {
+	newHashes := hashes[chainEnd-first:]
+	if len(s.queued)+len(newHashes) > maxQueuedBlocks {
 		return fmt.Errorf("session %q: append queue is full (%d blocks): %w",
 			s.opts.Name, len(s.queued), paging.ErrNoSpace)
 	}
 
-	s.queued = append(s.queued, fresh...)
+	s.queued = append(s.queued, newHashes...)
 	s.wakeLocked(false /* retryNow */)
 	return nil
 }
@@ -288,7 +288,7 @@ func (s *Session) Err() error {
 func (s *Session) Pending() (first uint64, hashes []paging.BlockHash) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.blocks, slices.Clone(s.queued)
+	return s.ackedBlocks, slices.Clone(s.queued)
 }
 
 // Events returns a channel of session changes. A slow reader misses older events. The channel is
@@ -428,8 +428,8 @@ func (s *Session) sendNextRequest() error {
 		return err
 	}
 
-	// Check for work and clear running under one lock hold. A concurrent Append then either has its
-	// blocks seen here or starts a new loop.
+	// Check for work and clear running without releasing the lock in between. A concurrent Append
+	// then either queues its blocks before this check or starts a new loop.
 	s.mu.Lock()
 	needsReopen := s.openedOn != l
 	reportedGone := s.reportedGone
@@ -445,7 +445,7 @@ func (s *Session) sendNextRequest() error {
 	n := min(len(s.queued), maxAppendBatch)
 	req := &kvtierv1.AppendSessionRequest{
 		Session:     s.opts.Name,
-		FirstBlock:  s.blocks,
+		FirstBlock:  s.ackedBlocks,
 		Epoch:       s.info.Epoch,
 		BlockHashes: paging.PackHashes(s.queued[:n]),
 	}
@@ -472,7 +472,7 @@ func (s *Session) sendNextRequest() error {
 	})
 
 	if errors.Is(err, paging.ErrMoved) {
-		return s.reopen(l) // it may have migrated back, with a new epoch
+		return s.reopen(l) // the session may have migrated back, with a new epoch
 	} else if err != nil {
 		return err
 	}
@@ -482,7 +482,7 @@ func (s *Session) sendNextRequest() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	s.blocks += uint64(n)
+	s.ackedBlocks += uint64(n)
 	s.queued = s.queued[n:]
 	if len(s.queued) == 0 {
 		s.queued = nil
@@ -521,15 +521,14 @@ func (s *Session) handleEvent(event SessionEvent) {
 		s.reportedGone = true
 		s.wakeLocked(true /* retryNow */)
 	case event.Epoch > s.info.Epoch && event.Owner != s.info.Owner:
+		// Another node now owns the session. The epoch increases with each change of owner.
 		owner := event.Owner[:min(8, len(event.Owner))]
 		if event.OwnerAddress != "" {
 			owner += " (" + event.OwnerAddress + ")"
 		}
 
-		s.stopLocked(
-			fmt.Errorf("session %q is owned by node %s since epoch %d: %w",
-				s.opts.Name, owner, event.Epoch, paging.ErrMoved),
-		)
+		s.stopLocked(fmt.Errorf("session %q is owned by node %s since epoch %d: %w",
+			s.opts.Name, owner, event.Epoch, paging.ErrMoved))
 	case event.State != "frozen" && len(s.queued) > 0:
 		// The session accepts appends, so stop waiting to retry.
 		s.wakeLocked(true /* retryNow */)

@@ -25,15 +25,15 @@ type fakeSessions struct {
 	kvtierv1.UnimplementedSessionsServiceServer
 	node *fakeNode
 
-	mu        sync.Mutex
-	byName    map[string]*fakeSession
-	appendErr error             // if set, AppendSession fails with this error
-	changed   chan struct{}     // closed and replaced at each change
-	opens     int               // number of OpenSession calls
-	appends   int               // number of AppendSession calls
-	watches   []int             // for each open WatchSessions stream, the number of sessions that it watches
-	ranges    int               // page streams that used a session range
-	attached  map[string][]byte // the attachment that last opened each session
+	mu            sync.Mutex
+	byName        map[string]*fakeSession
+	appendErr     error             // if set, AppendSession fails with this error
+	changed       chan struct{}     // closed and replaced at each change
+	opens         int               // number of OpenSession calls
+	appends       int               // number of AppendSession calls
+	watches       []int             // for each open WatchSessions stream, the number of sessions that it watches
+	rangeReads    int               // number of page streams that used a session range
+	attachmentIDs map[string][]byte // the attachment that last opened each session
 }
 
 // fakeSession is the service's record of one session.
@@ -51,10 +51,10 @@ var (
 // addSessionsService adds a SessionsService to a node that has not started yet.
 func addSessionsService(n *fakeNode) *fakeSessions {
 	s := &fakeSessions{
-		node:     n,
-		byName:   map[string]*fakeSession{},
-		attached: map[string][]byte{},
-		changed:  make(chan struct{}),
+		node:          n,
+		byName:        map[string]*fakeSession{},
+		attachmentIDs: map[string][]byte{},
+		changed:       make(chan struct{}),
 	}
 	n.sessions = s
 	return s
@@ -64,7 +64,7 @@ func addSessionsService(n *fakeNode) *fakeSessions {
 func (s *fakeSessions) resolveRange(r *kvtierv1.SessionRange) []paging.BlockHash {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.ranges++
+	s.rangeReads++
 	session := s.byName[r.GetSession()]
 	if session == nil {
 		return nil
@@ -108,7 +108,7 @@ func (s *fakeSessions) OpenSession(
 		return nil, err
 	}
 
-	s.attached[r.GetSession()] = r.GetAttachment()
+	s.attachmentIDs[r.GetSession()] = r.GetAttachment()
 	return &kvtierv1.OpenSessionResponse{Session: &kvtierv1.SessionInfo{
 		Session: r.GetSession(),
 		Owner:   session.event.GetOwner(),
@@ -221,7 +221,7 @@ func (s *fakeSessions) publish(t *testing.T, name string, e *kvtierv1.SessionEve
 	close(s.changed)
 	s.changed = make(chan struct{})
 	e = s.eventLocked(name)
-	id := s.attached[name]
+	id := s.attachmentIDs[name]
 	s.mu.Unlock()
 
 	if len(id) == 0 {
@@ -309,7 +309,7 @@ func TestAppendsAreRetriedInOrder(t *testing.T) {
 		for _, reason := range []error{paging.ErrFrozen, paging.ErrUnavailable, paging.ErrNoSpace} {
 			service.setAppendError(reason)
 			before, _ := s.Blocks()
-			for i := before; i < before+10; i++ { // one at a time, each twice
+			for i := before; i < before+10; i++ { // repeating an append must have no effect
 				for range 2 {
 					if err := s.Append(i, hashes[i:i+1]); err != nil {
 						t.Fatal(err)
@@ -412,10 +412,10 @@ func TestSessionAfterTheNodeRestarts(t *testing.T) {
 
 		service.mu.Lock()
 		opens := service.opens
-		attached := len(service.attached["s"]) > 0
+		isLocal := len(service.attachmentIDs["s"]) > 0
 		service.mu.Unlock()
 
-		if opens < 2 && attached {
+		if opens < 2 && isLocal {
 			t.Errorf("opened %d times, want again after the restart", opens)
 		}
 
@@ -508,22 +508,22 @@ func TestSessionEnds(t *testing.T) {
 	t.Parallel()
 
 	runLocalAndRemote(t, func(t *testing.T, n *fakeNode, service *fakeSessions, c *client.Client) {
-		truncated := openTestSession(t, c, "short")
-		deleted := openTestSession(t, c, "gone")
-		moved := openTestSession(t, c, "away")
+		truncated := openTestSession(t, c, "truncated")
+		deleted := openTestSession(t, c, "deleted")
+		moved := openTestSession(t, c, "moved")
 		for _, s := range []*client.Session{truncated, deleted, moved} {
 			if err := errors.Join(s.Append(0, chain(1, 10)), waitForAppends(t, s)); err != nil {
 				t.Fatal(err)
 			}
 		}
 
-		_, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "short"})
+		_, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "truncated"})
 		if !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("opened twice: got %v, want ErrInvalid", err)
 		}
 
 		// One session is deleted while the client is connected.
-		service.publish(t, "gone", nil)
+		service.publish(t, "deleted", nil)
 		awaitEvent(t, deleted, func(e client.SessionEvent) bool { return e.Gone })
 		testutil.Eventually(t, "appending to stop", func() bool { return deleted.Err() != nil })
 		if err := deleted.Append(10, chain(1, 11)[10:]); !errors.Is(err, paging.ErrNotFound) {
@@ -533,8 +533,8 @@ func TestSessionEnds(t *testing.T) {
 		// While the node is down, one session loses all but four blocks and another changes owner.
 		n.stop()
 		service.mu.Lock()
-		service.byName["short"].hashes = service.byName["short"].hashes[:32*4]
-		service.byName["away"].event = &kvtierv1.SessionEvent{Session: "away", Owner: otherNodeID, Epoch: 2}
+		service.byName["truncated"].hashes = service.byName["truncated"].hashes[:32*4]
+		service.byName["moved"].event = &kvtierv1.SessionEvent{Session: "moved", Owner: otherNodeID, Epoch: 2}
 		service.mu.Unlock()
 
 		n.start(t)
@@ -549,7 +549,7 @@ func TestSessionEnds(t *testing.T) {
 
 		// Reopening the truncated session resumes from the blocks that remain.
 		truncated.Close()
-		reopened := openTestSession(t, c, "short")
+		reopened := openTestSession(t, c, "truncated")
 		if appended, _ := reopened.Blocks(); appended != 4 {
 			t.Errorf("reopened session has %d blocks, want 4", appended)
 		}

@@ -18,7 +18,8 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// SessionInfo is a snapshot of a session's metadata.
+// SessionInfo is a snapshot of a session's metadata. A session is a named, append-only chain of
+// blocks that one node owns. Its epoch increases with each change of owner.
 type SessionInfo struct {
 	Session      string      `json:"session"`
 	Tenant       string      `json:"tenant"`
@@ -249,14 +250,11 @@ func (c SessionCalls) Session(ctx context.Context, tenant, session string) (*Ses
 
 	out := &SessionDetail{SessionInfo: decodeSession(resp.GetSession()), Ranges: []BlockRange{}}
 	for _, r := range resp.GetRuns() {
-		out.Ranges = append(
-			out.Ranges,
-			BlockRange{
-				FirstBlock: r.GetFirstBlock(),
-				Blocks:     r.GetBlocks(),
-				Locations:  append([]string{}, r.GetLocations()...),
-			},
-		)
+		out.Ranges = append(out.Ranges, BlockRange{
+			FirstBlock: r.GetFirstBlock(),
+			Blocks:     r.GetBlocks(),
+			Locations:  append([]string{}, r.GetLocations()...),
+		})
 	}
 	return out, nil
 }

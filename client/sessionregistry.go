@@ -17,7 +17,8 @@ import (
 // accepts.
 const maxRemoteSessions = 1024
 
-// sessionRegistry tracks a client's open sessions. The zero value is ready to use.
+// sessionRegistry tracks a client's open sessions by name, so that events from the node and
+// reconnects reach the right Session. The zero value is ready to use.
 type sessionRegistry struct {
 	mu          sync.Mutex
 	byName      map[string]*Session
@@ -62,7 +63,7 @@ func (r *sessionRegistry) remove(s *Session) {
 	}
 }
 
-// notifyLocked cancels the context that names returned.
+// notifyLocked cancels the context that watchNames returned.
 func (r *sessionRegistry) notifyLocked() {
 	if r.cancelNames != nil {
 		r.cancelNames()
@@ -78,8 +79,8 @@ func (r *sessionRegistry) all() []*Session {
 	return slices.Collect(maps.Values(r.byName))
 }
 
-// names returns the sorted session names and a context that ends when they change.
-func (r *sessionRegistry) names() ([]string, context.Context) {
+// watchNames returns the sorted session names and a context that ends when they change.
+func (r *sessionRegistry) watchNames() ([]string, context.Context) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.namesCtx == nil {
@@ -141,7 +142,7 @@ func decodeSessionEvent(e *kvtierv1.SessionEvent) SessionEvent {
 func (c *Client) watchSessions(l *link) {
 	retry := newBackoff(minRetryDelay, maxRetryDelay)
 	for l.Ctx.Err() == nil {
-		names, namesCtx := c.sessions.names()
+		names, namesCtx := c.sessions.watchNames()
 		start := time.Now()
 		if len(names) == 0 {
 			select {
@@ -151,12 +152,14 @@ func (c *Client) watchSessions(l *link) {
 			continue
 		}
 
+		// Back off only if the stream failed soon after it started, not if the set of sessions
+		// changed.
 		c.watchOnce(namesCtx, l, names)
 		if namesCtx.Err() != nil || time.Since(start) > maxRetryDelay {
 			retry.Reset()
 		}
 
-		// Even the shortest delay helps, by batching sessions that are opened together.
+		// Always wait briefly, so that sessions that are opened together cause only one restart.
 		sleep(l.Ctx, retry.NextBackOff())
 	}
 }

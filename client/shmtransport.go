@@ -18,8 +18,8 @@ import (
 	"github.com/kvtier/kvtier/proto/wire"
 )
 
-// defaultTTL is the lease TTL assumed if the node does not announce one.
-const defaultTTL = 30 * time.Second
+// defaultLeaseTTL is the lease TTL assumed if the node does not announce one.
+const defaultLeaseTTL = 30 * time.Second
 
 // finishTimeout limits sending the final frame on the fd socket.
 const finishTimeout = time.Second
@@ -37,7 +37,7 @@ type shmTransport struct {
 	// Constant after the handshake.
 	id          []byte // attachment ID
 	tenant      string
-	ttl         time.Duration   // the node's default lease TTL
+	leaseTTL    time.Duration   // the node's default lease TTL
 	fenceExtent paging.ExtentID // 0 unless Config.Fences is set
 	fdConn      *shm.FDConn
 
@@ -48,17 +48,17 @@ type shmTransport struct {
 }
 
 // handshake opens the Attach stream and the fd socket.
-func (p *shmTransport) handshake(ctx context.Context) error {
-	c := p.client
+func (t *shmTransport) handshake(ctx context.Context) error {
+	c := t.client
 
 	// The stream must outlive ctx, so ctx can only abort the handshake by failing the connection.
-	stop := context.AfterFunc(ctx, func() {
-		p.Fail(fmt.Errorf("attach: %w", errors.Join(paging.ErrUnavailable, context.Cause(ctx))))
+	stopWatchingCtx := context.AfterFunc(ctx, func() {
+		t.Fail(fmt.Errorf("attach: %w", errors.Join(paging.ErrUnavailable, context.Cause(ctx))))
 	})
 
-	stream, err := p.Pages.Attach(p.Ctx) //nolint:contextcheck // see above
+	stream, err := t.Pages.Attach(t.Ctx) //nolint:contextcheck // see above
 	if err != nil {
-		return p.attachError(err)
+		return t.attachError(err)
 	}
 
 	// Exchange the client's Hello for the node's Welcome.
@@ -67,15 +67,15 @@ func (p *shmTransport) handshake(ctx context.Context) error {
 	if err := stream.Send(req); err != nil {
 		// Send only returns io.EOF. Recv returns the actual status.
 		_, err = stream.Recv()
-		return p.attachError(err)
+		return t.attachError(err)
 	}
 
 	msg, err := stream.Recv()
 	if err != nil {
-		return p.attachError(err)
+		return t.attachError(err)
 	}
 	if msg.GetError() != nil {
-		return p.attachError(kvstatus.FromDetail(msg.GetError()))
+		return t.attachError(kvstatus.FromDetail(msg.GetError()))
 	}
 
 	welcome := msg.GetWelcome()
@@ -87,39 +87,39 @@ func (p *shmTransport) handshake(ctx context.Context) error {
 			welcome.GetProtocolVersion(), wire.ProtocolVersion, paging.ErrIncompatible)
 	}
 
-	if err := p.openFDSocket(ctx, welcome); err != nil {
+	if err := t.openFDSocket(ctx, welcome); err != nil {
 		return err
 	}
 
-	p.fenceExtent = paging.ExtentID(welcome.GetFenceExtent())
-	p.id = welcome.GetAttachment()
-	p.tenant = welcome.GetTenant()
-	p.ttl = welcome.GetLeaseTtl().AsDuration()
-	if p.ttl <= 0 {
-		p.ttl = defaultTTL
+	t.fenceExtent = paging.ExtentID(welcome.GetFenceExtent())
+	t.id = welcome.GetAttachment()
+	t.tenant = welcome.GetTenant()
+	t.leaseTTL = welcome.GetLeaseTtl().AsDuration()
+	if t.leaseTTL <= 0 {
+		t.leaseTTL = defaultLeaseTTL
 	}
 
 	// Detach the connection from ctx. If ctx has already ended, the connection is being failed.
-	if !stop() {
-		return p.Err()
+	if !stopWatchingCtx() {
+		return t.Err()
 	}
 
 	// The handshake succeeded. Set up the tables before any event can be delivered to them.
-	p.Attach(stream, p.handleEvent)
-	p.leases = newLeaseTable(p.Mux, &c.counts, c.cfg.MaxLeaseDuration)
-	p.prefetches = newPrefetchTable()
+	t.Attach(stream, t.handleEvent)
+	t.leases = newLeaseTable(t.Mux, &c.counts, c.cfg.MaxLeaseDuration)
+	t.prefetches = newPrefetchTable()
 
 	// The node has now been told about the previous attachment, so later handshakes need not name
 	// it.
 	if hello.GetPreviousAttachment() != nil {
 		c.mu.Lock()
-		c.previousID = nil
+		c.previousAttachmentID = nil
 		c.mu.Unlock()
 	}
 
-	p.ServeAttachStream()
-	p.Go(p.receiveExtents)
-	p.Go(func() { p.leases.renewLoop(p.Ctx) })
+	t.ServeAttachStream()
+	t.Go(t.receiveExtents)
+	t.Go(func() { t.leases.renewLoop(t.Ctx) })
 	return nil
 }
 
@@ -138,8 +138,8 @@ func findFDSocket(grpcSocket string, w *kvtierv1.Welcome) string {
 }
 
 // openFDSocket connects to the fd socket named in w and prepares to map the node's extents.
-func (p *shmTransport) openFDSocket(ctx context.Context, w *kvtierv1.Welcome) error {
-	fdConn, err := shm.DialFD(ctx, findFDSocket(p.client.cfg.Socket, w))
+func (t *shmTransport) openFDSocket(ctx context.Context, w *kvtierv1.Welcome) error {
+	fdConn, err := shm.DialFD(ctx, findFDSocket(t.client.cfg.Socket, w))
 	if errors.Is(err, paging.ErrDenied) {
 		return fmt.Errorf("attach: %w", err)
 	}
@@ -147,10 +147,10 @@ func (p *shmTransport) openFDSocket(ctx context.Context, w *kvtierv1.Welcome) er
 		return fmt.Errorf("attach: %w: %v", paging.ErrUnavailable, err) //nolint:errorlint // only ErrUnavailable
 	}
 
-	p.fdConn = fdConn
-	fdConn.OnUnmap = p.unmapExtent
+	t.fdConn = fdConn
+	fdConn.OnUnmap = t.unmapExtent
 	var pool *shmmap.PoolRange
-	if p.client.cfg.DevicePool {
+	if t.client.cfg.DevicePool {
 		if pool, err = shmmap.NewPool(w); err != nil {
 			_ = fdConn.Close() // nothing is mapped yet
 			return fmt.Errorf("attach: %w", err)
@@ -159,7 +159,7 @@ func (p *shmTransport) openFDSocket(ctx context.Context, w *kvtierv1.Welcome) er
 
 	// The node keeps leased pages intact while the fd socket is open, so close it only after the
 	// last extent is unmapped.
-	p.extents = shmmap.NewSet(pool, func() { closeFDConn(fdConn, pool != nil) }) //nolint:contextcheck // runs later
+	t.extents = shmmap.NewSet(pool, func() { closeFDConn(fdConn, pool != nil) }) //nolint:contextcheck // runs later
 	if err := fdConn.SendHello(ctx, shm.AttachmentID(w.GetAttachment())); err != nil {
 		return fmt.Errorf("attach: %w: %v", paging.ErrUnavailable, err) //nolint:errorlint // as above
 	}
@@ -168,8 +168,8 @@ func (p *shmTransport) openFDSocket(ctx context.Context, w *kvtierv1.Welcome) er
 
 // attachError converts a handshake error. If the connection has failed, it returns that cause
 // instead.
-func (p *shmTransport) attachError(err error) error {
-	if cause := context.Cause(p.Ctx); cause != nil {
+func (t *shmTransport) attachError(err error) error {
+	if cause := context.Cause(t.Ctx); cause != nil {
 		return cause
 	}
 	return fmt.Errorf("attach: %w", kvstatus.Err(err))
@@ -197,25 +197,25 @@ func (c *Client) hello() *kvtierv1.Hello {
 
 	c.pruneClosedLinksLocked()
 	if c.previousLink == nil {
-		h.PreviousAttachment = c.previousID
+		h.PreviousAttachment = c.previousAttachmentID
 	}
 	return h
 }
 
 // receiveExtents maps the extents that the node sends, until the fd socket or the connection closes.
-func (p *shmTransport) receiveExtents() {
+func (t *shmTransport) receiveExtents() {
 	for {
-		extents, err := p.fdConn.RecvExtents(p.Ctx)
+		extents, err := t.fdConn.RecvExtents(t.Ctx)
 		if err != nil {
 			//nolint:errorlint // a closed socket must not look like a closed client
-			p.Fail(fmt.Errorf("fd socket closed: %w: %v", paging.ErrUnavailable, err))
+			t.Fail(fmt.Errorf("fd socket closed: %w: %v", paging.ErrUnavailable, err))
 			return
 		}
 
 		for i := range extents {
-			if err = p.extents.Add(&extents[i]); err != nil {
+			if err = t.extents.Add(&extents[i]); err != nil {
 				//nolint:errorlint // callers must only match ErrUnavailable
-				p.Fail(fmt.Errorf("receive extent: %w: %v", paging.ErrUnavailable, err))
+				t.Fail(fmt.Errorf("receive extent: %w: %v", paging.ErrUnavailable, err))
 				break
 			}
 		}
@@ -229,56 +229,57 @@ func (p *shmTransport) receiveExtents() {
 
 // unmapExtent unmaps an extent that the node has recalled in order to reuse its memory. The node
 // only recalls extents that no lease refers to.
-func (p *shmTransport) unmapExtent(id paging.ExtentID) {
-	p.extents.Remove(id, func(exported bool) {
+func (t *shmTransport) unmapExtent(id paging.ExtentID) {
+	t.extents.Remove(id, func(exported bool) {
 		if exported {
-			release := p.client.cfg.ReleasePoolExtent
+			release := t.client.cfg.ReleasePoolExtent
 			if release == nil {
 				return // the application still maps this GPU memory, so do not acknowledge
 			}
 			release(id)
 		}
 
-		ctx, cancel := context.WithTimeout(p.Ctx, p.client.cfg.CallTimeout)
+		ctx, cancel := context.WithTimeout(t.Ctx, t.client.cfg.CallTimeout)
 		defer cancel()
-		_ = p.fdConn.SendUnmapped(ctx, id) // on failure the extent stays charged until the socket closes
+		_ = t.fdConn.SendUnmapped(ctx, id) // on failure the extent stays charged until the socket closes
 	})
 }
 
 // handleEvent dispatches node events, and late responses to cancelled calls. It runs on the stream's
 // reader and must not block.
-func (p *shmTransport) handleEvent(msg *kvtierv1.AttachResponse) {
+func (t *shmTransport) handleEvent(msg *kvtierv1.AttachResponse) {
 	switch m := msg.GetMessage().(type) {
 	case *kvtierv1.AttachResponse_Revocation:
-		p.leases.revoke(m.Revocation.GetLeaseIds())
+		t.leases.revoke(m.Revocation.GetLeaseIds())
 	case *kvtierv1.AttachResponse_Prefetch:
-		p.prefetches.handleProgress(m.Prefetch)
+		t.prefetches.handleProgress(m.Prefetch)
 	case *kvtierv1.AttachResponse_Session:
-		p.client.sessions.handleEvent(m.Session)
+		t.client.sessions.handleEvent(m.Session)
 	case *kvtierv1.AttachResponse_Stopping:
-		p.client.log.Info("node is stopping", "within", m.Stopping.GetTimeout().AsDuration())
+		t.client.log.Info("node is stopping", "within", m.Stopping.GetTimeout().AsDuration())
 	case *kvtierv1.AttachResponse_Fetch:
-		p.abandonLease(m.Fetch.GetLeaseId(), m.Fetch.GetAdoptToken())
+		t.abandonLease(m.Fetch.GetLeaseId(), m.Fetch.GetAdoptToken())
 	case *kvtierv1.AttachResponse_Adopt:
-		p.abandonLease(m.Adopt.GetLeaseId(), nil)
+		t.abandonLease(m.Adopt.GetLeaseId(), nil)
 	}
 }
 
 // shutdown ends all leases and prefetches. Leases with open views keep their mappings, and therefore
 // the fd socket, until the last view is closed.
-func (p *shmTransport) shutdown() {
+func (t *shmTransport) shutdown() {
 	// A failed handshake leaves some of these unset.
-	if p.leases != nil {
-		p.leases.close(p.Err())
-		p.prefetches.close()
+	if t.leases != nil {
+		t.leases.close(t.Err())
+		t.prefetches.close()
 	}
-	if p.extents != nil {
-		p.extents.Retire()
+	if t.extents != nil {
+		t.extents.Retire()
 	}
 }
 
-// closeFDConn closes the fd socket once nothing is mapped. With a device pool it first reports a
-// clean finish: every lease was released after the device read it, or behind a fence.
+// closeFDConn closes the fd socket once nothing is mapped. With a device pool, it first tells the
+// node that no device work is unaccounted for: each lease was either released after the device had
+// read it, or released with a fence that the node waits for.
 func closeFDConn(fdConn *shm.FDConn, hasDevicePool bool) {
 	if !hasDevicePool {
 		_ = fdConn.Close() // fails only if already closed

@@ -17,7 +17,7 @@ import (
 // any page.
 
 // fetch requests a lease and validates the node's grant.
-func (p *shmTransport) fetch(ctx context.Context, r *FetchRequest, packed []byte, rows int) (*Lease, error) {
+func (t *shmTransport) fetch(ctx context.Context, r *FetchRequest, packed []byte, rows int) (*Lease, error) {
 	// Have the node respond with a partial result before the caller's deadline.
 	timeout := r.Timeout
 	if deadline, ok := ctx.Deadline(); ok {
@@ -37,28 +37,25 @@ func (p *shmTransport) fetch(ctx context.Context, r *FetchRequest, packed []byte
 		ForGroup:     r.ForGroup,
 		SessionRange: r.sessionRange(),
 	}
-	req.PrefillTokensPerSecond = p.client.cfg.fetchPrefillRate(r.ForceLoad)
+	req.PrefillTokensPerSecond = t.client.cfg.fetchPrefillRate(r.ForceLoad)
 
-	// Read the revocation count before sending, so that register can tell whether a revocation that
-	// overtook the response may have been lost.
+	// Read the revocation count before sending, so that leaseTable.register can tell whether a
+	// revocation that arrived before the response may have been lost.
 	var resp *kvtierv1.FetchResponse
-	earlyRevocations := p.leases.earlyRevocationCount.Load()
-	callTimeout := timeout + p.client.cfg.CallTimeout
-	if p.client.cfg.UnaryCalls {
-		req.Attachment = p.id
-		err := p.Unary(ctx, "unary", callTimeout, func(ctx context.Context) (err error) {
-			resp, err = p.Pages.Fetch(ctx, req)
+	revocationCount := t.leases.earlyRevocationCount.Load()
+	callTimeout := timeout + t.client.cfg.CallTimeout
+	if t.client.cfg.UnaryCalls {
+		req.Attachment = t.id
+		err := t.Unary(ctx, "unary", callTimeout, func(ctx context.Context) (err error) {
+			resp, err = t.Pages.Fetch(ctx, req)
 			return err
 		})
 		if err != nil {
 			return nil, err
 		}
 	} else {
-		msg, err := p.Call(
-			ctx,
-			&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Fetch{Fetch: req}},
-			callTimeout,
-		)
+		streamReq := &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Fetch{Fetch: req}}
+		msg, err := t.Call(ctx, streamReq, callTimeout)
 		if err != nil {
 			return nil, err
 		}
@@ -77,13 +74,13 @@ func (p *shmTransport) fetch(ctx context.Context, r *FetchRequest, packed []byte
 		AdoptToken:           resp.GetAdoptToken(),
 		TTL:                  resp.GetLeaseTtl().AsDuration(),
 		Parts:                r.Parts,
-		transport:            p,
-		counts:               &p.client.counts,
+		transport:            t,
+		counts:               &t.client.counts,
 		slots:                resp.GetSlots(),
-		earlyRevocationCount: earlyRevocations,
+		earlyRevocationCount: revocationCount,
 	}
 
-	return lease, p.acceptLease(ctx, lease, resp, p.client.namespace(r.Namespace), r.Mode, rows)
+	return lease, t.acceptLease(ctx, lease, resp, t.client.namespace(r.Namespace), r.Mode, rows)
 }
 
 // grant is a FetchResponse or an AdoptResponse, both of which grant a lease.
@@ -94,7 +91,7 @@ type grant interface {
 
 // acceptLease validates a grant, references its mappings and registers the lease. On failure it
 // releases the grant.
-func (p *shmTransport) acceptLease(
+func (t *shmTransport) acceptLease(
 	ctx context.Context,
 	lease *Lease,
 	resp grant,
@@ -114,35 +111,35 @@ func (p *shmTransport) acceptLease(
 		return err
 	}
 	if lease.TTL <= 0 {
-		lease.TTL = p.ttl
+		lease.TTL = t.leaseTTL
 	}
 
 	// Complete and validate the slot table, reference its extents, and only then register the
 	// lease. The node has pinned the pages, so a failure at any step must release them.
 	if err == nil && resp.GetRemainingRows() > 0 {
-		err = p.readRemainingSlots(ctx, lease, int(resp.GetRemainingRows()))
+		err = t.readRemainingSlots(ctx, lease, int(resp.GetRemainingRows()))
 	}
 	if err == nil {
 		err = lease.validateShape(ns, mode, maxRows)
 	}
 	if err == nil {
-		err = p.refSlots(ctx, lease)
+		err = t.refSlots(ctx, lease)
 	}
 	if err == nil {
-		if err = p.leases.register(lease, time.Now()); err != nil {
-			p.extents.Unref(lease.mappings)
+		if err = t.leases.register(lease, time.Now()); err != nil {
+			t.extents.Unref(lease.mappings)
 		}
 	}
 	if err != nil {
-		p.abandonLease(lease.ID, lease.AdoptToken)
+		t.abandonLease(lease.ID, lease.AdoptToken)
 		return fmt.Errorf("lease %d: %w", lease.ID, err)
 	}
-	p.client.counts.pages.Add(int64(lease.Rows * lease.cols))
+	t.client.counts.pages.Add(int64(lease.Rows * lease.cols))
 	return nil
 }
 
 // readRemainingSlots completes a slot table that did not fit in its grant.
-func (p *shmTransport) readRemainingSlots(ctx context.Context, lease *Lease, rows int) error {
+func (t *shmTransport) readRemainingSlots(ctx context.Context, lease *Lease, rows int) error {
 	// Bound the table before allocating it, because the row count comes from the node.
 	rowBytes := lease.Parts.Len() * paging.SlotBytes
 	total := len(lease.slots) + rows*rowBytes
@@ -153,13 +150,13 @@ func (p *shmTransport) readRemainingSlots(ctx context.Context, lease *Lease, row
 	lease.slots = slices.Grow(lease.slots, rows*rowBytes)
 	for len(lease.slots) < total {
 		req := &kvtierv1.ListSlotsRequest{
-			Attachment: p.id,
+			Attachment: t.id,
 			LeaseId:    lease.ID,
 			FirstRow:   uint32(len(lease.slots) / rowBytes),
 		}
 		var resp *kvtierv1.ListSlotsResponse
-		err := p.Unary(ctx, "list slots", p.client.cfg.CallTimeout, func(ctx context.Context) (err error) {
-			resp, err = p.Pages.ListSlots(ctx, req)
+		err := t.Unary(ctx, "list slots", t.client.cfg.CallTimeout, func(ctx context.Context) (err error) {
+			resp, err = t.Pages.ListSlots(ctx, req)
 			return err
 		})
 		if err != nil {
@@ -174,37 +171,37 @@ func (p *shmTransport) readRemainingSlots(ctx context.Context, lease *Lease, row
 }
 
 // refSlots validates the lease's slots and references their extents.
-func (p *shmTransport) refSlots(ctx context.Context, lease *Lease) error {
-	mappings, err := p.extents.Resolve(ctx, lease.slots, false /* staging */, lease.inlineMappings[:0])
+func (t *shmTransport) refSlots(ctx context.Context, lease *Lease) error {
+	mappings, err := t.extents.Resolve(ctx, lease.slots, false /* staging */, lease.inlineMappings[:0])
 	if err != nil {
 		return err
 	}
-	if !p.extents.Ref(mappings) {
-		return p.Err()
+	if !t.extents.Ref(mappings) {
+		return t.Err()
 	}
 	lease.mappings = mappings
 	return nil
 }
 
 // release sends a Release request and waits for the response.
-func (p *shmTransport) release(
+func (t *shmTransport) release(
 	ctx context.Context,
 	req *kvtierv1.ReleaseRequest,
 ) (resp *kvtierv1.ReleaseResponse, err error) {
-	if p.BreakerOpen() {
+	if t.BreakerOpen() {
 		return nil, paging.ErrUnavailable
 	}
-	if p.client.cfg.UnaryCalls {
-		req.Attachment = p.id
-		err = p.Unary(ctx, "release", p.client.cfg.CallTimeout, func(ctx context.Context) (err error) {
-			resp, err = p.Pages.Release(ctx, req)
+	if t.client.cfg.UnaryCalls {
+		req.Attachment = t.id
+		err = t.Unary(ctx, "release", t.client.cfg.CallTimeout, func(ctx context.Context) (err error) {
+			resp, err = t.Pages.Release(ctx, req)
 			return err
 		})
 		return resp, err
 	}
 
-	msg, err := p.Call(ctx, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Release{Release: req}},
-		p.client.cfg.CallTimeout)
+	msg, err := t.Call(ctx, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Release{Release: req}},
+		t.client.cfg.CallTimeout)
 	return msg.GetRelease(), err
 }
 
@@ -217,15 +214,17 @@ func (l *Lease) validateShape(ns *namespace, mode Mode, maxRows int) error {
 		l.Parts = ns.Layout.AllParts()
 	}
 
-	refs := len(l.slots) / paging.SlotBytes
+	slotCount := len(l.slots) / paging.SlotBytes
+	validCount := slotCount > 0 && slotCount <= paging.MaxCallPages
 	switch l.cols = l.Parts.Len(); {
 	case l.cols == 0:
 		return fmt.Errorf("layout is unknown: register the namespace or set Parts: %w", paging.ErrUnknownNamespace)
-	case len(l.slots)%paging.SlotBytes != 0 || refs%l.cols != 0 || refs == 0 || refs > paging.MaxCallPages:
+	case len(l.slots)%paging.SlotBytes != 0 || slotCount%l.cols != 0 || !validCount:
 		return fmt.Errorf("malformed slot table: %d bytes for %d parts: %w", len(l.slots), l.cols, paging.ErrInvalid)
 	}
 
-	l.Rows = refs / l.cols
+	// In ModePrefix every row is usable. In ModeSet, missing blocks have rows too.
+	l.Rows = slotCount / l.cols
 	usableOK := l.UsableBlocks == l.Rows || (mode != ModePrefix && l.UsableBlocks < l.Rows)
 	tiersOK := len(l.Tiers) == l.Rows || len(l.Tiers) == 0
 	if l.Rows > maxRows || !usableOK || !tiersOK {
@@ -237,11 +236,11 @@ func (l *Lease) validateShape(ns *namespace, mode Mode, maxRows int) error {
 
 // confirmRelease releases a lease and records whether the node reports its pages as lost. If the
 // call fails, it queues a release that needs no response.
-func (p *shmTransport) confirmRelease(ctx context.Context, lease *Lease) {
+func (t *shmTransport) confirmRelease(ctx context.Context, lease *Lease) {
 	req := &kvtierv1.ReleaseRequest{LeaseIds: []uint64{lease.ID}}
-	resp, err := p.release(ctx, req)
+	resp, err := t.release(ctx, req)
 	if err != nil {
-		p.Mux.Post(func(o *conn.Outbox) { o.Releases = append(o.Releases, lease.ID) })
+		t.Mux.Post(func(o *conn.Outbox) { o.Releases = append(o.Releases, lease.ID) })
 		return
 	}
 	for _, id := range resp.GetLost() {
@@ -252,10 +251,10 @@ func (p *shmTransport) confirmRelease(ctx context.Context, lease *Lease) {
 }
 
 // freeLease unregisters the lease, drops its mappings and notifies the node if necessary.
-func (p *shmTransport) freeLease(lease *Lease, state uint64) {
-	p.leases.remove(lease.ID)
+func (t *shmTransport) freeLease(lease *Lease, state uint64) {
+	t.leases.remove(lease.ID)
 	if len(lease.mappings) > 0 {
-		p.extents.Unref(lease.mappings)
+		t.extents.Unref(lease.mappings)
 	}
 
 	// The node needs no message if the attachment is gone or the releasing call sends its own.
@@ -264,7 +263,7 @@ func (p *shmTransport) freeLease(lease *Lease, state uint64) {
 		return
 	}
 
-	p.Mux.Post(func(o *conn.Outbox) {
+	t.Mux.Post(func(o *conn.Outbox) {
 		if state&stateReleased != 0 {
 			o.Releases = append(o.Releases, lease.ID)
 		} else {
@@ -274,11 +273,11 @@ func (p *shmTransport) freeLease(lease *Lease, state uint64) {
 }
 
 // abandonLease releases a lease, a group fetch or both, without waiting for the node.
-func (p *shmTransport) abandonLease(id uint64, token []byte) {
+func (t *shmTransport) abandonLease(id uint64, token []byte) {
 	if id == 0 && len(token) == 0 {
 		return
 	}
-	p.Mux.Post(func(o *conn.Outbox) {
+	t.Mux.Post(func(o *conn.Outbox) {
 		if id != 0 {
 			o.Releases = append(o.Releases, id)
 		}

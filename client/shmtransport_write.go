@@ -16,20 +16,20 @@ import (
 // them into the cache.
 
 // reserve requests slots in the shared staging area.
-func (p *shmTransport) reserve(ctx context.Context, res *Reservation, r *ReserveRequest, packed []byte) error {
-	timeout := p.client.cfg.CallTimeout + r.Timeout
+func (t *shmTransport) reserve(ctx context.Context, res *Reservation, r *ReserveRequest, packed []byte) error {
+	timeout := t.client.cfg.CallTimeout + r.Timeout
 	if r.Timeout == 0 {
 		timeout += wire.DefaultReserveTimeout
 	}
 
 	req := &kvtierv1.ReserveRequest{
-		Attachment: p.id, NamespaceId: r.Namespace[:], BlockHashes: packed, FirstBlock: uint32(r.FirstBlock),
+		Attachment: t.id, NamespaceId: r.Namespace[:], BlockHashes: packed, FirstBlock: uint32(r.FirstBlock),
 		Parts: r.Parts.Words(), Ttl: conn.EncodeDuration(r.TTL), Timeout: conn.EncodeDuration(r.Timeout),
 		Reservation: make([]byte, wire.AttachmentBytes), Tier: kvtierv1.Tier(r.Tier), Durable: r.Durable,
 	}
 
 	if r.Region != nil {
-		if len(r.Blocks) != len(r.Hashes) || r.Region.transport != p {
+		if len(r.Blocks) != len(r.Hashes) || r.Region.transport != t {
 			return fmt.Errorf("reserve: %d region blocks for %d hashes, or the region's attachment has ended: %w",
 				len(r.Blocks), len(r.Hashes), paging.ErrInvalid)
 		}
@@ -41,13 +41,13 @@ func (p *shmTransport) reserve(ctx context.Context, res *Reservation, r *Reserve
 	_, _ = rand.Read(req.Reservation) // never fails
 	var resp *kvtierv1.ReserveResponse
 	noResponse := false
-	err := p.Unary(ctx, "reserve", timeout, func(ctx context.Context) (err error) {
-		resp, err = p.Pages.Reserve(ctx, req)
+	err := t.Unary(ctx, "reserve", timeout, func(ctx context.Context) (err error) {
+		resp, err = t.Pages.Reserve(ctx, req)
 		noResponse = !conn.IsNodeResponse(err)
 		return err
 	})
 	if err != nil && noResponse {
-		p.abandonReservation(res, req.GetReservation())
+		t.abandonReservation(res, req.GetReservation())
 	}
 	if err != nil {
 		return err
@@ -60,11 +60,11 @@ func (p *shmTransport) reserve(ctx context.Context, res *Reservation, r *Reserve
 	res.token = resp.GetReservation()
 	res.slots = resp.GetSlots()
 	if res.Parts, err = paging.PartSetFromWords(resp.GetParts()); err == nil {
-		err = p.acceptReservation(ctx, res, p.client.namespace(r.Namespace), len(r.Hashes))
+		err = t.acceptReservation(ctx, res, t.client.namespace(r.Namespace), len(r.Hashes))
 	}
 	if err != nil {
 		if len(res.token) == wire.AttachmentBytes {
-			_ = p.abort(p.Ctx, res) //nolint:contextcheck // best effort, even if ctx has ended
+			_ = t.abort(t.Ctx, res) //nolint:contextcheck // best effort, even if ctx has ended
 		}
 		return fmt.Errorf("reserve: %w", err)
 	}
@@ -72,9 +72,9 @@ func (p *shmTransport) reserve(ctx context.Context, res *Reservation, r *Reserve
 }
 
 // acceptReservation validates a grant, references its staging memory and activates it.
-func (p *shmTransport) acceptReservation(ctx context.Context, res *Reservation, ns *namespace, requested int) error {
-	if len(res.Outcomes) != requested {
-		return fmt.Errorf("%d outcomes for %d blocks: %w", len(res.Outcomes), requested, paging.ErrInvalid)
+func (t *shmTransport) acceptReservation(ctx context.Context, res *Reservation, ns *namespace, blockCount int) error {
+	if len(res.Outcomes) != blockCount {
+		return fmt.Errorf("%d outcomes for %d blocks: %w", len(res.Outcomes), blockCount, paging.ErrInvalid)
 	}
 
 	// Each granted block becomes a row, and the slot table must have one slot per row and part.
@@ -98,56 +98,56 @@ func (p *shmTransport) acceptReservation(ctx context.Context, res *Reservation, 
 
 	// The reference keeps the staging memory mapped while the caller writes, even if the attachment
 	// ends.
-	mappings, err := p.extents.Resolve(ctx, res.slots, true /* staging */, nil)
+	mappings, err := t.extents.Resolve(ctx, res.slots, true /* staging */, nil)
 	if err != nil {
 		return err
 	}
-	if len(res.blocks) > 0 && !p.extents.Ref(mappings) {
-		return p.Err()
+	if len(res.blocks) > 0 && !t.extents.Ref(mappings) {
+		return t.Err()
 	}
 	res.mappings = mappings
 	return res.activate()
 }
 
 // commit has the node copy the rows out of the staging area.
-func (p *shmTransport) commit(
+func (t *shmTransport) commit(
 	ctx context.Context,
 	res *Reservation,
 	rows []int,
 	o *CommitOptions,
 	req *kvtierv1.CommitRequest,
 ) ([]byte, error) {
-	req.Attachment = p.id
+	req.Attachment = t.id
 	req.Reservation = res.token
 	req.Rows = packIndexes(rows)
 
 	var outcomes []byte
-	err := p.Unary(ctx, "commit", o.Wait.waitTimeout()+p.client.cfg.CallTimeout, func(ctx context.Context) error {
-		resp, err := p.Pages.Commit(ctx, req)
+	err := t.Unary(ctx, "commit", o.Wait.waitTimeout()+t.client.cfg.CallTimeout, func(ctx context.Context) error {
+		resp, err := t.Pages.Commit(ctx, req)
 		outcomes = resp.GetOutcomes()
 		return err
 	})
-	p.client.ensureSignal(o.Signal, err)
+	t.client.ensureSignal(o.Signal, err)
 	return outcomes, err
 }
 
 // abort ends a reservation on the node. If the node does not respond, the abort is queued instead.
-func (p *shmTransport) abort(ctx context.Context, res *Reservation) error {
-	req := &kvtierv1.AbortRequest{Attachment: p.id, Reservation: res.token}
+func (t *shmTransport) abort(ctx context.Context, res *Reservation) error {
+	req := &kvtierv1.AbortRequest{Attachment: t.id, Reservation: res.token}
 	noResponse := false
-	err := p.Unary(ctx, "abort", p.client.cfg.CallTimeout, func(ctx context.Context) error {
-		_, err := p.Pages.Abort(ctx, req)
+	err := t.Unary(ctx, "abort", t.client.cfg.CallTimeout, func(ctx context.Context) error {
+		_, err := t.Pages.Abort(ctx, req)
 		noResponse = !conn.IsNodeResponse(err)
 		return err
 	})
 
 	if noResponse {
-		p.abandonReservation(res, res.token)
+		t.abandonReservation(res, res.token)
 		return nil
 	}
 
 	res.link.reservations.notifyFreed()
-	if p.Ctx.Err() != nil {
+	if t.Ctx.Err() != nil {
 		return nil //nolint:nilerr // the reservation ended with its attachment
 	}
 	return err
@@ -155,31 +155,30 @@ func (p *shmTransport) abort(ctx context.Context, res *Reservation) error {
 
 // abandonReservation queues an abort after a Reserve or Abort call got no response. It uses
 // the same connection, so the node sees the cancellation of that call first.
-func (p *shmTransport) abandonReservation(res *Reservation, token []byte) {
-	full := false
-	p.Mux.Post(func(o *conn.Outbox) {
-		full = len(o.Aborts) >= conn.MaxPendingAborts
-		if !full {
+func (t *shmTransport) abandonReservation(res *Reservation, token []byte) {
+	queueFull := false
+	t.Mux.Post(func(o *conn.Outbox) {
+		queueFull = len(o.Aborts) >= conn.MaxPendingAborts
+		if !queueFull {
 			o.Aborts = append(o.Aborts, token)
 		}
 	})
 
-	if full {
-		p.Fail(
-			fmt.Errorf("%d aborts are queued for an unresponsive node: %w",
-				conn.MaxPendingAborts, paging.ErrUnavailable),
-		)
+	if queueFull {
+		// Failing the connection makes the node abort all of its reservations.
+		t.Fail(fmt.Errorf("%d aborts are queued for an unresponsive node: %w",
+			conn.MaxPendingAborts, paging.ErrUnavailable))
 	}
 	res.link.reservations.notifyFreed()
 }
 
 // freeReservation drops the reservation's references to staging memory.
-func (p *shmTransport) freeReservation(res *Reservation) {
+func (t *shmTransport) freeReservation(res *Reservation) {
 	res.mu.Lock()
 	mappings := res.mappings
 	res.mappings = nil
 	res.mu.Unlock()
 	if len(mappings) > 0 {
-		p.extents.Unref(mappings)
+		t.extents.Unref(mappings)
 	}
 }

@@ -11,8 +11,8 @@ import (
 	"github.com/kvtier/kvtier/paging/testutil"
 )
 
-// A device reads through slots without views, so those pages stay pinned until Release, even after
-// a revocation or a lost attachment.
+// Lease.Slot gives a page's location to a device, whose reads the client cannot observe. The pages
+// therefore stay pinned until Release, even after a revocation or a lost connection.
 func TestSlotPinsPagesUntilRelease(t *testing.T) {
 	t.Parallel()
 
@@ -21,14 +21,14 @@ func TestSlotPinsPagesUntilRelease(t *testing.T) {
 	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
 	mustWrite(t, c, ns, hashes)
-	acknowledged := func(id uint64) bool {
+	isAcknowledged := func(id uint64) bool {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		return slices.Contains(n.revokedLeases, id)
 	}
 
-	// A revocation is not acknowledged until the lease is released, in either way.
-	for what, release := range map[string]func(*client.Lease) error{
+	// A revocation is not acknowledged until the lease is released, with either method.
+	for method, release := range map[string]func(*client.Lease) error{
 		"Release":      func(l *client.Lease) error { return l.Release(t.Context()) },
 		"ReleaseAsync": func(l *client.Lease) error { l.ReleaseAsync(); return nil },
 	} {
@@ -41,22 +41,19 @@ func TestSlotPinsPagesUntilRelease(t *testing.T) {
 		}
 
 		n.revokeAllLeases()
-		testutil.Eventually(
-			t,
-			"the other lease's acknowledgement",
-			func() bool { return acknowledged(withoutSlots.ID) },
-		)
-		if acknowledged(withSlots.ID) || n.leaseCount() != 1 {
-			t.Errorf("%s: revocation acknowledged while a device is reading", what)
+		testutil.Eventually(t, "the revocation of the lease without slots to be acknowledged",
+			func() bool { return isAcknowledged(withoutSlots.ID) })
+		if isAcknowledged(withSlots.ID) || n.leaseCount() != 1 {
+			t.Errorf("%s: revocation acknowledged while a device is reading", method)
 		}
 		if _, ok := withSlots.Slot(0, 0); ok || !errors.Is(withSlots.Err(), paging.ErrExpired) {
-			t.Errorf("%s: revoked lease returned a slot or has the wrong error: %v", what, withSlots.Err())
+			t.Errorf("%s: revoked lease returned a slot or has the wrong error: %v", method, withSlots.Err())
 		}
 
 		if err := errors.Join(release(withSlots), withoutSlots.Release(t.Context())); err != nil {
-			t.Errorf("%s after revocation: %v", what, err)
+			t.Errorf("%s after revocation: %v", method, err)
 		}
-		testutil.Eventually(t, "the lease ends", func() bool { return n.leaseCount() == 0 })
+		testutil.Eventually(t, "the lease to be released", func() bool { return n.leaseCount() == 0 })
 	}
 
 	// After a lost connection, the fd socket stays open until the release, which keeps the pages
@@ -67,7 +64,7 @@ func TestSlotPinsPagesUntilRelease(t *testing.T) {
 	}
 
 	n.closeGRPCConns()
-	testutil.Eventually(t, "the reconnect",
+	testutil.Eventually(t, "the client to reconnect",
 		func() bool { return c.Metrics().Reconnects == 1 && c.Renew(t.Context(), 0) == nil })
 	n.mu.Lock()
 	closed := n.fdConnsClosed
@@ -81,14 +78,15 @@ func TestSlotPinsPagesUntilRelease(t *testing.T) {
 		t.Error(err)
 	}
 
-	testutil.Eventually(t, "end of the fd socket after the release", func() bool {
+	testutil.Eventually(t, "the fd socket to close after the release", func() bool {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		return n.fdConnsClosed == 1
 	})
 }
 
-// ReleaseAfter still works on a revoked lease whose slots queued kernels will read.
+// ReleaseAfter still works on a revoked lease, because a device may have kernels queued that read
+// its pages.
 func TestFenceAfterRevocation(t *testing.T) {
 	t.Parallel()
 
@@ -96,7 +94,7 @@ func TestFenceAfterRevocation(t *testing.T) {
 	cfg := localDaemonConfig(n)
 	cfg.DevicePool = true
 	cfg.Fences = true
-	cfg.MaxLeaseDuration = time.Nanosecond
+	cfg.MaxLeaseDuration = time.Nanosecond // disables automatic renewal
 	c := openClient(t, cfg)
 	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
@@ -110,7 +108,7 @@ func TestFenceAfterRevocation(t *testing.T) {
 	if _, ok := lease.Slot(0, 0); !ok {
 		t.Fatal("Slot returned no slot for a leased page")
 	}
-	if err := c.Renew(t.Context(), time.Millisecond, lease); err != nil { // makes it overdue
+	if err := c.Renew(t.Context(), time.Millisecond, lease); err != nil { // makes the lease expire at once
 		t.Fatal(err)
 	}
 
@@ -150,7 +148,7 @@ func TestFencedRAMPagesOutliveClient(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	testutil.Eventually(t, "the detach", func() bool { return n.Metrics().Attachments == 0 })
+	testutil.Eventually(t, "the client to detach", func() bool { return n.Metrics().Attachments == 0 })
 	if m := n.Metrics(); m.FencedLeases != 1 || m.Leases != 1 {
 		t.Errorf("%d leases are held, %d wait for a fence; want 1, 1", m.Leases, m.FencedLeases)
 	}

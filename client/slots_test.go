@@ -14,10 +14,13 @@ import (
 	"github.com/kvtier/kvtier/paging/shm"
 )
 
+// These tests cover how the client maps extents (the node's shared memory allocations) and validates
+// slot tables, the lists of page locations in the node's responses.
+
 const (
-	fuzzRAM     = paging.ExtentID(1)
-	fuzzStaging = paging.ExtentID(2)
-	fuzzBytes   = 64 << 10
+	ramExtent     = paging.ExtentID(1)
+	stagingExtent = paging.ExtentID(2)
+	extentBytes   = 64 << 10
 )
 
 // mapExtent maps real memory as if it had arrived on the fd socket.
@@ -26,9 +29,9 @@ func mapExtent(t testing.TB, s *shmmap.Set, id paging.ExtentID, kind shm.Kind) {
 	var mem *shm.Memory
 	var err error
 	if kind == shm.KindStaging {
-		mem, err = shm.CreateStaging("kvtier-slots-test", fuzzBytes)
+		mem, err = shm.CreateStaging("kvtier-slots-test", extentBytes)
 	} else {
-		mem, err = shm.CreateExtent("kvtier-slots-test", fuzzBytes, shm.Options{NUMANode: -1})
+		mem, err = shm.CreateExtent("kvtier-slots-test", extentBytes, shm.Options{NUMANode: -1})
 	}
 	if err != nil {
 		t.Fatal(err)
@@ -39,7 +42,7 @@ func mapExtent(t testing.TB, s *shmmap.Set, id paging.ExtentID, kind shm.Kind) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := s.Add(&shm.Extent{ID: id, Kind: kind, Bytes: fuzzBytes, FD: fd}); err != nil {
+	if err := s.Add(&shm.Extent{ID: id, Kind: kind, Bytes: extentBytes, FD: fd}); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -48,34 +51,46 @@ func mapExtent(t testing.TB, s *shmmap.Set, id paging.ExtentID, kind shm.Kind) {
 // without a fault.
 func FuzzSlots(f *testing.F) {
 	set := shmmap.NewSet(nil, func() {})
-	mapExtent(f, set, fuzzRAM, shm.KindRAM)
-	mapExtent(f, set, fuzzStaging, shm.KindStaging)
+	mapExtent(f, set, ramExtent, shm.KindRAM)
+	mapExtent(f, set, stagingExtent, shm.KindStaging)
 	f.Cleanup(set.Retire)
 	ns := &namespace{pageBytes: []uint64{4096, 8192}}
 	ns.Layout.Parts = []paging.Part{{PageBytes: 4096, BlocksPerPage: 1}, {PageBytes: 8192, BlocksPerPage: 1}}
 
-	// Each seed is a slot table, a part mask, a usable count, and whether the namespace is known.
-	good := paging.AppendSlot(nil, paging.Slot{Extent: fuzzRAM, Bytes: 4096, Offset: 4096})
-	good = paging.AppendSlot(good,
-		paging.Slot{Extent: fuzzRAM, Bytes: 8192, Offset: fuzzBytes - 8192, Generation: 3, Checksum: 9})
-	f.Add(good, byte(3), byte(0), false)
-	f.Add(paging.AppendSlot(make([]byte, 32), paging.Slot{Extent: fuzzStaging, Bytes: 100, Offset: 0}), byte(2),
-		byte(1), true)
-	f.Add(paging.AppendSlot(nil, paging.Slot{Extent: fuzzRAM, Bytes: 1, Offset: fuzzBytes}), byte(1), byte(1), true)
-	f.Add(paging.AppendSlot(nil, paging.Slot{Extent: fuzzRAM, Bytes: 1<<32 - 1, Offset: ^uint64(0) - 4095}), byte(1),
-		byte(0), false)
-	f.Add(paging.AppendSlot(nil, paging.Slot{Extent: 9, Bytes: 1, Offset: 4096}), byte(1), byte(0), false)
-	f.Add(paging.AppendSlot(nil, paging.Slot{Extent: fuzzRAM, Bytes: 8192, Offset: fuzzBytes - 4096}), byte(1),
-		byte(0), false)
-	f.Add(paging.AppendSlot(nil, paging.Slot{Extent: fuzzStaging, Bytes: 8192, Offset: fuzzBytes - 4096}), byte(1),
-		byte(0), false)
-	f.Add([]byte{1, 0, 0}, byte(1), byte(0), false)
+	encodeSlot := func(extent paging.ExtentID, bytes uint32, offset uint64) []byte {
+		return paging.AppendSlot(nil, paging.Slot{Extent: extent, Bytes: bytes, Offset: offset})
+	}
+	validTable := paging.AppendSlot(encodeSlot(ramExtent, 4096, 4096),
+		paging.Slot{Extent: ramExtent, Bytes: 8192, Offset: extentBytes - 8192, Generation: 3, Checksum: 9})
+	emptyThenStaging := paging.AppendSlot(make([]byte, 32), paging.Slot{Extent: stagingExtent, Bytes: 100})
+
+	for _, seed := range []struct {
+		table                  []byte
+		partMask, usableBlocks byte
+		layoutKnown            bool
+	}{
+		{table: validTable, partMask: 3},
+		{table: emptyThenStaging, partMask: 2, usableBlocks: 1, layoutKnown: true},
+		// The slot starts at the end of the extent.
+		{table: encodeSlot(ramExtent, 1, extentBytes), partMask: 1, usableBlocks: 1, layoutKnown: true},
+		// The end of the slot overflows a uint64.
+		{table: encodeSlot(ramExtent, 1<<32-1, ^uint64(0)-4095), partMask: 1},
+		// The extent is unknown.
+		{table: encodeSlot(9, 1, 4096), partMask: 1},
+		// The slot extends past the end of the extent.
+		{table: encodeSlot(ramExtent, 8192, extentBytes-4096), partMask: 1},
+		{table: encodeSlot(stagingExtent, 8192, extentBytes-4096), partMask: 1},
+		// The table is shorter than one slot.
+		{table: []byte{1, 0, 0}, partMask: 1},
+	} {
+		f.Add(seed.table, seed.partMask, seed.usableBlocks, seed.layoutKnown)
+	}
 
 	cancelled, cancel := context.WithCancel(f.Context())
 	cancel() // do not wait for unknown extents
-	f.Fuzz(func(t *testing.T, table []byte, parts, usable byte, known bool) {
+	f.Fuzz(func(t *testing.T, table []byte, parts, usable byte, layoutKnown bool) {
 		layout := ns
-		if !known {
+		if !layoutKnown {
 			layout = nil
 		}
 
@@ -108,7 +123,7 @@ func FuzzSlots(f *testing.F) {
 			token: make([]byte, 16),
 		}
 
-		mappings, err := set.Resolve(cancelled, table, true, nil)
+		mappings, err := set.Resolve(cancelled, table, true /* staging */, nil)
 		if err != nil || res.cols == 0 || len(table)%(res.cols*paging.SlotBytes) != 0 {
 			return
 		}
@@ -145,8 +160,9 @@ func readAllPages(t *testing.T, lease *Lease) {
 			if !ok {
 				continue
 			}
+			// Count touches every byte. Its result does not matter.
 			if bytes.Count(view.Bytes(), []byte{0}) == 0 && len(view.Bytes()) == 0 {
-				t.Fatal("empty view")
+				t.Fatal("Page returned an empty view")
 			}
 			if err := view.Close(); err != nil && !errors.Is(err, paging.ErrLost) {
 				t.Fatal(err)
@@ -158,7 +174,7 @@ func readAllPages(t *testing.T, lease *Lease) {
 // The client's mapping of an extent must be read-only.
 func TestExtentIsReadOnly(t *testing.T) {
 	set := shmmap.NewSet(nil, func() {})
-	mapExtent(t, set, fuzzRAM, shm.KindRAM)
+	mapExtent(t, set, ramExtent, shm.KindRAM)
 	defer set.Retire()
 
 	r, w, err := os.Pipe()
@@ -173,7 +189,7 @@ func TestExtentIsReadOnly(t *testing.T) {
 	}
 
 	// A read(2) into the mapping fails with EFAULT, whereas a direct write would crash the test.
-	_, err = r.Read(mustMapping(t, set, fuzzRAM).Page(paging.Slot{Offset: 4096, Bytes: 1}))
+	_, err = r.Read(mustMapping(t, set, ramExtent).Page(paging.Slot{Offset: 4096, Bytes: 1}))
 	if !errors.Is(err, unix.EFAULT) {
 		t.Errorf("writing into an extent: %v, want EFAULT", err)
 	}
@@ -181,22 +197,22 @@ func TestExtentIsReadOnly(t *testing.T) {
 
 // onIdle is called once, after Retire and the last reader. Staging references do not delay it.
 func TestExtentSetIdle(t *testing.T) {
-	idle := 0
-	set := shmmap.NewSet(nil, func() { idle++ })
-	mapExtent(t, set, fuzzRAM, shm.KindRAM)
-	mapExtent(t, set, fuzzStaging, shm.KindStaging)
-	held := []*shmmap.Mapping{mustMapping(t, set, fuzzRAM)}
-	staged := []*shmmap.Mapping{mustMapping(t, set, fuzzStaging)}
-	if !set.Ref(held) || !set.Ref(staged) {
+	idleCalls := 0
+	set := shmmap.NewSet(nil, func() { idleCalls++ })
+	mapExtent(t, set, ramExtent, shm.KindRAM)
+	mapExtent(t, set, stagingExtent, shm.KindStaging)
+	ramMappings := []*shmmap.Mapping{mustMapping(t, set, ramExtent)}
+	stagingMappings := []*shmmap.Mapping{mustMapping(t, set, stagingExtent)}
+	if !set.Ref(ramMappings) || !set.Ref(stagingMappings) {
 		t.Fatal("Ref failed before Retire")
 	}
 
 	set.Retire()
 	set.Retire()
-	if idle != 0 || set.IsIdle() {
+	if idleCalls != 0 || set.IsIdle() {
 		t.Error("idle while a reader holds a reference")
 	}
-	if set.Ref(held) {
+	if set.Ref(ramMappings) {
 		t.Error("Ref succeeded after Retire")
 	}
 
@@ -204,14 +220,14 @@ func TestExtentSetIdle(t *testing.T) {
 		t.Errorf("await after retire: got %v, want ErrUnavailable", err)
 	}
 
-	set.Unref(held)
-	if idle != 1 || !set.IsIdle() {
-		t.Errorf("idle called %d times after the last reader", idle)
+	set.Unref(ramMappings)
+	if idleCalls != 1 || !set.IsIdle() {
+		t.Errorf("after the last reader, onIdle was called %d times; want once and an idle set", idleCalls)
 	}
 
-	set.Unref(staged)
-	if idle != 1 {
-		t.Errorf("onIdle was called %d times, want once", idle)
+	set.Unref(stagingMappings)
+	if idleCalls != 1 {
+		t.Errorf("onIdle was called %d times, want once", idleCalls)
 	}
 }
 

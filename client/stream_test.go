@@ -36,7 +36,7 @@ func TestStreamedPages(t *testing.T) {
 	remote := openClient(t, remoteConfig(n))
 	ns := registerNamespace(t, local)
 	if id := registerNamespace(t, remote); id != ns {
-		t.Fatalf("namespace %s is %s over TCP", ns.Short(), id.Short())
+		t.Fatalf("the namespace has ID %s locally but %s over TCP", ns.Short(), id.Short())
 	}
 
 	// Each client writes half of the blocks, and both can read all of them.
@@ -46,12 +46,8 @@ func TestStreamedPages(t *testing.T) {
 	for name, c := range map[string]*client.Client{"local": local, "remote": remote} {
 		lease := mustFetch(t, c, ns, chain(1, 50))
 		if lease.UsableBlocks != 40 || lease.UsableTokens != 640 || lease.Tiers[39] != client.TierRAM {
-			t.Errorf(
-				"%s: got %d blocks and %d tokens, want 40 and 640 from RAM",
-				name,
-				lease.UsableBlocks,
-				lease.UsableTokens,
-			)
+			t.Errorf("%s: got %d blocks and %d tokens, want 40 and 640 from RAM",
+				name, lease.UsableBlocks, lease.UsableTokens)
 		}
 		if len(lease.Misses) != 1 || lease.Misses[0].Block != 40 {
 			t.Errorf("%s: got misses %v, want one range from block 40", name, lease.Misses)
@@ -66,11 +62,8 @@ func TestStreamedPages(t *testing.T) {
 	}
 
 	if got := remote.Metrics(); got.ReadBufferBytes != 0 || got.StreamedBytes != 60*(kvPageBytes+indexPageBytes) {
-		t.Errorf(
-			"got %d private and %d streamed bytes, want none and the size of 60 blocks",
-			got.ReadBufferBytes,
-			got.StreamedBytes,
-		)
+		t.Errorf("got %d read buffer bytes and %d streamed bytes, want none and the size of 60 blocks",
+			got.ReadBufferBytes, got.StreamedBytes)
 	}
 
 	// A remote client has no attachment, which prefetching and adopting require.
@@ -87,7 +80,8 @@ func TestStreamedPages(t *testing.T) {
 	}
 }
 
-// A page that fails its checksum ends a prefix, and is skipped in a set.
+// A page that fails its checksum ends the prefix in ModePrefix. In ModeSet, only its block is
+// skipped.
 func TestStreamedCorruptPage(t *testing.T) {
 	t.Parallel()
 
@@ -126,7 +120,7 @@ func TestStreamedCorruptPage(t *testing.T) {
 
 	set.ReleaseAsync()
 	if got := c.Metrics(); got.CorruptPages != 2 || got.ReadBufferBytes != 0 {
-		t.Errorf("got %d corrupt pages and %d private bytes, want 2 and 0", got.CorruptPages, got.ReadBufferBytes)
+		t.Errorf("got %d corrupt pages and %d read buffer bytes, want 2 and 0", got.CorruptPages, got.ReadBufferBytes)
 	}
 }
 
@@ -144,7 +138,8 @@ func TestStreamedMissHoldsNothing(t *testing.T) {
 	for _, mode := range []client.Mode{client.ModePrefix, client.ModeSet} {
 		lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(2, 4), Mode: mode})
 		if err != nil || lease.ID != 0 || lease.UsableBlocks != 0 { // an empty lease needs no release
-			t.Errorf("mode %d: lease %d of %d blocks, %v", mode, lease.ID, lease.UsableBlocks, err)
+			t.Errorf("mode %d: got lease %d of %d blocks, %v; want an empty lease",
+				mode, lease.ID, lease.UsableBlocks, err)
 		}
 	}
 
@@ -166,7 +161,7 @@ func TestStreamedMissHoldsNothing(t *testing.T) {
 	}
 
 	if got := c.Metrics().ReadBufferBytes; got != 0 {
-		t.Errorf("%d private bytes left", got)
+		t.Errorf("%d read buffer bytes left", got)
 	}
 }
 
@@ -202,10 +197,8 @@ func TestReserveDoesNotRetainHashes(t *testing.T) {
 		if lease.UsableBlocks != 1 {
 			t.Errorf("remote=%v: the page was stored under a hash written after Reserve", remote)
 		}
-		if err := errors.Join(
-			verifyLease(lease, chain(promptID, 1), testParts),
-			lease.Release(t.Context()),
-		); err != nil {
+		err = errors.Join(verifyLease(lease, chain(promptID, 1), testParts), lease.Release(t.Context()))
+		if err != nil {
 			t.Error(err)
 		}
 	}
@@ -269,12 +262,8 @@ func TestStreamedWindow(t *testing.T) {
 		for row := range 10 {
 			view, ok := lease.Page(row, 1)
 			if ok != (row >= 8) {
-				t.Errorf(
-					"remote=%v: row %d has a window page = %v, want one only in the last two rows",
-					remote,
-					row,
-					ok,
-				)
+				t.Errorf("remote=%v: row %d has a window page = %v, want one only in the last two rows",
+					remote, row, ok)
 			}
 			view.Close()
 		}
@@ -306,7 +295,7 @@ func TestStreamedResponsesAreValidated(t *testing.T) {
 	}
 
 	if got := c.Metrics().ReadBufferBytes; got != 0 {
-		t.Errorf("%d private bytes left", got)
+		t.Errorf("%d read buffer bytes left", got)
 	}
 }
 
@@ -320,7 +309,7 @@ func TestRemoteClientSurvivesRestart(t *testing.T) {
 	mustWrite(t, c, ns, hashes)
 	lease := mustFetch(t, c, ns, hashes)
 	n.stop()
-	testutil.Eventually(t, "calls without a node", func() bool {
+	testutil.Eventually(t, "calls to fail with ErrUnavailable", func() bool {
 		_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 		return errors.Is(err, paging.ErrUnavailable)
 	})
@@ -330,7 +319,7 @@ func TestRemoteClientSurvivesRestart(t *testing.T) {
 	}
 
 	n.start(t)
-	testutil.Eventually(t, "calls after the node is back",
+	testutil.Eventually(t, "calls to succeed again",
 		func() bool { return tryWriteBlocks(t.Context(), c, ns, hashes) == nil })
 }
 
@@ -352,7 +341,7 @@ func TestStreamedFetchEndsWithItsContext(t *testing.T) {
 	}
 }
 
-// Concurrent streams are spread over both connections.
+// Concurrent streams are spread over the two connections of a remote client.
 func TestStreamsUseBothConnections(t *testing.T) {
 	t.Parallel()
 

@@ -33,28 +33,28 @@ type pageConn struct {
 }
 
 // handshake creates the second connection and checks that the node responds on the first.
-func (p *streamTransport) handshake(ctx context.Context) error {
+func (t *streamTransport) handshake(ctx context.Context) error {
 	// The second connection is established on first use.
-	second, err := p.client.cfg.endpoint().Dial()
+	second, err := t.client.cfg.endpoint().Dial()
 	if err != nil {
 		return err
 	}
-	p.pageConns[0] = pageConn{conn: p.GRPC, pages: p.Pages}
-	p.pageConns[1] = pageConn{conn: second, pages: kvtierv1.NewPagesServiceClient(second)}
+	t.pageConns[0] = pageConn{conn: t.GRPC, pages: t.Pages}
+	t.pageConns[1] = pageConn{conn: second, pages: kvtierv1.NewPagesServiceClient(second)}
 
-	return p.ProbeAndMonitor(ctx, p.client.cfg.Address)
+	return t.ProbeAndMonitor(ctx, t.client.cfg.Address)
 }
 
-func (p *streamTransport) shutdown() {
-	if second := p.pageConns[1].conn; second != nil {
+func (t *streamTransport) shutdown() {
+	if second := t.pageConns[1].conn; second != nil {
 		_ = second.Close() // fails only if already closed
 	}
 }
 
 // freeLease recycles the lease's buffers and returns their size to the memory budget.
-func (p *streamTransport) freeLease(lease *Lease, _ uint64) {
+func (t *streamTransport) freeLease(lease *Lease, _ uint64) {
 	if lease.bytes > 0 {
-		p.client.buffers.Put(lease.pages, p.client.leasedBytes.Add(-lease.bytes))
+		t.client.buffers.Put(lease.pages, t.client.leasedBytes.Add(-lease.bytes))
 	}
 }
 
@@ -64,15 +64,15 @@ func (*streamTransport) confirmRelease(context.Context, *Lease) {}
 // abort does nothing, because the node does not know about remote reservations.
 func (*streamTransport) abort(context.Context, *Reservation) error { return nil }
 
-func (p *streamTransport) freeReservation(res *Reservation) {
-	p.client.stagedBytes.Add(-res.staged.bytes)
+func (t *streamTransport) freeReservation(res *Reservation) {
+	t.client.stagedBytes.Add(-res.staged.bytes)
 }
 
 // acquirePageConn returns the least busy healthy connection. The caller must release it.
-func (p *streamTransport) acquirePageConn() *pageConn {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	best, second := &p.pageConns[0], &p.pageConns[1]
+func (t *streamTransport) acquirePageConn() *pageConn {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	best, second := &t.pageConns[0], &t.pageConns[1]
 	if second.streams < best.streams && second.conn.GetState() != connectivity.TransientFailure {
 		best = second
 	}
@@ -80,25 +80,25 @@ func (p *streamTransport) acquirePageConn() *pageConn {
 	return best
 }
 
-func (p *streamTransport) releasePageConn(l *pageConn) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	l.streams--
+func (t *streamTransport) releasePageConn(pc *pageConn) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	pc.streams--
 }
 
 // fetch receives pages into private memory and verifies their checksums.
-func (p *streamTransport) fetch(ctx context.Context, r *FetchRequest, _ []byte, rows int) (*Lease, error) {
+func (t *streamTransport) fetch(ctx context.Context, r *FetchRequest, _ []byte, rows int) (*Lease, error) {
 	first := r.FirstBlock
 	if r.Session != "" {
 		var err error
-		if rows, err = p.sessionRows(ctx, r); err != nil {
+		if rows, err = t.sessionRows(ctx, r); err != nil {
 			return nil, err
 		}
 		first = int(r.From)
 	}
 
 	// The client allocates the pages itself, so it needs the layout to know their sizes.
-	ns := p.client.namespace(r.Namespace)
+	ns := t.client.namespace(r.Namespace)
 	if ns == nil {
 		return nil, fmt.Errorf("namespace %s was not registered by this client: %w",
 			r.Namespace.Short(), paging.ErrUnknownNamespace)
@@ -114,19 +114,13 @@ func (p *streamTransport) fetch(ctx context.Context, r *FetchRequest, _ []byte, 
 	}
 
 	// Request only the blocks that fit the memory budget, and report the rest as misses.
-	affordable, bytes := ns.chargeBudget(
-		rows,
-		first,
-		parts,
-		r.Mode,
-		&p.client.leasedBytes,
-		p.client.cfg.ReadBufferBytes,
-	)
-	lease := &Lease{Parts: parts, transport: p, counts: &p.client.counts, cols: parts.Len(), bytes: bytes}
-	if affordable < rows {
-		lease.Misses = []MissRange{{Block: affordable, Count: rows - affordable, Reason: ReasonNoSpace}}
+	limit := t.client.cfg.ReadBufferBytes
+	fittingBlocks, bytes := ns.chargeBudget(rows, first, parts, r.Mode, &t.client.leasedBytes, limit)
+	lease := &Lease{Parts: parts, transport: t, counts: &t.client.counts, cols: parts.Len(), bytes: bytes}
+	if fittingBlocks < rows {
+		lease.Misses = []MissRange{{Block: fittingBlocks, Count: rows - fittingBlocks, Reason: ReasonNoSpace}}
 	}
-	if affordable == 0 {
+	if fittingBlocks == 0 {
 		lease.finish()
 		return lease, nil
 	}
@@ -134,26 +128,26 @@ func (p *streamTransport) fetch(ctx context.Context, r *FetchRequest, _ []byte, 
 	// Receive the pages into pooled buffers. The lease owns them from here on, and finishing it
 	// also refunds the budget.
 	receiver := &pagestream.Receiver{
-		Layout: &ns.Layout, Parts: parts, FirstBlock: first, Blocks: affordable, SetMode: r.Mode == ModeSet,
-		Alloc: func(size uint64) []byte { return p.client.buffers.Get(size, p.client.leasedBytes.Load()) },
+		Layout: &ns.Layout, Parts: parts, FirstBlock: first, Blocks: fittingBlocks, SetMode: r.Mode == ModeSet,
+		Alloc: func(size uint64) []byte { return t.client.buffers.Get(size, t.client.leasedBytes.Load()) },
 	}
 
-	err := p.readPages(ctx, r, receiver)
+	err := t.readPages(ctx, r, receiver)
 	lease.pages = receiver.Pages // recycled by finish, even on failure
-	p.client.counts.pages.Add(receiver.ReceivedPages)
-	p.client.counts.streamed.Add(receiver.ReceivedBytes)
-	p.client.counts.corrupt.Add(int64(len(receiver.Corrupt)))
+	t.client.counts.pages.Add(receiver.ReceivedPages)
+	t.client.counts.streamedBytes.Add(receiver.ReceivedBytes)
+	t.client.counts.corruptPages.Add(int64(len(receiver.Corrupt)))
 	if err != nil {
 		lease.finish()
 		return nil, err
 	}
 
-	p.completeLease(lease, receiver)
+	t.completeLease(lease, receiver)
 	return lease, nil
 }
 
 // completeLease fills in a lease from a finished stream.
-func (p *streamTransport) completeLease(lease *Lease, receiver *pagestream.Receiver) {
+func (t *streamTransport) completeLease(lease *Lease, receiver *pagestream.Receiver) {
 	lease.UsableBlocks = receiver.UsableBlocks
 	lease.UsableTokens = receiver.UsableTokens
 	lease.Tiers = decodeEnums[Tier](receiver.Tiers)
@@ -163,20 +157,20 @@ func (p *streamTransport) completeLease(lease *Lease, receiver *pagestream.Recei
 	}
 
 	// Refund the budget of pages that did not arrive. A lease without pages needs no release.
-	p.client.leasedBytes.Add(receiver.ReceivedBytes - lease.bytes)
+	t.client.leasedBytes.Add(receiver.ReceivedBytes - lease.bytes)
 	lease.bytes = receiver.ReceivedBytes
 	if lease.bytes == 0 {
 		lease.finish()
 		return
 	}
-	lease.ID = p.client.lastLeaseID.Add(1)
+	lease.ID = t.client.lastLeaseID.Add(1)
 	lease.Rows = receiver.Rows
 }
 
 // readPages runs the ReadPages call for the blocks that receiver expects.
-func (p *streamTransport) readPages(ctx context.Context, r *FetchRequest, receiver *pagestream.Receiver) error {
+func (t *streamTransport) readPages(ctx context.Context, r *FetchRequest, receiver *pagestream.Receiver) error {
 	req := &kvtierv1.ReadPagesRequest{NamespaceId: r.Namespace[:], Parts: receiver.Parts.Words(), Mode: r.Mode.encode()}
-	req.PrefillTokensPerSecond = p.client.cfg.fetchPrefillRate(r.ForceLoad)
+	req.PrefillTokensPerSecond = t.client.cfg.fetchPrefillRate(r.ForceLoad)
 	var err error
 	if r.Session != "" {
 		req.SessionRange = (&SessionRange{r.Session, r.From, r.From + uint64(receiver.Blocks)}).encode()
@@ -186,10 +180,10 @@ func (p *streamTransport) readPages(ctx context.Context, r *FetchRequest, receiv
 		req.FirstBlock = uint32(r.FirstBlock)
 	}
 
-	pc := p.acquirePageConn()
-	defer p.releasePageConn(pc)
+	pc := t.acquirePageConn()
+	defer t.releasePageConn(pc)
 
-	transfer, streamCtx := p.StartTransfer(ctx, p.client.cfg.CallTimeout)
+	transfer, streamCtx := t.StartTransfer(ctx, t.client.cfg.CallTimeout)
 	defer transfer.Close()
 
 	stream, err := pc.pages.ReadPages(streamCtx, req, pagestream.CallOption)
@@ -201,14 +195,14 @@ func (p *streamTransport) readPages(ctx context.Context, r *FetchRequest, receiv
 
 // sessionRows returns the length of the requested session range, querying the node if it is
 // open-ended.
-func (p *streamTransport) sessionRows(ctx context.Context, r *FetchRequest) (int, error) {
+func (t *streamTransport) sessionRows(ctx context.Context, r *FetchRequest) (int, error) {
 	if r.To != 0 {
 		return int(min(r.To-r.From, paging.MaxCallBlocks+1)), nil // the node rejects an oversized range
 	}
 
 	var resp *kvtierv1.GetSessionResponse
-	err := p.Unary(ctx, "session", p.client.cfg.CallTimeout, func(ctx context.Context) (err error) {
-		resp, err = p.Sessions.GetSession(ctx, &kvtierv1.GetSessionRequest{Session: r.Session})
+	err := t.Unary(ctx, "session", t.client.cfg.CallTimeout, func(ctx context.Context) (err error) {
+		resp, err = t.Sessions.GetSession(ctx, &kvtierv1.GetSessionRequest{Session: r.Session})
 		return err
 	})
 	if err != nil {

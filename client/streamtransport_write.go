@@ -21,17 +21,17 @@ import (
 
 // stagedPages buffers a remote reservation's pages until they are committed.
 type stagedPages struct {
-	id     paging.NamespaceID
-	hashes []paging.BlockHash // all hashes of the request
-	first  int                // chain position of hashes[0]
-	pages  [][]byte           // rows × parts; nil where the part has no page
-	parts  []int              // part numbers in ascending order
-	bytes  int64
+	namespace paging.NamespaceID
+	hashes    []paging.BlockHash // all hashes of the request
+	first     int                // chain position of hashes[0]
+	pages     [][]byte           // rows × parts; nil where the part has no page
+	parts     []int              // part numbers in ascending order
+	bytes     int64
 }
 
 // reserve allocates private buffers, within Config.StagingBytes for all reservations together.
-func (p *streamTransport) reserve(ctx context.Context, res *Reservation, r *ReserveRequest, _ []byte) error {
-	c := p.client
+func (t *streamTransport) reserve(ctx context.Context, res *Reservation, r *ReserveRequest, _ []byte) error {
+	c := t.client
 	ns := c.namespace(r.Namespace)
 	if ns == nil {
 		return fmt.Errorf("reserve: namespace %s was not registered by this client: %w",
@@ -52,11 +52,11 @@ func (p *streamTransport) reserve(ctx context.Context, res *Reservation, r *Rese
 	res.Outcomes = make([]Outcome, len(r.Hashes))
 	res.Parts = parts
 	res.cols = parts.Len()
-	if err := p.markExisting(ctx, r, ns, res); err != nil {
+	if err := t.markExisting(ctx, r, ns, res); err != nil {
 		return err
 	}
 
-	staged := &stagedPages{id: r.Namespace, hashes: slices.Clone(r.Hashes), first: r.FirstBlock}
+	staged := &stagedPages{namespace: r.Namespace, hashes: slices.Clone(r.Hashes), first: r.FirstBlock}
 	for _, part := range parts.All() {
 		staged.parts = append(staged.parts, part)
 	}
@@ -103,7 +103,7 @@ func (s *stagedPages) allocateRow(ns *namespace, position int) {
 //
 // A lookup is conclusive only if every block has a page of every part, and it does not report
 // durability. In other cases the commit detects duplicates.
-func (p *streamTransport) markExisting(ctx context.Context, r *ReserveRequest, ns *namespace, res *Reservation) error {
+func (t *streamTransport) markExisting(ctx context.Context, r *ReserveRequest, ns *namespace, res *Reservation) error {
 	for part := range ns.Layout.Parts {
 		spec := &ns.Layout.Parts[part]
 		sparse := spec.BlocksPerPage > 1 || spec.LastBlocks > 0
@@ -112,7 +112,7 @@ func (p *streamTransport) markExisting(ctx context.Context, r *ReserveRequest, n
 		}
 	}
 
-	prefix, err := p.client.lookupChain(ctx, r.Namespace, r.Hashes, &kvtierv1.LookupRequest{
+	prefix, err := t.client.lookupChain(ctx, r.Namespace, r.Hashes, &kvtierv1.LookupRequest{
 		Parts: res.Parts.Words(), Mode: kvtierv1.FetchMode_FETCH_MODE_SET, Uncounted: true,
 	})
 	if err != nil {
@@ -128,7 +128,7 @@ func (p *streamTransport) markExisting(ctx context.Context, r *ReserveRequest, n
 }
 
 // commit sends each run of consecutive blocks in its own WritePages call.
-func (p *streamTransport) commit(
+func (t *streamTransport) commit(
 	ctx context.Context,
 	res *Reservation,
 	rows []int,
@@ -142,14 +142,19 @@ func (p *streamTransport) commit(
 			to++
 		}
 
-		got, err := p.writeRun(ctx, res, rows[from:to], req.GetDurable(), req.GetRetention())
+		runOutcomes, err := t.writeRun(ctx, res, rows[from:to], req.GetDurable(), req.GetRetention())
 		if err != nil {
 			return nil, fmt.Errorf("commit: %w", err)
 		}
-		if len(got) != to-from {
-			return nil, fmt.Errorf("commit: %d outcomes for %d blocks: %w", len(got), to-from, paging.ErrInvalid)
+		if len(runOutcomes) != to-from {
+			return nil, fmt.Errorf(
+				"commit: %d outcomes for %d blocks: %w",
+				len(runOutcomes),
+				to-from,
+				paging.ErrInvalid,
+			)
 		}
-		outcomes = append(outcomes, got...)
+		outcomes = append(outcomes, runOutcomes...)
 		from = to
 	}
 	return outcomes, nil
@@ -157,7 +162,7 @@ func (p *streamTransport) commit(
 
 // writeRun sends rows, whose blocks are consecutive, in one WritePages call and returns their
 // encoded outcomes.
-func (p *streamTransport) writeRun(
+func (t *streamTransport) writeRun(
 	ctx context.Context,
 	res *Reservation,
 	rows []int,
@@ -171,17 +176,17 @@ func (p *streamTransport) writeRun(
 		return nil, err
 	}
 
-	idleTimeout := p.client.cfg.CallTimeout
+	idleTimeout := t.client.cfg.CallTimeout
 
 	// A durable commit is idle while the disk flushes, so allow it the caller's whole deadline.
 	if deadline, ok := ctx.Deadline(); ok && durable {
 		idleTimeout = max(idleTimeout, time.Until(deadline))
 	}
 
-	pc := p.acquirePageConn()
-	defer p.releasePageConn(pc)
+	pc := t.acquirePageConn()
+	defer t.releasePageConn(pc)
 
-	transfer, streamCtx := p.StartTransfer(ctx, idleTimeout)
+	transfer, streamCtx := t.StartTransfer(ctx, idleTimeout)
 	defer transfer.Close()
 
 	transfer.MarkActive()
@@ -192,13 +197,13 @@ func (p *streamTransport) writeRun(
 
 	// Send the header and then the pages. io.EOF means that the node has ended the call early.
 	header := &kvtierv1.WritePagesHeader{
-		NamespaceId: staged.id[:], BlockHashes: packed, FirstBlock: uint32(staged.first + first),
+		NamespaceId: staged.namespace[:], BlockHashes: packed, FirstBlock: uint32(staged.first + first),
 		Parts: res.Parts.Words(), Durable: durable, Retention: retention,
 	}
 
 	err = stream.Send(&kvtierv1.WritePagesRequest{Message: &kvtierv1.WritePagesRequest_Header{Header: header}})
 	for i := 0; err == nil && i < len(rows); i++ {
-		err = p.sendRow(transfer, stream, res, rows[i], i)
+		err = t.sendRow(transfer, stream, res, rows[i], i)
 	}
 	if err != nil && !errors.Is(err, io.EOF) {
 		return nil, transfer.Err(ctx, err)
@@ -213,7 +218,7 @@ func (p *streamTransport) writeRun(
 }
 
 // sendRow sends the pages of a row. block is its index within the call.
-func (p *streamTransport) sendRow(
+func (t *streamTransport) sendRow(
 	transfer *conn.Transfer,
 	stream grpc.ClientStream,
 	res *Reservation,
@@ -227,7 +232,7 @@ func (p *streamTransport) sendRow(
 		if err := pagestream.SendPage(transfer, stream, block, part, page); err != nil {
 			return err
 		}
-		p.client.counts.streamed.Add(int64(len(page)))
+		t.client.counts.streamedBytes.Add(int64(len(page)))
 	}
 	return nil
 }

@@ -99,10 +99,7 @@ func encodeRetention(r *Retention) (*kvtierv1.Retention, error) {
 	if r.Priority > 100 || r.TTL < 0 {
 		return nil, fmt.Errorf(
 			"retention priority %d, ttl %v: want a priority of 0 to 100 and a non-negative ttl: %w",
-			r.Priority,
-			r.TTL,
-			paging.ErrInvalid,
-		)
+			r.Priority, r.TTL, paging.ErrInvalid)
 	}
 
 	return &kvtierv1.Retention{

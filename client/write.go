@@ -25,8 +25,8 @@ type ReserveRequest struct {
 	// OutcomeExists only if it reaches the disk within Timeout, and OutcomeNotDurable otherwise.
 	// WriteBlocks copies it from CommitOptions.
 	Durable bool
-	// Tier selects the staging area: host memory by default, or device staging for TierHBM (see
-	// Config.DeviceStagingBytes).
+	// Tier selects the staging area, where the caller writes the pages before committing them. It
+	// is host memory by default, or device memory for TierHBM (see Config.DeviceStagingBytes).
 	Tier Tier
 	// Region, if set, already contains the pages, at one entry of Blocks per hash. The reservation
 	// then has no memory to fill.
@@ -52,8 +52,8 @@ type CommitOptions struct {
 }
 
 // Reservation is writable memory for blocks, to be filled and committed all at once or row by row.
-// Different goroutines may work on different rows. It ends when its last row is committed or on
-// Abort, which is always safe to defer.
+// A row is one granted block. Different goroutines may work on different rows. The reservation ends
+// when its last row is committed or on Abort, which is always safe to defer.
 //
 // Do not touch the memory from Page after its row was passed to Commit, or after Abort: it is
 // reused for other blocks.
@@ -66,17 +66,17 @@ type Reservation struct {
 	Parts paging.PartSet
 
 	link     *link
-	counts   *counts
+	counts   *clientCounters
 	token    []byte            // identifies the reservation to the node
 	blocks   []int             // each row's index in the request
 	cols     int               // number of parts
-	slots    []byte            // packed references: rows × cols
+	slots    []byte            // encoded page locations, rows × cols of them
 	mappings []*shmmap.Mapping // referenced staging memory
 	staged   *stagedPages      // replaces slots and mappings in a remote reservation
 
 	mu            sync.Mutex
 	open          []bool // rows not committed yet
-	remaining     int    // rows without a final outcome
+	remainingRows int    // rows without a final outcome
 	state         reservationState
 	activeCommits int
 	needsAbort    bool // a row expired or failed, so only Abort ends the reservation
@@ -105,8 +105,8 @@ func (c *Client) Reserve(ctx context.Context, r ReserveRequest) (*Reservation, e
 		return nil, fmt.Errorf("reserve: %w", err)
 	}
 
-	l.reservations.addReserving(1)
-	defer l.reservations.addReserving(-1)
+	l.reservations.addActiveCalls(1)
+	defer l.reservations.addActiveCalls(-1)
 
 	res := &Reservation{link: l, counts: &c.counts}
 	if err := l.transport.reserve(ctx, res, &r, packed); err != nil {
@@ -117,13 +117,13 @@ func (c *Client) Reserve(ctx context.Context, r ReserveRequest) (*Reservation, e
 
 // activate opens the granted rows and registers the reservation. On failure it frees their memory.
 func (res *Reservation) activate() error {
-	res.remaining = len(res.blocks)
-	if res.remaining == 0 {
+	res.remainingRows = len(res.blocks)
+	if res.remainingRows == 0 {
 		res.state = reservationEnded
 		return nil
 	}
 
-	res.open = make([]bool, res.remaining)
+	res.open = make([]bool, res.remainingRows)
 	for i := range res.open {
 		res.open[i] = true
 	}
@@ -177,8 +177,7 @@ func (res *Reservation) Page(row, part int) []byte {
 // Slot returns the location of a page's memory, for use by a device. It returns false if there is
 // no such page or the client is remote.
 func (res *Reservation) Slot(row, part int) (paging.Slot, bool) {
-	if row < 0 || row >= len(res.blocks) || !res.Parts.Has(part) ||
-		res.staged != nil {
+	if row < 0 || row >= len(res.blocks) || !res.Parts.Has(part) || res.staged != nil {
 		return paging.Slot{}, false
 	}
 	index := row*res.cols + res.Parts.Column(part)
@@ -262,8 +261,8 @@ func (res *Reservation) beginCommit(rows []int) ([]int, error) {
 	// those that were already closed.
 	for i, row := range rows {
 		if row < 0 || row >= len(res.open) || !res.open[row] {
-			for _, undo := range rows[:i] {
-				res.open[undo] = true
+			for _, closedRow := range rows[:i] {
+				res.open[closedRow] = true
 			}
 			if row < 0 || row >= len(res.open) {
 				return nil, fmt.Errorf("row %d is out of range for %d rows: %w", row, len(res.open), paging.ErrInvalid)
@@ -279,7 +278,6 @@ func (res *Reservation) beginCommit(rows []int) ([]int, error) {
 // endCommit records the result of a commit and ends the reservation after its last row. The node
 // holds the staging space of expired and failed rows until Abort.
 func (res *Reservation) endCommit(rows []int, outcomes []byte, err error) {
-	counters := res.counts
 	res.mu.Lock()
 	res.activeCommits--
 
@@ -295,14 +293,14 @@ func (res *Reservation) endCommit(rows []int, outcomes []byte, err error) {
 		case err != nil || Outcome(outcomes[i]) == OutcomeExpired:
 			res.needsAbort = true
 		default:
-			counters.committed.Add(1)
+			res.counts.committedRows.Add(1)
 		}
-		res.remaining--
+		res.remainingRows--
 	}
 
-	// The last commit to finish ends the reservation. An earlier successful one still wakes the
-	// writers that wait for staging space.
-	finished := res.remaining == 0 && res.activeCommits == 0 && res.state == reservationOpen && !res.needsAbort
+	// The last commit to finish ends the reservation. Any other successful commit has freed staging
+	// space, so it wakes the writers that wait for it.
+	finished := res.remainingRows == 0 && res.activeCommits == 0 && res.state == reservationOpen && !res.needsAbort
 	if finished {
 		res.state = reservationEnded
 	}

@@ -48,11 +48,8 @@ func TestReservationRowByRow(t *testing.T) {
 			mustWrite(t, c, ns, hashes[2:3])
 			reservation := mustReserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes})
 			if reservation.Rows() != 5 || reservation.Outcomes[2] != client.OutcomeExists || reservation.Block(2) != 3 {
-				t.Fatalf(
-					"got %d rows and outcomes %v, want 5 rows that skip block 2",
-					reservation.Rows(),
-					reservation.Outcomes,
-				)
+				t.Fatalf("got %d rows and outcomes %v, want 5 rows that skip block 2",
+					reservation.Rows(), reservation.Outcomes)
 			}
 
 			if got := len(reservation.Page(0, 0)); got != 16<<10 {
@@ -75,24 +72,24 @@ func TestReservationRowByRow(t *testing.T) {
 				t.Error("got a buffer for a committed row")
 			}
 
-			for what, rows := range map[string][]int{"already committed": {1, 3}, "listed twice": {1, 1}} {
+			for name, rows := range map[string][]int{"already committed": {1, 3}, "listed twice": {1, 1}} {
 				_, err := reservation.Commit(t.Context(), client.CommitOptions{Rows: rows})
 				if !errors.Is(err, paging.ErrClosed) {
-					t.Errorf("commit of a row %s: %v", what, err)
+					t.Errorf("commit of a row that is %s: got %v, want ErrClosed", name, err)
 				}
 			}
 
-			for what, rows := range map[string][]int{"out of range": {9}, "negative": {-1}, "none": {}} {
+			for name, rows := range map[string][]int{"a row out of range": {9}, "a negative row": {-1}, "no rows": {}} {
 				_, err := reservation.Commit(t.Context(), client.CommitOptions{Rows: rows})
 				if !errors.Is(err, paging.ErrInvalid) {
-					t.Errorf("commit of rows %s: %v", what, err)
+					t.Errorf("commit with %s: got %v, want ErrInvalid", name, err)
 				}
 			}
 
 			// Committing the remaining rows ends the reservation.
 			outcomes, err = reservation.Commit(t.Context(), client.CommitOptions{})
 			if err != nil || len(outcomes) != 3 {
-				t.Fatalf("commit of the rest: %v, %v", outcomes, err)
+				t.Fatalf("commit of the remaining rows = %v, %v; want 3 outcomes", outcomes, err)
 			}
 			if _, err := reservation.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrClosed) {
 				t.Errorf("commit after the last row: got %v, want ErrClosed", err)
@@ -153,7 +150,7 @@ func TestCommitRetryAfterOverload(t *testing.T) {
 	n.overloaded.Store(false)
 	outcomes, err := reservation.Commit(t.Context(), client.CommitOptions{})
 	if err != nil || outcomes[1] != client.OutcomeCommitted {
-		t.Errorf("commit again: %v, %v", outcomes, err)
+		t.Errorf("retried Commit = %v, %v; want committed", outcomes, err)
 	}
 }
 
@@ -199,7 +196,7 @@ func TestReservationAcrossRestart(t *testing.T) {
 	hashes := chain(1, 2)
 	reservation := mustReserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes})
 	n.stop()
-	testutil.Eventually(t, "end of the attachment",
+	testutil.Eventually(t, "the attachment to end",
 		func() bool { return c.Renew(t.Context(), 0) != nil && c.Metrics().MappedBytes == 0 })
 	fillReservedRow(reservation, 0, hashes) // the memory is still mapped
 	if _, err := reservation.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrUnavailable) {
@@ -209,7 +206,7 @@ func TestReservationAcrossRestart(t *testing.T) {
 	if err := reservation.Abort(t.Context()); err != nil {
 		t.Errorf("abort: %v", err)
 	}
-	testutil.Eventually(t, "unmapping", func() bool { return countMappings(t) == 0 })
+	testutil.Eventually(t, "the staging memory to be unmapped", func() bool { return countMappings(t) == 0 })
 }
 
 // Eight writers share one page of staging for 1,000 blocks, so each batch waits for another writer.
@@ -323,7 +320,7 @@ func TestAbandonedReserveIsAborted(t *testing.T) {
 	n := startFakeNode(t)
 	c := openClient(t, localConfig(n))
 	ns := registerNamespace(t, c)
-	hashes := chain(1, 32) // all of staging
+	hashes := chain(1, 32) // fills the whole staging area
 	n.hangReserve.Store(true)
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
@@ -337,7 +334,7 @@ func TestAbandonedReserveIsAborted(t *testing.T) {
 	testutil.Eventually(t, "the node to grant the reservation", func() bool { return n.hungReserves.Load() > 0 })
 	cancel()
 	if err := <-result; !errors.Is(err, context.Canceled) {
-		t.Fatalf("reserve without a response: %v", err)
+		t.Fatalf("Reserve without a response = %v, want context.Canceled", err)
 	}
 
 	n.hangReserve.Store(false)
@@ -383,5 +380,5 @@ func TestDaemonReserveCancelledAtAnyPoint(t *testing.T) {
 	if grantedRows == 0 {
 		t.Error("every Reserve was cancelled")
 	}
-	testutil.Eventually(t, "no reservation left", func() bool { return n.Metrics().Reservations == 0 })
+	testutil.Eventually(t, "all reservations to end", func() bool { return n.Metrics().Reservations == 0 })
 }

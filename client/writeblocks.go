@@ -12,10 +12,11 @@ import (
 // stagingPollInterval limits one wait for this client's other reservations to free staging space.
 const stagingPollInterval = 20 * time.Millisecond
 
-// WriteBlocks reserves, fills and commits blocks in batches that fit the staging area. It calls
-// fill serially for each page that the node lacks, with the block's index in r.Hashes. fill must
-// write all of dst and must not retain it. An error from fill aborts the batch and is returned.
-// o.Rows is ignored, and o.Signal must be nil: one fence cannot cover several commits.
+// WriteBlocks reserves, fills and commits blocks in batches that fit the staging area, the memory
+// that holds pages until they are committed. It calls fill serially for each page that the node
+// lacks, with the block's index in r.Hashes. fill must write all of dst and must not retain it. An
+// error from fill aborts the batch and is returned. o.Rows is ignored, and o.Signal must be nil:
+// one fence cannot cover several commits.
 //
 // The result has one Outcome per block, even on error. OutcomeExists, OutcomeInFlight and
 // OutcomeRepeated mean that no write was needed. OutcomeNoSpace and OutcomeOverQuota stop the write
@@ -30,10 +31,8 @@ func (c *Client) WriteBlocks(
 	outcomes := make([]Outcome, len(r.Hashes))
 	switch {
 	case o.Signal != nil:
-		return outcomes, fmt.Errorf(
-			"write blocks: CommitOptions.Signal needs Reserve and Commit: %w",
-			paging.ErrInvalid,
-		)
+		return outcomes, fmt.Errorf("write blocks: CommitOptions.Signal needs Reserve and Commit: %w",
+			paging.ErrInvalid)
 	case r.Region != nil && len(r.Blocks) != len(r.Hashes):
 		return outcomes, fmt.Errorf("write blocks: %d region blocks for %d hashes: %w",
 			len(r.Blocks), len(r.Hashes), paging.ErrInvalid)
@@ -64,7 +63,7 @@ func (c *Client) WriteBlocks(
 			return w.outcomes, err
 		}
 
-		// Stop if the node has no space for the next block. Unlike full staging, that is not worth
+		// Stop if the node has no space for the next block. Only a full staging area is worth
 		// waiting for.
 		if w.next < len(r.Hashes) && isOutOfSpace(w.outcomes[w.next]) {
 			break
@@ -73,7 +72,8 @@ func (c *Client) WriteBlocks(
 	return w.outcomes, nil
 }
 
-// Blocks per Reserve call. Batches adapt to the staging size to avoid resending the same hashes.
+// Blocks per Reserve call. Hashes that do not fit the staging area must be sent again, so the
+// batch size adapts to the number of blocks that fit.
 const (
 	initialBatchBlocks = 1024
 	minBatchBlocks     = 32
@@ -110,10 +110,10 @@ func (w *blockWriter) writeBatch(ctx context.Context, r ReserveRequest) error {
 	defer res.Abort(context.WithoutCancel(ctx)) //nolint:errcheck // the node expires it anyway
 
 	// Record the blocks that need no write, up to the first one for which there was no space.
-	decided := len(res.Outcomes)
+	decidedBlocks := len(res.Outcomes)
 	for i, out := range res.Outcomes {
 		if out == OutcomeStagingFull || out == OutcomeNotReached || isOutOfSpace(out) {
-			decided = i
+			decidedBlocks = i
 			if isOutOfSpace(out) {
 				w.outcomes[w.next+i] = out
 			}
@@ -125,7 +125,7 @@ func (w *blockWriter) writeBatch(ctx context.Context, r ReserveRequest) error {
 	}
 
 	// Not even the first block fits in the staging area, so wait before trying again.
-	if res.Rows() == 0 && decided == 0 && !isOutOfSpace(res.Outcomes[0]) {
+	if res.Rows() == 0 && decidedBlocks == 0 && !isOutOfSpace(res.Outcomes[0]) {
 		return w.waitForStaging(ctx, res.link, freed)
 	}
 
@@ -135,8 +135,8 @@ func (w *blockWriter) writeBatch(ctx context.Context, r ReserveRequest) error {
 	}
 
 	// Size the next batch by how many blocks fitted this time.
-	w.next += decided
-	w.batchSize = min(max(2*decided, minBatchBlocks), maxBatchBlocks)
+	w.next += decidedBlocks
+	w.batchSize = min(max(2*decidedBlocks, minBatchBlocks), maxBatchBlocks)
 	return nil
 }
 
@@ -197,7 +197,7 @@ func (w *blockWriter) waitForStaging(ctx context.Context, l *link, freed <-chan 
 		}
 	}
 
-	wasIdle := !l.reservations.busy()
+	wasIdle := !l.reservations.hasReservations()
 	timer := time.NewTimer(stagingPollInterval)
 	defer timer.Stop()
 
@@ -212,7 +212,7 @@ func (w *blockWriter) waitForStaging(ctx context.Context, l *link, freed <-chan 
 	}
 
 	// If no other reservation holds space, waiting longer cannot help.
-	if wasIdle && !l.reservations.busy() {
+	if wasIdle && !l.reservations.hasReservations() {
 		return fmt.Errorf("staging area is smaller than one block: raise Config.StagingBytes: %w", paging.ErrNoSpace)
 	}
 	return nil

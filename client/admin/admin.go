@@ -125,7 +125,7 @@ type TierStatus struct {
 	Devices []TierStatus `json:"devices,omitempty"`
 }
 
-// DiskStatus is the usage and health of one disk. Counters start when the node does.
+// DiskStatus is the usage and health of one disk. Its counters reset when the node restarts.
 type DiskStatus struct {
 	Path                  string  `json:"path"`
 	State                 string  `json:"state"` // "loading", "ready", "bypass" or "failed"
@@ -334,9 +334,9 @@ func decodeBlock(b *kvtierv1.BlockInfo) BlockInfo {
 // Block returns a block and its stored pages, given a hash prefix of at least 4 hex digits. With
 // verify, the node reads every copy and checks its checksum. It returns ErrNotFound if nothing
 // matches and ErrInvalid if the prefix is ambiguous.
-func (c *Client) Block(ctx context.Context, name string, verify bool) (BlockInfo, []PageInfo, error) {
-	resp, err := callUnary(ctx, c, "block "+name, c.service.GetBlock,
-		&kvtierv1.GetBlockRequest{BlockHash: name, Verify: verify})
+func (c *Client) Block(ctx context.Context, hashPrefix string, verify bool) (BlockInfo, []PageInfo, error) {
+	resp, err := callUnary(ctx, c, "block "+hashPrefix, c.service.GetBlock,
+		&kvtierv1.GetBlockRequest{BlockHash: hashPrefix, Verify: verify})
 	if err != nil {
 		return BlockInfo{}, nil, err
 	}

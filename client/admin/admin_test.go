@@ -22,7 +22,7 @@ import (
 // fakeAdminService returns fixed responses. ListTiers is always denied, and ListAttachments hangs.
 type fakeAdminService struct {
 	kvtierv1.UnimplementedAdminServiceServer
-	listed *kvtierv1.ListBlocksRequest // the most recent ListBlocks request
+	lastListRequest *kvtierv1.ListBlocksRequest // the most recent ListBlocks request
 }
 
 func (*fakeAdminService) GetStatus(context.Context, *kvtierv1.GetStatusRequest) (*kvtierv1.GetStatusResponse, error) {
@@ -43,7 +43,7 @@ func (n *fakeAdminService) ListBlocks(
 	_ context.Context,
 	r *kvtierv1.ListBlocksRequest,
 ) (*kvtierv1.ListBlocksResponse, error) {
-	n.listed = r
+	n.lastListRequest = r
 	return &kvtierv1.ListBlocksResponse{Blocks: []*kvtierv1.BlockInfo{{
 		BlockHash: []byte{1, 2},
 		Tiers:     []kvtierv1.Tier{kvtierv1.Tier_TIER_RAM, kvtierv1.Tier_TIER_NVME},
@@ -128,7 +128,8 @@ func TestResponsesAreDecoded(t *testing.T) {
 	if err != nil || next != "next" || len(blocks) != 1 {
 		t.Fatalf("Blocks = %v, %q, %v; want one block and a page token", blocks, next, err)
 	}
-	if r := node.listed; r.GetPageSize() != 5 || r.GetPageToken() != "here" || r.GetTier() != kvtierv1.Tier_TIER_RAM ||
+	r := node.lastListRequest
+	if r.GetPageSize() != 5 || r.GetPageToken() != "here" || r.GetTier() != kvtierv1.Tier_TIER_RAM ||
 		r.GetNamespaceId()[0] != 9 {
 		t.Errorf("the service received %v, want the fields of the BlocksRequest", r)
 	}
@@ -140,7 +141,7 @@ func TestResponsesAreDecoded(t *testing.T) {
 		t.Errorf("block as JSON = %s, %v; want a hex name, tier names and idle seconds", text, err)
 	}
 
-	_, pages, err := a.Block(t.Context(), "01", true)
+	_, pages, err := a.Block(t.Context(), "01", true /* verify */)
 	if err != nil || pages[0].Checksum != "000000000000beef" || pages[0].Verdict != "ok" {
 		t.Errorf("Block returned pages %+v, %v; want checksum beef and verdict ok", pages, err)
 	}
@@ -164,13 +165,13 @@ func TestAdminErrors(t *testing.T) {
 		t.Errorf("empty config: got %v, want ErrInvalid", err)
 	}
 
-	absent, err := Open(client.Config{Socket: filepath.Join(t.TempDir(), "absent")})
+	withoutNode, err := Open(client.Config{Socket: filepath.Join(t.TempDir(), "absent")})
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer absent.Close()
+	defer withoutNode.Close()
 
-	if _, err := absent.Status(t.Context()); !errors.Is(err, paging.ErrUnavailable) {
+	if _, err := withoutNode.Status(t.Context()); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("no node: got %v, want ErrUnavailable", err)
 	}
 }

@@ -177,8 +177,8 @@ type BlockExplanation struct {
 // malformed or ambiguous, and ErrUnknownNamespace if nothing matches.
 func (c *Client) Namespace(ctx context.Context, digits string) (id paging.NamespaceID, err error) {
 	// The node matches whole bytes. A trailing odd digit is checked against its response.
-	even := digits[:len(digits)&^1]
-	prefix, err := hex.DecodeString(even)
+	wholeByteDigits := digits[:len(digits)&^1]
+	prefix, err := hex.DecodeString(wholeByteDigits)
 	isHex := err == nil && strings.Trim(digits, "0123456789abcdefABCDEF") == ""
 	if !isHex || len(digits) < 4 || len(digits) > 2*len(id) {
 		return id, fmt.Errorf("namespace %q: want 4 to %d hex digits: %w", digits, 2*len(id), paging.ErrInvalid)
@@ -238,7 +238,8 @@ func (c *Client) Explain(ctx context.Context, r ExplainRequest) (*Explanation, e
 	return out, nil
 }
 
-// SaveSnapshot writes the node's replica of the cluster directory to w. Only ctx limits the call.
+// SaveSnapshot writes the node's replica of the cluster directory to w. It has no
+// timeout other than ctx.
 func (c *Client) SaveSnapshot(ctx context.Context, w io.Writer) (bytes int64, err error) {
 	stream, err := c.service.SaveSnapshot(ctx, &kvtierv1.SaveSnapshotRequest{})
 	for err == nil {
@@ -264,7 +265,7 @@ func (c *Client) SaveSnapshot(ctx context.Context, w io.Writer) (bytes int64, er
 const snapshotChunkBytes = 256 << 10
 
 // RestoreSnapshot replaces the cluster directory with the snapshot in r, which is applied by the
-// leader. Only ctx limits the call.
+// leader. It has no timeout other than ctx.
 func (c *Client) RestoreSnapshot(ctx context.Context, r io.Reader) (nodes uint32, claims uint64, err error) {
 	stream, err := c.service.RestoreSnapshot(ctx)
 	if err != nil {

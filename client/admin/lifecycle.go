@@ -43,7 +43,7 @@ type Health struct {
 	FailureTolerance int      `json:"failure_tolerance"` // voters that can fail without a loss of quorum
 	Voters           int      `json:"voters"`            // 0 if the node is in no cluster
 	HealthyVoters    int      `json:"healthy_voters"`
-	Nodes            int      `json:"nodes"` // except those that are drained and stopped
+	Nodes            int      `json:"nodes"` // all nodes except those that are drained and stopped
 	ReadyNodes       int      `json:"ready_nodes"`
 	Problems         []string `json:"problems"`
 }

@@ -88,7 +88,7 @@ type PlanStatus struct {
 	Requester         string     `json:"requester"` // the caller who started it
 	Round             uint32     `json:"round"`
 	Started           time.Time  `json:"started"`
-	ElapsedSeconds    float64    `json:"took_s"`         // so far
+	ElapsedSeconds    float64    `json:"took_s"`         // until now, or until the plan ended
 	Sessions          int        `json:"sessions"`       // to migrate in this round
 	MigratedSessions  uint64     `json:"moved_sessions"` // in all rounds
 	Bytes             uint64     `json:"bytes"`          // estimated for this round
@@ -146,15 +146,12 @@ func decodeProposal(p *kvtierv1.PlanProposal) *Proposal {
 	}
 
 	for _, unplaced := range p.GetUnplaced() {
-		out.Unplaced = append(
-			out.Unplaced,
-			UnplacedData{
-				Session: unplaced.GetSession(),
-				Node:    hex.EncodeToString(unplaced.GetNode()),
-				Bytes:   unplaced.GetBytes(),
-				Reason:  unplaced.GetReason(),
-			},
-		)
+		out.Unplaced = append(out.Unplaced, UnplacedData{
+			Session: unplaced.GetSession(),
+			Node:    hex.EncodeToString(unplaced.GetNode()),
+			Bytes:   unplaced.GetBytes(),
+			Reason:  unplaced.GetReason(),
+		})
 	}
 	return out
 }
@@ -213,7 +210,7 @@ func decodePlan(status *kvtierv1.PlanStatus) *PlanStatus {
 // service. It calls report with the proposal first and then with each status update, and returns
 // the final status. A dry run only reports the proposal.
 //
-// Only ctx limits the call. The drain continues if ctx ends.
+// The call has no timeout other than ctx. The drain continues if ctx ends.
 func (c *Client) Drain(
 	ctx context.Context,
 	node string,
@@ -260,7 +257,7 @@ func (c *Client) Undrain(ctx context.Context, node string) (name string, wasCord
 
 // RebalanceRequest defines the load to balance. If all weights are 0, only bytes count.
 type RebalanceRequest struct {
-	Bytes, HotSessions, HitTraffic float64 // weights
+	Bytes, HotSessions, HitTraffic float64 // weights of size, recently used sessions and hits
 	Slack                          float64 // tolerated fraction above a node's share; default 0.1
 	MaxMigrations                  int     // default and maximum 2,048
 	MaxBytes                       int64   // 0 means no limit
@@ -274,11 +271,9 @@ func (c *Client) PlanRebalance(ctx context.Context, r RebalanceRequest) (*Propos
 		WeightHotSessions: r.HotSessions,
 		WeightHitTraffic:  r.HitTraffic,
 		Slack:             r.Slack,
-		MaxMigrations: uint32(
-			max(0, r.MaxMigrations),
-		),
-		MaxBytes: uint64(max(0, r.MaxBytes)),
-		Options:  r.Options.encode(),
+		MaxMigrations:     uint32(max(0, r.MaxMigrations)),
+		MaxBytes:          uint64(max(0, r.MaxBytes)),
+		Options:           r.Options.encode(),
 	})
 	if err != nil {
 		return nil, err
@@ -298,18 +293,15 @@ func (c *Client) ApplyPlan(ctx context.Context, steps []PlanStep, o PlanOptions)
 			return "", fmt.Errorf("step %d is not a move between two nodes: %w", i, paging.ErrInvalid)
 		}
 
-		req.Steps = append(
-			req.Steps,
-			&kvtierv1.PlanStep{
-				Kind:      kvtierv1.StepKind_STEP_KIND_MOVE,
-				Session:   s.Session,
-				Epoch:     s.Epoch,
-				From:      from,
-				To:        to,
-				Bytes:     s.Bytes,
-				Rationale: s.Rationale,
-			},
-		)
+		req.Steps = append(req.Steps, &kvtierv1.PlanStep{
+			Kind:      kvtierv1.StepKind_STEP_KIND_MOVE,
+			Session:   s.Session,
+			Epoch:     s.Epoch,
+			From:      from,
+			To:        to,
+			Bytes:     s.Bytes,
+			Rationale: s.Rationale,
+		})
 	}
 	resp, err := callUnary(ctx, c, "apply a plan", c.service.ApplyPlan, req)
 	return hex.EncodeToString(resp.GetPlan()), err
@@ -379,17 +371,14 @@ func (c *Client) Audit(ctx context.Context, since time.Time, limit int) ([]Audit
 
 	out := []AuditRecord{}
 	for _, record := range resp.GetRecords() {
-		out = append(
-			out,
-			AuditRecord{
-				Number:    record.GetNumber(),
-				Time:      time.UnixMilli(record.GetUnixMs()).UTC(),
-				Requester: record.GetRequester(),
-				Action:    record.GetAction(),
-				Subject:   record.GetSubject(),
-				Outcome:   record.GetOutcome(),
-			},
-		)
+		out = append(out, AuditRecord{
+			Number:    record.GetNumber(),
+			Time:      time.UnixMilli(record.GetUnixMs()).UTC(),
+			Requester: record.GetRequester(),
+			Action:    record.GetAction(),
+			Subject:   record.GetSubject(),
+			Outcome:   record.GetOutcome(),
+		})
 	}
 	return out, nil
 }

@@ -4,8 +4,9 @@ import (
 	"time"
 )
 
-// The breaker opens after stallTicks silent ticks with calls in flight. The node is pinged earlier,
-// after pingTicks, so that one slow request is not mistaken for a hung node.
+// The breaker opens after stallTicks consecutive ticks in which calls are in flight but the node
+// sends nothing. The node is pinged earlier, after pingTicks, so that one slow request is not
+// mistaken for a hung node.
 const (
 	stallTicks = 5
 	pingTicks  = 2
@@ -21,27 +22,29 @@ const (
 	actionReset               // close the breaker
 )
 
-// circuitBreaker is the state machine that detects a hung node. It has no side effects.
+// circuitBreaker is the state machine that detects a hung node. It has no side effects:
+// Conn.watchdog calls tick at regular intervals and carries out the returned action. While the
+// breaker is open, calls fail immediately.
 //
 // Late ticks are ignored. They mean that this process was descheduled, and a node on the same
 // machine may not have had a chance to run either.
 type circuitBreaker struct {
 	interval time.Duration // expected time between ticks
 
-	last        time.Time // time of the previous tick
-	responses   uint64    // total responses as of the previous tick
-	silentTicks int       // on-time ticks with calls in flight since the last response
+	lastTick    time.Time
+	responses   uint64 // total responses as of the previous tick
+	silentTicks int    // on-time ticks with calls in flight since the last response
 	open        bool
 }
 
 // tick advances the breaker, given the calls in flight and the total responses received.
 func (b *circuitBreaker) tick(now time.Time, inFlight int, responses uint64) breakerAction {
-	if !b.last.IsZero() && now.Sub(b.last) < b.interval*3/4 {
+	if !b.lastTick.IsZero() && now.Sub(b.lastTick) < b.interval*3/4 {
 		return actionNone // an early wake-up, not a tick
 	}
 
-	onTime := !b.last.IsZero() && now.Sub(b.last) < 2*b.interval
-	b.last = now
+	onTime := !b.lastTick.IsZero() && now.Sub(b.lastTick) < 2*b.interval
+	b.lastTick = now
 
 	// Any response proves that the node is alive.
 	if responses != b.responses {
@@ -54,7 +57,7 @@ func (b *circuitBreaker) tick(now time.Time, inFlight int, responses uint64) bre
 		return actionNone
 	}
 
-	// Silence only counts while a call is waiting for a response.
+	// Silence counts only while the breaker is closed and a call is waiting for a response.
 	if b.open {
 		return actionNone
 	}
@@ -81,6 +84,6 @@ func (b *circuitBreaker) tick(now time.Time, inFlight int, responses uint64) bre
 
 // pause resets the timing state before the watchdog goes idle.
 func (b *circuitBreaker) pause() {
-	b.last = time.Time{}
+	b.lastTick = time.Time{}
 	b.silentTicks = 0
 }

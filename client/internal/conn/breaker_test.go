@@ -9,7 +9,8 @@ import (
 const testInterval = 8 * time.Millisecond
 
 // tickUntilAction advances *now by up to n on-time ticks and returns the first action. Each tick
-// reports inFlight waiting calls and a total of responses received.
+// reports the same number of calls in flight and the same total of responses. A total that has not
+// changed means that the node is silent.
 func (b *circuitBreaker) tickUntilAction(now *time.Time, n, inFlight int, responses uint64) breakerAction {
 	for range n {
 		*now = now.Add(b.interval)
@@ -29,25 +30,25 @@ func TestBreakerPingsTripsAndResets(t *testing.T) {
 
 	// One call is in flight and the response count stays at 7, so the node is silent.
 	start := now
-	if action := b.tickUntilAction(&now, 10, 1, 7); action != actionPing {
+	if action := b.tickUntilAction(&now, 10, 1 /* inFlight */, 7); action != actionPing {
 		t.Fatalf("first action = %v, want a ping", action)
 	}
 
-	if action := b.tickUntilAction(&now, 10, 1, 7); action != actionTrip {
+	if action := b.tickUntilAction(&now, 10, 1 /* inFlight */, 7); action != actionTrip {
 		t.Fatalf("second action = %v, want a trip", action)
 	}
 	if d := now.Sub(start); d > 48*time.Millisecond {
 		t.Errorf("a silent node delayed calls for %v", d)
 	}
-	if action := b.tickUntilAction(&now, 100, 0, 7); action != actionNone || !b.open {
+	if action := b.tickUntilAction(&now, 100, 0 /* inFlight */, 7); action != actionNone || !b.open {
 		t.Errorf("while silent: got action %v and open = %v, want no action and an open breaker", action, b.open)
 	}
 
 	// One more response closes the breaker.
-	if action := b.tickUntilAction(&now, 1, 0, 8); action != actionReset || b.open {
+	if action := b.tickUntilAction(&now, 1, 0 /* inFlight */, 8); action != actionReset || b.open {
 		t.Errorf("after a response: got action %v and open = %v, want a reset", action, b.open)
 	}
-	if action := b.tickUntilAction(&now, 100, 0, 8); action != actionNone {
+	if action := b.tickUntilAction(&now, 100, 0 /* inFlight */, 8); action != actionNone {
 		t.Errorf("with no calls in flight: got action %v, want none", action)
 	}
 }
@@ -56,13 +57,13 @@ func TestBreakerAcceptsAnyResponse(t *testing.T) {
 	b := circuitBreaker{interval: testInterval}
 	now := time.Unix(1, 0)
 	for responses := range uint64(1000) {
-		if action := b.tickUntilAction(&now, stallTicks-2, 1, responses); action == actionTrip {
+		if action := b.tickUntilAction(&now, stallTicks-2, 1 /* inFlight */, responses); action == actionTrip {
 			t.Fatal("tripped although the node responded every few ticks")
 		}
 	}
 }
 
-// A descheduled process cannot judge whether the node is running.
+// Late ticks mean that this process was not running, so they do not count as silence from the node.
 func TestBreakerIgnoresLateTicks(t *testing.T) {
 	b := circuitBreaker{interval: testInterval}
 	now := time.Unix(1, 0)
@@ -74,7 +75,7 @@ func TestBreakerIgnoresLateTicks(t *testing.T) {
 		}
 	}
 
-	if action := b.tickUntilAction(&now, 10, 1, 1); action != actionPing {
+	if action := b.tickUntilAction(&now, 10, 1 /* inFlight */, 1); action != actionPing {
 		t.Errorf("%v after on-time ticks, want a ping", action)
 	}
 }
@@ -83,11 +84,11 @@ func TestBreakerPauseClearsSilence(t *testing.T) {
 	b := circuitBreaker{interval: testInterval}
 	now := time.Unix(1, 0)
 	b.tick(now, 1, 1)
-	b.tickUntilAction(&now, stallTicks-2, 1, 1)
+	b.tickUntilAction(&now, stallTicks-2, 1 /* inFlight */, 1)
 	b.pause()
 	now = now.Add(time.Hour)
 	b.tick(now, 1, 1)
-	if action := b.tickUntilAction(&now, stallTicks-2, 1, 1); action == actionTrip {
+	if action := b.tickUntilAction(&now, stallTicks-2, 1 /* inFlight */, 1); action == actionTrip {
 		t.Error("silence before the pause was counted")
 	}
 }

@@ -55,11 +55,11 @@ type Conn struct {
 	routines     sync.WaitGroup
 
 	// Inputs of the watchdog. They are atomic to keep locks off the path of a cache hit.
-	responses     atomic.Uint64 // total messages received
-	callsStarted  atomic.Uint64 // total calls started
-	activeRPCs    atomic.Int64  // unary calls and page streams in flight
-	transfers     atomic.Int64  // page streams that are transferring data
-	wantResponses atomic.Uint64 // value that responses must reach after a page stream stalled
+	responses       atomic.Uint64 // total messages received
+	callsStarted    atomic.Uint64 // total calls started
+	activeRPCs      atomic.Int64  // unary calls and page streams in flight
+	activeTransfers atomic.Int64  // page streams that are transferring data
+	wantResponses   atomic.Uint64 // value that responses must reach after a page stream stalled
 
 	breakerOpen atomic.Bool
 	pinging     atomic.Bool   // a unary ping is in flight

@@ -19,7 +19,7 @@ import (
 
 // Setting the HTTP/2 flow-control windows disables gRPC's bandwidth estimator, which would add a
 // ping to every round trip. The window for page streams must also absorb data while this process is
-// busy: at 2 MiB the node stalls, at the cost of a context switch on both sides.
+// busy. With a 2 MiB window the node often has to wait, which costs a context switch on both sides.
 const (
 	localWindowBytes  = 1 << 20
 	streamWindowBytes = 8 << 20
@@ -39,18 +39,18 @@ type Endpoint struct {
 // Validate reports all problems with the endpoint. Each error matches paging.ErrInvalid.
 func (e Endpoint) Validate() error {
 	var errs []error
-	invalid := func(problem string) {
+	addError := func(problem string) {
 		errs = append(errs, fmt.Errorf("client config: %s: %w", problem, paging.ErrInvalid))
 	}
 
 	if (e.Socket == "") == (e.Address == "") {
-		invalid("set exactly one of Socket and Address")
+		addError("set exactly one of Socket and Address")
 	}
 	if e.TLS != nil && e.Address == "" {
-		invalid("TLS requires Address")
+		addError("TLS requires Address")
 	}
 	if e.Token != "" && e.Address != "" && e.TLS == nil && !isLoopback(e.Address) {
-		invalid("a Token for " + e.Address + " needs TLS: it would be sent in the clear")
+		addError("a Token for " + e.Address + " needs TLS: it would be sent in the clear")
 	}
 	return errors.Join(errs...)
 }
@@ -81,11 +81,8 @@ func (e Endpoint) Dial() (*grpc.ClientConn, error) {
 		network = "unix"
 		address = e.Socket
 		target = "passthrough:///kvtier"
-		opts = append(
-			opts,
-			grpc.WithInitialWindowSize(localWindowBytes),
-			grpc.WithInitialConnWindowSize(localWindowBytes),
-		)
+		opts = append(opts,
+			grpc.WithInitialWindowSize(localWindowBytes), grpc.WithInitialConnWindowSize(localWindowBytes))
 	} else {
 		opts = append(opts,
 			grpc.WithInitialWindowSize(streamWindowBytes), grpc.WithInitialConnWindowSize(streamWindowBytes),

@@ -25,9 +25,10 @@ type AttachStream interface {
 	CloseSend() error
 }
 
-// Mux multiplexes concurrent calls over the Attach stream. One goroutine sends queued requests and
-// another matches responses to callers by request ID. One-way messages collect in an Outbox, so
-// posting one never blocks and never drops it.
+// Mux multiplexes concurrent calls over the Attach stream, a local client's long-lived stream to its
+// node. One goroutine sends queued requests and another matches responses to callers by request ID.
+// One-way messages collect in an Outbox, so posting one never blocks, and none is dropped while the
+// stream is open.
 type Mux struct {
 	stream    AttachStream
 	queue     chan *kvtierv1.AttachRequest
@@ -37,10 +38,10 @@ type Mux struct {
 
 	nextID atomic.Uint64
 
-	mu      sync.Mutex
-	pending map[uint64]*call // by request ID
-	closed  error            // set once the mux is closed
-	outbox  Outbox
+	mu       sync.Mutex
+	pending  map[uint64]*call // by request ID
+	closeErr error            // set once the mux is closed
+	outbox   Outbox
 }
 
 // MaxPendingAborts limits the queued aborts, and equals the node's limit on reservations per
@@ -67,8 +68,7 @@ type Renewal struct {
 // Empty reports whether there is nothing to send.
 func (o *Outbox) Empty() bool {
 	return len(o.Releases) == 0 && len(o.AdoptTokens) == 0 && len(o.Aborts) == 0 && len(o.Revoked) == 0 &&
-		len(o.Renewals) == 0 &&
-		len(o.Fenced) == 0
+		len(o.Renewals) == 0 && len(o.Fenced) == 0
 }
 
 // call is a request that is waiting for its response.
@@ -103,7 +103,7 @@ func (m *Mux) roundTrip(
 	c := &call{done: make(chan result, 1), deadline: deadline}
 	req.RequestId = m.nextID.Add(1)
 	m.mu.Lock()
-	if err := m.closed; err != nil {
+	if err := m.closeErr; err != nil {
 		m.mu.Unlock()
 		return nil, err
 	}
@@ -168,8 +168,8 @@ func (m *Mux) expireCalls(now time.Time) {
 func (m *Mux) failAll(err error, closing bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if closing && m.closed == nil {
-		m.closed = err
+	if closing && m.closeErr == nil {
+		m.closeErr = err
 	}
 	for id, c := range m.pending {
 		delete(m.pending, id)
@@ -187,7 +187,7 @@ func (m *Mux) pendingCount() int {
 // stream has ended, because the node then cleans up the attachment itself.
 func (m *Mux) Post(add func(*Outbox)) {
 	m.mu.Lock()
-	if m.closed == nil {
+	if m.closeErr == nil {
 		add(&m.outbox)
 	}
 	m.mu.Unlock()

@@ -11,8 +11,9 @@ import (
 	"github.com/kvtier/kvtier/proto/wire"
 )
 
-// Transfer tracks a page stream and cancels it if it is idle for too long. Until data starts to
-// flow, the circuit breaker treats it like any other call.
+// Transfer tracks a gRPC stream that carries pages, and cancels it if it is idle for too long. Until
+// data starts to flow, the connection's circuit breaker, which detects a hung node, treats the
+// stream like any other call.
 type Transfer struct {
 	cancel      context.CancelFunc
 	idleTimer   *time.Timer
@@ -37,7 +38,7 @@ func (c *Conn) StartTransfer(ctx context.Context, idleTimeout time.Duration) (*T
 func (t *Transfer) MarkActive() {
 	if !t.active {
 		t.active = true
-		t.conn.transfers.Add(1)
+		t.conn.activeTransfers.Add(1)
 	}
 }
 
@@ -51,15 +52,15 @@ func (t *Transfer) Received() {
 	t.idleTimer.Reset(t.idleTimeout)
 }
 
-// Close ends the stream. If it had stalled, the node is probed, so that the breaker opens before
-// other calls wait just as long.
+// Close ends the stream. If it had stalled, the breaker now requires a response from the node, so
+// that other calls do not each have to wait for the idle timeout too.
 func (t *Transfer) Close() {
 	stalled := !t.idleTimer.Stop()
 	t.cancel()
 	t.stopBreaker()
 	c := t.conn
 	if t.active {
-		c.transfers.Add(-1)
+		c.activeTransfers.Add(-1)
 	}
 	c.activeRPCs.Add(-1)
 	if stalled {

@@ -15,8 +15,8 @@ import (
 // idleTicks is the number of ticks without a call after which the watchdog sleeps.
 const idleTicks = 128
 
-// watchdog drives the circuit breaker and expires calls on the Attach stream. One shared timer is
-// used because a timer per call would cost more than a cache hit.
+// watchdog drives the circuit breaker, which detects a hung node, and expires calls on the Attach
+// stream. It uses one shared timer, because a timer per call would cost more than a cache hit.
 func (c *Conn) watchdog() {
 	interval := c.stallTimeout / (stallTicks + 1)
 	breaker := circuitBreaker{interval: interval}
@@ -70,7 +70,8 @@ func (c *Conn) inFlight() int {
 	return n
 }
 
-// requireResponse arms the breaker after a page stream stalled, even if other transfers are running.
+// requireResponse makes the breaker open unless the node responds soon, even if other transfers are
+// running. It is called after a page stream has stalled.
 func (c *Conn) requireResponse() {
 	c.wantResponses.Store(c.responses.Load() + 1)
 	c.recordCall()
@@ -82,7 +83,7 @@ func (c *Conn) responseRequired() bool { return c.responses.Load() < c.wantRespo
 // tick advances the breaker, carries out its action and expires overdue calls.
 func (c *Conn) tick(breaker *circuitBreaker, now time.Time) {
 	outstanding := c.inFlight()
-	if c.transfers.Load() > 0 && !c.responseRequired() {
+	if c.activeTransfers.Load() > 0 && !c.responseRequired() {
 		outstanding = 0 // on a slow network, responses queue behind page data
 	}
 
@@ -145,9 +146,9 @@ func (c *Conn) tripBreaker() {
 	c.opts.OnTrip()
 	c.opts.Log.Warn("node is not responding; calls fail until it recovers")
 	c.mu.Lock()
-	trip := c.cancelBreaker
+	cancelCalls := c.cancelBreaker
 	c.mu.Unlock()
-	trip(err)
+	cancelCalls(err)
 	if c.Mux != nil {
 		c.Mux.failAll(err, false /* closing */)
 	}
@@ -172,7 +173,7 @@ func (c *Conn) wake() {
 }
 
 // watchTransport fails the Conn when its transport is lost. gRPC can serve calls before it reports
-// Ready, so idle and connecting states only count as a loss afterwards.
+// Ready, so the idle and connecting states count as a loss only after Ready has been seen.
 func (c *Conn) watchTransport(address string) {
 	ready := false
 	for {

@@ -130,13 +130,13 @@ func (in *Receiver) handleChunk(c *wire.Chunk, r io.Reader) error {
 			c.Bytes, c.Offset, block, part, paging.ErrInvalid)
 	}
 
-	into := in.page[in.received : in.received+c.Bytes]
-	if _, err := io.ReadFull(r, into); err != nil {
+	dst := in.page[in.received : in.received+c.Bytes]
+	if _, err := io.ReadFull(r, dst); err != nil {
 		return errMalformed
 	}
 
 	// Checksum each chunk as it arrives, which avoids a second pass over the page.
-	_, _ = in.sum.Write(into) // never fails
+	_, _ = in.sum.Write(dst) // never fails
 	in.received += c.Bytes
 	if in.received < uint64(len(in.page)) {
 		return nil
@@ -172,14 +172,10 @@ func (in *Receiver) finish() error {
 		return nil
 	}
 
-	// A shorter prefix may need sliding-window pages that were not sent, so recompute it from the
-	// layout.
-	if usable := in.Layout.UsablePrefix(
-		in.FirstBlock,
-		in.UsableBlocks,
-		in.Parts,
-		in.receivedParts,
-	); usable < in.UsableBlocks {
+	// A corrupt page shortens the prefix. The shorter prefix may need sliding-window pages that were
+	// not sent, so recompute its length from the layout.
+	usable := in.Layout.UsablePrefix(in.FirstBlock, in.UsableBlocks, in.Parts, in.receivedParts)
+	if usable < in.UsableBlocks {
 		in.UsableBlocks = usable
 		in.Rows = usable
 		in.UsableTokens = int64(usable) * int64(in.Layout.BlockTokens)

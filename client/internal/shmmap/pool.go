@@ -48,10 +48,10 @@ func (p *PoolInfo) Offset(s paging.Slot) int64 {
 type PoolRange struct {
 	PoolInfo
 
-	mu     sync.Mutex
-	memory *shm.Range // nil on a GPU, and once it is freed
-	mapped int        // number of mapped extents
-	closed bool       // free the range once mapped reaches 0
+	mu            sync.Mutex
+	memory        *shm.Range // nil on a GPU, and once it is freed
+	mappedExtents int
+	closed        bool // free the range once mappedExtents reaches 0
 }
 
 // NewPool reserves address space for the node's device pool. It returns nil if there is none.
@@ -63,14 +63,12 @@ func NewPool(welcome *kvtierv1.Welcome) (*PoolRange, error) {
 
 		p := &PoolRange{
 			PoolInfo: PoolInfo{
-				Device: arena.GetDevice(),
-				Name:   arena.GetDeviceName(),
-				UUID:   arena.GetDeviceUuid(),
-				ExtentBytes: int64(
-					arena.GetExtentBytes(),
-				),
-				MaxExtents: int(arena.GetMaxExtents()),
-				UnitBytes:  paging.UnitBytes,
+				Device:      arena.GetDevice(),
+				Name:        arena.GetDeviceName(),
+				UUID:        arena.GetDeviceUuid(),
+				ExtentBytes: int64(arena.GetExtentBytes()),
+				MaxExtents:  int(arena.GetMaxExtents()),
+				UnitBytes:   paging.UnitBytes,
 			},
 		}
 
@@ -129,7 +127,7 @@ func (p *PoolRange) addStaging(m *Mapping, e *shm.Extent) (err error) {
 	}
 
 	e.Discard()
-	p.mapped++
+	p.mappedExtents++
 	return nil
 }
 
@@ -157,7 +155,7 @@ func (p *PoolRange) add(m *Mapping, e *shm.Extent) (err error) {
 	}
 
 	e.Discard()
-	p.mapped++
+	p.mappedExtents++
 	return nil
 }
 
@@ -165,7 +163,7 @@ func (p *PoolRange) add(m *Mapping, e *shm.Extent) (err error) {
 func (p *PoolRange) extentUnmapped() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.mapped--
+	p.mappedExtents--
 	p.freeIfUnusedLocked()
 }
 
@@ -182,7 +180,7 @@ func (p *PoolRange) close() {
 
 // freeIfUnusedLocked releases the address range if the pool is closed and nothing is mapped in it.
 func (p *PoolRange) freeIfUnusedLocked() {
-	if p.closed && p.mapped == 0 && p.memory != nil {
+	if p.closed && p.mappedExtents == 0 && p.memory != nil {
 		_ = p.memory.Close() // cannot fail for a valid mapping
 		p.memory = nil
 	}

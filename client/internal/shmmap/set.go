@@ -64,12 +64,12 @@ type Set struct {
 	Pool   *PoolRange                                   // nil without a device pool
 	onIdle func()
 
-	mu           sync.Mutex
-	changed      chan struct{}                   // closed and replaced at each change
-	retired      bool                            // Retire has been called
-	reportedIdle bool                            // onIdle has been called, or is about to be
-	readable     int                             // number of mapped RAM and pool extents
-	tables       map[paging.ExtentID]*shm.Memory // generation tables waiting for their extents
+	mu              sync.Mutex
+	changed         chan struct{}                   // closed and replaced at each change
+	retired         bool                            // Retire has been called
+	reportedIdle    bool                            // onIdle has been called, or is about to be
+	readableExtents int                             // number of mapped RAM and pool extents
+	tables          map[paging.ExtentID]*shm.Memory // generation tables waiting for their extents
 }
 
 // NewSet returns an empty set. pool may be nil. onIdle is called once, after Retire, when the
@@ -109,7 +109,7 @@ func (s *Set) Add(e *shm.Extent) error {
 	next[m.ID] = m
 	s.byID.Store(&next)
 	if !m.staging {
-		s.readable++
+		s.readableExtents++
 	}
 	s.notifyLocked()
 	return nil
@@ -321,25 +321,25 @@ func (s *Set) Retire() {
 // unrefAndUnlock drops one reference from each mapping. s.mu must be held, and is released before
 // anything is unmapped.
 func (s *Set) unrefAndUnlock(mappings []*Mapping) {
-	var ended []*Mapping
+	var unreferenced []*Mapping
 	for _, m := range mappings {
 		m.refs--
 		if m.refs > 0 {
 			continue
 		}
-		ended = append(ended, m)
+		unreferenced = append(unreferenced, m)
 		if !m.staging {
-			s.readable--
+			s.readableExtents--
 		}
 	}
 
 	// Decide under the lock whether this call made the set idle, so that onIdle runs only once. It
 	// runs last, because the memory must be unmapped by then.
-	idle := s.retired && s.readable == 0 && !s.reportedIdle
+	idle := s.retired && s.readableExtents == 0 && !s.reportedIdle
 	s.reportedIdle = s.reportedIdle || idle
 	s.mu.Unlock()
 
-	for _, m := range ended {
+	for _, m := range unreferenced {
 		_ = m.close()
 		if m.onUnmapped != nil {
 			m.onUnmapped()
@@ -419,9 +419,6 @@ func (s *Set) Resolve(ctx context.Context, slots []byte, staging bool, dst []*Ma
 
 // Search returns the position of an extent in the result of Resolve, and whether it is there.
 func Search(sorted []*Mapping, id paging.ExtentID) (int, bool) {
-	return slices.BinarySearchFunc(
-		sorted,
-		id,
-		func(m *Mapping, id paging.ExtentID) int { return cmp.Compare(m.ID, id) },
-	)
+	compareID := func(m *Mapping, id paging.ExtentID) int { return cmp.Compare(m.ID, id) }
+	return slices.BinarySearchFunc(sorted, id, compareID)
 }
