@@ -71,7 +71,7 @@ func TestCert(t *testing.T) {
 	for _, c := range []struct {
 		args string
 		code int
-		want string
+		want string // substring of stdout or stderr
 	}{
 		{"cert issue --node a --dir " + dir, exitFailed, "use --force"},
 		{"cert ca --dir " + dir, exitFailed, "use --force"},

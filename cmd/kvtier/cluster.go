@@ -50,12 +50,8 @@ The data directory comes from --dir, KVTIER_DIR or the configuration file, as fo
 	loadConfig := cli.ConfigFlags(cmd)
 	hideSettingsExcept(cmd, "config", "dir")
 	var options server.RecoverOptions
-	cmd.Flags().BoolVar(
-		&options.DryRun,
-		"dry-run",
-		false,
-		"verify the log and show what would be kept, but change nothing",
-	)
+	cmd.Flags().BoolVar(&options.DryRun, "dry-run", false,
+		"verify the log and show what would be kept, but change nothing")
 	cmd.Flags().StringVar(&options.BackupDir, "backup-dir", "",
 		"write the backup under this `directory` (default: backup in the data directory)")
 

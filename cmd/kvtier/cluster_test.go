@@ -58,16 +58,12 @@ func TestClusterCommands(t *testing.T) {
 
 	dir := t.TempDir()
 	prompt := filepath.Join(dir, "prompt.json")
-	saved := filepath.Join(dir, "directory.snap")
+	snapshotFile := filepath.Join(dir, "directory.snap")
 	if err := os.WriteFile(prompt, []byte("[1, 2, 3, 4]"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 
-	for _, test := range []struct {
-		args string
-		code int
-		want string
-	}{
+	for _, test := range []commandCase{
 		{"nodes", exitOK, "n1"},
 		{"nodes -o json", exitOK, `"n1"`},
 		{"status", exitOK, "voter"},
@@ -86,14 +82,14 @@ func TestClusterCommands(t *testing.T) {
 		{"blocks list --namespace xyzw", exitUsage, "hex digits"},
 		{"explain --namespace " + ns.String() + " " + prompt, exitOK, "1 of 2 blocks could be served"},
 		{"explain --namespace " + ns.String() + " " + prompt + " -o json", exitOK, `"never_stored"`},
-		{"snapshot save " + saved, exitOK, "saved"},
-		{"snapshot save " + saved, exitUsage, "exists"},
+		{"snapshot save " + snapshotFile, exitOK, "saved"},
+		{"snapshot save " + snapshotFile, exitUsage, "exists"},
 		{"snapshot save -", exitOK, "kvtier-test"},
 		{"cluster init", exitOK, "already exists"},
 		{"health --wait -o json", exitOK, `"healthy": true`},
 		{"nodes remove n1", exitFailed, "would lose quorum"},
 		{"undrain n1", exitOK, "was not drained"},
-		{"snapshot restore " + saved, exitOK, "1 node"},
+		{"snapshot restore " + snapshotFile, exitOK, "1 node"},
 		{"snapshot restore " + prompt, exitFailed, "not a directory snapshot"},
 		{"explain " + hashes[0].String(), exitOK, "hit here"},
 	} {
@@ -142,16 +138,12 @@ func TestSessionCommands(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for _, test := range []struct {
-		args string
-		code int
-		want string
-	}{
+	for _, test := range []commandCase{
 		{"sessions", exitOK, "chat-42"},
 		{"sessions --node n1 --tenant default --state active --limit 1 -o json", exitOK, `"blocks": 3`},
 		{"sessions --tenant missing", exitOK, "no sessions"},
 		{"sessions --idle 24h", exitOK, "no sessions"},
-		{"sessions --state molten", exitFailed, "want active, migrating or frozen"},
+		{"sessions --state bogus", exitFailed, "want active, migrating or frozen"},
 		{"sessions --node n9", exitFailed, "n1"},
 		{"sessions show chat-42", exitOK, "0 to 2"},
 		{"sessions show chat-42 -o json", exitOK, `"runs": [`},

@@ -12,10 +12,11 @@ import (
 // startTCPNode starts a cluster member and returns its client and peer addresses.
 func startTCPNode(t *testing.T, args ...string) (rpc, peerAddr string) {
 	t.Helper()
-	socket := startServe(
-		t,
-		append(args, "--bootstrap", "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0", "--gossip-listen",
-			"127.0.0.1:0")...)
+	args = append(args, "--bootstrap",
+		"--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0", "--gossip-listen", "127.0.0.1:0")
+	socket := startServe(t, args...)
+
+	// The ports are chosen by the kernel, so poll until the node has published its addresses.
 	for {
 		_, stdout, stderr := kvtier(t, "nodes", "-o", "json", "--socket", socket)
 		var out struct{ Nodes []admin.NodeStatus }
@@ -35,7 +36,11 @@ const notGRPC = "not a kvtier client port"
 func TestConnectionErrorsAreDiagnosed(t *testing.T) {
 	// Create a CA with a node certificate, and a second, unrelated CA.
 	dir := t.TempDir()
-	for _, args := range []string{"ca --dir " + dir, "issue --node n --host 127.0.0.1 --dir " + dir, "ca --dir " + dir + "/other"} {
+	for _, args := range []string{
+		"ca --dir " + dir,
+		"issue --node n --host 127.0.0.1 --dir " + dir,
+		"ca --dir " + dir + "/other",
+	} {
 		if code, _, stderr := kvtier(t, append([]string{"cert"}, strings.Fields(args)...)...); code != exitOK {
 			t.Fatal(stderr)
 		}
@@ -43,12 +48,9 @@ func TestConnectionErrorsAreDiagnosed(t *testing.T) {
 
 	ca, otherCA := filepath.Join(dir, "ca.pem"), filepath.Join(dir, "other", "ca.pem")
 	tlsFlags := []string{
-		"--tls-cert",
-		filepath.Join(dir, "node-n.pem"),
-		"--tls-key",
-		filepath.Join(dir, "node-n-key.pem"),
-		"--tls-ca",
-		ca,
+		"--tls-cert", filepath.Join(dir, "node-n.pem"),
+		"--tls-key", filepath.Join(dir, "node-n-key.pem"),
+		"--tls-ca", ca,
 	}
 
 	tlsAddr, peerAddr := startTCPNode(t, tlsFlags...)

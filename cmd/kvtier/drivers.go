@@ -16,8 +16,8 @@ import (
 	"github.com/kvtier/kvtier/tier/ram"
 )
 
-// drivers opens the production tiers. It remembers the HBM arenas so that RAM can be registered with
-// their devices.
+// drivers opens the production tiers. It remembers the HBM arenas (the GPU memory of each device),
+// so that the RAM tier's memory can be registered with those devices.
 type drivers struct{ hbm hbm.Arenas }
 
 // nodeDrivers returns the functions with which a production node finds its devices and opens its

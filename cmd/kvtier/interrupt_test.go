@@ -76,8 +76,8 @@ type twoNodeCluster struct {
 func startTwoNodeCluster(t *testing.T) *twoNodeCluster {
 	t.Helper()
 	peers := []string{"--peer-listen", "127.0.0.1:0", "--gossip-listen", "127.0.0.1:0"}
-	first := startServe(t, append(peers, "--bootstrap", "--name", "n1")...)
-	adminClient, err := admin.Open(client.Config{Socket: first, CallTimeout: time.Minute})
+	firstSocket := startServe(t, append(peers, "--bootstrap", "--name", "n1")...)
+	adminClient, err := admin.Open(client.Config{Socket: firstSocket, CallTimeout: time.Minute})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -96,7 +96,7 @@ func startTwoNodeCluster(t *testing.T) *twoNodeCluster {
 	})
 
 	// Store the blocks, and append the first half to the session.
-	c := openClient(t, first)
+	c := openClient(t, firstSocket)
 	ns, err := c.RegisterNamespace(t.Context(), paging.Namespace{Layout: paging.Layout{
 		Model:         "kvtier-test",
 		KVDType:       "bfloat16",
@@ -137,7 +137,7 @@ func startTwoNodeCluster(t *testing.T) *twoNodeCluster {
 	if err := s.Wait(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	return &twoNodeCluster{t, first, adminClient}
+	return &twoNodeCluster{t, firstSocket, adminClient}
 }
 
 // session returns the details of chat-42.
@@ -164,9 +164,10 @@ func (cluster *twoNodeCluster) nodeState(name string) string {
 	return ""
 }
 
-// reportsBackground reports whether stderr says that an operation outlives its command. The wording
-// depends on whether the node's confirmation arrived before the signal.
-func reportsBackground(stderr, operation string) bool {
+// saysOperationContinues reports whether stderr says that an operation outlives its command, without
+// showing a raw context error. The wording depends on whether the node's confirmation arrived before
+// the signal.
+func saysOperationContinues(stderr, operation string) bool {
 	message := regexp.MustCompile("interrupted: " + operation + " (continues|may have started) in the background")
 	return message.MatchString(stderr) && !strings.Contains(stderr, "context")
 }
@@ -190,9 +191,9 @@ func TestInterruptedCommandsContinue(t *testing.T) {
 
 	// Interrupt a throttled migration, then monitor and cancel it as the message suggests.
 	migrate := startChild(t, "migrate", "chat-42", "--to", "n2", "--max-bandwidth", "4KiB", "--socket", cluster.socket)
-	testutil.Eventually(t, "the session moves", func() bool { return cluster.sessionState() == "migrating" })
+	testutil.Eventually(t, "the migration to start", func() bool { return cluster.sessionState() == "migrating" })
 	code, stderr := migrate.interrupt()
-	if code != exitFailed || !reportsBackground(stderr, "the migration of session chat-42") {
+	if code != exitFailed || !saysOperationContinues(stderr, "the migration of session chat-42") {
 		t.Errorf("interrupted command: exit %d, want a failure that says the operation continues\n%s", code, stderr)
 	}
 
@@ -203,13 +204,13 @@ func TestInterruptedCommandsContinue(t *testing.T) {
 		t.Errorf("suggested cancel command: exit %d, want success\n%s", code, out)
 	}
 
-	testutil.Eventually(t, "the migration ends", func() bool { return cluster.sessionState() == "active" })
+	testutil.Eventually(t, "the migration to end", func() bool { return cluster.sessionState() == "active" })
 
 	// Do the same with a drain.
 	drain := startChild(t, "drain", "n1", "--max-bandwidth", "4KiB", "--socket", cluster.socket)
 	testutil.Eventually(t, "the drain starts migrating", func() bool { return cluster.sessionState() == "migrating" })
 	code, stderr = drain.interrupt()
-	if code != exitFailed || !reportsBackground(stderr, "the drain of n1") {
+	if code != exitFailed || !saysOperationContinues(stderr, "the drain of n1") {
 		t.Errorf("interrupted command: exit %d, want a failure that says the operation continues\n%s", code, stderr)
 	}
 	code, out := runSuggested(stderr, "to monitor:")
@@ -222,8 +223,9 @@ func TestInterruptedCommandsContinue(t *testing.T) {
 	secondDrain := startChild(t, "drain", "n1", "--socket", cluster.socket)
 	testutil.Eventually(t, "the drain's plan is printed again",
 		func() bool { return strings.Contains(secondDrain.stdout.String(), "plan:") })
-	if code, stderr := secondDrain.interrupt(); code != exitFailed || !reportsBackground(stderr, "the drain of n1") {
-		t.Errorf("interrupted command: exit %d, want a failure that says the operation continues\n%s", code, stderr)
+	code, secondStderr := secondDrain.interrupt()
+	if code != exitFailed || !saysOperationContinues(secondStderr, "the drain of n1") {
+		t.Errorf("second drain: exit %d, want a failure that says the operation continues\n%s", code, secondStderr)
 	}
 
 	if code, out := runSuggested(stderr, "to cancel:"); code != exitOK {
@@ -236,12 +238,8 @@ func TestInterruptedCommandsContinue(t *testing.T) {
 	// Checking the status must not start another drain.
 	code, out = runSuggested(drainStderr, "to monitor:")
 	if code != exitOK || !strings.Contains(out, "cancelled: ") || cluster.nodeState("n1") != "up" {
-		t.Errorf(
-			"drain --status: exit %d, node %s; want a cancelled drain and the node up\n%s",
-			code,
-			cluster.nodeState("n1"),
-			out,
-		)
+		t.Errorf("drain --status: exit %d, node %s; want a cancelled drain and the node up\n%s",
+			code, cluster.nodeState("n1"), out)
 	}
 }
 
@@ -257,7 +255,7 @@ func TestKilledCommandsContinue(t *testing.T) {
 	}
 
 	migrate := startChild(t, "migrate", "chat-42", "--to", "n2", "--max-bandwidth", "4KiB", "--socket", cluster.socket)
-	sent := func() uint64 {
+	sentBytes := func() uint64 {
 		if detail := cluster.session(); detail.Migration != nil {
 			return detail.Migration.SentBytes
 		}
@@ -265,15 +263,15 @@ func TestKilledCommandsContinue(t *testing.T) {
 	}
 
 	// Kill the migrate command. The node must keep sending pages.
-	testutil.Eventually(t, "the session moves", func() bool { return sent() > 0 })
+	testutil.Eventually(t, "the migration to start", func() bool { return sentBytes() > 0 })
 	kill(migrate)
-	before := sent()
-	testutil.Eventually(t, "the migration continues", func() bool { return sent() > before })
+	before := sentBytes()
+	testutil.Eventually(t, "the migration continues", func() bool { return sentBytes() > before })
 	if code, out, stderr := kvtier(t, "migrate", "chat-42", "--cancel", "--socket", cluster.socket); code != exitOK {
 		t.Errorf("migrate --cancel: exit %d, want success\n%s%s", code, out, stderr)
 	}
 
-	testutil.Eventually(t, "the migration ends", func() bool { return cluster.sessionState() == "active" })
+	testutil.Eventually(t, "the migration to end", func() bool { return cluster.sessionState() == "active" })
 
 	// Kill the drain command. A second one raises the bandwidth limit and waits for the end.
 	drain := startChild(t, "drain", "n1", "--max-bandwidth", "4KiB", "--socket", cluster.socket)

@@ -76,18 +76,15 @@ func cannedPlan(kind kvtierv1.PlanKind, state kvtierv1.PlanState) *kvtierv1.Plan
 	if kind == kvtierv1.PlanKind_PLAN_KIND_DRAIN {
 		p.Node = node7
 		st.NodeName = "gpu-7"
-		p.Steps = append(
-			p.Steps,
-			&kvtierv1.PlanStep{
-				Kind:      kvtierv1.StepKind_STEP_KIND_COPY,
-				From:      node7,
-				To:        node8,
-				Hot:       true,
-				Bytes:     4096,
-				State:     kvtierv1.StepState_STEP_STATE_DONE,
-				DoneBytes: 4096,
-			},
-		)
+		p.Steps = append(p.Steps, &kvtierv1.PlanStep{
+			Kind:      kvtierv1.StepKind_STEP_KIND_COPY,
+			From:      node7,
+			To:        node8,
+			Hot:       true,
+			Bytes:     4096,
+			State:     kvtierv1.StepState_STEP_STATE_DONE,
+			DoneBytes: 4096,
+		})
 	}
 
 	if state == kvtierv1.PlanState_PLAN_STATE_DONE {
@@ -167,22 +164,18 @@ func (cannedNode) DrainNode(
 	req *kvtierv1.DrainNodeRequest,
 	s grpc.ServerStreamingServer[kvtierv1.DrainNodeResponse],
 ) error {
-	err := s.Send(
-		&kvtierv1.DrainNodeResponse{
-			Message: &kvtierv1.DrainNodeResponse_Proposal{Proposal: cannedProposal()},
-		},
-	)
+	err := s.Send(&kvtierv1.DrainNodeResponse{
+		Message: &kvtierv1.DrainNodeResponse_Proposal{Proposal: cannedProposal()},
+	})
 	if err != nil || req.GetDryRun() {
 		return err
 	}
 
-	return s.Send(
-		&kvtierv1.DrainNodeResponse{
-			Message: &kvtierv1.DrainNodeResponse_Status{
-				Status: cannedPlan(kvtierv1.PlanKind_PLAN_KIND_DRAIN, kvtierv1.PlanState_PLAN_STATE_DONE),
-			},
+	return s.Send(&kvtierv1.DrainNodeResponse{
+		Message: &kvtierv1.DrainNodeResponse_Status{
+			Status: cannedPlan(kvtierv1.PlanKind_PLAN_KIND_DRAIN, kvtierv1.PlanState_PLAN_STATE_DONE),
 		},
-	)
+	})
 }
 
 func (cannedNode) UndrainNode(context.Context, *kvtierv1.UndrainNodeRequest) (*kvtierv1.UndrainNodeResponse, error) {
@@ -327,20 +320,18 @@ func (cannedNode) MigrateSession(
 		return err
 	}
 
-	return s.Send(
-		&kvtierv1.MigrateSessionResponse{
-			Message: &kvtierv1.MigrateSessionResponse_Progress{Progress: &kvtierv1.MigrationProgress{
-				State:        "done",
-				Ended:        true,
-				Round:        3,
-				MissingBytes: 120 << 30,
-				SentBytes:    120 << 30,
-				Pause:        durationpb.New(12500 * time.Microsecond),
-				Owner:        node8,
-				Epoch:        4,
-			}},
-		},
-	)
+	return s.Send(&kvtierv1.MigrateSessionResponse{
+		Message: &kvtierv1.MigrateSessionResponse_Progress{Progress: &kvtierv1.MigrationProgress{
+			State:        "done",
+			Ended:        true,
+			Round:        3,
+			MissingBytes: 120 << 30,
+			SentBytes:    120 << 30,
+			Pause:        durationpb.New(12500 * time.Microsecond),
+			Owner:        node8,
+			Epoch:        4,
+		}},
+	})
 }
 
 // startCannedNode serves a cannedNode at a socket until the test ends.

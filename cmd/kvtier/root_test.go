@@ -110,7 +110,7 @@ func TestExitCodeDependsOnErrorType(t *testing.T) {
 		{errors.New("x"), exitFailed},
 		{paging.ErrInvalid, exitFailed},
 		{cli.Usagef("x"), exitUsage},
-		{fmt.Errorf("around: %w", cli.Usagef("x")), exitUsage},
+		{fmt.Errorf("wrapped: %w", cli.Usagef("x")), exitUsage},
 	} {
 		var b bytes.Buffer
 		if got := exitCode(c.err, &b); got != c.code {

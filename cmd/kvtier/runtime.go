@@ -40,10 +40,10 @@ func tuneGC(ctx context.Context) {
 
 		// Setting the target briefly stops the world, so ignore changes of up to 20%.
 		metrics.Read(samples)
-		want := gcPercent(samples[0].Value.Uint64(), samples[1].Value.Uint64())
-		if 5*max(want, current) > 6*min(want, current) {
-			debug.SetGCPercent(want)
-			current = want
+		target := gcPercent(samples[0].Value.Uint64(), samples[1].Value.Uint64())
+		if 5*max(target, current) > 6*min(target, current) {
+			debug.SetGCPercent(target)
+			current = target
 		}
 	}
 }
@@ -61,8 +61,8 @@ const (
 	loadIdleInterval = time.Minute // time after the last load until the default is restored
 )
 
-// tuneMaxProcs gives the Go scheduler spare threads on a small machine while pages are being loaded,
-// unless GOMAXPROCS is set. It runs until ctx ends.
+// tuneMaxProcs gives the Go scheduler spare threads on a small machine while pages are being loaded
+// from disk or from peers, unless GOMAXPROCS is set. It runs until ctx ends.
 //
 // While all its threads are busy, as during a long load, the scheduler polls the network only every
 // 10 ms, and other engines' calls wait long enough to time out. At other times the spare threads only

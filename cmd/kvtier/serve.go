@@ -153,20 +153,18 @@ func printReady(out *cli.Output, s *server.Server) error {
 	}
 
 	if out.IsJSON() {
-		return out.JSON(
-			map[string]any{
-				"state":   "ready",
-				"socket":  s.Socket(),
-				"listen":  listen,
-				"http":    http,
-				"https":   https,
-				"metrics": metrics,
-				"peers":   peers,
-				"gossip":  gossip,
-				"disks":   disks,
-				"pid":     os.Getpid(),
-			},
-		)
+		return out.JSON(map[string]any{
+			"state":   "ready",
+			"socket":  s.Socket(),
+			"listen":  listen,
+			"http":    http,
+			"https":   https,
+			"metrics": metrics,
+			"peers":   peers,
+			"gossip":  gossip,
+			"disks":   disks,
+			"pid":     os.Getpid(),
+		})
 	}
 
 	_, err := fmt.Fprintf(

@@ -65,18 +65,15 @@ func startServeWithLog(t *testing.T, args ...string) (socket string, log *locked
 	out := &lockedBuffer{firstWrite: make(chan struct{})}
 	log = &lockedBuffer{firstWrite: make(chan struct{})}
 	root := newRoot(out, log)
-	root.SetArgs(
-		append(
-			[]string{
-				"serve",
-				"--dir", filepath.Join(dir, "data"),
-				"--socket", socket,
-				"--ram", "16MiB",
-				"--nvme", "32MiB",
-				"--http-listen", "off",
-			},
-			args...),
-	)
+	baseArgs := []string{
+		"serve",
+		"--dir", filepath.Join(dir, "data"),
+		"--socket", socket,
+		"--ram", "16MiB",
+		"--nvme", "32MiB",
+		"--http-listen", "off",
+	}
+	root.SetArgs(append(baseArgs, args...))
 	ctx, stop := context.WithCancel(t.Context())
 	done := make(chan error, 1)
 	go func() { done <- root.ExecuteContext(ctx) }()
@@ -134,16 +131,13 @@ func TestServeAndInspect(t *testing.T) {
 // openClient returns a client with timeouts long enough for a busy machine.
 func openClient(t *testing.T, socket string) *client.Client {
 	t.Helper()
-	c, err := client.Open(
-		t.Context(),
-		client.Config{
-			Socket:       socket,
-			Engine:       "test",
-			StallTimeout: time.Minute,
-			CallTimeout:  time.Minute,
-			DialTimeout:  time.Minute,
-		},
-	)
+	c, err := client.Open(t.Context(), client.Config{
+		Socket:       socket,
+		Engine:       "test",
+		StallTimeout: time.Minute,
+		CallTimeout:  time.Minute,
+		DialTimeout:  time.Minute,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -192,17 +186,15 @@ func TestReadyLine(t *testing.T) {
 	out.firstWrite = make(chan struct{})
 	root := newRoot(&out, &bytes.Buffer{})
 	dir := t.TempDir()
-	root.SetArgs(
-		[]string{
-			"serve",
-			"-o", "json",
-			"--nvme", "0",
-			"--socket", filepath.Join(dir, "k.sock"),
-			"--ram", "4MiB",
-			"--listen", "127.0.0.1:0",
-			"--http-listen", "off",
-		},
-	)
+	root.SetArgs([]string{
+		"serve",
+		"-o", "json",
+		"--nvme", "0",
+		"--socket", filepath.Join(dir, "k.sock"),
+		"--ram", "4MiB",
+		"--listen", "127.0.0.1:0",
+		"--http-listen", "off",
+	})
 	ctx, stop := context.WithCancel(t.Context())
 	done := make(chan error, 1)
 	go func() { done <- root.ExecuteContext(ctx) }()
@@ -266,8 +258,8 @@ func TestServeFailsPreflight(t *testing.T) {
 	if code != exitUsage || !strings.Contains(stderr, "memory:") || !strings.Contains(stderr, "lower ram to") {
 		t.Errorf("exit %d, want a usage error that suggests lowering ram: %s", code, stderr)
 	}
-	if left, err := os.ReadDir(dir); err != nil || len(left) > 0 {
-		t.Errorf("files were created: %v, %v", left, err)
+	if entries, err := os.ReadDir(dir); err != nil || len(entries) > 0 {
+		t.Errorf("files were created: %v, %v", entries, err)
 	}
 }
 

@@ -54,15 +54,8 @@ func TestCapacityChecksItsInputs(t *testing.T) {
 	} {
 		code, stdout, stderr := kvtier(t, strings.Fields("capacity --ram 1GiB --nvme 0 --trace "+test.args)...)
 		if code != test.code || !strings.Contains(stdout+stderr, test.want) {
-			t.Errorf(
-				"--trace %s: exit %d, want %d with %q\n%s%s",
-				test.args,
-				code,
-				test.code,
-				test.want,
-				stdout,
-				stderr,
-			)
+			t.Errorf("--trace %s: exit %d, want %d with %q\n%s%s",
+				test.args, code, test.code, test.want, stdout, stderr)
 		}
 	}
 }

@@ -71,7 +71,7 @@ func TestVerifyFindsAndRepairsADamagedPage(t *testing.T) {
 	})
 }
 
-// commandCase is a command line with its exit code and a part of its output.
+// commandCase is a command line with its expected exit code and a substring of its expected output.
 type commandCase struct {
 	args string
 	code int

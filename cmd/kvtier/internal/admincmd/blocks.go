@@ -31,8 +31,8 @@ func newBlocks(out *cli.Output) *cobra.Command {
 
 // blockList is the JSON output of "blocks list".
 type blockList struct {
-	Blocks []admin.BlockInfo `json:"blocks"`
-	More   bool              `json:"more"` // truncated by --limit
+	Blocks    []admin.BlockInfo `json:"blocks"`
+	Truncated bool              `json:"more"` // --limit left out some blocks
 }
 
 func newBlocksList(out *cli.Output, target *cli.Target) *cobra.Command {
@@ -61,14 +61,14 @@ func newBlocksList(out *cli.Output, target *cli.Target) *cobra.Command {
 			if req.Selector, err = filter.resolve(ctx, cmd, a); err != nil {
 				return err
 			}
-			all, err := listBlocks(ctx, a, req, limit)
+			list, err := listBlocks(ctx, a, req, limit)
 			if err != nil {
 				return err
 			}
 			if out.IsJSON() {
-				return out.JSON(all)
+				return out.JSON(list)
 			}
-			return printBlocks(out, all)
+			return printBlocks(out, list)
 		})
 	}
 	return cmd
@@ -127,57 +127,54 @@ const blocksPerCall = 1000
 // listBlocks pages through the node's blocks, and returns at most limit of them, or all if limit is
 // 0.
 func listBlocks(ctx context.Context, a *admin.Client, req admin.BlocksRequest, limit int) (blockList, error) {
-	all := blockList{Blocks: []admin.BlockInfo{}}
+	list := blockList{Blocks: []admin.BlockInfo{}}
 	for {
 		// Never ask for more than the limit leaves, so that the last page needs no trimming.
 		req.Limit = blocksPerCall
 		if limit > 0 {
-			req.Limit = min(blocksPerCall, limit-len(all.Blocks))
+			req.Limit = min(blocksPerCall, limit-len(list.Blocks))
 		}
 
 		blocks, next, err := a.Blocks(ctx, req)
 		if err != nil {
-			return all, err
+			return list, err
 		}
 
-		all.Blocks = append(all.Blocks, blocks...)
+		list.Blocks = append(list.Blocks, blocks...)
 
 		// Check for the end first: a list of exactly limit blocks is not truncated.
 		if next == "" {
-			return all, nil
+			return list, nil
 		}
-		if limit > 0 && len(all.Blocks) >= limit {
-			all.More = true
-			return all, nil
+		if limit > 0 && len(list.Blocks) >= limit {
+			list.Truncated = true
+			return list, nil
 		}
 		req.PageToken = next
 	}
 }
 
-func printBlocks(out *cli.Output, all blockList) error {
+func printBlocks(out *cli.Output, list blockList) error {
 	var rows [][]string
-	for _, b := range all.Blocks {
-		rows = append(
-			rows,
-			[]string{
-				b.Name[:min(16, len(b.Name))],
-				b.Namespace[:min(16, len(b.Namespace))],
-				b.Tenant,
-				b.Model,
-				tierNames(b.Tiers),
-				fmt.Sprint(b.Position),
-				units.FormatBytes(int64(b.Bytes)),
-				fmt.Sprint(b.Hits),
-				fmt.Sprint(b.Priority),
-				fmt.Sprint(b.Leases),
-				formatSeconds(b.IdleSeconds),
-			},
-		)
+	for _, b := range list.Blocks {
+		rows = append(rows, []string{
+			b.Name[:min(16, len(b.Name))],
+			b.Namespace[:min(16, len(b.Namespace))],
+			b.Tenant,
+			b.Model,
+			tierNames(b.Tiers),
+			fmt.Sprint(b.Position),
+			units.FormatBytes(int64(b.Bytes)),
+			fmt.Sprint(b.Hits),
+			fmt.Sprint(b.Priority),
+			fmt.Sprint(b.Leases),
+			formatSeconds(b.IdleSeconds),
+		})
 	}
 
 	header := strings.Fields("block namespace tenant model tiers position bytes hits priority leases idle")
 	err := out.Table(header, rows)
-	if all.More && err == nil {
+	if list.Truncated && err == nil {
 		_, err = fmt.Fprintln(out.W, "output truncated; use --limit 0 to list all blocks")
 	}
 	return err

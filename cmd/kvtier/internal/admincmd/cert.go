@@ -114,9 +114,11 @@ func newCertCA(out *cli.Output) *cobra.Command {
 			}
 
 			if err == nil {
-				err = auth.WriteFiles(
-					[]auth.File{{Path: created.Key, Bytes: pair.Key}, {Path: created.Certificate, Bytes: pair.Cert}},
-					force)
+				files := []auth.File{
+					{Path: created.Key, Bytes: pair.Key},
+					{Path: created.Certificate, Bytes: pair.Cert},
+				}
+				err = auth.WriteFiles(files, force)
 			}
 			if err != nil {
 				return certError(err)
@@ -224,8 +226,8 @@ func issueCertificate(caDir, outputDir string, force bool, r *auth.CertRequest) 
 	created.Cluster = authority.Cluster()
 	created.NotAfter = pair.Leaf.NotAfter
 	created.Identity = pair.Leaf.URIs[0].String()
-	return created, auth.WriteFiles(
-		[]auth.File{{Path: created.Key, Bytes: pair.Key}, {Path: created.Certificate, Bytes: pair.Cert}}, force)
+	files := []auth.File{{Path: created.Key, Bytes: pair.Key}, {Path: created.Certificate, Bytes: pair.Cert}}
+	return created, auth.WriteFiles(files, force)
 }
 
 func newCertGossipKey(out *cli.Output) *cobra.Command {

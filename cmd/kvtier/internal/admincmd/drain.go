@@ -36,11 +36,8 @@ type planFlags struct {
 
 func (f *planFlags) bind(cmd *cobra.Command) {
 	flags := cmd.Flags()
-	flags.Var(
-		&f.nodeBandwidth,
-		"max-bandwidth",
-		"per-node bandwidth limit for all plans, such as 2GiB/s; 0 is unlimited",
-	)
+	flags.Var(&f.nodeBandwidth, "max-bandwidth",
+		"per-node bandwidth limit for all plans, such as 2GiB/s; 0 is unlimited")
 	flags.Var(&f.totalBandwidth, "max-total-bandwidth", "cluster-wide bandwidth limit for all plans; 0 is unlimited")
 	flags.DurationVar(&f.deadline, "deadline", 0, "stop after this long and report what remains; 0 is unlimited")
 	flags.DurationVar(&f.hotWindow, "hot-window", time.Minute, "treat data used within this period as hot")
@@ -94,7 +91,9 @@ stops and reports what remains (exit code 1); the node stays cordoned.`,
 
 			// --status only reads, so reject the flags that would suggest that it changes the drain.
 			if statusOnly {
-				for _, other := range []string{"dry-run", "drop-cold", "max-bandwidth", "max-total-bandwidth", "deadline", "hot-window"} {
+				for _, other := range []string{
+					"dry-run", "drop-cold", "max-bandwidth", "max-total-bandwidth", "deadline", "hot-window",
+				} {
 					if cmd.Flags().Changed(other) {
 						return cli.Usagef("--status cannot be combined with --%s", other)
 					}
@@ -139,13 +138,8 @@ func stillRunningError(ctx context.Context, err error, operation, monitorCommand
 	if ctx.Err() != nil {
 		reason = "interrupted"
 	}
-	return fmt.Errorf(
-		"%s: %s in the background\nto monitor: %s\nto cancel:  %s",
-		reason,
-		operation,
-		monitorCommand,
-		cancelCommand,
-	)
+	return fmt.Errorf("%s: %s in the background\nto monitor: %s\nto cancel:  %s",
+		reason, operation, monitorCommand, cancelCommand)
 }
 
 // describeProgress returns the verb phrase for an operation whose command has stopped. confirmed is
@@ -171,8 +165,8 @@ func drain(
 	options admin.PlanOptions,
 	dryRun bool,
 ) error {
-	// Draining a node that has already left succeeds without doing anything, so that scripts can
-	// repeat the command.
+	// Draining a node that is already drained (its state is "left") succeeds without doing
+	// anything, so that scripts can repeat the command.
 	output := drainOutput{}
 	started := false
 	nodes, _ := a.Nodes(ctx) // a connection error is reported by the next call
@@ -258,25 +252,25 @@ const maxShownSteps = 50
 
 // printProposal prints a summary line, the steps, and the data for which no target node was found.
 func printProposal(out *cli.Output, p *admin.Proposal, nodes nodeList) {
-	kinds := map[string]int{}
+	stepsByKind := map[string]int{}
 	for _, s := range p.Steps {
-		kinds[s.Kind]++
+		stepsByKind[s.Kind]++
 	}
 
 	// An entry with neither a session nor a size means that a node did not report its contents.
-	unreported := slices.ContainsFunc(p.Unplaced,
+	hasUnreportedNode := slices.ContainsFunc(p.Unplaced,
 		func(u admin.UnplacedData) bool { return u.Session == "" && u.Bytes == 0 })
 	switch {
-	case len(p.Steps) == 0 && unreported:
+	case len(p.Steps) == 0 && hasUnreportedNode:
 		fmt.Fprintln(out.W, "plan: no known data to move")
 	case len(p.Steps) == 0:
 		fmt.Fprintln(out.W, "plan: nothing to move")
 	default:
-		fmt.Fprintf(out.W, "plan: %s", units.Count(kinds["move"], "migration"))
-		if n := kinds["copy"]; n > 0 {
+		fmt.Fprintf(out.W, "plan: %s", units.Count(stepsByKind["move"], "migration"))
+		if n := stepsByKind["copy"]; n > 0 {
 			fmt.Fprintf(out.W, ", %s of sessionless blocks", units.Count(n, "copy"))
 		}
-		if n := kinds["drop"]; n > 0 {
+		if n := stepsByKind["drop"]; n > 0 {
 			fmt.Fprintf(out.W, ", %s of sessionless blocks", units.Count(n, "drop"))
 		}
 
@@ -290,16 +284,11 @@ func printProposal(out *cli.Output, p *admin.Proposal, nodes nodeList) {
 	// Steps without a session copy or drop sessionless blocks.
 	var rows [][]string
 	for _, s := range p.Steps[:min(len(p.Steps), maxShownSteps)] {
-		what := s.Session
-		if what == "" {
-			what = "-"
-		}
-
 		rows = append(
 			rows,
 			[]string{
 				s.Kind,
-				what,
+				cmp.Or(s.Session, "-"),
 				nodes.displayName(s.From),
 				nodes.displayName(s.To),
 				units.FormatBytes(int64(s.Bytes)),
@@ -316,15 +305,15 @@ func printProposal(out *cli.Output, p *admin.Proposal, nodes nodeList) {
 	}
 
 	for _, u := range p.Unplaced[:min(len(p.Unplaced), maxShownSteps)] {
-		what := "sessionless blocks"
+		subject := "sessionless blocks"
 		switch {
 		case u.Session != "":
-			what = "session " + u.Session
+			subject = "session " + u.Session
 		case u.Bytes == 0: // concerns the whole node
 			fmt.Fprintln(out.W, u.Reason)
 			continue
 		}
-		fmt.Fprintf(out.W, "not placed: %s (%s): %s\n", what, units.FormatBytes(int64(u.Bytes)), u.Reason)
+		fmt.Fprintf(out.W, "not placed: %s (%s): %s\n", subject, units.FormatBytes(int64(u.Bytes)), u.Reason)
 	}
 
 	if p.Truncated {

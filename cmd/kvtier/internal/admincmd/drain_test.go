@@ -16,12 +16,10 @@ import (
 
 // The JSON keys of the drain output are a stable interface for scripts.
 func TestDrainJSON(t *testing.T) {
-	b, err := json.Marshal(
-		drainOutput{
-			Proposal: &admin.Proposal{Steps: []admin.PlanStep{{}}, Unplaced: []admin.UnplacedData{{}}},
-			Plan:     &admin.PlanStatus{},
-		},
-	)
+	b, err := json.Marshal(drainOutput{
+		Proposal: &admin.Proposal{Steps: []admin.PlanStep{{}}, Unplaced: []admin.UnplacedData{{}}},
+		Plan:     &admin.PlanStatus{},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -62,7 +60,11 @@ func TestReportPlanResult(t *testing.T) {
 		t.Errorf("got %q, %v; want a summary of the finished drain", b.String(), err)
 	}
 
-	for _, p := range []*admin.PlanStatus{nil, {Kind: "drain", State: "failed", Reason: "the deadline has passed"}, {State: "cancelled"}} {
+	for _, p := range []*admin.PlanStatus{
+		nil,
+		{Kind: "drain", State: "failed", Reason: "the deadline has passed"},
+		{State: "cancelled"},
+	} {
 		if err := reportPlanResult(out, p); !errors.Is(err, errIncomplete) ||
 			(p != nil && !strings.Contains(err.Error(), p.Reason)) {
 			t.Errorf("plan %+v: got %v, want errIncomplete with the plan's reason", p, err)
@@ -109,6 +111,7 @@ func TestProposalRoundTripsThroughFile(t *testing.T) {
 	}
 }
 
+// The message says that a node is back in service unless the node is known not to respond.
 func TestUndrainMessage(t *testing.T) {
 	nodes := nodeList{
 		{Name: "a", State: "up", InGossip: true},
@@ -139,6 +142,8 @@ func TestUnresponsiveNode(t *testing.T) {
 		t.Fatal(err)
 	}
 
+	// Each row starts with the name, state, time in that state, voter, version and reachability. The
+	// nodes have no IDs, so that column is empty.
 	for i, want := range []string{"a up 1m0s no - unhealthy", "b unresponsive - no", "c left 1m0s no"} {
 		line := strings.Join(strings.Fields(strings.Split(b.String(), "\n")[i+1]), " ")
 		if !strings.HasPrefix(line, want) {

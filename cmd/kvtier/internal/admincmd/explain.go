@@ -91,10 +91,10 @@ func resolveBlock(ctx context.Context, a *admin.Client, name string, req *admin.
 	var block admin.BlockInfo
 	err := paging.ErrNotFound
 	if hasNamespace := req.Namespace != (paging.NamespaceID{}); hasNamespace && !strings.Contains(name, "/") {
-		block, _, err = a.Block(ctx, req.Namespace.String()+"/"+name, false)
+		block, _, err = a.Block(ctx, req.Namespace.String()+"/"+name, false /* verify */)
 	}
 	if errors.Is(err, paging.ErrNotFound) { // the full hash may be known from another namespace
-		block, _, err = a.Block(ctx, name, false)
+		block, _, err = a.Block(ctx, name, false /* verify */)
 	}
 
 	if errors.Is(err, paging.ErrNotFound) {
@@ -118,8 +118,8 @@ func resolveBlock(ctx context.Context, a *admin.Client, name string, req *admin.
 	return nil
 }
 
-// readTokens parses a token file. The bool is false if the file does not exist.
-func readTokens(path string) ([]uint32, bool, error) {
+// readTokens parses a token file. isFile is false if the file does not exist.
+func readTokens(path string) (tokens []uint32, isFile bool, _ error) {
 	b, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, false, nil
@@ -128,12 +128,12 @@ func readTokens(path string) ([]uint32, bool, error) {
 	}
 
 	// Try a JSON array first, and then a plain list of numbers.
-	var tokens []uint32
 	if json.Unmarshal(b, &tokens) == nil {
 		return tokens, true, nil
 	}
 
-	for _, word := range strings.FieldsFunc(string(b), func(r rune) bool { return strings.ContainsRune(", \t\r\n", r) }) {
+	isSeparator := func(r rune) bool { return strings.ContainsRune(", \t\r\n", r) }
+	for _, word := range strings.FieldsFunc(string(b), isSeparator) {
 		t, err := strconv.ParseUint(word, 10, 32)
 		if err != nil {
 			return nil, true, cli.Usagef(

@@ -39,13 +39,13 @@ in a healthy cluster of one or two nodes.`,
 			defer cancel()
 
 			// Keep the latest report, so that it is printed even if the cluster is unhealthy.
-			var last *admin.Health
-			check := func(ctx context.Context, a *admin.Client) error {
+			var lastReport *admin.Health
+			checkHealth := func(ctx context.Context, a *admin.Client) error {
 				health, err := a.Health(ctx)
 				if err != nil {
 					return err
 				}
-				if last = health; !health.Healthy {
+				if lastReport = health; !health.Healthy {
 					return fmt.Errorf("%w: %s", errUnhealthy, health.Problems[0])
 				}
 				return nil
@@ -53,27 +53,23 @@ in a healthy cluster of one or two nodes.`,
 
 			var err error
 			if wait {
-				err = target.RunUntil(ctx, stderr, check)
+				err = target.RunUntil(ctx, stderr, checkHealth)
 			} else {
-				err = target.Run(ctx, check)
+				err = target.Run(ctx, checkHealth)
 			}
-			if last == nil {
+			if lastReport == nil {
 				return err
 			}
 			if errors.Is(err, errUnhealthy) {
 				err = errUnhealthy // the report lists the problems, so do not repeat the first one
 			}
-			return errors.Join(printHealth(out, last), err)
+			return errors.Join(printHealth(out, lastReport), err)
 		},
 	}
 
 	target.Bind(cmd)
-	cmd.Flags().BoolVar(
-		&wait,
-		"wait",
-		false,
-		"retry until the cluster is healthy, even while the node does not respond",
-	)
+	cmd.Flags().BoolVar(&wait, "wait", false,
+		"retry until the cluster is healthy, even while the node does not respond")
 	cmd.Flags().DurationVar(&timeout, "timeout", 5*time.Minute, "how long to wait at most")
 	return cmd
 }

@@ -18,9 +18,9 @@ import (
 
 // migrateOutput is the JSON output of migrate.
 type migrateOutput struct {
-	Plan  *client.MigrationPlan     `json:"plan"`
-	Move  *client.MigrationProgress `json:"move"` // null after a dry run
-	Moved bool                      `json:"moved"`
+	Plan     *client.MigrationPlan     `json:"plan"`
+	Progress *client.MigrationProgress `json:"move"` // null after a dry run
+	Moved    bool                      `json:"moved"`
 }
 
 // newMigrate returns the "migrate" command.
@@ -154,7 +154,7 @@ func migrate(
 	// Print the JSON output even if the migration failed. The exit code reports that.
 	if out.IsJSON() {
 		moved := finalProgress != nil && finalProgress.Succeeded()
-		if err := out.JSON(migrateOutput{Plan: plan, Move: finalProgress, Moved: moved}); err != nil {
+		if err := out.JSON(migrateOutput{Plan: plan, Progress: finalProgress, Moved: moved}); err != nil {
 			return err
 		}
 	}

@@ -14,7 +14,8 @@ import (
 	"github.com/kvtier/kvtier/paging/units"
 )
 
-// selectorFlags holds the flags that select namespaces.
+// selectorFlags holds the flags that select namespaces. A namespace is the set of blocks that one
+// tenant has cached for one model and KV layout.
 type selectorFlags struct{ tenant, model, namespace string }
 
 func (f *selectorFlags) bind(cmd *cobra.Command) {

@@ -47,22 +47,22 @@ func (nodes nodeList) find(text string) (placement.NodeID, error) {
 		return id, nil
 	}
 
-	var found, names []string
+	var matchingIDs, names []string
 	for _, n := range nodes {
 		names = append(names, n.Name)
 		if n.Name == text || (len(text) >= minIDDigits && strings.HasPrefix(n.Node, strings.ToLower(text))) {
-			found = append(found, n.Node)
+			matchingIDs = append(matchingIDs, n.Node)
 		}
 	}
 
-	switch len(found) {
+	switch len(matchingIDs) {
 	case 0:
 		return placement.NodeID{}, fmt.Errorf("node %q is not in the cluster, which has %s: %w",
 			text, strings.Join(names, ", "), paging.ErrInvalid)
 	case 1:
-		return placement.ParseNodeID(found[0])
+		return placement.ParseNodeID(matchingIDs[0])
 	}
 
 	return placement.NodeID{}, fmt.Errorf("%d nodes match %q; use a longer ID (see kvtier nodes -o json): %w",
-		len(found), text, paging.ErrInvalid)
+		len(matchingIDs), text, paging.ErrInvalid)
 }

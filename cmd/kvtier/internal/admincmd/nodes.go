@@ -98,25 +98,22 @@ func printNodes(out *cli.Output, nodes []admin.NodeStatus) error {
 			note = strings.TrimSpace(note + " self")
 		}
 
-		rows = append(
-			rows,
-			[]string{
-				n.Name,
-				n.Node[:min(8, len(n.Node))],
-				state,
-				since,
-				yesNo(n.Voter),
-				cmp.Or(n.Version, "-"),
-				reachability(n),
-				tierUsage(n, "hbm"),
-				tierUsage(n, "ram"),
-				tierUsage(n, "nvme"),
-				fmt.Sprint(n.Claims),
-				formatRTT(n),
-				n.PeerAddress,
-				note,
-			},
-		)
+		rows = append(rows, []string{
+			n.Name,
+			n.Node[:min(8, len(n.Node))],
+			state,
+			since,
+			yesNo(n.Voter),
+			cmp.Or(n.Version, "-"),
+			reachability(n),
+			tierUsage(n, "hbm"),
+			tierUsage(n, "ram"),
+			tierUsage(n, "nvme"),
+			fmt.Sprint(n.Claims),
+			formatRTT(n),
+			n.PeerAddress,
+			note,
+		})
 	}
 
 	header := strings.Fields("name id state since voter version reachable hbm ram nvme claims rtt peer-address note")

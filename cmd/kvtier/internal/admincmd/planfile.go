@@ -19,16 +19,17 @@ const planVersion = 1
 // maxPlanBytes limits the size of a plan file.
 const maxPlanBytes = 256 << 20
 
-// planFile is the editable YAML form of a plan. Operators may remove or reorder steps.
+// planFile is the YAML form of a plan, the list of steps that move data between nodes. "rebalance
+// plan" writes it and "rebalance apply" reads it. In between, operators may remove or reorder steps.
 type planFile struct {
-	Version  int             `yaml:"version"`
-	Bytes    int64           `yaml:"bytes"`
-	Expected string          `yaml:"expected,omitempty"`
-	More     bool            `yaml:"more,omitempty"`
-	Moves    []planMigration `yaml:"moves"`
-	Copies   []planCopy      `yaml:"copies,omitempty"`
-	Drops    []planDrop      `yaml:"drops,omitempty"`
-	Unplaced []planUnplaced  `yaml:"unplaced,omitempty"`
+	Version          int             `yaml:"version"`
+	Bytes            int64           `yaml:"bytes"` // total to transfer; recomputed when the file is read
+	ExpectedDuration string          `yaml:"expected,omitempty"`
+	Truncated        bool            `yaml:"more,omitempty"` // a limit was reached, so another plan is needed
+	Migrations       []planMigration `yaml:"moves"`
+	Copies           []planCopy      `yaml:"copies,omitempty"`
+	Drops            []planDrop      `yaml:"drops,omitempty"`
+	Unplaced         []planUnplaced  `yaml:"unplaced,omitempty"`
 }
 
 // planTiers is a number of bytes per tier.
@@ -43,18 +44,18 @@ type planMigration struct {
 	Session     string    `yaml:"session"`
 	From        string    `yaml:"from"`
 	To          string    `yaml:"to"`
-	Epoch       uint64    `yaml:"epoch"`
+	Epoch       uint64    `yaml:"epoch"` // the session's ownership counter when the plan was made
 	TargetTiers planTiers `yaml:"target_tiers,flow"`
 	Reason      string    `yaml:"reason,omitempty"`
 }
 
 // planCopy is a copy of blocks that belong to no session.
 type planCopy struct {
-	From        string    `yaml:"from"`
-	To          string    `yaml:"to"`
-	Hot         bool      `yaml:"hot"`
-	TargetTiers planTiers `yaml:"target_tiers,flow"`
-	Reason      string    `yaml:"reason,omitempty"`
+	From         string    `yaml:"from"`
+	To           string    `yaml:"to"`
+	RecentlyUsed bool      `yaml:"hot"`
+	TargetTiers  planTiers `yaml:"target_tiers,flow"`
+	Reason       string    `yaml:"reason,omitempty"`
 }
 
 // planDrop is a set of blocks that are discarded instead of copied.
@@ -84,30 +85,30 @@ const planHeader = `# kvtier rebalance plan. You may remove or reorder steps. No
 
 // encodePlan returns a plan as YAML, using node names where they are unambiguous.
 func encodePlan(p *placement.Plan, nodes nodeList) ([]byte, error) {
-	f := planFile{Version: planVersion, Bytes: p.Bytes, More: p.Truncated, Moves: []planMigration{}}
+	f := planFile{Version: planVersion, Bytes: p.Bytes, Truncated: p.Truncated, Migrations: []planMigration{}}
 	if p.ExpectedDuration > 0 {
-		f.Expected = p.ExpectedDuration.String()
+		f.ExpectedDuration = p.ExpectedDuration.String()
 	}
 
 	for _, m := range p.Migrations {
-		f.Moves = append(
-			f.Moves,
-			planMigration{
-				string(m.Session),
-				nodes.label(m.From),
-				nodes.label(m.To),
-				uint64(m.Epoch),
-				toPlanTiers(m.Tiers),
-				m.Reason,
-			},
-		)
+		f.Migrations = append(f.Migrations, planMigration{
+			Session:     string(m.Session),
+			From:        nodes.label(m.From),
+			To:          nodes.label(m.To),
+			Epoch:       uint64(m.Epoch),
+			TargetTiers: toPlanTiers(m.Tiers),
+			Reason:      m.Reason,
+		})
 	}
 
 	for _, c := range p.Copies {
-		f.Copies = append(
-			f.Copies,
-			planCopy{nodes.label(c.From), nodes.label(c.To), c.Hot, toPlanTiers(c.Tiers), c.Reason},
-		)
+		f.Copies = append(f.Copies, planCopy{
+			From:         nodes.label(c.From),
+			To:           nodes.label(c.To),
+			RecentlyUsed: c.Hot,
+			TargetTiers:  toPlanTiers(c.Tiers),
+			Reason:       c.Reason,
+		})
 	}
 
 	for _, d := range p.Drops {
@@ -156,73 +157,70 @@ func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 
 	// Convert the steps, and collect every problem instead of stopping at the first.
 	validator := planValidator{nodes: nodes}
-	plan := &placement.Plan{Truncated: file.More}
-	if file.Expected != "" {
+	plan := &placement.Plan{Truncated: file.Truncated}
+	if file.ExpectedDuration != "" {
 		var err error
-		plan.ExpectedDuration, err = time.ParseDuration(file.Expected)
-		validator.check(err == nil, "expected: %q is not a duration", file.Expected)
+		plan.ExpectedDuration, err = time.ParseDuration(file.ExpectedDuration)
+		validator.require(err == nil, "expected: %q is not a duration", file.ExpectedDuration)
 	}
 
 	// The operator may have removed steps, so the total is summed from the remaining ones instead
 	// of being read from the file.
 	seen := map[string]bool{}
-	for i, m := range file.Moves {
+	for i, m := range file.Migrations {
 		field := fmt.Sprintf("moves[%d]", i)
-		x := placement.Migration{
+		step := placement.Migration{
 			Session: placement.SessionID(m.Session),
-			From:    validator.node(field, m.From),
-			To:      validator.node(field, m.To),
+			From:    validator.resolveNode(field, m.From),
+			To:      validator.resolveNode(field, m.To),
 			Epoch:   placement.Epoch(m.Epoch),
-			Tiers:   validator.targetTiers(field, m.TargetTiers),
+			Tiers:   validator.convertTiers(field, m.TargetTiers),
 			Reason:  m.Reason,
 		}
 
-		validator.check(m.Session != "" && m.Epoch > 0, "%s needs a session and its epoch", field)
-		validator.check(x.From != x.To, "%s is from a node to itself", field)
-		validator.check(!seen[m.Session] || m.Session == "", "%s moves session %q a second time", field, m.Session)
+		validator.require(m.Session != "" && m.Epoch > 0, "%s needs a session and its epoch", field)
+		validator.require(step.From != step.To, "%s is from a node to itself", field)
+		validator.require(!seen[m.Session] || m.Session == "", "%s moves session %q a second time", field, m.Session)
 		seen[m.Session] = true
-		x.Bytes = x.Tiers.Sum()
-		plan.Bytes += x.Bytes
-		plan.Migrations = append(plan.Migrations, x)
+		step.Bytes = step.Tiers.Sum()
+		plan.Bytes += step.Bytes
+		plan.Migrations = append(plan.Migrations, step)
 	}
 
 	for i, c := range file.Copies {
 		field := fmt.Sprintf("copies[%d]", i)
-		x := placement.BlockCopy{
-			From:   validator.node(field, c.From),
-			To:     validator.node(field, c.To),
-			Hot:    c.Hot,
-			Tiers:  validator.targetTiers(field, c.TargetTiers),
+		step := placement.BlockCopy{
+			From:   validator.resolveNode(field, c.From),
+			To:     validator.resolveNode(field, c.To),
+			Hot:    c.RecentlyUsed,
+			Tiers:  validator.convertTiers(field, c.TargetTiers),
 			Reason: c.Reason,
 		}
 
-		validator.check(x.From != x.To, "%s is from a node to itself", field)
-		x.Bytes = x.Tiers.Sum()
-		plan.Bytes += x.Bytes
-		plan.Copies = append(plan.Copies, x)
+		validator.require(step.From != step.To, "%s is from a node to itself", field)
+		step.Bytes = step.Tiers.Sum()
+		plan.Bytes += step.Bytes
+		plan.Copies = append(plan.Copies, step)
 	}
 
 	// Drops transfer nothing, so they do not count towards the total.
 	for i, d := range file.Drops {
 		field := fmt.Sprintf("drops[%d]", i)
-		validator.check(d.Bytes >= 0, "%s has negative size %d", field, d.Bytes)
+		validator.require(d.Bytes >= 0, "%s has negative size %d", field, d.Bytes)
 		plan.Drops = append(
 			plan.Drops,
-			placement.BlockDrop{Node: validator.node(field, d.Node), Bytes: d.Bytes, Reason: d.Reason},
+			placement.BlockDrop{Node: validator.resolveNode(field, d.Node), Bytes: d.Bytes, Reason: d.Reason},
 		)
 	}
 
 	for _, u := range file.Unplaced {
 		node, _ := nodes.find(u.Node) // informational; the node may have left
-		plan.Unplaced = append(
-			plan.Unplaced,
-			placement.UnplacedData{
-				Session: placement.SessionID(u.Session),
-				Node:    node,
-				Bytes:   u.Bytes,
-				Reason:  u.Reason,
-			},
-		)
+		plan.Unplaced = append(plan.Unplaced, placement.UnplacedData{
+			Session: placement.SessionID(u.Session),
+			Node:    node,
+			Bytes:   u.Bytes,
+			Reason:  u.Reason,
+		})
 	}
 
 	if len(validator.problems) > 0 {
@@ -240,24 +238,24 @@ type planValidator struct {
 	problems []error
 }
 
-// check records a problem unless ok is true.
-func (r *planValidator) check(ok bool, format string, args ...any) {
-	if !ok && len(r.problems) < maxPlanProblems {
-		r.problems = append(r.problems, fmt.Errorf("plan: %s: %w", fmt.Sprintf(format, args...), paging.ErrInvalid))
+// require records a problem unless ok is true.
+func (v *planValidator) require(ok bool, format string, args ...any) {
+	if !ok && len(v.problems) < maxPlanProblems {
+		v.problems = append(v.problems, fmt.Errorf("plan: %s: %w", fmt.Sprintf(format, args...), paging.ErrInvalid))
 	}
 }
 
-// node resolves a node's name or ID, and records a problem if that fails.
-func (r *planValidator) node(field, text string) placement.NodeID {
-	id, err := r.nodes.find(text)
-	if err != nil && len(r.problems) < maxPlanProblems {
-		r.problems = append(r.problems, fmt.Errorf("plan: %s: %w", field, err))
+// resolveNode resolves a node's name or ID, and records a problem if that fails.
+func (v *planValidator) resolveNode(field, text string) placement.NodeID {
+	id, err := v.nodes.find(text)
+	if err != nil && len(v.problems) < maxPlanProblems {
+		v.problems = append(v.problems, fmt.Errorf("plan: %s: %w", field, err))
 	}
 	return id
 }
 
-// targetTiers converts t, and records a problem if a size is negative.
-func (r *planValidator) targetTiers(field string, t planTiers) placement.TierBytes {
-	r.check(t.HBM >= 0 && t.RAM >= 0 && t.NVMe >= 0, "%s has negative sizes %v", field, t)
+// convertTiers converts t, and records a problem if a size is negative.
+func (v *planValidator) convertTiers(field string, t planTiers) placement.TierBytes {
+	v.require(t.HBM >= 0 && t.RAM >= 0 && t.NVMe >= 0, "%s has negative sizes %v", field, t)
 	return t.bytes()
 }

@@ -64,26 +64,26 @@ func TestPlanFile(t *testing.T) {
 		t.Errorf("after removing a move: got %+v, %v; want 1 move and 37 bytes", got, err)
 	}
 
-	// Each edit replaces the first string with the second, and must make the plan invalid.
-	for _, edit := range [][2]string{
+	// Each edit must make the plan invalid.
+	for _, edit := range []struct{ old, new string }{
 		{"version: 1", "version: 2"},
-		{`to: "02`, `to: "01`},
-		{`to: "02`, `to: "2`},
+		{`to: "02`, `to: "01`}, // same as the source
+		{`to: "02`, `to: "2`},  // malformed node ID
 		{"epoch: 3", "epoch: 0"},
 		{"epoch: 3", "epoch: x"},
 		{"ram: 10", "ram: -10"},
-		{"ram: 10", "rma: 10"},
-		{`"true"`, `"s: 1"`},
+		{"ram: 10", "rma: 10"}, // unknown key
+		{`"true"`, `"s: 1"`},   // the session moves twice
 		{"bytes: 9", "bytes: -9"},
 		{"expected: 1.5s", "expected: soon"},
-		{text, ""},
+		{text, ""}, // empty file
 	} {
-		edited := strings.Replace(text, edit[0], edit[1], 1)
+		edited := strings.Replace(text, edit.old, edit.new, 1)
 		if edited == text {
-			t.Fatalf("%q is not in\n%s", edit[0], text)
+			t.Fatalf("%q is not in\n%s", edit.old, text)
 		}
 		if _, err := decodePlan([]byte(edited), nil); !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("%q instead of %q: got %v, want ErrInvalid", edit[1], edit[0], err)
+			t.Errorf("%q instead of %q: got %v, want ErrInvalid", edit.new, edit.old, err)
 		}
 	}
 }
@@ -132,10 +132,17 @@ func TestPlanFileNamesNodes(t *testing.T) {
 
 	// Rewrite the second move to go from node b (named "true") to the given text. The zero ID means
 	// that the text must not resolve.
-	for to, want := range map[string]placement.NodeID{"gpu-7": a, "A100": a, b.String(): b, "c302": d, "twin": {}, "gpu-8": {}, "a10": {}} {
-		got, err := decodePlan(
-			[]byte(strings.Replace(text, c.String()+"\n      to: "+d.String(), "\"true\"\n      to: \""+to+"\"", 1)),
-			nodes)
+	for to, want := range map[string]placement.NodeID{
+		"gpu-7":    a,
+		"A100":     a, // ID prefix in upper case
+		b.String(): b,
+		"c302":     d,  // ID prefix
+		"twin":     {}, // ambiguous name
+		"gpu-8":    {}, // unknown name
+		"a10":      {}, // ID prefix that is too short
+	} {
+		edited := strings.Replace(text, c.String()+"\n      to: "+d.String(), "\"true\"\n      to: \""+to+"\"", 1)
+		got, err := decodePlan([]byte(edited), nodes)
 		switch {
 		case want == placement.NodeID{} || want == b: // unknown, ambiguous, or the same as the source
 			if !errors.Is(err, paging.ErrInvalid) {

@@ -19,8 +19,8 @@ import (
 
 const (
 	purgePollInterval = 100 * time.Millisecond
-	// pendingGrace is how long purge waits for a node that has not applied the purge.
-	pendingGrace = 10 * time.Second
+	// pendingNodeTimeout is how long purge waits for a node that has not applied the purge.
+	pendingNodeTimeout = 10 * time.Second
 )
 
 // purgeOutput is the JSON output of purge.
@@ -34,9 +34,9 @@ type purgeCommand struct {
 	out    *cli.Output
 	stderr io.Writer
 
-	filter                   selectorFlags
-	all, dryRun, yes, status bool
-	timeout                  time.Duration
+	filter                             selectorFlags
+	all, dryRun, confirmed, statusOnly bool
+	timeout                            time.Duration
 }
 
 func newPurge(out *cli.Output, stderr io.Writer) *cobra.Command {
@@ -60,10 +60,9 @@ It is listed as pending, and the exit code is 1. Use --status to check on it lat
 			if err := p.checkFlags(); err != nil {
 				return err
 			}
-			return target.Run(
-				cmd.Context(),
-				func(ctx context.Context, a *admin.Client) error { return p.run(ctx, cmd, a) },
-			)
+			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				return p.run(ctx, cmd, a)
+			})
 		},
 	}
 
@@ -72,8 +71,8 @@ It is listed as pending, and the exit code is 1. Use --status to check on it lat
 	flags := cmd.Flags()
 	flags.BoolVar(&p.all, "all", false, "select every namespace")
 	flags.BoolVar(&p.dryRun, "dry-run", false, "show what would be purged without changing anything")
-	flags.BoolVarP(&p.yes, "yes", "y", false, "do not ask for confirmation")
-	flags.BoolVar(&p.status, "status", false, "show the progress of the latest purge instead of starting one")
+	flags.BoolVarP(&p.confirmed, "yes", "y", false, "do not ask for confirmation")
+	flags.BoolVar(&p.statusOnly, "status", false, "show the progress of the latest purge instead of starting one")
 	flags.DurationVar(&p.timeout, "timeout", 30*time.Minute, "how long to wait for the disks to be erased")
 	return cmd
 }
@@ -82,11 +81,11 @@ It is listed as pending, and the exit code is 1. Use --status to check on it lat
 func (p *purgeCommand) checkFlags() error {
 	selected := p.filter != selectorFlags{}
 	switch {
-	case p.status && (selected || p.all || p.dryRun):
+	case p.statusOnly && (selected || p.all || p.dryRun):
 		return cli.Usagef("--status cannot be combined with a selection or --dry-run")
 	case selected && p.all:
 		return cli.Usagef("--all cannot be combined with --model, --tenant or --namespace")
-	case !selected && !p.all && !p.status:
+	case !selected && !p.all && !p.statusOnly:
 		return cli.Usagef("select what to purge with --model, --tenant, --namespace or --all")
 	}
 	return nil
@@ -94,7 +93,7 @@ func (p *purgeCommand) checkFlags() error {
 
 // run shows the selected namespaces, asks for confirmation, starts the purge and waits for it.
 func (p *purgeCommand) run(ctx context.Context, cmd *cobra.Command, a *admin.Client) error {
-	if p.status {
+	if p.statusOnly {
 		status, err := a.PurgeStatus(ctx, 0)
 		if err != nil {
 			return err
@@ -142,7 +141,7 @@ func (p *purgeCommand) run(ctx context.Context, cmd *cobra.Command, a *admin.Cli
 
 // confirm returns nil if --yes was given or the user confirms at the terminal.
 func (p *purgeCommand) confirm(ctx context.Context, selector paging.Selector) error {
-	if p.yes {
+	if p.confirmed {
 		return nil
 	}
 	if !cli.IsTerminal(os.Stdin) {
@@ -189,10 +188,10 @@ func (p *purgeCommand) awaitPurge(ctx context.Context, a *admin.Client, generati
 			counts[admin.PurgeDone], len(status.Nodes), counts[admin.PurgeErasing], counts[admin.PurgePending]),
 			5*time.Second)
 
-		// A node that is erasing makes progress and is waited for until the timeout. A pending node
-		// may be down, so it only gets a short grace period.
+		// Wait until the timeout for nodes that are erasing, because they make progress. Wait only
+		// briefly for a pending node, which has not applied the purge and may be down.
 		waited := time.Since(start)
-		waiting := counts[admin.PurgeErasing] > 0 || (counts[admin.PurgePending] > 0 && waited < pendingGrace)
+		waiting := counts[admin.PurgeErasing] > 0 || (counts[admin.PurgePending] > 0 && waited < pendingNodeTimeout)
 		if !waiting || waited >= p.timeout {
 			return status, nil
 		}

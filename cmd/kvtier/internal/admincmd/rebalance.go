@@ -100,12 +100,8 @@ bytes, recently used sessions or hit traffic.`,
 	flags := cmd.Flags()
 	flags.StringVarP(&file, "file", "f", "", "also write the plan to this `file`, which must not exist")
 	flags.Float64Var(&request.Bytes, "bytes", 1, "`weight` of session bytes")
-	flags.Float64Var(
-		&request.HotSessions,
-		"hot-sessions",
-		0,
-		"`weight` of the number of sessions used within --hot-window",
-	)
+	flags.Float64Var(&request.HotSessions, "hot-sessions", 0,
+		"`weight` of the number of sessions used within --hot-window")
 	flags.Float64Var(&request.HitTraffic, "hit-traffic", 0, "`weight` of cache hit traffic")
 	flags.Float64Var(&request.Slack, "slack", 0.1, "`fraction` by which a node may exceed its fair share")
 	flags.IntVar(&request.MaxMigrations, "max-migrations", 0, "maximum number of migrations; 0 means the limit of 2048")
@@ -123,7 +119,7 @@ func proposalToPlan(p *admin.Proposal) (*placement.Plan, error) {
 
 	// Collect the errors of all node IDs, so that the conversions below need no checks.
 	var errs []error
-	node := func(text string) placement.NodeID {
+	parseNodeID := func(text string) placement.NodeID {
 		id, err := placement.ParseNodeID(text)
 		errs = append(errs, err)
 		return id
@@ -134,8 +130,8 @@ func proposalToPlan(p *admin.Proposal) (*placement.Plan, error) {
 		if s.Kind == "move" {
 			out.Migrations = append(out.Migrations, placement.Migration{
 				Session: placement.SessionID(s.Session),
-				From:    node(s.From),
-				To:      node(s.To),
+				From:    parseNodeID(s.From),
+				To:      parseNodeID(s.To),
 				Epoch:   placement.Epoch(s.Epoch),
 				Bytes:   int64(s.Bytes),
 				Tiers:   placement.TierBytes{int64(s.HBMBytes), int64(s.RAMBytes), int64(s.NVMeBytes)},
@@ -145,15 +141,12 @@ func proposalToPlan(p *admin.Proposal) (*placement.Plan, error) {
 	}
 
 	for _, u := range p.Unplaced {
-		out.Unplaced = append(
-			out.Unplaced,
-			placement.UnplacedData{
-				Session: placement.SessionID(u.Session),
-				Node:    node(u.Node),
-				Bytes:   int64(u.Bytes),
-				Reason:  u.Reason,
-			},
-		)
+		out.Unplaced = append(out.Unplaced, placement.UnplacedData{
+			Session: placement.SessionID(u.Session),
+			Node:    parseNodeID(u.Node),
+			Bytes:   int64(u.Bytes),
+			Reason:  u.Reason,
+		})
 	}
 	return out, errors.Join(errs...)
 }
@@ -191,18 +184,15 @@ func parseSteps(file string, text []byte, nodes nodeList) ([]admin.PlanStep, err
 
 	var steps []admin.PlanStep
 	for _, m := range p.Migrations {
-		steps = append(
-			steps,
-			admin.PlanStep{
-				Kind:      "move",
-				Session:   string(m.Session),
-				Epoch:     uint64(m.Epoch),
-				From:      m.From.String(),
-				To:        m.To.String(),
-				Bytes:     uint64(m.Bytes),
-				Rationale: m.Reason,
-			},
-		)
+		steps = append(steps, admin.PlanStep{
+			Kind:      "move",
+			Session:   string(m.Session),
+			Epoch:     uint64(m.Epoch),
+			From:      m.From.String(),
+			To:        m.To.String(),
+			Bytes:     uint64(m.Bytes),
+			Rationale: m.Reason,
+		})
 	}
 	return steps, nil
 }
@@ -301,14 +291,8 @@ func newRebalanceStatus(out *cli.Output) *cobra.Command {
 }
 
 func newRebalanceCancel(out *cli.Output) *cobra.Command {
-	return newPlanCommand(
-		out,
-		"cancel",
-		"Cancel the rebalance and abort its running migrations",
-		func(ctx context.Context, a *admin.Client) (*admin.PlanStatus, error) {
-			return a.CancelPlan(ctx, "")
-		},
-	)
+	return newPlanCommand(out, "cancel", "Cancel the rebalance and abort its running migrations",
+		func(ctx context.Context, a *admin.Client) (*admin.PlanStatus, error) { return a.CancelPlan(ctx, "") })
 }
 
 // newPlanCommand returns a command that calls getPlan and prints the resulting plan status.
@@ -357,17 +341,14 @@ func showPlan(ctx context.Context, out *cli.Output, a *admin.Client, p *admin.Pl
 		formatSeconds(time.Since(p.Started).Seconds()), formatPlanProgress(p))
 	var rows [][]string
 	for _, s := range p.Steps[:min(len(p.Steps), maxShownSteps)] {
-		rows = append(
-			rows,
-			[]string{
-				cmp.Or(s.Session, "-"),
-				nodes.displayName(s.From),
-				nodes.displayName(s.To),
-				units.FormatBytes(int64(s.Bytes)),
-				s.State,
-				s.Reason,
-			},
-		)
+		rows = append(rows, []string{
+			cmp.Or(s.Session, "-"),
+			nodes.displayName(s.From),
+			nodes.displayName(s.To),
+			units.FormatBytes(int64(s.Bytes)),
+			s.State,
+			s.Reason,
+		})
 	}
 
 	if err := out.Table([]string{"session", "from", "to", "bytes", "state", "reason"}, rows); err != nil {

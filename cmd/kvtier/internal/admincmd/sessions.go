@@ -44,14 +44,14 @@ priority, state (active, migrating or frozen) and idle time.`,
 			// The table has a column for each tier, so request the per-tier usage.
 			filter.Usage = true
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
-				sessions, more, err := a.Sessions(ctx, filter)
+				sessions, truncated, err := a.Sessions(ctx, filter)
 				if err != nil {
 					return err
 				}
 				if out.IsJSON() {
-					return out.JSON(map[string]any{"sessions": sessions, "more": more})
+					return out.JSON(map[string]any{"sessions": sessions, "more": truncated})
 				}
-				return printSessions(out, sessions, more)
+				return printSessions(out, sessions, truncated)
 			})
 		},
 	}
@@ -79,7 +79,7 @@ func parseSession(text, tenantFlag string) (tenant, name string, err error) {
 	return tenant, name, nil
 }
 
-func printSessions(out *cli.Output, sessions []client.SessionInfo, more bool) error {
+func printSessions(out *cli.Output, sessions []client.SessionInfo, truncated bool) error {
 	if len(sessions) == 0 {
 		fmt.Fprintln(out.W, "no sessions")
 		return nil
@@ -98,30 +98,27 @@ func printSessions(out *cli.Output, sessions []client.SessionInfo, more bool) er
 			owner += " (down)"
 		}
 
-		rows = append(
-			rows,
-			[]string{
-				s.Session,
-				s.Tenant,
-				owner,
-				fmt.Sprint(s.Epoch),
-				fmt.Sprint(s.Blocks),
-				fmt.Sprint(s.Tokens),
-				bytesInTier(s, "hbm"),
-				bytesInTier(s, "ram"),
-				bytesInTier(s, "nvme"),
-				fmt.Sprint(s.Priority),
-				state,
-				formatSeconds(s.IdleSeconds),
-			},
-		)
+		rows = append(rows, []string{
+			s.Session,
+			s.Tenant,
+			owner,
+			fmt.Sprint(s.Epoch),
+			fmt.Sprint(s.Blocks),
+			fmt.Sprint(s.Tokens),
+			bytesInTier(s, "hbm"),
+			bytesInTier(s, "ram"),
+			bytesInTier(s, "nvme"),
+			fmt.Sprint(s.Priority),
+			state,
+			formatSeconds(s.IdleSeconds),
+		})
 	}
 
 	err := out.Table(strings.Fields("session tenant node epoch blocks tokens hbm ram nvme priority state idle"), rows)
 	if err != nil {
 		return err
 	}
-	if more {
+	if truncated {
 		fmt.Fprintf(out.W, "output truncated; raise --limit, or filter with --tenant, --node, --state or --idle\n")
 	}
 	return nil
@@ -201,10 +198,9 @@ func newSessionsShow(target *cli.Target, out *cli.Output) *cobra.Command {
 
 // backupStatus describes where the session's block hashes are backed up.
 func backupStatus(s *sessionOutput, nodes nodeList) string {
-	otherNodeUp := slices.ContainsFunc(
-		nodes,
-		func(n admin.NodeStatus) bool { return n.Node != s.Owner && n.State == "up" },
-	)
+	otherNodeUp := slices.ContainsFunc(nodes, func(n admin.NodeStatus) bool {
+		return n.Node != s.Owner && n.State == "up"
+	})
 	switch {
 	case s.Blocks == 0:
 		return "nothing to back up yet"
@@ -276,14 +272,11 @@ func printSession(out *cli.Output, s *sessionOutput, nodes nodeList) error {
 		if where == "" {
 			where = "not cached"
 		}
-		locations = append(
-			locations,
-			[]string{
-				fmt.Sprintf("%d to %d", r.FirstBlock, r.FirstBlock+r.Blocks-1),
-				strconv.FormatUint(r.Blocks, 10),
-				where,
-			},
-		)
+		locations = append(locations, []string{
+			fmt.Sprintf("%d to %d", r.FirstBlock, r.FirstBlock+r.Blocks-1),
+			strconv.FormatUint(r.Blocks, 10),
+			where,
+		})
 	}
 	return out.Table([]string{"blocks", "count", "where"}, locations)
 }

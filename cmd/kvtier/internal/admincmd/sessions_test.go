@@ -86,14 +86,14 @@ func TestPrintedSessions(t *testing.T) {
 		b.Reset()
 	}
 
-	all := exampleSessions()
-	checkGolden("sessions.txt", printSessions(textOut, all, true))
-	checkGolden("sessions.json", jsonOut.JSON(map[string]any{"sessions": all, "more": false}))
+	sessions := exampleSessions()
+	checkGolden("sessions.txt", printSessions(textOut, sessions, true /* truncated */))
+	checkGolden("sessions.json", jsonOut.JSON(map[string]any{"sessions": sessions, "more": false}))
 
 	// Output of "sessions show".
 	detail := &sessionOutput{
 		SessionDetail: &client.SessionDetail{
-			SessionInfo: all[0],
+			SessionInfo: sessions[0],
 			Ranges: []client.BlockRange{
 				{
 					FirstBlock: 0,
@@ -118,12 +118,15 @@ func TestPrintedSessions(t *testing.T) {
 
 	checkGolden("session.txt", printSession(textOut, detail, nil))
 	checkGolden("session.json", jsonOut.JSON(detail))
-	minimal := &sessionOutput{SessionDetail: &client.SessionDetail{SessionInfo: all[1]}, History: []admin.AuditRecord{}}
+	minimal := &sessionOutput{
+		SessionDetail: &client.SessionDetail{SessionInfo: sessions[1]},
+		History:       []admin.AuditRecord{},
+	}
 	checkGolden("session-lonely.txt", printSession(textOut, minimal, nil))
 
 	// Output of "migrate".
 	plan := &client.MigrationPlan{
-		Session:            all[0],
+		Session:            sessions[0],
 		TargetName:         "gpu-8",
 		MissingBlocks:      60_000,
 		MissingBytes:       120 << 30,
@@ -134,9 +137,9 @@ func TestPrintedSessions(t *testing.T) {
 		RecomputeIsCheaper: true,
 	}
 
-	printMigrationPlan(textOut, plan, true)
+	printMigrationPlan(textOut, plan, true /* dryRun */)
 	checkGolden("migrate-dry-run.txt", nil)
-	b.WriteString(formatMigrationProgress(all[0].Migration) + "\n")
+	b.WriteString(formatMigrationProgress(sessions[0].Migration) + "\n")
 	checkGolden("migrate-line.txt", nil)
 	done := &client.MigrationProgress{
 		State:        "done",
@@ -145,11 +148,11 @@ func TestPrintedSessions(t *testing.T) {
 		MissingBytes: 120 << 30,
 		SentBytes:    120 << 30,
 		PauseMS:      12.5,
-		Owner:        all[0].Target,
+		Owner:        sessions[0].Target,
 		Epoch:        4,
 	}
 
-	checkGolden("migrate.json", jsonOut.JSON(migrateOutput{Plan: plan, Move: done, Moved: done.Succeeded()}))
+	checkGolden("migrate.json", jsonOut.JSON(migrateOutput{Plan: plan, Progress: done, Moved: done.Succeeded()}))
 
 	// Output of "top".
 	sample := topOutput{
@@ -166,15 +169,15 @@ func TestPrintedSessions(t *testing.T) {
 			},
 		},
 		Traffic: topTraffic{
-			FetchesPerSecond:   10,
-			HitBlocksPerSecond: 640,
-			HitRate:            .5,
-			RemoteBytesPS:      1 << 20,
-			Leases:             3,
-			Attachments:        1,
+			FetchesPerSecond:     10,
+			HitBlocksPerSecond:   640,
+			HitRate:              .5,
+			RemoteBytesPerSecond: 1 << 20,
+			Leases:               3,
+			Attachments:          1,
 		},
-		Moves:    all[:1],
-		Problems: []string{},
+		Migrations: sessions[:1],
+		Problems:   []string{},
 		Plans: []admin.PlanStatus{
 			{
 				Kind:             "drain",
@@ -200,10 +203,10 @@ func TestBackupStatus(t *testing.T) {
 	owner := admin.NodeStatus{Node: "01", State: "up"}
 	other := admin.NodeStatus{Node: "02", State: "up"}
 	down := admin.NodeStatus{Node: "03", State: "down"}
-	for _, x := range []struct {
-		s     client.SessionInfo
-		nodes nodeList
-		want  string
+	for _, test := range []struct {
+		session client.SessionInfo
+		nodes   nodeList
+		want    string
 	}{
 		{client.SessionInfo{}, nodeList{owner, other}, "nothing to back up"},
 		{client.SessionInfo{Blocks: 1, BackupName: "b"}, nodeList{owner, other}, "backed up on b"},
@@ -211,15 +214,15 @@ func TestBackupStatus(t *testing.T) {
 		{client.SessionInfo{Blocks: 1, Migrations: 1}, nodeList{owner, other}, "previous holders"},
 		{client.SessionInfo{Blocks: 1}, nodeList{owner, other}, "will be chosen shortly"},
 	} {
-		x.s.Owner = owner.Node
-		got := backupStatus(&sessionOutput{SessionDetail: &client.SessionDetail{SessionInfo: x.s}}, x.nodes)
-		if !strings.Contains(got, x.want) {
-			t.Errorf("%+v: %q, want %q", x.s, got, x.want)
+		test.session.Owner = owner.Node
+		got := backupStatus(&sessionOutput{SessionDetail: &client.SessionDetail{SessionInfo: test.session}}, test.nodes)
+		if !strings.Contains(got, test.want) {
+			t.Errorf("%+v: %q, want %q", test.session, got, test.want)
 		}
 	}
 }
 
-// Rates cover the time between two samples. A node that restarted in between has none.
+// Rates cover the time between two samples. A node that restarted in between has rates of 0.
 func TestTopTraffic(t *testing.T) {
 	node := func(name string, incarnation uint64, t admin.NodeTraffic) admin.NodeStatus {
 		return admin.NodeStatus{Node: name, Incarnation: incarnation, Traffic: t}
@@ -235,15 +238,15 @@ func TestTopTraffic(t *testing.T) {
 		node("b", 2, admin.NodeTraffic{Fetches: 5, Leases: 3}),
 	}
 
-	perNode, all := computeTraffic(before, now, 2*time.Second)
-	if x := perNode[0].Now; x.FetchesPerSecond != 10 || x.HitBlocksPerSecond != 37.5 || x.HitRate != .75 ||
-		x.Leases != 2 {
-		t.Errorf("node a: got %+v, want 10 fetches/s, 37.5 hits/s, a hit rate of 0.75 and 2 leases", x)
+	perNode, total := computeTraffic(before, now, 2*time.Second)
+	if got := perNode[0].Current; got.FetchesPerSecond != 10 || got.HitBlocksPerSecond != 37.5 || got.HitRate != .75 ||
+		got.Leases != 2 {
+		t.Errorf("node a: got %+v, want 10 fetches/s, 37.5 hits/s, a hit rate of 0.75 and 2 leases", got)
 	}
-	if x := perNode[1].Now; x.FetchesPerSecond != 0 || x.Leases != 3 {
-		t.Errorf("restarted node b: got %+v, want no fetch rate and 3 leases", x)
+	if got := perNode[1].Current; got.FetchesPerSecond != 0 || got.Leases != 3 {
+		t.Errorf("restarted node b: got %+v, want no fetch rate and 3 leases", got)
 	}
-	if all.FetchesPerSecond != 10 || all.HitRate != .75 || all.Leases != 5 {
-		t.Errorf("total: got %+v, want 10 fetches/s, a hit rate of 0.75 and 5 leases", all)
+	if total.FetchesPerSecond != 10 || total.HitRate != .75 || total.Leases != 5 {
+		t.Errorf("total: got %+v, want 10 fetches/s, a hit rate of 0.75 and 5 leases", total)
 	}
 }

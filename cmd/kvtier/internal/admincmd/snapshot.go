@@ -48,13 +48,13 @@ type snapshotOutput struct {
 }
 
 type snapshotNode struct {
-	ID          string `json:"id"`
-	Name        string `json:"name"`
-	Incarnation uint64 `json:"incarnation"`
-	Address     string `json:"address"`
-	State       string `json:"state"`
-	Gap         bool   `json:"gap"` // the directory missed some of the node's claim updates
-	Claims      int64  `json:"claims"`
+	ID            string `json:"id"`
+	Name          string `json:"name"`
+	Incarnation   uint64 `json:"incarnation"`
+	Address       string `json:"address"`
+	State         string `json:"state"`
+	MissedUpdates bool   `json:"gap"` // the directory missed some of the node's claim updates
+	Claims        int64  `json:"claims"`
 }
 
 type snapshotNamespace struct {
@@ -202,12 +202,13 @@ func createFile(path string, write func(*os.File) (int64, error)) (n int64, err 
 	}
 
 	opened := false
-	err = atomicfile.Write(path, true, func(f *os.File) (err error) {
+	err = atomicfile.Write(path, true /* replace */, func(f *os.File) (err error) {
 		opened = true
 		n, err = write(f)
 		return err
 	})
 
+	// If the file could not even be opened, the path is at fault.
 	if !opened {
 		return 0, cli.Usagef("cannot create %s: %w", path, err)
 	}
@@ -272,8 +273,6 @@ func checkRestorable(c *admin.ClusterStatus) error {
 	if c == nil || c.NodesSeen <= 1 {
 		return nil
 	}
-	return fmt.Errorf(
-		"%d nodes are running, and restoring would discard newer session changes and audit records; back up with kvtier snapshot save FILE, then use --force",
-		c.NodesSeen,
-	)
+	return fmt.Errorf("%d nodes are running, and restoring would discard newer session changes and audit records; "+
+		"back up with kvtier snapshot save FILE, then use --force", c.NodesSeen)
 }

@@ -39,14 +39,14 @@ quorum. To check the whole cluster, use "kvtier health".`,
 					return err
 				}
 
-				attached, err := a.Attachments(ctx)
+				attachments, err := a.Attachments(ctx)
 				if err != nil {
 					return err
 				}
 				if out.IsJSON() {
-					err = out.JSON(statusOutput{s, attached})
+					err = out.JSON(statusOutput{s, attachments})
 				} else {
-					err = printStatus(out, s, attached)
+					err = printStatus(out, s, attachments)
 				}
 
 				// The status is printed even without a leader. Only the exit code reports the
@@ -82,7 +82,7 @@ func statusWithLeader(ctx context.Context, a *admin.Client) (*admin.Status, erro
 }
 
 // printStatus prints the node's summary, its tiers and its attached engines.
-func printStatus(out *cli.Output, s *admin.Status, attached []admin.AttachmentInfo) error {
+func printStatus(out *cli.Output, s *admin.Status, attachments []admin.AttachmentInfo) error {
 	rows := [][]string{
 		{"state", s.State},
 		{"node", fmt.Sprintf("%s, incarnation %d", s.Node, s.Incarnation)},
@@ -117,13 +117,13 @@ func printStatus(out *cli.Output, s *admin.Status, attached []admin.AttachmentIn
 	}
 
 	fmt.Fprintln(out.W)
-	if err := printTiers(out, s.Tiers); err != nil || len(attached) == 0 {
+	if err := printTiers(out, s.Tiers); err != nil || len(attachments) == 0 {
 		return err
 	}
 
 	fmt.Fprintln(out.W)
 	rows = rows[:0]
-	for _, a := range attached {
+	for _, a := range attachments {
 		pid := ""
 		if a.PID != 0 {
 			pid = fmt.Sprint(a.PID)
@@ -135,9 +135,7 @@ func printStatus(out *cli.Output, s *admin.Status, attached []admin.AttachmentIn
 			pid,
 			a.State,
 			fmt.Sprint(a.Leases),
-			units.FormatBytes(
-				int64(a.LeasedBytes),
-			),
+			units.FormatBytes(int64(a.LeasedBytes)),
 			units.FormatBytes(int64(a.StagingBytes)),
 			formatSeconds(a.AgeSeconds),
 		})
@@ -178,7 +176,7 @@ func newTiers(out *cli.Output) *cobra.Command {
 
 // printTiers prints one row per tier, followed by each tier's problem, devices and disks.
 func printTiers(out *cli.Output, tiers []admin.TierStatus) error {
-	size := func(n uint64) string { return units.FormatBytes(int64(n)) }
+	formatSize := func(n uint64) string { return units.FormatBytes(int64(n)) }
 	var rows [][]string
 	for _, t := range tiers {
 		name := t.Tier
@@ -186,32 +184,27 @@ func printTiers(out *cli.Output, tiers []admin.TierStatus) error {
 			name += " (" + t.Device + ")"
 		}
 
-		rows = append(
-			rows,
-			[]string{
-				name,
-				formatState(t.State, t.LoadedFraction),
-				size(t.BudgetBytes),
-				size(t.CapacityBytes),
-				size(t.PageBytes),
-				size(t.LeasedBytes),
-				size(t.InFlightBytes),
-				fmt.Sprint(t.Blocks),
-				fmt.Sprint(t.HitBlocks),
-				fmt.Sprint(t.EvictedBlocks),
-				fmt.Sprint(t.QueueLength),
-				fmt.Sprint(t.CorruptPages),
-				fmt.Sprint(t.IOErrors),
-				t.Policy,
-			},
-		)
+		rows = append(rows, []string{
+			name,
+			formatState(t.State, t.LoadedFraction),
+			formatSize(t.BudgetBytes),
+			formatSize(t.CapacityBytes),
+			formatSize(t.PageBytes),
+			formatSize(t.LeasedBytes),
+			formatSize(t.InFlightBytes),
+			fmt.Sprint(t.Blocks),
+			fmt.Sprint(t.HitBlocks),
+			fmt.Sprint(t.EvictedBlocks),
+			fmt.Sprint(t.QueueLength),
+			fmt.Sprint(t.CorruptPages),
+			fmt.Sprint(t.IOErrors),
+			t.Policy,
+		})
 	}
 
-	err := out.Table(
-		strings.Fields(
-			"tier state budget allocated pages leased in-flight blocks hits evicted queue corrupt io-errors policy"),
-		rows,
-	)
+	const columns = "tier state budget allocated pages leased in-flight " +
+		"blocks hits evicted queue corrupt io-errors policy"
+	err := out.Table(strings.Fields(columns), rows)
 	for _, t := range tiers {
 		if t.Problem != "" && err == nil {
 			_, err = fmt.Fprintf(out.W, "%s: %s\n", t.Tier, t.Problem)
@@ -240,21 +233,21 @@ func printDevices(out *cli.Output, devices []admin.TierStatus) error {
 }
 
 func printDisks(out *cli.Output, disks []admin.DiskStatus) error {
-	size := func(n uint64) string { return units.FormatBytes(int64(n)) }
+	formatSize := func(n uint64) string { return units.FormatBytes(int64(n)) }
 	var rows [][]string
 	for _, d := range disks {
 		writeBudget := "unlimited"
 		if d.WriteBudgetBytes > 0 {
-			writeBudget = size(d.WriteBudgetSpentBytes) + " of " + size(d.WriteBudgetBytes)
+			writeBudget = formatSize(d.WriteBudgetSpentBytes) + " of " + formatSize(d.WriteBudgetBytes)
 		}
 		rows = append(rows, []string{
 			d.Path,
 			formatState(d.State, d.LoadedFraction),
-			size(d.BudgetBytes),
-			size(d.PageBytes),
+			formatSize(d.BudgetBytes),
+			formatSize(d.PageBytes),
 			fmt.Sprint(d.QueuedPages),
-			size(d.ReadBytes),
-			size(d.WrittenBytes),
+			formatSize(d.ReadBytes),
+			formatSize(d.WrittenBytes),
 			writeBudget,
 			fmt.Sprint(d.IOErrors),
 			fmt.Sprint(d.Failures),

@@ -17,29 +17,29 @@ import (
 	"github.com/kvtier/kvtier/paging/units"
 )
 
-// topOutput is one sample of top.
+// topOutput is one sample of the "top" command, and its JSON output.
 type topOutput struct {
-	Nodes    []topNode            `json:"nodes"`
-	Traffic  topTraffic           `json:"traffic"` // summed over responding nodes
-	Moves    []client.SessionInfo `json:"moves"`   // migrating sessions
-	Plans    []admin.PlanStatus   `json:"plans"`   // running drains and rebalances
-	Problems []string             `json:"problems"`
+	Nodes      []topNode            `json:"nodes"`
+	Traffic    topTraffic           `json:"traffic"` // summed over responding nodes
+	Migrations []client.SessionInfo `json:"moves"`   // migrating sessions
+	Plans      []admin.PlanStatus   `json:"plans"`   // running drains and rebalances
+	Problems   []string             `json:"problems"`
 }
 
 // topNode is a node's status with its current traffic.
 type topNode struct {
 	admin.NodeStatus
-	Now topTraffic `json:"now"`
+	Current topTraffic `json:"now"`
 }
 
 // topTraffic holds current gauges and the rates since the previous sample.
 type topTraffic struct {
-	FetchesPerSecond   float64 `json:"fetches_per_s"`
-	HitBlocksPerSecond float64 `json:"hit_blocks_per_s"`
-	HitRate            float64 `json:"hit_rate"` // fraction of requested blocks
-	RemoteBytesPS      float64 `json:"remote_bytes_per_s"`
-	Leases             uint64  `json:"leases"`
-	Attachments        uint32  `json:"attachments"`
+	FetchesPerSecond     float64 `json:"fetches_per_s"`
+	HitBlocksPerSecond   float64 `json:"hit_blocks_per_s"`
+	HitRate              float64 `json:"hit_rate"` // fraction of requested blocks
+	RemoteBytesPerSecond float64 `json:"remote_bytes_per_s"`
+	Leases               uint64  `json:"leases"`
+	Attachments          uint32  `json:"attachments"`
 }
 
 func newTop(out *cli.Output) *cobra.Command {
@@ -84,7 +84,7 @@ func top(ctx context.Context, out *cli.Output, a *admin.Client, interval time.Du
 		return err
 	}
 
-	sampler := &topSampler{client: a, before: nodes, sampledAt: time.Now()}
+	sampler := &topSampler{client: a, previous: nodes, sampledAt: time.Now()}
 	if !once {
 		return runTopScreen(ctx, out, sampler, interval)
 	}
@@ -102,7 +102,7 @@ func top(ctx context.Context, out *cli.Output, a *admin.Client, interval time.Du
 // topSampler turns the nodes' counters into rates.
 type topSampler struct {
 	client    *admin.Client
-	before    []admin.NodeStatus // the previous sample
+	previous  []admin.NodeStatus // the nodes as of sampledAt
 	sampledAt time.Time
 }
 
@@ -123,11 +123,15 @@ func (s *topSampler) next(ctx context.Context, interval time.Duration) (*topOutp
 		return nil, err
 	}
 
-	sample := &topOutput{Problems: collectProblems(nodes), Moves: []client.SessionInfo{}, Plans: []admin.PlanStatus{}}
+	sample := &topOutput{
+		Problems:   collectProblems(nodes),
+		Migrations: []client.SessionInfo{},
+		Plans:      []admin.PlanStatus{},
+	}
 
 	// Use the measured time between samples, which also includes the calls above.
-	sample.Nodes, sample.Traffic = computeTraffic(s.before, nodes, time.Since(s.sampledAt))
-	s.before, s.sampledAt = nodes, time.Now()
+	sample.Nodes, sample.Traffic = computeTraffic(s.previous, nodes, time.Since(s.sampledAt))
+	s.previous, s.sampledAt = nodes, time.Now()
 
 	// A standalone node has no sessions or plans to list.
 	if status.Cluster == nil {
@@ -143,7 +147,7 @@ func (t *topOutput) addOperations(ctx context.Context, a *admin.Client) (err err
 		if err != nil {
 			return err
 		}
-		t.Moves = append(t.Moves, sessions...)
+		t.Migrations = append(t.Migrations, sessions...)
 	}
 	t.Plans, err = a.Plans(ctx)
 	return err
@@ -151,8 +155,9 @@ func (t *topOutput) addOperations(ctx context.Context, a *admin.Client) (err err
 
 // computeTraffic returns per-node and total rates between two samples. A node that restarted or
 // missed a sample has zero rates.
-func computeTraffic(before, now []admin.NodeStatus, elapsed time.Duration) (out []topNode, all topTraffic) {
-	// A restart resets a node's counters, so samples are matched by both node and incarnation.
+func computeTraffic(before, now []admin.NodeStatus, elapsed time.Duration) (out []topNode, total topTraffic) {
+	// A restart resets a node's counters, so samples are matched by both node and incarnation, which
+	// counts the node's starts.
 	previous := map[string]admin.NodeTraffic{}
 	for _, n := range before {
 		previous[fmt.Sprint(n.Node, n.Incarnation)] = n.Traffic
@@ -188,12 +193,12 @@ func computeTraffic(before, now []admin.NodeStatus, elapsed time.Duration) (out 
 func ratesOf(t admin.NodeTraffic, elapsed time.Duration) topTraffic {
 	hits := float64(t.RequestedBlocks - t.MissedBlocks)
 	return topTraffic{
-		FetchesPerSecond:   float64(t.Fetches) / elapsed.Seconds(),
-		HitBlocksPerSecond: hits / elapsed.Seconds(),
-		HitRate:            hits / max(1, float64(t.RequestedBlocks)),
-		RemoteBytesPS:      float64(t.RemoteBytes) / elapsed.Seconds(),
-		Leases:             t.Leases,
-		Attachments:        t.Attachments,
+		FetchesPerSecond:     float64(t.Fetches) / elapsed.Seconds(),
+		HitBlocksPerSecond:   hits / elapsed.Seconds(),
+		HitRate:              hits / max(1, float64(t.RequestedBlocks)),
+		RemoteBytesPerSecond: float64(t.RemoteBytes) / elapsed.Seconds(),
+		Leases:               t.Leases,
+		Attachments:          t.Attachments,
 	}
 }
 
@@ -204,12 +209,13 @@ const (
 
 // printTop prints a sample in at most topColumns columns.
 func printTop(out *cli.Output, sample *topOutput) error {
-	all := &sample.Traffic
+	total := &sample.Traffic
 	fmt.Fprintf(out.W, "%s  %s (* is the leader), %s, %s\n", time.Now().Format(time.TimeOnly),
-		units.Count(len(sample.Nodes), "node"), units.Count(int(all.Attachments), "engine"),
-		units.Count(int(all.Leases), "lease"))
+		units.Count(len(sample.Nodes), "node"), units.Count(int(total.Attachments), "engine"),
+		units.Count(int(total.Leases), "lease"))
 	fmt.Fprintf(out.W, "%.0f fetches/s, %.0f blocks/s hit (%.0f%%), %s/s from peers\n\n",
-		all.FetchesPerSecond, all.HitBlocksPerSecond, 100*all.HitRate, units.FormatBytes(int64(all.RemoteBytesPS)))
+		total.FetchesPerSecond, total.HitBlocksPerSecond, 100*total.HitRate,
+		units.FormatBytes(int64(total.RemoteBytesPerSecond)))
 
 	var rows [][]string
 	for i := range sample.Nodes {
@@ -233,9 +239,9 @@ func printTop(out *cli.Output, sample *topOutput) error {
 			tierPercent(&n.NodeStatus, "hbm"),
 			tierPercent(&n.NodeStatus, "ram"),
 			tierPercent(&n.NodeStatus, "nvme"),
-			fmt.Sprint(n.Now.Attachments),
-			fmt.Sprintf("%.0f", n.Now.FetchesPerSecond),
-			fmt.Sprintf("%.0f%%", 100*n.Now.HitRate),
+			fmt.Sprint(n.Current.Attachments),
+			fmt.Sprintf("%.0f", n.Current.FetchesPerSecond),
+			fmt.Sprintf("%.0f%%", 100*n.Current.HitRate),
 		})
 	}
 	if err := out.Table(strings.Fields("node state hbm ram nvme engines fetches/s hits"), rows); err != nil {
@@ -253,7 +259,7 @@ func printTop(out *cli.Output, sample *topOutput) error {
 
 // printOperations prints the running plans and migrations, and the nodes' problems.
 func printOperations(w io.Writer, sample *topOutput) error {
-	if len(sample.Moves)+len(sample.Plans) > 0 {
+	if len(sample.Migrations)+len(sample.Plans) > 0 {
 		fmt.Fprintln(w)
 	}
 
@@ -262,8 +268,8 @@ func printOperations(w io.Writer, sample *topOutput) error {
 		fmt.Fprintf(w, "%s, %s\n", planName(p), formatPlanProgress(p))
 	}
 
-	for i := range sample.Moves {
-		s := &sample.Moves[i]
+	for i := range sample.Migrations {
+		s := &sample.Migrations[i]
 		progress := s.State
 		if s.Migration != nil {
 			progress = formatMigrationProgress(s.Migration)

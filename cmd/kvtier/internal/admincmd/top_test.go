@@ -12,15 +12,15 @@ import (
 
 func TestTopFitsTheTerminalAndQuits(t *testing.T) {
 	// Use very large numbers, a long node name and a long problem text.
-	busy := topTraffic{
-		FetchesPerSecond:   1e7,
-		HitBlocksPerSecond: 1e9,
-		HitRate:            1,
-		RemoteBytesPS:      1e11,
-		Leases:             1e7,
-		Attachments:        9999,
+	heavyTraffic := topTraffic{
+		FetchesPerSecond:     1e7,
+		HitBlocksPerSecond:   1e9,
+		HitRate:              1,
+		RemoteBytesPerSecond: 1e11,
+		Leases:               1e7,
+		Attachments:          9999,
 	}
-	node := topNode{Now: busy, NodeStatus: admin.NodeStatus{
+	node := topNode{Current: heavyTraffic, NodeStatus: admin.NodeStatus{
 		Name:   "ip-10-120-33-17.us-west-2.compute.internal",
 		State:  "up",
 		Leader: true,
@@ -29,7 +29,8 @@ func TestTopFitsTheTerminalAndQuits(t *testing.T) {
 			{Tier: "ram", BudgetBytes: 1, PageBytes: 1},
 		},
 	}}
-	sample := &topOutput{Nodes: []topNode{node}, Traffic: busy, Problems: []string{strings.Repeat("a problem ", 30)}}
+	longProblem := strings.Repeat("a problem ", 30)
+	sample := &topOutput{Nodes: []topNode{node}, Traffic: heavyTraffic, Problems: []string{longProblem}}
 
 	var text strings.Builder
 	if err := printTop(&cli.Output{W: &text}, sample); err != nil {

@@ -93,11 +93,8 @@ func checkTraceSelector(ctx context.Context, a *admin.Client, selector paging.Se
 		if err != nil {
 			fmt.Fprintln(stderr, "warning: cannot check --model:", err)
 		} else if len(list.Namespaces) == 0 {
-			fmt.Fprintf(
-				stderr,
-				"warning: no selected namespace has model %q yet; see kvtier namespaces\n",
-				selector.Model,
-			)
+			fmt.Fprintf(stderr, "warning: no selected namespace has model %q yet; see kvtier namespaces\n",
+				selector.Model)
 		}
 	}
 	return nil

@@ -148,13 +148,13 @@ func verifyNodes(ctx context.Context, a *admin.Client, rows []nodeVerification, 
 
 // verifyProgress formats the progress of all nodes as one line.
 func verifyProgress(rows []nodeVerification, o admin.VerifyOptions) string {
-	var done, found, scrubbed, stored uint64
+	var done, discrepancies, scrubbed, stored uint64
 	for i := range rows {
 		row := &rows[i]
 		if row.done {
 			done++
 		}
-		found += row.Discrepancies()
+		discrepancies += row.Discrepancies()
 		scrubbed += row.ScrubbedBytes
 		stored += max(row.storedBytes, row.ScrubbedBytes)
 	}
@@ -163,7 +163,7 @@ func verifyProgress(rows []nodeVerification, o admin.VerifyOptions) string {
 	if o.Scrub {
 		line += fmt.Sprintf(", %s of %s scrubbed", units.FormatBytes(int64(scrubbed)), units.FormatBytes(int64(stored)))
 	}
-	return line + ", " + units.Count(int(found), "discrepancy")
+	return line + ", " + units.Count(int(discrepancies), "discrepancy")
 }
 
 // printVerification prints one row per node, followed by the details of the discrepancies.
@@ -190,8 +190,8 @@ func printVerification(out *cli.Output, rows []nodeVerification, o admin.VerifyO
 		}
 
 		// The details are capped, but the counts are complete.
-		if more := row.Discrepancies() - uint64(len(row.Details)); more > 0 {
-			notes = append(notes, fmt.Sprintf("%s: and %d more", row.Name, more))
+		if omitted := row.Discrepancies() - uint64(len(row.Details)); omitted > 0 {
+			notes = append(notes, fmt.Sprintf("%s: and %d more", row.Name, omitted))
 		}
 	}
 

@@ -113,7 +113,8 @@ func policyBenchmark() benchmark {
 	}
 }
 
-const traceUsage = "JSON Lines trace `file` (optionally .gz), or the built-in " + bench.ShortTrace + " or " + bench.FullTrace
+const traceUsage = "JSON Lines trace `file` (optionally .gz), or the built-in " +
+	bench.ShortTrace + " or " + bench.FullTrace
 
 func replayBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string) benchmark {
 	var cfg bench.ReplayConfig
@@ -164,13 +165,13 @@ With --simulate no node is started. Only eviction and replica selection are simu
 				trace = bench.FullTrace
 			}
 			if full && !flagSet.Changed("nvme") {
-				nvme = 16 << 30 // fits all 182,790 distinct blocks
+				nvme = 16 << 30 // fits all 182,790 distinct blocks of the full trace
 			}
 			if err := checkReplay(&cfg, int64(blockBytes)); err != nil {
 				return nil, err
 			}
 
-			if err := sim.check(flagSet); err != nil {
+			if err := sim.validate(flagSet); err != nil {
 				return nil, err
 			}
 
@@ -200,9 +201,8 @@ With --simulate no node is started. Only eviction and replica selection are simu
 func checkReplay(cfg *bench.ReplayConfig, blockBytes int64) error {
 	if min(int64(cfg.Clients), int64(cfg.BlockTokens), blockBytes) < 1 ||
 		min(cfg.Requests, cfg.DurableEvery, cfg.DamageFlips) < 0 {
-		return cli.Usagef(
-			"--clients, --block-tokens and --block-bytes must be at least 1; --requests, --durable-every and --damage must not be negative",
-		)
+		return cli.Usagef("--clients, --block-tokens and --block-bytes must be at least 1; " +
+			"--requests, --durable-every and --damage must not be negative")
 	}
 
 	for _, at := range cfg.KillAt {
@@ -322,7 +322,6 @@ leaks. The seed determines the load but not the exact timing of the kills.`,
 func nvmeBenchmark(tempDir *string) benchmark {
 	return benchmark{
 		use: "nvme", short: "Compare NVMe tier throughput with raw O_DIRECT file I/O",
-		bind: func(*cobra.Command) {},
 		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
 			cfg := bench.NVMeConfig{Bytes: 1 << 30, Rounds: 3, TempDir: *tempDir, Progress: onProgress}
 			if full {
@@ -357,7 +356,6 @@ func diskBenchmark(nodeConfig func() harness.NodeConfig, tempDir *string) benchm
 func indexBenchmark(tempDir *string) benchmark {
 	return benchmark{
 		use: "index", short: "Measure index memory per page and startup time",
-		bind: func(*cobra.Command) {},
 		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
 			cfg := bench.IndexConfig{Pages: 500_000, TempDir: *tempDir, Progress: onProgress}
 			if full {

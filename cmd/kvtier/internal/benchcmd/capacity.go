@@ -73,12 +73,8 @@ exit code is 1 if no size reaches --target-hit-rate.`,
 
 	flags := cmd.Flags()
 	flags.StringVar(&f.trace, "trace", "", "trace `file`, or "+bench.FullTrace+" for the built-in one")
-	flags.Int64Var(
-		&f.cfg.BlockTokens,
-		"block-tokens",
-		0,
-		"tokens per block of the trace (default: as recorded, or inferred from the prompts)",
-	)
+	flags.Int64Var(&f.cfg.BlockTokens, "block-tokens", 0,
+		"tokens per block of the trace (default: as recorded, or inferred from the prompts)")
 	flags.DurationVar(&f.timeUnit, "time-unit", time.Millisecond, "unit of the trace's timestamps, such as 1s")
 	flags.StringVar(&f.modelConfig, "model-config", "", "the model's config.json `file`, instead of --bytes-per-token")
 	flags.StringVar(&f.kvDType, "kv-dtype", "", "data `type` of the KV cache, such as fp8 (default: the model's)")
@@ -88,22 +84,14 @@ exit code is 1 if no size reaches --target-hit-rate.`,
 	flags.StringVar(&f.cfg.Policy, "policy", policy.Default, "eviction policy: "+strings.Join(policy.Names(), ", "))
 	flags.StringSliceVar(&f.ram, "ram", strings.Fields("64GiB 128GiB 256GiB 512GiB 1TiB"), "RAM `sizes` per node")
 	flags.StringSliceVar(&f.nvme, "nvme", strings.Fields("0 2TiB 8TiB 30TB"), "NVMe `sizes` per node, over all disks")
-	flags.Float64Var(
-		&f.cfg.PrefillTokensPerSecond,
-		"prefill-rate",
-		20000,
-		"`tokens` per second that one node's GPUs prefill",
-	)
+	flags.Float64Var(&f.cfg.PrefillTokensPerSecond, "prefill-rate", 20000,
+		"`tokens` per second that one node's GPUs prefill")
 	flags.Var(&f.gpuLoad, "gpu-bandwidth", "RAM to GPU bandwidth per node")
 	flags.Var(&f.diskRead, "nvme-read-bandwidth", "disk read bandwidth per node")
 	flags.Var(&f.diskWrite, "nvme-write-bandwidth", "disk write bandwidth per node")
 	flags.Var(&f.network, "network-bandwidth", "network bandwidth per node")
-	flags.Float64Var(
-		&f.cfg.TargetHitRate,
-		"target-hit-rate",
-		0,
-		"find the smallest size with this token hit `fraction`",
-	)
+	flags.Float64Var(&f.cfg.TargetHitRate, "target-hit-rate", 0,
+		"find the smallest size with this token hit `fraction`")
 	flags.StringVar(&f.html, "html", "", "also write a report with plots to this `file`")
 	return cmd
 }
@@ -200,20 +188,20 @@ func (f *capacityFlags) resolveBlockTokens(stderr io.Writer) error {
 	for _, r := range c.Requests {
 		counts[r.BlockTokens]++
 	}
-	recorded := slices.Sorted(maps.Keys(counts))
+	recordedSizes := slices.Sorted(maps.Keys(counts))
 
 	switch {
-	case len(recorded) == 1 && (recorded[0] == 0 || c.BlockTokens == 0):
+	case len(recordedSizes) == 1 && (recordedSizes[0] == 0 || c.BlockTokens == 0):
 		// There is no conflict. Prefer the flag, then the recorded size, and infer it as a last
 		// resort.
-		c.BlockTokens = cmp.Or(c.BlockTokens, recorded[0], sim.InferBlockTokens(c.Requests))
+		c.BlockTokens = cmp.Or(c.BlockTokens, recordedSizes[0], sim.InferBlockTokens(c.Requests))
 	case c.BlockTokens == 0:
 		return fmt.Errorf("the trace mixes block sizes %v; select one with --block-tokens, "+
-			"or record one model at a time with kvtier trace record --model", recorded)
+			"or record one model at a time with kvtier trace record --model", recordedSizes)
 	case counts[c.BlockTokens] == 0:
 		return fmt.Errorf("--block-tokens %d contradicts the trace, which was recorded with block_tokens %v",
-			c.BlockTokens, recorded)
-	case len(recorded) > 1:
+			c.BlockTokens, recordedSizes)
+	case len(recordedSizes) > 1:
 		fmt.Fprintf(stderr, "warning: ignoring %d of %d requests, which have another block size\n",
 			len(c.Requests)-counts[c.BlockTokens], len(c.Requests))
 		c.Requests = slices.DeleteFunc(c.Requests, func(r sim.Request) bool { return r.BlockTokens != c.BlockTokens })
@@ -225,7 +213,7 @@ func (f *capacityFlags) resolveBlockTokens(stderr io.Writer) error {
 // error instead if another size fits them all.
 func (f *capacityFlags) checkBlockTokens(stderr io.Writer) error {
 	c := &f.cfg
-	mismatches := func(tokens int64) (n int) {
+	countMismatches := func(tokens int64) (n int) {
 		for _, r := range c.Requests {
 			if !r.FitsBlockTokens(tokens) {
 				n++
@@ -233,14 +221,14 @@ func (f *capacityFlags) checkBlockTokens(stderr io.Writer) error {
 		}
 		return n
 	}
-	n := mismatches(c.BlockTokens)
+	n := countMismatches(c.BlockTokens)
 	if n == 0 {
 		return nil
 	}
 
 	problem := fmt.Sprintf("a block size of %d tokens contradicts input_length and hash_ids in %d of %d requests",
 		c.BlockTokens, n, len(c.Requests))
-	if inferred := sim.InferBlockTokens(c.Requests); mismatches(inferred) == 0 {
+	if inferred := sim.InferBlockTokens(c.Requests); countMismatches(inferred) == 0 {
 		return fmt.Errorf("%s; a size of %d fits them all", problem, inferred)
 	}
 	fmt.Fprintf(stderr, "warning: %s, so the hit rates may be wrong; check --block-tokens\n", problem)
@@ -265,11 +253,8 @@ func parseSizes(flag string, texts []string, minimum int64) (sizes []int64, _ er
 // print writes the report, and returns an error if no size reaches the target hit rate.
 func (f *capacityFlags) print(out *cli.Output, report *capacity.Report) (err error) {
 	if f.html != "" {
-		if err := atomicfile.Write(
-			f.html,
-			true,
-			func(file *os.File) error { return report.WriteHTML(file) },
-		); err != nil {
+		writeHTML := func(file *os.File) error { return report.WriteHTML(file) }
+		if err := atomicfile.Write(f.html, true /* replace */, writeHTML); err != nil {
 			return fmt.Errorf("--html: %w", err)
 		}
 	}

@@ -63,9 +63,9 @@ result shows only the overhead of the code around the copy.`,
 			}
 
 			// Ask for enough device memory for two page pools and the emulated device's overhead.
-			if cfg.Device, err = doctor.OpenDevice(doctor.LocalHost(),
-				name, 2*cfg.Bytes+64<<20,
-				slog.New(slog.DiscardHandler)); err != nil {
+			deviceBytes := 2*cfg.Bytes + 64<<20
+			cfg.Device, err = doctor.OpenDevice(doctor.LocalHost(), name, deviceBytes, slog.New(slog.DiscardHandler))
+			if err != nil {
 				return nil, err
 			}
 

@@ -11,6 +11,8 @@ import (
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 )
 
+// directoryBenchmark measures the directory, the cluster's Raft-replicated record of which node
+// holds which block. Each such record is called a claim.
 func directoryBenchmark(program, tempDir *string) benchmark {
 	return benchmark{
 		use: "directory", short: "Measure the Raft directory with three processes and synced commits",
@@ -18,7 +20,6 @@ func directoryBenchmark(program, tempDir *string) benchmark {
 Measure commit throughput, lookup latency, memory, propagation delay and leader failover
 time. Then start three nodes, and measure how soon a new prompt is found in a full directory.
 The exit code is 1 if a claim is missing or a released claim is still present.`,
-		bind: func(*cobra.Command) {},
 		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
 			cfg := bench.DirectoryConfig{
 				Claims:             1_000_000,

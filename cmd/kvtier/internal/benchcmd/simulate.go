@@ -46,8 +46,8 @@ var replayOnly = []string{
 	"damage",
 }
 
-// check validates the simulation's flags, and rejects flags that do not apply to the selected mode.
-func (s *simulationFlags) check(flagSet *pflag.FlagSet) error {
+// validate checks the simulation's flags, and rejects flags that do not apply to the selected mode.
+func (s *simulationFlags) validate(flagSet *pflag.FlagSet) error {
 	rejected := simulateOnly
 	reason := "requires --simulate"
 	if s.enabled {

@@ -5,9 +5,13 @@ import (
 	"testing"
 )
 
-// The TLS server name defaults to the host, even if the address comes from the environment.
+// The TLS server name defaults to the host part of the address.
 func TestServerNameComesFromTheAddress(t *testing.T) {
-	for address, want := range map[string]string{"node1:7440": "node1", "[2001:db8::1]:7440": "2001:db8::1", "127.0.0.1:7440": "127.0.0.1"} {
+	for address, want := range map[string]string{
+		"node1:7440":         "node1",
+		"[2001:db8::1]:7440": "2001:db8::1",
+		"127.0.0.1:7440":     "127.0.0.1",
+	} {
 		cfg, err := connection{TLS: true}.tlsConfig(address)
 		if err != nil {
 			t.Fatal(err)
@@ -22,12 +26,19 @@ func TestServerNameComesFromTheAddress(t *testing.T) {
 	}
 }
 
-// In the table, -1 marks text that must be rejected.
 func TestBandwidth(t *testing.T) {
-	for text, want := range map[string]Bandwidth{"2GiB/s": 2 << 30, "2GiB": 2 << 30, "0": 0, "500 MB/s": 5e8, "1GiB/h": -1, "/s": -1} {
+	const invalid = -1
+	for text, want := range map[string]Bandwidth{
+		"2GiB/s":   2 << 30,
+		"2GiB":     2 << 30,
+		"0":        0,
+		"500 MB/s": 5e8,
+		"1GiB/h":   invalid,
+		"/s":       invalid,
+	} {
 		var b Bandwidth
-		if err := b.Set(text); (err != nil) != (want < 0) || (err == nil && b != want) {
-			t.Errorf("Set(%q): unexpected result %d, %v", text, b, err)
+		if err := b.Set(text); (err != nil) != (want == invalid) || (err == nil && b != want) {
+			t.Errorf("Set(%q): got %d, %v; want %d", text, b, err, want)
 		}
 	}
 }

@@ -2,7 +2,8 @@ package cli
 
 import "testing"
 
-// A context's token must not be sent to an endpoint that was chosen elsewhere, nor the reverse.
+// The token of a saved connection (a context) is not sent to an address from a flag or the
+// environment, and a token from the environment is not sent to the address of --context.
 func TestCredentialsStayWithTheirEndpoint(t *testing.T) {
 	t.Setenv("XDG_CONFIG_HOME", t.TempDir())
 	err := updateContexts(func(f *contextFile) error {
@@ -15,19 +16,23 @@ func TestCredentialsStayWithTheirEndpoint(t *testing.T) {
 	}
 
 	for _, test := range []struct {
-		target               Target
-		envAddress, envToken string
-		address, token       string
+		target                 Target
+		envAddress, envToken   string
+		wantAddress, wantToken string
 	}{
-		{address: "prod:1", token: "saved"},
-		{target: Target{flags: connection{Addresses: []string{"flag:1"}}}, address: "flag:1"},
-		{envAddress: "env:1", address: "env:1"},
-		{target: Target{context: "prod"}, envAddress: "env:1", envToken: "env", address: "prod:1", token: "saved"},
+		{wantAddress: "prod:1", wantToken: "saved"},
+		{target: Target{flags: connection{Addresses: []string{"flag:1"}}}, wantAddress: "flag:1"},
+		{envAddress: "env:1", wantAddress: "env:1"},
+		{
+			target: Target{context: "prod"}, envAddress: "env:1", envToken: "env",
+			wantAddress: "prod:1", wantToken: "saved",
+		},
 	} {
 		t.Setenv("KVTIER_ADDRESS", test.envAddress)
 		t.Setenv("KVTIER_TOKEN", test.envToken)
 		got, err := test.target.resolve()
-		if err != nil || len(got.Addresses) != 1 || got.Addresses[0] != test.address || got.Token != test.token {
+		if err != nil || len(got.Addresses) != 1 || got.Addresses[0] != test.wantAddress ||
+			got.Token != test.wantToken {
 			t.Errorf("case %+v: resolved to %+v, %v; want the case's address and token", test, got, err)
 		}
 	}

@@ -31,8 +31,8 @@ func contextFilePath() (string, error) {
 	return filepath.Join(dir, "kvtier", "contexts.yaml"), err
 }
 
-// loadContexts reads contexts.yaml. A user without that file, or without a home directory, has no
-// contexts.
+// loadContexts reads contexts.yaml. A user has no contexts if that file is missing or unreadable for
+// lack of permission, or if there is no home directory.
 func loadContexts() (*contextFile, error) {
 	file := &contextFile{}
 	if path, err := contextFilePath(); err == nil {
@@ -76,7 +76,7 @@ func updateContexts(change func(*contextFile) error) error {
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return err
 	}
-	return atomicfile.WriteBytes(path, text, true)
+	return atomicfile.WriteBytes(path, text, true /* replace */)
 }
 
 func (f *contextFile) names() []string { return slices.Sorted(maps.Keys(f.Contexts)) }
@@ -112,7 +112,7 @@ are saved in ~/.config/kvtier/contexts.yaml.`,
 		RunE: ShowHelp,
 	}
 
-	use := &cobra.Command{
+	useCmd := &cobra.Command{
 		Use:               "use NAME",
 		Short:             "Make a context the current one",
 		Example:           "  kvtier context use prod",
@@ -128,7 +128,7 @@ are saved in ~/.config/kvtier/contexts.yaml.`,
 		},
 	}
 
-	unset := &cobra.Command{
+	unsetCmd := &cobra.Command{
 		Use:     "unset",
 		Short:   "Use the local node again instead of the current context",
 		Example: "  kvtier context unset",
@@ -141,7 +141,7 @@ are saved in ~/.config/kvtier/contexts.yaml.`,
 		},
 	}
 
-	remove := &cobra.Command{
+	removeCmd := &cobra.Command{
 		Use:               "delete NAME",
 		Short:             "Delete a context",
 		Example:           "  kvtier context delete staging",
@@ -161,7 +161,7 @@ are saved in ~/.config/kvtier/contexts.yaml.`,
 		},
 	}
 
-	cmd.AddCommand(newContextSet(), use, unset, newContextList(out), remove)
+	cmd.AddCommand(newContextSet(), useCmd, unsetCmd, newContextList(out), removeCmd)
 	return cmd
 }
 

@@ -55,7 +55,7 @@ func (t *Target) RunUntil(
 
 // isPermanent reports whether a retry cannot fix err.
 func isPermanent(err error) bool {
-	_, usage := errors.AsType[*UsageError](err)
-	return usage || errors.Is(err, paging.ErrDenied) || errors.Is(err, paging.ErrInvalid) ||
+	_, isUsageError := errors.AsType[*UsageError](err)
+	return isUsageError || errors.Is(err, paging.ErrDenied) || errors.Is(err, paging.ErrInvalid) ||
 		errors.Is(err, paging.ErrIncompatible)
 }

@@ -34,7 +34,7 @@ type finding struct {
 	Fix     string `json:"fix,omitempty"`
 }
 
-// check tests one requirement for running a node.
+// check is one requirement for running a node, with the function that tests it.
 type check struct {
 	name string
 	// atStartup marks the checks that "kvtier serve" also runs.
@@ -125,7 +125,7 @@ func checkKernel(_ context.Context, h *Host, _ *config.Config) finding {
 	return ok("Linux %s, with memory sealing", release)
 }
 
-// overheadBytes is the memory a node needs in addition to its arenas.
+// overheadBytes is the memory a node needs in addition to its tiers.
 const overheadBytes = 256 << 20
 
 func checkSocketGroup(_ context.Context, _ *Host, c *config.Config) finding {
@@ -142,7 +142,7 @@ func checkSocketGroup(_ context.Context, _ *Host, c *config.Config) finding {
 // checkMemory compares the memory that the node needs with the limits of the machine and its
 // cgroups.
 func checkMemory(_ context.Context, h *Host, c *config.Config) finding {
-	need := int64(c.RAMBytes) + hostDeviceBytes(h, c) + overheadBytes
+	neededBytes := int64(c.RAMBytes) + hostDeviceBytes(h, c) + overheadBytes
 	available, err := h.availableMemory()
 	if err != nil {
 		return warn("mount /proc", "free memory is unknown: %v", err)
@@ -158,55 +158,52 @@ func checkMemory(_ context.Context, h *Host, c *config.Config) finding {
 	}
 	for _, group := range h.cgroupLimits() {
 		if group.free < available {
-			available, availableText = group.free, fmt.Sprintf(
-				"%s leaves %s",
-				group.file,
-				units.FormatBytes(group.free),
-			)
+			available = group.free
+			availableText = fmt.Sprintf("%s leaves %s", group.file, units.FormatBytes(group.free))
 		}
 		if group.total < total {
 			total, totalText = group.total, fmt.Sprintf("%s allows %s", group.file, units.FormatBytes(group.total))
 		}
 	}
 	if c.HugePages && freeHugePageBytes(h) >= int64(c.RAMBytes) {
-		need -= int64(c.RAMBytes) // the arena comes out of the reserved pages
+		neededBytes -= int64(c.RAMBytes) // the RAM tier uses the reserved huge pages instead
 	}
 
 	// Only a budget that can never fit is an error. Memory that is in use now may be freed later.
-	if total < need {
-		device := hostDeviceBytes(h, c)
-		fits := max(total-overheadBytes-device, 0) >> 20 << 20 // rounded down to MiB
+	if total < neededBytes {
+		emulatedHBMBytes := hostDeviceBytes(h, c)
+		maxRAMBytes := max(total-overheadBytes-emulatedHBMBytes, 0) >> 20 << 20 // rounded down to MiB
 		return fail(
-			fmt.Sprintf("lower ram to %s or raise the limit", units.Size(fits)),
+			fmt.Sprintf("lower ram to %s or raise the limit", units.Size(maxRAMBytes)),
 			"%s; ram %s plus %s of overhead need %s, and the index up to %s",
 			totalText,
 			units.FormatBytes(int64(c.RAMBytes)),
-			units.FormatBytes(overheadBytes+device),
-			units.FormatBytes(need),
+			units.FormatBytes(overheadBytes+emulatedHBMBytes),
+			units.FormatBytes(neededBytes),
 			units.FormatBytes(maxIndexBytes(c)),
 		)
 	}
-	if available < need {
+	if available < neededBytes {
 		return warn(
 			"free some memory, lower ram or raise the limit",
 			"%s of the %s needed; the RAM tier starts smaller and grows as memory becomes free",
 			availableText,
-			units.FormatBytes(need),
+			units.FormatBytes(neededBytes),
 		)
 	}
 
 	// The index grows with the number of blocks, so a node with large pages may never need all of it.
-	index := maxIndexBytes(c)
+	indexBytes := maxIndexBytes(c)
 	found := fmt.Sprintf("%s, the node needs %s, including up to %s for the index",
-		availableText, units.FormatBytes(need+index), units.FormatBytes(index))
-	if available < need+index {
+		availableText, units.FormatBytes(neededBytes+indexBytes), units.FormatBytes(indexBytes))
+	if available < neededBytes+indexBytes {
 		return warn("lower index-memory or ram, or raise the limit", "%s", found)
 	}
 	return ok("%s", found)
 }
 
-// maxIndexBytes returns the index's limit, or its size with every tier full of the smallest blocks if
-// that is less.
+// maxIndexBytes returns the most memory that the block index can use: its configured limit, or its
+// size with every tier full of the smallest blocks if that is less.
 func maxIndexBytes(c *config.Config) int64 {
 	blocks := int64(c.RAMBytes+c.HBMBytes*units.Size(len(c.Devices))+c.TotalDiskBytes()) / paging.UnitBytes
 	return min(int64(c.IndexBytes), blocks*tier.IndexBytesPerBlock(1))
@@ -250,7 +247,8 @@ func checkHugePages(_ context.Context, h *Host, c *config.Config) finding {
 		return ok("%d of %d huge pages of %s are free", free, total, units.FormatBytes(pageBytes))
 	}
 
-	// Without huge-pages, the tier still gets huge pages if the kernel can collapse small ones.
+	// Without huge-pages, the tier still gets huge pages if the kernel can merge small pages
+	// into huge ones (MADV_COLLAPSE).
 	if h.canCollapse() {
 		return ok("no reservation needed: the kernel supports MADV_COLLAPSE")
 	}
@@ -323,11 +321,11 @@ func checkOpenFiles(_ context.Context, h *Host, c *config.Config) finding {
 	// Allow one descriptor per segment file and per GiB of RAM, plus a fixed base. A segment has
 	// about 256 MiB, and a disk has at most about 4,096 of them.
 	perDisk := min(max(uint64(c.NVMeBytes>>28), 32), 4096+128)
-	need := uint64(256) + perDisk*uint64(len(c.DiskPaths())) + uint64(c.RAMBytes>>30)
+	neededFiles := uint64(256) + perDisk*uint64(len(c.DiskPaths())) + uint64(c.RAMBytes>>30)
 	switch {
-	case limit < need:
-		return fail(fmt.Sprintf("LimitNOFILE=%d, or ulimit -n %[1]d", max(65536, 1<<bits.Len64(need))),
-			"the limit is %d files, but a node of this size needs %d", limit, need)
+	case limit < neededFiles:
+		return fail(fmt.Sprintf("LimitNOFILE=%d, or ulimit -n %[1]d", max(65536, 1<<bits.Len64(neededFiles))),
+			"the limit is %d files, but a node of this size needs %d", limit, neededFiles)
 	case limit < recommendedOpenFiles:
 		return warn("LimitNOFILE=65536, or ulimit -n 65536", "the limit is %d files, enough for only a few clients",
 			limit)
@@ -444,11 +442,9 @@ func checkDiskSpace(_ context.Context, h *Host, c *config.Config, info dirInfo) 
 			verdict = warn
 		}
 
+		suggestedSize := strings.ReplaceAll(units.FormatBytes(bytesPerDisk>>20<<20), " ", "") // in whole MiB
 		return verdict(
-			fmt.Sprintf(
-				"lower nvme to %s or free space",
-				strings.ReplaceAll(units.FormatBytes(bytesPerDisk>>20<<20), " ", ""),
-			),
+			fmt.Sprintf("lower nvme to %s or free space", suggestedSize),
 			"%s has %s for the tier (%s already in use), nvme is %s",
 			info.path,
 			units.FormatBytes(bytesPerDisk),
@@ -469,7 +465,8 @@ func checkDirectIO(_ context.Context, h *Host, _ *config.Config, info dirInfo) f
 	return ok("%s (%s) supports O_DIRECT", info.path, info.fsType)
 }
 
-// slowDiskBytesPerSecond is the read speed below which recomputing may be faster.
+// slowDiskBytesPerSecond is the read speed below which recomputing a block may be faster than
+// loading it.
 const slowDiskBytesPerSecond = 500e6
 
 func checkDiskSpeed(ctx context.Context, h *Host, _ *config.Config, info dirInfo) finding {

@@ -128,7 +128,7 @@ func TestChecksDetectProblems(t *testing.T) {
 		noHugePages  = "MemAvailable: 33554432 kB\nHugePages_Total: 0\nHugePages_Free: 0\nHugepagesize: 2048 kB\n"
 	)
 
-	for _, c := range []struct {
+	for _, test := range []struct {
 		name    string
 		mutate  func(h *Host, c *config.Config) // introduces the problem into a good host and config
 		check   string                          // the name of the check to inspect
@@ -239,7 +239,7 @@ func TestChecksDetectProblems(t *testing.T) {
 			found: "cuda:0 to cuda:1", fix: "nvidia-smi topo",
 		},
 		{
-			name: "host device exceeds memory",
+			name: "emulated HBM exceeds memory",
 			mutate: func(h *Host, c *config.Config) {
 				c.HBMBytes = 30 << 30
 				c.Devices = []string{"host"}
@@ -256,7 +256,7 @@ func TestChecksDetectProblems(t *testing.T) {
 			found: "4.19.0 cannot seal", fix: "Linux 5.1",
 		},
 		{
-			name:   "no seals",
+			name:   "memory sealing is denied",
 			mutate: func(h *Host, _ *config.Config) { h.trySealing = func() error { return unix.EPERM } },
 			check:  "kernel", verdict: verdictFail,
 			found: "cannot be sealed", fix: "seccomp",
@@ -271,7 +271,7 @@ func TestChecksDetectProblems(t *testing.T) {
 			found: "512 MiB available", fix: "lower ram to 256MiB",
 		},
 		{
-			name: "cgroup of 2 GiB, pool of 8 GiB",
+			name: "cgroup limit of 2 GiB, ram of 8 GiB",
 			mutate: func(h *Host, c *config.Config) {
 				c.RAMBytes = 8 << 30
 				c.HugePages = false
@@ -287,7 +287,7 @@ func TestChecksDetectProblems(t *testing.T) {
 			found: "leaves 1 GiB of the 1.2 GiB needed; the RAM tier starts smaller", fix: "free some",
 		},
 		{
-			name:   "page cache",
+			name:   "page cache counts as free",
 			mutate: withCgroupUsage("17179869184\n", "active_file 1073741824\ninactive_file 2147483648\n"),
 			check:  "memory", verdict: verdictOK,
 			found: "leaves 3 GiB", fix: "",
@@ -316,7 +316,7 @@ func TestChecksDetectProblems(t *testing.T) {
 			found: "21000", fix: "",
 		},
 		{
-			name: "limit of a parent group",
+			name: "limit of a parent cgroup",
 			mutate: withCgroupFiles(map[string]string{
 				"proc/self/cgroup":             "0::/app/inner\n",
 				"sys/fs/cgroup/app/memory.max": "1073741825\n",
@@ -497,19 +497,21 @@ func TestChecksDetectProblems(t *testing.T) {
 			found: "unknown", fix: "mount /proc",
 		},
 	} {
-		t.Run(c.name, func(t *testing.T) {
+		t.Run(test.name, func(t *testing.T) {
 			h, cfg := goodHost(t), goodConfig()
-			c.mutate(h, cfg)
+			test.mutate(h, cfg)
 			for _, f := range runChecks(t.Context(), h, cfg, false) {
-				if f.Check != c.check {
+				if f.Check != test.check {
 					continue
 				}
-				if f.Verdict != c.verdict || !strings.Contains(f.Found, c.found) || !strings.Contains(f.Fix, c.fix) {
-					t.Errorf("got %+v, want verdict %s with finding %q and fix %q", f, c.verdict, c.found, c.fix)
+				textMatches := strings.Contains(f.Found, test.found) && strings.Contains(f.Fix, test.fix)
+				if f.Verdict != test.verdict || !textMatches {
+					t.Errorf("got %+v, want verdict %s with finding %q and fix %q",
+						f, test.verdict, test.found, test.fix)
 				}
 				return
 			}
-			t.Errorf("no check %q", c.check)
+			t.Errorf("no check %q", test.check)
 		})
 	}
 }

@@ -57,12 +57,8 @@ func (h *Host) FindDevices(c config.Config) (devices attach.Devices, _ error) {
 			found := report.Devices[spec.Ordinal]
 			d.UUID, d.NUMANode = found.UUID, h.numaNodeOf(found.PCIAddress)
 		case spec.Kind == config.DeviceCUDA && probeErr != nil:
-			return nil, fmt.Errorf(
-				"device %v: %w (run kvtier doctor for details): %w",
-				spec,
-				probeErr,
-				paging.ErrInvalid,
-			)
+			return nil, fmt.Errorf("device %v: %w (run kvtier doctor for details): %w",
+				spec, probeErr, paging.ErrInvalid)
 		case spec.Kind == config.DeviceCUDA:
 			return nil, fmt.Errorf("device %v does not exist: %d CUDA devices are visible: %w",
 				spec, len(report.Devices), paging.ErrInvalid)

@@ -31,8 +31,8 @@ func TestAutoWithoutCUDA(t *testing.T) {
 	}
 }
 
-// The fake machine has two L3 caches of 96 MiB. The result is four times the size of those that the
-// threads can use.
+// The fake machine has two L3 caches of 96 MiB. UncachedBytes assumes that each thread can use a
+// different cache, and returns four times the total size of the caches in use.
 func TestUncachedBytes(t *testing.T) {
 	const cpu = "sys/devices/system/cpu/"
 	files := fstest.MapFS{cpu + "cpu0/cache/index3/size": {Data: []byte("98304K\n")}}
@@ -40,13 +40,18 @@ func TestUncachedBytes(t *testing.T) {
 		files[fmt.Sprintf("%scpu%d/cache/index3/shared_cpu_list", cpu, i)] = &fstest.MapFile{Data: []byte(shared)}
 	}
 
-	for _, x := range []struct {
+	for _, test := range []struct {
 		files   fstest.MapFS
 		threads int
 		want    int64
-	}{{files, 1, 384 << 20}, {files, 2, 768 << 20}, {files, 4, 768 << 20}, {fstest.MapFS{}, 4, 0}} {
-		if got := (&Host{files: x.files}).UncachedBytes(x.threads); got != x.want {
-			t.Errorf("%d threads, %d files: %d bytes, want %d", x.threads, len(x.files), got, x.want)
+	}{
+		{files, 1, 384 << 20},
+		{files, 2, 768 << 20},
+		{files, 4, 768 << 20},
+		{fstest.MapFS{}, 4, 0}, // the cache size is unknown
+	} {
+		if got := (&Host{files: test.files}).UncachedBytes(test.threads); got != test.want {
+			t.Errorf("%d threads, %d files: %d bytes, want %d", test.threads, len(test.files), got, test.want)
 		}
 	}
 }

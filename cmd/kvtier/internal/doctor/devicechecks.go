@@ -16,8 +16,8 @@ import (
 	"github.com/kvtier/kvtier/server/config"
 )
 
-// minCompute is the lowest major compute capability that kvtier's CUDA kernels support.
-const minCompute = "8"
+// minComputeMajor is the lowest major compute capability that kvtier's CUDA kernels support.
+const minComputeMajor = "8"
 
 // requiresCUDA reports whether the node cannot start without a CUDA device.
 func requiresCUDA(c *config.Config) bool {
@@ -74,16 +74,8 @@ func checkCUDADevices(_ context.Context, h *Host, c *config.Config) finding {
 	configured, findErr := h.FindDevices(*c)
 	var names []string
 	for _, d := range r.Devices {
-		names = append(
-			names,
-			fmt.Sprintf(
-				"cuda:%d %s, %s, compute %s",
-				d.Ordinal,
-				d.Name,
-				units.FormatBytes(d.TotalBytes),
-				d.ComputeCapability,
-			),
-		)
+		names = append(names, fmt.Sprintf("cuda:%d %s, %s, compute %s",
+			d.Ordinal, d.Name, units.FormatBytes(d.TotalBytes), d.ComputeCapability))
 
 		// The HBM budget must fit only on the devices that the node would use.
 		used := slices.ContainsFunc(configured, func(x *attach.Device) bool {
@@ -97,9 +89,9 @@ func checkCUDADevices(_ context.Context, h *Host, c *config.Config) finding {
 		// The versions are compared as strings, which is valid only for one digit. A two-digit
 		// major version is always recent enough.
 		major, _, _ := strings.Cut(d.ComputeCapability, ".")
-		if (used || len(configured) == 0) && len(major) == 1 && major < minCompute {
+		if (used || len(configured) == 0) && len(major) == 1 && major < minComputeMajor {
 			return cudaUnavailable(c,
-				"use a device of compute "+minCompute+".0 or later (A100, A10, L4, H100 and newer)",
+				"use a device of compute "+minComputeMajor+".0 or later (A100, A10, L4, H100 and newer)",
 				"cuda:%d %s has compute %s, too old for the kernels", d.Ordinal, d.Name, d.ComputeCapability)
 		}
 
@@ -145,20 +137,20 @@ func checkPeerAccess(_ context.Context, h *Host, _ *config.Config) finding {
 		return ok("not needed: fewer than two CUDA devices")
 	}
 
-	var isolated []string
+	var unreachablePairs []string
 	for i, d := range r.Devices {
 		for j, canAccess := range d.Peers {
 			if i != j && !canAccess {
-				isolated = append(isolated, fmt.Sprintf("cuda:%d to cuda:%d", i, j))
+				unreachablePairs = append(unreachablePairs, fmt.Sprintf("cuda:%d to cuda:%d", i, j))
 			}
 		}
 	}
 
-	if len(isolated) > 0 {
+	if len(unreachablePairs) > 0 {
 		return warn(
 			"kvtier does not need it, but tensor parallelism does; see nvidia-smi topo -m, and check ACS and IOMMU settings",
 			"no peer access: %s",
-			strings.Join(isolated, ", "),
+			strings.Join(unreachablePairs, ", "),
 		)
 	}
 	return ok("enabled between all devices")

@@ -34,7 +34,7 @@ Each check reports ok, warn or fail, with a suggested fix. The exit code is 1 if
 			return err
 		}
 		effective := c.WithDefaults()
-		return printFindings(out, runChecks(cmd.Context(), LocalHost(), &effective, false))
+		return printFindings(out, runChecks(cmd.Context(), LocalHost(), &effective, false /* startupOnly */))
 	}
 	return cmd
 }
@@ -67,7 +67,7 @@ func printFindings(out *cli.Output, findings []finding) error {
 
 // Preflight runs the checks that must pass before a node starts, and logs relevant warnings.
 func Preflight(ctx context.Context, c config.Config, log *slog.Logger) error {
-	findings := runChecks(ctx, LocalHost(), new(c.WithDefaults()), true)
+	findings := runChecks(ctx, LocalHost(), new(c.WithDefaults()), true /* startupOnly */)
 	if err := startupError(findings); err != nil {
 		return err
 	}

@@ -21,7 +21,8 @@ import (
 	"github.com/kvtier/kvtier/paging/shm"
 )
 
-// Host gives access to the properties of a machine. Tests replace its fields.
+// Host gives the checks access to a machine's memory, limits, disks and GPUs. LocalHost returns the
+// real machine, and tests replace the fields to simulate others.
 type Host struct {
 	files         fs.FS // the root directory: /proc and /sys are read through it
 	uid           int
@@ -64,9 +65,9 @@ func LocalHost() *Host {
 			return unix.ByteSliceToString(u.Release[:]), err
 		},
 		statDir:     statDir,
-		tryDirectIO: tryDirect,
+		tryDirectIO: tryDirectIO,
 		diskSpeed:   measureDisk,
-		trySealing:  trySeals,
+		trySealing:  trySealing,
 		canCollapse: shm.CanCollapseHugePages,
 		probeCUDA:   probeCUDA,
 	}
@@ -125,8 +126,8 @@ func fsName(magic int64) string {
 	return fmt.Sprintf("%#x", magic)
 }
 
-// tryDirect writes one block with O_DIRECT to a temporary file.
-func tryDirect(dir string) error {
+// tryDirectIO writes one block with O_DIRECT to a temporary file.
+func tryDirectIO(dir string) error {
 	f, buf, err := openDirectTemp(dir, unix.O_RDWR, 4096)
 	if err != nil {
 		return err
@@ -204,8 +205,8 @@ func measureDisk(ctx context.Context, dir string) (write, read float64, err erro
 	return write, read, err
 }
 
-// trySeals creates a sealed memfd, as the RAM tier does.
-func trySeals() error {
+// trySealing creates a sealed memfd, as the RAM tier does.
+func trySealing() error {
 	fd, err := unix.MemfdCreate("kvtier-probe", unix.MFD_CLOEXEC|unix.MFD_ALLOW_SEALING)
 	if err != nil {
 		return fmt.Errorf("memfd_create: %w", err)
@@ -286,11 +287,11 @@ func (h *Host) cgroupLimits() (limits []memoryLimit) {
 // groupAndAncestorLimits returns the memory limits of a cgroup and of each of its ancestors.
 func (h *Host) groupAndAncestorLimits(layout cgroupLayout, group string) (limits []memoryLimit) {
 	for dir := path.Clean("/" + group); ; dir = path.Dir(dir) {
-		at := path.Join(layout.root, dir)
-		file := path.Join(at, layout.limitFile)
+		groupDir := path.Join(layout.root, dir)
+		file := path.Join(groupDir, layout.limitFile)
 		if limit, err := h.readInt(file); err == nil && limit < 1<<60 { // v1 reports "no limit" as a huge number
-			used, _ := h.readInt(path.Join(at, layout.usedFile))
-			used = max(0, used-h.pageCacheBytes(layout, at))
+			used, _ := h.readInt(path.Join(groupDir, layout.usedFile))
+			used = max(0, used-h.pageCacheBytes(layout, groupDir))
 			limits = append(limits, memoryLimit{"/" + file, limit, limit - used})
 		}
 
