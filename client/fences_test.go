@@ -187,6 +187,13 @@ func startDaemonWithHBM(t *testing.T) *servertest.Node {
 	return startDaemon(t, func(cfg *config.Config) { cfg.HBMBytes = 32 << 20 })
 }
 
+// awaitNoCalls waits until the node has no call in flight. A call counts until just after its
+// response is sent, so a test that waits for its next call to arrive could otherwise see this one.
+func awaitNoCalls(t *testing.T, n *servertest.Node) {
+	t.Helper()
+	testutil.Eventually(t, "earlier calls to end", func() bool { return n.Metrics().RPC.InFlight == 0 })
+}
+
 // The device is still writing the blocks when FetchInto is called, and reads them before the call
 // returns. Only the fences order these accesses.
 func TestFetchIntoBetweenFences(t *testing.T) {
@@ -210,6 +217,7 @@ func TestFetchIntoBetweenFences(t *testing.T) {
 
 	// The node must not copy before the engine's late write, nor signal before it has copied.
 	done := make(chan error, 1)
+	awaitNoCalls(t, n)
 	go func() {
 		got, err := e.fetchInto(hashes, e.fences.At(engineDone, 1), e.fences.At(nodeDone, 1))
 		if err == nil && got.UsableBlocks != fencedBlocks {
@@ -275,6 +283,7 @@ func TestCommitBetweenFences(t *testing.T) {
 	}
 
 	done := make(chan error, 1)
+	awaitNoCalls(t, n)
 	go func() {
 		out, err := reservation.Commit(t.Context(),
 			client.CommitOptions{Wait: e.fences.At(engineDone, 1), Signal: e.fences.At(nodeDone, 2)})
@@ -564,6 +573,7 @@ func TestSignalWaitsForNodeAfterDisconnect(t *testing.T) {
 	wait := e.fences.At(engineDone, 1)
 	wait.Timeout = time.Minute
 	results := make(chan error, 1)
+	awaitNoCalls(t, n)
 	go func() {
 		_, err := e.fetchInto(hashes, wait, e.fences.At(nodeDone, 1))
 		results <- err
@@ -607,6 +617,7 @@ func TestSignalIsRaisedWhenNodeExits(t *testing.T) {
 	wait := e.fences.At(neverRaised, 1)
 	wait.Timeout = time.Minute
 	results := make(chan error, 1)
+	awaitNoCalls(t, n)
 	go func() {
 		_, err := e.fetchInto(hashes, wait, e.fences.At(nodeDone, 1))
 		results <- err
@@ -742,8 +753,11 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 	// Fetch it again, into HBM.
 	lease, err := c.Fetch(t.Context(),
 		client.FetchRequest{Namespace: ns, Hashes: hashes, TargetTier: client.TierHBM, Timeout: 30 * time.Second})
-	if err != nil || lease.UsableBlocks != blocks {
-		t.Fatalf("got %d usable blocks, want 800; error: %v", lease.UsableBlocks, err)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if lease.UsableBlocks != blocks {
+		t.Fatalf("got %d usable blocks, want %d", lease.UsableBlocks, blocks)
 	}
 	err = errors.Join(verifyLease(lease, hashes, 1), lease.Release(t.Context()), region.Unregister(t.Context()))
 	if err != nil {

@@ -137,9 +137,11 @@ func TestStreamedMissHoldsNothing(t *testing.T) {
 	mustWrite(t, c, ns, hashes[:2])
 	for _, mode := range []client.Mode{client.ModePrefix, client.ModeSet} {
 		lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(2, 4), Mode: mode})
-		if err != nil || lease.ID != 0 || lease.UsableBlocks != 0 { // an empty lease needs no release
-			t.Errorf("mode %d: got lease %d of %d blocks, %v; want an empty lease",
-				mode, lease.ID, lease.UsableBlocks, err)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if lease.ID != 0 || lease.UsableBlocks != 0 { // an empty lease needs no release
+			t.Errorf("mode %d: got lease %d of %d blocks; want an empty lease", mode, lease.ID, lease.UsableBlocks)
 		}
 	}
 
