@@ -20,7 +20,7 @@ type Attention struct {
 	Layout
 
 	QHeads  int     // a multiple of KVHeads
-	Scale   float32 // score scale; 0 means 1/sqrt(HeadDim), which is wrong for MLA
+	Scale   float32 // score scale; 0 means 1/sqrt(HeadDim), which is wrong for latent attention (MLA)
 	Window  int     // attend to the last Window tokens only; 0 means all
 	SoftCap float32 // scores become SoftCap*tanh(score/SoftCap) after scaling; 0 means no cap
 	// Splits is the number of parallel parts per sequence (split-KV), which helps with a few long
@@ -41,8 +41,8 @@ type Attention struct {
 
 // Limits of one launch.
 const (
-	MaxSequences = 65535   // sequences: a grid dimension
-	MaxSplits    = 256     // parts of a sequence
+	MaxSequences = 65535   // the limit of a CUDA grid dimension
+	MaxSplits    = 256     // parallel parts of one sequence
 	MaxTableSize = 1 << 26 // entries of Table
 )
 
@@ -83,7 +83,7 @@ func (a *Attention) OutBytes() int64 {
 // counts once.
 func (a *Attention) KVBytes() int64 {
 	dims := a.HeadDim + a.ValueDim
-	if a.latent() {
+	if a.isLatent() {
 		dims = a.HeadDim
 	}
 	var tokens int64
@@ -119,7 +119,7 @@ func (a *Attention) validateScalars() error {
 		return attnErr("Scale", int64(a.Scale), "finite", ErrShape)
 	case a.Splits < 0 || a.Splits > MaxSplits:
 		return attnErr("Splits", int64(a.Splits), "0 to 256", ErrShape)
-	case a.Pages < 0 || a.Pages > math.MaxInt32 || int64(a.Pages) > maxPool/a.PageStride:
+	case a.Pages < 0 || a.Pages > math.MaxInt32 || int64(a.Pages) > maxPoolBytes/a.PageStride:
 		return attnErr("Pages", int64(a.Pages), "0 to 2^31-1, and at most 2^48 bytes", ErrShape)
 	case a.Pool%rowAlign != 0:
 		return attnErr("Pool", int64(a.Pool), "a multiple of 16", ErrAlign)
@@ -136,8 +136,8 @@ func (a *Attention) validateTable() error {
 	if batch > MaxSequences {
 		return attnErr("len(SeqLens)", int64(batch), "at most 65535", ErrShape)
 	}
-	if a.MaxPages < 0 || a.MaxPages > MaxTableSize || int64(len(a.Table)) != int64(batch)*int64(a.MaxPages) ||
-		len(a.Table) > MaxTableSize {
+	sizeInRange := a.MaxPages >= 0 && a.MaxPages <= MaxTableSize && len(a.Table) <= MaxTableSize
+	if !sizeInRange || int64(len(a.Table)) != int64(batch)*int64(a.MaxPages) {
 		return attnErr("len(Table)", int64(len(a.Table)), "len(SeqLens) rows of MaxPages, at most 2^26 entries",
 			ErrShape)
 	}
@@ -187,7 +187,7 @@ func (a *Attention) Spans(yield func(Span) bool) {
 			}
 
 			// In MLA, V is a prefix of the K row, so the K span already covers it.
-			if !a.latent() && !yield(Span{page + Addr(a.VOffset), vBytes, false}) {
+			if !a.isLatent() && !yield(Span{page + Addr(a.VOffset), vBytes, false}) {
 				return
 			}
 		}

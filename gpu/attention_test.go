@@ -67,7 +67,7 @@ func TestAttentionRejectsInvalidFields(t *testing.T) {
 	a := smallAttention()
 	a.Table[0], a.Window = 99, 4 // entries before the window are not validated
 	if err := a.Validate(); err != nil {
-		t.Errorf("table entry before the window: %v", err)
+		t.Errorf("invalid table entry before the window: got %v, want no error", err)
 	}
 }
 
@@ -125,7 +125,7 @@ func TestSpansCoverEveryRow(t *testing.T) {
 		spans = append(spans, s)
 	}
 
-	covered := func(addr Addr, n int64) bool {
+	isCovered := func(addr Addr, n int64) bool {
 		for _, s := range spans {
 			if addr >= s.Addr && addr+Addr(n) <= s.Addr+Addr(s.Bytes) {
 				return true
@@ -138,14 +138,14 @@ func TestSpansCoverEveryRow(t *testing.T) {
 		for i := range int(n) {
 			for h := range a.KVHeads {
 				k, v := a.Row(a.Table[b*a.MaxPages+i/a.Tokens], i%a.Tokens, h)
-				if !covered(a.Pool+Addr(k), 256) || !covered(a.Pool+Addr(v), 256) {
+				if !isCovered(a.Pool+Addr(k), 256) || !isCovered(a.Pool+Addr(v), 256) {
 					t.Fatalf("row of sequence %d token %d head %d not in a span", b, i, h)
 				}
 			}
 		}
 	}
 
-	if !covered(a.Q, a.QBytes()) || !covered(a.Out, a.OutBytes()) {
+	if !isCovered(a.Q, a.QBytes()) || !isCovered(a.Out, a.OutBytes()) {
 		t.Error("Q or Out not in a span")
 	}
 }

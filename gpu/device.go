@@ -63,7 +63,7 @@ type Device interface {
 	// Alloc allocates device memory, aligned to at least 256 bytes. Pool and Shared memory is
 	// zeroed and rounded up to Info.GranuleBytes. Private memory is uninitialized. It returns
 	// ErrNoMemory if the device is full.
-	Alloc(size int64, use AllocKind) (Mem, error)
+	Alloc(size int64, kind AllocKind) (Mem, error)
 
 	// Import maps memory that another process exported. size must be the exporter's Mem.Size. The
 	// caller keeps f, and the memory outlives its exporter.
@@ -101,7 +101,7 @@ type Mem interface {
 }
 
 // Space is a device address range into which imports are mapped at fixed offsets. One block table
-// can then address a pool's extents and the device staging after them.
+// can then address several allocations, such as those of a pool and an engine's staging memory.
 type Space interface {
 	Addr() Addr
 	// Import is like Device.Import, but maps at Addr() + at, a multiple of Info.GranuleBytes.
@@ -113,11 +113,11 @@ type Space interface {
 }
 
 // ValidateMapping checks the alignment and bounds of a Space.Import. Device implementations call it.
-func ValidateMapping(space, at, size, granule int64) error {
+func ValidateMapping(spaceBytes, at, size, granule int64) error {
 	if size <= 0 || size%granule != 0 {
 		return &ArgError{Op: "import", Arg: "size", Got: size, Want: "the exporter's Mem.Size"}
 	}
-	if at < 0 || at%granule != 0 || at > space-size {
+	if at < 0 || at%granule != 0 || at > spaceBytes-size {
 		return &ArgError{Op: "import", Arg: "at", Got: at, Want: "a multiple of Info.GranuleBytes inside the space"}
 	}
 	return nil
@@ -145,7 +145,7 @@ func ValidateCopies(batch []Copy) error {
 		}
 
 		// Rule out address overflow first, because the overlap check below depends on these sums.
-		if n := Addr(c.Bytes); n > maxPool || c.Src+n < c.Src || c.Dst+n < c.Dst {
+		if n := Addr(c.Bytes); n > maxPoolBytes || c.Src+n < c.Src || c.Dst+n < c.Dst {
 			return &FaultError{Op: "copy", Addr: c.Src, Bytes: c.Bytes}
 		}
 		if c.Dst < c.Src+Addr(c.Bytes) && c.Src < c.Dst+Addr(c.Bytes) {

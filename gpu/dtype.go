@@ -100,12 +100,14 @@ func halfToFloat(h uint16) float32 {
 	exp := uint32(h >> 10 & 0x1f)
 	frac := uint32(h & 0x3ff)
 	switch exp {
-	case 0x1f:
+	case 0x1f: // infinity or NaN
 		return math.Float32frombits(sign | 0x7f800000 | frac<<13)
 	case 0: // zero or subnormal: frac * 2^-24 is exact in float32
 		f := math.Float32bits(float32(frac) * (1.0 / (1 << 24)))
 		return math.Float32frombits(sign | f)
 	}
+
+	// The exponent's bias grows by 112, from 15 to 127.
 	return math.Float32frombits(sign | (exp+112)<<23 | frac<<13)
 }
 
@@ -123,5 +125,7 @@ func floatToHalf(v float32) uint16 {
 		f := math.Float32frombits(magnitude)
 		return sign | uint16(math.RoundToEven(float64(f)*(1<<24)))
 	}
+
+	// Rebias the exponent from 127 to 15, and round away the low 13 bits with ties to even.
 	return sign | uint16((magnitude-0x38000000+0xfff+magnitude>>13&1)>>13)
 }

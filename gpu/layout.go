@@ -13,8 +13,8 @@ type Layout struct {
 	Tokens  int // per page: 16 to 256, a multiple of 16
 	KVHeads int
 	HeadDim int // elements of a K row and of a query row
-	// ValueDim is the length of a V or output row. It equals HeadDim, except in MLA, where V is a
-	// prefix of the K row.
+	// ValueDim is the length of a V or output row. It equals HeadDim, except in multi-head latent
+	// attention (MLA), where V is a prefix of the K row.
 	ValueDim int
 
 	PageStride, KOffset, VOffset, TokenStride, HeadStride int64
@@ -24,7 +24,8 @@ type Layout struct {
 	PageBytes int64
 }
 
-// NHD is [page][K|V][token][head][dim], as FlashInfer and FlashAttention read it.
+// NHD is [page][K|V][token][head][dim], as FlashInfer and FlashAttention read it. The name
+// gives the order of the dimensions: N tokens, H heads and D elements.
 func NHD(t DType, tokens, kvHeads, dim int) Layout {
 	row := int64(dim * t.Size())
 	plane := row * int64(tokens) * int64(kvHeads)
@@ -57,8 +58,8 @@ func Latent(t DType, tokens, rank, rope int) Layout {
 		PageStride: row * int64(tokens), TokenStride: row, HeadStride: row}
 }
 
-// latent reports whether V is the leading part of the K row.
-func (l *Layout) latent() bool { return l.ValueDim != l.HeadDim }
+// isLatent reports whether V is the leading part of the K row.
+func (l *Layout) isLatent() bool { return l.ValueDim != l.HeadDim }
 
 // The supported MLA shape, used by DeepSeek V2, V3 and Kimi K2.
 const (
@@ -90,10 +91,10 @@ func (l *Layout) Validate() error {
 }
 
 const (
-	rowAlign  = 16      // kernels load 16 bytes at a time
-	maxStride = 1 << 40 // keeps every sum of products below 2^63
-	maxPool   = 1 << 48
-	maxHeads  = 1024
+	rowAlign     = 16      // kernels load 16 bytes at a time
+	maxStride    = 1 << 40 // keeps every sum of products below 2^63
+	maxPoolBytes = 1 << 48
+	maxHeads     = 1024
 )
 
 func (l *Layout) validateShape() error {
@@ -107,8 +108,9 @@ func (l *Layout) validateShape() error {
 		return layoutErr("KVHeads", int64(l.KVHeads), "1 to 1024", ErrShape)
 	}
 
-	if l.latent() {
-		if l.HeadDim != LatentRank+LatentRope || l.ValueDim != LatentRank || l.KVHeads != 1 || l.VOffset != l.KOffset {
+	if l.isLatent() {
+		hasLatentDims := l.HeadDim == LatentRank+LatentRope && l.ValueDim == LatentRank
+		if !hasLatentDims || l.KVHeads != 1 || l.VOffset != l.KOffset {
 			return layoutErr("ValueDim", int64(l.ValueDim),
 				"HeadDim, or 512 with HeadDim 576, one head and VOffset = KOffset (MLA)", ErrShape)
 		}
@@ -143,15 +145,15 @@ func (l *Layout) validateStrides() error {
 	if innerCount > 1 && inner < row {
 		return layoutErr(innerName, inner, fmt.Sprintf("at least a row of %d bytes", row), ErrStride)
 	}
-	if need := inner*(innerCount-1) + row; outerCount > 1 && outer < need {
-		return layoutErr(outerName, outer, fmt.Sprintf("at least %d bytes", need), ErrStride)
+	if minBytes := inner*(innerCount-1) + row; outerCount > 1 && outer < minBytes {
+		return layoutErr(outerName, outer, fmt.Sprintf("at least %d bytes", minBytes), ErrStride)
 	}
 	if err := l.validatePage(); err != nil {
 		return err
 	}
 
 	// K and V must be distinct rows, except in MLA.
-	if d := l.VOffset - l.KOffset; !l.latent() && d > -row && d < row {
+	if d := l.VOffset - l.KOffset; !l.isLatent() && d > -row && d < row {
 		return layoutErr("VOffset", l.VOffset,
 			fmt.Sprintf("at least a row of %d bytes away from KOffset %d", row, l.KOffset), ErrStride)
 	}
@@ -173,8 +175,8 @@ func (l *Layout) validatePage() error {
 		bytes = l.PageBytes
 	}
 
-	if need := l.rowsBytes(l.HeadDim); bytes < need {
-		return layoutErr(name, bytes, fmt.Sprintf("at least %d bytes", need), ErrStride)
+	if minBytes := l.rowsBytes(l.HeadDim); bytes < minBytes {
+		return layoutErr(name, bytes, fmt.Sprintf("at least %d bytes", minBytes), ErrStride)
 	}
 	return nil
 }
@@ -186,8 +188,8 @@ func (l *Layout) rowsBytes(dim int) int64 {
 
 // Row returns the pool offsets of a token's K and V rows.
 func (l *Layout) Row(page int32, token, head int) (k, v int64) {
-	at := int64(page)*l.PageStride + int64(token)*l.TokenStride + int64(head)*l.HeadStride
-	return at + l.KOffset, at + l.VOffset
+	offset := int64(page)*l.PageStride + int64(token)*l.TokenStride + int64(head)*l.HeadStride
+	return offset + l.KOffset, offset + l.VOffset
 }
 
 // PoolBytes returns the size of a pool with the given number of pages.

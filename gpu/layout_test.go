@@ -24,7 +24,7 @@ func TestLayoutsOfEnginesAreValid(t *testing.T) {
 	}
 }
 
-// checkRows verifies that the rows of two pages do not overlap or exceed PoolBytes.
+// checkRows verifies that the rows of two pages cover PoolBytes exactly, with no overlap or gap.
 func checkRows(t *testing.T, name string, l Layout) {
 	t.Helper()
 	if err := l.Validate(); err != nil {
@@ -32,7 +32,7 @@ func checkRows(t *testing.T, name string, l Layout) {
 	}
 
 	seen := make([]bool, l.PoolBytes(2))
-	mark := func(offset int64, dim int) {
+	markRow := func(offset int64, dim int) {
 		for i := offset; i < offset+int64(dim*l.Type.Size()); i++ {
 			if seen[i] {
 				t.Fatalf("%s %+v: byte %d belongs to two rows", name, l, i)
@@ -45,9 +45,9 @@ func checkRows(t *testing.T, name string, l Layout) {
 		for token := range l.Tokens {
 			for head := range l.KVHeads {
 				k, v := l.Row(page, token, head)
-				mark(k, l.HeadDim)
-				if !l.latent() {
-					mark(v, l.ValueDim)
+				markRow(k, l.HeadDim)
+				if !l.isLatent() {
+					markRow(v, l.ValueDim)
 				}
 			}
 		}
@@ -79,15 +79,15 @@ func TestLayoutRejectsInvalidFields(t *testing.T) {
 		"tokens 20":  {func(l *Layout) { l.Tokens = 20 }, ErrShape},
 		"tokens 512": {func(l *Layout) { l.Tokens = 512 }, ErrShape},
 		"no heads":   {func(l *Layout) { l.KVHeads = 0 }, ErrShape},
-		"no stride": {func(l *Layout) {
+		"PageBytes with a zero PageStride": {func(l *Layout) {
 			l.PageBytes = l.PageStride
 			l.PageStride = 0
 		}, ErrStride},
-		"short page": {func(l *Layout) {
+		"PageBytes too small for the rows": {func(l *Layout) {
 			l.PageBytes = 256
 			l.PageStride = 4096
 		}, ErrStride},
-		"negative page": {func(l *Layout) { l.PageBytes = -16 }, ErrStride},
+		"negative PageBytes": {func(l *Layout) { l.PageBytes = -16 }, ErrStride},
 		"head dim 80": {func(l *Layout) {
 			l.HeadDim = 80
 			l.ValueDim = 80
@@ -113,7 +113,7 @@ func TestLayoutRejectsInvalidFields(t *testing.T) {
 	l := HND(BF16, 64, 8, 128)
 	l.TokenStride -= 16
 	if err := l.Validate(); !errors.Is(err, ErrStride) {
-		t.Errorf("HND with a short token stride: %v", err)
+		t.Errorf("HND with a short token stride: got %v, want ErrStride", err)
 	}
 
 	l = Latent(BF16, 64, 512, 64)

@@ -25,18 +25,18 @@ func (p *PageSum) Name() string { return PageSumKernel }
 // Validate reports the first bad argument as an *ArgError.
 func (p *PageSum) Validate() error {
 	if len(p.Pages) > MaxBatch {
-		return sumErr("len(Pages)", int64(len(p.Pages)), "at most 65536", ErrShape)
+		return pageSumErr("len(Pages)", int64(len(p.Pages)), "at most 65536", ErrShape)
 	}
 	if p.Bytes <= 0 || p.Bytes > MaxPageBytes || p.Bytes%rowAlign != 0 {
-		return sumErr("Bytes", p.Bytes, "a multiple of 16 from 16 to 2^30", ErrShape)
+		return pageSumErr("Bytes", p.Bytes, "a multiple of 16 from 16 to 2^30", ErrShape)
 	}
 	if p.Out%8 != 0 {
-		return sumErr("Out", int64(p.Out), "a multiple of 8", ErrAlign)
+		return pageSumErr("Out", int64(p.Out), "a multiple of 8", ErrAlign)
 	}
 
-	for _, at := range p.Pages {
-		if at%rowAlign != 0 {
-			return sumErr("Pages", int64(min(at, math.MaxInt64)), "multiples of 16", ErrAlign)
+	for _, page := range p.Pages {
+		if page%rowAlign != 0 {
+			return pageSumErr("Pages", int64(min(page, math.MaxInt64)), "multiples of 16", ErrAlign)
 		}
 	}
 	return nil
@@ -47,13 +47,13 @@ func (p *PageSum) Spans(yield func(Span) bool) {
 	if len(p.Pages) == 0 || !yield(Span{p.Out, int64(len(p.Pages)) * 8, true}) {
 		return
 	}
-	for _, at := range p.Pages {
-		if !yield(Span{at, p.Bytes, false}) {
+	for _, page := range p.Pages {
+		if !yield(Span{page, p.Bytes, false}) {
 			return
 		}
 	}
 }
 
-func sumErr(arg string, got int64, want string, class error) error {
+func pageSumErr(arg string, got int64, want string, class error) error {
 	return &ArgError{Op: PageSumKernel, Arg: arg, Got: got, Want: want, Err: class}
 }

@@ -24,18 +24,18 @@ func TestRangesMatchPerByteModel(t *testing.T) {
 		mem := fakeMem{Addr(rng.IntN(200)), int64(1 + rng.IntN(20))}
 		switch rng.IntN(3) {
 		case 0: // insert
-			free := true
+			isFree := true
 			for i := range Addr(mem.size) {
 				_, taken := owner[mem.addr+i]
-				free = free && !taken
+				isFree = isFree && !taken
 			}
 
-			if ranges.IsFree(mem.addr, mem.size) != free || ranges.Insert(mem) != free {
-				t.Fatalf("insert %v into %v: want %v", mem, ranges, free)
+			if ranges.IsFree(mem.addr, mem.size) != isFree || ranges.Insert(mem) != isFree {
+				t.Fatalf("insert %v into %v: want %v", mem, ranges, isFree)
 			}
 
 			for i := range Addr(mem.size) {
-				if free {
+				if isFree {
 					owner[mem.addr+i] = mem
 				}
 			}

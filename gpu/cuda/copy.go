@@ -25,14 +25,14 @@ func (s *stream) Copy(batch []gpu.Copy) error {
 	switch {
 	case len(batch) > 1 && suitsCopyKernel(batch, s.dev.kernelPageBytes):
 		need := cost{operations: 2, scratch: 16 * len(batch)} // upload two addresses per copy, then launch
-		return s.submit("copy", copySpans(batch), need, func() error { return s.copyByKernel(batch) })
+		return s.submit("copy", copySpans(batch), need, func() error { return s.copyByKernelLocked(batch) })
 	case s.dev.hasHostToHost(batch):
 		return s.copyHostToHost(batch)
-	case len(batch) > 1 && s.dev.batch:
-		return s.copyParts(batch, maxCopiesPerCall, s.copyByDriver)
+	case len(batch) > 1 && s.dev.useBatchCopy:
+		return s.copyInParts(batch, maxCopiesPerCall, s.copyByDriverLocked)
 	}
 
-	return s.copyParts(batch, 1, func(one []gpu.Copy) error {
+	return s.copyInParts(batch, 1, func(one []gpu.Copy) error {
 		return s.dev.lib.call(memcpyAsync, uintptr(one[0].Dst), uintptr(one[0].Src), uintptr(one[0].Bytes), s.handle)
 	})
 }
@@ -43,11 +43,11 @@ func (d *Device) hasHostToHost(batch []gpu.Copy) bool {
 	defer d.mu.Unlock()
 	return slices.ContainsFunc(batch, func(c gpu.Copy) bool {
 		src, ok := d.mems.Find(c.Src, c.Bytes)
-		if !ok || !src.registered() {
+		if !ok || !src.isRegistered() {
 			return false
 		}
 		dst, ok := d.mems.Find(c.Dst, c.Bytes)
-		return ok && dst.registered()
+		return ok && dst.isRegistered()
 	})
 }
 
@@ -86,7 +86,7 @@ func (s *stream) copyHostToHost(batch []gpu.Copy) error {
 				},
 			}
 			need := cost{operations: 2, scratch: 16}
-			err := s.submit("copy", copySpans(part), need, func() error { return s.copyByKernel(part) })
+			err := s.submit("copy", copySpans(part), need, func() error { return s.copyByKernelLocked(part) })
 			if err != nil {
 				return err
 			}
@@ -129,8 +129,8 @@ func copySpans(batch []gpu.Copy) func(yield func(gpu.Span) bool) {
 	}
 }
 
-// copyParts validates the whole batch and then queues it n copies at a time.
-func (s *stream) copyParts(batch []gpu.Copy, n int, queue func(part []gpu.Copy) error) error {
+// copyInParts validates the whole batch and then queues it n copies at a time.
+func (s *stream) copyInParts(batch []gpu.Copy, n int, queue func(part []gpu.Copy) error) error {
 	if len(batch) > n {
 		if err := s.dev.checkSpans("copy", copySpans(batch)); err != nil {
 			return err
@@ -138,12 +138,8 @@ func (s *stream) copyParts(batch []gpu.Copy, n int, queue func(part []gpu.Copy) 
 	}
 
 	for part := range slices.Chunk(batch, n) {
-		err := s.submit(
-			"copy",
-			copySpans(part),
-			cost{operations: int64(len(part))},
-			func() error { return queue(part) },
-		)
+		need := cost{operations: int64(len(part))}
+		err := s.submit("copy", copySpans(part), need, func() error { return queue(part) })
 		if err != nil {
 			return err
 		}
@@ -151,8 +147,8 @@ func (s *stream) copyParts(batch []gpu.Copy, n int, queue func(part []gpu.Copy) 
 	return nil
 }
 
-// copyByKernel queues one launch of the copy kernel. It must run inside submit.
-func (s *stream) copyByKernel(batch []gpu.Copy) error {
+// copyByKernelLocked queues one launch of the copy kernel. It must run inside submit.
+func (s *stream) copyByKernelLocked(batch []gpu.Copy) error {
 	// Upload the source and destination address lists, then launch over them.
 	listBytes := 8 * len(batch)
 	buf := s.allocScratchLocked(2 * listBytes)
@@ -170,7 +166,8 @@ func (s *stream) copyByKernel(batch []gpu.Copy) error {
 	n := uint32(len(batch))
 	bytes := uint32(batch[0].Bytes)
 	threads := min(256, (bytes/16+31)/32*32) // one per 16 bytes, rounded up to whole warps
-	return s.launchLocked("kv_copy_pages", [3]uint32{min(n, uint32(4*s.dev.info.ComputeUnits)), 1, 1}, threads,
+	grid := [3]uint32{min(n, uint32(4*s.dev.info.ComputeUnits)), 1, 1}
+	return s.launchLocked("kv_copy_pages", grid, threads,
 		unsafe.Pointer(&src), unsafe.Pointer(&dst), unsafe.Pointer(&n), unsafe.Pointer(&bytes))
 }
 
@@ -184,8 +181,8 @@ type copyAttributes struct {
 // accessOrderStream is CU_MEMCPY_SRC_ACCESS_ORDER_STREAM.
 const accessOrderStream = 1
 
-// copyByDriver queues the batch with one cuMemcpyBatchAsync call. It must run inside submit.
-func (s *stream) copyByDriver(batch []gpu.Copy) error {
+// copyByDriverLocked queues the batch with one cuMemcpyBatchAsync call. It must run inside submit.
+func (s *stream) copyByDriverLocked(batch []gpu.Copy) error {
 	// The driver takes the batch as three parallel arrays.
 	dst := make([]uint64, len(batch))
 	src := make([]uint64, len(batch))

@@ -16,8 +16,8 @@ import (
 	"github.com/kvtier/kvtier/gpu/gputest"
 )
 
-// pageSum is an independent implementation of the page checksum's definition.
-func pageSum(page []byte) uint64 {
+// referencePageSum is an independent implementation of the page checksum's definition.
+func referencePageSum(page []byte) uint64 {
 	var sums []byte
 	for n := uint64(len(page)); len(page) > 0; {
 		chunk := page[:min(gpu.ChunkBytes, len(page))]
@@ -37,7 +37,7 @@ func TestDeviceOnStub(t *testing.T) {
 	// openStubForSuite checks for leaks.
 	target := gputest.Target{
 		Open:       openStubForSuite,
-		Checksum:   pageSum,
+		Checksum:   referencePageSum,
 		Lazy:       true,
 		Tolerance:  1e-5,
 		Operations: 100_000,
@@ -50,7 +50,7 @@ func TestDeviceOnStub(t *testing.T) {
 
 // Runs the conformance suite on a driver without batched copies.
 func TestDeviceWithoutBatchCopies(t *testing.T) {
-	target := gputest.Target{Checksum: pageSum, Lazy: true, Tolerance: 1e-5, Operations: 2000}
+	target := gputest.Target{Checksum: referencePageSum, Lazy: true, Tolerance: 1e-5, Operations: 2000}
 	target.Open = func(t *testing.T) gpu.Device {
 		stubReset()
 		stubSet("batch", 0)
@@ -67,7 +67,7 @@ func TestDeviceWithoutBatchCopies(t *testing.T) {
 // Runs the conformance suite on a device that only supports legacy IPC handles.
 func TestDeviceWithLegacyHandles(t *testing.T) {
 	target := gputest.Target{
-		Checksum:             pageSum,
+		Checksum:             referencePageSum,
 		Lazy:                 true,
 		Tolerance:            1e-5,
 		Operations:           2000,
@@ -86,7 +86,7 @@ func TestDeviceWithLegacyHandles(t *testing.T) {
 	gputest.Run(t, target)
 }
 
-// Invalid and mismatched handles are rejected.
+// Import rejects a file that does not contain a legacy IPC handle.
 func TestLegacyHandleRefused(t *testing.T) {
 	stubReset()
 	stubSet("vmm", 0)
@@ -115,8 +115,8 @@ func TestLegacyHandleRefused(t *testing.T) {
 	checkLeaks(t)
 }
 
-// Engine tensors arrive as IPC handles even on VMM devices. Two regions of one allocation share a
-// mapping until both are freed.
+// Engine tensors arrive as IPC handles even on devices with virtual memory management (VMM). Two
+// imports of one allocation share a mapping until both are freed.
 func TestTensorByHandle(t *testing.T) {
 	d := openStub(t)
 	s, err := d.NewStream()
@@ -169,8 +169,8 @@ func TestTensorByHandle(t *testing.T) {
 
 	// A file that overstates the size must be rejected; an out-of-bounds copy would kill the
 	// context.
-	long := binary.LittleEndian.AppendUint64(nil, size+1)
-	if _, err := f.WriteAt(long, int64(len(ipcMagic))); err != nil {
+	overstatedSize := binary.LittleEndian.AppendUint64(nil, size+1)
+	if _, err := f.WriteAt(overstatedSize, int64(len(ipcMagic))); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := d.Import(f, size+1, gpu.ReadWrite); !errors.Is(err, gpu.ErrArgument) {
@@ -218,10 +218,11 @@ func TestUnalignedCopyWithinHost(t *testing.T) {
 	}
 }
 
-// A long batch refills the driver's queue before it drains, with and without batched copies.
+// During a long batch, the stream refills the driver's queue before that queue runs empty. This holds
+// with and without batched copies.
 func TestLongBatchLeavesNoGap(t *testing.T) {
 	// Batched copies are used with compute capability 9, but not with 10.
-	for compute, calls := range map[int]int{9: 40, 10: 0} {
+	for compute, wantBatchCalls := range map[int]int{9: 40, 10: 0} {
 		stubReset()
 		stubSet("compute", compute)
 		d, err := Open(Config{Library: stub.path, KernelPageBytes: -1})
@@ -239,7 +240,7 @@ func TestLongBatchLeavesNoGap(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		stubSet("pace", 50)
+		stubSet("pace", 50) // the stream completes 50 operations per query
 		before := stubCount("idle streams")
 		if err := s.Copy(slices.Repeat([]gpu.Copy{{Dst: m.Addr(), Src: m.Addr() + 16, Bytes: 16}}, 5000)); err != nil {
 			t.Fatal(err)
@@ -248,8 +249,8 @@ func TestLongBatchLeavesNoGap(t *testing.T) {
 			t.Errorf("compute %d: the stream was idle %d times, want only once, at the start", compute, n)
 		}
 
-		if n := stubCount("cuMemcpyBatchAsync"); n != calls {
-			t.Errorf("compute %d: %d batch copies, want %d", compute, n, calls)
+		if n := stubCount("cuMemcpyBatchAsync"); n != wantBatchCalls {
+			t.Errorf("compute %d: %d batch copies, want %d", compute, n, wantBatchCalls)
 		}
 		if err := errors.Join(gpu.Sync(t.Context(), s), m.Free(), s.Close(), d.Close()); err != nil {
 			t.Error(err)

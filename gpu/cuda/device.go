@@ -20,12 +20,12 @@ import (
 // free memory that queued work still uses.
 type Device struct {
 	// Constant.
-	lib    *library
-	device int32
-	ctx    uintptr
-	info   gpu.Info
-	vmm    bool // pools use the virtual memory management (VMM) API
-	batch  bool // cuMemcpyBatchAsync is used
+	lib          *library
+	device       int32
+	ctx          uintptr
+	info         gpu.Info
+	useVMM       bool // pools use the virtual memory management (VMM) API
+	useBatchCopy bool // cuMemcpyBatchAsync is used
 
 	kernelPageBytes int64 // Config.KernelPageBytes
 
@@ -34,41 +34,41 @@ type Device struct {
 	// mu guards all device and stream state. Only non-blocking driver calls run under it. Calls
 	// that may synchronize the device (allocation, free, module load) use inContextUnlocked, because the
 	// device may be waiting for a signal from this process.
-	mu           sync.Mutex
-	waiting      int // calls inside inContextUnlocked
-	closed       bool
-	lost         error // set once the device has failed; never cleared
-	mems         gpu.Ranges[*mem]
-	streams      map[*stream]struct{}
-	spaces       map[*space]struct{}
-	events       []uintptr  // reusable events
-	spareScratch []*scratch // scratch buffers of closed streams
-	modules      map[string]uintptr
-	functions    map[string]uintptr
+	mu            sync.Mutex
+	blockingCalls int // calls inside inContextUnlocked
+	closed        bool
+	lost          error // set once the device has failed; never cleared
+	mems          gpu.Ranges[*mem]
+	streams       map[*stream]struct{}
+	spaces        map[*space]struct{}
+	events        []uintptr  // reusable events
+	spareScratch  []*scratch // scratch buffers of closed streams
+	modules       map[string]uintptr
+	functions     map[string]uintptr
 }
 
 // Open opens a device. It returns gpu.ErrNoDevice if the driver or device is missing, and
 // gpu.ErrDriver if the driver is too old or rejects the kernels.
 func Open(cfg Config) (gpu.Device, error) {
-	lib, err := load(cfg.Library)
+	lib, err := loadLibrary(cfg.Library)
 	if err != nil {
 		return nil, err
 	}
 
-	report, device, err := lib.describe(cfg.Ordinal)
+	report, device, err := lib.describeDevice(cfg.Ordinal)
 	if err != nil {
 		return nil, err
 	}
 
 	d := &Device{
-		lib:       lib,
-		device:    device,
-		vmm:       report.VMM && report.PosixFD,
-		batch:     report.BatchCopies,
-		streams:   map[*stream]struct{}{},
-		spaces:    map[*space]struct{}{},
-		modules:   map[string]uintptr{},
-		functions: map[string]uintptr{},
+		lib:          lib,
+		device:       device,
+		useVMM:       report.VMM && report.PosixFD,
+		useBatchCopy: report.BatchCopies,
+		streams:      map[*stream]struct{}{},
+		spaces:       map[*space]struct{}{},
+		modules:      map[string]uintptr{},
+		functions:    map[string]uintptr{},
 	}
 
 	d.kernelPageBytes = cfg.KernelPageBytes
@@ -94,7 +94,7 @@ func Open(cfg Config) (gpu.Device, error) {
 
 	// The allocation granule comes from the driver if pools use the VMM API.
 	d.info.GranuleBytes = legacyGranule
-	if d.vmm {
+	if d.useVMM {
 		err = d.inContext(d.queryGranularity)
 	}
 
@@ -134,11 +134,11 @@ func (d *Device) inContext(f func() error) error {
 
 // inContextUnlocked is like inContext, but releases d.mu while f runs. d.mu must be held.
 func (d *Device) inContextUnlocked(f func() error) error {
-	d.waiting++
+	d.blockingCalls++
 	d.mu.Unlock()
 	err := d.inContext(f)
 	d.mu.Lock()
-	d.waiting--
+	d.blockingCalls--
 	return err
 }
 
@@ -174,7 +174,8 @@ func (d *Device) loadKernels(module string, names ...string) error {
 		return nil
 	}
 
-	// Respect the lock order, then recheck each kernel.
+	// loadMu must be acquired before mu. Another caller may load a kernel while mu is released, so
+	// each one is checked again below.
 	d.mu.Unlock()
 	d.loadMu.Lock()
 	defer d.loadMu.Unlock()
@@ -195,14 +196,9 @@ func (d *Device) loadKernels(module string, names ...string) error {
 				if err != nil {
 					return err
 				}
-				err = d.lib.call(
-					moduleLoad,
-					uintptr(unsafe.Pointer(&moduleHandle)),
-					uintptr(unsafe.Pointer(&text[0])),
-					0,
-					0,
-					0,
-				)
+				// The last three arguments pass no JIT options.
+				err = d.lib.call(moduleLoad,
+					uintptr(unsafe.Pointer(&moduleHandle)), uintptr(unsafe.Pointer(&text[0])), 0, 0, 0)
 				if err != nil {
 					return fmt.Errorf("%w: module %s: %w", gpu.ErrDriver, module, err)
 				}
@@ -243,7 +239,7 @@ func (d *Device) Stats() gpu.Stats {
 
 	s := gpu.Stats{Streams: len(d.streams), Spaces: len(d.spaces), UnfinishedWork: d.unfinishedLocked()}
 	for _, m := range d.mems {
-		if m.registered() {
+		if m.isRegistered() {
 			s.Registered++
 			continue
 		}
@@ -302,7 +298,7 @@ func (d *Device) Close() error {
 	}
 
 	// Refuse to close while queued work or a blocking driver call may still use the resources.
-	if n := d.unfinishedLocked() + d.waiting; n > 0 {
+	if n := d.unfinishedLocked() + d.blockingCalls; n > 0 {
 		return fmt.Errorf("%w: %d operations", gpu.ErrBusy, n)
 	}
 
@@ -325,7 +321,7 @@ func (d *Device) Close() error {
 
 		for _, m := range d.mems {
 			m.freed = true
-			for range max(1, m.opens) {
+			for range max(1, m.ipcImports) {
 				errs = append(errs, m.release())
 			}
 		}
@@ -354,7 +350,9 @@ func (d *Device) Close() error {
 	d.spaces = nil
 	d.events = nil
 	d.spareScratch = nil
-	if d.lost != nil { // driver errors are expected, so only report leaks
+	// On a lost device, driver errors are expected. Drop the last two entries, which hold them, and
+	// report only leaks.
+	if d.lost != nil {
 		return errors.Join(errs[:len(errs)-2]...)
 	}
 	return errors.Join(errs...)

@@ -72,29 +72,29 @@ func TestDriverTooOld(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	old := filepath.Join(t.TempDir(), "libcuda.so.1")
-	err = os.WriteFile(old,
+	oldLibrary := filepath.Join(t.TempDir(), "libcuda.so.1")
+	err = os.WriteFile(oldLibrary,
 		bytes.ReplaceAll(library, []byte("cuGetProcAddress_v2"), []byte("cuGetProcAddress_v0")), 0o600)
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	stubReset()
-	for _, c := range []struct{ path, lacks string }{
-		{old, "cuGetProcAddress_v2"},
+	for _, c := range []struct{ path, missingSymbol string }{
+		{oldLibrary, "cuGetProcAddress_v2"},
 		{stub.path, "cuStreamWaitValue64@11070"},
 	} {
 		if c.path == stub.path {
 			stubSet("version", 11000)
 		}
 		_, err := Open(Config{Library: c.path})
-		if !errors.Is(err, gpu.ErrDriver) || !strings.Contains(err.Error(), c.lacks) {
-			t.Errorf("Open = %v, want ErrDriver naming %s", err, c.lacks)
+		if !errors.Is(err, gpu.ErrDriver) || !strings.Contains(err.Error(), c.missingSymbol) {
+			t.Errorf("Open = %v, want ErrDriver naming %s", err, c.missingSymbol)
 		}
 
 		r, err := Probe(c.path)
-		if !errors.Is(err, gpu.ErrDriver) || r.DriverVersion == 0 || !slices.Contains(r.Missing, c.lacks) {
-			t.Errorf("Probe = %+v, %v; want ErrDriver with %s missing", r, err, c.lacks)
+		if !errors.Is(err, gpu.ErrDriver) || r.DriverVersion == 0 || !slices.Contains(r.Missing, c.missingSymbol) {
+			t.Errorf("Probe = %+v, %v; want ErrDriver with %s missing", r, err, c.missingSymbol)
 		}
 	}
 	stubReset()
@@ -121,8 +121,8 @@ func TestProbe(t *testing.T) {
 	checkLeaks(t)
 }
 
-// Fails each driver call of Open, Alloc, Import, Register and NewStream in turn, and checks the
-// error class and for leaks.
+// Fails each driver call of Open, Alloc, Import, Register and NewStream in turn. The operation must
+// return the matching sentinel error and leak nothing.
 func TestSetupHandlesEachDriverError(t *testing.T) {
 	for _, c := range []struct {
 		call string
@@ -187,7 +187,7 @@ func TestSetupHandlesEachDriverError(t *testing.T) {
 			calls := stubCount(call)
 			stubFail(call, nextCall, codeOutOfMemory)
 			m, err := step()
-			if stubCount(call) == calls { // this step does not make the call, so consume the fault
+			if stubCount(call) == calls { // this step does not make the call, so clear the fault
 				stubReset()
 			}
 			if err != nil {
@@ -204,7 +204,8 @@ func TestSetupHandlesEachDriverError(t *testing.T) {
 		}
 
 		if failed == 0 || d.Stats() != before {
-			t.Errorf("%s: %d steps failed, stats %+v, before %+v", call, failed, d.Stats(), before)
+			t.Errorf("%s: %d steps failed with stats %+v, want at least one failure and stats %+v",
+				call, failed, d.Stats(), before)
 		}
 		if err := errors.Join(f.Close(), pool.Free(), space.Free(), d.Close(), syscall.Munmap(host)); err != nil {
 			t.Error(err)
@@ -333,29 +334,29 @@ func TestDeviceLost(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	early, err := s.Record()
+	fenceBeforeLoss, err := s.Record()
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	// The first copy succeeds, and the second one loses the device.
 	stubFail("cuMemcpyAsync", secondCall, codeIllegalAddress)
-	one := []gpu.Copy{{Dst: m.Addr(), Src: m.Addr() + 64, Bytes: 16}}
-	if err := s.Copy(one); err != nil {
+	singleCopy := []gpu.Copy{{Dst: m.Addr(), Src: m.Addr() + 64, Bytes: 16}}
+	if err := s.Copy(singleCopy); err != nil {
 		t.Fatal(err)
 	}
 
 	for name, f := range map[string]func() error{
-		"the copy":  func() error { return s.Copy(one) },
+		"the copy":  func() error { return s.Copy(singleCopy) },
 		"Fill":      func() error { return s.Fill(m.Addr(), 1, 1) },
 		"Record":    func() error { _, err := s.Record(); return err },
-		"Wait":      func() error { return early.Wait(t.Context()) },
+		"Wait":      func() error { return fenceBeforeLoss.Wait(t.Context()) },
 		"NewStream": func() error { _, err := d.NewStream(); return err },
 		"Alloc":     func() error { _, err := d.Alloc(1, gpu.Private); return err },
 		"Export":    func() error { _, err := pool.Export(); return err },
 	} {
 		if name != "the copy" { // map order is random, so trigger the loss first
-			_ = s.Copy(one)
+			_ = s.Copy(singleCopy)
 		}
 		if err := f(); !errors.Is(err, gpu.ErrLost) {
 			t.Errorf("%s: %v, want ErrLost", name, err)
@@ -554,21 +555,21 @@ func TestStubDetectsInjectedKernelBugs(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		rel, err := attentionError(t, lib)
-		t.Logf("%s: relative error %.2g, %v", name, rel, err)
-		if err == nil && rel <= 1e-5 {
+		relErr, err := measureAttentionError(t, lib)
+		t.Logf("%s: relative error %.2g, %v", name, relErr, err)
+		if err == nil && relErr <= 1e-5 {
 			t.Errorf("%s: the injected bug was not detected", name)
 		}
 	}
 
-	if rel, err := attentionError(t, stub.path); err != nil || rel > 1e-5 {
-		t.Errorf("no fault: relative error %.2g, %v", rel, err)
+	if relErr, err := measureAttentionError(t, stub.path); err != nil || relErr > 1e-5 {
+		t.Errorf("unmodified kernels: relative error %.2g, %v; want at most 1e-5", relErr, err)
 	}
 }
 
-// attentionError runs attention over 37 tokens with the driver at path lib, and returns the
+// measureAttentionError runs attention over 37 tokens with the driver at path lib, and returns the
 // relative error against a float64 reference.
-func attentionError(t *testing.T, lib string) (float64, error) {
+func measureAttentionError(t *testing.T, lib string) (float64, error) {
 	t.Helper()
 	d, err := Open(Config{Library: lib})
 	if err != nil {
@@ -621,9 +622,9 @@ func attentionError(t *testing.T, lib string) (float64, error) {
 			gpu.Sync(t.Context(), s))
 	}
 
-	rel := gpu.RelativeError(host, want)
+	relErr := gpu.RelativeError(host, want)
 	if err := errors.Join(s.Close(), m.Free(), h.Free(), d.Close(), syscall.Munmap(host)); err != nil {
 		t.Error(err)
 	}
-	return rel, err
+	return relErr, err
 }

@@ -22,16 +22,16 @@ import (
 //	16  CUipcMemHandle, 64 bytes
 //
 // An importer must close the handle before the exporter frees the memory. Handles cannot be opened
-// in the exporting process or under MIG.
+// in the exporting process or on a multi-instance GPU (MIG).
 const (
 	ipcMagic       = "KVTIPC1\x00"
 	ipcHandleBytes = 64
 	ipcFileBytes   = len(ipcMagic) + 8 + ipcHandleBytes
-	ipcLazyPeer    = 1
+	ipcLazyPeer    = 1       // CU_IPC_MEM_LAZY_ENABLE_PEER_ACCESS
 	legacyGranule  = 2 << 20 // smaller allocations share a block, and a handle exposes all of it
 )
 
-// exportLegacy returns an unlinked file that contains m's IPC handle.
+// exportLegacy returns an unlinked file that contains m's IPC handle. dev.mu must be held.
 func (m *mem) exportLegacy() (*os.File, error) {
 	b := make([]byte, ipcFileBytes)
 	copy(b, ipcMagic)
@@ -83,14 +83,14 @@ func (imp *ipcMem) Free() error {
 	if imp.freed {
 		return gpu.ErrClosed
 	}
-	if imp.opens == 1 {
+	if imp.ipcImports == 1 {
 		err := imp.freeLocked()
 		imp.freed = imp.mem.freed
 		return err
 	}
 
 	imp.freed = true
-	imp.opens--
+	imp.ipcImports--
 	if err := d.inContextUnlocked(imp.release); err != nil && d.lost == nil {
 		return fmt.Errorf("gpu/cuda: free: %w", err)
 	}
@@ -132,13 +132,13 @@ func (d *Device) importIPC(file []byte, size int64, access gpu.Access) (gpu.Mem,
 
 	// If this allocation is already imported, the driver has returned the same address. Share the
 	// existing mem, which is writable if any of its imports is.
-	if first, ok := d.mems.Find(m.addr, 1); ok && first.addr == m.addr && first.opens > 0 {
-		first.readOnly = first.readOnly && m.readOnly
-		m = first
+	if existing, ok := d.mems.Find(m.addr, 1); ok && existing.addr == m.addr && existing.ipcImports > 0 {
+		existing.readOnly = existing.readOnly && m.readOnly
+		m = existing
 	} else if _, err := d.addLocked(m); err != nil {
 		return nil, err
 	}
-	m.opens++
+	m.ipcImports++
 	return &ipcMem{mem: m, size: size}, nil
 }
 
@@ -158,21 +158,8 @@ func (m *mem) openHandle(handle []byte) error {
 		args[6+i] = uintptr(binary.LittleEndian.Uint64(handle[8*i:]))
 	}
 
-	return lib.call(
-		ipcOpenMemHandle,
-		args[0],
-		args[1],
-		args[2],
-		args[3],
-		args[4],
-		args[5],
-		args[6],
-		args[7],
-		args[8],
-		args[9],
-		args[10],
-		args[11],
-		args[12],
-		args[13],
+	return lib.call(ipcOpenMemHandle,
+		args[0], args[1], args[2], args[3], args[4], args[5], // registers
+		args[6], args[7], args[8], args[9], args[10], args[11], args[12], args[13], // stack
 	)
 }

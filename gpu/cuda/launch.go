@@ -81,9 +81,10 @@ func selectDecodeKernel(a *gpu.Attention) (heads int, name string) {
 	return heads, fmt.Sprintf("kv_decode_%s_d%d_g%d", a.Type, a.HeadDim, heads)
 }
 
-// splits returns a.Splits if it is set. Otherwise it aims for two thread blocks per multiprocessor,
-// with at least 512 tokens each.
-func (s *stream) splits(a *gpu.Attention, blocks int) int {
+// chooseSplits returns the number of parts into which each sequence is split. That is a.Splits if it
+// is set. Otherwise it aims for two thread blocks per multiprocessor, with at least 512 tokens each.
+// blocks is the number of thread blocks without splitting.
+func (s *stream) chooseSplits(a *gpu.Attention, blocks int) int {
 	if a.Splits > 0 {
 		return a.Splits
 	}
@@ -91,8 +92,8 @@ func (s *stream) splits(a *gpu.Attention, blocks int) int {
 	for b, n := range a.SeqLens {
 		longest = max(longest, int(n)-a.Start(b))
 	}
-	want := (2*s.dev.info.ComputeUnits + blocks - 1) / blocks
-	return max(1, min(want, longest/512, gpu.MaxSplits))
+	splitsToFillDevice := (2*s.dev.info.ComputeUnits + blocks - 1) / blocks
+	return max(1, min(splitsToFillDevice, longest/512, gpu.MaxSplits))
 }
 
 // launchAttention queues a decode. With no sequences it only loads the kernels.
@@ -102,16 +103,16 @@ func (s *stream) launchAttention(a *gpu.Attention) error {
 		return err
 	}
 
-	const combine = "kv_decode_combine"
+	const combineKernel = "kv_decode_combine"
 	if a.Batch() == 0 {
-		return s.dev.loadKernels("decode_bf16", combine)
+		return s.dev.loadKernels("decode_bf16", combineKernel)
 	}
 
 	// The grid has one thread block for each split, tile of query heads, and sequence. A tile is
 	// the query heads of one KV head that a block processes together.
 	tiles := (a.QHeads/a.KVHeads + heads - 1) / heads
 	grid := [3]uint32{1, uint32(a.KVHeads * tiles), uint32(a.Batch())}
-	splits := s.splits(a, int(grid[1]*grid[2]))
+	splits := s.chooseSplits(a, int(grid[1]*grid[2]))
 	grid[0] = uint32(splits)
 
 	// Scratch layout: block table, sequence lengths, then the partial results of the splits.
@@ -119,7 +120,7 @@ func (s *stream) launchAttention(a *gpu.Attention) error {
 	partialsOffset := (tableBytes + 255) &^ 255
 	size := partialsOffset
 	if splits > 1 {
-		if err := s.dev.loadKernels("decode_bf16", combine); err != nil {
+		if err := s.dev.loadKernels("decode_bf16", combineKernel); err != nil {
 			return err
 		}
 		size += 4 * a.Batch() * a.QHeads * splits * (a.ValueDim + 2)
@@ -178,7 +179,7 @@ func (s *stream) launchAttention(a *gpu.Attention) error {
 		qHeads := int32(a.QHeads)
 		dim := int32(a.ValueDim)
 		return s.launchLocked(
-			combine,
+			combineKernel,
 			[3]uint32{uint32(a.QHeads), uint32(a.Batch()), 1},
 			decodeThreads,
 			unsafe.Pointer(&args.part),
@@ -194,8 +195,8 @@ func (s *stream) launchAttention(a *gpu.Attention) error {
 // maxPagesPerSum limits the pages per launch, because a grid dimension is at most 65,535.
 const maxPagesPerSum = 32768
 
-// launchPageSum queues checksums in parts, of which two fit in the minimum scratch buffer. It
-// therefore never has to allocate on a full device.
+// launchPageSum queues checksums in parts, each of which needs at most half of the minimum scratch
+// buffer. A stream that has a scratch buffer therefore never has to allocate on a full device.
 func (s *stream) launchPageSum(k *gpu.PageSum) error {
 	chunks := int((k.Bytes + gpu.ChunkBytes - 1) / gpu.ChunkBytes)
 	maxPages := min(maxPagesPerSum, scratchBytes/2/(8*(1+chunks)))

@@ -123,13 +123,13 @@ var entries = [entryCount]struct {
 
 // Constants of the driver API.
 const (
-	attrUnits, attrMajor, attrMinor, attrVMM, attrPosixFD = 16, 75, 76, 102, 103
-	attrPCIBus, attrPCIDevice, attrPCIDomain              = 33, 34, 50
-	locationDevice, allocationPinned, handlePosixFD       = 1, 1, 1
-	accessRead, accessReadWrite                           = 1, 3
-	streamNonBlocking, eventDisableTiming                 = 1, 2
-	registerPortable, registerDeviceMap                   = 1, 2
-	waitGreaterOrEqual                                    = 0
+	attrMultiprocessors, attrMajor, attrMinor, attrVMM, attrPosixFD = 16, 75, 76, 102, 103
+	attrPCIBus, attrPCIDevice, attrPCIDomain                        = 33, 34, 50
+	locationDevice, allocationPinned, handlePosixFD                 = 1, 1, 1
+	accessRead, accessReadWrite                                     = 1, 3
+	streamNonBlocking, eventDisableTiming                           = 1, 2
+	registerPortable, registerDeviceMap                             = 1, 2
+	waitGreaterOrEqual                                              = 0
 
 	codeNotReady = 600
 )
@@ -141,8 +141,8 @@ type library struct {
 	missing []string // required entry points that the driver lacks
 }
 
-// load opens the driver library, initialises it and finds its entry points.
-func load(path string) (*library, error) {
+// loadLibrary opens the driver library, initialises it and finds its entry points.
+func loadLibrary(path string) (*library, error) {
 	if path == "" {
 		path = "libcuda.so.1"
 	}

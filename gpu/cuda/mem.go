@@ -14,8 +14,8 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 )
 
-// mem implements gpu.Mem for cuMemAlloc memory, VMM mappings, IPC imports and registered host
-// memory.
+// mem implements gpu.Mem for cuMemAlloc memory, mappings made with the virtual memory management
+// (VMM) API, imports of legacy IPC handles and registered host memory.
 type mem struct {
 	// Constant.
 	dev      *Device
@@ -29,16 +29,16 @@ type mem struct {
 	host     []byte // set for registered memory
 
 	// Guarded by dev.mu.
-	readOnly bool
-	freed    bool
-	lastUse  map[*stream]int64 // number of each stream's last operation on this memory
-	opens    int               // IPC imports that share it
+	readOnly   bool
+	freed      bool
+	lastUse    map[*stream]int64 // number of each stream's last operation on this memory
+	ipcImports int               // IPC imports that share it
 }
 
-func (m *mem) Addr() gpu.Addr   { return m.addr }
-func (m *mem) Size() int64      { return m.size }
-func (m *mem) Bytes() []byte    { return m.host }
-func (m *mem) registered() bool { return m.host != nil }
+func (m *mem) Addr() gpu.Addr     { return m.addr }
+func (m *mem) Size() int64        { return m.size }
+func (m *mem) Bytes() []byte      { return m.host }
+func (m *mem) isRegistered() bool { return m.host != nil }
 
 // These mirror CUmemLocation, CUmemAllocationProp and CUmemAccessDesc.
 type (
@@ -63,7 +63,7 @@ func (d *Device) allocationProperties() allocationProp {
 }
 
 // Alloc implements gpu.Device.
-func (d *Device) Alloc(size int64, use gpu.AllocKind) (gpu.Mem, error) {
+func (d *Device) Alloc(size int64, kind gpu.AllocKind) (gpu.Mem, error) {
 	if size <= 0 {
 		return nil, &gpu.ArgError{Op: "alloc", Arg: "size", Got: size, Want: "a positive size"}
 	}
@@ -79,21 +79,21 @@ func (d *Device) Alloc(size int64, use gpu.AllocKind) (gpu.Mem, error) {
 	// a granule.
 	m := &mem{dev: d, size: size}
 	allocate := m.allocWithoutVMM
-	if use != gpu.Private {
+	if kind != gpu.Private {
 		granule := d.info.GranuleBytes
 		m.size = (min(size, math.MaxInt64-granule) + granule - 1) / granule * granule
 		m.shared = true
-		if d.vmm {
+		if d.useVMM {
 			allocate = m.allocExportable
 		}
 	}
 
 	// Shared memory is zeroed before it is returned, because it may hold another process's data.
 	err := d.callUnlocked(func() error {
-		if err := allocate(); err != nil || use == gpu.Private {
+		if err := allocate(); err != nil || kind == gpu.Private {
 			return err
 		}
-		if err := m.clear(); err != nil {
+		if err := m.zeroContents(); err != nil {
 			return errors.Join(err, m.release())
 		}
 		return nil
@@ -104,7 +104,7 @@ func (d *Device) Alloc(size int64, use gpu.AllocKind) (gpu.Mem, error) {
 	return d.addLocked(m)
 }
 
-// addLocked adds m to the address map.
+// addLocked adds m to the address map. If m overlaps existing memory, it is released instead.
 func (d *Device) addLocked(m *mem) (gpu.Mem, error) {
 	m.lastUse = map[*stream]int64{}
 	if !d.mems.Insert(m) {
@@ -114,8 +114,8 @@ func (d *Device) addLocked(m *mem) (gpu.Mem, error) {
 	return m, nil
 }
 
-// clear zeroes memory before it is shared, because it may contain another process's data.
-func (m *mem) clear() error {
+// zeroContents zeroes m on a temporary stream and waits for that. The context must be current.
+func (m *mem) zeroContents() error {
 	lib := m.dev.lib
 	var s uintptr
 	if err := lib.call(streamCreate, uintptr(unsafe.Pointer(&s)), streamNonBlocking); err != nil {
@@ -163,11 +163,11 @@ func (m *mem) mapHandle() error {
 		return errors.Join(err, m.freeAddresses())
 	}
 
-	want := access{m.dev.location(), accessReadWrite}
+	desc := access{m.dev.location(), accessReadWrite}
 	if m.readOnly {
-		want.flags = accessRead
+		desc.flags = accessRead
 	}
-	if err := lib.call(memSetAccess, uintptr(m.addr), uintptr(m.size), uintptr(unsafe.Pointer(&want)), 1); err != nil {
+	if err := lib.call(memSetAccess, uintptr(m.addr), uintptr(m.size), uintptr(unsafe.Pointer(&desc)), 1); err != nil {
 		return errors.Join(err, lib.call(memUnmap, uintptr(m.addr), uintptr(m.size)), m.freeAddresses())
 	}
 	m.mapped = true
@@ -183,20 +183,20 @@ func (m *mem) freeAddresses() error {
 }
 
 // Import implements gpu.Device.
-func (d *Device) Import(f *os.File, size int64, want gpu.Access) (gpu.Mem, error) {
+func (d *Device) Import(f *os.File, size int64, mode gpu.Access) (gpu.Mem, error) {
 	if b := readHandleFile(f); b != nil { // any device may receive cudaMalloc memory
-		return d.importIPC(b, size, want)
+		return d.importIPC(b, size, mode)
 	}
 	if size <= 0 || size%d.info.GranuleBytes != 0 {
 		return nil, &gpu.ArgError{Op: "import", Arg: "size", Got: size, Want: "the exporter's Mem.Size"}
 	}
-	if !d.vmm {
+	if !d.useVMM {
 		return nil, fmt.Errorf("%w: import: this device only supports IPC handle files", gpu.ErrArgument)
 	}
 
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.importLocked(f, &mem{dev: d, size: size, imported: true, readOnly: want == gpu.ReadOnly})
+	return d.importLocked(f, &mem{dev: d, size: size, imported: true, readOnly: mode == gpu.ReadOnly})
 }
 
 // importLocked imports and maps a VMM descriptor. It releases d.mu during the driver calls.
@@ -315,7 +315,7 @@ func (m *mem) freeLocked() error {
 func (m *mem) release() error {
 	lib := m.dev.lib
 	switch {
-	case m.registered():
+	case m.isRegistered():
 		return lib.unregisterHost(m.host)
 	case !m.mapped && m.imported:
 		return lib.call(ipcCloseMemHandle, uintptr(m.addr))

@@ -12,7 +12,7 @@ import (
 // Probe inspects the driver and its devices without creating a context. It fails like Open,
 // returning the partial Report.
 func Probe(path string) (Report, error) {
-	l, err := load(path)
+	l, err := loadLibrary(path)
 	if l == nil {
 		return Report{}, err
 	}
@@ -29,7 +29,7 @@ func Probe(path string) (Report, error) {
 	}
 
 	for i := range int(n) {
-		d, _, err := l.describe(i)
+		d, _, err := l.describeDevice(i)
 		if err != nil {
 			return r, err
 		}
@@ -45,8 +45,8 @@ func Probe(path string) (Report, error) {
 	return r, nil
 }
 
-// describe returns a device's properties and handle.
-func (l *library) describe(ordinal int) (d DeviceReport, device int32, err error) {
+// describeDevice returns a device's properties and handle.
+func (l *library) describeDevice(ordinal int) (d DeviceReport, device int32, err error) {
 	d.Ordinal = ordinal
 	if err := l.call(deviceGet, uintptr(unsafe.Pointer(&device)), uintptr(ordinal)); err != nil {
 		return d, 0, fmt.Errorf("gpu/cuda: device %d: %w", ordinal, err)
@@ -67,7 +67,7 @@ func (l *library) describe(ordinal int) (d DeviceReport, device int32, err error
 	text, _, _ := bytes.Cut(name[:], []byte{0})
 	d.Name = string(text)
 	d.TotalBytes = int64(total)
-	d.ComputeUnits = attr(attrUnits)
+	d.ComputeUnits = attr(attrMultiprocessors)
 	d.PCIAddress = fmt.Sprintf("%04x:%02x:%02x.0", attr(attrPCIDomain), attr(attrPCIBus), attr(attrPCIDevice))
 	d.VMM = attr(attrVMM) != 0
 	d.PosixFD = attr(attrPosixFD) != 0

@@ -55,6 +55,7 @@ func expectLine(t *testing.T, out io.Reader, want string) {
 	}
 }
 
+// TestChild is the entry point of the processes that startChild starts.
 func TestChild(t *testing.T) {
 	role := os.Getenv(childRoleEnv)
 	if role == "" {
@@ -127,7 +128,7 @@ func runDyingEngine(d gpu.Device, s gpu.Stream, pool, slots gpu.Mem) error {
 			return err
 		}
 	}
-	return errors.New("not killed")
+	return errors.New("the parent did not kill this process")
 }
 
 // readPool returns a host copy of the pool. Unless ready is 0, it first waits for the fence at that
@@ -171,7 +172,7 @@ func runOwner(d gpu.Device, s gpu.Stream) error {
 
 	fmt.Println("sent")
 	<-time.After(time.Minute)
-	return errors.New("not killed")
+	return errors.New("the parent did not kill this process")
 }
 
 // poolOwner plays the node in this process. It holds a pool, its fence slots, and their descriptors
@@ -307,7 +308,7 @@ func TestEngineKilledWhileReading(t *testing.T) {
 	}
 
 	if done, err := overwritten.Done(); done || err != nil {
-		t.Fatalf("reused without a signal: %v, %v", done, err)
+		t.Fatalf("the pool was overwritten without a signal: Done = %v, %v", done, err)
 	}
 	if err := owner.pool.Free(); !errors.Is(err, gpu.ErrBusy) {
 		t.Errorf("Free with a pending overwrite = %v, want ErrBusy", err)
@@ -383,7 +384,7 @@ func TestOwnerKilled(t *testing.T) {
 
 	for _, m := range []gpu.Mem{pool, reimported} {
 		if got, err := readPool(d, s, 0, m); err != nil || bytes.Count(got, []byte{0x33}) != poolBytes {
-			t.Errorf("after the owner's death: %#x, %v", got[0], err)
+			t.Errorf("after the owner was killed, the pool starts with %#x (error %v), want only 0x33", got[0], err)
 		}
 	}
 

@@ -23,25 +23,23 @@ func TestRealDevice(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	gputest.Run(
-		t,
-		gputest.Target{Checksum: pageSum, Tolerance: 1e-4, Operations: 2000, Open: func(t *testing.T) gpu.Device {
-			d, err := Open(Config{Library: os.Getenv("KVTIER_CUDA_LIBRARY"), Ordinal: ordinal})
-			if err != nil {
-				t.Fatal(err)
-			}
-			return d
-		}},
-	)
+	open := func(t *testing.T) gpu.Device {
+		d, err := Open(Config{Library: os.Getenv("KVTIER_CUDA_LIBRARY"), Ordinal: ordinal})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return d
+	}
+	gputest.Run(t, gputest.Target{Open: open, Checksum: referencePageSum, Tolerance: 1e-4, Operations: 2000})
 }
 
 // KVTIER_GPU selects the device. The stub driver only has device 0.
 func TestRealDeviceNumber(t *testing.T) {
-	for number, want := range map[string]bool{"0": true, "5": false} {
+	for ordinal, wantSuccess := range map[string]bool{"0": true, "5": false} {
 		cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run", "^TestRealDevice$/^Info$")
-		cmd.Env = append(os.Environ(), "KVTIER_GPU="+number, "KVTIER_CUDA_LIBRARY="+stub.path, stubPathEnv+"="+noStub)
-		if out, err := cmd.CombinedOutput(); (err == nil) != want {
-			t.Errorf("KVTIER_GPU=%s: got %v, want success: %v\n%s", number, err, want, out)
+		cmd.Env = append(os.Environ(), "KVTIER_GPU="+ordinal, "KVTIER_CUDA_LIBRARY="+stub.path, stubPathEnv+"="+noStub)
+		if out, err := cmd.CombinedOutput(); (err == nil) != wantSuccess {
+			t.Errorf("KVTIER_GPU=%s: got %v, want success: %v\n%s", ordinal, err, wantSuccess, out)
 		}
 	}
 }

@@ -27,13 +27,13 @@ type scratch struct {
 
 // piece is a byte range of a scratch buffer that a queued operation uses.
 type piece struct {
-	from, to int
-	until    int64 // free once the stream has completed this many operations
+	from, to  int
+	freeAtOps int64 // free once the stream has completed this many operations
 }
 
 // findSpace frees the pieces of completed operations and returns an offset with n free bytes.
 func (buf *scratch) findSpace(n int, done int64) (offset int, ok bool) {
-	for len(buf.pieces) > 0 && buf.pieces[0].until <= done {
+	for len(buf.pieces) > 0 && buf.pieces[0].freeAtOps <= done {
 		buf.pieces = buf.pieces[1:]
 	}
 
@@ -41,15 +41,15 @@ func (buf *scratch) findSpace(n int, done int64) (offset int, ok bool) {
 		return 0, n <= buf.size
 	}
 
-	first := buf.pieces[0].from
-	last := buf.pieces[len(buf.pieces)-1].to
+	usedStart := buf.pieces[0].from
+	usedEnd := buf.pieces[len(buf.pieces)-1].to
 	switch {
-	case last <= first: // the ring has wrapped
-		return last, last+n <= first
-	case last+n <= buf.size:
-		return last, true
+	case usedEnd <= usedStart: // the ring has wrapped
+		return usedEnd, usedEnd+n <= usedStart
+	case usedEnd+n <= buf.size:
+		return usedEnd, true
 	}
-	return 0, n <= first
+	return 0, n <= usedStart
 }
 
 // scratchArea is one launch's piece of the scratch buffer, in pinned host memory and on the device.
@@ -63,12 +63,12 @@ type scratchArea struct {
 func (s *stream) allocScratchLocked(n int) scratchArea {
 	buf := s.scratch
 	offset, _ := buf.findSpace(n, s.done)
-	buf.pieces = append(buf.pieces, piece{offset, offset + align(n), s.queued})
+	buf.pieces = append(buf.pieces, piece{offset, offset + alignScratch(n), s.queued})
 	return scratchArea{buf.host[offset:][:n], buf.device + uintptr(offset)}
 }
 
-// align rounds n up to CUDA's 256-byte allocation alignment.
-func align(n int) int { return (n + 255) &^ 255 }
+// alignScratch rounds n up to CUDA's 256-byte allocation alignment.
+func alignScratch(n int) int { return (n + 255) &^ 255 }
 
 // upload queues the copy of the first n bytes.
 func (a scratchArea) upload(s *stream, n int) error {
@@ -101,7 +101,7 @@ func (s *stream) growScratchLocked(n int) error {
 
 	// Queued work may still use the old buffer, so keep it until the stream is closed.
 	if s.scratch != nil {
-		s.retired = append(s.retired, s.scratch)
+		s.outgrownScratch = append(s.outgrownScratch, s.scratch)
 	}
 	s.scratch = buf
 	return nil

@@ -26,7 +26,7 @@ type space struct {
 // Reserve implements gpu.Device. It needs VMM, because IPC handles cannot be mapped at a chosen
 // address.
 func (d *Device) Reserve(size int64) (gpu.Space, error) {
-	if !d.vmm {
+	if !d.useVMM {
 		return nil, fmt.Errorf("%w: mapping at fixed addresses", gpu.ErrUnsupported)
 	}
 	if size <= 0 || size%d.info.GranuleBytes != 0 {

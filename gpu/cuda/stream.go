@@ -26,14 +26,14 @@ const opsPerCheckpoint = 128
 // recorded between them. Fences, scratch space and the check that memory is idle all compare an
 // operation number with done. All fields are guarded by dev.mu.
 type stream struct {
-	dev         *Device
-	handle      uintptr
-	closed      bool
-	queued      int64 // operations ever queued
-	done        int64 // operations known to be done
-	checkpoints []checkpoint
-	scratch     *scratch   // nil until first needed
-	retired     []*scratch // outgrown buffers, possibly still in use
+	dev             *Device
+	handle          uintptr
+	closed          bool
+	queued          int64 // operations ever queued
+	done            int64 // operations known to be done
+	checkpoints     []checkpoint
+	scratch         *scratch   // nil until first needed
+	outgrownScratch []*scratch // outgrown buffers, possibly still in use
 }
 
 // checkpoint is an event that completes once the stream has finished ops operations.
@@ -83,7 +83,8 @@ func (s *stream) recordCheckpointLocked() error {
 	return err
 }
 
-// markLostLocked treats any err as fatal, because the streams' progress can no longer be tracked.
+// markLostLocked marks an open device as lost after an event call failed with err, because the
+// streams' progress can no longer be tracked. It returns the error to report.
 func (d *Device) markLostLocked(err error) error {
 	if d.closed {
 		return err
@@ -127,7 +128,7 @@ func (s *stream) fitsLocked(need cost) bool {
 	if need.scratch == 0 {
 		return true
 	}
-	_, ok := s.scratch.findSpace(align(need.scratch), s.done)
+	_, ok := s.scratch.findSpace(alignScratch(need.scratch), s.done)
 	return ok
 }
 
@@ -138,8 +139,8 @@ func (s *stream) lockWhenReady(need cost) error {
 		err := s.errLocked()
 
 		// Growing the scratch buffer may release the lock, so check the stream again afterwards.
-		if err == nil && need.scratch > 0 && (s.scratch == nil || s.scratch.size < align(need.scratch)) {
-			if err = s.growScratchLocked(align(need.scratch)); err == nil {
+		if err == nil && need.scratch > 0 && (s.scratch == nil || s.scratch.size < alignScratch(need.scratch)) {
+			if err = s.growScratchLocked(alignScratch(need.scratch)); err == nil {
 				err = s.errLocked()
 			}
 		}
@@ -176,17 +177,17 @@ func (s *stream) submit(op string, spans func(yield func(gpu.Span) bool), need c
 		return err
 	}
 	defer s.dev.mu.Unlock()
-	held, err := s.dev.resolveSpansLocked(op, spans)
+	mems, err := s.dev.resolveSpansLocked(op, spans)
 	if err != nil {
 		return err
 	}
-	return s.enqueueLocked(op, held, need, queue)
+	return s.enqueueLocked(op, mems, need, queue)
 }
 
-// enqueueLocked runs queue and records that the submission uses held.
-func (s *stream) enqueueLocked(op string, held []*mem, need cost, queue func() error) error {
+// enqueueLocked runs queue and records that the submission uses mems.
+func (s *stream) enqueueLocked(op string, mems []*mem, need cost, queue func() error) error {
 	s.queued += need.operations // count it even on failure, since part may have been queued
-	for _, m := range held {
+	for _, m := range mems {
 		m.lastUse[s] = s.queued
 	}
 
@@ -313,17 +314,17 @@ func (s *stream) destroyLocked() error {
 	}
 
 	if s.scratch != nil {
-		s.retired = append(s.retired, s.scratch)
+		s.outgrownScratch = append(s.outgrownScratch, s.scratch)
 	}
 
-	for _, buf := range s.retired {
+	for _, buf := range s.outgrownScratch {
 		buf.pieces = nil
 	}
 
-	s.dev.spareScratch = append(s.dev.spareScratch, s.retired...)
+	s.dev.spareScratch = append(s.dev.spareScratch, s.outgrownScratch...)
 	s.checkpoints = nil
 	s.scratch = nil
-	s.retired = nil
+	s.outgrownScratch = nil
 	return errors.Join(append(errs, s.dev.lib.call(streamDestroy, s.handle))...)
 }
 

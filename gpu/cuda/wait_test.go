@@ -15,14 +15,12 @@ import (
 
 // Runs the conformance suite on a driver that synchronizes the device wherever it is allowed to.
 func TestDeviceWithSynchronizingDriver(t *testing.T) {
-	gputest.Run(
-		t,
-		gputest.Target{Checksum: pageSum, Tolerance: 1e-5, Operations: 2000, Open: func(t *testing.T) gpu.Device {
-			d := openStub(t)
-			stubSet("wait", 1)
-			return d
-		}},
-	)
+	open := func(t *testing.T) gpu.Device {
+		d := openStub(t)
+		stubSet("wait", 1)
+		return d
+	}
+	gputest.Run(t, gputest.Target{Open: open, Checksum: referencePageSum, Tolerance: 1e-5, Operations: 2000})
 }
 
 // A call that blocks in the driver must not prevent this process from signalling the stream.
@@ -78,14 +76,14 @@ func TestSignalWhileTheDriverWaits(t *testing.T) {
 			}
 
 			stubSet("wait", 1)
-			ended := make(chan error, 2)
-			go func() { ended <- call(d, streams[1], m) }()
-			for waiting := 0; waiting == 0; { // spin until the call is inside the driver
+			results := make(chan error, 2)
+			go func() { results <- call(d, streams[1], m) }()
+			for blockingCalls := 0; blockingCalls == 0; { // spin until the call is inside the driver
 				d.mu.Lock()
-				waiting = d.waiting
+				blockingCalls = d.blockingCalls
 				d.mu.Unlock()
-				if len(ended) > 0 {
-					t.Fatalf("the call did not block in the driver: %v", <-ended)
+				if len(results) > 0 {
+					t.Fatalf("the call did not block in the driver: %v", <-results)
 				}
 			}
 
@@ -94,10 +92,10 @@ func TestSignalWhileTheDriverWaits(t *testing.T) {
 			}
 
 			// Signalling from another stream must unblock both the first stream and the call.
-			go func() { ended <- streams[2].Signal(slot.Addr(), 1) }()
+			go func() { results <- streams[2].Signal(slot.Addr(), 1) }()
 			for range 2 {
 				select {
-				case err := <-ended:
+				case err := <-results:
 					if err != nil {
 						t.Error(err)
 					}

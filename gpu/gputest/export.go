@@ -17,7 +17,7 @@ func testExportPool(e *env) {
 	pool := e.alloc(1<<20, gpu.Pool)
 	private := e.alloc(4096, gpu.Private)
 	_, err := private.Export()
-	e.wantError(err, gpu.ErrUnsupported, "export of private memory")
+	e.expectError(err, gpu.ErrUnsupported, "export of private memory")
 	want := randomBytes(newRand(5, 6), int(pool.Size()))
 	e.upload(s, pool.Addr(), want)
 
@@ -37,21 +37,21 @@ func testExportPool(e *env) {
 
 	e.must(s.Fill(pool.Addr(), 4096, 9)) // later writes must be visible to the importer
 	if got := e.download(s, view.Addr(), 4096); got[0] != 9 || got[4095] != 9 {
-		e.Error("the importer holds a copy")
+		e.Error("the importer does not see a write made after the import")
 	}
 
 	// The importer can neither write to the pool nor pass it on.
-	e.wantError(s.Fill(view.Addr(), 16, 1), gpu.ErrFault, "write through a read-only import")
+	e.expectError(s.Fill(view.Addr(), 16, 1), gpu.ErrFault, "write through a read-only import")
 	_, err = view.Export()
-	e.wantError(err, gpu.ErrUnsupported, "export of an import")
+	e.expectError(err, gpu.ErrUnsupported, "export of an import")
 	if e.dev.Info().ReadOnlyPools {
 		f, err := pool.Export()
 		e.must(err)
 		_, err = e.dev.Import(f, pool.Size(), gpu.ReadWrite)
-		e.wantError(err, gpu.ErrArgument, "writable import of a read-only pool")
+		e.expectError(err, gpu.ErrArgument, "writable import of a read-only pool")
 		e.must(f.Close())
 	}
-	e.closeAll(s)
+	e.closeStreams(s)
 	e.free(view, pool, private)
 }
 
@@ -66,7 +66,7 @@ func testExportShared(e *env) {
 	e.must(err)
 	for _, size := range []int64{0, -4096, shared.Size() + e.dev.Info().GranuleBytes} {
 		_, err := e.dev.Import(f, size, gpu.ReadWrite)
-		e.wantError(err, gpu.ErrArgument, fmt.Sprintf("import of %d bytes", size))
+		e.expectError(err, gpu.ErrArgument, fmt.Sprintf("import of %d bytes", size))
 	}
 
 	// A write through either mapping is visible through both.
@@ -82,13 +82,13 @@ func testExportShared(e *env) {
 		}
 	}
 
-	// A slot raised on one side ends a wait on the other.
+	// A timeline slot that is signalled through one mapping ends a wait through the other.
 	e.must(s.Fill(shared.Addr(), 8, 0))
 	e.sync(s)
 	e.must(s.Await(view.Addr(), 1))
 	e.signalAndSync(owner, shared.Addr(), 1)
 	e.sync(s)
-	e.closeAll(s, owner)
+	e.closeStreams(s, owner)
 	e.free(view, shared)
 }
 
@@ -116,14 +116,14 @@ func testPoolOutlivesExporter(e *env) {
 		e.Error("an importer lost the memory when its exporter freed it")
 	}
 
-	late, err := e.dev.Import(f, size, gpu.ReadOnly) // the descriptor keeps the memory alive
+	lateImport, err := e.dev.Import(f, size, gpu.ReadOnly) // the descriptor keeps the memory alive
 	e.must(err)
 	e.must(f.Close())
-	if got := e.download(s, late.Addr(), 1)[0]; got != 0x42 {
+	if got := e.download(s, lateImport.Addr(), 1)[0]; got != 0x42 {
 		e.Errorf("a late importer reads %#x", got)
 	}
-	e.closeAll(s)
-	e.free(view, late)
+	e.closeStreams(s)
+	e.free(view, lateImport)
 }
 
 // testSpace runs attention over a pool and shared memory mapped into one space, with a gap between
@@ -134,22 +134,30 @@ func testSpace(e *env) {
 	granule := max(e.dev.Info().GranuleBytes, 128<<10)
 	space, err := e.dev.Reserve(3 * granule)
 	if e.PoolsDieWithExporter { // IPC handles cannot be mapped at a fixed address
-		e.wantError(err, gpu.ErrUnsupported, "Reserve on a device with legacy IPC handles")
+		e.expectError(err, gpu.ErrUnsupported, "Reserve on a device with legacy IPC handles")
 		return
 	}
 
 	e.must(err)
-	const unit = 4096
+	const unitBytes = 4096
 	s := e.newStream()
-	launch := e.newAttentionCase(s, newRand(13, 14), gpu.NHD(gpu.BF16, 16, 2, 128), 8, gpu.BF16, 37, 100)
+	launch := e.newAttentionCase(
+		s,
+		newRand(13, 14),
+		gpu.NHD(gpu.BF16, 16, 2, 128),
+		8, /* query heads */
+		gpu.BF16,
+		37,
+		100,
+	)
 
 	// Put half of the pages in a pool at the start of the space, and the rest in shared memory at
 	// its end. Invalid offsets must be rejected.
-	page, half := launch.PageStride, launch.Pages/2
+	pageBytes, halfPages := launch.PageStride, launch.Pages/2
 	spaceContents := bytes.Repeat([]byte{0xff}, int(3*granule)) // what the space holds
 	var views [2]gpu.Mem
 	var files [2]*os.File
-	for i, pages := range [][]byte{launch.pool[:int64(half)*page], launch.pool[int64(half)*page:]} {
+	for i, pages := range [][]byte{launch.pool[:int64(halfPages)*pageBytes], launch.pool[int64(halfPages)*pageBytes:]} {
 		m := e.alloc(granule, []gpu.AllocKind{gpu.Pool, gpu.Shared}[i])
 		offset := int64(i) * 2 * granule
 		access := []gpu.Access{gpu.ReadOnly, gpu.ReadWrite}[i]
@@ -164,38 +172,38 @@ func testSpace(e *env) {
 			e.Errorf("mapped at %#x in a space at %#x, want offset %#x", views[i].Addr(), space.Addr(), offset)
 		}
 
-		for _, bad := range []int64{-granule, 1, offset, 3 * granule} {
-			_, err := space.Import(files[i], bad, granule, access)
-			e.wantError(err, gpu.ErrArgument, fmt.Sprintf("import to %d", bad))
+		for _, badOffset := range []int64{-granule, 1, offset, 3 * granule} {
+			_, err := space.Import(files[i], badOffset, granule, access)
+			e.expectError(err, gpu.ErrArgument, fmt.Sprintf("import to %d", badOffset))
 		}
 	}
 
 	// Rewrite the block table to address the space in 4 KiB units.
 	for i, p := range launch.Table {
-		if p >= int32(half) {
-			launch.Table[i] = int32((2*granule + int64(p-int32(half))*page) / unit)
+		if p >= int32(halfPages) {
+			launch.Table[i] = int32((2*granule + int64(p-int32(halfPages))*pageBytes) / unitBytes)
 		} else if p >= 0 {
-			launch.Table[i] = int32(int64(p) * page / unit)
+			launch.Table[i] = int32(int64(p) * pageBytes / unitBytes)
 		}
 	}
 
-	launch.PageBytes = page
-	launch.PageStride = unit
-	launch.Pages = int(3 * granule / unit)
+	launch.PageBytes = pageBytes
+	launch.PageStride = unitBytes
+	launch.Pages = int(3 * granule / unitBytes)
 	launch.Pool = space.Addr()
 	launch.pool = spaceContents
 	e.checkAttention(s, launch, "pool and shared memory in one table")
 
 	// Unmapping one half makes the launch fault, and mapping it again repairs that.
-	e.wantError(space.Free(), gpu.ErrBusy, "Free of a space with mapped memory")
+	e.expectError(space.Free(), gpu.ErrBusy, "Free of a space with mapped memory")
 	e.free(views[1])
-	e.wantError(s.Launch(&launch.Attention), gpu.ErrFault, "an unmapped page")
+	e.expectError(s.Launch(&launch.Attention), gpu.ErrFault, "an unmapped page")
 	views[1], err = space.Import(files[1], 2*granule, granule, gpu.ReadWrite)
 	e.must(err)
 	e.must(s.Fill(launch.Out, launch.OutBytes(), 0xff))
 	e.checkAttention(s, launch, "a remapped range")
 	e.must(errors.Join(files[0].Close(), files[1].Close()))
 	e.free(views[0], views[1], launch.mem, space)
-	e.wantError(space.Free(), gpu.ErrClosed, "second free")
-	e.closeAll(s)
+	e.expectError(space.Free(), gpu.ErrClosed, "second free")
+	e.closeStreams(s)
 }

@@ -21,8 +21,8 @@ type Target struct {
 	Open func(t *testing.T) gpu.Device
 	// Checksum is the page checksum that the page_sum kernel is compared with.
 	Checksum func(page []byte) uint64
-	// Lazy marks a device that runs nothing until observed. The suite then also checks that a
-	// missing wait is detected.
+	// Lazy marks a device that runs queued work only once it is awaited. The suite then also
+	// checks that a missing wait is detected.
 	Lazy bool
 	// PoolsDieWithExporter marks a device whose importers must unmap a pool before it is freed.
 	PoolsDieWithExporter bool
@@ -47,11 +47,11 @@ func Run(t *testing.T, target Target) {
 		{"CopyBatches", testCopyBatches},
 		{"CopyWithinHost", testCopyWithinHost},
 		{"Fill", testFill},
-		{"Faults", testFaults},
+		{"InvalidAddresses", testInvalidAddresses},
 		{"StreamOrder", testStreamOrder},
 		{"WaitOrdersStreams", testWaitOrdersStreams},
 		{"MissingWaitIsDetected", testMissingWaitIsDetected},
-		{"LateWrites", testLateWrites},
+		{"CopyWaitsForEngineWrite", testCopyWaitsForEngineWrite},
 		{"FreeWithPendingWork", testFreeWithPendingWork},
 		{"FenceContext", testFenceContext},
 		{"ForeignFence", testForeignFence},
@@ -65,7 +65,7 @@ func Run(t *testing.T, target Target) {
 		{"Attention", testAttention},
 		{"AttentionRejectsBadInput", testAttentionRejectsBadInput},
 		{"PageSum", testPageSum},
-		{"Streams", testStreams},
+		{"ConcurrentStreams", testConcurrentStreams},
 		{"RandomWork", testRandomWork},
 		{"CloseReportsLeaks", testCloseReportsLeaks},
 		{"Closed", testClosed},
@@ -98,8 +98,8 @@ func (e *env) must(err error) {
 	}
 }
 
-// wantError fails the test unless err matches want. what labels the failure.
-func (e *env) wantError(err, want error, what string) {
+// expectError fails the test unless err matches want. what labels the failure.
+func (e *env) expectError(err, want error, what string) {
 	e.Helper()
 	if !errors.Is(err, want) {
 		e.Errorf("%s: got %v, want %v", what, err, want)
@@ -107,9 +107,9 @@ func (e *env) wantError(err, want error, what string) {
 }
 
 // alloc allocates device memory, which the test must free.
-func (e *env) alloc(size int64, use gpu.AllocKind) gpu.Mem {
+func (e *env) alloc(size int64, kind gpu.AllocKind) gpu.Mem {
 	e.Helper()
-	m, err := e.dev.Alloc(size, use)
+	m, err := e.dev.Alloc(size, kind)
 	e.must(err)
 	return m
 }
@@ -170,8 +170,8 @@ func (e *env) free(ms ...interface{ Free() error }) {
 	}
 }
 
-// closeAll closes each stream.
-func (e *env) closeAll(ss ...gpu.Stream) {
+// closeStreams closes each stream.
+func (e *env) closeStreams(ss ...gpu.Stream) {
 	e.Helper()
 	for _, s := range ss {
 		e.must(s.Close())

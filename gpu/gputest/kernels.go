@@ -18,19 +18,19 @@ type attentionCase struct {
 	mem     gpu.Mem
 }
 
-// newAttentionCase uploads random queries, keys and values for one sequence of each of the lengths
-// lens, in shuffled pages. All other bytes of the pool are NaN.
+// newAttentionCase uploads random queries, keys and values for one sequence of each length in
+// seqLens, in shuffled pages. All other bytes of the pool are NaN.
 func (e *env) newAttentionCase(
 	s gpu.Stream,
 	r *rand.Rand,
 	l gpu.Layout,
 	qHeads int,
 	qType gpu.DType,
-	lens ...int32,
+	seqLens ...int32,
 ) *attentionCase {
 	e.Helper()
-	launch := &attentionCase{Attention: gpu.Attention{Layout: l, QHeads: qHeads, QType: qType, SeqLens: lens}}
-	for _, n := range lens {
+	launch := &attentionCase{Attention: gpu.Attention{Layout: l, QHeads: qHeads, QType: qType, SeqLens: seqLens}}
+	for _, n := range seqLens {
 		launch.MaxPages = max(launch.MaxPages, (int(n)+l.Tokens-1)/l.Tokens)
 		launch.Pages += (int(n) + l.Tokens - 1) / l.Tokens
 	}
@@ -39,7 +39,7 @@ func (e *env) newAttentionCase(
 	launch.Pages += 3
 	perm := r.Perm(launch.Pages)
 	launch.pool = bytes.Repeat([]byte{0xff}, int(l.PoolBytes(launch.Pages)))
-	for b, n := range lens {
+	for b, n := range seqLens {
 		row := make([]int32, launch.MaxPages)
 		for i := range row {
 			row[i] = -1 // must never be read
@@ -64,14 +64,14 @@ func (e *env) newAttentionCase(
 	// The query, the output and the pool share one allocation. The output starts as NaN, so that an
 	// element that the kernel skips is detected.
 	qBytes := int64(len(launch.q)+255) &^ 255
-	out := (launch.OutBytes() + 255) &^ 255
-	launch.mem = e.alloc(qBytes+out+int64(len(launch.pool)), gpu.Pool)
+	outBytes := (launch.OutBytes() + 255) &^ 255
+	launch.mem = e.alloc(qBytes+outBytes+int64(len(launch.pool)), gpu.Pool)
 	launch.Q = launch.mem.Addr()
 	launch.Out = launch.Q + gpu.Addr(qBytes)
-	launch.Pool = launch.Out + gpu.Addr(out)
+	launch.Pool = launch.Out + gpu.Addr(outBytes)
 	e.upload(s, launch.Q, launch.q)
 	e.upload(s, launch.Pool, launch.pool)
-	e.must(s.Fill(launch.Out, out, 0xff))
+	e.must(s.Fill(launch.Out, outBytes, 0xff))
 	return launch
 }
 
@@ -121,23 +121,16 @@ func testAttention(e *env) {
 			launch.Splits = 3
 			e.checkAttention(s, launch, fmt.Sprint(typ, " d", dim, " window, cap, scale and splits"))
 			e.free(launch.mem)
-			for _, group := range []int{1, 3, 8} { // a device may have a kernel for each
+			for _, group := range []int{1, 3, 8} { // a device may have one kernel per group size
 				launch := e.newAttentionCase(s, r, l, group*l.KVHeads, typ, 1, 18)
 				e.checkAttention(s, launch, fmt.Sprint(typ, " d", dim, " group ", group, ", short"))
 				e.free(launch.mem)
 			}
 		}
 
-		// MLA has its own layout, in which all query heads share one row per token.
-		launch := e.newAttentionCase(
-			s,
-			r,
-			gpu.Latent(typ, 64, gpu.LatentRank, gpu.LatentRope),
-			16, /* query heads */
-			typ,
-			33,
-			100,
-		)
+		// In multi-head latent attention (MLA), all query heads share one row per token.
+		latent := gpu.Latent(typ, 64, gpu.LatentRank, gpu.LatentRope)
+		launch := e.newAttentionCase(s, r, latent, 16 /* query heads */, typ, 33, 100)
 		launch.Scale = 0.07
 		e.checkAttention(s, launch, fmt.Sprint(typ, " latent"))
 		launch.Splits = 2
@@ -149,7 +142,7 @@ func testAttention(e *env) {
 
 	e.checkTableInUnits(s, r)
 	e.checkNonFinite(s, r)
-	e.closeAll(s)
+	e.closeStreams(s)
 }
 
 // checkTableInUnits tests a block table in 4 KiB units, as used for a shared pool.
@@ -157,14 +150,14 @@ func (e *env) checkTableInUnits(s gpu.Stream, r *rand.Rand) {
 	e.Helper()
 	const unit = 4096
 	launch := e.newAttentionCase(s, r, gpu.NHD(gpu.BF16, 16, 2, 128), 8 /* query heads */, gpu.BF16, 37, 100)
-	perPage := int32(launch.PageStride / unit)
+	unitsPerPage := int32(launch.PageStride / unit)
 	for i, p := range launch.Table {
 		if p >= 0 {
-			launch.Table[i] = p * perPage
+			launch.Table[i] = p * unitsPerPage
 		}
 	}
 
-	launch.PageBytes, launch.PageStride, launch.Pages = launch.PageStride, unit, launch.Pages*int(perPage)
+	launch.PageBytes, launch.PageStride, launch.Pages = launch.PageStride, unit, launch.Pages*int(unitsPerPage)
 	e.checkAttention(s, launch, "table in units")
 	e.free(launch.mem)
 }
@@ -199,14 +192,8 @@ func (e *env) injectNonFinite(s gpu.Stream, r *rand.Rand, launch *attentionCase)
 			offset = vOffset
 		}
 		element := r.IntN(launch.ValueDim)
-		what += fmt.Sprintf(
-			" %v in token %d, KV head %d, element %d, V %v;",
-			v,
-			token,
-			head,
-			element,
-			offset == vOffset,
-		)
+		what += fmt.Sprintf(" %v in token %d, KV head %d, element %d, V %v;",
+			v, token, head, element, offset == vOffset)
 		launch.Type.Store(launch.pool[offset+int64(element*launch.Type.Size()):], float32(v))
 	}
 
@@ -258,7 +245,7 @@ func testAttentionRejectsBadInput(e *env) {
 	} {
 		a := launch.Attention
 		c.mutate(&a)
-		e.wantError(s.Launch(&a), c.want, name)
+		e.expectError(s.Launch(&a), c.want, name)
 	}
 
 	e.checkAttention(s, launch, "valid launch after the rejected ones")
@@ -269,7 +256,7 @@ func testAttentionRejectsBadInput(e *env) {
 	a.Table = nil
 	e.must(s.Launch(&a))
 	e.sync(s)
-	e.closeAll(s)
+	e.closeStreams(s)
 	e.free(launch.mem)
 }
 
@@ -310,8 +297,8 @@ func testPageSum(e *env) {
 	}
 
 	// Invalid addresses are rejected, and a launch without pages succeeds.
-	e.wantError(s.Launch(&gpu.PageSum{Pages: []gpu.Addr{64}, Bytes: 4096, Out: 64}), gpu.ErrFault, "unmapped page")
-	e.wantError(s.Launch(&gpu.PageSum{Pages: []gpu.Addr{8}, Bytes: 4096}), gpu.ErrAlign, "misaligned page")
+	e.expectError(s.Launch(&gpu.PageSum{Pages: []gpu.Addr{64}, Bytes: 4096, Out: 64}), gpu.ErrFault, "unmapped page")
+	e.expectError(s.Launch(&gpu.PageSum{Pages: []gpu.Addr{8}, Bytes: 4096}), gpu.ErrAlign, "misaligned page")
 	e.must(s.Launch(&gpu.PageSum{Bytes: 16}))
-	e.closeAll(s)
+	e.closeStreams(s)
 }

@@ -12,13 +12,13 @@ func testInfo(e *env) {
 	defer e.closeDevice()
 
 	info := e.dev.Info()
-	named := info.Driver != "" && info.Name != "" && info.Arch != ""
-	sized := info.ComputeUnits >= 1 && info.TotalBytes >= 64<<20 && info.GranuleBytes >= 1
-	if !named || !sized {
+	hasNames := info.Driver != "" && info.Name != "" && info.Arch != ""
+	hasSizes := info.ComputeUnits >= 1 && info.TotalBytes >= 64<<20 && info.GranuleBytes >= 1
+	if !hasNames || !hasSizes {
 		e.Errorf("incomplete device info: %+v", info)
 	}
 	if info.UUID == ([16]byte{}) {
-		e.Error("no UUID: another process could not name this device")
+		e.Error("the UUID is zero, so other processes cannot identify this device")
 	}
 
 	if got := e.dev.Info().UUID; got != info.UUID {
@@ -31,20 +31,15 @@ func testAllocAndFree(e *env) {
 
 	// Each kind of allocation is large enough, aligned, and separate from the others.
 	var mems []gpu.Mem
-	for i, use := range []gpu.AllocKind{gpu.Private, gpu.Pool, gpu.Shared, gpu.Private} {
+	for i, kind := range []gpu.AllocKind{gpu.Private, gpu.Pool, gpu.Shared, gpu.Private} {
 		size := int64(1000 + i)
-		m := e.alloc(size, use)
+		m := e.alloc(size, kind)
 		if m.Size() < size || m.Addr() == 0 || m.Addr()%256 != 0 {
-			e.Errorf(
-				"use %d: got %d bytes at %#x, want at least %d, aligned to 256",
-				use,
-				m.Size(),
-				uint64(m.Addr()),
-				size,
-			)
+			e.Errorf("kind %d: got %d bytes at %#x, want at least %d, aligned to 256",
+				kind, m.Size(), uint64(m.Addr()), size)
 		}
-		if use != gpu.Private && m.Size()%e.dev.Info().GranuleBytes != 0 {
-			e.Errorf("use %d: %d bytes is not a multiple of the granule", use, m.Size())
+		if kind != gpu.Private && m.Size()%e.dev.Info().GranuleBytes != 0 {
+			e.Errorf("kind %d: %d bytes is not a multiple of the granule", kind, m.Size())
 		}
 
 		for _, o := range mems {
@@ -56,20 +51,20 @@ func testAllocAndFree(e *env) {
 	}
 
 	if s := e.dev.Stats(); s.Allocations != 4 || s.AllocatedBytes < 4000 {
-		e.Errorf("stats with four allocations: %+v", s)
+		e.Errorf("stats = %+v, want 4 allocations of at least 4000 bytes in total", s)
 	}
 
 	// Freed memory rejects further use.
 	for _, m := range mems {
 		e.free(m)
-		e.wantError(m.Free(), gpu.ErrClosed, "second Free")
+		e.expectError(m.Free(), gpu.ErrClosed, "second Free")
 		_, err := m.Export()
-		e.wantError(err, gpu.ErrClosed, "Export after Free")
+		e.expectError(err, gpu.ErrClosed, "Export after Free")
 	}
 
 	for _, size := range []int64{0, -1} {
 		_, err := e.dev.Alloc(size, gpu.Pool)
-		e.wantError(err, gpu.ErrArgument, fmt.Sprintf("Alloc(%d)", size))
+		e.expectError(err, gpu.ErrArgument, fmt.Sprintf("Alloc(%d)", size))
 	}
 }
 
@@ -79,26 +74,26 @@ func testExportableMemoryIsZeroed(e *env) {
 
 	s := e.newStream()
 	for range 3 {
-		for _, use := range []gpu.AllocKind{gpu.Pool, gpu.Shared} {
-			m := e.alloc(100_000, use)
+		for _, kind := range []gpu.AllocKind{gpu.Pool, gpu.Shared} {
+			m := e.alloc(100_000, kind)
 			if got := e.download(s, m.Addr(), int(m.Size())); bytes.Count(got, []byte{0}) != len(got) {
-				e.Errorf("use %d: new memory is not zero", use)
+				e.Errorf("kind %d: new memory is not zero", kind)
 			}
 			e.must(s.Fill(m.Addr(), m.Size(), 0x77))
 			e.sync(s)
 			e.free(m)
 		}
 	}
-	e.closeAll(s)
+	e.closeStreams(s)
 }
 
 func testOutOfMemory(e *env) {
 	defer e.closeDevice()
 
-	for _, use := range []gpu.AllocKind{gpu.Private, gpu.Pool, gpu.Shared} {
+	for _, kind := range []gpu.AllocKind{gpu.Private, gpu.Pool, gpu.Shared} {
 		for _, size := range []int64{e.dev.Info().TotalBytes + 1, 1<<63 - 1} {
-			_, err := e.dev.Alloc(size, use)
-			e.wantError(err, gpu.ErrNoMemory, fmt.Sprintf("Alloc(%d)", size))
+			_, err := e.dev.Alloc(size, kind)
+			e.expectError(err, gpu.ErrNoMemory, fmt.Sprintf("Alloc(%d)", size))
 		}
 	}
 
@@ -124,13 +119,13 @@ func testRegister(e *env) {
 
 	// Registered memory cannot be exported or registered again.
 	_, err := h.Export()
-	e.wantError(err, gpu.ErrUnsupported, "export of host memory")
+	e.expectError(err, gpu.ErrUnsupported, "export of host memory")
 	_, err = e.dev.Register(h.b)
-	e.wantError(err, gpu.ErrArgument, "register twice")
+	e.expectError(err, gpu.ErrArgument, "register twice")
 	e.free(h)
 	for name, b := range map[string][]byte{"an empty slice": nil, "a misaligned slice": h.b[16:4112]} {
 		_, err := e.dev.Register(b)
-		e.wantError(err, gpu.ErrArgument, "register "+name)
+		e.expectError(err, gpu.ErrArgument, "register "+name)
 	}
 
 	part, err := e.dev.Register(h.b[:5000]) // the size need not be a multiple of the OS page size
@@ -160,7 +155,7 @@ func testCopyEverySize(e *env) {
 			}
 		}
 	}
-	e.closeAll(s)
+	e.closeStreams(s)
 	e.free(a, b)
 }
 
@@ -171,43 +166,46 @@ func testCopyBatches(e *env) {
 
 	s, r := e.newStream(), newRand(3, 4)
 	const count = 24
-	for _, page := range []int{16, 48, 4096, 16384, 65536, 1 << 18} {
-		pool := e.alloc(int64(2*count*page), gpu.Pool)
-		h := e.registerHost(2 * count * page)
-		e.must(s.Fill(pool.Addr(), int64(2*count*page), 0x5a))
-		copy(h.b, randomBytes(r, count*page))
+	for _, pageBytes := range []int{16, 48, 4096, 16384, 65536, 1 << 18} {
+		pool := e.alloc(int64(2*count*pageBytes), gpu.Pool)
+		h := e.registerHost(2 * count * pageBytes)
+		e.must(s.Fill(pool.Addr(), int64(2*count*pageBytes), 0x5a))
+		copy(h.b, randomBytes(r, count*pageBytes))
 
 		// Scatter the pages over the even slots of the pool, and gather them into the second half of
 		// the host buffer. The odd slots keep the fill pattern.
 		var uploads, downloads []gpu.Copy
 		for i, p := range r.Perm(count) {
-			slot := pool.Addr() + gpu.Addr(2*p*page)
-			uploads = append(uploads, gpu.Copy{Dst: slot, Src: h.Addr() + gpu.Addr(i*page), Bytes: int64(page)})
+			slot := pool.Addr() + gpu.Addr(2*p*pageBytes)
+			uploads = append(
+				uploads,
+				gpu.Copy{Dst: slot, Src: h.Addr() + gpu.Addr(i*pageBytes), Bytes: int64(pageBytes)},
+			)
 			downloads = append(
 				downloads,
-				gpu.Copy{Dst: h.Addr() + gpu.Addr((count+i)*page), Src: slot, Bytes: int64(page)},
+				gpu.Copy{Dst: h.Addr() + gpu.Addr((count+i)*pageBytes), Src: slot, Bytes: int64(pageBytes)},
 			)
 		}
 
 		e.must(s.Copy(uploads))
 		e.must(s.Copy(downloads))
 		e.sync(s)
-		if !bytes.Equal(h.b[:count*page], h.b[count*page:2*count*page]) {
-			e.Fatalf("pages of %d bytes differ after a round trip", page)
+		if !bytes.Equal(h.b[:count*pageBytes], h.b[count*pageBytes:2*count*pageBytes]) {
+			e.Fatalf("pages of %d bytes differ after a round trip", pageBytes)
 		}
 
-		all := e.download(s, pool.Addr(), 2*count*page)
+		all := e.download(s, pool.Addr(), 2*count*pageBytes)
 		for i := range count {
-			if gap := all[(2*i+1)*page:][:page]; bytes.Count(gap, []byte{0x5a}) != page {
-				e.Fatalf("a copy of %d bytes wrote outside its page", page)
+			if gap := all[(2*i+1)*pageBytes:][:pageBytes]; bytes.Count(gap, []byte{0x5a}) != pageBytes {
+				e.Fatalf("a copy of %d bytes wrote outside its page", pageBytes)
 			}
 		}
 		e.free(pool, h)
 	}
 
 	e.must(s.Copy(nil))
-	e.wantError(s.Copy(make([]gpu.Copy, gpu.MaxBatch+1)), gpu.ErrArgument, "batch too long")
-	e.closeAll(s)
+	e.expectError(s.Copy(make([]gpu.Copy, gpu.MaxBatch+1)), gpu.ErrArgument, "batch too long")
+	e.closeStreams(s)
 }
 
 // Host-to-host copies are asynchronous, even behind a wait that only this process can signal.
@@ -238,7 +236,7 @@ func testCopyWithinHost(e *env) {
 	if !bytes.Equal(from.b, to.b) {
 		e.Error("the destination differs from the source")
 	}
-	e.closeAll(s, owner)
+	e.closeStreams(s, owner)
 	e.free(slot, from, to)
 }
 
@@ -257,12 +255,12 @@ func testFill(e *env) {
 	if got := e.download(s, m.Addr(), 4096); !bytes.Equal(got, want) {
 		e.Error("memory differs from the expected fill pattern")
 	}
-	e.closeAll(s)
+	e.closeStreams(s)
 	e.free(m)
 }
 
 // Operations on invalid addresses or ranges are rejected when they are queued.
-func testFaults(e *env) {
+func testInvalidAddresses(e *env) {
 	defer e.closeDevice()
 
 	s := e.newStream()
@@ -284,26 +282,30 @@ func testFaults(e *env) {
 		"wrap around":         {Dst: m.Addr(), Src: h.Addr(), Bytes: 1<<63 - 1},
 	} {
 		err := s.Copy([]gpu.Copy{{Dst: m.Addr(), Src: h.Addr(), Bytes: 16}, c})
-		e.wantError(err, gpu.ErrFault, name)
+		e.expectError(err, gpu.ErrFault, name)
 		var fault *gpu.FaultError
 		if errors.As(err, &fault) && fault.Op == "" {
 			e.Errorf("%s: the fault names no operation", name)
 		}
 	}
 
-	e.wantError(s.Fill(freed.Addr(), 16, 1), gpu.ErrFault, "fill of freed memory")
-	e.wantError(s.Fill(m.Addr(), 0, 1), gpu.ErrArgument, "empty fill")
-	e.wantError(s.Copy([]gpu.Copy{{Dst: m.Addr(), Src: h.Addr(), Bytes: 0}}), gpu.ErrArgument, "empty copy")
-	e.wantError(s.Copy([]gpu.Copy{{Dst: m.Addr(), Src: m.Addr() + 8, Bytes: 16}}), gpu.ErrArgument, "overlapping copy")
-	e.wantError(s.Signal(freed.Addr(), 1), gpu.ErrFault, "signal in freed memory")
-	e.wantError(s.Signal(m.Addr()+4, 1), gpu.ErrAlign, "misaligned signal")
-	e.wantError(s.Await(m.Addr()+4, 1), gpu.ErrAlign, "misaligned await")
+	e.expectError(s.Fill(freed.Addr(), 16, 1), gpu.ErrFault, "fill of freed memory")
+	e.expectError(s.Fill(m.Addr(), 0, 1), gpu.ErrArgument, "empty fill")
+	e.expectError(s.Copy([]gpu.Copy{{Dst: m.Addr(), Src: h.Addr(), Bytes: 0}}), gpu.ErrArgument, "empty copy")
+	e.expectError(
+		s.Copy([]gpu.Copy{{Dst: m.Addr(), Src: m.Addr() + 8, Bytes: 16}}),
+		gpu.ErrArgument,
+		"overlapping copy",
+	)
+	e.expectError(s.Signal(freed.Addr(), 1), gpu.ErrFault, "signal in freed memory")
+	e.expectError(s.Signal(m.Addr()+4, 1), gpu.ErrAlign, "misaligned signal")
+	e.expectError(s.Await(m.Addr()+4, 1), gpu.ErrAlign, "misaligned await")
 
 	// A rejected batch queues nothing and leaves the stream usable.
 	if got := e.download(s, m.Addr(), 16); !bytes.Equal(got, bytes.Repeat([]byte{7}, 16)) {
-		e.Error("a refused batch copied its first entry")
+		e.Error("a rejected batch copied its first entry")
 	}
-	e.closeAll(s)
+	e.closeStreams(s)
 	e.free(m, h)
 }
 
@@ -316,12 +318,12 @@ func testCloseReportsLeaks(e *env) {
 		e.must(err)
 	}
 
-	e.wantError(e.dev.Close(), gpu.ErrLeak, "Close with memory, a stream and address space")
-	e.wantError(m.Free(), gpu.ErrClosed, "Free after Close")
+	e.expectError(e.dev.Close(), gpu.ErrLeak, "Close with memory, a stream and address space")
+	e.expectError(m.Free(), gpu.ErrClosed, "Free after Close")
 	if !e.PoolsDieWithExporter {
-		e.wantError(space.Free(), gpu.ErrClosed, "Free of address space after Close")
+		e.expectError(space.Free(), gpu.ErrClosed, "Free of address space after Close")
 	}
-	e.wantError(s.Fill(m.Addr(), 1, 1), gpu.ErrClosed, "Fill after Close")
+	e.expectError(s.Fill(m.Addr(), 1, 1), gpu.ErrClosed, "Fill after Close")
 	e.must(e.dev.Close())
 }
 
@@ -329,17 +331,17 @@ func testCloseReportsLeaks(e *env) {
 func testClosed(e *env) {
 	e.must(e.dev.Close())
 	_, err := e.dev.Alloc(4096, gpu.Private)
-	e.wantError(err, gpu.ErrClosed, "Alloc")
+	e.expectError(err, gpu.ErrClosed, "Alloc")
 	_, err = e.dev.Register(mapPages(e.T, 4096))
-	e.wantError(err, gpu.ErrClosed, "Register")
+	e.expectError(err, gpu.ErrClosed, "Register")
 	_, err = e.dev.NewStream()
-	e.wantError(err, gpu.ErrClosed, "NewStream")
+	e.expectError(err, gpu.ErrClosed, "NewStream")
 	if !e.PoolsDieWithExporter {
 		_, err = e.dev.Reserve(e.dev.Info().GranuleBytes)
-		e.wantError(err, gpu.ErrClosed, "Reserve")
+		e.expectError(err, gpu.ErrClosed, "Reserve")
 	}
 
 	if s := e.dev.Stats(); s != (gpu.Stats{}) {
-		e.Errorf("stats of a closed device: %+v", s)
+		e.Errorf("stats of a closed device = %+v, want zeros", s)
 	}
 }

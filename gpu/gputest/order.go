@@ -25,7 +25,7 @@ func testStreamOrder(e *env) {
 	if got := e.download(s, b.Addr(), 65536); !bytes.Equal(got, bytes.Repeat([]byte{99}, 65536)) {
 		e.Error("work of one stream ran out of order")
 	}
-	e.closeAll(s)
+	e.closeStreams(s)
 	e.free(a, b)
 }
 
@@ -43,9 +43,9 @@ func testWaitOrdersStreams(e *env) {
 		e.must(err)
 		e.must(s2.Wait(f))
 		e.must(s2.Copy([]gpu.Copy{{Dst: b.Addr(), Src: a.Addr(), Bytes: 1 << 20}}))
-		back, err := s2.Record() // s1 must not overwrite a before s2 has read it
+		copyDone, err := s2.Record() // s1 must not overwrite a before s2 has read it
 		e.must(err)
-		e.must(s1.Wait(back))
+		e.must(s1.Wait(copyDone))
 		if i%10 == 9 {
 			if got := e.download(s2, b.Addr(), 1<<20); !bytes.Equal(got, bytes.Repeat([]byte{byte(i)}, 1<<20)) {
 				e.Fatalf("round %d: the second stream did not wait", i)
@@ -54,7 +54,7 @@ func testWaitOrdersStreams(e *env) {
 	}
 
 	e.sync(s1)
-	e.closeAll(s1, s2)
+	e.closeStreams(s1, s2)
 	e.free(a, b)
 }
 
@@ -77,13 +77,13 @@ func testMissingWaitIsDetected(e *env) {
 	}
 
 	e.sync(s1)
-	e.closeAll(s1, s2)
+	e.closeStreams(s1, s2)
 	e.free(a, b)
 }
 
 // A copy that is queued right after an engine's write, and waits for it, must see the final bytes.
 // On a lazy device, omitting the wait must be detected.
-func testLateWrites(e *env) {
+func testCopyWaitsForEngineWrite(e *env) {
 	defer e.closeDevice()
 
 	rounds := 1000
@@ -96,9 +96,9 @@ func testLateWrites(e *env) {
 	copied := e.alloc(4096, gpu.Pool)
 	h := e.registerHost(4096)
 
-	// round has the engine fill the page with i and the store copy it out, after waiting for the
+	// runRound has the engine fill the page with i and the store copy it out, after waiting for the
 	// engine if wait is set. It returns the value that the store saw.
-	round := func(i int, wait bool) byte {
+	runRound := func(i int, wait bool) byte {
 		e.must(engine.Fill(page.Addr(), 4096, byte(i)))
 		if wait {
 			f, err := engine.Record()
@@ -110,7 +110,7 @@ func testLateWrites(e *env) {
 		e.must(store.Copy([]gpu.Copy{{Dst: h.Addr(), Src: copied.Addr(), Bytes: 4096}}))
 		e.sync(store)
 		if bytes.Count(h.b, h.b[:1]) != 4096 {
-			e.Fatalf("round %d: a torn page", i)
+			e.Fatalf("round %d: the page is only partly written", i)
 		}
 
 		got := h.b[0]
@@ -119,16 +119,16 @@ func testLateWrites(e *env) {
 	}
 
 	for i := range rounds {
-		if got := round(i, true); got != byte(i) {
+		if got := runRound(i, true); got != byte(i) {
 			e.Fatalf("round %d: stored stale value %d", i, got)
 		}
 	}
 
 	// Negative control: a lazy device must copy stale bytes if the wait is omitted.
-	if e.Lazy && round(rounds, false) == byte(rounds) {
+	if e.Lazy && runRound(rounds, false) == byte(rounds) {
 		e.Error("the stored bytes were correct even without the wait")
 	}
-	e.closeAll(engine, store)
+	e.closeStreams(engine, store)
 	e.free(page, copied, h)
 }
 
@@ -147,21 +147,21 @@ func testFreeWithPendingWork(e *env) {
 	e.must(s.Await(slot.Addr(), 1)) // blocks all later work on s
 	e.must(s.Copy([]gpu.Copy{{Dst: a.Addr(), Src: h.Addr(), Bytes: 4096}}))
 	for name, m := range map[string]gpu.Mem{"slot": slot, "destination": a, "source": h.Mem} {
-		e.wantError(m.Free(), gpu.ErrBusy, "Free of the "+name)
+		e.expectError(m.Free(), gpu.ErrBusy, "Free of the "+name)
 	}
 
-	e.wantError(s.Close(), gpu.ErrBusy, "Close of the stream")
-	e.wantError(e.dev.Close(), gpu.ErrBusy, "Close of the device")
+	e.expectError(s.Close(), gpu.ErrBusy, "Close of the stream")
+	e.expectError(e.dev.Close(), gpu.ErrBusy, "Close of the device")
 
 	// Once the copy has run, closing succeeds and is idempotent, and the stream rejects more work.
 	e.signalAndSync(signaller, slot.Addr(), 1)
 	e.sync(s)
-	e.closeAll(s, signaller)
+	e.closeStreams(s, signaller)
 	e.must(s.Close())
-	e.wantError(s.Fill(a.Addr(), 1, 1), gpu.ErrClosed, "Fill on a closed stream")
+	e.expectError(s.Fill(a.Addr(), 1, 1), gpu.ErrClosed, "Fill on a closed stream")
 	e.free(slot, a, h)
 	_, err := s.Record()
-	e.wantError(err, gpu.ErrClosed, "Record on a closed stream")
+	e.expectError(err, gpu.ErrClosed, "Record on a closed stream")
 }
 
 // signalAndSync raises a slot to value from a separate stream, as the daemon does for a dead
@@ -189,7 +189,7 @@ func testFenceContext(e *env) {
 	// The fence cannot complete before the slot is signalled, so only the context ends this wait.
 	ctx, cancel := context.WithCancel(e.Context())
 	cancel()
-	e.wantError(f.Wait(ctx), context.Canceled, "Wait with a cancelled context")
+	e.expectError(f.Wait(ctx), context.Canceled, "Wait with a cancelled context")
 	if done, err := f.Done(); done || err != nil {
 		e.Errorf("Done before the slot was signalled: %v, %v", done, err)
 	}
@@ -200,7 +200,7 @@ func testFenceContext(e *env) {
 		e.Errorf("Done after Wait: %v, %v", done, err)
 	}
 
-	e.closeAll(s, signaller)
+	e.closeStreams(s, signaller)
 	e.must(f.Wait(e.Context())) // a fence outlives its stream
 	e.free(slot)
 }
@@ -211,11 +211,11 @@ type foreignFence struct{ gpu.Fence }
 func testForeignFence(e *env) {
 	defer e.closeDevice()
 	s := e.newStream()
-	e.wantError(s.Wait(foreignFence{}), gpu.ErrArgument, "Wait on a foreign fence")
-	e.closeAll(s)
+	e.expectError(s.Wait(foreignFence{}), gpu.ErrArgument, "Wait on a foreign fence")
+	e.closeStreams(s)
 }
 
-// A producer and a consumer stream take turns through two fence slots.
+// A producer and a consumer stream take turns through two timeline slots.
 func testTimeline(e *env) {
 	defer e.closeDevice()
 
@@ -226,17 +226,17 @@ func testTimeline(e *env) {
 	e.must(s1.Fill(slots.Addr(), 4096, 0))
 	e.sync(s1)
 
-	// s1 signals ready after filling a, and s2 signals read after copying it. Each waits for the
+	// s1 signals ready after filling a, and s2 signals consumed after copying it. Each waits for the
 	// other's slot before its next turn.
 	ready := slots.Addr()
-	read := slots.Addr() + 8
+	consumed := slots.Addr() + 8
 	for i := uint64(1); i <= 50; i++ { // no host synchronization in between
-		e.must(s1.Await(read, i-1))
+		e.must(s1.Await(consumed, i-1))
 		e.must(s1.Fill(a.Addr(), 4096, byte(i)))
 		e.must(s1.Signal(ready, i))
 		e.must(s2.Await(ready, i))
 		e.must(s2.Copy([]gpu.Copy{{Dst: b.Addr(), Src: a.Addr(), Bytes: 4096}}))
-		e.must(s2.Signal(read, i))
+		e.must(s2.Signal(consumed, i))
 	}
 
 	if got := e.download(s2, b.Addr(), 4096); !bytes.Equal(got, bytes.Repeat([]byte{50}, 4096)) {
@@ -251,11 +251,11 @@ func testTimeline(e *env) {
 
 	e.must(s1.Await(ready, 7)) // already reached
 	e.sync(s1)
-	e.closeAll(s1, s2)
+	e.closeStreams(s1, s2)
 	e.free(slots, a, b)
 }
 
-// Slots may be in registered host memory, like the engines' fences.
+// Signal and Await also work on timeline slots in registered host memory.
 func testHostTimeline(e *env) {
 	defer e.closeDevice()
 
@@ -284,7 +284,7 @@ func testHostTimeline(e *env) {
 	if got := e.download(s, a.Addr(), 4096); !bytes.Equal(got, bytes.Repeat([]byte{2}, 4096)) {
 		e.Errorf("got value %d after the wait, want 2", got[0])
 	}
-	e.closeAll(s, signaller)
+	e.closeStreams(s, signaller)
 	e.free(a, h)
 }
 
@@ -305,17 +305,17 @@ func testOwnerEndsWaitForDeadEngine(e *env) {
 	}
 
 	for _, f := range []func(gpu.Addr, uint64) error{s.Signal, s.Await} {
-		e.wantError(f(slot.Addr(), 1<<63), gpu.ErrArgument, "a value that wraps around on hardware")
+		e.expectError(f(slot.Addr(), 1<<63), gpu.ErrArgument, "a value that wraps around on hardware")
 	}
 
 	e.signalAndSync(signaller, slot.Addr(), gpu.MaxSlotValue)
 	e.must(f.Wait(e.Context()))
-	e.closeAll(s, signaller)
+	e.closeStreams(s, signaller)
 	e.free(slot)
 }
 
 // Concurrent goroutines use one stream each.
-func testStreams(e *env) {
+func testConcurrentStreams(e *env) {
 	defer e.closeDevice()
 	var wg sync.WaitGroup
 	for g := range 8 {

@@ -37,7 +37,7 @@ func testRandomWork(e *env) {
 	for _, stream := range w.streams {
 		e.sync(stream)
 	}
-	e.closeAll(w.streams...)
+	e.closeStreams(w.streams...)
 	e.free(w.readback)
 }
 
@@ -47,8 +47,8 @@ const regionBytes = 8192
 type region struct {
 	gpu.Mem
 	model  []byte
-	stream int
-	fence  gpu.Fence
+	stream int       // index of the stream that used it last
+	fence  gpu.Fence // completes after that use
 }
 
 // randomWork applies random operations to device memory and to a model of it. Its methods identify

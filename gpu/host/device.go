@@ -27,12 +27,13 @@ type Config struct {
 	PageSum func(page []byte) uint64
 	// Workers is the number of goroutines per attention launch (default: GOMAXPROCS).
 	Workers int
-	// Strict makes streams lazy and fills new private memory with a pattern. For tests.
+	// Strict exposes synchronization bugs in tests. It makes streams lazy, so that they run work only
+	// once it is awaited, and fills new private memory with a pattern.
 	Strict bool
 }
 
-// granule is the OS page size.
-var granule = int64(os.Getpagesize())
+// granuleBytes is the OS page size.
+var granuleBytes = int64(os.Getpagesize())
 
 // Device implements gpu.Device in host memory. Device addresses are ordinary addresses in this
 // process. Queued work pins the allocations that it uses, so that they cannot be freed meanwhile.
@@ -42,12 +43,12 @@ type Device struct {
 
 	unfinished atomic.Int64 // work queued and not done
 
-	mu      sync.Mutex
-	closed  bool
-	used    int64 // bytes handed out by Alloc
-	mems    gpu.Ranges[*mem]
-	streams map[*stream]struct{}
-	spaces  map[*space]struct{}
+	mu        sync.Mutex
+	closed    bool
+	usedBytes int64 // bytes handed out by Alloc
+	mems      gpu.Ranges[*mem]
+	streams   map[*stream]struct{}
+	spaces    map[*space]struct{}
 }
 
 // Open creates a device. It allocates nothing up front.
@@ -68,7 +69,7 @@ func Open(cfg Config) (*Device, error) {
 	}
 
 	// The UUID is the same in every process on this machine, and differs between ordinals.
-	uuid := machineID()
+	uuid := bootID()
 	uuid[len(uuid)-1] ^= byte(cfg.Ordinal)
 	return &Device{
 		cfg: cfg,
@@ -78,7 +79,7 @@ func Open(cfg Config) (*Device, error) {
 			Arch:          attn.Supported()[0].String(),
 			UUID:          uuid,
 			TotalBytes:    cfg.MemoryBytes,
-			GranuleBytes:  granule,
+			GranuleBytes:  granuleBytes,
 			ComputeUnits:  cfg.Workers,
 			ReadOnlyPools: true,
 			Kernels:       kernels,
@@ -88,8 +89,8 @@ func Open(cfg Config) (*Device, error) {
 	}, nil
 }
 
-// machineID returns the boot id, which is the same for all processes that can share this memory.
-func machineID() (id [16]byte) {
+// bootID returns the boot id, which is the same for all processes that can share this memory.
+func bootID() (id [16]byte) {
 	text, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
 	if err != nil { // without /proc all devices look alike, but Import still validates
 		return id
@@ -127,33 +128,33 @@ func (d *Device) Stats() gpu.Stats {
 }
 
 // Alloc implements gpu.Device.
-func (d *Device) Alloc(size int64, use gpu.AllocKind) (gpu.Mem, error) {
+func (d *Device) Alloc(size int64, kind gpu.AllocKind) (gpu.Mem, error) {
 	if size <= 0 {
 		return nil, &gpu.ArgError{Op: "alloc", Arg: "size", Got: size, Want: "a positive size"}
 	}
 
-	size = (min(size, math.MaxInt64-granule) + granule - 1) / granule * granule
+	size = (min(size, math.MaxInt64-granuleBytes) + granuleBytes - 1) / granuleBytes * granuleBytes
 	if err := d.chargeBudget(size); err != nil {
 		return nil, err
 	}
 
-	memory, err := createMemory(size, use)
+	memory, err := createMemory(size, kind)
 	if err != nil {
 		d.refundBudget(size)
 		return nil, fmt.Errorf("%w: %d bytes: %w", gpu.ErrNoMemory, size, err)
 	}
-	if d.cfg.Strict && use == gpu.Private {
+	if d.cfg.Strict && kind == gpu.Private {
 		for i := range memory.Bytes() {
 			memory.Bytes()[i] = 0xa5
 		}
 	}
-	return d.add(&mem{dev: d, b: memory.Bytes(), memory: memory, use: use, charged: size})
+	return d.addMem(&mem{dev: d, b: memory.Bytes(), memory: memory, kind: kind, chargedBytes: size})
 }
 
 // createMemory creates the shared memory for an allocation. A pool is sealed against writes by
 // importers.
-func createMemory(size int64, use gpu.AllocKind) (*shm.Memory, error) {
-	if use == gpu.Pool {
+func createMemory(size int64, kind gpu.AllocKind) (*shm.Memory, error) {
+	if kind == gpu.Pool {
 		return shm.CreateExtent("kvtier-pool", size, shm.Options{NUMANode: -1})
 	}
 	return shm.CreateStaging("kvtier-device", size)
@@ -167,27 +168,27 @@ func (d *Device) chargeBudget(size int64) error {
 	if d.closed {
 		return gpu.ErrClosed
 	}
-	if size > d.cfg.MemoryBytes-d.used {
+	if size > d.cfg.MemoryBytes-d.usedBytes {
 		return fmt.Errorf("%w: %d bytes wanted, %d of %d free",
-			gpu.ErrNoMemory, size, d.cfg.MemoryBytes-d.used, d.cfg.MemoryBytes)
+			gpu.ErrNoMemory, size, d.cfg.MemoryBytes-d.usedBytes, d.cfg.MemoryBytes)
 	}
-	d.used += size
+	d.usedBytes += size
 	return nil
 }
 
 func (d *Device) refundBudget(size int64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.used -= size
+	d.usedBytes -= size
 }
 
-// add puts m in the address map, or unmaps it if the device has been closed.
-func (d *Device) add(m *mem) (gpu.Mem, error) {
+// addMem puts m in the address map, or unmaps it if the device has been closed.
+func (d *Device) addMem(m *mem) (gpu.Mem, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
 	if d.closed {
-		d.used -= m.charged
+		d.usedBytes -= m.chargedBytes
 		return nil, errors.Join(gpu.ErrClosed, m.unmap())
 	}
 	if !d.mems.Insert(m) {
@@ -204,15 +205,15 @@ func (d *Device) add(m *mem) (gpu.Mem, error) {
 // Import implements gpu.Device. Read-only memory must have a pool's seals, and writable memory must
 // be sealed against resizing.
 func (d *Device) Import(f *os.File, size int64, access gpu.Access) (gpu.Mem, error) {
-	open := shm.MapReadWrite
+	mapMemory := shm.MapReadWrite
 	if access == gpu.ReadOnly {
-		open = shm.MapReadOnly
+		mapMemory = shm.MapReadOnly
 	}
-	memory, err := open(int(f.Fd()), size)
+	memory, err := mapMemory(int(f.Fd()), size)
 	if err != nil {
 		return nil, fmt.Errorf("%w: import %d bytes: %w", gpu.ErrArgument, size, err)
 	}
-	return d.add(&mem{dev: d, b: memory.Bytes(), memory: memory, imported: true, readOnly: access == gpu.ReadOnly})
+	return d.addMem(&mem{dev: d, b: memory.Bytes(), memory: memory, imported: true, readOnly: access == gpu.ReadOnly})
 }
 
 // Register implements gpu.Device. It only records the range, since the CPU can already access it.
@@ -221,7 +222,7 @@ func (d *Device) Register(b []byte) (gpu.Mem, error) {
 	if len(b) == 0 || int(m.Addr())%os.Getpagesize() != 0 {
 		return nil, &gpu.ArgError{Op: "register", Arg: "b", Got: int64(len(b)), Want: "page-aligned memory"}
 	}
-	return d.add(m)
+	return d.addMem(m)
 }
 
 // NewStream implements gpu.Device.
@@ -288,7 +289,7 @@ func (d *Device) close() (streams []*stream, err error) {
 	d.mems = nil
 	d.streams = nil
 	d.spaces = nil
-	d.used = 0
+	d.usedBytes = 0
 	return streams, errors.Join(errs...)
 }
 
@@ -348,8 +349,8 @@ func (d *Device) runAllQueued() {
 	}
 }
 
-// dup duplicates fd.
-func dup(fd int) (*os.File, error) {
+// dupFile duplicates fd.
+func dupFile(fd int) (*os.File, error) {
 	n, err := unix.FcntlInt(uintptr(fd), unix.F_DUPFD_CLOEXEC, 0)
 	if err != nil {
 		return nil, os.NewSyscallError("dup", err)

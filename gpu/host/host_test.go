@@ -14,7 +14,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-func open(t *testing.T, strict bool) gpu.Device {
+func openDevice(t *testing.T, strict bool) gpu.Device {
 	t.Helper()
 	d, err := Open(Config{MemoryBytes: 256 << 20, PageSum: paging.Checksum, Strict: strict})
 	if err != nil {
@@ -27,7 +27,7 @@ func TestDevice(t *testing.T) {
 	gputest.Run(
 		t,
 		gputest.Target{
-			Open:       func(t *testing.T) gpu.Device { return open(t, false) },
+			Open:       func(t *testing.T) gpu.Device { return openDevice(t, false) },
 			Checksum:   paging.Checksum,
 			Tolerance:  3e-6,
 			Operations: 20000,
@@ -39,7 +39,7 @@ func TestStrictDevice(t *testing.T) {
 	gputest.Run(
 		t,
 		gputest.Target{
-			Open:       func(t *testing.T) gpu.Device { return open(t, true) },
+			Open:       func(t *testing.T) gpu.Device { return openDevice(t, true) },
 			Checksum:   paging.Checksum,
 			Tolerance:  3e-6,
 			Lazy:       true,
@@ -81,7 +81,7 @@ func TestPageSumUnsupportedWithoutConfig(t *testing.T) {
 // A full queue blocks the caller and loses nothing.
 func TestQueueIsBounded(t *testing.T) {
 	for _, strict := range []bool{false, true} {
-		d := open(t, strict)
+		d := openDevice(t, strict)
 		s, err := d.NewStream()
 		if err != nil {
 			t.Fatal(err)
@@ -137,24 +137,24 @@ func BenchmarkCopy(b *testing.B) {
 			gpu.Copy{Dst: pool.Addr() + gpu.Addr(page*(count+i)), Src: pool.Addr() + gpu.Addr(page*p), Bytes: page})
 	}
 
-	device := time.Duration(1 << 62)
-	memcpy := time.Duration(1 << 62)
+	deviceTime := time.Duration(1 << 62)
+	memcpyTime := time.Duration(1 << 62)
 	for b.Loop() {
 		start := time.Now()
 		if err := errors.Join(s.Copy(batch), gpu.Sync(b.Context(), s)); err != nil {
 			b.Fatal(err)
 		}
-		device = min(device, time.Since(start))
+		deviceTime = min(deviceTime, time.Since(start))
 		start = time.Now()
 		for _, c := range batch {
 			copy(pool.Bytes()[c.Dst-pool.Addr():][:page], pool.Bytes()[c.Src-pool.Addr():][:page])
 		}
-		memcpy = min(memcpy, time.Since(start))
+		memcpyTime = min(memcpyTime, time.Since(start))
 	}
 
-	b.ReportMetric(page*count/device.Seconds()/1e9, "GB/s")
-	b.ReportMetric(page*count/memcpy.Seconds()/1e9, "memcpyGB/s")
-	b.ReportMetric(memcpy.Seconds()/device.Seconds(), "ratio")
+	b.ReportMetric(page*count/deviceTime.Seconds()/1e9, "GB/s")
+	b.ReportMetric(page*count/memcpyTime.Seconds()/1e9, "memcpyGB/s")
+	b.ReportMetric(memcpyTime.Seconds()/deviceTime.Seconds(), "ratio")
 	if err := errors.Join(s.Close(), pool.Free(), d.Close()); err != nil {
 		b.Fatal(err)
 	}

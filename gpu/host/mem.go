@@ -14,14 +14,14 @@ import (
 // mem implements gpu.Mem for allocations, imports and registered memory.
 type mem struct {
 	// Constant.
-	dev        *Device
-	b          []byte
-	memory     *shm.Memory // nil if registered
-	use        gpu.AllocKind
-	charged    int64 // bytes charged to the device's budget
-	imported   bool
-	registered bool
-	readOnly   bool
+	dev          *Device
+	b            []byte
+	memory       *shm.Memory // nil if registered
+	kind         gpu.AllocKind
+	chargedBytes int64 // bytes charged to the device's budget
+	imported     bool
+	registered   bool
+	readOnly     bool
 
 	// Guarded by dev.mu.
 	pins  int // queued operations that use it
@@ -43,10 +43,10 @@ func (m *mem) Export() (*os.File, error) {
 	switch {
 	case m.freed:
 		return nil, gpu.ErrClosed
-	case m.registered || m.imported || m.use == gpu.Private:
+	case m.registered || m.imported || m.kind == gpu.Private:
 		return nil, fmt.Errorf("%w: export of memory that is not a pool", gpu.ErrUnsupported)
 	}
-	return dup(m.memory.FD())
+	return dupFile(m.memory.FD())
 }
 
 func (m *mem) Free() error {
@@ -63,7 +63,7 @@ func (m *mem) Free() error {
 
 	m.freed = true
 	d.mems.Delete(m.Addr())
-	d.used -= m.charged
+	d.usedBytes -= m.chargedBytes
 	return m.unmap()
 }
 

@@ -14,7 +14,7 @@ type space struct {
 	// Constant.
 	dev    *Device
 	memory *shm.Range
-	at     gpu.Addr
+	addr   gpu.Addr
 	size   int64
 
 	freed bool // guarded by dev.mu
@@ -22,7 +22,7 @@ type space struct {
 
 // Reserve implements gpu.Device.
 func (d *Device) Reserve(size int64) (gpu.Space, error) {
-	if size <= 0 || size%granule != 0 {
+	if size <= 0 || size%granuleBytes != 0 {
 		return nil, &gpu.ArgError{Op: "reserve", Arg: "size", Got: size, Want: "a multiple of Info.GranuleBytes"}
 	}
 
@@ -41,18 +41,18 @@ func (d *Device) Reserve(size int64) (gpu.Space, error) {
 	s := &space{
 		dev:    d,
 		memory: memory,
-		at:     gpu.Addr(uintptr(unsafe.Pointer(unsafe.SliceData(memory.Bytes())))),
+		addr:   gpu.Addr(uintptr(unsafe.Pointer(unsafe.SliceData(memory.Bytes())))),
 		size:   size,
 	}
 	d.spaces[s] = struct{}{}
 	return s, nil
 }
 
-func (s *space) Addr() gpu.Addr { return s.at }
+func (s *space) Addr() gpu.Addr { return s.addr }
 
 // Import implements gpu.Space.
 func (s *space) Import(f *os.File, at, size int64, access gpu.Access) (gpu.Mem, error) {
-	if err := gpu.ValidateMapping(s.size, at, size, granule); err != nil {
+	if err := gpu.ValidateMapping(s.size, at, size, granuleBytes); err != nil {
 		return nil, err
 	}
 
@@ -66,16 +66,16 @@ func (s *space) Import(f *os.File, at, size int64, access gpu.Access) (gpu.Mem, 
 
 	// A mapping at a fixed address would silently replace an existing one. The lock is held until
 	// the insert, so that two imports cannot both find the range free.
-	if !d.mems.IsFree(s.at+gpu.Addr(at), size) {
+	if !d.mems.IsFree(s.addr+gpu.Addr(at), size) {
 		return nil, &gpu.ArgError{Op: "import", Arg: "at", Got: at, Want: "an unmapped range"}
 	}
 
-	open := s.memory.MapReadWrite
+	mapMemory := s.memory.MapReadWrite
 	if access == gpu.ReadOnly {
-		open = s.memory.MapReadOnly
+		mapMemory = s.memory.MapReadOnly
 	}
 
-	memory, err := open(at, int(f.Fd()), size)
+	memory, err := mapMemory(at, int(f.Fd()), size)
 	if err != nil {
 		return nil, fmt.Errorf("%w: import %d bytes: %w", gpu.ErrArgument, size, err)
 	}
@@ -94,7 +94,7 @@ func (s *space) Free() error {
 	if s.freed {
 		return gpu.ErrClosed
 	}
-	if !d.mems.IsFree(s.at, s.size) {
+	if !d.mems.IsFree(s.addr, s.size) {
 		return fmt.Errorf("%w: the space still has mappings", gpu.ErrBusy)
 	}
 

@@ -101,13 +101,14 @@ func (s *stream) enqueue(w work) error {
 	return nil
 }
 
-// submit pins the spans and queues the function that run returns.
-func (s *stream) submit(op string, spans func(yield func(gpu.Span) bool), run func(pinned []*mem) func()) error {
+// submit pins the spans, calls prepare with the pinned allocations, and queues the function that
+// prepare returns.
+func (s *stream) submit(op string, spans func(yield func(gpu.Span) bool), prepare func(pinned []*mem) func()) error {
 	pinned, err := s.dev.pinAll(op, spans)
 	if err != nil {
 		return err
 	}
-	if err := s.enqueue(work{run(pinned), pinned}); err != nil {
+	if err := s.enqueue(work{prepare(pinned), pinned}); err != nil {
 		s.dev.unpin(pinned)
 		return err
 	}
@@ -240,6 +241,9 @@ func (s *stream) Launch(k gpu.Kernel) error {
 func (s *stream) runAttention(a *gpu.Attention, pinned []*mem) {
 	q := sliceOf(pinned, a.Q, a.QBytes())
 	out := sliceOf(pinned, a.Out, a.OutBytes())
+
+	// The pool's pages may lie in several allocations. Build one slice that reaches the highest page
+	// in use; the kernel only touches pages that submit has validated.
 	var maxPage int32
 	for b, n := range a.SeqLens {
 		first, end := a.Start(b)/a.Tokens, (int(n)+a.Tokens-1)/a.Tokens

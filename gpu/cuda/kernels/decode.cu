@@ -24,7 +24,7 @@ struct attention_args {
   float *out;         // [batch][q_heads][value_dim]
   u64 page_stride, k_off, v_off, token_stride, head_stride;
   i32 max_pages, page_tokens, q_heads, kv_heads, splits, window, q_type;
-  float scale_log2e;      // of the scores
+  float scale_log2e;      // score scale times log2(e)
   float cap_in, cap_log2; // soft cap: cap_log2 * tanh(score * cap_in); 0 means none
 };
 
@@ -73,11 +73,11 @@ DEVICE float load_q(const void *q, i32 type, u64 i) {
   return type == 1 ? half_to_float(h) : as_float((u32)h << 16);
 }
 
-// Ignores a NaN in a, whose weight will be NaN anyway.
+// maximum returns b if a is NaN. That is safe, because a NaN score gets a NaN weight anyway.
 DEVICE float maximum(float a, float b) { return a > b ? a : b; }
 
-// tanh_fast uses exponentials, except near zero, where they cancel and the Cephes polynomial is
-// used.
+// tanh_fast computes tanh(x) from an exponential. Near zero, where that formula loses precision, it
+// uses the polynomial from the Cephes library.
 DEVICE float tanh_fast(float x) {
   float a = x < 0 ? -x : x;
   float e = exp2_fast(-2.88539008f * a);
@@ -87,15 +87,15 @@ DEVICE float tanh_fast(float x) {
   return a < 0.625f ? x + x * z * p : (x < 0 ? -far : far);
 }
 
-// decode runs one thread block. DIM is the length of a V row. TAIL is 1 for MLA, whose K rows have
-// 2 more elements per lane.
+// decode runs one thread block. dim is the length of a V row, of which each thread holds per elements.
+// TAIL is 1 for multi-head latent attention (MLA), whose K rows have 2 more elements per lane.
 template <int LANES, int N, int G, int TOKENS, int TAIL>
 DEVICE void decode(const attention_args &a) {
   const int dim = LANES * N * ELEM, teams = WARPS * 32 / LANES, per = N * ELEM;
   const u32 team = tid() / LANES, lane = tid() % LANES;
   const u32 group = (u32)(a.q_heads / a.kv_heads), tiles = (group + G - 1) / G;
   const u32 kv_head = block_y() / tiles, first = block_y() % tiles * G;
-  const u32 heads = group - first < G ? group - first : G; // at most G
+  const u32 heads = group - first < G ? group - first : G; // query heads of this block
   const u32 seq = block_z(), split = block_x();
 
   // This split covers tokens from..to of the attention window.

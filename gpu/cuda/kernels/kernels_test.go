@@ -30,7 +30,8 @@ func TestModulesAreComplete(t *testing.T) {
 	}
 }
 
-// Guards two performance properties: 16-byte loads and no stack use.
+// For performance, no kernel may use the stack, and the copy and decode kernels must use 16-byte
+// loads.
 func TestPTXUsesVectorLoads(t *testing.T) {
 	for _, m := range Modules {
 		text, err := PTX(m)
@@ -51,7 +52,7 @@ func TestPTXUsesVectorLoads(t *testing.T) {
 	}
 }
 
-// Detects stale PTX by source hash, without a compiler.
+// The sources have the hashes that build.sh recorded. This detects stale PTX without a compiler.
 func TestPTXMatchesSourceHashes(t *testing.T) {
 	list, err := os.ReadFile("sources.sha256")
 	if err != nil {
@@ -151,9 +152,17 @@ func TestPTXAssembles(t *testing.T) {
 					t.Fatalf("ptxas: %v\n%s", err, out)
 				}
 
-				clean := strings.Count(string(out), "0 bytes stack frame, 0 bytes spill stores, 0 bytes spill loads")
-				if entries := bytes.Count(text, []byte(".entry ")); clean != entries {
-					t.Errorf("only %d of %d kernels are free of stack use and spills\n%s", clean, entries, out)
+				spillFreeKernels := strings.Count(
+					string(out),
+					"0 bytes stack frame, 0 bytes spill stores, 0 bytes spill loads",
+				)
+				if entries := bytes.Count(text, []byte(".entry ")); spillFreeKernels != entries {
+					t.Errorf(
+						"only %d of %d kernels are free of stack use and spills\n%s",
+						spillFreeKernels,
+						entries,
+						out,
+					)
 				}
 			})
 		}

@@ -10,7 +10,7 @@ import (
 const (
 	blockTokens = 16 // tokens that one kernel call processes
 	groupHeads  = 4  // query heads that one kernel call processes
-	chunk       = 32 // elements of a row that are processed per step
+	chunkElems  = 32 // elements of a row that are processed per step
 )
 
 // block is the argument of a kernel call, which adds 16 tokens to the softmax state of 4 query
@@ -25,8 +25,8 @@ type block struct {
 	state        *float32       // see the offsets below
 	bias         *[64]float32   // added to the scores: 0, or -Inf for padding tokens
 	capIn, cap   float32        // 1 / cap, and the soft cap in base 2; cap 0 means none
-	second       int64          // AVX2: offset of the second prefetch stream
-	pace         int64          // AVX2: prefetch step in bytes during the K pass
+	secondStream int64          // AVX2: offset of the second prefetch stream
+	prefetchStep int64          // AVX2: prefetch step in bytes during the K pass
 }
 
 // Layout of the online softmax state of 4 query heads, as float32 offsets. As in FlashAttention, m
@@ -34,13 +34,16 @@ type block struct {
 // have 4 lanes per head, and lane i covers tokens i, i+4, i+8 and i+12. A head's m lanes are equal,
 // and its l lanes are summed at the end. AVX2 uses 2 lanes and 8 rounds.
 const (
-	stateM     = 0  // largest score so far; with AVX2 it may be up to 8 less
-	stateL     = 16 // sum of weights
-	stateCorr  = 32 // what l and acc were last multiplied by
-	stateP     = 48 // scores, then weights: [4 rounds][4 heads][4 tokens]
-	stateAcc   = 112
-	noScoreYet = -1e30 // finite: -Inf - -Inf would be NaN for a sequence that starts with scores of -Inf
+	stateM    = 0   // largest score so far; with AVX2 it may be up to 8 less
+	stateL    = 16  // sum of weights
+	stateCorr = 32  // what l and acc were last multiplied by
+	stateP    = 48  // scores, then weights: [4 rounds][4 heads][4 tokens]
+	stateAcc  = 112 // weighted sum of V: [ValueDim/32][4 heads][32]
 )
+
+// noScoreYet is the initial running maximum. It is finite, because subtracting -Inf from a score of
+// -Inf would give NaN.
+const noScoreYet = -1e30
 
 // stateFloats returns the length of one softmax state.
 func stateFloats(valueDim int) int { return stateAcc + groupHeads*valueDim }
@@ -85,7 +88,7 @@ func laneOrderOf(isa ISA, t gpu.DType) laneOrder {
 }
 
 // toLanes stores f*src in dst, converting to lane order.
-func (o laneOrder) toLanes(dst, src *[chunk]float32, f float32) {
+func (o laneOrder) toLanes(dst, src *[chunkElems]float32, f float32) {
 	if o == 0 {
 		for i := range dst {
 			dst[i] = f * src[i]
@@ -93,16 +96,16 @@ func (o laneOrder) toLanes(dst, src *[chunk]float32, f float32) {
 		return
 	}
 
-	for at := laneOrder(0); at < chunk; at += 2 * o {
+	for pos := laneOrder(0); pos < chunkElems; pos += 2 * o {
 		for i := range o {
-			dst[(at+i)%chunk] = f * src[(at+2*i)%chunk]
-			dst[(at+i+o)%chunk] = f * src[(at+2*i+1)%chunk]
+			dst[(pos+i)%chunkElems] = f * src[(pos+2*i)%chunkElems]
+			dst[(pos+i+o)%chunkElems] = f * src[(pos+2*i+1)%chunkElems]
 		}
 	}
 }
 
 // addFromLanes adds f*src to dst, converting from lane order.
-func (o laneOrder) addFromLanes(dst, src *[chunk]float32, f float32) {
+func (o laneOrder) addFromLanes(dst, src *[chunkElems]float32, f float32) {
 	if o == 0 {
 		for i := range dst {
 			dst[i] += f * src[i]
@@ -110,26 +113,26 @@ func (o laneOrder) addFromLanes(dst, src *[chunk]float32, f float32) {
 		return
 	}
 
-	for at := laneOrder(0); at < chunk; at += 2 * o {
+	for pos := laneOrder(0); pos < chunkElems; pos += 2 * o {
 		for i := range o {
-			dst[(at+2*i)%chunk] += f * src[(at+i)%chunk]
-			dst[(at+2*i+1)%chunk] += f * src[(at+i+o)%chunk]
+			dst[(pos+2*i)%chunkElems] += f * src[(pos+i)%chunkElems]
+			dst[(pos+2*i+1)%chunkElems] += f * src[(pos+i+o)%chunkElems]
 		}
 	}
 }
 
 // blockPortable is the block function in Go.
 func blockPortable[T element](b *block) {
-	state := unsafe.Slice(b.state, stateFloats(int(b.vChunks)*chunk))
-	q := unsafe.Slice((*float32)(b.q), int(b.kChunks)*chunk*groupHeads)
+	state := unsafe.Slice(b.state, stateFloats(int(b.vChunks)*chunkElems))
+	q := unsafe.Slice((*float32)(b.q), int(b.kChunks)*chunkElems*groupHeads)
 
 	// Scores: q · k for each token and head.
 	for token := range blockTokens {
-		row := unsafe.Slice((*T)(unsafe.Add(b.k, int64(token)*b.stride)), b.kChunks*chunk)
+		row := unsafe.Slice((*T)(unsafe.Add(b.k, int64(token)*b.stride)), b.kChunks*chunkElems)
 		for h := range groupHeads {
 			var sum [4]float32
 			for d := 0; d < len(row); d += 4 {
-				w := q[d/chunk*chunk*groupHeads+h*chunk+d%chunk:]
+				w := q[d/chunkElems*chunkElems*groupHeads+h*chunkElems+d%chunkElems:]
 				for i := range sum {
 					sum[i] += w[i] * row[d+i].float()
 				}
@@ -143,15 +146,15 @@ func blockPortable[T element](b *block) {
 	// Rescale the accumulator to the new maximum, then add the weighted V rows.
 	acc := state[stateAcc:]
 	for i := range acc {
-		acc[i] *= state[stateCorr+i/chunk%groupHeads*4]
+		acc[i] *= state[stateCorr+i/chunkElems%groupHeads*4]
 	}
 
 	for token := range blockTokens {
-		row := unsafe.Slice((*T)(unsafe.Add(b.v, int64(token)*b.stride)), b.vChunks*chunk)
+		row := unsafe.Slice((*T)(unsafe.Add(b.v, int64(token)*b.stride)), b.vChunks*chunkElems)
 		for h := range groupHeads {
 			p := state[stateP+token/4*16+h*4+token%4]
 			for d := range row {
-				acc[d/chunk*chunk*groupHeads+h*chunk+d%chunk] += p * row[d].float()
+				acc[d/chunkElems*chunkElems*groupHeads+h*chunkElems+d%chunkElems] += p * row[d].float()
 			}
 		}
 	}
@@ -179,16 +182,16 @@ func softmaxPortable(b *block, state []float32) {
 		// The maximum may have grown, so scale down the running sum before adding the new weights.
 		// The correction is saved for the caller, which applies it to the accumulator.
 		for lane := range 4 {
-			at := 4*h + lane
-			corr := exp2(state[stateM+at] - m)
-			state[stateM+at], state[stateCorr+at] = m, corr
-			l := state[stateL+at] * corr
+			pos := 4*h + lane
+			corr := exp2(state[stateM+pos] - m)
+			state[stateM+pos], state[stateCorr+pos] = m, corr
+			l := state[stateL+pos] * corr
 			for r := range 4 {
-				p := exp2(scores[r*16+at] - m)
-				scores[r*16+at] = p
+				p := exp2(scores[r*16+pos] - m)
+				scores[r*16+pos] = p
 				l += p
 			}
-			state[stateL+at] = l
+			state[stateL+pos] = l
 		}
 	}
 }

@@ -21,8 +21,8 @@ type Decoder struct {
 func (d Decoder) Decode(a *gpu.Attention, q, pool, out []byte) {
 	// Workers claim units from a shared counter. A sequence with a single unit is finished at once.
 	// The results of a split sequence are cloned, because the worker reuses its state.
-	units, first := d.units(a)
-	parts := make([]*partial, len(units))
+	units, first := d.splitIntoUnits(a)
+	parts := make([]*partialResult, len(units))
 	var next atomic.Int64
 	var wg sync.WaitGroup
 	for range min(d.Workers, len(units)) {
@@ -36,9 +36,9 @@ func (d Decoder) Decode(a *gpu.Attention, q, pool, out []byte) {
 					return
 				}
 				u := units[i]
-				p := w.run(u.seq, u.from, u.to)
+				p := w.attend(u.seq, u.from, u.to)
 				if first[u.seq+1]-first[u.seq] == 1 {
-					w.finish(u.seq, []*partial{p}, out)
+					w.writeOutput(u.seq, []*partialResult{p}, out)
 				} else {
 					parts[i] = p.clone()
 				}
@@ -56,22 +56,22 @@ func (d Decoder) Decode(a *gpu.Attention, q, pool, out []byte) {
 				w = newWorker(d.ISA, a, q, pool)
 				defer w.release()
 			}
-			w.finish(seq, parts[first[seq]:first[seq+1]], out)
+			w.writeOutput(seq, parts[first[seq]:first[seq+1]], out)
 		}
 	}
 }
 
 const (
-	minPart = 256  // tokens; shorter parts cost more to combine than they save
-	maxPart = 4096 // tokens; limits float32 error (1.2e-6, against 3.2e-6 at 32,768)
+	minPartTokens = 256  // shorter parts cost more to combine than they save
+	maxPartTokens = 4096 // limits float32 error (1.2e-6, against 3.2e-6 at 32,768)
 )
 
-// unit is one part of a sequence.
-type unit struct{ seq, from, to int }
+// workUnit is one part of a sequence.
+type workUnit struct{ seq, from, to int }
 
-// units splits the sequences into a.Splits parts or, by default, enough to occupy all workers and
-// keep sums short. Sequence i has units[first[i]:first[i+1]].
-func (d Decoder) units(a *gpu.Attention) (units []unit, first []int) {
+// splitIntoUnits splits each sequence into a.Splits parts or, by default, enough to occupy all
+// workers and stay within maxPartTokens. Sequence i has units[first[i]:first[i+1]].
+func (d Decoder) splitIntoUnits(a *gpu.Attention) (units []workUnit, first []int) {
 	first = make([]int, a.Batch()+1)
 	for seq := range a.Batch() {
 		start := a.Start(seq)
@@ -82,12 +82,14 @@ func (d Decoder) units(a *gpu.Attention) (units []unit, first []int) {
 			if a.Batch() >= 2*d.Workers {
 				partsToFillWorkers = 1
 			}
-			n = min(max(partsToFillWorkers, (end-start+maxPart-1)/maxPart), max(1, (end-start)/minPart), gpu.MaxSplits)
+			minParts := (end - start + maxPartTokens - 1) / maxPartTokens
+			maxParts := max(1, (end-start)/minPartTokens)
+			n = min(max(partsToFillWorkers, minParts), maxParts, gpu.MaxSplits)
 		}
 
 		for i := range n {
 			from, to := partRange(start, end, i, n)
-			units = append(units, unit{seq, from, to})
+			units = append(units, workUnit{seq, from, to})
 		}
 		first[seq+1] = len(units)
 	}
@@ -109,34 +111,36 @@ func partRange(start, end, i, n int) (from, to int) {
 	return from, to
 }
 
-// partial is the softmax state of all heads for one part of a sequence.
-type partial struct {
+// partialResult is the softmax state of all heads for one part of a sequence.
+type partialResult struct {
 	states []float32
 }
 
-func (p *partial) clone() *partial { return &partial{append([]float32(nil), p.states...)} }
+func (p *partialResult) clone() *partialResult {
+	return &partialResult{append([]float32(nil), p.states...)}
+}
 
-// worker holds the buffers of one goroutine.
+// worker computes work units on one goroutine, and holds the buffers for that.
 type worker struct {
 	a              *gpu.Attention
 	q, pool        []byte
 	kernel         func([]block)
 	laneOrder      laneOrder
-	lanes          int
+	lanes          int // lanes of softmax state per head
 	bias           *[blockTokens + 1][64]float32
 	groups         int        // kernel calls needed for the query heads of one KV head
 	blocks         []block    // one for each call of a token block
 	floats         *[]float32 // backs query and sum
 	query          []float32
-	sum            partial
+	sum            partialResult
 	padded         []byte // zero-padded copy of a partial block
 	prefetch       prefetchPlan
 	capIn, capLog2 float32
 }
 
-// buffers recycles worker memory (*[]float32). Clearing fresh, uncached memory would be a
+// bufferPool recycles worker memory (*[]float32). Clearing fresh, uncached memory would be a
 // noticeable part of a short launch.
-var buffers sync.Pool
+var bufferPool sync.Pool
 
 // newWorker returns a worker for launch a. The caller must release it.
 func newWorker(isa ISA, a *gpu.Attention, q, pool []byte) *worker {
@@ -157,7 +161,7 @@ func newWorker(isa ISA, a *gpu.Attention, q, pool []byte) *worker {
 	w.blocks = make([]block, calls)
 	query := calls * groupHeads * a.HeadDim
 	states := calls * stateFloats(a.ValueDim) // both whole cache lines
-	w.floats, _ = buffers.Get().(*[]float32)
+	w.floats, _ = bufferPool.Get().(*[]float32)
 	if w.floats == nil || len(*w.floats) < query+states {
 		b := alignedFloats(query + states)
 		w.floats = &b
@@ -180,7 +184,7 @@ func newWorker(isa ISA, a *gpu.Attention, q, pool []byte) *worker {
 }
 
 // release recycles w's memory, which invalidates w and its partial.
-func (w *worker) release() { buffers.Put(w.floats) }
+func (w *worker) release() { bufferPool.Put(w.floats) }
 
 // alignedFloats returns n zeros that start on a cache line.
 func alignedFloats(n int) []float32 {
@@ -189,11 +193,11 @@ func alignedFloats(n int) []float32 {
 	return b[skip:][:n]
 }
 
-// run attends to tokens from..to of sequence seq. The result is valid until the next run.
-func (w *worker) run(seq, from, to int) *partial {
-	w.prepare(seq)
-	for p := w.locate(seq, from, to); p.n > 0; {
-		next := w.locate(seq, p.token+p.n, to)
+// attend attends to tokens from..to of sequence seq. The result is valid until the next run.
+func (w *worker) attend(seq, from, to int) *partialResult {
+	w.startSequence(seq)
+	for p := w.locateBlock(seq, from, to); p.n > 0; {
+		next := w.locateBlock(seq, p.token+p.n, to)
 		w.processBlock(p, next)
 		p = next
 	}
@@ -206,8 +210,8 @@ type blockPos struct {
 	k, v     int64
 }
 
-// locate returns the block at token t of sequence seq, truncated at to. n is 0 past the end.
-func (w *worker) locate(seq, t, to int) blockPos {
+// locateBlock returns the block at token t of sequence seq, truncated at to. n is 0 past the end.
+func (w *worker) locateBlock(seq, t, to int) blockPos {
 	p := blockPos{token: t, n: min(blockTokens-t%blockTokens, to-t)}
 	if p.n > 0 {
 		p.k, p.v = w.a.Row(w.a.Table[seq*w.a.MaxPages+t/w.a.Tokens], t%w.a.Tokens, 0)
@@ -215,21 +219,21 @@ func (w *worker) locate(seq, t, to int) blockPos {
 	return p
 }
 
-// prepare converts the query to lane order and resets the softmax state.
-func (w *worker) prepare(seq int) {
+// startSequence converts the query to lane order and resets the softmax state.
+func (w *worker) startSequence(seq int) {
 	a := w.a
 	clear(w.sum.states)
 	clear(w.query)
-	perKV := a.QHeads / a.KVHeads
+	qHeadsPerKVHead := a.QHeads / a.KVHeads
 
 	// The kernels use base-2 exponentials, so log2(e) is folded into the query's scale.
 	scale := a.ScaleOrDefault() * math.Log2E
 	row := make([]float32, a.HeadDim)
-	qSize := groupHeads * a.HeadDim
-	sSize := stateFloats(a.ValueDim)
+	queryLen := groupHeads * a.HeadDim
+	stateLen := stateFloats(a.ValueDim)
 	for i := range w.blocks {
-		query := w.query[i*qSize:][:qSize]
-		state := w.sum.states[i*sSize:][:sSize]
+		query := w.query[i*queryLen:][:queryLen]
+		state := w.sum.states[i*stateLen:][:stateLen]
 		for m := range 16 {
 			state[stateM+m] = noScoreYet
 		}
@@ -238,17 +242,20 @@ func (w *worker) prepare(seq int) {
 		// remaining queries stay zero.
 		kvHead := i / w.groups
 		first := i % w.groups * groupHeads
-		for h := first; h < min(first+groupHeads, perKV); h++ {
-			a.QType.LoadAll(row, w.q[(seq*a.QHeads+kvHead*perKV+h)*a.HeadDim*a.QType.Size():])
-			for c := 0; c < len(row); c += chunk {
-				w.laneOrder.toLanes((*[chunk]float32)(query[c*groupHeads+(h-first)*chunk:]), (*[chunk]float32)(row[c:]),
-					scale)
+		for h := first; h < min(first+groupHeads, qHeadsPerKVHead); h++ {
+			a.QType.LoadAll(row, w.q[(seq*a.QHeads+kvHead*qHeadsPerKVHead+h)*a.HeadDim*a.QType.Size():])
+			for c := 0; c < len(row); c += chunkElems {
+				w.laneOrder.toLanes(
+					(*[chunkElems]float32)(query[c*groupHeads+(h-first)*chunkElems:]),
+					(*[chunkElems]float32)(row[c:]),
+					scale,
+				)
 			}
 		}
 
-		w.blocks[i] = block{q: unsafe.Pointer(&query[0]), stride: a.TokenStride, kChunks: int64(a.HeadDim / chunk),
-			vChunks: int64(a.ValueDim / chunk), state: &state[0], capIn: w.capIn, cap: w.capLog2,
-			second: w.prefetch.second, pace: 64 - 64*64/int64(a.HeadDim*a.Type.Size())}
+		w.blocks[i] = block{q: unsafe.Pointer(&query[0]), stride: a.TokenStride, kChunks: int64(a.HeadDim / chunkElems),
+			vChunks: int64(a.ValueDim / chunkElems), state: &state[0], capIn: w.capIn, cap: w.capLog2,
+			secondStream: w.prefetch.secondStream, prefetchStep: 64 - 64*64/int64(a.HeadDim*a.Type.Size())}
 	}
 }
 
@@ -256,11 +263,11 @@ func (w *worker) prepare(seq int) {
 // rows they prefetch its V rows, and during V they prefetch the next block's K. Together they do so
 // in address order, because the hardware prefetcher cannot follow one head's widely spaced rows.
 type prefetchPlan struct {
-	step   int64 // from one KV head to the next
-	planar bool  // K and V are separate planes; otherwise both are prefetched one block ahead
-	value  int64 // interleaved layouts: offset from K to V, or 0 for MLA
+	step        int64 // from one KV head to the next
+	planar      bool  // K and V are separate planes; otherwise both are prefetched one block ahead
+	valueOffset int64 // interleaved layouts: offset from K to V, or 0 for MLA
 
-	second int64 // from the first stream to the second
+	secondStream int64 // offset from the first prefetch stream to the second
 }
 
 // newPrefetchPlan returns the plan for a kernel that prefetches in the given number of sequential
@@ -271,12 +278,14 @@ func newPrefetchPlan(l *gpu.Layout, streams int64) prefetchPlan {
 	plan := prefetchPlan{step: rows, planar: value < 0 || value >= l.TokenStride}
 	if !plan.planar && value > 0 { // K and V of a token side by side
 		plan.step = 2 * rows
-		plan.value = rows
+		plan.valueOffset = rows
 	}
 
-	plan.second = plan.step * int64(l.KVHeads)
+	plan.secondStream = plan.step * int64(l.KVHeads)
+
+	// In head-major layouts, each head's rows are contiguous, and its streams divide those rows.
 	if l.HeadStride >= l.TokenStride {
-		plan.step, plan.second = l.HeadStride, plan.step
+		plan.step, plan.secondStream = l.HeadStride, plan.step
 	}
 	return plan
 }
@@ -297,8 +306,8 @@ func (plan *prefetchPlan) targets(head int, p, next blockPos) (k, v int64) {
 		v = next.k + at
 	default:
 		k = next.k + at
-		if plan.value > 0 {
-			v = k + plan.value
+		if plan.valueOffset > 0 {
+			v = k + plan.valueOffset
 		}
 	}
 	return k, v
@@ -328,8 +337,11 @@ func (w *worker) processBlock(p, next blockPos) {
 			if p.n < blockTokens {
 				w.padBlock(c, head, p.n)
 			}
+
+			// The first group prefetches for the whole head, so later groups point at the current
+			// rows.
 			nextK = uintptr(rowsK)
-			nextV = uintptr(rowsV) // the first group has fetched the rest
+			nextV = uintptr(rowsV)
 		}
 		blocks = blocks[w.groups:]
 	}
@@ -356,21 +368,21 @@ func (w *worker) padBlock(c *block, head, n int) {
 	c.nextK, c.nextV = uintptr(c.k), uintptr(c.v)
 }
 
-// finish combines the parts of sequence seq and writes its output rows.
-func (w *worker) finish(seq int, parts []*partial, out []byte) {
+// writeOutput combines the parts of sequence seq and writes its output rows.
+func (w *worker) writeOutput(seq int, parts []*partialResult, out []byte) {
 	a := w.a
-	perKV := a.QHeads / a.KVHeads
-	sSize := stateFloats(a.ValueDim)
+	qHeadsPerKVHead := a.QHeads / a.KVHeads
+	stateLen := stateFloats(a.ValueDim)
 	for head := range a.QHeads {
-		i := head/perKV*w.groups + head%perKV/groupHeads
-		h := head % perKV % groupHeads
+		i := head/qHeadsPerKVHead*w.groups + head%qHeadsPerKVHead/groupHeads
+		h := head % qHeadsPerKVHead % groupHeads
 		row := out[(seq*a.QHeads+head)*a.ValueDim*4:][:a.ValueDim*4]
-		w.writeRow(row, parts, i*sSize, h, a.SeqLens[seq] == 0)
+		w.writeRow(row, parts, i*stateLen, h, a.SeqLens[seq] == 0)
 	}
 }
 
 // writeRow merges and normalizes one query head, whose state starts at offset in each part.
-func (w *worker) writeRow(row []byte, parts []*partial, offset, h int, empty bool) {
+func (w *worker) writeRow(row []byte, parts []*partialResult, offset, h int, empty bool) {
 	if empty {
 		clear(row)
 		return
@@ -399,14 +411,14 @@ func (w *worker) writeRow(row []byte, parts []*partial, offset, h int, empty boo
 	}
 
 	// The output is the weighted sum of the parts' accumulators, converted back from lane order.
-	for c := 0; c < len(row)/4; c += chunk {
-		var v [chunk]float32
+	for c := 0; c < len(row)/4; c += chunkElems {
+		var v [chunkElems]float32
 		for i, p := range parts {
-			acc := (*[chunk]float32)(p.states[offset+stateAcc+c*groupHeads+h*chunk:])
+			acc := (*[chunkElems]float32)(p.states[offset+stateAcc+c*groupHeads+h*chunkElems:])
 			w.laneOrder.addFromLanes(&v, acc, weights[i])
 		}
-		to := (*[4 * chunk]byte)(row[4*c:])
-		for d := range chunk / 2 { // two elements per store
+		to := (*[4 * chunkElems]byte)(row[4*c:])
+		for d := range chunkElems / 2 { // two elements per store
 			pair := uint64(math.Float32bits(v[2*d])) | uint64(math.Float32bits(v[2*d+1]))<<32
 			binary.LittleEndian.PutUint64(to[8*d:], pair)
 		}

@@ -22,17 +22,17 @@ type attentionCase struct {
 // sequence of each of the given lengths in tokens. Its pages are shuffled in the pool.
 func newAttentionCase(r *rand.Rand, layout gpu.Layout, qHeads int, seqLens ...int32) *attentionCase {
 	longest := int32(0)
-	total := 0
+	totalPages := 0
 	for _, n := range seqLens {
 		longest = max(longest, n)
-		total += (int(n) + layout.Tokens - 1) / layout.Tokens
+		totalPages += (int(n) + layout.Tokens - 1) / layout.Tokens
 	}
 
 	c := &attentionCase{Attention: gpu.Attention{
 		Layout:   layout,
 		QHeads:   qHeads,
 		QType:    gpu.FP32,
-		Pages:    total + 2,
+		Pages:    totalPages + 2,
 		SeqLens:  seqLens,
 		MaxPages: (int(longest) + layout.Tokens - 1) / layout.Tokens,
 	}}
@@ -121,21 +121,21 @@ func (c *attentionCase) checkAllISAs(t *testing.T, name string, want []float64) 
 func TestBlockOffsetsAgreeWithAssembly(t *testing.T) {
 	var b block
 	for name, o := range map[string]struct{ got, want uintptr }{
-		"q":           {unsafe.Offsetof(b.q), 0},
-		"k":           {unsafe.Offsetof(b.k), 8},
-		"v":           {unsafe.Offsetof(b.v), 16},
-		"nextK":       {unsafe.Offsetof(b.nextK), 24},
-		"nextV":       {unsafe.Offsetof(b.nextV), 32},
-		"stride":      {unsafe.Offsetof(b.stride), 40},
-		"kChunks":     {unsafe.Offsetof(b.kChunks), 48},
-		"vChunks":     {unsafe.Offsetof(b.vChunks), 56},
-		"second":      {unsafe.Offsetof(b.second), 88},
-		"pace":        {unsafe.Offsetof(b.pace), 96},
-		"state":       {unsafe.Offsetof(b.state), 64},
-		"bias":        {unsafe.Offsetof(b.bias), 72},
-		"capIn":       {unsafe.Offsetof(b.capIn), 80},
-		"cap":         {unsafe.Offsetof(b.cap), 84},
-		"struct size": {unsafe.Sizeof(b), 104},
+		"q":            {unsafe.Offsetof(b.q), 0},
+		"k":            {unsafe.Offsetof(b.k), 8},
+		"v":            {unsafe.Offsetof(b.v), 16},
+		"nextK":        {unsafe.Offsetof(b.nextK), 24},
+		"nextV":        {unsafe.Offsetof(b.nextV), 32},
+		"stride":       {unsafe.Offsetof(b.stride), 40},
+		"kChunks":      {unsafe.Offsetof(b.kChunks), 48},
+		"vChunks":      {unsafe.Offsetof(b.vChunks), 56},
+		"secondStream": {unsafe.Offsetof(b.secondStream), 88},
+		"prefetchStep": {unsafe.Offsetof(b.prefetchStep), 96},
+		"state":        {unsafe.Offsetof(b.state), 64},
+		"bias":         {unsafe.Offsetof(b.bias), 72},
+		"capIn":        {unsafe.Offsetof(b.capIn), 80},
+		"cap":          {unsafe.Offsetof(b.cap), 84},
+		"struct size":  {unsafe.Sizeof(b), 104},
 	} {
 		if o.got != o.want {
 			t.Errorf("%s at %d, assembly reads %d", name, o.got, o.want)
@@ -173,11 +173,11 @@ func TestWindowCapScaleAndQueryType(t *testing.T) {
 	for _, typ := range []gpu.DType{gpu.BF16, gpu.FP32} {
 		c := newAttentionCase(r, gpu.NHD(typ, 16, 2, 128), 8 /* query heads */, 200, 33, 1)
 		for _, window := range []int{0, 1, 15, 16, 17, 100, 1000} {
-			for _, soft := range []float32{0, 0.3, 5, 50} {
+			for _, softCap := range []float32{0, 0.3, 5, 50} {
 				c.Window = window
-				c.SoftCap = soft
+				c.SoftCap = softCap
 				c.Scale = 0.2
-				c.checkAllISAs(t, fmt.Sprint(typ, " window ", window, " cap ", soft), c.Reference(c.q, c.pool))
+				c.checkAllISAs(t, fmt.Sprint(typ, " window ", window, " cap ", softCap), c.Reference(c.q, c.pool))
 			}
 		}
 	}
@@ -206,8 +206,8 @@ func TestSplitsAndLongSequences(t *testing.T) {
 }
 
 // Covers AVX2's lazy rescaling, where weights may exceed 1 until a score rises by 8. Each head gets
-// a different score sequence. The fifth is alone in its group, so its weights stay equal and above
-// 1.
+// a different score sequence. The fifth head is alone in its group, so no other head
+// forces a rescale and its weights stay equal and above 1.
 func TestRisingScores(t *testing.T) {
 	for _, typ := range []gpu.DType{gpu.BF16, gpu.FP16, gpu.FP32} {
 		c := newAttentionCase(rand.New(rand.NewPCG(14, 15)), gpu.NHD(typ, 16, 1, 64), 5 /* query heads */, 2048)
@@ -258,12 +258,8 @@ func TestNonFiniteElementsDoNotSpread(t *testing.T) {
 		for _, v := range []float32{nan, inf, -inf} {
 			for _, inV := range []bool{false, true} {
 				for _, token := range []int{0, 20, 36} {
-					c := newAttentionCase(
-						rand.New(rand.NewPCG(10, 11)),
-						gpu.NHD(typ, 16, 2, 64),
-						8,      /* query heads */
-						37, 37, // sequence lengths
-					)
+					r := rand.New(rand.NewPCG(10, 11))
+					c := newAttentionCase(r, gpu.NHD(typ, 16, 2, 64), 8 /* query heads */, 37, 37)
 					k, val := c.kvRow(0, token, 1)
 					row := k
 					if inV {
@@ -297,7 +293,7 @@ func (c *attentionCase) checkNonFinite(t *testing.T, name string) {
 	}
 
 	if nonFinite == 0 && !containsInf(c) {
-		t.Fatalf("%s: nothing was affected, so nothing was tested", name)
+		t.Fatalf("%s: every output is finite, so the case tests nothing", name)
 	}
 }
 
@@ -357,7 +353,7 @@ func TestPrefetchCoversWhatComesNext(t *testing.T) {
 		"latent": gpu.Latent(gpu.BF16, 32, 512, 64),
 	} {
 		for _, streams := range []int{1, 2} {
-			checkPrefetch(t, fmt.Sprint(name, " in ", streams), &l, streams)
+			checkPrefetch(t, fmt.Sprintf("%s with %d streams", name, streams), &l, streams)
 		}
 	}
 }
@@ -394,9 +390,9 @@ func checkPrefetch(t *testing.T, name string, l *gpu.Layout, streams int) {
 
 		k, v := plan.targets(head, posOf(0), posOf(blockTokens))
 		for i := range streams {
-			countLines(got, k+int64(i)*plan.second, blockTokens*row/streams)
+			countLines(got, k+int64(i)*plan.secondStream, blockTokens*row/streams)
 			if l.KOffset != l.VOffset {
-				countLines(got, v+int64(i)*plan.second, blockTokens*row/streams)
+				countLines(got, v+int64(i)*plan.secondStream, blockTokens*row/streams)
 			}
 		}
 	}

@@ -34,41 +34,41 @@ type MeasureResult struct {
 	ReadBytesPerSecond float64       // baseline: a sequential read with the same threads
 	Ratio              float64       // BytesPerSecond / ReadBytesPerSecond
 	RelErr             float64       // error of one sequence against float64
-	PerSequence        time.Duration // decode time of one sequence by one thread
+	PerSequence        time.Duration // decodeTimes time of one sequence by one thread
 }
 
 const (
-	measureTokens  = 4096
-	measureQHeads  = 32
-	measureKVHeads = 8
-	measureDim     = 128
-	measurePage    = 64
+	measureTokens     = 4096
+	measureQHeads     = 32
+	measureKVHeads    = 8
+	measureDim        = 128
+	measurePageTokens = 64
 )
 
 // Measure compares decode attention with the bandwidth of the memory it reads. It allocates
 // m.MemoryBytes and ends early with ctx.
 func Measure(ctx context.Context, m MeasureConfig) (MeasureResult, error) {
-	layout := gpu.NHD(m.Type, measurePage, measureKVHeads, measureDim)
+	layout := gpu.NHD(m.Type, measurePageTokens, measureKVHeads, measureDim)
 	if err := layout.Validate(); err != nil {
 		return MeasureResult{}, fmt.Errorf("measure attention: %w", err)
 	}
 
-	perSeq := measureTokens / measurePage
+	pagesPerSequence := measureTokens / measurePageTokens
 
 	// Round up to a multiple of the thread count, so that every timed piece has one sequence per
 	// thread.
-	sequences := int(max(1, m.MemoryBytes/(int64(perSeq)*layout.PageStride)))
+	sequences := int(max(1, m.MemoryBytes/(int64(pagesPerSequence)*layout.PageStride)))
 	sequences = (sequences + m.Threads - 1) / m.Threads * m.Threads
 	r := rand.New(rand.NewPCG(1, uint64(m.Type)))
 	a := &gpu.Attention{
 		Layout:   layout,
 		QHeads:   measureQHeads,
 		QType:    m.Type,
-		Pages:    sequences * perSeq,
-		MaxPages: perSeq,
+		Pages:    sequences * pagesPerSequence,
+		MaxPages: pagesPerSequence,
 		Splits:   1,
 		SeqLens:  make([]int32, sequences),
-		Table:    make([]int32, 0, sequences*perSeq),
+		Table:    make([]int32, 0, sequences*pagesPerSequence),
 	}
 
 	for _, p := range r.Perm(a.Pages) {
@@ -82,8 +82,8 @@ func Measure(ctx context.Context, m MeasureConfig) (MeasureResult, error) {
 	pool := make([]byte, layout.PoolBytes(a.Pages))
 	q := make([]byte, a.QBytes())
 	out := make([]byte, a.OutBytes())
-	fill(r, m.Type, q)
-	fill(r, m.Type, pool)
+	fillRandom(r, m.Type, q)
+	fillRandom(r, m.Type, pool)
 
 	// Alternate between the baseline and the kernel, so that both see the same machine load.
 	res := MeasureResult{
@@ -93,30 +93,30 @@ func Measure(ctx context.Context, m MeasureConfig) (MeasureResult, error) {
 		Sequences:   sequences,
 		MemoryBytes: int64(len(pool)),
 	}
-	read := make(bestTimes, sequences/m.Threads)
-	decode := make(bestTimes, sequences/m.Threads)
+	readTimes := make(bestTimes, sequences/m.Threads)
+	decodeTimes := make(bestTimes, sequences/m.Threads)
 	for range m.Rounds {
 		if err := ctx.Err(); err != nil {
 			return MeasureResult{}, fmt.Errorf("measure attention: %w", err)
 		}
 
-		read.time(func(i int) {
-			bytes := len(pool) / len(read)
-			readThreads(res.ISA, pool[i*bytes:][:bytes], m.Threads)
+		readTimes.measure(func(i int) {
+			bytes := len(pool) / len(readTimes)
+			readInParallel(res.ISA, pool[i*bytes:][:bytes], m.Threads)
 		})
 
-		decode.time(func(i int) {
+		decodeTimes.measure(func(i int) {
 			batch, seq := *a, i*m.Threads
 			batch.SeqLens = a.SeqLens[seq:][:m.Threads]
-			batch.Table = a.Table[seq*perSeq:][:m.Threads*perSeq]
+			batch.Table = a.Table[seq*pagesPerSequence:][:m.Threads*pagesPerSequence]
 			Decoder{res.ISA, m.Threads}.Decode(&batch, q[seq*len(q)/sequences:], pool, out[seq*len(out)/sequences:])
 		})
 	}
 
-	res.BytesPerSecond = float64(a.KVBytes()) / decode.best().Seconds()
-	res.ReadBytesPerSecond = float64(len(pool)) / read.best().Seconds()
+	res.BytesPerSecond = float64(a.KVBytes()) / decodeTimes.total().Seconds()
+	res.ReadBytesPerSecond = float64(len(pool)) / readTimes.total().Seconds()
 	res.Ratio = res.BytesPerSecond / res.ReadBytesPerSecond
-	res.PerSequence = decode.best() / time.Duration(len(decode))
+	res.PerSequence = decodeTimes.total() / time.Duration(len(decodeTimes))
 
 	// The float64 reference is slow, so only the first sequence is checked.
 	firstSequence := *a
@@ -129,8 +129,8 @@ func Measure(ctx context.Context, m MeasureConfig) (MeasureResult, error) {
 // bestTimes holds the best time of each piece of a workload.
 type bestTimes []time.Duration
 
-// time runs work for each piece and keeps the piece's best time so far.
-func (p bestTimes) time(work func(i int)) {
+// measure runs work for each piece and keeps the piece's best time so far.
+func (p bestTimes) measure(work func(i int)) {
 	for i := range p {
 		start := time.Now()
 		work(i)
@@ -140,8 +140,8 @@ func (p bestTimes) time(work func(i int)) {
 	}
 }
 
-// best returns the sum of the best times.
-func (p bestTimes) best() (sum time.Duration) {
+// total returns the sum of the best times.
+func (p bestTimes) total() (sum time.Duration) {
 	for _, d := range p {
 		sum += d
 	}
@@ -154,8 +154,8 @@ var sink struct {
 	or uint64
 }
 
-// readThreads reads b sequentially, divided among the given number of goroutines.
-func readThreads(isa ISA, b []byte, threads int) {
+// readInParallel reads b sequentially, divided among the given number of goroutines.
+func readInParallel(isa ISA, b []byte, threads int) {
 	var wg sync.WaitGroup
 	part := len(b) / threads &^ 511
 	for i := range threads {
@@ -169,8 +169,9 @@ func readThreads(isa ISA, b []byte, threads int) {
 	wg.Wait()
 }
 
-// fill repeats a table of 2^16+1 normally distributed values. The odd length keeps pages distinct.
-func fill(r *rand.Rand, t gpu.DType, b []byte) {
+// fillRandom repeats a table of 2^16+1 normally distributed values. The odd length keeps pages
+// distinct.
+func fillRandom(r *rand.Rand, t gpu.DType, b []byte) {
 	table := make([]byte, (1<<16+1)*t.Size())
 	for i := 0; i < len(table); i += t.Size() {
 		t.Store(table[i:], float32(r.NormFloat64()))

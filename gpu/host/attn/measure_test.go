@@ -14,9 +14,8 @@ func TestMeasureReportsWhatItRan(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if m.Sequences != 2 || m.MemoryBytes != 2*16<<20 || !(m.RelErr <= tolerance) || m.BytesPerSecond <= 0 ||
-		m.ReadBytesPerSecond <= 0 ||
-		m.PerSequence <= 0 {
+	measured := m.BytesPerSecond > 0 && m.ReadBytesPerSecond > 0 && m.PerSequence > 0
+	if m.Sequences != 2 || m.MemoryBytes != 2*16<<20 || !(m.RelErr <= tolerance) || !measured {
 		t.Errorf("Measure = %+v, want 2 sequences in 32 MiB, positive rates and a small error", m)
 	}
 

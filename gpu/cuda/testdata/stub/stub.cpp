@@ -38,7 +38,7 @@ namespace {
 struct Stream;
 struct Event {
   Stream *stream = nullptr;
-  u64 at = 0;
+  u64 at = 0; // completes once the stream has finished this many operations
 };
 struct Op {
   std::function<int()> run; // OK, NOT_READY or an error
@@ -106,37 +106,44 @@ std::map<Ptr, Handle *> mappings;
 std::set<Stream *> streams;
 std::set<Event *> events;
 std::set<Module *> modules;
-long contexts, used;
+long contexts, used_bytes;
 thread_local void *current_context;
-thread_local std::vector<void *> pushed; // what was current before each push
+thread_local std::vector<void *> context_stack; // what was current before each push
 thread_local int capture_mode; // 0 global, 1 of this thread, 2 relaxed
 char primary_context;
 
-// breaks_capture: synchronization always invalidates a capture; memory and context calls do unless
-// the thread is in relaxed mode.
+// breaks_capture reports whether a call invalidates an active graph capture. Synchronization always
+// does. Memory and context calls do unless the thread is in relaxed mode.
 bool breaks_capture(const std::string &name) {
   if (name == "cuCtxSynchronize") return true;
   bool queued = name.find("Async") != name.npos;
   return capture_mode != 2 && !queued && (name.find("cuMem") == 0 || name.find("PrimaryCtx") != name.npos);
 }
 
-// begin counts a call and returns the error that it must fail with, or OK. need is the call's
-// precondition: 0 for none, 1 for cuInit, 2 for a current context too, and 3 for no sticky error
-// too.
-int begin(const char *name, int need) {
+// The precondition of a call. Each includes the ones before it.
+enum Precondition {
+  NEED_NOTHING,
+  NEED_INIT,    // cuInit has been called
+  NEED_CONTEXT, // the primary context is current
+  NEED_HEALTHY, // there is no sticky error
+};
+
+// begin counts a call and returns the error that it must fail with, or OK.
+int begin(const char *name, Precondition need) {
   calls[name]++;
   for (auto &f : faults)
     if (f.call == name && f.countdown > 0 && --f.countdown == 0) {
       if (sticky_codes.count(f.code)) sticky_error = f.code;
       return f.code;
     }
-  if (need >= 1 && !initialized) return NOT_INITIALIZED;
-  if (need >= 2 && current_context != &primary_context) return BAD_CONTEXT;
-  if (need >= 3 && sticky_error) return sticky_error;
+  if (need >= NEED_INIT && !initialized) return NOT_INITIALIZED;
+  if (need >= NEED_CONTEXT && current_context != &primary_context) return BAD_CONTEXT;
+  if (need >= NEED_HEALTHY && sticky_error) return sticky_error;
   if (settings["capture"] && breaks_capture(name)) return calls["broken captures"]++, CAPTURING;
   return OK;
 }
 
+// BEGIN starts an API function: it takes the lock, and returns early if the call must fail.
 #define BEGIN(need)                                    \
   std::lock_guard<std::recursive_mutex> guard(lock_); \
   if (int e = begin(__func__, need)) return e;
@@ -147,11 +154,11 @@ bool is_mapped(Ptr p, u64 n, bool write) {
     auto i = ranges.upper_bound(p);
     if (i == ranges.begin()) return false;
     --i;
-    u64 into = p - i->first;
-    if (into >= i->second.size || !i->second.accessible || (write && i->second.read_only)) return false;
-    u64 here = i->second.size - into;
-    if (here >= n) return true;
-    p += here, n -= here;
+    u64 offset = p - i->first;
+    if (offset >= i->second.size || !i->second.accessible || (write && i->second.read_only)) return false;
+    u64 bytes_left = i->second.size - offset;
+    if (bytes_left >= n) return true;
+    p += bytes_left, n -= bytes_left;
   }
   return true;
 }
@@ -234,11 +241,10 @@ u64 granularity = 2 << 20;
 
 // charge_memory accounts for n bytes of device memory, and reports whether they fit.
 bool charge_memory(u64 n) {
-  if (used + (long)n > settings["memory"]) return false;
-  used += n;
+  if (used_bytes + (long)n > settings["memory"]) return false;
+  used_bytes += n;
   return true;
 }
-
 
 } // namespace
 
@@ -264,7 +270,7 @@ API long stub_count(const char *what) {
   if (w == "events") return (long)events.size();
   if (w == "modules") return (long)modules.size();
   if (w == "contexts") return contexts;
-  if (w == "used") return used;
+  if (w == "used") return used_bytes;
   return calls[w];
 }
 
@@ -283,102 +289,118 @@ API void stub_reset() {
 // Devices and contexts.
 
 API int cuInit(u32) {
-  BEGIN(0)
+  BEGIN(NEED_NOTHING)
   if (settings["devices"] == 0) return NO_DEVICE;
   initialized = true;
   return OK;
 }
+
 API int cuDriverGetVersion(int *v) {
-  BEGIN(0)
+  BEGIN(NEED_NOTHING)
   *v = (int)settings["version"];
   return OK;
 }
+
 API int cuDeviceGetCount(int *n) {
-  BEGIN(1)
+  BEGIN(NEED_INIT)
   *n = (int)settings["devices"];
   return OK;
 }
+
 API int cuDeviceGet(int *d, int ordinal) {
-  BEGIN(1)
+  BEGIN(NEED_INIT)
   if (ordinal < 0 || ordinal >= settings["devices"]) return BAD_DEVICE;
   *d = ordinal;
   return OK;
 }
+
 API int cuDeviceGetName(char *name, int len, int d) {
-  BEGIN(1)
+  BEGIN(NEED_INIT)
   snprintf(name, (size_t)len, "Stub GPU %d", d);
   return OK;
 }
+
 API int cuDeviceGetUuid_v2(unsigned char *uuid, int d) {
-  BEGIN(1)
+  BEGIN(NEED_INIT)
   for (int i = 0; i < 16; i++) uuid[i] = (unsigned char)(0x40 + d + i);
   return OK;
 }
+
 API int cuDeviceTotalMem_v2(size_t *n, int) {
-  BEGIN(1)
+  BEGIN(NEED_INIT)
   *n = (size_t)settings["memory"];
   return OK;
 }
+
 API int cuDeviceGetAttribute(int *v, int attribute, int) {
-  BEGIN(1)
+  BEGIN(NEED_INIT)
   switch (attribute) {
-  case 16: *v = 4; break;
+  case 16: *v = 4; break; // multiprocessors
   case 75: *v = (int)settings["compute"]; break;
-  case 76: *v = 0; break;
+  case 76: *v = 0; break; // minor compute capability
   case 102: *v = (int)settings["vmm"]; break;
   case 103: *v = (int)settings["fd"]; break;
   default: *v = 0;
   }
   return OK;
 }
+
 API int cuDeviceCanAccessPeer(int *can, int a, int b) {
-  BEGIN(1)
+  BEGIN(NEED_INIT)
   *can = a != b;
   return OK;
 }
+
 API int cuDevicePrimaryCtxRetain(void **ctx, int) {
-  BEGIN(1)
+  BEGIN(NEED_INIT)
   contexts++;
   *ctx = &primary_context;
   return OK;
 }
+
 API int cuDevicePrimaryCtxRelease_v2(int) {
-  BEGIN(1)
+  BEGIN(NEED_INIT)
   if (contexts == 0) return INVALID;
   contexts--;
   return OK;
 }
+
 API int cuCtxSetCurrent(void *ctx) {
-  BEGIN(1)
+  BEGIN(NEED_INIT)
   current_context = ctx;
   return OK;
 }
+
 API int cuCtxPushCurrent_v2(void *ctx) {
-  BEGIN(1)
+  BEGIN(NEED_INIT)
   if (ctx != &primary_context) return BAD_CONTEXT;
-  pushed.push_back(current_context);
+  context_stack.push_back(current_context);
   current_context = ctx;
   return OK;
 }
+
 API int cuCtxPopCurrent_v2(void **ctx) {
-  BEGIN(1)
-  if (pushed.empty()) return BAD_CONTEXT;
+  BEGIN(NEED_INIT)
+  if (context_stack.empty()) return BAD_CONTEXT;
   *ctx = current_context;
-  current_context = pushed.back();
-  pushed.pop_back();
+  current_context = context_stack.back();
+  context_stack.pop_back();
   return OK;
 }
+
 API int cuThreadExchangeStreamCaptureMode(int *mode) {
-  BEGIN(1)
+  BEGIN(NEED_INIT)
   if (*mode < 0 || *mode > 2) return INVALID;
   std::swap(*mode, capture_mode);
   return OK;
 }
+
 API int cuCtxSynchronize() {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   synchronize();
   return sticky_error;
 }
+
 API int cuGetErrorName(int code, const char **name) {
   static thread_local char text[32];
   snprintf(text, sizeof text, "STUB_ERROR_%d", code);
@@ -389,7 +411,7 @@ API int cuGetErrorName(int code, const char **name) {
 // Memory.
 
 API int cuMemAlloc_v2(Ptr *p, size_t n) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   maybe_synchronize();
   if (n == 0) return INVALID;
   if (!charge_memory(n)) return NO_MEMORY;
@@ -403,12 +425,13 @@ API int cuMemAlloc_v2(Ptr *p, size_t n) {
   *p = (Ptr)m;
   return OK;
 }
+
 API int cuMemFree_v2(Ptr p) {
-  BEGIN(2)
+  BEGIN(NEED_CONTEXT)
   maybe_synchronize();
   auto i = ranges.find(p);
   if (i == ranges.end() || i->second.kind != 'a') return INVALID;
-  used -= (long)i->second.size;
+  used_bytes -= (long)i->second.size;
   munmap((void *)p, i->second.size);
   close(i->second.fd);
   ranges.erase(i);
@@ -419,14 +442,15 @@ struct IpcHandle {
   u64 pid, fd, size, rest[5];
 };
 API int cuIpcGetMemHandle(IpcHandle *out, Ptr p) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   auto i = ranges.upper_bound(p); // a handle covers the whole allocation
   if (i == ranges.begin() || p - (--i)->first >= i->second.size || i->second.kind != 'a') return INVALID;
   *out = IpcHandle{(u64)getpid(), (u64)i->second.fd, i->second.size, {1, 2, 3, 4, 5}};
   return OK;
 }
+
 API int cuIpcOpenMemHandle_v2(Ptr *p, IpcHandle h, u32 flags) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   if (flags != 1 || h.rest[0] != 1 || h.rest[4] != 5) return INVALID; // the struct was passed with the wrong ABI
   char path[64];
   snprintf(path, sizeof path, "/proc/%llu/fd/%llu", (unsigned long long)h.pid, (unsigned long long)h.fd);
@@ -452,8 +476,9 @@ API int cuIpcOpenMemHandle_v2(Ptr *p, IpcHandle h, u32 flags) {
   *p = (Ptr)m;
   return OK;
 }
+
 API int cuIpcCloseMemHandle(Ptr p) {
-  BEGIN(2)
+  BEGIN(NEED_CONTEXT)
   maybe_synchronize();
   auto i = ranges.find(p);
   if (i == ranges.end() || i->second.kind != 'i') return INVALID;
@@ -462,16 +487,18 @@ API int cuIpcCloseMemHandle(Ptr p) {
   ranges.erase(i);
   return sticky_error;
 }
+
 API int cuMemGetAddressRange_v2(Ptr *base, size_t *n, Ptr p) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   auto i = ranges.upper_bound(p);
   if (i == ranges.begin() || p - (--i)->first >= i->second.size) return NOT_FOUND;
   *base = i->first;
   *n = i->second.size;
   return OK;
 }
+
 API int cuMemHostRegister_v2(void *p, size_t n, u32) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   maybe_synchronize();
   if (n == 0 || n % getpagesize()) return INVALID;
   if (ranges.count((Ptr)p)) return ALREADY_REGISTERED;
@@ -481,16 +508,18 @@ API int cuMemHostRegister_v2(void *p, size_t n, u32) {
   ranges[(Ptr)p] = r;
   return OK;
 }
+
 API int cuMemHostUnregister(void *p) {
-  BEGIN(2)
+  BEGIN(NEED_CONTEXT)
   maybe_synchronize();
   auto i = ranges.find((Ptr)p);
   if (i == ranges.end() || i->second.kind != 'r') return INVALID;
   ranges.erase(i);
   return sticky_error;
 }
+
 API int cuMemHostGetDevicePointer_v2(Ptr *d, void *p, u32) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   auto i = ranges.find((Ptr)p);
   if (i == ranges.end() || i->second.kind != 'r') return INVALID;
   *d = (Ptr)p;
@@ -513,12 +542,13 @@ struct AccessDesc {
 static_assert(sizeof(AllocProp) == 32 && sizeof(AccessDesc) == 12, "sizes of the driver API");
 
 API int cuMemGetAllocationGranularity(size_t *g, const AllocProp *, int) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   *g = granularity;
   return OK;
 }
+
 API int cuMemCreate(u64 *out, size_t n, const AllocProp *prop, u64 flags) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   maybe_synchronize();
   if (n == 0 || n % granularity || prop->type != 1 || prop->location.type != 1 || flags) return INVALID;
   if (prop->handle_types & ~1) return NOT_SUPPORTED;
@@ -537,21 +567,23 @@ API int cuMemCreate(u64 *out, size_t n, const AllocProp *prop, u64 flags) {
 // free_if_unused frees h once it is released and no longer mapped.
 static void free_if_unused(Handle *h) {
   if (!h->released || h->maps) return;
-  used -= (long)h->size;
+  used_bytes -= (long)h->size;
   close(h->fd);
   handles.erase(h);
   delete h;
 }
+
 API int cuMemRelease(u64 handle) {
-  BEGIN(2)
+  BEGIN(NEED_CONTEXT)
   auto h = (Handle *)handle;
   if (!handles.count(h) || h->released) return INVALID;
   h->released = true;
   free_if_unused(h);
   return OK;
 }
+
 API int cuMemAddressReserve(Ptr *p, size_t n, size_t, Ptr, u64) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   if (n == 0 || n % granularity) return INVALID;
   void *m = mmap(nullptr, n + granularity, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
   if (m == MAP_FAILED) return NO_MEMORY;
@@ -561,8 +593,9 @@ API int cuMemAddressReserve(Ptr *p, size_t n, size_t, Ptr, u64) {
   reserved[*p] = n;
   return OK;
 }
+
 API int cuMemAddressFree(Ptr p, size_t n) {
-  BEGIN(2)
+  BEGIN(NEED_CONTEXT)
   auto i = reserved.find(p);
   if (i == reserved.end() || i->second != n) return INVALID;
   for (auto &m : mappings)
@@ -571,8 +604,9 @@ API int cuMemAddressFree(Ptr p, size_t n) {
   reserved.erase(i);
   return OK;
 }
+
 API int cuMemMap(Ptr p, size_t n, size_t offset, u64 handle, u64) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   auto h = (Handle *)handle;
   auto i = reserved.upper_bound(p);
   if (!handles.count(h) || offset || n == 0 || n > h->size || n % granularity || p % granularity || i == reserved.begin()) return INVALID;
@@ -590,8 +624,9 @@ API int cuMemMap(Ptr p, size_t n, size_t offset, u64 handle, u64) {
   ranges[p] = r;
   return OK;
 }
+
 API int cuMemUnmap(Ptr p, size_t n) {
-  BEGIN(2)
+  BEGIN(NEED_CONTEXT)
   maybe_synchronize();
   auto i = ranges.find(p);
   if (i == ranges.end() || i->second.kind != 'v' || i->second.size != n) return INVALID;
@@ -603,8 +638,9 @@ API int cuMemUnmap(Ptr p, size_t n) {
   free_if_unused(h);
   return OK;
 }
+
 API int cuMemSetAccess(Ptr p, size_t n, const AccessDesc *desc, size_t count) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   auto i = ranges.find(p);
   if (i == ranges.end() || i->second.size != n || count != 1 || desc->location.type != 1 || (desc->flags != 1 && desc->flags != 3)) return INVALID;
   i->second.accessible = true;
@@ -612,8 +648,9 @@ API int cuMemSetAccess(Ptr p, size_t n, const AccessDesc *desc, size_t count) {
   mprotect((void *)p, n, desc->flags == 1 ? PROT_READ : PROT_READ | PROT_WRITE);
   return OK;
 }
+
 API int cuMemExportToShareableHandle(void *out, u64 handle, int type, u64) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   auto h = (Handle *)handle;
   if (!handles.count(h) || type != 1) return INVALID;
   int fd = dup(h->fd);
@@ -621,8 +658,9 @@ API int cuMemExportToShareableHandle(void *out, u64 handle, int type, u64) {
   *(int *)out = fd;
   return OK;
 }
+
 API int cuMemImportFromShareableHandle(u64 *out, void *os, int type) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   struct stat st;
   int from = (int)(intptr_t)os;
   if (type != 1 || fstat(from, &st)) return INVALID;
@@ -631,7 +669,7 @@ API int cuMemImportFromShareableHandle(u64 *out, void *os, int type) {
   if (readlink(path, name, sizeof name - 1) < 0 || !strstr(name, "stub-device-memory")) return UNKNOWN; // not exported by this driver
   int fd = dup(from);
   if (fd < 0) return INVALID;
-  used += st.st_size; // charged per handle, matching free_if_unused
+  used_bytes += st.st_size; // charged per handle, matching free_if_unused
   auto h = new Handle{fd, (u64)st.st_size};
   handles.insert(h);
   *out = (u64)h;
@@ -641,61 +679,69 @@ API int cuMemImportFromShareableHandle(u64 *out, void *os, int type) {
 // Streams and events.
 
 API int cuStreamCreate(Stream **s, u32 flags) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   maybe_synchronize();
   if (flags != 1) return INVALID; // the legacy stream's order would hide missing waits
   *s = new Stream;
   streams.insert(*s);
   return OK;
 }
+
 API int cuStreamDestroy_v2(Stream *s) {
-  BEGIN(2)
+  BEGIN(NEED_CONTEXT)
   if (!streams.count(s)) return BAD_HANDLE;
   streams.erase(s);
   delete s;
   return OK;
 }
+
 API int cuStreamQuery(Stream *s) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   if (!streams.count(s)) return BAD_HANDLE;
   return observe(s, s->queued);
 }
+
 API int cuEventCreate(Event **e, u32 flags) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   if (flags != 2) return INVALID;
   *e = new Event;
   events.insert(*e);
   return OK;
 }
+
 API int cuEventDestroy_v2(Event *e) {
-  BEGIN(2)
+  BEGIN(NEED_CONTEXT)
   if (!events.count(e)) return BAD_HANDLE;
   events.erase(e);
   delete e;
   return OK;
 }
+
 API int cuEventRecord(Event *e, Stream *s) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   if (!events.count(e) || !streams.count(s)) return BAD_HANDLE;
   int err = queue(s, [] { return (int)OK; });
   e->stream = s;
   e->at = s->queued;
   return err;
 }
+
 API int cuEventQuery(Event *e) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   if (!events.count(e)) return BAD_HANDLE;
   return !e->stream || !streams.count(e->stream) ? OK : observe(e->stream, e->at);
 }
+
 API int cuStreamWaitEvent(Stream *s, Event *e, u32) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   if (!events.count(e)) return BAD_HANDLE;
   Stream *source = e->stream;
   u64 at = e->at;
   return queue(s, [source, at] { return !source || !streams.count(source) ? (int)OK : observe(source, at); });
 }
+
 API int cuStreamWriteValue64_v2(Stream *s, Ptr p, u64 v, u32 flags) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   if (p % 8 || flags || !is_mapped(p, 8, true)) return INVALID;
   return queue(s, [=] {
     if (!is_mapped(p, 8, true)) return raise_illegal_address("write value");
@@ -703,15 +749,16 @@ API int cuStreamWriteValue64_v2(Stream *s, Ptr p, u64 v, u32 flags) {
     return (int)OK;
   });
 }
+
 API int cuStreamWaitValue64_v2(Stream *s, Ptr p, u64 v, u32 flags) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   if (p % 8 || flags || !is_mapped(p, 8, false)) return INVALID;
   return queue(s, [=] {
     if (!is_mapped(p, 8, false)) return raise_illegal_address("wait value");
     // Compare with wraparound.
-    auto behind = [=] { return (long long)(__atomic_load_n((u64 *)p, __ATOMIC_SEQ_CST) - v) < 0; };
-    if (behind()) advance_others(s); // hardware would run them meanwhile
-    return behind() ? (int)NOT_READY : (int)OK;
+    auto is_below_value = [=] { return (long long)(__atomic_load_n((u64 *)p, __ATOMIC_SEQ_CST) - v) < 0; };
+    if (is_below_value()) advance_others(s); // hardware would run them meanwhile
+    return is_below_value() ? (int)NOT_READY : (int)OK;
   });
 }
 
@@ -732,12 +779,14 @@ static int queue_copy(Stream *s, Ptr dst, Ptr src, size_t n) {
   for (u64 at = s->queued; (e = observe(s, at)) == NOT_READY;) yield_lock(); // host-to-host copies are synchronous
   return e;
 }
+
 API int cuMemcpyAsync(Ptr dst, Ptr src, size_t n, Stream *s) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   return queue_copy(s, dst, src, n);
 }
+
 API int cuMemcpyDtoH_v2(void *dst, Ptr src, size_t n) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   if (!is_mapped(src, n, false)) return INVALID;
   memcpy(dst, (void *)src, n);
   return OK;
@@ -749,7 +798,7 @@ struct CopyAttributes {
 };
 static_assert(sizeof(CopyAttributes) == 24, "size of the driver API");
 API int cuMemcpyBatchAsync(Ptr *dsts, Ptr *srcs, size_t *sizes, size_t count, CopyAttributes *attrs, size_t *indices, size_t attr_count, size_t *fail, Stream *s) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   *fail = SIZE_MAX;
   if (!s || !streams.count(s) || attr_count != 1 || indices[0] != 0 || attrs[0].src_access_order != 1) return INVALID;
   for (size_t i = 0; i < count; i++)
@@ -758,8 +807,9 @@ API int cuMemcpyBatchAsync(Ptr *dsts, Ptr *srcs, size_t *sizes, size_t count, Co
     if (int e = queue_copy(s, dsts[i], srcs[i], sizes[i])) return e;
   return OK;
 }
+
 API int cuMemsetD8Async(Ptr p, unsigned char v, size_t n, Stream *s) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   if (!is_mapped(p, n, true)) return INVALID;
   return queue(s, [=] {
     if (!is_mapped(p, n, true)) return raise_illegal_address("memset");
@@ -795,22 +845,24 @@ static const std::map<std::string, void (*)(attention_args)> decoders = {
 };
 
 API int cuModuleLoadDataEx(Module **m, const void *image, u32, int *, void **) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   maybe_synchronize();
   if (!strstr((const char *)image, ".version 7.8")) return BAD_PTX;
   *m = new Module{(const char *)image};
   modules.insert(*m);
   return OK;
 }
+
 API int cuModuleUnload(Module *m) {
-  BEGIN(2)
+  BEGIN(NEED_CONTEXT)
   if (!modules.count(m)) return BAD_HANDLE;
   modules.erase(m);
   delete m;
   return OK;
 }
+
 API int cuModuleGetFunction(Function **f, Module *m, const char *name) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   if (!modules.count(m)) return BAD_HANDLE;
   if (m->text.find(".entry " + std::string(name) + "(") == std::string::npos) return NOT_FOUND;
   static std::map<std::string, Function *> all; // function handles live as long as the process
@@ -826,6 +878,7 @@ template <class T> static T param(void **params, int i) {
   return v;
 }
 
+// all_mapped reports whether a list of n page addresses and all of its pages are mapped.
 static bool all_mapped(const u64 *list, size_t n, u64 bytes, bool write) {
   if (!is_mapped((Ptr)list, n * 8, false)) return false;
   for (size_t i = 0; i < n; i++)
@@ -848,21 +901,23 @@ static bool attention_inputs_mapped(const attention_args &a, u32 batch) {
 }
 
 API int cuLaunchKernel(Function *f, u32 gx, u32 gy, u32 gz, u32 bx, u32 by, u32 bz, u32 shared, Stream *s, void **params, void **extra) {
-  BEGIN(3)
+  BEGIN(NEED_HEALTHY)
   if (!gx || !gy || !gz || by != 1 || bz != 1 || !bx || bx > 1024 || gy > 65535 || gz > 65535 || shared || extra) return INVALID;
   calls[f->name]++;
-  std::function<bool()> check;
+
+  // Copy the kernel's parameters now. Its memory is checked later, just before it runs.
+  std::function<bool()> args_are_mapped;
   std::function<void()> body;
   if (f->name == "kv_copy_pages") {
     auto src = param<const u64 *>(params, 0), dst = param<const u64 *>(params, 1);
     auto n = param<u32>(params, 2), bytes = param<u32>(params, 3);
-    check = [=] { return bytes % 16 == 0 && all_mapped(src, n, bytes, false) && all_mapped(dst, n, bytes, true); };
+    args_are_mapped = [=] { return bytes % 16 == 0 && all_mapped(src, n, bytes, false) && all_mapped(dst, n, bytes, true); };
     body = [=] { kv_copy_pages(src, dst, n, bytes); };
   } else if (f->name == "kv_sum_chunks") {
     auto pages = param<const u64 *>(params, 0);
     auto bytes = param<u64>(params, 1);
     auto sums = param<u64 *>(params, 2);
-    check = [=] { return all_mapped(pages, gy, bytes, false) && is_mapped((Ptr)sums, 8ull * gx * gy, true); };
+    args_are_mapped = [=] { return all_mapped(pages, gy, bytes, false) && is_mapped((Ptr)sums, 8ull * gx * gy, true); };
     body = [=] { kv_sum_chunks(pages, bytes, sums); };
   } else if (f->name == "kv_sum_pages") {
     auto sums = param<const u64 *>(params, 0);
@@ -870,25 +925,25 @@ API int cuLaunchKernel(Function *f, u32 gx, u32 gy, u32 gz, u32 bx, u32 by, u32 
     auto bytes = param<u64>(params, 2);
     auto n = param<u32>(params, 3);
     auto out = param<u64 *>(params, 4);
-    check = [=] { return is_mapped((Ptr)sums, 8ull * n * chunks, false) && is_mapped((Ptr)out, 8ull * n, true); };
+    args_are_mapped = [=] { return is_mapped((Ptr)sums, 8ull * n * chunks, false) && is_mapped((Ptr)out, 8ull * n, true); };
     body = [=] { kv_sum_pages(sums, chunks, bytes, n, out); };
   } else if (f->name == "kv_decode_combine") {
     auto part = param<const float *>(params, 0);
     auto out = param<float *>(params, 1);
     auto lens = param<const int *>(params, 2);
     auto splits = param<int>(params, 3), heads = param<int>(params, 4), dim = param<int>(params, 5);
-    check = [=] { return is_mapped((Ptr)part, 4ull * gy * heads * splits * (dim + 2), false) && is_mapped((Ptr)out, 4ull * gy * heads * dim, true); };
+    args_are_mapped = [=] { return is_mapped((Ptr)part, 4ull * gy * heads * splits * (dim + 2), false) && is_mapped((Ptr)out, 4ull * gy * heads * dim, true); };
     body = [=] { kv_decode_combine(part, out, lens, splits, heads, dim); };
   } else if (decoders.count(f->name)) {
     auto a = param<attention_args>(params, 0);
     auto run = decoders.at(f->name);
-    check = [=] { return attention_inputs_mapped(a, gz); };
+    args_are_mapped = [=] { return attention_inputs_mapped(a, gz); };
     body = [=] { run(a); };
   } else {
     return BAD_HANDLE;
   }
   return queue(s, [=] {
-    if (!check()) return raise_illegal_address(f->name.c_str());
+    if (!args_are_mapped()) return raise_illegal_address(f->name.c_str());
     const u32 grid[3] = {gx, gy, gz};
     std::string failure = simt_run(grid, bx, body);
     if (!failure.empty()) return raise_illegal_address((f->name + ": " + failure).c_str());
@@ -920,8 +975,10 @@ API int cuGetProcAddress_v2(const char *name, void **fn, int version, u64, int *
       E(cuModuleGetFunction, cuModuleGetFunction, 2000), E(cuLaunchKernel, cuLaunchKernel, 4000), E(cuMemcpyBatchAsync, cuMemcpyBatchAsync, 12080),
 #undef E
   };
-  BEGIN(0)
+  BEGIN(NEED_NOTHING)
   *fn = nullptr;
+
+  // Status 1 means that the symbol is not found, and 2 that the requested version is too old.
   auto i = all.find(name);
   if (i == all.end() || i->second.second > settings["version"] || (i->first == "cuMemcpyBatchAsync" && !settings["batch"])) return *status = 1, (int)OK;
   if (i->second.second > version) return *status = 2, (int)OK;

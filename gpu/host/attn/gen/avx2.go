@@ -8,11 +8,14 @@ import (
 	"github.com/mmcloughlin/avo/reg"
 )
 
+// This file emits the AVX2 kernels; the suffix 256 is the vector width in bits. See gen.go for the
+// phases of a kernel, and ../block.go for the argument and the softmax state.
+
 const (
-	scratch256 = 512                     // stack bytes, and their alignment
-	scoreBytes = blockTokens * heads * 4 // of one state
-	round256   = 3<<22 + 127             // adding it rounds to an integer and leaves a biased exponent
-	slack256   = 8                       // weights may reach 2^8 before rescaling; see largest256
+	scratch256  = 512                     // stack bytes, and their alignment
+	scoreBytes  = blockTokens * heads * 4 // of one state
+	round256    = 3<<22 + 127             // adding it rounds to an integer and leaves a biased exponent
+	maxSlack256 = 8                       // weights may reach 2^8 before rescaling; see subtractMax256
 )
 
 var exp256Poly = chebyshev(5) // relative error 8e-8
@@ -27,13 +30,13 @@ func block256(t string) {
 	LEAQ(local.Offset(scratch256-1), scratch)
 	ANDQ(I32(-scratch256), scratch)
 	scores256(t, scratch)
-	eachBlock("values", func(arg, st reg.GPVirtual) { values256(t, arg, st, scratch) })
+	forEachBlock("values", func(arg, state reg.GPVirtual) { values256(t, arg, state, scratch) })
 	VZEROUPPER()
 	RET()
 }
 
-// halves256 loads 16 elements as two vectors of 8.
-func halves256(t string, m Mem, mask reg.VecVirtual) (lo, hi reg.VecVirtual) {
+// loadHalves256 loads 16 elements as two vectors of 8.
+func loadHalves256(t string, m Mem, mask reg.VecVirtual) (lo, hi reg.VecVirtual) {
 	lo, hi = YMM(), YMM()
 	switch t {
 	case "BF16":
@@ -60,29 +63,29 @@ func oddMask256(t string) reg.VecVirtual {
 	return mask
 }
 
-// scores256 processes two tokens at a time. It is software-pipelined to hide dependency chains:
-// each pair is reduced after the next pair's multiplications, and one state's softmax overlaps the
-// next state's scores.
+// scores256 emits the scores and the softmax of every state, two tokens at a time. It is
+// software-pipelined to hide dependency chains: each pair is reduced after the next pair's
+// multiplications, and one state's softmax overlaps the next state's scores.
 func scores256(t string, scratch reg.GPVirtual) {
-	arg, n, st, before := GP64(), GP64(), GP64(), GP64()
+	arg, n, state, prevState := GP64(), GP64(), GP64(), GP64()
 	Load(Param("a"), arg)
 	Load(Param("n"), n)
-	XORQ(before, before)
+	XORQ(prevState, prevState)
 
-	// st is the current softmax state, and before is the previous one, or 0 at first.
+	// state is the current softmax state, and prevState is the previous one, or 0 at first.
 	sums, to := GP64(), GP64() // the previous pair's sums and their destination; dummies at first
 	MOVQ(scratch, sums)
 	MOVQ(Mem{Base: arg, Disp: offState}, to)
 	ADDQ(U32(stP), to)
 	Label("scores")
-	MOVQ(Mem{Base: arg, Disp: offState}, st)
-	r, second := loadRows(arg, offK, offNextK), GP64()
-	MOVQ(Mem{Base: arg, Disp: offSecond}, second)
+	MOVQ(Mem{Base: arg, Disp: offState}, state)
+	r, secondStream := loadRows(arg, offK, offNextK), GP64()
+	MOVQ(Mem{Base: arg, Disp: offSecondStream}, secondStream)
 	mask := oddMask256(t)
 	at := GP64()
 	XORQ(at, at)
 	Label("tokens")
-	acc := dots256(t, arg, r, second, mask)
+	acc := dots256(t, arg, r, secondStream, mask)
 	for h := range acc {
 		for i := range acc[h] {
 			VMOVUPS(acc[h][i], Mem{Base: sums, Disp: 128*(h%2) + 64*i + 32*(h/2)})
@@ -91,31 +94,31 @@ func scores256(t string, scratch reg.GPVirtual) {
 
 	// Switch to the other half of the scratch space, and reduce the previous pair's sums.
 	XORQ(U32(scratch256/2), sums)
-	r.fetch256(second, 0, nil)
+	r.prefetch256(secondStream, 0, nil)
 	reduce256(sums, to)
-	r.fetch256(second, 1, Imm(64))
-	LEAQ(Mem{Base: st, Index: at, Scale: 1, Disp: stP}, to)
+	r.prefetch256(secondStream, 1, Imm(64))
+	LEAQ(Mem{Base: state, Index: at, Scale: 1, Disp: stP}, to)
 
 	// Run one step of the previous state's softmax.
-	TESTQ(before, before)
+	TESTQ(prevState, prevState)
 	JZ(LabelRef("first"))
 	TESTQ(at, at)
 	JNZ(LabelRef("weights"))
-	largest256("", arg, before)
+	subtractMax256("", arg, prevState)
 	JMP(LabelRef("first"))
 	Label("weights")
-	weights256(Mem{Base: before, Index: at, Scale: 1, Disp: stP - 32})
+	weights256(Mem{Base: prevState, Index: at, Scale: 1, Disp: stP - 32})
 	Label("first")
 	LEAQ(Mem{Base: r.cur, Index: r.stride, Scale: 2}, r.cur)
 	ADDQ(Imm(32), at)
 	CMPQ(at, U32(scoreBytes))
 	JNE(LabelRef("tokens"))
-	TESTQ(before, before)
+	TESTQ(prevState, prevState)
 	JZ(LabelRef("next"))
-	weights256(Mem{Base: before, Disp: stP + scoreBytes - 32})
-	sum256(before)
+	weights256(Mem{Base: prevState, Disp: stP + scoreBytes - 32})
+	sum256(prevState)
 	Label("next")
-	MOVQ(st, before)
+	MOVQ(state, prevState)
 	ADDQ(Imm(blockBytes), arg)
 	DECQ(n)
 	JNZ(LabelRef("scores"))
@@ -123,24 +126,24 @@ func scores256(t string, scratch reg.GPVirtual) {
 	// Drain the pipeline: reduce the last pair and run the last state's softmax.
 	XORQ(U32(scratch256/2), sums)
 	reduce256(sums, to)
-	largest256("2", arg, before)
+	subtractMax256("2", arg, prevState)
 	MOVQ(I32(-scoreBytes), at)
 	Label("last")
-	weights256(Mem{Base: before, Index: at, Scale: 1, Disp: stP + scoreBytes})
+	weights256(Mem{Base: prevState, Index: at, Scale: 1, Disp: stP + scoreBytes})
 	ADDQ(Imm(32), at)
 	JNZ(LabelRef("last"))
-	sum256(before)
+	sum256(prevState)
 }
 
-// fetch256 prefetches one line, alternating between two streams, and advances both by step. An even
-// pace and two streams each measured faster. Bursts probably stall on full fill buffers, and the
-// hardware prefetcher probably keeps ahead of two slow streams more easily.
-func (r rows) fetch256(second reg.GPVirtual, line int, step Op) {
+// prefetch256 prefetches one line, alternating between two streams, and advances both by step. An
+// even pace and two streams each measured faster. Bursts probably stall on full fill buffers, and
+// the hardware prefetcher probably keeps ahead of two slow streams more easily.
+func (r rows) prefetch256(secondStream reg.GPVirtual, line int, step Op) {
 	if line%2 == 0 {
 		PREFETCHT1(Mem{Base: r.next})
 		return
 	}
-	PREFETCHT1(Mem{Base: r.next, Index: second, Scale: 1})
+	PREFETCHT1(Mem{Base: r.next, Index: secondStream, Scale: 1})
 	ADDQ(step, r.next)
 }
 
@@ -149,7 +152,7 @@ func dots256(
 	t string,
 	arg reg.GPVirtual,
 	r rows,
-	second reg.GPVirtual,
+	secondStream reg.GPVirtual,
 	mask reg.VecVirtual,
 ) (acc [heads][2]reg.VecVirtual) {
 	for h := range acc {
@@ -166,7 +169,7 @@ func dots256(
 		for part := range 2 {
 			var half [2][2]reg.VecVirtual
 			for i := range 2 {
-				half[0][i], half[1][i] = halves256(t, r.at(cur, i, part*bytes/2), mask)
+				half[0][i], half[1][i] = loadHalves256(t, r.at(cur, i, part*bytes/2), mask)
 			}
 
 			for s := range half {
@@ -178,7 +181,7 @@ func dots256(
 					}
 				}
 				if at := 2*part + s; (at+1)%(128/bytes) == 0 {
-					r.fetch256(second, at*bytes/128, Mem{Base: arg, Disp: offPace})
+					r.prefetch256(secondStream, at*bytes/128, Mem{Base: arg, Disp: offPrefetchStep})
 				}
 			}
 		}
@@ -195,35 +198,35 @@ func dots256(
 // reduce256 sums each of the 8 vectors at from, putting head h and token i in lane 2h+i. It uses
 // loads where it can, because shuffles compete with multiplications for ports.
 func reduce256(from, to reg.GPVirtual) {
-	var four [4]reg.VecVirtual
-	for i := range four {
-		four[i] = YMM()
-		VMOVUPS(Mem{Base: from, Disp: 64 * i}, four[i])
-		VBLENDPS(Imm(0xf0), Mem{Base: from, Disp: 64*i + 32}, four[i], four[i])
-		VADDPS(Mem{Base: from, Disp: 64*i + 16}, four[i], four[i])
+	var fourSums [4]reg.VecVirtual
+	for i := range fourSums {
+		fourSums[i] = YMM()
+		VMOVUPS(Mem{Base: from, Disp: 64 * i}, fourSums[i])
+		VBLENDPS(Imm(0xf0), Mem{Base: from, Disp: 64*i + 32}, fourSums[i], fourSums[i])
+		VADDPS(Mem{Base: from, Disp: 64*i + 16}, fourSums[i], fourSums[i])
 	}
 
-	var two [2]reg.VecVirtual
-	for i := range two {
-		a, b, x := four[2*i], four[2*i+1], YMM()
-		two[i] = YMM()
-		VBLENDPS(Imm(0xcc), b, a, two[i])
+	var twoSums [2]reg.VecVirtual
+	for i := range twoSums {
+		a, b, x := fourSums[2*i], fourSums[2*i+1], YMM()
+		twoSums[i] = YMM()
+		VBLENDPS(Imm(0xcc), b, a, twoSums[i])
 		VSHUFPD(Imm(5), b, a, x)
-		VADDPS(x, two[i], two[i])
+		VADDPS(x, twoSums[i], twoSums[i])
 	}
 
 	x, y := YMM(), YMM()
-	VSHUFPS(Imm(0x88), two[1], two[0], x)
-	VSHUFPS(Imm(0xdd), two[1], two[0], y)
+	VSHUFPS(Imm(0x88), twoSums[1], twoSums[0], x)
+	VSHUFPS(Imm(0xdd), twoSums[1], twoSums[0], y)
 	VADDPS(y, x, x)
 	VMOVUPS(x, Mem{Base: to})
 }
 
-// largest256 subtracts each head's running maximum from its scores. The maximum is only updated
-// when exceeded by slack256, which is rare after the first block and saves rescaling the sums. n is
-// a suffix that makes the labels unique, and next is the block argument after the one that st
+// subtractMax256 subtracts each head's running maximum from its scores. The maximum is only updated
+// when exceeded by maxSlack256, which is rare after the first block and saves rescaling the sums. n
+// is a suffix that makes the labels unique, and next is the block argument after the one that state
 // belongs to.
-func largest256(n string, next, st reg.GPVirtual) {
+func subtractMax256(n string, next, state reg.GPVirtual) {
 	bias, capped := GP64(), GP32()
 	MOVQ(Mem{Base: next, Disp: offBias - blockBytes}, bias)
 	MOVL(Mem{Base: next, Disp: offCap - blockBytes}, capped)
@@ -232,60 +235,62 @@ func largest256(n string, next, st reg.GPVirtual) {
 	at := GP64()
 	MOVQ(I32(-scoreBytes), at)
 	Label("cap" + n)
-	cap256(next, Mem{Base: st, Index: at, Scale: 1, Disp: stP + scoreBytes})
+	softCap256(next, Mem{Base: state, Index: at, Scale: 1, Disp: stP + scoreBytes})
 	ADDQ(Imm(32), at)
 	JNZ(LabelRef("cap" + n))
 	Label("nocap" + n)
-	var s, most [scoreBytes / 32]reg.VecVirtual
+	var s, maxima [scoreBytes / 32]reg.VecVirtual
 	for r := range s {
 		s[r] = YMM()
-		VMOVUPS(Mem{Base: st, Disp: stP + 32*r}, s[r])
+		VMOVUPS(Mem{Base: state, Disp: stP + 32*r}, s[r])
 		VADDPS(Mem{Base: bias, Disp: 32 * r}, s[r], s[r])
 	}
 
-	most = s
-	for w := len(most) / 2; w > 0; w /= 2 {
+	maxima = s
+	for w := len(maxima) / 2; w > 0; w /= 2 {
 		for i := range w {
 			x := YMM()
-			VMAXPS(most[i], most[i+w], x)
-			most[i] = x
+			VMAXPS(maxima[i], maxima[i+w], x)
+			maxima[i] = x
 		}
 	}
 
-	m, x, old := most[0], YMM(), YMM()
+	// m is the block's maximum for each head. If it exceeds the running maximum by more than the
+	// slack, store it, rescale the sums and start again.
+	m, x, old := maxima[0], YMM(), YMM()
 	VPERMILPS(Imm(0xb1), m, x)
 	VMAXPS(x, m, m)
-	VMOVUPS(Mem{Base: st, Disp: stM}, old)
-	VBROADCASTSS(constant(slack256), x)
+	VMOVUPS(Mem{Base: state, Disp: stM}, old)
+	VBROADCASTSS(constant(maxSlack256), x)
 	VADDPS(x, old, x)
 	VCMPPS(Imm(0x1e), x, m, x) // ordered greater-than
-	some := GP32()
-	VMOVMSKPS(x, some)
-	TESTL(some, some)
+	exceeded := GP32()
+	VMOVMSKPS(x, exceeded)
+	TESTL(exceeded, exceeded)
 	JZ(LabelRef("same" + n))
 	VMAXPS(old, m, m) // keeps old if m is NaN
-	VMOVUPS(m, Mem{Base: st, Disp: stM})
+	VMOVUPS(m, Mem{Base: state, Disp: stM})
 	VSUBPS(m, old, old)
-	correct256("correct"+n, next, st, exp256(old))
+	rescale256("correct"+n, next, state, exp256(old))
 	JMP(LabelRef("nocap" + n))
 	Label("same" + n)
 	for r := range s {
 		VSUBPS(old, s[r], s[r])
-		VMOVUPS(s[r], Mem{Base: st, Disp: stP + 32*r})
+		VMOVUPS(s[r], Mem{Base: state, Disp: stP + 32*r})
 	}
 }
 
-// correct256 multiplies the sums of weights and of values by corr.
-func correct256(label string, next, st reg.GPVirtual, corr reg.VecVirtual) {
-	VMOVUPS(corr, Mem{Base: st, Disp: stCorr})
-	VMULPS(Mem{Base: st, Disp: stL}, corr, corr)
-	VMOVUPS(corr, Mem{Base: st, Disp: stL})
+// rescale256 multiplies the sums of weights and of values by corr.
+func rescale256(label string, next, state reg.GPVirtual, corr reg.VecVirtual) {
+	VMOVUPS(corr, Mem{Base: state, Disp: stCorr})
+	VMULPS(Mem{Base: state, Disp: stL}, corr, corr)
+	VMOVUPS(corr, Mem{Base: state, Disp: stL})
 	acc := GP64()
-	LEAQ(Mem{Base: st, Disp: stAcc}, acc)
+	LEAQ(Mem{Base: state, Disp: stAcc}, acc)
 	loop(label, Mem{Base: next, Disp: offVChunks - blockBytes}, func() {
 		for h := range heads {
 			c := YMM()
-			VBROADCASTSS(Mem{Base: st, Disp: stCorr + 8*h}, c)
+			VBROADCASTSS(Mem{Base: state, Disp: stCorr + 8*h}, c)
 			for i := range chunk / 8 {
 				x, at := YMM(), Mem{Base: acc, Disp: h*chunk*4 + 32*i}
 				VMULPS(at, c, x)
@@ -296,7 +301,8 @@ func correct256(label string, next, st reg.GPVirtual, corr reg.VecVirtual) {
 	})
 }
 
-// weights256 turns the 8 differences at p into weights.
+// weights256 replaces the 8 scores at p, from which the maximum has been subtracted, with their
+// softmax weights.
 func weights256(p Mem) {
 	x := YMM()
 	VMOVUPS(p, x)
@@ -305,18 +311,18 @@ func weights256(p Mem) {
 
 // sum256 sums a block's weights before adding them to the total. Adding them one by one accumulates
 // rounding bias: 1.3e-5 for 2,048 equal weights.
-func sum256(st reg.GPVirtual) {
+func sum256(state reg.GPVirtual) {
 	var w [scoreBytes / 64]reg.VecVirtual
 	for i := range w {
 		w[i] = YMM()
-		VMOVUPS(Mem{Base: st, Disp: stP + 64*i}, w[i])
-		VADDPS(Mem{Base: st, Disp: stP + 64*i + 32}, w[i], w[i])
+		VMOVUPS(Mem{Base: state, Disp: stP + 64*i}, w[i])
+		VADDPS(Mem{Base: state, Disp: stP + 64*i + 32}, w[i], w[i])
 	}
 	VADDPS(w[1], w[0], w[0])
 	VADDPS(w[3], w[2], w[2])
 	VADDPS(w[2], w[0], w[0])
-	VADDPS(Mem{Base: st, Disp: stL}, w[0], w[0])
-	VMOVUPS(w[0], Mem{Base: st, Disp: stL})
+	VADDPS(Mem{Base: state, Disp: stL}, w[0], w[0])
+	VMOVUPS(w[0], Mem{Base: state, Disp: stL})
 }
 
 // exp256 is 2^x for x up to 127, and 0 below -126.5.
@@ -329,6 +335,8 @@ func exp256(x reg.VecVirtual) reg.VecVirtual {
 	VSUBPS(c, scale, n)
 	VSUBPS(n, x, x)
 	VPSLLD(Imm(23), scale, scale)
+
+	// scale is 2^n for the nearest integer n, and a polynomial gives 2^x for the remainder.
 	square, p := YMM(), reg.VecVirtual(nil)
 	VMULPS(x, x, square)
 	for k := len(exp256Poly) - 2; k >= 0; k -= 2 { // evaluating terms in pairs halves the dependency chain
@@ -345,12 +353,14 @@ func exp256(x reg.VecVirtual) reg.VecVirtual {
 	return p
 }
 
-// cap256 applies the soft cap, cap * tanh(score / cap), to the 8 scores at the given address. It
+// softCap256 applies the soft cap, cap * tanh(score / cap), to the 8 scores at the given address. It
 // computes tanh as tanh512 does. next is the block argument after the one being processed.
-func cap256(next reg.GPVirtual, at Mem) {
+func softCap256(next reg.GPVirtual, at Mem) {
 	x, f := YMM(), YMM()
 	VBROADCASTSS(Mem{Base: next, Disp: offCapIn - blockBytes}, f)
 	VMULPS(at, f, x)
+
+	// Away from zero: (1-e)/(1+e) with e = 2^(-2 log2e |x|).
 	sign, ax := YMM(), YMM()
 	VBROADCASTSS(constantBits(0x80000000), sign)
 	VANDNPS(x, sign, ax)
@@ -364,6 +374,8 @@ func cap256(next reg.GPVirtual, at Mem) {
 	VDIVPS(e, num, num)
 	VANDPS(sign, x, sign)
 	VORPS(sign, num, num)
+
+	// Near zero that formula suffers cancellation, so a polynomial is used there.
 	z, p := YMM(), YMM()
 	VMULPS(x, x, z)
 	VBROADCASTSS(constant(tanhPoly[len(tanhPoly)-1]), p)
@@ -390,25 +402,32 @@ func cap256(next reg.GPVirtual, at Mem) {
 // lines fit in their L1 set, and the first pass copies the second halves to scratch space. V and
 // acc are also prefetched from L2 into L1, because L1 misses compete with memory requests for fill
 // buffers.
-func values256(t string, arg, st reg.GPVirtual, aside reg.GPVirtual) {
-	r, second := loadRows(arg, offV, offNextV), GP64()
-	MOVQ(Mem{Base: arg, Disp: offSecond}, second)
+func values256(t string, arg, state reg.GPVirtual, scratch reg.GPVirtual) {
+	r, secondStream := loadRows(arg, offV, offNextV), GP64()
+	MOVQ(Mem{Base: arg, Disp: offSecondStream}, secondStream)
 	mask := oddMask256(t)
 	acc := GP64()
-	LEAQ(Mem{Base: st, Disp: stAcc}, acc)
+	LEAQ(Mem{Base: state, Disp: stAcc}, acc)
 	bytes := chunk * elemBytes(t)
 	loop("columns", Mem{Base: arg, Disp: offVChunks}, func() {
 		for part := range 2 {
-			piece256(t, part, r, second, acc, st, mask, aside)
+			accumulate256(t, part, r, secondStream, acc, state, mask, scratch)
 		}
 		ADDQ(U32(heads*chunk*4), acc)
 		ADDQ(U32(uint64(bytes)), r.cur)
 	})
 }
 
-// piece256 emits the weighted sum of 16 V rows for one half (part 0 or 1) of a 32-column chunk.
-// aside points to the scratch space that values256 describes.
-func piece256(t string, part int, r rows, second, acc, st reg.GPVirtual, mask reg.VecVirtual, aside reg.GPVirtual) {
+// accumulate256 emits the weighted sum of 16 V rows for one half (part 0 or 1) of a 32-column chunk.
+// scratch points to the scratch space that values256 describes.
+func accumulate256(
+	t string,
+	part int,
+	r rows,
+	secondStream, acc, state reg.GPVirtual,
+	mask reg.VecVirtual,
+	scratch reg.GPVirtual,
+) {
 	bytes := chunk * elemBytes(t)
 	var sum [2][heads]reg.VecVirtual
 	at := func(s, h int) Mem { return Mem{Base: acc, Disp: h*chunk*4 + part*64 + s*32} }
@@ -419,27 +438,27 @@ func piece256(t string, part int, r rows, second, acc, st reg.GPVirtual, mask re
 		}
 	}
 
-	cur, p, kept := GP64(), GP64(), GP64()
+	cur, p, saved := GP64(), GP64(), GP64()
 	MOVQ(r.cur, cur)
-	LEAQ(Mem{Base: st, Disp: stP}, p)
-	copies := elemBytes(t) == 2
-	if copies {
-		MOVQ(aside, kept)
+	LEAQ(Mem{Base: state, Disp: stP}, p)
+	savesHalves := elemBytes(t) == 2
+	if savesHalves {
+		MOVQ(scratch, saved)
 	}
 
 	loop([]string{"low", "high"}[part], U32(4), func() {
 		for i := range 4 {
 			from := r.at(cur, i, part*bytes/2)
 			switch {
-			case copies && part == 0:
+			case savesHalves && part == 0:
 				other := YMM()
 				VMOVDQU(r.at(cur, i, bytes/2), other)
-				VMOVDQU(other, Mem{Base: kept, Disp: i * bytes / 2})
-			case copies:
-				from = Mem{Base: kept, Disp: i * bytes / 2}
+				VMOVDQU(other, Mem{Base: saved, Disp: i * bytes / 2})
+			case savesHalves:
+				from = Mem{Base: saved, Disp: i * bytes / 2}
 			}
 
-			lo, hi := halves256(t, from, mask)
+			lo, hi := loadHalves256(t, from, mask)
 			for h := range heads {
 				w := YMM()
 				VBROADCASTSS(Mem{Base: p, Disp: i/2*32 + 8*h + i%2*4}, w)
@@ -448,21 +467,21 @@ func piece256(t string, part int, r rows, second, acc, st reg.GPVirtual, mask re
 			}
 
 			if i%(128/bytes) == 0 { // the other pass prefetches the rest
-				r.fetch256(second, i*bytes/128, Imm(64))
+				r.prefetch256(secondStream, i*bytes/128, Imm(64))
 			}
-			if copies && part == 0 {
+			if savesHalves && part == 0 {
 				PREFETCHT0(r.at(cur, i, bytes))
 			}
 		}
 
-		r.forward(cur)
-		if copies {
-			ADDQ(U32(uint64(2*bytes)), kept)
+		r.advanceRows(cur)
+		if savesHalves {
+			ADDQ(U32(uint64(2*bytes)), saved)
 		}
 		ADDQ(Imm(64), p)
 	})
 
-	if copies {
+	if savesHalves {
 		for i := range 4 {
 			PREFETCHT0(Mem{Base: acc, Disp: 2*heads*chunk*4 + 256*part + 64*i})
 		}
@@ -508,7 +527,7 @@ func read256() {
 	foldOr(acc[0])
 }
 
-// foldOr returns the bitwise OR of y's four words.
+// foldOr emits the end of a function that returns the bitwise OR of y's four words.
 func foldOr(y reg.VecVirtual) {
 	x, lo, hi := XMM(), GP64(), GP64()
 	VEXTRACTI128(Imm(1), y, x)

@@ -8,21 +8,24 @@ import (
 	"github.com/mmcloughlin/avo/reg"
 )
 
+// This file emits the AVX-512 kernels; the suffix 512 is the vector width in bits. See gen.go for the
+// phases of a kernel, and ../block.go for the argument and the softmax state.
+
 // block512 emits the AVX-512 block function for one element type.
 func block512(t string) {
 	TEXT("blocks"+t+"AVX512", NOSPLIT, "func(a *byte, n int)")
 	Doc("blocks" + t + "AVX512 adds 16 tokens to n states, each of 4 query heads.")
 	Pragma("noescape")
-	eachBlock("scores", func(arg, st reg.GPVirtual) { scores512(t, arg, st) })
-	eachBlock("softmax", softmax512)
-	eachBlock("values", func(arg, st reg.GPVirtual) { values512(t, arg, st) })
+	forEachBlock("scores", func(arg, state reg.GPVirtual) { scores512(t, arg, state) })
+	forEachBlock("softmax", softmax512)
+	forEachBlock("values", func(arg, state reg.GPVirtual) { values512(t, arg, state) })
 	VZEROUPPER()
 	RET()
 }
 
-// halves512 loads 32 elements as two vectors: even and odd elements for bf16, and otherwise the
+// loadHalves512 loads 32 elements as two vectors: even and odd elements for bf16, and otherwise the
 // first and the second 16.
-func halves512(t string, m Mem, mask reg.VecVirtual) (lo, hi reg.VecVirtual) {
+func loadHalves512(t string, m Mem, mask reg.VecVirtual) (lo, hi reg.VecVirtual) {
 	lo, hi = ZMM(), ZMM()
 	switch t {
 	case "BF16":
@@ -51,11 +54,11 @@ func oddMask512(t string) reg.VecVirtual {
 }
 
 // scores512 stores q.k of 4 heads and 16 tokens as 4 vectors: lane 4h+i of vector r is head h, token 4r+i.
-func scores512(t string, arg, st reg.GPVirtual) {
+func scores512(t string, arg, state reg.GPVirtual) {
 	r := loadRows(arg, offK, offNextK)
 	mask := oddMask512(t)
 	p := GP64()
-	LEAQ(Mem{Base: st, Disp: stP}, p)
+	LEAQ(Mem{Base: state, Disp: stP}, p)
 	bytes := chunk * elemBytes(t)
 	loop("tokens", U32(4), func() {
 		acc := [heads][4]reg.VecVirtual{}
@@ -80,7 +83,7 @@ func scores512(t string, arg, st reg.GPVirtual) {
 
 			for i := range 4 {
 				var half [2]reg.VecVirtual
-				half[0], half[1] = halves512(t, r.at(cur, i, 0), mask)
+				half[0], half[1] = loadHalves512(t, r.at(cur, i, 0), mask)
 				for s := range half {
 					for h := range heads {
 						VFMADD231PS(w[s][h], half[s], acc[h][i])
@@ -89,14 +92,14 @@ func scores512(t string, arg, st reg.GPVirtual) {
 				}
 			}
 
-			r.prefetched(4 * bytes)
+			r.advancePrefetch(4 * bytes)
 			ADDQ(Imm(uint64(bytes)), cur)
 			ADDQ(U32(heads*chunk*4), q)
 		})
 
 		VMOVUPS(reduce512(acc), Mem{Base: p})
 		ADDQ(Imm(64), p)
-		r.forward(r.cur)
+		r.advanceRows(r.cur)
 	})
 }
 
@@ -104,18 +107,18 @@ func scores512(t string, arg, st reg.GPVirtual) {
 func reduce512(acc [heads][4]reg.VecVirtual) reg.VecVirtual {
 	var s [heads]reg.VecVirtual
 	for h, a := range acc {
-		x, y := pairs512(a[0], a[1]), pairs512(a[2], a[3])
+		x, y := addPairs512(a[0], a[1]), addPairs512(a[2], a[3])
 		lo, hi := ZMM(), ZMM()
 		VUNPCKLPD(y, x, lo)
 		VUNPCKHPD(y, x, hi)
 		VADDPS(hi, lo, lo)
 		s[h] = lo
 	}
-	return lanes512(lanes512(s[0], s[1], 0x44, 0xee), lanes512(s[2], s[3], 0x44, 0xee), 0x88, 0xdd)
+	return addLanes512(addLanes512(s[0], s[1], 0x44, 0xee), addLanes512(s[2], s[3], 0x44, 0xee), 0x88, 0xdd)
 }
 
-// pairs512 interleaves a and b and adds the two halves, as the first step of reduce512.
-func pairs512(a, b reg.VecVirtual) reg.VecVirtual {
+// addPairs512 interleaves a and b and adds the two halves, as the first step of reduce512.
+func addPairs512(a, b reg.VecVirtual) reg.VecVirtual {
 	lo, hi := ZMM(), ZMM()
 	VUNPCKLPS(b, a, lo)
 	VUNPCKHPS(b, a, hi)
@@ -123,8 +126,8 @@ func pairs512(a, b reg.VecVirtual) reg.VecVirtual {
 	return lo
 }
 
-// lanes512 shuffles the 128-bit lanes of a and b with each of two selectors, and adds the results.
-func lanes512(a, b reg.VecVirtual, first, second uint8) reg.VecVirtual {
+// addLanes512 shuffles the 128-bit lanes of a and b with each of two selectors, and adds the results.
+func addLanes512(a, b reg.VecVirtual, first, second uint8) reg.VecVirtual {
 	x, y := ZMM(), ZMM()
 	VSHUFF32X4(Imm(uint64(first)), b, a, x)
 	VSHUFF32X4(Imm(uint64(second)), b, a, y)
@@ -132,24 +135,25 @@ func lanes512(a, b reg.VecVirtual, first, second uint8) reg.VecVirtual {
 	return x
 }
 
-// softmax512 turns scores into weights and updates m, l and the correction. All four lanes of a
-// head hold its maximum, and each keeps a partial sum.
-func softmax512(arg, st reg.GPVirtual) {
+// softmax512 turns scores into weights and updates the running maximum, the sum of weights and
+// the correction factor. All four lanes of a head hold its maximum, and each keeps a partial sum.
+func softmax512(arg, state reg.GPVirtual) {
 	bias := GP64()
 	MOVQ(Mem{Base: arg, Disp: offBias}, bias)
 	var s [4]reg.VecVirtual
 	for r := range s {
 		s[r] = ZMM()
-		VMOVUPS(Mem{Base: st, Disp: stP + 64*r}, s[r])
+		VMOVUPS(Mem{Base: state, Disp: stP + 64*r}, s[r])
 	}
 
-	cap512(arg, s)
+	softCap512(arg, s)
 	for r := range s {
 		VADDPS(Mem{Base: bias, Disp: 64 * r}, s[r], s[r])
 	}
 
+	// Find each head's new maximum, first across the rounds and then across its four lanes.
 	old, m := ZMM(), ZMM()
-	VMOVUPS(Mem{Base: st, Disp: stM}, old)
+	VMOVUPS(Mem{Base: state, Disp: stM}, old)
 	VMOVAPS(old, m)
 	for r := range s {
 		VMAXPS(m, s[r], m)
@@ -161,19 +165,20 @@ func softmax512(arg, st reg.GPVirtual) {
 		VMAXPS(x, m, m)
 	}
 
-	VMOVUPS(m, Mem{Base: st, Disp: stM})
+	// Rescale the sum of weights to the new maximum, and add this block's weights.
+	VMOVUPS(m, Mem{Base: state, Disp: stM})
 	VSUBPS(m, old, old)
 	corr := exp512(old)
-	VMOVUPS(corr, Mem{Base: st, Disp: stCorr})
+	VMOVUPS(corr, Mem{Base: state, Disp: stCorr})
 	l := ZMM()
-	VMULPS(Mem{Base: st, Disp: stL}, corr, l)
+	VMULPS(Mem{Base: state, Disp: stL}, corr, l)
 	for r := range s {
 		VSUBPS(m, s[r], s[r])
 		p := exp512(s[r])
-		VMOVUPS(p, Mem{Base: st, Disp: stP + 64*r})
+		VMOVUPS(p, Mem{Base: state, Disp: stP + 64*r})
 		VADDPS(p, l, l)
 	}
-	VMOVUPS(l, Mem{Base: st, Disp: stL})
+	VMOVUPS(l, Mem{Base: state, Disp: stL})
 }
 
 // exp512 computes 2^x for x <= 0. The operand order of the maximum preserves NaN.
@@ -193,8 +198,8 @@ func exp512(x reg.VecVirtual) reg.VecVirtual {
 	return p
 }
 
-// cap512 applies the soft cap where there is one: cap * tanh(s / cap), both in units of log2.
-func cap512(arg reg.GPVirtual, s [4]reg.VecVirtual) {
+// softCap512 applies the soft cap where there is one: cap * tanh(s / cap), both in units of log2.
+func softCap512(arg reg.GPVirtual, s [4]reg.VecVirtual) {
 	c := GP32()
 	MOVL(Mem{Base: arg, Disp: offCap}, c)
 	TESTL(c, c)
@@ -246,30 +251,30 @@ func tanh512(x reg.VecVirtual) {
 }
 
 // values512 adds the weighted V rows to acc, 64 columns at a time and the last 32 alone.
-func values512(t string, arg, st reg.GPVirtual) {
+func values512(t string, arg, state reg.GPVirtual) {
 	r := loadRows(arg, offV, offNextV)
 	mask := oddMask512(t)
 	acc, chunks := GP64(), GP64()
-	LEAQ(Mem{Base: st, Disp: stAcc}, acc)
+	LEAQ(Mem{Base: state, Disp: stAcc}, acc)
 	MOVQ(Mem{Base: arg, Disp: offVChunks}, chunks)
 	Label("columns")
 	CMPQ(chunks, Imm(1))
 	JL(LabelRef("done"))
 	JE(LabelRef("last"))
-	piece512(t, "wide", 2, r, acc, st, mask)
+	accumulate512(t, "wide", 2, r, acc, state, mask)
 	SUBQ(Imm(2), chunks)
 	JMP(LabelRef("columns"))
 	Label("last")
-	piece512(t, "narrow", 1, r, acc, st, mask)
+	accumulate512(t, "narrow", 1, r, acc, state, mask)
 	Label("done")
 }
 
-// piece512 emits the weighted sum of 16 V rows for width chunks of 32 columns, and advances acc and
-// r.cur past them.
-func piece512(t, label string, width int, r rows, acc, st reg.GPVirtual, mask reg.VecVirtual) {
+// accumulate512 emits the weighted sum of 16 V rows for width chunks of 32 columns, and advances
+// acc and r.cur past them.
+func accumulate512(t, label string, width int, r rows, acc, state reg.GPVirtual, mask reg.VecVirtual) {
 	bytes := chunk * elemBytes(t)
 	sum := make([][2][heads]reg.VecVirtual, width)
-	each := func(f func(sum *reg.VecVirtual, h int, m Mem)) {
+	forEachSum := func(f func(sum *reg.VecVirtual, h int, m Mem)) {
 		for c := range sum {
 			for s := range sum[c] {
 				for h := range sum[c][s] {
@@ -279,20 +284,22 @@ func piece512(t, label string, width int, r rows, acc, st reg.GPVirtual, mask re
 		}
 	}
 
+	// Load the accumulator, rescaled by the correction factor from softmax512.
 	var corr [heads]reg.VecVirtual
 	for h := range corr {
 		corr[h] = ZMM()
-		VBROADCASTSS(Mem{Base: st, Disp: stCorr + 16*h}, corr[h])
+		VBROADCASTSS(Mem{Base: state, Disp: stCorr + 16*h}, corr[h])
 	}
 
-	each(func(sum *reg.VecVirtual, h int, m Mem) {
+	forEachSum(func(sum *reg.VecVirtual, h int, m Mem) {
 		*sum = ZMM()
 		VMULPS(m, corr[h], *sum)
 	})
 
+	// Add the weighted rows, four tokens per iteration.
 	cur, p := GP64(), GP64()
 	MOVQ(r.cur, cur)
-	LEAQ(Mem{Base: st, Disp: stP}, p)
+	LEAQ(Mem{Base: state, Disp: stP}, p)
 	loop(label, U32(4), func() {
 		for i := range 4 {
 			var w [heads]reg.VecVirtual
@@ -302,7 +309,7 @@ func piece512(t, label string, width int, r rows, acc, st reg.GPVirtual, mask re
 			}
 
 			for c := range width {
-				lo, hi := halves512(t, r.at(cur, i, c*bytes), mask)
+				lo, hi := loadHalves512(t, r.at(cur, i, c*bytes), mask)
 				for h := range w {
 					VFMADD231PS(w[h], lo, sum[c][0][h])
 				}
@@ -314,12 +321,12 @@ func piece512(t, label string, width int, r rows, acc, st reg.GPVirtual, mask re
 			}
 		}
 
-		r.prefetched(4 * width * bytes)
-		r.forward(cur)
+		r.advancePrefetch(4 * width * bytes)
+		r.advanceRows(cur)
 		ADDQ(Imm(64), p)
 	})
 
-	each(func(sum *reg.VecVirtual, _ int, m Mem) { VMOVUPS(*sum, m) })
+	forEachSum(func(sum *reg.VecVirtual, _ int, m Mem) { VMOVUPS(*sum, m) })
 	ADDQ(U32(uint64(width*heads*chunk*4)), acc)
 	ADDQ(U32(uint64(width*bytes)), r.cur)
 }

@@ -26,7 +26,7 @@ const (
 	offQ, offK, offV, offNextK, offNextV = 0, 8, 16, 24, 32
 	offStride, offKChunks, offVChunks    = 40, 48, 56
 	offState, offBias, offCapIn, offCap  = 64, 72, 80, 84
-	offSecond, offPace                   = 88, 96
+	offSecondStream, offPrefetchStep     = 88, 96
 	blockBytes                           = 104
 )
 
@@ -38,7 +38,7 @@ const (
 
 const (
 	chunk = 32 // elements of a row taken per step
-	heads = 4
+	heads = 4  // query heads per softmax state
 
 	blockTokens = 16
 )
@@ -147,8 +147,8 @@ func (r rows) at(base reg.Register, t, off int) Mem {
 	return m
 }
 
-// forward moves a pointer on by 4 rows.
-func (r rows) forward(cur reg.GPVirtual) {
+// advanceRows moves a pointer on by 4 rows.
+func (r rows) advanceRows(cur reg.GPVirtual) {
 	LEAQ(Mem{Base: cur, Index: r.stride, Scale: 4}, cur)
 }
 
@@ -160,18 +160,18 @@ func (r rows) prefetch(off, n int) {
 	}
 }
 
-// prefetched advances the prefetch cursor by n bytes.
-func (r rows) prefetched(n int) { ADDQ(U32(uint64(n)), r.next) }
+// advancePrefetch advances the prefetch cursor by n bytes.
+func (r rows) advancePrefetch(n int) { ADDQ(U32(uint64(n)), r.next) }
 
-// eachBlock runs body for each of the n arguments. Running each phase over all of them lets their
+// forEachBlock runs body for each of the n arguments. Running each phase over all of them lets their
 // dependency chains overlap.
-func eachBlock(step string, body func(arg, st reg.GPVirtual)) {
-	arg, st, n := GP64(), GP64(), GP64()
+func forEachBlock(step string, body func(arg, state reg.GPVirtual)) {
+	arg, state, n := GP64(), GP64(), GP64()
 	Load(Param("a"), arg)
 	Load(Param("n"), n)
 	Label(step)
-	MOVQ(Mem{Base: arg, Disp: offState}, st)
-	body(arg, st)
+	MOVQ(Mem{Base: arg, Disp: offState}, state)
+	body(arg, state)
 	ADDQ(Imm(blockBytes), arg)
 	DECQ(n)
 	JNZ(LabelRef(step))
