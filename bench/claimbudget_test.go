@@ -40,6 +40,8 @@ func BenchmarkClaimBudget(b *testing.B) {
 	for _, routing := range []string{"random", "sticky"} {
 		for _, nodeRate := range []float64{2500, 10_000, 40_000} {
 			b.Run(fmt.Sprintf("routing=%s/tokens_per_second=%.0f", routing, nodeRate), func(b *testing.B) {
+				// nodeRate is in tokens per second. scale is the number of real blocks that one ID of
+				// the replayed copy stands for.
 				scale := nodeRate * simulatedNodes / traceRate * blocksPerID
 				for b.Loop() {
 					for name, budget := range map[string]float64{
@@ -48,13 +50,9 @@ func BenchmarkClaimBudget(b *testing.B) {
 						"4x":        4 * directory.DefaultMaxClaims,
 						"unlimited": math.MaxInt32,
 					} {
-						share := budget * 31 / 32 / simulatedNodes // nodes leave some slack
-						rate := simulateClaims(
-							requests,
-							routing == "sticky",
-							int64(blocksPerNode/scale),
-							int64(share/scale),
-						)
+						claimsPerNode := budget * 31 / 32 / simulatedNodes // nodes leave some slack
+						capacity, maxClaims := int64(blocksPerNode/scale), int64(claimsPerNode/scale)
+						rate := simulateClaims(requests, routing == "sticky", capacity, maxClaims)
 						b.ReportMetric(rate, "hit-rate-"+name)
 					}
 				}
@@ -64,13 +62,13 @@ func BenchmarkClaimBudget(b *testing.B) {
 }
 
 // simulateClaims returns the fraction of blocks in prefixes that the serving node stores or that
-// any node claims. Each node stores its capacity most recently used blocks, and claims the share
-// most recent of them. If sticky is set, all requests of a conversation go to the same node.
-func simulateClaims(requests []sim.Request, sticky bool, capacity, share int64) float64 {
+// any node claims. Each node stores up to capacity blocks and claims up to maxClaims of them, keeping
+// the most recently used. If sticky is set, all requests of a conversation go to the same node.
+func simulateClaims(requests []sim.Request, sticky bool, capacity, maxClaims int64) float64 {
 	claimants := map[placement.BlockKey]int{}
 	var stored, claimed [simulatedNodes]*claimset.Set
 	for node := range simulatedNodes {
-		claimed[node] = claimset.New(share, func(k placement.BlockKey) { claimants[k]-- })
+		claimed[node] = claimset.New(maxClaims, func(k placement.BlockKey) { claimants[k]-- })
 		stored[node] = claimset.New(capacity, claimed[node].Remove)
 	}
 
@@ -83,6 +81,7 @@ func simulateClaims(requests []sim.Request, sticky bool, capacity, share int64) 
 			node = int(r.Blocks[1] % simulatedNodes)
 		}
 
+		// A block hits only if all earlier blocks of the request hit. The node then stores it.
 		inPrefix := true
 		for position, id := range r.Blocks {
 			var key placement.BlockKey

@@ -41,7 +41,7 @@ type ClusterRun struct {
 	Stats   workload.Stats
 	best    sim.Result // result with an unlimited cache
 
-	probes             uint64 // blocks written by StoreProbes so far
+	probesStored       uint64 // blocks written by StoreProbes so far
 	Outages            []Outage
 	ServedDuringOutage atomic.Int64 // requests served while a node was down
 	diskReadBytes      int64        // bytes that the nodes read from disk
@@ -145,8 +145,8 @@ func (r *ClusterRun) CloseEngines() {
 
 // job is a request assigned to one node's engine.
 type job struct {
-	chain *workload.Chain
-	down  bool // some node was down at dispatch
+	chain        *workload.Chain
+	duringOutage bool // some node was down at dispatch
 }
 
 // runRequests dispatches the requests in order and waits for them to finish. Each engine serves one
@@ -163,7 +163,7 @@ func (r *ClusterRun) runRequests(ctx context.Context) error {
 		jobs[i] = make(chan job)
 		workers.Go(func() {
 			for j := range jobs[i] {
-				if e.RunRequest(ctx, r.Fleet.Nodes[i], j.chain) && j.down {
+				if e.RunRequest(ctx, r.Fleet.Nodes[i], j.chain) && j.duringOutage {
 					r.ServedDuringOutage.Add(1)
 				}
 				r.Config.Step()

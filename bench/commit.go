@@ -61,24 +61,24 @@ func Commit(ctx context.Context, cfg CommitConfig) (_ *CommitReport, err error) 
 	b := &commitBench{cfg: &cfg, client: c, ns: ns, pages: int(cfg.BatchBytes / cfg.PageBytes)}
 	b.threads = min(runtime.GOMAXPROCS(0), runtime.NumCPU()) // as the node does for a large commit
 
-	// The baseline rotates through eight batches of destination memory, so that it also writes to
+	// The baseline rotates through several batches of destination memory, so that it also writes to
 	// memory that is not in the CPU caches.
 	b.src = make([]byte, cfg.BatchBytes)
-	b.dst = make([]byte, 8*cfg.BatchBytes)
+	b.dst = make([]byte, baselineBatches*cfg.BatchBytes)
 	return b.run(ctx)
 }
 
 // commitBench holds the state of one Commit run.
 type commitBench struct {
-	cfg     *CommitConfig
-	client  *client.Client
-	ns      paging.NamespaceID
-	content workload.Content
-	pages   int // pages per batch
-	threads int
-	src     []byte // the caller's pages
-	dst     []byte // the baseline's arena
-	next    uint64 // next block ID
+	cfg         *CommitConfig
+	client      *client.Client
+	ns          paging.NamespaceID
+	content     workload.Content
+	pages       int // pages per batch
+	threads     int
+	src         []byte // the caller's pages
+	dst         []byte // the baseline's arena
+	nextBlockID uint64 // nextBlockID block ID
 
 	// Totals over the measured rounds.
 	commitTime     time.Duration // in Commit alone
@@ -86,11 +86,14 @@ type commitBench struct {
 	baselineTime   time.Duration
 	committedBytes int64
 	baselineBytes  int64
-	times          report.Latency // of each Commit call
+	commitLatency  report.Latency // of each Commit call
 	sum            atomic.Uint64  // keeps the compiler from eliminating the baseline
 }
 
-// warmupBatches fault in the memory of both sides and are not measured.
+// baselineBatches is the size of the baseline's destination memory, in batches.
+const baselineBatches = 8
+
+// warmupBatches is the number of unmeasured batches that fault in the memory of both sides.
 const warmupBatches = 8
 
 // run alternates between kvtier and the baseline, one batch per round.
@@ -105,7 +108,7 @@ func (b *commitBench) run(ctx context.Context) (*CommitReport, error) {
 			b.baselineTime = 0
 			b.committedBytes = 0
 			b.baselineBytes = 0
-			b.times.Reset()
+			b.commitLatency.Reset()
 		}
 
 		// Alternate the order so that neither side always runs with warm CPU caches.
@@ -122,7 +125,7 @@ func (b *commitBench) run(ctx context.Context) (*CommitReport, error) {
 	}
 
 	r := &CommitReport{
-		PageBytes: b.cfg.PageBytes, BatchPages: b.pages, Bytes: b.committedBytes, CommitUS: b.times.Quantiles(),
+		PageBytes: b.cfg.PageBytes, BatchPages: b.pages, Bytes: b.committedBytes, CommitUS: b.commitLatency.Quantiles(),
 		Threads:                      b.threads,
 		PutBytesPerSecond:            float64(b.committedBytes) / b.putTime.Seconds(),
 		CommitBytesPerSecond:         float64(b.committedBytes) / b.commitTime.Seconds(),
@@ -137,8 +140,8 @@ func (b *commitBench) run(ctx context.Context) (*CommitReport, error) {
 func (b *commitBench) commit(ctx context.Context) error {
 	hashes := make([]paging.BlockHash, b.pages)
 	for i := range hashes {
-		hashes[i] = workload.TraceBlock(b.next)
-		b.next++
+		hashes[i] = workload.TraceBlock(b.nextBlockID)
+		b.nextBlockID++
 	}
 
 	// Generating the source pages is not timed. The put is timed from Reserve, and the commit also
@@ -176,7 +179,7 @@ func (b *commitBench) commit(ctx context.Context) error {
 		}
 	}
 
-	b.times.Add(elapsed)
+	b.commitLatency.Add(elapsed)
 	b.commitTime += elapsed
 	b.putTime += start.Sub(putStart) + elapsed
 	b.committedBytes += int64(reservation.Rows()) * b.cfg.PageBytes
@@ -206,7 +209,7 @@ func (b *commitBench) forEachPage(pages int, do func(i int)) {
 // runBaseline copies and checksums one batch of pages.
 func (b *commitBench) runBaseline(round int) {
 	b.fillSource()
-	dst := b.dst[int64(round%8)*b.cfg.BatchBytes:]
+	dst := b.dst[int64(round%baselineBatches)*b.cfg.BatchBytes:]
 
 	start := time.Now()
 	b.forEachPage(b.pages, func(i int) {

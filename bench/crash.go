@@ -38,7 +38,7 @@ const (
 	crashLiveDivisor  = 4               // live data is limited to 1/4 of the NVMe budget
 	crashWriteDivisor = 2               // a round writes at most 1/2 of the NVMe budget
 	crashProbes       = 64              // uncommitted hashes fetched per round
-	crashBlockSize    = 64<<10 + 16<<10 // slot bytes of a block's two pages
+	crashBlockBytes   = 64<<10 + 16<<10 // slot bytes of a block's two pages
 )
 
 // crashPageSizes holds a block's page sizes. They fall in different slab classes, and one is unaligned.
@@ -72,9 +72,9 @@ func Crash(ctx context.Context, cfg CrashConfig) (_ *CrashReport, err error) {
 	defer func() { err = errors.Join(err, n.Close(ctx)) }()
 
 	c := &crashBench{cfg: &cfg, node: n, ledger: workload.NewLedger(), rng: rand.New(rand.NewPCG(cfg.Seed, 1))}
-	defer c.close()
+	defer c.closeEngines()
 
-	if err := c.open(ctx); err != nil {
+	if err := c.openEngines(ctx); err != nil {
 		return nil, err
 	}
 
@@ -95,19 +95,22 @@ func Crash(ctx context.Context, cfg CrashConfig) (_ *CrashReport, err error) {
 
 // crashBench holds the state of one Crash run.
 type crashBench struct {
-	cfg     *CrashConfig
-	node    *harness.Node
-	ledger  *workload.Ledger
-	stats   workload.Stats
-	rng     *rand.Rand
-	engines []*workload.Engine
-	next    uint64 // next block ID
+	cfg         *CrashConfig
+	node        *harness.Node
+	ledger      *workload.Ledger
+	stats       workload.Stats
+	rng         *rand.Rand
+	engines     []*workload.Engine
+	nextBlockID uint64 // nextBlockID block ID
 
-	checked, recovered, lostDurable, leaked int64
+	// Totals over all audits.
+	checkedBlocks, recoveredBlocks, lostDurableBlocks int64
+
+	leakedBytes int64 // set by refill
 }
 
-// open connects one engine per writer.
-func (c *crashBench) open(ctx context.Context) error {
+// openEngines connects one engine per writer.
+func (c *crashBench) openEngines(ctx context.Context) error {
 	for i := range crashWriters {
 		conn, err := workload.OpenClient(ctx,
 			client.Config{Socket: c.node.Daemon.Socket(), Engine: fmt.Sprintf("bench-%d", i), StagingBytes: 4 << 20})
@@ -124,17 +127,15 @@ func (c *crashBench) open(ctx context.Context) error {
 		}
 
 		c.engines = append(c.engines, e)
-		if e.Namespace, err = conn.RegisterNamespace(
-			ctx,
-			workload.NewNamespace("crash", 16, crashPageSizes...),
-		); err != nil {
+		ns := workload.NewNamespace("crash", 16, crashPageSizes...)
+		if e.Namespace, err = conn.RegisterNamespace(ctx, ns); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (c *crashBench) close() {
+func (c *crashBench) closeEngines() {
 	for _, e := range c.engines {
 		e.Client.Close() //nolint:errcheck // results are already recorded
 	}
@@ -148,19 +149,19 @@ func (c *crashBench) runRound(ctx context.Context, round int) error {
 
 	// The kill comes after a random delay, so that it interrupts a different stage of a write in
 	// each round.
-	load := crashMinWriteTime + time.Duration(c.rng.Int64N(int64(crashMaxWriteTime-crashMinWriteTime)))
+	writeDuration := crashMinWriteTime + time.Duration(c.rng.Int64N(int64(crashMaxWriteTime-crashMinWriteTime)))
 	loadCtx, stop := context.WithCancel(ctx)
 	defer stop()
 
 	var writers sync.WaitGroup
 	for i, e := range c.engines {
 		rng := rand.New(rand.NewPCG(c.cfg.Seed, uint64(2+round*crashWriters+i)))
-		first := c.next + uint64(i)<<40 // disjoint ID range per writer
-		writers.Go(func() { c.write(loadCtx, e, rng, first) })
+		first := c.nextBlockID + uint64(i)<<40 // disjoint ID range per writer
+		writers.Go(func() { c.writeChains(loadCtx, e, rng, first) })
 	}
 
 	select {
-	case <-time.After(load):
+	case <-time.After(writeDuration):
 	case <-ctx.Done():
 	}
 
@@ -169,7 +170,7 @@ func (c *crashBench) runRound(ctx context.Context, round int) error {
 	err := c.node.Crash(ctx, nil)
 	stop()
 	writers.Wait()
-	c.next += 1 << 20
+	c.nextBlockID += 1 << 20 // skip past the IDs that this round used
 	if err != nil {
 		return err
 	}
@@ -184,14 +185,14 @@ func (c *crashBench) runRound(ctx context.Context, round int) error {
 	return c.audit(ctx)
 }
 
-// write stores chains of new blocks, with IDs from first on, until the node dies or the writer has
-// used up its quota for the round. Of every eight chains, on average two are filled but never
-// committed, three are committed durably and three are committed without durability.
-func (c *crashBench) write(ctx context.Context, e *workload.Engine, rng *rand.Rand, first uint64) {
+// writeChains stores chains of new blocks, with IDs from first on, until the node dies or the
+// writer has used up its quota for the round. Of every eight chains, on average two are filled but
+// never committed, three are committed durably and three are committed without durability.
+func (c *crashBench) writeChains(ctx context.Context, e *workload.Engine, rng *rand.Rand, first uint64) {
 	var pending *client.Reservation
 
 	// The quota keeps a round from filling the disk, which could evict durable blocks.
-	maxBlocks := uint64(c.cfg.Node.NVMe / crashWriteDivisor / crashBlockSize / crashWriters)
+	maxBlocks := uint64(c.cfg.Node.NVMe / crashWriteDivisor / crashBlockBytes / crashWriters)
 	for end := first + maxBlocks; first+crashChainBlocks <= end; first += crashChainBlocks {
 		chain := &workload.Chain{
 			Hashes:      make([]paging.BlockHash, crashChainBlocks),
@@ -235,7 +236,7 @@ func (c *crashBench) write(ctx context.Context, e *workload.Engine, rng *rand.Ra
 
 // dropOldest drops the oldest blocks, to keep live data within its share of the NVMe budget.
 func (c *crashBench) dropOldest(ctx context.Context) error {
-	maxBlocks := int(c.cfg.Node.NVMe / crashLiveDivisor / crashBlockSize)
+	maxBlocks := int(c.cfg.Node.NVMe / crashLiveDivisor / crashBlockBytes)
 	hashes := c.ledger.TrimTo(maxBlocks)
 	return c.drop(ctx, hashes)
 }
@@ -258,9 +259,9 @@ func (c *crashBench) audit(ctx context.Context) error {
 		return fmt.Errorf("read back committed blocks: %w", err)
 	}
 
-	c.checked += int64(len(hashes))
-	c.recovered += recovered
-	c.lostDurable += lost
+	c.checkedBlocks += int64(len(hashes))
+	c.recoveredBlocks += recovered
+	c.lostDurableBlocks += lost
 
 	// Neither blocks that were filled but not committed nor blocks that were never written may hit.
 	uncommitted := c.ledger.NeverCommitted(crashProbes)
@@ -303,21 +304,22 @@ func (c *crashBench) refill(ctx context.Context) error {
 	}
 
 	e := c.engines[0]
-	want := int(refillShare * float64(c.cfg.Node.NVMe) / crashBlockSize)
+	want := int(refillShare * float64(c.cfg.Node.NVMe) / crashBlockBytes)
 	for n := 0; n < want; n += crashChainBlocks {
 		chain := &workload.Chain{Durable: true}
 		for i := range crashChainBlocks {
-			chain.Hashes = append(chain.Hashes, workload.TraceBlock(c.next+uint64(n+i)))
+			chain.Hashes = append(chain.Hashes, workload.TraceBlock(c.nextBlockID+uint64(n+i)))
 		}
 		if err := e.Store(ctx, chain, 0); err != nil {
 			return err
 		}
 	}
 
+	// A block that could not be committed durably, or was evicted since, did not fit.
 	hashes, durable := c.ledger.LiveBlocks()
 	recovered, _, err := e.Audit(ctx, hashes, auditBlocks)
 	missing := int64(len(hashes)) - min(recovered, int64(durable))
-	c.leaked = missing * crashBlockSize
+	c.leakedBytes = missing * crashBlockBytes
 	return err
 }
 
@@ -328,14 +330,14 @@ func (c *crashBench) report(elapsed time.Duration) *CrashReport {
 		Rounds:            c.cfg.Rounds,
 		CommittedBlocks:   stats.CommittedBlocks.Load(),
 		DurableBlocks:     stats.DurableBlocks.Load(),
-		LostDurableBlocks: c.lostDurable,
-		CheckedBlocks:     c.checked,
-		RecoveredBlocks:   c.recovered,
+		LostDurableBlocks: c.lostDurableBlocks,
+		CheckedBlocks:     c.checkedBlocks,
+		RecoveredBlocks:   c.recoveredBlocks,
 		WrongPages:        stats.WrongPages.Load(),
 		LeaseViolations:   stats.LeaseViolations.Load(),
 		CorruptPages:      stats.CorruptPages.Load(),
 		PhantomBlocks:     stats.PhantomBlocks.Load(),
-		LeakedBytes:       c.leaked,
+		LeakedBytes:       c.leakedBytes,
 		FailedRequests:    stats.FailedRequests.Load(),
 		RecoveryMS:        float64(c.node.LongestOutage.Microseconds()) / 1e3,
 		Seconds:           elapsed.Seconds(),
@@ -389,12 +391,14 @@ func (r *CrashReport) Rows() []report.Row {
 
 // Err implements Report.
 func (r *CrashReport) Err() error {
-	if r.LostDurableBlocks|r.WrongPages|r.LeaseViolations|r.PhantomBlocks|r.CorruptPages|r.LeakedBytes|r.FailedRequests == 0 {
+	hasBadData := r.LostDurableBlocks|r.WrongPages|r.LeaseViolations|r.PhantomBlocks|r.CorruptPages != 0
+	if !hasBadData && r.LeakedBytes == 0 && r.FailedRequests == 0 {
 		return nil
 	}
 
 	return fmt.Errorf(
-		"%d lost durable blocks, %d wrong, %d lost and %d corrupt pages, %d phantom blocks, %d leaked bytes, %d failed requests: all must be 0",
+		"%d lost durable blocks, %d wrong, %d lost and %d corrupt pages, %d phantom blocks, "+
+			"%d leaked bytes, %d failed requests: all must be 0",
 		r.LostDurableBlocks,
 		r.WrongPages,
 		r.LeaseViolations,

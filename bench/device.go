@@ -58,8 +58,8 @@ type DeviceReport struct {
 // hostDriver is the driver name of the emulated device.
 const hostDriver = "host"
 
-// devicePages are the page sizes measured.
-var devicePages = []int64{16 << 10, 64 << 10, 256 << 10, 2 << 20}
+// devicePageSizes lists the page sizes to measure, smallest first.
+var devicePageSizes = []int64{16 << 10, 64 << 10, 256 << 10, 2 << 20}
 
 // Device compares batched page copies to, from and within a device with their baselines.
 func Device(ctx context.Context, cfg DeviceConfig) (_ *DeviceReport, err error) {
@@ -71,9 +71,9 @@ func Device(ctx context.Context, cfg DeviceConfig) (_ *DeviceReport, err error) 
 
 	info := cfg.Device.Info()
 	rep := &DeviceReport{Driver: info.Driver, Device: info.Name, BatchBytes: cfg.Bytes}
-	step := report.Stepper(cfg.Progress, int64(len(devicePages)*cfg.Rounds))
-	for _, page := range devicePages {
-		c, err := b.measure(ctx, page, step)
+	step := report.Stepper(cfg.Progress, int64(len(devicePageSizes)*cfg.Rounds))
+	for _, pageBytes := range devicePageSizes {
+		c, err := b.measure(ctx, pageBytes, step)
 		if err != nil {
 			return nil, err
 		}
@@ -82,8 +82,8 @@ func Device(ctx context.Context, cfg DeviceConfig) (_ *DeviceReport, err error) 
 	return rep, nil
 }
 
-// deviceBench holds the state of one Device run. Pages travel from the first half of memory to
-// pools[0], and from there to the second half of memory and to pools[1].
+// deviceBench holds the state of one Device run. Pages travel from the first half of host memory to
+// pools[0], and from there to the second half of host memory and to pools[1].
 type deviceBench struct {
 	cfg        *DeviceConfig
 	allocator  *host.Device // allocates host memory that can be registered
@@ -125,7 +125,7 @@ func (b *deviceBench) open() (err error) {
 	}
 
 	// Size the output for the smallest pages, which need the most 8-byte checksums.
-	if b.sums, err = b.cfg.Device.Alloc(8*bytes/devicePages[0], gpu.Private); err != nil {
+	if b.sums, err = b.cfg.Device.Alloc(8*bytes/devicePageSizes[0], gpu.Private); err != nil {
 		return err
 	}
 	b.stream, err = b.cfg.Device.NewStream()
@@ -151,11 +151,17 @@ func (b *deviceBench) close() error {
 }
 
 // shuffledCopies returns copies from shuffled source pages to consecutive destinations.
-func (b *deviceBench) shuffledCopies(to, from gpu.Addr, page int64) []gpu.Copy {
-	copies := make([]gpu.Copy, 0, b.cfg.Bytes/page)
-	for i, p := range b.rng.Perm(int(b.cfg.Bytes / page)) {
-		copies = append(copies,
-			gpu.Copy{Dst: to + gpu.Addr(int64(i)*page), Src: from + gpu.Addr(int64(p)*page), Bytes: page})
+func (b *deviceBench) shuffledCopies(to, from gpu.Addr, pageBytes int64) []gpu.Copy {
+	copies := make([]gpu.Copy, 0, b.cfg.Bytes/pageBytes)
+	for i, p := range b.rng.Perm(int(b.cfg.Bytes / pageBytes)) {
+		copies = append(
+			copies,
+			gpu.Copy{
+				Dst:   to + gpu.Addr(int64(i)*pageBytes),
+				Src:   from + gpu.Addr(int64(p)*pageBytes),
+				Bytes: pageBytes,
+			},
+		)
 	}
 	return copies
 }
@@ -169,21 +175,21 @@ func (b *deviceBench) timeOnStream(ctx context.Context, work func() error) (time
 }
 
 // measure runs all rounds for one page size.
-func (b *deviceBench) measure(ctx context.Context, page int64, step func()) (DeviceCopies, error) {
-	result := DeviceCopies{PageBytes: page}
-	keepBest := func(rate *float64, elapsed time.Duration) {
-		*rate = max(*rate, float64(b.cfg.Bytes/page*page)/elapsed.Seconds())
+func (b *deviceBench) measure(ctx context.Context, pageBytes int64, step func()) (DeviceCopies, error) {
+	result := DeviceCopies{PageBytes: pageBytes}
+	keepBestRate := func(rate *float64, elapsed time.Duration) {
+		*rate = max(*rate, float64(b.cfg.Bytes/pageBytes*pageBytes)/elapsed.Seconds())
 	}
 
 	roundTripDst := b.host.Addr() + gpu.Addr(b.cfg.Bytes)
 	contiguous := func(to, from gpu.Addr) []gpu.Copy { return []gpu.Copy{{Dst: to, Src: from, Bytes: b.cfg.Bytes}} }
 	for range b.cfg.Rounds {
-		toDevice := b.shuffledCopies(b.pools[0].Addr(), b.host.Addr(), page)
-		toHost := b.shuffledCopies(roundTripDst, b.pools[0].Addr(), page)
+		toDevice := b.shuffledCopies(b.pools[0].Addr(), b.host.Addr(), pageBytes)
+		toHost := b.shuffledCopies(roundTripDst, b.pools[0].Addr(), pageBytes)
 		work := []timedBatch{
 			{&result.H2DBytesPerSecond, toDevice},
 			{&result.D2HBytesPerSecond, toHost},
-			{&result.D2DBytesPerSecond, b.shuffledCopies(b.pools[1].Addr(), b.pools[0].Addr(), page)},
+			{&result.D2DBytesPerSecond, b.shuffledCopies(b.pools[1].Addr(), b.pools[0].Addr(), pageBytes)},
 		}
 
 		// Run the baselines first, because they overwrite the pages that are verified below.
@@ -200,14 +206,14 @@ func (b *deviceBench) measure(ctx context.Context, page int64, step func()) (Dev
 		for _, batch := range work {
 			elapsed, err := b.timeOnStream(ctx, func() error { return b.stream.Copy(batch.copies) })
 			if err != nil {
-				return result, fmt.Errorf("copy pages of %s: %w", units.FormatBytes(page), err)
+				return result, fmt.Errorf("copy pages of %s: %w", units.FormatBytes(pageBytes), err)
 			}
-			keepBest(batch.rate, elapsed)
+			keepBestRate(batch.rate, elapsed)
 		}
 
 		// Verify before the memcpy baseline, which overwrites the destination of the round trip.
 		result.WrongPages += b.countWrongPages(toDevice, toHost)
-		keepBest(&result.MemcpyBytesPerSecond, b.memcpy(toHost))
+		keepBestRate(&result.MemcpyBytesPerSecond, b.timeMemcpy(toHost))
 
 		// Checksum the pages in device memory and, on a real device, also in host memory.
 		sums := []timedBatch{{&result.ChecksumsPerSecond, toDevice}}
@@ -220,7 +226,7 @@ func (b *deviceBench) measure(ctx context.Context, page int64, step func()) (Dev
 		}
 
 		for _, batch := range sums {
-			if err := b.measureChecksums(ctx, &result, batch, keepBest); err != nil {
+			if err := b.measureChecksums(ctx, &result, batch, keepBestRate); err != nil {
 				return result, err
 			}
 		}
@@ -258,8 +264,8 @@ func (b *deviceBench) countWrongPages(toDevice, toHost []gpu.Copy) (n int64) {
 	return n
 }
 
-// memcpy times CPU copies with the same access pattern.
-func (b *deviceBench) memcpy(toHost []gpu.Copy) time.Duration {
+// timeMemcpy times CPU copies with the same access pattern.
+func (b *deviceBench) timeMemcpy(toHost []gpu.Copy) time.Duration {
 	src := b.memory.Bytes()[:b.cfg.Bytes]
 	dst := b.memory.Bytes()[b.cfg.Bytes:]
 	start := time.Now()
@@ -275,7 +281,7 @@ func (b *deviceBench) measureChecksums(
 	ctx context.Context,
 	result *DeviceCopies,
 	pages timedBatch,
-	keepBest func(*float64, time.Duration),
+	keepBestRate func(*float64, time.Duration),
 ) error {
 	kernel := gpu.PageSum{Bytes: result.PageBytes, Out: b.sums.Addr()}
 	for _, c := range pages.copies {
@@ -287,7 +293,7 @@ func (b *deviceBench) measureChecksums(
 		return fmt.Errorf("checksum pages of %s: %w", units.FormatBytes(result.PageBytes), err)
 	}
 
-	keepBest(pages.rate, elapsed)
+	keepBestRate(pages.rate, elapsed)
 
 	// Download the first checksums and compare them, byte by byte, with the CPU's.
 	n := min(64, len(pages.copies))
@@ -347,9 +353,7 @@ func (c *DeviceCopies) describeBaseline() string {
 	}
 	return fmt.Sprintf(
 		"a contiguous copy at %s, %s and %s",
-		report.FormatRate(
-			c.ContiguousH2DBytesPerSecond,
-		),
+		report.FormatRate(c.ContiguousH2DBytesPerSecond),
 		report.FormatRate(c.ContiguousD2HBytesPerSecond),
 		report.FormatRate(c.ContiguousD2DBytesPerSecond),
 	)

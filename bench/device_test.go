@@ -19,7 +19,7 @@ func TestDeviceVerifiesChecksums(t *testing.T) {
 	if err := errors.Join(err, d.Close()); err != nil {
 		t.Fatal(err)
 	}
-	if rep.Driver != "host" || len(rep.Copies) != len(devicePages) || rep.Err() != nil {
+	if rep.Driver != "host" || len(rep.Copies) != len(devicePageSizes) || rep.Err() != nil {
 		t.Errorf("got report %+v and error %v, want a host report for every page size", rep, rep.Err())
 	}
 
@@ -32,15 +32,15 @@ func TestDeviceVerifiesChecksums(t *testing.T) {
 	}
 
 	// A device that computes wrong checksums must be detected.
-	wrong, err := host.Open(
+	faultyDevice, err := host.Open(
 		host.Config{MemoryBytes: 64 << 20, PageSum: func(page []byte) uint64 { return paging.Checksum(page) + 1 }},
 	)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	rep, err = Device(t.Context(), DeviceConfig{Device: wrong, Bytes: 4 << 20, Rounds: 1})
-	if err := errors.Join(err, wrong.Close()); err != nil {
+	rep, err = Device(t.Context(), DeviceConfig{Device: faultyDevice, Bytes: 4 << 20, Rounds: 1})
+	if err := errors.Join(err, faultyDevice.Close()); err != nil {
 		t.Fatal(err)
 	}
 	if rep.Err() == nil {

@@ -52,9 +52,18 @@ func Directory(ctx context.Context, cfg DirectoryConfig) (_ *DirectoryReport, er
 	}
 
 	b := &directoryRun{cfg: &cfg, dir: work.Dir}
-	defer func() { b.close(); err = errors.Join(err, work.Close()) }()
+	defer func() {
+		b.close()
+		err = errors.Join(err, work.Close())
+	}()
 
-	stages := []func(context.Context) error{b.start, b.preload, b.measure, b.measurePropagation, b.measureFailover}
+	stages := []func(context.Context) error{
+		b.start,
+		b.preload,
+		b.measureThroughput,
+		b.measurePropagation,
+		b.measureFailover,
+	}
 	if cfg.FullBudget > 0 {
 		stages = append(stages, b.measureFullDirectory)
 	}
@@ -87,7 +96,7 @@ func (b *directoryRun) totalClaims() (n int64) {
 // directorySteps is the number of progress steps.
 const directorySteps = 7
 
-func (b *directoryRun) step(done int64) {
+func (b *directoryRun) reportProgress(done int64) {
 	if b.cfg.Progress != nil {
 		b.cfg.Progress(done, directorySteps)
 	}
@@ -132,20 +141,12 @@ func (b *directoryRun) launch(i int) error {
 		return err
 	}
 
-	p.cmd = exec.Command(
-		program,
-		"bench",
-		"directory-replica",
-		"--node",
-		strconv.Itoa(i+1),
-		"--dir",
-		filepath.Join(dir, "raft"),
-		"--incarnation",
-		strconv.Itoa(p.incarnation),
-		"--held",
-		strconv.FormatInt(b.claimCounts[i], 10),
-		"--max-claims",
-		strconv.FormatInt(2*(b.cfg.Claims+b.cfg.ExtraClaims)+1<<20, 10),
+	p.cmd = exec.Command(program, "bench", "directory-replica",
+		"--node", strconv.Itoa(i+1),
+		"--dir", filepath.Join(dir, "raft"),
+		"--incarnation", strconv.Itoa(p.incarnation),
+		"--held", strconv.FormatInt(b.claimCounts[i], 10),
+		"--max-claims", strconv.FormatInt(2*(b.cfg.Claims+b.cfg.ExtraClaims)+1<<20, 10),
 	)
 
 	// Divide the cores between the replicas. With more threads than cores, pauses would mostly
@@ -297,7 +298,7 @@ func (b *directoryRun) start(ctx context.Context) error {
 	for i, resp := range memory {
 		b.baseHeap[i] = resp.HeapBytes
 	}
-	b.step(1)
+	b.reportProgress(1)
 	return err
 }
 
@@ -315,14 +316,14 @@ func (b *directoryRun) awaitVoters(ctx context.Context) error {
 		}
 
 		// In a "leader" response, Count is the number of voters.
-		agree := 0
+		agreeingNodes := 0
 		for _, resp := range responses {
 			if resp.Leader == responses[0].Leader && resp.Leader > 0 && resp.Count == DirectoryNodes {
-				agree++
+				agreeingNodes++
 			}
 		}
 
-		if agree == DirectoryNodes {
+		if agreeingNodes == DirectoryNodes {
 			return nil
 		}
 		if time.Now().After(deadline) {
@@ -386,13 +387,13 @@ func (b *directoryRun) preload(ctx context.Context) error {
 	}
 	b.rep.PreloadedClaims = b.cfg.Claims
 	b.rep.PreloadSeconds = elapsed.Seconds()
-	b.step(2)
+	b.reportProgress(2)
 	return nil
 }
 
-// measure records memory use, claim throughput, GC pauses and lookup latency, and then releases the
-// extra claims.
-func (b *directoryRun) measure(ctx context.Context) error {
+// measureThroughput records memory use, claim throughput, GC pauses and lookup latency. It then
+// releases the extra claims and runs measureSnapshotStalls.
+func (b *directoryRun) measureThroughput(ctx context.Context) error {
 	// Displace the preload's large log entries first, so that they do not count as directory
 	// memory.
 	if _, err := b.nodes[0].call(&replicaRequest{Op: "flush-log-cache"}); err != nil {
@@ -425,10 +426,10 @@ func (b *directoryRun) measure(ctx context.Context) error {
 	}
 
 	for _, resp := range afterLoad {
-		b.rep.GCPauseUS = maxQuantiles(b.rep.GCPauseUS, resp.Pauses)
-		b.rep.GCStoppingUS = maxQuantiles(b.rep.GCStoppingUS, resp.Stopping)
+		b.rep.GCPauseUS = maxQuantiles(b.rep.GCPauseUS, resp.GCPauses)
+		b.rep.GCStoppingUS = maxQuantiles(b.rep.GCStoppingUS, resp.GCStopping)
 		b.rep.SchedulerDelayUS = maxQuantiles(b.rep.SchedulerDelayUS, resp.SchedulerDelay)
-		b.rep.ApplyBusyMS = max(b.rep.ApplyBusyMS, resp.Apply.Seconds()*1e3)
+		b.rep.ApplyBusyMS = max(b.rep.ApplyBusyMS, resp.MaxApplyLatency.Seconds()*1e3)
 	}
 
 	// Run lookups on one node at a time to avoid CPU contention.
@@ -437,7 +438,7 @@ func (b *directoryRun) measure(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		b.rep.WrongClaims += resp.Count
+		b.rep.WrongClaims += resp.Count // in a "lookup" response, the number of misses
 		if i == 0 || resp.Latency[0].P50 > b.rep.Lookup512US.P50 {
 			b.rep.Lookup512US = resp.Latency[0]
 		}
@@ -446,7 +447,7 @@ func (b *directoryRun) measure(ctx context.Context) error {
 	if _, err := b.changeClaims(ctx, -b.cfg.ExtraClaims); err != nil {
 		return err
 	}
-	b.step(3)
+	b.reportProgress(3)
 	return b.measureSnapshotStalls(ctx)
 }
 
@@ -476,11 +477,11 @@ func (b *directoryRun) measureSnapshotStalls(ctx context.Context) error {
 		}
 
 		b.rep.Snapshots += snapshots.Count
-		b.rep.ApplyStallMS = max(b.rep.ApplyStallMS, applied[i].Apply.Seconds()*1e3)
-		b.rep.ApplyMS = max(b.rep.ApplyMS, applied[(i+1)%DirectoryNodes].Apply.Seconds()*1e3)
+		b.rep.ApplyStallMS = max(b.rep.ApplyStallMS, applied[i].MaxApplyLatency.Seconds()*1e3)
+		b.rep.ApplyMS = max(b.rep.ApplyMS, applied[(i+1)%DirectoryNodes].MaxApplyLatency.Seconds()*1e3)
 	}
 
-	b.step(4)
+	b.reportProgress(4)
 	_, err := b.callAll(
 		ctx,
 		broadcast(replicaRequest{Op: "await", Count: b.totalClaims(), Timeout: b.cfg.ApplyTimeout}),
@@ -525,7 +526,7 @@ func (b *directoryRun) measurePropagation(ctx context.Context) error {
 	}
 
 	b.rep.VisibleMS = toMillis(elapsed.Quantiles())
-	b.step(5)
+	b.reportProgress(5)
 	return nil
 }
 
@@ -565,7 +566,7 @@ func (b *directoryRun) measureFailover(ctx context.Context) error {
 
 	b.rep.FailoverMS = toMillis(elapsed.Quantiles()).Max
 	b.rep.Failovers = b.cfg.Failovers
-	b.step(6)
+	b.reportProgress(6)
 	return nil
 }
 
@@ -634,7 +635,7 @@ type DirectoryReport struct {
 
 // Rows implements Report.
 func (r *DirectoryReport) Rows() []report.Row {
-	ms := func(q report.Quantiles) string {
+	formatMillis := func(q report.Quantiles) string {
 		return report.Quantiles{P50: q.P50 * 1e3, P95: q.P95 * 1e3, P99: q.P99 * 1e3, Max: q.Max * 1e3}.String()
 	}
 
@@ -663,7 +664,7 @@ func (r *DirectoryReport) Rows() []report.Row {
 		),
 		report.NewRow("max apply latency, full load", fmt.Sprintf("%.1f ms", r.ApplyBusyMS),
 			"no snapshots; three replicas share the CPUs"),
-		report.NewRow("propagation delay", ms(r.VisibleMS),
+		report.NewRow("propagation delay", formatMillis(r.VisibleMS),
 			report.FormatTarget(r.VisibleMS.P99 <= 50, "p99 at most 50 ms")),
 		report.NewRow(
 			"leader failover",
@@ -679,8 +680,12 @@ func (r *DirectoryReport) Rows() []report.Row {
 		),
 		report.NewRow("  stopping threads", r.GCStoppingUS.String(), "includes waiting for descheduled threads"),
 		report.NewRow("scheduler delay", r.SchedulerDelayUS.String(), "baseline: wakeup delay of an idle thread"),
-		report.NewRow("new prompt visible", ms(r.PromptVisibleMS), "64 blocks, from one running node to another"),
-		report.NewRow("  in a full directory", ms(r.FullPromptVisibleMS),
+		report.NewRow(
+			"new prompt visible",
+			formatMillis(r.PromptVisibleMS),
+			"64 blocks, from one running node to another",
+		),
+		report.NewRow("  in a full directory", formatMillis(r.FullPromptVisibleMS),
 			fmt.Sprintf("1.5 times as many blocks as its budget of %d claims", r.FullBudget)),
 		report.NewRow("wrong claims", fmt.Sprint(r.WrongClaims), "must be 0"),
 	}

@@ -25,7 +25,7 @@ const (
 type promptProbe struct {
 	writer, reader *client.Client
 	ns             paging.NamespaceID
-	next           uint64 // next block ID
+	nextBlockID    uint64 // nextBlockID block ID
 }
 
 // measureFullDirectory measures how soon another node finds a new prompt, first while the directory
@@ -64,7 +64,7 @@ func (b *directoryRun) measureFullDirectory(ctx context.Context) (err error) {
 		}
 	}
 
-	if b.rep.PromptVisibleMS, err = probe.measure(ctx); err != nil {
+	if b.rep.PromptVisibleMS, err = probe.measureVisibility(ctx); err != nil {
 		return fmt.Errorf("directory with room: %w", err)
 	}
 
@@ -76,10 +76,10 @@ func (b *directoryRun) measureFullDirectory(ctx context.Context) (err error) {
 	}
 
 	b.rep.FullBudget = b.cfg.FullBudget
-	if b.rep.FullPromptVisibleMS, err = probe.measure(ctx); err != nil {
+	if b.rep.FullPromptVisibleMS, err = probe.measureVisibility(ctx); err != nil {
 		return fmt.Errorf("full directory: %w", err)
 	}
-	b.step(directorySteps)
+	b.reportProgress(directorySteps)
 	return nil
 }
 
@@ -87,8 +87,8 @@ func (b *directoryRun) measureFullDirectory(ctx context.Context) (err error) {
 func (p *promptProbe) writePrompt(ctx context.Context) ([]paging.BlockHash, error) {
 	hashes := make([]paging.BlockHash, promptBlocks)
 	for i := range hashes {
-		hashes[i] = workload.TraceBlock(p.next)
-		p.next++
+		hashes[i] = workload.TraceBlock(p.nextBlockID)
+		p.nextBlockID++
 	}
 
 	request := client.ReserveRequest{Namespace: p.ns, Hashes: hashes, Timeout: workload.ReserveTimeout}
@@ -96,8 +96,9 @@ func (p *promptProbe) writePrompt(ctx context.Context) ([]paging.BlockHash, erro
 	return hashes, err
 }
 
-// measure returns the time in milliseconds from a write until the reader finds the whole prompt.
-func (p *promptProbe) measure(ctx context.Context) (report.Quantiles, error) {
+// measureVisibility returns the time in milliseconds from a write until the reader finds the whole
+// prompt.
+func (p *promptProbe) measureVisibility(ctx context.Context) (report.Quantiles, error) {
 	ctx, cancel := context.WithTimeout(ctx, convergeTimeout)
 	defer cancel()
 
@@ -120,7 +121,8 @@ func (p *promptProbe) measure(ctx context.Context) (report.Quantiles, error) {
 			time.Sleep(promptPollInterval)
 		}
 
-		// The first sample also waits for the cluster to form, or for the backlog of the fill.
+		// The first sample also waits for the cluster to form, or for the claims that overfill the
+		// directory, so it is discarded.
 		if sample > 0 {
 			delays.Add(time.Since(start))
 		}

@@ -57,14 +57,14 @@ type replicaResponse struct {
 	Address    string             `json:"address,omitempty"`
 	StartNanos int64              `json:"from,omitempty"` // Unix time at which the operation started
 	EndNanos   int64              `json:"to,omitempty"`   // Unix time at which it ended
-	Count      int64              `json:"count"`          // claim count; for lookup, misses
+	Count      int64              `json:"count"`          // claims, or misses (lookup), voters (leader), snapshots
 	Leader     int                `json:"leader,omitempty"`
 	Latency    []report.Quantiles `json:"latency,omitempty"` // lookup: a single entry
 	HeapBytes  int64              `json:"heap_bytes,omitempty"`
 	// GC pauses, their thread-stopping phase, and scheduler delay since the last "memory" request.
-	Pauses, Stopping, SchedulerDelay report.Quantiles
-	// Apply is the maximum apply latency since the last "memory" request, or during "pace".
-	Apply time.Duration `json:"apply,omitempty"`
+	GCPauses, GCStopping, SchedulerDelay report.Quantiles
+	// MaxApplyLatency covers the time since the last "memory" request, or the "pace" request.
+	MaxApplyLatency time.Duration `json:"apply,omitempty"`
 }
 
 const (
@@ -277,7 +277,7 @@ func (r *replica) handle(ctx context.Context, req *replicaRequest) (resp replica
 	case "release":
 		resp, err = r.changeClaims(ctx, -req.Count)
 	case "pace":
-		resp, err = r.pace(ctx, req.Count)
+		resp, err = r.runPacedLoad(ctx, req.Count)
 	case "await":
 		resp, err = r.awaitClaimCount(ctx, req.Count, req.Timeout)
 	case "claim-one":
@@ -285,7 +285,7 @@ func (r *replica) handle(ctx context.Context, req *replicaRequest) (resp replica
 	case "await-claim":
 		resp, err = r.awaitClaim(ctx, req.Node, req.Key)
 	case "lookup":
-		resp, err = r.lookup(req.ClaimCounts)
+		resp, err = r.measureLookups(req.ClaimCounts)
 	case "flush-log-cache":
 		err = r.flushLogCache(ctx)
 	case "memory":
@@ -371,17 +371,18 @@ func (r *replica) changeClaims(ctx context.Context, n int64) (resp replicaRespon
 const (
 	paceDuration = 1500 * time.Millisecond
 	paceStep     = 5 * time.Millisecond
-	paceLag      = 20
+	paceLagSteps = 20
 )
 
-// pace claims and releases blocks at rate changes per second, leaving the claim set unchanged.
-func (r *replica) pace(ctx context.Context, rate int64) (resp replicaResponse, err error) {
+// runPacedLoad claims and releases blocks at rate changes per second, leaving the claim set
+// unchanged.
+func (r *replica) runPacedLoad(ctx context.Context, rate int64) (resp replicaResponse, err error) {
 	const steps = int64(paceDuration / paceStep)
 
 	// Half of the changes are claims and half are releases. Their keys lie beyond claimCount, so
 	// they do not collide with the node's lasting claims.
 	perStep := max(1, rate*int64(paceStep)/int64(2*time.Second))
-	set := func(step int64, parts paging.PartSet) {
+	setStepClaims := func(step int64, parts paging.PartSet) {
 		for i := range perStep {
 			r.claimer.Set(claimKey(r.cfg.Node, r.claimCount.Load()+step*perStep+i), parts)
 		}
@@ -392,14 +393,14 @@ func (r *replica) pace(ctx context.Context, rate int64) (resp replicaResponse, e
 	tick := time.NewTicker(paceStep)
 	defer tick.Stop()
 
-	// Each step releases the claims of paceLag steps earlier. The extra steps release the last
+	// Each step releases the claims of paceLagSteps steps earlier. The extra steps release the last
 	// ones.
-	for step := range steps + paceLag {
+	for step := range steps + paceLagSteps {
 		if step < steps {
-			set(step, paging.PartsOf(0))
+			setStepClaims(step, paging.PartsOf(0))
 		}
-		if step >= paceLag {
-			set(step-paceLag, paging.PartSet{})
+		if step >= paceLagSteps {
+			setStepClaims(step-paceLagSteps, paging.PartSet{})
 		}
 		select {
 		case <-tick.C:
@@ -407,7 +408,7 @@ func (r *replica) pace(ctx context.Context, rate int64) (resp replicaResponse, e
 			return resp, ctx.Err()
 		}
 	}
-	resp.Apply = r.dir.LongestApply()
+	resp.MaxApplyLatency = r.dir.LongestApply()
 	return resp, nil
 }
 
@@ -478,8 +479,8 @@ func (r *replica) awaitClaim(ctx context.Context, node int, key int64) (replicaR
 	return replicaResponse{EndNanos: time.Now().UnixNano()}, err
 }
 
-// lookup measures repeated lookups of random claimed blocks.
-func (r *replica) lookup(claimsByNode []int64) (replicaResponse, error) {
+// measureLookups measures repeated lookups of random claimed blocks.
+func (r *replica) measureLookups(claimsByNode []int64) (replicaResponse, error) {
 	var total int64
 	for _, n := range claimsByNode {
 		total += n
@@ -521,6 +522,7 @@ func (r *replica) lookup(claimsByNode []int64) (replicaResponse, error) {
 // flushLogCache displaces large entries from the Raft log cache, so that heap measurements reflect
 // only the directory state.
 func (r *replica) flushLogCache(ctx context.Context) error {
+	// Fill the cache with small entries, by proposing ticks.
 	const entries, callers = 600, 30
 	errs := make(chan error, callers)
 	for range callers {
@@ -574,10 +576,11 @@ func (r *replica) writeSnapshot(ctx context.Context) (err error) {
 	return r.dir.SaveSnapshot(ctx, f)
 }
 
-// memoryStats returns the heap size and the pauses since the previous call.
+// memoryStats returns the pauses and the maximum apply latency since the previous call, and the heap
+// size after a forced garbage collection.
 func (r *replica) memoryStats() (resp replicaResponse) {
-	resp.Pauses = histogramDelta("/sched/pauses/total/gc:seconds", &r.pauses)
-	resp.Stopping = histogramDelta("/sched/pauses/stopping/gc:seconds", &r.stopping)
+	resp.GCPauses = histogramDelta("/sched/pauses/total/gc:seconds", &r.pauses)
+	resp.GCStopping = histogramDelta("/sched/pauses/stopping/gc:seconds", &r.stopping)
 	resp.SchedulerDelay = r.schedulerDelay.Swap(new(report.Latency)).Quantiles()
 	runtime.GC()
 	var m runtime.MemStats
@@ -585,7 +588,7 @@ func (r *replica) memoryStats() (resp replicaResponse) {
 	resp.HeapBytes = int64(m.HeapAlloc)
 	if r.dir != nil {
 		resp.Count = r.totalClaims()
-		resp.Apply = r.dir.LongestApply()
+		resp.MaxApplyLatency = r.dir.LongestApply()
 	}
 	return resp
 }
@@ -612,11 +615,11 @@ func histogramDelta(name string, before **metrics.Float64Histogram) report.Quant
 
 	*before = now
 	quantile := func(q float64) (us float64) {
-		need := uint64(math.Ceil(q * float64(total)))
+		rank := uint64(math.Ceil(q * float64(total)))
 		seen := uint64(0)
 		for i, n := range counts {
 			seen += n
-			if n > 0 && seen >= need {
+			if n > 0 && seen >= rank {
 				us = now.Buckets[i+1]
 
 				// The last bucket has no finite upper bound, so use its lower bound.

@@ -25,9 +25,9 @@ const rawReadBytes = 1 << 20
 
 // diskBench holds the state of one Disk run.
 type diskBench struct {
-	transfer // provides the node, the data set and the fetches
-	raw      *baseline.RawFile
-	buffer   []byte // the baseline's destination, as large as the data set
+	transferBench // provides the node, the data set and the fetches
+	raw           *baseline.RawFile
+	buffer        []byte // the baseline's destination, as large as the data set
 }
 
 // Disk compares fetching pages from a running node's disk with reading a raw O_DIRECT file at the
@@ -39,14 +39,14 @@ func Disk(ctx context.Context, cfg TransferConfig) (_ *DiskReport, err error) {
 		return nil, err
 	}
 
-	b := &diskBench{transfer: transfer{cfg: &cfg, durable: true}}
+	b := &diskBench{transferBench: transferBench{cfg: &cfg, durable: true}}
 	defer func() { err = errors.Join(err, b.close(ctx), work.Close()) }()
 
 	// RAM is large enough to hold the leases on the whole data set at once.
 	node := cfg.Node
 	node.RAM = max(localRAM, 2*cfg.Bytes)
 	node.NVMe = 2*cfg.Bytes + 64<<20
-	if err := b.start(ctx, node, filepath.Join(work.Dir, "node"), []string{"--http-listen", "off"}); err != nil {
+	if err := b.startDaemon(ctx, node, filepath.Join(work.Dir, "node"), []string{"--http-listen", "off"}); err != nil {
 		return nil, err
 	}
 	b.reader, err = workload.OpenClient(ctx, client.Config{Socket: b.daemons[0].Socket(), Engine: "bench"})

@@ -37,24 +37,25 @@ const (
 	minDrainRatio         = 0.5 // a lower fraction of the limit indicates a stall, not noise
 )
 
-// Drain drains one of three nodes while a client of another fetches its blocks. It then stops the
-// node and verifies all of its data on the remaining nodes.
+// Drain drains one of three nodes while a client of another node fetches its blocks. It then stops
+// the drained node and verifies all of its data on the remaining nodes.
 func Drain(ctx context.Context, cfg DrainConfig) (_ *DrainReport, err error) {
 	work, err := harness.NewWorkspace(cfg.TempDir, 3*cfg.Bytes)
 	if err != nil {
 		return nil, err
 	}
 
-	// Progress has three phases: write, drain and verify.
+	// Progress has three phases of equal length.
+	const writePhase, drainPhase, verifyPhase = 0, 1, 2
 	onProgress := func(phase, done int64) {
 		if cfg.Progress != nil {
 			cfg.Progress(phase*cfg.Bytes+min(done, cfg.Bytes), 3*cfg.Bytes)
 		}
 	}
 
-	b := &transfer{
+	b := &transferBench{
 		cfg:    &TransferConfig{PageBytes: cfg.PageBytes, Bytes: cfg.Bytes},
-		onFill: func(bytes int64) { onProgress(0, bytes) },
+		onFill: func(bytes int64) { onProgress(writePhase, bytes) },
 	}
 	defer func() { err = errors.Join(err, b.close(ctx), work.Close()) }()
 
@@ -66,7 +67,7 @@ func Drain(ctx context.Context, cfg DrainConfig) (_ *DrainReport, err error) {
 	node.HBM = 0
 	seedAddr := ""
 	for i := range 3 {
-		if err := b.start(ctx, node, filepath.Join(work.Dir, harness.NodeName(i)),
+		if err := b.startDaemon(ctx, node, filepath.Join(work.Dir, harness.NodeName(i)),
 			append([]string{"--http-listen", "off"}, harness.MemberArgs(i, seedAddr)...)); err != nil {
 			return nil, err
 		}
@@ -109,7 +110,7 @@ func Drain(ctx context.Context, cfg DrainConfig) (_ *DrainReport, err error) {
 
 	rep := &DrainReport{Bytes: cfg.Bytes, BandwidthLimit: cfg.BandwidthLimit}
 	before := load.snapshot()
-	if err := rep.drain(ctx, b, cfg.BandwidthLimit, func(copied int64) { onProgress(1, copied) }); err != nil {
+	if err := rep.drain(ctx, b, cfg.BandwidthLimit, func(copied int64) { onProgress(drainPhase, copied) }); err != nil {
 		return nil, err
 	}
 
@@ -131,11 +132,11 @@ func Drain(ctx context.Context, cfg DrainConfig) (_ *DrainReport, err error) {
 		return nil, err
 	}
 	b.daemons = slices.Delete(b.daemons, 1, 2)
-	return rep, rep.audit(ctx, b, func(read int64) { onProgress(2, read) })
+	return rep, rep.audit(ctx, b, func(read int64) { onProgress(verifyPhase, read) })
 }
 
 // drain runs the drain and measures its bandwidth.
-func (r *DrainReport) drain(ctx context.Context, b *transfer, limit int64, onProgress func(copied int64)) error {
+func (r *DrainReport) drain(ctx context.Context, b *transferBench, limit int64, onProgress func(copied int64)) error {
 	adminClient, err := admin.Open(client.Config{Socket: b.daemons[0].Socket()})
 	if err != nil {
 		return err
@@ -152,19 +153,14 @@ func (r *DrainReport) drain(ctx context.Context, b *transfer, limit int64, onPro
 	var samples []sample
 	options := admin.PlanOptions{NodeBytesPerSecond: limit, Timeout: drainTimeout}
 	start := time.Now()
-	finalStatus, err := adminClient.Drain(
-		ctx,
-		harness.NodeName(1),
-		options,
-		false,
-		func(_ *admin.Proposal, p *admin.PlanStatus) {
-			if p == nil || p.CopiedBytes == 0 || (len(samples) > 0 && samples[len(samples)-1].bytes == p.CopiedBytes) {
-				return
-			}
-			samples = append(samples, sample{time.Now(), p.CopiedBytes})
-			onProgress(int64(p.CopiedBytes))
-		},
-	)
+	recordSample := func(_ *admin.Proposal, p *admin.PlanStatus) {
+		if p == nil || p.CopiedBytes == 0 || (len(samples) > 0 && samples[len(samples)-1].bytes == p.CopiedBytes) {
+			return
+		}
+		samples = append(samples, sample{time.Now(), p.CopiedBytes})
+		onProgress(int64(p.CopiedBytes))
+	}
+	finalStatus, err := adminClient.Drain(ctx, harness.NodeName(1), options, false /* dryRun */, recordSample)
 	if err != nil {
 		return err
 	}
@@ -186,7 +182,7 @@ func (r *DrainReport) drain(ctx context.Context, b *transfer, limit int64, onPro
 }
 
 // audit fetches every block from the remaining nodes and counts the misses.
-func (r *DrainReport) audit(ctx context.Context, b *transfer, onProgress func(read int64)) error {
+func (r *DrainReport) audit(ctx context.Context, b *transferBench, onProgress func(read int64)) error {
 	read := int64(0)
 	for hashes := range slices.Chunk(b.hashes, int(max(1, maxFetchBytes/b.cfg.PageBytes/2))) {
 		lease, err := b.reader.Fetch(
@@ -197,8 +193,8 @@ func (r *DrainReport) audit(ctx context.Context, b *transfer, onProgress func(re
 			return err
 		}
 
-		// A batch with misses only counts its lost blocks. Complete batches are verified byte by
-		// byte.
+		// For a batch with misses, only count the lost blocks. Complete batches are verified byte
+		// by byte.
 		if lease.Rows < len(hashes) || len(lease.Misses) > 0 {
 			for _, s := range lease.Misses {
 				r.LostBlocks += int64(s.Count)
@@ -238,7 +234,7 @@ type drainLoad struct {
 }
 
 // startDrainLoad starts fetching a block every drainFetchInterval, until stop is called.
-func startDrainLoad(ctx context.Context, b *transfer) *drainLoad {
+func startDrainLoad(ctx context.Context, b *transferBench) *drainLoad {
 	l := &drainLoad{}
 	ctx, l.cancel = context.WithCancel(ctx)
 	l.loop.Go(func() {

@@ -47,7 +47,7 @@ func Index(ctx context.Context, cfg IndexConfig) (_ *IndexReport, err error) {
 		page: make([]byte, indexPageBytes),
 	}
 	b.ns.Tenant = "default"
-	emptyHeap, _, _, err := b.reopen(ctx, filepath.Join(work.Dir, "empty"))
+	emptyHeap, _, _, err := b.measureOpen(ctx, filepath.Join(work.Dir, "empty"))
 	if err != nil {
 		return nil, err
 	}
@@ -58,7 +58,7 @@ func Index(ctx context.Context, cfg IndexConfig) (_ *IndexReport, err error) {
 		return nil, err
 	}
 
-	fullHeap, pages, loadTime, err := b.reopen(ctx, dir)
+	fullHeap, pages, loadTime, err := b.measureOpen(ctx, dir)
 	if err != nil {
 		return nil, err
 	}
@@ -81,16 +81,16 @@ type indexBench struct {
 	page []byte
 }
 
-// tiers is an in-process RAM and NVMe hierarchy.
-type tiers struct {
+// localTiers is an in-process RAM and NVMe hierarchy.
+type localTiers struct {
 	hierarchy *tier.Hierarchy
 	ram       *ram.Arena
 	nvme      *nvme.Tier
 }
 
 // open opens the tiers on the disk directory dir and loads its index.
-func (b *indexBench) open(ctx context.Context, dir string) (t *tiers, err error) {
-	t = &tiers{}
+func (b *indexBench) open(ctx context.Context, dir string) (t *localTiers, err error) {
+	t = &localTiers{}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, t.close(ctx))
@@ -112,7 +112,7 @@ func (b *indexBench) open(ctx context.Context, dir string) (t *tiers, err error)
 	return t, err
 }
 
-func (t *tiers) close(ctx context.Context) error {
+func (t *localTiers) close(ctx context.Context) error {
 	var errs []error
 	if t.hierarchy != nil {
 		errs = append(errs, t.hierarchy.Close(ctx))
@@ -134,17 +134,17 @@ func (b *indexBench) fill(ctx context.Context, dir string) error {
 	}
 
 	chains := (b.cfg.Pages + indexChainBlocks - 1) / indexChainBlocks
-	steps := report.Stepper(b.cfg.Progress, int64(chains))
+	step := report.Stepper(b.cfg.Progress, int64(chains))
 	err = harness.Parallel(indexWriters, chains, func(_, i int) error {
 		err := b.fillChain(ctx, t, i)
-		steps()
+		step()
 		return err
 	})
 	return errors.Join(err, t.close(ctx))
 }
 
 // fillChain durably commits the blocks of chain i, in as many reservations as it takes.
-func (b *indexBench) fillChain(ctx context.Context, t *tiers, i int) error {
+func (b *indexBench) fillChain(ctx context.Context, t *localTiers, i int) error {
 	hashes := make([]paging.BlockHash, min(indexChainBlocks, b.cfg.Pages-i*indexChainBlocks))
 	for j := range hashes {
 		hashes[j] = workload.TraceBlock(uint64(i*indexChainBlocks + j))
@@ -184,8 +184,11 @@ func (b *indexBench) fillChain(ctx context.Context, t *tiers, i int) error {
 	return nil
 }
 
-// reopen opens the tiers and returns their heap use, page count and load time.
-func (b *indexBench) reopen(ctx context.Context, dir string) (heap, pages int64, elapsed time.Duration, err error) {
+// measureOpen opens the tiers, measures their heap use, page count and load time, and closes them.
+func (b *indexBench) measureOpen(
+	ctx context.Context,
+	dir string,
+) (heap, pages int64, elapsed time.Duration, err error) {
 	before := heapBytes()
 	start := time.Now()
 	t, err := b.open(ctx, dir)
@@ -222,10 +225,8 @@ func (r *IndexReport) Rows() []report.Row {
 		report.NewRow(
 			"memory per page",
 			fmt.Sprintf("%.1f B", r.BytesPerPage),
-			"live heap after garbage collection, not process size; "+report.FormatTarget(
-				r.BytesPerPage <= 200,
-				"at most 200 B",
-			),
+			"live heap after garbage collection, not process size; "+
+				report.FormatTarget(r.BytesPerPage <= 200, "at most 200 B"),
 		),
 		report.NewRow("index load time", fmt.Sprintf("%.2f s", r.LoadSeconds), ""),
 		report.NewRow("heap", units.FormatBytes(r.HeapBytes), ""),

@@ -58,7 +58,7 @@ func Local(ctx context.Context, cfg LocalConfig) (_ *LocalReport, err error) {
 	defer func() { err = errors.Join(err, harness.StopDaemon(ctx, d)) }()
 
 	// Measure the daemon's idle memory before any client has connected.
-	idle, err := d.PrivateBytes()
+	idleBytes, err := d.PrivateBytes()
 	if err != nil {
 		return nil, err
 	}
@@ -92,7 +92,7 @@ func Local(ctx context.Context, cfg LocalConfig) (_ *LocalReport, err error) {
 
 	rep := l.report()
 	rep.BytesCopied = after - before
-	rep.IdleBytes = idle
+	rep.IdleBytes = idleBytes
 
 	// Redis cannot map pages, so it is compared with a fetch that also copies every byte.
 	if rep.FetchCopy64US, err = l.measureCopies(ctx, l.fetchInto); err != nil {
@@ -117,9 +117,10 @@ type localBench struct {
 	chains  [][]paging.BlockHash
 	maps    workload.SharedMappings
 
+	// Latencies of fetches and empty calls on each client, and of asynchronous releases.
 	fetch, empty, unaryFetch, unaryEmpty, release report.Latency
 
-	wrong int64 // pages with wrong contents
+	wrongPages int64 // pages with wrong contents
 }
 
 func (l *localBench) open(ctx context.Context, socket string) (err error) {
@@ -199,7 +200,7 @@ func (l *localBench) pageID(hash paging.BlockHash, part int) paging.PageID {
 
 // measure interleaves the four kinds of call, rotating their order to even out CPU cache effects.
 func (l *localBench) measure(ctx context.Context) error {
-	steps := []func(context.Context, int) error{
+	timedCalls := []func(context.Context, int) error{
 		func(ctx context.Context, i int) error { return l.timeFetch(ctx, l.stream, &l.fetch, i) },
 		func(ctx context.Context, _ int) error { return l.timeEmptyCall(ctx, l.stream, &l.empty) },
 		func(ctx context.Context, i int) error { return l.timeFetch(ctx, l.unary, &l.unaryFetch, i) },
@@ -210,12 +211,12 @@ func (l *localBench) measure(ctx context.Context) error {
 	for i := range localWarmupCalls + l.cfg.Calls {
 		// Discard the latencies of the warm-up calls.
 		if i == localWarmupCalls {
-			for _, times := range []*report.Latency{&l.fetch, &l.empty, &l.unaryFetch, &l.unaryEmpty, &l.release} {
-				times.Reset()
+			for _, latency := range []*report.Latency{&l.fetch, &l.empty, &l.unaryFetch, &l.unaryEmpty, &l.release} {
+				latency.Reset()
 			}
 		}
-		for s := range steps {
-			if err := steps[(s+i)%len(steps)](ctx, i); err != nil {
+		for s := range timedCalls {
+			if err := timedCalls[(s+i)%len(timedCalls)](ctx, i); err != nil {
 				return err
 			}
 		}
@@ -224,9 +225,9 @@ func (l *localBench) measure(ctx context.Context) error {
 	return nil
 }
 
-// timeFetch fetches a random chain and records the latency in times. i is the number of the call,
+// timeFetch fetches a random chain and records its latency. i is the number of the call,
 // which determines whether the contents are verified.
-func (l *localBench) timeFetch(ctx context.Context, c *client.Client, times *report.Latency, i int) error {
+func (l *localBench) timeFetch(ctx context.Context, c *client.Client, latency *report.Latency, i int) error {
 	hashes := l.chains[l.rng.IntN(len(l.chains))]
 	start := time.Now()
 	lease, err := c.Fetch(ctx, client.FetchRequest{Namespace: l.ns, Hashes: hashes})
@@ -238,7 +239,7 @@ func (l *localBench) timeFetch(ctx context.Context, c *client.Client, times *rep
 		return fmt.Errorf("%d of %d resident blocks granted: %w", lease.UsableBlocks, fetchPages, paging.ErrNotFound)
 	}
 
-	times.Add(elapsed)
+	latency.Add(elapsed)
 	if err := l.checkViews(lease, hashes, i%localVerifyEvery == 0); err != nil {
 		return err
 	}
@@ -258,15 +259,15 @@ func (l *localBench) checkViews(lease *client.Lease, hashes []paging.BlockHash, 
 		}
 
 		// The page's address proves that it was not copied: it must lie inside a shared mapping.
-		inside, err := l.maps.Contains(view.Bytes())
+		isShared, err := l.maps.Contains(view.Bytes())
 		if err != nil {
 			return err
 		}
-		if !inside {
+		if !isShared {
 			return fmt.Errorf("block %d was copied out of shared memory: %w", row, paging.ErrInvalid)
 		}
 		if verify && l.content.Check(view.Bytes(), l.pageID(hash, 0)) >= 0 {
-			l.wrong++
+			l.wrongPages++
 		}
 
 		if err := view.Close(); err != nil {
@@ -277,12 +278,12 @@ func (l *localBench) checkViews(lease *client.Lease, hashes []paging.BlockHash, 
 }
 
 // timeEmptyCall records the latency of a call that does no work on the node.
-func (l *localBench) timeEmptyCall(ctx context.Context, c *client.Client, times *report.Latency) error {
+func (l *localBench) timeEmptyCall(ctx context.Context, c *client.Client, latency *report.Latency) error {
 	start := time.Now()
 	if err := c.Renew(ctx, 0); err != nil {
 		return err
 	}
-	times.Add(time.Since(start))
+	latency.Add(time.Since(start))
 	return nil
 }
 
@@ -291,14 +292,15 @@ func (l *localBench) report() *LocalReport {
 		PageBytes: l.cfg.PageBytes, ResidentBlocks: l.cfg.Chains * fetchPages, Calls: l.cfg.Calls,
 		Fetch64US: l.fetch.Quantiles(), EmptyCallUS: l.empty.Quantiles(),
 		UnaryFetch64US: l.unaryFetch.Quantiles(), UnaryEmptyCallUS: l.unaryEmpty.Quantiles(),
-		ReleaseUS: l.release.Quantiles(), WrongPages: l.wrong,
+		ReleaseUS: l.release.Quantiles(), WrongPages: l.wrongPages,
 	}
 	r.Ratio = r.Fetch64US.P50 / r.EmptyCallUS.P50
 	r.UnaryRatio = r.UnaryFetch64US.P50 / r.UnaryEmptyCallUS.P50
 	return r
 }
 
-// copyChains is large enough that the copied pages cannot come from the CPU cache.
+// copyChains is the number of chains that the copying measurements cycle through. It is large
+// enough that the pages cannot come from the CPU cache.
 const copyChains = 16
 
 // fetchInto fetches a chain and copies its pages into dst, which is the work that Redis does.
@@ -371,7 +373,7 @@ func (l *localBench) measureCopies(
 	ctx context.Context,
 	get func(ctx context.Context, hashes []paging.BlockHash, dst []byte) error,
 ) (report.Quantiles, error) {
-	var times report.Latency
+	var latency report.Latency
 	dst := make([]byte, fetchPages*l.cfg.PageBytes)
 	for i := range copyRepeats {
 		if ctx.Err() != nil {
@@ -384,14 +386,14 @@ func (l *localBench) measureCopies(
 			return report.Quantiles{}, err
 		}
 
-		times.Add(time.Since(start))
+		latency.Add(time.Since(start))
 		for j, hash := range hashes {
 			if l.content.Check(dst[int64(j)*l.cfg.PageBytes:][:l.cfg.PageBytes], l.pageID(hash, 0)) >= 0 {
 				return report.Quantiles{}, fmt.Errorf("value of key %d: %w", j, paging.ErrCorrupt)
 			}
 		}
 	}
-	return times.Quantiles(), nil
+	return latency.Quantiles(), nil
 }
 
 // LocalReport is the result of "bench local".
@@ -408,7 +410,7 @@ type LocalReport struct {
 	ReleaseUS        report.Quantiles  `json:"release_us"` // asynchronous release
 	BytesCopied      int64             `json:"bytes_copied"`
 	WrongPages       int64             `json:"wrong_pages"`
-	IdleBytes        int64             `json:"idle_bytes"`      // idle memory, excluding arenas
+	IdleBytes        int64             `json:"idle_bytes"`      // idleBytes memory, excluding arenas
 	FetchCopy64US    report.Quantiles  `json:"fetch_copy64_us"` // includes copying every byte
 	RedisGet64US     *report.Quantiles `json:"redis_get64_us,omitempty"`
 	RedisDepth       int               `json:"redis_depth,omitempty"` // fastest pipeline depth

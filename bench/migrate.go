@@ -38,22 +38,22 @@ const (
 	migrateTimeout = 2 * time.Minute
 )
 
-// migration holds the state of one Migrate run. Sessions migrate between two nodes; a third only
+// migrationBench holds the state of one Migrate run. Sessions migrate between two nodes; a third only
 // votes.
-type migration struct {
-	transfer // provides the daemons, baseline and page content
-	nodes    [2]*client.Client
-	ids      [2]string // node IDs in hex
-	admin    *admin.Client
-	cfg      *MigrateConfig
-	tier     client.Tier // destination tier; TierNone means RAM
+type migrationBench struct {
+	transferBench // provides the daemons, baseline and page content
+	nodes         [2]*client.Client
+	nodeIDs       [2]string // node IDs in hex
+	admin         *admin.Client
+	cfg           *MigrateConfig
+	tier          client.Tier // destination tier; TierNone means RAM
 
 	// Durations of each round in seconds. Medians are reported to suppress noise.
 	migrateSeconds, copySeconds           []float64
 	firstFetchSeconds, repeatFetchSeconds []float64 // first and repeated fetch after a migration
 	migrateCPU, copyCPU                   time.Duration
 	sentBytes, missingBytes               uint64         // bytes sent, and bytes that the targets lacked
-	pauses, baselineGap                   report.Latency // longest gap between appends, with and without a migration
+	pauses, baselineGap                   report.Latency // longestGap gap between appends, with and without a migration
 	absentBlocks                          int64          // session blocks missing on the target
 }
 
@@ -66,7 +66,7 @@ func Migrate(ctx context.Context, cfg MigrateConfig) (_ *MigrateReport, err erro
 	}
 
 	copyCfg := &TransferConfig{PageBytes: cfg.PageBytes, Bytes: cfg.Bytes, Connections: transport.DefaultBulkConns}
-	b := &migration{cfg: &cfg, transfer: transfer{cfg: copyCfg}}
+	b := &migrationBench{cfg: &cfg, transferBench: transferBench{cfg: copyCfg}}
 	defer func() { err = errors.Join(err, b.close(ctx), work.Close()) }()
 
 	// RAM is large enough that storing the session does not start write-back.
@@ -92,8 +92,9 @@ func Migrate(ctx context.Context, cfg MigrateConfig) (_ *MigrateReport, err erro
 	return b.report(), nil
 }
 
-// open starts two nodes with the given configuration and a small third voter.
-func (b *migration) open(ctx context.Context, dir string, node harness.NodeConfig, model string) error {
+// open starts two nodes with the given configuration and a small third voter, and connects the
+// clients. model names the namespace that they register.
+func (b *migrationBench) open(ctx context.Context, dir string, node harness.NodeConfig, model string) error {
 	hasHBM := node.HBM > 0
 	seedAddr := ""
 	for i := range 3 {
@@ -105,7 +106,7 @@ func (b *migration) open(ctx context.Context, dir string, node harness.NodeConfi
 		}
 
 		args := append([]string{"--http-listen", "off", "--flush-after", "24h"}, harness.MemberArgs(i, seedAddr)...)
-		if err := b.start(ctx, node, filepath.Join(dir, harness.NodeName(i)), args); err != nil {
+		if err := b.startDaemon(ctx, node, filepath.Join(dir, harness.NodeName(i)), args); err != nil {
 			return err
 		}
 		if i == 0 {
@@ -118,15 +119,13 @@ func (b *migration) open(ctx context.Context, dir string, node harness.NodeConfi
 	layout := workload.NewNamespace(model, 16, b.cfg.PageBytes)
 	for i := range b.nodes {
 		var err error
-		if b.nodes[i], err = workload.OpenClient(
-			ctx,
-			client.Config{
-				Socket:       b.daemons[i].Socket(),
-				Engine:       "bench",
-				StagingBytes: min(maxFetchBytes/2, node.RAM/8),
-				DevicePool:   hasHBM,
-			},
-		); err != nil {
+		cfg := client.Config{
+			Socket:       b.daemons[i].Socket(),
+			Engine:       "bench",
+			StagingBytes: min(maxFetchBytes/2, node.RAM/8),
+			DevicePool:   hasHBM,
+		}
+		if b.nodes[i], err = workload.OpenClient(ctx, cfg); err != nil {
 			return err
 		}
 
@@ -148,7 +147,7 @@ func (b *migration) open(ctx context.Context, dir string, node harness.NodeConfi
 }
 
 // awaitNodes waits until all three nodes are up and voting.
-func (b *migration) awaitNodes(ctx context.Context) error {
+func (b *migrationBench) awaitNodes(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, convergeTimeout)
 	defer cancel()
 
@@ -159,41 +158,41 @@ func (b *migration) awaitNodes(ctx context.Context) error {
 		// Errors are retried, because the cluster may still be forming. Record the node IDs on the
 		// way, since session events identify the new owner by its ID.
 		nodes, err := b.admin.Nodes(ctx)
-		up := 0
+		nodesUp := 0
 		for _, n := range nodes {
 			if n.State == "up" {
-				up++
+				nodesUp++
 			}
-			for i := range b.ids {
+			for i := range b.nodeIDs {
 				if n.Name == harness.NodeName(i) {
-					b.ids[i] = n.Node
+					b.nodeIDs[i] = n.Node
 				}
 			}
 		}
 
 		status, statusErr := b.admin.Status(ctx)
-		if err == nil && statusErr == nil && up == 3 && status.Cluster.Voters == 3 {
+		if err == nil && statusErr == nil && nodesUp == 3 && status.Cluster.Voters == 3 {
 			return nil
 		}
 
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
-			return fmt.Errorf("%d of 3 nodes are in the directory: %w", up, errors.Join(err, statusErr, ctx.Err()))
+			return fmt.Errorf("%d of 3 nodes are in the directory: %w", nodesUp, errors.Join(err, statusErr, ctx.Err()))
 		}
 	}
 }
 
-func (b *migration) close(ctx context.Context) error {
+func (b *migrationBench) close(ctx context.Context) error {
 	var err error
 	if b.admin != nil {
 		err = b.admin.Close()
 	}
-	return errors.Join(err, b.transfer.close(ctx))
+	return errors.Join(err, b.transferBench.close(ctx))
 }
 
-// write stores blocks on a node. first is the position of hashes[0] in its chain.
-func (b *migration) write(ctx context.Context, node int, first int, hashes []paging.BlockHash) error {
+// writeBlocks stores blocks on a node. first is the position of hashes[0] in its chain.
+func (b *migrationBench) writeBlocks(ctx context.Context, node int, first int, hashes []paging.BlockHash) error {
 	outcomes, err := b.nodes[node].WriteBlocks(
 		ctx,
 		client.ReserveRequest{Namespace: b.ns, Hashes: hashes, FirstBlock: first, Timeout: workload.ReserveTimeout},
@@ -215,8 +214,8 @@ func (b *migration) write(ctx context.Context, node int, first int, hashes []pag
 	return nil
 }
 
-// drop removes blocks from a node so that the next migration must copy them again.
-func (b *migration) drop(ctx context.Context, node int, hashes []paging.BlockHash) error {
+// dropBlocks removes blocks from a node so that the next migration must copy them again.
+func (b *migrationBench) dropBlocks(ctx context.Context, node int, hashes []paging.BlockHash) error {
 	for batch := range slices.Chunk(hashes, 4096) {
 		if _, err := b.nodes[node].Drop(ctx, b.ns, batch); err != nil {
 			return err
@@ -226,7 +225,7 @@ func (b *migration) drop(ctx context.Context, node int, hashes []paging.BlockHas
 }
 
 // migrate migrates a session and waits for completion.
-func (b *migration) migrate(ctx context.Context, session string, to int) (*client.MigrationProgress, error) {
+func (b *migrationBench) migrate(ctx context.Context, session string, to int) (*client.MigrationProgress, error) {
 	ctx, cancel := context.WithTimeout(ctx, migrateTimeout)
 	defer cancel()
 
@@ -246,13 +245,13 @@ func (b *migration) migrate(ctx context.Context, session string, to int) (*clien
 }
 
 // measureThroughput migrates one large session back and forth, alternating with the baseline.
-func (b *migration) measureThroughput(ctx context.Context, step func()) error {
+func (b *migrationBench) measureThroughput(ctx context.Context, step func()) error {
 	// Store the blocks on node 0, and create a session that contains all of them.
 	for i := range b.cfg.Bytes / b.cfg.PageBytes {
 		b.hashes = append(b.hashes, workload.TraceBlock(uint64(i)))
 	}
 
-	if err := b.write(ctx, 0, 0, b.hashes); err != nil {
+	if err := b.writeBlocks(ctx, 0, 0, b.hashes); err != nil {
 		return err
 	}
 
@@ -310,8 +309,8 @@ func (b *migration) measureThroughput(ctx context.Context, step func()) error {
 			return err
 		}
 
-		// Two hits trigger write-back. Let it finish so that it does not disturb the next
-		// measurements.
+		// A page's second hit triggers its write-back, and measureFirstFetch has fetched every page
+		// twice. Let write-back finish so that it does not disturb the next measurements.
 		if err := harness.AwaitOnDisk(ctx, b.daemons[to].Socket(), len(b.hashes)); err != nil {
 			return err
 		}
@@ -325,7 +324,7 @@ func (b *migration) measureThroughput(ctx context.Context, step func()) error {
 
 		b.copyCPU += harness.SelfCPU() - before
 		b.copySeconds = append(b.copySeconds, time.Since(start).Seconds())
-		if err := b.drop(ctx, 1-to, b.hashes); err != nil {
+		if err := b.dropBlocks(ctx, 1-to, b.hashes); err != nil {
 			return err
 		}
 		step()
@@ -334,7 +333,7 @@ func (b *migration) measureThroughput(ctx context.Context, step func()) error {
 }
 
 // measureFirstFetch times two consecutive fetches of the session from the target's RAM.
-func (b *migration) measureFirstFetch(ctx context.Context, node int) error {
+func (b *migrationBench) measureFirstFetch(ctx context.Context, node int) error {
 	for _, elapsed := range []*[]float64{&b.firstFetchSeconds, &b.repeatFetchSeconds} {
 		sum := time.Duration(0)
 		for hashes := range slices.Chunk(b.hashes, int(max(1, maxFetchBytes/b.cfg.PageBytes))) {
@@ -362,7 +361,7 @@ func (b *migration) measureFirstFetch(ctx context.Context, node int) error {
 }
 
 // measurePause migrates a small session during appends and records the longest gap between them.
-func (b *migration) measurePause(ctx context.Context, number int) error {
+func (b *migrationBench) measurePause(ctx context.Context, number int) error {
 	ctx, cancel := context.WithTimeout(ctx, migrateTimeout)
 	defer cancel()
 
@@ -392,8 +391,8 @@ func (b *migration) measurePause(ctx context.Context, number int) error {
 		done <- err
 	}()
 
-	longest, err := w.appendUntil(ctx, &migrated)
-	b.pauses.Add(longest)
+	longestGap, err := w.appendUntil(ctx, &migrated)
+	b.pauses.Add(longestGap)
 	if err = errors.Join(err, <-done); err != nil {
 		return err
 	}
@@ -402,7 +401,7 @@ func (b *migration) measurePause(ctx context.Context, number int) error {
 
 // sessionWriter appends to a session and follows it across migrations.
 type sessionWriter struct {
-	bench        *migration
+	bench        *migrationBench
 	name         string
 	firstBlockID uint64 // the session's blocks have consecutive trace IDs from here
 	source, node int    // indexes of the original and current node
@@ -418,7 +417,7 @@ func (w *sessionWriter) createSession(ctx context.Context, blocks int) (err erro
 		w.hashes = append(w.hashes, workload.TraceBlock(w.firstBlockID+uint64(i)))
 	}
 
-	if err := w.bench.write(ctx, w.node, 0, w.hashes); err != nil {
+	if err := w.bench.writeBlocks(ctx, w.node, 0, w.hashes); err != nil {
 		return err
 	}
 	if w.session, err = w.bench.nodes[w.node].OpenSession(ctx,
@@ -440,12 +439,12 @@ func (w *sessionWriter) close() {
 
 // appendUntil appends a block every appendInterval and returns the longest gap between appends. It
 // stops appendMargin after migrated becomes true, or after appendMargin if migrated is nil.
-func (w *sessionWriter) appendUntil(ctx context.Context, migrated *atomic.Bool) (longest time.Duration, err error) {
+func (w *sessionWriter) appendUntil(ctx context.Context, migrated *atomic.Bool) (longestGap time.Duration, err error) {
 	tick := time.NewTicker(appendInterval)
 	defer tick.Stop()
 
-	last := time.Now()
-	end := last.Add(appendMargin)
+	lastAppend := time.Now()
+	end := lastAppend.Add(appendMargin)
 	for waiting := migrated != nil; waiting || time.Now().Before(end); {
 		// Keep appending for a margin after the migration, so that the switch to the new owner is
 		// included in the gaps.
@@ -457,26 +456,26 @@ func (w *sessionWriter) appendUntil(ctx context.Context, migrated *atomic.Bool) 
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
-			return longest, ctx.Err()
+			return longestGap, ctx.Err()
 		}
 
-		if err := w.append(ctx); err != nil {
-			return longest, err
+		if err := w.appendBlock(ctx); err != nil {
+			return longestGap, err
 		}
-		longest = max(longest, time.Since(last))
-		last = time.Now()
+		longestGap = max(longestGap, time.Since(lastAppend))
+		lastAppend = time.Now()
 	}
-	return longest, nil
+	return longestGap, nil
 }
 
-// append writes and appends one block, switching nodes if the session has migrated.
-func (w *sessionWriter) append(ctx context.Context) error {
+// appendBlock writes and appends one block, switching nodes if the session has migrated.
+func (w *sessionWriter) appendBlock(ctx context.Context) error {
 	position := len(w.hashes)
 	hash := workload.TraceBlock(w.firstBlockID + uint64(position))
 	w.hashes = append(w.hashes, hash)
 
 	// Store the block before appending it, as an engine does.
-	if err := w.bench.write(ctx, w.node, position, w.hashes[position:]); err != nil {
+	if err := w.bench.writeBlocks(ctx, w.node, position, w.hashes[position:]); err != nil {
 		return err
 	}
 
@@ -504,7 +503,7 @@ func (w *sessionWriter) append(ctx context.Context) error {
 	if from > position {
 		return nil
 	}
-	if err := w.bench.write(ctx, w.node, from, w.hashes[from:]); err != nil {
+	if err := w.bench.writeBlocks(ctx, w.node, from, w.hashes[from:]); err != nil {
 		return err
 	}
 	if err := w.session.Append(uint64(from), w.hashes[from:]); err != nil {
@@ -518,7 +517,7 @@ func (w *sessionWriter) awaitNewOwner(ctx context.Context) (int, error) {
 	for {
 		select {
 		case event := <-w.session.Events():
-			if owner := slices.Index(w.bench.ids[:], event.Owner); owner >= 0 && owner != w.node {
+			if owner := slices.Index(w.bench.nodeIDs[:], event.Owner); owner >= 0 && owner != w.node {
 				return owner, nil
 			}
 		case <-ctx.Done():
@@ -527,7 +526,8 @@ func (w *sessionWriter) awaitNewOwner(ctx context.Context) (int, error) {
 	}
 }
 
-// verify reads the session at its new node and drops it everywhere.
+// verify checks the session's pages on its new node. It then closes the session and drops its blocks
+// from both nodes.
 func (w *sessionWriter) verify(ctx context.Context) error {
 	if w.node == w.source {
 		return fmt.Errorf("the engine did not observe the migration of session %s: %w", w.name, paging.ErrUnavailable)
@@ -547,7 +547,7 @@ func (w *sessionWriter) verify(ctx context.Context) error {
 	if err := w.bench.admin.CloseSession(ctx, "", w.name); err != nil {
 		return err
 	}
-	return errors.Join(w.bench.drop(ctx, 0, w.hashes), w.bench.drop(ctx, 1, w.hashes))
+	return errors.Join(w.bench.dropBlocks(ctx, 0, w.hashes), w.bench.dropBlocks(ctx, 1, w.hashes))
 }
 
 // MigrateReport is the result of "bench migrate".
@@ -570,7 +570,7 @@ type MigrateReport struct {
 	WrongPages      int64   `json:"wrong_pages"`
 }
 
-func (b *migration) report() *MigrateReport {
+func (b *migrationBench) report() *MigrateReport {
 	pauses := b.pauses.Quantiles()
 	baselineGap := b.baselineGap.Quantiles()
 	r := &MigrateReport{

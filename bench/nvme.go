@@ -35,9 +35,9 @@ const (
 	nvmeWriters        = 2
 	nvmeBatchPages     = 32       // pages per Store call
 	nvmeMaxBatchBytes  = 16 << 20 // bytes per Store call, matching write-back
-	rawDepth           = nvme.DefaultWriteDepth
+	rawWriteDepth      = nvme.DefaultWriteDepth
 	nvmeReaders        = 4
-	readBatches        = 8
+	readBatches        = 8 // parts of a read pass, each timed separately
 )
 
 // NVMe compares the NVMe tier with a raw O_DIRECT file. The write baseline uses the fastest of three
@@ -57,7 +57,7 @@ func NVMe(ctx context.Context, cfg NVMeConfig) (_ *NVMeReport, err error) {
 	defer unix.Munmap(b.chunk) //nolint:errcheck // mapped above
 
 	rep := &NVMeReport{PageBytes: nvmePageBytes, Bytes: cfg.Bytes}
-	b.step = report.Stepper(cfg.Progress, b.steps())
+	b.step = report.Stepper(cfg.Progress, b.totalSteps())
 	if err := b.measureSmallPages(ctx, rep); err != nil {
 		return nil, err
 	}
@@ -67,24 +67,25 @@ func NVMe(ctx context.Context, cfg NVMeConfig) (_ *NVMeReport, err error) {
 
 	rep.WriteRatio = rep.WriteBytesPerSecond / rep.RawWriteBytesPerSecond
 	rep.ReadRatio = rep.ReadBytesPerSecond / rep.RawReadBytesPerSecond
-	rep.WrongPages = b.wrong
+	rep.WrongPages = b.wrongPages
 	return rep, nil
 }
 
 // nvmeBench holds the state of one NVMe run.
 type nvmeBench struct {
-	cfg   *NVMeConfig
-	dir   string
-	chunk []byte // aligned buffer for the pages being written or read
-	rng   *rand.Rand
-	step  func() // reports progress after each chunk
-	wrong int64  // pages read with wrong contents
+	cfg        *NVMeConfig
+	dir        string
+	chunk      []byte // aligned buffer for the pages being written or read
+	rng        *rand.Rand
+	step       func() // reports progress after each chunk
+	wrongPages int64  // pages read with wrong contents
 }
 
-// steps returns the total number of progress steps in the write, churn and read phases.
-func (b *nvmeBench) steps() int64 {
+// totalSteps returns the total number of progress steps in the write, churn and read phases.
+func (b *nvmeBench) totalSteps() int64 {
 	chunks := b.cfg.Bytes / int64(len(b.chunk))
-	return chunks*int64(b.cfg.Rounds) + chunks + 2*chunks + 3*readBatches
+	smallWrites, largeWrites, churnWrites := chunks*int64(b.cfg.Rounds), chunks, 2*chunks
+	return smallWrites + largeWrites + churnWrites + 3*readBatches // there are three read passes
 }
 
 // tierFixture is an NVMe tier and the test pages that are stored in it.
@@ -148,7 +149,7 @@ func (s *tierFixture) open(ctx context.Context) (err error) {
 	return errors.Join(err, s.tier.PutNamespace(&s.ns, 0))
 }
 
-// awaitSegments waits for segment preallocation.
+// awaitSegments waits until the tier has preallocated segments for at least 15/16 of its budget.
 func (s *tierFixture) awaitSegments(ctx context.Context) error {
 	tick := time.NewTicker(20 * time.Millisecond)
 	defer tick.Stop()
@@ -162,8 +163,8 @@ func (s *tierFixture) awaitSegments(ctx context.Context) error {
 	return nil
 }
 
-// prepare fills the chunk with pages starting at first and computes their checksums.
-func (s *tierFixture) prepare(first int) (count int) {
+// prepareChunk fills the chunk with pages starting at first and computes their checksums.
+func (s *tierFixture) prepareChunk(first int) (count int) {
 	count = min(len(s.chunk)/s.pageBytes, len(s.pages)-first)
 	for i := range count {
 		b := s.chunk[i*s.pageBytes:][:s.pageBytes]
@@ -173,14 +174,14 @@ func (s *tierFixture) prepare(first int) (count int) {
 	return count
 }
 
-// write stores prepared pages with two writers.
-func (s *tierFixture) write(ctx context.Context, first, count int) error {
-	size := min(nvmeBatchPages, nvmeMaxBatchBytes/s.pageBytes)
-	return harness.Parallel(nvmeWriters, (count+size-1)/size, func(_, batch int) error {
-		from := batch * size
-		to := min(from+size, count)
-		src := make([][]byte, 0, size)
-		owners := make([]uint32, 0, size)
+// writeChunk stores prepared pages with two writers.
+func (s *tierFixture) writeChunk(ctx context.Context, first, count int) error {
+	batchPages := min(nvmeBatchPages, nvmeMaxBatchBytes/s.pageBytes)
+	return harness.Parallel(nvmeWriters, (count+batchPages-1)/batchPages, func(_, batch int) error {
+		from := batch * batchPages
+		to := min(from+batchPages, count)
+		src := make([][]byte, 0, batchPages)
+		owners := make([]uint32, 0, batchPages)
 		for i := from; i < to; i++ {
 			src = append(src, s.chunk[i*s.pageBytes:][:s.pageBytes])
 			owners = append(owners, uint32(first+i))
@@ -189,29 +190,29 @@ func (s *tierFixture) write(ctx context.Context, first, count int) error {
 	})
 }
 
-// free releases the pages' slots.
-func (s *tierFixture) free(first, count int) {
+// freePages releases the pages' slots.
+func (s *tierFixture) freePages(first, count int) {
 	refs := s.refs[first : first+count]
 	s.tier.Free(refs...)
 	clear(refs)
 }
 
-// read loads and verifies the given pages with concurrent readers.
-func (s *tierFixture) read(ctx context.Context, order []int, readers int, dst []byte) error {
-	wrong := make([]int64, readers)
+// readPages loads and verifies the given pages with concurrent readers.
+func (s *tierFixture) readPages(ctx context.Context, order []int, readers int, dst []byte) error {
+	wrongPages := make([]int64, readers)
 	err := harness.Parallel(readers, len(order), func(w, i int) error {
 		page, buf := order[i], dst[w*s.pageBytes:][:s.pageBytes]
 		if err := s.tier.Load(ctx, s.pages[page], s.refs[page], buf); err != nil {
 			return err
 		}
 		if s.content.Check(buf, s.pages[page].ID) >= 0 {
-			wrong[w]++
+			wrongPages[w]++
 		}
 		return nil
 	})
 
-	for _, n := range wrong {
-		s.wrong += n
+	for _, n := range wrongPages {
+		s.wrongPages += n
 	}
 	return err
 }
@@ -249,7 +250,7 @@ func (b *nvmeBench) measureSmallPages(ctx context.Context, rep *NVMeReport) (err
 	if rep.Read4BytesPerSecond, rep.RawRead4BytesPerSecond, err = b.readRounds(ctx, s, raw, nvmeReaders); err != nil {
 		return fmt.Errorf("read: %w", err)
 	}
-	return b.churn(ctx, s, rep)
+	return b.measureChurn(ctx, s, rep)
 }
 
 // measureLargePages measures writes and reads with 2 MiB pages.
@@ -287,13 +288,13 @@ func (b *nvmeBench) writeRounds(
 		for first := 0; first < len(s.pages); {
 			// After the first round, free the chunk's old slots to make room for its rewrite.
 			if round > 0 {
-				s.free(first, min(len(s.chunk)/s.pageBytes, len(s.pages)-first))
+				s.freePages(first, min(len(s.chunk)/s.pageBytes, len(s.pages)-first))
 			}
 
-			count := s.prepare(first)
+			count := s.prepareChunk(first)
 			src := s.chunk[:count*s.pageBytes]
 			offset := int64(first * s.pageBytes)
-			rate, err := measureRate(len(src), func() error { return s.write(ctx, first, count) })
+			rate, err := measureRate(len(src), func() error { return s.writeChunk(ctx, first, count) })
 			if err != nil {
 				return 0, 0, err
 			}
@@ -301,9 +302,9 @@ func (b *nvmeBench) writeRounds(
 			// Write the same bytes to the raw file at each queue depth. The fastest depth is the
 			// baseline.
 			tierRates = append(tierRates, rate)
-			for i, depth := range [...]int{nvmeWriters, rawDepth / 2, rawDepth} {
-				if rate, err = measureRate(len(src),
-					func() error { return raw.Write(src, offset, s.pageBytes, depth) }); err != nil {
+			for i, depth := range [...]int{nvmeWriters, rawWriteDepth / 2, rawWriteDepth} {
+				writeRaw := func() error { return raw.Write(src, offset, s.pageBytes, depth) }
+				if rate, err = measureRate(len(src), writeRaw); err != nil {
 					return 0, 0, err
 				}
 				rawRates[i] = append(rawRates[i], rate)
@@ -332,7 +333,7 @@ func (b *nvmeBench) readRounds(
 		batch := order[i*len(order)/readBatches : (i+1)*len(order)/readBatches]
 		b.step()
 		bytes := len(batch) * s.pageBytes
-		rate, err := measureRate(bytes, func() error { return s.read(ctx, batch, readers, s.chunk) })
+		rate, err := measureRate(bytes, func() error { return s.readPages(ctx, batch, readers, s.chunk) })
 		if err != nil {
 			return 0, 0, err
 		}
@@ -382,11 +383,11 @@ func (s *tierFixture) reopenCold(ctx context.Context, rep *NVMeReport) error {
 	return nil
 }
 
-// churn rewrites random page ranges until it has written twice the data set. It measures write and
-// space amplification and the latency of a concurrent reader.
-func (b *nvmeBench) churn(ctx context.Context, s *tierFixture, rep *NVMeReport) error {
-	var times report.Latency
-	var pageBytes int64
+// measureChurn rewrites random page ranges until it has written twice the data set. It measures
+// write and space amplification and the latency of a concurrent reader.
+func (b *nvmeBench) measureChurn(ctx context.Context, s *tierFixture, rep *NVMeReport) error {
+	var latency report.Latency
+	var writtenBytes int64
 	dst, err := baseline.AlignedMemory(nvmePageBytes)
 	if err != nil {
 		return err
@@ -399,28 +400,28 @@ func (b *nvmeBench) churn(ctx context.Context, s *tierFixture, rep *NVMeReport) 
 	}
 
 	// Read one half while rewriting the other, so that the reader never sees a freed page.
-	half := len(s.pages) / 2
-	for turn := 0; pageBytes < 2*b.cfg.Bytes; turn++ {
-		first, readFirst := half, 0
+	halfPages := len(s.pages) / 2
+	for turn := 0; writtenBytes < 2*b.cfg.Bytes; turn++ {
+		first, readFirst := halfPages, 0
 		if turn%2 == 1 {
 			first = 0
-			readFirst = half
+			readFirst = halfPages
 		}
 
-		first += b.rng.IntN(max(1, half-len(s.chunk)/s.pageBytes+1))
-		s.free(first, min(len(s.chunk)/s.pageBytes, half))
-		count := min(s.prepare(first), half)
+		first += b.rng.IntN(max(1, halfPages-len(s.chunk)/s.pageBytes+1))
+		s.freePages(first, min(len(s.chunk)/s.pageBytes, halfPages))
+		count := min(s.prepareChunk(first), halfPages)
 
 		// The reader runs only while the write does, so every sample is taken under write load.
 		stop := make(chan struct{})
 		done := make(chan error)
-		go func() { done <- s.readUntil(ctx, stop, readFirst, half, dst, &times) }()
-		err := s.write(ctx, first, count)
+		go func() { done <- s.readUntil(ctx, stop, readFirst, halfPages, dst, &latency) }()
+		err := s.writeChunk(ctx, first, count)
 		close(stop)
 		if err := errors.Join(err, <-done); err != nil {
 			return fmt.Errorf("churn: %w", err)
 		}
-		pageBytes += int64(count * s.pageBytes)
+		writtenBytes += int64(count * s.pageBytes)
 		b.step()
 	}
 
@@ -432,8 +433,8 @@ func (b *nvmeBench) churn(ctx context.Context, s *tierFixture, rep *NVMeReport) 
 	}
 
 	space, err := baseline.DiskBytes(s.config.Dir)
-	rep.ReadUnderWriteUS = times.Quantiles()
-	rep.WriteAmplification = float64(after-before) / float64(pageBytes)
+	rep.ReadUnderWriteUS = latency.Quantiles()
+	rep.WriteAmplification = float64(after-before) / float64(writtenBytes)
 	rep.SpaceAmplification = float64(space) / float64(s.tier.Usage().PageBytes)
 	return err
 }
@@ -445,7 +446,7 @@ func (s *tierFixture) readUntil(
 	stop <-chan struct{},
 	first, count int,
 	dst []byte,
-	times *report.Latency,
+	latency *report.Latency,
 ) error {
 	rng := rand.New(rand.NewPCG(3, 4))
 	for {
@@ -455,10 +456,10 @@ func (s *tierFixture) readUntil(
 		default:
 		}
 		start := time.Now()
-		if err := s.read(ctx, []int{first + rng.IntN(count)}, 1, dst); err != nil {
+		if err := s.readPages(ctx, []int{first + rng.IntN(count)}, 1, dst); err != nil {
 			return err
 		}
-		times.Add(time.Since(start))
+		latency.Add(time.Since(start))
 	}
 }
 
@@ -522,10 +523,8 @@ func (r *NVMeReport) Rows() []report.Row {
 		report.NewRow(
 			"space amplification",
 			report.FormatRatio(r.SpaceAmplification),
-			"includes 12.5% headroom added by the benchmark, "+report.FormatTarget(
-				r.SpaceAmplification <= 1.2,
-				"at most 1.20",
-			),
+			"includes 12.5% headroom added by the benchmark, "+
+				report.FormatTarget(r.SpaceAmplification <= 1.2, "at most 1.20"),
 		),
 		report.NewRow("read while writing", r.ReadUnderWriteUS.String(), ""),
 		report.NewRow("read, 4 readers", report.FormatRate(r.Read4BytesPerSecond),

@@ -58,7 +58,7 @@ const (
 
 // PrepareOutage chooses a victim, stores unique durable blocks on it and waits until a peer can
 // locate them.
-func (r *ClusterRun) PrepareOutage(ctx context.Context, k OutageTarget) (*PlannedOutage, error) {
+func (r *ClusterRun) PrepareOutage(ctx context.Context, target OutageTarget) (*PlannedOutage, error) {
 	ctx, cancel := context.WithTimeout(ctx, RecoveryTimeout)
 	defer cancel()
 
@@ -68,11 +68,11 @@ func (r *ClusterRun) PrepareOutage(ctx context.Context, k OutageTarget) (*Planne
 	}
 
 	outage := &PlannedOutage{Victim: leader, leader: true}
-	if k == TargetFollower {
+	if target == TargetFollower {
 		outage.Victim = r.pickFollower(leader)
 		outage.leader = false
 	}
-	if outage.Probes, err = r.StoreProbes(ctx, outage.Victim, ProbeBlocks, true); err != nil {
+	if outage.Probes, err = r.StoreProbes(ctx, outage.Victim, ProbeBlocks, true /* durable */); err != nil {
 		return nil, err
 	}
 
@@ -152,7 +152,7 @@ func sinceMS(since time.Time) float64 { return float64(time.Since(since).Microse
 
 // AwaitPropagation stores a block on writer and waits until reader can locate it.
 func (r *ClusterRun) AwaitPropagation(ctx context.Context, writer, reader int) error {
-	hashes, err := r.StoreProbes(ctx, writer, 1, false)
+	hashes, err := r.StoreProbes(ctx, writer, 1, false /* durable */)
 	if err != nil {
 		return err
 	}
@@ -168,8 +168,8 @@ func (r *ClusterRun) StoreProbes(ctx context.Context, node, count int, durable b
 	e := r.Engines[node]
 	hashes := make([]paging.BlockHash, count)
 	for i := range hashes {
-		r.probes++
-		hashes[i] = workload.TraceBlock(firstProbeID + r.probes)
+		r.probesStored++
+		hashes[i] = workload.TraceBlock(firstProbeID + r.probesStored)
 	}
 
 	outcomes, err := e.Client.WriteBlocks(
@@ -177,7 +177,8 @@ func (r *ClusterRun) StoreProbes(ctx context.Context, node, count int, durable b
 		client.ReserveRequest{Namespace: e.Namespace, Hashes: hashes, Timeout: workload.ReserveTimeout},
 		client.CommitOptions{Durable: durable},
 		func(row, part int, dst []byte) error {
-			// Record the attempt first, or a later hit on this block would count as a phantom.
+			// Record the attempt first, or a later hit on this block would count as a phantom:
+			// a block that was served but never committed.
 			e.Ledger.BeginCommit(hashes[row])
 			e.Content.Fill(dst, e.PageID(hashes[row], part))
 			return nil

@@ -51,9 +51,9 @@ func Pressure(ctx context.Context, cfg PressureConfig) (*PressureReport, error) 
 
 // pressureNode is a daemon whose RAM tier, not counting staging, holds one and a half long prompts.
 type pressureNode struct {
-	cfg       PressureConfig
-	daemon    *harness.Daemon
-	lastBlock atomic.Uint64
+	cfg         PressureConfig
+	daemon      *harness.Daemon
+	lastBlockID atomic.Uint64
 }
 
 // withPressureNode starts a daemon with a disk tier of diskBytes, calls run and stops the daemon.
@@ -102,7 +102,7 @@ func (n *pressureNode) newEngine(ctx context.Context, pageBytes int64) *pressure
 	return e
 }
 
-// close returns the engine's first error.
+// close closes the client, and also returns the engine's first error.
 func (e *pressureEngine) close() error {
 	if e.client == nil {
 		return e.err
@@ -114,7 +114,7 @@ func (e *pressureEngine) close() error {
 func (e *pressureEngine) newPrompt(bytes int64) []paging.BlockHash {
 	hashes := make([]paging.BlockHash, max(1, bytes/e.pageBytes))
 	for i := range hashes {
-		hashes[i] = workload.TraceBlock(e.node.lastBlock.Add(1))
+		hashes[i] = workload.TraceBlock(e.node.lastBlockID.Add(1))
 	}
 	return hashes
 }
@@ -136,20 +136,17 @@ func (e *pressureEngine) save(ctx context.Context, hashes []paging.BlockHash, fi
 			return
 		}
 		req := client.ReserveRequest{Namespace: e.ns, Hashes: batch, FirstBlock: first, Timeout: timeout}
-		_, e.err = e.client.WriteBlocks(
-			ctx,
-			req,
-			client.CommitOptions{Durable: durable},
-			func(block, _ int, page []byte) error {
-				workload.Content{}.Fill(page, e.pageID(batch[block]))
-				return nil
-			},
-		)
+		fill := func(block, _ int, page []byte) error {
+			workload.Content{}.Fill(page, e.pageID(batch[block]))
+			return nil
+		}
+		_, e.err = e.client.WriteBlocks(ctx, req, client.CommitOptions{Durable: durable}, fill)
 		first += len(batch)
 	}
 }
 
-// fetch returns the source tier of each block of the usable prefix, and the time of the call.
+// fetch returns the source tier of each block of the usable prefix, and the duration of the call. It
+// verifies the pages and releases the lease.
 func (e *pressureEngine) fetch(ctx context.Context, hashes []paging.BlockHash) ([]client.Tier, time.Duration) {
 	if e.err != nil {
 		return nil, 0
@@ -157,7 +154,7 @@ func (e *pressureEngine) fetch(ctx context.Context, hashes []paging.BlockHash) (
 
 	start := time.Now()
 	lease, err := e.client.Fetch(ctx, client.FetchRequest{Namespace: e.ns, Hashes: hashes, Timeout: time.Minute})
-	took := time.Since(start)
+	elapsed := time.Since(start)
 	if err != nil {
 		e.err = err
 		return nil, 0
@@ -176,16 +173,16 @@ func (e *pressureEngine) fetch(ctx context.Context, hashes []paging.BlockHash) (
 	// Copy the tiers, so that the result does not refer to the released lease.
 	tiers := slices.Clone(lease.Tiers)
 	e.err = errors.Join(e.err, lease.Release(ctx))
-	return tiers, took
+	return tiers, elapsed
 }
 
 // fetchAll times a fetch whose every block must come from the given tier.
 func (e *pressureEngine) fetchAll(ctx context.Context, hashes []paging.BlockHash, from client.Tier) time.Duration {
-	tiers, took := e.fetch(ctx, hashes)
+	tiers, elapsed := e.fetch(ctx, hashes)
 	if got := countTier(tiers, from); e.err == nil && got != len(hashes) {
 		e.err = fmt.Errorf("%d of %d blocks came from %v: %w", got, len(hashes), from, paging.ErrNotFound)
 	}
-	return took
+	return elapsed
 }
 
 // demote evicts the blocks from RAM, so that the next fetch reads them from disk.
@@ -208,8 +205,8 @@ func countTier(tiers []client.Tier, want client.Tier) (n int) {
 // fill a third of RAM, and three requests in ten are for a prompt that is never used again.
 func (n *pressureNode) runMixedLoad(ctx context.Context, result *MixedLoad) error {
 	pageSizes := []int64{32 << 10, 40 << 10, 256 << 10, 320 << 10}
-	const hotPrompts, warmup = 4, 60
-	requests := warmup + 40*n.cfg.Rounds
+	const hotPrompts, warmupRequests = 4, 60
+	requests := warmupRequests + 40*n.cfg.Rounds
 	promptBytes := n.cfg.PromptBytes / 2 / hotPrompts / int64(len(pageSizes))
 
 	var hotBytes, hitBytes atomic.Int64
@@ -232,7 +229,7 @@ func (n *pressureNode) runMixedLoad(ctx context.Context, result *MixedLoad) erro
 			// prompts after the warm-up count towards the hit rate.
 			tiers, _ := e.fetch(ctx, prompt)
 			e.save(ctx, prompt, len(tiers), false)
-			if isHot && request >= warmup {
+			if isHot && request >= warmupRequests {
 				hotBytes.Add(int64(len(prompt)) * e.pageBytes)
 				hitBytes.Add(int64(countTier(tiers, client.TierRAM)) * e.pageBytes)
 			}
@@ -257,15 +254,15 @@ func (n *pressureNode) runHitsDuringColdFetch(ctx context.Context, r *PressureRe
 	hot := small.newPrompt(8 * 4096)
 	small.save(ctx, hot, 0, true)
 
-	// measure times RAM hits for as long as during runs.
-	measure := func(into *report.Latency, during func()) {
+	// measureHits calls background in a goroutine, and times RAM hits until it returns.
+	measureHits := func(latency *report.Latency, background func()) {
 		var done atomic.Bool
 		go func() {
 			defer done.Store(true)
-			during()
+			background()
 		}()
 		for !done.Load() {
-			into.Add(small.fetchAll(ctx, hot, client.TierRAM))
+			latency.Add(small.fetchAll(ctx, hot, client.TierRAM))
 			time.Sleep(time.Millisecond)
 		}
 	}
@@ -276,8 +273,8 @@ func (n *pressureNode) runHitsDuringColdFetch(ctx context.Context, r *PressureRe
 	for round := range n.cfg.Rounds {
 		prompt := prompts[round%len(prompts)]
 		large.demote(ctx, prompt)
-		measure(&idle, func() { time.Sleep(500 * time.Millisecond) })
-		measure(&busy, func() { large.fetchAll(ctx, prompt, client.TierNVMe) })
+		measureHits(&idle, func() { time.Sleep(500 * time.Millisecond) })
+		measureHits(&busy, func() { large.fetchAll(ctx, prompt, client.TierNVMe) })
 	}
 
 	r.ColdFetchPages = len(prompts[0])
@@ -287,6 +284,7 @@ func (n *pressureNode) runHitsDuringColdFetch(ctx context.Context, r *PressureRe
 
 // runDiskReads compares two page sizes, and a short fetch with and without a long one ahead of it.
 func (n *pressureNode) runDiskReads(ctx context.Context, r *PressureReport) error {
+	// small and large read long prompts of small and of large pages. short reads only 8 large pages.
 	small, large, short := n.newEngine(ctx, 32<<10), n.newEngine(ctx, 640<<10), n.newEngine(ctx, 640<<10)
 	prompts := map[*pressureEngine][]paging.BlockHash{
 		small: small.newPrompt(n.cfg.PromptBytes),
@@ -295,8 +293,8 @@ func (n *pressureNode) runDiskReads(ctx context.Context, r *PressureReport) erro
 	}
 	bytesOf := func(e *pressureEngine) float64 { return float64(len(prompts[e])) * float64(e.pageBytes) }
 
-	// read times a fetch of an engine's prompt from disk, and then evicts it from RAM again.
-	read := func(e *pressureEngine) float64 {
+	// timeDiskRead times a fetch of an engine's prompt from disk, and then evicts it from RAM again.
+	timeDiskRead := func(e *pressureEngine) float64 {
 		defer e.demote(ctx, prompts[e])
 		return e.fetchAll(ctx, prompts[e], client.TierNVMe).Seconds()
 	}
@@ -309,23 +307,23 @@ func (n *pressureNode) runDiskReads(ctx context.Context, r *PressureReport) erro
 	written, err := n.daemon.WrittenBytes()
 	r.WriteAmplification = float64(written) / (bytesOf(small) + bytesOf(large) + bytesOf(short))
 
-	var smallTimes, largeTimes, alone, behind []float64
+	var smallTimes, largeTimes, shortAloneTimes, shortBehindTimes []float64
 	for round := range n.cfg.Rounds {
-		smallTimes = append(smallTimes, read(small))
-		largeTimes = append(largeTimes, read(large))
-		alone = append(alone, read(short))
+		smallTimes = append(smallTimes, timeDiskRead(small))
+		largeTimes = append(largeTimes, timeDiskRead(large))
+		shortAloneTimes = append(shortAloneTimes, timeDiskRead(short))
 
 		// Start the short fetch when the long one is a quarter done.
 		done := make(chan float64)
-		go func() { done <- read(large) }()
+		go func() { done <- timeDiskRead(large) }()
 		time.Sleep(time.Duration(largeTimes[round] / 4 * float64(time.Second)))
-		behind = append(behind, read(short))
+		shortBehindTimes = append(shortBehindTimes, timeDiskRead(short))
 		<-done
 	}
 
 	r.SmallPageBytesPerSecond = bytesOf(small) / report.Median(smallTimes)
 	r.LargePageBytesPerSecond = bytesOf(large) / report.Median(largeTimes)
-	r.ShortAloneUS, r.ShortBehindLongUS = 1e6*report.Median(alone), 1e6*report.Median(behind)
+	r.ShortAloneUS, r.ShortBehindLongUS = 1e6*report.Median(shortAloneTimes), 1e6*report.Median(shortBehindTimes)
 	return errors.Join(err, small.close(), large.close(), short.close())
 }
 
@@ -353,21 +351,21 @@ type PressureReport struct {
 
 // Rows implements Report.
 func (r *PressureReport) Rows() []report.Row {
-	mixed := func(name string, m MixedLoad) report.Row {
+	mixedLoadRow := func(name string, m MixedLoad) report.Row {
 		return report.NewRow(
 			name,
 			report.FormatFraction(m.HotRAMHitRate),
 			fmt.Sprintf("%.0f requests/s", m.RequestsPerSecond),
 		)
 	}
-	atLeast := func(ratio, target float64) report.Row {
+	minRatioRow := func(ratio, target float64) report.Row {
 		return report.NewRow(
 			"  ratio",
 			report.FormatRatio(ratio),
 			report.FormatTarget(ratio >= target, fmt.Sprint("at least ", target)),
 		)
 	}
-	atMost := func(name string, ratio, target float64) report.Row {
+	maxRatioRow := func(name string, ratio, target float64) report.Row {
 		return report.NewRow(
 			name,
 			report.FormatRatio(ratio),
@@ -376,20 +374,20 @@ func (r *PressureReport) Rows() []report.Row {
 	}
 
 	return []report.Row{
-		mixed("hot set from RAM, no disk", r.RAMOnly),
-		mixed("hot set from RAM, with a disk", r.WithDisk),
-		atLeast(r.WithDisk.HotRAMHitRate/r.RAMOnly.HotRAMHitRate, 0.95),
+		mixedLoadRow("hot set from RAM, no disk", r.RAMOnly),
+		mixedLoadRow("hot set from RAM, with a disk", r.WithDisk),
+		minRatioRow(r.WithDisk.HotRAMHitRate/r.RAMOnly.HotRAMHitRate, 0.95),
 		report.NewRow("RAM hit p99, idle", report.FormatMicros(r.IdleHitUS.P99), r.IdleHitUS.String()),
 		report.NewRow(fmt.Sprintf("RAM hit p99, %d pages loading", r.ColdFetchPages),
 			report.FormatMicros(r.BusyHitUS.P99), r.BusyHitUS.String()),
-		atMost("  ratio", r.BusyHitUS.P99/r.IdleHitUS.P99, 5),
+		maxRatioRow("  ratio", r.BusyHitUS.P99/r.IdleHitUS.P99, 5),
 		report.NewRow("8 pages from disk, alone", report.FormatMicros(r.ShortAloneUS), "640 KiB each"),
 		report.NewRow("8 pages behind a long fetch", report.FormatMicros(r.ShortBehindLongUS), ""),
-		atMost("  ratio", r.ShortBehindLongUS/r.ShortAloneUS, 3),
+		maxRatioRow("  ratio", r.ShortBehindLongUS/r.ShortAloneUS, 3),
 		report.NewRow("disk read, 640 KiB pages", report.FormatRate(r.LargePageBytesPerSecond), ""),
 		report.NewRow("disk read, 32 KiB pages", report.FormatRate(r.SmallPageBytesPerSecond), ""),
-		atLeast(r.SmallPageBytesPerSecond/r.LargePageBytesPerSecond, 0.6),
-		atMost("write amplification, new disk", r.WriteAmplification, 1.1),
+		minRatioRow(r.SmallPageBytesPerSecond/r.LargePageBytesPerSecond, 0.6),
+		maxRatioRow("write amplification, new disk", r.WriteAmplification, 1.1),
 	}
 }
 

@@ -73,7 +73,7 @@ func Replay(ctx context.Context, cfg ReplayConfig) (_ *ReplayReport, err error) 
 
 	// An unlimited cache gives the highest hit rate that the trace allows, for comparison.
 	r := &replay{cfg: &cfg, node: n, ledger: workload.NewLedger()}
-	if r.best, err = cfg.Trace.ReplayUnlimited(r.requests(), cfg.BlockTokens); err != nil {
+	if r.best, err = cfg.Trace.ReplayUnlimited(r.requestCount(), cfg.BlockTokens); err != nil {
 		return nil, err
 	}
 	if err := r.openEngines(ctx); err != nil {
@@ -104,7 +104,9 @@ type replay struct {
 	diskReadBytes int64 // bytes read from disk to serve requests
 	diskReadBase  int64 // value of the node's counter that is already accounted for
 
-	kills, audited, recovered, lostDurable, flipped int64 // written only by runOutage
+	// These are written only by runOutage.
+	kills, flippedBits, lostDurableBlocks int64 // totals over all outages
+	auditedBlocks, recoveredBlocks        int64 // results of the last audit
 }
 
 // openEngines connects one engine per client.
@@ -175,8 +177,8 @@ func (r *replay) runRequests(ctx context.Context) error {
 	defer cancel(nil)
 
 	jobs := make(chan *workload.Chain)
-	var workers, crashes sync.WaitGroup
-	step := report.Stepper(r.cfg.Progress, int64(r.requests()))
+	var workers, outages sync.WaitGroup
+	step := report.Stepper(r.cfg.Progress, int64(r.requestCount()))
 	for _, e := range r.engines {
 		workers.Go(func() {
 			for c := range jobs {
@@ -189,7 +191,7 @@ func (r *replay) runRequests(ctx context.Context) error {
 	// An outage runs in the background while requests are still in flight. If it fails, it cancels
 	// the run with its error.
 	r.dispatch(ctx, jobs, func() {
-		crashes.Go(func() {
+		outages.Go(func() {
 			if err := r.runOutage(ctx); err != nil {
 				cancel(err)
 			}
@@ -198,15 +200,15 @@ func (r *replay) runRequests(ctx context.Context) error {
 
 	close(jobs)
 	workers.Wait()
-	crashes.Wait()
+	outages.Wait()
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
 	return nil
 }
 
-// requests returns the number of requests to replay.
-func (r *replay) requests() int {
+// requestCount returns the number of requests to replay.
+func (r *replay) requestCount() int {
 	n := len(r.cfg.Trace.Requests)
 	if r.cfg.Requests > 0 {
 		n = min(n, r.cfg.Requests)
@@ -215,14 +217,14 @@ func (r *replay) requests() int {
 }
 
 // dispatch sends the requests to jobs in order. At each kill point it marks the node as down and
-// calls crash.
-func (r *replay) dispatch(ctx context.Context, jobs chan<- *workload.Chain, crash func()) {
+// calls startOutage.
+func (r *replay) dispatch(ctx context.Context, jobs chan<- *workload.Chain, startOutage func()) {
 	kills := map[int]bool{}
 	for _, at := range r.cfg.KillAt {
-		kills[int(at*float64(r.requests()))] = true
+		kills[int(at*float64(r.requestCount()))] = true
 	}
 
-	for i := range r.requests() {
+	for i := range r.requestCount() {
 		// Pause during outages. Otherwise the rest of the trace would fail fast before the node is
 		// back.
 		if r.node.AwaitUp(ctx) != nil {
@@ -241,7 +243,7 @@ func (r *replay) dispatch(ctx context.Context, jobs chan<- *workload.Chain, cras
 				r.stats.RecordError("read node counters: %v", err)
 			}
 			r.node.BeginOutage()
-			crash()
+			startOutage()
 		}
 	}
 }
@@ -261,7 +263,7 @@ func (r *replay) countDiskReads(ctx context.Context) error {
 // chain returns request i, and marks evenly spaced requests for decoding.
 func (r *replay) chain(i int) *workload.Chain {
 	c := r.cfg.Trace.Chain(i, r.cfg.BlockTokens, r.cfg.DurableEvery)
-	c.Decode = r.cfg.Decodes > 0 && i%max(1, r.requests()/r.cfg.Decodes) == 0
+	c.Decode = r.cfg.Decodes > 0 && i%max(1, r.requestCount()/r.cfg.Decodes) == 0
 	return c
 }
 
@@ -276,9 +278,9 @@ const auditBlocks = 64
 func (r *replay) runOutage(ctx context.Context) error {
 	r.kills++
 	err := r.node.Crash(ctx, func() error {
-		flipped, err := harness.FlipBits(filepath.Join(r.node.Config.Dir, "data"), r.cfg.DamageFlips,
+		flippedBits, err := harness.FlipBits(filepath.Join(r.node.Config.Dir, "data"), r.cfg.DamageFlips,
 			rand.New(rand.NewPCG(r.cfg.Seed, uint64(r.kills))))
-		r.flipped += int64(flipped)
+		r.flippedBits += int64(flippedBits)
 		return err
 	})
 	if err != nil {
@@ -295,14 +297,14 @@ func (r *replay) runOutage(ctx context.Context) error {
 	// Keep each batch within a quarter of RAM so that it can be leased at once.
 	batch := int(max(1, min(auditBlocks, r.cfg.Node.RAM/4/r.cfg.BlockBytes)))
 	hashes, _ := r.ledger.LiveBlocks()
-	recovered, lost, err := r.engines[0].Audit(ctx, hashes, batch)
+	recoveredBlocks, lost, err := r.engines[0].Audit(ctx, hashes, batch)
 	if err != nil {
 		return fmt.Errorf("audit after restart: %w", err)
 	}
 
-	r.audited = int64(len(hashes))
-	r.recovered = recovered
-	r.lostDurable += lost
+	r.auditedBlocks = int64(len(hashes))
+	r.recoveredBlocks = recoveredBlocks
+	r.lostDurableBlocks += lost
 
 	// Exclude the audit's disk reads from the results.
 	if r.diskReadBase, err = harness.SumCounters(ctx, r.node.Daemon.Socket(), harness.LoadedCounter); err != nil {
@@ -313,12 +315,12 @@ func (r *replay) runOutage(ctx context.Context) error {
 }
 
 func (r *replay) report(elapsed time.Duration) *ReplayReport {
-	rep := newReplayReport(&r.stats, int64(r.requests()), r.best, r.diskReadBytes)
-	rep.LostDurableBlocks = r.lostDurable
-	rep.RecoveredPages = r.recovered
-	rep.AuditedPages = r.audited
+	rep := newReplayReport(&r.stats, int64(r.requestCount()), r.best, r.diskReadBytes)
+	rep.LostDurableBlocks = r.lostDurableBlocks
+	rep.RecoveredPages = r.recoveredBlocks
+	rep.AuditedPages = r.auditedBlocks
 	rep.Kills = r.kills
-	rep.FlippedBits = r.flipped
+	rep.FlippedBits = r.flippedBits
 	rep.Seconds, rep.RestartSeconds = elapsed.Seconds(), r.node.LongestOutage.Seconds()
 	return rep
 }

@@ -164,8 +164,11 @@ func (r *ReplayReport) Err() error {
 		n    int64
 		what string
 	}{
-		{r.WrongPages, "wrong pages"}, {r.LeaseViolations, "pages reused while leased"}, {r.PhantomBlocks, "phantom blocks"},
-		{r.LostDurableBlocks, "lost durable blocks"}, {r.FailedRequests, "failed requests"},
+		{r.WrongPages, "wrong pages"},
+		{r.LeaseViolations, "pages reused while leased"},
+		{r.PhantomBlocks, "phantom blocks"},
+		{r.LostDurableBlocks, "lost durable blocks"},
+		{r.FailedRequests, "failed requests"},
 		{r.unexpectedCorruption(), "unexpected corrupt pages"},
 	} {
 		if c.n != 0 {

@@ -149,7 +149,7 @@ func TestDocumentedKeys(t *testing.T) {
 }
 
 func TestReplayReportErr(t *testing.T) {
-	good := bench.ReplayReport{
+	valid := bench.ReplayReport{
 		Requests:            10,
 		ServedRequests:      9,
 		UnavailableRequests: 1,
@@ -157,34 +157,34 @@ func TestReplayReportErr(t *testing.T) {
 		HitsByTier:          bench.TierHits{RAM: 1, NVMe: 2},
 	}
 
-	if err := good.Err(); err != nil {
+	if err := valid.Err(); err != nil {
 		t.Fatalf("valid report: %v", err)
 	}
 
 	for name, mutate := range map[string]func(*bench.ReplayReport){
-		"requests do not add up": func(r *bench.ReplayReport) { r.ServedRequests-- },
-		"hits do not add up":     func(r *bench.ReplayReport) { r.HitsByTier.RAM++ },
-		"wrong page":             func(r *bench.ReplayReport) { r.WrongPages = 1 },
-		"lost page":              func(r *bench.ReplayReport) { r.LeaseViolations = 1 },
-		"phantom":                func(r *bench.ReplayReport) { r.PhantomBlocks = 1 },
-		"durable lost":           func(r *bench.ReplayReport) { r.LostDurableBlocks = 1 },
-		"failed": func(r *bench.ReplayReport) {
+		"requests do not add up":   func(r *bench.ReplayReport) { r.ServedRequests-- },
+		"hits do not add up":       func(r *bench.ReplayReport) { r.HitsByTier.RAM++ },
+		"wrong page":               func(r *bench.ReplayReport) { r.WrongPages = 1 },
+		"page reused while leased": func(r *bench.ReplayReport) { r.LeaseViolations = 1 },
+		"uncommitted block served": func(r *bench.ReplayReport) { r.PhantomBlocks = 1 },
+		"durable block lost":       func(r *bench.ReplayReport) { r.LostDurableBlocks = 1 },
+		"failed request": func(r *bench.ReplayReport) {
 			r.FailedRequests = 1
 			r.ServedRequests = 8
 		},
-		"corrupt without injected damage": func(r *bench.ReplayReport) { r.CorruptPages = 1 },
+		"corrupt page without bit flips": func(r *bench.ReplayReport) { r.CorruptPages = 1 },
 	} {
-		r := good
+		r := valid
 		mutate(&r)
 		if r.Err() == nil {
-			t.Errorf("%s: no error", name)
+			t.Errorf("%s: Err() = nil, want an error", name)
 		}
 	}
 
-	damaged := good
-	damaged.CorruptPages = 1
-	damaged.FlippedBits = 1
-	if err := damaged.Err(); err != nil {
+	corrupted := valid
+	corrupted.CorruptPages = 1
+	corrupted.FlippedBits = 1
+	if err := corrupted.Err(); err != nil {
 		t.Errorf("injected corruption was reported as an error: %v", err)
 	}
 }
@@ -244,7 +244,7 @@ func TestMissedTargets(t *testing.T) {
 
 	for _, bad := range []*bench.MigrateReport{{WrongPages: 1}, {AbsentBlocks: 1}, {BytesSent: 106, BytesMissing: 100}} {
 		if bad.Err() == nil {
-			t.Errorf("no error for %+v", bad)
+			t.Errorf("Err() = nil for %+v, want an error", bad)
 		}
 	}
 }

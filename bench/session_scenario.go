@@ -34,7 +34,7 @@ const (
 type SessionReport struct {
 	Bytes            uint64  `json:"bytes"`        // session size after migration
 	BytesCopied      uint64  `json:"bytes_copied"` // sent to the target
-	Seconds          float64 `json:"seconds"`      // migration time
+	Seconds          float64 `json:"seconds"`      // migrationBench time
 	PauseMS          float64 `json:"pause_ms"`     // longest gap between appends
 	Decodes          int64   `json:"decodes"`      // in-place attention runs on both nodes
 	RelErr           float64 `json:"relerr"`       // maximum error against float64
@@ -42,7 +42,7 @@ type SessionReport struct {
 	WrongPages       int64   `json:"wrong_pages"`  // includes wrong decodes
 
 	DrainSeconds  float64 `json:"drain_seconds"`
-	DrainedBytes  uint64  `json:"drained_bytes"` // unique data copied to other nodes
+	DrainedBytes  uint64  `json:"drained_bytes"` // uniqueBlocks data copied to other nodes
 	Fetches       int64   `json:"fetches"`       // fetches during the drain
 	FailedFetches int64   `json:"failed_fetches"`
 	AbsentBlocks  int64   `json:"absent_blocks"` // missing after the drained node stopped
@@ -50,7 +50,7 @@ type SessionReport struct {
 
 // sessionScenario holds the state of one RunSessionScenario call.
 type sessionScenario struct {
-	migration
+	migrationBench
 	result   SessionReport
 	decoders [2]*workload.Decoder
 }
@@ -71,10 +71,10 @@ func RunSessionScenario(
 
 	cfg := &MigrateConfig{PageBytes: workload.DecodeLayout().PageStride, SmallSessionBytes: ScenarioBytes}
 	s := &sessionScenario{
-		migration: migration{
+		migrationBench: migrationBench{
 			cfg:  cfg,
 			tier: client.TierHBM,
-			transfer: transfer{
+			transferBench: transferBench{
 				cfg:     &TransferConfig{PageBytes: cfg.PageBytes},
 				content: workload.Content{Seed: 1, KV: true},
 			},
@@ -98,7 +98,7 @@ func RunSessionScenario(
 	step()
 
 	// Create the session on the first node, and decode it there before it migrates.
-	writer := &sessionWriter{bench: &s.migration, name: "agent", firstBlockID: 1 << 40}
+	writer := &sessionWriter{bench: &s.migrationBench, name: "agent", firstBlockID: 1 << 40}
 	defer writer.close()
 
 	if err := writer.createSession(ctx, int(cfg.SmallSessionBytes/cfg.PageBytes)); err != nil {
@@ -137,7 +137,7 @@ func (s *sessionScenario) close(ctx context.Context) error {
 			errs = append(errs, d.Close())
 		}
 	}
-	return errors.Join(errors.Join(errs...), s.migration.close(ctx))
+	return errors.Join(errors.Join(errs...), s.migrationBench.close(ctx))
 }
 
 // decode runs attention in place over the session's first and last blocks on its current node.
@@ -289,8 +289,9 @@ func (s *sessionScenario) checkOnDevice(ctx context.Context, hashes []paging.Blo
 	}
 
 	located, err := s.nodes[1].Lookup(ctx, s.ns, hashes, paging.PartSet{})
-	if err == nil && lease.UsableBlocks < len(hashes) && !slices.Contains(located.Tiers, client.TierNone) &&
-		!slices.Contains(located.Tiers, client.TierRemote) {
+	allArrived := err == nil &&
+		!slices.Contains(located.Tiers, client.TierNone) && !slices.Contains(located.Tiers, client.TierRemote)
+	if allArrived && lease.UsableBlocks < len(hashes) {
 		err = fmt.Errorf("only %d of the first %d migrated blocks are in the target's HBM: %w",
 			lease.UsableBlocks, len(hashes), paging.ErrNotFound)
 	}
@@ -305,15 +306,15 @@ func (s *sessionScenario) drain(ctx context.Context) error {
 
 	// Store blocks that only the first node holds. The load fetches a quarter of them, so the drain
 	// must copy the rest.
-	var unique []paging.BlockHash
+	var uniqueBlocks []paging.BlockHash
 	for i := range scenarioUniqueBytes / s.cfg.PageBytes {
-		unique = append(unique, workload.TraceBlock(2<<40+uint64(i)))
+		uniqueBlocks = append(uniqueBlocks, workload.TraceBlock(2<<40+uint64(i)))
 	}
 
-	if err := s.write(ctx, 0, 0, unique); err != nil {
+	if err := s.writeBlocks(ctx, 0, 0, uniqueBlocks); err != nil {
 		return err
 	}
-	if err := s.awaitVisible(ctx, unique[:len(unique)/4]); err != nil {
+	if err := s.awaitVisible(ctx, uniqueBlocks[:len(uniqueBlocks)/4]); err != nil {
 		return err
 	}
 
@@ -322,13 +323,13 @@ func (s *sessionScenario) drain(ctx context.Context) error {
 	defer stop()
 
 	loadDone := make(chan error, 1)
-	go func() { loadDone <- s.fetchLoop(ctx, loadCtx, unique[:len(unique)/4]) }()
+	go func() { loadDone <- s.fetchUntilCanceled(ctx, loadCtx, uniqueBlocks[:len(uniqueBlocks)/4]) }()
 	start := time.Now()
 	finalStatus, err := s.admin.Drain(
 		ctx,
 		harness.NodeName(0),
 		admin.PlanOptions{Timeout: scenarioDrainTimeout},
-		false,
+		false, // dryRun
 		func(*admin.Proposal, *admin.PlanStatus) {},
 	)
 	s.result.DrainSeconds = time.Since(start).Seconds()
@@ -349,7 +350,7 @@ func (s *sessionScenario) drain(ctx context.Context) error {
 
 	// With the first node stopped, every block must come from a copy.
 	s.nodes[0], s.writer = nil, nil
-	for hashes := range slices.Chunk(unique, scenarioFetchBlocks) {
+	for hashes := range slices.Chunk(uniqueBlocks, scenarioFetchBlocks) {
 		lease, err := s.nodes[1].Fetch(
 			ctx,
 			client.FetchRequest{Namespace: s.ns, Hashes: hashes, Mode: client.ModeSet, Timeout: workload.FetchTimeout},
@@ -372,13 +373,8 @@ func (s *sessionScenario) awaitVisible(ctx context.Context, hashes []paging.Bloc
 	defer tick.Stop()
 
 	for {
-		if p, err := s.nodes[1].Lookup(
-			ctx,
-			s.ns,
-			hashes,
-			paging.PartSet{},
-		); err != nil ||
-			p.UsableBlocks == len(hashes) {
+		located, err := s.nodes[1].Lookup(ctx, s.ns, hashes, paging.PartSet{})
+		if err != nil || located.UsableBlocks == len(hashes) {
 			return err
 		}
 
@@ -391,8 +387,9 @@ func (s *sessionScenario) awaitVisible(ctx context.Context, hashes []paging.Bloc
 	}
 }
 
-// fetchLoop fetches blocks on the second node until loadCtx ends. Any miss counts as a failure.
-func (s *sessionScenario) fetchLoop(ctx, loadCtx context.Context, hashes []paging.BlockHash) error {
+// fetchUntilCanceled fetches blocks on the second node until loadCtx ends. Any miss counts as a
+// failure.
+func (s *sessionScenario) fetchUntilCanceled(ctx, loadCtx context.Context, hashes []paging.BlockHash) error {
 	for first := 0; loadCtx.Err() == nil; first = (first + scenarioFetchBlocks) % len(hashes) {
 		batch := hashes[first:min(first+scenarioFetchBlocks, len(hashes))]
 		lease, err := s.nodes[1].Fetch(ctx,

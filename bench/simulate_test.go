@@ -44,7 +44,8 @@ func TestSimulatedDirectory(t *testing.T) {
 	}
 	if testing.Short() {
 		if withDirectory.HitRate < 2*noDirectory.HitRate {
-			t.Errorf("hit rate %v with a directory, %v without", withDirectory.HitRate, noDirectory.HitRate)
+			t.Errorf("hit rate %v with a directory, want at least twice the %v without",
+				withDirectory.HitRate, noDirectory.HitRate)
 		}
 		return
 	}

@@ -4,13 +4,8 @@ import "testing"
 
 func TestNVMeBenchmark(t *testing.T) {
 	var done, total int64
-	r, err := NVMe(
-		t.Context(),
-		NVMeConfig{Bytes: 64 << 20, Rounds: 2, TempDir: t.TempDir(), Progress: func(d, n int64) {
-			done = d
-			total = n
-		}},
-	)
+	onProgress := func(d, n int64) { done, total = d, n }
+	r, err := NVMe(t.Context(), NVMeConfig{Bytes: 64 << 20, Rounds: 2, TempDir: t.TempDir(), Progress: onProgress})
 	if err != nil {
 		t.Fatal(err)
 	}

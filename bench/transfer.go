@@ -48,7 +48,7 @@ func ramWithoutWriteBack(bytes int64) int64 { return max(localRAM, 3*bytes) }
 // Remote compares fetching pages from a peer node with a TCP copy over as many connections.
 func Remote(ctx context.Context, cfg TransferConfig) (*TransferReport, error) {
 	cfg.Connections = cmp.Or(cfg.Connections, transport.DefaultBulkConns)
-	r, err := runTransfer(ctx, &cfg, (*transfer).openPair)
+	r, err := runTransfer(ctx, &cfg, (*transferBench).openPair)
 	if err != nil {
 		return nil, err
 	}
@@ -58,7 +58,7 @@ func Remote(ctx context.Context, cfg TransferConfig) (*TransferReport, error) {
 }
 
 // openPair starts a two-node cluster and connects the reader to the second node.
-func (b *transfer) openPair(ctx context.Context, dir string) error {
+func (b *transferBench) openPair(ctx context.Context, dir string) error {
 	node := b.cfg.Node
 	node.RAM = ramWithoutWriteBack(b.cfg.Bytes)
 
@@ -98,15 +98,17 @@ func (b *transfer) openPair(ctx context.Context, dir string) error {
 
 		args = append(args, "--peer-listen", host+":0", "--gossip-listen", host+":0")
 		if i == 0 {
-			args = append(args, "--join", host+":1") // its own port is not known yet, hence the forced init
+			// The first node's port is not known yet, so it gets an unreachable join address, which
+			// InitCluster is forced to ignore.
+			args = append(args, "--join", host+":1")
 		} else {
 			args = append(args, "--join", b.daemons[0].ReadyField("peers"))
 			node.NVMe = 64 << 20
 		}
-		if err := b.start(ctx, node, filepath.Join(dir, name), args); err != nil {
+		if err := b.startDaemon(ctx, node, filepath.Join(dir, name), args); err != nil {
 			return err
 		}
-		if err := harness.InitCluster(ctx, b.daemons[i].Socket(), 1, i == 0); err != nil {
+		if err := harness.InitCluster(ctx, b.daemons[i].Socket(), 1, i == 0 /* force */); err != nil {
 			return err
 		}
 	}
@@ -119,7 +121,7 @@ func (b *transfer) openPair(ctx context.Context, dir string) error {
 // Stream compares fetching pages over a gRPC stream with a checksummed TCP copy.
 func Stream(ctx context.Context, cfg TransferConfig) (*TransferReport, error) {
 	cfg.Connections, cfg.TLS = 1, false // a client has one connection
-	r, err := runTransfer(ctx, &cfg, (*transfer).openStream)
+	r, err := runTransfer(ctx, &cfg, (*transferBench).openStream)
 	if err != nil {
 		return nil, err
 	}
@@ -128,7 +130,7 @@ func Stream(ctx context.Context, cfg TransferConfig) (*TransferReport, error) {
 }
 
 // openStream starts one node and connects the reader over TCP.
-func (b *transfer) openStream(ctx context.Context, dir string) error {
+func (b *transferBench) openStream(ctx context.Context, dir string) error {
 	node := b.cfg.Node
 	node.RAM = max(localRAM, 2*b.cfg.Bytes)
 	node.NVMe = 0
@@ -152,7 +154,7 @@ func (b *transfer) openStream(ctx context.Context, dir string) error {
 		}
 	}
 
-	if err := b.start(ctx, node, filepath.Join(dir, "a"), args); err != nil {
+	if err := b.startDaemon(ctx, node, filepath.Join(dir, "a"), args); err != nil {
 		return err
 	}
 
@@ -162,9 +164,9 @@ func (b *transfer) openStream(ctx context.Context, dir string) error {
 	return err
 }
 
-// transfer holds the state of one Remote or Stream run: a writer stores a data set on the first
+// transferBench holds the state of one Remote or Stream run: a writer stores a data set on the first
 // daemon, and a reader fetches and verifies it. The disk, drain and migrate benchmarks reuse it.
-type transfer struct {
+type transferBench struct {
 	cfg           *TransferConfig
 	daemons       []*harness.Daemon
 	writer        *client.Client
@@ -183,11 +185,11 @@ type transfer struct {
 	wrongPages int64
 }
 
-// transferOpen starts the nodes and the reader of a run in a directory.
-type transferOpen func(b *transfer, ctx context.Context, dir string) error
+// openFunc starts the nodes and the reader of a run in a directory.
+type openFunc func(b *transferBench, ctx context.Context, dir string) error
 
 // runTransfer measures over loopback and then over a rate-limited link.
-func runTransfer(ctx context.Context, cfg *TransferConfig, open transferOpen) (*TransferReport, error) {
+func runTransfer(ctx context.Context, cfg *TransferConfig, open openFunc) (*TransferReport, error) {
 	r, err := runLoopbackTransfer(ctx, cfg, open)
 	if err == nil {
 		r.LimitedTransfer, err = runLimitedTransfer(ctx, *cfg, open)
@@ -196,13 +198,13 @@ func runTransfer(ctx context.Context, cfg *TransferConfig, open transferOpen) (*
 }
 
 // runLoopbackTransfer starts the nodes, stores the data set and measures over loopback.
-func runLoopbackTransfer(ctx context.Context, cfg *TransferConfig, open transferOpen) (_ *TransferReport, err error) {
+func runLoopbackTransfer(ctx context.Context, cfg *TransferConfig, open openFunc) (_ *TransferReport, err error) {
 	work, err := harness.NewWorkspace(cfg.TempDir, 2*cfg.Bytes)
 	if err != nil {
 		return nil, err
 	}
 
-	b := &transfer{cfg: cfg}
+	b := &transferBench{cfg: cfg}
 	defer func() { err = errors.Join(err, b.close(ctx), work.Close()) }()
 
 	if err := open(b, ctx, work.Dir); err != nil {
@@ -218,7 +220,7 @@ func runLoopbackTransfer(ctx context.Context, cfg *TransferConfig, open transfer
 }
 
 // openBaseline prepares a copy of the same data under the same conditions.
-func (b *transfer) openBaseline(ctx context.Context) (err error) {
+func (b *transferBench) openBaseline(ctx context.Context) (err error) {
 	b.tcpCopy, err = baseline.NewTCPCopy(ctx, baseline.TCPCopyConfig{
 		Content:     b.content,
 		PageBytes:   b.cfg.PageBytes,
@@ -229,8 +231,8 @@ func (b *transfer) openBaseline(ctx context.Context) (err error) {
 	return err
 }
 
-// prepare waits for the nodes to allocate their RAM and then fills the source.
-func (b *transfer) prepare(ctx context.Context) (err error) {
+// prepare connects the writer, waits for the nodes to allocate their RAM and stores the data set.
+func (b *transferBench) prepare(ctx context.Context) (err error) {
 	if b.writer, err = workload.OpenClient(ctx,
 		client.Config{Socket: b.daemons[0].Socket(), Engine: "bench", StagingBytes: maxFetchBytes / 2}); err != nil {
 		return err
@@ -244,8 +246,8 @@ func (b *transfer) prepare(ctx context.Context) (err error) {
 	return b.fill(ctx)
 }
 
-// start starts a daemon in dir with the given extra arguments and adds it to b.daemons.
-func (b *transfer) start(ctx context.Context, cfg harness.NodeConfig, dir string, args []string) error {
+// startDaemon starts a daemon in dir with the given extra arguments and adds it to b.daemons.
+func (b *transferBench) startDaemon(ctx context.Context, cfg harness.NodeConfig, dir string, args []string) error {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
@@ -259,7 +261,7 @@ func (b *transfer) start(ctx context.Context, cfg harness.NodeConfig, dir string
 	return nil
 }
 
-func (b *transfer) close(ctx context.Context) error {
+func (b *transferBench) close(ctx context.Context) error {
 	var errs []error
 	for _, c := range []*client.Client{b.reader, b.writer} {
 		if c != nil {
@@ -278,7 +280,7 @@ func (b *transfer) close(ctx context.Context) error {
 }
 
 // fill writes the data set and waits until the reader can locate all of it.
-func (b *transfer) fill(ctx context.Context) error {
+func (b *transferBench) fill(ctx context.Context) error {
 	layout := workload.NewNamespace("transfer", 16, b.cfg.PageBytes)
 	for _, c := range []*client.Client{b.writer, b.reader} {
 		var err error
@@ -336,7 +338,7 @@ func (b *transfer) fill(ctx context.Context) error {
 	}
 }
 
-func (b *transfer) pageID(hash paging.BlockHash, part int) paging.PageID {
+func (b *transferBench) pageID(hash paging.BlockHash, part int) paging.PageID {
 	return paging.PageID{BlockID: paging.BlockID{Namespace: b.ns, Hash: hash}, Part: part}
 }
 
@@ -344,10 +346,10 @@ func (b *transfer) pageID(hash paging.BlockHash, part int) paging.PageID {
 const iperfEvery = 3
 
 // measure alternates between kvtier and the baseline, and reports medians to suppress noise.
-func (b *transfer) measure(ctx context.Context) (*TransferReport, error) {
+func (b *transferBench) measure(ctx context.Context) (*TransferReport, error) {
 	step := report.Stepper(b.cfg.Progress, int64(b.cfg.Rounds+1))
 	bytes := float64(len(b.hashes)) * float64(b.cfg.PageBytes)
-	var rates, baselineRates, ratios, cpus, cpuRatios, iperfs []float64
+	var rates, baselineRates, ratios, cpuSecondsPerGB, cpuRatios, iperfRates []float64
 	for round := range b.cfg.Rounds + 1 {
 		b.elapsed = 0
 		b.baselineElapsed = 0
@@ -371,19 +373,19 @@ func (b *transfer) measure(ctx context.Context) (*TransferReport, error) {
 			continue
 		}
 
-		// Ratios are computed within each round, so that both sides of one see the same machine
-		// load.
+		// Ratios are computed within each round, so that kvtier and the baseline see the same
+		// machine load.
 		rates = append(rates, bytes/b.elapsed.Seconds())
 		baselineRates = append(baselineRates, bytes/b.baselineElapsed.Seconds())
 		ratios = append(ratios, b.baselineElapsed.Seconds()/b.elapsed.Seconds())
-		cpus = append(cpus, b.cpu.Seconds()/bytes*1e9)
+		cpuSecondsPerGB = append(cpuSecondsPerGB, b.cpu.Seconds()/bytes*1e9)
 		cpuRatios = append(cpuRatios, b.cpu.Seconds()/b.baselineCPU.Seconds())
 		if round%iperfEvery == 1 {
 			rate, err := baseline.IPerfLoopback(ctx)
 			if err != nil {
 				return nil, err
 			}
-			iperfs = append(iperfs, rate)
+			iperfRates = append(iperfRates, rate)
 		}
 	}
 
@@ -396,15 +398,15 @@ func (b *transfer) measure(ctx context.Context) (*TransferReport, error) {
 		WrongPages:                b.wrongPages,
 		BytesPerSecond:            report.Median(rates),
 		TCPVerifiedBytesPerSecond: report.Median(baselineRates),
-		IPerf3BytesPerSecond:      report.Median(iperfs),
+		IPerf3BytesPerSecond:      report.Median(iperfRates),
 		RatioToTCP:                report.Median(ratios),
-		CPUSecondsPerGB:           report.Median(cpus),
+		CPUSecondsPerGB:           report.Median(cpuSecondsPerGB),
 		CPURatio:                  report.Median(cpuRatios),
 	}, nil
 }
 
 // runBaseline runs the TCP copy once and adds its time and CPU use to the current round.
-func (b *transfer) runBaseline(context.Context) error {
+func (b *transferBench) runBaseline(context.Context) error {
 	cpu := harness.SelfCPU()
 	start := time.Now()
 	if err := b.tcpCopy.Run(); err != nil {
@@ -416,7 +418,7 @@ func (b *transfer) runBaseline(context.Context) error {
 }
 
 // totalCPU returns the CPU time used by the daemons and this process.
-func (b *transfer) totalCPU() (time.Duration, error) {
+func (b *transferBench) totalCPU() (time.Duration, error) {
 	sum := harness.SelfCPU()
 	for _, d := range b.daemons {
 		cpu, err := harness.ProcessCPU(d.PID())
@@ -432,21 +434,21 @@ func (b *transfer) totalCPU() (time.Duration, error) {
 const callsInFlight = 2
 
 // fetch transfers and verifies all pages once. Verification is not timed.
-func (b *transfer) fetch(ctx context.Context) error {
-	perCall := int(max(1, maxFetchBytes/b.cfg.PageBytes))
+func (b *transferBench) fetch(ctx context.Context) error {
+	blocksPerCall := int(max(1, maxFetchBytes/b.cfg.PageBytes))
 
 	// A remote client receives pages into its limited read buffer, so fetch them in batches.
 	if !b.readsFromPeer {
-		for hashes := range slices.Chunk(b.hashes, perCall) {
-			if err := b.fetchCalls(ctx,
-				slices.Collect(slices.Chunk(hashes, max(1, perCall/callsInFlight)))); err != nil {
+		for hashes := range slices.Chunk(b.hashes, blocksPerCall) {
+			calls := slices.Collect(slices.Chunk(hashes, max(1, blocksPerCall/callsInFlight)))
+			if err := b.fetchCalls(ctx, calls); err != nil {
 				return err
 			}
 		}
 		return nil
 	}
 
-	if err := b.fetchCalls(ctx, slices.Collect(slices.Chunk(b.hashes, perCall))); err != nil {
+	if err := b.fetchCalls(ctx, slices.Collect(slices.Chunk(b.hashes, blocksPerCall))); err != nil {
 		return err
 	}
 
@@ -457,7 +459,7 @@ func (b *transfer) fetch(ctx context.Context) error {
 	}
 
 	for i, o := range outcomes {
-		if o != client.ItemAccepted && o != client.ItemDeferred { // either way, it is no longer found
+		if o != client.ItemAccepted && o != client.ItemDeferred { // after either, fetches miss the block
 			return fmt.Errorf("drop of block %d: %v: %w", i, o, paging.ErrInvalid)
 		}
 	}
@@ -465,7 +467,7 @@ func (b *transfer) fetch(ctx context.Context) error {
 }
 
 // fetchCalls runs the fetches, callsInFlight at a time, and then verifies them.
-func (b *transfer) fetchCalls(ctx context.Context, calls [][]paging.BlockHash) error {
+func (b *transferBench) fetchCalls(ctx context.Context, calls [][]paging.BlockHash) error {
 	cpu, err := b.totalCPU()
 	if err != nil {
 		return err
@@ -509,7 +511,7 @@ func (b *transfer) fetchCalls(ctx context.Context, calls [][]paging.BlockHash) e
 }
 
 // verifyAndRelease verifies every page of a lease and releases it. A miss is an error.
-func (b *transfer) verifyAndRelease(ctx context.Context, lease *client.Lease, hashes []paging.BlockHash) error {
+func (b *transferBench) verifyAndRelease(ctx context.Context, lease *client.Lease, hashes []paging.BlockHash) error {
 	if len(lease.Misses) > 0 || lease.Rows != len(hashes) {
 		return errors.Join(
 			fmt.Errorf("fetched %d of %d blocks, misses: %+v: %w",

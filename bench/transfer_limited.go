@@ -27,7 +27,7 @@ const limitedRounds = 5
 
 // runLimitedTransfer measures a transfer over a rate-limited link. If iperf3 or namespaces are
 // unavailable, it records the reason and succeeds.
-func runLimitedTransfer(ctx context.Context, cfg TransferConfig, open transferOpen) (r LimitedTransfer, _ error) {
+func runLimitedTransfer(ctx context.Context, cfg TransferConfig, open openFunc) (r LimitedTransfer, _ error) {
 	if _, err := exec.LookPath("iperf3"); err != nil {
 		r.LimitedNotMeasured = "iperf3 is unavailable: " + err.Error()
 		return r, nil
@@ -50,7 +50,7 @@ func runLimitedTransfer(ctx context.Context, cfg TransferConfig, open transferOp
 		return r, nil
 	}
 
-	b := &transfer{cfg: &cfg, link: link}
+	b := &transferBench{cfg: &cfg, link: link}
 	err = open(b, ctx, work.Dir)
 	if err == nil {
 		err = b.prepare(ctx)
@@ -64,12 +64,12 @@ func runLimitedTransfer(ctx context.Context, cfg TransferConfig, open transferOp
 }
 
 // measureLimited alternates between kvtier and iperf3 on the link, and stores the medians in r.
-func (b *transfer) measureLimited(ctx context.Context, r *LimitedTransfer) error {
-	var rates, iperfs []float64
+func (b *transferBench) measureLimited(ctx context.Context, r *LimitedTransfer) error {
+	var rates, iperfRates []float64
 	for round := range limitedRounds + 1 {
 		if round == 1 { // discard the warm-up round
 			rates = nil
-			iperfs = nil
+			iperfRates = nil
 		}
 
 		b.elapsed = 0
@@ -82,7 +82,7 @@ func (b *transfer) measureLimited(ctx context.Context, r *LimitedTransfer) error
 		if err != nil {
 			return err
 		}
-		iperfs = append(iperfs, rate)
+		iperfRates = append(iperfRates, rate)
 	}
 
 	if b.wrongPages > 0 {
@@ -90,7 +90,7 @@ func (b *transfer) measureLimited(ctx context.Context, r *LimitedTransfer) error
 	}
 
 	r.LimitedBytesPerSecond = report.Median(rates)
-	r.LimitedIPerf3BytesPerSecond = report.Median(iperfs)
+	r.LimitedIPerf3BytesPerSecond = report.Median(iperfRates)
 	r.LimitedRatioToIPerf3 = r.LimitedBytesPerSecond / r.LimitedIPerf3BytesPerSecond
 	return nil
 }

@@ -20,8 +20,8 @@ import (
 
 const waitTimeout = 5 * time.Minute
 
-// run executes a command that must succeed, and returns its standard output.
-func run(t *testing.T, name string, args ...string) string {
+// mustRun executes a command that must succeed, and returns its standard output.
+func mustRun(t *testing.T, name string, args ...string) string {
 	t.Helper()
 	var stderr strings.Builder
 	cmd := exec.Command(name, args...)
@@ -91,7 +91,7 @@ func startAPIServer(t *testing.T) {
 
 	token, port := rand.Text(), fmt.Sprint(reservePort(t))
 	writeFile(t, dir+"/tokens.csv", []byte(token+",admin,1,system:masters\n"), 0o600)
-	run(t, "openssl", "genrsa", "-out", dir+"/sa.key", "2048")
+	mustRun(t, "openssl", "genrsa", "-out", dir+"/sa.key", "2048")
 	startProcess(t, "kube-apiserver", "--etcd-servers", etcd, "--cert-dir", dir, "--token-auth-file", dir+"/tokens.csv",
 		"--bind-address=127.0.0.1", "--advertise-address=127.0.0.1", "--secure-port", port,
 		"--endpoint-reconciler-type=none", "--service-cluster-ip-range=10.96.0.0/24",
@@ -99,11 +99,11 @@ func startAPIServer(t *testing.T) {
 		"--service-account-signing-key-file", dir+"/sa.key")
 
 	t.Setenv("KUBECONFIG", dir+"/kubeconfig")
-	run(t, "kubectl", "config", "set-cluster", "test", "--server=https://127.0.0.1:"+port,
+	mustRun(t, "kubectl", "config", "set-cluster", "test", "--server=https://127.0.0.1:"+port,
 		"--certificate-authority", dir+"/apiserver.crt")
-	run(t, "kubectl", "config", "set-credentials", "test", "--token", token)
-	run(t, "kubectl", "config", "set-context", "test", "--cluster=test", "--user=test", "--namespace=default")
-	run(t, "kubectl", "config", "use-context", "test")
+	mustRun(t, "kubectl", "config", "set-credentials", "test", "--token", token)
+	mustRun(t, "kubectl", "config", "set-context", "test", "--cluster=test", "--user=test", "--namespace=default")
+	mustRun(t, "kubectl", "config", "use-context", "test")
 	testutil.EventuallyWithin(t, waitTimeout, "the API server is ready", func() bool {
 		return exec.Command("kubectl", "get", "namespace", "default").Run() == nil
 	})
@@ -112,7 +112,7 @@ func startAPIServer(t *testing.T) {
 // kubectlGet decodes an object, such as "job/kvtier-init", from the API server.
 func kubectlGet[T any](t *testing.T, name string) (object T) {
 	t.Helper()
-	if err := json.Unmarshal([]byte(run(t, "kubectl", "get", name, "-o", "json")), &object); err != nil {
+	if err := json.Unmarshal([]byte(mustRun(t, "kubectl", "get", name, "-o", "json")), &object); err != nil {
 		t.Fatal(err)
 	}
 	return object

@@ -30,7 +30,7 @@ func createTLSSecrets(t *testing.T) {
 	script, _, _ = strings.Cut(script, "```")
 
 	t.Setenv("PATH", filepath.Dir(os.Getenv("KVTIER_BIN"))+":"+os.Getenv("PATH"))
-	run(t, "sh", "-ec", "cd "+t.TempDir()+"\nkvtier cert ca"+script)
+	mustRun(t, "sh", "-ec", "cd "+t.TempDir()+"\nkvtier cert ca"+script)
 }
 
 // Installs the Helm chart on a real API server, and checks its rollout, upgrade and optional
@@ -38,25 +38,35 @@ func createTLSSecrets(t *testing.T) {
 func TestChart(t *testing.T) {
 	startAPIServer(t)
 	createTLSSecrets(t)
-	run(t, "kubectl", "create", "secret", "generic", "tokens", "--from-literal=chat=a-token-of-the-chat-tenant")
-	run(t, "helm", "lint", "--strict", chart, "-f", "testdata/values.yaml")
-	run(t, "helm", "install", "kvtier", chart, "-f", "testdata/values.yaml")
+	mustRun(t, "kubectl", "create", "secret", "generic", "tokens", "--from-literal=chat=a-token-of-the-chat-tenant")
+	mustRun(t, "helm", "lint", "--strict", chart, "-f", "testdata/values.yaml")
+	mustRun(t, "helm", "install", "kvtier", chart, "-f", "testdata/values.yaml")
 
 	t.Run("rollout", testRollout)
 
 	t.Run("upgrade keeps the gossip key and does not run init", func(t *testing.T) {
-		key := func() string { return run(t, "kubectl", "get", "secret/kvtier-gossip", "-o", "jsonpath={.data}") }
-		before := key()
-		run(t, "helm", "upgrade", "kvtier", chart, "-f", "testdata/values.yaml", "--set", "gpus.enabled=true",
+		readGossipKey := func() string {
+			return mustRun(t, "kubectl", "get", "secret/kvtier-gossip", "-o", "jsonpath={.data}")
+		}
+		before := readGossipKey()
+		mustRun(t, "helm", "upgrade", "kvtier", chart, "-f", "testdata/values.yaml", "--set", "gpus.enabled=true",
 			"--set", "vllmExample.enabled=true,vllmExample.image=vllm,statePath=,ipv6=true")
-		if key() != before || strings.Contains(run(t, "helm", "get", "manifest", "kvtier"), "kind: Job") {
+		if readGossipKey() != before || strings.Contains(mustRun(t, "helm", "get", "manifest", "kvtier"), "kind: Job") {
 			t.Error("the upgrade replaced the key or created a Job")
 		}
-		run(t, "kubectl", "get", "deployment/kvtier-vllm")
+		mustRun(t, "kubectl", "get", "deployment/kvtier-vllm")
 	})
 
-	t.Run("custom resources", func(t *testing.T) {
-		text := run(t, "helm", "template", "kvtier", chart, "--set", "podMonitor.enabled=true,tls.issuerRef.name=ca")
+	t.Run("the PodMonitor and the certificates are rendered", func(t *testing.T) {
+		text := mustRun(
+			t,
+			"helm",
+			"template",
+			"kvtier",
+			chart,
+			"--set",
+			"podMonitor.enabled=true,tls.issuerRef.name=ca",
+		)
 		for _, want := range []string{"kind: PodMonitor", "kvtier://kvtier/node/kvtier", "client/init?role=operator"} {
 			if !strings.Contains(text, want) {
 				t.Errorf("%q is not rendered", want)
@@ -65,11 +75,14 @@ func TestChart(t *testing.T) {
 	})
 
 	t.Run("the dashboard and the alerts are those in deploy/monitoring", func(t *testing.T) {
-		unindent := func(text string) string { return strings.Join(strings.Fields(text), " ") }
-		text := run(t, "helm", "template", "kvtier", chart, "-f", "testdata/values.yaml",
+		collapseSpaces := func(text string) string { return strings.Join(strings.Fields(text), " ") }
+		text := mustRun(t, "helm", "template", "kvtier", chart, "-f", "testdata/values.yaml",
 			"--set", "prometheusRule.enabled=true,grafanaDashboard.enabled=true")
 		for _, file := range []string{"monitoring/alerts.yaml", "monitoring/dashboard.json"} {
-			if want, err := os.ReadFile(file); err != nil || !strings.Contains(unindent(text), unindent(string(want))) {
+			if want, err := os.ReadFile(
+				file,
+			); err != nil ||
+				!strings.Contains(collapseSpaces(text), collapseSpaces(string(want))) {
 				t.Errorf("%s is not rendered: %v", file, err)
 			}
 		}
@@ -102,25 +115,21 @@ func testRollout(t *testing.T) {
 	var machines []*machine
 	var hosts []byte
 	for i := range 3 {
-		s := &machine{name: fmt.Sprint("gpu-", i), ip: fmt.Sprint("127.0.77.", i+1), hosts: dir + "/hosts", image: img}
-		s.dir = filepath.Join(dir, s.name)
-		machines = append(machines, s)
-		hosts = fmt.Appendf(hosts, "%s kvtier.default.svc\n", s.ip)
+		m := &machine{name: fmt.Sprint("gpu-", i), ip: fmt.Sprint("127.0.77.", i+1), hosts: dir + "/hosts", image: img}
+		m.dir = filepath.Join(dir, m.name)
+		machines = append(machines, m)
+		hosts = fmt.Appendf(hosts, "%s kvtier.default.svc\n", m.ip)
 	}
 	writeFile(t, dir+"/hosts", hosts, 0o644)
 
 	// The pods must be live but not ready until the init Job has created the cluster.
 	var pods []*pod
-	for _, s := range machines {
-		p := s.startPod(t, daemonSet)
-		testutil.EventuallyWithin(
-			t,
-			waitTimeout,
-			s.name+" is live",
-			func() bool { return p.probeSucceeds(t, p.container.LivenessProbe) },
-		)
+	for _, m := range machines {
+		p := m.startPod(t, daemonSet)
+		isLive := func() bool { return p.probeSucceeds(t, p.container.LivenessProbe) }
+		testutil.EventuallyWithin(t, waitTimeout, m.name+" is live", isLive)
 		if p.probeSucceeds(t, p.container.ReadinessProbe) {
-			t.Fatalf("%s is ready before the cluster exists", s.name)
+			t.Fatalf("%s is ready before the cluster exists", m.name)
 		}
 		pods = append(pods, p)
 	}
@@ -130,12 +139,8 @@ func testRollout(t *testing.T) {
 		t.Fatalf("the init Job failed: %v", job.err)
 	}
 	awaitReady := func(p *pod) {
-		testutil.EventuallyWithin(
-			t,
-			waitTimeout,
-			p.machine.name+" is ready",
-			func() bool { return p.probeSucceeds(t, p.container.ReadinessProbe) },
-		)
+		isReady := func() bool { return p.probeSucceeds(t, p.container.ReadinessProbe) }
+		testutil.EventuallyWithin(t, waitTimeout, p.machine.name+" is ready", isReady)
 	}
 	for _, p := range pods {
 		awaitReady(p)
@@ -144,16 +149,16 @@ func testRollout(t *testing.T) {
 	// Open a session on each node. Then replace the nodes one at a time, each right after it has
 	// acknowledged another session. No acknowledged block may be lost.
 	acknowledged := map[string]uint64{}
-	for _, s := range machines {
-		appendBlock(t, s, s.name, acknowledged)
+	for _, m := range machines {
+		appendBlock(t, m, m.name, acknowledged)
 	}
-	for i, s := range machines {
-		appendBlock(t, s, "extra-"+s.name, acknowledged)
+	for i, m := range machines {
+		appendBlock(t, m, "extra-"+m.name, acknowledged)
 		pods[i].stop(t)
-		if err := os.RemoveAll(s.dir); err != nil {
+		if err := os.RemoveAll(m.dir); err != nil {
 			t.Fatal(err)
 		}
-		pods[i] = s.startPod(t, daemonSet)
+		pods[i] = m.startPod(t, daemonSet)
 		awaitReady(pods[i])
 	}
 	for name := range acknowledged {
@@ -161,21 +166,21 @@ func testRollout(t *testing.T) {
 	}
 
 	socket := "--socket=" + machines[1].socket()
-	run(t, "kvtier", "health", "--wait", socket)
-	if nodes := run(t, "kvtier", "nodes", socket); strings.Count(nodes, "gpu-") != 3 {
+	mustRun(t, "kvtier", "health", "--wait", socket)
+	if nodes := mustRun(t, "kvtier", "nodes", socket); strings.Count(nodes, "gpu-") != 3 {
 		t.Errorf("want exactly three nodes, with the wiped ones replaced; got:\n%s", nodes)
 	}
 }
 
 // socket returns the host path of the node's socket.
-func (s *machine) socket() string { return filepath.Join(s.dir, "run/kvtier/kvtier.sock") }
+func (m *machine) socket() string { return filepath.Join(m.dir, "run/kvtier/kvtier.sock") }
 
 // appendBlock checks that a session has all its acknowledged blocks, and appends one more. Like an
 // engine pod, it sees the sockets at a different path from the node.
-func appendBlock(t *testing.T, s *machine, name string, acknowledged map[string]uint64) {
+func appendBlock(t *testing.T, m *machine, name string, acknowledged map[string]uint64) {
 	t.Helper()
 	c, err := client.Open(t.Context(), client.Config{
-		Socket: s.socket(), Engine: "test", Token: "a-token-of-the-chat-tenant",
+		Socket: m.socket(), Engine: "test", Token: "a-token-of-the-chat-tenant",
 		CallTimeout: time.Minute, DialTimeout: time.Minute, StallTimeout: time.Minute,
 	})
 	if err != nil {
@@ -193,11 +198,11 @@ func appendBlock(t *testing.T, s *machine, name string, acknowledged map[string]
 	}
 	defer session.Close()
 
-	blocks := acknowledged[name]
-	if got := session.Info().Blocks; got != blocks {
-		t.Fatalf("session %s has %d blocks, but %d were acknowledged", name, got, blocks)
+	blockCount := acknowledged[name]
+	if got := session.Info().Blocks; got != blockCount {
+		t.Fatalf("session %s has %d blocks, but %d were acknowledged", name, got, blockCount)
 	}
-	if err := session.Append(blocks, []paging.BlockHash{{byte(blocks + 1)}}); err != nil {
+	if err := session.Append(blockCount, []paging.BlockHash{{byte(blockCount + 1)}}); err != nil {
 		t.Fatal(err)
 	}
 	if err := session.Wait(t.Context()); err != nil {
@@ -208,7 +213,7 @@ func appendBlock(t *testing.T, s *machine, name string, acknowledged map[string]
 
 // TestReleaseFiles checks the output of "make dist".
 func TestReleaseFiles(t *testing.T) {
-	find := func(pattern string) string {
+	findOneFile := func(pattern string) string {
 		found, _ := filepath.Glob("../dist/" + pattern)
 		if len(found) != 1 {
 			t.Fatalf("%s matches %q, want exactly one file", pattern, found)
@@ -216,16 +221,16 @@ func TestReleaseFiles(t *testing.T) {
 		return found[0]
 	}
 
-	find("kvtier-*.whl")
+	findOneFile("kvtier-*.whl")
 	for arch, elfMachine := range map[string]string{"amd64": "X86-64", "arm64": "AArch64"} {
-		find("*_linux_" + arch + ".rpm")
+		findOneFile("*_linux_" + arch + ".rpm")
 		dir := t.TempDir()
-		run(t, "tar", "-xf", find("*_linux_"+arch+".tar.gz"), "-C", dir, "kvtier")
-		run(t, "dpkg-deb", "-x", find("*_linux_"+arch+".deb"), dir)
-		run(t, "cmp", dir+"/kvtier", dir+"/usr/bin/kvtier")
-		run(t, "cmp", "kvtier.service", dir+"/usr/lib/systemd/system/kvtier.service")
-		run(t, os.Getenv("KVTIER_BIN"), "serve", "--print-config", "--config", dir+"/etc/kvtier/kvtier.yaml")
-		if header := run(t, "readelf", "-h", dir+"/kvtier"); !strings.Contains(header, elfMachine) {
+		mustRun(t, "tar", "-xf", findOneFile("*_linux_"+arch+".tar.gz"), "-C", dir, "kvtier")
+		mustRun(t, "dpkg-deb", "-x", findOneFile("*_linux_"+arch+".deb"), dir)
+		mustRun(t, "cmp", dir+"/kvtier", dir+"/usr/bin/kvtier")
+		mustRun(t, "cmp", "kvtier.service", dir+"/usr/lib/systemd/system/kvtier.service")
+		mustRun(t, os.Getenv("KVTIER_BIN"), "serve", "--print-config", "--config", dir+"/etc/kvtier/kvtier.yaml")
+		if header := mustRun(t, "readelf", "-h", dir+"/kvtier"); !strings.Contains(header, elfMachine) {
 			t.Errorf("the %s binary is for another machine:\n%s", arch, header)
 		}
 	}

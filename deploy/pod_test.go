@@ -68,23 +68,14 @@ type image struct {
 // this machine, so that no base image has to be pulled.
 func buildImage(t *testing.T) *image {
 	dir := t.TempDir()
-	run(t, "image/rootfs.sh", os.Getenv("KVTIER_BIN"), dir+"/build/rootfs")
+	mustRun(t, "image/rootfs.sh", os.Getenv("KVTIER_BIN"), dir+"/build/rootfs")
 
 	buildah := func(args ...string) string {
 		global := []string{"--storage-driver=vfs", "--root", dir + "/storage", "--runroot", dir + "/run"}
-		return strings.TrimSpace(run(t, "buildah", append(global, args...)...))
+		return strings.TrimSpace(mustRun(t, "buildah", append(global, args...)...))
 	}
-	buildah(
-		"build",
-		"--isolation=chroot",
-		"--build-context",
-		"build="+dir+"/build",
-		"-f",
-		"Dockerfile",
-		"-t",
-		"kvtier",
-		".",
-	)
+	buildah("build", "--isolation=chroot", "--build-context", "build="+dir+"/build",
+		"-f", "Dockerfile", "-t", "kvtier", ".")
 
 	var details struct {
 		OCIv1 struct{ Config json.RawMessage }
@@ -100,7 +91,10 @@ func buildImage(t *testing.T) *image {
 		t.Errorf("the image runs as root: %s", details.OCIv1.Config)
 	}
 
-	t.Logf("image size: %s", strings.Fields(run(t, "du", "-s", "--apparent-size", "--block-size=MB", img.rootfs))[0])
+	t.Logf(
+		"image size: %s",
+		strings.Fields(mustRun(t, "du", "-s", "--apparent-size", "--block-size=MB", img.rootfs))[0],
+	)
 	return img
 }
 
@@ -122,13 +116,13 @@ type pod struct {
 
 // prepareVolumes creates and fills the pod's volumes, runs its init containers' commands, and
 // returns the directory of each volume.
-func (s *machine) prepareVolumes(t *testing.T, spec *podSpec) map[string]string {
+func (m *machine) prepareVolumes(t *testing.T, spec *podSpec) map[string]string {
 	dirs := map[string]string{}
 	for _, v := range spec.Volumes {
 		dir := t.TempDir()
 		switch {
 		case v.HostPath != nil:
-			dir = filepath.Join(s.dir, v.HostPath.Path)
+			dir = filepath.Join(m.dir, v.HostPath.Path)
 		case v.ConfigMap != nil:
 			for name, text := range kubectlGet[struct{ Data map[string]string }](t, "configmap/"+v.ConfigMap.Name).Data {
 				writeFile(t, filepath.Join(dir, name), []byte(text), 0o644)
@@ -137,7 +131,7 @@ func (s *machine) prepareVolumes(t *testing.T, spec *podSpec) map[string]string 
 			for name, data := range kubectlGet[struct{ Data map[string][]byte }](t, "secret/"+v.Secret.SecretName).Data {
 				writeFile(t, filepath.Join(dir, name), data, v.Secret.DefaultMode)
 			}
-			run(t, "chgrp", "-R", fmt.Sprint(spec.SecurityContext.RunAsGroup), dir)
+			mustRun(t, "chgrp", "-R", fmt.Sprint(spec.SecurityContext.RunAsGroup), dir)
 		}
 
 		if err := os.MkdirAll(dir, 0o755); err != nil {
@@ -146,28 +140,28 @@ func (s *machine) prepareVolumes(t *testing.T, spec *podSpec) map[string]string 
 		dirs[v.Name] = dir
 	}
 
-	// The init container's image is not available, so run its command here.
+	// The init container's image is not available, so run its command on this machine, with each
+	// mount path replaced by the volume's directory.
 	for _, c := range spec.InitContainers {
 		var paths []string
-		for _, m := range c.VolumeMounts {
-			paths = append(paths, m.MountPath, dirs[m.Name])
+		for _, mount := range c.VolumeMounts {
+			paths = append(paths, mount.MountPath, dirs[mount.Name])
 		}
-		command := strings.Fields(
-			strings.NewReplacer(paths...).Replace(strings.Join(append(c.Command, c.Args...), " ")),
-		)
-		run(t, command[0], command[1:]...)
+		line := strings.Join(append(c.Command, c.Args...), " ")
+		command := strings.Fields(strings.NewReplacer(paths...).Replace(line))
+		mustRun(t, command[0], command[1:]...)
 	}
 	return dirs
 }
 
 // startPod runs the workload's first container with crun.
-func (s *machine) startPod(t *testing.T, w workload) *pod {
+func (m *machine) startPod(t *testing.T, w workload) *pod {
 	spec := &w.Spec.Template.Spec
 	c := spec.Containers[0]
 
 	// Build the environment, and expand $(NAME) references in the arguments.
-	fields := map[string]string{"spec.nodeName": s.name, "status.podIP": s.ip}
-	env := append([]string{}, s.image.config.Env...)
+	fields := map[string]string{"spec.nodeName": m.name, "status.podIP": m.ip}
+	env := append([]string{}, m.image.config.Env...)
 	var references []string
 	for _, e := range c.Env {
 		value := e.Value + fields[e.ValueFrom.FieldRef.FieldPath]
@@ -176,9 +170,9 @@ func (s *machine) startPod(t *testing.T, w workload) *pod {
 	}
 
 	// The console listens on a pod's own loopback address, but these pods share the host's.
-	env = append(env, "KVTIER_HTTPS_LISTEN="+s.ip+":7447")
+	env = append(env, "KVTIER_HTTPS_LISTEN="+m.ip+":7447")
 
-	args := append([]string{}, s.image.config.Entrypoint...)
+	args := append([]string{}, m.image.config.Entrypoint...)
 	for _, arg := range c.Args {
 		args = append(args, strings.NewReplacer(references...).Replace(arg))
 	}
@@ -191,20 +185,21 @@ func (s *machine) startPod(t *testing.T, w workload) *pod {
 	mounts := []object{
 		{"type": "proc", "source": "proc", "destination": "/proc"},
 		{"type": "tmpfs", "source": "tmpfs", "destination": "/dev"},
-		bind(s.hosts, "/etc/hosts", "ro"),
+		bind(m.hosts, "/etc/hosts", "ro"),
 	}
-	volumes := s.prepareVolumes(t, spec)
-	for _, m := range c.VolumeMounts {
-		mounts = append(
-			mounts,
-			bind(volumes[m.Name], m.MountPath, map[bool]string{true: "ro", false: "rw"}[m.ReadOnly]),
-		)
+	volumes := m.prepareVolumes(t, spec)
+	for _, mount := range c.VolumeMounts {
+		mode := "rw"
+		if mount.ReadOnly {
+			mode = "ro"
+		}
+		mounts = append(mounts, bind(volumes[mount.Name], mount.MountPath, mode))
 	}
 
 	user := spec.SecurityContext
 	config, err := json.Marshal(object{
 		"ociVersion": "1.0.2",
-		"root":       object{"path": s.image.rootfs, "readonly": true},
+		"root":       object{"path": m.image.rootfs, "readonly": true},
 		"mounts":     mounts,
 		"linux":      object{"namespaces": []object{{"type": "pid"}, {"type": "mount"}, {"type": "ipc"}}},
 		"process": object{
@@ -218,8 +213,9 @@ func (s *machine) startPod(t *testing.T, w workload) *pod {
 	bundle := t.TempDir()
 	writeFile(t, bundle+"/config.json", config, 0o600)
 
-	// crun refuses hosts that mount both cgroup versions, so hide the second in a private namespace.
-	p := &pod{id: "kvtier-test-" + rand.Text(), machine: s, container: c}
+	// crun refuses hosts that mount both cgroup versions, so unmount cgroup v2 in a private
+	// namespace.
+	p := &pod{id: "kvtier-test-" + rand.Text(), machine: m, container: c}
 	const script = `umount /sys/fs/cgroup/unified 2>/dev/null; exec crun --cgroup-manager=disabled run --bundle "$0" "$1"`
 	p.process = startProcess(t, "unshare", "--mount", "sh", "-c", script, bundle, p.id)
 	t.Cleanup(func() { exec.Command("crun", "--cgroup-manager=disabled", "delete", "--force", p.id).Run() })
@@ -228,7 +224,7 @@ func (s *machine) startPod(t *testing.T, w workload) *pod {
 
 // stop sends SIGTERM and waits for a clean exit.
 func (p *pod) stop(t *testing.T) {
-	run(t, "crun", "--cgroup-manager=disabled", "kill", p.id, "TERM")
+	mustRun(t, "crun", "--cgroup-manager=disabled", "kill", p.id, "TERM")
 	if <-p.exited; p.err != nil {
 		t.Fatalf("the pod on %s ended with %v", p.machine.name, p.err)
 	}

@@ -61,6 +61,7 @@ class Node:
         self._process: subprocess.Popen[str] | None = None
 
     def start(self) -> None:
+        """Start the daemon, wait for its ready line and record the addresses that it reports."""
         env = {k: v for k, v in os.environ.items() if not k.startswith("KVTIER_")}
         self._process = subprocess.Popen(self._args, stdout=subprocess.PIPE, text=True, env=env)
         assert self._process.stdout is not None
@@ -74,8 +75,8 @@ class Node:
     def claims_of(self, other: Node) -> int:
         """Return how many blocks this node's directory replica lists for another node, or 0 if unknown."""
         command = [self._args[0], "nodes", f"--socket={self.socket}", "--output=json"]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_SECONDS)
-        nodes = json.loads(done.stdout)["nodes"] if done.returncode == 0 else []
+        process = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_SECONDS)
+        nodes = json.loads(process.stdout)["nodes"] if process.returncode == 0 else []
         return sum(node["claims"] for node in nodes if node["name"] == other.name)
 
     def stop(self) -> None:
@@ -113,7 +114,7 @@ class Table:
 
     def __init__(self, baseline: list[Result]) -> None:
         """Start the table with the results of runs without a cache."""
-        self._want = baseline[0].tokens
+        self._want_tokens = baseline[0].tokens
         self._rows: list[tuple[str, int, float, bool]] = []
         self._problems: list[str] = []
         self.add("baseline: recompute, no cache", baseline, 0)
@@ -122,9 +123,9 @@ class Table:
         """Add a row with the median of results, and record a problem if tokens or hits are unexpected."""
         hit = min(got.hit for got in results)
         seconds = statistics.median(got.seconds for got in results)
-        same = all(got.tokens == self._want for got in results)
-        self._rows.append((name, hit, seconds, same))
-        if not same:
+        same_tokens = all(got.tokens == self._want_tokens for got in results)
+        self._rows.append((name, hit, seconds, same_tokens))
+        if not same_tokens:
             self._problems.append(f"{name}: the generated tokens differ from those without a cache")
         if hit != want_hit:
             self._problems.append(f"{name}: {hit} tokens hit the cache, want {want_hit}")
@@ -133,9 +134,9 @@ class Table:
         """Print the table. Exit with an error if the output changed or an expected hit was missing."""
         print(f"\n{title}\n")
         print(f"{'':33} {'tokens hit':>10} {'first token':>12} {'vs baseline':>13}  same tokens")
-        for name, hit, seconds, same in self._rows:
+        for name, hit, seconds, same_tokens in self._rows:
             ratio = seconds / self._rows[0][2]
-            print(f"{name:33} {hit:10} {seconds * 1000:9.1f} ms {ratio:12.3f}x  {'yes' if same else 'NO'}")
+            print(f"{name:33} {hit:10} {seconds * 1000:9.1f} ms {ratio:12.3f}x  {'yes' if same_tokens else 'NO'}")
         sys.stdout.flush()
         if self._problems:
             sys.exit("\n".join(self._problems))

@@ -70,7 +70,7 @@ def main() -> None:
             deadline = time.monotonic() + 20
             while adapter.get_usage().total_bytes_used == 0 and time.monotonic() < deadline:
                 time.sleep(0.01)
-            print("stored the others: run it again")
+            print("stored the missing chunks; run the script again to find them")
     finally:
         manager.close()
 

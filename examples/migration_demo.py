@@ -27,7 +27,7 @@ from typing import Any
 from demo import Node, wait_until
 from model import NAME, checkpoint, long_prompt
 from proxy import Proxy, accepts_connections, reserve_address, site_config
-from vllm_demo import BLOCK, ENVIRONMENT
+from vllm_demo import BLOCK_TOKENS, ENVIRONMENT
 
 SESSION = "chat-42"
 DOCUMENT_TOKENS = 250  # precede the first question
@@ -60,7 +60,7 @@ class Engine:
         host, _, port = self.address.partition(":")
         args = [
             *(sys.executable, "-m", "vllm.entrypoints.openai.api_server", f"--model={weights}"),
-            *(f"--host={host}", f"--port={port}", f"--block-size={BLOCK}", f"--max-model-len={MAX_TOKENS}"),
+            *(f"--host={host}", f"--port={port}", f"--block-size={BLOCK_TOKENS}", f"--max-model-len={MAX_TOKENS}"),
             *("--dtype=float32", "--enforce-eager", "--enable-prompt-tokens-details"),
             *("--kv-transfer-config", json.dumps(transfer)),
         ]
@@ -136,8 +136,8 @@ class Conversation:
 
         wait_until("nginx to log the request", lambda: len(self._logged_engines()) > len(self.turns))
         engine = self._engines[self._logged_engines()[-1]]
-        earlier_blocks = len(self._history) // BLOCK if self.turns else 0
-        self.turns.append(Turn(event, engine, prompt, reply, cached, earlier_blocks - cached // BLOCK))
+        earlier_blocks = len(self._history) // BLOCK_TOKENS if self.turns else 0
+        self.turns.append(Turn(event, engine, prompt, reply, cached, earlier_blocks - cached // BLOCK_TOKENS))
         self._history = prompt + reply
         return self.turns[-1]
 
@@ -164,7 +164,8 @@ def run_conversation(chat: Conversation, binary: str) -> None:
 
 
 def report(turns: list[Turn], url: str) -> None:
-    """Compare each reply with an uncached one, which a fresh cache salt forces."""
+    """Compare each reply with an uncached one, print a table, and exit with an error on any problem."""
+    # A fresh cache salt makes a request miss the cache.
     print(f"\n{'':24} {'node':8} {'prompt':>6} {'cached':>7} {'blocks recomputed':>18}  same tokens")
     problems: list[str] = []
     for turn in turns:

@@ -23,7 +23,7 @@ from transformers.generation.streamers import BaseStreamer
 import kvtier
 from kvtier.transformers import PrefixCache
 
-BLOCK = 128
+BLOCK_TOKENS = 128
 NEW_TOKENS = 16
 
 
@@ -32,12 +32,12 @@ class FirstTokenTimer(BaseStreamer):
 
     def __init__(self) -> None:
         self._calls = 0
-        self.seconds = 0.0
+        self.first_token_time = 0.0
 
     def put(self, value: torch.Tensor) -> None:
         self._calls += 1
         if self._calls == 2:  # the first call delivers the prompt
-            self.seconds = time.perf_counter()
+            self.first_token_time = time.perf_counter()
 
     def end(self) -> None:
         pass
@@ -46,18 +46,18 @@ class FirstTokenTimer(BaseStreamer):
 def generate(model: Any, prefixes: PrefixCache | None, ids: torch.Tensor) -> Result:
     """Generate greedily, restoring the prefix first if prefixes is given. Nothing is saved."""
     start = time.perf_counter()
-    first = FirstTokenTimer()
+    timer = FirstTokenTimer()
     hit = prefixes.restore(ids) if prefixes is not None else None
     out = model.generate(
         ids,
         past_key_values=hit.cache if hit else None,
-        streamer=first,
+        streamer=timer,
         max_new_tokens=NEW_TOKENS,
         do_sample=False,
         eos_token_id=None,
         attention_mask=torch.ones_like(ids),
     )
-    return Result(out[0, ids.shape[1] :].tolist(), hit.tokens if hit else 0, first.seconds - start)
+    return Result(out[0, ids.shape[1] :].tolist(), hit.tokens if hit else 0, timer.first_token_time - start)
 
 
 def main() -> None:
@@ -79,7 +79,7 @@ def main() -> None:
             second.start()
             with kvtier.Client(second.socket, engine="demo", stall_timeout=30) as client:
                 client.wait_ready(WAIT_SECONDS)
-                remote = PrefixCache(client, model, block_tokens=BLOCK, fetch_timeout=60)
+                remote = PrefixCache(client, model, block_tokens=BLOCK_TOKENS, fetch_timeout=60)
                 hashes = remote.hashes(ids[0].tolist())
                 wait_for_blocks(client, client.register(remote.layout), hashes)
                 table.add("warm, from another node", [generate(model, remote, ids)], args.tokens)
@@ -87,7 +87,7 @@ def main() -> None:
             for node in (second, first):
                 if node is not None:
                     node.stop()
-    size = sum(part.page_bytes for part in remote.layout.parts) * (args.tokens // BLOCK)
+    size = sum(part.page_bytes for part in remote.layout.parts) * (args.tokens // BLOCK_TOKENS)
     table.show(f"transformers, {args.tokens + 1} tokens, {size / 2**20:.0f} MiB of keys and values")
 
 
@@ -96,7 +96,7 @@ def measure_one_node(
 ) -> Table:
     """Measure a recompute, a miss, a hit in RAM and, after a restart, a hit on NVMe."""
     table = Table([generate(model, None, ids) for _ in range(args.rounds)])
-    prefixes = PrefixCache(client, model, block_tokens=BLOCK, fetch_timeout=60)
+    prefixes = PrefixCache(client, model, block_tokens=BLOCK_TOKENS, fetch_timeout=60)
     table.add("cold: nothing stored", [generate(model, prefixes, ids)], 0)
     prefixes.generate(ids, max_new_tokens=1, do_sample=False)
     table.add("warm, from RAM", [generate(model, prefixes, ids) for _ in range(args.rounds)], args.tokens)

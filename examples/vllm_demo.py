@@ -20,7 +20,7 @@ from pathlib import Path
 from demo import Node, Result, Table, new_parser, wait_until
 from model import checkpoint, long_prompt
 
-BLOCK = 32
+BLOCK_TOKENS = 32
 NEW_TOKENS = 16
 ENVIRONMENT = {
     "VLLM_CPU_KVCACHE_SPACE": "1",
@@ -44,9 +44,9 @@ class Engine:
             skip_tokenizer_init=True,
             dtype="float32",
             enforce_eager=True,
-            block_size=BLOCK,
-            max_model_len=tokens + 2 * BLOCK,
-            max_num_batched_tokens=tokens + 2 * BLOCK,
+            block_size=BLOCK_TOKENS,
+            max_model_len=tokens + 2 * BLOCK_TOKENS,
+            max_num_batched_tokens=tokens + 2 * BLOCK_TOKENS,
             disable_log_stats=False,  # needed for first_token_latency
             kv_transfer_config={
                 "kv_connector": "KvtierConnector",
@@ -71,9 +71,9 @@ class Engine:
         hit = int(out.num_cached_tokens or 0)
         return Result(list(out.outputs[0].token_ids), hit, out.metrics.first_token_latency)
 
-    def wait_for(self, prompt: list[int]) -> None:
+    def wait_for_hit(self, prompt: list[int]) -> None:
         """Wait until the engine is connected and the prompt is a full hit."""
-        wait_until("a hit", lambda: self.generate(prompt).hit == (len(prompt) - 1) // BLOCK * BLOCK)
+        wait_until("a hit", lambda: self.generate(prompt).hit == (len(prompt) - 1) // BLOCK_TOKENS * BLOCK_TOKENS)
 
     def close(self) -> None:
         self.llm.llm_engine.engine_core.shutdown()
@@ -84,10 +84,10 @@ def random_prompt(tokens: int, seed: int) -> list[int]:
 
 
 def main() -> None:
-    options = new_parser(__doc__)
+    parser = new_parser(__doc__)
     # The script runs itself with this hidden flag to start the second node's engine.
-    options.add_argument("--second", metavar="SOCKET", help=argparse.SUPPRESS)
-    args = options.parse_args()
+    parser.add_argument("--second", metavar="SOCKET", help=argparse.SUPPRESS)
+    args = parser.parse_args()
     weights = checkpoint(args.model)
     if args.second:
         measure_second_node(args, weights)
@@ -102,7 +102,7 @@ def main() -> None:
             table = measure_one_node(args, engine, first, prompt)
             nodes.append(Node(args.kvtier, Path(directory), "second", join=first.peer_address))
             nodes[1].start()
-            wait_until("the directory to replicate", lambda: nodes[1].claims_of(first) > args.tokens // BLOCK)
+            wait_until("the directory to replicate", lambda: nodes[1].claims_of(first) > args.tokens // BLOCK_TOKENS)
             script = [sys.executable, __file__, weights, f"--tokens={args.tokens}", f"--second={nodes[1].socket}"]
             done = subprocess.run(script, stdout=subprocess.PIPE, text=True, timeout=600, check=True)
             remote = Result(*json.loads(done.stdout.splitlines()[-1]))
@@ -118,16 +118,16 @@ def measure_one_node(args: argparse.Namespace, engine: Engine, node: Node, promp
     """Measure a recompute, a miss, a hit in RAM and, after a restart, a hit on NVMe."""
     # A hit on this short prompt shows that the engine has connected. The baseline runs before the
     # node starts.
-    probe = random_prompt(BLOCK + 1, seed=2)
+    probe = random_prompt(BLOCK_TOKENS + 1, seed=2)
     table = Table([engine.generate(prompt) for _ in range(args.rounds)])
     node.start()
-    engine.wait_for(probe)
+    engine.wait_for_hit(probe)
     table.add("cold: nothing stored", [engine.generate(prompt)], 0)
-    engine.wait_for(prompt)
+    engine.wait_for_hit(prompt)
     table.add("warm, from RAM", [engine.generate(prompt) for _ in range(args.rounds)], args.tokens)
     node.stop()
     node.start()
-    engine.wait_for(probe)
+    engine.wait_for_hit(probe)
     table.add("warm, from NVMe, node restarted", [engine.generate(prompt)], args.tokens)
     return table
 
@@ -136,7 +136,7 @@ def measure_second_node(args: argparse.Namespace, weights: str) -> None:
     """Print the result from an engine and a node that have never seen the prompt."""
     engine = Engine(weights, args.second, args.tokens)
     engine.generate(random_prompt(args.tokens + 1, seed=3))  # an engine's first request is slower
-    engine.wait_for(random_prompt(BLOCK + 1, seed=2))
+    engine.wait_for_hit(random_prompt(BLOCK_TOKENS + 1, seed=2))
     remote = engine.generate(long_prompt(weights, args.tokens + 1))
     engine.close()
     print(json.dumps(remote))

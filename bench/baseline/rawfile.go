@@ -49,9 +49,9 @@ func NewRawFile(path string, bytes int64, chunk []byte) (*RawFile, error) {
 }
 
 // Write writes src at the given offset, one page per call from concurrent writers, and then syncs.
-func (r *RawFile) Write(src []byte, offset int64, page, writers int) error {
-	err := harness.Parallel(writers, len(src)/page, func(_, i int) error {
-		_, err := r.File.WriteAt(src[i*page:][:page], offset+int64(i*page))
+func (r *RawFile) Write(src []byte, offset int64, pageBytes, writers int) error {
+	err := harness.Parallel(writers, len(src)/pageBytes, func(_, i int) error {
+		_, err := r.File.WriteAt(src[i*pageBytes:][:pageBytes], offset+int64(i*pageBytes))
 		return err
 	})
 	return errors.Join(err, unix.Fdatasync(int(r.File.Fd())))
@@ -71,7 +71,7 @@ func DropCaches(dir string) (cached int64, err error) {
 		}
 		defer f.Close()
 
-		n, err := dropFile(f)
+		n, err := dropFileCache(f)
 		if cached >= 0 {
 			cached += n
 		}
@@ -83,9 +83,9 @@ func DropCaches(dir string) (cached int64, err error) {
 	return cached, err
 }
 
-// dropFile syncs f and evicts it from the page cache. It returns the bytes still cached, or -1 if
-// that is unknown.
-func dropFile(f *os.File) (int64, error) {
+// dropFileCache syncs f and evicts it from the page cache. It returns the bytes still cached, or -1
+// if that is unknown.
+func dropFileCache(f *os.File) (int64, error) {
 	fd := int(f.Fd())
 	if err := unix.Fdatasync(fd); err != nil && !errors.Is(err, unix.EINVAL) {
 		return 0, err

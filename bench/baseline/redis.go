@@ -143,6 +143,6 @@ func (r *Redis) readValue(dst []byte) (int, error) {
 	if _, err := io.ReadFull(r.in, dst[:n]); err != nil {
 		return 0, err
 	}
-	_, err = r.in.Discard(2)
+	_, err = r.in.Discard(len("\r\n"))
 	return n, err
 }

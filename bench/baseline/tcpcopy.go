@@ -135,6 +135,7 @@ func (s *copyStream) connect(ctx context.Context, useTLS bool) error {
 
 // Run copies the data once. After an error, the copy can only be closed.
 func (t *TCPCopy) Run() error {
+	// Each stream needs two concurrent tasks: even indexes send and odd indexes receive.
 	return harness.Parallel(2*len(t.streams), 2*len(t.streams), func(_, i int) (err error) {
 		s := t.streams[i/2]
 		if i%2 == 0 {

@@ -1,7 +1,7 @@
 // Package capacity predicts the hit rate and the GPU time saved by caches of various sizes.
 //
 // It replays a trace through the real eviction policies, without page data. Each node has a RAM
-// and a disk level, which see the same requests and evict independently, as in the daemon. Disks are
+// and a disk tier, which see the same requests and evict independently, as in the daemon. Disks are
 // assumed to keep up; a Point's Stages show whether they would. The engines' own prefix caches are
 // not modelled, so some of the predicted hits would also have been hits without kvtier.
 package capacity
@@ -85,7 +85,7 @@ type Report struct {
 	Smallest *Point `json:"smallest"`
 }
 
-// maxParallel bounds the memory of a sweep.
+// maxParallel limits the number of concurrent simulations, to bound the memory of a sweep.
 const maxParallel = 4
 
 // Sweep simulates every size. It calls progress after each, never concurrently.
@@ -99,7 +99,7 @@ func Sweep(ctx context.Context, cfg Config, progress func(done, total int64)) (*
 	report := &Report{
 		Trace:         cfg.TraceName,
 		Requests:      len(cfg.Requests),
-		Seconds:       cfg.seconds(),
+		Seconds:       cfg.traceSeconds(),
 		Assumptions:   cfg.Assumptions,
 		BestHitRate:   best.TokenHitRate(),
 		TargetHitRate: cfg.TargetHitRate,
@@ -134,15 +134,15 @@ func Sweep(ctx context.Context, cfg Config, progress func(done, total int64)) (*
 	}
 
 	// The points are sorted by RAM and then by NVMe, so the first match is the smallest.
-	reaches := func(p Point) bool { return cfg.TargetHitRate > 0 && p.HitRate >= cfg.TargetHitRate }
-	if i := slices.IndexFunc(report.Points, reaches); i >= 0 {
+	reachesTarget := func(p Point) bool { return cfg.TargetHitRate > 0 && p.HitRate >= cfg.TargetHitRate }
+	if i := slices.IndexFunc(report.Points, reachesTarget); i >= 0 {
 		report.Smallest = &report.Points[i]
 	}
 	return report, nil
 }
 
-// seconds returns the duration of the trace.
-func (c *Config) seconds() float64 {
+// traceSeconds returns the duration of the trace.
+func (c *Config) traceSeconds() float64 {
 	return (c.Requests[len(c.Requests)-1].Timestamp - c.Requests[0].Timestamp) / 1000
 }
 
@@ -171,6 +171,7 @@ func (c *Config) predict(p *Point) error {
 	}
 	p.HitRate, p.BlockHitRate = result.TokenHitRate(), result.HitRate()
 
+	// Convert the blocks that each stage moves into the time for which it is busy.
 	seconds := func(blocks, bytesPerSecond int64) float64 {
 		return float64(blocks) * float64(blockBytes) / float64(bytesPerSecond)
 	}
@@ -195,8 +196,8 @@ func (c *Config) predict(p *Point) error {
 	}
 	busiest := slices.MaxFunc(p.Stages, func(a, b Stage) int { return cmp.Compare(a.Utilization, b.Utilization) })
 	perNodeSecond := 0.0
-	if c.seconds() > 0 {
-		perNodeSecond = 1 / (c.seconds() * float64(c.Nodes))
+	if c.traceSeconds() > 0 {
+		perNodeSecond = 1 / (c.traceSeconds() * float64(c.Nodes))
 	}
 	for i := range p.Stages {
 		p.Stages[i].Utilization *= perNodeSecond

@@ -12,8 +12,8 @@ import (
 // modelConfig is a Hugging Face config.json. Model families use different keys for the same thing.
 type modelConfig map[string]any
 
-// number returns the first of the keys that holds a plausible positive number, or 0.
-func (c modelConfig) number(keys ...string) int64 {
+// firstNumber returns the first of the keys that holds a plausible positive number, or 0.
+func (c modelConfig) firstNumber(keys ...string) int64 {
 	for _, key := range keys {
 		if n, _ := c[key].(float64); n >= 1 && n <= 1<<18 {
 			return int64(n)
@@ -22,8 +22,8 @@ func (c modelConfig) number(keys ...string) int64 {
 	return 0
 }
 
-// text returns the string stored under key, or "" if there is none.
-func (c modelConfig) text(key string) string {
+// stringValue returns the string stored under key, or "" if there is none.
+func (c modelConfig) stringValue(key string) string {
 	s, _ := c[key].(string)
 	return s
 }
@@ -40,7 +40,7 @@ func (c modelConfig) languageModel() modelConfig {
 
 // attentionLayers returns the number of layers that store keys and values for every token.
 func (c modelConfig) attentionLayers() int64 {
-	layers := c.number("num_hidden_layers", "num_layers", "n_layer", "n_layers")
+	layers := c.firstNumber("num_hidden_layers", "num_layers", "n_layer", "n_layers")
 
 	// Hybrid models list their layers, or give the interval between attention layers.
 	if types, _ := c["layer_types"].([]any); len(types) > 0 {
@@ -48,30 +48,30 @@ func (c modelConfig) attentionLayers() int64 {
 			name, _ := kind.(string)
 			return !strings.HasSuffix(name, "attention") || name == "linear_attention"
 		})))
-	} else if pattern := c.text("hybrid_override_pattern"); pattern != "" {
+	} else if pattern := c.stringValue("hybrid_override_pattern"); pattern != "" {
 		layers = int64(strings.Count(pattern, "*"))
-	} else if interval := c.number("full_attention_interval", "attn_layer_period"); interval > 0 {
+	} else if interval := c.firstNumber("full_attention_interval", "attn_layer_period"); interval > 0 {
 		layers /= interval
 	}
-	return layers - c.number("num_kv_shared_layers")
+	return layers - c.firstNumber("num_kv_shared_layers")
 }
 
 // valuesPerLayer returns how many values one layer stores for one token.
 func (c modelConfig) valuesPerLayer() int64 {
 	// Multi-head latent attention caches one vector instead of keys and values.
-	if rank := c.number("kv_lora_rank"); rank > 0 {
-		return rank + c.number("qk_rope_head_dim")
+	if rank := c.firstNumber("kv_lora_rank"); rank > 0 {
+		return rank + c.firstNumber("qk_rope_head_dim")
 	}
 
-	heads := c.number("num_attention_heads", "n_head", "n_heads")
-	kvHeads := cmp.Or(c.number("num_key_value_heads", "num_kv_heads", "multi_query_group_num"), heads)
+	heads := c.firstNumber("num_attention_heads", "n_head", "n_heads")
+	kvHeads := cmp.Or(c.firstNumber("num_key_value_heads", "num_kv_heads", "multi_query_group_num"), heads)
 	if c["multi_query"] == true && c["new_decoder_architecture"] != true {
 		kvHeads = 1
 	}
 
-	headDim := c.number("head_dim", "attention_head_dim", "kv_channels")
+	headDim := c.firstNumber("head_dim", "attention_head_dim", "kv_channels")
 	if headDim == 0 && heads > 0 {
-		headDim = c.number("hidden_size", "n_embd", "d_model") / heads
+		headDim = c.firstNumber("hidden_size", "n_embd", "d_model") / heads
 	}
 	return 2 * kvHeads * headDim
 }
@@ -80,7 +80,8 @@ func (c modelConfig) valuesPerLayer() int64 {
 // that a Hugging Face config.json describes. kvDType overrides the model's data type unless it is ""
 // or "auto".
 //
-// Sliding-window layers count, because engines save their pages for every block. Recurrent state does not.
+// Sliding-window layers count, because engines save their pages for every block. The state of
+// recurrent layers does not count.
 func BytesPerToken(configJSON []byte, kvDType string) (int64, error) {
 	var outer modelConfig
 	if err := json.Unmarshal(configJSON, &outer); err != nil {
@@ -89,7 +90,12 @@ func BytesPerToken(configJSON []byte, kvDType string) (int64, error) {
 	c := outer.languageModel()
 
 	if kvDType == "" || kvDType == "auto" {
-		kvDType = cmp.Or(c.text("dtype"), c.text("torch_dtype"), outer.text("dtype"), outer.text("torch_dtype"))
+		kvDType = cmp.Or(
+			c.stringValue("dtype"),
+			c.stringValue("torch_dtype"),
+			outer.stringValue("dtype"),
+			outer.stringValue("torch_dtype"),
+		)
 	}
 	valueBytes, err := dtypeBytes(cmp.Or(kvDType, "bfloat16"))
 	if err != nil {

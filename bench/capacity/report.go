@@ -14,10 +14,10 @@ import (
 	"github.com/kvtier/kvtier/paging/units"
 )
 
-func percent(fraction float64) string { return fmt.Sprintf("%.1f%%", 100*fraction) }
+func formatPercent(fraction float64) string { return fmt.Sprintf("%.1f%%", 100*fraction) }
 
-// duration converts seconds to a Duration that is rounded for display.
-func duration(seconds float64) time.Duration {
+// roundedDuration converts seconds to a Duration that is rounded for display.
+func roundedDuration(seconds float64) time.Duration {
 	d := time.Duration(seconds * float64(time.Second))
 	if d < 10*time.Second {
 		return d.Round(time.Millisecond)
@@ -29,8 +29,13 @@ func duration(seconds float64) time.Duration {
 func (r *Report) Inputs() []string {
 	a := &r.Assumptions
 	return []string{
-		fmt.Sprintf("trace: %s, %d requests in %v, blocks of %d tokens", r.Trace, r.Requests, duration(r.Seconds),
-			a.BlockTokens),
+		fmt.Sprintf(
+			"trace: %s, %d requests in %v, blocks of %d tokens",
+			r.Trace,
+			r.Requests,
+			roundedDuration(r.Seconds),
+			a.BlockTokens,
+		),
 		fmt.Sprintf("model: %s per token, prefill at %.0f tokens/s per node", units.FormatBytes(a.BytesPerToken),
 			a.PrefillTokensPerSecond),
 		fmt.Sprintf("cluster: %s, %s routing, %s policy", units.Count(a.Nodes, "node"), a.Route, a.Policy),
@@ -56,8 +61,8 @@ func (r *Report) Rows() (rows [][]string) {
 		}
 
 		rows = append(rows, []string{
-			units.FormatBytes(p.RAMBytes), units.FormatBytes(p.NVMeBytes), percent(p.HitRate),
-			fmt.Sprintf("%v (%s)", duration(p.SavedSeconds), percent(p.SavedFraction)), writes, limit,
+			units.FormatBytes(p.RAMBytes), units.FormatBytes(p.NVMeBytes), formatPercent(p.HitRate),
+			fmt.Sprintf("%v (%s)", roundedDuration(p.SavedSeconds), formatPercent(p.SavedFraction)), writes, limit,
 		})
 	}
 	return rows
@@ -65,15 +70,15 @@ func (r *Report) Rows() (rows [][]string) {
 
 // Conclusion says which size reaches the target, or why none does.
 func (r *Report) Conclusion() string {
-	best := "the best possible hit rate for this trace is " + percent(r.BestHitRate)
-	target := percent(r.TargetHitRate)
+	best := "the best possible hit rate for this trace is " + formatPercent(r.BestHitRate)
+	target := formatPercent(r.TargetHitRate)
 	switch {
 	case r.TargetHitRate == 0:
 		return best
 	case r.Smallest != nil:
 		return fmt.Sprintf("smallest configuration that reaches %s: %s of RAM and %s of NVMe per node, with %s",
 			target, units.FormatBytes(r.Smallest.RAMBytes), units.FormatBytes(r.Smallest.NVMeBytes),
-			percent(r.Smallest.HitRate))
+			formatPercent(r.Smallest.HitRate))
 	case r.TargetHitRate > r.BestHitRate:
 		return fmt.Sprintf("no cache can reach %s: %s", target, best)
 	}

@@ -70,8 +70,8 @@ type chatLoad struct {
 	engines   []*client.Client // by node
 	namespace paging.NamespaceID
 
-	conversations [conversationsInUse]conversation
-	started       int // conversations so far
+	conversations        [conversationsInUse]conversation
+	conversationsStarted int // conversations so far
 }
 
 // openChatLoad connects an engine for model m to each node.
@@ -105,7 +105,7 @@ func (l *chatLoad) close() {
 
 // run plays turns, and now and then migrates a session, until ctx ends.
 func (l *chatLoad) run(ctx context.Context, onError func(error)) {
-	var migrations sync.WaitGroup // they never overlap: the deadline is shorter than the interval
+	var migrations sync.WaitGroup // at most one runs, as its timeout is below migrationInterval
 	defer migrations.Wait()
 
 	var lastReport time.Time
@@ -125,7 +125,7 @@ func (l *chatLoad) run(ctx context.Context, onError func(error)) {
 				lastReport = time.Now()
 				onError(fmt.Errorf("a request for %s failed on %s: %w", l.model.name, l.nodes[c.node].Name, err))
 			}
-			c.session = "" // its node may be drained or dead, so start another one
+			c.session = "" // the session's node may be drained or dead, so start a new conversation
 			continue
 		}
 
@@ -157,8 +157,11 @@ func (l *chatLoad) playTurn(ctx context.Context, c *conversation) error {
 
 	// Every conversation starts with the same system prompt, which gives them a shared prefix.
 	if c.session == "" {
-		l.started++
-		*c = conversation{session: fmt.Sprintf("%s-%04d", l.model.sessionPrefix, l.started), node: rand.N(len(l.nodes))}
+		l.conversationsStarted++
+		*c = conversation{
+			session: fmt.Sprintf("%s-%04d", l.model.sessionPrefix, l.conversationsStarted),
+			node:    rand.N(len(l.nodes)),
+		}
 		for i := range l.model.promptBlocks {
 			c.hashes = append(c.hashes, workload.TraceBlock(uint64(i)))
 		}

@@ -123,7 +123,7 @@ func newClusterReport(standalone, clustered *bench.ClusterRun, elapsed time.Dura
 
 // Rows implements Report.
 func (r *ClusterReport) Rows() []report.Row {
-	single := r.ReplayReport.Rows()
+	replayRows := r.ReplayReport.Rows()
 	rows := []report.Row{
 		report.NewRow("nodes", fmt.Sprint(r.Nodes), "local cluster with random request routing"),
 		report.NewRow(
@@ -153,13 +153,13 @@ func (r *ClusterReport) Rows() []report.Row {
 	}
 
 	// Reuse the single-node rows, replacing the kill count with one row per outage.
-	from := slices.IndexFunc(single, func(row report.Row) bool { return row.Name == "stored" })
-	to := slices.IndexFunc(single, func(row report.Row) bool { return row.Name == "kills (SIGKILL)" })
+	from := slices.IndexFunc(replayRows, func(row report.Row) bool { return row.Name == "stored" })
+	to := slices.IndexFunc(replayRows, func(row report.Row) bool { return row.Name == "kills (SIGKILL)" })
 	if to < 0 {
-		to = len(single) - 1
+		to = len(replayRows) - 1
 	}
 
-	rows = append(rows, single[from:to]...)
+	rows = append(rows, replayRows[from:to]...)
 	for _, o := range r.Outages {
 		name := "node killed (SIGKILL)"
 		if o.Leader {
@@ -178,7 +178,7 @@ func (r *ClusterReport) Rows() []report.Row {
 	}
 
 	rows = append(rows, report.NewRow("served during outages", fmt.Sprint(r.ServedDuringOutage), "requests"))
-	for _, row := range single[to:] {
+	for _, row := range replayRows[to:] {
 		if row.Name != "kills (SIGKILL)" {
 			rows = append(rows, row)
 		}

@@ -28,11 +28,11 @@ import (
 // fileKind is a kind of file that a node writes.
 type fileKind struct {
 	glob         string // relative to the node's directory
-	empty        bool   // the file has no contents, so it can only be deleted
+	isEmpty      bool   // the file has no contents, so it can only be deleted
 	wantsRebuild bool   // damage makes the node rebuild its directory replica
 
 	// If set, damage stops the node with an error that contains remedy followed by the path of
-	// clearDir. The test then empties that directory.
+	// clearDir. The test then empties that directory and starts the node again.
 	remedy, clearDir string
 }
 
@@ -53,9 +53,9 @@ func fileKinds() []fileKind {
 		{glob: "data/directory/snapshots/*/state.bin", wantsRebuild: true},
 		{glob: "data/nvme/FORMAT", remedy: "remove the contents of ", clearDir: "data/nvme"},
 		{glob: "data/nvme/OWNER"},
-		{glob: "data/nvme/LOCK", empty: true},
+		{glob: "data/nvme/LOCK", isEmpty: true},
 		{glob: "data/nvme/segments/*.seg"},
-		{glob: "*.sock.lock", empty: true},
+		{glob: "*.sock.lock", isEmpty: true},
 	}
 	for _, database := range []string{"data/sessions/", "data/nvme/index/"} {
 		kinds = append(kinds,
@@ -63,8 +63,8 @@ func fileKinds() []fileKind {
 			fileKind{glob: database + "*.log"},
 			fileKind{glob: database + "MANIFEST-*"},
 			fileKind{glob: database + "OPTIONS-*"},
-			fileKind{glob: database + "marker.manifest.*", empty: true},
-			fileKind{glob: database + "marker.format-version.*", empty: true})
+			fileKind{glob: database + "marker.manifest.*", isEmpty: true},
+			fileKind{glob: database + "marker.format-version.*", isEmpty: true})
 	}
 	return kinds
 }
@@ -120,7 +120,7 @@ func TestCorruptionMatrix(t *testing.T) {
 		for _, fault := range fileFaults {
 			for offset, role := range []string{"the leader", "a follower"} {
 				name := fmt.Sprintf("%s %s on %s", kind.glob, fault.name, role)
-				applicable := !kind.empty || fault.name == "deleted"
+				applicable := !kind.isEmpty || fault.name == "deleted"
 				selected := !testing.Short() || slices.Contains(shortCases, name)
 				if !applicable || !selected {
 					continue
@@ -162,7 +162,7 @@ func (c *sessionCluster) damageAndRestart(victim int, kind fileKind, damage func
 	for _, path := range paths {
 		contents, err := os.ReadFile(path)
 		c.must(err)
-		if used := bytes.TrimRight(contents, "\x00"); len(used) > 0 || kind.empty {
+		if used := bytes.TrimRight(contents, "\x00"); len(used) > 0 || kind.isEmpty {
 			c.must(damage(path, used))
 			damaged++
 		}
@@ -190,10 +190,13 @@ func (c *sessionCluster) damageAndRestart(victim int, kind fileKind, damage func
 
 	c.awaitHealthy()
 	c.checkOwners()
+
+	// Recent blocks of any session may miss, but must not have wrong contents.
 	for _, chain := range c.chains {
 		c.countHits(victim, chain[max(0, len(chain)-16*blocksPerRound):])
 	}
 
+	// The replica must be rebuilt, and its old copy quarantined, only after damage to its own files.
 	// A flip can land in padding, which is harmless. The other faults always lose data.
 	status, err := c.Status(c.t.Context(), victim)
 	c.must(err)
@@ -268,9 +271,8 @@ func TestLostQuorumProcedure(t *testing.T) {
 	c.must(c.start(2))
 	for i, node := range c.Nodes[:2] {
 		data := filepath.Join(node.Config.Dir, "data")
-		c.must(
-			errors.Join(os.Remove(filepath.Join(data, "cluster.json")), os.RemoveAll(filepath.Join(data, "directory"))),
-		)
+		c.must(os.Remove(filepath.Join(data, "cluster.json")))
+		c.must(os.RemoveAll(filepath.Join(data, "directory")))
 		node.Config.Args = slices.DeleteFunc(node.Config.Args, func(arg string) bool { return arg == "--bootstrap" })
 		node.Config.SetFlags("--join", survivor.Daemon.ReadyField("peers"))
 		c.must(c.start(i))
@@ -390,34 +392,35 @@ func (c *sessionCluster) awaitHealthy() (leader int) {
 	ctx, cancel := context.WithTimeout(c.t.Context(), repairTimeout)
 	defer cancel()
 
-	var target uint64
-	var last *admin.Status
+	var targetIndex uint64
+	var lastStatus *admin.Status
 	err := harness.Poll(ctx, func() (bool, error) {
 		leader = -1
-		lowest, highest := ^uint64(0), uint64(0)
+		minApplied, maxApplied := ^uint64(0), uint64(0)
 		for i := range c.Nodes {
 			s, err := c.Status(ctx, i)
 			if err != nil || s.Cluster == nil {
 				return false, nil //nolint:nilerr // a busy node may time out, or may not have joined yet
 			}
-			last = s
+			lastStatus = s
 			allVote := s.Cluster.Voter && s.Cluster.Voters == 3 && s.Cluster.Replicas == 3
 			if len(s.Problems) > 0 || !allVote {
 				return false, nil
 			}
 
-			lowest, highest = min(lowest, s.Cluster.AppliedIndex), max(highest, s.Cluster.AppliedIndex)
+			minApplied, maxApplied = min(minApplied, s.Cluster.AppliedIndex), max(maxApplied, s.Cluster.AppliedIndex)
 			if s.Cluster.Role == "leader" {
 				leader = i
 			}
 		}
 
-		// Even the leader may still be replaying its log.
-		target = cmp.Or(target, highest)
-		return leader >= 0 && target > 0 && lowest >= target, nil
+		// Even the leader may still be replaying its log, so wait for every node to reach the
+		// highest index seen when all nodes first were voters.
+		targetIndex = cmp.Or(targetIndex, maxApplied)
+		return leader >= 0 && targetIndex > 0 && minApplied >= targetIndex, nil
 	})
-	if err != nil && last != nil {
-		c.t.Fatalf("the cluster is not healthy: %q, %+v", last.Problems, last.Cluster)
+	if err != nil && lastStatus != nil {
+		c.t.Fatalf("the cluster is not healthy: %q, %+v", lastStatus.Problems, lastStatus.Cluster)
 	}
 	c.must(err)
 	return leader
@@ -462,7 +465,7 @@ func (c *sessionCluster) appendToAllSessions() {
 		c.must(harness.Poll(ctx, func() (bool, error) {
 			session, err = engine.OpenSession(ctx, client.SessionOptions{Name: harness.NodeName(node), Namespace: ns})
 			if errors.Is(err, paging.ErrUnavailable) {
-				return false, nil // an election
+				return false, nil // retry during a leader election
 			}
 			return true, err
 		}))
@@ -478,12 +481,15 @@ func (c *sessionCluster) appendToAllSessions() {
 	a := c.admin(0)
 	testutil.EventuallyWithin(c.t, repairTimeout, "a backup of every session", func() bool {
 		sessions, _, err := a.Sessions(ctx, client.SessionFilter{})
-		lagging := func(s client.SessionInfo) bool { return s.BackupName == "" || s.Blocks != uint64(len(c.chains[0])) }
-		return err == nil && len(sessions) == len(c.chains) && !slices.ContainsFunc(sessions, lagging)
+		isLagging := func(s client.SessionInfo) bool {
+			return s.BackupName == "" || s.Blocks != uint64(len(c.chains[0]))
+		}
+		return err == nil && len(sessions) == len(c.chains) && !slices.ContainsFunc(sessions, isLagging)
 	})
 }
 
-// countHits fetches each block through a node, verifies those that hit, and returns their number.
+// countHits fetches each block through a node and returns the number of hits. It fails the test if
+// a hit has wrong contents.
 func (c *sessionCluster) countHits(node int, hashes []paging.BlockHash) (hits int) {
 	engine, ns := c.connect(node)
 	defer engine.Close()
@@ -521,10 +527,8 @@ func (c *sessionCluster) checkOwners() {
 			got = append(got, fmt.Sprint(s.Session, " ", s.OwnerName, " ", s.Epoch, " ", s.Blocks))
 		}
 		for i, chain := range c.chains {
-			want = append(
-				want,
-				fmt.Sprint(harness.NodeName(i), " ", harness.NodeName(i), " ", c.epoch, " ", len(chain)),
-			)
+			name := harness.NodeName(i) // of both the session and its owner
+			want = append(want, fmt.Sprint(name, " ", name, " ", c.epoch, " ", len(chain)))
 		}
 		if slices.Sort(got); !slices.Equal(got, want) {
 			c.t.Fatalf("%s lists sessions (name, owner, epoch, blocks) %q, want %q", harness.NodeName(node), got, want)

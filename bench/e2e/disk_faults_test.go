@@ -33,16 +33,18 @@ func mountDisk(t *testing.T, dir string) {
 		t.Fatal(err)
 	}
 
-	for _, args := range [][]string{{"mkfs.ext4", "-q", "-F", image},
-		{"mount", "-o", "loop,noatime", image, mountPoint}} {
-		if text, err := exec.Command(args[0], args[1:]...).CombinedOutput(); err != nil {
-			t.Skipf("cannot mount a loopback file system: %v: %v %s", args, err, text)
+	for _, args := range [][]string{
+		{"mkfs.ext4", "-q", "-F", image},
+		{"mount", "-o", "loop,noatime", image, mountPoint},
+	} {
+		if output, err := exec.Command(args[0], args[1:]...).CombinedOutput(); err != nil {
+			t.Skipf("cannot mount a loopback file system: %v: %v %s", args, err, output)
 		}
 	}
 
 	t.Cleanup(func() {
-		if text, err := exec.Command("umount", mountPoint).CombinedOutput(); err != nil {
-			t.Errorf("umount: %v %s", err, text)
+		if output, err := exec.Command("umount", mountPoint).CombinedOutput(); err != nil {
+			t.Errorf("umount: %v %s", err, output)
 		}
 	})
 
@@ -64,7 +66,7 @@ func (c *faultCluster) fillDisk(role bench.OutageTarget) (failover, recovery tim
 	// dd is expected to fail with ENOSPC.
 	_ = exec.CommandContext(c.t.Context(), "dd", "if=/dev/zero", "of="+filler, "bs=1M").Run()
 	failover = c.timeFailover(outage.Victim)
-	c.pause(faultDuration)
+	c.sleep(faultDuration)
 	c.must(os.Remove(filler))
 	return failover, c.timeRejoin(outage.Victim, outage)
 }
@@ -87,7 +89,7 @@ func (c *faultCluster) freezeDisk() (failover, recovery time.Duration) {
 	defer thaw() // a frozen file system would block cleanup
 
 	failover = c.timeFailover(outage.Victim)
-	c.pause(faultDuration)
+	c.sleep(faultDuration)
 	thaw()
 	return failover, c.timeRejoin(outage.Victim, outage)
 }
@@ -98,7 +100,7 @@ func TestClusterSurvivesDiskFaults(t *testing.T) {
 		t.Skip("requires KVTIER_TORTURE")
 	}
 
-	startFaultCluster(t, func(_ int, dir string) { mountDisk(t, dir) }).run([]fault{
+	startFaultCluster(t, func(_ int, dir string) { mountDisk(t, dir) }).runFaults([]fault{
 		{
 			name:   "disk of a follower full",
 			inject: func(c *faultCluster) (failover, recovery time.Duration) { return c.fillDisk(bench.TargetFollower) },

@@ -21,7 +21,7 @@ import (
 func drainFaults() []migrationFault {
 	return []migrationFault{
 		{
-			name: "SIGKILL of the leader", byDefault: true,
+			name: "SIGKILL of the leader", runsByDefault: true,
 			inject: func(c *faultCluster, _, _ int) { c.killAndRestart(c.leader()) },
 		},
 		{
@@ -33,7 +33,7 @@ func drainFaults() []migrationFault {
 			inject: func(c *faultCluster, _, target int) { c.killAndRestart(target) },
 		},
 		{
-			name: "link of the drained node cut for 12 s", byDefault: true, needsNetns: true,
+			name: "link of the drained node cut for 12 s", runsByDefault: true, needsNetns: true,
 			inject: func(c *faultCluster, drained, _ int) { c.cutLink(drained, 4*faultDuration) },
 		},
 		{
@@ -57,17 +57,20 @@ func (c *faultCluster) undrain(via, node int) {
 // drainWithFault drains a node that holds a session and unique blocks, injects f during the copy,
 // and retries until the drain completes. It returns the number of attempts and the time from the
 // end of the fault to completion.
-func (c *faultCluster) drainWithFault(number, node int, f migrationFault) (attempts int, recovery time.Duration) {
+func (c *faultCluster) drainWithFault(
+	sessionNumber, node int,
+	f migrationFault,
+) (attempts int, recovery time.Duration) {
 	ctx, cancel := context.WithTimeout(c.t.Context(), 3*bench.RecoveryTimeout)
 	defer cancel()
 
 	// Give the node a session and blocks that no other node holds.
-	other := (node + 1) % faultNodes
+	other := (node + 1) % faultClusterNodes
 	hashes, err := c.StoreProbes(ctx, node, sessionBlocks, true)
 	c.must(err)
-	unique, err := c.StoreProbes(ctx, node, sessionBlocks, true)
+	uniqueBlocks, err := c.StoreProbes(ctx, node, sessionBlocks, true)
 	c.must(err)
-	name := fmt.Sprint("drained-", number)
+	name := fmt.Sprint("drained-", sessionNumber)
 	e := c.Engines[node]
 	s, err := e.Client.OpenSession(ctx, client.SessionOptions{Name: name, Namespace: e.Namespace})
 	c.must(err)
@@ -102,8 +105,8 @@ func (c *faultCluster) drainWithFault(number, node int, f migrationFault) (attem
 		if ctx.Err() != nil {
 			c.t.Fatalf("%s: drain did not complete: %v", f.name, err)
 		}
-		c.pause(time.Second)
-		err = c.drainVia(ctx, (node+1+attempts%2)%faultNodes, node, func(*admin.PlanStatus) {})
+		c.sleep(time.Second)
+		err = c.drainVia(ctx, (node+1+attempts%2)%faultClusterNodes, node, func(*admin.PlanStatus) {})
 	}
 
 	// The session must have moved, and the unique blocks must be readable elsewhere.
@@ -114,7 +117,7 @@ func (c *faultCluster) drainWithFault(number, node int, f migrationFault) (attem
 		c.checkSessionUsable(ctx, owner, name, hashes)
 	}
 
-	c.must(c.AwaitFetch(ctx, other, unique))
+	c.must(c.AwaitFetch(ctx, other, uniqueBlocks))
 	c.undrain(other, node)
 	return attempts, recovery
 }
@@ -138,17 +141,13 @@ func (c *faultCluster) drainVia(ctx context.Context, via, node int, onProgress f
 		}
 	}
 
-	last, err := adminClient.Drain(
-		ctx,
-		harness.NodeName(node),
-		admin.PlanOptions{NodeBytesPerSecond: copyRate},
-		false,
-		func(_ *admin.Proposal, p *admin.PlanStatus) {
-			if p != nil {
-				onProgress(p)
-			}
-		},
-	)
+	onUpdate := func(_ *admin.Proposal, p *admin.PlanStatus) {
+		if p != nil {
+			onProgress(p)
+		}
+	}
+	options := admin.PlanOptions{NodeBytesPerSecond: copyBytesPerSecond}
+	last, err := adminClient.Drain(ctx, harness.NodeName(node), options, false /* dryRun */, onUpdate)
 	if err == nil && last.State != "done" {
 		err = fmt.Errorf("drain ended in state %s: %s: %w", last.State, last.Reason, paging.ErrUnavailable)
 	}
@@ -163,13 +162,13 @@ func TestDrainSurvivesFaults(t *testing.T) {
 	w := tabwriter.NewWriter(&table, 0, 8, 2, ' ', 0)
 	fmt.Fprintln(w, "fault\tattempts\trecovery\tfailed requests\twrong pages")
 	for i, f := range drainFaults() {
-		if c.shouldSkip(i, f.byDefault, f.needsNetns) {
+		if c.shouldSkip(i, f.runsByDefault, f.needsNetns) {
 			continue
 		}
 
 		failed := c.Stats.FailedRequests.Load()
 		wrong := c.Stats.WrongPages.Load()
-		attempts, recovery := c.drainWithFault(i, i%faultNodes, f)
+		attempts, recovery := c.drainWithFault(i, i%faultClusterNodes, f)
 		if err := c.Fleet.AwaitStable(t.Context()); err != nil {
 			t.Fatalf("after %s: %v", f.name, err)
 		}

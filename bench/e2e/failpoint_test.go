@@ -16,17 +16,15 @@ import (
 	"github.com/kvtier/kvtier/bench/demo"
 )
 
-// smallArgs runs a scaled-down replay with 4 KiB pages.
-const smallArgs = "bench replay -o json --block-bytes 4KiB --ram 4MiB --nvme 64MiB"
+// smallReplayArgs runs a scaled-down replay with 4 KiB pages.
+const smallReplayArgs = "bench replay -o json --block-bytes 4KiB --ram 4MiB --nvme 64MiB"
 
 // runWithFailpoint runs a kvtier command with the given failpoints enabled, decodes its report and
 // returns its exit code. KVTIER_BIN must be built with the overlay; see "make test-failpoints".
 func runWithFailpoint(t *testing.T, failpoints, args string, report any) int {
 	t.Helper()
-	cmd := exec.CommandContext(
-		t.Context(),
-		daemonBinary(t),
-		append(strings.Fields(args), "--temp-dir", clusterTempDir(t))...)
+	argv := append(strings.Fields(args), "--temp-dir", clusterTempDir(t))
+	cmd := exec.CommandContext(t.Context(), daemonBinary(t), argv...)
 	cmd.Env = append(os.Environ(), "KVTIER_FAILPOINTS="+failpoints)
 	var stdout, stderr bytes.Buffer
 	cmd.Stdout = &stdout
@@ -48,10 +46,10 @@ func TestFailpointIsDetected(t *testing.T) {
 	wrongPages := func(r *bench.ReplayReport) int64 { return r.WrongPages }
 	for _, c := range []struct {
 		name, failpoints, args string
-		count                  func(r *bench.ReplayReport) int64 // the errors that the bug should cause
+		countErrors            func(r *bench.ReplayReport) int64 // the errors that the bug should cause
 	}{
-		{"skip-verify", "skip-verify", smallArgs + " --kill-at 0.5 --durable-every 1 --damage 400", wrongPages},
-		{"neighbour-page", "neighbour-page", smallArgs, wrongPages},
+		{"skip-verify", "skip-verify", smallReplayArgs + " --kill-at 0.5 --durable-every 1 --damage 400", wrongPages},
+		{"neighbour-page", "neighbour-page", smallReplayArgs, wrongPages},
 		{"neighbour-page in the demo", "neighbour-page", "demo -o json", wrongPages},
 		{"wrong-block-table", "wrong-block-table", "demo -o json",
 			func(r *bench.ReplayReport) int64 { return r.WrongDecodes }},
@@ -64,11 +62,11 @@ func TestFailpointIsDetected(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			var r, control bench.ReplayReport
 			code := runWithFailpoint(t, c.failpoints, c.args, &r)
-			if n := c.count(&r); n == 0 || code != 1 {
+			if n := c.countErrors(&r); n == 0 || code != 1 {
 				t.Errorf("%d errors, exit %d; want errors and exit 1\n%+v", n, code, r)
 			}
-			if code := runWithFailpoint(t, "", c.args, &control); code != 0 || c.count(&control) != 0 {
-				t.Errorf("without the failpoint: %d errors, exit %d\n%+v", c.count(&control), code, control)
+			if code := runWithFailpoint(t, "", c.args, &control); code != 0 || c.countErrors(&control) != 0 {
+				t.Errorf("without the failpoint: %d errors, exit %d\n%+v", c.countErrors(&control), code, control)
 			}
 		})
 	}
@@ -77,19 +75,19 @@ func TestFailpointIsDetected(t *testing.T) {
 // The failpoint publishes a page's index record before its data is written. That only causes damage
 // if a kill lands between the two, so run several rounds.
 func TestFailpointPublishFirst(t *testing.T) {
-	const crash = "bench crash -o json --seed 1 --rounds "
-	found := func(r *bench.CrashReport) int64 { return r.CorruptPages + r.WrongPages + r.LostDurableBlocks }
+	const crashArgs = "bench crash -o json --seed 1 --rounds "
+	countErrors := func(r *bench.CrashReport) int64 { return r.CorruptPages + r.WrongPages + r.LostDurableBlocks }
 	var r, control bench.CrashReport
-	code := runWithFailpoint(t, "publish-first", crash+"10", &r)
-	if found(&r) == 0 || code != 1 {
-		t.Errorf("%d errors, exit %d; want errors and exit 1\n%+v", found(&r), code, r)
+	code := runWithFailpoint(t, "publish-first", crashArgs+"10", &r)
+	if countErrors(&r) == 0 || code != 1 {
+		t.Errorf("%d errors, exit %d; want errors and exit 1\n%+v", countErrors(&r), code, r)
 	}
-	if code := runWithFailpoint(t, "", crash+"2", &control); code != 0 || found(&control) != 0 {
-		t.Errorf("without the failpoint: %d errors, exit %d\n%+v", found(&control), code, control)
+	if code := runWithFailpoint(t, "", crashArgs+"2", &control); code != 0 || countErrors(&control) != 0 {
+		t.Errorf("without the failpoint: %d errors, exit %d\n%+v", countErrors(&control), code, control)
 	}
 }
 
-// Claims that remain after their release must be reported.
+// The failpoint drops claim releases, and "bench directory" must report the claims that remain.
 func TestFailpointDropClaimReleases(t *testing.T) {
 	t.Setenv("KVTIER_FAILPOINTS", "drop-claim-releases")
 	r, err := bench.Directory(

@@ -34,7 +34,7 @@ type faultCluster struct {
 	load sync.WaitGroup
 }
 
-const faultNodes = 3
+const faultClusterNodes = 3
 
 // requestInterval is the time between requests on each node.
 const requestInterval = 20 * time.Millisecond
@@ -58,7 +58,7 @@ func startFaultCluster(t *testing.T, prepare func(i int, dir string)) *faultClus
 				Requests:    len(trace.Requests),
 				BlockBytes:  16 << 10,
 				BlockTokens: bench.DefaultBlockTokens,
-				Nodes:       faultNodes,
+				Nodes:       faultClusterNodes,
 				Seed:        1,
 				Node: harness.NodeConfig{
 					Program: daemonBinary(t),
@@ -70,12 +70,14 @@ func startFaultCluster(t *testing.T, prepare func(i int, dir string)) *faultClus
 		},
 	}
 
-	if c.net, err = newTestNet(t, faultNodes); err != nil {
+	if c.net, err = newTestNet(t, faultClusterNodes); err != nil {
 		t.Logf("network namespaces are unavailable (%v); using loopback and skipping network faults", err)
 	}
 
+	// Prepare the directories before registering close, so that the nodes stop before any cleanup
+	// that prepare registers, such as unmounting a disk.
 	dir := clusterTempDir(t)
-	for i := range faultNodes {
+	for i := range faultClusterNodes {
 		nodeDir := filepath.Join(dir, harness.NodeName(i))
 		if err := os.Mkdir(nodeDir, 0o700); err != nil {
 			t.Fatal(err)
@@ -86,11 +88,11 @@ func startFaultCluster(t *testing.T, prepare func(i int, dir string)) *faultClus
 	}
 
 	t.Cleanup(c.close)
-	for i := range faultNodes {
+	for i := range faultClusterNodes {
 		cfg := c.Config.Node
 		cfg.Dir = filepath.Join(dir, harness.NodeName(i))
 		if c.net != nil {
-			cfg.Program = c.net.wrap(i, cfg.Program, dir)
+			cfg.Program = c.net.writeLauncher(i, cfg.Program, dir)
 		}
 
 		cfg.Args = append(slices.Clone(cfg.Args), c.memberArgs(i)...)
@@ -104,7 +106,7 @@ func startFaultCluster(t *testing.T, prepare func(i int, dir string)) *faultClus
 	// Call InitCluster on every node. The first call creates the cluster. Each later call makes its
 	// node join that cluster immediately.
 	for _, n := range c.Fleet.Nodes {
-		c.must(harness.InitCluster(t.Context(), n.Daemon.Socket(), faultNodes, false))
+		c.must(harness.InitCluster(t.Context(), n.Daemon.Socket(), faultClusterNodes, false))
 	}
 	if err := c.OpenEngines(t.Context()); err != nil {
 		t.Fatal(err)
@@ -130,7 +132,7 @@ func (c *faultCluster) address(i, port int) string {
 // memberArgs returns the cluster settings of node i. All nodes have the same join addresses.
 func (c *faultCluster) memberArgs(i int) []string {
 	var join []string
-	for node := range faultNodes {
+	for node := range faultClusterNodes {
 		join = append(join, c.address(node, peerPort))
 	}
 
@@ -183,7 +185,7 @@ func (c *faultCluster) leader() int {
 // fault is a failure that the cluster must recover from.
 type fault struct {
 	name          string
-	byDefault     bool // runs without KVTIER_TORTURE
+	runsByDefault bool // runs without KVTIER_TORTURE
 	needsNetns    bool // needs network namespaces
 	takesNodeDown bool // requests to that node are expected to fail as unavailable
 	// inject causes and then repairs the fault. It returns how long the directory was unwritable
@@ -195,7 +197,7 @@ type fault struct {
 func faults() []fault {
 	return []fault{
 		{
-			name: "SIGKILL of the leader", byDefault: true, takesNodeDown: true,
+			name: "SIGKILL of the leader", runsByDefault: true, takesNodeDown: true,
 			inject: func(c *faultCluster) (failover, recovery time.Duration) { return c.kill(bench.TargetLeader) },
 		},
 		{
@@ -203,10 +205,10 @@ func faults() []fault {
 			inject: func(c *faultCluster) (failover, recovery time.Duration) { return c.kill(bench.TargetFollower) },
 		},
 		{name: "follower down until declared dead", takesNodeDown: true, inject: (*faultCluster).killUntilDetected},
-		{name: "rolling restart", byDefault: true, takesNodeDown: true, inject: (*faultCluster).rollingRestart},
+		{name: "rolling restart", runsByDefault: true, takesNodeDown: true, inject: (*faultCluster).rollingRestart},
 		{name: "SIGSTOP of the leader for 10 s", takesNodeDown: true, inject: (*faultCluster).freezeLeader},
 		{
-			name: "link of the leader cut", byDefault: true, needsNetns: true,
+			name: "link of the leader cut", runsByDefault: true, needsNetns: true,
 			inject: func(c *faultCluster) (failover, recovery time.Duration) {
 				port := c.net.port(c.leader())
 				return c.partitionLeader(
@@ -216,7 +218,7 @@ func faults() []fault {
 			},
 		},
 		{
-			name: "inbound traffic to the leader dropped", byDefault: true, needsNetns: true,
+			name: "inbound traffic to the leader dropped", runsByDefault: true, needsNetns: true,
 			inject: func(c *faultCluster) (failover, recovery time.Duration) {
 				port := c.net.port(c.leader())
 				return c.partitionLeader(
@@ -239,7 +241,12 @@ func faults() []fault {
 			name: "restart with another address", needsNetns: true, takesNodeDown: true,
 			inject: (*faultCluster).changeAddress,
 		},
-		{name: "random bytes into every port", byDefault: true, needsNetns: true, inject: (*faultCluster).sendGarbage},
+		{
+			name:          "random bytes into every port",
+			runsByDefault: true,
+			needsNetns:    true,
+			inject:        (*faultCluster).sendGarbage,
+		},
 		{name: "a node of another cluster joins", needsNetns: true, inject: (*faultCluster).joinForeignNode},
 	}
 }
@@ -270,22 +277,23 @@ func (c *faultCluster) timeFailover(victim int) time.Duration {
 	start := time.Now()
 	ctx, cancel := context.WithTimeout(c.t.Context(), bench.RecoveryTimeout)
 	defer cancel()
-	c.must(c.AwaitPropagation(ctx, (victim+1)%faultNodes, (victim+2)%faultNodes))
+	c.must(c.AwaitPropagation(ctx, (victim+1)%faultClusterNodes, (victim+2)%faultClusterNodes))
 	return time.Since(start)
 }
 
-// timeRejoin returns the time until peers can find both the victim's old and new blocks.
+// timeRejoin returns the time until peers can fetch both the probe blocks that the victim stored
+// before the outage and blocks that it stores now.
 func (c *faultCluster) timeRejoin(victim int, outage *bench.PlannedOutage) time.Duration {
 	start := time.Now()
 	ctx, cancel := context.WithTimeout(c.t.Context(), bench.RecoveryTimeout)
 	defer cancel()
-	c.must(c.AwaitFetch(ctx, (victim+1)%faultNodes, outage.Probes))
-	c.must(c.AwaitPropagation(ctx, victim, (victim+2)%faultNodes))
+	c.must(c.AwaitFetch(ctx, (victim+1)%faultClusterNodes, outage.Probes))
+	c.must(c.AwaitPropagation(ctx, victim, (victim+2)%faultClusterNodes))
 	return time.Since(start)
 }
 
-// pause waits for d or until the test ends.
-func (c *faultCluster) pause(d time.Duration) {
+// sleep waits for d or until the test ends.
+func (c *faultCluster) sleep(d time.Duration) {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
 	select {
@@ -310,10 +318,10 @@ func (c *faultCluster) killUntilDetected() (failover, recovery time.Duration) {
 		ctx, cancel := context.WithTimeout(c.t.Context(), detectionTimeout)
 		defer cancel()
 
-		for _, i := range []int{(outage.Victim + 1) % faultNodes, (outage.Victim + 2) % faultNodes} {
+		for _, i := range []int{(outage.Victim + 1) % faultClusterNodes, (outage.Victim + 2) % faultClusterNodes} {
 			if err := harness.Poll(ctx, func() (bool, error) {
 				s, err := c.Fleet.Status(ctx, i)
-				return err == nil && s.Cluster != nil && s.Cluster.NodesSeen == faultNodes-1, err
+				return err == nil && s.Cluster != nil && s.Cluster.NodesSeen == faultClusterNodes-1, err
 			}); err != nil {
 				return err
 			}
@@ -343,11 +351,16 @@ func (c *faultCluster) rollingRestart() (failover, recovery time.Duration) {
 
 	for i, n := range c.Fleet.Nodes {
 		n.BeginOutage()
-		c.must(n.Restart(ctx, func(d *harness.Daemon) error {
+		stopGracefully := func(d *harness.Daemon) error {
 			ctx, cancel := context.WithTimeout(ctx, harness.StopTimeout)
 			defer cancel()
 			return d.Stop(ctx)
-		}, func() error { failover = max(failover, c.timeFailover(i)); return nil }))
+		}
+		whileDown := func() error {
+			failover = max(failover, c.timeFailover(i))
+			return nil
+		}
+		c.must(n.Restart(ctx, stopGracefully, whileDown))
 
 		start := time.Now()
 		c.must(workload.AwaitReattach(ctx, c.Engines[i], c.Namespace()))
@@ -377,7 +390,7 @@ func (c *faultCluster) freezeLeader() (failover, recovery time.Duration) {
 	pid := n.Daemon.PID()
 	c.must(syscall.Kill(pid, syscall.SIGSTOP))
 	failover = c.timeFailover(outage.Victim)
-	c.pause(freezeDuration - time.Since(start))
+	c.sleep(freezeDuration - time.Since(start))
 	c.must(syscall.Kill(pid, syscall.SIGCONT))
 	resumedAt := time.Now()
 	c.must(workload.AwaitReattach(c.t.Context(), c.Engines[outage.Victim], c.Namespace()))
@@ -393,7 +406,7 @@ func (c *faultCluster) partitionLeader(disrupt, heal func()) (failover, recovery
 	c.must(err)
 	disrupt()
 	failover = c.timeFailover(outage.Victim)
-	c.pause(faultDuration)
+	c.sleep(faultDuration)
 	heal()
 	return failover, c.timeRejoin(outage.Victim, outage)
 }
@@ -447,7 +460,7 @@ func (c *faultCluster) joinForeignNode() (failover, recovery time.Duration) {
 	c.must(err)
 	cfg := c.Config.Node
 	cfg.Dir = clusterTempDir(c.t)
-	cfg.Program = c.net.wrapIn(c.net.hub(), daemonBinary(c.t), cfg.Dir)
+	cfg.Program = c.net.writeLauncherIn(c.net.hub(), daemonBinary(c.t), cfg.Dir)
 	cfg.Args = append(slices.Clone(cfg.Args), "--name", "foreign", "--peer-listen",
 		fmt.Sprintf("10.77.0.254:%d", peerPort), "--gossip-listen", fmt.Sprintf("10.77.0.254:%d", gossipPort))
 
@@ -458,10 +471,10 @@ func (c *faultCluster) joinForeignNode() (failover, recovery time.Duration) {
 		d, err := harness.StartDaemon(c.t.Context(), attempt)
 		c.must(err)
 		c.must(harness.InitCluster(c.t.Context(), d.Socket(), 1, false))
-		c.pause(faultDuration)
+		c.sleep(faultDuration)
 		s, err := c.Fleet.Status(c.t.Context(), outage.Victim)
 		c.must(err)
-		if s.Cluster.Nodes != faultNodes || s.Cluster.NodesSeen != faultNodes {
+		if s.Cluster.Nodes != faultClusterNodes || s.Cluster.NodesSeen != faultClusterNodes {
 			c.t.Errorf("a foreign node was admitted: %+v", s.Cluster)
 		}
 		c.must(d.Kill())
@@ -472,29 +485,31 @@ func (c *faultCluster) joinForeignNode() (failover, recovery time.Duration) {
 // During each fault, live nodes must serve every request with correct data, and the cluster must
 // recover.
 func TestClusterSurvivesFaults(t *testing.T) {
-	startFaultCluster(t, nil).run(faults())
+	startFaultCluster(t, nil).runFaults(faults())
 }
 
 // shouldSkip reports whether to skip entry i of a fault table. With -short only the first entry
-// runs, and "make torture" runs all of them.
-func (c *faultCluster) shouldSkip(i int, byDefault, needsNetns bool) bool {
+// runs. Entries that do not run by default need KVTIER_TORTURE, which "make torture" sets.
+func (c *faultCluster) shouldSkip(i int, runsByDefault, needsNetns bool) bool {
 	if (needsNetns && c.net == nil) || (testing.Short() && i > 0) {
 		return true
 	}
-	return !byDefault && os.Getenv("KVTIER_TORTURE") == ""
+	return !runsByDefault && os.Getenv("KVTIER_TORTURE") == ""
 }
 
-// run injects the faults in sequence and logs their impact.
-func (c *faultCluster) run(all []fault) {
+// runFaults injects the faults in sequence and logs their impact. It fails the test if a request
+// fails, a page is wrong, a durable block is lost, or a request is refused while all nodes are up.
+func (c *faultCluster) runFaults(all []fault) {
 	t := c.t
 	var table strings.Builder
 	w := tabwriter.NewWriter(&table, 0, 8, 2, ' ', 0)
 	fmt.Fprintln(w, "fault\trequests\tunavailable\tfailed\twrong pages\tfailover\trecovery")
 	for i, f := range all {
-		if c.shouldSkip(i, f.byDefault, f.needsNetns) {
+		if c.shouldSkip(i, f.runsByDefault, f.needsNetns) {
 			continue
 		}
 
+		// The counters are cumulative, so take the difference across the fault.
 		served := c.Stats.ServedRequests.Load()
 		unavailable := c.Stats.UnavailableRequests.Load()
 		failed := c.Stats.FailedRequests.Load()

@@ -20,24 +20,24 @@ import (
 
 // The copy is throttled so that the fault lands in the middle of it.
 const (
-	sessionBlocks = 192
-	copyRate      = 2 << 20 // bytes per second
-	faultDelay    = 300 * time.Millisecond
+	sessionBlocks      = 192
+	copyBytesPerSecond = 2 << 20 // bytes per second
+	faultDelay         = 300 * time.Millisecond
 )
 
 // migrationFault is a fault injected during a migration or drain.
 type migrationFault struct {
-	name       string
-	byDefault  bool // runs without KVTIER_TORTURE
-	needsNetns bool // needs network namespaces
-	inject     func(c *faultCluster, source, target int)
+	name          string
+	runsByDefault bool // runs without KVTIER_TORTURE
+	needsNetns    bool // needs network namespaces
+	inject        func(c *faultCluster, source, target int)
 }
 
 // migrationFaults returns the faults that TestMigrationSurvivesFaults injects, in order.
 func migrationFaults() []migrationFault {
 	return []migrationFault{
 		{
-			name: "SIGKILL of the owner", byDefault: true,
+			name: "SIGKILL of the owner", runsByDefault: true,
 			inject: func(c *faultCluster, source, _ int) { c.killAndRestart(source) },
 		},
 		{
@@ -49,7 +49,7 @@ func migrationFaults() []migrationFault {
 			inject: func(c *faultCluster, _, _ int) { c.killAndRestart(c.leader()) },
 		},
 		{
-			name: "link of the target cut for 3 s", byDefault: true, needsNetns: true,
+			name: "link of the target cut for 3 s", runsByDefault: true, needsNetns: true,
 			inject: func(c *faultCluster, _, target int) { c.cutLink(target, faultDuration) },
 		},
 		{
@@ -60,7 +60,7 @@ func migrationFaults() []migrationFault {
 			name: "link of the target at 5 Mbit/s for 3 s", needsNetns: true,
 			inject: func(c *faultCluster, _, target int) {
 				c.net.tc("qdisc add dev %s root tbf rate 5mbit burst 64kb latency 200ms", c.net.port(target))
-				c.pause(faultDuration)
+				c.sleep(faultDuration)
 				c.net.tc("qdisc del dev %s root", c.net.port(target))
 			},
 		},
@@ -70,7 +70,7 @@ func migrationFaults() []migrationFault {
 // cutLink disconnects a node from the network for the given duration.
 func (c *faultCluster) cutLink(node int, duration time.Duration) {
 	c.net.ip(c.net.hub(), "link set %s down", c.net.port(node))
-	c.pause(duration)
+	c.sleep(duration)
 	c.net.ip(c.net.hub(), "link set %s up", c.net.port(node))
 }
 
@@ -79,7 +79,7 @@ func (c *faultCluster) killAndRestart(victim int) {
 	n := c.Fleet.Nodes[victim]
 	n.BeginOutage()
 	c.must(n.Crash(c.t.Context(), func() error {
-		c.pause(2 * faultDuration)
+		c.sleep(2 * faultDuration)
 		return nil
 	}))
 	c.must(workload.AwaitReattach(c.t.Context(), c.Engines[victim], c.Namespace()))
@@ -94,8 +94,8 @@ func (c *faultCluster) migrateWithFault(number, source int, f migrationFault) (s
 	defer cancel()
 
 	// Create the session on the source. The migration is requested through the third node.
-	target := (source + 1) % faultNodes
-	via := (source + 2) % faultNodes
+	target := (source + 1) % faultClusterNodes
+	via := (source + 2) % faultClusterNodes
 	hashes, err := c.StoreProbes(ctx, source, sessionBlocks, true)
 	c.must(err)
 	name := fmt.Sprint("moved-", number)
@@ -125,7 +125,7 @@ func (c *faultCluster) migrateWithFault(number, source int, f migrationFault) (s
 		started := false
 		last, err := adminClient.MigrateSession(
 			ctx,
-			client.MigrateRequest{Session: name, To: harness.NodeName(target), MaxBytesPerSecond: copyRate},
+			client.MigrateRequest{Session: name, To: harness.NodeName(target), MaxBytesPerSecond: copyBytesPerSecond},
 			func(_ *client.MigrationPlan, p *client.MigrationProgress) {
 				if !started && p != nil && p.State == "copying" {
 					started = true
@@ -151,7 +151,7 @@ func (c *faultCluster) migrateWithFault(number, source int, f migrationFault) (s
 	}
 
 	// Whether or not the migration survives the fault, one of the two nodes must own the session.
-	c.pause(faultDelay)
+	c.sleep(faultDelay)
 	f.inject(c, source, target)
 	start := time.Now()
 	owner := c.awaitOwner(ctx, name)
@@ -199,7 +199,7 @@ func (c *faultCluster) awaitOwner(ctx context.Context, session string) (owner in
 func (c *faultCluster) checkSessionUsable(ctx context.Context, node int, session string, hashes []paging.BlockHash) {
 	c.t.Helper()
 	e := c.Engines[node]
-	more, err := c.StoreProbes(ctx, node, 1, false)
+	extraBlock, err := c.StoreProbes(ctx, node, 1, false)
 	c.must(err)
 	s, err := e.Client.OpenSession(ctx, client.SessionOptions{Name: session, Namespace: e.Namespace})
 	c.must(err)
@@ -209,7 +209,7 @@ func (c *faultCluster) checkSessionUsable(ctx context.Context, node int, session
 		c.t.Errorf("%s has %d blocks, want %d", session, got, len(hashes))
 	}
 
-	c.must(s.Append(uint64(len(hashes)), more))
+	c.must(s.Append(uint64(len(hashes)), extraBlock))
 	c.must(s.Wait(ctx))
 
 	// Blocks held by a peer may take a moment to reappear in the directory.
@@ -239,13 +239,13 @@ func TestMigrationSurvivesFaults(t *testing.T) {
 	w := tabwriter.NewWriter(&table, 0, 8, 2, ' ', 0)
 	fmt.Fprintln(w, "fault\toutcome\trecovery\tfailed requests\twrong pages")
 	for i, f := range migrationFaults() {
-		if c.shouldSkip(i, f.byDefault, f.needsNetns) {
+		if c.shouldSkip(i, f.runsByDefault, f.needsNetns) {
 			continue
 		}
 
 		failed := c.Stats.FailedRequests.Load()
 		wrong := c.Stats.WrongPages.Load()
-		state, recovery := c.migrateWithFault(i, i%faultNodes, f)
+		state, recovery := c.migrateWithFault(i, i%faultClusterNodes, f)
 		if err := c.Fleet.AwaitStable(t.Context()); err != nil {
 			t.Fatalf("after %s: %v", f.name, err)
 		}

@@ -104,9 +104,9 @@ func (n *diskNode) storePrompts(prompts int) {
 	}
 }
 
-// wantHits fetches and verifies each block, and fails the test unless exactly want of them hit.
+// expectHits fetches and verifies each block, and fails the test unless exactly want of them hit.
 // what labels the failure.
-func (n *diskNode) wantHits(what string, hashes []paging.BlockHash, want uint64) {
+func (n *diskNode) expectHits(what string, hashes []paging.BlockHash, want uint64) {
 	n.t.Helper()
 	var hits uint64
 	for block := range slices.Chunk(hashes, 1) {
@@ -149,7 +149,7 @@ func (n *diskNode) awaitState(disk int, state string) {
 func TestAFailedDiskCostsOnlyItsOwnPages(t *testing.T) {
 	n := startDiskNode(t, 4)
 	n.storePrompts(16)
-	before, original, remaining := n.disks(), n.stored, uint64(len(n.stored))
+	before, original, remainingPages := n.disks(), n.stored, uint64(len(n.stored))
 	if slices.ContainsFunc(before, func(d admin.DiskStatus) bool { return d.Pages == 0 }) {
 		t.Fatalf("a disk is unused: %+v", before)
 	}
@@ -157,8 +157,8 @@ func TestAFailedDiskCostsOnlyItsOwnPages(t *testing.T) {
 	// Disk 0 is removed under the running node, and later replaced by an empty one.
 	testutil.Eventually(t, "the disk is deleted", func() bool { return os.RemoveAll(n.paths[0]) == nil })
 	n.awaitState(0, "failed")
-	remaining -= before[0].Pages
-	n.wantHits("removed disk", original, remaining)
+	remainingPages -= before[0].Pages
+	n.expectHits("after disk 0 was removed", original, remainingPages)
 	n.storePrompts(2)
 	n.must(os.Mkdir(n.paths[0], 0o700)) // fails if the node has recreated the directory
 	n.awaitState(0, "ready")
@@ -171,18 +171,18 @@ func TestAFailedDiskCostsOnlyItsOwnPages(t *testing.T) {
 	if d := n.disks(); d[1].State != "ready" || d[1].Resets != 1 || d[2].State != "failed" || d[3].Resets != 0 {
 		t.Fatalf("disks after the restart: %+v; want disk 1 reset, disk 2 failed and disk 3 untouched", d)
 	}
-	remaining -= before[1].Pages
-	n.wantHits("reset and missing disk", original, remaining-before[2].Pages)
+	remainingPages -= before[1].Pages
+	n.expectHits("with disk 1 reset and disk 2 missing", original, remainingPages-before[2].Pages)
 
 	n.must(os.Rename(n.paths[2]+".away", n.paths[2])) // fails if the node has recreated the directory
 	n.awaitState(2, "ready")
-	n.wantHits("returned disk", original, remaining)
+	n.expectHits("after disk 2 returned", original, remainingPages)
 
 	// A node with a new identity resets all disks.
 	n.stop()
 	n.must(os.RemoveAll(filepath.Join(n.cfg.Dir, "data")))
 	n.start()
-	n.wantHits("new identity", original, 0)
+	n.expectHits("after the node got a new identity", original, 0)
 	n.storePrompts(1)
 	n.stop()
 }
@@ -198,8 +198,8 @@ func TestShrinkingKeepsHighPriorityBlocks(t *testing.T) {
 
 	n.cfg.NVMe = 16 << 20
 	n.start()
-	n.wantHits("high priority", important, uint64(len(important)))
-	n.wantHits("all", n.stored, 256) // as many 128 KiB pages as fit on two 16 MiB disks
+	n.expectHits("high-priority blocks", important, uint64(len(important)))
+	n.expectHits("all blocks", n.stored, 256) // as many 128 KiB pages as fit on two 16 MiB disks
 	if log := n.daemon.LogTail(); !strings.Contains(log, "dropped_blocks") {
 		t.Errorf("the loss was not logged:\n%s", log)
 	}

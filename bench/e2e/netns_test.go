@@ -73,13 +73,14 @@ func (n *testNet) run(netns, command string) {
 	}
 }
 
-// wrap returns a script that execs program in node i's namespace.
-func (n *testNet) wrap(i int, program, dir string) string {
-	return n.wrapIn(n.namespace(i), program, dir)
+// writeLauncher is writeLauncherIn for node i's namespace.
+func (n *testNet) writeLauncher(i int, program, dir string) string {
+	return n.writeLauncherIn(n.namespace(i), program, dir)
 }
 
-// wrapIn writes a script to dir that execs program in the given namespace, and returns its path.
-func (n *testNet) wrapIn(netns, program, dir string) string {
+// writeLauncherIn writes a script to dir that execs program in the given namespace, and returns its
+// path.
+func (n *testNet) writeLauncherIn(netns, program, dir string) string {
 	n.t.Helper()
 	path := filepath.Join(dir, "in-"+netns)
 	text := fmt.Sprintf("#!/bin/sh\nexec ip netns exec %s %s \"$@\"\n", netns, program)

@@ -53,7 +53,7 @@ func mustReplay(t *testing.T, cfg bench.ReplayConfig) *bench.ReplayReport {
 	}
 
 	if r.HitBlocks == 0 || r.CommittedBlocks == 0 {
-		t.Errorf("nothing hit or stored: %+v", r)
+		t.Errorf("got %+v, want both hits and committed blocks", r)
 	}
 
 	left, err := os.ReadDir(cfg.TempDir)
@@ -74,13 +74,8 @@ func TestReplayReachesOptimalHitRate(t *testing.T) {
 
 	r := mustReplay(t, cfg)
 	if r.HitRate != r.MaxHitRate || r.TokenHitRate != r.MaxTokenHitRate {
-		t.Errorf(
-			"block and token hit rates = %v and %v, want %v and %v",
-			r.HitRate,
-			r.TokenHitRate,
-			r.MaxHitRate,
-			r.MaxTokenHitRate,
-		)
+		t.Errorf("block and token hit rates = %v and %v, want %v and %v",
+			r.HitRate, r.TokenHitRate, r.MaxHitRate, r.MaxTokenHitRate)
 	}
 	if r.HitsByTier.NVMe == 0 || r.BytesByPath.InPlace != r.HitBlocks*cfg.BlockBytes {
 		t.Errorf("got hits %+v and bytes %+v, want NVMe hits and every hit read in place", r.HitsByTier, r.BytesByPath)

@@ -147,7 +147,8 @@ func (r *rolloutCluster) appendOneBlock(ctx context.Context, socket, name string
 	chain := r.acknowledged[name]
 	r.mu.Unlock()
 
-	// After an unknown outcome, the same block is appended again.
+	// The hash depends only on the name and the position, so a retry after an append with an unknown
+	// outcome sends the same block.
 	next := paging.BlockHash(sha256.Sum256(fmt.Append(nil, name, len(chain))))
 	if err := errors.Join(session.Append(uint64(len(chain)), []paging.BlockHash{next}), session.Wait(ctx)); err != nil {
 		return err
@@ -169,7 +170,8 @@ func (r *rolloutCluster) openSessions() {
 		}
 	}
 
-	// An append succeeds without a backup if that node is slow.
+	// An append succeeds without a backup if the backup node is slow, so wait until the cluster is
+	// healthy.
 	r.expectCLIOn(0, cliSucceeds, "3 of 3 healthy", "health", "--wait")
 }
 
@@ -245,12 +247,9 @@ func TestRolloutThatWipesEveryNodeLosesNoAppend(t *testing.T) {
 	// detect that the old addresses are dead.
 	for i := 0; i < len(r.Nodes) && !testing.Short(); i++ {
 		r.Nodes[i].Config.SetFlags(
-			"--peer-listen",
-			r.address(rolloutNodes+i, peerPort),
-			"--gossip-listen",
-			r.address(rolloutNodes+i, gossipPort),
-			"--join",
-			r.Nodes[(i+1)%rolloutNodes].Daemon.ReadyField("peers"),
+			"--peer-listen", r.address(rolloutNodes+i, peerPort),
+			"--gossip-listen", r.address(rolloutNodes+i, gossipPort),
+			"--join", r.Nodes[(i+1)%rolloutNodes].Daemon.ReadyField("peers"),
 		)
 		r.wipeAndRestart(i)
 	}

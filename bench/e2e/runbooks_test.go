@@ -24,7 +24,7 @@ type runbookSite struct {
 // newRunbookSite creates the servers gpu-1 to gpu-3. Each has a network namespace and its own
 // system directories, and is reached through fake ssh and systemctl commands.
 func newRunbookSite(t *testing.T) *runbookSite {
-	network, err := newTestNet(t, faultNodes)
+	network, err := newTestNet(t, faultClusterNodes)
 	if err != nil {
 		t.Skipf("the runbooks need network namespaces: %v", err)
 	}
@@ -37,10 +37,10 @@ func newRunbookSite(t *testing.T) *runbookSite {
 		repository,
 	)
 	setup += "echo 127.0.0.1 localhost > hosts\n"
-	for i := range faultNodes {
+	for i := range faultClusterNodes {
 		setup += fmt.Sprintf("echo %s gpu-%d >> hosts\n", network.address(i), i+1)
 	}
-	for i := range faultNodes {
+	for i := range faultClusterNodes {
 		setup += fmt.Sprintf(`mkdir -p gpu-%d && cd gpu-%[1]d
 			mkdir -p etc run var/lib usr/local/bin
 			cp -r ../hosts /etc/passwd /etc/group /etc/login.defs /etc/pam.d /etc/security etc
@@ -54,7 +54,7 @@ func newRunbookSite(t *testing.T) *runbookSite {
 
 	t.Cleanup(func() {
 		s.run("stop", "for node in gpu-1 gpu-2 gpu-3; do ssh $node systemctl stop kvtier; done")
-		for i := 0; t.Failed() && i < faultNodes; i++ {
+		for i := 0; t.Failed() && i < faultClusterNodes; i++ {
 			log, _ := os.ReadFile(fmt.Sprintf("%s/gpu-%d/run/kvtier.log", s.dir, i+1))
 			t.Logf("gpu-%d:\n%s", i+1, log[max(0, len(log)-3000):])
 		}

@@ -21,8 +21,8 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 )
 
-// survivor is the node that the soak test never kills, so that its leaks accumulate.
-const survivor = 0
+// survivorNode is the node that the soak test never kills, so that its leaks accumulate.
+const survivorNode = 0
 
 // resourceUse is one sample of a daemon's resources.
 type resourceUse struct {
@@ -48,7 +48,7 @@ func (c *faultCluster) injectRandomFault(random *rand.Rand, victim int) string {
 	duration := time.Duration(1+random.IntN(12)) * time.Second
 
 	switch kind := random.IntN(4); {
-	case kind == 0 && victim != survivor:
+	case kind == 0 && victim != survivorNode:
 		c.killAndRestart(victim)
 		return "kill"
 
@@ -58,7 +58,7 @@ func (c *faultCluster) injectRandomFault(random *rand.Rand, victim int) string {
 
 	case kind == 2 && c.net != nil:
 		c.net.tc("qdisc add dev %s root blackhole", c.net.port(victim))
-		c.pause(duration)
+		c.sleep(duration)
 		c.net.tc("qdisc del dev %s root", c.net.port(victim))
 		return fmt.Sprint("one-way partition ", duration)
 	}
@@ -66,7 +66,7 @@ func (c *faultCluster) injectRandomFault(random *rand.Rand, victim int) string {
 	// In all other cases, pause the process.
 	n.BeginOutage()
 	c.must(syscall.Kill(n.Daemon.PID(), syscall.SIGSTOP))
-	c.pause(duration)
+	c.sleep(duration)
 	c.must(syscall.Kill(n.Daemon.PID(), syscall.SIGCONT))
 	c.must(workload.AwaitReattach(c.t.Context(), c.Engines[victim], c.Namespace()))
 	n.EndOutage()
@@ -78,7 +78,7 @@ func (c *faultCluster) soakRound(random *rand.Rand, round int) (fault string) {
 	ctx, cancel := context.WithTimeout(c.t.Context(), 3*bench.RecoveryTimeout)
 	defer cancel()
 
-	owner, victim := random.IntN(faultNodes), random.IntN(faultNodes)
+	owner, victim := random.IntN(faultClusterNodes), random.IntN(faultClusterNodes)
 	name := fmt.Sprint("soak-", round)
 	hashes, err := c.StoreProbes(ctx, owner, bench.ProbeBlocks, true)
 	c.must(err)
@@ -122,11 +122,11 @@ func TestSoak(t *testing.T) {
 		fault := c.soakRound(random, round)
 
 		fmt.Fprintf(w, "%v\t%s\t%d", time.Since(start).Round(time.Second), fault, c.Stats.ServedRequests.Load())
-		for node := range faultNodes {
-			use := c.resourceUse(node)
-			fmt.Fprintf(w, "\t%.0f/%.0f/%.0f", use.heapMiB, use.goroutines, use.descriptors)
-			if node == survivor {
-				samples = append(samples, use)
+		for node := range faultClusterNodes {
+			usage := c.resourceUse(node)
+			fmt.Fprintf(w, "\t%.0f/%.0f/%.0f", usage.heapMiB, usage.goroutines, usage.descriptors)
+			if node == survivorNode {
+				samples = append(samples, usage)
 			}
 		}
 		fmt.Fprintln(w)
@@ -141,7 +141,7 @@ func TestSoak(t *testing.T) {
 
 // verifyAllNodes compares the directory with every node's blocks and scrubs them, under load.
 func (c *faultCluster) verifyAllNodes() {
-	a, err := admin.Open(client.Config{Socket: c.Fleet.Nodes[survivor].Daemon.Socket()})
+	a, err := admin.Open(client.Config{Socket: c.Fleet.Nodes[survivorNode].Daemon.Socket()})
 	c.must(err)
 	defer a.Close()
 
@@ -174,8 +174,8 @@ func checkNoGrowth(t *testing.T, samples []resourceUse) {
 		{"descriptors", func(u resourceUse) float64 { return u.descriptors }, 10},
 	} {
 		var values []float64
-		for _, use := range samples {
-			values = append(values, resource.value(use))
+		for _, usage := range samples {
+			values = append(values, resource.value(usage))
 		}
 
 		// Minimums ignore the work that was in progress when a sample was taken.

@@ -37,7 +37,7 @@ func TestTimeoutPrecedesScriptTimeout(t *testing.T) {
 	}
 }
 
-// The suite runs on the requested device.
+// runConformance passes the requested GPU ordinal to the conformance suite and disables the stub.
 func TestConformanceDevice(t *testing.T) {
 	o := options{dir: t.TempDir(), ordinal: 3}
 	suite := "#!/bin/sh\n[ \"$KVTIER_GPU\" = 3 ] && [ \"$KVTIER_TEST_STUB\" = none ]\n"
@@ -53,7 +53,7 @@ func TestConformanceDevice(t *testing.T) {
 // missing driver.
 func TestPackagedCheck(t *testing.T) {
 	if testing.Short() {
-		t.Skip("builds the folder, which takes 15 s")
+		t.Skip("runs make gpu-check, which takes 15 s")
 	}
 
 	dir := t.TempDir()
@@ -69,12 +69,11 @@ func TestPackagedCheck(t *testing.T) {
 	}
 	defer stub.Close()
 
-	if needs, err := stub.ImportedLibraries(); err != nil ||
-		slices.ContainsFunc(
-			needs,
-			func(s string) bool { return strings.HasPrefix(s, "libstdc++") || strings.HasPrefix(s, "libgcc") },
-		) {
-		t.Errorf("the stub depends on this machine's compiler libraries: %v, %v", needs, err)
+	isCompilerLibrary := func(s string) bool {
+		return strings.HasPrefix(s, "libstdc++") || strings.HasPrefix(s, "libgcc")
+	}
+	if libraries, err := stub.ImportedLibraries(); err != nil || slices.ContainsFunc(libraries, isCompilerLibrary) {
+		t.Errorf("the stub depends on this machine's compiler libraries: %v, %v", libraries, err)
 	}
 
 	for library, wantSuccess := range map[string]bool{

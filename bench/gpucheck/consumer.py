@@ -27,7 +27,7 @@ def compare(torch, address, layout):
     batch = len(layout["lengths"])
     q_count = batch * layout["q_heads"] * dim
     q = tensor_at("q", q_count, torch.bfloat16).view(batch, heads, group, dim).double()
-    ours = tensor_at("out", q_count, torch.float32).view(batch, heads, group, dim).double()
+    kvtier_output = tensor_at("out", q_count, torch.float32).view(batch, heads, group, dim).double()
 
     # Recompute attention for each sequence from the pages in its block table.
     worst = 0.0
@@ -37,7 +37,7 @@ def compare(torch, address, layout):
         v = kv[:, 1].reshape(-1, heads, dim)[:length]
         scores = torch.einsum("hgd,thd->hgt", q[b], k) / dim ** 0.5
         reference = torch.einsum("hgt,thd->hgd", torch.softmax(scores, dim=-1), v)
-        worst = max(worst, float((ours[b] - reference).norm() / reference.norm()))
+        worst = max(worst, float((kvtier_output[b] - reference).norm() / reference.norm()))
     return {"torch": torch.__version__, "same_address": memory.data_ptr() == address, "relerr": worst}
 
 

@@ -49,8 +49,8 @@ type attentionResult struct {
 	RelErr         float64 `json:"relerr"` // error against float64 on a small input of the same shape
 }
 
-// tolerance allows for the GPU's approximate exponentials.
-const tolerance = 1e-4
+// maxRelErr allows for the GPU's approximate exponentials.
+const maxRelErr = 1e-4
 
 // runTimeout leaves time to print the report before run.sh's 300 s limit.
 const runTimeout = 270 * time.Second
@@ -71,11 +71,11 @@ func main() {
 	flag.StringVar(&o.library, "library", "", "path of the CUDA driver library (default: libcuda.so.1)")
 	flag.IntVar(&o.ordinal, "device", 0, "CUDA device ordinal")
 	flag.Int64Var(&o.scale, "scale", 1, "divide all workload sizes by this factor")
-	reader := flag.Bool("reader", false, "run as the child process that imports a pool (internal)")
+	isReader := flag.Bool("reader", false, "run as the child process that imports a pool (internal)")
 	flag.Parse()
 
 	// checkCrossProcess runs this program again as its child.
-	if *reader {
+	if *isReader {
 		if err := runReader(o); err != nil {
 			fmt.Fprintln(os.Stderr, err)
 			os.Exit(1)
@@ -110,7 +110,7 @@ func run(ctx context.Context, o options) *result {
 	r := &result{Errors: []string{}}
 	defer func() { r.Seconds = time.Since(start).Seconds() }()
 
-	fail := func(what string, err error) {
+	recordFailure := func(what string, err error) {
 		if err != nil {
 			r.Errors = append(r.Errors, what+": "+err.Error())
 		}
@@ -118,54 +118,54 @@ func run(ctx context.Context, o options) *result {
 
 	var err error
 	r.Probe, err = cuda.Probe(o.library)
-	fail("probe", err)
+	recordFailure("probe", err)
 
 	// Every later check needs a device, so this is the only failure that ends the run.
-	opening := time.Now()
+	openStart := time.Now()
 	d, err := cuda.Open(cuda.Config{Library: o.library, Ordinal: o.ordinal})
 	if err != nil {
-		fail("open", err)
+		recordFailure("open", err)
 		return r
 	}
 
-	r.OpenMS = millis(time.Since(opening))
+	r.OpenMS = toMillis(time.Since(openStart))
 	r.Device = d.Info()
 	r.Copies, err = bench.Device(ctx, bench.DeviceConfig{Device: d, Bytes: o.copyBytes(), Rounds: 5})
-	fail("copies", err)
+	recordFailure("copies", err)
 	if err == nil {
-		fail("copies", r.Copies.Err())
+		recordFailure("copies", r.Copies.Err())
 	}
 
 	// After a failed probe, the device list may be incomplete.
 	supportsBatches := o.ordinal < len(r.Probe.Devices) && r.Probe.Devices[o.ordinal].BatchCopies
 	r.CopyMethods, err = measureCopyMethods(ctx, o, supportsBatches)
-	fail("copy methods", err)
+	recordFailure("copy methods", err)
 	for _, t := range []gpu.DType{gpu.BF16, gpu.FP16, gpu.FP32} {
 		a, err := measureAttention(ctx, d, t, o.scale)
-		fail("attention "+t.String(), err)
+		recordFailure("attention "+t.String(), err)
 		if err == nil {
 			r.Attention = append(r.Attention, *a)
 
 			// The comparison is negated so that NaN also fails.
-			if !(a.RelErr <= tolerance) {
-				fail("attention "+t.String(), fmt.Errorf("relative error %g exceeds %g", a.RelErr, tolerance))
+			if !(a.RelErr <= maxRelErr) {
+				recordFailure("attention "+t.String(), fmt.Errorf("relative error %g exceeds %g", a.RelErr, maxRelErr))
 			}
 		}
 	}
 
 	r.CrossProcess = okOrError(checkCrossProcess(ctx, d, o))
 	if r.CrossProcess != "ok" {
-		fail("cross-process read", errors.New(r.CrossProcess))
+		recordFailure("cross-process read", errors.New(r.CrossProcess))
 	}
 
 	r.Torch, err = compareWithTorch(ctx, d, o)
-	fail("torch", err)
-	fail("close", d.Close())
+	recordFailure("torch", err)
+	recordFailure("close", d.Close())
 
 	// The conformance suite runs in its own process, which opens the device itself.
 	r.Conformance = okOrError(runConformance(ctx, o))
 	if r.Conformance != "ok" {
-		fail("conformance", errors.New(r.Conformance))
+		recordFailure("conformance", errors.New(r.Conformance))
 	}
 	return r
 }
@@ -178,17 +178,20 @@ func okOrError(err error) string {
 	return "ok"
 }
 
-func millis(d time.Duration) float64 { return float64(d.Microseconds()) / 1e3 }
+func toMillis(d time.Duration) float64 { return float64(d.Microseconds()) / 1e3 }
 
 // decodeCase is an attention launch with its device resources.
 type decodeCase struct {
 	gpu.Attention
 	mem    gpu.Mem
 	stream gpu.Stream
-	q      []byte
+	q      []byte // host copy of the query
 }
 
 const pageTokens = 64
+
+// Size of the input whose output is compared with a float64 reference.
+const accuracyBatch, accuracyTokens = 2, 300
 
 // newDecodeCase uploads random inputs for batch sequences of the given length. It also returns a
 // host copy of the page pool.
@@ -198,10 +201,11 @@ func newDecodeCase(
 	t gpu.DType,
 	batch, tokens int,
 ) (_ *decodeCase, pool []byte, err error) {
-	layout := gpu.NHD(t, pageTokens, 8, 128)
-	perSeq := (tokens + pageTokens - 1) / pageTokens
+	const kvHeads, headDim = 8, 128
+	layout := gpu.NHD(t, pageTokens, kvHeads, headDim)
+	pagesPerSequence := (tokens + pageTokens - 1) / pageTokens
 	c := &decodeCase{Attention: gpu.Attention{
-		Layout: layout, QHeads: 32, QType: t, Pages: batch * perSeq, MaxPages: perSeq,
+		Layout: layout, QHeads: 32, QType: t, Pages: batch * pagesPerSequence, MaxPages: pagesPerSequence,
 	}}
 	rng := rand.New(rand.NewPCG(1, uint64(t)))
 	for range batch {
@@ -226,7 +230,7 @@ func newDecodeCase(
 
 	c.q = append([]byte(nil), table[:c.QBytes()]...)
 
-	// Q, the output and the pool share one allocation.
+	// Q, the output and the pool share one allocation, each aligned to 256 bytes.
 	qOffset := int64(0)
 	outOffset := (c.QBytes() + 255) &^ 255
 	poolOffset := outOffset + (c.OutBytes()+255)&^255
@@ -264,17 +268,18 @@ func measureAttention(ctx context.Context, d gpu.Device, t gpu.DType, scale int6
 
 	// The first launch also loads the kernel, so its time is reported separately.
 	result := &attentionResult{Type: t.String(), Batch: batch, Tokens: tokens, KVBytes: c.KVBytes()}
-	for i := range 12 {
+	const launches = 12
+	for i := range launches {
 		start := time.Now()
 		if err := errors.Join(c.stream.Launch(&c.Attention), gpu.Sync(ctx, c.stream)); err != nil {
 			return nil, errors.Join(err, c.free())
 		}
-		took := millis(time.Since(start))
+		elapsedMS := toMillis(time.Since(start))
 		if i == 0 {
-			result.FirstMS = took
-			result.MS = took
+			result.FirstMS = elapsedMS
+			result.MS = elapsedMS
 		}
-		result.MS = min(result.MS, took)
+		result.MS = min(result.MS, elapsedMS)
 	}
 
 	result.BytesPerSecond = float64(result.KVBytes) / result.MS * 1e3
@@ -283,7 +288,7 @@ func measureAttention(ctx context.Context, d gpu.Device, t gpu.DType, scale int6
 	}
 
 	// The float64 reference is too slow for the large batch, so accuracy is checked on a small one.
-	small, pool, err := newDecodeCase(ctx, d, t, 2, 300)
+	small, pool, err := newDecodeCase(ctx, d, t, accuracyBatch, accuracyTokens)
 	if err != nil {
 		return nil, err
 	}
@@ -336,13 +341,13 @@ func checkCrossProcess(ctx context.Context, d gpu.Device, o options) error {
 	return errors.Join(err, pool.Free(), s.Close())
 }
 
-// withExport calls use with a descriptor that exports m, and then closes it.
-func withExport(m gpu.Mem, use func(f *os.File) error) error {
+// withExport calls fn with a descriptor that exports m, and then closes it.
+func withExport(m gpu.Mem, fn func(f *os.File) error) error {
 	f, err := m.Export()
 	if err != nil {
 		return err
 	}
-	return errors.Join(use(f), f.Close())
+	return errors.Join(fn(f), f.Close())
 }
 
 // runReader is the child of checkCrossProcess. Descriptor 3 is the pool.

@@ -23,7 +23,7 @@ func compareWithTorch(ctx context.Context, d gpu.Device, o options) (json.RawMes
 	}
 
 	// Run the kernel first, so that the exported memory holds both its inputs and its output.
-	c, _, err := newDecodeCase(ctx, d, gpu.BF16, 2, 300)
+	c, _, err := newDecodeCase(ctx, d, gpu.BF16, accuracyBatch, accuracyTokens)
 	if err != nil {
 		return nil, err
 	}
@@ -72,32 +72,38 @@ func compareWithTorch(ctx context.Context, d gpu.Device, o options) (json.RawMes
 
 // upload copies b to the device address dst and waits for the copy.
 func upload(ctx context.Context, d gpu.Device, s gpu.Stream, dst gpu.Addr, b []byte) error {
-	return withPinnedMemory(d, len(b), func(h gpu.Mem, mem []byte) error {
+	return withPinnedMemory(d, len(b), func(registered gpu.Mem, mem []byte) error {
 		copy(mem, b)
-		return errors.Join(s.Copy([]gpu.Copy{{Dst: dst, Src: h.Addr(), Bytes: int64(len(b))}}), gpu.Sync(ctx, s))
+		return errors.Join(
+			s.Copy([]gpu.Copy{{Dst: dst, Src: registered.Addr(), Bytes: int64(len(b))}}),
+			gpu.Sync(ctx, s),
+		)
 	})
 }
 
 // download fills b from the device address src, after the work queued on s.
 func download(ctx context.Context, d gpu.Device, s gpu.Stream, src gpu.Addr, b []byte) error {
-	return withPinnedMemory(d, len(b), func(h gpu.Mem, mem []byte) error {
-		err := errors.Join(s.Copy([]gpu.Copy{{Dst: h.Addr(), Src: src, Bytes: int64(len(b))}}), gpu.Sync(ctx, s))
+	return withPinnedMemory(d, len(b), func(registered gpu.Mem, mem []byte) error {
+		err := errors.Join(
+			s.Copy([]gpu.Copy{{Dst: registered.Addr(), Src: src, Bytes: int64(len(b))}}),
+			gpu.Sync(ctx, s),
+		)
 		copy(b, mem)
 		return err
 	})
 }
 
-// withPinnedMemory calls use with at least n bytes of host memory that is registered with d.
-func withPinnedMemory(d gpu.Device, n int, use func(h gpu.Mem, mem []byte) error) error {
+// withPinnedMemory calls fn with at least n bytes of host memory that is registered with d.
+func withPinnedMemory(d gpu.Device, n int, fn func(registered gpu.Mem, mem []byte) error) error {
 	mem, err := syscall.Mmap(-1, 0, (n+4095)/4096*4096, syscall.PROT_READ|syscall.PROT_WRITE,
 		syscall.MAP_PRIVATE|syscall.MAP_ANON)
 	if err != nil {
 		return err
 	}
 
-	h, err := d.Register(mem)
+	registered, err := d.Register(mem)
 	if err != nil {
 		return errors.Join(err, syscall.Munmap(mem))
 	}
-	return errors.Join(use(h, mem), h.Free(), syscall.Munmap(mem))
+	return errors.Join(fn(registered, mem), registered.Free(), syscall.Munmap(mem))
 }

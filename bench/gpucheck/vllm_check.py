@@ -20,7 +20,7 @@ import torch
 import transformers
 import vllm
 
-BLOCK = 32
+BLOCK_TOKENS = 32
 
 
 def start_engine(directory, mode, **overrides):
@@ -34,9 +34,9 @@ def start_engine(directory, mode, **overrides):
     options = {
         "skip_tokenizer_init": True,
         "attention_backend": "TRITON_ATTN",
-        "block_size": BLOCK,
-        "max_model_len": 4 * BLOCK,
-        "max_num_batched_tokens": 4 * BLOCK,
+        "block_size": BLOCK_TOKENS,
+        "max_model_len": 4 * BLOCK_TOKENS,
+        "max_num_batched_tokens": 4 * BLOCK_TOKENS,
         "max_num_seqs": 2,
         "num_gpu_blocks_override": 16,
         "gpu_memory_utilization": 0.2,
@@ -53,11 +53,11 @@ def start_engine(directory, mode, **overrides):
     return vllm.LLM(directory, **options | overrides)
 
 
-def check(llm, mode):
+def compare_with_own_cache(llm, mode):
     """Compare the tokens generated from vLLM's own cache with those generated from kvtier's pages."""
     scheduler = llm.llm_engine.engine_core.engine_core.scheduler
     connector = scheduler.connector.scheduler
-    prompt = random.Random(0).choices(range(256), k=2 * BLOCK + 3)
+    prompt = random.Random(0).choices(range(256), k=2 * BLOCK_TOKENS + 3)
     sampling = vllm.SamplingParams(temperature=0, max_tokens=4, ignore_eos=True, detokenize=False)
 
     def generate():
@@ -83,12 +83,14 @@ def check(llm, mode):
     client.write(namespace, hashes, lambda block, part, page: page.fill(0), raise_on_failure=True)
     wrong, _ = generate()
 
-    loaded = counts["hit_tokens"] == 2 * BLOCK and (counts["copied_bytes"] == 0) == (mode == "in_place")
-    return {"mode": mode, "passed": loaded and got == want != wrong, "tokens": [want, got, wrong], **counts}
+    copied_nothing = counts["copied_bytes"] == 0
+    loaded_as_requested = counts["hit_tokens"] == 2 * BLOCK_TOKENS and copied_nothing == (mode == "in_place")
+    passed = loaded_as_requested and got == want and wrong != want
+    return {"mode": mode, "passed": passed, "tokens": [want, got, wrong], **counts}
 
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as model:
-        result = check(start_engine(model, sys.argv[1]), sys.argv[1])
+        result = compare_with_own_cache(start_engine(model, sys.argv[1]), sys.argv[1])
     print(json.dumps(result))
     sys.exit(not result["passed"])

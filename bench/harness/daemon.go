@@ -31,8 +31,8 @@ type NodeConfig struct {
 	Dir string
 	// RAM and NVMe are tier sizes in bytes. Zero NVMe disables the disk tier.
 	RAM, NVMe int64
-	// Disks is the number of disks of NVMe bytes each, which are subdirectories of Dir. Zero means
-	// a single disk in the data directory.
+	// Disks is the number of disks. Each is a subdirectory of Dir and has the size given by NVMe.
+	// Zero means a single disk in the data directory.
 	Disks int
 	// HBM is the size of the emulated device tier in bytes. Zero disables it.
 	HBM int64
@@ -273,9 +273,9 @@ func (d *Daemon) LogTail() string {
 type readyWriter struct {
 	ready chan struct{} // closed when the ready line arrives
 
-	mu    sync.Mutex
-	text  []byte
-	found string
+	mu        sync.Mutex
+	text      []byte // output so far
+	readyLine string
 }
 
 // maxReadyLine limits the output buffered before the ready line.
@@ -285,14 +285,14 @@ func (w *readyWriter) Write(p []byte) (int, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 
-	if w.found != "" || len(w.text) > maxReadyLine {
+	if w.readyLine != "" || len(w.text) > maxReadyLine {
 		return len(p), nil
 	}
 
 	w.text = append(w.text, p...)
 	for line := range bytes.Lines(w.text) {
 		if bytes.HasSuffix(line, []byte("\n")) && bytes.HasPrefix(line, []byte(readyPrefix)) {
-			w.found = string(line)
+			w.readyLine = string(line)
 			close(w.ready)
 			break
 		}
@@ -303,7 +303,7 @@ func (w *readyWriter) Write(p []byte) (int, error) {
 func (w *readyWriter) line() string {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.found
+	return w.readyLine
 }
 
 // Workspace is the temporary directory of one run.

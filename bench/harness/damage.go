@@ -36,7 +36,7 @@ func FlipBits(dir string, count int, rng *rand.Rand) (int, error) {
 		return 0, err
 	}
 
-	// A bit may land in unused space, so not every flip damages a page.
+	// A bit may land in unused space, so not every flip corrupts a page.
 	for range count {
 		i := rng.IntN(len(files))
 		if err := flipBit(files[i], rng.Int64N(sizes[i]*8)); err != nil {

@@ -29,15 +29,15 @@ func TestFlipBits(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	ones := 0
+	setBits := 0
 	for _, b := range got {
 		for ; b != 0; b &= b - 1 {
-			ones++
+			setBits++
 		}
 	}
 
-	if ones < 95 || ones > 100 { // two flips of one bit undo each other
-		t.Errorf("%d bits differ, want about 100", ones)
+	if setBits < 95 || setBits > 100 { // two flips of one bit undo each other
+		t.Errorf("%d bits differ, want about 100", setBits)
 	}
 	if got, _ := os.ReadFile(manifest); !bytes.Equal(got, zeros[:4096]) {
 		t.Error("the manifest was modified")

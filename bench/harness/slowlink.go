@@ -18,7 +18,7 @@ import (
 // SlowLink is a pair of isolated network namespaces joined by a rate-limited veth link.
 type SlowLink struct {
 	Namespaces [2]string
-	scripts    string // directory for wrapper scripts
+	scriptDir  string // directory for wrapper scripts
 }
 
 // commandTimeout limits each ip or tc command.
@@ -30,7 +30,7 @@ const linkBurst, linkLatency = "1mb", "20ms"
 // NewSlowLink creates a link with a tc rate such as "5gbit". It needs iproute2 and permission to
 // create network namespaces.
 func NewSlowLink(ctx context.Context, dir, rate string) (*SlowLink, error) {
-	l := &SlowLink{scripts: dir}
+	l := &SlowLink{scriptDir: dir}
 
 	// The process ID keeps the names of concurrent runs apart.
 	for i := range l.Namespaces {
@@ -82,7 +82,8 @@ func (l *SlowLink) Close(ctx context.Context) error {
 	return err
 }
 
-// WrapProgram returns a script that execs program in endpoint i's namespace.
+// WrapProgram writes a script that execs program in endpoint i's namespace, and returns its path.
+// An empty program means the current executable.
 func (l *SlowLink) WrapProgram(i int, program string) (string, error) {
 	if program == "" {
 		var err error
@@ -91,7 +92,7 @@ func (l *SlowLink) WrapProgram(i int, program string) (string, error) {
 		}
 	}
 
-	path := filepath.Join(l.scripts, "at-"+l.Namespaces[i])
+	path := filepath.Join(l.scriptDir, "at-"+l.Namespaces[i])
 	text := fmt.Sprintf(
 		"#!/bin/sh\nexec ip netns exec %s '%s' \"$@\"\n",
 		l.Namespaces[i],

@@ -34,17 +34,12 @@ func awaitDisksLoaded(ctx context.Context, socket string) error {
 
 // AwaitOnDisk waits until the NVMe tier holds at least the given number of blocks.
 func AwaitOnDisk(ctx context.Context, socket string, blocks int) error {
-	return awaitTiers(
-		ctx,
-		socket,
-		flushTimeout,
-		fmt.Sprintf("fewer than %d blocks are on disk", blocks),
-		func(tiers []admin.TierStatus) bool {
-			return slices.ContainsFunc(tiers, func(t admin.TierStatus) bool {
-				return t.Tier == client.TierNVMe.String() && t.Blocks >= uint64(blocks)
-			})
-		},
-	)
+	failure := fmt.Sprintf("fewer than %d blocks are on disk", blocks)
+	return awaitTiers(ctx, socket, flushTimeout, failure, func(tiers []admin.TierStatus) bool {
+		return slices.ContainsFunc(tiers, func(t admin.TierStatus) bool {
+			return t.Tier == client.TierNVMe.String() && t.Blocks >= uint64(blocks)
+		})
+	})
 }
 
 // awaitTiers polls the node's tiers until cond holds. On timeout it returns an error containing

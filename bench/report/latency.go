@@ -46,8 +46,13 @@ func (l *Latency) Quantiles() Quantiles {
 	if l.hist == nil {
 		return Quantiles{}
 	}
-	at := func(q float64) float64 { return float64(l.hist.ValueAtQuantile(q)) / 1e3 }
-	return Quantiles{P50: at(50), P95: at(95), P99: at(99), Max: float64(l.hist.Max()) / 1e3}
+	percentileMicros := func(q float64) float64 { return float64(l.hist.ValueAtQuantile(q)) / 1e3 }
+	return Quantiles{
+		P50: percentileMicros(50),
+		P95: percentileMicros(95),
+		P99: percentileMicros(99),
+		Max: float64(l.hist.Max()) / 1e3,
+	}
 }
 
 // Reset discards all samples.

@@ -3,7 +3,7 @@
     make bench-peers
 
 A sample puts 64 MiB of new pages from the caller's buffer, or gets them back into another. Every byte
-is compared outside the timed part. Each system is shown at the faster of two call sizes. Pages stay in
+is verified outside the timed part. Each system is shown at the faster of two call sizes. Pages stay in
 RAM, and CPU time includes the servers. Only kvtier computes checksums. Mooncake is built for RDMA,
 which is not measured.
 
@@ -99,9 +99,11 @@ class Sampler:
     def _wait_until_visible(self, keys: list[Any]) -> None:
         stores.wait_for("the stored pages", lambda: self._store.lookup(keys) == len(keys))
 
-    def _time(self, operation: Callable[[list[Any], stores.Pages], None], pages: stores.Pages, call: int) -> Sample:
-        """Time operation over all pages, in calls of `call` bytes each."""
-        step = call // pages.shape[1]
+    def _time(
+        self, operation: Callable[[list[Any], stores.Pages], None], pages: stores.Pages, call_bytes: int
+    ) -> Sample:
+        """Time operation over all pages, in calls of call_bytes each."""
+        step = call_bytes // pages.shape[1]
         cpu, start = self._store.cpu_seconds(), time.perf_counter()
         for first in range(0, len(pages), step):
             operation(self._keys[first : first + step], pages[first : first + step])
@@ -111,7 +113,8 @@ class Sampler:
         return self._store.version
 
     def put(self, page_bytes: int, call_bytes: int) -> Sample | None:
-        """Store new pages. Every word differs from the last sample's, so that stale data cannot pass."""
+        """Store new pages. Return None if the store's put time is not comparable with the others'."""
+        # Change every word, so that data from an earlier sample fails verification.
         self._words += np.uint64(1)
         pages = self._store.source.reshape(-1, page_bytes)
         self._keys = [self._store.new_key() for _ in pages]
@@ -201,7 +204,7 @@ def measure(workers: list[Worker], rounds: int) -> list[dict[str, Any]]:
         for worker in order:
             lookups[worker.name].append(round(worker.call("lookup") * 1e6, 1))
 
-        # All systems put before any gets, so that none reads from the CPU cache.
+        # Every system finishes its put before any starts its get, so that none reads from the CPU cache.
         for page, call, operation, worker in itertools.product(PAGE_SIZES, CALL_SIZES, ("put", "get"), order):
             sample = worker.call(operation, page, call)
             if sample and number > 0:

@@ -20,9 +20,9 @@ from matplotlib.figure import Figure
 
 ROOT = Path(__file__).parents[2]
 RESULTS = ROOT / "docs" / "benchmarks"
-PAGES = (ROOT / "docs" / "benchmarks.md", ROOT / "README.md")
+MARKDOWN_PAGES = (ROOT / "docs" / "benchmarks.md", ROOT / "README.md")
 
-OURS, OTHERS = "#2563eb", "#9ca3af"
+KVTIER_COLOR, OTHER_COLOR = "#2563eb", "#9ca3af"
 PLOTTED_PAGE_BYTES = 256 << 10
 GB = 1e9
 
@@ -37,7 +37,7 @@ VLLM_MODES = {
 
 
 class Comparison(NamedTuple):
-    """A throughput from `kvtier bench`, and the JSON keys of it and its baseline."""
+    """A `kvtier bench` command, with the JSON keys of its throughput and of its baseline's."""
 
     title: str
     baseline: str
@@ -46,20 +46,20 @@ class Comparison(NamedTuple):
     baseline_key: str
 
 
-MEMCPY = "memcpy_checksum_bytes_per_s"
-TCP = "tcp_verified_bytes_per_s"
+MEMCPY_KEY = "memcpy_checksum_bytes_per_s"
+TCP_KEY = "tcp_verified_bytes_per_s"
 COMPARISONS = (
-    Comparison("Commit alone, 256 KiB", "memcpy and XXH3", "commit", "commit_bytes_per_s", MEMCPY),
-    Comparison("Whole put, 256 KiB", "memcpy and XXH3", "commit", "put_bytes_per_s", MEMCPY),
+    Comparison("Commit alone, 256 KiB", "memcpy and XXH3", "commit", "commit_bytes_per_s", MEMCPY_KEY),
+    Comparison("Whole put, 256 KiB", "memcpy and XXH3", "commit", "put_bytes_per_s", MEMCPY_KEY),
     Comparison("Fetch from disk, 32 KiB", "`O_DIRECT` file", "disk", "bytes_per_s", "raw_bytes_per_s"),
     Comparison(
         "Fetch from disk, 640 KiB", "`O_DIRECT` file", "disk --page-bytes 640KiB", "bytes_per_s", "raw_bytes_per_s"
     ),
     Comparison("Disk tier write, 256 KiB", "`O_DIRECT` file", "nvme", "write_bytes_per_s", "raw_write_bytes_per_s"),
-    Comparison("Node to node, plaintext", "TCP and XXH3", "remote", "bytes_per_s", TCP),
-    Comparison("Node to node, TLS", "`crypto/tls`", "remote --tls", "bytes_per_s", TCP),
-    Comparison("Streamed client, plaintext", "TCP and XXH3", "stream", "bytes_per_s", TCP),
-    Comparison("Migration, plaintext", "TCP and XXH3", "migrate", "bytes_per_s", TCP),
+    Comparison("Node to node, plaintext", "TCP and XXH3", "remote", "bytes_per_s", TCP_KEY),
+    Comparison("Node to node, TLS", "`crypto/tls`", "remote --tls", "bytes_per_s", TCP_KEY),
+    Comparison("Streamed client, plaintext", "TCP and XXH3", "stream", "bytes_per_s", TCP_KEY),
+    Comparison("Migration, plaintext", "TCP and XXH3", "migrate", "bytes_per_s", TCP_KEY),
     Comparison("bf16 attention", "sequential read", "attention", "bf16.bytes_per_s", "bf16.read_bandwidth_bytes_per_s"),
     Comparison("fp16 attention", "sequential read", "attention", "fp16.bytes_per_s", "fp16.read_bandwidth_bytes_per_s"),
     Comparison("fp32 attention", "sequential read", "attention", "fp32.bytes_per_s", "fp32.read_bandwidth_bytes_per_s"),
@@ -76,9 +76,9 @@ class Results:
         if self.vllm["problems"]:
             raise SystemExit(f"vllm.json is not a valid comparison: {self.vllm['problems']}")
 
-        # `bench migrate` reports times, and the other benchmarks rates.
+        # `bench migrate` reports times, so convert them to rates like those of the other benchmarks.
         for run in self.kvtier["runs"]["migrate"]:
-            run["bytes_per_s"], run[TCP] = run["bytes"] / run["seconds"], run["bytes"] / run["copy_seconds"]
+            run["bytes_per_s"], run[TCP_KEY] = run["bytes"] / run["seconds"], run["bytes"] / run["copy_seconds"]
         self.systems = {system["system"]: system for group in self.peers["groups"].values() for system in group}
 
     def values(self, command: str, key: str) -> list[float]:
@@ -94,7 +94,7 @@ class Results:
         return [ours / baseline for ours, baseline in pairs]
 
     def rates(self, system: str, operation: str, page_bytes: int = PLOTTED_PAGE_BYTES) -> list[float]:
-        """Return a system's samples in GB/s, or none if the operation was not measured."""
+        """Return a system's samples in GB/s, or an empty list if the operation was not measured."""
         for transfer in self.systems[system]["transfers"]:
             if (transfer["operation"], transfer["page_bytes"]) == (operation, page_bytes):
                 return [rate / GB for rate in transfer["bytes_per_s"]]
@@ -113,14 +113,14 @@ class Results:
 # Tables.
 
 
-def spread(values: Iterable[float], digits: int, unit: float = 1) -> str:
+def format_range(values: Iterable[float], digits: int, unit: float = 1) -> str:
     """Format the lowest and the highest value."""
     ordered = sorted(values)
     low, high = (f"{value / unit:,.{digits}f}" for value in (ordered[0], ordered[-1]))
     return low if low == high else f"{low}–{high}"
 
 
-def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+def format_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Format a Markdown table."""
     first, *rest = ("| " + " | ".join(row) + " |" for row in (header, *rows))
     return "\n".join([first, "|---" * len(header) + "|", *rest])
@@ -141,13 +141,15 @@ def vllm_table(r: Results) -> str:
         (
             VLLM_MODES[mode],
             f"{result['first_turn_ttft_s']:.2f} s",
-            f"{result['later_turn_ttft_s']:.2f} s ({spread(r.later_ttfts(mode), 2)})",
+            f"{result['later_turn_ttft_s']:.2f} s ({format_range(r.later_ttfts(mode), 2)})",
             f"{result['later_turn_hit_rate']:.0%}",
             f"{result['output_tokens_per_s']:.1f}",
         )
         for mode, result in r.vllm["modes"].items()
     ]
-    return table(("Mode", "TTFT, first turn", "TTFT, later turns", "Cached, later turns", "Output tokens/s"), rows)
+    return format_table(
+        ("Mode", "TTFT, first turn", "TTFT, later turns", "Cached, later turns", "Output tokens/s"), rows
+    )
 
 
 def peers_table(r: Results) -> str:
@@ -165,7 +167,7 @@ def peers_table(r: Results) -> str:
     )
     rounds = len(r.systems["kvtier"]["lookup512_us"])
     caption = f"Medians of {rounds} rounds, for pages of 32 KiB / 256 KiB / 2 MiB.\n{versions}."
-    return f"{caption}\n\n{table(('System', 'Put, GB/s', 'Get, GB/s', 'Lookup of 512 keys, µs'), rows)}"
+    return f"{caption}\n\n{format_table(('System', 'Put, GB/s', 'Get, GB/s', 'Lookup of 512 keys, µs'), rows)}"
 
 
 def baselines_table(r: Results) -> str:
@@ -173,18 +175,18 @@ def baselines_table(r: Results) -> str:
         (
             row.title,
             f"`{row.command}`",
-            spread(r.values(row.command, row.key), 1, GB),
-            f"{spread(r.values(row.command, row.baseline_key), 1, GB)}, {row.baseline}",
-            spread(r.ratios(row), 2),
+            format_range(r.values(row.command, row.key), 1, GB),
+            f"{format_range(r.values(row.command, row.baseline_key), 1, GB)}, {row.baseline}",
+            format_range(r.ratios(row), 2),
         )
         for row in COMPARISONS
     ]
-    return table(("Measurement", "`kvtier bench`", "GB/s", "Baseline, GB/s", "Ratio"), rows)
+    return format_table(("Measurement", "`kvtier bench`", "GB/s", "Baseline, GB/s", "Ratio"), rows)
 
 
 def latency_table(r: Results) -> str:
     def value_range(command: str, key: str, digits: int = 0) -> str:
-        return spread(r.values(command, key), digits)
+        return format_range(r.values(command, key), digits)
 
     rows = (
         (
@@ -212,7 +214,7 @@ def latency_table(r: Results) -> str:
         ("Write amplification, first fill, 32 KiB pages", value_range("disk", "write_amplification", 2), ""),
         ("Index, live heap after garbage collection", f"{value_range('index', 'bytes_per_page')} B per page", ""),
     )
-    return table(("Measurement", "Result", "Baseline"), rows)
+    return format_table(("Measurement", "Result", "Baseline"), rows)
 
 
 def replay_text(r: Results) -> str:
@@ -226,7 +228,7 @@ def replay_text(r: Results) -> str:
 def readme_table(r: Results) -> str:
     def rates(operation: str, *systems: str) -> str:
         """Return the range of the medians of a product's modes."""
-        return spread((statistics.median(r.rates(system, operation)) for system in systems), 1)
+        return format_range((statistics.median(r.rates(system, operation)) for system in systems), 1)
 
     def versus_peers(operation: str) -> tuple[str, str]:
         return (
@@ -237,7 +239,10 @@ def readme_table(r: Results) -> str:
 
     def versus_baseline(title: str) -> tuple[str, str]:
         row = next(row for row in COMPARISONS if row.title == title)
-        return f"{spread(r.values(row.command, row.key), 1, GB)} GB/s", f"{spread(r.ratios(row), 2)}× {row.baseline}"
+        return (
+            f"{format_range(r.values(row.command, row.key), 1, GB)} GB/s",
+            f"{format_range(r.ratios(row), 2)}× {row.baseline}",
+        )
 
     none, in_place = r.vllm["modes"]["none"], r.vllm["modes"]["in_place"]
     blocks = 5859
@@ -262,7 +267,7 @@ def readme_table(r: Results) -> str:
             f"LRU {r.hit_rates('lru_rev')[blocks]:.1%}, optimum {r.hit_rates('default', 'best_hit')[blocks]:.1%}",
         ),
     )
-    return table(("Measurement", "kvtier", "Baseline"), rows)
+    return format_table(("Measurement", "kvtier", "Baseline"), rows)
 
 
 TABLES: dict[str, Callable[[Results], str]] = {
@@ -279,13 +284,13 @@ TABLES: dict[str, Callable[[Results], str]] = {
 # Plots.
 
 
-def draw_bars(axes: Axes, title: str, samples: dict[str, list[float]], digits: int, all_ours: bool = False) -> None:
+def draw_bars(axes: Axes, title: str, samples: dict[str, list[float]], digits: int, all_kvtier: bool = False) -> None:
     """Draw each median as a bar, with a line from the lowest to the highest sample."""
     for position, (name, values) in enumerate(samples.items()):
         if not values:
             continue
         median = statistics.median(values)
-        axes.barh(position, median, color=OURS if all_ours or "kvtier" in name else OTHERS)
+        axes.barh(position, median, color=KVTIER_COLOR if all_kvtier or "kvtier" in name else OTHER_COLOR)
         axes.hlines(position, min(values), max(values), color="black", linewidth=1)
         label = f"{median:.{digits}f}"
         axes.annotate(label, (max(values), position), xytext=(4, 0), textcoords="offset points", va="center")
@@ -323,8 +328,8 @@ def plot_peers(r: Results) -> Figure:
 def plot_baselines(r: Results) -> Figure:
     figure, axes = plt.subplots(figsize=(8, 3.8))
     ratios = {row.title: r.ratios(row) for row in COMPARISONS}
-    draw_bars(axes, "Throughput relative to the baseline (higher is better)", ratios, 2, all_ours=True)
-    axes.axvline(1, color=OTHERS, linestyle=":", zorder=0)
+    draw_bars(axes, "Throughput relative to the baseline (higher is better)", ratios, 2, all_kvtier=True)
+    axes.axvline(1, color=OTHER_COLOR, linestyle=":", zorder=0)
     return figure
 
 
@@ -332,8 +337,8 @@ def plot_hit_rate(r: Results) -> Figure:
     figure, axes = plt.subplots(figsize=(8, 3.4))
     for label, rates, color, style in (
         ("Offline optimum", r.hit_rates("default", "best_hit"), "black", ":"),
-        ("kvtier's default policy", r.hit_rates("default"), OURS, "-"),
-        ("LRU, tail first", r.hit_rates("lru_rev"), OTHERS, "-"),
+        ("kvtier's default policy", r.hit_rates("default"), KVTIER_COLOR, "-"),
+        ("LRU, tail first", r.hit_rates("lru_rev"), OTHER_COLOR, "-"),
     ):
         axes.plot(list(rates), [100 * rate for rate in rates.values()], style, color=color, marker="o", label=label)
     axes.set(xscale="log", xlabel="Capacity in blocks of 512 tokens", ylabel="Block hit rate, %", ylim=(0, None))
@@ -350,11 +355,13 @@ def main() -> None:
     for name, plot in PLOTS.items():
         plot(results).savefig(RESULTS / f"{name}.png", dpi=110)
 
-    def fill(marker: re.Match[str]) -> str:
+    def render_table(marker: re.Match[str]) -> str:
         return f"<!-- results: {marker[1]} -->\n\n{TABLES[marker[1]](results)}\n\n<!-- end -->"
 
-    for page in PAGES:
-        page.write_text(re.sub(r"<!-- results: (\w+) -->.*?<!-- end -->", fill, page.read_text(), flags=re.DOTALL))
+    for page in MARKDOWN_PAGES:
+        page.write_text(
+            re.sub(r"<!-- results: (\w+) -->.*?<!-- end -->", render_table, page.read_text(), flags=re.DOTALL)
+        )
 
 
 if __name__ == "__main__":

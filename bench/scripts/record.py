@@ -17,7 +17,7 @@ import results
 
 TIMEOUT_SECONDS = 600
 
-TIMED = (
+TIMED_COMMANDS = (
     "local",
     "commit",
     "remote",
@@ -32,7 +32,7 @@ TIMED = (
 )
 
 # These count hits or bytes, so one run is enough.
-COUNTED = (
+UNTIMED_COMMANDS = (
     "index",
     "replay --trace conversation --block-bytes 4KiB --ram 32MiB --nvme 0",
     *(
@@ -51,7 +51,7 @@ def main() -> None:
     args = parser.parse_args()
 
     result = {"conditions": results.conditions(args.kvtier), "runs": {}}
-    commands = COUNTED + TIMED * args.runs
+    commands = UNTIMED_COMMANDS + TIMED_COMMANDS * args.runs
     for number, command in enumerate(commands, 1):
         print(f"[{number}/{len(commands)}] kvtier bench {command}", file=sys.stderr)
         output = subprocess.check_output([args.kvtier, "bench", *command.split(), "-o=json"], timeout=TIMEOUT_SECONDS)

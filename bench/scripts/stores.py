@@ -86,7 +86,8 @@ class Store(abc.ABC):
         return server
 
     def cpu_seconds(self) -> float:
-        """Return the CPU time of the client and its servers. The clock IDs are those of clock_getcpuclockid(3)."""
+        """Return the CPU time of the client and its servers."""
+        # The servers' clock IDs are built as in clock_getcpuclockid(3).
         return time.process_time() + sum(time.clock_gettime(~server.pid << 3 | 2) for server in self.servers)
 
     def new_key(self) -> Any:
@@ -120,11 +121,11 @@ class Memcpy(Store):
         _, self._memory = _shared_buffer()
 
     def set_page_bytes(self, page_bytes: int) -> None:
-        self._free = iter(self._memory.reshape(-1, page_bytes))
+        self._free_slots = iter(self._memory.reshape(-1, page_bytes))
 
     def put(self, keys: list[Any], pages: Pages) -> None:
         for key, page in zip(keys, pages, strict=True):
-            self._pages[key] = slot = next(self._free)
+            self._pages[key] = slot = next(self._free_slots)
             slot[:] = page
 
     def get(self, keys: list[Any], pages: Pages) -> None:
@@ -163,9 +164,14 @@ class Kvtier(Store):
 
         if mode == "peer":
             self.reports_put = False
-            member = ["--nvme=64MiB", "--flush-after=24h", f"--peer-listen={HOST}:0", f"--gossip-listen={HOST}:0"]
-            first = self._start_node("a", *member, "--bootstrap")
-            self._start_node("b", *member, f"--join={first['peers']}")
+            cluster_flags = [
+                "--nvme=64MiB",
+                "--flush-after=24h",
+                f"--peer-listen={HOST}:0",
+                f"--gossip-listen={HOST}:0",
+            ]
+            first = self._start_node("a", *cluster_flags, "--bootstrap")
+            self._start_node("b", *cluster_flags, f"--join={first['peers']}")
             self._writer, self._reader = self._connect(socket="a/socket"), self._connect(socket="b/socket")
         elif mode == "stream":
             node = self._start_node("a", "--nvme=0", f"--listen={HOST}:0")
@@ -372,7 +378,8 @@ class Mooncake(Store):
 class LMCache(Store):
     """LMCache's storage manager with its RAM tier, called in process.
 
-    An engine reaches the manager through LMCache's server, whose messaging is left out in LMCache's favor.
+    An engine reaches the manager through LMCache's server, whose messaging is not measured here. That
+    omission favors LMCache.
     """
 
     def __init__(self) -> None:

@@ -48,6 +48,8 @@ ENVIRONMENT = {
 
 @dataclasses.dataclass(frozen=True)
 class Workload:
+    """The number and length of the chats. Each field is also a command-line flag."""
+
     chats: int = 6
     turns: int = 4
     concurrency: int = 2
@@ -73,6 +75,8 @@ class Workload:
 
 @dataclasses.dataclass
 class Request:
+    """One turn of a chat, with its time to first token (TTFT) and total time."""
+
     chat: int
     turn: int
     prompt_tokens: int
@@ -118,10 +122,10 @@ def run_chats(engine: Any, workload: Workload, text: list[int]) -> list[Request]
     from vllm import SamplingParams
 
     sampling = SamplingParams(temperature=0, max_tokens=workload.reply_tokens, ignore_eos=True, detokenize=False)
-    unused = iter(text)
+    unused_tokens = iter(text)
 
     def next_tokens(tokens: int) -> list[int]:
-        return [next(unused) for _ in range(tokens)]
+        return [next(unused_tokens) for _ in range(tokens)]
 
     histories = [next_tokens(workload.document_tokens) for _ in range(workload.chats)]
     messages = [[next_tokens(workload.message_tokens) for _ in range(workload.turns)] for _ in histories]
@@ -170,14 +174,14 @@ def measure(weights: str, workload: Workload, mode: str, socket: str) -> dict[st
     finally:
         llm.llm_engine.engine_core.shutdown()
 
-    later = [request for request in requests if request.turn > 0]
+    later_turns = [request for request in requests if request.turn > 0]
     return {
         "vllm_cache_tokens": workload.cache_blocks(mode) * BLOCK_TOKENS,
         "seconds": round(seconds, 2),
         "output_tokens_per_s": round(len(requests) * workload.reply_tokens / seconds, 2),
         "first_turn_ttft_s": statistics.median(request.ttft_s for request in requests if request.turn == 0),
-        "later_turn_ttft_s": statistics.median(request.ttft_s for request in later),
-        "later_turn_hit_rate": sum(r.cached_tokens for r in later) / sum(r.prompt_tokens for r in later),
+        "later_turn_ttft_s": statistics.median(request.ttft_s for request in later_turns),
+        "later_turn_hit_rate": sum(r.cached_tokens for r in later_turns) / sum(r.prompt_tokens for r in later_turns),
         "loaded_bytes": int(loaded),
         "requests": [dataclasses.asdict(request) for request in requests],
     }
@@ -197,15 +201,15 @@ def run_mode(binary: str, weights: str, workload: Workload, mode: str) -> dict[s
             return process.submit(measure, weights, workload, mode, socket).result()
 
 
-def check(modes: dict[str, dict[str, Any]]) -> list[str]:
+def find_problems(modes: dict[str, dict[str, Any]]) -> list[str]:
     """Return the reasons why the comparison is not valid. It removes the replies from the results."""
     problems = []
     replies = {mode: [request.pop("reply") for request in result["requests"]] for mode, result in modes.items()}
     reference = next(iter(modes))
     for mode, result in modes.items():
-        different = sum(a != b for a, b in zip(replies[mode], replies[reference], strict=True))
-        if different:
-            problems.append(f"{different} replies differ between {reference} and {mode}")
+        differing_replies = sum(a != b for a, b in zip(replies[mode], replies[reference], strict=True))
+        if differing_replies:
+            problems.append(f"{differing_replies} replies differ between {reference} and {mode}")
         if mode in LOADED_BYTES_METRIC and result["loaded_bytes"] == 0:
             problems.append(f"{mode} loaded nothing from kvtier")
         if mode == "none" and result["later_turn_hit_rate"] > 0.5:
@@ -248,7 +252,7 @@ def main() -> None:
         print(f"measuring {mode}", file=sys.stderr)
         result["modes"][mode] = run_mode(args.kvtier, weights, workload, mode)
 
-    result["problems"] = check(result["modes"])
+    result["problems"] = find_problems(result["modes"])
     print_table(result["modes"])
     results.write(args.json, result)
     if result["problems"]:

@@ -19,8 +19,8 @@ type Content struct {
 
 // Masks for four packed bf16 values: the random sign and mantissa, and the fixed exponent.
 const (
-	kvRandom   = 0x807f807f807f807f
-	kvExponent = 0x3f003f003f003f00
+	kvRandomBits   = 0x807f807f807f807f
+	kvExponentBits = 0x3f003f003f003f00
 )
 
 // splitmix64 constants.
@@ -41,10 +41,10 @@ func mix(x uint64) uint64 {
 	return x ^ x>>31
 }
 
-// word returns word i of a page, given state = initial state + i*mixStep. A single multiply keeps
+// pageWord returns word i of a page, given state = initial state + i*mixStep. A single multiply keeps
 // Fill and Check at memory speed. The per-page mask prevents one page from being a shifted copy of
 // another.
-func word(state, mask uint64) uint64 {
+func pageWord(state, mask uint64) uint64 {
 	state = (state ^ state>>32) * mixB
 	return state ^ state>>29 ^ mask
 }
@@ -75,10 +75,10 @@ func (c Content) Fill(dst []byte, id paging.PageID) {
 	// Four independent words per iteration let the CPU overlap the multiplications.
 	for len(dst) >= 32 {
 		b := dst[:32:32]
-		binary.LittleEndian.PutUint64(b[0:8], word(state, mask))
-		binary.LittleEndian.PutUint64(b[8:16], word(state+mixStep, mask))
-		binary.LittleEndian.PutUint64(b[16:24], word(state+mixStep2, mask))
-		binary.LittleEndian.PutUint64(b[24:32], word(state+mixStep3, mask))
+		binary.LittleEndian.PutUint64(b[0:8], pageWord(state, mask))
+		binary.LittleEndian.PutUint64(b[8:16], pageWord(state+mixStep, mask))
+		binary.LittleEndian.PutUint64(b[16:24], pageWord(state+mixStep2, mask))
+		binary.LittleEndian.PutUint64(b[24:32], pageWord(state+mixStep3, mask))
 		dst = dst[32:]
 		state += mixStep4
 	}
@@ -86,7 +86,7 @@ func (c Content) Fill(dst []byte, id paging.PageID) {
 	// Write the tail one word at a time, truncating the last.
 	for ; len(dst) > 0; state += mixStep {
 		var last [8]byte
-		binary.LittleEndian.PutUint64(last[:], word(state, mask))
+		binary.LittleEndian.PutUint64(last[:], pageWord(state, mask))
 		dst = dst[copy(dst, last[:]):]
 	}
 }
@@ -105,10 +105,10 @@ func (c Content) Check(src []byte, id paging.PageID) int {
 	rest := src
 	for len(rest) >= 32 {
 		b := rest[:32:32]
-		diff := binary.LittleEndian.Uint64(b[0:8]) ^ word(state, mask)
-		diff |= binary.LittleEndian.Uint64(b[8:16]) ^ word(state+mixStep, mask)
-		diff |= binary.LittleEndian.Uint64(b[16:24]) ^ word(state+mixStep2, mask)
-		diff |= binary.LittleEndian.Uint64(b[24:32]) ^ word(state+mixStep3, mask)
+		diff := binary.LittleEndian.Uint64(b[0:8]) ^ pageWord(state, mask)
+		diff |= binary.LittleEndian.Uint64(b[8:16]) ^ pageWord(state+mixStep, mask)
+		diff |= binary.LittleEndian.Uint64(b[16:24]) ^ pageWord(state+mixStep2, mask)
+		diff |= binary.LittleEndian.Uint64(b[24:32]) ^ pageWord(state+mixStep3, mask)
 		if diff != 0 {
 			return len(src) - len(rest)
 		}
@@ -117,20 +117,20 @@ func (c Content) Check(src []byte, id paging.PageID) int {
 	}
 
 	// The tail counts as one chunk, so a mismatch anywhere in it reports its start.
-	for at := len(src) - len(rest); len(rest) > 0; state += mixStep {
+	for offset := len(src) - len(rest); len(rest) > 0; state += mixStep {
 		var want [8]byte
-		binary.LittleEndian.PutUint64(want[:], word(state, mask))
+		binary.LittleEndian.PutUint64(want[:], pageWord(state, mask))
 		n := min(len(rest), len(want))
 		if string(rest[:n]) != string(want[:n]) {
-			return at
+			return offset
 		}
 		rest = rest[n:]
 	}
 	return -1
 }
 
-// kvWord is like word, but returns four valid bf16 values.
-func kvWord(state, mask uint64) uint64 { return word(state, mask)&kvRandom | kvExponent }
+// kvWord is like pageWord, but returns four valid bf16 values.
+func kvWord(state, mask uint64) uint64 { return pageWord(state, mask)&kvRandomBits | kvExponentBits }
 
 // fillKV implements Fill for Content.KV.
 func fillKV(dst []byte, state, mask uint64) {
@@ -143,9 +143,9 @@ func fillKV(dst []byte, state, mask uint64) {
 
 // checkKV implements Check for Content.KV.
 func checkKV(src []byte, state, mask uint64) int {
-	for at := 0; at+8 <= len(src); at += 8 {
-		if binary.LittleEndian.Uint64(src[at:]) != kvWord(state, mask) {
-			return at
+	for offset := 0; offset+8 <= len(src); offset += 8 {
+		if binary.LittleEndian.Uint64(src[offset:]) != kvWord(state, mask) {
+			return offset
 		}
 		state += mixStep
 	}

@@ -7,8 +7,8 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// testPage returns the ID of a page in a fixed namespace.
-func testPage(block, part int) paging.PageID {
+// testPageID returns the ID of a page in a fixed namespace.
+func testPageID(block, part int) paging.PageID {
 	var id paging.PageID
 	id.Namespace[0] = 7
 	id.Hash = TraceBlock(uint64(block))
@@ -20,8 +20,8 @@ func TestContentRoundTrip(t *testing.T) {
 	c := Content{Seed: 3}
 	for _, n := range []int{0, 1, 7, 8, 31, 32, 33, 4096, 65537} {
 		page := make([]byte, n)
-		c.Fill(page, testPage(1, 0))
-		if offset := c.Check(page, testPage(1, 0)); offset != -1 {
+		c.Fill(page, testPageID(1, 0))
+		if offset := c.Check(page, testPageID(1, 0)); offset != -1 {
 			t.Errorf("%d-byte page: unexpected mismatch at offset %d", n, offset)
 		}
 	}
@@ -30,12 +30,12 @@ func TestContentRoundTrip(t *testing.T) {
 func TestContentDetectsWrongPage(t *testing.T) {
 	c := Content{Seed: 3}
 	page := make([]byte, 4096)
-	id := testPage(1, 0)
+	id := testPageID(1, 0)
 	c.Fill(page, id)
 	other := id
 	other.Namespace[31]++
 	for name, wrong := range map[string]paging.PageID{
-		"neighbour block": testPage(2, 0), "other part": testPage(1, 1), "other namespace": other,
+		"neighbour block": testPageID(2, 0), "other part": testPageID(1, 1), "other namespace": other,
 	} {
 		if c.Check(page, wrong) == -1 {
 			t.Errorf("%s: mismatch not detected", name)
@@ -57,11 +57,11 @@ func TestContentDetectsBitFlips(t *testing.T) {
 	c := Content{Seed: 3}
 	rng := rand.New(rand.NewPCG(1, 2))
 	page := make([]byte, 4099)
-	c.Fill(page, testPage(1, 0))
+	c.Fill(page, testPageID(1, 0))
 	for range 2000 {
 		bit := rng.IntN(len(page) * 8)
 		page[bit/8] ^= 1 << (bit % 8)
-		offset := c.Check(page, testPage(1, 0))
+		offset := c.Check(page, testPageID(1, 0))
 		if offset < 0 || offset > bit/8 || bit/8 >= offset+32 {
 			t.Fatalf("flipped bit %d (byte %d): found at %d", bit, bit/8, offset)
 		}
@@ -71,10 +71,10 @@ func TestContentDetectsBitFlips(t *testing.T) {
 
 func BenchmarkContentCheck(b *testing.B) {
 	page := make([]byte, 64<<10)
-	Content{}.Fill(page, testPage(1, 0))
+	Content{}.Fill(page, testPageID(1, 0))
 	b.SetBytes(int64(len(page)))
 	for b.Loop() {
-		if (Content{}).Check(page, testPage(1, 0)) != -1 {
+		if (Content{}).Check(page, testPageID(1, 0)) != -1 {
 			b.Fatal("content mismatch")
 		}
 	}
@@ -84,7 +84,7 @@ func BenchmarkContentFill(b *testing.B) {
 	page := make([]byte, 64<<10)
 	b.SetBytes(int64(len(page)))
 	for b.Loop() {
-		Content{}.Fill(page, testPage(1, 0))
+		Content{}.Fill(page, testPageID(1, 0))
 	}
 }
 

@@ -29,7 +29,8 @@ func DecodeLayout() gpu.Layout {
 	return gpu.NHD(gpu.BF16, decodeTokens, decodeKVHeads, decodeDim)
 }
 
-// Decoder runs attention in place over a node's device pool. It is not safe for concurrent use.
+// Decoder runs attention in place over a node's device pool, which is the HBM tier's memory as mapped
+// by an engine. It is not safe for concurrent use.
 type Decoder struct {
 	device  *host.Device
 	stream  gpu.Stream
@@ -137,17 +138,17 @@ func (d *Decoder) Decode(
 	}
 
 	// The reference uses its own pages and block table, so it also detects a wrong table.
-	want := *a
-	want.Layout = DecodeLayout()
-	want.Pages = rows
-	want.Table = make([]int32, rows)
-	pages := make([]byte, int64(rows)*want.PageStride)
+	reference := *a
+	reference.Layout = DecodeLayout()
+	reference.Pages = rows
+	reference.Table = make([]int32, rows)
+	pages := make([]byte, int64(rows)*reference.PageStride)
 	for row := range rows {
-		want.Table[row] = int32(row)
-		fill(row, pages[int64(row)*want.PageStride:][:want.PageStride])
+		reference.Table[row] = int32(row)
+		fill(row, pages[int64(row)*reference.PageStride:][:reference.PageStride])
 	}
 	out := d.scratch.Bytes()[decoderScratchBytes/2:][:a.OutBytes()]
-	return gpu.RelativeError(out, want.Reference(d.scratch.Bytes()[:a.QBytes()], pages)), nil
+	return gpu.RelativeError(out, reference.Reference(d.scratch.Bytes()[:a.QBytes()], pages)), nil
 }
 
 // decodeLease runs attention over the leased blocks and records the result.

@@ -139,11 +139,11 @@ func (e *Engine) fetch(ctx context.Context, hashes []paging.BlockHash) (*client.
 	return lease, nil
 }
 
-// countCorruptMisses counts the misses that the node attributes to damaged data.
+// countCorruptMisses counts the misses that the node attributes to corrupt data.
 func (e *Engine) countCorruptMisses(lease *client.Lease) {
-	for _, s := range lease.Misses {
-		if s.Reason == client.ReasonCorrupt || s.Reason == client.ReasonWrongPage {
-			e.Stats.CorruptPages.Add(int64(s.Count))
+	for _, miss := range lease.Misses {
+		if miss.Reason == client.ReasonCorrupt || miss.Reason == client.ReasonWrongPage {
+			e.Stats.CorruptPages.Add(int64(miss.Count))
 		}
 	}
 }
@@ -159,7 +159,7 @@ func (e *Engine) VerifyPrefix(lease *client.Lease, hashes []paging.BlockHash) in
 	return lease.UsableBlocks
 }
 
-// verifyBlock verifies the pages of one row.
+// verifyBlock reports whether the pages of one lease row are correct, and updates the statistics.
 func (e *Engine) verifyBlock(lease *client.Lease, row int, hash paging.BlockHash) bool {
 	for part := range e.Parts {
 		view, ok := lease.Page(row, part)
@@ -217,18 +217,19 @@ func (e *Engine) reverify(lease *client.Lease, hashes []paging.BlockHash) {
 	}
 }
 
-// Store writes the chain's blocks starting at index from, in batches that fit in staging.
+// Store writes the chain's blocks starting at index from, in batches that fit in staging. If the
+// node runs out of space, the remaining blocks are counted as refused and no error is returned.
 func (e *Engine) Store(ctx context.Context, c *Chain, from int) error {
 	for next := from; next < len(c.Hashes); {
-		done, err := e.storeBatch(ctx, c, next)
+		handled, err := e.storeBatch(ctx, c, next)
 		if err != nil {
 			return err
 		}
-		if done == 0 {
+		if handled == 0 {
 			e.Stats.RefusedBlocks.Add(int64(len(c.Hashes) - next))
 			return nil
 		}
-		next += done
+		next += handled
 	}
 	return nil
 }
@@ -257,7 +258,7 @@ func (e *Engine) storeBatch(ctx context.Context, c *Chain, next int) (handled in
 	}
 
 	// Filling the pages is not part of the commit latency.
-	bytes := e.fill(reservation, hashes)
+	bytes := e.fillReservation(reservation, hashes)
 	start := time.Now()
 	outcomes, err := reservation.Commit(ctx, client.CommitOptions{Durable: c.Durable})
 	if err != nil {
@@ -283,9 +284,9 @@ func isHandled(o client.Outcome) bool {
 	}
 }
 
-// fill writes the contents of the reserved pages and records the commit attempt in the ledger. It
-// returns the bytes written.
-func (e *Engine) fill(reservation *client.Reservation, hashes []paging.BlockHash) (bytes int64) {
+// fillReservation writes the contents of the reserved pages and records the commit attempt in the
+// ledger. It returns the bytes written.
+func (e *Engine) fillReservation(reservation *client.Reservation, hashes []paging.BlockHash) (bytes int64) {
 	for row := range reservation.Rows() {
 		hash := hashes[reservation.Block(row)]
 		for part := range e.Parts {
@@ -357,11 +358,11 @@ func (e *Engine) auditBatch(ctx context.Context, hashes []paging.BlockHash) (int
 	e.countCorruptMisses(lease)
 
 	// Expand the miss ranges to one reason per block. A durable block may miss if the node reports
-	// it as damaged, because some runs corrupt the disk on purpose.
+	// it as corrupt, because some runs corrupt the disk on purpose.
 	reasons := make([]client.Reason, len(hashes))
-	for _, s := range lease.Misses {
-		for i := range s.Count {
-			reasons[s.Block+i] = s.Reason
+	for _, miss := range lease.Misses {
+		for i := range miss.Count {
+			reasons[miss.Block+i] = miss.Reason
 		}
 	}
 
@@ -380,7 +381,7 @@ func (e *Engine) auditBatch(ctx context.Context, hashes []paging.BlockHash) (int
 }
 
 // FillWithoutCommit reserves and fills blocks and returns the open reservation. If the node ever
-// serves these blocks, they are counted as phantoms.
+// serves these blocks, they are counted in Stats.PhantomBlocks.
 func (e *Engine) FillWithoutCommit(ctx context.Context, hashes []paging.BlockHash) (*client.Reservation, error) {
 	reservation, err := e.Client.Reserve(ctx,
 		client.ReserveRequest{Namespace: e.Namespace, Hashes: hashes, Timeout: ReserveTimeout, TTL: time.Second})

@@ -23,7 +23,7 @@ type Stats struct {
 	WrongPages      atomic.Int64 // pages with wrong contents
 	LeaseViolations atomic.Int64 // pages that the node reused while they were leased
 	PhantomBlocks   atomic.Int64 // blocks that were served but never committed
-	CorruptPages    atomic.Int64 // misses that the node attributed to damaged data
+	CorruptPages    atomic.Int64 // misses that the node attributed to corrupt data
 
 	CommittedBlocks, DurableBlocks atomic.Int64 // blocks stored, and how many of them durably
 	RefusedBlocks                  atomic.Int64 // blocks rejected for lack of space
@@ -43,7 +43,7 @@ type Stats struct {
 func (s *Stats) recordRelErr(rel float64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if !(rel <= s.RelErr) {
+	if !(rel <= s.RelErr) { // negated so that NaN is also recorded
 		s.RelErr = rel
 	}
 }

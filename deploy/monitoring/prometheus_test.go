@@ -109,8 +109,8 @@ func promptHashes(number, blocks int) []paging.BlockHash {
 }
 
 // read fetches blocks into a tier and releases them.
-func (n node) read(t *testing.T, hashes []paging.BlockHash, into client.Tier) {
-	req := client.FetchRequest{Namespace: n.ns, Hashes: hashes, TargetTier: into, Timeout: time.Minute}
+func (n node) read(t *testing.T, hashes []paging.BlockHash, target client.Tier) {
+	req := client.FetchRequest{Namespace: n.ns, Hashes: hashes, TargetTier: target, Timeout: time.Minute}
 	if err := must(n.engine.Fetch(t.Context(), req))(t).Release(t.Context()); err != nil {
 		t.Fatal(err)
 	}
@@ -162,7 +162,7 @@ func startSlowDrain(t *testing.T, n node) {
 	})
 }
 
-// prometheus is the URL of a server.
+// prometheus is the base URL of a Prometheus server.
 type prometheus string
 
 // startPrometheus runs a Prometheus server that scrapes the nodes every second.
@@ -197,8 +197,8 @@ scrape_configs: [{job_name: kvtier, static_configs: [{targets: [%s]}]}]
 	return prometheus("http://" + address)
 }
 
-// check returns an error unless a query yields at least one series, and only numbers.
-func (p prometheus) check(query string) error {
+// checkHasData returns an error unless a query yields at least one series, and only numbers.
+func (p prometheus) checkHasData(query string) error {
 	resp, err := http.PostForm(string(p)+"/api/v1/query", url.Values{"query": {query}})
 	if err != nil {
 		return err
@@ -274,7 +274,7 @@ func TestEveryPanelHasData(t *testing.T) {
 	)
 	defer func() {
 		for _, query := range pending {
-			t.Errorf("%s: %v", query, server.check(query))
+			t.Errorf("query %s never returned data: %v", query, server.checkHasData(query))
 		}
 	}()
 
@@ -283,7 +283,7 @@ func TestEveryPanelHasData(t *testing.T) {
 		round++
 		serveRound(t, nodes[0], nodes[1], round)
 		time.Sleep(200 * time.Millisecond)
-		pending = slices.DeleteFunc(pending, func(query string) bool { return server.check(query) == nil })
+		pending = slices.DeleteFunc(pending, func(query string) bool { return server.checkHasData(query) == nil })
 		return len(pending) == 0
 	})
 
