@@ -188,7 +188,7 @@ func (c *Client) Adopt(ctx context.Context, token []byte, parts paging.PartSet) 
 	revocationCount := transport.leases.earlyRevocationCount.Load()
 	if c.cfg.UnaryCalls {
 		req.Attachment = transport.id
-		err = transport.Unary(ctx, "unary", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
+		err = transport.Unary(ctx, "Adopt RPC", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
 			resp, err = transport.Pages.Adopt(ctx, req)
 			return err
 		})
@@ -259,7 +259,7 @@ func (c *Client) Renew(ctx context.Context, ttl time.Duration, leases ...*Lease)
 	var resp *kvtierv1.RenewResponse
 	if l.shm == nil || c.cfg.UnaryCalls {
 		req.Attachment = l.attachmentID()
-		err = l.Unary(ctx, "unary", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
+		err = l.Unary(ctx, "Renew RPC", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
 			resp, err = l.Pages.Renew(ctx, req)
 			return err
 		})

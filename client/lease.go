@@ -19,9 +19,11 @@ import (
 //
 // A local lease is renewed automatically for up to Config.MaxLeaseDuration. It ends early if the
 // node revokes it, the connection to the node (the attachment) is lost or the client is closed.
-// Page then fails and Err gives the reason, but open views stay readable and View.Close still
-// verifies them. The client acknowledges a revocation only after the last view is closed or, if
-// Slot was called, after Release.
+// After that, Page returns false and Err gives the reason, but open views stay readable and
+// View.Close still verifies them.
+//
+// The client acknowledges a revocation only after the last view is closed or, if Slot was called,
+// after Release.
 type Lease struct {
 	ID           uint64         // 0 if nothing was granted
 	UsableBlocks int            // number of blocks granted
@@ -58,7 +60,7 @@ const (
 	stateDetached    = 1 << 34 // its attachment is gone
 	stateReleaseSent = 1 << 35 // the releasing call notifies the node, so finish must not
 	stateFinished    = 1 << 36 // its resources have been freed
-	stateDeviceView  = 1 << 37 // Slot was called, so a device counts as one view until release
+	stateDeviceView  = 1 << 37 // Slot was called, so GPU access holds one view until release
 	stateEnded       = stateReleased | stateRevoked | stateDetached
 )
 

@@ -23,8 +23,8 @@ type Pool struct {
 }
 
 // Descriptor returns a new file descriptor for an extent, to import into a device. The caller must
-// close it. It returns ErrInvalid if the extent is not part of a GPU pool or does not arrive within
-// five seconds. See also Config.ReleasePoolExtent.
+// close it. It returns ErrInvalid if the extent is not part of a GPU pool, or if the node does not
+// send it within five seconds. See also Config.ReleasePoolExtent.
 func (p *Pool) Descriptor(ctx context.Context, id paging.ExtentID) (*os.File, error) {
 	m, err := p.extents.Await(ctx, id)
 	if err != nil {

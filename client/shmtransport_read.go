@@ -15,9 +15,12 @@ import (
 // grant: a lease ID and a table of slots, which are the locations of the pages in shared memory.
 // The table has one row per block and one column per part. The client validates it before reading
 // any page.
+//
+// In a group fetch, one process fetches for all ranks of an engine, and each rank then leases its
+// own parts with Client.Adopt.
 
 // fetch requests a lease and validates the node's grant.
-func (t *shmTransport) fetch(ctx context.Context, r *FetchRequest, packed []byte, rows int) (*Lease, error) {
+func (t *shmTransport) fetch(ctx context.Context, r *FetchRequest, packedHashes []byte, maxRows int) (*Lease, error) {
 	// Have the node respond with a partial result before the caller's deadline.
 	timeout := r.Timeout
 	if deadline, ok := ctx.Deadline(); ok {
@@ -26,7 +29,7 @@ func (t *shmTransport) fetch(ctx context.Context, r *FetchRequest, packed []byte
 
 	req := &kvtierv1.FetchRequest{
 		NamespaceId:  r.Namespace[:],
-		BlockHashes:  packed,
+		BlockHashes:  packedHashes,
 		FirstBlock:   uint32(r.FirstBlock),
 		PrefixLease:  r.PrefixLease,
 		Parts:        r.Parts.Words(),
@@ -46,7 +49,7 @@ func (t *shmTransport) fetch(ctx context.Context, r *FetchRequest, packed []byte
 	callTimeout := timeout + t.client.cfg.CallTimeout
 	if t.client.cfg.UnaryCalls {
 		req.Attachment = t.id
-		err := t.Unary(ctx, "unary", callTimeout, func(ctx context.Context) (err error) {
+		err := t.Unary(ctx, "Fetch RPC", callTimeout, func(ctx context.Context) (err error) {
 			resp, err = t.Pages.Fetch(ctx, req)
 			return err
 		})
@@ -80,7 +83,7 @@ func (t *shmTransport) fetch(ctx context.Context, r *FetchRequest, packed []byte
 		earlyRevocationCount: revocationCount,
 	}
 
-	return lease, t.acceptLease(ctx, lease, resp, t.client.namespace(r.Namespace), r.Mode, rows)
+	return lease, t.acceptLease(ctx, lease, resp, t.client.namespace(r.Namespace), r.Mode, maxRows)
 }
 
 // grant is a FetchResponse or an AdoptResponse, both of which grant a lease.
@@ -89,8 +92,8 @@ type grant interface {
 	GetRemainingRows() uint32
 }
 
-// acceptLease validates a grant, references its mappings and registers the lease. On failure it
-// releases the grant.
+// acceptLease validates a grant, takes a reference on each memory mapping that it uses, and
+// registers the lease. On failure it releases the grant.
 func (t *shmTransport) acceptLease(
 	ctx context.Context,
 	lease *Lease,
@@ -114,7 +117,7 @@ func (t *shmTransport) acceptLease(
 		lease.TTL = t.leaseTTL
 	}
 
-	// Complete and validate the slot table, reference its extents, and only then register the
+	// Complete and validate the slot table, take the references, and only then register the
 	// lease. The node has pinned the pages, so a failure at any step must release them.
 	if err == nil && resp.GetRemainingRows() > 0 {
 		err = t.readRemainingSlots(ctx, lease, int(resp.GetRemainingRows()))
@@ -257,7 +260,7 @@ func (t *shmTransport) freeLease(lease *Lease, state uint64) {
 		t.extents.Unref(lease.mappings)
 	}
 
-	// The node needs no message if the attachment is gone or the releasing call sends its own.
+	// The node needs no message if the attachment is gone or Release sends the RPC itself.
 	// Otherwise this is a release or the acknowledgement of a revocation.
 	if state&(stateDetached|stateReleaseSent) != 0 {
 		return

@@ -18,7 +18,7 @@ type (
 	MissRange = paging.MissRange
 	// Outcome is the result of writing one block.
 	Outcome = paging.Outcome
-	// ItemOutcome is the result of a retention call for one block.
+	// ItemOutcome is the result for one block of Drop, RetainRange or a similar call.
 	ItemOutcome = paging.ItemOutcome
 	// Retention is an eviction hint.
 	Retention = paging.Retention
@@ -33,7 +33,7 @@ const (
 	TierRemote = paging.TierRemote
 )
 
-// Values of Reason.
+// Values of Reason. Package paging describes each.
 const (
 	ReasonNone            = paging.ReasonNone
 	ReasonNotFound        = paging.ReasonNotFound
@@ -52,7 +52,7 @@ const (
 	ReasonTooSlow         = paging.ReasonTooSlow
 )
 
-// Values of Outcome.
+// Values of Outcome. Package paging describes each.
 const (
 	OutcomeNotReached         = paging.OutcomeNotReached
 	OutcomeGranted            = paging.OutcomeGranted
@@ -70,7 +70,7 @@ const (
 	OutcomeRepeated           = paging.OutcomeRepeated
 )
 
-// Values of ItemOutcome.
+// Values of ItemOutcome. Package paging describes each.
 const (
 	ItemAccepted = paging.ItemAccepted
 	ItemClipped  = paging.ItemClipped

@@ -141,7 +141,7 @@ func TestDrainByAnOperator(t *testing.T) {
 	})
 
 	// Proposing a rebalance does not start one.
-	if _, err := adminClient.PlanRebalance(t.Context(), admin.RebalanceRequest{Bytes: 1}); err != nil {
+	if _, err := adminClient.PlanRebalance(t.Context(), admin.RebalanceRequest{BytesWeight: 1}); err != nil {
 		t.Error(err)
 	}
 	if _, err := adminClient.Plan(t.Context(), ""); !errors.Is(err, paging.ErrNotFound) {

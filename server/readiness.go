@@ -91,7 +91,7 @@ func (r *readiness) findNotReadyReason(ctx context.Context, node *cluster.Node, 
 		return fmt.Sprintf("the block hashes of %s have only one copy", units.Count(len(r.awaitingBackup), "session"))
 	}
 
-	// A replica shows a change of voters before that change is committed, so wait for the commit.
+	// A replica reflects a change of voters before that change is committed, so wait for the commit.
 	if err := node.Directory().Barrier(ctx); err != nil {
 		return reasonReplicaBehind
 	}

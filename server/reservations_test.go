@@ -143,7 +143,7 @@ func TestWriteIntoStagingDuringAndAfterCommit(t *testing.T) {
 		overwriter.Wait()
 		fillBytes(staging, 0xee)
 		if sum := paging.Checksum(published); sum != slot.Checksum {
-			t.Errorf("round %d: the page has checksum %x, announced %x", round, sum, slot.Checksum)
+			t.Errorf("round %d: the page has checksum %x, but the node reported %x", round, sum, slot.Checksum)
 		}
 
 		if !bytes.Equal(published, e.slotBytes(slot)) {
@@ -153,8 +153,8 @@ func TestWriteIntoStagingDuringAndAfterCommit(t *testing.T) {
 	}
 }
 
-// A late write to an expired reservation cannot corrupt another one, because its slots are not
-// reused until the client ends it.
+// A late write to an expired reservation cannot corrupt a newer reservation, because the expired
+// slots are not reused until the client commits or aborts them.
 func TestLateFillOfAnExpiredReservation(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
@@ -222,7 +222,7 @@ func TestStagingForOneMoreEngine(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
 	cfg.RAMBytes = 64 << 20
-	cfg.StagingBytes = 0 // a 16 MiB staging budget, with a default of 8 MiB each
+	cfg.StagingBytes = 0 // the default: 16 MiB of staging, and 8 MiB per client
 	n := startNode(t, cfg)
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()

@@ -15,7 +15,7 @@ import (
 )
 
 // These tests make large requests against a tier that has no space. In ModeSet each block is
-// fetched independently, so without a limit each one could start its own search for space.
+// fetched independently, so without a limit each one could start its own eviction scan.
 
 // countingRAM counts the calls to Alloc. Each search for space may scan a whole tier under the
 // lock.
@@ -134,7 +134,7 @@ func TestLargeRequestOverQuota(t *testing.T) {
 		filler := tenantA.fetch(t.Context(), tier.FetchRequest{Hashes: leased})
 		defer filler.Release()
 
-		// Each call needs RAM for the HBM-only block 1,000 times.
+		// Each call requests the HBM-only block 1,000 times, and needs RAM for it.
 		repeated := slices.Repeat(hbmOnly, 1000)
 		for name, call := range map[string]func() error{
 			"fetch": func() error {

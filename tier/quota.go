@@ -8,8 +8,8 @@ import (
 	"github.com/kvtier/kvtier/paging/units"
 )
 
-// Quota is a tenant's share of each tier, in slot bytes. It is both a limit and a guarantee.
-// Tenants whose quota is 0 share the remaining space equally.
+// Quota is a tenant's share of each tier, in bytes of allocated slots. It is both a limit and a
+// guarantee. Tenants whose quota is 0 share the remaining space equally.
 type Quota struct {
 	RAMBytes    int64
 	DiskBytes   int64 // on all disks together
@@ -27,7 +27,7 @@ func (q Quota) inTier(kind paging.Tier) int64 {
 	return q.DiskBytes
 }
 
-// quotasIn returns each tenant's quota in one level, in the form that an Arena takes.
+// quotasIn returns each tenant's quota in the tier l, in the form that an Arena takes.
 func quotasIn(l *level, quotas map[string]Quota) map[string]int64 {
 	bytes := make(map[string]int64, len(quotas))
 	for name, q := range quotas {

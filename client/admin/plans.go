@@ -20,11 +20,11 @@ import (
 // Each step migrates a session, or copies or drops blocks that belong to no session. A drain is
 // planned again, in a new round, until the node has nothing left to move.
 
-// PlanOptions limits the execution of a drain or rebalance. Zero means no limit.
+// PlanOptions limits the execution of a drain or rebalance. A zero rate or timeout means no limit.
 type PlanOptions struct {
 	NodeBytesPerSecond  int64         // sent or received per node
 	TotalBytesPerSecond int64         // across all nodes
-	Timeout             time.Duration // the plan then stops and reports the remainder
+	Timeout             time.Duration // the plan then stops and reports the unfinished work
 	DropCold            bool          // drain only: discard cold data instead of copying it
 	HotWindow           time.Duration // data used this recently is hot; default 1 min
 }
@@ -62,7 +62,8 @@ type PlanStep struct {
 
 // UnplacedData is data for which a plan found no destination.
 type UnplacedData struct {
-	// Session is empty for blocks outside any session or, if Bytes is 0, for an excluded node.
+	// Session names the session that could not be placed. If it is empty, the entry describes blocks
+	// that belong to no session. If Bytes is 0 as well, it only says why Node was excluded.
 	Session string `json:"session"`
 	Node    string `json:"node"` // id, hex
 	Bytes   uint64 `json:"bytes"`
@@ -97,8 +98,8 @@ type PlanStatus struct {
 	RemainingSeconds  float64    `json:"left_s"`        // estimated seconds left; 0 if unknown
 	RemainingSessions uint64     `json:"left_sessions"` // remaining when the plan ended
 	RemainingBytes    uint64     `json:"left_bytes"`    // remaining when the plan ended
-	Activity          string     `json:"activity"`
-	Steps             []PlanStep `json:"steps"` // in this round
+	Activity          string     `json:"activity"`      // what the plan is doing now, in one line
+	Steps             []PlanStep `json:"steps"`         // in this round
 }
 
 // Ended reports whether the plan has ended.
@@ -255,21 +256,24 @@ func (c *Client) Undrain(ctx context.Context, node string) (name string, wasCord
 	return resp.GetName(), resp.GetWasCordoned(), err
 }
 
-// RebalanceRequest defines the load to balance. If all weights are 0, only bytes count.
+// RebalanceRequest configures a rebalance.
 type RebalanceRequest struct {
-	Bytes, HotSessions, HitTraffic float64 // weights of size, recently used sessions and hits
-	Slack                          float64 // tolerated fraction above a node's share; default 0.1
-	MaxMigrations                  int     // default and maximum 2,048
-	MaxBytes                       int64   // 0 means no limit
-	Options                        PlanOptions
+	// A node's load is a weighted sum of its session bytes, its recently used sessions and its cache
+	// hits. If all weights are 0, only bytes count.
+	BytesWeight, HotSessionsWeight, HitTrafficWeight float64
+
+	Slack         float64 // tolerated fraction above a node's share; default 0.1
+	MaxMigrations int     // default and maximum 2,048
+	MaxBytes      int64   // 0 means no limit
+	Options       PlanOptions
 }
 
 // PlanRebalance proposes session migrations without starting them.
 func (c *Client) PlanRebalance(ctx context.Context, r RebalanceRequest) (*Proposal, error) {
 	resp, err := callUnary(ctx, c, "plan a rebalance", c.service.PlanRebalance, &kvtierv1.PlanRebalanceRequest{
-		WeightBytes:       r.Bytes,
-		WeightHotSessions: r.HotSessions,
-		WeightHitTraffic:  r.HitTraffic,
+		WeightBytes:       r.BytesWeight,
+		WeightHotSessions: r.HotSessionsWeight,
+		WeightHitTraffic:  r.HitTrafficWeight,
 		Slack:             r.Slack,
 		MaxMigrations:     uint32(max(0, r.MaxMigrations)),
 		MaxBytes:          uint64(max(0, r.MaxBytes)),

@@ -65,7 +65,7 @@ func (n *Node) checkStaleClaims(r *transport.PageRequest, p *servedPages) {
 		}
 
 		// The requests may stem from a peer's lagging replica, so reconcile only if the local
-		// replica still shows the claim.
+		// replica still reflects the claim.
 		_, holders := n.Directory().Locate([]placement.BlockKey{k}, nil, nil)
 		for _, h := range holders {
 			if h.Node == n.cfg.ID {

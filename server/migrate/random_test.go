@@ -165,7 +165,7 @@ func (c *cluster) randomStep(faults bool) {
 	case n == 9 && faults:
 		c.injectFault()
 	default:
-		// Time passes. As package sessions does, first cancel a migration that the record shows
+		// Time passes. As package sessions does, first cancel a migration that the record reflects
 		// but that no machine is running.
 		otherMigration := c.running && c.record.MigrationID != c.m.id
 		noMachine := c.sourceUp && !c.running && c.record.Owner == nodeA

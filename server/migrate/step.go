@@ -18,7 +18,7 @@ func (m *Machine) Step(e Event) []Action {
 	case Refused:
 		return m.onRefused(e)
 	case OutcomeUnknown:
-		return nil // Tick repeats the proposal until a record shows the outcome
+		return nil // Tick repeats the proposal until a record reflects the outcome
 	case QueryResult:
 		if m.isCurrent(e) {
 			return m.onQueryResult(e)

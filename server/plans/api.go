@@ -299,7 +299,7 @@ func (r *Runner) startPlan(ctx context.Context, p *kvtierv1.PlanRecord) ([]byte,
 		result, dirstate.MaxPlanSteps, dirstate.MaxPlanBytes>>10, paging.ErrInvalid)
 }
 
-// awaitPlan waits until the local replica shows a plan.
+// awaitPlan waits until the local replica reflects a plan.
 func (r *Runner) awaitPlan(ctx context.Context, id []byte) error {
 	for r.plan(id) == nil {
 		if !sleep(ctx, driveInterval/10) {

@@ -82,7 +82,7 @@ func (r *Runner) evacuateLocal(ctx context.Context, req *kvtierv1.EvacuateReques
 //
 //nolint:contextcheck // the attempt outlives the call
 func (r *Runner) ensureEvacuation(ctx context.Context, req *kvtierv1.EvacuateRequest) (*evacuation, error) {
-	// Accept the request only for a drain of this node that the local replica shows. The leader
+	// Accept the request only for a drain of this node that the local replica reflects. The leader
 	// retries if the replica lags.
 	if p := r.plan(req.GetPlan()); p == nil || dirstate.PlanEnded(p) || toNodeID(p.GetNode()) != r.cfg.Self {
 		return nil, fmt.Errorf("no active drain for this node in the local directory replica: %w",
@@ -666,7 +666,7 @@ const (
 	reasonFailingDisks = "the other nodes cannot write to their disks (see kvtier tiers); fix the disks or add a node"
 )
 
-// awaitClaims waits until the local replica shows the targets' claims, so that the next pass does
+// awaitClaims waits until the local replica reflects the targets' claims, so that the next pass does
 // not copy the blocks again.
 func (e *evacuation) awaitClaims(ctx context.Context, arrived []unreplicatedBlock) {
 	unclaimed := make([]tier.BlockState, len(arrived))

@@ -169,7 +169,7 @@ func (m *testNode) startDrain(node *testNode, options *kvtierv1.PlanOptions) []b
 	return id
 }
 
-// waitForPlan waits until this node's replica shows that a plan has ended.
+// waitForPlan waits until this node's replica reflects that a plan has ended.
 func (m *testNode) waitForPlan(id []byte, timeout time.Duration) (p *dirstate.Plan) {
 	m.tc.T.Helper()
 	start := time.Now()

@@ -10,6 +10,11 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
+// This file extends a session's chain: the list of its block hashes. The owner node keeps the
+// hashes in its local Store and copies them to one backup node. The directory holds only the
+// session's record, with the chain's length and digest. An append therefore writes the hashes
+// first, and then commits the new record through Raft.
+
 // Append adds block hashes to a session and returns once the change is committed. Repeating hashes
 // that the session already has is allowed.
 //
@@ -20,7 +25,7 @@ func (s *Service) Append(
 	ctx context.Context,
 	req *kvtierv1.AppendSessionRequest,
 ) (*kvtierv1.AppendSessionResponse, error) {
-	s.awaitRebuild(ctx)
+	s.awaitDirectoryRebuild(ctx)
 	fullName, hashes, err := s.parseRequest(req.GetTenant(), req.GetSession(), req.GetBlockHashes())
 	if err != nil {
 		return nil, err
@@ -32,8 +37,8 @@ func (s *Service) Append(
 		return nil, fmt.Errorf("source node id of %d bytes: %w", len(req.GetSource()), paging.ErrInvalid)
 	}
 
-	// Wait for the directory replica. With a stale record and a damaged Store, an append could
-	// overwrite committed hashes on the backup.
+	// Wait until the local directory replica is up to date. If its record were stale and the local
+	// Store had lost hashes, an append could overwrite committed hashes on the backup node.
 	if err := s.awaitCaughtUp(ctx); err != nil {
 		return nil, fmt.Errorf("session %q: %w", req.GetSession(), err)
 	}
@@ -65,7 +70,11 @@ func (s *Service) Append(
 		if rec.GetState() == kvtierv1.SessionState_SESSION_STATE_FROZEN {
 			// A frozen session is in the final step of a migration, and its chain must not grow
 			// until the migration commits or aborts.
-			return nil, fmt.Errorf("session %q is being handed over: %w", req.GetSession(), paging.ErrFrozen)
+			return nil, fmt.Errorf(
+				"session %q is frozen for the last step of a migration: %w",
+				req.GetSession(),
+				paging.ErrFrozen,
+			)
 		}
 		if err := s.checkBlockQuota(fullName, oldLen, uint64(len(added))); err != nil {
 			return nil, err
@@ -76,7 +85,7 @@ func (s *Service) Append(
 			return nil, err
 		}
 
-		// The session's next request may be about to arrive, so copy the pages during the commit.
+		// Prefetch the pages while the append commits, because the session's next request needs them.
 		if hasSource && source != s.cfg.Self {
 			//nolint:contextcheck // the copy outlives the call
 			s.runInBackground(func() { s.puller.pull(rec, source, oldLen, added) })

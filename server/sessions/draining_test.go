@@ -54,7 +54,7 @@ func (m *testNode) cordon() {
 		tc.T.Fatalf("mark the node as draining: got %v, %v; want OK", r, err)
 	}
 
-	tc.Eventually(time.Second, "all replicas to show the drain", func() bool {
+	tc.Eventually(time.Second, "all replicas to reflect the drain", func() bool {
 		for _, other := range tc.Nodes {
 			if node, _ := other.svc.nodeRecord(m.ID); !node.Cordoned() {
 				return false

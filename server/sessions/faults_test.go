@@ -247,7 +247,7 @@ func crashInEachState(t *testing.T, victim string, restarts bool, states []strin
 			session := "at-" + state
 			source.mustOpen(session, nil)
 			source.writeAndAppend(session, 1+i, 0, 80) // the hook relies on "final copy" using chain 6
-			tc.Eventually(10*time.Second, "all replicas to show the session", func() bool {
+			tc.Eventually(10*time.Second, "all replicas to reflect the session", func() bool {
 				return !slices.ContainsFunc(tc.Nodes,
 					func(m *testNode) bool { return m.svc.records.get("t/"+session).GetChain().GetBlocks() != 80 })
 			})
@@ -533,7 +533,7 @@ func TestCloseDuringMigration(t *testing.T) {
 			time.Sleep(pause)
 			tc.Nodes[2].closeSession(session)
 			tc.waitIdle()
-			tc.Eventually(5*time.Second, "all replicas to show the close", func() bool {
+			tc.Eventually(5*time.Second, "all replicas to reflect the close", func() bool {
 				return !slices.ContainsFunc(tc.Nodes,
 					func(m *testNode) bool { return m.svc.records.get("t/"+session) != nil })
 			})

@@ -328,7 +328,7 @@ type committedChain struct {
 }
 
 // acknowledgedEnd returns the end of rec's chain, including the appends that this node has
-// acknowledged but its replica does not show yet.
+// acknowledged but its replica does not reflect yet.
 func (h *hashStore) acknowledgedEnd(rec *dirstate.Session) paging.SessionEnd {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -391,7 +391,7 @@ func (h *hashStore) commitPendingLocked(ctx context.Context, fullName string, st
 			return err // outcome unknown
 		case result == dirstate.Stale || result == dirstate.Gap:
 			// The directory has a different sequence: a later one from before a restart, or an
-			// earlier one after a snapshot restore. Wait for the replica to show it, then reload.
+			// earlier one after a snapshot restore. Wait for the replica to reflect it, then reload.
 			sequence := state.sequence
 			rec, waitErr := h.records.await(ctx, fullName, func(rec *dirstate.Session) bool {
 				return rec == nil || rec.GetEpoch() != state.epoch ||

@@ -65,7 +65,7 @@ func TestHashesOfARange(t *testing.T) {
 			}
 		}
 
-		tc.Eventually(10*time.Second, "both replicas to show all blocks", func() bool {
+		tc.Eventually(10*time.Second, "both replicas to reflect all blocks", func() bool {
 			return nodeA.svc.records.get("t/s").GetChain().GetBlocks() == blocks &&
 				nodeB.svc.records.get("t/s").GetChain().GetBlocks() == blocks
 		})

@@ -67,7 +67,7 @@ func TestTwoMigrationsOfOneSession(t *testing.T) {
 			session := string(rune('p' + i))
 			owner.mustOpen(session, nil)
 			owner.writeAndAppend(session, 1+i, 0, 100)
-			tc.Eventually(time.Second, "all replicas to show the session", func() bool {
+			tc.Eventually(time.Second, "all replicas to reflect the session", func() bool {
 				return tc.Nodes[2].svc.records.get("t/"+session) != nil &&
 					tc.Nodes[3].svc.records.get("t/"+session) != nil
 			})

@@ -93,7 +93,7 @@ func TestSessionIDReuse(t *testing.T) {
 			}
 
 			owner.closeSession("s")
-			tc.Eventually(time.Second, "all replicas to show the close", func() bool {
+			tc.Eventually(time.Second, "all replicas to reflect the close", func() bool {
 				return !slices.ContainsFunc(tc.Nodes, func(m *testNode) bool { return m.svc.records.get("t/s") != nil })
 			})
 		}
@@ -118,7 +118,7 @@ func TestClosedMigrationLeavesNothing(t *testing.T) {
 
 		time.Sleep(300 * time.Millisecond)
 		source.closeSession("s")
-		tc.Eventually(time.Second, "all replicas to show the close",
+		tc.Eventually(time.Second, "all replicas to reflect the close",
 			func() bool { return target.svc.records.get("t/s") == nil })
 		target.mustOpen("s", nil)
 		target.writeAndAppend("s", chainB, 0, 3)
@@ -137,7 +137,7 @@ func TestLateClose(t *testing.T) {
 		nodeA.mustOpen("s", nil)
 		oldEpoch := nodeA.svc.records.get("t/s").GetEpoch()
 		nodeA.closeSession("s")
-		tc.Eventually(time.Second, "all replicas to show the close",
+		tc.Eventually(time.Second, "all replicas to reflect the close",
 			func() bool { return nodeB.svc.records.get("t/s") == nil })
 		nodeB.mustOpen("s", nil)
 
@@ -153,7 +153,7 @@ func TestLateClose(t *testing.T) {
 
 		// Close a session through a node whose replica has not seen it yet.
 		lagging := tc.Nodes[2]
-		tc.Eventually(time.Second, "all replicas to show the session",
+		tc.Eventually(time.Second, "all replicas to reflect the session",
 			func() bool { return lagging.svc.records.get("t/s") != nil })
 		for _, m := range tc.Nodes[:2] {
 			tc.Net.SetDelay(m.Index, lagging.Index, 300*time.Millisecond)

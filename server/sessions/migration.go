@@ -188,7 +188,7 @@ func (mg *migration) targetIneligibleReason() string {
 	return ""
 }
 
-// recordEvent returns an event with the replica's record, or tick if the replica does not yet show
+// recordEvent returns an event with the replica's record, or tick if the replica does not yet reflect
 // this migration's own proposals.
 func (mg *migration) recordEvent(tick migrate.Event) migrate.Event {
 	var rec *dirstate.Session
@@ -196,7 +196,7 @@ func (mg *migration) recordEvent(tick migrate.Event) migrate.Event {
 	r := toMigrateRecord(rec)
 	mg.seenInReplica = mg.seenInReplica || r.MigrationID == mg.id
 
-	// Right after the Prepare, a lagging replica still shows the session as active. The state
+	// Right after the Prepare, a lagging replica still reflects the session as active. The state
 	// machine would take that for an abort.
 	if mg.proposalApplied && !mg.seenInReplica && r.Phase == migrate.Active && r.Owner == mg.migrator.cfg.Self {
 		return tick
@@ -295,7 +295,7 @@ func (mg *migration) propose(action migrate.Action) {
 	result, err := mg.migrator.records.propose(ctx, mg.fullName, self, uint64(action.Epoch), command)
 	switch {
 	case err == nil && action.Kind == migrate.Commit:
-		mg.handOver(uint64(action.Epoch) + 1)
+		mg.publishNewOwner(uint64(action.Epoch) + 1)
 	case err == nil:
 	case result == dirstate.Invalid && !errors.Is(err, paging.ErrInvalid):
 		// The directory did not answer, so the proposal may still be applied.
@@ -306,12 +306,12 @@ func (mg *migration) propose(action migrate.Action) {
 	mg.sendEvent(event)
 }
 
-// handOver makes the new owner visible on the source and the target before their directory replicas
+// publishNewOwner makes the new owner visible on the source and the target before their directory replicas
 // show it, so that appends resume sooner. It also drops this node's cached hashes.
-func (mg *migration) handOver(epoch uint64) {
+func (mg *migration) publishNewOwner(epoch uint64) {
 	next := mg.migrator.records.get(mg.fullName)
 
-	// Build the record that the commit produces, unless the replica already shows it. If the
+	// Build the record that the commit produces, unless the replica already reflects it. If the
 	// session is gone or has changed owner again, there is nothing to publish.
 	switch {
 	case next.GetEpoch() == 0 || next.GetEpoch() > epoch:
@@ -355,7 +355,7 @@ func (mg *migration) queryTarget(ctx context.Context, action migrate.Action) {
 		event.Kind = migrate.Failed
 		event.Failure = classifyFailure(err)
 	default:
-		// Keep the result for the copy that follows and for handOver.
+		// Keep the result for the copy that follows and for publishNewOwner.
 		mg.mu.Lock()
 		mg.missing = missing
 		mg.end = end

@@ -352,7 +352,7 @@ func (m *migrator) startLocal(
 		return nil, notFound(fullName)
 	}
 	if req.GetFollowsRequest() && !m.mayMigrateOnRequest(rec, to) {
-		return nil, m.movedError(rec) // the requesting node's replica may not show the pin yet
+		return nil, m.movedError(rec) // the requesting node's replica may not reflect the pin yet
 	}
 
 	// The estimate queries the target, so it also detects an unresponsive one before the migration
@@ -500,7 +500,7 @@ func (m *migrator) optionsOf(rec *dirstate.Session) migrationOptions {
 	}
 }
 
-// resume picks up a migration that the directory shows but that is not running. At startup it was
+// resume picks up a migration that the directory reflects but that is not running. At startup it was
 // interrupted by the restart and continues. Otherwise it is an orphan, left by a delayed proposal,
 // and is aborted.
 func (m *migrator) resume(rec *dirstate.Session, startup bool) {

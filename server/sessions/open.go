@@ -24,7 +24,7 @@ const catchUpPollInterval = 5 * time.Millisecond
 // Other errors are paging.ErrInvalid, paging.ErrUnknownNamespace, paging.ErrOverQuota,
 // paging.ErrUnavailable, and paging.ErrLost if neither the cluster nor the request has the hashes.
 func (s *Service) Open(ctx context.Context, req *kvtierv1.OpenSessionRequest) (*kvtierv1.OpenSessionResponse, error) {
-	s.awaitRebuild(ctx)
+	s.awaitDirectoryRebuild(ctx)
 	fullName, engineHashes, err := s.parseRequest(req.GetTenant(), req.GetSession(), req.GetBlockHashes())
 	if err != nil {
 		return nil, err
@@ -85,7 +85,7 @@ func (s *Service) Open(ctx context.Context, req *kvtierv1.OpenSessionRequest) (*
 }
 
 // awaitNewerOwner reports whether rec is out of date. If the session is migrating here, or its
-// recorded owner says that it has moved, it waits for the replica to show the new owner.
+// recorded owner says that it has moved, it waits for the replica to reflect the new owner.
 func (s *Service) awaitNewerOwner(ctx context.Context, rec *dirstate.Session) bool {
 	waitForEpoch := func(timeout time.Duration) bool {
 		ctx, cancel := context.WithTimeout(ctx, timeout)
@@ -123,7 +123,7 @@ func namespaceID(b []byte) (id paging.NamespaceID, err error) {
 	return id, nil
 }
 
-// create proposes a new session and waits until the replica shows it.
+// create proposes a new session and waits until the replica reflects it.
 func (s *Service) create(
 	ctx context.Context,
 	fullName string,

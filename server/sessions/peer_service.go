@@ -57,7 +57,7 @@ func (p peerService) GetSessionHashes(
 }
 
 // NotifyOwner is called by a migration's source to report that this node is now the owner, before
-// the local replica shows it.
+// the local replica reflects it.
 func (p peerService) NotifyOwner(
 	ctx context.Context,
 	req *kvtierv1.NotifyOwnerRequest,
@@ -68,7 +68,7 @@ func (p peerService) NotifyOwner(
 
 	rec := req.GetRecord()
 	if ownerOf(rec) != p.service.cfg.Self || rec.GetSession() == "" {
-		return nil, fmt.Errorf("node %s handed over a session that belongs to another node: %w",
+		return nil, fmt.Errorf("node %s sent a session record that names another node as the owner: %w",
 			peer.Caller(ctx).Short(), paging.ErrInvalid)
 	}
 

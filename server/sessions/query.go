@@ -47,7 +47,7 @@ func (s *Service) Get(ctx context.Context, req *kvtierv1.GetSessionRequest) (*kv
 			break // the owner did not respond, so return what is known locally
 		}
 
-		// The recorded owner no longer has the session. Wait for the replica to show why, and try
+		// The recorded owner no longer has the session. Wait for the replica to catch up, and try
 		// again.
 		s.records.awaitChange(ctx, rec)
 		if rec = s.records.get(fullName); rec == nil {
@@ -65,7 +65,7 @@ func (s *Service) Get(ctx context.Context, req *kvtierv1.GetSessionRequest) (*kv
 
 	out := &kvtierv1.GetSessionResponse{Session: s.sessionInfo(rec)}
 
-	// The owner may have acknowledged appends that its own replica does not show yet.
+	// The owner may have acknowledged appends that its own replica does not reflect yet.
 	end := s.hashes.acknowledgedEnd(rec)
 	out.Session.Blocks, out.Session.Tokens = end.Blocks, end.Tokens
 
@@ -256,7 +256,7 @@ const (
 
 // List lists sessions in order of tenant and name. An empty tenant means all.
 func (s *Service) List(ctx context.Context, req *kvtierv1.ListSessionsRequest) (*kvtierv1.ListSessionsResponse, error) {
-	s.awaitRebuild(ctx)
+	s.awaitDirectoryRebuild(ctx)
 	if err := s.checkReady(); err != nil {
 		return nil, err
 	}

@@ -149,11 +149,11 @@ func (r *reconciler) reconcileSession(fullName string, startup bool) {
 	}
 }
 
-// orphanDelay is how long a record may show a migration that is not running. Until then, the
-// replica may simply not show yet that the migration has ended.
+// orphanDelay is how long a record may reflect a migration that is not running. Until then, the
+// replica may simply not reflect yet that the migration has ended.
 const orphanDelay = time.Second
 
-// abortOrphanedMigrations aborts migrations that the directory shows but this node is not running.
+// abortOrphanedMigrations aborts migrations that the directory reflects but this node is not running.
 func (r *reconciler) abortOrphanedMigrations(now time.Time) {
 	r.mu.Lock()
 	sessionNames := slices.Collect(maps.Keys(r.mu.outgoing))

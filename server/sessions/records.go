@@ -34,7 +34,7 @@ type recordView struct {
 	}
 }
 
-// provisionalRecord is a committed record that the local replica does not show yet. It is only a
+// provisionalRecord is a committed record that the local replica does not reflect yet. It is only a
 // hint, because the directory validates every change.
 type provisionalRecord struct {
 	record *dirstate.Session
@@ -110,14 +110,14 @@ func (v *recordView) await(
 	}
 }
 
-// awaitEpochAfter briefly waits for the replica to show a later epoch.
+// awaitEpochAfter briefly waits for the replica to reflect a later epoch.
 func (v *recordView) awaitEpochAfter(ctx context.Context, fullName string, epoch uint64) {
 	ctx, cancel := context.WithTimeout(ctx, replicaLagTimeout)
 	defer cancel()
 	_, _ = v.await(ctx, fullName, func(rec *dirstate.Session) bool { return rec.GetEpoch() > epoch })
 }
 
-// awaitChange waits for the replica to show that a session has moved or was closed since rec, and
+// awaitChange waits for the replica to reflect that a session has moved or was closed since rec, and
 // reports whether it does.
 func (v *recordView) awaitChange(ctx context.Context, rec *dirstate.Session) bool {
 	ctx, cancel := context.WithTimeout(ctx, confirmTimeout)
@@ -181,11 +181,11 @@ func (v *recordView) proposeWithID(
 	case dirstate.Unknown:
 		return result, notFound(fullName)
 	case dirstate.Frozen:
-		return result, fmt.Errorf("session %q is being handed over: %w", name, paging.ErrFrozen)
+		return result, fmt.Errorf("session %q is frozen for the last step of a migration: %w", name, paging.ErrFrozen)
 	case dirstate.Full:
 		return result, fmt.Errorf("session %q: %w", name, paging.ErrNoSpace)
 	case dirstate.NotOwner, dirstate.Stale:
-		// Name the new owner if the replica already shows it.
+		// Name the new owner if the replica already reflects it.
 		if rec := v.get(fullName); rec != nil && (ownerOf(rec) != v.cfg.Self || rec.GetEpoch() > epoch) {
 			return result, v.movedError(rec)
 		}

@@ -14,6 +14,9 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
+// These tests check session calls on a node whose replica of the directory lags behind the leader.
+// A backup is something else: the node that keeps a second copy of a session's block hashes.
+
 // A restarted node must not return ErrNotFound while replaying its log, or the engine would abandon
 // the session.
 func TestAppendDuringLogReplayIsRetryable(t *testing.T) {
@@ -93,7 +96,7 @@ func TestOpenOnLaggingTarget(t *testing.T) {
 		target.svc.records.mu.Unlock()
 
 		if target.svc.records.get("t/s").GetEpoch() != 1 {
-			t.Fatal("test setup: the replica already shows the migration")
+			t.Fatal("test setup: the replica already reflects the migration")
 		}
 
 		go func() {
@@ -108,7 +111,8 @@ func TestOpenOnLaggingTarget(t *testing.T) {
 	})
 }
 
-// A backup supplies all hashes for a takeover even if its replica has not applied the last append.
+// A takeover loses no blocks, even if the backup's replica has not applied the last append. It may
+// fail with ErrUnavailable, which the engine retries.
 func TestTakeOverFromLaggingBackup(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 5, nil, func(t *testing.T, tc *testCluster) {
@@ -131,10 +135,11 @@ func TestTakeOverFromLaggingBackup(t *testing.T) {
 		}
 
 		owner.writeAndAppend(session, chainA, 0, 10)
-		tc.Eventually(time.Second, "the backup to show the first append",
+		tc.Eventually(time.Second, "the backup to reflect the first append",
 			func() bool { return backupNode.svc.records.get("t/"+session).GetSequence() == 1 })
 
-		// Cut off from the leader, the backup receives the next hashes but not their record.
+		// Cut off from the leader, the backup receives the next hashes but not the Raft entry that
+		// commits them.
 		tc.Net.SetCut(leader.Index, backupNode.Index, true)
 		tc.Net.SetCut(backupNode.Index, leader.Index, true)
 		owner.writeAndAppend(session, chainA, 10, 10)
@@ -155,8 +160,8 @@ func TestTakeOverFromLaggingBackup(t *testing.T) {
 	})
 }
 
-// Every node reports an append as soon as it is acknowledged, also with more hashes than fit in one
-// call between peers.
+// Every node reports an append as soon as it is acknowledged, even if the hashes span several
+// peer RPCs.
 func TestGetIncludesAcknowledgedAppends(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
@@ -196,7 +201,7 @@ func TestOpenRightAfterCloseElsewhere(t *testing.T) {
 		tc.Net.SetCut(leader.Index, owner.Index, true)
 		leader.closeSession("s")
 		if owner.svc.records.get("t/s") == nil {
-			t.Fatal("test setup: the owner's replica shows the close already")
+			t.Fatal("test setup: the owner's replica reflects the close already")
 		}
 		time.AfterFunc(time.Millisecond, func() { tc.Net.SetCut(leader.Index, owner.Index, false) })
 

@@ -149,8 +149,9 @@ func (s *Service) checkReady() error {
 var errRebuilding = fmt.Errorf("the local directory replica is damaged and not yet rebuilt; see kvtier status: %w",
 	paging.ErrUnavailable)
 
-// awaitRebuild waits briefly for a damaged replica to be rebuilt, which usually takes seconds.
-func (s *Service) awaitRebuild(ctx context.Context) {
+// awaitDirectoryRebuild waits briefly for a damaged directory replica to be rebuilt, which usually
+// takes seconds.
+func (s *Service) awaitDirectoryRebuild(ctx context.Context) {
 	if errors.Is(s.checkReady(), errRebuilding) {
 		_ = s.awaitCaughtUp(ctx) // the caller's next checkReady reports any failure
 	}

@@ -109,7 +109,7 @@ func (s *Service) inferOutcome(
 	lastProgress *kvtierv1.MigrationProgress,
 	sourceErr error,
 ) (*kvtierv1.MigrationProgress, error) {
-	// The outcome is an abort unless the record shows that the target became the owner.
+	// The outcome is an abort unless the record reflects that the target became the owner.
 	rec := s.records.get(fullName)
 	p := &kvtierv1.MigrationProgress{
 		State:     migrate.Aborted.String(),

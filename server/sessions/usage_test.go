@@ -59,7 +59,7 @@ func TestChainsOfForks(t *testing.T) {
 		m := tc.Nodes[0]
 		m.mustOpen("a", nil)
 		m.writeAndAppend("a", chainA, 0, 100)
-		tc.Eventually(10*time.Second, "the replica to show the session",
+		tc.Eventually(10*time.Second, "the replica to reflect the session",
 			func() bool { return m.svc.records.get("t/a").GetChain().GetBlocks() == 100 })
 		_, err := m.svc.Share(t.Context(),
 			&kvtierv1.ShareSessionRequest{Session: "a", Tenant: "t", Fork: "b", Blocks: 60})
@@ -68,7 +68,7 @@ func TestChainsOfForks(t *testing.T) {
 		}
 
 		m.writeAndAppend("b", chainB, 60, 10)
-		tc.Eventually(10*time.Second, "the replica to show the fork",
+		tc.Eventually(10*time.Second, "the replica to reflect the fork",
 			func() bool { return m.svc.records.get("t/b").GetChain().GetBlocks() == 70 })
 		cancelled, cancel := context.WithCancel(t.Context())
 		cancel()

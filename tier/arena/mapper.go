@@ -7,7 +7,8 @@ import (
 
 // Mapper tracks the extents (shared-memory allocations) that one engine process may have mapped.
 // When the arena recalls an extent to give its memory to another tenant, the process must unmap it.
-// An extent's descriptors stay open while any Mapper has it. It is safe for concurrent use.
+// An extent's descriptors stay open while any Mapper references it. A Mapper is safe for concurrent
+// use.
 type Mapper interface {
 	// Update returns the descriptors that the process has not been given yet, and the extents that it
 	// must now be asked to unmap. The descriptors are valid until the next Update or Close.
@@ -47,8 +48,8 @@ func (m *mapper[M]) Update() (added []shm.Extent, recalled []paging.ExtentID) {
 		return nil, nil
 	}
 
-	// A retired extent still counts this process as a mapper until Unmapped confirms that it is
-	// gone.
+	// A recalled extent is reported once it is empty (retired). It still counts this process as a
+	// mapper until Unmapped is called.
 	for id, e := range m.mapped {
 		if e.state == retired {
 			delete(m.mapped, id)

@@ -42,7 +42,7 @@ def state_of(host: Any, slot: int) -> torch.Tensor:
 
 @pytest.fixture
 def hybrid(backend: Any) -> Iterator[Any]:  # noqa: F811
-    """Create a backend with auxiliary pools, registered as SGLang's hybrid controller does."""
+    """Return a factory for backends with auxiliary pools, registered as SGLang's hybrid controller does."""
 
     def make(host: Any, pools: dict[Any, Any], **changes: Any) -> Any:
         storage = backend(host, **changes)
@@ -103,13 +103,14 @@ def test_reports_all_restorable_lengths(hybrid: Any) -> None:
     host = pool("page_first")
     state = mamba_pool()
     indexer = pool("page_first", torch.bfloat16)
-    storage = hybrid(host, {PoolName.MAMBA: state, PoolName.INDEXER: indexer}, model_name="stops")
+    storage = hybrid(host, {PoolName.MAMBA: state, PoolName.INDEXER: indexer}, model_name="restorable-lengths")
     hashes = keys(8, seed=21)
     storage.batch_set_v1(hashes[:7], indices(list(range(7))))
 
     # Store states after pages 2, 4 and 7. The last lies beyond the stored prefix, so it is unusable.
     for page, slot in ((2, 0), (4, 1), (7, 2)):
         storage.batch_set_v2([PoolTransfer(PoolName.MAMBA, slots(slot), keys=[hashes[page]])])
+    # In a lookup, only the number of keys matters: it is the number of trailing states required.
     mamba = PoolTransfer(PoolName.MAMBA, keys=["-"], hit_policy=PoolHitPolicy.TRAILING_PAGES)
     result = storage.batch_exists_v2(hashes, [mamba])
     assert (result.kv_hit_pages, result.restorable_prefix_pages) == (5, [3, 5])
@@ -181,7 +182,7 @@ def test_logical_primary_pool(hybrid: Any) -> None:
 
 
 def test_auxiliary_pools_of_mla_model_hit_on_every_rank(hybrid: Any) -> None:
-    """Every rank stores its recurrent states, but only the first rank stores drafts."""
+    """Every rank stores its recurrent states, but only the first rank stores draft-model KV."""
     host = pool("page_first")
     state = mamba_pool()
     draft = pool("page_first_direct")

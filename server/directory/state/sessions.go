@@ -491,7 +491,7 @@ func (s *State) commitMigration(
 		return r
 	}
 
-	// Only a frozen session can be handed over, because only then is its chain final.
+	// Only a frozen session can change owner, because only then is its chain final.
 	if rec.GetState() != frozen || !bytes.Equal(rec.GetMigration(), m.GetMigration()) {
 		return NotOwner
 	}

@@ -113,9 +113,9 @@ class StorageError(KvtierError):
 
 
 class FrozenError(KvtierError):
-    """The session is being handed over to another node."""
+    """The session is frozen for the last step of a migration to another node."""
 
-    advice = "retry the append; a handover takes tens of milliseconds"
+    advice = "retry the append; a migration freezes the session for tens of milliseconds"
 
 
 class MovedError(KvtierError):

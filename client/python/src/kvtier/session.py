@@ -89,7 +89,7 @@ def _decode_info(message: pb.SessionInfo) -> SessionInfo:
 class Session:
     """An open session to which this process appends blocks. Thread-safe.
 
-    Appends are queued and sent in order by a background thread, which retries during a handover, a
+    Appends are queued and sent in order by a background thread, which retries during a migration, a
     loss of quorum or a node restart.
 
     Attributes:
@@ -439,7 +439,7 @@ def append_session(
 
     Raises:
         InvalidError: The hashes conflict with the chain or leave a gap.
-        FrozenError: A handover is in progress.
+        FrozenError: The session is frozen for the last step of a migration.
         MovedError: Another node owns the session.
     """
     request = pb.AppendSessionRequest(

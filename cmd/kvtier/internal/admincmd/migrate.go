@@ -20,7 +20,7 @@ import (
 type migrateOutput struct {
 	Plan     *client.MigrationPlan     `json:"plan"`
 	Progress *client.MigrationProgress `json:"move"` // null after a dry run
-	Moved    bool                      `json:"moved"`
+	Migrated bool                      `json:"moved"`
 }
 
 // newMigrate returns the "migrate" command.
@@ -111,7 +111,7 @@ func cancelMigration(ctx context.Context, out *cli.Output, a *admin.Client, tena
 	return err
 }
 
-// errNotMigrated reports a migration that left the session on its source.
+// errNotMigrated reports a migration that failed or whose outcome is unknown.
 var errNotMigrated = errors.New("migration failed")
 
 // migrate starts a migration and shows its progress until it ends.
@@ -154,7 +154,7 @@ func migrate(
 	// Print the JSON output even if the migration failed. The exit code reports that.
 	if out.IsJSON() {
 		moved := finalProgress != nil && finalProgress.Succeeded()
-		if err := out.JSON(migrateOutput{Plan: plan, Progress: finalProgress, Moved: moved}); err != nil {
+		if err := out.JSON(migrateOutput{Plan: plan, Progress: finalProgress, Migrated: moved}); err != nil {
 			return err
 		}
 	}

@@ -60,7 +60,7 @@ bytes, recently used sessions or hit traffic.`,
 
 			request.MaxBytes = int64(maxBytes)
 			negativeLimit := request.MaxMigrations < 0 || request.MaxBytes < 0
-			negativeWeight := request.Bytes < 0 || request.HotSessions < 0 || request.HitTraffic < 0
+			negativeWeight := request.BytesWeight < 0 || request.HotSessionsWeight < 0 || request.HitTrafficWeight < 0
 			if negativeLimit || negativeWeight {
 				return cli.Usagef("weights and limits must not be negative")
 			}
@@ -99,10 +99,10 @@ bytes, recently used sessions or hit traffic.`,
 	limits.bind(cmd)
 	flags := cmd.Flags()
 	flags.StringVarP(&file, "file", "f", "", "also write the plan to this `file`, which must not exist")
-	flags.Float64Var(&request.Bytes, "bytes", 1, "`weight` of session bytes")
-	flags.Float64Var(&request.HotSessions, "hot-sessions", 0,
+	flags.Float64Var(&request.BytesWeight, "bytes", 1, "`weight` of session bytes")
+	flags.Float64Var(&request.HotSessionsWeight, "hot-sessions", 0,
 		"`weight` of the number of sessions used within --hot-window")
-	flags.Float64Var(&request.HitTraffic, "hit-traffic", 0, "`weight` of cache hit traffic")
+	flags.Float64Var(&request.HitTrafficWeight, "hit-traffic", 0, "`weight` of cache hit traffic")
 	flags.Float64Var(&request.Slack, "slack", 0.1, "`fraction` by which a node may exceed its fair share")
 	flags.IntVar(&request.MaxMigrations, "max-migrations", 0, "maximum number of migrations; 0 means the limit of 2048")
 	flags.Var(&maxBytes, "max-bytes", "maximum bytes to copy, such as 100GiB; 0 is unlimited")

@@ -152,7 +152,7 @@ func TestPrintedSessions(t *testing.T) {
 		Epoch:        4,
 	}
 
-	checkGolden("migrate.json", jsonOut.JSON(migrateOutput{Plan: plan, Progress: done, Moved: done.Succeeded()}))
+	checkGolden("migrate.json", jsonOut.JSON(migrateOutput{Plan: plan, Progress: done, Migrated: done.Succeeded()}))
 
 	// Output of "top".
 	sample := topOutput{

@@ -25,7 +25,7 @@ func transferBenchmarks(nodeConfig func() harness.NodeConfig, tempDir *string) [
 				bindPageBytes(cmd, &remote.PageBytes, 256<<10)
 				cmd.Flags().BoolVar(&remote.TLS, "tls", false, "use TLS, and compare with a raw crypto/tls transfer")
 				cmd.Flags().IntVar(&remote.Connections, "connections", transport.DefaultBulkConns,
-					"number of connections between the nodes; the baseline uses as many")
+					"number of connections between the nodes; the baseline uses the same number")
 			},
 			run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
 				if remote.Connections < 1 || remote.Connections > transport.MaxBulkConns {
