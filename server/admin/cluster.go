@@ -30,13 +30,8 @@ func (s *Service) InitCluster(
 	resp, err := s.CreateCluster(ctx, req)
 	if resp.GetCreated() {
 		// Ignore a failure to write the audit record, because the cluster exists regardless.
-		_ = s.Cluster.Node().Directory().Audit(
-			ctx,
-			auth.CallerFrom(ctx).String(),
-			"cluster created",
-			resp.GetCluster(),
-			"",
-		)
+		caller := auth.CallerFrom(ctx).String()
+		_ = s.Cluster.Node().Directory().Audit(ctx, caller, "cluster created", resp.GetCluster(), "")
 	}
 	return resp, err
 }
@@ -62,7 +57,8 @@ func (s *Service) RemoveNode(
 // healthTimeout is the minimum time that nodes and the quorum get to respond to a health check.
 const healthTimeout = 3 * time.Second
 
-// GetHealth reports whether all nodes are ready, and how many failures it can tolerate.
+// GetHealth reports whether all nodes are ready, and how many voter failures the cluster can
+// tolerate.
 func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (*kvtierv1.GetHealthResponse, error) {
 	node := s.Cluster.Node()
 	if node == nil {

@@ -72,8 +72,7 @@ func decodeBlocks(id, packed []byte) (ns paging.NamespaceID, hashes []paging.Blo
 	if len(id) != len(ns) {
 		return ns, nil, invalid("namespace_id has %d bytes, want 32", len(id))
 	}
-	if len(packed) == 0 || len(packed)%len(paging.BlockHash{}) != 0 ||
-		len(packed)/len(paging.BlockHash{}) > maxExplainBlocks {
+	if len(packed) == 0 || len(packed)%paging.HashBytes != 0 || len(packed)/paging.HashBytes > maxExplainBlocks {
 		return ns, nil, invalid("block_hashes has %d bytes, want 32 for each of 1 to %d blocks",
 			len(packed), maxExplainBlocks)
 	}
@@ -124,7 +123,7 @@ func (s *Service) Explain(ctx context.Context, req *kvtierv1.ExplainRequest) (*k
 	}
 
 	// Gather the evidence, then derive the verdicts.
-	evidence := blockEvidence{svc: s, id: ns, ns: namespace, hashes: hashes, nodes: map[placement.NodeID]string{}}
+	evidence := blockEvidence{svc: s, id: ns, ns: namespace, hashes: hashes, nodeNames: map[placement.NodeID]string{}}
 	if req.GetMissedAt() != nil {
 		evidence.missedAt = req.GetMissedAt().AsTime()
 	}
@@ -244,41 +243,41 @@ type blockEvidence struct {
 
 	missedAt time.Time // zero unless an earlier miss is to be explained too
 
-	local       []paging.PartSet         // parts on this node
-	tiers       []paging.Tier            // where this node stores them
-	reachable   []paging.PartSet         // parts on reachable nodes, including this one
-	holders     [][]string               // node names; unreachable ones are in parentheses
-	claims      [][]dirstate.Holder      // the directory's claims
-	stale       []string                 // a node whose claim is out of date
-	unreachable []string                 // an unreachable node that claims the block
-	unclaimed   []unclaimedCopy          // parts on peers that the directory does not list
-	removals    []*kvtierv1.BlockHistory // the most recent removal on any node
-	removedOn   []string                 // the node of that removal
+	local               []paging.PartSet         // parts on this node
+	tiers               []paging.Tier            // where this node stores them
+	reachable           []paging.PartSet         // parts on reachable nodes, including this one
+	holders             [][]string               // node names; unreachable ones are in parentheses
+	claims              [][]dirstate.Holder      // the directory's claims
+	staleClaimant       []string                 // name of a node whose claim is out of date, or ""
+	unreachableClaimant []string                 // name of an unreachable node that claims the block, or ""
+	unclaimed           []unclaimedCopy          // parts on peers that the directory does not list
+	removals            []*kvtierv1.BlockHistory // the most recent removal on any node
+	removedOn           []string                 // the node of that removal
 
 	// These describe the call as a whole.
-	since        time.Time                   // all nodes' histories go back to this time
-	complete     bool                        // every node responded with its full history
-	unresponsive string                      // a node that did not respond
-	others       map[int]*paging.Namespace   // by block: another namespace with the same hash
-	nodes        map[placement.NodeID]string // cache of display names
+	since           time.Time                   // all nodes' histories go back to this time
+	historyComplete bool                        // every node responded with its full history
+	unresponsive    string                      // a node that did not respond
+	otherNamespaces map[int]*paging.Namespace   // by block: another namespace with the same hash
+	nodeNames       map[placement.NodeID]string // cache of display names
 }
 
 // unclaimedCopy describes parts that nodes hold but the directory does not list.
 type unclaimedCopy struct {
 	parts     paging.PartSet
 	nodes     []string
-	permanent bool // no claim is pending
+	permanent bool // a holder does not intend to claim its parts
 }
 
 // nodeName returns the display name of a node, or its short ID if it has none.
 func (e *blockEvidence) nodeName(id placement.NodeID) string {
-	name, ok := e.nodes[id]
+	name, ok := e.nodeNames[id]
 	if !ok {
 		name = id.Short()
 		if info, known := e.svc.Cluster.Node().Members().View().Find(id); known && info.Name != "" {
 			name = info.Name
 		}
-		e.nodes[id] = name
+		e.nodeNames[id] = name
 	}
 	return name
 }
@@ -296,8 +295,8 @@ func (e *blockEvidence) collect(ctx context.Context) {
 	e.reachable = slices.Clone(e.local)
 	e.holders = make([][]string, count)
 	e.claims = make([][]dirstate.Holder, count)
-	e.stale = make([]string, count)
-	e.unreachable = make([]string, count)
+	e.staleClaimant = make([]string, count)
+	e.unreachableClaimant = make([]string, count)
 	e.unclaimed = make([]unclaimedCopy, count)
 	e.removals = make([]*kvtierv1.BlockHistory, count)
 	e.removedOn = make([]string, count)
@@ -309,7 +308,7 @@ func (e *blockEvidence) collect(ctx context.Context) {
 	}
 
 	// The history counts as complete until some node fails to supply all of its own.
-	e.complete = true
+	e.historyComplete = true
 	if history, err := s.localHistory(e.id, e.hashes); err == nil {
 		e.recordHistory(self.Name, history)
 	}
@@ -326,7 +325,7 @@ func (e *blockEvidence) searchOtherNamespaces(ctx context.Context) {
 	var indexes []int // indexes into e.hashes
 	var hashes []paging.BlockHash
 	for i, hash := range e.hashes {
-		absent := len(e.holders[i]) == 0 && e.unclaimed[i].parts.IsEmpty() && e.stale[i] == ""
+		absent := len(e.holders[i]) == 0 && e.unclaimed[i].parts.IsEmpty() && e.staleClaimant[i] == ""
 		if e.removals[i] == nil && (absent || !e.missedAt.IsZero()) {
 			indexes = append(indexes, i)
 			hashes = append(hashes, hash)
@@ -337,11 +336,11 @@ func (e *blockEvidence) searchOtherNamespaces(ctx context.Context) {
 		return
 	}
 
-	e.others = map[int]*paging.Namespace{}
+	e.otherNamespaces = map[int]*paging.Namespace{}
 
 	// Check each other namespace locally and in the directory, until every block is accounted for.
 	for id, ns := range e.svc.Locator.Namespaces() {
-		if len(e.others) == len(hashes) || ctx.Err() != nil {
+		if len(e.otherNamespaces) == len(hashes) || ctx.Err() != nil {
 			return
 		}
 		if id == e.id {
@@ -350,7 +349,7 @@ func (e *blockEvidence) searchOtherNamespaces(ctx context.Context) {
 		if held, _, err := e.svc.Hierarchy.StoredParts(id, hashes, paging.PartSet{}); err == nil {
 			for i, parts := range held {
 				if !parts.IsEmpty() {
-					e.others[indexes[i]] = ns
+					e.otherNamespaces[indexes[i]] = ns
 				}
 			}
 		}
@@ -358,7 +357,7 @@ func (e *blockEvidence) searchOtherNamespaces(ctx context.Context) {
 		if e.svc.Cluster.Node() != nil {
 			e.svc.Cluster.Node().Holders(id, hashes, func(i int, holders []dirstate.Holder) {
 				if len(holders) > 0 {
-					e.others[indexes[i]] = ns
+					e.otherNamespaces[indexes[i]] = ns
 				}
 			})
 		}
@@ -368,11 +367,9 @@ func (e *blockEvidence) searchOtherNamespaces(ctx context.Context) {
 // collectFromPeers compares the directory's claims with what the peers actually hold.
 func (e *blockEvidence) collectFromPeers(ctx context.Context) {
 	s := e.svc
-	s.Cluster.Node().Holders(
-		e.id,
-		e.hashes,
-		func(i int, holders []dirstate.Holder) { e.claims[i] = slices.Clone(holders) },
-	)
+	s.Cluster.Node().Holders(e.id, e.hashes, func(i int, holders []dirstate.Holder) {
+		e.claims[i] = slices.Clone(holders)
+	})
 	actual := map[placement.NodeID]*locate.NodeBlocks{}
 	for _, holding := range s.Locator.VerifiedNodeBlocks(ctx, e.id, e.hashes) {
 		actual[holding.Node.ID] = holding
@@ -382,12 +379,12 @@ func (e *blockEvidence) collectFromPeers(ctx context.Context) {
 	for i, holders := range e.claims {
 		for _, claim := range holders {
 			switch holding := actual[claim.Node]; {
-			case claim.Node == s.Identity.Node:
+			case claim.Node == s.Identity.Node: // collect has already recorded the local parts
 			case holding == nil:
-				e.unreachable[i] = e.nodeName(claim.Node)
+				e.unreachableClaimant[i] = e.nodeName(claim.Node)
 				e.holders[i] = append(e.holders[i], "("+e.nodeName(claim.Node)+")")
 			case holding.Parts[i].IsEmpty():
-				e.stale[i] = e.nodeName(claim.Node)
+				e.staleClaimant[i] = e.nodeName(claim.Node)
 			default:
 				e.reachable[i] = e.reachable[i].Union(holding.Parts[i])
 				e.holders[i] = append(e.holders[i], e.nodeName(claim.Node))
@@ -399,8 +396,8 @@ func (e *blockEvidence) collectFromPeers(ctx context.Context) {
 	s.Cluster.Node().Directory().Read(func(state *dirstate.State) {
 		for i := range e.hashes {
 			state.ForEachDownHolder(cluster.ClaimKey(e.id, e.hashes[i]), func(node placement.NodeID) {
-				e.unreachable[i] = e.nodeName(node)
-				e.holders[i] = append(e.holders[i], "("+e.unreachable[i]+")")
+				e.unreachableClaimant[i] = e.nodeName(node)
+				e.holders[i] = append(e.holders[i], "("+e.unreachableClaimant[i]+")")
 			})
 		}
 	})
@@ -441,7 +438,7 @@ func (e *blockEvidence) collectPeerHistory(ctx context.Context) {
 		for _, r := range state.Nodes() {
 			if r.ID != s.Identity.Node &&
 				!slices.ContainsFunc(others, func(o placement.NodeInfo) bool { return o.ID == r.ID }) {
-				e.complete = false
+				e.historyComplete = false
 				e.unresponsive = cmp.Or(r.Name, r.ID.Short())
 			}
 		}
@@ -449,7 +446,7 @@ func (e *blockEvidence) collectPeerHistory(ctx context.Context) {
 
 	for k, history := range responses {
 		if history == nil {
-			e.complete, e.unresponsive = false, e.nodeName(others[k].ID)
+			e.historyComplete, e.unresponsive = false, e.nodeName(others[k].ID)
 			continue
 		}
 		e.recordHistory(e.nodeName(others[k].ID), history)
@@ -486,7 +483,7 @@ func (e *blockEvidence) recordUnclaimed(i int, node placement.NodeID, b *kvtierv
 func (e *blockEvidence) recordHistory(node string, history *kvtierv1.GetBlockHistoryResponse) {
 	// The combined history is complete only since the latest start of any node.
 	if history.GetSince() == nil {
-		e.complete = false
+		e.historyComplete = false
 	} else if t := history.GetSince().AsTime(); t.After(e.since) {
 		e.since = t
 	}
@@ -531,11 +528,15 @@ func (e *blockEvidence) verdict(i int) *kvtierv1.BlockExplanation {
 			"missing parts: %s",
 			e.partNames(required.Minus(e.reachable[i])),
 		)
-	case e.unreachable[i] != "":
-		return result(kvtierv1.Verdict_VERDICT_OWNER_UNREACHABLE, "on %s, which is unreachable", e.unreachable[i])
-	case e.stale[i] != "":
+	case e.unreachableClaimant[i] != "":
+		return result(
+			kvtierv1.Verdict_VERDICT_OWNER_UNREACHABLE,
+			"on %s, which is unreachable",
+			e.unreachableClaimant[i],
+		)
+	case e.staleClaimant[i] != "":
 		return result(kvtierv1.Verdict_VERDICT_CLAIM_OUTDATED,
-			"claimed by %s, which no longer has it; the claim is being repaired", e.stale[i])
+			"claimed by %s, which no longer has it; the claim is being repaired", e.staleClaimant[i])
 	}
 	return e.explainAbsent(i, result)
 }
@@ -589,7 +590,7 @@ func (e *blockEvidence) explainAbsent(
 	}
 
 	// No removal is recorded. The block may have been stored under another tenant, layout or salt.
-	if other := e.others[i]; other != nil {
+	if other := e.otherNamespaces[i]; other != nil {
 		if other.Tenant != e.ns.Tenant {
 			return result(kvtierv1.Verdict_VERDICT_OTHER_TENANT,
 				"stored only for tenant %s; tenants do not share blocks", other.Tenant)
@@ -605,7 +606,7 @@ func (e *blockEvidence) explainAbsent(
 	}
 
 	// "Never stored" is certain only if every node supplied its full history.
-	if e.complete {
+	if e.historyComplete {
 		return result(kvtierv1.Verdict_VERDICT_NEVER_STORED, "not stored on any node since %s",
 			e.since.UTC().Format(time.RFC3339))
 	}

@@ -102,7 +102,8 @@ func (s *Service) knownNodes() map[placement.NodeID]*kvtierv1.NodeStatus {
 	dir := s.Cluster.Node().Directory()
 	dir.Read(func(state *dirstate.State) {
 		for _, node := range state.AllNodes() {
-			if removed[node.ID] = node.Removed; node.Removed {
+			removed[node.ID] = node.Removed
+			if node.Removed {
 				continue
 			}
 			out[node.ID] = &kvtierv1.NodeStatus{

@@ -24,7 +24,7 @@ const (
 	planReportInterval = time.Second
 )
 
-// planRunner returns the plan runner, or an error if the node is in no cluster.
+// planRunner returns the plan runner, or an error if the node is not in a cluster.
 func (s *Service) planRunner() (*plans.Runner, error) {
 	if _, err := s.Cluster.Require(); err != nil {
 		return nil, err
@@ -209,8 +209,8 @@ func (s *Service) CancelPlan(
 
 // Limits of ListAudit.
 const (
-	defaultAuditPage = 100
-	maxAuditPage     = 10_000
+	defaultAuditLimit = 100
+	maxAuditLimit     = 10_000
 )
 
 // ListAudit returns audit log records.
@@ -225,10 +225,10 @@ func (s *Service) ListAudit(ctx context.Context, req *kvtierv1.ListAuditRequest)
 
 	limit := int(req.GetLimit())
 	if limit == 0 {
-		limit = defaultAuditPage
+		limit = defaultAuditLimit
 	}
-	if limit > maxAuditPage {
-		return nil, fmt.Errorf("limit is %d, at most %d: %w", limit, maxAuditPage, paging.ErrInvalid)
+	if limit > maxAuditLimit {
+		return nil, fmt.Errorf("limit is %d, at most %d: %w", limit, maxAuditLimit, paging.ErrInvalid)
 	}
 
 	var since time.Time

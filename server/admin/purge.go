@@ -19,7 +19,8 @@ func (s *Service) Purge(ctx context.Context, req *kvtierv1.PurgeRequest) (*kvtie
 	if err != nil {
 		return nil, err
 	}
-	if req.GetAll() != (selector == paging.Selector{}) {
+	hasSelector := selector != paging.Selector{}
+	if req.GetAll() == hasSelector {
 		return nil, invalid("a purge needs either a selector or all")
 	}
 
@@ -54,9 +55,9 @@ func (s *Service) GetPurgeStatus(
 		return nil, err
 	}
 
-	list, own := s.Purges.Status()
-	own.Node, own.Name = s.Identity.Node[:], s.Locator.Self().Name
-	out := &kvtierv1.GetPurgeStatusResponse{Generation: list.Latest(), Nodes: []*kvtierv1.NodePurgeStatus{own}}
+	list, local := s.Purges.Status()
+	local.Node, local.Name = s.Identity.Node[:], s.Locator.Self().Name
+	out := &kvtierv1.GetPurgeStatusResponse{Generation: list.Latest(), Nodes: []*kvtierv1.NodePurgeStatus{local}}
 
 	get := func(ctx context.Context, peer kvtierv1.PeerServiceClient) (*kvtierv1.GetLocalPurgesResponse, error) {
 		return peer.GetLocalPurges(ctx, &kvtierv1.GetLocalPurgesRequest{})
@@ -74,10 +75,9 @@ func (s *Service) GetPurgeStatus(
 		out.Generation = max(out.GetGeneration(), status.GetGeneration())
 	}
 
-	slices.SortFunc(
-		out.Nodes,
-		func(a, b *kvtierv1.NodePurgeStatus) int { return cmp.Compare(a.GetName(), b.GetName()) },
-	)
+	slices.SortFunc(out.Nodes, func(a, b *kvtierv1.NodePurgeStatus) int {
+		return cmp.Compare(a.GetName(), b.GetName())
+	})
 	return out, nil
 }
 

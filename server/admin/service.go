@@ -99,9 +99,9 @@ func (s *Service) ListAttachments(
 
 // Limits of ListBlocks and GetBlock.
 const (
-	defaultBlockPage = 100
-	maxBlockPage     = 10000
-	minPrefixDigits  = 4
+	defaultListPageSize = 100
+	maxListPageSize     = 10000
+	minPrefixDigits     = 4
 )
 
 // invalid returns a formatted error that wraps paging.ErrInvalid.
@@ -127,10 +127,10 @@ func (s *Service) ListBlocks(_ context.Context, req *kvtierv1.ListBlocksRequest)
 	}
 
 	if query.Limit == 0 {
-		query.Limit = defaultBlockPage
+		query.Limit = defaultListPageSize
 	}
-	if query.Limit > maxBlockPage {
-		return nil, invalid("page_size is %d, at most %d", query.Limit, maxBlockPage)
+	if query.Limit > maxListPageSize {
+		return nil, invalid("page_size is %d, at most %d", query.Limit, maxListPageSize)
 	}
 
 	var err error
@@ -148,7 +148,7 @@ func (s *Service) ListBlocks(_ context.Context, req *kvtierv1.ListBlocksRequest)
 		out.Blocks = append(out.Blocks, encodeBlock(&blocks[i]))
 	}
 
-	// A full page may be followed by more blocks. If it is not, the next page is empty.
+	// A full page of results gets a token even if no blocks follow. The next page is then empty.
 	if len(blocks) == query.Limit {
 		out.NextPageToken = strconv.FormatUint(blocks[len(blocks)-1].Cursor, 10)
 	}
@@ -205,7 +205,7 @@ func (s *Service) GetBlock(ctx context.Context, req *kvtierv1.GetBlockRequest) (
 
 // findBlock resolves "HASH" or "NAMESPACE/HASH", where both are unique hex prefixes.
 func (s *Service) findBlock(ref string) (paging.BlockID, error) {
-	query := tier.BlockQuery{Limit: maxBlockPage}
+	query := tier.BlockQuery{Limit: maxListPageSize}
 	if namespace, rest, hasNamespace := strings.Cut(ref, "/"); hasNamespace {
 		id, err := s.namespaceByPrefix(namespace)
 		if err != nil {

@@ -61,13 +61,8 @@ func (s *Service) RestoreSnapshot(stream kvtierv1.AdminService_RestoreSnapshotSe
 	}
 
 	// Write the audit record only now, because the restore replaces the audit log too.
-	err = dir.Audit(
-		stream.Context(),
-		auth.CallerFrom(stream.Context()).String(),
-		"directory restored",
-		s.Config().Name,
-		"from a saved snapshot",
-	)
+	caller := auth.CallerFrom(stream.Context()).String()
+	err = dir.Audit(stream.Context(), caller, "directory restored", s.Config().Name, "from a saved snapshot")
 	if err != nil {
 		return fmt.Errorf("the directory was restored, but writing the audit record failed: %w", err)
 	}

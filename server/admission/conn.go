@@ -19,9 +19,9 @@ var (
 type Conn struct {
 	net.Conn // the socket
 
-	gate     *Gate
-	source   string
-	admitted time.Time
+	gate       *Gate
+	source     string
+	admittedAt time.Time
 
 	handshakeBytes atomic.Int64 // bytes that may still be read before EndHandshake
 	handshakeEnded atomic.Bool
@@ -80,7 +80,8 @@ func (c *Conn) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// Write implements io.Writer.
+// Write implements io.Writer. After NeverBlockWrites, it closes an anonymous connection instead of
+// waiting for the peer to read.
 func (c *Conn) Write(b []byte) (int, error) {
 	if !c.neverBlock || !c.IsAnonymous() {
 		return c.Conn.Write(b)

@@ -91,7 +91,7 @@ func (g *Gate) Admit(raw net.Conn) *Conn {
 
 		select {
 		case <-g.vacancy:
-		case <-time.After(time.Until(victim.admitted.Add(evictionGrace))):
+		case <-time.After(time.Until(victim.admittedAt.Add(evictionGrace))):
 			victim.evict()
 		}
 	}
@@ -104,7 +104,7 @@ func (g *Gate) tryAdd(c *Conn) (victim *Conn) {
 	defer g.mu.Unlock()
 
 	if len(g.conns) < g.limits.Conns {
-		c.admitted = time.Now()
+		c.admittedAt = time.Now()
 		c.expiry = time.AfterFunc(g.limits.Timeout, c.evict)
 		g.conns = append(g.conns, c)
 		return nil

@@ -64,7 +64,7 @@ func TestOnlyAnonymousConnectionsAreLimited(t *testing.T) {
 		g := NewGate(Limits{Conns: 4, Timeout: time.Minute, HandshakeBytes: 100})
 		idle, longHandshake, authenticated := connFrom(1), connFrom(1), connFrom(1)
 		released := 0
-		late, promoted := g.Admit(idle), g.Admit(authenticated)
+		timedOut, promoted := g.Admit(idle), g.Admit(authenticated)
 		promoted.Promote(func() { released++ })
 
 		// The handshake limit and the timeout close anonymous connections, but not the promoted
@@ -75,13 +75,14 @@ func TestOnlyAnonymousConnectionsAreLimited(t *testing.T) {
 		}
 		time.Sleep(2 * time.Minute)
 		if _, err := io.CopyN(io.Discard, promoted, 1000); err != nil || authenticated.isClosed() || !idle.isClosed() {
-			t.Errorf("after the timeout: %v; closed: promoted %v, idle %v",
+			t.Errorf("after the timeout: read error %v, promoted closed=%v, idle closed=%v; want nil, false, true",
 				err, authenticated.isClosed(), idle.isClosed())
 		}
 
-		// Each permit is released once, even if the promotion came too late.
-		late.Promote(func() { released++ })
-		if err := errors.Join(promoted.Close(), promoted.Close(), late.Close()); err != nil || released != 2 {
+		// Each release function runs exactly once, even if the connection was promoted after it had
+		// timed out.
+		timedOut.Promote(func() { released++ })
+		if err := errors.Join(promoted.Close(), promoted.Close(), timedOut.Close()); err != nil || released != 2 {
 			t.Errorf("got %d releases, %v; want 2", released, err)
 		}
 	})

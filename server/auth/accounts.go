@@ -141,8 +141,8 @@ func (a *Accounts) connectionCaller(t *accountTable, creds Credentials) (c Calle
 		c.Tenant = t.byUID[creds.UID]
 	}
 
-	// Without configured tenants the node is open, and every such caller is an engine of the
-	// default tenant.
+	// Without configured tenants, every caller that has no certificate is an engine of the default
+	// tenant.
 	if len(t.tenants) == 0 {
 		c.Tenant = DefaultTenant
 	}

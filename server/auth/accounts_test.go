@@ -50,12 +50,12 @@ func TestAuthenticate(t *testing.T) {
 		tenant   string // expected for page access; empty if denied
 		admin    bool   // whether admin calls are expected to be allowed
 	}{
-		{"uid of a", a, local(1000), "", "a", false},
+		{"uid of tenant a", a, local(1000), "", "a", false},
 		{"unknown uid", a, local(3000), "", "", false},
 		{"root", a, local(0), "", "", true},
 		{"socket owner", a, local(500), "", "", true},
 		{"root, engine token", a, local(0), "Bearer " + engineToken, "a", false},
-		{"uid of a, token of b", a, local(1000), "Bearer " + operatorToken, "b", true},
+		{"uid of tenant a, token of tenant b", a, local(1000), "Bearer " + operatorToken, "b", true},
 		{"tcp without token", a, Credentials{}, "", "", false},
 		{"tcp, engine", a, Credentials{}, "Bearer " + engineToken, "a", false},
 		{"tcp, operator", a, Credentials{}, "Bearer " + operatorToken, "b", true},
@@ -63,7 +63,7 @@ func TestAuthenticate(t *testing.T) {
 		{"certificate", a, engineOf("b"), "", "b", false},
 		{"certificate of an unknown tenant", a, engineOf("c"), "", "", false},
 		{"wrong token", a, local(0), "Bearer " + engineToken + "x", "", false},
-		{"no scheme", a, local(1000), engineToken, "", false},
+		{"token without the Bearer prefix", a, local(1000), engineToken, "", false},
 		{"no tenants, unix", noTenants, local(3000), "", DefaultTenant, false},
 		{"no tenants, tcp", noTenants, Credentials{}, "", DefaultTenant, false},
 		{"no tenants, arbitrary token", noTenants, Credentials{}, "Bearer anything-at-all", DefaultTenant, false},
@@ -80,7 +80,7 @@ func TestAuthenticate(t *testing.T) {
 			t.Errorf("%s: admin call: %v, want allowed %v", c.name, err, c.admin)
 		}
 		if got.Check(0) == nil {
-			t.Errorf("%s: may call a method without a rule", c.name)
+			t.Errorf("%s: the zero Permission was granted, want it denied", c.name)
 		}
 	}
 }

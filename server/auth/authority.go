@@ -28,6 +28,9 @@ const (
 	clockSkew           = 5 * time.Minute // certificates are backdated by this much
 )
 
+// maxDNSNameBytes is the maximum length of a DNS name.
+const maxDNSNameBytes = 253
+
 // Authority is the certificate authority (CA) of one cluster. It issues node and client
 // certificates.
 type Authority struct {
@@ -44,7 +47,8 @@ type KeyPair struct {
 
 // NewAuthority creates a cluster's CA. It returns paging.ErrInvalid for an invalid cluster name.
 func NewAuthority(cluster string, now time.Time, validity time.Duration) (*Authority, *KeyPair, error) {
-	// The cluster name goes into every identity that the CA issues, so check it by the same rules.
+	// The cluster name goes into every identity that the CA issues, so validate it as part of a
+	// sample identity.
 	if err := (Identity{Cluster: cluster, Kind: Node, Name: "ca"}).Validate(); err != nil {
 		return nil, nil, err
 	}
@@ -161,7 +165,7 @@ func (a *Authority) Issue(req CertRequest, now time.Time) (*KeyPair, error) {
 	for _, h := range req.Hosts {
 		if ip := net.ParseIP(h); ip != nil {
 			template.IPAddresses = append(template.IPAddresses, ip)
-		} else if validName(strings.TrimPrefix(h, "*."), 253, "-.") {
+		} else if validName(strings.TrimPrefix(h, "*."), maxDNSNameBytes, "-.") {
 			template.DNSNames = append(template.DNSNames, strings.ToLower(h))
 		} else {
 			return nil, invalid("host %q is neither an IP address nor a DNS name", h)

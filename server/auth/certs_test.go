@@ -112,18 +112,18 @@ func TestInvalidCertRequests(t *testing.T) {
 
 	_, err := ca.Issue(CertRequest{Identity: node}, time.Now().Add(2*AuthorityValidity))
 	if !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("issue after the CA expired: %v", err)
+		t.Errorf("Issue after the CA expired: got %v, want ErrInvalid", err)
 	}
 
 	// A certificate does not outlive its authority.
 	pair, err := ca.Issue(CertRequest{Identity: node, Validity: 2 * AuthorityValidity}, time.Now())
 	if err != nil || pair.Leaf.NotAfter.After(ca.cert.NotAfter) {
-		t.Errorf("valid until %v, the authority until %v (%v)", pair.Leaf.NotAfter, ca.cert.NotAfter, err)
+		t.Errorf("the certificate expires at %v, after its CA at %v (%v)", pair.Leaf.NotAfter, ca.cert.NotAfter, err)
 	}
 
 	for _, cluster := range []string{"", "a.b", "a_b", "-a", strings.Repeat("a", 64)} {
 		if _, _, err := NewAuthority(cluster, time.Now(), time.Hour); !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("authority of %q: %v", cluster, err)
+			t.Errorf("NewAuthority(%q): got %v, want ErrInvalid", cluster, err)
 		}
 	}
 }
@@ -164,10 +164,10 @@ func TestFilesAreNotReplacedByAccident(t *testing.T) {
 
 	both := []File{{key, []byte("new key")}, {cert, []byte("new cert")}}
 	if err := WriteFiles(both, false); !errors.Is(err, fs.ErrExist) {
-		t.Errorf("over an existing file: %v, want %v", err, fs.ErrExist)
+		t.Errorf("WriteFiles over an existing file: got %v, want %v", err, fs.ErrExist)
 	}
 	if _, err := os.Stat(key); !errors.Is(err, fs.ErrNotExist) {
-		t.Errorf("half of the pair was written: %v", err)
+		t.Errorf("stat of the key after the failed write: got %v, want fs.ErrNotExist", err)
 	}
 	if err := WriteFiles(both, true); err != nil {
 		t.Fatal(err)
@@ -179,7 +179,7 @@ func TestFilesAreNotReplacedByAccident(t *testing.T) {
 			t.Errorf("%s holds %q (%v)", f.Path, got, err)
 		}
 		if info, err := os.Stat(f.Path); err != nil || info.Mode().Perm() != 0o600 {
-			t.Errorf("%s: %v (%v)", f.Path, info.Mode(), err)
+			t.Errorf("%s has mode %v (%v), want 0600", f.Path, info.Mode(), err)
 		}
 	}
 
@@ -207,7 +207,7 @@ func TestGossipKey(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := ReadGossipKey(path); !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("world-readable key file: %v", err)
+		t.Errorf("world-readable key file: got %v, want ErrInvalid", err)
 	}
 	if err := os.Chmod(path, 0o600); err != nil {
 		t.Fatal(err)
@@ -220,11 +220,11 @@ func TestGossipKey(t *testing.T) {
 
 // certFixture holds a node's certificate files and a fake clock.
 type certFixture struct {
-	t     *testing.T
-	files CertFiles
-	start time.Time
-	ahead atomic.Int64 // offset from start
-	log   bytes.Buffer
+	t      *testing.T
+	files  CertFiles
+	start  time.Time
+	offset atomic.Int64 // nanoseconds by which the fake clock is ahead of start
+	log    bytes.Buffer
 }
 
 func newCertFixture(t *testing.T) *certFixture {
@@ -250,8 +250,8 @@ func newCA(t testing.TB, cluster string) (*Authority, *KeyPair) {
 	return ca, pair
 }
 
-func (f *certFixture) clock() time.Time         { return f.start.Add(time.Duration(f.ahead.Load())) }
-func (f *certFixture) advance(by time.Duration) { f.ahead.Add(int64(by)) }
+func (f *certFixture) clock() time.Time         { return f.start.Add(time.Duration(f.offset.Load())) }
+func (f *certFixture) advance(by time.Duration) { f.offset.Add(int64(by)) }
 
 func (f *certFixture) writeFile(path string, b []byte) {
 	f.t.Helper()
@@ -317,7 +317,7 @@ func TestReloadAcceptsOnlyValidFiles(t *testing.T) {
 		t.Errorf("with unchanged files: got %+v, want no further reload", st)
 	}
 
-	// A half-replaced pair is not reported as a failure.
+	// A rotation replaces the key before the certificate. The brief mismatch is not a failure.
 	third, err := ca.Issue(node("third"), f.clock())
 	if err != nil {
 		t.Fatal(err)
@@ -396,7 +396,7 @@ func certWithUnknownParam(t *testing.T, ca *Authority, pair *KeyPair) []byte {
 func TestLoadCertsRejectsInvalidFiles(t *testing.T) {
 	f := newCertFixture(t)
 	if _, err := LoadCerts(f.files, nil); !errors.Is(err, fs.ErrNotExist) {
-		t.Errorf("no files: %v", err)
+		t.Errorf("missing files: got %v, want fs.ErrNotExist", err)
 	}
 
 	ca, caPair := newCA(t, "c")
@@ -404,7 +404,7 @@ func TestLoadCertsRejectsInvalidFiles(t *testing.T) {
 	f.writeFile(f.files.Cert, caPair.Cert)
 	if _, err := LoadCerts(f.files, nil); !errors.Is(err, paging.ErrInvalid) ||
 		!strings.Contains(err.Error(), f.files.Cert) {
-		t.Errorf("certificate that does not match the key: %v", err)
+		t.Errorf("certificate that does not match the key: got %v, want ErrInvalid with the file's path", err)
 	}
 
 	f.installCert(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "a"}})
@@ -426,11 +426,8 @@ func TestLoadCertsRejectsInvalidFiles(t *testing.T) {
 func TestReloadWithHungFileSystem(t *testing.T) {
 	f := newCertFixture(t)
 	ca, caPair := newCA(t, "c")
-	current := f.installCert(
-		ca,
-		caPair,
-		CertRequest{Identity: Identity{Kind: Node, Name: "n"}, Validity: 24 * time.Hour},
-	)
+	request := CertRequest{Identity: Identity{Kind: Node, Name: "n"}, Validity: 24 * time.Hour}
+	current := f.installCert(ca, caPair, request)
 	s := f.newReloader()
 	s.timeout = reloadTimeout
 

@@ -78,13 +78,15 @@ func invalid(format string, args ...any) error {
 	return fmt.Errorf(format+": %w", append(args, paging.ErrInvalid)...)
 }
 
-// validName reports whether s has 1 to limit letters, digits or characters from others.
-func validName(s string, limit int, others string) bool {
-	if s == "" || len(s) > limit {
+// validName reports whether s consists of 1 to maxBytes letters, digits or characters from
+// punctuation.
+func validName(s string, maxBytes int, punctuation string) bool {
+	if s == "" || len(s) > maxBytes {
 		return false
 	}
 	for _, r := range s {
-		if (r < 'a' || r > 'z') && (r < 'A' || r > 'Z') && (r < '0' || r > '9') && !strings.ContainsRune(others, r) {
+		if (r < 'a' || r > 'z') && (r < 'A' || r > 'Z') && (r < '0' || r > '9') &&
+			!strings.ContainsRune(punctuation, r) {
 			return false
 		}
 	}

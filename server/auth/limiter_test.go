@@ -26,7 +26,7 @@ func TestFairLimiter(t *testing.T) {
 			t.Errorf("sole tenant acquiring all permits: %v", err)
 		}
 		if err := limiter.TryAcquire("a", 1); !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("acquiring over the limit: %v", err)
+			t.Errorf("acquiring over the limit: got %v, want ErrUnavailable", err)
 		}
 	}
 

@@ -42,10 +42,11 @@ func TestPeerPortAcceptsOnlyClusterNodes(t *testing.T) {
 	one := placement.NodeID{1}
 	two := placement.NodeID{2}
 	ca, caPair := newCA(t, "c")
-	foreign, _ := newCA(t, "c")
+	untrustedCA, _ := newCA(t, "c")
 	otherCA, otherPair := newCA(t, "d")
 
 	// Node one always has a valid certificate. Each case gives node two a different one.
+	nodeTwo := Identity{Kind: Node, Name: "two"}
 	localFiles := newCertFixture(t)
 	localFiles.installCert(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "one"}})
 	for _, c := range []struct {
@@ -57,33 +58,24 @@ func TestPeerPortAcceptsOnlyClusterNodes(t *testing.T) {
 		refusal peer.Refusal  // expected when node two dials node one
 		canDial bool          // whether node one is expected to dial node two successfully
 	}{
-		{"node certificate", ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}}, 0, peer.NotRefused,
-			true},
-		{"matching node ID", ca, caPair,
-			CertRequest{Identity: Identity{Kind: Node, Name: "two"}, Names: []string{peer.NodeName(two)}}, 0,
-			peer.NotRefused, true},
-		{"ID of another node", ca, caPair,
-			CertRequest{Identity: Identity{Kind: Node, Name: "two"},
-				Names: []string{peer.NodeName(placement.NodeID{3})}}, 0, peer.WrongName, false},
-		{"client certificate", ca, caPair,
-			CertRequest{Identity: Identity{Kind: Client, Name: "two", Role: RoleNameOperator}}, 0, peer.WrongName,
-			false},
-		{"expired certificate", ca, caPair,
-			CertRequest{Identity: Identity{Kind: Node, Name: "two"}, Validity: time.Hour}, 2 * time.Hour, peer.NoTLS,
-			false},
-		{
-			"another authority",
-			foreign,
-			caPair,
-			CertRequest{Identity: Identity{Kind: Node, Name: "two"}},
-			0,
-			peer.NoTLS,
-			false,
-		},
-		{
-			"another cluster", otherCA, otherPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}},
-			0, peer.NoTLS, false,
-		},
+		{what: "node certificate", issuer: ca, trusted: caPair, request: CertRequest{Identity: nodeTwo},
+			refusal: peer.NotRefused, canDial: true},
+		{what: "matching node ID", issuer: ca, trusted: caPair,
+			request: CertRequest{Identity: nodeTwo, Names: []string{peer.NodeName(two)}},
+			refusal: peer.NotRefused, canDial: true},
+		{what: "ID of another node", issuer: ca, trusted: caPair,
+			request: CertRequest{Identity: nodeTwo, Names: []string{peer.NodeName(placement.NodeID{3})}},
+			refusal: peer.WrongName},
+		{what: "client certificate", issuer: ca, trusted: caPair,
+			request: CertRequest{Identity: Identity{Kind: Client, Name: "two", Role: RoleNameOperator}},
+			refusal: peer.WrongName},
+		{what: "expired certificate", issuer: ca, trusted: caPair,
+			request: CertRequest{Identity: nodeTwo, Validity: time.Hour}, age: 2 * time.Hour,
+			refusal: peer.NoTLS},
+		{what: "another authority", issuer: untrustedCA, trusted: caPair, request: CertRequest{Identity: nodeTwo},
+			refusal: peer.NoTLS},
+		{what: "another cluster", issuer: otherCA, trusted: otherPair, request: CertRequest{Identity: nodeTwo},
+			refusal: peer.NoTLS},
 	} {
 		t.Run(c.what, func(t *testing.T) {
 			f := newCertFixture(t)
@@ -224,7 +216,7 @@ func TestAuthorityChangesWhileConnected(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := firstAccepted.Read(b[:]); err != nil || b[0] != 'x' {
-		t.Errorf("the first connection: %q, %v", b, err)
+		t.Errorf("read on the original connection: got %q, %v; want x", b, err)
 	}
 
 	// A node with a certificate from the old CA is refused.

@@ -61,9 +61,9 @@ type CertReloader struct {
 
 	mu struct {
 		sync.Mutex
-		failed  [sha256.Size]byte // digest of the files that last failed to load
-		pending bool              // that failure has not been reported yet
-		reason  string            // the reported failure, if any
+		failedSum  [sha256.Size]byte // digest of the files that last failed to load
+		unreported bool              // that failure has not been reported yet
+		reason     string            // the reported failure, if any
 	}
 }
 
@@ -230,25 +230,25 @@ func (r *CertReloader) reload() {
 		r.log.Info("certificates reloaded", "identity", bundle.identity.String(), "expires", bundle.cert.Leaf.NotAfter)
 	}
 
-	r.mu.failed = [sha256.Size]byte{}
-	r.mu.pending = false
+	r.mu.failedSum = [sha256.Size]byte{}
+	r.mu.unreported = false
 	r.mu.reason = ""
 }
 
 // rejectLocked records invalid files. A rotation replaces them one by one, so a failure is reported
 // only when the same contents are seen twice, and then only once.
 func (r *CertReloader) rejectLocked(sum [sha256.Size]byte, err error) {
-	firstSeen := sum != r.mu.failed || (!r.mu.pending && r.mu.reason == "")
+	firstSeen := sum != r.mu.failedSum || (!r.mu.unreported && r.mu.reason == "")
 	if firstSeen {
-		r.mu.failed = sum
-		r.mu.pending = true
+		r.mu.failedSum = sum
+		r.mu.unreported = true
 		return
 	}
-	if !r.mu.pending {
+	if !r.mu.unreported {
 		return // already reported
 	}
 
-	r.mu.pending = false
+	r.mu.unreported = false
 	r.mu.reason = err.Error()
 	r.failures.Add(1)
 	r.log.Warn("rejected new certificates; keeping the previous ones", "error", err)

@@ -67,10 +67,10 @@ func (f *Feed) remove(handler *Handler) {
 
 	f.mu.Lock()
 	delete(f.handlers, handler)
-	unused := len(f.handlers) == 0
+	wasLast := len(f.handlers) == 0
 	f.mu.Unlock()
 
-	if unused {
+	if wasLast {
 		f.stopReader()
 		f.reader.Wait()
 	}

@@ -51,7 +51,7 @@ func (c *Config) chooseAddresses(routes []route, primary []netip.Addr) (Addresse
 					"listen on an address such as %s, or set %s-advertise", x.host, r.to, r.from, x.name)
 			}
 		}
-		break
+		break // one remote node is enough for the message
 	}
 	return Addresses{peer, gossip, c.chooseRPCAddress(peerHost)}, errors.Join(p...)
 }
@@ -73,11 +73,13 @@ func (c *Config) chooseAddress(
 	if !isWildcard(host) {
 		return host, ""
 	}
+
+	// A wildcard cannot be advertised, so substitute a concrete address.
 	if ip, err := netip.ParseAddr(preferred); err != nil || !wildcardAccepts(host, ip) {
 		ip = sourceAddress(host, routes, primary)
 		if !ip.IsValid() {
-			p.add(name+"-listen", "cannot choose an address to advertise for wildcard %s; set %s-advertise", listen,
-				name)
+			p.add(name+"-listen", "cannot choose an address to advertise for wildcard %s; set %s-advertise",
+				listen, name)
 			return "", ""
 		}
 		preferred = ip.String()
@@ -256,6 +258,7 @@ func (c Config) Advertised(ctx context.Context) (peer, gossip, rpc string, err e
 		return "", "", "", err
 	}
 
+	// withPort expands the shorthands that Addresses allows.
 	withPort := func(advertised, listen string) string {
 		switch host, port, _ := net.SplitHostPort(advertised); {
 		case advertised == "":

@@ -118,8 +118,8 @@ func TestRoutes(t *testing.T) {
 		if primary.IsLoopback() || primary.IsUnspecified() {
 			t.Errorf("got machine address %v, want a routable one", primary)
 		}
-		if got := routesTo(t.Context(), []string{netip.AddrPortFrom(primary, 7441).String()}); len(got) != 1 ||
-			got[0].remote {
+		got := routesTo(t.Context(), []string{netip.AddrPortFrom(primary, 7441).String()})
+		if len(got) != 1 || got[0].remote {
 			t.Errorf("routes to the machine's own address: got %+v, want one local route", got)
 		}
 	}

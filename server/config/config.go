@@ -141,11 +141,11 @@ const (
 	defaultClaimsGrace      = 10 * time.Minute
 	minDefaultIndexBytes    = 512 << 20
 	minDefaultRequestBytes  = 128 << 20
-	requestRAMDivisor       = 32
-	indexRAMDivisor         = 32
-	indexDiskDivisor        = 4096
-	prefetchDivisor         = 16 // PrefetchBytes defaults to 1/16 of RAMBytes
-	stagingDivisor          = 8  // one attachment may stage at most 1/8 of RAMBytes
+	requestRAMDivisor       = 32   // RequestBytes defaults to at least 1/32 of RAMBytes
+	indexRAMDivisor         = 32   // IndexBytes defaults to at least 1/32 of RAMBytes
+	indexDiskDivisor        = 4096 // IndexBytes defaults to at least 1/4096 of all disks
+	prefetchDivisor         = 16   // PrefetchBytes defaults to 1/16 of RAMBytes
+	stagingDivisor          = 8    // one attachment may stage at most 1/8 of RAMBytes
 )
 
 // MaxStagingBytes returns the staging limit of one attachment.

@@ -137,6 +137,6 @@ func TestLimitsCoverAllTenants(t *testing.T) {
 	cfg.Tenants = append(cfg.Tenants, Tenant{Name: "last"})
 	if err := cfg.Validate(); !errors.Is(err, paging.ErrInvalid) ||
 		!strings.Contains(err.Error(), "max-attachments: 20 is too low for 10 tenants: want at least 22") {
-		t.Errorf("one tenant too many: %v", err)
+		t.Errorf("one tenant too many: got %v, want an error about max-attachments", err)
 	}
 }

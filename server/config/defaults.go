@@ -61,14 +61,13 @@ func CheckSocketDir(socket string) error {
 		return nil
 	case err != nil:
 		return fmt.Errorf("%s: %w", dir, err)
-	case st.Mode&unix.S_IFMT != unix.S_IFDIR || int(st.Uid) != os.Geteuid() || st.Mode&0o022 != 0:
-		return fmt.Errorf(
-			"socket directory %s is unsafe (owner %d, mode %#o); "+
-				"set XDG_RUNTIME_DIR, or point --socket to a directory you own",
-			dir,
-			st.Uid,
-			st.Mode&0o7777,
-		)
+	}
+
+	isOwnDir := st.Mode&unix.S_IFMT == unix.S_IFDIR && int(st.Uid) == os.Geteuid()
+	othersCanWrite := st.Mode&0o022 != 0
+	if !isOwnDir || othersCanWrite {
+		return fmt.Errorf("socket directory %s is unsafe (owner %d, mode %#o); "+
+			"set XDG_RUNTIME_DIR, or point --socket to a directory you own", dir, st.Uid, st.Mode&0o7777)
 	}
 	return nil
 }

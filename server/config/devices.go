@@ -44,7 +44,7 @@ func ParseDevice(name string) (Device, error) {
 	return Device{}, fmt.Errorf("unknown device %q: want auto, all, cuda:N or host:N", name)
 }
 
-// ParseDevices parses Config.Devices. The result is never empty without an error.
+// ParseDevices parses Config.Devices. On success it returns at least one device.
 func (c Config) ParseDevices() ([]Device, error) {
 	if len(c.Devices) == 0 {
 		return []Device{{Kind: DeviceAuto}}, nil

@@ -48,8 +48,9 @@ func (c *Config) AllowsInsecure(listener string) bool {
 // exposures lists the unprotected listeners, whether or not they are opted out. Malformed addresses
 // are left to Validate.
 func (c *Config) exposures(m Membership) (all []exposure) {
-	// check records e unless it is protected, or is on loopback and that is sufficient.
-	check := func(e exposure, protected, trustsLoopback bool) {
+	// addIfExposed records e unless it is protected, or is on loopback and that is sufficient.
+	const loopbackSuffices, neverProtected = true, false
+	addIfExposed := func(e exposure, protected, trustsLoopback bool) {
 		local, err := IsLoopback(e.address)
 		e.local = local
 		safe := protected || (local && trustsLoopback)
@@ -60,18 +61,18 @@ func (c *Config) exposures(m Membership) (all []exposure) {
 
 	// Loopback is always sufficient for the client APIs, because they check tokens there too.
 	secure := c.TLS.Cert != "" && (c.hasTokens() || c.TLS.ClientAuth)
-	check(exposure{
+	addIfExposed(exposure{
 		listener: GRPCListener, setting: "listen", address: c.Listen, missing: "TLS and authentication",
 		remedy: "set tls.cert and tls.key, and tokens or tls.client-auth",
-	}, secure, true)
-	check(exposure{
+	}, secure, loopbackSuffices)
+	addIfExposed(exposure{
 		listener: HTTPSListener, setting: "https-listen", address: c.HTTPSListen, missing: "authentication",
 		remedy: "set tokens or tls.client-auth",
-	}, secure, true)
-	check(exposure{
+	}, secure, loopbackSuffices)
+	addIfExposed(exposure{
 		listener: HTTPListener, setting: "http-listen", address: c.HTTPListen, missing: "TLS",
 		remedy: "expose metrics-listen or https-listen instead",
-	}, false, true)
+	}, neverProtected, loopbackSuffices)
 	if !m.Member {
 		return all
 	}
@@ -79,11 +80,11 @@ func (c *Config) exposures(m Membership) (all []exposure) {
 	// The peer port and gossip check no tokens, so loopback is sufficient only if there are no
 	// tenants to isolate.
 	oneTenant := len(c.Tenants) == 0 && !c.TLS.ClientAuth
-	check(exposure{
+	addIfExposed(exposure{
 		listener: PeerListener, setting: "peer-listen", address: c.PeerListen, missing: "mutual TLS",
 		remedy: "set tls.cert, tls.key and tls.ca",
 	}, c.TLS.Cert != "" && c.TLS.CA != "", oneTenant)
-	check(exposure{
+	addIfExposed(exposure{
 		listener: GossipListener, setting: "gossip-listen", address: c.GossipListen, missing: "encryption",
 		remedy: "set gossip-key",
 	}, c.GossipKey != "", oneTenant)
@@ -98,10 +99,9 @@ func (c *Config) mustRejectAll(e exposure, m Membership) bool {
 
 // RejectsAllConnections reports whether PeerListener or GossipListener must reject all connections.
 func (c *Config) RejectsAllConnections(listener string, m Membership) bool {
-	return slices.ContainsFunc(
-		c.exposures(m),
-		func(e exposure) bool { return e.listener == listener && c.mustRejectAll(e, m) },
-	)
+	return slices.ContainsFunc(c.exposures(m), func(e exposure) bool {
+		return e.listener == listener && c.mustRejectAll(e, m)
+	})
 }
 
 // CheckExposure returns paging.ErrInvalid for each unprotected listener that is not opted out. c must

@@ -28,8 +28,8 @@ const (
 
 const envPrefix = "KVTIER_"
 
-// otherEnv lists the variables with the KVTIER_ prefix that are not settings.
-var otherEnv = []string{
+// nonSettingEnv lists the variables with the KVTIER_ prefix that are not settings.
+var nonSettingEnv = []string{
 	"KVTIER_CONFIG", "KVTIER_ADDRESS", "KVTIER_TOKEN", "KVTIER_CONTEXT", "KVTIER_TLS", "KVTIER_TLS_NAME",
 	"KVTIER_SOAK", "KVTIER_ENGINE_URL", CUDALibraryEnv,
 	"KVTIER_FAILPOINTS", "KVTIER_TORTURE", "KVTIER_SEED", "KVTIER_BIN", "KVTIER_CUDA_STUB",
@@ -259,7 +259,8 @@ func (l Loader) readEnv(c *Config, settings []Setting) []error {
 
 	for _, entry := range l.Env {
 		name, value, _ := strings.Cut(entry, "=")
-		if !strings.HasPrefix(name, envPrefix) || slices.Contains(otherEnv, name) || injectedEnv.MatchString(name) {
+		if !strings.HasPrefix(name, envPrefix) || slices.Contains(nonSettingEnv, name) ||
+			injectedEnv.MatchString(name) {
 			continue
 		}
 

@@ -21,6 +21,9 @@ import (
 	"github.com/kvtier/kvtier/tier/nvme"
 )
 
+// This file validates a Config. Each validateX method checks one group of settings and adds its
+// errors to a shared list, so that the operator sees all mistakes at once.
+
 // Limits on settings.
 const (
 	minRAMBytes        = 1 << 20
@@ -39,6 +42,7 @@ const (
 	maxAuthTimeout     = 10 * time.Minute
 	maxLeaseTTL        = 24 * time.Hour
 	maxFlushAfter      = 24 * time.Hour
+	maxNUMANode        = 1023
 	maxNodeName        = 64
 	maxTenantSessions  = 4 << 20 // the directory's capacity
 	maxClaimsGrace     = 7 * 24 * time.Hour
@@ -111,7 +115,7 @@ func (c *Config) validateSizes(p *problems) {
 	}
 
 	for i, node := range c.NUMANodes {
-		if node < 0 || node > 1023 {
+		if node < 0 || node > maxNUMANode {
 			p.add("numa-node", "%d: want a node listed in /sys/devices/system/node", node)
 		}
 		if slices.Contains(c.NUMANodes[:i], node) {
@@ -198,6 +202,7 @@ func (c *Config) validateListeners(p *problems) {
 		p.add("https-listen", "requires tls.cert and tls.key")
 	}
 
+	// Check the listeners' names and addresses, then that each listener is adequately protected.
 	for _, name := range c.InsecureListeners {
 		if !slices.Contains(listenerNames, name) {
 			p.add("insecure-listener", "%q: want one of %s", name, strings.Join(listenerNames, ", "))
@@ -213,6 +218,7 @@ func (c *Config) validateListeners(p *problems) {
 	}
 	*p = append(*p, c.CheckExposure(Membership{Member: c.WantsCluster(), HasPeers: c.Join != ""}))
 
+	// Check the observability settings.
 	if c.PrefillRate < 1 {
 		p.add("prefill-rate", "must be at least 1 token per second")
 	}
@@ -284,6 +290,7 @@ func (c *Config) validateCluster(p *problems) {
 		}
 	}
 
+	// Check the ranges of the cluster's limits and timeouts.
 	if c.MaxSessions < 0 || c.MaxSessions > maxTenantSessions {
 		p.add("max-sessions", fmt.Sprintf("is not between 0 and %d", maxTenantSessions))
 	}

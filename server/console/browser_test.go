@@ -84,9 +84,10 @@ func openTab(t *testing.T, address string) *tab {
 			}
 
 			// Chromium logs each failed request. The tests make API calls fail on purpose, and stop
-			// nodes from which it may be reloading the icon.
+			// nodes while Chromium may be reloading the icon.
 			mayFail := strings.Contains(m.URL, "/ui/api/") || strings.HasSuffix(m.URL, "/icon.svg")
-			if expected := m.Source == "network" && mayFail; !expected && m.Type != chromedp.ConsoleDebug {
+			expected := m.Source == "network" && mayFail
+			if !expected && m.Type != chromedp.ConsoleDebug {
 				t.Errorf("the browser logged %s at %s:%d: %s", m.Type, m.URL, m.Line+1, m.Text)
 			}
 		}

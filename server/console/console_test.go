@@ -105,12 +105,8 @@ type engine struct {
 
 // attachEngine connects an engine that serves the given model. token may be empty.
 func attachEngine(t *testing.T, n *harness.Node, token, model string) *engine {
-	c := must(
-		workload.OpenClient(
-			t.Context(),
-			client.Config{Socket: n.Daemon.Socket(), Token: token, CallTimeout: waitTimeout},
-		),
-	)
+	cfg := client.Config{Socket: n.Daemon.Socket(), Token: token, CallTimeout: waitTimeout}
+	c := must(workload.OpenClient(t.Context(), cfg))
 	t.Cleanup(func() { c.Close() })
 
 	ns := workload.NewNamespace("", 16, pageBytes)
@@ -249,7 +245,7 @@ func TestStandaloneNode(t *testing.T) {
 		ui.waitForText("This node is standalone")
 	}
 
-	// The engine stores a block again after missing it.
+	// The console explains a past miss even after the engine has stored the block again.
 	must(e.Client.Drop(t.Context(), e.Namespace, blockHashes(2, 1)))
 	e.fetch(blockHashes(0, 3))
 	e.store(blockHashes(0, 3))
@@ -281,10 +277,8 @@ func TestStandaloneNode(t *testing.T) {
 	}
 	ui.waitForText("Cluster Healthy", `Read0 B/s`)
 	lowest := `Math.min(...(await import("./traffic.js")).samples.map((s) => s.deltas?.usage.tokens ?? 0))`
-	got := must(
-		chromedp.Run(ui.ctx, chromedp.Evaluate[float64]("(async () => "+lowest+")()", chromedp.EvalAwaitPromise)),
-	)
-	if got != 0 {
+	evalLowest := chromedp.Evaluate[float64]("(async () => "+lowest+")()", chromedp.EvalAwaitPromise)
+	if got := must(chromedp.Run(ui.ctx, evalLowest)); got != 0 {
 		t.Errorf("the lowest token count of a sample is %v, want 0", got)
 	}
 }
@@ -349,17 +343,13 @@ func TestDrainProgress(t *testing.T) {
 	operator := adminClient(t, nodes[0])
 	ctx, detach := context.WithCancel(t.Context())
 	defer detach()
-	operator.Drain(
-		ctx,
-		"n2",
-		admin.PlanOptions{NodeBytesPerSecond: 256 << 10},
-		false,
-		func(_ *admin.Proposal, s *admin.PlanStatus) {
-			if s != nil {
-				detach()
-			}
-		},
-	)
+	const dryRun = false
+	slow := admin.PlanOptions{NodeBytesPerSecond: 256 << 10}
+	operator.Drain(ctx, "n2", slow, dryRun, func(_ *admin.Proposal, s *admin.PlanStatus) {
+		if s != nil {
+			detach()
+		}
+	})
 	ui.waitForText(
 		`Drain n2 running [1-9][\d.]* [KM]iB of 32 MiB`,
 		`long-chat default n2 → n1 8,192 copying: .* of 32 MiB`,
@@ -369,15 +359,8 @@ func TestDrainProgress(t *testing.T) {
 	ui.waitForText("Drain n2 running", `n2 \w* ?draining`)
 
 	// Raising the rate finishes the same drain.
-	must(
-		operator.Drain(
-			t.Context(),
-			"n2",
-			admin.PlanOptions{NodeBytesPerSecond: 1 << 30},
-			false,
-			func(*admin.Proposal, *admin.PlanStatus) {},
-		),
-	)
+	fast := admin.PlanOptions{NodeBytesPerSecond: 1 << 30}
+	must(operator.Drain(t.Context(), "n2", fast, dryRun, func(*admin.Proposal, *admin.PlanStatus) {}))
 	ui.waitForText(`n2 \w* ?drained`)
 	ui.open("migrations")
 	ui.waitForText(`Drain n2 done [\d.]+ MiB copied 1`, "No session is migrating", "session moved default/long-chat")
@@ -414,7 +397,8 @@ func TestAuthorizationAndEscaping(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	// Either miss can be listed first, so this one must also be for a block that was never stored.
+	// Add a miss for a model with a very long name. Either miss can be listed first, so both must
+	// be for blocks that were never stored.
 	attachEngine(t, n, engineToken, "\u202e"+strings.Repeat("W", 200)).fetch(blockHashes(100, 1))
 
 	// Only a token with at least the read-only role signs in.

@@ -23,25 +23,24 @@ func (d *Dir) BackUpCluster(parent string) (path string, err error) {
 	return path, nil
 }
 
-// copyCluster copies the cluster record and the directory replica into the directory to, and syncs
-// the copies.
-func (d *Dir) copyCluster(to string) error {
+// copyCluster copies the cluster record and the Raft replica into destDir, and syncs the copies.
+func (d *Dir) copyCluster(destDir string) error {
 	record, err := ReadCluster(d.path)
 	if err != nil {
 		return err
 	}
-	if err := os.MkdirAll(to, 0o700); err != nil {
+	if err := os.MkdirAll(destDir, 0o700); err != nil {
 		return err
 	}
-	if err := atomicfile.WriteJSON(filepath.Join(to, ClusterFile), record); err != nil {
+	if err := atomicfile.WriteJSON(filepath.Join(destDir, ClusterFile), record); err != nil {
 		return err
 	}
-	if err := os.CopyFS(filepath.Join(to, RaftDir), os.DirFS(d.Path(RaftDir))); err != nil {
+	if err := os.CopyFS(filepath.Join(destDir, RaftDir), os.DirFS(d.Path(RaftDir))); err != nil {
 		return err
 	}
 
 	// CopyFS does not sync, so sync every file and directory, and finally the backup's own entry.
-	err = filepath.WalkDir(to, func(path string, _ fs.DirEntry, err error) error {
+	err = filepath.WalkDir(destDir, func(path string, _ fs.DirEntry, err error) error {
 		if err != nil {
 			return err
 		}
@@ -50,5 +49,5 @@ func (d *Dir) copyCluster(to string) error {
 	if err != nil {
 		return err
 	}
-	return atomicfile.Sync(filepath.Dir(to))
+	return atomicfile.Sync(filepath.Dir(destDir))
 }

@@ -151,9 +151,8 @@ func isSocketEntry(path string, e fs.DirEntry) bool {
 		return e.Type() == fs.ModeSocket || (strings.HasSuffix(e.Name(), SocketLockSuffix) && isEmptyFile(e))
 	}
 	inside, err := os.ReadDir(path)
-	return err == nil &&
-		!slices.ContainsFunc(inside,
-			func(x fs.DirEntry) bool { return !isSocketEntry(filepath.Join(path, x.Name()), x) })
+	isForeign := func(x fs.DirEntry) bool { return !isSocketEntry(filepath.Join(path, x.Name()), x) }
+	return err == nil && !slices.ContainsFunc(inside, isForeign)
 }
 
 // readIdentity reads and validates IdentityFile. It returns fs.ErrNotExist for a new node.

@@ -110,12 +110,12 @@ func TestForeignDirectoriesAreNotModified(t *testing.T) {
 
 		entries, err := os.ReadDir(dir)
 		if err != nil || len(entries) != len(files) {
-			t.Errorf("%s: the directory holds %v, %v", name, entries, err)
+			t.Errorf("%s: the directory holds %v (%v), want only the original files", name, entries, err)
 		}
 
 		for file, text := range files {
 			if got, err := os.ReadFile(filepath.Join(dir, file)); err != nil || string(got) != text {
-				t.Errorf("%s: %s is %q now, %v", name, file, got, err)
+				t.Errorf("%s: %s holds %q (%v), want it unchanged", name, file, got, err)
 			}
 		}
 	}
@@ -132,7 +132,7 @@ func TestDamagedRecordsAreRestored(t *testing.T) {
 			return os.WriteFile(path, bytes.Replace(intact, []byte("1"), []byte("3"), 1), 0o600)
 		},
 	}
-	check := func(err error) {
+	mustSucceed := func(err error) {
 		t.Helper()
 		if err != nil {
 			t.Fatal(err)
@@ -143,33 +143,33 @@ func TestDamagedRecordsAreRestored(t *testing.T) {
 		for _, name := range []string{IdentityFile, ClusterFile} {
 			path := t.TempDir()
 			dir, err := Open(path)
-			check(err)
+			mustSucceed(err)
 			_, err = dir.BumpIncarnation()
-			check(errors.Join(err, dir.WriteCluster("cluster", nil), os.Mkdir(dir.Path(RaftDir), 0o700)))
+			mustSucceed(errors.Join(err, dir.WriteCluster("cluster", nil), os.Mkdir(dir.Path(RaftDir), 0o700)))
 			dir.Close()
 
 			// With one copy damaged, the file is restored. The damaged version, if any, is
 			// quarantined.
 			intact, err := os.ReadFile(dir.Path(name))
-			check(errors.Join(err, damage(dir.Path(name), intact)))
+			mustSucceed(errors.Join(err, damage(dir.Path(name), intact)))
 			dir, err = Open(path)
-			check(err)
+			mustSucceed(err)
 			dir.RepairRecords(slog.New(slog.DiscardHandler))
 			dir.Close()
 			quarantined, _ := os.ReadDir(dir.Path(QuarantineDir))
 			got, _ := os.ReadFile(dir.Path(name))
-			if !bytes.Equal(got, intact) ||
-				(len(quarantined) == 0) != (fault == "deleted") {
+			wantQuarantined := fault != "deleted"
+			if !bytes.Equal(got, intact) || (len(quarantined) > 0) != wantQuarantined {
 				t.Errorf("%s %s: restored %q and quarantined %v, want the intact file", name, fault, got, quarantined)
 			}
 
 			// With both copies damaged, reading fails with advice.
-			check(errors.Join(damage(dir.Path(name), intact), damage(dir.Path(name+copySuffix), intact)))
+			mustSucceed(errors.Join(damage(dir.Path(name), intact), damage(dir.Path(name+copySuffix), intact)))
 			_, identityErr := readIdentity(path)
 			_, clusterErr := ReadCluster(path)
 			err = errors.Join(identityErr, clusterErr)
 			if !errors.Is(err, paging.ErrIncompatible) || !strings.Contains(err.Error(), "remove "+name) {
-				t.Errorf("%s and its copy %s: %v", name, fault, err)
+				t.Errorf("%s and its copy %s: got %v, want ErrIncompatible with a remedy", name, fault, err)
 			}
 		}
 	}

@@ -28,8 +28,9 @@ type purgeEntry struct {
 	Generation uint64 `json:"generation"`
 }
 
-// LoadPurges returns the saved purges, if any, and repairs a damaged copy from the other one. Without
-// the list, a disk that was offline during a purge would serve the purged pages again.
+// LoadPurges returns the saved list of purges (invalidations of cached pages), if any. The list is
+// stored twice, and LoadPurges repairs a damaged copy from the other one. Without the list, a disk
+// that was offline during a purge would serve the purged pages again.
 //
 // It returns paging.ErrCorrupt if no copy is intact, and paging.ErrIncompatible for an unknown format.
 func (d *Dir) LoadPurges(log *slog.Logger) (paging.PurgeList, error) {

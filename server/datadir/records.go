@@ -42,8 +42,8 @@ func readRecord(dir, name string, v any) error {
 }
 
 // isDamaged reports whether the result of reading a record shows damage. A missing record counts as
-// damage only if a directory replica exists, because the replica is created after the record.
-// Otherwise the node is new, or has been reset.
+// damage only if RaftDir exists, because RaftDir is created after the record. Otherwise the node is
+// new, or has been reset.
 func isDamaged(dir string, readErr error) bool {
 	if errors.Is(readErr, fs.ErrNotExist) {
 		_, err := os.Lstat(filepath.Join(dir, RaftDir))

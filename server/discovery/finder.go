@@ -82,7 +82,7 @@ type Survey struct {
 }
 
 // Survey queries every join address, and the founder that has reserved this node, for the cluster
-// that it belongs to.
+// that it belongs to. If that founder has given up, Survey also ends the reservation.
 func (f *Finder) Survey(ctx context.Context) Survey {
 	addresses, err := f.Resolver.Resolve(ctx, f.Join)
 	founder, version := f.currentReservation()
@@ -238,11 +238,8 @@ func (f *Finder) Elect(ctx context.Context, survey Survey, election Election) (e
 	reserved := f.queryAll(ctx, addresses, election.Self)
 	switch {
 	case len(reserved.Members) > 0:
-		return fmt.Errorf(
-			"the node at %s has just joined a cluster: %w",
-			reserved.Members[0].Address,
-			paging.ErrUnavailable,
-		)
+		return fmt.Errorf("the node at %s has just joined a cluster: %w",
+			reserved.Members[0].Address, paging.ErrUnavailable)
 	case len(reserved.errs) > 0:
 		return fmt.Errorf("%s: %w", reserved.describeErrors(), paging.ErrUnavailable)
 	}

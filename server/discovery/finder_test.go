@@ -82,9 +82,9 @@ func (n *testNode) joinOrCreate(ctx context.Context, mayCreate, force bool) erro
 // Nodes 0 and 1 try to create a cluster at the same time. All nodes must end up in the same one.
 func TestSimultaneousFoundersCreateOneCluster(t *testing.T) {
 	for name, views := range map[string][][]int{
-		"the same view":            {{0, 1, 2}, {0, 1, 2}, {0, 1, 2}},
-		"views that only overlap":  {{0, 2}, {1, 2}, {2}},
-		"a view without a founder": {{0, 1}, {1}, {0}},
+		"all nodes list all nodes":       {{0, 1, 2}, {0, 1, 2}, {0, 1, 2}},
+		"the founders share only node 2": {{0, 2}, {1, 2}, {2}},
+		"founder 1 lists only itself":    {{0, 1}, {1}, {0}},
 	} {
 		for round := range 100 {
 			synctest.Test(t, func(t *testing.T) {
@@ -150,14 +150,14 @@ func TestResolveExpandsNames(t *testing.T) {
 		}, nil
 	}}
 
-	got, err := r.Resolve(t.Context(), []string{"all:1", "10.0.0.1:1", "late:1"})
+	got, err := r.Resolve(t.Context(), []string{"all:1", "10.0.0.1:1", "unresolvable:1"})
 	if !slices.Equal(got, []string{"10.0.0.1:1", "10.0.0.2:1"}) || !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("Resolve = %v, %v; want both IPv4 addresses and ErrUnavailable", got, err)
 	}
 
 	r.PreferIPv6 = true
-	if got, err := r.Resolve(t.Context(), []string{"all:1"}); !slices.Equal(got, []string{"[fd00::1]:1"}) ||
-		err != nil {
+	got, err = r.Resolve(t.Context(), []string{"all:1"})
+	if err != nil || !slices.Equal(got, []string{"[fd00::1]:1"}) {
 		t.Errorf("Resolve = %v, %v; want only the IPv6 address", got, err)
 	}
 }

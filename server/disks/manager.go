@@ -63,15 +63,12 @@ func New(cfg config.Config, open OpenFunc, log *slog.Logger) *Manager {
 // Configs returns the value for tier.Config.Disks.
 func (m *Manager) Configs() (configs []tier.Disk) {
 	for _, d := range m.disks {
-		configs = append(
-			configs,
-			tier.Disk{
-				Name:        d.cfg.Dir,
-				BudgetBytes: d.cfg.BudgetBytes,
-				ReadDepth:   d.cfg.ReadDepth,
-				WriteBudget: d.budget,
-			},
-		)
+		configs = append(configs, tier.Disk{
+			Name:        d.cfg.Dir,
+			BudgetBytes: d.cfg.BudgetBytes,
+			ReadDepth:   d.cfg.ReadDepth,
+			WriteBudget: d.budget,
+		})
 	}
 	return configs
 }

@@ -12,7 +12,7 @@ type Status struct {
 	tier.Usage     // a failed disk has no budget
 	IO             tier.IO
 	LoadedFraction float64 // fraction of the index; below 1 only while Loading
-	Resets         int64   // times the disk was emptied because of its index or its owner
+	Resets         int64   // times the disk was emptied because its index was damaged or another node wrote it
 	Failures       int64   // times the disk went out of service
 
 	WriteBudgetBytes int64 // per day; 0 if unlimited
@@ -23,11 +23,8 @@ type Status struct {
 func (s *Status) Problem() string {
 	switch {
 	case s.State == tier.Loading:
-		return fmt.Sprintf(
-			"disk %s is loading its index (%.0f%%); pages that are not loaded yet are misses",
-			s.Path,
-			100*s.LoadedFraction,
-		)
+		return fmt.Sprintf("disk %s is loading its index (%.0f%%); pages that are not loaded yet are misses",
+			s.Path, 100*s.LoadedFraction)
 	case s.State == tier.Failed:
 		return fmt.Sprintf("disk %s has failed and is being retried: %s", s.Path, s.Reason)
 	case s.State == tier.Bypass:

@@ -66,11 +66,11 @@ func (s *supervisor) run(ctx context.Context) {
 		err := s.attachOrReset(ctx)
 		if err == nil {
 			markLoaded()
-			since := time.Now()
-			err = s.awaitLoss(ctx)
+			attachedAt := time.Now()
+			err = s.awaitFailure(ctx)
 
 			// A disk that keeps failing soon after it is attached must not reset the backoff.
-			if time.Since(since) > maxRetryWait {
+			if time.Since(attachedAt) > maxRetryWait {
 				retry.Reset()
 			}
 		}
@@ -149,8 +149,8 @@ func (s *supervisor) reportProgress(done, total int64) {
 	}
 }
 
-// awaitLoss waits until the attached disk fails or ctx ends, and returns the cause.
-func (s *supervisor) awaitLoss(ctx context.Context) error {
+// awaitFailure waits until the attached disk fails or ctx ends, and returns the cause.
+func (s *supervisor) awaitFailure(ctx context.Context) error {
 	var lost <-chan error
 	if driver, ok := s.driver.(monitoredDriver); ok {
 		lost = driver.Lost()

@@ -208,8 +208,8 @@ func (l *Locator) claimedHoldings(ns paging.NamespaceID, hashes []paging.BlockHa
 	})
 }
 
-// VerifiedNodeBlocks asks each peer that claims any of the blocks what it actually holds. The node
-// must be a cluster member.
+// VerifiedNodeBlocks asks each peer that claims any of the blocks what it actually holds, and omits
+// the peers that do not respond. This node must be a cluster member.
 func (l *Locator) VerifiedNodeBlocks(
 	ctx context.Context,
 	ns paging.NamespaceID,

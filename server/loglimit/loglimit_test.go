@@ -24,9 +24,10 @@ func TestLimiter(t *testing.T) {
 		{after: 3 * time.Minute, kind: "a", allowed: true},
 		{after: 3 * time.Minute, kind: "b", suppressed: 1, allowed: true},
 	} {
-		if suppressed, allowed := limiter.Allow(c.kind, start.Add(c.after)); suppressed != c.suppressed ||
-			allowed != c.allowed {
-			t.Errorf("%s after %v: %d, %v, want %d, %v", c.kind, c.after, suppressed, allowed, c.suppressed, c.allowed)
+		suppressed, allowed := limiter.Allow(c.kind, start.Add(c.after))
+		if suppressed != c.suppressed || allowed != c.allowed {
+			t.Errorf("Allow(%q) after %v = %d, %v; want %d, %v",
+				c.kind, c.after, suppressed, allowed, c.suppressed, c.allowed)
 		}
 	}
 

@@ -85,7 +85,7 @@ func diagnose(e *evidence) (cause, advice string) {
 	hits, requested := e.Hits(), e.Requested()
 	lowHitRate := float64(hits) <= poorHitRate*float64(requested)
 
-	// Most writes are refused.
+	// Check whether most writes are refused.
 	switch {
 	case lowHitRate && e.OverQuotaWrites >= minCalls && 2*e.OverQuotaWrites > e.Writes:
 		return "over_quota", fmt.Sprintf("the tenant's quota refused %d of %d writes; "+
@@ -101,13 +101,11 @@ func diagnose(e *evidence) (cause, advice string) {
 		for _, reason := range group.reasons {
 			missed += e.MissedTokens[reason]
 		}
-		if e.Reads >= minCalls && missed > 4*hits && float64(missed) > poorHitRate*float64(requested) {
-			return group.cause, fmt.Sprintf(
-				"%d of %d requested tokens were stored but %s",
-				missed,
-				requested,
-				group.advice,
-			)
+		farExceedsHits := missed > 4*hits
+		isSignificant := float64(missed) > poorHitRate*float64(requested)
+		if e.Reads >= minCalls && farExceedsHits && isSignificant {
+			return group.cause, fmt.Sprintf("%d of %d requested tokens were stored but %s",
+				missed, requested, group.advice)
 		}
 	}
 
@@ -135,7 +133,7 @@ func diagnose(e *evidence) (cause, advice string) {
 		return "never_reads", fmt.Sprintf("its engines stored %v but looked nothing up; check that prefix caching "+
 			"is on, and that kv_role is not kv_producer unless other nodes read these pages", units.Size(e.WrittenBytes))
 
-	case e.Reads >= minCallsNoReuse && requested > 0 && 100*hits <= requested:
+	case e.Reads >= minCallsNoReuse && requested > 0 && 100*hits <= requested: // at most 1% hit
 		advice = fmt.Sprintf("%d of %d tokens hit. That is normal for a cold cache or unique prompts; otherwise "+
 			"the engines' hash seeds differ (set PYTHONHASHSEED), or blocks are evicted before they are reused",
 			hits, requested)
@@ -165,7 +163,8 @@ func compareLayouts(l *paging.Layout, others []*paging.Layout) (conflict, varian
 
 	var conflicts, variants []string
 	for _, other := range others {
-		// Equal engine layouts that differ in anything else are a conflict too.
+		// Layouts with the same EngineLayout describe the same rank and pool, so any difference
+		// between them is a conflict too.
 		settingDiff := paging.DiffLayouts(engineSettings(l), engineSettings(other))
 		switch fullDiff := paging.DiffLayouts(l, other); {
 		case fullDiff == "":

@@ -8,9 +8,9 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// prompts returns the evidence of n prompts of 100 tokens, each read and written once. The tokens
+// evidenceOfPrompts returns the evidence of n prompts of 100 tokens, each read and written once. The tokens
 // that do not hit miss for the given reason.
-func prompts(n, hitPercent int64, reason paging.Reason, changes ...func(*evidence)) evidence {
+func evidenceOfPrompts(n, hitPercent int64, reason paging.Reason, changes ...func(*evidence)) evidence {
 	e := evidence{Traffic: tier.Traffic{Reads: n, Writes: n, WrittenBytes: n << 20}}
 	e.HitTokens[paging.TierRAM] = n * hitPercent
 	e.MissedTokens[reason] = n * (100 - hitPercent)
@@ -37,6 +37,7 @@ func TestDiagnose(t *testing.T) {
 	const absent = paging.ReasonNotFound
 	storesNothing := func(e *evidence) { e.Writes, e.WrittenBytes = 0, 0 }
 	rehashes := func(e *evidence) { e.RehashedPrompts = 10 }
+	otherTPSize := withOtherLayout(func(l *paging.Layout) { l.TP, l.EngineLayout = 4, "x" })
 	otherRank := withOtherLayout(func(l *paging.Layout) { l.EngineLayout = "rank1" })
 
 	for _, test := range []struct {
@@ -45,38 +46,41 @@ func TestDiagnose(t *testing.T) {
 		cause, advice string
 	}{
 		{"no traffic", evidence{}, "", ""},
-		{"healthy", prompts(1000, 40, absent), "", ""},
-		{"cold start", prompts(100, 0, absent), "", ""},
-		{"before the first store", prompts(10, 0, absent, storesNothing), "", ""},
-		{"unique prompts", prompts(1000, 0, absent), "no_reuse", "normal for a cold cache or unique prompts"},
-		{"little reuse", prompts(1000, 3, absent), "", ""},
-		{"random seed", prompts(20, 0, absent, rehashes), "unstable_hashes", "PYTHONHASHSEED"},
-		{"salts with many hits", prompts(1000, 50, absent, rehashes), "", ""},
-		{"never stores", prompts(50, 0, absent, storesNothing), "never_stores", "kv_role"},
-		{"decode instance", prompts(1000, 95, absent, storesNothing), "", ""},
+		{"healthy", evidenceOfPrompts(1000, 40, absent), "", ""},
+		{"cold start", evidenceOfPrompts(100, 0, absent), "", ""},
+		{"before the first store", evidenceOfPrompts(10, 0, absent, storesNothing), "", ""},
+		{"unique prompts", evidenceOfPrompts(1000, 0, absent), "no_reuse", "normal for a cold cache or unique prompts"},
+		{"little reuse", evidenceOfPrompts(1000, 3, absent), "", ""},
+		{"random hash seed", evidenceOfPrompts(20, 0, absent, rehashes), "unstable_hashes", "PYTHONHASHSEED"},
+		{"rehashed prompts but many hits", evidenceOfPrompts(1000, 50, absent, rehashes), "", ""},
+		{"never stores", evidenceOfPrompts(50, 0, absent, storesNothing), "never_stores", "kv_role"},
+		{"decode instance that only reads", evidenceOfPrompts(1000, 95, absent, storesNothing), "", ""},
 		{"never reads", evidence{Traffic: tier.Traffic{Writes: 50}}, "never_reads", "kv_role"},
 		{"calls from ranks that do not count tokens", evidence{Traffic: tier.Traffic{Reads: 999, Writes: 999}}, "", ""},
-		{"short timeout", prompts(20, 10, paging.ReasonTimeout), "fetch_timeout", "fetch_timeout"},
-		{"some timeouts", prompts(1000, 70, paging.ReasonTimeout), "", ""},
-		{"slow disks", prompts(20, 0, paging.ReasonTooSlow), "too_slow", "prefill_rate"},
-		{"no room to load", prompts(20, 0, paging.ReasonOverQuota), "no_space", "quota"},
-		{"a rank does not store", prompts(20, 0, paging.ReasonPartMissing), "missing_parts", "every rank"},
-		{"incomplete blocks", prompts(20, 0, absent, func(e *evidence) { e.IncompleteBlocks = 99 }), "missing_parts", "99"},
-		{"quota", prompts(50, 0, absent, func(e *evidence) { e.OverQuotaWrites = 50 }), "over_quota", "50 of 50"},
-		{"full tier", prompts(50, 0, absent, func(e *evidence) { e.NoSpaceWrites = 40 }), "no_space", "40 of 50"},
-		{"rare refusals", prompts(100, 0, absent, func(e *evidence) { e.OverQuotaWrites = 20 }), "", ""},
+		{"short timeout", evidenceOfPrompts(20, 10, paging.ReasonTimeout), "fetch_timeout", "fetch_timeout"},
+		{"some timeouts", evidenceOfPrompts(1000, 70, paging.ReasonTimeout), "", ""},
+		{"slow disks", evidenceOfPrompts(20, 0, paging.ReasonTooSlow), "too_slow", "prefill_rate"},
+		{"no room to load", evidenceOfPrompts(20, 0, paging.ReasonOverQuota), "no_space", "quota"},
+		{"a rank does not store", evidenceOfPrompts(20, 0, paging.ReasonPartMissing), "missing_parts", "every rank"},
+		{"incomplete blocks", evidenceOfPrompts(20, 0, absent, func(e *evidence) { e.IncompleteBlocks = 99 }),
+			"missing_parts", "99"},
+		{"writes over quota", evidenceOfPrompts(50, 0, absent, func(e *evidence) { e.OverQuotaWrites = 50 }),
+			"over_quota", "50 of 50"},
+		{"full tier", evidenceOfPrompts(50, 0, absent, func(e *evidence) { e.NoSpaceWrites = 40 }),
+			"no_space", "40 of 50"},
+		{"rare refusals", evidenceOfPrompts(100, 0, absent, func(e *evidence) { e.OverQuotaWrites = 20 }), "", ""},
 		{
 			"one engine with another TP size",
-			prompts(1000, 60, absent, withOtherLayout(func(l *paging.Layout) { l.TP, l.EngineLayout = 4, "x" })),
+			evidenceOfPrompts(1000, 60, absent, otherTPSize),
 			"layout_mismatch", "8 and 4",
 		},
 		{
 			"another KV type",
-			prompts(20, 0, absent, withOtherLayout(func(l *paging.Layout) { l.KVDType = "fp8" })),
+			evidenceOfPrompts(20, 0, absent, withOtherLayout(func(l *paging.Layout) { l.KVDType = "fp8" })),
 			"layout_mismatch", "fp8",
 		},
-		{"one layout per rank", prompts(20, 0, absent, otherRank), "", ""},
-		{"another engine layout", prompts(1000, 0, absent, otherRank), "no_reuse", "rank1"},
+		{"one layout per rank", evidenceOfPrompts(20, 0, absent, otherRank), "", ""},
+		{"another engine layout", evidenceOfPrompts(1000, 0, absent, otherRank), "no_reuse", "rank1"},
 	} {
 		if cause, advice := diagnose(&test.evidence); cause != test.cause || !strings.Contains(advice, test.advice) {
 			t.Errorf("%s: got %q (%s), want %q with %q", test.name, cause, advice, test.cause, test.advice)

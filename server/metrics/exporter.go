@@ -77,7 +77,8 @@ func (m *Snapshot) Values() map[string]float64 {
 		}
 
 		key := f.name
-		if slices.Sort(pairs); len(pairs) > 0 {
+		slices.Sort(pairs)
+		if len(pairs) > 0 {
 			key += "{" + strings.Join(pairs, ",") + "}"
 		}
 		values[key] += value
@@ -123,11 +124,8 @@ func (e *exporter) Collect(ch chan<- prometheus.Metric) {
 var (
 	evictedBlocks = newFamily("tier_evicted_blocks_total", "Blocks evicted, by tier.", "tier")
 	transferBytes = newFamily("tier_transfer_bytes_total", "Page bytes copied between local tiers.", "src", "dst")
-	queuedPages   = newFamily(
-		"tier_queued_pages",
-		"Pages waiting for a disk read (nvme) or a device copy (hbm).",
-		"tier",
-	)
+	queuedPages   = newFamily("tier_queued_pages",
+		"Pages waiting for a disk read (nvme) or a device copy (hbm).", "tier")
 	tierBytes = newFamily("tier_bytes",
 		"Tier usage by state: budget (the limit), held (allocated from the OS), used (occupied slots, "+
 			"with padding), page (stored page data), in_flight (reserved or being written) or "+
@@ -242,7 +240,7 @@ var (
 // collectTenants exports each tenant's usage and quota in the tiers that the node has.
 func (m *Monitor) collectTenants(emit emitFunc, s *Snapshot) {
 	for _, t := range m.Hierarchy.Tenants() {
-		usage := func(tier string, used, quota int64) {
+		emitUsage := func(tier string, used, quota int64) {
 			emit(tenantBytes, float64(used), t.Tenant, tier)
 			if quota > 0 {
 				emit(tenantQuota, float64(quota), t.Tenant, tier)
@@ -250,12 +248,12 @@ func (m *Monitor) collectTenants(emit emitFunc, s *Snapshot) {
 		}
 
 		emit(tenantHeld, float64(t.RAMAllocatedBytes), t.Tenant)
-		usage("ram", t.RAMBytes, t.Quota.RAMBytes)
+		emitUsage("ram", t.RAMBytes, t.Quota.RAMBytes)
 		if len(s.Disks) > 0 {
-			usage("nvme", t.DiskBytes, t.Quota.DiskBytes)
+			emitUsage("nvme", t.DiskBytes, t.Quota.DiskBytes)
 		}
 		if s.HBM != nil {
-			usage("hbm", t.DeviceBytes, t.Quota.DeviceBytes*int64(len(s.Devices)))
+			emitUsage("hbm", t.DeviceBytes, t.Quota.DeviceBytes*int64(len(s.Devices)))
 		}
 	}
 }

@@ -13,9 +13,11 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// findingsWindow is the interval at which the traffic counters are sampled. Findings (see Finding)
-// are based on the last one to two windows of traffic, so they clear soon after their cause is
-// fixed.
+// This file samples the traffic counters and passes each model's recent traffic to diagnose. The
+// results are findings: warnings that a model's engines get little benefit from the cache.
+
+// findingsWindow is the interval at which the traffic counters are sampled. Findings are based on
+// the last one to two windows of traffic, so they clear soon after their cause is fixed.
 const findingsWindow = 5 * time.Minute
 
 // modelKey identifies one model of one tenant.

@@ -35,7 +35,7 @@ func TestLayoutMismatchIsFoundBeyondTheModelLimit(t *testing.T) {
 	stored := &paging.Namespace{Tenant: "t", Layout: paging.Layout{Model: "late", TP: 8}}
 	now := trafficSample{
 		models: map[modelKey]tier.Traffic{
-			{"t", tier.OtherModels}: prompts(1000, 60, paging.ReasonNotFound).Traffic,
+			{"t", tier.OtherModels}: evidenceOfPrompts(1000, 60, paging.ReasonNotFound).Traffic,
 		},
 		namespaces: map[paging.NamespaceID]tier.NamespaceReads{
 			{1}: {Namespace: requested, Calls: 50, MissedBlocks: 50},

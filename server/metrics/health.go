@@ -79,7 +79,7 @@ func (m *Monitor) configProblems() (out []string) {
 
 // tierProblems reports failed or impaired devices and disks, and blocks that are lost to a limit.
 func (m *Monitor) tierProblems() (out []string) {
-	check := func(t paging.Tier, u tier.Usage) {
+	addTierProblem := func(t paging.Tier, u tier.Usage) {
 		if u.State == tier.Bypass {
 			out = append(out, fmt.Sprintf("tier %v is bypassed: %s", t, u.Reason))
 		} else if u.Degraded {
@@ -95,7 +95,7 @@ func (m *Monitor) tierProblems() (out []string) {
 		}
 	}
 
-	check(paging.TierRAM, m.RAM.Usage())
+	addTierProblem(paging.TierRAM, m.RAM.Usage())
 	for _, disk := range m.Disks.Statuses() {
 		if problem := disk.Problem(); problem != "" {
 			out = append(out, problem)
@@ -108,10 +108,8 @@ func (m *Monitor) tierProblems() (out []string) {
 	dropped := units.Count(int(stats.DroppedWritebacks), "write-back") + " dropped so far"
 	switch {
 	case stats.WriteBudgetExhausted:
-		out = append(
-			out,
-			"the write budget keeps blocks off the disks ("+dropped+"); raise nvme-write-budget to store more",
-		)
+		out = append(out,
+			"the write budget keeps blocks off the disks ("+dropped+"); raise nvme-write-budget to store more")
 	case stats.WritebackLagging && !stats.Bypassed:
 		out = append(out, "blocks are evicted before they reach a disk ("+dropped+"); add disks to store more")
 	}
@@ -170,25 +168,15 @@ func (m *Monitor) clusterProblems() (out []string) {
 	if reason := dir.NoQuorumReason(); reason != "" {
 		out = append(out, "directory: "+reason+"; reads continue, but session ownership cannot change")
 	} else if !status.HasLeader && status.Replicas == 0 && status.StallReason == "" {
-		out = append(
-			out,
-			"directory: no leader has reached this empty replica yet; if the quorum is permanently lost, "+
-				directory.RecoveryAdvice,
-		)
+		out = append(out, "directory: no leader has reached this empty replica yet; "+
+			"if the quorum is permanently lost, "+directory.RecoveryAdvice)
 	} else if !status.HasLeader {
 		out = append(out, "directory: no leader; reads continue, but session ownership cannot change")
 	} else if down := m.unreachableVoters(status.VoterIDs); len(down) > 0 {
 		failuresToLoseQuorum := (status.Voters+1)/2 - len(down)
-		out = append(out, fmt.Sprintf(
-			"directory: unreachable voters: %s (%d of %d healthy); %s would lose quorum",
-			strings.Join(
-				down,
-				", ",
-			),
-			status.Voters-len(down),
-			status.Voters,
-			units.Count(failuresToLoseQuorum, "more failure"),
-		))
+		names, healthy := strings.Join(down, ", "), status.Voters-len(down)
+		out = append(out, fmt.Sprintf("directory: unreachable voters: %s (%d of %d healthy); %s would lose quorum",
+			names, healthy, status.Voters, units.Count(failuresToLoseQuorum, "more failure")))
 	}
 
 	if m.Cluster.Node().Members().GossipBlocked() {

@@ -29,39 +29,39 @@ func perModel(name, help string, labels ...string) family {
 // models, and with it the number of series.
 func collectTraffic(emit emitFunc, m *Snapshot) {
 	for _, t := range m.Traffic {
-		add := func(f family, value float64, labels ...string) {
+		emitForModel := func(f family, value float64, labels ...string) {
 			emit(f, value, append([]string{t.Tenant, t.Model}, labels...)...)
 		}
 
 		// Export hits only for the tiers that this node has.
-		add(requestedTokens, float64(t.Requested()))
-		add(hitTokens, float64(t.HitTokens[paging.TierRAM]), "ram")
+		emitForModel(requestedTokens, float64(t.Requested()))
+		emitForModel(hitTokens, float64(t.HitTokens[paging.TierRAM]), "ram")
 		if m.HBM != nil {
-			add(hitTokens, float64(t.HitTokens[paging.TierHBM]), "hbm")
+			emitForModel(hitTokens, float64(t.HitTokens[paging.TierHBM]), "hbm")
 		}
 		if len(m.Disks) > 0 {
-			add(hitTokens, float64(t.HitTokens[paging.TierNVMe]), "nvme")
+			emitForModel(hitTokens, float64(t.HitTokens[paging.TierNVMe]), "nvme")
 		}
 		if m.Cluster != nil {
-			add(hitTokens, float64(t.HitTokens[paging.TierRemote]), "peer")
+			emitForModel(hitTokens, float64(t.HitTokens[paging.TierRemote]), "peer")
 		}
 
 		// Most reasons never occur, so omit their series until they do.
 		for reason, tokens := range t.MissedTokens {
 			if tokens > 0 || paging.Reason(reason) == paging.ReasonNotFound {
-				add(missedTokens, float64(tokens), paging.Reason(reason).String())
+				emitForModel(missedTokens, float64(tokens), paging.Reason(reason).String())
 			}
 		}
 
-		add(readBytes, float64(t.ReadBytes))
-		add(writtenBytes, float64(t.WrittenBytes))
-		add(prefillSaved, t.PrefillSavedSeconds)
-		add(refusedWrites, float64(t.OverQuotaWrites), paging.ReasonOverQuota.String())
-		add(refusedWrites, float64(t.NoSpaceWrites), paging.ReasonNoSpace.String())
+		emitForModel(readBytes, float64(t.ReadBytes))
+		emitForModel(writtenBytes, float64(t.WrittenBytes))
+		emitForModel(prefillSaved, t.PrefillSavedSeconds)
+		emitForModel(refusedWrites, float64(t.OverQuotaWrites), paging.ReasonOverQuota.String())
+		emitForModel(refusedWrites, float64(t.NoSpaceWrites), paging.ReasonNoSpace.String())
 		for stage := range tier.Stage(tier.NumStages) {
-			add(waitSeconds, t.ReadWait[stage].Seconds(), "read", stage.String())
+			emitForModel(waitSeconds, t.ReadWait[stage].Seconds(), "read", stage.String())
 			if stage != tier.StageNetwork {
-				add(waitSeconds, t.WriteWait[stage].Seconds(), "write", stage.String())
+				emitForModel(waitSeconds, t.WriteWait[stage].Seconds(), "write", stage.String())
 			}
 		}
 	}

@@ -47,11 +47,11 @@ type Config struct {
 type Manager struct {
 	cfg Config
 
-	saveMu sync.Mutex // orders the changes of the list; acquired before mu
+	saveMu sync.Mutex // serializes changes to the list; acquired before mu
 
 	mu      sync.Mutex
 	list    paging.PurgeList
-	saveErr error // why list is not saved
+	saveErr error // the error from saving list, or nil if it is saved
 }
 
 // New returns a Manager, and applies the saved purges to a Hierarchy that has no pages yet. On a
@@ -117,7 +117,7 @@ func (m *Manager) propose(
 		return 0, fmt.Errorf("the directory refused the purge: %v: %w", result, paging.ErrInvalid)
 	}
 
-	// The leader chose the generation, so read it from the replica once that has the command.
+	// The leader chose the generation, so read it from the replica once that has applied the command.
 	for {
 		var applied bool
 		var list paging.PurgeList

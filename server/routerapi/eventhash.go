@@ -30,7 +30,7 @@ type eventHashIndex struct {
 
 	mu       sync.Mutex
 	blocks   eventHashTable
-	previous eventHashTable // answers queries while blocks is being rebuilt
+	previous eventHashTable // the old table; answers queries while a scan refills blocks
 	built    chan struct{}  // closed after the first scan; nil while the index is not in use
 	lastUsed time.Time
 }

@@ -246,7 +246,7 @@ func (api *API) candidateChains(
 		return nil, nil
 	}
 
-	add := func(blocks []paging.BlockHash) {
+	addChain := func(blocks []paging.BlockHash) {
 		blocks = blocks[:min(len(blocks), maxQueryBlocks)]
 		if len(blocks) > 0 {
 			chains = append(chains, blocks)
@@ -258,7 +258,7 @@ func (api *API) candidateChains(
 		if len(hashes) == 0 {
 			hashes = q.OldHashes
 		}
-		add(api.resolveChain(ctx, id, hashes))
+		addChain(api.resolveChain(ctx, id, hashes))
 		return chains, nil
 	}
 
@@ -277,7 +277,7 @@ func (api *API) candidateChains(
 		if err != nil {
 			return nil, err
 		}
-		add(blocks)
+		addChain(blocks)
 	}
 	return chains, nil
 }

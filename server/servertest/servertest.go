@@ -85,9 +85,8 @@ func (d *drivers) openHBM(
 	log *slog.Logger,
 	changed func(string),
 ) (attach.HBM, error) {
-	device, err := host.Open(
-		host.Config{Ordinal: name.Ordinal, MemoryBytes: int64(cfg.HBMBytes) + 1<<20, PageSum: paging.Checksum},
-	)
+	hostCfg := host.Config{Ordinal: name.Ordinal, MemoryBytes: int64(cfg.HBMBytes) + 1<<20, PageSum: paging.Checksum}
+	device, err := host.Open(hostCfg)
 	if err != nil {
 		return nil, err
 	}
@@ -161,7 +160,7 @@ func StartLoading(t testing.TB, cfg config.Config, drivers server.Drivers) *Node
 
 	t.Cleanup(func() {
 		if err := n.Stop(); err != nil {
-			t.Errorf("node: %v", err)
+			t.Errorf("the node did not shut down cleanly: %v", err)
 		}
 	})
 

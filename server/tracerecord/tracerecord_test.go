@@ -16,10 +16,10 @@ func TestFetchesAfterALookupAreOneRequest(t *testing.T) {
 		keys     []uint64
 		recorded bool
 	}{
-		{0, []uint64{7, 8, 9}, true},
+		{0, []uint64{7, 8, 9}, true},              // the lookup
 		{time.Millisecond, []uint64{7, 8}, false}, // the cached prefix is fetched
-		{time.Millisecond, []uint64{7, 5}, true},
-		{time.Minute, []uint64{7, 8, 9}, true},
+		{time.Millisecond, []uint64{7, 5}, true},  // another prompt with the same first block
+		{time.Minute, []uint64{7, 8, 9}, true},    // the first prompt again, after repeatWindow
 	} {
 		request := anon.anonymize(&prompt{at: x.at, ns: ns, keys: x.keys})
 		if (request != nil) != x.recorded {

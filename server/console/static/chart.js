@@ -33,7 +33,7 @@ export const SCALES = {
   },
 };
 
-/** Returns the indexes of the values between two gaps, which no line would show. */
+/** Returns the indexes of the values that have no neighbor. A line cannot show them, so they are drawn as dots. */
 function isolatedPoints(plot, series) {
   const values = plot.data[series];
   const has = (i) => Number.isFinite(values[i]);

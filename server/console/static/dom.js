@@ -39,6 +39,7 @@ function patchChildren(parent, wanted) {
     } else if (current.isEqualNode(child)) {
       return;
     } else if (current.cloneNode(false).isEqualNode(child.cloneNode(false))) {
+      // The tag and attributes match, so only the contents need updating.
       patchChildren(current, child);
     } else {
       current.replaceWith(child);

@@ -17,7 +17,10 @@ export const samples = [];
 /** The time of the previous poll, and each node's counters at that time. */
 let previous = { at: 0, byNode: new Map() };
 
-/** Flattens a CacheUsage into numbers. */
+/**
+ * Flattens a CacheUsage into numbers. `tokens` counts the requested tokens, and `hits` and the per-tier
+ * fields count those that hit. Waits are in seconds.
+ */
 export function usageCounters(usage) {
   const wait = (cause) => seconds(usage?.readWait?.[cause]) + seconds(usage?.writeWait?.[cause]);
   const number = (field) => Number(usage?.[field] ?? 0);
@@ -31,9 +34,9 @@ export function usageCounters(usage) {
     ...hits,
     hits: sum(Object.values(hits), (tokens) => tokens),
     tokens: number("requestedTokens"),
-    read: number("readBytes"),
-    written: number("writtenBytes"),
-    saved: number("prefillSecondsSaved"),
+    readBytes: number("readBytes"),
+    writtenBytes: number("writtenBytes"),
+    prefillSecondsSaved: number("prefillSecondsSaved"),
     queueWait: wait("queue"),
     diskWait: wait("disk"),
     networkWait: wait("network"),
@@ -83,10 +86,8 @@ export function recordTraffic(nodes) {
     samples.length = 0; // the clock was set back
   }
   samples.push({ at, intervalSeconds, deltas: isGap ? undefined : deltas });
-  samples.splice(
-    0,
-    samples.findIndex((sample) => sample.at > at - HISTORY_SECONDS),
-  );
+  const firstKept = samples.findIndex((sample) => sample.at > at - HISTORY_SECONDS);
+  samples.splice(0, firstKept);
   previous = { at, byNode };
 }
 

@@ -28,7 +28,8 @@ function planProgress({ record, live }) {
     return [`${bytes(record.copiedBytes)} copied`, left];
   }
 
-  // live.bytes covers only the current round, while live.doneBytes covers all of them.
+  // A plan can take several rounds of copying. live.bytes covers only the current round, while
+  // live.doneBytes covers all of them, so after the first round the total is estimated.
   const done = Number(live.doneBytes);
   const estimate = record.round > 1 ? done + live.bytesPerSecond * seconds(live.timeRemaining) : 0;
   const total = Math.max(done, live.bytes, estimate);

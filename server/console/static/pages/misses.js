@@ -1,4 +1,5 @@
-// Why a block missed. The user picks a recent miss or a session's blocks, or enters hashes or tokens.
+// The Misses page, which explains why blocks missed. The user picks a recent miss or a session's blocks,
+// or enters hashes or tokens.
 
 import { call, Feed } from "../api.js";
 import {
@@ -76,6 +77,7 @@ function explainText(namespace, text) {
     throw new Error("choose a namespace, which determines how tokens are hashed");
   }
 
+  // The API takes the tokens as packed little-endian 32-bit integers.
   const tokens = new DataView(new ArrayBuffer(4 * words.length));
   words.forEach((word, i) => tokens.setUint32(4 * i, Number(word), true));
   return explainBlocks({ namespaceId, tokens: toBase64(new Uint8Array(tokens.buffer)) });
@@ -170,33 +172,33 @@ export function missesPage(root, params) {
   const namespaces = new Feed(() => call("AdminService/ListNamespaces"));
   const explanation = new Feed(async () => explain?.());
 
-  const choice = el("select", { id: "namespace", "aria-label": "Namespace" });
+  const namespaceSelect = el("select", { id: "namespace", "aria-label": "Namespace" });
   const hint = "Block hashes or token IDs, in prompt order";
   const text = el("input.grow", { id: "blocks", placeholder: hint, "aria-label": hint, spellcheck: false });
-  const form = el("form.toolbar", choice, text, el("button.primary", { id: "explain" }, "Explain"));
+  const form = el("form.toolbar", namespaceSelect, text, el("button.primary", { id: "explain" }, "Explain"));
   const result = el("div", { id: "explanation" });
   const age = muted();
   const refresh = el("button.small.push", { id: "refresh" }, "Refresh");
   const list = el("div");
   root.append(panel("Why did a block miss?", form), result, panel(["Recent misses", age, refresh], list));
 
-  function show(load) {
+  function showExplanation(load) {
     explain = load;
     explanation.restart();
     window.scrollTo(0, 0);
   }
   form.addEventListener("submit", (event) => {
     event.preventDefault();
-    show(() => explainText(namespace, text.value));
+    showExplanation(() => explainText(namespace, text.value));
   });
   list.addEventListener("click", ({ target }) => {
     const miss = misses.value?.misses[target.dataset.miss];
     if (miss) {
-      show(() => explainMiss(miss));
+      showExplanation(() => explainMiss(miss));
     }
   });
-  choice.addEventListener("change", () => {
-    namespace = choice.value;
+  namespaceSelect.addEventListener("change", () => {
+    namespace = namespaceSelect.value;
     history.replaceState(null, "", pageURL("misses", { namespace }));
     misses.restart();
   });
@@ -210,7 +212,7 @@ export function missesPage(root, params) {
       base64ToHex(ns.namespaceId),
       `${ns.tenant}: ${ns.model} (${shortID(ns.namespaceId)})`,
     ]);
-    setOptions(choice, [["", "All namespaces"], ...options], namespace);
+    setOptions(namespaceSelect, [["", "All namespaces"], ...options], namespace);
     update(result, explain && explanationPanel(explanation));
     update(age, misses.value && `as of ${time(misses.updatedAt)}`);
     update(list, fromFeed(misses, missTable));

@@ -1,4 +1,4 @@
-// What each tenant and model stores, and what it gets out of the cache.
+// The Models page: the hit rate of each model, and the storage used by each tenant and namespace.
 
 import { call, Feed } from "../api.js";
 import { isDown, nodes } from "../cluster.js";
@@ -66,9 +66,9 @@ function modelTable(all) {
         ["Prompt tokens", (m) => compact(m.usage.tokens), "number"],
         [["Hit rate", legend.map(([title, tier]) => el(`span.key.${tier}`, title))], hitMeter],
         ["Misses", missReasons, "wrap"],
-        ["Prefill saved", (m) => duration(m.usage.saved), "number"],
-        ["Read", (m) => bytes(m.usage.read), "number"],
-        ["Written", (m) => bytes(m.usage.written), "number"],
+        ["Prefill saved", (m) => duration(m.usage.prefillSecondsSaved), "number"],
+        ["Read", (m) => bytes(m.usage.readBytes), "number"],
+        ["Written", (m) => bytes(m.usage.writtenBytes), "number"],
       ],
       "No engine has used the cache yet.",
     ),

@@ -58,12 +58,12 @@ const CHARTS = [
   },
   {
     title: "Throughput",
-    subtitle: "page bytes of engines",
+    subtitle: "page bytes that engines read and write",
     format: (n) => `${bytes(n)}/s`,
     scale: SCALES.bytes,
     series: [
-      ["Read", "ram", perSecond("read")],
-      ["Written", "peers", perSecond("written")],
+      ["Read", "ram", perSecond("readBytes")],
+      ["Written", "peers", perSecond("writtenBytes")],
     ],
   },
 ];
@@ -93,7 +93,7 @@ function quorumText() {
 function tiles(nodes) {
   const responding = nodes.filter(cluster.isResponding);
   const engines = sum(responding, (node) => node.traffic.attachments);
-  const saved = sum(responding, (node) => usageCounters(node.traffic.usage).saved);
+  const saved = sum(responding, (node) => usageCounters(node.traffic.usage).prefillSecondsSaved);
   const recent = recentDeltas();
   const [state, tone] = cluster.clusterState();
   const perSecondRecently = recent.intervalSeconds > 0 ? compact(recent.usage.tokens / recent.intervalSeconds) : NONE;

@@ -1,4 +1,4 @@
-// Sessions, one page at a time, and the placement of one session's blocks.
+// The Sessions page: a paginated list of sessions, and the block locations of a single session.
 
 import { call, Feed } from "../api.js";
 import { isDown, isStandalone, nodes, POLL_INTERVAL_MS } from "../cluster.js";
@@ -148,7 +148,7 @@ function sessionTable({ sessions }, isFiltered) {
 /** The searchable list of sessions, PAGE_SIZE at a time. */
 function listPage(root, params) {
   const filter = { search: params.search ?? "", node: params.node ?? "", tenant: params.tenant ?? "" };
-  let pageTokens = [""]; // of the pages up to the current one
+  let pageTokens = [""]; // the token of each page up to the current one, for Previous
   const request = () => ({ ...filter, usage: true, pageSize: PAGE_SIZE, pageToken: pageTokens.at(-1) });
   const list = new Feed(() => call("SessionsService/ListSessions", request()), { intervalMs: LIST_INTERVAL_MS });
 
