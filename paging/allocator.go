@@ -60,8 +60,9 @@ type extent struct {
 	tags  []tag  // indexed by grain; the last grain may be short
 }
 
-// tag identifies the owner of a grain. Every grain of a slab carries the slab's tag. A free run
-// tags only its first and last grain (boundary tags), which is enough for coalescing.
+// tag identifies the slab or free run that a grain belongs to. Every grain of a slab carries the
+// slab's tag. A free run tags only its first and last grain (boundary tags), which is enough for
+// coalescing.
 type tag uint32
 
 const noTag tag = 0
@@ -172,11 +173,8 @@ func (a *Allocator) RemoveExtent(id ExtentID) error {
 	}
 
 	r, free := e.tags[0].run()
-	check.That(
-		free && a.runs.records.at(r).grains == uint32(len(e.tags)),
-		"extent %d without pages is not one free run",
-		id,
-	)
+	isOneFreeRun := free && a.runs.records.at(r).grains == uint32(len(e.tags))
+	check.That(isOneFreeRun, "extent %d without pages is not one free run", id)
 
 	// Indexes into a.extents must stay stable, so the entry is cleared and kept for reuse.
 	a.runs.remove(r)
@@ -290,6 +288,7 @@ func (a *Allocator) locate(p Location) (slabID int32, slot uint32, ok bool) {
 		return 0, 0, false
 	}
 
+	// The offset must be the start of one of the slab's slots, and that slot must be allocated.
 	slab := a.slabs.at(slabID)
 	unitInSlab := unit - uint64(slab.first)*grainUnits
 	units := uint64(a.classes[slab.class].units)

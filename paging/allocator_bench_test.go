@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// Steady state of a full arena: one free and one allocation.
+// BenchmarkAllocFree measures one free and one allocation while 20,000 pages are allocated.
 func BenchmarkAllocFree(b *testing.B) {
 	for _, c := range []struct {
 		name  string
@@ -37,7 +37,7 @@ func BenchmarkAllocFree(b *testing.B) {
 	}
 }
 
-// Worst case: each allocation needs a new slab and each free empties it.
+// BenchmarkAllocFreeAtSlabEdge measures the case in which every free empties a slab.
 func BenchmarkAllocFreeAtSlabEdge(b *testing.B) {
 	a := newAllocatorWithExtents(b, 0, 1024*mib)
 	b.ReportAllocs()
@@ -50,7 +50,7 @@ func BenchmarkAllocFreeAtSlabEdge(b *testing.B) {
 func BenchmarkReclaim(b *testing.B) {
 	a := newAllocatorWithExtents(b, 0, 1024*mib, 1024*mib)
 	fillAllocator(a, 64<<10, 0)
-	b.Run("any", func(b *testing.B) {
+	b.Run("all movable", func(b *testing.B) {
 		b.ReportAllocs()
 		for b.Loop() {
 			a.Reclaim(256<<10, allMovable)

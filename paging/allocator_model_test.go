@@ -8,7 +8,8 @@ import (
 	"github.com/google/go-cmp/cmp"
 )
 
-// model tracks the pages that an allocator returned and the units they occupy.
+// model is the reference for randomized tests of Allocator. It tracks the pages that the allocator
+// returned and the 4 KiB units that they occupy. See Allocator for slabs, grains and owners.
 type model struct {
 	t           *testing.T
 	allocator   *Allocator
@@ -64,23 +65,16 @@ func (m *model) alloc(size uint64, owner uint32) bool {
 // record checks that a location is aligned, in bounds and free, and marks it used.
 func (m *model) record(p Location, size uint64, owner uint32) {
 	m.t.Helper()
-	slot := (size + UnitBytes - 1) / UnitBytes * UnitBytes
-	if p.Offset%UnitBytes != 0 || p.Offset < m.start || p.Offset-m.start+slot > m.extentBytes[p.Extent] {
+	slotBytes := (size + UnitBytes - 1) / UnitBytes * UnitBytes
+	if p.Offset%UnitBytes != 0 || p.Offset < m.start || p.Offset-m.start+slotBytes > m.extentBytes[p.Extent] {
 		m.t.Fatalf("page of %d bytes at %+v is misaligned or out of bounds", size, p)
 	}
-	if got, ok := m.allocator.Owner(p); !ok || got != owner || m.allocator.SlotSize(p) != slot {
-		m.t.Fatalf(
-			"%+v: owner %d, %v, slot of %d bytes; want %d and %d",
-			p,
-			got,
-			ok,
-			m.allocator.SlotSize(p),
-			owner,
-			slot,
-		)
+	if got, ok := m.allocator.Owner(p); !ok || got != owner || m.allocator.SlotSize(p) != slotBytes {
+		m.t.Fatalf("%+v: owner %d, %v, slot of %d bytes; want %d and %d",
+			p, got, ok, m.allocator.SlotSize(p), owner, slotBytes)
 	}
 
-	taken := m.usedUnits[p.Extent][(p.Offset-m.start)/UnitBytes:][:slot/UnitBytes]
+	taken := m.usedUnits[p.Extent][(p.Offset-m.start)/UnitBytes:][:slotBytes/UnitBytes]
 	for i, x := range taken {
 		if x {
 			m.t.Fatalf("a page of %d bytes at %+v overlaps another at unit %d", size, p, i)
@@ -88,7 +82,7 @@ func (m *model) record(p Location, size uint64, owner uint32) {
 		taken[i] = true
 	}
 
-	m.pages[p] = modelPage{size: size, owner: owner, slotBytes: slot}
+	m.pages[p] = modelPage{size: size, owner: owner, slotBytes: slotBytes}
 	m.order = append(m.order, p)
 	m.byOwner[owner] = append(m.byOwner[owner], p)
 }
@@ -138,6 +132,7 @@ func (m *model) freeRandom() {
 
 // reclaim checks that freeing the owners from Reclaim makes the allocation succeed.
 func (m *model) reclaim(size uint64) {
+	// Allow about two thirds of the owners to be evicted.
 	movable := map[uint32]bool{}
 	for o := range m.byOwner {
 		movable[o] = true
@@ -171,8 +166,8 @@ func (m *model) reclaim(size uint64) {
 	}
 }
 
-// check compares the allocator's counters and structure with the model.
-func (m *model) check() {
+// checkUsage compares the allocator's counters and structure with the model.
+func (m *model) checkUsage() {
 	m.t.Helper()
 	var want AllocUsage
 	classes := map[uint64]*ClassUsage{}
@@ -248,8 +243,8 @@ func (a *Allocator) verify(t *testing.T) {
 			if r, ok := e.tags[grain].run(); ok {
 				rec := a.runs.records.at(r)
 				misplaced := rec.extent != int32(i) || rec.first != grain
-				if afterRun || misplaced || e.tags[grain+rec.grains-1] != e.tags[grain] ||
-					rec.units != e.unitsIn(grain, rec.grains) {
+				endTagDiffers := e.tags[grain+rec.grains-1] != e.tags[grain]
+				if afterRun || misplaced || endTagDiffers || rec.units != e.unitsIn(grain, rec.grains) {
 					t.Fatalf("run %+v at grain %d of extent %d is inconsistent or was not coalesced", rec, grain, e.id)
 				}
 
@@ -273,13 +268,11 @@ func (a *Allocator) verify(t *testing.T) {
 			slab := a.slabs.at(s)
 			if slab.extent != int32(i) || slab.first != grain ||
 				slab.slots*a.classes[slab.class].units > e.unitsIn(grain, slab.grains) {
-				t.Fatalf(
-					"slab %+v at grain %d of extent %d is misplaced or too small for its slots",
-					*slab,
-					grain,
-					e.id,
-				)
+				t.Fatalf("slab %+v at grain %d of extent %d is misplaced or too small for its slots",
+					*slab, grain, e.id)
 			}
+
+			// A slab is listed exactly if it is not full.
 			if listed[s] == (slab.used == slab.slots) {
 				t.Fatalf("slab with %d of %d slots used is listed: %v", slab.used, slab.slots, listed[s])
 			}
@@ -306,6 +299,7 @@ func (a *Allocator) verify(t *testing.T) {
 		}
 	}
 
+	// The tables hold no records beyond those that the walk found.
 	if runs != int(a.runs.records.size)-len(a.runs.records.unused) || slabs != int(a.slabs.size)-len(a.slabs.unused) {
 		t.Fatalf("%d runs and %d slabs found in the extents, but the tables hold %d and %d",
 			runs, slabs, int(a.runs.records.size)-len(a.runs.records.unused), int(a.slabs.size)-len(a.slabs.unused))

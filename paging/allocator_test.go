@@ -94,16 +94,18 @@ func runRandomHistory(t *testing.T, m *model, size func(*rand.Rand) uint64) {
 		}
 
 		if step%50 == 0 {
-			m.check()
+			m.checkUsage()
 		}
 	}
 
-	m.check()
+	m.checkUsage()
+
+	// Free every page. All extents must then be removable, which leaves no usage behind.
 	for len(m.order) > 0 {
 		m.freeRandom()
 	}
 
-	m.check()
+	m.checkUsage()
 	ids := m.emptyExtents()
 	if len(ids) != len(m.extentBytes) {
 		t.Fatalf("%d of %d extents are empty after all pages are gone", len(ids), len(m.extentBytes))
@@ -113,9 +115,9 @@ func runRandomHistory(t *testing.T, m *model, size func(*rand.Rand) uint64) {
 		m.removeExtent(id)
 	}
 
-	m.check()
+	m.checkUsage()
 	if u := m.allocator.Usage(); u != (AllocUsage{}) {
-		t.Errorf("usage without extents: %+v", u)
+		t.Errorf("usage without extents: got %+v, want zero", u)
 	}
 }
 
@@ -132,27 +134,8 @@ func (m *model) removeExtent(id ExtentID) {
 // A single size class wastes at most about 6% of an extent, not counting rounding to 4 KiB.
 func TestAllocatorWaste(t *testing.T) {
 	sizes := []uint64{
-		4096,
-		8192,
-		12288,
-		61440,
-		65536,
-		69632,
-		73728,
-		131072,
-		196608,
-		200704,
-		262144,
-		266240,
-		524288,
-		528384,
-		mib,
-		mib + 4096,
-		2 * mib,
-		5 * mib,
-		16*mib + 4096,
-		100 * mib,
-		128 * mib,
+		4096, 8192, 12288, 61440, 65536, 69632, 73728, 131072, 196608, 200704, 262144, 266240,
+		524288, 528384, mib, mib + 4096, 2 * mib, 5 * mib, 16*mib + 4096, 100 * mib, 128 * mib,
 	}
 
 	for _, bytes := range []uint64{8 * mib, 64 * mib, 1024 * mib} {
@@ -236,14 +219,14 @@ func TestAllocatorRejectsInvalidInput(t *testing.T) {
 		{}, {2, p.Offset}, {1, p.Offset + 4096}, {1, p.Offset + 1}, {1, 0}, {1, mib + 8192}, {1, 1 << 63},
 	} {
 		if owner, ok := a.Owner(q); ok || a.SlotSize(q) != 0 {
-			t.Errorf("%+v has owner %d and %d bytes", q, owner, a.SlotSize(q))
+			t.Errorf("%+v has owner %d and %d bytes, want no slot", q, owner, a.SlotSize(q))
 		}
 	}
 
 	if err := a.RemoveExtent(1); !errors.Is(err, ErrInvalid) {
-		t.Errorf("remove an extent in use: %v", err)
+		t.Errorf("remove an extent in use: got %v, want ErrInvalid", err)
 	}
 	if err := a.RemoveExtent(9); !errors.Is(err, ErrNotFound) {
-		t.Errorf("remove an unknown extent: %v", err)
+		t.Errorf("remove an unknown extent: got %v, want ErrNotFound", err)
 	}
 }

@@ -32,6 +32,8 @@ func TestBuf(t *testing.T) {
 			t.Errorf("misuse %d of a freed buffer did not panic, or freed it again (%d frees)", i, freed)
 		}
 	}
+
+	// The free function is optional.
 	NewBuf(nil, nil).Release()
 }
 
@@ -69,8 +71,8 @@ func TestBufConcurrently(t *testing.T) {
 }
 
 // panics reports whether f panics.
-func panics(f func()) (yes bool) {
-	defer func() { yes = recover() != nil }()
+func panics(f func()) (panicked bool) {
+	defer func() { panicked = recover() != nil }()
 	f()
 	return false
 }

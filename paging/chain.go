@@ -149,8 +149,9 @@ func SGLangEventHash(hash [sha256.Size]byte) int64 {
 	return int64(binary.BigEndian.Uint64(hash[:]))
 }
 
-// RFC1403Chain computes the rolling hash that KV routers index by. The local hash is a seeded
-// XXH3-64 of a block's tokens. The sequence hash combines it with the previous sequence hash.
+// RFC1403Chain computes the rolling hash that KV routers index by, as specified in Mooncake RFC
+// 1403. The local hash is a seeded XXH3-64 of a block's tokens. The sequence hash combines it with
+// the previous sequence hash.
 type RFC1403Chain struct {
 	seed     uint64
 	sequence uint64
@@ -227,7 +228,7 @@ func appendCBORBytes(b, s []byte) []byte {
 // the layout's hash algorithm is unsupported or does not take extra keys.
 func HashTokens(l *Layout, tokens []uint32, first ...ExtraKey) (hashes []BlockHash, err error) {
 	// Select the engine's chain. next hashes one block and advances the chain.
-	step := int(l.BlockTokens)
+	blockTokens := int(l.BlockTokens)
 	var next func([]uint32) []byte
 	switch {
 	case l.HashAlgorithm == HashVLLMSHA256 || l.HashAlgorithm == HashVLLMXXHash:
@@ -252,19 +253,13 @@ func HashTokens(l *Layout, tokens []uint32, first ...ExtraKey) (hashes []BlockHa
 		var c SGLangChain
 		next = func(t []uint32) []byte { h := c.Next(t); return h[:] }
 	default:
-		return nil, fmt.Errorf(
-			"cannot hash tokens with algorithm %q (supported: %s, %s, %s); pass block hashes instead: %w",
-			l.HashAlgorithm,
-			HashVLLMSHA256,
-			HashVLLMXXHash,
-			HashSGLang,
-			ErrInvalid,
-		)
+		return nil, fmt.Errorf("cannot hash tokens with algorithm %q (supported: %s, %s, %s); "+
+			"pass block hashes instead: %w", l.HashAlgorithm, HashVLLMSHA256, HashVLLMXXHash, HashSGLang, ErrInvalid)
 	}
 
 	// A trailing partial block has no hash. FromEngineHash converts each digest to 32 bytes.
-	for ; step > 0 && len(tokens) >= step; tokens = tokens[step:] {
-		hash, err := FromEngineHash(next(tokens[:step]))
+	for ; blockTokens > 0 && len(tokens) >= blockTokens; tokens = tokens[blockTokens:] {
+		hash, err := FromEngineHash(next(tokens[:blockTokens]))
 		if err != nil {
 			return nil, err
 		}

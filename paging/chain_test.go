@@ -69,7 +69,7 @@ func (v *hashVector) extraKeys(t *testing.T, block int) []ExtraKey {
 		case []any:
 			keys = append(keys, ExtraItem(k[0].(string), int64(k[1].(float64))))
 		default:
-			t.Fatalf("extra key %v", k)
+			t.Fatalf("extra key %v has an unsupported type", k)
 		}
 	}
 	return keys
@@ -128,7 +128,7 @@ func testVLLMChain(t *testing.T, v *hashVector) {
 	}
 
 	var hashes, events []string
-	for i, tokens := range v.blocks(v.BlockSize, false) {
+	for i, tokens := range v.blocks(v.BlockSize, false /* partial */) {
 		digest := c.Next(tokens, v.extraKeys(t, i)...)
 		if i == 0 {
 			v.checkEqual(t, "CBOR", []string{v.FirstCBOR}, []string{hex.EncodeToString(c.cbor)})
@@ -162,7 +162,7 @@ func testVLLMGroup(t *testing.T, v *hashVector) {
 func testSGLang(t *testing.T, v *hashVector) {
 	var c SGLangChain
 	var hashes, events []string
-	for _, tokens := range v.blocks(v.PageSize, true) {
+	for _, tokens := range v.blocks(v.PageSize, true /* partial */) {
 		h := c.Next(tokens)
 		hashes = append(hashes, hex.EncodeToString(h[:]))
 		events = append(events, strconv.FormatInt(SGLangEventHash(h), 10))
@@ -179,7 +179,7 @@ func testRFC1403(t *testing.T, v *hashVector) {
 
 	c := NewRFC1403Chain(seed)
 	var locals, sequences []string
-	for _, tokens := range v.blocks(v.BlockSize, false) {
+	for _, tokens := range v.blocks(v.BlockSize, false /* partial */) {
 		l, s := c.Next(tokens)
 		locals = append(locals, strconv.FormatUint(l, 10))
 		sequences = append(sequences, strconv.FormatUint(s, 10))
@@ -197,8 +197,8 @@ func testXXH3(t *testing.T, v *hashVector) {
 	v.checkEqual(t, "hash", v.Expected, []string{hex.EncodeToString(sum[:])})
 }
 
-// Covers extra keys that the vectors lack: integers at CBOR length boundaries, and embedding
-// digests.
+// TestExtraKeys checks the encoding of extra keys that the vectors lack: integers at CBOR length
+// boundaries, and embedding digests.
 func TestExtraKeys(t *testing.T) {
 	for _, c := range []struct {
 		key  ExtraKey
@@ -272,6 +272,6 @@ func TestSaltedHashes(t *testing.T) {
 
 	l.HashAlgorithm = HashSGLang
 	if _, err := HashTokens(&l, tokens, ExtraText("salt")); !errors.Is(err, ErrInvalid) {
-		t.Errorf("salt with an algorithm that has no extra keys: %v", err)
+		t.Errorf("salt with an algorithm that has no extra keys: got %v, want ErrInvalid", err)
 	}
 }

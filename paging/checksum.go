@@ -119,16 +119,16 @@ func checksumPieces(sums, page []byte, step int, visit func(piece []byte, offset
 
 // Hasher computes Checksum incrementally. The zero value is ready to use.
 type Hasher struct {
-	chunk xxh3.Hasher // state of the current, partial chunk
-	fill  int         // bytes in the current chunk
-	sums  []byte      // hashes of the completed chunks
-	bytes uint64      // written so far
+	chunk     xxh3.Hasher // state of the current, partial chunk
+	chunkFill int         // bytes in the current chunk
+	sums      []byte      // hashes of the completed chunks
+	bytes     uint64      // written so far
 }
 
 // Reset prepares h for another page, keeping its buffers.
 func (h *Hasher) Reset() {
 	h.chunk.Reset()
-	h.fill = 0
+	h.chunkFill = 0
 	h.bytes = 0
 	h.sums = h.sums[:0]
 }
@@ -139,19 +139,21 @@ func (h *Hasher) Write(p []byte) (int, error) {
 	n := len(p)
 	h.bytes += uint64(n)
 	for len(p) > 0 {
-		piece := p[:min(ChunkBytes-h.fill, len(p))]
+		piece := p[:min(ChunkBytes-h.chunkFill, len(p))]
 		p = p[len(piece):]
+
+		// Hash a whole chunk in one call. Only partial chunks go through the streaming hasher.
 		if len(piece) == ChunkBytes {
 			h.sums = binary.LittleEndian.AppendUint64(h.sums, xxh3.Hash(piece))
 			continue
 		}
 
 		_, _ = h.chunk.Write(piece) // never fails
-		h.fill += len(piece)
-		if h.fill == ChunkBytes {
+		h.chunkFill += len(piece)
+		if h.chunkFill == ChunkBytes {
 			h.sums = binary.LittleEndian.AppendUint64(h.sums, h.chunk.Sum64())
 			h.chunk.Reset()
-			h.fill = 0
+			h.chunkFill = 0
 		}
 	}
 	return n, nil
@@ -160,7 +162,7 @@ func (h *Hasher) Write(p []byte) (int, error) {
 // Sum64 returns the Checksum of the bytes written so far. It does not change the state.
 func (h *Hasher) Sum64() uint64 {
 	sums := h.sums
-	if h.fill > 0 {
+	if h.chunkFill > 0 {
 		sums = binary.LittleEndian.AppendUint64(sums[:len(sums):len(sums)], h.chunk.Sum64())
 	}
 	return xxh3.HashSeed(sums, h.bytes)

@@ -111,7 +111,7 @@ func BenchmarkNamespaceID(b *testing.B) {
 	}
 }
 
-// Uses 512-token blocks, like the public traces.
+// BenchmarkChains hashes 512-token blocks, the block size of the public traces.
 func BenchmarkChains(b *testing.B) {
 	tokens := make([]uint32, 512)
 	for i := range tokens {

@@ -72,15 +72,11 @@ func TestChecksumImplementationsAgree(t *testing.T) {
 	seed := rand.Uint64()
 	t.Logf("seed %d", seed)
 	r := rand.New(rand.NewPCG(seed, 1))
+
+	// Test the sizes around each boundary in the implementation, and some random ones.
 	sizes := []int{
-		0,
-		1,
-		65535,
-		65536,
-		65537,
-		smallChunks*ChunkBytes - 1,
-		smallChunks * ChunkBytes,
-		smallChunks*ChunkBytes + 1,
+		0, 1, 65535, 65536, 65537,
+		smallChunks*ChunkBytes - 1, smallChunks * ChunkBytes, smallChunks*ChunkBytes + 1,
 		MaxPageBytes + 1,
 	}
 

@@ -143,7 +143,7 @@ func validateString(name, value string, optional bool) error {
 // validatePart checks the part with index i.
 func (l *Layout) validatePart(i int) error {
 	p := &l.Parts[i]
-	if err := validateString(fmt.Sprintf("parts[%d].name", i), p.Name, false); err != nil {
+	if err := validateString(fmt.Sprintf("parts[%d].name", i), p.Name, false /* optional */); err != nil {
 		return err
 	}
 	if p.PageBytes < MinPageBytes || p.PageBytes > MaxPageBytes {

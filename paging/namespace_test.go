@@ -319,6 +319,7 @@ func TestValidate(t *testing.T) {
 		}
 	}
 
+	// An invalid tenant or salt is ErrInvalid, whereas an invalid layout is ErrBadLayout.
 	for _, mutate := range []func(*Namespace){
 		func(n *Namespace) { n.Tenant = "" },
 		func(n *Namespace) { n.Tenant = strings.Repeat("x", MaxTenantBytes+1) },
@@ -379,7 +380,7 @@ func TestDecodeNamespaceRejectsBadInput(t *testing.T) {
 	}
 
 	if _, err := DecodeNamespace(append(good[:len(good):len(good)], 0)); !errors.Is(err, ErrCorrupt) {
-		t.Errorf("trailing byte: %v", err)
+		t.Errorf("trailing byte: got %v, want ErrCorrupt", err)
 	}
 
 	next := bytes.Clone(good)
@@ -389,7 +390,7 @@ func TestDecodeNamespaceRejectsBadInput(t *testing.T) {
 	}
 
 	// A bogus length must not cause a large allocation.
-	i := bytes.Index(good, []byte("kv.0")) - 8
+	i := bytes.Index(good, []byte("kv.0")) - 8 // the part count precedes the first name's length
 	huge := bytes.Clone(good)
 	copy(huge[i:], "\xff\xff\xff\xff")
 	if _, err := DecodeNamespace(huge); !errors.Is(err, ErrCorrupt) {

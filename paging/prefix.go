@@ -6,7 +6,7 @@ import (
 
 // This file decides how long a prefix of a chain of blocks an engine can reuse. In the simplest
 // layout, every block needs one page of each part. Two kinds of part need fewer: a sliding-window
-// part (LastBlocks) only needs its pages at the end of the prefix, and a sparse part
+// part (LastBlocks) needs only its pages at the end of the prefix, and a sparse part
 // (BlocksPerPage) has one page for several blocks.
 
 // AllParts returns the set of all parts of the layout.

@@ -23,11 +23,8 @@ func TestUsablePrefix(t *testing.T) {
 			switch d.Cmd {
 			case "layout":
 				l = parseLayout(d)
-				return fmt.Sprintf(
-					"%d parts, prefixes of whole %d blocks\n",
-					len(l.Parts),
-					l.prefixGranularity(l.AllParts()),
-				)
+				return fmt.Sprintf("%d parts, prefixes of whole %d blocks\n",
+					len(l.Parts), l.prefixGranularity(l.AllParts()))
 			case "usable":
 				return runUsableCommand(t, d, l)
 			}
@@ -96,9 +93,9 @@ func runUsableCommand(t *testing.T, d *datadriven.TestData, l *Layout) string {
 		}
 	}
 
-	looked := 0
+	blocksExamined := 0
 	got := l.UsablePrefix(0, n, parts, func(block int) PartSet {
-		looked = block + 1
+		blocksExamined = block + 1
 		var set PartSet
 		for i := range l.Parts {
 			if row := rows[l.Parts[i].Name]; block < len(row) && row[block] == 'x' {
@@ -109,7 +106,7 @@ func runUsableCommand(t *testing.T, d *datadriven.TestData, l *Layout) string {
 	})
 
 	var b strings.Builder
-	fmt.Fprintf(&b, "%d of %d blocks, looked at %d\n", got, n, looked)
+	fmt.Fprintf(&b, "%d of %d blocks, looked at %d\n", got, n, blocksExamined)
 	for i := range l.Parts {
 		if !parts.Has(i) {
 			continue
@@ -134,11 +131,11 @@ func runUsableCommand(t *testing.T, d *datadriven.TestData, l *Layout) string {
 // naiveNeeded is the reference implementation: a page is needed if it covers a block in the part's
 // window.
 func naiveNeeded(p *Part, usable, block int) bool {
-	per := int(p.BlocksPerPage)
-	if block >= usable || (block+1)%per != 0 {
+	blocksPerPage := int(p.BlocksPerPage)
+	if block >= usable || (block+1)%blocksPerPage != 0 {
 		return false
 	}
-	for b := block - per + 1; b <= block; b++ {
+	for b := block - blocksPerPage + 1; b <= block; b++ {
 		if p.LastBlocks == 0 || b >= usable-int(p.LastBlocks) {
 			return true
 		}
@@ -199,6 +196,7 @@ func TestUsablePrefixAgainstDefinition(t *testing.T) {
 				seed, got, want, parts, l.Parts, first, have)
 		}
 
+		// NeededParts must agree with the reference implementation for every page.
 		for b := range n {
 			for i := range l.Parts {
 				want := parts.Has(i) && naiveNeeded(&l.Parts[i], got, b)
@@ -226,7 +224,7 @@ func TestUsablePrefixAllocatesNothing(t *testing.T) {
 			got = l.UsablePrefix(0, len(have), l.AllParts(), func(b int) PartSet { return have[b] })
 		})
 		if allocs != 0 || got != len(have) {
-			t.Errorf("%s: %v allocations, %d usable", name, allocs, got)
+			t.Errorf("%s: got %v allocations and %d usable blocks, want 0 and all", name, allocs, got)
 		}
 	}
 }

@@ -4,6 +4,10 @@ import (
 	"slices"
 )
 
+// This file chooses which pages to evict when an Allocator has no room for a size class. It slides
+// a window over adjacent slabs and free runs, and picks the window that holds the least page data.
+// See Allocator for slabs, grains, units and owners.
+
 // Limits on the slots and slabs examined by one Reclaim. It stops at the soft limit if it has a
 // candidate, and at the hard limit regardless.
 const (
@@ -75,7 +79,7 @@ type reclaimScan struct {
 	allocator *Allocator
 	class     int32             // the requested size class
 	movable   func(uint32) bool // reports whether an owner's pages may be evicted
-	work      int               // slots and slabs examined so far
+	examined  int               // slots and slabs examined so far
 
 	bestCost  uint64   // cost of the cheapest window so far
 	owners    []uint32 // owners of that window's pages
@@ -116,7 +120,7 @@ func (r *reclaimScan) scanExtent(pos position) (position, bool) {
 	window := r.allocator.window[:0]
 	var cost uint64
 	for grain := pos.grain; grain < uint32(len(e.tags)); {
-		if r.work >= reclaimHardLimit || (r.work >= reclaimSoftLimit && r.bestCost != noWindow) {
+		if r.examined >= reclaimHardLimit || (r.examined >= reclaimSoftLimit && r.bestCost != noWindow) {
 			return position{pos.extent, grain}, false
 		}
 
@@ -151,7 +155,7 @@ func (r *reclaimScan) scanExtent(pos position) (position, bool) {
 // evaluate returns the slab or free run at grain g and whether it may be part of a window. Used
 // slabs of the requested class are excluded, because evicting one of their pages is enough.
 func (r *reclaimScan) evaluate(e *extent, g uint32) (span, bool) {
-	r.work++
+	r.examined++
 
 	// Free space costs nothing to reclaim.
 	if run, ok := e.tags[g].run(); ok {
@@ -180,7 +184,7 @@ func (r *reclaimScan) evaluate(e *extent, g uint32) (span, bool) {
 		if slab.isFree(slot) {
 			continue
 		}
-		r.work++
+		r.examined++
 		if !r.movable(slab.owner(slot)) {
 			return s, false
 		}
@@ -194,7 +198,7 @@ func (r *reclaimScan) findSameClassOwner(slab *slab) {
 		if slab.isFree(slot) {
 			continue
 		}
-		r.work++
+		r.examined++
 		if owner := slab.owner(slot); r.movable(owner) {
 			r.sameClass = []uint32{owner}
 		}

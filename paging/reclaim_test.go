@@ -31,7 +31,7 @@ func TestReclaimPicksEmptiestSlab(t *testing.T) {
 		t.Fatalf("%d pages fit, want 3072", len(locations))
 	}
 
-	// Leave two pages in the slab or extent of the last page.
+	// Free all but two pages of the last slab, which makes it the cheapest one to reclaim.
 	last := locations[len(locations)-1]
 	s, _, _ := a.locate(last)
 	var kept []uint32
@@ -53,7 +53,7 @@ func TestReclaimPicksEmptiestSlab(t *testing.T) {
 
 	owners, ok = a.Reclaim(size, func(o uint32) bool { return o != kept[0] })
 	if !ok || slices.Contains(owners, kept[0]) || len(owners) < 2 {
-		t.Errorf("with an unmovable page: %v, %v", owners, ok)
+		t.Errorf("with an unmovable page in the emptiest slab: Reclaim = %v, %v; want another slab", owners, ok)
 	}
 	if owners, ok := a.Reclaim(size, noneMovable); ok {
 		t.Errorf("Reclaim = %v, want a failure because no page is movable", owners)
@@ -61,6 +61,7 @@ func TestReclaimPicksEmptiestSlab(t *testing.T) {
 }
 
 func TestReclaimPrefersOtherClasses(t *testing.T) {
+	// When the requested class holds all the space, one of its own pages is evicted.
 	a := newAllocatorWithExtents(t, 0, 4*mib)
 	fillAllocator(a, mib, 10)
 	owners, ok := a.Reclaim(mib, allMovable)
@@ -68,6 +69,7 @@ func TestReclaimPrefersOtherClasses(t *testing.T) {
 		t.Errorf("Reclaim = %v, %v; want one page of the class", owners, ok)
 	}
 
+	// When another class holds half of the space, its pages are evicted instead.
 	a = newAllocatorWithExtents(t, 0, 4*mib)
 	for range 2 {
 		a.Alloc(mib, 1)
@@ -97,7 +99,7 @@ func TestReclaimWithRoom(t *testing.T) {
 
 	for _, size := range []uint64{0, 5 * mib, 1 << 63} {
 		if owners, ok := a.Reclaim(size, allMovable); ok {
-			t.Errorf("reclaim for %d bytes: %v", size, owners)
+			t.Errorf("Reclaim(%d) = %v, want a failure for an impossible size", size, owners)
 		}
 	}
 
@@ -132,6 +134,7 @@ func TestReclaimFindsTheCheapest(t *testing.T) {
 			}
 		}
 
+		// Make some owners unmovable, and compare the cost of Reclaim's choice with the minimum.
 		pinnedEvery := r.Uint32N(20) + 2
 		movable := func(o uint32) bool { return o%pinnedEvery != 0 }
 		size := sizes[r.IntN(len(sizes))] * (1 + r.Uint64N(4))
@@ -140,7 +143,7 @@ func TestReclaimFindsTheCheapest(t *testing.T) {
 		owners, ok := a.Reclaim(size, movable)
 		if want < 0 {
 			if ok && len(owners) != 1 {
-				t.Errorf("seed %d: reclaim %v, want none or one of the class", seed, owners)
+				t.Errorf("seed %d: Reclaim = %v, want a failure or one page of the requested class", seed, owners)
 			}
 			continue
 		}
@@ -151,7 +154,7 @@ func TestReclaimFindsTheCheapest(t *testing.T) {
 		}
 
 		if !ok || got != want {
-			t.Errorf("seed %d: reclaim of %d units for %d bytes, %v; want %d", seed, got, size, ok, want)
+			t.Errorf("seed %d: Reclaim evicts %d units for %d bytes (ok=%v), want %d units", seed, got, size, ok, want)
 		}
 	}
 }
@@ -254,7 +257,7 @@ func TestReclaimResumesAfterChange(t *testing.T) {
 	}
 
 	if owners, ok := a.Reclaim(512*mib, noneMovable); !ok || len(owners) > 0 {
-		t.Errorf("reclaim of an empty extent from its middle: %v, %v", owners, ok)
+		t.Errorf("Reclaim resumed in the middle of an empty extent = %v, %v; want no owners", owners, ok)
 	}
 
 	fillAllocator(a, 5*mib, 0)

@@ -31,8 +31,8 @@ func (idx *runIndex) init() {
 	}
 }
 
-// bin returns the free list for a run length. It is monotonic in units.
-func bin(units uint32) int {
+// binFor returns the free list for a run length. It is monotonic in units.
+func binFor(units uint32) int {
 	if units < 8 {
 		return int(units)
 	}
@@ -43,7 +43,7 @@ func bin(units uint32) int {
 // add puts a run at the head of its bin and returns its ID.
 func (idx *runIndex) add(r run) int32 {
 	i := idx.records.add()
-	b := bin(r.units)
+	b := binFor(r.units)
 	r.next = idx.heads[b]
 	r.prev = -1
 	if r.next >= 0 {
@@ -59,7 +59,7 @@ func (idx *runIndex) add(r run) int32 {
 // remove unlinks the run with ID i from its bin and releases the ID.
 func (idx *runIndex) remove(i int32) {
 	r := idx.records.at(i)
-	b := bin(r.units)
+	b := binFor(r.units)
 	if r.prev >= 0 {
 		idx.records.at(r.prev).next = r.next
 	} else {
@@ -78,7 +78,7 @@ func (idx *runIndex) remove(i int32) {
 
 // findAtLeast returns a near best-fit run of at least units, or -1.
 func (idx *runIndex) findAtLeast(units uint32) int32 {
-	b := bin(units)
+	b := binFor(units)
 	for i := idx.heads[b]; i >= 0; i = idx.records.at(i).next {
 		if idx.records.at(i).units >= units {
 			return i

@@ -28,10 +28,11 @@ func TestSessionChainRunningHash(t *testing.T) {
 		return blake3.Sum256(b)
 	}
 
-	for _, step := range []int{1, 7, SegmentBlocks, SegmentBlocks + 1, len(hashes)} {
+	for _, batchSize := range []int{1, 7, SegmentBlocks, SegmentBlocks + 1, len(hashes)} {
 		c := NewSessionChain()
-		for index := 0; index < len(hashes); index += step {
-			c.Append(hashes[index:min(index+step, len(hashes))], uint64(16*(min(index+step, len(hashes))-index)))
+		for index := 0; index < len(hashes); index += batchSize {
+			batch := hashes[index:min(index+batchSize, len(hashes))]
+			c.Append(batch, uint64(16*len(batch)))
 		}
 
 		want := SessionEnd{
@@ -43,7 +44,7 @@ func TestSessionChainRunningHash(t *testing.T) {
 		}
 
 		if c.End() != want {
-			t.Errorf("batches of %d: %+v, want %+v", step, c.End(), want)
+			t.Errorf("batches of %d: %+v, want %+v", batchSize, c.End(), want)
 		}
 	}
 
@@ -89,10 +90,10 @@ func TestVerifiedPrefix(t *testing.T) {
 
 	fork, err := c.Fork(SegmentBlocks+1, 9)
 	if err != nil || fork.End().Blocks != SegmentBlocks+1 || VerifiedPrefix(hashes, fork.End()) != SegmentBlocks+1 {
-		t.Errorf("fork: %+v, %v", fork, err)
+		t.Errorf("Fork = %+v, %v; want a verifiable chain of SegmentBlocks+1 blocks", fork, err)
 	}
 	if _, err := c.Fork(end.Blocks+1, 0); !errors.Is(err, ErrInvalid) {
-		t.Errorf("a fork longer than the chain: %v", err)
+		t.Errorf("a fork longer than the chain: got %v, want ErrInvalid", err)
 	}
 	if got, err := c.Hashes(1, 3); err != nil || len(got) != 2 || got[0] != hashes[1] {
 		t.Errorf("Hashes(1, 3) = %v, %v; want hashes 1 and 2", got, err)

@@ -47,6 +47,7 @@ func setBits(b []uint64, n uint32) {
 
 // claimFirst claims the first free slot, which must exist.
 func (s *slab) claimFirst() uint32 {
+	// The summary leads to the first bitmap word that has a free slot.
 	bitmapWords := bitWords(s.slots)
 	summary := s.words[bitmapWords : bitmapWords+bitWords(bitmapWords)]
 	for summaryIndex, word := range summary {

@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-// Cost of creating and populating a 64 MiB extent.
+// BenchmarkCreateAndPopulate measures creating and populating a 64 MiB extent.
 func BenchmarkCreateAndPopulate(b *testing.B) {
 	const size = 64 << 20
 	b.SetBytes(size)
@@ -22,7 +22,7 @@ func BenchmarkCreateAndPopulate(b *testing.B) {
 	}
 }
 
-// Cost of zeroing an extent.
+// BenchmarkZero measures zeroing an extent.
 func BenchmarkZero(b *testing.B) {
 	const size = 64 << 20
 	m, err := CreateExtent("kvtier-bench", size, Options{NUMANode: -1})
@@ -37,7 +37,7 @@ func BenchmarkZero(b *testing.B) {
 	}
 }
 
-// Cost of a reader's per-page generation check.
+// BenchmarkGenerationLoad measures a reader's per-page generation check.
 func BenchmarkGenerationLoad(b *testing.B) {
 	const size = 64 << 20
 	m, err := CreateExtent("kvtier-bench", size, Options{NUMANode: -1})
@@ -55,7 +55,7 @@ func BenchmarkGenerationLoad(b *testing.B) {
 	}
 }
 
-// Cost of sending and mapping one extent.
+// BenchmarkSendExtent measures sending and mapping one extent.
 func BenchmarkSendExtent(b *testing.B) {
 	const size = 1 << 20
 	m, err := CreateExtent("kvtier-bench", size, Options{NUMANode: -1})

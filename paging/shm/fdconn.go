@@ -41,8 +41,8 @@ type FDConn struct {
 	conn *net.UnixConn
 	peer Peer
 
-	violated bool // receiver only: the peer broke the protocol, so reading has stopped
-	finished bool // receiver only: the peer sent a done frame
+	protocolViolated bool // receiver only: the peer broke the protocol, so reading has stopped
+	finished         bool // receiver only: the peer sent a done frame
 
 	process *os.File // pidfd of the peer, or nil if it is not watched
 
@@ -242,7 +242,7 @@ func (c *FDConn) RecvExtents(ctx context.Context) ([]Extent, error) {
 // A protocol violation returns ErrInvalid once. The client may still be reading memory, so call
 // Wait again; it then waits for the hangup without reading.
 func (c *FDConn) Wait(ctx context.Context, received func(Extent)) error {
-	for !c.violated {
+	for !c.protocolViolated {
 		f, fds, err := c.recv(ctx)
 
 		// A done frame does not end the wait: the client may use the memory until it hangs up.
@@ -278,7 +278,7 @@ func (c *FDConn) Wait(ctx context.Context, received func(Extent)) error {
 			return err
 		}
 		if err != nil {
-			c.violated = true
+			c.protocolViolated = true
 			return err
 		}
 	}
@@ -362,7 +362,7 @@ func (c *FDConn) send(ctx context.Context, f *frame, fds []int) error {
 		rights = unix.UnixRights(fds...)
 	}
 
-	packet := appendFrame(make([]byte, 0, maxFrame), f)
+	packet := appendFrame(make([]byte, 0, maxFrameBytes), f)
 	select {
 	case c.sending <- struct{}{}:
 		defer func() { <-c.sending }()
@@ -380,7 +380,7 @@ func (c *FDConn) send(ctx context.Context, f *frame, fds []int) error {
 func (c *FDConn) recv(ctx context.Context) (*frame, []int, error) {
 	// The buffer is one byte larger than any valid frame. Descriptors are parsed even if the read
 	// failed, so that the caller can close them.
-	packet := make([]byte, maxFrame+1)
+	packet := make([]byte, maxFrameBytes+1)
 	control := make([]byte, unix.CmsgSpace(4*MaxExtents))
 	var n, controlLen, flags int
 	err := ioError("receive on fd socket", withContext(ctx, c.conn.SetReadDeadline, func() (err error) {

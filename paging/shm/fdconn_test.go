@@ -111,12 +111,8 @@ func TestSendExtents(t *testing.T) {
 		t.Errorf("%d frames are unacknowledged, want 0", len(daemon.unacked))
 	}
 
-	wantError(
-		t,
-		"send after the client closed",
-		daemon.SendExtents(t.Context(), []Extent{{ID: 9, Kind: KindRAM, Bytes: size, FD: memory.FD()}}),
-		paging.ErrClosed,
-	)
+	err = daemon.SendExtents(t.Context(), []Extent{{ID: 9, Kind: KindRAM, Bytes: size, FD: memory.FD()}})
+	wantError(t, "send after the client closed", err, paging.ErrClosed)
 }
 
 func TestSendManyExtents(t *testing.T) {
@@ -194,9 +190,12 @@ func TestViolationIsNotHangup(t *testing.T) {
 		"unexpected frame": func(c *FDConn) error {
 			return c.send(context.Background(), &frame{kind: frameAck, seq: 1}, nil)
 		},
-		"a second hello":            func(c *FDConn) error { return c.SendHello(context.Background(), AttachmentID{}) },
-		"malformed frame":           func(c *FDConn) error { _, err := c.conn.Write([]byte("GET / HTTP/1.1\r\n")); return err },
-		"a packet that is too long": func(c *FDConn) error { _, err := c.conn.Write(make([]byte, 2*maxFrame)); return err },
+		"a second hello":  func(c *FDConn) error { return c.SendHello(context.Background(), AttachmentID{}) },
+		"malformed frame": func(c *FDConn) error { _, err := c.conn.Write([]byte("GET / HTTP/1.1\r\n")); return err },
+		"a packet that is too long": func(c *FDConn) error {
+			_, err := c.conn.Write(make([]byte, 2*maxFrameBytes))
+			return err
+		},
 		"acknowledged count too low": func(c *FDConn) error {
 			return c.send(context.Background(), &frame{kind: frameAck, seq: 1, count: 2}, nil)
 		},
@@ -210,11 +209,11 @@ func TestViolationIsNotHangup(t *testing.T) {
 			}
 
 			requireNoError(t, violate(client))
-			wantError(t, "the violation", daemon.Wait(t.Context(), nil), paging.ErrInvalid)
+			wantError(t, "Wait after the violation", daemon.Wait(t.Context(), nil), paging.ErrInvalid)
 			ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 			defer cancel()
 
-			wantError(t, "while the client lives", daemon.Wait(ctx, nil), context.DeadlineExceeded)
+			wantError(t, "second Wait while the client is connected", daemon.Wait(ctx, nil), context.DeadlineExceeded)
 			if name != "half-close" {
 				fillSocket(t, client)
 			}
@@ -230,7 +229,7 @@ func fillSocket(t *testing.T, c *FDConn) {
 	requireNoError(t, c.conn.SetWriteDeadline(time.Now().Add(20*time.Millisecond)))
 	for range 1 << 20 {
 		if _, err := c.conn.Write(make([]byte, 512)); err != nil {
-			wantError(t, "flood", err, os.ErrDeadlineExceeded)
+			wantError(t, "write to a full socket", err, os.ErrDeadlineExceeded)
 			return
 		}
 	}
@@ -241,17 +240,17 @@ func fillSocket(t *testing.T, c *FDConn) {
 func TestInvalidFramesLeakNoDescriptors(t *testing.T) {
 	m := newExtent(t, 4096)
 	fd := m.FD()
-	two := []Extent{{ID: 1, Kind: KindRAM, Bytes: 4096}, {ID: 2, Kind: KindRAM, Bytes: 4096}}
-	good := appendFrame(nil, &frame{kind: frameExtents, seq: 1, extents: two})
-	many := make([]int, 200)
-	for i := range many {
-		many[i] = fd
+	twoExtents := []Extent{{ID: 1, Kind: KindRAM, Bytes: 4096}, {ID: 2, Kind: KindRAM, Bytes: 4096}}
+	good := appendFrame(nil, &frame{kind: frameExtents, seq: 1, extents: twoExtents})
+	manyFDs := make([]int, 200)
+	for i := range manyFDs {
+		manyFDs[i] = fd
 	}
 
 	badVersion := append([]byte(nil), good...)
 	badVersion[4] = 9 // the frame's version byte
-	kind := append([]byte(nil), good...)
-	kind[24] = 77 // the kind of the first extent
+	badKind := append([]byte(nil), good...)
+	badKind[24] = 77 // the kind of the first extent
 	for _, c := range []struct {
 		what   string
 		packet []byte
@@ -261,13 +260,13 @@ func TestInvalidFramesLeakNoDescriptors(t *testing.T) {
 		{"fewer descriptors", good, []int{fd}, paging.ErrInvalid},
 		{"more descriptors", good, []int{fd, fd, fd}, paging.ErrInvalid},
 		{"no descriptor", good, nil, paging.ErrInvalid},
-		{"too many descriptors", good, many, paging.ErrInvalid},
-		{"too many descriptors for a one-extent frame", appendFrame(nil, &sampleFrames()[3]), many, paging.ErrInvalid},
+		{"too many descriptors", good, manyFDs, paging.ErrInvalid},
+		{"too many descriptors for one extent", appendFrame(nil, &sampleFrames()[3]), manyFDs, paging.ErrInvalid},
 		{"unknown version", badVersion, []int{fd, fd}, paging.ErrIncompatible},
-		{"an unknown kind of memory", kind, []int{fd, fd}, paging.ErrIncompatible},
+		{"an unknown kind of memory", badKind, []int{fd, fd}, paging.ErrIncompatible},
 		{"garbage", []byte("garbage"), []int{fd, fd}, paging.ErrInvalid},
 		{"an empty packet", nil, []int{fd}, paging.ErrInvalid},
-		{"a long packet", make([]byte, maxFrame+1), []int{fd, fd}, paging.ErrInvalid},
+		{"a long packet", make([]byte, maxFrameBytes+1), []int{fd, fd}, paging.ErrInvalid},
 		{"truncated frame", good[:len(good)-1], []int{fd, fd}, paging.ErrInvalid},
 		{"unexpected hello", appendFrame(nil, &frame{kind: frameHello}), []int{fd}, paging.ErrInvalid},
 	} {
@@ -277,7 +276,7 @@ func TestInvalidFramesLeakNoDescriptors(t *testing.T) {
 		extents, err := client.RecvExtents(t.Context())
 		wantError(t, c.what, err, c.want)
 		if extents != nil {
-			t.Errorf("%s: got %v", c.what, extents)
+			t.Errorf("%s: got extents %v, want none", c.what, extents)
 		}
 
 		// The same applies to descriptors sent to the daemon.
@@ -363,7 +362,7 @@ func TestUnacknowledgedFramesAreBounded(t *testing.T) {
 	}
 
 	if !errors.Is(err, paging.ErrUnavailable) && !errors.Is(err, context.DeadlineExceeded) {
-		t.Errorf("a client that reads nothing: %v", err)
+		t.Errorf("sending to a client that reads nothing: got %v, want ErrUnavailable or a timeout", err)
 	}
 	if len(daemon.unacked) > maxUnacked {
 		t.Errorf("%d unacknowledged frames are tracked, want at most maxUnacked", len(daemon.unacked))
@@ -394,13 +393,13 @@ func TestCallsEndWithTheirContext(t *testing.T) {
 // Cancelling one blocked sender must not fail the others.
 func TestCancelledSenderDoesNotAffectOthers(t *testing.T) {
 	daemon, client := connectedPair(t)
-	hello := func(ctx context.Context) error { return daemon.SendHello(ctx, AttachmentID{1}) }
+	sendHello := func(ctx context.Context) error { return daemon.SendHello(ctx, AttachmentID{1}) }
 
 	// Fill the socket buffer, so that further senders block.
 	sent := 0
 	for {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second) // expires once the socket is full
-		err := hello(ctx)
+		err := sendHello(ctx)
 		cancel()
 		if err != nil {
 			wantError(t, "a full socket", err, context.DeadlineExceeded)
@@ -412,12 +411,12 @@ func TestCancelledSenderDoesNotAffectOthers(t *testing.T) {
 	const blockedSenders = 8
 	results := make(chan error, blockedSenders)
 	for range blockedSenders {
-		go func() { results <- hello(t.Context()) }()
+		go func() { results <- sendHello(t.Context()) }()
 	}
 
 	for range 20 {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
-		wantError(t, "a sender that times out", hello(ctx), context.DeadlineExceeded)
+		wantError(t, "a sender that times out", sendHello(ctx), context.DeadlineExceeded)
 		cancel()
 	}
 
@@ -454,7 +453,7 @@ func TestListenFD(t *testing.T) {
 	_, err = l.Accept()
 	wantError(t, "Accept after Close", err, paging.ErrClosed)
 	if entries, _ := os.ReadDir(dir); len(entries) != 0 {
-		t.Errorf("Close left %v", entries)
+		t.Errorf("Close left %v in the directory, want it empty", entries)
 	}
 
 	// A stale socket is replaced.
@@ -469,11 +468,12 @@ func TestListenFD(t *testing.T) {
 	_, err = DialFD(canceledCtx, path)
 	wantError(t, "dial with a cancelled context", err, context.Canceled)
 
+	// Unusable paths are rejected.
 	requireNoError(t, os.WriteFile(filepath.Join(dir, "file"), []byte("mine"), 0o600))
 	_, err = ListenFD(filepath.Join(dir, "file"), 0o660, -1)
 	wantError(t, "listen on a regular file", err, paging.ErrInvalid)
 	if b, _ := os.ReadFile(filepath.Join(dir, "file")); string(b) != "mine" {
-		t.Error("the file was touched")
+		t.Error("ListenFD modified a regular file at its path")
 	}
 
 	_, err = ListenFD(filepath.Join(dir, strings.Repeat("x", 120)), 0o660, -1)

@@ -14,7 +14,7 @@ import (
 const FenceBytes = paging.UnitBytes
 
 // MaxFence is the largest fence value. Devices compare with wraparound, so a larger value would
-// count as less than 0.
+// count as negative.
 const MaxFence = 1<<63 - 1
 
 const (

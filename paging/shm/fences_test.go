@@ -29,6 +29,7 @@ func TestFencesOfTwoMappings(t *testing.T) {
 		t.Errorf("got %d slots, want 511", writer.Slots())
 	}
 
+	// Four writers race to advance the last usable slot while the other mapping watches it.
 	var writers sync.WaitGroup
 	for worker := range 4 {
 		writers.Go(func() {
@@ -65,7 +66,7 @@ func TestFenceIsAwaited(t *testing.T) {
 
 		start := time.Now()
 		if err := f.Await(ctx, 1, 0); err != nil || time.Since(start) != 0 {
-			t.Errorf("fence already signalled: %v after %v", err, time.Since(start))
+			t.Errorf("Await of a reached fence = %v after %v, want nil at once", err, time.Since(start))
 		}
 
 		time.AfterFunc(time.Second, func() { f.Advance(1, 4) })
@@ -76,7 +77,11 @@ func TestFenceIsAwaited(t *testing.T) {
 		}
 
 		if err := f.Await(ctx, 1, 7); !errors.Is(err, paging.ErrExpired) || time.Since(start) != 10*time.Second {
-			t.Errorf("unsignalled fence: %v after %v", err, time.Since(start))
+			t.Errorf(
+				"Await of a fence that is never reached = %v after %v, want ErrExpired after 10s",
+				err,
+				time.Since(start),
+			)
 		}
 	})
 }

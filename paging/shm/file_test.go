@@ -83,7 +83,7 @@ func TestTruncatedFile(t *testing.T) {
 		t.Errorf("write over the end: got %v, want ErrIO", err)
 	}
 	if st, err := engineFile.Stat(); err != nil || st.Size() != 4096 {
-		t.Errorf("the file has %d bytes: %v", st.Size(), err)
+		t.Errorf("the file has %d bytes (%v), want 4096", st.Size(), err)
 	}
 }
 
@@ -111,7 +111,7 @@ func TestFileWithHoles(t *testing.T) {
 		t.Errorf("write to a hole masked by allocation past the end: got %v, want ErrIO", err)
 	}
 	if got, err := f.allocation(); err != nil || got.allocated != fileBytes-4096+4<<20 {
-		t.Errorf("%d bytes are allocated: %v", got.allocated, err)
+		t.Errorf("%d bytes are allocated (%v), want the hole to remain", got.allocated, err)
 	}
 
 	if _, err := f.ReadAt(page, 8192); err != nil {

@@ -41,7 +41,7 @@ const (
 	frameVersion   = 1
 	headerBytes    = 12
 	entryBytes     = 16
-	maxFrame       = headerBytes + 8 + MaxExtents*entryBytes
+	maxFrameBytes  = headerBytes + 8 + MaxExtents*entryBytes
 	maxExtentBytes = 1 << 46
 )
 
@@ -114,12 +114,8 @@ func decodeFrame(b []byte) (*frame, error) {
 	length := le.Uint32(b[8:])
 	payload := b[headerBytes:]
 	if uint64(length) != uint64(len(payload)) {
-		return nil, fmt.Errorf(
-			"%w: fd socket frame declares %d bytes but has %d",
-			paging.ErrInvalid,
-			length,
-			len(payload),
-		)
+		return nil, fmt.Errorf("%w: fd socket frame declares %d bytes but has %d",
+			paging.ErrInvalid, length, len(payload))
 	}
 
 	// Each kind has an exact payload length, except for extents, whose count decodeExtents checks.

@@ -26,8 +26,8 @@ func sampleFrames() []frame {
 func TestFrames(t *testing.T) {
 	for _, f := range sampleFrames() {
 		b := appendFrame(nil, &f)
-		if len(b) > maxFrame {
-			t.Errorf("kind %d has %d bytes, more than %d", f.kind, len(b), maxFrame)
+		if len(b) > maxFrameBytes {
+			t.Errorf("kind %d has %d bytes, more than %d", f.kind, len(b), maxFrameBytes)
 		}
 
 		got, err := decodeFrame(b)

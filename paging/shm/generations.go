@@ -7,8 +7,9 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Generations is an extent's table of slot generations. Any process may call Load while the daemon
-// calls Increment.
+// Generations is an extent's table of slot generations: one counter per 4 KiB, which the daemon
+// increments before it reuses the slot there, so that readers can detect the reuse. Any process may
+// call Load while the daemon calls Increment.
 type Generations struct{ table []uint64 }
 
 // GenTableBytes returns the size of an extent's generation table, rounded up to 4096 bytes. The

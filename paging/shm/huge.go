@@ -20,14 +20,8 @@ func mapAligned(fd int, bytes int64, prot int) ([]byte, error) {
 
 	// Reserve extra address space, map at the aligned address inside it, and trim both ends.
 	reserved := uintptr(bytes) + hugeBytes
-	base, err := unix.MmapPtr(
-		-1,
-		0,
-		nil,
-		reserved,
-		unix.PROT_NONE,
-		unix.MAP_PRIVATE|unix.MAP_ANONYMOUS|unix.MAP_NORESERVE,
-	)
+	const reserveFlags = unix.MAP_PRIVATE | unix.MAP_ANONYMOUS | unix.MAP_NORESERVE
+	base, err := unix.MmapPtr(-1, 0, nil, reserved, unix.PROT_NONE, reserveFlags)
 	if err != nil {
 		return nil, err
 	}
@@ -65,9 +59,9 @@ func unmap(data []byte) error {
 // collapseTries limits the attempts after transient MADV_COLLAPSE failures.
 const collapseTries = 3
 
-// collapse backs b with huge pages, keeping its contents, and reports success. b must be 2 MiB
-// aligned. MADV_COLLAPSE ignores the shmem_enabled setting and works on sealed memfds.
-func collapse(b []byte) bool {
+// collapseToHugePages backs b with huge pages, keeping its contents, and reports success. b must be
+// 2 MiB aligned. MADV_COLLAPSE ignores the shmem_enabled setting and works on sealed memfds.
+func collapseToHugePages(b []byte) bool {
 	b = b[:len(b)&^(hugeBytes-1)]
 	if len(b) == 0 || uintptr(unsafe.Pointer(&b[0]))%hugeBytes != 0 {
 		return false
@@ -95,5 +89,5 @@ func CanCollapseHugePages() bool {
 		return false
 	}
 	defer m.Close() //nolint:errcheck // a probe
-	return collapse(m.data)
+	return collapseToHugePages(m.data)
 }

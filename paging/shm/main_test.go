@@ -115,15 +115,15 @@ func countOpenFDs(t *testing.T) int {
 // that worked, or "nothing".
 func tryToModify(fd int) string {
 	var succeeded []string
-	try := func(what string, err error) {
+	noteIfSucceeded := func(what string, err error) {
 		if err == nil {
 			succeeded = append(succeeded, what)
 		}
 	}
 
-	tryAll := func(how string, fd int) {
+	tryAllAttacks := func(how string, fd int) {
 		w, err := unix.Mmap(fd, 0, 4096, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
-		try(how+": map writable", err)
+		noteIfSucceeded(how+": map writable", err)
 		if err == nil {
 			defer unix.Munmap(w)
 		}
@@ -135,26 +135,32 @@ func tryToModify(fd int) string {
 		}
 		defer unix.Munmap(b)
 
-		try(how+": mprotect writable", unix.Mprotect(b, unix.PROT_READ|unix.PROT_WRITE))
-		try(how+": madvise remove", unix.Madvise(b, unix.MADV_REMOVE))
+		noteIfSucceeded(how+": mprotect writable", unix.Mprotect(b, unix.PROT_READ|unix.PROT_WRITE))
+		noteIfSucceeded(how+": madvise remove", unix.Madvise(b, unix.MADV_REMOVE))
 		_, err = unix.Pwrite(fd, []byte("x"), 0)
-		try(how+": write", err)
-		try(how+": shrink", unix.Ftruncate(fd, 4096))
-		try(how+": grow", unix.Ftruncate(fd, 1<<30))
-		try(how+": punch a hole", unix.Fallocate(fd, unix.FALLOC_FL_PUNCH_HOLE|unix.FALLOC_FL_KEEP_SIZE, 0, 4096))
-		try(how+": zero a range", unix.Fallocate(fd, unix.FALLOC_FL_ZERO_RANGE|unix.FALLOC_FL_KEEP_SIZE, 0, 4096))
+		noteIfSucceeded(how+": write", err)
+		noteIfSucceeded(how+": shrink", unix.Ftruncate(fd, 4096))
+		noteIfSucceeded(how+": grow", unix.Ftruncate(fd, 1<<30))
+		noteIfSucceeded(
+			how+": punch a hole",
+			unix.Fallocate(fd, unix.FALLOC_FL_PUNCH_HOLE|unix.FALLOC_FL_KEEP_SIZE, 0, 4096),
+		)
+		noteIfSucceeded(
+			how+": zero a range",
+			unix.Fallocate(fd, unix.FALLOC_FL_ZERO_RANGE|unix.FALLOC_FL_KEEP_SIZE, 0, 4096),
+		)
 		_, err = unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, unix.F_SEAL_WRITE)
-		try(how+": add a seal", err)
+		noteIfSucceeded(how+": add a seal", err)
 	}
 
-	tryAll("descriptor", fd)
+	tryAllAttacks("descriptor", fd)
 	path := "/proc/self/fd/" + strconv.Itoa(fd)
 	for _, flags := range []int{unix.O_RDWR, unix.O_RDWR | unix.O_TRUNC} {
 		reopened, err := unix.Open(path, flags, 0)
 		if err != nil {
-			continue // the open already failed
+			continue // the attack cannot proceed without a descriptor
 		}
-		tryAll("re-opened", reopened)
+		tryAllAttacks("re-opened", reopened)
 		unix.Close(reopened)
 	}
 

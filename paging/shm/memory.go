@@ -213,13 +213,15 @@ func (m *Memory) Backing() Backing { return m.backing }
 // can take seconds per GiB and stops early if ctx ends. It always tries huge pages, which waste
 // nothing in fully populated memory. It returns ErrNoSpace if memory is exhausted.
 func (m *Memory) Populate(ctx context.Context) error {
-	huge := m.backing != BackingHuge && m.parent == nil
+	tryHugePages := m.backing != BackingHuge && m.parent == nil
 	for off := 0; off < len(m.data); off += populateStep {
 		if err := ctx.Err(); err != nil {
 			return err
 		}
 		step := m.data[off:min(off+populateStep, len(m.data))]
-		huge = huge && collapse(step) // stop after one failure; failures are slow and repeat
+
+		// Give up on huge pages after one failure, because failures are slow and tend to repeat.
+		tryHugePages = tryHugePages && collapseToHugePages(step)
 		if err := populate(step); err != nil {
 			return fmt.Errorf("populate memory at %d of %d: %w: %w", off, len(m.data), paging.ErrNoSpace, err)
 		}

@@ -40,10 +40,10 @@ func TestExtentIsSharedAndReadOnly(t *testing.T) {
 
 	copy(m.Bytes()[5000:], "written after sealing")
 	if got := string(r.Bytes()[5000:5021]); got != "written after sealing" {
-		t.Errorf("the reader sees %q", got)
+		t.Errorf("the reader sees %q, want the text written after sealing", got)
 	}
 	if r.FD() != -1 || r.Size() != size || m.Size() != size {
-		t.Errorf("descriptor %d, sizes %d and %d", r.FD(), r.Size(), m.Size())
+		t.Errorf("got reader descriptor %d and sizes %d and %d, want -1 and 1 MiB each", r.FD(), r.Size(), m.Size())
 	}
 
 	Zero(m.Bytes()[5000:5021])
@@ -98,7 +98,7 @@ func TestStagingIsWritableAndKeepsItsSize(t *testing.T) {
 
 	copy(w.Bytes()[size-6:], "filled")
 	if got := string(s.Bytes()[size-6:]); got != "filled" {
-		t.Errorf("the daemon sees %q", got)
+		t.Errorf("the daemon sees %q, want the text that the engine wrote", got)
 	}
 
 	for _, length := range []int64{0, 4096, 2 * size} {
@@ -163,7 +163,7 @@ func TestMapRejectsUnsealedMemory(t *testing.T) {
 	}
 }
 
-// Untouched hugetlb pages can raise SIGBUS.
+// Staging must not be hugetlb memory, because touching an unpopulated page can raise SIGBUS.
 func TestMapRejectsHugetlb(t *testing.T) {
 	fd, err := unix.MemfdCreate("huge", unix.MFD_CLOEXEC|unix.MFD_ALLOW_SEALING|unix.MFD_HUGETLB|unix.MFD_HUGE_2MB)
 	if err != nil {
@@ -213,7 +213,7 @@ func TestPopulate(t *testing.T) {
 	fresh := newExtent(t, 1<<20)
 	touch(fresh.Bytes())
 	if got := residentPages(t, fresh); got != 1<<20/os.Getpagesize() {
-		t.Errorf("touching made %d pages resident", got)
+		t.Errorf("touch made %d pages resident, want all of them", got)
 	}
 	if !bytes.Equal(fresh.Bytes(), make([]byte, 1<<20)) {
 		t.Error("touching changed the contents")
@@ -234,18 +234,18 @@ func TestPopulateFindsHugePages(t *testing.T) {
 	requireNoError(t, err)
 	defer r.Close()
 
-	touched := byte(0)
+	orOfBytesRead := byte(0)
 	for off := 0; off < size; off += os.Getpagesize() {
-		touched |= r.Bytes()[off]
+		orOfBytesRead |= r.Bytes()[off]
 	}
 
-	if string(r.Bytes()[hugeBytes+5:][:4]) != "kept" || touched != 0 {
+	if string(r.Bytes()[hugeBytes+5:][:4]) != "kept" || orOfBytesRead != 0 {
 		t.Error("populating changed the contents")
 	}
 
 	for name, b := range map[string][]byte{"creator": m.Bytes(), "reader": r.Bytes()} {
 		if got := hugePageBytes(t, b); got != 20<<20 {
-			t.Errorf("%s: %d bytes in huge pages", name, got)
+			t.Errorf("%s: %d bytes in huge pages, want 20 MiB", name, got)
 		}
 	}
 
@@ -253,8 +253,8 @@ func TestPopulateFindsHugePages(t *testing.T) {
 		t.Errorf("attacks that succeeded on huge pages: %s", got)
 	}
 
-	small := newExtent(t, size)
-	if got := hugePageBytes(t, small.Bytes()); got != 0 {
+	unpopulated := newExtent(t, size)
+	if got := hugePageBytes(t, unpopulated.Bytes()); got != 0 {
 		t.Errorf("%d bytes in huge pages before anything was touched", got)
 	}
 }
@@ -306,7 +306,7 @@ func TestHugePages(t *testing.T) {
 	requireNoError(t, m.Populate(t.Context()))
 	copy(m.Bytes(), "precious")
 	if got := tryToModify(int(duplicate(t, m.FD()).Fd())); got != "nothing" {
-		t.Errorf("%s memory: %s", m.Backing(), got)
+		t.Errorf("attacks that succeeded on %s memory: %s", m.Backing(), got)
 	}
 
 	r, err := MapReadOnly(m.FD(), size)
@@ -323,7 +323,7 @@ func TestCloseTwice(t *testing.T) {
 	fd := m.FD()
 	requireNoError(t, m.Close())
 	if _, err := unix.FcntlInt(uintptr(fd), unix.F_GETFD, 0); !errors.Is(err, unix.EBADF) {
-		t.Errorf("descriptor %s after Close: %v", strconv.Itoa(fd), err)
+		t.Errorf("descriptor %d after Close: got %v, want EBADF", fd, err)
 	}
 	requireNoError(t, m.Close())
 }
@@ -340,15 +340,15 @@ func TestGenerations(t *testing.T) {
 	tableBytes := GenTableBytes(size)
 	const counterBytes = size / paging.UnitBytes * 8 // one uint64 per unit
 	if tableBytes%paging.UnitBytes != 0 || tableBytes < counterBytes || tableBytes >= counterBytes+paging.UnitBytes {
-		t.Fatalf("table of %d bytes for %d", tableBytes, size)
+		t.Fatalf("the table has %d bytes for an extent of %d, want 8 per unit, rounded up to a unit", tableBytes, size)
 	}
 
 	for _, off := range []uint64{uint64(tableBytes), uint64(tableBytes) + 4096, size - 4096} {
 		if got := reader.Load(off); got != 0 {
-			t.Errorf("a new slot has generation %d", got)
+			t.Errorf("a new slot has generation %d, want 0", got)
 		}
 		if got := writer.Increment(off); got != 1 || reader.Load(off) != 1 || reader.Load(off+100) != 1 {
-			t.Errorf("generation %d, the reader sees %d", got, reader.Load(off))
+			t.Errorf("Increment = %d and the reader sees %d, want 1 for both", got, reader.Load(off))
 		}
 	}
 
@@ -358,12 +358,12 @@ func TestGenerations(t *testing.T) {
 
 	for i := tableBytes; i < size; i++ {
 		if m.Bytes()[i] != 0 {
-			t.Fatalf("a slot was written at %d", i)
+			t.Fatalf("Increment wrote outside the table, at offset %d", i)
 		}
 	}
 }
 
-// A reader whose slot is reused during a copy must see a new generation afterwards.
+// A concurrent reader sees a slot's generation only increase, up to its final value.
 func TestGenerationsConcurrently(t *testing.T) {
 	const size, rounds = 1 << 20, 20000
 	m := newExtent(t, size)

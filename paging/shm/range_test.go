@@ -48,7 +48,7 @@ func TestRange(t *testing.T) {
 	for name, bad := range map[string]func() (*Memory, error){
 		"beyond the end":       func() (*Memory, error) { return r.MapReadOnly(13*paging.UnitBytes, extent.FD(), extent.Size()) },
 		"misaligned offset":    func() (*Memory, error) { return r.MapReadOnly(100, extent.FD(), extent.Size()) },
-		"writable pool":        func() (*Memory, error) { return r.MapReadWrite(0, extent.FD(), 5*paging.UnitBytes) },
+		"wrong size":           func() (*Memory, error) { return r.MapReadWrite(0, extent.FD(), 5*paging.UnitBytes) },
 		"staging as an extent": func() (*Memory, error) { return r.MapReadOnly(0, staging.FD(), staging.Size()) },
 	} {
 		if _, err := bad(); !errors.Is(err, paging.ErrInvalid) && !errors.Is(err, paging.ErrIncompatible) {
@@ -62,16 +62,12 @@ func TestRange(t *testing.T) {
 
 	again, err := r.MapReadOnly(8*paging.UnitBytes, extent.FD(), extent.Size())
 	if err != nil || !bytes.HasPrefix(again.Bytes(), []byte("in the pool")) {
-		t.Errorf("mapped again: %v", err)
+		t.Errorf("mapping the same offset again: got error %v, want the extent's contents", err)
 	}
-	if err := errors.Join(
-		again.Close(),
-		writable.Close(),
-		r.Close(),
-		r.Close(),
-		extent.Close(),
-		staging.Close(),
-	); err != nil {
+
+	// The range is closed twice, to check that Close is idempotent.
+	err = errors.Join(again.Close(), writable.Close(), r.Close(), r.Close(), extent.Close(), staging.Close())
+	if err != nil {
 		t.Error(err)
 	}
 }

@@ -15,8 +15,8 @@ const childEnv = "KVTIER_TEST_CHILD"
 func IsChild() bool { return os.Getenv(childEnv) != "" }
 
 // InChild reruns the calling top-level test in its own process, for tests that leak goroutines on
-// purpose. It returns true in the child, which should run the test body. In the parent it reports
-// the child's result and returns false.
+// purpose. It marks the parent test as parallel. It returns true in the child, which should run the
+// test body. In the parent it reports the child's result and returns false.
 func InChild(t *testing.T) bool {
 	t.Helper()
 	if IsChild() {
