@@ -108,7 +108,7 @@ func TestStatusWithoutDetail(t *testing.T) {
 	}
 
 	if !errors.Is(Err(status.Error(codes.DeadlineExceeded, "produced by gRPC")), context.DeadlineExceeded) {
-		t.Error("the deadline of the caller is not context.DeadlineExceeded")
+		t.Error("a DeadlineExceeded status does not match context.DeadlineExceeded")
 	}
 	if Err(nil) != nil || Status(nil) != nil || FromDetail(nil) != nil || WithRetry(nil, time.Second) != nil {
 		t.Error("nil became an error")

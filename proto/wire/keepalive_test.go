@@ -62,13 +62,13 @@ func checkIdleConnection(t *testing.T, streaming bool) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 
-	check := func(when string) {
+	mustCall := func(when string) {
 		if _, err := client.Check(ctx, &healthv1.HealthCheckRequest{}); err != nil {
 			t.Fatalf("%s: %v", when, err)
 		}
 	}
 
-	check("first call")
+	mustCall("first call")
 	ended := make(chan error, 1)
 	if streaming {
 		stream, err := client.Watch(ctx, &healthv1.HealthCheckRequest{})
@@ -92,7 +92,7 @@ func checkIdleConnection(t *testing.T, streaming bool) {
 	default:
 	}
 
-	check("after 15 minutes")
+	mustCall("after 15 minutes")
 	if n := listener.accepted.Load(); n != 1 {
 		t.Errorf("%d connections, want the first one only", n)
 	}

@@ -51,13 +51,13 @@ const (
 const AuthorizationKey = "authorization"
 
 // Keepalive settings. A client pings after KeepaliveTime of inactivity and disconnects
-// KeepaliveTimeout later. Servers accept pings as often as keepaliveMin, which leaves a margin for
+// KeepaliveTimeout later. Servers accept pings as often as minPingInterval, which leaves a margin for
 // jitter.
 const (
-	KeepaliveTime    = 30 * time.Second
-	KeepaliveTimeout = 10 * time.Second
-	keepaliveMin     = 10 * time.Second
-	maxIdle          = 30 * time.Minute
+	KeepaliveTime     = 30 * time.Second
+	KeepaliveTimeout  = 10 * time.Second
+	minPingInterval   = 10 * time.Second
+	maxConnectionIdle = 30 * time.Minute
 )
 
 // ClientKeepalive returns the keepalive parameters for clients.
@@ -71,11 +71,11 @@ func ServerKeepalive() keepalive.ServerParameters {
 	return keepalive.ServerParameters{
 		Time:              2 * KeepaliveTime,
 		Timeout:           2 * KeepaliveTimeout,
-		MaxConnectionIdle: maxIdle,
+		MaxConnectionIdle: maxConnectionIdle,
 	}
 }
 
 // ServerEnforcement returns the ping policy for servers.
 func ServerEnforcement() keepalive.EnforcementPolicy {
-	return keepalive.EnforcementPolicy{MinTime: keepaliveMin, PermitWithoutStream: true}
+	return keepalive.EnforcementPolicy{MinTime: minPingInterval, PermitWithoutStream: true}
 }

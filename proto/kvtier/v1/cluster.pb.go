@@ -423,7 +423,7 @@ type GetBlockHistoryResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One per requested block.
 	Blocks []*BlockHistory `protobuf:"bytes,1,rep,name=blocks,proto3" json:"blocks,omitempty"`
-	// Start of the history. Absent: it reaches back to the node's startup.
+	// When the node started, if the history reaches back that far. Absent: the history is incomplete.
 	Since         *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=since,proto3" json:"since,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

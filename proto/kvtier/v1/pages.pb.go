@@ -3079,8 +3079,8 @@ type CommitRequest struct {
 	Attachment []byte `protobuf:"bytes,1,opt,name=attachment,proto3" json:"attachment,omitempty"`
 	// Reservation token.
 	Reservation []byte `protobuf:"bytes,2,opt,name=reservation,proto3" json:"reservation,omitempty"`
-	// Rows of the grant to commit, as 32-bit little-endian numbers. Empty: all. Other rows stay open
-	// until the reservation ends.
+	// Rows of ReserveResponse.slots to commit, as 32-bit little-endian numbers. Empty: all. Other
+	// rows stay open until the reservation ends.
 	Rows []byte `protobuf:"bytes,3,opt,name=rows,proto3" json:"rows,omitempty"`
 	// Respond only once the pages are on disk.
 	Durable bool `protobuf:"varint,4,opt,name=durable,proto3" json:"durable,omitempty"`

@@ -676,7 +676,7 @@ func (x *PullBlocksResponse) GetReasons() []byte {
 	return nil
 }
 
-// BlockSettings is what clients have set on one block.
+// BlockSettings holds the retention and the pin that clients have set on one block.
 type BlockSettings struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Block hash, 32 bytes.
@@ -1544,7 +1544,7 @@ type EvacuateRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Plan ID, 16 bytes.
 	Plan []byte `protobuf:"bytes,1,opt,name=plan,proto3" json:"plan,omitempty"`
-	// Attempt number, from 1. A later attempt with the same options is left running.
+	// Attempt number, from 1. If a later attempt with the same options is running, it continues.
 	Attempt uint32 `protobuf:"varint,2,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	// Preferred distribution of the bytes.
 	Targets []*EvacuateTarget `protobuf:"bytes,3,rep,name=targets,proto3" json:"targets,omitempty"`

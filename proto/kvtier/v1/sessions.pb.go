@@ -98,7 +98,7 @@ type SessionInfo struct {
 	OwnerName string `protobuf:"bytes,6,opt,name=owner_name,json=ownerName,proto3" json:"owner_name,omitempty"`
 	// gRPC address of that node. Empty: none.
 	OwnerAddress string `protobuf:"bytes,7,opt,name=owner_address,json=ownerAddress,proto3" json:"owner_address,omitempty"`
-	// Epoch of the ownership, from 1.
+	// Ownership epoch, from 1. It increases with each new owner.
 	Epoch uint64 `protobuf:"varint,8,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	// State.
 	State SessionState `protobuf:"varint,9,opt,name=state,proto3,enum=kvtier.v1.SessionState" json:"state,omitempty"`
@@ -680,11 +680,11 @@ func (x *AppendSessionRequest) GetSource() []byte {
 // AppendSessionResponse is the response of AppendSession.
 type AppendSessionResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Blocks.
+	// Length of the session in blocks after the append.
 	Blocks uint64 `protobuf:"varint,1,opt,name=blocks,proto3" json:"blocks,omitempty"`
-	// Tokens.
+	// Length of the session in tokens after the append.
 	Tokens uint64 `protobuf:"varint,2,opt,name=tokens,proto3" json:"tokens,omitempty"`
-	// Epoch.
+	// Current ownership epoch.
 	Epoch         uint64 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1936,7 +1936,7 @@ type MigrationProgress struct {
 	Reason string `protobuf:"bytes,11,opt,name=reason,proto3" json:"reason,omitempty"`
 	// Node that owns the session now, 16 bytes.
 	Owner []byte `protobuf:"bytes,12,opt,name=owner,proto3" json:"owner,omitempty"`
-	// Epoch now.
+	// Current ownership epoch.
 	Epoch         uint64 `protobuf:"varint,13,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
