@@ -105,6 +105,7 @@ type replica struct {
 	server     *peer.Server
 	clients    *peer.Clients
 	dir        *directory.Directory
+	isOpen     atomic.Bool // dir is set, so RPC handlers may read it
 	claimer    *directory.Claimer
 	claimCount atomic.Int64 // claims that this node has made
 	// Histograms as of the last "memory" request.
@@ -208,7 +209,7 @@ func (r *replica) Forward(ctx context.Context, leader placement.NodeID, command 
 
 // Propose implements the PeerService.
 func (r *replica) Propose(ctx context.Context, req *kvtierv1.ProposeRequest) (*kvtierv1.ProposeResponse, error) {
-	if r.dir == nil {
+	if !r.isOpen.Load() {
 		return nil, paging.ErrUnavailable
 	}
 	res, err := r.dir.ProposeAsLeader(ctx, req.GetCommand())
@@ -229,7 +230,7 @@ func (r *replica) GetReplicaStatus(
 	ctx context.Context,
 	req *kvtierv1.GetReplicaStatusRequest,
 ) (*kvtierv1.GetReplicaStatusResponse, error) {
-	if r.dir == nil {
+	if !r.isOpen.Load() {
 		return nil, paging.ErrUnavailable
 	}
 	return r.dir.ReplicaStatus(ctx, req.GetConfirmQuorum()), nil
@@ -320,6 +321,7 @@ func (r *replica) open() (err error) {
 	if r.dir, err = directory.Open(cfg); err != nil {
 		return err
 	}
+	r.isOpen.Store(true)
 
 	id := replicaID(r.cfg.Node)
 	r.claimer, err = directory.NewClaimer(directory.ClaimerConfig{

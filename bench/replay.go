@@ -76,10 +76,10 @@ func Replay(ctx context.Context, cfg ReplayConfig) (_ *ReplayReport, err error) 
 	if r.best, err = cfg.Trace.ReplayUnlimited(r.requestCount(), cfg.BlockTokens); err != nil {
 		return nil, err
 	}
+	defer r.closeEngines()
 	if err := r.openEngines(ctx); err != nil {
 		return nil, err
 	}
-	defer r.closeEngines()
 
 	if err := r.runRequests(ctx); err != nil {
 		return nil, err

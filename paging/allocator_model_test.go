@@ -1,6 +1,7 @@
 package paging
 
 import (
+	"maps"
 	"math/rand/v2"
 	"slices"
 	"testing"
@@ -134,14 +135,8 @@ func (m *model) freeRandom() {
 func (m *model) reclaim(size uint64) {
 	// Allow about two thirds of the owners to be evicted.
 	movable := map[uint32]bool{}
-	for o := range m.byOwner {
-		movable[o] = true
-	}
-
-	for o := range m.byOwner {
-		if m.rng.IntN(3) == 0 {
-			movable[o] = false
-		}
+	for _, o := range slices.Sorted(maps.Keys(m.byOwner)) { // sorted, so that the seed reproduces the choice
+		movable[o] = m.rng.IntN(3) != 0
 	}
 
 	owners, ok := m.allocator.Reclaim(size, func(o uint32) bool { return movable[o] })

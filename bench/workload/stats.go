@@ -43,9 +43,7 @@ type Stats struct {
 func (s *Stats) recordRelErr(rel float64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if !(rel <= s.RelErr) { // negated so that NaN is also recorded
-		s.RelErr = rel
-	}
+	s.RelErr = max(s.RelErr, rel) // once NaN, it stays NaN
 }
 
 // RecordError saves an error message. Only the first few are kept.
