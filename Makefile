@@ -75,7 +75,7 @@ bench-vllm: build $(ENGINES)/ready ## Compare multi-turn chats on CPU vLLM with 
 bench-plots: $(PLOTS)/ready ## Redraw the plots and tables of docs/benchmarks.md from docs/benchmarks/*.json
 	$(PLOTS)/bin/python bench/scripts/publish.py
 
-gpu-check: build $(CUDA_STUB) ## Package bin/gpu-check; copy it to a GPU machine and start run.sh there
+gpu-check: build $(CUDA_STUB) ## Package bin/gpu-check; copy it to a GPU machine and execute its run.sh
 	rm -rf $(GPU_CHECK) && mkdir -p $(GPU_CHECK)/kernels
 	$(GO) build -ldflags '$(LDFLAGS)' -o $(GPU_CHECK)/check ./bench/gpucheck
 	$(GO) test -ldflags '-s -w' -c -o $(GPU_CHECK)/conformance.test ./gpu/cuda
@@ -132,7 +132,7 @@ test-race: $(CUDA_STUB) ## Run the Go unit tests with the race detector and inva
 
 test-e2e: test-e2e-go test-failpoints test-e2e-python test-wheel ## Run multi-process and full-length tests
 
-# -count=1 because the test cache does not notice a rebuilt daemon.
+# -count=1 is needed because the test cache does not notice a rebuilt daemon.
 test-e2e-go: build $(CUDA_STUB)
 	$(WITH_STUB) $(WITH_DAEMON) $(GO_TEST) -tags e2e -count=1 -timeout 30m $(TESTFLAGS) $(PKGS)
 
@@ -182,7 +182,8 @@ test-engine-%: build $(CUDA_STUB) $(ENGINES)/ready ## Test one engine group, suc
 
 test-engine-events: $(ENGINES)/llmd
 
-# The official wheel has no CPU kernels. These variables make it use host tensors and interpret Triton.
+# vLLM's official wheel has no CPU kernels. These variables make it use host tensors and run Triton
+# kernels in the interpreter.
 LATEST_PYTEST := VLLM_TARGET_DEVICE=cpu CUDA_VISIBLE_DEVICES= TRITON_INTERPRET=1 $(WITH_STUB) $(WITH_DAEMON) \
 	PYTHONDONTWRITEBYTECODE= $(LATEST)/bin/python -m pytest -rs --durations=3 $(PYTESTFLAGS)
 
@@ -190,7 +191,7 @@ test-engine-latest: build $(CUDA_STUB) $(LATEST)/ready ## Test the vLLM adapters
 	$(LATEST_PYTEST) $(addprefix client/python/tests/,$(tests-scheduling) engine_vllm_tier.py)
 	$(LATEST_PYTEST) client/python/tests/engine_vllm_triton.py
 
-# Needs root for crun, and micromamba for the Kubernetes programs. It builds for two architectures.
+# Needs root for crun, and micromamba for the Kubernetes programs. It builds for amd64 and arm64.
 test-deploy: build dist $(K8S)/ready ## Test the image, the Helm chart and the packages
 	{ command -v buildah && command -v crun; } >/dev/null || { apt-get update -qq && apt-get install -y -qq buildah crun; }
 	PATH="$$PATH:$(CURDIR)/$(K8S)/bin" $(WITH_DAEMON) $(GO_TEST) -tags deploy -count=1 -timeout 30m $(TESTFLAGS) ./deploy
@@ -364,7 +365,7 @@ $(PEERS)/ready: bench/scripts/requirements-peers.txt client/python/pyproject.tom
 	$(PEERS)/bin/uv pip install -q --python $(PEERS)/bin/python -r $< -e client/python
 	touch $@
 
-# The package's vllm extra allows the newest supported release.
+# Installs the newest vLLM release that the kvtier package's vllm extra allows.
 $(LATEST)/ready: client/python/pyproject.toml
 	$(PYTHON) -m venv $(LATEST)
 	$(LATEST)/$(PIP_INSTALL) uv

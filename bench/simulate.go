@@ -67,11 +67,11 @@ const (
 
 // leastLoaded picks a holder with the production replica selection logic.
 func leastLoaded(holders []int, load []int64) int {
-	copies := make([]placement.Copy, len(holders))
+	sources := make([]placement.Source, len(holders))
 	for i, node := range holders {
-		copies[i] = placement.Copy{RoundTrip: simulatedDistance, QueuedBytes: load[node] * simulatedBlockBytes}
+		sources[i] = placement.Source{RoundTrip: simulatedDistance, QueuedBytes: load[node] * simulatedBlockBytes}
 	}
-	best, _ := placement.ChooseCopy(copies, simulatedBlockBytes)
+	best, _ := placement.ChooseSource(sources, simulatedBlockBytes)
 	return holders[best]
 }
 

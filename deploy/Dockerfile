@@ -14,7 +14,7 @@ COPY --from=build /rootfs/system/ /
 COPY --from=build --chown=65532:65532 /rootfs/writable/ /
 USER 65532:65532
 ENV PATH=/usr/bin KVTIER_DIR=/var/lib/kvtier KVTIER_SOCKET=/run/kvtier/kvtier.sock
-# gRPC, peers, gossip, and metrics with health checks.
+# 7440: gRPC API. 7441: peer traffic. 7442: gossip. 7446: metrics and health checks.
 EXPOSE 7440 7441 7442 7442/udp 7446
 ENTRYPOINT ["/usr/bin/kvtier"]
 CMD ["serve"]

@@ -15,7 +15,12 @@ import (
 //	layout              name, then every | last=N, per-page=N, ranks=N+N
 //	usable [ranks=N+N]  name, then one character per block: x present, . missing
 //
-// The output marks each page as needed (x), not needed (.) or nonexistent (space).
+// A part is needed at every block, or only at the last N blocks of the prefix. per-page is the
+// number of blocks that one page covers, and ranks lists the ranks that read the part.
+//
+// "layout" prints the granularity: every usable prefix is a multiple of that many blocks. "usable"
+// prints the length of the prefix, and marks each of its pages as needed (x), not needed (.) or
+// nonexistent (space).
 func TestUsablePrefix(t *testing.T) {
 	datadriven.Walk(t, "testdata/prefix", func(t *testing.T, path string) {
 		var l *Layout
@@ -23,8 +28,7 @@ func TestUsablePrefix(t *testing.T) {
 			switch d.Cmd {
 			case "layout":
 				l = parseLayout(d)
-				return fmt.Sprintf("%d parts, prefixes of whole %d blocks\n",
-					len(l.Parts), l.prefixGranularity(l.AllParts()))
+				return fmt.Sprintf("parts=%d granularity=%d\n", len(l.Parts), l.prefixGranularity(l.AllParts()))
 			case "usable":
 				return runUsableCommand(t, d, l)
 			}
@@ -106,7 +110,7 @@ func runUsableCommand(t *testing.T, d *datadriven.TestData, l *Layout) string {
 	})
 
 	var b strings.Builder
-	fmt.Fprintf(&b, "%d of %d blocks, looked at %d\n", got, n, blocksExamined)
+	fmt.Fprintf(&b, "%d of %d blocks usable, examined %d\n", got, n, blocksExamined)
 	for i := range l.Parts {
 		if !parts.Has(i) {
 			continue

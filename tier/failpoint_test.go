@@ -13,7 +13,7 @@ import (
 // This is a negative control: it injects a bug to show that the other tests would catch it. The
 // failpoint makes Fetch release its pins early, so later writes reuse the slots. Comparing the
 // fetched bytes must reveal that.
-func TestFailpointReusedSlots(t *testing.T) {
+func TestFailpointReuseLeasedSlot(t *testing.T) {
 	failpoint.Set("reuse-leased-slot")
 	defer failpoint.Set()
 
@@ -23,8 +23,8 @@ func TestFailpointReusedSlots(t *testing.T) {
 		pinned := cache.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
 
 		// Write more than RAM holds.
-		for c := 2; c < 6; c++ {
-			cache.putPrefix(promptHashes(c, 40))
+		for prompt := 2; prompt < 6; prompt++ {
+			cache.putPrefix(promptHashes(prompt, 40))
 		}
 
 		changedPages := 0

@@ -42,19 +42,19 @@ func runWithFailpoint(t *testing.T, failpoints, args string, report any) int {
 }
 
 // Each injected bug must show up in the report and the exit code.
-func TestFailpointIsDetected(t *testing.T) {
+func TestFailpointsAreDetected(t *testing.T) {
 	wrongPages := func(r *bench.ReplayReport) int64 { return r.WrongPages }
 	for _, c := range []struct {
 		name, failpoints, args string
 		countErrors            func(r *bench.ReplayReport) int64 // the errors that the bug should cause
 	}{
-		{"skip-verify", "skip-verify", smallReplayArgs + " --kill-at 0.5 --durable-every 1 --damage 400", wrongPages},
-		{"neighbour-page", "neighbour-page", smallReplayArgs, wrongPages},
-		{"neighbour-page in the demo", "neighbour-page", "demo -o json", wrongPages},
+		{"skip-disk-checksum", "skip-disk-checksum", smallReplayArgs + " --kill-at 0.5 --durable-every 1 --damage 400", wrongPages},
+		{"read-adjacent-slot", "read-adjacent-slot", smallReplayArgs, wrongPages},
+		{"read-adjacent-slot in the demo", "read-adjacent-slot", "demo -o json", wrongPages},
 		{"wrong-block-table", "wrong-block-table", "demo -o json",
 			func(r *bench.ReplayReport) int64 { return r.WrongDecodes }},
 		{"skip-device-copy", "skip-device-copy", "demo -o json", wrongPages},
-		{"neighbour-page in the cluster demo", "neighbour-page", "demo --nodes 3 -o json", wrongPages},
+		{"read-adjacent-slot in the cluster demo", "read-adjacent-slot", "demo --nodes 3 -o json", wrongPages},
 		{"reuse-leased-slot", "reuse-leased-slot",
 			"bench replay -o json --block-bytes 4KiB --ram 2MiB --nvme 64MiB --clients 4",
 			func(r *bench.ReplayReport) int64 { return r.WrongPages + r.LeaseViolations }},
@@ -72,13 +72,13 @@ func TestFailpointIsDetected(t *testing.T) {
 	}
 }
 
-// The failpoint publishes a page's index record before its data is written. That only causes damage
+// The failpoint commits a page's index record before its data is written. That only causes damage
 // if a kill lands between the two, so run several rounds.
-func TestFailpointPublishFirst(t *testing.T) {
+func TestFailpointCommitBeforeWrite(t *testing.T) {
 	const crashArgs = "bench crash -o json --seed 1 --rounds "
 	countErrors := func(r *bench.CrashReport) int64 { return r.CorruptPages + r.WrongPages + r.LostDurableBlocks }
 	var r, control bench.CrashReport
-	code := runWithFailpoint(t, "publish-first", crashArgs+"10", &r)
+	code := runWithFailpoint(t, "commit-before-write", crashArgs+"10", &r)
 	if countErrors(&r) == 0 || code != 1 {
 		t.Errorf("%d errors, exit %d; want errors and exit 1\n%+v", countErrors(&r), code, r)
 	}
@@ -110,9 +110,9 @@ func TestFailpointDropClaimReleases(t *testing.T) {
 }
 
 // Skipping the target's check for missing blocks leaves blocks behind, which the demo must report.
-func TestFailpointSkipTargetCheck(t *testing.T) {
+func TestFailpointSkipMissingBlockQuery(t *testing.T) {
 	var r demo.ClusterReport
-	code := runWithFailpoint(t, "skip-target-check", "demo --nodes 3 -o json", &r)
+	code := runWithFailpoint(t, "skip-missing-block-query", "demo --nodes 3 -o json", &r)
 	if code != 1 || r.Session == nil || r.Session.RecomputedBlocks == 0 {
 		t.Errorf("exit %d with session %+v, want exit 1 and recomputed blocks", code, r.Session)
 	}

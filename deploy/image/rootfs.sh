@@ -1,8 +1,8 @@
 #!/bin/sh
 # Usage: rootfs.sh BINARY DIR
 #
-# Assembles the image's files from this machine. DIR/system belongs to root, and DIR/writable to the
-# user that runs the node.
+# Assembles the container image's root file system from BINARY and this machine's libraries. In the
+# image, root owns the files in DIR/system, and the node's user owns those in DIR/writable.
 set -eu
 binary=$1
 system=$2/system
@@ -10,7 +10,7 @@ writable=$2/writable
 
 install -D "$binary" "$system/usr/bin/kvtier"
 
-# The binary loads the CUDA driver at run time. Both need parts of the C library, and nothing else.
+# The binary loads the CUDA driver at run time. The binary and the driver need only glibc.
 libraries=$(ldd "$binary" | grep -o '/[^ ]*')
 libdir=$(dirname "$(echo "$libraries" | grep '/libc\.so')")
 for file in $libraries "$libdir/libm.so.6" "$libdir/librt.so.1"; do

@@ -103,7 +103,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: kvtier, instance: a, disk: /d}
             exp_annotations:
-              summary: "Disk /d of a stores no pages."
+              summary: "Disk /d of a cannot store pages."
               runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierdiskfailed
 
   - interval: 1m
@@ -149,7 +149,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: kvtier, tenant: t, model: m, cause: never_stores}
             exp_annotations:
-              summary: "Model m of t gets no benefit: never_stores."
+              summary: "Model m of tenant t gets no benefit from the cache: never_stores."
               runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierenginemisconfigured
 
   - interval: 1m
@@ -167,7 +167,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: kvtier, instance: a}
             exp_annotations:
-              summary: "Over 10% of the tokens on a miss although they are stored."
+              summary: "Over 10% of the tokens requested from a are stored but could not be served."
               runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierstoredblocksmiss
 
   - interval: 1m
@@ -181,7 +181,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: kvtier, tenant: t, reason: over_quota}
             exp_annotations:
-              summary: "Writes of t are refused: over_quota."
+              summary: "Writes by tenant t are being refused: over_quota."
               runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierwritesrefused
 
   - interval: 1m
@@ -199,7 +199,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: kvtier, instance: a}
             exp_annotations:
-              summary: "Over 5% of the calls to a fail."
+              summary: "Over 5% of the calls to a are failing."
               runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiercallsfailing
 
   - interval: 1m
@@ -215,7 +215,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: kvtier, instance: a, kind: drain}
             exp_annotations:
-              summary: "A drain in kvtier makes no progress."
+              summary: "A drain in kvtier has stalled."
               runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierplanstalled
 
   - interval: 1m

@@ -213,7 +213,7 @@ func TestConfigErrors(t *testing.T) {
 func TestForeignEnvironmentIsIgnored(t *testing.T) {
 	_, err := Loader{Env: []string{
 		"KVTIER_PORT=tcp://10.0.0.1:7440", "KVTIER_SERVICE_HOST=10.0.0.1", "KVTIER_SERVICE_PORT_GRPC=7440",
-		"KVTIER_PORT_7440_TCP_ADDR=10.0.0.1", "KVTIER_FAILPOINTS=skip-verify", "KVTIER_TOKEN=x",
+		"KVTIER_PORT_7440_TCP_ADDR=10.0.0.1", "KVTIER_FAILPOINTS=skip-disk-checksum", "KVTIER_TOKEN=x",
 	}}.Load()
 	if err != nil {
 		t.Error(err)

@@ -11,8 +11,8 @@ import (
 
 // This is the negative control for TestLinearizable. Each failpoint injects a bug, which must make
 // a recorded history of claim writes and reads non-linearizable.
-func TestFailpointIsFound(t *testing.T) {
-	for _, name := range []string{"drop-claim-releases", "apply-older-sequences", "read-cut-off"} {
+func TestFailpointsAreDetected(t *testing.T) {
+	for _, name := range []string{"drop-claim-releases", "apply-stale-updates", "stale-leader-read"} {
 		t.Run(name, func(t *testing.T) {
 			failpoint.Set(name)
 			t.Cleanup(func() { failpoint.Set() })

@@ -26,21 +26,37 @@ func parseNode(t *testing.T, s string) placement.NodeID {
 	return id
 }
 
-var phases = map[string]Phase{"gone": Gone, "active": Active, "moving": Migrating, "frozen": Frozen}
+var phasesByName = map[string]Phase{"closed": Gone, "active": Active, "migrating": Migrating, "frozen": Frozen}
 
-// TestMachine replays the scripts in testdata. The machine runs on node A and moves a session of
-// epoch 7 to node B. Each line is one event:
+var failuresByName = map[string]Failure{
+	"unreachable":  Unreachable,
+	"unreadable":   Unreadable,
+	"no-space":     NoSpace,
+	"incompatible": Incompatible,
+	"no-tier":      NoTier,
+}
+
+// TestMachine replays the scripts in testdata. The machine runs on node A and migrates a session of
+// epoch 7 to node B. Each input line is one event:
 //
-//	start [minutes=N]                              start a migration
-//	resume PHASE                                   resume a migration after a restart
-//	record PHASE [owner=c] [epoch=8] [move=2]      the directory's record changed
-//	missing BLOCKS BYTES [unavailable=N] [number=N]      the target reported its missing blocks
-//	copied BYTES                                   a copy finished
-//	failed FAILURE [BYTES]                         unreachable, unreadable, noroom, incompatible or notier
-//	refused|unknown prepare|freeze|commit|abort     a proposal was refused, or its outcome is unknown
-//	unfit                                          the target can no longer take the session
-//	cancel                                         an operator cancelled the migration
-//	+250ms [BYTES]                                 time passed, with BYTES of the copy delivered
+//	start [timeout-minutes=N]                       start a migration
+//	resume PHASE                                    resume a migration after a restart
+//	record PHASE [owner=c] [epoch=8] [migration=2]  the directory reported the session's record
+//	missing BLOCKS BYTES [unavailable=N] [pages=N]  a query found blocks missing on the target
+//	copied BYTES                                    a copy finished
+//	failed FAILURE [BYTES]                          a query or copy failed after transferring BYTES
+//	refused PROPOSAL                                the directory rejected a proposal
+//	outcome-unknown PROPOSAL                        a proposal may or may not have been applied
+//	target-ineligible                               the target can no longer take the session
+//	cancel                                          an operator cancelled the migration
+//	+250ms [BYTES]                                  time passed; the copy has transferred BYTES so far
+//
+// PHASE is a key of phasesByName, FAILURE is a key of failuresByName, and PROPOSAL is prepare,
+// freeze, commit or abort. Queries and copies are numbered in the order they start. A result belongs
+// to the latest one, unless work-number=N says otherwise.
+//
+// The output repeats each event, followed by the machine's actions, indented. Its last line starts
+// with "=" and shows the final progress.
 func TestMachine(t *testing.T) {
 	datadriven.Walk(t, "testdata", func(t *testing.T, path string) {
 		now := start
@@ -90,13 +106,13 @@ func runScriptLine(t *testing.T, m *Machine, now *time.Time, fields []string) (a
 	record := Record{Owner: nodeA, Epoch: 7, MigrationID: placement.MigrationID{1}, Target: nodeB}
 
 	// Options of the form key=value override the defaults. The other words are arguments.
-	var words []string
+	var args []string
 	var limits Limits
 	for _, field := range fields[1:] {
 		var n int
 		switch k, v, named := strings.Cut(field, "="); {
 		case !named:
-			words = append(words, field)
+			args = append(args, field)
 			continue
 		case k == "owner":
 			record.Owner = parseNode(t, v)
@@ -108,23 +124,24 @@ func runScriptLine(t *testing.T, m *Machine, now *time.Time, fields []string) (a
 			switch k {
 			case "epoch":
 				record.Epoch = placement.Epoch(n)
-			case "move":
+			case "migration":
 				record.MigrationID[0] = byte(n)
-			case "number":
+			case "work-number":
 				event.Number = n
 			case "pages":
 				event.Pages = n
 			case "unavailable":
 				event.UnavailableBlocks = n
-			case "minutes":
+			case "timeout-minutes":
 				limits.Timeout = time.Duration(n) * time.Minute
 			}
 		}
 	}
 
+	// intArgument returns argument i as a number, or 0 if it was omitted.
 	intArgument := func(i int) (n int64) {
-		if i < len(words) {
-			_, _ = fmt.Sscan(words[i], &n)
+		if i < len(args) {
+			_, _ = fmt.Sscan(args[i], &n)
 		}
 		return n
 	}
@@ -134,7 +151,7 @@ func runScriptLine(t *testing.T, m *Machine, now *time.Time, fields []string) (a
 		*m, actions = Start(record.MigrationID, record, nodeB, limits, *now)
 		return actions
 	case "resume":
-		record.Phase = phases[words[0]]
+		record.Phase = phasesByName[args[0]]
 		next, actions, ok := Resume(record, nodeA, Limits{}, *now)
 		if !ok {
 			return []Action{{Text: "nothing to resume"}}
@@ -144,7 +161,7 @@ func runScriptLine(t *testing.T, m *Machine, now *time.Time, fields []string) (a
 	case "record":
 		event.Kind = Recorded
 		event.Record = record
-		event.Record.Phase = phases[words[0]]
+		event.Record.Phase = phasesByName[args[0]]
 	case "missing":
 		event.Kind = QueryResult
 		event.Blocks = int(intArgument(0))
@@ -155,19 +172,16 @@ func runScriptLine(t *testing.T, m *Machine, now *time.Time, fields []string) (a
 	case "failed":
 		event.Kind = Failed
 		event.Bytes = intArgument(1)
-		event.Failure = map[string]Failure{
-			"unreachable": Unreachable, "unreadable": Unreadable, "noroom": NoSpace,
-			"incompatible": Incompatible, "notier": NoTier,
-		}[words[0]]
-	case "refused", "unknown":
-		event.Kind = map[string]EventKind{"refused": Refused, "unknown": OutcomeUnknown}[fields[0]]
+		event.Failure = failuresByName[args[0]]
+	case "refused", "outcome-unknown":
+		event.Kind = map[string]EventKind{"refused": Refused, "outcome-unknown": OutcomeUnknown}[fields[0]]
 		for k, name := range actionNames {
-			if name == words[0] {
+			if name == args[0] {
 				event.Proposal = ActionKind(k)
 			}
 		}
 		event.Text = "precondition failed"
-	case "unfit":
+	case "target-ineligible":
 		event.Kind = TargetIneligible
 		event.Text = "is down"
 	case "cancel":
@@ -224,6 +238,8 @@ func TestAdvise(t *testing.T) {
 		rates         Rates
 		want          Advice
 	}{
+		// Rates are prefill tokens per second, then copied bytes per second. Advice is the copy
+		// time, the recompute time, and whether to recompute.
 		{0, 0, Rates{1000, 1e9}, Advice{}},
 		{2e9, 10_000, Rates{1000, 1e9}, Advice{2 * time.Second, 10 * time.Second, false}},
 		{2e9, 1_000, Rates{1000, 1e9}, Advice{2 * time.Second, time.Second, true}},
@@ -233,7 +249,7 @@ func TestAdvise(t *testing.T) {
 		{1e18, 1, Rates{1, 1e-9}, Advice{365 * 24 * time.Hour, time.Second, true}},
 	} {
 		if got := Advise(c.bytes, c.tokens, c.rates); got != c.want {
-			t.Errorf("%d bytes, %d tokens, %+v: %+v, want %+v", c.bytes, c.tokens, c.rates, got, c.want)
+			t.Errorf("%d bytes, %d tokens, %+v: got %+v, want %+v", c.bytes, c.tokens, c.rates, got, c.want)
 		}
 	}
 }

@@ -10,16 +10,24 @@ import (
 	"github.com/cockroachdb/datadriven"
 )
 
-// TestNodes runs scripts with one node per line, such as "3 down 61s claims 5". Optional flags are
-// "seen" (the default), "gone 12s", "left", "unseen" (unknown to gossip), "drained" and "responsive"
-// (reachable by Raft). Node 1 is the leader, and the argument "watched" is its uptime, by default
-// an hour. Each script prints the actions that NextNodeActions returns.
+// TestNodes runs the scripts in testdata/nodes, and prints the actions that NextNodeActions returns.
+// Node 1 is the leader. It has been running for an hour, unless leader-uptime says otherwise.
+//
+// Each input line gives a node's ID, its recorded status and the age of that status, such as
+// "3 down 61s". Gossip reports the node as alive by default. These flags may follow:
+//
+//	claims N           the directory lists N blocks on the node
+//	drained            the node has been drained
+//	responsive         the node responds to Raft
+//	absent DURATION    gossip has not seen the node for this long
+//	left               the node has announced its departure
+//	unknown-to-gossip  gossip has never seen the node
 func TestNodes(t *testing.T) {
 	timeouts := NodeTimeouts{DownAfter: 5 * time.Second, GracePeriod: time.Minute, ForgetAfter: 24 * time.Hour}
 	statuses := map[string]NodeStatus{"up": Up, "down": Down, "draining": Draining, "left": Departed}
 	datadriven.RunTest(t, "testdata/nodes", func(t *testing.T, d *datadriven.TestData) string {
-		watched := "1h"
-		d.MaybeScanArgs(t, "watched", &watched)
+		leaderUptime := "1h"
+		d.MaybeScanArgs(t, "leader-uptime", &leaderUptime)
 		parseDuration := func(s string) time.Duration {
 			v, err := time.ParseDuration(s)
 			if err != nil {
@@ -57,14 +65,14 @@ func TestNodes(t *testing.T) {
 					if record.Claims, err = strconv.ParseInt(fields[i], 10, 64); err != nil {
 						d.Fatalf(t, "%v", err)
 					}
-				case "gone":
+				case "absent":
 					i++
 					member.Seen = false
 					member.AbsentFor = parseDuration(fields[i])
 				case "left":
 					member.Seen = false
 					member.Left = true
-				case "unseen":
+				case "unknown-to-gossip":
 					inGossip = false
 				}
 			}
@@ -76,12 +84,12 @@ func TestNodes(t *testing.T) {
 		}
 
 		var out strings.Builder
-		for _, x := range NextNodeActions(records, members, NodeID{1}, parseDuration(watched), timeouts) {
-			fmt.Fprintf(&out, "%d: %v\n", x.Node.ID[0], x.Kind)
+		for _, action := range NextNodeActions(records, members, NodeID{1}, parseDuration(leaderUptime), timeouts) {
+			fmt.Fprintf(&out, "%d: %v\n", action.Node.ID[0], action.Kind)
 		}
 
 		if out.Len() == 0 {
-			return "nothing\n"
+			return "no actions\n"
 		}
 		return out.String()
 	})
@@ -94,7 +102,7 @@ func TestStoppedDrainedNodesAreRemembered(t *testing.T) {
 	var records []NodeRecord
 	for i := range maxStoppedCordoned + 1 {
 		if actions := NextNodeActions(records, nil, NodeID{}, time.Hour, timeouts); len(actions) > 0 {
-			t.Fatalf("with %d drained nodes: %v", i, actions)
+			t.Fatalf("with %d drained nodes: got %v, want no actions", i, actions)
 		}
 		records = append(records, NodeRecord{
 			ID: NodeID{1, byte(i), byte(i >> 8)}, Status: Departed, StatusAge: time.Duration(i+1) * time.Hour,

@@ -141,7 +141,7 @@ func TestRandomRebalance(t *testing.T) {
 		}
 		if followUp, _ := PlanRebalance(after, options); !followUp.Empty() {
 			t.Fatalf("seed %d: a plan of %d moves is followed by one of %d: %s",
-				seed, len(plan.Migrations), len(followUp.Migrations), planText(followUp))
+				seed, len(plan.Migrations), len(followUp.Migrations), formatPlan(followUp))
 		}
 
 		if !plan.Empty() {
@@ -224,7 +224,7 @@ func TestRandomDrain(t *testing.T) {
 		after := applyPlan(usage, plan)
 		checkDrained(t, usage, after, drained, plan)
 		if followUp, _ := PlanDrain(after, nodes, options); !followUp.Empty() {
-			t.Fatalf("seed %d: the follow-up plan is not empty: %s", seed, planText(followUp))
+			t.Fatalf("seed %d: the follow-up plan is not empty: %s", seed, formatPlan(followUp))
 		}
 
 		placed += len(plan.Migrations)

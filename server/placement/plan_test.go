@@ -12,11 +12,14 @@ import (
 )
 
 // TestPlans runs the scripts in testdata/plans. The "usage" command describes a cluster with lines
-// like these, in which sizes are given as HBM/RAM/NVMe:
+// like these, in which sizes are bytes of HBM/RAM/NVMe:
 //
-//	node 1 budget=0/100/1000 used=0/50/0 evictable=0/10/0 [draining|down] speed=N hits=N hot=N cold=N
-//	run 1:0/10/0 2:0/10/0
-//	session s at=1 bytes=0/10/0 runs=0,1 idle=5m prio=50 hits=N
+//	node 1 budget=0/100/1000 used=0/50/0 evictable=0/10/0 [draining|down]
+//	shared-run 1:0/10/0 2:0/10/0
+//	session s owner=1 bytes=0/10/0 shared-runs=0,1 idle=5m priority=50
+//
+// A shared run is part of a prefix that several sessions share. Its line lists NODE:SIZE for each
+// node that holds it, and sessions refer to it by index. See parseUsage for the other attributes.
 //
 // The commands "drain nodes=1" and "rebalance" print a plan. See parseOptions for their
 // arguments. With "apply", later commands see the cluster after the plan.
@@ -46,17 +49,17 @@ func TestPlans(t *testing.T) {
 			case "rebalance":
 				p, err = PlanRebalance(u, o)
 			default:
-				d.Fatalf(t, "no such command")
+				d.Fatalf(t, "unknown command")
 			}
 			if err != nil {
-				return fmt.Sprintf("%v (no target: %v)\n", err, errors.Is(err, ErrNoTarget))
+				return fmt.Sprintf("%v (ErrNoTarget: %v)\n", err, errors.Is(err, ErrNoTarget))
 			}
 
 			checkPlan(t, u, p, o)
 			if d.HasArg("apply") {
 				u = applyPlan(u, p)
 			}
-			return planText(p)
+			return formatPlan(p)
 		})
 	})
 }
@@ -80,22 +83,22 @@ func parseTiers(t *testing.T, s string) (b TierBytes) {
 
 // parseOptions converts a command's arguments to planner options.
 func parseOptions(t *testing.T, d *datadriven.TestData) (o Options) {
-	o.MaxUtilization = 1 // so that numbers are round
+	o.MaxUtilization = 1 // use whole budgets, so that the expected sizes are round numbers
 	for _, a := range d.CmdArgs {
 		switch a.Key {
 		case "slack":
 			o.Slack, _ = strconv.ParseFloat(a.Vals[0], 64)
-		case "fill":
+		case "max-utilization":
 			o.MaxUtilization, _ = strconv.ParseFloat(a.Vals[0], 64)
-		case "moves":
+		case "max-migrations":
 			o.MaxMigrations = int(atoi(t, a.Vals[0]))
-		case "bytes":
+		case "max-bytes":
 			o.MaxBytes = atoi(t, a.Vals[0])
-		case "speed":
+		case "bytes-per-sec":
 			o.BytesPerSecond = atoi(t, a.Vals[0])
 		case "drop-cold":
 			o.DropCold = true
-		case "weights":
+		case "weights": // bytes/hot sessions/hit traffic
 			w := parseTiers(t, a.Vals[0])
 			o.Weights = Weights{float64(w[0]), float64(w[1]), float64(w[2])}
 		}
@@ -124,20 +127,20 @@ func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
 					n.Status = Draining
 				case "down":
 					n.Status = Down
-				case "speed":
+				case "bytes-per-sec":
 					n.BytesPerSecond = atoi(t, value)
-				case "hits":
+				case "hit-bytes-per-sec":
 					n.HitBytesPerSecond = atoi(t, value)
-				case "hot":
+				case "unreplicated-hot":
 					n.UnreplicatedHotBytes = atoi(t, value)
-				case "cold":
+				case "unreplicated-cold":
 					n.UnreplicatedColdBytes = atoi(t, value)
 				default:
 					t.Fatalf("unknown node attribute %q", word)
 				}
 			}
 			u.Nodes = append(u.Nodes, n)
-		case "run":
+		case "shared-run":
 			var r SharedRun
 			for _, word := range fields[1:] {
 				node, bytes, _ := strings.Cut(word, ":")
@@ -151,19 +154,19 @@ func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
 			for _, word := range fields[2:] {
 				key, value, _ := strings.Cut(word, "=")
 				switch key {
-				case "at":
+				case "owner":
 					s.Owner = NodeID{byte(atoi(t, value))}
 				case "bytes":
 					s.Bytes = parseTiers(t, value)
-				case "runs":
+				case "shared-runs":
 					for _, r := range strings.Split(value, ",") {
 						s.Shared = append(s.Shared, int32(atoi(t, r)))
 					}
 				case "idle":
 					s.Idle, _ = time.ParseDuration(value)
-				case "prio":
+				case "priority":
 					s.Priority = int(atoi(t, value))
-				case "hits":
+				case "hit-bytes-per-sec":
 					s.HitBytesPerSecond = atoi(t, value)
 				default:
 					t.Fatalf("unknown session attribute %q", word)
@@ -177,17 +180,21 @@ func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
 	return u
 }
 
-// planText formats a plan with one line per step.
-func planText(p *Plan) string {
+// formatPlan formats a plan with one line per step. Sizes in brackets are [HBM RAM NVMe].
+func formatPlan(p *Plan) string {
 	var b strings.Builder
 	for _, m := range p.Migrations {
-		fmt.Fprintf(&b, "move %s %d -> %d, %d bytes to %v: %s\n",
+		fmt.Fprintf(&b, "migrate %s %d -> %d, %d bytes to %v: %s\n",
 			m.Session, m.From[0], m.To[0], m.Bytes, m.Tiers, m.Reason)
 	}
 
 	for _, c := range p.Copies {
-		fmt.Fprintf(&b, "copy %d -> %d, hot %v, %d bytes to %v: %s\n",
-			c.From[0], c.To[0], c.Hot, c.Bytes, c.Tiers, c.Reason)
+		temperature := "cold"
+		if c.Hot {
+			temperature = "hot"
+		}
+		fmt.Fprintf(&b, "copy %d -> %d, %s, %d bytes to %v: %s\n",
+			c.From[0], c.To[0], temperature, c.Bytes, c.Tiers, c.Reason)
 	}
 
 	for _, x := range p.Drops {
@@ -195,7 +202,7 @@ func planText(p *Plan) string {
 	}
 
 	for _, x := range p.Unplaced {
-		fmt.Fprintf(&b, "stays at %d: %q, %d bytes: %s\n", x.Node[0], x.Session, x.Bytes, x.Reason)
+		fmt.Fprintf(&b, "unplaced at %d: %q, %d bytes: %s\n", x.Node[0], x.Session, x.Bytes, x.Reason)
 	}
 
 	if b.Len() == 0 {
@@ -205,7 +212,7 @@ func planText(p *Plan) string {
 		fmt.Fprintf(&b, "%d bytes in %v\n", p.Bytes, p.ExpectedDuration)
 	}
 	if p.Truncated {
-		b.WriteString("more in the next plan\n")
+		b.WriteString("truncated\n")
 	}
 	return b.String()
 }

@@ -11,10 +11,19 @@ import (
 	"github.com/cockroachdb/datadriven"
 )
 
-// TestVoters runs scripts with one node per line: "1 voter", "2 follower", or "3" for a member that
-// is not a replica. Optional flags are "seen" (the default), "gone 12s", "left", "silent 12s"
-// (only gossip reaches it), "unseen" (only Raft reaches it), "drained", "forgotten" (no node record)
-// and "superseded" (the node now runs another replica). Node 1 leads by default.
+// TestVoters runs the scripts in testdata/voters. It prints the changes that the leader makes to the
+// Raft configuration, and the final configuration. Node 1 is the leader, unless leader=N is given.
+//
+// Each input line is one node: "1 voter", "2 follower" (a replica without a vote), or "3" for a
+// gossip member that is not yet a replica. A node is healthy by default. These flags may follow:
+//
+//	down DURATION       neither Raft nor gossip has reached the node for this long
+//	lagging DURATION    the replica has been behind for this long, but gossip reports it as alive
+//	absent-from-gossip  only Raft reaches the node
+//	left                the node has announced its departure
+//	drained             the node is about to be stopped
+//	no-record           the directory has no record of the node
+//	superseded          the node lost this replica's state, and now runs a new replica
 func TestVoters(t *testing.T) {
 	datadriven.RunTest(t, "testdata/voters", func(t *testing.T, d *datadriven.TestData) string {
 		leader := 1
@@ -40,22 +49,22 @@ func TestVoters(t *testing.T) {
 					r.Instance = 1
 					r.Superseded = true
 					r.CaughtUp = false
-				case "forgotten":
+				case "no-record":
 					r.Unknown = true
 				case "left":
 					m.Left = true
 					m.Seen = false
-				case "unseen":
+				case "absent-from-gossip":
 					m.Seen = false
 					m.AbsentFor = time.Hour
-				case "gone", "silent":
+				case "down", "lagging":
 					since, err := time.ParseDuration(fields[i+2])
 					if err != nil {
 						d.Fatalf(t, "%q: %v", line, err)
 					}
 					r.CaughtUp = false
 					r.BehindFor = since
-					if word == "gone" {
+					if word == "down" {
 						m.Seen = false
 						m.AbsentFor = since
 					}
@@ -84,7 +93,8 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 		for i := range 1 + r.IntN(9) {
 			id := NodeID{byte(i + 1)}
 			m := Member{ID: id, Seen: true}
-			replica := Replica{ID: id, Voter: i == 0 || i < 5 && r.IntN(3) > 0, CaughtUp: true, Drained: r.IntN(3) == 0}
+			isVoter := i == 0 || (i < 5 && r.IntN(3) > 0)
+			replica := Replica{ID: id, Voter: isVoter, CaughtUp: true, Drained: r.IntN(3) == 0}
 			if i > 0 && r.IntN(4) == 0 {
 				m.Seen = r.IntN(2) == 0
 				if !m.Seen {
@@ -103,26 +113,26 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 
 		// countVoters returns the number of voters, of responsive voters, of responsive voters that
 		// are not drained, and of responsive replicas that are not drained.
-		countVoters := func() (voters, responsive, healthy, undrained int) {
+		countVoters := func() (voters, responsive, undrainedVoters, undrainedReplicas int) {
 			for _, replica := range replicas {
 				if replica.CaughtUp && !replica.Drained {
-					undrained++
+					undrainedReplicas++
 				}
 				if replica.Voter {
 					voters++
 					if replica.CaughtUp {
 						responsive++
 						if !replica.Drained {
-							healthy++
+							undrainedVoters++
 						}
 					}
 				}
 			}
-			return voters, responsive, healthy, undrained
+			return voters, responsive, undrainedVoters, undrainedReplicas
 		}
 
 		// Apply changes until none is left, checking each one.
-		before := describeReplicas(replicas)
+		initialConfig := describeReplicas(replicas)
 		votersBefore, responsiveBefore, _, _ := countVoters()
 		converged := false
 		for range 40 {
@@ -133,9 +143,9 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 			}
 
 			voters, responsive, _, _ := countVoters()
-			to := replicas[slices.IndexFunc(replicas, func(replica Replica) bool { return replica.ID == c.Node })]
-			if (c.Kind == Promote || c.Kind == TransferLeadership) && !to.CaughtUp {
-				t.Fatalf("%s %d, which is not following the leader: %s", c.Kind, c.Node[0], before)
+			target := replicas[slices.IndexFunc(replicas, func(replica Replica) bool { return replica.ID == c.Node })]
+			if (c.Kind == Promote || c.Kind == TransferLeadership) && !target.CaughtUp {
+				t.Fatalf("%s %d, which has not caught up: %s", c.Kind, c.Node[0], initialConfig)
 			}
 			if c.Kind == TransferLeadership {
 				self = c.Node
@@ -144,27 +154,30 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 			replicas = applyChange(replicas, c)
 			votersAfter, responsiveAfter, _, _ := countVoters()
 			if responsive > voters/2 && responsiveAfter <= votersAfter/2 {
-				t.Fatalf("%s %d loses the quorum: %s", c.Kind, c.Node[0], before)
+				t.Fatalf("%s %d loses the quorum: %s", c.Kind, c.Node[0], initialConfig)
 			}
 			isNonVotingLeader := func(replica Replica) bool { return replica.ID == self && !replica.Voter }
 			if slices.ContainsFunc(replicas, isNonVotingLeader) {
-				t.Fatalf("the leader has no vote: %s", before)
+				t.Fatalf("the leader has no vote: %s", initialConfig)
 			}
 		}
 
 		if !converged {
-			t.Fatalf("the changes do not terminate: %s", before)
+			t.Fatalf("the changes do not terminate: %s", initialConfig)
 		}
 
-		voters, responsive, healthy, undrained := countVoters()
+		voters, responsive, undrainedVoters, undrainedReplicas := countVoters()
 
-		// A replica that failed only recently will recover or be replaced.
+		// A replica that failed only recently will recover or be replaced, so a configuration with
+		// one is not final and is not checked.
 		failedRecently := func(replica Replica) bool { return replica.BehindFor == time.Second }
 		recentFailure := slices.ContainsFunc(replicas, failedRecently)
 		if !recentFailure && voters%2 == 0 && responsive > voters/2 {
-			t.Fatalf("%s becomes %s: an even number of voters", before, describeReplicas(replicas))
+			t.Fatalf("%s becomes %s: an even number of voters", initialConfig, describeReplicas(replicas))
 		}
-		if recentFailure || undrained == 0 || responsiveBefore <= votersBefore/2 {
+
+		// Drained nodes can be replaced only if the cluster had a quorum and an undrained replica.
+		if recentFailure || undrainedReplicas == 0 || responsiveBefore <= votersBefore/2 {
 			continue
 		}
 		if failedNodes > 0 {
@@ -172,10 +185,10 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 		}
 
 		// Neither the quorum nor the leadership may depend on a drained node any more.
-		if healthy <= voters/2 ||
-			slices.ContainsFunc(replicas, func(replica Replica) bool { return replica.ID == self && replica.Drained }) {
+		isDrainedLeader := func(replica Replica) bool { return replica.ID == self && replica.Drained }
+		if undrainedVoters <= voters/2 || slices.ContainsFunc(replicas, isDrainedLeader) {
 			t.Fatalf("%s, drained %v, becomes %s, led by %d: the drained nodes are still needed",
-				before, replicas, describeReplicas(replicas), self[0])
+				initialConfig, replicas, describeReplicas(replicas), self[0])
 		}
 	}
 
@@ -190,7 +203,7 @@ func runToCompletion(replicas []Replica, members []Member, self NodeID) string {
 	for range 40 {
 		c, ok := NextChange(replicas, members, self, 10*time.Second)
 		if !ok {
-			return out.String() + "settled: " + describeReplicas(replicas) + "\n"
+			return out.String() + "final: " + describeReplicas(replicas) + "\n"
 		}
 		fmt.Fprintf(&out, "%s %d: %s\n", c.Kind, c.Node[0], c.Reason)
 		if c.Kind == TransferLeadership {
@@ -198,7 +211,7 @@ func runToCompletion(replicas []Replica, members []Member, self NodeID) string {
 		}
 		replicas = applyChange(replicas, c)
 	}
-	return out.String() + "never settles\n"
+	return out.String() + "the changes do not terminate\n"
 }
 
 // applyChange returns the replicas after applying c.

@@ -16,7 +16,8 @@ func allNodesUp(placement.NodeID) (kvtierv1.NodeState, string, time.Duration) {
 	return nodeUp, "n", time.Hour
 }
 
-// A migration that finished before the leader's replica shows it is not a failure.
+// A node can report a migration as done while the leader's directory replica still shows the old
+// owner. decide must then wait for the replica to catch up, instead of failing the step.
 func TestDecideWithLaggingReplica(t *testing.T) {
 	from := placement.NodeID{1}
 	to := placement.NodeID{2}
@@ -24,7 +25,7 @@ func TestDecideWithLaggingReplica(t *testing.T) {
 		{Kind: migrationKind, Session: "t/s", Epoch: 3, From: from[:], To: to[:], State: stepRunning},
 	}}
 
-	current := ownership{from, 3}
+	current := ownership{owner: from, epoch: 3}
 	obs := &observation{
 		node:       allNodesUp,
 		session:    func(string) (ownership, bool) { return current, true },
@@ -32,12 +33,12 @@ func TestDecideWithLaggingReplica(t *testing.T) {
 	}
 
 	if d := decide(p, obs); len(d.results) != 0 || d.newState != 0 {
-		t.Errorf("before the replica shows the migration: got %+v, want no change", d)
+		t.Errorf("while the replica shows the old owner: got %+v, want no change", d)
 	}
 
-	current = ownership{to, 4}
+	current = ownership{owner: to, epoch: 4}
 	if d := decide(p, obs); len(d.results) != 1 || d.results[0].GetState() != stepDone {
-		t.Errorf("after the replica shows the migration: got %+v, want the step done", d)
+		t.Errorf("once the replica shows the new owner: got %+v, want the step done", d)
 	}
 }
 
@@ -60,7 +61,7 @@ func TestLastMigrationFails(t *testing.T) {
 	}
 	obs := &observation{
 		node:       allNodesUp,
-		session:    func(string) (ownership, bool) { return ownership{from, 3}, true },
+		session:    func(string) (ownership, bool) { return ownership{owner: from, epoch: 3}, true },
 		migrations: map[int]*kvtierv1.MigrationProgress{0: {Ended: true, Reason: "the disk is full"}},
 	}
 
@@ -78,7 +79,8 @@ func TestLastMigrationFails(t *testing.T) {
 	}
 }
 
-// A rebalance step whose target fails goes back to pending until the timeout.
+// If a migration fails because its target is down, the rebalance step returns to pending. It fails
+// only once the target has been down for nodeDownTimeout.
 func TestMigrationWhoseTargetIsDown(t *testing.T) {
 	from := placement.NodeID{1}
 	to := placement.NodeID{2}
@@ -95,24 +97,25 @@ func TestMigrationWhoseTargetIsDown(t *testing.T) {
 				}
 				return nodeUp, "n", downtime
 			},
-			session:    func(string) (ownership, bool) { return ownership{from, 3}, true },
+			session:    func(string) (ownership, bool) { return ownership{owner: from, epoch: 3}, true },
 			migrations: map[int]*kvtierv1.MigrationProgress{0: {Ended: true, Reason: "it is down"}},
 		})
 		if len(d.results) != 1 || d.results[0].GetState() != want {
-			t.Errorf("down for %v: %+v, want %v", downtime, d, want)
+			t.Errorf("target down for %v: got %+v, want step state %v", downtime, d, want)
 		}
 	}
 }
 
-// A drain waits for session backups to move, and explains why if they do not.
+// A drain waits until other nodes have taken over the session backups that the drained node keeps.
+// After handoverTimeout, it fails with a reason that says why they have not.
 func TestBackupsBlockDrain(t *testing.T) {
 	node := placement.NodeID{1}
 	p := &dirstate.Plan{Kind: drainKind, Node: node[:], State: planRunning}
 	for _, c := range []struct {
 		sessions   sessionCount
 		blockedFor time.Duration
-		state      kvtierv1.PlanState
-		reason     string
+		wantState kvtierv1.PlanState // 0 means that the drain keeps waiting
+		wantReason string
 	}{
 		{sessionCount{backups: 3}, 0, 0, ""},
 		{sessionCount{backups: 3, ownerDownBackups: 2}, handoverTimeout, planFailed, "no other node accepts"},
@@ -125,8 +128,8 @@ func TestBackupsBlockDrain(t *testing.T) {
 			blockedFor:       c.blockedFor,
 			evacuationStatus: &kvtierv1.EvacuateResponse{Ended: true},
 		})
-		if d.newState != c.state || !strings.Contains(d.reason, c.reason) || d.replan || d.evacuate {
-			t.Errorf("%+v after %v: got %+v, want state %v with %q", c.sessions, c.blockedFor, d, c.state, c.reason)
+		if d.newState != c.wantState || !strings.Contains(d.reason, c.wantReason) || d.replan || d.evacuate {
+			t.Errorf("%+v after %v: got %+v, want state %v with %q", c.sessions, c.blockedFor, d, c.wantState, c.wantReason)
 		}
 	}
 }

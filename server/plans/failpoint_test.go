@@ -8,9 +8,10 @@ import (
 	"github.com/kvtier/kvtier/paging/check/failpoint"
 )
 
-// Negative control: a drain that copies nothing must lose blocks.
-func TestFailpointIsFound(t *testing.T) {
-	failpoint.Set("drain-copies-nothing")
+// This is a negative control for the drain tests. The failpoint makes a drain succeed without
+// copying anything, so blocks must be missing once the drained node stops.
+func TestFailpointSkipDrainCopy(t *testing.T) {
+	failpoint.Set("skip-drain-copy")
 	t.Cleanup(func() { failpoint.Set() })
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()

@@ -6,50 +6,55 @@ import (
 	"time"
 )
 
-// groupBlocks keeps blocks with the same last-use time together. In each case a digit is one block
-// with that time, and a space in want separates two groups.
+// groupBlocks splits the blocks of a drained node into groups, each of which goes to one target. It
+// treats blocks with the same last-use time as one prompt, and keeps them together.
+//
+// In the table, each letter is one 10-byte block, and equal letters have the same last-use time. A
+// space in want separates two groups. The limits are in bytes.
 func TestGroupBlocks(t *testing.T) {
 	for _, test := range []struct {
-		seconds                string // last-use second of each 10-byte block
+		name                   string
+		blocks                 string
 		batchLimit, groupLimit int64
 		want                   string
 	}{
-		{"", 20, 50, ""},
-		{"9999", 10, 50, "9999"},                   // one prompt stays whole
-		{"999988877", 10, 50, "9999 888 77"},       // each prompt gets its own group
-		{"998877665", 40, 50, "9988 7766 5"},       // small prompts share a batch
-		{"9888777", 40, 50, "9888 777"},            // a prompt is not split to fill a batch
-		{"999999999999", 10, 50, "99999 99999 99"}, // a prompt over the group limit is split
-		{"999999877", 30, 50, "99999 98 77"},
-		{"98765", 5, 5, "9 8 7 6 5"}, // a block is never split
+		{"no blocks", "", 20, 50, ""},
+		{"a prompt over the batch limit is not split", "aaaa", 10, 50, "aaaa"},
+		{"each prompt over the batch limit gets its own group", "aaaabbbcc", 10, 50, "aaaa bbb cc"},
+		{"small prompts share a group", "aabbccdde", 40, 50, "aabb ccdd e"},
+		{"a prompt that would exceed the batch limit starts a new group", "abbbccc", 40, 50, "abbb ccc"},
+		{"a prompt over the group limit is split", "aaaaaaaaaaaa", 10, 50, "aaaaa aaaaa aa"},
+		{"the rest of a split prompt shares a group with the next prompt", "aaaaaabcc", 30, 50, "aaaaa ab cc"},
+		{"a block over both limits gets its own group", "abcde", 5, 5, "a b c d e"},
 	} {
+		// The backlog is sorted by last use, most recent first, so later letters get earlier times.
 		var backlog []unreplicatedBlock
-		for _, used := range test.seconds {
-			backlog = append(backlog, unreplicatedBlock{lastUsed: uint32(used), bytes: 10})
+		for _, letter := range test.blocks {
+			backlog = append(backlog, unreplicatedBlock{lastUsed: uint32('z' - letter), bytes: 10})
 		}
 
-		var got []string
-		for _, blocks := range groupBlocks(backlog, test.batchLimit, test.groupLimit) {
-			s := ""
-			for _, b := range blocks {
-				s += string(rune(b.lastUsed))
+		var groups []string
+		for _, group := range groupBlocks(backlog, test.batchLimit, test.groupLimit) {
+			letters := ""
+			for _, block := range group {
+				letters += string('z' - rune(block.lastUsed))
 			}
-			got = append(got, s)
+			groups = append(groups, letters)
 		}
 
-		if s := strings.Join(got, " "); s != test.want {
-			t.Errorf("%s with limits %d and %d: got %s, want %s", test.seconds, test.batchLimit, test.groupLimit, s,
-				test.want)
+		if got := strings.Join(groups, " "); got != test.want {
+			t.Errorf("%s: got groups %q, want %q", test.name, got, test.want)
 		}
 	}
 }
 
-// Even a slow drain keeps each prompt on one node and spreads the prompts evenly.
+// Even a throttled drain copies all blocks of a prompt to the same target, and spreads the prompts
+// evenly over the targets.
 func TestDrainKeepsPromptsWhole(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
 		drained := tc.Follower()
-		otherNodes := tc.Running(drained)
+		targets := tc.Running(drained)
 		const prompts, blocks = 12, 30
 		for prompt := range prompts {
 			drained.put(10+prompt, blocks)
@@ -61,21 +66,21 @@ func TestDrainKeepsPromptsWhole(t *testing.T) {
 			drained.fetch(10+prompt, blocks)
 		}
 
-		otherNodes[0].waitForPlanState(otherNodes[0].startDrain(drained, throttledOptions), planDone)
-		wholeOnFirst := 0
+		targets[0].waitForPlanState(targets[0].startDrain(drained, throttledOptions), planDone)
+		promptsOnFirst := 0
 		for prompt := range prompts {
-			onFirst := otherNodes[0].countHeld(10+prompt, blocks)
-			onSecond := otherNodes[1].countHeld(10+prompt, blocks)
+			onFirst := targets[0].countHeld(10+prompt, blocks)
+			onSecond := targets[1].countHeld(10+prompt, blocks)
 			if onFirst != blocks && onSecond != blocks {
-				t.Errorf("prompt %d: the nodes have %d and %d of %d blocks", prompt, onFirst, onSecond, blocks)
+				t.Errorf("prompt %d: the targets have %d and %d of %d blocks, want all on one", prompt, onFirst, onSecond, blocks)
 			} else if onFirst == blocks {
-				wholeOnFirst++
+				promptsOnFirst++
 			}
 		}
 
-		if wholeOnFirst < prompts/3 || wholeOnFirst > prompts-prompts/3 {
-			t.Errorf("the first of two targets has %d of %d prompts, want between one and two thirds", wholeOnFirst,
-				prompts)
+		if promptsOnFirst < prompts/3 || promptsOnFirst > prompts-prompts/3 {
+			t.Errorf("the first of two targets has %d of %d prompts, want between one and two thirds",
+				promptsOnFirst, prompts)
 		}
 	})
 }

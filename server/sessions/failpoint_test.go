@@ -14,14 +14,14 @@ import (
 
 // These are negative controls. Each failpoint injects a bug, which its test must detect as lost
 // blocks, wrong pages or accepted stale appends.
-func TestFailpointIsFound(t *testing.T) {
+func TestFailpointsAreDetected(t *testing.T) {
 	t.Cleanup(func() { failpoint.Set() })
 	for name, runScenario := range map[string]func(*testing.T) int{
-		"skip-target-check":   countMissingAfterMigration,
-		"skip-receive-verify": countWrongPagesAfterMigration,
-		"drop-freeze":         countMissingAfterLateAppends,
-		"drop-epoch-check":    countAcceptedStaleAppends,
-		"lose-segment":        countLostInTakeover,
+		"skip-missing-block-query":   countMissingAfterMigration,
+		"skip-peer-checksum": countWrongPagesAfterMigration,
+		"ignore-freeze":         countMissingAfterLateAppends,
+		"skip-epoch-check":    countAcceptedStaleAppends,
+		"drop-segment-write":        countLostInTakeover,
 	} {
 		failpoint.Set()
 		if n := runScenario(t); n != 0 {
@@ -29,7 +29,7 @@ func TestFailpointIsFound(t *testing.T) {
 		}
 		failpoint.Set(name)
 		n := runScenario(t)
-		t.Logf("%s: %d", name, n)
+		t.Logf("%s: %d violations with the failpoint", name, n)
 		if n == 0 {
 			t.Errorf("failpoint %s was not detected", name)
 		}
@@ -56,8 +56,8 @@ func countWrongPagesAfterMigration(t *testing.T) (wrong int) {
 		hashes := chain(chainA, 0, 100)
 		source.mustOpen("s", nil)
 		source.writeAndAppend("s", chainA, 0, 100)
-		fetch := func(m *testNode) *tier.PinnedPages {
-			pinned, err := m.Tiers.Fetch(t.Context(),
+		fetch := func(node *testNode) *tier.PinnedPages {
+			pinned, err := node.Tiers.Fetch(t.Context(),
 				tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes, Mode: tier.ModeSet})
 			if err != nil {
 				t.Fatal(err)
@@ -65,6 +65,7 @@ func countWrongPagesAfterMigration(t *testing.T) (wrong int) {
 			return pinned
 		}
 
+		// Flip one bit in every tenth page after the first, directly in the source's RAM.
 		pinned := fetch(source)
 		for row := 10; row < 100; row += 10 {
 			pinned.Page(row, 0)[row] ^= 1
@@ -84,20 +85,18 @@ func countWrongPagesAfterMigration(t *testing.T) (wrong int) {
 	return wrong
 }
 
-// countLostInTakeover counts the blocks lost in a takeover.
+// countLostInTakeover crashes a session's owner, reopens the session on another node, and returns
+// the number of blocks that the takeover reports as lost.
 func countLostInTakeover(t *testing.T) (lost int) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		nodeA, nodeB := tc.Nodes[2], tc.Nodes[1]
-		nodeA.mustOpen("s", nil)
-		nodeA.writeAndAppend("s", chainA, 0, 600)
-		nodeA.writeAndAppend("s", chainA, 600, 600) // a segment becomes full
-		nodeA.Crash()
-		tc.Eventually(
-			30*time.Second,
-			"the owner to be marked down",
-			func() bool { return !nodeB.svc.isServing(nodeA.ID) },
-		)
-		lost = int(nodeB.mustOpen("s", nil).GetLostBlocks())
+		owner, successor := tc.Nodes[2], tc.Nodes[1]
+		owner.mustOpen("s", nil)
+		owner.writeAndAppend("s", chainA, 0, 600)
+		owner.writeAndAppend("s", chainA, 600, 600) // completes a segment of block hashes
+		owner.Crash()
+		isOwnerDown := func() bool { return !successor.svc.isServing(owner.ID) }
+		tc.Eventually(30*time.Second, "the owner to be marked down", isOwnerDown)
+		lost = int(successor.mustOpen("s", nil).GetLostBlocks())
 	})
 	return lost
 }

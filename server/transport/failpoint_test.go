@@ -9,14 +9,14 @@ import (
 )
 
 // Negative control: without checksum verification, a bit flipped in flight produces a wrong page.
-func TestFailpointSkipReceiveVerify(t *testing.T) {
-	network, a, _, local := startThreeNodes(t, nil)
-	a.src.put(hashOf(block0), part0, 300000, inRAM)
+func TestFailpointSkipPeerChecksum(t *testing.T) {
+	network, sender, _, local := startThreeNodes(t, nil)
+	sender.src.put(hashOf(block0), part0, 300000, inRAM)
 
 	// countWrongPages fetches the page with one bit flipped, and returns 1 if it was accepted.
 	countWrongPages := func() int {
-		flipBitInNextPage(network, a, 200000)
-		sink := newSink(t, wantedPage(block0, part0, 300000, a))
+		flipBitInNextPage(network, sender, 200000)
+		sink := newSink(t, wantedPage(block0, part0, 300000, sender))
 		mustFetch(t, local, sink)
 		if sink.result(0).Err == nil && sink.hasWrongBytes(0) {
 			return 1
@@ -28,7 +28,7 @@ func TestFailpointSkipReceiveVerify(t *testing.T) {
 		t.Errorf("%d wrong pages without the failpoint, want 0", n)
 	}
 
-	failpoint.Set("skip-receive-verify")
+	failpoint.Set("skip-peer-checksum")
 	t.Cleanup(func() { failpoint.Set() })
 	if n := countWrongPages(); n != 1 {
 		t.Errorf("%d wrong pages with the failpoint, want 1", n)

@@ -284,9 +284,9 @@ func (c *fetchCall) chooseSourceLocked(i int) *remote {
 	page, wanted := &c.mu.pages[i], &c.req.Pages[i]
 
 	// Stack buffers avoid an allocation per page.
-	var copies [8]placement.Copy
+	var candidateBuf [8]placement.Source
 	var peers [8]*remote
-	candidates := copies[:0]
+	candidates := candidateBuf[:0]
 	sources := peers[:0]
 
 	// The candidates are the owners that have not been tried, other than this node.
@@ -302,7 +302,7 @@ func (c *fetchCall) chooseSourceLocked(i int) *remote {
 		sources = append(sources, source)
 	}
 
-	best, ok := placement.ChooseCopy(candidates, int64(wanted.Bytes))
+	best, ok := placement.ChooseSource(candidates, int64(wanted.Bytes))
 	if !ok {
 		return nil
 	}

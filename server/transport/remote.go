@@ -62,10 +62,10 @@ func movingAverage[T time.Duration | float64](average, sample T) T {
 }
 
 // candidate describes the peer for source selection.
-func (p *remote) candidate() placement.Copy {
+func (p *remote) candidate() placement.Source {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return placement.Copy{
+	return placement.Source{
 		Node: p.id, RoundTrip: p.mu.rtt, QueuedBytes: p.assignedBytes.Load() + p.mu.backlog,
 		BytesPerSecond: p.mu.bytesPerSecond, Excluded: p.mu.health.Unhealthy(),
 	}

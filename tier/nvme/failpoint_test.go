@@ -27,11 +27,11 @@ func withFailpoint(t *testing.T, name string) {
 }
 
 // Without checksum verification, a corrupt page reaches the caller.
-func TestFailpointSkipVerify(t *testing.T) {
+func TestFailpointSkipDiskChecksum(t *testing.T) {
 	cfg := diskConfig(t)
 	pages, refs := populateTier(t, cfg, 1, 10_000)
 	editSegment(t, cfg, refs[0], func(f *os.File, offset int64) { f.WriteAt([]byte("x"), offset+77) })
-	withFailpoint(t, "skip-verify")
+	withFailpoint(t, "skip-disk-checksum")
 	tr, found := reopen(t, cfg)
 	dst, err := load(t.Context(), tr, pages[0], found[pages[0]])
 	if err != nil || tiertest.PageDescriptor(testNS, 0, dst) == pages[0] {
@@ -40,10 +40,10 @@ func TestFailpointSkipVerify(t *testing.T) {
 }
 
 // If reads use the offset of an adjacent slot, another page's bytes reach the caller.
-func TestFailpointNeighbourPage(t *testing.T) {
+func TestFailpointReadAdjacentSlot(t *testing.T) {
 	tr := mustOpen(t, memConfig(vfs.NewMem(), nil))
 	wrongReads := 0
-	withFailpoint(t, "neighbour-page")
+	withFailpoint(t, "read-adjacent-slot")
 	for n := range uint64(4) {
 		p, r := mustStore(t, tr, n, 4096)
 		if dst, err := load(t.Context(), tr, p, r); err == nil && tiertest.PageDescriptor(testNS, n, dst) != p {
@@ -58,8 +58,8 @@ func TestFailpointNeighbourPage(t *testing.T) {
 
 // If records are committed before their data is written, both an immediate load and the crash test
 // detect it.
-func TestFailpointPublishFirst(t *testing.T) {
-	withFailpoint(t, "publish-first")
+func TestFailpointCommitBeforeWrite(t *testing.T) {
+	withFailpoint(t, "commit-before-write")
 	tr := mustOpen(t, memConfig(vfs.NewMem(), nil))
 	p, r := mustStore(t, tr, 1, 20_000)
 	if _, err := load(t.Context(), tr, p, r); !errors.Is(err, paging.ErrCorrupt) {

@@ -17,7 +17,8 @@ resources:
   requests: {cpu: "2", memory: 20Gi}
   limits: {memory: 20Gi}
 
-# Host directory for the node's identity and Raft state. If empty, every new pod is a wiped node.
+# Host directory for the node's identity and Raft state. If empty, that state is lost whenever a pod
+# is replaced.
 statePath: /var/lib/kvtier
 
 disks:
@@ -27,13 +28,14 @@ disks:
   paths: []
 
 gpus:
-  # Keep an HBM tier on the server's GPUs. They stay schedulable, so lower the engines' memory use.
+  # Keep an HBM tier on the server's GPUs. Kubernetes still assigns those GPUs to engines, so
+  # configure the engines to leave this much GPU memory free.
   enabled: false
   hbm: 4Gi  # on each GPU
   runtimeClassName: nvidia
 
 socket:
-  # Host directory of the sockets. Engines mount it, and need this group.
+  # Host directory for the node's Unix sockets. Engine pods must mount it and be in this group.
   path: /run/kvtier
   group: 65532
 
@@ -47,19 +49,20 @@ tls:
   # render the chart, such as Argo CD, would generate a new key each time, so they must set this.
   gossipKeySecret: ""
 
-# Connections for fetching pages from each other node, 1 to 16. Each can keep one core busy with
-# TLS, so raise the CPU request with it.
+# Number of connections to each peer for fetching pages, from 1 to 16. TLS on one connection can
+# keep a core busy, so raise the CPU request along with this value.
 peerConnections: 2
 
-# As in the configuration file. Changes apply without a restart.
+# Tenants, in the format of the configuration file. Changes apply without a restart, except for
+# adding the first tenant or removing the last.
 tenants: []
 # A Secret to mount at /etc/kvtier/tokens, for the tenants' secret-file settings.
 tokenSecret: ""
 
-# Further keys of the configuration file. Changing them restarts the pods.
+# Additional keys for the configuration file. Changing them restarts the pods.
 config: {}
 
-# Host directories belong to root, so an init container gives them to the node's user.
+# Host directories belong to root, so an init container changes their owner to the node's user.
 volumePermissions:
   enabled: true
   image: docker.io/library/busybox:1.37

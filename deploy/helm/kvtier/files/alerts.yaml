@@ -55,7 +55,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Disk {{ $labels.disk }} of {{ $labels.instance }} stores no pages."
+          summary: "Disk {{ $labels.disk }} of {{ $labels.instance }} cannot store pages."
           runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierdiskfailed
 
       - alert: KvtierDeviceFailed
@@ -78,7 +78,7 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "Model {{ $labels.model }} of {{ $labels.tenant }} gets no benefit: {{ $labels.cause }}."
+          summary: "Model {{ $labels.model }} of tenant {{ $labels.tenant }} gets no benefit from the cache: {{ $labels.cause }}."
           runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierenginemisconfigured
 
       - alert: KvtierStoredBlocksMiss
@@ -88,7 +88,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Over 10% of the tokens on {{ $labels.instance }} miss although they are stored."
+          summary: "Over 10% of the tokens requested from {{ $labels.instance }} are stored but could not be served."
           runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierstoredblocksmiss
 
       - alert: KvtierWritesRefused
@@ -96,7 +96,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Writes of {{ $labels.tenant }} are refused: {{ $labels.reason }}."
+          summary: "Writes by tenant {{ $labels.tenant }} are being refused: {{ $labels.reason }}."
           runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierwritesrefused
 
       - alert: KvtierCallsFailing
@@ -106,7 +106,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Over 5% of the calls to {{ $labels.instance }} fail."
+          summary: "Over 5% of the calls to {{ $labels.instance }} are failing."
           runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtiercallsfailing
 
       - alert: KvtierPlanStalled
@@ -114,7 +114,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "A {{ $labels.kind }} in {{ $labels.job }} makes no progress."
+          summary: "A {{ $labels.kind }} in {{ $labels.job }} has stalled."
           runbook_url: https://github.com/kvtier/kvtier/blob/main/docs/runbooks/alerts.md#kvtierplanstalled
 
       - alert: KvtierCertificateExpiring

@@ -35,7 +35,7 @@ readOnlyRootFilesystem: true
 capabilities: {drop: [ALL]}
 {{- end }}
 
-{{/* The configuration file, except for the tenants, which a node reloads by itself. */}}
+{{/* The configuration file, without the tenants, because changing them must not restart the pods. */}}
 {{- define "kvtier.settings" -}}
 join: {{ include "kvtier.host" . }}:7441
 socket-group: {{ .Values.socket.group | int64 | quote }}

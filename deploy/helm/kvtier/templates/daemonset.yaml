@@ -1,5 +1,5 @@
 {{- $ip := ternary "[$(POD_IP)]" "$(POD_IP)" .Values.ipv6 }}
-{{- $restartOn := list (include "kvtier.settings" .) .Values.config (empty .Values.tenants) }}
+{{- $restartTriggers := list (include "kvtier.settings" .) .Values.config (empty .Values.tenants) }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -8,7 +8,8 @@ metadata:
 spec:
   selector:
     matchLabels: {{- include "kvtier.nodeLabels" . | nindent 6 }}
-  # A node turns ready only once the cluster can lose the next one.
+  # Pods are replaced one at a time. A new pod becomes ready only once the cluster can tolerate the
+  # restart of the next pod.
   updateStrategy:
     type: RollingUpdate
     rollingUpdate: {maxUnavailable: 1, maxSurge: 0}
@@ -16,7 +17,7 @@ spec:
     metadata:
       labels: {{- include "kvtier.nodeLabels" . | nindent 8 }}
       annotations:
-        checksum/settings: {{ toJson $restartOn | sha256sum }}
+        checksum/settings: {{ toJson $restartTriggers | sha256sum }}
         {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
     spec:
       automountServiceAccountToken: false
@@ -112,7 +113,7 @@ spec:
         - name: sockets
           hostPath: {path: {{ .Values.socket.path | quote }}, type: DirectoryOrCreate}
         {{- range $i, $path := .Values.disks.paths }}
-        # Not created if missing, which would put the cache on the root file system.
+        # The directory must exist. Creating it would put the cache on the root file system.
         - name: disk-{{ $i }}
           hostPath: {path: {{ $path | quote }}, type: Directory}
         {{- end }}

@@ -1,4 +1,7 @@
-{{- /* Not a post-install hook: "helm install --wait" runs those only once the nodes are ready. */}}
+{{- /*
+This Job creates the cluster. It cannot be a post-install hook: "helm install --wait" runs hooks only
+once the nodes are ready, and the nodes are not ready until the cluster exists.
+*/}}
 {{- if and .Values.init.enabled .Release.IsInstall }}
 apiVersion: batch/v1
 kind: Job

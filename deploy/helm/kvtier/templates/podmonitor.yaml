@@ -12,6 +12,6 @@ spec:
   podMetricsEndpoints:
     - port: metrics
       interval: {{ .Values.podMonitor.interval }}
-      relabelings:  # a server keeps its name when its pod is replaced
+      relabelings:  # use the Kubernetes node name, which is stable when the pod is replaced
         - {sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: instance}
 {{- end }}

@@ -5,7 +5,7 @@ metadata:
   labels: {{- include "kvtier.labels" . | nindent 4 }}
 spec:
   clusterIP: None
-  # Nodes find each other through this name, and turn ready only after that.
+  # Nodes discover each other through this Service, so it must list them before they are ready.
   publishNotReadyAddresses: true
   selector: {{- include "kvtier.nodeLabels" . | nindent 4 }}
   ports:

@@ -57,6 +57,7 @@ func applyPatches(root string) (map[string]string, error) {
 	for _, p := range patches {
 		source, ok := sources[p.file]
 		if !ok {
+			// On the first patch of a file, read it and add the import that the patches need.
 			original, err := os.ReadFile(filepath.Join(root, p.file))
 			if err != nil {
 				return nil, err

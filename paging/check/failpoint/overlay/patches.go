@@ -7,6 +7,8 @@ type patch struct {
 	replacement string // replaces the anchor; $0 expands to the anchor
 }
 
+// patches lists every injected bug. Each is guarded by failpoint.On, so a patched binary behaves
+// normally until a failpoint is enabled. Some failpoints need more than one patch.
 var patches = []patch{
 	{
 		// Attention reads one page in place of another.
@@ -19,16 +21,16 @@ var patches = []patch{
 		file:   "server/directory/propose.go",
 		anchor: "ReadLatest(ctx context.Context, fn func(*dirstate.State)) error {",
 		replacement: `$0
-			if failpoint.On("read-cut-off") && d.current.Load().raft.State() == raft.Leader {
+			if failpoint.On("stale-leader-read") && d.current.Load().raft.State() == raft.Leader {
 				d.Read(fn)
 				return nil
 			}`,
 	},
 	{
-		// The directory applies a duplicate claim batch again.
+		// The directory applies a batch of claim updates whose sequence number is stale.
 		file:        "server/directory/state/batches.go",
 		anchor:      "switch n.checkSequence(c.GetSequence()) {\n\tcase Stale:",
-		replacement: `$0 if failpoint.On("apply-older-sequences") { return s.applyChanges(n, changes) }`,
+		replacement: `$0 if failpoint.On("apply-stale-updates") { return s.applyChanges(n, changes) }`,
 	},
 	{
 		// The directory keeps claims that their owner released.
@@ -40,26 +42,26 @@ var patches = []patch{
 		// The directory accepts commands from a session's former owner.
 		file:        "server/directory/state/sessions.go",
 		anchor:      "func checkOwner(rec *Session, c *kvtierv1.SessionCommand, node placement.NodeID) Result {",
-		replacement: `$0 if failpoint.On("drop-epoch-check") { return OK }`,
+		replacement: `$0 if failpoint.On("skip-epoch-check") { return OK }`,
 	},
 	{
 		// The directory accepts appends to a frozen session.
 		file:        "server/directory/state/sessions.go",
 		anchor:      "return Gap\n\tcase rec.GetState() == frozen",
-		replacement: `$0 && !failpoint.On("drop-freeze")`,
+		replacement: `$0 && !failpoint.On("ignore-freeze")`,
 	},
 	{
 		// The owner accepts appends to a frozen session.
 		file:        "server/sessions/append.go",
 		anchor:      "if len(added) > 0 {\n\t\tif",
-		replacement: `$0 !failpoint.On("drop-freeze") &&`,
+		replacement: `$0 !failpoint.On("ignore-freeze") &&`,
 	},
 	{
 		// A drain reports success without copying any block.
 		file:   "server/plans/evacuate.go",
 		anchor: "func (e *evacuation) run(ctx context.Context) {",
 		replacement: `$0
-			if failpoint.On("drain-copies-nothing") {
+			if failpoint.On("skip-drain-copy") {
 				e.updateProgress(func(p *kvtierv1.EvacuateResponse) { p.Ended = true })
 				return
 			}`,
@@ -68,21 +70,21 @@ var patches = []patch{
 		// A session migrates without checking which blocks the target is missing.
 		file:        "server/sessions/migration.go",
 		anchor:      "missing, err = m.findMissing(ctx, ns, hashes, mg.to, skipUnreadable)",
-		replacement: `if !failpoint.On("skip-target-check") { $0 }`,
+		replacement: `if !failpoint.On("skip-missing-block-query") { $0 }`,
 	},
 	{
-		// The hash store drops a write that completes a segment.
+		// The store of session block hashes drops any write that completes a segment of hashes.
 		file:   "server/sessions/store.go",
 		anchor: "func (p chunkDB) put(session string, epoch, first uint64, hashes []paging.BlockHash) error {",
 		replacement: `$0
 			completesSegment := first/paging.SegmentBlocks < (first+uint64(len(hashes)))/paging.SegmentBlocks
-			if failpoint.On("lose-segment") && completesSegment { return nil }`,
+			if failpoint.On("drop-segment-write") && completesSegment { return nil }`,
 	},
 	{
 		// Pages from peers are not verified.
 		file:        "server/transport/download.go",
 		anchor:      "if sum != p.sum",
-		replacement: `$0 && !failpoint.On("skip-receive-verify")`,
+		replacement: `$0 && !failpoint.On("skip-peer-checksum")`,
 	},
 	{
 		// A leased block is unpinned, so its slot can be reused.
@@ -111,14 +113,14 @@ var patches = []patch{
 		// Commit records become durable without a sync of the page bytes.
 		file:        "tier/nvme/commit.go",
 		anchor:      "runs = t.syncSegments(runs)",
-		replacement: `if !failpoint.On("publish-first") { $0 }`,
+		replacement: `if !failpoint.On("commit-before-write") { $0 }`,
 	},
 	{
 		// Page bytes are written 50 ms after their commit record.
 		file:   "tier/nvme/store.go",
 		anchor: "bufs := r.call.src[r.first:r.end]",
 		replacement: `$0
-			if failpoint.On("publish-first") {
+			if failpoint.On("commit-before-write") {
 				var late [][]byte
 				for _, b := range bufs { late = append(late, append([]byte(nil), b...)) }
 				t.workers.Go(func() {
@@ -136,7 +138,7 @@ var patches = []patch{
 		file:   "tier/nvme/load.go",
 		anchor: "defer t.endRead(rd)",
 		replacement: `
-			if failpoint.On("neighbour-page") {
+			if failpoint.On("read-adjacent-slot") {
 				if size := int64(roundUp(len(rd.pages[0].dst))); rd.offset >= size {
 					rd.offset -= size
 				} else {
@@ -146,9 +148,10 @@ var patches = []patch{
 			$0`,
 	},
 	{
-		// Pages loaded from disk are not verified.
+		// Pages loaded from disk are not verified. read-adjacent-slot needs this too, or the
+		// checksum would catch the wrong read.
 		file:        "tier/nvme/load.go",
 		anchor:      "func (t *Tier) verify(ctx context.Context, p tier.Page, dst []byte) error {",
-		replacement: `$0 if failpoint.On("skip-verify") || failpoint.On("neighbour-page") { return nil }`,
+		replacement: `$0 if failpoint.On("skip-disk-checksum") || failpoint.On("read-adjacent-slot") { return nil }`,
 	},
 }

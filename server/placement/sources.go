@@ -5,8 +5,8 @@ import "time"
 // This file holds the page transport's policies: which peer to fetch a page from, and when to stop
 // using a failing peer.
 
-// Copy is a candidate source for a page.
-type Copy struct {
+// Source is a peer from which a page could be fetched.
+type Source struct {
 	Node NodeID
 	// RoundTrip is the round-trip time, or 0 if unknown.
 	RoundTrip time.Duration
@@ -21,22 +21,22 @@ type Copy struct {
 // defaultBytesPerSecond is assumed when the throughput is unknown.
 const defaultBytesPerSecond = 1e9
 
-// ChooseCopy returns the index of the source expected to deliver a page soonest, preferring earlier
+// ChooseSource returns the index of the source expected to deliver a page soonest, preferring earlier
 // ones on a tie. It returns false if all are excluded.
-func ChooseCopy(copies []Copy, bytes int64) (best int, ok bool) {
+func ChooseSource(sources []Source, bytes int64) (best int, ok bool) {
 	var minSeconds float64
-	for i := range copies {
-		c := &copies[i]
-		if c.Excluded {
+	for i := range sources {
+		s := &sources[i]
+		if s.Excluded {
 			continue
 		}
 
-		bytesPerSecond := c.BytesPerSecond
+		bytesPerSecond := s.BytesPerSecond
 		if bytesPerSecond <= 0 {
 			bytesPerSecond = defaultBytesPerSecond
 		}
 
-		seconds := c.RoundTrip.Seconds() + float64(max(c.QueuedBytes, 0)+bytes)/bytesPerSecond
+		seconds := s.RoundTrip.Seconds() + float64(max(s.QueuedBytes, 0)+bytes)/bytesPerSecond
 		if !ok || seconds < minSeconds {
 			best = i
 			minSeconds = seconds
