@@ -114,7 +114,7 @@ func TestBackupsBlockDrain(t *testing.T) {
 	for _, c := range []struct {
 		sessions   sessionCount
 		blockedFor time.Duration
-		wantState kvtierv1.PlanState // 0 means that the drain keeps waiting
+		wantState  kvtierv1.PlanState // 0 means that the drain keeps waiting
 		wantReason string
 	}{
 		{sessionCount{backups: 3}, 0, 0, ""},
@@ -129,7 +129,14 @@ func TestBackupsBlockDrain(t *testing.T) {
 			evacuationStatus: &kvtierv1.EvacuateResponse{Ended: true},
 		})
 		if d.newState != c.wantState || !strings.Contains(d.reason, c.wantReason) || d.replan || d.evacuate {
-			t.Errorf("%+v after %v: got %+v, want state %v with %q", c.sessions, c.blockedFor, d, c.wantState, c.wantReason)
+			t.Errorf(
+				"%+v after %v: got %+v, want state %v with %q",
+				c.sessions,
+				c.blockedFor,
+				d,
+				c.wantState,
+				c.wantReason,
+			)
 		}
 	}
 }

@@ -72,7 +72,13 @@ func TestDrainKeepsPromptsWhole(t *testing.T) {
 			onFirst := targets[0].countHeld(10+prompt, blocks)
 			onSecond := targets[1].countHeld(10+prompt, blocks)
 			if onFirst != blocks && onSecond != blocks {
-				t.Errorf("prompt %d: the targets have %d and %d of %d blocks, want all on one", prompt, onFirst, onSecond, blocks)
+				t.Errorf(
+					"prompt %d: the targets have %d and %d of %d blocks, want all on one",
+					prompt,
+					onFirst,
+					onSecond,
+					blocks,
+				)
 			} else if onFirst == blocks {
 				promptsOnFirst++
 			}

@@ -17,11 +17,11 @@ import (
 func TestFailpointsAreDetected(t *testing.T) {
 	t.Cleanup(func() { failpoint.Set() })
 	for name, runScenario := range map[string]func(*testing.T) int{
-		"skip-missing-block-query":   countMissingAfterMigration,
-		"skip-peer-checksum": countWrongPagesAfterMigration,
-		"ignore-freeze":         countMissingAfterLateAppends,
-		"skip-epoch-check":    countAcceptedStaleAppends,
-		"drop-segment-write":        countLostInTakeover,
+		"skip-missing-block-query": countMissingAfterMigration,
+		"skip-peer-checksum":       countWrongPagesAfterMigration,
+		"ignore-freeze":            countMissingAfterLateAppends,
+		"skip-epoch-check":         countAcceptedStaleAppends,
+		"drop-segment-write":       countLostInTakeover,
 	} {
 		failpoint.Set()
 		if n := runScenario(t); n != 0 {
