@@ -48,7 +48,8 @@ func TestFailpointsAreDetected(t *testing.T) {
 		name, failpoints, args string
 		countErrors            func(r *bench.ReplayReport) int64 // the errors that the bug should cause
 	}{
-		{"skip-disk-checksum", "skip-disk-checksum", smallReplayArgs + " --kill-at 0.5 --durable-every 1 --damage 400", wrongPages},
+		{"skip-disk-checksum", "skip-disk-checksum",
+			smallReplayArgs + " --kill-at 0.5 --durable-every 1 --damage 400", wrongPages},
 		{"read-adjacent-slot", "read-adjacent-slot", smallReplayArgs, wrongPages},
 		{"read-adjacent-slot in the demo", "read-adjacent-slot", "demo -o json", wrongPages},
 		{"wrong-block-table", "wrong-block-table", "demo -o json",
