@@ -53,6 +53,8 @@ func parseLayout(d *datadriven.TestData) *Layout {
 				p.BlocksPerPage = parseUint32(value)
 			case "ranks":
 				p.Ranks = parseUint32List(value)
+			default:
+				panic("unknown part attribute " + f)
 			}
 		}
 		l.Parts = append(l.Parts, p)

@@ -134,6 +134,8 @@ func runScriptLine(t *testing.T, m *Machine, now *time.Time, fields []string) (a
 				event.UnavailableBlocks = n
 			case "timeout-minutes":
 				limits.Timeout = time.Duration(n) * time.Minute
+			default:
+				t.Fatalf("unknown argument %q", k)
 			}
 		}
 	}

@@ -74,6 +74,8 @@ func TestNodes(t *testing.T) {
 					member.Left = true
 				case "unknown-to-gossip":
 					inGossip = false
+				default:
+					d.Fatalf(t, "unknown flag %q", fields[i])
 				}
 			}
 

@@ -47,6 +47,8 @@ func runChooseScript(t *testing.T, d *datadriven.TestData) string {
 				_, err = fmt.Sscan(value, &source.BytesPerSecond)
 			case name == "excluded":
 				source.Excluded = true
+			default:
+				d.Fatalf(t, "unknown attribute %q", word)
 			}
 			if err != nil {
 				d.Fatalf(t, "%q: %v", line, err)
@@ -88,6 +90,9 @@ func runHealthScript(t *testing.T, d *datadriven.TestData) string {
 			h = h.AfterProbe()
 		case "request-ok":
 			h = h.AfterSuccess()
+		case "status": // only prints the state
+		default:
+			d.Fatalf(t, "unknown event %q", fields[0])
 		}
 
 		fmt.Fprintf(&out, "%s %s: unhealthy=%v probe-due=%v", fields[0], fields[1], h.Unhealthy(), h.ProbeDue(now))

@@ -68,6 +68,11 @@ func TestVoters(t *testing.T) {
 						m.Seen = false
 						m.AbsentFor = since
 					}
+				case "follower": // a replica without a vote
+				default:
+					if _, err := time.ParseDuration(word); err != nil { // the argument of "down" or "lagging"
+						d.Fatalf(t, "unknown flag %q", word)
+					}
 				}
 			}
 
