@@ -14,9 +14,10 @@ import (
 )
 
 const (
-	simulatedNodes = 64
-	blocksPerNode  = 30e12 / (8 * 640 << 10) // 30 TB of Llama-70B blocks at TP=8
-	blocksPerID    = 512 / 16                // a trace ID covers 512 tokens, a block 16
+	simulatedNodes      = 64
+	llamaBlockBytes     = 8 * 640 << 10           // Llama-70B: 8 ranks with pages of 640 KiB
+	blocksPerNode       = 30e12 / llamaBlockBytes // 30 TB
+	blocksPerTraceBlock = 512 / 16                // a block of the trace has 512 tokens, and a real one 16
 )
 
 // BenchmarkClaimBudget simulates the hit rate of a large cluster under several claim budgets. A
@@ -40,9 +41,9 @@ func BenchmarkClaimBudget(b *testing.B) {
 	for _, routing := range []string{"random", "sticky"} {
 		for _, nodeRate := range []float64{2500, 10_000, 40_000} {
 			b.Run(fmt.Sprintf("routing=%s/tokens_per_second=%.0f", routing, nodeRate), func(b *testing.B) {
-				// nodeRate is in tokens per second. scale is the number of real blocks that one ID of
-				// the replayed copy stands for.
-				scale := nodeRate * simulatedNodes / traceRate * blocksPerID
+				// nodeRate is in tokens per second. scale is the number of real blocks that one block
+				// of the replayed copy stands for.
+				scale := nodeRate * simulatedNodes / traceRate * blocksPerTraceBlock
 				for b.Loop() {
 					for name, budget := range map[string]float64{
 						"none":      0,
@@ -61,9 +62,9 @@ func BenchmarkClaimBudget(b *testing.B) {
 	}
 }
 
-// simulateClaims returns the fraction of blocks in prefixes that the serving node stores or that
-// any node claims. Each node stores up to capacity blocks and claims up to maxClaims of them, keeping
-// the most recently used. If sticky is set, all requests of a conversation go to the same node.
+// simulateClaims returns the prefix hit rate. A block is available if the serving node stores it or
+// any node claims it. Each node stores up to capacity blocks and claims up to maxClaims of them,
+// keeping the most recently used. If sticky is set, all requests of a conversation go to one node.
 func simulateClaims(requests []sim.Request, sticky bool, capacity, maxClaims int64) float64 {
 	claimants := map[placement.BlockKey]int{}
 	var stored, claimed [simulatedNodes]*claimset.Set
@@ -75,13 +76,14 @@ func simulateClaims(requests []sim.Request, sticky bool, capacity, maxClaims int
 	random := rand.New(rand.NewPCG(1, 2))
 	var hits, blocks int
 	for now, r := range requests {
-		// The first ID is a common system prompt, so the second identifies the conversation.
+		// The first block is a common system prompt, so the second identifies the conversation.
 		node := random.IntN(simulatedNodes)
 		if sticky && len(r.Blocks) > 1 {
 			node = int(r.Blocks[1] % simulatedNodes)
 		}
 
-		// A block hits only if all earlier blocks of the request hit. The node then stores it.
+		// A block hits only if all earlier blocks of the request hit. Hit or not, the serving
+		// node then stores it.
 		inPrefix := true
 		for position, id := range r.Blocks {
 			var key placement.BlockKey

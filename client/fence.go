@@ -210,8 +210,9 @@ func (f *Fence) reached() bool {
 // still reading them. If f is never reached, they stay pinned and charged to the attachment until
 // the process exits.
 //
-// It returns ErrInvalid if a view is open or the lease has already ended. The exception is a lease
-// on which Slot was called, which is still pinned after a revocation or a lost attachment.
+// It returns ErrInvalid if a view is open or the lease has already ended. However, a lease whose pages
+// were given to a device through Lease.Slot stays pinned after a revocation or a lost attachment,
+// and is still accepted.
 func (l *Lease) ReleaseAfter(ctx context.Context, f *Fence) error {
 	if f == nil {
 		return l.Release(ctx)
@@ -224,7 +225,7 @@ func (l *Lease) ReleaseAfter(ctx context.Context, f *Fence) error {
 
 	for {
 		state := l.state.Load()
-		after, views := stateAfterRelease(state)
+		releasedState, views := stateAfterRelease(state)
 		ended := state&(stateEnded|stateFinished) != 0
 		pinnedForDevice := state&stateDeviceView != 0
 		if views > 0 || (ended && !pinnedForDevice) {
@@ -233,7 +234,8 @@ func (l *Lease) ReleaseAfter(ctx context.Context, f *Fence) error {
 		}
 
 		// Count the device as an open view until the node knows about the fence.
-		if l.state.CompareAndSwap(state, after+1) {
+		const oneView = 1 // the view count is in the low bits
+		if l.state.CompareAndSwap(state, releasedState+oneView) {
 			break
 		}
 	}

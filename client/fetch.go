@@ -181,8 +181,8 @@ func (c *Client) Adopt(ctx context.Context, token []byte, parts paging.PartSet) 
 		return nil, err
 	}
 
-	// Read the revocation count before sending, so that leaseTable.register can tell whether a
-	// revocation that arrived before the response may have been lost.
+	// A revocation can overtake the response. Read the revocation count before sending, so that
+	// leaseTable.register can tell whether one for this lease may have been lost.
 	req := &kvtierv1.AdoptRequest{AdoptToken: token, Parts: parts.Words()}
 	var resp *kvtierv1.AdoptResponse
 	revocationCount := transport.leases.earlyRevocationCount.Load()

@@ -42,8 +42,8 @@ func (t *shmTransport) fetch(ctx context.Context, r *FetchRequest, packedHashes 
 	}
 	req.PrefillTokensPerSecond = t.client.cfg.fetchPrefillRate(r.ForceLoad)
 
-	// Read the revocation count before sending, so that leaseTable.register can tell whether a
-	// revocation that arrived before the response may have been lost.
+	// A revocation can overtake the response. Read the revocation count before sending, so that
+	// leaseTable.register can tell whether one for this lease may have been lost.
 	var resp *kvtierv1.FetchResponse
 	revocationCount := t.leases.earlyRevocationCount.Load()
 	callTimeout := timeout + t.client.cfg.CallTimeout

@@ -79,10 +79,8 @@ func TestChart(t *testing.T) {
 		text := mustRun(t, "helm", "template", "kvtier", chart, "-f", "testdata/values.yaml",
 			"--set", "prometheusRule.enabled=true,grafanaDashboard.enabled=true")
 		for _, file := range []string{"monitoring/alerts.yaml", "monitoring/dashboard.json"} {
-			if want, err := os.ReadFile(
-				file,
-			); err != nil ||
-				!strings.Contains(collapseSpaces(text), collapseSpaces(string(want))) {
+			want, err := os.ReadFile(file)
+			if err != nil || !strings.Contains(collapseSpaces(text), collapseSpaces(string(want))) {
 				t.Errorf("%s is not rendered: %v", file, err)
 			}
 		}

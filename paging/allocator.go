@@ -234,7 +234,7 @@ func (a *Allocator) findSlabWithFreeSlot(c int32) (int32, bool) {
 	if s < 0 {
 		s = a.createSlab(c)
 	}
-	if s < 0 && a.releaseSpares() {
+	if s < 0 && a.releaseEmptySlabs() {
 		s = a.createSlab(c)
 	}
 	if s < 0 {

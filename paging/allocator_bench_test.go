@@ -50,16 +50,16 @@ func BenchmarkAllocFreeAtSlabEdge(b *testing.B) {
 func BenchmarkReclaim(b *testing.B) {
 	a := newAllocatorWithExtents(b, 0, 1024*mib, 1024*mib)
 	fillAllocator(a, 64<<10, 0)
-	b.Run("all movable", func(b *testing.B) {
+	b.Run("all evictable", func(b *testing.B) {
 		b.ReportAllocs()
 		for b.Loop() {
-			a.Reclaim(256<<10, allMovable)
+			a.Reclaim(256<<10, allEvictable)
 		}
 	})
 
-	b.Run("nothing movable", func(b *testing.B) {
+	b.Run("nothing evictable", func(b *testing.B) {
 		for b.Loop() {
-			a.Reclaim(256<<10, noneMovable)
+			a.Reclaim(256<<10, noneEvictable)
 		}
 	})
 }

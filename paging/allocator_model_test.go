@@ -134,12 +134,12 @@ func (m *model) freeRandom() {
 // reclaim checks that freeing the owners from Reclaim makes the allocation succeed.
 func (m *model) reclaim(size uint64) {
 	// Allow about two thirds of the owners to be evicted.
-	movable := map[uint32]bool{}
+	evictable := map[uint32]bool{}
 	for _, o := range slices.Sorted(maps.Keys(m.byOwner)) { // sorted, so that the seed reproduces the choice
-		movable[o] = m.rng.IntN(3) != 0
+		evictable[o] = m.rng.IntN(3) != 0
 	}
 
-	owners, ok := m.allocator.Reclaim(size, func(o uint32) bool { return movable[o] })
+	owners, ok := m.allocator.Reclaim(size, func(o uint32) bool { return evictable[o] })
 	if !ok {
 		return
 	}
@@ -148,8 +148,8 @@ func (m *model) reclaim(size uint64) {
 	}
 
 	for _, o := range owners {
-		if !movable[o] {
-			m.t.Fatalf("owner %d is not movable", o)
+		if !evictable[o] {
+			m.t.Fatalf("owner %d is not evictable", o)
 		}
 		for _, p := range slices.Clone(m.byOwner[o]) {
 			m.free(p)

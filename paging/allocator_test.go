@@ -100,7 +100,7 @@ func runRandomHistory(t *testing.T, m *model, size func(*rand.Rand) uint64) {
 
 	m.checkUsage()
 
-	// Free every page. All extents must then be removable, which leaves no usage behind.
+	// Free every page. All extents must then be reevictable, which leaves no usage behind.
 	for len(m.order) > 0 {
 		m.freeRandom()
 	}

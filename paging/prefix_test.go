@@ -47,6 +47,7 @@ func parseLayout(d *datadriven.TestData) *Layout {
 		for _, f := range fields[1:] {
 			name, value, _ := strings.Cut(f, "=")
 			switch name {
+			case "every": // the part is needed for every block, which is the default
 			case "last":
 				p.LastBlocks = parseUint32(value)
 			case "per-page":

@@ -33,23 +33,23 @@ type span struct {
 }
 
 // Reclaim selects pages to evict so that Alloc(size) can succeed, and returns their distinct
-// owners. The caller frees all slots of those owners and then calls Alloc. movable reports whether
+// owners. The caller frees all slots of those owners and then calls Alloc. evictable reports whether
 // the pages of an owner may be evicted.
 //
 // It looks for the cheapest window of adjacent slabs of other size classes that is large enough and
-// holds only movable pages. Failing that, it picks one movable page of the same class. An empty
+// holds only evictable pages. Failing that, it picks one evictable page of the same class. An empty
 // result with ok set means that there is already space.
 //
 // The scan is bounded. If it finds nothing, ok is false and the next call resumes where this one
 // stopped.
-func (a *Allocator) Reclaim(size uint64, movable func(owner uint32) bool) (owners []uint32, ok bool) {
+func (a *Allocator) Reclaim(size uint64, evictable func(owner uint32) bool) (owners []uint32, ok bool) {
 	units := unitsOf(size)
 	if units == 0 || len(a.extents) == 0 {
 		return nil, false
 	}
 
 	// Resume at the cursor, so that successive bounded scans cover all the extents.
-	scan := reclaimScan{allocator: a, class: a.classFor(units), movable: movable, bestCost: noWindow}
+	scan := reclaimScan{allocator: a, class: a.classFor(units), evictable: evictable, bestCost: noWindow}
 	pos := a.cursor
 	if pos.extent >= len(a.extents) {
 		pos = position{}
@@ -78,7 +78,7 @@ func (a *Allocator) Reclaim(size uint64, movable func(owner uint32) bool) (owner
 type reclaimScan struct {
 	allocator *Allocator
 	class     int32             // the requested size class
-	movable   func(uint32) bool // reports whether an owner's pages may be evicted
+	evictable func(uint32) bool // reports whether an owner's pages may be evicted
 	examined  int               // slots and slabs examined so far
 
 	bestCost  uint64   // cost of the cheapest window so far
@@ -125,9 +125,9 @@ func (r *reclaimScan) scanExtent(pos position) (position, bool) {
 		}
 
 		// A window must be contiguous, so a slab that cannot be emptied ends it.
-		candidate, movable := r.evaluate(e, grain)
+		candidate, evictable := r.evaluate(e, grain)
 		grain += candidate.grains
-		if !movable {
+		if !evictable {
 			window = window[:0]
 			cost = 0
 			continue
@@ -185,21 +185,21 @@ func (r *reclaimScan) evaluate(e *extent, g uint32) (span, bool) {
 			continue
 		}
 		r.examined++
-		if !r.movable(slab.owner(slot)) {
+		if !r.evictable(slab.owner(slot)) {
 			return s, false
 		}
 	}
 	return s, true
 }
 
-// findSameClassOwner looks for a movable page in a slab of the requested class.
+// findSameClassOwner looks for an evictable page in a slab of the requested class.
 func (r *reclaimScan) findSameClassOwner(slab *slab) {
 	for slot := uint32(0); slot < slab.slots && r.sameClass == nil; slot++ {
 		if slab.isFree(slot) {
 			continue
 		}
 		r.examined++
-		if owner := slab.owner(slot); r.movable(owner) {
+		if owner := slab.owner(slot); r.evictable(owner) {
 			r.sameClass = []uint32{owner}
 		}
 	}

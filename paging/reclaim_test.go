@@ -6,12 +6,16 @@ import (
 	"testing"
 )
 
-// allMovable and noneMovable are predicates for Reclaim.
-func allMovable(uint32) bool  { return true }
-func noneMovable(uint32) bool { return false }
+// Reclaim chooses pages whose eviction makes room for a page of a given size. It identifies them by
+// owner, the ID that was passed to Alloc. The allocator divides an extent into slabs, each of which
+// holds the slots of one size class. Sizes are counted in units of UnitBytes.
 
-// fillAllocator allocates pages of one size until there is no room. Their owners count up from
-// owner.
+// allEvictable and noneEvictable are predicates for Reclaim.
+func allEvictable(uint32) bool  { return true }
+func noneEvictable(uint32) bool { return false }
+
+// fillAllocator allocates pages of one size until there is no room. Each page gets its own
+// owner ID, starting at owner.
 func fillAllocator(a *Allocator, size uint64, owner uint32) []Location {
 	var locations []Location
 	for {
@@ -46,17 +50,17 @@ func TestReclaimPicksEmptiestSlab(t *testing.T) {
 	}
 
 	size := uint64(a.slabs.at(s).slots)*64<<10 - 4096
-	owners, ok := a.Reclaim(size, allMovable)
+	owners, ok := a.Reclaim(size, allEvictable)
 	if !ok || !slices.Equal(owners, kept) {
 		t.Errorf("Reclaim = %v, %v; want %v", owners, ok, kept)
 	}
 
 	owners, ok = a.Reclaim(size, func(o uint32) bool { return o != kept[0] })
 	if !ok || slices.Contains(owners, kept[0]) || len(owners) < 2 {
-		t.Errorf("with an unmovable page in the emptiest slab: Reclaim = %v, %v; want another slab", owners, ok)
+		t.Errorf("with an unevictable page in the emptiest slab: Reclaim = %v, %v; want another slab", owners, ok)
 	}
-	if owners, ok := a.Reclaim(size, noneMovable); ok {
-		t.Errorf("Reclaim = %v, want a failure because no page is movable", owners)
+	if owners, ok := a.Reclaim(size, noneEvictable); ok {
+		t.Errorf("Reclaim = %v, want a failure because no page is evictable", owners)
 	}
 }
 
@@ -64,7 +68,7 @@ func TestReclaimPrefersOtherClasses(t *testing.T) {
 	// When the requested class holds all the space, one of its own pages is evicted.
 	a := newAllocatorWithExtents(t, 0, 4*mib)
 	fillAllocator(a, mib, 10)
-	owners, ok := a.Reclaim(mib, allMovable)
+	owners, ok := a.Reclaim(mib, allEvictable)
 	if !ok || len(owners) != 1 {
 		t.Errorf("Reclaim = %v, %v; want one page of the class", owners, ok)
 	}
@@ -80,7 +84,7 @@ func TestReclaimPrefersOtherClasses(t *testing.T) {
 		t.Fatalf("%d small pages fit, want 512", len(small))
 	}
 
-	owners, ok = a.Reclaim(mib, allMovable)
+	owners, ok = a.Reclaim(mib, allEvictable)
 	if !ok || len(owners) != 256 || owners[0] < 100 {
 		t.Errorf("reclaimed %d owners, %v; want 256 (1 MiB of small pages)", len(owners), ok)
 	}
@@ -90,7 +94,7 @@ func TestReclaimWithRoom(t *testing.T) {
 	a := newAllocatorWithExtents(t, 0, 4*mib)
 	p, _ := a.Alloc(4096, 1)
 	a.Free(p) // another class's cached empty slab counts as free space
-	if owners, ok := a.Reclaim(4*mib, noneMovable); !ok || len(owners) != 0 {
+	if owners, ok := a.Reclaim(4*mib, noneEvictable); !ok || len(owners) != 0 {
 		t.Errorf("Reclaim = %v, %v; want no owner", owners, ok)
 	}
 	if _, ok := a.Alloc(4*mib, 1); !ok {
@@ -98,12 +102,12 @@ func TestReclaimWithRoom(t *testing.T) {
 	}
 
 	for _, size := range []uint64{0, 5 * mib, 1 << 63} {
-		if owners, ok := a.Reclaim(size, allMovable); ok {
+		if owners, ok := a.Reclaim(size, allEvictable); ok {
 			t.Errorf("Reclaim(%d) = %v, want a failure for an impossible size", size, owners)
 		}
 	}
 
-	if _, ok := NewAllocator().Reclaim(4096, allMovable); ok {
+	if _, ok := NewAllocator().Reclaim(4096, allEvictable); ok {
 		t.Error("Reclaim succeeded without extents")
 	}
 }
@@ -134,13 +138,13 @@ func TestReclaimFindsTheCheapest(t *testing.T) {
 			}
 		}
 
-		// Make some owners unmovable, and compare the cost of Reclaim's choice with the minimum.
+		// Make some owners unevictable, and compare the cost of Reclaim's choice with the minimum.
 		pinnedEvery := r.Uint32N(20) + 2
-		movable := func(o uint32) bool { return o%pinnedEvery != 0 }
+		evictable := func(o uint32) bool { return o%pinnedEvery != 0 }
 		size := sizes[r.IntN(len(sizes))] * (1 + r.Uint64N(4))
-		a.releaseSpares()
-		want := cheapestReclaim(a, unitsOf(size), movable)
-		owners, ok := a.Reclaim(size, movable)
+		a.releaseEmptySlabs()
+		want := cheapestReclaim(a, unitsOf(size), evictable)
+		owners, ok := a.Reclaim(size, evictable)
 		if want < 0 {
 			if ok && len(owners) != 1 {
 				t.Errorf("seed %d: Reclaim = %v, want a failure or one page of the requested class", seed, owners)
@@ -161,32 +165,38 @@ func TestReclaimFindsTheCheapest(t *testing.T) {
 
 // cheapestReclaim returns the fewest used units that must be freed to make a free run of the given
 // length, or -1 if that is impossible. It tries every range of slabs.
-func cheapestReclaim(a *Allocator, units uint32, movable func(uint32) bool) int {
+//
+// An extent is an array of grains, the granularity at which slabs are placed. The tag of a grain
+// identifies the slab or the free run that starts there.
+func cheapestReclaim(a *Allocator, units uint32, evictable func(uint32) bool) int {
 	best := -1
-	for x := range a.extents {
-		e := &a.extents[x]
-		for from := uint32(0); from < uint32(len(e.tags)); from++ {
-			if !a.isBoundary(position{x, from}) {
+	for extentIndex := range a.extents {
+		extent := &a.extents[extentIndex]
+		numGrains := uint32(len(extent.tags))
+		for first := range numGrains {
+			if !a.isBoundary(position{extentIndex, first}) {
 				continue
 			}
 
-			cost := 0
-			for g := from; g < uint32(len(e.tags)) && cost >= 0; {
-				if r, ok := e.tags[g].run(); ok {
-					g += a.runs.records.at(r).grains
+			// Extend the range one slab or free run at a time, until a page cannot be evicted.
+			cost, reclaimable := 0, true
+			for end := first; end < numGrains && reclaimable; {
+				if run, isFree := extent.tags[end].run(); isFree {
+					end += a.runs.records.at(run).grains
 				} else {
-					s, _ := e.tags[g].slab()
-					sl := a.slabs.at(s)
-					for i := range sl.slots {
-						if !sl.isFree(i) && (!movable(sl.owner(i)) || a.classes[sl.class].units == units) {
-							cost = -1 << 40 // this range cannot be reclaimed
+					slabIndex, _ := extent.tags[end].slab()
+					slab := a.slabs.at(slabIndex)
+					slotUnits := a.classes[slab.class].units
+					for i := range slab.slots {
+						if !slab.isFree(i) && (!evictable(slab.owner(i)) || slotUnits == units) {
+							reclaimable = false
 						}
 					}
-					cost += int(sl.used * a.classes[sl.class].units)
-					g += sl.grains
+					cost += int(slab.used * slotUnits)
+					end += slab.grains
 				}
 
-				if cost >= 0 && e.unitsIn(from, g-from) >= units && (best < 0 || cost < best) {
+				if reclaimable && extent.unitsIn(first, end-first) >= units && (best < 0 || cost < best) {
 					best = cost
 				}
 			}
@@ -203,15 +213,15 @@ func TestReclaimIsBoundedAndResumes(t *testing.T) {
 		t.Fatalf("%d pages fit, want 196608", len(locations))
 	}
 
-	// The last page of each slab is unmovable, except in one slab of the last extent.
-	movableOwner := uint32(0)
+	// The last page of each slab is unevictable, except in one slab of the last extent.
+	evictableOwner := uint32(0)
 	for i, p := range locations {
 		if p.Extent == 3 {
-			movableOwner = uint32(i)
+			evictableOwner = uint32(i)
 		}
 	}
 
-	s, _, _ := a.locate(locations[movableOwner])
+	s, _, _ := a.locate(locations[evictableOwner])
 	pinned := map[uint32]bool{}
 	for i := range a.slabs.size {
 		if i != s {
@@ -228,14 +238,14 @@ func TestReclaimIsBoundedAndResumes(t *testing.T) {
 			t.Fatalf("call %d looked at %d slots", calls, scanned)
 		}
 		if ok {
-			if len(owners) != 256 || !slices.Contains(owners, movableOwner) {
-				t.Errorf("Reclaim returned %d owners, want the 256 of the movable slab", len(owners))
+			if len(owners) != 256 || !slices.Contains(owners, evictableOwner) {
+				t.Errorf("Reclaim returned %d owners, want the 256 of the evictable slab", len(owners))
 			}
 			break
 		}
 
 		if calls > 5 {
-			t.Fatal("the only movable slab was never found")
+			t.Fatal("the only evictable slab was never found")
 		}
 	}
 
@@ -256,12 +266,12 @@ func TestReclaimResumesAfterChange(t *testing.T) {
 		a.Free(p)
 	}
 
-	if owners, ok := a.Reclaim(512*mib, noneMovable); !ok || len(owners) > 0 {
+	if owners, ok := a.Reclaim(512*mib, noneEvictable); !ok || len(owners) > 0 {
 		t.Errorf("Reclaim resumed in the middle of an empty extent = %v, %v; want no owners", owners, ok)
 	}
 
 	fillAllocator(a, 5*mib, 0)
-	if owners, ok := a.Reclaim(3*mib, allMovable); !ok || len(owners) != 1 {
+	if owners, ok := a.Reclaim(3*mib, allEvictable); !ok || len(owners) != 1 {
 		t.Errorf("Reclaim = %v, %v; want one page", owners, ok)
 	}
 }

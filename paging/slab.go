@@ -209,8 +209,8 @@ func (a *Allocator) releaseSpare(c int32) {
 	a.releaseSlab(s)
 }
 
-// releaseSpares frees every cached empty slab and reports whether there was one.
-func (a *Allocator) releaseSpares() bool {
+// releaseEmptySlabs frees every cached empty slab and reports whether there was one.
+func (a *Allocator) releaseEmptySlabs() bool {
 	found := false
 	for c := range a.classes {
 		if a.classes[c].spare >= 0 {

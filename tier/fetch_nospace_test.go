@@ -35,9 +35,9 @@ type countingHBM struct {
 	searches int
 }
 
-func (a *countingHBM) Reclaim(tenant string, bytes uint32, movable func(uint32) bool) ([]uint32, bool) {
+func (a *countingHBM) Reclaim(tenant string, bytes uint32, evictable func(uint32) bool) ([]uint32, bool) {
 	a.searches++
-	return a.Arena.Reclaim(tenant, bytes, movable)
+	return a.Arena.Reclaim(tenant, bytes, evictable)
 }
 
 // A ModeSet fetch of MaxCallBlocks hashes into a full HBM tier searches for space a bounded number of

@@ -93,7 +93,7 @@ type Arena interface {
 	Slot(r Ref, n uint32, sum uint64) paging.Slot
 
 	// Reclaim is like Durable.Reclaim, limited to the tenant's own extents.
-	Reclaim(tenant string, bytes uint32, movable func(owner uint32) bool) (owners []uint32, ok bool)
+	Reclaim(tenant string, bytes uint32, evictable func(owner uint32) bool) (owners []uint32, ok bool)
 
 	// TakeRecalled returns owners whose slots are in extents that the arena is taking back. The
 	// caller should free them. Those that it does not free are returned again later.
@@ -199,10 +199,10 @@ type Durable interface {
 	Erase(ctx context.Context) error
 
 	// Reclaim selects owners whose eviction frees a slot of the given size and loses few bytes. It
-	// is for use when free space is too fragmented. movable reports whether an owner may be
+	// is for use when free space is too fragmented. evictable reports whether an owner may be
 	// evicted, and must not call the tier. ok is false if no such owners exist. Reclaim frees
 	// nothing itself.
-	Reclaim(bytes uint32, movable func(owner uint32) bool) (owners []uint32, ok bool)
+	Reclaim(bytes uint32, evictable func(owner uint32) bool) (owners []uint32, ok bool)
 }
 
 // State is a tier's availability.

@@ -76,7 +76,7 @@ func (f *flusher) makeSpace(batch *flushBatch, bytes int64, fragmented bool) boo
 func (f *flusher) reclaimLocked(driver Durable, pageBytes uint32, bytes int64, incoming *block) (evicted bool) {
 	c := f.catalog
 	writer := c.disk.shareOf(incoming)
-	movable := func(owner uint32) bool {
+	evictable := func(owner uint32) bool {
 		if owner == 0 || !c.disk.evictable(c.index.at(owner)) {
 			return false
 		}
@@ -88,7 +88,7 @@ func (f *flusher) reclaimLocked(driver Durable, pageBytes uint32, bytes int64, i
 	// The driver only names the owners. Evicting them is what frees their slots, and an owner's
 	// block is evicted from the disks as a whole.
 	for bytes > 0 {
-		owners, _ := driver.Reclaim(pageBytes, movable)
+		owners, _ := driver.Reclaim(pageBytes, evictable)
 		if len(owners) == 0 {
 			break
 		}

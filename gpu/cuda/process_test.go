@@ -248,10 +248,11 @@ func TestEnginesReadInPlace(t *testing.T) {
 		}
 
 		// Queue the overwrite before the engine starts, so that only the wait for its signal delays it.
-		if err := errors.Join(
+		err = errors.Join(
 			owner.stream.Await(owner.slots.Addr()+doneOffset, 1),
 			owner.stream.Fill(owner.pool.Addr(), poolBytes, 0xee),
-		); err != nil {
+		)
+		if err != nil {
 			t.Fatal(err)
 		}
 
@@ -289,10 +290,11 @@ func TestEngineKilledWhileReading(t *testing.T) {
 	}
 
 	expectLine(t, out, "reading")
-	if err := errors.Join(
+	err := errors.Join(
 		owner.stream.Await(owner.slots.Addr()+doneOffset, 1),
 		owner.stream.Fill(owner.pool.Addr(), poolBytes, 0xee),
-	); err != nil {
+	)
+	if err != nil {
 		t.Fatal(err)
 	}
 

@@ -57,7 +57,7 @@ func Run(t *testing.T, target Target) {
 		{"ForeignFence", testForeignFence},
 		{"Timeline", testTimeline},
 		{"TimelineInHostMemory", testHostTimeline},
-		{"OwnerEndsWaitForDeadEngine", testOwnerEndsWaitForDeadEngine},
+		{"DaemonEndsWaitForDeadEngine", testDaemonEndsWaitForDeadEngine},
 		{"ExportPool", testExportPool},
 		{"ExportShared", testExportShared},
 		{"PoolOutlivesExporter", testPoolOutlivesExporter},

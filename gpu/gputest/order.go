@@ -288,8 +288,8 @@ func testHostTimeline(e *env) {
 	e.free(a, h)
 }
 
-// A wait for an engine that never signals ends when the owner signals the slot.
-func testOwnerEndsWaitForDeadEngine(e *env) {
+// A wait for an engine that never signals ends when the daemon signals the slot.
+func testDaemonEndsWaitForDeadEngine(e *env) {
 	defer e.closeDevice()
 
 	s := e.newStream()

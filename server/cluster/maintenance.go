@@ -13,8 +13,8 @@ import (
 )
 
 // This file holds a Node's periodic work: every node announces its namespaces to the directory, and
-// the leader updates the records of failed nodes and removes expired namespaces. It also drops a
-// failed node's claims, the directory's records of the blocks that the node stores.
+// the leader updates the records of failed nodes and removes expired namespaces. The leader also
+// drops a failed node's claims, the directory's records of the blocks that the node stores.
 
 const (
 	maintenanceInterval   = time.Second
@@ -26,6 +26,7 @@ const (
 	namespaceTTL          = 24 * time.Hour // since the last announcement by any node
 	shardsPerDrop         = 16             // claim shards per DropClaims command, to keep each Apply short
 	maxPendingNamespaces  = 1024
+	maxRemovalsPerScan    = 1024
 )
 
 // announcer schedules namespace announcements. Every node periodically renews its namespaces in the
@@ -126,7 +127,7 @@ func (n *Node) announce(ns *paging.Namespace) (err error) {
 
 	if now := time.Now(); result != dirstate.OK && now.Sub(n.announcer.lastWarning) >= namespaceScanInterval {
 		n.announcer.lastWarning = now
-		n.log.Warn("the directory refused a namespace, which cannot have sessions; its tenant may have too many",
+		n.log.Warn("the directory rejected a namespace, so it cannot hold sessions; its tenant may be at the limit",
 			"namespace", ns.ID().Short(), "tenant", ns.Tenant, "result", result.String(), "error", err)
 	}
 	return nil
@@ -176,7 +177,7 @@ func (n *Node) runLeaderTasks(now time.Time) {
 		n.lastNamespaceScan = now
 		expiredBefore = directoryNowMillis - namespaceTTL.Milliseconds()
 		s.Namespaces(func(id paging.NamespaceID, _ []byte, announcedAt int64) {
-			if announcedAt < expiredBefore && len(expiredNamespaces) < maxPendingNamespaces {
+			if announcedAt < expiredBefore && len(expiredNamespaces) < maxRemovalsPerScan {
 				expiredNamespaces = append(expiredNamespaces, id)
 			}
 		})

@@ -171,10 +171,8 @@ func (r *recorder) runOwner(t *testing.T, i int) {
 		if random.IntN(400) == 0 {
 			owner.incarnation++
 			owner.sequence = 0
-			if res := r.proposeUntilKnown(
-				random,
-				statetest.Join(owner.id, owner.incarnation, "owner"),
-			); res != dirstate.OK {
+			res := r.proposeUntilKnown(random, statetest.Join(owner.id, owner.incarnation, "owner"))
+			if res != dirstate.OK {
 				t.Errorf("join of incarnation %d: got %v, want OK", owner.incarnation, res)
 			}
 			if last != nil {

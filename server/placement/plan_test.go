@@ -101,6 +101,7 @@ func parseOptions(t *testing.T, d *datadriven.TestData) (o Options) {
 		case "weights": // bytes/hot sessions/hit traffic
 			w := parseTiers(t, a.Vals[0])
 			o.Weights = Weights{float64(w[0]), float64(w[1]), float64(w[2])}
+		case "nodes", "apply": // read by TestPlans
 		default:
 			d.Fatalf(t, "unknown option %q", a.Key)
 		}

@@ -497,15 +497,8 @@ func TestRebalance(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		if _, err := otherNodes[0].runner.Apply(
-			t.Context(),
-			steps,
-			nil,
-			"operator",
-		); !errors.Is(
-			err,
-			paging.ErrNoSpace,
-		) {
+		_, err = otherNodes[0].runner.Apply(t.Context(), steps, nil, "operator")
+		if !errors.Is(err, paging.ErrNoSpace) {
 			t.Errorf("Apply during another rebalance = %v, want ErrNoSpace", err)
 		}
 

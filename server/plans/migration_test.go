@@ -121,13 +121,8 @@ func TestDrainOfATargetWhoseSourceDied(t *testing.T) {
 		leader, source := tc.Leader(), tc.Follower()
 		target := tc.Running(source, leader)[0]
 		source.createSession("a", 1, 400)
-		if err := source.sessionService.StartMigration(
-			t.Context(),
-			"t/a",
-			target.ID,
-			40<<10,
-			10*time.Minute,
-		); err != nil {
+		err := source.sessionService.StartMigration(t.Context(), "t/a", target.ID, 40<<10, 10*time.Minute)
+		if err != nil {
 			t.Fatal(err)
 		}
 
@@ -177,13 +172,8 @@ func TestDrainWithBlockedTakeover(t *testing.T) {
 		leader, source := tc.Leader(), tc.Follower()
 		source.createSession("a", 1, 400)
 		target := tc.Running(source, leader)[0]
-		if err := source.sessionService.StartMigration(
-			t.Context(),
-			"t/a",
-			target.ID,
-			40<<10,
-			10*time.Minute,
-		); err != nil {
+		err := source.sessionService.StartMigration(t.Context(), "t/a", target.ID, 40<<10, 10*time.Minute)
+		if err != nil {
 			t.Fatal(err)
 		}
 

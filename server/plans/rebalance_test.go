@@ -220,13 +220,8 @@ func TestDriverIgnoresItsEarlierMigration(t *testing.T) {
 		leader := tc.Leader()
 		otherNodes := tc.Running(leader)
 		leader.createSession("a", 1, 100)
-		if err := leader.sessionService.StartMigration(
-			t.Context(),
-			"t/a",
-			otherNodes[0].ID,
-			0,
-			time.Minute,
-		); err != nil {
+		err := leader.sessionService.StartMigration(t.Context(), "t/a", otherNodes[0].ID, 0, time.Minute)
+		if err != nil {
 			t.Fatal(err)
 		}
 

@@ -98,9 +98,10 @@ func (tc *testCluster) checkConverged(session string, successor *testNode, want 
 	tc.Eventually(40*time.Second, "the owner to return the chain of "+session,
 		func() bool { hashes, err := owner.readHashes(session); return err == nil && slices.Equal(hashes, want) })
 	owner.ReadLocal(want) // checks the contents of the pages that it has
+	const unusedChain = 77
 	var err error
 	for range 20 {
-		if _, err = owner.append(session, len(want), chain(77, len(want), 1)); err == nil {
+		if _, err = owner.append(session, len(want), chain(unusedChain, len(want), 1)); err == nil {
 			break
 		}
 		time.Sleep(time.Second)
@@ -117,7 +118,7 @@ func (tc *testCluster) checkConverged(session string, successor *testNode, want 
 	return owner
 }
 
-// waitIdle waits until no migration holds a pin, permit or reservation.
+// waitIdle waits until no migration is running or holds pinned or reserved pages.
 func (tc *testCluster) waitIdle() {
 	tc.T.Helper()
 	tc.waitIdleWithin(40 * time.Second)
@@ -151,10 +152,10 @@ func (tc *testCluster) waitIdleWithin(d time.Duration) {
 // allStates lists the migration states in which a node can be crashed.
 var allStates = []string{
 	"preparing",
-	"checking",
+	"checking", // asking the target which blocks it already has
 	"copying",
 	"freezing",
-	"final",
+	"final", // checking the target again, now that appends are frozen
 	"final copy",
 	"committing",
 	"aborting",
@@ -164,27 +165,34 @@ var allStates = []string{
 // acknowledged chain.
 func TestKilledAtEachState(t *testing.T) {
 	t.Parallel()
-	defaultStates := map[string][]string{
-		"source": {"copying", "final copy", "committing"},
-		"target": {"checking", "freezing", "final"},
-	}
+	for _, c := range []struct {
+		victim     string
+		restarts   bool
+		states     []string // the states to crash in; KVTIER_TORTURE selects all, which is slow
+		shortState string   // the only state to crash in with -short
+	}{
+		{"source", false, allStates, "checking"},
+		{"source", true, []string{"copying", "final copy", "committing"}, "final copy"},
+		{"target", false, []string{"checking", "freezing", "final"}, "checking"},
+		{"target", true, allStates, "freezing"},
+		{"leader", false, allStates, "final copy"},
+		{"requester", true, allStates, "aborting"},
 
-	// The full matrix is slow, so it runs only with KVTIER_TORTURE. By default, one of each victim's
-	// two variants is limited to defaultStates. With -short, a variant uses a single state.
-	for v, victim := range []string{"source", "target", "leader", "requester"} {
-		for _, restarts := range []bool{false, true} {
-			states := allStates
-			if os.Getenv("KVTIER_TORTURE") == "" && restarts == (v%2 == 0) {
-				states = defaultStates[victim]
-			}
-			if testing.Short() && len(states) > 0 {
-				states = states[(2*v+1)%len(states):][:1]
-			}
-			if len(states) > 0 {
-				t.Run(fmt.Sprintf("%s, restarts: %v", strings.ReplaceAll(victim, " ", "-"), restarts),
-					func(t *testing.T) { crashInEachState(t, victim, restarts, states) })
-			}
+		// These run only with KVTIER_TORTURE.
+		{victim: "leader", restarts: true},
+		{victim: "requester", restarts: false},
+	} {
+		states := c.states
+		switch {
+		case os.Getenv("KVTIER_TORTURE") != "":
+			states = allStates
+		case len(states) == 0:
+			continue
+		case testing.Short():
+			states = []string{c.shortState}
 		}
+		t.Run(fmt.Sprintf("%s, restarts: %v", c.victim, c.restarts),
+			func(t *testing.T) { crashInEachState(t, c.victim, c.restarts, states) })
 	}
 }
 
@@ -196,6 +204,9 @@ func crashInEachState(t *testing.T, victim string, restarts bool, states []strin
 	var transitions chan transition // must be created inside the synctest bubble
 	appended := make(map[string]int)
 	var tc *testCluster
+
+	// Each state's session has its own chain of block hashes.
+	chainOf := func(state string) int { return 1 + slices.Index(allStates, state) }
 
 	// Each session is named after the state to crash in. The hook steers the migration into the two
 	// states that it would otherwise skip, and reports every transition.
@@ -209,8 +220,8 @@ func crashInEachState(t *testing.T, victim string, restarts bool, states []strin
 				switch {
 				case crashState == "final-copy" && state == "freezing" && appended[session] == 0:
 					appended[session] = 1 // late enough to need a final copy
-					source.writePages(chain(6, 80, 1), 80)
-					if _, err := source.append(session, 80, chain(6, 80, 1)); err != nil {
+					source.writePages(chain(chainOf("final copy"), 80, 1), 80)
+					if _, err := source.append(session, 80, chain(chainOf("final copy"), 80, 1)); err != nil {
 						t.Error(err)
 					}
 				case crashState == "aborting" && state == "copying":
@@ -246,7 +257,7 @@ func crashInEachState(t *testing.T, victim string, restarts bool, states []strin
 			successor := followers[(i+3)%4]
 			session := "at-" + state
 			source.mustOpen(session, nil)
-			source.writeAndAppend(session, 1+i, 0, 80) // the hook relies on "final copy" using chain 6
+			source.writeAndAppend(session, chainOf(allStates[i]), 0, 80)
 			tc.Eventually(10*time.Second, "all replicas to reflect the session", func() bool {
 				return !slices.ContainsFunc(tc.Nodes,
 					func(m *testNode) bool { return m.svc.records.get("t/"+session).GetChain().GetBlocks() != 80 })

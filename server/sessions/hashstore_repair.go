@@ -185,10 +185,8 @@ func (r *hashRepairer) restore(fullName string) error {
 
 	// The write may have overwritten hashes that were appended in the meantime. If so, the session
 	// must be restored again.
-	if latest := r.records.get(
-		fullName,
-	); r.isRequiredHere(latest) && !isSameVersion(rec, latest) &&
-		!r.isStored(latest) {
+	latest := r.records.get(fullName)
+	if r.isRequiredHere(latest) && !isSameVersion(rec, latest) && !r.isStored(latest) {
 		return errSessionChanged
 	}
 	r.restored.Add(1)

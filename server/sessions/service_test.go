@@ -27,7 +27,7 @@ func TestSessionGrows(t *testing.T) {
 
 		// An append may overlap or repeat the chain, but may not leave a gap or diverge from it.
 		nodeA.writeAndAppend("s", chainA, 0, 100)
-		nodeA.writeAndAppend("s", chainA, 100, 1000) // a segment becomes full
+		nodeA.writeAndAppend("s", chainA, 100, 1000) // crosses the first segment boundary, at 1,024 hashes
 		r, err := nodeA.append("s", 50, chain(chainA, 50, 1100))
 		if err != nil || r.GetBlocks() != 1150 ||
 			r.GetTokens() != 1150*uint64(tc.Namespace.Layout.BlockTokens) {
@@ -232,7 +232,7 @@ func TestTakeOver(t *testing.T) {
 			t.Errorf("append at the former owner: got %v, want ErrMoved", err)
 		}
 
-		// The former owner still has the blocks.
+		// The session can migrate back to its former owner, and no page is sent twice.
 		if p := nodeB.mustMigrate("s", nodeA); p.GetSentBytes() > 1503*pageBytes {
 			t.Errorf("got progress %v, want at most 1503 pages sent", p)
 		}
@@ -278,10 +278,8 @@ func TestTakenOverByTheTarget(t *testing.T) {
 					return
 				case "owner stays down":
 					time.Sleep(9 * time.Minute)
-					if rec := target.svc.records.get(
-						"t/s",
-					); ownerOf(rec) != source.ID ||
-						rec.GetChain().GetBlocks() != 300 {
+					rec := target.svc.records.get("t/s")
+					if ownerOf(rec) != source.ID || rec.GetChain().GetBlocks() != 300 {
 						t.Errorf("taken over without its hashes: %v", rec)
 					}
 					time.Sleep(time.Minute)
@@ -301,7 +299,8 @@ func TestTakenOverByTheTarget(t *testing.T) {
 	}
 }
 
-// A fork shares its parent's prefix without copying it, and then grows independently.
+// Share forks a session. The fork has its parent's prefix without copying it, and then grows
+// independently.
 func TestShare(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {

@@ -98,11 +98,8 @@ func TestMigrationDoesNotResetIdleTime(t *testing.T) {
 			tc.awaitOwner("s", owner)
 			tc.Eventually(time.Minute, "a backup to be recorded",
 				func() bool { return len(owner.svc.records.get("t/s").GetBackup()) > 0 })
-			if got, want := owner.getSession(
-				"s",
-			).GetIdle().AsDuration(), time.Since(
-				used,
-			); (got - want).Abs() > time.Second {
+			got, want := owner.getSession("s").GetIdle().AsDuration(), time.Since(used)
+			if (got - want).Abs() > time.Second {
 				t.Errorf("idle for %v, want about %v", got, want)
 			}
 		}

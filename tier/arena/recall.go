@@ -384,7 +384,7 @@ func (a *Arena[M]) describeStuckRecallsLocked(now time.Time) (lines []string) {
 }
 
 // Reclaim implements tier.Arena.
-func (a *Arena[M]) Reclaim(name string, bytes uint32, movable func(owner uint32) bool) ([]uint32, bool) {
+func (a *Arena[M]) Reclaim(name string, bytes uint32, evictable func(owner uint32) bool) ([]uint32, bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.mu.closed {
@@ -406,7 +406,7 @@ func (a *Arena[M]) Reclaim(name string, bytes uint32, movable func(owner uint32)
 	// Find pages whose eviction frees a large enough slot, trying the NUMA nodes round-robin.
 	for range t.allocators {
 		t.nextReclaim = (t.nextReclaim + 1) % len(t.allocators)
-		if owners, ok := t.allocators[t.nextReclaim].Reclaim(uint64(bytes), movable); ok && len(owners) > 0 {
+		if owners, ok := t.allocators[t.nextReclaim].Reclaim(uint64(bytes), evictable); ok && len(owners) > 0 {
 			return owners, true
 		}
 	}

@@ -108,13 +108,8 @@ func TestConfig(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := Open(
-		t.Context(),
-		Config{Device: noChecksums, BudgetBytes: 8 << 20},
-	); !errors.Is(
-		err,
-		paging.ErrInvalid,
-	) {
+	_, err = Open(t.Context(), Config{Device: noChecksums, BudgetBytes: 8 << 20})
+	if !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("device without checksum support: got %v, want ErrInvalid", err)
 	}
 	closeDevice(t, noChecksums)

@@ -244,9 +244,9 @@ const (
 )
 
 // reclaim finds adjacent slots whose eviction would leave a hole for a page of the given size, and
-// returns their owners. It considers only owners for which movable returns true, and frees nothing
+// returns their owners. It considers only owners for which evictable returns true, and frees nothing
 // itself. The scan is bounded, and the next call resumes where this one stopped.
-func (a *allocator) reclaim(bytes uint32, movable func(owner uint32) bool) (owners []uint32, ok bool) {
+func (a *allocator) reclaim(bytes uint32, evictable func(owner uint32) bool) (owners []uint32, ok bool) {
 	if a.bestFit(int64(bytes)) != 0 {
 		return nil, true
 	}
@@ -254,7 +254,7 @@ func (a *allocator) reclaim(bytes uint32, movable func(owner uint32) bool) (owne
 	// Finish the segment that holds the cursor, then visit all segments round-robin.
 	ids := slices.Sorted(maps.Keys(a.segments))
 	first, resume := slices.BinarySearch(ids, locationOf(a.cursor).Extent)
-	scan := reclaimScan{alloc: a, units: unitsOf(bytes), movable: movable}
+	scan := reclaimScan{alloc: a, units: unitsOf(bytes), evictable: evictable}
 	if resume {
 		scan.scanSegment(a.cursor)
 		first++
@@ -271,9 +271,9 @@ func (a *allocator) reclaim(bytes uint32, movable func(owner uint32) bool) (owne
 
 // reclaimScan is the state of one reclaim.
 type reclaimScan struct {
-	alloc   *allocator
-	units   tier.Ref // space needed
-	movable func(owner uint32) bool
+	alloc     *allocator
+	units     tier.Ref // space needed
+	evictable func(owner uint32) bool
 
 	examined  int    // slots visited so far
 	best      []slot // the candidate that evicts the fewest bytes
@@ -285,7 +285,7 @@ func (c *reclaimScan) done() bool {
 	return c.examined >= reclaimHardLimit || (c.examined >= reclaimSoftLimit && c.best != nil)
 }
 
-// scanSegment slides a window of consecutive movable slots from the ref from to the end of its
+// scanSegment slides a window of consecutive evictable slots from the ref from to the end of its
 // segment, and updates the best candidate.
 func (c *reclaimScan) scanSegment(from tier.Ref) {
 	segment := c.alloc.segments[locationOf(from).Extent]
@@ -304,7 +304,7 @@ func (c *reclaimScan) scanSegment(from tier.Ref) {
 		c.examined++
 
 		// A window must be contiguous, so a slot that cannot be evicted ends it.
-		if !c.movable(s.owner) {
+		if !c.evictable(s.owner) {
 			window, windowBytes = nil, 0
 			continue
 		}

@@ -38,11 +38,11 @@ func TestAllocatorAgainstModel(t *testing.T) {
 	for owner := range uint32(3000) {
 		// Make room for the page. One owner in five may not be evicted.
 		bytes := 1 + rng.Uint32N(maxPageBytes)
-		movable := func(other uint32) bool { return other%5 != owner%5 }
-		victims, ok := a.reclaim(bytes, movable)
+		evictable := func(other uint32) bool { return other%5 != owner%5 }
+		victims, ok := a.reclaim(bytes, evictable)
 		var evictedBytes uint32
 		for _, victim := range victims {
-			ok = ok && movable(victim)
+			ok = ok && evictable(victim)
 			evictedBytes += free(victim)
 		}
 

@@ -210,8 +210,8 @@ func (f *diskFile) Sync() error {
 	return err
 }
 
-// Zero asks the file system to discard the range, which causes no wear. It writes zeros only where
-// that is not supported.
+// Zero asks the file system to zero the range without writing data, which causes no wear. It writes
+// zeros only where that is not supported.
 func (f *diskFile) Zero(offset, bytes int64) error {
 	for _, mode := range []uint32{unix.FALLOC_FL_ZERO_RANGE, unix.FALLOC_FL_PUNCH_HOLE} {
 		err := unix.Fallocate(f.fd, mode|unix.FALLOC_FL_KEEP_SIZE, offset, bytes)
@@ -286,13 +286,13 @@ func (f *diskFile) buildIOVector(bufs [][]byte) (vec [][]byte, tails []pageTail,
 }
 
 // readAligned reads into aligned memory.
-func (f *diskFile) readAligned(readOrWrite vectoredIO, bufs [][]byte, offset int64) error {
+func (f *diskFile) readAligned(read vectoredIO, bufs [][]byte, offset int64) error {
 	vec, tails, bounce := f.buildIOVector(bufs)
 	if bounce != nil {
 		defer f.bounces.put(bounce)
 	}
 
-	if err := f.transfer(readOrWrite, vec, offset); err != nil {
+	if err := f.transfer(read, vec, offset); err != nil {
 		return err
 	}
 	for _, t := range tails {

@@ -340,7 +340,7 @@ func (t *Tier) unpinLocked(r tier.Ref) {
 
 // Reclaim implements tier.Durable. It returns the owners whose pages the caller must free to make
 // room for a page of the given size.
-func (t *Tier) Reclaim(bytes uint32, movable func(owner uint32) bool) ([]uint32, bool) {
+func (t *Tier) Reclaim(bytes uint32, evictable func(owner uint32) bool) ([]uint32, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
@@ -348,7 +348,7 @@ func (t *Tier) Reclaim(bytes uint32, movable func(owner uint32) bool) ([]uint32,
 
 	// Dead slots will become free without the caller's help. They count as available, but are left
 	// out of the returned owners.
-	mayFree := func(owner uint32) bool { return owner == deadOwner || (owner != badSlotOwner && movable(owner)) }
+	mayFree := func(owner uint32) bool { return owner == deadOwner || (owner != badSlotOwner && evictable(owner)) }
 	owners, ok := t.alloc.reclaim(bytes, mayFree)
 	if !ok {
 		owners, ok = t.reclaimSegmentsLocked(int64(bytes), mayFree)

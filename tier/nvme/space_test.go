@@ -85,14 +85,14 @@ func TestPagesLongerThanSegments(t *testing.T) {
 		t.Fatalf("store of %d bytes in a full tier: %v, want %v", largePageBytes, err, paging.ErrNoSpace)
 	}
 	if _, ok := tr.Reclaim(largePageBytes, func(uint32) bool { return false }); ok {
-		t.Error("reclaimed although nothing is movable")
+		t.Error("reclaimed although nothing is evictable")
 	}
 
 	// Freeing the pages that Reclaim selects must make room. Each page's owner is its index in
 	// smallRefs.
 	owners, ok := tr.Reclaim(largePageBytes, func(uint32) bool { return true })
 	if !ok {
-		t.Fatal("Reclaim failed although every page is movable")
+		t.Fatal("Reclaim failed although every page is evictable")
 	}
 	if limit := 5 * testSegmentBytes / 4096; len(owners) > limit {
 		t.Errorf("Reclaim selected %d pages, want at most %d", len(owners), limit)

@@ -311,7 +311,7 @@ func (m *Map) Erase(context.Context) error {
 }
 
 // Reclaim implements tier.Durable. It selects the oldest pages.
-func (m *Map) Reclaim(bytes uint32, movable func(owner uint32) bool) ([]uint32, bool) {
+func (m *Map) Reclaim(bytes uint32, evictable func(owner uint32) bool) ([]uint32, bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
@@ -326,7 +326,7 @@ func (m *Map) Reclaim(bytes uint32, movable func(owner uint32) bool) ([]uint32, 
 		}
 
 		p := m.pages[r]
-		if !movable(p.owner) {
+		if !evictable(p.owner) {
 			continue
 		}
 

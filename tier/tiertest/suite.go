@@ -520,12 +520,12 @@ func (s Subject) testAfterClose(t *testing.T) {
 // testReclaim fills a tier with small pages and makes room for a large one.
 func (s Subject) testReclaim(t *testing.T) {
 	h := s.open(t)
-	reclaim := func(movable func(uint32) bool) ([]uint32, bool) {
+	reclaim := func(evictable func(uint32) bool) ([]uint32, bool) {
 		switch tr := h.tier.(type) {
 		case tier.Durable:
-			return tr.Reclaim(4<<20, movable)
+			return tr.Reclaim(4<<20, evictable)
 		case tier.Arena:
-			return tr.Reclaim(Namespace(1).Tenant, 4<<20, movable)
+			return tr.Reclaim(Namespace(1).Tenant, 4<<20, evictable)
 		}
 		return nil, false
 	}
@@ -545,7 +545,7 @@ func (s Subject) testReclaim(t *testing.T) {
 	}
 
 	if owners, ok := reclaim(func(uint32) bool { return false }); ok && len(owners) > 0 {
-		t.Errorf("Reclaim returned %d owners although none is movable", len(owners))
+		t.Errorf("Reclaim returned %d owners although none is evictable", len(owners))
 	}
 
 	// Allow retries, because the first freed space may go to the tier's own reserve.

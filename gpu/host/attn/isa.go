@@ -25,7 +25,7 @@ func portableFunc(t gpu.DType) func([]block) {
 	}
 }
 
-// readPortable is readAll in Go.
+// readPortable implements readAll without assembly: it returns the bitwise OR of b's words.
 func readPortable(b []byte) (or uint64) {
 	for ; len(b) >= 32; b = b[32:] {
 		or |= binary.LittleEndian.Uint64(b) | binary.LittleEndian.Uint64(b[8:]) |

@@ -15,10 +15,9 @@ type Cluster struct {
 	DiskCapacity int64
 	// Route picks the node that serves a request.
 	Route func(request int) int
-	// Source picks the node to read a block from, among those that have it.
-	// load counts the blocks of this request
-	// already assigned to each node. If nil, there is no directory and nodes only use their own
-	// cache.
+	// Source picks the node to read a block from, among those that have it. load counts the blocks
+	// of this request already assigned to each node. If Source is nil, there is no directory and
+	// nodes only use their own cache.
 	Source func(holders []int, load []int64) int
 }
 
@@ -90,7 +89,7 @@ type clusterReplay struct {
 	Cluster
 	trace     Trace
 	res       *ClusterResult
-	headFirst bool
+	headFirst bool // a request's blocks are accessed first to last; see policy.HeadFirst
 	nodes     []nodeCaches
 
 	// Scratch space for the current request.

@@ -69,7 +69,8 @@ class SessionInfo:
     epoch: int
     blocks: int
     tokens: int
-    pinned: bool  # placed on its owner by `migrate`, a drain or a rebalance
+    # Whether `migrate_here` leaves it on its owner. Set by `pin=True`, `migrate`, a drain or a rebalance.
+    pinned: bool
 
 
 def _decode_info(message: pb.SessionInfo) -> SessionInfo:
@@ -299,7 +300,7 @@ class SessionEvent:
 
     session: str
     gone: bool  # closed or expired
-    state: str  # "active", "migrating" or "frozen"
+    state: str  # "active", "migrating", "frozen" or "unknown" (from a newer node); "" if gone
     owner: bytes  # node id
     owner_address: str
     epoch: int  # increases with each change of owner
