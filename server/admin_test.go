@@ -130,36 +130,40 @@ func TestCountersAreConsistent(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
 	cfg.HTTPListen = "127.0.0.1:0"
-	n := startNode(t, cfg)
-	c := n.client(t, client.Config{})
-	ns, err := c.RegisterNamespace(t.Context(), testNamespace(4096, onePart))
+	node := startNode(t, cfg)
+	engine := node.client(t, client.Config{})
+	const pageBytes, blockTokens, newBlocksPerRequest = 4096, 16, 4
+	ns, err := engine.RegisterNamespace(t.Context(), testNamespace(pageBytes, onePart))
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	requestedBlocks, hitBlocks := 0, 0
 	for i := range 10 {
-		hashes := blockHashes(0, 4*(i+1)) // each request extends the one before it
-		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
-		if err != nil || l.UsableBlocks != 4*i {
-			t.Fatalf("request %d: got %d usable blocks, %v; want %d", i, l.UsableBlocks, err, 4*i)
+		// Each request extends the one before it, whose blocks are cached by now.
+		cachedBlocks := i * newBlocksPerRequest
+		hashes := blockHashes(0, cachedBlocks+newBlocksPerRequest)
+		lease, err := engine.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
+		if err != nil || lease.UsableBlocks != cachedBlocks {
+			t.Fatalf("request %d: got %d usable blocks, %v; want %d", i, lease.UsableBlocks, err, cachedBlocks)
 		}
-		if l.ID != 0 {
-			checkLease(t, l, hashes, onePart)
+		if lease.ID != 0 {
+			checkLease(t, lease, hashes, onePart)
 		}
 
 		requestedBlocks += len(hashes)
-		hitBlocks += 4 * i
+		hitBlocks += cachedBlocks
 		missedBlocks := requestedBlocks - hitBlocks
-		write(t, c, ns, hashes)
-		values := scrape(t, "http://"+n.HTTPAddr().String()+"/metrics")
+		write(t, engine, ns, hashes)
+		requestedTokens, missedTokens := blockTokens*requestedBlocks, blockTokens*missedBlocks
+		values := scrape(t, "http://"+node.HTTPAddr().String()+"/metrics")
 		for name, want := range map[string]int{
-			`kvtier_cache_requested_tokens_total{model="m",tenant="default"}`:                 16 * requestedBlocks,
-			`kvtier_cache_hit_tokens_total{model="m",tenant="default",tier="ram"}`:            16 * hitBlocks,
-			`kvtier_cache_missed_tokens_total{model="m",reason="not_found",tenant="default"}`: 16 * missedBlocks,
-			`kvtier_cache_read_bytes_total{model="m",tenant="default"}`:                       4096 * hitBlocks,
-			`kvtier_cache_written_bytes_total{model="m",tenant="default"}`:                    4096 * len(hashes),
-			"kvtier_tier_committed_blocks_total":                                              4 * (i + 1),
+			`kvtier_cache_requested_tokens_total{model="m",tenant="default"}`:                 requestedTokens,
+			`kvtier_cache_hit_tokens_total{model="m",tenant="default",tier="ram"}`:            blockTokens * hitBlocks,
+			`kvtier_cache_missed_tokens_total{model="m",reason="not_found",tenant="default"}`: missedTokens,
+			`kvtier_cache_read_bytes_total{model="m",tenant="default"}`:                       pageBytes * hitBlocks,
+			`kvtier_cache_written_bytes_total{model="m",tenant="default"}`:                    pageBytes * len(hashes),
+			"kvtier_tier_committed_blocks_total":                                              len(hashes),
 			"kvtier_server_leases":                                                            0,
 			"kvtier_server_reservations":                                                      0,
 		} {

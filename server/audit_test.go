@@ -210,7 +210,7 @@ func TestAuditRecordsCertificateName(t *testing.T) {
 	cfg.Listen = "127.0.0.1:0"
 	cfg.TLS.ClientAuth = true
 	ca.writeNodeFiles(cfg.TLS, "one")
-	n := startNode(t, cfg)
+	node := startNode(t, cfg)
 	pair := ca.issue(
 		auth.Identity{Kind: auth.Client, Name: "maria", Role: auth.RoleNameOperator, Tenant: "a"},
 		issuedNow,
@@ -222,13 +222,13 @@ func TestAuditRecordsCertificateName(t *testing.T) {
 
 	conf := &tls.Config{RootCAs: x509.NewCertPool(), Certificates: []tls.Certificate{cert}}
 	conf.RootCAs.AddCert(ca.pair.Leaf)
-	adminClient, err := admin.Open(withLongTimeouts(client.Config{Address: n.Addr().String(), TLS: conf}))
+	adminClient, err := admin.Open(withLongTimeouts(client.Config{Address: node.Addr().String(), TLS: conf}))
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer adminClient.Close()
 
-	engine := n.client(t, client.Config{Engine: "test", Token: tokenA})
+	engine := node.client(t, client.Config{Engine: "test", Token: tokenA})
 	ns, err := engine.RegisterNamespace(t.Context(), testNamespace(10000, twoParts))
 	if err != nil {
 		t.Fatal(err)
@@ -236,11 +236,11 @@ func TestAuditRecordsCertificateName(t *testing.T) {
 
 	// The engine closes the session "own" itself, and the operator closes "theirs".
 	for _, name := range []string{"own", "theirs"} {
-		s, err := engine.OpenSession(t.Context(), client.SessionOptions{Name: name, Namespace: ns})
+		session, err := engine.OpenSession(t.Context(), client.SessionOptions{Name: name, Namespace: ns})
 		if err != nil {
 			t.Fatal(err)
 		}
-		s.Close()
+		session.Close()
 	}
 
 	if err := engine.CloseSession(t.Context(), "a", "own"); err != nil {
@@ -255,9 +255,9 @@ func TestAuditRecordsCertificateName(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for _, r := range records {
-		if r.Subject == "a/own" {
-			t.Errorf("an engine closing its own session was audited: %+v", r)
+	for _, record := range records {
+		if record.Subject == "a/own" {
+			t.Errorf("an engine closing its own session was audited: %+v", record)
 		}
 	}
 }

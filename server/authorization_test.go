@@ -285,9 +285,10 @@ func sendHTTP(t testing.TB, c *http.Client, method, url, token, body string) (in
 // Every method and route admits exactly the roles listed for it, and each denial is counted.
 func TestEveryCallAgainstEveryRole(t *testing.T) {
 	t.Parallel()
-	n, ca := startNodeWithAuth(t)
+	node, ca := startNodeWithAuth(t)
+	httpURL, metricsURL := "http://"+node.HTTPAddr().String(), "http://"+node.MetricsAddr().String()
 	testutil.Eventually(t, "the node is ready", func() bool {
-		code, _ := sendHTTP(t, http.DefaultClient, http.MethodGet, "http://"+n.MetricsAddr().String()+"/readyz", "", "")
+		code, _ := sendHTTP(t, http.DefaultClient, http.MethodGet, metricsURL+"/readyz", "", "")
 		return code == http.StatusOK
 	})
 	nodeCert := ca.issue(auth.Identity{Kind: auth.Node, Name: "n1"}, issuedNow)
@@ -322,7 +323,7 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 		}
 	}
 
-	for _, c := range []struct {
+	for _, tc := range []struct {
 		name  string
 		role  roles
 		cert  *auth.KeyPair
@@ -337,56 +338,57 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 		{"operator", asOperator, nil, tokenOperator},
 		{"owner", asOwner, nil, ""},
 	} {
-		conn := dialTCP(t, n, ca.creds(c.cert), c.token)
-		if c.role == asOwner {
-			conn = dialRaw(t, n.Config.Socket, noToken)
+		conn := dialTCP(t, node, ca.creds(tc.cert), tc.token)
+		if tc.role == asOwner {
+			conn = dialRaw(t, node.Config.Socket, noToken)
 		}
 
 		// Call every RPC. Peer RPCs must not exist on the client port, even for a node.
-		for _, m := range methodsOf("kvtier.v1", "grpc.health.v1", "grpc.reflection.v1", "grpc.reflection.v1alpha") {
-			if m.isPeerRPC() && c.role != asNode {
+		for _, rpc := range methodsOf("kvtier.v1", "grpc.health.v1", "grpc.reflection.v1", "grpc.reflection.v1alpha") {
+			if rpc.isPeerRPC() && tc.role != asNode {
 				continue
 			}
-			_, err := m.call(t.Context(), conn, malformed)
-			if m.isPeerRPC() {
+			_, err := rpc.call(t.Context(), conn, malformed)
+			if rpc.isPeerRPC() {
 				denied++
 				if status.Code(err) != codes.Unimplemented {
-					t.Errorf("%s is served on the client port: %v", m.key(), err)
+					t.Errorf("%s is served on the client port: %v", rpc.key(), err)
 				}
 				continue
 			}
 			if err = kvstatus.Err(err); !kvstatus.FromNode(err) {
-				t.Errorf("%s as %s: %v, want a typed error", m.key(), c.name, err)
+				t.Errorf("%s as %s: %v, want a typed error", rpc.key(), tc.name, err)
 			}
-			checkAccess(m.key(), c.name, c.role, errors.Is(err, paging.ErrDenied), err)
+			checkAccess(rpc.key(), tc.name, tc.role, errors.Is(err, paging.ErrDenied), err)
 
 			// A stream is authorized once, so each of its messages must allow the same roles.
-			for _, kind := range m.messageKinds() {
-				if key := m.key() + "." + string(kind.Name()); isAllowed(key, c.role) != isAllowed(m.key(), c.role) {
+			for _, kind := range rpc.messageKinds() {
+				key := rpc.key() + "." + string(kind.Name())
+				if isAllowed(key, tc.role) != isAllowed(rpc.key(), tc.role) {
 					t.Errorf("%s allows different roles than its stream", key)
 				}
 			}
 		}
 
-		if c.role == asOwner {
+		if tc.role == asOwner {
 			continue // the socket's owner is identified only on the Unix socket
 		}
 
 		// Request every HTTP route on each listener. Profiles take seconds, so they are requested
 		// only by callers that must be denied.
-		https := &http.Client{Transport: &http.Transport{TLSClientConfig: ca.clientConfig(c.cert)}}
-		for _, pattern := range n.HTTPPatterns() {
+		https := &http.Client{Transport: &http.Transport{TLSClientConfig: ca.clientConfig(tc.cert)}}
+		for _, pattern := range node.HTTPPatterns() {
 			method, path, _ := strings.Cut(pattern, " ")
 			isSlowProfile := strings.HasPrefix(path, "/debug/pprof/") && !strings.HasSuffix(path, "/")
-			if isSlowProfile && isAllowed(pattern, c.role) {
+			if isSlowProfile && isAllowed(pattern, tc.role) {
 				continue
 			}
 
-			code, body := sendHTTP(t, https, method, "https://"+n.HTTPSAddr().String()+path, c.token, "")
-			checkAccess(allowedCallersKey(pattern), c.name, c.role, code == http.StatusForbidden, body)
-			if c.cert == nil {
-				code, body = sendHTTP(t, http.DefaultClient, method, "http://"+n.HTTPAddr().String()+path, c.token, "")
-				checkAccess(allowedCallersKey(pattern), c.name, c.role, code == http.StatusForbidden, body)
+			code, body := sendHTTP(t, https, method, "https://"+node.HTTPSAddr().String()+path, tc.token, "")
+			checkAccess(allowedCallersKey(pattern), tc.name, tc.role, code == http.StatusForbidden, body)
+			if tc.cert == nil {
+				code, body = sendHTTP(t, http.DefaultClient, method, httpURL+path, tc.token, "")
+				checkAccess(allowedCallersKey(pattern), tc.name, tc.role, code == http.StatusForbidden, body)
 			}
 
 			// The metrics listener serves the same three routes to everyone.
@@ -394,11 +396,11 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 			if path == "/metrics" || path == "/healthz" || path == "/readyz" {
 				want = http.StatusOK
 			}
-			code, body = sendHTTP(t, http.DefaultClient, method, "http://"+n.MetricsAddr().String()+path, c.token, "")
+			code, body = sendHTTP(t, http.DefaultClient, method, metricsURL+path, tc.token, "")
 			hasRuntimeMetrics := strings.Contains(body, "\nprocess_open_fds ") &&
 				strings.Contains(body, "\ngo_goroutines ")
 			if code != want || (path == "/metrics" && !hasRuntimeMetrics) {
-				t.Errorf("%s on the metrics listener as %s: %d %.200s", pattern, c.name, code, body)
+				t.Errorf("%s on the metrics listener as %s: %d %.200s", pattern, tc.name, code, body)
 			}
 		}
 	}
@@ -406,8 +408,9 @@ func TestEveryCallAgainstEveryRole(t *testing.T) {
 	if len(unusedEntries) > 0 {
 		t.Errorf("allowedCallers lists calls that do not exist: %v", slices.Collect(maps.Keys(unusedEntries)))
 	}
-	if m := n.Metrics(); m.Denied != denied || m.DeniedAdmin != deniedAdmin {
-		t.Errorf("counted %d denials, %d administrative; want %d and %d", m.Denied, m.DeniedAdmin, denied, deniedAdmin)
+	if stats := node.Metrics(); stats.Denied != denied || stats.DeniedAdmin != deniedAdmin {
+		t.Errorf("counted %d denials, %d administrative; want %d and %d",
+			stats.Denied, stats.DeniedAdmin, denied, deniedAdmin)
 	}
 }
 
@@ -657,25 +660,25 @@ func unknownIDLike(id any) any {
 // responses, and the victim's state must not change.
 func TestForeignIDsLookUnknown(t *testing.T) {
 	t.Parallel()
-	n, _ := startNodeWithAuth(t)
-	victim := newTenantResources(t, n, "a", tokenA, "session-a", 2)
-	attacker := newTenantResources(t, n, "b", tokenB, "session-b", 1)
-	control := newTenantResources(t, n, "c", tokenC, "session-c", 1)
-	before := victim.describeState(n)
+	node, _ := startNodeWithAuth(t)
+	victim := newTenantResources(t, node, "a", tokenA, "session-a", 2 /* regions */)
+	attacker := newTenantResources(t, node, "b", tokenB, "session-b", 1 /* regions */)
+	control := newTenantResources(t, node, "c", tokenC, "session-c", 1 /* regions */)
+	before := victim.describeState(node)
 
 	// Probe every ID field of every RPC that an engine may call.
 	probes := 0
-	for _, m := range methodsOf("kvtier.v1") {
-		if allowedCallers[m.key()]&asEngine == 0 {
+	for _, rpc := range methodsOf("kvtier.v1") {
+		if allowedCallers[rpc.key()]&asEngine == 0 {
 			continue
 		}
-		kinds := m.messageKinds()
+		kinds := rpc.messageKinds()
 		if kinds == nil {
 			kinds = append(kinds, nil)
 		}
 
 		for _, kind := range kinds {
-			fields := m.Input().Fields()
+			fields := rpc.Input().Fields()
 			if kind != nil {
 				fields = kind.Message().Fields()
 			}
@@ -691,28 +694,28 @@ func TestForeignIDsLookUnknown(t *testing.T) {
 					t.Fatalf("%s has no value in newTenantResources", field.FullName())
 				}
 
-				foreign := attacker.probe(m, kind, field, id)
-				unknown := control.probe(m, kind, field, unknownIDLike(id))
+				foreign := attacker.probe(rpc, kind, field, id)
+				unknown := control.probe(rpc, kind, field, unknownIDLike(id))
 				if foreign != unknown {
-					t.Errorf("%s, %s:\nforeign: %s\nunknown: %s", m.key(), field.FullName(), foreign, unknown)
+					t.Errorf("%s, %s:\nforeign: %s\nunknown: %s", rpc.key(), field.FullName(), foreign, unknown)
 				}
 				probes++
 			}
 		}
 
 		// Those probes may have closed the probing tenants' own sessions.
-		if m.Name() == "CloseSession" {
+		if rpc.Name() == "CloseSession" {
 			attacker.openSession()
 			control.openSession()
 		}
 	}
 
 	// The router API takes a tenant and a session.
-	for _, pattern := range n.HTTPPatterns() {
+	for _, pattern := range node.HTTPPatterns() {
 		method, path, _ := strings.Cut(pattern, " ")
 		send := func(token, tenant, session string) string {
-			code, body := sendHTTP(t, http.DefaultClient, method,
-				fmt.Sprintf("http://%s%s?model=m&tenant_id=%s&session=%s", n.HTTPAddr(), path, tenant, session), token,
+			url := fmt.Sprintf("http://%s%s?model=m&tenant_id=%s&session=%s", node.HTTPAddr(), path, tenant, session)
+			code, body := sendHTTP(t, http.DefaultClient, method, url, token,
 				fmt.Sprintf(`{"model": "m", "tenant_id": %q, "session": %q, "seq_hashes": [1]}`, tenant, session))
 			return tenantSpecificText.ReplaceAllString(fmt.Sprint(code, body), "#")
 		}
@@ -727,7 +730,7 @@ func TestForeignIDsLookUnknown(t *testing.T) {
 	}
 
 	// Tenant a's resources are unchanged and still usable.
-	if after := victim.describeState(n); after != before || probes < 80 {
+	if after := victim.describeState(node); after != before || probes < 80 {
 		t.Errorf("after %d probes (want at least 80), tenant a has\n%s\nwant\n%s", probes, after, before)
 	}
 	if outcomes := victim.commit(victim.fields["reservation"].([]byte)); len(outcomes) != 1 ||

@@ -355,26 +355,26 @@ func TestExplainUnclaimedBlock(t *testing.T) {
 // still being written.
 func TestExplainRemovedBlock(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, twoTenantsConfig(t))
-	e := n.attachRaw(t, tokenA, &kvtierv1.Hello{})
-	other := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
+	node := startNode(t, twoTenantsConfig(t))
+	engine := node.attachRaw(t, tokenA, &kvtierv1.Hello{})
+	other := node.attachRaw(t, tokenB, &kvtierv1.Hello{})
 	const size = 64 << 10
-	ns := e.register(size, onePart)
+	ns := engine.register(size, onePart)
 	hashes := blockHashes(0, 4)
 
 	// Store blocks 0 and 1, and let a lease on block 1 be revoked.
-	e.put(ns, hashes[:2])
-	e.fetch(ns, hashes[1:2], time.Millisecond)
+	engine.put(ns, hashes[:2])
+	engine.fetch(ns, hashes[1:2], time.Millisecond)
 	var revoked []uint64
 	for len(revoked) == 0 {
-		m, err := e.stream.Recv()
+		msg, err := engine.stream.Recv()
 		if err != nil {
 			t.Fatal(err)
 		}
-		revoked = m.GetRevocation().GetLeaseIds()
+		revoked = msg.GetRevocation().GetLeaseIds()
 	}
 
-	err := e.stream.Send(
+	err := engine.stream.Send(
 		&kvtierv1.AttachRequest{
 			Message: &kvtierv1.AttachRequest_Revoked{Revoked: &kvtierv1.Revoked{LeaseIds: revoked}},
 		},
@@ -383,13 +383,13 @@ func TestExplainRemovedBlock(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	testutil.Eventually(t, "the lease ends", func() bool { return n.Metrics().Leases == 0 })
+	testutil.Eventually(t, "the lease ends", func() bool { return node.Metrics().Leases == 0 })
 
 	// Evict both. Block 2 belongs to the other tenant, and block 3 is still being written.
-	churnRAM(t, e, ns, size, 2*int(n.Config.RAMBytes))
+	churnRAM(t, engine, ns, size, 2*int(node.Config.RAMBytes))
 	other.put(other.register(size, onePart), hashes[2:3])
-	e.reserve(ns, hashes[3:4], time.Minute)
-	adminClient, err := admin.Open(withLongTimeouts(client.Config{Socket: n.Config.Socket, Token: tokenOperator}))
+	engine.reserve(ns, hashes[3:4], time.Minute)
+	adminClient, err := admin.Open(withLongTimeouts(client.Config{Socket: node.Config.Socket, Token: tokenOperator}))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -38,20 +38,20 @@ func testRounds(t testing.TB, n int) int {
 // miss.
 func TestSameBlocksFromManyClients(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, servertest.Config(t))
+	node := startNode(t, servertest.Config(t))
 	const writers, readers = 6, 6
 	hashes := blockHashes(0, 3)
 	var wg sync.WaitGroup
 	errs := make(chan error, writers+readers)
 	pagesPerReader := make(chan int, readers)
 
-	// startClient runs f on its own client and goroutine.
-	startClient := func(f func(c *client.Client, ns paging.NamespaceID) error) {
-		c := n.client(t, client.Config{StagingBytes: 256 << 10})
+	// startClient calls run on its own client and goroutine.
+	startClient := func(run func(engine *client.Client, ns paging.NamespaceID) error) {
+		conn := node.client(t, client.Config{StagingBytes: 256 << 10})
 		wg.Go(func() {
-			ns, err := c.RegisterNamespace(t.Context(), testNamespace(16<<10, twoParts))
+			ns, err := conn.RegisterNamespace(t.Context(), testNamespace(16<<10, twoParts))
 			if err == nil {
-				err = f(c, ns)
+				err = run(conn, ns)
 			}
 			errs <- err
 		})
@@ -62,14 +62,14 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 	iterations := testRounds(t, 60)
 	var finishedWriters atomic.Int32
 	for writer := range writers {
-		startClient(func(c *client.Client, ns paging.NamespaceID) error {
+		startClient(func(engine *client.Client, ns paging.NamespaceID) error {
 			defer finishedWriters.Add(1)
 			for i := range iterations {
-				_, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes},
+				_, err := engine.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes},
 					client.CommitOptions{},
 					func(row, part int, dst []byte) error { fillPage(dst, hashes[row], part); return nil })
 				if err == nil && writer == 0 && i%3 == 0 && i < iterations-1 {
-					_, err = c.Drop(t.Context(), ns, hashes)
+					_, err = engine.Drop(t.Context(), ns, hashes)
 				}
 				if err != nil {
 					return err
@@ -82,31 +82,31 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 	// The readers verify every page that they get. They continue until they have made one fetch
 	// after the last write, which must hit.
 	for range readers {
-		startClient(func(c *client.Client, ns paging.NamespaceID) error {
+		startClient(func(engine *client.Client, ns paging.NamespaceID) error {
 			pagesRead := 0
 			defer func() { pagesPerReader <- pagesRead }()
 
 			for i, writesDone := 0, false; i < iterations || !writesDone; i++ {
 				writesDone = finishedWriters.Load() == writers
-				l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
+				lease, err := engine.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 				if err != nil {
 					return err
 				}
 
-				for row := range l.Rows {
+				for row := range lease.Rows {
 					for part := range 2 {
-						v, ok := l.Page(row, part)
-						if !ok || !bytes.Equal(v.Bytes(), expectedPage(16<<10, hashes[row], part)) {
-							return fmt.Errorf("row %d part %d: wrong page (%w)", row, part, l.Err())
+						page, ok := lease.Page(row, part)
+						if !ok || !bytes.Equal(page.Bytes(), expectedPage(16<<10, hashes[row], part)) {
+							return fmt.Errorf("row %d part %d: wrong page (%w)", row, part, lease.Err())
 						}
-						if err := v.Close(); err != nil {
+						if err := page.Close(); err != nil {
 							return err
 						}
 						pagesRead++
 					}
 				}
 
-				if err := l.Release(t.Context()); err != nil {
+				if err := lease.Release(t.Context()); err != nil {
 					return err
 				}
 			}
@@ -130,11 +130,11 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 	if totalPagesRead == 0 {
 		t.Error("test is ineffective: no read was a hit")
 	}
-	if m := n.Metrics(); m.Leases != 0 || m.Reservations != 0 || m.Hierarchy.PinnedSets != 0 ||
-		m.Hierarchy.Reservations != 0 ||
-		m.Hierarchy.LeasedBytes != 0 {
+	if stats := node.Metrics(); stats.Leases != 0 || stats.Reservations != 0 || stats.Hierarchy.PinnedSets != 0 ||
+		stats.Hierarchy.Reservations != 0 ||
+		stats.Hierarchy.LeasedBytes != 0 {
 		t.Errorf("leaked %d leases, %d reservations and %d sets of pinned pages",
-			m.Leases, m.Reservations, m.Hierarchy.PinnedSets)
+			stats.Leases, stats.Reservations, stats.Hierarchy.PinnedSets)
 	}
 }
 

@@ -79,7 +79,7 @@ func TestJSONWithoutTenants(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
 	cfg.HTTPListen, cfg.Pprof = anyPort, true
-	n := startNode(t, cfg)
+	node := startNode(t, cfg)
 
 	type testCase struct {
 		name   string
@@ -87,7 +87,7 @@ func TestJSONWithoutTenants(t *testing.T) {
 		want   int
 	}
 	withHost := func(name string) func(*http.Request) { return func(r *http.Request) { r.Host = name } }
-	for _, c := range []testCase{
+	for _, tc := range []testCase{
 		{"request by the node's own user", func(*http.Request) {}, http.StatusOK},
 		{"forwarded localhost port", withHost("localhost:8080"), http.StatusOK},
 		{"forwarded IPv6 loopback port", withHost("[::1]:8080"), http.StatusOK},
@@ -106,10 +106,10 @@ func TestJSONWithoutTenants(t *testing.T) {
 		{"GET from a link on another site", func(r *http.Request) { r.Method = http.MethodGet }, http.StatusNotFound},
 		{"body of unknown length", func(r *http.Request) { r.ContentLength = -1 }, http.StatusBadRequest},
 	} {
-		req := n.jsonRequest(t, "AdminService/GetStatus", "", "{}")
-		c.change(req)
-		if code, body := doRequest(t, http.DefaultClient, req); code != c.want {
-			t.Errorf("%s: %d %.200s, want %d", c.name, code, body, c.want)
+		req := node.jsonRequest(t, "AdminService/GetStatus", "", "{}")
+		tc.change(req)
+		if code, body := doRequest(t, http.DefaultClient, req); code != tc.want {
+			t.Errorf("%s: %d %.200s, want %d", tc.name, code, body, tc.want)
 		}
 	}
 
@@ -121,7 +121,7 @@ func TestJSONWithoutTenants(t *testing.T) {
 			return dialAs(network, 61001)(ctx, address)
 		}
 		otherUser := &http.Client{Transport: &http.Transport{DialContext: dial}}
-		req := n.jsonRequest(t, "AdminService/GetStatus", noToken, "{}")
+		req := node.jsonRequest(t, "AdminService/GetStatus", noToken, "{}")
 		if code, body := doRequest(t, otherUser, req); code != http.StatusForbidden {
 			t.Errorf("request by another user: got %d %.200s, want 403", code, body)
 		}
@@ -131,12 +131,12 @@ func TestJSONWithoutTenants(t *testing.T) {
 // Session lists are filtered, counted and confined to the caller's tenant.
 func TestJSONSessionSearch(t *testing.T) {
 	t.Parallel()
-	n, _ := startNodeWithAuth(t)
-	newTenantResources(t, n, "a", tokenA, "Session-a", 1)
-	newTenantResources(t, n, "b", tokenB, "Session-b", 1)
+	node, _ := startNodeWithAuth(t)
+	newTenantResources(t, node, "a", tokenA, "Session-a", 1 /* regions */)
+	newTenantResources(t, node, "b", tokenB, "Session-b", 1 /* regions */)
 
 	// want is the first session, followed by the total number of matches.
-	for _, c := range []struct{ token, tenant, search, want string }{
+	for _, tc := range []struct{ token, tenant, search, want string }{
 		{tokenReadOnly, "", "", "Session-a of 2"},
 		{tokenReadOnly, "", "sESSION-B", "Session-b of 1"},
 		{tokenReadOnly, "", "b/", "Session-b of 1"},
@@ -145,15 +145,15 @@ func TestJSONSessionSearch(t *testing.T) {
 		{tokenB, "", "-a", " of 0"},
 	} {
 		list := &kvtierv1.ListSessionsResponse{}
-		request := &kvtierv1.ListSessionsRequest{Tenant: c.tenant, Search: c.search, PageSize: 1}
-		n.callJSON(t, "SessionsService/ListSessions", c.token, request, list)
+		request := &kvtierv1.ListSessionsRequest{Tenant: tc.tenant, Search: tc.search, PageSize: 1}
+		node.callJSON(t, "SessionsService/ListSessions", tc.token, request, list)
 
 		got := ""
-		for _, s := range list.GetSessions() {
-			got += s.GetSession()
+		for _, session := range list.GetSessions() {
+			got += session.GetSession()
 		}
-		if got += fmt.Sprint(" of ", list.GetTotalSize()); got != c.want {
-			t.Errorf("%+v: got %q", c, got)
+		if got += fmt.Sprint(" of ", list.GetTotalSize()); got != tc.want {
+			t.Errorf("%+v: got %q", tc, got)
 		}
 	}
 }
@@ -193,14 +193,14 @@ func TestExplainRecentMisses(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
 	cfg.HTTPListen = anyPort
-	n := startNode(t, cfg)
-	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
-	ns, otherLayout := e.register(4096, onePart), e.register(8192, onePart)
+	node := startNode(t, cfg)
+	engine := node.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns, otherLayout := engine.register(4096, onePart), engine.register(8192, onePart)
 
 	dropped, inOtherLayout, neverStored := blockHashes(0, 3), blockHashes(10, 1), blockHashes(20, 1)
-	e.put(ns, dropped)
-	must(e.pages.Drop(e.ctx, &kvtierv1.DropRequest{NamespaceId: ns, BlockHashes: packHashes(dropped[2:])}))
-	e.put(otherLayout, inOtherLayout)
+	engine.put(ns, dropped)
+	must(engine.pages.Drop(engine.ctx, &kvtierv1.DropRequest{NamespaceId: ns, BlockHashes: packHashes(dropped[2:])}))
+	engine.put(otherLayout, inOtherLayout)
 
 	want := map[string]kvtierv1.Verdict{
 		string(dropped[2][:]):       kvtierv1.Verdict_VERDICT_DROPPED,
@@ -214,21 +214,21 @@ func TestExplainRecentMisses(t *testing.T) {
 		packHashes(neverStored), packHashes(neverStored), // a repeated miss is listed once
 	}
 	for _, prompt := range prompts {
-		must(e.pages.Lookup(e.ctx, &kvtierv1.LookupRequest{NamespaceId: ns, BlockHashes: prompt}))
+		must(engine.pages.Lookup(engine.ctx, &kvtierv1.LookupRequest{NamespaceId: ns, BlockHashes: prompt}))
 	}
-	e.put(ns, dropped[2:])
-	e.put(ns, inOtherLayout)
-	e.put(ns, neverStored)
+	engine.put(ns, dropped[2:])
+	engine.put(ns, inOtherLayout)
+	engine.put(ns, neverStored)
 
 	// Each block is a hit now, but Explain still gives the cause of the earlier miss.
 	list := &kvtierv1.ListMissesResponse{}
-	n.callJSON(t, "AdminService/ListMisses", "", &kvtierv1.ListMissesRequest{}, list)
+	node.callJSON(t, "AdminService/ListMisses", "", &kvtierv1.ListMissesRequest{}, list)
 	if len(list.GetMisses()) != len(want) {
 		t.Fatalf("want %d misses, got %v", len(want), list)
 	}
 	for _, miss := range list.GetMisses() {
 		explanation := &kvtierv1.ExplainResponse{}
-		n.callJSON(t, "AdminService/Explain", "", &kvtierv1.ExplainRequest{
+		node.callJSON(t, "AdminService/Explain", "", &kvtierv1.ExplainRequest{
 			NamespaceId: miss.GetNamespaceId(), BlockHashes: miss.GetBlockHash(), MissedAt: miss.GetAt(),
 		}, explanation)
 
@@ -244,9 +244,9 @@ func TestExplainRecentMisses(t *testing.T) {
 	// not displace those of another.
 	for i := range 20 {
 		req := &kvtierv1.LookupRequest{NamespaceId: otherLayout, BlockHashes: packHashes(blockHashes(100+i, 1))}
-		must(e.pages.Lookup(e.ctx, req))
+		must(engine.pages.Lookup(engine.ctx, req))
 	}
-	n.callJSON(t, "AdminService/ListMisses", "", &kvtierv1.ListMissesRequest{}, list)
+	node.callJSON(t, "AdminService/ListMisses", "", &kvtierv1.ListMissesRequest{}, list)
 	if got := len(list.GetMisses()); got != len(want)+8 {
 		t.Errorf("%d misses are listed, want %d", got, len(want)+8)
 	}

@@ -83,22 +83,22 @@ func TestCertificateFromAMountedSecret(t *testing.T) {
 	}
 
 	mountSecret("first")
-	n := startPlaintextNode(t, func(cfg *config.Config) {
+	node := startPlaintextNode(t, func(cfg *config.Config) {
 		cfg.TLS = config.TLS{Cert: dir + "/tls.crt", Key: dir + "/tls.key", CA: dir + "/ca.crt"}
 		cfg.GossipKey = dir + "/gossip.key"
 	})
 	mountSecret("second")
 	testutil.Eventually(t, "the certificate is rotated",
-		func() bool { return n.Metrics().TLS.Identity.Name == "second" })
+		func() bool { return node.Metrics().TLS.Identity.Name == "second" })
 
 	// A client can connect under a name that matches the wildcard. The node warns that the
 	// certificate does not cover its advertised IP address.
 	conf := ca.clientConfig(nil)
 	conf.ServerName = "pod-7.kvtier.svc"
-	if err := callGetStatus(t, dialTCP(t, n, credentials.NewTLS(conf), tokenOperator)); err != nil {
+	if err := callGetStatus(t, dialTCP(t, node, credentials.NewTLS(conf), tokenOperator)); err != nil {
 		t.Error(err)
 	}
-	if warnings := must(n.adminClient(t).Status(t.Context())).Warnings; len(warnings) != 1 ||
+	if warnings := must(node.adminClient(t).Status(t.Context())).Warnings; len(warnings) != 1 ||
 		!strings.Contains(warnings[0], "not valid for 127.0.0.1") {
 		t.Errorf("got warnings %q, want only one about the advertised address", warnings)
 	}

@@ -51,31 +51,31 @@ func measureDisks(b *testing.B, diskCount, pageBytes int, open disks.OpenFunc) (
 	drivers := servertest.Drivers()
 	drivers.NVMe = open
 	before := writtenBytes()
-	n := testNode{servertest.Start(b, cfg, drivers)}
-	c := n.client(b, client.Config{})
-	ns, err := c.RegisterNamespace(b.Context(), testNamespace(uint64(pageBytes), onePart))
+	node := testNode{servertest.Start(b, cfg, drivers)}
+	engine := node.client(b, client.Config{})
+	ns, err := engine.RegisterNamespace(b.Context(), testNamespace(uint64(pageBytes), onePart))
 	must(err)
 
 	// Time the writes until all pages are on disk.
 	hashes := blockHashes(0, diskRunBytes/pageBytes)
 	start := time.Now()
-	write(b, c, ns, hashes)
-	awaitOnDisk(b, n)
+	write(b, engine, ns, hashes)
+	awaitOnDisk(b, node)
 	run.writeTime = time.Since(start)
 
 	// Evict the pages from RAM, and time fetching them from disk.
-	_, err = c.Demote(b.Context(), ns, hashes, client.TierRAM)
+	_, err = engine.Demote(b.Context(), ns, hashes, client.TierRAM)
 	must(err)
 	start = time.Now()
-	lease, err := c.Fetch(b.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: time.Minute})
+	lease, err := engine.Fetch(b.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: time.Minute})
 	run.readTime = time.Since(start)
 	must(err)
-	if hits := n.Metrics().Hierarchy.DiskHitBlocks; hits != int64(len(hashes)) {
+	if hits := node.Metrics().Hierarchy.DiskHitBlocks; hits != int64(len(hashes)) {
 		b.Fatalf("%d of %d blocks came from disk", hits, len(hashes))
 	}
 
-	run.pagesPerRead = float64(len(hashes)) / float64(n.Metrics().Disks[0].IO.Reads)
-	must(errors.Join(lease.Release(b.Context()), c.Close(), n.Stop()))
+	run.pagesPerRead = float64(len(hashes)) / float64(node.Metrics().Disks[0].IO.Reads)
+	must(errors.Join(lease.Release(b.Context()), engine.Close(), node.Stop()))
 	run.writeAmplification = (writtenBytes() - before) / diskRunBytes
 	return run
 }

@@ -93,24 +93,24 @@ func TestCommitTimeoutInvalidatesStaging(t *testing.T) {
 	drivers := servertest.Drivers()
 	openDisk := drivers.NVMe
 	drivers.NVMe = func(ctx context.Context, cfg nvme.Config) (tier.Durable, error) {
-		d, err := openDisk(ctx, cfg)
-		disk = &tiertest.Faulty{Durable: d}
+		realDisk, err := openDisk(ctx, cfg)
+		disk = &tiertest.Faulty{Durable: realDisk}
 		disk.SetStore(func(context.Context, []tier.Page) error { <-unblock; return nil })
 		return disk, err
 	}
 
-	n := testNode{servertest.Start(t, ramAndDiskConfig(t), drivers)}
+	node := testNode{servertest.Start(t, ramAndDiskConfig(t), drivers)}
 	defer close(unblock)
 
-	c := n.client(t, client.Config{})
-	ns, err := c.RegisterNamespace(t.Context(), testNamespace(diskPageBytes, onePart))
+	engine := node.client(t, client.Config{})
+	ns, err := engine.RegisterNamespace(t.Context(), testNamespace(diskPageBytes, onePart))
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	hashes := blockHashes(0, 2)
 	reserve := func(hash paging.BlockHash) *client.Reservation {
-		reservation, err := c.Reserve(
+		reservation, err := engine.Reserve(
 			t.Context(),
 			client.ReserveRequest{Namespace: ns, Hashes: []paging.BlockHash{hash}},
 		)
@@ -132,7 +132,7 @@ func TestCommitTimeoutInvalidatesStaging(t *testing.T) {
 	}()
 
 	testutil.Eventually(t, "the node finishes the commit",
-		func() bool { return n.Metrics().Hierarchy.CommittedBlocks == 1 })
+		func() bool { return node.Metrics().Hierarchy.CommittedBlocks == 1 })
 	close(ctx.expiredCh)
 	if err := <-ended; !errors.Is(err, paging.ErrExpired) && !errors.Is(err, context.DeadlineExceeded) {
 		t.Fatalf("commit blocked by the disk: got %v, want a timeout", err)
@@ -140,9 +140,9 @@ func TestCommitTimeoutInvalidatesStaging(t *testing.T) {
 
 	// The second reservation may reuse the slot, so the first must no longer expose it.
 	second := reserve(hashes[1])
-	if p := first.Page(0, 0); p != nil {
+	if page := first.Page(0, 0); page != nil {
 		t.Error("the first reservation still exposes its page")
-		fillPage(p, hashes[0], 0)
+		fillPage(page, hashes[0], 0)
 	}
 	if _, err := first.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("second commit of the row: got %v, want ErrInvalid", err)
@@ -152,12 +152,12 @@ func TestCommitTimeoutInvalidatesStaging(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
-	if err != nil || l.UsableBlocks != 2 {
-		t.Fatalf("fetch: %+v, %v", l, err)
+	lease, err := engine.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
+	if err != nil || lease.UsableBlocks != 2 {
+		t.Fatalf("fetch: %+v, %v", lease, err)
 	}
 
-	checkLease(t, l, hashes, onePart)
+	checkLease(t, lease, hashes, onePart)
 	if err := first.Abort(t.Context()); err != nil && !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("abort: %v", err)
 	}
@@ -376,10 +376,10 @@ func TestStartWithACorruptIndex(t *testing.T) {
 	for file, offset := range map[string]int{"*.sst": 8000, "MANIFEST-*": 20} {
 		t.Run(file, func(t *testing.T) {
 			cfg := ramAndDiskConfig(t)
-			n := startNode(t, cfg)
-			c := n.client(t, client.Config{})
-			writeAndFlush(t, n, c, 100)
-			if err := errors.Join(c.Close(), n.Stop()); err != nil {
+			node := startNode(t, cfg)
+			engine := node.client(t, client.Config{})
+			writeAndFlush(t, node, engine, 100 /* blocks */)
+			if err := errors.Join(engine.Close(), node.Stop()); err != nil {
 				t.Fatal(err)
 			}
 			if err := startNode(t, cfg).Stop(); err != nil { // flushes the index's WAL to an SSTable
@@ -392,32 +392,33 @@ func TestStartWithACorruptIndex(t *testing.T) {
 			}
 
 			for _, name := range indexFiles {
-				b, err := os.ReadFile(name)
+				data, err := os.ReadFile(name)
 				if err != nil {
 					t.Fatal(err)
 				}
-				b[offset] ^= 1
-				if err := os.WriteFile(name, b, 0o600); err != nil {
+				data[offset] ^= 1
+				if err := os.WriteFile(name, data, 0o600); err != nil {
 					t.Fatal(err)
 				}
 			}
 
-			n = startNode(t, cfg)
-			c = n.client(t, client.Config{})
-			if m := n.Metrics(); m.NVMe.State != tier.Ready || m.NVMe.Resets != 1 || m.Hierarchy.Blocks != 0 {
+			node = startNode(t, cfg)
+			engine = node.client(t, client.Config{})
+			stats := node.Metrics()
+			if stats.NVMe.State != tier.Ready || stats.NVMe.Resets != 1 || stats.Hierarchy.Blocks != 0 {
 				t.Errorf("disk tier %+v, %d resets, %d blocks; want ready, 1 and 0",
-					m.NVMe, m.NVMe.Resets, m.Hierarchy.Blocks)
+					stats.NVMe, stats.NVMe.Resets, stats.Hierarchy.Blocks)
 			}
 
 			// The reset disk keeps new blocks across a restart.
-			_, hashes := writeAndFlush(t, n, c, 100)
-			if err := errors.Join(c.Close(), n.Stop()); err != nil {
+			_, hashes := writeAndFlush(t, node, engine, 100 /* blocks */)
+			if err := errors.Join(engine.Close(), node.Stop()); err != nil {
 				t.Fatal(err)
 			}
-			if m := startNode(t, cfg).Metrics(); m.NVMe.Resets != 0 ||
-				m.Hierarchy.DiskBlocks != int64(len(hashes)) {
+			if stats := startNode(t, cfg).Metrics(); stats.NVMe.Resets != 0 ||
+				stats.Hierarchy.DiskBlocks != int64(len(hashes)) {
 				t.Errorf("after a restart: %d resets, %d blocks; want 0 and %d",
-					m.NVMe.Resets, m.Hierarchy.DiskBlocks, len(hashes))
+					stats.NVMe.Resets, stats.Hierarchy.DiskBlocks, len(hashes))
 			}
 		})
 	}

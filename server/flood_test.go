@@ -200,17 +200,19 @@ func TestAnonymousCallersHoldLittleMemory(t *testing.T) {
 // two tenants and for callers without a tenant.
 func TestTenantCannotTakeAllRequestMemory(t *testing.T) {
 	t.Parallel()
-	n := startPlaintextNode(t, func(cfg *config.Config) { cfg.RequestBytes = 24 << 20 })
-	var f flood
-	defer f.stop()
-	f.add(t, "tcp", n.Addr().String(), 2, encodeUnfinishedCalls("/kvtier.v1.PagesService/Lookup", tokenA, 8, 2<<20))
+	node := startPlaintextNode(t, func(cfg *config.Config) { cfg.RequestBytes = 24 << 20 })
+	var attack flood
+	defer attack.stop()
+	const connections, callsPerConnection, sentBytesPerCall = 2, 8, 2 << 20
+	payload := encodeUnfinishedCalls("/kvtier.v1.PagesService/Lookup", tokenA, callsPerConnection, sentBytesPerCall)
+	attack.add(t, "tcp", node.Addr().String(), connections, payload)
 
-	testutil.Eventually(t, "a call of tenant a is refused", func() bool { return n.Metrics().RPC.Refused > 0 })
-	if heldBytes := n.Metrics().RPC.RequestBytes; heldBytes > 16<<20 {
+	testutil.Eventually(t, "a call of tenant a is refused", func() bool { return node.Metrics().RPC.Refused > 0 })
+	if heldBytes := node.Metrics().RPC.RequestBytes; heldBytes > 16<<20 {
 		t.Errorf("tenant a holds %d bytes, want at most 16 MiB (the shared half plus its reserved sixth)", heldBytes)
 	}
 
-	tenantB := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
+	tenantB := node.attachRaw(t, tokenB, &kvtierv1.Hello{})
 	large := &kvtierv1.LookupRequest{
 		NamespaceId: tenantB.register(4096, onePart),
 		BlockHashes: packHashes(blockHashes(0, 100_000)),
@@ -232,10 +234,10 @@ func TestTenantCannotTakeAllRequestMemory(t *testing.T) {
 	}
 	tenantB.put(large.GetNamespaceId(), blockHashes(0, 4))
 
-	f.stop()
+	attack.stop()
 	testutil.Eventually(t, "all request memory is released", func() bool {
-		m := n.Metrics().RPC
-		return m.RequestBytes == 0 && m.InFlight == 0 && m.Connections == 1
+		stats := node.Metrics().RPC
+		return stats.RequestBytes == 0 && stats.InFlight == 0 && stats.Connections == 1
 	})
 }
 

@@ -37,9 +37,9 @@ func tensorParallelNamespace(ranks int) paging.Namespace {
 // after the last release.
 func TestAdopt(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, servertest.Config(t))
+	node := startNode(t, servertest.Config(t))
 	joinGroup := func(ranks ...uint32) *client.Client {
-		return n.client(t, client.Config{Group: "g", GroupSecret: groupSecret, Ranks: ranks})
+		return node.client(t, client.Config{Group: "g", GroupSecret: groupSecret, Ranks: ranks})
 	}
 
 	worker0, worker1 := joinGroup(0), joinGroup(1)
@@ -51,43 +51,47 @@ func TestAdopt(t *testing.T) {
 	}
 
 	hashes := blockHashes(0, 4)
-	for _, w := range []*client.Client{worker0, worker1} {
-		if id, err := w.RegisterNamespace(t.Context(), layout); err != nil || id != ns {
+	for _, worker := range []*client.Client{worker0, worker1} {
+		if id, err := worker.RegisterNamespace(t.Context(), layout); err != nil || id != ns {
 			t.Fatalf("RegisterNamespace = %v, %v; want %v", id, err, ns)
 		}
-		write(t, w, ns, hashes)
+		write(t, worker, ns, hashes)
 	}
 
 	// The adopt token keeps the pages pinned after the scheduler releases its lease.
-	l, err := scheduler.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, ForGroup: true})
-	if err != nil || l.UsableBlocks != 4 || len(l.AdoptToken) != 16 {
-		t.Fatalf("fetch for the group: %+v, %v", l, err)
+	req := client.FetchRequest{Namespace: ns, Hashes: hashes, ForGroup: true}
+	schedulerLease, err := scheduler.Fetch(t.Context(), req)
+	if err != nil || schedulerLease.UsableBlocks != 4 || len(schedulerLease.AdoptToken) != 16 {
+		t.Fatalf("fetch for the group: %+v, %v", schedulerLease, err)
 	}
-	if err := l.Release(t.Context()); err != nil {
+	if err := schedulerLease.Release(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 
-	pinnedBytes := n.Metrics().Hierarchy.LeasedBytes
-	if pinnedBytes != 4*3*4096 {
-		t.Errorf("the token pins %d bytes, want %d", pinnedBytes, 4*3*4096)
+	const wantPinnedBytes = 4 * 3 * 4096 // 4 blocks, each with 3 parts of 4 KiB
+	pinnedBytes := node.Metrics().Hierarchy.LeasedBytes
+	if pinnedBytes != wantPinnedBytes {
+		t.Errorf("the token pins %d bytes, want %d", pinnedBytes, wantPinnedBytes)
 	}
 
-	// Each rank gets its own part and the replicated part 2.
+	// Each rank gets its own part and the replicated part, which all ranks share.
+	const replicatedPart = 2
 	var adopted []*client.Lease
-	for rank, w := range []*client.Client{worker0, worker1} {
-		workerLease, err := w.Adopt(t.Context(), l.AdoptToken, paging.PartSet{})
-		if err != nil || workerLease.UsableBlocks != 4 || workerLease.Parts != paging.PartMask(1<<2|1<<rank) {
+	for rank, worker := range []*client.Client{worker0, worker1} {
+		wantParts := paging.PartMask(1<<replicatedPart | 1<<rank)
+		workerLease, err := worker.Adopt(t.Context(), schedulerLease.AdoptToken, paging.PartSet{})
+		if err != nil || workerLease.UsableBlocks != 4 || workerLease.Parts != wantParts {
 			t.Fatalf("rank %d: Adopt = %+v, %v; want 4 blocks with its own part and the replicated one",
 				rank, workerLease, err)
 		}
 
 		for row := range workerLease.Rows {
-			for _, part := range []int{rank, 2} {
-				v, ok := workerLease.Page(row, part)
-				if !ok || !bytes.Equal(v.Bytes(), expectedPage(4096, hashes[row], part)) {
+			for _, part := range []int{rank, replicatedPart} {
+				page, ok := workerLease.Page(row, part)
+				if !ok || !bytes.Equal(page.Bytes(), expectedPage(4096, hashes[row], part)) {
 					t.Errorf("rank %d row %d part %d: wrong page", rank, row, part)
 				}
-				v.Close()
+				page.Close()
 			}
 			if _, ok := workerLease.Page(row, 1-rank); ok {
 				t.Errorf("rank %d received another rank's part", rank)
@@ -96,12 +100,13 @@ func TestAdopt(t *testing.T) {
 		adopted = append(adopted, workerLease)
 	}
 
-	if m := n.Metrics(); m.AdoptTokens != 0 || m.Hierarchy.LeasedBytes != pinnedBytes {
+	if stats := node.Metrics(); stats.AdoptTokens != 0 || stats.Hierarchy.LeasedBytes != pinnedBytes {
 		t.Errorf("after all ranks adopted: %d tokens, %d bytes pinned, want 0 and %d",
-			m.AdoptTokens, m.Hierarchy.LeasedBytes, pinnedBytes)
+			stats.AdoptTokens, stats.Hierarchy.LeasedBytes, pinnedBytes)
 	}
 
-	if _, err := worker0.Adopt(t.Context(), l.AdoptToken, paging.PartSet{}); !errors.Is(err, paging.ErrNotFound) {
+	_, err = worker0.Adopt(t.Context(), schedulerLease.AdoptToken, paging.PartSet{})
+	if !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("adopt after every rank has adopted: got %v, want ErrNotFound", err)
 	}
 
@@ -111,9 +116,9 @@ func TestAdopt(t *testing.T) {
 		}
 	}
 
-	if m := n.Metrics(); m.Hierarchy.LeasedBytes != 0 || m.Leases != 0 {
+	if stats := node.Metrics(); stats.Hierarchy.LeasedBytes != 0 || stats.Leases != 0 {
 		t.Errorf("after all ranks released: %d bytes pinned and %d leases, want none",
-			m.Hierarchy.LeasedBytes, m.Leases)
+			stats.Hierarchy.LeasedBytes, stats.Leases)
 	}
 }
 
@@ -193,38 +198,39 @@ func TestReplicatedPartIsAdoptedByEachRank(t *testing.T) {
 // An adopt token ends when its scheduler releases it, or when the last member leaves the group.
 func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, servertest.Config(t))
+	node := startNode(t, servertest.Config(t))
 	hello := func() *kvtierv1.Hello { return &kvtierv1.Hello{GroupId: "g", GroupSecret: groupSecret} }
-	e := n.attachRaw(t, noToken, hello())
-	ns := e.register(4096, onePart)
+	engine := node.attachRaw(t, noToken, hello())
+	ns := engine.register(4096, onePart)
 	hashes := blockHashes(0, 2)
-	e.put(ns, hashes)
+	engine.put(ns, hashes)
 	fetchForGroup := func() *kvtierv1.FetchResponse {
-		res, err := e.pages.Fetch(e.ctx,
-			&kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(hashes), ForGroup: true})
+		res, err := engine.pages.Fetch(engine.ctx, &kvtierv1.FetchRequest{
+			Attachment: engine.id, NamespaceId: ns, BlockHashes: packHashes(hashes), ForGroup: true,
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
-		e.release(res.GetLeaseId())
+		engine.release(res.GetLeaseId())
 		return res
 	}
 
 	// Releasing a token unpins its pages.
 	released := fetchForGroup()
-	_, err := e.pages.Release(e.ctx,
-		&kvtierv1.ReleaseRequest{Attachment: e.id, AdoptTokens: [][]byte{released.GetAdoptToken()}})
+	_, err := engine.pages.Release(engine.ctx,
+		&kvtierv1.ReleaseRequest{Attachment: engine.id, AdoptTokens: [][]byte{released.GetAdoptToken()}})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if m := n.Metrics(); m.AdoptTokens != 0 || m.Hierarchy.LeasedBytes != 0 {
+	if stats := node.Metrics(); stats.AdoptTokens != 0 || stats.Hierarchy.LeasedBytes != 0 {
 		t.Errorf("after releasing the token: %d tokens and %d bytes pinned, want none",
-			m.AdoptTokens, m.Hierarchy.LeasedBytes)
+			stats.AdoptTokens, stats.Hierarchy.LeasedBytes)
 	}
 
 	kept := fetchForGroup()
 
 	// The token is useless to another group, or without the secret.
-	other := n.attachRaw(t, noToken, &kvtierv1.Hello{GroupId: "h", GroupSecret: groupSecret})
+	other := node.attachRaw(t, noToken, &kvtierv1.Hello{GroupId: "h", GroupSecret: groupSecret})
 	_, err = other.pages.Adopt(
 		other.ctx,
 		&kvtierv1.AdoptRequest{Attachment: other.id, AdoptToken: kept.GetAdoptToken()},
@@ -246,45 +252,49 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 	if _, err := wrongSecretStream.Recv(); !errors.Is(kvstatus.Err(err), paging.ErrDenied) {
 		t.Errorf("join with a wrong secret: got %v, want ErrDenied", err)
 	}
-	if m := n.Metrics(); m.AdoptTokens != 1 || m.Hierarchy.LeasedBytes == 0 {
-		t.Errorf("%d tokens and %d bytes pinned, want the token to remain", m.AdoptTokens, m.Hierarchy.LeasedBytes)
+	if stats := node.Metrics(); stats.AdoptTokens != 1 || stats.Hierarchy.LeasedBytes == 0 {
+		t.Errorf("%d tokens and %d bytes pinned, want the token to remain",
+			stats.AdoptTokens, stats.Hierarchy.LeasedBytes)
 	}
 
 	// The token ends when the group's only member detaches.
-	if err := e.stream.CloseSend(); err != nil {
+	if err := engine.stream.CloseSend(); err != nil {
 		t.Fatal(err)
 	}
 
 	testutil.Eventually(t, "the group ends",
-		func() bool { m := n.Metrics(); return m.AdoptTokens == 0 && m.Hierarchy.LeasedBytes == 0 })
+		func() bool {
+			stats := node.Metrics()
+			return stats.AdoptTokens == 0 && stats.Hierarchy.LeasedBytes == 0
+		})
 }
 
 // A fetch with a prefix lease continues after that lease's blocks.
 func TestFetchWithPrefixLease(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
-	ns := e.register(4096, onePart)
+	node := startNode(t, servertest.Config(t))
+	engine := node.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := engine.register(4096, onePart)
 	hashes := blockHashes(0, 8)
-	e.put(ns, hashes)
-	l := e.fetch(ns, hashes[:5], time.Minute)
-	res, err := e.pages.Fetch(
-		e.ctx,
+	engine.put(ns, hashes)
+	prefixLease := engine.fetch(ns, hashes[:5], time.Minute)
+	res, err := engine.pages.Fetch(
+		engine.ctx,
 		&kvtierv1.FetchRequest{
-			Attachment:  e.id,
+			Attachment:  engine.id,
 			NamespaceId: ns,
 			BlockHashes: packHashes(hashes[5:]),
-			PrefixLease: l.GetLeaseId(),
+			PrefixLease: prefixLease.GetLeaseId(),
 		},
 	)
 	if err != nil || res.GetUsableBlocks() != 3 {
 		t.Fatalf("Fetch = %v, %v; want 3 usable blocks", res, err)
 	}
 
-	for i, s := range e.decodeSlots(res.GetSlots()) {
-		if !bytes.Equal(e.slotBytes(s), expectedPage(4096, hashes[5+i], 0)) {
+	for i, slot := range engine.decodeSlots(res.GetSlots()) {
+		if !bytes.Equal(engine.slotBytes(slot), expectedPage(4096, hashes[5+i], 0)) {
 			t.Errorf("block %d: wrong bytes", 5+i)
 		}
 	}
-	e.release(l.GetLeaseId(), res.GetLeaseId())
+	engine.release(prefixLease.GetLeaseId(), res.GetLeaseId())
 }

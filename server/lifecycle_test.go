@@ -49,28 +49,28 @@ func TestReleaseIsIdempotent(t *testing.T) {
 // An overdue lease is counted and revoked, but its pages stay pinned until the client confirms.
 func TestOverdueLeaseIsRevokedNotFreed(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
-	ns := e.register(4096, onePart)
+	node := startNode(t, servertest.Config(t))
+	engine := node.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := engine.register(4096, onePart)
 	hashes := blockHashes(0, 1)
-	e.put(ns, hashes)
-	l := e.fetch(ns, hashes, time.Millisecond)
+	engine.put(ns, hashes)
+	lease := engine.fetch(ns, hashes, time.Millisecond)
 	var revoked []uint64
 	for len(revoked) == 0 {
-		m, err := e.stream.Recv()
+		msg, err := engine.stream.Recv()
 		if err != nil {
 			t.Fatal(err)
 		}
-		revoked = m.GetRevocation().GetLeaseIds()
+		revoked = msg.GetRevocation().GetLeaseIds()
 	}
 
-	if m := n.Metrics(); revoked[0] != l.GetLeaseId() || m.OverdueLeases != 1 || m.Leases != 1 ||
-		m.Hierarchy.LeasedBytes == 0 {
+	if stats := node.Metrics(); revoked[0] != lease.GetLeaseId() || stats.OverdueLeases != 1 || stats.Leases != 1 ||
+		stats.Hierarchy.LeasedBytes == 0 {
 		t.Errorf("revoked %v, want lease %d; %d overdue of %d leases with %d bytes, want 1 of 1 still pinned",
-			revoked, l.GetLeaseId(), m.OverdueLeases, m.Leases, m.Hierarchy.LeasedBytes)
+			revoked, lease.GetLeaseId(), stats.OverdueLeases, stats.Leases, stats.Hierarchy.LeasedBytes)
 	}
 
-	err := e.stream.Send(
+	err := engine.stream.Send(
 		&kvtierv1.AttachRequest{
 			Message: &kvtierv1.AttachRequest_Revoked{Revoked: &kvtierv1.Revoked{LeaseIds: revoked}},
 		},
@@ -80,7 +80,7 @@ func TestOverdueLeaseIsRevokedNotFreed(t *testing.T) {
 	}
 
 	testutil.Eventually(t, "the lease ends",
-		func() bool { m := n.Metrics(); return m.Leases == 0 && m.Hierarchy.LeasedBytes == 0 })
+		func() bool { stats := node.Metrics(); return stats.Leases == 0 && stats.Hierarchy.LeasedBytes == 0 })
 }
 
 // churnRAM writes totalBytes of new blocks, to evict everything that is evictable.
@@ -104,46 +104,46 @@ func churnRAM(t testing.TB, e *rawEngine, ns []byte, bytesPerBlock, totalBytes i
 // stay intact until the fd socket closes.
 func TestStreamBreaksWhileProcessLives(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, noToken, &kvtierv1.Hello{Engine: "broken"})
-	other := n.attachRaw(t, noToken, &kvtierv1.Hello{})
-	ns := e.register(64<<10, onePart)
+	node := startNode(t, servertest.Config(t))
+	engine := node.attachRaw(t, noToken, &kvtierv1.Hello{Engine: "broken"})
+	other := node.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := engine.register(64<<10, onePart)
 	hashes := blockHashes(0, 16)
-	e.put(ns, hashes)
-	e.reserve(ns, blockHashes(100, 1), time.Minute)
-	l := e.fetch(ns, hashes, time.Millisecond)
-	slots := e.decodeSlots(l.GetSlots())
-	e.slotBytes(slots[0]) // map the extent
-	e.conn.Close()
+	engine.put(ns, hashes)
+	engine.reserve(ns, blockHashes(100, 1), time.Minute)
+	lease := engine.fetch(ns, hashes, time.Millisecond)
+	slots := engine.decodeSlots(lease.GetSlots())
+	engine.slotBytes(slots[0]) // map the extent
+	engine.conn.Close()
 	testutil.Eventually(t, "the node notices the broken stream",
-		func() bool { return n.Metrics().OrphanedClients == 1 })
-	if m := n.Metrics(); m.Leases != 1 || m.Reservations != 0 {
-		t.Errorf("%d leases and %d reservations in quarantine, want 1 and 0", m.Leases, m.Reservations)
+		func() bool { return node.Metrics().OrphanedClients == 1 })
+	if stats := node.Metrics(); stats.Leases != 1 || stats.Reservations != 0 {
+		t.Errorf("%d leases and %d reservations in quarantine, want 1 and 0", stats.Leases, stats.Reservations)
 	}
 
 	// The broken attachment's reservation is freed, but its leased pages survive eviction pressure.
 	testutil.Eventually(t, "another engine can write the reserved block",
 		func() bool { return bytes.Equal(other.put(ns, blockHashes(100, 1)), []byte{committed}) })
 	churnRAM(t, other, ns, 64<<10, 64<<20)
-	for i, s := range slots {
-		if !bytes.Equal(e.slotBytes(s), expectedPage(64<<10, hashes[i], 0)) {
+	for i, slot := range slots {
+		if !bytes.Equal(engine.slotBytes(slot), expectedPage(64<<10, hashes[i], 0)) {
 			t.Errorf("page %d changed in quarantine", i)
 		}
 	}
 
 	// The attachment is unusable, even from a new connection.
-	newClient := kvtierv1.NewPagesServiceClient(dialRaw(t, n.Config.Socket, noToken))
+	newClient := kvtierv1.NewPagesServiceClient(dialRaw(t, node.Config.Socket, noToken))
 	_, err := newClient.Fetch(
 		t.Context(),
-		&kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(hashes)},
+		&kvtierv1.FetchRequest{Attachment: engine.id, NamespaceId: ns, BlockHashes: packHashes(hashes)},
 	)
 	if !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
 		t.Errorf("fetch by a quarantined attachment: got %v, want ErrUnknownAttachment", err)
 	}
 
-	e.fdConn.Close()
+	engine.fdConn.Close()
 	testutil.Eventually(t, "the quarantine ends",
-		func() bool { m := n.Metrics(); return m.Leases == 0 && m.OrphanedClients == 0 })
+		func() bool { stats := node.Metrics(); return stats.Leases == 0 && stats.OrphanedClients == 0 })
 }
 
 // A client can end the quarantine of its previous attachment by reattaching. Another tenant cannot.

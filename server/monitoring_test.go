@@ -21,23 +21,23 @@ func TestStatusReportsMisconfiguredEngines(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
 	cfg.HTTPListen = "127.0.0.1:0"
-	n := startNode(t, cfg)
-	c := n.client(t, client.Config{})
+	node := startNode(t, cfg)
+	engine := node.client(t, client.Config{})
 
 	// sendPrompts acts as an engine that handles 40 prompts and stores those that miss. For prompt
 	// i, hashSeed(i) selects the block hashes and dataSeed(i) selects the KV data. If dataSeed is
 	// nil, nothing is stored.
 	sendPrompts := func(model string, tp uint32, hashSeed, dataSeed func(i int) int) {
-		layout := testNamespace(4096, 1)
+		layout := testNamespace(4096, onePart)
 		layout.Layout.Model, layout.Layout.TP = model, tp
-		ns, err := c.RegisterNamespace(t.Context(), layout)
+		ns, err := engine.RegisterNamespace(t.Context(), layout)
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		for i := range 40 {
 			hashes := blockHashes(10*hashSeed(i), 2)
-			if fetchPrefix(t, c, ns, hashes, 1) > 0 || dataSeed == nil {
+			if fetchPrefix(t, engine, ns, hashes, onePart) > 0 || dataSeed == nil {
 				continue
 			}
 			fill := func(row, part int, dst []byte) error {
@@ -45,7 +45,7 @@ func TestStatusReportsMisconfiguredEngines(t *testing.T) {
 				return nil
 			}
 			req := client.ReserveRequest{Namespace: ns, Hashes: hashes}
-			if _, err := c.WriteBlocks(t.Context(), req, client.CommitOptions{}, fill); err != nil {
+			if _, err := engine.WriteBlocks(t.Context(), req, client.CommitOptions{}, fill); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -63,7 +63,7 @@ func TestStatusReportsMisconfiguredEngines(t *testing.T) {
 
 	expectWarnings := func(want ...string) {
 		t.Helper()
-		status, err := n.adminClient(t).Status(t.Context())
+		status, err := node.adminClient(t).Status(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -74,13 +74,13 @@ func TestStatusReportsMisconfiguredEngines(t *testing.T) {
 	expectWarnings("stored nothing", "2 and 1", "PYTHONHASHSEED")
 
 	const series = `kvtier_cache_misconfigured{cause="never_stores",model="consumer",tenant="default"}`
-	if scrape(t, "http://"+n.HTTPAddr().String()+"/metrics")[series] != "1" {
+	if scrape(t, "http://"+node.HTTPAddr().String()+"/metrics")[series] != "1" {
 		t.Errorf("%s is not set", series)
 	}
 
 	// The warnings expire once the traffic that caused them ages out.
-	n.Monitor().Tick(time.Now().Add(time.Hour))
-	n.Monitor().Tick(time.Now().Add(2 * time.Hour))
+	node.Monitor().Tick(time.Now().Add(time.Hour))
+	node.Monitor().Tick(time.Now().Add(2 * time.Hour))
 	expectWarnings()
 }
 
@@ -168,14 +168,14 @@ func TestCallMetricsHaveCodesAndNoUnusedMethods(t *testing.T) {
 // FetchInto, which copies pages into the engine's own memory, counts each token once.
 func TestFetchIntoCountsTokensOnce(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, servertest.Config(t))
-	c := n.client(t, client.Config{})
-	ns, err := c.RegisterNamespace(t.Context(), testNamespace(4096, 1))
+	node := startNode(t, servertest.Config(t))
+	engine := node.client(t, client.Config{})
+	ns, err := engine.RegisterNamespace(t.Context(), testNamespace(4096, onePart))
 	if err != nil {
 		t.Fatal(err)
 	}
 	hashes := blockHashes(0, 3)
-	write(t, c, ns, hashes[:2])
+	write(t, engine, ns, hashes[:2])
 
 	memoryFile, err := os.CreateTemp("/dev/shm", "kvtier-counted")
 	if err != nil {
@@ -185,7 +185,7 @@ func TestFetchIntoCountsTokensOnce(t *testing.T) {
 	if err := errors.Join(os.Remove(memoryFile.Name()), memoryFile.Truncate(3*4096)); err != nil {
 		t.Fatal(err)
 	}
-	region, err := c.RegisterRegion(t.Context(), client.RegionRequest{
+	region, err := engine.RegisterRegion(t.Context(), client.RegionRequest{
 		Namespace: ns, File: memoryFile, Host: true, Bytes: 3 * 4096, Blocks: 3,
 		Parts: []client.RegionPart{{BlockStride: 4096}},
 	})
@@ -194,10 +194,10 @@ func TestFetchIntoCountsTokensOnce(t *testing.T) {
 	}
 
 	req := client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: []int{0, 1, 2}}
-	if _, err := c.FetchInto(t.Context(), req); err != nil {
+	if _, err := engine.FetchInto(t.Context(), req); err != nil {
 		t.Fatal(err)
 	}
-	if got := n.Metrics().Traffic[0]; got.Hits() != 2*16 || got.Requested() != 3*16 || got.ReadBytes != 2*4096 {
+	if got := node.Metrics().Traffic[0]; got.Hits() != 2*16 || got.Requested() != 3*16 || got.ReadBytes != 2*4096 {
 		t.Errorf("%d of %d tokens hit in %d bytes, want 32 of 48 in 8192", got.Hits(), got.Requested(), got.ReadBytes)
 	}
 }

@@ -148,16 +148,16 @@ func TestWriteBudgetIsReportedAndSurvivesARestart(t *testing.T) {
 	cfg := ramAndDiskConfig(t)
 	cfg.NVMeWriteBudget = 32 * diskPageBytes
 	for run, wantDurable := range []int{32, 0} {
-		n := startNode(t, cfg)
-		c := n.client(t, client.Config{})
-		ns, err := c.RegisterNamespace(t.Context(), testNamespace(diskPageBytes, onePart))
+		node := startNode(t, cfg)
+		engine := node.client(t, client.Config{})
+		ns, err := engine.RegisterNamespace(t.Context(), testNamespace(diskPageBytes, onePart))
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		durableCommits := 0
 		for block := range slices.Chunk(blockHashes(1000*run, 40), 1) {
-			outcomes, err := c.WriteBlocks(
+			outcomes, err := engine.WriteBlocks(
 				t.Context(),
 				client.ReserveRequest{
 					Namespace: ns,
@@ -175,14 +175,14 @@ func TestWriteBudgetIsReportedAndSurvivesARestart(t *testing.T) {
 			t.Errorf("run %d: %d durable commits, want %d", run, durableCommits, wantDurable)
 		}
 
-		write(t, c, ns, blockHashes(1000*run+100, 400)) // more than RAM
-		status := awaitProblem(t, n, "nvme-write-budget")
+		write(t, engine, ns, blockHashes(1000*run+100, 400)) // more than RAM
+		status := awaitProblem(t, node, "nvme-write-budget")
 		disk := status.Tiers[1]
 		if disk.Pages != 32 || disk.DroppedWritebacks == 0 ||
 			status.Counters["kvtier_tier_dropped_writebacks_total"] == 0 {
 			t.Errorf("run %d: %+v, want 32 pages and dropped write-backs", run, disk)
 		}
-		if err := errors.Join(c.Close(), n.Stop()); err != nil {
+		if err := errors.Join(engine.Close(), node.Stop()); err != nil {
 			t.Fatal(err)
 		}
 	}

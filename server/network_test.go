@@ -84,9 +84,9 @@ func TestStreamedClient(t *testing.T) {
 	files, pool := selfSignedCert(t)
 	cfg.TLS = files
 	cfg.Listen = "127.0.0.1:0"
-	n := startNode(t, cfg)
+	node := startNode(t, cfg)
 	remote, err := client.Open(t.Context(),
-		withLongTimeouts(client.Config{Address: n.Addr().String(), TLS: &tls.Config{RootCAs: pool}, Token: tokenA}))
+		withLongTimeouts(client.Config{Address: node.Addr().String(), TLS: &tls.Config{RootCAs: pool}, Token: tokenA}))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -96,49 +96,50 @@ func TestStreamedClient(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	layout := testNamespace(1<<20+4096+17, twoParts) // two chunks per page, the second one short
+	const pageBytes = 1<<20 + 4096 + 17 // two chunks per page, the second one short
+	layout := testNamespace(pageBytes, twoParts)
 	ns, err := remote.RegisterNamespace(t.Context(), layout)
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	hashes := blockHashes(0, 3)
-	for i, o := range write(t, remote, ns, hashes) {
-		if o != client.OutcomeCommitted {
-			t.Errorf("block %d: got %v, want committed", i, o)
+	for i, outcome := range write(t, remote, ns, hashes) {
+		if outcome != client.OutcomeCommitted {
+			t.Errorf("block %d: got %v, want committed", i, outcome)
 		}
 	}
 
-	for i, o := range write(t, remote, ns, hashes) {
-		if o != client.OutcomeExists {
-			t.Errorf("second write of block %d: got %v, want exists", i, o)
+	for i, outcome := range write(t, remote, ns, hashes) {
+		if outcome != client.OutcomeExists {
+			t.Errorf("second write of block %d: got %v, want exists", i, outcome)
 		}
 	}
 
-	l, err := remote.Fetch(t.Context(),
+	lease, err := remote.Fetch(t.Context(),
 		client.FetchRequest{Namespace: ns, Hashes: append(hashes, blockHashes(50, 1)...)})
-	if err != nil || l.UsableBlocks != 3 || len(l.Misses) != 1 {
-		t.Fatalf("fetch: %+v, %v", l, err)
+	if err != nil || lease.UsableBlocks != 3 || len(lease.Misses) != 1 {
+		t.Fatalf("fetch: %+v, %v", lease, err)
 	}
 
-	checkLease(t, l, hashes, twoParts)
+	checkLease(t, lease, hashes, twoParts)
 
 	// A local client reads the pages that the remote client wrote, in place.
-	local := n.client(t, client.Config{Token: tokenA})
+	local := node.client(t, client.Config{Token: tokenA})
 	if _, err := local.RegisterNamespace(t.Context(), layout); err != nil {
 		t.Fatal(err)
 	}
 
-	l, err = local.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
-	if err != nil || l.UsableBlocks != 3 {
-		t.Fatalf("fetch in place: %+v, %v", l, err)
+	lease, err = local.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
+	if err != nil || lease.UsableBlocks != 3 {
+		t.Fatalf("fetch in place: %+v, %v", lease, err)
 	}
 
-	checkLease(t, l, hashes, twoParts)
+	checkLease(t, lease, hashes, twoParts)
 
 	// Pins are released shortly after the last page is sent.
-	testutil.Eventually(t, "nothing is pinned", func() bool { return n.Metrics().Hierarchy.PinnedSets == 0 })
-	if read := n.Metrics().RPC.ReadPageBytes; read != 3*2*(1<<20+4096+17) {
+	testutil.Eventually(t, "nothing is pinned", func() bool { return node.Metrics().Hierarchy.PinnedSets == 0 })
+	if read := node.Metrics().RPC.ReadPageBytes; read != 3*2*pageBytes {
 		t.Errorf("streamed %d page bytes, want those of 3 blocks with 2 parts each", read)
 	}
 }
@@ -165,9 +166,9 @@ func TestTCPAuthorization(t *testing.T) {
 	files, pool := selfSignedCert(t)
 	cfg.TLS = files
 	cfg.Listen = "127.0.0.1:0"
-	n := startNode(t, cfg)
+	node := startNode(t, cfg)
 	secure := credentials.NewTLS(&tls.Config{RootCAs: pool})
-	for _, c := range []struct {
+	for _, tc := range []struct {
 		name          string
 		creds         credentials.TransportCredentials
 		token         string
@@ -181,30 +182,30 @@ func TestTCPAuthorization(t *testing.T) {
 		{"wrong token", secure, tokenA + "x", paging.ErrDenied, paging.ErrDenied},
 		{"no tls", insecure.NewCredentials(), tokenA, paging.ErrUnavailable, paging.ErrUnavailable},
 	} {
-		conn := dialTCP(t, n, c.creds, c.token)
-		if err := callLookup(t, conn); !errors.Is(err, c.wantLookupErr) {
-			t.Errorf("%s: lookup: %v, want %v", c.name, err, c.wantLookupErr)
+		conn := dialTCP(t, node, tc.creds, tc.token)
+		if err := callLookup(t, conn); !errors.Is(err, tc.wantLookupErr) {
+			t.Errorf("%s: lookup: %v, want %v", tc.name, err, tc.wantLookupErr)
 		}
-		if err := callGetStatus(t, conn); !errors.Is(err, c.wantStatusErr) {
-			t.Errorf("%s: status: %v, want %v", c.name, err, c.wantStatusErr)
+		if err := callGetStatus(t, conn); !errors.Is(err, tc.wantStatusErr) {
+			t.Errorf("%s: status: %v, want %v", tc.name, err, tc.wantStatusErr)
 		}
 	}
 
 	// Attach needs shared memory, so it works only on the Unix socket.
-	conn := dialTCP(t, n, secure, tokenA)
-	s, err := kvtierv1.NewPagesServiceClient(conn).Attach(t.Context())
+	conn := dialTCP(t, node, secure, tokenA)
+	stream, err := kvtierv1.NewPagesServiceClient(conn).Attach(t.Context())
 	if err == nil {
-		_, err = s.Recv()
+		_, err = stream.Recv()
 	}
 	if err := kvstatus.Err(err); !errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("attach over TCP: got %v, want ErrIncompatible", err)
 	}
 
 	// Health checks need no token.
-	healthClient := healthv1.NewHealthClient(dialTCP(t, n, secure, noToken))
-	h, err := healthClient.Check(t.Context(), &healthv1.HealthCheckRequest{})
-	if err != nil || h.GetStatus() != healthv1.HealthCheckResponse_SERVING {
-		t.Errorf("health check = %v, %v; want SERVING", h, err)
+	healthClient := healthv1.NewHealthClient(dialTCP(t, node, secure, noToken))
+	health, err := healthClient.Check(t.Context(), &healthv1.HealthCheckRequest{})
+	if err != nil || health.GetStatus() != healthv1.HealthCheckResponse_SERVING {
+		t.Errorf("health check = %v, %v; want SERVING", health, err)
 	}
 }
 
@@ -244,38 +245,38 @@ func TestStalledReaderIsCancelledAtDeadline(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
 	cfg.Listen = "127.0.0.1:0"
-	n := startNode(t, cfg)
-	e := n.attachRaw(t, noToken, &kvtierv1.Hello{StagingBytes: 4 << 20})
-	ns := e.register(1<<20, onePart)
+	node := startNode(t, cfg)
+	engine := node.attachRaw(t, noToken, &kvtierv1.Hello{StagingBytes: 4 << 20})
+	ns := engine.register(1<<20, onePart)
 	hashes := blockHashes(0, 12)
 	for i := range hashes {
-		e.put(ns, hashes[i:i+1])
+		engine.put(ns, hashes[i:i+1])
 	}
 
-	conn := dialTCP(t, n, insecure.NewCredentials(), noToken)
+	conn := dialTCP(t, node, insecure.NewCredentials(), noToken)
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second) // ample for the header on a busy machine
 	defer cancel()
 
-	s, err := kvtierv1.NewPagesServiceClient(conn).
+	stream, err := kvtierv1.NewPagesServiceClient(conn).
 		ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockHashes: packHashes(hashes)})
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	if m, err := s.Recv(); err != nil || m.GetHeader().GetUsableBlocks() != 12 {
-		t.Fatalf("header: %v, %v", m, err)
+	if msg, err := stream.Recv(); err != nil || msg.GetHeader().GetUsableBlocks() != 12 {
+		t.Fatalf("header: %v, %v", msg, err)
 	}
-	if m := n.Metrics(); m.Hierarchy.PinnedSets != 1 {
-		t.Errorf("%d sets of pages are pinned while streaming, want 1", m.Hierarchy.PinnedSets)
+	if stats := node.Metrics(); stats.Hierarchy.PinnedSets != 1 {
+		t.Errorf("%d sets of pages are pinned while streaming, want 1", stats.Hierarchy.PinnedSets)
 	}
 
 	// The reader stalls here while a local engine continues.
 	for range 20 {
-		l := e.fetch(ns, hashes, time.Minute)
-		e.release(l.GetLeaseId())
+		lease := engine.fetch(ns, hashes, time.Minute)
+		engine.release(lease.GetLeaseId())
 	}
 	<-ctx.Done()
-	testutil.Eventually(t, "the pages are unpinned", func() bool { return n.Metrics().Hierarchy.PinnedSets == 0 })
+	testutil.Eventually(t, "the pages are unpinned", func() bool { return node.Metrics().Hierarchy.PinnedSets == 0 })
 }
 
 // Malformed or truncated uploads never store incorrect data.
@@ -283,11 +284,11 @@ func TestBrokenUploads(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
 	cfg.Listen = "127.0.0.1:0"
-	n := startNode(t, cfg)
-	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	node := startNode(t, cfg)
+	engine := node.attachRaw(t, noToken, &kvtierv1.Hello{})
 	const pageBytes = 8192
-	ns := e.register(pageBytes, onePart)
-	pages := kvtierv1.NewPagesServiceClient(dialTCP(t, n, insecure.NewCredentials(), noToken))
+	ns := engine.register(pageBytes, onePart)
+	pages := kvtierv1.NewPagesServiceClient(dialTCP(t, node, insecure.NewCredentials(), noToken))
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 
@@ -300,23 +301,23 @@ func TestBrokenUploads(t *testing.T) {
 
 	// upload sends a header and the chunks, and returns the outcome of each block.
 	upload := func(hashes []paging.BlockHash, chunks ...*kvtierv1.WritePagesRequest) ([]byte, error) {
-		s, err := pages.WritePages(ctx)
+		stream, err := pages.WritePages(ctx)
 		if err != nil {
 			return nil, err
 		}
 
 		header := &kvtierv1.WritePagesHeader{NamespaceId: ns, BlockHashes: packHashes(hashes)}
-		err = s.Send(&kvtierv1.WritePagesRequest{Message: &kvtierv1.WritePagesRequest_Header{Header: header}})
+		err = stream.Send(&kvtierv1.WritePagesRequest{Message: &kvtierv1.WritePagesRequest_Header{Header: header}})
 		if err != nil {
 			return nil, err
 		}
 
-		for _, c := range chunks {
-			if err := s.Send(c); err != nil {
+		for _, message := range chunks {
+			if err := stream.Send(message); err != nil {
 				break // the response has the reason
 			}
 		}
-		res, err := s.CloseAndRecv()
+		res, err := stream.CloseAndRecv()
 		return res.GetOutcomes(), kvstatus.Err(err)
 	}
 
@@ -324,8 +325,13 @@ func TestBrokenUploads(t *testing.T) {
 	page := func(i int) []byte { return expectedPage(pageBytes, hashes[i], 0) }
 	checksum := func(i int) uint64 { return paging.Checksum(page(i)) }
 
+	// wholePage returns the chunk that carries all of a block's page, with the given checksum.
+	wholePage := func(block int, sum uint64) *kvtierv1.WritePagesRequest {
+		return chunk(uint32(block), 0 /* part */, 0 /* offset */, page(block), sum)
+	}
+
 	// A wrong checksum fails only its own block. Block 2 arrives in two chunks.
-	got, err := upload(hashes, chunk(0, 0, 0, page(0), checksum(0)), chunk(1, 0, 0, page(1), checksum(1)+1),
+	got, err := upload(hashes, wholePage(0, checksum(0)), wholePage(1, checksum(1)+1),
 		chunk(2, 0, 0, page(2)[:100], checksum(2)), chunk(2, 0, 100, page(2)[100:], checksum(2)))
 	corrupt := byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_CORRUPT)
 	if err != nil || !bytes.Equal(got, []byte{committed, corrupt, committed}) {
@@ -338,7 +344,7 @@ func TestBrokenUploads(t *testing.T) {
 		"truncated page":       {chunk(0, 0, 0, page(0)[:100], 0)},
 		"gap":                  {chunk(0, 0, 0, page(0)[:100], 0), chunk(0, 0, 200, page(0)[200:], 0)},
 		"too long":             {chunk(0, 0, 0, page(0)[:100], 0), chunk(0, 0, 100, page(0), 0)},
-		"blocks out of order":  {chunk(1, 0, 0, page(1), checksum(1)), chunk(0, 0, 0, page(0), checksum(0))},
+		"blocks out of order":  {wholePage(1, checksum(1)), wholePage(0, checksum(0))},
 		"unknown block":        {chunk(2, 0, 0, page(0), checksum(0))},
 		"unknown part":         {chunk(0, 1, 0, page(0), checksum(0))},
 		"second header":        {{Message: &kvtierv1.WritePagesRequest_Header{Header: &kvtierv1.WritePagesHeader{}}}},
@@ -350,14 +356,14 @@ func TestBrokenUploads(t *testing.T) {
 		}
 	}
 
-	if m := n.Metrics(); m.Hierarchy.Reservations != 0 || m.RPC.CorruptUploads != 1 {
+	if stats := node.Metrics(); stats.Hierarchy.Reservations != 0 || stats.RPC.CorruptUploads != 1 {
 		t.Errorf("%d reservations open and %d corrupt uploads, want 0 and 1",
-			m.Hierarchy.Reservations, m.RPC.CorruptUploads)
+			stats.Hierarchy.Reservations, stats.RPC.CorruptUploads)
 	}
 
 	// Only the two blocks with correct checksums were stored.
 	const absent, inRAM = 0, byte(kvtierv1.Tier_TIER_RAM)
-	res, err := e.pages.Lookup(e.ctx,
+	res, err := engine.pages.Lookup(engine.ctx,
 		&kvtierv1.LookupRequest{NamespaceId: ns, BlockHashes: packHashes(append(hashes, unstored[0]))})
 	if err != nil || !bytes.Equal(res.GetTiers(), []byte{inRAM, absent, inRAM, absent}) {
 		t.Errorf("got tiers %v, %v; want only blocks 0 and 2 in RAM", res.GetTiers(), err)

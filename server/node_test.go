@@ -157,39 +157,39 @@ func checkLease(t testing.TB, l *client.Lease, hashes []paging.BlockHash, parts 
 // Written blocks can be looked up and leased, and releasing the lease frees everything.
 func TestWriteAndReadInPlace(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, servertest.Config(t))
-	c := n.client(t, client.Config{Engine: "test"})
-	ns, err := c.RegisterNamespace(t.Context(), testNamespace(10000, twoParts))
+	node := startNode(t, servertest.Config(t))
+	engine := node.client(t, client.Config{Engine: "test"})
+	ns, err := engine.RegisterNamespace(t.Context(), testNamespace(10000, twoParts))
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	hashes := blockHashes(0, 64)
-	for i, o := range write(t, c, ns, hashes) {
-		if o != client.OutcomeCommitted {
-			t.Errorf("block %d: got %v, want committed", i, o)
+	for i, outcome := range write(t, engine, ns, hashes) {
+		if outcome != client.OutcomeCommitted {
+			t.Errorf("block %d: got %v, want committed", i, outcome)
 		}
 	}
 
-	p, err := c.Lookup(t.Context(), ns, hashes, paging.PartSet{})
-	if err != nil || p.UsableBlocks != 64 {
-		t.Errorf("lookup: %+v, %v", p, err)
+	lookup, err := engine.Lookup(t.Context(), ns, hashes, paging.PartSet{})
+	if err != nil || lookup.UsableBlocks != 64 {
+		t.Errorf("lookup: %+v, %v", lookup, err)
 	}
 
-	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
-	if err != nil || l.UsableBlocks != 64 || l.UsableTokens != 64*16 {
-		t.Fatalf("fetch: %+v, %v", l, err)
+	lease, err := engine.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
+	if err != nil || lease.UsableBlocks != 64 || lease.UsableTokens != 64*16 {
+		t.Fatalf("fetch: %+v, %v", lease, err)
 	}
-	if m := n.Metrics(); m.Leases != 1 || m.LeasedBytes != 64*2*10000 || m.Attachments != 1 {
-		t.Errorf("got metrics %+v, want 1 attachment with 1 lease on all pages", m)
+	if stats := node.Metrics(); stats.Leases != 1 || stats.LeasedBytes != 64*2*10000 || stats.Attachments != 1 {
+		t.Errorf("got metrics %+v, want 1 attachment with 1 lease on all pages", stats)
 	}
 
-	checkLease(t, l, hashes, twoParts)
-	if m := n.Metrics(); m.Leases != 0 || m.LeasedBytes != 0 || m.Reservations != 0 {
+	checkLease(t, lease, hashes, twoParts)
+	if stats := node.Metrics(); stats.Leases != 0 || stats.LeasedBytes != 0 || stats.Reservations != 0 {
 		t.Errorf("after the release: %d leases, %d leased bytes and %d reservations, want none",
-			m.Leases, m.LeasedBytes, m.Reservations)
+			stats.Leases, stats.LeasedBytes, stats.Reservations)
 	}
-	_, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: paging.NamespaceID{1}, Hashes: hashes})
+	_, err = engine.Fetch(t.Context(), client.FetchRequest{Namespace: paging.NamespaceID{1}, Hashes: hashes})
 	if !errors.Is(err, paging.ErrUnknownNamespace) {
 		t.Errorf("fetch from an unknown namespace: got %v, want ErrUnknownNamespace", err)
 	}

@@ -126,26 +126,27 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 	cfg := clusterConfig(t, "")
 	cfg.Listen = "127.0.0.1:0"
 	cfg.HTTPListen = "127.0.0.1:0"
-	n := startNode(t, cfg)
-	other := startNode(t, clusterConfig(t, n.PeerAddr()))
-	c := n.client(t, client.Config{Engine: "test"})
+	node := startNode(t, cfg)
+	other := startNode(t, clusterConfig(t, node.PeerAddr()))
+	local := node.client(t, client.Config{Engine: "test"})
 	remote := other.client(t, client.Config{Engine: "test"})
 	var ns paging.NamespaceID
-	for _, x := range []*client.Client{c, remote} {
+	for _, engine := range []*client.Client{local, remote} {
 		var err error
-		if ns, err = x.RegisterNamespace(t.Context(), testNamespace(10000, twoParts)); err != nil {
+		if ns, err = engine.RegisterNamespace(t.Context(), testNamespace(10000, twoParts)); err != nil {
 			t.Fatal(err)
 		}
 	}
 
 	hashes := blockHashes(0, 20)
-	write(t, c, ns, hashes)
+	write(t, local, ns, hashes)
 	testutil.Eventually(t, "the other node sees the blocks",
 		func() bool { return fetchPrefix(t, remote, ns, hashes, twoParts) == len(hashes) })
 
 	// Gossip messages are labeled with the cluster ID, so read that from the data directory.
 	var record struct{ Cluster string }
-	if b, err := os.ReadFile(filepath.Join(cfg.Dir, "cluster.json")); err != nil || json.Unmarshal(b, &record) != nil {
+	data, err := os.ReadFile(filepath.Join(cfg.Dir, "cluster.json"))
+	if err != nil || json.Unmarshal(data, &record) != nil {
 		t.Fatal(err)
 	}
 
@@ -158,11 +159,13 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 			t.Fatal(err)
 		}
 		var out bytes.Buffer
-		for _, x := range nodes {
-			fmt.Fprintln(&out, x.Name, x.Node, x.State, x.Incarnation, x.InGossip, x.PeerAddress, x.Claims)
+		for _, info := range nodes {
+			fmt.Fprintln(&out, info.Name, info.Node, info.State, info.Incarnation,
+				info.InGossip, info.PeerAddress, info.Claims)
 		}
-		m := n.Metrics()
-		fmt.Fprintln(&out, m.Attachments, m.Leases, m.Reservations, m.Hierarchy.Namespaces, m.Cluster.NodesSeen)
+		stats := node.Metrics()
+		fmt.Fprintln(&out, stats.Attachments, stats.Leases, stats.Reservations,
+			stats.Hierarchy.Namespaces, stats.Cluster.NodesSeen)
 		return out.String()
 	}
 
@@ -179,13 +182,13 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 	// the cluster's label followed by a memberlist message type.
 	const http2Preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 	gossipLabel := "\xf4" + string(rune(len(record.Cluster))) + record.Cluster
-	grpcRefusals := func() uint64 { return n.Metrics().RPC.RefusedPeers }
-	httpRefusals := func() uint64 { return n.Metrics().HTTPRefused }
-	fdSocketRefusals := func() uint64 { return n.Metrics().FDConnsRefused }
-	gossipRefusals := func() uint64 { return uint64(n.Metrics().Cluster.GossipRefused) }
+	grpcRefusals := func() uint64 { return node.Metrics().RPC.RefusedPeers }
+	httpRefusals := func() uint64 { return node.Metrics().HTTPRefused }
+	fdSocketRefusals := func() uint64 { return node.Metrics().FDConnsRefused }
+	gossipRefusals := func() uint64 { return uint64(node.Metrics().Cluster.GossipRefused) }
 	peerRefusals := func() (sum uint64) {
-		for _, x := range n.Metrics().Cluster.Mux.Refused {
-			sum += uint64(x)
+		for _, count := range node.Metrics().Cluster.Mux.Refused {
+			sum += uint64(count)
 		}
 		return sum
 	}
@@ -199,43 +202,43 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 		targets       []target
 	}{
 		{"gRPC", grpcRefusals, []target{
-			{"unix", n.Config.Socket, ""},
-			{"unix", n.Config.Socket, http2Preface},
-			{"tcp", n.Addr().String(), ""},
-			{"tcp", n.Addr().String(), http2Preface},
+			{"unix", node.Config.Socket, ""},
+			{"unix", node.Config.Socket, http2Preface},
+			{"tcp", node.Addr().String(), ""},
+			{"tcp", node.Addr().String(), http2Preface},
 		}},
 		{"HTTP", httpRefusals, []target{
-			{"tcp", n.HTTPAddr().String(), ""},
-			{"tcp", n.HTTPAddr().String(), "GET /metrics HTTP/1.1\r\nHost: x\r\n"},
+			{"tcp", node.HTTPAddr().String(), ""},
+			{"tcp", node.HTTPAddr().String(), "GET /metrics HTTP/1.1\r\nHost: x\r\n"},
 		}},
 		{"fd socket", fdSocketRefusals, []target{
-			{"unixpacket", n.Config.FDSocket, ""},
-			{"unixpacket", n.Config.FDSocket, "KVTH\x01\x00\x01\x00\x10\x00\x00\x00"},
+			{"unixpacket", node.Config.FDSocket, ""},
+			{"unixpacket", node.Config.FDSocket, "KVTH\x01\x00\x01\x00\x10\x00\x00\x00"},
 		}},
 		{"peer port", peerRefusals, []target{
-			{"tcp", n.PeerAddr(), ""},
-			{"tcp", n.PeerAddr(), "kvtp\x01\x24"},
+			{"tcp", node.PeerAddr(), ""},
+			{"tcp", node.PeerAddr(), "kvtp\x01\x24"},
 		}},
 		{"gossip", gossipRefusals, []target{
-			{"tcp", n.GossipAddr(), ""},
-			{"tcp", n.GossipAddr(), gossipLabel + "\x06"},
-			{"tcp", n.GossipAddr(), gossipLabel + "\x09"},
-			{"tcp", n.GossipAddr(), gossipLabel + "\x0a"},
-			{"udp", n.GossipAddr(), ""},
-			{"udp", n.GossipAddr(), gossipLabel + "\x04"},
-			{"udp", n.GossipAddr(), gossipLabel + "\x07"},
-			{"udp", n.GossipAddr(), gossipLabel + "\x09"},
+			{"tcp", node.GossipAddr(), ""},
+			{"tcp", node.GossipAddr(), gossipLabel + "\x06"},
+			{"tcp", node.GossipAddr(), gossipLabel + "\x09"},
+			{"tcp", node.GossipAddr(), gossipLabel + "\x0a"},
+			{"udp", node.GossipAddr(), ""},
+			{"udp", node.GossipAddr(), gossipLabel + "\x04"},
+			{"udp", node.GossipAddr(), gossipLabel + "\x07"},
+			{"udp", node.GossipAddr(), gossipLabel + "\x09"},
 		}},
 	} {
 		countBefore := listener.countRefusals()
 		var senders sync.WaitGroup
-		for j, x := range listener.targets {
+		for j, dest := range listener.targets {
 			seed := uint64(1000*i + 100*j)
 			senders.Go(func() {
-				if x.network == "udp" {
-					sendNoiseUDP(t, x.address, x.preface, seed, rounds)
+				if dest.network == "udp" {
+					sendNoiseUDP(t, dest.address, dest.preface, seed, rounds)
 				} else {
-					sendNoise(t, x.network, x.address, x.preface, seed, rounds)
+					sendNoise(t, dest.network, dest.address, dest.preface, seed, rounds)
 				}
 			})
 		}
@@ -270,13 +273,14 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 
 	// Retry, because a busy node can briefly drop out of gossip.
 	testutil.Eventually(t, "the cluster state is unchanged", func() bool { return describeCluster() == before })
-	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
-	if o := e.put(e.register(4096, onePart), blockHashes(0, 1)); !bytes.Equal(o, []byte{committed}) {
-		t.Errorf("write after the noise: got outcomes %v, want committed", o)
+	rawClient := node.attachRaw(t, noToken, &kvtierv1.Hello{})
+	outcomes := rawClient.put(rawClient.register(4096, onePart), blockHashes(0, 1))
+	if !bytes.Equal(outcomes, []byte{committed}) {
+		t.Errorf("write after the noise: got outcomes %v, want committed", outcomes)
 	}
 
 	more := blockHashes(100, 10)
-	write(t, c, ns, more)
+	write(t, local, ns, more)
 	testutil.Eventually(t, "the other node sees the new blocks",
 		func() bool { return fetchPrefix(t, remote, ns, more, twoParts) == len(more) })
 }

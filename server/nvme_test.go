@@ -61,14 +61,14 @@ func awaitOnDisk(t testing.TB, n testNode) {
 func TestDiskPagesAreReadableAndSurviveRestart(t *testing.T) {
 	t.Parallel()
 	cfg := ramAndDiskConfig(t)
-	n := startNode(t, cfg)
-	c := n.client(t, client.Config{})
-	ns, hashes := writeAndFlush(t, n, c, 400) // 25 MiB
-	readAll := func(n testNode) {
+	node := startNode(t, cfg)
+	engine := node.client(t, client.Config{})
+	ns, hashes := writeAndFlush(t, node, engine, 400) // 25 MiB
+	readAll := func(current testNode) {
 		t.Helper()
-		diskHitsBefore := n.Metrics().Hierarchy.DiskHitBlocks
+		diskHitsBefore := current.Metrics().Hierarchy.DiskHitBlocks
 		for offset := 0; offset < len(hashes); offset += 50 {
-			l, err := c.Fetch(
+			lease, err := engine.Fetch(
 				t.Context(),
 				client.FetchRequest{
 					Namespace: ns,
@@ -77,33 +77,34 @@ func TestDiskPagesAreReadableAndSurviveRestart(t *testing.T) {
 					Timeout:   10 * time.Second,
 				},
 			)
-			if err != nil || l.UsableBlocks != 50 {
-				t.Fatalf("fetch from block %d: %+v, %v", offset, l, err)
+			if err != nil || lease.UsableBlocks != 50 {
+				t.Fatalf("fetch from block %d: %+v, %v", offset, lease, err)
 			}
-			checkLease(t, l, hashes[offset:offset+50], onePart)
+			checkLease(t, lease, hashes[offset:offset+50], onePart)
 		}
 
-		if n.Metrics().Hierarchy.DiskHitBlocks == diskHitsBefore {
+		if current.Metrics().Hierarchy.DiskHitBlocks == diskHitsBefore {
 			t.Error("nothing came from disk")
 		}
 	}
 
-	readAll(n)
-	beforeRestart := n.Metrics()
-	if err := n.Stop(); err != nil {
+	readAll(node)
+	beforeRestart := node.Metrics()
+	if err := node.Stop(); err != nil {
 		t.Fatal(err)
 	}
 
 	restarted := startNode(t, cfg)
-	if err := c.Ready(t.Context()); err != nil {
+	if err := engine.Ready(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 
 	testutil.Eventually(t, "the client reattaches", func() bool { return restarted.Metrics().Attachments == 1 })
 	readAll(restarted)
-	if m := restarted.Metrics(); m.Hierarchy.Blocks != beforeRestart.Hierarchy.Blocks || m.Hierarchy.CorruptPages != 0 {
+	stats := restarted.Metrics()
+	if stats.Hierarchy.Blocks != beforeRestart.Hierarchy.Blocks || stats.Hierarchy.CorruptPages != 0 {
 		t.Errorf("%d blocks and %d corrupt pages after the restart, want %d and 0",
-			m.Hierarchy.Blocks, m.Hierarchy.CorruptPages, beforeRestart.Hierarchy.Blocks)
+			stats.Hierarchy.Blocks, stats.Hierarchy.CorruptPages, beforeRestart.Hierarchy.Blocks)
 	}
 }
 
@@ -111,43 +112,44 @@ func TestDiskPagesAreReadableAndSurviveRestart(t *testing.T) {
 // for the disk. Either way it is counted once.
 func TestFetchFromDiskHonorsTimeout(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, ramAndDiskConfig(t))
-	c := n.client(t, client.Config{})
-	ns, hashes := writeAndFlush(t, n, c, 300)
-	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Mode: client.ModeSet})
+	node := startNode(t, ramAndDiskConfig(t))
+	engine := node.client(t, client.Config{})
+	ns, hashes := writeAndFlush(t, node, engine, 300 /* blocks */)
+	lease, err := engine.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Mode: client.ModeSet})
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	if l.UsableBlocks == 0 || l.UsableBlocks == len(hashes) || l.Misses[0].Reason != client.ReasonTimeout {
+	if lease.UsableBlocks == 0 || lease.UsableBlocks == len(hashes) || lease.Misses[0].Reason != client.ReasonTimeout {
 		t.Errorf("fetch with zero timeout: %d usable, misses %v; want some hits and timeout misses",
-			l.UsableBlocks, l.Misses)
+			lease.UsableBlocks, lease.Misses)
 	}
 
-	for _, tier := range l.Tiers {
+	for _, tier := range lease.Tiers {
 		if tier == client.TierNVMe {
 			t.Error("a fetch with zero timeout read from disk")
 		}
 	}
 
-	if err := l.Release(t.Context()); err != nil {
+	if err := lease.Release(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	if m := n.Metrics().Hierarchy; m.RequestedBlocks != m.RAMHitBlocks+m.DiskHitBlocks+m.MissedBlocks ||
-		m.Fetches != 1 {
+	stats := node.Metrics().Hierarchy
+	if stats.RequestedBlocks != stats.RAMHitBlocks+stats.DiskHitBlocks+stats.MissedBlocks || stats.Fetches != 1 {
 		t.Errorf("got %d fetches, want 1; requested %d blocks, want RAM hits %d + disk hits %d + misses %d",
-			m.Fetches, m.RequestedBlocks, m.RAMHitBlocks, m.DiskHitBlocks, m.MissedBlocks)
+			stats.Fetches, stats.RequestedBlocks, stats.RAMHitBlocks, stats.DiskHitBlocks, stats.MissedBlocks)
 	}
 
 	// With a timeout, the fetch waits for the disk and is still counted once.
-	l, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[:100], Timeout: 10 * time.Second})
-	if err != nil || l.UsableBlocks != 100 {
-		t.Fatalf("with a timeout: %+v, %v", l, err)
+	req := client.FetchRequest{Namespace: ns, Hashes: hashes[:100], Timeout: 10 * time.Second}
+	lease, err = engine.Fetch(t.Context(), req)
+	if err != nil || lease.UsableBlocks != 100 {
+		t.Fatalf("with a timeout: %+v, %v", lease, err)
 	}
 
-	checkLease(t, l, hashes[:100], onePart)
-	if m := n.Metrics().Hierarchy; m.Fetches != 2 {
-		t.Errorf("a fetch from disk was counted %d times, want 1", m.Fetches-1)
+	checkLease(t, lease, hashes[:100], onePart)
+	if stats = node.Metrics().Hierarchy; stats.Fetches != 2 {
+		t.Errorf("a fetch from disk was counted %d times, want 1", stats.Fetches-1)
 	}
 }
 
@@ -247,17 +249,17 @@ func dropResidentBlocks(t testing.TB, c *client.Client, ns paging.NamespaceID, h
 // Once a prefetch has completed, its blocks can be fetched without waiting for the disk.
 func TestPrefetch(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, ramAndDiskConfig(t))
-	c := n.client(t, client.Config{})
-	ns, hashes := writeAndFlush(t, n, c, 300)
+	node := startNode(t, ramAndDiskConfig(t))
+	engine := node.client(t, client.Config{})
+	ns, hashes := writeAndFlush(t, node, engine, 300 /* blocks */)
 	cold := hashes[:20] // written first, evicted first
-	dropResidentBlocks(t, c, ns, hashes)
-	p, err := c.Lookup(t.Context(), ns, cold, paging.PartSet{})
-	if err != nil || p.UsableBlocks != 20 || p.Tiers[0] != client.TierNVMe {
-		t.Fatalf("lookup: %+v, %v", p, err)
+	dropResidentBlocks(t, engine, ns, hashes)
+	lookup, err := engine.Lookup(t.Context(), ns, cold, paging.PartSet{})
+	if err != nil || lookup.UsableBlocks != 20 || lookup.Tiers[0] != client.TierNVMe {
+		t.Fatalf("lookup: %+v, %v", lookup, err)
 	}
 
-	ticket, err := c.Prefetch(t.Context(),
+	ticket, err := engine.Prefetch(t.Context(),
 		client.PrefetchRequest{Namespace: ns, Hashes: cold, Timeout: 20 * time.Second})
 	if err != nil || ticket.AdmittedBlocks < 10 {
 		t.Fatalf("prefetch: %+v, %v", ticket, err)
@@ -266,29 +268,31 @@ func TestPrefetch(t *testing.T) {
 		t.Fatalf("wait: %v", err)
 	}
 
-	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: cold[:ticket.AdmittedBlocks]})
-	if err != nil || l.UsableBlocks != ticket.AdmittedBlocks {
-		t.Fatalf("fetch with zero timeout: %+v, %v", l, err)
+	lease, err := engine.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: cold[:ticket.AdmittedBlocks]})
+	if err != nil || lease.UsableBlocks != ticket.AdmittedBlocks {
+		t.Fatalf("fetch with zero timeout: %+v, %v", lease, err)
 	}
 
-	checkLease(t, l, cold, onePart)
-	if m := n.Metrics().Hierarchy; m.PrefetchUseful != int64(ticket.AdmittedBlocks) || m.PrefetchWasted != 0 {
+	checkLease(t, lease, cold, onePart)
+	stats := node.Metrics().Hierarchy
+	if stats.PrefetchUseful != int64(ticket.AdmittedBlocks) || stats.PrefetchWasted != 0 {
 		t.Errorf("%d of %d prefetched blocks were used and %d wasted, want all used",
-			m.PrefetchUseful, ticket.AdmittedBlocks, m.PrefetchWasted)
+			stats.PrefetchUseful, ticket.AdmittedBlocks, stats.PrefetchWasted)
 	}
 }
 
 // A prefetch's pins are released when it is cancelled or its engine detaches.
 func TestPrefetchEnds(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, ramAndDiskConfig(t))
-	c := n.client(t, client.Config{})
-	ns, hashes := writeAndFlush(t, n, c, 300)
-	dropResidentBlocks(t, c, ns, hashes)
-	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	node := startNode(t, ramAndDiskConfig(t))
+	engine := node.client(t, client.Config{})
+	ns, hashes := writeAndFlush(t, node, engine, 300 /* blocks */)
+	dropResidentBlocks(t, engine, ns, hashes)
+	prefetcher := node.attachRaw(t, noToken, &kvtierv1.Hello{})
 	startPrefetch := func() uint64 {
-		res, err := e.pages.Prefetch(e.ctx,
-			&kvtierv1.PrefetchRequest{Attachment: e.id, NamespaceId: ns[:], BlockHashes: packHashes(hashes[:10])})
+		res, err := prefetcher.pages.Prefetch(prefetcher.ctx, &kvtierv1.PrefetchRequest{
+			Attachment: prefetcher.id, NamespaceId: ns[:], BlockHashes: packHashes(hashes[:10]),
+		})
 		if err != nil || res.GetTicket() == 0 {
 			t.Fatalf("Prefetch = %v, %v; want a ticket", res, err)
 		}
@@ -296,27 +300,30 @@ func TestPrefetchEnds(t *testing.T) {
 	}
 
 	ticket := startPrefetch()
-	if _, err := e.pages.Cancel(e.ctx, &kvtierv1.CancelRequest{Attachment: e.id, Ticket: ticket}); err != nil {
+	cancelReq := &kvtierv1.CancelRequest{Attachment: prefetcher.id, Ticket: ticket}
+	if _, err := prefetcher.pages.Cancel(prefetcher.ctx, cancelReq); err != nil {
 		t.Fatal(err)
 	}
 
 	testutil.Eventually(t, "nothing is pinned after the cancel",
-		func() bool { return n.Metrics().Hierarchy.PrefetchPinnedBytes == 0 })
+		func() bool { return node.Metrics().Hierarchy.PrefetchPinnedBytes == 0 })
 	testutil.Eventually(t, "the blocks leave RAM again", func() bool {
 		// A load in flight may finish after the first Demote.
-		if _, err := c.Demote(t.Context(), ns, hashes[:10], client.TierNone); err != nil {
+		if _, err := engine.Demote(t.Context(), ns, hashes[:10], client.TierNone); err != nil {
 			t.Fatal(err)
 		}
-		p, err := c.Lookup(t.Context(), ns, hashes[:10], paging.PartSet{})
-		return err == nil && p.Tiers[0] == client.TierNVMe && p.Tiers[9] == client.TierNVMe
+		lookup, err := engine.Lookup(t.Context(), ns, hashes[:10], paging.PartSet{})
+		return err == nil && lookup.Tiers[0] == client.TierNVMe && lookup.Tiers[9] == client.TierNVMe
 	})
 
 	// A second prefetch ends when the engine disconnects.
 	startPrefetch()
-	e.conn.Close()
-	e.fdConn.Close()
-	testutil.Eventually(t, "nothing is pinned after detaching",
-		func() bool { m := n.Metrics(); return m.Hierarchy.PrefetchPinnedBytes == 0 && m.Prefetches == 0 })
+	prefetcher.conn.Close()
+	prefetcher.fdConn.Close()
+	testutil.Eventually(t, "nothing is pinned after detaching", func() bool {
+		stats := node.Metrics()
+		return stats.Hierarchy.PrefetchPinnedBytes == 0 && stats.Prefetches == 0
+	})
 }
 
 // Retain, Pin, Drop and Demote report one outcome per block.
@@ -427,33 +434,34 @@ func TestFetchIntoFullRAM(t *testing.T) {
 func TestSaltsAndLayoutsAreIsolated(t *testing.T) {
 	t.Parallel()
 	cfg := ramAndDiskConfig(t)
-	n := startNode(t, cfg)
-	c := n.client(t, client.Config{})
+	node := startNode(t, cfg)
+	engine := node.client(t, client.Config{})
 	salted := testNamespace(diskPageBytes, onePart)
 	salted.Salt = []byte("s1")
-	ns, err := c.RegisterNamespace(t.Context(), salted)
+	ns, err := engine.RegisterNamespace(t.Context(), salted)
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	hashes := blockHashes(0, 40)
-	write(t, c, ns, hashes)
+	write(t, engine, ns, hashes)
 	otherSalt := salted
 	otherLayout := salted
 	otherSalt.Salt = []byte("s2")
 	otherLayout.Layout.KVDType += "_scaled"
 	countHits := func(namespace paging.Namespace) int {
 		t.Helper()
-		id, err := c.RegisterNamespace(t.Context(), namespace)
+		id, err := engine.RegisterNamespace(t.Context(), namespace)
 		if err != nil {
 			t.Fatal(err)
 		}
-		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: id, Hashes: hashes, Timeout: 10 * time.Second})
+		req := client.FetchRequest{Namespace: id, Hashes: hashes, Timeout: 10 * time.Second}
+		lease, err := engine.Fetch(t.Context(), req)
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer l.ReleaseAsync()
-		return l.UsableBlocks
+		defer lease.ReleaseAsync()
+		return lease.UsableBlocks
 	}
 
 	checkIsolated := func(when string) {
@@ -466,17 +474,17 @@ func TestSaltsAndLayoutsAreIsolated(t *testing.T) {
 	}
 
 	checkIsolated("in RAM")
-	awaitOnDisk(t, n)
-	if _, err := c.Demote(t.Context(), ns, hashes, client.TierRAM); err != nil {
+	awaitOnDisk(t, node)
+	if _, err := engine.Demote(t.Context(), ns, hashes, client.TierRAM); err != nil {
 		t.Fatal(err)
 	}
 
 	checkIsolated("demoted")
-	if err := n.Stop(); err != nil {
+	if err := node.Stop(); err != nil {
 		t.Fatal(err)
 	}
 
 	restarted := startNode(t, cfg)
-	c = restarted.client(t, client.Config{})
+	engine = restarted.client(t, client.Config{})
 	checkIsolated("after a restart")
 }

@@ -223,32 +223,32 @@ func runDecodingEngine(socket string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), maxChildLifetime)
 	defer cancel()
 
-	c, err := client.Open(ctx,
+	nodeClient, err := client.Open(ctx,
 		withLongTimeouts(client.Config{Socket: socket, Engine: "decoding", StagingBytes: 1 << 20, DevicePool: true}))
 	if err != nil {
 		return err
 	}
-	defer c.Close()
+	defer nodeClient.Close()
 
-	d, err := newDecoder()
+	decoder, err := newDecoder()
 	if err != nil {
 		return err
 	}
 
-	leased, err := leaseInHBM(ctx, c, blockHashes(0, decodeBlocks))
+	leased, err := leaseInHBM(ctx, nodeClient, blockHashes(0, decodeBlocks))
 	if err != nil {
 		return err
 	}
 
-	e := &decodingEngine{c, d, []*leasedPages{leased}}
+	engine := &decodingEngine{nodeClient, decoder, []*leasedPages{leased}}
 	fmt.Println("ready")
-	for in := bufio.NewReader(os.Stdin); ; {
-		line, err := in.ReadString('\n')
+	for stdin := bufio.NewReader(os.Stdin); ; {
+		line, err := stdin.ReadString('\n')
 		if errors.Is(err, io.EOF) {
-			return d.close()
+			return decoder.close()
 		}
 		if err == nil {
-			err = e.runCommand(ctx, line)
+			err = engine.runCommand(ctx, line)
 		}
 		if err != nil {
 			return err
@@ -380,19 +380,19 @@ func TestEnginesSurviveNodeKill(t *testing.T) {
 func TestTwoEnginesOnOnePool(t *testing.T) {
 	cfg := servertest.Config(t)
 	cfg.HBMBytes = devicePoolBytes
-	n := startNode(t, cfg)
-	c := n.client(t, client.Config{DevicePool: true})
-	ns, err := c.RegisterNamespace(t.Context(), decodeNamespace())
+	node := startNode(t, cfg)
+	writer := node.client(t, client.Config{DevicePool: true})
+	ns, err := writer.RegisterNamespace(t.Context(), decodeNamespace())
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	if err := writeKV(t.Context(), c, ns, blockHashes(0, decodeBlocks)); err != nil {
+	if err := writeKV(t.Context(), writer, ns, blockHashes(0, decodeBlocks)); err != nil {
 		t.Fatal(err)
 	}
 
-	victim := n.startEngine(t, "decoding")
-	survivor := n.startEngine(t, "decoding")
+	victim := node.startEngine(t, "decoding")
+	survivor := node.startEngine(t, "decoding")
 	broadcast(t, "decode", "correct 1", victim, survivor)
 
 	// churnPool passes twice the pool's size through HBM, which evicts every page that is not leased.
@@ -400,11 +400,11 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 		t.Helper()
 		for first := from; first < from+2*devicePoolBytes/int(decodeLayout.PageStride); first += 256 {
 			hashes := blockHashes(first, 256)
-			if err := writeKV(t.Context(), c, ns, hashes); err != nil {
+			if err := writeKV(t.Context(), writer, ns, hashes); err != nil {
 				t.Fatal(err)
 			}
 
-			l, err := c.Fetch(
+			lease, err := writer.Fetch(
 				t.Context(),
 				client.FetchRequest{
 					Namespace:  ns,
@@ -413,24 +413,25 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 					Timeout:    20 * time.Second,
 				},
 			)
-			if err != nil || l.UsableBlocks == 0 {
-				t.Fatalf("Fetch into HBM = %+v, %v; want a hit", l, err)
+			if err != nil || lease.UsableBlocks == 0 {
+				t.Fatalf("Fetch into HBM = %+v, %v; want a hit", lease, err)
 			}
-			if err := l.Release(t.Context()); err != nil {
+			if err := lease.Release(t.Context()); err != nil {
 				t.Fatal(err)
 			}
 		}
 	}
 
 	// Both engines decode while other blocks churn through the pool.
-	for _, e := range []*child{victim, survivor} {
-		fmt.Fprintln(e.in, "decode")
+	for _, engine := range []*child{victim, survivor} {
+		fmt.Fprintln(engine.in, "decode")
 	}
 
 	churnPool(1000)
-	if n.Metrics().Hierarchy.DeviceBlocks >= 2*devicePoolBytes/decodeLayout.PageStride || n.Metrics().Leases != 2 {
+	if node.Metrics().Hierarchy.DeviceBlocks >= 2*devicePoolBytes/decodeLayout.PageStride ||
+		node.Metrics().Leases != 2 {
 		t.Errorf("%d blocks in HBM and %d leases; want evictions, with the leases kept",
-			n.Metrics().Hierarchy.DeviceBlocks, n.Metrics().Leases)
+			node.Metrics().Hierarchy.DeviceBlocks, node.Metrics().Leases)
 	}
 
 	if line := survivor.readLine(t); line != "correct 1" {
@@ -441,8 +442,8 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 	fmt.Fprintln(victim.in, strings.Repeat("decode\n", 100))
 	victim.signal(t, syscall.SIGKILL)
 	testutil.Eventually(t, "the lease of the dead engine ends", func() bool {
-		m := n.Metrics()
-		return m.Leases == 1 && m.Attachments == 2 && m.OrphanedClients == 0
+		stats := node.Metrics()
+		return stats.Leases == 1 && stats.Attachments == 2 && stats.OrphanedClients == 0
 	})
 
 	fmt.Fprintln(survivor.in, "decode")
@@ -457,14 +458,14 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 func TestPagesStayPinnedUntilProcessExits(t *testing.T) {
 	cfg := servertest.Config(t)
 	cfg.HBMBytes = devicePoolBytes
-	n := startNode(t, cfg)
-	c := n.client(t, client.Config{DevicePool: true})
-	ns, err := c.RegisterNamespace(t.Context(), decodeNamespace())
+	node := startNode(t, cfg)
+	writer := node.client(t, client.Config{DevicePool: true})
+	ns, err := writer.RegisterNamespace(t.Context(), decodeNamespace())
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	if err := writeKV(t.Context(), c, ns, blockHashes(0, decodeBlocks)); err != nil {
+	if err := writeKV(t.Context(), writer, ns, blockHashes(0, decodeBlocks)); err != nil {
 		t.Fatal(err)
 	}
 
@@ -472,23 +473,26 @@ func TestPagesStayPinnedUntilProcessExits(t *testing.T) {
 		"disconnected": func(m *metrics.Snapshot) bool { return m.OrphanedClients == 1 },
 		"fenced":       func(m *metrics.Snapshot) bool { return m.FencedLeases == 1 },
 	} {
-		engine := n.startEngine(t, mode)
-		testutil.Eventually(t, mode+": the release is deferred", func() bool { m := n.Metrics(); return isWaiting(&m) })
+		engine := node.startEngine(t, mode)
+		testutil.Eventually(t, mode+": the release is deferred", func() bool {
+			stats := node.Metrics()
+			return isWaiting(&stats)
+		})
 		hashes := blockHashes(1000, 256)
 		for range 5 { // give a premature release time to happen
-			if err := writeKV(t.Context(), c, ns, hashes); err != nil {
+			if err := writeKV(t.Context(), writer, ns, hashes); err != nil {
 				t.Fatal(err)
 			}
 		}
 
-		if m := n.Metrics(); m.Leases != 1 || !isWaiting(&m) {
-			t.Errorf("%s: %d leases while the process is alive, want 1 whose release is deferred", mode, m.Leases)
+		if stats := node.Metrics(); stats.Leases != 1 || !isWaiting(&stats) {
+			t.Errorf("%s: %d leases while the process is alive, want 1 whose release is deferred", mode, stats.Leases)
 		}
 
 		engine.signal(t, syscall.SIGKILL)
 		testutil.Eventually(t, mode+": its lease ends", func() bool {
-			m := n.Metrics()
-			return m.Leases == 0 && m.Attachments == 1 && m.OrphanedClients == 0
+			stats := node.Metrics()
+			return stats.Leases == 0 && stats.Attachments == 1 && stats.OrphanedClients == 0
 		})
 	}
 }

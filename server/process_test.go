@@ -252,16 +252,16 @@ func (c *child) signal(t testing.TB, s os.Signal) {
 // Killing an engine while it reads or writes frees all its resources, and another engine can redo
 // its work.
 func TestEngineKilled(t *testing.T) {
-	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
-	ns := e.register(enginePageBytes, onePart)
-	e.put(ns, blockHashes(0, 16))
-	baseline := n.Metrics()
+	node := startNode(t, servertest.Config(t))
+	survivor := node.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := survivor.register(enginePageBytes, onePart)
+	survivor.put(ns, blockHashes(0, 16))
+	baseline := node.Metrics()
 	baselineMappings := countStagingMappings(t)
 	for range testRounds(t, 3) {
 		for _, mode := range []string{"reading", "filling", "mapped"} {
-			c := n.startEngine(t, mode)
-			beforeKill := n.Metrics()
+			victim := node.startEngine(t, mode)
+			beforeKill := node.Metrics()
 			missingLease := mode == "reading" && beforeKill.Leases == 0
 			missingReservation := mode == "filling" && beforeKill.Reservations == 0
 			if missingLease || missingReservation || beforeKill.Attachments != 2 {
@@ -269,20 +269,21 @@ func TestEngineKilled(t *testing.T) {
 					mode, beforeKill.Leases, beforeKill.Reservations, beforeKill.Attachments)
 			}
 
-			c.signal(t, syscall.SIGKILL)
+			victim.signal(t, syscall.SIGKILL)
 			testutil.Eventually(t, mode+": all resources are released", func() bool {
-				m := n.Metrics()
-				return m.Attachments == 1 && m.OrphanedClients == 0 && m.Leases == 0 && m.Reservations == 0 &&
-					m.StagingBytes == baseline.StagingBytes &&
-					m.Hierarchy.LeasedBytes == 0 && m.Hierarchy.Reservations == 0
+				stats := node.Metrics()
+				return stats.Attachments == 1 && stats.OrphanedClients == 0 &&
+					stats.Leases == 0 && stats.Reservations == 0 && stats.StagingBytes == baseline.StagingBytes &&
+					stats.Hierarchy.LeasedBytes == 0 && stats.Hierarchy.Reservations == 0
 			})
 		}
 	}
 
 	testutil.Eventually(t, "the staging memory of the killed engines is unmapped",
 		func() bool { return countStagingMappings(t) == baselineMappings })
-	if o := e.put(ns, blockHashes(1000, 4)); !bytes.Equal(o, bytes.Repeat([]byte{committed}, 4)) {
-		t.Errorf("writing the blocks that the killed engines had reserved: got outcomes %v, want all committed", o)
+	if outcomes := survivor.put(ns, blockHashes(1000, 4)); !bytes.Equal(outcomes, bytes.Repeat([]byte{committed}, 4)) {
+		t.Errorf("writing the blocks that the killed engines had reserved: got outcomes %v, want all committed",
+			outcomes)
 	}
 }
 
@@ -449,63 +450,65 @@ func TestStartOnAFullDisk(t *testing.T) {
 	}
 
 	t.Cleanup(func() { unix.Unmount(cfg.Dir, unix.MNT_DETACH) })
-	n := startNode(t, cfg)
-	c := n.client(t, client.Config{})
-	ns, hashes := writeAndFlush(t, n, c, 50)
-	if err := errors.Join(c.Close(), n.Stop()); err != nil {
+	node := startNode(t, cfg)
+	engine := node.client(t, client.Config{})
+	ns, hashes := writeAndFlush(t, node, engine, 50 /* blocks */)
+	if err := errors.Join(engine.Close(), node.Stop()); err != nil {
 		t.Fatal(err)
 	}
 
 	// Fill the file system while the node is stopped.
 	fillerFile := filepath.Join(cfg.Dir, "nvme", "LOCK") // a name that the node tolerates
-	f, err := os.OpenFile(fillerFile, os.O_WRONLY, 0)
+	filler, err := os.OpenFile(fillerFile, os.O_WRONLY, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	for err == nil {
-		_, err = f.Write(make([]byte, 4096))
+		_, err = filler.Write(make([]byte, 4096))
 	}
 
 	if !errors.Is(err, unix.ENOSPC) {
 		t.Fatal(err)
 	}
-	if err := f.Close(); err != nil {
+	if err := filler.Close(); err != nil {
 		t.Fatal(err)
 	}
 
 	// The node starts, bypasses the disk and serves new blocks from RAM.
-	n = startNode(t, cfg)
-	m := n.Metrics()
-	if m.NVMe.State != tier.Bypass ||
-		!strings.Contains(m.Disks[0].Reason, "file system of "+cfg.DiskPaths()[0]+" is full") {
-		t.Errorf("got disks %+v, want the disk bypassed because it is full", m.Disks)
+	node = startNode(t, cfg)
+	stats := node.Metrics()
+	if stats.NVMe.State != tier.Bypass ||
+		!strings.Contains(stats.Disks[0].Reason, "file system of "+cfg.DiskPaths()[0]+" is full") {
+		t.Errorf("got disks %+v, want the disk bypassed because it is full", stats.Disks)
 	}
 
-	c = n.client(t, client.Config{})
-	again, err := c.RegisterNamespace(t.Context(), testNamespace(diskPageBytes, onePart))
+	engine = node.client(t, client.Config{})
+	again, err := engine.RegisterNamespace(t.Context(), testNamespace(diskPageBytes, onePart))
 	if err != nil || again != ns {
 		t.Fatalf("RegisterNamespace = %v, %v; want %v", again, err, ns)
 	}
 
 	more := blockHashes(1000, 4)
-	write(t, c, ns, more)
-	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: more, Timeout: 10 * time.Second})
-	if err != nil || l.UsableBlocks != 4 {
-		t.Fatalf("fetch from RAM: %+v, %v", l, err)
+	write(t, engine, ns, more)
+	lease, err := engine.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: more, Timeout: 10 * time.Second})
+	if err != nil || lease.UsableBlocks != 4 {
+		t.Fatalf("fetch from RAM: %+v, %v", lease, err)
 	}
 
-	checkLease(t, l, more, onePart)
-	if err := errors.Join(l.Release(t.Context()), c.Close(), n.Stop(), os.Truncate(fillerFile, 0)); err != nil {
+	checkLease(t, lease, more, onePart)
+	err = errors.Join(lease.Release(t.Context()), engine.Close(), node.Stop(), os.Truncate(fillerFile, 0))
+	if err != nil {
 		t.Fatal(err)
 	}
 
 	// The file system has free space again, so the node serves the original blocks from disk.
-	n = startNode(t, cfg)
-	c = n.client(t, client.Config{})
-	l, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: 10 * time.Second})
-	if err != nil || l.UsableBlocks != len(hashes) {
-		t.Fatalf("fetch after freeing space: %+v, %v", l, err)
+	node = startNode(t, cfg)
+	engine = node.client(t, client.Config{})
+	req := client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: 10 * time.Second}
+	lease, err = engine.Fetch(t.Context(), req)
+	if err != nil || lease.UsableBlocks != len(hashes) {
+		t.Fatalf("fetch after freeing space: %+v, %v", lease, err)
 	}
-	checkLease(t, l, hashes, onePart)
+	checkLease(t, lease, hashes, onePart)
 }

@@ -87,14 +87,14 @@ func TestPurgeOnAStandaloneNode(t *testing.T) {
 	t.Parallel()
 	cfg := clusterConfig(t, "")
 	cfg.Bootstrap = false
-	n := startNode(t, cfg)
-	e, adminClient := n.connectTwoModelEngine(t), n.adminClient(t)
+	node := startNode(t, cfg)
+	engine, adminClient := node.connectTwoModelEngine(t), node.adminClient(t)
 
 	// A dropped block is in no index, but its bytes are still on the disk.
 	stored, dropped, kept, later := blockHashes(0, 4), blockHashes(10, 1), blockHashes(20, 4), blockHashes(30, 4)
-	e.writeDurably(t, e.purged, slices.Concat(stored, dropped))
-	e.writeDurably(t, e.kept, kept)
-	if _, err := e.Drop(t.Context(), e.purged, dropped); err != nil || !n.segmentsContain(t, dropped) {
+	engine.writeDurably(t, engine.purged, slices.Concat(stored, dropped))
+	engine.writeDurably(t, engine.kept, kept)
+	if _, err := engine.Drop(t.Context(), engine.purged, dropped); err != nil || !node.segmentsContain(t, dropped) {
 		t.Fatalf("Drop = %v; want success, with the bytes still on disk", err)
 	}
 
@@ -106,21 +106,21 @@ func TestPurgeOnAStandaloneNode(t *testing.T) {
 		t.Fatal(err)
 	}
 	awaitPurge(t, adminClient, admin.PurgeDone)
-	if n.segmentsContain(t, slices.Concat(stored, dropped)) {
+	if node.segmentsContain(t, slices.Concat(stored, dropped)) {
 		t.Error("purged bytes remain in the segments")
 	}
 
 	// Blocks that are written after the purge are valid, even in the purged namespace.
-	e.writeDurably(t, e.purged, later)
-	if err := errors.Join(e.Close(), n.Stop()); err != nil {
+	engine.writeDurably(t, engine.purged, later)
+	if err := errors.Join(engine.Close(), node.Stop()); err != nil {
 		t.Fatal(err)
 	}
 
-	e = startNode(t, cfg).connectTwoModelEngine(t)
+	engine = startNode(t, cfg).connectTwoModelEngine(t)
 	hits := []int{
-		fetchPrefix(t, e.Client, e.purged, stored, onePart),
-		fetchPrefix(t, e.Client, e.purged, later, onePart),
-		fetchPrefix(t, e.Client, e.kept, kept, onePart),
+		fetchPrefix(t, engine.Client, engine.purged, stored, onePart),
+		fetchPrefix(t, engine.Client, engine.purged, later, onePart),
+		fetchPrefix(t, engine.Client, engine.kept, kept, onePart),
 	}
 	if !slices.Equal(hits, []int{0, 4, 4}) {
 		t.Errorf("purged, later and unrelated blocks have %v hits after a restart, want [0 4 4]", hits)

@@ -59,7 +59,7 @@ func (bearer) RequireTransportSecurity() bool { return false }
 // attachRaw attaches a rawEngine and receives its descriptors.
 func (n testNode) attachRaw(t testing.TB, token string, hello *kvtierv1.Hello) *rawEngine {
 	t.Helper()
-	e := &rawEngine{
+	engine := &rawEngine{
 		t:      t,
 		token:  token,
 		ctx:    t.Context(),
@@ -67,9 +67,9 @@ func (n testNode) attachRaw(t testing.TB, token string, hello *kvtierv1.Hello) *
 		mapped: map[paging.ExtentID]*shm.Memory{},
 	}
 
-	e.pages = kvtierv1.NewPagesServiceClient(e.conn)
+	engine.pages = kvtierv1.NewPagesServiceClient(engine.conn)
 	hello.ProtocolVersion = wire.ProtocolVersion
-	stream, err := e.pages.Attach(e.ctx)
+	stream, err := engine.pages.Attach(engine.ctx)
 	if err == nil {
 		err = stream.Send(&kvtierv1.AttachRequest{RequestId: 1, Message: &kvtierv1.AttachRequest_Hello{Hello: hello}})
 	}
@@ -77,29 +77,29 @@ func (n testNode) attachRaw(t testing.TB, token string, hello *kvtierv1.Hello) *
 		t.Fatal(err)
 	}
 
-	e.stream = stream
-	m, err := stream.Recv()
+	engine.stream = stream
+	response, err := stream.Recv()
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	e.id = m.GetWelcome().GetAttachment()
-	if e.fdConn, err = shm.DialFD(e.ctx, m.GetWelcome().GetFdSocket()); err != nil {
+	engine.id = response.GetWelcome().GetAttachment()
+	if engine.fdConn, err = shm.DialFD(engine.ctx, response.GetWelcome().GetFdSocket()); err != nil {
 		t.Fatal(err)
 	}
 
 	t.Cleanup(func() {
-		e.fdConn.Close()
-		for _, mem := range e.mapped {
+		engine.fdConn.Close()
+		for _, mem := range engine.mapped {
 			mem.Close()
 		}
 	})
 
-	if err := e.fdConn.SendHello(e.ctx, shm.AttachmentID(e.id)); err != nil {
+	if err := engine.fdConn.SendHello(engine.ctx, shm.AttachmentID(engine.id)); err != nil {
 		t.Fatal(err)
 	}
-	e.awaitExtent(m.GetWelcome().GetStagingExtent())
-	return e
+	engine.awaitExtent(response.GetWelcome().GetStagingExtent())
+	return engine
 }
 
 // awaitExtent receives descriptors until the extent is mapped.

@@ -148,10 +148,10 @@ func TestReloadLimits(t *testing.T) {
 // Settings that cannot be applied show in the status until they are fixed. The node keeps working.
 func TestReloadReportsWhatItCannotApply(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, twoTenantsConfig(t))
-	admin := n.adminClient(t)
+	node := startNode(t, twoTenantsConfig(t))
+	admin := node.adminClient(t)
 
-	for _, c := range []struct {
+	for _, tc := range []struct {
 		name     string
 		change   func(*config.Config)
 		rejected bool   // whether Reload must fail
@@ -174,19 +174,19 @@ func TestReloadReportsWhatItCannotApply(t *testing.T) {
 		{"no tenants", func(cfg *config.Config) { cfg.Tenants = nil }, false, "the new tenants setting"},
 		{"valid again", func(*config.Config) {}, false, ""},
 	} {
-		if err := n.reload(c.change); (err != nil) != c.rejected {
-			t.Errorf("%s: reload returned %v, want rejected=%v", c.name, err, c.rejected)
+		if err := node.reload(tc.change); (err != nil) != tc.rejected {
+			t.Errorf("%s: reload returned %v, want rejected=%v", tc.name, err, tc.rejected)
 		}
 		problems := strings.Join(must(admin.Status(t.Context())).Problems, "\n")
-		if !strings.Contains(problems, c.problem) || (c.problem == "" && problems != "") {
-			t.Errorf("%s: problems %q, want %q", c.name, problems, c.problem)
+		if !strings.Contains(problems, tc.problem) || (tc.problem == "" && problems != "") {
+			t.Errorf("%s: problems %q, want %q", tc.name, problems, tc.problem)
 		}
 
-		if err := callLookup(t, dialRaw(t, n.Config.Socket, tokenA)); !errors.Is(err, paging.ErrUnknownNamespace) {
-			t.Errorf("%s: lookup by tenant a: got %v, want ErrUnknownNamespace", c.name, err)
+		if err := callLookup(t, dialRaw(t, node.Config.Socket, tokenA)); !errors.Is(err, paging.ErrUnknownNamespace) {
+			t.Errorf("%s: lookup by tenant a: got %v, want ErrUnknownNamespace", tc.name, err)
 		}
-		if err := callLookup(t, dialRaw(t, n.Config.Socket, noToken)); !errors.Is(err, paging.ErrDenied) {
-			t.Errorf("%s: lookup without a token: got %v, want ErrDenied", c.name, err)
+		if err := callLookup(t, dialRaw(t, node.Config.Socket, noToken)); !errors.Is(err, paging.ErrDenied) {
+			t.Errorf("%s: lookup without a token: got %v, want ErrDenied", tc.name, err)
 		}
 	}
 }

@@ -18,26 +18,26 @@ import (
 // Each invalid request gets a typed error that names the problem, and leaks nothing.
 func TestInvalidRequests(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
-	ns := e.register(4096, twoParts)
+	node := startNode(t, servertest.Config(t))
+	engine := node.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := engine.register(4096, twoParts)
 	hashes := packHashes(blockHashes(0, 3))
 	tooManyHashes := make([]byte, (paging.MaxCallBlocks+1)*32)
 	withDuplicate := append(append([]byte(nil), hashes...), hashes[:32]...)
 	unknownNS := append([]byte(nil), ns...)
 	unknownNS[0] ^= 1
 
-	fetch := func(m *kvtierv1.FetchRequest) func(context.Context) error {
-		m.Attachment = e.id
-		return func(ctx context.Context) error { _, err := e.pages.Fetch(ctx, m); return err }
+	fetch := func(req *kvtierv1.FetchRequest) func(context.Context) error {
+		req.Attachment = engine.id
+		return func(ctx context.Context) error { _, err := engine.pages.Fetch(ctx, req); return err }
 	}
 
-	reserve := func(m *kvtierv1.ReserveRequest) func(context.Context) error {
-		m.Attachment = e.id
-		return func(ctx context.Context) error { _, err := e.pages.Reserve(ctx, m); return err }
+	reserve := func(req *kvtierv1.ReserveRequest) func(context.Context) error {
+		req.Attachment = engine.id
+		return func(ctx context.Context) error { _, err := engine.pages.Reserve(ctx, req); return err }
 	}
 
-	for _, c := range []struct {
+	for _, tc := range []struct {
 		name     string
 		send     func(context.Context) error
 		want     error
@@ -104,54 +104,56 @@ func TestInvalidRequests(t *testing.T) {
 			"10m",
 		},
 		{"unknown attachment", func(ctx context.Context) error {
-			_, err := e.pages.Fetch(
+			_, err := engine.pages.Fetch(
 				ctx, &kvtierv1.FetchRequest{Attachment: make([]byte, 16), NamespaceId: ns, BlockHashes: hashes},
 			)
 			return err
 		}, paging.ErrUnknownAttachment, "attachment"},
 		{"unknown reservation", func(ctx context.Context) error {
-			_, err := e.pages.Commit(ctx, &kvtierv1.CommitRequest{Attachment: e.id, Reservation: make([]byte, 16)})
+			req := &kvtierv1.CommitRequest{Attachment: engine.id, Reservation: make([]byte, 16)}
+			_, err := engine.pages.Commit(ctx, req)
 			return err
 		}, paging.ErrNotFound, "reservation"},
 		{"long salt", func(ctx context.Context) error {
-			_, err := e.pages.RegisterNamespace(
+			_, err := engine.pages.RegisterNamespace(
 				ctx, &kvtierv1.RegisterNamespaceRequest{Layout: wireLayout(4096, onePart), Salt: make([]byte, 257)},
 			)
 			return err
 		}, paging.ErrInvalid, "256"},
 		{"oversized page", func(ctx context.Context) error {
-			_, err := e.pages.RegisterNamespace(
+			_, err := engine.pages.RegisterNamespace(
 				ctx, &kvtierv1.RegisterNamespaceRequest{Layout: wireLayout(paging.MaxPageBytes+1, onePart)},
 			)
 			return err
 		}, paging.ErrBadLayout, ""},
 		{"page too large for this node", func(ctx context.Context) error {
-			_, err := e.pages.RegisterNamespace(
+			_, err := engine.pages.RegisterNamespace(
 				ctx, &kvtierv1.RegisterNamespaceRequest{Layout: wireLayout(20<<20, onePart)},
 			)
 			return err
 		}, paging.ErrBadLayout, ""},
 		{"no layout", func(ctx context.Context) error {
-			_, err := e.pages.RegisterNamespace(ctx, &kvtierv1.RegisterNamespaceRequest{})
+			_, err := engine.pages.RegisterNamespace(ctx, &kvtierv1.RegisterNamespaceRequest{})
 			return err
 		}, paging.ErrInvalid, "layout"},
 		{"stream without deadline", func(ctx context.Context) error {
-			s, err := e.pages.ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockHashes: hashes})
+			stream, err := engine.pages.ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockHashes: hashes})
 			if err == nil {
-				_, err = s.Recv()
+				_, err = stream.Recv()
 			}
 			return err
 		}, paging.ErrInvalid, "deadline"},
 	} {
-		err := kvstatus.Err(c.send(t.Context()))
-		if !errors.Is(err, c.want) || (err != nil && !strings.Contains(err.Error(), c.wantText)) {
-			t.Errorf("%s: got %v, want %v naming %q", c.name, err, c.want, c.wantText)
+		err := kvstatus.Err(tc.send(t.Context()))
+		if !errors.Is(err, tc.want) || (err != nil && !strings.Contains(err.Error(), tc.wantText)) {
+			t.Errorf("%s: got %v, want %v naming %q", tc.name, err, tc.want, tc.wantText)
 		}
 	}
 
-	if m := n.Metrics(); m.Leases+m.Reservations != 0 || m.Hierarchy.PinnedSets+m.Hierarchy.Reservations != 0 {
+	stats := node.Metrics()
+	if stats.Leases+stats.Reservations != 0 || stats.Hierarchy.PinnedSets+stats.Hierarchy.Reservations != 0 {
 		t.Errorf("invalid requests leaked %d leases, %d reservations, %d sets of pinned pages",
-			m.Leases, m.Reservations, m.Hierarchy.PinnedSets)
+			stats.Leases, stats.Reservations, stats.Hierarchy.PinnedSets)
 	}
 }
 

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -109,36 +110,36 @@ func TestCommitByAnotherAttachment(t *testing.T) {
 // checksum.
 func TestWriteIntoStagingDuringAndAfterCommit(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
+	node := startNode(t, servertest.Config(t))
+	engine := node.attachRaw(t, noToken, &kvtierv1.Hello{})
 	const pageBytes = 256 << 10
-	ns := e.register(pageBytes, onePart)
+	ns := engine.register(pageBytes, onePart)
 	for round := range 20 {
 		hashes := blockHashes(round, 1)
-		r := e.reserve(ns, hashes, time.Minute)
-		staging := e.slotBytes(e.decodeSlots(r.GetSlots())[0])
+		reservation := engine.reserve(ns, hashes, time.Minute)
+		staging := engine.slotBytes(engine.decodeSlots(reservation.GetSlots())[0])
 
 		// Keep overwriting the staging slot while the node commits it.
 		stop := make(chan struct{})
 		var overwriter sync.WaitGroup
 		overwriter.Go(func() {
-			for x := byte(0); ; x++ {
+			for value := byte(0); ; value++ {
 				select {
 				case <-stop:
 					return
 				default:
-					fillBytes(staging, x)
+					fillBytes(staging, value)
 				}
 			}
 		})
 
-		if got := e.commit(r.GetReservation()); !bytes.Equal(got, []byte{committed}) {
+		if got := engine.commit(reservation.GetReservation()); !bytes.Equal(got, []byte{committed}) {
 			t.Fatalf("round %d: got outcomes %v, want committed", round, got)
 		}
 
-		l := e.fetch(ns, hashes, time.Minute)
-		slot := e.decodeSlots(l.GetSlots())[0]
-		published := bytes.Clone(e.slotBytes(slot))
+		lease := engine.fetch(ns, hashes, time.Minute)
+		slot := engine.decodeSlots(lease.GetSlots())[0]
+		published := bytes.Clone(engine.slotBytes(slot))
 		close(stop)
 		overwriter.Wait()
 		fillBytes(staging, 0xee)
@@ -146,10 +147,10 @@ func TestWriteIntoStagingDuringAndAfterCommit(t *testing.T) {
 			t.Errorf("round %d: the page has checksum %x, but the node reported %x", round, sum, slot.Checksum)
 		}
 
-		if !bytes.Equal(published, e.slotBytes(slot)) {
+		if !bytes.Equal(published, engine.slotBytes(slot)) {
 			t.Errorf("round %d: a published page changed", round)
 		}
-		e.release(l.GetLeaseId())
+		engine.release(lease.GetLeaseId())
 	}
 }
 
@@ -326,33 +327,34 @@ func writeWithSmallStaging(t testing.TB, c *client.Client, pageBytes uint64, has
 // One Reserve reports existing, granted and repeated blocks, and those that do not fit in staging.
 func TestReserveOutcomes(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, noToken, &kvtierv1.Hello{StagingBytes: 32 << 10})
-	ns := e.register(4096, onePart)
+	node := startNode(t, servertest.Config(t))
+	engine := node.attachRaw(t, noToken, &kvtierv1.Hello{StagingBytes: 32 << 10})
+	ns := engine.register(4096, onePart)
 	stored := blockHashes(0, 2)
-	e.put(ns, stored)
+	engine.put(ns, stored)
 
 	// Request the two stored blocks and twelve new ones, with block 2 repeated at position 4.
-	hashes := append(append([]paging.BlockHash{}, stored...), blockHashes(10, 12)...)
-	hashes = append(hashes[:4], append([]paging.BlockHash{hashes[2]}, hashes[4:]...)...)
-	r := e.reserve(ns, hashes, time.Minute)
-	o := r.GetOutcomes()
-	if o[0] != exists || o[1] != exists || o[2] != granted || o[4] != repeated || o[len(o)-1] != stagingFull {
-		t.Errorf("got outcomes %v, want 2 existing, then granted, 1 repeated and finally staging full", o)
+	fresh := blockHashes(10, 12)
+	hashes := slices.Concat(stored, fresh[:2], fresh[:1], fresh[2:])
+	reservation := engine.reserve(ns, hashes, time.Minute)
+	outcomes := reservation.GetOutcomes()
+	if outcomes[0] != exists || outcomes[1] != exists || outcomes[2] != granted ||
+		outcomes[4] != repeated || outcomes[len(outcomes)-1] != stagingFull {
+		t.Errorf("got outcomes %v, want 2 existing, then granted, 1 repeated and finally staging full", outcomes)
 	}
 
-	if got := len(r.GetSlots()) / paging.SlotBytes; got != bytes.Count(o, []byte{granted}) {
-		t.Errorf("%d slots for %d granted blocks", got, bytes.Count(o, []byte{granted}))
+	if got := len(reservation.GetSlots()) / paging.SlotBytes; got != bytes.Count(outcomes, []byte{granted}) {
+		t.Errorf("%d slots for %d granted blocks", got, bytes.Count(outcomes, []byte{granted}))
 	}
 
 	// The granted blocks may be committed one at a time. Rows holds little-endian uint32 indexes
 	// into them.
-	for row := range len(r.GetSlots()) / paging.SlotBytes {
-		res, err := e.pages.Commit(
-			e.ctx,
+	for row := range len(reservation.GetSlots()) / paging.SlotBytes {
+		res, err := engine.pages.Commit(
+			engine.ctx,
 			&kvtierv1.CommitRequest{
-				Attachment:  e.id,
-				Reservation: r.GetReservation(),
+				Attachment:  engine.id,
+				Reservation: reservation.GetReservation(),
 				Rows:        []byte{byte(row), 0, 0, 0},
 			},
 		)
@@ -361,8 +363,9 @@ func TestReserveOutcomes(t *testing.T) {
 		}
 	}
 
-	_, err := e.pages.Commit(e.ctx,
-		&kvtierv1.CommitRequest{Attachment: e.id, Reservation: r.GetReservation(), Rows: []byte{0, 0, 0, 0}})
+	_, err := engine.pages.Commit(engine.ctx, &kvtierv1.CommitRequest{
+		Attachment: engine.id, Reservation: reservation.GetReservation(), Rows: []byte{0, 0, 0, 0},
+	})
 	if !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
 		t.Errorf("after the last row: %v (%v), want the reservation closed", err, status.Code(err))
 	}
@@ -372,24 +375,24 @@ func TestReserveOutcomes(t *testing.T) {
 // that it chose. An abort on the Attach stream works whether or not it asks for a response.
 func TestAbortOnTheStream(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, servertest.Config(t))
-	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
-	ns := e.register(4096, onePart)
+	node := startNode(t, servertest.Config(t))
+	engine := node.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := engine.register(4096, onePart)
 	token := []byte("0123456789abcdef")
 	reserve := func(token []byte) (*kvtierv1.ReserveResponse, error) {
-		return e.pages.Reserve(e.ctx, &kvtierv1.ReserveRequest{
-			Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(blockHashes(0, 4)), Reservation: token,
+		return engine.pages.Reserve(engine.ctx, &kvtierv1.ReserveRequest{
+			Attachment: engine.id, NamespaceId: ns, BlockHashes: packHashes(blockHashes(0, 4)), Reservation: token,
 		})
 	}
 
 	// The first round aborts with request ID 0, which gets no response. The second uses ID 7.
 	for _, requestID := range []uint64{0, 7} {
-		if r, err := reserve(token); err != nil || !bytes.Equal(r.GetReservation(), token) {
-			t.Fatalf("reserve with a client-chosen token: %x, %v", r.GetReservation(), err)
+		if res, err := reserve(token); err != nil || !bytes.Equal(res.GetReservation(), token) {
+			t.Fatalf("reserve with a client-chosen token: %x, %v", res.GetReservation(), err)
 		}
 
-		other, err := e.pages.Reserve(e.ctx, &kvtierv1.ReserveRequest{
-			Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(blockHashes(9, 1)), Reservation: token,
+		other, err := engine.pages.Reserve(engine.ctx, &kvtierv1.ReserveRequest{
+			Attachment: engine.id, NamespaceId: ns, BlockHashes: packHashes(blockHashes(9, 1)), Reservation: token,
 		})
 
 		if !errors.Is(kvstatus.Err(err), paging.ErrInvalid) {
@@ -401,26 +404,26 @@ func TestAbortOnTheStream(t *testing.T) {
 			Message:   &kvtierv1.AttachRequest_Abort{Abort: &kvtierv1.AbortRequest{Reservation: token}},
 		}
 
-		if err := e.stream.Send(abort); err != nil {
+		if err := engine.stream.Send(abort); err != nil {
 			t.Fatal(err)
 		}
 
 		for requestID != 0 {
-			m, err := e.stream.Recv()
+			msg, err := engine.stream.Recv()
 			if err != nil {
 				t.Fatal(err)
 			}
-			if m.GetRequestId() == requestID && m.GetAbort() != nil {
+			if msg.GetRequestId() == requestID && msg.GetAbort() != nil {
 				break
 			}
 		}
-		testutil.Eventually(t, "the reservation is aborted", func() bool { return n.Metrics().Reservations == 0 })
+		testutil.Eventually(t, "the reservation is aborted", func() bool { return node.Metrics().Reservations == 0 })
 	}
 
 	if _, err := reserve(token[:15]); !errors.Is(kvstatus.Err(err), paging.ErrInvalid) {
 		t.Errorf("reserve with a 15-byte token: got %v, want ErrInvalid", err)
 	}
-	if got := e.put(ns, blockHashes(0, 4)); !bytes.Equal(got, bytes.Repeat([]byte{committed}, 4)) {
+	if got := engine.put(ns, blockHashes(0, 4)); !bytes.Equal(got, bytes.Repeat([]byte{committed}, 4)) {
 		t.Errorf("write after the abort: got %v, want all committed", got)
 	}
 }

@@ -54,30 +54,30 @@ func TestRouteIsScopedByTenantAndModel(t *testing.T) {
 	cfg.Name = "n"
 	cfg.HTTPListen = "127.0.0.1:0"
 	cfg.Tenants = twoTenantsConfig(t).Tenants
-	n := startNode(t, cfg)
+	node := startNode(t, cfg)
 
 	// Tenant a registers an engine for each of two models. An engine of tenant b claims to belong
 	// to tenant a, which the node must ignore.
 	for model, url := range map[string]string{"m": "http://a", "other": "http://a-other"} {
 		body := map[string]any{"instance_id": model, "modelname": model, "type": "SGLang", "url": url}
-		if status, reply := n.post(t, "/register", body, tokenA); status != http.StatusOK {
+		if status, reply := node.post(t, "/register", body, tokenA); status != http.StatusOK {
 			t.Fatalf("register: got %d %s, want 200", status, reply)
 		}
 	}
 	forged := &kvtierv1.EngineInstance{Id: "m", Model: "m", Tenant: "a", Url: "http://b"}
-	engineB := n.attachRaw(t, tokenB, &kvtierv1.Hello{Instance: forged})
+	engineB := node.attachRaw(t, tokenB, &kvtierv1.Hello{Instance: forged})
 
-	c := n.client(t, client.Config{Engine: "test", Token: tokenA})
-	ns, err := c.RegisterNamespace(t.Context(), testNamespace(4096, onePart))
+	engine := node.client(t, client.Config{Engine: "test", Token: tokenA})
+	ns, err := engine.RegisterNamespace(t.Context(), testNamespace(4096, onePart))
 	if err != nil {
 		t.Fatal(err)
 	}
 	testutil.Eventually(t, "the session opens", func() bool {
-		s, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns})
+		session, err := engine.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns})
 		if err == nil {
-			s.Close()
+			session.Close()
 		}
-		_, reply := n.getRoute(t, nil, tokenA, "model=m&session=s")
+		_, reply := node.getRoute(t, nil, tokenA, "model=m&session=s")
 		return strings.Contains(reply, "epoch")
 	})
 
@@ -86,7 +86,7 @@ func TestRouteIsScopedByTenantAndModel(t *testing.T) {
 		return `{"url":"` + url + `","instance_id":"` + id + `","node":"n","draining":false,"owner":` + owner + `}`
 	}
 	withOwner := routeResponse("http://a", "m", `{"node":"n","epoch":1,"pinned":false}`)
-	for _, c := range []struct {
+	for _, tc := range []struct {
 		token, params string
 		status        int
 		body          string
@@ -102,15 +102,15 @@ func TestRouteIsScopedByTenantAndModel(t *testing.T) {
 		{"", "model=m&session=s", http.StatusForbidden, "token"},
 		{tokenA, "session=s", http.StatusBadRequest, "model"},
 	} {
-		status, body := n.getRoute(t, nil, c.token, c.params)
-		if status != c.status || !strings.Contains(body, c.body) {
-			t.Errorf("%s with token %q: got %d %s, want %d %s", c.params, c.token, status, body, c.status, c.body)
+		status, body := node.getRoute(t, nil, tc.token, tc.params)
+		if status != tc.status || !strings.Contains(body, tc.body) {
+			t.Errorf("%s with token %q: got %d %s, want %d %s", tc.params, tc.token, status, body, tc.status, tc.body)
 		}
 	}
 
 	engineB.conn.Close()
 	testutil.Eventually(t, "a detached engine is unregistered", func() bool {
-		status, _ := n.getRoute(t, nil, tokenB, "model=m")
+		status, _ := node.getRoute(t, nil, tokenB, "model=m")
 		return status == http.StatusNotFound
 	})
 }
@@ -128,11 +128,12 @@ func TestRouterRequiresClientCertificate(t *testing.T) {
 	cfg.TLS = tlsFiles(t)
 	cfg.TLS.ClientAuth = true
 	ca.writeNodeFiles(cfg.TLS, "one")
-	n := startNode(t, cfg)
-	n.attachRaw(t, noToken, &kvtierv1.Hello{Instance: &kvtierv1.EngineInstance{Id: "i", Model: "m", Url: "http://a"}})
+	node := startNode(t, cfg)
+	instance := &kvtierv1.EngineInstance{Id: "i", Model: "m", Url: "http://a"}
+	node.attachRaw(t, noToken, &kvtierv1.Hello{Instance: instance})
 
 	for _, path := range []string{"/query", "/query_by_hash", "/register", "/unregister"} {
-		if status, reply := n.post(t, path, struct{}{}, noToken); status != http.StatusForbidden {
+		if status, reply := node.post(t, path, struct{}{}, noToken); status != http.StatusForbidden {
 			t.Errorf("%s over plain HTTP: got %d %s, want 403", path, status, reply)
 		}
 	}
@@ -142,7 +143,7 @@ func TestRouterRequiresClientCertificate(t *testing.T) {
 		id := auth.Identity{Kind: auth.Client, Name: "x", Role: auth.RoleNameEngine, Tenant: tenant}
 		return ca.clientConfig(issuer.issue(id, issuedNow))
 	}
-	for name, c := range map[string]struct {
+	for name, tc := range map[string]struct {
 		conf   *tls.Config
 		status int // 0 if the handshake must fail
 	}{
@@ -156,11 +157,11 @@ func TestRouterRequiresClientCertificate(t *testing.T) {
 	} {
 		// Retry, because the TLS handshake can time out on a busy machine.
 		testutil.Eventually(t, name+" gets its status", func() bool {
-			status, body := n.getRoute(t, c.conf, "", "model=m")
-			if status != 0 && status != c.status {
-				t.Fatalf("%s: got %d %s, want %d", name, status, body, c.status)
+			status, body := node.getRoute(t, tc.conf, "", "model=m")
+			if status != 0 && status != tc.status {
+				t.Fatalf("%s: got %d %s, want %d", name, status, body, tc.status)
 			}
-			return status == c.status
+			return status == tc.status
 		})
 	}
 }

@@ -245,8 +245,8 @@ func TestRouterEngineHashFormats(t *testing.T) {
 	cfg := clusterConfig(t, "")
 	cfg.HTTPListen = "127.0.0.1:0"
 	cfg.Name = "n"
-	n := startNode(t, cfg)
-	c := n.client(t, client.Config{Engine: "test"})
+	node := startNode(t, cfg)
+	engine := node.client(t, client.Config{Engine: "test"})
 	tokens := make([]uint32, 48)
 	for i := range tokens {
 		tokens[i] = uint32(i * 41)
@@ -258,7 +258,7 @@ func TestRouterEngineHashFormats(t *testing.T) {
 	} {
 		layout := testNamespace(10000, onePart)
 		layout.Layout.HashAlgorithm = paging.HashVLLMSHA256
-		ns, err := c.RegisterNamespace(t.Context(), layout)
+		ns, err := engine.RegisterNamespace(t.Context(), layout)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -266,14 +266,14 @@ func TestRouterEngineHashFormats(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		write(t, c, ns, hashes[:1+i])
+		write(t, engine, ns, hashes[:1+i])
 	}
 
 	// Store three blocks of another model with SGLang's hashes, at least one of which is negative.
 	layout := testNamespace(10000, onePart)
 	layout.Layout.HashAlgorithm = paging.HashSGLang
 	layout.Layout.Model = "s"
-	ns, err := c.RegisterNamespace(t.Context(), layout)
+	ns, err := engine.RegisterNamespace(t.Context(), layout)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -283,30 +283,30 @@ func TestRouterEngineHashFormats(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	write(t, c, ns, hashes)
+	write(t, engine, ns, hashes)
 	signed := make([]int64, len(hashes))
 	for i := range hashes {
 		signed[i] = paging.SGLangEventHash(hashes[i])
 	}
 
-	if !slices.ContainsFunc(signed, func(h int64) bool { return h < 0 }) {
+	if !slices.ContainsFunc(signed, func(hash int64) bool { return hash < 0 }) {
 		t.Fatal("no hash is negative: choose other tokens")
 	}
 
 	// The keys are the expected numbers of matched tokens.
-	for want, q := range map[uint64]map[string]any{
+	for want, query := range map[uint64]map[string]any{
 		0:  {"model": "m", "token_ids": tokens, "cache_salt": "another"},
 		16: {"model": "m", "token_ids": tokens},
 		32: {"model": "m", "token_ids": tokens, "cache_salt": "new"},
 		48: {"model": "m", "token_ids": tokens, "cache_salt": "old"},
 	} {
-		if _, reply := n.post(t, "/query", q, noToken); longestMatch(t, reply, "default", "n") != want {
-			t.Errorf("salt %v: %s, want %d tokens", q["cache_salt"], reply, want)
+		if _, reply := node.post(t, "/query", query, noToken); longestMatch(t, reply, "default", "n") != want {
+			t.Errorf("salt %v: %s, want %d tokens", query["cache_salt"], reply, want)
 		}
 	}
 
 	testutil.Eventually(t, "signed hashes are found", func() bool {
-		_, reply := n.post(t, "/query_by_hash", map[string]any{"model": "s", "seq_hashes": signed}, noToken)
+		_, reply := node.post(t, "/query_by_hash", map[string]any{"model": "s", "seq_hashes": signed}, noToken)
 		return longestMatch(t, reply, "default", "n") == 48
 	})
 }

@@ -20,17 +20,17 @@ import (
 func TestSessionRangeOfAMillionTokens(t *testing.T) {
 	t.Parallel()
 	const sessionBlocks, storedBlocks = 62_500, 3000 // 16 tokens per block
-	n := startNode(t, clusterConfig(t, ""))
-	c := n.client(t, client.Config{Engine: "test"})
-	ns, err := c.RegisterNamespace(t.Context(), testNamespace(64, onePart))
+	node := startNode(t, clusterConfig(t, ""))
+	engine := node.client(t, client.Config{Engine: "test"})
+	ns, err := engine.RegisterNamespace(t.Context(), testNamespace(64, onePart))
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	// The session has all the blocks, but only the first 3,000 are stored.
 	hashes := blockHashes(0, sessionBlocks)
-	write(t, c, ns, hashes[:storedBlocks])
-	session, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "long", Namespace: ns})
+	write(t, engine, ns, hashes[:storedBlocks])
+	session, err := engine.OpenSession(t.Context(), client.SessionOptions{Name: "long", Namespace: ns})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -44,42 +44,44 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 	}
 
 	wholeSession := client.SessionRange{Session: "long"}
-	detail, err := c.Session(ctx, "", "long")
+	detail, err := engine.Session(ctx, "", "long")
 	if err != nil || detail.Blocks != sessionBlocks || detail.Tokens != 1_000_000 ||
 		detail.AbsentBlocks != sessionBlocks-storedBlocks || len(detail.Ranges) != 2 {
 		t.Errorf("Session = %+v, %v; want %d blocks, %d of them stored", detail, err, sessionBlocks, storedBlocks)
 	}
 
-	p, err := c.LookupSession(ctx, wholeSession, paging.PartSet{})
-	if err != nil || p.UsableBlocks != storedBlocks || len(p.Tiers) != sessionBlocks {
-		t.Errorf("lookup: %d usable of %d, %v", p.UsableBlocks, len(p.Tiers), err)
+	lookup, err := engine.LookupSession(ctx, wholeSession, paging.PartSet{})
+	if err != nil || lookup.UsableBlocks != storedBlocks || len(lookup.Tiers) != sessionBlocks {
+		t.Errorf("lookup: %d usable of %d, %v", lookup.UsableBlocks, len(lookup.Tiers), err)
 	}
 
 	// Fetch the whole session, for which To may be 0, and then a range in the middle.
 	for _, to := range []uint64{0, sessionBlocks} {
-		l, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "long", To: to})
-		if err != nil || l.Rows != storedBlocks {
-			t.Fatalf("fetch: %v, %v", l, err)
+		lease, err := engine.Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "long", To: to})
+		if err != nil || lease.Rows != storedBlocks {
+			t.Fatalf("fetch: %v, %v", lease, err)
 		}
-		checkLease(t, l, hashes, onePart)
+		checkLease(t, lease, hashes, onePart)
 	}
 
-	l, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "long", From: 1000, To: 1010})
-	if err != nil || l.Rows != 10 {
-		t.Fatalf("fetch: %v, %v", l, err)
+	rangeLease, err := engine.Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "long", From: 1000, To: 1010})
+	if err != nil || rangeLease.Rows != 10 {
+		t.Fatalf("fetch: %v, %v", rangeLease, err)
 	}
 
-	checkLease(t, l, hashes[1000:], onePart)
+	checkLease(t, rangeLease, hashes[1000:], onePart)
 
 	// The boundary range has one stored block and one missing block.
 	boundary := client.SessionRange{Session: "long", From: storedBlocks - 1, To: storedBlocks + 1}
 	for verb, apply := range map[string]func(client.SessionRange) ([]client.ItemOutcome, error){
-		"retain": func(r client.SessionRange) ([]client.ItemOutcome, error) {
-			return c.RetainRange(ctx, r, client.Retention{Priority: 70, TTL: time.Hour})
+		"retain": func(span client.SessionRange) ([]client.ItemOutcome, error) {
+			return engine.RetainRange(ctx, span, client.Retention{Priority: 70, TTL: time.Hour})
 		},
-		"pin": func(r client.SessionRange) ([]client.ItemOutcome, error) { return c.PinRange(ctx, r, time.Minute) },
-		"demote": func(r client.SessionRange) ([]client.ItemOutcome, error) {
-			return c.DemoteRange(ctx, r, client.TierRAM)
+		"pin": func(span client.SessionRange) ([]client.ItemOutcome, error) {
+			return engine.PinRange(ctx, span, time.Minute)
+		},
+		"demote": func(span client.SessionRange) ([]client.ItemOutcome, error) {
+			return engine.DemoteRange(ctx, span, client.TierRAM)
 		},
 	} {
 		out, err := apply(boundary)
@@ -92,7 +94,7 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 	}
 
 	// Prefetch the first 200 blocks.
-	ticket, err := c.Prefetch(ctx, client.PrefetchRequest{Session: "long", To: 200})
+	ticket, err := engine.Prefetch(ctx, client.PrefetchRequest{Session: "long", To: 200})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -110,16 +112,16 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 	}
 
 	// Dropping a range ends the cached prefix there.
-	if out, err := c.DropRange(ctx, client.SessionRange{Session: "long", From: 2000, To: 2500}); err != nil ||
+	if out, err := engine.DropRange(ctx, client.SessionRange{Session: "long", From: 2000, To: 2500}); err != nil ||
 		slices.Contains(out, client.ItemMissing) {
 		t.Errorf("drop: %v, %v", out, err)
 	}
 
-	l, err = c.Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "long", Timeout: 10 * time.Second})
-	if err != nil || l.Rows != 2000 {
-		t.Errorf("fetch after the drop = %v, %v; want 2000 blocks", l, err)
+	rangeLease, err = engine.Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "long", Timeout: 10 * time.Second})
+	if err != nil || rangeLease.Rows != 2000 {
+		t.Errorf("fetch after the drop = %v, %v; want 2000 blocks", rangeLease, err)
 	} else {
-		checkLease(t, l, hashes, onePart)
+		checkLease(t, rangeLease, hashes, onePart)
 	}
 }
 

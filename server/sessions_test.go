@@ -263,10 +263,10 @@ func (e *rawEngine) awaitSessionEvent(what string, matches func(*kvtierv1.Sessio
 // Session events reach both the Attach stream and WatchSessions, and shutdown ends both.
 func TestSessionEvents(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, clusterConfig(t, ""))
-	e := n.attachRaw(t, noToken, &kvtierv1.Hello{})
-	ns := e.register(4096, onePart)
-	sessions := kvtierv1.NewSessionsServiceClient(e.conn)
+	node := startNode(t, clusterConfig(t, ""))
+	engine := node.attachRaw(t, noToken, &kvtierv1.Hello{})
+	ns := engine.register(4096, onePart)
+	sessions := kvtierv1.NewSessionsServiceClient(engine.conn)
 	_, err := sessions.OpenSession(
 		t.Context(),
 		&kvtierv1.OpenSessionRequest{Session: "s", NamespaceId: ns, Attachment: make([]byte, 16)},
@@ -277,18 +277,19 @@ func TestSessionEvents(t *testing.T) {
 
 	opened, err := sessions.OpenSession(
 		t.Context(),
-		&kvtierv1.OpenSessionRequest{Session: "s", NamespaceId: ns, Attachment: e.id},
+		&kvtierv1.OpenSessionRequest{Session: "s", NamespaceId: ns, Attachment: engine.id},
 	)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if s := opened.GetSession(); s.GetSession() != "s" || s.GetTenant() != "default" || s.GetEpoch() != 1 ||
-		s.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
-		t.Errorf("opened session %v, want default/s, active at epoch 1", s)
+	session := opened.GetSession()
+	if session.GetSession() != "s" || session.GetTenant() != "default" || session.GetEpoch() != 1 ||
+		session.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
+		t.Errorf("opened session %v, want default/s, active at epoch 1", session)
 	}
 
-	e.awaitSessionEvent("initial state",
-		func(ev *kvtierv1.SessionEvent) bool { return ev.GetSession() == "s" && ev.GetEpoch() == 1 })
+	engine.awaitSessionEvent("initial state",
+		func(event *kvtierv1.SessionEvent) bool { return event.GetSession() == "s" && event.GetEpoch() == 1 })
 
 	// A watch starts with the current state of each session, whether it exists or not.
 	watch, err := sessions.WatchSessions(t.Context(), &kvtierv1.WatchSessionsRequest{Sessions: []string{"s", "other"}})
@@ -298,11 +299,11 @@ func TestSessionEvents(t *testing.T) {
 
 	isGone := map[string]bool{}
 	for range 2 {
-		m, err := watch.Recv()
+		msg, err := watch.Recv()
 		if err != nil {
 			t.Fatal(err)
 		}
-		isGone[m.GetEvent().GetSession()] = m.GetEvent().GetGone()
+		isGone[msg.GetEvent().GetSession()] = msg.GetEvent().GetGone()
 	}
 
 	if gone, known := isGone["s"]; gone || !known || !isGone["other"] {
@@ -311,13 +312,13 @@ func TestSessionEvents(t *testing.T) {
 
 	// An append and a close each produce an event.
 	hashes := blockHashes(0, 40)
-	r, err := sessions.AppendSession(t.Context(),
+	appended, err := sessions.AppendSession(t.Context(),
 		&kvtierv1.AppendSessionRequest{Session: "s", BlockHashes: packHashes(hashes), Epoch: 1})
-	if err != nil || r.GetBlocks() != 40 || r.GetTokens() != 640 {
-		t.Fatalf("append: %v, %v", r, err)
+	if err != nil || appended.GetBlocks() != 40 || appended.GetTokens() != 640 {
+		t.Fatalf("append: %v, %v", appended, err)
 	}
 
-	e.awaitSessionEvent("append event", func(ev *kvtierv1.SessionEvent) bool { return ev.GetBlocks() == 40 })
+	engine.awaitSessionEvent("append event", func(event *kvtierv1.SessionEvent) bool { return event.GetBlocks() == 40 })
 	got, err := sessions.GetSession(t.Context(),
 		&kvtierv1.GetSessionRequest{Session: "s", FromBlock: 10, ToBlock: 20, Usage: true, Placement: true})
 	if err != nil || string(got.GetBlockHashes()) != string(packHashes(hashes[10:20])) ||
@@ -333,7 +334,7 @@ func TestSessionEvents(t *testing.T) {
 		t.Error(err)
 	}
 
-	e.awaitSessionEvent("close event", func(ev *kvtierv1.SessionEvent) bool { return ev.GetGone() })
+	engine.awaitSessionEvent("close event", func(event *kvtierv1.SessionEvent) bool { return event.GetGone() })
 
 	// Shutdown ends an idle watch at once with an explicit error. Otherwise the watch would stay open
 	// until the shutdown timeout, and the client would see only a closed connection.
@@ -344,7 +345,7 @@ func TestSessionEvents(t *testing.T) {
 	if _, err := idle.Recv(); err != nil {
 		t.Fatal(err)
 	}
-	if err := n.Stop(); err != nil {
+	if err := node.Stop(); err != nil {
 		t.Error(err)
 	}
 

@@ -257,21 +257,21 @@ func TestTenantCannotTakeAllCalls(t *testing.T) {
 	t.Parallel()
 	cfg := twoTenantsConfig(t)
 	cfg.MaxCallsInFlight = 12
-	n := startNode(t, cfg)
-	a := n.attachRaw(t, tokenA, &kvtierv1.Hello{Fences: true})
-	b := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
-	nsA := a.register(4096, onePart)
-	nsB := b.register(4096, onePart)
+	node := startNode(t, cfg)
+	engineA := node.attachRaw(t, tokenA, &kvtierv1.Hello{Fences: true})
+	engineB := node.attachRaw(t, tokenB, &kvtierv1.Hello{})
+	nsA := engineA.register(4096, onePart)
+	nsB := engineB.register(4096, onePart)
 
 	// A commit of an unknown reservation fails without waiting for its fence.
 	unsignalled := &kvtierv1.Fence{Value: 1, Timeout: durationpb.New(time.Minute)}
-	_, err := a.pages.Commit(a.ctx,
-		&kvtierv1.CommitRequest{Attachment: a.id, Reservation: make([]byte, 16), Wait: unsignalled})
+	_, err := engineA.pages.Commit(engineA.ctx,
+		&kvtierv1.CommitRequest{Attachment: engineA.id, Reservation: make([]byte, 16), Wait: unsignalled})
 	if !errors.Is(kvstatus.Err(err), paging.ErrNotFound) { // waiting would give ErrExpired
 		t.Errorf("fenced commit of an unknown reservation: got %v, want ErrNotFound", err)
 	}
 
-	reservation := a.reserve(nsA, blockHashes(0, 1), time.Minute).GetReservation()
+	reservation := engineA.reserve(nsA, blockHashes(0, 1), time.Minute).GetReservation()
 	ctx, cancel := context.WithCancel(t.Context())
 	var calls sync.WaitGroup
 	defer calls.Wait()
@@ -280,10 +280,10 @@ func TestTenantCannotTakeAllCalls(t *testing.T) {
 	// Each of these commits is either refused or blocks until the test ends.
 	for range 2 * cfg.MaxCallsInFlight {
 		calls.Go(func() {
-			_, _ = a.pages.Commit(
+			_, _ = engineA.pages.Commit(
 				ctx,
 				&kvtierv1.CommitRequest{
-					Attachment:  a.id,
+					Attachment:  engineA.id,
 					Reservation: reservation,
 					Wait:        unsignalled,
 				},
@@ -291,9 +291,9 @@ func TestTenantCannotTakeAllCalls(t *testing.T) {
 		})
 	}
 
-	testutil.Eventually(t, "tenant A reaches its call limit", func() bool { return n.Metrics().RPC.Refused > 0 })
+	testutil.Eventually(t, "tenant A reaches its call limit", func() bool { return node.Metrics().RPC.Refused > 0 })
 	for range 20 {
-		_, err := b.pages.Lookup(b.ctx,
+		_, err := engineB.pages.Lookup(engineB.ctx,
 			&kvtierv1.LookupRequest{NamespaceId: nsB, BlockHashes: packHashes(blockHashes(0, 4))})
 		if err != nil {
 			t.Fatalf("lookup of tenant B: %v", err)

@@ -119,13 +119,13 @@ func TestCertificateAuthorization(t *testing.T) {
 	cfg.Listen = "127.0.0.1:0"
 	cfg.TLS.ClientAuth = true
 	ca.writeNodeFiles(cfg.TLS, "one")
-	n := startNode(t, cfg)
+	node := startNode(t, cfg)
 	clientIdentity := func(role, tenant string) auth.Identity {
 		return auth.Identity{Kind: auth.Client, Name: "x", Role: role, Tenant: tenant}
 	}
 
 	engine := clientIdentity(auth.RoleNameEngine, "a")
-	for _, c := range []struct {
+	for _, tc := range []struct {
 		name          string
 		keyPair       *auth.KeyPair
 		token         string
@@ -204,30 +204,30 @@ func TestCertificateAuthorization(t *testing.T) {
 		},
 		{"no certificate", nil, tokenA, paging.ErrUnavailable, paging.ErrUnavailable, true},
 	} {
-		before := n.Metrics().RPC.RefusedPeers
-		conn := dialTCP(t, n, ca.creds(c.keyPair), c.token)
-		if err := callLookup(t, conn); !errors.Is(err, c.wantLookupErr) {
-			t.Errorf("%s: lookup: %v, want %v", c.name, err, c.wantLookupErr)
+		before := node.Metrics().RPC.RefusedPeers
+		conn := dialTCP(t, node, ca.creds(tc.keyPair), tc.token)
+		if err := callLookup(t, conn); !errors.Is(err, tc.wantLookupErr) {
+			t.Errorf("%s: lookup: %v, want %v", tc.name, err, tc.wantLookupErr)
 		}
-		if err := callGetStatus(t, conn); !errors.Is(err, c.wantStatusErr) {
-			t.Errorf("%s: status: %v, want %v", c.name, err, c.wantStatusErr)
+		if err := callGetStatus(t, conn); !errors.Is(err, tc.wantStatusErr) {
+			t.Errorf("%s: status: %v, want %v", tc.name, err, tc.wantStatusErr)
 		}
 
 		// The client can see the failure before the node counts it.
-		countRefused := func() uint64 { return n.Metrics().RPC.RefusedPeers }
-		if !c.refused && countRefused() != 0 {
-			t.Errorf("%s: %d connections refused", c.name, countRefused())
+		countRefused := func() uint64 { return node.Metrics().RPC.RefusedPeers }
+		if !tc.refused && countRefused() != 0 {
+			t.Errorf("%s: %d connections refused", tc.name, countRefused())
 		}
-		if c.refused {
-			testutil.Eventually(t, c.name+" is counted as refused", func() bool { return countRefused() > before })
+		if tc.refused {
+			testutil.Eventually(t, tc.name+" is counted as refused", func() bool { return countRefused() > before })
 		}
 		if err := conn.Close(); err != nil {
 			t.Error(err)
 		}
 	}
 
-	if m := n.Metrics(); m.Hierarchy.Namespaces != 0 || m.Attachments != 0 {
-		t.Errorf("the calls changed the node's state: %+v", m)
+	if stats := node.Metrics(); stats.Hierarchy.Namespaces != 0 || stats.Attachments != 0 {
+		t.Errorf("the calls changed the node's state: %+v", stats)
 	}
 }
 
@@ -255,9 +255,9 @@ func TestCertificatesAreReloadedWhileConnected(t *testing.T) {
 	cfg.Listen = "127.0.0.1:0"
 	cfg.TLS.ClientAuth = true
 	ca.writeNodeFiles(cfg.TLS, "one")
-	n := startNode(t, cfg)
+	node := startNode(t, cfg)
 	operator := auth.Identity{Kind: auth.Client, Name: "x", Role: auth.RoleNameOperator, Tenant: "a"}
-	oldConn := dialTCP(t, n, ca.creds(ca.issue(operator, issuedNow)), noToken)
+	oldConn := dialTCP(t, node, ca.creds(ca.issue(operator, issuedNow)), noToken)
 	if err := callGetStatus(t, oldConn); err != nil {
 		t.Fatal(err)
 	}
@@ -267,26 +267,26 @@ func TestCertificatesAreReloadedWhileConnected(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	testutil.Eventually(t, "the reload failure is reported", func() bool { return n.Metrics().TLS.Failures == 1 })
+	testutil.Eventually(t, "the reload failure is reported", func() bool { return node.Metrics().TLS.Failures == 1 })
 	res, err := kvtierv1.NewAdminServiceClient(oldConn).GetStatus(t.Context(), &kvtierv1.GetStatusRequest{})
 	if err != nil || !strings.Contains(strings.Join(res.GetProblems(), "\n"), "tls: reload failed") {
 		t.Errorf("got problems %v, %v; want a failed TLS reload", res.GetProblems(), err)
 	}
-	if err := callGetStatus(t, dialTCP(t, n, ca.creds(ca.issue(operator, issuedNow)), noToken)); err != nil {
+	if err := callGetStatus(t, dialTCP(t, node, ca.creds(ca.issue(operator, issuedNow)), noToken)); err != nil {
 		t.Errorf("new connection while the certificate file is invalid: %v", err)
 	}
 
 	// After a rotation to a new CA, new connections need a certificate from that CA.
 	nextCA.writeNodeFiles(cfg.TLS, "renewed")
-	testutil.Eventually(t, "the new certificate is loaded", func() bool { return n.Metrics().TLS.Reloads == 1 })
-	if st := n.Metrics().TLS; st.Identity.Name != "renewed" || st.Reason != "" {
+	testutil.Eventually(t, "the new certificate is loaded", func() bool { return node.Metrics().TLS.Reloads == 1 })
+	if st := node.Metrics().TLS; st.Identity.Name != "renewed" || st.Reason != "" {
 		t.Errorf("got TLS status %+v, want the renewed identity and no error", st)
 	}
-	if err := callGetStatus(t, dialTCP(t, n, nextCA.creds(nextCA.issue(operator, issuedNow)), noToken)); err != nil {
+	if err := callGetStatus(t, dialTCP(t, node, nextCA.creds(nextCA.issue(operator, issuedNow)), noToken)); err != nil {
 		t.Errorf("client certificate from the new CA: %v", err)
 	}
 
-	err = callGetStatus(t, dialTCP(t, n, nextCA.creds(ca.issue(operator, issuedNow)), noToken))
+	err = callGetStatus(t, dialTCP(t, node, nextCA.creds(ca.issue(operator, issuedNow)), noToken))
 	if !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("client certificate from the old CA: got %v, want ErrUnavailable", err)
 	}
@@ -305,25 +305,25 @@ func TestRandomBytesIntoTLS(t *testing.T) {
 	cfg.TLS = tlsFiles(t)
 	cfg.Listen = "127.0.0.1:0"
 	ca.writeNodeFiles(cfg.TLS, "one")
-	n := startNode(t, cfg)
+	node := startNode(t, cfg)
 	var senders sync.WaitGroup
-	before := n.Metrics().RPC.RefusedPeers
+	before := node.Metrics().RPC.RefusedPeers
 	rounds := testRounds(t, 20)
 
 	// The random bytes follow nothing, the start of a TLS ClientHello, or the plaintext HTTP/2
 	// preface.
 	prefaces := []string{"", "\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"}
 	for i, preface := range prefaces {
-		senders.Go(func() { sendNoise(t, "tcp", n.Addr().String(), preface, uint64(i), rounds) })
+		senders.Go(func() { sendNoise(t, "tcp", node.Addr().String(), preface, uint64(i), rounds) })
 	}
 
 	senders.Wait()
 	testutil.Eventually(t, "all refusals are counted",
-		func() bool { return n.Metrics().RPC.RefusedPeers == before+uint64(rounds*len(prefaces)) })
-	conn := dialTCP(t, n, ca.creds(nil), noToken)
-	h, err := healthv1.NewHealthClient(conn).Check(t.Context(), &healthv1.HealthCheckRequest{})
-	if err != nil || h.GetStatus() != healthv1.HealthCheckResponse_SERVING {
-		t.Errorf("health check = %v, %v; want SERVING", h, err)
+		func() bool { return node.Metrics().RPC.RefusedPeers == before+uint64(rounds*len(prefaces)) })
+	conn := dialTCP(t, node, ca.creds(nil), noToken)
+	health, err := healthv1.NewHealthClient(conn).Check(t.Context(), &healthv1.HealthCheckRequest{})
+	if err != nil || health.GetStatus() != healthv1.HealthCheckResponse_SERVING {
+		t.Errorf("health check = %v, %v; want SERVING", health, err)
 	}
 }
 
@@ -351,9 +351,9 @@ func TestClusterMutualTLS(t *testing.T) {
 	local := first.client(t, client.Config{Engine: "test"})
 	remote := second.client(t, client.Config{Engine: "test"})
 	var ns paging.NamespaceID
-	for _, c := range []*client.Client{local, remote} {
+	for _, engine := range []*client.Client{local, remote} {
 		var err error
-		if ns, err = c.RegisterNamespace(t.Context(), testNamespace(100_000, twoParts)); err != nil {
+		if ns, err = engine.RegisterNamespace(t.Context(), testNamespace(100_000, twoParts)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -385,7 +385,7 @@ func TestClusterMutualTLS(t *testing.T) {
 
 	// Each node must fail to start or to join, with an error that names the cause.
 	var joins sync.WaitGroup
-	for what, c := range map[string]struct {
+	for what, tc := range map[string]struct {
 		cfg  config.Config
 		want string
 	}{
@@ -401,16 +401,16 @@ func TestClusterMutualTLS(t *testing.T) {
 		"closed port":        {nodeConfig(ca, "three", "127.0.0.1:1"), "not every join address responded"},
 	} {
 		joins.Go(func() {
-			s, err := server.Open(t.Context(), c.cfg, server.Options{Drivers: servertest.Drivers()})
+			srv, err := server.Open(t.Context(), tc.cfg, server.Options{Drivers: servertest.Drivers()})
 			if err == nil {
-				defer s.Close()
-				if err = s.JoinError(); err == nil {
+				defer srv.Close()
+				if err = srv.JoinError(); err == nil {
 					t.Errorf("%s: the node joined the cluster, want it rejected", what)
 					return
 				}
 			}
-			if !strings.Contains(err.Error(), c.want) {
-				t.Errorf("%s: %v, want %q", what, err, c.want)
+			if !strings.Contains(err.Error(), tc.want) {
+				t.Errorf("%s: %v, want %q", what, err, tc.want)
 			}
 		})
 	}

@@ -34,7 +34,7 @@ var (
 // cannedPlan returns the status of a plan with one finished and one failed migration. A drain also
 // has a copy step.
 func cannedPlan(kind kvtierv1.PlanKind, state kvtierv1.PlanState) *kvtierv1.PlanStatus {
-	p := &kvtierv1.PlanRecord{
+	record := &kvtierv1.PlanRecord{
 		Plan:              bytes.Repeat([]byte{1}, 16),
 		Kind:              kind,
 		Requester:         "client maria (operator)",
@@ -72,11 +72,11 @@ func cannedPlan(kind kvtierv1.PlanKind, state kvtierv1.PlanState) *kvtierv1.Plan
 		},
 	}
 
-	st := &kvtierv1.PlanStatus{Record: p}
+	status := &kvtierv1.PlanStatus{Record: record}
 	if kind == kvtierv1.PlanKind_PLAN_KIND_DRAIN {
-		p.Node = node7
-		st.NodeName = "gpu-7"
-		p.Steps = append(p.Steps, &kvtierv1.PlanStep{
+		record.Node = node7
+		status.NodeName = "gpu-7"
+		record.Steps = append(record.Steps, &kvtierv1.PlanStep{
 			Kind:      kvtierv1.StepKind_STEP_KIND_COPY,
 			From:      node7,
 			To:        node8,
@@ -88,11 +88,11 @@ func cannedPlan(kind kvtierv1.PlanKind, state kvtierv1.PlanState) *kvtierv1.Plan
 	}
 
 	if state == kvtierv1.PlanState_PLAN_STATE_DONE {
-		p.Reason = ""
-		p.RemainingBytes = 0
-		p.RemainingSessions = 0
+		record.Reason = ""
+		record.RemainingBytes = 0
+		record.RemainingSessions = 0
 	}
-	return st
+	return status
 }
 
 // cannedProposal returns a proposal with a migration, a drop and a session that could not be

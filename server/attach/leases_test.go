@@ -254,7 +254,7 @@ func TestLeasedPagesAreBounded(t *testing.T) {
 func TestLeasedPagesOfANodeAreBounded(t *testing.T) {
 	mgr := &Manager{}
 	mgr.groups.pageLimiter = auth.NewAccounts(nil, 0).NewLimiter(10)
-	g, err := mgr.groups.join(groupKey{"t", "g"}, []byte("0123456789abcdef"), nil)
+	group, err := mgr.groups.join(groupKey{"t", "g"}, []byte("0123456789abcdef"), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -263,27 +263,27 @@ func TestLeasedPagesOfANodeAreBounded(t *testing.T) {
 		return &Attachment{mgr: mgr, leases: leaseTable{quota: pageQuota{mgr.groups.pageLimiter, "t"}}}
 	}
 
-	a, b := newAttachment(), newAttachment()
+	first, second := newAttachment(), newAttachment()
 	addLease := func(attachment *Attachment, pages int) (id uint64, err error) {
 		return attachment.addLease(&lease{pins: &fakePins{}, costPages: pages}, time.Minute)
 	}
 
 	// Two attachments lease 9 of the node's 10 pages, so 2 more do not fit.
-	if _, err := addLease(a, 6); err != nil {
+	if _, err := addLease(first, 6); err != nil {
 		t.Fatal(err)
 	}
 
-	id, err := addLease(b, 3)
+	id, err := addLease(second, 3)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := addLease(b, 2); !errors.Is(err, paging.ErrUnavailable) {
+	if _, err := addLease(second, 2); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("11 pages with a limit of 10: got %v, want ErrUnavailable", err)
 	}
 
 	// A group fetch costs 3 costPages: 2 slots and 1 pending rank.
 	registerGroupFetch := func() error {
-		_, err := g.registerFetch(
+		_, err := group.registerFetch(
 			&groupFetch{
 				pins:   &sharedPins{PinnedPages: &tier.PinnedPages{Slots: make([]paging.Slot, 2)}},
 				layout: &paging.Layout{Parts: make([]paging.Part, 1)},
@@ -297,13 +297,13 @@ func TestLeasedPagesOfANodeAreBounded(t *testing.T) {
 		t.Errorf("group fetch over the limit: got %v, want ErrUnavailable", err)
 	}
 
-	b.leases.remove(id)
+	second.leases.remove(id)
 	if err := registerGroupFetch(); err != nil {
 		t.Errorf("group fetch after a lease ended: %v", err)
 	}
 
-	a.leases.removeAll()
-	mgr.groups.leave(g, nil)
+	first.leases.removeAll()
+	mgr.groups.leave(group, nil)
 	if used := mgr.groups.pageLimiter.Used(); used != 0 {
 		t.Errorf("%d pages are still charged", used)
 	}

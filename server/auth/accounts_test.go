@@ -35,14 +35,14 @@ func testAccounts() *Accounts {
 
 // Each combination of UID, certificate and token gives the expected tenant and admin rights.
 func TestAuthenticate(t *testing.T) {
-	a := testAccounts()
+	twoTenants := testAccounts()
 	noTenants := NewAccounts(nil, 500)
 	local := func(uid uint32) Credentials { return Credentials{Local: true, UID: uid} }
 	engineOf := func(tenant string) Credentials {
 		return Credentials{Identity: Identity{Kind: Client, Name: "e", Role: RoleNameEngine, Tenant: tenant}}
 	}
 
-	for _, c := range []struct {
+	for _, tc := range []struct {
 		name     string
 		accounts *Accounts
 		creds    Credentials
@@ -50,37 +50,37 @@ func TestAuthenticate(t *testing.T) {
 		tenant   string // expected for page access; empty if denied
 		admin    bool   // whether admin calls are expected to be allowed
 	}{
-		{"uid of tenant a", a, local(1000), "", "a", false},
-		{"unknown uid", a, local(3000), "", "", false},
-		{"root", a, local(0), "", "", true},
-		{"socket owner", a, local(500), "", "", true},
-		{"root, engine token", a, local(0), "Bearer " + engineToken, "a", false},
-		{"uid of tenant a, token of tenant b", a, local(1000), "Bearer " + operatorToken, "b", true},
-		{"tcp without token", a, Credentials{}, "", "", false},
-		{"tcp, engine", a, Credentials{}, "Bearer " + engineToken, "a", false},
-		{"tcp, operator", a, Credentials{}, "Bearer " + operatorToken, "b", true},
-		{"tcp, read-only", a, Credentials{}, "Bearer " + readToken, "", true},
-		{"certificate", a, engineOf("b"), "", "b", false},
-		{"certificate of an unknown tenant", a, engineOf("c"), "", "", false},
-		{"wrong token", a, local(0), "Bearer " + engineToken + "x", "", false},
-		{"token without the Bearer prefix", a, local(1000), engineToken, "", false},
+		{"uid of tenant a", twoTenants, local(1000), "", "a", false},
+		{"unknown uid", twoTenants, local(3000), "", "", false},
+		{"root", twoTenants, local(0), "", "", true},
+		{"socket owner", twoTenants, local(500), "", "", true},
+		{"root, engine token", twoTenants, local(0), "Bearer " + engineToken, "a", false},
+		{"uid of tenant a, token of tenant b", twoTenants, local(1000), "Bearer " + operatorToken, "b", true},
+		{"tcp without token", twoTenants, Credentials{}, "", "", false},
+		{"tcp, engine", twoTenants, Credentials{}, "Bearer " + engineToken, "a", false},
+		{"tcp, operator", twoTenants, Credentials{}, "Bearer " + operatorToken, "b", true},
+		{"tcp, read-only", twoTenants, Credentials{}, "Bearer " + readToken, "", true},
+		{"certificate", twoTenants, engineOf("b"), "", "b", false},
+		{"certificate of an unknown tenant", twoTenants, engineOf("c"), "", "", false},
+		{"wrong token", twoTenants, local(0), "Bearer " + engineToken + "x", "", false},
+		{"token without the Bearer prefix", twoTenants, local(1000), engineToken, "", false},
 		{"no tenants, unix", noTenants, local(3000), "", DefaultTenant, false},
 		{"no tenants, tcp", noTenants, Credentials{}, "", DefaultTenant, false},
 		{"no tenants, arbitrary token", noTenants, Credentials{}, "Bearer anything-at-all", DefaultTenant, false},
 	} {
-		c.creds.Authorization = c.header
-		got, _ := c.accounts.Authenticate(c.creds) // on error the caller must have no rights
+		tc.creds.Authorization = tc.header
+		got, _ := tc.accounts.Authenticate(tc.creds) // on error the caller must have no rights
 		switch err := got.Check(UsePages); {
-		case c.tenant == "" && !errors.Is(err, paging.ErrDenied):
-			t.Errorf("%s: page access as %q, %v, want it denied", c.name, got.Tenant, err)
-		case c.tenant != "" && (err != nil || got.Tenant != c.tenant):
-			t.Errorf("%s: page access as %q, %v, want %q", c.name, got.Tenant, err, c.tenant)
+		case tc.tenant == "" && !errors.Is(err, paging.ErrDenied):
+			t.Errorf("%s: page access as %q, %v, want it denied", tc.name, got.Tenant, err)
+		case tc.tenant != "" && (err != nil || got.Tenant != tc.tenant):
+			t.Errorf("%s: page access as %q, %v, want %q", tc.name, got.Tenant, err, tc.tenant)
 		}
-		if err := got.Check(ReadAdmin); (err == nil) != c.admin {
-			t.Errorf("%s: admin call: %v, want allowed %v", c.name, err, c.admin)
+		if err := got.Check(ReadAdmin); (err == nil) != tc.admin {
+			t.Errorf("%s: admin call: %v, want allowed %v", tc.name, err, tc.admin)
 		}
 		if got.Check(0) == nil {
-			t.Errorf("%s: the zero Permission was granted, want it denied", c.name)
+			t.Errorf("%s: the zero Permission was granted, want it denied", tc.name)
 		}
 	}
 }

@@ -291,92 +291,93 @@ func isCurrentCert(s *CertReloader, pair *KeyPair) bool {
 }
 
 func TestReloadAcceptsOnlyValidFiles(t *testing.T) {
-	f := newCertFixture(t)
+	fixture := newCertFixture(t)
 	ca, caPair := newCA(t, "c")
 	node := func(name string) CertRequest {
 		return CertRequest{Identity: Identity{Kind: Node, Name: name}, Validity: 24 * time.Hour}
 	}
 
-	first := f.installCert(ca, caPair, node("first"))
-	reloader := f.newReloader()
+	first := fixture.installCert(ca, caPair, node("first"))
+	reloader := fixture.newReloader()
 	statusAfterInterval := func() CertStatus {
-		f.advance(ReloadInterval)
+		fixture.advance(ReloadInterval)
 		return reloader.Status()
 	}
 
 	// New files are loaded once, after the reload interval.
-	second := f.installCert(ca, caPair, node("second"))
+	second := fixture.installCert(ca, caPair, node("second"))
 	if reloader.Status().Identity.Name != "first" || !isCurrentCert(reloader, first) {
 		t.Error("files were reloaded before the interval passed")
 	}
-	if st := statusAfterInterval(); st.Identity.Name != "second" || st.Reloads != 1 ||
+	if status := statusAfterInterval(); status.Identity.Name != "second" || status.Reloads != 1 ||
 		!isCurrentCert(reloader, second) {
-		t.Errorf("after installing new files: got %+v, want the second certificate and 1 reload", st)
+		t.Errorf("after installing new files: got %+v, want the second certificate and 1 reload", status)
 	}
-	if st := statusAfterInterval(); st.Reloads != 1 {
-		t.Errorf("with unchanged files: got %+v, want no further reload", st)
+	if status := statusAfterInterval(); status.Reloads != 1 {
+		t.Errorf("with unchanged files: got %+v, want no further reload", status)
 	}
 
 	// A rotation replaces the key before the certificate. The brief mismatch is not a failure.
-	third, err := ca.Issue(node("third"), f.clock())
+	third, err := ca.Issue(node("third"), fixture.clock())
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	f.writeFile(f.files.Key, third.Key)
-	if st := statusAfterInterval(); st.Failures != 0 || st.Reason != "" || !isCurrentCert(reloader, second) {
-		t.Errorf("after replacing only the key: got %+v, want the second certificate and no failure", st)
+	fixture.writeFile(fixture.files.Key, third.Key)
+	if status := statusAfterInterval(); status.Failures != 0 || status.Reason != "" ||
+		!isCurrentCert(reloader, second) {
+		t.Errorf("after replacing only the key: got %+v, want the second certificate and no failure", status)
 	}
 
-	f.writeFile(f.files.Cert, third.Cert)
-	if st := statusAfterInterval(); st.Identity.Name != "third" || st.Failures != 0 || st.Reloads != 2 {
-		t.Errorf("after replacing key and certificate: got %+v, want the third certificate and 2 reloads", st)
+	fixture.writeFile(fixture.files.Cert, third.Cert)
+	if status := statusAfterInterval(); status.Identity.Name != "third" || status.Failures != 0 || status.Reloads != 2 {
+		t.Errorf("after replacing key and certificate: got %+v, want the third certificate and 2 reloads", status)
 	}
 
 	// Each invalid set of files is rejected, counted and logged once, and the good one stays in
 	// use.
 	for what, corrupt := range map[string]func(){
-		"malformed certificate":      func() { f.writeFile(f.files.Cert, []byte("no certificate")) },
-		"key of another certificate": func() { f.writeFile(f.files.Key, first.Key) },
-		"empty CA file":              func() { f.writeFile(f.files.CA, nil) },
-		"missing key file":           func() { os.Remove(f.files.Key) },
-		"oversized CA file":          func() { f.writeFile(f.files.CA, make([]byte, maxFileBytes+1)) },
+		"malformed certificate":      func() { fixture.writeFile(fixture.files.Cert, []byte("no certificate")) },
+		"key of another certificate": func() { fixture.writeFile(fixture.files.Key, first.Key) },
+		"empty CA file":              func() { fixture.writeFile(fixture.files.CA, nil) },
+		"missing key file":           func() { os.Remove(fixture.files.Key) },
+		"oversized CA file":          func() { fixture.writeFile(fixture.files.CA, make([]byte, maxFileBytes+1)) },
 		"expired certificate": func() {
-			r := node("old")
-			r.Validity = time.Minute
-			f.advance(-time.Hour)
-			f.installCert(ca, caPair, r)
-			f.advance(time.Hour)
+			request := node("old")
+			request.Validity = time.Minute
+			fixture.advance(-time.Hour)
+			fixture.installCert(ca, caPair, request)
+			fixture.advance(time.Hour)
 		},
 		"client certificate": func() {
 			operator := Identity{Kind: Client, Name: "ops", Role: RoleNameOperator}
-			f.installCert(ca, caPair, CertRequest{Identity: operator, Validity: 24 * time.Hour})
+			fixture.installCert(ca, caPair, CertRequest{Identity: operator, Validity: 24 * time.Hour})
 		},
 		"node of another cluster": func() {
 			other, pair := newCA(t, "other")
-			f.installCert(other, pair, node("good"))
+			fixture.installCert(other, pair, node("good"))
 		},
-		"unknown URI parameter": func() { f.writeFile(f.files.Cert, certWithUnknownParam(t, ca, third)) },
+		"unknown URI parameter": func() { fixture.writeFile(fixture.files.Cert, certWithUnknownParam(t, ca, third)) },
 	} {
-		f.installCert(ca, caPair, node("good"))
+		fixture.installCert(ca, caPair, node("good"))
 		before := statusAfterInterval()
 		if before.Reason != "" || before.Identity.Name != "good" {
 			t.Fatalf("%s: before corrupting the files: got %+v, want the good certificate", what, before)
 		}
 
-		f.log.Reset()
+		fixture.log.Reset()
 		corrupt()
 		for range 4 {
 			statusAfterInterval()
 		}
 
-		st := reloader.Status()
-		if st.Identity.Name != "good" || st.Reloads != before.Reloads || st.Failures != before.Failures+1 ||
-			st.Reason == "" {
-			t.Errorf("%s: got status %+v, want one more failure than %+v", what, st, before)
+		status := reloader.Status()
+		if status.Identity.Name != "good" || status.Reloads != before.Reloads || status.Failures != before.Failures+1 ||
+			status.Reason == "" {
+			t.Errorf("%s: got status %+v, want one more failure than %+v", what, status, before)
 		}
-		if n := strings.Count(f.log.String(), "rejected new certificates"); n != 1 {
-			t.Errorf("%s: logged %d times, want once:\n%s", what, n, f.log.String())
+		if count := strings.Count(fixture.log.String(), "rejected new certificates"); count != 1 {
+			t.Errorf("%s: logged %d times, want once:\n%s", what, count, fixture.log.String())
 		}
 	}
 }
@@ -424,37 +425,37 @@ func TestLoadCertsRejectsInvalidFiles(t *testing.T) {
 
 // A hung file system does not block callers, and the current certificate stays in use.
 func TestReloadWithHungFileSystem(t *testing.T) {
-	f := newCertFixture(t)
+	fixture := newCertFixture(t)
 	ca, caPair := newCA(t, "c")
 	request := CertRequest{Identity: Identity{Kind: Node, Name: "n"}, Validity: 24 * time.Hour}
-	current := f.installCert(ca, caPair, request)
-	s := f.newReloader()
-	s.timeout = reloadTimeout
+	current := fixture.installCert(ca, caPair, request)
+	reloader := fixture.newReloader()
+	reloader.timeout = reloadTimeout
 
 	// Opening a FIFO blocks until it has a writer, which simulates the hung file system.
-	if err := errors.Join(os.Remove(f.files.CA), unix.Mkfifo(f.files.CA, 0o600)); err != nil {
+	if err := errors.Join(os.Remove(fixture.files.CA), unix.Mkfifo(fixture.files.CA, 0o600)); err != nil {
 		t.Fatal(err)
 	}
 
 	for range 20 {
-		f.advance(ReloadInterval)
-		if !isCurrentCert(s, current) {
+		fixture.advance(ReloadInterval)
+		if !isCurrentCert(reloader, current) {
 			t.Fatal("the certificate in use has changed")
 		}
 
 		// Only the first caller waits for the reload. A later wait would hang the test.
-		s.timeout = time.Hour
+		reloader.timeout = time.Hour
 	}
 
-	w, err := os.OpenFile(f.files.CA, os.O_WRONLY, 0) // unblocks the reload
+	writer, err := os.OpenFile(fixture.files.CA, os.O_WRONLY, 0) // unblocks the reload
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := w.Close(); err != nil {
+	if err := writer.Close(); err != nil {
 		t.Error(err)
 	}
 
-	for s.reloading.Load() {
+	for reloader.reloading.Load() {
 		runtime.Gosched()
 	}
 }

@@ -49,7 +49,7 @@ func TestPeerPortAcceptsOnlyClusterNodes(t *testing.T) {
 	nodeTwo := Identity{Kind: Node, Name: "two"}
 	localFiles := newCertFixture(t)
 	localFiles.installCert(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "one"}})
-	for _, c := range []struct {
+	for _, tc := range []struct {
 		what    string
 		issuer  *Authority    // signs the certificate of node two
 		trusted *KeyPair      // the CA that node two trusts
@@ -77,11 +77,11 @@ func TestPeerPortAcceptsOnlyClusterNodes(t *testing.T) {
 		{what: "another cluster", issuer: otherCA, trusted: otherPair, request: CertRequest{Identity: nodeTwo},
 			refusal: peer.NoTLS},
 	} {
-		t.Run(c.what, func(t *testing.T) {
-			f := newCertFixture(t)
-			f.advance(-c.age)
-			f.installCert(c.issuer, c.trusted, c.request)
-			remoteCerts, err := LoadCerts(f.files, nil)
+		t.Run(tc.what, func(t *testing.T) {
+			remoteFiles := newCertFixture(t)
+			remoteFiles.advance(-tc.age)
+			remoteFiles.installCert(tc.issuer, tc.trusted, tc.request)
+			remoteCerts, err := LoadCerts(remoteFiles.files, nil)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -95,21 +95,21 @@ func TestPeerPortAcceptsOnlyClusterNodes(t *testing.T) {
 
 			// Node two dials node one.
 			conn, err := portTwo.Dial(t.Context(), one)
-			if (err == nil) != (c.refusal == peer.NotRefused) {
-				t.Fatalf("dial to node one: got %v, want refusal %v", err, c.refusal)
+			if (err == nil) != (tc.refusal == peer.NotRefused) {
+				t.Fatalf("dial to node one: got %v, want refusal %v", err, tc.refusal)
 			}
 
 			if err == nil {
 				closeAll(t, conn)
 			} else {
 				testutil.Eventually(t, "the refusal is counted",
-					func() bool { return portOne.Metrics().Refused[c.refusal.String()] == 1 })
+					func() bool { return portOne.Metrics().Refused[tc.refusal.String()] == 1 })
 			}
 
 			// Node one dials node two.
 			conn, err = portOne.Dial(t.Context(), two)
-			if (err == nil) != c.canDial {
-				t.Fatalf("dial from node one: got %v, want success=%v", err, c.canDial)
+			if (err == nil) != tc.canDial {
+				t.Fatalf("dial from node one: got %v, want success=%v", err, tc.canDial)
 			}
 			if err == nil {
 				closeAll(t, conn)

@@ -152,7 +152,7 @@ func (s peerService) pullBlocks(
 			len(req.GetPositions()), len(hashes), paging.ErrInvalid)
 	}
 
-	h, ns, err := s.registerNamespace(req.GetNamespace())
+	hierarchy, ns, err := s.registerNamespace(req.GetNamespace())
 	if err != nil {
 		return nil, err
 	}
@@ -169,8 +169,8 @@ func (s peerService) pullBlocks(
 	}
 
 	// Describe the pull, including where this node's engines need the pages if that is known.
-	p := &pull{
-		hier:      h,
+	blockPull := &pull{
+		hier:      hierarchy,
 		namespace: ns.ID(),
 		hashes:    hashes,
 		positions: req.GetPositions(),
@@ -180,40 +180,41 @@ func (s peerService) pullBlocks(
 	}
 
 	if place := s.node.placement.Load(); place != nil {
-		p.placement = (*place)(ns, cmp.Or(parts, ns.Layout.AllParts()))
+		blockPull.placement = (*place)(ns, cmp.Or(parts, ns.Layout.AllParts()))
 	}
 
-	flushToDisk := p.target == paging.TierNVMe
+	flushToDisk := blockPull.target == paging.TierNVMe
 	if flushToDisk {
-		p.target = paging.TierRAM // pages reach the disk through RAM
+		blockPull.target = paging.TierRAM // pages reach the disk through RAM
 	}
 
 	// The source's blocks may be too new to be in the directory, so register it as a holder for the
 	// duration of the call. Only then look at what is already here: otherwise a concurrent pull that
 	// finishes in between would be counted twice.
-	firstPull, unregister := s.node.pullSources.add(p.namespace, hashes, dirstate.Holder{Node: source, Parts: p.parts})
+	holder := dirstate.Holder{Node: source, Parts: blockPull.parts}
+	firstPull, unregister := s.node.pullSources.add(blockPull.namespace, hashes, holder)
 	defer unregister()
 
-	heldBefore, _, err := h.StoredParts(p.namespace, hashes, p.parts)
+	heldBefore, _, err := hierarchy.StoredParts(blockPull.namespace, hashes, blockPull.parts)
 	if err != nil {
 		return nil, err
 	}
 
-	pagesOf := func(i int) paging.PartSet { return ns.Layout.PagesAt(int(p.positions[i]), p.parts) }
-	if err := p.run(ctx, func(i int) int64 { return int64(ns.Layout.BytesOf(pagesOf(i))) }); err != nil {
+	pagesOf := func(i int) paging.PartSet { return ns.Layout.PagesAt(int(blockPull.positions[i]), blockPull.parts) }
+	if err := blockPull.run(ctx, func(i int) int64 { return int64(ns.Layout.BytesOf(pagesOf(i))) }); err != nil {
 		return nil, err
 	}
 
 	// Only start the flush. The source polls GetMissingParts to learn when it is complete.
 	if flushToDisk {
-		if _, err := h.RequestFlush(p.namespace, hashes); err != nil {
+		if _, err := hierarchy.RequestFlush(blockPull.namespace, hashes); err != nil {
 			return nil, err
 		}
 	}
 
 	// Count only the pages that were not already here and that no concurrent pull counts.
-	resp := &kvtierv1.PullBlocksResponse{Reasons: p.reasons}
-	for i, reason := range p.reasons {
+	resp := &kvtierv1.PullBlocksResponse{Reasons: blockPull.reasons}
+	for i, reason := range blockPull.reasons {
 		if paging.Reason(reason) == paging.ReasonNone && firstPull[i] {
 			resp.Bytes += ns.Layout.BytesOf(pagesOf(i).Minus(heldBefore[i]))
 		}

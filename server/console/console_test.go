@@ -219,66 +219,66 @@ func TestEmptyClusterAndFailures(t *testing.T) {
 // rates, the explanation of misses, and that rates stay valid across a restart.
 func TestStandaloneNode(t *testing.T) {
 	t.Parallel()
-	n := startNodes(t, 1, standaloneNodes)[0]
-	n.Config.SetFlags("--http-listen", n.Daemon.ReadyField("http"))
+	node := startNodes(t, 1, standaloneNodes)[0]
+	node.Config.SetFlags("--http-listen", node.Daemon.ReadyField("http"))
 	forwarder := httptest.NewServer(httputil.NewSingleHostReverseProxy(
-		&url.URL{Scheme: "http", Host: n.Daemon.ReadyField("http")}))
+		&url.URL{Scheme: "http", Host: node.Daemon.ReadyField("http")}))
 	t.Cleanup(forwarder.Close)
 
-	ui := openTab(t, strings.Replace(forwarder.URL, "127.0.0.1", "localhost", 1)+"/ui")
-	ui.waitForText("Cluster Healthy standalone node", "1 of 1")
-	e := attachEngine(t, n, "", "llama")
-	e.store(blockHashes(0, 3))
+	tab := openTab(t, strings.Replace(forwarder.URL, "127.0.0.1", "localhost", 1)+"/ui")
+	tab.waitForText("Cluster Healthy standalone node", "1 of 1")
+	engine := attachEngine(t, node, "", "llama")
+	engine.store(blockHashes(0, 3))
 
 	// Every fetch hits three blocks and misses a new one, which gives a hit rate of 75%.
 	next := 100
-	ui.await("the charts to show the traffic", func() bool {
+	tab.await("the charts to show the traffic", func() bool {
 		next++
-		e.fetch(append(blockHashes(0, 3), blockHashes(next, 1)...))
-		return regexp.MustCompile(`All75.0%HBM0.0%RAM75.0%.* p50\d`).MatchString(ui.text(".charts"))
+		engine.fetch(append(blockHashes(0, 3), blockHashes(next, 1)...))
+		return regexp.MustCompile(`All75.0%HBM0.0%RAM75.0%.* p50\d`).MatchString(tab.text(".charts"))
 	})
-	ui.waitForText("Token hit rate 75.0%")
-	ui.open("models")
-	ui.waitForText(`llama default \S+ 75.0% not found 25.0%`)
+	tab.waitForText("Token hit rate 75.0%")
+	tab.open("models")
+	tab.waitForText(`llama default \S+ 75.0% not found 25.0%`)
 	for _, page := range []string{"sessions", "migrations"} {
-		ui.open(page)
-		ui.waitForText("This node is standalone")
+		tab.open(page)
+		tab.waitForText("This node is standalone")
 	}
 
 	// The console explains a past miss even after the engine has stored the block again.
-	must(e.Client.Drop(t.Context(), e.Namespace, blockHashes(2, 1)))
-	e.fetch(blockHashes(0, 3))
-	e.store(blockHashes(0, 3))
-	ui.open("misses")
-	ui.waitForText("2 of 3")
-	ui.eval(
+	must(engine.Client.Drop(t.Context(), engine.Namespace, blockHashes(2, 1)))
+	engine.fetch(blockHashes(0, 3))
+	engine.store(blockHashes(0, 3))
+	tab.open("misses")
+	tab.waitForText("2 of 3")
+	tab.eval(
 		`[...document.querySelectorAll("tr")]
 			.find((row) => row.innerText.includes("2 of 3")).querySelector("button").click()`,
 	)
-	ui.waitForText("Block 2 of a prompt with 3 blocks", "dropped dropped by", "Now hit here")
-	ui.checkLayout("miss")
+	tab.waitForText("Block 2 of a prompt with 3 blocks", "dropped dropped by", "Now hit here")
+	tab.checkLayout("miss")
 
 	// Block hashes can also be entered by hand.
-	ui.fill("#blocks", fmt.Sprint(blockHashes(1, 3)))
-	ui.click("#explain")
-	ui.waitForText("usable prefix is 2 of these 3 blocks", `0 to 1 \w+ hit here`, "never stored")
-	ui.fill("#blocks", "xyz")
-	ui.click("#explain")
-	ui.waitForText("Cannot explain: enter either block hashes")
+	tab.fill("#blocks", fmt.Sprint(blockHashes(1, 3)))
+	tab.click("#explain")
+	tab.waitForText("usable prefix is 2 of these 3 blocks", `0 to 1 \w+ hit here`, "never stored")
+	tab.fill("#blocks", "xyz")
+	tab.click("#explain")
+	tab.waitForText("Cannot explain: enter either block hashes")
 
 	// Counters that a restart resets must not give negative rates.
-	ui.open("")
-	err := n.Crash(t.Context(), func() error {
-		ui.waitForText("Connection lost")
+	tab.open("")
+	err := node.Crash(t.Context(), func() error {
+		tab.waitForText("Connection lost")
 		return nil
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	ui.waitForText("Cluster Healthy", `Read0 B/s`)
+	tab.waitForText("Cluster Healthy", `Read0 B/s`)
 	lowest := `Math.min(...(await import("./traffic.js")).samples.map((s) => s.deltas?.usage.tokens ?? 0))`
 	evalLowest := chromedp.Evaluate[float64]("(async () => "+lowest+")()", chromedp.EvalAwaitPromise)
-	if got := must(chromedp.Run(ui.ctx, evalLowest)); got != 0 {
+	if got := must(chromedp.Run(tab.ctx, evalLowest)); got != 0 {
 		t.Errorf("the lowest token count of a sample is %v, want 0", got)
 	}
 }
@@ -386,70 +386,70 @@ func TestAuthorizationAndEscaping(t *testing.T) {
 		}
 	}
 	configure("read-only")
-	n := startNodes(t, 1, clustered, append(httpsArgs(t), "--config", configPath)...)[0]
+	node := startNodes(t, 1, clustered, append(httpsArgs(t), "--config", configPath)...)[0]
 
-	e := attachEngine(t, n, engineToken, model)
-	e.store(blockHashes(0, 4))
-	e.fetch(blockHashes(0, 5))
-	e.openSession(session, blockHashes(0, 4))
-	e.openSession("closed"+session, nil)
-	if err := adminClient(t, n).CloseSession(t.Context(), tenant, "closed"+session); err != nil {
+	engine := attachEngine(t, node, engineToken, model)
+	engine.store(blockHashes(0, 4))
+	engine.fetch(blockHashes(0, 5))
+	engine.openSession(session, blockHashes(0, 4))
+	engine.openSession("closed"+session, nil)
+	if err := adminClient(t, node).CloseSession(t.Context(), tenant, "closed"+session); err != nil {
 		t.Fatal(err)
 	}
 
 	// Add a miss for a model with a very long name. Either miss can be listed first, so both must
 	// be for blocks that were never stored.
-	attachEngine(t, n, engineToken, "\u202e"+strings.Repeat("W", 200)).fetch(blockHashes(100, 1))
+	attachEngine(t, node, engineToken, "\u202e"+strings.Repeat("W", 200)).fetch(blockHashes(100, 1))
 
 	// Only a token with at least the read-only role signs in.
-	ui := openTab(t, "https://"+n.Daemon.ReadyField("https")+console.Path+"#/models")
+	tab := openTab(t, "https://"+node.Daemon.ReadyField("https")+console.Path+"#/models")
 	checkSignedOut := func(reason string) {
 		t.Helper()
-		ui.waitForText("Sign in", reason)
-		if html := ui.eval("document.body.outerHTML"); strings.Contains(html, tenant) || strings.Contains(html, "n1") {
+		tab.waitForText("Sign in", reason)
+		if html := tab.eval("document.body.outerHTML"); strings.Contains(html, tenant) || strings.Contains(html, "n1") {
 			t.Errorf("the signed-out page still contains cluster data: %s", html)
 		}
 	}
 	checkSignedOut("Not signed in")
-	ui.checkLayout("sign-in")
-	ui.signIn("a-wrong-token-0123456")
+	tab.checkLayout("sign-in")
+	tab.signIn("a-wrong-token-0123456")
 	checkSignedOut("rejected: unknown token")
-	ui.signIn(engineToken)
+	tab.signIn(engineToken)
 	checkSignedOut("rejected: .* read-only role")
-	ui.signIn(viewerToken)
+	tab.signIn(viewerToken)
 
 	// Every page shows the hostile names literally.
 	waitForEscapedText := func(texts ...string) {
 		t.Helper()
 		for _, text := range texts {
-			ui.waitForText(regexp.QuoteMeta(text))
+			tab.waitForText(regexp.QuoteMeta(text))
 		}
-		if count := ui.eval(`document.querySelectorAll("main :is(img, svg, script)").length`); count != "0" {
+		if count := tab.eval(`document.querySelectorAll("main :is(img, svg, script)").length`); count != "0" {
 			t.Errorf("a name was parsed as HTML and created %s elements", count)
 		}
 	}
 	waitForEscapedText("signed in with a token", model+" "+tenant+" 80 80.0%", tenant+" fair share", "Misses")
-	ui.checkLayout("names")
-	ui.do(chromedp.EmulateViewport(1300, 900))
-	ui.await("long names to leave room for all columns of the first table", func() bool {
-		return ui.eval(`((e) => e.scrollWidth <= e.clientWidth)(document.querySelector(".scroll"))`) == "true"
+	tab.checkLayout("names")
+	tab.do(chromedp.EmulateViewport(1300, 900))
+	tab.await("long names to leave room for all columns of the first table", func() bool {
+		return tab.eval(`((e) => e.scrollWidth <= e.clientWidth)(document.querySelector(".scroll"))`) == "true"
 	})
-	ui.open("misses")
-	ui.click("[data-miss]")
+	tab.open("misses")
+	tab.click("[data-miss]")
 	waitForEscapedText(tenant+": "+model, tenant+" "+model+" 4 of 5", "Now never stored")
-	ui.checkLayout("misses")
-	ui.open("migrations")
+	tab.checkLayout("misses")
+	tab.open("migrations")
 	waitForEscapedText(tenant + "/closed" + session)
-	ui.open("sessions")
-	ui.fill("#search", session)
+	tab.open("sessions")
+	tab.fill("#search", session)
 	waitForEscapedText("1 to 1 of 1", session+" "+tenant+" "+model)
-	ui.click("tbody a")
+	tab.click("tbody a")
 	waitForEscapedText("Session "+session, "0 to 3 n1 RAM")
 
 	// Signing out clears the page, and so does losing the role.
-	ui.click("#sign-out")
+	tab.click("#sign-out")
 	checkSignedOut("Not signed in")
-	ui.signIn(viewerToken)
+	tab.signIn(viewerToken)
 	waitForEscapedText("Session " + session)
 	configure("engine")
 	checkSignedOut("rejected: .* read-only role")

@@ -115,7 +115,7 @@ func TestRestoreRefused(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		newerVersion.Write(editSnapshot(dirstate.New(1), func(h *kvtierv1.SnapshotHeader) { h.Version++ }))
+		newerVersion.Write(editSnapshot(dirstate.New(1), func(header *kvtierv1.SnapshotHeader) { header.Version++ }))
 		tc.propose(t, leader, statetest.Join(statetest.NodeID(51), 1, "after"), 5*time.Second)
 		tc.awaitSameState(t, 5*time.Second)
 
@@ -123,35 +123,36 @@ func TestRestoreRefused(t *testing.T) {
 		intact := saved.Bytes()
 		flipped := slices.Clone(intact)
 		flipped[len(flipped)/2] ^= 4
-		d := tc.node(leader)
-		d.cfg.MaxClaims = 999 // one less than the oversized snapshot needs
+		leaderDir := tc.node(leader)
+		leaderDir.cfg.MaxClaims = 999 // one less than the oversized snapshot needs
 		cancelled, cancel := context.WithCancel(t.Context())
 		cancel()
-		for what, c := range map[string]struct {
+		for what, restore := range map[string]struct {
 			ctx  context.Context
 			node *Directory
 			data []byte
 			want error
 		}{
 			"on a follower":         {t.Context(), tc.otherRunningNode(leader), intact, paging.ErrUnavailable},
-			"flipped bit":           {t.Context(), d, flipped, paging.ErrCorrupt},
-			"truncated":             {t.Context(), d, intact[:len(intact)-1], paging.ErrCorrupt},
-			"trailing data":         {t.Context(), d, append(slices.Clone(intact), 0), paging.ErrCorrupt},
-			"empty":                 {t.Context(), d, nil, paging.ErrCorrupt},
-			"newer version":         {t.Context(), d, newerVersion.Bytes(), paging.ErrIncompatible},
-			"over the claim budget": {t.Context(), d, oversized.Bytes(), paging.ErrNoSpace},
-			"cancelled context":     {cancelled, d, intact, context.Canceled},
+			"flipped bit":           {t.Context(), leaderDir, flipped, paging.ErrCorrupt},
+			"truncated":             {t.Context(), leaderDir, intact[:len(intact)-1], paging.ErrCorrupt},
+			"trailing data":         {t.Context(), leaderDir, append(slices.Clone(intact), 0), paging.ErrCorrupt},
+			"empty":                 {t.Context(), leaderDir, nil, paging.ErrCorrupt},
+			"newer version":         {t.Context(), leaderDir, newerVersion.Bytes(), paging.ErrIncompatible},
+			"over the claim budget": {t.Context(), leaderDir, oversized.Bytes(), paging.ErrNoSpace},
+			"cancelled context":     {cancelled, leaderDir, intact, context.Canceled},
 		} {
-			if err := c.node.RestoreSnapshot(c.ctx, bytes.NewReader(c.data)); !errors.Is(err, c.want) {
-				t.Errorf("%s: got %v, want %v", what, err, c.want)
+			err := restore.node.RestoreSnapshot(restore.ctx, bytes.NewReader(restore.data))
+			if !errors.Is(err, restore.want) {
+				t.Errorf("%s: got %v, want %v", what, err, restore.want)
 			}
 		}
 
 		// The command committed after the snapshot is still there.
-		for _, n := range tc.upNodes() {
-			n.dir.Read(func(s *dirstate.State) {
-				if !hasNode(s, statetest.NodeID(51)) {
-					t.Errorf("node %s reverted to an older state", n.id.Short())
+		for _, node := range tc.upNodes() {
+			node.dir.Read(func(state *dirstate.State) {
+				if !hasNode(state, statetest.NodeID(51)) {
+					t.Errorf("node %s reverted to an older state", node.id.Short())
 				}
 			})
 		}

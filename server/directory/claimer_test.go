@@ -298,8 +298,8 @@ func TestReconcileWaitsForBatchInFlight(t *testing.T) {
 		tc := newCluster(t, 1)
 		id := statetest.NodeID(1)
 		other := statetest.NodeID(9)
-		proposeBatch := func(sequence uint64, k placement.BlockKey) {
-			changes := dirstate.AppendChange(nil, k, paging.PartsOf(0))
+		proposeBatch := func(sequence uint64, key placement.BlockKey) {
+			changes := dirstate.AppendChange(nil, key, paging.PartsOf(0))
 			tc.propose(t, id, statetest.ClaimBatch(other, 1, sequence, changes), 5*time.Second)
 		}
 
@@ -307,8 +307,9 @@ func TestReconcileWaitsForBatchInFlight(t *testing.T) {
 		self := &kvtierv1.JoinNode{Node: other[:], Incarnation: 1}
 		tc.propose(t, id, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_JoinNode{JoinNode: self}},
 			5*time.Second)
-		r := rand.New(rand.NewPCG(1, 1))
-		proposeBatch(1, statetest.RandomKey(r, 1000))
+		const keySpace = 1000
+		rng := rand.New(rand.NewPCG(1, 1))
+		proposeBatch(1, statetest.RandomKey(rng, keySpace))
 		markDown := &kvtierv1.DirectoryCommand{
 			Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{
 				Node: other[:], Incarnation: 1, State: kvtierv1.NodeState_NODE_STATE_DOWN}},
@@ -321,7 +322,7 @@ func TestReconcileWaitsForBatchInFlight(t *testing.T) {
 		tc.propose(t, id, dropClaims, 5*time.Second)
 
 		// Its claimer has sent batch 2, which commits only while awaitDigests is waiting.
-		c := &Claimer{
+		claimer := &Claimer{
 			cfg:         ClaimerConfig{Directory: tc.node(id), Self: self},
 			self:        other,
 			ctx:         t.Context(),
@@ -330,22 +331,22 @@ func TestReconcileWaitsForBatchInFlight(t *testing.T) {
 			sequenceGap: true,
 		}
 
-		lateKey := statetest.RandomKey(r, 1000)
+		lateKey := statetest.RandomKey(rng, keySpace)
 		var inFlight sync.WaitGroup
 		inFlight.Go(func() {
 			time.Sleep(sequenceWaitTimeout / 2)
 			proposeBatch(2, lateKey)
 		})
 
-		digests, err := c.awaitDigests()
+		digests, err := claimer.awaitDigests()
 		inFlight.Wait()
 		_, want := dirstate.ClaimDigest(lateKey, paging.PartsOf(0))
 		if err != nil || digests == nil || digests[bucketOf(&lateKey)] != want {
 			t.Errorf("got digests that lack the batch in flight: %v", err)
 		}
 
-		c.sequence = 7 // as after a restore of an older snapshot
-		if digests, err := c.awaitDigests(); err != nil || digests != nil {
+		claimer.sequence = 7 // as after a restore of an older snapshot
+		if digests, err := claimer.awaitDigests(); err != nil || digests != nil {
 			t.Errorf("got digests although the sequences never match: %v", err)
 		}
 	})

@@ -307,33 +307,33 @@ type Status struct {
 
 // Status returns the replica's current status.
 func (d *Directory) Status() Status {
-	r := d.current.Load()
-	s := Status{
-		Role:         roleName(r.raft.State()),
+	replica := d.current.Load()
+	status := Status{
+		Role:         roleName(replica.raft.State()),
 		AppliedIndex: d.readableFSM().index.Load(),
 		StallReason:  d.StallReason(),
 	}
-	s.Leader, s.HasLeader = d.Leader()
-	if last := r.raft.LastIndex(); last > s.AppliedIndex {
-		s.ApplyLag = last - s.AppliedIndex
+	status.Leader, status.HasLeader = d.Leader()
+	if last := replica.raft.LastIndex(); last > status.AppliedIndex {
+		status.ApplyLag = last - status.AppliedIndex
 	}
 
-	s.Rebuilding = d.Rebuilding()
-	s.Rebuilds = d.rebuilds.Load()
+	status.Rebuilding = d.Rebuilding()
+	status.Rebuilds = d.rebuilds.Load()
 	if dispute := d.dispute.Load(); dispute != nil {
-		s.StateMismatch = *dispute
+		status.StateMismatch = *dispute
 	}
 
-	servers, _ := r.configuration()
-	s.Replicas = len(servers)
+	servers, _ := replica.configuration()
+	status.Replicas = len(servers)
 	for _, server := range servers {
 		if server.voter {
-			s.Voters++
-			s.VoterIDs = append(s.VoterIDs, server.node)
-			s.Voter = s.Voter || (server.replicaID == r.id && !d.awaitsReset())
+			status.Voters++
+			status.VoterIDs = append(status.VoterIDs, server.node)
+			status.Voter = status.Voter || (server.replicaID == replica.id && !d.awaitsReset())
 		}
 	}
-	return s
+	return status
 }
 
 func roleName(s raft.RaftState) string {

@@ -357,52 +357,52 @@ func nextView(old *placement.View, changes map[string]change, now time.Time) *pl
 
 	// Views are immutable, so build a new one. Nodes that failed more than forgetAfter ago are left
 	// out.
-	for _, n := range old.Nodes {
-		if n.Seen || now.Sub(n.Since) < forgetAfter {
-			nodes[n.ID] = n
+	for _, node := range old.Nodes {
+		if node.Seen || now.Sub(node.Since) < forgetAfter {
+			nodes[node.ID] = node
 		}
 	}
 
-	for name, c := range changes {
+	for name, update := range changes {
 		id, err := placement.ParseNodeID(name)
 		if err != nil {
 			continue // not a kvtier node
 		}
 
-		n, known := nodes[id]
+		node, known := nodes[id]
 		if !known && len(nodes) >= maxViewNodes {
 			continue
 		}
 
 		// Ignore metadata that is malformed or from an older incarnation.
 		left := false
-		if info, err := decodeMeta(c.meta); err == nil && info.id == id && info.incarnation >= n.Incarnation {
-			n.Incarnation = info.incarnation
-			n.Name = info.name
-			n.PeerAddress = info.peer
-			n.RPCAddress = info.rpc
+		if info, err := decodeMeta(update.meta); err == nil && info.id == id && info.incarnation >= node.Incarnation {
+			node.Incarnation = info.incarnation
+			node.Name = info.name
+			node.PeerAddress = info.peer
+			node.RPCAddress = info.rpc
 			left = info.leaving
 		}
 
-		n.ID = id
+		node.ID = id
 
-		// n.Since tracks only changes of liveness, so that a metadata update does not reset a
+		// node.Since tracks only changes of liveness, so that a metadata update does not reset a
 		// node's downtime.
-		if !known || n.Seen != c.seen || n.Left != left {
-			n.Since = now
+		if !known || node.Seen != update.seen || node.Left != left {
+			node.Since = now
 		}
 
-		n.Seen = c.seen
-		n.Left = left
-		nodes[id] = n
+		node.Seen = update.seen
+		node.Left = left
+		nodes[id] = node
 	}
 
-	v := &placement.View{Version: old.Version + 1, Nodes: make([]placement.NodeInfo, 0, len(nodes))}
-	for _, n := range nodes {
-		v.Nodes = append(v.Nodes, n)
+	view := &placement.View{Version: old.Version + 1, Nodes: make([]placement.NodeInfo, 0, len(nodes))}
+	for _, node := range nodes {
+		view.Nodes = append(view.Nodes, node)
 	}
-	slices.SortFunc(v.Nodes, func(a, b placement.NodeInfo) int { return bytes.Compare(a.ID[:], b.ID[:]) })
-	return v
+	slices.SortFunc(view.Nodes, func(a, b placement.NodeInfo) int { return bytes.Compare(a.ID[:], b.ID[:]) })
+	return view
 }
 
 // rejoinLoop contacts the seeds after startup and whenever this node is alone. It also keeps

@@ -141,22 +141,22 @@ func startMember(t *testing.T, f *fakeNetwork, spec memberSpec, seeds ...string)
 // startMemberWithLog is like startMember, with a logger.
 func startMemberWithLog(
 	t *testing.T,
-	f *fakeNetwork,
+	network *fakeNetwork,
 	spec memberSpec,
 	log *slog.Logger,
 	seeds ...string,
 ) (*Members, string) {
 	t.Helper()
-	tr := f.newTransport()
-	m, err := Open(Config{
+	transport := network.newTransport()
+	members, err := Open(Config{
 		ID:          placement.NodeID{byte(spec.id)},
 		Incarnation: spec.incarnation,
 		Name:        fmt.Sprint("n", spec.id),
 		Cluster:     spec.cluster,
-		Key:         bytes.Repeat([]byte{f.key}, 32),
+		Key:         bytes.Repeat([]byte{network.key}, 32),
 		Bind:        "127.0.0.1:7442",
-		PeerAddress: tr.addr.String(),
-		transport:   tr,
+		PeerAddress: transport.addr.String(),
+		transport:   transport,
 		Logger:      log,
 		Seeds:       seeds,
 		Find:        func(_ context.Context, peers []string) []string { return peers },
@@ -166,11 +166,11 @@ func startMemberWithLog(
 	}
 
 	t.Cleanup(func() {
-		if err := m.Close(); err != nil {
+		if err := members.Close(); err != nil {
 			t.Errorf("close: %v", err)
 		}
 	})
-	return m, tr.addr.String()
+	return members, transport.addr.String()
 }
 
 // countSeen returns how many nodes m considers alive, including itself.

@@ -143,39 +143,39 @@ func (m *Monitor) Snapshot() Snapshot {
 
 // clusterSnapshot returns the cluster statistics. The node must be in a cluster.
 func (m *Monitor) clusterSnapshot() *ClusterSnapshot {
-	c := m.Cluster.Node()
-	s := &ClusterSnapshot{
-		Directory:       c.Directory().Status(),
-		Claims:          c.ClaimMetrics(),
-		Transport:       c.PageTransport().Metrics(),
-		Mux:             c.Mux().Metrics(),
-		Conflicts:       c.Members().Conflicts(),
-		GossipRefused:   c.Members().Refused(),
-		UnclaimedBlocks: c.UnclaimedBlocks(),
+	clusterNode := m.Cluster.Node()
+	snapshot := &ClusterSnapshot{
+		Directory:       clusterNode.Directory().Status(),
+		Claims:          clusterNode.ClaimMetrics(),
+		Transport:       clusterNode.PageTransport().Metrics(),
+		Mux:             clusterNode.Mux().Metrics(),
+		Conflicts:       clusterNode.Members().Conflicts(),
+		GossipRefused:   clusterNode.Members().Refused(),
+		UnclaimedBlocks: clusterNode.UnclaimedBlocks(),
 		Sessions:        m.Sessions.Metrics(),
 	}
 
-	s.IsLeader = s.Directory.HasLeader && s.Directory.Leader == m.NodeID
-	healthyVoters := s.Directory.Voters - len(m.unreachableVoters(s.Directory.VoterIDs))
-	s.FailureTolerance = healthyVoters - (s.Directory.Voters/2 + 1)
+	snapshot.IsLeader = snapshot.Directory.HasLeader && snapshot.Directory.Leader == m.NodeID
+	healthyVoters := snapshot.Directory.Voters - len(m.unreachableVoters(snapshot.Directory.VoterIDs))
+	snapshot.FailureTolerance = healthyVoters - (snapshot.Directory.Voters/2 + 1)
 
 	// Count the nodes that should be running but that gossip does not see. A drained node may have
 	// been stopped on purpose.
-	view := c.Members().View()
-	c.Directory().Read(func(st *dirstate.State) {
-		s.DirectoryClaims, s.MaxClaims = st.Claims(), st.MaxClaims()
-		for _, node := range st.Nodes() {
+	view := clusterNode.Members().View()
+	clusterNode.Directory().Read(func(state *dirstate.State) {
+		snapshot.DirectoryClaims, snapshot.MaxClaims = state.Claims(), state.MaxClaims()
+		for _, node := range state.Nodes() {
 			if info, _ := view.Find(node.ID); !info.Seen && !node.Drained() {
-				s.NodesDown++
+				snapshot.NodesDown++
 			}
 		}
 	})
 	for _, node := range view.Nodes {
 		if node.Seen {
-			s.NodesSeen++
+			snapshot.NodesSeen++
 		}
 	}
-	return s
+	return snapshot
 }
 
 // Collectors returns all Prometheus collectors of the node.

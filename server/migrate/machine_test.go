@@ -86,8 +86,8 @@ func TestMachine(t *testing.T) {
 // actions.
 func runScriptLine(t *testing.T, m *Machine, now *time.Time, fields []string) (actions []Action) {
 	t.Helper()
-	if d, ok := strings.CutPrefix(fields[0], "+"); ok {
-		after, err := time.ParseDuration(d)
+	if duration, ok := strings.CutPrefix(fields[0], "+"); ok {
+		after, err := time.ParseDuration(duration)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -109,33 +109,33 @@ func runScriptLine(t *testing.T, m *Machine, now *time.Time, fields []string) (a
 	var args []string
 	var limits Limits
 	for _, field := range fields[1:] {
-		var n int
-		switch k, v, named := strings.Cut(field, "="); {
+		var number int
+		switch key, value, named := strings.Cut(field, "="); {
 		case !named:
 			args = append(args, field)
 			continue
-		case k == "owner":
-			record.Owner = parseNode(t, v)
+		case key == "owner":
+			record.Owner = parseNode(t, value)
 		default:
-			if _, err := fmt.Sscan(v, &n); err != nil {
+			if _, err := fmt.Sscan(value, &number); err != nil {
 				t.Fatal(err)
 			}
 
-			switch k {
+			switch key {
 			case "epoch":
-				record.Epoch = placement.Epoch(n)
+				record.Epoch = placement.Epoch(number)
 			case "migration":
-				record.MigrationID[0] = byte(n)
+				record.MigrationID[0] = byte(number)
 			case "work-number":
-				event.Number = n
+				event.Number = number
 			case "pages":
-				event.Pages = n
+				event.Pages = number
 			case "unavailable":
-				event.UnavailableBlocks = n
+				event.UnavailableBlocks = number
 			case "timeout-minutes":
-				limits.Timeout = time.Duration(n) * time.Minute
+				limits.Timeout = time.Duration(number) * time.Minute
 			default:
-				t.Fatalf("unknown argument %q", k)
+				t.Fatalf("unknown argument %q", key)
 			}
 		}
 	}
@@ -177,9 +177,9 @@ func runScriptLine(t *testing.T, m *Machine, now *time.Time, fields []string) (a
 		event.Failure = failuresByName[args[0]]
 	case "refused", "outcome-unknown":
 		event.Kind = map[string]EventKind{"refused": Refused, "outcome-unknown": OutcomeUnknown}[fields[0]]
-		for k, name := range actionNames {
+		for kind, name := range actionNames {
 			if name == args[0] {
-				event.Proposal = ActionKind(k)
+				event.Proposal = ActionKind(kind)
 			}
 		}
 		event.Text = "precondition failed"

@@ -35,12 +35,12 @@ func TestMuxConfigIsValidated(t *testing.T) {
 // A Raft connection carries data both ways and is forgotten once closed.
 func TestRaftConnections(t *testing.T) {
 	forEachNetwork(t, func(t *testing.T, c *cluster) {
-		a, b := c.addNode(1, nil), c.addNode(2, nil)
+		acceptor, dialer := c.addNode(1, nil), c.addNode(2, nil)
 
-		// Node a echoes five bytes.
+		// The acceptor echoes five bytes.
 		var wg sync.WaitGroup
 		wg.Go(func() {
-			conn, err := a.mux.Accept(t.Context())
+			conn, err := acceptor.mux.Accept(t.Context())
 			if err != nil {
 				t.Error(err)
 				return
@@ -51,7 +51,7 @@ func TestRaftConnections(t *testing.T) {
 			}
 		})
 
-		conn, err := b.mux.Dial(t.Context(), a.id)
+		conn, err := dialer.mux.Dial(t.Context(), acceptor.id)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -67,10 +67,11 @@ func TestRaftConnections(t *testing.T) {
 		}
 
 		wg.Wait()
-		testutil.Eventually(t, "the connection to be forgotten", func() bool { return a.mux.Metrics().Conns == 0 })
+		testutil.Eventually(t, "the connection to be forgotten",
+			func() bool { return acceptor.mux.Metrics().Conns == 0 })
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
-		if _, err := a.mux.Accept(ctx); !errors.Is(err, context.Canceled) {
+		if _, err := acceptor.mux.Accept(ctx); !errors.Is(err, context.Canceled) {
 			t.Errorf("Accept with a cancelled context: got %v, want context.Canceled", err)
 		}
 	})
@@ -79,14 +80,14 @@ func TestRaftConnections(t *testing.T) {
 // Close is idempotent, drops queued connections and fails later calls.
 func TestClosedMux(t *testing.T) {
 	c := newCluster(t, new(peertest.Pipes))
-	a, b := c.addNode(1, nil), c.addNode(2, nil)
-	queued, err := b.mux.Dial(t.Context(), a.id) // never accepted
+	closing, running := c.addNode(1, nil), c.addNode(2, nil)
+	queued, err := running.mux.Dial(t.Context(), closing.id) // never accepted
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	for range 2 {
-		if err := a.mux.Close(); err != nil {
+		if err := closing.mux.Close(); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -94,17 +95,17 @@ func TestClosedMux(t *testing.T) {
 	if _, err := queued.Read(make([]byte, 1)); err == nil {
 		t.Error("a queued connection survived Close")
 	}
-	if _, err := a.mux.Accept(t.Context()); !errors.Is(err, paging.ErrClosed) {
+	if _, err := closing.mux.Accept(t.Context()); !errors.Is(err, paging.ErrClosed) {
 		t.Errorf("accept: %v, want %v", err, paging.ErrClosed)
 	}
-	if _, err := a.mux.Dial(t.Context(), b.id); !errors.Is(err, paging.ErrClosed) {
+	if _, err := closing.mux.Dial(t.Context(), running.id); !errors.Is(err, paging.ErrClosed) {
 		t.Errorf("dial: %v, want %v", err, paging.ErrClosed)
 	}
 
-	if _, err := b.mux.Dial(t.Context(), a.id); !errors.Is(err, paging.ErrUnavailable) {
+	if _, err := running.mux.Dial(t.Context(), closing.id); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("dial a closed node: %v, want %v", err, paging.ErrUnavailable)
 	}
-	if _, err := b.mux.Dial(t.Context(), placement.NodeID{77}); !errors.Is(err, paging.ErrUnavailable) {
+	if _, err := running.mux.Dial(t.Context(), placement.NodeID{77}); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("dial an unknown node: %v, want %v", err, paging.ErrUnavailable)
 	}
 }
@@ -202,21 +203,21 @@ func TestDialerSeesRefusals(t *testing.T) {
 // Connections that speak another protocol are closed without a reply and counted.
 func TestForeignBytes(t *testing.T) {
 	forEachNetwork(t, func(t *testing.T, c *cluster) {
-		n := c.addNode(1, nil)
+		node := c.addNode(1, nil)
 		reason := "malformed"
 		if c.ca != nil {
 			reason = "tls"
 		}
 
-		network := n.mux.cfg.Network
-		r := rand.New(rand.NewPCG(1, 2))
+		network := node.mux.cfg.Network
+		rng := rand.New(rand.NewPCG(1, 2))
 		random := make([]byte, 1<<16)
 		for i := range random {
-			random[i] = byte(r.Uint32())
+			random[i] = byte(rng.Uint32())
 		}
 
 		// A valid hello with one bit flipped.
-		hello := (&hello{kind: Bulk, from: placement.NodeID{2}, to: n.id, cluster: "test"}).encode()
+		hello := (&hello{kind: Bulk, from: placement.NodeID{2}, to: node.id, cluster: "test"}).encode()
 		hello[20] ^= 1
 
 		// Random bytes, an HTTP request, the start of a Python pickle and the corrupt hello.
@@ -228,21 +229,21 @@ func TestForeignBytes(t *testing.T) {
 
 		const rounds = 20
 		for range rounds {
-			for _, in := range inputs {
-				conn, err := network.Dial(t.Context(), n.mux.Addr().String())
+			for _, input := range inputs {
+				conn, err := network.Dial(t.Context(), node.mux.Addr().String())
 				if err != nil {
 					t.Fatal(err)
 				}
-				_, _ = conn.Write(in) // the node may close the connection first
+				_, _ = conn.Write(input) // the node may close the connection first
 				if got, _ := io.ReadAll(conn); len(got) != 0 && c.ca == nil {
-					t.Errorf("%.20q was answered with %q, want no reply", in, got)
+					t.Errorf("%.20q was answered with %q, want no reply", input, got)
 				}
 				closeQuietly(conn)
 			}
 		}
 
 		testutil.Eventually(t, "every connection to be counted", func() bool {
-			return n.mux.Metrics().Refused[reason] == rounds*int64(len(inputs)) && n.mux.Metrics().Conns == 0
+			return node.mux.Metrics().Refused[reason] == rounds*int64(len(inputs)) && node.mux.Metrics().Conns == 0
 		})
 	})
 }

@@ -18,15 +18,15 @@ func TestCertificates(t *testing.T) {
 	ca := peertest.NewAuthority(t)
 	otherCA := peertest.NewAuthority(t)
 	node2 := placement.NodeID{2}
-	makeExpired := func(c *x509.Certificate) {
-		c.NotBefore = time.Now().Add(-2 * time.Hour)
-		c.NotAfter = time.Now().Add(-time.Hour)
+	makeExpired := func(cert *x509.Certificate) {
+		cert.NotBefore = time.Now().Add(-2 * time.Hour)
+		cert.NotAfter = time.Now().Add(-time.Hour)
 	}
 
-	makeServerOnly := func(c *x509.Certificate) { c.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth} }
+	makeServerOnly := func(cert *x509.Certificate) { cert.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth} }
 	fromOtherCA := issueTLS(otherCA, NodeName(node2), nil)
 	fromOtherCA.Roots = ca.Roots
-	for _, c := range []struct {
+	for _, tc := range []struct {
 		what     string
 		tls      *TLS
 		refusal  Refusal // node 1's response when node 2 dials
@@ -40,24 +40,25 @@ func TestCertificates(t *testing.T) {
 		{"certificate from another CA", fromOtherCA, NoTLS, false},
 		{"no certificate", nil, NoTLS, false},
 	} {
-		t.Run(c.what, func(t *testing.T) {
-			cl := newCluster(t, nil) // use TCP: on an unbuffered pipe, the TLS alert and the hello would deadlock
-			a := cl.addNode(1, func(m *MuxConfig) { m.TLS = issueTLS(ca, NodeName(placement.NodeID{1}), nil) })
-			b := cl.addNode(2, func(m *MuxConfig) { m.TLS = c.tls })
-			conn, err := b.mux.Dial(t.Context(), a.id)
-			if (err == nil) != (c.refusal == NotRefused) {
-				t.Fatalf("dial to node 1: got %v, want refusal %q", err, c.refusal)
+		t.Run(tc.what, func(t *testing.T) {
+			nodes := newCluster(t, nil) // use TCP: on an unbuffered pipe, the TLS alert and the hello would deadlock
+			validTLS := issueTLS(ca, NodeName(placement.NodeID{1}), nil)
+			first := nodes.addNode(1, func(cfg *MuxConfig) { cfg.TLS = validTLS })
+			second := nodes.addNode(2, func(cfg *MuxConfig) { cfg.TLS = tc.tls })
+			conn, err := second.mux.Dial(t.Context(), first.id)
+			if (err == nil) != (tc.refusal == NotRefused) {
+				t.Fatalf("dial to node 1: got %v, want refusal %q", err, tc.refusal)
 			}
 			if err == nil {
 				closeQuietly(conn)
 			} else {
 				testutil.Eventually(t, "the refusal to be counted",
-					func() bool { return a.mux.Metrics().Refused[c.refusal.String()] == 1 })
+					func() bool { return first.mux.Metrics().Refused[tc.refusal.String()] == 1 })
 			}
 
-			conn, err = a.mux.Dial(t.Context(), b.id)
-			if (err == nil) != c.dialable {
-				t.Fatalf("dial from node 1: got %v, want success = %v", err, c.dialable)
+			conn, err = first.mux.Dial(t.Context(), second.id)
+			if (err == nil) != tc.dialable {
+				t.Fatalf("dial from node 1: got %v, want success = %v", err, tc.dialable)
 			}
 			if err == nil {
 				closeQuietly(conn)

@@ -12,29 +12,34 @@ import (
 // Nothing moves unless a node exceeds its share by Options.Slack.
 //
 // Plans are stable: after one is executed, the next is empty until usage changes noticeably.
-func PlanRebalance(u *Usage, o Options) (*Plan, error) {
-	l, err := newLedger(u, o)
+func PlanRebalance(usage *Usage, opts Options) (*Plan, error) {
+	planLedger, err := newLedger(usage, opts)
 	if err != nil {
 		return nil, err
 	}
 
-	b := rebalancer{ledger: l, chooser: chooser{ledger: l}, plan: &Plan{}, moved: make([]bool, len(u.Sessions))}
+	balancer := rebalancer{
+		ledger:  planLedger,
+		chooser: chooser{ledger: planLedger},
+		plan:    &Plan{},
+		moved:   make([]bool, len(usage.Sessions)),
+	}
 	for range maxPasses {
-		if !b.runPass() {
+		if !balancer.runPass() {
 			break
 		}
 	}
 
 	// A later pass may have moved a session again. Copying it twice would be wasteful, so send it
 	// directly to its final node if the plan still fits that way.
-	if b.movedTwice {
-		if direct, after, ok := collapseMoves(u, o, b.plan); ok {
-			b.plan = direct
-			l = after
+	if balancer.movedTwice {
+		if direct, after, ok := collapseMoves(usage, opts, balancer.plan); ok {
+			balancer.plan = direct
+			planLedger = after
 		}
 	}
-	b.plan.estimateDuration(l)
-	return b.plan, nil
+	balancer.plan.estimateDuration(planLedger)
+	return balancer.plan, nil
 }
 
 // maxPasses limits how often shares are recomputed. They change only when shared blocks are

@@ -82,9 +82,9 @@ func (l *ledger) loadAfter(s *SessionUsage, to int32, missingBytes int64) float6
 // choose picks the best target among the nodes that hold the session's shared blocks and the least
 // loaded node that fits. With exhaustive, it finds a target whenever one exists.
 func (c *chooser) choose(i int, exhaustive bool, accepts func(load float64) bool) (best choice, ok bool) {
-	l := c.ledger
-	s := &l.usage.Sessions[i]
-	if ownBytes := s.Bytes.Sum(); exhaustive && c.minUnplaceableBytes > 0 && ownBytes >= c.minUnplaceableBytes {
+	ledger := c.ledger
+	session := &ledger.usage.Sessions[i]
+	if ownBytes := session.Bytes.Sum(); exhaustive && c.minUnplaceableBytes > 0 && ownBytes >= c.minUnplaceableBytes {
 		return choice{}, false
 	}
 
@@ -98,10 +98,10 @@ func (c *chooser) choose(i int, exhaustive bool, accepts func(load float64) bool
 	}
 
 	// Try the nodes that already hold part of the session.
-	for _, r := range s.Shared {
-		copies := l.usage.Shared[r].Copies
+	for _, run := range session.Shared {
+		copies := ledger.usage.Shared[run].Copies
 		for k := 0; k < len(copies) && k < maxTargetsTried; k++ {
-			if to, known := l.index[copies[k].Node]; known {
+			if to, known := ledger.index[copies[k].Node]; known {
 				consider(to)
 			}
 		}
@@ -110,10 +110,10 @@ func (c *chooser) choose(i int, exhaustive bool, accepts func(load float64) bool
 	// Try the least loaded nodes and, as a last resort, every node.
 	if !c.tryLeastLoaded(consider) && !ok && exhaustive {
 		var maxRoom int64
-		for to := range l.nodes {
-			if e := &l.nodes[to]; e.isTarget && int32(to) != l.owner[i] {
+		for to := range ledger.nodes {
+			if entry := &ledger.nodes[to]; entry.isTarget && int32(to) != ledger.owner[i] {
 				consider(int32(to))
-				maxRoom = max(maxRoom, e.freeBytes())
+				maxRoom = max(maxRoom, entry.freeBytes())
 			}
 		}
 

@@ -46,50 +46,50 @@ type runEntry struct {
 }
 
 // newLedger returns the ledger before any step. It fails if the usage is inconsistent.
-func newLedger(u *Usage, o Options) (*ledger, error) {
+func newLedger(usage *Usage, opts Options) (*ledger, error) {
 	l := &ledger{
-		usage: u,
-		opts:  o.withDefaults(),
-		index: make(map[NodeID]int32, len(u.Nodes)),
+		usage: usage,
+		opts:  opts.withDefaults(),
+		index: make(map[NodeID]int32, len(usage.Nodes)),
 		runs:  map[runKey]runEntry{},
 	}
 
 	// Evictable bytes count as free space, because a cache is normally full.
-	l.nodes = make([]nodeEntry, len(u.Nodes))
-	for i := range u.Nodes {
-		n := &u.Nodes[i]
-		if _, duplicate := l.index[n.ID]; duplicate {
-			return nil, fmt.Errorf("node %s is named twice", n.ID)
+	l.nodes = make([]nodeEntry, len(usage.Nodes))
+	for i := range usage.Nodes {
+		node := &usage.Nodes[i]
+		if _, duplicate := l.index[node.ID]; duplicate {
+			return nil, fmt.Errorf("node %s is named twice", node.ID)
 		}
 
-		l.index[n.ID] = int32(i)
-		e := &l.nodes[i]
-		*e = nodeEntry{
-			usage:       n,
-			isTarget:    n.Status == Up,
-			unevictable: n.Used.minus(n.Evictable),
-			traffic:     n.HitBytesPerSecond,
+		l.index[node.ID] = int32(i)
+		entry := &l.nodes[i]
+		*entry = nodeEntry{
+			usage:       node,
+			isTarget:    node.Status == Up,
+			unevictable: node.Used.minus(node.Evictable),
+			traffic:     node.HitBytesPerSecond,
 			heapIndex:   -1,
 		}
 
-		e.bytes = e.unevictable.Sum() - n.ImmovableBytes
-		for t, b := range n.Budget {
-			e.limit[t] = int64(l.opts.MaxUtilization * float64(b))
+		entry.bytes = entry.unevictable.Sum() - node.ImmovableBytes
+		for tier, budget := range node.Budget {
+			entry.limit[tier] = int64(l.opts.MaxUtilization * float64(budget))
 		}
 	}
 
 	// Record where the shared runs are before adding the sessions, which count themselves as their
 	// users.
-	for r := range u.Shared {
-		for _, runCopy := range u.Shared[r].Copies {
+	for run := range usage.Shared {
+		for _, runCopy := range usage.Shared[run].Copies {
 			if i, known := l.index[runCopy.Node]; known {
-				l.runs[runKey{int32(r), i}] = runEntry{bytes: runCopy.Bytes}
+				l.runs[runKey{int32(run), i}] = runEntry{bytes: runCopy.Bytes}
 			}
 		}
 	}
 
-	l.owner = make([]int32, len(u.Sessions))
-	for i := range u.Sessions {
+	l.owner = make([]int32, len(usage.Sessions))
+	for i := range usage.Sessions {
 		if err := l.addSession(i); err != nil {
 			return nil, err
 		}
@@ -99,8 +99,8 @@ func newLedger(u *Usage, o Options) (*ledger, error) {
 
 // addSession adds session i to its owner's count of hot sessions and to the users of its shared runs.
 func (l *ledger) addSession(i int) error {
-	s := &l.usage.Sessions[i]
-	n, known := l.index[s.Owner]
+	session := &l.usage.Sessions[i]
+	owner, known := l.index[session.Owner]
 
 	// A session whose owner is not in the usage is ignored by the planner.
 	if !known {
@@ -108,18 +108,18 @@ func (l *ledger) addSession(i int) error {
 		return nil
 	}
 
-	l.owner[i] = n
-	if l.isHot(s) {
-		l.nodes[n].hot++
+	l.owner[i] = owner
+	if l.isHot(session) {
+		l.nodes[owner].hot++
 	}
 
-	for _, r := range s.Shared {
-		if r < 0 || int(r) >= len(l.usage.Shared) {
-			return fmt.Errorf("session %s shares run %d of %d", s.ID, r, len(l.usage.Shared))
+	for _, run := range session.Shared {
+		if run < 0 || int(run) >= len(l.usage.Shared) {
+			return fmt.Errorf("session %s shares run %d of %d", session.ID, run, len(l.usage.Shared))
 		}
-		if e, present := l.runs[runKey{r, n}]; present {
-			e.users++
-			l.runs[runKey{r, n}] = e
+		if entry, present := l.runs[runKey{run, owner}]; present {
+			entry.users++
+			l.runs[runKey{run, owner}] = entry
 		}
 	}
 	return nil

@@ -72,39 +72,39 @@ func (n *NodeUsage) addBytes(b TierBytes) {
 }
 
 // move applies a migration. The source's copy becomes evictable.
-func (model *clusterModel) move(m *Migration) {
-	s := model.session(m.Session)
-	source, target := model.node[m.From], model.node[m.To]
-	freed, targetTiers := s.Bytes, m.Tiers
-	target.addBytes(m.Tiers)
-	s.Owner = m.To
-	s.Epoch++
+func (model *clusterModel) move(migration *Migration) {
+	session := model.session(migration.Session)
+	source, target := model.node[migration.From], model.node[migration.To]
+	freed, targetTiers := session.Bytes, migration.Tiers
+	target.addBytes(migration.Tiers)
+	session.Owner = migration.To
+	session.Epoch++
 
 	// A shared run is copied into the target's slowest tiers, and freed on the source when its last
 	// session leaves.
-	for _, r := range s.Shared {
-		sourceCopy := model.findRunCopy(r, m.From)
-		if sourceCopy >= 0 && model.findRunCopy(r, m.To) < 0 {
+	for _, run := range session.Shared {
+		sourceCopy := model.findRunCopy(run, migration.From)
+		if sourceCopy >= 0 && model.findRunCopy(run, migration.To) < 0 {
 			var runBytes TierBytes
-			size := model.u.Shared[r].Bytes
-			for _, t := range []int{NVMe, RAM, HBM} {
-				runBytes[t] = min(size, targetTiers[t])
-				size -= runBytes[t]
+			size := model.u.Shared[run].Bytes
+			for _, tier := range []int{NVMe, RAM, HBM} {
+				runBytes[tier] = min(size, targetTiers[tier])
+				size -= runBytes[tier]
 			}
 			targetTiers = targetTiers.minus(runBytes)
-			model.u.Shared[r].Copies = append(model.u.Shared[r].Copies, RunCopy{m.To, runBytes})
+			model.u.Shared[run].Copies = append(model.u.Shared[run].Copies, RunCopy{migration.To, runBytes})
 		}
 
-		if sourceCopy >= 0 && model.countRunUsers(r, m.From) == 0 {
-			freed = freed.plus(model.u.Shared[r].Copies[sourceCopy].Bytes)
-			model.u.Shared[r].Copies = slices.Delete(model.u.Shared[r].Copies, sourceCopy, sourceCopy+1)
+		if sourceCopy >= 0 && model.countRunUsers(run, migration.From) == 0 {
+			freed = freed.plus(model.u.Shared[run].Copies[sourceCopy].Bytes)
+			model.u.Shared[run].Copies = slices.Delete(model.u.Shared[run].Copies, sourceCopy, sourceCopy+1)
 		}
 	}
 
-	s.Bytes = targetTiers
+	session.Bytes = targetTiers
 	source.Evictable = source.Evictable.plus(freed)
-	source.HitBytesPerSecond -= s.HitBytesPerSecond
-	target.HitBytesPerSecond += s.HitBytesPerSecond
+	source.HitBytesPerSecond -= session.HitBytesPerSecond
+	target.HitBytesPerSecond += session.HitBytesPerSecond
 }
 
 // applyPlan returns the usage after all steps of p. It does not modify u.

@@ -10,73 +10,75 @@ import (
 )
 
 // randomUsage returns an unbalanced cluster in which some sessions share prefixes.
-func randomUsage(r *rand.Rand, nodes, sessions int) *Usage {
-	u := &Usage{}
+func randomUsage(rng *rand.Rand, nodes, sessions int) *Usage {
+	usage := &Usage{}
+
+	// Each TierBytes lists HBM, RAM and NVMe. A random factor of 0 leaves a tier or a rate empty.
 	for i := range nodes {
-		n := NodeUsage{ID: NodeID{byte(i), byte(i >> 8)}, Status: Up, BytesPerSecond: int64(r.IntN(3)) * 1e9}
-		n.Budget = TierBytes{int64(r.IntN(2)) << 20, (1 + int64(r.IntN(4))) << 22, int64(r.IntN(3)) << 24}
-		if r.IntN(10) == 0 {
-			n.Status = []NodeStatus{Draining, Down, Departed}[r.IntN(3)]
+		node := NodeUsage{ID: NodeID{byte(i), byte(i >> 8)}, Status: Up, BytesPerSecond: int64(rng.IntN(3)) * 1e9}
+		node.Budget = TierBytes{int64(rng.IntN(2)) << 20, (1 + int64(rng.IntN(4))) << 22, int64(rng.IntN(3)) << 24}
+		if rng.IntN(10) == 0 {
+			node.Status = []NodeStatus{Draining, Down, Departed}[rng.IntN(3)]
 		}
-		n.UnreplicatedHotBytes = r.Int64N(1 << 18)
-		n.UnreplicatedColdBytes = r.Int64N(1 << 20)
-		n.Used[RAM] = n.UnreplicatedHotBytes + n.UnreplicatedColdBytes
-		u.Nodes = append(u.Nodes, n)
+		node.UnreplicatedHotBytes = rng.Int64N(1 << 18)
+		node.UnreplicatedColdBytes = rng.Int64N(1 << 20)
+		node.Used[RAM] = node.UnreplicatedHotBytes + node.UnreplicatedColdBytes
+		usage.Nodes = append(usage.Nodes, node)
 	}
 
 	// Concentrate the sessions on a range of nodes.
-	firstOwner := r.IntN(nodes)
-	spread := 1 + r.IntN(nodes)
-	for range r.IntN(6) {
-		u.Shared = append(u.Shared, SharedRun{Bytes: 1 + r.Int64N(1<<17)})
+	firstOwner := rng.IntN(nodes)
+	spread := 1 + rng.IntN(nodes)
+	for range rng.IntN(6) {
+		usage.Shared = append(usage.Shared, SharedRun{Bytes: 1 + rng.Int64N(1<<17)})
 	}
 
 	for i := range sessions {
-		owner := (firstOwner + r.IntN(spread)) % nodes
-		s := SessionUsage{
+		owner := (firstOwner + rng.IntN(spread)) % nodes
+		session := SessionUsage{
 			ID:    SessionID(fmt.Sprint("s", i)),
-			Owner: u.Nodes[owner].ID,
-			Epoch: Epoch(1 + r.IntN(5)),
+			Owner: usage.Nodes[owner].ID,
+			Epoch: Epoch(1 + rng.IntN(5)),
 			Bytes: TierBytes{
-				r.Int64N(2) * r.Int64N(1<<12),
-				r.Int64N(1 << (10 + r.IntN(8))),
-				r.Int64N(2) * r.Int64N(1<<16),
+				rng.Int64N(2) * rng.Int64N(1<<12),
+				rng.Int64N(1 << (10 + rng.IntN(8))),
+				rng.Int64N(2) * rng.Int64N(1<<16),
 			},
-			Idle:              time.Duration(r.IntN(600)) * time.Second,
-			Priority:          r.IntN(101),
-			HitBytesPerSecond: r.Int64N(2) * r.Int64N(1e7),
+			Idle:              time.Duration(rng.IntN(600)) * time.Second,
+			Priority:          rng.IntN(101),
+			HitBytesPerSecond: rng.Int64N(2) * rng.Int64N(1e7),
 		}
 
-		if len(u.Shared) > 0 && r.IntN(2) == 0 {
-			s.Shared = append(s.Shared, int32(r.IntN(len(u.Shared))))
+		if len(usage.Shared) > 0 && rng.IntN(2) == 0 {
+			session.Shared = append(session.Shared, int32(rng.IntN(len(usage.Shared))))
 		}
 
-		n := &u.Nodes[owner]
-		n.Used = n.Used.plus(s.Bytes)
-		n.HitBytesPerSecond += s.HitBytesPerSecond
-		for _, run := range s.Shared {
-			model := clusterModel{u: u}
-			if model.findRunCopy(run, n.ID) < 0 {
-				b := TierBytes{RAM: u.Shared[run].Bytes}
-				u.Shared[run].Copies = append(u.Shared[run].Copies, RunCopy{n.ID, b})
-				n.Used = n.Used.plus(b)
+		node := &usage.Nodes[owner]
+		node.Used = node.Used.plus(session.Bytes)
+		node.HitBytesPerSecond += session.HitBytesPerSecond
+		for _, run := range session.Shared {
+			model := clusterModel{u: usage}
+			if model.findRunCopy(run, node.ID) < 0 {
+				runBytes := TierBytes{RAM: usage.Shared[run].Bytes}
+				usage.Shared[run].Copies = append(usage.Shared[run].Copies, RunCopy{node.ID, runBytes})
+				node.Used = node.Used.plus(runBytes)
 			}
 		}
-		u.Sessions = append(u.Sessions, s)
+		usage.Sessions = append(usage.Sessions, session)
 	}
 
-	// Raise each budget to cover the node's usage.
-	for i := range u.Nodes {
-		n := &u.Nodes[i]
-		for t := range n.Budget {
-			n.Budget[t] = max(n.Budget[t], n.Used[t]*int64(4+r.IntN(8))/4)
-			if n.Used[t] < n.Budget[t] && r.IntN(2) == 0 { // fill the tier with evictable blocks
-				n.Evictable[t] = n.Budget[t] - n.Used[t]
-				n.Used[t] = n.Budget[t]
+	// Raise each budget to cover the node's usage, with 0 to 175% of headroom.
+	for i := range usage.Nodes {
+		node := &usage.Nodes[i]
+		for tier := range node.Budget {
+			node.Budget[tier] = max(node.Budget[tier], node.Used[tier]*int64(4+rng.IntN(8))/4)
+			if node.Used[tier] < node.Budget[tier] && rng.IntN(2) == 0 { // fill the tier with evictable blocks
+				node.Evictable[tier] = node.Budget[tier] - node.Used[tier]
+				node.Used[tier] = node.Budget[tier]
 			}
 		}
 	}
-	return u
+	return usage
 }
 
 // randomOptions returns random weights and slack.
@@ -270,13 +272,13 @@ func checkDrained(t *testing.T, before, after *Usage, drained map[NodeID]bool, p
 // largeClusterUsage returns a large cluster in which a tenth of the sessions share prefixes and a
 // fifth of the nodes have triple load.
 func largeClusterUsage(nodes, sessions int) *Usage {
-	u := &Usage{Shared: make([]SharedRun, 100)}
-	for i := range u.Shared {
-		u.Shared[i].Bytes = 1 << 30
+	usage := &Usage{Shared: make([]SharedRun, 100)}
+	for i := range usage.Shared {
+		usage.Shared[i].Bytes = 1 << 30
 	}
 
 	for i := range nodes {
-		u.Nodes = append(u.Nodes, NodeUsage{
+		usage.Nodes = append(usage.Nodes, NodeUsage{
 			ID:             NodeID{byte(i), byte(i >> 8)},
 			Status:         Up,
 			Budget:         TierBytes{0, 512 << 30, 8 << 40},
@@ -284,39 +286,39 @@ func largeClusterUsage(nodes, sessions int) *Usage {
 		})
 	}
 
-	r := rand.New(rand.NewPCG(1, 1))
-	model := clusterModel{u: u}
+	rng := rand.New(rand.NewPCG(1, 1))
+	model := clusterModel{u: usage}
 	for i := range sessions {
-		owner := r.IntN(nodes)
-		if i%10 >= 6 {
-			owner = r.IntN(nodes / 5)
+		owner := rng.IntN(nodes)
+		if i%10 >= 6 { // 40% of the sessions go only to the first fifth of the nodes
+			owner = rng.IntN(nodes / 5)
 		}
 
-		n := &u.Nodes[owner]
-		s := SessionUsage{
+		node := &usage.Nodes[owner]
+		session := SessionUsage{
 			ID:                SessionID(fmt.Sprintf("session-%07d", i)),
-			Owner:             n.ID,
+			Owner:             node.ID,
 			Epoch:             1,
-			Bytes:             TierBytes{0, r.Int64N(256 << 20), r.Int64N(1 << 30)},
-			Idle:              time.Duration(r.IntN(7200)) * time.Second,
-			Priority:          r.IntN(5) * 20,
-			HitBytesPerSecond: r.Int64N(1 << 20),
+			Bytes:             TierBytes{0, rng.Int64N(256 << 20), rng.Int64N(1 << 30)},
+			Idle:              time.Duration(rng.IntN(7200)) * time.Second,
+			Priority:          rng.IntN(5) * 20,
+			HitBytesPerSecond: rng.Int64N(1 << 20),
 		}
 
 		if i%10 == 0 {
-			run := int32(r.IntN(100))
-			s.Shared = []int32{run}
-			if model.findRunCopy(run, n.ID) < 0 {
-				u.Shared[run].Copies = append(u.Shared[run].Copies, RunCopy{n.ID, TierBytes{RAM: 1 << 30}})
-				n.Used[RAM] += 1 << 30
+			run := int32(rng.IntN(len(usage.Shared)))
+			session.Shared = []int32{run}
+			if model.findRunCopy(run, node.ID) < 0 {
+				usage.Shared[run].Copies = append(usage.Shared[run].Copies, RunCopy{node.ID, TierBytes{RAM: 1 << 30}})
+				node.Used[RAM] += 1 << 30
 			}
 		}
 
-		n.Used = n.Used.plus(s.Bytes)
-		n.HitBytesPerSecond += s.HitBytesPerSecond
-		u.Sessions = append(u.Sessions, s)
+		node.Used = node.Used.plus(session.Bytes)
+		node.HitBytesPerSecond += session.HitBytesPerSecond
+		usage.Sessions = append(usage.Sessions, session)
 	}
-	return u
+	return usage
 }
 
 // planGoal is how long a plan for a thousand nodes and a million sessions may take.
@@ -327,16 +329,16 @@ func BenchmarkPlan(b *testing.B) {
 	reportGoalFraction := func(b *testing.B) {
 		b.ReportMetric(float64(b.Elapsed())/float64(b.N)/float64(planGoal), "of-goal")
 	}
-	u := largeClusterUsage(1000, 1_000_000)
-	o := Options{Weights: Weights{Bytes: 1, HotSessions: 0.5, HitTraffic: 0.5}}
+	usage := largeClusterUsage(1000 /* nodes */, 1_000_000 /* sessions */)
+	opts := Options{Weights: Weights{Bytes: 1, HotSessions: 0.5, HitTraffic: 0.5}}
 	b.Run("rebalance", func(b *testing.B) {
 		b.ReportAllocs()
 		for b.Loop() {
-			p, err := PlanRebalance(u, o)
-			if err != nil || p.Empty() {
+			plan, err := PlanRebalance(usage, opts)
+			if err != nil || plan.Empty() {
 				b.Fatal(err)
 			}
-			b.ReportMetric(float64(len(p.Migrations)), "moves")
+			b.ReportMetric(float64(len(plan.Migrations)), "moves")
 		}
 		reportGoalFraction(b)
 	})
@@ -345,15 +347,15 @@ func BenchmarkPlan(b *testing.B) {
 		b.ReportAllocs()
 		var nodes []NodeID
 		for i := range 100 {
-			nodes = append(nodes, u.Nodes[i].ID)
+			nodes = append(nodes, usage.Nodes[i].ID)
 		}
 
 		for b.Loop() {
-			p, err := PlanDrain(u, nodes, o)
-			if err != nil || p.Empty() {
+			plan, err := PlanDrain(usage, nodes, opts)
+			if err != nil || plan.Empty() {
 				b.Fatal(err)
 			}
-			b.ReportMetric(float64(len(p.Migrations)), "moves")
+			b.ReportMetric(float64(len(plan.Migrations)), "moves")
 		}
 		reportGoalFraction(b)
 	})

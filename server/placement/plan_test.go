@@ -25,29 +25,29 @@ import (
 // arguments. With "apply", later commands see the cluster after the plan.
 func TestPlans(t *testing.T) {
 	datadriven.Walk(t, "testdata/plans", func(t *testing.T, path string) {
-		var u *Usage
+		var usage *Usage
 		datadriven.RunTest(t, path, func(t *testing.T, d *datadriven.TestData) string {
 			if d.Cmd == "usage" {
-				u = parseUsage(t, d)
+				usage = parseUsage(t, d)
 				return ""
 			}
 
-			var p *Plan
+			var plan *Plan
 			var err error
-			o := parseOptions(t, d)
+			opts := parseOptions(t, d)
 			switch d.Cmd {
 			case "drain":
 				var nodes []NodeID
-				for _, a := range d.CmdArgs {
-					if a.Key == "nodes" {
-						for _, v := range a.Vals {
-							nodes = append(nodes, NodeID{byte(atoi(t, v))})
+				for _, arg := range d.CmdArgs {
+					if arg.Key == "nodes" {
+						for _, value := range arg.Vals {
+							nodes = append(nodes, NodeID{byte(atoi(t, value))})
 						}
 					}
 				}
-				p, err = PlanDrain(u, nodes, o)
+				plan, err = PlanDrain(usage, nodes, opts)
 			case "rebalance":
-				p, err = PlanRebalance(u, o)
+				plan, err = PlanRebalance(usage, opts)
 			default:
 				d.Fatalf(t, "unknown command")
 			}
@@ -55,11 +55,11 @@ func TestPlans(t *testing.T) {
 				return fmt.Sprintf("%v (ErrNoTarget: %v)\n", err, errors.Is(err, ErrNoTarget))
 			}
 
-			checkPlan(t, u, p, o)
+			checkPlan(t, usage, plan, opts)
 			if d.HasArg("apply") {
-				u = applyPlan(u, p)
+				usage = applyPlan(usage, plan)
 			}
-			return formatPlan(p)
+			return formatPlan(plan)
 		})
 	})
 }
@@ -111,76 +111,76 @@ func parseOptions(t *testing.T, d *datadriven.TestData) (o Options) {
 
 // parseUsage parses the input of a "usage" command; see TestPlans.
 func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
-	u := &Usage{}
+	usage := &Usage{}
 	for line := range strings.Lines(d.Input) {
 		fields := strings.Fields(line)
 		switch fields[0] {
 		case "node":
-			n := NodeUsage{ID: NodeID{byte(atoi(t, fields[1]))}, Name: "n" + fields[1], Status: Up}
+			node := NodeUsage{ID: NodeID{byte(atoi(t, fields[1]))}, Name: "n" + fields[1], Status: Up}
 			for _, word := range fields[2:] {
 				key, value, _ := strings.Cut(word, "=")
 				switch key {
 				case "budget":
-					n.Budget = parseTiers(t, value)
+					node.Budget = parseTiers(t, value)
 				case "used":
-					n.Used = parseTiers(t, value)
+					node.Used = parseTiers(t, value)
 				case "evictable":
-					n.Evictable = parseTiers(t, value)
+					node.Evictable = parseTiers(t, value)
 				case "draining":
-					n.Status = Draining
+					node.Status = Draining
 				case "down":
-					n.Status = Down
+					node.Status = Down
 				case "bytes-per-sec":
-					n.BytesPerSecond = atoi(t, value)
+					node.BytesPerSecond = atoi(t, value)
 				case "hit-bytes-per-sec":
-					n.HitBytesPerSecond = atoi(t, value)
+					node.HitBytesPerSecond = atoi(t, value)
 				case "unreplicated-hot":
-					n.UnreplicatedHotBytes = atoi(t, value)
+					node.UnreplicatedHotBytes = atoi(t, value)
 				case "unreplicated-cold":
-					n.UnreplicatedColdBytes = atoi(t, value)
+					node.UnreplicatedColdBytes = atoi(t, value)
 				default:
 					t.Fatalf("unknown node attribute %q", word)
 				}
 			}
-			u.Nodes = append(u.Nodes, n)
+			usage.Nodes = append(usage.Nodes, node)
 		case "shared-run":
-			var r SharedRun
+			var run SharedRun
 			for _, word := range fields[1:] {
 				node, bytes, _ := strings.Cut(word, ":")
 				location := RunCopy{NodeID{byte(atoi(t, node))}, parseTiers(t, bytes)}
-				r.Bytes = location.Bytes.Sum()
-				r.Copies = append(r.Copies, location)
+				run.Bytes = location.Bytes.Sum()
+				run.Copies = append(run.Copies, location)
 			}
-			u.Shared = append(u.Shared, r)
+			usage.Shared = append(usage.Shared, run)
 		case "session":
-			s := SessionUsage{ID: SessionID(fields[1]), Epoch: 1}
+			session := SessionUsage{ID: SessionID(fields[1]), Epoch: 1}
 			for _, word := range fields[2:] {
 				key, value, _ := strings.Cut(word, "=")
 				switch key {
 				case "owner":
-					s.Owner = NodeID{byte(atoi(t, value))}
+					session.Owner = NodeID{byte(atoi(t, value))}
 				case "bytes":
-					s.Bytes = parseTiers(t, value)
+					session.Bytes = parseTiers(t, value)
 				case "shared-runs":
-					for _, r := range strings.Split(value, ",") {
-						s.Shared = append(s.Shared, int32(atoi(t, r)))
+					for _, runIndex := range strings.Split(value, ",") {
+						session.Shared = append(session.Shared, int32(atoi(t, runIndex)))
 					}
 				case "idle":
-					s.Idle, _ = time.ParseDuration(value)
+					session.Idle, _ = time.ParseDuration(value)
 				case "priority":
-					s.Priority = int(atoi(t, value))
+					session.Priority = int(atoi(t, value))
 				case "hit-bytes-per-sec":
-					s.HitBytesPerSecond = atoi(t, value)
+					session.HitBytesPerSecond = atoi(t, value)
 				default:
 					t.Fatalf("unknown session attribute %q", word)
 				}
 			}
-			u.Sessions = append(u.Sessions, s)
+			usage.Sessions = append(usage.Sessions, session)
 		default:
 			t.Fatalf("unknown usage line %q", line)
 		}
 	}
-	return u
+	return usage
 }
 
 // formatPlan formats a plan with one line per step. Sizes in brackets are [HBM RAM NVMe].

@@ -32,41 +32,41 @@ func TestVoters(t *testing.T) {
 		var members []Member
 		for line := range strings.Lines(d.Input) {
 			fields := strings.Fields(line)
-			var n byte
-			if _, err := fmt.Sscan(fields[0], &n); err != nil {
+			var number byte
+			if _, err := fmt.Sscan(fields[0], &number); err != nil {
 				d.Fatalf(t, "%q: %v", line, err)
 			}
 
-			m := Member{ID: NodeID{n}, Seen: true}
-			r := Replica{ID: NodeID{n}, CaughtUp: true}
+			member := Member{ID: NodeID{number}, Seen: true}
+			replica := Replica{ID: NodeID{number}, CaughtUp: true}
 			for i, word := range fields[1:] {
 				switch word {
 				case "voter":
-					r.Voter = true
+					replica.Voter = true
 				case "drained":
-					r.Drained = true
+					replica.Drained = true
 				case "superseded":
-					r.Instance = 1
-					r.Superseded = true
-					r.CaughtUp = false
+					replica.Instance = 1
+					replica.Superseded = true
+					replica.CaughtUp = false
 				case "no-record":
-					r.Unknown = true
+					replica.Unknown = true
 				case "left":
-					m.Left = true
-					m.Seen = false
+					member.Left = true
+					member.Seen = false
 				case "absent-from-gossip":
-					m.Seen = false
-					m.AbsentFor = time.Hour
+					member.Seen = false
+					member.AbsentFor = time.Hour
 				case "down", "lagging":
 					since, err := time.ParseDuration(fields[i+2])
 					if err != nil {
 						d.Fatalf(t, "%q: %v", line, err)
 					}
-					r.CaughtUp = false
-					r.BehindFor = since
+					replica.CaughtUp = false
+					replica.BehindFor = since
 					if word == "down" {
-						m.Seen = false
-						m.AbsentFor = since
+						member.Seen = false
+						member.AbsentFor = since
 					}
 				case "follower": // a replica without a vote
 				default:
@@ -76,9 +76,9 @@ func TestVoters(t *testing.T) {
 				}
 			}
 
-			members = append(members, m)
+			members = append(members, member)
 			if len(fields) > 1 {
-				replicas = append(replicas, r)
+				replicas = append(replicas, replica)
 			}
 		}
 		return runToCompletion(replicas, members, NodeID{byte(leader)})
@@ -88,29 +88,29 @@ func TestVoters(t *testing.T) {
 // For any configuration, the changes preserve the quorum and terminate. Afterwards all drained
 // nodes can be stopped together.
 func TestVotersKeepTheQuorum(t *testing.T) {
-	r := rand.New(rand.NewPCG(1, 2))
+	rng := rand.New(rand.NewPCG(1, 2))
 	casesWithFailure := 0
 	for range 20_000 {
 		// Build a random configuration. Node 1 is the leader, and any other node may have failed.
 		var replicas []Replica
 		var members []Member
 		failedNodes := 0
-		for i := range 1 + r.IntN(9) {
+		for i := range 1 + rng.IntN(9) {
 			id := NodeID{byte(i + 1)}
-			m := Member{ID: id, Seen: true}
-			isVoter := i == 0 || (i < 5 && r.IntN(3) > 0)
-			replica := Replica{ID: id, Voter: isVoter, CaughtUp: true, Drained: r.IntN(3) == 0}
-			if i > 0 && r.IntN(4) == 0 {
-				m.Seen = r.IntN(2) == 0
-				if !m.Seen {
-					m.AbsentFor = time.Minute
-					m.Left = r.IntN(3) == 0
+			member := Member{ID: id, Seen: true}
+			isVoter := i == 0 || (i < 5 && rng.IntN(3) > 0)
+			replica := Replica{ID: id, Voter: isVoter, CaughtUp: true, Drained: rng.IntN(3) == 0}
+			if i > 0 && rng.IntN(4) == 0 {
+				member.Seen = rng.IntN(2) == 0
+				if !member.Seen {
+					member.AbsentFor = time.Minute
+					member.Left = rng.IntN(3) == 0
 				}
 				replica.CaughtUp = false
-				replica.BehindFor = []time.Duration{time.Second, time.Minute}[r.IntN(2)]
+				replica.BehindFor = []time.Duration{time.Second, time.Minute}[rng.IntN(2)]
 				failedNodes++
 			}
-			members = append(members, m)
+			members = append(members, member)
 			replicas = append(replicas, replica)
 		}
 
@@ -141,25 +141,26 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 		votersBefore, responsiveBefore, _, _ := countVoters()
 		converged := false
 		for range 40 {
-			c, ok := NextChange(replicas, members, self, 10*time.Second)
+			change, ok := NextChange(replicas, members, self, 10*time.Second)
 			if !ok {
 				converged = true
 				break
 			}
 
 			voters, responsive, _, _ := countVoters()
-			target := replicas[slices.IndexFunc(replicas, func(replica Replica) bool { return replica.ID == c.Node })]
-			if (c.Kind == Promote || c.Kind == TransferLeadership) && !target.CaughtUp {
-				t.Fatalf("%s %d, which has not caught up: %s", c.Kind, c.Node[0], initialConfig)
+			isTarget := func(replica Replica) bool { return replica.ID == change.Node }
+			target := replicas[slices.IndexFunc(replicas, isTarget)]
+			if (change.Kind == Promote || change.Kind == TransferLeadership) && !target.CaughtUp {
+				t.Fatalf("%s %d, which has not caught up: %s", change.Kind, change.Node[0], initialConfig)
 			}
-			if c.Kind == TransferLeadership {
-				self = c.Node
+			if change.Kind == TransferLeadership {
+				self = change.Node
 			}
 
-			replicas = applyChange(replicas, c)
+			replicas = applyChange(replicas, change)
 			votersAfter, responsiveAfter, _, _ := countVoters()
 			if responsive > voters/2 && responsiveAfter <= votersAfter/2 {
-				t.Fatalf("%s %d loses the quorum: %s", c.Kind, c.Node[0], initialConfig)
+				t.Fatalf("%s %d loses the quorum: %s", change.Kind, change.Node[0], initialConfig)
 			}
 			isNonVotingLeader := func(replica Replica) bool { return replica.ID == self && !replica.Voter }
 			if slices.ContainsFunc(replicas, isNonVotingLeader) {

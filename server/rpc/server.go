@@ -99,8 +99,8 @@ type Server struct {
 
 // New returns a server that is not yet serving.
 func New(cfg Config) *Server {
-	g := newGuard(cfg)
-	creds := newServerCredentials(g, cfg.Certs, cfg.RequireClientCert)
+	callGuard := newGuard(cfg)
+	creds := newServerCredentials(callGuard, cfg.Certs, cfg.RequireClientCert)
 	opts := []grpc.ServerOption{
 		grpc.Creds(creds),
 		grpc.KeepaliveParams(wire.ServerKeepalive()),
@@ -116,30 +116,36 @@ func New(cfg Config) *Server {
 		grpc.NumStreamWorkers(streamWorkers),
 		grpc.WaitForHandlers(true),
 		grpc.ForceServerCodecV2(pageCodec{encoding.GetCodecV2("proto")}),
-		grpc.InTapHandle(g.admit),
+		grpc.InTapHandle(callGuard.admit),
 	}
 
 	if cfg.Stats != nil {
 		opts = append(opts, grpc.StatsHandler(cfg.Stats))
 	}
 
-	s := &Server{grpc: grpc.NewServer(opts...), health: health.NewServer(), guard: g, gate: cfg.Gate, creds: creds}
-	s.pages = newPagesService(cfg, g.metrics)
+	server := &Server{
+		grpc:   grpc.NewServer(opts...),
+		health: health.NewServer(),
+		guard:  callGuard,
+		gate:   cfg.Gate,
+		creds:  creds,
+	}
+	server.pages = newPagesService(cfg, callGuard.metrics)
 
 	// Register every service through the guard, including health and reflection, so that no handler
 	// runs unchecked.
-	guarded := guardedServer{s.grpc, g}
-	kvtierv1.RegisterPagesServiceServer(guarded, s.pages)
+	guarded := guardedServer{server.grpc, callGuard}
+	kvtierv1.RegisterPagesServiceServer(guarded, server.pages)
 	kvtierv1.RegisterAdminServiceServer(guarded, cfg.Admin)
 	kvtierv1.RegisterClusterServiceServer(guarded, &clusterService{locator: cfg.Locator})
 	kvtierv1.RegisterSessionsServiceServer(
 		guarded,
 		&sessionsService{sessions: cfg.Sessions, attachments: cfg.Attachments},
 	)
-	healthv1.RegisterHealthServer(guarded, s.health)
+	healthv1.RegisterHealthServer(guarded, server.health)
 	reflection.Register(guarded)
-	s.SetServing(false)
-	return s
+	server.SetServing(false)
+	return server
 }
 
 // SetServing sets the status reported by the gRPC health service.

@@ -146,30 +146,30 @@ func Start(t testing.TB, cfg config.Config, drivers server.Drivers) *Node {
 // StartLoading is like Start, but does not wait for the disks.
 func StartLoading(t testing.TB, cfg config.Config, drivers server.Drivers) *Node {
 	t.Helper()
-	s, err := server.Open(t.Context(), cfg, server.Options{Drivers: drivers, Version: "test"})
+	srv, err := server.Open(t.Context(), cfg, server.Options{Drivers: drivers, Version: "test"})
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	ctx, cancel := context.WithCancel(context.Background())
-	n := &Node{Server: s, Config: cfg.WithDefaults(), stop: cancel, done: make(chan struct{})}
+	node := &Node{Server: srv, Config: cfg.WithDefaults(), stop: cancel, done: make(chan struct{})}
 	go func() {
-		defer close(n.done)
-		n.err = s.Serve(ctx)
+		defer close(node.done)
+		node.err = srv.Serve(ctx)
 	}()
 
 	t.Cleanup(func() {
-		if err := n.Stop(); err != nil {
+		if err := node.Stop(); err != nil {
 			t.Errorf("the node did not shut down cleanly: %v", err)
 		}
 	})
 
 	// Writers with a short timeout would otherwise find the memory tiers smaller than configured.
 	testutil.Eventually(t, "the memory tiers reach their full size", func() bool {
-		m := s.Metrics()
-		return !isGrowing(&m.RAM) && !isGrowing(m.HBM)
+		stats := srv.Metrics()
+		return !isGrowing(&stats.RAM) && !isGrowing(stats.HBM)
 	})
-	return n
+	return node
 }
 
 // isGrowing reports whether a memory tier is still being allocated and has not failed to grow.

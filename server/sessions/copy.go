@@ -126,13 +126,13 @@ func (mg *migration) replicate(
 	missing *missingBlocks,
 	arrivedBytes *atomic.Int64,
 ) (sent int64, err error) {
-	m := mg.migrator
-	rec := m.records.get(mg.fullName)
+	migrator := mg.migrator
+	rec := migrator.records.get(mg.fullName)
 	if rec == nil {
 		return 0, notFound(mg.fullName)
 	}
 
-	ns, err := m.namespace(namespaceOf(rec))
+	ns, err := migrator.namespace(namespaceOf(rec))
 	if err != nil {
 		return 0, err
 	}
@@ -144,7 +144,7 @@ func (mg *migration) replicate(
 	}
 
 	// Two limits apply: the migration's own, and the one that the node's transfers share.
-	nodeLimiter := m.cluster.RateLimiter()
+	nodeLimiter := migrator.cluster.RateLimiter()
 	var batchBytes atomic.Int64
 	batchBytes.Store(initialBatchBytes)
 
@@ -155,9 +155,9 @@ func (mg *migration) replicate(
 	var total atomic.Int64
 	for rows := missing.rows; len(rows) > 0 && permits.Acquire(sendCtx, 1) == nil; {
 		size := batchBytes.Load()
-		var b batch
-		b, rows = missing.nextBatch(ns, rows, min(mg.limiter.ChunkBytes(size), nodeLimiter.ChunkBytes(size)))
-		if mg.limiter.Wait(sendCtx, b.bytes) != nil || nodeLimiter.Wait(sendCtx, b.bytes) != nil {
+		var next batch
+		next, rows = missing.nextBatch(ns, rows, min(mg.limiter.ChunkBytes(size), nodeLimiter.ChunkBytes(size)))
+		if mg.limiter.Wait(sendCtx, next.bytes) != nil || nodeLimiter.Wait(sendCtx, next.bytes) != nil {
 			break
 		}
 
@@ -168,7 +168,7 @@ func (mg *migration) replicate(
 			defer cancel()
 
 			start := time.Now()
-			bytes, reasons, err := m.cluster.ReplicateTo(ctx, mg.to, ns, b.blocks, b.parts, target)
+			bytes, reasons, err := migrator.cluster.ReplicateTo(ctx, mg.to, ns, next.blocks, next.parts, target)
 			arrivedBytes.Add(bytes)
 			total.Add(bytes)
 			for _, reason := range reasons {
@@ -179,8 +179,8 @@ func (mg *migration) replicate(
 			}
 
 			// Blocks shared with another migrating session may not have needed a transfer.
-			mg.limiter.Refund(b.bytes - bytes)
-			nodeLimiter.Refund(b.bytes - bytes)
+			mg.limiter.Refund(next.bytes - bytes)
+			nodeLimiter.Refund(next.bytes - bytes)
 			batchBytes.Store(nextBatchBytes(size, time.Since(start)))
 			permits.Release(1)
 			return nil

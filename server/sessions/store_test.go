@@ -42,7 +42,7 @@ func TestStoreKeepsHashes(t *testing.T) {
 	seed := testutil.Seed(t)
 	rng := rand.New(rand.NewPCG(seed, 1))
 	fs := vfs.NewMem()
-	s := mustOpenStore(t, fs)
+	store := mustOpenStore(t, fs)
 	type key struct {
 		session string
 		epoch   uint64
@@ -51,63 +51,66 @@ func TestStoreKeepsHashes(t *testing.T) {
 	want := map[key][]paging.BlockHash{}
 	for step := range 400 {
 		// Write at or near the end of a random chain, or occasionally anywhere in it.
-		k := key{fmt.Sprintf("t/s%d", rng.IntN(3)), 1 + rng.Uint64N(2)}
-		stored := want[k]
+		chain := key{fmt.Sprintf("t/s%d", rng.IntN(3)), 1 + rng.Uint64N(2)}
+		stored := want[chain]
 		first := max(0, len(stored)-rng.IntN(40))
 		if rng.IntN(10) == 0 {
 			first = rng.IntN(len(stored) + 1)
 		}
 
-		added := testHashes(byte(step), first, first+1+rng.IntN([]int{3, 300, 2500}[rng.IntN(3)]))
+		maxAdded := []int{3, 300, 2500}[rng.IntN(3)]
+		added := testHashes(byte(step), first, first+1+rng.IntN(maxAdded))
 		if len(stored) > 8000 {
 			first = 0
 			added = added[:1]
 		}
-		if err := s.Put(k.session, k.epoch, uint64(len(stored)+1), added); !errors.Is(err, paging.ErrNotFound) {
+		err := store.Put(chain.session, chain.epoch, uint64(len(stored)+1), added)
+		if !errors.Is(err, paging.ErrNotFound) {
 			t.Fatalf("Put after a gap: got %v, want ErrNotFound", err)
 		}
 
-		if err := s.Put(k.session, k.epoch, uint64(first), added); err != nil {
+		if err := store.Put(chain.session, chain.epoch, uint64(first), added); err != nil {
 			t.Fatal(err)
 		}
 
-		want[k] = append(slices.Clone(stored[:first]), added...)
+		want[chain] = append(slices.Clone(stored[:first]), added...)
 
 		// Occasionally truncate the chain, drop an epoch or reopen the store.
 		if rng.IntN(20) == 0 {
-			to := rng.IntN(len(want[k]) + 1)
-			if err := s.Truncate(k.session, k.epoch, uint64(to)); err != nil {
+			to := rng.IntN(len(want[chain]) + 1)
+			if err := store.Truncate(chain.session, chain.epoch, uint64(to)); err != nil {
 				t.Fatal(err)
 			}
-			want[k] = want[k][:to]
+			want[chain] = want[chain][:to]
 			if to == 0 {
-				delete(want, k)
+				delete(want, chain)
 			}
 		}
 
 		if rng.IntN(50) == 0 {
-			if err := s.Drop(k.session, 2); err != nil {
+			if err := store.Drop(chain.session, 2); err != nil {
 				t.Fatal(err)
 			}
-			delete(want, key{k.session, 1})
+			delete(want, key{chain.session, 1})
 		}
 		if rng.IntN(20) == 0 {
-			if err := s.Close(); err != nil {
+			if err := store.Close(); err != nil {
 				t.Fatal(err)
 			}
-			s = mustOpenStore(t, fs)
+			store = mustOpenStore(t, fs)
 		}
 
-		for k, stored := range want {
-			if got, err := s.Hashes(k.session, k.epoch); err != nil || !slices.Equal(got, stored) {
-				t.Fatalf("step %d: %v: %d hashes, want %d, %v", step, k, len(got), len(stored), err)
+		for storedChain, stored := range want {
+			got, err := store.Hashes(storedChain.session, storedChain.epoch)
+			if err != nil || !slices.Equal(got, stored) {
+				t.Fatalf("step %d: %v: %d hashes, want %d, %v", step, storedChain, len(got), len(stored), err)
 			}
 		}
 	}
 
 	// Each lists exactly the chains of the model.
 	seen := 0
-	if err := s.Each(func(session string, epoch uint64) {
+	if err := store.Each(func(session string, epoch uint64) {
 		if _, ok := want[key{session, epoch}]; !ok {
 			t.Errorf("Each listed %s at epoch %d, which is not in the model", session, epoch)
 		}
@@ -116,13 +119,13 @@ func TestStoreKeepsHashes(t *testing.T) {
 		t.Errorf("Each listed %d chains, want %d: %v", seen, len(want), err)
 	}
 
-	if err := s.Drop("t/s0", math.MaxUint64); err != nil {
+	if err := store.Drop("t/s0", math.MaxUint64); err != nil {
 		t.Fatal(err)
 	}
-	if epochs, err := s.Epochs("t/s0"); err != nil || len(epochs) != 0 {
+	if epochs, err := store.Epochs("t/s0"); err != nil || len(epochs) != 0 {
 		t.Errorf("Epochs after Drop = %v, %v; want none", epochs, err)
 	}
-	if err := s.Close(); err != nil {
+	if err := store.Close(); err != nil {
 		t.Fatal(err)
 	}
 }

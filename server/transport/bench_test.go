@@ -76,7 +76,7 @@ const benchArenaBytes = 256 << 20
 // BenchmarkPages compares Fetch over loopback with a baseline, a bare TCP copy that checks an XXH3
 // hash per 64 KiB. Both run in this process, in alternating rounds.
 func BenchmarkPages(b *testing.B) {
-	for _, c := range []struct {
+	for _, tc := range []struct {
 		name      string
 		pageBytes int
 		tls       bool
@@ -86,8 +86,8 @@ func BenchmarkPages(b *testing.B) {
 		{name: "tls/16KiB", pageBytes: 16 << 10, tls: true},
 		{name: "tls/256KiB", pageBytes: 256 << 10, tls: true},
 	} {
-		pageBytes := c.pageBytes
-		b.Run(c.name, func(b *testing.B) {
+		pageBytes := tc.pageBytes
+		b.Run(tc.name, func(b *testing.B) {
 			src := mapArena(b, benchArenaBytes)
 			dst := mapArena(b, benchArenaBytes)
 			numPages := benchArenaBytes / pageBytes
@@ -101,8 +101,8 @@ func BenchmarkPages(b *testing.B) {
 			ca := peertest.NewAuthority(b)
 			addrs := map[placement.NodeID]string{}
 			var nodes [2]*Transport
-			for k := range nodes {
-				id := placement.NodeID{byte(k + 1)}
+			for nodeIndex := range nodes {
+				id := placement.NodeID{byte(nodeIndex + 1)}
 				conf := peer.MuxConfig{
 					ID:      id,
 					Cluster: "bench",
@@ -110,7 +110,7 @@ func BenchmarkPages(b *testing.B) {
 					Resolve: func(id placement.NodeID) (string, bool) { return addrs[id], true },
 				}
 
-				if c.tls {
+				if tc.tls {
 					conf.TLS = issueTLS(ca, peer.NodeName(id), nil)
 				}
 
@@ -120,10 +120,11 @@ func BenchmarkPages(b *testing.B) {
 				}
 
 				addrs[id] = mux.Addr().String()
-				if nodes[k], err = Open(Config{Mux: mux, Source: source, StallTimeout: 20 * time.Second}); err != nil {
+				nodes[nodeIndex], err = Open(Config{Mux: mux, Source: source, StallTimeout: 20 * time.Second})
+				if err != nil {
 					b.Fatal(err)
 				}
-				b.Cleanup(func() { nodes[k].Close(); mux.Close() })
+				b.Cleanup(func() { nodes[nodeIndex].Close(); mux.Close() })
 			}
 
 			// Request every page.
@@ -187,9 +188,9 @@ type baselineCopy struct {
 
 // newBaselineCopy connects to a sender goroutine that writes all of src once per call of copy.
 func newBaselineCopy(b *testing.B, src []byte, pageBytes int) *baselineCopy {
-	p := &baselineCopy{pageBytes: pageBytes, start: make(chan struct{})}
+	baseline := &baselineCopy{pageBytes: pageBytes, start: make(chan struct{})}
 	for rest := src; len(rest) > 0; rest = rest[paging.ChunkBytes:] {
-		p.checksums = append(p.checksums, xxh3.Hash(rest[:paging.ChunkBytes]))
+		baseline.checksums = append(baseline.checksums, xxh3.Hash(rest[:paging.ChunkBytes]))
 	}
 
 	var network peer.TCP
@@ -202,14 +203,14 @@ func newBaselineCopy(b *testing.B, src []byte, pageBytes int) *baselineCopy {
 	go func() {
 		defer close(done)
 
-		c, err := listener.Accept()
+		conn, err := listener.Accept()
 		listener.Close()
 		if err != nil {
 			return
 		}
-		defer c.Close()
+		defer conn.Close()
 
-		for range p.start {
+		for range baseline.start {
 			for rest := src; len(rest) > 0; {
 				var out net.Buffers
 				for range 4 {
@@ -218,18 +219,18 @@ func newBaselineCopy(b *testing.B, src []byte, pageBytes int) *baselineCopy {
 						rest = rest[pageBytes:]
 					}
 				}
-				if _, err := out.WriteTo(c); err != nil {
+				if _, err := out.WriteTo(conn); err != nil {
 					return
 				}
 			}
 		}
 	}()
 
-	if p.conn, err = network.Dial(b.Context(), listener.Addr().String()); err != nil {
+	if baseline.conn, err = network.Dial(b.Context(), listener.Addr().String()); err != nil {
 		b.Fatal(err)
 	}
-	b.Cleanup(func() { close(p.start); p.conn.Close(); <-done })
-	return p
+	b.Cleanup(func() { close(baseline.start); baseline.conn.Close(); <-done })
+	return baseline
 }
 
 // copy receives one round into dst and verifies it.

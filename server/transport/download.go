@@ -275,35 +275,35 @@ func (d *download) lookupBatch(id uint64) (*pageBatch, error) {
 }
 
 // handlePageFrame receives one fragment of a page.
-func (d *download) handlePageFrame(h *header) error {
-	b, err := d.lookupBatch(h.request)
+func (d *download) handlePageFrame(frame *header) error {
+	batch, err := d.lookupBatch(frame.request)
 	if err != nil {
 		return err
 	}
-	if int(h.index) >= len(b.pages) {
-		return fmt.Errorf("page index %d out of range (%d pages): %w", h.index, len(b.pages), paging.ErrInvalid)
+	if int(frame.index) >= len(batch.pages) {
+		return fmt.Errorf("page index %d out of range (%d pages): %w", frame.index, len(batch.pages), paging.ErrInvalid)
 	}
 
-	p := &b.pages[h.index]
+	page := &batch.pages[frame.index]
 
 	// Fragments must be contiguous, fit the slot and come from the same copy of the page.
-	fits := h.length > 0 && h.offset == p.received && h.length <= uint32(len(p.slot))-p.received
-	sameCopy := p.received == 0 || p.sum == h.value
-	if p.done || !fits || !sameCopy {
+	fits := frame.length > 0 && frame.offset == page.received && frame.length <= uint32(len(page.slot))-page.received
+	sameCopy := page.received == 0 || page.sum == frame.value
+	if page.done || !fits || !sameCopy {
 		return fmt.Errorf("bad fragment of page %d: offset %d, %d bytes; want offset %d of %d: %w",
-			h.index, h.offset, h.length, p.received, len(p.slot), paging.ErrInvalid)
+			frame.index, frame.offset, frame.length, page.received, len(page.slot), paging.ErrInvalid)
 	}
 
 	// The page is hashed as its fragments arrive, while the data is still in the CPU cache.
-	p.sum = h.value
-	if p.hasher == nil {
-		p.hasher = d.getHasher()
+	page.sum = frame.value
+	if page.hasher == nil {
+		page.hasher = d.getHasher()
 	}
-	if err := d.readIntoSlot(b, p, h.length); err != nil {
+	if err := d.readIntoSlot(batch, page, frame.length); err != nil {
 		return err
 	}
-	if int(p.received) == len(p.slot) {
-		d.verifyPage(b, p)
+	if int(page.received) == len(page.slot) {
+		d.verifyPage(batch, page)
 	}
 	return nil
 }

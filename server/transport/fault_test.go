@@ -34,45 +34,48 @@ func startThreeNodes(
 // the other source.
 func TestDisconnectMidPage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		network, a, b, local := startThreeNodes(t, defaultTimeouts)
+		network, sourceA, sourceB, local := startThreeNodes(t, defaultTimeouts)
 		const size = 3<<20 + 77
 		for i := range 4 {
-			a.src.put(hashOf(i), part0, size, inRAM)
-			b.src.put(hashOf(i), part0, size, i%2 == 0)
+			sourceA.src.put(hashOf(i), part0, size, inRAM)
+			sourceB.src.put(hashOf(i), part0, size, i%2 == 0 /* disk */)
 		}
 
-		// Break the connection to source a in a header, early in a page and late in a page.
+		// Break the connection to source A in a header, early in a page and late in a page.
 		for _, offset := range []int64{
 			welcomeBytes + 1, welcomeBytes + headerBytes + 100000, welcomeBytes + 1<<20 + headerBytes + 20, 3 << 20,
 		} {
 			network.onRead(func(address string, conn *faultyConn, _ []byte) error {
-				if address == a.address() && conn.kind == peer.Bulk && conn.bytesRead.Load() > offset {
+				if address == sourceA.address() && conn.kind == peer.Bulk && conn.bytesRead.Load() > offset {
 					return errInjectedDisconnect
 				}
 				return nil
 			})
 
-			sink := newSink(t, wantedPage(block0, part0, size, a, b), wantedPage(block1, part0, size, a, b),
-				wantedPage(block2, part0, size, a), wantedPage(block3, part0, size, b))
+			sink := newSink(t,
+				wantedPage(block0, part0, size, sourceA, sourceB),
+				wantedPage(block1, part0, size, sourceA, sourceB),
+				wantedPage(block2, part0, size, sourceA),
+				wantedPage(block3, part0, size, sourceB))
 			mustFetch(t, local, sink)
 			for _, i := range []int{0, 1, 3} {
 				sink.checkPage(i)
 			}
 
-			// The page that only source a holds fails.
-			if r := sink.result(2); !errors.Is(r.Err, paging.ErrUnavailable) {
+			// The page that only source A holds fails.
+			if result := sink.result(2); !errors.Is(result.Err, paging.ErrUnavailable) {
 				t.Errorf("disconnect at byte %d: page held only by the broken source: %v, want %v",
-					offset, r.Err, paging.ErrUnavailable)
+					offset, result.Err, paging.ErrUnavailable)
 			}
 
-			if local.Reachable(a.id) {
+			if local.Reachable(sourceA.id) {
 				t.Errorf("disconnect at byte %d: the broken source is still healthy", offset)
 			}
 
 			// The source is used again once its connections work.
 			network.onRead(nil)
 			time.Sleep(10 * time.Second)
-			if !local.Reachable(a.id) {
+			if !local.Reachable(sourceA.id) {
 				t.Errorf("disconnect at byte %d: the source did not recover", offset)
 			}
 		}
@@ -81,38 +84,39 @@ func TestDisconnectMidPage(t *testing.T) {
 
 // A page corrupted in flight is discarded, reported to its source and fetched from another.
 func TestFlippedBit(t *testing.T) {
-	network, a, b, local := startThreeNodes(t, nil)
+	network, sourceA, sourceB, local := startThreeNodes(t, nil)
 	const size = 300001
-	a.src.put(hashOf(block0), part0, size, inRAM)
-	a.src.put(hashOf(block1), part0, size, inRAM)
-	b.src.put(hashOf(block1), part0, size, inRAM)
-	if _, err := local.Monitor(t.Context(), a.id); err != nil {
+	sourceA.src.put(hashOf(block0), part0, size, inRAM)
+	sourceA.src.put(hashOf(block1), part0, size, inRAM)
+	sourceB.src.put(hashOf(block1), part0, size, inRAM)
+	if _, err := local.Monitor(t.Context(), sourceA.id); err != nil {
 		t.Fatal(err) // corruption reports need a control connection
 	}
 
 	for _, offset := range []int64{headerBytes, 65535, 200000, headerBytes + size - 1} {
 		// With a single source, the page fails and the source is notified.
-		flipBitInNextPage(network, a, offset)
-		oneSource := newSink(t, wantedPage(block0, part0, size, a))
+		flipBitInNextPage(network, sourceA, offset)
+		oneSource := newSink(t, wantedPage(block0, part0, size, sourceA))
 		mustFetch(t, local, oneSource)
-		if r := oneSource.result(0); !errors.Is(r.Err, paging.ErrCorrupt) {
-			t.Errorf("bit of byte %d flipped: %v, want %v", offset, r.Err, paging.ErrCorrupt)
+		if result := oneSource.result(0); !errors.Is(result.Err, paging.ErrCorrupt) {
+			t.Errorf("bit of byte %d flipped: %v, want %v", offset, result.Err, paging.ErrCorrupt)
 		}
-		if p := <-a.src.corruptionReports; p.Hash != hashOf(block0) || p.Part != 0 || p.Namespace != ns {
-			t.Errorf("the corruption report names %+v, want part 0 of block 0", p)
+		report := <-sourceA.src.corruptionReports
+		if report.Hash != hashOf(block0) || report.Part != 0 || report.Namespace != ns {
+			t.Errorf("the corruption report names %+v, want part 0 of block 0", report)
 		}
 
 		// With two sources, the second one supplies the page.
-		flipBitInNextPage(network, a, offset)
-		twoSources := newSink(t, wantedPage(block1, part0, size, a, b))
-		local.remote(b.id).assignedBytes.Add(1 << 30) // make b look busy, so that a is tried first
+		flipBitInNextPage(network, sourceA, offset)
+		twoSources := newSink(t, wantedPage(block1, part0, size, sourceA, sourceB))
+		local.remote(sourceB.id).assignedBytes.Add(1 << 30) // make B look busy, so that A is tried first
 		mustFetch(t, local, twoSources)
-		local.remote(b.id).assignedBytes.Add(-1 << 30)
+		local.remote(sourceB.id).assignedBytes.Add(-1 << 30)
 		twoSources.checkPage(0)
-		if r := twoSources.result(0); r.From != b.id {
-			t.Errorf("bit of byte %d flipped: the page came from %s, want source b", offset, r.From.Short())
+		if result := twoSources.result(0); result.From != sourceB.id {
+			t.Errorf("bit of byte %d flipped: the page came from %s, want source B", offset, result.From.Short())
 		}
-		<-a.src.corruptionReports
+		<-sourceA.src.corruptionReports
 	}
 
 	if got := local.Metrics(); got.PagesCorrupt != 8 || got.PeerFailures != 0 {
@@ -120,11 +124,11 @@ func TestFlippedBit(t *testing.T) {
 	}
 
 	// A corrupt header closes the connection.
-	flipBitInNextPage(network, a, 20)
-	twoSources := newSink(t, wantedPage(block1, part0, size, a, b))
-	local.remote(b.id).assignedBytes.Add(1 << 30)
+	flipBitInNextPage(network, sourceA, 20)
+	twoSources := newSink(t, wantedPage(block1, part0, size, sourceA, sourceB))
+	local.remote(sourceB.id).assignedBytes.Add(1 << 30)
 	mustFetch(t, local, twoSources)
-	local.remote(b.id).assignedBytes.Add(-1 << 30)
+	local.remote(sourceB.id).assignedBytes.Add(-1 << 30)
 	twoSources.checkPage(0)
 	if got := local.Metrics().ProtocolViolations; got != 1 {
 		t.Errorf("%d violations counted, want 1", got)
@@ -160,28 +164,29 @@ func flipBitInNextPage(network *faultyNetwork, n *node, offset int64) {
 
 // A page that changes while it is being sent fails its checksum.
 func TestPageChangesDuringSend(t *testing.T) {
-	network, a, b, local := startThreeNodes(t, nil)
+	network, sourceA, sourceB, local := startThreeNodes(t, nil)
 	const size = 5 << 20
-	page := a.src.put(hashOf(block0), part0, size, inRAM)
-	b.src.put(hashOf(block0), part0, size, inRAM)
+	page := sourceA.src.put(hashOf(block0), part0, size, inRAM)
+	sourceB.src.put(hashOf(block0), part0, size, inRAM)
 
-	// Overwrite source a's copy once 2 MiB of it have been received.
+	// Overwrite source A's copy once 2 MiB of it have been received.
 	var changed atomic.Bool
 	network.onRead(func(address string, conn *faultyConn, _ []byte) error {
-		if address == a.address() && conn.kind == peer.Bulk && conn.bytesRead.Load() > 2<<20 && !changed.Swap(true) {
+		isBulkFromA := address == sourceA.address() && conn.kind == peer.Bulk
+		if isBulkFromA && conn.bytesRead.Load() > 2<<20 && !changed.Swap(true) {
 			fillPattern(page.bytes, 77, hashOf(block0), 0) // no race: the pipe copies in this goroutine
 		}
 		return nil
 	})
 
-	oneSource := newSink(t, wantedPage(block0, part0, size, a))
+	oneSource := newSink(t, wantedPage(block0, part0, size, sourceA))
 	mustFetch(t, local, oneSource)
-	if r := oneSource.result(0); !errors.Is(r.Err, paging.ErrCorrupt) {
-		t.Errorf("page result: got %v, want %v", r.Err, paging.ErrCorrupt)
+	if result := oneSource.result(0); !errors.Is(result.Err, paging.ErrCorrupt) {
+		t.Errorf("page result: got %v, want %v", result.Err, paging.ErrCorrupt)
 	}
 
 	// With a second source, the fetch succeeds.
-	twoSources := newSink(t, wantedPage(block0, part0, size, a, b))
+	twoSources := newSink(t, wantedPage(block0, part0, size, sourceA, sourceB))
 	mustFetch(t, local, twoSources)
 	twoSources.checkPage(0)
 }
@@ -410,15 +415,15 @@ func TestBusySourceIsNotAStall(t *testing.T) {
 // stays silent, and used again once it recovers.
 func TestBlackHole(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		network, a, b, local := startThreeNodes(t, defaultTimeouts)
+		network, sourceA, sourceB, local := startThreeNodes(t, defaultTimeouts)
 		for i := range 10 {
-			a.src.put(hashOf(i), part0, 2<<20, inRAM)
-			b.src.put(hashOf(i), part0, 2<<20, inRAM)
+			sourceA.src.put(hashOf(i), part0, 2<<20, inRAM)
+			sourceB.src.put(hashOf(i), part0, 2<<20, inRAM)
 		}
 
 		network.onRead(func(address string, conn *faultyConn, _ []byte) error {
-			// Source a goes silent after it has sent 3 MiB on a connection.
-			if address == a.address() && conn.kind == peer.Bulk && conn.bytesRead.Load() > 3<<20 {
+			// Source A goes silent after it has sent 3 MiB on a connection.
+			if address == sourceA.address() && conn.kind == peer.Bulk && conn.bytesRead.Load() > 3<<20 {
 				conn.blackHoled.Store(true)
 			}
 			return nil
@@ -427,7 +432,7 @@ func TestBlackHole(t *testing.T) {
 		start := time.Now()
 		var pages []WantedPage
 		for i := range 10 {
-			pages = append(pages, wantedPage(i, part0, 2<<20, a, b))
+			pages = append(pages, wantedPage(i, part0, 2<<20, sourceA, sourceB))
 		}
 
 		sink := newSink(t, pages...)
@@ -436,19 +441,21 @@ func TestBlackHole(t *testing.T) {
 		if took := time.Since(start); took == 0 || took > 2*time.Second {
 			t.Errorf("the fetch took %v, want one stall of at most 2s", took)
 		}
-		if local.Reachable(a.id) || !local.Reachable(b.id) {
+		if local.Reachable(sourceA.id) || !local.Reachable(sourceB.id) {
 			t.Error("want only the broken source to be unhealthy")
 		}
 
 		// Later fetches do not wait for the silent source, and probes back off.
-		before := network.dialCount(a.address())
+		before := network.dialCount(sourceA.address())
 		start = time.Now()
 		for range 60 {
-			sink := newSink(t, wantedPage(block0, part0, 2<<20, a, b), wantedPage(block1, part0, 2<<20, a))
+			sink := newSink(t,
+				wantedPage(block0, part0, 2<<20, sourceA, sourceB),
+				wantedPage(block1, part0, 2<<20, sourceA))
 			mustFetch(t, local, sink)
 			sink.checkPage(0)
-			if r := sink.result(1); !errors.Is(r.Err, paging.ErrUnavailable) {
-				t.Errorf("page result: got %v, want %v", r.Err, paging.ErrUnavailable)
+			if result := sink.result(1); !errors.Is(result.Err, paging.ErrUnavailable) {
+				t.Errorf("page result: got %v, want %v", result.Err, paging.ErrUnavailable)
 			}
 			time.Sleep(time.Second)
 		}
@@ -456,19 +463,19 @@ func TestBlackHole(t *testing.T) {
 		if took := time.Since(start); took != time.Minute {
 			t.Errorf("60 fetches waited %v in total, want no waiting", took-time.Minute)
 		}
-		if probes := network.dialCount(a.address()) - before; probes > 25 || probes < 5 {
+		if probes := network.dialCount(sourceA.address()) - before; probes > 25 || probes < 5 {
 			t.Errorf("%d probes in a minute, want 5 to 25", probes)
 		}
 
 		// Once traffic flows again, the source serves pages again.
 		network.onRead(nil)
-		network.blackHole(a.address()).Store(false)
+		network.blackHole(sourceA.address()).Store(false)
 		time.Sleep(10 * time.Second)
-		if !local.Reachable(a.id) {
+		if !local.Reachable(sourceA.id) {
 			t.Error("the source did not recover")
 		}
 
-		recovered := newSink(t, wantedPage(5, part0, 2<<20, a))
+		recovered := newSink(t, wantedPage(5, part0, 2<<20, sourceA))
 		mustFetch(t, local, recovered)
 		recovered.checkAllPages()
 	})

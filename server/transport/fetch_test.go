@@ -18,32 +18,32 @@ import (
 // Pages of many sizes arrive intact, from RAM and from disk.
 func TestPagesArrive(t *testing.T) {
 	forEachNetwork(t, func(t *testing.T, c *cluster) {
-		a, b := c.add(1, nil), c.add(2, nil)
+		source, receiver := c.add(1, nil), c.add(2, nil)
 		var pages []WantedPage
 		for i, bytes := range []int{1, 4096, 65535, 65536, 65537, 256 << 10, 1<<20 + 1, 9 << 20} {
 			for part := range 3 {
 				if bytes > 8<<20 && part > 0 {
 					continue
 				}
-				a.src.put(hashOf(i), part, bytes+part, part == 1 /* disk */)
-				pages = append(pages, wantedPage(i, part, bytes+part, a))
+				source.src.put(hashOf(i), part, bytes+part, part == 1 /* disk */)
+				pages = append(pages, wantedPage(i, part, bytes+part, source))
 			}
 		}
 
 		sink := newSink(t, pages...)
-		mustFetch(t, b, sink)
+		mustFetch(t, receiver, sink)
 		sink.checkAllPages()
 
 		// Both sides update their metrics asynchronously.
 		testutil.Eventually(t, "the in-flight bytes to drop to 0",
-			func() bool { return b.Metrics().InFlightBytes == 0 })
+			func() bool { return receiver.Metrics().InFlightBytes == 0 })
 		testutil.Eventually(t, "the source to unpin its pages",
-			func() bool { m := a.Metrics(); return m.PinnedBytes == 0 && m.BacklogBytes == 0 })
-		receiver, source := b.Metrics(), a.Metrics()
-		if receiver.PagesReceived != int64(len(pages)) || source.PagesLoaded != 7 ||
-			source.BytesSent != receiver.BytesReceived {
+			func() bool { stats := source.Metrics(); return stats.PinnedBytes == 0 && stats.BacklogBytes == 0 })
+		received, sent := receiver.Metrics(), source.Metrics()
+		if received.PagesReceived != int64(len(pages)) || sent.PagesLoaded != 7 ||
+			sent.BytesSent != received.BytesReceived {
 			t.Errorf("receiver %+v, source %+v; want every page received, 7 loaded and equal byte counts",
-				receiver, source)
+				received, sent)
 		}
 	})
 }
@@ -114,31 +114,34 @@ func TestConcurrentFetches(t *testing.T) {
 
 // Each way in which a page can fail has its own reason, sentinel error and counter.
 func TestPageFailureReasons(t *testing.T) {
-	c := newCluster(t, newFaultyNetwork())
-	a := c.add(1, nil)
-	b := c.add(2, nil)
-	local := c.add(3, nil)
-	a.src.put(hashOf(block0), part0, 4096, inRAM)
-	a.src.put(hashOf(block1), part0, 4096, onDisk)
-	b.src.put(hashOf(block2), part0, 4096, inRAM)
-	a.src.beforeLoad = func(context.Context, *storedPage) error { return fmt.Errorf("bad sector: %w", paging.ErrIO) }
+	nodes := newCluster(t, newFaultyNetwork())
+	sourceA := nodes.add(1, nil)
+	sourceB := nodes.add(2, nil)
+	local := nodes.add(3, nil)
+	sourceA.src.put(hashOf(block0), part0, 4096, inRAM)
+	sourceA.src.put(hashOf(block1), part0, 4096, onDisk)
+	sourceB.src.put(hashOf(block2), part0, 4096, inRAM)
+	sourceA.src.beforeLoad = func(context.Context, *storedPage) error {
+		return fmt.Errorf("bad sector: %w", paging.ErrIO)
+	}
 	noOwner := wantedPage(10, part0, 4096)
 	unknownOwner := wantedPage(11, part0, 4096)
 	unknownOwner.Owners = []placement.NodeID{{99}}
 	ownedLocally := wantedPage(12, part0, 4096, local)
 	sink := newSink(
 		t,
-		wantedPage(5, part0, 4096, a),         // not stored
-		wantedPage(block0, part0, 4097, a),    // wrong size
-		wantedPage(block1, part0, 4096, a),    // disk error
-		wantedPage(block2, part0, 4096, a, b), // only at the second source
+		wantedPage(5, part0, 4096, sourceA),      // not stored
+		wantedPage(block0, part0, 4097, sourceA), // wrong size
+		wantedPage(block1, part0, 4096, sourceA), // disk error
+		wantedPage(block2, part0, 4096, sourceA, sourceB), // only at the second source
 		noOwner,
 		unknownOwner,
 		ownedLocally,
-		wantedPage(13, part0, 4096, a), // the sink has no slot for it
+		wantedPage(13, part0, 4096, sourceA), // the sink has no slot for it
 	)
+	const noSlotIndex = 7 // the last page of the request
 	sink.slotError = func(i int) error {
-		if i == 7 {
+		if i == noSlotIndex {
 			return fmt.Errorf("full: %w", paging.ErrNoSpace)
 		}
 		return nil
@@ -152,24 +155,24 @@ func TestPageFailureReasons(t *testing.T) {
 		sentinel error
 		from     *node
 	}{
-		{paging.ReasonNotFound, paging.ErrNotFound, a},
-		{ReasonMismatch, paging.ErrUnknownNamespace, a},
-		{paging.ReasonIO, paging.ErrIO, a},
-		{paging.ReasonNone, nil, b}, // not at a, but at b
+		{paging.ReasonNotFound, paging.ErrNotFound, sourceA},
+		{ReasonMismatch, paging.ErrUnknownNamespace, sourceA},
+		{paging.ReasonIO, paging.ErrIO, sourceA},
+		{paging.ReasonNone, nil, sourceB}, // not at source A, but at source B
 		{paging.ReasonUnreachable, paging.ErrUnavailable, nil},
 		{paging.ReasonUnreachable, paging.ErrUnavailable, nil},
 		{paging.ReasonUnreachable, paging.ErrUnavailable, nil},
 		{paging.ReasonNoSpace, paging.ErrNoSpace, nil},
 	} {
-		r := sink.result(i)
+		result := sink.result(i)
 		if want.reason == paging.ReasonNone {
 			sink.checkPage(i)
 			continue
 		}
 
 		var pageErr *PageError
-		if !errors.As(r.Err, &pageErr) || pageErr.Reason != want.reason || !errors.Is(r.Err, want.sentinel) {
-			t.Errorf("page %d: %v, want %v", i, r.Err, want.reason)
+		if !errors.As(result.Err, &pageErr) || pageErr.Reason != want.reason || !errors.Is(result.Err, want.sentinel) {
+			t.Errorf("page %d: %v, want %v", i, result.Err, want.reason)
 		}
 		if want.from != nil && pageErr.From != want.from.id {
 			t.Errorf("page %d: from %s, want %s", i, pageErr.From.Short(), want.from.id.Short())
@@ -177,11 +180,11 @@ func TestPageFailureReasons(t *testing.T) {
 	}
 
 	// A namespace that the source does not know fails too.
-	other := newSink(t, wantedPage(block0, part0, 4096, a))
+	other := newSink(t, wantedPage(block0, part0, 4096, sourceA))
 	other.req.Namespace = paging.NamespaceID{9}
 	mustFetch(t, local, other)
-	if r := other.result(0); !errors.Is(r.Err, paging.ErrUnknownNamespace) {
-		t.Errorf("unknown namespace: got %v, want ErrUnknownNamespace", r.Err)
+	if result := other.result(0); !errors.Is(result.Err, paging.ErrUnknownNamespace) {
+		t.Errorf("unknown namespace: got %v, want ErrUnknownNamespace", result.Err)
 	}
 
 	// Each failure is counted under its reason.
@@ -192,11 +195,11 @@ func TestPageFailureReasons(t *testing.T) {
 	}
 
 	// A source that is shutting down fails only the pages that no other source has.
-	a.src.beforeOpen = func() error { return fmt.Errorf("stopping: %w", paging.ErrClosed) }
-	stopping := newSink(t, wantedPage(block0, part0, 4096, a), wantedPage(block2, part0, 4096, a, b))
+	sourceA.src.beforeOpen = func() error { return fmt.Errorf("stopping: %w", paging.ErrClosed) }
+	stopping := newSink(t, wantedPage(block0, part0, 4096, sourceA), wantedPage(block2, part0, 4096, sourceA, sourceB))
 	mustFetch(t, local, stopping)
-	if r := stopping.result(0); !errors.Is(r.Err, paging.ErrClosed) {
-		t.Errorf("source shutting down: got %v, want ErrClosed", r.Err)
+	if result := stopping.result(0); !errors.Is(result.Err, paging.ErrClosed) {
+		t.Errorf("source shutting down: got %v, want ErrClosed", result.Err)
 	}
 	stopping.checkPage(1)
 }

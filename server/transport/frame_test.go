@@ -356,30 +356,30 @@ func fixChecksums(b []byte) []byte {
 // pins and accept only intact pages.
 func FuzzStreams(f *testing.F) {
 	addFuzzSeeds(f)
-	f.Fuzz(func(t *testing.T, b []byte) {
-		if len(b)%2 == 1 {
-			b = fixChecksums(b)
+	f.Fuzz(func(t *testing.T, input []byte) {
+		if len(input)%2 == 1 {
+			input = fixChecksums(input)
 		}
 
 		// Feed the input to the serving side.
-		c := newCluster(t, newFaultyNetwork())
-		n := c.add(1, nil)
-		n.src.put(hashOf(block0), part0, 64, inRAM)
-		n.src.put(hashOf(block1), part1, 4096, onDisk)
-		n.serveBulk(connWithInput(b))
-		n.serveControl(connWithInput(b))
+		nodes := newCluster(t, newFaultyNetwork())
+		local := nodes.add(1, nil)
+		local.src.put(hashOf(block0), part0, 64, inRAM)
+		local.src.put(hashOf(block1), part1, 4096, onDisk)
+		local.serveBulk(connWithInput(input))
+		local.serveControl(connWithInput(input))
 
 		// Then to the fetching side, as the response to a request for two pages.
-		remoteNode := newRemote(n.Transport, placement.NodeID{9})
-		downloader := newDownload(remoteNode, connWithInput(b))
+		remoteNode := newRemote(local.Transport, placement.NodeID{9})
+		downloader := newDownload(remoteNode, connWithInput(input))
 		sink := newSink(t, wantedPage(block0, part0, 64), wantedPage(block1, part0, 64))
-		call := newCall(t.Context(), n.Transport, sink.req)
+		call := newCall(t.Context(), local.Transport, sink.req)
 		batch := &pageBatch{call: call, req: requestOf(
 			pageSpec{block: 0, part: 0, bytes: 64},
 			pageSpec{block: 1, part: 0, bytes: 64},
 		), download: downloader}
 		for i := range sink.req.Pages {
-			call.mu.pages[i].isLeader = n.flights.leadOrFollow(call.flightKey(i), call, i)
+			call.mu.pages[i].isLeader = local.flights.leadOrFollow(call.flightKey(i), call, i)
 			slot, _ := sink.Slot(i)
 			batch.pages = append(batch.pages, batchPage{index: i, slot: slot})
 		}
@@ -387,24 +387,24 @@ func FuzzStreams(f *testing.F) {
 		// Acquire what reserveCapacity would for the two 64-byte pages, and then read the response.
 		batch.budgetBytes = 128
 		_ = remoteNode.inflight.acquire(t.Context(), 128)
-		_ = n.inflight.acquire(t.Context(), 128)
+		_ = local.inflight.acquire(t.Context(), 128)
 		_ = downloader.permits.acquire(t.Context(), 1)
 		downloader.sendRequest(batch, time.Second)
 		downloader.run()
 		<-call.done
 		call.workers.Wait()
 		for i := range sink.req.Pages {
-			if r := sink.result(i); r.Err == nil && paging.Checksum(sink.slots[i]) != r.Checksum {
+			if result := sink.result(i); result.Err == nil && paging.Checksum(sink.slots[i]) != result.Checksum {
 				t.Errorf("corrupt page %d was accepted", i)
 			}
 		}
 
-		if in := n.inflight.inUse(); in != 0 {
-			t.Errorf("leaked %d in-flight bytes", in)
+		if leaked := local.inflight.inUse(); leaked != 0 {
+			t.Errorf("leaked %d in-flight bytes", leaked)
 		}
 
 		// Finally, feed it to the dialing side of a control connection.
-		ctl := newControl(remoteNode, connWithInput(b))
+		ctl := newControl(remoteNode, connWithInput(input))
 		ctl.run()
 	})
 }

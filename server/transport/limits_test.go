@@ -131,39 +131,39 @@ func storeMax(a *atomic.Int64, n int64) {
 
 // A source under heavy load stays within its pin and buffer limits.
 func TestServingIsBounded(t *testing.T) {
-	c := newCluster(t, newFaultyNetwork())
+	nodes := newCluster(t, newFaultyNetwork())
 	const pageBytes, serveBytes, loadBytes = 64 << 10, 200 << 10, 256 << 10
-	a := c.add(1, func(_ *peer.MuxConfig, cfg *Config) {
+	source := nodes.add(1, func(_ *peer.MuxConfig, cfg *Config) {
 		cfg.ServeBytes = serveBytes
 		cfg.LoadBytes = loadBytes
 	})
 
 	// Sample the source's usage during every disk read.
 	var peakPinned, peakBuffered, loading, peakLoading atomic.Int64
-	a.src.beforeLoad = func(context.Context, *storedPage) error {
+	source.src.beforeLoad = func(context.Context, *storedPage) error {
 		storeMax(&peakLoading, loading.Add(1))
 		runtime.Gosched()
-		m := a.Metrics()
-		storeMax(&peakPinned, m.PinnedBytes)
-		storeMax(&peakBuffered, m.BufferedBytes)
+		stats := source.Metrics()
+		storeMax(&peakPinned, stats.PinnedBytes)
+		storeMax(&peakBuffered, stats.BufferedBytes)
 		loading.Add(-1)
 		return nil
 	}
 
 	var pages []WantedPage
 	for i := range 40 {
-		a.src.put(hashOf(i), part0, pageBytes-i, onDisk)
-		pages = append(pages, wantedPage(i, part0, pageBytes-i, a))
+		source.src.put(hashOf(i), part0, pageBytes-i, onDisk)
+		pages = append(pages, wantedPage(i, part0, pageBytes-i, source))
 	}
 
 	var wg sync.WaitGroup
 
 	// Three nodes fetch all pages at once.
 	for id := range byte(3) {
-		n := c.add(10+id, func(_ *peer.MuxConfig, cfg *Config) { cfg.PeerBytes = 2 * pageBytes })
+		fetcher := nodes.add(10+id, func(_ *peer.MuxConfig, cfg *Config) { cfg.PeerBytes = 2 * pageBytes })
 		wg.Go(func() {
 			sink := newSink(t, pages...)
-			mustFetch(t, n, sink)
+			mustFetch(t, fetcher, sink)
 			sink.checkAllPages()
 		})
 	}
@@ -175,26 +175,27 @@ func TestServingIsBounded(t *testing.T) {
 	}
 
 	// An oversized page is still served.
-	a.src.put(hashOf(99), part0, 1<<20, onDisk) // larger than both limits
-	sink := newSink(t, wantedPage(99, part0, 1<<20, a), wantedPage(block1, part0, pageBytes-1, a))
-	mustFetch(t, c.add(20, nil), sink)
+	source.src.put(hashOf(99), part0, 1<<20, onDisk) // larger than both limits
+	sink := newSink(t, wantedPage(99, part0, 1<<20, source), wantedPage(block1, part0, pageBytes-1, source))
+	mustFetch(t, nodes.add(20, nil), sink)
 	sink.checkAllPages()
 	testutil.Eventually(t, "the source to unpin its pages",
-		func() bool { m := a.Metrics(); return m.PinnedBytes == 0 && m.BacklogBytes == 0 })
+		func() bool { stats := source.Metrics(); return stats.PinnedBytes == 0 && stats.BacklogBytes == 0 })
 }
 
 // A large page is not starved by small requests that arrive after it.
 func TestServingInOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const smallBytes, largeBytes = 64 << 10, 1 << 20
-		_, a, b, local := startThreeNodes(t, func(_ *peer.MuxConfig, cfg *Config) { cfg.ServeBytes = largeBytes })
-		a.src.put(hashOf(block0), part0, largeBytes, inRAM)
-		a.src.put(hashOf(block1), part0, smallBytes, onDisk)
+		limitServing := func(_ *peer.MuxConfig, cfg *Config) { cfg.ServeBytes = largeBytes }
+		_, source, other, local := startThreeNodes(t, limitServing)
+		source.src.put(hashOf(block0), part0, largeBytes, inRAM)
+		source.src.put(hashOf(block1), part0, smallBytes, onDisk)
 		loads := make(chan struct{})
-		a.src.beforeLoad = func(ctx context.Context, _ *storedPage) error { <-loads; return nil }
-		first := newSink(t, wantedPage(block1, part0, smallBytes, a))
-		large := newSink(t, wantedPage(block0, part0, largeBytes, a))
-		lastSink := newSink(t, wantedPage(block1, part0, smallBytes, a))
+		source.src.beforeLoad = func(ctx context.Context, _ *storedPage) error { <-loads; return nil }
+		first := newSink(t, wantedPage(block1, part0, smallBytes, source))
+		large := newSink(t, wantedPage(block0, part0, largeBytes, source))
+		lastSink := newSink(t, wantedPage(block1, part0, smallBytes, source))
 
 		// Start three fetches in turn. The first blocks in its disk read, the large page needs the
 		// whole budget, and the last would fit but must wait behind it.
@@ -205,21 +206,21 @@ func TestServingInOrder(t *testing.T) {
 			name string
 			from *node
 			sink *testSink
-		}{{"small", b, first}, {"large", local, large}, {"small again", b, lastSink}} {
+		}{{"small", other, first}, {"large", local, large}, {"small again", other, lastSink}} {
 			call.sink.onDone = func(int, Result) {
 				mu.Lock()
 				defer mu.Unlock()
 				order = append(order, call.name)
 			}
 			if call.sink == lastSink { // identical concurrent requests would be deduplicated
-				a.src.put(hashOf(block2), part0, smallBytes, onDisk)
+				source.src.put(hashOf(block2), part0, smallBytes, onDisk)
 				lastSink.req.Pages[0].Hash = hashOf(block2)
 			}
 			calls.Go(func() { mustFetch(t, call.from, call.sink) })
 			synctest.Wait()
 		}
 
-		if got := a.src.opened.Load(); got != 1 {
+		if got := source.src.opened.Load(); got != 1 {
 			t.Errorf("%d requests were admitted, want 1", got)
 		}
 

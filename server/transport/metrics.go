@@ -91,40 +91,40 @@ type Metrics struct {
 
 // Metrics returns a snapshot of the counters.
 func (t *Transport) Metrics() Metrics {
-	c := &t.metrics
-	m := Metrics{
-		Fetches:            c.fetches.Load(),
-		PagesReceived:      c.pagesReceived.Load(),
-		BytesReceived:      c.bytesReceived.Load(),
-		PagesCorrupt:       c.pagesCorrupt.Load(),
-		PagesCoalesced:     c.pagesCoalesced.Load(),
-		SourceFailovers:    c.sourceFailovers.Load(),
+	counters := &t.metrics
+	snapshot := Metrics{
+		Fetches:            counters.fetches.Load(),
+		PagesReceived:      counters.pagesReceived.Load(),
+		BytesReceived:      counters.bytesReceived.Load(),
+		PagesCorrupt:       counters.pagesCorrupt.Load(),
+		PagesCoalesced:     counters.pagesCoalesced.Load(),
+		SourceFailovers:    counters.sourceFailovers.Load(),
 		PagesFailed:        map[string]int64{},
 		InFlightBytes:      t.inflight.inUse(),
-		PeerFailures:       c.peerFailures.Load(),
-		PagesSent:          c.pagesSent.Load(),
-		BytesSent:          c.bytesSent.Load(),
-		PagesMissing:       c.pagesMissing.Load(),
-		PagesLoaded:        c.pagesLoaded.Load(),
-		BytesLoaded:        c.bytesLoaded.Load(),
-		LoadsFailed:        c.loadsFailed.Load(),
-		CorruptionReports:  c.corruptionReports.Load(),
-		BacklogBytes:       c.backlog.Load(),
+		PeerFailures:       counters.peerFailures.Load(),
+		PagesSent:          counters.pagesSent.Load(),
+		BytesSent:          counters.bytesSent.Load(),
+		PagesMissing:       counters.pagesMissing.Load(),
+		PagesLoaded:        counters.pagesLoaded.Load(),
+		BytesLoaded:        counters.bytesLoaded.Load(),
+		LoadsFailed:        counters.loadsFailed.Load(),
+		CorruptionReports:  counters.corruptionReports.Load(),
+		BacklogBytes:       counters.backlog.Load(),
 		PinnedBytes:        t.serveBudget.inUse(),
 		BufferedBytes:      t.loader.heldBytes(),
-		ProtocolViolations: c.protocolViolations.Load(),
-		Timeouts:           c.timeouts.Load(),
-		TruncatedFrames:    c.truncatedFrames.Load(),
+		ProtocolViolations: counters.protocolViolations.Load(),
+		Timeouts:           counters.timeouts.Load(),
+		TruncatedFrames:    counters.truncatedFrames.Load(),
 	}
 
-	for _, s := range reasonErrors {
-		m.PagesFailed[reasonName(s.reason)] = c.outcomes[s.reason].Load()
+	for _, entry := range reasonErrors {
+		snapshot.PagesFailed[reasonName(entry.reason)] = counters.outcomes[entry.reason].Load()
 	}
 
-	for _, p := range t.peers() {
-		if p.isUnhealthy() {
-			m.UnhealthyPeers++
+	for _, remoteNode := range t.peers() {
+		if remoteNode.isUnhealthy() {
+			snapshot.UnhealthyPeers++
 		}
 	}
-	return m
+	return snapshot
 }

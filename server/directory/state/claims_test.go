@@ -17,25 +17,27 @@ import (
 
 // A batch adds claims only up to the budget, the limit that New is given.
 func TestClaimBudget(t *testing.T) {
-	s := New(10)
+	state := New(10)
 	node := &claimingNode{id: statetest.NodeID(1), incarnation: 1}
-	mt := &modelTest{nodes: []*claimingNode{node}, replicas: []*State{s}, r: rand.New(rand.NewPCG(1, 1))}
-	mt.apply(mt.joinCommand(0))
-	var b []byte
+	model := &modelTest{nodes: []*claimingNode{node}, replicas: []*State{state}, r: rand.New(rand.NewPCG(1, 1))}
+	model.apply(model.joinCommand(0))
+	var changes []byte
 	for i := range 12 {
-		b = AppendChange(b, placement.BlockKey{0: byte(i)}, paging.PartMask(1))
+		changes = AppendChange(changes, placement.BlockKey{0: byte(i)}, paging.PartMask(1))
 	}
 
-	if r := mt.apply(statetest.ClaimBatch(node.id, node.incarnation, 1, b)); r != Full || s.Claims() != 10 {
-		t.Fatalf("12 claims in a budget of 10: got %v with %d claims, want Full with 10", r, s.Claims())
+	batch := statetest.ClaimBatch(node.id, node.incarnation, 1 /* sequence */, changes)
+	if result := model.apply(batch); result != Full || state.Claims() != 10 {
+		t.Fatalf("12 claims in a budget of 10: got %v with %d claims, want Full with 10", result, state.Claims())
 	}
 
 	// A release makes room in the same batch, and a change of parts needs none.
-	b = AppendChange(nil, placement.BlockKey{0: 0}, paging.PartMask(0))
-	b = AppendChange(b, placement.BlockKey{0: 11}, paging.PartMask(1))
-	b = AppendChange(b, placement.BlockKey{0: 5}, paging.PartMask(3))
-	if r := mt.apply(statetest.ClaimBatch(node.id, node.incarnation, 2, b)); r != OK || s.Claims() != 10 {
-		t.Fatalf("one released, one claimed: got %v with %d claims, want OK with 10", r, s.Claims())
+	changes = AppendChange(nil, placement.BlockKey{0: 0}, paging.PartMask(0))
+	changes = AppendChange(changes, placement.BlockKey{0: 11}, paging.PartMask(1))
+	changes = AppendChange(changes, placement.BlockKey{0: 5}, paging.PartMask(3))
+	batch = statetest.ClaimBatch(node.id, node.incarnation, 2 /* sequence */, changes)
+	if result := model.apply(batch); result != OK || state.Claims() != 10 {
+		t.Fatalf("one released, one claimed: got %v with %d claims, want OK with 10", result, state.Claims())
 	}
 }
 

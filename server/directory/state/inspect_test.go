@@ -17,22 +17,22 @@ import (
 
 // InspectSnapshot summarizes an intact snapshot exactly, and a corrupt one as far as it can be read.
 func TestInspectSnapshot(t *testing.T) {
-	s := New(1 << 40)
-	for _, c := range sampleCommands() {
-		if _, err := s.Apply(c); err != nil {
+	state := New(1 << 40)
+	for _, command := range sampleCommands() {
+		if _, err := state.Apply(command); err != nil {
 			t.Fatal(err)
 		}
 	}
 
-	snap := s.Snapshot()
+	snap := state.Snapshot()
 	snap.header.LogIndex = 42
 	snap.header.LogTerm = 7
-	var b bytes.Buffer
-	if err := snap.Write(&b); err != nil {
+	var encoded bytes.Buffer
+	if err := snap.Write(&encoded); err != nil {
 		t.Fatal(err)
 	}
 
-	got, err := InspectSnapshot(bytes.NewReader(b.Bytes()))
+	got, err := InspectSnapshot(bytes.NewReader(encoded.Bytes()))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -44,27 +44,27 @@ func TestInspectSnapshot(t *testing.T) {
 		LogIndex:   42,
 		LogTerm:    7,
 		Namespaces: []NamespaceSummary{{Tenant: "t", Model: "m"}},
-		Claims:     s.Claims(),
+		Claims:     state.Claims(),
 		Requests:   1,
 		Plans:      2,
 		Audit:      14,
-		Bytes:      int64(b.Len()),
+		Bytes:      int64(encoded.Len()),
 	}
 
-	for _, n := range s.Nodes() {
+	for _, node := range state.Nodes() {
 		want.Nodes = append(want.Nodes, NodeSummary{
-			ID:          n.ID,
-			Incarnation: n.Incarnation,
-			Name:        n.Name,
-			PeerAddress: n.PeerAddress,
-			State:       n.State,
-			MissedBatch: n.MissedBatch,
-			Claims:      n.Claims,
-			number:      n.number,
+			ID:          node.ID,
+			Incarnation: node.Incarnation,
+			Name:        node.Name,
+			PeerAddress: node.PeerAddress,
+			State:       node.State,
+			MissedBatch: node.MissedBatch,
+			Claims:      node.Claims,
+			number:      node.number,
 		})
 	}
 
-	for id := range s.namespaces {
+	for id := range state.namespaces {
 		want.Namespaces[0].ID = id
 	}
 
@@ -76,7 +76,7 @@ func TestInspectSnapshot(t *testing.T) {
 	}
 
 	// A corrupt snapshot returns an error and a partial summary.
-	intact := b.Bytes()
+	intact := encoded.Bytes()
 	for what, data := range map[string][]byte{
 		"truncated":     intact[:len(intact)-3],
 		"trailing data": append(slices.Clone(intact), 1),

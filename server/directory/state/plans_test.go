@@ -215,83 +215,83 @@ func TestFitSteps(t *testing.T) {
 // A drain cordons its node (the node accepts no new sessions) until an undrain, whatever happens to
 // the node or the plan meanwhile.
 func TestDrainOfANode(t *testing.T) {
-	f := newSessionFixture(t)
+	fixture := newSessionFixture(t)
 	up := kvtierv1.NodeState_NODE_STATE_UP
 	down := kvtierv1.NodeState_NODE_STATE_DOWN
 	draining := kvtierv1.NodeState_NODE_STATE_DRAINING
 	left := kvtierv1.NodeState_NODE_STATE_LEFT
 
 	// A drain needs a known node that is up and not already draining.
-	f.mustApply(Unknown, startDrain(plan1, unknownNode))
-	f.mustApply(OK, setNodeState(node4, down))
-	f.mustApply(Stale, startDrain(plan1, node4)) // the node is down
-	f.mustApply(OK, startDrain(plan1, node1, moveStep("t/a", node1, node2), moveStep("t/b", node1, node3)))
-	f.mustApply(OK, startDrain(plan1, node1)) // a retry
-	f.mustApply(Full, startDrain(plan2, node1))
-	f.mustApply(OK, startDrain(plan3, node2)) // another node
-	if n := f.node(node1); n.State != draining || !n.Cordoned() {
-		t.Fatalf("got node %+v, want it draining and cordoned", n)
+	fixture.mustApply(Unknown, startDrain(plan1, unknownNode))
+	fixture.mustApply(OK, setNodeState(node4, down))
+	fixture.mustApply(Stale, startDrain(plan1, node4)) // the node is down
+	fixture.mustApply(OK, startDrain(plan1, node1, moveStep("t/a", node1, node2), moveStep("t/b", node1, node3)))
+	fixture.mustApply(OK, startDrain(plan1, node1)) // a retry
+	fixture.mustApply(Full, startDrain(plan2, node1))
+	fixture.mustApply(OK, startDrain(plan3, node2)) // another node
+	if node := fixture.node(node1); node.State != draining || !node.Cordoned() {
+		t.Fatalf("got node %+v, want it draining and cordoned", node)
 	}
 
 	// The draining node accepts no sessions, and liveness updates do not undo the drain.
-	f.mustApply(Full, f.openSession(node1))
-	f.mustApply(OK, f.openSession(node3))
-	f.mustApply(Full, prepareCommand(node3, epoch1, migration1, node1))
+	fixture.mustApply(Full, fixture.openSession(node1))
+	fixture.mustApply(OK, fixture.openSession(node3))
+	fixture.mustApply(Full, prepareCommand(node3, epoch1, migration1, node1))
 	for _, seen := range []kvtierv1.NodeState{down, up, left, up} {
-		f.mustApply(OK, setNodeState(node1, seen))
+		fixture.mustApply(OK, setNodeState(node1, seen))
 	}
 
-	f.mustApply(OK, joinNode(node1, incarnation1))
-	f.s = snapshotAndRestore(t, f.s)
-	if n := f.node(node1); n.State != draining {
-		t.Fatalf("got node %+v, want it still draining", n)
+	fixture.mustApply(OK, joinNode(node1, incarnation1))
+	fixture.s = snapshotAndRestore(t, fixture.s)
+	if node := fixture.node(node1); node.State != draining {
+		t.Fatalf("got node %+v, want it still draining", node)
 	}
 
 	// Rounds advance one at a time, and results apply only to the current round.
-	f.mustApply(OK, stepResult(plan1, round1, step0, stepDone))
-	f.mustApply(OK, stepResult(plan1, round1, step0, stepRunning)) // a delayed update is ignored
-	f.mustApply(Invalid, stepResult(plan1, round1, step2, stepDone))
-	f.mustApply(Stale, nextRound(plan1, round1))
-	f.mustApply(Gap, nextRound(plan1, round3))
-	f.mustApply(Invalid, nextRound(plan1, round2, moveStep("t/b", node1, node1)))
-	f.mustApply(OK, nextRound(plan1, round2, moveStep("t/b", node1, node4)))
-	f.mustApply(Stale, stepResult(plan1, round1, step1, stepDone))
-	f.mustApply(OK, stepResult(plan1, round2, step0, stepRunning))
+	fixture.mustApply(OK, stepResult(plan1, round1, step0, stepDone))
+	fixture.mustApply(OK, stepResult(plan1, round1, step0, stepRunning)) // a delayed update is ignored
+	fixture.mustApply(Invalid, stepResult(plan1, round1, step2, stepDone))
+	fixture.mustApply(Stale, nextRound(plan1, round1))
+	fixture.mustApply(Gap, nextRound(plan1, round3))
+	fixture.mustApply(Invalid, nextRound(plan1, round2, moveStep("t/b", node1, node1)))
+	fixture.mustApply(OK, nextRound(plan1, round2, moveStep("t/b", node1, node4)))
+	fixture.mustApply(Stale, stepResult(plan1, round1, step1, stepDone))
+	fixture.mustApply(OK, stepResult(plan1, round2, step0, stepRunning))
 
 	// Ending the plan skips its unfinished step and marks the node as left.
-	f.mustApply(OK, setPlanState(plan1, planPaused))
-	f.mustApply(OK, setPlanState(plan1, planDone))
-	f.mustApply(Stale, setPlanState(plan1, planFailed))
-	p := f.plan(plan1)
-	if p.GetState() != planDone || p.GetMigratedSessions() != 1 || p.GetCopiedBytes() != 7 ||
-		p.GetSteps()[0].GetState() != stepSkipped {
-		t.Errorf("got plan %v, want it done with 1 session, 7 bytes and a skipped step", p)
+	fixture.mustApply(OK, setPlanState(plan1, planPaused))
+	fixture.mustApply(OK, setPlanState(plan1, planDone))
+	fixture.mustApply(Stale, setPlanState(plan1, planFailed))
+	plan := fixture.plan(plan1)
+	if plan.GetState() != planDone || plan.GetMigratedSessions() != 1 || plan.GetCopiedBytes() != 7 ||
+		plan.GetSteps()[0].GetState() != stepSkipped {
+		t.Errorf("got plan %v, want it done with 1 session, 7 bytes and a skipped step", plan)
 	}
 
-	if n := f.node(node1); n.State != left || !n.Drained() {
-		t.Fatalf("got node %+v, want it drained and left", n)
+	if node := fixture.node(node1); node.State != left || !node.Drained() {
+		t.Fatalf("got node %+v, want it drained and left", node)
 	}
 
 	// The node stays drained although gossip still sees it, and even after a restart.
-	f.mustApply(OK, setNodeState(node1, up))
-	f.mustApply(OK, joinNode(node1, incarnation2))
-	if n := f.node(node1); n.State != left {
-		t.Fatalf("a drained node is %v after a restart", n.State)
+	fixture.mustApply(OK, setNodeState(node1, up))
+	fixture.mustApply(OK, joinNode(node1, incarnation2))
+	if node := fixture.node(node1); node.State != left {
+		t.Fatalf("a drained node is %v after a restart", node.State)
 	}
 
 	// An undrain is idempotent, and cancels a drain that is still running.
-	f.mustApply(OK, undrain(node1))
-	f.mustApply(OK, undrain(node1))
-	if n := f.node(node1); n.State != up || n.Cordoned() {
-		t.Fatalf("got node %+v, want it up and not cordoned", n)
+	fixture.mustApply(OK, undrain(node1))
+	fixture.mustApply(OK, undrain(node1))
+	if node := fixture.node(node1); node.State != up || node.Cordoned() {
+		t.Fatalf("got node %+v, want it up and not cordoned", node)
 	}
 
-	f.mustApply(OK, undrain(node2)) // during the drain
-	if n := f.node(node2); n.State != up || f.plan(plan3).GetState() != planCancelled {
-		t.Fatalf("got node %+v and plan %v, want up and cancelled", n, f.plan(plan3))
+	fixture.mustApply(OK, undrain(node2)) // during the drain
+	if node := fixture.node(node2); node.State != up || fixture.plan(plan3).GetState() != planCancelled {
+		t.Fatalf("got node %+v and plan %v, want up and cancelled", node, fixture.plan(plan3))
 	}
 
-	f.mustApply(Unknown, undrain(unknownNode))
+	fixture.mustApply(Unknown, undrain(unknownNode))
 	want := []string{
 		"cluster: node up", "cluster: node up", "cluster: node up", "cluster: node up", "cluster: node down",
 		"cluster: node draining", "operator: drain started", "cluster: node draining", "operator: drain started",
@@ -300,7 +300,7 @@ func TestDrainOfANode(t *testing.T) {
 		"operator: drain cancelled", "cluster: node up", "operator: node undrained",
 	}
 
-	if got := f.auditTrail(); !slices.Equal(got, want) {
+	if got := fixture.auditTrail(); !slices.Equal(got, want) {
 		t.Errorf("got audit trail %s\nwant %s", strings.Join(got, "; "), strings.Join(want, "; "))
 	}
 }
@@ -334,9 +334,9 @@ func TestOnlyOneRebalance(t *testing.T) {
 
 // The audit log truncates long fields and keeps only the newest records.
 func TestAuditIsBounded(t *testing.T) {
-	f := newSessionFixture(t)
+	fixture := newSessionFixture(t)
 	long := strings.Repeat("é", 400)
-	f.mustApply(OK, &kvtierv1.DirectoryCommand{
+	fixture.mustApply(OK, &kvtierv1.DirectoryCommand{
 		Command: &kvtierv1.DirectoryCommand_AppendAudit{
 			AppendAudit: &kvtierv1.AppendAudit{
 				Requester: "x" + long,
@@ -346,31 +346,31 @@ func TestAuditIsBounded(t *testing.T) {
 			},
 		},
 	})
-	f.mustApply(Invalid, &kvtierv1.DirectoryCommand{
+	fixture.mustApply(Invalid, &kvtierv1.DirectoryCommand{
 		Command: &kvtierv1.DirectoryCommand_AppendAudit{AppendAudit: &kvtierv1.AppendAudit{Action: "no name"}},
 	})
-	f.s = snapshotAndRestore(t, f.s)
+	fixture.s = snapshotAndRestore(t, fixture.s)
 	for i := range maxAuditRecords + 10 {
-		f.mustApply(OK, auditEntry(fmt.Sprint(i)))
+		fixture.mustApply(OK, auditEntry(fmt.Sprint(i)))
 	}
 
-	f.s = snapshotAndRestore(t, f.s)
-	n := 0
+	fixture.s = snapshotAndRestore(t, fixture.s)
+	count := 0
 	first := uint64(0)
 	last := ""
-	f.s.Audit(func(r *AuditRecord) {
-		n++
-		if n == 1 {
-			first = r.GetNumber()
+	fixture.s.Audit(func(record *AuditRecord) {
+		count++
+		if count == 1 {
+			first = record.GetNumber()
 		}
-		last = r.GetAction()
+		last = record.GetAction()
 	})
 
 	// Of the 15 records that were evicted, 4 are joins of the fixture, 1 is the long record and 10
 	// are from the loop.
-	if n != maxAuditRecords || first != 16 || last != fmt.Sprint(maxAuditRecords+9) {
+	if count != maxAuditRecords || first != 16 || last != fmt.Sprint(maxAuditRecords+9) {
 		t.Errorf("got %d records, from number %d to action %q; want only the newest %d",
-			n, first, last, maxAuditRecords)
+			count, first, last, maxAuditRecords)
 	}
 }
 
@@ -409,39 +409,43 @@ func TestMigrationsDoNotEvictAuditActions(t *testing.T) {
 // stay ended, and only an undrain lifts a cordon.
 func TestRandomPlanCommands(t *testing.T) {
 	seed := testutil.Seed(t)
-	r := rand.New(rand.NewPCG(seed, 0))
-	f := newSessionFixture(t)
+	rng := rand.New(rand.NewPCG(seed, 0))
+	fixture := newSessionFixture(t)
 	other := newSessionFixture(t)
 	results := map[Result]int{}
 	for i := range 6000 {
-		plan := byte(1 + i/60 + r.IntN(6))
-		node := byte(1 + r.IntN(4))
-		round := uint32(1 + r.IntN(3))
-		var c *kvtierv1.DirectoryCommand
-		switch r.IntN(9) {
+		// Draw from a window of 6 plan IDs that advances every 60 commands, so that new plans keep
+		// starting.
+		plan := byte(1 + i/60 + rng.IntN(6))
+		node := byte(1 + rng.IntN(4))
+		otherNode := 1 + node%4
+		round := uint32(1 + rng.IntN(3))
+		var command *kvtierv1.DirectoryCommand
+		switch rng.IntN(9) {
 		case 0, 1:
-			c = startDrain(plan, node, moveStep("t/a", node, 1+node%4), moveStep("t/b", node, 1+node%4))
+			command = startDrain(plan, node, moveStep("t/a", node, otherNode), moveStep("t/b", node, otherNode))
 		case 2:
-			c = startRebalance(plan, moveStep("t/a", node1, node2))
+			command = startRebalance(plan, moveStep("t/a", node1, node2))
 		case 3, 4:
-			c = stepResult(plan, round, uint32(r.IntN(3)), kvtierv1.StepState(1+r.IntN(5)))
+			command = stepResult(plan, round, uint32(rng.IntN(3)), kvtierv1.StepState(1+rng.IntN(5)))
 		case 5:
-			c = nextRound(plan, round, moveStep("t/c", node1, node2))
+			command = nextRound(plan, round, moveStep("t/c", node1, node2))
 		case 6:
-			c = setPlanState(plan, kvtierv1.PlanState(1+r.IntN(6)*r.IntN(2)))
+			// The second factor makes the first state the most likely one.
+			command = setPlanState(plan, kvtierv1.PlanState(1+rng.IntN(6)*rng.IntN(2)))
 		case 7:
-			c = undrain(node)
+			command = undrain(node)
 		case 8:
-			c = setNodeState(node,
-				[]kvtierv1.NodeState{kvtierv1.NodeState_NODE_STATE_UP, kvtierv1.NodeState_NODE_STATE_DOWN}[r.IntN(2)])
+			command = setNodeState(node,
+				[]kvtierv1.NodeState{kvtierv1.NodeState_NODE_STATE_UP, kvtierv1.NodeState_NODE_STATE_DOWN}[rng.IntN(2)])
 		}
 
-		// Apply the command to both replicas. Only f is restored from snapshots.
-		c.NowUnixMs = int64(i)
-		before, existed := f.s.Plan(testPlanID(plan))
-		nodeBefore := f.node(node)
-		got, err := f.s.Apply(c)
-		otherResult, otherErr := other.s.Apply(c)
+		// Apply the command to both replicas. Only the first is restored from snapshots.
+		command.NowUnixMs = int64(i)
+		before, existed := fixture.s.Plan(testPlanID(plan))
+		nodeBefore := fixture.node(node)
+		got, err := fixture.s.Apply(command)
+		otherResult, otherErr := other.s.Apply(command)
 		if err != nil || otherErr != nil || got != otherResult {
 			t.Fatalf("step %d: the replicas returned %v, %v and %v, %v; want equal results",
 				i, got, err, otherResult, otherErr)
@@ -449,34 +453,36 @@ func TestRandomPlanCommands(t *testing.T) {
 
 		// Within a round, a step that has ended keeps its state.
 		results[got]++
-		if after, exists := f.s.Plan(testPlanID(plan)); existed && exists && after.GetRound() == before.GetRound() {
-			for k, oldStep := range before.GetSteps() {
-				if newStep := after.GetSteps()[k]; StepEnded(oldStep) && newStep.GetState() != oldStep.GetState() {
-					t.Fatalf("step %d: %v became %v by %v", i, oldStep, newStep, c)
+		after, exists := fixture.s.Plan(testPlanID(plan))
+		if existed && exists && after.GetRound() == before.GetRound() {
+			for stepIndex, oldStep := range before.GetSteps() {
+				newStep := after.GetSteps()[stepIndex]
+				if StepEnded(oldStep) && newStep.GetState() != oldStep.GetState() {
+					t.Fatalf("step %d: %v became %v by %v", i, oldStep, newStep, command)
 				}
 			}
 		}
 
 		// Only an undrain brings a cordoned node back up.
-		nodeAfter := f.node(node)
+		nodeAfter := fixture.node(node)
 		if nodeBefore.Cordoned() && nodeAfter.State == kvtierv1.NodeState_NODE_STATE_UP &&
-			c.GetUndrainNode() == nil {
-			t.Fatalf("step %d: cordoned node %d was marked up by %v", i, node, c)
+			command.GetUndrainNode() == nil {
+			t.Fatalf("step %d: cordoned node %d was marked up by %v", i, node, command)
 		}
 
 		// At most one rebalance, and one drain per node, runs at a time.
 		running := map[string]bool{}
-		for _, p := range f.s.Plans() {
-			key := p.GetKind().String() + string(p.GetNode())
-			if !PlanEnded(p) && running[key] {
+		for _, record := range fixture.s.Plans() {
+			key := record.GetKind().String() + string(record.GetNode())
+			if !PlanEnded(record) && running[key] {
 				t.Fatalf("step %d: two active plans have the kind and node %q", i, key)
 			}
-			running[key] = running[key] || !PlanEnded(p)
+			running[key] = running[key] || !PlanEnded(record)
 		}
 
 		if i%500 == 0 {
-			f.s = snapshotAndRestore(t, f.s)
-			if f.s.Hash() != other.s.Hash() {
+			fixture.s = snapshotAndRestore(t, fixture.s)
+			if fixture.s.Hash() != other.s.Hash() {
 				t.Fatalf("step %d: the replicas differ", i)
 			}
 		}

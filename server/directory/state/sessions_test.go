@@ -445,74 +445,74 @@ func TestSessionRecordIsSmall(t *testing.T) {
 // appends, and snapshots preserve the state.
 func TestRandomSessionCommands(t *testing.T) {
 	const seed = 1
-	r := rand.New(rand.NewPCG(seed, 0))
-	f := newSessionFixture(t)
+	rng := rand.New(rand.NewPCG(seed, 0))
+	fixture := newSessionFixture(t)
 	results := map[Result]int{}
 	for i := range 60_000 {
 		// Choose arguments close to the session's current values, so that many commands succeed.
-		name := fmt.Sprint("s", r.IntN(5))
-		before, existed := f.s.Session(name)
+		name := fmt.Sprint("s", rng.IntN(5))
+		before, existed := fixture.s.Session(name)
 		epoch := uint64(1)
 		sequence := uint64(1)
 		blocks := uint64(0)
-		node := byte(1 + r.IntN(4))
+		node := byte(1 + rng.IntN(4))
 		if existed {
-			epoch = max(1, before.GetEpoch()+uint64(r.IntN(3))-1)
-			sequence = before.GetSequence() + uint64(r.IntN(3))
-			blocks = before.GetChain().GetBlocks() + uint64(r.IntN(3))
-			if r.IntN(3) > 0 {
+			epoch = max(1, before.GetEpoch()+uint64(rng.IntN(3))-1)
+			sequence = before.GetSequence() + uint64(rng.IntN(3))
+			blocks = before.GetChain().GetBlocks() + uint64(rng.IntN(3))
+			if rng.IntN(3) > 0 {
 				node = before.GetOwner()[0]
 			}
 		}
 
-		migration := byte(1 + r.IntN(3))
-		var c *kvtierv1.DirectoryCommand
-		switch r.IntN(12) {
+		migration := byte(1 + rng.IntN(3))
+		var cmd *kvtierv1.DirectoryCommand
+		switch rng.IntN(12) {
 		case 0:
-			c = f.openSession(node)
+			cmd = fixture.openSession(node)
 		case 1, 2, 3:
-			c = appendBlocks(node, epoch, position{sequence: sequence, blocks: blocks})
+			cmd = appendBlocks(node, epoch, position{sequence: sequence, blocks: blocks})
 		case 4, 5:
-			c = prepareCommand(node, epoch, migration, byte(1+r.IntN(4)))
+			cmd = prepareCommand(node, epoch, migration, byte(1+rng.IntN(4)))
 		case 6:
-			c = freezeCommand(node, epoch, migration)
+			cmd = freezeCommand(node, epoch, migration)
 		case 7, 8:
-			c = commitCommand(node, epoch, migration)
+			cmd = commitCommand(node, epoch, migration)
 		case 9:
-			c = abortCommand(node, epoch, migration)
+			cmd = abortCommand(node, epoch, migration)
 		case 10:
-			c = takeOver(node, epoch, position{
-				sequence: sequence - min(sequence, uint64(r.IntN(2))),
-				blocks:   blocks - min(blocks, uint64(r.IntN(2))),
+			cmd = takeOver(node, epoch, position{
+				sequence: sequence - min(sequence, uint64(rng.IntN(2))),
+				blocks:   blocks - min(blocks, uint64(rng.IntN(2))),
 			})
 		case 11:
-			c = setNodeState(byte(1+r.IntN(4)),
-				[]kvtierv1.NodeState{kvtierv1.NodeState_NODE_STATE_UP, kvtierv1.NodeState_NODE_STATE_DOWN}[r.IntN(2)])
+			cmd = setNodeState(byte(1+rng.IntN(4)),
+				[]kvtierv1.NodeState{kvtierv1.NodeState_NODE_STATE_UP, kvtierv1.NodeState_NODE_STATE_DOWN}[rng.IntN(2)])
 		}
 
-		if command := c.GetSession(); command != nil {
+		if command := cmd.GetSession(); command != nil {
 			command.Session = name
 		}
 
-		got, err := f.s.Apply(c)
+		got, err := fixture.s.Apply(cmd)
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		results[got]++
-		after, exists := f.s.Session(name)
+		after, exists := fixture.s.Session(name)
 		switch {
 		case existed && !exists:
-			t.Fatalf("seed %d, step %d: session deleted by %v", seed, i, c)
+			t.Fatalf("seed %d, step %d: session deleted by %v", seed, i, cmd)
 		case !existed || before == after: // nothing to compare
 		case got != OK:
-			t.Fatalf("seed %d, step %d: changed by %v, which returned %v", seed, i, c, got)
-		case !isLegalTransition(before, after, c.GetSession().GetNode()):
-			t.Fatalf("seed %d, step %d: %v became %v by %v", seed, i, before, after, c)
+			t.Fatalf("seed %d, step %d: changed by %v, which returned %v", seed, i, cmd, got)
+		case !isLegalTransition(before, after, cmd.GetSession().GetNode()):
+			t.Fatalf("seed %d, step %d: %v became %v by %v", seed, i, before, after, cmd)
 		}
 
 		if i%5000 == 0 {
-			f.checkSnapshotIsPointInTime()
+			fixture.checkSnapshotIsPointInTime()
 		}
 	}
 

@@ -337,41 +337,42 @@ func FuzzRestore(f *testing.F) {
 
 // A command with a known request ID is not applied again, even after a snapshot.
 func TestRequestAppliesOnce(t *testing.T) {
-	mt := newModelTest(testutil.Seed(t), 1, 1)
-	c := mt.joinCommand(0)
-	c.GetJoinNode().Incarnation = 2
-	c.RequestId = bytes.Repeat([]byte{9}, 16)
-	if r := mt.apply(c); r != OK {
-		t.Fatal(r)
+	model := newModelTest(testutil.Seed(t), 1 /* nodes */, 1 /* replicas */)
+	join := model.joinCommand(0)
+	join.GetJoinNode().Incarnation = 2
+	join.RequestId = bytes.Repeat([]byte{9}, 16)
+	if result := model.apply(join); result != OK {
+		t.Fatal(result)
 	}
 
-	c.GetJoinNode().Name = "changed by a retry"
-	if r := mt.apply(c); r != OK {
-		t.Fatal(r)
+	join.GetJoinNode().Name = "changed by a retry"
+	if result := model.apply(join); result != OK {
+		t.Fatal(result)
 	}
-	if got := mt.replicas[0].Nodes()[0].Name; got != "n" {
+	if got := model.replicas[0].Nodes()[0].Name; got != "n" {
 		t.Fatalf("a retry was applied: name %q", got)
 	}
 
-	mt.replicas[0] = snapshotAndRestore(t, mt.replicas[0])
-	mt.apply(c)
-	if got := mt.replicas[0].Nodes()[0].Name; got != "n" {
+	model.replicas[0] = snapshotAndRestore(t, model.replicas[0])
+	model.apply(join)
+	if got := model.replicas[0].Nodes()[0].Name; got != "n" {
 		t.Fatalf("a retry was applied after a snapshot: name %q", got)
 	}
 }
 
 // Lookups skip a node that is down. The leader can then drop its claims and delete its record.
 func TestDeadNodeIsSkippedThenForgotten(t *testing.T) {
-	mt := newModelTest(testutil.Seed(t), 2, 1)
-	s := mt.replicas[0]
-	k := placement.BlockKey{1}
-	for i, node := range mt.nodes {
-		mt.apply(statetest.ClaimBatch(node.id, node.incarnation, 1, AppendChange(nil, k, paging.PartMask(uint64(i+1)))))
+	model := newModelTest(testutil.Seed(t), 2 /* nodes */, 1 /* replicas */)
+	replica := model.replicas[0]
+	key := placement.BlockKey{1}
+	for i, node := range model.nodes {
+		changes := AppendChange(nil, key, paging.PartMask(uint64(i+1)))
+		model.apply(statetest.ClaimBatch(node.id, node.incarnation, 1 /* sequence */, changes))
 	}
 
-	node := mt.nodes[0]
+	node := model.nodes[0]
 	setState := func(state kvtierv1.NodeState) Result {
-		return mt.apply(&kvtierv1.DirectoryCommand{
+		return model.apply(&kvtierv1.DirectoryCommand{
 			Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{
 				Node: node.id[:], Incarnation: node.incarnation, State: state,
 			}},
@@ -380,12 +381,12 @@ func TestDeadNodeIsSkippedThenForgotten(t *testing.T) {
 
 	// Lookups skip a node that is down.
 	setState(kvtierv1.NodeState_NODE_STATE_DOWN)
-	if got := s.Locate(k, nil); len(got) != 1 || got[0].Node != mt.nodes[1].id {
+	if got := replica.Locate(key, nil); len(got) != 1 || got[0].Node != model.nodes[1].id {
 		t.Fatalf("holders while node 0 is down: got %v, want only node 1", got)
 	}
 
 	drop := func() Result {
-		return mt.apply(
+		return model.apply(
 			&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_DropClaims{DropClaims: &kvtierv1.DropClaims{
 				Node: node.id[:], Incarnation: node.incarnation, ToShard: Shards,
 			}}},
@@ -393,27 +394,27 @@ func TestDeadNodeIsSkippedThenForgotten(t *testing.T) {
 	}
 
 	remove := func() Result {
-		return mt.apply(&kvtierv1.DirectoryCommand{
+		return model.apply(&kvtierv1.DirectoryCommand{
 			Command: &kvtierv1.DirectoryCommand_RemoveNode{RemoveNode: &kvtierv1.RemoveNode{Node: node.id[:]}},
 		})
 	}
 
 	// A node can be removed only after its claims are dropped, which requires it to be down.
-	if r := remove(); r != Stale {
-		t.Fatalf("a node with claims was removed: %v", r)
+	if result := remove(); result != Stale {
+		t.Fatalf("a node with claims was removed: %v", result)
 	}
 
 	setState(kvtierv1.NodeState_NODE_STATE_UP)
-	if r := drop(); r != Stale {
-		t.Fatalf("claims of a node that is up were dropped: %v", r)
+	if result := drop(); result != Stale {
+		t.Fatalf("claims of a node that is up were dropped: %v", result)
 	}
 
 	setState(kvtierv1.NodeState_NODE_STATE_DOWN)
-	if r := drop(); r != OK || s.Claims() != 1 {
-		t.Fatalf("drop: got %v with %d claims left, want OK with 1", r, s.Claims())
+	if result := drop(); result != OK || replica.Claims() != 1 {
+		t.Fatalf("drop: got %v with %d claims left, want OK with 1", result, replica.Claims())
 	}
-	if r := remove(); r != OK || len(s.Nodes()) != 1 {
-		t.Fatalf("remove: got %v with %d nodes left, want OK with 1", r, len(s.Nodes()))
+	if result := remove(); result != OK || len(replica.Nodes()) != 1 {
+		t.Fatalf("remove: got %v with %d nodes left, want OK with 1", result, len(replica.Nodes()))
 	}
 }
 
@@ -429,24 +430,24 @@ func randomSteps() int { return testutil.Rounds(4000, 100_000) }
 // A tenant can fill only its share of the namespace table, also on a replica that was restored from
 // a snapshot.
 func TestTenantCannotTakeAllNamespaces(t *testing.T) {
-	s := New(1)
-	namespace := func(tenant string, n int) *paging.Namespace {
+	state := New(1)
+	namespace := func(tenant string, layers int) *paging.Namespace {
 		ns := &paging.Namespace{Tenant: tenant, Salt: make([]byte, 60<<10)}
-		ns.Layout.Layers = uint32(n)
+		ns.Layout.Layers = uint32(layers)
 		return ns
 	}
-	announce := func(tenant string, n int) Result {
-		r, _ := s.Apply(PutNamespaceCommand(namespace(tenant, n)))
-		return r
+	announce := func(tenant string, layers int) Result {
+		result, _ := state.Apply(PutNamespaceCommand(namespace(tenant, layers)))
+		return result
 	}
 
-	n := 0
-	for n < 1000 && announce("hostile", n) == OK {
-		n++
+	admitted := 0
+	for admitted < 1000 && announce("hostile", admitted) == OK {
+		admitted++
 	}
-	s = snapshotAndRestore(t, s)
-	if got := announce("hostile", n); got != Full || s.AdmitsNamespace(namespace("hostile", n)) {
-		t.Fatalf("namespace %d of one tenant: got %v, want Full and no admission", n, got)
+	state = snapshotAndRestore(t, state)
+	if got := announce("hostile", admitted); got != Full || state.AdmitsNamespace(namespace("hostile", admitted)) {
+		t.Fatalf("namespace %d of one tenant: got %v, want Full and no admission", admitted, got)
 	}
 	if got := announce("hostile", 0); got != OK {
 		t.Errorf("renewing at the limit: got %v, want OK", got)
@@ -454,10 +455,10 @@ func TestTenantCannotTakeAllNamespaces(t *testing.T) {
 
 	// A removal frees room for the tenant, and other tenants are unaffected.
 	id := namespace("hostile", 0).ID()
-	_, _ = s.Apply(&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_RemoveNamespace{
+	_, _ = state.Apply(&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_RemoveNamespace{
 		RemoveNamespace: &kvtierv1.RemoveNamespace{NamespaceId: id[:]},
 	}})
-	if again, other := announce("hostile", n), announce("other", 0); again != OK || other != OK {
+	if again, other := announce("hostile", admitted), announce("other", 0); again != OK || other != OK {
 		t.Errorf("after a removal: %v; another tenant: %v; want OK for both", again, other)
 	}
 }

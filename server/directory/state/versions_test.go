@@ -28,8 +28,8 @@ const fixtureDir = "testdata/v1"
 // sampleCommands returns a history of node, namespace, claim, plan and audit commands. The fixtures
 // were generated from it.
 func sampleCommands() []*kvtierv1.DirectoryCommand {
-	a := &claimingNode{id: statetest.NodeID(1), incarnation: 3}
-	b := &claimingNode{id: statetest.NodeID(2), incarnation: 1}
+	nodeA := &claimingNode{id: statetest.NodeID(1), incarnation: 3}
+	nodeB := &claimingNode{id: statetest.NodeID(2), incarnation: 1}
 	removedNode := statetest.NodeID(3)
 	ns := paging.Namespace{Tenant: "t", Layout: paging.Layout{
 		Model:         "m",
@@ -54,21 +54,21 @@ func sampleCommands() []*kvtierv1.DirectoryCommand {
 	salted := paging.EncodeNamespace(&ns)
 	draining := kvtierv1.NodeState_NODE_STATE_DRAINING
 	down := kvtierv1.NodeState_NODE_STATE_DOWN
-	joinA := statetest.Join(a.id, a.incarnation, "a")
+	joinA := statetest.Join(nodeA.id, nodeA.incarnation, "a")
 	joinA.RequestId = bytes.Repeat([]byte{7}, 16)
 	joinA.GetJoinNode().Capacity = []*kvtierv1.TierCapacity{{Tier: kvtierv1.Tier_TIER_RAM, Bytes: 1 << 30}}
-	changes := func(from, to int, parts paging.PartSet) (b []byte) {
+	changes := func(from, to int, parts paging.PartSet) (batch []byte) {
 		for i := from; i < to; i++ {
-			b = AppendChange(b, statetest.SpreadKey(i), parts)
+			batch = AppendChange(batch, statetest.SpreadKey(i), parts)
 		}
-		return b
+		return batch
 	}
 
 	// Three nodes join. Two of them claim blocks, and the third is marked down and removed.
 	bucket := bucketOf(new(statetest.SpreadKey(70)))
 	commands := []*kvtierv1.DirectoryCommand{
 		joinA,
-		statetest.Join(b.id, 1, "b"),
+		statetest.Join(nodeB.id, 1, "b"),
 		statetest.Join(removedNode, 1, "gone"),
 		{Command: &kvtierv1.DirectoryCommand_PutNamespace{PutNamespace: &kvtierv1.PutNamespace{Namespace: encoded}}},
 		{Command: &kvtierv1.DirectoryCommand_PutNamespace{PutNamespace: &kvtierv1.PutNamespace{Namespace: salted}}},
@@ -77,14 +77,14 @@ func sampleCommands() []*kvtierv1.DirectoryCommand {
 				RemoveNamespace: &kvtierv1.RemoveNamespace{NamespaceId: id[:]},
 			},
 		},
-		statetest.ClaimBatch(a.id, a.incarnation, 1,
+		statetest.ClaimBatch(nodeA.id, nodeA.incarnation, 1,
 			changes(0, 100, paging.PartMask(3))),
-		statetest.ClaimBatch(b.id, b.incarnation, 1, changes(50, 60, paging.PartsOf(0))),
-		statetest.ClaimBatch(a.id, a.incarnation, 2, changes(90, 95, paging.PartSet{})),
+		statetest.ClaimBatch(nodeB.id, nodeB.incarnation, 1, changes(50, 60, paging.PartsOf(0))),
+		statetest.ClaimBatch(nodeA.id, nodeA.incarnation, 2, changes(90, 95, paging.PartSet{})),
 		{Command: &kvtierv1.DirectoryCommand_Tick{Tick: &kvtierv1.Tick{}}},
 		{Command: &kvtierv1.DirectoryCommand_ClaimRepair{ClaimRepair: &kvtierv1.ClaimRepair{
-			Node:           a.id[:],
-			Incarnation:    a.incarnation,
+			Node:           nodeA.id[:],
+			Incarnation:    nodeA.incarnation,
 			Sequence:       3,
 			Buckets:        []byte{byte(bucket), byte(bucket >> 8)},
 			Claims:         changes(70, 71, paging.PartsOf(0)),
@@ -92,12 +92,12 @@ func sampleCommands() []*kvtierv1.DirectoryCommand {
 		}}},
 		{
 			Command: &kvtierv1.DirectoryCommand_SetNodeState{
-				SetNodeState: &kvtierv1.SetNodeState{Node: b.id[:], Incarnation: 1, State: draining},
+				SetNodeState: &kvtierv1.SetNodeState{Node: nodeB.id[:], Incarnation: 1, State: draining},
 			},
 		},
 		{
 			Command: &kvtierv1.DirectoryCommand_DropClaims{
-				DropClaims: &kvtierv1.DropClaims{Node: b.id[:], Incarnation: 1, FromShard: 0, ToShard: 128},
+				DropClaims: &kvtierv1.DropClaims{Node: nodeB.id[:], Incarnation: 1, FromShard: 0, ToShard: 128},
 			},
 		},
 		{
@@ -108,9 +108,9 @@ func sampleCommands() []*kvtierv1.DirectoryCommand {
 		{Command: &kvtierv1.DirectoryCommand_RemoveNode{RemoveNode: &kvtierv1.RemoveNode{Node: removedNode[:]}}},
 	}
 
-	commands = append(commands, samplePlanCommands(a, b)...)
-	for i, c := range commands {
-		c.NowUnixMs = 1_700_000_000_000 + int64(i)
+	commands = append(commands, samplePlanCommands(nodeA, nodeB)...)
+	for i, command := range commands {
+		command.NowUnixMs = 1_700_000_000_000 + int64(i)
 	}
 	return commands
 }

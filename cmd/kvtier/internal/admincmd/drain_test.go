@@ -73,16 +73,16 @@ func TestReportPlanResult(t *testing.T) {
 }
 
 func TestProposalRoundTripsThroughFile(t *testing.T) {
-	a := strings.Repeat("01", 16)
-	b := strings.Repeat("02", 16)
-	p := &admin.Proposal{
+	sourceID := strings.Repeat("01", 16)
+	targetID := strings.Repeat("02", 16)
+	proposal := &admin.Proposal{
 		Steps: []admin.PlanStep{
 			{
 				Kind:      "move",
 				Session:   "t/s",
 				Epoch:     3,
-				From:      a,
-				To:        b,
+				From:      sourceID,
+				To:        targetID,
 				Bytes:     30,
 				RAMBytes:  10,
 				NVMeBytes: 20,
@@ -92,10 +92,10 @@ func TestProposalRoundTripsThroughFile(t *testing.T) {
 	}
 
 	file := filepath.Join(t.TempDir(), "plan.yaml")
-	if err := writePlan(file, p, nil); err != nil {
+	if err := writePlan(file, proposal, nil); err != nil {
 		t.Fatal(err)
 	}
-	if err := writePlan(file, p, nil); err == nil {
+	if err := writePlan(file, proposal, nil); err == nil {
 		t.Error("an existing file was overwritten")
 	}
 
@@ -105,7 +105,9 @@ func TestProposalRoundTripsThroughFile(t *testing.T) {
 	}
 
 	got, err := parseSteps(file, text, nil)
-	want := []admin.PlanStep{{Kind: "move", Session: "t/s", Epoch: 3, From: a, To: b, Bytes: 30, Rationale: "reason"}}
+	want := []admin.PlanStep{
+		{Kind: "move", Session: "t/s", Epoch: 3, From: sourceID, To: targetID, Bytes: 30, Rationale: "reason"},
+	}
 	if err != nil || !slices.Equal(got, want) {
 		t.Errorf("parseSteps = %+v, %v; want the proposal's step", got, err)
 	}

@@ -15,30 +15,30 @@ import (
 // A plan survives a round trip through its file. Steps may be removed, and invalid edits are
 // rejected.
 func TestPlanFile(t *testing.T) {
-	a := placement.NodeID{1}
-	b := placement.NodeID{2}
+	source := placement.NodeID{1}
+	target := placement.NodeID{2}
 
 	// The session names need quoting in YAML.
 	plan := &placement.Plan{
 		Migrations: []placement.Migration{
 			{
 				Session: "s: 1",
-				From:    a,
-				To:      b,
+				From:    source,
+				To:      target,
 				Epoch:   3,
 				Bytes:   30,
 				Tiers:   placement.TierBytes{0, 10, 20},
 				Reason:  "n1 is being drained; n2 is at its share",
 			},
-			{Session: "true", From: a, To: b, Epoch: 1, Reason: "x"},
+			{Session: "true", From: source, To: target, Epoch: 1, Reason: "x"},
 		},
 		Copies: []placement.BlockCopy{
-			{From: a, To: b, Hot: true, Bytes: 7, Tiers: placement.TierBytes{0, 7, 0}, Reason: "y"},
+			{From: source, To: target, Hot: true, Bytes: 7, Tiers: placement.TierBytes{0, 7, 0}, Reason: "y"},
 		},
-		Drops: []placement.BlockDrop{{Node: a, Bytes: 9, Reason: "z"}},
+		Drops: []placement.BlockDrop{{Node: source, Bytes: 9, Reason: "z"}},
 		Unplaced: []placement.UnplacedData{
-			{Session: "q", Node: a, Bytes: 5, Reason: "no room"},
-			{Node: a, Bytes: 6, Reason: "no room"},
+			{Session: "q", Node: source, Bytes: 5, Reason: "no room"},
+			{Node: source, Bytes: 6, Reason: "no room"},
 		},
 		Bytes:            37,
 		ExpectedDuration: 1500 * time.Millisecond,
@@ -90,21 +90,21 @@ func TestPlanFile(t *testing.T) {
 
 // Plan files use node names where unambiguous, and accept names and ID prefixes.
 func TestPlanFileNamesNodes(t *testing.T) {
-	a := placement.NodeID{0xa1}
-	b := placement.NodeID{0xb2}
-	c := placement.NodeID{0xc3, 1}
-	d := placement.NodeID{0xc3, 2}
+	gpu7 := placement.NodeID{0xa1}
+	namedTrue := placement.NodeID{0xb2}
+	twin1 := placement.NodeID{0xc3, 1}
+	twin2 := placement.NodeID{0xc3, 2}
 	nodes := nodeList{
-		{Node: a.String(), Name: "gpu-7"},
-		{Node: b.String(), Name: "true"},
-		{Node: c.String(), Name: "twin"},
-		{Node: d.String(), Name: "twin"},
+		{Node: gpu7.String(), Name: "gpu-7"},
+		{Node: namedTrue.String(), Name: "true"},
+		{Node: twin1.String(), Name: "twin"},
+		{Node: twin2.String(), Name: "twin"},
 	}
 
 	plan := &placement.Plan{
 		Migrations: []placement.Migration{
-			{Session: "t/1", From: a, To: b, Epoch: 1},
-			{Session: "t/2", From: c, To: d, Epoch: 1},
+			{Session: "t/1", From: gpu7, To: namedTrue, Epoch: 1},
+			{Session: "t/2", From: twin1, To: twin2, Epoch: 1},
 		},
 	}
 
@@ -114,7 +114,7 @@ func TestPlanFileNamesNodes(t *testing.T) {
 	}
 
 	text := string(data)
-	for _, want := range []string{"from: gpu-7\n", `to: "true"`, "from: " + c.String(), "to: " + d.String()} {
+	for _, want := range []string{"from: gpu-7\n", `to: "true"`, "from: " + twin1.String(), "to: " + twin2.String()} {
 		if !strings.Contains(text, want) {
 			t.Errorf("%q is not in\n%s", want, text)
 		}
@@ -130,21 +130,22 @@ func TestPlanFileNamesNodes(t *testing.T) {
 		t.Errorf("informational entry for a node that has left: %v", err)
 	}
 
-	// Rewrite the second move to go from node b (named "true") to the given text. The zero ID means
+	// Rewrite the second move to go from the node named "true" to the given text. The zero ID means
 	// that the text must not resolve.
 	for to, want := range map[string]placement.NodeID{
-		"gpu-7":    a,
-		"A100":     a, // ID prefix in upper case
-		b.String(): b,
-		"c302":     d,  // ID prefix
-		"twin":     {}, // ambiguous name
-		"gpu-8":    {}, // unknown name
-		"a10":      {}, // ID prefix that is too short
+		"gpu-7":            gpu7,
+		"A100":             gpu7, // ID prefix in upper case
+		namedTrue.String(): namedTrue,
+		"c302":             twin2, // ID prefix
+		"twin":             {},    // ambiguous name
+		"gpu-8":            {},    // unknown name
+		"a10":              {},    // ID prefix that is too short
 	} {
-		edited := strings.Replace(text, c.String()+"\n      to: "+d.String(), "\"true\"\n      to: \""+to+"\"", 1)
+		secondMove := twin1.String() + "\n      to: " + twin2.String()
+		edited := strings.Replace(text, secondMove, "\"true\"\n      to: \""+to+"\"", 1)
 		got, err := decodePlan([]byte(edited), nodes)
 		switch {
-		case want == placement.NodeID{} || want == b: // unknown, ambiguous, or the same as the source
+		case want == placement.NodeID{} || want == namedTrue: // unknown, ambiguous, or the same as the source
 			if !errors.Is(err, paging.ErrInvalid) {
 				t.Errorf("move to %s: got %v, want ErrInvalid", to, err)
 			}

@@ -209,7 +209,7 @@ skipped. The plan continues if this command is interrupted; see "rebalance statu
 		Example: "  kvtier rebalance apply plan.yaml\n  kvtier rebalance apply plan.yaml --max-bandwidth 1GiB/s --deadline 1h",
 		Args:    cli.OneArg("a plan file"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			o, err := limits.options()
+			options, err := limits.options()
 			if err != nil {
 				return err
 			}
@@ -219,9 +219,9 @@ skipped. The plan continues if this command is interrupted; see "rebalance statu
 				return cli.Usagef("%w", err)
 			}
 
-			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+			return target.Run(cmd.Context(), func(ctx context.Context, adminClient *admin.Client) error {
 				// A plan file may refer to nodes by name, so parsing it needs the list of nodes.
-				nodes, err := a.Nodes(ctx)
+				nodes, err := adminClient.Nodes(ctx)
 				if err != nil {
 					return err
 				}
@@ -231,11 +231,11 @@ skipped. The plan continues if this command is interrupted; see "rebalance statu
 					return err
 				}
 
-				id, err := a.ApplyPlan(ctx, steps, o)
+				id, err := adminClient.ApplyPlan(ctx, steps, options)
 				if err != nil {
 					return err
 				}
-				return followPlan(ctx, out, stderr, a, id)
+				return followPlan(ctx, out, stderr, adminClient, id)
 			})
 		},
 	}

@@ -390,29 +390,29 @@ func onEachDisk(
 	check func(context.Context, *Host, *config.Config, dirInfo) finding,
 ) func(context.Context, *Host, *config.Config) finding {
 	severity := func(f finding) int { return slices.Index([]string{verdictOK, verdictWarn, verdictFail}, f.Verdict) }
-	return func(ctx context.Context, h *Host, c *config.Config) finding {
+	return func(ctx context.Context, host *Host, cfg *config.Config) finding {
 		worst := ok("not needed: there is no NVMe tier")
-		for i, path := range c.DiskPaths() {
-			var f finding
+		for i, path := range cfg.DiskPaths() {
+			var diskFinding finding
 
 			// A directory named by nvme-dir must already exist. If it does not, its disk is
 			// probably not mounted.
-			switch info, err := h.statDir(path); {
+			switch info, err := host.statDir(path); {
 			case err != nil:
-				f = fail("set nvme-dir to a directory on the NVMe disk", "%v", err)
-			case len(c.NVMeDirs) > 0 && !info.exists:
-				f = fail("mount the disk and create the directory", "%s does not exist", path)
-			case len(c.NVMeDirs) > 0 && !info.writable:
-				f = checkDir(h, path, "nvme-dir")
+				diskFinding = fail("set nvme-dir to a directory on the NVMe disk", "%v", err)
+			case len(cfg.NVMeDirs) > 0 && !info.exists:
+				diskFinding = fail("mount the disk and create the directory", "%s does not exist", path)
+			case len(cfg.NVMeDirs) > 0 && !info.writable:
+				diskFinding = checkDir(host, path, "nvme-dir")
 			default:
-				f = check(ctx, h, c, info)
+				diskFinding = check(ctx, host, cfg, info)
 			}
 
 			// Keep the worst verdict, and combine the findings of all disks that share it.
-			if i == 0 || severity(f) > severity(worst) {
-				worst = f
-			} else if severity(f) == severity(worst) {
-				worst.Found += "; " + f.Found
+			if i == 0 || severity(diskFinding) > severity(worst) {
+				worst = diskFinding
+			} else if severity(diskFinding) == severity(worst) {
+				worst.Found += "; " + diskFinding.Found
 			}
 		}
 		return worst

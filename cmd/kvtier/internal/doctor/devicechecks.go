@@ -64,51 +64,52 @@ func checkCUDADriver(_ context.Context, h *Host, c *config.Config) finding {
 
 // checkCUDADevices checks that the configured devices exist, are large and recent enough, and can
 // export their memory.
-func checkCUDADevices(_ context.Context, h *Host, c *config.Config) finding {
-	r, err := h.probeCUDA()
-	if err != nil || len(r.Devices) == 0 {
-		return cudaUnavailable(c, "make the devices visible (CUDA_VISIBLE_DEVICES, /dev/nvidia*)", "no CUDA device")
+func checkCUDADevices(_ context.Context, host *Host, cfg *config.Config) finding {
+	probe, err := host.probeCUDA()
+	if err != nil || len(probe.Devices) == 0 {
+		return cudaUnavailable(cfg, "make the devices visible (CUDA_VISIBLE_DEVICES, /dev/nvidia*)", "no CUDA device")
 	}
 
 	// findErr is reported last, so that its message can list the devices that do exist.
-	configured, findErr := h.FindDevices(*c)
+	configured, findErr := host.FindDevices(*cfg)
 	var names []string
-	for _, d := range r.Devices {
+	for _, device := range probe.Devices {
 		names = append(names, fmt.Sprintf("cuda:%d %s, %s, compute %s",
-			d.Ordinal, d.Name, units.FormatBytes(d.TotalBytes), d.ComputeCapability))
+			device.Ordinal, device.Name, units.FormatBytes(device.TotalBytes), device.ComputeCapability))
 
 		// The HBM budget must fit only on the devices that the node would use.
-		used := slices.ContainsFunc(configured, func(x *attach.Device) bool {
-			return x.Kind != config.DeviceHost && x.Ordinal == d.Ordinal
+		used := slices.ContainsFunc(configured, func(candidate *attach.Device) bool {
+			return candidate.Kind != config.DeviceHost && candidate.Ordinal == device.Ordinal
 		})
-		if used && int64(c.HBMBytes) > d.TotalBytes {
+		if used && int64(cfg.HBMBytes) > device.TotalBytes {
 			return fail("lower hbm: leave room for the model and its activations", "hbm is %s: %s",
-				units.FormatBytes(int64(c.HBMBytes)), names[len(names)-1])
+				units.FormatBytes(int64(cfg.HBMBytes)), names[len(names)-1])
 		}
 
 		// The versions are compared as strings, which is valid only for one digit. A two-digit
 		// major version is always recent enough.
-		major, _, _ := strings.Cut(d.ComputeCapability, ".")
+		major, _, _ := strings.Cut(device.ComputeCapability, ".")
 		if (used || len(configured) == 0) && len(major) == 1 && major < minComputeMajor {
-			return cudaUnavailable(c,
+			return cudaUnavailable(cfg,
 				"use a device of compute "+minComputeMajor+".0 or later (A100, A10, L4, H100 and newer)",
-				"cuda:%d %s has compute %s, too old for the kernels", d.Ordinal, d.Name, d.ComputeCapability)
+				"cuda:%d %s has compute %s, too old for the kernels",
+				device.Ordinal, device.Name, device.ComputeCapability)
 		}
 
-		if !d.VMM || !d.PosixFD {
+		if !device.VMM || !device.PosixFD {
 			return warn(
 				"use a device and driver with virtual memory management and POSIX handles (some vGPU profiles have none)",
 				"cuda:%d %s cannot export memory as a descriptor; "+
 					"legacy IPC handles are used, which become invalid when the node exits",
-				d.Ordinal,
-				d.Name,
+				device.Ordinal,
+				device.Name,
 			)
 		}
 	}
 
 	if findErr != nil {
-		return fail(fmt.Sprintf("set device to cuda:0 to cuda:%d", len(r.Devices)-1), "device is %s: %s",
-			strings.Join(c.Devices, ","), strings.Join(names, "; "))
+		return fail(fmt.Sprintf("set device to cuda:0 to cuda:%d", len(probe.Devices)-1), "device is %s: %s",
+			strings.Join(cfg.Devices, ","), strings.Join(names, "; "))
 	}
 	return ok("%s", strings.Join(names, "; "))
 }
