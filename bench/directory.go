@@ -118,9 +118,9 @@ func (b *directoryRun) launch(i int) error {
 	// A restarted replica gets the next incarnation. It also gets its claim count, from which it
 	// regenerates the keys that it has claimed.
 	old := b.nodes[i]
-	p := &replicaProcess{exited: make(chan struct{}), incarnation: 1}
+	proc := &replicaProcess{exited: make(chan struct{}), incarnation: 1}
 	if old != nil {
-		p.incarnation = old.incarnation + 1
+		proc.incarnation = old.incarnation + 1
 	}
 
 	program := b.cfg.Program
@@ -137,49 +137,51 @@ func (b *directoryRun) launch(i int) error {
 	}
 
 	var err error
-	if p.log, err = os.OpenFile(filepath.Join(dir, "log.txt"), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600); err != nil {
+	logPath := filepath.Join(dir, "log.txt")
+	if proc.log, err = os.OpenFile(logPath, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600); err != nil {
 		return err
 	}
 
-	p.cmd = exec.Command(program, "bench", "directory-replica",
+	proc.cmd = exec.Command(program, "bench", "directory-replica",
 		"--node", strconv.Itoa(i+1),
 		"--dir", filepath.Join(dir, "raft"),
-		"--incarnation", strconv.Itoa(p.incarnation),
+		"--incarnation", strconv.Itoa(proc.incarnation),
 		"--held", strconv.FormatInt(b.claimCounts[i], 10),
 		"--max-claims", strconv.FormatInt(2*(b.cfg.Claims+b.cfg.ExtraClaims)+1<<20, 10),
 	)
 
 	// Divide the cores between the replicas. With more threads than cores, pauses would mostly
 	// measure the other replicas' time slices.
-	p.cmd.Env = append(harness.CleanEnv(os.Environ()),
+	proc.cmd.Env = append(harness.CleanEnv(os.Environ()),
 		fmt.Sprintf("GOMAXPROCS=%d", max(1, runtime.NumCPU()/DirectoryNodes)))
-	p.cmd.Stderr = p.log
-	p.cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
-	if p.in, err = p.cmd.StdinPipe(); err != nil {
+	proc.cmd.Stderr = proc.log
+	proc.cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
+	if proc.in, err = proc.cmd.StdinPipe(); err != nil {
 		return err
 	}
 
 	// Avoid StdoutPipe, which Wait may close before the last response is read.
-	r, w, err := os.Pipe()
+	stdoutReader, stdoutWriter, err := os.Pipe()
 	if err != nil {
 		return err
 	}
 
-	p.cmd.Stdout = w
-	if err := harness.Launch(p.cmd, func(error) { close(p.exited) }); err != nil {
-		return errors.Join(fmt.Errorf("start %s: %w", program, err), r.Close(), w.Close(), p.log.Close())
+	proc.cmd.Stdout = stdoutWriter
+	if err := harness.Launch(proc.cmd, func(error) { close(proc.exited) }); err != nil {
+		startErr := fmt.Errorf("start %s: %w", program, err)
+		return errors.Join(startErr, stdoutReader.Close(), stdoutWriter.Close(), proc.log.Close())
 	}
 
 	// Record the process first, so that close kills it on any later error. Closing this process's
 	// write end lets reads see EOF when the replica exits.
-	b.nodes[i] = p
-	p.out = bufio.NewScanner(r)
-	if err := w.Close(); err != nil {
+	b.nodes[i] = proc
+	proc.out = bufio.NewScanner(stdoutReader)
+	if err := stdoutWriter.Close(); err != nil {
 		return err
 	}
 
-	resp, err := p.readResponse()
-	p.address = resp.Address
+	resp, err := proc.readResponse()
+	proc.address = resp.Address
 	return err
 }
 

@@ -51,54 +51,54 @@ func Local(ctx context.Context, cfg LocalConfig) (_ *LocalReport, err error) {
 	// Leave room for staging, which takes a quarter of the budget.
 	cfg.Node.RAM = max(localRAM, int64(cfg.Chains)*fetchPages*slotBytes(cfg.PageBytes)*3/2)
 	cfg.Node.Args = append([]string{"--http-listen", "off"}, cfg.Node.Args...)
-	d, err := harness.StartDaemon(ctx, cfg.Node)
+	daemon, err := harness.StartDaemon(ctx, cfg.Node)
 	if err != nil {
 		return nil, err
 	}
-	defer func() { err = errors.Join(err, harness.StopDaemon(ctx, d)) }()
+	defer func() { err = errors.Join(err, harness.StopDaemon(ctx, daemon)) }()
 
 	// Measure the daemon's idle memory before any client has connected.
-	idleBytes, err := d.PrivateBytes()
+	idleBytes, err := daemon.PrivateBytes()
 	if err != nil {
 		return nil, err
 	}
 
-	l := &localBench{cfg: &cfg, rng: rand.New(rand.NewPCG(cfg.Seed, 0))}
-	defer l.close()
+	run := &localBench{cfg: &cfg, rng: rand.New(rand.NewPCG(cfg.Seed, 0))}
+	defer run.close()
 
-	if err := l.open(ctx, d.Socket()); err != nil {
+	if err := run.open(ctx, daemon.Socket()); err != nil {
 		return nil, err
 	}
-	if err := harness.AwaitRAMAllocated(ctx, d.Socket()); err != nil {
+	if err := harness.AwaitRAMAllocated(ctx, daemon.Socket()); err != nil {
 		return nil, err
 	}
-	if err := l.fill(ctx); err != nil {
+	if err := run.fill(ctx); err != nil {
 		return nil, err
 	}
 
 	// The node's copy counters must not advance during zero-copy fetches.
-	before, err := copiedBytes(ctx, d.Socket())
+	before, err := copiedBytes(ctx, daemon.Socket())
 	if err != nil {
 		return nil, err
 	}
-	if err := l.measure(ctx); err != nil {
+	if err := run.measure(ctx); err != nil {
 		return nil, err
 	}
 
-	after, err := copiedBytes(ctx, d.Socket())
+	after, err := copiedBytes(ctx, daemon.Socket())
 	if err != nil {
 		return nil, err
 	}
 
-	rep := l.report()
+	rep := run.report()
 	rep.BytesCopied = after - before
 	rep.IdleBytes = idleBytes
 
 	// Redis cannot map pages, so it is compared with a fetch that also copies every byte.
-	if rep.FetchCopy64US, err = l.measureCopies(ctx, l.fetchInto); err != nil {
+	if rep.FetchCopy64US, err = run.measureCopies(ctx, run.fetchInto); err != nil {
 		return nil, err
 	}
-	return rep, l.measureRedis(ctx, work.Dir, rep)
+	return rep, run.measureRedis(ctx, work.Dir, rep)
 }
 
 // slotBytes rounds a page size up to the allocation unit.

@@ -117,7 +117,7 @@ func (r *replay) openEngines(ctx context.Context) error {
 			return fmt.Errorf("client %d: %w", i, err)
 		}
 
-		e := &workload.Engine{
+		engine := &workload.Engine{
 			Client:  c,
 			Content: workload.Content{Seed: r.cfg.Seed, KV: r.cfg.Decodes > 0},
 			Ledger:  r.ledger,
@@ -126,19 +126,19 @@ func (r *replay) openEngines(ctx context.Context) error {
 			Remote:  r.cfg.Stream,
 		}
 
-		r.engines = append(r.engines, e)
+		r.engines = append(r.engines, engine)
 
 		// Only a local client can map the device pool, so a remote one fetches to RAM.
 		if r.cfg.Node.HBM > 0 && !r.cfg.Stream {
-			e.TargetTier = client.TierHBM
+			engine.TargetTier = client.TierHBM
 		}
 		if r.cfg.Decodes > 0 {
-			if e.Decoder, err = workload.NewDecoder(r.cfg.Seed + uint64(i)); err != nil {
+			if engine.Decoder, err = workload.NewDecoder(r.cfg.Seed + uint64(i)); err != nil {
 				return err
 			}
 		}
 
-		e.Namespace, err = c.RegisterNamespace(ctx, r.namespace())
+		engine.Namespace, err = c.RegisterNamespace(ctx, r.namespace())
 		if err != nil {
 			return err
 		}

@@ -16,8 +16,8 @@ import (
 func TestWriteAndReadInPlace(t *testing.T) {
 	t.Parallel()
 
-	n := startFakeNode(t)
-	c := openClient(t, localConfig(n))
+	node := startFakeNode(t)
+	c := openClient(t, localConfig(node))
 	ns := registerNamespace(t, c)
 	hashes := chain(1, 100) // more than one extent
 	mustWrite(t, c, ns, hashes)
@@ -50,7 +50,7 @@ func TestWriteAndReadInPlace(t *testing.T) {
 	if err := lease.Release(t.Context()); err != nil {
 		t.Errorf("second release: %v", err)
 	}
-	if got := n.leaseCount(); got != 0 {
+	if got := node.leaseCount(); got != 0 {
 		t.Errorf("%d leases held after release", got)
 	}
 
@@ -105,8 +105,8 @@ func TestPartsAreColumns(t *testing.T) {
 func TestFetchSetAndCompleteMiss(t *testing.T) {
 	t.Parallel()
 
-	n := startFakeNode(t)
-	c := openClient(t, localConfig(n))
+	node := startFakeNode(t)
+	c := openClient(t, localConfig(node))
 	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
 	mustWrite(t, c, ns, hashes[2:3])
@@ -128,7 +128,7 @@ func TestFetchSetAndCompleteMiss(t *testing.T) {
 	}
 
 	lease.ReleaseAsync()
-	testutil.Eventually(t, "the asynchronous release to reach the node", func() bool { return n.leaseCount() == 0 })
+	testutil.Eventually(t, "the asynchronous release to reach the node", func() bool { return node.leaseCount() == 0 })
 
 	missLease := mustFetch(t, c, ns, chain(2, 3))
 	if missLease.ID != 0 || missLease.UsableBlocks != 0 {
@@ -187,13 +187,13 @@ func TestStoppingNodeIsUnavailable(t *testing.T) {
 func TestArgumentsAreChecked(t *testing.T) {
 	t.Parallel()
 
-	n := startFakeNode(t)
-	c := openClient(t, localConfig(n))
+	node := startFakeNode(t)
+	c := openClient(t, localConfig(node))
 	ns := registerNamespace(t, c)
 	expired, cancel := context.WithDeadline(t.Context(), time.Unix(1, 0))
 	defer cancel()
 
-	for name, tt := range map[string]struct {
+	for name, tc := range map[string]struct {
 		call func() error
 		want error
 	}{
@@ -229,8 +229,8 @@ func TestArgumentsAreChecked(t *testing.T) {
 			return err
 		}, paging.ErrBadLayout},
 	} {
-		if err := tt.call(); !errors.Is(err, tt.want) {
-			t.Errorf("%s: got %v, want %v", name, err, tt.want)
+		if err := tc.call(); !errors.Is(err, tc.want) {
+			t.Errorf("%s: got %v, want %v", name, err, tc.want)
 		}
 	}
 
@@ -588,8 +588,8 @@ func TestLateExtentDescriptor(t *testing.T) {
 func TestPrefetch(t *testing.T) {
 	t.Parallel()
 
-	n := startFakeNode(t)
-	c := openClient(t, localConfig(n))
+	node := startFakeNode(t)
+	c := openClient(t, localConfig(node))
 	ns := registerNamespace(t, c)
 
 	// With a positive priority, the fake node completes the prefetch.
@@ -627,7 +627,7 @@ func TestPrefetch(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	n.stop()
+	node.stop()
 	if reason, err := interrupted.Wait(t.Context()); reason != client.ReasonAttachmentEnded || err != nil {
 		t.Errorf("after the node stopped, the prefetch ended with %v, %v; want ReasonAttachmentEnded", reason, err)
 	}

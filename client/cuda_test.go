@@ -66,8 +66,8 @@ func TestCUDAEndToEnd(t *testing.T) {
 	library := testutil.CUDAStub(t)
 	cfg := servertest.Config(t)
 	cfg.HBMBytes = 64 << 20
-	n := servertest.Start(t, cfg, cudaDrivers(library))
-	local := localDaemonConfig(n)
+	node := servertest.Start(t, cfg, cudaDrivers(library))
+	local := localDaemonConfig(node)
 	local.DevicePool = true
 	local.DeviceStagingBytes = 2 << 20
 	local.Fences = true
@@ -77,9 +77,9 @@ func TestCUDAEndToEnd(t *testing.T) {
 	// Promote pages written on the host, and read them on the device.
 	hashes := chain(1, 6)
 	mustWrite(t, c, ns, hashes)
-	e := newCUDAEngine(t, library, c)
+	engine := newCUDAEngine(t, library, c)
 	lease := fetchToHBM(t, c, ns, hashes)
-	e.checkLease(lease, hashes)
+	engine.checkLease(lease, hashes)
 	if err := lease.Release(t.Context()); err != nil {
 		t.Error(err)
 	}
@@ -97,7 +97,7 @@ func TestCUDAEndToEnd(t *testing.T) {
 			slot, _ := reservation.Slot(row, part)
 			page := make([]byte, slot.Bytes)
 			fillPage(hash, part, page)
-			e.writeSlot(slot, page)
+			engine.writeSlot(slot, page)
 		}
 	}
 
@@ -111,15 +111,15 @@ func TestCUDAEndToEnd(t *testing.T) {
 		t.Errorf("got %d blocks from %v, want 5 from HBM", hbmLease.UsableBlocks, hbmLease.Tiers)
 	}
 
-	e.checkLease(hbmLease, deviceHashes)
+	engine.checkLease(hbmLease, deviceHashes)
 
 	// Exercise fences, regions and attention on the same node.
-	e.checkInvalidRegion(ns)
-	e.checkFences(ns, chain(3, 3))
-	e.checkRegion(ns, chain(4, 5))
-	e.checkIPCRegion(library, ns, chain(6, 5))
+	engine.checkInvalidRegion(ns)
+	engine.checkFences(ns, chain(3, 3))
+	engine.checkRegion(ns, chain(4, 5))
+	engine.checkIPCRegion(library, ns, chain(6, 5))
 	kvHashes := chain(5, 6)
-	checkAttentionInPlace(t, c, kvHashes, writeKV(t, c, kvHashes), e.stream, e.hostMem, e.deviceAddr)
+	checkAttentionInPlace(t, c, kvHashes, writeKV(t, c, kvHashes), engine.stream, engine.hostMem, engine.deviceAddr)
 
 	// The pages committed on the device also have copies in RAM.
 	ramLease := mustFetch(t, c, ns, deviceHashes)
@@ -132,9 +132,9 @@ func TestCUDAEndToEnd(t *testing.T) {
 		t.Error(err)
 	}
 
-	e.close()
+	engine.close()
 	testutil.Eventually(t, "all leases to be released",
-		func() bool { return n.Metrics().FencedLeases == 0 && n.Metrics().Leases == 0 })
+		func() bool { return node.Metrics().FencedLeases == 0 && node.Metrics().Leases == 0 })
 }
 
 // cudaEngine simulates an engine with its own CUDA device handle.

@@ -56,11 +56,11 @@ func daemonConfigs(n *servertest.Node) map[bool]client.Config {
 func TestDaemonLocalAndRemote(t *testing.T) {
 	t.Parallel()
 
-	n := startDaemon(t, func(cfg *config.Config) { cfg.Listen = "127.0.0.1:0" })
+	node := startDaemon(t, func(cfg *config.Config) { cfg.Listen = "127.0.0.1:0" })
 	hashes := chain(1, 60)
 
 	// The local and the remote client each write half of the blocks.
-	for remote, cfg := range daemonConfigs(n) {
+	for remote, cfg := range daemonConfigs(node) {
 		c := openClient(t, cfg)
 		ns := registerNamespace(t, c)
 		half := hashes[:30]
@@ -72,7 +72,7 @@ func TestDaemonLocalAndRemote(t *testing.T) {
 	}
 
 	// Both can read all of them, as a prefix and as a set.
-	for remote, cfg := range daemonConfigs(n) {
+	for remote, cfg := range daemonConfigs(node) {
 		c := openClient(t, cfg)
 		ns := registerNamespace(t, c)
 		prefix, err := c.Lookup(t.Context(), ns, chain(1, 70), paging.PartSet{})
@@ -117,7 +117,7 @@ func TestDaemonLocalAndRemote(t *testing.T) {
 		}
 		setLease.ReleaseAsync()
 	}
-	testutil.Eventually(t, "all leases to be released", func() bool { return n.Metrics().Leases == 0 })
+	testutil.Eventually(t, "all leases to be released", func() bool { return node.Metrics().Leases == 0 })
 }
 
 // A fetch can continue the prefix that an existing lease holds.
@@ -224,13 +224,13 @@ func TestDaemonRestart(t *testing.T) {
 
 	dir := t.TempDir()
 	var cfg config.Config
-	n := startDaemon(t, func(c *config.Config) {
-		c.Dir = filepath.Join(dir, "data")
-		c.NVMeBytes = 64 << 20
-		cfg = *c
+	node := startDaemon(t, func(initial *config.Config) {
+		initial.Dir = filepath.Join(dir, "data")
+		initial.NVMeBytes = 64 << 20
+		cfg = *initial
 	})
 
-	c := openClient(t, localDaemonConfig(n))
+	c := openClient(t, localDaemonConfig(node))
 	ns := registerNamespace(t, c)
 	hashes := chain(1, 20)
 	outcomes, err := c.WriteBlocks(
@@ -251,7 +251,7 @@ func TestDaemonRestart(t *testing.T) {
 	if !ok {
 		t.Fatal("Page returned no view of a leased page")
 	}
-	if err := n.Stop(); err != nil {
+	if err := node.Stop(); err != nil {
 		t.Fatal(err)
 	}
 
@@ -264,7 +264,7 @@ func TestDaemonRestart(t *testing.T) {
 		t.Errorf("an open view after the daemon exited: %v", err)
 	}
 
-	n = servertest.Start(t, cfg, servertest.Drivers())
+	node = servertest.Start(t, cfg, servertest.Drivers())
 	if err := c.Ready(t.Context()); err != nil {
 		t.Fatal(err)
 	}
@@ -286,21 +286,21 @@ func TestDaemonRestart(t *testing.T) {
 	if err := errors.Join(view.Close(), lease.Release(t.Context()), newLease.Release(t.Context())); err != nil {
 		t.Error(err)
 	}
-	testutil.Eventually(t, "all leases to be released", func() bool { return n.Metrics().Leases == 0 })
+	testutil.Eventually(t, "all leases to be released", func() bool { return node.Metrics().Leases == 0 })
 }
 
 // Writes exceed RAM while 32 readers read in place. No reader may see a wrong or lost page.
 func TestDaemonUnderEvictionPressure(t *testing.T) {
 	t.Parallel()
 
-	n := startDaemon(t, func(cfg *config.Config) { cfg.RAMBytes = 8 << 20 })
-	c := openClient(t, localDaemonConfig(n))
+	node := startDaemon(t, func(cfg *config.Config) { cfg.RAMBytes = 8 << 20 })
+	c := openClient(t, localDaemonConfig(node))
 	ns := registerNamespace(t, c)
 	const chains, length = 40, 20 // 16 MiB in total, twice the size of RAM
 	var work sync.WaitGroup
-	for w := range 4 {
+	for writer := range 4 {
 		work.Go(func() {
-			for i := w; i < chains; i += 4 {
+			for i := writer; i < chains; i += 4 {
 				outcomes, err := c.WriteBlocks(
 					t.Context(),
 					client.ReserveRequest{Namespace: ns, Hashes: chain(i, length)},
@@ -317,10 +317,11 @@ func TestDaemonUnderEvictionPressure(t *testing.T) {
 		})
 	}
 
-	for r := range 32 {
+	for reader := range 32 {
 		work.Go(func() {
 			for i := range 20 {
-				hashes := chain((r*7+i*3)%chains, length)
+				promptID := (reader*7 + i*3) % chains // spreads the readers over the prompts
+				hashes := chain(promptID, length)
 				lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 				if err != nil {
 					t.Error(err)
@@ -341,7 +342,7 @@ func TestDaemonUnderEvictionPressure(t *testing.T) {
 
 	work.Wait()
 	testutil.Eventually(t, "all leases to be released", func() bool {
-		m := n.Metrics()
+		m := node.Metrics()
 		return m.Leases == 0 && m.Hierarchy.LeasedBytes == 0
 	})
 

@@ -56,8 +56,8 @@ func TestOpenWithoutNode(t *testing.T) {
 
 // A view stays readable across a node restart, while the client reconnects on its own.
 func TestNodeRestart(t *testing.T) {
-	n := startFakeNode(t)
-	c := openClient(t, localConfig(n))
+	node := startFakeNode(t)
+	c := openClient(t, localConfig(node))
 	ns := registerNamespace(t, c)
 	hashes := chain(1, 100) // two extents
 	mustWrite(t, c, ns, hashes)
@@ -69,7 +69,7 @@ func TestNodeRestart(t *testing.T) {
 	}
 
 	// Once the node stops, only the extent with the open view stays mapped.
-	n.stop()
+	node.stop()
 	testutil.Eventually(t, "calls to fail with ErrUnavailable", func() bool {
 		_, err := c.Lookup(t.Context(), ns, hashes, paging.PartSet{})
 		return errors.Is(err, paging.ErrUnavailable)
@@ -94,7 +94,7 @@ func TestNodeRestart(t *testing.T) {
 	}
 
 	// After the restart, the same client can write and read again.
-	n.start(t)
+	node.start(t)
 	if err := c.Ready(t.Context()); err != nil {
 		t.Fatal(err)
 	}
@@ -130,23 +130,23 @@ func TestNodeRestart(t *testing.T) {
 func TestReattachReportsPreviousAttachment(t *testing.T) {
 	t.Parallel()
 
-	n := startFakeNode(t)
-	c := openClient(t, localConfig(n))
+	node := startFakeNode(t)
+	c := openClient(t, localConfig(node))
 	ns := registerNamespace(t, c)
 	mustWrite(t, c, ns, chain(1, 2))
 	previousIDs := func() [][]byte {
-		n.mu.Lock()
-		defer n.mu.Unlock()
-		return n.previousAttachments
+		node.mu.Lock()
+		defer node.mu.Unlock()
+		return node.previousAttachments
 	}
 
 	closedFDConns := func() int {
-		n.mu.Lock()
-		defer n.mu.Unlock()
-		return n.fdConnsClosed
+		node.mu.Lock()
+		defer node.mu.Unlock()
+		return node.fdConnsClosed
 	}
 
-	n.closeGRPCConns()
+	node.closeGRPCConns()
 	testutil.Eventually(t, "second attachment", func() bool { return len(previousIDs()) == 2 })
 	if got := previousIDs()[1]; len(got) != 16 {
 		t.Errorf("previous attachment not reported although no view is open: %x", got)
@@ -164,7 +164,7 @@ func TestReattachReportsPreviousAttachment(t *testing.T) {
 		t.Fatal("Page returned no view of a leased page")
 	}
 
-	n.closeGRPCConns()
+	node.closeGRPCConns()
 	testutil.Eventually(t, "third attachment", func() bool { return len(previousIDs()) == 3 })
 	if got := previousIDs()[2]; len(got) != 0 {
 		t.Errorf("previous attachment reported while a view is open: %x", got)
@@ -193,8 +193,8 @@ func TestOpenFailsIfNodeRejectsClient(t *testing.T) {
 // The circuit breaker opens when the node stops responding, fails calls without sending them, and
 // closes when the node recovers.
 func TestBreaker(t *testing.T) {
-	n := startFakeNode(t)
-	cfg := localConfig(n)
+	node := startFakeNode(t)
+	cfg := localConfig(node)
 	cfg.StallTimeout = 0 // the default
 	c := openClient(t, cfg)
 	ns, err := registerWithRetry(t, c)
@@ -209,7 +209,7 @@ func TestBreaker(t *testing.T) {
 		return err == nil
 	})
 
-	n.freeze()
+	node.freeze()
 	var calls sync.WaitGroup
 	for name, call := range map[string]func() error{
 		"Attach stream": func() error {
@@ -245,20 +245,20 @@ func TestBreaker(t *testing.T) {
 			got.Stalls, got.UnavailableCalls)
 	}
 
-	n.unfreeze()
+	node.unfreeze()
 	testutil.Eventually(t, "calls to succeed again", func() bool {
 		return c.Renew(t.Context(), 0) == nil
 	})
 
 	testutil.Eventually(t, "the lease and the abandoned fetch to be released",
-		func() bool { return n.leaseCount() == 0 })
+		func() bool { return node.leaseCount() == 0 })
 }
 
 // Aborts and releases are delivered once the node recovers. Otherwise staging space and the pages
 // of group fetches would stay pinned for minutes.
 func TestReleasesReachNodeAfterRecovery(t *testing.T) {
-	n := startFakeNode(t)
-	cfg := localConfig(n)
+	node := startFakeNode(t)
+	cfg := localConfig(node)
 	cfg.StallTimeout = 20 * time.Millisecond
 	c := openClient(t, cfg)
 	ns, err := registerWithRetry(t, c)
@@ -274,7 +274,7 @@ func TestReleasesReachNodeAfterRecovery(t *testing.T) {
 		})
 	}
 
-	n.freeze()
+	node.freeze()
 	if err := reservations[0].Abort(t.Context()); err != nil { // it trips the breaker
 		t.Errorf("abort on an unresponsive node: %v", err)
 	}
@@ -290,15 +290,16 @@ func TestReleasesReachNodeAfterRecovery(t *testing.T) {
 		t.Errorf("drop a group fetch while the breaker is open: %v", err)
 	}
 
-	n.unfreeze()
+	node.unfreeze()
 	testutil.Eventually(t, "both reservations and the group fetch to end", func() bool {
-		n.mu.Lock()
-		defer n.mu.Unlock()
+		node.mu.Lock()
+		defer node.mu.Unlock()
 		open := 0
-		for _, a := range n.attachments {
+		for _, a := range node.attachments {
 			open += len(a.reservations)
 		}
-		return open == 0 && slices.ContainsFunc(n.releasedTokens, func(t []byte) bool { return bytes.Equal(t, token) })
+		isOurToken := func(released []byte) bool { return bytes.Equal(released, token) }
+		return open == 0 && slices.ContainsFunc(node.releasedTokens, isOurToken)
 	})
 }
 
@@ -316,31 +317,31 @@ func registerWithRetry(t *testing.T, c *client.Client) (ns paging.NamespaceID, e
 func TestAbandonedFetchIsReleased(t *testing.T) {
 	t.Parallel()
 
-	n := startFakeNode(t)
-	c := openClient(t, localConfig(n))
+	node := startFakeNode(t)
+	c := openClient(t, localConfig(node))
 	ns := registerNamespace(t, c)
 	mustWrite(t, c, ns, chain(1, 4))
 	granted := func() bool {
-		n.mu.Lock()
-		defer n.mu.Unlock()
-		return n.lastLease == 1
+		node.mu.Lock()
+		defer node.mu.Unlock()
+		return node.lastLease == 1
 	}
 
 	// Retry until the request is sent before its deadline.
 	for timeout := 20 * time.Millisecond; !granted(); timeout *= 2 {
-		n.freeze()
+		node.freeze()
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		_, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)})
 		cancel()
 		if !errors.Is(err, paging.ErrExpired) || !errors.Is(err, context.DeadlineExceeded) {
 			t.Fatalf("Fetch past its deadline = %v, want ErrExpired and DeadlineExceeded", err)
 		}
-		n.unfreeze()
+		node.unfreeze()
 		if err := c.Renew(t.Context(), 0); err != nil { // a round trip flushes earlier requests
 			t.Fatal(err)
 		}
 	}
-	testutil.Eventually(t, "the lease to be released", func() bool { return n.leaseCount() == 0 })
+	testutil.Eventually(t, "the lease to be released", func() bool { return node.leaseCount() == 0 })
 }
 
 // A call that blocks the Attach stream does not block pings, and ends at Config.CallTimeout.
@@ -365,8 +366,8 @@ func TestCallWithoutDeadlineEnds(t *testing.T) {
 func TestMalformedResponsesAreRejected(t *testing.T) {
 	t.Parallel()
 
-	n := startFakeNode(t)
-	c := openClient(t, localConfig(n))
+	node := startFakeNode(t)
+	c := openClient(t, localConfig(node))
 	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
 	mustWrite(t, c, ns, hashes)
@@ -401,9 +402,9 @@ func TestMalformedResponsesAreRejected(t *testing.T) {
 		"fewer tiers than rows":        func(r *kvtierv1.FetchResponse) { r.Tiers = r.GetTiers()[:1] },
 		"more usable blocks than rows": func(r *kvtierv1.FetchResponse) { r.UsableBlocks = 1000 },
 	} {
-		n.mu.Lock()
-		n.corruptResponse = corrupt
-		n.mu.Unlock()
+		node.mu.Lock()
+		node.corruptResponse = corrupt
+		node.mu.Unlock()
 		lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 		if !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: got %v, want ErrInvalid", name, err)
@@ -412,22 +413,23 @@ func TestMalformedResponsesAreRejected(t *testing.T) {
 			t.Errorf("%s: got both a lease and an error", name)
 		}
 	}
-	testutil.Eventually(t, "rejected grants to be released", func() bool { return n.leaseCount() == 0 })
+	testutil.Eventually(t, "rejected grants to be released", func() bool { return node.leaseCount() == 0 })
 }
 
 func TestConcurrentReaders(t *testing.T) {
 	t.Parallel()
 
-	n := startFakeNode(t)
-	c := openClient(t, localConfig(n))
+	node := startFakeNode(t)
+	c := openClient(t, localConfig(node))
 	ns := registerNamespace(t, c)
 	hashes := chain(1, 200)
 	mustWrite(t, c, ns, hashes)
 	var readers sync.WaitGroup
-	for i := range 32 {
+	for reader := range 32 {
 		readers.Go(func() {
 			for round := range 30 {
-				from := (i*7 + round*13) % 190
+				// Read ten blocks, from a position that varies with the reader and the round.
+				from := (reader*7 + round*13) % 190
 				lease, err := c.Fetch(t.Context(),
 					client.FetchRequest{Namespace: ns, Hashes: hashes[from : from+10], Mode: client.ModeSet})
 				if err != nil {
@@ -458,7 +460,7 @@ func TestConcurrentReaders(t *testing.T) {
 	}
 
 	readers.Wait()
-	testutil.Eventually(t, "all leases to be released", func() bool { return n.leaseCount() == 0 })
+	testutil.Eventually(t, "all leases to be released", func() bool { return node.leaseCount() == 0 })
 	if got := c.Metrics(); got.Leases != 0 || got.Views != 0 {
 		t.Errorf("%d leases, %d views left", got.Leases, got.Views)
 	}
@@ -468,8 +470,8 @@ func TestConcurrentReaders(t *testing.T) {
 func TestReadersWritersAndRestarts(t *testing.T) {
 	t.Parallel()
 
-	n := startFakeNode(t)
-	c := openClient(t, localConfig(n))
+	node := startFakeNode(t)
+	c := openClient(t, localConfig(node))
 	ns := registerNamespace(t, c)
 	hashes := chain(1, 50)
 	ctx, cancel := context.WithCancel(t.Context())
@@ -514,8 +516,8 @@ func TestReadersWritersAndRestarts(t *testing.T) {
 			func() bool { return c.Ready(ctx) == nil && c.Metrics().Fetches > 0 })
 		before := c.Metrics().Pages
 		testutil.Eventually(t, "200 more pages to be read", func() bool { return c.Metrics().Pages > before+200 })
-		n.stop()
-		n.start(t)
+		node.stop()
+		node.start(t)
 	}
 
 	for i := range reads { // on a busy machine a reader may start late
@@ -526,7 +528,7 @@ func TestReadersWritersAndRestarts(t *testing.T) {
 }
 
 func TestCloseLeaksNothing(t *testing.T) {
-	n := startFakeNode(t)
+	node := startFakeNode(t)
 	countFDs := func() int {
 		fds, err := os.ReadDir("/proc/self/fd")
 		if err != nil {
@@ -536,7 +538,7 @@ func TestCloseLeaksNothing(t *testing.T) {
 	}
 
 	hashes := chain(1, 4)
-	first := openClient(t, localConfig(n))
+	first := openClient(t, localConfig(node))
 	ns := registerNamespace(t, first)
 	mustWrite(t, first, ns, hashes)
 
@@ -546,7 +548,7 @@ func TestCloseLeaksNothing(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for remote, cfg := range clientConfigs(n) {
+	for remote, cfg := range clientConfigs(node) {
 		before := countFDs()
 		mappingsBefore := countMappings(t)
 		for range 5 {
@@ -583,8 +585,8 @@ func TestCloseLeaksNothing(t *testing.T) {
 
 // Ready must wake up when the breaker closes, although the link has not changed.
 func TestReadyReturnsWhenNodeRecovers(t *testing.T) {
-	n := startFakeNode(t)
-	cfg := localConfig(n)
+	node := startFakeNode(t)
+	cfg := localConfig(node)
 	cfg.StallTimeout = 0 // the default
 	c := openClient(t, cfg)
 	ns, err := registerWithRetry(t, c)
@@ -592,7 +594,7 @@ func TestReadyReturnsWhenNodeRecovers(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	n.freeze()
+	node.freeze()
 	testutil.Eventually(t, "the breaker opens", func() bool {
 		_, err := c.Lookup(t.Context(), ns, chain(1, 4), paging.PartSet{})
 		return errors.Is(err, paging.ErrUnavailable)
@@ -602,7 +604,7 @@ func TestReadyReturnsWhenNodeRecovers(t *testing.T) {
 	ready := make(chan error)
 	go func() { ready <- c.Ready(t.Context()) }()
 	testutil.Eventually(t, "Ready to block", func() bool { return c.Metrics().UnavailableCalls > callsBefore })
-	n.unfreeze()
+	node.unfreeze()
 	select {
 	case err := <-ready:
 		if err != nil {

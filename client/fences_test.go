@@ -199,54 +199,57 @@ func awaitNoCalls(t *testing.T, n *servertest.Node) {
 func TestFetchIntoBetweenFences(t *testing.T) {
 	t.Parallel()
 
-	n := startDaemonWithHBM(t)
-	e := newFencedEngine(t, n)
+	node := startDaemonWithHBM(t)
+	engine := newFencedEngine(t, node)
 	hashes := chain(1, fencedBlocks)
-	e.write(hashes)
+	engine.write(hashes)
 
 	// queueLateWrite queues the engine's last write to the region, which runs once startGate is raised
 	// and must precede the node's write.
 	queueLateWrite := func() {
-		e.must(e.stream.Await(e.fenceAddr(startGate), 1), e.stream.Fill(e.regionMem.Addr(), e.regionMem.Size(), 0xee),
-			e.stream.Signal(e.fenceAddr(engineDone), 1))
+		engine.must(
+			engine.stream.Await(engine.fenceAddr(startGate), 1),
+			engine.stream.Fill(engine.regionMem.Addr(), engine.regionMem.Size(), 0xee),
+			engine.stream.Signal(engine.fenceAddr(engineDone), 1),
+		)
 	}
 
 	queueLateWrite()
-	e.must(e.stream.Await(e.fenceAddr(nodeDone), 1),
-		e.stream.Copy([]gpu.Copy{{Dst: e.scratch.Addr(), Src: e.regionMem.Addr(), Bytes: e.regionMem.Size()}}))
+	readRegion := gpu.Copy{Dst: engine.scratch.Addr(), Src: engine.regionMem.Addr(), Bytes: engine.regionMem.Size()}
+	engine.must(engine.stream.Await(engine.fenceAddr(nodeDone), 1), engine.stream.Copy([]gpu.Copy{readRegion}))
 
 	// The node must not copy before the engine's late write, nor signal before it has copied.
 	done := make(chan error, 1)
-	awaitNoCalls(t, n)
+	awaitNoCalls(t, node)
 	go func() {
-		got, err := e.fetchInto(hashes, e.fences.At(engineDone, 1), e.fences.At(nodeDone, 1))
+		got, err := engine.fetchInto(hashes, engine.fences.At(engineDone, 1), engine.fences.At(nodeDone, 1))
 		if err == nil && got.UsableBlocks != fencedBlocks {
 			err = errors.New("not all blocks were copied")
 		}
 		done <- err
 	}()
 
-	testutil.Eventually(t, "the call to reach the node", func() bool { return n.Metrics().RPC.InFlight > 0 })
-	e.fences.Signal(startGate, 1)
-	e.sync() // waits for the fence, not for the response
-	if !bytes.Equal(e.scratch.Bytes(), e.expectedBytes(hashes)) {
+	testutil.Eventually(t, "the call to reach the node", func() bool { return node.Metrics().RPC.InFlight > 0 })
+	engine.fences.Signal(startGate, 1)
+	engine.sync() // waits for the fence, not for the response
+	if !bytes.Equal(engine.scratch.Bytes(), engine.expectedBytes(hashes)) {
 		t.Error("the engine read wrong bytes between the fences")
 	}
 
-	e.must(<-done)
+	engine.must(<-done)
 
 	// Negative control: without the fence, the engine's late write wins.
-	got, err := e.fetchInto(hashes, nil, nil)
-	if err != nil || got.UsableBlocks != fencedBlocks || !bytes.Equal(e.memory, e.expectedBytes(hashes)) {
+	got, err := engine.fetchInto(hashes, nil, nil)
+	if err != nil || got.UsableBlocks != fencedBlocks || !bytes.Equal(engine.memory, engine.expectedBytes(hashes)) {
 		t.Fatalf("FetchInto without fences = %+v, %v; want all blocks intact", got, err)
 	}
 
 	queueLateWrite()
-	e.sync() // startGate is already raised, so the write runs at once
-	if bytes.Count(e.memory, []byte{0xee}) != len(e.memory) {
+	engine.sync() // startGate is already raised, so the write runs at once
+	if bytes.Count(engine.memory, []byte{0xee}) != len(engine.memory) {
 		t.Error("the unfenced late write did not overwrite the region, so the test cannot detect a wrong order")
 	}
-	e.close()
+	engine.close()
 }
 
 // Commit is called before the device has written the pages, and they are overwritten as soon as the
@@ -254,56 +257,58 @@ func TestFetchIntoBetweenFences(t *testing.T) {
 func TestCommitBetweenFences(t *testing.T) {
 	t.Parallel()
 
-	n := startDaemonWithHBM(t)
-	e := newFencedEngine(t, n)
+	node := startDaemonWithHBM(t)
+	engine := newFencedEngine(t, node)
 	hashes := chain(2, fencedBlocks)
-	copy(e.scratch.Bytes(), e.expectedBytes(hashes))
+	copy(engine.scratch.Bytes(), engine.expectedBytes(hashes))
 
 	// Once startGate is raised, the device writes the pages, signals, waits for the node, and then
 	// overwrites them.
-	e.must(
-		e.stream.Await(e.fenceAddr(startGate), 1),
-		e.stream.Copy([]gpu.Copy{{Dst: e.regionMem.Addr(), Src: e.scratch.Addr(), Bytes: e.regionMem.Size()}}),
-		e.stream.Signal(e.fenceAddr(engineDone), 1),
-		e.stream.Await(e.fenceAddr(nodeDone), 2),
-		e.stream.Fill(e.regionMem.Addr(), e.regionMem.Size(), 0xee),
+	writePages := gpu.Copy{Dst: engine.regionMem.Addr(), Src: engine.scratch.Addr(), Bytes: engine.regionMem.Size()}
+	engine.must(
+		engine.stream.Await(engine.fenceAddr(startGate), 1),
+		engine.stream.Copy([]gpu.Copy{writePages}),
+		engine.stream.Signal(engine.fenceAddr(engineDone), 1),
+		engine.stream.Await(engine.fenceAddr(nodeDone), 2),
+		engine.stream.Fill(engine.regionMem.Addr(), engine.regionMem.Size(), 0xee),
 	)
-	reservation, err := e.Reserve(t.Context(),
-		client.ReserveRequest{Namespace: e.ns, Hashes: hashes, Region: e.region, Blocks: []int{0, 1, 2, 3}})
-	e.must(err)
+	reservation, err := engine.Reserve(t.Context(),
+		client.ReserveRequest{Namespace: engine.ns, Hashes: hashes, Region: engine.region, Blocks: []int{0, 1, 2, 3}})
+	engine.must(err)
 	defer reservation.Abort(context.WithoutCancel(t.Context()))
 
 	// The first commit times out. The rows stay open and the signal is still raised.
-	shortWait := e.fences.At(engineDone, 1)
+	shortWait := engine.fences.At(engineDone, 1)
 	shortWait.Timeout = time.Millisecond
-	_, err = reservation.Commit(t.Context(), client.CommitOptions{Wait: shortWait, Signal: e.fences.At(nodeDone, 1)})
-	if !errors.Is(err, paging.ErrExpired) || e.fences.Load(nodeDone) != 1 {
+	_, err = reservation.Commit(t.Context(),
+		client.CommitOptions{Wait: shortWait, Signal: engine.fences.At(nodeDone, 1)})
+	if !errors.Is(err, paging.ErrExpired) || engine.fences.Load(nodeDone) != 1 {
 		t.Errorf("commit before the engine has written: got %v and signal %d, want ErrExpired and 1",
-			err, e.fences.Load(nodeDone))
+			err, engine.fences.Load(nodeDone))
 	}
 
 	done := make(chan error, 1)
-	awaitNoCalls(t, n)
+	awaitNoCalls(t, node)
 	go func() {
 		out, err := reservation.Commit(t.Context(),
-			client.CommitOptions{Wait: e.fences.At(engineDone, 1), Signal: e.fences.At(nodeDone, 2)})
+			client.CommitOptions{Wait: engine.fences.At(engineDone, 1), Signal: engine.fences.At(nodeDone, 2)})
 		if err == nil && out[fencedBlocks-1] != client.OutcomeCommitted {
 			err = errors.New("not committed")
 		}
 		done <- err
 	}()
 
-	testutil.Eventually(t, "the call to reach the node", func() bool { return n.Metrics().RPC.InFlight > 0 })
-	e.fences.Signal(startGate, 1)
-	e.sync()
-	e.must(<-done)
-	if bytes.Count(e.memory, []byte{0xee}) != len(e.memory) {
+	testutil.Eventually(t, "the call to reach the node", func() bool { return node.Metrics().RPC.InFlight > 0 })
+	engine.fences.Signal(startGate, 1)
+	engine.sync()
+	engine.must(<-done)
+	if bytes.Count(engine.memory, []byte{0xee}) != len(engine.memory) {
 		t.Error("the device did not overwrite the region after the node's signal")
 	}
 
-	lease := mustFetch(t, e.Client, e.ns, hashes)
-	e.must(verifyLease(lease, hashes, 1), lease.Release(t.Context()))
-	e.close()
+	lease := mustFetch(t, engine.Client, engine.ns, hashes)
+	engine.must(verifyLease(lease, hashes, 1), lease.Release(t.Context()))
+	engine.close()
 }
 
 // If an engine never signals, its calls time out without writing, its fenced pages stay pinned and
@@ -311,29 +316,29 @@ func TestCommitBetweenFences(t *testing.T) {
 func TestEngineThatNeverSignals(t *testing.T) {
 	t.Parallel()
 
-	n := startDaemonWithHBM(t)
-	e := newFencedEngine(t, n)
-	other := newFencedEngine(t, n)
+	node := startDaemonWithHBM(t)
+	engine := newFencedEngine(t, node)
+	other := newFencedEngine(t, node)
 	hashes := chain(3, fencedBlocks)
-	e.write(hashes)
-	clear(e.memory)
+	engine.write(hashes)
+	clear(engine.memory)
 
 	// A fetch whose wait fence times out writes nothing but still raises its signal.
-	neverReached := e.fences.At(neverRaised, 1)
+	neverReached := engine.fences.At(neverRaised, 1)
 	neverReached.Timeout = time.Millisecond
-	_, err := e.fetchInto(hashes, neverReached, e.fences.At(nodeDone, 1))
-	if !errors.Is(err, paging.ErrExpired) || e.fences.Load(nodeDone) != 1 {
+	_, err := engine.fetchInto(hashes, neverReached, engine.fences.At(nodeDone, 1))
+	if !errors.Is(err, paging.ErrExpired) || engine.fences.Load(nodeDone) != 1 {
 		t.Errorf("FetchInto with an unreached fence: got %v and signal %d, want ErrExpired and 1",
-			err, e.fences.Load(nodeDone))
+			err, engine.fences.Load(nodeDone))
 	}
 
-	if bytes.Count(e.memory, []byte{0}) != len(e.memory) {
+	if bytes.Count(engine.memory, []byte{0}) != len(engine.memory) {
 		t.Error("blocks that the engine still uses were written")
 	}
 
 	// Make a lease's release wait for the same fence. This is allowed only once its views are
 	// closed.
-	lease := fetchToHBM(t, e.Client, e.ns, hashes)
+	lease := fetchToHBM(t, engine.Client, engine.ns, hashes)
 	view, ok := lease.Page(0, 0)
 	if !ok {
 		t.Fatal("Page returned no view of a leased page")
@@ -343,8 +348,8 @@ func TestEngineThatNeverSignals(t *testing.T) {
 	}
 
 	slot, _ := lease.Slot(0, 0)
-	pool, err := e.Pool()
-	e.must(err, view.Close(), lease.ReleaseAfter(t.Context(), neverReached))
+	pool, err := engine.Pool()
+	engine.must(err, view.Close(), lease.ReleaseAfter(t.Context(), neverReached))
 	pageBytes := pool.Memory[pool.Offset(slot):][:slot.Bytes]
 
 	// Many calls waiting for fences must not block other work.
@@ -353,10 +358,10 @@ func TestEngineThatNeverSignals(t *testing.T) {
 	results := make(chan error, 8)
 	for range cap(results) {
 		go func() {
-			_, err := e.FetchInto(waitCtx, client.FetchIntoRequest{
-				Namespace: e.ns,
+			_, err := engine.FetchInto(waitCtx, client.FetchIntoRequest{
+				Namespace: engine.ns,
 				Hashes:    hashes,
-				Region:    e.region,
+				Region:    engine.region,
 				Blocks:    []int{0, 1, 2, 3},
 				Wait:      neverReached,
 			})
@@ -364,7 +369,7 @@ func TestEngineThatNeverSignals(t *testing.T) {
 		}()
 	}
 
-	testutil.Eventually(t, "the calls to block", func() bool { return n.Metrics().RPC.InFlight == cap(results) })
+	testutil.Eventually(t, "the calls to block", func() bool { return node.Metrics().RPC.InFlight == cap(results) })
 	for i := range 60 { // writes more pages than the HBM tier holds
 		otherHashes := chain(100+i, 40)
 		other.write(otherHashes)
@@ -372,7 +377,7 @@ func TestEngineThatNeverSignals(t *testing.T) {
 		if hbmLease.UsableBlocks == 0 {
 			t.Fatalf("round %d: no usable blocks; misses %+v", i, hbmLease.Misses)
 		}
-		e.must(hbmLease.Release(t.Context()))
+		engine.must(hbmLease.Release(t.Context()))
 		got, err := other.fetchInto(otherHashes[:fencedBlocks], nil, nil)
 		want := other.expectedBytes(otherHashes[:fencedBlocks])
 		if err != nil || got.UsableBlocks != fencedBlocks || !bytes.Equal(other.memory, want) {
@@ -381,7 +386,7 @@ func TestEngineThatNeverSignals(t *testing.T) {
 	}
 
 	// The fenced lease kept its page through all of that eviction.
-	m := n.Metrics()
+	m := node.Metrics()
 	if m.FencedLeases != 1 || m.Leases != 1 || m.FencesExpired != 1 || m.LeasedBytes == 0 {
 		t.Errorf("got %d fenced leases, %d leases, %d leased bytes and %d expired fences; want 1, 1, some and 1",
 			m.FencedLeases, m.Leases, m.LeasedBytes, m.FencesExpired)
@@ -399,33 +404,34 @@ func TestEngineThatNeverSignals(t *testing.T) {
 	}
 
 	// Reaching the fence releases the pages.
-	e.fences.Signal(neverRaised, 1)
+	engine.fences.Signal(neverRaised, 1)
 	testutil.Eventually(t, "the lease to be released", func() bool {
-		m := n.Metrics()
+		m := node.Metrics()
 		return m.FencedLeases == 0 && m.Leases == 0 && m.LeasedBytes == 0
 	})
 
-	secondLease := fetchToHBM(t, e.Client, e.ns, hashes)
-	e.must(secondLease.ReleaseAfter(t.Context(), e.fences.At(neverRaised, 2)))
-	testutil.Eventually(t, "another lease to wait for its fence", func() bool { return n.Metrics().FencedLeases == 1 })
+	secondLease := fetchToHBM(t, engine.Client, engine.ns, hashes)
+	engine.must(secondLease.ReleaseAfter(t.Context(), engine.fences.At(neverRaised, 2)))
+	testutil.Eventually(t, "another lease to wait for its fence",
+		func() bool { return node.Metrics().FencedLeases == 1 })
 
 	// Closing the client does not release a page that its device is still reading.
-	e.must(e.Close())
-	testutil.Eventually(t, "the client to detach", func() bool { return n.Metrics().Attachments == 1 })
+	engine.must(engine.Close())
+	testutil.Eventually(t, "the client to detach", func() bool { return node.Metrics().Attachments == 1 })
 	for i := range 20 {
 		otherHashes := chain(200+i, 40)
 		other.write(otherHashes)
-		e.must(fetchToHBM(t, other.Client, other.ns, otherHashes).Release(t.Context()))
+		engine.must(fetchToHBM(t, other.Client, other.ns, otherHashes).Release(t.Context()))
 	}
 
-	if m := n.Metrics(); m.Leases != 1 || m.FencedLeases != 1 {
+	if m := node.Metrics(); m.Leases != 1 || m.FencedLeases != 1 {
 		t.Errorf("after the client closed: got %d leases, %d of them fenced; want 1, 1", m.Leases, m.FencedLeases)
 	}
 
-	e.fences.Signal(neverRaised, 2)
+	engine.fences.Signal(neverRaised, 2)
 	testutil.Eventually(t, "the leases to be released",
-		func() bool { m := n.Metrics(); return m.Leases == 0 && m.LeasedBytes == 0 })
-	e.close()
+		func() bool { m := node.Metrics(); return m.Leases == 0 && m.LeasedBytes == 0 })
+	engine.close()
 	other.close()
 }
 
@@ -509,9 +515,9 @@ func (proxy *lossyProxy) closeConns() {
 func TestFencedReleaseLostInTransit(t *testing.T) {
 	t.Parallel()
 
-	n := startDaemonWithHBM(t)
-	proxy := newLossyProxy(t, n.Config.Socket)
-	cfg := localDaemonConfig(n)
+	node := startDaemonWithHBM(t)
+	proxy := newLossyProxy(t, node.Config.Socket)
+	cfg := localDaemonConfig(node)
 	cfg.Socket = proxy.listener.Addr().String()
 	cfg.DevicePool = true
 	cfg.Fences = true
@@ -538,12 +544,12 @@ func TestFencedReleaseLostInTransit(t *testing.T) {
 	proxy.dropping.Store(false)
 	testutil.Eventually(t, "the client to reconnect",
 		func() bool { return c.Metrics().Reconnects == 1 && c.Renew(t.Context(), 0) == nil })
-	if m := n.Metrics(); m.Leases != 1 {
+	if m := node.Metrics(); m.Leases != 1 {
 		t.Errorf("%d leases while the device reads, want 1", m.Leases)
 	}
 
 	fences.Signal(engineDone, 1)
-	testutil.Eventually(t, "the pages to be released", func() bool { return n.Metrics().Leases == 0 })
+	testutil.Eventually(t, "the pages to be released", func() bool { return node.Metrics().Leases == 0 })
 	if err := fences.Close(); err != nil {
 		t.Error(err)
 	}
@@ -554,115 +560,116 @@ func TestFencedReleaseLostInTransit(t *testing.T) {
 func TestSignalWaitsForNodeAfterDisconnect(t *testing.T) {
 	t.Parallel()
 
-	n := startDaemonWithHBM(t)
-	proxy := newLossyProxy(t, n.Config.Socket)
-	cfg := localDaemonConfig(n)
+	node := startDaemonWithHBM(t)
+	proxy := newLossyProxy(t, node.Config.Socket)
+	cfg := localDaemonConfig(node)
 	cfg.Socket = proxy.listener.Addr().String()
-	e := newFencedEngineWithConfig(t, cfg)
+	engine := newFencedEngineWithConfig(t, cfg)
 	hashes := chain(1, fencedBlocks)
-	e.write(hashes)
+	engine.write(hashes)
 
 	// An open view makes the node keep the attachment's state after the connection is lost.
-	lease := fetchToHBM(t, e.Client, e.ns, hashes)
+	lease := fetchToHBM(t, engine.Client, engine.ns, hashes)
 	view, ok := lease.Page(0, 0)
 	if !ok {
 		t.Fatal("Page returned no view of a leased page")
 	}
 
 	// Disconnect the client while the node waits for the engine's fence.
-	wait := e.fences.At(engineDone, 1)
+	wait := engine.fences.At(engineDone, 1)
 	wait.Timeout = time.Minute
 	results := make(chan error, 1)
-	awaitNoCalls(t, n)
+	awaitNoCalls(t, node)
 	go func() {
-		_, err := e.fetchInto(hashes, wait, e.fences.At(nodeDone, 1))
+		_, err := engine.fetchInto(hashes, wait, engine.fences.At(nodeDone, 1))
 		results <- err
 	}()
 
-	testutil.Eventually(t, "the call to block", func() bool { return n.Metrics().RPC.InFlight > 0 })
+	testutil.Eventually(t, "the call to block", func() bool { return node.Metrics().RPC.InFlight > 0 })
 	proxy.closeClientConns()
 	if err := <-results; !errors.Is(err, paging.ErrUnavailable) {
 		t.Fatalf("FetchInto = %v, want ErrUnavailable", err)
 	}
 
 	testutil.Eventually(t, "the client to reconnect",
-		func() bool { return e.Metrics().Reconnects == 1 && e.Renew(t.Context(), 0) == nil })
-	if e.fences.Load(nodeDone) != 0 {
+		func() bool { return engine.Metrics().Reconnects == 1 && engine.Renew(t.Context(), 0) == nil })
+	if engine.fences.Load(nodeDone) != 0 {
 		t.Error("signal raised before the node wrote the memory")
 	}
 
 	// Once the engine's fence is reached, the node copies the blocks and only then raises the
 	// signal.
-	e.fences.Signal(engineDone, 1)
-	e.must(e.stream.Await(e.fenceAddr(nodeDone), 1))
-	e.sync()
-	if !bytes.Equal(e.memory, e.expectedBytes(hashes)) {
+	engine.fences.Signal(engineDone, 1)
+	engine.must(engine.stream.Await(engine.fenceAddr(nodeDone), 1))
+	engine.sync()
+	if !bytes.Equal(engine.memory, engine.expectedBytes(hashes)) {
 		t.Error("the node signalled before it was done")
 	}
 
 	view.Close()
 	proxy.closeConns()
-	e.close()
+	engine.close()
 }
 
 // A device must not wait forever for a node that has exited.
 func TestSignalIsRaisedWhenNodeExits(t *testing.T) {
 	t.Parallel()
 
-	n := startDaemonWithHBM(t)
-	e := newFencedEngine(t, n)
+	node := startDaemonWithHBM(t)
+	engine := newFencedEngine(t, node)
 	hashes := chain(1, fencedBlocks)
-	e.write(hashes)
-	e.must(e.stream.Await(e.fenceAddr(nodeDone), 1))
-	wait := e.fences.At(neverRaised, 1)
+	engine.write(hashes)
+	engine.must(engine.stream.Await(engine.fenceAddr(nodeDone), 1))
+	wait := engine.fences.At(neverRaised, 1)
 	wait.Timeout = time.Minute
 	results := make(chan error, 1)
-	awaitNoCalls(t, n)
+	awaitNoCalls(t, node)
 	go func() {
-		_, err := e.fetchInto(hashes, wait, e.fences.At(nodeDone, 1))
+		_, err := engine.fetchInto(hashes, wait, engine.fences.At(nodeDone, 1))
 		results <- err
 	}()
 
-	testutil.Eventually(t, "the call to block", func() bool { return n.Metrics().RPC.InFlight > 0 })
-	if err := n.Stop(); err != nil {
+	testutil.Eventually(t, "the call to block", func() bool { return node.Metrics().RPC.InFlight > 0 })
+	if err := node.Stop(); err != nil {
 		t.Error(err)
 	}
 	if err := <-results; err == nil {
 		t.Error("the call succeeded unexpectedly")
 	}
 
-	e.sync()
-	if _, err := e.fetchInto(hashes, nil, e.fences.At(nodeDone, 2)); err == nil {
+	engine.sync()
+	if _, err := engine.fetchInto(hashes, nil, engine.fences.At(nodeDone, 2)); err == nil {
 		t.Error("a call without a node succeeded unexpectedly")
 	}
-	e.close()
+	engine.close()
 }
 
 func TestInvalidFencesAreRejected(t *testing.T) {
 	t.Parallel()
 
-	n := startDaemonWithHBM(t)
-	e := newFencedEngine(t, n)
+	node := startDaemonWithHBM(t)
+	engine := newFencedEngine(t, node)
 	hashes := chain(1, fencedBlocks)
-	e.write(hashes)
-	for name, f := range map[string]*client.Fence{
-		"negative slot":     e.fences.At(-1, 1),
-		"slot out of range": e.fences.At(e.fences.Slots(), 1),
+	engine.write(hashes)
+	for name, fence := range map[string]*client.Fence{
+		"negative slot":     engine.fences.At(-1, 1),
+		"slot out of range": engine.fences.At(engine.fences.Slots(), 1),
 		"nil Fences":        {Slot: 1, Value: 1},
-		"long timeout":      {Fences: e.fences, Slot: neverRaised, Value: 1, Timeout: 2 * time.Minute},
+		"long timeout":      {Fences: engine.fences, Slot: neverRaised, Value: 1, Timeout: 2 * time.Minute},
 	} {
-		if _, err := e.fetchInto(hashes, f, e.fences.At(nodeDone, 1)); !errors.Is(err, paging.ErrInvalid) {
+		_, err := engine.fetchInto(hashes, fence, engine.fences.At(nodeDone, 1))
+		if !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: got %v, want ErrInvalid", name, err)
 		}
 	}
 
-	if e.fences.Load(nodeDone) != 1 {
+	if engine.fences.Load(nodeDone) != 1 {
 		t.Error("a rejected call did not raise its signal")
 	}
-	if _, err := openClient(t, localDaemonConfig(n)).Fences(t.Context()); !errors.Is(err, paging.ErrInvalid) {
+	if _, err := openClient(t, localDaemonConfig(node)).Fences(t.Context()); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("fences without Config.Fences: got %v, want ErrInvalid", err)
 	}
-	e.close()
+	engine.close()
 }
 
 // A prefix larger than the RAM tier is copied in chunks, both into a region and into HBM.

@@ -135,8 +135,8 @@ func (pool hostPool) commitRows(
 func TestHostRegion(t *testing.T) {
 	t.Parallel()
 
-	n := startDaemon(t, func(*config.Config) {})
-	cfg := localDaemonConfig(n)
+	node := startDaemon(t, func(*config.Config) {})
+	cfg := localDaemonConfig(node)
 	cfg.Fences = true
 	c := openClient(t, cfg)
 	ns, pool := registerNamespace(t, c), newHostPool(t)
@@ -238,7 +238,7 @@ func TestHostRegion(t *testing.T) {
 		t.Errorf("commit with a row past the end of the file = %v, want committed and not reached", out)
 	}
 
-	if m := n.Metrics().Hierarchy; m.GatherErrors != 3 {
+	if m := node.Metrics().Hierarchy; m.GatherErrors != 3 {
 		t.Errorf("%d rows could not be read, want 3", m.GatherErrors)
 	}
 	if err := region.Unregister(t.Context()); err != nil {
@@ -251,13 +251,13 @@ func TestHostRegionAfterARestart(t *testing.T) {
 	t.Parallel()
 
 	var cfg config.Config
-	n := startDaemon(t, func(c *config.Config) {
-		c.Dir = filepath.Join(filepath.Dir(c.Socket), "data")
-		c.NVMeBytes = 64 << 20
-		cfg = *c
+	node := startDaemon(t, func(initial *config.Config) {
+		initial.Dir = filepath.Join(filepath.Dir(initial.Socket), "data")
+		initial.NVMeBytes = 64 << 20
+		cfg = *initial
 	})
 
-	c := openClient(t, localDaemonConfig(n))
+	c := openClient(t, localDaemonConfig(node))
 	ns, pool := registerNamespace(t, c), newHostPool(t)
 	region, err := c.RegisterRegion(t.Context(), pool.regionRequest(ns))
 	if err != nil {
@@ -276,7 +276,7 @@ func TestHostRegionAfterARestart(t *testing.T) {
 		t.Fatalf("Commit = %v, want all committed", out)
 	}
 
-	if err := n.Stop(); err != nil {
+	if err := node.Stop(); err != nil {
 		t.Fatal(err)
 	}
 

@@ -39,14 +39,14 @@ func (c *Client) RegisterNamespace(ctx context.Context, ns paging.Namespace) (pa
 	// The namespace is retained, so copy the caller's slices.
 	ns.Layout.Parts = slices.Clone(ns.Layout.Parts)
 	ns.Salt = slices.Clone(ns.Salt)
-	n := &namespace{Namespace: ns}
+	entry := &namespace{Namespace: ns}
 	for i := range ns.Layout.Parts {
-		p := &ns.Layout.Parts[i]
-		p.Ranks = slices.Clone(p.Ranks)
-		n.pageBytes = append(n.pageBytes, p.PageBytes)
+		part := &ns.Layout.Parts[i]
+		part.Ranks = slices.Clone(part.Ranks)
+		entry.pageBytes = append(entry.pageBytes, part.PageBytes)
 	}
 
-	id, err := c.registerNamespace(ctx, l, n)
+	id, err := c.registerNamespace(ctx, l, entry)
 	if err != nil {
 		return id, err
 	}
@@ -57,7 +57,7 @@ func (c *Client) RegisterNamespace(ctx context.Context, ns paging.Namespace) (pa
 	defer c.mu.Unlock()
 
 	next := maps.Clone(c.registeredNamespaces())
-	next[id] = n
+	next[id] = entry
 	c.namespaces.Store(&next)
 	return id, nil
 }

@@ -134,12 +134,12 @@ func TestHighLatencyDoesNotTripBreaker(t *testing.T) {
 
 // A hung node delays fetches by at most the stall timeout, and commits by at most one idle timeout.
 func TestNodeHangsDuringPageStreams(t *testing.T) {
-	withNetwork(t, network{}, func(t *testing.T, n *fakeNode, cfg client.Config) {
+	withNetwork(t, network{}, func(t *testing.T, node *fakeNode, cfg client.Config) {
 		c := openClient(t, cfg)
 		ns := registerNamespace(t, c)
 		hashes := chain(1, 4)
 		mustWrite(t, c, ns, hashes)
-		n.freeze()
+		node.freeze()
 		start := time.Now()
 		for range 3 {
 			_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
@@ -152,7 +152,7 @@ func TestNodeHangsDuringPageStreams(t *testing.T) {
 			t.Errorf("a frozen node delayed fetches for %v", took)
 		}
 
-		n.unfreeze()
+		node.unfreeze()
 		if err := c.Ready(t.Context()); err != nil {
 			t.Fatal(err)
 		}
@@ -167,7 +167,7 @@ func TestNodeHangsDuringPageStreams(t *testing.T) {
 			}
 		}
 
-		n.freeze()
+		node.freeze()
 		start = time.Now()
 		for i, want := range []error{paging.ErrExpired, paging.ErrUnavailable, paging.ErrUnavailable} {
 			if _, err := reservations[i].Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, want) {

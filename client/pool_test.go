@@ -238,7 +238,7 @@ func checkAttentionInPlace(
 func TestAttentionInPlace(t *testing.T) {
 	t.Parallel()
 
-	n, writer := startDaemonWithPoolClient(t)
+	node, writer := startDaemonWithPoolClient(t)
 	hashes := chain(3, 6)
 	pages := writeKV(t, writer, hashes)
 	device, err := host.Open(host.Config{MemoryBytes: 1 << 20})
@@ -246,7 +246,7 @@ func TestAttentionInPlace(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	s, err := device.NewStream()
+	stream, err := device.NewStream()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -262,7 +262,7 @@ func TestAttentionInPlace(t *testing.T) {
 	}
 
 	for range 2 {
-		cfg := localDaemonConfig(n)
+		cfg := localDaemonConfig(node)
 		cfg.DevicePool = true
 		cfg.DeviceStagingBytes = 1 << 20
 		c := openClient(t, cfg)
@@ -276,14 +276,14 @@ func TestAttentionInPlace(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		checkAttentionInPlace(t, c, hashes, pages, s, scratch,
-			func(s paging.Slot, _ gpu.Access) gpu.Addr { return mapped.Addr() + gpu.Addr(pool.Offset(s)) })
+		checkAttentionInPlace(t, c, hashes, pages, stream, scratch,
+			func(slot paging.Slot, _ gpu.Access) gpu.Addr { return mapped.Addr() + gpu.Addr(pool.Offset(slot)) })
 		if err := mapped.Free(); err != nil {
 			t.Error(err)
 		}
 	}
 
-	if err := errors.Join(scratch.Free(), s.Close(), device.Close(), memory.Close()); err != nil {
+	if err := errors.Join(scratch.Free(), stream.Close(), device.Close(), memory.Close()); err != nil {
 		t.Error(err)
 	}
 }
@@ -292,7 +292,7 @@ func TestAttentionInPlace(t *testing.T) {
 func TestPoolOutlivesItsDaemon(t *testing.T) {
 	t.Parallel()
 
-	n, c := startDaemonWithPoolClient(t)
+	node, c := startDaemonWithPoolClient(t)
 	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
 	mustWrite(t, c, ns, hashes)
@@ -302,14 +302,14 @@ func TestPoolOutlivesItsDaemon(t *testing.T) {
 		t.Fatal("Page returned no view of a leased page")
 	}
 
-	if err := n.Stop(); err != nil {
+	if err := node.Stop(); err != nil {
 		t.Fatal(err)
 	}
 	if err := checkPage(hashes[0], 0, view.Bytes()); err != nil {
 		t.Errorf("after the daemon stopped: %v", err)
 	}
 
-	restarted := servertest.Start(t, n.Config, servertest.Drivers())
+	restarted := servertest.Start(t, node.Config, servertest.Drivers())
 	testutil.Eventually(t, "the client to reconnect", func() bool { return c.Ready(t.Context()) == nil })
 	mustWrite(t, c, ns, hashes)
 	next := fetchToHBM(t, c, ns, hashes)
@@ -352,8 +352,8 @@ func TestSlotWhileTheLeaseEnds(t *testing.T) {
 func TestWriteOnTheDevice(t *testing.T) {
 	t.Parallel()
 
-	n := startDaemon(t, func(cfg *config.Config) { cfg.HBMBytes = 32 << 20 })
-	cfg := localDaemonConfig(n)
+	node := startDaemon(t, func(cfg *config.Config) { cfg.HBMBytes = 32 << 20 })
+	cfg := localDaemonConfig(node)
 	cfg.DevicePool = true
 	cfg.DeviceStagingBytes = 1 << 20
 	c := openClient(t, cfg)
@@ -404,20 +404,20 @@ func TestWriteOnTheDevice(t *testing.T) {
 		t.Error(err)
 	}
 
-	if m := n.Metrics(); m.Hierarchy.PromotedPages != 0 || m.Hierarchy.GatherErrors != 0 {
+	if m := node.Metrics(); m.Hierarchy.PromotedPages != 0 || m.Hierarchy.GatherErrors != 0 {
 		t.Errorf("got %d promoted pages and %d gather errors, want none",
 			m.Hierarchy.PromotedPages, m.Hierarchy.GatherErrors)
 	}
 
 	// Demotion removes the HBM copies.
 	out, err := c.Demote(t.Context(), ns, hashes, client.TierHBM)
-	if err != nil || out[0] != client.ItemAccepted || n.Metrics().Hierarchy.DeviceBlocks != 0 {
+	if err != nil || out[0] != client.ItemAccepted || node.Metrics().Hierarchy.DeviceBlocks != 0 {
 		t.Errorf("Demote from HBM = %v, %v with %d blocks left; want it accepted and none left",
-			out, err, n.Metrics().Hierarchy.DeviceBlocks)
+			out, err, node.Metrics().Hierarchy.DeviceBlocks)
 	}
 
 	// A client without device staging cannot reserve in HBM.
-	_, err = openClient(t, localDaemonConfig(n)).Reserve(t.Context(),
+	_, err = openClient(t, localDaemonConfig(node)).Reserve(t.Context(),
 		client.ReserveRequest{Namespace: ns, Hashes: chain(2, 1), Tier: client.TierHBM})
 	if !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("without device staging: got %v, want ErrInvalid", err)
@@ -547,7 +547,7 @@ func TestWriteBlocksFromARegionInSeveralBatches(t *testing.T) {
 func TestRegion(t *testing.T) {
 	t.Parallel()
 
-	n, c, device := startWithRecordingHBM(t)
+	node, c, device := startWithRecordingHBM(t)
 	ns := registerNamespace(t, c)
 	const blocks, kvPageBytes, indexPageBytes = 16, 16 << 10, 4096
 	mem, file := engineMemory(t, blocks*(kvPageBytes+indexPageBytes))
@@ -655,7 +655,7 @@ func TestRegion(t *testing.T) {
 		}
 	}
 
-	if m := n.Metrics().Hierarchy; m.CorruptPages != 1 || m.DroppedCopies != 1 {
+	if m := node.Metrics().Hierarchy; m.CorruptPages != 1 || m.DroppedCopies != 1 {
 		t.Errorf("got %d corrupt pages and %d dropped copies, want 1 and 1", m.CorruptPages, m.DroppedCopies)
 	}
 
@@ -712,10 +712,10 @@ func TestRegion(t *testing.T) {
 func TestCloseFreesDeviceMemory(t *testing.T) {
 	t.Parallel()
 
-	n := startDaemon(t, func(cfg *config.Config) { cfg.HBMBytes = 32 << 20 })
-	testutil.Eventually(t, "the HBM tier to finish growing", func() bool { return !n.Metrics().HBM.Growing })
-	before := n.Metrics().HBM.AllocatedBytes
-	cfg := localDaemonConfig(n)
+	node := startDaemon(t, func(cfg *config.Config) { cfg.HBMBytes = 32 << 20 })
+	testutil.Eventually(t, "the HBM tier to finish growing", func() bool { return !node.Metrics().HBM.Growing })
+	before := node.Metrics().HBM.AllocatedBytes
+	cfg := localDaemonConfig(node)
 	cfg.DevicePool = true
 	cfg.DeviceStagingBytes = 1 << 20
 	c, err := client.Open(t.Context(), cfg)
@@ -735,17 +735,17 @@ func TestCloseFreesDeviceMemory(t *testing.T) {
 		t.Fatalf("want 4 reserved rows and 4 leased blocks; Reserve error: %v", err)
 	}
 
-	if allocated := n.Metrics().HBM.AllocatedBytes; allocated != before+1<<20 {
+	if allocated := node.Metrics().HBM.AllocatedBytes; allocated != before+1<<20 {
 		t.Errorf("%d HBM bytes allocated with device staging, want 1 MiB more than %d", allocated, before)
 	}
 
 	_ = c.Close() // with a lease and a reservation open, as in a crash
 	testutil.Eventually(t, "all device memory to be freed", func() bool {
-		m := n.Metrics()
+		m := node.Metrics()
 		return m.Leases == 0 && m.Reservations == 0 && m.HBM.AllocatedBytes == before && m.Attachments == 0
 	})
 
 	// Another client can write the blocks that the closed client had reserved.
-	other := openClient(t, localDaemonConfig(n))
+	other := openClient(t, localDaemonConfig(node))
 	mustWrite(t, other, registerNamespace(t, other), chain(2, 4))
 }

@@ -442,12 +442,12 @@ func (s *Session) sendNextRequest() error {
 	// The blocks stay in the queue until they are acknowledged, so a retry sends them again at the
 	// same position.
 	s.reportedGone = false
-	n := min(len(s.queued), maxAppendBatch)
+	batchSize := min(len(s.queued), maxAppendBatch)
 	req := &kvtierv1.AppendSessionRequest{
 		Session:     s.opts.Name,
 		FirstBlock:  s.ackedBlocks,
 		Epoch:       s.info.Epoch,
-		BlockHashes: paging.PackHashes(s.queued[:n]),
+		BlockHashes: paging.PackHashes(s.queued[:batchSize]),
 	}
 	s.mu.Unlock()
 
@@ -477,13 +477,13 @@ func (s *Session) sendNextRequest() error {
 		return err
 	}
 
-	// Append only adds to the end of the queue, so its first n blocks are still those that were
-	// sent.
+	// Append only adds to the end of the queue, so its first batchSize blocks are still those that
+	// were sent.
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	s.ackedBlocks += uint64(n)
-	s.queued = s.queued[n:]
+	s.ackedBlocks += uint64(batchSize)
+	s.queued = s.queued[batchSize:]
 	if len(s.queued) == 0 {
 		s.queued = nil
 	}

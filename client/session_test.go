@@ -455,22 +455,22 @@ func TestSessionMigration(t *testing.T) {
 	t.Parallel()
 
 	runLocalAndRemote(t, func(t *testing.T, _ *fakeNode, service *fakeSessions, c *client.Client) {
-		s := openTestSession(t, c, "s")
+		session := openTestSession(t, c, "s")
 		hashes := chain(1, 30)
-		if err := errors.Join(s.Append(0, hashes[:10]), waitForAppends(t, s)); err != nil {
+		if err := errors.Join(session.Append(0, hashes[:10]), waitForAppends(t, session)); err != nil {
 			t.Fatal(err)
 		}
 
 		// The session has migrated away and back, so its epoch is now 3.
 		service.publish(t, "s",
 			&kvtierv1.SessionEvent{State: kvtierv1.SessionState_SESSION_STATE_ACTIVE, Owner: thisNodeID, Epoch: 3})
-		if err := errors.Join(s.Append(10, hashes[10:20]), waitForAppends(t, s)); err != nil {
+		if err := errors.Join(session.Append(10, hashes[10:20]), waitForAppends(t, session)); err != nil {
 			t.Errorf("append after the session migrated back: %v", err)
 		}
 
 		// The session is frozen with ten blocks queued, and then moves to another node.
 		service.setAppendError(paging.ErrFrozen)
-		if err := s.Append(20, hashes[20:]); err != nil {
+		if err := session.Append(20, hashes[20:]); err != nil {
 			t.Fatal(err)
 		}
 
@@ -484,19 +484,21 @@ func TestSessionMigration(t *testing.T) {
 				Epoch:        4,
 			},
 		)
-		if err := waitForAppends(t, s); !errors.Is(err, paging.ErrMoved) {
+		if err := waitForAppends(t, session); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("owned by another node: got %v, want ErrMoved", err)
 		}
 
-		awaitEvent(t, s, func(e client.SessionEvent) bool { return e.Epoch == 4 && e.OwnerAddress == "10.0.0.2:7440" })
-		if first, rest := s.Pending(); first != 20 || !slices.Equal(rest, hashes[20:]) {
+		awaitEvent(t, session, func(event client.SessionEvent) bool {
+			return event.Epoch == 4 && event.OwnerAddress == "10.0.0.2:7440"
+		})
+		if first, rest := session.Pending(); first != 20 || !slices.Equal(rest, hashes[20:]) {
 			t.Errorf("Pending returned %d blocks from position %d, want the 10 unacknowledged blocks", len(rest), first)
 		}
-		if err := s.Append(30, chain(1, 31)[30:]); !errors.Is(err, paging.ErrMoved) {
+		if err := session.Append(30, chain(1, 31)[30:]); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("append after the migration: got %v, want ErrMoved", err)
 		}
 
-		s.Close()
+		session.Close()
 		if _, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "s"}); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("open of a migrated session: got %v, want ErrMoved", err)
 		}
@@ -507,12 +509,12 @@ func TestSessionMigration(t *testing.T) {
 func TestSessionEnds(t *testing.T) {
 	t.Parallel()
 
-	runLocalAndRemote(t, func(t *testing.T, n *fakeNode, service *fakeSessions, c *client.Client) {
+	runLocalAndRemote(t, func(t *testing.T, node *fakeNode, service *fakeSessions, c *client.Client) {
 		truncated := openTestSession(t, c, "truncated")
 		deleted := openTestSession(t, c, "deleted")
 		moved := openTestSession(t, c, "moved")
-		for _, s := range []*client.Session{truncated, deleted, moved} {
-			if err := errors.Join(s.Append(0, chain(1, 10)), waitForAppends(t, s)); err != nil {
+		for _, session := range []*client.Session{truncated, deleted, moved} {
+			if err := errors.Join(session.Append(0, chain(1, 10)), waitForAppends(t, session)); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -531,18 +533,18 @@ func TestSessionEnds(t *testing.T) {
 		}
 
 		// While the node is down, one session loses all but four blocks and another changes owner.
-		n.stop()
+		node.stop()
 		service.mu.Lock()
-		service.byName["truncated"].hashes = service.byName["truncated"].hashes[:32*4]
+		service.byName["truncated"].hashes = service.byName["truncated"].hashes[:4*len(paging.BlockHash{})]
 		service.byName["moved"].event = &kvtierv1.SessionEvent{Session: "moved", Owner: otherNodeID, Epoch: 2}
 		service.mu.Unlock()
 
-		n.start(t)
-		for s, want := range map[*client.Session]error{truncated: paging.ErrLost, moved: paging.ErrMoved} {
-			if err := s.Append(10, chain(1, 11)[10:]); err != nil && !errors.Is(err, want) {
+		node.start(t)
+		for session, want := range map[*client.Session]error{truncated: paging.ErrLost, moved: paging.ErrMoved} {
+			if err := session.Append(10, chain(1, 11)[10:]); err != nil && !errors.Is(err, want) {
 				t.Error(err)
 			}
-			if err := waitForAppends(t, s); !errors.Is(err, want) {
+			if err := waitForAppends(t, session); !errors.Is(err, want) {
 				t.Errorf("Wait = %v, want %v", err, want)
 			}
 		}

@@ -16,15 +16,15 @@ import (
 func TestSlotPinsPagesUntilRelease(t *testing.T) {
 	t.Parallel()
 
-	n := startFakeNode(t)
-	c := openClient(t, localConfig(n))
+	node := startFakeNode(t)
+	c := openClient(t, localConfig(node))
 	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
 	mustWrite(t, c, ns, hashes)
 	isAcknowledged := func(id uint64) bool {
-		n.mu.Lock()
-		defer n.mu.Unlock()
-		return slices.Contains(n.revokedLeases, id)
+		node.mu.Lock()
+		defer node.mu.Unlock()
+		return slices.Contains(node.revokedLeases, id)
 	}
 
 	// A revocation is not acknowledged until the lease is released, with either method.
@@ -40,10 +40,10 @@ func TestSlotPinsPagesUntilRelease(t *testing.T) {
 			}
 		}
 
-		n.revokeAllLeases()
+		node.revokeAllLeases()
 		testutil.Eventually(t, "the revocation of the lease without slots to be acknowledged",
 			func() bool { return isAcknowledged(withoutSlots.ID) })
-		if isAcknowledged(withSlots.ID) || n.leaseCount() != 1 {
+		if isAcknowledged(withSlots.ID) || node.leaseCount() != 1 {
 			t.Errorf("%s: revocation acknowledged while a device is reading", method)
 		}
 		if _, ok := withSlots.Slot(0, 0); ok || !errors.Is(withSlots.Err(), paging.ErrExpired) {
@@ -53,7 +53,7 @@ func TestSlotPinsPagesUntilRelease(t *testing.T) {
 		if err := errors.Join(release(withSlots), withoutSlots.Release(t.Context())); err != nil {
 			t.Errorf("%s after revocation: %v", method, err)
 		}
-		testutil.Eventually(t, "the lease to be released", func() bool { return n.leaseCount() == 0 })
+		testutil.Eventually(t, "the lease to be released", func() bool { return node.leaseCount() == 0 })
 	}
 
 	// After a lost connection, the fd socket stays open until the release, which keeps the pages
@@ -63,13 +63,13 @@ func TestSlotPinsPagesUntilRelease(t *testing.T) {
 		t.Fatal("Slot returned no slot for a leased page")
 	}
 
-	n.closeGRPCConns()
+	node.closeGRPCConns()
 	testutil.Eventually(t, "the client to reconnect",
 		func() bool { return c.Metrics().Reconnects == 1 && c.Renew(t.Context(), 0) == nil })
-	n.mu.Lock()
-	closed := n.fdConnsClosed
-	previous := n.previousAttachments[len(n.previousAttachments)-1]
-	n.mu.Unlock()
+	node.mu.Lock()
+	closed := node.fdConnsClosed
+	previous := node.previousAttachments[len(node.previousAttachments)-1]
+	node.mu.Unlock()
 
 	if closed != 0 || previous != nil {
 		t.Errorf("while a device is reading: %d fd sockets closed, attachment %x reported as unused", closed, previous)
@@ -79,9 +79,9 @@ func TestSlotPinsPagesUntilRelease(t *testing.T) {
 	}
 
 	testutil.Eventually(t, "the fd socket to close after the release", func() bool {
-		n.mu.Lock()
-		defer n.mu.Unlock()
-		return n.fdConnsClosed == 1
+		node.mu.Lock()
+		defer node.mu.Unlock()
+		return node.fdConnsClosed == 1
 	})
 }
 
@@ -90,8 +90,8 @@ func TestSlotPinsPagesUntilRelease(t *testing.T) {
 func TestFenceAfterRevocation(t *testing.T) {
 	t.Parallel()
 
-	n := startDaemonWithHBM(t)
-	cfg := localDaemonConfig(n)
+	node := startDaemonWithHBM(t)
+	cfg := localDaemonConfig(node)
 	cfg.DevicePool = true
 	cfg.Fences = true
 	cfg.MaxLeaseDuration = time.Nanosecond // disables automatic renewal
@@ -116,12 +116,12 @@ func TestFenceAfterRevocation(t *testing.T) {
 	if err := lease.ReleaseAfter(t.Context(), fences.At(engineDone, 1)); err != nil {
 		t.Fatal(err)
 	}
-	if m := n.Metrics(); m.FencedLeases != 1 || m.Leases != 1 {
+	if m := node.Metrics(); m.FencedLeases != 1 || m.Leases != 1 {
 		t.Errorf("%d leases are held, %d wait for a fence; want 1, 1", m.Leases, m.FencedLeases)
 	}
 
 	fences.Signal(engineDone, 1)
-	testutil.Eventually(t, "the pages to be released", func() bool { return n.Metrics().Leases == 0 })
+	testutil.Eventually(t, "the pages to be released", func() bool { return node.Metrics().Leases == 0 })
 	if err := fences.Close(); err != nil {
 		t.Error(err)
 	}

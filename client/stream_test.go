@@ -304,13 +304,13 @@ func TestStreamedResponsesAreValidated(t *testing.T) {
 func TestRemoteClientSurvivesRestart(t *testing.T) {
 	t.Parallel()
 
-	n := startFakeNode(t)
-	c := openClient(t, remoteConfig(n))
+	node := startFakeNode(t)
+	c := openClient(t, remoteConfig(node))
 	ns := registerNamespace(t, c)
 	hashes := chain(1, 4)
 	mustWrite(t, c, ns, hashes)
 	lease := mustFetch(t, c, ns, hashes)
-	n.stop()
+	node.stop()
 	testutil.Eventually(t, "calls to fail with ErrUnavailable", func() bool {
 		_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 		return errors.Is(err, paging.ErrUnavailable)
@@ -320,7 +320,7 @@ func TestRemoteClientSurvivesRestart(t *testing.T) {
 		t.Errorf("private copies after the node exited: %v", err)
 	}
 
-	n.start(t)
+	node.start(t)
 	testutil.Eventually(t, "calls to succeed again",
 		func() bool { return tryWriteBlocks(t.Context(), c, ns, hashes) == nil })
 }

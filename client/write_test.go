@@ -317,11 +317,11 @@ func TestBlockTwiceInOneWrite(t *testing.T) {
 func TestAbandonedReserveIsAborted(t *testing.T) {
 	t.Parallel()
 
-	n := startFakeNode(t)
-	c := openClient(t, localConfig(n))
+	node := startFakeNode(t)
+	c := openClient(t, localConfig(node))
 	ns := registerNamespace(t, c)
 	hashes := chain(1, 32) // fills the whole staging area
-	n.hangReserve.Store(true)
+	node.hangReserve.Store(true)
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 
@@ -331,13 +331,13 @@ func TestAbandonedReserveIsAborted(t *testing.T) {
 		_, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Hashes: hashes})
 		result <- err
 	}()
-	testutil.Eventually(t, "the node to grant the reservation", func() bool { return n.hungReserves.Load() > 0 })
+	testutil.Eventually(t, "the node to grant the reservation", func() bool { return node.hungReserves.Load() > 0 })
 	cancel()
 	if err := <-result; !errors.Is(err, context.Canceled) {
 		t.Fatalf("Reserve without a response = %v, want context.Canceled", err)
 	}
 
-	n.hangReserve.Store(false)
+	node.hangReserve.Store(false)
 	testutil.Eventually(t, "staging space to be freed", func() bool {
 		reservation, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes})
 		if err != nil {

@@ -73,9 +73,10 @@ func TestAttentionRejectsInvalidFields(t *testing.T) {
 
 // Two tokens with scores 0 and ln 3 get weights 1/4 and 3/4.
 func TestReferenceByHand(t *testing.T) {
-	l := NHD(FP32, 16, 1, 64)
-	a := &Attention{
-		Layout:   l,
+	const pageTokens, kvHeads, headDim = 16, 1, 64
+	layout := NHD(FP32, pageTokens, kvHeads, headDim)
+	launch := &Attention{
+		Layout:   layout,
 		QHeads:   1,
 		Scale:    1,
 		QType:    FP32,
@@ -85,35 +86,38 @@ func TestReferenceByHand(t *testing.T) {
 		SeqLens:  []int32{2},
 	}
 
-	q := make([]byte, a.QBytes())
-	pool := make([]byte, l.PoolBytes(1))
+	q := make([]byte, launch.QBytes())
+	pool := make([]byte, layout.PoolBytes(1))
 	FP32.Store(q, 1)
-	for i := range pool[:l.VOffset] {
+	for i := range pool[:layout.VOffset] {
 		pool[i] = 0
 	}
 
-	k1, v1 := l.Row(0, 1, 0)
-	_, v0 := l.Row(0, 0, 0)
+	// Only the first element of each vector is set. The query is 1, so a token's score is its key.
+	// Token 0 has key 0 and value 8, and token 1 has key ln 3 and value 16.
+	const page, head = 0, 0
+	k1, v1 := layout.Row(page, 1, head)
+	_, v0 := layout.Row(page, 0, head)
 	FP32.Store(pool[k1:], float32(math.Log(3)))
 	FP32.Store(pool[v0:], 8)
 	FP32.Store(pool[v1:], 16)
 	expectOutput := func(name string, want float64) {
 		t.Helper()
-		if got := a.Reference(q, pool)[0]; math.Abs(got-want) > 1e-6 {
+		if got := launch.Reference(q, pool)[0]; math.Abs(got-want) > 1e-6 {
 			t.Errorf("%s: %v, want %v", name, got, want)
 		}
 	}
 
 	expectOutput("two tokens", 0.25*8+0.75*16)
-	a.Window = 1
+	launch.Window = 1
 	expectOutput("window of one", 16)
-	a.Window = 0
-	a.SoftCap = 1
-	w := math.Exp(math.Tanh(math.Log(3)))
-	expectOutput("soft cap", (8+16*w)/(1+w))
-	a.SeqLens[0] = 0
+	launch.Window = 0
+	launch.SoftCap = 1
+	cappedWeight := math.Exp(math.Tanh(math.Log(3)))
+	expectOutput("soft cap", (8+16*cappedWeight)/(1+cappedWeight))
+	launch.SeqLens[0] = 0
 	expectOutput("empty", 0)
-	if got := a.KVBytes(); got != 0 {
+	if got := launch.KVBytes(); got != 0 {
 		t.Errorf("KVBytes of an empty sequence = %d, want 0", got)
 	}
 }

@@ -9,29 +9,29 @@ import (
 
 // BenchmarkAllocFree measures one free and one allocation while 20,000 pages are allocated.
 func BenchmarkAllocFree(b *testing.B) {
-	for _, c := range []struct {
+	for _, tc := range []struct {
 		name  string
 		sizes []uint64
 	}{{"64KiB", []uint64{64 << 10}}, {"mixed", []uint64{4096, 68 << 10, 256 << 10, mib, 2 * mib}}} {
-		b.Run(c.name, func(b *testing.B) {
-			a := NewAllocator()
+		b.Run(tc.name, func(b *testing.B) {
+			allocator := NewAllocator()
 			for id := range ExtentID(16) {
-				if err := a.AddExtent(id+1, 2*mib, 1022*mib); err != nil {
+				if err := allocator.AddExtent(id+1, 2*mib, 1022*mib); err != nil {
 					b.Fatal(err)
 				}
 			}
 
-			r := rand.New(rand.NewPCG(1, 1))
+			rng := rand.New(rand.NewPCG(1, 1))
 			live := make([]Location, 20_000)
 			for i := range live {
-				live[i], _ = a.Alloc(c.sizes[i%len(c.sizes)], uint32(i))
+				live[i], _ = allocator.Alloc(tc.sizes[i%len(tc.sizes)], uint32(i))
 			}
 
 			b.ReportAllocs()
 			for i := 0; b.Loop(); i++ {
-				j := r.IntN(len(live))
-				a.Free(live[j])
-				live[j], _ = a.Alloc(c.sizes[i%len(c.sizes)], uint32(i))
+				victim := rng.IntN(len(live))
+				allocator.Free(live[victim])
+				live[victim], _ = allocator.Alloc(tc.sizes[i%len(tc.sizes)], uint32(i))
 			}
 		})
 	}

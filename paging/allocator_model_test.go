@@ -209,22 +209,22 @@ func (a *Allocator) verify(t *testing.T) {
 
 	// Each class lists its partly used slabs and at most one empty spare.
 	listed := map[int32]bool{}
-	for c := range a.classes {
+	for class := range a.classes {
 		prev := int32(-1)
-		for s := a.classes[c].partial; s >= 0; prev, s = s, a.slabs.at(s).next {
-			slab := a.slabs.at(s)
-			linkedOnce := !listed[s] && slab.prev == prev && int(slab.class) == c
+		for slabID := a.classes[class].partial; slabID >= 0; prev, slabID = slabID, a.slabs.at(slabID).next {
+			slab := a.slabs.at(slabID)
+			linkedOnce := !listed[slabID] && slab.prev == prev && int(slab.class) == class
 			partlyUsed := slab.used != 0 && slab.used != slab.slots
 			if !linkedOnce || !partlyUsed {
-				t.Fatalf("slab %d (%d of %d slots used) is in the wrong list", s, slab.used, slab.slots)
+				t.Fatalf("slab %d (%d of %d slots used) is in the wrong list", slabID, slab.used, slab.slots)
 			}
-			listed[s] = true
+			listed[slabID] = true
 		}
 
-		if s := a.classes[c].spare; s >= 0 {
-			listed[s] = true
-			if a.slabs.at(s).used != 0 || int(a.slabs.at(s).class) != c {
-				t.Fatalf("the spare slab of class %d holds pages", c)
+		if slabID := a.classes[class].spare; slabID >= 0 {
+			listed[slabID] = true
+			if a.slabs.at(slabID).used != 0 || int(a.slabs.at(slabID).class) != class {
+				t.Fatalf("the spare slab of class %d holds pages", class)
 			}
 		}
 	}
@@ -232,20 +232,21 @@ func (a *Allocator) verify(t *testing.T) {
 	// Each extent is tiled by slabs and free runs, and no two free runs are adjacent.
 	runs, slabs := 0, 0
 	for i := range a.extents {
-		e := &a.extents[i]
+		ext := &a.extents[i]
 		afterRun, used := false, uint32(0)
-		for grain := uint32(0); grain < uint32(len(e.tags)); {
-			if r, ok := e.tags[grain].run(); ok {
-				rec := a.runs.records.at(r)
+		for grain := uint32(0); grain < uint32(len(ext.tags)); {
+			if runID, ok := ext.tags[grain].run(); ok {
+				rec := a.runs.records.at(runID)
 				misplaced := rec.extent != int32(i) || rec.first != grain
-				endTagDiffers := e.tags[grain+rec.grains-1] != e.tags[grain]
-				if afterRun || misplaced || endTagDiffers || rec.units != e.unitsIn(grain, rec.grains) {
-					t.Fatalf("run %+v at grain %d of extent %d is inconsistent or was not coalesced", rec, grain, e.id)
+				endTagDiffers := ext.tags[grain+rec.grains-1] != ext.tags[grain]
+				if afterRun || misplaced || endTagDiffers || rec.units != ext.unitsIn(grain, rec.grains) {
+					t.Fatalf("run %+v at grain %d of extent %d is inconsistent or was not coalesced",
+						rec, grain, ext.id)
 				}
 
-				for k := uint32(1); k+1 < rec.grains; k++ {
-					if e.tags[grain+k] != noTag {
-						t.Fatalf("grain %d inside a free run has tag %d", grain+k, e.tags[grain+k])
+				for inner := uint32(1); inner+1 < rec.grains; inner++ {
+					if ext.tags[grain+inner] != noTag {
+						t.Fatalf("grain %d inside a free run has tag %d", grain+inner, ext.tags[grain+inner])
 					}
 				}
 
@@ -255,42 +256,42 @@ func (a *Allocator) verify(t *testing.T) {
 				continue
 			}
 
-			s, ok := e.tags[grain].slab()
+			slabID, ok := ext.tags[grain].slab()
 			if !ok {
-				t.Fatalf("grain %d of extent %d starts neither a slab nor a free run", grain, e.id)
+				t.Fatalf("grain %d of extent %d starts neither a slab nor a free run", grain, ext.id)
 			}
 
-			slab := a.slabs.at(s)
+			slab := a.slabs.at(slabID)
 			if slab.extent != int32(i) || slab.first != grain ||
-				slab.slots*a.classes[slab.class].units > e.unitsIn(grain, slab.grains) {
+				slab.slots*a.classes[slab.class].units > ext.unitsIn(grain, slab.grains) {
 				t.Fatalf("slab %+v at grain %d of extent %d is misplaced or too small for its slots",
-					*slab, grain, e.id)
+					*slab, grain, ext.id)
 			}
 
 			// A slab is listed exactly if it is not full.
-			if listed[s] == (slab.used == slab.slots) {
-				t.Fatalf("slab with %d of %d slots used is listed: %v", slab.used, slab.slots, listed[s])
+			if listed[slabID] == (slab.used == slab.slots) {
+				t.Fatalf("slab with %d of %d slots used is listed: %v", slab.used, slab.slots, listed[slabID])
 			}
 
-			n := uint32(0)
-			for k := range slab.slots {
-				if !slab.isFree(k) {
-					n++
+			slotsInUse := uint32(0)
+			for slot := range slab.slots {
+				if !slab.isFree(slot) {
+					slotsInUse++
 				}
 			}
 
-			if n != slab.used {
-				t.Fatalf("slab has %d slots in use, but its counter is %d", n, slab.used)
+			if slotsInUse != slab.used {
+				t.Fatalf("slab has %d slots in use, but its counter is %d", slotsInUse, slab.used)
 			}
 
-			used += n
+			used += slotsInUse
 			grain += slab.grains
 			afterRun = false
 			slabs++
 		}
 
-		if used != e.used {
-			t.Fatalf("extent %d has %d slots in use, but its counter is %d", e.id, used, e.used)
+		if used != ext.used {
+			t.Fatalf("extent %d has %d slots in use, but its counter is %d", ext.id, used, ext.used)
 		}
 	}
 

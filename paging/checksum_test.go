@@ -71,7 +71,7 @@ func naiveChecksum(page []byte) uint64 {
 func TestChecksumImplementationsAgree(t *testing.T) {
 	seed := rand.Uint64()
 	t.Logf("seed %d", seed)
-	r := rand.New(rand.NewPCG(seed, 1))
+	rng := rand.New(rand.NewPCG(seed, 1))
 
 	// Test the sizes around each boundary in the implementation, and some random ones.
 	sizes := []int{
@@ -81,34 +81,34 @@ func TestChecksumImplementationsAgree(t *testing.T) {
 	}
 
 	for range 40 {
-		sizes = append(sizes, r.IntN(300_000))
+		sizes = append(sizes, rng.IntN(300_000))
 	}
 
-	var h Hasher
-	for _, n := range sizes {
-		page := patternBytes(n)
+	var hasher Hasher
+	for _, size := range sizes {
+		page := patternBytes(size)
 		want := naiveChecksum(page)
 		if got := Checksum(page); got != want {
-			t.Fatalf("Checksum of %d bytes is %016x, want %016x", n, got, want)
+			t.Fatalf("Checksum of %d bytes is %016x, want %016x", size, got, want)
 		}
 
-		dst := make([]byte, n+8)
-		if got := CopyChecksum(dst, page); got != want || !bytes.Equal(dst[:n], page) {
-			t.Fatalf("CopyChecksum of %d bytes is %016x, want %016x and the bytes copied", n, got, want)
+		dst := make([]byte, size+8)
+		if got := CopyChecksum(dst, page); got != want || !bytes.Equal(dst[:size], page) {
+			t.Fatalf("CopyChecksum of %d bytes is %016x, want %016x and the bytes copied", size, got, want)
 		}
 
-		h.Reset()
+		hasher.Reset()
 		for rest := page; len(rest) > 0; {
-			m := min(len(rest), 1+r.IntN(200_000))
-			if k, err := h.Write(rest[:m]); k != m || err != nil {
-				t.Fatalf("Write of %d bytes: %d, %v", m, k, err)
+			pieceBytes := min(len(rest), 1+rng.IntN(200_000))
+			if written, err := hasher.Write(rest[:pieceBytes]); written != pieceBytes || err != nil {
+				t.Fatalf("Write of %d bytes: %d, %v", pieceBytes, written, err)
 			}
-			h.Sum64() // must not change the hasher's state
-			rest = rest[m:]
+			hasher.Sum64() // must not change the hasher's state
+			rest = rest[pieceBytes:]
 		}
 
-		if got := h.Sum64(); got != want {
-			t.Fatalf("Hasher over %d bytes is %016x, want %016x", n, got, want)
+		if got := hasher.Sum64(); got != want {
+			t.Fatalf("Hasher over %d bytes is %016x, want %016x", size, got, want)
 		}
 	}
 }

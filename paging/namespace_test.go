@@ -47,27 +47,27 @@ func TestEveryFieldIsHashed(t *testing.T) {
 	want := fullNamespace().ID()
 	seen := map[NamespaceID]string{want: "nothing"}
 	paths := fieldPaths(reflect.ValueOf(fullNamespace()).Elem(), "")
-	for _, p := range paths {
-		n := fullNamespace()
-		v := reflect.ValueOf(n).Elem()
-		mutateField(t, fieldByPath(v, p), p)
-		id := n.ID()
+	for _, path := range paths {
+		changed := fullNamespace()
+		root := reflect.ValueOf(changed).Elem()
+		mutateField(t, fieldByPath(root, path), path)
+		id := changed.ID()
 		if other, dup := seen[id]; dup {
-			t.Errorf("changing %s and changing %s give the same id", p, other)
+			t.Errorf("changing %s and changing %s give the same id", path, other)
 		}
 
-		seen[id] = p
-		back, err := DecodeNamespace(EncodeNamespace(n))
+		seen[id] = path
+		decoded, err := DecodeNamespace(EncodeNamespace(changed))
 		if err != nil {
 			t.Fatal(err)
 		}
-		if diff := cmp.Diff(n, back); diff != "" {
-			t.Errorf("a change of %s is not decoded (-want +got):\n%s", p, diff)
+		if diff := cmp.Diff(changed, decoded); diff != "" {
+			t.Errorf("a change of %s is not decoded (-want +got):\n%s", path, diff)
 		}
 
-		inLayout := strings.HasPrefix(p, "Layout.")
-		if diff := DiffLayouts(&fullNamespace().Layout, &n.Layout); (diff != "") != inLayout {
-			t.Errorf("DiffLayouts reports a change of %s as %q", p, diff)
+		inLayout := strings.HasPrefix(path, "Layout.")
+		if diff := DiffLayouts(&fullNamespace().Layout, &changed.Layout); (diff != "") != inLayout {
+			t.Errorf("DiffLayouts reports a change of %s as %q", path, diff)
 		}
 	}
 
@@ -350,23 +350,23 @@ func manyParts(n int) []Part {
 }
 
 func TestDiffLayouts(t *testing.T) {
-	a := &fullNamespace().Layout
-	b := &fullNamespace().Layout
-	b.HeadDim = 64
-	b.BlockTokens = 32
-	if got, want := DiffLayouts(a, b), "head_dim: 128 and 64"; got != want {
+	base := &fullNamespace().Layout
+	changed := &fullNamespace().Layout
+	changed.HeadDim = 64
+	changed.BlockTokens = 32
+	if got, want := DiffLayouts(base, changed), "head_dim: 128 and 64"; got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
 
-	b = &fullNamespace().Layout
-	b.Parts = b.Parts[:2]
-	if got, want := DiffLayouts(a, b), "number of parts: 3 and 2"; got != want {
+	changed = &fullNamespace().Layout
+	changed.Parts = changed.Parts[:2]
+	if got, want := DiffLayouts(base, changed), "number of parts: 3 and 2"; got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
 
-	b = &fullNamespace().Layout
-	b.Parts[0].Ranks = []uint32{0, 1}
-	if got, want := DiffLayouts(a, b), "number of parts[0].ranks: 1 and 2"; got != want {
+	changed = &fullNamespace().Layout
+	changed.Parts[0].Ranks = []uint32{0, 1}
+	if got, want := DiffLayouts(base, changed), "number of parts[0].ranks: 1 and 2"; got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
 }

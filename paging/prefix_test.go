@@ -40,27 +40,27 @@ func TestUsablePrefix(t *testing.T) {
 
 // parseLayout builds a layout from the input of a "layout" command.
 func parseLayout(d *datadriven.TestData) *Layout {
-	l := &Layout{}
+	layout := &Layout{}
 	for _, line := range strings.Split(d.Input, "\n") {
 		fields := strings.Fields(line)
-		p := Part{Name: fields[0], PageBytes: 4096, BlocksPerPage: 1}
-		for _, f := range fields[1:] {
-			name, value, _ := strings.Cut(f, "=")
+		part := Part{Name: fields[0], PageBytes: 4096, BlocksPerPage: 1}
+		for _, attribute := range fields[1:] {
+			name, value, _ := strings.Cut(attribute, "=")
 			switch name {
 			case "every": // the part is needed for every block, which is the default
 			case "last":
-				p.LastBlocks = parseUint32(value)
+				part.LastBlocks = parseUint32(value)
 			case "per-page":
-				p.BlocksPerPage = parseUint32(value)
+				part.BlocksPerPage = parseUint32(value)
 			case "ranks":
-				p.Ranks = parseUint32List(value)
+				part.Ranks = parseUint32List(value)
 			default:
-				panic("unknown part attribute " + f)
+				panic("unknown part attribute " + attribute)
 			}
 		}
-		l.Parts = append(l.Parts, p)
+		layout.Parts = append(layout.Parts, part)
 	}
-	return l
+	return layout
 }
 
 // parseUint32 parses a decimal number and panics on error.
@@ -82,39 +82,39 @@ func parseUint32List(s string) (all []uint32) {
 
 // runUsableCommand computes the usable prefix for the input of a "usable" command, and draws the
 // pages that it needs.
-func runUsableCommand(t *testing.T, d *datadriven.TestData, l *Layout) string {
-	parts := l.AllParts()
+func runUsableCommand(t *testing.T, d *datadriven.TestData, layout *Layout) string {
+	parts := layout.AllParts()
 	if d.HasArg("ranks") {
-		var s string
-		d.ScanArgs(t, "ranks", &s)
-		parts = l.PartsOfRanks(parseUint32List(s))
+		var ranks string
+		d.ScanArgs(t, "ranks", &ranks)
+		parts = layout.PartsOfRanks(parseUint32List(ranks))
 	}
 
 	rows := map[string]string{}
-	n := 0
+	blocks := 0
 	for _, line := range strings.Split(d.Input, "\n") {
 		fields := strings.Fields(line)
 		if len(fields) > 1 {
 			rows[fields[0]] = fields[1]
-			n = max(n, len(fields[1]))
+			blocks = max(blocks, len(fields[1]))
 		}
 	}
 
 	blocksExamined := 0
-	got := l.UsablePrefix(0, n, parts, func(block int) PartSet {
+	got := layout.UsablePrefix(0, blocks, parts, func(block int) PartSet {
 		blocksExamined = block + 1
 		var set PartSet
-		for i := range l.Parts {
-			if row := rows[l.Parts[i].Name]; block < len(row) && row[block] == 'x' {
+		for i := range layout.Parts {
+			if row := rows[layout.Parts[i].Name]; block < len(row) && row[block] == 'x' {
 				set = set.With(i)
 			}
 		}
 		return set
 	})
 
-	var b strings.Builder
-	fmt.Fprintf(&b, "%d of %d blocks usable, examined %d\n", got, n, blocksExamined)
-	for i := range l.Parts {
+	var out strings.Builder
+	fmt.Fprintf(&out, "%d of %d blocks usable, examined %d\n", got, blocks, blocksExamined)
+	for i := range layout.Parts {
 		if !parts.Has(i) {
 			continue
 		}
@@ -122,17 +122,17 @@ func runUsableCommand(t *testing.T, d *datadriven.TestData, l *Layout) string {
 		var row strings.Builder
 		for block := range got {
 			switch {
-			case !l.PagesAt(block, parts).Has(i):
+			case !layout.PagesAt(block, parts).Has(i):
 				row.WriteByte(' ')
-			case l.NeededParts(got, block, parts).Has(i):
+			case layout.NeededParts(got, block, parts).Has(i):
 				row.WriteByte('x')
 			default:
 				row.WriteByte('.')
 			}
 		}
-		b.WriteString(strings.TrimRight(fmt.Sprintf("%-8s %s", l.Parts[i].Name, row.String()), " ") + "\n")
+		out.WriteString(strings.TrimRight(fmt.Sprintf("%-8s %s", layout.Parts[i].Name, row.String()), " ") + "\n")
 	}
-	return b.String()
+	return out.String()
 }
 
 // naiveNeeded is the reference implementation: a page is needed if it covers a block in the part's
@@ -176,45 +176,46 @@ func naiveUsable(l *Layout, n int, parts PartSet, have []PartSet) int {
 
 func TestUsablePrefixAgainstDefinition(t *testing.T) {
 	for _, seed := range seeds(t, 3000) {
-		r := rand.New(rand.NewPCG(seed, 7))
-		l := &Layout{}
-		for range 1 + r.IntN(4) {
-			l.Parts = append(l.Parts, Part{
-				BlocksPerPage: []uint32{1, 1, 1, 2, 3, 4}[r.IntN(6)],
-				LastBlocks:    []uint32{0, 0, 1, 2, 5, 100}[r.IntN(6)],
+		rng := rand.New(rand.NewPCG(seed, 7))
+		layout := &Layout{}
+		for range 1 + rng.IntN(4) {
+			layout.Parts = append(layout.Parts, Part{
+				BlocksPerPage: []uint32{1, 1, 1, 2, 3, 4}[rng.IntN(6)],
+				LastBlocks:    []uint32{0, 0, 1, 2, 5, 100}[rng.IntN(6)],
 			})
 		}
 
 		// Each page is present with probability 15/16, and the blocks before first are complete.
-		parts := PartMask(r.Uint64()).Intersect(l.AllParts())
-		n := r.IntN(40)
-		first := max(0, r.IntN(2*n+1)-n)
-		have := make([]PartSet, n)
-		for b := range have {
-			have[b] = PartMask(r.Uint64() | r.Uint64() | r.Uint64() | r.Uint64())
-			if b < first {
-				have[b] = l.AllParts()
+		parts := PartMask(rng.Uint64()).Intersect(layout.AllParts())
+		blocks := rng.IntN(40)
+		first := max(0, rng.IntN(2*blocks+1)-blocks) // 0 in about half of the cases
+		have := make([]PartSet, blocks)
+		for block := range have {
+			have[block] = PartMask(rng.Uint64() | rng.Uint64() | rng.Uint64() | rng.Uint64())
+			if block < first {
+				have[block] = layout.AllParts()
 			}
 		}
 
-		got := first + l.UsablePrefix(first, n-first, parts, func(b int) PartSet { return have[first+b] })
-		if want := max(first, naiveUsable(l, n, parts, have)); got != want {
+		presentParts := func(block int) PartSet { return have[first+block] }
+		got := first + layout.UsablePrefix(first, blocks-first, parts, presentParts)
+		if want := max(first, naiveUsable(layout, blocks, parts, have)); got != want {
 			t.Fatalf("seed %d: %d usable, want %d: parts %v of %+v, first %d, have %v",
-				seed, got, want, parts, l.Parts, first, have)
+				seed, got, want, parts, layout.Parts, first, have)
 		}
 
 		// NeededParts must agree with the reference implementation for every page.
-		for b := range n {
-			for i := range l.Parts {
-				want := parts.Has(i) && naiveNeeded(&l.Parts[i], got, b)
-				if l.NeededParts(got, b, parts).Has(i) != want {
+		for block := range blocks {
+			for i := range layout.Parts {
+				want := parts.Has(i) && naiveNeeded(&layout.Parts[i], got, block)
+				if layout.NeededParts(got, block, parts).Has(i) != want {
 					t.Fatalf("seed %d: part %+v at block %d of %d: needed %v, want %v",
-						seed, l.Parts[i], b, got, !want, want)
+						seed, layout.Parts[i], block, got, !want, want)
 				}
 			}
 		}
 
-		if !l.NeededParts(got, -1, parts).IsEmpty() || !l.NeededParts(got, got, parts).IsEmpty() {
+		if !layout.NeededParts(got, -1, parts).IsEmpty() || !layout.NeededParts(got, got, parts).IsEmpty() {
 			t.Fatalf("seed %d: pages outside of the prefix are needed", seed)
 		}
 	}

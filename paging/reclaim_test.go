@@ -117,34 +117,34 @@ func TestReclaimWithRoom(t *testing.T) {
 func TestReclaimFindsTheCheapest(t *testing.T) {
 	sizes := []uint64{4096, 20_000, 65_536, 69_632, 262_144, mib}
 	for _, seed := range seeds(t, 30) {
-		r := rand.New(rand.NewPCG(seed, 5))
-		a := newAllocatorWithExtents(t, 8192, 4*mib, 4*mib-12*UnitBytes, 6*mib)
+		rng := rand.New(rand.NewPCG(seed, 5))
+		allocator := newAllocatorWithExtents(t, 8192 /* start offset */, 4*mib, 4*mib-12*UnitBytes, 6*mib)
 
 		// Fragment the allocator with random allocations and frees.
 		locations := map[uint32]Location{}
-		owner := uint32(0)
+		nextOwner := uint32(0)
 		for range 3000 {
-			if p, ok := a.Alloc(sizes[r.IntN(len(sizes))], owner); ok {
-				locations[owner] = p
-				owner++
+			if location, ok := allocator.Alloc(sizes[rng.IntN(len(sizes))], nextOwner); ok {
+				locations[nextOwner] = location
+				nextOwner++
 			} else {
 				for range 5 {
-					o := r.Uint32N(owner)
-					if p, ok := locations[o]; ok {
-						a.Free(p)
-						delete(locations, o)
+					owner := rng.Uint32N(nextOwner)
+					if location, ok := locations[owner]; ok {
+						allocator.Free(location)
+						delete(locations, owner)
 					}
 				}
 			}
 		}
 
 		// Make some owners unevictable, and compare the cost of Reclaim's choice with the minimum.
-		pinnedEvery := r.Uint32N(20) + 2
-		evictable := func(o uint32) bool { return o%pinnedEvery != 0 }
-		size := sizes[r.IntN(len(sizes))] * (1 + r.Uint64N(4))
-		a.releaseEmptySlabs()
-		want := cheapestReclaim(a, unitsOf(size), evictable)
-		owners, ok := a.Reclaim(size, evictable)
+		pinnedEvery := rng.Uint32N(20) + 2
+		evictable := func(owner uint32) bool { return owner%pinnedEvery != 0 }
+		size := sizes[rng.IntN(len(sizes))] * (1 + rng.Uint64N(4))
+		allocator.releaseEmptySlabs()
+		want := cheapestReclaim(allocator, unitsOf(size), evictable)
+		owners, ok := allocator.Reclaim(size, evictable)
 		if want < 0 {
 			if ok && len(owners) != 1 {
 				t.Errorf("seed %d: Reclaim = %v, want a failure or one page of the requested class", seed, owners)
@@ -153,8 +153,8 @@ func TestReclaimFindsTheCheapest(t *testing.T) {
 		}
 
 		got := 0
-		for _, o := range owners {
-			got += int(a.SlotSize(locations[o]) / UnitBytes)
+		for _, owner := range owners {
+			got += int(allocator.SlotSize(locations[owner]) / UnitBytes)
 		}
 
 		if !ok || got != want {

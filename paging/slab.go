@@ -153,35 +153,36 @@ func (a *Allocator) createSlab(c int32) int32 {
 	return a.createSlabInRun(c, r, min(preferred, a.runs.records.at(r).units/units))
 }
 
-// createSlabInRun creates a slab of class c at the start of free run r, which must be long enough.
-func (a *Allocator) createSlabInRun(c, r int32, slots uint32) int32 {
-	run := *a.runs.records.at(r)
-	e := &a.extents[run.extent]
-	grains := uint32((uint64(slots)*uint64(a.classes[c].units) + grainUnits - 1) / grainUnits)
+// createSlabInRun creates a slab of the given class at the start of a free run, which must be long
+// enough. It returns the slab's ID.
+func (a *Allocator) createSlabInRun(class, runID int32, slots uint32) int32 {
+	run := *a.runs.records.at(runID)
+	ext := &a.extents[run.extent]
+	grains := uint32((uint64(slots)*uint64(a.classes[class].units) + grainUnits - 1) / grainUnits)
 
 	// Split the run and return its tail to the free lists.
-	a.dropRun(r)
+	a.dropRun(runID)
 	if run.grains > grains {
 		a.addRun(run.extent, run.first+grains, run.grains-grains)
 	}
 
 	// Tag every grain, so that locate can find the slab from any offset inside it.
-	s := a.slabs.add()
-	sl := a.slabs.at(s)
-	sl.extent = run.extent
-	sl.class = c
-	sl.first = run.first
-	sl.grains = grains
-	sl.reset(slots)
-	for g := range grains {
-		e.tags[run.first+g] = slabTag(s)
+	slabID := a.slabs.add()
+	created := a.slabs.at(slabID)
+	created.extent = run.extent
+	created.class = class
+	created.first = run.first
+	created.grains = grains
+	created.reset(slots)
+	for grain := range grains {
+		ext.tags[run.first+grain] = slabTag(slabID)
 	}
 
-	bytes := uint64(e.unitsIn(sl.first, grains)) * UnitBytes
+	bytes := uint64(ext.unitsIn(created.first, grains)) * UnitBytes
 	a.usage.SlabBytes += bytes
-	a.classes[c].usage.SlabBytes += bytes
-	a.classes[c].usage.Slots += uint64(slots)
-	return s
+	a.classes[class].usage.SlabBytes += bytes
+	a.classes[class].usage.Slots += uint64(slots)
+	return slabID
 }
 
 // releaseSlab frees the grains of an empty slab.

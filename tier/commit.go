@@ -288,17 +288,17 @@ func (res *Reservation) publishLocked(
 
 // addToPoliciesLocked makes newly published rows, given in chain order, evictable.
 func (res *Reservation) addToPoliciesLocked(rows []*reservationRow) {
-	h, c := res.h, res.h.catalog
+	h, catalog := res.h, res.h.catalog
 
 	// Engines write a prompt in several steps. If these rows belong to a known prompt, give the
 	// policies its full length, and have them evict these rows before those of the previous step.
 	length := int32(res.first + len(res.rows))
 	var previousStep blockRef
 	for _, row := range rows[:min(len(rows), promptProbes)] {
-		b := c.index.at(row.block.id)
-		if p := h.prompts.find(c.index.hash(b.ns, &b.hash)); p != nil {
-			length = max(length, p.length)
-			previousStep, p.written = p.written, rows[len(rows)-1].block
+		blk := catalog.index.at(row.block.id)
+		if prompt := h.prompts.find(catalog.index.hash(blk.ns, &blk.hash)); prompt != nil {
+			length = max(length, prompt.length)
+			previousStep, prompt.written = prompt.written, rows[len(rows)-1].block
 			break
 		}
 	}
@@ -308,10 +308,10 @@ func (res *Reservation) addToPoliciesLocked(rows []*reservationRow) {
 		slices.Reverse(rows)
 	}
 	for _, row := range rows {
-		b, ancestor := c.index.at(row.block.id), c.index.resolve(previousStep)
-		for _, l := range c.levels {
-			if l.addToPolicy(b, length) && ancestor != nil && ancestor.position < b.position {
-				l.evictBefore(b, ancestor)
+		blk, ancestor := catalog.index.at(row.block.id), catalog.index.resolve(previousStep)
+		for _, lvl := range catalog.levels {
+			if lvl.addToPolicy(blk, length) && ancestor != nil && ancestor.position < blk.position {
+				lvl.evictBefore(blk, ancestor)
 			}
 		}
 		res.releaseSlotsLocked(row)
@@ -322,46 +322,46 @@ func (res *Reservation) addToPoliciesLocked(rows []*reservationRow) {
 // publishRowLocked hands the slots of a row to the catalog. The row keeps its pins until
 // releaseSlotsLocked.
 func (res *Reservation) publishRowLocked(row *reservationRow, retention *paging.Retention, now uint32) {
-	h, c := res.h, res.h.catalog
+	h, catalog := res.h, res.h.catalog
 	check.That(row.state == rowCopying, "published a row that was not copied")
 	row.state = rowCommitted
 	res.unreserveLocked(row)
 
-	b := c.index.at(row.block.id)
+	blk := catalog.index.at(row.block.id)
 
 	// All new blocks of a chain get the same last-use time; see promptTable.chainStart.
-	if b.hits == 0 {
-		b.lastUsed = res.chainStart
+	if blk.hits == 0 {
+		blk.lastUsed = res.chainStart
 	}
 
 	// The catalog takes ownership of the slots. Clearing the refs afterwards keeps
 	// releaseSlotsLocked from freeing them.
 	for i, part := range row.parts.All() {
-		c.publish(c.ram, b, part, row.ramSlots[i], row.sums[i])
+		catalog.publish(catalog.ram, blk, part, row.ramSlots[i], row.sums[i])
 		if row.deviceSlots != nil {
-			c.publish(res.device, b, part, row.deviceSlots[i], row.sums[i])
+			catalog.publish(res.device, blk, part, row.deviceSlots[i], row.sums[i])
 		}
 	}
 	clear(row.ramSlots)
 	clear(row.deviceSlots)
 
-	h.countCommitLocked(res.ns, b, row, now)
+	h.countCommitLocked(res.ns, blk, row, now)
 	h.metrics.CommittedBlocks++
 	h.metrics.CommittedPages += int64(len(row.sums))
 	h.metrics.CommittedBytes += res.ns.pageBytesOf(row.parts)
 
 	// If the block was dropped during the copy, publish has freed the slots and there is nothing to
 	// retain.
-	if b.has(dropped) {
+	if blk.has(dropped) {
 		return
 	}
 
 	if retention != nil {
-		h.retention.retain(b, *retention, now)
+		h.retention.retain(blk, *retention, now)
 	}
 
 	// Other writers are expected to supply the remaining parts. Start the timeout for them.
 	if res.expectedParts != res.parts {
-		h.retention.expectParts(b, res.ns.pagesAt(int(b.position), res.expectedParts), now)
+		h.retention.expectParts(blk, res.ns.pagesAt(int(blk.position), res.expectedParts), now)
 	}
 }

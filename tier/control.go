@@ -143,10 +143,10 @@ func (h *Hierarchy) Demote(
 	hashes []paging.BlockHash,
 	from paging.Tier,
 ) ([]paging.ItemOutcome, error) {
-	c := h.catalog
-	levels := []*level{c.ram}
+	catalog := h.catalog
+	levels := []*level{catalog.ram}
 	if from == paging.TierHBM {
-		levels = c.devices
+		levels = catalog.devices
 	} else if from != paging.TierNone && from != paging.TierRAM {
 		return nil, fmt.Errorf("cannot demote from tier %v; use HBM or RAM: %w", from, paging.ErrInvalid)
 	}
@@ -156,25 +156,25 @@ func (h *Hierarchy) Demote(
 		// Start copying the block to the next tier down.
 		switch {
 		case from == paging.TierHBM:
-			if !loads.startLocked(b, c.partsOnlyOnDevices(b)) {
+			if !loads.startLocked(b, catalog.partsOnlyOnDevices(b)) {
 				return paging.ItemRejected
 			}
-		case len(c.disks) == 0:
+		case len(catalog.disks) == 0:
 			return paging.ItemRejected
 		default:
-			c.markDirty(b, flushNow)
+			catalog.markDirty(b, flushNow)
 		}
 
 		// Evict the block from the upper tier now if possible, and otherwise once it is copied and
 		// unpinned.
 		outcome := paging.ItemAccepted
-		for _, l := range levels {
-			if l.parts(b).IsEmpty() {
+		for _, lvl := range levels {
+			if lvl.parts(b).IsEmpty() {
 				continue
 			}
-			l.copyOf(b).flags |= evictPending
-			c.applyPendingRemoval(l, b)
-			if l.copyID(b) != 0 {
+			lvl.copyOf(b).flags |= evictPending
+			catalog.applyPendingRemoval(lvl, b)
+			if lvl.copyID(b) != 0 {
 				outcome = paging.ItemDeferred
 			}
 		}

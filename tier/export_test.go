@@ -90,81 +90,84 @@ func (h *Hierarchy) checkBlock(b *block) {
 
 // checkLevel recomputes the usage of a level (RAM, a device or the disks) from the copies that
 // blocks have in it, and compares that with the level's counters.
-func (h *Hierarchy) checkLevel(l *level, blocks []*block) {
-	c := h.catalog
-	counted := make([]tenantShare, len(l.shares))
-	policyEntries := make([]int, len(l.shares))
+func (h *Hierarchy) checkLevel(lvl *level, blocks []*block) {
+	catalog := h.catalog
+	counted := make([]tenantShare, len(lvl.shares))
+	policyEntries := make([]int, len(lvl.shares))
 	var pages, nonEmptyCopies int64
 	for _, b := range blocks {
-		n := c.index.namespaceOf(b)
-		cp, s := l.copyOf(b), &counted[n.tenant.num]
-		arriving := h.scheduler.arrivingPartsLocked(l, b)
-		if l == c.ram {
-			s.reserved += n.slotBytesOf(c.index.reserved[b.id].parts)
-			pages += int64(c.index.reserved[b.id].parts.Len())
+		ns := catalog.index.namespaceOf(b)
+		blockCopy, share := lvl.copyOf(b), &counted[ns.tenant.num]
+		arriving := h.scheduler.arrivingPartsLocked(lvl, b)
+		if lvl == catalog.ram {
+			share.reserved += ns.slotBytesOf(catalog.index.reserved[b.id].parts)
+			pages += int64(catalog.index.reserved[b.id].parts.Len())
 		}
-		if hasKey(l.shareOf(b).spareWindows.entries, b.id) {
-			assertf(cp != nil && b.has(interior), "block %d is listed as spare in %v", b.id, l.kind)
+		if hasKey(lvl.shareOf(b).spareWindows.entries, b.id) {
+			assertf(blockCopy != nil && b.has(interior), "block %d is listed as spare in %v", b.id, lvl.kind)
 		}
-		if cp == nil {
-			assertf(arriving.IsEmpty(), "block %d: pages are arriving in %v without a copy", b.id, l.kind)
+		if blockCopy == nil {
+			assertf(arriving.IsEmpty(), "block %d: pages are arriving in %v without a copy", b.id, lvl.kind)
 			continue
 		}
 
 		var present paging.PartSet
-		for part, ref := range l.refsOf(b) {
+		for part, ref := range lvl.refsOf(b) {
 			if ref != 0 {
 				present = present.With(part)
 			}
 		}
 
-		label := fmt.Sprintf("block %d in %v", b.id, l.kind)
-		assertf(cp.block == b.id && cp.bytes() == n.slotBytesOf(present), "%s: %+v with parts %v", label, *cp, present)
+		label := fmt.Sprintf("block %d in %v", b.id, lvl.kind)
+		assertf(blockCopy.block == b.id && blockCopy.bytes() == ns.slotBytesOf(present),
+			"%s: %+v with parts %v", label, *blockCopy, present)
 		assertf(!present.Overlaps(arriving), "%s: a present part is arriving", label)
-		assertf(cp.has(userPinned) == hasKey(h.retention.pins.byCopy, copyKey{b.id, l}),
+		assertf(blockCopy.has(userPinned) == hasKey(h.retention.pins.byCopy, copyKey{b.id, lvl}),
 			"%s: the userPinned flag is wrong", label)
-		assertf(cp.has(prefetched) == hasKey(h.retention.prefetches.byCopy, copyKey{b.id, l}),
+		assertf(blockCopy.has(prefetched) == hasKey(h.retention.prefetches.byCopy, copyKey{b.id, lvl}),
 			"%s: the prefetched flag is wrong", label)
-		if cp.pins == 0 {
-			assertf(cp.units > 0 && arriving.IsEmpty() && !cp.has(hidden) && !b.has(dropped),
+		if blockCopy.pins == 0 {
+			assertf(blockCopy.units > 0 && arriving.IsEmpty() && !blockCopy.has(hidden) && !b.has(dropped),
 				"%s is unpinned, but is empty, loading, hidden or dropped", label)
-			assertf(cp.has(inPolicy) || h.recovery.hasUnorderedBlocks, "%s is unpinned but not in the policy", label)
+			assertf(blockCopy.has(inPolicy) || h.recovery.hasUnorderedBlocks,
+				"%s is unpinned but not in the policy", label)
 		}
 
-		*s.counter(cp) += cp.bytes()
-		s.reserved += n.slotBytesOf(arriving)
+		*share.counter(blockCopy) += blockCopy.bytes()
+		share.reserved += ns.slotBytesOf(arriving)
 		pages += int64(present.Len() + arriving.Len())
-		nonEmptyCopies += int64(min(cp.units, 1))
-		if cp.has(inPolicy) {
-			policyEntries[n.tenant.num]++
+		nonEmptyCopies += int64(min(blockCopy.units, 1))
+		if blockCopy.has(inPolicy) {
+			policyEntries[ns.tenant.num]++
 		}
 	}
 
 	// Compare the totals with each tenant's counters.
-	for i, s := range l.shares {
+	for i, share := range lvl.shares {
 		got := counted[i]
-		assertf(s.pinned == got.pinned && s.dirty == got.dirty && s.clean == got.clean,
-			"%v: %+v, counted %+v", l.kind, *s, got)
-		assertf(l == c.disk || s.reserved == got.reserved,
-			"%v: %d reserved, counted %d", l.kind, s.reserved, got.reserved)
-		assertf(s.policy.Len() == policyEntries[i],
-			"%v: %d in the policy, counted %d", l.kind, s.policy.Len(), policyEntries[i])
-		assertf(l != c.disk || s.quota == 0 || s.used() <= s.quota, "tenant %d exceeds its disk quota", i)
+		assertf(share.pinned == got.pinned && share.dirty == got.dirty && share.clean == got.clean,
+			"%v: %+v, counted %+v", lvl.kind, *share, got)
+		assertf(lvl == catalog.disk || share.reserved == got.reserved,
+			"%v: %d reserved, counted %d", lvl.kind, share.reserved, got.reserved)
+		assertf(share.policy.Len() == policyEntries[i],
+			"%v: %d in the policy, counted %d", lvl.kind, share.policy.Len(), policyEntries[i])
+		assertf(lvl != catalog.disk || share.quota == 0 || share.used() <= share.quota,
+			"tenant %d exceeds its disk quota", i)
 	}
-	assertf(l.blocks == nonEmptyCopies, "%v: %d blocks, counted %d", l.kind, l.blocks, nonEmptyCopies)
+	assertf(lvl.blocks == nonEmptyCopies, "%v: %d blocks, counted %d", lvl.kind, lvl.blocks, nonEmptyCopies)
 
 	// Compare the level with the disks' running writes, or with its arena.
-	if l == c.disk {
-		writing := l.used()
-		for _, s := range l.shares {
-			writing -= s.stored()
+	if lvl == catalog.disk {
+		writing := lvl.used()
+		for _, share := range lvl.shares {
+			writing -= share.stored()
 		}
-		for _, d := range c.disks {
+		for _, d := range catalog.disks {
 			writing -= d.writingBytes
 		}
 		assertf(writing == 0, "the tenants and the disks disagree on %d bytes being written", writing)
-	} else if u := l.arena.Usage(); u.State == Ready {
-		assertf(u.Pages == pages, "%v: the arena has %d pages, the index %d", l.kind, u.Pages, pages)
+	} else if u := lvl.arena.Usage(); u.State == Ready {
+		assertf(u.Pages == pages, "%v: the arena has %d pages, the index %d", lvl.kind, u.Pages, pages)
 	}
 }
 

@@ -34,8 +34,8 @@ func (h *Hierarchy) Lookup(req FetchRequest) (Prefix, error) {
 	}
 
 	// Find the tier that would serve each block, including the blocks beyond the usable prefix.
-	p := Prefix{UsableBlocks: f.plannedRows, Tiers: make([]paging.Tier, len(hashes))}
-	p.UsableTokens = uint64(p.UsableBlocks) * uint64(f.ns.spec.Layout.BlockTokens)
+	prefix := Prefix{UsableBlocks: f.plannedRows, Tiers: make([]paging.Tier, len(hashes))}
+	prefix.UsableTokens = uint64(prefix.UsableBlocks) * uint64(f.ns.spec.Layout.BlockTokens)
 	for i := range hashes {
 		f.maybeYieldLocked()
 		parts := f.ns.pagesAt(f.position(i), f.parts)
@@ -43,10 +43,10 @@ func (h *Hierarchy) Lookup(req FetchRequest) (Prefix, error) {
 			parts = f.wantedPartsLocked(i)
 		}
 		if b := f.blockLocked(i); b != nil {
-			p.Tiers[i] = h.catalog.slowestTier(b, parts)
+			prefix.Tiers[i] = h.catalog.slowestTier(b, parts)
 		}
-		if p.Tiers[i] == paging.TierNone && !parts.IsEmpty() && f.availablePartsLocked(i).Contains(parts) {
-			p.Tiers[i] = paging.TierRemote
+		if prefix.Tiers[i] == paging.TierNone && !parts.IsEmpty() && f.availablePartsLocked(i).Contains(parts) {
+			prefix.Tiers[i] = paging.TierRemote
 		}
 	}
 
@@ -59,13 +59,13 @@ func (h *Hierarchy) Lookup(req FetchRequest) (Prefix, error) {
 		f.ns.traffic().Reads++
 	}
 	if countsTokens(&req, f.ns) {
-		available := p.Tiers[:p.UsableBlocks]
+		available := prefix.Tiers[:prefix.UsableBlocks]
 		if req.Mode == ModeSet {
-			available = p.Tiers
+			available = prefix.Tiers
 		}
-		h.countMissesLocked(f.ns, &req, f.missesLocked(p.UsableBlocks, available), true /* isLookup */)
+		h.countMissesLocked(f.ns, &req, f.missesLocked(prefix.UsableBlocks, available), true /* isLookup */)
 	}
-	return p, nil
+	return prefix, nil
 }
 
 // Fetch loads the requested pages into the target tier and pins them. The caller must Release the

@@ -65,40 +65,40 @@ func Open(ctx context.Context, cfg Config) (*Hierarchy, error) {
 	h.fetches.New = func() any { return new(fetch) }
 
 	// Create the components in dependency order.
-	c := newCatalog(&cfg, &h.metrics)
-	h.catalog = c
+	catalog := newCatalog(&cfg, &h.metrics)
+	h.catalog = catalog
 	if err := h.CheckQuotas(cfg.Quotas); err != nil {
 		return nil, err
 	}
 
 	h.lifecycle = newLifecycle(ctx, &h.mu)
-	h.namespaces = newNamespaceTable(&cfg, c)
-	h.scheduler = newScheduler(&cfg, h.lifecycle, c)
-	h.recovery = &recovery{mu: &h.mu, catalog: c, namespaces: h.namespaces, maxIndexBytes: cfg.MaxIndexBytes}
+	h.namespaces = newNamespaceTable(&cfg, catalog)
+	h.scheduler = newScheduler(&cfg, h.lifecycle, catalog)
+	h.recovery = &recovery{mu: &h.mu, catalog: catalog, namespaces: h.namespaces, maxIndexBytes: cfg.MaxIndexBytes}
 	h.flusher = &flusher{
 		mu:           &h.mu,
 		lifecycle:    h.lifecycle,
-		catalog:      c,
+		catalog:      catalog,
 		log:          cfg.Logger,
 		delay:        cfg.FlushDelay,
 		restoreOrder: h.recovery.restoreOrderLocked,
 	}
 	h.evictor = &evictor{
 		mu:            &h.mu,
-		catalog:       c,
+		catalog:       catalog,
 		flusher:       h.flusher,
 		scheduler:     h.scheduler,
 		maxIndexBytes: cfg.MaxIndexBytes,
 	}
-	h.purger = &purger{mu: &h.mu, lifecycle: h.lifecycle, catalog: c, namespaces: h.namespaces, log: cfg.Logger}
-	h.retention = newRetention(c, cfg.IncompleteTimeout)
-	h.windows.catalog = c
+	h.purger = &purger{mu: &h.mu, lifecycle: h.lifecycle, catalog: catalog, namespaces: h.namespaces, log: cfg.Logger}
+	h.retention = newRetention(catalog, cfg.IncompleteTimeout)
+	h.windows.catalog = catalog
 
 	// The catalog and the lock cannot depend on retention, so they reach it through callbacks.
-	c.onPublish = h.retention.pageAdded
-	c.onRemove = h.retention.blockRemoved
+	catalog.onPublish = h.retention.pageAdded
+	catalog.onRemove = h.retention.blockRemoved
 	h.mu.applyHit = func(buffered hit) {
-		c.recordHit(buffered)
+		catalog.recordHit(buffered)
 		h.retention.recordHit(buffered)
 	}
 

@@ -29,15 +29,15 @@ func TestIndexAgainstMap(t *testing.T) {
 	// Each block's checksums are set to its id, to detect rows that blocks share by mistake.
 	model := map[key]*block{}
 	for range 200_000 {
-		k := key{ns: idx.namespaces[rng.IntN(len(idx.namespaces))]}
-		binary.LittleEndian.PutUint32(k.hash[28:], rng.Uint32N(5000))
-		b := idx.find(k.ns, &k.hash)
+		randomKey := key{ns: idx.namespaces[rng.IntN(len(idx.namespaces))]}
+		binary.LittleEndian.PutUint32(randomKey.hash[28:], rng.Uint32N(5000))
+		b := idx.find(randomKey.ns, &randomKey.hash)
 		switch {
-		case b != model[k]:
-			t.Fatalf("found %+v, want %+v", b, model[k])
+		case b != model[randomKey]:
+			t.Fatalf("found %+v, want %+v", b, model[randomKey])
 		case b == nil:
-			b = idx.insert(k.ns, &k.hash)
-			model[k] = b
+			b = idx.insert(randomKey.ns, &randomKey.hash)
+			model[randomKey] = b
 			for part := range idx.sumsOf(b) {
 				idx.sumsOf(b)[part] = uint64(b.id)
 			}
@@ -47,7 +47,7 @@ func TestIndexAgainstMap(t *testing.T) {
 			}
 			ref := b.ref()
 			idx.remove(b)
-			delete(model, k)
+			delete(model, randomKey)
 			if idx.resolve(ref) != nil {
 				t.Fatal("a reference to a removed block resolves")
 			}

@@ -175,29 +175,29 @@ func (h *Hierarchy) inspectPagesLocked(ctx context.Context, b *block, v *verifie
 	ctx, cancel := h.lifecycle.cancelOnClose(ctx)
 	defer cancel()
 
-	c := h.catalog
-	n := c.index.namespaceOf(b)
+	catalog := h.catalog
+	ns := catalog.index.namespaceOf(b)
 	ref := b.ref()
-	c.ram.pin(b)
+	catalog.ram.pin(b)
 
 	var copies []PageInfo
-	for _, l := range slices.Concat([]*level{c.ram}, c.devices, []*level{c.disk}) {
-		for part := range n.numParts {
-			if l.ref(b, part) == 0 {
+	for _, lvl := range slices.Concat([]*level{catalog.ram}, catalog.devices, []*level{catalog.disk}) {
+		for part := range ns.numParts {
+			if lvl.ref(b, part) == 0 {
 				continue
 			}
 
 			page := PageInfo{
 				Part:     part,
-				PartName: n.spec.Layout.Parts[part].Name,
-				Key:      paging.StorageKey(n.id, b.hash, part),
-				Bytes:    int64(n.pageBytes[part]),
-				Checksum: c.index.sumsOf(b)[part],
-				Tier:     l.kind,
-				Location: c.describeLocation(l, l.ref(b, part)),
+				PartName: ns.spec.Layout.Parts[part].Name,
+				Key:      paging.StorageKey(ns.id, b.hash, part),
+				Bytes:    int64(ns.pageBytes[part]),
+				Checksum: catalog.index.sumsOf(b)[part],
+				Tier:     lvl.kind,
+				Location: catalog.describeLocation(lvl, lvl.ref(b, part)),
 			}
 			if v != nil {
-				h.verifyLocked(ctx, v, l, b, &page)
+				h.verifyLocked(ctx, v, lvl, b, &page)
 			}
 			copies = append(copies, page)
 		}
@@ -205,7 +205,7 @@ func (h *Hierarchy) inspectPagesLocked(ctx context.Context, b *block, v *verifie
 
 	// Unpin before repairing. Discarding a pinned RAM copy drops the whole block, including its
 	// intact copies in other tiers.
-	c.unpin(c.ram, b)
+	catalog.unpin(catalog.ram, b)
 	if v != nil && v.repair {
 		h.dropCorruptFromRAMLocked(ref, copies)
 	}

@@ -230,7 +230,7 @@ func (l *loader) startRowsLocked() allocFailure {
 
 // advanceRowLocked marks row i as ready, or starts the transfers for its next step.
 func (l *loader) advanceRowLocked(i int) allocFailure {
-	h, c, row := l.h, l.h.catalog, &l.rows[i]
+	h, catalog, row := l.h, l.h.catalog, &l.rows[i]
 	if row.ready || row.pending > 0 {
 		return allocFailure{}
 	}
@@ -245,11 +245,11 @@ func (l *loader) advanceRowLocked(i int) allocFailure {
 	}
 
 	// The row may be complete by now, through its own transfers or those of another request.
-	b := l.ensureBlockLocked(i)
-	if b == nil {
+	blk := l.ensureBlockLocked(i)
+	if blk == nil {
 		return allocFailure{reason: paging.ReasonNoSpace}
 	}
-	missing := wanted.Minus(l.target.parts(b))
+	missing := wanted.Minus(l.target.parts(blk))
 	switch {
 	case missing.IsEmpty():
 		l.setPinsLocked(i, pinTarget)
@@ -260,31 +260,31 @@ func (l *loader) advanceRowLocked(i int) allocFailure {
 		return allocFailure{}
 	case l.target.failed:
 		return allocFailure{reason: paging.ReasonIO}
-	case l.target.copyOf(b).has(hidden): // a corrupt copy that others have pinned is in the way
+	case l.target.copyOf(blk).has(hidden): // a corrupt copy that others have pinned is in the way
 		return allocFailure{reason: paging.ReasonCorrupt}
 	}
 
 	// If a prefetch is still loading this block, it was too late to be useful.
 	if !l.alloc.prefetch {
-		h.retention.endPrefetch(l.target, b, &h.metrics.PrefetchLate)
+		h.retention.endPrefetch(l.target, blk, &h.metrics.PrefetchLate)
 	}
 
 	// Pages reach HBM through RAM, so load into RAM first any that are missing there.
 	to := l.target
-	if to != c.ram {
+	if to != catalog.ram {
 		l.setPinsLocked(i, row.pins|pinRAM)
-		if notInRAM := missing.Minus(c.ram.parts(b)); !notInRAM.IsEmpty() {
-			to, missing = c.ram, notInRAM
+		if notInRAM := missing.Minus(catalog.ram.parts(blk)); !notInRAM.IsEmpty() {
+			to, missing = catalog.ram, notInRAM
 		}
 	}
 
 	// Each failed allocation may search the whole level, so stop trying after several. Joining
 	// transfers that already exist needs no allocation and is still allowed.
-	if l.allocFailures >= maxAllocFailures && !h.scheduler.arrivingPartsLocked(to, b).Contains(missing) {
+	if l.allocFailures >= maxAllocFailures && !h.scheduler.arrivingPartsLocked(to, blk).Contains(missing) {
 		return allocFailure{reason: l.allocFailReason}
 	}
 
-	failure := h.evictor.loadLocked(waiter{l.flow, i}, to, b, missing, l.alloc, row.skipDisk)
+	failure := h.evictor.loadLocked(waiter{l.flow, i}, to, blk, missing, l.alloc, row.skipDisk)
 	if !failure.failed() {
 		row.pending = uint16(missing.Len())
 	}

@@ -117,11 +117,11 @@ func (h *Hierarchy) Metrics() Metrics {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
-	c, m := h.catalog, h.metrics
-	m.Blocks = int64(c.index.blocks.len())
-	m.IndexBytes = c.index.memoryBytes()
-	for _, l := range c.levels {
-		m.IndexBytes += l.memoryBytes()
+	catalog, m := h.catalog, h.metrics
+	m.Blocks = int64(catalog.index.blocks.len())
+	m.IndexBytes = catalog.index.memoryBytes()
+	for _, lvl := range catalog.levels {
+		m.IndexBytes += lvl.memoryBytes()
 	}
 	m.Namespaces = int64(len(h.namespaces.byID))
 	m.Reservations = int64(len(h.reservations))
@@ -130,48 +130,51 @@ func (h *Hierarchy) Metrics() Metrics {
 	m.PrefetchPinnedBytes = h.retention.prefetches.totalBytes
 
 	// The gauges are computed from each level: HBM, then RAM, then the disks.
-	for i, l := range c.devices {
-		m.DeviceBlocks += l.blocks
-		m.DeviceEvictedBlocks += l.evictedBlocks
-		m.DeviceEvictedBytes += l.evictedBytes
+	for i, lvl := range catalog.devices {
+		m.DeviceBlocks += lvl.blocks
+		m.DeviceEvictedBlocks += lvl.evictedBlocks
+		m.DeviceEvictedBytes += lvl.evictedBytes
 		m.DeviceQueuePages += h.scheduler.toDevice[i].queuedPages + h.scheduler.fromDevice[i].queuedPages
-		for _, s := range l.shares {
-			m.DeviceBytes += s.stored()
-			m.DeviceInFlight += s.reserved
+		for _, share := range lvl.shares {
+			m.DeviceBytes += share.stored()
+			m.DeviceInFlight += share.reserved
 		}
 	}
 
 	m.RAMPolicy = h.cfg.RAMPolicy
-	m.RAMLimitBytes = c.ram.budget
-	m.RAMBlocks = c.ram.blocks
-	m.EvictedBlocks, m.EvictedBytes = c.ram.evictedBlocks, c.ram.evictedBytes
-	for _, s := range c.ram.shares {
-		m.LeasedBytes += s.pinned
-		m.DirtyBytes += s.dirty
-		m.InFlightBytes += s.reserved
+	m.RAMLimitBytes = catalog.ram.budget
+	m.RAMBlocks = catalog.ram.blocks
+	m.EvictedBlocks, m.EvictedBytes = catalog.ram.evictedBlocks, catalog.ram.evictedBytes
+	for _, share := range catalog.ram.shares {
+		m.LeasedBytes += share.pinned
+		m.DirtyBytes += share.dirty
+		m.InFlightBytes += share.reserved
 	}
 
-	if len(c.disks) == 0 {
+	if len(catalog.disks) == 0 {
 		return m
 	}
 	m.DiskPolicy = h.cfg.DiskPolicy
-	m.DiskBlocks = c.disk.blocks
-	m.DiskEvictedBlocks, m.DiskEvictedBytes = c.disk.evictedBlocks, c.disk.evictedBytes
-	for _, s := range c.disk.shares {
-		m.DiskBytes += s.stored()
+	m.DiskBlocks = catalog.disk.blocks
+	m.DiskEvictedBlocks, m.DiskEvictedBytes = catalog.disk.evictedBlocks, catalog.disk.evictedBytes
+	for _, share := range catalog.disk.shares {
+		m.DiskBytes += share.stored()
 	}
-	for _, l := range h.scheduler.disks {
-		m.LoadQueuePages += l.queuedPages
+	for _, lane := range h.scheduler.disks {
+		m.LoadQueuePages += lane.queuedPages
 	}
 
-	m.Bypassed = !c.disks.anyInState(Ready) && !c.disks.anyInState(Loading)
-	m.WritebackLagging = c.dirty.droppedWithin(time.Minute)
+	m.Bypassed = !catalog.disks.anyInState(Ready) && !catalog.disks.anyInState(Loading)
+	m.WritebackLagging = catalog.dirty.droppedWithin(time.Minute)
 
 	// The write budget counts as exhausted if the disks work, but none has budget left for the
 	// first block of some queue.
-	for _, q := range c.dirty.all() {
-		m.WritebackQueueBlocks += int64(len(q.entries))
-		if q.front != 0 && !m.Bypassed && !h.flusher.canWriteLocked(c.index.at(q.front), false /* withoutDelay */) {
+	for _, queue := range catalog.dirty.all() {
+		m.WritebackQueueBlocks += int64(len(queue.entries))
+		if queue.front == 0 || m.Bypassed {
+			continue
+		}
+		if !h.flusher.canWriteLocked(catalog.index.at(queue.front), false /* withoutDelay */) {
 			m.WriteBudgetExhausted = true
 		}
 	}

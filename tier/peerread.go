@@ -35,7 +35,7 @@ type peerRow struct {
 
 // OpenPeerReader pins the stored parts of blocks. It does not block and does not affect the hit
 // rate metrics. The caller must Close the reader. It returns the errors of Lookup.
-func (h *Hierarchy) OpenPeerReader(ns paging.NamespaceID, blocks []paging.BlockParts) (*PeerReader, error) {
+func (h *Hierarchy) OpenPeerReader(id paging.NamespaceID, blocks []paging.BlockParts) (*PeerReader, error) {
 	if len(blocks) == 0 || len(blocks) > paging.MaxCallBlocks {
 		return nil, fmt.Errorf("%d blocks, want 1 to %d: %w", len(blocks), paging.MaxCallBlocks, paging.ErrInvalid)
 	}
@@ -43,22 +43,22 @@ func (h *Hierarchy) OpenPeerReader(ns paging.NamespaceID, blocks []paging.BlockP
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
-	n, err := h.namespaceLocked(ns)
+	ns, err := h.namespaceLocked(id)
 	if err != nil {
 		return nil, err
 	}
 
-	c := h.catalog
-	r := &PeerReader{h: h, ns: n, flow: flow{priority: demandPriority}, rows: make([]peerRow, len(blocks))}
-	n.lastUsed = nowSeconds()
+	catalog := h.catalog
+	reader := &PeerReader{h: h, ns: ns, flow: flow{priority: demandPriority}, rows: make([]peerRow, len(blocks))}
+	ns.lastUsed = nowSeconds()
 	h.metrics.PinnedSets++
 	for i, want := range blocks {
 		h.mu.maybeYield(8 * lookupCost)
-		row := &r.rows[i]
-		b := c.index.find(n, &want.Hash)
-		if b != nil {
-			row.inFlight = h.isInFlightLocked(b)
-			row.stored = c.storedParts(b).Intersect(want.Parts)
+		row := &reader.rows[i]
+		blk := catalog.index.find(ns, &want.Hash)
+		if blk != nil {
+			row.inFlight = h.isInFlightLocked(blk)
+			row.stored = catalog.storedParts(blk).Intersect(want.Parts)
 		}
 
 		h.metrics.ServedPages += int64(row.stored.Len())
@@ -68,22 +68,22 @@ func (h *Hierarchy) OpenPeerReader(ns paging.NamespaceID, blocks []paging.BlockP
 		}
 
 		// Pin every level that may be read.
-		notInRAM := row.stored.Minus(c.ram.parts(b))
-		for _, l := range c.levels {
-			if parts := l.parts(b); parts.Overlaps(notInRAM) || (l == c.ram && !parts.IsEmpty()) {
-				l.pin(b)
-				row.pinned = append(row.pinned, l)
+		notInRAM := row.stored.Minus(catalog.ram.parts(blk))
+		for _, lvl := range catalog.levels {
+			if parts := lvl.parts(blk); parts.Overlaps(notInRAM) || (lvl == catalog.ram && !parts.IsEmpty()) {
+				lvl.pin(blk)
+				row.pinned = append(row.pinned, lvl)
 			}
 		}
 
 		// Take the copies that Page reads without the lock. A peer's read also counts as a use of the
 		// block for the eviction policies.
-		row.block = b
-		row.ramRefs = slices.Clone(c.ram.refsOf(b))
-		row.sums = slices.Clone(c.index.sumsOf(b))
-		h.mu.applyHit(hit{block: b, level: c.ram, now: n.lastUsed})
+		row.block = blk
+		row.ramRefs = slices.Clone(catalog.ram.refsOf(blk))
+		row.sums = slices.Clone(catalog.index.sumsOf(blk))
+		h.mu.applyHit(hit{block: blk, level: catalog.ram, now: ns.lastUsed})
 	}
-	return r, nil
+	return reader, nil
 }
 
 // Layout returns the pages' layout, which the caller must not modify.

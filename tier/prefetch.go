@@ -90,28 +90,29 @@ func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 
 	// The loads outlive this call. They end at the request's deadline, on Cancel or on Close.
 	ctx, cancel := context.WithDeadline(h.lifecycle.requestCtx, req.Deadline)
-	p := &PrefetchHandle{h: h, target: f.target, cancel: cancel, ended: make(chan struct{})}
-	l := newLoader(ctx, f)
-	l.cutoff = cutoff{} // load even the blocks that are predicted to arrive late
+	handle := &PrefetchHandle{h: h, target: f.target, cancel: cancel, ended: make(chan struct{})}
+	load := newLoader(ctx, f)
+	load.cutoff = cutoff{} // load even the blocks that are predicted to arrive late
 	if req.MaxLoadingBytes > 0 {
-		l.maxInFlightBytes = min(l.maxInFlightBytes, req.MaxLoadingBytes-1) // the loader stops only above its limit
+		// Subtract one, because the loader stops only above its limit.
+		load.maxInFlightBytes = min(load.maxInFlightBytes, req.MaxLoadingBytes-1)
 	}
-	l.alloc.prefetch = true
-	l.alloc.priority = min(req.Priority, MaxPriority)
-	l.flow.priority = int(l.alloc.priority)
-	p.admitLocked(l, uint32(req.Deadline.Unix())+1)
+	load.alloc.prefetch = true
+	load.alloc.priority = min(req.Priority, MaxPriority)
+	load.flow.priority = int(load.alloc.priority)
+	handle.admitLocked(load, uint32(req.Deadline.Unix())+1)
 
 	// With nothing to load, finish here so that the handle is already done when it is returned.
-	if p.AdmittedBlocks == 0 {
-		p.loadLocked(l)
-		return p, nil
+	if handle.AdmittedBlocks == 0 {
+		handle.loadLocked(load)
+		return handle, nil
 	}
 	go func() {
 		h.mu.Lock()
 		defer h.mu.Unlock()
-		p.loadLocked(l)
+		handle.loadLocked(load)
 	}()
-	return p, nil
+	return handle, nil
 }
 
 // admitLocked truncates the request to the tenant's prefetch budget, starts loading it, and pins its

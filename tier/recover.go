@@ -209,42 +209,42 @@ func (r *recovery) addPage(d *disk, rec Record) (owner uint32, ok bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	c, part := r.catalog, rec.ID.Part
-	n := r.namespaces.byID[rec.ID.Namespace]
+	catalog, part := r.catalog, rec.ID.Part
+	ns := r.namespaces.byID[rec.ID.Namespace]
 
 	// Discard pages that are purged, do not match their layout, or have been dropped.
-	if n == nil || n.generation != rec.Generation {
+	if ns == nil || ns.generation != rec.Generation {
 		return 0, false
 	}
-	if part < 0 || part >= n.numParts || rec.Bytes != n.pageBytes[part] {
+	if part < 0 || part >= ns.numParts || rec.Bytes != ns.pageBytes[part] {
 		return 0, false
 	}
-	if d.droppedBlocks[rec.ID.BlockID] || d.droppedBlocks[paging.BlockID{Namespace: n.id}] {
+	if d.droppedBlocks[rec.ID.BlockID] || d.droppedBlocks[paging.BlockID{Namespace: ns.id}] {
 		return 0, false
 	}
 
 	// The block may already exist: its other parts were recovered earlier, or an engine has stored
 	// it since startup.
-	b := c.index.find(n, &rec.ID.Hash)
+	blk := catalog.index.find(ns, &rec.ID.Hash)
 	switch {
-	case b == nil && !r.makeRoomLocked(n, rec.Meta):
+	case blk == nil && !r.makeRoomLocked(ns, rec.Meta):
 		return 0, false
-	case b == nil:
-		b = c.index.insert(n, &rec.ID.Hash)
-		b.unpackMeta(rec.Meta)
-	case c.disk.ref(b, part) != 0:
+	case blk == nil:
+		blk = catalog.index.insert(ns, &rec.ID.Hash)
+		blk.unpackMeta(rec.Meta)
+	case catalog.disk.ref(blk, part) != 0:
 		return 0, false // a duplicate
-	case c.partsInMemory(b).Has(part) && c.index.sumsOf(b)[part] != rec.Checksum:
+	case catalog.partsInMemory(blk).Has(part) && catalog.index.sumsOf(blk)[part] != rec.Checksum:
 		return 0, false // an engine has written the page again, with different bytes
 	}
 
 	// The block does not enter the eviction policy yet. restoreOrderLocked inserts the recovered
 	// blocks later, in order of last use.
-	c.index.sumsOf(b)[part] = rec.Checksum
-	c.disk.addPage(b, part, d.levelRef(rec.Ref))
-	c.changes.record(n, &b.hash)
+	catalog.index.sumsOf(blk)[part] = rec.Checksum
+	catalog.disk.addPage(blk, part, d.levelRef(rec.Ref))
+	catalog.changes.record(ns, &blk.hash)
 	r.hasUnorderedBlocks = true
-	return b.id, true
+	return blk.id, true
 }
 
 // endLoadingLocked moves a disk out of the Loading state. It may release the lock.

@@ -179,28 +179,28 @@ func (res *Reservation) checkRowLocked(
 	hash *paging.BlockHash,
 	now time.Time,
 ) (_ paging.Outcome, retryAfter time.Duration) {
-	h, c := res.h, res.h.catalog
+	h, catalog := res.h, res.h.catalog
 
 	// Only the parts without a readable copy need writing. A page on a disk that is not responding
 	// counts as missing, so the engine can store it again.
 	missing := res.ns.pagesAt(res.first+i, res.parts)
-	b := c.index.find(res.ns, hash)
-	if b != nil {
-		res.rows[i].block = b.ref()
-		missing = missing.Minus(c.readableParts(b))
+	blk := catalog.index.find(res.ns, hash)
+	if blk != nil {
+		res.rows[i].block = blk.ref()
+		missing = missing.Minus(catalog.readableParts(blk))
 	}
 
 	switch {
 	case missing.IsEmpty():
 		return paging.OutcomeExists, 0
-	case b == nil:
+	case blk == nil:
 		return paging.OutcomeGranted, 0
-	case h.scheduler.arrivingPartsLocked(c.ram, b).Overlaps(missing):
+	case h.scheduler.arrivingPartsLocked(catalog.ram, blk).Overlaps(missing):
 		return paging.OutcomeInFlight, loadRetryDelay
 	}
 
 	// Check whether a reservation, this one or another, already covers the missing parts.
-	reserved := c.index.reserved[b.id]
+	reserved := catalog.index.reserved[blk.id]
 	switch {
 	case !reserved.parts.Overlaps(missing):
 		return paging.OutcomeGranted, 0
@@ -219,29 +219,29 @@ func (res *Reservation) reserveRowLocked(
 	now time.Time,
 	opt allocOptions,
 ) (paging.Outcome, allocFailure) {
-	h, c := res.h, res.h.catalog
-	b := h.evictor.addBlockLocked(res.ns, hash, res.first+i, uint32(now.Unix()))
-	if b == nil {
+	h, catalog := res.h, res.h.catalog
+	blk := h.evictor.addBlockLocked(res.ns, hash, res.first+i, uint32(now.Unix()))
+	if blk == nil {
 		return paging.OutcomeNoSpace, allocFailure{reason: paging.ReasonNoSpace}
 	}
 
 	row := &res.rows[i]
-	parts := res.ns.pagesAt(res.first+i, res.parts).Minus(c.readableParts(b))
-	*row = reservationRow{block: b.ref(), parts: parts, state: rowOpen, sums: make([]uint64, parts.Len())}
-	c.ram.pin(b)
-	defer c.unpin(c.ram, b)
+	parts := res.ns.pagesAt(res.first+i, res.parts).Minus(catalog.readableParts(blk))
+	*row = reservationRow{block: blk.ref(), parts: parts, state: rowOpen, sums: make([]uint64, parts.Len())}
+	catalog.ram.pin(blk)
+	defer catalog.unpin(catalog.ram, blk)
 
 	// Mark the parts as reserved, then allocate their slots. A failure undoes both.
-	reserved := c.index.reserved[b.id]
+	reserved := catalog.index.reserved[blk.id]
 	reserved.parts = reserved.parts.Union(parts)
 	reserved.latest = res
 	if reserved.deadline.Before(res.deadline) {
 		reserved.deadline = res.deadline
 	}
-	c.index.reserved[b.id] = reserved
+	catalog.index.reserved[blk.id] = reserved
 
 	var failure allocFailure
-	row.ramSlots, failure = h.evictor.allocLocked(make([]Ref, 0, parts.Len()), c.ram, b, parts, opt)
+	row.ramSlots, failure = h.evictor.allocLocked(make([]Ref, 0, parts.Len()), catalog.ram, blk, parts, opt)
 	if !failure.failed() && res.onDevice {
 		failure = allocFailure{reason: res.reserveDeviceLocked(row)}
 	}

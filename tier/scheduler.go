@@ -436,7 +436,7 @@ func (s *scheduler) callDriver(transfers []*transfer, pages []Page, disk Durable
 // finishLocked publishes or discards the page of a transfer and notifies its waiters. runner is the
 // flow whose batch ran it, or nil if it never ran.
 func (s *scheduler) finishLocked(t *transfer, runner *flow, sum uint64, err error) {
-	c, b := s.catalog, t.block
+	catalog, blk := s.catalog, t.block
 	if t.state == transferRunning {
 		for _, w := range t.waiters {
 			w.flow.clock.addRunning(t.lane.stage, -1)
@@ -446,7 +446,7 @@ func (s *scheduler) finishLocked(t *transfer, runner *flow, sum uint64, err erro
 
 	// New requests can no longer join this transfer.
 	if t.to != nil {
-		key := copyKey{b.id, t.to}
+		key := copyKey{blk.id, t.to}
 		s.arriving[key] = slices.DeleteFunc(s.arriving[key], func(other *transfer) bool { return other == t })
 		if len(s.arriving[key]) == 0 {
 			delete(s.arriving, key)
@@ -460,7 +460,7 @@ func (s *scheduler) finishLocked(t *transfer, runner *flow, sum uint64, err erro
 	case err == nil:
 		s.countTransferLocked(t)
 		if t.to != nil {
-			c.publish(t.to, b, t.part, t.slot, sum)
+			catalog.publish(t.to, blk, t.part, t.slot, sum)
 			t.slot = 0
 		}
 	case runner == nil:
@@ -548,11 +548,11 @@ func (s *scheduler) countTransferLocked(t *transfer) {
 // handleErrorLocked counts a failed transfer and discards its source if that is at fault. It
 // returns the miss reason, or ReasonNone if another local copy is worth trying.
 func (s *scheduler) handleErrorLocked(t *transfer, runner *flow, err error) paging.Reason {
-	c, b := s.catalog, t.block
+	catalog, blk := s.catalog, t.block
 
 	// A failed peer read has no local source to discard.
 	if t.from == nil {
-		c.metrics.RemoteFailedPages++
+		catalog.metrics.RemoteFailedPages++
 		return reasonOfError(err, paging.ReasonUnreachable)
 	}
 	if s.lifecycle.closed {
@@ -560,7 +560,7 @@ func (s *scheduler) handleErrorLocked(t *transfer, runner *flow, err error) pagi
 	}
 
 	// A disk page can be freed, and its slot reused, while its read is queued.
-	if t.from == c.disk && c.disk.ref(b, t.part) != t.source {
+	if t.from == catalog.disk && catalog.disk.ref(blk, t.part) != t.source {
 		return paging.ReasonNone
 	}
 
@@ -568,20 +568,20 @@ func (s *scheduler) handleErrorLocked(t *transfer, runner *flow, err error) pagi
 	switch {
 	case errors.Is(err, paging.ErrWrongPage):
 		reason = paging.ReasonWrongPage
-		c.metrics.WrongPages++
+		catalog.metrics.WrongPages++
 	case errors.Is(err, paging.ErrCorrupt):
 		reason = paging.ReasonCorrupt
-		c.metrics.CorruptPages++
+		catalog.metrics.CorruptPages++
 	default:
-		c.metrics.LoadErrors++
+		catalog.metrics.LoadErrors++
 	}
 
 	// Keep the source page unless the error shows that it is corrupt.
 	switch {
-	case t.from == c.ram && !errors.Is(err, errCorruptInRAM): // the device is at fault
+	case t.from == catalog.ram && !errors.Is(err, errCorruptInRAM): // the device is at fault
 		return reason
-	case t.from == c.disk && errors.Is(err, paging.ErrUnavailable): // the disk may recover
-		c.disks.diskOf(t.source).unreadable = true
+	case t.from == catalog.disk && errors.Is(err, paging.ErrUnavailable): // the disk may recover
+		catalog.disks.diskOf(t.source).unreadable = true
 		return reason
 	case errors.Is(err, paging.ErrNoSpace),
 		errors.Is(err, paging.ErrInvalid) && t.buffer != nil: // the page is intact
@@ -592,10 +592,10 @@ func (s *scheduler) handleErrorLocked(t *transfer, runner *flow, err error) pagi
 
 	// The source is corrupt or unreadable. If it was in HBM and another device or a disk has the
 	// page, the waiters request it again from there.
-	c.metrics.DroppedCopies++
+	catalog.metrics.DroppedCopies++
 	runner.discardedPages++
-	c.discardPage(t.from, b, t.part)
-	if t.from.kind == paging.TierHBM && c.sourceLevel(b, t.part) != nil {
+	catalog.discardPage(t.from, blk, t.part)
+	if t.from.kind == paging.TierHBM && catalog.sourceLevel(blk, t.part) != nil {
 		return paging.ReasonNone
 	}
 	return reason

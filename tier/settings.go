@@ -73,12 +73,12 @@ func (h *Hierarchy) MergeSettings(ns paging.NamespaceID, settings []BlockSetting
 		hashes[i] = settings[i].Hash
 	}
 
-	c := h.catalog
+	catalog := h.catalog
 	now := nowSeconds()
 	loads := backgroundLoads{evictor: h.evictor}
 	applied = make([]bool, len(settings))
 	err = h.forEachBlock(ns, hashes, func(i int, b *block) {
-		if c.storedParts(b).IsEmpty() {
+		if catalog.storedParts(b).IsEmpty() {
 			return
 		}
 
@@ -91,7 +91,7 @@ func (h *Hierarchy) MergeSettings(ns paging.NamespaceID, settings []BlockSetting
 			if !h.retention.pin(b, now+secondsOf(min(want.Pin, MaxPinTTL))) {
 				return
 			}
-			if !loads.startLocked(b, c.storedParts(b).Minus(c.ram.parts(b))) {
+			if !loads.startLocked(b, catalog.storedParts(b).Minus(catalog.ram.parts(b))) {
 				h.retention.unpin(b)
 				return
 			}

@@ -258,57 +258,57 @@ func (f *flusher) nextBatchLocked(d *disk, limit int64) *flushBatch {
 // addToBatchLocked takes a block off its queue and adds its dirty pages to the batch. It returns
 // false, and leaves the block queued, if the write budget does not cover it.
 func (f *flusher) addToBatchLocked(batch *flushBatch, b *block, now time.Time) bool {
-	c := f.catalog
-	n := c.index.namespaceOf(b)
-	cp := c.ram.copyOf(b)
+	catalog := f.catalog
+	ns := catalog.index.namespaceOf(b)
+	ramCopy := catalog.ram.copyOf(b)
 
 	// If write-back is lagging or has a budget, leave out the sliding-window pages that no request
 	// is likely to need (spare pages; see windowTracker).
-	handledParts := c.partsMissingBelow(c.ram, b)
+	handledParts := catalog.partsMissingBelow(catalog.ram, b)
 	parts := handledParts
-	if cp.dirty < flushNow && (batch.disk.WriteBudget != nil || c.dirty.droppedWithin(lagPeriod)) {
-		parts = parts.Minus(n.spareParts(b))
+	if ramCopy.dirty < flushNow && (batch.disk.WriteBudget != nil || catalog.dirty.droppedWithin(lagPeriod)) {
+		parts = parts.Minus(ns.spareParts(b))
 	}
 
-	bytes := n.slotBytesOf(parts)
-	if !batch.disk.withinBudget(now, bytes, cp.dirty) {
+	bytes := ns.slotBytesOf(parts)
+	if !batch.disk.withinBudget(now, bytes, ramCopy.dirty) {
 		// An urgent block that is too large for the remaining budget must not hold up the smaller
 		// ones behind it, so it moves to the least urgent queue.
-		tooLarge := batch.disk.withinBudget(now, paging.UnitBytes, cp.dirty) &&
+		tooLarge := batch.disk.withinBudget(now, paging.UnitBytes, ramCopy.dirty) &&
 			!f.canWriteLocked(b, false /* withoutDelay */)
-		if !tooLarge || cp.dirty == flushEventually {
+		if !tooLarge || ramCopy.dirty == flushEventually {
 			return false
 		}
-		c.dirty.queue(n.tenant, cp.dirty).remove(b.id)
-		c.ram.setDirty(b, flushEventually)
-		c.dirty.queue(n.tenant, flushEventually).pushBack(b.id, n.blockSlotBytes)
+		catalog.dirty.queue(ns.tenant, ramCopy.dirty).remove(b.id)
+		catalog.ram.setDirty(b, flushEventually)
+		catalog.dirty.queue(ns.tenant, flushEventually).pushBack(b.id, ns.blockSlotBytes)
 		return true
 	}
 
 	// Skip the write if there is nothing to write, or the tenant's disk quota has no room for it.
-	if parts.IsEmpty() || !f.evictForQuotaLocked(c.disk.shareOf(b), bytes) {
+	if parts.IsEmpty() || !f.evictForQuotaLocked(catalog.disk.shareOf(b), bytes) {
 		if !parts.IsEmpty() {
-			if c.disk.shareOf(b).reserved > 0 {
+			if catalog.disk.shareOf(b).reserved > 0 {
 				return false // retry once the tenant's running writes have become evictable
 			}
-			c.metrics.DroppedWritebacks++
+			catalog.metrics.DroppedWritebacks++
 		}
-		c.markClean(b)
-		c.spaceFreed.notify()
+		catalog.markClean(b)
+		catalog.spaceFreed.notify()
 		return true
 	}
 
 	// Pin the block and reserve its disk space until the write ends.
-	c.dirty.queue(n.tenant, cp.dirty).remove(b.id)
-	c.ram.pin(b)
-	cp.flags |= flushing
-	c.disk.shareOf(b).reserved += bytes
+	catalog.dirty.queue(ns.tenant, ramCopy.dirty).remove(b.id)
+	catalog.ram.pin(b)
+	ramCopy.flags |= flushing
+	catalog.disk.shareOf(b).reserved += bytes
 	batch.disk.writingBytes += bytes
 	batch.bytes += bytes
-	batch.blocks = append(batch.blocks, flushedBlock{block: b, ns: n, parts: parts, handledParts: handledParts})
+	batch.blocks = append(batch.blocks, flushedBlock{block: b, ns: ns, parts: parts, handledParts: handledParts})
 	for _, part := range parts.All() {
-		batch.pages = append(batch.pages, c.index.describePage(b, part))
-		batch.src = append(batch.src, c.ram.arena.Bytes(c.ram.ref(b, part), n.pageBytes[part]))
+		batch.pages = append(batch.pages, catalog.index.describePage(b, part))
+		batch.src = append(batch.src, catalog.ram.arena.Bytes(catalog.ram.ref(b, part), ns.pageBytes[part]))
 		batch.owners = append(batch.owners, b.id)
 		batch.refs = append(batch.refs, 0)
 	}
@@ -324,32 +324,32 @@ func (f *flusher) write(batch *flushBatch) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 
-	c, d := f.catalog, batch.disk
+	catalog, target := f.catalog, batch.disk
 	f.batchTime += (time.Since(start) - f.batchTime) / 4
-	if d.driver != batch.driver {
+	if target.driver != batch.driver {
 		clear(batch.refs) // the disk was detached meanwhile
 		err = cmp.Or(err, paging.ErrUnavailable)
 	} else if err != nil {
-		f.recordErrorLocked(d, err)
+		f.recordErrorLocked(target, err)
 	}
 
 	// A batch can succeed in part, so each block is judged by the refs of its own pages.
 	refs := batch.refs
-	for _, fb := range batch.blocks {
-		f.finishBlockLocked(batch, fb, refs[:fb.parts.Len()], err)
-		refs = refs[fb.parts.Len():]
+	for _, flushed := range batch.blocks {
+		f.finishBlockLocked(batch, flushed, refs[:flushed.parts.Len()], err)
+		refs = refs[flushed.parts.Len():]
 	}
-	d.writingBytes -= batch.bytes
-	c.spaceFreed.notify()
+	target.writingBytes -= batch.bytes
+	catalog.spaceFreed.notify()
 
 	// A hung write may still be reading from RAM, so keep the pins until it ends.
 	f.lifecycle.afterIOLocked(err, func() {
-		for _, fb := range batch.blocks {
-			c.unpin(c.ram, fb.block)
+		for _, flushed := range batch.blocks {
+			catalog.unpin(catalog.ram, flushed.block)
 		}
 	})
-	d.writes--
-	c.dirty.changed.notify()
+	target.writes--
+	catalog.dirty.changed.notify()
 }
 
 // store writes the batch's pages, evicting from the disk as needed.
@@ -442,49 +442,49 @@ func (f *flusher) otherDiskWritableLocked(d *disk) bool {
 
 // finishBlockLocked publishes the pages of one block if all of them were written, and queues what
 // is left to write.
-func (f *flusher) finishBlockLocked(batch *flushBatch, fb flushedBlock, refs []Ref, err error) {
-	c, b := f.catalog, fb.block
-	cp := c.ram.copyOf(b)
-	cp.flags &^= flushing
-	nextUrgency := cp.dirty
+func (f *flusher) finishBlockLocked(batch *flushBatch, flushed flushedBlock, refs []Ref, err error) {
+	catalog, b := f.catalog, flushed.block
+	ramCopy := catalog.ram.copyOf(b)
+	ramCopy.flags &^= flushing
+	nextUrgency := ramCopy.dirty
 
 	// A page that reached the disk counts against the write budget, even if it is freed again
 	// because the rest of its block failed.
 	written := !slices.Contains(refs, 0)
-	for i, part := range fb.parts.All() {
+	for i, part := range flushed.parts.All() {
 		if refs[i] != 0 {
-			batch.disk.WriteBudget.Spend(time.Now(), fb.ns.slotBytes[part])
+			batch.disk.WriteBudget.Spend(time.Now(), flushed.ns.slotBytes[part])
 		}
 		if written {
-			c.publish(c.disk, b, part, batch.disk.levelRef(refs[i]), c.index.sumsOf(b)[part])
+			catalog.publish(catalog.disk, b, part, batch.disk.levelRef(refs[i]), catalog.index.sumsOf(b)[part])
 		} else {
 			batch.driver.Free(refs[i])
-			c.disk.shareOf(b).reserved -= fb.ns.slotBytes[part]
+			catalog.disk.shareOf(b).reserved -= flushed.ns.slotBytes[part]
 		}
 	}
 
 	// Decide whether the block needs another write, and how urgently.
 	switch {
 	case written:
-		c.metrics.FlushedBlocks++
-		c.metrics.FlushedBytes += fb.ns.pageBytesOf(fb.parts)
-		if nextUrgency < flushNow && fb.handledParts.Contains(c.partsMissingBelow(c.ram, b)) {
+		catalog.metrics.FlushedBlocks++
+		catalog.metrics.FlushedBytes += flushed.ns.pageBytesOf(flushed.parts)
+		if nextUrgency < flushNow && flushed.handledParts.Contains(catalog.partsMissingBelow(catalog.ram, b)) {
 			nextUrgency = notDirty
 		}
 	case f.otherDiskWritableLocked(batch.disk): // retry on another disk
 	case errors.Is(err, paging.ErrNoSpace):
-		c.metrics.DroppedWritebacks++
+		catalog.metrics.DroppedWritebacks++
 		nextUrgency = notDirty
 	default:
 		nextUrgency = min(nextUrgency, flushSoon) // ends the wait of a durable commit
 	}
 
-	if nextUrgency == notDirty || b.has(dropped) || c.partsMissingBelow(c.ram, b).IsEmpty() {
-		c.markClean(b)
+	if nextUrgency == notDirty || b.has(dropped) || catalog.partsMissingBelow(catalog.ram, b).IsEmpty() {
+		catalog.markClean(b)
 		return
 	}
-	c.ram.setDirty(b, nextUrgency)
-	c.dirty.queue(fb.ns.tenant, nextUrgency).pushBack(b.id, fb.ns.blockSlotBytes)
+	catalog.ram.setDirty(b, nextUrgency)
+	catalog.dirty.queue(flushed.ns.tenant, nextUrgency).pushBack(b.id, flushed.ns.blockSlotBytes)
 }
 
 // canWriteLocked reports whether a disk can be expected to write a dirty block. Unless withoutDelay

@@ -157,29 +157,29 @@ func (c *faultCluster) drainVia(ctx context.Context, via, node int, onProgress f
 // Despite each fault, the drain must complete with its session and blocks intact and no failed
 // requests.
 func TestDrainSurvivesFaults(t *testing.T) {
-	c := startFaultCluster(t, nil)
+	cluster := startFaultCluster(t, nil)
 	var table strings.Builder
-	w := tabwriter.NewWriter(&table, 0, 8, 2, ' ', 0)
-	fmt.Fprintln(w, "fault\tattempts\trecovery\tfailed requests\twrong pages")
-	for i, f := range drainFaults() {
-		if c.shouldSkip(i, f.runsByDefault, f.needsNetns) {
+	report := tabwriter.NewWriter(&table, 0, 8, 2, ' ', 0)
+	fmt.Fprintln(report, "fault\tattempts\trecovery\tfailed requests\twrong pages")
+	for i, fault := range drainFaults() {
+		if cluster.shouldSkip(i, fault.runsByDefault, fault.needsNetns) {
 			continue
 		}
 
-		failed := c.Stats.FailedRequests.Load()
-		wrong := c.Stats.WrongPages.Load()
-		attempts, recovery := c.drainWithFault(i, i%faultClusterNodes, f)
-		if err := c.Fleet.AwaitStable(t.Context()); err != nil {
-			t.Fatalf("after %s: %v", f.name, err)
+		failed := cluster.Stats.FailedRequests.Load()
+		wrong := cluster.Stats.WrongPages.Load()
+		attempts, recovery := cluster.drainWithFault(i, i%faultClusterNodes, fault)
+		if err := cluster.Fleet.AwaitStable(t.Context()); err != nil {
+			t.Fatalf("after %s: %v", fault.name, err)
 		}
 
-		failed = c.Stats.FailedRequests.Load() - failed
-		wrong = c.Stats.WrongPages.Load() - wrong
-		fmt.Fprintf(w, "%s\t%d\t%.2f s\t%d\t%d\n", f.name, attempts, recovery.Seconds(), failed, wrong)
+		failed = cluster.Stats.FailedRequests.Load() - failed
+		wrong = cluster.Stats.WrongPages.Load() - wrong
+		fmt.Fprintf(report, "%s\t%d\t%.2f s\t%d\t%d\n", fault.name, attempts, recovery.Seconds(), failed, wrong)
 		if failed != 0 || wrong != 0 {
-			t.Errorf("%s: %d requests failed, %d pages wrong: %v", f.name, failed, wrong, c.Stats.Errors())
+			t.Errorf("%s: %d requests failed, %d pages wrong: %v", fault.name, failed, wrong, cluster.Stats.Errors())
 		}
 	}
-	w.Flush()
+	report.Flush()
 	t.Logf("\n%s", &table)
 }

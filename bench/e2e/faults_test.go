@@ -502,10 +502,10 @@ func (c *faultCluster) shouldSkip(i int, runsByDefault, needsNetns bool) bool {
 func (c *faultCluster) runFaults(all []fault) {
 	t := c.t
 	var table strings.Builder
-	w := tabwriter.NewWriter(&table, 0, 8, 2, ' ', 0)
-	fmt.Fprintln(w, "fault\trequests\tunavailable\tfailed\twrong pages\tfailover\trecovery")
-	for i, f := range all {
-		if c.shouldSkip(i, f.runsByDefault, f.needsNetns) {
+	report := tabwriter.NewWriter(&table, 0, 8, 2, ' ', 0)
+	fmt.Fprintln(report, "fault\trequests\tunavailable\tfailed\twrong pages\tfailover\trecovery")
+	for i, fault := range all {
+		if c.shouldSkip(i, fault.runsByDefault, fault.needsNetns) {
 			continue
 		}
 
@@ -514,18 +514,18 @@ func (c *faultCluster) runFaults(all []fault) {
 		unavailable := c.Stats.UnavailableRequests.Load()
 		failed := c.Stats.FailedRequests.Load()
 		wrong := c.Stats.WrongPages.Load()
-		failover, recovery := f.inject(c)
+		failover, recovery := fault.inject(c)
 		if err := c.Fleet.AwaitStable(t.Context()); err != nil {
-			t.Fatalf("after %s: %v", f.name, err)
+			t.Fatalf("after %s: %v", fault.name, err)
 		}
 
 		unavailable = c.Stats.UnavailableRequests.Load() - unavailable
 		failed = c.Stats.FailedRequests.Load() - failed
 		wrong = c.Stats.WrongPages.Load() - wrong
 		fmt.Fprintf(
-			w,
+			report,
 			"%s\t%d\t%d\t%d\t%d\t%.2f s\t%.2f s\n",
-			f.name,
+			fault.name,
 			c.Stats.ServedRequests.Load()-served,
 			unavailable,
 			failed,
@@ -535,13 +535,13 @@ func (c *faultCluster) runFaults(all []fault) {
 		)
 		if failed != 0 || wrong != 0 || c.LostDurableBlocks != 0 {
 			t.Errorf("%s: %d requests failed, %d pages wrong, %d durable blocks lost: %v",
-				f.name, failed, wrong, c.LostDurableBlocks, c.Stats.Errors())
+				fault.name, failed, wrong, c.LostDurableBlocks, c.Stats.Errors())
 		}
 
-		if !f.takesNodeDown && unavailable != 0 {
-			t.Errorf("%s: %d requests were refused although no node was down", f.name, unavailable)
+		if !fault.takesNodeDown && unavailable != 0 {
+			t.Errorf("%s: %d requests were refused although no node was down", fault.name, unavailable)
 		}
 	}
-	w.Flush()
+	report.Flush()
 	t.Logf("\n%s", &table)
 }

@@ -234,29 +234,29 @@ func (c *faultCluster) checkSessionUsable(ctx context.Context, node int, session
 // After each fault the session must have one agreed owner and all of its blocks, with no failed
 // requests.
 func TestMigrationSurvivesFaults(t *testing.T) {
-	c := startFaultCluster(t, nil)
+	cluster := startFaultCluster(t, nil)
 	var table strings.Builder
-	w := tabwriter.NewWriter(&table, 0, 8, 2, ' ', 0)
-	fmt.Fprintln(w, "fault\toutcome\trecovery\tfailed requests\twrong pages")
-	for i, f := range migrationFaults() {
-		if c.shouldSkip(i, f.runsByDefault, f.needsNetns) {
+	report := tabwriter.NewWriter(&table, 0, 8, 2, ' ', 0)
+	fmt.Fprintln(report, "fault\toutcome\trecovery\tfailed requests\twrong pages")
+	for i, fault := range migrationFaults() {
+		if cluster.shouldSkip(i, fault.runsByDefault, fault.needsNetns) {
 			continue
 		}
 
-		failed := c.Stats.FailedRequests.Load()
-		wrong := c.Stats.WrongPages.Load()
-		state, recovery := c.migrateWithFault(i, i%faultClusterNodes, f)
-		if err := c.Fleet.AwaitStable(t.Context()); err != nil {
-			t.Fatalf("after %s: %v", f.name, err)
+		failed := cluster.Stats.FailedRequests.Load()
+		wrong := cluster.Stats.WrongPages.Load()
+		state, recovery := cluster.migrateWithFault(i, i%faultClusterNodes, fault)
+		if err := cluster.Fleet.AwaitStable(t.Context()); err != nil {
+			t.Fatalf("after %s: %v", fault.name, err)
 		}
 
-		failed = c.Stats.FailedRequests.Load() - failed
-		wrong = c.Stats.WrongPages.Load() - wrong
-		fmt.Fprintf(w, "%s\t%s\t%.2f s\t%d\t%d\n", f.name, state, recovery.Seconds(), failed, wrong)
+		failed = cluster.Stats.FailedRequests.Load() - failed
+		wrong = cluster.Stats.WrongPages.Load() - wrong
+		fmt.Fprintf(report, "%s\t%s\t%.2f s\t%d\t%d\n", fault.name, state, recovery.Seconds(), failed, wrong)
 		if failed != 0 || wrong != 0 {
-			t.Errorf("%s: %d requests failed, %d pages wrong: %v", f.name, failed, wrong, c.Stats.Errors())
+			t.Errorf("%s: %d requests failed, %d pages wrong: %v", fault.name, failed, wrong, cluster.Stats.Errors())
 		}
 	}
-	w.Flush()
+	report.Flush()
 	t.Logf("\n%s", &table)
 }

@@ -108,34 +108,36 @@ func TestSoak(t *testing.T) {
 	}
 
 	var table strings.Builder
-	w := tabwriter.NewWriter(&table, 0, 8, 2, ' ', 0)
-	fmt.Fprintln(w, "time\tfault\trequests\theap MiB/goroutines/descriptors of n1\tn2\tn3")
+	report := tabwriter.NewWriter(&table, 0, 8, 2, ' ', 0)
+	fmt.Fprintln(report, "time\tfault\trequests\theap MiB/goroutines/descriptors of n1\tn2\tn3")
 	defer func() {
-		w.Flush()
+		report.Flush()
 		t.Logf("\n%s", &table)
 	}()
 
-	c := startFaultCluster(t, nil)
-	random := rand.New(rand.NewPCG(c.Config.Seed, 0))
+	cluster := startFaultCluster(t, nil)
+	random := rand.New(rand.NewPCG(cluster.Config.Seed, 0))
 	var samples []resourceUse
 	for round, start := 0, time.Now(); time.Since(start) < duration; round++ {
-		fault := c.soakRound(random, round)
+		fault := cluster.soakRound(random, round)
 
-		fmt.Fprintf(w, "%v\t%s\t%d", time.Since(start).Round(time.Second), fault, c.Stats.ServedRequests.Load())
+		elapsed := time.Since(start).Round(time.Second)
+		fmt.Fprintf(report, "%v\t%s\t%d", elapsed, fault, cluster.Stats.ServedRequests.Load())
 		for node := range faultClusterNodes {
-			usage := c.resourceUse(node)
-			fmt.Fprintf(w, "\t%.0f/%.0f/%.0f", usage.heapMiB, usage.goroutines, usage.descriptors)
+			usage := cluster.resourceUse(node)
+			fmt.Fprintf(report, "\t%.0f/%.0f/%.0f", usage.heapMiB, usage.goroutines, usage.descriptors)
 			if node == survivorNode {
 				samples = append(samples, usage)
 			}
 		}
-		fmt.Fprintln(w)
+		fmt.Fprintln(report)
 	}
 
-	if failed, wrong := c.Stats.FailedRequests.Load(), c.Stats.WrongPages.Load(); failed != 0 || wrong != 0 {
-		t.Errorf("%d requests failed, %d pages wrong: %v", failed, wrong, c.Stats.Errors())
+	failed, wrong := cluster.Stats.FailedRequests.Load(), cluster.Stats.WrongPages.Load()
+	if failed != 0 || wrong != 0 {
+		t.Errorf("%d requests failed, %d pages wrong: %v", failed, wrong, cluster.Stats.Errors())
 	}
-	c.verifyAllNodes()
+	cluster.verifyAllNodes()
 	checkNoGrowth(t, samples)
 }
 

@@ -105,69 +105,70 @@ func main() {
 }
 
 // run runs every check and collects the results.
-func run(ctx context.Context, o options) *result {
+func run(ctx context.Context, opts options) *result {
 	start := time.Now()
-	r := &result{Errors: []string{}}
-	defer func() { r.Seconds = time.Since(start).Seconds() }()
+	report := &result{Errors: []string{}}
+	defer func() { report.Seconds = time.Since(start).Seconds() }()
 
 	recordFailure := func(what string, err error) {
 		if err != nil {
-			r.Errors = append(r.Errors, what+": "+err.Error())
+			report.Errors = append(report.Errors, what+": "+err.Error())
 		}
 	}
 
 	var err error
-	r.Probe, err = cuda.Probe(o.library)
+	report.Probe, err = cuda.Probe(opts.library)
 	recordFailure("probe", err)
 
 	// Every later check needs a device, so this is the only failure that ends the run.
 	openStart := time.Now()
-	d, err := cuda.Open(cuda.Config{Library: o.library, Ordinal: o.ordinal})
+	device, err := cuda.Open(cuda.Config{Library: opts.library, Ordinal: opts.ordinal})
 	if err != nil {
 		recordFailure("open", err)
-		return r
+		return report
 	}
 
-	r.OpenMS = toMillis(time.Since(openStart))
-	r.Device = d.Info()
-	r.Copies, err = bench.Device(ctx, bench.DeviceConfig{Device: d, Bytes: o.copyBytes(), Rounds: 5})
+	report.OpenMS = toMillis(time.Since(openStart))
+	report.Device = device.Info()
+	report.Copies, err = bench.Device(ctx, bench.DeviceConfig{Device: device, Bytes: opts.copyBytes(), Rounds: 5})
 	recordFailure("copies", err)
 	if err == nil {
-		recordFailure("copies", r.Copies.Err())
+		recordFailure("copies", report.Copies.Err())
 	}
 
 	// After a failed probe, the device list may be incomplete.
-	supportsBatches := o.ordinal < len(r.Probe.Devices) && r.Probe.Devices[o.ordinal].BatchCopies
-	r.CopyMethods, err = measureCopyMethods(ctx, o, supportsBatches)
+	supportsBatches := opts.ordinal < len(report.Probe.Devices) && report.Probe.Devices[opts.ordinal].BatchCopies
+	report.CopyMethods, err = measureCopyMethods(ctx, opts, supportsBatches)
 	recordFailure("copy methods", err)
-	for _, t := range []gpu.DType{gpu.BF16, gpu.FP16, gpu.FP32} {
-		a, err := measureAttention(ctx, d, t, o.scale)
-		recordFailure("attention "+t.String(), err)
+	for _, dtype := range []gpu.DType{gpu.BF16, gpu.FP16, gpu.FP32} {
+		attention, err := measureAttention(ctx, device, dtype, opts.scale)
+		recordFailure("attention "+dtype.String(), err)
 		if err == nil {
-			r.Attention = append(r.Attention, *a)
+			report.Attention = append(report.Attention, *attention)
 
 			// The comparison is negated so that NaN also fails.
-			if !(a.RelErr <= maxRelErr) {
-				recordFailure("attention "+t.String(), fmt.Errorf("relative error %g exceeds %g", a.RelErr, maxRelErr))
+			if !(attention.RelErr <= maxRelErr) {
+				err := fmt.Errorf("relative error %g exceeds %g", attention.RelErr, maxRelErr)
+				recordFailure("attention "+dtype.String(), err)
 			}
 		}
 	}
 
-	r.CrossProcess = okOrError(checkCrossProcess(ctx, d, o))
-	if r.CrossProcess != "ok" {
-		recordFailure("cross-process read", errors.New(r.CrossProcess))
+	report.CrossProcess = okOrError(checkCrossProcess(ctx, device, opts))
+	if report.CrossProcess != "ok" {
+		recordFailure("cross-process read", errors.New(report.CrossProcess))
 	}
 
-	r.Torch, err = compareWithTorch(ctx, d, o)
+	report.Torch, err = compareWithTorch(ctx, device, opts)
 	recordFailure("torch", err)
-	recordFailure("close", d.Close())
+	recordFailure("close", device.Close())
 
 	// The conformance suite runs in its own process, which opens the device itself.
-	r.Conformance = okOrError(runConformance(ctx, o))
-	if r.Conformance != "ok" {
-		recordFailure("conformance", errors.New(r.Conformance))
+	report.Conformance = okOrError(runConformance(ctx, opts))
+	if report.Conformance != "ok" {
+		recordFailure("conformance", errors.New(report.Conformance))
 	}
-	return r
+	return report
 }
 
 // okOrError returns "ok", or the text of err.

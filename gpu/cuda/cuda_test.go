@@ -118,102 +118,104 @@ func TestLegacyHandleRefused(t *testing.T) {
 // Engine tensors arrive as IPC handles even on devices with virtual memory management (VMM). Two
 // imports of one allocation share a mapping until both are freed.
 func TestTensorByHandle(t *testing.T) {
-	d := openStub(t)
-	s, err := d.NewStream()
+	dev := openStub(t)
+	stream, err := dev.NewStream()
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	const size = 3<<20 + 512 // not a multiple of the granularity
-	tensor, err := d.Alloc(size, gpu.Private)
+	tensor, err := dev.Alloc(size, gpu.Private)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	f, err := tensor.(*mem).exportLegacy()
+	handle, err := tensor.(*mem).exportLegacy()
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	before := d.Stats()
-	var parts [2]gpu.Mem
-	for i := range parts {
-		if parts[i], err = d.Import(f, size, gpu.ReadWrite); err != nil {
+	before := dev.Stats()
+	var imports [2]gpu.Mem
+	for i := range imports {
+		if imports[i], err = dev.Import(handle, size, gpu.ReadWrite); err != nil {
 			t.Fatal(err)
 		}
 	}
 
-	k, v := parts[0], parts[1]
-	if k.Addr() != v.Addr() || k.Size() != size {
-		t.Errorf("imports at %#x and %#x of %d bytes, want one mapping of the full size", k.Addr(), v.Addr(), k.Size())
+	first, second := imports[0], imports[1]
+	if first.Addr() != second.Addr() || first.Size() != size {
+		t.Errorf("imports at %#x and %#x of %d bytes, want one mapping of the full size",
+			first.Addr(), second.Addr(), first.Size())
 	}
-	err = errors.Join(s.Fill(k.Addr(), size, 7), k.Free(), s.Fill(v.Addr()+size-1, 1, 8), gpu.Sync(t.Context(), s))
+	err = errors.Join(stream.Fill(first.Addr(), size, 7), first.Free(),
+		stream.Fill(second.Addr()+size-1, 1, 8), gpu.Sync(t.Context(), stream))
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	if err := k.Free(); !errors.Is(err, gpu.ErrClosed) {
+	if err := first.Free(); !errors.Is(err, gpu.ErrClosed) {
 		t.Errorf("second Free = %v, want ErrClosed", err)
 	}
 
-	got, err := readPool(d, s, 0, tensor)
+	got, err := readPool(dev, stream, 0, tensor)
 	if err != nil || got[0] != 7 {
 		t.Errorf("the tensor begins with %d, want 7; error: %v", got[0], err)
 	}
-	if err := v.Free(); err != nil {
+	if err := second.Free(); err != nil {
 		t.Error(err)
 	}
-	if err := s.Fill(v.Addr(), 1, 0); !errors.Is(err, gpu.ErrFault) {
+	if err := stream.Fill(second.Addr(), 1, 0); !errors.Is(err, gpu.ErrFault) {
 		t.Errorf("Fill of freed memory = %v, want ErrFault", err)
 	}
 
 	// A file that overstates the size must be rejected; an out-of-bounds copy would kill the
 	// context.
 	overstatedSize := binary.LittleEndian.AppendUint64(nil, size+1)
-	if _, err := f.WriteAt(overstatedSize, int64(len(ipcMagic))); err != nil {
+	if _, err := handle.WriteAt(overstatedSize, int64(len(ipcMagic))); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := d.Import(f, size+1, gpu.ReadWrite); !errors.Is(err, gpu.ErrArgument) {
+	if _, err := dev.Import(handle, size+1, gpu.ReadWrite); !errors.Is(err, gpu.ErrArgument) {
 		t.Errorf("import larger than the allocation = %v, want ErrArgument", err)
 	}
-	if got := d.Stats(); got != before {
+	if got := dev.Stats(); got != before {
 		t.Errorf("leaked: %+v, before %+v", got, before)
 	}
 
-	if err := errors.Join(f.Close(), tensor.Free(), s.Close(), d.Close()); err != nil {
+	if err := errors.Join(handle.Close(), tensor.Free(), stream.Close(), dev.Close()); err != nil {
 		t.Error(err)
 	}
 }
 
 // Unaligned host-to-host copies are rejected, because the driver would block on them.
 func TestUnalignedCopyWithinHost(t *testing.T) {
-	d := openStub(t)
-	s, err := d.NewStream()
+	dev := openStub(t)
+	stream, err := dev.NewStream()
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	b, err := syscall.Mmap(-1, 0, 8192, syscall.PROT_READ|syscall.PROT_WRITE, syscall.MAP_PRIVATE|syscall.MAP_ANON)
+	buf, err := syscall.Mmap(-1, 0, 8192, syscall.PROT_READ|syscall.PROT_WRITE, syscall.MAP_PRIVATE|syscall.MAP_ANON)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	h, err := d.Register(b)
+	hostMem, err := dev.Register(buf)
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	for _, c := range []gpu.Copy{
-		{Dst: h.Addr() + 8, Src: h.Addr() + 4096, Bytes: 16},
-		{Dst: h.Addr(), Src: h.Addr() + 4097, Bytes: 16},
-		{Dst: h.Addr(), Src: h.Addr() + 4096, Bytes: 17},
+		{Dst: hostMem.Addr() + 8, Src: hostMem.Addr() + 4096, Bytes: 16},
+		{Dst: hostMem.Addr(), Src: hostMem.Addr() + 4097, Bytes: 16},
+		{Dst: hostMem.Addr(), Src: hostMem.Addr() + 4096, Bytes: 17},
 	} {
-		if err := s.Copy([]gpu.Copy{c}); !errors.Is(err, gpu.ErrAlign) {
+		if err := stream.Copy([]gpu.Copy{c}); !errors.Is(err, gpu.ErrAlign) {
 			t.Errorf("Copy(%+v) = %v, want ErrAlign", c, err)
 		}
 	}
 
-	if err := errors.Join(h.Free(), s.Close(), d.Close(), syscall.Munmap(b)); err != nil {
+	if err := errors.Join(hostMem.Free(), stream.Close(), dev.Close(), syscall.Munmap(buf)); err != nil {
 		t.Error(err)
 	}
 }
@@ -225,24 +227,25 @@ func TestLongBatchLeavesNoGap(t *testing.T) {
 	for compute, wantBatchCalls := range map[int]int{9: 40, 10: 0} {
 		stubReset()
 		stubSet("compute", compute)
-		d, err := Open(Config{Library: stub.path, KernelPageBytes: -1})
+		dev, err := Open(Config{Library: stub.path, KernelPageBytes: -1})
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		s, err := d.NewStream()
+		stream, err := dev.NewStream()
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		m, err := d.Alloc(32, gpu.Private)
+		devMem, err := dev.Alloc(32, gpu.Private)
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		stubSet("pace", 50) // the stream completes 50 operations per query
 		before := stubCount("idle streams")
-		if err := s.Copy(slices.Repeat([]gpu.Copy{{Dst: m.Addr(), Src: m.Addr() + 16, Bytes: 16}}, 5000)); err != nil {
+		longBatch := slices.Repeat([]gpu.Copy{{Dst: devMem.Addr(), Src: devMem.Addr() + 16, Bytes: 16}}, 5000)
+		if err := stream.Copy(longBatch); err != nil {
 			t.Fatal(err)
 		}
 		if n := stubCount("idle streams") - before; n != 1 {
@@ -252,7 +255,7 @@ func TestLongBatchLeavesNoGap(t *testing.T) {
 		if n := stubCount("cuMemcpyBatchAsync"); n != wantBatchCalls {
 			t.Errorf("compute %d: %d batch copies, want %d", compute, n, wantBatchCalls)
 		}
-		if err := errors.Join(gpu.Sync(t.Context(), s), m.Free(), s.Close(), d.Close()); err != nil {
+		if err := errors.Join(gpu.Sync(t.Context(), stream), devMem.Free(), stream.Close(), dev.Close()); err != nil {
 			t.Error(err)
 		}
 		checkLeaks(t)

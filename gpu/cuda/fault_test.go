@@ -124,7 +124,7 @@ func TestProbe(t *testing.T) {
 // Fails each driver call of Open, Alloc, Import, Register and NewStream in turn. The operation must
 // return the matching sentinel error and leak nothing.
 func TestSetupHandlesEachDriverError(t *testing.T) {
-	for _, c := range []struct {
+	for _, tc := range []struct {
 		call string
 		code int
 		want error
@@ -138,9 +138,9 @@ func TestSetupHandlesEachDriverError(t *testing.T) {
 		{"cuCtxSetCurrent", codeInvalidContext, gpu.ErrArgument},
 	} {
 		stubReset()
-		stubFail(c.call, nextCall, c.code)
-		if _, err := Open(Config{Library: stub.path}); !errors.Is(err, c.want) {
-			t.Errorf("open with %s failing: %v, want %v", c.call, err, c.want)
+		stubFail(tc.call, nextCall, tc.code)
+		if _, err := Open(Config{Library: stub.path}); !errors.Is(err, tc.want) {
+			t.Errorf("open with %s failing: %v, want %v", tc.call, err, tc.want)
 		}
 		checkLeaks(t)
 	}
@@ -151,13 +151,13 @@ func TestSetupHandlesEachDriverError(t *testing.T) {
 		"cuMemImportFromShareableHandle", "cuMemHostRegister_v2", "cuMemHostGetDevicePointer_v2",
 		"cuStreamCreate", "cuEventCreate", "cuMemsetD8Async", "cuStreamQuery",
 	} {
-		d := openStub(t)
-		pool, err := d.Alloc(4096, gpu.Pool)
+		dev := openStub(t)
+		pool, err := dev.Alloc(4096, gpu.Pool)
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		f, err := pool.Export()
+		poolFile, err := pool.Export()
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -168,25 +168,25 @@ func TestSetupHandlesEachDriverError(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		space, err := d.Reserve(pool.Size())
+		space, err := dev.Reserve(pool.Size())
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		before := d.Stats()
+		before := dev.Stats()
 		failed := 0
 		for _, step := range []func() (resource, error){
-			func() (resource, error) { return d.Alloc(4096, gpu.Private) },
-			func() (resource, error) { return d.Alloc(4096, gpu.Pool) },
-			func() (resource, error) { return d.Import(f, pool.Size(), gpu.ReadOnly) },
-			func() (resource, error) { return d.Reserve(pool.Size()) },
-			func() (resource, error) { return space.Import(f, 0, pool.Size(), gpu.ReadOnly) },
-			func() (resource, error) { return d.Register(host) },
-			func() (resource, error) { s, err := d.NewStream(); return streamResource{s}, err },
+			func() (resource, error) { return dev.Alloc(4096, gpu.Private) },
+			func() (resource, error) { return dev.Alloc(4096, gpu.Pool) },
+			func() (resource, error) { return dev.Import(poolFile, pool.Size(), gpu.ReadOnly) },
+			func() (resource, error) { return dev.Reserve(pool.Size()) },
+			func() (resource, error) { return space.Import(poolFile, 0, pool.Size(), gpu.ReadOnly) },
+			func() (resource, error) { return dev.Register(host) },
+			func() (resource, error) { s, err := dev.NewStream(); return streamResource{s}, err },
 		} {
 			calls := stubCount(call)
 			stubFail(call, nextCall, codeOutOfMemory)
-			m, err := step()
+			created, err := step()
 			if stubCount(call) == calls { // this step does not make the call, so clear the fault
 				stubReset()
 			}
@@ -198,16 +198,17 @@ func TestSetupHandlesEachDriverError(t *testing.T) {
 				continue
 			}
 
-			if err := m.Free(); err != nil {
+			if err := created.Free(); err != nil {
 				t.Error(err)
 			}
 		}
 
-		if failed == 0 || d.Stats() != before {
+		if failed == 0 || dev.Stats() != before {
 			t.Errorf("%s: %d steps failed with stats %+v, want at least one failure and stats %+v",
-				call, failed, d.Stats(), before)
+				call, failed, dev.Stats(), before)
 		}
-		if err := errors.Join(f.Close(), pool.Free(), space.Free(), d.Close(), syscall.Munmap(host)); err != nil {
+		err = errors.Join(poolFile.Close(), pool.Free(), space.Free(), dev.Close(), syscall.Munmap(host))
+		if err != nil {
 			t.Error(err)
 		}
 	}
@@ -224,36 +225,36 @@ func (c streamResource) Free() error { return c.Close() }
 // A failed scratch allocation can be retried. Afterwards, even the largest batches work on a full
 // device.
 func TestScratchOutOfMemory(t *testing.T) {
-	d := openStub(t)
-	s, err := d.NewStream()
+	dev := openStub(t)
+	stream, err := dev.NewStream()
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	m, err := d.Alloc(4096, gpu.Private)
+	devMem, err := dev.Alloc(4096, gpu.Private)
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	batch := []gpu.Copy{
-		{Dst: m.Addr(), Src: m.Addr() + 64, Bytes: 16},
-		{Dst: m.Addr() + 16, Src: m.Addr() + 80, Bytes: 16},
+		{Dst: devMem.Addr(), Src: devMem.Addr() + 64, Bytes: 16},
+		{Dst: devMem.Addr() + 16, Src: devMem.Addr() + 80, Bytes: 16},
 	}
 
 	for _, call := range []string{"cuMemHostRegister_v2", "cuMemAlloc_v2"} {
 		stubFail(call, nextCall, codeOutOfMemory)
-		if err := s.Copy(batch); !errors.Is(err, gpu.ErrNoMemory) {
+		if err := stream.Copy(batch); !errors.Is(err, gpu.ErrNoMemory) {
 			t.Errorf("Copy with %s failing = %v, want ErrNoMemory", call, err)
 		}
 	}
 
-	if err := errors.Join(s.Copy(batch), gpu.Sync(t.Context(), s)); err != nil {
+	if err := errors.Join(stream.Copy(batch), gpu.Sync(t.Context(), stream)); err != nil {
 		t.Error(err)
 	}
 
 	// Fill the device. The scratch buffer that exists now must suffice for any copy or checksum.
 	stubSet("memory", 0)
-	if _, err := d.Alloc(4096, gpu.Private); !errors.Is(err, gpu.ErrNoMemory) {
+	if _, err := dev.Alloc(4096, gpu.Private); !errors.Is(err, gpu.ErrNoMemory) {
 		t.Errorf("Alloc on a full device = %v, want ErrNoMemory", err)
 	}
 
@@ -262,42 +263,42 @@ func TestScratchOutOfMemory(t *testing.T) {
 		largest[i] = batch[0]
 	}
 
-	sums := &gpu.PageSum{Pages: make([]gpu.Addr, 64), Bytes: 16, Out: m.Addr() + 1024}
+	sums := &gpu.PageSum{Pages: make([]gpu.Addr, 64), Bytes: 16, Out: devMem.Addr() + 1024}
 	for i := range sums.Pages {
-		sums.Pages[i] = m.Addr()
+		sums.Pages[i] = devMem.Addr()
 	}
 
 	for range 4 {
-		if err := errors.Join(s.Copy(largest), s.Launch(sums)); err != nil {
+		if err := errors.Join(stream.Copy(largest), stream.Launch(sums)); err != nil {
 			t.Fatal(err)
 		}
 	}
 
-	if err := errors.Join(gpu.Sync(t.Context(), s), s.Close(), m.Free(), d.Close()); err != nil {
+	if err := errors.Join(gpu.Sync(t.Context(), stream), stream.Close(), devMem.Free(), dev.Close()); err != nil {
 		t.Error(err)
 	}
 }
 
 // If the driver rejects the lazily loaded attention module, the launch fails and can be retried.
 func TestAttentionPTXRefused(t *testing.T) {
-	d := openStub(t)
-	s, err := d.NewStream()
+	dev := openStub(t)
+	stream, err := dev.NewStream()
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	m, err := d.Alloc(1<<20, gpu.Private)
+	devMem, err := dev.Alloc(1<<20, gpu.Private)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	a := &gpu.Attention{
+	launch := &gpu.Attention{
 		Layout:   gpu.NHD(gpu.BF16, 16, 1, 64),
 		QHeads:   1,
 		QType:    gpu.FP32,
-		Q:        m.Addr(),
-		Out:      m.Addr() + 4096,
-		Pool:     m.Addr() + 8192,
+		Q:        devMem.Addr(),
+		Out:      devMem.Addr() + 4096,
+		Pool:     devMem.Addr() + 8192,
 		Pages:    1,
 		MaxPages: 1,
 		Table:    []int32{0},
@@ -305,100 +306,102 @@ func TestAttentionPTXRefused(t *testing.T) {
 	}
 
 	stubFail("cuModuleLoadDataEx", nextCall, codeInvalidPTX)
-	if err := s.Launch(a); !errors.Is(err, gpu.ErrDriver) {
+	if err := stream.Launch(launch); !errors.Is(err, gpu.ErrDriver) {
 		t.Errorf("Launch with a rejected module: got %v, want ErrDriver", err)
 	}
-	if err := errors.Join(s.Launch(a), gpu.Sync(t.Context(), s), s.Close(), m.Free(), d.Close()); err != nil {
+	err = errors.Join(stream.Launch(launch), gpu.Sync(t.Context(), stream), stream.Close(), devMem.Free(), dev.Close())
+	if err != nil {
 		t.Error(err)
 	}
 }
 
 // After a device loss, every call and fence fails, nothing hangs, and resources can still be freed.
 func TestDeviceLost(t *testing.T) {
-	d := openStub(t)
-	s, err := d.NewStream()
+	dev := openStub(t)
+	stream, err := dev.NewStream()
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	pool, err := d.Alloc(1<<20, gpu.Pool)
+	pool, err := dev.Alloc(1<<20, gpu.Pool)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	m, err := d.Alloc(4096, gpu.Private)
+	devMem, err := dev.Alloc(4096, gpu.Private)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := s.Fill(m.Addr(), 16, 1); err != nil {
+	if err := stream.Fill(devMem.Addr(), 16, 1); err != nil {
 		t.Fatal(err)
 	}
 
-	fenceBeforeLoss, err := s.Record()
+	fenceBeforeLoss, err := stream.Record()
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	// The first copy succeeds, and the second one loses the device.
 	stubFail("cuMemcpyAsync", secondCall, codeIllegalAddress)
-	singleCopy := []gpu.Copy{{Dst: m.Addr(), Src: m.Addr() + 64, Bytes: 16}}
-	if err := s.Copy(singleCopy); err != nil {
+	singleCopy := []gpu.Copy{{Dst: devMem.Addr(), Src: devMem.Addr() + 64, Bytes: 16}}
+	if err := stream.Copy(singleCopy); err != nil {
 		t.Fatal(err)
 	}
 
-	for name, f := range map[string]func() error{
-		"the copy":  func() error { return s.Copy(singleCopy) },
-		"Fill":      func() error { return s.Fill(m.Addr(), 1, 1) },
-		"Record":    func() error { _, err := s.Record(); return err },
+	for name, call := range map[string]func() error{
+		"the copy":  func() error { return stream.Copy(singleCopy) },
+		"Fill":      func() error { return stream.Fill(devMem.Addr(), 1, 1) },
+		"Record":    func() error { _, err := stream.Record(); return err },
 		"Wait":      func() error { return fenceBeforeLoss.Wait(t.Context()) },
-		"NewStream": func() error { _, err := d.NewStream(); return err },
-		"Alloc":     func() error { _, err := d.Alloc(1, gpu.Private); return err },
+		"NewStream": func() error { _, err := dev.NewStream(); return err },
+		"Alloc":     func() error { _, err := dev.Alloc(1, gpu.Private); return err },
 		"Export":    func() error { _, err := pool.Export(); return err },
 	} {
 		if name != "the copy" { // map order is random, so trigger the loss first
-			_ = s.Copy(singleCopy)
+			_ = stream.Copy(singleCopy)
 		}
-		if err := f(); !errors.Is(err, gpu.ErrLost) {
+		if err := call(); !errors.Is(err, gpu.ErrLost) {
 			t.Errorf("%s: %v, want ErrLost", name, err)
 		}
 	}
 
-	if err := errors.Join(pool.Free(), m.Free(), s.Close(), d.Close()); err != nil {
+	if err := errors.Join(pool.Free(), devMem.Free(), stream.Close(), dev.Close()); err != nil {
 		t.Error(err)
 	}
 }
 
 // A kernel fault is reported by the next fence.
 func TestFaultInsideAKernel(t *testing.T) {
-	d := openStub(t)
-	s, err := d.NewStream()
+	dev := openStub(t)
+	stream, err := dev.NewStream()
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	m, err := d.Alloc(1<<16, gpu.Private)
+	devMem, err := dev.Alloc(1<<16, gpu.Private)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := s.Launch(&gpu.PageSum{Pages: []gpu.Addr{m.Addr()}, Bytes: 4096, Out: m.Addr() + 8192}); err != nil {
+	checksum := &gpu.PageSum{Pages: []gpu.Addr{devMem.Addr()}, Bytes: 4096, Out: devMem.Addr() + 8192}
+	if err := stream.Launch(checksum); err != nil {
 		t.Fatal(err)
 	}
 
-	alias := *m.(*mem) // free it directly while the launch is queued
-	if err := d.inContext(alias.release); err != nil {
+	alias := *devMem.(*mem) // free it directly while the launch is queued
+	if err := dev.inContext(alias.release); err != nil {
 		t.Fatal(err)
 	}
 
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 
-	if err := gpu.Sync(ctx, s); !errors.Is(err, gpu.ErrLost) {
+	if err := gpu.Sync(ctx, stream); !errors.Is(err, gpu.ErrLost) {
 		t.Errorf("use after free: %v, want ErrLost", err)
 	}
-	if err := s.Close(); err != nil {
+	if err := stream.Close(); err != nil {
 		t.Error(err)
 	}
-	if err := d.Close(); !errors.Is(err, gpu.ErrLeak) {
+	if err := dev.Close(); !errors.Is(err, gpu.ErrLeak) {
 		t.Errorf("Close = %v, want ErrLeak", err)
 	}
 }
@@ -445,17 +448,18 @@ func TestContextIsPerThread(t *testing.T) {
 
 // A stream stuck on a dead engine blocks only its own callers.
 func TestFullStreamBlocksOnlyItself(t *testing.T) {
-	d := openStub(t)
-	s, err := d.NewStream()
+	dev := openStub(t)
+	stuck, err := dev.NewStream()
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	slot, err := d.Alloc(4096, gpu.Shared)
+	slot, err := dev.Alloc(4096, gpu.Shared)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := errors.Join(s.Fill(slot.Addr(), 4096, 0), gpu.Sync(t.Context(), s), s.Await(slot.Addr(), 1)); err != nil {
+	err = errors.Join(stuck.Fill(slot.Addr(), 4096, 0), gpu.Sync(t.Context(), stuck), stuck.Await(slot.Addr(), 1))
+	if err != nil {
 		t.Fatal(err)
 	}
 
@@ -464,13 +468,13 @@ func TestFullStreamBlocksOnlyItself(t *testing.T) {
 		var err error
 		for range 2 * maxUnfinished { // three operations each: more than the driver's queue holds
 			err = errors.Join(err,
-				s.Launch(&gpu.PageSum{Pages: []gpu.Addr{slot.Addr()}, Bytes: 16, Out: slot.Addr() + 64}))
+				stuck.Launch(&gpu.PageSum{Pages: []gpu.Addr{slot.Addr()}, Bytes: 16, Out: slot.Addr() + 64}))
 		}
 		queued <- err
 	}()
 
 	// Another stream makes progress while the first one's caller is blocked.
-	other, err := d.NewStream()
+	other, err := dev.NewStream()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -478,7 +482,7 @@ func TestFullStreamBlocksOnlyItself(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for d.Stats().UnfinishedWork < maxUnfinished/4 {
+	for dev.Stats().UnfinishedWork < maxUnfinished/4 {
 		runtime.Gosched()
 	}
 
@@ -489,12 +493,13 @@ func TestFullStreamBlocksOnlyItself(t *testing.T) {
 	}
 
 	// The signal unblocks the first stream and its caller.
-	err = errors.Join(other.Signal(slot.Addr(), 1), gpu.Sync(t.Context(), other), <-queued, gpu.Sync(t.Context(), s))
+	err = errors.Join(other.Signal(slot.Addr(), 1), gpu.Sync(t.Context(), other),
+		<-queued, gpu.Sync(t.Context(), stuck))
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	if err := errors.Join(s.Close(), other.Close(), slot.Free(), d.Close()); err != nil {
+	if err := errors.Join(stuck.Close(), other.Close(), slot.Free(), dev.Close()); err != nil {
 		t.Error(err)
 	}
 }
@@ -571,17 +576,17 @@ func TestStubDetectsInjectedKernelBugs(t *testing.T) {
 // relative error against a float64 reference.
 func measureAttentionError(t *testing.T, lib string) (float64, error) {
 	t.Helper()
-	d, err := Open(Config{Library: lib})
+	dev, err := Open(Config{Library: lib})
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	s, err := d.NewStream()
+	stream, err := dev.NewStream()
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	m, err := d.Alloc(1<<20, gpu.Private)
+	devMem, err := dev.Alloc(1<<20, gpu.Private)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -591,40 +596,44 @@ func measureAttentionError(t *testing.T, lib string) (float64, error) {
 		t.Fatal(err)
 	}
 
-	h, err := d.Register(host)
+	hostMem, err := dev.Register(host)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	r := rand.New(rand.NewPCG(1, 1))
+	rng := rand.New(rand.NewPCG(1, 1))
 	for i := 0; i < len(host); i += 2 {
-		gpu.BF16.Store(host[i:], float32(r.NormFloat64()))
+		gpu.BF16.Store(host[i:], float32(rng.NormFloat64()))
 	}
 
-	a := &gpu.Attention{
-		Layout:   gpu.NHD(gpu.BF16, 16, 2, 128),
+	// One allocation holds the query, the output and the pool, in that order.
+	const outOffset, poolOffset = 64 << 10, 128 << 10
+	const pageTokens, kvHeads, headDim = 16, 2, 128
+	launch := &gpu.Attention{
+		Layout:   gpu.NHD(gpu.BF16, pageTokens, kvHeads, headDim),
 		QHeads:   8,
 		QType:    gpu.BF16,
-		Q:        m.Addr(),
-		Out:      m.Addr() + 65536,
-		Pool:     m.Addr() + 131072,
+		Q:        devMem.Addr(),
+		Out:      devMem.Addr() + outOffset,
+		Pool:     devMem.Addr() + poolOffset,
 		Pages:    4,
 		MaxPages: 3,
 		Table:    []int32{3, 1, 2},
 		SeqLens:  []int32{37},
 	}
 
-	want := a.Reference(host, host[131072:])
-	err = errors.Join(s.Copy([]gpu.Copy{{Dst: m.Addr(), Src: h.Addr(), Bytes: 1 << 20}}), s.Launch(a),
-		gpu.Sync(t.Context(), s))
+	want := launch.Reference(host, host[poolOffset:])
+	upload := []gpu.Copy{{Dst: devMem.Addr(), Src: hostMem.Addr(), Bytes: 1 << 20}}
+	err = errors.Join(stream.Copy(upload), stream.Launch(launch), gpu.Sync(t.Context(), stream))
 	if err == nil {
-		err = errors.Join(s.Copy([]gpu.Copy{{Dst: h.Addr(), Src: a.Out, Bytes: a.OutBytes()}}),
-			gpu.Sync(t.Context(), s))
+		err = errors.Join(stream.Copy([]gpu.Copy{{Dst: hostMem.Addr(), Src: launch.Out, Bytes: launch.OutBytes()}}),
+			gpu.Sync(t.Context(), stream))
 	}
 
 	relErr := gpu.RelativeError(host, want)
-	if err := errors.Join(s.Close(), m.Free(), h.Free(), d.Close(), syscall.Munmap(host)); err != nil {
-		t.Error(err)
+	closeErr := errors.Join(stream.Close(), devMem.Free(), hostMem.Free(), dev.Close(), syscall.Munmap(host))
+	if closeErr != nil {
+		t.Error(closeErr)
 	}
 	return relErr, err
 }

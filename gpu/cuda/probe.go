@@ -12,37 +12,37 @@ import (
 // Probe inspects the driver and its devices without creating a context. It fails like Open,
 // returning the partial Report.
 func Probe(path string) (Report, error) {
-	l, err := loadLibrary(path)
-	if l == nil {
+	lib, err := loadLibrary(path)
+	if lib == nil {
 		return Report{}, err
 	}
 
 	// A driver that is too old still has a version and a list of missing functions to report.
-	r := Report{DriverVersion: l.version, Missing: l.missing, BatchCopies: l.fn[memcpyBatchAsync] != 0}
+	report := Report{DriverVersion: lib.version, Missing: lib.missing, BatchCopies: lib.fn[memcpyBatchAsync] != 0}
 	if err != nil {
-		return r, err
+		return report, err
 	}
 
-	var n int32
-	if err := l.call(deviceGetCount, uintptr(unsafe.Pointer(&n))); err != nil {
-		return r, fmt.Errorf("gpu/cuda: count devices: %w", err)
+	var deviceCount int32
+	if err := lib.call(deviceGetCount, uintptr(unsafe.Pointer(&deviceCount))); err != nil {
+		return report, fmt.Errorf("gpu/cuda: count devices: %w", err)
 	}
 
-	for i := range int(n) {
-		d, _, err := l.describeDevice(i)
+	for i := range int(deviceCount) {
+		device, _, err := lib.describeDevice(i)
 		if err != nil {
-			return r, err
+			return report, err
 		}
 
 		// A failed query counts as no peer access.
-		for peer := range int(n) {
+		for peer := range int(deviceCount) {
 			var canAccess int32
-			err := l.call(deviceCanAccessPeer, uintptr(unsafe.Pointer(&canAccess)), uintptr(i), uintptr(peer))
-			d.Peers = append(d.Peers, err == nil && canAccess != 0)
+			err := lib.call(deviceCanAccessPeer, uintptr(unsafe.Pointer(&canAccess)), uintptr(i), uintptr(peer))
+			device.Peers = append(device.Peers, err == nil && canAccess != 0)
 		}
-		r.Devices = append(r.Devices, d)
+		report.Devices = append(report.Devices, device)
 	}
-	return r, nil
+	return report, nil
 }
 
 // describeDevice returns a device's properties and handle.

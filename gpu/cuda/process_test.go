@@ -70,42 +70,43 @@ func TestChild(t *testing.T) {
 // until it is killed, and an "engine" reads one once, prints its first byte and how often that byte
 // occurs, and signals.
 func runChild(role string) error {
-	d, err := Open(Config{Library: stub.path})
+	dev, err := Open(Config{Library: stub.path})
 	if err != nil {
 		return err
 	}
 
-	s, err := d.NewStream()
+	stream, err := dev.NewStream()
 	if err != nil {
 		return err
 	}
 	if role == "owner" {
-		return runOwner(d, s)
+		return runOwner(dev, stream)
 	}
 
-	pool, err := d.Import(os.NewFile(3, "pool"), poolBytes, gpu.ReadOnly)
+	pool, err := dev.Import(os.NewFile(3, "pool"), poolBytes, gpu.ReadOnly)
 	if err != nil {
 		return err
 	}
 
-	slots, err := d.Import(os.NewFile(4, "slots"), poolBytes, gpu.ReadWrite)
+	slots, err := dev.Import(os.NewFile(4, "slots"), poolBytes, gpu.ReadWrite)
 	if err != nil {
 		return err
 	}
 	if role == "dying engine" {
-		return runDyingEngine(d, s, pool, slots)
+		return runDyingEngine(dev, stream, pool, slots)
 	}
 
-	got, err := readPool(d, s, slots.Addr(), pool)
+	got, err := readPool(dev, stream, slots.Addr(), pool)
 	if err != nil {
 		return err
 	}
 
 	fmt.Println(strconv.Itoa(int(got[0])) + "x" + strconv.Itoa(bytes.Count(got, got[:1])))
-	if err := errors.Join(s.Signal(slots.Addr()+doneOffset, 1), gpu.Sync(context.Background(), s)); err != nil {
+	err = errors.Join(stream.Signal(slots.Addr()+doneOffset, 1), gpu.Sync(context.Background(), stream))
+	if err != nil {
 		return err
 	}
-	return errors.Join(pool.Free(), slots.Free(), s.Close(), d.Close())
+	return errors.Join(pool.Free(), slots.Free(), stream.Close(), dev.Close())
 }
 
 // runDyingEngine keeps launching kernels on the pool, without signalling, until it is killed.
@@ -334,7 +335,7 @@ func TestEngineKilledWhileReading(t *testing.T) {
 
 // A pool stays readable and importable after its owner is killed.
 func TestOwnerKilled(t *testing.T) {
-	d := openStub(t)
+	dev := openStub(t)
 	pair, err := syscall.Socketpair(syscall.AF_UNIX, syscall.SOCK_SEQPACKET|syscall.SOCK_CLOEXEC, 0)
 	if err != nil {
 		t.Fatal(err)
@@ -346,12 +347,12 @@ func TestOwnerKilled(t *testing.T) {
 
 	// Receive the pool's descriptor and import it while the owner is alive.
 	oob := make([]byte, 64)
-	_, n, _, _, err := syscall.Recvmsg(pair[0], make([]byte, 1), oob, 0)
+	_, oobBytes, _, _, err := syscall.Recvmsg(pair[0], make([]byte, 1), oob, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	messages, err := syscall.ParseSocketControlMessage(oob[:n])
+	messages, err := syscall.ParseSocketControlMessage(oob[:oobBytes])
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -361,8 +362,8 @@ func TestOwnerKilled(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	f := os.NewFile(uintptr(fds[0]), "pool")
-	pool, err := d.Import(f, poolBytes, gpu.ReadOnly)
+	poolFile := os.NewFile(uintptr(fds[0]), "pool")
+	pool, err := dev.Import(poolFile, poolBytes, gpu.ReadOnly)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -374,24 +375,24 @@ func TestOwnerKilled(t *testing.T) {
 		t.Error("the owner exited before it was killed")
 	}
 
-	s, err := d.NewStream()
+	stream, err := dev.NewStream()
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	reimported, err := d.Import(f, poolBytes, gpu.ReadOnly)
+	reimported, err := dev.Import(poolFile, poolBytes, gpu.ReadOnly)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	for _, m := range []gpu.Mem{pool, reimported} {
-		if got, err := readPool(d, s, 0, m); err != nil || bytes.Count(got, []byte{0x33}) != poolBytes {
+	for _, imported := range []gpu.Mem{pool, reimported} {
+		if got, err := readPool(dev, stream, 0, imported); err != nil || bytes.Count(got, []byte{0x33}) != poolBytes {
 			t.Errorf("after the owner was killed, the pool starts with %#x (error %v), want only 0x33", got[0], err)
 		}
 	}
 
-	err = errors.Join(f.Close(), childSocket.Close(), syscall.Close(pair[0]), pool.Free(), reimported.Free(),
-		s.Close(), d.Close())
+	err = errors.Join(poolFile.Close(), childSocket.Close(), syscall.Close(pair[0]), pool.Free(), reimported.Free(),
+		stream.Close(), dev.Close())
 	if err != nil {
 		t.Error(err)
 	}

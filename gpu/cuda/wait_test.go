@@ -30,42 +30,42 @@ func TestSignalWhileTheDriverWaits(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for name, call := range map[string]func(d *Device, s gpu.Stream, m gpu.Mem) error{
-		"Free": func(_ *Device, _ gpu.Stream, m gpu.Mem) error { return m.Free() },
-		"Alloc": func(d *Device, _ gpu.Stream, _ gpu.Mem) error {
-			m, err := d.Alloc(4096, gpu.Pool)
-			return errors.Join(err, m.Free())
+	for name, call := range map[string]func(dev *Device, stream gpu.Stream, memory gpu.Mem) error{
+		"Free": func(_ *Device, _ gpu.Stream, memory gpu.Mem) error { return memory.Free() },
+		"Alloc": func(dev *Device, _ gpu.Stream, _ gpu.Mem) error {
+			memory, err := dev.Alloc(4096, gpu.Pool)
+			return errors.Join(err, memory.Free())
 		},
-		"Register": func(d *Device, _ gpu.Stream, _ gpu.Mem) error {
-			m, err := d.Register(host)
-			return errors.Join(err, m.Free())
+		"Register": func(dev *Device, _ gpu.Stream, _ gpu.Mem) error {
+			memory, err := dev.Register(host)
+			return errors.Join(err, memory.Free())
 		},
-		"NewStream": func(d *Device, _ gpu.Stream, _ gpu.Mem) error {
-			s, err := d.NewStream()
-			return errors.Join(err, s.Close())
+		"NewStream": func(dev *Device, _ gpu.Stream, _ gpu.Mem) error {
+			stream, err := dev.NewStream()
+			return errors.Join(err, stream.Close())
 		},
-		"first PageSum launch": func(_ *Device, s gpu.Stream, m gpu.Mem) error {
-			return s.Launch(&gpu.PageSum{Pages: []gpu.Addr{m.Addr()}, Bytes: 16, Out: m.Addr() + 64})
+		"first PageSum launch": func(_ *Device, stream gpu.Stream, memory gpu.Mem) error {
+			return stream.Launch(&gpu.PageSum{Pages: []gpu.Addr{memory.Addr()}, Bytes: 16, Out: memory.Addr() + 64})
 		},
-		"first Attention launch": func(_ *Device, s gpu.Stream, _ gpu.Mem) error {
-			return s.Launch(&gpu.Attention{Layout: gpu.NHD(gpu.BF16, 16, 1, 64), QHeads: 1, QType: gpu.FP32})
+		"first Attention launch": func(_ *Device, stream gpu.Stream, _ gpu.Mem) error {
+			return stream.Launch(&gpu.Attention{Layout: gpu.NHD(gpu.BF16, 16, 1, 64), QHeads: 1, QType: gpu.FP32})
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			d := openStub(t)
+			dev := openStub(t)
 			var streams [3]gpu.Stream
 			for i := range streams {
-				if streams[i], err = d.NewStream(); err != nil {
+				if streams[i], err = dev.NewStream(); err != nil {
 					t.Fatal(err)
 				}
 			}
 
-			slot, err := d.Alloc(4096, gpu.Shared)
+			slot, err := dev.Alloc(4096, gpu.Shared)
 			if err != nil {
 				t.Fatal(err)
 			}
 
-			m, err := d.Alloc(4096, gpu.Private)
+			memory, err := dev.Alloc(4096, gpu.Private)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -77,17 +77,17 @@ func TestSignalWhileTheDriverWaits(t *testing.T) {
 
 			stubSet("wait", 1)
 			results := make(chan error, 2)
-			go func() { results <- call(d, streams[1], m) }()
+			go func() { results <- call(dev, streams[1], memory) }()
 			for blockingCalls := 0; blockingCalls == 0; { // spin until the call is inside the driver
-				d.mu.Lock()
-				blockingCalls = d.blockingCalls
-				d.mu.Unlock()
+				dev.mu.Lock()
+				blockingCalls = dev.blockingCalls
+				dev.mu.Unlock()
 				if len(results) > 0 {
 					t.Fatalf("the call did not block in the driver: %v", <-results)
 				}
 			}
 
-			if err := d.Close(); !errors.Is(err, gpu.ErrBusy) {
+			if err := dev.Close(); !errors.Is(err, gpu.ErrBusy) {
 				t.Errorf("Close during a blocked call = %v, want ErrBusy", err)
 			}
 
@@ -104,16 +104,16 @@ func TestSignalWhileTheDriverWaits(t *testing.T) {
 				}
 			}
 
-			for _, s := range streams {
-				if err := errors.Join(gpu.Sync(t.Context(), s), s.Close()); err != nil {
+			for _, stream := range streams {
+				if err := errors.Join(gpu.Sync(t.Context(), stream), stream.Close()); err != nil {
 					t.Error(err)
 				}
 			}
 
-			if err := m.Free(); err != nil && !errors.Is(err, gpu.ErrClosed) {
+			if err := memory.Free(); err != nil && !errors.Is(err, gpu.ErrClosed) {
 				t.Error(err)
 			}
-			if err := errors.Join(slot.Free(), d.Close()); err != nil {
+			if err := errors.Join(slot.Free(), dev.Close()); err != nil {
 				t.Error(err)
 			}
 		})
@@ -126,36 +126,37 @@ func TestSignalWhileTheDriverWaits(t *testing.T) {
 
 // Any event error other than "not ready" marks the device as lost.
 func TestEventErrorMarksDeviceLost(t *testing.T) {
+	// The codes are a sample of CUresult errors, and 12345, which CUDA does not define.
 	queryCodes := []int{1, 220, 226, 709, 810, 12345} // returned by cuEventQuery
 	recordCodes := []int{1, 400}                      // returned by cuEventRecord
 	for i, code := range slices.Concat(queryCodes, recordCodes) {
-		d := openStub(t)
-		s, err := d.NewStream()
+		dev := openStub(t)
+		stream, err := dev.NewStream()
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		m, err := d.Alloc(4096, gpu.Private)
+		memory, err := dev.Alloc(4096, gpu.Private)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := s.Fill(m.Addr(), 16, 1); err != nil {
+		if err := stream.Fill(memory.Addr(), 16, 1); err != nil {
 			t.Fatal(err)
 		}
 		if i >= len(queryCodes) {
 			stubFail("cuEventRecord", nextCall, code)
 		}
 
-		f, err := s.Record()
+		fence, err := stream.Record()
 		if err == nil {
 			stubFail("cuEventQuery", nextCall, code)
-			_, err = f.Done()
+			_, err = fence.Done()
 		}
 		if !errors.Is(err, gpu.ErrLost) {
 			t.Errorf("driver error %d: got %v, want ErrLost", code, err)
 		}
 
-		if err := errors.Join(m.Free(), s.Close(), d.Close()); err != nil {
+		if err := errors.Join(memory.Free(), stream.Close(), dev.Close()); err != nil {
 			t.Error(err)
 		}
 	}

@@ -103,46 +103,55 @@ func testAttention(e *env) {
 		e.Fatal("no attention kernel")
 	}
 
-	s, r := e.newStream(), newRand(7, 8)
+	stream, rng := e.newStream(), newRand(7, 8)
+	seqLens := []int32{0, 1, 16, 17, 70}
+	shortSeqLens := []int32{1, 18}
+	latentSeqLens := []int32{33, 100}
 	for _, typ := range []gpu.DType{gpu.BF16, gpu.FP16, gpu.FP32} {
-		for i, dim := range []int{64, 96, 128, 256} {
-			// Pair each head dimension with one layout and group size, instead of testing every
-			// combination.
-			l := []gpu.Layout{
-				gpu.NHD(typ, 16, 2, dim), gpu.HND(typ, 64, 2, dim),
-				gpu.Packed(typ, 48, 2, dim), gpu.NHD(typ, 256, 1, dim),
-			}[i]
-			group := []int{1, 4, 8, 6}[i]
-			launch := e.newAttentionCase(s, r, l, group*l.KVHeads, []gpu.DType{typ, gpu.FP32}[i%2], 0, 1, 16, 17, 70)
-			e.checkAttention(s, launch, fmt.Sprint(typ, " d", dim, " group ", group))
+		// Pair each head dimension with one layout and group size, instead of testing every
+		// combination. A group is the query heads that share one KV head.
+		for _, tc := range []struct {
+			newLayout                       func(typ gpu.DType, pageTokens, kvHeads, dim int) gpu.Layout
+			pageTokens, kvHeads, dim, group int
+			queryType                       gpu.DType
+		}{
+			{newLayout: gpu.NHD, pageTokens: 16, kvHeads: 2, dim: 64, group: 1, queryType: typ},
+			{newLayout: gpu.HND, pageTokens: 64, kvHeads: 2, dim: 96, group: 4, queryType: gpu.FP32},
+			{newLayout: gpu.Packed, pageTokens: 48, kvHeads: 2, dim: 128, group: 8, queryType: typ},
+			{newLayout: gpu.NHD, pageTokens: 256, kvHeads: 1, dim: 256, group: 6, queryType: gpu.FP32},
+		} {
+			dim, group := tc.dim, tc.group
+			layout := tc.newLayout(typ, tc.pageTokens, tc.kvHeads, dim)
+			launch := e.newAttentionCase(stream, rng, layout, group*layout.KVHeads, tc.queryType, seqLens...)
+			e.checkAttention(stream, launch, fmt.Sprint(typ, " d", dim, " group ", group))
 			launch.Window = 20
 			launch.SoftCap = 3
 			launch.Scale = 0.11
 			launch.Splits = 3
-			e.checkAttention(s, launch, fmt.Sprint(typ, " d", dim, " window, cap, scale and splits"))
+			e.checkAttention(stream, launch, fmt.Sprint(typ, " d", dim, " window, cap, scale and splits"))
 			e.free(launch.mem)
 			for _, group := range []int{1, 3, 8} { // a device may have one kernel per group size
-				launch := e.newAttentionCase(s, r, l, group*l.KVHeads, typ, 1, 18)
-				e.checkAttention(s, launch, fmt.Sprint(typ, " d", dim, " group ", group, ", short"))
+				launch := e.newAttentionCase(stream, rng, layout, group*layout.KVHeads, typ, shortSeqLens...)
+				e.checkAttention(stream, launch, fmt.Sprint(typ, " d", dim, " group ", group, ", short"))
 				e.free(launch.mem)
 			}
 		}
 
 		// In multi-head latent attention (MLA), all query heads share one row per token.
-		latent := gpu.Latent(typ, 64, gpu.LatentRank, gpu.LatentRope)
-		launch := e.newAttentionCase(s, r, latent, 16 /* query heads */, typ, 33, 100)
+		latent := gpu.Latent(typ, 64 /* tokens per page */, gpu.LatentRank, gpu.LatentRope)
+		launch := e.newAttentionCase(stream, rng, latent, 16 /* query heads */, typ, latentSeqLens...)
 		launch.Scale = 0.07
-		e.checkAttention(s, launch, fmt.Sprint(typ, " latent"))
+		e.checkAttention(stream, launch, fmt.Sprint(typ, " latent"))
 		launch.Splits = 2
 		launch.Window = 50
 		launch.SoftCap = 5
-		e.checkAttention(s, launch, fmt.Sprint(typ, " latent, window, cap and splits"))
+		e.checkAttention(stream, launch, fmt.Sprint(typ, " latent, window, cap and splits"))
 		e.free(launch.mem)
 	}
 
-	e.checkTableInUnits(s, r)
-	e.checkNonFinite(s, r)
-	e.closeStreams(s)
+	e.checkTableInUnits(stream, rng)
+	e.checkNonFinite(stream, rng)
+	e.closeStreams(stream)
 }
 
 // checkTableInUnits tests a block table in 4 KiB units, as used for a shared pool.
@@ -228,9 +237,9 @@ func isFinite(x float64) bool { return !math.IsNaN(x) && !math.IsInf(x, 0) }
 func testAttentionRejectsBadInput(e *env) {
 	defer e.closeDevice()
 
-	s := e.newStream()
-	launch := e.newAttentionCase(s, newRand(9, 1), gpu.NHD(gpu.BF16, 16, 2, 64), 4 /* query heads */, gpu.FP32, 40)
-	for name, c := range map[string]struct {
+	stream := e.newStream()
+	launch := e.newAttentionCase(stream, newRand(9, 1), gpu.NHD(gpu.BF16, 16, 2, 64), 4 /* query heads */, gpu.FP32, 40)
+	for name, tc := range map[string]struct {
 		mutate func(a *gpu.Attention)
 		want   error
 	}{
@@ -244,19 +253,19 @@ func testAttentionRejectsBadInput(e *env) {
 		"output missing":  {func(a *gpu.Attention) { a.Out = 0 }, gpu.ErrFault},
 	} {
 		a := launch.Attention
-		c.mutate(&a)
-		e.expectError(s.Launch(&a), c.want, name)
+		tc.mutate(&a)
+		e.expectError(stream.Launch(&a), tc.want, name)
 	}
 
-	e.checkAttention(s, launch, "valid launch after the rejected ones")
+	e.checkAttention(stream, launch, "valid launch after the rejected ones")
 
 	// A launch without sequences succeeds.
 	a := launch.Attention
 	a.SeqLens = nil
 	a.Table = nil
-	e.must(s.Launch(&a))
-	e.sync(s)
-	e.closeStreams(s)
+	e.must(stream.Launch(&a))
+	e.sync(stream)
+	e.closeStreams(stream)
 	e.free(launch.mem)
 }
 
@@ -269,36 +278,37 @@ func testPageSum(e *env) {
 		e.Fatal("no page_sum kernel")
 	}
 
-	s, r := e.newStream(), newRand(11, 12)
-	for _, n := range []int64{
+	stream, rng := e.newStream(), newRand(11, 12)
+	for _, pageBytes := range []int64{
 		16, 32, 64, 128, 144, 240, 256, 1024, 1040, 4096,
 		65520, 65536, 65552, 65536 + 240, 1 << 20, 31 << 16, 2<<20 + 16,
 	} {
 		const count = 3
-		m := e.alloc(count*n+64, gpu.Pool)
-		want := randomBytes(r, int(count*n))
-		e.upload(s, m.Addr(), want)
+		pool := e.alloc(count*pageBytes+64, gpu.Pool)
+		want := randomBytes(rng, int(count*pageBytes))
+		e.upload(stream, pool.Addr(), want)
 
 		// List the pages in reverse, so that a kernel that assumes consecutive pages fails.
-		k := &gpu.PageSum{Bytes: n, Out: m.Addr() + gpu.Addr(count*n)}
+		launch := &gpu.PageSum{Bytes: pageBytes, Out: pool.Addr() + gpu.Addr(count*pageBytes)}
 		for i := range count {
-			k.Pages = append(k.Pages, m.Addr()+gpu.Addr(int64(count-1-i)*n))
+			launch.Pages = append(launch.Pages, pool.Addr()+gpu.Addr(int64(count-1-i)*pageBytes))
 		}
 
-		e.must(s.Launch(k))
-		got := e.download(s, k.Out, 8*count)
+		e.must(stream.Launch(launch))
+		got := e.download(stream, launch.Out, 8*count)
 		for i := range count {
-			page := want[int64(count-1-i)*n:][:n]
+			page := want[int64(count-1-i)*pageBytes:][:pageBytes]
 			if sum := binary.LittleEndian.Uint64(got[8*i:]); sum != e.Checksum(page) {
-				e.Errorf("page of %d bytes: %#x, want %#x", n, sum, e.Checksum(page))
+				e.Errorf("page of %d bytes: %#x, want %#x", pageBytes, sum, e.Checksum(page))
 			}
 		}
-		e.free(m)
+		e.free(pool)
 	}
 
 	// Invalid addresses are rejected, and a launch without pages succeeds.
-	e.expectError(s.Launch(&gpu.PageSum{Pages: []gpu.Addr{64}, Bytes: 4096, Out: 64}), gpu.ErrFault, "unmapped page")
-	e.expectError(s.Launch(&gpu.PageSum{Pages: []gpu.Addr{8}, Bytes: 4096}), gpu.ErrAlign, "misaligned page")
-	e.must(s.Launch(&gpu.PageSum{Bytes: 16}))
-	e.closeStreams(s)
+	unmapped := &gpu.PageSum{Pages: []gpu.Addr{64}, Bytes: 4096, Out: 64}
+	e.expectError(stream.Launch(unmapped), gpu.ErrFault, "unmapped page")
+	e.expectError(stream.Launch(&gpu.PageSum{Pages: []gpu.Addr{8}, Bytes: 4096}), gpu.ErrAlign, "misaligned page")
+	e.must(stream.Launch(&gpu.PageSum{Bytes: 16}))
+	e.closeStreams(stream)
 }

@@ -139,24 +139,24 @@ func testRegister(e *env) {
 func testCopyEverySize(e *env) {
 	defer e.closeDevice()
 
-	s, r := e.newStream(), newRand(1, 2)
-	a := e.alloc(1<<20, gpu.Pool)
-	b := e.alloc(1<<20, gpu.Private)
-	for _, n := range []int{1, 3, 15, 16, 17, 100, 4096, 65536, 65537, 1 << 20} {
+	stream, rng := e.newStream(), newRand(1, 2)
+	src := e.alloc(1<<20, gpu.Pool)
+	dst := e.alloc(1<<20, gpu.Private)
+	for _, size := range []int{1, 3, 15, 16, 17, 100, 4096, 65536, 65537, 1 << 20} {
 		for _, off := range []int{0, 1, 16} {
-			if off+n > 1<<20 {
+			if off+size > 1<<20 {
 				continue
 			}
-			want := randomBytes(r, n)
-			e.upload(s, a.Addr()+gpu.Addr(off), want)
-			e.must(s.Copy([]gpu.Copy{{Dst: b.Addr(), Src: a.Addr() + gpu.Addr(off), Bytes: int64(n)}}))
-			if got := e.download(s, b.Addr(), n); !bytes.Equal(got, want) {
-				e.Fatalf("%d bytes at offset %d differ after the copy", n, off)
+			want := randomBytes(rng, size)
+			e.upload(stream, src.Addr()+gpu.Addr(off), want)
+			e.must(stream.Copy([]gpu.Copy{{Dst: dst.Addr(), Src: src.Addr() + gpu.Addr(off), Bytes: int64(size)}}))
+			if got := e.download(stream, dst.Addr(), size); !bytes.Equal(got, want) {
+				e.Fatalf("%d bytes at offset %d differ after the copy", size, off)
 			}
 		}
 	}
-	e.closeStreams(s)
-	e.free(a, b)
+	e.closeStreams(stream)
+	e.free(src, dst)
 }
 
 // Batches of pages of various sizes survive a round trip in permuted order, and the gaps between
@@ -164,48 +164,44 @@ func testCopyEverySize(e *env) {
 func testCopyBatches(e *env) {
 	defer e.closeDevice()
 
-	s, r := e.newStream(), newRand(3, 4)
-	const count = 24
+	stream, rng := e.newStream(), newRand(3, 4)
+	const count, fillByte = 24, 0x5a
 	for _, pageBytes := range []int{16, 48, 4096, 16384, 65536, 1 << 18} {
 		pool := e.alloc(int64(2*count*pageBytes), gpu.Pool)
-		h := e.registerHost(2 * count * pageBytes)
-		e.must(s.Fill(pool.Addr(), int64(2*count*pageBytes), 0x5a))
-		copy(h.b, randomBytes(r, count*pageBytes))
+		host := e.registerHost(2 * count * pageBytes)
+		e.must(stream.Fill(pool.Addr(), int64(2*count*pageBytes), fillByte))
+		copy(host.b, randomBytes(rng, count*pageBytes))
 
 		// Scatter the pages over the even slots of the pool, and gather them into the second half of
 		// the host buffer. The odd slots keep the fill pattern.
 		var uploads, downloads []gpu.Copy
-		for i, p := range r.Perm(count) {
-			slot := pool.Addr() + gpu.Addr(2*p*pageBytes)
-			uploads = append(
-				uploads,
-				gpu.Copy{Dst: slot, Src: h.Addr() + gpu.Addr(i*pageBytes), Bytes: int64(pageBytes)},
-			)
-			downloads = append(
-				downloads,
-				gpu.Copy{Dst: h.Addr() + gpu.Addr((count+i)*pageBytes), Src: slot, Bytes: int64(pageBytes)},
-			)
+		for i, position := range rng.Perm(count) {
+			slot := pool.Addr() + gpu.Addr(2*position*pageBytes)
+			src := host.Addr() + gpu.Addr(i*pageBytes)
+			dst := host.Addr() + gpu.Addr((count+i)*pageBytes)
+			uploads = append(uploads, gpu.Copy{Dst: slot, Src: src, Bytes: int64(pageBytes)})
+			downloads = append(downloads, gpu.Copy{Dst: dst, Src: slot, Bytes: int64(pageBytes)})
 		}
 
-		e.must(s.Copy(uploads))
-		e.must(s.Copy(downloads))
-		e.sync(s)
-		if !bytes.Equal(h.b[:count*pageBytes], h.b[count*pageBytes:2*count*pageBytes]) {
+		e.must(stream.Copy(uploads))
+		e.must(stream.Copy(downloads))
+		e.sync(stream)
+		if !bytes.Equal(host.b[:count*pageBytes], host.b[count*pageBytes:2*count*pageBytes]) {
 			e.Fatalf("pages of %d bytes differ after a round trip", pageBytes)
 		}
 
-		all := e.download(s, pool.Addr(), 2*count*pageBytes)
+		all := e.download(stream, pool.Addr(), 2*count*pageBytes)
 		for i := range count {
 			if gap := all[(2*i+1)*pageBytes:][:pageBytes]; bytes.Count(gap, []byte{0x5a}) != pageBytes {
 				e.Fatalf("a copy of %d bytes wrote outside its page", pageBytes)
 			}
 		}
-		e.free(pool, h)
+		e.free(pool, host)
 	}
 
-	e.must(s.Copy(nil))
-	e.expectError(s.Copy(make([]gpu.Copy, gpu.MaxBatch+1)), gpu.ErrArgument, "batch too long")
-	e.closeStreams(s)
+	e.must(stream.Copy(nil))
+	e.expectError(stream.Copy(make([]gpu.Copy, gpu.MaxBatch+1)), gpu.ErrArgument, "batch too long")
+	e.closeStreams(stream)
 }
 
 // Host-to-host copies are asynchronous, even behind a wait that only this process can signal.
@@ -263,25 +259,25 @@ func testFill(e *env) {
 func testInvalidAddresses(e *env) {
 	defer e.closeDevice()
 
-	s := e.newStream()
-	m := e.alloc(8192, gpu.Private)
-	h := e.registerHost(8192)
-	end := m.Addr() + gpu.Addr(m.Size())
+	stream := e.newStream()
+	mem := e.alloc(8192, gpu.Private)
+	host := e.registerHost(8192)
+	end := mem.Addr() + gpu.Addr(mem.Size())
 	freed := e.alloc(4096, gpu.Pool)
 	e.free(freed)
-	e.upload(s, m.Addr(), bytes.Repeat([]byte{7}, 4096))
+	e.upload(stream, mem.Addr(), bytes.Repeat([]byte{7}, 4096))
 
 	// Each batch starts with a valid copy, to check below that a rejected batch queues nothing.
-	for name, c := range map[string]gpu.Copy{
-		"zero address":        {Dst: m.Addr(), Src: 0, Bytes: 1},
-		"before the start":    {Dst: m.Addr() - 1, Src: h.Addr(), Bytes: 2},
-		"past the end":        {Dst: end - 1, Src: h.Addr(), Bytes: 2},
-		"source past the end": {Dst: m.Addr() + 4096, Src: h.Addr() + 8191, Bytes: 2},
-		"freed source":        {Dst: m.Addr(), Src: freed.Addr(), Bytes: 16},
-		"freed destination":   {Dst: freed.Addr(), Src: h.Addr(), Bytes: 16},
-		"wrap around":         {Dst: m.Addr(), Src: h.Addr(), Bytes: 1<<63 - 1},
+	for name, invalid := range map[string]gpu.Copy{
+		"zero address":        {Dst: mem.Addr(), Src: 0, Bytes: 1},
+		"before the start":    {Dst: mem.Addr() - 1, Src: host.Addr(), Bytes: 2},
+		"past the end":        {Dst: end - 1, Src: host.Addr(), Bytes: 2},
+		"source past the end": {Dst: mem.Addr() + 4096, Src: host.Addr() + 8191, Bytes: 2},
+		"freed source":        {Dst: mem.Addr(), Src: freed.Addr(), Bytes: 16},
+		"freed destination":   {Dst: freed.Addr(), Src: host.Addr(), Bytes: 16},
+		"wrap around":         {Dst: mem.Addr(), Src: host.Addr(), Bytes: 1<<63 - 1},
 	} {
-		err := s.Copy([]gpu.Copy{{Dst: m.Addr(), Src: h.Addr(), Bytes: 16}, c})
+		err := stream.Copy([]gpu.Copy{{Dst: mem.Addr(), Src: host.Addr(), Bytes: 16}, invalid})
 		e.expectError(err, gpu.ErrFault, name)
 		var fault *gpu.FaultError
 		if errors.As(err, &fault) && fault.Op == "" {
@@ -289,24 +285,24 @@ func testInvalidAddresses(e *env) {
 		}
 	}
 
-	e.expectError(s.Fill(freed.Addr(), 16, 1), gpu.ErrFault, "fill of freed memory")
-	e.expectError(s.Fill(m.Addr(), 0, 1), gpu.ErrArgument, "empty fill")
-	e.expectError(s.Copy([]gpu.Copy{{Dst: m.Addr(), Src: h.Addr(), Bytes: 0}}), gpu.ErrArgument, "empty copy")
+	e.expectError(stream.Fill(freed.Addr(), 16, 1), gpu.ErrFault, "fill of freed memory")
+	e.expectError(stream.Fill(mem.Addr(), 0, 1), gpu.ErrArgument, "empty fill")
+	e.expectError(stream.Copy([]gpu.Copy{{Dst: mem.Addr(), Src: host.Addr(), Bytes: 0}}), gpu.ErrArgument, "empty copy")
 	e.expectError(
-		s.Copy([]gpu.Copy{{Dst: m.Addr(), Src: m.Addr() + 8, Bytes: 16}}),
+		stream.Copy([]gpu.Copy{{Dst: mem.Addr(), Src: mem.Addr() + 8, Bytes: 16}}),
 		gpu.ErrArgument,
 		"overlapping copy",
 	)
-	e.expectError(s.Signal(freed.Addr(), 1), gpu.ErrFault, "signal in freed memory")
-	e.expectError(s.Signal(m.Addr()+4, 1), gpu.ErrAlign, "misaligned signal")
-	e.expectError(s.Await(m.Addr()+4, 1), gpu.ErrAlign, "misaligned await")
+	e.expectError(stream.Signal(freed.Addr(), 1), gpu.ErrFault, "signal in freed memory")
+	e.expectError(stream.Signal(mem.Addr()+4, 1), gpu.ErrAlign, "misaligned signal")
+	e.expectError(stream.Await(mem.Addr()+4, 1), gpu.ErrAlign, "misaligned await")
 
 	// A rejected batch queues nothing and leaves the stream usable.
-	if got := e.download(s, m.Addr(), 16); !bytes.Equal(got, bytes.Repeat([]byte{7}, 16)) {
+	if got := e.download(stream, mem.Addr(), 16); !bytes.Equal(got, bytes.Repeat([]byte{7}, 16)) {
 		e.Error("a rejected batch copied its first entry")
 	}
-	e.closeStreams(s)
-	e.free(m, h)
+	e.closeStreams(stream)
+	e.free(mem, host)
 }
 
 // Close frees resources that are still live, and reports them as a leak.

@@ -32,30 +32,31 @@ func testStreamOrder(e *env) {
 func testWaitOrdersStreams(e *env) {
 	defer e.closeDevice()
 
-	s1, s2 := e.newStream(), e.newStream()
-	a := e.alloc(1<<20, gpu.Private)
-	b := e.alloc(1<<20, gpu.Private)
+	producer, consumer := e.newStream(), e.newStream()
+	src := e.alloc(1<<20, gpu.Private)
+	dst := e.alloc(1<<20, gpu.Private)
 
-	// s1 fills a and s2 copies it to b. Only the fences order the two streams.
-	for i := range 50 {
-		e.must(s1.Fill(a.Addr(), 1<<20, byte(i)))
-		f, err := s1.Record()
+	// The producer fills src and the consumer copies it to dst. Only the fences order the two streams.
+	for round := range 50 {
+		e.must(producer.Fill(src.Addr(), 1<<20, byte(round)))
+		fillDone, err := producer.Record()
 		e.must(err)
-		e.must(s2.Wait(f))
-		e.must(s2.Copy([]gpu.Copy{{Dst: b.Addr(), Src: a.Addr(), Bytes: 1 << 20}}))
-		copyDone, err := s2.Record() // s1 must not overwrite a before s2 has read it
+		e.must(consumer.Wait(fillDone))
+		e.must(consumer.Copy([]gpu.Copy{{Dst: dst.Addr(), Src: src.Addr(), Bytes: 1 << 20}}))
+		copyDone, err := consumer.Record() // src must not be overwritten before it has been read
 		e.must(err)
-		e.must(s1.Wait(copyDone))
-		if i%10 == 9 {
-			if got := e.download(s2, b.Addr(), 1<<20); !bytes.Equal(got, bytes.Repeat([]byte{byte(i)}, 1<<20)) {
-				e.Fatalf("round %d: the second stream did not wait", i)
+		e.must(producer.Wait(copyDone))
+		if round%10 == 9 {
+			got := e.download(consumer, dst.Addr(), 1<<20)
+			if !bytes.Equal(got, bytes.Repeat([]byte{byte(round)}, 1<<20)) {
+				e.Fatalf("round %d: the second stream did not wait", round)
 			}
 		}
 	}
 
-	e.sync(s1)
-	e.closeStreams(s1, s2)
-	e.free(a, b)
+	e.sync(producer)
+	e.closeStreams(producer, consumer)
+	e.free(src, dst)
 }
 
 // Negative control: without the wait, a lazy device copies stale bytes.
@@ -136,31 +137,31 @@ func testCopyWaitsForEngineWrite(e *env) {
 func testFreeWithPendingWork(e *env) {
 	defer e.closeDevice()
 
-	s, signaller := e.newStream(), e.newStream()
+	stream, signaller := e.newStream(), e.newStream()
 	slot := e.alloc(4096, gpu.Shared)
-	a := e.alloc(4096, gpu.Pool)
-	h := e.registerHost(4096)
-	e.must(s.Fill(slot.Addr(), 4096, 0))
-	e.sync(s)
+	dst := e.alloc(4096, gpu.Pool)
+	src := e.registerHost(4096)
+	e.must(stream.Fill(slot.Addr(), 4096, 0))
+	e.sync(stream)
 
 	// Queue a copy that cannot run yet. Everything that it uses must then be busy.
-	e.must(s.Await(slot.Addr(), 1)) // blocks all later work on s
-	e.must(s.Copy([]gpu.Copy{{Dst: a.Addr(), Src: h.Addr(), Bytes: 4096}}))
-	for name, m := range map[string]gpu.Mem{"slot": slot, "destination": a, "source": h.Mem} {
-		e.expectError(m.Free(), gpu.ErrBusy, "Free of the "+name)
+	e.must(stream.Await(slot.Addr(), 1)) // blocks all later work on the stream
+	e.must(stream.Copy([]gpu.Copy{{Dst: dst.Addr(), Src: src.Addr(), Bytes: 4096}}))
+	for name, mem := range map[string]gpu.Mem{"slot": slot, "destination": dst, "source": src.Mem} {
+		e.expectError(mem.Free(), gpu.ErrBusy, "Free of the "+name)
 	}
 
-	e.expectError(s.Close(), gpu.ErrBusy, "Close of the stream")
+	e.expectError(stream.Close(), gpu.ErrBusy, "Close of the stream")
 	e.expectError(e.dev.Close(), gpu.ErrBusy, "Close of the device")
 
 	// Once the copy has run, closing succeeds and is idempotent, and the stream rejects more work.
 	e.signalAndSync(signaller, slot.Addr(), 1)
-	e.sync(s)
-	e.closeStreams(s, signaller)
-	e.must(s.Close())
-	e.expectError(s.Fill(a.Addr(), 1, 1), gpu.ErrClosed, "Fill on a closed stream")
-	e.free(slot, a, h)
-	_, err := s.Record()
+	e.sync(stream)
+	e.closeStreams(stream, signaller)
+	e.must(stream.Close())
+	e.expectError(stream.Fill(dst.Addr(), 1, 1), gpu.ErrClosed, "Fill on a closed stream")
+	e.free(slot, dst, src)
+	_, err := stream.Record()
 	e.expectError(err, gpu.ErrClosed, "Record on a closed stream")
 }
 
@@ -177,31 +178,31 @@ func (e *env) signalAndSync(signaller gpu.Stream, slot gpu.Addr, value uint64) {
 func testFenceContext(e *env) {
 	defer e.closeDevice()
 
-	s := e.newStream()
+	stream := e.newStream()
 	signaller := e.newStream()
 	slot := e.alloc(4096, gpu.Shared)
-	e.must(s.Fill(slot.Addr(), 4096, 0))
-	e.sync(s)
-	e.must(s.Await(slot.Addr(), 1))
-	f, err := s.Record()
+	e.must(stream.Fill(slot.Addr(), 4096, 0))
+	e.sync(stream)
+	e.must(stream.Await(slot.Addr(), 1))
+	fence, err := stream.Record()
 	e.must(err)
 
 	// The fence cannot complete before the slot is signalled, so only the context ends this wait.
 	ctx, cancel := context.WithCancel(e.Context())
 	cancel()
-	e.expectError(f.Wait(ctx), context.Canceled, "Wait with a cancelled context")
-	if done, err := f.Done(); done || err != nil {
+	e.expectError(fence.Wait(ctx), context.Canceled, "Wait with a cancelled context")
+	if done, err := fence.Done(); done || err != nil {
 		e.Errorf("Done before the slot was signalled: %v, %v", done, err)
 	}
 
 	e.signalAndSync(signaller, slot.Addr(), 1)
-	e.must(f.Wait(e.Context()))
-	if done, err := f.Done(); !done || err != nil {
+	e.must(fence.Wait(e.Context()))
+	if done, err := fence.Done(); !done || err != nil {
 		e.Errorf("Done after Wait: %v, %v", done, err)
 	}
 
-	e.closeStreams(s, signaller)
-	e.must(f.Wait(e.Context())) // a fence outlives its stream
+	e.closeStreams(stream, signaller)
+	e.must(fence.Wait(e.Context())) // a fence outlives its stream
 	e.free(slot)
 }
 
@@ -219,73 +220,73 @@ func testForeignFence(e *env) {
 func testTimeline(e *env) {
 	defer e.closeDevice()
 
-	s1, s2 := e.newStream(), e.newStream()
+	producer, consumer := e.newStream(), e.newStream()
 	slots := e.alloc(4096, gpu.Shared)
-	a := e.alloc(4096, gpu.Private)
-	b := e.alloc(4096, gpu.Private)
-	e.must(s1.Fill(slots.Addr(), 4096, 0))
-	e.sync(s1)
+	src := e.alloc(4096, gpu.Private)
+	dst := e.alloc(4096, gpu.Private)
+	e.must(producer.Fill(slots.Addr(), 4096, 0))
+	e.sync(producer)
 
-	// s1 signals ready after filling a, and s2 signals consumed after copying it. Each waits for the
-	// other's slot before its next turn.
+	// The producer signals ready after filling src, and the consumer signals consumed after copying
+	// it. Each waits for the other's slot before its next turn.
 	ready := slots.Addr()
 	consumed := slots.Addr() + 8
-	for i := uint64(1); i <= 50; i++ { // no host synchronization in between
-		e.must(s1.Await(consumed, i-1))
-		e.must(s1.Fill(a.Addr(), 4096, byte(i)))
-		e.must(s1.Signal(ready, i))
-		e.must(s2.Await(ready, i))
-		e.must(s2.Copy([]gpu.Copy{{Dst: b.Addr(), Src: a.Addr(), Bytes: 4096}}))
-		e.must(s2.Signal(consumed, i))
+	for round := uint64(1); round <= 50; round++ { // no host synchronization in between
+		e.must(producer.Await(consumed, round-1))
+		e.must(producer.Fill(src.Addr(), 4096, byte(round)))
+		e.must(producer.Signal(ready, round))
+		e.must(consumer.Await(ready, round))
+		e.must(consumer.Copy([]gpu.Copy{{Dst: dst.Addr(), Src: src.Addr(), Bytes: 4096}}))
+		e.must(consumer.Signal(consumed, round))
 	}
 
-	if got := e.download(s2, b.Addr(), 4096); !bytes.Equal(got, bytes.Repeat([]byte{50}, 4096)) {
+	if got := e.download(consumer, dst.Addr(), 4096); !bytes.Equal(got, bytes.Repeat([]byte{50}, 4096)) {
 		e.Errorf("got value %d after 50 rounds, want 50", got[0])
 	}
 
-	e.sync(s1)
-	got := e.download(s1, slots.Addr(), 16)
+	e.sync(producer)
+	got := e.download(producer, slots.Addr(), 16)
 	if binary.LittleEndian.Uint64(got) != 50 || binary.LittleEndian.Uint64(got[8:]) != 50 {
 		e.Errorf("slots = % x, want 50 in both", got)
 	}
 
-	e.must(s1.Await(ready, 7)) // already reached
-	e.sync(s1)
-	e.closeStreams(s1, s2)
-	e.free(slots, a, b)
+	e.must(producer.Await(ready, 7)) // already reached
+	e.sync(producer)
+	e.closeStreams(producer, consumer)
+	e.free(slots, src, dst)
 }
 
 // Signal and Await also work on timeline slots in registered host memory.
 func testHostTimeline(e *env) {
 	defer e.closeDevice()
 
-	s := e.newStream()
+	stream := e.newStream()
 	signaller := e.newStream()
-	a := e.alloc(4096, gpu.Private)
-	h := e.registerHost(4096)
-	e.must(s.Fill(a.Addr(), 4096, 1))
-	e.must(s.Await(h.Addr(), 5))
-	e.must(s.Fill(a.Addr(), 4096, 2))
-	e.must(s.Signal(h.Addr()+8, 9))
-	f, err := s.Record()
+	mem := e.alloc(4096, gpu.Private)
+	slots := e.registerHost(4096)
+	e.must(stream.Fill(mem.Addr(), 4096, 1))
+	e.must(stream.Await(slots.Addr(), 5))
+	e.must(stream.Fill(mem.Addr(), 4096, 2))
+	e.must(stream.Signal(slots.Addr()+8, 9))
+	fence, err := stream.Record()
 	e.must(err)
 
 	// A value below the awaited one must not end the wait, and a value above it must.
-	e.signalAndSync(signaller, h.Addr(), 4)
-	if done, err := f.Done(); done || err != nil {
+	e.signalAndSync(signaller, slots.Addr(), 4)
+	if done, err := fence.Done(); done || err != nil {
 		e.Fatalf("wait for value 5 ended at 4: %v, %v", done, err)
 	}
 
-	e.signalAndSync(signaller, h.Addr(), 6)
-	e.must(f.Wait(e.Context()))
-	if v := binary.LittleEndian.Uint64(h.b[8:]); v != 9 {
+	e.signalAndSync(signaller, slots.Addr(), 6)
+	e.must(fence.Wait(e.Context()))
+	if v := binary.LittleEndian.Uint64(slots.b[8:]); v != 9 {
 		e.Errorf("signalled value = %d, want 9", v)
 	}
-	if got := e.download(s, a.Addr(), 4096); !bytes.Equal(got, bytes.Repeat([]byte{2}, 4096)) {
+	if got := e.download(stream, mem.Addr(), 4096); !bytes.Equal(got, bytes.Repeat([]byte{2}, 4096)) {
 		e.Errorf("got value %d after the wait, want 2", got[0])
 	}
-	e.closeStreams(s, signaller)
-	e.free(a, h)
+	e.closeStreams(stream, signaller)
+	e.free(mem, slots)
 }
 
 // A wait for an engine that never signals ends when the daemon signals the slot.
@@ -331,34 +332,36 @@ func testConcurrentStreams(e *env) {
 // exerciseStream repeatedly fills and reads back memory on a new stream, with a pattern unique to
 // id.
 func (e *env) exerciseStream(id byte) error {
-	s, err := e.dev.NewStream()
+	stream, err := e.dev.NewStream()
 	if err != nil {
 		return err
 	}
 
-	b := mapPages(e.T, 65536)
-	h, err := e.dev.Register(b)
+	const size = 64 << 10
+	buf := mapPages(e.T, size)
+	host, err := e.dev.Register(buf)
 	if err != nil {
 		return err
 	}
 
 	// Cycle through the kinds of allocation, while the other goroutines also allocate and free.
 	for i := range 20 {
-		m, err := e.dev.Alloc(65536, gpu.AllocKind(i%3))
+		mem, err := e.dev.Alloc(size, gpu.AllocKind(i%3))
 		if err != nil {
 			return err
 		}
 
-		want := bytes.Repeat([]byte{id ^ byte(i<<3)}, 65536)
-		err = errors.Join(s.Fill(m.Addr(), 65536, want[0]),
-			s.Copy([]gpu.Copy{{Dst: h.Addr(), Src: m.Addr(), Bytes: 65536}}), gpu.Sync(e.Context(), s), m.Free())
+		want := bytes.Repeat([]byte{id ^ byte(i<<3)}, size)
+		readBack := []gpu.Copy{{Dst: host.Addr(), Src: mem.Addr(), Bytes: size}}
+		err = errors.Join(stream.Fill(mem.Addr(), size, want[0]), stream.Copy(readBack),
+			gpu.Sync(e.Context(), stream), mem.Free())
 		if err != nil {
 			return err
 		}
 
-		if !bytes.Equal(b, want) {
+		if !bytes.Equal(buf, want) {
 			return errors.New("read bytes that another stream wrote")
 		}
 	}
-	return errors.Join(h.Free(), s.Close())
+	return errors.Join(host.Free(), stream.Close())
 }

@@ -81,33 +81,33 @@ func TestPageSumUnsupportedWithoutConfig(t *testing.T) {
 // A full queue blocks the caller and loses nothing.
 func TestQueueIsBounded(t *testing.T) {
 	for _, strict := range []bool{false, true} {
-		d := openDevice(t, strict)
-		s, err := d.NewStream()
+		dev := openDevice(t, strict)
+		stream, err := dev.NewStream()
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		m, err := d.Alloc(8, gpu.Private)
+		slot, err := dev.Alloc(8, gpu.Private)
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		for i := range 3 * queueLength {
-			if err := s.Signal(m.Addr(), uint64(i)); err != nil {
+			if err := stream.Signal(slot.Addr(), uint64(i)); err != nil {
 				t.Fatal(err)
 			}
-			if n := d.Stats().UnfinishedWork; n > queueLength {
+			if n := dev.Stats().UnfinishedWork; n > queueLength {
 				t.Fatalf("%d entries queued, bound %d", n, queueLength)
 			}
 		}
 
-		if err := gpu.Sync(t.Context(), s); err != nil {
+		if err := gpu.Sync(t.Context(), stream); err != nil {
 			t.Fatal(err)
 		}
-		if got := m.Bytes()[0]; got != byte((3*queueLength-1)&0xff) {
+		if got := slot.Bytes()[0]; got != byte((3*queueLength-1)&0xff) {
 			t.Errorf("the slot's low byte is %d, want that of the last signal", got)
 		}
-		if err := errors.Join(s.Close(), m.Free(), d.Close()); err != nil {
+		if err := errors.Join(stream.Close(), slot.Free(), dev.Close()); err != nil {
 			t.Error(err)
 		}
 	}
@@ -116,32 +116,33 @@ func TestQueueIsBounded(t *testing.T) {
 // Compares batched copies of 64 KiB pages with plain copy.
 func BenchmarkCopy(b *testing.B) {
 	const page, count = 64 << 10, 2048
-	d, err := Open(Config{MemoryBytes: 1 << 30})
+	dev, err := Open(Config{MemoryBytes: 1 << 30})
 	if err != nil {
 		b.Fatal(err)
 	}
 
-	pool, err := d.Alloc(2*page*count, gpu.Pool)
+	pool, err := dev.Alloc(2*page*count, gpu.Pool)
 	if err != nil {
 		b.Fatal(err)
 	}
 
-	s, err := d.NewStream()
+	stream, err := dev.NewStream()
 	if err != nil {
 		b.Fatal(err)
 	}
 
 	var batch []gpu.Copy
-	for i, p := range rand.Perm(count) {
-		batch = append(batch,
-			gpu.Copy{Dst: pool.Addr() + gpu.Addr(page*(count+i)), Src: pool.Addr() + gpu.Addr(page*p), Bytes: page})
+	for i, srcPage := range rand.Perm(count) {
+		src := pool.Addr() + gpu.Addr(page*srcPage)
+		dst := pool.Addr() + gpu.Addr(page*(count+i)) // in the second half of the pool
+		batch = append(batch, gpu.Copy{Dst: dst, Src: src, Bytes: page})
 	}
 
 	deviceTime := time.Duration(1 << 62)
 	memcpyTime := time.Duration(1 << 62)
 	for b.Loop() {
 		start := time.Now()
-		if err := errors.Join(s.Copy(batch), gpu.Sync(b.Context(), s)); err != nil {
+		if err := errors.Join(stream.Copy(batch), gpu.Sync(b.Context(), stream)); err != nil {
 			b.Fatal(err)
 		}
 		deviceTime = min(deviceTime, time.Since(start))
@@ -155,7 +156,7 @@ func BenchmarkCopy(b *testing.B) {
 	b.ReportMetric(page*count/deviceTime.Seconds()/1e9, "GB/s")
 	b.ReportMetric(page*count/memcpyTime.Seconds()/1e9, "memcpyGB/s")
 	b.ReportMetric(memcpyTime.Seconds()/deviceTime.Seconds(), "ratio")
-	if err := errors.Join(s.Close(), pool.Free(), d.Close()); err != nil {
+	if err := errors.Join(stream.Close(), pool.Free(), dev.Close()); err != nil {
 		b.Fatal(err)
 	}
 }

@@ -99,20 +99,21 @@ func appendFrame(b []byte, f *frame) []byte {
 
 // decodeFrame decodes one packet. It returns ErrIncompatible for an unknown version and ErrInvalid
 // for a malformed frame.
-func decodeFrame(b []byte) (*frame, error) {
+func decodeFrame(packet []byte) (*frame, error) {
 	le := binary.LittleEndian
-	if len(b) < headerBytes || [4]byte(b) != frameMagic {
-		return nil, fmt.Errorf("%w: fd socket packet of %d bytes has no frame header", paging.ErrInvalid, len(b))
+	if len(packet) < headerBytes || [4]byte(packet) != frameMagic {
+		return nil, fmt.Errorf("%w: fd socket packet of %d bytes has no frame header", paging.ErrInvalid, len(packet))
 	}
-	if v := le.Uint16(b[4:]); v != frameVersion {
-		return nil, fmt.Errorf("%w: fd socket frame has version %d, want %d", paging.ErrIncompatible, v, frameVersion)
+	if version := le.Uint16(packet[4:]); version != frameVersion {
+		return nil, fmt.Errorf("%w: fd socket frame has version %d, want %d",
+			paging.ErrIncompatible, version, frameVersion)
 	}
 
 	// The socket preserves packet boundaries, so the payload must fill the rest of the packet
 	// exactly.
-	f := &frame{kind: frameKind(le.Uint16(b[6:]))}
-	length := le.Uint32(b[8:])
-	payload := b[headerBytes:]
+	decoded := &frame{kind: frameKind(le.Uint16(packet[6:]))}
+	length := le.Uint32(packet[8:])
+	payload := packet[headerBytes:]
 	if uint64(length) != uint64(len(payload)) {
 		return nil, fmt.Errorf("%w: fd socket frame declares %d bytes but has %d",
 			paging.ErrInvalid, length, len(payload))
@@ -120,21 +121,21 @@ func decodeFrame(b []byte) (*frame, error) {
 
 	// Each kind has an exact payload length, except for extents, whose count decodeExtents checks.
 	switch {
-	case f.kind == frameHello && len(payload) == len(f.attachment):
-		f.attachment = AttachmentID(payload)
-	case f.kind == frameAck && len(payload) == 8:
-		f.seq = le.Uint32(payload)
-		f.count = le.Uint32(payload[4:])
-	case (f.kind == frameUnmap || f.kind == frameUnmapped) && len(payload) == 4:
-		f.extent = paging.ExtentID(le.Uint32(payload))
-	case f.kind == frameDone && len(payload) == 0:
-	case f.kind == frameExtents && len(payload) >= 8:
-		return f, f.decodeExtents(payload)
+	case decoded.kind == frameHello && len(payload) == len(decoded.attachment):
+		decoded.attachment = AttachmentID(payload)
+	case decoded.kind == frameAck && len(payload) == 8:
+		decoded.seq = le.Uint32(payload)
+		decoded.count = le.Uint32(payload[4:])
+	case (decoded.kind == frameUnmap || decoded.kind == frameUnmapped) && len(payload) == 4:
+		decoded.extent = paging.ExtentID(le.Uint32(payload))
+	case decoded.kind == frameDone && len(payload) == 0:
+	case decoded.kind == frameExtents && len(payload) >= 8:
+		return decoded, decoded.decodeExtents(payload)
 	default:
 		return nil, fmt.Errorf("%w: malformed fd socket frame of kind %d with %d bytes",
-			paging.ErrInvalid, f.kind, len(payload))
+			paging.ErrInvalid, decoded.kind, len(payload))
 	}
-	return f, nil
+	return decoded, nil
 }
 
 // decodeExtents decodes the payload of an extents frame.

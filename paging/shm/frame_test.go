@@ -24,28 +24,28 @@ func sampleFrames() []frame {
 
 // Each frame round-trips, and is rejected if it is truncated or has a trailing byte.
 func TestFrames(t *testing.T) {
-	for _, f := range sampleFrames() {
-		b := appendFrame(nil, &f)
-		if len(b) > maxFrameBytes {
-			t.Errorf("kind %d has %d bytes, more than %d", f.kind, len(b), maxFrameBytes)
+	for _, sample := range sampleFrames() {
+		packet := appendFrame(nil, &sample)
+		if len(packet) > maxFrameBytes {
+			t.Errorf("kind %d has %d bytes, more than %d", sample.kind, len(packet), maxFrameBytes)
 		}
 
-		got, err := decodeFrame(b)
+		got, err := decodeFrame(packet)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if diff := cmp.Diff(f, *got, cmp.AllowUnexported(frame{})); diff != "" {
+		if diff := cmp.Diff(sample, *got, cmp.AllowUnexported(frame{})); diff != "" {
 			t.Error(diff)
 		}
 
-		for n := range b {
-			if _, err := decodeFrame(b[:n]); err == nil {
-				t.Errorf("kind %d truncated to %d bytes was accepted", f.kind, n)
+		for length := range packet {
+			if _, err := decodeFrame(packet[:length]); err == nil {
+				t.Errorf("kind %d truncated to %d bytes was accepted", sample.kind, length)
 			}
 		}
 
-		if _, err := decodeFrame(append(b, 0)); err == nil {
-			t.Errorf("kind %d with a trailing byte was accepted", f.kind)
+		if _, err := decodeFrame(append(packet, 0)); err == nil {
+			t.Errorf("kind %d with a trailing byte was accepted", sample.kind)
 		}
 	}
 }

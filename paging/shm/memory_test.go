@@ -114,10 +114,10 @@ func TestStagingIsWritableAndKeepsItsSize(t *testing.T) {
 
 func TestMapRejectsUnsealedMemory(t *testing.T) {
 	const size = 64 << 10
-	m := newExtent(t, size)
-	s, err := CreateStaging("kvtier-test-staging", size)
+	extent := newExtent(t, size)
+	staging, err := CreateStaging("kvtier-test-staging", size)
 	requireNoError(t, err)
-	defer s.Close()
+	defer staging.Close()
 
 	unsealed, err := memfd("unsealed", size, 0)
 	requireNoError(t, err)
@@ -133,26 +133,26 @@ func TestMapRejectsUnsealedMemory(t *testing.T) {
 	defer dir.Close()
 
 	before := countOpenFDs(t)
-	for _, c := range []struct {
+	for _, tc := range []struct {
 		what    string
 		fd      int
 		size    int64
 		mapFunc func(int, int64) (*Memory, error)
 		want    error
 	}{
-		{"staging as extent", s.FD(), size, MapReadOnly, paging.ErrIncompatible},
+		{"staging as extent", staging.FD(), size, MapReadOnly, paging.ErrIncompatible},
 		{"unsealed memory", unsealed.FD(), size, MapReadOnly, paging.ErrIncompatible},
 		{"unsealed memory as staging", unsealed.FD(), size, MapReadWrite, paging.ErrIncompatible},
 		{"a file", int(file.Fd()), size, MapReadOnly, paging.ErrIncompatible},
 		{"a directory", int(dir.Fd()), size, MapReadOnly, paging.ErrIncompatible},
-		{"larger than declared", m.FD(), size - 4096, MapReadOnly, paging.ErrIncompatible},
-		{"smaller than declared", m.FD(), size + 4096, MapReadOnly, paging.ErrIncompatible},
-		{"no size", m.FD(), 0, MapReadOnly, paging.ErrIncompatible},
+		{"larger than declared", extent.FD(), size - 4096, MapReadOnly, paging.ErrIncompatible},
+		{"smaller than declared", extent.FD(), size + 4096, MapReadOnly, paging.ErrIncompatible},
+		{"no size", extent.FD(), 0, MapReadOnly, paging.ErrIncompatible},
 		{"no descriptor", -1, size, MapReadOnly, paging.ErrInvalid},
-		{"an extent as staging", m.FD(), size, MapReadWrite, paging.ErrIO},
+		{"an extent as staging", extent.FD(), size, MapReadWrite, paging.ErrIO},
 	} {
-		got, err := c.mapFunc(c.fd, c.size)
-		wantError(t, c.what, err, c.want)
+		got, err := tc.mapFunc(tc.fd, tc.size)
+		wantError(t, tc.what, err, tc.want)
 		if got != nil {
 			got.Close()
 		}

@@ -123,11 +123,11 @@ func (a *Arena[M]) create(ctx context.Context, step growStep[M]) error {
 
 	// Allocate without the lock, because it is slow. The pool index spreads the extents over the
 	// NUMA nodes.
-	var m M
+	var mem M
 	node := step.poolIndex % len(a.cfg.NUMANodes)
 	err := a.cfg.CheckMemory(creating)
 	if err == nil {
-		m, err = a.cfg.Create(ctx, step.bytes, a.cfg.NUMANodes[node])
+		mem, err = a.cfg.Create(ctx, step.bytes, a.cfg.NUMANodes[node])
 	}
 
 	a.mu.Lock()
@@ -146,22 +146,22 @@ func (a *Arena[M]) create(ctx context.Context, step growStep[M]) error {
 	}
 
 	a.mu.sequence = a.mu.sequence%maxSequence + 1
-	e := &extent[M]{
+	created := &extent[M]{
 		id:          a.cfg.ID(a.mu.sequence, step.poolIndex),
 		poolIndex:   step.poolIndex,
 		node:        node,
 		size:        step.bytes,
-		mem:         m,
-		generations: m.Generations(),
+		mem:         mem,
+		generations: mem.Generations(),
 	}
-	a.setTableLocked(e.number(), e)
+	a.setTableLocked(created.number(), created)
 	a.mu.growError = ""
 	a.mu.reachedFullSize = a.mu.reachedFullSize || a.mu.allocated-a.mu.creating+a.mu.spareBytes > a.capacity
 
 	if step.tenant != nil {
-		a.assignLocked(e, step.tenant)
+		a.assignLocked(created, step.tenant)
 	} else {
-		a.mu.spares = append(a.mu.spares, e)
+		a.mu.spares = append(a.mu.spares, created)
 	}
 	return nil
 }

@@ -43,39 +43,39 @@ func (s *losableStream) Copy(batch []gpu.Copy) error {
 
 // Losing the device fails the whole batch and bypasses the tier.
 func TestDeviceLost(t *testing.T) {
-	d := &losableDevice{Device: openHostDevice(t, false /* strict */)}
-	a := awaitFullSize(t, openArena(t, Config{Device: d, BudgetBytes: 64 << 20}))
-	b := newBatch(t, a, nil, 65536, 65536, 4096)
-	a.Fill(b.pages, b.bytes, b.refs, b.errs)
-	b.checkErrors(t, "fill")
+	device := &losableDevice{Device: openHostDevice(t, false /* strict */)}
+	hbm := awaitFullSize(t, openArena(t, Config{Device: device, BudgetBytes: 64 << 20}))
+	batch := newBatch(t, hbm, nil, 65536, 65536, 4096)
+	hbm.Fill(batch.pages, batch.bytes, batch.refs, batch.errs)
+	batch.checkErrors(t, "fill")
 
 	// Once the device is lost, every kind of transfer fails.
-	d.lost.Store(true)
-	for _, c := range []struct {
+	device.lost.Store(true)
+	for _, tc := range []struct {
 		name  string
 		pages int
 		call  func()
 	}{
 		{"gather", 1, func() {
-			from := [][]tier.Span{{{Addr: uint64(a.Addr(b.refs[0])), Bytes: 65536}}}
-			a.Gather(b.pages[:1], from, []tier.Ref{b.refs[1]}, b.bytes[:1], b.errs[:1])
+			from := [][]tier.Span{{{Addr: uint64(hbm.Addr(batch.refs[0])), Bytes: 65536}}}
+			hbm.Gather(batch.pages[:1], from, []tier.Ref{batch.refs[1]}, batch.bytes[:1], batch.errs[:1])
 		}},
-		{"fill", 3, func() { a.Fill(b.pages, b.bytes, b.refs, b.errs) }},
-		{"load", 3, func() { a.LoadAll(b.pages, b.refs, b.bytes, b.errs) }},
+		{"fill", 3, func() { hbm.Fill(batch.pages, batch.bytes, batch.refs, batch.errs) }},
+		{"load", 3, func() { hbm.LoadAll(batch.pages, batch.refs, batch.bytes, batch.errs) }},
 	} {
-		clear(b.errs)
-		c.call()
-		for i, err := range b.errs[:c.pages] {
+		clear(batch.errs)
+		tc.call()
+		for i, err := range batch.errs[:tc.pages] {
 			if !errors.Is(err, paging.ErrUnavailable) {
-				t.Errorf("%s of page %d: %v, want %v", c.name, i, err, paging.ErrUnavailable)
+				t.Errorf("%s of page %d: %v, want %v", tc.name, i, err, paging.ErrUnavailable)
 			}
 		}
 	}
 
-	if u := a.Usage(); u.State != tier.Bypass || u.Reason == "" {
+	if u := hbm.Usage(); u.State != tier.Bypass || u.Reason == "" {
 		t.Errorf("got state %v with reason %q, want bypass with a reason", u.State, u.Reason)
 	}
-	if _, err := a.Alloc("default", 4096, 1, tier.AnyNUMANode); !errors.Is(err, paging.ErrNoSpace) {
+	if _, err := hbm.Alloc("default", 4096, 1, tier.AnyNUMANode); !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("Alloc on a lost device: got %v, want ErrNoSpace", err)
 	}
 }
@@ -127,10 +127,12 @@ func (s *stallingStream) Record() (gpu.Fence, error) {
 
 // After a failed batch, the device may only write to buffers that were reported as pending.
 func TestCopiesAfterAFailure(t *testing.T) {
+	const pageBytes = 64 << 10
+
 	// withUnknown adds a second destination at an address that the device does not know.
-	unknown := tier.Span{Addr: 1 << 50, Bytes: 65536}
+	unknown := tier.Span{Addr: 1 << 50, Bytes: pageBytes}
 	withUnknown := func(span tier.Span) [][]tier.Span { return [][]tier.Span{{span}, {unknown}} }
-	for _, c := range []struct {
+	for _, tc := range []struct {
 		name                      string
 		recordErr, launchErr      error
 		destinations              func(span tier.Span) [][]tier.Span
@@ -157,62 +159,63 @@ func TestCopiesAfterAFailure(t *testing.T) {
 			wantPendingIO: true, wantBypass: true,
 		},
 	} {
-		t.Run(c.name, func(t *testing.T) {
+		t.Run(tc.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				d := &stallingDevice{Device: openHostDevice(t, false /* strict */)}
+				device := &stallingDevice{Device: openHostDevice(t, false /* strict */)}
 				var err error
-				if d.gate, err = d.Alloc(4096, gpu.Private); err != nil {
+				if device.gate, err = device.Alloc(4096, gpu.Private); err != nil {
 					t.Fatal(err)
 				}
 
-				a := awaitFullSize(t, openArena(t, Config{Device: d, BudgetBytes: 64 << 20}))
-				engine, err := a.NewStaging(65536)
+				hbm := awaitFullSize(t, openArena(t, Config{Device: device, BudgetBytes: 64 << 20}))
+				engine, err := hbm.NewStaging(pageBytes)
 				if err != nil {
 					t.Fatal(err)
 				}
 
 				// Put two pages in HBM, to be copied into the engine's buffer.
-				b := newBatch(t, a, nil, 65536, 65536)
-				a.Fill(b.pages, b.bytes, b.refs, b.errs)
-				b.checkErrors(t, "fill")
+				batch := newBatch(t, hbm, nil, pageBytes, pageBytes)
+				hbm.Fill(batch.pages, batch.bytes, batch.refs, batch.errs)
+				batch.checkErrors(t, "fill")
 				memory := engine.(*sharedMemory).mem.Bytes()
-				to := [][]tier.Span{{{Addr: engine.Addr(), Bytes: 65536}}}
-				if c.destinations != nil {
-					to = c.destinations(to[0][0])
+				to := [][]tier.Span{{{Addr: engine.Addr(), Bytes: pageBytes}}}
+				if tc.destinations != nil {
+					to = tc.destinations(to[0][0])
 				}
 
 				// Stall the copy for stallTime and make the batch fail behind it.
-				d.stallNext.Store(true)
-				d.recordErr = c.recordErr
-				d.launchErr = c.launchErr
-				time.AfterFunc(c.stallTime, func() { binary.LittleEndian.PutUint64(d.gate.Bytes(), 1) })
-				a.Scatter(b.pages[:len(to)], b.refs[:len(to)], make([][]byte, len(to)), to, b.errs[:len(to)])
-				if b.errs[len(to)-1] == nil {
+				device.stallNext.Store(true)
+				device.recordErr = tc.recordErr
+				device.launchErr = tc.launchErr
+				time.AfterFunc(tc.stallTime, func() { binary.LittleEndian.PutUint64(device.gate.Bytes(), 1) })
+				count := len(to)
+				hbm.Scatter(batch.pages[:count], batch.refs[:count], make([][]byte, count), to, batch.errs[:count])
+				if batch.errs[count-1] == nil {
 					t.Error("Scatter succeeded, want an error")
 				}
 
-				done := paging.PendingIO(b.errs[0])
-				if (done != nil) != c.wantPendingIO {
-					t.Errorf("pending I/O = %v, want %v; error: %v", done != nil, c.wantPendingIO, b.errs[0])
+				done := paging.PendingIO(batch.errs[0])
+				if (done != nil) != tc.wantPendingIO {
+					t.Errorf("pending I/O = %v, want %v; error: %v", done != nil, tc.wantPendingIO, batch.errs[0])
 				}
 
 				// The engine reuses its buffer. A late copy may land only if it was reported as
 				// pending.
 				clear(memory)
 				time.Sleep(3 * batchTimeout)
-				if isWritten := memory[0] != 0 || memory[65535] != 0; isWritten && done == nil {
+				if isWritten := memory[0] != 0 || memory[pageBytes-1] != 0; isWritten && done == nil {
 					t.Error("a late copy wrote to a buffer that was already released")
 				}
-				if done != nil && c.recordErr == nil {
+				if done != nil && tc.recordErr == nil {
 					<-done
 				}
 
-				if u := a.Usage(); (u.State == tier.Bypass) != c.wantBypass {
-					t.Errorf("got state %v (%s), want bypass = %v", u.State, u.Reason, c.wantBypass)
+				if u := hbm.Usage(); (u.State == tier.Bypass) != tc.wantBypass {
+					t.Errorf("got state %v (%s), want bypass = %v", u.State, u.Reason, tc.wantBypass)
 				}
 
-				d.recordErr = nil
-				if err := errors.Join(engine.Close(), d.gate.Free()); err != nil {
+				device.recordErr = nil
+				if err := errors.Join(engine.Close(), device.gate.Free()); err != nil {
 					t.Error(err)
 				}
 			})

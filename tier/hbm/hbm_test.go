@@ -162,76 +162,77 @@ func (b *batch) checkErrors(t *testing.T, what string) {
 // Batches work with registered and unregistered memory, and a modified slot is detected on the way
 // out.
 func TestBatches(t *testing.T) {
-	a := awaitFullSize(t, openArena(t, Config{Device: openHostDevice(t, true /* strict */), BudgetBytes: 64 << 20}))
+	hbm := awaitFullSize(t, openArena(t, Config{Device: openHostDevice(t, true /* strict */), BudgetBytes: 64 << 20}))
 	ram, err := shm.CreateExtent("kvtier-test", 32<<20, shm.Options{NUMANode: -1})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer ram.Close()
 
-	release := a.Register(ram.Bytes())
+	release := hbm.Register(ram.Bytes())
 	defer release()
 
 	sizes := []uint32{65536, 65536, 65536, 1, 4097, 16, 65536, 5<<20 + 3, 2 << 20, 2 << 20}
 	for name, memory := range map[string][]byte{"registered": ram.Bytes(), "unregistered": nil} {
 		// Copy the pages to the device, and check that each has reached its slot.
-		b := newBatch(t, a, memory, sizes...)
-		a.Fill(b.pages, b.bytes, b.refs, b.errs)
-		b.checkErrors(t, name+": fill")
+		batch := newBatch(t, hbm, memory, sizes...)
+		hbm.Fill(batch.pages, batch.bytes, batch.refs, batch.errs)
+		batch.checkErrors(t, name+": fill")
 		out := make([][]byte, len(sizes))
 		for i, size := range sizes {
 			out[i] = make([]byte, size)
 			if memory != nil {
-				out[i] = b.bytes[i]
+				out[i] = batch.bytes[i]
 				clear(out[i])
 			}
-			if got := paging.Checksum(a.Bytes(b.refs[i], size)); got != b.pages[i].Checksum {
+			if got := paging.Checksum(hbm.Bytes(batch.refs[i], size)); got != batch.pages[i].Checksum {
 				t.Errorf("%s: page %d is not in its slot", name, i)
 			}
 		}
 
 		// Corrupt pages 1 and 4 on the device.
-		a.Bytes(b.refs[1], 1)[0] ^= 1
-		a.Bytes(b.refs[4], 1)[0] ^= 1
-		a.LoadAll(b.pages, b.refs, out, b.errs)
+		hbm.Bytes(batch.refs[1], 1)[0] ^= 1
+		hbm.Bytes(batch.refs[4], 1)[0] ^= 1
+		hbm.LoadAll(batch.pages, batch.refs, out, batch.errs)
 		for i := range sizes {
 			if i == 1 || i == 4 {
-				if !errors.Is(b.errs[i], paging.ErrCorrupt) {
-					t.Errorf("%s: load of modified page %d: got %v, want ErrCorrupt", name, i, b.errs[i])
+				if !errors.Is(batch.errs[i], paging.ErrCorrupt) {
+					t.Errorf("%s: load of modified page %d: got %v, want ErrCorrupt", name, i, batch.errs[i])
 				}
-			} else if b.errs[i] != nil || paging.Checksum(out[i]) != b.pages[i].Checksum {
-				t.Errorf("%s: load of page %d: %v", name, i, b.errs[i])
+			} else if batch.errs[i] != nil || paging.Checksum(out[i]) != batch.pages[i].Checksum {
+				t.Errorf("%s: load of page %d: %v", name, i, batch.errs[i])
 			}
 		}
 
 		// Pages are verified on the way in too.
-		wrong := b.pages[0]
+		wrong := batch.pages[0]
 		wrong.Checksum++
-		a.Fill([]tier.Page{wrong}, b.bytes[:1], b.refs[:1], b.errs[:1])
-		if !errors.Is(b.errs[0], paging.ErrCorrupt) {
-			t.Errorf("%s: Fill with a wrong checksum: got %v, want ErrCorrupt", name, b.errs[0])
+		hbm.Fill([]tier.Page{wrong}, batch.bytes[:1], batch.refs[:1], batch.errs[:1])
+		if !errors.Is(batch.errs[0], paging.ErrCorrupt) {
+			t.Errorf("%s: Fill with a wrong checksum: got %v, want ErrCorrupt", name, batch.errs[0])
 		}
-		a.Free(b.refs...)
+		hbm.Free(batch.refs...)
 	}
 }
 
 // Engines receive each extent's generation table and then the extent, and can map both read-only.
 func TestExtentDescriptors(t *testing.T) {
-	a := awaitFullSize(t, openArena(t, Config{Device: openHostDevice(t, false /* strict */), BudgetBytes: 64 << 20}))
-	r, err := a.Alloc("x", 4096, 1, tier.AnyNUMANode)
+	hbm := awaitFullSize(t, openArena(t, Config{Device: openHostDevice(t, false /* strict */), BudgetBytes: 64 << 20}))
+	ref, err := hbm.Alloc("x", 4096, 1, tier.AnyNUMANode)
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	list, _ := a.NewMapper("x").Update()
+	list, _ := hbm.NewMapper("x").Update()
 	if len(list) != 2 || list[0].Kind != shm.KindPoolTable || list[1].Kind != shm.KindPool || list[0].ID != list[1].ID {
 		t.Fatalf("got descriptors %+v, want the table and then the pool of one extent", list)
 	}
 
 	// The extent's ID is in the HBM range, and its low bits index one of the pool's 7 extents.
-	s := a.Slot(r, 4096, 0)
-	if s.Extent != list[1].ID || s.Extent < firstPoolID || s.Extent >= 2*firstPoolID || s.Extent%maxExtents >= 7 {
-		t.Errorf("extent ID %#x does not match its descriptor or is out of range", uint32(s.Extent))
+	slot := hbm.Slot(ref, 4096, 0)
+	inHBMRange := slot.Extent >= firstPoolID && slot.Extent < 2*firstPoolID
+	if slot.Extent != list[1].ID || !inHBMRange || slot.Extent%maxExtents >= 7 {
+		t.Errorf("extent ID %#x does not match its descriptor or is out of range", uint32(slot.Extent))
 	}
 
 	// Through its own mappings, an engine sees the slot's bytes and generation.
@@ -245,12 +246,12 @@ func TestExtentDescriptors(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	copy(a.Bytes(r, 4096), "seen in place")
-	if got := string(pool.Bytes()[s.Offset:][:13]); got != "seen in place" {
+	copy(hbm.Bytes(ref, 4096), "seen in place")
+	if got := string(pool.Bytes()[slot.Offset:][:13]); got != "seen in place" {
 		t.Errorf("the engine's mapping has %q, want the bytes written to the slot", got)
 	}
-	if got := shm.TableOf(table.Bytes()).Load(s.Offset); got != s.Generation || got == 0 {
-		t.Errorf("generation %d, want %d", got, s.Generation)
+	if got := shm.TableOf(table.Bytes()).Load(slot.Offset); got != slot.Generation || got == 0 {
+		t.Errorf("generation %d, want %d", got, slot.Generation)
 	}
 	if err := errors.Join(pool.Close(), table.Close()); err != nil {
 		t.Error(err)

@@ -55,29 +55,29 @@ func (s *strayWriteStream) Launch(k gpu.Kernel) error {
 // No matter when a stray write lands during a copy from the device to the host, the page either
 // arrives intact or is rejected.
 func TestStrayWriteDuringOffload(t *testing.T) {
-	d := &strayWriteDevice{Device: openHostDevice(t, true /* strict */)}
-	a := awaitFullSize(t, openArena(t, Config{Device: d, BudgetBytes: 64 << 20}))
+	device := &strayWriteDevice{Device: openHostDevice(t, true /* strict */)}
+	hbm := awaitFullSize(t, openArena(t, Config{Device: device, BudgetBytes: 64 << 20}))
 	memory, err := shm.CreateExtent("kvtier-test", 1<<20, shm.Options{NUMANode: -1})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer memory.Close()
-	defer a.Register(memory.Bytes())()
+	defer hbm.Register(memory.Bytes())()
 
 	for _, size := range []uint32{65536, 4097} { // checksummed by the device and by the host
 		page, content := tiertest.Page(tiertest.Namespace(1).ID(), 1, size)
-		r, err := a.Alloc("default", size, 1, tier.AnyNUMANode)
+		ref, err := hbm.Alloc("default", size, 1, tier.AnyNUMANode)
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		engine, err := a.NewStaging(int64(size))
+		engine, err := hbm.NewStaging(int64(size))
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		copy(engine.(*sharedMemory).mem.Bytes(), content)
-		refs := []tier.Ref{r}
+		refs := []tier.Ref{ref}
 		for name, dst := range map[string][]byte{
 			"registered":   memory.Bytes()[:size],
 			"unregistered": make([]byte, size),
@@ -86,32 +86,33 @@ func TestStrayWriteDuringOffload(t *testing.T) {
 				// Inject the write after the first stream call, then after the second, and so on,
 				// until the transfer ends before the write is due.
 				rejected, injected := 0, 0
-				for n := 1; ; n++ {
+				for afterCall := 1; ; afterCall++ {
 					pages := []tier.Page{page}
 					errs := make([]error, 1)
-					a.Fill(pages, [][]byte{slices.Clone(content)}, refs, errs)
+					hbm.Fill(pages, [][]byte{slices.Clone(content)}, refs, errs)
 					if errs[0] != nil {
 						t.Fatal(errs[0])
 					}
 
 					clear(dst)
-					d.at = a.Addr(r) + 100
-					d.callsLeft = n
+					device.at = hbm.Addr(ref) + 100
+					device.callsLeft = afterCall
 					if gather {
-						a.Gather(pages, [][]tier.Span{{{Addr: engine.Addr(), Bytes: int64(size)}}}, refs,
+						hbm.Gather(pages, [][]tier.Span{{{Addr: engine.Addr(), Bytes: int64(size)}}}, refs,
 							[][]byte{dst}, errs)
 					} else {
-						a.LoadAll(pages, refs, [][]byte{dst}, errs)
+						hbm.LoadAll(pages, refs, [][]byte{dst}, errs)
 					}
 
-					what := fmt.Sprintf("%d bytes %s, gathered %v, written to after call %d", size, name, gather, n)
+					what := fmt.Sprintf("%d bytes %s, gathered %v, written to after call %d",
+						size, name, gather, afterCall)
 					if errs[0] == nil && paging.Checksum(dst) != pages[0].Checksum {
 						t.Errorf("%s: wrong bytes were returned without an error", what)
 					} else if errs[0] != nil {
 						rejected++
 					}
-					if d.callsLeft > 0 {
-						d.callsLeft = 0
+					if device.callsLeft > 0 {
+						device.callsLeft = 0
 						break
 					}
 					injected++
@@ -126,7 +127,7 @@ func TestStrayWriteDuringOffload(t *testing.T) {
 			}
 		}
 
-		a.Free(r)
+		hbm.Free(ref)
 		if err := engine.Close(); err != nil {
 			t.Error(err)
 		}

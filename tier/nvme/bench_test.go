@@ -83,44 +83,44 @@ type rawBench struct {
 
 func newRawBench(b *testing.B, bytes uint32, writers int) *rawBench {
 	dir := benchDir(b)
-	n := benchBytes / int(bytes)
-	tr := mustOpen(b, Config{
+	pageCount := benchBytes / int(bytes)
+	disk := mustOpen(b, Config{
 		Dir:              filepath.Join(dir, "tier"),
 		BudgetBytes:      benchBytes + benchBytes/4,
 		PreallocateBytes: benchBytes + benchBytes/4,
 	})
 	testutil.Eventually(b, "segments allocated",
-		func() bool { return tr.Usage().AllocatedBytes >= benchBytes+benchBytes/8 })
-	v := &diskVolume{dir: dir, direct: true, bounces: &bouncePool{}}
-	f, err := v.Create("raw", benchBytes)
+		func() bool { return disk.Usage().AllocatedBytes >= benchBytes+benchBytes/8 })
+	vol := &diskVolume{dir: dir, direct: true, bounces: &bouncePool{}}
+	file, err := vol.Create("raw", benchBytes)
 	if err != nil {
 		b.Fatal(err)
 	}
 
-	b.Cleanup(func() { f.Close() })
-	s := &rawBench{
-		tr:      tr,
-		raw:     f.(*diskFile),
+	b.Cleanup(func() { file.Close() })
+	bench := &rawBench{
+		tr:      disk,
+		raw:     file.(*diskFile),
 		bytes:   bytes,
 		writers: writers,
 		buffers: alignedBuffers(b, 64<<20/int(bytes), bytes),
-		refs:    make([]tier.Ref, n),
+		refs:    make([]tier.Ref, pageCount),
 		times:   map[string][]time.Duration{},
 	}
 
-	for i, page := range s.buffers {
+	for i, page := range bench.buffers {
 		tiertest.FillPage(page, testNS, uint64(i))
 	}
 
-	for i := range n {
-		p := tiertest.PageDescriptor(testNS, uint64(i), s.buffers[i%len(s.buffers)])
-		s.pages = append(s.pages, p)
+	for i := range pageCount {
+		page := tiertest.PageDescriptor(testNS, uint64(i), bench.buffers[i%len(bench.buffers)])
+		bench.pages = append(bench.pages, page)
 	}
 
 	// Write the raw file once as a warm-up, and discard that measurement.
-	s.rawWrite(b)
-	clear(s.times)
-	return s
+	bench.rawWrite(b)
+	clear(bench.times)
+	return bench
 }
 
 // timeStage runs f and records its duration under the name of a stage.

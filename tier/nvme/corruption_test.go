@@ -305,33 +305,33 @@ func (v openFailingVolume) Open(name string) (file, error) {
 func TestSegmentThatCannotBeOpened(t *testing.T) {
 	t.Parallel()
 	mem := vfs.NewMem()
-	tr := mustOpen(t, memConfig(mem, nil))
-	p, r := mustStore(t, tr, 1, 4096)
-	q, _ := mustStore(t, tr, 2, testSegmentBytes) // in another segment
-	if err := tr.Close(); err != nil {
+	disk := mustOpen(t, memConfig(mem, nil))
+	page, ref := mustStore(t, disk, 1, 4096)
+	otherPage, _ := mustStore(t, disk, 2, testSegmentBytes) // in another segment
+	if err := disk.Close(); err != nil {
 		t.Fatal(err)
 	}
 
 	// EIO may be transient, so Open fails, and a later Open finds both pages.
 	cfg := memConfig(mem, nil)
-	cfg.volume = openFailingVolume{cfg.volume, segmentName(locationOf(r).Extent), unix.EIO}
+	cfg.volume = openFailingVolume{cfg.volume, segmentName(locationOf(ref).Extent), unix.EIO}
 	if _, err := Open(t.Context(), cfg); !errors.Is(err, paging.ErrIO) {
 		t.Errorf("open on a disk that fails: %v, want %v", err, paging.ErrIO)
 	}
 
-	tr, found := reopen(t, memConfig(mem, nil))
-	if err := tr.Close(); err != nil || len(found) != 2 {
+	disk, found := reopen(t, memConfig(mem, nil))
+	if err := disk.Close(); err != nil || len(found) != 2 {
 		t.Fatalf("got %d pages after a transient I/O error, want 2; Close: %v", len(found), err)
 	}
 
 	// EUCLEAN means that the file is corrupt, so Open skips that segment.
-	cfg.volume = openFailingVolume{memConfig(mem, nil).volume, segmentName(locationOf(r).Extent), unix.EUCLEAN}
-	tr, found = reopen(t, cfg)
-	if len(found) != 1 || found[p] != 0 {
+	cfg.volume = openFailingVolume{memConfig(mem, nil).volume, segmentName(locationOf(ref).Extent), unix.EUCLEAN}
+	disk, found = reopen(t, cfg)
+	if len(found) != 1 || found[page] != 0 {
 		t.Errorf("got %d pages with one corrupt segment, want 1", len(found))
 	}
-	mustLoad(t, tr, 2, q, found[q])
-	mustStore(t, tr, 3, 4096)
+	mustLoad(t, disk, 2, otherPage, found[otherPage])
+	mustStore(t, disk, 3, 4096)
 }
 
 // A deleted segment file loses only its own pages.
@@ -373,26 +373,27 @@ func TestMissingSegment(t *testing.T) {
 func TestForeignRecords(t *testing.T) {
 	t.Parallel()
 	mem := vfs.NewMem()
-	tr := mustOpen(t, memConfig(mem, nil))
-	p, r := mustStore(t, tr, 1, 4096)
-	index := tr.index
+	disk := mustOpen(t, memConfig(mem, nil))
+	page, ref := mustStore(t, disk, 1, 4096)
+	index := disk.index
 
 	// Write five well-formed records that each contradict the tier's state.
 	valid := record{ref: refOf(paging.Location{Extent: 1, Offset: 4096}), namespace: 1, bytes: 4096}
+	// Adding to a ref moves it by that many 4 KiB units within its segment.
 	overrunning := valid
 	unknownNamespace := valid
 	outsideSegment := valid
 	zeroKey := valid
 	wrongKey := valid
-	overrunning.ref = r + 100
+	overrunning.ref = ref + 100
 	overrunning.bytes = 8192 // beyond the end of the segment
 	unknownNamespace.namespace = 99
-	unknownNamespace.ref = r + 2
+	unknownNamespace.ref = ref + 2
 	outsideSegment.ref = refOf(paging.Location{Extent: 1, Offset: 1 << 30})
-	zeroKey.ref = r + 5
+	zeroKey.ref = ref + 5
 	zeroKey.bytes = 4096 * 4
-	wrongKey.ref = r + 4
-	wrongKey.key = p.Key // the key of another page
+	wrongKey.ref = ref + 4
+	wrongKey.key = page.Key // the key of another page
 	invalid := []record{overrunning, unknownNamespace, outsideSegment, zeroKey, wrongKey}
 	if err := index.commit(invalid, nil); err != nil {
 		t.Fatal(err)
@@ -400,10 +401,10 @@ func TestForeignRecords(t *testing.T) {
 
 	// Add four entries that do not decode.
 	raw := map[string][]byte{
-		"p":                             []byte("short key"),
-		"p12345678":                     []byte("no record"),
-		string(appendPageKey(nil, r+7)): withBitFlipped(appendRecord(nil, &valid)), // fails its checksum
-		string(appendPageKey(nil, r+8)): appendRecord(nil, &valid),                 // stored under another slot's key
+		"p":                               []byte("short key"),
+		"p12345678":                       []byte("no record"),
+		string(appendPageKey(nil, ref+7)): withBitFlipped(appendRecord(nil, &valid)), // fails its checksum
+		string(appendPageKey(nil, ref+8)): appendRecord(nil, &valid),                 // stored under another slot's key
 	}
 
 	err := index.Do(nil, func(db *pebble.DB) error {
@@ -418,20 +419,20 @@ func TestForeignRecords(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	if err := tr.Close(); err != nil {
+	if err := disk.Close(); err != nil {
 		t.Fatal(err)
 	}
 
 	// Recovery must keep the real page and drop all nine invalid entries.
 	reopened, found := reopen(t, memConfig(mem, nil))
-	if len(found) != 1 || found[p] != r {
+	if len(found) != 1 || found[page] != ref {
 		t.Errorf("recovered %d pages, want the 1 that was stored", len(found))
 	}
 	if n := reopened.Metrics().RecordsDropped; n != 9 {
 		t.Errorf("%d records dropped, want 9", n)
 	}
 
-	mustLoad(t, reopened, 1, p, r)
+	mustLoad(t, reopened, 1, page, ref)
 	testutil.Eventually(t, "records removed", func() bool { return reopened.Usage().DeadBytes == 0 })
 	if err := reopened.Close(); err != nil {
 		t.Fatal(err)

@@ -125,29 +125,30 @@ func testHungRead(t *testing.T) {
 func TestAllReadersHang(t *testing.T) { synctest.Test(t, testAllReadersHang) }
 
 func testAllReadersHang(t *testing.T) {
-	f := &faults{}
-	cfg := memConfig(vfs.NewMem(), f)
+	injected := &faults{}
+	cfg := memConfig(vfs.NewMem(), injected)
 	cfg.HangTimeout = 2 * time.Second
-	tr := mustOpen(t, cfg)
-	p, r := mustStore(t, tr, 1, 4096)
+	disk := mustOpen(t, cfg)
+	page, ref := mustStore(t, disk, 1, 4096)
 	release := make(chan struct{})
-	f.set(func(f *faults) { f.beforeRead = func(string) error { <-release; return nil } })
+	injected.set(func(f *faults) { f.beforeRead = func(string) error { <-release; return nil } })
 	var wg sync.WaitGroup
 	ctx, cancel := context.WithCancel(t.Context())
 	for range cfg.ReadDepth {
-		wg.Go(func() { load(ctx, tr, p, r) })
+		wg.Go(func() { load(ctx, disk, page, ref) })
 	}
 
-	testutil.Eventually(t, "the hang is noticed", func() bool { return tr.Metrics().HungReads == int64(cfg.ReadDepth) })
+	testutil.Eventually(t, "the hang is noticed",
+		func() bool { return disk.Metrics().HungReads == int64(cfg.ReadDepth) })
 	testutil.Eventually(t, "loads are refused", func() bool {
-		return errors.Is(tr.Load(t.Context(), p, r, make([]byte, 4096)), paging.ErrUnavailable)
+		return errors.Is(disk.Load(t.Context(), page, ref, make([]byte, 4096)), paging.ErrUnavailable)
 	})
 
 	cancel()
 	close(release)
 	wg.Wait()
 	testutil.Eventually(t, "loads succeed again", func() bool {
-		_, err := load(t.Context(), tr, p, r)
+		_, err := load(t.Context(), disk, page, ref)
 		return err == nil
 	})
 }
@@ -156,11 +157,11 @@ func testAllReadersHang(t *testing.T) {
 func TestHungWrite(t *testing.T) { synctest.Test(t, testHungWrite) }
 
 func testHungWrite(t *testing.T) {
-	f := &faults{}
-	cfg := memConfig(vfs.NewMem(), f)
+	injected := &faults{}
+	cfg := memConfig(vfs.NewMem(), injected)
 	cfg.HangTimeout = 2 * time.Second
-	tr := mustOpen(t, cfg)
-	p, r := mustStore(t, tr, 1, 4096)
+	disk := mustOpen(t, cfg)
+	page, ref := mustStore(t, disk, 1, 4096)
 
 	// Block segment writes until unblock is called.
 	release := make(chan struct{})
@@ -170,7 +171,7 @@ func testHungWrite(t *testing.T) {
 	t.Cleanup(unblock) // runs before the tier's Close
 	var hang atomic.Bool
 	hang.Store(true)
-	f.set(func(f *faults) {
+	injected.set(func(f *faults) {
 		f.beforeWrite = func(name string, _ int64) error {
 			if hang.Load() && strings.HasSuffix(name, segSuffix) {
 				markBegun()
@@ -181,7 +182,7 @@ func testHungWrite(t *testing.T) {
 	})
 
 	// Cancel a Store once its write has started.
-	page, b := tiertest.Page(testNS, 2, 4096)
+	hungPage, content := tiertest.Page(testNS, 2, 4096)
 	ctx, cancel := context.WithCancel(t.Context())
 	go func() {
 		<-begun
@@ -189,7 +190,7 @@ func testHungWrite(t *testing.T) {
 	}()
 
 	refs := make([]tier.Ref, 1)
-	err := tr.Store(ctx, []tier.Page{page}, [][]byte{b}, []uint32{1}, refs)
+	err := disk.Store(ctx, []tier.Page{hungPage}, [][]byte{content}, []uint32{1}, refs)
 	if !errors.Is(err, paging.ErrExpired) || refs[0] != 0 {
 		t.Fatalf("store that hangs: ref %d, %v, want %v", refs[0], err, paging.ErrExpired)
 	}
@@ -200,13 +201,13 @@ func testHungWrite(t *testing.T) {
 	}
 
 	// The tier is bypassed until the write completes. The abandoned page must not be kept.
-	awaitBypass(t, tr, p, r, "write has been hung")
+	awaitBypass(t, disk, page, ref, "write has been hung")
 	hang.Store(false)
 	unblock()
 	<-ioDone
-	awaitState(t, tr, tier.Ready)
-	mustStore(t, tr, 3, 4096)
-	if u := tr.Usage(); u.Pages != 2 || u.InFlightBytes != 0 {
+	awaitState(t, disk, tier.Ready)
+	mustStore(t, disk, 3, 4096)
+	if u := disk.Usage(); u.Pages != 2 || u.InFlightBytes != 0 {
 		t.Errorf("usage %+v, want 2 pages and none in flight", u)
 	}
 }
@@ -226,11 +227,11 @@ func TestWriteErrors(t *testing.T) {
 		"failed sync":        {err: unix.EIO, sync: true, stores: 1, want: paging.ErrIO},
 	} {
 		t.Run(name, func(t *testing.T) {
-			f := &faults{}
-			tr := mustOpen(t, memConfig(vfs.NewMem(), f))
-			p, r := mustStore(t, tr, 1, 20_000)
+			injected := &faults{}
+			disk := mustOpen(t, memConfig(vfs.NewMem(), injected))
+			storedPage, storedRef := mustStore(t, disk, 1, 20_000)
 			inject := func(err error) {
-				f.set(func(f *faults) {
+				injected.set(func(f *faults) {
 					f.beforeWrite = func(string, int64) error { return err }
 					f.beforeSync = func(string) error { return err }
 					if fault.sync {
@@ -243,22 +244,22 @@ func TestWriteErrors(t *testing.T) {
 
 			// Each store fails, but only the last may cause the bypass.
 			inject(fault.err)
-			for n := range uint64(fault.stores) {
-				_, ref, err := store(t.Context(), tr, 10+n, 20_000)
+			for attempt := range uint64(fault.stores) {
+				_, ref, err := store(t.Context(), disk, 10+attempt, 20_000)
 				if ref != 0 || (!errors.Is(err, fault.want) && !errors.Is(err, paging.ErrUnavailable)) {
-					t.Errorf("store %d: ref %d, %v, want %v", n, ref, err, fault.want)
+					t.Errorf("store %d: ref %d, %v, want %v", attempt, ref, err, fault.want)
 				}
-				if state := tr.Usage().State; state == tier.Bypass && n+1 < uint64(fault.stores) {
-					t.Errorf("bypass after %d errors, want %d", n+1, fault.stores)
+				if state := disk.Usage().State; state == tier.Bypass && attempt+1 < uint64(fault.stores) {
+					t.Errorf("bypass after %d errors, want %d", attempt+1, fault.stores)
 				}
 			}
 
 			// Once the fault is removed, the tier recovers without any of the failed pages.
-			awaitBypass(t, tr, p, r, fault.err.Error())
+			awaitBypass(t, disk, storedPage, storedRef, fault.err.Error())
 			inject(nil)
-			awaitState(t, tr, tier.Ready)
-			mustStore(t, tr, 50, 20_000)
-			if u := tr.Usage(); u.Pages != 2 || u.PageBytes != 40_000 || u.InFlightBytes != 0 {
+			awaitState(t, disk, tier.Ready)
+			mustStore(t, disk, 50, 20_000)
+			if u := disk.Usage(); u.Pages != 2 || u.PageBytes != 40_000 || u.InFlightBytes != 0 {
 				t.Errorf("usage %+v, want 2 pages of 40000 bytes", u)
 			}
 		})

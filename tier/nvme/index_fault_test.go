@@ -61,36 +61,36 @@ func TestIndexDiskFull(t *testing.T) {
 	index := &faultyIndex{}
 	cfg := memConfig(mem, nil)
 	cfg.index = errorfs.Wrap(mem, index)
-	tr := mustOpen(t, cfg)
-	p, r := mustStore(t, tr, 1, 4096)
+	disk := mustOpen(t, cfg)
+	firstPage, firstRef := mustStore(t, disk, 1, 4096)
 
 	// While the disk is full, stores and namespace writes are rejected.
 	index.set(unix.ENOSPC)
-	_, ref, err := store(t.Context(), tr, 2, 4096)
+	_, ref, err := store(t.Context(), disk, 2, 4096)
 	if ref != 0 || !errors.Is(err, paging.ErrUnavailable) {
 		t.Fatalf("store with a full disk: ref %d, %v, want %v", ref, err, paging.ErrUnavailable)
 	}
 
-	awaitBypass(t, tr, p, r, "disk full")
-	if err := tr.PutNamespace(tiertest.Namespace(9), 0); !errors.Is(err, paging.ErrUnavailable) {
+	awaitBypass(t, disk, firstPage, firstRef, "disk full")
+	if err := disk.PutNamespace(tiertest.Namespace(9), 0); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("put a namespace with a full disk: %v, want %v", err, paging.ErrUnavailable)
 	}
 
 	// A page that is freed during the bypass is deleted once there is space.
-	tr.Free(r)
+	disk.Free(firstRef)
 	index.set(nil)
-	awaitState(t, tr, tier.Ready)
-	q, _ := mustStore(t, tr, 3, 4096)
-	testutil.Eventually(t, "slots freed", func() bool { return tr.Usage().DeadBytes == 0 })
-	if err := tr.Close(); err != nil {
+	awaitState(t, disk, tier.Ready)
+	lastPage, _ := mustStore(t, disk, 3, 4096)
+	testutil.Eventually(t, "slots freed", func() bool { return disk.Usage().DeadBytes == 0 })
+	if err := disk.Close(); err != nil {
 		t.Fatal(err)
 	}
 
 	reopened, found := reopen(t, memConfig(mem, nil))
-	if len(found) != 1 || found[q] == 0 {
+	if len(found) != 1 || found[lastPage] == 0 {
 		t.Errorf("got %d pages after a restart, want only the one stored last", len(found))
 	}
-	mustLoad(t, reopened, 3, q, found[q])
+	mustLoad(t, reopened, 3, lastPage, found[lastPage])
 }
 
 // After a log write error, a new index instance has all acknowledged records.

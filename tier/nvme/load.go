@@ -95,27 +95,27 @@ func (t *Tier) beginReads(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs
 	defer t.mu.Unlock()
 
 	var reads []*read
-	var rd *read
-	var next tier.Ref // the slot that would extend rd
-	for i, p := range sorted {
-		if errs[p.index] = t.admitReadLocked(p, pages[p.index].Bytes); errs[p.index] != nil {
-			rd = nil
+	var current *read
+	var next tier.Ref // the slot that would extend the current read
+	for i, page := range sorted {
+		if errs[page.index] = t.admitReadLocked(page, pages[page.index].Bytes); errs[page.index] != nil {
+			current = nil
 			continue
 		}
 
 		// Extend the current read if this page directly follows it and fits. Otherwise start another,
 		// and register it so that checkHealth can notice if it hangs.
-		size := int64(roundUp(len(p.dst)))
-		if rd == nil || p.ref != next || rd.bytes+size > maxReadBytes {
-			at := locationOf(p.ref)
-			rd = &read{seg: t.segments[at.Extent], offset: int64(at.Offset), done: make(chan struct{})}
-			reads = append(reads, rd)
-			t.runningReads[rd] = struct{}{}
+		size := int64(roundUp(len(page.dst)))
+		if current == nil || page.ref != next || current.bytes+size > maxReadBytes {
+			at := locationOf(page.ref)
+			current = &read{seg: t.segments[at.Extent], offset: int64(at.Offset), done: make(chan struct{})}
+			reads = append(reads, current)
+			t.runningReads[current] = struct{}{}
 			t.pacer.beginRead()
 		}
-		rd.pages = sorted[i-len(rd.pages) : i+1]
-		rd.bytes += size
-		next = p.ref + unitsOf(size)
+		current.pages = sorted[i-len(current.pages) : i+1]
+		current.bytes += size
+		next = page.ref + unitsOf(size)
 	}
 
 	if mayInline && len(reads) == 1 {

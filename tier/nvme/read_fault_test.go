@@ -45,10 +45,10 @@ func openHierarchy(t *testing.T, cfg Config) (h *tier.Hierarchy, stop func()) {
 // A temporary failure of all reads loses no pages.
 func TestReadsFailForAWhile(t *testing.T) {
 	t.Parallel()
-	f := &faults{}
-	cfg := memConfig(vfs.NewMem(), f)
-	h, stop := openHierarchy(t, cfg)
-	ns, err := h.RegisterNamespace(tiertest.Namespace(1))
+	injected := &faults{}
+	cfg := memConfig(vfs.NewMem(), injected)
+	hierarchy, stop := openHierarchy(t, cfg)
+	ns, err := hierarchy.RegisterNamespace(tiertest.Namespace(1))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -61,7 +61,7 @@ func TestReadsFailForAWhile(t *testing.T) {
 		rows[i] = tier.CommitRow{Row: i, Src: [][]byte{make([]byte, 4096)}}
 	}
 
-	reservation, _, _, err := h.Reserve(t.Context(),
+	reservation, _, _, err := hierarchy.Reserve(t.Context(),
 		tier.ReserveRequest{Namespace: ns, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
 	if err != nil {
 		t.Fatal(err)
@@ -71,13 +71,14 @@ func TestReadsFailForAWhile(t *testing.T) {
 	}
 
 	reservation.Abort()
-	if _, err := h.Demote(ns, hashes, paging.TierRAM); err != nil {
+	if _, err := hierarchy.Demote(ns, hashes, paging.TierRAM); err != nil {
 		t.Fatal(err)
 	}
 
 	wantUsable := func(usable int) {
 		t.Helper()
-		pinned, err := h.Fetch(t.Context(), tier.FetchRequest{Namespace: ns, Hashes: hashes, Mode: tier.ModeSet})
+		req := tier.FetchRequest{Namespace: ns, Hashes: hashes, Mode: tier.ModeSet}
+		pinned, err := hierarchy.Fetch(t.Context(), req)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -88,12 +89,12 @@ func TestReadsFailForAWhile(t *testing.T) {
 	}
 
 	// The blocks miss while reads fail, but hit again afterwards, and also after a restart.
-	f.set(func(f *faults) { f.beforeRead = func(string) error { return unix.EIO } })
+	injected.set(func(f *faults) { f.beforeRead = func(string) error { return unix.EIO } })
 	wantUsable(0)
-	f.set(func(f *faults) { f.beforeRead = nil })
+	injected.set(func(f *faults) { f.beforeRead = nil })
 	wantUsable(len(hashes))
 	stop()
-	h, stop = openHierarchy(t, cfg)
+	hierarchy, stop = openHierarchy(t, cfg)
 	defer stop()
 	wantUsable(len(hashes))
 }
@@ -101,15 +102,15 @@ func TestReadsFailForAWhile(t *testing.T) {
 // A location that fails twice while others are readable returns ErrIO. A single failure is retried.
 func TestBadSector(t *testing.T) {
 	t.Parallel()
-	f := &faults{}
-	tr := mustOpen(t, memConfig(vfs.NewMem(), f))
-	p, r := mustStore(t, tr, 1, 70_000)
-	q, otherRef := mustStore(t, tr, 2, testSegmentBytes) // in another segment
+	injected := &faults{}
+	disk := mustOpen(t, memConfig(vfs.NewMem(), injected))
+	page, ref := mustStore(t, disk, 1, 70_000)
+	otherPage, otherRef := mustStore(t, disk, 2, testSegmentBytes) // in another segment
 
 	// The next readsToFail reads of the first page's segment fail.
 	var readsToFail atomic.Int32
-	name := segmentName(locationOf(r).Extent)
-	f.set(func(f *faults) {
+	name := segmentName(locationOf(ref).Extent)
+	injected.set(func(f *faults) {
 		f.beforeRead = func(file string) error {
 			if file == name && readsToFail.Add(-1) >= 0 {
 				return unix.EIO
@@ -119,10 +120,11 @@ func TestBadSector(t *testing.T) {
 	})
 
 	readsToFail.Store(1)
-	mustLoad(t, tr, 1, p, r)
+	mustLoad(t, disk, 1, page, ref)
 	readsToFail.Store(2)
-	if _, err := load(t.Context(), tr, p, r); !errors.Is(err, paging.ErrIO) || errors.Is(err, paging.ErrUnavailable) {
+	_, err := load(t.Context(), disk, page, ref)
+	if !errors.Is(err, paging.ErrIO) || errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("load from a bad sector: %v, want %v", err, paging.ErrIO)
 	}
-	mustLoad(t, tr, 2, q, otherRef)
+	mustLoad(t, disk, 2, otherPage, otherRef)
 }

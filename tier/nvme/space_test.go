@@ -163,24 +163,24 @@ func TestSegmentNumbersAreNotReused(t *testing.T) {
 func TestAlignment(t *testing.T) {
 	t.Parallel()
 	cfg := diskConfig(t)
-	tr := mustOpen(t, cfg)
-	if reason := tr.Usage().Reason; reason != "" {
+	disk := mustOpen(t, cfg)
+	if reason := disk.Usage().Reason; reason != "" {
 		t.Skipf("no direct I/O here: %s", reason)
 	}
 
 	// Store and load pages of several sizes, at aligned and unaligned memory offsets.
 	mem := alignedBuffers(t, 2, 64<<10)
-	for n, bytes := range []int{1, 4095, 4096, 5000, 64 << 10, 64<<10 - 1} {
+	for sizeIndex, bytes := range []int{1, 4095, 4096, 5000, 64 << 10, 64<<10 - 1} {
 		for _, offset := range []int{0, 1, 513} {
 			src := mem[0][:cap(mem[0])]
 			dst := mem[1][:cap(mem[1])]
 			src = src[min(offset, len(src)-bytes):][:bytes]
 			dst = dst[min(offset, len(dst)-bytes):][:bytes]
-			number := uint64(n*1000 + offset)
+			number := uint64(sizeIndex*1000 + offset)
 			tiertest.FillPage(src, testNS, number)
-			p := tiertest.PageDescriptor(testNS, number, src)
+			page := tiertest.PageDescriptor(testNS, number, src)
 			refs := make([]tier.Ref, 1)
-			if err := tr.Store(t.Context(), []tier.Page{p}, [][]byte{src}, []uint32{1}, refs); err != nil {
+			if err := disk.Store(t.Context(), []tier.Page{page}, [][]byte{src}, []uint32{1}, refs); err != nil {
 				t.Fatal(err)
 			}
 
@@ -190,10 +190,10 @@ func TestAlignment(t *testing.T) {
 				guard[i] = 0xEE
 			}
 
-			if err := tr.Load(t.Context(), p, refs[0], dst); err != nil {
+			if err := disk.Load(t.Context(), page, refs[0], dst); err != nil {
 				t.Fatal(err)
 			}
-			if got := tiertest.PageDescriptor(testNS, number, dst); got != p {
+			if got := tiertest.PageDescriptor(testNS, number, dst); got != page {
 				t.Errorf("%d bytes at %d: wrong bytes", bytes, offset)
 			}
 
@@ -209,7 +209,7 @@ func TestAlignment(t *testing.T) {
 		}
 	}
 
-	m := tr.Metrics()
+	m := disk.Metrics()
 	if m.UnalignedReads == 0 || m.UnalignedWrites == 0 {
 		t.Errorf("got %d unaligned reads and %d unaligned writes, want some of each",
 			m.UnalignedReads, m.UnalignedWrites)
@@ -217,19 +217,19 @@ func TestAlignment(t *testing.T) {
 
 	// Aligned buffers must not add to the unaligned counters.
 	before := m
-	for n := range uint64(20) {
-		tiertest.FillPage(mem[0], testNS, n)
-		p := tiertest.PageDescriptor(testNS, n, mem[0])
+	for number := range uint64(20) {
+		tiertest.FillPage(mem[0], testNS, number)
+		page := tiertest.PageDescriptor(testNS, number, mem[0])
 		refs := make([]tier.Ref, 1)
-		if err := tr.Store(t.Context(), []tier.Page{p}, [][]byte{mem[0]}, []uint32{1}, refs); err != nil {
+		if err := disk.Store(t.Context(), []tier.Page{page}, [][]byte{mem[0]}, []uint32{1}, refs); err != nil {
 			t.Fatal(err)
 		}
-		if err := tr.Load(t.Context(), p, refs[0], mem[1]); err != nil {
+		if err := disk.Load(t.Context(), page, refs[0], mem[1]); err != nil {
 			t.Fatal(err)
 		}
 	}
 
-	if m := tr.Metrics(); m.UnalignedReads != before.UnalignedReads || m.UnalignedWrites != before.UnalignedWrites {
+	if m := disk.Metrics(); m.UnalignedReads != before.UnalignedReads || m.UnalignedWrites != before.UnalignedWrites {
 		t.Error("aligned memory used a bounce buffer")
 	}
 }

@@ -61,13 +61,13 @@ func (t *Tier) Store(ctx context.Context, pages []tier.Page, src [][]byte, owner
 
 // newStoreCall validates the arguments of Store and builds each page's record.
 func (t *Tier) newStoreCall(pages []tier.Page, src [][]byte, owners []uint32, refs []tier.Ref) (*storeCall, error) {
-	n := len(pages)
-	if len(src) != n || len(owners) != n || len(refs) != n {
+	count := len(pages)
+	if len(src) != count || len(owners) != count || len(refs) != count {
 		return nil, fmt.Errorf("store %d pages from %d sources, %d owners, %d refs: %w",
-			n, len(src), len(owners), len(refs), paging.ErrInvalid)
+			count, len(src), len(owners), len(refs), paging.ErrInvalid)
 	}
 
-	records := make([]record, n)
+	records := make([]record, count)
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
@@ -77,28 +77,28 @@ func (t *Tier) newStoreCall(pages []tier.Page, src [][]byte, owners []uint32, re
 
 	for i := range pages {
 		refs[i] = 0
-		p := &pages[i]
-		if len(src[i]) != int(p.Bytes) || p.Bytes < paging.MinPageBytes || p.Bytes > paging.MaxPageBytes {
+		page := &pages[i]
+		if len(src[i]) != int(page.Bytes) || page.Bytes < paging.MinPageBytes || page.Bytes > paging.MaxPageBytes {
 			return nil, fmt.Errorf("store: page has %d bytes but its source has %d: %w",
-				p.Bytes, len(src[i]), paging.ErrInvalid)
+				page.Bytes, len(src[i]), paging.ErrInvalid)
 		}
 
-		if p.ID.Part < 0 || p.ID.Part >= paging.MaxParts || owners[i] >= badSlotOwner {
-			return nil, fmt.Errorf("store: invalid part %d or owner %d: %w", p.ID.Part, owners[i], paging.ErrInvalid)
+		if page.ID.Part < 0 || page.ID.Part >= paging.MaxParts || owners[i] >= badSlotOwner {
+			return nil, fmt.Errorf("store: invalid part %d or owner %d: %w", page.ID.Part, owners[i], paging.ErrInvalid)
 		}
 
 		// A record names its namespace by number. The caller must register an unknown namespace with
 		// PutNamespace and retry.
-		number, ok := t.namespaceNumbers[namespaceKeyOf(p)]
+		number, ok := t.namespaceNumbers[namespaceKeyOf(page)]
 		if !ok {
-			return nil, fmt.Errorf("store into %s: %w", p.ID.Namespace.Short(), paging.ErrUnknownNamespace)
+			return nil, fmt.Errorf("store into %s: %w", page.ID.Namespace.Short(), paging.ErrUnknownNamespace)
 		}
 
-		records[i] = newRecord(p, number, 0)
+		records[i] = newRecord(page, number, 0)
 	}
 	return &storeCall{
 		src: src, records: records, owners: owners,
-		refs: make([]tier.Ref, n), pending: n, done: make(chan struct{}),
+		refs: make([]tier.Ref, count), pending: count, done: make(chan struct{}),
 	}, nil
 }
 

@@ -42,12 +42,12 @@ func TestHungDiskDuringOpen(t *testing.T) {
 func testHungDiskDuringOpen(t *testing.T, stage string) {
 	// Store a page and flush the index, so that the next start has to read a table file.
 	mem := vfs.NewMem()
-	tr := mustOpen(t, memConfig(mem, nil))
-	p, _ := mustStore(t, tr, 1, 4096)
-	if err := tr.index.Pebble().Flush(); err != nil {
+	disk := mustOpen(t, memConfig(mem, nil))
+	page, _ := mustStore(t, disk, 1, 4096)
+	if err := disk.index.Pebble().Flush(); err != nil {
 		t.Fatal(err)
 	}
-	if err := tr.Close(); err != nil {
+	if err := disk.Close(); err != nil {
 		t.Fatal(err)
 	}
 
@@ -69,7 +69,7 @@ func testHungDiskDuringOpen(t *testing.T, stage string) {
 		time.AfterFunc(releaseTimeout/2, unblock) // Open waits for the cleanup
 	}
 
-	tr, err := Open(t.Context(), cfg)
+	disk, err := Open(t.Context(), cfg)
 	if stage == "records" {
 		if err != nil {
 			t.Fatal(err)
@@ -77,13 +77,13 @@ func testHungDiskDuringOpen(t *testing.T, stage string) {
 
 		index.enabled.Store(true)
 		start := time.Now()
-		err = tr.Recover(t.Context(), func(tier.Record) (uint32, bool) { return 1, true }, nil)
+		err = disk.Recover(t.Context(), func(tier.Record) (uint32, bool) { return 1, true }, nil)
 		if d := time.Since(start); d > releaseTimeout {
 			t.Errorf("returned after %v; it waited for a hung read", d)
 		}
 
 		unblock()
-		if err := tr.Close(); err != nil {
+		if err := disk.Close(); err != nil {
 			t.Error(err)
 		}
 	}
@@ -94,7 +94,7 @@ func testHungDiskDuringOpen(t *testing.T, stage string) {
 
 	// The failed start must have released the directory and left the page intact.
 	reopened, found := reopen(t, memConfig(mem, nil))
-	mustLoad(t, reopened, 1, p, found[p])
+	mustLoad(t, reopened, 1, page, found[page])
 	<-index.release // let the hung read finish
 }
 

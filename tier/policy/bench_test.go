@@ -25,25 +25,26 @@ func BenchmarkHit(b *testing.B) {
 func BenchmarkTurnover(b *testing.B) {
 	for _, name := range Names() {
 		b.Run(name, func(b *testing.B) {
-			const n = 100_000
-			p := newPolicy(b, name, n)
+			const capacity, chainLength = 100_000, 50
+			policy := newPolicy(b, name, capacity)
 			key := uint64(0)
 			insert := func(id ID) {
-				p.Insert(id, Access{Key: key, Weight: 1, Position: int32(49 - key%50), Length: 50})
+				position := int32(chainLength - 1 - key%chainLength) // each chain is inserted tail first
+				policy.Insert(id, Access{Key: key, Weight: 1, Position: position, Length: chainLength})
 				key++
 			}
 
-			for id := range ID(n) {
+			for id := range ID(capacity) {
 				insert(id)
 			}
 
 			b.ReportAllocs()
 			for b.Loop() {
-				id, ok := p.Victim(0, nil)
+				id, ok := policy.Victim(0, nil)
 				if !ok {
 					b.Fatal("no victim")
 				}
-				p.Evict(id)
+				policy.Evict(id)
 				insert(id)
 			}
 		})

@@ -80,14 +80,14 @@ func TestRandom(t *testing.T) {
 func runRandomOps(t *testing.T, name string, rng *rand.Rand) {
 	const ids, maxBlocked = 60, 10
 	capacity := rng.Int64N(200) + 1
-	p := newPolicy(t, name, capacity)
-	m := model{map[ID]int64{}, map[ID]uint8{}, map[ID]int64{}, map[ID]bool{}}
+	policy := newPolicy(t, name, capacity)
+	reference := model{map[ID]int64{}, map[ID]uint8{}, map[ID]int64{}, map[ID]bool{}}
 	now := int64(1)
 	forget := func(id ID) {
-		delete(m.weight, id)
-		delete(m.priority, id)
-		delete(m.expires, id)
-		delete(m.blocked, id)
+		delete(reference.weight, id)
+		delete(reference.priority, id)
+		delete(reference.expires, id)
+		delete(reference.blocked, id)
 	}
 
 	randomRetention := func(id ID) (priority uint8, expires int64) {
@@ -97,55 +97,55 @@ func runRandomOps(t *testing.T, name string, rng *rand.Rand) {
 		if rng.IntN(4) == 0 {
 			expires = now + rng.Int64N(40)
 		}
-		m.priority[id], m.expires[id] = priority, expires
+		reference.priority[id], reference.expires[id] = priority, expires
 		return priority, expires
 	}
 
 	for range 2000 {
 		now += rng.Int64N(2)
 		id := ID(rng.IntN(ids))
-		_, resident := m.weight[id]
+		_, resident := reference.weight[id]
 		switch op := rng.IntN(10); {
 		case !resident:
 			// The same content often comes back, under another ID.
-			a := Access{
+			access := Access{
 				Key:      rng.Uint64N(2 * ids),
 				Weight:   rng.Int64N(9) + 1,
 				Position: rng.Int32N(30),
 				Length:   rng.Int32N(31),
 			}
-			a.Priority, a.Expires = randomRetention(id)
-			m.weight[id] = a.Weight
-			p.Insert(id, a)
+			access.Priority, access.Expires = randomRetention(id)
+			reference.weight[id] = access.Weight
+			policy.Insert(id, access)
 		case op < 5:
-			if m.expired(id, now) {
-				m.priority[id], m.expires[id] = 0, 0
+			if reference.expired(id, now) {
+				reference.priority[id], reference.expires[id] = 0, 0
 			}
-			p.Hit(id, Access{Now: now, Position: rng.Int32N(30), Length: rng.Int32N(31)})
+			policy.Hit(id, Access{Now: now, Position: rng.Int32N(30), Length: rng.Int32N(31)})
 		case op == 5:
 			priority, expires := randomRetention(id)
-			p.Retain(id, priority, expires)
+			policy.Retain(id, priority, expires)
 		case op == 6:
-			p.Remove(id)
+			policy.Remove(id)
 			forget(id)
 		case op == 7: // block or unblock
-			if m.blocked[id] {
-				delete(m.blocked, id)
+			if reference.blocked[id] {
+				delete(reference.blocked, id)
 				if rng.IntN(2) == 0 {
-					p.Unblock(id)
+					policy.Unblock(id)
 				}
-			} else if len(m.blocked) < maxBlocked {
-				m.blocked[id] = true
+			} else if len(reference.blocked) < maxBlocked {
+				reference.blocked[id] = true
 			}
 		case op == 8 && rng.IntN(20) == 0:
 			capacity = rng.Int64N(200) + 1
-			p.Resize(capacity)
+			policy.Resize(capacity)
 		}
 
 		// Evict down to the capacity. Each victim must have the lowest evictable rank.
-		for p.Used() > capacity {
-			victim, ok := p.Victim(now, func(id ID) bool { return m.blocked[id] })
-			best := m.lowestEvictableRank(now)
+		for policy.Used() > capacity {
+			victim, ok := policy.Victim(now, func(id ID) bool { return reference.blocked[id] })
+			best := reference.lowestEvictableRank(now)
 			if ok != (best >= 0) {
 				t.Fatalf("Victim returned ok = %v, want %v", ok, best >= 0)
 			}
@@ -153,20 +153,21 @@ func runRandomOps(t *testing.T, name string, rng *rand.Rand) {
 				break
 			}
 
-			if _, resident := m.weight[victim]; !resident || m.blocked[victim] {
-				t.Fatalf("victim %d: resident %v, blocked %v", victim, resident, m.blocked[victim])
+			if _, resident := reference.weight[victim]; !resident || reference.blocked[victim] {
+				t.Fatalf("victim %d: resident %v, blocked %v", victim, resident, reference.blocked[victim])
 			}
-			if got := m.rank(victim, now); got != best {
+			if got := reference.rank(victim, now); got != best {
 				t.Fatalf("victim %d has rank %d, but a block of rank %d is evictable", victim, got, best)
 			}
-			p.Evict(victim)
+			policy.Evict(victim)
 			forget(victim)
 		}
 
-		if p.Len() != len(m.weight) || p.Used() != m.used() {
-			t.Fatalf("Len %d, Used %d; want %d, %d", p.Len(), p.Used(), len(m.weight), m.used())
+		if policy.Len() != len(reference.weight) || policy.Used() != reference.used() {
+			t.Fatalf("Len %d, Used %d; want %d, %d",
+				policy.Len(), policy.Used(), len(reference.weight), reference.used())
 		}
-		checkQueueTotals(t, p, ids)
+		checkQueueTotals(t, policy, ids)
 	}
 }
 
@@ -341,20 +342,20 @@ func TestRetainedHits(t *testing.T) {
 
 // Each call examines a bounded number of blocks, and repeated calls find the only evictable one.
 func TestVictimIsBounded(t *testing.T) {
-	const n, limit = 5000, scanLimit + 2*recheckLimit + 1
+	const blocks, limit = 5000, scanLimit + 2*recheckLimit + 1
 	forEachPolicy(t, func(t *testing.T, name string) {
-		p := newPolicy(t, name, n)
-		for id := range ID(n) {
-			p.Insert(id,
+		policy := newPolicy(t, name, blocks)
+		for id := range ID(blocks) {
+			policy.Insert(id,
 				Access{Key: uint64(id), Weight: 1, Priority: uint8(id % 3), Position: int32(id % 40), Length: 40})
 		}
 
 		evictable := noID
 		checks := 0
 		blocked := func(id ID) bool { checks++; return id != evictable }
-		for range n {
+		for range blocks {
 			checks = 0
-			if id, ok := p.Victim(0, blocked); ok {
+			if id, ok := policy.Victim(0, blocked); ok {
 				t.Fatalf("Victim = %d, but all are blocked", id)
 			}
 			if checks > limit {
@@ -364,10 +365,10 @@ func TestVictimIsBounded(t *testing.T) {
 
 		// With exactly one evictable block, the number of calls must stay within the documented
 		// bound.
-		for _, evictable = range []ID{0, n - 1, n / 2} {
+		for _, evictable = range []ID{0, blocks - 1, blocks / 2} {
 			calls := 1
-			for ; calls < n; calls++ {
-				if id, ok := p.Victim(0, blocked); ok {
+			for ; calls < blocks; calls++ {
+				if id, ok := policy.Victim(0, blocked); ok {
 					if id != evictable {
 						t.Fatalf("Victim = %d, want %d", id, evictable)
 					}
@@ -375,7 +376,7 @@ func TestVictimIsBounded(t *testing.T) {
 				}
 			}
 
-			if limit := n/recheckLimit + 2; calls > limit {
+			if limit := blocks/recheckLimit + 2; calls > limit {
 				t.Errorf("found %d after %d calls, want at most %d", evictable, calls, limit)
 			}
 		}
@@ -386,27 +387,27 @@ func TestVictimIsBounded(t *testing.T) {
 func TestSharedBlocks(t *testing.T) {
 	forEachPolicy(t, func(t *testing.T, name string) {
 		var blocks Blocks
-		a, err := New(name, 10, &blocks)
+		tenantA, err := New(name, 10, &blocks)
 		if err != nil {
 			t.Fatal(err)
 		}
 
-		b, err := New(name, 10, &blocks)
+		tenantB, err := New(name, 10, &blocks)
 		if err != nil {
 			t.Fatal(err)
 		}
 
 		for id := range ID(10000) {
-			p := a
+			owner := tenantA
 			if id%2 == 1 {
-				p = b
+				owner = tenantB
 			}
-			p.Insert(id, Access{Key: uint64(id), Weight: 1})
+			owner.Insert(id, Access{Key: uint64(id), Weight: 1})
 		}
 
-		a.Remove(0)
-		b.Insert(0, Access{Key: 0, Weight: 1}) // the ID is used again
-		gotA, gotB := evictAll(a, 0), evictAll(b, 0)
+		tenantA.Remove(0)
+		tenantB.Insert(0, Access{Key: 0, Weight: 1}) // the ID is used again
+		gotA, gotB := evictAll(tenantA, 0), evictAll(tenantB, 0)
 		if len(gotA) != 4999 || len(gotB) != 5001 {
 			t.Errorf("evicted %d and %d, want 4999 and 5001", len(gotA), len(gotB))
 		}

@@ -205,15 +205,15 @@ func TestHistory(t *testing.T) {
 		t.Errorf("empty history remembers %d uses", got)
 	}
 
-	const n = 4 * minHistoryEntries
-	for key := range uint64(n) {
-		h.put(key, uint8(key%200)+1, 0)
+	const keys = 4 * minHistoryEntries
+	for key := range uint64(keys) {
+		h.put(key, uint8(key%200)+1, 0 /* resident blocks */)
 	}
 
 	recent := 0
 	old := 0
 	size := 0
-	for key := range uint64(n) {
+	for key := range uint64(keys) {
 		uses := h.pop(key)
 		if uses == 0 {
 			continue
@@ -221,9 +221,9 @@ func TestHistory(t *testing.T) {
 		if want := uint8(key%200) + 1; uses != want {
 			t.Fatalf("key %d: %d uses, want %d", key, uses, want)
 		}
-		if key >= n-minHistoryEntries/2 {
+		if key >= keys-minHistoryEntries/2 {
 			recent++
-		} else if key < n-2*minHistoryEntries {
+		} else if key < keys-2*minHistoryEntries {
 			old++
 		}
 
@@ -233,12 +233,8 @@ func TestHistory(t *testing.T) {
 	}
 
 	if recent < minHistoryEntries/2*9/10 || old > minHistoryEntries/20 {
-		t.Errorf(
-			"kept %d of the last %d keys and %d old keys, want 90%% and almost noID",
-			recent,
-			minHistoryEntries/2,
-			old,
-		)
+		t.Errorf("kept %d of the last %d keys and %d old keys, want 90%% and almost none",
+			recent, minHistoryEntries/2, old)
 	}
 
 	for i := range h.shards {

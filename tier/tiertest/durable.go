@@ -23,19 +23,20 @@ func (s Subject) testSurvivesRestart(t *testing.T) {
 	want := map[tier.Page]uint64{} // the number of each page that should survive
 	var bytes int64
 	sizes := [...]uint32{1, 4096, 20_000, 65_536, 100_000}
-	for n := range uint64(60) {
-		p, r := h.mustStore(n, sizes[rng.IntN(len(sizes))])
-		if n%2 == 0 {
+	for number := range uint64(60) {
+		page, ref := h.mustStore(number, sizes[rng.IntN(len(sizes))])
+		if number%2 == 0 {
 			// The update must survive, but must not bring back a page that is then freed.
-			p.Meta++
-			h.tier.(tier.Durable).UpdateMeta(tier.Page{ID: p.ID, Bytes: p.Bytes, Checksum: p.Checksum, Meta: p.Meta}, r)
+			page.Meta++
+			update := tier.Page{ID: page.ID, Bytes: page.Bytes, Checksum: page.Checksum, Meta: page.Meta}
+			h.tier.(tier.Durable).UpdateMeta(update, ref)
 		}
-		if n%3 == 0 {
-			h.tier.Free(r)
+		if number%3 == 0 {
+			h.tier.Free(ref)
 			continue
 		}
-		want[p] = n
-		bytes += int64(p.Bytes)
+		want[page] = number
+		bytes += int64(page.Bytes)
 	}
 
 	// The first recovery keeps every page. The second drops those with odd numbers.
@@ -44,31 +45,31 @@ func (s Subject) testSurvivesRestart(t *testing.T) {
 			t.Fatalf("close: %v", err)
 		}
 
-		d := s.Reopen(t)
-		h.tier = d
-		refs := recoverAll(t, d, want, func(p tier.Page) bool { return round == 0 || want[p]%2 == 0 })
+		reopened := s.Reopen(t)
+		h.tier = reopened
+		refs := recoverAll(t, reopened, want, func(page tier.Page) bool { return round == 0 || want[page]%2 == 0 })
 		if round == 1 {
-			for p := range want {
-				if want[p]%2 != 0 {
-					bytes -= int64(p.Bytes)
-					delete(want, p)
+			for page := range want {
+				if want[page]%2 != 0 {
+					bytes -= int64(page.Bytes)
+					delete(want, page)
 				}
 			}
 		}
 
-		for p, n := range want {
-			h.mustLoad(n, p, refs[p])
+		for page, number := range want {
+			h.mustLoad(number, page, refs[page])
 		}
 
 		h.checkUsage(int64(len(want)), bytes)
-		if err := d.Recover(t.Context(), nil, nil); !errors.Is(err, paging.ErrInvalid) {
+		if err := reopened.Recover(t.Context(), nil, nil); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("a second Recover: got %v, want %v", err, paging.ErrInvalid)
 		}
 	}
 
 	// The recovered tier accepts new pages.
-	p, r := h.mustStore(1000, 70_000)
-	h.mustLoad(1000, p, r)
+	page, ref := h.mustStore(1000, 70_000)
+	h.mustLoad(1000, page, ref)
 }
 
 // recoverAll runs Recover, checks that it finds exactly the pages of want, and returns their refs.
@@ -130,76 +131,78 @@ func (s Subject) testNamespaces(t *testing.T) {
 	first := Namespace(1)
 	second := Namespace(2)
 	second.Salt = []byte{1, 2, 3}
-	d, ok := s.Open(t, Budget, first).(tier.Durable)
+	durable, ok := s.Open(t, Budget, first).(tier.Durable)
 	if !ok {
 		t.Fatal("a tier with Reopen is not Durable")
 	}
 
-	t.Cleanup(func() { closeQuietly(d) })
+	t.Cleanup(func() { closeQuietly(durable) })
 
 	// A page can only be stored once its namespace is registered. Registering twice is harmless.
-	p, b := Page(second.ID(), 1, 4096)
+	page, content := Page(second.ID(), 1, 4096)
+	const generation = 0
+	owners := []uint32{1}
 	refs := make([]tier.Ref, 1)
-	err := d.Store(t.Context(), []tier.Page{p}, [][]byte{b}, []uint32{1}, refs)
+	err := durable.Store(t.Context(), []tier.Page{page}, [][]byte{content}, owners, refs)
 	if !errors.Is(err, paging.ErrUnknownNamespace) {
 		t.Errorf("store into an unregistered namespace: got %v, want %v", err, paging.ErrUnknownNamespace)
 	}
 
 	for range 2 {
-		if err := d.PutNamespace(second, 0); err != nil {
+		if err := durable.PutNamespace(second, generation); err != nil {
 			t.Fatal(err)
 		}
 	}
 
-	if err := d.Store(t.Context(), []tier.Page{p}, [][]byte{b}, []uint32{1}, refs); err != nil {
+	if err := durable.Store(t.Context(), []tier.Page{page}, [][]byte{content}, owners, refs); err != nil {
 		t.Fatal(err)
 	}
 
 	// Both namespaces and the page survive a restart.
-	d = s.restart(t, d)
-	if err := d.Recover(t.Context(), func(tier.Record) (uint32, bool) { return 1, true }, nil); err != nil {
+	durable = s.restart(t, durable)
+	if err := durable.Recover(t.Context(), func(tier.Record) (uint32, bool) { return 1, true }, nil); err != nil {
 		t.Fatal(err)
 	}
 
-	checkNamespaces(t, d, first.ID(), second.ID())
-	if err := d.Load(t.Context(), p, refs[0], b); err != nil {
+	checkNamespaces(t, durable, first.ID(), second.ID())
+	if err := durable.Load(t.Context(), page, refs[0], content); err != nil {
 		t.Errorf("load from the second namespace: %v", err)
 	}
 
 	// Drop the namespace, and register it again before the drop has been written.
-	d.Free(refs[0])
-	write := d.DropNamespace(second.ID(), 0)
-	err = d.Store(t.Context(), []tier.Page{p}, [][]byte{b}, []uint32{1}, refs)
+	durable.Free(refs[0])
+	writeDrop := durable.DropNamespace(second.ID(), generation)
+	err = durable.Store(t.Context(), []tier.Page{page}, [][]byte{content}, owners, refs)
 	if !errors.Is(err, paging.ErrUnknownNamespace) {
 		t.Errorf("store into a namespace that was dropped: got %v, want %v", err, paging.ErrUnknownNamespace)
 	}
 
-	if err := d.PutNamespace(second, 0); err != nil {
+	if err := durable.PutNamespace(second, generation); err != nil {
 		t.Fatal(err)
 	}
-	if err := d.Store(t.Context(), []tier.Page{p}, [][]byte{b}, []uint32{1}, refs); err != nil {
+	if err := durable.Store(t.Context(), []tier.Page{page}, [][]byte{content}, owners, refs); err != nil {
 		t.Fatal(err)
 	}
-	if err := write(); err != nil { // a late delete must not affect the re-registered namespace
+	if err := writeDrop(); err != nil { // a late delete must not affect the re-registered namespace
 		t.Fatal(err)
 	}
 
-	d = s.restart(t, d)
+	durable = s.restart(t, durable)
 	pages := 0
-	err = d.Recover(t.Context(), func(tier.Record) (uint32, bool) { pages++; return 1, true }, nil)
+	err = durable.Recover(t.Context(), func(tier.Record) (uint32, bool) { pages++; return 1, true }, nil)
 	if err != nil || pages != 1 {
 		t.Errorf("recovered %d pages of the re-registered namespace, want 1: %v", pages, err)
 	}
 
-	checkNamespaces(t, d, first.ID(), second.ID())
+	checkNamespaces(t, durable, first.ID(), second.ID())
 
 	// A drop that has been written survives a restart too.
-	d.Free(refs[0])
-	if err := d.DropNamespace(second.ID(), 0)(); err != nil {
+	durable.Free(refs[0])
+	if err := durable.DropNamespace(second.ID(), generation)(); err != nil {
 		t.Fatal(err)
 	}
-	d = s.restart(t, d)
-	checkNamespaces(t, d, first.ID())
+	durable = s.restart(t, durable)
+	checkNamespaces(t, durable, first.ID())
 }
 
 // restart closes d and reopens it, without calling Recover.

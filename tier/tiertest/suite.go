@@ -230,21 +230,17 @@ func (s Subject) testFull(t *testing.T) {
 	// Store 1 MiB pages until the tier is full. Its overhead may take a quarter of the budget.
 	const size = 1 << 20
 	var all []storedPage
-	for n := uint64(0); ; n++ {
-		p, b := Page(h.ns, n, size)
-		r, err := h.store(p, b, uint32(n))
+	for number := uint64(0); ; number++ {
+		page, content := Page(h.ns, number, size)
+		ref, err := h.store(page, content, uint32(number))
 		if errors.Is(err, paging.ErrNoSpace) {
 			break
 		}
-		if err != nil || n > Budget/size {
-			t.Fatalf(
-				"store of 1 MiB page %d in a %d MiB tier: got %v, want success, or ErrNoSpace once full",
-				n,
-				Budget>>20,
-				err,
-			)
+		if err != nil || number > Budget/size {
+			t.Fatalf("store of 1 MiB page %d in a %d MiB tier: got %v, want success, or ErrNoSpace once full",
+				number, Budget>>20, err)
 		}
-		all = append(all, storedPage{page: p, ref: r})
+		all = append(all, storedPage{page: page, ref: ref})
 	}
 
 	if len(all) < Budget/size*3/4 {
@@ -252,8 +248,8 @@ func (s Subject) testFull(t *testing.T) {
 	}
 
 	h.checkUsage(int64(len(all)), int64(len(all))*size)
-	for n, stored := range all {
-		h.mustLoad(uint64(n), stored.page, stored.ref)
+	for number, stored := range all {
+		h.mustLoad(uint64(number), stored.page, stored.ref)
 	}
 
 	// Freeing two pages makes room for two new ones.
@@ -269,31 +265,31 @@ func (s Subject) testFull(t *testing.T) {
 // testPartialBatch stores a batch that only partly fits.
 func (s Subject) testPartialBatch(t *testing.T) {
 	h := s.open(t)
-	const size, n = 1 << 20, 2 * Budget >> 20
-	pages := make([]tier.Page, n)
-	src := make([][]byte, n)
-	owners := make([]uint32, n)
-	refs := make([]tier.Ref, n)
+	const size, count = 1 << 20, 2 * Budget >> 20
+	pages := make([]tier.Page, count)
+	src := make([][]byte, count)
+	owners := make([]uint32, count)
+	refs := make([]tier.Ref, count)
 	for i := range pages {
 		pages[i], src[i] = Page(h.ns, uint64(i), size)
 		refs[i] = 99 // Store must reset the refs of pages that it does not store
 	}
 
 	if err := h.tier.Store(t.Context(), pages, src, owners, refs); !errors.Is(err, paging.ErrNoSpace) {
-		t.Fatalf("store of %d MiB in a %d MiB tier: got %v, want %v", n, Budget>>20, err, paging.ErrNoSpace)
+		t.Fatalf("store of %d MiB in a %d MiB tier: got %v, want %v", count, Budget>>20, err, paging.ErrNoSpace)
 	}
 
 	// The pages that did fit must be readable, and the usage must count only those.
 	stored := int64(0)
-	for i, r := range refs {
-		if r != 0 {
+	for i, ref := range refs {
+		if ref != 0 {
 			stored++
-			h.mustLoad(uint64(i), pages[i], r)
+			h.mustLoad(uint64(i), pages[i], ref)
 		}
 	}
 
-	if stored < n/2*3/4 {
-		t.Errorf("%d of %d pages were stored, want at least three quarters of the half that fits", stored, n)
+	if stored < count/2*3/4 {
+		t.Errorf("%d of %d pages were stored, want at least three quarters of the half that fits", stored, count)
 	}
 
 	h.checkUsage(stored, stored*size)
@@ -446,29 +442,29 @@ func awaitPendingIO(err error) {
 // testCloseWhileBusy checks that closing under load only produces ErrClosed.
 func (s Subject) testCloseWhileBusy(t *testing.T) {
 	h := s.open(t)
-	p, r := h.mustStore(1, 50_000)
+	page, ref := h.mustStore(1, 50_000)
 	var wg sync.WaitGroup
 
 	// Even goroutines load and odd ones store. Close is called once all have run a few rounds.
 	started := make(chan struct{}, 16)
-	for g := range 16 {
+	for worker := range 16 {
 		wg.Go(func() {
 			reportStarted := sync.OnceFunc(func() { started <- struct{}{} })
 			defer reportStarted() // a goroutine that fails early must not block Close
 
-			for n := uint64(0); ; n++ {
+			for round := uint64(0); ; round++ {
 				var err error
-				if g%2 == 0 {
-					err = h.tier.Load(t.Context(), p, r, make([]byte, p.Bytes))
+				if worker%2 == 0 {
+					err = h.tier.Load(t.Context(), page, ref, make([]byte, page.Bytes))
 				} else {
-					q, b := Page(h.ns, uint64(g)<<32|n, 30_000)
+					newPage, content := Page(h.ns, uint64(worker)<<32|round, 30_000)
 					refs := make([]tier.Ref, 1)
-					err = h.tier.Store(t.Context(), []tier.Page{q}, [][]byte{b}, []uint32{7}, refs)
+					err = h.tier.Store(t.Context(), []tier.Page{newPage}, [][]byte{content}, []uint32{7}, refs)
 					h.tier.Free(refs...)
 				}
 
 				h.tier.Usage()
-				if n == 3 {
+				if round == 3 {
 					reportStarted()
 				}
 
@@ -519,29 +515,30 @@ func (s Subject) testAfterClose(t *testing.T) {
 
 // testReclaim fills a tier with small pages and makes room for a large one.
 func (s Subject) testReclaim(t *testing.T) {
+	const bigNumber, bigBytes = 1 << 40, 4 << 20 // the page number and size of the large page
 	h := s.open(t)
 	reclaim := func(evictable func(uint32) bool) ([]uint32, bool) {
 		switch tr := h.tier.(type) {
 		case tier.Durable:
-			return tr.Reclaim(4<<20, evictable)
+			return tr.Reclaim(bigBytes, evictable)
 		case tier.Arena:
-			return tr.Reclaim(Namespace(1).Tenant, 4<<20, evictable)
+			return tr.Reclaim(Namespace(1).Tenant, bigBytes, evictable)
 		}
 		return nil, false
 	}
 
 	// Fill the tier with 256 KiB pages. The owner of each is its page number.
 	refs := map[uint32]tier.Ref{}
-	for n := uint32(0); ; n++ {
-		p, b := Page(h.ns, uint64(n), 256<<10)
-		r, err := h.store(p, b, n)
+	for number := uint32(0); ; number++ {
+		page, content := Page(h.ns, uint64(number), 256<<10)
+		ref, err := h.store(page, content, number)
 		if errors.Is(err, paging.ErrNoSpace) {
 			break
 		}
 		if err != nil {
 			t.Fatal(err)
 		}
-		refs[n] = r
+		refs[number] = ref
 	}
 
 	if owners, ok := reclaim(func(uint32) bool { return false }); ok && len(owners) > 0 {
@@ -549,26 +546,27 @@ func (s Subject) testReclaim(t *testing.T) {
 	}
 
 	// Allow retries, because the first freed space may go to the tier's own reserve.
-	big, b := Page(h.ns, 1<<40, 4<<20)
+	big, content := Page(h.ns, bigNumber, bigBytes)
 	for range 3 {
 		// Every seventh of the first 32 pages cannot be moved, so Reclaim has to work around them.
-		owners, ok := reclaim(func(o uint32) bool { return (refs[o] != 0 && o%7 != 3) || o > 31 })
+		isEvictable := func(owner uint32) bool { return (refs[owner] != 0 && owner%7 != 3) || owner > 31 }
+		owners, ok := reclaim(isEvictable)
 		if !ok {
 			t.Fatalf("nothing to reclaim among %d pages", len(refs))
 		}
 
-		for _, o := range owners {
-			if refs[o] == 0 {
-				t.Fatalf("owner %d has no page", o)
+		for _, owner := range owners {
+			if refs[owner] == 0 {
+				t.Fatalf("owner %d has no page", owner)
 			}
-			h.tier.Free(refs[o])
-			delete(refs, o)
+			h.tier.Free(refs[owner])
+			delete(refs, owner)
 		}
 
 		// With the selected owners freed, the large page should fit.
-		r, err := h.store(big, b, 1)
+		ref, err := h.store(big, content, 1)
 		if err == nil {
-			h.mustLoad(1<<40, big, r)
+			h.mustLoad(bigNumber, big, ref)
 			return
 		}
 		if !errors.Is(err, paging.ErrNoSpace) {

@@ -120,7 +120,7 @@ func (c *attentionCase) checkAllISAs(t *testing.T, name string, want []float64) 
 // The assembly kernels read the fields of block at fixed offsets.
 func TestBlockOffsetsAgreeWithAssembly(t *testing.T) {
 	var b block
-	for name, o := range map[string]struct{ got, want uintptr }{
+	for name, offset := range map[string]struct{ got, want uintptr }{
 		"q":            {unsafe.Offsetof(b.q), 0},
 		"k":            {unsafe.Offsetof(b.k), 8},
 		"v":            {unsafe.Offsetof(b.v), 16},
@@ -137,8 +137,8 @@ func TestBlockOffsetsAgreeWithAssembly(t *testing.T) {
 		"cap":          {unsafe.Offsetof(b.cap), 84},
 		"struct size":  {unsafe.Sizeof(b), 104},
 	} {
-		if o.got != o.want {
-			t.Errorf("%s at %d, assembly reads %d", name, o.got, o.want)
+		if offset.got != offset.want {
+			t.Errorf("%s at %d, assembly reads %d", name, offset.got, offset.want)
 		}
 	}
 }

@@ -46,9 +46,9 @@ const (
 )
 
 // Measure compares decode attention with the bandwidth of the memory it reads. It allocates
-// m.MemoryBytes and ends early with ctx.
-func Measure(ctx context.Context, m MeasureConfig) (MeasureResult, error) {
-	layout := gpu.NHD(m.Type, measurePageTokens, measureKVHeads, measureDim)
+// cfg.MemoryBytes and ends early with ctx.
+func Measure(ctx context.Context, cfg MeasureConfig) (MeasureResult, error) {
+	layout := gpu.NHD(cfg.Type, measurePageTokens, measureKVHeads, measureDim)
 	if err := layout.Validate(); err != nil {
 		return MeasureResult{}, fmt.Errorf("measure attention: %w", err)
 	}
@@ -57,13 +57,13 @@ func Measure(ctx context.Context, m MeasureConfig) (MeasureResult, error) {
 
 	// Round up to a multiple of the thread count, so that every timed piece has one sequence per
 	// thread.
-	sequences := int(max(1, m.MemoryBytes/(int64(pagesPerSequence)*layout.PageStride)))
-	sequences = (sequences + m.Threads - 1) / m.Threads * m.Threads
-	r := rand.New(rand.NewPCG(1, uint64(m.Type)))
-	a := &gpu.Attention{
+	sequences := int(max(1, cfg.MemoryBytes/(int64(pagesPerSequence)*layout.PageStride)))
+	sequences = (sequences + cfg.Threads - 1) / cfg.Threads * cfg.Threads
+	rng := rand.New(rand.NewPCG(1, uint64(cfg.Type)))
+	launch := &gpu.Attention{
 		Layout:   layout,
 		QHeads:   measureQHeads,
-		QType:    m.Type,
+		QType:    cfg.Type,
 		Pages:    sequences * pagesPerSequence,
 		MaxPages: pagesPerSequence,
 		Splits:   1,
@@ -71,57 +71,57 @@ func Measure(ctx context.Context, m MeasureConfig) (MeasureResult, error) {
 		Table:    make([]int32, 0, sequences*pagesPerSequence),
 	}
 
-	for _, p := range r.Perm(a.Pages) {
-		a.Table = append(a.Table, int32(p))
+	for _, page := range rng.Perm(launch.Pages) {
+		launch.Table = append(launch.Table, int32(page))
 	}
 
-	for b := range a.SeqLens {
-		a.SeqLens[b] = measureTokens
+	for seq := range launch.SeqLens {
+		launch.SeqLens[seq] = measureTokens
 	}
 
-	pool := make([]byte, layout.PoolBytes(a.Pages))
-	q := make([]byte, a.QBytes())
-	out := make([]byte, a.OutBytes())
-	fillRandom(r, m.Type, q)
-	fillRandom(r, m.Type, pool)
+	pool := make([]byte, layout.PoolBytes(launch.Pages))
+	q := make([]byte, launch.QBytes())
+	out := make([]byte, launch.OutBytes())
+	fillRandom(rng, cfg.Type, q)
+	fillRandom(rng, cfg.Type, pool)
 
 	// Alternate between the baseline and the kernel, so that both see the same machine load.
 	res := MeasureResult{
-		Type:        m.Type,
+		Type:        cfg.Type,
 		ISA:         Supported()[0],
-		Threads:     m.Threads,
+		Threads:     cfg.Threads,
 		Sequences:   sequences,
 		MemoryBytes: int64(len(pool)),
 	}
-	readTimes := make(bestTimes, sequences/m.Threads)
-	decodeTimes := make(bestTimes, sequences/m.Threads)
-	for range m.Rounds {
+	readTimes := make(bestTimes, sequences/cfg.Threads)
+	decodeTimes := make(bestTimes, sequences/cfg.Threads)
+	for range cfg.Rounds {
 		if err := ctx.Err(); err != nil {
 			return MeasureResult{}, fmt.Errorf("measure attention: %w", err)
 		}
 
 		readTimes.measure(func(i int) {
 			bytes := len(pool) / len(readTimes)
-			readInParallel(res.ISA, pool[i*bytes:][:bytes], m.Threads)
+			readInParallel(res.ISA, pool[i*bytes:][:bytes], cfg.Threads)
 		})
 
 		decodeTimes.measure(func(i int) {
-			batch, seq := *a, i*m.Threads
-			batch.SeqLens = a.SeqLens[seq:][:m.Threads]
-			batch.Table = a.Table[seq*pagesPerSequence:][:m.Threads*pagesPerSequence]
-			Decoder{res.ISA, m.Threads}.Decode(&batch, q[seq*len(q)/sequences:], pool, out[seq*len(out)/sequences:])
+			batch, seq := *launch, i*cfg.Threads
+			batch.SeqLens = launch.SeqLens[seq:][:cfg.Threads]
+			batch.Table = launch.Table[seq*pagesPerSequence:][:cfg.Threads*pagesPerSequence]
+			Decoder{res.ISA, cfg.Threads}.Decode(&batch, q[seq*len(q)/sequences:], pool, out[seq*len(out)/sequences:])
 		})
 	}
 
-	res.BytesPerSecond = float64(a.KVBytes()) / decodeTimes.total().Seconds()
+	res.BytesPerSecond = float64(launch.KVBytes()) / decodeTimes.total().Seconds()
 	res.ReadBytesPerSecond = float64(len(pool)) / readTimes.total().Seconds()
 	res.Ratio = res.BytesPerSecond / res.ReadBytesPerSecond
 	res.PerSequence = decodeTimes.total() / time.Duration(len(decodeTimes))
 
 	// The float64 reference is slow, so only the first sequence is checked.
-	firstSequence := *a
-	firstSequence.SeqLens = a.SeqLens[:1]
-	firstSequence.Table = a.Table[:a.MaxPages]
+	firstSequence := *launch
+	firstSequence.SeqLens = launch.SeqLens[:1]
+	firstSequence.Table = launch.Table[:launch.MaxPages]
 	res.RelErr = gpu.RelativeError(out[:firstSequence.OutBytes()], firstSequence.Reference(q, pool))
 	return res, nil
 }

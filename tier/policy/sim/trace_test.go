@@ -123,14 +123,14 @@ func TestParseTrace(t *testing.T) {
 // TestReplayByHand checks the counts of a replay against a few requests worked
 // out by hand.
 func TestReplayByHand(t *testing.T) {
-	tr := Trace{BlockTokens: 100, Requests: []Request{
+	trace := Trace{BlockTokens: 100, Requests: []Request{
 		{InputTokens: 250, Blocks: []uint64{1, 2, 3}},
 		{InputTokens: 400, Blocks: []uint64{1, 2, 4, 5}},
 		{InputTokens: 250, Blocks: []uint64{1, 2, 3}},
 		{},
 	}}
 
-	r, err := Replay("lru_rev", 5, tr)
+	got, err := Replay("lru_rev", 5, trace)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -145,12 +145,12 @@ func TestReplayByHand(t *testing.T) {
 		SubblockTokens: 250 + 250,
 	}
 
-	if r != want {
-		t.Errorf("5 blocks: %+v, want %+v", r, want)
+	if got != want {
+		t.Errorf("5 blocks: %+v, want %+v", got, want)
 	}
 
-	tr.FullBlocksOnly = true
-	if r, err = Replay("lru", 3, tr); err != nil {
+	trace.FullBlocksOnly = true
+	if got, err = Replay("lru", 3, trace); err != nil {
 		t.Fatal(err)
 	}
 
@@ -167,18 +167,18 @@ func TestReplayByHand(t *testing.T) {
 
 	// The second request hits blocks 1 and 2, and evicts 1. The third finds 2 cached, but that is
 	// no hit without 1. Inserting 1 then evicts 2, and inserting 2 evicts 4.
-	if r != want {
-		t.Errorf("3 blocks, full blocks only: %+v, want %+v", r, want)
+	if got != want {
+		t.Errorf("3 blocks, full blocks only: %+v, want %+v", got, want)
 	}
-	if _, err := Replay("clock", 3, tr); err == nil {
+	if _, err := Replay("clock", 3, trace); err == nil {
 		t.Error("unknown policy: no error")
 	}
-	if _, err := Replay("lru", 0, tr); err == nil {
+	if _, err := Replay("lru", 0, trace); err == nil {
 		t.Error("capacity 0: no error")
 	}
 
-	tr.BlockTokens = 0
-	if _, err := Replay("lru", 3, tr); err == nil {
+	trace.BlockTokens = 0
+	if _, err := Replay("lru", 3, trace); err == nil {
 		t.Error("blocks of 0 tokens: no error")
 	}
 }
