@@ -299,7 +299,7 @@ const refillShare = 0.8
 // refill drops all blocks and fills the tier again. Blocks that no longer fit indicate leaked
 // space.
 func (c *crashBench) refill(ctx context.Context) error {
-	if err := c.drop(ctx, c.ledger.ForgetAll()); err != nil {
+	if err := c.drop(ctx, c.ledger.ClearLive()); err != nil {
 		return err
 	}
 

@@ -25,8 +25,8 @@ type PressureConfig struct {
 	Progress    func(done, total int64)
 }
 
-// Pressure measures how engines affect each other on a full node. Each scenario has its own daemon
-// and its own baseline, and verifies every page that it reads.
+// Pressure measures how engines affect each other on a full node. Each scenario has its own daemon,
+// and verifies every page that it reads.
 func Pressure(ctx context.Context, cfg PressureConfig) (*PressureReport, error) {
 	r := new(PressureReport)
 	scenarios := []struct {
@@ -162,6 +162,7 @@ func (e *pressureEngine) fetch(ctx context.Context, hashes []paging.BlockHash) (
 
 	for row := range lease.UsableBlocks {
 		page, ok := lease.Page(row, 0)
+		// Check returns the offset of the first wrong byte, or a negative number.
 		if !ok || (workload.Content{}).Check(page.Bytes(), e.pageID(hashes[row])) >= 0 {
 			e.err = fmt.Errorf("block %d has the wrong content: %w", row, paging.ErrCorrupt)
 		}

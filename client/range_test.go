@@ -24,7 +24,7 @@ func createSessionWithBlocks(t *testing.T, c *client.Client, ns paging.Namespace
 }
 
 // A remote client also selects session blocks by range, without sending hashes.
-func TestStreamedRangeSendsNoHashes(t *testing.T) {
+func TestRemoteRangeSendsNoHashes(t *testing.T) {
 	t.Parallel()
 
 	n := newFakeNode(t)
@@ -52,7 +52,7 @@ func TestStreamedRangeSendsNoHashes(t *testing.T) {
 
 // A remote client fetches the stored part of a session range, as far as its read buffer allows. A
 // range past the session's end is an error.
-func TestStreamedRanges(t *testing.T) {
+func TestRemoteRanges(t *testing.T) {
 	t.Parallel()
 
 	n := startDaemon(t, func(cfg *config.Config) {

@@ -76,7 +76,8 @@ func (l *Layout) NeededParts(usable, block int, parts PartSet) PartSet {
 }
 
 // WithinWindow returns the subset of parts whose sliding window, if any, spans more than the given
-// number of blocks. Windows are rounded up to whole pages.
+// number of blocks. A window is extended by BlocksPerPage-1 blocks, because it may start anywhere
+// in a page.
 func (l *Layout) WithinWindow(blocks int, parts PartSet) PartSet {
 	for _, i := range parts.All() {
 		if p := &l.Parts[i]; p.LastBlocks > 0 && blocks >= int(p.LastBlocks)+int(p.BlocksPerPage)-1 {
@@ -91,7 +92,7 @@ func (l *Layout) WithinWindow(blocks int, parts PartSet) PartSet {
 // requested part and all its NeededParts are present.
 //
 // have returns the stored parts of a block, indexed from first. It is called in order, at most once
-// per block, and stops at the first gap that rules out every longer prefix.
+// per block. The scan stops at the first gap that rules out every longer prefix.
 func (l *Layout) UsablePrefix(first, blocks int, parts PartSet, have func(block int) PartSet) int {
 	parts = parts.Intersect(l.AllParts())
 	if parts.IsEmpty() {

@@ -29,7 +29,7 @@ func (s *Server) Monitor() *metrics.Monitor { return s.monitor }
 // Hierarchy returns the node's cache.
 func (s *Server) Hierarchy() *tier.Hierarchy { return s.tiers.hier }
 
-// Sweep enforces deadlines on a node that is not serving.
+// Sweep runs one iteration of sweepLoop, for a node that has not started that loop.
 func (s *Server) Sweep() { s.sweep(time.Now()) }
 
 // JoinError returns why the node is in no cluster, or nil if it is in one.

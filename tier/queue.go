@@ -41,7 +41,8 @@ func (q *fifo[T]) front() T { return q.items[q.head] }
 
 // blockList is a queue of distinct blocks that supports removal in constant time. It is a doubly
 // linked list whose nodes are kept in a map by block id. It holds the write-back queues and the
-// lists of spare window pages. The zero value is ready to use.
+// lists of spare window pages: sliding-window pages that are unlikely to be needed again. The zero
+// value is ready to use.
 type blockList struct {
 	entries     map[blockID]listEntry
 	front, back blockID // 0 if the list is empty

@@ -10,8 +10,8 @@ import (
 
 // Ledger records which blocks of a namespace the clients committed. It detects lost blocks, which
 // were acknowledged as durable but are missing, and phantom blocks, which were served but never
-// committed. A block is live from its commit until TrimTo or ForgetAll removes it. It is safe for
-// concurrent use.
+// committed. A block is live from its first commit until TrimTo or ClearLive removes it. A Ledger is
+// safe for concurrent use.
 type Ledger struct {
 	mu        sync.Mutex
 	attempted map[paging.BlockHash]struct{} // commit was sent
@@ -81,9 +81,9 @@ func (l *Ledger) abandon(hashes []paging.BlockHash) {
 	l.abandoned = append(l.abandoned, hashes...)
 }
 
-// ForgetAll clears the live set and returns every block ever attempted. That includes dropped
+// ClearLive clears the live set and returns every block ever attempted. That includes dropped
 // blocks, because a crash can undo a recent drop.
-func (l *Ledger) ForgetAll() []paging.BlockHash {
+func (l *Ledger) ClearLive() []paging.BlockHash {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.order = nil

@@ -1,5 +1,5 @@
-// Package check provides assertions for internal invariants. They panic under the race and
-// invariants build tags and compile to nothing otherwise.
+// Package check provides assertions for internal invariants. They panic if the race or the
+// invariants build tag is set, and compile to nothing otherwise.
 //
 // Bad input from a disk, the network, another process or a caller must be reported as an error,
 // never asserted.

@@ -112,7 +112,7 @@ func countOpenFDs(t *testing.T) int {
 }
 
 // tryToModify tries every way to modify or resize the memory behind fd. It returns a list of those
-// that worked, or "nothing".
+// that worked, or "nothing". The list also reports a failure to map the memory read-only.
 func tryToModify(fd int) string {
 	var succeeded []string
 	noteIfSucceeded := func(what string, err error) {

@@ -77,8 +77,8 @@ const heldBackShares = 32
 // stagingShare returns the most staging that an attachment gets without asking for a size.
 //
 // Staging is never taken back from a running engine, so half of the budget is held back for later
-// engines. An attachment gets half of what is available beyond that amount, or 1/heldBackShares of
-// that amount if that is more. It never gets more than half of what is available.
+// engines. An attachment gets half of the available staging that is not held back, but at least
+// 1/heldBackShares of the held-back amount. It never gets more than half of what is available.
 func (p *memoryPool) stagingShare(tenant string) int64 {
 	available := p.stagingLimiter.Available(tenant)
 	heldBack := p.stagingBudget / 2
@@ -113,8 +113,8 @@ func roundUpToUnit[T int64 | uint64](n T) T {
 	return (n + paging.UnitBytes - 1) / paging.UnitBytes * paging.UnitBytes
 }
 
-// reserveRAM charges memory outside the arena to the RAM budget and the tenant. It returns
-// paging.ErrNoSpace without waiting.
+// reserveRAM charges memory outside the arena to the RAM budget and the tenant. If either is
+// exhausted, it returns paging.ErrNoSpace without waiting.
 func (p *memoryPool) reserveRAM(tenant string, bytes int64) error {
 	if err := p.stagingLimiter.TryAcquire(tenant, bytes); err != nil {
 		return fmt.Errorf("reserve %v of the staging budget: %v: %w",

@@ -50,8 +50,8 @@ type Config struct {
 
 	// ElectionTimeout is Raft's heartbeat and election timeout. Failover takes about twice as long.
 	ElectionTimeout time.Duration
-	// StallTimeout is how long a log write or a commit may take before the replica isolates itself.
-	// The default is eight election timeouts, and at least 2 s.
+	// StallTimeout is how long a log write or a commit may take before the replica stops
+	// exchanging Raft messages. The default is eight election timeouts, and at least 2 s.
 	StallTimeout time.Duration
 	// OpenTimeout limits opening the log and loading the last snapshot. The default is 1 minute.
 	OpenTimeout time.Duration

@@ -48,14 +48,14 @@ const (
 
 // Fixed limits.
 const (
-	loadWorkers     = 4               // concurrent disk reads; enough to keep a drive busy
-	maxOpenRequests = 64              // open requests per bulk connection
-	maxServeTime    = 2 * time.Minute // per request
-	maxPeers        = 256
-	maxProbes       = 4 // concurrent reconnection attempts
-	peerIdleTimeout = 5 * time.Minute
-	maxOwners       = 64 // sources considered per page
-	maxFetchPages   = paging.MaxCallPages
+	loadWorkers       = 4               // concurrent disk reads; enough to keep a drive busy
+	maxOpenRequests   = 64              // open requests per bulk connection
+	maxServeTime      = 2 * time.Minute // per request
+	maxPeers          = 256
+	maxProbes         = 4 // concurrent reconnection attempts
+	peerIdleTimeout   = 5 * time.Minute
+	maxSourcesPerPage = 64 // a source is a node that serves pages
+	maxFetchPages     = paging.MaxCallPages
 )
 
 // withDefaults validates c and fills in its zero fields.

@@ -231,7 +231,7 @@ func (c *fetchCall) retrySameSource(i int, source *remote) bool {
 	p.retries++
 
 	// Clear the source's tried bit, so that assignSource can choose it again.
-	for k, owner := range c.req.Pages[i].Owners[:min(len(c.req.Pages[i].Owners), maxOwners)] {
+	for k, owner := range c.req.Pages[i].Owners[:min(len(c.req.Pages[i].Owners), maxSourcesPerPage)] {
 		if owner == source.id {
 			p.tried &^= 1 << k
 		}
@@ -290,7 +290,7 @@ func (c *fetchCall) chooseSourceLocked(i int) *remote {
 	sources := peers[:0]
 
 	// The candidates are the owners that have not been tried, other than this node.
-	for k, owner := range wanted.Owners[:min(len(wanted.Owners), maxOwners)] {
+	for k, owner := range wanted.Owners[:min(len(wanted.Owners), maxSourcesPerPage)] {
 		if page.tried>>k&1 == 1 || owner == c.t.self() {
 			continue
 		}
@@ -308,7 +308,7 @@ func (c *fetchCall) chooseSourceLocked(i int) *remote {
 	}
 
 	// Mark every occurrence of the source, so that a node listed twice is not tried twice.
-	for k, owner := range wanted.Owners[:min(len(wanted.Owners), maxOwners)] {
+	for k, owner := range wanted.Owners[:min(len(wanted.Owners), maxSourcesPerPage)] {
 		if owner == sources[best].id {
 			page.tried |= 1 << k
 		}

@@ -92,7 +92,7 @@ type Arena[M Memory] struct {
 	release  chan struct{} // wakes releaseLoop
 	notify   chan struct{} // wakes notifyLoop
 
-	table atomic.Pointer[[]*extent[M]] // indexed by extent.number; copy-on-write, so hits need no lock
+	table atomic.Pointer[[]*extent[M]] // indexed by extent.tableKey; copy-on-write, so hits need no lock
 
 	mu struct {
 		sync.Mutex
@@ -104,9 +104,9 @@ type Arena[M Memory] struct {
 		reachedFullSize bool   // extents have filled the budget at least once
 		growError       string // why growth is paused
 
-		spareBytes int64        // size of new spares
-		spares     []*extent[M] // not assigned to a tenant
-		recalled   []*extent[M] // draining, retired or closed
+		spareSize int64        // size of new spares
+		spares    []*extent[M] // not assigned to a tenant
+		recalled  []*extent[M] // draining, retired or closed
 
 		tenants  []*tenant[M]
 		byName   map[string]*tenant[M]
@@ -136,7 +136,7 @@ func Open[M Memory](ctx context.Context, cfg Config[M]) (*Arena[M], error) {
 		a.capacity -= a.capacity % cfg.ExtentBytes // staging gets the remainder
 	}
 	a.capacity -= a.capacity % paging.UnitBytes
-	a.mu.spareBytes = cfg.ExtentBytes
+	a.mu.spareSize = cfg.ExtentBytes
 	a.mu.byName = map[string]*tenant[M]{}
 	a.mu.toNotify = map[string]bool{}
 	a.table.Store(&[]*extent[M]{nil})
@@ -149,7 +149,7 @@ func Open[M Memory](ctx context.Context, cfg Config[M]) (*Arena[M], error) {
 	if err := cfg.CheckMemory(cfg.BudgetBytes); err != nil && !cfg.AllowShortfall {
 		return nil, err
 	}
-	if err := a.create(ctx, a.startCreateLocked(a.mu.spareBytes, nil)); err != nil {
+	if err := a.create(ctx, a.startCreateLocked(a.mu.spareSize, nil)); err != nil {
 		return nil, err
 	}
 
@@ -172,8 +172,8 @@ func (a *Arena[M]) Kind() paging.Tier { return a.cfg.Kind }
 // MaxPageBytes returns the largest page that fits in an extent.
 func (a *Arena[M]) MaxPageBytes() int64 { return a.slotSpace(a.cfg.ExtentBytes) }
 
-// refOf packs the extent number (high 32 bits) and the offset in units (low 32 bits). Extents are
-// numbered from 1, so a ref is never 0.
+// refOf packs the extent's table key (high 32 bits) and the offset in units (low 32 bits). Keys
+// start at 1, so a ref is never 0.
 func refOf(p paging.Location) tier.Ref {
 	return tier.Ref(p.Extent)<<32 | tier.Ref(p.Offset/paging.UnitBytes)
 }
@@ -229,10 +229,10 @@ func (a *Arena[M]) allocLocked(t *tenant[M], bytes, owner uint32, numaNode int) 
 	// Try the preferred NUMA node, then the tenant's other extents, then any spare.
 	var p paging.Location
 	ok := false
-	if node := slices.Index(a.cfg.NUMANodes, numaNode); node >= 0 && len(a.cfg.NUMANodes) > 1 {
-		local := t.allocators[node : node+1]
+	if numaIndex := slices.Index(a.cfg.NUMANodes, numaNode); numaIndex >= 0 && len(a.cfg.NUMANodes) > 1 {
+		local := t.allocators[numaIndex : numaIndex+1]
 		p, ok = a.allocSlotLocked(local, bytes, owner)
-		if !ok && a.assignSpareLocked(t, size, node) {
+		if !ok && a.assignSpareLocked(t, size, numaIndex) {
 			p, ok = a.allocSlotLocked(local, bytes, owner)
 		}
 	}
@@ -251,7 +251,7 @@ func (a *Arena[M]) allocLocked(t *tenant[M], bytes, owner uint32, numaNode int) 
 	// could use its memory.
 	firstSlot := (*a.table.Load())[p.Extent].slots == 1
 	if firstSlot && t.quota > 0 && t.pendingBytes == 0 {
-		if next := a.nextExtentBytesLocked(t, size, a.growthAllowanceLocked(t)); next != a.mu.spareBytes {
+		if next := a.nextExtentBytesLocked(t, size, a.growthAllowanceLocked(t)); next != a.mu.spareSize {
 			a.queueExtentLocked(t, next)
 		}
 	}

@@ -18,8 +18,8 @@ import (
 // growRetryInterval is the delay before retrying a failed extent allocation.
 const growRetryInterval = 5 * time.Second
 
-// maxSequence keeps the ids of RAM extents below those of HBM and staging.
-const maxSequence = 1<<30 - 1
+// maxExtentSequence keeps the ids of RAM extents below those of HBM and staging.
+const maxExtentSequence = 1<<30 - 1
 
 // extentState is the lifecycle stage of an extent. The last three are the steps of a recall, in
 // which the arena takes an extent back to give its memory to another tenant.
@@ -30,15 +30,15 @@ const (
 	inService                    // holds a tenant's pages and accepts new ones
 	draining                     // accepts no new pages, and the existing ones are being evicted
 	retired                      // empty; waiting for the tenant's processes to unmap it
-	closed                       // unmapped; waiting for the memory to be freed
+	closed                       // no engine maps it; the arena unmaps it and waits for the memory to be freed
 )
 
 // extent is one contiguous allocation.
 type extent[M Memory] struct {
 	// Immutable.
-	id          paging.ExtentID
-	poolIndex   int // unique among live extents, and reused
-	node        int // index into Config.NUMANodes
+	id          paging.ExtentID // as engines know it; see Config.ID
+	poolIndex   int             // position among the live extents (the pool); reused after this one is freed
+	numaIndex   int             // index into Config.NUMANodes
 	size        int64
 	mem         M
 	generations shm.Generations
@@ -52,11 +52,12 @@ type extent[M Memory] struct {
 	recall[M]            // progress of the latest recall
 }
 
-// number identifies the extent in refs and allocators. Unlike the id, it is reused.
-func (e *extent[M]) number() paging.ExtentID { return paging.ExtentID(e.poolIndex + 1) }
+// tableKey identifies the extent inside the arena: in Arena.table, in refs and in allocators. Unlike
+// the id, it is reused.
+func (e *extent[M]) tableKey() paging.ExtentID { return paging.ExtentID(e.poolIndex + 1) }
 
 // allocator returns the allocator of an extent that belongs to a tenant.
-func (e *extent[M]) allocator() *paging.Allocator { return e.tenant.allocators[e.node] }
+func (e *extent[M]) allocator() *paging.Allocator { return e.tenant.allocators[e.numaIndex] }
 
 // growStep is one slow operation of growLoop. The zero value means that there is nothing to do.
 type growStep[M Memory] struct {
@@ -90,8 +91,8 @@ func (a *Arena[M]) nextStepLocked() growStep[M] {
 	}
 
 	// No tenant is waiting, so prepare a spare if the budget has room for one.
-	if a.mu.allocated+a.mu.spareBytes <= a.capacity {
-		return a.startCreateLocked(a.mu.spareBytes, nil)
+	if a.mu.allocated+a.mu.spareSize <= a.capacity {
+		return a.startCreateLocked(a.mu.spareSize, nil)
 	}
 	return growStep[M]{}
 }
@@ -112,7 +113,7 @@ func (a *Arena[M]) startCreateLocked(bytes int64, t *tenant[M]) growStep[M] {
 
 // create allocates the extent that startCreateLocked has charged.
 func (a *Arena[M]) create(ctx context.Context, step growStep[M]) error {
-	// The extents that are being created concurrently draw on the same free memory.
+	// CheckMemory must find room for all extents that are being created, not just this one.
 	a.mu.Lock()
 	creating := a.mu.creating
 	if a.cfg.AllowShortfall && !a.mu.reachedFullSize {
@@ -124,10 +125,10 @@ func (a *Arena[M]) create(ctx context.Context, step growStep[M]) error {
 	// Allocate without the lock, because it is slow. The pool index spreads the extents over the
 	// NUMA nodes.
 	var mem M
-	node := step.poolIndex % len(a.cfg.NUMANodes)
+	numaIndex := step.poolIndex % len(a.cfg.NUMANodes)
 	err := a.cfg.CheckMemory(creating)
 	if err == nil {
-		mem, err = a.cfg.Create(ctx, step.bytes, a.cfg.NUMANodes[node])
+		mem, err = a.cfg.Create(ctx, step.bytes, a.cfg.NUMANodes[numaIndex])
 	}
 
 	a.mu.Lock()
@@ -145,18 +146,19 @@ func (a *Arena[M]) create(ctx context.Context, step growStep[M]) error {
 		return err
 	}
 
-	a.mu.sequence = a.mu.sequence%maxSequence + 1
+	a.mu.sequence = a.mu.sequence%maxExtentSequence + 1
 	created := &extent[M]{
 		id:          a.cfg.ID(a.mu.sequence, step.poolIndex),
 		poolIndex:   step.poolIndex,
-		node:        node,
+		numaIndex:   numaIndex,
 		size:        step.bytes,
 		mem:         mem,
 		generations: mem.Generations(),
 	}
-	a.setTableLocked(created.number(), created)
+	a.setTableLocked(created.tableKey(), created)
 	a.mu.growError = ""
-	a.mu.reachedFullSize = a.mu.reachedFullSize || a.mu.allocated-a.mu.creating+a.mu.spareBytes > a.capacity
+	noRoomForSpare := a.mu.allocated-a.mu.creating+a.mu.spareSize > a.capacity
+	a.mu.reachedFullSize = a.mu.reachedFullSize || noRoomForSpare
 
 	if step.tenant != nil {
 		a.assignLocked(created, step.tenant)
@@ -166,11 +168,11 @@ func (a *Arena[M]) create(ctx context.Context, step growStep[M]) error {
 	return nil
 }
 
-// setTableLocked publishes a copy of the extent table in which number maps to e, which may be nil.
-func (a *Arena[M]) setTableLocked(number paging.ExtentID, e *extent[M]) {
+// setTableLocked publishes a copy of the extent table in which key maps to e, which may be nil.
+func (a *Arena[M]) setTableLocked(key paging.ExtentID, e *extent[M]) {
 	table := make([]*extent[M], len(a.mu.poolIndexes)+1)
 	copy(table, *a.table.Load())
-	table[number] = e
+	table[key] = e
 	a.table.Store(&table)
 }
 
@@ -222,9 +224,13 @@ func (a *Arena[M]) pauseGrowth(ctx context.Context, err error) {
 // spare. It returns the error for Alloc.
 func (a *Arena[M]) requestExtentLocked(t *tenant[M], slotBytes int64) error {
 	now := time.Now()
-	if t.pendingBytes == 0 &&
-		!a.queueExtentLocked(t, a.nextExtentBytesLocked(t, slotBytes, a.growthAllowanceLocked(t))) {
-		return a.recallForLocked(t, slotBytes, now)
+	if t.pendingBytes == 0 {
+		bytes := a.nextExtentBytesLocked(t, slotBytes, a.growthAllowanceLocked(t))
+		if bytes == 0 {
+			// The tenant may not grow into the free memory, if there is any.
+			return a.recallForLocked(t, slotBytes, now)
+		}
+		a.queueExtentLocked(t, bytes)
 	}
 
 	// Writers wait for a new extent (ErrGrowing). If its memory was recalled from another tenant,
@@ -239,27 +245,27 @@ func (a *Arena[M]) requestExtentLocked(t *tenant[M], slotBytes int64) error {
 }
 
 // queueExtentLocked asks growLoop to create an extent for a tenant, unless bytes is 0.
-func (a *Arena[M]) queueExtentLocked(t *tenant[M], bytes int64) (queued bool) {
+func (a *Arena[M]) queueExtentLocked(t *tenant[M], bytes int64) {
 	if bytes == 0 {
-		return false
+		return
 	}
-	t.pendingBytes, t.claimedBytes = bytes, 0
+	t.pendingBytes, t.earmarkedBytes = bytes, 0
 	a.mu.requests = append(a.mu.requests, t)
 	wake(a.grow)
-	return true
 }
 
 // assignSpareLocked gives a tenant a spare for slots of the given size, if one has a suitable
 // size and the tenant may grow by that much.
-// node is an index into Config.NUMANodes, or tier.AnyNUMANode.
-func (a *Arena[M]) assignSpareLocked(t *tenant[M], slotBytes int64, node int) bool {
+// numaIndex is an index into Config.NUMANodes, or tier.AnyNUMANode.
+func (a *Arena[M]) assignSpareLocked(t *tenant[M], slotBytes int64, numaIndex int) bool {
 	if len(a.mu.spares) == 0 {
 		return false
 	}
 
-	limit := min(a.growthAllowanceLocked(t), a.mu.spareBytes)
+	limit := min(a.growthAllowanceLocked(t), a.mu.spareSize)
 	i := slices.IndexFunc(a.mu.spares, func(e *extent[M]) bool {
-		return e.size <= limit && (node == tier.AnyNUMANode || e.node == node) && a.fitsSlots(t, e.size, slotBytes)
+		return e.size <= limit && (numaIndex == tier.AnyNUMANode || e.numaIndex == numaIndex) &&
+			a.fitsSlots(t, e.size, slotBytes)
 	})
 	if i >= 0 {
 		a.assignLocked(a.takeSpareLocked(i), t)
@@ -278,11 +284,11 @@ func (a *Arena[M]) takeSpareLocked(i int) *extent[M] {
 func (a *Arena[M]) assignLocked(e *extent[M], t *tenant[M]) {
 	e.tenant, e.state = t, inService
 	first := e.mem.FirstOffset()
-	_ = e.allocator().AddExtent(e.number(), uint64(first), uint64(e.size-first)) // numbers are unique
+	_ = e.allocator().AddExtent(e.tableKey(), uint64(first), uint64(e.size-first)) // numbers are unique
 
 	t.extents = append(t.extents, e)
 	t.allocatedBytes += e.size
-	t.claimedBytes, t.waitUntil = 0, time.Time{}
+	t.earmarkedBytes, t.waitUntil = 0, time.Time{}
 	a.notifyLocked(t)
 }
 
@@ -297,11 +303,11 @@ func (a *Arena[M]) closeMemory(e *extent[M]) {
 func (a *Arena[M]) releaseBudgetLocked(e *extent[M]) {
 	if e.tenant != nil {
 		e.tenant.allocatedBytes -= e.size
-		e.recipient.claimedUntil = time.Now().Add(claimTimeout)
+		e.recipient.earmarkedUntil = time.Now().Add(earmarkTimeout)
 		a.mu.recalled = slices.DeleteFunc(a.mu.recalled, func(other *extent[M]) bool { return other == e })
 	}
 
-	a.setTableLocked(e.number(), nil)
+	a.setTableLocked(e.tableKey(), nil)
 	a.mu.poolIndexes[e.poolIndex] = false
 	a.mu.allocated -= e.size
 	wake(a.grow)

@@ -33,8 +33,8 @@ const (
 	drainTimeout = time.Minute
 	// unmapReportDelay is how long a recalled extent may stay mapped or pinned before it is reported.
 	unmapReportDelay = 5 * time.Second
-	// claimTimeout is how long freed memory is kept for the tenant that it was recalled for.
-	claimTimeout = 2 * time.Second
+	// earmarkTimeout is how long freed memory is kept for the tenant that it was recalled for.
+	earmarkTimeout = 2 * time.Second
 
 	recallSearchInterval = 100 * time.Millisecond // delay after a search that found no extent
 	drainScanInterval    = 50 * time.Millisecond  // delay between scans of a draining extent
@@ -185,8 +185,8 @@ func (a *Arena[M]) startRecallLocked(e *extent[M], recipient *tenant[M], want in
 	e.recall = recall[M]{recipient: recipient, recalledAt: now}
 	a.mu.recalled = append(a.mu.recalled, e)
 
-	recipient.claimedBytes = want
-	recipient.claimedUntil = now.Add(claimTimeout)
+	recipient.earmarkedBytes = want
+	recipient.earmarkedUntil = now.Add(earmarkTimeout)
 	if recipient.waitUntil.IsZero() {
 		recipient.waitUntil = now.Add(recallWait)
 	}
@@ -215,7 +215,7 @@ func (a *Arena[M]) TakeRecalled() (owners []uint32) {
 		// pause and start over, because pinned pages may still be there.
 		e.scanOffset = max(e.scanOffset, e.mem.FirstOffset())
 		for e.scanOffset < e.size && len(owners) < maxOwnersPerScan {
-			p := paging.Location{Extent: e.number(), Offset: uint64(e.scanOffset)}
+			p := paging.Location{Extent: e.tableKey(), Offset: uint64(e.scanOffset)}
 			if owner, _ := e.allocator().Owner(p); owner != 0 {
 				owners = append(owners, owner)
 			}
@@ -240,7 +240,7 @@ func (e *extent[M]) unpark() {
 func (a *Arena[M]) retireLocked(e *extent[M]) {
 	t := e.tenant
 	e.unpark()
-	_ = t.allocators[e.node].RemoveExtent(e.number()) // cannot fail: the extent is empty
+	_ = t.allocators[e.numaIndex].RemoveExtent(e.tableKey()) // cannot fail: the extent is empty
 	t.extents = slices.DeleteFunc(t.extents, func(other *extent[M]) bool { return other == e })
 
 	e.state, e.retiredAt = retired, time.Now()
@@ -287,10 +287,10 @@ func (a *Arena[M]) advanceRecalls(now time.Time) (unmapped []*extent[M], poll ti
 	var late []*extent[M]
 	a.mu.Lock()
 
-	// Expire the tenants' claims on freed memory.
+	// Freed memory stays earmarked for its recipient only for a limited time.
 	for _, t := range a.mu.tenants {
-		if now.After(t.claimedUntil) {
-			t.claimedBytes, t.waitUntil = 0, time.Time{}
+		if now.After(t.earmarkedUntil) {
+			t.earmarkedBytes, t.waitUntil = 0, time.Time{}
 		} else {
 			poll = recallSearchInterval
 		}

@@ -51,11 +51,11 @@ type tenant[M Memory] struct {
 	allocatedBytes int64               // bytes of extents, including recalled ones that are not free yet
 	pendingBytes   int64               // size of the extent that is being created for it, or 0
 
-	// The tenant's claim on memory that is being recalled for it.
-	claimedBytes int64
-	claimedUntil time.Time
-	waitUntil    time.Time // its writers wait for that memory until then, and evict afterwards
-	nextRecall   time.Time // earliest time to search again after finding nothing to recall
+	// Memory that is being recalled from others is earmarked for this tenant.
+	earmarkedBytes int64
+	earmarkedUntil time.Time
+	waitUntil      time.Time // its writers wait for that memory until then, and evict afterwards
+	nextRecall     time.Time // earliest time to search again after finding nothing to recall
 }
 
 // tenantLocked returns the tenant with the given name, creating it if needed.
@@ -72,12 +72,12 @@ func (a *Arena[M]) tenantLocked(name string) *tenant[M] {
 	a.mu.byName[name] = t
 	a.mu.tenants = append(a.mu.tenants, t)
 
-	a.mu.spareBytes = a.spareBytesFor(len(a.mu.tenants))
+	a.mu.spareSize = a.spareSizeFor(len(a.mu.tenants))
 	return t
 }
 
-// spareBytesFor returns the size of the spares of an arena with that many tenants.
-func (a *Arena[M]) spareBytesFor(tenants int) int64 {
+// spareSizeFor returns the size of the spares of an arena with that many tenants.
+func (a *Arena[M]) spareSizeFor(tenants int) int64 {
 	size := SharedExtentBytes(a.capacity, tenants, hugePageBytes)
 	switch {
 	case a.cfg.FixedSize || size >= a.cfg.ExtentBytes:
@@ -209,12 +209,12 @@ func (a *Arena[M]) growthAllowanceLocked(t *tenant[M]) int64 {
 		}
 
 		// Memory that was recalled for a smaller tenant must not go back to a larger one.
-		claim := other.allocatedBytes + other.pendingBytes
-		unheld -= claim
-		if claim+other.claimedBytes <= own {
-			claim += other.claimedBytes
+		held := other.allocatedBytes + other.pendingBytes
+		unheld -= held
+		if held+other.earmarkedBytes <= own {
+			held += other.earmarkedBytes
 		}
-		lendable -= max(claim, other.guarantee)
+		lendable -= max(held, other.guarantee)
 	}
 
 	// After SetQuotas, others may still hold part of a new guarantee.
@@ -266,7 +266,7 @@ func (a *Arena[M]) fitsSlots(t *tenant[M], extentBytes, slotBytes int64) bool {
 // nextExtentBytesLocked returns the size of t's next extent for slots of the given size, or 0 if no
 // useful extent fits in room bytes.
 func (a *Arena[M]) nextExtentBytesLocked(t *tenant[M], slotBytes, room int64) int64 {
-	spare := a.mu.spareBytes
+	spare := a.mu.spareSize
 	switch {
 	case room >= spare && a.fitsSlots(t, spare, slotBytes):
 		return spare

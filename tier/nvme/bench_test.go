@@ -91,7 +91,7 @@ func newRawBench(b *testing.B, bytes uint32, writers int) *rawBench {
 	})
 	testutil.Eventually(b, "segments allocated",
 		func() bool { return disk.Usage().AllocatedBytes >= benchBytes+benchBytes/8 })
-	vol := &diskVolume{dir: dir, direct: true, bounces: &bouncePool{}}
+	vol := &diskVolume{dir: dir, direct: true, bounceBuffers: &bouncePool{}}
 	file, err := vol.Create("raw", benchBytes)
 	if err != nil {
 		b.Fatal(err)

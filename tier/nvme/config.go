@@ -49,12 +49,12 @@ type Config struct {
 // testingKnobs lets tests inject faults and shorten intervals. Zero values select the defaults.
 type testingKnobs struct {
 	volume              volume // holds all files except the index
-	bounces             *bouncePool
+	bounceBuffers       *bouncePool
 	index               vfs.FS // holds the index
 	maintenanceInterval time.Duration
 	idleTimeout         time.Duration // how long a surplus empty segment is kept
 	headroomBytes       int64         // see defaultHeadroomBytes
-	growWait            time.Duration // first retry delay after a segment could not be created
+	growRetryDelay      time.Duration // first retry delay after a segment could not be created
 	stallTimeout        time.Duration // see defaultStallTimeout
 }
 
@@ -116,17 +116,17 @@ func (c Config) withDefaults() (Config, error) {
 	c.maintenanceInterval = cmp.Or(c.maintenanceInterval, defaultMaintenanceInterval)
 	c.idleTimeout = cmp.Or(c.idleTimeout, defaultIdleTimeout)
 	c.stallTimeout = cmp.Or(c.stallTimeout, defaultStallTimeout)
-	c.growWait = cmp.Or(c.growWait, minGrowWait)
+	c.growRetryDelay = cmp.Or(c.growRetryDelay, minGrowWait)
 	c.headroomBytes = cmp.Or(c.headroomBytes, defaultHeadroomBytes)
-	if c.bounces == nil {
-		c.bounces = &bouncePool{}
+	if c.bounceBuffers == nil {
+		c.bounceBuffers = &bouncePool{}
 	}
 
 	if c.index == nil {
 		c.index = vfs.Default
 	}
 	if c.volume == nil {
-		c.volume = &diskVolume{dir: c.Dir, direct: true, bounces: c.bounces}
+		c.volume = &diskVolume{dir: c.Dir, direct: true, bounceBuffers: c.bounceBuffers}
 	}
 	if len(errs) > 0 {
 		return c, fmt.Errorf("nvme tier: %w: %w", errors.Join(errs...), paging.ErrInvalid)

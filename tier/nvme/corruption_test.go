@@ -154,8 +154,8 @@ func TestShortReads(t *testing.T) {
 		disk[i] = byte(i * 7 >> 3)
 	}
 
-	f := &diskFile{bounces: &bouncePool{}}
-	defer f.bounces.close()
+	f := &diskFile{bounceBuffers: &bouncePool{}}
+	defer f.bounceBuffers.close()
 
 	for _, bytes := range []int{100, paging.UnitBytes, paging.UnitBytes + 3000, 2*paging.UnitBytes + 4000} {
 		for maxRead := 512; maxRead <= 3*paging.UnitBytes; maxRead += 512 {

@@ -18,10 +18,10 @@ import (
 // diskVolume is a volume on a real file system. It uses O_DIRECT where supported. Otherwise it uses
 // buffered I/O and drops the data from the page cache afterwards.
 type diskVolume struct {
-	dir      string // root of the volume
-	direct   bool   // try O_DIRECT first
-	bounces  *bouncePool
-	buffered atomic.Bool // some file was opened without O_DIRECT
+	dir           string // root of the volume
+	direct        bool   // try O_DIRECT first
+	bounceBuffers *bouncePool
+	buffered      atomic.Bool // some file was opened without O_DIRECT
 }
 
 func (v *diskVolume) path(name string) string { return filepath.Join(v.dir, name) }
@@ -144,7 +144,7 @@ func (v *diskVolume) open(name string, flags int) (*diskFile, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &diskFile{os: f, fd: int(f.Fd()), direct: direct, bounces: v.bounces}, nil
+	return &diskFile{os: f, fd: int(f.Fd()), direct: direct, bounceBuffers: v.bounceBuffers}, nil
 }
 
 func (v *diskVolume) Rename(oldname, newname string) error {
@@ -188,11 +188,11 @@ func syncDir(dir string) error {
 // copy, except for a partial last unit. That unit, and pages in unaligned memory, are copied
 // through an aligned bounce buffer.
 type diskFile struct {
-	os      *os.File
-	fd      int
-	bytes   int64
-	direct  bool
-	bounces *bouncePool
+	os            *os.File
+	fd            int
+	bytes         int64
+	direct        bool
+	bounceBuffers *bouncePool
 }
 
 func (f *diskFile) Bytes() int64 { return f.bytes }
@@ -276,7 +276,7 @@ func (f *diskFile) buildIOVector(bufs [][]byte) (vec [][]byte, tails []pageTail,
 		}
 
 		if bounce == nil {
-			bounce = f.bounces.get()
+			bounce = f.bounceBuffers.get()
 		}
 		unit := bounce[len(tails)*paging.UnitBytes:][:paging.UnitBytes]
 		tails = append(tails, pageTail{b[aligned:], unit})
@@ -289,7 +289,7 @@ func (f *diskFile) buildIOVector(bufs [][]byte) (vec [][]byte, tails []pageTail,
 func (f *diskFile) readAligned(read vectoredIO, bufs [][]byte, offset int64) error {
 	vec, tails, bounce := f.buildIOVector(bufs)
 	if bounce != nil {
-		defer f.bounces.put(bounce)
+		defer f.bounceBuffers.put(bounce)
 	}
 
 	if err := f.transfer(read, vec, offset); err != nil {
@@ -303,9 +303,9 @@ func (f *diskFile) readAligned(read vectoredIO, bufs [][]byte, offset int64) err
 
 // readBounced reads into unaligned memory.
 func (f *diskFile) readBounced(b []byte, offset int64) error {
-	f.bounces.reads.Add(1)
-	bounce := f.bounces.get()
-	defer f.bounces.put(bounce)
+	f.bounceBuffers.reads.Add(1)
+	bounce := f.bounceBuffers.get()
+	defer f.bounceBuffers.put(bounce)
 
 	for len(b) > 0 {
 		n := min(len(b), len(bounce))
@@ -322,7 +322,7 @@ func (f *diskFile) readBounced(b []byte, offset int64) error {
 func (f *diskFile) WriteAt(bufs [][]byte, offset int64) error {
 	vec, tails, bounce := f.buildIOVector(bufs)
 	if bounce != nil {
-		defer f.bounces.put(bounce)
+		defer f.bounceBuffers.put(bounce)
 	}
 	for _, t := range tails {
 		clear(t.unit[copy(t.unit, t.partial):])
@@ -337,11 +337,11 @@ func (f *diskFile) WriteAt(bufs [][]byte, offset int64) error {
 
 // writeBounced writes from unaligned memory.
 func (f *diskFile) writeBounced(bufs [][]byte, offset int64) error {
-	bounce := f.bounces.get()
-	defer f.bounces.put(bounce)
+	bounce := f.bounceBuffers.get()
+	defer f.bounceBuffers.put(bounce)
 
 	for _, b := range bufs {
-		f.bounces.writes.Add(1)
+		f.bounceBuffers.writes.Add(1)
 		for len(b) > 0 {
 			n := copy(bounce, b)
 			rounded := roundUp(n)

@@ -343,7 +343,7 @@ func TestNoRoomToGrow(t *testing.T) {
 	free.Store(4 * testSegmentBytes)
 	f.freeBytes = free.Load
 	cfg := memConfig(vfs.NewMem(), f)
-	cfg.growWait = time.Millisecond
+	cfg.growRetryDelay = time.Millisecond
 	tr := mustOpen(t, cfg)
 	testutil.Eventually(t, "the segments are preallocated", func() bool { return tr.Metrics().SegmentsAdded == 2 })
 
@@ -407,7 +407,7 @@ func TestSmallFileSystem(t *testing.T) {
 		SegmentBytes: 1 << 20,
 		testingKnobs: testingKnobs{
 			headroomBytes:       4 << 20,
-			growWait:            time.Millisecond,
+			growRetryDelay:      time.Millisecond,
 			maintenanceInterval: 5 * time.Millisecond,
 		},
 	}

@@ -258,8 +258,8 @@ func (t *Tier) writeProbe() error {
 		return err
 	}
 
-	b := t.bounces.get()
-	defer t.bounces.put(b)
+	b := t.bounceBuffers.get()
+	defer t.bounceBuffers.put(b)
 	clear(b[:paging.UnitBytes])
 
 	err = f.WriteAt([][]byte{b[:paging.UnitBytes]}, 0)

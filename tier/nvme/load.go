@@ -264,8 +264,8 @@ func (t *Tier) probeRead(timer *ioTimer, suspect *segment) error {
 	offset := int64(locationOf(other.writtenSlot).Offset)
 	t.mu.Unlock()
 
-	b := t.bounces.get()
-	defer t.bounces.put(b)
+	b := t.bounceBuffers.get()
+	defer t.bounceBuffers.put(b)
 	if timer.read(other.file, offset, b[:paging.UnitBytes]) == nil {
 		return nil
 	}

@@ -28,13 +28,13 @@ import (
 // loops watch the disk's health (health.go, loss.go).
 type Tier struct {
 	// Constant after Open.
-	cfg     Config
-	log     *slog.Logger
-	vol     volume
-	lock    io.Closer
-	pacer   *pacer
-	bounces *bouncePool
-	index   *index
+	cfg           Config
+	log           *slog.Logger
+	vol           volume
+	lock          io.Closer
+	pacer         *pacer
+	bounceBuffers *bouncePool
+	index         *index
 
 	// Goroutines and their inputs.
 	workers      sync.WaitGroup
@@ -106,20 +106,24 @@ func open(ctx context.Context, cfg Config, heartbeat *atomic.Int64) (*Tier, erro
 	heartbeat.Add(1)
 	t := &Tier{
 		cfg: cfg, log: cfg.Logger, vol: cfg.volume, lock: dir.lock,
-		pacer:        newPacer(cfg.WriteDepth, cfg.WriteBytesPerSecond),
-		bounces:      cfg.bounces,
-		closing:      make(chan struct{}),
-		writes:       make(chan *run),
-		reads:        make(chan *read),
-		growNow:      make(chan struct{}, 1),
-		maintainNow:  make(chan struct{}, 1),
-		writeTimers:  make([]ioTimer, cfg.WriteDepth+backgroundTimers),
-		namespaceSem: make(chan struct{}, 1),
+		pacer:         newPacer(cfg.WriteDepth, cfg.WriteBytesPerSecond),
+		bounceBuffers: cfg.bounceBuffers,
+		closing:       make(chan struct{}),
+		writes:        make(chan *run),
+		reads:         make(chan *read),
+		growNow:       make(chan struct{}, 1),
+		maintainNow:   make(chan struct{}, 1),
+		writeTimers:   make([]ioTimer, cfg.WriteDepth+backgroundTimers),
+		namespaceSem:  make(chan struct{}, 1),
 	}
 
 	t.queue.init()
 	t.space.init(cfg.SegmentBytes)
-	t.growBackoff = backoff.ExponentialBackOff{InitialInterval: cfg.growWait, MaxInterval: maxGrowWait, Multiplier: 2}
+	t.growBackoff = backoff.ExponentialBackOff{
+		InitialInterval: cfg.growRetryDelay,
+		MaxInterval:     maxGrowWait,
+		Multiplier:      2,
+	}
 	t.status.init()
 	if err := t.openContents(ctx, dir, heartbeat); err != nil {
 		return nil, errors.Join(t.resetIfCorrupt(err), t.releaseFiles())
@@ -317,7 +321,7 @@ func (t *Tier) releaseFiles() error {
 	if t.indexCorrupt.Load() {
 		errs = append(errs, t.removeAll())
 	}
-	t.bounces.close()
+	t.bounceBuffers.close()
 	return errors.Join(append(errs, t.lock.Close())...)
 }
 

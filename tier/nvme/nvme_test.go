@@ -154,11 +154,14 @@ func TestConformanceBuffered(t *testing.T) {
 	cfg := Config{}
 	reset := func(t *testing.T, b int64) {
 		dir := filepath.Join(t.TempDir(), "tier")
-		bounces := &bouncePool{}
+		bounceBuffers := &bouncePool{}
 		cfg = Config{
-			Dir:          dir,
-			BudgetBytes:  b,
-			testingKnobs: testingKnobs{bounces: bounces, volume: &diskVolume{dir: dir, bounces: bounces}},
+			Dir:         dir,
+			BudgetBytes: b,
+			testingKnobs: testingKnobs{
+				bounceBuffers: bounceBuffers,
+				volume:        &diskVolume{dir: dir, bounceBuffers: bounceBuffers},
+			},
 		}
 	}
 	tiertest.Run(t, conformanceSubject(reset, func() Config { return cfg }))

@@ -290,8 +290,8 @@ func (t *Tier) movePages(ctx context.Context, pages []storedPage, heartbeat *ato
 // copyPage copies a page's bytes to its new slot. A bad sector must not keep the disk from opening,
 // so unreadable bytes are replaced by zeros. The page then fails its checksum when it is loaded.
 func (t *Tier) copyPage(ctx context.Context, page storedPage) error {
-	buffer := t.bounces.get()
-	defer t.bounces.put(buffer)
+	buffer := t.bounceBuffers.get()
+	defer t.bounceBuffers.put(buffer)
 
 	from, to := locationOf(page.from), locationOf(page.to)
 	size := roundUp(int(page.bytes))

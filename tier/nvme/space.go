@@ -49,7 +49,7 @@ type space struct {
 	inFlightBytes    int64      // pages that have a slot but are not committed yet
 	deadBytes        int64      // freed pages whose records are not deleted yet
 	pinnedDeadBytes  int64      // freed pages that are still being read
-	droppingBytes    int64      // segments being deleted
+	deletingBytes    int64      // segments being deleted
 	segmentsToDelete []*segment // segments waiting for the preallocator to delete them
 
 	runningReads       map[*read]struct{}    // queued or running reads
@@ -103,10 +103,10 @@ func (s *space) emptyBytesLocked() int64 {
 	return n
 }
 
-// mayGrowLocked reports whether another segment can be added, possibly by replacing empty ones that
-// are too small.
+// mayGrowLocked reports whether waiting may produce more space: a segment is being created or deleted,
+// or the budget allows another one, possibly in place of empty ones that are too small.
 func (t *Tier) mayGrowLocked() bool {
-	return t.growing || t.droppingBytes > 0 ||
+	return t.growing || t.deletingBytes > 0 ||
 		(t.growPauseReason == "" && t.allocatedBytes-t.emptyBytesLocked()+t.segmentSize <= t.cfg.BudgetBytes)
 }
 
@@ -185,7 +185,7 @@ func (t *Tier) allocRun(ctx context.Context, call *storeCall, first int) (*run, 
 		// Read the channels before unlocking, so that a notification after the failed attempt is not
 		// missed.
 		changed := t.changed
-		bypassed := t.bypassed
+		bypassed := t.bypassed // closed when the disk is taken out of service
 		t.mu.Unlock()
 
 		// Trigger everything that can produce space.
@@ -414,7 +414,7 @@ func (t *Tier) deleteSegments(timer *ioTimer, segments []*segment) {
 
 		t.mu.Lock()
 		t.allocatedBytes -= s.bytes
-		t.droppingBytes -= s.bytes
+		t.deletingBytes -= s.bytes
 		t.notifySpaceLocked()
 		t.mu.Unlock()
 		t.counters.segmentsRemoved.Add(1)
@@ -455,7 +455,7 @@ func (t *Tier) retireEmptySegmentsLocked(now time.Time) {
 		delete(t.emptySince, id)
 		emptyBytes -= s.bytes
 		excessBytes -= s.bytes
-		t.droppingBytes += s.bytes
+		t.deletingBytes += s.bytes
 		t.segmentsToDelete = append(t.segmentsToDelete, s)
 	}
 }

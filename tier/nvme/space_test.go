@@ -377,7 +377,7 @@ func (v *failedRenameVolume) Rename(oldname, newname string) error {
 func TestSegmentIsDeletedIfRenameFails(t *testing.T) {
 	t.Parallel()
 	cfg := memConfig(vfs.NewMem(), nil)
-	cfg.growWait = time.Hour
+	cfg.growRetryDelay = time.Hour
 	v := &failedRenameVolume{cfg.volume.(*memVolume)}
 	cfg.volume = v
 	tr := mustOpen(t, cfg)

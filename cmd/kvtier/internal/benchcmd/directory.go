@@ -12,7 +12,7 @@ import (
 )
 
 // directoryBenchmark measures the directory, the cluster's Raft-replicated record of which node
-// holds which block. Each such record is called a claim.
+// holds which block. Each of its entries is called a claim.
 func directoryBenchmark(program, tempDir *string) benchmark {
 	return benchmark{
 		use: "directory", short: "Measure the Raft directory with three processes and synced commits",

@@ -83,8 +83,8 @@ def _layout(page_bytes: int) -> Layout:
 _missed_targets: list[str] = []
 
 
-def _percentile(samples: list[float], share: float) -> float:
-    return sorted(samples)[int(len(samples) * share)]
+def _percentile(samples: list[float], quantile: float) -> float:
+    return sorted(samples)[int(len(samples) * quantile)]
 
 
 def _time_alternating(a: Callable[[], object], b: Callable[[], object], rounds: int) -> tuple[list[float], list[float]]:
@@ -132,7 +132,7 @@ def bench_fetch(client: Client, ns: Namespace, hashes: Sequence[bytes], rounds: 
         "  p95",
         f"{_percentile(fetch_times, 0.95) * 1e6:.0f} us",
         "",
-        f"of {_percentile(call_times, 0.95) * 1e6:.0f} us",
+        f"empty call, {_percentile(call_times, 0.95) * 1e6:.0f} us",
     )
 
 
@@ -142,7 +142,7 @@ def bench_views(client: Client, ns: Namespace, hashes: Sequence[bytes], rounds: 
     with client.fetch(ns, hashes) as lease:
         for _ in range(rounds):
             start = time.perf_counter()
-            arrays = [lease.page(row) for row in range(len(hashes))]
+            arrays = [lease.page(block) for block in range(len(hashes))]
             samples.append((time.perf_counter() - start) / len(hashes))
             del arrays
     micros_per_page = statistics.median(samples) * 1e6
@@ -187,7 +187,7 @@ def bench_store(client: Client, page_bytes: int, pages: int, rounds: int) -> Non
             client.drop(ns, stored_hashes)
 
     def baseline() -> None:
-        drop()  # kept out of the timed write
+        drop()  # the previous round's blocks, so that write() is not timed dropping them
         start = time.perf_counter()
         for i in range(pages):  # the engine's copy into staging
             staging[i] = source
@@ -197,7 +197,7 @@ def bench_store(client: Client, page_bytes: int, pages: int, rounds: int) -> Non
     baseline_times: list[float] = []
     _, write_times = _time_alternating(baseline, write, rounds)
     drop()
-    baseline_time = statistics.median(baseline_times)
+    baseline_time = statistics.median(baseline_times[-rounds:])  # without the warm-up
     measured = statistics.median(write_times)
     speed = page_bytes * pages / measured / 1e9
     _report(
@@ -210,9 +210,10 @@ def bench_store(client: Client, page_bytes: int, pages: int, rounds: int) -> Non
 
 
 def _fetch_into(client: Client, ns: Namespace, host: HostRows, hashes: Sequence[bytes], rows: Sequence[int]) -> int:
-    """Have the node copy pages into rows, and return the number of usable blocks.
+    """Have the node copy pages into the given rows of host, and return the number of usable blocks.
 
-    Adapters avoid this call, because they could not reuse the rows while the node hangs.
+    The engine adapters avoid FetchInto. A node that hangs might write to the destination later, so
+    they could not safely reuse it.
     """
     conn = client._connection()
     request = pb.FetchIntoRequest(
@@ -226,7 +227,11 @@ def _fetch_into(client: Client, ns: Namespace, host: HostRows, hashes: Sequence[
 
 
 def bench_host_rows(socket: str, page_bytes: int, pages: int, rounds: int) -> None:
-    """Compare the node's direct access to a host pool with one copy and one XXH3 pass."""
+    """Compare the node's direct access to an engine's memory with one copy and one XXH3 pass.
+
+    HostRows shares a memory file with the node, as an engine shares its KV cache in host memory. The
+    file is divided into equal rows, each of which holds one page here.
+    """
     fd = os.memfd_create("kvtier-bench-rows")
     os.posix_fallocate(fd, 0, 2 * pages * page_bytes)
     with (
@@ -307,7 +312,7 @@ def bench_transformers(client: Client, tokens: int, rounds: int) -> None:
         f"recompute, {recompute * 1e3:.0f} ms",
     )
     _report(
-        "  one copy and one token alone",
+        "  copy the KV cache, compute 1 token",
         f"{lower_bound * 1e3:.0f} ms",
         f"{recompute / lower_bound:.1f} x faster",
         "lower bound for a hit",
@@ -346,7 +351,8 @@ def _report(
         value = float(ratio.split()[0])
         sign, reached = ("<=", value <= target) if at_most else (">=", value >= target)
         verdict = f"{'ok  ' if reached else 'MISS'} {sign} {target}"
-        _missed_targets.extend([] if reached else [label])
+        if not reached:
+            _missed_targets.append(label)
     print(f"{label:38} {measured:>16}  {ratio:>13} {baseline:28} {verdict}", flush=True)
 
 
