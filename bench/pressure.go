@@ -162,7 +162,7 @@ func (e *pressureEngine) fetch(ctx context.Context, hashes []paging.BlockHash) (
 
 	for row := range lease.UsableBlocks {
 		page, ok := lease.Page(row, 0)
-		// Check returns the offset of the first wrong byte, or a negative number.
+		// Check returns the offset of the first wrong chunk, or -1.
 		if !ok || (workload.Content{}).Check(page.Bytes(), e.pageID(hashes[row])) >= 0 {
 			e.err = fmt.Errorf("block %d has the wrong content: %w", row, paging.ErrCorrupt)
 		}

@@ -28,7 +28,7 @@ import (
 func (res *Reservation) Commit(ctx context.Context, rows []CommitRow, opt CommitOptions) ([]paging.Outcome, error) {
 	h := res.h
 	out := make([]paging.Outcome, len(rows))
-	if err := res.claimRows(rows, out, time.Now()); err != nil {
+	if err := res.markRowsCopying(rows, out, time.Now()); err != nil {
 		return nil, err
 	}
 
@@ -97,9 +97,9 @@ func (res *Reservation) checkRowsLocked(rows []CommitRow) error {
 	return nil
 }
 
-// claimRows moves open rows to the copying state. It sets out to OutcomeGranted for rows to copy
+// markRowsCopying moves open rows to the copying state. It sets out to OutcomeGranted for rows to copy
 // and to OutcomeDuplicate for rows to compare.
-func (res *Reservation) claimRows(rows []CommitRow, out []paging.Outcome, now time.Time) error {
+func (res *Reservation) markRowsCopying(rows []CommitRow, out []paging.Outcome, now time.Time) error {
 	res.h.mu.Lock()
 	defer res.h.mu.Unlock()
 

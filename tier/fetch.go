@@ -53,7 +53,8 @@ func (h *Hierarchy) Lookup(req FetchRequest) (Prefix, error) {
 	// An engine that finds nothing usable does not fetch, so a lookup must record the prompt too.
 	f.recordPromptLocked()
 
-	// Writers and the KV event poller check for existing blocks this way. That is not a read.
+	// Writers and the KV event poller check for existing blocks this way. Such a check does not
+	// count as a read.
 	isExistenceCheck := req.SkipHitStats && req.Mode == ModeSet
 	if !isExistenceCheck {
 		f.ns.traffic().Reads++

@@ -98,8 +98,8 @@ func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layou
 	return req, layout, err
 }
 
-// readsSameBlocksAsRankZero reports whether the attachment has ranks, none of which is rank 0. Such ranks
-// read the same blocks as rank 0, so their reads are left out of the hit rate.
+// readsSameBlocksAsRankZero reports whether the attachment serves only ranks other than 0. Such
+// ranks read the same blocks as rank 0, so their reads are left out of the hit rate.
 func (a *Attachment) readsSameBlocksAsRankZero() bool {
 	return len(a.ranks) > 0 && !slices.Contains(a.ranks, 0)
 }
@@ -219,8 +219,8 @@ func (a *Attachment) addLease(l *lease, ttl time.Duration) (uint64, error) {
 	return id, nil
 }
 
-// Adopt exchanges an adopt token for a lease on parts of the scheduler's fetch; see groupFetch.
-// Empty parts selects the parts of the attachment's ranks.
+// Adopt exchanges an adopt token for a lease on parts of the engine scheduler's fetch; see
+// groupFetch. Empty parts selects the parts of the attachment's ranks.
 func (a *Attachment) Adopt(token ID, parts paging.PartSet) (*kvtierv1.AdoptResponse, error) {
 	if a.group == nil {
 		return nil, fmt.Errorf("adopt requires an attachment with a group: %w", paging.ErrInvalid)

@@ -30,7 +30,7 @@ func NoArgs(cmd *cobra.Command, args []string) error {
 		return nil
 	}
 	if !cmd.HasSubCommands() {
-		return Usagef("%s takes no argument, got %q", cmd.CommandPath(), args[0])
+		return Usagef("%s takes no argument, got %q", cmd.Name(), args[0])
 	}
 
 	hint := "see " + cmd.CommandPath() + " --help"
