@@ -42,11 +42,11 @@ type SessionInfo struct {
 	IdleSeconds  float64     `json:"idle_s"`
 	Opened       time.Time   `json:"opened"`
 	Parent       string      `json:"parent"` // session from which it was forked, if any
-	Migrations   uint32      `json:"moves"`
-	OwnerUsage   []TierUsage `json:"at_owner"`      // blocks on the owner by fastest tier, if known
+	Migrations   uint32      `json:"migrations"`
+	OwnerUsage   []TierUsage `json:"owner_usage"`   // blocks on the owner by fastest tier, if known
 	AbsentBlocks uint64      `json:"absent_blocks"` // blocks that the owner lacks; valid with OwnerUsage
 
-	Migration *MigrationProgress `json:"move"` // the running migration, if known
+	Migration *MigrationProgress `json:"migration"` // the running migration, if known
 }
 
 // TierUsage is an amount of data in one tier.
@@ -231,13 +231,13 @@ func (c SessionCalls) Sessions(ctx context.Context, f SessionFilter) (out []Sess
 type BlockRange struct {
 	FirstBlock uint64   `json:"first_block"`
 	Blocks     uint64   `json:"blocks"`
-	Locations  []string `json:"places"` // empty if the blocks are not stored
+	Locations  []string `json:"locations"` // empty if the blocks are not stored
 }
 
 // SessionDetail is a session with the locations of its blocks.
 type SessionDetail struct {
 	SessionInfo
-	Ranges []BlockRange `json:"runs"`
+	Ranges []BlockRange `json:"ranges"`
 }
 
 // Session returns a session's metadata and the locations of its blocks.
@@ -266,8 +266,8 @@ func (c SessionCalls) CloseSession(ctx context.Context, tenant, session string) 
 	return err
 }
 
-// ShareSession forks a session. It creates a new session, named fork, that shares the given number
-// of leading blocks with the original, or all of them if blocks is 0.
+// ShareSession creates a new session, named fork, that shares the given number of leading blocks
+// with the original, or all of them if blocks is 0. The two then grow independently.
 func (c SessionCalls) ShareSession(
 	ctx context.Context,
 	tenant, session, fork string,
@@ -363,9 +363,9 @@ type MigrationProgress struct {
 	Round            uint32  `json:"round"`
 	MissingBytes     uint64  `json:"missing_bytes"`
 	SentBytes        uint64  `json:"sent_bytes"`
-	RemainingBytes   uint64  `json:"left_bytes"`
+	RemainingBytes   uint64  `json:"remaining_bytes"`
 	BytesPerSecond   uint64  `json:"bytes_per_s"`
-	RemainingSeconds float64 `json:"left_s"`
+	RemainingSeconds float64 `json:"remaining_s"`
 	PauseMS          float64 `json:"pause_ms"` // how long appends were rejected
 	LostBlocks       uint64  `json:"lost_blocks"`
 	Reason           string  `json:"reason"` // reason for a failure
@@ -373,7 +373,7 @@ type MigrationProgress struct {
 	Epoch            uint64  `json:"epoch"`
 }
 
-// Succeeded reports whether the migration has completed.
+// Succeeded reports whether the migration completed successfully.
 func (p *MigrationProgress) Succeeded() bool { return p.State == "done" }
 
 // MigrateSession migrates a session and returns the final progress. It calls report with the plan

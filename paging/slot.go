@@ -31,7 +31,7 @@ type Generation uint64
 type Slot struct {
 	Extent     ExtentID
 	Bytes      uint32 // page length; 0 means no page
-	Offset     uint64 // byte offset in the extent's descriptor, a multiple of UnitBytes
+	Offset     uint64 // byte offset in the extent's file, a multiple of UnitBytes
 	Generation Generation
 	Checksum   uint64 // checksum of the page, 0 for staging
 }

@@ -67,10 +67,10 @@ func (c *blockCopy) bytes() int64         { return int64(c.units) * paging.UnitB
 // tenantShare holds one tenant's usage, limit and eviction policy in a level. Byte counts are slot
 // sizes.
 type tenantShare struct {
-	quota        int64 // 0 means unlimited
+	quota        int64 // 0 means no quota: the tenant shares the unassigned space
 	limit        int64 // the quota or the level's budget, whichever is smaller
 	policy       *policy.Policy
-	spareWindows blockList // copies with spare window pages, oldest first; see windowTracker
+	spareWindows blockList // copies with sliding-window pages unlikely to be read, oldest first
 
 	// Every stored page is counted in exactly one of these three.
 	pinned int64

@@ -169,7 +169,7 @@ type PageInfo struct {
 	Bytes    uint64      `json:"bytes"`
 	Checksum string      `json:"checksum"` // 16 hex digits
 	Tier     paging.Tier `json:"tier"`
-	Location string      `json:"place"`             // location, such as "extent 3 offset 4096"
+	Location string      `json:"location"`          // location, such as "extent 3 offset 4096"
 	Verdict  string      `json:"verdict,omitempty"` // after verification: "ok" or the failure
 }
 
@@ -369,7 +369,7 @@ type AttachmentInfo struct {
 	LeasedBytes     uint64  `json:"leased_bytes"`
 	StagingBytes    uint64  `json:"staging_bytes"`
 	AgeSeconds      float64 `json:"age_s"`
-	OrphanedSeconds float64 `json:"orphan_for_s"` // seconds since its stream ended, or 0
+	OrphanedSeconds float64 `json:"orphaned_s"` // seconds since its stream ended, or 0
 }
 
 // Attachments lists attached and orphaned clients, oldest first.

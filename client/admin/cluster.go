@@ -26,9 +26,9 @@ type ClusterStatus struct {
 	Voter               bool   `json:"voter"`
 	Voters              uint32 `json:"voters"`
 	Replicas            uint32 `json:"replicas"`
-	AppliedIndex        uint64 `json:"applied"`
-	ApplyLag            uint64 `json:"behind"`  // log entries not yet applied
-	StallReason         string `json:"stalled"` // why the replica is isolated, if it is
+	AppliedIndex        uint64 `json:"applied_index"`
+	ApplyLag            uint64 `json:"apply_lag"`    // log entries not yet applied
+	StallReason         string `json:"stall_reason"` // why the replica is isolated, if it is
 	NodesSeen           uint32 `json:"nodes_seen"`
 	Nodes               uint32 `json:"nodes"`
 	UnhealthyPeers      uint32 `json:"unhealthy_peers"` // peers skipped after recent failures
@@ -73,19 +73,19 @@ type NodeStatus struct {
 	Node            string       `json:"node"` // id, hex
 	Name            string       `json:"name"`
 	Incarnation     uint64       `json:"incarnation"`
-	State           string       `json:"state"`     // "up", "down", "draining", "left" or "unknown"
-	StateAgeSeconds float64      `json:"since_s"`   // time in that state; 0 if unknown
-	InGossip        bool         `json:"seen"`      // responds to gossip
-	Reachable       bool         `json:"reachable"` // used as a source for reads
-	Self            bool         `json:"self"`      // the node that was queried
+	State           string       `json:"state"`       // "up", "down", "draining", "left" or "unknown"
+	StateAgeSeconds float64      `json:"state_age_s"` // time in that state; 0 if unknown
+	InGossip        bool         `json:"in_gossip"`   // responds to gossip
+	Reachable       bool         `json:"reachable"`   // used as a source for reads
+	Self            bool         `json:"self"`        // the node that was queried
 	Leader          bool         `json:"leader"`
 	Voter           bool         `json:"voter"`
 	Version         string       `json:"version"` // empty if the node did not respond
 	PeerAddress     string       `json:"peer_address"`
 	RPCAddress      string       `json:"rpc_address"`
 	Claims          uint64       `json:"claims"`
-	RoundTripUS     float64      `json:"distance_us"` // round-trip time; 0 if unknown
-	Tiers           []TierStatus `json:"tiers"`       // empty if the node did not respond
+	RoundTripUS     float64      `json:"round_trip_us"` // round-trip time; 0 if unknown
+	Tiers           []TierStatus `json:"tiers"`         // empty if the node did not respond
 	Traffic         NodeTraffic  `json:"traffic"`
 	Problems        []string     `json:"problems"` // one line each, with a suggested fix
 }

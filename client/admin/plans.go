@@ -74,7 +74,7 @@ type UnplacedData struct {
 type Proposal struct {
 	Steps           []PlanStep     `json:"steps"`
 	Unplaced        []UnplacedData `json:"unplaced"`
-	Truncated       bool           `json:"more"` // a limit was reached, so another plan is needed
+	Truncated       bool           `json:"truncated"` // a limit was reached, so another plan is needed
 	Bytes           uint64         `json:"bytes"`
 	ExpectedSeconds float64        `json:"expected_s"` // 0 if unknown
 }
@@ -89,17 +89,17 @@ type PlanStatus struct {
 	Requester         string     `json:"requester"` // the caller who started it
 	Round             uint32     `json:"round"`
 	Started           time.Time  `json:"started"`
-	ElapsedSeconds    float64    `json:"took_s"`         // until now, or until the plan ended
-	Sessions          int        `json:"sessions"`       // to migrate in this round
-	MigratedSessions  uint64     `json:"moved_sessions"` // in all rounds
-	Bytes             uint64     `json:"bytes"`          // estimated for this round
-	CopiedBytes       uint64     `json:"copied_bytes"`   // in all rounds
+	ElapsedSeconds    float64    `json:"elapsed_s"`         // until now, or until the plan ended
+	Sessions          int        `json:"sessions"`          // to migrate in this round
+	MigratedSessions  uint64     `json:"migrated_sessions"` // in all rounds
+	Bytes             uint64     `json:"bytes"`             // estimated for this round
+	CopiedBytes       uint64     `json:"copied_bytes"`      // in all rounds
 	BytesPerSecond    uint64     `json:"bytes_per_second"`
-	RemainingSeconds  float64    `json:"left_s"`        // estimated seconds left; 0 if unknown
-	RemainingSessions uint64     `json:"left_sessions"` // remaining when the plan ended
-	RemainingBytes    uint64     `json:"left_bytes"`    // remaining when the plan ended
-	Activity          string     `json:"activity"`      // what the plan is doing now, in one line
-	Steps             []PlanStep `json:"steps"`         // in this round
+	RemainingSeconds  float64    `json:"remaining_s"`        // estimated seconds left; 0 if unknown
+	RemainingSessions uint64     `json:"remaining_sessions"` // remaining when the plan ended
+	RemainingBytes    uint64     `json:"remaining_bytes"`    // remaining when the plan ended
+	Activity          string     `json:"activity"`           // what the plan is doing now, in one line
+	Steps             []PlanStep `json:"steps"`              // in this round
 }
 
 // Ended reports whether the plan has ended.

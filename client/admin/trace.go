@@ -35,7 +35,7 @@ type TraceRequest struct {
 type TraceSummary struct {
 	Requests     uint64 `json:"requests"`
 	DroppedCalls uint64 `json:"dropped_calls"` // not recorded because the caller was too slow
-	StopReason   string `json:"limit"`         // "duration", "requests" or "distinct blocks"; empty after an error
+	StopReason   string `json:"stop_reason"`   // "duration", "requests" or "distinct blocks"; empty after an error
 }
 
 // RecordTrace calls write with each prompt that engines look up on the connected node, until a limit

@@ -146,7 +146,7 @@ func TestSessionCommands(t *testing.T) {
 		{"sessions --state bogus", exitFailed, "want active, migrating or frozen"},
 		{"sessions --node n9", exitFailed, "n1"},
 		{"sessions show chat-42", exitOK, "0 to 2"},
-		{"sessions show chat-42 -o json", exitOK, `"runs": [`},
+		{"sessions show chat-42 -o json", exitOK, `"ranges": [`},
 		{"sessions show default/chat-42", exitOK, "0 to 2"},
 		{"sessions list", exitOK, "chat-42"},
 		{"sessions show missing", exitFailed, "does not exist"},

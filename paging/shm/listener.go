@@ -29,8 +29,8 @@ type Listener struct {
 // ListenFD creates the fd socket at path, replacing a stale one. The socket is never reachable with
 // wider permissions than mode and gid (-1 for the process's group).
 //
-// It returns ErrUnavailable if the socket is in use, ErrInvalid if path is too long or is another
-// kind of file, and otherwise ErrIO.
+// It returns ErrUnavailable if the socket may be in use, ErrInvalid if path is too long or is
+// another kind of file, and otherwise ErrIO.
 func ListenFD(path string, mode fs.FileMode, gid int) (*Listener, error) {
 	if path == "" || len(path) > maxSocketPath {
 		return nil, fmt.Errorf("listen on %q: %w: socket path of %d bytes, want 1 to %d",
@@ -83,9 +83,10 @@ func checkReplaceable(path string) error {
 	conn, err := net.DialUnix("unixpacket", nil, &net.UnixAddr{Name: path, Net: "unixpacket"})
 	if err == nil {
 		_ = conn.Close()
-	}
-	if err == nil || !errors.Is(err, unix.ECONNREFUSED) {
 		return fmt.Errorf("%w: the socket is in use", paging.ErrUnavailable)
+	}
+	if !errors.Is(err, unix.ECONNREFUSED) {
+		return fmt.Errorf("%w: cannot tell whether the socket is in use: %w", paging.ErrUnavailable, err)
 	}
 	return nil
 }

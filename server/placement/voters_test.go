@@ -14,7 +14,7 @@ import (
 // TestVoters runs the scripts in testdata/voters. It prints the changes that the leader makes to the
 // Raft configuration, and the final configuration. Node 1 is the leader, unless leader=N is given.
 //
-// Each input line is one node: "1 voter", "2 follower" (a replica without a vote), or "3" for a
+// Each input line is one node: "1 voter", "2 non-voter", or "3" for a
 // gossip member that is not yet a replica. A node is healthy by default. These flags may follow:
 //
 //	down DURATION       neither Raft nor gossip has reached the node for this long
@@ -68,7 +68,7 @@ func TestVoters(t *testing.T) {
 						member.Seen = false
 						member.AbsentFor = since
 					}
-				case "follower": // a replica without a vote
+				case "non-voter":
 				default:
 					if _, err := time.ParseDuration(word); err != nil { // the argument of "down" or "lagging"
 						d.Fatalf(t, "unknown flag %q", word)
@@ -242,13 +242,13 @@ func applyChange(replicas []Replica, c Change) []Replica {
 
 // describeReplicas lists the voters and the non-voters.
 func describeReplicas(replicas []Replica) string {
-	var voters, followers []string
+	var voters, nonVoters []string
 	for _, r := range replicas {
 		if r.Voter {
 			voters = append(voters, fmt.Sprint(r.ID[0]))
 		} else {
-			followers = append(followers, fmt.Sprint(r.ID[0]))
+			nonVoters = append(nonVoters, fmt.Sprint(r.ID[0]))
 		}
 	}
-	return "voters " + strings.Join(voters, " ") + ", followers " + strings.Join(followers, " ")
+	return "voters " + strings.Join(voters, " ") + ", non-voters " + strings.Join(nonVoters, " ")
 }

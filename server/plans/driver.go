@@ -26,8 +26,8 @@ const (
 	rateWindow       = 5 * time.Second  // for the reported throughput
 	maxRateSamples   = 64
 	countInterval    = time.Second
-	// retireVoterTimeout limits waiting for a drained node's vote to move. It exceeds the 10 s that
-	// the directory waits before replacing a failed voter.
+	// retireVoterTimeout limits the wait for another node to replace a drained one as a Raft voter.
+	// It exceeds the 10 s that the directory waits before replacing a failed voter.
 	retireVoterTimeout = 30 * time.Second
 	// finalCopyMargin is reserved before a drain's deadline for copying the latest writes. The
 	// directory's clock has one-second resolution.
@@ -47,21 +47,21 @@ type driver struct {
 	// Owned by run.
 	attempt            uint32                     // current evacuation attempt
 	stalledRounds      int                        // consecutive rounds without progress
-	reason             string                     // the last migration failure of an earlier round
+	lastFailure        string                     // the last migration failure of an earlier round
 	migratedSessions   int64                      // sessions migrated when the round began
 	minRemainingBlocks uint64                     // fewest blocks that any attempt left
 	copiedBytes        int64                      // bytes copied by this round's earlier attempts
 	retireStart        time.Time                  // when the transfer of the node's Raft vote was first requested
 	evacuationStatus   *kvtierv1.EvacuateResponse // latest report of the current attempt, or nil
-	lastReport         time.Time                  // time of the last evacuation report known to be fresh
+	lastReport         time.Time                  // when an attempt was last started or polled; zero if its age is unknown
 	samples            []rateSample               // for the reported throughput
-	count              sessionCount               // cached by blockingSessions
-	countedAt          time.Time                  // zero if count is stale
-	countDecreasedAt   time.Time                  // when the backups and takeovers in count last decreased
+	blockingCount      sessionCount               // cached by blockingSessions
+	countedAt          time.Time                  // zero if blockingCount is stale
+	countDecreasedAt   time.Time                  // when the backups and takeovers in blockingCount last decreased
 	failingSince       map[route]time.Time        // since when migrations on a route have failed to start
 
-	mu   sync.Mutex
-	live *kvtierv1.PlanProgress // the latest progress, for Status
+	mu       sync.Mutex
+	progress *kvtierv1.PlanProgress // the latest progress, for Status
 }
 
 // route is a source and a target.
@@ -138,7 +138,8 @@ func (d *driver) abortMigration(step *kvtierv1.PlanStep) error {
 	return d.r.cfg.Sessions.AbortMigration(ctx, step.GetSession())
 }
 
-// iterate observes, decides and acts once. It reports whether migrations are running.
+// iterate observes, decides and acts once. It reports whether migrations are running or were due
+// to start.
 func (d *driver) iterate(p *dirstate.Plan) (migrating bool) {
 	ctx := d.r.ctx
 	obs := d.observe(ctx, p)
@@ -184,7 +185,7 @@ func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decisio
 		Plan: d.plan, State: dec.newState, Reason: dec.reason, RemainingBytes: dec.bytesRemaining,
 	}
 	if dec.newState == planDone && p.GetKind() == drainKind {
-		// Move the node's Raft vote elsewhere, so that stopping the node cannot cost the quorum.
+		// Replace the node as a Raft voter, so that stopping it cannot cost the quorum.
 		retired := d.r.directory().RetireVoter(toNodeID(p.GetNode()))
 		if d.retireStart.IsZero() {
 			d.retireStart = time.Now()
@@ -282,7 +283,7 @@ func (d *driver) observe(ctx context.Context, p *dirstate.Plan) *observation {
 		migrations:       map[int]*kvtierv1.MigrationProgress{},
 		session:          r.session,
 		stalledRounds:    d.stalledRounds,
-		reason:           d.reason,
+		reason:           d.lastFailure,
 		evacuationStatus: d.evacuationStatus,
 	}
 
@@ -351,14 +352,15 @@ func (d *driver) observe(ctx context.Context, p *dirstate.Plan) *observation {
 func (d *driver) blockingSessions(p *dirstate.Plan) sessionCount {
 	copying := d.evacuationStatus != nil && !d.evacuationStatus.GetEnded()
 	if now := time.Now(); d.countedAt.IsZero() || (!copying && now.Sub(d.countedAt) >= countInterval) {
-		before := d.count.backups + d.count.awaitingTakeover
-		d.count = d.r.countSessions(toNodeID(p.GetNode()), p.GetOptions().GetDropCold())
+		before := d.blockingCount.backups + d.blockingCount.awaitingTakeover
+		d.blockingCount = d.r.countSessions(toNodeID(p.GetNode()), p.GetOptions().GetDropCold())
 		d.countedAt = now
-		if d.count.backups+d.count.awaitingTakeover < before || before == 0 || d.countDecreasedAt.IsZero() {
+		if d.blockingCount.backups+d.blockingCount.awaitingTakeover < before || before == 0 ||
+			d.countDecreasedAt.IsZero() {
 			d.countDecreasedAt = now
 		}
 	}
-	return d.count
+	return d.blockingCount
 }
 
 // countSessions counts the sessions that block draining a node. With ignoreOwnerDown, it ignores
@@ -531,7 +533,7 @@ func (d *driver) nextRound(ctx context.Context, p *dirstate.Plan) {
 	}
 
 	// Remember why migrations failed, because the new round replaces the steps that record it.
-	d.reason = lastFailureReason(p, d.reason)
+	d.lastFailure = lastFailureReason(p, d.lastFailure)
 	usage, _, err := d.r.gatherUsage(ctx, p.GetOptions(), toNodeID(p.GetNode()))
 	if err != nil {
 		d.r.log.Warn("cannot replan drain: collecting usage failed", "error", err)
@@ -571,7 +573,8 @@ func (d *driver) nextRound(ctx context.Context, p *dirstate.Plan) {
 	clear(d.failingSince)
 }
 
-// nextAttempt arranges a new evacuation attempt if the last one has ended.
+// nextAttempt adds the current attempt's bytes to copiedBytes and discards its report. If that
+// attempt has ended, the next call of evacuate starts a new one.
 func (d *driver) nextAttempt() {
 	d.copiedBytes += int64(d.evacuationStatus.GetCopiedBytes())
 	if d.evacuationStatus.GetEnded() {
@@ -671,7 +674,7 @@ func (d *driver) publishProgress(p *dirstate.Plan, obs *observation, dec *decisi
 
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.live = live
+	d.progress = live
 }
 
 // localProgress returns the progress of a plan that this node drives.
@@ -690,5 +693,5 @@ func (r *Runner) localProgress(req *kvtierv1.GetPlanProgressRequest) (*kvtierv1.
 
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return cmp.Or(d.live, &kvtierv1.PlanProgress{}), nil
+	return cmp.Or(d.progress, &kvtierv1.PlanProgress{}), nil
 }

@@ -55,12 +55,14 @@ func (s *blockSet) has(id *paging.BlockID) bool {
 	return found
 }
 
-// verifyReplicated confirms that peers hold every local block, waiting for their flushes. It
-// returns the unconfirmed blocks that are in seen, and the number of unconfirmed blocks written
-// since.
+// verifyReplicated confirms that peers hold every local block, and waits until they have flushed
+// those that are on disk here.
+//
+// scanned holds the blocks that the preceding copy scan found. remaining lists those of them that
+// no peer has confirmed. newlyWritten counts the unconfirmed blocks that were written after the scan.
 func (e *evacuation) verifyReplicated(
 	ctx context.Context,
-	seen *blockSet,
+	scanned *blockSet,
 ) (remaining []unreplicatedBlock, newlyWritten int) {
 	e.mu.Lock()
 	targets := slices.Collect(maps.Keys(e.sent))
@@ -72,7 +74,7 @@ func (e *evacuation) verifyReplicated(
 	coldCutoff := e.coldBefore()
 	var pending, unclaimed []tier.BlockState
 	chunk := make([]tier.BlockState, 0, verifyChunkBlocks)
-	flush := func() {
+	queryChunk := func() {
 		chunkPending, chunkUnclaimed := finder.queryHolders(ctx, chunk, targets)
 		pending = append(pending, chunkPending...)
 		unclaimed = append(unclaimed, chunkUnclaimed...)
@@ -83,12 +85,12 @@ func (e *evacuation) verifyReplicated(
 		if int64(b.LastUsed) >= coldCutoff {
 			chunk = append(chunk, b)
 			if len(chunk) == verifyChunkBlocks {
-				flush()
+				queryChunk()
 			}
 		}
 	})
 
-	flush()
+	queryChunk()
 
 	// Poll the remaining blocks for as long as their number keeps shrinking.
 	interval := claimPollInterval
@@ -110,9 +112,9 @@ func (e *evacuation) verifyReplicated(
 	// A peer that claims a block but still has not confirmed it is presumably unable to flush.
 	e.markFailingDisks(finder, pending)
 
-	// A block that the pass's scan did not see was written afterwards, so its copy has not failed.
+	// A block that the copy scan did not find was written afterwards, so its copy has not failed.
 	for _, b := range append(unclaimed, pending...) {
-		if ns := finder.namespaces[b.ID.Namespace]; ns == nil || !seen.has(&b.ID) {
+		if ns := finder.namespaces[b.ID.Namespace]; ns == nil || !scanned.has(&b.ID) {
 			newlyWritten++
 		} else {
 			remaining = append(remaining, newUnreplicatedBlock(ns, &b, b.Parts))
@@ -124,15 +126,15 @@ func (e *evacuation) verifyReplicated(
 // queryHolders asks the nodes that claim the blocks to confirm them, and to flush those that are on
 // disk here. It returns the claimed parts that are not confirmed yet, and the unclaimed parts.
 //
-// A full directory does not list every copy, so blocks that the drain's targets report holding also
-// count as claimed.
+// A directory that has reached its claim limit does not list every copy, so blocks that the drain's
+// targets report holding also count as claimed.
 func (finder *replicaFinder) queryHolders(
 	ctx context.Context,
 	blocks []tier.BlockState,
 	targets []placement.NodeID,
 ) (pending, unclaimed []tier.BlockState) {
-	// Group the blocks by the trusted nodes that claim them, in chunks so that the directory's lock
-	// is held only briefly.
+	// Group the blocks by the nodes that claim them, ignoring nodes whose claims no longer count.
+	// Work in chunks, so that the directory's lock is held only briefly.
 	claims := map[placement.NodeID][]int{}
 	claimed := make([]paging.PartSet, len(blocks))
 	unconfirmed := make([]paging.PartSet, len(blocks))
@@ -158,8 +160,8 @@ func (finder *replicaFinder) queryHolders(
 		claims[node] = append(claims[node], finder.findUnlisted(ctx, node, blocks, claimed)...)
 	}
 
-	for node, rows := range claims {
-		finder.queryNode(ctx, node, blocks, rows, unconfirmed)
+	for node, indexes := range claims {
+		finder.queryNode(ctx, node, blocks, indexes, unconfirmed)
 	}
 
 	// A part that a peer claims may still be confirmed, for example after a flush, so it is worth
@@ -190,11 +192,11 @@ func (finder *replicaFinder) findUnlisted(
 	}
 
 	// One query covers one namespace, so group the blocks by it.
-	rows := map[paging.NamespaceID][]int{}
+	indexes := map[paging.NamespaceID][]int{}
 	hashes := map[paging.NamespaceID][]paging.BlockHash{}
 	for i := range blocks {
 		if id := blocks[i].ID; !claimed[i].Contains(blocks[i].Parts) {
-			rows[id.Namespace] = append(rows[id.Namespace], i)
+			indexes[id.Namespace] = append(indexes[id.Namespace], i)
 			hashes[id.Namespace] = append(hashes[id.Namespace], id.Hash)
 		}
 	}
@@ -202,12 +204,12 @@ func (finder *replicaFinder) findUnlisted(
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 
-	for ns := range rows {
+	for ns := range indexes {
 		held, _, err := finder.r.cluster.QueryStoredParts(ctx, node, ns, hashes[ns])
 		if err != nil {
 			continue // the blocks stay unconfirmed
 		}
-		for j, i := range rows[ns] {
+		for j, i := range indexes[ns] {
 			if held[j].Overlaps(blocks[i].Parts.Minus(claimed[i])) {
 				claimed[i] = claimed[i].Union(held[j])
 				found = append(found, i)
@@ -223,7 +225,7 @@ func (finder *replicaFinder) queryNode(
 	ctx context.Context,
 	node placement.NodeID,
 	blocks []tier.BlockState,
-	rows []int,
+	indexes []int,
 	unconfirmed []paging.PartSet,
 ) {
 	type queryKey struct {
@@ -231,25 +233,25 @@ func (finder *replicaFinder) queryNode(
 		disk bool
 	}
 
-	// Group the blocks by namespace and by whether they must be flushed, because a query has one of
-	// each.
-	rowsByQuery := map[queryKey][]int{}
-	for _, i := range rows {
+	// Group the blocks by namespace and by whether they must be flushed, because a query takes one
+	// namespace and one flush setting.
+	indexesByQuery := map[queryKey][]int{}
+	for _, i := range indexes {
 		if !unconfirmed[i].IsEmpty() { // skip blocks that another node confirmed
 			k := queryKey{blocks[i].ID.Namespace, !blocks[i].Disk.IsEmpty()}
-			rowsByQuery[k] = append(rowsByQuery[k], i)
+			indexesByQuery[k] = append(indexesByQuery[k], i)
 		}
 	}
 
-	for k, rows := range rowsByQuery {
+	for k, indexes := range indexesByQuery {
 		ns := finder.namespaces[k.ns]
 		if ns == nil {
 			continue // the namespace was just registered
 		}
 
-		batch := make([]cluster.Block, len(rows))
-		missing := make([]paging.PartSet, len(rows))
-		for j, i := range rows {
+		batch := make([]cluster.Block, len(indexes))
+		missing := make([]paging.PartSet, len(indexes))
+		for j, i := range indexes {
 			batch[j] = cluster.Block{Hash: blocks[i].ID.Hash, Parts: unconfirmed[i], Position: blocks[i].Position}
 		}
 
@@ -262,7 +264,7 @@ func (finder *replicaFinder) queryNode(
 			query = finder.r.cluster.UnflushedParts
 		}
 		if query(callCtx, node, ns, batch, missing) == nil {
-			for j, i := range rows {
+			for j, i := range indexes {
 				unconfirmed[i] = missing[j]
 			}
 		} else {
@@ -273,6 +275,7 @@ func (finder *replicaFinder) queryNode(
 }
 
 // markFailingDisks excludes, as targets, responsive nodes that did not flush the given blocks.
+// It samples only the first lookupChunkBlocks of them.
 func (e *evacuation) markFailingDisks(finder *replicaFinder, blocks []tier.BlockState) {
 	finder.r.directory().Read(func(s *dirstate.State) {
 		for i := range blocks[:min(len(blocks), lookupChunkBlocks)] {

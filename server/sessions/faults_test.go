@@ -98,10 +98,10 @@ func (tc *testCluster) checkConverged(session string, successor *testNode, want 
 	tc.Eventually(40*time.Second, "the owner to return the chain of "+session,
 		func() bool { hashes, err := owner.readHashes(session); return err == nil && slices.Equal(hashes, want) })
 	owner.ReadLocal(want) // checks the contents of the pages that it has
-	const unusedChain = 77
+	const unusedSeed = 77
 	var err error
 	for range 20 {
-		if _, err = owner.append(session, len(want), chain(unusedChain, len(want), 1)); err == nil {
+		if _, err = owner.append(session, len(want), chain(unusedSeed, len(want), 1)); err == nil {
 			break
 		}
 		time.Sleep(time.Second)
@@ -205,8 +205,8 @@ func crashInEachState(t *testing.T, victim string, restarts bool, states []strin
 	appended := make(map[string]int)
 	var tc *testCluster
 
-	// Each state's session has its own chain of block hashes.
-	chainOf := func(state string) int { return 1 + slices.Index(allStates, state) }
+	// chain generates block hashes from a seed. Each state's session has its own.
+	seedFor := func(state string) int { return 1 + slices.Index(allStates, state) }
 
 	// Each session is named after the state to crash in. The hook steers the migration into the two
 	// states that it would otherwise skip, and reports every transition.
@@ -216,12 +216,12 @@ func crashInEachState(t *testing.T, victim string, restarts bool, states []strin
 		starting.configure = func(c *Config) {
 			c.Logger = slog.New(&migrationStateHook{hook: func(session, state string) {
 				source := tc.Nodes[slices.IndexFunc(tc.Nodes, func(m *testNode) bool { return m.ID == c.Self })]
-				crashState, _, _ := strings.Cut(strings.TrimPrefix(session, "at-"), ".")
+				crashState := strings.ReplaceAll(strings.TrimPrefix(session, "at-"), "-", " ")
 				switch {
-				case crashState == "final-copy" && state == "freezing" && appended[session] == 0:
+				case crashState == "final copy" && state == "freezing" && appended[session] == 0:
 					appended[session] = 1 // late enough to need a final copy
-					source.writePages(chain(chainOf("final copy"), 80, 1), 80)
-					if _, err := source.append(session, 80, chain(chainOf("final copy"), 80, 1)); err != nil {
+					source.writePages(chain(seedFor("final copy"), 80, 1), 80)
+					if _, err := source.append(session, 80, chain(seedFor("final copy"), 80, 1)); err != nil {
 						t.Error(err)
 					}
 				case crashState == "aborting" && state == "copying":
@@ -229,7 +229,7 @@ func crashInEachState(t *testing.T, victim string, restarts bool, states []strin
 				}
 
 				select {
-				case transitions <- transition{session, strings.ReplaceAll(state, " ", "-")}:
+				case transitions <- transition{session, state}:
 				default:
 				}
 			}})
@@ -242,7 +242,6 @@ func crashInEachState(t *testing.T, victim string, restarts bool, states []strin
 				continue
 			}
 
-			state = strings.ReplaceAll(state, " ", "-")
 			leader := tc.Leader()
 			var followers []*testNode
 			for _, m := range tc.Nodes {
@@ -255,9 +254,9 @@ func crashInEachState(t *testing.T, victim string, restarts bool, states []strin
 			target := followers[(i+1)%4]
 			requester := followers[(i+2)%4]
 			successor := followers[(i+3)%4]
-			session := "at-" + state
+			session := "at-" + strings.ReplaceAll(state, " ", "-") // a name cannot contain spaces
 			source.mustOpen(session, nil)
-			source.writeAndAppend(session, chainOf(allStates[i]), 0, 80)
+			source.writeAndAppend(session, seedFor(state), 0, 80)
 			tc.Eventually(10*time.Second, "all replicas to reflect the session", func() bool {
 				return !slices.ContainsFunc(tc.Nodes,
 					func(m *testNode) bool { return m.svc.records.get("t/"+session).GetChain().GetBlocks() != 80 })
@@ -292,7 +291,7 @@ func crashInEachState(t *testing.T, victim string, restarts bool, states []strin
 				crashed.waitCaughtUp(session)
 			}
 
-			tc.checkConverged(session, successor, chain(1+i, 0, 80+appended[session]))
+			tc.checkConverged(session, successor, chain(seedFor(state), 0, 80+appended[session]))
 			<-migrateErr
 			if !restarts {
 				crashed.Start()
@@ -367,7 +366,8 @@ func countAcceptedStaleAppends(t *testing.T) (accepted int) {
 			rec := formerOwner.svc.records.get("t/s")
 			extended := paging.NewSessionChain()
 			extended.Append(chain(chainA, 0, 21), rec.GetChain().GetTokens())
-			end := extended.Append(chain(9, 21, 1), uint64(tc.Namespace.Layout.BlockTokens))
+			const divergentSeed = 9
+			end := extended.Append(chain(divergentSeed, 21, 1), uint64(tc.Namespace.Layout.BlockTokens))
 			_, err := formerOwner.svc.records.propose(
 				t.Context(),
 				"t/s",
@@ -502,8 +502,9 @@ func TestTargetIsFull(t *testing.T) {
 		source.mustOpen("s", nil)
 		source.writeAndAppend("s", chainA, 0, 400)
 		var releases []func()
-		for c, n := range []int{1022, 2} { // together they fill the target's RAM
-			other := chain(2+c, 0, n)
+		for i, blocks := range []int{1022, 2} { // together they fill the target's RAM
+			const firstUnusedSeed = 2
+			other := chain(firstUnusedSeed+i, 0, blocks)
 			target.writePages(other, 0)
 			releases = append(releases, target.pin(other))
 		}

@@ -202,14 +202,14 @@ func (s *Service) touch(rec *dirstate.Session) {
 	}
 
 	select {
-	case s.touches <- struct{}{}:
+	case s.lastUsePermits <- struct{}{}:
 	default:
 		return // the next hit tries again
 	}
 
 	fullName := rec.GetSession()
 	s.runInBackground(func() {
-		defer func() { <-s.touches }()
+		defer func() { <-s.lastUsePermits }()
 		ctx, cancel := context.WithTimeout(s.ctx, callTimeout)
 		defer cancel()
 		_ = s.hashes.refresh(ctx, fullName, true /* used */) // the next hit tries again

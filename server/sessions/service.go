@@ -34,7 +34,7 @@ const (
 
 	// Each hash takes 32 bytes on two nodes' disks, whether or not its block exists.
 	maxBlocks        = 1 << 20 // per session: a million tokens even with one token per block
-	blocksPerSession = 1 << 10 // a tenant's block quota per allowed session; at least maxBlocks in total
+	blocksPerSession = 1 << 10 // a tenant's block quota is max(maxBlocks, MaxPerTenant * blocksPerSession)
 )
 
 // Config configures a Service. Zero values select the defaults.
@@ -56,8 +56,8 @@ type Config struct {
 	Logger *slog.Logger // nil disables logging
 }
 
-// Service is a node's session API. It is safe for concurrent use. Before Start, its methods return
-// paging.ErrUnavailable.
+// Service is a node's session API. It is safe for concurrent use. Before Start, the session calls
+// return paging.ErrUnavailable.
 type Service struct {
 	*env
 	records    *recordView
@@ -67,11 +67,11 @@ type Service struct {
 	puller     *blockPuller
 	repairer   *hashRepairer
 
-	started chan struct{} // closed by Start
-	mu      sync.Mutex    // orders cancel with starting goroutines in loops
-	cancel  context.CancelFunc
-	loops   sync.WaitGroup
-	touches chan struct{} // one permit per running update of a last-use time
+	started        chan struct{} // closed by Start
+	mu             sync.Mutex    // keeps goroutines from being added to loops once cancel was called
+	cancel         context.CancelFunc
+	loops          sync.WaitGroup
+	lastUsePermits chan struct{} // one permit per running update of a last-use time
 
 	appends        atomic.Int64
 	appendedBlocks atomic.Int64
@@ -90,9 +90,9 @@ func New(cfg Config) *Service {
 
 	// The components share one env, whose cluster and tiers are set later, by Start.
 	s := &Service{
-		env:     &env{cfg: cfg, log: cfg.Logger},
-		started: make(chan struct{}),
-		touches: make(chan struct{}, maxTouches),
+		env:            &env{cfg: cfg, log: cfg.Logger},
+		started:        make(chan struct{}),
+		lastUsePermits: make(chan struct{}, maxTouches),
 	}
 
 	s.ctx, s.cancel = context.WithCancel(context.Background())

@@ -19,7 +19,8 @@ type Checkpoint struct {
 	claims        []byte // a combined digest and a claim count per node
 }
 
-// Checkpoint captures the state cheaply. Like Snapshot, it must not run concurrently with reads.
+// Checkpoint captures the state cheaply. It marks the shards as copy-on-write, so it must not run
+// concurrently with reads.
 func (s *State) Checkpoint() *Checkpoint {
 	c := &Checkpoint{withoutClaims: s.snapshotWithoutClaims()}
 	for _, n := range s.nodesByNumber {

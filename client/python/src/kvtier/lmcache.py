@@ -49,7 +49,7 @@ except ImportError as e:
 
 log = logging.getLogger("kvtier")
 
-_EPOCH = 1  # bump when the contents of a page change
+_PAGE_FORMAT_VERSION = 1  # bump when the contents of a page change
 _TRANSFER_THREADS = 4  # per direction, so that loads never queue behind stores
 _STORE_TIMEOUT = 60.0  # seconds, including the wait for staging space
 _LOOKUP_THREADS = 2
@@ -186,7 +186,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
             attention="hybrid",  # LMCache does not report the attention type
             layers=1,  # the shape covers the layer count
             engine_layout=f"lmcache/rank{rank:#x}/group{group}/{blake3.blake3(shape.encode()).hexdigest(16)}",
-            engine_epoch=_EPOCH,
+            engine_epoch=_PAGE_FORMAT_VERSION,
             hash_algorithm="lmcache/chunk",
             block_tokens=self._chunk_tokens,
             parts=(Part("object", size),),

@@ -289,7 +289,7 @@ class MigrationProgress:
     state: str  # the final state is "done", "aborted" or "superseded"
     ended: bool
     sent_bytes: int
-    left_bytes: int
+    remaining_bytes: int
     pause: float  # seconds that appends were refused
     reason: str  # why the migration did not complete
 

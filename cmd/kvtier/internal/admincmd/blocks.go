@@ -32,7 +32,7 @@ func newBlocks(out *cli.Output) *cobra.Command {
 // blockList is the JSON output of "blocks list".
 type blockList struct {
 	Blocks    []admin.BlockInfo `json:"blocks"`
-	Truncated bool              `json:"more"` // --limit left out some blocks
+	Truncated bool              `json:"truncated"` // --limit left out some blocks
 }
 
 func newBlocksList(out *cli.Output, target *cli.Target) *cobra.Command {

@@ -25,9 +25,9 @@ func TestDrainJSON(t *testing.T) {
 	}
 
 	const want = `{"proposal":{"steps":[{"kind":"","session":"","epoch":0,"from":"","to":"","bytes":0,"hot":false,"rationale":"","state":"","reason":"","done_bytes":0,"hbm_bytes":0,"ram_bytes":0,"nvme_bytes":0}],` +
-		`"unplaced":[{"session":"","node":"","bytes":0,"reason":""}],"more":false,"bytes":0,"expected_s":0},` +
-		`"plan":{"plan":"","kind":"","node":"","state":"","reason":"","requester":"","round":0,"started":"0001-01-01T00:00:00Z","took_s":0,"sessions":0,"moved_sessions":0,"bytes":0,"copied_bytes":0,` +
-		`"bytes_per_second":0,"left_s":0,"left_sessions":0,"left_bytes":0,"activity":"","steps":null}}`
+		`"unplaced":[{"session":"","node":"","bytes":0,"reason":""}],"truncated":false,"bytes":0,"expected_s":0},` +
+		`"plan":{"plan":"","kind":"","node":"","state":"","reason":"","requester":"","round":0,"started":"0001-01-01T00:00:00Z","elapsed_s":0,"sessions":0,"migrated_sessions":0,"bytes":0,"copied_bytes":0,` +
+		`"bytes_per_second":0,"remaining_s":0,"remaining_sessions":0,"remaining_bytes":0,"activity":"","steps":null}}`
 	if string(b) != want {
 		t.Errorf("got\n%s\nwant\n%s", b, want)
 	}

@@ -19,8 +19,8 @@ import (
 // migrateOutput is the JSON output of migrate.
 type migrateOutput struct {
 	Plan     *client.MigrationPlan     `json:"plan"`
-	Progress *client.MigrationProgress `json:"move"` // null after a dry run
-	Migrated bool                      `json:"moved"`
+	Progress *client.MigrationProgress `json:"migration"` // null after a dry run
+	Migrated bool                      `json:"migrated"`
 }
 
 // newMigrate returns the "migrate" command.

@@ -25,8 +25,8 @@ type planFile struct {
 	Version          int             `yaml:"version"`
 	Bytes            int64           `yaml:"bytes"` // total to transfer; recomputed when the file is read
 	ExpectedDuration string          `yaml:"expected,omitempty"`
-	Truncated        bool            `yaml:"more,omitempty"` // a limit was reached, so another plan is needed
-	Migrations       []planMigration `yaml:"moves"`
+	Truncated        bool            `yaml:"truncated,omitempty"` // a limit was reached, so another plan is needed
+	Migrations       []planMigration `yaml:"migrations"`
 	Copies           []planCopy      `yaml:"copies,omitempty"`
 	Drops            []planDrop      `yaml:"drops,omitempty"`
 	Unplaced         []planUnplaced  `yaml:"unplaced,omitempty"`

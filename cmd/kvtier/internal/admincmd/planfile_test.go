@@ -158,11 +158,11 @@ func TestPlanFileNamesNodes(t *testing.T) {
 // Errors explain how to create a plan file, or point to the bad line.
 func TestMalformedPlanFile(t *testing.T) {
 	for text, want := range map[string]string{
-		"":                                 "not a plan file",
-		"ram: 1GiB\n":                      "not a plan file",
-		"\x00\x01":                         "not a plan file",
-		"1, 2, 3":                          "not a plan file",
-		"version: 1\nmoves:\n- epoch: x\n": "line 3: cannot unmarshal !!str `x` into uint64",
+		"":                                      "not a plan file",
+		"ram: 1GiB\n":                           "not a plan file",
+		"\x00\x01":                              "not a plan file",
+		"1, 2, 3":                               "not a plan file",
+		"version: 1\nmigrations:\n- epoch: x\n": "line 3: cannot unmarshal !!str `x` into uint64",
 	} {
 		_, err := decodePlan([]byte(text), nil)
 		if !errors.Is(err, paging.ErrInvalid) || !strings.Contains(err.Error(), want) ||

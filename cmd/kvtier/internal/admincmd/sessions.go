@@ -49,7 +49,7 @@ priority, state (active, migrating or frozen) and idle time.`,
 					return err
 				}
 				if out.IsJSON() {
-					return out.JSON(map[string]any{"sessions": sessions, "more": truncated})
+					return out.JSON(map[string]any{"sessions": sessions, "truncated": truncated})
 				}
 				return printSessions(out, sessions, truncated)
 			})

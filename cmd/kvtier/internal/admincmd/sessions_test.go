@@ -88,7 +88,7 @@ func TestPrintedSessions(t *testing.T) {
 
 	sessions := exampleSessions()
 	checkGolden("sessions.txt", printSessions(textOut, sessions, true /* truncated */))
-	checkGolden("sessions.json", jsonOut.JSON(map[string]any{"sessions": sessions, "more": false}))
+	checkGolden("sessions.json", jsonOut.JSON(map[string]any{"sessions": sessions, "truncated": false}))
 
 	// Output of "sessions show".
 	detail := &sessionOutput{

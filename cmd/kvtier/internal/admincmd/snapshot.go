@@ -53,7 +53,7 @@ type snapshotNode struct {
 	Incarnation   uint64 `json:"incarnation"`
 	Address       string `json:"address"`
 	State         string `json:"state"`
-	MissedUpdates bool   `json:"gap"` // the directory missed some of the node's claim updates
+	MissedUpdates bool   `json:"missed_updates"` // the directory missed some of the node's claim updates
 	Claims        int64  `json:"claims"`
 }
 

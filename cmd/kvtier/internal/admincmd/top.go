@@ -20,16 +20,16 @@ import (
 // topOutput is one sample of the "top" command, and its JSON output.
 type topOutput struct {
 	Nodes      []topNode            `json:"nodes"`
-	Traffic    topTraffic           `json:"traffic"` // summed over responding nodes
-	Migrations []client.SessionInfo `json:"moves"`   // migrating sessions
-	Plans      []admin.PlanStatus   `json:"plans"`   // running drains and rebalances
+	Traffic    topTraffic           `json:"traffic"`    // summed over responding nodes
+	Migrations []client.SessionInfo `json:"migrations"` // migrating sessions
+	Plans      []admin.PlanStatus   `json:"plans"`      // running drains and rebalances
 	Problems   []string             `json:"problems"`
 }
 
 // topNode is a node's status with its current traffic.
 type topNode struct {
 	admin.NodeStatus
-	Current topTraffic `json:"now"`
+	Current topTraffic `json:"current"`
 }
 
 // topTraffic holds current gauges and the rates since the previous sample.

@@ -19,7 +19,7 @@ from kvtier.types import Layout, Part
 
 KV = "kv"  # SGLang's name for the primary pool
 
-_EPOCH = 1  # bump when the contents of a page change
+_PAGE_FORMAT_VERSION = 1  # bump when the contents of a page change
 _LAYOUTS = ("layer_first", "page_first", "page_first_direct", "page_head")
 
 CopyPage = Callable[[int, ByteArray], None]  # called with the key's index and its page
@@ -72,7 +72,7 @@ class HostPool:
             engine_layout="/".join(
                 ["sglang", *auxiliary, self.order, access_method, *placement, *([str(tag)] if tag else [])]
             ),
-            engine_epoch=_EPOCH,
+            engine_epoch=_PAGE_FORMAT_VERSION,
             tensor_parallel=max(int(config.tp_size), 1),
             pipeline_parallel=max(int(config.pp_size), 1),
             hash_algorithm=SGLANG,

@@ -43,7 +43,7 @@ SUPPORTED_VERSIONS = "transformers 5.16 to 5.27"
 _INPUT_NAMES = inspect.signature(transformers.GenerationMixin.prepare_inputs_for_generation).parameters
 _CACHE_ARGUMENT = "cache" if "cache" in _INPUT_NAMES else "past_key_values"
 
-_EPOCH = 1  # bump when the byte order within a page changes
+_PAGE_FORMAT_VERSION = 1  # bump when the byte order within a page changes
 
 # Generation settings that bypass the cache, because cache rows would not match prompt rows or the
 # output needs more than keys and values.
@@ -305,10 +305,10 @@ class PrefixCache:
         name, _, elements = self._shape.parts[part]
         required_blocks = self.layout.parts[part].last_blocks or blocks
         tensors = []
-        for row in range(blocks):
-            page = lease.tensor(row, part, dtype=self._shape.dtype)
-            if page is None and row >= blocks - required_blocks:
-                raise LostError(f"the page of block {row} part {name} is missing")
+        for block in range(blocks):
+            page = lease.tensor(block, part, dtype=self._shape.dtype)
+            if page is None and block >= blocks - required_blocks:
+                raise LostError(f"the page of block {block} part {name} is missing")
             tensors.append(page if page is not None else torch.zeros(elements, dtype=self._shape.dtype))
         return tensors
 
@@ -625,8 +625,9 @@ def _build_layout(model: Any, shape: _Shape, block_tokens: int, model_id: str, r
         layers=len(shape.layers),
         kv_heads=first_layer.key[0],
         head_dim=first_layer.key[1],
+        # LKVHTD is the order within a page: layer, key or value, head, token, head dimension.
         engine_layout=f"transformers-{transformers.__version__.split('.')[0]}/LKVHTD/{config._attn_implementation}",
-        engine_epoch=_EPOCH,
+        engine_epoch=_PAGE_FORMAT_VERSION,
         hash_algorithm=VLLM_SHA256,
         hash_seed=seed,
         block_tokens=block_tokens,

@@ -26,7 +26,7 @@ from kvtier.errors import IncompatibleError
 from kvtier.types import MAX_PARTS, Layout, Part
 from kvtier.vllm import compat, identity
 
-_EPOCH = 2  # bump when the arrangement of a page changes
+_PAGE_FORMAT_VERSION = 2  # bump when the arrangement of a page changes
 
 # The layouts in which each layer's block is contiguous. Their last three letters give its order.
 CONTIGUOUS_LAYOUTS = ("LBHNC", "LBNHC", "BLHNC", "BLNHC")
@@ -179,7 +179,7 @@ def layout_builder(vllm_config: Any, kv_cache_config: Any, groups: Sequence[Grou
         kv_heads=getattr(spec, "num_kv_heads", 0),
         head_dim=getattr(spec, "head_size", 0),
         engine_layout=f"vllm-{compat.release_name()}/{order}/{platform}",
-        engine_epoch=_EPOCH,
+        engine_epoch=_PAGE_FORMAT_VERSION,
         tensor_parallel=parallel.tensor_parallel_size,
         pipeline_parallel=parallel.pipeline_parallel_size,
         isa=identity.cpu_isa() if vllm_config.device_config.device_type == "cpu" else "",

@@ -42,7 +42,7 @@ from kvtier.vllm.logs import log_failure, use_vllm_logger, warn_if_detached
 from kvtier.vllm.offloading_events import OffloadingEvents
 from kvtier.vllm.salts import media_is_unhashed, salted_hashes
 
-_EPOCH = 1  # bump when the contents of a page change
+_PAGE_FORMAT_VERSION = 1  # bump when the contents of a page change
 _TRANSFER_THREADS = 4  # per direction, so that loads never queue behind stores
 _STORE_TIMEOUT = 1.0  # seconds to wait for space; vLLM cannot reuse the rows meanwhile
 _CONFIG_KEYS = ("endpoint", "token", "salt", "stall_timeout", "fetch_timeout", "staging_bytes", "prefill_rate")
@@ -394,7 +394,7 @@ def _build_layout(spec: Any, row_bytes: int, engine: dict[str, str]) -> Layout:
         attention="hybrid" if len(groups) > 1 else "gqa",
         layers=max(sum(len(g.layer_names) for g in groups), 1),
         engine_layout=f"vllm-{compat.release_name()}-offload/{order}/{'/'.join(shape)}/{blocks_digest}",
-        engine_epoch=_EPOCH,
+        engine_epoch=_PAGE_FORMAT_VERSION,
         tensor_parallel=max(parallel.tp_size, 1),
         pipeline_parallel=max(parallel.pp_size, 1),
         hash_algorithm="vllm/offload-key",
