@@ -23,8 +23,8 @@ type Attention struct {
 	Scale   float32 // score scale; 0 means 1/sqrt(HeadDim), which is wrong for latent attention (MLA)
 	Window  int     // attend to the last Window tokens only; 0 means all
 	SoftCap float32 // scores become SoftCap*tanh(score/SoftCap) after scaling; 0 means no cap
-	// Splits is the number of parallel parts per sequence (split-KV), which helps with a few long
-	// sequences. 0 lets the driver choose.
+	// Splits is the number of token ranges per sequence that are computed in parallel (split-KV).
+	// This helps with a few long sequences. 0 lets the driver choose.
 	Splits int
 
 	QType DType // element type of Q
@@ -42,7 +42,7 @@ type Attention struct {
 // Limits of one launch.
 const (
 	MaxSequences = 65535   // the limit of a CUDA grid dimension
-	MaxSplits    = 256     // parallel parts of one sequence
+	MaxSplits    = 256     // parallel splits of one sequence
 	MaxTableSize = 1 << 26 // entries of Table
 )
 

@@ -73,8 +73,8 @@ type Device interface {
 	// returns ErrUnsupported if the driver cannot map at fixed addresses.
 	Reserve(size int64) (Space, error)
 
-	// Register pins host memory for copies until Free. b must be page-aligned mmap memory, not Go
-	// heap, and all its pages must stay mapped until then. Mem.Addr may differ from b's address.
+	// Register page-locks host memory for copies until Free. b must be page-aligned mmap memory, not
+	// Go heap, and all its pages must stay mapped until then. Mem.Addr may differ from b's address.
 	Register(b []byte) (Mem, error)
 
 	// NewStream returns an empty stream.

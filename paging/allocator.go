@@ -205,7 +205,7 @@ func (a *Allocator) Alloc(size uint64, owner uint32) (Location, bool) {
 	if !ok {
 		return Location{}, false
 	}
-	slot := a.slabs.at(slabID).claimFirst()
+	slot := a.slabs.at(slabID).allocFirstFree()
 	a.recordAllocation(slabID, slot, size, owner)
 	return a.locationOf(slabID, slot), true
 }
@@ -246,7 +246,7 @@ func (a *Allocator) findSlabWithFreeSlot(c int32) (int32, bool) {
 	return s, true
 }
 
-// recordAllocation records the page in a newly claimed slot and updates the usage counters.
+// recordAllocation records the page in a newly allocated slot and updates the usage counters.
 func (a *Allocator) recordAllocation(slabID int32, slot uint32, size uint64, owner uint32) {
 	slab := a.slabs.at(slabID)
 	sizeClass := &a.classes[slab.class]

@@ -45,8 +45,8 @@ func setBits(b []uint64, n uint32) {
 	}
 }
 
-// claimFirst claims the first free slot, which must exist.
-func (s *slab) claimFirst() uint32 {
+// allocFirstFree allocates the first free slot, which must exist.
+func (s *slab) allocFirstFree() uint32 {
 	// The summary leads to the first bitmap word that has a free slot.
 	bitmapWords := bitWords(s.slots)
 	summary := s.words[bitmapWords : bitmapWords+bitWords(bitmapWords)]
@@ -56,14 +56,14 @@ func (s *slab) claimFirst() uint32 {
 		}
 		wordIndex := uint32(summaryIndex)*64 + uint32(bits.TrailingZeros64(word))
 		i := wordIndex*64 + uint32(bits.TrailingZeros64(s.words[wordIndex]))
-		s.claim(i)
+		s.markAllocated(i)
 		return i
 	}
 	panic("paging: full slab on the partial list")
 }
 
-// claim marks the free slot i as allocated.
-func (s *slab) claim(i uint32) {
+// markAllocated marks the free slot i as allocated.
+func (s *slab) markAllocated(i uint32) {
 	w := i / 64
 	s.words[w] &^= 1 << (i % 64)
 	if s.words[w] == 0 {
@@ -92,7 +92,7 @@ func (s *slab) owner(i uint32) uint32   { return uint32(*s.metadata(i)) }
 func (s *slab) padding(i uint32) uint32 { return uint32(*s.metadata(i) >> 32) }
 
 // pushPartial puts a slab at the head of its class's partial list. Recently full slabs are thus
-// refilled first, which lets emptier ones drain.
+// refilled first, which lets emptier ones become free.
 func (a *Allocator) pushPartial(s int32) {
 	sl := a.slabs.at(s)
 	head := &a.classes[sl.class].partial

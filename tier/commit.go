@@ -14,7 +14,7 @@ import (
 
 // This file implements the second phase of a write. Reserve has allocated slots for each block of
 // the request, and tracks each block in one row of the Reservation. Commit then:
-//  1. claims the rows under the lock, by moving them from rowOpen to rowCopying;
+//  1. moves the rows from rowOpen to rowCopying under the lock, so that no other call commits them;
 //  2. copies and checksums their pages without the lock;
 //  3. publishes the pages under the lock, which makes them visible to readers.
 
@@ -205,7 +205,7 @@ func (res *Reservation) reopen(rows []CommitRow, out []paging.Outcome) {
 	}
 }
 
-// copyRow copies a claimed row's pages and records their checksums.
+// copyRow copies the pages of a row in state rowCopying and records their checksums.
 func (res *Reservation) copyRow(r CommitRow) (err error) {
 	row := &res.rows[r.Row]
 	page := 0

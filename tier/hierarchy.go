@@ -205,7 +205,7 @@ func (h *Hierarchy) Close(ctx context.Context) error {
 	}
 	h.mu.Unlock()
 
-	// Let write-back drain, and cancel it at the caller's deadline.
+	// Let write-back finish, and cancel it at the caller's deadline.
 	stop := context.AfterFunc(ctx, h.lifecycle.cancelIO)
 	h.lifecycle.workers.Wait()
 	stop()

@@ -17,7 +17,7 @@ type blockID = uint32
 type block struct {
 	hash     paging.BlockHash
 	id       blockID // 0 in a free record
-	epoch    uint32  // incremented on removal, to detect stale references
+	version  uint32  // incremented on removal, to detect stale references
 	ns       uint32  // namespace number
 	sums     uint32  // row in index.sums that holds its page checksums
 	position uint32  // position in its chain
@@ -49,11 +49,11 @@ func (b *block) has(f blockFlags) bool { return b.flags&f != 0 }
 
 // blockRef refers to a block without keeping it alive; see index.resolve.
 type blockRef struct {
-	id    blockID
-	epoch uint32
+	id      blockID
+	version uint32
 }
 
-func (b *block) ref() blockRef { return blockRef{b.id, b.epoch} }
+func (b *block) ref() blockRef { return blockRef{b.id, b.version} }
 
 // priorityTTL is the lifetime of a block's priority.
 type priorityTTL struct {
@@ -141,7 +141,7 @@ func (idx *index) resolve(ref blockRef) *block {
 	if ref.id == 0 {
 		return nil
 	}
-	if b := idx.at(ref.id); b.epoch == ref.epoch && !b.has(dropped) {
+	if b := idx.at(ref.id); b.version == ref.version && !b.has(dropped) {
 		return b
 	}
 	return nil
@@ -171,7 +171,7 @@ func (idx *index) find(n *namespace, hash *paging.BlockHash) *block {
 func (idx *index) insert(n *namespace, hash *paging.BlockHash) *block {
 	id := idx.blocks.alloc(1)
 	b := idx.at(id)
-	*b = block{hash: *hash, id: id, epoch: b.epoch, ns: n.num, sums: idx.sums[n.numParts].alloc(n.numParts)}
+	*b = block{hash: *hash, id: id, version: b.version, ns: n.num, sums: idx.sums[n.numParts].alloc(n.numParts)}
 	n.blocks++
 	idx.chargedBytes += IndexBytesPerBlock(n.numParts)
 	idx.chargedByTenant[n.tenant.num] += IndexBytesPerBlock(n.numParts)
@@ -249,7 +249,7 @@ func (idx *index) remove(b *block) {
 	idx.chargedByTenant[n.tenant.num] -= IndexBytesPerBlock(n.numParts)
 	idx.sums[n.numParts].release(b.sums)
 	idx.blocks.release(b.id)
-	*b = block{epoch: b.epoch + 1}
+	*b = block{version: b.version + 1}
 }
 
 // sumsOf returns a block's page checksums by part. The entries for absent pages are arbitrary.

@@ -163,7 +163,7 @@ func (p *purger) sweepLocked() {
 
 	// An erase only covers pages that are already freed, so wait for the running writes.
 	for _, ref := range flushingBlocks {
-		for b := c.index.at(ref.id); b.epoch == ref.epoch && isFlushing(b) && !p.lifecycle.closed; {
+		for b := c.index.at(ref.id); b.version == ref.version && isFlushing(b) && !p.lifecycle.closed; {
 			p.mu.wait(p.lifecycle.requestCtx, c.spaceFreed.next(), purgePollInterval)
 		}
 	}

@@ -29,10 +29,10 @@ func (s *stream) Copy(batch []gpu.Copy) error {
 	case s.dev.hasHostToHost(batch):
 		return s.copyHostToHost(batch)
 	case len(batch) > 1 && s.dev.useBatchCopy:
-		return s.copyInParts(batch, maxCopiesPerCall, s.copyByDriverLocked)
+		return s.copyInGroups(batch, maxCopiesPerCall, s.copyByDriverLocked)
 	}
 
-	return s.copyInParts(batch, 1, func(one []gpu.Copy) error {
+	return s.copyInGroups(batch, 1, func(one []gpu.Copy) error {
 		return s.dev.lib.call(memcpyAsync, uintptr(one[0].Dst), uintptr(one[0].Src), uintptr(one[0].Bytes), s.handle)
 	})
 }
@@ -78,7 +78,7 @@ func (s *stream) copyHostToHost(batch []gpu.Copy) error {
 	// launch, and a large one gets several.
 	for _, c := range batch {
 		for offset := int64(0); offset < c.Bytes; offset += maxLaunchBytes {
-			part := []gpu.Copy{
+			group := []gpu.Copy{
 				{
 					Dst:   c.Dst + gpu.Addr(offset),
 					Src:   c.Src + gpu.Addr(offset),
@@ -86,7 +86,7 @@ func (s *stream) copyHostToHost(batch []gpu.Copy) error {
 				},
 			}
 			need := cost{operations: 2, scratch: 16}
-			err := s.submit("copy", copySpans(part), need, func() error { return s.copyByKernelLocked(part) })
+			err := s.submit("copy", copySpans(group), need, func() error { return s.copyByKernelLocked(group) })
 			if err != nil {
 				return err
 			}
@@ -129,17 +129,17 @@ func copySpans(batch []gpu.Copy) func(yield func(gpu.Span) bool) {
 	}
 }
 
-// copyInParts validates the whole batch and then queues it n copies at a time.
-func (s *stream) copyInParts(batch []gpu.Copy, n int, queue func(part []gpu.Copy) error) error {
+// copyInGroups validates the whole batch and then queues it n copies at a time.
+func (s *stream) copyInGroups(batch []gpu.Copy, n int, queue func(group []gpu.Copy) error) error {
 	if len(batch) > n {
 		if err := s.dev.checkSpans("copy", copySpans(batch)); err != nil {
 			return err
 		}
 	}
 
-	for part := range slices.Chunk(batch, n) {
-		need := cost{operations: int64(len(part))}
-		err := s.submit("copy", copySpans(part), need, func() error { return queue(part) })
+	for group := range slices.Chunk(batch, n) {
+		need := cost{operations: int64(len(group))}
+		err := s.submit("copy", copySpans(group), need, func() error { return queue(group) })
 		if err != nil {
 			return err
 		}

@@ -372,7 +372,7 @@ func (d *Device) resolveSpansLocked(op string, spans func(yield func(gpu.Span) b
 	return mems, nil
 }
 
-// checkSpans validates the spans of work that will be queued in several parts.
+// checkSpans validates the spans of work that will be queued in several operations.
 func (d *Device) checkSpans(op string, spans func(yield func(gpu.Span) bool)) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()

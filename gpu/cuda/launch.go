@@ -81,7 +81,7 @@ func selectDecodeKernel(a *gpu.Attention) (heads int, name string) {
 	return heads, fmt.Sprintf("kv_decode_%s_d%d_g%d", a.Type, a.HeadDim, heads)
 }
 
-// chooseSplits returns the number of parts into which each sequence is split. That is a.Splits if it
+// chooseSplits returns the number of ranges into which each sequence is split. That is a.Splits if it
 // is set. Otherwise it aims for two thread blocks per multiprocessor, with at least 512 tokens each.
 // blocks is the number of thread blocks without splitting.
 func (s *stream) chooseSplits(a *gpu.Attention, blocks int) int {
@@ -195,7 +195,7 @@ func (s *stream) launchAttention(a *gpu.Attention) error {
 // maxPagesPerSum limits the pages per launch, because a grid dimension is at most 65,535.
 const maxPagesPerSum = 32768
 
-// launchPageSum queues checksums in parts, each of which needs at most half of the minimum scratch
+// launchPageSum queues checksums in groups, each of which needs at most half of the minimum scratch
 // buffer. A stream that has a scratch buffer therefore never has to allocate on a full device.
 func (s *stream) launchPageSum(k *gpu.PageSum) error {
 	chunks := int((k.Bytes + gpu.ChunkBytes - 1) / gpu.ChunkBytes)
@@ -207,21 +207,21 @@ func (s *stream) launchPageSum(k *gpu.PageSum) error {
 	}
 
 	for from := 0; from < len(k.Pages); from += maxPages {
-		part := gpu.PageSum{
+		group := gpu.PageSum{
 			Pages: k.Pages[from:min(from+maxPages, len(k.Pages))],
 			Bytes: k.Bytes,
 			Out:   k.Out + gpu.Addr(8*from),
 		}
-		if err := s.launchPageSumPart(&part, chunks); err != nil {
+		if err := s.launchPageSumGroup(&group, chunks); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// launchPageSumPart queues two kernels: one hashes every chunk, and the other combines the chunk
+// launchPageSumGroup queues two kernels: one hashes every chunk, and the other combines the chunk
 // hashes of each page.
-func (s *stream) launchPageSumPart(k *gpu.PageSum, chunks int) error {
+func (s *stream) launchPageSumGroup(k *gpu.PageSum, chunks int) error {
 	// The scratch area holds the page addresses, followed by one 8-byte hash per chunk.
 	listBytes := 8 * len(k.Pages)
 	size := listBytes * (1 + chunks)

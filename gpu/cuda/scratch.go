@@ -16,11 +16,11 @@ import (
 const scratchBytes = 2 << 20
 
 // scratch is a stream's ring buffer for launch inputs (address lists, block tables) and
-// intermediate results. The CPU writes the pinned half, which is copied to the device half in
-// stream order. Pieces are freed in allocation order.
+// intermediate results. The CPU writes the page-locked host half, which is copied to the device
+// half in stream order. Pieces are freed in allocation order.
 type scratch struct {
 	size   int
-	host   []byte // pinned
+	host   []byte // page-locked
 	device uintptr
 	pieces []piece // in use, the oldest first
 }
@@ -52,13 +52,13 @@ func (buf *scratch) findSpace(n int, done int64) (offset int, ok bool) {
 	return 0, n <= usedStart
 }
 
-// scratchArea is one launch's piece of the scratch buffer, in pinned host memory and on the device.
+// scratchArea is one launch's piece of the scratch buffer, in host memory and on the device.
 type scratchArea struct {
 	host   []byte
 	device uintptr
 }
 
-// allocScratchLocked claims n bytes for the operation being queued. lockWhenReady has ensured that
+// allocScratchLocked reserves n bytes for the operation being queued. lockWhenReady has ensured that
 // they fit.
 func (s *stream) allocScratchLocked(n int) scratchArea {
 	buf := s.scratch
@@ -107,7 +107,7 @@ func (s *stream) growScratchLocked(n int) error {
 	return nil
 }
 
-// allocate allocates the pinned and the device half. The context must be current.
+// allocate allocates the host and the device half. The context must be current.
 func (buf *scratch) allocate(lib *library) error {
 	host, err := syscall.Mmap(-1, 0, buf.size, syscall.PROT_READ|syscall.PROT_WRITE,
 		syscall.MAP_PRIVATE|syscall.MAP_ANON)

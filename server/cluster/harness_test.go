@@ -75,30 +75,30 @@ func withCluster(t *testing.T, nodes int, configure func(*testCluster), test fun
 	})
 }
 
-// claimDiff compares the blocks that owner stores with owner's claims (block location records) in
+// claimDiff compares the blocks that holder stores with holder's claims (block location records) in
 // this node's directory replica. It describes the first difference, or returns "".
-func (node *testNode) claimDiff(owner *testNode) (difference string) {
+func (node *testNode) claimDiff(holder *testNode) (difference string) {
 	var held []tier.BlockState
-	owner.Tiers.ScanBlocks(func(b tier.BlockState) { held = append(held, b) })
+	holder.Tiers.ScanBlocks(func(b tier.BlockState) { held = append(held, b) })
 	node.Cluster.Directory().Read(func(s *dirstate.State) {
 		var rec dirstate.Node
 		for _, x := range s.Nodes() {
-			if x.ID == owner.ID {
+			if x.ID == holder.ID {
 				rec = x
 			}
 		}
 
-		if rec.Claims != int64(len(held)) || rec.Incarnation != owner.Incarnation {
+		if rec.Claims != int64(len(held)) || rec.Incarnation != holder.Incarnation {
 			difference = fmt.Sprintf(
 				"node %d's replica lists %d claims of node %d in incarnation %d, want %d in incarnation %d",
-				node.Index, rec.Claims, owner.Index, rec.Incarnation, len(held), owner.Incarnation)
+				node.Index, rec.Claims, holder.Index, rec.Incarnation, len(held), holder.Incarnation)
 			return
 		}
 
 		for _, b := range held {
-			if claimed := claimOf(s, cluster.ClaimKey(b.ID.Namespace, b.ID.Hash), owner.ID); claimed != b.Parts {
+			if claimed := claimOf(s, cluster.ClaimKey(b.ID.Namespace, b.ID.Hash), holder.ID); claimed != b.Parts {
 				difference = fmt.Sprintf("node %d's replica lists parts %v of block %s for node %d, want %v",
-					node.Index, claimed, b.ID.Hash.Short(), owner.Index, b.Parts)
+					node.Index, claimed, b.ID.Hash.Short(), holder.Index, b.Parts)
 				return
 			}
 		}
@@ -127,8 +127,8 @@ func (tc *testCluster) waitForClaims() {
 	for {
 		lastDiff = ""
 		for _, node := range tc.Running() {
-			for _, owner := range tc.Running() {
-				if d := node.claimDiff(owner); d != "" {
+			for _, holder := range tc.Running() {
+				if d := node.claimDiff(holder); d != "" {
 					lastDiff = d
 				}
 			}

@@ -140,7 +140,7 @@ func (n *Node) FetchRemote(
 			*wanted = transport.WantedPage{Hash: page.Hash, Part: page.Part, Bytes: uint32(len(page.Dst))}
 			for _, h := range holders {
 				if h.Parts.Has(page.Part) {
-					wanted.Owners = append(wanted.Owners, h.Node)
+					wanted.Holders = append(wanted.Holders, h.Node)
 				}
 			}
 		}

@@ -39,26 +39,26 @@ func (d *Dir) LoadPurges(log *slog.Logger) (paging.PurgeList, error) {
 	}
 
 	list, err := readPurges(d.Path(PurgeFile))
-	backup, backupErr := readPurges(d.Path(PurgeFile + copySuffix))
+	second, secondErr := readPurges(d.Path(PurgeFile + copySuffix))
 	missing := errors.Is(err, fs.ErrNotExist)
 	switch {
-	case err == nil && backupErr == nil:
+	case err == nil && secondErr == nil:
 		return list, nil
 	case err == nil: // only the second copy is damaged
 	case !missing && !errors.Is(err, paging.ErrCorrupt): // an I/O error or an unknown format
 		return nil, err
-	case backupErr == nil: // only the first copy is damaged
-		list = backup
+	case secondErr == nil: // only the first copy is damaged
+		list = second
 	case !missing: // the first copy is corrupt and the second is unusable
 		return nil, err
-	case errors.Is(backupErr, fs.ErrNotExist): // nothing was ever purged
+	case errors.Is(secondErr, fs.ErrNotExist): // nothing was ever purged
 		return nil, nil
 	default: // the first copy is missing and the second is unusable
-		return nil, backupErr
+		return nil, secondErr
 	}
 
 	// One copy is intact, so a failed repair does not stop the node.
-	log.Warn("one copy of the list of purges is damaged; rewriting it", "damage", cmp.Or(err, backupErr))
+	log.Warn("one copy of the list of purges is damaged; rewriting it", "damage", cmp.Or(err, secondErr))
 	if err := d.WritePurges(list); err != nil {
 		log.Error("cannot repair the list of purges; using its intact copy", "error", err)
 	}

@@ -12,7 +12,8 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// A tenant that floods the gate never delays another, and gets fewer slots while they compete.
+// A tenant that floods the gate never delays another, and may run fewer proposals at once
+// while they compete.
 func TestProposalGate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := &proposalGate{contendedLimit: contendedLimitOnNode}

@@ -73,13 +73,13 @@ func (m *Manager) Configs() (configs []tier.Disk) {
 	return configs
 }
 
-// Start attaches the disks in the background, and supervises them until Close. owner is this node's
-// ID. A disk that was written by another node is reset, unless owner is empty.
-func (m *Manager) Start(ctx context.Context, hier *tier.Hierarchy, owner string) {
+// Start attaches the disks in the background, and supervises them until Close. nodeID identifies
+// this node. A disk that was written by another node is reset, unless nodeID is empty.
+func (m *Manager) Start(ctx context.Context, hier *tier.Hierarchy, nodeID string) {
 	ctx, m.stop = context.WithCancel(context.WithoutCancel(ctx))
 	for _, d := range m.disks {
 		d.hier = hier
-		d.cfg.Owner = owner
+		d.cfg.Owner = nodeID
 		m.workers.Go(func() { d.run(ctx) })
 	}
 	m.workers.Go(func() { m.budgets.saveLoop(ctx) })

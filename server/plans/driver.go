@@ -407,7 +407,7 @@ func (r *Runner) countSessions(node placement.NodeID, ignoreOwnerDown bool) (n s
 // startSteps starts the selected migrations, records the results, and reports whether there were
 // any.
 //
-// The order matters if the leader crashes in between. The next leader adopts an unrecorded
+// The order matters if the leader crashes in between. The next leader takes over an unrecorded
 // migration, whereas a running step without a migration would count as failed.
 func (d *driver) startSteps(ctx context.Context, p *dirstate.Plan, dec *decision) bool {
 	var results []*kvtierv1.StepResult

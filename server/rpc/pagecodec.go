@@ -89,9 +89,9 @@ const stuckWriteTimeout = 2 * time.Second
 //   - gRPC has the bytes. It will either free the buffer or stop writing to the connection, and the
 //     tracker waits for one of the two.
 type chunkTracker struct {
-	mu      sync.Mutex
-	live    map[*chunkBuffer]struct{} // buffers that point into pinned pages
-	drained chan struct{}             // created by wait; closed when live becomes empty
+	mu       sync.Mutex
+	live     map[*chunkBuffer]struct{} // buffers that point into pinned pages
+	allFreed chan struct{}             // created by wait; closed when live becomes empty
 }
 
 func newChunkTracker() *chunkTracker {
@@ -111,9 +111,9 @@ func (t *chunkTracker) newBuffer(data []byte) *chunkBuffer {
 // removeLocked stops tracking b, and wakes wait if b was the last buffer.
 func (t *chunkTracker) removeLocked(b *chunkBuffer) {
 	delete(t.live, b)
-	if len(t.live) == 0 && t.drained != nil {
-		close(t.drained)
-		t.drained = nil
+	if len(t.live) == 0 && t.allFreed != nil {
+		close(t.allFreed)
+		t.allFreed = nil
 	}
 }
 
@@ -126,12 +126,12 @@ func (t *chunkTracker) wait(ctx context.Context, conn *trackedConn) {
 		return
 	}
 
-	drained := make(chan struct{})
-	t.drained = drained
+	allFreed := make(chan struct{})
+	t.allFreed = allFreed
 	t.mu.Unlock()
 
 	select {
-	case <-drained:
+	case <-allFreed:
 		return
 	case <-ctx.Done():
 	}
@@ -144,7 +144,7 @@ func (t *chunkTracker) wait(ctx context.Context, conn *trackedConn) {
 	defer stuck.Stop()
 
 	select {
-	case <-drained:
+	case <-allFreed:
 	case <-conn.writerDone:
 	}
 }

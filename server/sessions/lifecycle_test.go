@@ -259,8 +259,8 @@ func TestLatePrepare(t *testing.T) {
 
 		// Take every migration permit, so that the stray prepare arrives while a requested
 		// migration is queued.
-		for range cap(source.svc.migrator.slots) {
-			source.svc.migrator.slots <- struct{}{}
+		for range cap(source.svc.migrator.permits) {
+			source.svc.migrator.permits <- struct{}{}
 		}
 
 		if err := source.svc.StartMigration(t.Context(), "t/s", target.ID, noRateLimit, time.Minute); err != nil {
@@ -269,8 +269,8 @@ func TestLatePrepare(t *testing.T) {
 
 		proposeStrayPrepare(other)
 		time.Sleep(100 * time.Millisecond)
-		for range cap(source.svc.migrator.slots) {
-			<-source.svc.migrator.slots
+		for range cap(source.svc.migrator.permits) {
+			<-source.svc.migrator.permits
 		}
 
 		tc.Eventually(10*time.Second, "the migration to end", func() bool {

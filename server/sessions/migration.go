@@ -97,15 +97,15 @@ func (mg *migration) abort(reason string) {
 	}
 }
 
-// waitForSlot waits until the migration may run. If it is cancelled or times out first, waitForSlot
-// finishes it and returns false.
-func (mg *migration) waitForSlot() bool {
+// waitForPermit waits until the migration may run. If it is cancelled or times out first,
+// waitForPermit finishes it and returns false.
+func (mg *migration) waitForPermit() bool {
 	wait := time.NewTimer(mg.opts.remaining())
 	defer wait.Stop()
 
 	reason := "timed out waiting for other migrations"
 	select {
-	case mg.migrator.slots <- struct{}{}:
+	case mg.migrator.permits <- struct{}{}:
 		return true
 	case reason = <-mg.cancel:
 	case <-wait.C:

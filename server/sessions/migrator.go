@@ -41,7 +41,7 @@ type migrator struct {
 	records *recordView
 	hashes  *hashStore
 
-	slots     chan struct{} // one permit per running migration
+	permits   chan struct{} // one permit per running migration
 	longPolls chan struct{} // one permit per long poll
 	wg        sync.WaitGroup
 
@@ -60,7 +60,7 @@ func newMigrator(e *env, records *recordView, hashes *hashStore) *migrator {
 		env:       e,
 		records:   records,
 		hashes:    hashes,
-		slots:     make(chan struct{}, e.cfg.MaxMigrations),
+		permits:   make(chan struct{}, e.cfg.MaxMigrations),
 		longPolls: make(chan struct{}, maxLongPolls),
 		running:   map[string]*migration{},
 		ended:     map[string]*kvtierv1.MigrationProgress{},
@@ -442,10 +442,10 @@ func (m *migrator) launch(rec *dirstate.Session, to placement.NodeID, opts migra
 
 	go func() {
 		defer m.wg.Done()
-		if !mg.waitForSlot() {
+		if !mg.waitForPermit() {
 			return
 		}
-		defer func() { <-m.slots }()
+		defer func() { <-m.permits }()
 		limits := m.cfg.Limits
 		limits.Timeout = opts.remaining() // time spent in the queue counts
 		fsm, actions := migrate.Start(mg.id, toMigrateRecord(rec), to, limits, time.Now())

@@ -131,9 +131,9 @@ func BenchmarkPages(b *testing.B) {
 			baseline := newBaselineCopy(b, src, pageBytes)
 			sink := &arenaSink{mem: dst, pageBytes: pageBytes}
 			req := &FetchRequest{Namespace: ns, Sink: sink}
-			owners := []placement.NodeID{{1}}
+			holders := []placement.NodeID{{1}}
 			for i := range numPages {
-				req.Pages = append(req.Pages, WantedPage{Hash: hashOf(i), Bytes: uint32(pageBytes), Owners: owners})
+				req.Pages = append(req.Pages, WantedPage{Hash: hashOf(i), Bytes: uint32(pageBytes), Holders: holders})
 			}
 
 			// Time both methods in each round. The first round is a warm-up and is not counted.

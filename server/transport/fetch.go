@@ -14,10 +14,10 @@ import (
 
 // WantedPage is one page of a FetchRequest.
 type WantedPage struct {
-	Hash   paging.BlockHash
-	Part   int
-	Bytes  uint32             // expected length
-	Owners []placement.NodeID // candidate sources, preferred first; never modified, so pages may share it
+	Hash    paging.BlockHash
+	Part    int
+	Bytes   uint32             // expected length
+	Holders []placement.NodeID // candidate sources, preferred first; never modified, so pages may share it
 }
 
 // FetchRequest asks for pages of one namespace.
@@ -96,7 +96,7 @@ func (t *Transport) Fetch(ctx context.Context, r *FetchRequest) error {
 //  1. startPage checks whether a concurrent call is already fetching the page. The first call is the
 //     page's leader; later calls are followers and wait for its result (see flightGroup).
 //  2. assignSource puts the page in the queue of the best source that has not been tried.
-//  3. That queue's worker (drainQueue) gets a slot from the sink, groups pages into a pageBatch,
+//  3. That queue's worker (runQueue) gets a slot from the sink, groups pages into a pageBatch,
 //     waits for the in-flight budgets and sends the batch.
 //  4. The connection's reader calls finishPage when the page has arrived, or failOver, which goes
 //     back to step 2.
@@ -122,7 +122,7 @@ type fetchCall struct {
 // callPage is the state of one page. It is guarded by fetchCall.mu.
 type callPage struct {
 	slot        []byte           // from Sink.Slot; nil until the page is first requested
-	tried       uint64           // bit k is set if WantedPage.Owners[k] has been tried
+	tried       uint64           // bit k is set if WantedPage.Holders[k] has been tried
 	reason      paging.Reason    // why the latest source failed
 	from        placement.NodeID // the source that failed last
 	isLeader    bool             // this call fetches the page on behalf of concurrent calls
@@ -136,7 +136,7 @@ type callPage struct {
 // sourceQueue holds the pages that are waiting to be requested from one source.
 type sourceQueue struct {
 	pages   []int
-	running bool // a worker is draining the queue
+	running bool // a worker is processing the queue
 }
 
 func newCall(ctx context.Context, t *Transport, r *FetchRequest) *fetchCall {
@@ -178,9 +178,9 @@ func (c *fetchCall) startPage(i int) {
 	c.assignSource(i)
 }
 
-// onLeaderDone receives the result of the concurrent call that page i was waiting for. owners lists
+// onLeaderDone receives the result of the concurrent call that page i was waiting for. holders lists
 // that call's candidate sources.
-func (c *fetchCall) onLeaderDone(i int, owners []placement.NodeID, r Result) {
+func (c *fetchCall) onLeaderDone(i int, holders []placement.NodeID, r Result) {
 	reason := reasonOf(r.Err)
 	if reason == paging.ReasonNone {
 		r.Coalesced = true
@@ -196,7 +196,7 @@ func (c *fetchCall) onLeaderDone(i int, owners []placement.NodeID, r Result) {
 	// Try again if the failure was specific to the other call, or if this call has other sources.
 	callSpecific := reason == paging.ReasonCancelled || reason == paging.ReasonTimeout ||
 		reason == paging.ReasonNoSpace || reason == paging.ReasonOverQuota
-	retry := !finished && (callSpecific || !slices.Equal(owners, c.req.Pages[i].Owners))
+	retry := !finished && (callSpecific || !slices.Equal(holders, c.req.Pages[i].Holders))
 	c.mu.Unlock()
 
 	switch {
@@ -231,8 +231,8 @@ func (c *fetchCall) retrySameSource(i int, source *remote) bool {
 	p.retries++
 
 	// Clear the source's tried bit, so that assignSource can choose it again.
-	for k, owner := range c.req.Pages[i].Owners[:min(len(c.req.Pages[i].Owners), maxSourcesPerPage)] {
-		if owner == source.id {
+	for k, holder := range c.req.Pages[i].Holders[:min(len(c.req.Pages[i].Holders), maxSourcesPerPage)] {
+		if holder == source.id {
 			p.tried &^= 1 << k
 		}
 	}
@@ -289,12 +289,12 @@ func (c *fetchCall) chooseSourceLocked(i int) *remote {
 	candidates := candidateBuf[:0]
 	sources := peers[:0]
 
-	// The candidates are the owners that have not been tried, other than this node.
-	for k, owner := range wanted.Owners[:min(len(wanted.Owners), maxSourcesPerPage)] {
-		if page.tried>>k&1 == 1 || owner == c.t.self() {
+	// The candidates are the holders that have not been tried, other than this node.
+	for k, holder := range wanted.Holders[:min(len(wanted.Holders), maxSourcesPerPage)] {
+		if page.tried>>k&1 == 1 || holder == c.t.self() {
 			continue
 		}
-		source := c.t.remote(owner)
+		source := c.t.remote(holder)
 		if source == nil {
 			continue
 		}
@@ -308,8 +308,8 @@ func (c *fetchCall) chooseSourceLocked(i int) *remote {
 	}
 
 	// Mark every occurrence of the source, so that a node listed twice is not tried twice.
-	for k, owner := range wanted.Owners[:min(len(wanted.Owners), maxSourcesPerPage)] {
-		if owner == sources[best].id {
+	for k, holder := range wanted.Holders[:min(len(wanted.Holders), maxSourcesPerPage)] {
+		if holder == sources[best].id {
 			page.tried |= 1 << k
 		}
 	}
@@ -327,7 +327,7 @@ func (c *fetchCall) queueLocked(source *remote, i int) {
 	q.pages = append(q.pages, i)
 	if !q.running {
 		q.running = true
-		c.workers.Go(func() { c.drainQueue(source, q) })
+		c.workers.Go(func() { c.runQueue(source, q) })
 	}
 }
 
@@ -362,7 +362,7 @@ func (c *fetchCall) deliverResult(i int, r Result, isLeader bool) {
 	// Deliver to the sink first, so that it has the page before the followers are notified.
 	c.req.Sink.Done(i, r)
 	if isLeader {
-		c.t.flights.finish(c.flightKey(i), c.req.Pages[i].Owners, r)
+		c.t.flights.finish(c.flightKey(i), c.req.Pages[i].Holders, r)
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -401,8 +401,8 @@ func (c *fetchCall) removeBatch(b *pageBatch) {
 	delete(c.mu.batches, b)
 }
 
-// drainQueue requests the queued pages from one source.
-func (c *fetchCall) drainQueue(source *remote, q *sourceQueue) {
+// runQueue requests the queued pages from one source.
+func (c *fetchCall) runQueue(source *remote, q *sourceQueue) {
 	for {
 		b := c.nextBatch(q)
 		if b == nil {

@@ -124,9 +124,9 @@ func TestPageFailureReasons(t *testing.T) {
 	sourceA.src.beforeLoad = func(context.Context, *storedPage) error {
 		return fmt.Errorf("bad sector: %w", paging.ErrIO)
 	}
-	noOwner := wantedPage(10, part0, 4096)
-	unknownOwner := wantedPage(11, part0, 4096)
-	unknownOwner.Owners = []placement.NodeID{{99}}
+	noHolder := wantedPage(10, part0, 4096)
+	unknownHolder := wantedPage(11, part0, 4096)
+	unknownHolder.Holders = []placement.NodeID{{99}}
 	ownedLocally := wantedPage(12, part0, 4096, local)
 	sink := newSink(
 		t,
@@ -134,8 +134,8 @@ func TestPageFailureReasons(t *testing.T) {
 		wantedPage(block0, part0, 4097, sourceA), // wrong size
 		wantedPage(block1, part0, 4096, sourceA), // disk error
 		wantedPage(block2, part0, 4096, sourceA, sourceB), // only at the second source
-		noOwner,
-		unknownOwner,
+		noHolder,
+		unknownHolder,
 		ownedLocally,
 		wantedPage(13, part0, 4096, sourceA), // the sink has no slot for it
 	)

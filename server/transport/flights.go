@@ -44,12 +44,12 @@ func (f *flightGroup) leadOrFollow(key flightKey, call *fetchCall, index int) bo
 }
 
 // finish passes the leader's result, and its candidate sources, to the followers.
-func (f *flightGroup) finish(key flightKey, owners []placement.NodeID, r Result) {
+func (f *flightGroup) finish(key flightKey, holders []placement.NodeID, r Result) {
 	f.mu.Lock()
 	waiting := f.followers[key]
 	delete(f.followers, key)
 	f.mu.Unlock()
 	for _, w := range waiting {
-		w.call.onLeaderDone(w.index, owners, r)
+		w.call.onLeaderDone(w.index, holders, r)
 	}
 }

@@ -509,10 +509,10 @@ func (sink *testSink) checkAllPages() {
 }
 
 // wantedPage describes a page to fetch: its block number, part, size and the nodes that hold it.
-func wantedPage(block, part, bytes int, owners ...*node) WantedPage {
+func wantedPage(block, part, bytes int, holders ...*node) WantedPage {
 	w := WantedPage{Hash: hashOf(block), Part: part, Bytes: uint32(bytes)}
-	for _, n := range owners {
-		w.Owners = append(w.Owners, n.id)
+	for _, n := range holders {
+		w.Holders = append(w.Holders, n.id)
 	}
 	return w
 }

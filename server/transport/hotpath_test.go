@@ -67,12 +67,19 @@ func TestFetchAllocations(t *testing.T) {
 		c.add(1, func(_ *peer.MuxConfig, cfg *Config) { cfg.Source = source })
 		local := c.add(2, nil)
 		sink := &arenaSink{mem: make([]byte, maxPages*page), pageBytes: page}
-		owners := []placement.NodeID{{1}}
+		holders := []placement.NodeID{{1}}
 		return func(pages int) float64 {
 			req := &FetchRequest{Namespace: ns, Sink: sink}
 			for i := range pages {
-				req.Pages = append(req.Pages,
-					WantedPage{Hash: hashOf(i % 8), Part: i / 8 % paging.MaxParts, Bytes: uint32(page), Owners: owners})
+				req.Pages = append(
+					req.Pages,
+					WantedPage{
+						Hash:    hashOf(i % 8),
+						Part:    i / 8 % paging.MaxParts,
+						Bytes:   uint32(page),
+						Holders: holders,
+					},
+				)
 			}
 
 			return testing.AllocsPerRun(5, func() {

@@ -83,7 +83,7 @@ func (w *spliceWriter) write(pieces [][]byte, zeroCopy []bool) error {
 				w.buffered += n
 				b = b[n:]
 			case errors.Is(err, unix.EAGAIN): // the pipe is full
-				if err := w.drain(unix.SPLICE_F_MORE); err != nil {
+				if err := w.flushPipe(unix.SPLICE_F_MORE); err != nil {
 					return err
 				}
 			case !errors.Is(err, unix.EINTR):
@@ -91,7 +91,7 @@ func (w *spliceWriter) write(pieces [][]byte, zeroCopy []bool) error {
 			}
 		}
 	}
-	return w.drain(0)
+	return w.flushPipe(0)
 }
 
 // writeToPipe adds a prefix of b to the pipe.
@@ -106,8 +106,8 @@ func (w *spliceWriter) writeToPipe(b []byte, zeroCopy bool) (int, error) {
 	return n, err
 }
 
-// drain moves the pipe's contents to the socket.
-func (w *spliceWriter) drain(flags int) error {
+// flushPipe moves the pipe's contents to the socket.
+func (w *spliceWriter) flushPipe(flags int) error {
 	w.flags = flags | unix.SPLICE_F_NONBLOCK
 	if err := w.raw.Write(w.send); err != nil {
 		return err

@@ -50,7 +50,7 @@ type Config[M Memory] struct {
 	// Quotas lists the tenants; see tier.Arena.SetQuotas.
 	Quotas map[string]int64
 
-	// NUMANodes lists the nodes over which extents are spread round-robin. It is optional.
+	// NUMANodes lists the NUMA nodes over which extents are spread round-robin. It is optional.
 	NUMANodes []int
 	// CreateWorkers is the number of extents created concurrently (default: 1).
 	CreateWorkers int

@@ -9,8 +9,8 @@
 // there are, the smaller the extents. If a spare does not suit a tenant's page size or remaining
 // allowance, it is replaced by an extent that does.
 //
-// Extents are spread evenly over the configured NUMA nodes. An allocation uses the node that its
-// caller prefers while that node has space, and any other node afterwards. Allocating a slot
+// Extents are spread evenly over the configured NUMA nodes. An allocation uses the NUMA node that
+// its caller prefers while it has space, and any other NUMA node afterwards. Allocating a slot
 // increments its generation before any byte is written.
 //
 // # Shares

@@ -217,7 +217,7 @@ func (a *Arena) transfer(items []pageTransfer, errs []error) {
 	}
 	if err := l.run(a.addrOf, items); err != nil {
 		// A bad engine address or a temporary lack of device memory only fails this batch.
-		err = l.drain(err)
+		err = l.waitForQueuedWork(err)
 		recoverable := errors.Is(err, paging.ErrInvalid) || errors.Is(err, paging.ErrNoSpace)
 		if !recoverable || paging.PendingIO(err) != nil {
 			a.markFailed(err)

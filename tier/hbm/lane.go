@@ -323,9 +323,9 @@ func (l *lane) readInChunks(at gpu.Addr, n int64, consume func(b []byte)) error 
 	return nil
 }
 
-// drain waits for the work that a failed batch had queued, and returns err. If that work does not
-// finish, it returns a paging.PendingIOError.
-func (l *lane) drain(err error) error {
+// waitForQueuedWork waits for the work that a failed batch had queued, and returns err. If that
+// work does not finish, it returns a paging.PendingIOError.
+func (l *lane) waitForQueuedWork(err error) error {
 	if paging.PendingIO(err) != nil {
 		return err
 	}

@@ -272,7 +272,7 @@ func (t *Tier) removeAll() error {
 	}
 
 	// Without the segment directory, the next Open starts a new index. The owner file is deleted
-	// last, so that another node cannot adopt the pages after an interrupted wipe.
+	// last, so that another node cannot take over the pages after an interrupted wipe.
 	for _, name := range append(names, segmentDir, ownerName) {
 		if err := t.vol.Remove(name); err != nil && !errors.Is(err, os.ErrNotExist) {
 			return fmt.Errorf("reset the disk: %w", err)

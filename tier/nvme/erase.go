@@ -60,7 +60,7 @@ func (t *Tier) eraseSegment(ctx context.Context, id paging.ExtentID) error {
 
 	var seg *segment
 	for from := refOf(paging.Location{Extent: id}); ctx.Err() == nil; {
-		next, bytes, nextSeg, err := t.claimFreeSpace(from)
+		next, bytes, nextSeg, err := t.allocFreeSpace(from)
 		if err != nil {
 			return err
 		}
@@ -126,9 +126,9 @@ func (t *Tier) awaitDeletes(ctx context.Context, id paging.ExtentID) error {
 	}
 }
 
-// claimFreeSpace allocates the first free space at or after from in the same segment. It returns ref
+// allocFreeSpace allocates the first free space at or after from in the same segment. It returns ref
 // 0 if there is none.
-func (t *Tier) claimFreeSpace(from tier.Ref) (r tier.Ref, bytes uint32, seg *segment, err error) {
+func (t *Tier) allocFreeSpace(from tier.Ref) (r tier.Ref, bytes uint32, seg *segment, err error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
@@ -146,7 +146,7 @@ func (t *Tier) claimFreeSpace(from tier.Ref) (r tier.Ref, bytes uint32, seg *seg
 	return h.start, bytes, t.segments[id], nil
 }
 
-// releaseErased frees a slot returned by claimFreeSpace. It ignores ref 0.
+// releaseErased frees a slot returned by allocFreeSpace. It ignores ref 0.
 func (t *Tier) releaseErased(r tier.Ref) {
 	if r == 0 {
 		return

@@ -10,7 +10,7 @@ import (
 )
 
 // Index keys and values (docs/reference/formats.md). A page record is keyed by its location. Two
-// records therefore cannot claim one slot, a record can be deleted given only its ref, and records
+// records therefore cannot occupy one slot, a record can be deleted given only its ref, and records
 // sort in disk order. Keys are big-endian so that they sort; values are little-endian.
 const (
 	pagePrefix      = 'p'  // + ref uint64 -> page record

@@ -118,7 +118,7 @@ func (r *recovery) restoreRecord(key, value []byte) {
 		return
 	}
 
-	// Claim the record's slot. Without a slot there is nothing to free, so the record is only
+	// Allocate the record's slot. Without a slot there is nothing to free, so the record is only
 	// deleted from the index.
 	ns, ok := t.restoreSlot(&rec)
 	if !ok {

@@ -183,7 +183,7 @@ func (p *shrinkPlan) selectBlocks() {
 			continue
 		}
 
-		// Claim the current slot of each page that lies in the space that remains. placeBlocks finds
+		// Allocate the current slot of each page that lies in the space that remains. placeBlocks finds
 		// slots for the others.
 		freeBytes -= b.bytes
 		p.kept = append(p.kept, b)

@@ -293,7 +293,7 @@ func (t *Tier) finishDeletes(refs []tier.Ref) {
 	for _, r := range refs {
 		s := t.alloc.slotAt(r)
 		if s == nil || s.owner != deadOwner {
-			continue // a record that recovery dropped without claiming its slot
+			continue // a record that recovery dropped without allocating its slot
 		}
 
 		bytes := s.bytes

@@ -18,7 +18,7 @@ const (
 	memtableBytes = 4 << 20
 	maxMemtables  = 2
 	maxOpenFiles  = 128
-	// format is pinned so that a Pebble upgrade does not migrate the directory.
+	// format is fixed so that a Pebble upgrade does not migrate the directory.
 	format = pebble.FormatValueSeparation
 )
 

@@ -21,13 +21,13 @@ import (
 // measured in accesses rather than seconds, because only other accesses push a block out of the
 // cache.
 type hitDensity struct {
-	blocks   *Blocks
-	lists    []list // one list per class for each priority in use
-	levels   [MaxPriority + 1]level
-	accesses uint64 // total so far; the policy's clock
-	resident int    // number of resident blocks, including hidden ones (see order)
-	history  history
-	sampler  sampler
+	blocks     *Blocks
+	lists      []list // one list per class for each priority in use
+	byPriority [MaxPriority + 1]priorityLists
+	accesses   uint64 // total so far; the policy's clock
+	resident   int    // number of resident blocks, including hidden ones (see order)
+	history    history
+	sampler    sampler
 
 	// The previous access and its block's use count. Requests are reported tail first, so that
 	// block is normally the child (the successor in the chain) of the next one.
@@ -35,8 +35,8 @@ type hitDensity struct {
 	childUses uint8
 }
 
-// level locates the lists of one retention priority.
-type level struct {
+// priorityLists locates the lists of one retention priority.
+type priorityLists struct {
 	lists   int // 1 + the index of its first list in hitDensity.lists; 0 if it has none yet
 	visible int // blocks that are not hidden
 }
@@ -75,14 +75,14 @@ func (o *hitDensity) tick() uint32 { return uint32(o.accesses >> tickShift) }
 // queue returns the list for a block's priority and class. It creates a priority's lists on first
 // use.
 func (o *hitDensity) queue(n *node) *list {
-	level := &o.levels[n.priority]
-	if level.lists == 0 {
-		level.lists = len(o.lists) + 1
+	entry := &o.byPriority[n.priority]
+	if entry.lists == 0 {
+		entry.lists = len(o.lists) + 1
 		for range numClasses {
 			o.lists = append(o.lists, newList())
 		}
 	}
-	return &o.lists[level.lists-1+int(n.queue)]
+	return &o.lists[entry.lists-1+int(n.queue)]
 }
 
 func (o *hitDensity) insert(id ID, a Access) {
@@ -129,9 +129,9 @@ func (o *hitDensity) remove(id ID, evicted bool) {
 
 // next returns the victim from the lowest non-empty priority.
 func (o *hitDensity) next() (ID, bool) {
-	for l := range o.levels {
-		if o.levels[l].visible > 0 {
-			return o.lowestDensity(o.lists[o.levels[l].lists-1:][:numClasses]), true
+	for priority := range o.byPriority {
+		if o.byPriority[priority].visible > 0 {
+			return o.lowestDensity(o.lists[o.byPriority[priority].lists-1:][:numClasses]), true
 		}
 	}
 	return noID, false
@@ -161,7 +161,7 @@ func (o *hitDensity) lowestDensity(lists []list) ID {
 
 func (o *hitDensity) hide(id ID) {
 	n := o.blocks.at(id)
-	o.levels[n.priority].visible--
+	o.byPriority[n.priority].visible--
 	o.blocks.unlink(o.queue(n), id)
 }
 
@@ -171,7 +171,7 @@ func (o *hitDensity) unhide(id ID, newest bool) {
 		n.tick = o.tick()
 	}
 	o.blocks.push(o.queue(n), id, newest)
-	o.levels[n.priority].visible++
+	o.byPriority[n.priority].visible++
 }
 
 func (o *hitDensity) resize(int64) {}

@@ -22,47 +22,47 @@ type order interface {
 }
 
 // prioritized adds retention priorities to an order. The inner order ranks priority 0. Blocks of
-// higher priority are hidden in it and kept in one LRU list per priority level.
+// higher priority are hidden in it and kept in one LRU list per priority.
 type prioritized struct {
 	order
-	blocks *Blocks
-	levels [MaxPriority + 1]list
+	blocks     *Blocks
+	byPriority [MaxPriority + 1]list
 }
 
 func newPrioritized(blocks *Blocks, inner order) *prioritized {
 	l := &prioritized{order: inner, blocks: blocks}
-	for i := range l.levels {
-		l.levels[i] = newList()
+	for i := range l.byPriority {
+		l.byPriority[i] = newList()
 	}
 	return l
 }
 
 func (l *prioritized) insert(id ID, a Access) {
 	l.order.insert(id, a)
-	if level := l.blocks.at(id).priority; level > 0 {
+	if priority := l.blocks.at(id).priority; priority > 0 {
 		l.order.hide(id)
-		l.blocks.pushNewest(&l.levels[level], id)
+		l.blocks.pushNewest(&l.byPriority[priority], id)
 	}
 }
 
 func (l *prioritized) hit(id ID, a Access) {
-	level := l.blocks.at(id).priority
-	if level == 0 {
+	priority := l.blocks.at(id).priority
+	if priority == 0 {
 		l.order.hit(id, a)
 		return
 	}
 
 	// Unhide briefly, so that the inner order counts the hit too.
-	l.blocks.unlink(&l.levels[level], id)
+	l.blocks.unlink(&l.byPriority[priority], id)
 	l.order.unhide(id, true /* newest */)
 	l.order.hit(id, a)
 	l.order.hide(id)
-	l.blocks.pushNewest(&l.levels[level], id)
+	l.blocks.pushNewest(&l.byPriority[priority], id)
 }
 
 func (l *prioritized) remove(id ID, evicted bool) {
-	if level := l.blocks.at(id).priority; level > 0 {
-		l.blocks.unlink(&l.levels[level], id)
+	if priority := l.blocks.at(id).priority; priority > 0 {
+		l.blocks.unlink(&l.byPriority[priority], id)
 		l.order.unhide(id, false /* newest */)
 	}
 	l.order.remove(id, evicted)
@@ -72,25 +72,25 @@ func (l *prioritized) next() (ID, bool) {
 	if id, ok := l.order.next(); ok {
 		return id, true
 	}
-	for i := 1; i < len(l.levels); i++ {
-		if !l.levels[i].empty() {
-			return l.levels[i].oldest, true
+	for i := 1; i < len(l.byPriority); i++ {
+		if !l.byPriority[i].empty() {
+			return l.byPriority[i].oldest, true
 		}
 	}
 	return noID, false
 }
 
 func (l *prioritized) hide(id ID) {
-	if level := l.blocks.at(id).priority; level > 0 {
-		l.blocks.unlink(&l.levels[level], id)
+	if priority := l.blocks.at(id).priority; priority > 0 {
+		l.blocks.unlink(&l.byPriority[priority], id)
 		return
 	}
 	l.order.hide(id)
 }
 
 func (l *prioritized) unhide(id ID, newest bool) {
-	if level := l.blocks.at(id).priority; level > 0 {
-		l.blocks.push(&l.levels[level], id, newest)
+	if priority := l.blocks.at(id).priority; priority > 0 {
+		l.blocks.push(&l.byPriority[priority], id, newest)
 		return
 	}
 	l.order.unhide(id, newest)

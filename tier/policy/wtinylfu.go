@@ -50,11 +50,11 @@ func (o *wtinylfu) insert(id ID, _ Access) {
 	n.queue = window
 	o.windowWeight += n.weight
 	o.blocks.pushNewest(&o.window, id)
-	o.drainWindow()
+	o.shrinkWindow()
 }
 
-// drainWindow moves blocks from an overfull window to main while they fit.
-func (o *wtinylfu) drainWindow() {
+// shrinkWindow moves blocks from an overfull window to main while they fit.
+func (o *wtinylfu) shrinkWindow() {
 	for o.windowWeight > o.windowCap && !o.window.empty() {
 		id := o.window.oldest
 		n := o.blocks.at(id)
@@ -88,7 +88,7 @@ func (o *wtinylfu) remove(id ID, evicted bool) {
 	}
 	o.mainWeight -= n.weight
 	o.main.remove(id, evicted)
-	o.drainWindow()
+	o.shrinkWindow()
 }
 
 func (o *wtinylfu) next() (ID, bool) {
@@ -130,5 +130,5 @@ func (o *wtinylfu) resize(capacity int64) {
 	o.windowCap = max(1, int64(.01*float64(capacity)))
 	o.mainCap = max(1, capacity-o.windowCap)
 	o.main.resize(o.mainCap)
-	o.drainWindow()
+	o.shrinkWindow()
 }

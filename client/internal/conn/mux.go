@@ -34,7 +34,7 @@ type Mux struct {
 	queue     chan *kvtierv1.AttachRequest
 	wake      chan struct{} // signaled when the outbox has content
 	responses *atomic.Uint64
-	onEvent   func(*kvtierv1.AttachResponse) // receives events and unclaimed responses
+	onEvent   func(*kvtierv1.AttachResponse) // receives events and responses that no call awaits
 
 	nextID atomic.Uint64
 

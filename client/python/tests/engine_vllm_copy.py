@@ -51,7 +51,7 @@ class Rank:
 
     def wait_for_failure_masks(self) -> list[int]:
         """Wait for the jobs and return each one's mask of unsaved blocks."""
-        self.saver.drain()
+        self.saver.wait_for_jobs()
         return [failed for report in self._reports for _, failed in report.saves]
 
     def close(self) -> None:

@@ -491,7 +491,7 @@ def test_skipped_blocks_are_retried(start: Start, node: Node, monkeypatch: pytes
 
     def drain_savers() -> None:
         for worker in engine.workers:
-            worker.connector.worker.saver.drain()
+            worker.connector.worker.saver.wait_for_jobs()
 
     with monkeypatch.context() as patch:
         patch.setattr(saver._copier, "save", raise_unavailable)

@@ -314,7 +314,7 @@ def test_prefetch_and_retention(nodes: Nodes) -> None:
 
 
 def test_progress_before_prefetch_response_is_replayed(shared_node: Node) -> None:
-    """Early progress is replayed even after unclaimed progress has filled the buffer."""
+    """Early progress is replayed even after undelivered progress has filled the buffer."""
     with local_client(shared_node) as client:
         conn = client._connection()
         conn.prefetches_in_flight = 1

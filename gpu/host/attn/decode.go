@@ -19,10 +19,10 @@ type Decoder struct {
 // Decode computes a and returns when out is complete. q, pool and out are the memory at a.Q, a.Pool
 // and a.Out. a must be valid, and pool must cover a.Spans.
 func (d Decoder) Decode(a *gpu.Attention, q, pool, out []byte) {
-	// Workers claim units from a shared counter. A sequence with a single unit is finished at once.
+	// Workers take units from a shared counter. A sequence with a single unit is finished at once.
 	// The results of a split sequence are cloned, because the worker reuses its state.
 	units, first := d.splitIntoUnits(a)
-	parts := make([]*partialResult, len(units))
+	partials := make([]*partialResult, len(units))
 	var next atomic.Int64
 	var wg sync.WaitGroup
 	for range min(d.Workers, len(units)) {
@@ -40,7 +40,7 @@ func (d Decoder) Decode(a *gpu.Attention, q, pool, out []byte) {
 				if first[u.seq+1]-first[u.seq] == 1 {
 					w.writeOutput(u.seq, []*partialResult{p}, out)
 				} else {
-					parts[i] = p.clone()
+					partials[i] = p.clone()
 				}
 			}
 		})
@@ -56,21 +56,21 @@ func (d Decoder) Decode(a *gpu.Attention, q, pool, out []byte) {
 				w = newWorker(d.ISA, a, q, pool)
 				defer w.release()
 			}
-			w.writeOutput(seq, parts[first[seq]:first[seq+1]], out)
+			w.writeOutput(seq, partials[first[seq]:first[seq+1]], out)
 		}
 	}
 }
 
 const (
-	minPartTokens = 256  // shorter parts cost more to combine than they save
-	maxPartTokens = 4096 // limits float32 error (1.2e-6, against 3.2e-6 at 32,768)
+	minSplitTokens = 256  // shorter splits cost more to combine than they save
+	maxSplitTokens = 4096 // limits float32 error (1.2e-6, against 3.2e-6 at 32,768)
 )
 
-// workUnit is one part of a sequence.
+// workUnit is one split (token range) of a sequence.
 type workUnit struct{ seq, from, to int }
 
-// splitIntoUnits splits each sequence into a.Splits parts or, by default, enough to occupy all
-// workers and stay within maxPartTokens. Sequence i has units[first[i]:first[i+1]].
+// splitIntoUnits divides each sequence into a.Splits units or, by default, enough to occupy all
+// workers and stay within maxSplitTokens. Sequence i has units[first[i]:first[i+1]].
 func (d Decoder) splitIntoUnits(a *gpu.Attention) (units []workUnit, first []int) {
 	first = make([]int, a.Batch()+1)
 	for seq := range a.Batch() {
@@ -78,17 +78,17 @@ func (d Decoder) splitIntoUnits(a *gpu.Attention) (units []workUnit, first []int
 		end := int(a.SeqLens[seq])
 		n := a.Splits
 		if n == 0 {
-			partsToFillWorkers := (2*d.Workers + a.Batch() - 1) / a.Batch()
+			splitsToFillWorkers := (2*d.Workers + a.Batch() - 1) / a.Batch()
 			if a.Batch() >= 2*d.Workers {
-				partsToFillWorkers = 1
+				splitsToFillWorkers = 1
 			}
-			minParts := (end - start + maxPartTokens - 1) / maxPartTokens
-			maxParts := max(1, (end-start)/minPartTokens)
-			n = min(max(partsToFillWorkers, minParts), maxParts, gpu.MaxSplits)
+			minSplits := (end - start + maxSplitTokens - 1) / maxSplitTokens
+			maxSplits := max(1, (end-start)/minSplitTokens)
+			n = min(max(splitsToFillWorkers, minSplits), maxSplits, gpu.MaxSplits)
 		}
 
 		for i := range n {
-			from, to := partRange(start, end, i, n)
+			from, to := splitRange(start, end, i, n)
 			units = append(units, workUnit{seq, from, to})
 		}
 		first[seq+1] = len(units)
@@ -96,8 +96,8 @@ func (d Decoder) splitIntoUnits(a *gpu.Attention) (units []workUnit, first []int
 	return units, first
 }
 
-// partRange returns part i of n of the token range, aligned to block boundaries.
-func partRange(start, end, i, n int) (from, to int) {
+// splitRange returns split i of n of the token range, aligned to block boundaries.
+func splitRange(start, end, i, n int) (from, to int) {
 	size := (end - start + n - 1) / n
 	size = (size + blockTokens - 1) / blockTokens * blockTokens
 	from = min(end, (start+i*size+blockTokens-1)/blockTokens*blockTokens)
@@ -111,7 +111,7 @@ func partRange(start, end, i, n int) (from, to int) {
 	return from, to
 }
 
-// partialResult is the softmax state of all heads for one part of a sequence.
+// partialResult is the softmax state of all heads for one split (token range) of a sequence.
 type partialResult struct {
 	states []float32
 }
@@ -368,8 +368,8 @@ func (w *worker) padBlock(c *block, head, n int) {
 	c.nextK, c.nextV = uintptr(c.k), uintptr(c.v)
 }
 
-// writeOutput combines the parts of sequence seq and writes its output rows.
-func (w *worker) writeOutput(seq int, parts []*partialResult, out []byte) {
+// writeOutput combines the partial results of sequence seq and writes its output rows.
+func (w *worker) writeOutput(seq int, partials []*partialResult, out []byte) {
 	a := w.a
 	qHeadsPerKVHead := a.QHeads / a.KVHeads
 	stateLen := stateFloats(a.ValueDim)
@@ -377,28 +377,28 @@ func (w *worker) writeOutput(seq int, parts []*partialResult, out []byte) {
 		i := head/qHeadsPerKVHead*w.groups + head%qHeadsPerKVHead/groupHeads
 		h := head % qHeadsPerKVHead % groupHeads
 		row := out[(seq*a.QHeads+head)*a.ValueDim*4:][:a.ValueDim*4]
-		w.writeRow(row, parts, i*stateLen, h, a.SeqLens[seq] == 0)
+		w.writeRow(row, partials, i*stateLen, h, a.SeqLens[seq] == 0)
 	}
 }
 
-// writeRow merges and normalizes one query head, whose state starts at offset in each part.
-func (w *worker) writeRow(row []byte, parts []*partialResult, offset, h int, empty bool) {
+// writeRow merges and normalizes one query head, whose state starts at offset in each of partials.
+func (w *worker) writeRow(row []byte, partials []*partialResult, offset, h int, empty bool) {
 	if empty {
 		clear(row)
 		return
 	}
 
-	// Each part's weights are relative to its own maximum score. Rescale them to the overall
+	// Each split's weights are relative to its own maximum score. Rescale them to the overall
 	// maximum, and divide by the total to complete the softmax.
 	m := float32(math.Inf(-1))
 	lanes := w.lanes
-	for _, p := range parts {
+	for _, p := range partials {
 		m = max(m, p.states[offset+stateM+lanes*h])
 	}
 
 	var weights [gpu.MaxSplits]float32
 	var sum float32
-	for i, p := range parts {
+	for i, p := range partials {
 		s := p.states[offset:]
 		weights[i] = exp2(s[stateM+lanes*h] - m)
 		for _, l := range s[stateL+lanes*h:][:lanes] {
@@ -406,14 +406,14 @@ func (w *worker) writeRow(row []byte, parts []*partialResult, offset, h int, emp
 		}
 	}
 
-	for i := range parts {
+	for i := range partials {
 		weights[i] /= sum
 	}
 
-	// The output is the weighted sum of the parts' accumulators, converted back from lane order.
+	// The output is the weighted sum of the splits' accumulators, converted back from lane order.
 	for c := 0; c < len(row)/4; c += chunkElems {
 		var v [chunkElems]float32
-		for i, p := range parts {
+		for i, p := range partials {
 			acc := (*[chunkElems]float32)(p.states[offset+stateAcc+c*groupHeads+h*chunkElems:])
 			w.laneOrder.addFromLanes(&v, acc, weights[i])
 		}

@@ -157,10 +157,10 @@ var sink struct {
 // readInParallel reads b sequentially, divided among the given number of goroutines.
 func readInParallel(isa ISA, b []byte, threads int) {
 	var wg sync.WaitGroup
-	part := len(b) / threads &^ 511
+	bytesPerThread := len(b) / threads &^ 511
 	for i := range threads {
 		wg.Go(func() {
-			or := readAll(isa, b[i*part:][:part])
+			or := readAll(isa, b[i*bytesPerThread:][:bytesPerThread])
 			sink.Lock()
 			sink.or |= or
 			sink.Unlock()

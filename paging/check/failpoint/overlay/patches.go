@@ -33,7 +33,7 @@ var patches = []patch{
 		replacement: `$0 if failpoint.On("apply-stale-updates") { return s.applyChanges(n, changes) }`,
 	},
 	{
-		// The directory keeps claims that their owner released.
+		// The directory keeps claims that their holder released.
 		file:        "server/directory/state/batches.go",
 		anchor:      "before := s.claims.partsOf(&k, n.number)",
 		replacement: `if parts.IsEmpty() && failpoint.On("drop-claim-releases") { continue }; $0`,

@@ -477,7 +477,7 @@ class Connection:
             ticket.finish(Reason.ATTACHMENT_ENDED)
 
     def end_prefetch_call(self) -> None:
-        """Record that a Prefetch call returned, and discard unclaimed progress after the last one."""
+        """Record that a Prefetch call returned, and discard undelivered progress after the last one."""
         with self.lock:
             self.prefetches_in_flight -= 1
             if not self.prefetches_in_flight:

@@ -65,7 +65,7 @@ class Mux:
                 raise copy_error(error)
             self._queue.put(request)
             received = waiter.lock.acquire(timeout=timeout)
-        except BaseException:  # e.g. KeyboardInterrupt; on_event releases the unclaimed lease
+        except BaseException:  # e.g. KeyboardInterrupt; on_event releases the undelivered lease
             if self._pending.pop(request_id, None) is None and waiter.message is not None:
                 self._on_event(waiter.message)
             raise

@@ -128,7 +128,7 @@ class KvtierConnector(base.KVConnectorBase_V1, base.SupportsHMA):  # type: ignor
         # vLLM's sleep mode resets, then unmaps the KV cache. An engine that runs in the caller's
         # process does not wait for pending saves before that, so wait for them here.
         for worker in _workers_in_process:
-            worker.saver.drain()
+            worker.saver.wait_for_jobs()
         return self.scheduler.reset()
 
     def take_events(self) -> Iterable[Any]:

@@ -340,7 +340,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
 
         vLLM calls this only when it resets its caches, for example after a weight update.
         """
-        self._drain()
+        self._cancel_or_await_jobs()
         self._hash_salt = os.urandom(16)
         for key, lookup in self._lookups.items():
             self._last_sequence += 1
@@ -348,7 +348,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
         if self._events is not None:
             self._events.clear()
 
-    def _drain(self) -> None:
+    def _cancel_or_await_jobs(self) -> None:
         """Fail the queued jobs and wait for the running ones."""
         for job, future in list(self._jobs.values()):
             if future.cancel():
@@ -358,7 +358,7 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
 
     def shutdown(self) -> None:
         """Stop the threads and disconnect. Idempotent."""
-        self._drain()
+        self._cancel_or_await_jobs()
         if self._events is not None:
             self._events.close()
         for threads in (self._lookup_thread, self._load_threads, self._store_threads):

@@ -102,7 +102,7 @@ class Saver:
             raise NoSpaceError(f"the node refused a block with {WriteOutcome(outcomes[0]).name}: see `kvtier tiers`")
         return reservation.rows * shard.page_bytes
 
-    def drain(self) -> None:
+    def wait_for_jobs(self) -> None:
         """Wait for the jobs submitted so far."""
         self._thread.submit(lambda: None).result()
 
