@@ -73,7 +73,7 @@ type Outcome uint8
 
 // Write outcomes.
 const (
-	OutcomeNotReached         Outcome = iota // Reserve stopped at an earlier block; Commit: the row was not open
+	OutcomeNotReached         Outcome = iota // Reserve stopped at an earlier block; Commit: the block was not reserved
 	OutcomeGranted                           // Reserve: space is reserved
 	OutcomeExists                            // Reserve: already stored
 	OutcomeInFlight                          // Reserve: another reservation is writing the block
@@ -82,7 +82,7 @@ const (
 	OutcomeOverQuota                         // Reserve: nothing could be evicted from the tenant's quota in time
 	OutcomeCommitted                         // Commit: stored
 	OutcomeDuplicate                         // Commit: already stored with the same bytes
-	OutcomeDuplicateDivergent                // Commit: already stored with different bytes, which are kept
+	OutcomeDuplicateDivergent                // Commit: already stored with different bytes; those are kept
 	OutcomeExpired                           // Commit: the reservation expired
 	OutcomeNotDurable                        // durable Commit: stored in RAM, but the disk write failed
 	OutcomeCorrupt                           // remote write: the bytes failed their checksum

@@ -10,15 +10,15 @@ package tier
 // The tables are direct-mapped caches, so an entry may be lost at any time. Guarded by the
 // indexLock.
 type promptTable struct {
-	blocks  []promptEntry   // indexed by the low bits of index.hash
-	prompts []prompt        // indexed by the low bits of their number
+	blocks  []promptEntry   // indexed by the low bits of the block's hash in the index
+	prompts []prompt        // indexed by the low bits of prompt.number
 	last    uint32          // number of the newest prompt
 	steps   [1024]writeStep // indexed by the low bits of their end position
 }
 
 // promptEntry maps one block to the number of its prompt.
 type promptEntry struct {
-	tag    uint32 // the high bits of index.hash
+	tag    uint32 // the high bits of the block's hash in the index
 	prompt uint32
 }
 
@@ -68,7 +68,7 @@ func (t *promptTable) find(key uint64) *prompt {
 	return nil
 }
 
-// writeStep is a recent write that the next step of its chain may continue.
+// writeStep records a recent write, so that the chain's next write can inherit its start time.
 type writeStep struct {
 	ns          *namespace
 	end         int    // chain position after its last block

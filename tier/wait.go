@@ -26,8 +26,8 @@ func (s Stage) String() string { return [...]string{"network", "disk", "device",
 type WaitTimes [NumStages]time.Duration
 
 // waitClock times one caller's wait. Transfers overlap, so each moment is charged to the first stage
-// in which one of them is running, and the stages add up to the elapsed time. A nil clock does
-// nothing. Guarded by the indexLock.
+// in which one of them is running, and the stages add up to the elapsed time. addRunning accepts a
+// nil clock. Guarded by the indexLock.
 type waitClock struct {
 	total   *WaitTimes
 	running [StageQueue]int // number of running transfers per stage

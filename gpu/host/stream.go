@@ -79,7 +79,7 @@ func (s *stream) loop() {
 	}
 }
 
-// enqueue queues w. If the queue is full, it starts a lazy stream and waits.
+// enqueue queues w. If the queue is full, it lets a lazy stream run and waits.
 func (s *stream) enqueue(w work) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -124,8 +124,9 @@ const (
 	trailingLogs          = 4096
 	snapshotEntries       = 16384
 	snapshotCheckInterval = 5 * time.Second
-	// Entry sizes vary widely, so applying this many bytes also triggers a snapshot. Half as much
-	// log is kept for lagging followers, so the log stays near twice this size.
+	// Entry sizes vary widely, so applying this many bytes also triggers a snapshot. Up to half
+	// this size of older entries is kept for lagging followers, so the log stays near twice
+	// this size.
 	snapshotBytes = 256 << 20
 	// An idle leader announces its commit index after one or two of these intervals, so a claim is
 	// visible everywhere within about 25 ms.

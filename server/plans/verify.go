@@ -24,7 +24,7 @@ import (
 
 const (
 	verifyChunkBlocks = 65536            // blocks per round of queries
-	flushTimeout      = 10 * time.Second // for peers to make any progress flushing
+	flushTimeout      = 10 * time.Second // how long peers may go without flushing a block
 	maxUtilization    = 0.95             // usable fraction of a tier, as in the planner
 )
 
@@ -92,7 +92,7 @@ func (e *evacuation) verifyReplicated(
 
 	queryChunk()
 
-	// Poll the remaining blocks for as long as their number keeps shrinking.
+	// Poll the pending blocks for as long as their number keeps shrinking.
 	interval := claimPollInterval
 	deadline := time.Now().Add(flushTimeout)
 	for len(pending) > 0 && time.Now().Before(deadline) && sleep(ctx, interval) {
@@ -112,7 +112,8 @@ func (e *evacuation) verifyReplicated(
 	// A peer that claims a block but still has not confirmed it is presumably unable to flush.
 	e.markFailingDisks(finder, pending)
 
-	// A block that the copy scan did not find was written afterwards, so its copy has not failed.
+	// A block that the copy scan did not find was written afterwards, so it counts as new and
+	// not as a failed copy.
 	for _, b := range append(unclaimed, pending...) {
 		if ns := finder.namespaces[b.ID.Namespace]; ns == nil || !scanned.has(&b.ID) {
 			newlyWritten++
@@ -274,8 +275,8 @@ func (finder *replicaFinder) queryNode(
 	}
 }
 
-// markFailingDisks excludes, as targets, responsive nodes that did not flush the given blocks.
-// It samples only the first lookupChunkBlocks of them.
+// markFailingDisks stops using nodes as targets if they respond but have not flushed the given
+// blocks. It samples only the first lookupChunkBlocks of them.
 func (e *evacuation) markFailingDisks(finder *replicaFinder, blocks []tier.BlockState) {
 	finder.r.directory().Read(func(s *dirstate.State) {
 		for i := range blocks[:min(len(blocks), lookupChunkBlocks)] {

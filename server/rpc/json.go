@@ -126,8 +126,8 @@ func (g *guard) invokeJSON(r *http.Request, c *call, m readMethod) ([]byte, erro
 	ctx, cancel := context.WithTimeout(context.WithValue(r.Context(), callKey{}, c), jsonCallTimeout)
 	defer cancel()
 
-	// The generated handler calls decode to fill in its request message, so this is where its IDs
-	// are checked.
+	// The generated handler calls decode to fill in its request message, so this is where the
+	// request is checked against the caller's tenant.
 	decode := func(request any) error {
 		body, err := io.ReadAll(r.Body)
 		if err == nil {

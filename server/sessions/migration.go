@@ -35,7 +35,7 @@ type migration struct {
 	limiter  *cluster.RateLimiter
 	orphan   bool // exists only to abort a migration left in the directory
 
-	changed chan struct{} // signalled when the record changes
+	changed chan struct{} // signalled when the session's directory record changes
 	events  chan migrate.Event
 	cancel  chan string   // carries the reason; capacity 1
 	stopped chan struct{} // closed when run stops reading events
@@ -45,9 +45,9 @@ type migration struct {
 	fsm             migrate.Machine
 	cancelWork      context.CancelFunc // cancels the running query or copy, if any
 	workers         sync.WaitGroup
-	seenInReplica   bool      // the replica has shown this migration
+	seenInReplica   bool      // the replica has reflected this migration
 	proposalApplied bool      // one of its proposals was applied
-	copyStart       time.Time // start of the latest copy
+	copyStart       time.Time // start of the latest query or copy
 
 	bytesCopied *atomic.Int64 // bytes transferred by the latest copy
 
@@ -188,8 +188,8 @@ func (mg *migration) targetIneligibleReason() string {
 	return ""
 }
 
-// recordEvent returns an event with the replica's record, or tick if the replica does not yet reflect
-// this migration's own proposals.
+// recordEvent returns an event that carries the replica's record. It returns the argument tick
+// instead if the replica does not yet reflect this migration's own proposals.
 func (mg *migration) recordEvent(tick migrate.Event) migrate.Event {
 	var rec *dirstate.Session
 	mg.migrator.directory().Read(func(dir *dirstate.State) { rec, _ = dir.Session(mg.fullName) })
@@ -432,7 +432,7 @@ func (mg *migration) sendNewHashes(ctx context.Context, epoch uint64, hashes []p
 
 // committedChain resolves any pending append and returns the committed chain.
 func (mg *migration) committedChain(ctx context.Context) (hashes []paging.BlockHash, end paging.SessionEnd, err error) {
-	for range 2 { // if the freeze rejects the pending append, read again after its rollback
+	for range 2 { // a freeze may reject the pending append and roll it back, so retry once
 		_, state, release, err := mg.migrator.hashes.lockOwned(ctx, mg.fullName)
 		if err != nil {
 			return nil, end, err

@@ -112,7 +112,7 @@ func TestConcurrentFetches(t *testing.T) {
 	})
 }
 
-// Each way in which a page can fail has its own reason, sentinel error and counter.
+// Each way in which a page can fail maps to a reason, a sentinel error and a counter.
 func TestPageFailureReasons(t *testing.T) {
 	nodes := newCluster(t, newFaultyNetwork())
 	sourceA := nodes.add(1, nil)

@@ -86,7 +86,8 @@ func (q *commitQueue) remove(refs []tier.Ref, urgent bool) {
 	wake(q.wake)
 }
 
-// update queues a metadata update, replacing any earlier one for the same slot.
+// update queues a metadata update, replacing any earlier one for the same slot. While maxUpdates
+// are queued, it discards the new update instead.
 func (q *commitQueue) update(r tier.Ref, u metaUpdate) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -127,7 +128,8 @@ func (q *commitQueue) resume() {
 	wake(q.wake)
 }
 
-// close makes nextGroup drain the queue and then stop.
+// close makes nextGroup drain the queue and then stop. If the queue is paused, its deletes and
+// updates are left uncommitted.
 func (q *commitQueue) close() {
 	q.mu.Lock()
 	q.closed = true
@@ -258,8 +260,8 @@ func (t *Tier) failAbandonedRuns(runs []*run) []*run {
 // syncSegments syncs the runs' segments and returns the runs that are now durable.
 //
 // A failed sync may lose everything written since the previous one, and the kernel reports that
-// only once. So the tier is bypassed, and every run that began before the failure is discarded even
-// if a later sync succeeds.
+// only once. So the tier stops accepting writes (state Bypass), and every run that began before the
+// failure is discarded even if a later sync succeeds.
 func (t *Tier) syncSegments(runs []*run) []*run {
 	// On a full disk a group is scattered over many segments. Concurrent syncs share a cache flush.
 	var syncs errgroup.Group

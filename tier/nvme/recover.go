@@ -89,7 +89,8 @@ func (t *Tier) recover(
 
 // finishRecovery makes the tier Ready and queues the dropped records for deletion.
 func (t *Tier) finishRecovery(deletes []tier.Ref) {
-	// Queue the deletes first, because a Store may reuse the ref of a record that has no slot.
+	// Queue the deletes before becoming Ready, so that they cannot remove a new record that reuses
+	// the same ref.
 	t.queue.remove(deletes, false /* urgent */)
 	t.mu.Lock()
 	if t.state == tier.Loading {
