@@ -211,6 +211,13 @@ func (w *blockWriter) waitForStaging(ctx context.Context, l *link, freed <-chan 
 	case <-timer.C:
 	}
 
+	// select picks any ready case, so the timer can win although space was freed.
+	select {
+	case <-freed:
+		return nil
+	default:
+	}
+
 	// If no other reservation holds space, waiting longer cannot help.
 	if wasIdle && !l.reservations.hasReservations() {
 		return fmt.Errorf("staging area is smaller than one block: raise Config.StagingBytes: %w", paging.ErrNoSpace)

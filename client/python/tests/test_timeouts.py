@@ -315,6 +315,33 @@ def test_write_does_not_deadlock_on_own_reservation(
         write(client, ns, chain(2, 100))
 
 
+def test_write_retries_if_staging_is_freed_before_it_waits(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Staging that is freed just after a refused Reserve must not be mistaken for staging that is too small."""
+    with local_client(nodes(), staging_bytes=256 << 10) as client:
+        ns = client.register(LAYOUT)
+        holder = client.reserve(ns, chain(1, 100))
+        reserve = client.reserve
+
+        def reserve_then_free(*args: Any, **kwargs: Any) -> kvtier.Reservation:
+            reservation = reserve(*args, **kwargs)
+            holder.abort()
+            return reservation
+
+        monkeypatch.setattr(client, "reserve", reserve_then_free)
+        write(client, ns, chain(2, 100))
+        assert client.lookup(ns, chain(2, 100)).usable_blocks == 100
+
+
+def test_write_fails_if_empty_staging_has_no_room(nodes: Nodes) -> None:
+    with local_client(nodes(), staging_bytes=256 << 10) as client:
+        ns = client.register(LAYOUT)
+        with client.reserve(ns, chain(1, 100)):
+            # Hide the reservation from the client, so that its full staging area looks empty.
+            client._connection().reservations.clear()
+            with pytest.raises(kvtier.NoSpaceError, match="smaller than one block"):
+                write(client, ns, chain(2, 1), timeout=60)
+
+
 class _InterruptError(BaseException):
     """Stands in for KeyboardInterrupt."""
 

@@ -519,12 +519,15 @@ class Writer:
         """Wait for another reservation of this client to free staging space."""
         conn = reservation.conn
         with conn.lock:
-            # If no other writer exists before or after the wait, the staging area was already empty.
-            no_other_writers = not conn.reservations and not conn.reserves_in_flight
+            idle_before = not conn.reservations and not conn.reserves_in_flight
             conn.staging_freed.wait(_STAGING_POLL_INTERVAL)
-            if no_other_writers and not conn.reservations and not conn.reserves_in_flight:
-                raise NoSpaceError("the staging area is smaller than one block: raise staging_bytes")
+            idle_after = not conn.reservations and not conn.reserves_in_flight
             free_count = conn.staging_free_count
+
+            # Another writer may have finished just after this one was refused. The staging area is
+            # known to have been empty only if nothing has been freed since the previous refusal.
+            if idle_before and idle_after and free_count == self._last_free_count:
+                raise NoSpaceError("the staging area is smaller than one block: raise staging_bytes")
             now = time.monotonic()
 
         if free_count != self._last_free_count:
