@@ -418,17 +418,22 @@ func TestSmallFileSystem(t *testing.T) {
 	if len(firstRefs) == 0 {
 		t.Fatal("no page was stored on the half-empty file system")
 	}
-	if u := tr.Usage(); u.State != tier.Ready || !strings.Contains(u.Reason, "cannot grow") ||
-		u.AllocatedBytes > 12<<20 {
-		t.Errorf("usage = %+v, want ready with a reason", u)
+
+	// The tier retries growth in the background, so the reason is not present at every moment.
+	var paused tier.Usage
+	testutil.Eventually(t, "growth pauses", func() bool {
+		paused = tr.Usage()
+		return strings.Contains(paused.Reason, "cannot grow")
+	})
+	if paused.State != tier.Ready || paused.AllocatedBytes > 12<<20 {
+		t.Errorf("usage = %+v, want ready with at most 12 MiB allocated", paused)
 	}
 
 	if err := os.Remove(ballast); err != nil {
 		t.Fatal(err)
 	}
 
-	allocated := tr.Usage().AllocatedBytes
-	testutil.Eventually(t, "the tier grows", func() bool { return tr.Usage().AllocatedBytes > allocated })
+	testutil.Eventually(t, "the tier grows", func() bool { return tr.Usage().AllocatedBytes > paused.AllocatedBytes })
 	if more := fillTier(t, tr, 1000, 65_536); len(more) == 0 {
 		t.Error("no space after the ballast file was removed")
 	}
