@@ -106,7 +106,7 @@ linters:
             - "!$test"
           deny:
             - pkg: github.com/kvtier/kvtier/client
-              desc: nodes talk to each other through server/peer
+              desc: nodes talk to each other through server/cluster/peer
         bench:
           files:
             - "$all"
@@ -121,15 +121,15 @@ linters:
             - "$all"
             - "!$test"
           deny:
-            - pkg: github.com/kvtier/kvtier/paging/check/failpoint
+            - pkg: github.com/kvtier/kvtier/internal/check/failpoint
               desc: failpoints are injected by a build overlay
         pure:
           files:
             - "${base-path}/paging/*.go"
             - "${base-path}/tier/policy/**"
-            - "${base-path}/server/placement/**"
-            - "${base-path}/server/migrate/**"
-            - "${base-path}/server/directory/state/**"
+            - "${base-path}/server/sessions/placement/**"
+            - "${base-path}/server/sessions/migrate/**"
+            - "${base-path}/server/cluster/directory/state/**"
             - "!$test"
           deny:
             - pkg: os
@@ -163,19 +163,19 @@ linters:
           files:
             - "$all"
             - "!$test"
-            - "!${base-path}/server/directory/**"
+            - "!${base-path}/server/cluster/directory/**"
             - "!${base-path}/server/cluster/clustertest/**"
           deny:
             - pkg: github.com/hashicorp/raft
-              desc: use server/directory
+              desc: use server/cluster/directory
         gossip:
           files:
             - "$all"
             - "!$test"
-            - "!${base-path}/server/member/**"
+            - "!${base-path}/server/cluster/member/**"
           deny:
             - pkg: github.com/hashicorp/memberlist
-              desc: use server/member
+              desc: use server/cluster/member
         cuda:
           files:
             - "$all"

@@ -123,7 +123,7 @@ test-python: build $(PYENV)/ready
 # Packages that simulate clusters in fake time therefore run on one CPU.
 RACE_TEST      := $(WITH_STUB) CGO_ENABLED=1 $(GO_TEST) -race -tags pebblegozstd
 RACE_FLAGS     ?= -short -timeout 20m
-FAKE_TIME_PKGS := /server/(cluster|directory|member|peer|plans|sessions|transport)$$
+FAKE_TIME_PKGS := /server/(cluster(/(directory|member|peer|transport))?|sessions(/plans)?)$$
 
 test-race: $(CUDA_STUB) ## Run the Go unit tests with the race detector and invariant checks
 	$(GO) list $(PKGS) > bin/race-packages
@@ -143,7 +143,7 @@ test-e2e-python: build $(CUDA_STUB) $(PYENV)/ready $(NGINX)
 FAILPOINT_FLAGS := -tags e2e,failpoint -overlay bin/failpoints/overlay.json
 
 test-failpoints:
-	$(GO) run ./paging/check/failpoint/overlay bin/failpoints
+	$(GO) run ./internal/check/failpoint/overlay bin/failpoints
 	$(GO) build $(FAILPOINT_FLAGS) -o bin/failpoints/kvtier ./cmd/kvtier
 	KVTIER_BIN=$(CURDIR)/bin/failpoints/kvtier $(GO_TEST) $(FAILPOINT_FLAGS) -count=1 -run Failpoint $(TESTFLAGS) \
 		$$(find ./bench ./server ./tier -name failpoint_test.go -printf '%h\n')
@@ -201,7 +201,7 @@ test-console: build ## Test the web console in Chromium, and save screenshots in
 		{ apt-get update -qq && apt-get install -y -qq --no-install-recommends chromium fonts-dejavu-core; }
 	rm -rf bin/screenshots && mkdir bin/screenshots
 	KVTIER_SCREENSHOTS=$(CURDIR)/bin/screenshots $(WITH_DAEMON) \
-		$(GO_TEST) -tags console -count=1 -parallel 3 $(TESTFLAGS) ./server/console
+		$(GO_TEST) -tags console -count=1 -parallel 3 $(TESTFLAGS) ./server/api/console
 
 test-monitoring: ## Test the dashboard and the alerts with Prometheus
 	{ command -v prometheus && command -v promtool; } >/dev/null || \

@@ -8,8 +8,8 @@ import (
 	"testing"
 
 	"github.com/kvtier/kvtier/server/cluster/claimset"
-	"github.com/kvtier/kvtier/server/directory"
-	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/server/cluster/directory"
+	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 

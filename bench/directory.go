@@ -18,7 +18,7 @@ import (
 
 	"github.com/kvtier/kvtier/bench/harness"
 	"github.com/kvtier/kvtier/bench/report"
-	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/internal/units"
 )
 
 // DirectoryConfig configures "bench directory".

@@ -14,9 +14,9 @@ import (
 	"github.com/kvtier/kvtier/bench/workload"
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/units"
-	"github.com/kvtier/kvtier/server/transport"
+	"github.com/kvtier/kvtier/server/cluster/transport"
 )
 
 // MigrateConfig configures "bench migrate".

@@ -7,7 +7,7 @@ import (
 	"github.com/kvtier/kvtier/bench/report"
 	"github.com/kvtier/kvtier/bench/workload"
 	"github.com/kvtier/kvtier/client"
-	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 

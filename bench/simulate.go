@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/bench/report"
-	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 

@@ -19,9 +19,9 @@ import (
 	"github.com/kvtier/kvtier/bench/report"
 	"github.com/kvtier/kvtier/bench/workload"
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/units"
-	"github.com/kvtier/kvtier/server/transport"
+	"github.com/kvtier/kvtier/server/cluster/transport"
 )
 
 // TransferConfig configures "bench remote", "bench stream" and "bench disk".

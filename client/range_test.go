@@ -7,7 +7,7 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/node/config"
 )
 
 // createSessionWithBlocks creates the session "s" and appends hashes to it.

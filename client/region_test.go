@@ -8,8 +8,8 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/tier"
 )

@@ -9,10 +9,10 @@ import (
 	"google.golang.org/grpc/peer"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/testutil"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/node/config"
 )
 
 // remoteConfig returns the config of a client that streams pages from n over TCP.

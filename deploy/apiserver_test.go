@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/bench/harness"
-	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/internal/testutil"
 )
 
 const waitTimeout = 5 * time.Minute

@@ -6,7 +6,7 @@ import (
 	"math"
 	"slices"
 
-	"github.com/kvtier/kvtier/paging/check"
+	"github.com/kvtier/kvtier/internal/check"
 )
 
 // grainUnits is the size of a grain in units. Slabs start on grain (64 KiB) boundaries, so that the

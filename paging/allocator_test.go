@@ -8,7 +8,7 @@ import (
 	"strconv"
 	"testing"
 
-	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/internal/testutil"
 )
 
 const mib = 1 << 20

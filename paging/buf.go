@@ -4,7 +4,7 @@ import (
 	"math"
 	"sync/atomic"
 
-	"github.com/kvtier/kvtier/paging/check"
+	"github.com/kvtier/kvtier/internal/check"
 )
 
 // Buf is a reference-counted buffer. Ref and Release are safe for concurrent use. Any reference

@@ -5,7 +5,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/kvtier/kvtier/paging/check"
+	"github.com/kvtier/kvtier/internal/check"
 )
 
 func TestBuf(t *testing.T) {

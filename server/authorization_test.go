@@ -24,15 +24,15 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/emptypb"
 
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
-	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/proto/wire"
+	"github.com/kvtier/kvtier/server/api/console"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/config"
-	"github.com/kvtier/kvtier/server/console"
+	"github.com/kvtier/kvtier/server/node/config"
 )
 
 // This file checks authorization exhaustively. It finds every RPC by protobuf reflection, and every

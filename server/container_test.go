@@ -13,9 +13,9 @@ import (
 	"google.golang.org/grpc/credentials"
 
 	"github.com/kvtier/kvtier/client"
-	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 

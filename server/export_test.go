@@ -3,8 +3,8 @@ package server
 import (
 	"time"
 
+	"github.com/kvtier/kvtier/server/api/metrics"
 	"github.com/kvtier/kvtier/server/attach"
-	"github.com/kvtier/kvtier/server/metrics"
 	"github.com/kvtier/kvtier/tier"
 )
 

@@ -7,15 +7,15 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/config"
-	"github.com/kvtier/kvtier/server/member"
-	"github.com/kvtier/kvtier/server/peer"
-	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/server/cluster/member"
+	"github.com/kvtier/kvtier/server/cluster/peer"
+	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/servertest"
+	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // allowPlaintextPeers lets a cluster with tenants run without TLS and without a gossip key.

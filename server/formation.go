@@ -11,10 +11,10 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
-	"github.com/kvtier/kvtier/server/config"
-	"github.com/kvtier/kvtier/server/datadir"
-	"github.com/kvtier/kvtier/server/discovery"
-	"github.com/kvtier/kvtier/server/peer"
+	"github.com/kvtier/kvtier/server/cluster/discovery"
+	"github.com/kvtier/kvtier/server/cluster/peer"
+	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/node/datadir"
 )
 
 const (

@@ -11,8 +11,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/kvtier/kvtier/server/admission"
 	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/auth/admission"
 )
 
 // httpServer serves the metrics, health, router and console endpoints.

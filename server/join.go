@@ -17,11 +17,11 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster"
-	"github.com/kvtier/kvtier/server/config"
-	"github.com/kvtier/kvtier/server/datadir"
-	"github.com/kvtier/kvtier/server/discovery"
-	"github.com/kvtier/kvtier/server/loglimit"
-	"github.com/kvtier/kvtier/server/peer"
+	"github.com/kvtier/kvtier/server/cluster/discovery"
+	"github.com/kvtier/kvtier/server/cluster/peer"
+	"github.com/kvtier/kvtier/server/internal/loglimit"
+	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/node/datadir"
 )
 
 const (

@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/internal/testutil"
+	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/testutil"
-	"github.com/kvtier/kvtier/paging/units"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 

@@ -10,9 +10,9 @@ import (
 	"sync/atomic"
 
 	"github.com/kvtier/kvtier/paging/shm"
-	"github.com/kvtier/kvtier/server/admission"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/auth/admission"
+	"github.com/kvtier/kvtier/server/node/config"
 )
 
 // Limits on unauthenticated connections. Together they keep the memory of those connections to

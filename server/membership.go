@@ -11,13 +11,13 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
-	"github.com/kvtier/kvtier/server/config"
-	"github.com/kvtier/kvtier/server/datadir"
-	"github.com/kvtier/kvtier/server/member"
-	"github.com/kvtier/kvtier/server/peer"
-	"github.com/kvtier/kvtier/server/placement"
-	"github.com/kvtier/kvtier/server/plans"
+	"github.com/kvtier/kvtier/server/cluster/member"
+	"github.com/kvtier/kvtier/server/cluster/peer"
+	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/node/datadir"
 	"github.com/kvtier/kvtier/server/sessions"
+	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/server/sessions/plans"
 )
 
 // membership owns the components that only a cluster member has: the cluster node itself, the

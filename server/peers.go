@@ -7,9 +7,9 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/admin"
+	"github.com/kvtier/kvtier/server/api/admin"
+	"github.com/kvtier/kvtier/server/api/routerapi"
 	"github.com/kvtier/kvtier/server/cluster"
-	"github.com/kvtier/kvtier/server/routerapi"
 	"github.com/kvtier/kvtier/tier"
 )
 

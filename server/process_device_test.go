@@ -19,9 +19,9 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/host"
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/testutil"
-	"github.com/kvtier/kvtier/server/metrics"
+	"github.com/kvtier/kvtier/server/api/metrics"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 

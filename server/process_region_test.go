@@ -14,8 +14,8 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging/shm"
-	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 

@@ -14,9 +14,9 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/testutil"
-	"github.com/kvtier/kvtier/server/datadir"
+	"github.com/kvtier/kvtier/server/node/datadir"
 )
 
 const purgedPageBytes = 10000

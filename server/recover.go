@@ -11,9 +11,9 @@ import (
 	"github.com/google/uuid"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/datadir"
-	"github.com/kvtier/kvtier/server/directory"
-	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/server/cluster/directory"
+	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // RecoverOptions configures RecoverCluster.

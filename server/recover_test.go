@@ -8,11 +8,11 @@ import (
 	"testing"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/server"
-	"github.com/kvtier/kvtier/server/config"
-	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/cluster/directory"
+	"github.com/kvtier/kvtier/server/node/config"
 )
 
 // threeNodeCluster is a cluster of three Raft voters, each of which has its own blocks on disk.

@@ -9,8 +9,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvtier/kvtier/server/config"
-	"github.com/kvtier/kvtier/server/metrics"
+	"github.com/kvtier/kvtier/server/api/metrics"
+	"github.com/kvtier/kvtier/server/node/config"
 )
 
 // configPollInterval is how often the configuration is read to detect changes. Unlike file

@@ -6,8 +6,8 @@ import (
 	"net/http/pprof"
 	"slices"
 
+	"github.com/kvtier/kvtier/server/api/console"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/console"
 )
 
 // maxHTTPConnections limits the authenticated connections of all HTTP listeners.

@@ -11,7 +11,7 @@ import (
 	"syscall"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/datadir"
+	"github.com/kvtier/kvtier/server/node/datadir"
 )
 
 // socketMode lets the owner and the group use a socket.

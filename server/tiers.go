@@ -12,10 +12,10 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/attach"
-	"github.com/kvtier/kvtier/server/changefeed"
-	"github.com/kvtier/kvtier/server/config"
-	"github.com/kvtier/kvtier/server/disks"
-	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/server/node/changefeed"
+	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/node/disks"
+	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 

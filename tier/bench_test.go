@@ -9,8 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/check"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/nvme"
 	"github.com/kvtier/kvtier/tier/tiertest"

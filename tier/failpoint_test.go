@@ -6,7 +6,7 @@ import (
 	"bytes"
 	"testing"
 
-	"github.com/kvtier/kvtier/paging/check/failpoint"
+	"github.com/kvtier/kvtier/internal/check/failpoint"
 	"github.com/kvtier/kvtier/tier"
 )
 

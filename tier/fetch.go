@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/kvtier/kvtier/internal/check"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check"
 )
 
 // This file implements the read path. A request has one row for each requested block. A read takes

@@ -6,8 +6,8 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/testutil"
 )
 
 // The index behaves like a map under random inserts, lookups and removals. The hashes differ only

@@ -4,8 +4,8 @@ import (
 	"encoding/binary"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/check"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check"
 	"github.com/kvtier/kvtier/tier/policy"
 )
 

@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"maps"
 
+	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/units"
 )
 
 // Quota is a tenant's share of each tier, in bytes of allocated slots. It is both a limit and a

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/bench/harness"
-	"github.com/kvtier/kvtier/paging/loopback"
+	"github.com/kvtier/kvtier/internal/loopback"
 )
 
 // iperfSeconds is the duration of one iperf3 run.

@@ -11,8 +11,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/units"
 )
 
 // AlignedMemory maps n page-aligned bytes for O_DIRECT I/O. The caller must unmap them.

@@ -11,7 +11,7 @@ import (
 
 	"github.com/go-analyze/charts"
 
-	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/internal/units"
 )
 
 func formatPercent(fraction float64) string { return fmt.Sprintf("%.1f%%", 100*fraction) }

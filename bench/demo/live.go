@@ -13,8 +13,8 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/server/api/console"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/console"
 )
 
 // Sizes of a node in the live demo. The conversations outgrow them, so that blocks are evicted.

@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/internal/testutil"
 )
 
 // startDemo starts "kvtier demo", waits for its node to listen, and returns the node's socket path.

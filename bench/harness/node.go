@@ -9,8 +9,8 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/internal/loopback"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/loopback"
 )
 
 // StopTimeout limits a daemon's graceful shutdown.

@@ -10,7 +10,7 @@ import (
 
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
-	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/internal/units"
 )
 
 // newClusterInit returns "cluster init", which retries until the cluster exists or the timeout

@@ -7,8 +7,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvtier/kvtier/paging/testutil"
-	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/internal/testutil"
+	"github.com/kvtier/kvtier/server/node/config"
 )
 
 // Covers the stub CUDA driver, a missing driver and a broken one.

@@ -20,10 +20,10 @@ import (
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/golden"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/api/metrics"
+	"github.com/kvtier/kvtier/server/api/rpc"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/config"
-	"github.com/kvtier/kvtier/server/metrics"
-	"github.com/kvtier/kvtier/server/rpc"
+	"github.com/kvtier/kvtier/server/node/config"
 )
 
 // TestReferenceDocs keeps the generated pages of docs/reference in sync with the code.

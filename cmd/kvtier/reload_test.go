@@ -8,7 +8,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/internal/testutil"
 )
 
 // A node reloads its configuration on SIGHUP, and when the configuration file or a secret file

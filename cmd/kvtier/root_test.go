@@ -17,6 +17,8 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
+const snapshotFixture = "../../server/cluster/directory/state/testdata/v1/snapshot"
+
 // kvtier runs a command line and returns its exit code and what it printed.
 func kvtier(t *testing.T, args ...string) (code int, stdout, stderr string) {
 	t.Helper()
@@ -65,8 +67,8 @@ func TestExitCodes(t *testing.T) {
 		{"bench replay --simulate --nodes 0", exitUsage, "--nodes"},
 		{"bench replay --simulate --route nearest", exitUsage, "want one of random"},
 		{"bench replay --simulate --policy lfru", exitUsage, "want one of"},
-		{"snapshot inspect ../../server/directory/state/testdata/v1/snapshot", exitOK, "left"},
-		{"snapshot inspect ../../server/directory/state/testdata/v1/snapshot -o json", exitOK, `"complete": true`},
+		{"snapshot inspect " + snapshotFixture, exitOK, "left"},
+		{"snapshot inspect " + snapshotFixture + " -o json", exitOK, `"complete": true`},
 		{"drain", exitUsage, "requires one argument, a node"},
 		{"drain a --deadline -1s", exitUsage, "not be negative"},
 		{"drain a --max-bandwidth fast", exitUsage, "fast"},
@@ -77,7 +79,7 @@ func TestExitCodes(t *testing.T) {
 		{"rebalance plan --bytes -1", exitUsage, "not be negative"},
 		{"rebalance status", exitFailed, "absent.sock"},
 		{"bench remote --page-bytes 1", exitUsage, "--page-bytes"},
-		{"snapshot inspect ../../server/directory/state/testdata/v1/snapshot", exitOK, "sessions"},
+		{"snapshot inspect " + snapshotFixture, exitOK, "sessions"},
 		{"snapshot inspect root_test.go", exitUsage, "not a directory snapshot"},
 		{"snapshot inspect /absent", exitUsage, "/absent"},
 		{"snapshot inspect", exitUsage, "requires one argument"},
@@ -208,7 +210,7 @@ func TestExamplesParse(t *testing.T) {
 // Inspecting a truncated snapshot prints the readable part and fails.
 func TestDamagedSnapshot(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "snapshot")
-	b, err := os.ReadFile("../../server/directory/state/testdata/v1/snapshot")
+	b, err := os.ReadFile(snapshotFixture)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -14,9 +14,9 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/testutil"
-	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/node/config"
 )
 
 // runAsCommandEnv is the environment variable that makes the test binary act as kvtier.

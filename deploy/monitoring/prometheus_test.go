@@ -21,9 +21,9 @@ import (
 	"github.com/kvtier/kvtier/bench/harness"
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/testutil"
-	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/servertest"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )

@@ -16,7 +16,7 @@ import (
 
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/cuda/kernels"
-	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/internal/testutil"
 )
 
 // stub is the fake driver from testdata/stub. Its state is process-wide, so its tests cannot run in

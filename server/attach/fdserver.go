@@ -13,7 +13,7 @@ import (
 	"github.com/kvtier/kvtier/paging/shm"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/loglimit"
+	"github.com/kvtier/kvtier/server/internal/loglimit"
 	"github.com/kvtier/kvtier/tier/arena"
 )
 

@@ -17,7 +17,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/peer"
+	"github.com/kvtier/kvtier/server/cluster/peer"
 )
 
 // Default validity periods. Node and client certificates can be rotated without a restart; the CA

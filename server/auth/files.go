@@ -6,8 +6,8 @@ import (
 	"io/fs"
 	"os"
 
+	"github.com/kvtier/kvtier/internal/atomicfile"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/atomicfile"
 )
 
 // File is a path and the contents to write to it.

@@ -7,9 +7,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvtier/kvtier/paging/testutil"
-	"github.com/kvtier/kvtier/server/peer"
-	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/internal/testutil"
+	"github.com/kvtier/kvtier/server/cluster/peer"
+	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // encodeCertPEM converts a DER certificate to PEM.

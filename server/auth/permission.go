@@ -6,7 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/kvtier/kvtier/server/loglimit"
+	"github.com/kvtier/kvtier/server/internal/loglimit"
 )
 
 // Permission is what a gRPC method or an HTTP route requires of its caller. The zero value

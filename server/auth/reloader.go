@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/peer"
+	"github.com/kvtier/kvtier/server/cluster/peer"
 )
 
 // ReloadInterval is the minimum time between checks of the certificate files.

@@ -8,7 +8,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // A bandwidth probe is sized to take about probeDuration, so that it barely delays other calls.

@@ -1,9 +1,9 @@
 package cluster
 
 import (
-	"github.com/kvtier/kvtier/server/directory"
-	dirstate "github.com/kvtier/kvtier/server/directory/state"
-	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/server/cluster/directory"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Tests that use clustertest must be external, because it imports this package.

@@ -5,12 +5,12 @@ import (
 	"context"
 	"fmt"
 
-	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/peer"
-	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/server/cluster/peer"
+	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 

@@ -5,7 +5,7 @@ import (
 	"sync"
 	"time"
 
-	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"github.com/cockroachdb/tokenbucket"
 )

@@ -10,10 +10,10 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
-	dirstate "github.com/kvtier/kvtier/server/directory/state"
-	"github.com/kvtier/kvtier/server/peer"
-	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/server/cluster/directory"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/cluster/peer"
+	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // This file handles nodes that are permanently gone. An operator can remove such a node, or a new

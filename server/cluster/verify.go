@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	dirstate "github.com/kvtier/kvtier/server/directory/state"
-	"github.com/kvtier/kvtier/server/placement"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 

@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )

@@ -7,7 +7,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
-	"github.com/kvtier/kvtier/server/migrate"
+	"github.com/kvtier/kvtier/server/sessions/migrate"
 )
 
 // Batch sizes adapt within their limits, and the batches cover each missing block once, in order.

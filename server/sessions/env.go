@@ -8,7 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -17,8 +17,8 @@ import (
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
-	"github.com/kvtier/kvtier/server/directory"
-	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/server/cluster/directory"
+	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvtier/kvtier/paging/check/failpoint"
+	"github.com/kvtier/kvtier/internal/check/failpoint"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 	"github.com/kvtier/kvtier/tier"
 )

@@ -14,8 +14,8 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/migrate"
-	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/server/sessions/migrate"
+	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // migrationStateHook is a log handler that calls a hook whenever a migration enters a state, before

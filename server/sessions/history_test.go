@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"github.com/anishathalye/porcupine"
 
@@ -20,7 +20,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
-	"github.com/kvtier/kvtier/server/migrate"
+	"github.com/kvtier/kvtier/server/sessions/migrate"
 	"github.com/kvtier/kvtier/tier"
 )
 

@@ -8,7 +8,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/migrate"
+	"github.com/kvtier/kvtier/server/sessions/migrate"
 )
 
 // If the target fills up halfway, the session stays usable on the source. A retry copies only the

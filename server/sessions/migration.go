@@ -10,15 +10,15 @@ import (
 	"sync/atomic"
 	"time"
 
-	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
-	"github.com/kvtier/kvtier/server/migrate"
-	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/server/sessions/migrate"
+	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // tickInterval is how often the state machine checks its timeouts.

@@ -6,7 +6,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/peer"
+	"github.com/kvtier/kvtier/server/cluster/peer"
 )
 
 // PeerService returns a server that handles the session methods of the PeerService and leaves all

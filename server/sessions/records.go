@@ -8,11 +8,11 @@ import (
 	"sync"
 	"time"
 
-	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Limits on provisional records.

@@ -4,8 +4,8 @@ import (
 	"slices"
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	dirstate "github.com/kvtier/kvtier/server/directory/state"
-	"github.com/kvtier/kvtier/server/placement"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // nodeSnapshot is a copy of the directory's node records. A session's hashes should have two

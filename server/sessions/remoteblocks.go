@@ -9,9 +9,9 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/kvtier/kvtier/paging"
-	dirstate "github.com/kvtier/kvtier/server/directory/state"
-	"github.com/kvtier/kvtier/server/loglimit"
-	"github.com/kvtier/kvtier/server/placement"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/internal/loglimit"
+	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 const (

@@ -11,8 +11,8 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/migrate"
-	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/server/sessions/migrate"
+	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Migrate starts a migration and sends its plan, then its progress at least once per second until

@@ -7,9 +7,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
-	"github.com/kvtier/kvtier/paging/units"
 	"github.com/kvtier/kvtier/tier"
 )
 

@@ -6,8 +6,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/units"
 )
 
 // This file divides an arena's capacity among tenants and chooses the sizes of their extents

@@ -11,7 +11,7 @@ import (
 	"path/filepath"
 	"testing"
 
-	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/tier"
 )
 

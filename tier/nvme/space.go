@@ -10,8 +10,8 @@ import (
 
 	"github.com/cenkalti/backoff/v5"
 
+	"github.com/kvtier/kvtier/internal/check"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check"
 	"github.com/kvtier/kvtier/tier"
 )
 

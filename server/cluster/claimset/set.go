@@ -9,7 +9,7 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Rank orders the blocks of one tenant from cold (least recently used) to hot.

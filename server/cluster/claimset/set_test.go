@@ -4,7 +4,7 @@ import (
 	"maps"
 	"testing"
 
-	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // A full set releases its coldest members to admit a hotter block. Each key is one letter.

@@ -10,7 +10,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvtier/kvtier/server/peer"
+	"github.com/kvtier/kvtier/server/cluster/peer"
 )
 
 // Fabric is an in-memory network with latency. Each direction of each link can be cut; as with TCP,

@@ -5,7 +5,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Gossip simulates membership on a Fabric. A node sees the nodes that it can reach, directly or

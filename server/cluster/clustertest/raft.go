@@ -9,7 +9,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/cluster/directory"
 )
 
 // RaftStorage keeps a directory replica's log, term and latest snapshot in memory, across restarts.

@@ -10,7 +10,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvtier/kvtier/paging/check"
+	"github.com/kvtier/kvtier/internal/check"
 )
 
 // traceData returns a decompressed file from bench/testdata.

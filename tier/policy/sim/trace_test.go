@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvtier/kvtier/paging/check"
+	"github.com/kvtier/kvtier/internal/check"
 	"github.com/kvtier/kvtier/tier/policy"
 )
 

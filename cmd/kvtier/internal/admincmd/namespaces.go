@@ -10,8 +10,8 @@ import (
 
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/units"
 )
 
 // selectorFlags holds the flags that select namespaces. A namespace is the set of blocks that one

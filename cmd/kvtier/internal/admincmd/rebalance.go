@@ -13,9 +13,9 @@ import (
 
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/units"
-	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // newRebalance returns the "rebalance" command, which groups plan, apply, status and cancel.

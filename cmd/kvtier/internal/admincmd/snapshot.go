@@ -11,9 +11,9 @@ import (
 
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
-	"github.com/kvtier/kvtier/paging/units"
-	"github.com/kvtier/kvtier/server/atomicfile"
-	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	"github.com/kvtier/kvtier/internal/atomicfile"
+	"github.com/kvtier/kvtier/internal/units"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 )
 
 // A snapshot is a copy of the cluster directory: the Raft-replicated record of nodes, namespaces,

@@ -16,8 +16,8 @@ import (
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/bench/capacity"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
-	"github.com/kvtier/kvtier/paging/units"
-	"github.com/kvtier/kvtier/server/atomicfile"
+	"github.com/kvtier/kvtier/internal/atomicfile"
+	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/tier/policy"
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )

@@ -9,8 +9,8 @@ import (
 	"github.com/kvtier/kvtier/bench/harness"
 	"github.com/kvtier/kvtier/bench/report"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
-	"github.com/kvtier/kvtier/paging/units"
-	"github.com/kvtier/kvtier/server/transport"
+	"github.com/kvtier/kvtier/internal/units"
+	"github.com/kvtier/kvtier/server/cluster/transport"
 )
 
 // transferBenchmarks returns the benchmarks that send pages over the network.

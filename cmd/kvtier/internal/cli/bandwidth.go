@@ -3,7 +3,7 @@ package cli
 import (
 	"strings"
 
-	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/internal/units"
 )
 
 // Bandwidth is a flag value in bytes per second, written as "500MiB" or "500MiB/s".

@@ -16,7 +16,7 @@ import (
 	"github.com/spf13/cobra"
 	"go.yaml.in/yaml/v3"
 
-	"github.com/kvtier/kvtier/server/atomicfile"
+	"github.com/kvtier/kvtier/internal/atomicfile"
 )
 
 // contextFile is the content of contexts.yaml. A context is a named, saved connection, as in

@@ -12,10 +12,10 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/units"
-	"github.com/kvtier/kvtier/server/config"
-	"github.com/kvtier/kvtier/server/disks"
+	"github.com/kvtier/kvtier/server/node/config"
+	"github.com/kvtier/kvtier/server/node/disks"
 	"github.com/kvtier/kvtier/tier"
 )
 

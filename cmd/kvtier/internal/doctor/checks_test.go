@@ -18,7 +18,7 @@ import (
 
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/cuda"
-	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/node/config"
 )
 
 func alwaysFalse() bool { return false }

@@ -11,9 +11,9 @@ import (
 
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/cuda"
-	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/server/attach"
-	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/node/config"
 )
 
 // minComputeMajor is the lowest major compute capability that kvtier's CUDA kernels support.

@@ -1,0 +1,74 @@
+// Package testutil provides the polling and seeding helpers shared by kvtier's tests.
+package testutil
+
+import (
+	"math/rand/v2"
+	"os"
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/internal/loopback"
+)
+
+// hangTimeout is long enough that only a hung test reaches it, even on a busy machine.
+const hangTimeout = time.Minute
+
+// Eventually polls cond until it is true, and fails the test if that never happens.
+func Eventually(t testing.TB, what string, cond func() bool) {
+	t.Helper()
+	EventuallyWithin(t, hangTimeout, what, cond)
+}
+
+// EventuallyWithin is Eventually with an explicit timeout. It returns the time waited. Tight
+// timeouts are only meaningful in fake time (testing/synctest).
+func EventuallyWithin(t testing.TB, timeout time.Duration, what string, cond func() bool) time.Duration {
+	t.Helper()
+	start := time.Now()
+	for !cond() {
+		waited := time.Since(start)
+		if waited > timeout {
+			t.Fatalf("timed out after %v waiting for: %s", timeout, what)
+		}
+		time.Sleep(min(time.Millisecond+waited/50, 10*time.Millisecond))
+	}
+	return time.Since(start)
+}
+
+// Seed returns KVTIER_SEED, or a random seed if it is unset or 0. A failing test logs its seed.
+func Seed(t testing.TB) uint64 {
+	seed, err := strconv.ParseUint(os.Getenv("KVTIER_SEED"), 10, 64)
+	if err != nil || seed == 0 {
+		seed = rand.Uint64N(1<<62) + 1
+	}
+	t.Cleanup(func() {
+		if t.Failed() {
+			t.Logf("reproduce with KVTIER_SEED=%d", seed)
+		}
+	})
+	return seed
+}
+
+// Rounds returns the number of rounds for a randomized test: short under -short, otherwise full
+// times KVTIER_TORTURE, if that is set.
+func Rounds(short, full int) int {
+	if testing.Short() {
+		return short
+	}
+	if factor, err := strconv.Atoi(os.Getenv("KVTIER_TORTURE")); err == nil && factor > 0 {
+		return full * factor
+	}
+	return full
+}
+
+// ReserveAddress returns a loopback host:port that no other socket gets until the test ends, even
+// while no server listens on it.
+func ReserveAddress(t testing.TB) string {
+	t.Helper()
+	port, err := loopback.Reserve()
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(port.Close)
+	return port.Address.String()
+}

@@ -1,0 +1,136 @@
+package admin
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/kvtier/kvtier/internal/units"
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/cluster/directory"
+	"github.com/kvtier/kvtier/server/sessions/placement"
+)
+
+// InitCluster creates the cluster, unless it exists.
+func (s *Service) InitCluster(
+	ctx context.Context,
+	req *kvtierv1.InitClusterRequest,
+) (*kvtierv1.InitClusterResponse, error) {
+	if s.Cluster == nil {
+		return nil, fmt.Errorf("this node is standalone; restart it with --join: %w", paging.ErrIncompatible)
+	}
+	if node := s.Cluster.Node(); node != nil {
+		return &kvtierv1.InitClusterResponse{Cluster: node.ID()}, nil
+	}
+
+	resp, err := s.CreateCluster(ctx, req)
+	if resp.GetCreated() {
+		// Ignore a failure to write the audit record, because the cluster exists regardless.
+		caller := auth.CallerFrom(ctx).String()
+		_ = s.Cluster.Node().Directory().Audit(ctx, caller, "cluster created", resp.GetCluster(), "")
+	}
+	return resp, err
+}
+
+// RemoveNode removes a stopped node from the cluster.
+func (s *Service) RemoveNode(
+	ctx context.Context,
+	req *kvtierv1.RemoveNodeRequest,
+) (*kvtierv1.RemoveNodeResponse, error) {
+	node, err := s.Cluster.Require()
+	if err != nil {
+		return nil, err
+	}
+	id, err := s.Sessions.FindNode(req.GetNode())
+	if err != nil {
+		return nil, err
+	}
+
+	resp := &kvtierv1.RemoveNodeResponse{Node: id[:], Name: node.Directory().NodeName(id)}
+	return resp, node.RemoveNode(ctx, id, auth.CallerFrom(ctx).String())
+}
+
+// healthTimeout is the minimum time that nodes and the quorum get to respond to a health check.
+const healthTimeout = 3 * time.Second
+
+// GetHealth reports whether all nodes are ready, and how many voter failures the cluster can
+// tolerate.
+func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (*kvtierv1.GetHealthResponse, error) {
+	node := s.Cluster.Node()
+	if node == nil {
+		if reason := s.Monitor.NotReady(); reason != "" {
+			return &kvtierv1.GetHealthResponse{Nodes: 1, Problems: []string{reason}}, nil
+		}
+		return &kvtierv1.GetHealthResponse{Nodes: 1, ReadyNodes: 1}, nil
+	}
+
+	// Poll the voters, query the nodes and test the quorum. A dead node can make each of these wait
+	// for its timeout, so they run concurrently.
+	timeout := max(healthTimeout, s.Locator.QueryTimeout)
+	dir := node.Directory()
+	nodes := s.knownNodes()
+	var voters directory.VoterHealth
+	var checks sync.WaitGroup
+	checks.Go(func() { voters = dir.CheckVoters(ctx) })
+	checks.Go(func() { s.collectUsage(ctx, nodes, timeout) })
+	barrierCtx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	quorumErr := dir.Barrier(barrierCtx)
+	checks.Wait()
+
+	out := &kvtierv1.GetHealthResponse{
+		Quorum:        quorumErr == nil,
+		Voters:        uint32(voters.Total()),
+		HealthyVoters: uint32(len(voters.Healthy)),
+	}
+	if quorumErr != nil {
+		out.Problems = append(out.Problems, "the directory cannot commit: "+quorumErr.Error())
+	} else {
+		out.FailureTolerance = uint32(max(0, voters.Tolerance()))
+	}
+
+	// List the other problems: unhealthy voters, nodes that are not ready, and sessions without
+	// a backup.
+	for _, id := range voters.Unhealthy {
+		out.Problems = append(out.Problems, fmt.Sprintf("voter %s (%s) is not working", dir.NodeName(id), id.Short()))
+	}
+	if change := node.PendingVoterChange(voters); change != "" && len(voters.Unhealthy) == 0 {
+		out.Problems = append(out.Problems, change)
+	}
+	addNodeHealth(out, nodes)
+	if n := len(s.Sessions.SingleCopySessions()); n > 0 {
+		out.Problems = append(out.Problems,
+			fmt.Sprintf("the block hashes of %s have only one copy", units.Count(n, "session")))
+	}
+	return out, nil
+}
+
+// addNodeHealth counts the nodes and adds a problem for each one that is not ready. It skips a
+// drained node that does not respond, because such a node is allowed to be stopped.
+func addNodeHealth(out *kvtierv1.GetHealthResponse, nodes map[placement.NodeID]*kvtierv1.NodeStatus) {
+	var problems []string
+	for _, n := range nodes {
+		responded := n.GetTraffic() != nil
+		switch {
+		case !responded && n.GetDrained():
+			continue
+		case !responded && !out.GetQuorum(): // removing a node needs a quorum, so do not advise it
+			problems = append(problems, fmt.Sprintf("node %s is not responding", n.GetName()))
+		case !responded:
+			problems = append(problems, fmt.Sprintf("node %[1]s is not responding; start it or, if it is gone "+
+				"for good, run kvtier nodes remove %[1]s", n.GetName()))
+		case n.GetNotReady() != "":
+			problems = append(problems, fmt.Sprintf("node %s is not ready: %s", n.GetName(), n.GetNotReady()))
+		default:
+			out.ReadyNodes++
+		}
+		out.Nodes++
+	}
+
+	slices.Sort(problems)
+	out.Problems = append(out.Problems, problems...)
+}

@@ -1,0 +1,88 @@
+package admin
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/auth"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+)
+
+// Purge invalidates the cached pages of the selected namespaces on all nodes. It fails if the
+// selector matches no namespace.
+func (s *Service) Purge(ctx context.Context, req *kvtierv1.PurgeRequest) (*kvtierv1.PurgeResponse, error) {
+	selector, err := dirstate.DecodeSelector(req.GetSelector())
+	if err != nil {
+		return nil, err
+	}
+	hasSelector := selector != paging.Selector{}
+	if req.GetAll() == hasSelector {
+		return nil, invalid("a purge needs either a selector or all")
+	}
+
+	// Refuse while the node is waiting to join. The cluster's list of purges would replace the
+	// local one, and this purge would be lost.
+	if reason := s.Cluster.WaitReason(); reason != "" {
+		return nil, fmt.Errorf("%s: %w", reason, paging.ErrUnavailable)
+	}
+
+	// A purge that matches nothing is probably a typo, so report it instead of succeeding.
+	if !req.GetAll() {
+		matches, err := s.ListNamespaces(ctx, &kvtierv1.ListNamespacesRequest{Selector: req.GetSelector()})
+		if err != nil {
+			return nil, err
+		}
+		if len(matches.GetNamespaces()) == 0 {
+			return nil, fmt.Errorf("nothing matches %v; see kvtier namespaces: %w", selector, paging.ErrNotFound)
+		}
+	}
+
+	generation, err := s.Purges.Purge(ctx, selector, auth.CallerFrom(ctx).String())
+	return &kvtierv1.PurgeResponse{Generation: generation}, err
+}
+
+// GetPurgeStatus returns every node's progress in carrying out the purges.
+func (s *Service) GetPurgeStatus(
+	ctx context.Context,
+	_ *kvtierv1.GetPurgeStatusRequest,
+) (*kvtierv1.GetPurgeStatusResponse, error) {
+	// Without the directory, the result would omit the nodes that are down and look complete.
+	if err := s.awaitCaughtUp(ctx); err != nil {
+		return nil, err
+	}
+
+	list, local := s.Purges.Status()
+	local.Node, local.Name = s.Identity.Node[:], s.Locator.Self().Name
+	out := &kvtierv1.GetPurgeStatusResponse{Generation: list.Latest(), Nodes: []*kvtierv1.NodePurgeStatus{local}}
+
+	get := func(ctx context.Context, peer kvtierv1.PeerServiceClient) (*kvtierv1.GetLocalPurgesResponse, error) {
+		return peer.GetLocalPurges(ctx, &kvtierv1.GetLocalPurgesRequest{})
+	}
+
+	// A node that does not respond is listed with its error. This node may lag, so the result has
+	// the highest generation that any node reports.
+	for _, r := range callPeers(ctx, s, get) {
+		status := cmp.Or(r.value.GetStatus(), &kvtierv1.NodePurgeStatus{})
+		status.Node, status.Name = r.node.GetNode(), r.node.GetName()
+		if r.err != nil {
+			status.Error = r.err.Error()
+		}
+		out.Nodes = append(out.Nodes, status)
+		out.Generation = max(out.GetGeneration(), status.GetGeneration())
+	}
+
+	slices.SortFunc(out.Nodes, func(a, b *kvtierv1.NodePurgeStatus) int {
+		return cmp.Compare(a.GetName(), b.GetName())
+	})
+	return out, nil
+}
+
+// LocalPurges returns the purges that this node has applied, and its progress.
+func (s *Service) LocalPurges() *kvtierv1.GetLocalPurgesResponse {
+	list, status := s.Purges.Status()
+	return &kvtierv1.GetLocalPurgesResponse{Purges: dirstate.EncodePurges(list), Status: status}
+}

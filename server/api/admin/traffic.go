@@ -1,0 +1,64 @@
+package admin
+
+import (
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/api/metrics"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// nodeTraffic returns this node's load and counters.
+func (s *Service) nodeTraffic(m *metrics.Snapshot) *kvtierv1.NodeTraffic {
+	out := &kvtierv1.NodeTraffic{
+		Attachments:  uint32(m.Attachments),
+		Leases:       uint64(m.Leases),
+		Fetches:      uint64(m.Hierarchy.Fetches),
+		RemoteBytes:  uint64(m.Hierarchy.RemoteBytes),
+		FetchLatency: s.Monitor.RPC.FetchLatency(),
+	}
+
+	var total tier.Traffic
+	for _, model := range m.Traffic {
+		total.Add(&model.Traffic)
+		out.Models = append(out.Models,
+			&kvtierv1.ModelUsage{Tenant: model.Tenant, Model: model.Model, Usage: encodeTraffic(&model.Traffic)})
+	}
+	out.RequestedBlocks, out.MissedBlocks = uint64(total.HitBlocks+total.MissedBlocks), uint64(total.MissedBlocks)
+	out.Usage = encodeTraffic(&total)
+	return out
+}
+
+// encodeTraffic converts cache counters to their protobuf form.
+func encodeTraffic(t *tier.Traffic) *kvtierv1.CacheUsage {
+	out := &kvtierv1.CacheUsage{
+		RequestedTokens:     uint64(t.Requested()),
+		HbmHitTokens:        uint64(t.HitTokens[paging.TierHBM]),
+		RamHitTokens:        uint64(t.HitTokens[paging.TierRAM]),
+		NvmeHitTokens:       uint64(t.HitTokens[paging.TierNVMe]),
+		PeerHitTokens:       uint64(t.HitTokens[paging.TierRemote]),
+		MissedTokens:        map[string]uint64{},
+		ReadBytes:           uint64(t.ReadBytes),
+		WrittenBytes:        uint64(t.WrittenBytes),
+		PrefillSecondsSaved: t.PrefillSavedSeconds,
+		ReadWait:            encodeWaitTimes(&t.ReadWait),
+		WriteWait:           encodeWaitTimes(&t.WriteWait),
+	}
+	for reason, tokens := range t.MissedTokens {
+		if tokens > 0 {
+			out.MissedTokens[paging.Reason(reason).String()] = uint64(tokens)
+		}
+	}
+	return out
+}
+
+// encodeWaitTimes converts the time spent waiting in each stage to its protobuf form.
+func encodeWaitTimes(w *tier.WaitTimes) *kvtierv1.WaitTimes {
+	return &kvtierv1.WaitTimes{
+		Queue:   durationpb.New(w[tier.StageQueue]),
+		Disk:    durationpb.New(w[tier.StageDisk]),
+		Network: durationpb.New(w[tier.StageNetwork]),
+		Device:  durationpb.New(w[tier.StageDevice]),
+	}
+}

@@ -1,0 +1,188 @@
+package metrics
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/kvtier/kvtier/internal/units"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// This file holds the heuristics that explain why a model gets few cache hits. findings.go collects
+// the evidence for them. A layout is everything that determines the meaning of a page's bytes, such
+// as the model, data types and parallelism; engines with different layouts cannot share pages.
+
+// Finding explains why a model's engines get little or nothing from the cache.
+type Finding struct {
+	Tenant string
+	Model  string // empty if the engine has not used one
+	Cause  string // a metric label
+	Advice string // the evidence and the remedy
+}
+
+// String returns the warning shown by "kvtier status". Tenants choose names, so they are quoted.
+func (f Finding) String() string {
+	if f.Model == "" {
+		return fmt.Sprintf("tenant %q gets no benefit from the cache: %s", f.Tenant, f.Advice)
+	}
+	if f.Model == tier.OtherModels {
+		return fmt.Sprintf("a model that tenant %q has in %s gets little or no benefit from the cache: %s",
+			f.Tenant, tier.OtherModels, f.Advice)
+	}
+	return fmt.Sprintf("model %q of tenant %q gets little or no benefit from the cache: %s",
+		f.Model, f.Tenant, f.Advice)
+}
+
+// evidence is what is known about one model's recent use of the cache.
+type evidence struct {
+	tier.Traffic
+
+	// lowHitLayout is a layout of the model that has had many requests but hardly any hits, or nil.
+	// Other engines of the model may be doing well.
+	lowHitLayout *paging.Layout
+	// layouts holds the model's layouts on all nodes. It is only needed with lowHitLayout.
+	layouts []*paging.Layout
+}
+
+const (
+	// poorHitRate is the hit rate at or below which the cache is not worth its memory.
+	poorHitRate = 0.05
+
+	// Minimum sample sizes for a finding. A lack of reuse is the weakest evidence, so it needs the
+	// most calls.
+	minCalls           = 16
+	minCallsNoReuse    = 200
+	minRehashedPrompts = 4
+
+	// idleEngineDelay is how long an engine may be attached without using the cache.
+	idleEngineDelay = 10 * time.Minute
+)
+
+// storedMissAdvice gives the cause and the advice for each group of reasons for which a stored
+// block can still miss.
+var storedMissAdvice = []struct {
+	cause   string
+	reasons []paging.Reason
+	advice  string
+}{
+	{"fetch_timeout", []paging.Reason{paging.ReasonTimeout, paging.ReasonCancelled},
+		"were not loaded in time; raise the engine's fetch_timeout, or check the disks and the network"},
+	{"too_slow", []paging.Reason{paging.ReasonTooSlow},
+		"would load too slowly; raise the engine's fetch_timeout, check its prefill_rate, or add disks"},
+	{"no_space", []paging.Reason{paging.ReasonNoSpace, paging.ReasonOverQuota},
+		"found no room in memory; raise the tenant's quota or the tier's size, or release leases and pins"},
+	{"missing_parts", []paging.Reason{paging.ReasonPartMissing},
+		"lack some parts or an earlier block; check that every rank stores its pages"},
+}
+
+// diagnose returns the most likely cause of a model's lack of hits, or "" if there is none or it is
+// too early to tell. It checks direct evidence, such as refused writes, before indirect evidence,
+// such as a lack of reads.
+func diagnose(e *evidence) (cause, advice string) {
+	hits, requested := e.Hits(), e.Requested()
+	lowHitRate := float64(hits) <= poorHitRate*float64(requested)
+
+	// Check whether most writes are refused.
+	switch {
+	case lowHitRate && e.OverQuotaWrites >= minCalls && 2*e.OverQuotaWrites > e.Writes:
+		return "over_quota", fmt.Sprintf("the tenant's quota refused %d of %d writes; "+
+			"raise the quota, or release leases and pins", e.OverQuotaWrites, e.Writes)
+	case lowHitRate && e.NoSpaceWrites >= minCalls && 2*e.NoSpaceWrites > e.Writes:
+		return "no_space", fmt.Sprintf("%d of %d writes found no space; "+
+			"enlarge the tier, or release leases and pins", e.NoSpaceWrites, e.Writes)
+	}
+
+	// Blocks that are stored but not delivered indicate a fault, even if few prompts repeat.
+	for _, group := range storedMissAdvice {
+		var missed int64
+		for _, reason := range group.reasons {
+			missed += e.MissedTokens[reason]
+		}
+		farExceedsHits := missed > 4*hits
+		isSignificant := float64(missed) > poorHitRate*float64(requested)
+		if e.Reads >= minCalls && farExceedsHits && isSignificant {
+			return group.cause, fmt.Sprintf("%d of %d requested tokens were stored but %s",
+				missed, requested, group.advice)
+		}
+	}
+
+	// The remaining causes are errors in the configuration of the engines, or a lack of reuse.
+	conflict, variant := compareLayouts(e.lowHitLayout, e.layouts)
+	switch {
+	case lowHitRate && e.IncompleteBlocks >= minCalls:
+		return "missing_parts", fmt.Sprintf("%d blocks were dropped because some parts never arrived; "+
+			"check that every rank stores its pages", e.IncompleteBlocks)
+
+	case conflict != "":
+		return "layout_mismatch", "its engines use different layouts, which share no pages (" + conflict +
+			"); configure them alike, unless this is intended or an upgrade is in progress"
+
+	case lowHitRate && e.RehashedPrompts >= minRehashedPrompts:
+		return "unstable_hashes", fmt.Sprintf("%s were stored again with the same KV data but other block hashes; "+
+			"give all engines the same PYTHONHASHSEED and hash algorithm, and do not vary cache_salt per request",
+			units.Count(int(e.RehashedPrompts), "prompt"))
+
+	case lowHitRate && e.Reads >= 2*minCalls && requested > 0 && e.WrittenBytes == 0:
+		return "never_stores", fmt.Sprintf("its engines asked for %d tokens but stored nothing; "+
+			"check their logs, and that kv_role is not kv_consumer unless other engines store these prompts", requested)
+
+	case e.Reads == 0 && e.Writes >= 2*minCalls:
+		return "never_reads", fmt.Sprintf("its engines stored %v but looked nothing up; check that prefix caching "+
+			"is on, and that kv_role is not kv_producer unless other nodes read these pages", units.Size(e.WrittenBytes))
+
+	case e.Reads >= minCallsNoReuse && requested > 0 && 100*hits <= requested: // at most 1% hit
+		advice = fmt.Sprintf("%d of %d tokens hit. That is normal for a cold cache or unique prompts; otherwise "+
+			"the engines' hash seeds differ (set PYTHONHASHSEED), or blocks are evicted before they are reused",
+			hits, requested)
+		if variant != "" {
+			advice += ", or the engines' layouts differ (" + variant + ")"
+		}
+		return "no_reuse", advice + "; see kvtier explain"
+	}
+	return "", ""
+}
+
+// compareLayouts describes how the other layouts differ from l, which may be nil. A conflict is a
+// difference that only a differently configured engine can cause. A variant may be harmless: one
+// SGLang or LMCache engine uses a separate layout for each rank and pool.
+func compareLayouts(l *paging.Layout, others []*paging.Layout) (conflict, variant string) {
+	if l == nil {
+		return "", ""
+	}
+
+	// engineSettings keeps only the fields that are the same for all ranks of one engine.
+	engineSettings := func(l *paging.Layout) *paging.Layout {
+		return &paging.Layout{
+			Revision: l.Revision, EngineEpoch: l.EngineEpoch, TP: l.TP, PP: l.PP, CP: l.CP,
+			ISA: l.ISA, HashAlgorithm: l.HashAlgorithm, HashSeed: l.HashSeed,
+		}
+	}
+
+	var conflicts, variants []string
+	for _, other := range others {
+		// Layouts with the same EngineLayout describe the same rank and pool, so any difference
+		// between them is a conflict too.
+		settingDiff := paging.DiffLayouts(engineSettings(l), engineSettings(other))
+		switch fullDiff := paging.DiffLayouts(l, other); {
+		case fullDiff == "":
+		case settingDiff != "" || l.EngineLayout == other.EngineLayout:
+			conflicts = append(conflicts, cmp.Or(settingDiff, fullDiff))
+		default:
+			variants = append(variants, fullDiff)
+		}
+	}
+	return shortest(conflicts), shortest(variants)
+}
+
+// shortest returns the shortest description of a difference, or "" if there is none.
+func shortest(differences []string) string {
+	if len(differences) == 0 {
+		return ""
+	}
+	return slices.MinFunc(differences, func(a, b string) int {
+		return cmp.Or(cmp.Compare(len(a), len(b)), cmp.Compare(a, b))
+	})
+}

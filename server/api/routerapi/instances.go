@@ -1,0 +1,221 @@
+package routerapi
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/netip"
+	"net/url"
+	"regexp"
+	"slices"
+	"strconv"
+	"sync"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/sessions/placement"
+)
+
+const (
+	// maxInstances limits both the HTTP registrations at a node and the length of ListInstances.
+	maxInstances = 256
+	// maxInstanceBytes limits an encoded instance, so that a full list fits in one peer response.
+	maxInstanceBytes = 3072
+)
+
+// instance is an engine that a router can send requests to. It is immutable once registered.
+type instance = kvtierv1.EngineInstance
+
+// instanceKey identifies a registration. Each data-parallel rank of an engine registers separately.
+func instanceKey(inst *instance) string {
+	return fmt.Sprintf("%s|%s|%d", inst.GetId(), inst.GetTenant(), inst.GetDpRank())
+}
+
+// ValidateInstance returns paging.ErrInvalid if an engine's registration is malformed.
+func ValidateInstance(inst *kvtierv1.EngineInstance) error {
+	switch {
+	case proto.Size(inst) > maxInstanceBytes:
+		return invalid("the instance has %d bytes; the limit is %d", proto.Size(inst), maxInstanceBytes)
+	case inst.GetId() == "" || inst.GetModel() == "" || (inst.GetEndpoint() == "" && inst.GetUrl() == ""):
+		return invalid("an instance needs an ID, a model, and a URL or an event endpoint")
+	case inst.GetUrl() != "":
+		return validateURL(inst.GetUrl())
+	}
+	return nil
+}
+
+// urlPattern matches an engine URL. Proxies use the URL verbatim, so it may contain only a scheme,
+// a host and a port.
+var urlPattern = regexp.MustCompile(`^https?://([A-Za-z0-9][A-Za-z0-9.-]{0,252}|\[[0-9A-Fa-f:.]+\])(:[1-9]\d*)?$`)
+
+// validateURL returns paging.ErrInvalid unless raw is a URL that a proxy can safely connect to.
+func validateURL(raw string) error {
+	u, err := url.Parse(raw)
+	if err != nil || !urlPattern.MatchString(raw) {
+		return invalid("engine URL %q: want http://host:port or https://host:port, without a path", raw)
+	}
+	if _, err := strconv.ParseUint(cmp.Or(u.Port(), "80"), 10, 16); err != nil {
+		return invalid("engine URL %q: want a port from 1 to 65535", raw)
+	}
+
+	// The usual mistake is the engine's listen address, 0.0.0.0.
+	if ip, err := netip.ParseAddr(u.Hostname()); err == nil && !ip.IsGlobalUnicast() && !ip.IsLoopback() {
+		return invalid("engine URL %q: want an address that the proxy can connect to", raw)
+	}
+	return nil
+}
+
+// instanceTable holds the engines that were registered at this node over HTTP.
+type instanceTable struct {
+	limiter *auth.FairLimiter
+	mu      sync.Mutex
+	all     map[string]*instance
+}
+
+// put adds or replaces an instance. It returns paging.ErrNoSpace if the tenant has too many.
+func (t *instanceTable) put(inst *instance) error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	if _, known := t.all[instanceKey(inst)]; !known {
+		if err := t.limiter.TryAcquire(inst.GetTenant(), 1); err != nil {
+			return fmt.Errorf("too many instances (%w); unregister stale ones: %w", err, paging.ErrNoSpace)
+		}
+	}
+	t.all[instanceKey(inst)] = inst
+	return nil
+}
+
+// remove deletes an instance and reports whether it existed.
+func (t *instanceTable) remove(key string) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	inst, known := t.all[key]
+	if known {
+		t.limiter.Release(inst.GetTenant(), 1)
+		delete(t.all, key)
+	}
+	return known
+}
+
+// list returns a tenant's instances, in no particular order.
+func (t *instanceTable) list(tenant string) (out []*instance) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	for _, inst := range t.all {
+		if inst.GetTenant() == tenant {
+			out = append(out, inst)
+		}
+	}
+	return out
+}
+
+// ListInstances returns this node's instances of one tenant and model.
+func (api *API) ListInstances(req *kvtierv1.ListInstancesRequest) *kvtierv1.ListInstancesResponse {
+	all := append(api.instances.list(req.GetTenant()), api.attachments.Instances(req.GetTenant())...)
+	all = slices.DeleteFunc(all, func(inst *instance) bool { return inst.GetModel() != req.GetModel() })
+	slices.SortFunc(all, func(a, b *instance) int { return cmp.Compare(a.GetId(), b.GetId()) })
+	return &kvtierv1.ListInstancesResponse{Instances: all[:min(len(all), maxInstances)]}
+}
+
+// instancesByNode lists the instances on the nodes for which include returns true. It omits nodes
+// that do not respond in time.
+func (api *API) instancesByNode(
+	ctx context.Context,
+	tenant, model string,
+	include func(placement.NodeID) bool,
+) map[placement.NodeID][]*instance {
+	req := &kvtierv1.ListInstancesRequest{Tenant: tenant, Model: model}
+	out := map[placement.NodeID][]*instance{}
+	if include(api.locator.NodeID) {
+		out[api.locator.NodeID] = api.ListInstances(req).GetInstances()
+	}
+
+	var mu sync.Mutex
+	api.locator.QueryPeers(ctx, func(ctx context.Context, id placement.NodeID, peer kvtierv1.PeerServiceClient) {
+		if !include(id) {
+			return
+		}
+		if resp, err := peer.ListInstances(ctx, req); err == nil {
+			mu.Lock()
+			defer mu.Unlock()
+			out[id] = resp.GetInstances()
+		}
+	})
+	return out
+}
+
+// registration is the body of /register and /unregister.
+type registration struct {
+	ID             string  `json:"instance_id"`
+	Type           string  `json:"type"`
+	Model          string  `json:"modelname"`
+	LoRA           string  `json:"lora_name"`
+	Tenant         string  `json:"tenant_id"`
+	BlockSize      uint32  `json:"block_size"`
+	DPRank         *uint32 `json:"dp_rank"`
+	Salt           string  `json:"additionalsalt"`
+	URL            string  `json:"url"`
+	Endpoint       string  `json:"endpoint"`
+	ReplayEndpoint string  `json:"replay_endpoint"`
+}
+
+// authorize returns the instance that r describes, or paging.ErrDenied if c may not modify it.
+func (r *registration) authorize(c auth.Caller) (*instance, error) {
+	tenant, err := resolveTenant(c, r.Tenant)
+	if err != nil {
+		return nil, err
+	}
+
+	return &instance{
+		Id:             r.ID,
+		Type:           r.Type,
+		Model:          r.Model,
+		Lora:           r.LoRA,
+		Tenant:         tenant,
+		BlockSize:      r.BlockSize,
+		DpRank:         r.DPRank,
+		Salt:           r.Salt,
+		Url:            r.URL,
+		Endpoint:       r.Endpoint,
+		ReplayEndpoint: r.ReplayEndpoint,
+	}, nil
+}
+
+// registerInstance serves /register.
+func (api *API) registerInstance(_ context.Context, c auth.Caller, r *registration) (any, error) {
+	inst, err := r.authorize(c)
+	if err != nil {
+		return nil, err
+	}
+	if err := ValidateInstance(inst); err != nil {
+		return nil, err
+	}
+	if r.Type != "vLLM" && r.Type != "SGLang" && r.Type != "Mooncake" {
+		return nil, invalid("type %q: want vLLM, SGLang or Mooncake", r.Type)
+	}
+
+	if err := api.instances.put(inst); err != nil {
+		return nil, err
+	}
+	return map[string]string{"status": "registered successfully", "instance_id": r.ID}, nil
+}
+
+// unregisterInstance serves /unregister. An unknown instance is not an error.
+func (api *API) unregisterInstance(_ context.Context, c auth.Caller, r *registration) (any, error) {
+	inst, err := r.authorize(c)
+	if err != nil {
+		return nil, err
+	}
+
+	removed := []string{}
+	if key := instanceKey(inst); api.instances.remove(key) {
+		removed = append(removed, key)
+	}
+	return map[string]any{"status": "unregistered successfully", "removed_instances": removed}, nil
+}

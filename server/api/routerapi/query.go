@@ -1,0 +1,283 @@
+package routerapi
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"slices"
+	"strconv"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/sessions/placement"
+)
+
+// This file implements /query and /query_by_hash. A query hashes the prompt for each namespace of
+// the model, finds the longest cached prefix on each node, and reports that prefix for every engine
+// instance on the node.
+
+// maxQueryBlocks limits the blocks of a prompt that a query considers.
+const maxQueryBlocks = paging.MaxCallBlocks
+
+// routerQuery is the body of /query and /query_by_hash.
+type routerQuery struct {
+	Model     string      `json:"model"`
+	ModelName string      `json:"model_name"` // Dynamo's name for model
+	LoRA      string      `json:"lora_name"`
+	TokenIDs  []uint32    `json:"token_ids"`
+	SeqHashes eventHashes `json:"seq_hashes"`
+	OldHashes eventHashes `json:"block_hash"` // Mooncake's earlier name for seq_hashes
+	Tenant    string      `json:"tenant_id"`
+	Instance  string      `json:"instance_id"`
+	BlockSize uint32      `json:"block_size"`
+	Salt      string      `json:"cache_salt"`
+	Session   string      `json:"session"`
+}
+
+// eventHashes is a list of KV event hashes: unsigned from vLLM, signed from SGLang. Decoding stops
+// at maxQueryBlocks.
+type eventHashes []uint64
+
+// UnmarshalJSON implements json.Unmarshaler.
+func (l *eventHashes) UnmarshalJSON(b []byte) error {
+	*l = nil
+	d := json.NewDecoder(bytes.NewReader(b))
+	d.UseNumber()
+	switch start, err := d.Token(); {
+	case err != nil:
+		return err
+	case start == nil: // null
+		return nil
+	case start != json.Delim('['):
+		return fmt.Errorf("want a list of hashes, got %v", start)
+	}
+
+	// Decode one element at a time, so that an oversized list is not converted beyond the limit.
+	for d.More() && len(*l) < maxQueryBlocks {
+		var x json.Number
+		if err := d.Decode(&x); err != nil {
+			return err
+		}
+
+		// A negative hash comes from SGLang. It stands for the same 64 bits as its unsigned form.
+		h, err := strconv.ParseUint(x.String(), 10, 64)
+		if err != nil {
+			signed, err := strconv.ParseInt(x.String(), 10, 64)
+			if err != nil {
+				return fmt.Errorf("hash %s has more than 64 bits", x)
+			}
+			h = uint64(signed)
+		}
+		*l = append(*l, h)
+	}
+	return nil
+}
+
+// match holds the prefix lengths, in tokens, that one instance can read. GPU, CPU and Disk each
+// count the tokens that are in that tier or a faster one.
+type match struct {
+	Longest uint64            `json:"longest_matched"`
+	GPU     uint64            `json:"GPU"`
+	CPU     uint64            `json:"CPU"`
+	Disk    uint64            `json:"DISK"`
+	DP      map[string]uint64 `json:"DP"` // Longest by data-parallel rank
+	instanceStatus
+}
+
+// instanceStatus holds kvtier's additions to both response formats.
+type instanceStatus struct {
+	URL      string `json:"url,omitempty"`
+	Owner    bool   `json:"owner,omitempty"`    // its node owns the query's session
+	Draining bool   `json:"draining,omitempty"` // its node is draining or drained
+}
+
+// query returns the match of each instance, by tenant and instance ID. An instance's match is the
+// prefix that its node holds. If byHash is set, the prompt is given as event hashes instead of
+// tokens.
+func (api *API) query(
+	ctx context.Context,
+	c auth.Caller,
+	q *routerQuery,
+	byHash bool,
+) (map[string]map[string]*match, error) {
+	var err error
+	if q.Tenant, err = resolveTenant(c, q.Tenant); err != nil {
+		return nil, err
+	}
+	owner, err := api.findOwner(q.Tenant, q.Model, q.Session)
+	if err != nil {
+		return nil, err
+	}
+
+	byNode, err := api.longestPrefixes(ctx, c, q, byHash)
+	if err != nil {
+		return nil, err
+	}
+
+	// List the instances that can serve the query.
+	engines := api.instancesByNode(ctx, q.Tenant, q.Model, func(placement.NodeID) bool { return true })
+	for id := range engines {
+		engines[id] = slices.DeleteFunc(engines[id], func(inst *instance) bool { return !q.isServedBy(inst) })
+	}
+
+	// Nodes without a registered instance are reported under their own name.
+	for id, prefix := range byNode {
+		if len(engines[id]) == 0 {
+			engines[id] = []*instance{{Id: prefix.GetName()}}
+		}
+	}
+
+	out := map[string]*match{}
+	for id := range engines {
+		// Most routers read only the lengths, so a draining node must not report a match. As with
+		// /route, it keeps the sessions that it still owns.
+		prefix := byNode[id]
+		draining := api.isDraining(id)
+		if draining && !owner.is(id) {
+			prefix = nil
+		}
+
+		for _, inst := range engines[id] {
+			if q.Instance != "" && inst.GetId() != q.Instance {
+				continue
+			}
+
+			// The data-parallel ranks of one instance can be on several nodes.
+			m := cmp.Or(out[inst.GetId()], &match{DP: map[string]uint64{}})
+			m.addRank(fmt.Sprint(inst.GetDpRank()), prefix)
+			m.URL = cmp.Or(m.URL, inst.GetUrl())
+			m.Owner = m.Owner || owner.is(id)
+			m.Draining = m.Draining || draining
+			out[inst.GetId()] = m
+		}
+	}
+	return map[string]map[string]*match{q.Tenant: out}, nil
+}
+
+// isServedBy reports whether an instance of the query's model can serve it. An instance registered
+// without a LoRA adapter matches any adapter.
+func (q *routerQuery) isServedBy(inst *instance) bool {
+	return (inst.GetLora() == "" || inst.GetLora() == q.LoRA) &&
+		(inst.GetBlockSize() == 0 || q.BlockSize == 0 || inst.GetBlockSize() == q.BlockSize)
+}
+
+// addRank merges into m the prefix that a data-parallel rank's node holds. prefix is nil if the
+// node holds nothing.
+func (m *match) addRank(rank string, prefix *kvtierv1.NodePrefix) {
+	var longest uint64
+	if prefix != nil {
+		longest = prefix.GetUsableTokens()
+		blockTokens := longest / uint64(prefix.GetUsableBlocks())
+		for _, t := range prefix.GetTiers() {
+			if t.GetTier() == kvtierv1.Tier_TIER_HBM {
+				m.GPU = max(m.GPU, uint64(t.GetBlocks())*blockTokens)
+			}
+			if t.GetTier() == kvtierv1.Tier_TIER_RAM {
+				m.CPU = max(m.CPU, uint64(t.GetBlocks())*blockTokens)
+			}
+		}
+		m.Disk = max(m.Disk, longest)
+	}
+	m.Longest = max(m.Longest, longest)
+	m.DP[rank] = max(m.DP[rank], longest)
+}
+
+// longestPrefixes returns each node's longest nonempty prefix over all namespaces that match q.
+func (api *API) longestPrefixes(
+	ctx context.Context,
+	c auth.Caller,
+	q *routerQuery,
+	byHash bool,
+) (map[placement.NodeID]*kvtierv1.NodePrefix, error) {
+	byNode := map[placement.NodeID]*kvtierv1.NodePrefix{}
+	var hashErr error // returned only if no namespace could be queried
+	queried := false
+
+	// A model may have several namespaces, one per layout and salt, and the router does not know
+	// which one an engine uses. Query them all and keep each node's best result.
+	for id, ns := range api.locator.Namespaces() {
+		blockSizeMatches := q.BlockSize == 0 || q.BlockSize == ns.Layout.BlockTokens
+		if ns.Tenant != q.Tenant || ns.Layout.Model != q.Model || !blockSizeMatches {
+			continue
+		}
+
+		chains, err := api.candidateChains(ctx, id, ns, q, byHash)
+		if err != nil {
+			hashErr = err
+			continue
+		}
+
+		queried = true
+		for _, blocks := range chains {
+			caller := auth.Caller{Tenant: ns.Tenant, Admin: c.Admin}
+			res, err := api.locator.Locate(ctx, caller, id, blocks, paging.PartSet{}, false /* claimsOnly */)
+			if err != nil {
+				return nil, err
+			}
+			for _, p := range res.Nodes {
+				if node := placement.NodeID(p.GetNode()); p.GetUsableTokens() > byNode[node].GetUsableTokens() {
+					byNode[node] = p
+				}
+			}
+		}
+	}
+
+	if queried {
+		return byNode, nil
+	}
+	return byNode, hashErr
+}
+
+// candidateChains returns the block hash chains that the prompt could have in a namespace.
+func (api *API) candidateChains(
+	ctx context.Context,
+	id paging.NamespaceID,
+	ns *paging.Namespace,
+	q *routerQuery,
+	byHash bool,
+) (chains [][]paging.BlockHash, err error) {
+	// A cache salt is either part of the namespace or, with vLLM, mixed into the first block's
+	// hash.
+	saltInHash := q.Salt != "" && len(ns.Salt) == 0 && ns.Layout.HashAlgorithm != paging.HashSGLang
+	if string(ns.Salt) != q.Salt && !saltInHash {
+		return nil, nil
+	}
+
+	addChain := func(blocks []paging.BlockHash) {
+		blocks = blocks[:min(len(blocks), maxQueryBlocks)]
+		if len(blocks) > 0 {
+			chains = append(chains, blocks)
+		}
+	}
+
+	if byHash {
+		hashes := q.SeqHashes
+		if len(hashes) == 0 {
+			hashes = q.OldHashes
+		}
+		addChain(api.resolveChain(ctx, id, hashes))
+		return chains, nil
+	}
+
+	if q.LoRA != "" {
+		return nil, nil // the hashes depend on the adapter's path, which routers do not send
+	}
+
+	// vLLM versions encode the salt in two different ways, so try both.
+	saltVariants := [][]paging.ExtraKey{nil}
+	if saltInHash {
+		saltVariants = [][]paging.ExtraKey{{paging.ExtraTagged("cache_salt", q.Salt)}, {paging.ExtraText(q.Salt)}}
+	}
+
+	for _, firstBlockKeys := range saltVariants {
+		blocks, err := paging.HashTokens(&ns.Layout, q.TokenIDs, firstBlockKeys...)
+		if err != nil {
+			return nil, err
+		}
+		addChain(blocks)
+	}
+	return chains, nil
+}

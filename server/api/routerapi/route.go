@@ -1,0 +1,167 @@
+package routerapi
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/rand"
+	"crypto/sha256"
+	"fmt"
+	"net/http"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/auth"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/sessions/placement"
+)
+
+// This file implements /route, which a proxy calls to choose the engine for an inference request.
+// It prefers an engine on the node that owns the request's session, because that node holds the
+// session's pages.
+
+// Headers of /route. They let a proxy pass on the session and the chosen engine without escaping or
+// parsing anything.
+const (
+	sessionHeader = "X-Session-ID" // the header that vLLM reads
+	engineHeader  = "X-Kvtier-Engine"
+)
+
+// route is the response of /route.
+type route struct {
+	URL      string        `json:"url"`
+	Instance string        `json:"instance_id"`
+	Node     string        `json:"node"`     // the engine's node
+	Draining bool          `json:"draining"` // that node is draining or drained
+	Owner    *sessionOwner `json:"owner"`    // nil for an unknown session
+}
+
+// sessionOwner describes the node that owns a session.
+type sessionOwner struct {
+	id     placement.NodeID
+	Node   string `json:"node"`
+	Epoch  uint64 `json:"epoch"`
+	Pinned bool   `json:"pinned"`
+}
+
+// is reports whether node is the owner. o may be nil.
+func (o *sessionOwner) is(node placement.NodeID) bool { return o != nil && o.id == node }
+
+// serveRoute serves /route. It returns the engine's URL both in the body and in engineHeader.
+func (api *API) serveRoute(w http.ResponseWriter, r *http.Request) {
+	found, err := api.lookUpRoute(r)
+	if err == nil {
+		w.Header().Set(engineHeader, found.URL)
+	}
+	w.Header().Set("Cache-Control", "no-store")
+	writeJSON(w, found, err)
+}
+
+// lookUpRoute validates a /route request, applies the tenant's limit and finds the route.
+func (api *API) lookUpRoute(r *http.Request) (*route, error) {
+	params := r.URL.Query()
+	tenant, err := resolveTenant(auth.CallerFrom(r.Context()), params.Get("tenant_id"))
+	if err != nil {
+		return nil, err
+	}
+	if params.Get("model") == "" {
+		return nil, invalid("the model parameter is required")
+	}
+
+	// Every inference request waits for a lookup, so lookups have their own limit and never queue
+	// behind prefix queries.
+	if err := api.lookups.TryAcquire(tenant, 1); err != nil {
+		return nil, fmt.Errorf("too many route lookups: %w", err)
+	}
+	defer api.lookups.Release(tenant, 1)
+
+	session := cmp.Or(params.Get("session"), r.Header.Get(sessionHeader))
+	return api.findRoute(r.Context(), tenant, params.Get("model"), session)
+}
+
+// findRoute chooses the engine for a request. Without a session, it picks an engine at random.
+func (api *API) findRoute(ctx context.Context, tenant, model, session string) (*route, error) {
+	owner, err := api.findOwner(tenant, model, session)
+	if err != nil {
+		return nil, err
+	}
+
+	// Try the session's owner, then nodes that are not draining, then the rest. The owner comes
+	// first even while it drains: an engine elsewhere would migrate the session itself, outside the
+	// drain's order and bandwidth limits.
+	preferences := []func(placement.NodeID) bool{
+		owner.is,
+		func(id placement.NodeID) bool { return !owner.is(id) && !api.isDraining(id) },
+		func(id placement.NodeID) bool { return !owner.is(id) && api.isDraining(id) },
+	}
+	for _, include := range preferences {
+		node, inst := chooseEngine(api.instancesByNode(ctx, tenant, model, include), cmp.Or(session, rand.Text()))
+		if inst != nil {
+			return &route{
+				URL:      inst.GetUrl(),
+				Instance: inst.GetId(),
+				Node:     api.nodeRecord(node).Name,
+				Draining: api.isDraining(node),
+				Owner:    owner,
+			}, nil
+		}
+	}
+	return nil, fmt.Errorf("no reachable engine has registered a URL for model %q; set kvtier.engine_url: %w",
+		model, paging.ErrNotFound)
+}
+
+// chooseEngine picks an engine by rendezvous hashing of the session name, or returns nil if no
+// engine is eligible. All nodes make the same choice. Once the chosen engine's node owns the
+// session, choosing among that node's engines alone gives the same engine again.
+func chooseEngine(byNode map[placement.NodeID][]*instance, session string) (node placement.NodeID, best *instance) {
+	var bestScore [sha256.Size]byte
+	for id, engines := range byNode {
+		for _, inst := range engines {
+			// An instance that is registered for one LoRA adapter may not serve other requests.
+			if inst.GetUrl() == "" || inst.GetLora() != "" {
+				continue
+			}
+
+			score := sha256.Sum256([]byte(inst.GetUrl() + " " + session))
+			if bytes.Compare(score[:], bestScore[:]) > 0 {
+				node, best, bestScore = id, inst, score
+			}
+		}
+	}
+	return node, best
+}
+
+// findOwner reads a session's owner from the local directory replica. It returns nil both for an
+// unknown session and for one of another tenant or model.
+func (api *API) findOwner(tenant, model, session string) (owner *sessionOwner, err error) {
+	var rec *dirstate.Session
+	if cluster := api.locator.Cluster.Node(); cluster != nil && session != "" {
+		if !cluster.CaughtUp() {
+			return nil, fmt.Errorf("the local directory replica is behind; ask another node: %w", paging.ErrUnavailable)
+		}
+		cluster.Directory().Read(func(s *dirstate.State) { rec, _ = s.Session(tenant + "/" + session) })
+	}
+
+	if rec != nil {
+		ns, err := api.locator.Namespace(paging.NamespaceID(rec.GetNamespaceId()))
+		if err == nil && ns.Tenant == tenant && ns.Layout.Model == model {
+			id := placement.NodeID(rec.GetOwner())
+			owner = &sessionOwner{id: id, Node: api.nodeRecord(id).Name, Epoch: rec.GetEpoch(), Pinned: rec.GetPinned()}
+		}
+	}
+	return owner, nil
+}
+
+// nodeRecord returns the directory's record of a node. A standalone node has only a name.
+func (api *API) nodeRecord(id placement.NodeID) (node dirstate.Node) {
+	if api.locator.Cluster.Node() == nil {
+		return dirstate.Node{Name: api.locator.NodeName}
+	}
+	api.locator.Cluster.Node().Directory().Read(func(s *dirstate.State) { node, _ = s.Node(id) })
+	return node
+}
+
+// isDraining reports whether a node is draining or drained.
+func (api *API) isDraining(id placement.NodeID) bool {
+	node := api.nodeRecord(id)
+	return node.Cordoned()
+}

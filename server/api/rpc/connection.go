@@ -1,0 +1,377 @@
+package rpc
+
+import (
+	"bufio"
+	"errors"
+	"fmt"
+	"net"
+	"sync"
+	"time"
+
+	"golang.org/x/net/http2"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/auth/admission"
+)
+
+const (
+	// maxRefusedCalls is how many refusals may wait to be sent before a connection's reader pauses.
+	maxRefusedCalls = 8
+	// maxAnonymousCalls limits the running calls of a connection that has not authenticated.
+	maxAnonymousCalls = 2
+
+	// budgetWait is how long a request waits for its tenant's budget before it is refused.
+	budgetWait         = time.Second
+	budgetPollInterval = 2 * time.Millisecond
+
+	// refusalTimeout is how long a client may leave a refusal unread before it loses its connection.
+	refusalTimeout = 10 * time.Second
+	// revokedCloseDelay lets a client read why its calls ended before its connection is closed.
+	revokedCloseDelay = time.Second
+)
+
+var errRevoked = fmt.Errorf("the credentials of this call were revoked or changed: %w", paging.ErrDenied)
+
+// connection is a client connection. It charges the bytes that gRPC buffers to the calls that cause
+// them, so that one tenant cannot exhaust the node's memory.
+//
+// gRPC's own flow control cannot do this: it works per stream, and it enlarges a stream's window to
+// whatever length a message declares. The connection therefore watches the HTTP/2 frame headers in
+// both directions. gRPC reads from it without a buffer, one frame at a time, so a frame's payload
+// is not consumed until its header has been accounted for. Delaying a header applies backpressure.
+//
+// A connection is anonymous, and subject to the limits of package admission, until a caller
+// authenticates on it. A call that fails authorization or exceeds a limit is refused: it stays in
+// calls until its error status has been written.
+type connection struct {
+	net.Conn    // carries plaintext; TLS, if any, is below it
+	socket      *admission.Conn
+	netConn     *trackedConn // wraps this connection for gRPC
+	guard       *guard
+	creds       auth.Credentials // from the handshake
+	identityErr error            // set if the certificate's identity was rejected
+
+	// Owned by gRPC's reader.
+	in         frameScanner
+	buffer     *bufio.Reader // nil while the connection is anonymous
+	lastStream uint32        // stream ID of the latest HEADERS frame
+
+	out frameScanner // owned by gRPC's writer
+
+	callEnded chan struct{} // wakes the reader
+	closed    chan struct{}
+	closeOnce sync.Once
+
+	mu           sync.Mutex
+	calls        map[uint32]*call // by stream ID, until they end on the wire
+	refusedCalls int              // number of entries in calls that have a refusal
+	latestCreds  auth.Credentials // of the latest authenticated call
+	stallCheck   *time.Timer      // runs closeIfStalled
+}
+
+// newConnection wraps c, the result of the handshake on socket, and registers it with the guard. If
+// the handshake's credentials identify a tenant, the connection counts against that tenant at once.
+func newConnection(
+	g *guard,
+	socket *admission.Conn,
+	c net.Conn,
+	creds auth.Credentials,
+	identityErr error,
+) *connection {
+	conn := &connection{
+		Conn:        c,
+		socket:      socket,
+		guard:       g,
+		creds:       creds,
+		identityErr: identityErr,
+		in:          frameScanner{skip: len(preface)},
+		callEnded:   make(chan struct{}, 1),
+		closed:      make(chan struct{}),
+		calls:       map[uint32]*call{},
+	}
+	conn.netConn = newTrackedConn(conn, socket)
+	g.addConn(conn)
+
+	conn.mu.Lock()
+	defer conn.mu.Unlock()
+	conn.stallCheck = time.AfterFunc(stallCheckInterval, conn.closeIfStalled)
+	if caller, err := g.accounts.Authenticate(creds); err == nil && identityErr == nil && !caller.Anonymous() {
+		_ = conn.promoteLocked(caller, creds) // each call tries again, and reports the error
+	}
+	return conn
+}
+
+// promoteLocked records a successful authentication. If the connection was anonymous, it now counts
+// against the tenant's connection limit.
+func (c *connection) promoteLocked(caller auth.Caller, creds auth.Credentials) error {
+	c.latestCreds = creds
+	if !c.socket.IsAnonymous() {
+		return nil
+	}
+
+	limiter := callLimiter{c.guard.connections, "connections (max-connections)"}
+	if err := c.guard.acquire(limiter, caller.Tenant); err != nil {
+		return err
+	}
+	c.socket.Promote(func() { limiter.Release(caller.Tenant, 1) })
+	return nil
+}
+
+// openCall registers the call whose headers were read last, and returns its refusal, if any.
+func (c *connection) openCall(call *call) error {
+	// Authenticating under the lock ensures that reauthenticate misses no call.
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	if c.calls == nil {
+		// The connection has closed.
+		call.streamEnded = true
+		return net.ErrClosed
+	}
+	err := c.admitLocked(call)
+	if err != nil {
+		call.refuseLocked(err)
+	}
+	c.calls[c.lastStream] = call
+	return err
+}
+
+// admitLocked authorizes a call and takes a permit from its pool.
+func (c *connection) admitLocked(call *call) error {
+	if err := c.guard.authorize(call); err != nil {
+		return err
+	}
+
+	// An authenticated call makes its connection count against the tenant. A connection that has
+	// never authenticated may run only a few calls.
+	if !call.caller.Anonymous() {
+		if err := c.promoteLocked(call.caller, call.creds); err != nil {
+			return err
+		}
+	} else if c.socket.IsAnonymous() && len(c.calls)-c.refusedCalls >= maxAnonymousCalls {
+		return c.guard.refuseOverLimit("concurrent calls without credentials", paging.ErrUnavailable)
+	}
+
+	err := c.guard.acquire(c.guard.pools[call.rule.pool], call.caller.Tenant)
+	call.hasPermit = err == nil
+	return err
+}
+
+// Read implements io.Reader. It may block after a frame header, until the frame is accounted for.
+func (c *connection) Read(b []byte) (n int, err error) {
+	// Only an authenticated connection gets a read buffer, so that anonymous ones use little memory.
+	if c.buffer == nil && !c.socket.IsAnonymous() {
+		c.buffer = bufio.NewReaderSize(c.Conn, readBufferBytes)
+	}
+	if c.buffer != nil {
+		n, err = c.buffer.Read(b)
+	} else {
+		n, err = c.Conn.Read(b)
+	}
+
+	if err := c.in.scan(b[:n], c.beforeReceiving); err != nil {
+		return 0, err
+	}
+	return n, err
+}
+
+// beforeReceiving blocks until gRPC may process a frame. An error closes the connection.
+func (c *connection) beforeReceiving(h http2.FrameHeader) error {
+	select {
+	case <-c.closed: // gRPC would keep reading after a failed write
+		return net.ErrClosed
+	default:
+	}
+
+	switch h.Type {
+	case http2.FrameHeaders:
+		c.lastStream = h.StreamID
+
+		// Stop reading new calls while too many refusals are unsent, so that a client that does not
+		// read cannot pile them up.
+		return c.waitUntil(func() bool { return c.refusedCalls < maxRefusedCalls })
+	case http2.FrameData:
+		return c.admitDataFrame(h.StreamID, int64(h.Length))
+	case http2.FrameRSTStream:
+		c.endCall(h.StreamID)
+	default:
+	}
+	return nil
+}
+
+// admitDataFrame charges a DATA frame of n bytes to a stream's call. If the frame does not fit in
+// the tenant's budget within budgetWait, the call is aborted, after which gRPC discards the frame.
+func (c *connection) admitDataFrame(stream uint32, n int64) error {
+	c.mu.Lock()
+	call := c.calls[stream]
+	refused := call != nil && call.refusal != nil
+	c.mu.Unlock()
+	if call == nil {
+		return nil
+	}
+
+	if !refused {
+		// The budget frees up as the tenant's other calls consume their requests.
+		err := call.chargeFrame(n)
+		for waited := time.Duration(0); errors.Is(err, paging.ErrUnavailable) && waited < budgetWait; {
+			time.Sleep(budgetPollInterval)
+			waited += budgetPollInterval
+			err = call.chargeFrame(n)
+		}
+		if err == nil {
+			return nil
+		}
+		if errors.Is(err, paging.ErrUnavailable) {
+			err = c.guard.refuseOverLimit("request bytes in flight (request-memory)", err)
+		}
+		call.abort(err)
+	}
+
+	// Hold back the frame until the refusal has been written. gRPC then discards the payload.
+	return c.waitUntil(func() bool { return call.streamEnded })
+}
+
+// waitUntil blocks the reader until done returns true. done runs under c.mu, and is checked again
+// whenever a call ends. If that takes longer than refusalTimeout, the client is not reading its
+// responses, and waitUntil closes the connection.
+func (c *connection) waitUntil(done func() bool) error {
+	var timeout <-chan time.Time
+	for {
+		c.mu.Lock()
+		ok := done()
+		c.mu.Unlock()
+		if ok {
+			return nil
+		}
+
+		// Start the timer only now, so that the common case of no wait allocates nothing.
+		if timeout == nil {
+			timeout = time.After(refusalTimeout)
+		}
+		select {
+		case <-c.callEnded:
+		case <-c.closed:
+			return net.ErrClosed
+		case <-timeout:
+			c.netConn.abort()
+			return fmt.Errorf("the client has not read its responses for %v: %w", refusalTimeout, paging.ErrExpired)
+		}
+	}
+}
+
+// Write implements io.Writer. It refunds response bytes and ends calls as their frames are written.
+func (c *connection) Write(b []byte) (int, error) {
+	// Update the accounting before writing, so that a client that has received its response can
+	// start another call without exceeding its limit.
+	_ = c.out.scan(b, func(h http2.FrameHeader) error {
+		isStatus := h.Type == http2.FrameHeaders && h.Flags.Has(http2.FlagHeadersEndStream)
+		switch {
+		case h.Type == http2.FrameData:
+			c.recordSent(h.StreamID, int64(h.Length))
+		case h.Type == http2.FrameRSTStream || isStatus:
+			c.endCall(h.StreamID)
+		}
+		return nil
+	})
+
+	n, err := c.Conn.Write(b)
+	if err != nil {
+		c.endAllCalls()
+	}
+	return n, err
+}
+
+// Close implements net.Conn.
+func (c *connection) Close() error {
+	c.endAllCalls()
+	return c.Conn.Close()
+}
+
+// endCall records that a stream has ended on the wire.
+func (c *connection) endCall(stream uint32) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.endCallLocked(stream)
+}
+
+func (c *connection) endCallLocked(stream uint32) {
+	call := c.calls[stream]
+	if call == nil {
+		return
+	}
+
+	delete(c.calls, stream)
+	call.streamEnded = true
+	call.releaseIfDoneLocked()
+	if call.refusal != nil {
+		c.refusedCalls--
+	}
+	select {
+	case c.callEnded <- struct{}{}:
+	default:
+	}
+}
+
+// endAllCalls ends every call because the connection is closing. No call can be opened afterwards.
+// It is idempotent.
+func (c *connection) endAllCalls() {
+	c.closeOnce.Do(func() {
+		close(c.closed)
+		c.guard.removeConn(c)
+
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		for stream := range c.calls {
+			c.endCallLocked(stream)
+		}
+		c.calls = nil
+		c.stallCheck.Stop()
+	})
+}
+
+// reauthenticate aborts the calls whose credentials now map to a different tenant or role, and
+// returns their number. It closes a connection whose credentials have all been revoked.
+func (c *connection) reauthenticate() int {
+	// Collect the calls under the lock and abort them afterwards, because abort takes it too.
+	var revoked []*call
+	c.mu.Lock()
+	for _, call := range c.calls {
+		current, _ := c.guard.accounts.Authenticate(call.creds) // anonymous on error
+		original := call.caller
+		changed := current.Tenant != original.Tenant || current.Role != original.Role || current.Admin != original.Admin
+		if !original.Anonymous() && changed {
+			revoked = append(revoked, call)
+		}
+	}
+	c.mu.Unlock()
+
+	for _, call := range revoked {
+		call.abort(errRevoked)
+	}
+
+	// Close the connection after a delay, so that the client can read why its calls ended.
+	if c.hasOnlyRevokedCreds() {
+		time.AfterFunc(revokedCloseDelay, func() {
+			if c.hasOnlyRevokedCreds() { // the client may have switched to a new token
+				c.netConn.abort()
+			}
+		})
+	}
+	return len(revoked)
+}
+
+// hasOnlyRevokedCreds reports whether the connection still counts against a tenant although its
+// latest credentials are revoked and no authenticated call is running on it.
+func (c *connection) hasOnlyRevokedCreds() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	caller, _ := c.guard.accounts.Authenticate(c.latestCreds) // anonymous on error
+	for _, call := range c.calls {
+		if call.refusal == nil && !call.caller.Anonymous() {
+			return false
+		}
+	}
+	return caller.Anonymous() && !c.socket.IsAnonymous()
+}

@@ -1,0 +1,314 @@
+package rpc
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/tap"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/proto/kvstatus"
+	"github.com/kvtier/kvtier/proto/wire"
+	"github.com/kvtier/kvtier/server/api/locate"
+	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/internal/loglimit"
+)
+
+// Sizes of the pools that no setting controls.
+const (
+	maxProbeCalls = 64
+	maxWatches    = 4096
+	maxRenewals   = 4096
+
+	// spareAttachStreams leaves room for streams that are ending while their engines reattach.
+	spareAttachStreams = 64
+)
+
+const (
+	// requestTimeout limits the wait for the first message of a call.
+	requestTimeout = 30 * time.Second
+	// maxDeadlineMargin is the most by which withDeadlineMargin shortens a deadline.
+	maxDeadlineMargin = 500 * time.Millisecond
+	// refusalRetryDelay is suggested to a caller that was refused by a limit.
+	refusalRetryDelay = 20 * time.Millisecond
+
+	pagesPrefix = "/kvtier.v1.PagesService/"
+)
+
+// guard is the one place where calls are authenticated, authorized and limited. It works in two
+// steps:
+//
+//  1. admit decides from a call's headers, before any of its body is buffered. It looks up the
+//     method's rule (policy.go) and takes a permit from the rule's pool, a limit on concurrent calls.
+//  2. protectUnary and protectStream wrap the handler. They check that the IDs in each message belong
+//     to the caller's tenant (scopeToTenant), measure the call and convert its error to a gRPC status.
+type guard struct {
+	accounts    *auth.Accounts
+	denials     *auth.Denials
+	attachments *attach.Manager
+	locator     *locate.Locator
+	standalone  bool
+	metrics     *callMetrics
+	log         *slog.Logger
+
+	// In each limiter, callers without a tenant count as one extra tenant.
+	pools        [numPools]callLimiter
+	connections  *auth.FairLimiter
+	requestBytes *auth.FairLimiter
+	refused      atomic.Uint64 // refusals by any limit
+
+	mu        sync.Mutex
+	conns     map[*connection]struct{}
+	stallLogs loglimit.Limiter // by tenant
+
+	readMethods []readMethod // filled in by RegisterService; constant afterwards
+}
+
+// callLimiter is the limiter of a pool.
+type callLimiter struct {
+	*auth.FairLimiter
+	description string // what is limited, for error messages
+}
+
+func newGuard(cfg Config) *guard {
+	limiter := func(n int) *auth.FairLimiter { return cfg.Accounts.NewLimiter(int64(n), "") }
+	return &guard{
+		accounts:    cfg.Accounts,
+		denials:     cfg.Denials,
+		attachments: cfg.Attachments,
+		locator:     cfg.Locator,
+		standalone:  cfg.Sessions == nil,
+		log:         cfg.Logger,
+		metrics:     newCallMetrics(),
+		pools: [numPools]callLimiter{
+			callPool:    {limiter(cfg.MaxCallsInFlight), "calls in flight (max-calls-in-flight)"},
+			attachPool:  {limiter(2*cfg.MaxAttachments + spareAttachStreams), "attach streams (max-attachments)"},
+			watchPool:   {limiter(maxWatches), "session watches"},
+			renewalPool: {limiter(maxRenewals), "renewals in flight"},
+			probePool:   {limiter(maxProbeCalls), "health and reflection calls"},
+		},
+		connections:  limiter(cfg.MaxConnections),
+		requestBytes: cfg.RequestBytes,
+		conns:        map[*connection]struct{}{},
+		stallLogs:    loglimit.Limiter{Interval: time.Minute},
+	}
+}
+
+// admit runs on a connection's reader when a call's headers have arrived.
+//
+// It leaves a refusal for the call's handler to report. If it returned the error, gRPC would never
+// cancel the call's context, and each refused call with a long deadline would leak a timer.
+func (g *guard) admit(ctx context.Context, info *tap.Info) (context.Context, error) {
+	conn := connFromContext(ctx)
+	c := &call{conn: conn, method: info.FullMethodName, rule: rules[info.FullMethodName], creds: conn.creds}
+	if values := info.Header[wire.AuthorizationKey]; len(values) > 0 {
+		c.creds.Authorization = values[0]
+	}
+
+	if err := conn.openCall(c); errors.Is(err, paging.ErrDenied) {
+		g.denials.Record(c.caller, conn.socket.Source(), c.method, c.rule.permission, err)
+	}
+	if c.caller.Anonymous() {
+		// Free the headers, because a few compressed bytes can expand to hundreds of fields.
+		clear(info.Header)
+	}
+	return context.WithValue(auth.NewContext(ctx, &c.caller), callKey{}, c), nil
+}
+
+// authorize sets c.caller, and returns paging.ErrDenied unless it may call the method.
+func (g *guard) authorize(c *call) (err error) {
+	if err = c.conn.identityErr; err == nil {
+		c.caller, err = g.accounts.Authenticate(c.creds)
+	}
+
+	// A public method is allowed even with bad credentials.
+	if err != nil && c.rule.permission != auth.Public {
+		return err
+	}
+	return c.caller.Check(c.rule.permission)
+}
+
+// acquire takes one permit for a tenant, or returns paging.ErrUnavailable with a retry delay.
+func (g *guard) acquire(l callLimiter, tenant string) error {
+	if err := l.TryAcquire(tenant, 1); err != nil {
+		return g.refuseOverLimit(l.description, err)
+	}
+	return nil
+}
+
+// refuseOverLimit counts a refusal caused by the named limit, and returns an error with a retry delay.
+func (g *guard) refuseOverLimit(description string, err error) error {
+	g.refused.Add(1)
+	return kvstatus.WithRetry(fmt.Errorf("too many %s: %w", description, err), refusalRetryDelay)
+}
+
+// addConn registers an open connection, so that reauthenticate visits it.
+func (g *guard) addConn(c *connection) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.conns[c] = struct{}{}
+}
+
+// removeConn unregisters a closed connection.
+func (g *guard) removeConn(c *connection) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	delete(g.conns, c)
+}
+
+// reauthenticate ends the calls whose credentials were revoked or changed, and returns their
+// number.
+func (g *guard) reauthenticate() (ended int) {
+	g.mu.Lock()
+	conns := slices.Collect(maps.Keys(g.conns))
+	g.mu.Unlock()
+
+	for _, conn := range conns {
+		ended += conn.reauthenticate()
+	}
+	return ended
+}
+
+// guardedServer registers services with the guard in front of every handler. gRPC's interceptors
+// are too late: a unary one runs only after the whole request has been read.
+type guardedServer struct {
+	*grpc.Server
+	guard *guard
+}
+
+// RegisterService implements grpc.ServiceRegistrar.
+func (s guardedServer) RegisterService(desc *grpc.ServiceDesc, impl any) {
+	guarded := *desc
+	guarded.Methods = slices.Clone(desc.Methods)
+	guarded.Streams = slices.Clone(desc.Streams)
+	for i, m := range desc.Methods {
+		guarded.Methods[i].Handler = s.guard.protectUnary(m.Handler)
+		s.guard.addIfReadOnly(desc.ServiceName, m, impl)
+	}
+	for i, stream := range desc.Streams {
+		guarded.Streams[i].Handler = s.guard.protectStream(stream.Handler, stream.ClientStreams)
+	}
+	s.Server.RegisterService(&guarded, impl)
+}
+
+// protectUnary wraps a unary handler with the guard's checks and accounting.
+func (g *guard) protectUnary(handler grpc.MethodHandler) grpc.MethodHandler {
+	return func(srv any, ctx context.Context, recv func(any) error, _ grpc.UnaryServerInterceptor) (resp any, err error) {
+		c := callFrom(ctx)
+		ctx, cancel := withDeadlineMargin(ctx, c.method)
+		defer cancel()
+
+		err = g.run(ctx, c, func() (err error) {
+			resp, err = handler(srv, ctx, func(m any) error { return g.receive(ctx, c, recv, m) }, nil)
+			if err != nil {
+				return err
+			}
+
+			// The request is no longer needed, so refund it before charging the response.
+			c.refundRequest()
+			return c.queueResponse(resp.(proto.Message))
+		})
+		return resp, err
+	}
+}
+
+// withDeadlineMargin makes a call time out slightly before its client does. A call may wait for
+// other nodes, and the client should learn which one failed instead of seeing only its own
+// deadline. Calls of the PagesService keep their whole deadline.
+func withDeadlineMargin(ctx context.Context, method string) (context.Context, context.CancelFunc) {
+	deadline, ok := ctx.Deadline()
+	if !ok || strings.HasPrefix(method, pagesPrefix) {
+		return ctx, func() {}
+	}
+	return context.WithDeadline(ctx, deadline.Add(-min(time.Until(deadline)/10, maxDeadlineMargin)))
+}
+
+// protectStream wraps a streaming handler with the guard's checks and accounting. clientStreaming is
+// true if the client streams its requests.
+func (g *guard) protectStream(handler grpc.StreamHandler, clientStreaming bool) grpc.StreamHandler {
+	return func(srv any, stream grpc.ServerStream) error {
+		ctx := stream.Context()
+		c := callFrom(ctx)
+		c.clientStreaming = clientStreaming
+		return g.run(ctx, c, func() error { return handler(srv, &guardedStream{stream, g, c}) })
+	}
+}
+
+// guardedStream passes a stream's messages through the guard.
+type guardedStream struct {
+	grpc.ServerStream
+	guard *guard
+	call  *call
+}
+
+// RecvMsg implements grpc.ServerStream.
+func (s *guardedStream) RecvMsg(m any) error {
+	return s.guard.receive(s.Context(), s.call, s.ServerStream.RecvMsg, m)
+}
+
+// SendMsg implements grpc.ServerStream. See call.queueResponse for its errors.
+func (s *guardedStream) SendMsg(m any) error {
+	// A chunkMessage is exempt: it points into pinned pages, and its stream has a deadline.
+	if response, ok := m.(proto.Message); ok {
+		if err := s.call.queueResponse(response); err != nil {
+			return err
+		}
+	}
+	return s.ServerStream.SendMsg(m)
+}
+
+// run runs a call's handler, unless admit has refused the call. It records the call's metrics and
+// returns a gRPC status.
+func (g *guard) run(ctx context.Context, c *call, handler func() error) (err error) {
+	timer := g.metrics.forMethod(c.method).start()
+	if err = c.start(ctx); err == nil {
+		err = handler()
+		c.finish()
+	}
+	timer.end(err)
+	return kvstatus.Status(err)
+}
+
+// receive reads a request into m, and checks its IDs with scopeToTenant.
+func (g *guard) receive(ctx context.Context, c *call, recv func(any) error, m any) error {
+	c.request = request{message: m}
+	if err := recv(&c.request); err != nil {
+		return err
+	}
+	c.recordReceived(c.request.wireBytes)
+	if c.request.err != nil {
+		return c.request.err
+	}
+
+	// Do not start work for a request whose deadline passed while it was arriving.
+	if !c.clientStreaming {
+		if err := contextError(ctx); err != nil {
+			return err
+		}
+	}
+	err := g.scopeToTenant(c, m)
+	if errors.Is(err, paging.ErrDenied) {
+		g.denials.Record(c.caller, c.conn.socket.Source(), c.method, c.rule.permission, err)
+	}
+	return err
+}
+
+// contextError is like ctx.Err, but returns paging.ErrExpired for a missed deadline.
+func contextError(ctx context.Context) error {
+	err := ctx.Err()
+	if errors.Is(err, context.DeadlineExceeded) {
+		return fmt.Errorf("the call's deadline has passed: %w", paging.ErrExpired)
+	}
+	return err
+}

@@ -1,0 +1,231 @@
+package directory
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/kvtier/kvtier/paging"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+)
+
+// maxBackupBytes limits a restored snapshot to about 300 million claims.
+const maxBackupBytes = 8 << 30
+
+// SaveSnapshot writes a snapshot that includes everything committed before the call. It does not
+// block commands. It returns paging.ErrUnavailable, before writing anything, if no quorum confirms
+// what has been committed or if this replica does not catch up.
+func (d *Directory) SaveSnapshot(ctx context.Context, w io.Writer) error {
+	f, err := d.awaitCommitted(ctx)
+	if err != nil {
+		return err
+	}
+	snap, index, term, err := f.snapshot()
+	if err != nil {
+		return err
+	}
+	snap.SetLogPosition(index, term)
+	buffered := bufio.NewWriterSize(w, snapshotBufferBytes)
+	if err := snap.Write(buffered); err != nil {
+		return err
+	}
+	return buffered.Flush()
+}
+
+// SaveSnapshot polls for up to saveTimeout (or StallTimeout, if that is longer), because it may
+// have to wait for an election and for the replica to catch up.
+const (
+	saveTimeout      = 5 * time.Second
+	savePollInterval = 20 * time.Millisecond
+)
+
+// awaitCommitted returns the state machine once it has applied everything committed before the call.
+func (d *Directory) awaitCommitted(ctx context.Context) (*fsm, error) {
+	ctx, cancel := context.WithTimeout(ctx, max(saveTimeout, d.cfg.StallTimeout))
+	defer cancel()
+
+	poll := time.NewTicker(savePollInterval)
+	defer poll.Stop()
+
+	var committed uint64
+	for {
+		// A stopped or isolated replica cannot catch up, so fail without waiting.
+		if err := d.Err(); err != nil {
+			return nil, fmt.Errorf("this replica stopped: %w; save on another node: %w", err, paging.ErrUnavailable)
+		}
+		if reason := d.StallReason(); reason != "" {
+			return nil, fmt.Errorf("%s; save on another node: %w", reason, paging.ErrUnavailable)
+		}
+
+		// Keep the first index that the leader confirms. Asking again would raise the target with
+		// every later commit.
+		if committed == 0 {
+			committed = d.committedIndex(ctx)
+		}
+		f := d.current.Load().fsm
+		if committed != 0 && f.index.Load() >= committed {
+			return f, nil
+		}
+
+		select {
+		case <-poll.C:
+			continue
+		case <-ctx.Done():
+		}
+
+		// The wait has ended. Report whether this replica is behind or no leader confirmed an index.
+		if committed != 0 {
+			return nil, fmt.Errorf("a snapshot would omit committed changes: this replica has applied the log up to "+
+				"index %d of %d; try again, or save on the leader: %w",
+				f.reachedIndex.Load(), committed, paging.ErrUnavailable)
+		}
+		reason := cmp.Or(d.NoQuorumReason(), "no leader confirmed a quorum; if it is permanently lost, "+RecoveryAdvice)
+		return nil, fmt.Errorf("cannot tell whether a snapshot would omit committed changes: %s: %w",
+			reason, paging.ErrUnavailable)
+	}
+}
+
+// committedIndex asks the leader for an index that covers everything committed before the call. It
+// returns 0 on failure.
+func (d *Directory) committedIndex(ctx context.Context) uint64 {
+	leader, known := d.Leader()
+	if !known {
+		return 0
+	}
+	if leader == d.cfg.ID {
+		return d.ReplicaStatus(ctx, true).GetConfirmedIndex()
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, d.cfg.StallTimeout)
+	defer cancel()
+	status, _ := d.cfg.Peers.ReplicaStatus(ctx, leader, true) // the caller retries
+	return status.GetConfirmedIndex()
+}
+
+// RestoreSnapshot replaces the whole cluster's state with a saved snapshot, after validating it. It
+// must run on the leader. Raft membership is unchanged, pending proposals are retried, and nodes
+// rejoin and repair their claims automatically.
+//
+// It returns paging.ErrCorrupt, paging.ErrIncompatible, paging.ErrNoSpace if the snapshot exceeds
+// MaxClaims, or paging.ErrUnavailable without leadership and a quorum.
+func (d *Directory) RestoreSnapshot(ctx context.Context, r io.Reader) error {
+	// Fail before reading the snapshot, which may be large, if the restore cannot succeed here.
+	if reason := d.StallReason(); reason != "" {
+		return fmt.Errorf("%s: %w", reason, paging.ErrUnavailable)
+	}
+
+	current := d.current.Load()
+	if reason := d.NoQuorumReason(); reason != "" {
+		return fmt.Errorf("the directory has %s: %w", reason, paging.ErrUnavailable)
+	}
+	if current.raft.State() != raft.Leader {
+		return fmt.Errorf("this node is not the directory leader: %w", paging.ErrUnavailable)
+	}
+
+	// Raft needs the size in advance, and the snapshot must be validated before Raft sees it.
+	f, size, err := d.spoolAndValidate(ctx, r)
+	if err != nil {
+		return err
+	}
+	defer f.Close() // also aborts a restore that is still reading
+
+	barrierCtx, cancel := withDefaultTimeout(ctx)
+	defer cancel()
+
+	// Raft refuses to restore until a new leader has applied its log.
+	if err := d.barrier(barrierCtx, current); err != nil {
+		return err
+	}
+
+	// Hold current.restoring during the restore, so that Raft is not shut down in the middle of it.
+	restored := d.awaitRaft(ctx, current, func() outcome {
+		select {
+		case current.restoring <- struct{}{}:
+		default:
+			return outcome{
+				err: fmt.Errorf("another restore is running, or the node is shutting down: %w", paging.ErrUnavailable),
+			}
+		}
+		defer func() { <-current.restoring }()
+
+		// No timeout: awaitRaft applies ctx.
+		meta := &raft.SnapshotMeta{Version: raft.SnapshotVersionMax, Size: size}
+		return outcome{err: raftError(current.raft.Restore(meta, f, 0))}
+	})
+
+	if restored.err != nil {
+		return restored.err
+	}
+	d.log.Warn("directory restored from a snapshot", "bytes", size)
+	return nil
+}
+
+// spoolAndValidate copies a snapshot to an unlinked temporary file, validates it and rewinds. The
+// caller closes the file.
+func (d *Directory) spoolAndValidate(ctx context.Context, r io.Reader) (_ *os.File, size int64, err error) {
+	f, err := os.CreateTemp(d.cfg.Dir, "restore-*")
+	if err != nil {
+		return nil, 0, fmt.Errorf("restore directory: %w", err)
+	}
+	defer func() {
+		if err != nil {
+			f.Close()
+		}
+	}()
+
+	// Unlink the file at once, so that a crash does not leave it behind.
+	if err := os.Remove(f.Name()); err != nil {
+		return nil, 0, fmt.Errorf("restore directory: %w", err)
+	}
+
+	// Read one byte beyond the limit to detect an oversized snapshot.
+	size, err = io.Copy(f, io.LimitReader(contextReader{ctx, r}, maxBackupBytes+1))
+	if err != nil {
+		return nil, 0, fmt.Errorf("restore directory: %w", err)
+	}
+	if size > maxBackupBytes {
+		return nil, 0, fmt.Errorf("directory snapshot of more than %d bytes: %w",
+			int64(maxBackupBytes), paging.ErrInvalid)
+	}
+
+	if _, err := f.Seek(0, io.SeekStart); err != nil {
+		return nil, 0, err
+	}
+
+	// Raft panics if a restore fails, so do a trial restore first.
+	in := bufio.NewReaderSize(contextReader{ctx, f}, snapshotBufferBytes)
+	s, err := dirstate.Restore(in, d.cfg.MaxClaims)
+	if err != nil {
+		return nil, 0, err
+	}
+	if s.Claims() > d.cfg.MaxClaims {
+		return nil, 0, fmt.Errorf("directory snapshot with %d claims, the budget is %d: %w",
+			s.Claims(), d.cfg.MaxClaims, paging.ErrNoSpace)
+	}
+
+	if _, err := in.ReadByte(); !errors.Is(err, io.EOF) {
+		return nil, 0, fmt.Errorf("directory snapshot has trailing data: %w", paging.ErrCorrupt)
+	}
+	_, err = f.Seek(0, io.SeekStart)
+	return f, size, err
+}
+
+// contextReader is a reader that fails once its context ends.
+type contextReader struct {
+	ctx context.Context
+	r   io.Reader
+}
+
+func (c contextReader) Read(p []byte) (int, error) {
+	if err := c.ctx.Err(); err != nil {
+		return 0, err
+	}
+	return c.r.Read(p)
+}

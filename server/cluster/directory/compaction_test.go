@@ -1,0 +1,134 @@
+package directory
+
+import (
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/kvtier/kvtier/internal/testutil"
+	"github.com/kvtier/kvtier/paging"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
+)
+
+// A follower that has fallen behind the retained log catches up from a snapshot.
+func TestFollowerFarBehindCatchesUp(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		tc := newCluster(t, 3)
+		tc.awaitVoters(t, 3)
+		leader := tc.leader(t, 5*time.Second)
+		var offline = statetest.NodeID(1)
+		if offline == leader {
+			offline = statetest.NodeID(2)
+		}
+
+		tc.kill(t, offline)
+		tc.leader(t, 5*time.Second)
+		tc.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "before"), 5*time.Second)
+
+		// Write more entries than the leader retains, and compact its log.
+		const writers, entries = 64, trailingLogs + 1000
+		var done sync.WaitGroup
+		for i := range writers {
+			done.Go(func() {
+				for n := range entries / writers {
+					tc.propose(t, leader, statetest.Join(statetest.NodeID(100+i), uint64(n+1), "n"), 10*time.Second)
+				}
+			})
+		}
+
+		done.Wait()
+		if err := tc.node(leader).current.Load().raft.Snapshot().Error(); err != nil {
+			t.Fatal(err)
+		}
+		if first, err := tc.disk(leader).FirstIndex(); err != nil || first < 500 {
+			t.Fatalf("the leader's log starts at %d (%v) and was not compacted", first, err)
+		}
+
+		tc.start(t, offline, joinExisting)
+		tc.awaitSameState(t, 10*time.Second)
+		snapshots, err := tc.disk(offline).snapshots.List()
+		if err != nil || len(snapshots) == 0 || snapshots[0].Index < 500 {
+			t.Fatalf("the follower caught up without a snapshot: %+v, %v", snapshots, err)
+		}
+
+		// The follower is still a voter, so it forms a quorum with the leader alone.
+		for _, n := range tc.upNodes() {
+			if n.id != leader && n.id != offline {
+				tc.kill(t, n.id)
+			}
+		}
+		tc.propose(t, offline, statetest.Join(statetest.NodeID(51), 1, "after"), 10*time.Second)
+		tc.awaitSameState(t, 10*time.Second)
+	})
+}
+
+// Large entries trigger an early snapshot and a shorter trailing log.
+func TestLogIsBoundedInBytes(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		tc := newCluster(t, 1)
+		id := statetest.NodeID(1)
+		tc.kill(t, id)
+		tc.snapshotBytes = 1 << 20
+		tc.start(t, id, joinExisting)
+		tc.leader(t, 10*time.Second)
+		claimant := &claimingNode{id: id, incarnation: 1}
+		tc.propose(t, id, statetest.Join(id, 1, "n"), 5*time.Second)
+		const entries = 60 // each of 96 KiB
+		for i := range entries {
+			var changes []byte
+			for j := range dirstate.MaxBatchChanges {
+				changes = dirstate.AppendChange(changes, statetest.SpreadKey(i*dirstate.MaxBatchChanges+j),
+					paging.PartsOf(0))
+			}
+			claimant.sequence++
+			tc.propose(
+				t,
+				id,
+				statetest.ClaimBatch(claimant.id, claimant.incarnation, claimant.sequence, changes),
+				5*time.Second,
+			)
+		}
+
+		// The log shrinks to the limit of 1 MiB.
+		log := tc.nodes[id].disk
+		testutil.EventuallyWithin(t, 3*snapshotCheckInterval, "the log to shrink", func() bool {
+			first, err := log.FirstIndex()
+			if err != nil {
+				t.Fatal(err)
+			}
+
+			var size int
+			last, _ := log.LastIndex()
+			for i := first; i <= last; i++ {
+				var l raft.Log
+				if log.GetLog(i, &l) == nil {
+					size += len(l.Data)
+				}
+			}
+			return size <= 1<<20
+		})
+
+		// Once the entries are small again, the full trailing log returns, so that a follower that
+		// lags a little does not need a snapshot.
+		for n := range uint64(trailingLogs) {
+			tc.propose(t, id, statetest.Join(statetest.NodeID(2), n+1, "m"), 5*time.Second)
+		}
+		testutil.EventuallyWithin(t, 3*snapshotCheckInterval, "the trailing log to grow back", func() bool {
+			return tc.node(id).current.Load().raft.ReloadableConfig().TrailingLogs == trailingLogs
+		})
+
+		// The compaction loses no claim.
+		tc.kill(t, id)
+		tc.start(t, id, joinExisting)
+		testutil.EventuallyWithin(t, 10*time.Second, "all claims after a restart", func() (all bool) {
+			tc.node(id).Read(func(s *dirstate.State) { all = s.Claims() == entries*dirstate.MaxBatchChanges })
+			return all
+		})
+	})
+}

@@ -1,0 +1,350 @@
+package directory
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"log/slog"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/kvtier/kvtier/paging"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/sessions/placement"
+)
+
+// Directory is the local replica of the cluster directory. It is safe for concurrent use.
+//
+// It outlives the Raft instance that it runs (see replica), which is replaced after a disk failure
+// or when its data is damaged. Three goroutines run until Close: watchdogLoop isolates and restarts
+// Raft, leaderLoop manages the voters, and digestLoop compares this replica with the others. An
+// isolated replica neither sends nor answers Raft messages, but still serves Read.
+type Directory struct {
+	cfg    Config
+	log    *slog.Logger
+	ctx    context.Context // ends with Close
+	cancel context.CancelFunc
+	loops  sync.WaitGroup
+
+	// One permit per goroutine that is waiting for Raft.
+	raftCallPermits chan struct{}
+
+	// nodeGate limits each tenant's share of the proposals that start on this node, and leaderGate
+	// its share of those that this node commits as leader.
+	nodeGate, leaderGate proposalGate
+
+	current     atomic.Pointer[replica]
+	readable    atomic.Pointer[fsm]    // see readableFSM
+	stallReason atomic.Pointer[string] // why the replica is isolated, if it is
+	failed      atomic.Pointer[error]  // a permanent failure, if any
+
+	// Integrity checks and repair.
+	checkpoints chan checkpoint        // from the state machine to digestLoop
+	digestNanos atomic.Int64           // how long the last digest took to compute
+	dispute     atomic.Pointer[string] // see Status.StateMismatch
+	damage      atomic.Pointer[damage] // set from detection until the new replica has caught up
+	rebuilds    atomic.Int64
+
+	clock      clock
+	retiring   retiringVoters
+	feed       *SessionFeed
+	onReplaced atomic.Pointer[func()] // optional; called after a snapshot is loaded
+}
+
+// Open starts the replica. Damaged storage is not an error; see Rebuilding.
+//
+// If the disk hangs for OpenTimeout, it returns paging.ErrIO and releases
+// its resources in the background once the disk responds.
+func Open(cfg Config) (*Directory, error) {
+	cfg, err := cfg.withDefaults()
+	if err != nil {
+		return nil, err
+	}
+
+	d := &Directory{
+		cfg:             cfg,
+		log:             cfg.Logger,
+		raftCallPermits: make(chan struct{}, maxProposals),
+		feed:            newSessionFeed(),
+	}
+	d.nodeGate.contendedLimit = contendedLimitOnNode
+	d.leaderGate.contendedLimit = contendedLimitOnLeader
+	d.checkpoints = make(chan checkpoint, 1)
+	d.retiring.wake = make(chan struct{}, 1)
+	d.retiring.nodes = map[placement.NodeID]*retirement{}
+	d.ctx, d.cancel = context.WithCancel(context.Background())
+	r, err := d.openWithTimeout(cfg.Bootstrap)
+	if err != nil {
+		d.cancel()
+		return nil, err
+	}
+
+	// Publish the replica before starting the loops, which all use it.
+	d.readable.Store(r.fsm)
+	d.setReplica(r)
+	d.loops.Go(d.watchdogLoop)
+	d.loops.Go(d.leaderLoop)
+	d.loops.Go(d.digestLoop)
+	return d, nil
+}
+
+// setReplica makes r the current Raft instance.
+func (d *Directory) setReplica(r *replica) {
+	d.current.Store(r)
+	if d.Err() != nil { // Fail has already run, and could not isolate r
+		r.transport.isolated.Store(true)
+	}
+}
+
+// readableFSM returns the state machine that reads use. A restarted Raft instance begins at its
+// last snapshot, so reads stay on the old state until the new one has caught up.
+func (d *Directory) readableFSM() *fsm {
+	f := d.readable.Load()
+	current := d.current.Load().fsm
+	if f == current || current.reachedIndex.Load() < f.reachedIndex.Load() {
+		return f
+	}
+
+	// A replica that is being rebuilt has its own target to reach before it serves reads.
+	if damage := d.damage.Load(); damage != nil && !damage.isRepairedAt(current.reachedIndex.Load()) {
+		return f
+	}
+
+	// The two states may differ in any record, so notify all readers. The swap ensures that only
+	// one caller does.
+	if d.readable.CompareAndSwap(f, current) {
+		d.feed.addAll()
+		d.notifyStateReplaced()
+	}
+	return current
+}
+
+// notifyStateReplaced notifies the Claimer that a snapshot was loaded.
+func (d *Directory) notifyStateReplaced() {
+	if callback := d.onReplaced.Load(); callback != nil {
+		(*callback)()
+	}
+}
+
+// Fail permanently stops this replica from voting, leading and proposing. Reads keep returning its
+// last state.
+func (d *Directory) Fail(err error) {
+	if d.failed.CompareAndSwap(nil, &err) {
+		d.log.Error("directory replica stopped", "error", err)
+		if r := d.current.Load(); r != nil { // nil during Open
+			r.transport.isolated.Store(true)
+		}
+	}
+}
+
+// Err returns the error passed to Fail, if any.
+func (d *Directory) Err() error {
+	if err := d.failed.Load(); err != nil {
+		return *err
+	}
+	return nil
+}
+
+// StallReason returns why the replica is temporarily isolated, or "".
+func (d *Directory) StallReason() string {
+	if damage := d.damage.Load(); damage != nil && damage.target == 0 { // not reset yet
+		return damage.String()
+	}
+	if reason := d.stallReason.Load(); reason != nil {
+		return *reason
+	}
+	return ""
+}
+
+// restoreCloseTimeout is how long Close waits for a running restore. It must leave time in the
+// shutdown for flushing dirty pages.
+const restoreCloseTimeout = 10 * time.Second
+
+// Close stops the replica. If the disk hangs for StallTimeout, or a restore takes too long, it
+// abandons the log and returns paging.ErrIO.
+func (d *Directory) Close() error {
+	d.cancel()
+
+	// Shutting Raft down has to wait for a running restore, so allow more time for one.
+	timeout := d.cfg.StallTimeout
+	if d.StallReason() == "" && len(d.current.Load().restoring) > 0 {
+		timeout = max(timeout, restoreCloseTimeout)
+	}
+
+	done := make(chan error, 1)
+	go func() { // may outlive Close if the disk hangs
+		d.loops.Wait()
+		done <- d.current.Load().close(d.cfg.StallTimeout / 2)
+	}()
+
+	timer := time.NewTimer(timeout)
+	defer timer.Stop()
+
+	select {
+	case err := <-done:
+		return err
+	case <-timer.C:
+		return fmt.Errorf("directory log in %s is not responding and was left open: %w", d.cfg.Dir, paging.ErrIO)
+	}
+}
+
+// Read calls fn with the local state, which may be stale but never goes backwards. fn blocks
+// commands, so it must be quick, and it must not retain the State.
+func (d *Directory) Read(fn func(*dirstate.State)) { d.readableFSM().read(fn) }
+
+// Locate looks keys up in the local replica. It appends each key's number of holders to counts, and
+// the holders themselves to holders.
+func (d *Directory) Locate(
+	keys []placement.BlockKey,
+	counts []int,
+	holders []dirstate.Holder,
+) ([]int, []dirstate.Holder) {
+	d.Read(func(s *dirstate.State) { counts, holders = s.LocateAll(keys, counts, holders) })
+	return counts, holders
+}
+
+// LongestApply returns the longest time that applying a command took, including lock waits, since
+// the previous call.
+func (d *Directory) LongestApply() time.Duration {
+	return time.Duration(d.current.Load().fsm.longestApply.Swap(0))
+}
+
+// Leader returns the current leader, if this replica knows one.
+func (d *Directory) Leader() (placement.NodeID, bool) {
+	_, raftID := d.current.Load().raft.LeaderWithID()
+	if raftID == "" || d.awaitsReset() {
+		return placement.NodeID{}, false
+	}
+	id, err := parseReplicaID(raftID)
+	return id.node, err == nil
+}
+
+// LastContact returns when a node last responded to this replica as its leader, or the zero time.
+func (d *Directory) LastContact(node placement.NodeID) (last time.Time) {
+	r := d.current.Load()
+	servers, _ := r.configuration()
+	for _, s := range servers {
+		if s.node != node {
+			continue
+		}
+		if at, _ := r.transport.lastContact(s.raftID()); at.After(last) {
+			last = at
+		}
+	}
+	return last
+}
+
+// NoQuorumReason describes the missing voters and the remedy if there is no leader and too few
+// voters are alive to elect one. Otherwise it returns "".
+func (d *Directory) NoQuorumReason() string {
+	if _, hasLeader := d.Leader(); hasLeader {
+		return ""
+	}
+
+	// Without a leader Raft cannot tell which voters are alive, so use gossip.
+	seen := map[placement.NodeID]bool{}
+	for _, m := range d.cfg.Peers.Members() {
+		seen[m.ID] = m.Seen
+	}
+
+	voters, unreachable := 0, []string{}
+	servers, _ := d.current.Load().configuration()
+	for _, s := range servers {
+		if !s.voter {
+			continue
+		}
+
+		voters++
+		if !seen[s.node] && s.node != d.cfg.ID {
+			unreachable = append(unreachable, d.NodeName(s.node))
+		}
+	}
+
+	// While a majority is alive, an election can still succeed.
+	if 2*len(unreachable) < voters || len(unreachable) == 0 {
+		return ""
+	}
+
+	slices.Sort(unreachable)
+	return fmt.Sprintf("no quorum: %d of %d voters are unreachable: %s; "+
+		"start them or, if they are permanently lost, %s",
+		len(unreachable), voters, strings.Join(unreachable, ", "), RecoveryAdvice)
+}
+
+// RecoveryAdvice is the remedy for a permanently lost quorum.
+const RecoveryAdvice = `stop a node with an intact replica and run "kvtier cluster recover" there, ` +
+	"unless that was already done on another node (see quorum recovery in docs/guides/cluster.md)"
+
+// NodeName returns a node's display name.
+func (d *Directory) NodeName(id placement.NodeID) string {
+	var node dirstate.Node
+	d.Read(func(s *dirstate.State) { node, _ = s.Node(id) })
+	return cmp.Or(node.Name, id.Short())
+}
+
+// Status describes a replica for operators.
+type Status struct {
+	Leader       placement.NodeID
+	HasLeader    bool
+	Role         string // "leader", "follower", "candidate" or "shutdown"
+	Voter        bool
+	Voters       int
+	VoterIDs     []placement.NodeID
+	Replicas     int
+	AppliedIndex uint64 // log index of the last command visible to Read; 0 right after a snapshot
+	ApplyLag     uint64 // local log entries not yet applied
+	StallReason  string
+
+	Rebuilding    bool   // see Directory.Rebuilding
+	Rebuilds      int64  // completed since Open
+	StateMismatch string // a disagreement between replicas that no majority decides, with its remedy
+}
+
+// Status returns the replica's current status.
+func (d *Directory) Status() Status {
+	replica := d.current.Load()
+	status := Status{
+		Role:         roleName(replica.raft.State()),
+		AppliedIndex: d.readableFSM().index.Load(),
+		StallReason:  d.StallReason(),
+	}
+	status.Leader, status.HasLeader = d.Leader()
+	if last := replica.raft.LastIndex(); last > status.AppliedIndex {
+		status.ApplyLag = last - status.AppliedIndex
+	}
+
+	status.Rebuilding = d.Rebuilding()
+	status.Rebuilds = d.rebuilds.Load()
+	if dispute := d.dispute.Load(); dispute != nil {
+		status.StateMismatch = *dispute
+	}
+
+	servers, _ := replica.configuration()
+	status.Replicas = len(servers)
+	for _, server := range servers {
+		if server.voter {
+			status.Voters++
+			status.VoterIDs = append(status.VoterIDs, server.node)
+			status.Voter = status.Voter || (server.replicaID == replica.id && !d.awaitsReset())
+		}
+	}
+	return status
+}
+
+func roleName(s raft.RaftState) string {
+	switch s {
+	case raft.Leader:
+		return "leader"
+	case raft.Candidate:
+		return "candidate"
+	case raft.Follower:
+		return "follower"
+	case raft.Shutdown:
+	}
+	return "shutdown"
+}

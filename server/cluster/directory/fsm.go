@@ -1,0 +1,254 @@
+package directory
+
+import (
+	"bufio"
+	"errors"
+	"fmt"
+	"io"
+	"runtime"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/hashicorp/raft"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+)
+
+// fsm adapts the state machine to raft.FSM. Raft applies commands under the write lock, and readers
+// take the read lock. The first command that cannot be applied stops the fsm permanently, because
+// skipping it would make this replica diverge.
+type fsm struct {
+	maxClaims    int64
+	onFailure    func(error) // called once on a permanent failure
+	onReplaced   func()      // called after a snapshot is loaded
+	feed         *SessionFeed
+	longestApply atomic.Int64 // see Directory.LongestApply
+
+	// index is the log index of the last applied command, or 0 right after a snapshot. It is
+	// written under mu. Raft's AppliedIndex is no substitute: it counts entries that are only
+	// queued.
+	index atomic.Uint64
+	// reachedIndex is like index, but after a snapshot it is that snapshot's log index.
+	reachedIndex atomic.Uint64
+	// snapshotIndex is the log index of the most recently opened snapshot.
+	snapshotIndex atomic.Uint64
+
+	digests     digestHistory
+	checkpoints chan<- checkpoint // nil disables digests
+
+	clockMillis atomic.Int64 // the state machine's clock
+
+	disk       *diskMonitor
+	started    atomic.Bool // startup is over; before that, Raft tolerates a failed restore
+	restoreErr error       // why a snapshot failed to load during startup
+
+	applied struct { // commands applied since the last snapshot
+		entries, bytes atomic.Int64
+	}
+
+	mu struct {
+		sync.RWMutex
+		state *dirstate.State
+		err   error  // once set, no further command is applied
+		term  uint64 // term of the entry at index
+	}
+}
+
+func newFSM(maxClaims int64, onFailure func(error), onReplaced func(), feed *SessionFeed) *fsm {
+	f := &fsm{maxClaims: maxClaims, onFailure: onFailure, onReplaced: onReplaced, feed: feed}
+	f.mu.state = dirstate.New(maxClaims)
+	return f
+}
+
+// Apply implements raft.FSM.
+func (f *fsm) Apply(l *raft.Log) any { return f.apply(l) }
+
+// ApplyBatch implements raft.BatchingFSM. It releases the lock between entries.
+func (f *fsm) ApplyBatch(logs []*raft.Log) []any {
+	out := make([]any, len(logs))
+	for i, l := range logs {
+		out[i] = f.apply(l)
+	}
+	return out
+}
+
+// apply applies one log entry. It returns a dirstate.Result, an error if the state machine has
+// stopped, or nil for an entry that is not a command.
+func (f *fsm) apply(l *raft.Log) any {
+	if l.Type != raft.LogCommand {
+		return nil
+	}
+
+	f.applied.entries.Add(1)
+	f.applied.bytes.Add(int64(len(l.Data)))
+
+	// Decode before taking the lock, so that readers are blocked only while the command is applied.
+	var command kvtierv1.DirectoryCommand
+	err := proto.Unmarshal(l.Data, &command)
+	var result dirstate.Result
+	var changedSessions []string
+
+	// Apply the command, unless an earlier one has failed.
+	start := time.Now()
+	f.mu.Lock()
+	wasRunning := f.mu.err == nil
+	if err == nil && wasRunning {
+		result, err = f.mu.state.Apply(&command)
+		f.mu.term = l.Term
+		f.clockMillis.Store(f.mu.state.NowMillis())
+		f.index.Store(l.Index)
+		f.reachedIndex.Store(l.Index)
+		changedSessions = f.mu.state.TakeChangedSessions()
+
+		// A tick can request a digest of the state. Skip it if digestLoop has not received the
+		// previous checkpoint yet, as happens when a log is replayed.
+		if command.GetTick().GetDigest() && len(f.checkpoints) < cap(f.checkpoints) {
+			f.checkpoints <- checkpoint{fsm: f, index: l.Index, state: f.mu.state.Checkpoint()}
+		}
+	}
+
+	// The first error is permanent. Every later entry gets it as its result.
+	if err != nil && wasRunning {
+		f.mu.err = fmt.Errorf("directory entry %d: %w", l.Index, err)
+	}
+
+	err = f.mu.err
+	f.mu.Unlock()
+
+	// Run the notifications outside the lock.
+	if took := int64(time.Since(start)); took > f.longestApply.Load() {
+		f.longestApply.Store(took) // Apply is called by one goroutine
+	}
+	if len(changedSessions) > 0 {
+		f.feed.add(changedSessions)
+	}
+	if err != nil {
+		if wasRunning {
+			f.onFailure(err)
+		}
+		return err
+	}
+	return result
+}
+
+// stop prevents further commands from being applied.
+func (f *fsm) stop(err error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.mu.err == nil {
+		f.mu.err = err
+	}
+}
+
+// stopped returns the error that stopped the state machine, if any.
+func (f *fsm) stopped() error {
+	f.mu.RLock()
+	defer f.mu.RUnlock()
+	return f.mu.err
+}
+
+// Snapshot implements raft.FSM. It blocks Apply for under a millisecond, and again for each shard
+// as it is written.
+func (f *fsm) Snapshot() (raft.FSMSnapshot, error) {
+	snap, _, _, err := f.snapshot()
+	if err != nil {
+		return nil, err
+	}
+
+	// limitLogBytes counts from the latest snapshot.
+	f.applied.entries.Store(0)
+	f.applied.bytes.Store(0)
+	return fsmSnapshot{snap}, nil
+}
+
+// snapshot captures the state and returns its log position.
+func (f *fsm) snapshot() (snap *dirstate.Snapshot, index, term uint64, err error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+
+	if f.mu.err != nil {
+		return nil, 0, 0, f.mu.err
+	}
+
+	snap = f.mu.state.Snapshot()
+	snap.Exclusive = func(read func()) {
+		f.mu.Lock()
+		read()
+		f.mu.Unlock()
+
+		// Let a waiting Apply run now, instead of after this goroutine's 10 ms time slice.
+		runtime.Gosched()
+	}
+	return snap, f.index.Load(), f.mu.term, nil
+}
+
+// Restore implements raft.FSM.
+func (f *fsm) Restore(in io.ReadCloser) error {
+	defer in.Close()
+
+	s, err := dirstate.Restore(bufio.NewReaderSize(in, snapshotBufferBytes), f.maxClaims)
+	switch {
+	case err != nil && !f.started.Load():
+		// During startup Raft tolerates the error. Keep it so that the caller can report the cause.
+		f.restoreErr = err
+		return err
+	case errors.Is(err, paging.ErrIncompatible): // sent by a leader with a newer version
+		f.stop(err)
+		f.onFailure(err)
+		return err
+	case err != nil:
+		// Raft would panic on an error. The snapshot was validated earlier, so blame the disk.
+		_ = f.disk.fail(err)
+		return nil
+	}
+
+	f.mu.Lock()
+	s.TakeChangedSessions()
+	f.mu.state = s
+	f.mu.term = 0
+	f.clockMillis.Store(s.NowMillis())
+	f.index.Store(0)
+	f.reachedIndex.Store(f.snapshotIndex.Load())
+	f.mu.Unlock()
+
+	// A snapshot can change any record, so every session and this node's claims must be checked
+	// again.
+	f.feed.addAll()
+	f.onReplaced()
+	return nil
+}
+
+// read calls fn with the state under the read lock.
+func (f *fsm) read(fn func(*dirstate.State)) {
+	f.mu.RLock()
+	defer f.mu.RUnlock()
+	fn(f.mu.state)
+}
+
+const snapshotBufferBytes = 256 << 10
+
+// fsmSnapshot implements raft.FSMSnapshot.
+type fsmSnapshot struct{ snap *dirstate.Snapshot }
+
+// Persist implements raft.FSMSnapshot. It runs concurrently with Apply.
+func (p fsmSnapshot) Persist(sink raft.SnapshotSink) error {
+	w := bufio.NewWriterSize(sink, snapshotBufferBytes)
+	err := p.snap.Write(w)
+	if err == nil {
+		err = w.Flush()
+	}
+	if err != nil {
+		if cancelErr := sink.Cancel(); cancelErr != nil {
+			return fmt.Errorf("%w; cancelling it: %w", err, cancelErr)
+		}
+		return err
+	}
+	return sink.Close()
+}
+
+// Release implements raft.FSMSnapshot.
+func (p fsmSnapshot) Release() { p.snap.Close() }

@@ -1,0 +1,314 @@
+package directory
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/sessions/placement"
+)
+
+// leaderInterval is how often the leader commits a tick (an empty command) and reviews the Raft
+// configuration.
+const leaderInterval = time.Second
+
+// maxChangesPerTick limits consecutive configuration changes.
+const maxChangesPerTick = 8
+
+// leaderLoop runs on every node and acts while that node is the leader. Acting just after losing
+// leadership is safe, because Raft rejects the calls.
+func (d *Directory) leaderLoop() {
+	tick := time.NewTicker(leaderInterval)
+	defer tick.Stop()
+
+	var leader leaderState
+	for {
+		wokenEarly := false
+		select {
+		case <-d.ctx.Done():
+			return
+		case <-tick.C:
+		case <-d.retiring.wake:
+			wokenEarly = true
+		}
+
+		r := d.current.Load()
+		if d.StallReason() != "" || d.Err() != nil || r.raft.State() != raft.Leader {
+			continue
+		}
+
+		// Only the ticker raises the log index that a follower needs to count as caught up. A
+		// wakeup from RetireVoter can come at any time, and would leave the followers no time to
+		// reach it.
+		switch {
+		case !wokenEarly:
+			leader.advance(r.raft)
+		case leader.term != r.raft.CurrentTerm():
+			continue // no follower data for this term yet
+		}
+
+		// Change the configuration only after proving that this leader can commit.
+		if !d.commitTick(r, leader.digestDue(d.digestInterval())) {
+			continue
+		}
+
+		running := d.runningInstances(r)
+		for range maxChangesPerTick {
+			if !d.reconfigure(r, &leader, running) {
+				break
+			}
+		}
+	}
+}
+
+// leaderState tracks the followers during one term. It is owned by leaderLoop.
+type leaderState struct {
+	term          uint64
+	since         time.Time               // when leaderLoop first saw this term
+	lastIndex     uint64                  // last log index at the latest tick
+	previousIndex uint64                  // at the tick before; a follower that has it is caught up
+	caughtUpAt    map[replicaID]time.Time // when each replica was last caught up
+	lastDigest    time.Time
+}
+
+// advance records the log's last index on each tick, and resets the state in a new term.
+func (l *leaderState) advance(r *raft.Raft) {
+	last := r.LastIndex()
+	if term := r.CurrentTerm(); term != l.term {
+		*l = leaderState{term: term, since: time.Now(), lastIndex: last}
+	}
+	l.previousIndex = l.lastIndex
+	l.lastIndex = last
+}
+
+// digestDue reports whether the next tick should request a state digest. If so, it restarts the
+// interval.
+func (l *leaderState) digestDue(interval time.Duration) bool {
+	due := time.Since(l.lastDigest) >= interval
+	if due {
+		l.lastDigest = time.Now()
+	}
+	return due
+}
+
+// runningInstances returns the instance (see replicaID) of the replica that each node runs, as far
+// as it is known. A replica that responds to Raft is evidently running. Other live nodes are
+// polled.
+func (d *Directory) runningInstances(r *replica) map[placement.NodeID]uint64 {
+	running := map[placement.NodeID]uint64{}
+	responding := map[placement.NodeID]bool{}
+	servers, _ := r.configuration()
+	for _, s := range servers { // in the order in which they were added, so the latest wins
+		lastContact, _ := r.transport.lastContact(s.raftID())
+		if !responding[s.node] {
+			running[s.node] = s.instance
+			responding[s.node] = time.Since(lastContact) < d.cfg.ElectionTimeout
+		}
+	}
+
+	// The replica of a removed node counts as gone, unless it still responds.
+	d.Read(func(s *dirstate.State) {
+		maps.DeleteFunc(running, func(node placement.NodeID, _ uint64) bool {
+			return s.NodeRemoved(node) && !responding[node]
+		})
+	})
+	running[d.cfg.ID] = r.id.instance
+
+	unresponsive := func(node placement.NodeID) bool { return !responding[node] }
+	timeout := max(d.cfg.ElectionTimeout, leaderInterval/2)
+	for node, status := range d.pollReplicas(d.ctx, unresponsive, statusOnly, timeout) {
+		if status.GetInstance() != 0 {
+			running[node] = status.GetInstance()
+		}
+	}
+	return running
+}
+
+// followerStatus reports whether a replica is caught up and has responded within the election
+// timeout.
+func (d *Directory) followerStatus(r *replica, l *leaderState, id replicaID) placement.Replica {
+	lastContact, matchIndex := r.transport.lastContact(id.raftID())
+	if time.Since(lastContact) < d.cfg.ElectionTimeout && matchIndex >= l.previousIndex {
+		return placement.Replica{ID: id.node, Instance: id.instance, CaughtUp: true}
+	}
+
+	// A new leader has not observed its followers yet, so a follower counts as behind only since
+	// the start of the term.
+	last := l.caughtUpAt[id]
+	if last.Before(l.since) {
+		last = l.since
+	}
+	return placement.Replica{ID: id.node, Instance: id.instance, BehindFor: time.Since(last)}
+}
+
+// commitTick proposes a tick, which advances the directory's clock and proves that this leader can
+// commit. It reports whether the tick was committed, and isolates the replica if it timed out.
+func (d *Directory) commitTick(r *replica, digest bool) bool {
+	reached := r.fsm.reachedIndex.Load()
+	ctx, cancel := context.WithTimeout(d.ctx, d.cfg.StallTimeout)
+	defer cancel()
+
+	_, err := d.Propose(ctx, tickCommand(digest))
+
+	// A leader that cannot commit isolates itself: its disk may be failing in a way that no single
+	// call shows. One that is restoring or replaying its log is merely busy.
+	busy := len(r.restoring) > 0 || r.fsm.reachedIndex.Load() != reached
+	timedOut := err != nil && d.ctx.Err() == nil && ctx.Err() != nil
+	if timedOut && r.raft.State() == raft.Leader && !busy {
+		d.isolate(fmt.Sprintf("stalled disk: the leader could not commit within %v", d.cfg.StallTimeout))
+	}
+	return err == nil
+}
+
+// tickCommand returns a tick. If digest is set, every replica hashes its state at that entry.
+func tickCommand(digest bool) *kvtierv1.DirectoryCommand {
+	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_Tick{Tick: &kvtierv1.Tick{Digest: digest}}}
+}
+
+// reconfigure makes at most one configuration change and reports whether more may be needed.
+// running is the result of runningInstances.
+func (d *Directory) reconfigure(r *replica, leader *leaderState, running map[placement.NodeID]uint64) bool {
+	servers, index := r.configuration()
+
+	// Describe the current configuration for placement.NextChange.
+	var replicas []placement.Replica
+	caughtUpAt := map[replicaID]time.Time{}
+	for _, s := range servers {
+		follower := d.followerStatus(r, leader, s.replicaID)
+		follower.Voter = s.voter
+		follower.Superseded = running[s.node] != s.instance
+		follower.Drained = d.retiring.isRetiring(s.node)
+		replicas = append(replicas, follower)
+		caughtUpAt[s.replicaID] = time.Now().Add(-follower.BehindFor)
+	}
+
+	// A node can be added only once its Raft ID is known.
+	var members []placement.Member
+	for _, m := range d.cfg.Peers.Members() {
+		if m.Instance = running[m.ID]; m.Instance != 0 {
+			members = append(members, m)
+		}
+	}
+
+	leader.caughtUpAt = caughtUpAt
+
+	// The directory's state tells which replicas belong to drained nodes, and which to nodes that
+	// it has no record of.
+	d.Read(func(s *dirstate.State) {
+		for i := range replicas {
+			_, drained := s.NodeCordoned(replicas[i].ID)
+			replicas[i].Drained = replicas[i].Drained || drained
+			_, known := s.Node(replicas[i].ID)
+			replicas[i].Unknown = !known
+		}
+	})
+
+	change, needed := placement.NextChange(replicas, members, d.cfg.ID, d.cfg.ReplaceAfter)
+
+	// The configuration is stable, so tell RetireVoter's callers which nodes are now safe to stop.
+	if !needed {
+		d.retiring.markRetired(replicas, d.cfg.ID)
+		return false
+	}
+	if err := d.applyChange(r, change, index); err != nil {
+		d.log.Warn("failed to change the directory configuration",
+			"change", change.Kind.String(), "name", d.NodeName(change.Node), "node", change.Node.Short(), "error", err)
+		return false
+	}
+
+	d.log.Info("directory configuration changed",
+		"change", change.Kind.String(), "name", d.NodeName(change.Node), "node", change.Node.Short(),
+		"instance", fmt.Sprintf("%016x", change.Instance), "reason", change.Reason)
+
+	// After a leadership transfer, further changes are up to the new leader.
+	return change.Kind != placement.TransferLeadership
+}
+
+// applyChange makes a change, provided that the configuration is still at index.
+func (d *Directory) applyChange(r *replica, c placement.Change, index uint64) error {
+	id := replicaID{c.Node, c.Instance}.raftID()
+	address := raft.ServerAddress(id)
+	switch c.Kind {
+	case placement.AddReplica:
+		return r.raft.AddNonvoter(id, address, index, d.cfg.StallTimeout).Error()
+	case placement.Promote:
+		return r.raft.AddVoter(id, address, index, d.cfg.StallTimeout).Error()
+	case placement.Demote:
+		return r.raft.DemoteVoter(id, index, d.cfg.StallTimeout).Error()
+	case placement.RemoveReplica:
+		return r.raft.RemoveServer(id, index, d.cfg.StallTimeout).Error()
+	case placement.TransferLeadership:
+		return r.raft.LeadershipTransferToServer(id, address).Error()
+	}
+	return fmt.Errorf("directory: unknown change kind %d", c.Kind)
+}
+
+// retireTTL is how long a RetireVoter request and its result stay valid.
+const retireTTL = 3 * leaderInterval
+
+// retiringVoters tracks, on the leader, the nodes whose drain is about to finish.
+type retiringVoters struct {
+	wake  chan struct{}
+	mu    sync.Mutex
+	nodes map[placement.NodeID]*retirement
+}
+
+// retirement records when RetireVoter was last called for a node, and when the node was last found
+// safe to stop.
+type retirement struct{ requestedAt, safeAt time.Time }
+
+// RetireVoter asks the leader to move a node's vote and leadership elsewhere. It reports whether
+// the node can now be stopped without an election or a loss of quorum. Callers must poll: the
+// request expires after a few seconds. It always returns false on a follower.
+func (d *Directory) RetireVoter(id placement.NodeID) bool {
+	retiring := &d.retiring
+	retiring.mu.Lock()
+	defer retiring.mu.Unlock()
+
+	entry := retiring.nodes[id]
+	if entry == nil {
+		entry = &retirement{}
+		retiring.nodes[id] = entry
+	}
+
+	entry.requestedAt = time.Now()
+	if time.Since(entry.safeAt) < retireTTL {
+		return true
+	}
+
+	select {
+	case retiring.wake <- struct{}{}:
+	default:
+	}
+	return false
+}
+
+// isRetiring reports whether a node has an unexpired RetireVoter request.
+func (v *retiringVoters) isRetiring(id placement.NodeID) bool {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	entry := v.nodes[id]
+	return entry != nil && time.Since(entry.requestedAt) < retireTTL
+}
+
+// markRetired records which nodes are safe to stop, once the configuration is stable.
+func (v *retiringVoters) markRetired(replicas []placement.Replica, self placement.NodeID) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	for id, entry := range v.nodes {
+		i := slices.IndexFunc(replicas, func(r placement.Replica) bool { return r.ID == id })
+		switch {
+		case time.Since(entry.requestedAt) >= retireTTL:
+			delete(v.nodes, id)
+		case (i < 0 || replicas[i].Drained) && placement.CanStopDrained(replicas, self):
+			entry.safeAt = time.Now()
+		}
+	}
+}

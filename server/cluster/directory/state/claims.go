@@ -1,0 +1,293 @@
+package state
+
+import (
+	"encoding/binary"
+	"math/bits"
+	"slices"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/sessions/placement"
+)
+
+// Shards is the number of shards of the claim and session tables. A shard is the unit of resizing
+// and of snapshot locking. With 5 million claims, copying one takes well under a millisecond.
+const Shards = 256
+
+// BucketCount is the number of buckets that block keys are divided into. The directory keeps a
+// digest (a hash) of each node's claims per bucket, so a node can find the buckets in which its
+// claims are wrong without transferring them.
+const BucketCount = 1024
+
+// Buckets is a set of digest buckets.
+type Buckets [BucketCount]bool
+
+const bucketsPerShard = BucketCount / Shards
+
+// claim records that a node holds parts of a block. It has no pointers, so the garbage collector
+// does not scan the table.
+//
+// A claim covers one 64-bit word of a part set. A block of more than 64 parts takes one claim for
+// each non-zero word, so that layouts with few parts do not need larger claims.
+type claim struct {
+	key   placement.BlockKey
+	parts uint64
+	tag   uint16 // the holder's number and the word's index (see wordTag); 0 marks an empty slot
+}
+
+// wordShift is the position of the word index in claim.tag. Node numbers stay below it.
+const wordShift = 14
+
+// wordTag returns the claim.tag of one word of a node's part set.
+func wordTag(number uint16, word int) uint16 { return number | uint16(word)<<wordShift }
+
+// splitTag is the inverse of wordTag.
+func splitTag(tag uint16) (number uint16, word int) {
+	return tag & (1<<wordShift - 1), int(tag >> wordShift)
+}
+
+// claimTable is a sharded hash table of claims. The claims of one block are adjacent.
+type claimTable struct {
+	shards   [Shards]claimShard
+	count    int64
+	captures []*capture // active captures
+}
+
+// claimShard is an ordered hash table with linear probing: a sorted array with gaps. A claim is in
+// its home slot (the first one probed) or follows it without a gap. At load 0.7, both hits and
+// misses take about two probes.
+type claimShard struct {
+	slots     []claim // the home slots plus an overflow tail; the last slot is always empty
+	homeSlots int
+	used      int
+}
+
+// overflowSlots is the initial overflow space. At load 0.8, about one shard in a thousand must
+// extend it.
+const overflowSlots = 16
+
+// minHomeSlots is the smallest size of a shard that has claims.
+const minHomeSlots = 12
+
+// shardOf returns a block's shard. It uses key bits that homeSlot does not.
+//
+// Keys are passed by pointer here and in homeSlot and compare. A stack copy that straddles two
+// cache lines defeats store forwarding, which made batch lookups three times slower.
+func shardOf(k *placement.BlockKey) int { return int(k[15]) }
+
+// bucketOf returns a block's digest bucket. Buckets nest within shards, so a repair scans only the
+// shards involved.
+func bucketOf(k *placement.BlockKey) int {
+	return shardOf(k)*bucketsPerShard + int(k[14])%bucketsPerShard
+}
+
+// homeSlot returns the first slot to probe. It is monotonic in the key.
+func (s *claimShard) homeSlot(k *placement.BlockKey) int {
+	hi, _ := bits.Mul64(binary.BigEndian.Uint64(k[:]), uint64(s.homeSlots))
+	return int(hi)
+}
+
+// prefetch pulls the keys' slots into the CPU cache. Its loads are independent, so their cache
+// misses overlap.
+//
+//nolint:unparam // the result keeps the compiler from removing the loads
+//go:noinline
+func (t *claimTable) prefetch(keys []placement.BlockKey) (sum uint16) {
+	for i := range keys {
+		if s := &t.shards[shardOf(&keys[i])]; s.homeSlots > 0 {
+			at := s.homeSlot(&keys[i])
+			sum += s.slots[at].tag + s.slots[at+2].tag + s.slots[at+4].tag
+		}
+	}
+	return sum
+}
+
+// prefetchBatchKeys is the prefetch batch size, chosen to fit the L1 cache.
+const prefetchBatchKeys = 128
+
+// find returns the slot of (k, tag), or its insertion point.
+func (s *claimShard) find(k *placement.BlockKey, tag uint16) (int, bool) {
+	i := s.homeSlot(k)
+	for ; s.slots[i].tag != 0; i++ {
+		if order := s.slots[i].compare(k, tag); order >= 0 {
+			return i, order == 0
+		}
+	}
+	return i, false
+}
+
+// put sets a claim and returns its previous parts. An empty set removes it.
+func (t *claimTable) put(k placement.BlockKey, tag uint16, parts uint64) (before uint64) {
+	s := &t.shards[shardOf(&k)]
+	if parts == 0 {
+		return t.remove(s, k, tag)
+	}
+
+	// Grow before the load would exceed 0.8, because probes get long beyond that. Growing by a
+	// third keeps the load above 0.6, so a claim takes 40 to 53 bytes.
+	if (s.used+1)*5 > s.homeSlots*4 {
+		s.resize(max(minHomeSlots, s.homeSlots+s.homeSlots/3))
+	}
+
+	i, ok := s.find(&k, tag)
+	if ok {
+		before = s.slots[i].parts
+	}
+
+	// A running snapshot must receive the old value before the slot changes.
+	if before != parts {
+		t.notifyCaptures(claim{key: k, parts: before, tag: tag})
+	}
+	if ok {
+		s.slots[i].parts = parts
+		return before
+	}
+
+	s.insert(i, claim{key: k, parts: parts, tag: tag})
+	t.count++
+	return 0
+}
+
+// notifyCaptures passes a claim's old value to the active captures.
+func (t *claimTable) notifyCaptures(old claim) {
+	for _, c := range t.captures {
+		c.recordUndo(shardOf(&old.key), old)
+	}
+}
+
+// insert puts c into slot i, shifting later claims up to the next gap.
+func (s *claimShard) insert(i int, c claim) {
+	// Each step swaps the carried claim into a slot and picks up the one that was there, until it
+	// picks up an empty slot.
+	for s.used++; c.tag != 0; i++ {
+		c, s.slots[i] = s.slots[i], c
+	}
+	if i == len(s.slots) {
+		s.extend()
+	}
+}
+
+// extend grows the overflow tail.
+func (s *claimShard) extend() {
+	old := s.slots
+	s.slots = make([]claim, len(old)+overflowSlots+len(old)/64)
+	copy(s.slots, old)
+}
+
+// resize rehashes the shard in one pass.
+func (s *claimShard) resize(homeSlots int) {
+	old := s.slots
+	s.homeSlots, s.slots = homeSlots, make([]claim, homeSlots+overflowSlots)
+	next := 0
+	for i := range old {
+		if old[i].tag == 0 {
+			continue
+		}
+
+		// The claims are sorted, so each goes to its home slot or to the first free slot after it.
+		next = max(next, s.homeSlot(&old[i].key))
+		s.slots[next] = old[i]
+		next++
+		if next == len(s.slots) {
+			s.extend()
+		}
+	}
+}
+
+// load bulk-appends sorted claims to a shard, and returns false if they are out of order. Inserting
+// sorted keys one by one would be quadratic, because they cluster at the start of the table.
+func (t *claimTable) load(shard int, claims []claim) bool {
+	if len(claims) == 0 {
+		return true
+	}
+
+	s := &t.shards[shard]
+	end := len(s.slots)
+	for end > 0 && s.slots[end-1].tag == 0 {
+		end--
+	}
+
+	all := slices.Concat(s.slots[:end], claims)
+	for i := max(1, end); i < len(all); i++ {
+		if compareClaims(all[i-1], all[i]) >= 0 {
+			return false
+		}
+	}
+
+	s.slots, s.used = all, s.used+len(claims)
+	s.resize(max(minHomeSlots, s.used+s.used/2))
+	t.count += int64(len(claims))
+	return true
+}
+
+// remove deletes a claim from shard s and returns its previous parts.
+func (t *claimTable) remove(s *claimShard, k placement.BlockKey, tag uint16) uint64 {
+	if s.used == 0 {
+		return 0
+	}
+
+	i, ok := s.find(&k, tag)
+	if !ok {
+		return 0
+	}
+
+	before := s.slots[i].parts
+	t.notifyCaptures(s.slots[i])
+	s.used--
+	t.count--
+
+	// Shift displaced claims back towards their home slots.
+	for ; s.slots[i+1].tag != 0 && s.homeSlot(&s.slots[i+1].key) <= i; i++ {
+		s.slots[i] = s.slots[i+1]
+	}
+	s.slots[i] = claim{}
+	return before
+}
+
+// each calls f with every claim of k, ordered by word and then by node number.
+func (t *claimTable) each(k *placement.BlockKey, f func(tag uint16, parts uint64)) {
+	s := &t.shards[shardOf(k)]
+	if s.used == 0 {
+		return
+	}
+	for i, _ := s.find(k, 0); s.slots[i].key == *k && s.slots[i].tag != 0; i++ {
+		f(s.slots[i].tag, s.slots[i].parts)
+	}
+}
+
+// partsOf returns the parts of k that a node claims.
+func (t *claimTable) partsOf(k *placement.BlockKey, node uint16) (parts paging.PartSet) {
+	t.each(k, func(tag uint16, mask uint64) {
+		if number, word := splitTag(tag); number == node {
+			parts = parts.WithWord(word, mask)
+		}
+	})
+	return parts
+}
+
+// compare orders claims by key, then by tag.
+func (c *claim) compare(k *placement.BlockKey, tag uint16) int {
+	if a, b := binary.BigEndian.Uint64(c.key[:]), binary.BigEndian.Uint64(k[:]); a != b {
+		return compareResult(a < b)
+	}
+	if a, b := binary.BigEndian.Uint64(c.key[8:]), binary.BigEndian.Uint64(k[8:]); a != b {
+		return compareResult(a < b)
+	}
+	return int(c.tag) - int(tag)
+}
+
+// compareResult converts the outcome of comparing two unequal values to -1 or 1.
+func compareResult(less bool) int {
+	if less {
+		return -1
+	}
+	return 1
+}
+
+// claimHash returns a claim's contribution to its bucket's digest. Contributions are combined with
+// XOR, so order does not matter.
+func claimHash(k placement.BlockKey, word int, parts uint64) uint64 {
+	h := binary.LittleEndian.Uint64(k[:]) ^ bits.RotateLeft64(binary.LittleEndian.Uint64(k[8:]), 31)
+	h = ((h + uint64(word)) ^ parts*0x9e3779b97f4a7c15) * 0xbf58476d1ce4e5b9
+	h = (h ^ h>>29) * 0x94d049bb133111eb
+	return h ^ h>>32
+}

@@ -1,0 +1,101 @@
+package peer
+
+import (
+	"crypto/x509"
+	"errors"
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/internal/testutil"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/cluster/peer/peertest"
+	"github.com/kvtier/kvtier/server/sessions/placement"
+)
+
+// TestCertificates gives node 2 each kind of valid and invalid certificate, and checks whether it
+// can dial node 1 and be dialed by it.
+func TestCertificates(t *testing.T) {
+	ca := peertest.NewAuthority(t)
+	otherCA := peertest.NewAuthority(t)
+	node2 := placement.NodeID{2}
+	makeExpired := func(cert *x509.Certificate) {
+		cert.NotBefore = time.Now().Add(-2 * time.Hour)
+		cert.NotAfter = time.Now().Add(-time.Hour)
+	}
+
+	makeServerOnly := func(cert *x509.Certificate) { cert.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth} }
+	fromOtherCA := issueTLS(otherCA, NodeName(node2), nil)
+	fromOtherCA.Roots = ca.Roots
+	for _, tc := range []struct {
+		what     string
+		tls      *TLS
+		refusal  Refusal // node 1's response when node 2 dials
+		dialable bool    // node 1 can dial node 2
+	}{
+		{"valid certificate", issueTLS(ca, NodeName(node2), nil), NotRefused, true},
+		{"certificate of another node", issueTLS(ca, NodeName(placement.NodeID{3}), nil), WrongName, false},
+		{"wildcard certificate", issueTLS(ca, "*.node.kvtier", nil), WrongName, false},
+		{"expired certificate", issueTLS(ca, NodeName(node2), makeExpired), NoTLS, false},
+		{"server-only certificate", issueTLS(ca, NodeName(node2), makeServerOnly), NoTLS, true},
+		{"certificate from another CA", fromOtherCA, NoTLS, false},
+		{"no certificate", nil, NoTLS, false},
+	} {
+		t.Run(tc.what, func(t *testing.T) {
+			nodes := newCluster(t, nil) // use TCP: on an unbuffered pipe, the TLS alert and the hello would deadlock
+			validTLS := issueTLS(ca, NodeName(placement.NodeID{1}), nil)
+			first := nodes.addNode(1, func(cfg *MuxConfig) { cfg.TLS = validTLS })
+			second := nodes.addNode(2, func(cfg *MuxConfig) { cfg.TLS = tc.tls })
+			conn, err := second.mux.Dial(t.Context(), first.id)
+			if (err == nil) != (tc.refusal == NotRefused) {
+				t.Fatalf("dial to node 1: got %v, want refusal %q", err, tc.refusal)
+			}
+			if err == nil {
+				closeQuietly(conn)
+			} else {
+				testutil.Eventually(t, "the refusal to be counted",
+					func() bool { return first.mux.Metrics().Refused[tc.refusal.String()] == 1 })
+			}
+
+			conn, err = first.mux.Dial(t.Context(), second.id)
+			if (err == nil) != tc.dialable {
+				t.Fatalf("dial from node 1: got %v, want success = %v", err, tc.dialable)
+			}
+			if err == nil {
+				closeQuietly(conn)
+			}
+		})
+	}
+}
+
+// TestPlaintextIsLoopbackOnly checks that without TLS, a Mux listens on and dials only loopback
+// addresses, unless Insecure is set.
+func TestPlaintextIsLoopbackOnly(t *testing.T) {
+	resolve := func(placement.NodeID) (string, bool) { return "192.0.2.1:7441", true }
+	for _, listen := range []string{"0.0.0.0:0", ":0", "[::]:0", "192.0.2.1:0", "example.org:0"} {
+		cfg := MuxConfig{ID: placement.NodeID{1}, Cluster: "c", Listen: listen, Resolve: resolve}
+		if m, err := OpenMux(cfg); !errors.Is(err, paging.ErrInvalid) {
+			t.Errorf("listen on %s: %v, want %v", listen, err, paging.ErrInvalid)
+			if err == nil {
+				m.Close()
+			}
+		}
+	}
+
+	m, err := OpenMux(MuxConfig{ID: placement.NodeID{1}, Cluster: "c", Listen: "127.0.0.1:0", Resolve: resolve})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer m.Close()
+
+	if _, err := m.Dial(t.Context(), placement.NodeID{2}); !errors.Is(err, paging.ErrDenied) {
+		t.Errorf("dial: %v, want %v", err, paging.ErrDenied)
+	}
+
+	insecure, err := OpenMux(
+		MuxConfig{ID: placement.NodeID{1}, Cluster: "c", Listen: "0.0.0.0:0", Resolve: resolve, Insecure: true},
+	)
+	if err != nil {
+		t.Fatalf("insecure: %v", err)
+	}
+	defer insecure.Close()
+}

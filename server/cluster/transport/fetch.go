@@ -1,0 +1,571 @@
+package transport
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/sessions/placement"
+)
+
+// WantedPage is one page of a FetchRequest.
+type WantedPage struct {
+	Hash    paging.BlockHash
+	Part    int
+	Bytes   uint32             // expected length
+	Holders []placement.NodeID // candidate sources, preferred first; never modified, so pages may share it
+}
+
+// FetchRequest asks for pages of one namespace.
+type FetchRequest struct {
+	Namespace  paging.NamespaceID
+	Generation uint64       // sources in another generation serve nothing; see paging.PurgeList
+	Pages      []WantedPage // at most paging.MaxCallPages; borrowed until return
+	Sink       Sink
+}
+
+// validate returns paging.ErrInvalid if the request is malformed.
+func (r *FetchRequest) validate() error {
+	if len(r.Pages) > maxFetchPages || r.Sink == nil {
+		return fmt.Errorf("a fetch needs a sink and at most %d pages (got %d): %w",
+			maxFetchPages, len(r.Pages), paging.ErrInvalid)
+	}
+
+	for i := range r.Pages {
+		w := &r.Pages[i]
+		validPart := w.Part >= 0 && w.Part < paging.MaxParts
+		validLength := w.Bytes >= paging.MinPageBytes && w.Bytes <= paging.MaxPageBytes
+		if !validPart || !validLength {
+			return fmt.Errorf("page %d of a fetch: part %d with %d bytes: %w", i, w.Part, w.Bytes, paging.ErrInvalid)
+		}
+	}
+	return nil
+}
+
+// Fetch reads pages from peers into the sink's slots. It returns after calling Sink.Done once for
+// every page.
+//
+// Each page is requested from the source expected to deliver it soonest, with failover to the
+// others. A page that a concurrent Fetch is already reading is not requested twice. Outstanding
+// pages fail as soon as ctx ends, or after two minutes.
+//
+// Fetch itself fails only with paging.ErrInvalid or paging.ErrClosed, before using the sink.
+func (t *Transport) Fetch(ctx context.Context, r *FetchRequest) error {
+	if err := r.validate(); err != nil {
+		return err
+	}
+	if len(r.Pages) == 0 {
+		return nil
+	}
+	if !t.beginWork() {
+		return fmt.Errorf("fetch: %w", paging.ErrClosed)
+	}
+	defer t.running.Done()
+
+	ctx, cancel := context.WithTimeout(ctx, maxServeTime)
+	defer cancel()
+
+	// Starting a page only queues it. The workers and the connections' readers do the rest.
+	call := newCall(ctx, t, r)
+	t.metrics.fetches.Add(1)
+	for i := range r.Pages {
+		call.startPage(i)
+	}
+
+	select {
+	case <-call.done:
+	case <-ctx.Done():
+		call.abort(reasonOf(ctx.Err()))
+	case <-t.ctx.Done():
+		call.abort(paging.ReasonStopping)
+	}
+
+	// Even after an abort, other goroutines may still be inside the sink.
+	<-call.done
+	cancel()
+	call.workers.Wait()
+	return nil
+}
+
+// fetchCall is the state of one Fetch. Each page goes through these steps:
+//
+//  1. startPage checks whether a concurrent call is already fetching the page. The first call is the
+//     page's leader; later calls are followers and wait for its result (see flightGroup).
+//  2. assignSource puts the page in the queue of the best source that has not been tried.
+//  3. That queue's worker (runQueue) gets a slot from the sink, groups pages into a pageBatch,
+//     waits for the in-flight budgets and sends the batch.
+//  4. The connection's reader calls finishPage when the page has arrived, or failOver, which goes
+//     back to step 2.
+//
+// Pages are identified by their index in FetchRequest.Pages.
+type fetchCall struct {
+	t       *Transport
+	ctx     context.Context
+	req     *FetchRequest
+	done    chan struct{}  // closed once every result is delivered
+	workers sync.WaitGroup // one per source with queued pages
+
+	mu struct {
+		sync.Mutex
+		pages       []callPage
+		queues      map[placement.NodeID]*sourceQueue
+		batches     map[*pageBatch]struct{} // requests that abort must cancel
+		undelivered int                     // pages whose Sink.Done has not returned
+		abortReason paging.Reason           // set when the call is aborted
+	}
+}
+
+// callPage is the state of one page. It is guarded by fetchCall.mu.
+type callPage struct {
+	slot        []byte           // from Sink.Slot; nil until the page is first requested
+	tried       uint64           // bit k is set if WantedPage.Holders[k] has been tried
+	reason      paging.Reason    // why the latest source failed
+	from        placement.NodeID // the source that failed last
+	isLeader    bool             // this call fetches the page on behalf of concurrent calls
+	finished    bool             // the result is decided
+	slotPending bool             // Sink.Slot is running
+	deferred    *Result          // a result to deliver once Sink.Slot returns
+	retries     int              // see retrySameSource
+	source      *remote          // the source that the page is assigned to
+}
+
+// sourceQueue holds the pages that are waiting to be requested from one source.
+type sourceQueue struct {
+	pages   []int
+	running bool // a worker is processing the queue
+}
+
+func newCall(ctx context.Context, t *Transport, r *FetchRequest) *fetchCall {
+	c := &fetchCall{t: t, ctx: ctx, req: r, done: make(chan struct{})}
+	c.mu.pages = make([]callPage, len(r.Pages))
+	c.mu.queues = map[placement.NodeID]*sourceQueue{}
+	c.mu.batches = map[*pageBatch]struct{}{}
+	c.mu.undelivered = len(r.Pages)
+	return c
+}
+
+func (c *fetchCall) pageID(i int) paging.PageID {
+	w := &c.req.Pages[i]
+	return paging.PageID{BlockID: paging.BlockID{Namespace: c.req.Namespace, Hash: w.Hash}, Part: w.Part}
+}
+
+// flightKey returns the key under which concurrent fetches of page i are deduplicated.
+func (c *fetchCall) flightKey(i int) flightKey { return flightKey{c.pageID(i), c.req.Pages[i].Bytes} }
+
+// startPage fetches page i, or joins a concurrent call that is fetching it.
+func (c *fetchCall) startPage(i int) {
+	c.mu.Lock()
+	p := &c.mu.pages[i]
+
+	// A finished page must not become the leader: its followers would never be notified.
+	if p.finished {
+		c.mu.Unlock()
+		return
+	}
+
+	p.isLeader = c.t.flights.leadOrFollow(c.flightKey(i), c, i)
+	isLeader := p.isLeader
+	c.mu.Unlock()
+
+	if !isLeader {
+		c.t.metrics.pagesCoalesced.Add(1)
+		return
+	}
+	c.assignSource(i)
+}
+
+// onLeaderDone receives the result of the concurrent call that page i was waiting for. holders lists
+// that call's candidate sources.
+func (c *fetchCall) onLeaderDone(i int, holders []placement.NodeID, r Result) {
+	reason := reasonOf(r.Err)
+	if reason == paging.ReasonNone {
+		r.Coalesced = true
+		c.finishPage(i, r)
+		return
+	}
+
+	c.mu.Lock()
+
+	// Once the page is finished, c.req may belong to the caller again and must not be read.
+	finished := c.mu.pages[i].finished || c.mu.abortReason != paging.ReasonNone
+
+	// Try again if the failure was specific to the other call, or if this call has other sources.
+	callSpecific := reason == paging.ReasonCancelled || reason == paging.ReasonTimeout ||
+		reason == paging.ReasonNoSpace || reason == paging.ReasonOverQuota
+	retry := !finished && (callSpecific || !slices.Equal(holders, c.req.Pages[i].Holders))
+	c.mu.Unlock()
+
+	switch {
+	case finished:
+	case retry:
+		c.startPage(i)
+	default:
+		c.finishPage(i, r)
+	}
+}
+
+// failOver records that a source did not deliver page i and tries the next one.
+func (c *fetchCall) failOver(i int, reason paging.Reason, from placement.NodeID) {
+	c.mu.Lock()
+	c.mu.pages[i].reason = reason
+	c.mu.pages[i].from = from
+	c.mu.Unlock()
+	c.t.metrics.sourceFailovers.Add(1)
+	c.assignSource(i)
+}
+
+// retrySameSource requeues page i after a stale connection broke, keeping source eligible. It
+// returns false once there has been one retry per bulk connection.
+func (c *fetchCall) retrySameSource(i int, source *remote) bool {
+	c.mu.Lock()
+	p := &c.mu.pages[i]
+	if p.finished || p.retries >= c.t.cfg.BulkConns {
+		c.mu.Unlock()
+		return false
+	}
+
+	p.retries++
+
+	// Clear the source's tried bit, so that assignSource can choose it again.
+	for k, holder := range c.req.Pages[i].Holders[:min(len(c.req.Pages[i].Holders), maxSourcesPerPage)] {
+		if holder == source.id {
+			p.tried &^= 1 << k
+		}
+	}
+	c.mu.Unlock()
+	c.assignSource(i)
+	return true
+}
+
+// assignSource queues page i at the best untried source, or fails it if there is none.
+func (c *fetchCall) assignSource(i int) {
+	c.mu.Lock()
+	p := &c.mu.pages[i]
+
+	// After a failover, the page's bytes no longer count as queued at the previous source.
+	c.unassignLocked(i)
+	reason := c.mu.abortReason
+	if reason == paging.ReasonNone && !p.finished {
+		if source := c.chooseSourceLocked(i); source != nil {
+			p.source = source
+			source.assignedBytes.Add(int64(c.req.Pages[i].Bytes))
+			c.queueLocked(source, i)
+			c.mu.Unlock()
+			return
+		}
+
+		// No source is left. Report the last source's failure, if there was one.
+		reason = p.reason
+		if reason == paging.ReasonNone {
+			reason = paging.ReasonUnreachable
+		}
+	}
+
+	from := p.from
+	c.mu.Unlock()
+	c.finishPage(i, Result{Err: &PageError{Reason: reason, From: from}})
+}
+
+// unassignLocked removes page i from its source's count of assigned bytes, if it has a source.
+func (c *fetchCall) unassignLocked(i int) {
+	if p := &c.mu.pages[i]; p.source != nil {
+		p.source.assignedBytes.Add(-int64(c.req.Pages[i].Bytes))
+		p.source = nil
+	}
+}
+
+// chooseSourceLocked picks the next source for page i and marks it as tried. It returns nil if none
+// is left.
+func (c *fetchCall) chooseSourceLocked(i int) *remote {
+	page, wanted := &c.mu.pages[i], &c.req.Pages[i]
+
+	// Stack buffers avoid an allocation per page.
+	var candidateBuf [8]placement.Source
+	var peers [8]*remote
+	candidates := candidateBuf[:0]
+	sources := peers[:0]
+
+	// The candidates are the holders that have not been tried, other than this node.
+	for k, holder := range wanted.Holders[:min(len(wanted.Holders), maxSourcesPerPage)] {
+		if page.tried>>k&1 == 1 || holder == c.t.self() {
+			continue
+		}
+		source := c.t.remote(holder)
+		if source == nil {
+			continue
+		}
+		candidates = append(candidates, source.candidate())
+		sources = append(sources, source)
+	}
+
+	best, ok := placement.ChooseSource(candidates, int64(wanted.Bytes))
+	if !ok {
+		return nil
+	}
+
+	// Mark every occurrence of the source, so that a node listed twice is not tried twice.
+	for k, holder := range wanted.Holders[:min(len(wanted.Holders), maxSourcesPerPage)] {
+		if holder == sources[best].id {
+			page.tried |= 1 << k
+		}
+	}
+	return sources[best]
+}
+
+// queueLocked adds page i to a source's queue, and starts a worker for the queue if none is
+// running.
+func (c *fetchCall) queueLocked(source *remote, i int) {
+	q := c.mu.queues[source.id]
+	if q == nil {
+		q = &sourceQueue{}
+		c.mu.queues[source.id] = q
+	}
+	q.pages = append(q.pages, i)
+	if !q.running {
+		q.running = true
+		c.workers.Go(func() { c.runQueue(source, q) })
+	}
+}
+
+// finishPage sets the result of page i. Only the first call has an effect.
+func (c *fetchCall) finishPage(i int, r Result) {
+	c.mu.Lock()
+	p := &c.mu.pages[i]
+	if p.finished {
+		c.mu.Unlock()
+		return
+	}
+
+	p.finished = true
+	c.unassignLocked(i)
+
+	// The sink must not get Done while its Slot call is running. requestSlot delivers the result.
+	if p.slotPending {
+		p.deferred = &r
+		c.mu.Unlock()
+		return
+	}
+
+	isLeader := p.isLeader
+	c.mu.Unlock()
+	c.deliverResult(i, r, isLeader)
+}
+
+// deliverResult passes a page's result to the sink and to calls that joined it.
+func (c *fetchCall) deliverResult(i int, r Result, isLeader bool) {
+	c.t.metrics.recordOutcome(reasonOf(r.Err))
+
+	// Deliver to the sink first, so that it has the page before the followers are notified.
+	c.req.Sink.Done(i, r)
+	if isLeader {
+		c.t.flights.finish(c.flightKey(i), c.req.Pages[i].Holders, r)
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.mu.undelivered--
+	if c.mu.undelivered == 0 {
+		close(c.done)
+	}
+}
+
+// abort fails all outstanding pages.
+func (c *fetchCall) abort(reason paging.Reason) {
+	c.mu.Lock()
+	if c.mu.abortReason == paging.ReasonNone {
+		c.mu.abortReason = reason
+	}
+
+	batches := make([]*pageBatch, 0, len(c.mu.batches))
+	for b := range c.mu.batches {
+		batches = append(batches, b)
+	}
+	c.mu.Unlock()
+
+	// Stop the readers first: finishing a page hands its slot back to the sink.
+	for _, b := range batches {
+		b.download.cancel(b)
+	}
+
+	for i := range c.req.Pages {
+		c.finishPage(i, Result{Err: &PageError{Reason: reason}})
+	}
+}
+
+func (c *fetchCall) removeBatch(b *pageBatch) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	delete(c.mu.batches, b)
+}
+
+// runQueue requests the queued pages from one source.
+func (c *fetchCall) runQueue(source *remote, q *sourceQueue) {
+	for {
+		b := c.nextBatch(q)
+		if b == nil {
+			return
+		}
+		c.sendBatch(source, b)
+	}
+}
+
+// nextBatch builds the next request from a queue. It returns nil when the queue is empty.
+func (c *fetchCall) nextBatch(q *sourceQueue) *pageBatch {
+	b := &pageBatch{call: c, req: &PageRequest{Namespace: c.req.Namespace, Generation: c.req.Generation}}
+	for {
+		i, slot, popped := c.popPage(q, b.req)
+		if !popped {
+			break
+		}
+
+		w := &c.req.Pages[i]
+
+		// A page keeps its slot across failovers, so the sink is asked only on the first attempt.
+		if slot == nil {
+			slot = c.requestSlot(i, w)
+			if slot == nil {
+				continue
+			}
+		}
+		b.req.add(w.Hash, w.Part, w.Bytes)
+		b.pages = append(b.pages, batchPage{index: i, slot: slot})
+	}
+
+	if len(b.pages) == 0 {
+		return nil
+	}
+	return b
+}
+
+// popPage removes the next queued page if it fits into r, and returns its slot if it already has
+// one. popped is false if the queue is empty or the page does not fit.
+func (c *fetchCall) popPage(q *sourceQueue, r *PageRequest) (i int, slot []byte, popped bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	for len(q.pages) > 0 {
+		i = q.pages[0]
+		w := &c.req.Pages[i]
+		if !c.mu.pages[i].finished && !r.fits(w.Hash, w.Part, w.Bytes, c.t.batchLimit()) {
+			return 0, nil, false
+		}
+		q.pages = q.pages[1:]
+
+		// A page that finished while it was queued, for example through an abort, is skipped.
+		if p := &c.mu.pages[i]; !p.finished {
+			p.slotPending = p.slot == nil
+			return i, p.slot, true
+		}
+	}
+
+	// With an empty queue and an empty request, the worker is about to exit.
+	q.running = r.Len() > 0
+	return 0, nil, false
+}
+
+// errShortSlot indicates a bug in the sink.
+var errShortSlot = errors.New("slot length differs from page length")
+
+// requestSlot gets the slot for page i from the sink. It returns nil if the page finished instead.
+// A result that arrives meanwhile is deferred, so the sink never reserves a slot after Done.
+func (c *fetchCall) requestSlot(i int, w *WantedPage) []byte {
+	slot, err := c.req.Sink.Slot(i)
+	if err == nil && len(slot) != int(w.Bytes) {
+		err = errShortSlot
+	}
+
+	// The page may have finished while the lock was not held, for example through an abort.
+	c.mu.Lock()
+	p := &c.mu.pages[i]
+	p.slotPending = false
+	deferred, isLeader := p.deferred, p.isLeader
+	if deferred == nil && err == nil {
+		p.slot = slot
+		c.mu.Unlock()
+		return slot
+	}
+	c.mu.Unlock()
+
+	if deferred != nil {
+		c.deliverResult(i, *deferred, isLeader)
+	} else {
+		c.finishPage(i, Result{Err: &PageError{Reason: reasonOf(err)}})
+	}
+	return nil
+}
+
+// sendBatch waits for budget and sends a batch to its source.
+func (c *fetchCall) sendBatch(source *remote, b *pageBatch) {
+	if err := c.reserveCapacity(source, b); err != nil {
+		if c.ctx.Err() != nil {
+			return // abort fails the pages
+		}
+
+		// The source could not be dialed, so try each page's next source.
+		for i := range b.pages {
+			c.failOver(b.pages[i].index, paging.ReasonUnreachable, source.id)
+		}
+		return
+	}
+
+	// Register the batch before sending it, so that abort can cancel it.
+	c.mu.Lock()
+	aborted := c.mu.abortReason != paging.ReasonNone
+	if !aborted {
+		c.mu.batches[b] = struct{}{}
+	}
+	c.mu.Unlock()
+
+	deadline, _ := c.ctx.Deadline()
+	if !aborted && b.download.sendRequest(b, time.Until(deadline)) {
+		return
+	}
+
+	// The batch was not sent: the call or the connection has just ended.
+	b.download.permits.release(1)
+	source.releaseBudget(b.budgetBytes)
+	c.removeBatch(b)
+
+	// Prefer the same source on a new connection, because one broken connection does not mean that
+	// the peer has failed.
+	for i := range b.pages {
+		if !c.retrySameSource(b.pages[i].index, source) {
+			c.failOver(b.pages[i].index, paging.ReasonUnreachable, source.id)
+		}
+	}
+}
+
+// reserveCapacity acquires the peer budget, the global budget and a connection for a batch.
+func (c *fetchCall) reserveCapacity(source *remote, b *pageBatch) error {
+	var cost int64
+	for i := range b.pages {
+		cost += c.t.inflightCost(int64(len(b.pages[i].slot)))
+	}
+
+	// Take the peer's budget first, so that a batch waiting for a slow peer uses none of the budget
+	// that all peers share.
+	if err := source.inflight.acquire(c.ctx, cost); err != nil {
+		return err
+	}
+	if err := c.t.inflight.acquire(c.ctx, cost); err != nil {
+		source.inflight.release(cost)
+		return err
+	}
+
+	b.budgetBytes = cost
+
+	// The connection's permit keeps the open requests within the limit that the source enforces.
+	d, err := source.bulkConn(c.ctx)
+	if err == nil {
+		err = d.permits.acquire(c.ctx, 1)
+	}
+	if err != nil {
+		source.releaseBudget(cost)
+		return err
+	}
+	b.download = d
+	return nil
+}

@@ -1,0 +1,662 @@
+package transport
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/cluster/peer"
+)
+
+// upload is the serving side of a bulk connection; the fetching side is download. The reader
+// goroutine receives requests and cancellations. The writer goroutine pins the pages and writes
+// them, interleaving requests frame by frame so that a large request does not delay a small one.
+//
+// A request goes through these states:
+//
+//  1. Queued: it waits for room in Transport.serving, the budget of pinned bytes.
+//  2. Active: it is admitted and its pages are pinned. Pages in RAM are sent in place, and the
+//     others once the loader has read them. An end frame completes the request.
+//  3. Awaiting acknowledgement: if pages were sent with vmsplice, the kernel still references
+//     them, so they stay pinned until the peer confirms that it has read them.
+type upload struct {
+	// Immutable.
+	t      *Transport
+	conn   *peer.Conn
+	ctx    context.Context // ends with the connection
+	cancel context.CancelFunc
+	wake   chan struct{}    // capacity 1: there may be something to write
+	cork   *peer.CorkedConn // nil without TLS
+
+	// Guarded by loader.mu.
+	loads struct {
+		queue []loadItem
+		bytes int64 // size of this connection's buffers
+	}
+
+	mu struct {
+		sync.Mutex
+		queue []*servedRequest          // waiting for admission
+		open  map[uint64]*servedRequest // queued, active, or awaiting the acknowledgement of spliced pages
+	}
+
+	// Owned by the writer.
+	active []*servedRequest // served round-robin
+	turn   int              // index in active of the next request to serve
+	batch  writeBatch
+}
+
+// servedRequest is the state of one incoming request.
+type servedRequest struct {
+	// Immutable after admission.
+	id     uint64
+	req    *PageRequest
+	ctx    context.Context
+	cancel context.CancelFunc
+	pages  Pages // nil if Source.Open failed
+
+	refs      atomic.Int32 // one for the writer and one per load
+	cancelled atomic.Bool  // by the peer
+
+	// Guarded by upload.mu.
+	loaded []loadedPage       // read from disk and not yet written
+	ack    context.CancelFunc // ends awaitAck, if set
+
+	// Owned by the writer.
+	waiter       *waiter       // place in the queue of Transport.serving; nil once admitted
+	endReason    paging.Reason // why the whole request failed
+	unsentInRAM  []uint16      // indexes of the unsent pages that are in RAM
+	missing      []byte        // unsent frameMissing payload
+	pendingLoads int           // outstanding loads
+	current      outgoingPage
+	sending      bool            // current is set
+	spliced      bool            // the kernel references this request's pages
+	awaitAck     context.Context // if set, the pages stay pinned until it ends
+}
+
+// outgoingPage is the page being written.
+type outgoingPage struct {
+	index  uint32
+	bytes  []byte
+	offset uint32
+	sum    uint64
+	buf    []byte // load buffer to release afterwards; nil for pages in the arena
+}
+
+// serveBulk serves an incoming bulk connection until it ends.
+func (t *Transport) serveBulk(conn *peer.Conn) {
+	u := &upload{t: t, conn: conn, wake: make(chan struct{}, 1), cork: peer.CorkedConnOf(conn.Conn)}
+	u.ctx, u.cancel = context.WithCancel(t.ctx)
+	u.mu.open = map[uint64]*servedRequest{}
+	defer u.cancel()
+
+	if !t.trackConn(conn) {
+		return
+	}
+	defer t.untrackConn(conn)
+
+	u.batch.splicer = newSpliceWriter(conn.Conn)
+	if u.batch.splicer != nil {
+		defer u.batch.splicer.close()
+	}
+
+	// This goroutine is the reader. When it ends, closing the connection unblocks the writer, which
+	// releases all requests.
+	var writer sync.WaitGroup
+	writer.Go(u.writeLoop)
+	t.metrics.recordClose(u.readRequests())
+	u.cancel()
+	closeQuietly(conn)
+	writer.Wait()
+}
+
+// readRequests reads requests and cancellations until the connection ends.
+func (u *upload) readRequests() error {
+	var scratch [headerBytes]byte
+	var payload []byte
+	for {
+		if err := u.conn.SetReadDeadline(time.Now().Add(u.t.serverIdleTimeout())); err != nil {
+			return err
+		}
+
+		h, err := readHeader(u.conn, bulkSource, scratch[:], 0)
+		if err != nil {
+			return err
+		}
+		if h.kind == frameCancel {
+			u.handleCancel(h.request)
+			continue
+		}
+
+		// The idle timeout applied only to the header. The payload must follow promptly.
+		if err := u.conn.SetReadDeadline(time.Now().Add(u.t.cfg.IOTimeout)); err != nil {
+			return err
+		}
+		if payload, err = readPayload(u.conn, &h, payload); err != nil {
+			return err
+		}
+
+		req, err := decodeRequest(payload)
+		if err != nil {
+			return err
+		}
+		if err := u.enqueue(h.request, req); err != nil {
+			return err
+		}
+	}
+}
+
+// enqueue queues a request for admission. A duplicate ID or too many open requests is a protocol
+// error.
+func (u *upload) enqueue(id uint64, req *PageRequest) error {
+	s := &servedRequest{id: id, req: req}
+	s.refs.Store(1)
+	u.mu.Lock()
+	defer u.mu.Unlock()
+
+	if _, duplicate := u.mu.open[id]; duplicate || len(u.mu.open) >= maxOpenRequests {
+		return fmt.Errorf("request %d is a duplicate or over the limit (%d open): %w",
+			id, len(u.mu.open), paging.ErrInvalid)
+	}
+
+	u.mu.open[id] = s
+	u.mu.queue = append(u.mu.queue, s)
+	u.t.metrics.backlog.Add(req.bytes)
+
+	// The request's own timeout applies here too, so that work ends when the fetching node has
+	// given up.
+	s.ctx, s.cancel = context.WithTimeout(u.ctx, min(req.timeout, maxServeTime))
+	wake(u.wake)
+	return nil
+}
+
+// handleCancel cancels a request or acknowledges its spliced pages. An unknown ID is not an error:
+// the peer may have sent the cancellation before it received the end frame.
+func (u *upload) handleCancel(id uint64) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+
+	if s := u.mu.open[id]; s != nil {
+		s.cancelled.Store(true)
+		s.cancel()
+
+		// After the end frame, a cancel frame is the acknowledgement. Before it, the writer must
+		// send the end frame.
+		if s.ack != nil {
+			s.ack()
+			delete(u.mu.open, id)
+			return
+		}
+		wake(u.wake)
+	}
+}
+
+// onLoaded queues a loaded page for the writer and drops the load's reference.
+func (u *upload) onLoaded(s *servedRequest, p loadedPage) {
+	u.mu.Lock()
+	s.loaded = append(s.loaded, p)
+	u.mu.Unlock()
+	wake(u.wake)
+	u.unref(s)
+}
+
+// unref drops a reference to a request. The last one unpins its pages.
+func (u *upload) unref(s *servedRequest) {
+	if s.refs.Add(-1) > 0 {
+		return
+	}
+
+	for _, p := range s.loaded { // no lock needed: this was the last reference
+		if p.buf != nil {
+			u.t.loader.release(u, p.buf)
+		}
+	}
+
+	s.loaded = nil
+	if s.pages != nil {
+		s.pages.Close()
+		u.t.serveBudget.release(u.t.serveBudget.capToLimit(s.req.bytes))
+	}
+}
+
+// writeLoop sends responses until the connection ends.
+func (u *upload) writeLoop() {
+	defer u.abortAll()
+
+	heartbeat := time.NewTimer(u.t.cfg.heartbeatInterval())
+	defer heartbeat.Stop()
+
+	for u.ctx.Err() == nil {
+		waiting := u.admitRequests()
+		u.fillBatch()
+
+		// With nothing to send, wait for work. The wait may itself add a heartbeat to the batch.
+		if u.batch.empty() {
+			if !u.waitForWork(heartbeat, waiting) {
+				return
+			}
+			if u.batch.empty() {
+				continue // a spurious wake-up must not postpone the heartbeat
+			}
+		}
+
+		// Anything written shows the peer that this node is alive, so it postpones the next
+		// heartbeat.
+		if err := u.flush(); err != nil {
+			u.t.metrics.recordClose(err)
+			closeQuietly(u.conn)
+			return
+		}
+		heartbeat.Reset(u.t.cfg.heartbeatInterval())
+	}
+}
+
+// waitForWork blocks until there may be something to send. While requests are open, it adds a
+// heartbeat to the batch when one is due. It returns false once the connection has ended.
+func (u *upload) waitForWork(heartbeat *time.Timer, waiting bool) bool {
+	// With no open request, no heartbeats are needed.
+	if len(u.active) == 0 && !waiting {
+		select {
+		case <-u.wake:
+			return true
+		case <-u.ctx.Done():
+			return false
+		}
+	}
+
+	select {
+	case <-u.wake:
+	case <-heartbeat.C:
+		u.batch.addFrame(header{kind: frameHeartbeat}, nil)
+	case <-u.ctx.Done():
+		return false
+	}
+	return true
+}
+
+// admitRequests opens queued requests as the pin budget allows, in arrival order across all
+// connections. It reports whether any are still waiting.
+func (u *upload) admitRequests() (waiting bool) {
+	for {
+		u.mu.Lock()
+		if len(u.mu.queue) == 0 {
+			u.mu.Unlock()
+			return false
+		}
+
+		// The first queued request joins the budget's queue, and later ones wait behind it.
+		s := u.mu.queue[0]
+		unexpired := s.ctx.Err() == nil
+		if unexpired && s.waiter == nil {
+			s.waiter = u.t.serveBudget.enqueue(u.t.serveBudget.capToLimit(s.req.bytes), u.wake)
+		}
+		if unexpired && !s.waiter.isGranted() {
+			u.mu.Unlock()
+			return true
+		}
+
+		u.mu.queue[0] = nil
+		u.mu.queue = u.mu.queue[1:]
+		u.mu.Unlock()
+
+		// An expired request also becomes active, but only to send its end frame.
+		if unexpired {
+			s.waiter = nil
+			u.pinPages(s)
+		}
+		u.active = append(u.active, s)
+	}
+}
+
+// pinPages opens a request at the Source and classifies each page as in RAM, to be loaded or
+// missing.
+func (u *upload) pinPages(s *servedRequest) {
+	pages, err := u.t.cfg.Source.Open(s.ctx, u.conn.Node, s.req)
+
+	// With s.pages unset, unref will not return the request's share of the budget, so do it here.
+	if err != nil {
+		u.t.serveBudget.release(u.t.serveBudget.capToLimit(s.req.bytes))
+		s.endReason = reasonOf(err)
+		return
+	}
+
+	s.pages = pages
+	var items []loadItem
+	for i := range s.req.Len() {
+		_, _, length := s.req.At(i)
+		switch c := pages.Page(i); {
+		case c.Reason != paging.ReasonNone:
+			s.missing = appendMissing(s.missing, missingPage{uint32(i), c.Reason})
+		case c.Stored:
+			items = append(items, loadItem{request: s, index: i})
+		case len(c.Bytes) != int(length):
+			s.missing = appendMissing(s.missing, missingPage{uint32(i), ReasonMismatch})
+		default:
+			s.unsentInRAM = append(s.unsentInRAM, uint16(i))
+		}
+	}
+
+	u.t.metrics.pagesMissing.Add(int64(len(s.missing) / 8))
+
+	// Each load takes a reference, so that the pages stay pinned until it ends even if the request
+	// is cancelled.
+	if len(items) > 0 {
+		s.pendingLoads = len(items)
+		s.refs.Add(int32(len(items)))
+		u.t.loader.enqueue(u, items)
+	}
+}
+
+// fillBatch adds frames from the active requests, round-robin, until the batch is full or no
+// request has a frame ready.
+func (u *upload) fillBatch() {
+	// notReady counts consecutive requests without a frame. A full round of them ends the loop.
+	for notReady := 0; len(u.active) > 0 && notReady < len(u.active) && !u.batch.full(); {
+		if u.turn >= len(u.active) {
+			u.turn = 0
+		}
+
+		s := u.active[u.turn]
+		sent, done := u.addNextFrame(s)
+		switch {
+		case done:
+			u.active = append(u.active[:u.turn], u.active[u.turn+1:]...)
+			u.batch.done = append(u.batch.done, s)
+			notReady = 0
+		case sent:
+			u.turn++
+			notReady = 0
+		default:
+			u.turn++
+			notReady++
+		}
+	}
+}
+
+// addNextFrame adds a request's next frame to the batch. sent reports whether a frame was ready,
+// and done whether it was the request's last.
+func (u *upload) addNextFrame(s *servedRequest) (sent, done bool) {
+	// A request that was cancelled, has expired or could not be opened gets only its end frame.
+	if err := s.ctx.Err(); err != nil || s.pages == nil {
+		if s.endReason == paging.ReasonNone {
+			s.endReason = reasonOf(err)
+		}
+		u.addEndFrame(s)
+		return true, true
+	}
+	if !s.sending {
+		u.selectNextPage(s)
+	}
+
+	// Report missing pages first, so that the peer can try another source without delay.
+	switch {
+	case len(s.missing) > 0:
+		u.batch.addFrame(header{kind: frameMissing, request: s.id}, s.missing)
+		s.missing = nil
+	case s.sending:
+		u.batch.addPageFragment(s)
+	case s.pendingLoads > 0: // wait for the loader
+		return false, false
+	default:
+		u.addEndFrame(s)
+		return true, true
+	}
+	return true, false
+}
+
+// addEndFrame adds the last frame of a request to the batch, and removes the request's bytes from
+// the backlog.
+func (u *upload) addEndFrame(s *servedRequest) {
+	end := header{kind: frameEnd, flags: uint8(s.endReason), request: s.id}
+	u.mu.Lock()
+
+	// Spliced pages must stay pinned until the peer has read them. Ask for an acknowledgement.
+	if s.spliced && !s.cancelled.Load() {
+		s.awaitAck, s.ack = context.WithTimeout(u.ctx, ackTimeoutFactor*u.t.cfg.IOTimeout)
+		end.index = 1 // see frameEnd
+	} else {
+		delete(u.mu.open, s.id)
+	}
+	u.mu.Unlock()
+
+	end.value = uint64(max(u.t.metrics.backlog.Add(-s.req.bytes), 0))
+	u.batch.addFrame(end, nil)
+}
+
+// selectNextPage selects the next page to send. Loaded pages go first, to free their buffers.
+func (u *upload) selectNextPage(s *servedRequest) {
+	u.mu.Lock()
+	var p loadedPage
+	loaded := len(s.loaded) > 0
+	if loaded {
+		p = s.loaded[0]
+		s.loaded = s.loaded[1:]
+	}
+	u.mu.Unlock()
+
+	switch {
+	case loaded && p.err != nil:
+		// A failed load turns into a missing page, and the rest of the request continues.
+		s.pendingLoads--
+		s.missing = appendMissing(s.missing, missingPage{uint32(p.index), reasonOf(p.err)})
+		u.t.metrics.pagesMissing.Add(1)
+		if p.buf != nil {
+			u.t.loader.release(u, p.buf)
+		}
+	case loaded:
+		s.pendingLoads--
+		_, _, length := s.req.At(p.index)
+		s.current = outgoingPage{index: uint32(p.index), bytes: p.buf[:length], sum: p.sum, buf: p.buf}
+		s.sending = true
+	case len(s.unsentInRAM) > 0:
+		i := int(s.unsentInRAM[0])
+		s.unsentInRAM = s.unsentInRAM[1:]
+		c := s.pages.Page(i)
+		s.current = outgoingPage{index: uint32(i), bytes: c.Bytes, sum: c.Checksum}
+		s.sending = true
+	}
+}
+
+// flush writes the batch and releases its resources.
+func (u *upload) flush() error {
+	if err := u.conn.SetWriteDeadline(time.Now().Add(u.t.cfg.IOTimeout)); err != nil {
+		return err
+	}
+
+	pages := u.batch.pages
+	bytes := u.batch.pageBytes
+	if err := u.batch.writeTo(u.conn.Conn, u.cork); err != nil {
+		return err
+	}
+
+	u.t.metrics.pagesSent.Add(int64(pages))
+	u.t.metrics.bytesSent.Add(bytes)
+	u.releaseBatch()
+	return nil
+}
+
+// releaseBatch releases the batch's buffers and finished requests, whether or not it was written.
+func (u *upload) releaseBatch() {
+	for _, buf := range u.batch.bufs {
+		u.t.loader.release(u, buf)
+	}
+	for _, s := range u.batch.done {
+		u.releaseRequest(s)
+	}
+	u.batch.reset()
+}
+
+// releaseRequest drops the writer's reference to a request.
+func (u *upload) releaseRequest(s *servedRequest) {
+	s.cancel()
+
+	// Wake the loader, so that it discards this request's queued loads and drops their references.
+	if s.pendingLoads > 0 {
+		u.t.loader.wakeWorkers()
+	}
+	if s.sending && s.current.buf != nil {
+		u.t.loader.release(u, s.current.buf)
+	}
+	if s.waiter != nil { // it was never admitted
+		u.t.serveBudget.cancelWaiter(s.waiter)
+	}
+
+	s.current = outgoingPage{}
+	s.sending = false
+	s.waiter = nil
+	if s.awaitAck == nil {
+		u.unref(s)
+		return
+	}
+
+	// Keep the pins until the acknowledgement arrives. On a timeout, close the connection before
+	// unpinning.
+	u.t.running.Add(1)
+	context.AfterFunc(s.awaitAck, func() {
+		defer u.t.running.Done()
+		if err := s.awaitAck.Err(); errors.Is(err, context.DeadlineExceeded) {
+			u.t.metrics.recordClose(err)
+			closeQuietly(u.conn)
+		}
+		u.unref(s)
+	})
+}
+
+// abortAll releases all requests after the connection has ended.
+func (u *upload) abortAll() {
+	u.cancel()
+	u.releaseBatch()
+	u.mu.Lock()
+	queued := u.mu.queue
+	u.mu.queue = nil
+	u.mu.Unlock()
+	for _, s := range append(u.active, queued...) {
+		u.t.metrics.backlog.Add(-s.req.bytes)
+		u.releaseRequest(s)
+	}
+	u.active = nil
+}
+
+// ackTimeoutFactor is the time, in IOTimeouts, that a peer has to acknowledge spliced pages: one
+// for the last write and two for data in the socket buffers.
+const ackTimeoutFactor = 3
+
+// Limits of a writeBatch.
+const (
+	maxBatchFrames = 64
+	maxWriteBytes  = 1 << 20
+)
+
+// writeBatch collects frames for one vectored write. It references page data in place.
+type writeBatch struct {
+	headers    [maxBatchFrames * headerBytes]byte
+	frames     int
+	vec        [2 * maxBatchFrames][]byte // backing array of out: a header and a payload per frame
+	out        net.Buffers                // the data to write
+	splicer    *spliceWriter              // nil if splicing is unavailable
+	spliced    [2 * maxBatchFrames]bool   // which elements of out to splice
+	anySpliced bool
+	pages      int // pages whose last fragment is in this batch
+	pageBytes  int64
+	bufs       [][]byte         // to be released once written
+	done       []*servedRequest // requests that end with this batch
+}
+
+func (b *writeBatch) empty() bool { return b.frames == 0 }
+
+func (b *writeBatch) full() bool { return b.frames == maxBatchFrames || b.pageBytes >= maxWriteBytes }
+
+// addHeader encodes a frame header into the batch's own storage and appends it to the output.
+func (b *writeBatch) addHeader(h *header) {
+	encoded := b.headers[b.frames*headerBytes:][:headerBytes]
+	h.put(encoded)
+	if b.frames == 0 {
+		b.out = b.vec[:0]
+	}
+	b.out = append(b.out, encoded)
+	b.frames++
+}
+
+// addFrame adds a non-page frame.
+func (b *writeBatch) addFrame(h header, payload []byte) {
+	h.length = uint32(len(payload))
+	if len(payload) > 0 {
+		h.value = paging.Checksum(payload)
+	}
+	b.addHeader(&h)
+	if len(payload) > 0 {
+		b.out = append(b.out, payload)
+	}
+}
+
+// addPageFragment adds the next fragment of the page that s is sending.
+func (b *writeBatch) addPageFragment(s *servedRequest) {
+	page := &s.current
+	piece := page.bytes[page.offset:]
+	piece = piece[:min(len(piece), framePageBytes)]
+	b.addHeader(&header{
+		kind:    framePage,
+		length:  uint32(len(piece)),
+		request: s.id,
+		index:   page.index,
+		offset:  page.offset,
+		value:   page.sum,
+	})
+
+	// Load buffers are reused right after the write, so only arena pages can be spliced.
+	if b.splicer != nil && page.buf == nil && len(piece) >= minSpliceBytes {
+		b.spliced[len(b.out)] = true
+		b.anySpliced = true
+		s.spliced = true
+	}
+
+	b.out = append(b.out, piece)
+	b.pageBytes += int64(len(piece))
+
+	// The batch references the page's bytes in place, so a load buffer is released only after the
+	// write.
+	page.offset += uint32(len(piece))
+	if int(page.offset) == len(page.bytes) {
+		b.pages++
+		if page.buf != nil {
+			b.bufs = append(b.bufs, page.buf)
+		}
+		s.current = outgoingPage{}
+		s.sending = false
+	}
+}
+
+// writeTo writes the batch with as few system calls as the connection allows.
+func (b *writeBatch) writeTo(w io.Writer, cork *peer.CorkedConn) error {
+	if b.anySpliced {
+		return b.splicer.write(b.out, b.spliced[:])
+	}
+	if cork == nil {
+		_, err := b.out.WriteTo(w)
+		return err
+	}
+	cork.Cork()
+	_, err := b.out.WriteTo(w)
+	return errors.Join(err, cork.Uncork())
+}
+
+// reset empties the batch and drops its references to page data.
+func (b *writeBatch) reset() {
+	clear(b.vec[:])
+	clear(b.bufs)
+	clear(b.done)
+	clear(b.spliced[:])
+	b.out = nil
+	b.frames = 0
+	b.pages = 0
+	b.pageBytes = 0
+	b.bufs = b.bufs[:0]
+	b.done = b.done[:0]
+	b.anySpliced = false
+}

@@ -1,0 +1,238 @@
+package config
+
+import (
+	"cmp"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/kvtier/kvtier/internal/units"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/cluster/directory"
+	"github.com/kvtier/kvtier/server/cluster/transport"
+	"github.com/kvtier/kvtier/server/node/datadir"
+	"github.com/kvtier/kvtier/server/sessions"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/nvme"
+)
+
+// Off disables a listener when used as its address.
+const Off = "off"
+
+// Config is the configuration of a node. A zero field means the default, see WithDefaults. The help
+// text in settings.go describes each field.
+type Config struct {
+	// Paths. Without Dir the node has no disk tier and gets a new identity at every start.
+	Dir         string `yaml:"dir"`
+	Socket      string `yaml:"socket"`
+	FDSocket    string `yaml:"fd-socket"`
+	SocketGroup string `yaml:"socket-group"`
+
+	// TCP addresses, as host:port. Port 0 in an advertised address means the listener's port.
+	Listen        string `yaml:"listen"`
+	Advertise     string `yaml:"advertise"`
+	HTTPListen    string `yaml:"http-listen"`
+	HTTPSListen   string `yaml:"https-listen"`
+	MetricsListen string `yaml:"metrics-listen"`
+
+	// Tiers. The RAM and HBM budgets include the engines' staging memory.
+	RAMBytes     units.Size    `yaml:"ram"`
+	HBMBytes     units.Size    `yaml:"hbm"`
+	Devices      []string      `yaml:"device"`
+	IndexBytes   units.Size    `yaml:"index-memory"`
+	Policy       string        `yaml:"policy"`
+	FlushAfter   time.Duration `yaml:"flush-after"`
+	StagingBytes units.Size    `yaml:"staging"`
+	HugePages    bool          `yaml:"huge-pages"`
+	NUMANodes    []int         `yaml:"numa-node"`
+
+	// Disks. Sizes and depths are per disk.
+	NVMeBytes       units.Size `yaml:"nvme"`
+	NVMeDirs        []string   `yaml:"nvme-dir"` // see DiskPaths
+	NVMeReadDepth   int        `yaml:"nvme-read-depth"`
+	NVMeWriteDepth  int        `yaml:"nvme-write-depth"`
+	NVMeWriteBudget units.Size `yaml:"nvme-write-budget"` // bytes per day
+
+	// Limits and timeouts.
+	LeaseTTL         time.Duration `yaml:"lease-ttl"`
+	ShutdownTimeout  time.Duration `yaml:"shutdown-timeout"`
+	AuthTimeout      time.Duration `yaml:"auth-timeout"`
+	MaxConnections   int           `yaml:"max-connections"`
+	MaxAttachments   int           `yaml:"max-attachments"`
+	MaxCallsInFlight int           `yaml:"max-calls-in-flight"`
+	RequestBytes     units.Size    `yaml:"request-memory"`
+	PrefetchBytes    units.Size    `yaml:"prefetch"`
+
+	// Security. Without Tenants, every caller belongs to the tenant "default".
+	Tenants           []Tenant `yaml:"tenants"`
+	TLS               TLS      `yaml:"tls"`
+	InsecureListeners []string `yaml:"insecure-listener"`
+
+	// Cluster. The node is standalone unless Bootstrap or Join is set or Dir records a cluster.
+	Name               string        `yaml:"name"`
+	Bootstrap          bool          `yaml:"bootstrap"`
+	Join               string        `yaml:"join"` // comma-separated peer addresses
+	PeerListen         string        `yaml:"peer-listen"`
+	PeerAdvertise      string        `yaml:"peer-advertise"`
+	GossipListen       string        `yaml:"gossip-listen"`
+	GossipAdvertise    string        `yaml:"gossip-advertise"`
+	GossipKey          string        `yaml:"gossip-key"` // file path
+	MaxClaims          int           `yaml:"max-claims"`
+	ClaimsGrace        time.Duration `yaml:"claims-grace"`
+	ElectionTimeout    time.Duration `yaml:"election-timeout"`
+	PeerTimeout        time.Duration `yaml:"peer-timeout"`
+	PeerConnections    int           `yaml:"peer-connections"`
+	MaxSessions        int           `yaml:"max-sessions"`
+	MigrationBandwidth units.Size    `yaml:"migration-bandwidth"` // bytes per second
+
+	// Observability. The log settings are for the program that creates the logger.
+	OTLPEndpoint string `yaml:"otlp-endpoint"`
+	PrefillRate  int    `yaml:"prefill-rate"` // tokens per second
+	Pprof        bool   `yaml:"pprof"`
+	LogLevel     string `yaml:"log-level"`
+	LogFormat    string `yaml:"log-format"`
+
+	// Origins maps the keys that were set explicitly to "file", "env" or "flag", for display.
+	Origins map[string]string `yaml:"-"`
+}
+
+// Tenant is an isolation domain: no other tenant can see its pages. The help tags are used for the
+// configuration reference.
+type Tenant struct {
+	Name      string     `yaml:"name" help:"1 to 64 letters, digits, '-', '_' or '.'"`
+	UIDs      []uint32   `yaml:"uids" help:"local users that act as this tenant on the Unix socket"`
+	Tokens    []Token    `yaml:"tokens" help:"bearer tokens of this tenant"`
+	RAMBytes  units.Size `yaml:"ram" help:"RAM that is guaranteed to the tenant, and its limit (default: a fair share of the rest)"`
+	NVMeBytes units.Size `yaml:"nvme" help:"disk space that is guaranteed to the tenant, and its limit, over all disks"`
+	HBMBytes  units.Size `yaml:"hbm" help:"HBM that is guaranteed to the tenant, and its limit, on each device"`
+}
+
+// Token is a bearer token.
+type Token struct {
+	Name       string `yaml:"name" help:"optional name shown in the audit log"`
+	Secret     string `yaml:"secret" help:"the token, at least 16 characters"`
+	SecretFile string `yaml:"secret-file" help:"file that holds the token, instead of secret; relative to the configuration file"`
+	Role       string `yaml:"role" help:"engine (default), operator or read-only"`
+}
+
+// TLS holds the paths of the node's PEM files. TLS is disabled if Cert is empty.
+type TLS struct {
+	Cert       string `yaml:"cert"`
+	Key        string `yaml:"key"`
+	CA         string `yaml:"ca"`
+	ClientAuth bool   `yaml:"client-auth"` // require a client certificate signed by CA
+}
+
+// Defaults.
+const (
+	defaultSocket           = "/run/kvtier/kvtier.sock"
+	defaultRAMBytes         = 4 << 30
+	defaultNVMeBytes        = 16 << 30
+	defaultStagingBytes     = 64 << 20
+	defaultLeaseTTL         = time.Minute
+	defaultShutdownTimeout  = 30 * time.Second
+	defaultAuthTimeout      = 10 * time.Second
+	defaultMaxConnections   = 1024
+	defaultMaxAttachments   = 256
+	defaultMaxCallsInFlight = 1024
+	defaultHTTPListen       = "127.0.0.1:7445"
+	defaultPeerListen       = "127.0.0.1:7441"
+	defaultGossipListen     = "127.0.0.1:7442"
+	defaultClaimsGrace      = 10 * time.Minute
+	minDefaultIndexBytes    = 512 << 20
+	minDefaultRequestBytes  = 128 << 20
+	requestRAMDivisor       = 32   // RequestBytes defaults to at least 1/32 of RAMBytes
+	indexRAMDivisor         = 32   // IndexBytes defaults to at least 1/32 of RAMBytes
+	indexDiskDivisor        = 4096 // IndexBytes defaults to at least 1/4096 of all disks
+	prefetchDivisor         = 16   // PrefetchBytes defaults to 1/16 of RAMBytes
+	stagingDivisor          = 8    // one attachment may stage at most 1/8 of RAMBytes
+)
+
+// MaxStagingBytes returns the staging limit of one attachment.
+func (c *Config) MaxStagingBytes() units.Size { return c.RAMBytes / stagingDivisor }
+
+// Quotas returns every tenant's share of the tiers.
+func (c *Config) Quotas() map[string]tier.Quota {
+	quotas := make(map[string]tier.Quota, len(c.Tenants))
+	for _, t := range c.Tenants {
+		quotas[t.Name] = tier.Quota{
+			RAMBytes:    int64(t.RAMBytes),
+			DiskBytes:   int64(t.NVMeBytes),
+			DeviceBytes: int64(t.HBMBytes),
+		}
+	}
+	return quotas
+}
+
+// DiskPaths returns the directory of each disk: NVMeDirs, or else one under Dir. It is empty without
+// an NVMe tier.
+func (c *Config) DiskPaths() (paths []string) {
+	if c.Dir == "" || c.NVMeBytes == 0 {
+		return nil
+	}
+	if len(c.NVMeDirs) == 0 {
+		return []string{filepath.Join(c.Dir, datadir.NVMeDir)}
+	}
+
+	for _, path := range c.NVMeDirs {
+		paths = append(paths, filepath.Clean(path))
+	}
+	return paths
+}
+
+// TotalDiskBytes returns the size of the NVMe tier over all disks.
+func (c *Config) TotalDiskBytes() units.Size { return c.NVMeBytes * units.Size(len(c.DiskPaths())) }
+
+// NodeName returns the node's display name, which defaults to the host name.
+func (c *Config) NodeName() string {
+	name := c.Name
+	if name == "" {
+		name, _ = os.Hostname() // the name is optional
+	}
+	return name[:min(len(name), maxNodeName)]
+}
+
+// WithDefaults returns c with every zero field replaced by its default.
+func (c Config) WithDefaults() Config {
+	c.Socket = cmp.Or(c.Socket, defaultSocket)
+	c.FDSocket = cmp.Or(c.FDSocket, filepath.Join(filepath.Dir(c.Socket), "kvtier-fd.sock"))
+	c.Listen = cmp.Or(c.Listen, Off)
+	c.HTTPListen = cmp.Or(c.HTTPListen, defaultHTTPListen)
+	c.HTTPSListen = cmp.Or(c.HTTPSListen, Off)
+	c.MetricsListen = cmp.Or(c.MetricsListen, Off)
+	c.RAMBytes = cmp.Or(c.RAMBytes, defaultRAMBytes)
+	if c.Dir != "" {
+		c.NVMeBytes = cmp.Or(c.NVMeBytes, defaultNVMeBytes)
+	}
+	c.NVMeReadDepth = cmp.Or(c.NVMeReadDepth, nvme.DefaultReadDepth)
+	c.NVMeWriteDepth = cmp.Or(c.NVMeWriteDepth, nvme.DefaultWriteDepth)
+	c.IndexBytes = cmp.Or(c.IndexBytes,
+		max(minDefaultIndexBytes, c.RAMBytes/indexRAMDivisor, c.TotalDiskBytes()/indexDiskDivisor))
+
+	if len(c.Devices) == 0 {
+		c.Devices = []string{DeviceAuto}
+	}
+	c.Policy = cmp.Or(c.Policy, tier.DefaultPolicy)
+	c.FlushAfter = cmp.Or(c.FlushAfter, tier.DefaultFlushDelay)
+	c.StagingBytes = cmp.Or(c.StagingBytes, max(min(defaultStagingBytes, c.RAMBytes/stagingDivisor), paging.UnitBytes))
+	c.LeaseTTL = cmp.Or(c.LeaseTTL, defaultLeaseTTL)
+	c.ShutdownTimeout = cmp.Or(c.ShutdownTimeout, defaultShutdownTimeout)
+	c.AuthTimeout = cmp.Or(c.AuthTimeout, defaultAuthTimeout)
+	c.MaxAttachments = cmp.Or(c.MaxAttachments, defaultMaxAttachments)
+	c.MaxCallsInFlight = cmp.Or(c.MaxCallsInFlight, defaultMaxCallsInFlight)
+	c.MaxConnections = cmp.Or(c.MaxConnections, max(defaultMaxConnections, 4*c.MaxAttachments))
+	c.RequestBytes = cmp.Or(c.RequestBytes, max(minDefaultRequestBytes, c.RAMBytes/requestRAMDivisor))
+	c.PrefetchBytes = cmp.Or(c.PrefetchBytes, c.RAMBytes/prefetchDivisor)
+	c.PeerListen = cmp.Or(c.PeerListen, defaultPeerListen)
+	c.GossipListen = cmp.Or(c.GossipListen, defaultGossipListen)
+	c.MaxClaims = cmp.Or(c.MaxClaims, directory.DefaultMaxClaims)
+	c.ClaimsGrace = cmp.Or(c.ClaimsGrace, defaultClaimsGrace)
+	c.ElectionTimeout = cmp.Or(c.ElectionTimeout, directory.DefaultElectionTimeout)
+	c.PeerTimeout = cmp.Or(c.PeerTimeout, transport.DefaultStallTimeout)
+	c.PeerConnections = cmp.Or(c.PeerConnections, transport.DefaultBulkConns)
+	c.MaxSessions = cmp.Or(c.MaxSessions, sessions.DefaultLimit)
+	c.PrefillRate = cmp.Or(c.PrefillRate, tier.DefaultPrefillRate)
+	c.LogLevel = cmp.Or(c.LogLevel, "info")
+	c.LogFormat = cmp.Or(c.LogFormat, "text")
+	return c
+}

@@ -1,0 +1,259 @@
+// Package purge applies purges to a node's tiers. A purge invalidates all cached pages of the
+// selected namespaces by raising their generation, a number that each page is stored with.
+//
+// In a cluster, the directory holds the list of purges. Every node also saves the list to disk, so
+// that after a restart purged pages stay invalid while its directory replica catches up. On a
+// standalone node, the saved list is the only copy. See paging.PurgeList for generations, and
+// package tier for the removal of pages.
+package purge
+
+import (
+	"context"
+	"crypto/rand"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster"
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/tier"
+)
+
+const (
+	pollInterval   = 100 * time.Millisecond
+	saveRetryDelay = 5 * time.Second
+
+	// A starting node asks a few peers for purges that it has missed, and waits this long for them.
+	startupPeers   = 3
+	startupTimeout = time.Second
+)
+
+// Config holds the dependencies of a Manager.
+type Config struct {
+	Hierarchy *tier.Hierarchy
+	Saved     paging.PurgeList             // the list that was saved last
+	Save      func(paging.PurgeList) error // durably replaces the saved list
+	Logger    *slog.Logger
+
+	// Cluster returns the node's cluster, or nil while it has none.
+	Cluster func() *cluster.Node
+}
+
+// Manager applies purges to one node. It is safe for concurrent use.
+type Manager struct {
+	cfg Config
+
+	saveMu sync.Mutex // serializes changes to the list; acquired before mu
+
+	mu      sync.Mutex
+	list    paging.PurgeList
+	saveErr error // the error from saving list, or nil if it is saved
+}
+
+// New returns a Manager, and applies the saved purges to a Hierarchy that has no pages yet. On a
+// cluster member, the caller must run Follow.
+func New(cfg Config) *Manager {
+	cfg.Hierarchy.SetPurges(cfg.Saved)
+	return &Manager{cfg: cfg, list: cfg.Saved}
+}
+
+// Purge records a purge and returns its generation. When it returns, this node no longer serves
+// the purged pages.
+//
+// It returns paging.ErrNoSpace if the list is full, and paging.ErrUnavailable if there is no quorum.
+// In the latter case, the purge may still take effect.
+func (m *Manager) Purge(ctx context.Context, s paging.Selector, requester string) (generation uint64, err error) {
+	if node := m.cfg.Cluster(); node != nil {
+		return m.propose(ctx, node, s, requester)
+	}
+
+	// On a standalone node the saved list is the only record, so the purge takes effect only after
+	// it has been saved.
+	m.saveMu.Lock()
+	defer m.saveMu.Unlock()
+
+	current, _ := m.Status()
+	list, err := current.With(s, time.Now().UnixMilli())
+	if err != nil {
+		return 0, err
+	}
+	if err := m.cfg.Save(list); err != nil {
+		return 0, fmt.Errorf("record the purge: %w: %w", err, paging.ErrIO)
+	}
+
+	m.cfg.Logger.Info("purge requested", "selector", s.String(), "requester", requester)
+	m.setList(list, nil)
+	return list.Latest(), nil
+}
+
+// propose commits a purge to the cluster's directory, applies it locally and returns its
+// generation.
+func (m *Manager) propose(
+	ctx context.Context,
+	node *cluster.Node,
+	s paging.Selector,
+	requester string,
+) (uint64, error) {
+	// Choose the request ID here, so that the command can be recognized in the local replica.
+	var id dirstate.RequestID
+	_, _ = rand.Read(id[:]) // never fails
+	result, err := node.Directory().Propose(ctx, &kvtierv1.DirectoryCommand{
+		RequestId: id[:],
+		Command: &kvtierv1.DirectoryCommand_PurgeNamespaces{
+			PurgeNamespaces: &kvtierv1.PurgeNamespaces{Selector: dirstate.EncodeSelector(s), Requester: requester},
+		},
+	})
+
+	switch {
+	case err != nil:
+		return 0, fmt.Errorf("record the purge: %w", err)
+	case result == dirstate.Full:
+		return 0, paging.ErrTooManyPurges
+	case result != dirstate.OK:
+		return 0, fmt.Errorf("the directory refused the purge: %v: %w", result, paging.ErrInvalid)
+	}
+
+	// The leader chose the generation, so read it from the replica once that has applied the command.
+	for {
+		var applied bool
+		var list paging.PurgeList
+		node.Directory().Read(func(s *dirstate.State) { applied, list = s.HasApplied(id), s.Purges() })
+		if applied {
+			m.applyIfNewer(list)
+			return list.Latest(), nil
+		}
+
+		select {
+		case <-ctx.Done():
+			return 0, fmt.Errorf("the purge is recorded, but this node's replica is behind; "+
+				"see kvtier purge --status: %w", paging.ErrUnavailable)
+		case <-time.After(pollInterval / 10):
+		}
+	}
+}
+
+// CatchUp fetches from a few peers the purges that this node missed while it was down. Otherwise
+// the node would serve purged pages until its replica has caught up. It gives up after
+// startupTimeout.
+func (m *Manager) CatchUp(ctx context.Context, node *cluster.Node) {
+	ctx, cancel := context.WithTimeout(ctx, startupTimeout)
+	defer cancel()
+
+	var queries sync.WaitGroup
+	defer queries.Wait()
+
+	// Apply each response as it arrives. An older list never replaces a newer one, so their order
+	// does not matter.
+	queried := 0
+	for _, peer := range node.Members().View().Nodes {
+		if !peer.Seen || peer.ID == node.Self() || queried == startupPeers {
+			continue
+		}
+
+		queried++
+		queries.Go(func() {
+			resp, err := node.Peer(peer.ID).GetLocalPurges(ctx, &kvtierv1.GetLocalPurgesRequest{})
+			if err != nil {
+				return
+			}
+			if list, err := dirstate.DecodePurges(resp.GetPurges()); err == nil {
+				m.applyIfNewer(list)
+			}
+		})
+	}
+}
+
+// Follow polls the directory's list of purges and applies each change, until stop is closed.
+func (m *Manager) Follow(stop <-chan struct{}) {
+	for delay := pollInterval; ; {
+		select {
+		case <-stop:
+			return
+		case <-time.After(delay):
+		}
+
+		node := m.cfg.Cluster()
+		if node == nil {
+			continue
+		}
+
+		// A replica that is still replaying its log shows outdated lists, which must be ignored.
+		// Once it has caught up, an older list means that a snapshot was restored. All nodes must
+		// then revert to that list, because nodes share pages only if they agree on the
+		// generations.
+		caughtUp := node.CaughtUp()
+		m.saveMu.Lock()
+		var list paging.PurgeList
+		node.Directory().Read(func(s *dirstate.State) { list = s.Purges() })
+		err := m.applyLocked(list, caughtUp)
+		m.saveMu.Unlock()
+
+		delay = pollInterval
+		if err != nil {
+			delay = saveRetryDelay
+		}
+	}
+}
+
+// applyIfNewer applies and saves list if it is newer than the current one.
+func (m *Manager) applyIfNewer(list paging.PurgeList) {
+	m.saveMu.Lock()
+	defer m.saveMu.Unlock()
+	_ = m.applyLocked(list, false /* evenIfOlder */) // Status reports the error, and Follow retries
+}
+
+// applyLocked applies and saves list if it differs from the current one, and retries an earlier
+// save that failed. It ignores an older list unless evenIfOlder is set. saveMu must be held.
+func (m *Manager) applyLocked(list paging.PurgeList, evenIfOlder bool) error {
+	m.mu.Lock()
+	current, saved := m.list, m.saveErr == nil
+	m.mu.Unlock()
+
+	if list.Latest() < current.Latest() && !evenIfOlder {
+		list = current
+	}
+	if saved && slices.Equal(list, current) {
+		return nil
+	}
+
+	// Invalidate the pages before saving, so that a slow or full disk cannot delay the purge.
+	m.cfg.Hierarchy.SetPurges(list)
+	err := m.cfg.Save(list)
+	if err != nil {
+		m.cfg.Logger.Error("failed to save the list of purges; will retry", "error", err)
+	}
+	m.setList(list, err)
+	return err
+}
+
+// setList applies list to the tiers, and records it along with the result of saving it.
+func (m *Manager) setList(list paging.PurgeList, saveErr error) {
+	m.cfg.Hierarchy.SetPurges(list)
+	m.cfg.Logger.Info("applied purges", "generation", list.Latest())
+
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.list, m.saveErr = list, saveErr
+}
+
+// Status returns the purges that this node has applied, and its progress.
+func (m *Manager) Status() (paging.PurgeList, *kvtierv1.NodePurgeStatus) {
+	m.mu.Lock()
+	list, saveErr := m.list, m.saveErr
+	m.mu.Unlock()
+
+	progress := m.cfg.Hierarchy.PurgeProgress()
+	status := &kvtierv1.NodePurgeStatus{
+		Generation:   list.Latest(),
+		Erasing:      progress.Dropping || len(progress.ErasingDisks) > 0,
+		OfflineDisks: progress.OfflineDisks,
+	}
+	if saveErr != nil {
+		status.Error = "cannot save the list of purges: " + saveErr.Error()
+	}
+	return list, status
+}

@@ -1,0 +1,241 @@
+package plans
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/tiertest"
+)
+
+// restartWithDisk restarts a node with an empty disk of the given size.
+func (m *testNode) restartWithDisk(bytes int64) {
+	m.tc.T.Helper()
+	m.Crash()
+	m.Disk = tiertest.NewMap(paging.TierNVMe, bytes)
+	m.Start()
+	m.tc.Eventually(time.Minute, "the node to rejoin", func() bool {
+		for _, other := range m.tc.Running(m) {
+			if other.StateOf(m.ID) != nodeUp || !other.Cluster.Reachable(m.ID) || !m.Cluster.Reachable(other.ID) {
+				return false
+			}
+		}
+		return true
+	})
+}
+
+// countHeld counts how many of a chain's first n blocks the node holds.
+func (m *testNode) countHeld(chainID, n int) (held int) {
+	m.tc.T.Helper()
+	parts, _, err := m.Tiers.StoredParts(m.tc.NamespaceID, chain(chainID, n), paging.PartSet{})
+	if err != nil {
+		m.tc.T.Fatal(err)
+	}
+	for _, p := range parts {
+		if !p.IsEmpty() {
+			held++
+		}
+	}
+	return held
+}
+
+// If the other nodes lack space, the drain fails, reports the remainder and loses nothing.
+func TestDrainWithoutRoom(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
+		drained := tc.Follower()
+		target := tc.Running(drained)[0]
+		drained.restartWithDisk(tc.DiskMiB << 20)
+		target.restartWithDisk(4 << 20)
+		drained.put(3, 3000)
+		time.Sleep(20 * time.Second) // wait for write-back
+		p := target.waitForPlan(target.startDrain(drained, nil), 10*time.Minute)
+		if p.GetState() != planFailed || !strings.Contains(p.GetReason(), "room") ||
+			p.GetRemainingBytes() < 3000*pageBytes-(4<<20)-uint64(tc.RAMMiB<<20) {
+			t.Errorf("the drain is %v with %d bytes left (%s), want it to fail for lack of room",
+				p.GetState(), p.GetRemainingBytes(), p.GetReason())
+		}
+
+		t.Logf("%v: %s; the other node has %d", p.GetState(), p.GetReason(), target.countHeld(3, 3000))
+		if s, n := target.StateOf(drained.ID), drained.countHeld(3, 3000); s != nodeDraining || n != 3000 {
+			t.Errorf("the node is %v with %d blocks, want draining with 3000", s, n)
+		}
+	})
+}
+
+// Blocks on the drained node's disk are on another disk when the drain ends.
+func TestDrainWaitsForDisks(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
+		drained := tc.Follower()
+		target := tc.Running(drained)[0]
+		drained.createSession("a", 1, 40)
+		drained.put(3, 300)
+		time.Sleep(20 * time.Second) // wait for write-back
+		drained.put(4, 100)
+		target.fetch(4, 100) // these are only in RAM on both nodes
+		time.Sleep(9 * time.Second)
+		target.waitForPlanState(target.startDrain(drained, nil), planDone)
+		drained.Crash()
+		target.Crash()
+		target.Start()
+		for c, n := range map[int]int{1: 40, 3: 300} {
+			if got := target.countHeld(c, n); got != n {
+				t.Errorf("%d of %d blocks of chain %d survived the crash of both nodes", got, n, c)
+			}
+		}
+	})
+}
+
+// A drain moves the backups of session hashes off the node.
+func TestDrainOfTheBackup(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		leader := tc.Leader()
+		for _, name := range []string{"s0", "s1", "s2", "s3", "s4", "s5"} {
+			leader.createSession(name, 10+int(name[1]), 20)
+		}
+
+		backupOf := func(name string) (id [16]byte) {
+			leader.Cluster.Directory().Read(func(s *dirstate.State) {
+				rec, _ := s.Session("t/" + name)
+				id = toNodeID(rec.GetBackup())
+			})
+			return id
+		}
+
+		// Let every session get a backup, then drain the node that backs up s0. The first byte of a
+		// test node's ID is its index plus 1.
+		time.Sleep(40 * time.Second)
+		drained := tc.Nodes[backupOf("s0")[0]-1]
+		leader.waitForPlanState(leader.startDrain(drained, &kvtierv1.PlanOptions{}), planDone)
+		for _, name := range []string{"s0", "s1", "s2", "s3", "s4", "s5"} {
+			if id := backupOf(name); id == drained.ID || id == ([16]byte{}) {
+				t.Errorf("the backup of session %s is on node %x, want a node other than the drained one", name, id[:1])
+			}
+		}
+	})
+}
+
+// A full target evicts its own cold blocks to accept the drained ones.
+func TestDrainToAFullNode(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
+		drained := tc.Follower()
+		target := tc.Running(drained)[0]
+		for c := range 10 { // fill the target with blocks that, unlike the incoming ones, have had hits
+			target.put(10+c, 400)
+			for range 3 {
+				time.Sleep(20 * time.Second)
+				target.fetch(10+c, 400)
+			}
+		}
+
+		drained.put(3, 2500)
+		time.Sleep(5 * time.Minute)
+		p := target.waitForPlan(target.startDrain(drained, nil), 10*time.Minute)
+		t.Logf("%v: %s; the target has %d blocks", p.GetState(), p.GetReason(), target.countHeld(3, 2500))
+		if p.GetState() != planDone || target.countHeld(3, 2500) != 2500 {
+			t.Errorf("the drain is %v (%s), want done with all 2500 blocks copied", p.GetState(), p.GetReason())
+		}
+	})
+}
+
+// Unreadable blocks are reported as lost.
+func TestDrainOfABrokenDisk(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		drained := tc.Follower()
+		otherNodes := tc.Running(drained)
+		drained.createSession("a", 1, 40)
+		drained.put(3, 300)
+		time.Sleep(20 * time.Second) // wait for write-back
+		drained.Crash()              // so that the blocks are only on its disk
+		unreadableHashes := slices.Concat(chain(3, 300)[100:110], chain(1, 40)[20:23])
+		drained.LoadFault = func(_ context.Context, p tier.Page) error {
+			if slices.Contains(unreadableHashes, p.ID.Hash) {
+				return paging.ErrIO
+			}
+			return nil
+		}
+
+		drained.Start()
+		tc.Eventually(time.Minute, "the node to rejoin", func() bool {
+			return otherNodes[0].StateOf(drained.ID) == nodeUp && otherNodes[0].Cluster.Reachable(drained.ID) &&
+				drained.Cluster.Reachable(otherNodes[0].ID)
+		})
+
+		time.Sleep(5 * time.Second)
+		p := otherNodes[0].waitForPlanState(otherNodes[0].startDrain(drained, nil), planDone)
+		for _, want := range []string{"blocks of 1 session could not be read", "10 blocks (40 KiB) could not be read"} {
+			if !strings.Contains(p.GetReason(), want) {
+				t.Errorf("the drain ended with %q, want %q", p.GetReason(), want)
+			}
+		}
+
+		if n := otherNodes[0].fetch(3, 300); n != 100 {
+			t.Errorf("fetched a prefix of %d blocks, want 100", n)
+		}
+	})
+}
+
+// Sessions leave a node whose disk fails all reads. Its other blocks might still be recoverable, so
+// they are dropped only on request.
+func TestDrainWithUnreadableDisk(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		drained := tc.Follower()
+		otherNodes := tc.Running(drained)
+		drained.createSession("a", 1, 40)
+		time.Sleep(20 * time.Second) // wait for write-back
+		drained.Crash()              // so that the blocks are only on its disk
+		drained.LoadFault = func(context.Context, tier.Page) error { return paging.ErrUnavailable }
+		drained.Start()
+		tc.Eventually(time.Minute, "the node to rejoin", func() bool {
+			return otherNodes[0].StateOf(drained.ID) == nodeUp && otherNodes[0].Cluster.Reachable(drained.ID) &&
+				drained.Cluster.Reachable(otherNodes[0].ID)
+		})
+
+		time.Sleep(5 * time.Second)
+		p := otherNodes[0].waitForPlanState(otherNodes[0].startDrain(drained, nil), planFailed)
+		if !strings.Contains(p.GetReason(), "40 blocks (160 KiB) could not be copied") ||
+			otherNodes[0].owner("a") == drained {
+			t.Errorf(
+				"the drain ended with %q, the session is at node %d",
+				p.GetReason(),
+				otherNodes[0].owner("a").Index,
+			)
+		}
+		time.Sleep(2 * time.Minute) // let the blocks become cold
+		otherNodes[0].waitForPlanState(
+			otherNodes[0].startDrain(drained, &kvtierv1.PlanOptions{DropCold: true}),
+			planDone,
+		)
+	})
+}
+
+// An unreadable block counts as lost only once the node no longer holds it.
+func TestDescribeLost(t *testing.T) {
+	a := paging.BlockID{Hash: paging.BlockHash{1}}
+	b := paging.BlockID{Hash: paging.BlockHash{2}}
+	e := &evacuation{unreadable: map[paging.BlockID]int64{a: pageBytes, b: pageBytes}}
+	for _, c := range []struct {
+		remaining []unreplicatedBlock
+		want      string
+	}{
+		{[]unreplicatedBlock{{id: a}, {id: b}}, ""},
+		{[]unreplicatedBlock{{id: b}}, "1 block (4 KiB)"},
+		{nil, "2 blocks (8 KiB)"},
+	} {
+		if got := e.describeLost(c.remaining); !strings.HasPrefix(got, c.want) || (c.want == "" && got != "") {
+			t.Errorf("describeLost with %d blocks remaining = %q, want %q", len(c.remaining), got, c.want)
+		}
+	}
+}

@@ -1,0 +1,690 @@
+package plans
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/kvtier/kvtier/internal/units"
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// This file copies a draining node's blocks to other nodes. It finds the existing copies through
+// claims, the directory's records that a node stores a block.
+
+const (
+	maxBatchBytes        = 64 << 20
+	batchTimeout         = 20 * time.Second
+	maxBatchAttempts     = 60 // per batch, while no target has room
+	batchRetryDelay      = 250 * time.Millisecond
+	claimTimeout         = 5 * time.Second // for the targets' claims to reach the local replica
+	claimPollInterval    = 50 * time.Millisecond
+	groupCapacityDivisor = 16              // a group may take this fraction of the largest target's capacity
+	maxPasses            = 8               // scans of the local blocks per attempt
+	quickPassDuration    = 2 * time.Second // a pass this short misses few new writes
+)
+
+// evacuation is one attempt by a draining node to copy its unreplicated blocks to other nodes.
+//
+// It works in passes. A pass scans the local tiers for blocks that no live peer claims in the
+// directory, copies them hottest first, and asks the peers to confirm that they hold them. The
+// leader's driver starts the attempt and polls its progress.
+type evacuation struct {
+	r       *Runner
+	plan    []byte
+	attempt uint32
+	request *kvtierv1.EvacuateRequest
+	limiter *cluster.RateLimiter
+	cancel  context.CancelFunc
+	ended   chan struct{}
+
+	// Owned by run.
+	capacityBytes map[placement.NodeID]int64 // bytes that each target can still accept
+	failingDisks  map[placement.NodeID]bool  // targets that fail to flush
+	groupTarget   placement.NodeID           // target of the current group of blocks, if chosen; see groupBlocks
+	blockedReason string                     // why no target can accept more; empty until then
+	unreadable    map[paging.BlockID]int64   // sizes of blocks that could not be read, across attempts
+
+	mu       sync.Mutex
+	progress *kvtierv1.EvacuateResponse
+	sent     map[placement.NodeID]int64 // bytes copied to each target
+}
+
+// evacuateLocal starts the requested attempt if necessary and returns its progress.
+func (r *Runner) evacuateLocal(ctx context.Context, req *kvtierv1.EvacuateRequest) (*kvtierv1.EvacuateResponse, error) {
+	if err := r.checkReady(); err != nil {
+		return nil, err
+	}
+	job, err := r.ensureEvacuation(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	return job.snapshot(), nil
+}
+
+// ensureEvacuation returns the current attempt if it satisfies req. Otherwise it stops that attempt
+// and starts a new one.
+//
+//nolint:contextcheck // the attempt outlives the call
+func (r *Runner) ensureEvacuation(ctx context.Context, req *kvtierv1.EvacuateRequest) (*evacuation, error) {
+	// Accept the request only for a drain of this node that the local replica reflects. The leader
+	// retries if the replica lags.
+	if p := r.plan(req.GetPlan()); p == nil || dirstate.PlanEnded(p) || toNodeID(p.GetNode()) != r.cfg.Self {
+		return nil, fmt.Errorf("no active drain for this node in the local directory replica: %w",
+			paging.ErrUnavailable)
+	}
+
+	r.mu.Lock()
+	job := r.mu.job
+	r.mu.Unlock()
+
+	attempt := req.GetAttempt()
+	unreadable := map[paging.BlockID]int64{}
+	if job != nil {
+		// The driver polls with the same request, so usually the running attempt is the answer. A
+		// replacement gets a higher number, by which the driver recognizes it.
+		if bytes.Equal(job.plan, req.GetPlan()) {
+			if job.attempt >= attempt && job.hasOptions(req) && !job.wasInterrupted() {
+				return job, nil
+			}
+			attempt = max(attempt, job.attempt+1)
+		}
+
+		// Wait for the old attempt without r.mu. Its list of unreadable blocks belongs to its
+		// goroutine until it has ended.
+		job.cancel()
+		select {
+		case <-job.ended:
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
+
+		if bytes.Equal(job.plan, req.GetPlan()) {
+			unreadable = job.unreadable
+		}
+	}
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	if r.ctx.Err() != nil {
+		return nil, fmt.Errorf("this node is shutting down: %w", paging.ErrClosed)
+	}
+	if r.mu.job != job { // a concurrent call started one
+		return r.mu.job, nil
+	}
+
+	job = &evacuation{
+		r:            r,
+		plan:         req.GetPlan(),
+		attempt:      attempt,
+		request:      req,
+		limiter:      cluster.NewRateLimiter(int64(req.GetBytesPerSecond())),
+		ended:        make(chan struct{}),
+		progress:     &kvtierv1.EvacuateResponse{Attempt: attempt},
+		sent:         map[placement.NodeID]int64{},
+		failingDisks: map[placement.NodeID]bool{},
+		unreadable:   unreadable,
+	}
+
+	jobCtx, cancel := context.WithCancel(r.ctx)
+	job.cancel = cancel
+	r.mu.job = job
+	r.loops.Go(func() {
+		defer close(job.ended)
+		defer cancel()
+		job.run(jobCtx)
+	})
+	return job, nil
+}
+
+// hasOptions reports whether the attempt runs with the options in req.
+func (e *evacuation) hasOptions(req *kvtierv1.EvacuateRequest) bool {
+	return e.request.GetBytesPerSecond() == req.GetBytesPerSecond() && e.request.GetDropCold() == req.GetDropCold() &&
+		e.request.GetHotWindowMs() == req.GetHotWindowMs()
+}
+
+// wasInterrupted reports whether the attempt stopped without a result, because its plan appeared to
+// have ended.
+func (e *evacuation) wasInterrupted() bool {
+	select {
+	case <-e.ended:
+		return !e.snapshot().GetEnded()
+	default:
+		return false
+	}
+}
+
+// snapshot returns a copy of the attempt's progress.
+func (e *evacuation) snapshot() *kvtierv1.EvacuateResponse {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	p := proto.CloneOf(e.progress)
+	for id, n := range e.sent {
+		p.Targets = append(p.Targets, &kvtierv1.EvacuateTarget{Node: bytes.Clone(id[:]), Bytes: uint64(n)})
+	}
+	slices.SortFunc(p.Targets,
+		func(x, y *kvtierv1.EvacuateTarget) int { return bytes.Compare(x.GetNode(), y.GetNode()) })
+	return p
+}
+
+// updateProgress calls f to modify the progress under the lock.
+func (e *evacuation) updateProgress(f func(p *kvtierv1.EvacuateResponse)) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	f(e.progress)
+}
+
+// isPlanActive reports whether the plan is still running. An unknown plan counts as running, because
+// the replica may be replaying its log.
+func (e *evacuation) isPlanActive() bool {
+	p := e.r.plan(e.plan)
+	return p == nil || !dirstate.PlanEnded(p)
+}
+
+// run copies blocks in passes until peers hold everything that the last pass saw, or a pass makes
+// no progress. Engines may keep writing, so their last blocks can be lost.
+func (e *evacuation) run(ctx context.Context) {
+	reason := ""
+	remaining := []unreplicatedBlock(nil)
+	for range maxPasses {
+		start := time.Now()
+		backlog, finder := e.scanBacklog(ctx)
+
+		// The directory may list copies that the previous pass could not confirm, so add those
+		// blocks back to the backlog.
+		backlog = appendMissing(backlog, remaining)
+
+		// Copy the hottest blocks first, and each chain from its start.
+		slices.SortFunc(backlog, func(a, b unreplicatedBlock) int {
+			return cmp.Or(cmp.Compare(b.lastUsed, a.lastUsed), cmp.Compare(a.position, b.position),
+				bytes.Compare(a.id.Hash[:], b.id.Hash[:]))
+		})
+
+		// Ask the peers for their capacity only once per attempt. sendBatch then subtracts what it
+		// sends.
+		if e.capacityBytes == nil && len(backlog) > 0 {
+			e.capacityBytes = e.queryCapacity(ctx, finder)
+		}
+		if len(backlog) > 0 && len(finder.up) == 0 {
+			reason = "no other node is up"
+			break
+		}
+
+		copied, problem := e.copyPass(ctx, backlog, finder)
+		if ctx.Err() != nil || !e.isPlanActive() {
+			return
+		}
+
+		// Ask the peers what they really hold, and decide whether another pass can help.
+		var newlyWritten int
+		remaining, newlyWritten = e.verifyReplicated(ctx, finder.seen)
+		e.reportRemaining(remaining)
+		switch {
+		case len(remaining) > 0:
+			reason = cmp.Or(e.blockedReason, problem,
+				"other nodes did not keep the copied blocks: they are full or went down")
+		case newlyWritten > 0:
+			reason = "engines are still writing to the node; their latest blocks were not copied"
+		default:
+			reason = ""
+		}
+
+		// New writes alone do not justify another pass if this one was quick, because a busy engine
+		// would keep the drain going forever.
+		complete := len(remaining) == 0 && (newlyWritten == 0 || time.Since(start) < quickPassDuration)
+		stuck := len(remaining) > 0 && (e.blockedReason != "" || (len(backlog) > 0 && copied == 0))
+		if complete || stuck {
+			break
+		}
+	}
+
+	// An interrupted attempt reports no result, so that ensureEvacuation starts a new one if needed.
+	if ctx.Err() != nil || !e.isPlanActive() {
+		return
+	}
+
+	// Pass on the block settings last, when the copies exist, and report anything that was lost.
+	for _, note := range []string{e.copySettings(ctx), e.describeLost(remaining)} {
+		if note != "" {
+			reason = strings.TrimSuffix(note+"; "+reason, "; ")
+		}
+	}
+
+	e.updateProgress(func(p *kvtierv1.EvacuateResponse) {
+		p.Ended = true
+		p.Reason = reason
+	})
+}
+
+// copySettings passes the priorities and pins of local blocks on to a node that has a copy. It asks
+// the nodes themselves, because a full directory does not list every copy. It describes what could
+// not be passed on, or returns "".
+func (e *evacuation) copySettings(ctx context.Context) string {
+	peers := e.r.newReplicaFinder().up
+	lost := 0
+	for ns, settings := range e.r.tier.AllSettings() {
+		// Each peer applies the settings of the blocks that it stores. The rest are offered to the
+		// next peer.
+		for peer := range peers {
+			settings = e.r.cluster.CopySettings(ctx, peer, ns, settings)
+		}
+		lost += len(settings)
+	}
+
+	if lost == 0 {
+		return ""
+	}
+	return fmt.Sprintf("the priority or pin of %s was not preserved: no other node has a copy, or room to pin it",
+		units.Count(lost, "block"))
+}
+
+// describeLost summarizes the unreadable blocks, except those in remaining, which may still be
+// read later.
+func (e *evacuation) describeLost(remaining []unreplicatedBlock) string {
+	stillStored := map[paging.BlockID]bool{}
+	for i := range remaining {
+		stillStored[remaining[i].id] = true
+	}
+
+	var blocks int
+	var bytes int64
+	for id, n := range e.unreadable {
+		if !stillStored[id] {
+			blocks++
+			bytes += n
+		}
+	}
+
+	if blocks == 0 {
+		return ""
+	}
+
+	return fmt.Sprintf("%s (%s) could not be read from the node's disk and are lost: no other node has them",
+		units.Count(blocks, "block"), units.FormatBytes(bytes))
+}
+
+// appendMissing appends the blocks of more that are not in backlog.
+func appendMissing(backlog, more []unreplicatedBlock) []unreplicatedBlock {
+	if len(more) == 0 {
+		return backlog
+	}
+
+	known := make(map[paging.BlockID]bool, len(backlog))
+	for i := range backlog {
+		known[backlog[i].id] = true
+	}
+
+	for _, b := range more {
+		if !known[b.id] {
+			backlog = append(backlog, b)
+		}
+	}
+	return backlog
+}
+
+// reportRemaining publishes the blocks that are still unreplicated.
+func (e *evacuation) reportRemaining(remaining []unreplicatedBlock) {
+	var bytes uint64
+	for i := range remaining {
+		bytes += uint64(remaining[i].bytes)
+	}
+	e.updateProgress(func(p *kvtierv1.EvacuateResponse) {
+		p.RemainingBlocks = uint64(len(remaining))
+		p.RemainingBytes = bytes
+	})
+}
+
+// scanBacklog returns the blocks to copy, according to the local tiers and the directory.
+func (e *evacuation) scanBacklog(ctx context.Context) ([]unreplicatedBlock, *replicaFinder) {
+	finder := e.r.newReplicaFinder()
+	finder.dropUnresponsive(ctx)
+
+	// Record every block that the scan visits, so that verifyReplicated can tell a failed copy from
+	// a block that was written later.
+	finder.seen = &blockSet{}
+	var backlog []unreplicatedBlock
+	var remaining, remainingBytes, dropped, droppedBytes uint64
+	coldCutoff := e.coldBefore()
+	finder.eachUnreplicated(func(b unreplicatedBlock) {
+		// With drop-cold, a block that was last used before the cutoff is given up instead of copied.
+		if int64(b.lastUsed) < coldCutoff {
+			dropped++
+			droppedBytes += uint64(b.bytes)
+			return
+		}
+		remaining++
+		remainingBytes += uint64(b.bytes)
+		backlog = append(backlog, b)
+	})
+
+	e.updateProgress(func(p *kvtierv1.EvacuateResponse) {
+		p.RemainingBlocks = remaining
+		p.RemainingBytes = remainingBytes
+		p.DroppedBlocks = dropped
+		p.DroppedBytes = droppedBytes
+	})
+	return backlog, finder
+}
+
+// coldBefore returns the Unix time before which a block's last use makes it droppable. The cutoff
+// is fixed when the drain starts.
+func (e *evacuation) coldBefore() int64 {
+	if !e.request.GetDropCold() {
+		return 0
+	}
+	return time.Now().Add(-e.maxHotAge()).Unix()
+}
+
+// maxHotAge returns the current maximum age of a hot block.
+func (e *evacuation) maxHotAge() time.Duration {
+	var now int64
+	e.r.directory().Read(func(s *dirstate.State) { now = s.NowMillis() })
+	elapsed := time.Duration(now-e.r.plan(e.plan).GetStartedUnixMs()) * time.Millisecond
+	return elapsed + hotWindowOf(e.request.GetHotWindowMs())
+}
+
+// batch is the blocks of one ReplicateTo call.
+type batch struct {
+	ns          *paging.Namespace
+	parts       paging.PartSet
+	startsGroup bool // may go to a different target than the previous batch
+	blocks      []unreplicatedBlock
+	bytes       int64
+}
+
+// groupBlocks splits blocks, sorted hottest first, into groups that each go to one node.
+//
+// A prompt's blocks are most useful together, and they have the same last-use time, which is kept
+// in whole seconds. A group therefore ends where that time changes, at about batchLimit bytes.
+// Blocks with the same time are split only if they exceed groupLimit.
+func groupBlocks(backlog []unreplicatedBlock, batchLimit, groupLimit int64) (out [][]unreplicatedBlock) {
+	groupStart, secondStart := 0, 0   // where the open group and its latest last-use second begin
+	var groupBytes, secondBytes int64 // bytes since each of those indexes
+	for i, b := range backlog {
+		if i > groupStart && b.lastUsed != backlog[i-1].lastUsed {
+			secondStart = i
+			secondBytes = 0
+		}
+
+		// Over batchLimit, end the group at the latest change of the last-use time.
+		if groupBytes+b.bytes > batchLimit && secondStart > groupStart {
+			out = append(out, backlog[groupStart:secondStart])
+			groupStart = secondStart
+			groupBytes = secondBytes
+		}
+
+		// Over groupLimit, end the group here, even among blocks with the same time.
+		if groupBytes+b.bytes > groupLimit && i > groupStart {
+			out = append(out, backlog[groupStart:i])
+			groupStart = i
+			secondStart = i
+			groupBytes = 0
+			secondBytes = 0
+		}
+		groupBytes, secondBytes = groupBytes+b.bytes, secondBytes+b.bytes
+	}
+	return append(out, backlog[groupStart:])
+}
+
+// makeBatches splits each group into batches with one namespace and part set.
+func makeBatches(finder *replicaFinder, backlog []unreplicatedBlock, batchLimit, groupLimit int64) (out []batch) {
+	type batchKey struct {
+		ns    paging.NamespaceID
+		parts paging.PartSet
+	}
+
+	for _, blocks := range groupBlocks(backlog, batchLimit, groupLimit) {
+		// openBatches holds the index of the batch that is being filled for each key. A batch never
+		// spans groups.
+		openBatches := map[batchKey]int{}
+		for _, b := range blocks {
+			k := batchKey{b.id.Namespace, b.parts}
+			i, ok := openBatches[k]
+			if !ok || out[i].bytes+b.bytes > batchLimit || len(out[i].blocks) == cluster.MaxCallBlocks {
+				i = len(out)
+				out = append(out,
+					batch{ns: finder.namespaces[b.id.Namespace], parts: b.parts, startsGroup: len(openBatches) == 0})
+				openBatches[k] = i
+			}
+			out[i].blocks = append(out[i].blocks, b)
+			out[i].bytes += b.bytes
+		}
+	}
+	return out
+}
+
+// copyPass copies the blocks and returns how many arrived and the last failure.
+func (e *evacuation) copyPass(
+	ctx context.Context,
+	backlog []unreplicatedBlock,
+	finder *replicaFinder,
+) (copied int, reason string) {
+	var arrived []unreplicatedBlock
+	nodeLimiter := e.r.cluster.RateLimiter()
+
+	// Keep groups small relative to the targets, so that the blocks can be spread over several of
+	// them. Batches must also suit both rate limits.
+	groupLimit := int64(maxBatchBytes)
+	if capacities := slices.Collect(maps.Values(e.capacityBytes)); len(capacities) > 0 {
+		groupLimit = slices.Max(capacities)/groupCapacityDivisor + 1
+	}
+
+	batchLimit := min(groupLimit, e.limiter.ChunkBytes(maxBatchBytes), nodeLimiter.ChunkBytes(maxBatchBytes))
+	for _, next := range makeBatches(finder, backlog, batchLimit, groupLimit) {
+		if !e.isPlanActive() || e.blockedReason != "" { // do not let colder blocks take the remaining space
+			break
+		}
+		if next.startsGroup {
+			e.groupTarget = placement.NodeID{}
+		}
+
+		delivered, sent, problem := e.sendBatch(ctx, next, finder)
+		if problem != "" {
+			reason = problem
+		}
+
+		arrived = append(arrived, delivered...)
+
+		// Charge the limiters after sending, so that blocks that the target already had cost
+		// nothing.
+		if e.limiter.Wait(ctx, sent) != nil || nodeLimiter.Wait(ctx, sent) != nil {
+			break
+		}
+	}
+	e.awaitClaims(ctx, arrived)
+	return len(arrived), reason
+}
+
+// sendBatch copies a batch to the best target, trying others if it is full. sent excludes blocks
+// that the target already had.
+func (e *evacuation) sendBatch(
+	ctx context.Context,
+	work batch,
+	finder *replicaFinder,
+) (arrived []unreplicatedBlock, sent int64, lastFailure string) {
+	blocks := make([]cluster.Block, len(work.blocks))
+	for i, b := range work.blocks {
+		blocks[i] = cluster.Block{Hash: b.id.Hash, Parts: work.parts, Position: b.position}
+	}
+
+	// skippedTargets holds the targets that failed or had no space for this batch. They are skipped
+	// until every target has been tried.
+	skippedTargets := map[placement.NodeID]bool{}
+	for range maxBatchAttempts {
+		if ctx.Err() != nil || !e.isPlanActive() {
+			return arrived, sent, ""
+		}
+
+		to, ok := e.chooseTarget(finder, skippedTargets, work.bytes)
+		if e.blockedReason != "" {
+			return arrived, sent, e.blockedReason
+		}
+		if !ok { // all targets are full; wait for them to flush
+			clear(skippedTargets)
+			if !sleep(ctx, batchRetryDelay) {
+				return arrived, sent, lastFailure
+			}
+			continue
+		}
+
+		callCtx, cancel := context.WithTimeout(ctx, batchTimeout)
+		n, reasons, err := e.r.cluster.ReplicateTo(callCtx, to, work.ns, blocks, work.parts, paging.TierNVMe)
+		cancel()
+		if err != nil {
+			skippedTargets[to], lastFailure = true, err.Error()
+			continue
+		}
+
+		// Send the rest of the group to the same target, and sort the blocks into those that
+		// arrived and those that failed.
+		e.groupTarget = to
+		sent += n
+		hasRoom := true
+		for i, reason := range reasons {
+			switch reason {
+			case paging.ReasonNone:
+				arrived = append(arrived, work.blocks[i])
+				delete(e.unreadable, work.blocks[i].id)
+			case paging.ReasonCorrupt, paging.ReasonWrongPage, paging.ReasonIO:
+				e.unreadable[work.blocks[i].id] = work.blocks[i].bytes
+				fallthrough
+			default:
+				lastFailure = fmt.Sprintf("node %s: %s", to.Short(), reason)
+				hasRoom = hasRoom && reason != paging.ReasonNoSpace
+			}
+		}
+
+		if _, known := e.capacityBytes[to]; known {
+			e.capacityBytes[to] -= n
+		}
+
+		e.mu.Lock()
+		e.sent[to] += n
+		e.progress.CopiedBytes += uint64(n)
+		e.progress.RemainingBlocks -= min(e.progress.RemainingBlocks, uint64(len(arrived)))
+		e.progress.RemainingBytes -= min(e.progress.RemainingBytes, uint64(n))
+		e.mu.Unlock()
+
+		// Try another target only if this one accepted nothing for lack of space. Other blocks that
+		// failed are left to the next pass.
+		if len(arrived) > 0 || hasRoom {
+			return arrived, sent, lastFailure
+		}
+		skippedTargets[to] = true
+	}
+	return arrived, sent, lastFailure
+}
+
+// sleep waits for d. It returns false if ctx ends first.
+func sleep(ctx context.Context, d time.Duration) bool {
+	timer := time.NewTimer(d)
+	defer timer.Stop()
+	select {
+	case <-timer.C:
+		return true
+	case <-ctx.Done():
+		return false
+	}
+}
+
+// chooseTarget returns the current group's target if it is usable, and otherwise the node furthest
+// below its planned share. If no reachable node can ever accept the batch, it sets e.blockedReason.
+func (e *evacuation) chooseTarget(
+	finder *replicaFinder,
+	skippedTargets map[placement.NodeID]bool,
+	size int64,
+) (best placement.NodeID, ok bool) {
+	// The planner's shares are only a guide. Any reachable node with room can be a target.
+	planned := map[placement.NodeID]int64{}
+	for _, t := range e.request.GetTargets() {
+		planned[toNodeID(t.GetNode())] += int64(t.GetBytes())
+	}
+
+	e.mu.Lock()
+	defer e.mu.Unlock()
+
+	var maxDeficit int64
+	reachableTargets := 0
+	eligibleTargets := 0
+	blockedReason := reasonNoRoom
+	for id := range finder.up {
+		if !e.r.cluster.Reachable(id) {
+			continue
+		}
+
+		reachableTargets++
+		if e.failingDisks[id] {
+			blockedReason = reasonFailingDisks
+			continue
+		}
+		if room, known := e.capacityBytes[id]; known && room < size {
+			continue
+		}
+
+		eligibleTargets++
+
+		// The group's target beats every other node. Ties go to the lowest ID, because map order is
+		// random.
+		deficit := planned[id] - e.sent[id]
+		if id == e.groupTarget {
+			deficit = math.MaxInt64
+		}
+		if !skippedTargets[id] &&
+			(!ok || deficit > maxDeficit || (deficit == maxDeficit && bytes.Compare(id[:], best[:]) < 0)) {
+			best = id
+			maxDeficit = deficit
+			ok = true
+		}
+	}
+
+	// If no node is reachable, that may be temporary, so it does not block the evacuation.
+	if reachableTargets > 0 && eligibleTargets == 0 {
+		e.blockedReason = blockedReason
+	}
+	return best, ok
+}
+
+// Reasons why no target can accept more blocks.
+const (
+	reasonNoRoom       = "the other nodes have no room; add a node, or discard cold blocks with --drop-cold"
+	reasonFailingDisks = "the other nodes cannot write to their disks (see kvtier tiers); fix the disks or add a node"
+)
+
+// awaitClaims waits until the local replica reflects the targets' claims, so that the next pass does
+// not copy the blocks again.
+func (e *evacuation) awaitClaims(ctx context.Context, arrived []unreplicatedBlock) {
+	unclaimed := make([]tier.BlockState, len(arrived))
+	for i, b := range arrived {
+		unclaimed[i] = tier.BlockState{ID: b.id, Parts: b.parts, LastUsed: b.lastUsed, Position: b.position}
+	}
+
+	for deadline := time.Now().Add(claimTimeout); len(unclaimed) > 0 && time.Now().Before(deadline); {
+		finder, stillUnclaimed := e.r.newReplicaFinder(), unclaimed[:0]
+		for chunk := range slices.Chunk(unclaimed, lookupChunkBlocks) {
+			for _, b := range finder.filterUnreplicated(chunk) {
+				stillUnclaimed = append(stillUnclaimed,
+					tier.BlockState{ID: b.id, Parts: b.parts, LastUsed: b.lastUsed, Position: b.position})
+			}
+		}
+		unclaimed = stillUnclaimed
+		if len(unclaimed) > 0 && !sleep(ctx, claimPollInterval) {
+			return
+		}
+	}
+}

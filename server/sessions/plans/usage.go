@@ -1,0 +1,436 @@
+package plans
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// This file collects the planner's input: each node's capacity, sessions, hit throughput and
+// unreplicated blocks, which are the blocks that no other live node holds.
+
+// defaultHotWindow is how long a block or session stays hot after its last use.
+const defaultHotWindow = time.Minute
+
+// hotWindowOf converts the hot window option to a duration. 0 selects the default.
+func hotWindowOf(ms uint64) time.Duration {
+	if ms == 0 {
+		return defaultHotWindow
+	}
+	return time.Duration(ms) * time.Millisecond
+}
+
+// hitTraffic estimates this node's hit throughput.
+type hitTraffic struct {
+	sampledAt      time.Time
+	hitBlocks      int64 // cumulative hits at sampledAt
+	bytesPerSecond int64
+}
+
+// sampleTraffic updates the hit throughput from the hits since the last sample and the mean block
+// size.
+func (r *Runner) sampleTraffic(now time.Time) {
+	m := r.tier.Metrics()
+	_, used := r.cfg.Tiers()
+	hits := m.DeviceHitBlocks + m.RAMHitBlocks + m.DiskHitBlocks
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	t := &r.mu.hitTraffic
+	if took := now.Sub(t.sampledAt).Seconds(); !t.sampledAt.IsZero() && took > 0 && m.Blocks > 0 {
+		t.bytesPerSecond = int64(float64(hits-t.hitBlocks) * float64(used.Sum()) / float64(m.Blocks) / took)
+	}
+	t.sampledAt = now
+	t.hitBlocks = hits
+}
+
+// replicaFinder works out which local blocks have no copy on another live node. It relies on
+// claims, the directory's records of which node holds which block.
+type replicaFinder struct {
+	r          *Runner
+	up         map[placement.NodeID]bool // peers that accept copies
+	trusted    map[placement.NodeID]bool // peers whose claims count
+	namespaces map[paging.NamespaceID]*paging.Namespace
+	seen       *blockSet // if set, collects the blocks that eachUnreplicated visits
+}
+
+// newReplicaFinder takes a snapshot of the live peers and the local namespaces.
+func (r *Runner) newReplicaFinder() *replicaFinder {
+	finder := &replicaFinder{
+		r:          r,
+		up:         map[placement.NodeID]bool{},
+		trusted:    map[placement.NodeID]bool{},
+		namespaces: map[paging.NamespaceID]*paging.Namespace{},
+	}
+
+	r.directory().Read(func(s *dirstate.State) {
+		for _, n := range s.Nodes() {
+			if n.ID != r.cfg.Self && n.State == nodeUp {
+				finder.up[n.ID] = true
+				finder.trusted[n.ID] = !n.MissedBatch // a lost batch of updates may leave wrong claims
+			}
+		}
+	})
+
+	for _, ns := range r.tier.Namespaces() {
+		finder.namespaces[ns.ID()] = ns
+	}
+	return finder
+}
+
+// dropUnresponsive excludes peers that do not respond now, because the directory needs several
+// seconds to mark a node down.
+func (finder *replicaFinder) dropUnresponsive(ctx context.Context) {
+	var mu sync.Mutex
+	var calls sync.WaitGroup
+	var unresponsive []placement.NodeID
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+
+	for id := range finder.up {
+		calls.Go(func() {
+			_, err := finder.r.getPlanProgress(ctx, id, &kvtierv1.GetPlanProgressRequest{})
+			if err != nil && !errors.Is(err, paging.ErrNotFound) { // the call is just a ping
+				mu.Lock()
+				defer mu.Unlock()
+				unresponsive = append(unresponsive, id)
+			}
+		})
+	}
+
+	calls.Wait()
+
+	// Remove the peers only now, because the loop above iterates over finder.up.
+	for _, id := range unresponsive {
+		delete(finder.up, id)
+		delete(finder.trusted, id)
+	}
+}
+
+// unreplicatedBlock is a local block with parts that no other node holds.
+type unreplicatedBlock struct {
+	id       paging.BlockID
+	parts    paging.PartSet // the unreplicated parts
+	lastUsed uint32         // Unix seconds
+	position uint32         // position in its chain
+	bytes    int64          // of those parts
+}
+
+// newUnreplicatedBlock describes the given parts of a local block.
+func newUnreplicatedBlock(ns *paging.Namespace, b *tier.BlockState, parts paging.PartSet) unreplicatedBlock {
+	return unreplicatedBlock{
+		b.ID,
+		parts,
+		b.LastUsed,
+		b.Position,
+		int64(ns.Layout.BytesOf(ns.Layout.PagesAt(int(b.Position), parts))),
+	}
+}
+
+// lookupChunkBlocks limits the lookups per hold of the directory lock.
+const lookupChunkBlocks = 2048
+
+// eachUnreplicated calls f with every local block that has parts no trusted peer claims.
+func (finder *replicaFinder) eachUnreplicated(f func(unreplicatedBlock)) {
+	chunk := make([]tier.BlockState, 0, lookupChunkBlocks)
+	flush := func() {
+		for _, b := range finder.filterUnreplicated(chunk) {
+			f(b)
+		}
+		if finder.seen != nil {
+			finder.seen.add(chunk)
+		}
+		chunk = chunk[:0]
+	}
+
+	finder.r.tier.ScanBlocks(func(b tier.BlockState) {
+		chunk = append(chunk, b)
+		if len(chunk) == lookupChunkBlocks {
+			flush()
+		}
+	})
+	flush()
+}
+
+// filterUnreplicated returns the blocks that have parts no trusted peer claims.
+func (finder *replicaFinder) filterUnreplicated(blocks []tier.BlockState) (out []unreplicatedBlock) {
+	var holders []dirstate.Holder
+	finder.r.directory().Read(func(s *dirstate.State) {
+		for _, b := range blocks {
+			ns := finder.namespaces[b.ID.Namespace]
+			if ns == nil {
+				continue // the namespace was just registered; the next scan sees it
+			}
+
+			// Different peers may store different parts, so subtract the parts of each trusted one.
+			parts := b.Parts
+			holders = s.Locate(cluster.ClaimKey(b.ID.Namespace, b.ID.Hash), holders[:0])
+			for _, holder := range holders {
+				if finder.trusted[holder.Node] {
+					parts = parts.Minus(holder.Parts)
+				}
+			}
+
+			if !parts.IsEmpty() {
+				out = append(out, newUnreplicatedBlock(ns, &b, parts))
+			}
+		}
+	})
+	return out
+}
+
+// localUsage computes the planner's input for this node.
+func (r *Runner) localUsage(
+	ctx context.Context,
+	req *kvtierv1.GetNodeUsageRequest,
+) (*kvtierv1.GetNodeUsageResponse, error) {
+	if err := r.checkReady(); err != nil {
+		return nil, err
+	}
+
+	chainsCtx, cancel := context.WithTimeout(ctx, usageTimeout/2) // leave time for the block scan
+	defer cancel()
+
+	chains, err := r.cfg.Sessions.Chains(chainsCtx, r.sessionsOf(r.cfg.Self))
+	if err != nil {
+		return nil, err
+	}
+
+	sessionBytes := chains.Bytes()
+	resp := &kvtierv1.GetNodeUsageResponse{Shared: encodeShared(chains)}
+
+	// Hot blocks are always copied, whereas a drain may drop cold ones, so the planner needs both
+	// totals.
+	hotSince := time.Now().Add(-hotWindowOf(req.GetHotWindowMs())).Unix()
+	r.newReplicaFinder().eachUnreplicated(func(b unreplicatedBlock) {
+		if int64(b.lastUsed) >= hotSince {
+			resp.UnreplicatedHotBytes += uint64(b.bytes)
+		} else {
+			resp.UnreplicatedColdBytes += uint64(b.bytes)
+		}
+	})
+
+	// Session blocks migrate with their sessions. Subtract them proportionally from hot and cold.
+	if all := resp.UnreplicatedHotBytes + resp.UnreplicatedColdBytes; all > 0 {
+		nonSessionShare := 1 - min(1, float64(sessionBytes.Sum())/float64(all))
+		resp.UnreplicatedHotBytes = uint64(nonSessionShare * float64(resp.UnreplicatedHotBytes))
+		resp.UnreplicatedColdBytes = uint64(nonSessionShare * float64(resp.UnreplicatedColdBytes))
+	}
+
+	budget, used := r.cfg.Tiers()
+	for i, t := range []kvtierv1.Tier{kvtierv1.Tier_TIER_HBM, kvtierv1.Tier_TIER_RAM, kvtierv1.Tier_TIER_NVME} {
+		resp.Tiers = append(resp.Tiers, &kvtierv1.TierUse{
+			Tier:         t,
+			BudgetBytes:  uint64(budget[i]),
+			UsedBytes:    uint64(used[i]),
+			SessionBytes: uint64(sessionBytes[i]),
+		})
+	}
+
+	r.mu.Lock()
+	resp.HitBytesPerSecond = uint64(max(0, r.mu.hitTraffic.bytesPerSecond))
+	r.mu.Unlock()
+	return resp, nil
+}
+
+// tierIndex returns a tier's index in placement.TierBytes, or false if the tier is unknown.
+func tierIndex(t kvtierv1.Tier) (int, bool) {
+	switch t {
+	case kvtierv1.Tier_TIER_HBM:
+		return placement.HBM, true
+	case kvtierv1.Tier_TIER_RAM:
+		return placement.RAM, true
+	case kvtierv1.Tier_TIER_NVME:
+		return placement.NVMe, true
+	default:
+		return 0, false
+	}
+}
+
+// tierBytes returns a session's bytes per tier.
+func tierBytes(u *kvtierv1.SessionUsage) (b placement.TierBytes) {
+	for _, use := range u.GetTiers() {
+		if t, ok := tierIndex(use.GetTier()); ok {
+			b[t] += int64(use.GetBytes())
+		}
+	}
+	return b
+}
+
+// eachSession calls f with every session, a shard at a time.
+func (r *Runner) eachSession(f func(rec *dirstate.Session, now int64)) {
+	for shard := range dirstate.Shards {
+		r.directory().Read(func(s *dirstate.State) {
+			s.SessionShard(shard, func(rec *dirstate.Session) bool {
+				f(rec, s.NowMillis())
+				return true
+			})
+		})
+	}
+}
+
+// sessionsOf returns the sorted names of a node's sessions.
+func (r *Runner) sessionsOf(node placement.NodeID) (out []string) {
+	r.eachSession(func(rec *dirstate.Session, _ int64) {
+		if toNodeID(rec.GetOwner()) == node {
+			out = append(out, rec.GetSession())
+		}
+	})
+	slices.Sort(out)
+	return out
+}
+
+// gatherUsage collects the planner's input. If onlyNodes is not empty, it includes just those nodes'
+// sessions. Nodes that do not respond in time are treated as down and listed in unresponsive.
+func (r *Runner) gatherUsage(
+	ctx context.Context,
+	o *kvtierv1.PlanOptions,
+	onlyNodes ...placement.NodeID,
+) (u *placement.Usage, unresponsive []placement.UnplacedData, err error) {
+	ctx, cancel := context.WithTimeout(ctx, gatherTimeout)
+	defer cancel()
+
+	var nodes []dirstate.Node
+	r.directory().Read(func(s *dirstate.State) { nodes = s.Nodes() })
+	u = &placement.Usage{}
+	shared := map[placement.NodeID][]*kvtierv1.SharedRun{}
+	var mu sync.Mutex
+	var calls sync.WaitGroup
+
+	// Query the live nodes in parallel. A draining node is included, because it is the source.
+	for _, n := range nodes {
+		if n.State != nodeUp && n.State != kvtierv1.NodeState_NODE_STATE_DRAINING {
+			continue
+		}
+
+		calls.Go(func() {
+			resp, err := r.getNodeUsage(ctx, n.ID, &kvtierv1.GetNodeUsageRequest{HotWindowMs: o.GetHotWindowMs()})
+			node := placement.NodeUsage{ID: n.ID, Name: n.Name, Status: placement.NodeStatus(n.State)}
+			decodeUsage(&node, resp)
+			mu.Lock()
+			defer mu.Unlock()
+			if err != nil {
+				node.Status = placement.Down
+				unresponsive = append(unresponsive, unresponsiveNote(&n, slices.Contains(onlyNodes, n.ID)))
+			}
+			u.Nodes, shared[n.ID] = append(u.Nodes, node), resp.GetShared()
+		})
+	}
+
+	// Gather the sessions while the node queries run, because those may use up the timeout.
+	sessions, usage, err := r.gatherSessions(ctx, onlyNodes)
+	calls.Wait()
+
+	// The responses arrive in any order. Sort them so that equal usage gives an equal plan.
+	slices.SortFunc(u.Nodes, func(a, b placement.NodeUsage) int { return slices.Compare(a.ID[:], b.ID[:]) })
+	slices.SortFunc(unresponsive, func(a, b placement.UnplacedData) int { return slices.Compare(a.Node[:], b.Node[:]) })
+	u.Sessions = sessions
+	apportionTraffic(u, usage, hotWindowOf(o.GetHotWindowMs()))
+	applyShared(u, shared)
+	return u, unresponsive, err
+}
+
+// unresponsiveNote tells the operator how an unresponsive node affects the plan.
+func unresponsiveNote(n *dirstate.Node, drained bool) placement.UnplacedData {
+	note := placement.UnplacedData{
+		Node:   n.ID,
+		Reason: n.Name + " did not report its usage in time and is left out of the plan",
+	}
+	if drained {
+		note.Reason = n.Name + " did not report its usage in time; " +
+			"session sizes are estimated, and other blocks are planned during the copy"
+	}
+	return note
+}
+
+// decodeUsage fills in a node's usage from its report.
+func decodeUsage(node *placement.NodeUsage, resp *kvtierv1.GetNodeUsageResponse) {
+	node.UnreplicatedHotBytes = int64(resp.GetUnreplicatedHotBytes())
+	node.UnreplicatedColdBytes = int64(resp.GetUnreplicatedColdBytes())
+	node.HitBytesPerSecond = int64(resp.GetHitBytesPerSecond())
+	hotBytesLeft := node.UnreplicatedHotBytes
+	for _, use := range resp.GetTiers() {
+		t, ok := tierIndex(use.GetTier())
+		if !ok {
+			continue
+		}
+		node.Budget[t], node.Used[t] = int64(use.GetBudgetBytes()), int64(use.GetUsedBytes())
+
+		// A cache is always full, so count as evictable everything except sessions and unreplicated
+		// hot blocks.
+		nonSession := max(0, node.Used[t]-int64(use.GetSessionBytes()))
+		immovable := min(nonSession, hotBytesLeft)
+		hotBytesLeft -= immovable
+		node.Evictable[t] = nonSession - immovable
+		node.ImmovableBytes += immovable
+	}
+}
+
+// gatherSessions returns the active sessions of the given nodes, or of all nodes, with their usage.
+func (r *Runner) gatherSessions(
+	ctx context.Context,
+	onlyNodes []placement.NodeID,
+) (out []placement.SessionUsage, usage map[string]*kvtierv1.SessionUsage, err error) {
+	var names []string
+	r.eachSession(func(rec *dirstate.Session, now int64) {
+		owner := toNodeID(rec.GetOwner())
+
+		// A session that is already migrating cannot be planned.
+		if (len(onlyNodes) > 0 && !slices.Contains(onlyNodes, owner)) ||
+			rec.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
+			return
+		}
+
+		names = append(names, rec.GetSession())
+		out = append(out, placement.SessionUsage{
+			ID:       placement.SessionID(rec.GetSession()),
+			Owner:    owner,
+			Epoch:    placement.Epoch(rec.GetEpoch()),
+			Tokens:   int64(rec.GetChain().GetTokens()),
+			Idle:     time.Duration(max(0, now-rec.GetUsedUnixMs())) * time.Millisecond,
+			Priority: int(rec.GetRetention().GetPriority()),
+		})
+	})
+
+	if usage, err = r.cfg.Sessions.SessionUsage(ctx, names); err != nil {
+		return nil, nil, fmt.Errorf("get session usage: %w", err)
+	}
+	slices.SortFunc(out, func(a, b placement.SessionUsage) int { return cmp.Compare(a.ID, b.ID) })
+	return out, usage, nil
+}
+
+// apportionTraffic sets each session's size and hit throughput. Hits are not counted per session,
+// so a node's throughput is divided among its hot sessions by size.
+func apportionTraffic(u *placement.Usage, usage map[string]*kvtierv1.SessionUsage, hotWindow time.Duration) {
+	total := map[placement.NodeID]int64{}
+	for i := range u.Sessions {
+		session := &u.Sessions[i]
+		session.Bytes = tierBytes(usage[string(session.ID)])
+		if session.Idle < hotWindow {
+			total[session.Owner] += session.Bytes.Sum()
+		}
+	}
+
+	hitTraffic := map[placement.NodeID]int64{}
+	for i := range u.Nodes {
+		hitTraffic[u.Nodes[i].ID] = u.Nodes[i].HitBytesPerSecond
+	}
+
+	for i := range u.Sessions {
+		if session := &u.Sessions[i]; session.Idle < hotWindow && total[session.Owner] > 0 {
+			session.HitBytesPerSecond = int64(float64(hitTraffic[session.Owner]) * float64(session.Bytes.Sum()) /
+				float64(total[session.Owner]))
+		}
+	}
+}
