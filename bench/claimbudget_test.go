@@ -7,9 +7,9 @@ import (
 	"math/rand/v2"
 	"testing"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/server/cluster/claimset"
-	"github.com/kvtier/kvtier/server/cluster/directory"
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
@@ -47,8 +47,8 @@ func BenchmarkClaimBudget(b *testing.B) {
 				for b.Loop() {
 					for name, budget := range map[string]float64{
 						"none":      0,
-						"default":   directory.DefaultMaxClaims,
-						"4x":        4 * directory.DefaultMaxClaims,
+						"default":   config.DefaultMaxClaims,
+						"4x":        4 * config.DefaultMaxClaims,
 						"unlimited": math.MaxInt32,
 					} {
 						claimsPerNode := budget * 31 / 32 / simulatedNodes // nodes leave some slack
@@ -66,10 +66,10 @@ func BenchmarkClaimBudget(b *testing.B) {
 // any node claims it. Each node stores up to capacity blocks and claims up to maxClaims of them,
 // keeping the most recently used. If sticky is set, all requests of a conversation go to one node.
 func simulateClaims(requests []sim.Request, sticky bool, capacity, maxClaims int64) float64 {
-	claimants := map[placement.BlockKey]int{}
+	claimants := map[ids.BlockKey]int{}
 	var stored, claimed [simulatedNodes]*claimset.Set
 	for node := range simulatedNodes {
-		claimed[node] = claimset.New(maxClaims, func(k placement.BlockKey) { claimants[k]-- })
+		claimed[node] = claimset.New(maxClaims, func(k ids.BlockKey) { claimants[k]-- })
 		stored[node] = claimset.New(capacity, claimed[node].Remove)
 	}
 
@@ -86,7 +86,7 @@ func simulateClaims(requests []sim.Request, sticky bool, capacity, maxClaims int
 		// node then stores it.
 		inPrefix := true
 		for position, id := range r.Blocks {
-			var key placement.BlockKey
+			var key ids.BlockKey
 			binary.LittleEndian.PutUint64(key[:], id)
 			inPrefix = inPrefix && (stored[node].Has(key) || claimants[key] > 0)
 			if inPrefix {

@@ -22,6 +22,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/kvtier/kvtier/bench/report"
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/directory"
@@ -76,7 +77,7 @@ const (
 )
 
 // claimKey deterministically derives the key of a node's ith claim.
-func claimKey(node int, i int64) (k placement.BlockKey) {
+func claimKey(node int, i int64) (k ids.BlockKey) {
 	x := uint64(i)<<8 | uint64(node)
 	mix := func() uint64 { // splitmix64
 		x += 0x9e3779b97f4a7c15
@@ -90,7 +91,7 @@ func claimKey(node int, i int64) (k placement.BlockKey) {
 }
 
 // replicaID returns the node ID of a replica. Its first byte is the node number.
-func replicaID(node int) placement.NodeID { return placement.NodeID{0: byte(node), 15: 0xbe} }
+func replicaID(node int) ids.NodeID { return ids.NodeID{0: byte(node), 15: 0xbe} }
 
 // replica is a child process of "bench directory". It runs the production directory, claimer and
 // peer transport without the rest of a node, and executes the parent's replicaRequests.
@@ -117,12 +118,12 @@ type replica struct {
 	snapshotResult chan replicaResponse // receives the snapshot loop's result
 
 	mu        sync.Mutex
-	addresses map[placement.NodeID]string
+	addresses map[ids.NodeID]string
 }
 
 // RunReplica serves requests from in until EOF and writes the responses to out.
 func RunReplica(ctx context.Context, cfg ReplicaConfig, in io.Reader, out io.Writer) (err error) {
-	r := &replica{cfg: cfg, addresses: map[placement.NodeID]string{}}
+	r := &replica{cfg: cfg, addresses: map[ids.NodeID]string{}}
 	r.claimCount.Store(cfg.PriorClaims)
 	r.mux, err = peer.OpenMux(
 		peer.MuxConfig{ID: replicaID(cfg.Node), Cluster: "bench", Listen: "127.0.0.1:0", Resolve: r.resolve},
@@ -183,7 +184,7 @@ func (r *replica) close() error {
 }
 
 // resolve returns the peer address of a node.
-func (r *replica) resolve(id placement.NodeID) (string, bool) {
+func (r *replica) resolve(id ids.NodeID) (string, bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	a, ok := r.addresses[id]
@@ -194,12 +195,12 @@ func (r *replica) resolve(id placement.NodeID) (string, bool) {
 func (r *replica) Accept(ctx context.Context) (net.Conn, error) { return r.mux.Accept(ctx) }
 
 // Dial implements directory.Peers.
-func (r *replica) Dial(ctx context.Context, id placement.NodeID) (net.Conn, error) {
+func (r *replica) Dial(ctx context.Context, id ids.NodeID) (net.Conn, error) {
 	return r.mux.Dial(ctx, id)
 }
 
 // Forward implements directory.Peers.
-func (r *replica) Forward(ctx context.Context, leader placement.NodeID, command []byte) (dirstate.Result, error) {
+func (r *replica) Forward(ctx context.Context, leader ids.NodeID, command []byte) (dirstate.Result, error) {
 	resp, err := r.clients.For(leader).Propose(ctx, &kvtierv1.ProposeRequest{Command: command})
 	if err != nil {
 		return dirstate.Invalid, err
@@ -219,7 +220,7 @@ func (r *replica) Propose(ctx context.Context, req *kvtierv1.ProposeRequest) (*k
 // ReplicaStatus implements directory.Peers.
 func (r *replica) ReplicaStatus(
 	ctx context.Context,
-	node placement.NodeID,
+	node ids.NodeID,
 	confirmQuorum bool,
 ) (*directory.ReplicaStatus, error) {
 	return r.clients.For(node).GetReplicaStatus(ctx, &kvtierv1.GetReplicaStatusRequest{ConfirmQuorum: confirmQuorum})
@@ -250,7 +251,7 @@ func (r *replica) Members() []placement.Member {
 }
 
 // ForEachStored implements directory.Inventory.
-func (r *replica) ForEachStored(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet)) {
+func (r *replica) ForEachStored(buckets *dirstate.Buckets, f func(ids.BlockKey, paging.PartSet)) {
 	for i := range r.claimCount.Load() {
 		k := claimKey(r.cfg.Node, i)
 		if b, _ := dirstate.ClaimDigest(k, paging.PartsOf(0)); buckets[b] {
@@ -471,7 +472,7 @@ func (r *replica) claimOne(ctx context.Context) (resp replicaResponse, err error
 
 // awaitClaim waits until another node's claim is visible locally.
 func (r *replica) awaitClaim(ctx context.Context, node int, key int64) (replicaResponse, error) {
-	k := []placement.BlockKey{claimKey(node, key)}
+	k := []ids.BlockKey{claimKey(node, key)}
 	var counts []int
 	var holders []dirstate.Holder
 	err := r.waitFor(ctx, "a remote claim", func() bool {
@@ -493,7 +494,7 @@ func (r *replica) measureLookups(claimsByNode []int64) (replicaResponse, error) 
 	}
 
 	random := rand.New(rand.NewPCG(1, uint64(r.cfg.Node)))
-	keys := make([]placement.BlockKey, lookupKeys)
+	keys := make([]ids.BlockKey, lookupKeys)
 	var counts []int
 	var holders []dirstate.Holder
 	var elapsed report.Latency

@@ -16,7 +16,7 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/cluster/transport"
+	"github.com/kvtier/kvtier/server/node/config"
 )
 
 // MigrateConfig configures "bench migrate".
@@ -65,7 +65,7 @@ func Migrate(ctx context.Context, cfg MigrateConfig) (_ *MigrateReport, err erro
 		return nil, err
 	}
 
-	copyCfg := &TransferConfig{PageBytes: cfg.PageBytes, Bytes: cfg.Bytes, Connections: transport.DefaultBulkConns}
+	copyCfg := &TransferConfig{PageBytes: cfg.PageBytes, Bytes: cfg.Bytes, Connections: config.DefaultPeerConnections}
 	b := &migrationBench{cfg: &cfg, transferBench: transferBench{cfg: copyCfg}}
 	defer func() { err = errors.Join(err, b.close(ctx), work.Close()) }()
 
@@ -607,7 +607,7 @@ func (r *MigrateReport) Rows() []report.Row {
 		report.NewRow(
 			"network",
 			"loopback, plaintext",
-			units.Count(transport.DefaultBulkConns, "connection")+" for both",
+			units.Count(config.DefaultPeerConnections, "connection")+" for both",
 		),
 		report.NewRow("migration time", fmt.Sprintf("%.2f s", r.Seconds),
 			"median; includes verification and ownership transfer"),

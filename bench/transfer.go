@@ -21,7 +21,7 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/cluster/transport"
+	"github.com/kvtier/kvtier/server/node/config"
 )
 
 // TransferConfig configures "bench remote", "bench stream" and "bench disk".
@@ -47,7 +47,7 @@ func ramWithoutWriteBack(bytes int64) int64 { return max(localRAM, 3*bytes) }
 
 // Remote compares fetching pages from a peer node with a TCP copy over as many connections.
 func Remote(ctx context.Context, cfg TransferConfig) (*TransferReport, error) {
-	cfg.Connections = cmp.Or(cfg.Connections, transport.DefaultBulkConns)
+	cfg.Connections = cmp.Or(cfg.Connections, config.DefaultPeerConnections)
 	r, err := runTransfer(ctx, &cfg, (*transferBench).openPair)
 	if err != nil {
 		return nil, err
@@ -75,7 +75,7 @@ func (b *transferBench) openPair(ctx context.Context, dir string) error {
 	// Start the source and then the reader's node, which joins it.
 	for i, name := range []string{"a", "b"} {
 		args := []string{"--http-listen", "off", "--flush-after", "24h"}
-		if b.cfg.Connections != transport.DefaultBulkConns {
+		if b.cfg.Connections != config.DefaultPeerConnections {
 			args = append(args, "--peer-connections", strconv.Itoa(b.cfg.Connections))
 		}
 		if b.cfg.TLS {

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server"
@@ -15,7 +16,6 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/servertest"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // allowPlaintextPeers lets a cluster with tenants run without TLS and without a gossip key.
@@ -38,7 +38,7 @@ func TestSingleNodeRejectsAllPeers(t *testing.T) {
 	for _, tls := range []*peer.TLS{nil, certs.PeerConfig()} {
 		intro, err := peer.Discover(
 			t.Context(),
-			peer.DiscoverConfig{ID: placement.NodeID{1}, Address: n.PeerAddr(), TLS: tls},
+			peer.DiscoverConfig{ID: ids.NodeID{1}, Address: n.PeerAddr(), TLS: tls},
 		)
 		if err == nil {
 			t.Errorf("an untrusted peer discovered the node: %+v", intro)
@@ -48,7 +48,7 @@ func TestSingleNodeRejectsAllPeers(t *testing.T) {
 	// Gossip is closed even to a caller that knows the cluster ID.
 	status := must(n.adminClient(t).Status(t.Context()))
 	outsider := must(member.Open(member.Config{
-		ID:          placement.NodeID{1},
+		ID:          ids.NodeID{1},
 		Incarnation: 1,
 		Cluster:     status.Cluster.Cluster,
 		Bind:        anyPort,

@@ -23,12 +23,12 @@ import (
 	"google.golang.org/protobuf/types/dynamicpb"
 	"google.golang.org/protobuf/types/known/emptypb"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster/peer"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // fuzzCallTimeout ends the calls that would wait for an event, such as a watch.
@@ -226,16 +226,16 @@ func dialPeerService(t testing.TB, n testNode, ca *testCA) *grpc.ClientConn {
 	certs := must(auth.LoadCerts(certFiles, slog.New(slog.DiscardHandler)))
 
 	// Ask the node for its node and cluster IDs, which are needed to dial it as a peer.
-	discoverConfig := peer.DiscoverConfig{ID: placement.NodeID{1}, Address: n.PeerAddr(), TLS: certs.PeerConfig()}
+	discoverConfig := peer.DiscoverConfig{ID: ids.NodeID{1}, Address: n.PeerAddr(), TLS: certs.PeerConfig()}
 	nodeInfo := must(peer.Discover(t.Context(), discoverConfig))
 
 	mux := must(peer.OpenMux(peer.MuxConfig{
-		ID:               placement.NodeID{1},
+		ID:               ids.NodeID{1},
 		Cluster:          nodeInfo.Cluster,
 		Listen:           anyPort,
 		TLS:              certs.PeerConfig(),
 		HandshakeTimeout: time.Minute,
-		Resolve:          func(placement.NodeID) (string, bool) { return n.PeerAddr(), true },
+		Resolve:          func(ids.NodeID) (string, bool) { return n.PeerAddr(), true },
 	}))
 	conn := must(grpc.NewClient("passthrough:peer", grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {

@@ -8,6 +8,7 @@ import (
 	"os"
 	"sync"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
@@ -16,7 +17,6 @@ import (
 	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/node/datadir"
 	"github.com/kvtier/kvtier/server/sessions"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/server/sessions/plans"
 )
 
@@ -115,7 +115,7 @@ func (m *membership) newClusterNode(port *peer.Mux, tiers *tierSet, rpcAddr net.
 	j := m.joiner
 	gossip := member.Config{
 		ID:          j.identity.Node,
-		Incarnation: placement.Incarnation(j.identity.Incarnation),
+		Incarnation: ids.Incarnation(j.identity.Incarnation),
 		Name:        j.cfg.NodeName(),
 		Cluster:     j.record.Cluster,
 		Key:         j.gossipKey,

@@ -10,10 +10,10 @@ import (
 
 	"github.com/google/uuid"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/directory"
 	"github.com/kvtier/kvtier/server/node/datadir"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // RecoverOptions configures RecoverCluster.
@@ -27,7 +27,7 @@ type RecoverOptions struct {
 // Recovery is the result of RecoverCluster.
 type Recovery struct {
 	*directory.Recovery
-	Node       placement.NodeID
+	Node       ids.NodeID
 	OldCluster string
 	NewCluster string // empty in a dry run
 	Backup     string // path of the backup; empty in a dry run

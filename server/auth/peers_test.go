@@ -7,9 +7,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/server/cluster/peer"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // encodeCertPEM converts a DER certificate to PEM.
@@ -19,11 +19,11 @@ func encodeCertPEM(der []byte) []byte {
 
 // openPeerPort opens a node's peer port until the test ends. resolve maps the other nodes to their
 // addresses.
-func openPeerPort(t *testing.T, id placement.NodeID, s *peer.TLS, resolve map[placement.NodeID]string) *peer.Mux {
+func openPeerPort(t *testing.T, id ids.NodeID, s *peer.TLS, resolve map[ids.NodeID]string) *peer.Mux {
 	t.Helper()
 	m, err := peer.OpenMux(peer.MuxConfig{
 		ID: id, Cluster: "c", Listen: "127.0.0.1:0", TLS: s,
-		Resolve: func(id placement.NodeID) (string, bool) { a, ok := resolve[id]; return a, ok },
+		Resolve: func(id ids.NodeID) (string, bool) { a, ok := resolve[id]; return a, ok },
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -39,8 +39,8 @@ func openPeerPort(t *testing.T, id placement.NodeID, s *peer.TLS, resolve map[pl
 
 // The peer port accepts only node certificates of its own cluster, in both directions.
 func TestPeerPortAcceptsOnlyClusterNodes(t *testing.T) {
-	one := placement.NodeID{1}
-	two := placement.NodeID{2}
+	one := ids.NodeID{1}
+	two := ids.NodeID{2}
 	ca, caPair := newCA(t, "c")
 	untrustedCA, _ := newCA(t, "c")
 	otherCA, otherPair := newCA(t, "d")
@@ -64,7 +64,7 @@ func TestPeerPortAcceptsOnlyClusterNodes(t *testing.T) {
 			request: CertRequest{Identity: nodeTwo, Names: []string{peer.NodeName(two)}},
 			refusal: peer.NotRefused, canDial: true},
 		{what: "ID of another node", issuer: ca, trusted: caPair,
-			request: CertRequest{Identity: nodeTwo, Names: []string{peer.NodeName(placement.NodeID{3})}},
+			request: CertRequest{Identity: nodeTwo, Names: []string{peer.NodeName(ids.NodeID{3})}},
 			refusal: peer.WrongName},
 		{what: "client certificate", issuer: ca, trusted: caPair,
 			request: CertRequest{Identity: Identity{Kind: Client, Name: "two", Role: RoleNameOperator}},
@@ -88,7 +88,7 @@ func TestPeerPortAcceptsOnlyClusterNodes(t *testing.T) {
 
 			permissive := remoteCerts.PeerConfig() // accepts anything, so that every refusal comes from node one
 			permissive.IsNode = func(*x509.Certificate) error { return nil }
-			addresses := map[placement.NodeID]string{}
+			addresses := map[ids.NodeID]string{}
 			portOne := openPeerPort(t, one, localFiles.newReloader().PeerConfig(), addresses)
 			portTwo := openPeerPort(t, two, permissive, addresses)
 			addresses[one], addresses[two] = portOne.Addr().String(), portTwo.Addr().String()
@@ -139,15 +139,15 @@ func TestOneAuthorityTwoClusters(t *testing.T) {
 	filesOne, filesTwo := newCertFixture(t), newCertFixture(t)
 	filesOne.installCert(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "one"}})
 	filesTwo.installCert(sharedCA, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}})
-	addresses := map[placement.NodeID]string{}
-	one := placement.NodeID{1}
-	two := placement.NodeID{2}
+	addresses := map[ids.NodeID]string{}
+	one := ids.NodeID{1}
+	two := ids.NodeID{2}
 	portOne := openPeerPort(t, one, filesOne.newReloader().PeerConfig(), addresses)
 	portTwo := openPeerPort(t, two, filesTwo.newReloader().PeerConfig(), addresses)
 	addresses[one], addresses[two] = portOne.Addr().String(), portTwo.Addr().String()
 	for _, d := range []struct {
 		mux *peer.Mux
-		to  placement.NodeID
+		to  ids.NodeID
 	}{{portOne, two}, {portTwo, one}} {
 		if conn, err := d.mux.Dial(t.Context(), d.to); err == nil {
 			closeAll(t, conn)
@@ -161,25 +161,25 @@ func TestAuthorityChangesWhileConnected(t *testing.T) {
 	old, oldPair := newCA(t, "c")
 	next, nextPair := newCA(t, "c")
 	both := &KeyPair{Cert: append(append([]byte{}, oldPair.Cert...), nextPair.Cert...)}
-	ids := []placement.NodeID{{1}, {2}}
-	addresses := map[placement.NodeID]string{}
+	nodeIDs := []ids.NodeID{{1}, {2}}
+	addresses := map[ids.NodeID]string{}
 	var files []*certFixture
 	var ports []*peer.Mux
-	for i, id := range ids {
+	for i, id := range nodeIDs {
 		f := newCertFixture(t)
 		f.installCert(old, oldPair, CertRequest{Identity: Identity{Kind: Node, Name: "n" + string(rune('a'+i))}})
 		files = append(files, f)
 		ports = append(ports, openPeerPort(t, id, f.newReloader().PeerConfig(), addresses))
 	}
 
-	for i, id := range ids {
+	for i, id := range nodeIDs {
 		addresses[id] = ports[i].Addr().String()
 	}
 
 	// connect returns both ends of a connection.
 	connect := func() (net.Conn, net.Conn) {
 		t.Helper()
-		c, err := ports[0].Dial(t.Context(), ids[1])
+		c, err := ports[0].Dial(t.Context(), nodeIDs[1])
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -222,7 +222,7 @@ func TestAuthorityChangesWhileConnected(t *testing.T) {
 	// A node with a certificate from the old CA is refused.
 	files[0].installCert(old, both, CertRequest{Identity: Identity{Kind: Node, Name: "late"}})
 	files[0].advance(ReloadInterval)
-	if conn, err := ports[0].Dial(t.Context(), ids[1]); err == nil {
+	if conn, err := ports[0].Dial(t.Context(), nodeIDs[1]); err == nil {
 		closeAll(t, conn)
 		t.Error("a certificate from the old CA was accepted")
 	}

@@ -7,8 +7,8 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // A bandwidth probe is sized to take about probeDuration, so that it barely delays other calls.
@@ -22,7 +22,7 @@ const (
 // EstimateBandwidth returns the bandwidth to a peer in bytes per second, or 0 if unknown. It
 // returns the higher of a fresh probe and the page throughput that the peer has measured. That
 // throughput alone would underestimate the link if recent requests were small.
-func (n *Node) EstimateBandwidth(ctx context.Context, to placement.NodeID) (bytesPerSecond float64) {
+func (n *Node) EstimateBandwidth(ctx context.Context, to ids.NodeID) (bytesPerSecond float64) {
 	probeBytes := minProbeBytes
 
 	// The result of the first probe determines the size of the second.
@@ -42,7 +42,7 @@ func (n *Node) EstimateBandwidth(ctx context.Context, to placement.NodeID) (byte
 }
 
 // probeBandwidth sends padding to a peer and returns the page throughput that the peer reports.
-func (n *Node) probeBandwidth(ctx context.Context, to placement.NodeID, probeBytes int) (reported float64, err error) {
+func (n *Node) probeBandwidth(ctx context.Context, to ids.NodeID, probeBytes int) (reported float64, err error) {
 	padding := make([]byte, min(probeBytes, probeCallBytes))
 	rates := make([]float64, (probeBytes+probeCallBytes-1)/probeCallBytes)
 	var calls errgroup.Group

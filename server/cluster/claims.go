@@ -8,13 +8,13 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/claimset"
 	"github.com/kvtier/kvtier/server/cluster/directory"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/node/changefeed"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -41,7 +41,7 @@ const (
 // The change feed does not report hits. While the share is nearly full, a periodic rescan therefore
 // updates the ranks, claims blocks that became hot again and fills any room that has appeared.
 type claimPublisher struct {
-	self      placement.NodeID
+	self      ids.NodeID
 	hier      *tier.Hierarchy
 	directory *directory.Directory
 	log       *slog.Logger
@@ -65,7 +65,7 @@ func (p *claimPublisher) start(
 	predecessors func(context.Context) ([]*kvtierv1.Predecessor, error),
 	feed *changefeed.Feed,
 ) (stop func(), err error) {
-	p.claimed = claimset.New(0, func(k placement.BlockKey) { p.claimer.Set(k, paging.PartSet{}) })
+	p.claimed = claimset.New(0, func(k ids.BlockKey) { p.claimer.Set(k, paging.PartSet{}) })
 
 	// Holding scanMu delays the claimer's first scan until the feed is subscribed. Otherwise a
 	// change between the scan and the subscription would be lost.
@@ -190,7 +190,7 @@ func (p *claimPublisher) maintain(ctx context.Context) {
 
 // rescan makes the claimed set equal to the hottest stored blocks. It calls onAdded, with p.mu
 // held, for each block that it adds.
-func (p *claimPublisher) rescan(onAdded func(placement.BlockKey, paging.BlockID)) {
+func (p *claimPublisher) rescan(onAdded func(ids.BlockKey, paging.BlockID)) {
 	p.scanMu.Lock()
 	defer p.scanMu.Unlock()
 
@@ -248,7 +248,7 @@ func (p *claimPublisher) findCutoffs(limit int64) (cutoffs claimset.Cutoffs, sto
 
 // claimLocked publishes a block that a rescan found. It reads the parts again, because the change
 // feed may already have reported a later state than the one that the scan saw.
-func (p *claimPublisher) claimLocked(key placement.BlockKey, id paging.BlockID) {
+func (p *claimPublisher) claimLocked(key ids.BlockKey, id paging.BlockID) {
 	parts, _, err := p.hier.StoredParts(id.Namespace, []paging.BlockHash{id.Hash}, paging.PartSet{})
 	if err != nil || parts[0].IsEmpty() {
 		p.claimed.Remove(key)
@@ -258,11 +258,11 @@ func (p *claimPublisher) claimLocked(key placement.BlockKey, id paging.BlockID) 
 }
 
 // ForEachStored implements directory.Inventory.
-func (p *claimPublisher) ForEachStored(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet)) {
+func (p *claimPublisher) ForEachStored(buckets *dirstate.Buckets, f func(ids.BlockKey, paging.PartSet)) {
 	// A request for every bucket starts a reconciliation, so refresh the claimed set first. The
 	// rescan need not publish new claims, because the reconciliation sends them.
 	if !slices.Contains(buckets[:], false) {
-		p.rescan(func(placement.BlockKey, paging.BlockID) {})
+		p.rescan(func(ids.BlockKey, paging.BlockID) {})
 	}
 
 	// Computing a key is the main cost of the scan, so skip blocks that are too cold to be claimed.
@@ -281,7 +281,7 @@ func (p *claimPublisher) ForEachStored(buckets *dirstate.Buckets, f func(placeme
 	})
 }
 
-func (p *claimPublisher) isClaimed(key placement.BlockKey) bool {
+func (p *claimPublisher) isClaimed(key ids.BlockKey) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.claimed.Has(key)

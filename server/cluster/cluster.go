@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"github.com/kvtier/kvtier/paging"
@@ -46,8 +47,8 @@ type Members interface {
 
 // Config configures a Node. Zero values select the defaults.
 type Config struct {
-	ID          placement.NodeID
-	Incarnation placement.Incarnation
+	ID          ids.NodeID
+	Incarnation ids.Incarnation
 	Name        string // display name, at most 64 bytes
 	Cluster     string // the cluster's UUID
 	Dir         string // holds the Raft log and snapshots
@@ -280,7 +281,7 @@ func (n *Node) CaughtUp() bool {
 func (n *Node) ID() string { return n.cfg.Cluster }
 
 // Self returns this node's ID.
-func (n *Node) Self() placement.NodeID { return n.cfg.ID }
+func (n *Node) Self() ids.NodeID { return n.cfg.ID }
 
 // GracePeriod returns how long a down node's claims are kept.
 func (n *Node) GracePeriod() time.Duration { return n.cfg.GracePeriod }
@@ -300,7 +301,7 @@ func (n *Node) ClaimMetrics() directory.ClaimerMetrics { return n.claimer.Load()
 // Holders calls f with the nodes that claim each block in the local replica, including unreachable
 // ones.
 func (n *Node) Holders(ns paging.NamespaceID, hashes []paging.BlockHash, f func(i int, holders []dirstate.Holder)) {
-	n.visitHolders(ns, hashes, func(i int, _ placement.BlockKey, holders []dirstate.Holder) { f(i, holders) })
+	n.visitHolders(ns, hashes, func(i int, _ ids.BlockKey, holders []dirstate.Holder) { f(i, holders) })
 }
 
 // Members returns the gossip layer.
@@ -351,7 +352,7 @@ func (n *Node) Close() error {
 }
 
 // resolve returns a node's peer address from gossip, falling back to the directory.
-func (n *Node) resolve(id placement.NodeID) (string, bool) {
+func (n *Node) resolve(id ids.NodeID) (string, bool) {
 	if m := n.gossip.Load(); m != nil {
 		if info, ok := (*m).View().Find(id); ok && info.PeerAddress != "" {
 			return info.PeerAddress, true
@@ -374,13 +375,13 @@ func (n *Node) gossipAddress() string {
 }
 
 // nodeRecord looks a node up in the local directory replica.
-func (n *Node) nodeRecord(id placement.NodeID) (rec dirstate.Node, ok bool) {
+func (n *Node) nodeRecord(id ids.NodeID) (rec dirstate.Node, ok bool) {
 	n.Directory().Read(func(s *dirstate.State) { rec, ok = s.Node(id) })
 	return rec, ok
 }
 
 // Peer returns a PeerService client for another node. See peer.Clients.For for its errors.
-func (n *Node) Peer(id placement.NodeID) kvtierv1.PeerServiceClient { return n.rpcClients.For(id) }
+func (n *Node) Peer(id ids.NodeID) kvtierv1.PeerServiceClient { return n.rpcClients.For(id) }
 
 // directoryPeers adapts a Node to directory.Peers.
 type directoryPeers Node
@@ -389,14 +390,14 @@ type directoryPeers Node
 func (p *directoryPeers) Accept(ctx context.Context) (net.Conn, error) { return p.mux.Accept(ctx) }
 
 // Dial implements directory.Peers.
-func (p *directoryPeers) Dial(ctx context.Context, node placement.NodeID) (net.Conn, error) {
+func (p *directoryPeers) Dial(ctx context.Context, node ids.NodeID) (net.Conn, error) {
 	return p.mux.Dial(ctx, node)
 }
 
 // Forward implements directory.Peers.
 func (p *directoryPeers) Forward(
 	ctx context.Context,
-	leader placement.NodeID,
+	leader ids.NodeID,
 	command []byte,
 ) (dirstate.Result, error) {
 	resp, err := p.rpcClients.For(leader).Propose(ctx, &kvtierv1.ProposeRequest{Command: command})
@@ -409,7 +410,7 @@ func (p *directoryPeers) Forward(
 // ReplicaStatus implements directory.Peers.
 func (p *directoryPeers) ReplicaStatus(
 	ctx context.Context,
-	node placement.NodeID,
+	node ids.NodeID,
 	confirmQuorum bool,
 ) (*directory.ReplicaStatus, error) {
 	return p.rpcClients.For(node).GetReplicaStatus(ctx, &kvtierv1.GetReplicaStatusRequest{ConfirmQuorum: confirmQuorum})

@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"github.com/kvtier/kvtier/paging"
@@ -16,7 +17,6 @@ import (
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 	"github.com/kvtier/kvtier/server/cluster/peer"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
@@ -88,7 +88,7 @@ func TestCloseIsolatedLeader(t *testing.T) {
 
 // joinCommand returns the join of a made-up node, as an arbitrary directory write.
 func joinCommand(id byte) *kvtierv1.DirectoryCommand {
-	node := placement.NodeID{id}
+	node := ids.NodeID{id}
 	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_JoinNode{JoinNode: &kvtierv1.JoinNode{
 		Node: node[:], Incarnation: 1, Name: "n", PeerAddress: "10.0.0.9:1",
 	}}}
@@ -567,7 +567,7 @@ func TestDuplicateIDAfterStartup(t *testing.T) {
 			Cluster: "test",
 			Listen:  duplicateAddr,
 			Network: tc.Net.Port(8),
-			Resolve: func(placement.NodeID) (string, bool) { return "", false },
+			Resolve: func(ids.NodeID) (string, bool) { return "", false },
 			Gossip:  func() string { return "gossip" },
 		})
 		if err != nil {

@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"go.uber.org/goleak"
@@ -16,7 +17,6 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
@@ -107,7 +107,7 @@ func (node *testNode) claimDiff(holder *testNode) (difference string) {
 }
 
 // claimOf returns the parts of block k that a node claims.
-func claimOf(s *dirstate.State, k placement.BlockKey, node placement.NodeID) paging.PartSet {
+func claimOf(s *dirstate.State, k ids.BlockKey, node ids.NodeID) paging.PartSet {
 	for _, h := range s.Locate(k, nil) {
 		if h.Node == node {
 			return h.Parts

@@ -8,7 +8,7 @@ import (
 
 	"github.com/dgraph-io/ristretto/v2"
 
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/internal/ids"
 )
 
 // This file remembers misses that suggest a wrong claim. A claim is a directory record that a node
@@ -71,12 +71,12 @@ func (h *hints) close() {
 
 // hintKey combines a block and a node into a key of peerMisses. The multiplier (2^64 divided by the
 // golden ratio) spreads the bits of the node ID.
-func hintKey(k placement.BlockKey, node placement.NodeID) uint64 {
+func hintKey(k ids.BlockKey, node ids.NodeID) uint64 {
 	return binary.LittleEndian.Uint64(k[:]) ^ binary.LittleEndian.Uint64(node[:])*0x9e3779b97f4a7c15
 }
 
 // recordPeerMiss remembers that a node did not have a block.
-func (h *hints) recordPeerMiss(k placement.BlockKey, node placement.NodeID) {
+func (h *hints) recordPeerMiss(k ids.BlockKey, node ids.NodeID) {
 	h.mu.RLock()
 	defer h.mu.RUnlock()
 	if h.closed {
@@ -86,7 +86,7 @@ func (h *hints) recordPeerMiss(k placement.BlockKey, node placement.NodeID) {
 }
 
 // hasPeerMiss reports whether a node recently lacked a block.
-func (h *hints) hasPeerMiss(k placement.BlockKey, node placement.NodeID) bool {
+func (h *hints) hasPeerMiss(k ids.BlockKey, node ids.NodeID) bool {
 	h.mu.RLock()
 	defer h.mu.RUnlock()
 	if h.closed {
@@ -98,7 +98,7 @@ func (h *hints) hasPeerMiss(k placement.BlockKey, node placement.NodeID) bool {
 
 // recordLocalMiss remembers that a peer requested a block that is not here. It reports whether such
 // requests have gone on long enough to suggest a stale claim.
-func (h *hints) recordLocalMiss(k placement.BlockKey, now time.Time) bool {
+func (h *hints) recordLocalMiss(k ids.BlockKey, now time.Time) bool {
 	h.mu.RLock()
 	defer h.mu.RUnlock()
 

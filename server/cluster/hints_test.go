@@ -5,7 +5,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/internal/ids"
 )
 
 // Peer misses apply to one block and node and then expire. Local misses flag a stale claim only
@@ -19,10 +19,10 @@ func TestHints(t *testing.T) {
 		}
 		defer h.close()
 
-		block := placement.BlockKey{1}
-		otherBlock := placement.BlockKey{2}
-		node := placement.NodeID{1}
-		otherNode := placement.NodeID{2}
+		block := ids.BlockKey{1}
+		otherBlock := ids.BlockKey{2}
+		node := ids.NodeID{1}
+		otherNode := ids.NodeID{2}
 		h.recordPeerMiss(block, node)
 		h.peerMisses.Wait()
 		if !h.hasPeerMiss(block, node) || h.hasPeerMiss(block, otherNode) || h.hasPeerMiss(otherBlock, node) {

@@ -5,12 +5,12 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/peer"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -140,7 +140,7 @@ func (s peerService) PullBlocks(
 // block, and the number of bytes that this call transferred.
 func (s peerService) pullBlocks(
 	ctx context.Context,
-	source placement.NodeID,
+	source ids.NodeID,
 	req *kvtierv1.PullBlocksRequest,
 ) (*kvtierv1.PullBlocksResponse, error) {
 	hashes, err := decodeHashes(req.GetBlockHashes())

@@ -5,11 +5,11 @@ import (
 	"errors"
 	"slices"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/transport"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -17,24 +17,24 @@ import (
 // nodes. The holders of a block are the nodes that claim it in the directory.
 
 // ClaimKey returns a block's key in the directory: the first 16 bytes of the storage key of part 0.
-func ClaimKey(ns paging.NamespaceID, hash paging.BlockHash) placement.BlockKey {
+func ClaimKey(ns paging.NamespaceID, hash paging.BlockHash) ids.BlockKey {
 	k := paging.StorageKey(ns, hash, 0)
-	return placement.BlockKey(k[:16])
+	return ids.BlockKey(k[:16])
 }
 
 // reachabilityCache memoizes Reachable for the duration of one call.
 type reachabilityCache struct {
 	n     *Node
-	known map[placement.NodeID]bool
+	known map[ids.NodeID]bool
 }
 
 // isReachablePeer reports whether id is a reachable node other than this one.
-func (r *reachabilityCache) isReachablePeer(id placement.NodeID) bool {
+func (r *reachabilityCache) isReachablePeer(id ids.NodeID) bool {
 	ok, known := r.known[id]
 	if !known {
 		ok = id != r.n.cfg.ID && r.n.Reachable(id)
 		if r.known == nil {
-			r.known = map[placement.NodeID]bool{}
+			r.known = map[ids.NodeID]bool{}
 		}
 		r.known[id] = ok
 	}
@@ -42,7 +42,7 @@ func (r *reachabilityCache) isReachablePeer(id placement.NodeID) bool {
 }
 
 // Reachable reports whether a node is alive according to both gossip and the transport.
-func (n *Node) Reachable(id placement.NodeID) bool {
+func (n *Node) Reachable(id ids.NodeID) bool {
 	if !n.pages.Reachable(id) {
 		return false
 	}
@@ -53,7 +53,7 @@ func (n *Node) Reachable(id placement.NodeID) bool {
 // Locate implements tier.Peers: it reads the local replica of the directory.
 func (n *Node) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, peerParts []paging.PartSet) {
 	reachability := reachabilityCache{n: n}
-	n.visitHolders(ns, hashes, func(i int, k placement.BlockKey, holders []dirstate.Holder) {
+	n.visitHolders(ns, hashes, func(i int, k ids.BlockKey, holders []dirstate.Holder) {
 		for _, h := range holders {
 			if reachability.isReachablePeer(h.Node) && !n.hints.hasPeerMiss(k, h.Node) {
 				peerParts[i] = peerParts[i].Union(h.Parts)
@@ -67,7 +67,7 @@ func (n *Node) HasUnreachableHolder(ns paging.NamespaceID, hash paging.BlockHash
 	k := ClaimKey(ns, hash)
 	var holders []dirstate.Holder
 	n.Directory().Read(func(s *dirstate.State) {
-		s.ForEachDownHolder(k, func(placement.NodeID) { found = true })
+		s.ForEachDownHolder(k, func(ids.NodeID) { found = true })
 		holders = s.Locate(k, nil)
 	})
 	for _, h := range holders {
@@ -83,9 +83,9 @@ const locateChunk = 512
 func (n *Node) visitHolders(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
-	f func(i int, k placement.BlockKey, holders []dirstate.Holder),
+	f func(i int, k ids.BlockKey, holders []dirstate.Holder),
 ) {
-	keys := make([]placement.BlockKey, len(hashes))
+	keys := make([]ids.BlockKey, len(hashes))
 	for i := range hashes {
 		keys[i] = ClaimKey(ns, hashes[i])
 	}
@@ -121,14 +121,14 @@ func (n *Node) FetchRemote(
 	}
 
 	firstPageOf = append(firstPageOf, len(pages))
-	sink := &fetchSink{n: n, pages: pages, keys: make([]placement.BlockKey, len(pages)), done: done}
+	sink := &fetchSink{n: n, pages: pages, keys: make([]ids.BlockKey, len(pages)), done: done}
 	req := transport.FetchRequest{Namespace: ns, Pages: make([]transport.WantedPage, len(pages)), Sink: sink}
 	req.Generation = n.tier.Load().Generation(ns)
 	reachability := reachabilityCache{n: n}
 
 	// List the possible sources of each page: the reachable holders of its part that have not
 	// recently missed.
-	n.visitHolders(ns, hashes, func(block int, k placement.BlockKey, holders []dirstate.Holder) {
+	n.visitHolders(ns, hashes, func(block int, k ids.BlockKey, holders []dirstate.Holder) {
 		holders = slices.DeleteFunc(slices.Clone(holders),
 			func(h dirstate.Holder) bool {
 				return !reachability.isReachablePeer(h.Node) || n.hints.hasPeerMiss(k, h.Node)
@@ -157,7 +157,7 @@ func (n *Node) FetchRemote(
 type fetchSink struct {
 	n     *Node
 	pages []tier.RemotePage
-	keys  []placement.BlockKey
+	keys  []ids.BlockKey
 	done  func(i int, sum uint64, err error)
 }
 

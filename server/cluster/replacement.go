@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/directory"
@@ -28,7 +29,7 @@ const (
 
 // hasStopped reports whether a node appears to have stopped: either another node has its address,
 // or it does not answer this node and gossip no longer sees it. It waits while that is unclear.
-func (n *Node) hasStopped(ctx context.Context, id placement.NodeID) bool {
+func (n *Node) hasStopped(ctx context.Context, id ids.NodeID) bool {
 	ctx, cancel := context.WithTimeout(ctx, stopCheckTimeout)
 	defer cancel()
 
@@ -120,7 +121,7 @@ func (n *Node) rejoinIfRemoved() {
 // It returns paging.ErrNotFound if the node is unknown, and paging.ErrInvalid if the node is running
 // or is needed for the quorum. In both cases the cluster is unchanged. It returns
 // paging.ErrUnavailable if there is no quorum.
-func (n *Node) RemoveNode(ctx context.Context, id placement.NodeID, requester string) error {
+func (n *Node) RemoveNode(ctx context.Context, id ids.NodeID, requester string) error {
 	// A command that is proposed without a quorum might take effect later, so check that first.
 	d := n.Directory()
 	voters := d.CheckVoters(ctx)

@@ -6,11 +6,11 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // This file copies blocks between nodes for migrations and drains. The source asks which parts the
@@ -33,7 +33,7 @@ type Block struct {
 // pages.
 func (n *Node) MissingParts(
 	ctx context.Context,
-	node placement.NodeID,
+	node ids.NodeID,
 	ns *paging.Namespace,
 	blocks []Block,
 	missing []paging.PartSet,
@@ -45,7 +45,7 @@ func (n *Node) MissingParts(
 // only in memory. The peer starts flushing them.
 func (n *Node) UnflushedParts(
 	ctx context.Context,
-	node placement.NodeID,
+	node ids.NodeID,
 	ns *paging.Namespace,
 	blocks []Block,
 	missing []paging.PartSet,
@@ -56,7 +56,7 @@ func (n *Node) UnflushedParts(
 // queryMissing implements MissingParts and UnflushedParts.
 func (n *Node) queryMissing(
 	ctx context.Context,
-	node placement.NodeID,
+	node ids.NodeID,
 	ns *paging.Namespace,
 	blocks []Block,
 	requiredTier paging.Tier,
@@ -97,7 +97,7 @@ func (n *Node) queryMissing(
 // paging.ReasonNone if the peer now holds the block.
 func (n *Node) ReplicateTo(
 	ctx context.Context,
-	node placement.NodeID,
+	node ids.NodeID,
 	ns *paging.Namespace,
 	blocks []Block,
 	parts paging.PartSet,
@@ -133,7 +133,7 @@ func (n *Node) ReplicateTo(
 // directory need not list them yet. It returns a reason per block, as ReplicateTo does.
 func (n *Node) PullFrom(
 	ctx context.Context,
-	source placement.NodeID,
+	source ids.NodeID,
 	ns *paging.Namespace,
 	first uint32,
 	hashes []paging.BlockHash,
@@ -164,7 +164,7 @@ func (n *Node) PullFrom(
 // are in.
 func (n *Node) QueryStoredParts(
 	ctx context.Context,
-	node placement.NodeID,
+	node ids.NodeID,
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
 ) (parts []paging.PartSet, tiers []paging.Tier, err error) {
@@ -188,7 +188,7 @@ func (n *Node) QueryStoredParts(
 }
 
 // resultCountError reports a peer response with the wrong number of results.
-func resultCountError(node placement.NodeID, got, want int) error {
+func resultCountError(node ids.NodeID, got, want int) error {
 	return fmt.Errorf("node %s returned %d results for %d blocks: %w", node.Short(), got, want, paging.ErrIncompatible)
 }
 
@@ -196,7 +196,7 @@ func resultCountError(node placement.NodeID, got, want int) error {
 // replica may not list their blocks yet.
 type pullSources struct {
 	mu      sync.RWMutex
-	holders map[placement.BlockKey][]dirstate.Holder
+	holders map[ids.BlockKey][]dirstate.Holder
 }
 
 // add registers holder for the blocks until remove is called. first[i] reports that no other
@@ -206,13 +206,13 @@ func (s *pullSources) add(
 	hashes []paging.BlockHash,
 	holder dirstate.Holder,
 ) (first []bool, remove func()) {
-	keys := make([]placement.BlockKey, len(hashes))
+	keys := make([]ids.BlockKey, len(hashes))
 	first = make([]bool, len(hashes))
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
 	if s.holders == nil {
-		s.holders = map[placement.BlockKey][]dirstate.Holder{}
+		s.holders = map[ids.BlockKey][]dirstate.Holder{}
 	}
 
 	for i := range hashes {
@@ -242,7 +242,7 @@ func (s *pullSources) add(
 }
 
 // prepend returns a block's pull sources followed by holders, which it does not modify.
-func (s *pullSources) prepend(k placement.BlockKey, holders []dirstate.Holder) []dirstate.Holder {
+func (s *pullSources) prepend(k ids.BlockKey, holders []dirstate.Holder) []dirstate.Holder {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
 

@@ -4,9 +4,9 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -76,7 +76,7 @@ func TestReplicateTo(t *testing.T) {
 		if target.Cluster.PullSourceCount() != 0 {
 			t.Error("pull sources leaked")
 		}
-		err = source.MissingParts(t.Context(), placement.NodeID{77}, tc.twoRankNamespace, blocks, missing)
+		err = source.MissingParts(t.Context(), ids.NodeID{77}, tc.twoRankNamespace, blocks, missing)
 		if !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("unknown node: got %v, want ErrUnavailable", err)
 		}
@@ -123,7 +123,7 @@ func TestQueryStoredParts(t *testing.T) {
 		if err != nil || len(parts) != 0 {
 			t.Errorf("no hashes: got %v, %v; want an empty result", parts, err)
 		}
-		_, _, err = caller.Cluster.QueryStoredParts(t.Context(), placement.NodeID{88}, tc.twoRankNamespaceID, hashes)
+		_, _, err = caller.Cluster.QueryStoredParts(t.Context(), ids.NodeID{88}, tc.twoRankNamespaceID, hashes)
 		if !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("unknown node: got %v, want ErrUnavailable", err)
 		}

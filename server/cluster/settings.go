@@ -7,9 +7,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -20,7 +20,7 @@ const copySettingsTimeout = 10 * time.Second
 // for the pin or did not respond.
 func (n *Node) CopySettings(
 	ctx context.Context,
-	node placement.NodeID,
+	node ids.NodeID,
 	ns paging.NamespaceID,
 	settings []tier.BlockSettings,
 ) (remaining []tier.BlockSettings) {

@@ -5,9 +5,9 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/transport"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -16,7 +16,7 @@ import (
 type pageSource Node
 
 // Open implements transport.Source.
-func (s *pageSource) Open(_ context.Context, _ placement.NodeID, r *transport.PageRequest) (transport.Pages, error) {
+func (s *pageSource) Open(_ context.Context, _ ids.NodeID, r *transport.PageRequest) (transport.Pages, error) {
 	n := (*Node)(s)
 	h := n.tier.Load()
 	if h == nil {
@@ -66,7 +66,7 @@ func (n *Node) checkStaleClaims(r *transport.PageRequest, p *servedPages) {
 
 		// The requests may stem from a peer's lagging replica, so reconcile only if the local
 		// replica still reflects the claim.
-		_, holders := n.Directory().Locate([]placement.BlockKey{k}, nil, nil)
+		_, holders := n.Directory().Locate([]ids.BlockKey{k}, nil, nil)
 		for _, h := range holders {
 			if h.Node == n.cfg.ID {
 				claimer.RequestReconcile()
@@ -81,7 +81,7 @@ func (n *Node) checkStaleClaims(r *transport.PageRequest, p *servedPages) {
 const maxSuspectPages = 64
 
 // ReportCorruption implements transport.Source.
-func (s *pageSource) ReportCorruption(_ placement.NodeID, p paging.PageID) {
+func (s *pageSource) ReportCorruption(_ ids.NodeID, p paging.PageID) {
 	select {
 	case s.suspectPages <- p:
 	default:

@@ -8,9 +8,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -31,7 +31,7 @@ const (
 
 // Discrepancy is a block whose claim in the directory differs from what the node stores.
 type Discrepancy struct {
-	Key     placement.BlockKey
+	Key     ids.BlockKey
 	ID      paging.BlockID // zero if nothing is stored, because a Key cannot be reversed
 	Stored  paging.PartSet
 	Claimed paging.PartSet
@@ -100,8 +100,8 @@ func (p *claimPublisher) flush(ctx context.Context) error {
 
 // findSuspects scans the tiers and then the directory. Both change meanwhile, so the discrepancies
 // that it returns must be confirmed.
-func (p *claimPublisher) findSuspects() (blocks int, suspects map[placement.BlockKey]Discrepancy) {
-	suspects = map[placement.BlockKey]Discrepancy{}
+func (p *claimPublisher) findSuspects() (blocks int, suspects map[ids.BlockKey]Discrepancy) {
+	suspects = map[ids.BlockKey]Discrepancy{}
 	addSuspect := func(d Discrepancy) {
 		if len(suspects) < maxDiscrepancies {
 			suspects[d.Key] = d
@@ -123,11 +123,11 @@ func (p *claimPublisher) findSuspects() (blocks int, suspects map[placement.Bloc
 	slices.Sort(stored)
 
 	// Find the claims of blocks that are not stored.
-	var keys []placement.BlockKey
+	var keys []ids.BlockKey
 	for shard := range dirstate.Shards {
 		keys = keys[:0]
 		p.directory.Read(func(s *dirstate.State) {
-			s.ClaimsOf(p.self, shard, func(key placement.BlockKey) { keys = append(keys, key) })
+			s.ClaimsOf(p.self, shard, func(key ids.BlockKey) { keys = append(keys, key) })
 		})
 
 		for _, key := range keys {
@@ -140,7 +140,7 @@ func (p *claimPublisher) findSuspects() (blocks int, suspects map[placement.Bloc
 }
 
 // confirmSuspects removes the suspects that change or disappear once pending claims are published.
-func (p *claimPublisher) confirmSuspects(ctx context.Context, suspects map[placement.BlockKey]Discrepancy) error {
+func (p *claimPublisher) confirmSuspects(ctx context.Context, suspects map[ids.BlockKey]Discrepancy) error {
 	for round := 0; round < confirmations && len(suspects) > 0; round++ {
 		if err := p.flush(ctx); err != nil {
 			return err
@@ -148,13 +148,13 @@ func (p *claimPublisher) confirmSuspects(ctx context.Context, suspects map[place
 
 		// Check the claims before and after the scan, so that a block added and removed during the
 		// scan is not mistaken for one that never changed.
-		claimChanged := func(key placement.BlockKey, d Discrepancy) bool { return p.claimedParts(key) != d.Claimed }
+		claimChanged := func(key ids.BlockKey, d Discrepancy) bool { return p.claimedParts(key) != d.Claimed }
 		maps.DeleteFunc(suspects, claimChanged)
 		if len(suspects) == 0 {
 			break
 		}
 
-		stored := map[placement.BlockKey]paging.PartSet{}
+		stored := map[ids.BlockKey]paging.PartSet{}
 		p.hier.ScanBlocks(func(b tier.BlockState) {
 			key := ClaimKey(b.ID.Namespace, b.ID.Hash)
 			if _, suspect := suspects[key]; suspect {
@@ -162,7 +162,7 @@ func (p *claimPublisher) confirmSuspects(ctx context.Context, suspects map[place
 			}
 		})
 
-		maps.DeleteFunc(suspects, func(key placement.BlockKey, d Discrepancy) bool {
+		maps.DeleteFunc(suspects, func(key ids.BlockKey, d Discrepancy) bool {
 			return stored[key] != d.Stored || claimChanged(key, d) || !p.isWrongClaim(&d)
 		})
 	}
@@ -170,7 +170,7 @@ func (p *claimPublisher) confirmSuspects(ctx context.Context, suspects map[place
 }
 
 // claimedParts returns the parts of a block that this node claims in the local replica.
-func (p *claimPublisher) claimedParts(key placement.BlockKey) (parts paging.PartSet) {
+func (p *claimPublisher) claimedParts(key ids.BlockKey) (parts paging.PartSet) {
 	p.directory.Read(func(s *dirstate.State) { parts = s.ClaimedParts(p.self, key) })
 	return parts
 }

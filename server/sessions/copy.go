@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"golang.org/x/sync/errgroup"
@@ -17,7 +18,6 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/sessions/migrate"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // This file finds the blocks that a migration's target lacks, and copies them in batches.
@@ -222,7 +222,7 @@ func (m *migrator) findMissing(
 	ctx context.Context,
 	ns *paging.Namespace,
 	hashes []paging.BlockHash,
-	to placement.NodeID,
+	to ids.NodeID,
 	skipUnreadable bool,
 ) (missing missingBlocks, err error) {
 	id := ns.ID()

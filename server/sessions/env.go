@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -18,7 +19,6 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/directory"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -36,13 +36,13 @@ type env struct {
 }
 
 // ownerOf returns the node that owns a session, or the zero ID if rec is nil.
-func ownerOf(rec *dirstate.Session) (id placement.NodeID) {
+func ownerOf(rec *dirstate.Session) (id ids.NodeID) {
 	copy(id[:], rec.GetOwner())
 	return id
 }
 
 // targetOf returns the node that a session is migrating to, or the zero ID.
-func targetOf(rec *dirstate.Session) (id placement.NodeID) {
+func targetOf(rec *dirstate.Session) (id ids.NodeID) {
 	copy(id[:], rec.GetTarget())
 	return id
 }
@@ -74,13 +74,13 @@ func (e *env) namespace(id paging.NamespaceID) (*paging.Namespace, error) {
 }
 
 // nodeRecord returns the directory's record of a node.
-func (e *env) nodeRecord(id placement.NodeID) (node dirstate.Node, ok bool) {
+func (e *env) nodeRecord(id ids.NodeID) (node dirstate.Node, ok bool) {
 	e.directory().Read(func(dir *dirstate.State) { node, ok = dir.Node(id) })
 	return node, ok
 }
 
 // isServing reports whether the directory records a node as up or draining.
-func (e *env) isServing(id placement.NodeID) bool {
+func (e *env) isServing(id ids.NodeID) bool {
 	node, ok := e.nodeRecord(id)
 	return ok &&
 		(node.State == kvtierv1.NodeState_NODE_STATE_UP || node.State == kvtierv1.NodeState_NODE_STATE_DRAINING)
@@ -89,7 +89,7 @@ func (e *env) isServing(id placement.NodeID) bool {
 // mayMigrateOnRequest reports whether a session may migrate to a node because an engine there
 // received a request for it. It may not if it is already migrating elsewhere, if that node is
 // draining or drained, or if an operator has pinned the session to an owner that is up.
-func (e *env) mayMigrateOnRequest(rec *dirstate.Session, to placement.NodeID) bool {
+func (e *env) mayMigrateOnRequest(rec *dirstate.Session, to ids.NodeID) bool {
 	if len(rec.GetTarget()) > 0 {
 		return targetOf(rec) == to
 	}
@@ -184,7 +184,7 @@ func (e *env) sessionInfo(rec *dirstate.Session) *kvtierv1.SessionInfo {
 
 	// findNode returns an empty record for an unset ID, and names an unknown node by its ID.
 	findNode := func(dir *dirstate.State, b []byte) (node dirstate.Node) {
-		var id placement.NodeID
+		var id ids.NodeID
 		if copy(id[:], b) == len(id) {
 			node, _ = dir.Node(id)
 			if node.Name == "" {
@@ -239,7 +239,7 @@ func (e *env) movedError(rec *dirstate.Session) error {
 
 // forwardError explains why a call did not reach a session's owner. If err is nil or comes from the
 // owner's handler, it is returned unchanged.
-func (e *env) forwardError(owner placement.NodeID, fullName string, err error) error {
+func (e *env) forwardError(owner ids.NodeID, fullName string, err error) error {
 	// An error from the owner's handler already explains itself. Any other means that the call did
 	// not arrive.
 	if err == nil || kvstatus.FromNode(err) {

@@ -12,10 +12,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/sessions/migrate"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // migrationStateHook is a log handler that calls a hook whenever a migration enters a state, before
@@ -480,9 +480,9 @@ func TestInvalidMigrationsAreRejected(t *testing.T) {
 		}
 
 		for _, c := range []struct {
-			to   placement.NodeID
+			to   ids.NodeID
 			want error
-		}{{nodeA.ID, paging.ErrInvalid}, {down.ID, paging.ErrUnavailable}, {placement.NodeID{9}, paging.ErrNotFound}} {
+		}{{nodeA.ID, paging.ErrInvalid}, {down.ID, paging.ErrUnavailable}, {ids.NodeID{9}, paging.ErrNotFound}} {
 			for _, via := range []*testNode{nodeA, nodeB} {
 				err := via.svc.StartMigration(t.Context(), "t/s", c.to, noRateLimit, time.Minute)
 				if !errors.Is(err, c.want) {

@@ -13,11 +13,11 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // hashStore manages block hashes. It caches the chains of owned sessions in memory, persists them
@@ -140,13 +140,13 @@ func (h *hashStore) loadLocked(ctx context.Context, state *sessionState, rec *di
 
 	// If the local copy for this epoch is incomplete, recover it from other epochs or other nodes.
 	if paging.VerifiedPrefix(stored, end) < end.Blocks {
-		var unreachable placement.NodeID
+		var unreachable ids.NodeID
 		if stored, unreachable, err = h.recoverHashes(ctx, rec); err != nil {
 			return err
 		}
 
 		// Report the hashes as lost only if every node that may have them has responded.
-		if uint64(len(stored)) < end.Blocks && unreachable != (placement.NodeID{}) {
+		if uint64(len(stored)) < end.Blocks && unreachable != (ids.NodeID{}) {
 			return h.unreachableHolderError(rec, unreachable)
 		}
 		if uint64(len(stored)) < end.Blocks {
@@ -169,7 +169,7 @@ func (h *hashStore) loadLocked(ctx context.Context, state *sessionState, rec *di
 	state.epoch = rec.GetEpoch()
 	state.sequence = rec.GetSequence()
 	state.pending = nil
-	state.backup = placement.NodeID{}
+	state.backup = ids.NodeID{}
 	state.backupLen = 0
 	state.applied = end
 	if at := state.chain.Append(stored[:end.Blocks], end.Tokens); at.Hash != end.Hash {
@@ -309,7 +309,7 @@ type sessionState struct {
 	pending       *kvtierv1.AppendSession // an append whose outcome is unknown
 	requestID     []byte                  // makes retries of the pending append idempotent
 	backedUpAt    time.Time               // when the backup received the pending append's hashes
-	backup        placement.NodeID
+	backup        ids.NodeID
 	backupLen     uint64 // number of hashes that the backup has
 	takeoverEpoch uint64 // epoch of a takeover not yet reported to an engine
 	takeoverLost  uint64 // blocks lost in that takeover
@@ -355,7 +355,7 @@ func (state *sessionState) stageAppend(backup []byte) {
 
 // completeBackupID returns the backup node's ID if it has the whole chain, and otherwise nil.
 func completeBackupID(state *sessionState) []byte {
-	if state.backup == (placement.NodeID{}) || state.backupLen == 0 || state.backupLen < state.chain.End().Blocks {
+	if state.backup == (ids.NodeID{}) || state.backupLen == 0 || state.backupLen < state.chain.End().Blocks {
 		return nil
 	}
 	return slices.Clone(state.backup[:])
@@ -455,7 +455,7 @@ func (h *hashStore) refresh(ctx context.Context, fullName string, used bool) err
 	if err := h.persistAndReplicateLocked(ctx, state, fullName, state.chain.End().Blocks); err != nil {
 		return err
 	}
-	if !used && state.backup == (placement.NodeID{}) {
+	if !used && state.backup == (ids.NodeID{}) {
 		return fmt.Errorf("no backup node accepted the hashes: %w", paging.ErrUnavailable)
 	}
 

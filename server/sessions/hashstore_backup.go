@@ -7,11 +7,11 @@ import (
 	"hash/fnv"
 	"slices"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // This file keeps a second copy of each session's hashes on a backup node, and uses the copies to
@@ -40,7 +40,7 @@ func (h *hashStore) persistAndReplicateLocked(
 
 	// Send the backup every hash that it lacks, while this goroutine writes the local copy.
 	backupDone := make(chan error, 1)
-	if backup == (placement.NodeID{}) {
+	if backup == (ids.NodeID{}) {
 		backupDone <- nil
 	} else {
 		from := min(first, state.backupLen)
@@ -78,7 +78,7 @@ func (h *hashStore) persistAndReplicateLocked(
 	// only the session lock protects.
 	if backupErr := <-backupDone; backupErr != nil {
 		h.log.Warn("failed to back up session hashes", "session", fullName, "node", backup.Short(), "error", backupErr)
-		state.backup = placement.NodeID{}
+		state.backup = ids.NodeID{}
 		state.backupLen = 0
 	} else {
 		state.backupLen = end.Blocks
@@ -88,10 +88,10 @@ func (h *hashStore) persistAndReplicateLocked(
 
 // chooseBackup picks a session's backup node by rendezvous hashing, but keeps the current one while
 // it is healthy. It returns the zero ID if no other node is available.
-func (h *hashStore) chooseBackup(fullName string, current placement.NodeID) placement.NodeID {
+func (h *hashStore) chooseBackup(fullName string, current ids.NodeID) ids.NodeID {
 	var nodes []dirstate.Node
 	h.directory().Read(func(dir *dirstate.State) { nodes = dir.Nodes() })
-	best := placement.NodeID{}
+	best := ids.NodeID{}
 	bestScore := uint64(0)
 	for _, n := range nodes {
 		if n.ID == h.cfg.Self || n.State != kvtierv1.NodeState_NODE_STATE_UP || !h.cluster.Reachable(n.ID) {
@@ -109,7 +109,7 @@ func (h *hashStore) chooseBackup(fullName string, current placement.NodeID) plac
 		// Hash the node ID last: FNV mixes trailing bytes poorly, and session names often differ
 		// only at the end.
 		_, _ = digest.Write(n.ID[:])
-		if score := digest.Sum64(); best == (placement.NodeID{}) || score > bestScore {
+		if score := digest.Sum64(); best == (ids.NodeID{}) || score > bestScore {
 			best = n.ID
 			bestScore = score
 		}
@@ -120,7 +120,7 @@ func (h *hashStore) chooseBackup(fullName string, current placement.NodeID) plac
 // sendHashes stores hashes on a peer, starting at position first.
 func (h *hashStore) sendHashes(
 	ctx context.Context,
-	to placement.NodeID,
+	to ids.NodeID,
 	fullName string,
 	epoch, first uint64,
 	hashes []paging.BlockHash,
@@ -223,10 +223,10 @@ func (h *hashStore) takeOver(
 
 	// Truncation is permanent, so avoid it while a node that may have the rest could still respond.
 	if uint64(len(found)) < end.Blocks {
-		if waitForRestart && unreachable == (placement.NodeID{}) {
+		if waitForRestart && unreachable == (ids.NodeID{}) {
 			unreachable = h.restartingHolder(rec)
 		}
-		if unreachable != (placement.NodeID{}) {
+		if unreachable != (ids.NodeID{}) {
 			return h.unreachableHolderError(rec, unreachable)
 		}
 	}
@@ -319,7 +319,7 @@ func (h *hashStore) restoreFromEngine(
 func (h *hashStore) recoverHashes(
 	ctx context.Context,
 	rec *dirstate.Session,
-) (hashes []paging.BlockHash, unreachable placement.NodeID, err error) {
+) (hashes []paging.BlockHash, unreachable ids.NodeID, err error) {
 	// Start with the local copies of all epochs, and ask other nodes only until the chain is
 	// complete.
 	end := decodeChainEnd(rec.GetChain())
@@ -328,7 +328,7 @@ func (h *hashStore) recoverHashes(
 		return nil, unreachable, err
 	}
 
-	polled := map[placement.NodeID]bool{h.cfg.Self: true, {}: true}
+	polled := map[ids.NodeID]bool{h.cfg.Self: true, {}: true}
 	for _, id := range h.recoveryCandidates(rec) {
 		if verified == end.Blocks {
 			break
@@ -361,24 +361,24 @@ func (h *hashStore) recoverHashes(
 
 // recoveryCandidates lists the nodes that the record names, then all nodes, since former owners
 // have copies too.
-func (h *hashStore) recoveryCandidates(rec *dirstate.Session) (ids []placement.NodeID) {
+func (h *hashStore) recoveryCandidates(rec *dirstate.Session) (nodeIDs []ids.NodeID) {
 	for _, b := range [][]byte{rec.GetOwner(), rec.GetBackup(), rec.GetTarget()} {
-		var id placement.NodeID
+		var id ids.NodeID
 		copy(id[:], b)
-		ids = append(ids, id)
+		nodeIDs = append(nodeIDs, id)
 	}
 	h.directory().Read(func(dir *dirstate.State) {
 		for _, n := range dir.Nodes() {
-			ids = append(ids, n.ID)
+			nodeIDs = append(nodeIDs, n.ID)
 		}
 	})
-	return ids
+	return nodeIDs
 }
 
 // fetchHashes reads a peer's copy of a session's hashes.
 func (h *hashStore) fetchHashes(
 	ctx context.Context,
-	from placement.NodeID,
+	from ids.NodeID,
 	rec *dirstate.Session,
 ) (out []paging.BlockHash, err error) {
 	for first, to := uint64(0), rec.GetChain().GetBlocks(); first < to; {
@@ -411,11 +411,11 @@ func (h *hashStore) fetchHashes(
 
 // restartingHolder returns the session's owner or backup if it has been down for less than the
 // grace period and so may come back. Otherwise it returns the zero ID.
-func (h *hashStore) restartingHolder(rec *dirstate.Session) placement.NodeID {
+func (h *hashStore) restartingHolder(rec *dirstate.Session) ids.NodeID {
 	var now int64
 	h.directory().Read(func(dir *dirstate.State) { now = dir.NowMillis() })
 	for _, b := range [][]byte{rec.GetOwner(), rec.GetBackup()} {
-		var id placement.NodeID
+		var id ids.NodeID
 		copy(id[:], b)
 		node, ok := h.nodeRecord(id)
 
@@ -427,11 +427,11 @@ func (h *hashStore) restartingHolder(rec *dirstate.Session) placement.NodeID {
 			return id
 		}
 	}
-	return placement.NodeID{}
+	return ids.NodeID{}
 }
 
 // unreachableHolderError reports that only an unresponsive node may have the missing hashes.
-func (h *hashStore) unreachableHolderError(rec *dirstate.Session, holder placement.NodeID) error {
+func (h *hashStore) unreachableHolderError(rec *dirstate.Session, holder ids.NodeID) error {
 	node, _ := h.nodeRecord(holder)
 	_, name := splitName(rec.GetSession())
 	return fmt.Errorf("the hashes of session %q may exist only on node %s, which is not responding; try again: %w",

@@ -5,9 +5,8 @@ import (
 	"math"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
-
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // markWritten protects a session's hashes from sweep until a record can refer to them.
@@ -118,7 +117,7 @@ func (h *hashStore) deleteObsolete(fullName string) error {
 
 // isResponsible reports whether this node is a session's owner, backup or migration target.
 func (h *hashStore) isResponsible(rec *dirstate.Session) bool {
-	var backup placement.NodeID
+	var backup ids.NodeID
 	copy(backup[:], rec.GetBackup())
 	return ownerOf(rec) == h.cfg.Self || backup == h.cfg.Self || targetOf(rec) == h.cfg.Self
 }
@@ -126,7 +125,7 @@ func (h *hashStore) isResponsible(rec *dirstate.Session) bool {
 // isReplicatedElsewhere reports whether both the owner and the backup are serving, which makes a
 // former owner's copy unnecessary.
 func (h *hashStore) isReplicatedElsewhere(rec *dirstate.Session) bool {
-	var backup placement.NodeID
+	var backup ids.NodeID
 	return rec.GetChain().GetBlocks() == 0 ||
 		(copy(backup[:], rec.GetBackup()) > 0 && h.isServing(backup) && h.isServing(ownerOf(rec)))
 }

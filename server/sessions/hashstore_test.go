@@ -9,14 +9,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // backup returns a session's backup node, or nil.
 func (m *testNode) backup(session string) *testNode {
-	var id placement.NodeID
+	var id ids.NodeID
 	if copy(id[:], m.svc.records.get("t/"+session).GetBackup()) == 0 {
 		return nil
 	}
@@ -180,7 +180,7 @@ func TestBackupAfterLongPartition(t *testing.T) {
 		}
 
 		tc.Eventually(30*time.Second, "the owner to choose the peer as its backup",
-			func() bool { return owner.svc.hashes.chooseBackup("t/s", placement.NodeID{}) == peer.ID })
+			func() bool { return owner.svc.hashes.chooseBackup("t/s", ids.NodeID{}) == peer.ID })
 		hashesOnBackup := func() int {
 			hashes, err := peer.store.Hashes("t/s", 1)
 			if err != nil {

@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -18,7 +19,6 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/sessions/migrate"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // tickInterval is how often the state machine checks its timeouts.
@@ -29,8 +29,8 @@ const tickInterval = 50 * time.Millisecond
 type migration struct {
 	migrator *migrator
 	fullName string
-	id       placement.MigrationID
-	to       placement.NodeID
+	id       ids.MigrationID
+	to       ids.NodeID
 	opts     migrationOptions
 	limiter  *cluster.RateLimiter
 	orphan   bool // exists only to abort a migration left in the directory
@@ -62,7 +62,7 @@ type migration struct {
 }
 
 // newMigration returns a migration with a random ID. It does not register or start it.
-func newMigration(m *migrator, fullName string, to placement.NodeID, o migrationOptions) *migration {
+func newMigration(m *migrator, fullName string, to ids.NodeID, o migrationOptions) *migration {
 	mg := &migration{
 		migrator:    m,
 		fullName:    fullName,

@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -17,7 +18,6 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/sessions/migrate"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 const (
@@ -150,7 +150,7 @@ func (opts *migrationOptions) remaining() time.Duration {
 // is a long poll.
 func (m *migrator) getProgress(
 	ctx context.Context,
-	source placement.NodeID,
+	source ids.NodeID,
 	fullName string,
 	awaitEnd bool,
 ) (*kvtierv1.MigrationProgress, error) {
@@ -234,10 +234,10 @@ func (m *migrator) startAtOwner(
 	ctx context.Context,
 	fullName string,
 	req *kvtierv1.MigrateSessionRequest,
-) (placement.NodeID, *kvtierv1.MigrationPlan, error) {
+) (ids.NodeID, *kvtierv1.MigrationPlan, error) {
 	rec := m.records.lookup(ctx, fullName)
 	if rec == nil {
-		return placement.NodeID{}, nil, m.unknownSessionError(fullName)
+		return ids.NodeID{}, nil, m.unknownSessionError(fullName)
 	}
 
 	owner := ownerOf(rec)
@@ -310,7 +310,7 @@ func (m *migrator) startLocal(
 	fullName string,
 	req *kvtierv1.MigrateSessionRequest,
 ) (*kvtierv1.MigrationPlan, error) {
-	var to placement.NodeID
+	var to ids.NodeID
 	if b, err := hex.DecodeString(req.GetTo()); err != nil || copy(to[:], b) != len(to) {
 		return nil, fmt.Errorf("invalid target node %q for session %q: %w", req.GetTo(), fullName, paging.ErrInvalid)
 	}
@@ -382,7 +382,7 @@ var errTargetUnresponsive = errors.New("the target is not responding")
 func (m *migrator) estimate(
 	ctx context.Context,
 	rec *dirstate.Session,
-	to placement.NodeID,
+	to ids.NodeID,
 	rate int64,
 	dryRun bool,
 ) (*kvtierv1.MigrationPlan, error) {
@@ -434,7 +434,7 @@ func (m *migrator) estimate(
 }
 
 // launch registers a migration and runs it in the background.
-func (m *migrator) launch(rec *dirstate.Session, to placement.NodeID, opts migrationOptions) error {
+func (m *migrator) launch(rec *dirstate.Session, to ids.NodeID, opts migrationOptions) error {
 	mg := newMigration(m, rec.GetSession(), to, opts)
 	if err := m.register(mg); err != nil {
 		return err
@@ -544,7 +544,7 @@ func toMigrateRecord(rec *dirstate.Session) (r migrate.Record) {
 
 	r.Owner = ownerOf(rec)
 	r.Target = targetOf(rec)
-	r.Epoch = placement.Epoch(rec.GetEpoch())
+	r.Epoch = ids.Epoch(rec.GetEpoch())
 	copy(r.MigrationID[:], rec.GetMigration())
 	switch rec.GetState() {
 	case kvtierv1.SessionState_SESSION_STATE_MIGRATING:

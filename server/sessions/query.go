@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"github.com/kvtier/kvtier/paging"
@@ -106,7 +107,7 @@ const maxOwnerLookups = 2
 // getFromOwner forwards a request, in as many calls as its hashes need.
 func (s *Service) getFromOwner(
 	ctx context.Context,
-	owner placement.NodeID,
+	owner ids.NodeID,
 	req *kvtierv1.GetSessionRequest,
 ) (out *kvtierv1.GetSessionResponse, err error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
@@ -213,7 +214,7 @@ func (s *Service) tierUsage(ns paging.NamespaceID, hashes []paging.BlockHash) *k
 // placementRuns groups a session's blocks into runs that are stored in the same places.
 func (s *Service) placementRuns(rec *dirstate.Session, hashes []paging.BlockHash) (out []*kvtierv1.BlockRange) {
 	ns := namespaceOf(rec)
-	nodeNames := map[placement.NodeID]string{}
+	nodeNames := map[ids.NodeID]string{}
 	s.directory().Read(func(dir *dirstate.State) {
 		for _, n := range dir.Nodes() {
 			nodeNames[n.ID] = n.Name
@@ -274,7 +275,7 @@ func (s *Service) List(ctx context.Context, req *kvtierv1.ListSessionsRequest) (
 		return nil, fmt.Errorf("page size %d exceeds the limit of %d: %w", limit, maxPageSize, paging.ErrInvalid)
 	}
 
-	var owner *placement.NodeID
+	var owner *ids.NodeID
 	if req.GetNode() != "" {
 		id, err := s.FindNode(req.GetNode())
 		if err != nil {
@@ -355,9 +356,9 @@ func firstSessions(found []*dirstate.Session, limit int) []*dirstate.Session {
 
 // FindNode resolves a node name or an ID prefix of at least 4 hex digits. It returns
 // paging.ErrNotFound, or paging.ErrInvalid if several nodes match.
-func (s *Service) FindNode(name string) (placement.NodeID, error) {
+func (s *Service) FindNode(name string) (ids.NodeID, error) {
 	if err := s.checkReady(); err != nil {
-		return placement.NodeID{}, err
+		return ids.NodeID{}, err
 	}
 
 	var found []dirstate.Node
@@ -377,7 +378,7 @@ func (s *Service) FindNode(name string) (placement.NodeID, error) {
 
 	switch len(found) {
 	case 0:
-		return placement.NodeID{}, fmt.Errorf("node %q is not in the cluster, which has %s: %w",
+		return ids.NodeID{}, fmt.Errorf("node %q is not in the cluster, which has %s: %w",
 			name, strings.Join(known, ", "), paging.ErrNotFound)
 	case 1:
 		return found[0].ID, nil
@@ -387,7 +388,7 @@ func (s *Service) FindNode(name string) (placement.NodeID, error) {
 	for i, n := range found {
 		candidates[i] = fmt.Sprintf("%x (%s)", n.ID[:], dirstate.NodeStateName(n.State))
 	}
-	return placement.NodeID{}, fmt.Errorf("%d nodes match %q; use one of the IDs %s: %w",
+	return ids.NodeID{}, fmt.Errorf("%d nodes match %q; use one of the IDs %s: %w",
 		len(found), name, strings.Join(candidates, ", "), paging.ErrInvalid)
 }
 
@@ -399,7 +400,7 @@ func (s *Service) SessionUsage(ctx context.Context, sessions []string) (map[stri
 		return nil, err
 	}
 
-	byOwner := map[placement.NodeID][]string{}
+	byOwner := map[ids.NodeID][]string{}
 	for _, fullName := range sessions {
 		if rec := s.records.get(fullName); rec != nil {
 			byOwner[ownerOf(rec)] = append(byOwner[ownerOf(rec)], fullName)
@@ -435,7 +436,7 @@ func (s *Service) SessionUsage(ctx context.Context, sessions []string) (map[stri
 // failure.
 func (s *Service) getOwnerUsage(
 	ctx context.Context,
-	owner placement.NodeID,
+	owner ids.NodeID,
 	sessions []string,
 ) []*kvtierv1.SessionUsage {
 	switch {

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"golang.org/x/sync/errgroup"
@@ -16,7 +17,6 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/sessions/migrate"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -229,7 +229,7 @@ func (r *reconciler) maintenanceLoop() {
 	var sweepCandidates map[string]uint64
 	repairShard, expireShard := 0, 0 // next shard for each incremental scan
 	expiryUnfinished := false
-	var members map[placement.NodeID]bool
+	var members map[ids.NodeID]bool
 	var retryRepairAt time.Time // zero unless a repair has failed
 	for {
 		select {
@@ -370,8 +370,8 @@ func (r *reconciler) expireSessions(shard int) (next int, more bool) {
 // membersChanged reports whether a node was added, removed, cordoned (marked as draining or
 // drained) or uncordoned since previous, which it updates. Backups must leave removed and cordoned
 // nodes, and a new node can take the backups for which no node was available.
-func (r *reconciler) membersChanged(previous *map[placement.NodeID]bool) bool {
-	current := map[placement.NodeID]bool{}
+func (r *reconciler) membersChanged(previous *map[ids.NodeID]bool) bool {
+	current := map[ids.NodeID]bool{}
 	r.directory().Read(func(dir *dirstate.State) {
 		for _, n := range dir.Nodes() {
 			current[n.ID] = n.Cordoned()
@@ -409,7 +409,7 @@ func (r *reconciler) repairBackups(from int) (next int, more, blocked bool) {
 
 	// Skip the pass if no node can serve as a backup. It is worth retrying only if another node is
 	// up.
-	if len(toRepair) == 0 || r.hashes.chooseBackup(toRepair[0], placement.NodeID{}) == (placement.NodeID{}) {
+	if len(toRepair) == 0 || r.hashes.chooseBackup(toRepair[0], ids.NodeID{}) == (ids.NodeID{}) {
 		return next, false, len(toRepair) > 0 && len(nodes.up) > 1 // no other node is reachable
 	}
 

@@ -8,11 +8,11 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Limits on provisional records.
@@ -75,10 +75,10 @@ func (v *recordView) lookup(ctx context.Context, fullName string) *dirstate.Sess
 }
 
 // findOwner returns the node that owns a session.
-func (v *recordView) findOwner(ctx context.Context, fullName string) (placement.NodeID, error) {
+func (v *recordView) findOwner(ctx context.Context, fullName string) (ids.NodeID, error) {
 	rec := v.lookup(ctx, fullName)
 	if rec == nil {
-		return placement.NodeID{}, v.unknownSessionError(fullName)
+		return ids.NodeID{}, v.unknownSessionError(fullName)
 	}
 	return ownerOf(rec), nil
 }
@@ -148,7 +148,7 @@ func (v *recordView) isOutdated(ctx context.Context, rec *dirstate.Session) bool
 func (v *recordView) propose(
 	ctx context.Context,
 	fullName string,
-	node placement.NodeID,
+	node ids.NodeID,
 	epoch uint64,
 	c *kvtierv1.SessionCommand,
 ) (dirstate.Result, error) {
@@ -159,7 +159,7 @@ func (v *recordView) propose(
 func (v *recordView) proposeWithID(
 	ctx context.Context,
 	fullName string,
-	node placement.NodeID,
+	node ids.NodeID,
 	epoch uint64,
 	requestID []byte,
 	c *kvtierv1.SessionCommand,

@@ -3,17 +3,17 @@ package sessions
 import (
 	"slices"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // nodeSnapshot is a copy of the directory's node records. A session's hashes should have two
 // copies, on its owner and its backup. When one is lost, the snapshot's methods determine which
 // node must make a new one.
 type nodeSnapshot struct {
-	nodes map[placement.NodeID]dirstate.Node // including removed ones
-	up    []placement.NodeID                 // those that accept sessions and backups, sorted
+	nodes map[ids.NodeID]dirstate.Node // including removed ones
+	up    []ids.NodeID                 // those that accept sessions and backups, sorted
 }
 
 // nodeSnapshot copies the node records from the local replica.
@@ -21,7 +21,7 @@ func (e *env) nodeSnapshot() nodeSnapshot {
 	var nodes []dirstate.Node
 	e.directory().Read(func(dir *dirstate.State) { nodes = dir.AllNodes() })
 
-	snap := nodeSnapshot{nodes: make(map[placement.NodeID]dirstate.Node, len(nodes))}
+	snap := nodeSnapshot{nodes: make(map[ids.NodeID]dirstate.Node, len(nodes))}
 	for _, n := range nodes {
 		snap.nodes[n.ID] = n
 		if n.State == kvtierv1.NodeState_NODE_STATE_UP {
@@ -32,37 +32,37 @@ func (e *env) nodeSnapshot() nodeSnapshot {
 }
 
 // backupOf returns a session's backup node, or the zero ID.
-func backupOf(rec *dirstate.Session) (id placement.NodeID) {
+func backupOf(rec *dirstate.Session) (id ids.NodeID) {
 	copy(id[:], rec.GetBackup())
 	return id
 }
 
 // isRemoved reports whether a node was removed from the cluster or is unknown, and so will never
 // return.
-func (snap nodeSnapshot) isRemoved(id placement.NodeID) bool {
+func (snap nodeSnapshot) isRemoved(id ids.NodeID) bool {
 	n, known := snap.nodes[id]
 	return !known || n.Removed
 }
 
 // isRemovedOrDown reports whether a node is removed, unknown or down.
-func (snap nodeSnapshot) isRemovedOrDown(id placement.NodeID) bool {
+func (snap nodeSnapshot) isRemovedOrDown(id ids.NodeID) bool {
 	return snap.isRemoved(id) || snap.nodes[id].State == kvtierv1.NodeState_NODE_STATE_DOWN
 }
 
-func (snap nodeSnapshot) isUp(id placement.NodeID) bool {
+func (snap nodeSnapshot) isUp(id ids.NodeID) bool {
 	return snap.nodes[id].State == kvtierv1.NodeState_NODE_STATE_UP
 }
 
 // successorOf returns the node that should take over a session whose owner was removed, if any.
 // Without a live backup the hashes are probably lost, so the session is left for an engine to
 // reopen with its chain.
-func (snap nodeSnapshot) successorOf(rec *dirstate.Session) (placement.NodeID, bool) {
+func (snap nodeSnapshot) successorOf(rec *dirstate.Session) (ids.NodeID, bool) {
 	if !snap.isRemoved(ownerOf(rec)) || snap.isRemovedOrDown(backupOf(rec)) || len(snap.up) == 0 {
-		return placement.NodeID{}, false
+		return ids.NodeID{}, false
 	}
 
 	// Prefer the migration target, then the owner's replacement, then the backup.
-	for _, id := range []placement.NodeID{targetOf(rec), snap.nodes[ownerOf(rec)].Successor, backupOf(rec)} {
+	for _, id := range []ids.NodeID{targetOf(rec), snap.nodes[ownerOf(rec)].Successor, backupOf(rec)} {
 		if snap.isUp(id) {
 			return id, true
 		}
@@ -72,7 +72,7 @@ func (snap nodeSnapshot) successorOf(rec *dirstate.Session) (placement.NodeID, b
 
 // isRepairerOf reports whether a session needs a takeover or a new backup, and node is the one that
 // must provide it.
-func (snap nodeSnapshot) isRepairerOf(rec *dirstate.Session, node placement.NodeID) bool {
+func (snap nodeSnapshot) isRepairerOf(rec *dirstate.Session, node ids.NodeID) bool {
 	if rec.GetChain().GetBlocks() == 0 {
 		return false
 	}

@@ -8,10 +8,10 @@ import (
 
 	"golang.org/x/sync/semaphore"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/internal/loglimit"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 const (
@@ -44,7 +44,7 @@ func newBlockPuller(e *env) *blockPuller {
 
 // pull copies a session's blocks, starting at position first, from source. It returns at once if the
 // queue is full. A failure only causes misses, so it is logged and not retried.
-func (p *blockPuller) pull(rec *dirstate.Session, source placement.NodeID, first uint64, hashes []paging.BlockHash) {
+func (p *blockPuller) pull(rec *dirstate.Session, source ids.NodeID, first uint64, hashes []paging.BlockHash) {
 	err := p.tryPull(namespaceOf(rec), source, first, hashes)
 
 	// Apply the retention even after a failure, because some of the blocks may have arrived.
@@ -65,7 +65,7 @@ func (p *blockPuller) pull(rec *dirstate.Session, source placement.NodeID, first
 // tryPull waits for a permit and copies the blocks. It fails at once if the queue is full.
 func (p *blockPuller) tryPull(
 	id paging.NamespaceID,
-	source placement.NodeID,
+	source ids.NodeID,
 	first uint64,
 	hashes []paging.BlockHash,
 ) error {

@@ -9,9 +9,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // These tests check session calls on a node whose replica of the directory lags behind the leader.
@@ -129,7 +129,7 @@ func TestTakeOverFromLaggingBackup(t *testing.T) {
 		for i := 0; session == ""; i++ {
 			name := fmt.Sprint("s", i)
 			owner.mustOpen(name, nil)
-			if owner.svc.hashes.chooseBackup("t/"+name, placement.NodeID{}) == backupNode.ID {
+			if owner.svc.hashes.chooseBackup("t/"+name, ids.NodeID{}) == backupNode.ID {
 				session = name
 			}
 		}

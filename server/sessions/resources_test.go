@@ -5,9 +5,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // A target with little free RAM receives a large session in chunks and flushes them to disk, without
@@ -98,7 +98,7 @@ func TestMigrationHistoryIsBounded(t *testing.T) {
 	defer svc.Close()
 
 	finishMigration := func(fullName string) {
-		mg := newMigration(svc.migrator, fullName, placement.NodeID{}, migrationOptions{})
+		mg := newMigration(svc.migrator, fullName, ids.NodeID{}, migrationOptions{})
 		if err := svc.migrator.register(mg); err != nil {
 			t.Fatal(err)
 		}

@@ -6,13 +6,13 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -219,7 +219,7 @@ func (s *Service) touch(rec *dirstate.Session) {
 // copySettings passes the priorities and pins of blocks to a session's new owner, and logs and
 // audits any that the owner did not apply.
 func (m *migrator) copySettings(rec *dirstate.Session, settings []tier.BlockSettings) {
-	failedBlocks := len(m.cluster.CopySettings(m.ctx, placement.NodeID(rec.GetOwner()), namespaceOf(rec), settings))
+	failedBlocks := len(m.cluster.CopySettings(m.ctx, ids.NodeID(rec.GetOwner()), namespaceOf(rec), settings))
 	if failedBlocks == 0 || m.ctx.Err() != nil {
 		return
 	}

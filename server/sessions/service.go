@@ -12,13 +12,14 @@ import (
 	"time"
 	"unicode"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/node/config"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/sessions/migrate"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -30,7 +31,6 @@ const (
 	callTimeout       = 5 * time.Second
 	replicaLagTimeout = 200 * time.Millisecond // for a fresh commit to reach the local replica
 	backupTimeout     = time.Second
-	DefaultLimit      = 100_000 // sessions per tenant
 
 	// Each hash takes 32 bytes on two nodes' disks, whether or not its block exists.
 	maxBlocks        = 1 << 20 // per session: a million tokens even with one token per block
@@ -39,10 +39,10 @@ const (
 
 // Config configures a Service. Zero values select the defaults.
 type Config struct {
-	Self  placement.NodeID
+	Self  ids.NodeID
 	Store *Store // not closed by the Service
 
-	MaxPerTenant int // sessions per tenant; the default is DefaultLimit
+	MaxPerTenant int // sessions per tenant; the default is config.DefaultMaxSessions
 
 	// MaxMigrations limits concurrent outgoing migrations; further ones queue. The default is 4.
 	// Migrations that resume after a restart do not count against it.
@@ -79,7 +79,7 @@ type Service struct {
 
 // New returns a Service. Pass its PeerService to the cluster, then call Start.
 func New(cfg Config) *Service {
-	cfg.MaxPerTenant = cmp.Or(cfg.MaxPerTenant, DefaultLimit)
+	cfg.MaxPerTenant = cmp.Or(cfg.MaxPerTenant, config.DefaultMaxSessions)
 	cfg.MaxMigrations = cmp.Or(cfg.MaxMigrations, 4)
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)

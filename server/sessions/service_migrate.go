@@ -9,10 +9,10 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/sessions/migrate"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Migrate starts a migration and sends its plan, then its progress at least once per second until
@@ -28,7 +28,7 @@ func (s *Service) Migrate(
 	}
 
 	to, err := s.FindNode(req.GetTo())
-	var source placement.NodeID
+	var source ids.NodeID
 	var plan *kvtierv1.MigrationPlan
 	if err == nil {
 		// Pass the resolved ID on, so that the owner does not have to resolve the name again.
@@ -105,7 +105,7 @@ func (s *Service) inferOutcome(
 	ctx context.Context,
 	fullName string,
 	epoch uint64,
-	to placement.NodeID,
+	to ids.NodeID,
 	lastProgress *kvtierv1.MigrationProgress,
 	sourceErr error,
 ) (*kvtierv1.MigrationProgress, error) {
@@ -186,7 +186,7 @@ func (s *Service) CancelMigration(
 func (s *Service) StartMigration(
 	ctx context.Context,
 	fullName string,
-	to placement.NodeID,
+	to ids.NodeID,
 	rate int64,
 	timeout time.Duration,
 ) error {
@@ -206,7 +206,7 @@ func (s *Service) StartMigration(
 // node, or paging.ErrNotFound if that node knows of none.
 func (s *Service) MigrationProgress(
 	ctx context.Context,
-	source placement.NodeID,
+	source ids.NodeID,
 	fullName string,
 ) (*kvtierv1.MigrationProgress, error) {
 	if err := s.checkReady(); err != nil {
@@ -218,7 +218,7 @@ func (s *Service) MigrationProgress(
 // AwaitMigration is like MigrationProgress, but first waits up to 100 ms for the migration to end.
 func (s *Service) AwaitMigration(
 	ctx context.Context,
-	source placement.NodeID,
+	source ids.NodeID,
 	fullName string,
 ) (*kvtierv1.MigrationProgress, error) {
 	if err := s.checkReady(); err != nil {

@@ -7,12 +7,12 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster/directory"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // InitCluster creates the cluster, unless it exists.
@@ -111,7 +111,7 @@ func (s *Service) GetHealth(ctx context.Context, _ *kvtierv1.GetHealthRequest) (
 
 // addNodeHealth counts the nodes and adds a problem for each one that is not ready. It skips a
 // drained node that does not respond, because such a node is allowed to be stopped.
-func addNodeHealth(out *kvtierv1.GetHealthResponse, nodes map[placement.NodeID]*kvtierv1.NodeStatus) {
+func addNodeHealth(out *kvtierv1.GetHealthResponse, nodes map[ids.NodeID]*kvtierv1.NodeStatus) {
 	var problems []string
 	for _, n := range nodes {
 		responded := n.GetTraffic() != nil

@@ -13,6 +13,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/api/locate"
@@ -123,7 +124,7 @@ func (s *Service) Explain(ctx context.Context, req *kvtierv1.ExplainRequest) (*k
 	}
 
 	// Gather the evidence, then derive the verdicts.
-	evidence := blockEvidence{svc: s, id: ns, ns: namespace, hashes: hashes, nodeNames: map[placement.NodeID]string{}}
+	evidence := blockEvidence{svc: s, id: ns, ns: namespace, hashes: hashes, nodeNames: map[ids.NodeID]string{}}
 	if req.GetMissedAt() != nil {
 		evidence.missedAt = req.GetMissedAt().AsTime()
 	}
@@ -255,11 +256,11 @@ type blockEvidence struct {
 	removedOn           []string                 // the node of that removal
 
 	// These describe the call as a whole.
-	since           time.Time                   // all nodes' histories go back to this time
-	historyComplete bool                        // every node responded with its full history
-	unresponsive    string                      // a node that did not respond
-	otherNamespaces map[int]*paging.Namespace   // by block: another namespace with the same hash
-	nodeNames       map[placement.NodeID]string // cache of display names
+	since           time.Time                 // all nodes' histories go back to this time
+	historyComplete bool                      // every node responded with its full history
+	unresponsive    string                    // a node that did not respond
+	otherNamespaces map[int]*paging.Namespace // by block: another namespace with the same hash
+	nodeNames       map[ids.NodeID]string     // cache of display names
 }
 
 // unclaimedCopy describes parts that nodes hold but the directory does not list.
@@ -270,7 +271,7 @@ type unclaimedCopy struct {
 }
 
 // nodeName returns the display name of a node, or its short ID if it has none.
-func (e *blockEvidence) nodeName(id placement.NodeID) string {
+func (e *blockEvidence) nodeName(id ids.NodeID) string {
 	name, ok := e.nodeNames[id]
 	if !ok {
 		name = id.Short()
@@ -370,7 +371,7 @@ func (e *blockEvidence) collectFromPeers(ctx context.Context) {
 	s.Cluster.Node().Holders(e.id, e.hashes, func(i int, holders []dirstate.Holder) {
 		e.claims[i] = slices.Clone(holders)
 	})
-	actual := map[placement.NodeID]*locate.NodeBlocks{}
+	actual := map[ids.NodeID]*locate.NodeBlocks{}
 	for _, holding := range s.Locator.VerifiedNodeBlocks(ctx, e.id, e.hashes) {
 		actual[holding.Node.ID] = holding
 	}
@@ -395,7 +396,7 @@ func (e *blockEvidence) collectFromPeers(ctx context.Context) {
 	// Holders omits the claims of nodes that are marked down, so read those separately.
 	s.Cluster.Node().Directory().Read(func(state *dirstate.State) {
 		for i := range e.hashes {
-			state.ForEachDownHolder(cluster.ClaimKey(e.id, e.hashes[i]), func(node placement.NodeID) {
+			state.ForEachDownHolder(cluster.ClaimKey(e.id, e.hashes[i]), func(node ids.NodeID) {
 				e.unreachableClaimant[i] = e.nodeName(node)
 				e.holders[i] = append(e.holders[i], "("+e.unreachableClaimant[i]+")")
 			})
@@ -457,7 +458,7 @@ func (e *blockEvidence) collectPeerHistory(ctx context.Context) {
 }
 
 // recordUnclaimed records the parts of block i that a node holds beyond its claim.
-func (e *blockEvidence) recordUnclaimed(i int, node placement.NodeID, b *kvtierv1.BlockHistory) {
+func (e *blockEvidence) recordUnclaimed(i int, node ids.NodeID, b *kvtierv1.BlockHistory) {
 	parts, err := paging.PartSetFromWords(b.GetParts())
 	if err != nil {
 		return // ignore a malformed response

@@ -11,10 +11,10 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/transport"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // clusterStatus returns this node's view of the cluster, or nil if it is standalone.
@@ -96,9 +96,9 @@ func (s *Service) ListNodes(ctx context.Context, _ *kvtierv1.ListNodesRequest) (
 }
 
 // knownNodes merges the directory's nodes with those seen by gossip.
-func (s *Service) knownNodes() map[placement.NodeID]*kvtierv1.NodeStatus {
-	out := map[placement.NodeID]*kvtierv1.NodeStatus{}
-	removed := map[placement.NodeID]bool{}
+func (s *Service) knownNodes() map[ids.NodeID]*kvtierv1.NodeStatus {
+	out := map[ids.NodeID]*kvtierv1.NodeStatus{}
+	removed := map[ids.NodeID]bool{}
 	dir := s.Cluster.Node().Directory()
 	dir.Read(func(state *dirstate.State) {
 		for _, node := range state.AllNodes() {
@@ -140,7 +140,7 @@ func (s *Service) knownNodes() map[placement.NodeID]*kvtierv1.NodeStatus {
 	}
 
 	// Add each node's Raft role, reachability and round-trip time.
-	peers := map[placement.NodeID]transport.PeerState{}
+	peers := map[ids.NodeID]transport.PeerState{}
 	for _, p := range s.Cluster.Node().PageTransport().Peers() {
 		peers[p.Node] = p
 	}
@@ -172,7 +172,7 @@ func (s *Service) FillUsage(status *kvtierv1.NodeStatus) {
 // collectUsage fills in the usage of every node that responds in time.
 func (s *Service) collectUsage(
 	ctx context.Context,
-	nodes map[placement.NodeID]*kvtierv1.NodeStatus,
+	nodes map[ids.NodeID]*kvtierv1.NodeStatus,
 	timeout time.Duration,
 ) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)

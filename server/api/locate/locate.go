@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/attach"
@@ -23,7 +24,7 @@ import (
 
 // Locator answers location queries. It is immutable and safe for concurrent use.
 type Locator struct {
-	NodeID    placement.NodeID
+	NodeID    ids.NodeID
 	NodeName  string
 	Hierarchy *tier.Hierarchy
 	Cluster   *cluster.Ref // nil on a standalone node
@@ -188,7 +189,7 @@ func (l *Locator) findHoldings(
 
 // claimedHoldings returns the claims of reachable peers, ordered by node ID.
 func (l *Locator) claimedHoldings(ns paging.NamespaceID, hashes []paging.BlockHash) []*NodeBlocks {
-	byNode := map[placement.NodeID]*NodeBlocks{}
+	byNode := map[ids.NodeID]*NodeBlocks{}
 	view := l.Cluster.Node().Members().View()
 	l.Cluster.Node().Holders(ns, hashes, func(i int, holders []dirstate.Holder) {
 		for _, h := range holders {
@@ -238,7 +239,7 @@ func (l *Locator) VerifiedNodeBlocks(
 // for all calls.
 func (l *Locator) QueryPeers(
 	ctx context.Context,
-	query func(context.Context, placement.NodeID, kvtierv1.PeerServiceClient),
+	query func(context.Context, ids.NodeID, kvtierv1.PeerServiceClient),
 ) {
 	if l.Cluster.Node() == nil {
 		return

@@ -7,11 +7,11 @@ import (
 	"strings"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/directory"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -191,7 +191,7 @@ func (m *Monitor) clusterProblems() (out []string) {
 }
 
 // unreachableVoters returns the names of the Raft voters that gossip does not consider live.
-func (m *Monitor) unreachableVoters(voters []placement.NodeID) (names []string) {
+func (m *Monitor) unreachableVoters(voters []ids.NodeID) (names []string) {
 	view := m.Cluster.Node().Members().View()
 	for _, id := range voters {
 		if info, known := view.Find(id); !known || !info.Seen {

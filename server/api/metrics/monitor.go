@@ -11,6 +11,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/collectors"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/api/rpc"
 	"github.com/kvtier/kvtier/server/attach"
@@ -23,7 +24,6 @@ import (
 	"github.com/kvtier/kvtier/server/cluster/transport"
 	"github.com/kvtier/kvtier/server/node/disks"
 	"github.com/kvtier/kvtier/server/sessions"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/server/sessions/plans"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -35,7 +35,7 @@ const maxScrapes = 4
 // health problems (Health), as warnings about misconfigured engines (Findings) and as HTTP
 // endpoints (Routes). Its exported fields must not change once it is in use.
 type Monitor struct {
-	NodeID      placement.NodeID
+	NodeID      ids.NodeID
 	Name        string
 	Version     string
 	Started     time.Time

@@ -6,10 +6,10 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/node/changefeed"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -244,7 +244,7 @@ func (api *API) resolveChain(ctx context.Context, id paging.NamespaceID, hashes 
 // still zero.
 func (api *API) resolveOnPeers(ctx context.Context, id paging.NamespaceID, hashes []uint64, blocks []paging.BlockHash) {
 	var mu sync.Mutex
-	api.locator.QueryPeers(ctx, func(ctx context.Context, _ placement.NodeID, peer kvtierv1.PeerServiceClient) {
+	api.locator.QueryPeers(ctx, func(ctx context.Context, _ ids.NodeID, peer kvtierv1.PeerServiceClient) {
 		for first := 0; first < len(hashes); first += maxHashesPerPeerCall {
 			batch := hashes[first:min(first+maxHashesPerPeerCall, len(hashes))]
 			resp, err := peer.ResolveEventHashes(ctx,

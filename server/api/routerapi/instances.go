@@ -13,10 +13,10 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 const (
@@ -128,16 +128,16 @@ func (api *API) ListInstances(req *kvtierv1.ListInstancesRequest) *kvtierv1.List
 func (api *API) instancesByNode(
 	ctx context.Context,
 	tenant, model string,
-	include func(placement.NodeID) bool,
-) map[placement.NodeID][]*instance {
+	include func(ids.NodeID) bool,
+) map[ids.NodeID][]*instance {
 	req := &kvtierv1.ListInstancesRequest{Tenant: tenant, Model: model}
-	out := map[placement.NodeID][]*instance{}
+	out := map[ids.NodeID][]*instance{}
 	if include(api.locator.NodeID) {
 		out[api.locator.NodeID] = api.ListInstances(req).GetInstances()
 	}
 
 	var mu sync.Mutex
-	api.locator.QueryPeers(ctx, func(ctx context.Context, id placement.NodeID, peer kvtierv1.PeerServiceClient) {
+	api.locator.QueryPeers(ctx, func(ctx context.Context, id ids.NodeID, peer kvtierv1.PeerServiceClient) {
 		if !include(id) {
 			return
 		}

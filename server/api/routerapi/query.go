@@ -9,10 +9,10 @@ import (
 	"slices"
 	"strconv"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // This file implements /query and /query_by_hash. A query hashes the prompt for each namespace of
@@ -118,7 +118,7 @@ func (api *API) query(
 	}
 
 	// List the instances that can serve the query.
-	engines := api.instancesByNode(ctx, q.Tenant, q.Model, func(placement.NodeID) bool { return true })
+	engines := api.instancesByNode(ctx, q.Tenant, q.Model, func(ids.NodeID) bool { return true })
 	for id := range engines {
 		engines[id] = slices.DeleteFunc(engines[id], func(inst *instance) bool { return !q.isServedBy(inst) })
 	}
@@ -191,8 +191,8 @@ func (api *API) longestPrefixes(
 	c auth.Caller,
 	q *routerQuery,
 	byHash bool,
-) (map[placement.NodeID]*kvtierv1.NodePrefix, error) {
-	byNode := map[placement.NodeID]*kvtierv1.NodePrefix{}
+) (map[ids.NodeID]*kvtierv1.NodePrefix, error) {
+	byNode := map[ids.NodeID]*kvtierv1.NodePrefix{}
 	var hashErr error // returned only if no namespace could be queried
 	queried := false
 
@@ -218,7 +218,7 @@ func (api *API) longestPrefixes(
 				return nil, err
 			}
 			for _, p := range res.Nodes {
-				if node := placement.NodeID(p.GetNode()); p.GetUsableTokens() > byNode[node].GetUsableTokens() {
+				if node := ids.NodeID(p.GetNode()); p.GetUsableTokens() > byNode[node].GetUsableTokens() {
 					byNode[node] = p
 				}
 			}

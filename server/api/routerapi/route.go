@@ -9,10 +9,10 @@ import (
 	"fmt"
 	"net/http"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/auth"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // This file implements /route, which a proxy calls to choose the engine for an inference request.
@@ -37,14 +37,14 @@ type route struct {
 
 // sessionOwner describes the node that owns a session.
 type sessionOwner struct {
-	id     placement.NodeID
+	id     ids.NodeID
 	Node   string `json:"node"`
 	Epoch  uint64 `json:"epoch"`
 	Pinned bool   `json:"pinned"`
 }
 
 // is reports whether node is the owner. o may be nil.
-func (o *sessionOwner) is(node placement.NodeID) bool { return o != nil && o.id == node }
+func (o *sessionOwner) is(node ids.NodeID) bool { return o != nil && o.id == node }
 
 // serveRoute serves /route. It returns the engine's URL both in the body and in engineHeader.
 func (api *API) serveRoute(w http.ResponseWriter, r *http.Request) {
@@ -88,10 +88,10 @@ func (api *API) findRoute(ctx context.Context, tenant, model, session string) (*
 	// Try the session's owner, then nodes that are not draining, then the rest. The owner comes
 	// first even while it drains: an engine elsewhere would migrate the session itself, outside the
 	// drain's order and bandwidth limits.
-	preferences := []func(placement.NodeID) bool{
+	preferences := []func(ids.NodeID) bool{
 		owner.is,
-		func(id placement.NodeID) bool { return !owner.is(id) && !api.isDraining(id) },
-		func(id placement.NodeID) bool { return !owner.is(id) && api.isDraining(id) },
+		func(id ids.NodeID) bool { return !owner.is(id) && !api.isDraining(id) },
+		func(id ids.NodeID) bool { return !owner.is(id) && api.isDraining(id) },
 	}
 	for _, include := range preferences {
 		node, inst := chooseEngine(api.instancesByNode(ctx, tenant, model, include), cmp.Or(session, rand.Text()))
@@ -112,7 +112,7 @@ func (api *API) findRoute(ctx context.Context, tenant, model, session string) (*
 // chooseEngine picks an engine by rendezvous hashing of the session name, or returns nil if no
 // engine is eligible. All nodes make the same choice. Once the chosen engine's node owns the
 // session, choosing among that node's engines alone gives the same engine again.
-func chooseEngine(byNode map[placement.NodeID][]*instance, session string) (node placement.NodeID, best *instance) {
+func chooseEngine(byNode map[ids.NodeID][]*instance, session string) (node ids.NodeID, best *instance) {
 	var bestScore [sha256.Size]byte
 	for id, engines := range byNode {
 		for _, inst := range engines {
@@ -144,7 +144,7 @@ func (api *API) findOwner(tenant, model, session string) (owner *sessionOwner, e
 	if rec != nil {
 		ns, err := api.locator.Namespace(paging.NamespaceID(rec.GetNamespaceId()))
 		if err == nil && ns.Tenant == tenant && ns.Layout.Model == model {
-			id := placement.NodeID(rec.GetOwner())
+			id := ids.NodeID(rec.GetOwner())
 			owner = &sessionOwner{id: id, Node: api.nodeRecord(id).Name, Epoch: rec.GetEpoch(), Pinned: rec.GetPinned()}
 		}
 	}
@@ -152,7 +152,7 @@ func (api *API) findOwner(tenant, model, session string) (owner *sessionOwner, e
 }
 
 // nodeRecord returns the directory's record of a node. A standalone node has only a name.
-func (api *API) nodeRecord(id placement.NodeID) (node dirstate.Node) {
+func (api *API) nodeRecord(id ids.NodeID) (node dirstate.Node) {
 	if api.locator.Cluster.Node() == nil {
 		return dirstate.Node{Name: api.locator.NodeName}
 	}
@@ -161,7 +161,7 @@ func (api *API) nodeRecord(id placement.NodeID) (node dirstate.Node) {
 }
 
 // isDraining reports whether a node is draining or drained.
-func (api *API) isDraining(id placement.NodeID) bool {
+func (api *API) isDraining(id ids.NodeID) bool {
 	node := api.nodeRecord(id)
 	return node.Cordoned()
 }

@@ -6,8 +6,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 func TestEngineURLValidation(t *testing.T) {
@@ -30,7 +30,7 @@ func TestEngineURLValidation(t *testing.T) {
 
 // New sessions spread over all engines, and each keeps its engine once that engine's node owns it.
 func TestSessionKeepsItsFirstEngine(t *testing.T) {
-	byNode := map[placement.NodeID][]*instance{
+	byNode := map[ids.NodeID][]*instance{
 		{1}: {{Url: "http://a"}, {Url: "http://b"}, {Endpoint: "tcp://events-only"}},
 		{2}: {{Url: "http://c"}, {Url: "http://d"}, {Url: "http://adapter", Lora: "l"}},
 	}
@@ -39,7 +39,7 @@ func TestSessionKeepsItsFirstEngine(t *testing.T) {
 	for i := range 100 {
 		node, first := chooseEngine(byNode, fmt.Sprint(i))
 		sessions[first.GetUrl()]++
-		if _, next := chooseEngine(map[placement.NodeID][]*instance{node: byNode[node]}, fmt.Sprint(i)); next != first {
+		if _, next := chooseEngine(map[ids.NodeID][]*instance{node: byNode[node]}, fmt.Sprint(i)); next != first {
 			t.Errorf("session %d moved from %v to %v", i, first, next)
 		}
 	}

@@ -9,7 +9,7 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/internal/ids"
 )
 
 // Rank orders the blocks of one tenant from cold (least recently used) to hot.
@@ -34,18 +34,18 @@ func (r Rank) colderThan(other Rank) bool {
 // claims that it takes. A Set is not safe for concurrent use.
 type Set struct {
 	tenants  []*rankHeap // by Rank.Tenant
-	index    map[placement.BlockKey]position
+	index    map[ids.BlockKey]position
 	cost     int64
 	limit    int64
-	released func(placement.BlockKey)
+	released func(ids.BlockKey)
 }
 
 // position locates a member: its tenant's heap and its index in that heap.
 type position struct{ tenant, heapIndex uint32 }
 
 // New returns an empty set. It calls released for each block that stops being a member.
-func New(limit int64, released func(placement.BlockKey)) *Set {
-	return &Set{index: map[placement.BlockKey]position{}, limit: limit, released: released}
+func New(limit int64, released func(ids.BlockKey)) *Set {
+	return &Set{index: map[ids.BlockKey]position{}, limit: limit, released: released}
 }
 
 // membersOf returns the members of one tenant.
@@ -83,7 +83,7 @@ func (s *Set) SetLimit(limit int64) {
 }
 
 // Has reports whether a block is a member.
-func (s *Set) Has(key placement.BlockKey) bool {
+func (s *Set) Has(key ids.BlockKey) bool {
 	_, ok := s.index[key]
 	return ok
 }
@@ -118,7 +118,7 @@ func (s *Set) Admits(rank Rank, cost int64) bool {
 
 // Offer adds or updates a block, displacing others, and reports whether it is now a member. A
 // member's rank never falls. cost must be from 1 to 255.
-func (s *Set) Offer(key placement.BlockKey, rank Rank, cost int64) bool {
+func (s *Set) Offer(key ids.BlockKey, rank Rank, cost int64) bool {
 	members := s.membersOf(rank.Tenant)
 	pos, isMember := s.index[key]
 	switch {
@@ -154,7 +154,7 @@ func (s *Set) addCost(members *rankHeap, cost int64) {
 }
 
 // Remove releases a block if it is a member.
-func (s *Set) Remove(key placement.BlockKey) {
+func (s *Set) Remove(key ids.BlockKey) {
 	if pos, ok := s.index[key]; ok {
 		members := s.tenants[pos.tenant]
 		s.addCost(members, -int64(members.entries[pos.heapIndex].cost))
@@ -175,7 +175,7 @@ func (s *Set) MarkStale() {
 // RemoveStale releases the members that were not offered since MarkStale.
 func (s *Set) RemoveStale() {
 	// Collect first: a removal reorders the heap.
-	var stale []placement.BlockKey
+	var stale []ids.BlockKey
 	for _, members := range s.tenants {
 		for _, e := range slices.Backward(members.entries) {
 			if e.stale {
@@ -238,7 +238,7 @@ func (c Histogram) Cutoffs(limit int64) Cutoffs {
 
 // entry is a member of the set.
 type entry struct {
-	key   placement.BlockKey
+	key   ids.BlockKey
 	rank  Rank
 	cost  uint8
 	stale bool // see MarkStale
@@ -248,7 +248,7 @@ type entry struct {
 type rankHeap struct {
 	entries []entry
 	cost    int64
-	index   map[placement.BlockKey]position // shared with the Set
+	index   map[ids.BlockKey]position // shared with the Set
 }
 
 func (h *rankHeap) Len() int { return len(h.entries) }

@@ -4,13 +4,13 @@ import (
 	"maps"
 	"testing"
 
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/internal/ids"
 )
 
 // A full set releases its coldest members to admit a hotter block. Each key is one letter.
 func TestColdestMembersAreReleased(t *testing.T) {
 	var released string
-	s := New(4, func(k placement.BlockKey) { released += string(k[:1]) })
+	s := New(4, func(k ids.BlockKey) { released += string(k[:1]) })
 	for i, step := range []struct {
 		key      byte
 		rank     Rank
@@ -31,7 +31,7 @@ func TestColdestMembersAreReleased(t *testing.T) {
 		{'h', Rank{LastUsed: 1}, 1, true, ""},
 	} {
 		released = ""
-		got := s.Offer(placement.BlockKey{step.key}, step.rank, step.cost)
+		got := s.Offer(ids.BlockKey{step.key}, step.rank, step.cost)
 		if got != step.member || released != step.released {
 			t.Fatalf("step %d: member %v, released %q; want %+v", i, got, released, step)
 		}
@@ -39,7 +39,7 @@ func TestColdestMembersAreReleased(t *testing.T) {
 
 	// Of the members a and h, only h is offered again, so a is stale. A limit of 0 then releases h.
 	s.MarkStale()
-	s.Offer(placement.BlockKey{'h'}, Rank{}, 1)
+	s.Offer(ids.BlockKey{'h'}, Rank{}, 1)
 	s.RemoveStale()
 	s.SetLimit(0)
 	if released != "ah" || s.Cost() != 0 || s.Len() != 0 {
@@ -49,11 +49,11 @@ func TestColdestMembersAreReleased(t *testing.T) {
 
 // A tenant with many hot blocks gets no more than an equal share of what smaller tenants leave.
 func TestBusyTenantKeepsToAnEqualShare(t *testing.T) {
-	s, histogram := New(100, func(placement.BlockKey) {}), Histogram{}
+	s, histogram := New(100, func(ids.BlockKey) {}), Histogram{}
 	offer := func(tenant uint32, from, blocks int) {
 		for used := from; used < from+blocks; used++ {
 			rank := Rank{Tenant: tenant, LastUsed: uint32(used)}
-			s.Offer(placement.BlockKey{byte(tenant), byte(used)}, rank, 1)
+			s.Offer(ids.BlockKey{byte(tenant), byte(used)}, rank, 1)
 			histogram.Add(rank, 1)
 		}
 	}

@@ -5,6 +5,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
@@ -175,7 +176,7 @@ func (m *Member) updateView() {
 			viewChanged = true
 		}
 
-		if info.ID != (placement.NodeID{}) {
+		if info.ID != (ids.NodeID{}) {
 			next.Nodes = append(next.Nodes, info)
 		}
 	}

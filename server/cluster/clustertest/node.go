@@ -11,6 +11,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"github.com/kvtier/kvtier/paging"
@@ -33,14 +34,14 @@ type Service interface {
 type Node struct {
 	env   *Env
 	Index int
-	ID    placement.NodeID
+	ID    ids.NodeID
 
 	// NewServices, if set, is called on every start and may modify cfg. The services are started in
 	// order and closed in reverse. cleanup runs after the node has stopped.
 	NewServices func(cfg *cluster.Config) (services []Service, cleanup func() error)
 
 	// State that survives a restart. Tests may replace it while the node is down.
-	Incarnation placement.Incarnation
+	Incarnation ids.Incarnation
 	Raft        *RaftStorage
 	Disk        *tiertest.Map
 	LoadFault   func(context.Context, tier.Page) error // injected into disk reads from the next start on
@@ -66,7 +67,7 @@ func newNode(env *Env, index int) *Node {
 	n := &Node{
 		env:   env,
 		Index: index,
-		ID:    placement.NodeID{byte(index + 1)},
+		ID:    ids.NodeID{byte(index + 1)},
 		Raft:  NewRaftStorage(),
 		Disk:  tiertest.NewMap(paging.TierNVMe, env.DiskMiB<<20),
 	}
@@ -252,7 +253,7 @@ func (n *Node) Now() time.Time { return time.Now().Add(time.Duration(n.skew.Load
 func (n *Node) SetSkew(d time.Duration) { n.skew.Store(int64(d)) }
 
 // StateOf returns the state of a node according to this node's replica.
-func (n *Node) StateOf(id placement.NodeID) kvtierv1.NodeState {
+func (n *Node) StateOf(id ids.NodeID) kvtierv1.NodeState {
 	var rec dirstate.Node
 	n.Cluster.Directory().Read(func(s *dirstate.State) { rec, _ = s.Node(id) })
 	return rec.State

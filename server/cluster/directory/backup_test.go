@@ -10,12 +10,12 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // After a snapshot is restored, nodes publish the claims, releases and restarts that followed it
@@ -28,11 +28,11 @@ func TestRestoredDirectoryFollowsTheInventories(t *testing.T) {
 		r := rand.New(rand.NewPCG(testutil.Seed(t), 6))
 		notRestarted := statetest.NodeID(1)
 		restarted := statetest.NodeID(2)
-		inventories := map[placement.NodeID]*fakeInventory{}
-		claimers := map[placement.NodeID]*Claimer{}
+		inventories := map[ids.NodeID]*fakeInventory{}
+		claimers := map[ids.NodeID]*Claimer{}
 
 		// Two nodes publish their claims before the snapshot is saved.
-		for _, id := range []placement.NodeID{notRestarted, restarted} {
+		for _, id := range []ids.NodeID{notRestarted, restarted} {
 			inventories[id] = newFakeInventory()
 			for range 500 {
 				inventories[id].set(statetest.RandomKey(r, 100_000), paging.PartsOf(0))
@@ -160,7 +160,7 @@ func TestRestoreRefused(t *testing.T) {
 }
 
 // otherRunningNode returns a running node other than id.
-func (tc *testCluster) otherRunningNode(id placement.NodeID) *Directory {
+func (tc *testCluster) otherRunningNode(id ids.NodeID) *Directory {
 	for _, n := range tc.upNodes() {
 		if n.id != id {
 			return n.dir

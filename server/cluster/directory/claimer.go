@@ -12,17 +12,17 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Inventory lists the blocks that this node actually holds. It must be safe for concurrent use.
 type Inventory interface {
 	// ForEachStored calls f for every block to be claimed in the given buckets. A block that changes
 	// concurrently may appear in either state, provided that Claimer.Set follows.
-	ForEachStored(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet))
+	ForEachStored(buckets *dirstate.Buckets, f func(ids.BlockKey, paging.PartSet))
 }
 
 // ClaimerConfig configures a Claimer. Zero values select the defaults.
@@ -73,7 +73,7 @@ const maxProposalChanges = maxBatchesPerProposal * dirstate.MaxBatchChanges
 // Set and RequestReconcile are safe for concurrent use and never block.
 type Claimer struct {
 	cfg    ClaimerConfig
-	self   placement.NodeID
+	self   ids.NodeID
 	ctx    context.Context // ends with Close
 	cancel context.CancelFunc
 	loop   sync.WaitGroup
@@ -87,7 +87,7 @@ type Claimer struct {
 	lastBatch     time.Time
 
 	mu                 sync.Mutex
-	pending            map[placement.BlockKey]paging.PartSet
+	pending            map[ids.BlockKey]paging.PartSet
 	pendingGrew        bool // pending has exceeded one proposal
 	reconcileRequested bool
 	recordMayBeStale   bool // the directory may have an outdated record of this node
@@ -130,7 +130,7 @@ func NewClaimer(cfg ClaimerConfig) (*Claimer, error) {
 		cfg:                cfg,
 		self:               self,
 		wake:               make(chan struct{}, 1),
-		pending:            map[placement.BlockKey]paging.PartSet{},
+		pending:            map[ids.BlockKey]paging.PartSet{},
 		reconcileRequested: true,
 	}
 
@@ -151,7 +151,7 @@ func (c *Claimer) Close() {
 }
 
 // Set records the parts of a block that the node now holds. An empty set releases the claim.
-func (c *Claimer) Set(k placement.BlockKey, parts paging.PartSet) {
+func (c *Claimer) Set(k ids.BlockKey, parts paging.PartSet) {
 	c.mu.Lock()
 
 	// A block's new change replaces its pending one. If the block has none and the queue is full,
@@ -418,7 +418,7 @@ func (c *Claimer) takePending() (changes []byte, n int, requests uint64) {
 	// A Go map never shrinks, so replace one that has grown large once it is empty.
 	c.pendingGrew = c.pendingGrew || len(c.pending) > 0
 	if c.pendingGrew && len(c.pending) == 0 {
-		c.pending = map[placement.BlockKey]paging.PartSet{}
+		c.pending = map[ids.BlockKey]paging.PartSet{}
 		c.pendingGrew = false
 	}
 	if len(c.pending) == 0 {
@@ -506,7 +506,7 @@ func (c *Claimer) beginReconcile() bool {
 	c.reconcileRequested = false
 
 	// The inventory scan covers all pending changes.
-	c.pending = map[placement.BlockKey]paging.PartSet{}
+	c.pending = map[ids.BlockKey]paging.PartSet{}
 	c.pendingGrew = false
 	return true
 }
@@ -527,7 +527,7 @@ func (c *Claimer) reconcile() error {
 		all[i] = true
 	}
 
-	c.cfg.Inventory.ForEachStored(&all, func(k placement.BlockKey, parts paging.PartSet) {
+	c.cfg.Inventory.ForEachStored(&all, func(k ids.BlockKey, parts paging.PartSet) {
 		bucket, contribution := dirstate.ClaimDigest(k, parts)
 		localDigests[bucket] ^= contribution
 	})
@@ -626,7 +626,7 @@ func (c *Claimer) repair(buckets []int) (int, error) {
 
 	// Collect the claims of all selected buckets in one scan of the inventory.
 	claims := map[int][]byte{}
-	c.cfg.Inventory.ForEachStored(&selected, func(k placement.BlockKey, parts paging.PartSet) {
+	c.cfg.Inventory.ForEachStored(&selected, func(k ids.BlockKey, parts paging.PartSet) {
 		b, _ := dirstate.ClaimDigest(k, parts)
 		claims[b] = dirstate.AppendChange(claims[b], k, parts)
 	})

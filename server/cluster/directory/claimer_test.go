@@ -10,25 +10,25 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // fakeInventory is an in-memory Inventory.
 type fakeInventory struct {
 	mu   sync.Mutex
-	held map[placement.BlockKey]paging.PartSet
+	held map[ids.BlockKey]paging.PartSet
 }
 
 func newFakeInventory() *fakeInventory {
-	return &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}
+	return &fakeInventory{held: map[ids.BlockKey]paging.PartSet{}}
 }
 
-func (inventory *fakeInventory) ForEachStored(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet)) {
+func (inventory *fakeInventory) ForEachStored(buckets *dirstate.Buckets, f func(ids.BlockKey, paging.PartSet)) {
 	inventory.mu.Lock()
 	defer inventory.mu.Unlock()
 	for k, parts := range inventory.held {
@@ -39,7 +39,7 @@ func (inventory *fakeInventory) ForEachStored(buckets *dirstate.Buckets, f func(
 }
 
 // set records the parts held of a block, without notifying the claimer. Empty parts delete it.
-func (inventory *fakeInventory) set(k placement.BlockKey, parts paging.PartSet) {
+func (inventory *fakeInventory) set(k ids.BlockKey, parts paging.PartSet) {
 	inventory.mu.Lock()
 	defer inventory.mu.Unlock()
 	if parts.IsEmpty() {
@@ -50,7 +50,7 @@ func (inventory *fakeInventory) set(k placement.BlockKey, parts paging.PartSet) 
 }
 
 // matchesDirectory reports whether node id's claims in st are exactly this inventory.
-func (inventory *fakeInventory) matchesDirectory(st *dirstate.State, id placement.NodeID) bool {
+func (inventory *fakeInventory) matchesDirectory(st *dirstate.State, id ids.NodeID) bool {
 	inventory.mu.Lock()
 	defer inventory.mu.Unlock()
 
@@ -71,7 +71,7 @@ func (inventory *fakeInventory) matchesDirectory(st *dirstate.State, id placemen
 func startClaimer(
 	t *testing.T,
 	tc *testCluster,
-	id placement.NodeID,
+	id ids.NodeID,
 	incarnation uint64,
 	inventory *fakeInventory,
 ) *Claimer {
@@ -90,7 +90,7 @@ func startClaimer(
 // waitForClaims waits until every replica matches the inventory.
 func (tc *testCluster) waitForClaims(
 	t *testing.T,
-	id placement.NodeID,
+	id ids.NodeID,
 	inventory *fakeInventory,
 	within time.Duration,
 ) {
@@ -275,7 +275,7 @@ func TestOlderIncarnationIsRejected(t *testing.T) {
 		tc := newCluster(t, 3)
 		tc.awaitVoters(t, 3)
 		inventory := &fakeInventory{
-			held: map[placement.BlockKey]paging.PartSet{statetest.SpreadKey(1): paging.PartsOf(0)},
+			held: map[ids.BlockKey]paging.PartSet{statetest.SpreadKey(1): paging.PartsOf(0)},
 		}
 		startClaimer(t, tc, statetest.NodeID(1), 7, inventory)
 		tc.waitForClaims(t, statetest.NodeID(1), inventory, 10*time.Second)
@@ -298,7 +298,7 @@ func TestReconcileWaitsForBatchInFlight(t *testing.T) {
 		tc := newCluster(t, 1)
 		id := statetest.NodeID(1)
 		other := statetest.NodeID(9)
-		proposeBatch := func(sequence uint64, key placement.BlockKey) {
+		proposeBatch := func(sequence uint64, key ids.BlockKey) {
 			changes := dirstate.AppendChange(nil, key, paging.PartsOf(0))
 			tc.propose(t, id, statetest.ClaimBatch(other, 1, sequence, changes), 5*time.Second)
 		}
@@ -438,7 +438,7 @@ func TestRepairOfALargeBucket(t *testing.T) {
 }
 
 // bucketOf returns the digest bucket of a block.
-func bucketOf(k *placement.BlockKey) int {
+func bucketOf(k *ids.BlockKey) int {
 	bucket, _ := dirstate.ClaimDigest(*k, paging.PartsOf(0))
 	return bucket
 }

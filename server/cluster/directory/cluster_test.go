@@ -18,6 +18,7 @@ import (
 	"google.golang.org/protobuf/encoding/protodelim"
 	"google.golang.org/protobuf/encoding/protowire"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -31,13 +32,13 @@ import (
 // proposing joins of made-up nodes, numbered from 50.
 type testCluster struct {
 	mu            sync.Mutex
-	nodes         map[placement.NodeID]*testNode
-	linkDown      map[[2]placement.NodeID]bool
-	blackhole     map[[2]placement.NodeID]bool // links that accept data but never deliver it
-	raftBlocked   map[placement.NodeID]bool    // nodes that gossip sees but Raft cannot reach
-	membersDelay  time.Duration                // how long Members blocks
-	downtime      time.Duration                // reported downtime of failed nodes
-	conns         map[net.Conn][2]placement.NodeID
+	nodes         map[ids.NodeID]*testNode
+	linkDown      map[[2]ids.NodeID]bool
+	blackhole     map[[2]ids.NodeID]bool // links that accept data but never deliver it
+	raftBlocked   map[ids.NodeID]bool    // nodes that gossip sees but Raft cannot reach
+	membersDelay  time.Duration          // how long Members blocks
+	downtime      time.Duration          // reported downtime of failed nodes
+	conns         map[net.Conn][2]ids.NodeID
 	dropResponse  func() bool // optional; reports whether to drop a forwarded command's response
 	root          string      // if set, replicas keep real files under it
 	snapshotBytes int64       // overrides Config.snapshotBytes
@@ -45,7 +46,7 @@ type testCluster struct {
 
 // testNode is a replica with a disk that survives restarts. It implements Peers.
 type testNode struct {
-	id      placement.NodeID
+	id      ids.NodeID
 	cluster *testCluster
 	accept  chan net.Conn
 	disk    *testDisk
@@ -62,7 +63,7 @@ func (n *testNode) Accept(ctx context.Context) (net.Conn, error) {
 	}
 }
 
-func (n *testNode) Dial(ctx context.Context, id placement.NodeID) (net.Conn, error) {
+func (n *testNode) Dial(ctx context.Context, id ids.NodeID) (net.Conn, error) {
 	tc := n.cluster
 	tc.mu.Lock()
 	peer := tc.nodes[id]
@@ -89,7 +90,7 @@ func (n *testNode) Dial(ctx context.Context, id placement.NodeID) (net.Conn, err
 	return clientEnd, nil
 }
 
-func (n *testNode) Forward(ctx context.Context, leader placement.NodeID, command []byte) (dirstate.Result, error) {
+func (n *testNode) Forward(ctx context.Context, leader ids.NodeID, command []byte) (dirstate.Result, error) {
 	n.cluster.mu.Lock()
 	peer := n.cluster.nodes[leader]
 	reachable := peer.up && !n.cluster.linkDown[linkBetween(n.id, leader)]
@@ -107,7 +108,7 @@ func (n *testNode) Forward(ctx context.Context, leader placement.NodeID, command
 	return r, err
 }
 
-func (n *testNode) ReplicaStatus(ctx context.Context, id placement.NodeID, confirm bool) (*ReplicaStatus, error) {
+func (n *testNode) ReplicaStatus(ctx context.Context, id ids.NodeID, confirm bool) (*ReplicaStatus, error) {
 	n.cluster.mu.Lock()
 	peer := n.cluster.nodes[id]
 	reachable := peer.up && n.up && !n.cluster.linkDown[linkBetween(n.id, id)]
@@ -141,39 +142,39 @@ func (n *testNode) Members() []placement.Member {
 }
 
 // linkBetween returns the map key of the link between two nodes, in either direction.
-func linkBetween(a, b placement.NodeID) [2]placement.NodeID {
+func linkBetween(a, b ids.NodeID) [2]ids.NodeID {
 	if string(a[:]) > string(b[:]) {
 		a, b = b, a
 	}
-	return [2]placement.NodeID{a, b}
+	return [2]ids.NodeID{a, b}
 }
 
 // setLinkDown cuts or restores the link between two nodes.
-func (tc *testCluster) setLinkDown(a, b placement.NodeID, down bool) {
+func (tc *testCluster) setLinkDown(a, b ids.NodeID, down bool) {
 	tc.mu.Lock()
 	defer tc.mu.Unlock()
 	tc.linkDown[linkBetween(a, b)] = down
-	tc.closeConnsLocked(func(p [2]placement.NodeID) bool { return p == linkBetween(a, b) })
+	tc.closeConnsLocked(func(p [2]ids.NodeID) bool { return p == linkBetween(a, b) })
 }
 
 // setRaftBlocked blocks or unblocks Raft traffic to a node, without affecting gossip.
-func (tc *testCluster) setRaftBlocked(id placement.NodeID, blocked bool) {
+func (tc *testCluster) setRaftBlocked(id ids.NodeID, blocked bool) {
 	tc.mu.Lock()
 	defer tc.mu.Unlock()
 	tc.raftBlocked[id] = blocked
-	tc.closeConnsLocked(func(p [2]placement.NodeID) bool { return p[0] == id || p[1] == id })
+	tc.closeConnsLocked(func(p [2]ids.NodeID) bool { return p[0] == id || p[1] == id })
 }
 
 // setBlackhole makes a link swallow data, or restores it.
-func (tc *testCluster) setBlackhole(a, b placement.NodeID, blackhole bool) {
+func (tc *testCluster) setBlackhole(a, b ids.NodeID, blackhole bool) {
 	tc.mu.Lock()
 	defer tc.mu.Unlock()
 	tc.blackhole[linkBetween(a, b)] = blackhole
-	tc.closeConnsLocked(func(p [2]placement.NodeID) bool { return p == linkBetween(a, b) })
+	tc.closeConnsLocked(func(p [2]ids.NodeID) bool { return p == linkBetween(a, b) })
 }
 
 // closeConnsLocked closes the connections of every link that matches. tc.mu must be held.
-func (tc *testCluster) closeConnsLocked(match func([2]placement.NodeID) bool) {
+func (tc *testCluster) closeConnsLocked(match func([2]ids.NodeID) bool) {
 	for c, p := range tc.conns {
 		if match(p) {
 			c.Close()
@@ -189,7 +190,7 @@ func newCluster(t *testing.T, n int) *testCluster {
 }
 
 // dirOf returns the path of a node's Raft files.
-func (tc *testCluster) dirOf(id placement.NodeID) string {
+func (tc *testCluster) dirOf(id ids.NodeID) string {
 	return filepath.Join(tc.root, id.String(), "directory")
 }
 
@@ -199,11 +200,11 @@ func newClusterIn(t *testing.T, n int, root string) *testCluster {
 	tc := &testCluster{
 		root:        root,
 		downtime:    time.Hour,
-		nodes:       map[placement.NodeID]*testNode{},
-		linkDown:    map[[2]placement.NodeID]bool{},
-		blackhole:   map[[2]placement.NodeID]bool{},
-		raftBlocked: map[placement.NodeID]bool{},
-		conns:       map[net.Conn][2]placement.NodeID{},
+		nodes:       map[ids.NodeID]*testNode{},
+		linkDown:    map[[2]ids.NodeID]bool{},
+		blackhole:   map[[2]ids.NodeID]bool{},
+		raftBlocked: map[ids.NodeID]bool{},
+		conns:       map[net.Conn][2]ids.NodeID{},
 	}
 
 	for i := range n {
@@ -224,7 +225,7 @@ func newClusterIn(t *testing.T, n int, root string) *testCluster {
 }
 
 // add starts another node. The first one bootstraps the cluster.
-func (tc *testCluster) add(t *testing.T) placement.NodeID {
+func (tc *testCluster) add(t *testing.T) ids.NodeID {
 	t.Helper()
 	tc.mu.Lock()
 	id := statetest.NodeID(len(tc.nodes) + 1)
@@ -238,14 +239,14 @@ func (tc *testCluster) add(t *testing.T) placement.NodeID {
 }
 
 // node returns the replica that a node runs.
-func (tc *testCluster) node(id placement.NodeID) *Directory {
+func (tc *testCluster) node(id ids.NodeID) *Directory {
 	tc.mu.Lock()
 	defer tc.mu.Unlock()
 	return tc.nodes[id].dir
 }
 
 // configChange returns a configuration change for the replica that a node runs.
-func (tc *testCluster) configChange(kind placement.ChangeKind, id placement.NodeID) placement.Change {
+func (tc *testCluster) configChange(kind placement.ChangeKind, id ids.NodeID) placement.Change {
 	return placement.Change{Kind: kind, Node: id, Instance: tc.node(id).current.Load().id.instance}
 }
 
@@ -253,10 +254,10 @@ func (tc *testCluster) configChange(kind placement.ChangeKind, id placement.Node
 const bootstrapCluster, joinExisting = true, false
 
 // nodeAfter returns another node of a three-node cluster: the next one in cyclic order.
-func nodeAfter(id placement.NodeID) placement.NodeID { return statetest.NodeID(1 + int(id[0])%3) }
+func nodeAfter(id ids.NodeID) ids.NodeID { return statetest.NodeID(1 + int(id[0])%3) }
 
 // start opens a node's replica on its existing disk.
-func (tc *testCluster) start(t *testing.T, id placement.NodeID, bootstrap bool) {
+func (tc *testCluster) start(t *testing.T, id ids.NodeID, bootstrap bool) {
 	t.Helper()
 	tc.mu.Lock()
 	n := tc.nodes[id]
@@ -279,13 +280,13 @@ func (tc *testCluster) start(t *testing.T, id placement.NodeID, bootstrap bool) 
 }
 
 // kill cuts a node's connections and closes its replica. The disk is kept for a restart.
-func (tc *testCluster) kill(t *testing.T, id placement.NodeID) {
+func (tc *testCluster) kill(t *testing.T, id ids.NodeID) {
 	t.Helper()
 	tc.mu.Lock()
 	n := tc.nodes[id]
 	wasUp := n.up
 	n.up = false
-	tc.closeConnsLocked(func(p [2]placement.NodeID) bool { return p[0] == id || p[1] == id })
+	tc.closeConnsLocked(func(p [2]ids.NodeID) bool { return p[0] == id || p[1] == id })
 	tc.mu.Unlock()
 
 	if !wasUp {
@@ -310,11 +311,11 @@ func (tc *testCluster) kill(t *testing.T, id placement.NodeID) {
 }
 
 // leader waits until all running, unstalled nodes agree on a leader, and returns it.
-func (tc *testCluster) leader(t *testing.T, within time.Duration) placement.NodeID {
+func (tc *testCluster) leader(t *testing.T, within time.Duration) ids.NodeID {
 	t.Helper()
-	var leader placement.NodeID
+	var leader ids.NodeID
 	testutil.EventuallyWithin(t, within, "the nodes to agree on a leader", func() bool {
-		seen := map[placement.NodeID]bool{}
+		seen := map[ids.NodeID]bool{}
 		for _, n := range tc.upNodes() {
 			if n.dir.StallReason() != "" {
 				continue
@@ -331,7 +332,7 @@ func (tc *testCluster) leader(t *testing.T, within time.Duration) placement.Node
 	return leader
 }
 
-func (tc *testCluster) isUp(id placement.NodeID) bool {
+func (tc *testCluster) isUp(id ids.NodeID) bool {
 	tc.mu.Lock()
 	defer tc.mu.Unlock()
 	return tc.nodes[id].up
@@ -363,7 +364,7 @@ func (tc *testCluster) awaitVoters(t *testing.T, want int) {
 // propose commits c through the node via, and fails the test if that takes longer than within.
 func (tc *testCluster) propose(
 	t *testing.T,
-	via placement.NodeID,
+	via ids.NodeID,
 	c *kvtierv1.DirectoryCommand,
 	within time.Duration,
 ) dirstate.Result {
@@ -421,19 +422,19 @@ func editSnapshot(s *dirstate.State, edit func(*kvtierv1.SnapshotHeader)) []byte
 	return out.Bytes()
 }
 
-func hasNode(s *dirstate.State, id placement.NodeID) bool {
+func hasNode(s *dirstate.State, id ids.NodeID) bool {
 	_, ok := s.Node(id)
 	return ok
 }
 
 // nodeRecord returns a node's record, or the zero value if the node is unknown.
-func nodeRecord(s *dirstate.State, id placement.NodeID) dirstate.Node {
+func nodeRecord(s *dirstate.State, id ids.NodeID) dirstate.Node {
 	n, _ := s.Node(id)
 	return n
 }
 
 // claimedParts returns the parts of a block that a node claims.
-func claimedParts(s *dirstate.State, k placement.BlockKey, id placement.NodeID) paging.PartSet {
+func claimedParts(s *dirstate.State, k ids.BlockKey, id ids.NodeID) paging.PartSet {
 	for _, h := range s.Locate(k, nil) {
 		if h.Node == id {
 			return h.Parts
@@ -474,7 +475,7 @@ func TestLeaderDiskHangs(t *testing.T) {
 		oldLeader := tc.leader(t, 5*time.Second)
 		tc.nodes[oldLeader].disk.blockWrites()
 		start := time.Now()
-		var other placement.NodeID
+		var other ids.NodeID
 		for _, n := range tc.upNodes() {
 			if n.id != oldLeader {
 				other = n.id
@@ -537,7 +538,7 @@ func TestInterruptedHandOver(t *testing.T) {
 		tc.awaitVoters(t, 3)
 		for round := range 5 {
 			oldLeader := tc.leader(t, 10*time.Second)
-			var others []placement.NodeID
+			var others []ids.NodeID
 			for i := range 3 {
 				if id := statetest.NodeID(i + 1); id != oldLeader {
 					others = append(others, id)
@@ -663,7 +664,7 @@ func TestMinorityRefusesWritesAndReads(t *testing.T) {
 		}
 
 		// After the partition heals, writes succeed and all replicas agree.
-		var other placement.NodeID
+		var other ids.NodeID
 		for _, n := range tc.upNodes() {
 			if n.id != oldLeader {
 				other = n.id
@@ -686,7 +687,7 @@ func TestRetriedCommandsApplyOnce(t *testing.T) {
 		id := statetest.NodeID(40)
 		tc.propose(t, statetest.NodeID(1), statetest.Join(id, 1, "claimer"), 10*time.Second)
 		claimant := &claimingNode{id: id, incarnation: 1}
-		want := map[placement.BlockKey]paging.PartSet{}
+		want := map[ids.BlockKey]paging.PartSet{}
 		for i := range 500 {
 			// Crash and restart the leader every 60 batches.
 			if i%60 == 30 {
@@ -742,7 +743,7 @@ func TestLeaderRefusesUnknownCommands(t *testing.T) {
 
 // claimingNode is a simulated node that sends claim batches, with its last sequence number.
 type claimingNode struct {
-	id          placement.NodeID
+	id          ids.NodeID
 	incarnation uint64
 	sequence    uint64
 }

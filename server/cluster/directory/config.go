@@ -12,8 +12,10 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
+	"github.com/kvtier/kvtier/server/node/config"
 	"github.com/kvtier/kvtier/server/node/datadir"
 	"github.com/kvtier/kvtier/server/sessions/placement"
 )
@@ -23,22 +25,22 @@ type Peers interface {
 	// Accept returns the next incoming Raft connection, or an error once ctx ends.
 	Accept(ctx context.Context) (net.Conn, error)
 	// Dial opens a Raft connection to a node's current address.
-	Dial(ctx context.Context, node placement.NodeID) (net.Conn, error)
+	Dial(ctx context.Context, node ids.NodeID) (net.Conn, error)
 	// Forward calls ProposeAsLeader on the leader.
-	Forward(ctx context.Context, leader placement.NodeID, command []byte) (dirstate.Result, error)
+	Forward(ctx context.Context, leader ids.NodeID, command []byte) (dirstate.Result, error)
 	// ReplicaStatus calls ReplicaStatus on another node.
-	ReplicaStatus(ctx context.Context, node placement.NodeID, confirmQuorum bool) (*ReplicaStatus, error)
+	ReplicaStatus(ctx context.Context, node ids.NodeID, confirmQuorum bool) (*ReplicaStatus, error)
 	// Members returns the nodes known to gossip, including this one.
 	Members() []placement.Member
 }
 
 // Config configures a Directory. Zero values select the defaults.
 type Config struct {
-	ID        placement.NodeID
+	ID        ids.NodeID
 	Dir       string // log and snapshots; created if it does not exist
 	Peers     Peers
 	Bootstrap bool  // create a new cluster if Dir is empty
-	MaxClaims int64 // limit on claims (block locations); the default is DefaultMaxClaims
+	MaxClaims int64 // limit on claims (block locations); the default is config.DefaultMaxClaims
 
 	// OpenStores opens Raft's storage. The default keeps it in files under Dir.
 	OpenStores func(dir string) (*Stores, error)
@@ -65,16 +67,10 @@ type Config struct {
 	snapshotBytes int64 // overrides the snapshotBytes constant
 }
 
-// DefaultElectionTimeout suits nodes in one data centre.
-const DefaultElectionTimeout = 250 * time.Millisecond
-
-// DefaultMaxClaims is the default claim budget, which takes about 800 MiB.
-const DefaultMaxClaims = 16 << 20
-
 // withDefaults validates c and fills in the defaults.
 func (c Config) withDefaults() (Config, error) {
 	var problems []error
-	if c.ID == (placement.NodeID{}) {
+	if c.ID == (ids.NodeID{}) {
 		problems = append(problems, errors.New("no ID"))
 	}
 	if c.Dir == "" && c.OpenStores == nil {
@@ -91,9 +87,9 @@ func (c Config) withDefaults() (Config, error) {
 		return c, fmt.Errorf("directory: %w: %w", paging.ErrInvalid, errors.Join(problems...))
 	}
 
-	c.MaxClaims = cmp.Or(c.MaxClaims, DefaultMaxClaims)
-	c.ElectionTimeout = cmp.Or(c.ElectionTimeout, DefaultElectionTimeout)
-	c.StallTimeout = cmp.Or(c.StallTimeout, 8*max(c.ElectionTimeout, DefaultElectionTimeout))
+	c.MaxClaims = cmp.Or(c.MaxClaims, config.DefaultMaxClaims)
+	c.ElectionTimeout = cmp.Or(c.ElectionTimeout, config.DefaultElectionTimeout)
+	c.StallTimeout = cmp.Or(c.StallTimeout, 8*max(c.ElectionTimeout, config.DefaultElectionTimeout))
 	c.OpenTimeout = cmp.Or(c.OpenTimeout, time.Minute)
 	c.ReplaceAfter = cmp.Or(c.ReplaceAfter, 10*time.Second)
 	c.snapshotBytes = cmp.Or(c.snapshotBytes, snapshotBytes)

@@ -11,9 +11,9 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Checksums cannot detect an entry that changed in memory or in transit, or a bug in the state
@@ -91,17 +91,17 @@ const withQuorumCheck, statusOnly = true, false
 // that arrive in time.
 func (d *Directory) pollReplicas(
 	ctx context.Context,
-	selected func(placement.NodeID) bool,
+	selected func(ids.NodeID) bool,
 	confirmQuorum bool,
 	timeout time.Duration,
-) map[placement.NodeID]*ReplicaStatus {
+) map[ids.NodeID]*ReplicaStatus {
 	members := d.cfg.Peers.Members()
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 
 	var mu sync.Mutex
 	var calls sync.WaitGroup
-	statuses := map[placement.NodeID]*ReplicaStatus{}
+	statuses := map[ids.NodeID]*ReplicaStatus{}
 	for _, m := range members {
 		if !m.Seen || m.ID == d.cfg.ID || !selected(m.ID) {
 			continue
@@ -157,7 +157,7 @@ func (d *Directory) compareDigests() (verified uint64) {
 	r := d.current.Load()
 	servers, _ := r.configuration()
 	voters := slices.DeleteFunc(servers, func(s server) bool { return !s.voter })
-	isVoter := func(node placement.NodeID) bool {
+	isVoter := func(node ids.NodeID) bool {
 		return slices.ContainsFunc(voters, func(s server) bool { return s.node == node })
 	}
 
@@ -167,7 +167,7 @@ func (d *Directory) compareDigests() (verified uint64) {
 
 	// Count a response only if it comes from the replica instance that has the vote. A rebuilt
 	// replica on the same node has another instance (see replicaID).
-	byVoter := map[placement.NodeID][]*kvtierv1.StateDigest{}
+	byVoter := map[ids.NodeID][]*kvtierv1.StateDigest{}
 	for _, voter := range voters {
 		if status := statuses[voter.node]; status.GetInstance() == voter.instance {
 			byVoter[voter.node] = status.GetDigests()
@@ -204,7 +204,7 @@ func (d *Directory) compareDigests() (verified uint64) {
 }
 
 // nodeNames returns the sorted, comma-separated display names of nodes.
-func (d *Directory) nodeNames(nodes []placement.NodeID) string {
+func (d *Directory) nodeNames(nodes []ids.NodeID) string {
 	var names []string
 	for _, node := range nodes {
 		names = append(names, d.NodeName(node))
@@ -227,21 +227,21 @@ const (
 type comparison struct {
 	verdict   verdict
 	index     uint64
-	differing []placement.NodeID
+	differing []ids.NodeID
 }
 
 // compareWithVoters compares a replica's digests with those of the voters that responded, which
 // include the replica itself if it votes. The latest index with a majority decides.
 func compareWithVoters(
 	own []*kvtierv1.StateDigest,
-	byVoter map[placement.NodeID][]*kvtierv1.StateDigest,
+	byVoter map[ids.NodeID][]*kvtierv1.StateDigest,
 	voters int,
 ) (result comparison) {
 	quorum := voters/2 + 1
 	for _, mine := range slices.Backward(own) {
 		// Count the voters per hash. Only digests of the same log index and version are comparable.
 		votes := map[string]int{}
-		var differing []placement.NodeID
+		var differing []ids.NodeID
 		for voter, digests := range byVoter {
 			for _, theirs := range digests {
 				if theirs.GetIndex() != mine.GetIndex() || theirs.GetVersion() != mine.GetVersion() {

@@ -13,9 +13,9 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Directory is the local replica of the cluster directory. It is safe for concurrent use.
@@ -76,7 +76,7 @@ func Open(cfg Config) (*Directory, error) {
 	d.leaderGate.contendedLimit = contendedLimitOnLeader
 	d.checkpoints = make(chan checkpoint, 1)
 	d.retiring.wake = make(chan struct{}, 1)
-	d.retiring.nodes = map[placement.NodeID]*retirement{}
+	d.retiring.nodes = map[ids.NodeID]*retirement{}
 	d.ctx, d.cancel = context.WithCancel(context.Background())
 	r, err := d.openWithTimeout(cfg.Bootstrap)
 	if err != nil {
@@ -200,7 +200,7 @@ func (d *Directory) Read(fn func(*dirstate.State)) { d.readableFSM().read(fn) }
 // Locate looks keys up in the local replica. It appends each key's number of holders to counts, and
 // the holders themselves to holders.
 func (d *Directory) Locate(
-	keys []placement.BlockKey,
+	keys []ids.BlockKey,
 	counts []int,
 	holders []dirstate.Holder,
 ) ([]int, []dirstate.Holder) {
@@ -215,17 +215,17 @@ func (d *Directory) LongestApply() time.Duration {
 }
 
 // Leader returns the current leader, if this replica knows one.
-func (d *Directory) Leader() (placement.NodeID, bool) {
+func (d *Directory) Leader() (ids.NodeID, bool) {
 	_, raftID := d.current.Load().raft.LeaderWithID()
 	if raftID == "" || d.awaitsReset() {
-		return placement.NodeID{}, false
+		return ids.NodeID{}, false
 	}
 	id, err := parseReplicaID(raftID)
 	return id.node, err == nil
 }
 
 // LastContact returns when a node last responded to this replica as its leader, or the zero time.
-func (d *Directory) LastContact(node placement.NodeID) (last time.Time) {
+func (d *Directory) LastContact(node ids.NodeID) (last time.Time) {
 	r := d.current.Load()
 	servers, _ := r.configuration()
 	for _, s := range servers {
@@ -247,7 +247,7 @@ func (d *Directory) NoQuorumReason() string {
 	}
 
 	// Without a leader Raft cannot tell which voters are alive, so use gossip.
-	seen := map[placement.NodeID]bool{}
+	seen := map[ids.NodeID]bool{}
 	for _, m := range d.cfg.Peers.Members() {
 		seen[m.ID] = m.Seen
 	}
@@ -281,7 +281,7 @@ const RecoveryAdvice = `stop a node with an intact replica and run "kvtier clust
 	"unless that was already done on another node (see quorum recovery in docs/guides/cluster.md)"
 
 // NodeName returns a node's display name.
-func (d *Directory) NodeName(id placement.NodeID) string {
+func (d *Directory) NodeName(id ids.NodeID) string {
 	var node dirstate.Node
 	d.Read(func(s *dirstate.State) { node, _ = s.Node(id) })
 	return cmp.Or(node.Name, id.Short())
@@ -289,12 +289,12 @@ func (d *Directory) NodeName(id placement.NodeID) string {
 
 // Status describes a replica for operators.
 type Status struct {
-	Leader       placement.NodeID
+	Leader       ids.NodeID
 	HasLeader    bool
 	Role         string // "leader", "follower", "candidate" or "shutdown"
 	Voter        bool
 	Voters       int
-	VoterIDs     []placement.NodeID
+	VoterIDs     []ids.NodeID
 	Replicas     int
 	AppliedIndex uint64 // log index of the last command visible to Read; 0 right after a snapshot
 	ApplyLag     uint64 // local log entries not yet applied

@@ -12,6 +12,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
@@ -21,7 +22,7 @@ import (
 
 // repairAndAwaitRejoin waits until a node reports a disk failure, calls repair, and waits until the
 // node has caught up.
-func (tc *testCluster) repairAndAwaitRejoin(t *testing.T, id placement.NodeID, repair func()) {
+func (tc *testCluster) repairAndAwaitRejoin(t *testing.T, id ids.NodeID, repair func()) {
 	t.Helper()
 	d := tc.node(id)
 	testutil.EventuallyWithin(t, 10*time.Second, "the disk failure to be reported",
@@ -47,7 +48,7 @@ func TestFollowerCannotSaveItsTerm(t *testing.T) {
 		tc := newCluster(t, 3)
 		tc.awaitVoters(t, 3)
 		oldLeader := tc.leader(t, 5*time.Second)
-		var others []placement.NodeID
+		var others []ids.NodeID
 		for _, n := range tc.upNodes() {
 			if n.id != oldLeader {
 				others = append(others, n.id)
@@ -245,7 +246,7 @@ func TestReadsAreMonotonicAcrossRaftRestart(t *testing.T) {
 		tc.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "before"), 5*time.Second)
 		tc.awaitSameState(t, 5*time.Second)
 		d := tc.node(id)
-		hasNodeRecord := func(want placement.NodeID) (known bool) {
+		hasNodeRecord := func(want ids.NodeID) (known bool) {
 			d.Read(func(s *dirstate.State) { _, known = s.Node(want) })
 			return known
 		}

@@ -20,12 +20,13 @@ import (
 	walfs "github.com/hashicorp/raft-wal/fs"
 	"github.com/hashicorp/raft-wal/types"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/server/node/config"
 )
 
 // must fails the test if err is not nil.
@@ -178,7 +179,7 @@ func newClusterOnDisk(t *testing.T, n int) *testCluster {
 // damageLog changes the marker "needle" to "oeedle" in a replica's log. The returned function
 // reports whether the damaged segment exists under a glob pattern, relative to the node's data
 // directory.
-func (tc *testCluster) damageLog(t *testing.T, id placement.NodeID) (existsUnder func(pattern string) bool) {
+func (tc *testCluster) damageLog(t *testing.T, id ids.NodeID) (existsUnder func(pattern string) bool) {
 	t.Helper()
 	readStart := func(path string) []byte {
 		f, err := os.Open(path)
@@ -233,20 +234,20 @@ func (tc *testCluster) awaitReplaced(t *testing.T, old replicaID) {
 }
 
 // damageState changes a replica's state without going through Raft, as a memory error would.
-func (tc *testCluster) damageState(t *testing.T, id placement.NodeID, name string) {
+func (tc *testCluster) damageState(t *testing.T, id ids.NodeID, name string) {
 	t.Helper()
 	f := tc.node(id).current.Load().fsm
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	changed := editSnapshot(f.mu.state, func(*kvtierv1.SnapshotHeader) {})
-	state, err := dirstate.Restore(bytes.NewReader(changed), DefaultMaxClaims)
+	state, err := dirstate.Restore(bytes.NewReader(changed), config.DefaultMaxClaims)
 	must(t, err)
 	_, err = state.Apply(statetest.Join(statetest.NodeID(50), 1, name))
 	must(t, err)
 
 	// Apply counted the join as a command. Undo that, so that only the node's name differs.
 	changed = editSnapshot(state, func(h *kvtierv1.SnapshotHeader) { h.Applied-- })
-	f.mu.state, err = dirstate.Restore(bytes.NewReader(changed), DefaultMaxClaims)
+	f.mu.state, err = dirstate.Restore(bytes.NewReader(changed), config.DefaultMaxClaims)
 	must(t, err)
 }
 
@@ -257,14 +258,14 @@ func TestDamagedReplicaIsRebuilt(t *testing.T) {
 
 	// Each fault damages a node. The function that it returns is called after the rebuild, and
 	// reports whether the expected files were quarantined and the rebuild was counted.
-	faults := map[string]func(*testing.T, *testCluster, placement.NodeID) (hasExpectedResult func() bool){
-		"flipped bit": func(t *testing.T, tc *testCluster, id placement.NodeID) func() bool {
+	faults := map[string]func(*testing.T, *testCluster, ids.NodeID) (hasExpectedResult func() bool){
+		"flipped bit": func(t *testing.T, tc *testCluster, id ids.NodeID) func() bool {
 			tc.kill(t, id)
 			existsUnder := tc.damageLog(t, id)
 			tc.start(t, id, bootstrapCluster)
 			return func() bool { return existsUnder("quarantine/*") && tc.node(id).Status().Rebuilds == 1 }
 		},
-		"flipped bit while running": func(t *testing.T, tc *testCluster, id placement.NodeID) func() bool {
+		"flipped bit while running": func(t *testing.T, tc *testCluster, id ids.NodeID) func() bool {
 			existsUnder := tc.damageLog(t, id)
 			r := tc.node(id).current.Load()
 			for index := range r.raft.LastIndex() { // as if a follower needed the old entries
@@ -272,14 +273,14 @@ func TestDamagedReplicaIsRebuilt(t *testing.T) {
 			}
 			return func() bool { return existsUnder("quarantine/*") }
 		},
-		"diverged state": func(t *testing.T, tc *testCluster, id placement.NodeID) func() bool {
+		"diverged state": func(t *testing.T, tc *testCluster, id ids.NodeID) func() bool {
 			tc.damageState(t, id, "other")
 			return func() bool {
 				kept, _ := filepath.Glob(filepath.Join(tc.dirOf(id), "../quarantine/*"))
 				return len(kept) == 1 && tc.node(id).Status().Rebuilds == 1
 			}
 		},
-		"deleted replica": func(t *testing.T, tc *testCluster, id placement.NodeID) func() bool {
+		"deleted replica": func(t *testing.T, tc *testCluster, id ids.NodeID) func() bool {
 			tc.kill(t, id)
 			must(t, os.RemoveAll(tc.dirOf(id)))
 			tc.start(t, id, joinExisting)
@@ -419,7 +420,7 @@ func TestOnlyMatchingDigestsAreCompared(t *testing.T) {
 		"another index":                  {digest(11, 1, "b"), digest(11, 1, "b"), undecided},
 		"another version":                {digest(10, 2, "b"), digest(10, 2, "b"), undecided},
 	} {
-		byVoter := map[placement.NodeID][]*kvtierv1.StateDigest{{1}: own, {2}: c.second, {3}: c.third}
+		byVoter := map[ids.NodeID][]*kvtierv1.StateDigest{{1}: own, {2}: c.second, {3}: c.third}
 		if got := compareWithVoters(own, byVoter, 3); got.verdict != c.want {
 			t.Errorf("%s: verdict %d, want %d", name, got.verdict, c.want)
 		}

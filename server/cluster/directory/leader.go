@@ -10,6 +10,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/sessions/placement"
@@ -101,9 +102,9 @@ func (l *leaderState) digestDue(interval time.Duration) bool {
 // runningInstances returns the instance (see replicaID) of the replica that each node runs, as far
 // as it is known. A replica that responds to Raft is evidently running. Other live nodes are
 // polled.
-func (d *Directory) runningInstances(r *replica) map[placement.NodeID]uint64 {
-	running := map[placement.NodeID]uint64{}
-	responding := map[placement.NodeID]bool{}
+func (d *Directory) runningInstances(r *replica) map[ids.NodeID]uint64 {
+	running := map[ids.NodeID]uint64{}
+	responding := map[ids.NodeID]bool{}
 	servers, _ := r.configuration()
 	for _, s := range servers { // in the order in which they were added, so the latest wins
 		lastContact, _ := r.transport.lastContact(s.raftID())
@@ -115,13 +116,13 @@ func (d *Directory) runningInstances(r *replica) map[placement.NodeID]uint64 {
 
 	// The replica of a removed node counts as gone, unless it still responds.
 	d.Read(func(s *dirstate.State) {
-		maps.DeleteFunc(running, func(node placement.NodeID, _ uint64) bool {
+		maps.DeleteFunc(running, func(node ids.NodeID, _ uint64) bool {
 			return s.NodeRemoved(node) && !responding[node]
 		})
 	})
 	running[d.cfg.ID] = r.id.instance
 
-	unresponsive := func(node placement.NodeID) bool { return !responding[node] }
+	unresponsive := func(node ids.NodeID) bool { return !responding[node] }
 	timeout := max(d.cfg.ElectionTimeout, leaderInterval/2)
 	for node, status := range d.pollReplicas(d.ctx, unresponsive, statusOnly, timeout) {
 		if status.GetInstance() != 0 {
@@ -174,7 +175,7 @@ func tickCommand(digest bool) *kvtierv1.DirectoryCommand {
 
 // reconfigure makes at most one configuration change and reports whether more may be needed.
 // running is the result of runningInstances.
-func (d *Directory) reconfigure(r *replica, leader *leaderState, running map[placement.NodeID]uint64) bool {
+func (d *Directory) reconfigure(r *replica, leader *leaderState, running map[ids.NodeID]uint64) bool {
 	servers, index := r.configuration()
 
 	// Describe the current configuration for placement.NextChange.
@@ -257,7 +258,7 @@ const retireTTL = 3 * leaderInterval
 type retiringVoters struct {
 	wake  chan struct{}
 	mu    sync.Mutex
-	nodes map[placement.NodeID]*retirement
+	nodes map[ids.NodeID]*retirement
 }
 
 // retirement records when RetireVoter was last called for a node, and when the node was last found
@@ -267,7 +268,7 @@ type retirement struct{ requestedAt, safeAt time.Time }
 // RetireVoter asks the leader to move a node's vote and leadership elsewhere. It reports whether
 // the node can now be stopped without an election or a loss of quorum. Callers must poll: the
 // request expires after a few seconds. It always returns false on a follower.
-func (d *Directory) RetireVoter(id placement.NodeID) bool {
+func (d *Directory) RetireVoter(id ids.NodeID) bool {
 	retiring := &d.retiring
 	retiring.mu.Lock()
 	defer retiring.mu.Unlock()
@@ -291,7 +292,7 @@ func (d *Directory) RetireVoter(id placement.NodeID) bool {
 }
 
 // isRetiring reports whether a node has an unexpired RetireVoter request.
-func (v *retiringVoters) isRetiring(id placement.NodeID) bool {
+func (v *retiringVoters) isRetiring(id ids.NodeID) bool {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	entry := v.nodes[id]
@@ -299,7 +300,7 @@ func (v *retiringVoters) isRetiring(id placement.NodeID) bool {
 }
 
 // markRetired records which nodes are safe to stop, once the configuration is stable.
-func (v *retiringVoters) markRetired(replicas []placement.Replica, self placement.NodeID) {
+func (v *retiringVoters) markRetired(replicas []placement.Replica, self ids.NodeID) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	for id, entry := range v.nodes {

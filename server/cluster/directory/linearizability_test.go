@@ -12,12 +12,12 @@ import (
 
 	"github.com/anishathalye/porcupine"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // These tests record a history of concurrent claim writes and linearizable reads while faults are
@@ -122,7 +122,7 @@ func (r *recorder) add(client int, call int64, accesses []access, outputs []bloc
 }
 
 // historyKey returns the key of block i of a history.
-func historyKey(i int) placement.BlockKey { return statetest.SpreadKey(1000 + i) }
+func historyKey(i int) ids.BlockKey { return statetest.SpreadKey(1000 + i) }
 
 // anyNode returns a random running node.
 func (r *recorder) anyNode(random *rand.Rand) *Directory {
@@ -259,7 +259,7 @@ func (r *recorder) injectFaults(t *testing.T) {
 	for round := random.IntN(len(r.faultCounts)); !r.done(); round++ {
 		pause(200)
 		victim := r.pickVictim(random)
-		var others []placement.NodeID
+		var others []ids.NodeID
 		for i := range 3 {
 			if id := statetest.NodeID(i + 1); id != victim {
 				others = append(others, id)
@@ -294,7 +294,7 @@ func (r *recorder) injectFaults(t *testing.T) {
 }
 
 // pickVictim picks a node, usually the leader.
-func (r *recorder) pickVictim(random *rand.Rand) placement.NodeID {
+func (r *recorder) pickVictim(random *rand.Rand) ids.NodeID {
 	for _, n := range r.tc.upNodes() {
 		if random.IntN(4) > 0 && n.dir.Status().Role == "leader" {
 			return n.id
@@ -304,7 +304,7 @@ func (r *recorder) pickVictim(random *rand.Rand) placement.NodeID {
 }
 
 // disk returns a node's in-memory disk.
-func (tc *testCluster) disk(id placement.NodeID) *testDisk {
+func (tc *testCluster) disk(id ids.NodeID) *testDisk {
 	tc.mu.Lock()
 	defer tc.mu.Unlock()
 	return tc.nodes[id].disk

@@ -7,9 +7,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Barrier waits until the local replica has applied everything that was committed before the call.
@@ -45,8 +45,8 @@ func (d *Directory) Barrier(ctx context.Context) error {
 // VoterHealth lists the voters of the Raft configuration by health. A node that has lost its
 // replica can be in both lists.
 type VoterHealth struct {
-	Healthy   []placement.NodeID
-	Unhealthy []placement.NodeID // voters that did not respond, or whose replica is isolated or gone
+	Healthy   []ids.NodeID
+	Unhealthy []ids.NodeID // voters that did not respond, or whose replica is isolated or gone
 }
 
 // Total returns the number of voters.
@@ -63,7 +63,7 @@ func (d *Directory) CheckVoters(ctx context.Context) (v VoterHealth) {
 	servers, _ := r.configuration()
 	servers = slices.DeleteFunc(servers, func(s server) bool { return !s.voter })
 
-	isVoter := func(node placement.NodeID) bool {
+	isVoter := func(node ids.NodeID) bool {
 		return slices.ContainsFunc(servers, func(s server) bool { return s.node == node })
 	}
 	statuses := d.pollReplicas(ctx, isVoter, statusOnly, d.cfg.StallTimeout)
@@ -87,7 +87,7 @@ func (d *Directory) CheckVoters(ctx context.Context) (v VoterHealth) {
 
 // leaderChangeLogger logs changes of the leader. It is owned by watchdogLoop.
 type leaderChangeLogger struct {
-	leader placement.NodeID // zero if there is none
+	leader ids.NodeID // zero if there is none
 	name   string
 }
 

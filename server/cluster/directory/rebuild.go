@@ -8,7 +8,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/internal/ids"
 )
 
 // resetInterval is how often a damaged replica looks for a healthy majority.
@@ -101,7 +101,7 @@ var errNoHealthyMajority = errors.New("no healthy majority is reachable; start t
 func (d *Directory) quarantineIfSafe(old *replica) (target uint64, quarantinePath string, err error) {
 	// A node reports a confirmed index only if it is the leader and has just committed an entry.
 	// Ignore one whose own state is disputed.
-	everyNode := func(placement.NodeID) bool { return true }
+	everyNode := func(ids.NodeID) bool { return true }
 	for _, status := range d.pollReplicas(d.ctx, everyNode, withQuorumCheck, d.cfg.StallTimeout) {
 		if !status.GetDisputed() {
 			target = max(target, status.GetConfirmedIndex())

@@ -8,9 +8,10 @@ import (
 	"github.com/hashicorp/raft"
 	walfs "github.com/hashicorp/raft-wal/fs"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/server/node/config"
 )
 
 // Recovery describes the state that a recovered cluster starts with.
@@ -26,7 +27,7 @@ type Recovery struct {
 
 // PlanRecovery returns what Recover would do, and changes nothing. It returns paging.ErrNotFound if
 // the replica is empty and paging.ErrCorrupt if it is damaged.
-func PlanRecovery(dir string, node placement.NodeID) (*Recovery, error) {
+func PlanRecovery(dir string, node ids.NodeID) (*Recovery, error) {
 	stores, err := openReadOnly(walfs.New(), dir)
 	if err != nil {
 		return nil, err
@@ -39,7 +40,7 @@ func PlanRecovery(dir string, node placement.NodeID) (*Recovery, error) {
 //
 // The caller must have given the node a new cluster ID, because this forks the Raft history. After
 // a crash, Recover can be run again. It fails like PlanRecovery.
-func Recover(dir string, node placement.NodeID, requester string) (*Recovery, error) {
+func Recover(dir string, node ids.NodeID, requester string) (*Recovery, error) {
 	stores, err := openStores(dir)
 	if err != nil {
 		return nil, err
@@ -48,7 +49,7 @@ func Recover(dir string, node placement.NodeID, requester string) (*Recovery, er
 }
 
 // recoverStores runs raft.RecoverCluster and closes the stores.
-func recoverStores(stores *Stores, node placement.NodeID, requester string) (_ *Recovery, err error) {
+func recoverStores(stores *Stores, node ids.NodeID, requester string) (_ *Recovery, err error) {
 	defer func() { err = errors.Join(err, stores.Close()) }()
 
 	result := &Recovery{}
@@ -64,7 +65,7 @@ func recoverStores(stores *Stores, node placement.NodeID, requester string) (_ *
 	}
 
 	// An entry that cannot be applied stops the state machine, whose Snapshot then fails.
-	machine := newFSM(DefaultMaxClaims, func(error) {}, func() {}, newSessionFeed())
+	machine := newFSM(config.DefaultMaxClaims, func(error) {}, func() {}, newSessionFeed())
 	fencing := fencingFSM{fsm: machine, requester: requester, result: result}
 	snapshots := monitoredSnapshots{SnapshotStore: stores.Snapshots, fsm: machine}
 	conf := raft.DefaultConfig()

@@ -8,8 +8,8 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // replicaID is a replica's Raft ID and address.
@@ -18,7 +18,7 @@ import (
 // that Raft has never seen. It cannot vote twice in a term, or count as holding entries that it has
 // lost.
 type replicaID struct {
-	node     placement.NodeID
+	node     ids.NodeID
 	instance uint64 // never 0
 }
 
@@ -26,7 +26,7 @@ type replicaID struct {
 const instanceKey = "Instance"
 
 // loadReplicaID returns the ID of the replica that stable belongs to, and assigns one if it is new.
-func loadReplicaID(node placement.NodeID, stable raft.StableStore) (replicaID, error) {
+func loadReplicaID(node ids.NodeID, stable raft.StableStore) (replicaID, error) {
 	instance, err := stable.GetUint64([]byte(instanceKey))
 	if err == nil && instance == 0 {
 		instance = rand.Uint64() | 1
@@ -38,7 +38,7 @@ func loadReplicaID(node placement.NodeID, stable raft.StableStore) (replicaID, e
 // parseReplicaID is the inverse of replicaID.raftID.
 func parseReplicaID(id raft.ServerID) (replicaID, error) {
 	nodeText, instanceText, _ := strings.Cut(string(id), "/")
-	node, nodeErr := placement.ParseNodeID(nodeText)
+	node, nodeErr := ids.ParseNodeID(nodeText)
 	instance, instanceErr := strconv.ParseUint(instanceText, 16, 64)
 	if nodeErr != nil || instanceErr != nil {
 		return replicaID{}, fmt.Errorf("malformed Raft ID %q: %w", id, paging.ErrInvalid)

@@ -9,10 +9,10 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/peer"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 const (
@@ -135,7 +135,7 @@ func (f *Finder) queryAll(ctx context.Context, addresses []string, founder strin
 
 // Size returns the number of distinct nodes that wait for a cluster, including this one.
 func (s Survey) Size() int {
-	ids := map[placement.NodeID]bool{}
+	ids := map[ids.NodeID]bool{}
 	for _, n := range s.Waiting {
 		ids[n.Node] = true
 	}

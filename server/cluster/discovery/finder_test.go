@@ -13,9 +13,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/peer"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // testNode is a simulated node without a cluster.
@@ -52,7 +52,7 @@ func newNodes(views ...[]int) []*testNode {
 			}
 			holder := nodes[j].Reserve(founder)
 			return peer.Introduction{
-				Node:    placement.NodeID{byte(j)},
+				Node:    ids.NodeID{byte(j)},
 				Founder: holder,
 				Cluster: *nodes[j].cluster.Load(),
 			}, nil

@@ -16,6 +16,7 @@ import (
 
 	"github.com/hashicorp/memberlist"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/internal/loglimit"
 	"github.com/kvtier/kvtier/server/sessions/placement"
@@ -45,8 +46,8 @@ const (
 
 // Config configures Members.
 type Config struct {
-	ID          placement.NodeID
-	Incarnation placement.Incarnation
+	ID          ids.NodeID
+	Incarnation ids.Incarnation
 	Name        string // display name
 	Cluster     string // cluster UUID, 1 to 255 bytes
 	Key         []byte // 16, 24 or 32 bytes; nil disables encryption
@@ -353,7 +354,7 @@ func (m *Members) publish(v *placement.View) {
 // nextView applies changes to a view. Failed nodes stay in it for a day, so that their downtime is
 // known.
 func nextView(old *placement.View, changes map[string]change, now time.Time) *placement.View {
-	nodes := map[placement.NodeID]placement.NodeInfo{}
+	nodes := map[ids.NodeID]placement.NodeInfo{}
 
 	// Views are immutable, so build a new one. Nodes that failed more than forgetAfter ago are left
 	// out.
@@ -364,7 +365,7 @@ func nextView(old *placement.View, changes map[string]change, now time.Time) *pl
 	}
 
 	for name, update := range changes {
-		id, err := placement.ParseNodeID(name)
+		id, err := ids.ParseNodeID(name)
 		if err != nil {
 			continue // not a kvtier node
 		}

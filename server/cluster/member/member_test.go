@@ -17,6 +17,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/kvtier/kvtier/internal/check"
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/server/sessions/placement"
 )
@@ -129,7 +130,7 @@ func (tr *fakeTransport) Shutdown() error {
 type memberSpec struct {
 	id          int
 	cluster     string
-	incarnation placement.Incarnation
+	incarnation ids.Incarnation
 }
 
 // startMember starts a member that joins through seeds, and returns it with its address.
@@ -149,7 +150,7 @@ func startMemberWithLog(
 	t.Helper()
 	transport := network.newTransport()
 	members, err := Open(Config{
-		ID:          placement.NodeID{byte(spec.id)},
+		ID:          ids.NodeID{byte(spec.id)},
 		Incarnation: spec.incarnation,
 		Name:        fmt.Sprint("n", spec.id),
 		Cluster:     spec.cluster,
@@ -206,7 +207,7 @@ func TestNodesJoinAndDetectFailure(t *testing.T) {
 			t.Errorf("the failure was detected after %v, more than 5 s", took)
 		}
 
-		dead, ok := first.View().Find(placement.NodeID{5})
+		dead, ok := first.View().Find(ids.NodeID{5})
 		if !ok || dead.Left || dead.Seen {
 			t.Errorf("got view entry %+v for the failed node, want it listed as neither seen nor left", dead)
 		}
@@ -255,7 +256,7 @@ func TestLongSplitHeals(t *testing.T) {
 
 // A failed node is not retried at an address that another node now uses.
 func TestLostNodeWhoseAddressIsTaken(t *testing.T) {
-	id := func(i byte) placement.NodeID { return placement.NodeID{i} }
+	id := func(i byte) ids.NodeID { return ids.NodeID{i} }
 	m := &Members{cfg: Config{ID: id(1)}}
 	m.view.Store(&placement.View{Nodes: []placement.NodeInfo{
 		{ID: id(1), PeerAddress: "a:1", Seen: true},
@@ -325,7 +326,7 @@ func TestLeaveDiffersFromFailure(t *testing.T) {
 			t.Fatal(err)
 		}
 		testutil.EventuallyWithin(t, 5*time.Second, "a node that left", func() bool {
-			n, ok := first.View().Find(placement.NodeID{2})
+			n, ok := first.View().Find(ids.NodeID{2})
 			return ok && n.Left && !n.Seen
 		})
 	})
@@ -347,7 +348,7 @@ func TestRestartOnAnotherAddress(t *testing.T) {
 
 		_, newAddr := startMember(t, f, memberSpec{id: 2, cluster: "c", incarnation: 2}, addr, thirdAddr)
 		testutil.EventuallyWithin(t, 5*time.Second, "the node at its new address", func() bool {
-			n, ok := first.View().Find(placement.NodeID{2})
+			n, ok := first.View().Find(ids.NodeID{2})
 			return ok && n.Seen && n.Incarnation == 2 && n.PeerAddress == newAddr
 		})
 	})
@@ -362,7 +363,7 @@ func TestDuplicateDoesNotDisplaceNode(t *testing.T) {
 		third, thirdAddr := startMember(t, f, memberSpec{id: 3, cluster: "c", incarnation: 1}, addr)
 		testutil.EventuallyWithin(t, 10*time.Second, "view of two",
 			func() bool { return countSeen(first) == 2 && countSeen(third) == 2 })
-		before, _ := third.View().Find(placement.NodeID{1})
+		before, _ := third.View().Find(ids.NodeID{1})
 		for range 2 { // a restart of the duplicate changes nothing
 			duplicate, _ := startMember(t, f, memberSpec{id: 1, cluster: "c", incarnation: 9}, thirdAddr)
 			<-duplicate.JoinAttempted()
@@ -383,12 +384,12 @@ func TestDuplicateDoesNotDisplaceNode(t *testing.T) {
 		}
 
 		for _, m := range []*Members{first, third} {
-			if n, _ := m.View().Find(placement.NodeID{1}); !n.Seen || n.Incarnation != 1 || n.PeerAddress != addr {
+			if n, _ := m.View().Find(ids.NodeID{1}); !n.Seen || n.Incarnation != 1 || n.PeerAddress != addr {
 				t.Errorf("got view entry %+v for the original node, want it alive at its own address", n)
 			}
 		}
 
-		if after, _ := third.View().Find(placement.NodeID{1}); after != before {
+		if after, _ := third.View().Find(ids.NodeID{1}); after != before {
 			t.Errorf("the original node's entry changed: got %+v, want %+v", after, before)
 		}
 		if third.Conflicts() == 0 || len(first.Duplicates()) != 0 {
@@ -456,7 +457,7 @@ func TestCloseWithUnreachableSeeds(t *testing.T) {
 		}
 
 		m, err := Open(Config{
-			ID:          placement.NodeID{1},
+			ID:          ids.NodeID{1},
 			Incarnation: 1,
 			Cluster:     "c",
 			Bind:        "127.0.0.1:7442",
@@ -483,7 +484,7 @@ func TestCloseWithUnreachableSeeds(t *testing.T) {
 func TestMetadataFitsOrIsRefused(t *testing.T) {
 	for n := range 600 { // below 300 only the name grows; from 300 on, the RPC address grows too
 		m := meta{
-			id:          placement.NodeID{1},
+			id:          ids.NodeID{1},
 			incarnation: 9,
 			name:        strings.Repeat("n", n%300),
 			peer:        "[2001:db8::1]:65535",
@@ -507,7 +508,7 @@ func TestMetadataFitsOrIsRefused(t *testing.T) {
 
 // Fields appended by a newer version are ignored.
 func TestMetaOfALaterVersion(t *testing.T) {
-	m := meta{id: placement.NodeID{1}, incarnation: 9, name: "n", peer: "127.0.0.1:1", rpc: "127.0.0.1:2"}
+	m := meta{id: ids.NodeID{1}, incarnation: 9, name: "n", peer: "127.0.0.1:1", rpc: "127.0.0.1:2"}
 	b, err := m.encode()
 	if err != nil {
 		t.Fatal(err)
@@ -518,7 +519,7 @@ func TestMetaOfALaterVersion(t *testing.T) {
 }
 
 func FuzzDecodeMeta(f *testing.F) {
-	m := meta{id: placement.NodeID{1}, incarnation: 9, name: "n", peer: "127.0.0.1:1"}
+	m := meta{id: ids.NodeID{1}, incarnation: 9, name: "n", peer: "127.0.0.1:1"}
 	b, err := m.encode()
 	if err != nil {
 		f.Fatal(err)
@@ -536,7 +537,7 @@ func FuzzDecodeMeta(f *testing.F) {
 }
 
 func TestBadConfigNamesEveryProblem(t *testing.T) {
-	_, err := Open(Config{ID: placement.NodeID{1}, Key: []byte{1}, Bind: "localhost:7442"})
+	_, err := Open(Config{ID: ids.NodeID{1}, Key: []byte{1}, Bind: "localhost:7442"})
 	if err == nil {
 		t.Fatal("a bad configuration was accepted")
 	}

@@ -4,8 +4,8 @@ import (
 	"encoding/binary"
 	"fmt"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // maxMetaBytes is memberlist's limit on node metadata. It panics beyond that.
@@ -16,8 +16,8 @@ const metaVersion = 1
 
 // meta is a node's gossip metadata.
 type meta struct {
-	id          placement.NodeID
-	incarnation placement.Incarnation
+	id          ids.NodeID
+	incarnation ids.Incarnation
 	name        string
 	peer        string
 	rpc         string
@@ -63,7 +63,7 @@ func decodeMeta(b []byte) (meta, error) {
 
 	m.leaving = b[1]&flagLeaving != 0
 	copy(m.id[:], b[2:])
-	m.incarnation = placement.Incarnation(binary.LittleEndian.Uint64(b[2+len(m.id):]))
+	m.incarnation = ids.Incarnation(binary.LittleEndian.Uint64(b[2+len(m.id):]))
 	rest := b[headerBytes:]
 	for _, s := range []*string{&m.name, &m.peer, &m.rpc} {
 		if len(rest) == 0 || len(rest) < 1+int(rest[0]) {

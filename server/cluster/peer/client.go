@@ -14,11 +14,11 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/proto/wire"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Monitor is a failure detector. It returns an error if node is unreachable, and otherwise a
@@ -26,7 +26,7 @@ import (
 //
 // gRPC's keepalive needs at least ten seconds to notice a dead peer, which is too slow for the
 // directory and for migrations.
-type Monitor func(ctx context.Context, node placement.NodeID) (alive context.Context, err error)
+type Monitor func(ctx context.Context, node ids.NodeID) (alive context.Context, err error)
 
 // Clients keeps one gRPC connection per peer. A connection is opened on first use and closed when
 // the Monitor loses contact with the peer, which fails its pending calls at once. It is safe for
@@ -38,7 +38,7 @@ type Clients struct {
 
 	mu     sync.Mutex
 	closed bool
-	conns  map[placement.NodeID]*clientConn
+	conns  map[ids.NodeID]*clientConn
 }
 
 // clientConn is the gRPC connection to one peer.
@@ -52,15 +52,15 @@ type clientConn struct {
 // detected only by gRPC.
 func NewClients(mux *Mux, monitor Monitor) *Clients {
 	if monitor == nil {
-		monitor = func(context.Context, placement.NodeID) (context.Context, error) { return mux.ctx, nil }
+		monitor = func(context.Context, ids.NodeID) (context.Context, error) { return mux.ctx, nil }
 	}
-	return &Clients{mux: mux, monitor: monitor, conns: map[placement.NodeID]*clientConn{}}
+	return &Clients{mux: mux, monitor: monitor, conns: map[ids.NodeID]*clientConn{}}
 }
 
 // For returns a client for node. Its calls fail with the sentinel that the remote handler returned,
 // with the context's error, with paging.ErrInvalid for a message over 1 MiB, or with
 // paging.ErrUnavailable. After a timeout or ErrUnavailable, the handler may or may not have run.
-func (c *Clients) For(node placement.NodeID) kvtierv1.PeerServiceClient {
+func (c *Clients) For(node ids.NodeID) kvtierv1.PeerServiceClient {
 	return kvtierv1.NewPeerServiceClient(nodeChannel{c, node})
 }
 
@@ -77,7 +77,7 @@ func (c *Clients) Close() {
 }
 
 // connFor returns the connection to node, creating it if necessary.
-func (c *Clients) connFor(ctx context.Context, node placement.NodeID) (*clientConn, error) {
+func (c *Clients) connFor(ctx context.Context, node ids.NodeID) (*clientConn, error) {
 	// Ask the monitor first, so that a call to a node that is known to be down fails at once.
 	alive, err := c.monitor(ctx, node)
 	if err != nil {
@@ -120,7 +120,7 @@ func (c *Clients) connFor(ctx context.Context, node placement.NodeID) (*clientCo
 }
 
 // newGRPCClient configures a gRPC client for node. It does no I/O.
-func (c *Clients) newGRPCClient(alive context.Context, node placement.NodeID) (*grpc.ClientConn, error) {
+func (c *Clients) newGRPCClient(alive context.Context, node ids.NodeID) (*grpc.ClientConn, error) {
 	dial := func(ctx context.Context, _ string) (net.Conn, error) {
 		conn, err := c.mux.DialKind(ctx, node, RPC)
 		if err != nil {
@@ -154,7 +154,7 @@ func (c *Clients) newGRPCClient(alive context.Context, node placement.NodeID) (*
 // call, so a client stays valid when the connection is replaced.
 type nodeChannel struct {
 	clients *Clients
-	node    placement.NodeID
+	node    ids.NodeID
 }
 
 // Invoke sends a unary call over the node's current connection.

@@ -12,8 +12,8 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Discovery is how a node that has only an address learns which cluster is behind it. It dials a
@@ -25,10 +25,10 @@ import (
 // Introduction tells a joining node which cluster it has reached. The request has the same format,
 // with at most Founder set.
 type Introduction struct {
-	Cluster string           // the cluster's UUID; empty if the node has none yet
-	Node    placement.NodeID // the responding node
-	Gossip  string           // its gossip address, host:port; empty while it starts
-	Founder string           // peer address of the node that may create its cluster; see package discovery
+	Cluster string     // the cluster's UUID; empty if the node has none yet
+	Node    ids.NodeID // the responding node
+	Gossip  string     // its gossip address, host:port; empty while it starts
+	Founder string     // peer address of the node that may create its cluster; see package discovery
 }
 
 // encode serializes Cluster, Gossip and Founder, each with a one-byte length, and appends a
@@ -86,9 +86,9 @@ func (m *Mux) serveDiscovery(conn *Conn) {
 
 // DiscoverConfig configures Discover.
 type DiscoverConfig struct {
-	ID      placement.NodeID // the local node
-	Address string           // peer port of any cluster member
-	TLS     *TLS             // as in MuxConfig
+	ID      ids.NodeID // the local node
+	Address string     // peer port of any cluster member
+	TLS     *TLS       // as in MuxConfig
 	// Insecure allows a non-loopback address without TLS.
 	Insecure bool
 	Network  Network // nil means TCP
@@ -168,7 +168,7 @@ func (m *Mux) requestIntroduction(ctx context.Context, address, founder string) 
 	// The remote node's ID is not known yet, so none is passed to TLS or named in the hello.
 	conn := raw
 	if m.cfg.TLS != nil {
-		if conn, err = m.cfg.TLS.dial(ctx, raw, placement.NodeID{}); err != nil {
+		if conn, err = m.cfg.TLS.dial(ctx, raw, ids.NodeID{}); err != nil {
 			return intro, m.diagnoseHandshake(err)
 		}
 	}

@@ -5,10 +5,10 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/peer/peertest"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // TestDiscover checks the introduction of a cluster member, and the errors when no node listens,
@@ -17,12 +17,12 @@ func TestDiscover(t *testing.T) {
 	network := new(peertest.Pipes)
 	openMux := func(address string, gossip func() string) *Mux {
 		m, err := OpenMux(MuxConfig{
-			ID:      placement.NodeID{1},
+			ID:      ids.NodeID{1},
 			Cluster: "the-cluster",
 			Listen:  address,
 			Network: network,
 			Gossip:  gossip,
-			Resolve: func(placement.NodeID) (string, bool) { return "", false },
+			Resolve: func(ids.NodeID) (string, bool) { return "", false },
 		})
 		if err != nil {
 			t.Fatal(err)
@@ -32,24 +32,24 @@ func TestDiscover(t *testing.T) {
 	}
 
 	openMux("one:1", func() string { return "one:2" })
-	got, err := Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{9}, Address: "one:1", Network: network})
-	want := Introduction{Cluster: "the-cluster", Node: placement.NodeID{1}, Gossip: "one:2"}
+	got, err := Discover(t.Context(), DiscoverConfig{ID: ids.NodeID{9}, Address: "one:1", Network: network})
+	want := Introduction{Cluster: "the-cluster", Node: ids.NodeID{1}, Gossip: "one:2"}
 	if err != nil || got != want {
 		t.Errorf("got %+v, %v, want %+v", got, err, want)
 	}
-	_, err = Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{9}, Address: "missing:1", Network: network})
+	_, err = Discover(t.Context(), DiscoverConfig{ID: ids.NodeID{9}, Address: "missing:1", Network: network})
 	if !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("no listener: got %v, want ErrUnavailable", err)
 	}
 
 	var refused *RefusedError
-	_, err = Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{1}, Address: "one:1", Network: network})
+	_, err = Discover(t.Context(), DiscoverConfig{ID: ids.NodeID{1}, Address: "one:1", Network: network})
 	if !errors.As(err, &refused) || refused.Reason != SameNode || !errors.Is(err, paging.ErrDenied) {
 		t.Errorf("same node ID: got %v, want a SameNode refusal", err)
 	}
 
 	openMux("closed:1", nil)
-	_, err = Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{9}, Address: "closed:1", Network: network})
+	_, err = Discover(t.Context(), DiscoverConfig{ID: ids.NodeID{9}, Address: "closed:1", Network: network})
 	if !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("discovery disabled: got %v, want ErrUnavailable", err)
 	}
@@ -60,12 +60,12 @@ func TestIsDuplicate(t *testing.T) {
 	network := new(peertest.Pipes)
 	openMux := func(id byte, address string) *Mux {
 		m, err := OpenMux(MuxConfig{
-			ID:      placement.NodeID{id},
+			ID:      ids.NodeID{id},
 			Cluster: "the-cluster",
 			Listen:  address,
 			Network: network,
 			Gossip:  func() string { return address },
-			Resolve: func(placement.NodeID) (string, bool) { return "", false },
+			Resolve: func(ids.NodeID) (string, bool) { return "", false },
 		})
 		if err != nil {
 			t.Fatal(err)

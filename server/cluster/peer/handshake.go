@@ -8,8 +8,8 @@ import (
 	"io"
 	"net"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // This file defines the handshake that starts every peer connection, after TLS. The dialer sends a
@@ -97,7 +97,7 @@ func (r Refusal) String() string {
 // paging.ErrDenied.
 type RefusedError struct {
 	Reason Refusal
-	Node   placement.NodeID // the refusing node; for SameNode, its random Mux.processID
+	Node   ids.NodeID // the refusing node; for SameNode, its random Mux.processID
 }
 
 // Error implements error.
@@ -143,7 +143,7 @@ func (v Versions) negotiate(w Versions) (uint16, bool) {
 type hello struct {
 	kind     Kind
 	versions Versions
-	from, to placement.NodeID
+	from, to ids.NodeID
 	cluster  string
 }
 
@@ -224,7 +224,7 @@ func readHello(r io.Reader) (hello, error) {
 type welcome struct {
 	refusal Refusal
 	version uint16
-	node    placement.NodeID
+	node    ids.NodeID
 }
 
 func (w *welcome) encode() []byte {
@@ -246,12 +246,12 @@ func readWelcome(r io.Reader) (welcome, error) {
 	if !bytes.Equal(b[:4], []byte(welcomeMagic)) || binary.LittleEndian.Uint64(b[32:]) != paging.Checksum(b[:32]) {
 		return welcome{}, errBadHandshake
 	}
-	return welcome{Refusal(b[4]), binary.LittleEndian.Uint16(b[6:]), placement.NodeID(b[16:32])}, nil
+	return welcome{Refusal(b[4]), binary.LittleEndian.Uint16(b[6:]), ids.NodeID(b[16:32])}, nil
 }
 
 // validateHello returns the reply to a hello. certMatches reports whether the dialer's certificate
 // is valid for a node ID.
-func (m *Mux) validateHello(h *hello, certMatches func(placement.NodeID) bool) welcome {
+func (m *Mux) validateHello(h *hello, certMatches func(ids.NodeID) bool) welcome {
 	w := welcome{node: m.cfg.ID}
 	version, compatible := m.cfg.Versions.negotiate(h.versions)
 
@@ -270,7 +270,7 @@ func (m *Mux) validateHello(h *hello, certMatches func(placement.NodeID) bool) w
 	case h.from == m.cfg.ID:
 		// Send the process ID, so that the dialer can tell a duplicate from a connection to itself.
 		return welcome{refusal: SameNode, node: m.processID}
-	case h.from == (placement.NodeID{}) || !certMatches(h.from):
+	case h.from == (ids.NodeID{}) || !certMatches(h.from):
 		w.refusal = WrongName
 	case !m.acceptsKind(h.kind):
 		w.refusal = WrongKind
@@ -281,7 +281,7 @@ func (m *Mux) validateHello(h *hello, certMatches func(placement.NodeID) bool) w
 }
 
 // clientHandshake sends a hello and checks the welcome.
-func (m *Mux) clientHandshake(c net.Conn, kind Kind, to placement.NodeID) (version uint16, err error) {
+func (m *Mux) clientHandshake(c net.Conn, kind Kind, to ids.NodeID) (version uint16, err error) {
 	h := hello{kind: kind, versions: m.cfg.Versions, from: m.cfg.ID, to: to, cluster: m.membership().Cluster}
 	if _, err := c.Write(h.encode()); err != nil {
 		return 0, err

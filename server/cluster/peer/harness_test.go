@@ -10,8 +10,8 @@ import (
 
 	"go.uber.org/goleak"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/server/cluster/peer/peertest"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -23,7 +23,7 @@ type cluster struct {
 	ca  *peertest.Authority // nil means no TLS
 
 	mu    sync.Mutex
-	addrs map[placement.NodeID]string
+	addrs map[ids.NodeID]string
 }
 
 // forEachNetwork runs a test over in-memory pipes, loopback TCP and TLS.
@@ -38,17 +38,17 @@ func forEachNetwork(t *testing.T, test func(t *testing.T, c *cluster)) {
 }
 
 func newCluster(t *testing.T, network Network) *cluster {
-	return &cluster{t: t, net: network, addrs: map[placement.NodeID]string{}}
+	return &cluster{t: t, net: network, addrs: map[ids.NodeID]string{}}
 }
 
-func (c *cluster) resolve(id placement.NodeID) (string, bool) {
+func (c *cluster) resolve(id ids.NodeID) (string, bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	a, ok := c.addrs[id]
 	return a, ok
 }
 
-func (c *cluster) setAddress(id placement.NodeID, address string) {
+func (c *cluster) setAddress(id ids.NodeID, address string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.addrs[id] = address
@@ -56,12 +56,12 @@ func (c *cluster) setAddress(id placement.NodeID, address string) {
 
 // node is one member of a test cluster.
 type node struct {
-	id  placement.NodeID
+	id  ids.NodeID
 	mux *Mux
 }
 
 // muxConfig returns the peer port settings of a node in this cluster.
-func (c *cluster) muxConfig(id placement.NodeID) MuxConfig {
+func (c *cluster) muxConfig(id ids.NodeID) MuxConfig {
 	cfg := MuxConfig{
 		ID:               id,
 		Cluster:          "test",
@@ -84,7 +84,7 @@ func (c *cluster) muxConfig(id placement.NodeID) MuxConfig {
 // when the test ends. configure may be nil.
 func (c *cluster) addNode(id byte, configure func(*MuxConfig)) *node {
 	c.t.Helper()
-	cfg := c.muxConfig(placement.NodeID{id})
+	cfg := c.muxConfig(ids.NodeID{id})
 	if configure != nil {
 		configure(&cfg)
 	}

@@ -16,8 +16,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 const (
@@ -28,7 +28,7 @@ const (
 
 // MuxConfig configures a Mux.
 type MuxConfig struct {
-	ID      placement.NodeID
+	ID      ids.NodeID
 	Cluster string // cluster UUID, up to 255 bytes; other clusters are refused
 	Listen  string // host:port; port 0 picks a free port
 	// TLS secures all connections. If it is nil, only loopback addresses may be used, unless
@@ -37,7 +37,7 @@ type MuxConfig struct {
 	Insecure bool
 	// Resolve returns a node's current peer address. It must be safe for concurrent use and must
 	// not block.
-	Resolve func(placement.NodeID) (address string, known bool)
+	Resolve func(ids.NodeID) (address string, known bool)
 	// Gossip returns this node's gossip address for joining nodes. If nil, discovery is disabled.
 	Gossip func() string
 	// Reserve is set, instead of Cluster, Resolve and Gossip, by a node that has no cluster yet.
@@ -59,7 +59,7 @@ type MuxConfig struct {
 // withDefaults validates c and fills in its zero fields.
 func (c MuxConfig) withDefaults() (MuxConfig, error) {
 	var problems []error
-	if c.ID == (placement.NodeID{}) {
+	if c.ID == (ids.NodeID{}) {
 		problems = append(problems, errors.New("ID is zero"))
 	}
 	if (c.Cluster == "" && c.Reserve == nil) || len(c.Cluster) > maxClusterBytes {
@@ -122,7 +122,7 @@ func isLoopback(address string) (bool, error) {
 type Mux struct {
 	cfg       MuxConfig
 	log       *slog.Logger
-	processID placement.NodeID // random; distinguishes processes that share a node ID
+	processID ids.NodeID // random; distinguishes processes that share a node ID
 	listener  net.Listener
 	tcp       *TCP // nil if the caller supplied a Network
 	ctx       context.Context
@@ -150,8 +150,8 @@ type Mux struct {
 // Conn is a connection that has completed the handshake.
 type Conn struct {
 	net.Conn
-	Node    placement.NodeID // the node at the other end
-	Version uint16           // negotiated protocol version
+	Node    ids.NodeID // the node at the other end
+	Version uint16     // negotiated protocol version
 
 	raw net.Conn // the connection below TLS, whose Close never blocks
 }
@@ -196,7 +196,7 @@ func OpenMux(cfg MuxConfig) (*Mux, error) {
 // Membership holds the settings of MuxConfig that depend on the cluster.
 type Membership struct {
 	Cluster string
-	Resolve func(placement.NodeID) (address string, known bool)
+	Resolve func(ids.NodeID) (address string, known bool)
 	Gossip  func() string
 }
 
@@ -212,7 +212,7 @@ func (m *Mux) membership() Membership {
 }
 
 // ID returns the local node's ID.
-func (m *Mux) ID() placement.NodeID { return m.cfg.ID }
+func (m *Mux) ID() ids.NodeID { return m.cfg.ID }
 
 // Addr returns the address that the Mux listens on.
 func (m *Mux) Addr() net.Addr { return m.listener.Addr() }
@@ -254,7 +254,7 @@ func (m *Mux) Accept(ctx context.Context) (net.Conn, error) {
 }
 
 // Dial opens a Raft connection. See DialKind for its errors.
-func (m *Mux) Dial(ctx context.Context, node placement.NodeID) (net.Conn, error) {
+func (m *Mux) Dial(ctx context.Context, node ids.NodeID) (net.Conn, error) {
 	conn, err := m.DialKind(ctx, node, Raft)
 	if err != nil {
 		return nil, err
@@ -280,7 +280,7 @@ func (m *Mux) acceptsKind(kind Kind) bool {
 // DialKind connects to a node within HandshakeTimeout. It returns a *RefusedError,
 // paging.ErrUnavailable if the address is unknown or nothing responds, paging.ErrDenied if a
 // different node responds, or paging.ErrClosed.
-func (m *Mux) DialKind(ctx context.Context, node placement.NodeID, kind Kind) (*Conn, error) {
+func (m *Mux) DialKind(ctx context.Context, node ids.NodeID, kind Kind) (*Conn, error) {
 	if m.ctx.Err() != nil {
 		return nil, fmt.Errorf("peer port: %w", paging.ErrClosed)
 	}
@@ -312,7 +312,7 @@ func (m *Mux) DialKind(ctx context.Context, node placement.NodeID, kind Kind) (*
 }
 
 // connect dials address and runs the TLS and peer handshakes.
-func (m *Mux) connect(ctx context.Context, address string, node placement.NodeID, kind Kind) (*Conn, error) {
+func (m *Mux) connect(ctx context.Context, address string, node ids.NodeID, kind Kind) (*Conn, error) {
 	raw, err := m.cfg.Network.Dial(ctx, address)
 	if err != nil {
 		return nil, err
@@ -485,7 +485,7 @@ func (m *Mux) serverHandshake(ctx context.Context, raw net.Conn) (*Conn, Kind, R
 	defer stop()
 
 	conn := &Conn{Conn: raw, raw: raw}
-	certMatches := func(placement.NodeID) bool { return true }
+	certMatches := func(ids.NodeID) bool { return true }
 	if m.cfg.TLS != nil {
 		var err error
 		if conn.Conn, certMatches, err = m.cfg.TLS.accept(ctx, raw); err != nil {

@@ -13,10 +13,10 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/peer/peertest"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // TestMuxConfigIsValidated checks that OpenMux reports every problem of a config in one error.
@@ -105,7 +105,7 @@ func TestClosedMux(t *testing.T) {
 	if _, err := running.mux.Dial(t.Context(), closing.id); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("dial a closed node: %v, want %v", err, paging.ErrUnavailable)
 	}
-	if _, err := running.mux.Dial(t.Context(), placement.NodeID{77}); !errors.Is(err, paging.ErrUnavailable) {
+	if _, err := running.mux.Dial(t.Context(), ids.NodeID{77}); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("dial an unknown node: %v, want %v", err, paging.ErrUnavailable)
 	}
 }
@@ -115,8 +115,8 @@ func TestRefusals(t *testing.T) {
 	valid := hello{
 		kind:     Raft,
 		versions: Versions{oldestVersion, Version},
-		from:     placement.NodeID{2},
-		to:       placement.NodeID{1},
+		from:     ids.NodeID{2},
+		to:       ids.NodeID{1},
 		cluster:  "test",
 	}
 
@@ -129,9 +129,9 @@ func TestRefusals(t *testing.T) {
 		{WrongCluster, func(h *hello) { h.cluster = "" }, paging.ErrDenied},
 		{WrongVersion, func(h *hello) { h.versions = Versions{Version + 1, Version + 2} }, paging.ErrIncompatible},
 		{WrongVersion, func(h *hello) { h.versions = Versions{} }, paging.ErrIncompatible},
-		{WrongNode, func(h *hello) { h.to = placement.NodeID{3} }, paging.ErrDenied},
-		{WrongName, func(h *hello) { h.from = placement.NodeID{} }, paging.ErrDenied},
-		{SameNode, func(h *hello) { h.from = placement.NodeID{1} }, paging.ErrDenied},
+		{WrongNode, func(h *hello) { h.to = ids.NodeID{3} }, paging.ErrDenied},
+		{WrongName, func(h *hello) { h.from = ids.NodeID{} }, paging.ErrDenied},
+		{SameNode, func(h *hello) { h.from = ids.NodeID{1} }, paging.ErrDenied},
 		{WrongKind, func(h *hello) { h.kind = 77 }, paging.ErrUnavailable},
 	} {
 		c := newCluster(t, new(peertest.Pipes))
@@ -151,7 +151,7 @@ func TestRefusals(t *testing.T) {
 		if err != nil || reply.refusal != test.reason {
 			t.Errorf("got welcome %+v, %v; want refusal %s", reply, err, test.reason)
 		}
-		if test.reason == WrongCluster && reply.node != (placement.NodeID{}) {
+		if test.reason == WrongCluster && reply.node != (ids.NodeID{}) {
 			t.Errorf("node %s revealed its ID to another cluster", reply.node)
 		}
 		if test.reason == SameNode && reply.node != n.mux.processID {
@@ -177,7 +177,7 @@ func TestDialerSeesRefusals(t *testing.T) {
 	a := c.addNode(1, nil)
 	otherCluster := c.addNode(2, func(m *MuxConfig) { m.Cluster = "another" })
 	newer := c.addNode(3, func(m *MuxConfig) { m.Versions = Versions{Version + 1, Version + 2} })
-	c.setAddress(placement.NodeID{4}, a.mux.Addr().String()) // node 1 now has node 4's address
+	c.setAddress(ids.NodeID{4}, a.mux.Addr().String()) // node 1 now has node 4's address
 	b := c.addNode(5, nil)
 	var refused *RefusedError
 	_, err := otherCluster.mux.Dial(t.Context(), a.id)
@@ -189,7 +189,7 @@ func TestDialerSeesRefusals(t *testing.T) {
 	if !errors.As(err, &refused) || refused.Reason != WrongVersion || !errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("another version: got %v, want WrongVersion", err)
 	}
-	_, err = b.mux.Dial(t.Context(), placement.NodeID{4})
+	_, err = b.mux.Dial(t.Context(), ids.NodeID{4})
 	if !errors.As(err, &refused) || refused.Reason != WrongNode || !errors.Is(err, paging.ErrDenied) {
 		t.Errorf("address reused by another node: got %v, want WrongNode", err)
 	}
@@ -217,7 +217,7 @@ func TestForeignBytes(t *testing.T) {
 		}
 
 		// A valid hello with one bit flipped.
-		hello := (&hello{kind: Bulk, from: placement.NodeID{2}, to: node.id, cluster: "test"}).encode()
+		hello := (&hello{kind: Bulk, from: ids.NodeID{2}, to: node.id, cluster: "test"}).encode()
 		hello[20] ^= 1
 
 		// Random bytes, an HTTP request, the start of a Python pickle and the corrupt hello.
@@ -285,7 +285,7 @@ func TestTooManyConnections(t *testing.T) {
 		c := newCluster(t, new(peertest.Pipes))
 		n := c.addNode(1, func(m *MuxConfig) { m.MaxConns = maxHandshakes + 40 })
 		helloFor := func(kind Kind) []byte {
-			h := hello{kind: kind, versions: Versions{1, 1}, from: placement.NodeID{2}, to: n.id, cluster: "test"}
+			h := hello{kind: kind, versions: Versions{1, 1}, from: ids.NodeID{2}, to: n.id, cluster: "test"}
 			return h.encode()
 		}
 
@@ -356,8 +356,8 @@ func TestHelloIsStable(t *testing.T) {
 	h := hello{
 		kind:     Bulk,
 		versions: Versions{1, 2},
-		from:     placement.NodeID{0xaa},
-		to:       placement.NodeID{0xbb},
+		from:     ids.NodeID{0xaa},
+		to:       ids.NodeID{0xbb},
 		cluster:  "c1",
 	}
 
@@ -368,7 +368,7 @@ func TestHelloIsStable(t *testing.T) {
 		t.Errorf("hello encodes to %x, want %x", b, want)
 	}
 
-	w := welcome{refusal: WrongNode, version: 2, node: placement.NodeID{0xcc}}
+	w := welcome{refusal: WrongNode, version: 2, node: ids.NodeID{0xcc}}
 	if b := w.encode(); string(b[:17]) != "kvtw\x03\x00\x02\x00\x00\x00\x00\x00\x00\x00\x00\x00\xcc" ||
 		len(b) != welcomeBytes {
 		t.Errorf("the encoding of a welcome has changed to %x", b)
@@ -402,10 +402,10 @@ func TestVersionNegotiation(t *testing.T) {
 func FuzzHandshake(f *testing.F) {
 	f.Add(
 		(&hello{
-			kind: Bulk, versions: Versions{1, 1}, from: placement.NodeID{1}, to: placement.NodeID{2}, cluster: "c",
+			kind: Bulk, versions: Versions{1, 1}, from: ids.NodeID{1}, to: ids.NodeID{2}, cluster: "c",
 		}).encode(),
 	)
-	f.Add((&welcome{version: 1, node: placement.NodeID{2}}).encode())
+	f.Add((&welcome{version: 1, node: ids.NodeID{2}}).encode())
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if h, err := readHello(bytes.NewReader(b)); err == nil && !bytes.HasPrefix(b, h.encode()[:4]) {
 			t.Errorf("hello %x encodes to %x", b, h.encode())

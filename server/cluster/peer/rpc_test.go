@@ -10,10 +10,10 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/peer/peertest"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // handlerFunc is the simplest form of an RPC: it takes and returns opaque bytes.
@@ -42,7 +42,7 @@ func (c *cluster) serveRPC(handle handlerFunc) (*Server, handlerFunc) {
 	c.t.Cleanup(clients.Close)
 
 	return server, func(ctx context.Context, payload []byte) ([]byte, error) {
-		resp, err := clients.For(placement.NodeID{1}).PullBlocks(ctx, &kvtierv1.PullBlocksRequest{Namespace: payload})
+		resp, err := clients.For(ids.NodeID{1}).PullBlocks(ctx, &kvtierv1.PullBlocksRequest{Namespace: payload})
 		return resp.GetReasons(), err
 	}
 }
@@ -89,7 +89,7 @@ func TestCallKeepsSentinel(t *testing.T) {
 func TestCallIdentifiesCallerAndLimitsSize(t *testing.T) {
 	forEachNetwork(t, func(t *testing.T, c *cluster) {
 		server, call := c.serveRPC(func(ctx context.Context, payload []byte) ([]byte, error) {
-			if Caller(ctx) != (placement.NodeID{2}) {
+			if Caller(ctx) != (ids.NodeID{2}) {
 				return nil, paging.ErrDenied
 			}
 			return append([]byte("re: "), payload...), nil

@@ -10,11 +10,11 @@ import (
 	"google.golang.org/grpc"
 	grpcpeer "google.golang.org/grpc/peer"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/proto/wire"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 const (
@@ -106,17 +106,17 @@ func (s *Server) intercept(
 
 // Caller returns the node that made the call that a PeerService handler is serving, as established
 // by the handshake. It returns the zero ID for any other context.
-func Caller(ctx context.Context) placement.NodeID {
+func Caller(ctx context.Context) ids.NodeID {
 	if p, ok := grpcpeer.FromContext(ctx); ok {
 		if addr, ok := p.Addr.(nodeAddr); ok {
 			return addr.NodeID
 		}
 	}
-	return placement.NodeID{}
+	return ids.NodeID{}
 }
 
 // nodeAddr is a net.Addr that carries the caller's identity through gRPC.
-type nodeAddr struct{ placement.NodeID }
+type nodeAddr struct{ ids.NodeID }
 
 func (nodeAddr) Network() string { return "peer" }
 

@@ -10,7 +10,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/internal/ids"
 )
 
 // TLS supplies a node's certificate and trust roots. The functions are called on every handshake,
@@ -34,12 +34,12 @@ const maxTLSHandshakeBytes = 24 << 10
 const nodeDomain = ".node.kvtier"
 
 // NodeName returns the DNS name that binds a certificate to a node ID.
-func NodeName(id placement.NodeID) string { return id.String() + nodeDomain }
+func NodeName(id ids.NodeID) string { return id.String() + nodeDomain }
 
 // matchesNode reports whether cert is valid for a node. The zero ID means any cluster member.
 // Wildcards are not expanded.
-func (t *TLS) matchesNode(cert *x509.Certificate, id placement.NodeID) bool {
-	anyNode := id == (placement.NodeID{})
+func (t *TLS) matchesNode(cert *x509.Certificate, id ids.NodeID) bool {
+	anyNode := id == (ids.NodeID{})
 	hasNodeName := slices.ContainsFunc(cert.DNSNames,
 		func(name string) bool { return strings.HasSuffix(name, nodeDomain) })
 
@@ -78,7 +78,7 @@ func (t *TLS) baseConfig() (*tls.Config, *x509.CertPool, error) {
 
 // accept runs the server side of the TLS handshake. The returned function reports whether the
 // client's certificate is valid for a node ID.
-func (t *TLS) accept(ctx context.Context, c net.Conn) (net.Conn, func(placement.NodeID) bool, error) {
+func (t *TLS) accept(ctx context.Context, c net.Conn) (net.Conn, func(ids.NodeID) bool, error) {
 	conf, roots, err := t.baseConfig()
 	if err != nil {
 		return nil, nil, err
@@ -94,14 +94,14 @@ func (t *TLS) accept(ctx context.Context, c net.Conn) (net.Conn, func(placement.
 
 	socket.limitReads = false
 	leaf := tlsConn.ConnectionState().PeerCertificates[0]
-	return tlsConn, func(id placement.NodeID) bool { return t.matchesNode(leaf, id) }, nil
+	return tlsConn, func(id ids.NodeID) bool { return t.matchesNode(leaf, id) }, nil
 }
 
 // errCertMismatch means that a valid certificate belongs to a different node.
 var errCertMismatch = errors.New("certificate does not match the node ID")
 
 // dial runs the client side of the TLS handshake.
-func (t *TLS) dial(ctx context.Context, c net.Conn, to placement.NodeID) (net.Conn, error) {
+func (t *TLS) dial(ctx context.Context, c net.Conn, to ids.NodeID) (net.Conn, error) {
 	conf, roots, err := t.baseConfig()
 	if err != nil {
 		return nil, err
@@ -121,7 +121,7 @@ func (t *TLS) dial(ctx context.Context, c net.Conn, to placement.NodeID) (net.Co
 }
 
 // verifyServer checks a dialed node's certificate before any data is sent.
-func (t *TLS) verifyServer(chain []*x509.Certificate, roots *x509.CertPool, node placement.NodeID) error {
+func (t *TLS) verifyServer(chain []*x509.Certificate, roots *x509.CertPool, node ids.NodeID) error {
 	intermediates := x509.NewCertPool()
 	for _, c := range chain[1:] {
 		intermediates.AddCert(c)

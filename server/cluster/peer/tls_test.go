@@ -6,10 +6,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/peer/peertest"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // TestCertificates gives node 2 each kind of valid and invalid certificate, and checks whether it
@@ -17,7 +17,7 @@ import (
 func TestCertificates(t *testing.T) {
 	ca := peertest.NewAuthority(t)
 	otherCA := peertest.NewAuthority(t)
-	node2 := placement.NodeID{2}
+	node2 := ids.NodeID{2}
 	makeExpired := func(cert *x509.Certificate) {
 		cert.NotBefore = time.Now().Add(-2 * time.Hour)
 		cert.NotAfter = time.Now().Add(-time.Hour)
@@ -33,7 +33,7 @@ func TestCertificates(t *testing.T) {
 		dialable bool    // node 1 can dial node 2
 	}{
 		{"valid certificate", issueTLS(ca, NodeName(node2), nil), NotRefused, true},
-		{"certificate of another node", issueTLS(ca, NodeName(placement.NodeID{3}), nil), WrongName, false},
+		{"certificate of another node", issueTLS(ca, NodeName(ids.NodeID{3}), nil), WrongName, false},
 		{"wildcard certificate", issueTLS(ca, "*.node.kvtier", nil), WrongName, false},
 		{"expired certificate", issueTLS(ca, NodeName(node2), makeExpired), NoTLS, false},
 		{"server-only certificate", issueTLS(ca, NodeName(node2), makeServerOnly), NoTLS, true},
@@ -42,7 +42,7 @@ func TestCertificates(t *testing.T) {
 	} {
 		t.Run(tc.what, func(t *testing.T) {
 			nodes := newCluster(t, nil) // use TCP: on an unbuffered pipe, the TLS alert and the hello would deadlock
-			validTLS := issueTLS(ca, NodeName(placement.NodeID{1}), nil)
+			validTLS := issueTLS(ca, NodeName(ids.NodeID{1}), nil)
 			first := nodes.addNode(1, func(cfg *MuxConfig) { cfg.TLS = validTLS })
 			second := nodes.addNode(2, func(cfg *MuxConfig) { cfg.TLS = tc.tls })
 			conn, err := second.mux.Dial(t.Context(), first.id)
@@ -70,9 +70,9 @@ func TestCertificates(t *testing.T) {
 // TestPlaintextIsLoopbackOnly checks that without TLS, a Mux listens on and dials only loopback
 // addresses, unless Insecure is set.
 func TestPlaintextIsLoopbackOnly(t *testing.T) {
-	resolve := func(placement.NodeID) (string, bool) { return "192.0.2.1:7441", true }
+	resolve := func(ids.NodeID) (string, bool) { return "192.0.2.1:7441", true }
 	for _, listen := range []string{"0.0.0.0:0", ":0", "[::]:0", "192.0.2.1:0", "example.org:0"} {
-		cfg := MuxConfig{ID: placement.NodeID{1}, Cluster: "c", Listen: listen, Resolve: resolve}
+		cfg := MuxConfig{ID: ids.NodeID{1}, Cluster: "c", Listen: listen, Resolve: resolve}
 		if m, err := OpenMux(cfg); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("listen on %s: %v, want %v", listen, err, paging.ErrInvalid)
 			if err == nil {
@@ -81,18 +81,18 @@ func TestPlaintextIsLoopbackOnly(t *testing.T) {
 		}
 	}
 
-	m, err := OpenMux(MuxConfig{ID: placement.NodeID{1}, Cluster: "c", Listen: "127.0.0.1:0", Resolve: resolve})
+	m, err := OpenMux(MuxConfig{ID: ids.NodeID{1}, Cluster: "c", Listen: "127.0.0.1:0", Resolve: resolve})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer m.Close()
 
-	if _, err := m.Dial(t.Context(), placement.NodeID{2}); !errors.Is(err, paging.ErrDenied) {
+	if _, err := m.Dial(t.Context(), ids.NodeID{2}); !errors.Is(err, paging.ErrDenied) {
 		t.Errorf("dial: %v, want %v", err, paging.ErrDenied)
 	}
 
 	insecure, err := OpenMux(
-		MuxConfig{ID: placement.NodeID{1}, Cluster: "c", Listen: "0.0.0.0:0", Resolve: resolve, Insecure: true},
+		MuxConfig{ID: ids.NodeID{1}, Cluster: "c", Listen: "0.0.0.0:0", Resolve: resolve, Insecure: true},
 	)
 	if err != nil {
 		t.Fatalf("insecure: %v", err)

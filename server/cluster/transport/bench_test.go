@@ -9,10 +9,10 @@ import (
 	"github.com/zeebo/xxh3"
 	"golang.org/x/sys/unix"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/cluster/peer/peertest"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // mapArena maps anonymous memory for a benchmark.
@@ -32,10 +32,10 @@ type arenaSource struct {
 	checksums []uint64 // by page
 }
 
-func (r *arenaSource) Open(_ context.Context, _ placement.NodeID, q *PageRequest) (Pages, error) {
+func (r *arenaSource) Open(_ context.Context, _ ids.NodeID, q *PageRequest) (Pages, error) {
 	return &arenaPages{r, q}, nil
 }
-func (r *arenaSource) ReportCorruption(placement.NodeID, paging.PageID) {}
+func (r *arenaSource) ReportCorruption(ids.NodeID, paging.PageID) {}
 
 // arenaPages serves one request from an arenaSource.
 type arenaPages struct {
@@ -99,15 +99,15 @@ func BenchmarkPages(b *testing.B) {
 
 			// Start two nodes. The second fetches from the first.
 			ca := peertest.NewAuthority(b)
-			addrs := map[placement.NodeID]string{}
+			addrs := map[ids.NodeID]string{}
 			var nodes [2]*Transport
 			for nodeIndex := range nodes {
-				id := placement.NodeID{byte(nodeIndex + 1)}
+				id := ids.NodeID{byte(nodeIndex + 1)}
 				conf := peer.MuxConfig{
 					ID:      id,
 					Cluster: "bench",
 					Listen:  "127.0.0.1:0",
-					Resolve: func(id placement.NodeID) (string, bool) { return addrs[id], true },
+					Resolve: func(id ids.NodeID) (string, bool) { return addrs[id], true },
 				}
 
 				if tc.tls {
@@ -131,7 +131,7 @@ func BenchmarkPages(b *testing.B) {
 			baseline := newBaselineCopy(b, src, pageBytes)
 			sink := &arenaSink{mem: dst, pageBytes: pageBytes}
 			req := &FetchRequest{Namespace: ns, Sink: sink}
-			holders := []placement.NodeID{{1}}
+			holders := []ids.NodeID{{1}}
 			for i := range numPages {
 				req.Pages = append(req.Pages, WantedPage{Hash: hashOf(i), Bytes: uint32(pageBytes), Holders: holders})
 			}

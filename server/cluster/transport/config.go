@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/peer"
+	"github.com/kvtier/kvtier/server/node/config"
 )
 
 // Config configures a Transport. Zero values select the defaults.
@@ -34,17 +35,6 @@ type Config struct {
 
 	Logger *slog.Logger // nil disables logging
 }
-
-// DefaultStallTimeout is the default of Config.StallTimeout. With it, a broken peer is detected
-// within 2 s.
-const DefaultStallTimeout = 1200 * time.Millisecond
-
-// Default and maximum of Config.BulkConns. The default is above 1 because each connection has one
-// reader goroutine, which cannot saturate a fast link alone.
-const (
-	DefaultBulkConns = 2
-	MaxBulkConns     = 16
-)
 
 // Fixed limits.
 const (
@@ -78,7 +68,7 @@ func (c Config) withDefaults() (Config, error) {
 
 	// By default, allow two full requests per connection: a connection stays busy only if its next
 	// request is sent before the current one ends.
-	c.BulkConns = cmp.Or(c.BulkConns, DefaultBulkConns)
+	c.BulkConns = cmp.Or(c.BulkConns, config.DefaultPeerConnections)
 	defaultPeerBytes := max(64<<20, 2*maxBatchBytes*int64(c.BulkConns))
 	c.PeerBytes = cmp.Or(c.PeerBytes, defaultPeerBytes)
 	c.TotalBytes = cmp.Or(c.TotalBytes, 4*defaultPeerBytes)
@@ -86,7 +76,7 @@ func (c Config) withDefaults() (Config, error) {
 
 	c.LoadBytes = cmp.Or(c.LoadBytes, 32<<20)
 	c.IOTimeout = cmp.Or(c.IOTimeout, 5*time.Second)
-	c.StallTimeout = cmp.Or(c.StallTimeout, DefaultStallTimeout)
+	c.StallTimeout = cmp.Or(c.StallTimeout, config.DefaultPeerTimeout)
 	c.IdleTimeout = cmp.Or(c.IdleTimeout, time.Minute)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
@@ -96,11 +86,15 @@ func (c Config) withDefaults() (Config, error) {
 
 // heartbeatInterval is how often a source with open requests but no data sends a heartbeat.
 func (c *Config) heartbeatInterval() time.Duration {
-	return min(c.StallTimeout, DefaultStallTimeout) / 4
+	return min(c.StallTimeout, config.DefaultPeerTimeout) / 4
 }
 
 // pingInterval is how often each peer is pinged.
-func (c *Config) pingInterval() time.Duration { return min(c.StallTimeout, DefaultStallTimeout) / 3 }
+func (c *Config) pingInterval() time.Duration {
+	return min(c.StallTimeout, config.DefaultPeerTimeout) / 3
+}
 
 // probeInterval is how often Transport.probeLoop checks whether a peer must be pinged or redialed.
-func (c *Config) probeInterval() time.Duration { return min(c.StallTimeout, DefaultStallTimeout) / 6 }
+func (c *Config) probeInterval() time.Duration {
+	return min(c.StallTimeout, config.DefaultPeerTimeout) / 6
+}

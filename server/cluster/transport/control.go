@@ -6,9 +6,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/peer"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // control is the dialing side of a control connection, which is this node's failure detector for
@@ -41,7 +41,7 @@ func newControl(p *remote, conn *peer.Conn) *control {
 // Monitor implements peer.Monitor. It starts pinging node if necessary and returns a context that
 // ends when the node stops responding. It fails immediately with paging.ErrUnavailable while the
 // node is marked unhealthy.
-func (t *Transport) Monitor(ctx context.Context, node placement.NodeID) (context.Context, error) {
+func (t *Transport) Monitor(ctx context.Context, node ids.NodeID) (context.Context, error) {
 	if !t.beginWork() {
 		return nil, fmt.Errorf("connect to node %s: %w", node.Short(), paging.ErrClosed)
 	}

@@ -10,11 +10,11 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/cluster/peer/peertest"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // stubService answers ProbeBandwidth immediately and never answers Propose.
@@ -158,7 +158,7 @@ func TestCertificatesReload(t *testing.T) {
 	authority := peertest.NewAuthority(t)
 
 	// tlsProvider returns a function that gives a node's settings under the current authority.
-	tlsProvider := func(id placement.NodeID) func() *peer.TLS {
+	tlsProvider := func(id ids.NodeID) func() *peer.TLS {
 		issued := map[*peertest.Authority]*peer.TLS{}
 		return func() *peer.TLS {
 			mu.Lock()

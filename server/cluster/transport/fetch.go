@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/sessions/placement"
 )
@@ -16,8 +17,8 @@ import (
 type WantedPage struct {
 	Hash    paging.BlockHash
 	Part    int
-	Bytes   uint32             // expected length
-	Holders []placement.NodeID // candidate sources, preferred first; never modified, so pages may share it
+	Bytes   uint32       // expected length
+	Holders []ids.NodeID // candidate sources, preferred first; never modified, so pages may share it
 }
 
 // FetchRequest asks for pages of one namespace.
@@ -112,7 +113,7 @@ type fetchCall struct {
 	mu struct {
 		sync.Mutex
 		pages       []callPage
-		queues      map[placement.NodeID]*sourceQueue
+		queues      map[ids.NodeID]*sourceQueue
 		batches     map[*pageBatch]struct{} // requests that abort must cancel
 		undelivered int                     // pages whose Sink.Done has not returned
 		abortReason paging.Reason           // set when the call is aborted
@@ -121,16 +122,16 @@ type fetchCall struct {
 
 // callPage is the state of one page. It is guarded by fetchCall.mu.
 type callPage struct {
-	slot        []byte           // from Sink.Slot; nil until the page is first requested
-	tried       uint64           // bit k is set if WantedPage.Holders[k] has been tried
-	reason      paging.Reason    // why the latest source failed
-	from        placement.NodeID // the source that failed last
-	isLeader    bool             // this call fetches the page on behalf of concurrent calls
-	finished    bool             // the result is decided
-	slotPending bool             // Sink.Slot is running
-	deferred    *Result          // a result to deliver once Sink.Slot returns
-	retries     int              // see retrySameSource
-	source      *remote          // the source that the page is assigned to
+	slot        []byte        // from Sink.Slot; nil until the page is first requested
+	tried       uint64        // bit k is set if WantedPage.Holders[k] has been tried
+	reason      paging.Reason // why the latest source failed
+	from        ids.NodeID    // the source that failed last
+	isLeader    bool          // this call fetches the page on behalf of concurrent calls
+	finished    bool          // the result is decided
+	slotPending bool          // Sink.Slot is running
+	deferred    *Result       // a result to deliver once Sink.Slot returns
+	retries     int           // see retrySameSource
+	source      *remote       // the source that the page is assigned to
 }
 
 // sourceQueue holds the pages that are waiting to be requested from one source.
@@ -142,7 +143,7 @@ type sourceQueue struct {
 func newCall(ctx context.Context, t *Transport, r *FetchRequest) *fetchCall {
 	c := &fetchCall{t: t, ctx: ctx, req: r, done: make(chan struct{})}
 	c.mu.pages = make([]callPage, len(r.Pages))
-	c.mu.queues = map[placement.NodeID]*sourceQueue{}
+	c.mu.queues = map[ids.NodeID]*sourceQueue{}
 	c.mu.batches = map[*pageBatch]struct{}{}
 	c.mu.undelivered = len(r.Pages)
 	return c
@@ -180,7 +181,7 @@ func (c *fetchCall) startPage(i int) {
 
 // onLeaderDone receives the result of the concurrent call that page i was waiting for. holders lists
 // that call's candidate sources.
-func (c *fetchCall) onLeaderDone(i int, holders []placement.NodeID, r Result) {
+func (c *fetchCall) onLeaderDone(i int, holders []ids.NodeID, r Result) {
 	reason := reasonOf(r.Err)
 	if reason == paging.ReasonNone {
 		r.Coalesced = true
@@ -209,7 +210,7 @@ func (c *fetchCall) onLeaderDone(i int, holders []placement.NodeID, r Result) {
 }
 
 // failOver records that a source did not deliver page i and tries the next one.
-func (c *fetchCall) failOver(i int, reason paging.Reason, from placement.NodeID) {
+func (c *fetchCall) failOver(i int, reason paging.Reason, from ids.NodeID) {
 	c.mu.Lock()
 	c.mu.pages[i].reason = reason
 	c.mu.pages[i].from = from

@@ -9,10 +9,10 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/peer"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Pages of many sizes arrive intact, from RAM and from disk.
@@ -126,7 +126,7 @@ func TestPageFailureReasons(t *testing.T) {
 	}
 	noHolder := wantedPage(10, part0, 4096)
 	unknownHolder := wantedPage(11, part0, 4096)
-	unknownHolder.Holders = []placement.NodeID{{99}}
+	unknownHolder.Holders = []ids.NodeID{{99}}
 	ownedLocally := wantedPage(12, part0, 4096, local)
 	sink := newSink(
 		t,

@@ -3,8 +3,8 @@ package transport
 import (
 	"sync"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // flightGroup deduplicates concurrent fetches of a page, like x/sync/singleflight but without
@@ -44,7 +44,7 @@ func (f *flightGroup) leadOrFollow(key flightKey, call *fetchCall, index int) bo
 }
 
 // finish passes the leader's result, and its candidate sources, to the followers.
-func (f *flightGroup) finish(key flightKey, holders []placement.NodeID, r Result) {
+func (f *flightGroup) finish(key flightKey, holders []ids.NodeID, r Result) {
 	f.mu.Lock()
 	waiting := f.followers[key]
 	delete(f.followers, key)

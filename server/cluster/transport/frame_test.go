@@ -8,9 +8,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/peer"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // A header round-trips, and any flipped bit is detected.
@@ -333,7 +333,7 @@ func (f *scriptedConn) SetWriteDeadline(time.Time) error { return nil }
 // connWithInput returns a connection that reads b and discards writes.
 func connWithInput(b []byte) *peer.Conn {
 	c := &scriptedConn{in: bytes.NewReader(b)}
-	return &peer.Conn{Conn: c, Node: placement.NodeID{9}}
+	return &peer.Conn{Conn: c, Node: ids.NodeID{9}}
 }
 
 // fixChecksums returns a copy of b with valid frame checksums, so that the fuzzer gets past them.
@@ -370,7 +370,7 @@ func FuzzStreams(f *testing.F) {
 		local.serveControl(connWithInput(input))
 
 		// Then to the fetching side, as the response to a request for two pages.
-		remoteNode := newRemote(local.Transport, placement.NodeID{9})
+		remoteNode := newRemote(local.Transport, ids.NodeID{9})
 		downloader := newDownload(remoteNode, connWithInput(input))
 		sink := newSink(t, wantedPage(block0, part0, 64), wantedPage(block1, part0, 64))
 		call := newCall(t.Context(), local.Transport, sink.req)

@@ -13,10 +13,10 @@ import (
 
 	"go.uber.org/goleak"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/cluster/peer/peertest"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // This file is the harness of the transport tests: a network with fault injection, a cluster of
@@ -157,7 +157,7 @@ type cluster struct {
 	ca  *peertest.Authority // nil means no TLS
 
 	mu    sync.Mutex
-	addrs map[placement.NodeID]string
+	addrs map[ids.NodeID]string
 }
 
 // forEachNetwork runs a test over in-memory pipes, loopback TCP and TLS.
@@ -172,17 +172,17 @@ func forEachNetwork(t *testing.T, test func(t *testing.T, c *cluster)) {
 }
 
 func newCluster(t *testing.T, network peer.Network) *cluster {
-	return &cluster{t: t, net: network, addrs: map[placement.NodeID]string{}}
+	return &cluster{t: t, net: network, addrs: map[ids.NodeID]string{}}
 }
 
-func (c *cluster) resolve(id placement.NodeID) (string, bool) {
+func (c *cluster) resolve(id ids.NodeID) (string, bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	a, ok := c.addrs[id]
 	return a, ok
 }
 
-func (c *cluster) setAddress(id placement.NodeID, address string) {
+func (c *cluster) setAddress(id ids.NodeID, address string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.addrs[id] = address
@@ -193,12 +193,12 @@ type node struct {
 	*Transport
 	mux     *peer.Mux
 	clients *peer.Clients
-	id      placement.NodeID
+	id      ids.NodeID
 	src     *fakeSource
 }
 
 // muxConfig returns the peer port settings of a node in this cluster.
-func (c *cluster) muxConfig(id placement.NodeID) peer.MuxConfig {
+func (c *cluster) muxConfig(id ids.NodeID) peer.MuxConfig {
 	cfg := peer.MuxConfig{
 		ID:               id,
 		Cluster:          "test",
@@ -220,7 +220,7 @@ func (c *cluster) muxConfig(id placement.NodeID) peer.MuxConfig {
 // add starts a node that is closed when the test ends. configure may be nil.
 func (c *cluster) add(id byte, configure func(*peer.MuxConfig, *Config)) *node {
 	c.t.Helper()
-	n := &node{id: placement.NodeID{id}, src: newFakeSource(id)}
+	n := &node{id: ids.NodeID{id}, src: newFakeSource(id)}
 	muxCfg := c.muxConfig(n.id)
 
 	// Generous timeouts, because the test machine may be busy.
@@ -351,7 +351,7 @@ func (s *fakeSource) checkNoPins(t *testing.T) {
 	}
 }
 
-func (s *fakeSource) Open(_ context.Context, _ placement.NodeID, r *PageRequest) (Pages, error) {
+func (s *fakeSource) Open(_ context.Context, _ ids.NodeID, r *PageRequest) (Pages, error) {
 	s.mu.Lock()
 	beforeOpen := s.beforeOpen
 	s.mu.Unlock()
@@ -370,7 +370,7 @@ func (s *fakeSource) Open(_ context.Context, _ placement.NodeID, r *PageRequest)
 	return &fakePages{source: s, request: r}, nil
 }
 
-func (s *fakeSource) ReportCorruption(_ placement.NodeID, p paging.PageID) {
+func (s *fakeSource) ReportCorruption(_ ids.NodeID, p paging.PageID) {
 	select {
 	case s.corruptionReports <- p:
 	default:

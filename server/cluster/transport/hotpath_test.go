@@ -9,10 +9,10 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/cluster/peer/peertest"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // The source writes page bytes without an allocation.
@@ -67,7 +67,7 @@ func TestFetchAllocations(t *testing.T) {
 		c.add(1, func(_ *peer.MuxConfig, cfg *Config) { cfg.Source = source })
 		local := c.add(2, nil)
 		sink := &arenaSink{mem: make([]byte, maxPages*page), pageBytes: page}
-		holders := []placement.NodeID{{1}}
+		holders := []ids.NodeID{{1}}
 		return func(pages int) float64 {
 			req := &FetchRequest{Namespace: ns, Sink: sink}
 			for i := range pages {
@@ -130,7 +130,7 @@ func (c *countingConn) Write(p []byte) (int, error) {
 // Under TLS, a batch is written intact in a few system calls, and socket errors are reported.
 func TestBatchUnderTLS(t *testing.T) {
 	ca := peertest.NewAuthority(t)
-	tlsConfig := func(id placement.NodeID) *tls.Config {
+	tlsConfig := func(id ids.NodeID) *tls.Config {
 		cert, err := ca.Issue(peer.NodeName(id), nil)()
 		if err != nil {
 			t.Fatal(err)
@@ -150,8 +150,8 @@ func TestBatchUnderTLS(t *testing.T) {
 	defer clientEnd.Close()
 
 	raw := &countingConn{Conn: serverEnd}
-	server := tls.Server(&peer.CorkedConn{Conn: raw}, tlsConfig(placement.NodeID{1}))
-	client := tls.Client(clientEnd, tlsConfig(placement.NodeID{1}))
+	server := tls.Server(&peer.CorkedConn{Conn: raw}, tlsConfig(ids.NodeID{1}))
+	client := tls.Client(clientEnd, tlsConfig(ids.NodeID{1}))
 	page := make([]byte, 16<<10)
 	fillPattern(page, 1, hashOf(block0), 0)
 	const pages = maxBatchFrames

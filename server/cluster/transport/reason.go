@@ -5,8 +5,8 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Reasons that exist only between peers. They extend paging.Reason and never reach clients.
@@ -88,12 +88,12 @@ func reasonOf(err error) paging.Reason {
 // PageError reports why a page could not be fetched. It unwraps to the sentinel for its reason.
 type PageError struct {
 	Reason paging.Reason
-	From   placement.NodeID // the last source tried, or zero
+	From   ids.NodeID // the last source tried, or zero
 }
 
 // Error implements error.
 func (e *PageError) Error() string {
-	if e.From == (placement.NodeID{}) {
+	if e.From == (ids.NodeID{}) {
 		return "fetch page: " + reasonName(e.Reason)
 	}
 	return fmt.Sprintf("fetch page from node %s: %s", e.From.Short(), reasonName(e.Reason))

@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/peer"
 	"github.com/kvtier/kvtier/server/sessions/placement"
@@ -19,7 +20,7 @@ import (
 type remote struct {
 	// Immutable.
 	t        *Transport
-	id       placement.NodeID
+	id       ids.NodeID
 	inflight *budget // bytes requested and not yet received
 
 	assignedBytes atomic.Int64  // bytes of pages currently assigned to this source
@@ -41,7 +42,7 @@ type remote struct {
 	}
 }
 
-func newRemote(t *Transport, id placement.NodeID) *remote {
+func newRemote(t *Transport, id ids.NodeID) *remote {
 	p := &remote{
 		t:        t,
 		id:       id,
@@ -250,7 +251,7 @@ func (p *remote) dial(ctx context.Context, kind peer.Kind) (*peer.Conn, error) {
 
 // PeerState is a Transport's view of a peer.
 type PeerState struct {
-	Node           placement.NodeID
+	Node           ids.NodeID
 	Unhealthy      bool          // excluded from source selection after a failure
 	Failures       int           // consecutive failures
 	RTT            time.Duration // round-trip time; 0 if unknown

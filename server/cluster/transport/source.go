@@ -3,18 +3,18 @@ package transport
 import (
 	"context"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Source provides the pages that a node serves to peers. It must be safe for concurrent use.
 type Source interface {
 	// Open pins the requested pages that this node has. It must not block or read from disk. An
 	// error fails all pages with the matching reason. ctx ends with the request.
-	Open(ctx context.Context, from placement.NodeID, r *PageRequest) (Pages, error)
+	Open(ctx context.Context, from ids.NodeID, r *PageRequest) (Pages, error)
 	// ReportCorruption is called when a page sent from this node failed its checksum at the
 	// receiver, so the local copy may be corrupt. It must not block.
-	ReportCorruption(from placement.NodeID, p paging.PageID)
+	ReportCorruption(from ids.NodeID, p paging.PageID)
 }
 
 // Pages holds the pinned pages of one request. It must be safe for concurrent use until Close.
@@ -56,7 +56,7 @@ type Result struct {
 	// Checksum is the page's checksum.
 	Checksum uint64
 	// From is the node that sent the page.
-	From placement.NodeID
+	From ids.NodeID
 	// Coalesced means that a concurrent Fetch received the page into its own slot. This call's sink
 	// has no copy.
 	Coalesced bool

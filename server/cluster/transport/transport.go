@@ -9,9 +9,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/peer"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Transport fetches pages from peers and serves local pages to them. It owns the state that all
@@ -33,7 +33,7 @@ type Transport struct {
 	mu struct {
 		sync.Mutex
 		closed bool
-		peers  map[placement.NodeID]*remote
+		peers  map[ids.NodeID]*remote
 		conns  map[*peer.Conn]struct{}
 	}
 }
@@ -52,7 +52,7 @@ func Open(cfg Config) (*Transport, error) {
 	}
 
 	t.ctx, t.cancel = context.WithCancel(context.Background())
-	t.mu.peers = map[placement.NodeID]*remote{}
+	t.mu.peers = map[ids.NodeID]*remote{}
 	t.mu.conns = map[*peer.Conn]struct{}{}
 	t.running.Go(t.probeLoop)
 	cfg.Mux.Handle(peer.Control, t.serveControl)
@@ -85,7 +85,7 @@ func (t *Transport) Close() error {
 }
 
 // self returns the local node's ID.
-func (t *Transport) self() placement.NodeID { return t.cfg.Mux.ID() }
+func (t *Transport) self() ids.NodeID { return t.cfg.Mux.ID() }
 
 // closeQuietly closes a connection that is being abandoned. Its reader and writer see the error.
 func closeQuietly(c io.Closer) { _ = c.Close() }
@@ -148,7 +148,7 @@ func (t *Transport) startConn(conn *peer.Conn, writer, reader func()) bool {
 
 // remote returns the state of a peer, creating it if necessary. It returns nil for the local node,
 // beyond maxPeers, and for new peers after Close.
-func (t *Transport) remote(id placement.NodeID) *remote {
+func (t *Transport) remote(id ids.NodeID) *remote {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	p := t.mu.peers[id]
@@ -161,7 +161,7 @@ func (t *Transport) remote(id placement.NodeID) *remote {
 
 // Reachable reports whether a node is eligible as a source. It is false from a failure until a
 // probe succeeds, and true for a node that was never contacted.
-func (t *Transport) Reachable(id placement.NodeID) bool {
+func (t *Transport) Reachable(id ids.NodeID) bool {
 	t.mu.Lock()
 	p := t.mu.peers[id]
 	t.mu.Unlock()

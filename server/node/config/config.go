@@ -8,10 +8,7 @@ import (
 
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/cluster/directory"
-	"github.com/kvtier/kvtier/server/cluster/transport"
 	"github.com/kvtier/kvtier/server/node/datadir"
-	"github.com/kvtier/kvtier/server/sessions"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/nvme"
 )
@@ -192,6 +189,23 @@ func (c *Config) NodeName() string {
 	return name[:min(len(name), maxNodeName)]
 }
 
+// Defaults and limits that the packages which apply these settings also use.
+const (
+	// DefaultElectionTimeout suits nodes in one data centre.
+	DefaultElectionTimeout = 250 * time.Millisecond
+	// DefaultMaxClaims is the default claim budget, which takes about 800 MiB.
+	DefaultMaxClaims = 16 << 20
+	// DefaultPeerTimeout detects a broken peer within 2 s.
+	DefaultPeerTimeout = 1200 * time.Millisecond
+	// DefaultPeerConnections is above one because each connection has a single reader goroutine,
+	// which cannot saturate a fast link alone.
+	DefaultPeerConnections = 2
+	// MaxPeerConnections limits the bulk connections to one peer.
+	MaxPeerConnections = 16
+	// DefaultMaxSessions is the default limit on the sessions of one tenant.
+	DefaultMaxSessions = 100_000
+)
+
 // WithDefaults returns c with every zero field replaced by its default.
 func (c Config) WithDefaults() Config {
 	c.Socket = cmp.Or(c.Socket, defaultSocket)
@@ -225,12 +239,12 @@ func (c Config) WithDefaults() Config {
 	c.PrefetchBytes = cmp.Or(c.PrefetchBytes, c.RAMBytes/prefetchDivisor)
 	c.PeerListen = cmp.Or(c.PeerListen, defaultPeerListen)
 	c.GossipListen = cmp.Or(c.GossipListen, defaultGossipListen)
-	c.MaxClaims = cmp.Or(c.MaxClaims, directory.DefaultMaxClaims)
+	c.MaxClaims = cmp.Or(c.MaxClaims, DefaultMaxClaims)
 	c.ClaimsGrace = cmp.Or(c.ClaimsGrace, defaultClaimsGrace)
-	c.ElectionTimeout = cmp.Or(c.ElectionTimeout, directory.DefaultElectionTimeout)
-	c.PeerTimeout = cmp.Or(c.PeerTimeout, transport.DefaultStallTimeout)
-	c.PeerConnections = cmp.Or(c.PeerConnections, transport.DefaultBulkConns)
-	c.MaxSessions = cmp.Or(c.MaxSessions, sessions.DefaultLimit)
+	c.ElectionTimeout = cmp.Or(c.ElectionTimeout, DefaultElectionTimeout)
+	c.PeerTimeout = cmp.Or(c.PeerTimeout, DefaultPeerTimeout)
+	c.PeerConnections = cmp.Or(c.PeerConnections, DefaultPeerConnections)
+	c.MaxSessions = cmp.Or(c.MaxSessions, DefaultMaxSessions)
 	c.PrefillRate = cmp.Or(c.PrefillRate, tier.DefaultPrefillRate)
 	c.LogLevel = cmp.Or(c.LogLevel, "info")
 	c.LogFormat = cmp.Or(c.LogFormat, "text")

@@ -16,7 +16,6 @@ import (
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/server/cluster/transport"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/nvme"
 )
@@ -306,8 +305,8 @@ func (c *Config) validateCluster(p *problems) {
 	if c.PeerTimeout < time.Second || c.PeerTimeout > maxFailureTimeout {
 		p.add("peer-timeout", "%v: want 1s to %v", c.PeerTimeout, maxFailureTimeout)
 	}
-	if c.PeerConnections < 1 || c.PeerConnections > transport.MaxBulkConns {
-		p.add("peer-connections", "%d: want 1 to %d", c.PeerConnections, transport.MaxBulkConns)
+	if c.PeerConnections < 1 || c.PeerConnections > MaxPeerConnections {
+		p.add("peer-connections", "%d: want 1 to %d", c.PeerConnections, MaxPeerConnections)
 	}
 }
 

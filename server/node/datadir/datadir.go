@@ -13,8 +13,8 @@ import (
 	"syscall"
 
 	"github.com/kvtier/kvtier/internal/atomicfile"
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Entries of the data directory.
@@ -37,8 +37,8 @@ const identityFormat = 1
 
 // Identity identifies one run of a node.
 type Identity struct {
-	Node        placement.NodeID // stable across restarts
-	Incarnation uint64           // incremented at every start
+	Node        ids.NodeID // stable across restarts
+	Incarnation uint64     // incremented at every start
 }
 
 // identityRecord is the JSON form of IdentityFile.
@@ -168,10 +168,10 @@ func readIdentity(dir string) (Identity, error) {
 	}
 
 	node, err := hex.DecodeString(r.Node)
-	if err != nil || len(node) != len(placement.NodeID{}) {
+	if err != nil || len(node) != len(ids.NodeID{}) {
 		return Identity{}, fmt.Errorf("%s: node %q is not 16 bytes in hex: %w", path, r.Node, paging.ErrIncompatible)
 	}
-	return Identity{Node: placement.NodeID(node), Incarnation: r.Incarnation}, nil
+	return Identity{Node: ids.NodeID(node), Incarnation: r.Incarnation}, nil
 }
 
 // Identity returns the identity of the last run, or fs.ErrNotExist if there was none.

@@ -3,7 +3,7 @@ package migrate
 import (
 	"time"
 
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/internal/ids"
 )
 
 // Phase is a session's state in the directory.
@@ -20,10 +20,10 @@ const (
 // Record is the part of a session's directory record that the Machine needs.
 type Record struct {
 	Phase       Phase
-	Owner       placement.NodeID
-	Epoch       placement.Epoch
-	MigrationID placement.MigrationID // ID of the migration; set while Migrating or Frozen
-	Target      placement.NodeID      // while Migrating or Frozen
+	Owner       ids.NodeID
+	Epoch       ids.Epoch
+	MigrationID ids.MigrationID // ID of the migration; set while Migrating or Frozen
+	Target      ids.NodeID      // while Migrating or Frozen
 }
 
 // EventKind is a kind of event.
@@ -126,9 +126,9 @@ func (k ActionKind) String() string { return actionNames[k] }
 // Action is an output of the Machine.
 type Action struct {
 	Kind        ActionKind
-	Epoch       placement.Epoch // the source's epoch
-	MigrationID placement.MigrationID
-	Target      placement.NodeID
+	Epoch       ids.Epoch // the source's epoch
+	MigrationID ids.MigrationID
+	Target      ids.NodeID
 	Number      int   // must be echoed in the result of a Query or Copy
 	State       State // for Notify
 	Text        string

@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"time"
 
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/internal/ids"
 )
 
 // State is the stage that a migration has reached.
@@ -87,10 +87,10 @@ func (l Limits) withDefaults() Limits {
 //
 // A Machine is not safe for concurrent use. It shares no state, so it may be copied by value.
 type Machine struct {
-	id     placement.MigrationID
-	source placement.NodeID
-	target placement.NodeID
-	epoch  placement.Epoch
+	id     ids.MigrationID
+	source ids.NodeID
+	target ids.NodeID
+	epoch  ids.Epoch
 	limits Limits
 
 	state             State
@@ -127,14 +127,14 @@ type Progress struct {
 }
 
 // Start begins migrating an active session from its owner to target.
-func Start(id placement.MigrationID, r Record, target placement.NodeID, l Limits, now time.Time) (Machine, []Action) {
+func Start(id ids.MigrationID, r Record, target ids.NodeID, l Limits, now time.Time) (Machine, []Action) {
 	m := Machine{id: id, source: r.Owner, target: target, epoch: r.Epoch, limits: l.withDefaults()}
 	m.deadline = now.Add(m.limits.Timeout)
 	return m, m.propose(Preparing, now)
 }
 
 // Resume continues a migration after its source has restarted. It returns false if r shows none.
-func Resume(r Record, self placement.NodeID, l Limits, now time.Time) (m Machine, actions []Action, ok bool) {
+func Resume(r Record, self ids.NodeID, l Limits, now time.Time) (m Machine, actions []Action, ok bool) {
 	if r.Owner != self || (r.Phase != Migrating && r.Phase != Frozen) {
 		return m, nil, false
 	}
@@ -149,7 +149,7 @@ func Resume(r Record, self placement.NodeID, l Limits, now time.Time) (m Machine
 
 // ShouldTakeOver reports whether self should take over from a failed owner on its own. Only a
 // migration's target does: it has most of the blocks, and the session would otherwise stay stuck.
-func ShouldTakeOver(r Record, self placement.NodeID, ownerDown bool) bool {
+func ShouldTakeOver(r Record, self ids.NodeID, ownerDown bool) bool {
 	return ownerDown && (r.Phase == Migrating || r.Phase == Frozen) && r.Target == self && r.Owner != self
 }
 
@@ -162,7 +162,7 @@ func (m *Machine) Progress() Progress {
 }
 
 // ID returns the migration's ID.
-func (m *Machine) ID() placement.MigrationID { return m.id }
+func (m *Machine) ID() ids.MigrationID { return m.id }
 
 // newAction returns an action that carries the migration's epoch, ID and target.
 func (m *Machine) newAction(k ActionKind) Action {

@@ -8,18 +8,18 @@ import (
 
 	"github.com/cockroachdb/datadriven"
 
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/internal/ids"
 )
 
 var (
-	nodeA = placement.NodeID{0xa}
-	nodeB = placement.NodeID{0xb}
-	nodeC = placement.NodeID{0xc}
+	nodeA = ids.NodeID{0xa}
+	nodeB = ids.NodeID{0xb}
+	nodeC = ids.NodeID{0xc}
 	start = time.Unix(1000, 0)
 )
 
-func parseNode(t *testing.T, s string) placement.NodeID {
-	id, ok := map[string]placement.NodeID{"a": nodeA, "b": nodeB, "c": nodeC}[s]
+func parseNode(t *testing.T, s string) ids.NodeID {
+	id, ok := map[string]ids.NodeID{"a": nodeA, "b": nodeB, "c": nodeC}[s]
 	if !ok {
 		t.Fatalf("unknown node %q", s)
 	}
@@ -103,7 +103,7 @@ func runScriptLine(t *testing.T, m *Machine, now *time.Time, fields []string) (a
 	}
 
 	event := Event{Now: *now, Number: m.workNumber}
-	record := Record{Owner: nodeA, Epoch: 7, MigrationID: placement.MigrationID{1}, Target: nodeB}
+	record := Record{Owner: nodeA, Epoch: 7, MigrationID: ids.MigrationID{1}, Target: nodeB}
 
 	// Options of the form key=value override the defaults. The other words are arguments.
 	var args []string
@@ -123,7 +123,7 @@ func runScriptLine(t *testing.T, m *Machine, now *time.Time, fields []string) (a
 
 			switch key {
 			case "epoch":
-				record.Epoch = placement.Epoch(number)
+				record.Epoch = ids.Epoch(number)
 			case "migration":
 				record.MigrationID[0] = byte(number)
 			case "work-number":

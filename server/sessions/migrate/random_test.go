@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvtier/kvtier/server/sessions/placement"
+	"github.com/kvtier/kvtier/internal/ids"
 )
 
 // cluster models a directory that delays, duplicates and drops proposals, two nodes with sets of
@@ -17,7 +17,7 @@ type cluster struct {
 	now  time.Time
 
 	record    Record // the directory's record of the session
-	owners    map[placement.Epoch]placement.NodeID
+	owners    map[ids.Epoch]ids.NodeID
 	inFlight  []Action // proposals that are not in the log yet
 	hasQuorum bool
 	sourceUp  bool
@@ -231,7 +231,7 @@ func newCluster(t *testing.T, seed uint64) *cluster {
 		hasQuorum:   true,
 		sourceUp:    true,
 		targetUp:    true,
-		owners:      map[placement.Epoch]placement.NodeID{1: nodeA},
+		owners:      map[ids.Epoch]ids.NodeID{1: nodeA},
 		onTarget:    map[int]bool{},
 		chainBlocks: 200,
 		running:     true,
@@ -243,7 +243,7 @@ func newCluster(t *testing.T, seed uint64) *cluster {
 	}
 
 	var actions []Action
-	c.m, actions = Start(placement.MigrationID{1}, c.record, nodeB, Limits{}, c.now)
+	c.m, actions = Start(ids.MigrationID{1}, c.record, nodeB, Limits{}, c.now)
 	c.execute(actions)
 	return c
 }
@@ -251,7 +251,7 @@ func newCluster(t *testing.T, seed uint64) *cluster {
 // Under any faults, each epoch has one owner and no commit precedes a complete copy. Once the
 // faults stop, the session becomes active on the source or the target in bounded time.
 func TestRandomMigrations(t *testing.T) {
-	finalOwners := map[placement.NodeID]int{}
+	finalOwners := map[ids.NodeID]int{}
 	for seed := range uint64(3000) {
 		c := newCluster(t, seed)
 		for range c.rng.IntN(300) {

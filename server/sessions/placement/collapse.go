@@ -1,5 +1,7 @@
 package placement
 
+import "github.com/kvtier/kvtier/internal/ids"
+
 // collapseMoves rewrites a plan so that each session moves only once, directly to its final node.
 // It returns false if a step no longer fits, because it relied on space that an earlier move freed.
 func collapseMoves(u *Usage, o Options, p *Plan) (direct *Plan, l *ledger, ok bool) {
@@ -9,8 +11,8 @@ func collapseMoves(u *Usage, o Options, p *Plan) (direct *Plan, l *ledger, ok bo
 	}
 
 	// Find each moved session's index in the usage, and its last move in the plan.
-	sessionIndex := make(map[SessionID]int, len(p.Migrations))
-	lastMove := make(map[SessionID]int, len(p.Migrations))
+	sessionIndex := make(map[ids.SessionID]int, len(p.Migrations))
+	lastMove := make(map[ids.SessionID]int, len(p.Migrations))
 	for k := range p.Migrations {
 		sessionIndex[p.Migrations[k].Session] = -1
 		lastMove[p.Migrations[k].Session] = k

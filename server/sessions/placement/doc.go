@@ -1,41 +1,17 @@
-// Package placement holds the cluster's basic types and its placement policies: planning drains and
-// rebalances, choosing Raft voters, marking nodes up or down, and picking a page's source.
+// Package placement holds the cluster's placement policies: planning drains and rebalances, choosing
+// Raft voters, marking nodes up or down, and picking a page's source.
 //
 // Everything here is a pure function of its arguments, without goroutines, clocks or I/O, so any
 // server package may import it. Plans are based on a snapshot; their executor must recheck each
 // step.
 package placement
 
-import (
-	"encoding/hex"
-	"fmt"
+import "errors"
 
-	"github.com/kvtier/kvtier/paging"
+// Planning errors.
+var (
+	// ErrNoTarget means that no node can receive data.
+	ErrNoTarget = errors.New("no eligible target node")
+	// ErrUnknownNode means that a node is not in the Usage.
+	ErrUnknownNode = errors.New("unknown node")
 )
-
-// NodeID identifies a node. It is stored in the node's data directory.
-type NodeID [16]byte
-
-// String returns the ID in hex.
-func (id NodeID) String() string { return hex.EncodeToString(id[:]) }
-
-// Short returns the first 8 hex digits, for display.
-func (id NodeID) Short() string { return hex.EncodeToString(id[:4]) }
-
-// Incarnation counts a node's starts.
-type Incarnation uint64
-
-// BlockKey identifies a block in the directory: the first 16 bytes of its storage key.
-type BlockKey [16]byte
-
-// String returns the key in hex.
-func (k BlockKey) String() string { return hex.EncodeToString(k[:]) }
-
-// ParseNodeID is the inverse of NodeID.String.
-func ParseNodeID(s string) (id NodeID, err error) {
-	b, err := hex.DecodeString(s)
-	if err != nil || len(b) != len(id) {
-		return id, fmt.Errorf("node id %q is not 32 hex digits: %w", s, paging.ErrInvalid)
-	}
-	return NodeID(b), nil
-}

@@ -5,12 +5,13 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/units"
 )
 
 // PlanDrain plans emptying nodes. Sessions migrate in order of importance; then unreplicated blocks
 // are copied, hot ones first. It returns ErrUnknownNode, or ErrNoTarget if no other node is up.
-func PlanDrain(u *Usage, nodes []NodeID, o Options) (*Plan, error) {
+func PlanDrain(u *Usage, nodes []ids.NodeID, o Options) (*Plan, error) {
 	l, err := newLedger(u, o)
 	if err != nil {
 		return nil, err

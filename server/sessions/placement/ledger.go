@@ -3,6 +3,8 @@ package placement
 import (
 	"container/heap"
 	"fmt"
+
+	"github.com/kvtier/kvtier/internal/ids"
 )
 
 // ledger is the planner's projection of the cluster after the steps planned so far. It refers to
@@ -13,7 +15,7 @@ import (
 type ledger struct {
 	usage *Usage
 	opts  Options
-	index map[NodeID]int32
+	index map[ids.NodeID]int32
 	nodes []nodeEntry
 	owner []int32 // node index per session; -1 if unknown
 	runs  map[runKey]runEntry
@@ -50,7 +52,7 @@ func newLedger(usage *Usage, opts Options) (*ledger, error) {
 	l := &ledger{
 		usage: usage,
 		opts:  opts.withDefaults(),
-		index: make(map[NodeID]int32, len(usage.Nodes)),
+		index: make(map[ids.NodeID]int32, len(usage.Nodes)),
 		runs:  map[runKey]runEntry{},
 	}
 

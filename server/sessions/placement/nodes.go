@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"slices"
 	"time"
+
+	"github.com/kvtier/kvtier/internal/ids"
 )
 
 // NodeStatus is a node's state in the directory.
@@ -19,8 +21,8 @@ const (
 
 // NodeRecord is the directory's view of a node.
 type NodeRecord struct {
-	ID          NodeID
-	Incarnation Incarnation
+	ID          ids.NodeID
+	Incarnation ids.Incarnation
 	Status      NodeStatus
 	StatusAge   time.Duration // how long it has had this status
 	Claims      int64         // number of its claims: directory records that it stores a block
@@ -66,11 +68,11 @@ type NodeAction struct {
 func NextNodeActions(
 	records []NodeRecord,
 	members []Member,
-	self NodeID,
+	self ids.NodeID,
 	uptime time.Duration,
 	timeouts NodeTimeouts,
 ) (out []NodeAction) {
-	byID := make(map[NodeID]Member, len(members))
+	byID := make(map[ids.NodeID]Member, len(members))
 	for _, m := range members {
 		byID[m.ID] = m
 	}

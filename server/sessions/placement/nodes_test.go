@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/cockroachdb/datadriven"
+
+	"github.com/kvtier/kvtier/internal/ids"
 )
 
 // TestNodes runs the scripts in testdata/nodes, and prints the actions that NextNodeActions returns.
@@ -46,7 +48,7 @@ func TestNodes(t *testing.T) {
 			}
 
 			record := NodeRecord{
-				ID:          NodeID{byte(n)},
+				ID:          ids.NodeID{byte(n)},
 				Incarnation: 1,
 				Status:      statuses[fields[1]],
 				StatusAge:   parseDuration(fields[2]),
@@ -86,7 +88,7 @@ func TestNodes(t *testing.T) {
 		}
 
 		var out strings.Builder
-		for _, action := range NextNodeActions(records, members, NodeID{1}, parseDuration(leaderUptime), timeouts) {
+		for _, action := range NextNodeActions(records, members, ids.NodeID{1}, parseDuration(leaderUptime), timeouts) {
 			fmt.Fprintf(&out, "%d: %v\n", action.Node.ID[0], action.Kind)
 		}
 
@@ -103,16 +105,16 @@ func TestStoppedDrainedNodesAreRemembered(t *testing.T) {
 	timeouts := NodeTimeouts{DownAfter: time.Second, GracePeriod: time.Minute, ForgetAfter: time.Hour}
 	var records []NodeRecord
 	for i := range maxStoppedCordoned + 1 {
-		if actions := NextNodeActions(records, nil, NodeID{}, time.Hour, timeouts); len(actions) > 0 {
+		if actions := NextNodeActions(records, nil, ids.NodeID{}, time.Hour, timeouts); len(actions) > 0 {
 			t.Fatalf("with %d drained nodes: got %v, want no actions", i, actions)
 		}
 		records = append(records, NodeRecord{
-			ID: NodeID{1, byte(i), byte(i >> 8)}, Status: Departed, StatusAge: time.Duration(i+1) * time.Hour,
+			ID: ids.NodeID{1, byte(i), byte(i >> 8)}, Status: Departed, StatusAge: time.Duration(i+1) * time.Hour,
 			Drained: true, Cordoned: true,
 		})
 	}
 
-	actions := NextNodeActions(records, nil, NodeID{}, time.Hour, timeouts)
+	actions := NextNodeActions(records, nil, ids.NodeID{}, time.Hour, timeouts)
 	if len(actions) != 1 || actions[0] != (NodeAction{Forget, records[maxStoppedCordoned]}) {
 		t.Errorf("got %v, want the oldest node forgotten", actions)
 	}

@@ -1,6 +1,10 @@
 package placement
 
-import "time"
+import (
+	"time"
+
+	"github.com/kvtier/kvtier/internal/ids"
+)
 
 // Plan is an ordered list of steps. Each step fits the tier budgets once the earlier ones are done.
 type Plan struct {
@@ -21,9 +25,9 @@ func (p *Plan) Empty() bool { return len(p.Migrations) == 0 && len(p.Copies) == 
 
 // Migration is the migration of one session.
 type Migration struct {
-	Session  SessionID
-	From, To NodeID
-	Epoch    Epoch     // the step is skipped if the epoch has changed
+	Session  ids.SessionID
+	From, To ids.NodeID
+	Epoch    ids.Epoch // the step is skipped if the epoch has changed
 	Bytes    int64     // missing on the target
 	Tiers    TierBytes // Bytes by destination tier
 	Reason   string    // one line
@@ -31,7 +35,7 @@ type Migration struct {
 
 // BlockCopy copies unreplicated blocks that belong to no session.
 type BlockCopy struct {
-	From, To NodeID
+	From, To ids.NodeID
 	Hot      bool
 	Bytes    int64
 	Tiers    TierBytes
@@ -40,15 +44,15 @@ type BlockCopy struct {
 
 // BlockDrop discards unreplicated cold blocks.
 type BlockDrop struct {
-	Node   NodeID
+	Node   ids.NodeID
 	Bytes  int64
 	Reason string // one line
 }
 
 // UnplacedData is data that has to stay on its node.
 type UnplacedData struct {
-	Session SessionID // empty for other blocks or, with zero Bytes, for a node left out of the plan
-	Node    NodeID
+	Session ids.SessionID // empty for other blocks or, with zero Bytes, for a node left out of the plan
+	Node    ids.NodeID
 	Bytes   int64
 	Reason  string // one line
 }
@@ -57,7 +61,7 @@ type UnplacedData struct {
 func (p *Plan) estimateDuration(l *ledger) {
 	// A transfer occupies both of its nodes.
 	transferred := make([]int64, len(l.nodes))
-	add := func(from, to NodeID, bytes int64) {
+	add := func(from, to ids.NodeID, bytes int64) {
 		transferred[l.index[from]] += bytes
 		transferred[l.index[to]] += bytes
 	}

@@ -4,13 +4,15 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/kvtier/kvtier/internal/ids"
 )
 
 // clusterModel executes plans on a copy of a Usage. It shares no logic with the planner's ledger,
 // so it can check the planner's accounting.
 type clusterModel struct {
 	u    *Usage
-	node map[NodeID]*NodeUsage
+	node map[ids.NodeID]*NodeUsage
 }
 
 // cloneUsage copies everything in u that the model modifies.
@@ -23,7 +25,7 @@ func cloneUsage(u *Usage) *Usage {
 }
 
 func newModel(u *Usage) *clusterModel {
-	model := &clusterModel{u: cloneUsage(u), node: map[NodeID]*NodeUsage{}}
+	model := &clusterModel{u: cloneUsage(u), node: map[ids.NodeID]*NodeUsage{}}
 	for i := range model.u.Nodes {
 		model.node[model.u.Nodes[i].ID] = &model.u.Nodes[i]
 	}
@@ -31,18 +33,18 @@ func newModel(u *Usage) *clusterModel {
 }
 
 // session returns the session with the given ID, which must exist.
-func (model *clusterModel) session(id SessionID) *SessionUsage {
+func (model *clusterModel) session(id ids.SessionID) *SessionUsage {
 	i := slices.IndexFunc(model.u.Sessions, func(s SessionUsage) bool { return s.ID == id })
 	return &model.u.Sessions[i]
 }
 
 // findRunCopy returns the index of node among the holders of shared run r, or -1.
-func (model *clusterModel) findRunCopy(r int32, node NodeID) int {
+func (model *clusterModel) findRunCopy(r int32, node ids.NodeID) int {
 	return slices.IndexFunc(model.u.Shared[r].Copies, func(a RunCopy) bool { return a.Node == node })
 }
 
 // countRunUsers counts a node's sessions that include shared run r.
-func (model *clusterModel) countRunUsers(r int32, node NodeID) (n int) {
+func (model *clusterModel) countRunUsers(r int32, node ids.NodeID) (n int) {
 	for i := range model.u.Sessions {
 		if s := &model.u.Sessions[i]; s.Owner == node && slices.Contains(s.Shared, r) {
 			n++
@@ -52,7 +54,7 @@ func (model *clusterModel) countRunUsers(r int32, node NodeID) (n int) {
 }
 
 // missingBytes returns the bytes of a session that a node is missing.
-func (model *clusterModel) missingBytes(s *SessionUsage, to NodeID) (sum int64) {
+func (model *clusterModel) missingBytes(s *SessionUsage, to ids.NodeID) (sum int64) {
 	sum = s.Bytes.Sum()
 	for _, r := range s.Shared {
 		if model.findRunCopy(r, to) < 0 && model.findRunCopy(r, s.Owner) >= 0 {
@@ -141,7 +143,7 @@ func checkPlan(t *testing.T, u *Usage, p *Plan, o Options) {
 		}
 	}
 
-	checkFits := func(id NodeID, targetTiers TierBytes) {
+	checkFits := func(id ids.NodeID, targetTiers TierBytes) {
 		t.Helper()
 		n := model.node[id]
 		if n.Status != Up {

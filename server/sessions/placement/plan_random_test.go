@@ -7,6 +7,8 @@ import (
 	"reflect"
 	"testing"
 	"time"
+
+	"github.com/kvtier/kvtier/internal/ids"
 )
 
 // randomUsage returns an unbalanced cluster in which some sessions share prefixes.
@@ -15,7 +17,7 @@ func randomUsage(rng *rand.Rand, nodes, sessions int) *Usage {
 
 	// Each TierBytes lists HBM, RAM and NVMe. A random factor of 0 leaves a tier or a rate empty.
 	for i := range nodes {
-		node := NodeUsage{ID: NodeID{byte(i), byte(i >> 8)}, Status: Up, BytesPerSecond: int64(rng.IntN(3)) * 1e9}
+		node := NodeUsage{ID: ids.NodeID{byte(i), byte(i >> 8)}, Status: Up, BytesPerSecond: int64(rng.IntN(3)) * 1e9}
 		node.Budget = TierBytes{int64(rng.IntN(2)) << 20, (1 + int64(rng.IntN(4))) << 22, int64(rng.IntN(3)) << 24}
 		if rng.IntN(10) == 0 {
 			node.Status = []NodeStatus{Draining, Down, Departed}[rng.IntN(3)]
@@ -36,9 +38,9 @@ func randomUsage(rng *rand.Rand, nodes, sessions int) *Usage {
 	for i := range sessions {
 		owner := (firstOwner + rng.IntN(spread)) % nodes
 		session := SessionUsage{
-			ID:    SessionID(fmt.Sprint("s", i)),
+			ID:    ids.SessionID(fmt.Sprint("s", i)),
 			Owner: usage.Nodes[owner].ID,
-			Epoch: Epoch(1 + rng.IntN(5)),
+			Epoch: ids.Epoch(1 + rng.IntN(5)),
 			Bytes: TierBytes{
 				rng.Int64N(2) * rng.Int64N(1<<12),
 				rng.Int64N(1 << (10 + rng.IntN(8))),
@@ -94,14 +96,14 @@ func randomOptions(r *rand.Rand) (o Options) {
 }
 
 // nodeLoads returns the planner's load for each node that can receive sessions.
-func nodeLoads(t *testing.T, u *Usage, o Options) map[NodeID]float64 {
+func nodeLoads(t *testing.T, u *Usage, o Options) map[ids.NodeID]float64 {
 	l, err := newLedger(u, o)
 	if err != nil {
 		t.Fatal(err)
 	}
 
 	l.recomputeShares()
-	out := map[NodeID]float64{}
+	out := map[ids.NodeID]float64{}
 	for i := range l.nodes {
 		if l.nodes[i].isTarget {
 			out[l.nodes[i].usage.ID] = l.nodes[i].load
@@ -165,7 +167,7 @@ func TestRandomRebalance(t *testing.T) {
 // with shared blocks, whose duplication changes the totals too much.
 func checkNoMoveBack(t *testing.T, r *rand.Rand, seed uint64, u *Usage, p *Plan, o Options) {
 	t.Helper()
-	originalOwner := map[SessionID]NodeID{}
+	originalOwner := map[ids.SessionID]ids.NodeID{}
 	for _, m := range p.Migrations {
 		originalOwner[m.Session] = m.From
 	}
@@ -198,7 +200,7 @@ func TestRandomDrain(t *testing.T) {
 		usage := randomUsage(r, 2+r.IntN(10), r.IntN(200))
 		options := randomOptions(r)
 		options.DropCold = r.IntN(2) == 0
-		nodes := []NodeID{usage.Nodes[r.IntN(len(usage.Nodes))].ID}
+		nodes := []ids.NodeID{usage.Nodes[r.IntN(len(usage.Nodes))].ID}
 		if other := usage.Nodes[r.IntN(len(usage.Nodes))].ID; other != nodes[0] {
 			nodes = append(nodes, other)
 		}
@@ -212,7 +214,7 @@ func TestRandomDrain(t *testing.T) {
 		}
 
 		checkPlan(t, usage, plan, options)
-		drained := map[NodeID]bool{}
+		drained := map[ids.NodeID]bool{}
 		for _, id := range nodes {
 			drained[id] = true
 		}
@@ -242,10 +244,10 @@ func TestRandomDrain(t *testing.T) {
 }
 
 // checkDrained verifies that exactly the unplaced data remains on the drained nodes.
-func checkDrained(t *testing.T, before, after *Usage, drained map[NodeID]bool, p *Plan) {
+func checkDrained(t *testing.T, before, after *Usage, drained map[ids.NodeID]bool, p *Plan) {
 	t.Helper()
-	unplacedSessions := map[SessionID]bool{}
-	unplacedBytes := map[NodeID]int64{}
+	unplacedSessions := map[ids.SessionID]bool{}
+	unplacedBytes := map[ids.NodeID]int64{}
 	for _, x := range p.Unplaced {
 		if x.Session != "" {
 			unplacedSessions[x.Session] = true
@@ -279,7 +281,7 @@ func largeClusterUsage(nodes, sessions int) *Usage {
 
 	for i := range nodes {
 		usage.Nodes = append(usage.Nodes, NodeUsage{
-			ID:             NodeID{byte(i), byte(i >> 8)},
+			ID:             ids.NodeID{byte(i), byte(i >> 8)},
 			Status:         Up,
 			Budget:         TierBytes{0, 512 << 30, 8 << 40},
 			BytesPerSecond: 5e9,
@@ -296,7 +298,7 @@ func largeClusterUsage(nodes, sessions int) *Usage {
 
 		node := &usage.Nodes[owner]
 		session := SessionUsage{
-			ID:                SessionID(fmt.Sprintf("session-%07d", i)),
+			ID:                ids.SessionID(fmt.Sprintf("session-%07d", i)),
 			Owner:             node.ID,
 			Epoch:             1,
 			Bytes:             TierBytes{0, rng.Int64N(256 << 20), rng.Int64N(1 << 30)},
@@ -345,7 +347,7 @@ func BenchmarkPlan(b *testing.B) {
 
 	b.Run("drain", func(b *testing.B) {
 		b.ReportAllocs()
-		var nodes []NodeID
+		var nodes []ids.NodeID
 		for i := range 100 {
 			nodes = append(nodes, usage.Nodes[i].ID)
 		}

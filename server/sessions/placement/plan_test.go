@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/cockroachdb/datadriven"
+
+	"github.com/kvtier/kvtier/internal/ids"
 )
 
 // TestPlans runs the scripts in testdata/plans. The "usage" command describes a cluster with lines
@@ -37,11 +39,11 @@ func TestPlans(t *testing.T) {
 			opts := parseOptions(t, d)
 			switch d.Cmd {
 			case "drain":
-				var nodes []NodeID
+				var nodes []ids.NodeID
 				for _, arg := range d.CmdArgs {
 					if arg.Key == "nodes" {
 						for _, value := range arg.Vals {
-							nodes = append(nodes, NodeID{byte(atoi(t, value))})
+							nodes = append(nodes, ids.NodeID{byte(atoi(t, value))})
 						}
 					}
 				}
@@ -116,7 +118,7 @@ func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
 		fields := strings.Fields(line)
 		switch fields[0] {
 		case "node":
-			node := NodeUsage{ID: NodeID{byte(atoi(t, fields[1]))}, Name: "n" + fields[1], Status: Up}
+			node := NodeUsage{ID: ids.NodeID{byte(atoi(t, fields[1]))}, Name: "n" + fields[1], Status: Up}
 			for _, word := range fields[2:] {
 				key, value, _ := strings.Cut(word, "=")
 				switch key {
@@ -147,18 +149,18 @@ func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
 			var run SharedRun
 			for _, word := range fields[1:] {
 				node, bytes, _ := strings.Cut(word, ":")
-				location := RunCopy{NodeID{byte(atoi(t, node))}, parseTiers(t, bytes)}
+				location := RunCopy{ids.NodeID{byte(atoi(t, node))}, parseTiers(t, bytes)}
 				run.Bytes = location.Bytes.Sum()
 				run.Copies = append(run.Copies, location)
 			}
 			usage.Shared = append(usage.Shared, run)
 		case "session":
-			session := SessionUsage{ID: SessionID(fields[1]), Epoch: 1}
+			session := SessionUsage{ID: ids.SessionID(fields[1]), Epoch: 1}
 			for _, word := range fields[2:] {
 				key, value, _ := strings.Cut(word, "=")
 				switch key {
 				case "owner":
-					session.Owner = NodeID{byte(atoi(t, value))}
+					session.Owner = ids.NodeID{byte(atoi(t, value))}
 				case "bytes":
 					session.Bytes = parseTiers(t, value)
 				case "shared-runs":

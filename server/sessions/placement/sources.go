@@ -1,13 +1,17 @@
 package placement
 
-import "time"
+import (
+	"time"
+
+	"github.com/kvtier/kvtier/internal/ids"
+)
 
 // This file holds the page transport's policies: which peer to fetch a page from, and when to stop
 // using a failing peer.
 
 // Source is a peer from which a page could be fetched.
 type Source struct {
-	Node NodeID
+	Node ids.NodeID
 	// RoundTrip is the round-trip time, or 0 if unknown.
 	RoundTrip time.Duration
 	// QueuedBytes is the source's backlog, for this node and for others.

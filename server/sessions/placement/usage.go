@@ -3,6 +3,8 @@ package placement
 import (
 	"cmp"
 	"time"
+
+	"github.com/kvtier/kvtier/internal/ids"
 )
 
 // Indexes into TierBytes, from fast to slow.
@@ -35,7 +37,7 @@ func (b TierBytes) minus(c TierBytes) TierBytes {
 
 // NodeUsage is the planner's view of a node.
 type NodeUsage struct {
-	ID     NodeID
+	ID     ids.NodeID
 	Name   string     // display name; defaults to the short ID
 	Status NodeStatus // only Up nodes receive data
 
@@ -59,9 +61,9 @@ type NodeUsage struct {
 
 // SessionUsage is the planner's view of a session. Each block counts in its fastest tier.
 type SessionUsage struct {
-	ID       SessionID
-	Owner    NodeID
-	Epoch    Epoch
+	ID       ids.SessionID
+	Owner    ids.NodeID
+	Epoch    ids.Epoch
 	Bytes    TierBytes // unshared blocks
 	Shared   []int32   // indexes into Usage.Shared
 	Tokens   int64
@@ -79,7 +81,7 @@ type SharedRun struct {
 
 // RunCopy is one node's copy of a SharedRun.
 type RunCopy struct {
-	Node  NodeID
+	Node  ids.NodeID
 	Bytes TierBytes // sums to SharedRun.Bytes
 }
 

@@ -3,12 +3,14 @@ package placement
 import (
 	"slices"
 	"time"
+
+	"github.com/kvtier/kvtier/internal/ids"
 )
 
 // NodeInfo is a node's gossiped state.
 type NodeInfo struct {
-	ID          NodeID
-	Incarnation Incarnation
+	ID          ids.NodeID
+	Incarnation ids.Incarnation
 	Name        string    // display name
 	PeerAddress string    // host:port of its peer port
 	RPCAddress  string    // host:port of its gRPC port, if any
@@ -24,9 +26,9 @@ type View struct {
 }
 
 // Find returns the record of a node.
-func (v *View) Find(id NodeID) (NodeInfo, bool) {
+func (v *View) Find(id ids.NodeID) (NodeInfo, bool) {
 	i, ok := slices.BinarySearchFunc(v.Nodes, id,
-		func(n NodeInfo, id NodeID) int { return slices.Compare(n.ID[:], id[:]) })
+		func(n NodeInfo, id ids.NodeID) int { return slices.Compare(n.ID[:], id[:]) })
 	if !ok {
 		return NodeInfo{}, false
 	}

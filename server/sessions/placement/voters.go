@@ -5,13 +5,15 @@ import (
 	"cmp"
 	"slices"
 	"time"
+
+	"github.com/kvtier/kvtier/internal/ids"
 )
 
 // This file decides which nodes are voters in the directory's Raft group. See NextChange.
 
 // Member is a node as gossip sees it.
 type Member struct {
-	ID        NodeID
+	ID        ids.NodeID
 	Seen      bool          // currently alive
 	AbsentFor time.Duration // downtime; 0 while Seen
 	Left      bool          // announced its departure
@@ -22,7 +24,7 @@ type Member struct {
 // Replica is a member of the Raft configuration. A node that loses its Raft state returns as a new
 // instance, so the configuration can briefly hold several replicas of one node.
 type Replica struct {
-	ID         NodeID
+	ID         ids.NodeID
 	Instance   uint64
 	Superseded bool // another replica has taken its place, so it will never respond again
 
@@ -53,7 +55,7 @@ func (k ChangeKind) String() string {
 // Change is one change of the directory's configuration.
 type Change struct {
 	Kind     ChangeKind
-	Node     NodeID
+	Node     ids.NodeID
 	Instance uint64
 	Reason   string
 }
@@ -64,7 +66,7 @@ func (r Replica) newChange(kind ChangeKind, reason string) Change {
 }
 
 // isCurrentOn reports whether r is the replica that a node runs.
-func (r Replica) isCurrentOn(node NodeID) bool { return r.ID == node && !r.Superseded }
+func (r Replica) isCurrentOn(node ids.NodeID) bool { return r.ID == node && !r.Superseded }
 
 // votersFor returns the desired number of voters for n nodes. Two nodes get one voter, because two
 // voters would tolerate no failure either.
@@ -101,8 +103,8 @@ func ExpectedVoters(running, undrained int) int {
 //   - A drained node hands over the leadership, then its vote. Without a replacement it keeps the
 //     vote, unless stopping all drained nodes would lose the quorum. Under the same condition, it
 //     is promoted if no other node can fill a vacancy.
-func NextChange(replicas []Replica, members []Member, self NodeID, replaceAfter time.Duration) (Change, bool) {
-	byID := make(map[NodeID]Member, len(members))
+func NextChange(replicas []Replica, members []Member, self ids.NodeID, replaceAfter time.Duration) (Change, bool) {
+	byID := make(map[ids.NodeID]Member, len(members))
 	clusterSize := 0
 	for _, m := range members {
 		byID[m.ID] = m
@@ -111,7 +113,7 @@ func NextChange(replicas []Replica, members []Member, self NodeID, replaceAfter 
 	// Sort a copy, so that the choice among equal candidates does not depend on the caller's order.
 	replicas = slices.SortedFunc(slices.Values(replicas),
 		func(a, b Replica) int { return bytes.Compare(a.ID[:], b.ID[:]) })
-	hasReplica := make(map[NodeID]bool, len(replicas))
+	hasReplica := make(map[ids.NodeID]bool, len(replicas))
 	for _, r := range replicas {
 		hasReplica[r.ID] = hasReplica[r.ID] || !r.Superseded
 	}
@@ -138,7 +140,7 @@ func NextChange(replicas []Replica, members []Member, self NodeID, replaceAfter 
 }
 
 // addNewMember adds the first live member that is not a replica yet.
-func addNewMember(members []Member, hasReplica map[NodeID]bool) (Change, bool) {
+func addNewMember(members []Member, hasReplica map[ids.NodeID]bool) (Change, bool) {
 	members = slices.SortedFunc(slices.Values(members),
 		func(a, b Member) int { return bytes.Compare(a.ID[:], b.ID[:]) })
 	for _, m := range members {
@@ -152,8 +154,8 @@ func addNewMember(members []Member, hasReplica map[NodeID]bool) (Change, bool) {
 // voterTally summarizes the Raft configuration for one decision. A voter is lost if it has left or
 // has been behind for replaceAfter, and healthy if it is neither lost nor drained.
 type voterTally struct {
-	byID         map[NodeID]Member
-	self         NodeID
+	byID         map[ids.NodeID]Member
+	self         ids.NodeID
 	replaceAfter time.Duration
 	wantVoters   int // desired number of voters
 
@@ -240,7 +242,7 @@ func (v *voterTally) keepsQuorum(c Change, replicas []Replica) bool {
 
 // CanStopDrained reports whether all drained nodes can stop without losing the quorum or the
 // leader.
-func CanStopDrained(replicas []Replica, self NodeID) bool {
+func CanStopDrained(replicas []Replica, self ids.NodeID) bool {
 	voters, remaining := 0, 0
 	for _, r := range replicas {
 		if r.isCurrentOn(self) && r.Drained {

@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/cockroachdb/datadriven"
+
+	"github.com/kvtier/kvtier/internal/ids"
 )
 
 // TestVoters runs the scripts in testdata/voters. It prints the changes that the leader makes to the
@@ -37,8 +39,8 @@ func TestVoters(t *testing.T) {
 				d.Fatalf(t, "%q: %v", line, err)
 			}
 
-			member := Member{ID: NodeID{number}, Seen: true}
-			replica := Replica{ID: NodeID{number}, CaughtUp: true}
+			member := Member{ID: ids.NodeID{number}, Seen: true}
+			replica := Replica{ID: ids.NodeID{number}, CaughtUp: true}
 			for i, word := range fields[1:] {
 				switch word {
 				case "voter":
@@ -81,7 +83,7 @@ func TestVoters(t *testing.T) {
 				replicas = append(replicas, replica)
 			}
 		}
-		return runToCompletion(replicas, members, NodeID{byte(leader)})
+		return runToCompletion(replicas, members, ids.NodeID{byte(leader)})
 	})
 }
 
@@ -96,7 +98,7 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 		var members []Member
 		failedNodes := 0
 		for i := range 1 + rng.IntN(9) {
-			id := NodeID{byte(i + 1)}
+			id := ids.NodeID{byte(i + 1)}
 			member := Member{ID: id, Seen: true}
 			isVoter := i == 0 || (i < 5 && rng.IntN(3) > 0)
 			replica := Replica{ID: id, Voter: isVoter, CaughtUp: true, Drained: rng.IntN(3) == 0}
@@ -114,7 +116,7 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 			replicas = append(replicas, replica)
 		}
 
-		self := NodeID{1}
+		self := ids.NodeID{1}
 
 		// countVoters returns the number of voters, of responsive voters, of responsive voters that
 		// are not drained, and of responsive replicas that are not drained.
@@ -204,7 +206,7 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 }
 
 // runToCompletion applies changes, as a leader does, until none is needed, and returns a transcript.
-func runToCompletion(replicas []Replica, members []Member, self NodeID) string {
+func runToCompletion(replicas []Replica, members []Member, self ids.NodeID) string {
 	var out strings.Builder
 	for range 40 {
 		c, ok := NextChange(replicas, members, self, 10*time.Second)

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"google.golang.org/protobuf/proto"
@@ -141,7 +142,7 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 // node is down or there is no target.
 func (r *Runner) ProposeDrain(
 	ctx context.Context,
-	node placement.NodeID,
+	node ids.NodeID,
 	opts *kvtierv1.PlanOptions,
 ) (*kvtierv1.PlanProposal, error) {
 	if err := errors.Join(r.checkReady(), checkOptions(opts)); err != nil {
@@ -155,7 +156,7 @@ func (r *Runner) ProposeDrain(
 
 	options := toPlannerOptions(opts)
 	options.BytesPerSecond = r.estimateCopyRate(ctx, usage, node, opts)
-	p, err := placement.PlanDrain(usage, []placement.NodeID{node}, options)
+	p, err := placement.PlanDrain(usage, []ids.NodeID{node}, options)
 	switch {
 	case errors.Is(err, placement.ErrUnknownNode) && r.findActivePlan(drainKind, node) != nil:
 		return &kvtierv1.PlanProposal{}, nil // the drain is paused and will replan when the node is back
@@ -175,7 +176,7 @@ func (r *Runner) ProposeDrain(
 func (r *Runner) estimateCopyRate(
 	ctx context.Context,
 	u *placement.Usage,
-	node placement.NodeID,
+	node ids.NodeID,
 	opts *kvtierv1.PlanOptions,
 ) (speed int64) {
 	for i := range u.Nodes {
@@ -201,7 +202,7 @@ func (r *Runner) estimateCopyRate(
 // quorum or if the node is down.
 func (r *Runner) Drain(
 	ctx context.Context,
-	node placement.NodeID,
+	node ids.NodeID,
 	p *kvtierv1.PlanProposal,
 	opts *kvtierv1.PlanOptions,
 	requester string,
@@ -257,7 +258,7 @@ func (r *Runner) updateOptions(ctx context.Context, id []byte, opts *kvtierv1.Pl
 }
 
 // findActivePlan returns the ID of the running rebalance, or of node's running drain, or nil.
-func (r *Runner) findActivePlan(kind kvtierv1.PlanKind, node placement.NodeID) (id []byte) {
+func (r *Runner) findActivePlan(kind kvtierv1.PlanKind, node ids.NodeID) (id []byte) {
 	r.directory().Read(func(s *dirstate.State) {
 		for _, p := range s.Plans() {
 			if !dirstate.PlanEnded(p) && p.GetKind() == kind && (kind != drainKind || toNodeID(p.GetNode()) == node) {
@@ -311,7 +312,7 @@ func (r *Runner) awaitPlan(ctx context.Context, id []byte) error {
 
 // Undrain returns a draining or drained node to service. It is idempotent, and returns
 // paging.ErrNotFound or paging.ErrUnavailable.
-func (r *Runner) Undrain(ctx context.Context, node placement.NodeID, requester string) error {
+func (r *Runner) Undrain(ctx context.Context, node ids.NodeID, requester string) error {
 	if err := r.checkReady(); err != nil {
 		return err
 	}
@@ -442,7 +443,7 @@ func (r *Runner) Status(ctx context.Context, id []byte) (*kvtierv1.PlanStatus, e
 }
 
 // DrainStatus returns the status of a node's most recent drain, or paging.ErrNotFound.
-func (r *Runner) DrainStatus(ctx context.Context, node placement.NodeID) (*kvtierv1.PlanStatus, error) {
+func (r *Runner) DrainStatus(ctx context.Context, node ids.NodeID) (*kvtierv1.PlanStatus, error) {
 	if err := r.checkReady(); err != nil {
 		return nil, err
 	}

@@ -6,11 +6,11 @@ import (
 	"strings"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"github.com/kvtier/kvtier/internal/units"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // This file holds the decision logic of a plan, free of I/O. A drain proceeds in rounds: each round
@@ -35,7 +35,7 @@ const (
 
 // ownership is a session's owner and epoch.
 type ownership struct {
-	owner placement.NodeID
+	owner ids.NodeID
 	epoch uint64
 }
 
@@ -43,7 +43,7 @@ type ownership struct {
 type observation struct {
 	nowMillis int64 // the directory's clock
 	// node returns a node's state, its name and the time spent in that state.
-	node func(placement.NodeID) (state kvtierv1.NodeState, name string, since time.Duration)
+	node func(ids.NodeID) (state kvtierv1.NodeState, name string, since time.Duration)
 	// session returns a session's ownership, or false if it does not exist.
 	session func(string) (ownership, bool)
 	// migrations holds the known migration progress by step index.
@@ -118,7 +118,7 @@ func decide(p *dirstate.Plan, obs *observation) decision {
 	}
 
 	// Evaluate every unfinished migration step, and add up what is running on each node.
-	perNode := map[placement.NodeID]*inFlight{}
+	perNode := map[ids.NodeID]*inFlight{}
 	total := &inFlight{}
 	unfinished, pauseReason := 0, ""
 	var startable []int
@@ -129,7 +129,7 @@ func decide(p *dirstate.Plan, obs *observation) decision {
 
 		from := toNodeID(step.GetFrom())
 		to := toNodeID(step.GetTo())
-		for _, id := range []placement.NodeID{from, to} {
+		for _, id := range []ids.NodeID{from, to} {
 			if perNode[id] == nil {
 				perNode[id] = &inFlight{}
 			}
@@ -281,7 +281,7 @@ func (d *decision) selectSteps(
 	p *dirstate.Plan,
 	startable []int,
 	total *inFlight,
-	inFlightByNode map[placement.NodeID]*inFlight,
+	inFlightByNode map[ids.NodeID]*inFlight,
 ) {
 	opts := p.GetOptions()
 	nodeRate := int64(opts.GetNodeBytesPerSecond())
@@ -441,7 +441,7 @@ func (d *decision) awaitBackups(obs *observation) {
 
 // recordCopyResults sets the results of the round's copy and drop steps.
 func (d *decision) recordCopyResults(p *dirstate.Plan, result *kvtierv1.EvacuateResponse) {
-	copied := map[placement.NodeID]uint64{}
+	copied := map[ids.NodeID]uint64{}
 	for _, t := range result.GetTargets() {
 		copied[toNodeID(t.GetNode())] += t.GetBytes()
 	}

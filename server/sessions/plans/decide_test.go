@@ -5,22 +5,22 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // allNodesUp is an observation.node function for which every node has been up for an hour.
-func allNodesUp(placement.NodeID) (kvtierv1.NodeState, string, time.Duration) {
+func allNodesUp(ids.NodeID) (kvtierv1.NodeState, string, time.Duration) {
 	return nodeUp, "n", time.Hour
 }
 
 // A node can report a migration as done while the leader's directory replica still shows the old
 // owner. decide must then wait for the replica to catch up, instead of failing the step.
 func TestDecideWithLaggingReplica(t *testing.T) {
-	from := placement.NodeID{1}
-	to := placement.NodeID{2}
+	from := ids.NodeID{1}
+	to := ids.NodeID{2}
 	p := &dirstate.Plan{Kind: kvtierv1.PlanKind_PLAN_KIND_REBALANCE, State: planRunning, Steps: []*kvtierv1.PlanStep{
 		{Kind: migrationKind, Session: "t/s", Epoch: 3, From: from[:], To: to[:], State: stepRunning},
 	}}
@@ -44,8 +44,8 @@ func TestDecideWithLaggingReplica(t *testing.T) {
 
 // The failure of the last step is recorded before the plan ends.
 func TestLastMigrationFails(t *testing.T) {
-	from := placement.NodeID{1}
-	to := placement.NodeID{2}
+	from := ids.NodeID{1}
+	to := ids.NodeID{2}
 	step := &kvtierv1.PlanStep{
 		Kind:    migrationKind,
 		Session: "t/s",
@@ -82,8 +82,8 @@ func TestLastMigrationFails(t *testing.T) {
 // If a migration fails because its target is down, the rebalance step returns to pending. It fails
 // only once the target has been down for nodeDownTimeout.
 func TestMigrationWhoseTargetIsDown(t *testing.T) {
-	from := placement.NodeID{1}
-	to := placement.NodeID{2}
+	from := ids.NodeID{1}
+	to := ids.NodeID{2}
 	p := &dirstate.Plan{Kind: kvtierv1.PlanKind_PLAN_KIND_REBALANCE, State: planRunning, Steps: []*kvtierv1.PlanStep{
 		{Kind: migrationKind, Session: "t/s", Epoch: 3, From: from[:], To: to[:], State: stepRunning},
 	}}
@@ -91,7 +91,7 @@ func TestMigrationWhoseTargetIsDown(t *testing.T) {
 	wantByDowntime := map[time.Duration]kvtierv1.StepState{time.Second: stepPending, nodeDownTimeout: stepFailed}
 	for downtime, want := range wantByDowntime {
 		d := decide(p, &observation{
-			node: func(id placement.NodeID) (kvtierv1.NodeState, string, time.Duration) {
+			node: func(id ids.NodeID) (kvtierv1.NodeState, string, time.Duration) {
 				if id == to {
 					return nodeDown, "n", downtime
 				}
@@ -109,7 +109,7 @@ func TestMigrationWhoseTargetIsDown(t *testing.T) {
 // A drain waits until other nodes have taken over the session backups that the drained node keeps.
 // After handoverTimeout, it fails with a reason that says why they have not.
 func TestBackupsBlockDrain(t *testing.T) {
-	node := placement.NodeID{1}
+	node := ids.NodeID{1}
 	p := &dirstate.Plan{Kind: drainKind, Node: node[:], State: planRunning}
 	for _, c := range []struct {
 		sessions   sessionCount

@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -65,7 +66,7 @@ type driver struct {
 }
 
 // route is a source and a target.
-type route struct{ from, to placement.NodeID }
+type route struct{ from, to ids.NodeID }
 
 // rateSample is the cumulative bytes copied at a point in time.
 type rateSample struct {
@@ -288,7 +289,7 @@ func (d *driver) observe(ctx context.Context, p *dirstate.Plan) *observation {
 	}
 
 	// Take one snapshot of the nodes and the clock, so that decide sees a consistent view.
-	nodes := map[placement.NodeID]dirstate.Node{}
+	nodes := map[ids.NodeID]dirstate.Node{}
 	r.directory().Read(func(s *dirstate.State) {
 		obs.nowMillis = s.NowMillis()
 		for _, n := range s.Nodes() {
@@ -296,7 +297,7 @@ func (d *driver) observe(ctx context.Context, p *dirstate.Plan) *observation {
 		}
 	})
 
-	obs.node = func(id placement.NodeID) (kvtierv1.NodeState, string, time.Duration) {
+	obs.node = func(id ids.NodeID) (kvtierv1.NodeState, string, time.Duration) {
 		n, ok := nodes[id]
 		if !ok {
 			return 0, id.Short(), 0
@@ -307,7 +308,7 @@ func (d *driver) observe(ctx context.Context, p *dirstate.Plan) *observation {
 	// Ask the sources for the progress of the running migrations. After a source times out, skip
 	// its other migrations.
 	getProgress := r.cfg.Sessions.AwaitMigration
-	timedOut := map[placement.NodeID]bool{}
+	timedOut := map[ids.NodeID]bool{}
 	unfinished := false
 	for i, step := range p.GetSteps() {
 		if step.GetKind() != migrationKind || dirstate.StepEnded(step) {
@@ -365,8 +366,8 @@ func (d *driver) blockingSessions(p *dirstate.Plan) sessionCount {
 
 // countSessions counts the sessions that block draining a node. With ignoreOwnerDown, it ignores
 // backups whose owner is down.
-func (r *Runner) countSessions(node placement.NodeID, ignoreOwnerDown bool) (n sessionCount) {
-	states := map[placement.NodeID]kvtierv1.NodeState{}
+func (r *Runner) countSessions(node ids.NodeID, ignoreOwnerDown bool) (n sessionCount) {
+	states := map[ids.NodeID]kvtierv1.NodeState{}
 	upNodes := 0
 	r.directory().Read(func(s *dirstate.State) {
 		for _, rec := range s.Nodes() {
@@ -548,7 +549,7 @@ func (d *driver) nextRound(ctx context.Context, p *dirstate.Plan) {
 		}
 	}
 
-	plan, err := placement.PlanDrain(usage, []placement.NodeID{toNodeID(p.GetNode())}, toPlannerOptions(p.GetOptions()))
+	plan, err := placement.PlanDrain(usage, []ids.NodeID{toNodeID(p.GetNode())}, toPlannerOptions(p.GetOptions()))
 	if err != nil {
 		d.r.log.Warn("cannot replan drain: planning failed", "error", err)
 		return

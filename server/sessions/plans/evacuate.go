@@ -12,6 +12,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"google.golang.org/protobuf/proto"
@@ -20,7 +21,6 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -54,15 +54,15 @@ type evacuation struct {
 	ended   chan struct{}
 
 	// Owned by run.
-	capacityBytes map[placement.NodeID]int64 // bytes that each target can still accept
-	failingDisks  map[placement.NodeID]bool  // targets that fail to flush
-	groupTarget   placement.NodeID           // target of the current group of blocks, if chosen; see groupBlocks
-	blockedReason string                     // why no target can accept more; empty until then
-	unreadable    map[paging.BlockID]int64   // sizes of blocks that could not be read, across attempts
+	capacityBytes map[ids.NodeID]int64     // bytes that each target can still accept
+	failingDisks  map[ids.NodeID]bool      // targets that fail to flush
+	groupTarget   ids.NodeID               // target of the current group of blocks, if chosen; see groupBlocks
+	blockedReason string                   // why no target can accept more; empty until then
+	unreadable    map[paging.BlockID]int64 // sizes of blocks that could not be read, across attempts
 
 	mu       sync.Mutex
 	progress *kvtierv1.EvacuateResponse
-	sent     map[placement.NodeID]int64 // bytes copied to each target
+	sent     map[ids.NodeID]int64 // bytes copied to each target
 }
 
 // evacuateLocal starts the requested attempt if necessary and returns its progress.
@@ -137,8 +137,8 @@ func (r *Runner) ensureEvacuation(ctx context.Context, req *kvtierv1.EvacuateReq
 		limiter:      cluster.NewRateLimiter(int64(req.GetBytesPerSecond())),
 		ended:        make(chan struct{}),
 		progress:     &kvtierv1.EvacuateResponse{Attempt: attempt},
-		sent:         map[placement.NodeID]int64{},
-		failingDisks: map[placement.NodeID]bool{},
+		sent:         map[ids.NodeID]int64{},
+		failingDisks: map[ids.NodeID]bool{},
 		unreadable:   unreadable,
 	}
 
@@ -491,7 +491,7 @@ func (e *evacuation) copyPass(
 			break
 		}
 		if next.startsGroup {
-			e.groupTarget = placement.NodeID{}
+			e.groupTarget = ids.NodeID{}
 		}
 
 		delivered, sent, problem := e.sendBatch(ctx, next, finder)
@@ -525,7 +525,7 @@ func (e *evacuation) sendBatch(
 
 	// skippedTargets holds the targets that failed or had no space for this batch. They are skipped
 	// until every target has been tried.
-	skippedTargets := map[placement.NodeID]bool{}
+	skippedTargets := map[ids.NodeID]bool{}
 	for range maxBatchAttempts {
 		if ctx.Err() != nil || !e.isPlanActive() {
 			return arrived, sent, ""
@@ -607,11 +607,11 @@ func sleep(ctx context.Context, d time.Duration) bool {
 // below its planned share. If no reachable node can ever accept the batch, it sets e.blockedReason.
 func (e *evacuation) chooseTarget(
 	finder *replicaFinder,
-	skippedTargets map[placement.NodeID]bool,
+	skippedTargets map[ids.NodeID]bool,
 	size int64,
-) (best placement.NodeID, ok bool) {
+) (best ids.NodeID, ok bool) {
 	// The planner's shares are only a guide. Any reachable node with room can be a target.
-	planned := map[placement.NodeID]int64{}
+	planned := map[ids.NodeID]int64{}
 	for _, t := range e.request.GetTargets() {
 		planned[toNodeID(t.GetNode())] += int64(t.GetBytes())
 	}

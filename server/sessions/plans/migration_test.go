@@ -8,10 +8,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Small sessions migrate back to back, with or without a generous rate limit.
@@ -58,8 +58,8 @@ func TestMigrationConcurrency(t *testing.T) {
 			[]int{0},
 		},
 	} {
-		from := placement.NodeID{1}
-		to := placement.NodeID{2}
+		from := ids.NodeID{1}
+		to := ids.NodeID{2}
 		p := &dirstate.Plan{Kind: c.kind, Node: from[:], State: planRunning, Options: c.options}
 		for i, bytes := range c.bytes {
 			p.Steps = append(p.Steps, &kvtierv1.PlanStep{

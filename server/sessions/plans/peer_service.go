@@ -3,8 +3,8 @@ package plans
 import (
 	"context"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // PeerService returns a server that handles the plan methods of the PeerService and leaves all
@@ -41,7 +41,7 @@ func (p peerService) GetPlanProgress(
 // getNodeUsage returns the usage of node, which may be the local node.
 func (r *Runner) getNodeUsage(
 	ctx context.Context,
-	node placement.NodeID,
+	node ids.NodeID,
 	req *kvtierv1.GetNodeUsageRequest,
 ) (*kvtierv1.GetNodeUsageResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, usageTimeout)
@@ -56,7 +56,7 @@ func (r *Runner) getNodeUsage(
 // requestEvacuation starts or polls the evacuation of node, which may be the local node.
 func (r *Runner) requestEvacuation(
 	ctx context.Context,
-	node placement.NodeID,
+	node ids.NodeID,
 	req *kvtierv1.EvacuateRequest,
 ) (*kvtierv1.EvacuateResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
@@ -71,7 +71,7 @@ func (r *Runner) requestEvacuation(
 // getPlanProgress returns a plan's progress from node, which may be the local node.
 func (r *Runner) getPlanProgress(
 	ctx context.Context,
-	node placement.NodeID,
+	node ids.NodeID,
 	req *kvtierv1.GetPlanProgressRequest,
 ) (*kvtierv1.PlanProgress, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)

@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"github.com/kvtier/kvtier/paging"
@@ -20,7 +21,7 @@ import (
 
 // Config configures a Runner.
 type Config struct {
-	Self     placement.NodeID
+	Self     ids.NodeID
 	Sessions *sessions.Service
 	// Tiers returns the capacity and usage of the local tiers.
 	Tiers  func() (budget, used placement.TierBytes)
@@ -181,7 +182,7 @@ func (r *Runner) plan(id []byte) (p *dirstate.Plan) {
 }
 
 // toNodeID converts a node ID from a message. An empty slice gives the zero ID.
-func toNodeID(b []byte) (id placement.NodeID) {
+func toNodeID(b []byte) (id ids.NodeID) {
 	copy(id[:], b)
 	return id
 }

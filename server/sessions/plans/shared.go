@@ -5,6 +5,7 @@ import (
 	"hash/fnv"
 	"slices"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/sessions/placement"
@@ -62,7 +63,7 @@ type sharedRun struct {
 }
 
 // applyShared adds the nodes' shared runs to usage and subtracts them from each session's own bytes.
-func applyShared(usage *placement.Usage, reports map[placement.NodeID][]*kvtierv1.SharedRun) {
+func applyShared(usage *placement.Usage, reports map[ids.NodeID][]*kvtierv1.SharedRun) {
 	// Reports name sessions by a hash of their name.
 	sessions := make(map[uint64]*placement.SessionUsage, len(usage.Sessions))
 	for i := range usage.Sessions {

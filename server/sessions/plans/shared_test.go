@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"google.golang.org/protobuf/proto"
@@ -167,10 +168,10 @@ func TestRebalanceOfForks(t *testing.T) {
 // one-byte blocks.
 func usageOfChains(chains [][]paging.BlockHash) (*placement.Usage, []*kvtierv1.SharedRun) {
 	c := &placement.Chains{}
-	node := placement.NodeID{1}
+	node := ids.NodeID{1}
 	u := &placement.Usage{Nodes: []placement.NodeUsage{{ID: node}}}
 	for i, hashes := range chains {
-		id := placement.SessionID(fmt.Sprint("tenant/session", i))
+		id := ids.SessionID(fmt.Sprint("tenant/session", i))
 		c.Add(string(id), paging.NamespaceID{}, hashes,
 			func(from, to int) placement.TierBytes { return placement.TierBytes{placement.RAM: int64(to - from)} })
 		u.Sessions = append(u.Sessions,
@@ -178,7 +179,7 @@ func usageOfChains(chains [][]paging.BlockHash) (*placement.Usage, []*kvtierv1.S
 	}
 
 	report := encodeShared(c)
-	applyShared(u, map[placement.NodeID][]*kvtierv1.SharedRun{node: report})
+	applyShared(u, map[ids.NodeID][]*kvtierv1.SharedRun{node: report})
 	return u, report
 }
 
@@ -226,5 +227,5 @@ func TestSharedRunReportIsBounded(t *testing.T) {
 		t.Errorf("the last of 100 nested sessions has %d runs, and %d unshared blocks", len(last.Shared),
 			last.Bytes.Sum())
 	}
-	applyShared(u, map[placement.NodeID][]*kvtierv1.SharedRun{{1}: {{Before: 7}}}) // a malformed report must not panic
+	applyShared(u, map[ids.NodeID][]*kvtierv1.SharedRun{{1}: {{Before: 7}}}) // a malformed report must not panic
 }

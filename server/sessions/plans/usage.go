@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"github.com/kvtier/kvtier/paging"
@@ -59,8 +60,8 @@ func (r *Runner) sampleTraffic(now time.Time) {
 // claims, the directory's records of which node holds which block.
 type replicaFinder struct {
 	r          *Runner
-	up         map[placement.NodeID]bool // peers that accept copies
-	trusted    map[placement.NodeID]bool // peers whose claims count
+	up         map[ids.NodeID]bool // peers that accept copies
+	trusted    map[ids.NodeID]bool // peers whose claims count
 	namespaces map[paging.NamespaceID]*paging.Namespace
 	seen       *blockSet // if set, collects the blocks that eachUnreplicated visits
 }
@@ -69,8 +70,8 @@ type replicaFinder struct {
 func (r *Runner) newReplicaFinder() *replicaFinder {
 	finder := &replicaFinder{
 		r:          r,
-		up:         map[placement.NodeID]bool{},
-		trusted:    map[placement.NodeID]bool{},
+		up:         map[ids.NodeID]bool{},
+		trusted:    map[ids.NodeID]bool{},
 		namespaces: map[paging.NamespaceID]*paging.Namespace{},
 	}
 
@@ -94,7 +95,7 @@ func (r *Runner) newReplicaFinder() *replicaFinder {
 func (finder *replicaFinder) dropUnresponsive(ctx context.Context) {
 	var mu sync.Mutex
 	var calls sync.WaitGroup
-	var unresponsive []placement.NodeID
+	var unresponsive []ids.NodeID
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 
@@ -281,7 +282,7 @@ func (r *Runner) eachSession(f func(rec *dirstate.Session, now int64)) {
 }
 
 // sessionsOf returns the sorted names of a node's sessions.
-func (r *Runner) sessionsOf(node placement.NodeID) (out []string) {
+func (r *Runner) sessionsOf(node ids.NodeID) (out []string) {
 	r.eachSession(func(rec *dirstate.Session, _ int64) {
 		if toNodeID(rec.GetOwner()) == node {
 			out = append(out, rec.GetSession())
@@ -296,7 +297,7 @@ func (r *Runner) sessionsOf(node placement.NodeID) (out []string) {
 func (r *Runner) gatherUsage(
 	ctx context.Context,
 	o *kvtierv1.PlanOptions,
-	onlyNodes ...placement.NodeID,
+	onlyNodes ...ids.NodeID,
 ) (u *placement.Usage, unresponsive []placement.UnplacedData, err error) {
 	ctx, cancel := context.WithTimeout(ctx, gatherTimeout)
 	defer cancel()
@@ -304,7 +305,7 @@ func (r *Runner) gatherUsage(
 	var nodes []dirstate.Node
 	r.directory().Read(func(s *dirstate.State) { nodes = s.Nodes() })
 	u = &placement.Usage{}
-	shared := map[placement.NodeID][]*kvtierv1.SharedRun{}
+	shared := map[ids.NodeID][]*kvtierv1.SharedRun{}
 	var mu sync.Mutex
 	var calls sync.WaitGroup
 
@@ -380,7 +381,7 @@ func decodeUsage(node *placement.NodeUsage, resp *kvtierv1.GetNodeUsageResponse)
 // gatherSessions returns the active sessions of the given nodes, or of all nodes, with their usage.
 func (r *Runner) gatherSessions(
 	ctx context.Context,
-	onlyNodes []placement.NodeID,
+	onlyNodes []ids.NodeID,
 ) (out []placement.SessionUsage, usage map[string]*kvtierv1.SessionUsage, err error) {
 	var names []string
 	r.eachSession(func(rec *dirstate.Session, now int64) {
@@ -394,9 +395,9 @@ func (r *Runner) gatherSessions(
 
 		names = append(names, rec.GetSession())
 		out = append(out, placement.SessionUsage{
-			ID:       placement.SessionID(rec.GetSession()),
+			ID:       ids.SessionID(rec.GetSession()),
 			Owner:    owner,
-			Epoch:    placement.Epoch(rec.GetEpoch()),
+			Epoch:    ids.Epoch(rec.GetEpoch()),
 			Tokens:   int64(rec.GetChain().GetTokens()),
 			Idle:     time.Duration(max(0, now-rec.GetUsedUnixMs())) * time.Millisecond,
 			Priority: int(rec.GetRetention().GetPriority()),
@@ -413,7 +414,7 @@ func (r *Runner) gatherSessions(
 // apportionTraffic sets each session's size and hit throughput. Hits are not counted per session,
 // so a node's throughput is divided among its hot sessions by size.
 func apportionTraffic(u *placement.Usage, usage map[string]*kvtierv1.SessionUsage, hotWindow time.Duration) {
-	total := map[placement.NodeID]int64{}
+	total := map[ids.NodeID]int64{}
 	for i := range u.Sessions {
 		session := &u.Sessions[i]
 		session.Bytes = tierBytes(usage[string(session.ID)])
@@ -422,7 +423,7 @@ func apportionTraffic(u *placement.Usage, usage map[string]*kvtierv1.SessionUsag
 		}
 	}
 
-	hitTraffic := map[placement.NodeID]int64{}
+	hitTraffic := map[ids.NodeID]int64{}
 	for i := range u.Nodes {
 		hitTraffic[u.Nodes[i].ID] = u.Nodes[i].HitBytesPerSecond
 	}

@@ -9,12 +9,12 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	dirstate "github.com/kvtier/kvtier/server/cluster/directory/state"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -132,11 +132,11 @@ func (e *evacuation) verifyReplicated(
 func (finder *replicaFinder) queryHolders(
 	ctx context.Context,
 	blocks []tier.BlockState,
-	targets []placement.NodeID,
+	targets []ids.NodeID,
 ) (pending, unclaimed []tier.BlockState) {
 	// Group the blocks by the nodes that claim them, ignoring nodes whose claims no longer count.
 	// Work in chunks, so that the directory's lock is held only briefly.
-	claims := map[placement.NodeID][]int{}
+	claims := map[ids.NodeID][]int{}
 	claimed := make([]paging.PartSet, len(blocks))
 	unconfirmed := make([]paging.PartSet, len(blocks))
 	for first := 0; first < len(blocks); first += lookupChunkBlocks {
@@ -184,7 +184,7 @@ func (finder *replicaFinder) queryHolders(
 // node holds to claimed, and returns the indexes of those blocks.
 func (finder *replicaFinder) findUnlisted(
 	ctx context.Context,
-	node placement.NodeID,
+	node ids.NodeID,
 	blocks []tier.BlockState,
 	claimed []paging.PartSet,
 ) (found []int) {
@@ -224,7 +224,7 @@ func (finder *replicaFinder) findUnlisted(
 // not respond are ignored from then on.
 func (finder *replicaFinder) queryNode(
 	ctx context.Context,
-	node placement.NodeID,
+	node ids.NodeID,
 	blocks []tier.BlockState,
 	indexes []int,
 	unconfirmed []paging.PartSet,
@@ -291,11 +291,11 @@ func (e *evacuation) markFailingDisks(finder *replicaFinder, blocks []tier.Block
 
 // queryCapacity returns how many bytes each responsive peer can accept. Sessions and unreplicated
 // hot blocks, including those that this drain has already delivered, must not be displaced.
-func (e *evacuation) queryCapacity(ctx context.Context, finder *replicaFinder) map[placement.NodeID]int64 {
+func (e *evacuation) queryCapacity(ctx context.Context, finder *replicaFinder) map[ids.NodeID]int64 {
 	hotAge := e.maxHotAge()
 	var mu sync.Mutex
 	var calls sync.WaitGroup
-	capacities := map[placement.NodeID]int64{}
+	capacities := map[ids.NodeID]int64{}
 	for id := range finder.up {
 		calls.Go(func() {
 			usage, err := e.r.getNodeUsage(ctx, id,

@@ -13,10 +13,10 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster/peer"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // File names in a CA directory.
@@ -166,10 +166,10 @@ func newCertIssue(out *cli.Output) *cobra.Command {
 			// --id adds the name by which peers address that particular node.
 			if nodeID != "" {
 				raw, err := hex.DecodeString(nodeID)
-				if err != nil || len(raw) != len(placement.NodeID{}) || node == "" {
+				if err != nil || len(raw) != len(ids.NodeID{}) || node == "" {
 					return cli.Usagef("--id requires --node and must have 32 hex digits")
 				}
-				request.Names = []string{peer.NodeName(placement.NodeID(raw))}
+				request.Names = []string{peer.NodeName(ids.NodeID(raw))}
 			}
 
 			created, err := issueCertificate(dir, outputDir, force, &request)

@@ -6,8 +6,8 @@ import (
 	"strings"
 
 	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // nodeList translates between node IDs and names. An empty list falls back to IDs.
@@ -27,7 +27,7 @@ func (nodes nodeList) displayName(id string) string {
 
 // label returns the text that identifies a node in a plan file: its name if that is unambiguous,
 // and otherwise its full ID.
-func (nodes nodeList) label(id placement.NodeID) string {
+func (nodes nodeList) label(id ids.NodeID) string {
 	text := id.String()
 	i := slices.IndexFunc(nodes, func(n admin.NodeStatus) bool { return n.Node == text })
 	if i >= 0 && nodes[i].Name != "" {
@@ -42,8 +42,8 @@ func (nodes nodeList) label(id placement.NodeID) string {
 const minIDDigits = 4
 
 // find resolves a node name or ID prefix, or returns paging.ErrInvalid.
-func (nodes nodeList) find(text string) (placement.NodeID, error) {
-	if id, err := placement.ParseNodeID(text); err == nil {
+func (nodes nodeList) find(text string) (ids.NodeID, error) {
+	if id, err := ids.ParseNodeID(text); err == nil {
 		return id, nil
 	}
 
@@ -57,12 +57,12 @@ func (nodes nodeList) find(text string) (placement.NodeID, error) {
 
 	switch len(matchingIDs) {
 	case 0:
-		return placement.NodeID{}, fmt.Errorf("node %q is not in the cluster, which has %s: %w",
+		return ids.NodeID{}, fmt.Errorf("node %q is not in the cluster, which has %s: %w",
 			text, strings.Join(names, ", "), paging.ErrInvalid)
 	case 1:
-		return placement.ParseNodeID(matchingIDs[0])
+		return ids.ParseNodeID(matchingIDs[0])
 	}
 
-	return placement.NodeID{}, fmt.Errorf("%d nodes match %q; use a longer ID (see kvtier nodes -o json): %w",
+	return ids.NodeID{}, fmt.Errorf("%d nodes match %q; use a longer ID (see kvtier nodes -o json): %w",
 		len(matchingIDs), text, paging.ErrInvalid)
 }

@@ -9,6 +9,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/sessions/placement"
 )
@@ -170,10 +171,10 @@ func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 	for i, m := range file.Migrations {
 		field := fmt.Sprintf("moves[%d]", i)
 		step := placement.Migration{
-			Session: placement.SessionID(m.Session),
+			Session: ids.SessionID(m.Session),
 			From:    validator.resolveNode(field, m.From),
 			To:      validator.resolveNode(field, m.To),
-			Epoch:   placement.Epoch(m.Epoch),
+			Epoch:   ids.Epoch(m.Epoch),
 			Tiers:   validator.convertTiers(field, m.TargetTiers),
 			Reason:  m.Reason,
 		}
@@ -216,7 +217,7 @@ func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 	for _, u := range file.Unplaced {
 		node, _ := nodes.find(u.Node) // informational; the node may have left
 		plan.Unplaced = append(plan.Unplaced, placement.UnplacedData{
-			Session: placement.SessionID(u.Session),
+			Session: ids.SessionID(u.Session),
 			Node:    node,
 			Bytes:   u.Bytes,
 			Reason:  u.Reason,
@@ -246,7 +247,7 @@ func (v *planValidator) require(ok bool, format string, args ...any) {
 }
 
 // resolveNode resolves a node's name or ID, and records a problem if that fails.
-func (v *planValidator) resolveNode(field, text string) placement.NodeID {
+func (v *planValidator) resolveNode(field, text string) ids.NodeID {
 	id, err := v.nodes.find(text)
 	if err != nil && len(v.problems) < maxPlanProblems {
 		v.problems = append(v.problems, fmt.Errorf("plan: %s: %w", field, err))

@@ -8,6 +8,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/sessions/placement"
 )
@@ -15,8 +16,8 @@ import (
 // A plan survives a round trip through its file. Steps may be removed, and invalid edits are
 // rejected.
 func TestPlanFile(t *testing.T) {
-	source := placement.NodeID{1}
-	target := placement.NodeID{2}
+	source := ids.NodeID{1}
+	target := ids.NodeID{2}
 
 	// The session names need quoting in YAML.
 	plan := &placement.Plan{
@@ -90,10 +91,10 @@ func TestPlanFile(t *testing.T) {
 
 // Plan files use node names where unambiguous, and accept names and ID prefixes.
 func TestPlanFileNamesNodes(t *testing.T) {
-	gpu7 := placement.NodeID{0xa1}
-	namedTrue := placement.NodeID{0xb2}
-	twin1 := placement.NodeID{0xc3, 1}
-	twin2 := placement.NodeID{0xc3, 2}
+	gpu7 := ids.NodeID{0xa1}
+	namedTrue := ids.NodeID{0xb2}
+	twin1 := ids.NodeID{0xc3, 1}
+	twin2 := ids.NodeID{0xc3, 2}
 	nodes := nodeList{
 		{Node: gpu7.String(), Name: "gpu-7"},
 		{Node: namedTrue.String(), Name: "true"},
@@ -132,7 +133,7 @@ func TestPlanFileNamesNodes(t *testing.T) {
 
 	// Rewrite the second move to go from the node named "true" to the given text. The zero ID means
 	// that the text must not resolve.
-	for to, want := range map[string]placement.NodeID{
+	for to, want := range map[string]ids.NodeID{
 		"gpu-7":            gpu7,
 		"A100":             gpu7, // ID prefix in upper case
 		namedTrue.String(): namedTrue,
@@ -145,7 +146,7 @@ func TestPlanFileNamesNodes(t *testing.T) {
 		edited := strings.Replace(text, secondMove, "\"true\"\n      to: \""+to+"\"", 1)
 		got, err := decodePlan([]byte(edited), nodes)
 		switch {
-		case want == placement.NodeID{} || want == namedTrue: // unknown, ambiguous, or the same as the source
+		case want == ids.NodeID{} || want == namedTrue: // unknown, ambiguous, or the same as the source
 			if !errors.Is(err, paging.ErrInvalid) {
 				t.Errorf("move to %s: got %v, want ErrInvalid", to, err)
 			}

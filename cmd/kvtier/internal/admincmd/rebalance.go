@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/units"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/sessions/placement"
@@ -119,8 +120,8 @@ func proposalToPlan(p *admin.Proposal) (*placement.Plan, error) {
 
 	// Collect the errors of all node IDs, so that the conversions below need no checks.
 	var errs []error
-	parseNodeID := func(text string) placement.NodeID {
-		id, err := placement.ParseNodeID(text)
+	parseNodeID := func(text string) ids.NodeID {
+		id, err := ids.ParseNodeID(text)
 		errs = append(errs, err)
 		return id
 	}
@@ -129,10 +130,10 @@ func proposalToPlan(p *admin.Proposal) (*placement.Plan, error) {
 		// A rebalance consists of migrations only.
 		if s.Kind == "move" {
 			out.Migrations = append(out.Migrations, placement.Migration{
-				Session: placement.SessionID(s.Session),
+				Session: ids.SessionID(s.Session),
 				From:    parseNodeID(s.From),
 				To:      parseNodeID(s.To),
-				Epoch:   placement.Epoch(s.Epoch),
+				Epoch:   ids.Epoch(s.Epoch),
 				Bytes:   int64(s.Bytes),
 				Tiers:   placement.TierBytes{int64(s.HBMBytes), int64(s.RAMBytes), int64(s.NVMeBytes)},
 				Reason:  s.Rationale,
@@ -142,7 +143,7 @@ func proposalToPlan(p *admin.Proposal) (*placement.Plan, error) {
 
 	for _, u := range p.Unplaced {
 		out.Unplaced = append(out.Unplaced, placement.UnplacedData{
-			Session: placement.SessionID(u.Session),
+			Session: ids.SessionID(u.Session),
 			Node:    parseNodeID(u.Node),
 			Bytes:   int64(u.Bytes),
 			Reason:  u.Reason,

@@ -10,7 +10,7 @@ import (
 	"github.com/kvtier/kvtier/bench/report"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/internal/units"
-	"github.com/kvtier/kvtier/server/cluster/transport"
+	"github.com/kvtier/kvtier/server/node/config"
 )
 
 // transferBenchmarks returns the benchmarks that send pages over the network.
@@ -24,12 +24,12 @@ func transferBenchmarks(nodeConfig func() harness.NodeConfig, tempDir *string) [
 			bind: func(cmd *cobra.Command) {
 				bindPageBytes(cmd, &remote.PageBytes, 256<<10)
 				cmd.Flags().BoolVar(&remote.TLS, "tls", false, "use TLS, and compare with a raw crypto/tls transfer")
-				cmd.Flags().IntVar(&remote.Connections, "connections", transport.DefaultBulkConns,
+				cmd.Flags().IntVar(&remote.Connections, "connections", config.DefaultPeerConnections,
 					"number of connections between the nodes; the baseline uses the same number")
 			},
 			run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
-				if remote.Connections < 1 || remote.Connections > transport.MaxBulkConns {
-					return nil, cli.Usagef("--connections: want 1 to %d", transport.MaxBulkConns)
+				if remote.Connections < 1 || remote.Connections > config.MaxPeerConnections {
+					return nil, cli.Usagef("--connections: want 1 to %d", config.MaxPeerConnections)
 				}
 				remote.Node, remote.TempDir, remote.Progress = nodeConfig(), *tempDir, onProgress
 				return runTransfer(ctx, bench.Remote, remote, full)

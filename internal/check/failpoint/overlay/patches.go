@@ -41,7 +41,7 @@ var patches = []patch{
 	{
 		// The directory accepts commands from a session's former owner.
 		file:        "server/cluster/directory/state/sessions.go",
-		anchor:      "func checkOwner(rec *Session, c *kvtierv1.SessionCommand, node placement.NodeID) Result {",
+		anchor:      "func checkOwner(rec *Session, c *kvtierv1.SessionCommand, node ids.NodeID) Result {",
 		replacement: `$0 if failpoint.On("skip-epoch-check") { return OK }`,
 	},
 	{

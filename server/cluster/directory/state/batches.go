@@ -4,9 +4,9 @@ import (
 	"encoding/binary"
 	"slices"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // A node publishes its claims in batches of changes, which it numbers consecutively in each
@@ -24,7 +24,7 @@ const (
 )
 
 // AppendChange encodes a change for a ClaimBatch. An empty part set releases the claim.
-func AppendChange(b []byte, k placement.BlockKey, parts paging.PartSet) []byte {
+func AppendChange(b []byte, k ids.BlockKey, parts paging.PartSet) []byte {
 	for word := range max(parts.NumWords(), 1) {
 		b = append(b, k[:]...)
 		b = binary.LittleEndian.AppendUint64(b, parts.Word(word))
@@ -33,9 +33,9 @@ func AppendChange(b []byte, k placement.BlockKey, parts paging.PartSet) []byte {
 }
 
 // nextChange decodes the first change of b and returns the remaining ones.
-func nextChange(b []byte) (k placement.BlockKey, parts paging.PartSet, rest []byte) {
-	k = placement.BlockKey(b)
-	for word := 0; word < paging.MaxPartWords && len(b) > 0 && placement.BlockKey(b) == k; word++ {
+func nextChange(b []byte) (k ids.BlockKey, parts paging.PartSet, rest []byte) {
+	k = ids.BlockKey(b)
+	for word := 0; word < paging.MaxPartWords && len(b) > 0 && ids.BlockKey(b) == k; word++ {
 		parts = parts.WithWord(word, binary.LittleEndian.Uint64(b[len(k):]))
 		b = b[ChangeBytes:]
 	}
@@ -52,7 +52,7 @@ func CutChanges(b []byte, limit int) (head, rest []byte) {
 
 	// While the cut falls between two words of the same block, move it back.
 	for range paging.MaxPartWords - 1 {
-		if placement.BlockKey(b[end:]) == placement.BlockKey(b[end-ChangeBytes:]) {
+		if ids.BlockKey(b[end:]) == ids.BlockKey(b[end-ChangeBytes:]) {
 			end -= ChangeBytes
 		}
 	}
@@ -111,14 +111,14 @@ func (s *State) applyClaimBatch(c *kvtierv1.ClaimBatch) Result {
 // the node finds them by comparing digests.
 func (s *State) applyChanges(n *Node, changes []byte) Result {
 	result := OK
-	var keys [prefetchBatchKeys]placement.BlockKey
+	var keys [prefetchBatchKeys]ids.BlockKey
 	for len(changes) > 0 {
 		// Prefetch the table slots of a chunk of keys before applying it, so that the CPU cache
 		// misses overlap.
 		var chunk []byte
 		chunk, changes = CutChanges(changes, prefetchBatchKeys)
 		for i := range len(chunk) / ChangeBytes {
-			keys[i] = placement.BlockKey(chunk[i*ChangeBytes:])
+			keys[i] = ids.BlockKey(chunk[i*ChangeBytes:])
 		}
 
 		s.claims.prefetch(keys[:len(chunk)/ChangeBytes])
@@ -144,7 +144,7 @@ func (s *State) applyChanges(n *Node, changes []byte) Result {
 }
 
 // setClaim updates one word of a node's part set, together with the node's digest and count.
-func (s *State) setClaim(n *Node, k placement.BlockKey, word int, parts uint64) {
+func (s *State) setClaim(n *Node, k ids.BlockKey, word int, parts uint64) {
 	before := s.claims.put(k, wordTag(n.number, word), parts)
 	if before == parts {
 		return

@@ -5,8 +5,8 @@ import (
 	"math/bits"
 	"slices"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Shards is the number of shards of the claim and session tables. A shard is the unit of resizing
@@ -29,7 +29,7 @@ const bucketsPerShard = BucketCount / Shards
 // A claim covers one 64-bit word of a part set. A block of more than 64 parts takes one claim for
 // each non-zero word, so that layouts with few parts do not need larger claims.
 type claim struct {
-	key   placement.BlockKey
+	key   ids.BlockKey
 	parts uint64
 	tag   uint16 // the holder's number and the word's index (see wordTag); 0 marks an empty slot
 }
@@ -72,16 +72,16 @@ const minHomeSlots = 12
 //
 // Keys are passed by pointer here and in homeSlot and compare. A stack copy that straddles two
 // cache lines defeats store forwarding, which made batch lookups three times slower.
-func shardOf(k *placement.BlockKey) int { return int(k[15]) }
+func shardOf(k *ids.BlockKey) int { return int(k[15]) }
 
 // bucketOf returns a block's digest bucket. Buckets nest within shards, so a repair scans only the
 // shards involved.
-func bucketOf(k *placement.BlockKey) int {
+func bucketOf(k *ids.BlockKey) int {
 	return shardOf(k)*bucketsPerShard + int(k[14])%bucketsPerShard
 }
 
 // homeSlot returns the first slot to probe. It is monotonic in the key.
-func (s *claimShard) homeSlot(k *placement.BlockKey) int {
+func (s *claimShard) homeSlot(k *ids.BlockKey) int {
 	hi, _ := bits.Mul64(binary.BigEndian.Uint64(k[:]), uint64(s.homeSlots))
 	return int(hi)
 }
@@ -91,7 +91,7 @@ func (s *claimShard) homeSlot(k *placement.BlockKey) int {
 //
 //nolint:unparam // the result keeps the compiler from removing the loads
 //go:noinline
-func (t *claimTable) prefetch(keys []placement.BlockKey) (sum uint16) {
+func (t *claimTable) prefetch(keys []ids.BlockKey) (sum uint16) {
 	for i := range keys {
 		if s := &t.shards[shardOf(&keys[i])]; s.homeSlots > 0 {
 			at := s.homeSlot(&keys[i])
@@ -105,7 +105,7 @@ func (t *claimTable) prefetch(keys []placement.BlockKey) (sum uint16) {
 const prefetchBatchKeys = 128
 
 // find returns the slot of (k, tag), or its insertion point.
-func (s *claimShard) find(k *placement.BlockKey, tag uint16) (int, bool) {
+func (s *claimShard) find(k *ids.BlockKey, tag uint16) (int, bool) {
 	i := s.homeSlot(k)
 	for ; s.slots[i].tag != 0; i++ {
 		if order := s.slots[i].compare(k, tag); order >= 0 {
@@ -116,7 +116,7 @@ func (s *claimShard) find(k *placement.BlockKey, tag uint16) (int, bool) {
 }
 
 // put sets a claim and returns its previous parts. An empty set removes it.
-func (t *claimTable) put(k placement.BlockKey, tag uint16, parts uint64) (before uint64) {
+func (t *claimTable) put(k ids.BlockKey, tag uint16, parts uint64) (before uint64) {
 	s := &t.shards[shardOf(&k)]
 	if parts == 0 {
 		return t.remove(s, k, tag)
@@ -220,7 +220,7 @@ func (t *claimTable) load(shard int, claims []claim) bool {
 }
 
 // remove deletes a claim from shard s and returns its previous parts.
-func (t *claimTable) remove(s *claimShard, k placement.BlockKey, tag uint16) uint64 {
+func (t *claimTable) remove(s *claimShard, k ids.BlockKey, tag uint16) uint64 {
 	if s.used == 0 {
 		return 0
 	}
@@ -244,7 +244,7 @@ func (t *claimTable) remove(s *claimShard, k placement.BlockKey, tag uint16) uin
 }
 
 // each calls f with every claim of k, ordered by word and then by node number.
-func (t *claimTable) each(k *placement.BlockKey, f func(tag uint16, parts uint64)) {
+func (t *claimTable) each(k *ids.BlockKey, f func(tag uint16, parts uint64)) {
 	s := &t.shards[shardOf(k)]
 	if s.used == 0 {
 		return
@@ -255,7 +255,7 @@ func (t *claimTable) each(k *placement.BlockKey, f func(tag uint16, parts uint64
 }
 
 // partsOf returns the parts of k that a node claims.
-func (t *claimTable) partsOf(k *placement.BlockKey, node uint16) (parts paging.PartSet) {
+func (t *claimTable) partsOf(k *ids.BlockKey, node uint16) (parts paging.PartSet) {
 	t.each(k, func(tag uint16, mask uint64) {
 		if number, word := splitTag(tag); number == node {
 			parts = parts.WithWord(word, mask)
@@ -265,7 +265,7 @@ func (t *claimTable) partsOf(k *placement.BlockKey, node uint16) (parts paging.P
 }
 
 // compare orders claims by key, then by tag.
-func (c *claim) compare(k *placement.BlockKey, tag uint16) int {
+func (c *claim) compare(k *ids.BlockKey, tag uint16) int {
 	if a, b := binary.BigEndian.Uint64(c.key[:]), binary.BigEndian.Uint64(k[:]); a != b {
 		return compareResult(a < b)
 	}
@@ -285,7 +285,7 @@ func compareResult(less bool) int {
 
 // claimHash returns a claim's contribution to its bucket's digest. Contributions are combined with
 // XOR, so order does not matter.
-func claimHash(k placement.BlockKey, word int, parts uint64) uint64 {
+func claimHash(k ids.BlockKey, word int, parts uint64) uint64 {
 	h := binary.LittleEndian.Uint64(k[:]) ^ bits.RotateLeft64(binary.LittleEndian.Uint64(k[8:]), 31)
 	h = ((h + uint64(word)) ^ parts*0x9e3779b97f4a7c15) * 0xbf58476d1ce4e5b9
 	h = (h ^ h>>29) * 0x94d049bb133111eb

@@ -9,10 +9,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // A batch adds claims only up to the budget, the limit that New is given.
@@ -23,7 +23,7 @@ func TestClaimBudget(t *testing.T) {
 	model.apply(model.joinCommand(0))
 	var changes []byte
 	for i := range 12 {
-		changes = AppendChange(changes, placement.BlockKey{0: byte(i)}, paging.PartMask(1))
+		changes = AppendChange(changes, ids.BlockKey{0: byte(i)}, paging.PartMask(1))
 	}
 
 	batch := statetest.ClaimBatch(node.id, node.incarnation, 1 /* sequence */, changes)
@@ -32,9 +32,9 @@ func TestClaimBudget(t *testing.T) {
 	}
 
 	// A release makes room in the same batch, and a change of parts needs none.
-	changes = AppendChange(nil, placement.BlockKey{0: 0}, paging.PartMask(0))
-	changes = AppendChange(changes, placement.BlockKey{0: 11}, paging.PartMask(1))
-	changes = AppendChange(changes, placement.BlockKey{0: 5}, paging.PartMask(3))
+	changes = AppendChange(nil, ids.BlockKey{0: 0}, paging.PartMask(0))
+	changes = AppendChange(changes, ids.BlockKey{0: 11}, paging.PartMask(1))
+	changes = AppendChange(changes, ids.BlockKey{0: 5}, paging.PartMask(3))
 	batch = statetest.ClaimBatch(node.id, node.incarnation, 2 /* sequence */, changes)
 	if result := model.apply(batch); result != OK || state.Claims() != 10 {
 		t.Fatalf("one released, one claimed: got %v with %d claims, want OK with 10", result, state.Claims())
@@ -115,10 +115,10 @@ func TestClaimTable(t *testing.T) {
 func TestPopularBlocks(t *testing.T) {
 	const holders = 200
 	var table claimTable
-	var keys []placement.BlockKey
+	var keys []ids.BlockKey
 	for i := range 20 {
 		for _, first := range []byte{0, 0x7f, 0xff} {
-			k := placement.BlockKey{0: first, 1: first, 2: first, 7: byte(i)}
+			k := ids.BlockKey{0: first, 1: first, 2: first, 7: byte(i)}
 			keys = append(keys, k)
 		}
 	}
@@ -197,7 +197,7 @@ func benchmarkLocate(b *testing.B, claims int) {
 	runtime.GC()
 	runtime.ReadMemStats(&after)
 	r := rand.New(rand.NewPCG(1, 2))
-	keys := make([]placement.BlockKey, 1<<20)
+	keys := make([]ids.BlockKey, 1<<20)
 	for i := range keys {
 		keys[i] = statetest.SpreadKey(r.IntN(claims))
 	}

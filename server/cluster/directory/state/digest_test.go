@@ -4,10 +4,10 @@ import (
 	"bytes"
 	"testing"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // digestOf returns a checkpoint's digest as a comparable string.
@@ -43,7 +43,7 @@ func TestDigestCoversSessionsAndClaims(t *testing.T) {
 		open := f.openSession(node1)
 		open.GetSession().Session = session
 		changes := AppendChange(nil, statetest.SpreadKey(key), paging.PartsOf(0))
-		for _, c := range []*kvtierv1.DirectoryCommand{open, statetest.ClaimBatch(placement.NodeID{1}, 1, 1, changes)} {
+		for _, c := range []*kvtierv1.DirectoryCommand{open, statetest.ClaimBatch(ids.NodeID{1}, 1, 1, changes)} {
 			f.mustApply(OK, c)
 		}
 		return digestOf(t, f.s.Checkpoint())

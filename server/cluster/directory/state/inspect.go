@@ -8,9 +8,9 @@ import (
 	"io"
 	"time"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Summary describes the contents of a snapshot.
@@ -32,8 +32,8 @@ type Summary struct {
 
 // NodeSummary is a node in a Summary.
 type NodeSummary struct {
-	ID          placement.NodeID
-	Incarnation placement.Incarnation
+	ID          ids.NodeID
+	Incarnation ids.Incarnation
 	Name        string
 	PeerAddress string
 	State       kvtierv1.NodeState
@@ -118,7 +118,7 @@ func (in *inspection) visit(_ int, record *kvtierv1.DirectoryRecord) error {
 
 		in.Nodes = append(in.Nodes, NodeSummary{
 			ID:          id,
-			Incarnation: placement.Incarnation(j.GetIncarnation()),
+			Incarnation: ids.Incarnation(j.GetIncarnation()),
 			Name:        j.GetName(),
 			PeerAddress: j.GetPeerAddress(),
 			State:       r.Node.GetState(),

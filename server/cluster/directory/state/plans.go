@@ -10,8 +10,8 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // A plan is the replicated record of a drain or a rebalance, so that a new leader can continue it.
@@ -424,7 +424,7 @@ func (s *State) prunePlans() {
 }
 
 // cancelDrain cancels a node's running drain, if it has one.
-func (s *State) cancelDrain(id placement.NodeID, requester, reason string) {
+func (s *State) cancelDrain(id ids.NodeID, requester, reason string) {
 	for key, p := range s.plans {
 		if !PlanEnded(p) && p.GetKind() == drainPlan && bytes.Equal(p.GetNode(), id[:]) { // at most one
 			next := copyPlan(p)
@@ -468,7 +468,7 @@ func (s *State) undrainNode(c *kvtierv1.UndrainNode) Result {
 // The strictest limits of any active plan apply to all plans together and are split equally among
 // them. Splitting the per-node limit protects a target that several plans send to. A plan's share
 // of the total limit is divided among its senders.
-func (s *State) MigrationRate(node placement.NodeID) (bytesPerSecond int64) {
+func (s *State) MigrationRate(node ids.NodeID) (bytesPerSecond int64) {
 	// Find the strictest limits. 0 means unlimited.
 	var perNode, total, plans int64
 	lowerLimit := func(limit *int64, value uint64) {
@@ -519,7 +519,7 @@ func (s *State) MigrationRate(node placement.NodeID) (bytesPerSecond int64) {
 }
 
 // countSenders counts the sources of a plan's running steps and reports whether node is one.
-func countSenders(p *Plan, node placement.NodeID) (senders int, sends bool) {
+func countSenders(p *Plan, node ids.NodeID) (senders int, sends bool) {
 	seen := map[string]bool{}
 	for _, step := range p.GetSteps() {
 		if step.GetState() == kvtierv1.StepState_STEP_STATE_RUNNING {
@@ -565,7 +565,7 @@ func acceptsSessions(n *Node) bool {
 }
 
 // NodeCordoned reports whether a node is cordoned, and whether its drain has finished.
-func (s *State) NodeCordoned(id placement.NodeID) (cordoned, drained bool) {
+func (s *State) NodeCordoned(id ids.NodeID) (cordoned, drained bool) {
 	n := s.nodes[id]
 	return n != nil && n.Cordoned(), n != nil && n.Drained()
 }

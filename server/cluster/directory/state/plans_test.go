@@ -9,9 +9,9 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/testutil"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Names for the arguments of the plan command builders.
@@ -502,7 +502,7 @@ func TestMigrationRate(t *testing.T) {
 	checkRates := func(want ...int64) {
 		t.Helper()
 		for i, want := range want {
-			if got := f.s.MigrationRate(placement.NodeID{byte(i + 1)}); got != want {
+			if got := f.s.MigrationRate(ids.NodeID{byte(i + 1)}); got != want {
 				t.Errorf("node %d: %d bytes a second, want %d", i+1, got, want)
 			}
 		}

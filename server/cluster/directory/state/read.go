@@ -4,16 +4,16 @@ import (
 	"bytes"
 	"slices"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Locate appends the up or draining nodes that claim a block to out, sorted by ID.
-func (s *State) Locate(k placement.BlockKey, out []Holder) []Holder { return s.locate(&k, out) }
+func (s *State) Locate(k ids.BlockKey, out []Holder) []Holder { return s.locate(&k, out) }
 
 // locate is Locate with the key passed by pointer; see shardOf.
-func (s *State) locate(k *placement.BlockKey, out []Holder) []Holder {
+func (s *State) locate(k *ids.BlockKey, out []Holder) []Holder {
 	first := len(out)
 	s.claims.each(k, func(tag uint16, mask uint64) {
 		number, word := splitTag(tag)
@@ -42,7 +42,7 @@ func (s *State) locate(k *placement.BlockKey, out []Holder) []Holder {
 }
 
 // ForEachDownHolder calls f with each down node that claims a block.
-func (s *State) ForEachDownHolder(k placement.BlockKey, f func(node placement.NodeID)) {
+func (s *State) ForEachDownHolder(k ids.BlockKey, f func(node ids.NodeID)) {
 	s.claims.each(&k, func(tag uint16, _ uint64) {
 		number, word := splitTag(tag)
 		// A node has one claim per 64-bit word of its part set. Report it only for the last.
@@ -55,7 +55,7 @@ func (s *State) ForEachDownHolder(k placement.BlockKey, f func(node placement.No
 
 // LocateAll is a batched Locate, about three times as fast. It appends each key's number of holders
 // to counts, and the holders themselves to holders.
-func (s *State) LocateAll(keys []placement.BlockKey, counts []int, holders []Holder) ([]int, []Holder) {
+func (s *State) LocateAll(keys []ids.BlockKey, counts []int, holders []Holder) ([]int, []Holder) {
 	for chunk := range slices.Chunk(keys, prefetchBatchKeys) {
 		s.claims.prefetch(chunk)
 		for i := range chunk {
@@ -88,7 +88,7 @@ func (s *State) AllNodes() []Node {
 }
 
 // Node returns a copy of a node's record.
-func (s *State) Node(id placement.NodeID) (Node, bool) {
+func (s *State) Node(id ids.NodeID) (Node, bool) {
 	n := s.nodes[id]
 	if n == nil {
 		return Node{}, false
@@ -100,7 +100,7 @@ func (s *State) Node(id placement.NodeID) (Node, bool) {
 }
 
 // Digests returns a copy of a node's per-bucket claim digests, or false for an unknown node.
-func (s *State) Digests(id placement.NodeID) (*[BucketCount]uint64, bool) {
+func (s *State) Digests(id ids.NodeID) (*[BucketCount]uint64, bool) {
 	n := s.nodes[id]
 	if n == nil {
 		return nil, false
@@ -110,7 +110,7 @@ func (s *State) Digests(id placement.NodeID) (*[BucketCount]uint64, bool) {
 }
 
 // ClaimDigest returns a claim's bucket and the value to XOR into that bucket's digest.
-func ClaimDigest(k placement.BlockKey, parts paging.PartSet) (bucket int, contribution uint64) {
+func ClaimDigest(k ids.BlockKey, parts paging.PartSet) (bucket int, contribution uint64) {
 	for word := range parts.NumWords() {
 		if mask := parts.Word(word); mask != 0 {
 			contribution ^= claimHash(k, word, mask)
@@ -159,7 +159,7 @@ func NodeStateName(s kvtierv1.NodeState) string {
 }
 
 // ClaimedParts returns the parts of a block that a node claims, regardless of the node's state.
-func (s *State) ClaimedParts(id placement.NodeID, k placement.BlockKey) paging.PartSet {
+func (s *State) ClaimedParts(id ids.NodeID, k ids.BlockKey) paging.PartSet {
 	n := s.nodes[id]
 	if n == nil {
 		return paging.PartSet{}
@@ -168,14 +168,14 @@ func (s *State) ClaimedParts(id placement.NodeID, k placement.BlockKey) paging.P
 }
 
 // ClaimsOf calls f with each block that a node claims in the given shard.
-func (s *State) ClaimsOf(id placement.NodeID, shard int, f func(placement.BlockKey)) {
+func (s *State) ClaimsOf(id ids.NodeID, shard int, f func(ids.BlockKey)) {
 	n := s.nodes[id]
 	if n == nil {
 		return
 	}
 
 	// A block with more than 64 parts can have several adjacent claims. Report it only once.
-	var last *placement.BlockKey
+	var last *ids.BlockKey
 	slots := s.claims.shards[shard].slots
 	for i := range slots {
 		if number, _ := splitTag(slots[i].tag); number == n.number && (last == nil || *last != slots[i].key) {

@@ -1,8 +1,8 @@
 package state
 
 import (
+	"github.com/kvtier/kvtier/internal/ids"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // A node that is permanently gone is first marked as removed, by an operator or by its successor (a
@@ -51,7 +51,7 @@ func (s *State) removeOnRequest(c *kvtierv1.RemoveNode) Result {
 }
 
 // NodeRemoved reports whether a node has been removed or replaced, and its record still exists.
-func (s *State) NodeRemoved(id placement.NodeID) bool {
+func (s *State) NodeRemoved(id ids.NodeID) bool {
 	n := s.nodes[id]
 	return n != nil && n.Removed
 }

@@ -11,9 +11,9 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // A session is a named, append-only chain of blocks with one owner node. Its epoch increases with
@@ -257,7 +257,7 @@ func (s *State) applySession(c *kvtierv1.SessionCommand) Result {
 func cloneSession(rec *Session) *Session { return proto.CloneOf(rec) }
 
 // NextOwner returns a session's record after an ownership change.
-func NextOwner(rec *Session, owner placement.NodeID) *Session {
+func NextOwner(rec *Session, owner ids.NodeID) *Session {
 	next := cloneSession(rec)
 	clearMigration(next)
 	next.Owner = slices.Clone(owner[:])
@@ -285,7 +285,7 @@ func clearMigration(rec *Session) {
 }
 
 // checkOwner verifies that a command comes from the current owner in the current epoch.
-func checkOwner(rec *Session, c *kvtierv1.SessionCommand, node placement.NodeID) Result {
+func checkOwner(rec *Session, c *kvtierv1.SessionCommand, node ids.NodeID) Result {
 	switch {
 	case c.GetEpoch() < rec.GetEpoch():
 		return Stale
@@ -309,7 +309,7 @@ func validChain(c *kvtierv1.SessionChain) bool {
 }
 
 // openSession creates a session that node owns. rec is the existing session of that name, if any.
-func (s *State) openSession(name string, node placement.NodeID, rec *Session, c *kvtierv1.OpenSession) Result {
+func (s *State) openSession(name string, node ids.NodeID, rec *Session, c *kvtierv1.OpenSession) Result {
 	var ns paging.NamespaceID
 	if len(c.GetNamespaceId()) != len(ns) || !validRetention(c.GetRetention()) || !validChain(c.GetChain()) ||
 		len(c.GetParent()) > MaxSessionBytes {
@@ -377,7 +377,7 @@ func (s *State) openSession(name string, node placement.NodeID, rec *Session, c 
 // appendSession extends the chain. Like the other owner commands, it reads the current record rec
 // and edits its copy next, which the caller stores if the result is OK.
 func (s *State) appendSession(rec, next *Session, c *kvtierv1.AppendSession) Result {
-	if !validChain(c.GetChain()) || (len(c.GetBackup()) != 0 && len(c.GetBackup()) != len(placement.NodeID{})) {
+	if !validChain(c.GetChain()) || (len(c.GetBackup()) != 0 && len(c.GetBackup()) != len(ids.NodeID{})) {
 		return Invalid
 	}
 
@@ -480,7 +480,7 @@ func abortMigration(rec, next *Session, c *kvtierv1.AbortMigration) Result {
 // delayed commit has no effect.
 func (s *State) commitMigration(
 	c *kvtierv1.SessionCommand,
-	node placement.NodeID,
+	node ids.NodeID,
 	rec *Session,
 	m *kvtierv1.CommitMigration,
 ) Result {
@@ -519,7 +519,7 @@ func (s *State) isOwnerAlive(rec *Session, owner *Node) bool {
 }
 
 // takeOver makes another node the owner of a session whose owner is down.
-func (s *State) takeOver(c *kvtierv1.SessionCommand, node placement.NodeID, rec *Session, t *kvtierv1.TakeOver) Result {
+func (s *State) takeOver(c *kvtierv1.SessionCommand, node ids.NodeID, rec *Session, t *kvtierv1.TakeOver) Result {
 	if rec == nil || s.nodes[node] == nil {
 		return Unknown
 	}

@@ -9,9 +9,9 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Names for the arguments of the command builders. The fixture joins node1 to node4.
@@ -70,7 +70,7 @@ func newSessionFixture(t *testing.T) *sessionFixture {
 
 // nodeID returns the ID of test node i.
 func nodeID(i byte) []byte {
-	id := placement.NodeID{i}
+	id := ids.NodeID{i}
 	return id[:]
 }
 
@@ -580,7 +580,7 @@ func TestReplicasUseLeadersClaimBudget(t *testing.T) {
 
 		var changes []byte
 		for i := range byte(10) {
-			changes = AppendChange(changes, placement.BlockKey{i}, paging.PartsOf(0))
+			changes = AppendChange(changes, ids.BlockKey{i}, paging.PartsOf(0))
 		}
 
 		r, err := s.Apply(&kvtierv1.DirectoryCommand{MaxClaims: 5, Command: &kvtierv1.DirectoryCommand_ClaimBatch{

@@ -13,9 +13,9 @@ import (
 	"google.golang.org/protobuf/encoding/protodelim"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // A snapshot is a stream of length-prefixed DirectoryRecord messages: a header, the records of each
@@ -112,7 +112,7 @@ func (n *Node) record() *kvtierv1.NodeRecord {
 	}
 
 	var successor []byte
-	if n.Successor != (placement.NodeID{}) {
+	if n.Successor != (ids.NodeID{}) {
 		successor = slices.Clone(n.Successor[:])
 	}
 
@@ -399,7 +399,7 @@ func (s *State) restoreNode(r *kvtierv1.NodeRecord) error {
 	j := r.GetJoined()
 	n := &Node{
 		ID:          id,
-		Incarnation: placement.Incarnation(j.GetIncarnation()),
+		Incarnation: ids.Incarnation(j.GetIncarnation()),
 		Name:        j.GetName(),
 		PeerAddress: j.GetPeerAddress(),
 		RPCAddress:  j.GetRpcAddress(),
@@ -443,7 +443,7 @@ func (s *State) restoreClaims(r *kvtierv1.ClaimsRecord) error {
 	// Nodes precede claims in a snapshot, so every claim must name a node that is already loaded.
 	claims := make([]claim, 0, len(b)/claimRecordBytes)
 	for ; len(b) > 0; b = b[claimRecordBytes:] {
-		k := placement.BlockKey(b)
+		k := ids.BlockKey(b)
 		parts := binary.LittleEndian.Uint64(b[len(k):])
 		tag := binary.LittleEndian.Uint16(b[ChangeBytes:])
 		number, _ := splitTag(tag)

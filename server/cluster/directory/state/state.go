@@ -4,9 +4,9 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Size limits. A command that would exceed one is rejected.
@@ -33,20 +33,20 @@ const (
 
 // Node is the directory's record of a node.
 type Node struct {
-	ID          placement.NodeID
-	Incarnation placement.Incarnation
+	ID          ids.NodeID
+	Incarnation ids.Incarnation
 	Name        string
 	PeerAddress string
 	RPCAddress  string
 	Capacity    []TierBytes // sorted by tier
 	State       kvtierv1.NodeState
-	SinceMillis int64            // when State was entered
-	Sequence    uint64           // of the last claim batch applied in this incarnation
-	MissedBatch bool             // claims may be missing; the node must repair them
-	Claims      int64            // number of claims that the node has
-	Cordon      kvtierv1.Cordon  // set while the node is draining or drained
-	Removed     bool             // permanently gone; see removal.go
-	Successor   placement.NodeID // the node that replaced it, if any
+	SinceMillis int64           // when State was entered
+	Sequence    uint64          // of the last claim batch applied in this incarnation
+	MissedBatch bool            // claims may be missing; the node must repair them
+	Claims      int64           // number of claims that the node has
+	Cordon      kvtierv1.Cordon // set while the node is draining or drained
+	Removed     bool            // permanently gone; see removal.go
+	Successor   ids.NodeID      // the node that replaced it, if any
 
 	number  uint16               // a compact stand-in for ID in the claim table
 	digests *[BucketCount]uint64 // hash of the node's claims in each bucket
@@ -60,7 +60,7 @@ type TierBytes struct {
 
 // Holder is a node that claims parts of a block.
 type Holder struct {
-	Node  placement.NodeID
+	Node  ids.NodeID
 	Parts paging.PartSet
 }
 
@@ -72,7 +72,7 @@ type State struct {
 
 	nowMillis     int64  // latest timestamp of any command
 	applied       uint64 // number of commands applied
-	nodes         map[placement.NodeID]*Node
+	nodes         map[ids.NodeID]*Node
 	nodesByNumber []*Node                                          // numbers start at 1; nil entries are free
 	namespaces    map[paging.NamespaceID]*kvtierv1.NamespaceRecord // records are immutable, because snapshots share them
 	claims        claimTable
@@ -89,7 +89,7 @@ type State struct {
 func New(maxClaims int64) *State {
 	return &State{
 		maxClaims:     maxClaims,
-		nodes:         map[placement.NodeID]*Node{},
+		nodes:         map[ids.NodeID]*Node{},
 		nodesByNumber: make([]*Node, 1),
 		namespaces:    map[paging.NamespaceID]*kvtierv1.NamespaceRecord{},
 		requests:      dedupTable{results: map[RequestID]Result{}},
@@ -171,7 +171,7 @@ func (s *State) apply(c *kvtierv1.DirectoryCommand) (Result, error) {
 }
 
 // DecodeNodeID converts a node ID from its wire form.
-func DecodeNodeID(b []byte) (id placement.NodeID, ok bool) {
+func DecodeNodeID(b []byte) (id ids.NodeID, ok bool) {
 	return id, copy(id[:], b) == len(id) && len(b) == len(id)
 }
 
@@ -194,7 +194,7 @@ func (s *State) joinNode(c *kvtierv1.JoinNode) Result {
 
 	// Each restart has a higher incarnation, so a lower one is a delayed command or an outdated
 	// copy of the node.
-	inc := placement.Incarnation(c.GetIncarnation())
+	inc := ids.Incarnation(c.GetIncarnation())
 	if inc < n.Incarnation {
 		return Stale
 	}
@@ -214,7 +214,7 @@ func (s *State) joinNode(c *kvtierv1.JoinNode) Result {
 	}
 
 	// Joining brings back a node that had been removed, but a draining or drained node stays so.
-	n.Removed, n.Successor = false, placement.NodeID{}
+	n.Removed, n.Successor = false, ids.NodeID{}
 	s.replacePredecessors(n, c.GetPredecessors())
 	s.markAlive(n)
 	return OK
@@ -231,7 +231,7 @@ func (s *State) changeNodeState(n *Node, state kvtierv1.NodeState) {
 
 // addNode creates a node's record under the smallest free number, so that all replicas agree on it.
 // It returns nil if the table is full.
-func (s *State) addNode(id placement.NodeID) *Node {
+func (s *State) addNode(id ids.NodeID) *Node {
 	if len(s.nodes) >= maxNodes {
 		return nil
 	}
@@ -260,9 +260,9 @@ func (s *State) lookupIncarnation(node []byte, incarnation uint64) (*Node, Resul
 	switch {
 	case n == nil:
 		return nil, Unknown
-	case placement.Incarnation(incarnation) < n.Incarnation:
+	case ids.Incarnation(incarnation) < n.Incarnation:
 		return nil, Stale
-	case placement.Incarnation(incarnation) > n.Incarnation:
+	case ids.Incarnation(incarnation) > n.Incarnation:
 		return nil, Unknown
 	}
 	return n, OK

@@ -7,16 +7,16 @@ import (
 	"math/rand/v2"
 	"testing"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	"github.com/kvtier/kvtier/internal/testutil"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/directory/statetest"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // claimingNode is a simulated node that sends claim batches, with its last sequence number.
 type claimingNode struct {
-	id          placement.NodeID
+	id          ids.NodeID
 	incarnation uint64
 	sequence    uint64
 }
@@ -24,7 +24,7 @@ type claimingNode struct {
 // modelKey identifies one node's claim on one block. node is an index into modelTest.owners.
 type modelKey struct {
 	node int
-	key  placement.BlockKey
+	key  ids.BlockKey
 }
 
 // modelTest applies the same commands to several replicas and tracks the expected claims in a map.
@@ -83,7 +83,7 @@ func (mt *modelTest) joinCommand(i int) *kvtierv1.DirectoryCommand {
 func (mt *modelTest) randomBatch(i, changes int) (*kvtierv1.DirectoryCommand, func()) {
 	node := mt.nodes[i]
 	var b []byte
-	seen := map[placement.BlockKey]paging.PartSet{}
+	seen := map[ids.BlockKey]paging.PartSet{}
 	for range changes {
 		k := statetest.RandomKey(mt.r, 5000)
 		if _, dup := seen[k]; dup {
@@ -364,7 +364,7 @@ func TestRequestAppliesOnce(t *testing.T) {
 func TestDeadNodeIsSkippedThenForgotten(t *testing.T) {
 	model := newModelTest(testutil.Seed(t), 2 /* nodes */, 1 /* replicas */)
 	replica := model.replicas[0]
-	key := placement.BlockKey{1}
+	key := ids.BlockKey{1}
 	for i, node := range model.nodes {
 		changes := AppendChange(nil, key, paging.PartMask(uint64(i+1)))
 		model.apply(statetest.ClaimBatch(node.id, node.incarnation, 1 /* sequence */, changes))

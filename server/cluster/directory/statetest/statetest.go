@@ -6,12 +6,12 @@ import (
 	"math/rand/v2"
 	"slices"
 
+	"github.com/kvtier/kvtier/internal/ids"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/sessions/placement"
 )
 
 // Join returns a JoinNode command.
-func Join(id placement.NodeID, incarnation uint64, name string) *kvtierv1.DirectoryCommand {
+func Join(id ids.NodeID, incarnation uint64, name string) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_JoinNode{JoinNode: &kvtierv1.JoinNode{
 		Node: id[:], Incarnation: incarnation, Name: name, PeerAddress: "127.0.0.1:1",
 	}}}
@@ -25,10 +25,10 @@ func FlipBit(b []byte, at int) []byte {
 }
 
 // NodeID returns the ID of test node i.
-func NodeID(i int) placement.NodeID { return placement.NodeID{0: byte(i), 15: 0xaa} }
+func NodeID(i int) ids.NodeID { return ids.NodeID{0: byte(i), 15: 0xaa} }
 
 // RandomKey returns a random block key from a fixed set of size space.
-func RandomKey(r *rand.Rand, space int) (k placement.BlockKey) {
+func RandomKey(r *rand.Rand, space int) (k ids.BlockKey) {
 	// Multiply by large odd constants, so that the few keys are spread out like real hashes.
 	x := uint64(r.IntN(space)+1) * 0x9e3779b97f4a7c15
 	binary.LittleEndian.PutUint64(k[:], x)
@@ -37,14 +37,14 @@ func RandomKey(r *rand.Rand, space int) (k placement.BlockKey) {
 }
 
 // ClaimBatch returns a ClaimBatch command.
-func ClaimBatch(node placement.NodeID, incarnation, sequence uint64, changes []byte) *kvtierv1.DirectoryCommand {
+func ClaimBatch(node ids.NodeID, incarnation, sequence uint64, changes []byte) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_ClaimBatch{ClaimBatch: &kvtierv1.ClaimBatch{
 		Node: node[:], Incarnation: incarnation, Sequence: sequence, Changes: changes,
 	}}}
 }
 
 // SpreadKey returns the i-th of a sequence of uniformly distributed block keys.
-func SpreadKey(i int) (k placement.BlockKey) {
+func SpreadKey(i int) (k ids.BlockKey) {
 	x := (uint64(i) + 1) * 0x9e3779b97f4a7c15
 	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9
 	binary.LittleEndian.PutUint64(k[:], x^x>>27)
