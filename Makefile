@@ -32,7 +32,7 @@ LINTER      := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
 	bench bench-record bench-peers bench-vllm bench-plots \
 	test test-go test-python test-race test-e2e test-e2e-go test-e2e-python test-failpoints test-wheel \
 	test-engines test-console test-deploy test-monitoring test-all soak torture fuzz engines \
-	lint lint-go lint-python fmt docs docs-reference proto proto-python proto-check ptx ptx-check attn attn-check
+	lint lint-go lint-python fmt docs docs-reference proto proto-python proto-check ptx ptx-check
 
 # --- Build and run
 
@@ -230,7 +230,7 @@ fuzz: ## Fuzz the gRPC services and the router API of a running node, for FUZZTI
 
 # --- Lint and documentation
 
-lint: lint-go lint-python proto-check attn-check docs ## Run all linters and check generated code and docs
+lint: lint-go lint-python proto-check docs ## Run all linters and check generated code and docs
 
 # Packages with architecture-specific or low-level code.
 PER_ARCH := ./gpu ./gpu/cuda ./gpu/gputest ./gpu/host/... ./paging/... ./tier/hbm ./tier/ram
@@ -285,17 +285,6 @@ ptx: ## Recompile the CUDA kernels to PTX (needs clang-19, but no CUDA toolkit)
 ptx-check: $(PTXAS)/ready ## Assemble the PTX for sm_80 and sm_90, and fail on register spills (also recompiles it if clang-19 is installed)
 	PATH="$$(dirname "$$(find $(CURDIR)/$(PTXAS) -name ptxas -type f)"):$$PATH" \
 		$(GO_TEST) -count=1 -run PTX -v ./gpu/cuda/kernels
-
-ATTN := gpu/host/attn
-
-attn: ## Regenerate the amd64 attention kernels
-	$(GO) generate ./$(ATTN)
-
-attn-check:
-	@set -e; tmp=$$(mktemp -d); trap 'rm -rf "$$tmp"' EXIT; \
-	$(GO) run -C $(ATTN)/gen gen.go avx512.go avx2.go -out $$tmp/block_amd64.s -stubs $$tmp/block_amd64.go -pkg attn; \
-	for f in block_amd64.s block_amd64.go; do \
-		diff -I '^// Code generated' $$tmp/$$f $(ATTN)/$$f || { echo "$$f is stale; run make attn"; exit 1; }; done
 
 # --- Tools and environments, installed on first use
 

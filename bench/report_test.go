@@ -37,7 +37,6 @@ func sampleReports() map[string]report.Report {
 		"index":     &bench.IndexReport{},
 		"crash":     &bench.CrashReport{FirstErrors: []string{"x"}},
 		"directory": &bench.DirectoryReport{},
-		"attention": &bench.AttentionReport{},
 		"device":    &bench.DeviceReport{Copies: []bench.DeviceCopies{{PageBytes: 4096}}},
 		"transfer":  &bench.TransferReport{},
 		"migrate":   &bench.MigrateReport{},
@@ -107,12 +106,11 @@ func TestDocumentedKeys(t *testing.T) {
 		"local": "fetch64_us empty_call_us ratio unary_ratio release_us bytes_copied redis_get64_us",
 		"nvme": "write_bytes_per_s read_bytes_per_s raw_write_bytes_per_s raw_read_bytes_per_s write_ratio read_ratio " +
 			"write_amplification space_amplification read_under_write_us",
-		"commit":    "commit_bytes_per_s memcpy_checksum_bytes_per_s ratio",
-		"index":     "pages bytes_per_page load_s",
-		"attention": "bf16 fp16 fp32",
-		"device":    "driver device copies",
-		"migrate":   "bytes seconds copy_seconds ratio_to_copy pause_ms bytes_sent bytes_lacking wrong_pages",
-		"drain":     "bytes failed_fetches hit_rate_drop bandwidth bandwidth_limit",
+		"commit":  "commit_bytes_per_s memcpy_checksum_bytes_per_s ratio",
+		"index":   "pages bytes_per_page load_s",
+		"device":  "driver device copies",
+		"migrate": "bytes seconds copy_seconds ratio_to_copy pause_ms bytes_sent bytes_lacking wrong_pages",
+		"drain":   "bytes failed_fetches hit_rate_drop bandwidth bandwidth_limit",
 		"demo-nodes": "requests wrong_pages failed_requests unavailable_requests hit_by_tier token_hit " +
 			"recovered_pages fetch_us seconds remote_hit_blocks hit_without_directory recovery_ms",
 		"demo": "requests wrong_pages failed_requests unavailable_requests hit_by_tier token_hit " +

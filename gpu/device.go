@@ -36,7 +36,7 @@ const (
 type Info struct {
 	Driver        string   // "host" or "cuda"
 	Name          string   // for display
-	Arch          string   // instruction set of the kernels in use, such as "avx512" or "sm_90"
+	Arch          string   // instruction set of the kernels in use, such as "amd64" or "sm_90"
 	UUID          [16]byte // identifies the device across processes, unlike its ordinal
 	TotalBytes    int64    // total device memory
 	GranuleBytes  int64    // Pool and Shared sizes are rounded up to a multiple of this

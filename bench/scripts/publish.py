@@ -60,9 +60,6 @@ COMPARISONS = (
     Comparison("Node to node, TLS", "`crypto/tls`", "remote --tls", "bytes_per_s", TCP_KEY),
     Comparison("Streamed client, plaintext", "TCP and XXH3", "stream", "bytes_per_s", TCP_KEY),
     Comparison("Migration, plaintext", "TCP and XXH3", "migrate", "bytes_per_s", TCP_KEY),
-    Comparison("bf16 attention", "sequential read", "attention", "bf16.bytes_per_s", "bf16.read_bandwidth_bytes_per_s"),
-    Comparison("fp16 attention", "sequential read", "attention", "fp16.bytes_per_s", "fp16.read_bandwidth_bytes_per_s"),
-    Comparison("fp32 attention", "sequential read", "attention", "fp32.bytes_per_s", "fp32.read_bandwidth_bytes_per_s"),
 )
 
 
@@ -326,7 +323,7 @@ def plot_peers(r: Results) -> Figure:
 
 
 def plot_baselines(r: Results) -> Figure:
-    figure, axes = plt.subplots(figsize=(8, 3.8))
+    figure, axes = plt.subplots(figsize=(8, 3.0))
     ratios = {row.title: r.ratios(row) for row in COMPARISONS}
     draw_bars(axes, "Throughput relative to the baseline (higher is better)", ratios, 2, all_kvtier=True)
     axes.axvline(1, color=OTHER_COLOR, linestyle=":", zorder=0)

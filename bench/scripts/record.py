@@ -24,7 +24,6 @@ TIMED_COMMANDS = (
     "remote --tls",
     "stream",
     "migrate",
-    "attention",
     "disk",
     "disk --page-bytes 640KiB",
     "nvme",

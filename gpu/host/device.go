@@ -13,7 +13,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/kvtier/kvtier/gpu"
-	"github.com/kvtier/kvtier/gpu/host/attn"
 	"github.com/kvtier/kvtier/paging/shm"
 )
 
@@ -76,7 +75,7 @@ func Open(cfg Config) (*Device, error) {
 		info: gpu.Info{
 			Driver:        "host",
 			Name:          "host memory",
-			Arch:          attn.Supported()[0].String(),
+			Arch:          runtime.GOARCH,
 			UUID:          uuid,
 			TotalBytes:    cfg.MemoryBytes,
 			GranuleBytes:  granuleBytes,

@@ -253,7 +253,7 @@ func (s *stream) runAttention(a *gpu.Attention, pinned []*mem) {
 	}
 	pages := pinned[len(pinned)-1] // any allocation can serve as the base pointer
 	pool := pages.uncheckedSlice(a.Pool, a.PoolBytes(int(maxPage)+1))
-	attn.Decoder{ISA: attn.Supported()[0], Workers: s.dev.cfg.Workers}.Decode(a, q, pool, out)
+	attn.Decode(a, s.dev.cfg.Workers, q, pool, out)
 }
 
 // runPageSum runs the checksum kernel on the pinned allocations.

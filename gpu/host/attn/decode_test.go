@@ -2,11 +2,9 @@ package attn
 
 import (
 	"fmt"
-	"maps"
 	"math"
 	"math/rand/v2"
 	"testing"
-	"unsafe"
 
 	"github.com/kvtier/kvtier/gpu"
 )
@@ -90,11 +88,11 @@ func (c *attentionCase) kvRow(seq, token, head int) (k, v []byte) {
 }
 
 // decode decodes into a NaN-filled output, which exposes unwritten elements.
-func (c *attentionCase) decode(isa ISA, workers int) {
+func (c *attentionCase) decode(workers int) {
 	for i := range c.out {
 		c.out[i] = 0xff
 	}
-	Decoder{ISA: isa, Workers: workers}.Decode(&c.Attention, c.q, c.pool, c.out)
+	Decode(&c.Attention, workers, c.q, c.pool, c.out)
 }
 
 // tolerance is the largest accepted relative error against the float64 reference.
@@ -103,43 +101,15 @@ const tolerance = 3e-6
 // invalidPage fills the block table entries that the decoder must never read.
 const invalidPage = -7
 
-// checkAllISAs decodes with every supported instruction set and compares the output with want.
-func (c *attentionCase) checkAllISAs(t *testing.T, name string, want []float64) {
+// check decodes and compares the output with want.
+func (c *attentionCase) check(t *testing.T, name string, want []float64) {
 	t.Helper()
 	if err := c.Validate(); err != nil {
 		t.Fatal(name, err)
 	}
-	for _, isa := range Supported() {
-		c.decode(isa, 2)
-		if got := gpu.RelativeError(c.out, want); !(got <= tolerance) {
-			t.Errorf("%s %s: relative error %.2g, want <= %.2g", name, isa, got, tolerance)
-		}
-	}
-}
-
-// The assembly kernels read the fields of block at fixed offsets.
-func TestBlockOffsetsAgreeWithAssembly(t *testing.T) {
-	var b block
-	for name, offset := range map[string]struct{ got, want uintptr }{
-		"q":            {unsafe.Offsetof(b.q), 0},
-		"k":            {unsafe.Offsetof(b.k), 8},
-		"v":            {unsafe.Offsetof(b.v), 16},
-		"nextK":        {unsafe.Offsetof(b.nextK), 24},
-		"nextV":        {unsafe.Offsetof(b.nextV), 32},
-		"stride":       {unsafe.Offsetof(b.stride), 40},
-		"kChunks":      {unsafe.Offsetof(b.kChunks), 48},
-		"vChunks":      {unsafe.Offsetof(b.vChunks), 56},
-		"secondStream": {unsafe.Offsetof(b.secondStream), 88},
-		"prefetchStep": {unsafe.Offsetof(b.prefetchStep), 96},
-		"state":        {unsafe.Offsetof(b.state), 64},
-		"bias":         {unsafe.Offsetof(b.bias), 72},
-		"capIn":        {unsafe.Offsetof(b.capIn), 80},
-		"cap":          {unsafe.Offsetof(b.cap), 84},
-		"struct size":  {unsafe.Sizeof(b), 104},
-	} {
-		if offset.got != offset.want {
-			t.Errorf("%s at %d, assembly reads %d", name, offset.got, offset.want)
-		}
+	c.decode(2)
+	if got := gpu.RelativeError(c.out, want); !(got <= tolerance) {
+		t.Errorf("%s: relative error %.2g, want <= %.2g", name, got, tolerance)
 	}
 }
 
@@ -151,12 +121,12 @@ func TestEveryTypeDimensionAndLayout(t *testing.T) {
 				"nhd": gpu.NHD(typ, 16, 2, dim), "hnd": gpu.HND(typ, 64, 2, dim), "packed": gpu.Packed(typ, 48, 2, dim),
 			} {
 				c := newAttentionCase(r, l, 8 /* query heads */, 0, 1, 15, 16, 17, 100)
-				c.checkAllISAs(t, fmt.Sprint(typ, dim, name), c.Reference(c.q, c.pool))
+				c.check(t, fmt.Sprint(typ, dim, name), c.Reference(c.q, c.pool))
 			}
 		}
 		c := newAttentionCase(r, gpu.Latent(typ, 64, 512, 64), 16 /* query heads */, 130, 7)
 		c.Scale = 1.0 / 13.9
-		c.checkAllISAs(t, fmt.Sprint(typ, "latent"), c.Reference(c.q, c.pool))
+		c.check(t, fmt.Sprint(typ, "latent"), c.Reference(c.q, c.pool))
 	}
 }
 
@@ -164,7 +134,7 @@ func TestEveryGroupSize(t *testing.T) {
 	r := rand.New(rand.NewPCG(3, 4))
 	for _, g := range []int{1, 2, 3, 4, 5, 7, 8, 16} {
 		c := newAttentionCase(r, gpu.NHD(gpu.BF16, 32, 2, 64), 2*g /* query heads */, 77)
-		c.checkAllISAs(t, fmt.Sprint("group ", g), c.Reference(c.q, c.pool))
+		c.check(t, fmt.Sprint("group ", g), c.Reference(c.q, c.pool))
 	}
 }
 
@@ -177,7 +147,7 @@ func TestWindowCapScaleAndQueryType(t *testing.T) {
 				c.Window = window
 				c.SoftCap = softCap
 				c.Scale = 0.2
-				c.checkAllISAs(t, fmt.Sprint(typ, " window ", window, " cap ", softCap), c.Reference(c.q, c.pool))
+				c.check(t, fmt.Sprint(typ, " window ", window, " cap ", softCap), c.Reference(c.q, c.pool))
 			}
 		}
 	}
@@ -189,25 +159,19 @@ func TestWindowCapScaleAndQueryType(t *testing.T) {
 		for i := range len(c.q) / 2 {
 			typ.Store(c.q[2*i:], float32(r.NormFloat64()))
 		}
-		c.checkAllISAs(t, fmt.Sprint("query ", typ), c.Reference(c.q, c.pool))
+		c.check(t, fmt.Sprint("query ", typ), c.Reference(c.q, c.pool))
 	}
 }
 
-func TestSplitsAndLongSequences(t *testing.T) {
+func TestLongSequences(t *testing.T) {
 	r := rand.New(rand.NewPCG(7, 8))
 	for _, typ := range []gpu.DType{gpu.BF16, gpu.FP16, gpu.FP32} {
 		c := newAttentionCase(r, gpu.NHD(typ, 64, 1, 128), 4 /* query heads */, 4096, 1000, 3)
-		want := c.Reference(c.q, c.pool)
-		for _, splits := range []int{0, 1, 2, 7, 256} {
-			c.Splits = splits
-			c.checkAllISAs(t, fmt.Sprint(typ, " splits ", splits), want)
-		}
+		c.check(t, typ.String(), c.Reference(c.q, c.pool))
 	}
 }
 
-// Covers AVX2's lazy rescaling, where weights may exceed 1 until a score rises by 8. Each head gets
-// a different score sequence. The fifth head is alone in its group, so no other head
-// forces a rescale and its weights stay equal and above 1.
+// Each head gets a different sequence of scores. Those of the second would overflow without rescaling.
 func TestRisingScores(t *testing.T) {
 	for _, typ := range []gpu.DType{gpu.BF16, gpu.FP16, gpu.FP32} {
 		c := newAttentionCase(rand.New(rand.NewPCG(14, 15)), gpu.NHD(typ, 16, 1, 64), 5 /* query heads */, 2048)
@@ -219,23 +183,18 @@ func TestRisingScores(t *testing.T) {
 
 		for token := range 2048 {
 			k, _ := c.kvRow(0, token, 0)
-			block := float32(token / blockTokens)
+			block := float32(token / 16)
 			for h, score := range []float32{block / 4, 7.5 * block, -block, 0, 7.75 * min(block, 1)} {
 				typ.Store(k[h*typ.Size():], score)
 			}
 		}
 
 		want := c.Reference(c.q, c.pool)
-		for _, c.Splits = range []int{1, 7} {
-			for _, isa := range Supported() {
-				c.decode(isa, 1)
-				for h := range c.QHeads {
-					got := gpu.RelativeError(c.out[4*h*c.ValueDim:][:4*c.ValueDim], want[h*c.ValueDim:][:c.ValueDim])
-					if !(got <= tolerance) {
-						t.Errorf("%s %s, %d splits, head %d: relative error %.2g, want <= %.2g",
-							typ, isa, c.Splits, h, got, tolerance)
-					}
-				}
+		c.decode(1)
+		for h := range c.QHeads {
+			got := gpu.RelativeError(c.out[4*h*c.ValueDim:][:4*c.ValueDim], want[h*c.ValueDim:][:c.ValueDim])
+			if !(got <= tolerance) {
+				t.Errorf("%s, head %d: relative error %.2g, want <= %.2g", typ, h, got, tolerance)
 			}
 		}
 	}
@@ -248,7 +207,7 @@ func TestPagesBeforeTheWindowAreNotRead(t *testing.T) {
 	for i := range 5 {
 		c.Table[i] = invalidPage
 	}
-	c.checkAllISAs(t, "window", c.Reference(c.q, c.pool))
+	c.check(t, "window", c.Reference(c.q, c.pool))
 }
 
 func TestNonFiniteElementsDoNotSpread(t *testing.T) {
@@ -278,17 +237,15 @@ func (c *attentionCase) checkNonFinite(t *testing.T, name string) {
 	t.Helper()
 	want := c.Reference(c.q, c.pool)
 	nonFinite := 0
-	for _, isa := range Supported() {
-		c.decode(isa, 1)
-		for i, w := range want {
-			g := float64(gpu.FP32.Load(c.out[4*i:]))
-			finite := !math.IsNaN(w) && !math.IsInf(w, 0)
-			if finite != (!math.IsNaN(g) && !math.IsInf(g, 0)) || (finite && math.Abs(g-w) > 1e-5) {
-				t.Fatalf("%s %s: element %d is %v, reference %v", name, isa, i, g, w)
-			}
-			if !finite {
-				nonFinite++
-			}
+	c.decode(1)
+	for i, w := range want {
+		g := float64(gpu.FP32.Load(c.out[4*i:]))
+		finite := !math.IsNaN(w) && !math.IsInf(w, 0)
+		if finite != (!math.IsNaN(g) && !math.IsInf(g, 0)) || (finite && math.Abs(g-w) > 1e-5) {
+			t.Fatalf("%s: element %d is %v, reference %v", name, i, g, w)
+		}
+		if !finite {
+			nonFinite++
 		}
 	}
 
@@ -326,78 +283,5 @@ func TestScoresOfMinusInfinity(t *testing.T) {
 
 func TestEmptyBatch(t *testing.T) {
 	c := newAttentionCase(rand.New(rand.NewPCG(1, 1)), gpu.NHD(gpu.FP32, 16, 1, 64), 4 /* query heads */)
-	for _, isa := range Supported() {
-		c.decode(isa, 4)
-	}
-}
-
-func TestReadsSeeEveryByte(t *testing.T) {
-	b := make([]byte, 4096)
-	for _, isa := range Supported() {
-		for i := range b {
-			b[i] = 0x80
-			if got := readAll(isa, b); got != 0x80<<(8*(i%8)) {
-				t.Fatalf("%s: with only byte %d set, the OR of all words is %#x", isa, i, got)
-			}
-			b[i] = 0
-		}
-	}
-}
-
-// Prefetches cover each line of the next rows exactly once, and no other pages.
-func TestPrefetchCoversWhatComesNext(t *testing.T) {
-	for name, l := range map[string]gpu.Layout{
-		"nhd":    gpu.NHD(gpu.BF16, 32, 4, 64),
-		"hnd":    gpu.HND(gpu.BF16, 32, 4, 64),
-		"packed": gpu.Packed(gpu.BF16, 32, 4, 64),
-		"latent": gpu.Latent(gpu.BF16, 32, 512, 64),
-	} {
-		for _, streams := range []int{1, 2} {
-			checkPrefetch(t, fmt.Sprintf("%s with %d streams", name, streams), &l, streams)
-		}
-	}
-}
-
-// checkPrefetch compares the cache lines that the prefetch plan touches during the first block with
-// those that the decoder reads next.
-func checkPrefetch(t *testing.T, name string, l *gpu.Layout, streams int) {
-	plan := newPrefetchPlan(l, int64(streams))
-	posOf := func(token int) blockPos {
-		k, v := l.Row(0, token, 0)
-		return blockPos{token: token, n: blockTokens, k: k, v: v}
-	}
-
-	want := map[int64]int{}
-	got := map[int64]int{}
-	countLines := func(m map[int64]int, from int64, bytes int) {
-		for line := from / 64; line < (from+int64(bytes))/64; line++ {
-			m[line]++
-		}
-	}
-
-	row := l.HeadDim * l.Type.Size()
-	for head := range l.KVHeads {
-		for i := range blockTokens {
-			k, v := l.Row(0, blockTokens+i, head)
-			if plan.planar {
-				_, v = l.Row(0, i, head)
-			}
-			countLines(want, k, row)
-			if k != v {
-				countLines(want, v, row)
-			}
-		}
-
-		k, v := plan.targets(head, posOf(0), posOf(blockTokens))
-		for i := range streams {
-			countLines(got, k+int64(i)*plan.secondStream, blockTokens*row/streams)
-			if l.KOffset != l.VOffset {
-				countLines(got, v+int64(i)*plan.secondStream, blockTokens*row/streams)
-			}
-		}
-	}
-
-	if !maps.Equal(got, want) {
-		t.Errorf("%s: the %d prefetched cache lines differ from the %d that are read next", name, len(got), len(want))
-	}
+	c.decode(4)
 }

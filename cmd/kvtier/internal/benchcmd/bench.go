@@ -60,7 +60,7 @@ ratios and hit rates are fractions, and *_us fields are in microseconds.`,
 		policyBenchmark(), replayBenchmark(nodeConfig, tempDir),
 		localBenchmark(nodeConfig, tempDir), commitBenchmark(nodeConfig, tempDir),
 		pressureBenchmark(nodeConfig, tempDir),
-		attentionBenchmark(), deviceBenchmark(),
+		deviceBenchmark(),
 		nvmeBenchmark(tempDir), diskBenchmark(nodeConfig, tempDir), indexBenchmark(tempDir),
 		crashBenchmark(nodeConfig, tempDir), directoryBenchmark(program, tempDir),
 	}, transferBenchmarks(nodeConfig, tempDir)...) {

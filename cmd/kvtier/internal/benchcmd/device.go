@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"log/slog"
-	"runtime"
 
 	"github.com/spf13/cobra"
 
@@ -14,31 +13,6 @@ import (
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/doctor"
 	"github.com/kvtier/kvtier/server/node/config"
 )
-
-func attentionBenchmark() benchmark {
-	cfg := bench.AttentionConfig{MemoryBytes: 256 << 20, Rounds: 20}
-	return benchmark{
-		use: "attention", short: "Compare CPU paged attention with sequential memory reads",
-		bind: func(cmd *cobra.Command) {
-			cmd.Flags().IntVar(&cfg.Threads, "threads", runtime.GOMAXPROCS(0),
-				"number of threads for the kernel and the baseline")
-		},
-		run: func(ctx context.Context, full bool, onProgress func(done, total int64)) (report.Report, error) {
-			if cfg.Threads < 1 || cfg.Threads > 1024 {
-				return nil, cli.Usagef("--threads: want 1 to 1024")
-			}
-			if full {
-				cfg.MemoryBytes = 2 << 30
-				cfg.Rounds = 20
-			}
-
-			// The data must not fit in the CPU caches.
-			cfg.MemoryBytes = max(cfg.MemoryBytes, doctor.LocalHost().UncachedBytes(cfg.Threads))
-			cfg.Progress = onProgress
-			return bench.Attention(ctx, cfg)
-		},
-	}
-}
 
 func deviceBenchmark() benchmark {
 	var device string

@@ -1,7 +1,6 @@
 package doctor
 
 import (
-	"fmt"
 	"log/slog"
 	"path/filepath"
 	"strings"
@@ -27,31 +26,6 @@ func TestAutoWithoutCUDA(t *testing.T) {
 		}
 		if err := d.Close(); err != nil {
 			t.Error(err)
-		}
-	}
-}
-
-// The fake machine has two L3 caches of 96 MiB. UncachedBytes assumes that each thread can use a
-// different cache, and returns four times the total size of the caches in use.
-func TestUncachedBytes(t *testing.T) {
-	const cpu = "sys/devices/system/cpu/"
-	files := fstest.MapFS{cpu + "cpu0/cache/index3/size": {Data: []byte("98304K\n")}}
-	for i, shared := range []string{"0-1\n", "0-1\n", "2-3\n", "2-3\n"} {
-		files[fmt.Sprintf("%scpu%d/cache/index3/shared_cpu_list", cpu, i)] = &fstest.MapFile{Data: []byte(shared)}
-	}
-
-	for _, test := range []struct {
-		files   fstest.MapFS
-		threads int
-		want    int64
-	}{
-		{files, 1, 384 << 20},
-		{files, 2, 768 << 20},
-		{files, 4, 768 << 20},
-		{fstest.MapFS{}, 4, 0}, // the cache size is unknown
-	} {
-		if got := (&Host{files: test.files}).UncachedBytes(test.threads); got != test.want {
-			t.Errorf("%d threads, %d files: %d bytes, want %d", test.threads, len(test.files), got, test.want)
 		}
 	}
 }

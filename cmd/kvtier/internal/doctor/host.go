@@ -353,18 +353,3 @@ func (h *Host) dirBytes(dir string) (int64, error) {
 	})
 	return sum, err
 }
-
-// UncachedBytes returns a working set size that does not fit in the last-level caches of the given
-// number of threads: four times their total size. It returns 0 if the cache size is unknown.
-func (h *Host) UncachedBytes(threads int) int64 {
-	caches := map[string]bool{} // keyed by the CPUs that share each cache
-	lists, _ := fs.Glob(h.files, "sys/devices/system/cpu/cpu*/cache/index3/shared_cpu_list")
-	for _, name := range lists {
-		cpus, _ := fs.ReadFile(h.files, name)
-		caches[string(cpus)] = true
-	}
-	size, _ := fs.ReadFile(h.files, "sys/devices/system/cpu/cpu0/cache/index3/size")
-	var kib int64
-	_, _ = fmt.Sscanf(string(size), "%dK", &kib)
-	return 4 * kib << 10 * int64(min(threads, len(caches)))
-}
