@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import logging
 import os
 import re
 import select
@@ -173,6 +175,24 @@ def freezable_node(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> Node:
     return node
 
 
+@pytest.fixture
+def tenant_node(nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
+    """A node with the tenants "chat" and "batch". KVTIER_TOKEN selects "chat"."""
+    config = tmp_path / "config.yaml"
+    tenants = [{"name": name, "tokens": [{"secret": name * 10}]} for name in ("chat", "batch")]
+    config.write_text(json.dumps({"tenants": tenants}))
+    monkeypatch.setenv("KVTIER_TOKEN", "chat" * 10)
+    return nodes(config=str(config))
+
+
+@pytest.fixture
+def failures(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> Callable[[], list[str]]:
+    """Returns the operations that the adapters have warned about since the test began."""
+    monkeypatch.setattr("kvtier._integration.logs._last_warning", {})
+    caplog.set_level(logging.WARNING, "kvtier")
+    return lambda: [line.partition(" failed: ")[0] for line in caplog.messages if " failed: " in line]
+
+
 @pytest.fixture(scope="module")
 def shared_node() -> Iterator[Node]:
     """A node shared by a module's tests, which must use distinct block hashes."""
@@ -207,14 +227,7 @@ def eventually(description: str, condition: Callable[[], object], timeout: float
 
 def local_client(node: Node, **overrides: object) -> kvtier.Client:
     """Connect over the socket, with timeouts long enough for a heavily loaded machine."""
-    token = os.environ.get("KVTIER_TOKEN", "")
-    settings: dict[str, object] = {
-        "stall_timeout": 20.0,
-        "call_timeout": 20.0,
-        "dial_timeout": 20.0,
-        "token": token,
-        **overrides,
-    }
+    settings: dict[str, object] = {"stall_timeout": 20.0, "call_timeout": 20.0, "dial_timeout": 20.0, **overrides}
     return kvtier.Client(node.socket, **settings)  # type: ignore[arg-type]
 
 

@@ -411,6 +411,19 @@ def test_storage_manager_stores_and_prefetches(node: Node) -> None:
         manager.close()
 
 
+def test_token_from_environment_and_failure_warnings(adapter: Any, tenant_node: Node, failures: Any) -> None:
+    l2_adapter = adapter(endpoint=f"unix://{tenant_node.socket}")
+    keys = object_keys(2, seed=90)
+    assert store(l2_adapter, keys, memory_objects(2, seed=90)).is_successful()
+    assert (l2_adapter._client.tenant, failures()) == ("chat", [])
+
+    tenant_node.kill()
+    for _ in range(2):
+        assert load(l2_adapter, keys, memory_objects(2)) == []
+        assert not store(l2_adapter, keys, memory_objects(2)).is_successful()
+    assert failures() == ["load", "store"]
+
+
 def test_invalid_config_and_interface_are_rejected(adapter: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     from kvtier.lmcache import check_interface
 

@@ -594,6 +594,19 @@ class TestSessions:
         )
 
 
+def test_token_from_environment_and_failure_warnings(backend: Any, tenant_node: Node, failures: Any) -> None:
+    storage = backend(pool("page_first"), extra={"endpoint": f"unix://{tenant_node.socket}"})
+    hashes = keys(2, seed=90)
+    assert storage.batch_set_v1(hashes, indices([0, 1])) == [True, True]
+    assert (storage._client.tenant, failures()) == ("chat", [])
+
+    tenant_node.kill()
+    for _ in range(2):
+        assert storage.batch_get_v1(hashes, indices([2, 3])) == [False, False]
+        assert storage.batch_set_v1(hashes, indices([0, 1])) == [False, False]
+    assert failures() == ["load", "store"]
+
+
 def test_invalid_config_and_interface_are_rejected(backend: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     from kvtier.sglang.storage import check_interface
 

@@ -179,7 +179,7 @@ def test_invalid_session_params_are_logged_and_ignored(
     llm: Any, model: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(logging.getLogger("vllm"), "handlers", [caplog.handler])
-    monkeypatch.setattr("kvtier.vllm.logs._REPEAT_INTERVAL", 3600)
+    monkeypatch.setattr("kvtier._integration.logs._REPEAT_INTERVAL", 3600)
     caplog.set_level(logging.WARNING, "vllm")
     ids = prompt(70, seed=8800)
     for _ in range(2):

@@ -53,7 +53,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m kvtier.check", description=__doc__)
     parser.add_argument("--socket", default="", help=f"socket of the node on this machine (default {default_socket()})")
     parser.add_argument("--address", default="", help="host:port of a node on another machine")
-    parser.add_argument("--token", default=os.environ.get("KVTIER_TOKEN", ""), help="bearer token; also KVTIER_TOKEN")
+    parser.add_argument("--token", default="", help="bearer token; also KVTIER_TOKEN")
     parser.add_argument(
         "--tls-ca", default="", help="PEM file of the CA that signed the node's certificate; also KVTIER_TLS_CA"
     )

@@ -120,7 +120,7 @@ class Client:
             socket: Unix socket of a local node. Defaults to `default_socket()`.
             address: host:port of a remote node, instead of socket.
             tls: Credentials for address.
-            token: Bearer token that selects the tenant.
+            token: Bearer token that selects the tenant. Defaults to $KVTIER_TOKEN.
             engine: Engine name shown in the node's status.
             engine_version: Engine version shown in the node's status.
             group: Name shared by the processes of one engine; see `adopt`.
@@ -151,7 +151,7 @@ class Client:
         """
         if not socket and not address:
             socket = default_socket()
-        self._target = Target(socket, address, tls, token)
+        self._target = Target(socket, address, tls, token or os.environ.get("KVTIER_TOKEN", ""))
         self._target.validate()
         self._cluster_tls = cluster_tls or tls
         if bool(group) != bool(group_secret) or (group_secret and not 16 <= len(group_secret) <= 64):

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-import logging
 import threading
 import time
 from collections import OrderedDict
@@ -27,9 +26,9 @@ import numpy as np
 
 from kvtier._integration.checkpoint import checkpoint_digest
 from kvtier._integration.compat import LMCACHE, check_engine
+from kvtier._integration.logs import log_failure
+from kvtier._integration.settings import CommonSettings, Options
 from kvtier._memory.extents import ByteArray
-from kvtier._transport.target import parse_endpoint
-from kvtier.client import Client
 from kvtier.errors import IncompatibleError, InvalidError, KvtierError
 from kvtier.lease import Lease
 from kvtier.types import ItemOutcome, Layout, Mode, Namespace, Part, Tier, WriteOutcome
@@ -47,18 +46,12 @@ except ImportError as e:
         f"the installed LMCache is incompatible: {e}; this adapter works with {SUPPORTED_VERSIONS}"
     ) from e
 
-log = logging.getLogger("kvtier")
-
 _PAGE_FORMAT_VERSION = 1  # bump when the contents of a page change
 _TRANSFER_THREADS = 4  # per direction, so that loads never queue behind stores
 _STORE_TIMEOUT = 60.0  # seconds, including the wait for staging space
 _LOOKUP_THREADS = 2
 _MAX_TASKS = 4096  # queued or running; further tasks fail immediately
 _MAX_LOCKS = 1 << 16  # beyond this the oldest lock is dropped, and its load fetches again
-_PARAMS = (
-    *("endpoint", "token", "salt", "revision", "chunk_size", "stall_timeout", "fetch_timeout", "staging_bytes"),
-    "prefill_rate",
-)
 
 _Scope = tuple[str, int, int]  # a key's model, rank and object group, which select its namespace
 
@@ -80,24 +73,16 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
         return created
 
     def __init__(self, params: dict[str, Any] | None = None, l1_memory_desc: Any = None) -> None:
-        options = dict(params or {})
-        unknown = sorted(set(options) - set(_PARAMS))
-        if unknown:
-            raise InvalidError(f"unknown keys {unknown} in adapter_params; valid keys are {', '.join(_PARAMS)}")
+        options = Options(params or {}, "adapter_params")
+        settings = CommonSettings.parse(options)
+        self._revision = options.text("revision")
+        self._chunk_tokens = int(options.number("chunk_size", 256))
+        options.reject_unknown()
 
         super().__init__(0)  # no capacity limit: the node handles eviction
-        self._salt = str(options.get("salt", "")).encode()
-        self._revision = str(options.get("revision", ""))
-        self._chunk_tokens = int(options.get("chunk_size", 256))
-        self._fetch_timeout = float(options.get("fetch_timeout", 2.0))
-        self._client = Client(
-            parse_endpoint(str(options.get("endpoint", ""))),
-            token=str(options.get("token", "")),
-            engine="lmcache",
-            stall_timeout=float(options.get("stall_timeout", 0.25)),
-            staging_bytes=int(options.get("staging_bytes", 0)),
-            prefill_rate=float(options.get("prefill_rate", 0)),
-        )
+        self._salt = settings.salt
+        self._fetch_timeout = settings.fetch_timeout
+        self._client = settings.connect("lmcache")
         self._store_event, self._lookup_event, self._load_event = (create_event_notifier() for _ in range(3))
         self._store_threads = ThreadPoolExecutor(_TRANSFER_THREADS, thread_name_prefix="kvtier-l2-store")
         self._load_threads = ThreadPoolExecutor(_TRANSFER_THREADS, thread_name_prefix="kvtier-l2-load")
@@ -144,11 +129,8 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
             try:
                 result = action()
                 failed = False
-            except KvtierError as e:
-                log.debug("%s: %s", kind, e)
-                result = fallback()
-            except Exception:  # LMCache waits for the result of every task
-                log.exception("%s", kind)
+            except Exception as e:  # LMCache waits for the result of every task
+                log_failure(kind, e)
                 result = fallback()
 
             with self._lock:
@@ -277,7 +259,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
             if resident := [keys[row] for row, tier in zip(rows, tiers, strict=True) if tier is Tier.RAM]:
                 self._lock_resident(resident, ns, counted)
         except KvtierError as e:  # another group may still be served
-            log.debug("lookup: %s", e)
+            log_failure("lookup", e)
             return []
         return found
 
@@ -380,7 +362,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
                         if index < lease.rows and _copy_page(lease, index, objects[row])
                     ]
             except KvtierError as e:
-                log.debug("load: %s", e)
+                log_failure("load", e)
         return loaded
 
     def query_load_result(self, task_id: int) -> Any:
@@ -399,7 +381,7 @@ class KvtierL2(base.L2AdapterInterface):  # type: ignore[misc]
             try:
                 outcomes = self._client.drop(self._namespace(scope, *shape), [_hash_key(key) for key in batch])
             except KvtierError as e:
-                log.debug("delete: %s", e)
+                log_failure("delete", e)
                 continue
 
             removed_outcomes = (ItemOutcome.ACCEPTED, ItemOutcome.DEFERRED)
@@ -508,7 +490,8 @@ def _copy_page(lease: Lease, row: int, obj: Any) -> bool:
         target[:] = page
         del page
         lease.check()
-    except KvtierError:
+    except KvtierError as e:
+        log_failure("load", e)
         return False
     return True
 

@@ -19,6 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any
 
+from kvtier._integration.logs import log_failure
 from kvtier.client import Client
 from kvtier.errors import (
     ExpiredError,
@@ -211,7 +212,7 @@ class SessionTracker:
             priority = params.retention.priority if params.retention is not None else 0
             self._client.prefetch(ns, hashes[: ns.layout.max_call_blocks], priority=priority)
         except KvtierError as e:
-            log.debug("prefetch of session %s: %s", params.session, e)
+            log_failure("prefetch", e)
 
     def schedule(self, tracked: _TrackedSession) -> None:
         """Start a worker for the session unless one is running."""
@@ -446,7 +447,7 @@ class SessionTracker:
             for block_idx in range(0, len(hashes), _RETAIN_BATCH):
                 self._client.retain(self._namespace(), hashes[block_idx : block_idx + _RETAIN_BATCH], retention)
         except KvtierError as e:
-            log.debug("retain: %s", e)
+            log_failure("retain", e)
 
     def close(self) -> None:
         """Wait briefly for queued appends, then stop. The sessions remain in the cluster."""
@@ -463,7 +464,7 @@ class SessionTracker:
                 if session is not None:
                     session.wait(max(deadline - time.monotonic(), 0))
             except KvtierError as e:
-                log.debug("session %s: %s", tracked.params.session, e)
+                log_failure("appending to a session", e)
             if session is not None:
                 session.close()
         for client in list(self._owner_clients.values()):

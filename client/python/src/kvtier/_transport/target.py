@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import socket as sockets
 import stat
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 import grpc
 
@@ -49,15 +49,15 @@ def parse_endpoint(endpoint: str) -> str:
     return endpoint.removeprefix("unix://") or default_socket()
 
 
-def cluster_tls(settings: dict[str, Any]) -> grpc.ChannelCredentials | None:
-    """Pop tls_ca, tls_cert and tls_key from settings and load the PEM files that they name.
+def cluster_tls(settings: Mapping[str, str]) -> grpc.ChannelCredentials | None:
+    """Load the PEM files that tls_ca, tls_cert and tls_key name, in settings or else in the environment.
 
     Returns:
         Credentials for connecting to other nodes, or None if TLS is not configured.
     """
-    ca = str(settings.pop("tls_ca", "") or os.environ.get("KVTIER_TLS_CA", ""))
-    cert = str(settings.pop("tls_cert", "") or os.environ.get("KVTIER_TLS_CERT", ""))
-    key = str(settings.pop("tls_key", "") or os.environ.get("KVTIER_TLS_KEY", ""))
+    ca = settings.get("tls_ca") or os.environ.get("KVTIER_TLS_CA", "")
+    cert = settings.get("tls_cert") or os.environ.get("KVTIER_TLS_CERT", "")
+    key = settings.get("tls_key") or os.environ.get("KVTIER_TLS_KEY", "")
     if bool(cert) != bool(key):
         raise InvalidError("tls_cert and tls_key must be set together")
     if not ca and not cert:

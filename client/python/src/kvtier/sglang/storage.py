@@ -13,7 +13,6 @@ threads.
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
@@ -22,10 +21,10 @@ import torch
 from sglang.srt.mem_cache import hicache_storage
 
 from kvtier._integration.compat import SGLANG, check_engine
+from kvtier._integration.logs import log_failure
+from kvtier._integration.settings import CommonSettings, Options
 from kvtier._memory.extents import ByteArray
-from kvtier._transport.target import cluster_tls, parse_endpoint
-from kvtier.client import Client
-from kvtier.errors import InvalidError, KvtierError
+from kvtier.errors import InvalidError
 from kvtier.sglang.keys import clear, engine_fingerprint, hash_keys, track_flushes
 from kvtier.sglang.pool import (
     KV,
@@ -38,8 +37,6 @@ from kvtier.sglang.pool import (
 )
 from kvtier.sglang.sessions import Sessions
 from kvtier.types import Mode, Namespace, Retention, Tier
-
-log = logging.getLogger("kvtier")
 
 SUPPORTED_VERSIONS = "SGLang 1.0"
 
@@ -62,39 +59,22 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
     def __init__(self, storage_config: Any, kwargs: dict[str, Any] | None = None) -> None:
         self._config = storage_config
         extra = dict(storage_config.extra_config or {})
-        options = {k: v for k, v in extra.items() if k not in _SGLANG_KEYS and not k.startswith(_SGLANG_KEY_PREFIXES)}
-        socket = parse_endpoint(str(options.pop("endpoint", "")))
+        ours = {k: v for k, v in extra.items() if k not in _SGLANG_KEYS and not k.startswith(_SGLANG_KEY_PREFIXES)}
+        options = Options(ours, "the extra config")
+        settings = CommonSettings.parse(options)
+        revision = options.text("revision")
+        options.reject_unknown()
         if not storage_config.model_name:
             raise InvalidError(
                 "a model name is required to keep the pages of different models apart: set --served-model-name"
             )
 
-        self._fetch_timeout = float(options.pop("fetch_timeout", 2.0))
-        self._salt = str(options.pop("salt", "")).encode()
-        revision = str(options.pop("revision", ""))
+        self._fetch_timeout = settings.fetch_timeout
+        self._salt = settings.salt
         self._revision = "+".join(filter(None, (revision, engine_fingerprint(str(storage_config.model_name)))))
-        token = str(options.pop("token", ""))
-        stall_timeout = float(options.pop("stall_timeout", 0.25))
-        tls = cluster_tls(options)
-        staging_bytes = int(options.pop("staging_bytes", 0))
-        prefill_rate = float(options.pop("prefill_rate", 0))
-        if options:
-            raise InvalidError(
-                f"unknown keys {sorted(options)} in the extra config; valid keys are endpoint, token, salt, revision, "
-                "stall_timeout, fetch_timeout, staging_bytes, prefill_rate, tls_ca, tls_cert and tls_key"
-            )
-
         self._zero_copy = bool(extra.get("interface_v1"))
         self._is_storage_writer = bool(storage_config.is_storage_writer)
-        self._client = Client(
-            socket,
-            token=token,
-            engine="sglang",
-            stall_timeout=stall_timeout,
-            staging_bytes=staging_bytes,
-            prefill_rate=prefill_rate,
-            cluster_tls=tls,
-        )
+        self._client = settings.connect("sglang")
         self._lock = threading.Lock()
         self._pools: dict[str, HostPool] = {}
         self._namespaces: dict[str, Namespace] = {}
@@ -139,10 +119,8 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         """Run action, returning fallback on any error."""
         try:
             return action()
-        except KvtierError as e:
-            log.debug("%s: %s", operation, e)
-        except Exception:  # an exception would stop all later prefetches and backups
-            log.exception("%s", operation)
+        except Exception as e:  # an exception would stop all later prefetches and backups
+            log_failure(operation, e)
         return fallback
 
     # Lookups.
@@ -164,7 +142,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
             )
             return [tier is not Tier.NONE for tier in found.tiers]
 
-        return self._errors_as_miss("exists", lookup, [False] * len(keys))
+        return self._errors_as_miss("lookup", lookup, [False] * len(keys))
 
     def exists(self, key: str) -> bool:
         return self.batch_exists([key]) == 1
@@ -181,14 +159,14 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
 
     def _load(self, name: str, keys: list[str], indices: torch.Tensor) -> list[bool]:
         """Load pages into a pool and return each key's success. Errors become misses."""
-        return self._errors_as_miss("get", lambda: self._read_into_pool(name, keys, indices), [False] * len(keys))
+        return self._errors_as_miss("load", lambda: self._read_into_pool(name, keys, indices), [False] * len(keys))
 
     def _store(self, name: str, keys: list[str], indices: torch.Tensor, extra_info: Any) -> list[bool]:
         """Store a pool's pages, append them to the call's session and return each key's success."""
         params = self._errors_as_miss("session", lambda: self._sessions.params(extra_info), None)
         retention = params.retention if params is not None else None
         succeeded = self._errors_as_miss(
-            "set", lambda: self._write_from_pool(name, keys, indices, retention), [False] * len(keys)
+            "store", lambda: self._write_from_pool(name, keys, indices, retention), [False] * len(keys)
         )
         if name == KV:
             self._notify_session(self._sessions.on_stored, keys[: leading_hits(succeeded)], extra_info)
@@ -275,7 +253,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
             copy_page_to_tensor(target, page)
             tensors[index] = target
 
-        succeeded = self._errors_as_miss("get", lambda: self._fetch_pages(keys, copy_out), [False] * len(keys))
+        succeeded = self._errors_as_miss("load", lambda: self._fetch_pages(keys, copy_out), [False] * len(keys))
         return [tensor if ok else None for tensor, ok in zip(tensors, succeeded, strict=True)]
 
     def batch_set(
@@ -292,7 +270,7 @@ class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
         def fill(index: int, page: ByteArray) -> None:
             copy_tensor_to_page(page, tensors[index])
 
-        return all(self._errors_as_miss("set", lambda: self._write_pages(keys, fill), [False]))
+        return all(self._errors_as_miss("store", lambda: self._write_pages(keys, fill), [False]))
 
     def get(
         self, key: str, target_location: torch.Tensor | None = None, target_sizes: Any = None

@@ -15,7 +15,6 @@ never fails a request: it causes a miss, which is counted in `stats`.
 from __future__ import annotations
 
 import inspect
-import logging
 import sys
 import threading
 import time
@@ -27,15 +26,14 @@ import torch
 import transformers
 from transformers import cache_utils
 
+from kvtier._integration.logs import log_failure
 from kvtier._memory.extents import ByteArray
 from kvtier.client import Client
-from kvtier.errors import IncompatibleError, InvalidError, KvtierError, LostError
+from kvtier.errors import IncompatibleError, InvalidError, LostError
 from kvtier.hashing import VLLM_DEFAULT_SEED, VLLM_SHA256, hash_tokens
 from kvtier.lease import Lease
 from kvtier.transformers.fingerprint import ChangeDetector, fingerprint, has_custom_hooks, max_cacheable_tokens
 from kvtier.types import Layout, Namespace, Part, Retention, Tier
-
-log = logging.getLogger("kvtier")
 
 SUPPORTED_VERSIONS = "transformers 5.16 to 5.27"
 
@@ -423,8 +421,7 @@ class PrefixCache:
 
     def _record_failure(self, operation: str, e: Exception) -> None:
         self.stats.last_error = str(e)
-        log_method = log.debug if isinstance(e, KvtierError) else log.exception
-        log_method("%s: %s", operation, e)
+        log_failure(operation, e)
 
     def _should_bypass(self, input_ids: torch.Tensor, options: dict[str, Any]) -> bool:
         """Return whether the KV cache depends on more than the tokens, or generate needs its own cache."""

@@ -17,10 +17,10 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from kvtier._integration.logs import log_failure
 from kvtier._memory.extents import ByteArray
 from kvtier.errors import IncompatibleError, InvalidError
 from kvtier.types import UNIT_BYTES
-from kvtier.vllm.logs import log_failure
 
 Int64Array = npt.NDArray[np.int64]
 

@@ -19,13 +19,13 @@ from vllm.config import get_current_vllm_config_or_none
 from vllm.distributed.kv_transfer.kv_connector.v1 import base
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
+from kvtier._integration.logs import log_failure, use_vllm_logger
 from kvtier.errors import IncompatibleError
 from kvtier.types import Tier
 from kvtier.vllm import compat, metrics
 from kvtier.vllm.inplace import support
 from kvtier.vllm.inplace.table import AlignedAllocation
 from kvtier.vllm.layout import stored_groups
-from kvtier.vllm.logs import log_failure, use_vllm_logger
 from kvtier.vllm.messages import StepPlan, StepReport
 from kvtier.vllm.scheduler import Scheduler
 from kvtier.vllm.settings import Settings

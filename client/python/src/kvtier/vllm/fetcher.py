@@ -7,13 +7,13 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
 
+from kvtier._integration.logs import log_failure
 from kvtier._util.threads import start_pool
 from kvtier.errors import ExpiredError, KvtierError
 from kvtier.lease import Lease
 from kvtier.types import Reason
 from kvtier.vllm.handover import Handover
 from kvtier.vllm.link import NodeLink
-from kvtier.vllm.logs import log_failure
 from kvtier.vllm.metrics import Metrics
 from kvtier.vllm.settings import Settings
 
@@ -90,7 +90,7 @@ class Fetcher:
             return
 
         fetch.submitted = now
-        fetch.future = self._threads.submit(self._run, fetch, now + self._settings.fetch_timeout)
+        fetch.future = self._threads.submit(self._run, fetch, now + self._settings.common.fetch_timeout)
         self._active.add(fetch)
 
     def _run(self, fetch: Fetch, deadline: float) -> Lease | None:
@@ -122,7 +122,7 @@ class Fetcher:
     def _collect(self, fetch: Fetch, future: Future[Lease | None], now: float) -> None:
         """Take an attempt's result if it is ready. Raises ExpiredError if it is overdue."""
         if not future.done():
-            if now > fetch.submitted + self._settings.fetch_timeout + self._settings.stall_timeout:
+            if now > fetch.submitted + self._settings.common.fetch_timeout + self._settings.common.stall_timeout:
                 raise ExpiredError("the node did not answer within fetch_timeout")
             return
 

@@ -7,7 +7,6 @@ from typing import Any
 import blake3
 import vllm
 
-from kvtier.client import Client
 from kvtier.errors import UnavailableError
 from kvtier.types import Layout, Namespace
 from kvtier.vllm.settings import Settings
@@ -28,22 +27,15 @@ class NodeLink:
         The scheduler and workers of one engine form a client group, which lets the workers lease
         the pages that the scheduler fetched. Each derives the group's secret from the random engine ID.
         """
-        self.client = Client(
-            settings.socket,
-            token=settings.token,
-            engine="vllm",
+        self.client = settings.common.connect(
+            "vllm",
             engine_version=vllm.__version__[:64],
             group=engine_id[:64],
             group_secret=blake3.blake3(b"kvtier vllm group " + engine_id.encode()).digest(),
-            stall_timeout=settings.stall_timeout,
-            dial_timeout=max(settings.stall_timeout, 2.0),
-            call_timeout=max(settings.stall_timeout, 5.0),
-            prefill_rate=settings.prefill_rate,
-            cluster_tls=settings.cluster_tls,
             **options,
         )
         self.layout: Layout | None = None  # set after the engine's first step
-        self._salt = settings.salt
+        self._salt = settings.common.salt
         self._namespace: Namespace | None = None
 
     def namespace(self) -> Namespace:

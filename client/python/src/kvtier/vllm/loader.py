@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from kvtier._integration.logs import log_failure
 from kvtier._util.threads import start_pool
 from kvtier.errors import NotFoundError
 from kvtier.lease import Lease
@@ -17,7 +18,6 @@ from kvtier.types import Tier
 from kvtier.vllm.blocks import Blocks, Copier, Int64Array
 from kvtier.vllm.layout import Shard
 from kvtier.vllm.link import NodeLink
-from kvtier.vllm.logs import log_failure
 from kvtier.vllm.messages import LoadJob
 from kvtier.vllm.settings import Settings
 
@@ -83,7 +83,7 @@ class Loader:
         if tier is Tier.RAM:
             with contextlib.suppress(NotFoundError):
                 return client.adopt(ns, job.token, parts=parts)
-        timeout = self._settings.fetch_timeout
+        timeout = self._settings.common.fetch_timeout
         return client.fetch(
             ns,
             job.hashes,

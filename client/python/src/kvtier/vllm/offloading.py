@@ -29,23 +29,21 @@ from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole, offloa
 from vllm.v1.kv_offload import base as offload
 from vllm.v1.kv_offload.tiering import base
 
+from kvtier._integration.logs import log_failure, use_vllm_logger
+from kvtier._integration.settings import CommonSettings, Options
 from kvtier._memory.extents import ByteArray
-from kvtier._transport.target import parse_endpoint
 from kvtier._util.threads import start_pool
-from kvtier.client import Client
 from kvtier.errors import IncompatibleError, InvalidError
 from kvtier.hostrows import HostRows, find_mapping_fd
 from kvtier.types import Layout, Mode, Namespace, Part, Tier, WriteOutcome
 from kvtier.vllm import compat
 from kvtier.vllm.identity import check_causal, engine_identity
-from kvtier.vllm.logs import log_failure, use_vllm_logger, warn_if_detached
 from kvtier.vllm.offloading_events import OffloadingEvents
 from kvtier.vllm.salts import media_is_unhashed, salted_hashes
 
 _PAGE_FORMAT_VERSION = 1  # bump when the contents of a page change
 _TRANSFER_THREADS = 4  # per direction, so that loads never queue behind stores
 _STORE_TIMEOUT = 1.0  # seconds to wait for space; vLLM cannot reuse the rows meanwhile
-_CONFIG_KEYS = ("endpoint", "token", "salt", "stall_timeout", "fetch_timeout", "staging_bytes", "prefill_rate")
 _ENGINE_KEY = "engine"  # config key injected by OffloadingConnector
 
 
@@ -92,16 +90,20 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
 
     def __init__(self, offloading_spec: Any, primary_kv_view: memoryview, tier_type: str, **config: Any) -> None:
         use_vllm_logger()
-        compat.check_release(config.pop("allow_untested_version", False) is True, "allow_untested_version")
         base_params = set(inspect.signature(base.SecondaryTierManager.__init__).parameters)
         base_config = {k: config.pop(k) for k in list(config) if k in base_params}
-        super().__init__(offloading_spec, primary_kv_view, tier_type, **base_config)
-        locality = config.pop("locality", None)
-        events = bool(config.pop("enable_kv_events", False))
-        if locality is not None:
-            self.locality = offload.Locality(locality)
-
         engine = config.pop(_ENGINE_KEY, None)
+        options = Options(config, "the tier's configuration")
+        settings = CommonSettings.parse(options)
+        allow_untested = options.choice("allow_untested_version", (False, True))
+        locality = options.text("locality")
+        events = options.choice("enable_kv_events", (False, True))
+        options.reject_unknown()
+
+        compat.check_release(allow_untested, "allow_untested_version")
+        super().__init__(offloading_spec, primary_kv_view, tier_type, **base_config)
+        if locality:
+            self.locality = offload.Locality(locality)
         if not engine:
             raise IncompatibleError(
                 "vLLM's built-in connector does not pass the engine configuration to this tier: add "
@@ -109,29 +111,12 @@ class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
                 '"OffloadingConnector" in --kv-transfer-config'
             )
 
-        unknown = sorted(set(config) - set(_CONFIG_KEYS))
-        if unknown:
-            raise InvalidError(
-                f"unknown keys {unknown} in the tier's configuration; valid keys are {', '.join(_CONFIG_KEYS)}, "
-                "allow_untested_version, locality and enable_kv_events"
-            )
-
-        socket = parse_endpoint(str(config.get("endpoint", "")))
         rows, self._row_bytes = primary_kv_view.shape or (0, 0)
         self._rows: ByteArray = np.frombuffer(primary_kv_view.cast("B"), np.uint8).reshape(rows, self._row_bytes)
         self._layout = _build_layout(offloading_spec, self._row_bytes, engine)
-        self._salt = str(config.get("salt", "")).encode()
-        self._fetch_timeout = float(config.get("fetch_timeout", 2.0))
-        self._client = Client(
-            socket,
-            token=str(config.get("token", "")),
-            engine="vllm-tier",
-            stall_timeout=float(config.get("stall_timeout", 0.25)),
-            staging_bytes=int(config.get("staging_bytes", 0)),
-            prefill_rate=float(config.get("prefill_rate", 0)),
-            fences=True,
-        )
-        warn_if_detached(self._client)
+        self._salt = settings.salt
+        self._fetch_timeout = settings.fetch_timeout
+        self._client = settings.connect("vllm-tier", fences=True)
 
         # If the host region is a shared file, the node reads stored rows directly from it.
         region_fd = find_mapping_fd(self._rows.ctypes.data)

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable, Sequence
 
+from kvtier._integration.logs import log_failure
 from kvtier.client import Client
-from kvtier.errors import KvtierError
 from kvtier.types import Mode, Namespace, Tier
-
-log = logging.getLogger("kvtier")
 
 MAX_PUBLISHED = 65_536  # beyond this, the oldest block is reported as removed
 POLL_BATCH = 4096  # blocks per lookup
@@ -42,10 +39,8 @@ class TierPoller:
                 if hashes:
                     found = self._client.lookup(self._namespace(), hashes, mode=Mode.SET, counted=False)
                     self._update_tiers(hashes, found.tiers)
-            except KvtierError as e:  # keep the last known tiers while the node is unavailable
-                log.debug("events: %s", e)
-            except Exception:
-                log.exception("events")
+            except Exception as e:  # keep the last known tiers while the node is unavailable
+                log_failure("polling for KV events", e)
 
     def close(self) -> None:
         self._closing.set()

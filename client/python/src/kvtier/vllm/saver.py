@@ -9,13 +9,13 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from kvtier._integration.logs import log_failure
 from kvtier._util.threads import start_pool
 from kvtier.errors import ExpiredError, NoSpaceError
 from kvtier.types import WriteOutcome
 from kvtier.vllm.blocks import Blocks, Copier
 from kvtier.vllm.layout import Shard
 from kvtier.vllm.link import NodeLink
-from kvtier.vllm.logs import log_failure
 from kvtier.vllm.messages import SaveJob, StepReport
 
 # vLLM cannot reuse a job's blocks until it is reported, so these limit how long a slow node

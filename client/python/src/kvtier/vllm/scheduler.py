@@ -10,6 +10,7 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import Any
 
+from kvtier._integration.logs import log_failure
 from kvtier._integration.sessions import SessionParams, SessionTracker
 from kvtier.errors import InvalidError
 from kvtier.types import EngineInstance, Tier
@@ -19,7 +20,6 @@ from kvtier.vllm.fetcher import Fetch, Fetcher
 from kvtier.vllm.inplace.virtual_blocks import VirtualBlockPool
 from kvtier.vllm.layout import layout_builder, stored_groups
 from kvtier.vllm.link import NodeLink
-from kvtier.vllm.logs import log_failure, warn_if_detached
 from kvtier.vllm.messages import LoadJob, StepPlan, StepReport, WorkerInfo
 from kvtier.vllm.metrics import Metrics, Stats
 from kvtier.vllm.salts import HashSalts
@@ -101,7 +101,6 @@ class Scheduler:
         self._session_ttl = settings.session_ttl
 
         self.link = NodeLink(settings, vllm_config.kv_transfer_config.engine_id, staging_bytes=4096, instance=instance)
-        warn_if_detached(self.link.client)
         self.metrics = Metrics()
         self.event_publisher: EventPublisher | None = None
         if getattr(vllm_config.kv_events_config, "enable_kv_cache_events", False):

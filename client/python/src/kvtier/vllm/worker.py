@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from vllm.distributed import parallel_state
 
+from kvtier._integration.logs import log_failure
 from kvtier.errors import IncompatibleError, InvalidError
 from kvtier.vllm import blocks
 from kvtier.vllm.inplace import support
@@ -18,7 +19,6 @@ from kvtier.vllm.inplace.table import PageTable
 from kvtier.vllm.layout import Group, describe_shard
 from kvtier.vllm.link import NodeLink
 from kvtier.vllm.loader import Loader
-from kvtier.vllm.logs import log_failure
 from kvtier.vllm.messages import StepPlan, StepReport, WorkerInfo
 from kvtier.vllm.saver import Saver
 from kvtier.vllm.settings import Settings
@@ -74,7 +74,6 @@ class Worker:
             settings,
             vllm_config.kv_transfer_config.engine_id,
             ranks=(rank,),
-            staging_bytes=settings.staging_bytes,
             device_pool=self._table is not None and settings.in_place_tier == "hbm",
             device=_device_uuid(self._device),
             max_lease_duration=math.inf,  # mapped pages are read for as long as requests share them

@@ -14,7 +14,7 @@ from typing import Any
 
 from vllm.v1.core.kv_cache_utils import KVCacheBlock
 
-from kvtier.vllm.logs import log_failure
+from kvtier._integration.logs import log_failure
 
 _PAUSE_AFTER_FAILURE = 10.0  # seconds for which loads are copied after a mapping has failed
 

@@ -1,4 +1,4 @@
-"""Logging for the vLLM adapters."""
+"""Failure reporting for the adapters."""
 
 from __future__ import annotations
 

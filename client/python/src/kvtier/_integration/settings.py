@@ -1,0 +1,106 @@
+"""The settings that every adapter accepts. See docs/guides/engines.md."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import grpc
+
+from kvtier._integration.logs import warn_if_detached
+from kvtier._transport.target import cluster_tls, parse_endpoint
+from kvtier.client import Client
+from kvtier.errors import InvalidError
+
+
+class Options:
+    """Reads typed values from an engine's configuration, and remembers which keys are valid.
+
+    Each getter raises InvalidError for a value of the wrong kind. A null value counts as unset.
+    """
+
+    def __init__(self, values: Mapping[str, Any], source: str, prefix: str = "") -> None:
+        """`source` names the configuration in error messages. Keys without `prefix` are ignored."""
+        self._values = {key: value for key, value in values.items() if key.startswith(prefix)}
+        self._source = source
+        self._prefix = prefix
+        self._valid_keys: list[str] = []
+
+    def _get(self, key: str, default: Any) -> Any:
+        self._valid_keys.append(self._prefix + key)
+        value = self._values.get(self._prefix + key)
+        return default if value is None else value
+
+    def text(self, key: str, default: str = "") -> str:
+        return str(self._get(key, default))
+
+    def number(self, key: str, default: float) -> float:
+        """Return a finite, non-negative number."""
+        value = self._get(key, default)
+        try:
+            number = float(value)
+        except (TypeError, ValueError):
+            number = math.nan
+        if not 0 <= number < math.inf:
+            raise InvalidError(f"{self._prefix}{key} is {value!r}, want a number that is not negative")
+        return number
+
+    def choice(self, key: str, choices: tuple[Any, ...]) -> Any:
+        """Return one of the choices. The first is the default."""
+        value = self._get(key, choices[0])
+        if value not in choices:
+            wanted = " or ".join(str(choice).lower() for choice in choices)
+            raise InvalidError(f"{self._prefix}{key} is {value!r}, want {wanted}")
+        return value
+
+    def reject_unknown(self) -> None:
+        """Raise InvalidError if the configuration has a key that no getter asked for."""
+        if unknown := sorted(set(self._values) - set(self._valid_keys)):
+            raise InvalidError(
+                f"unknown keys {unknown} in {self._source}; valid keys are {', '.join(self._valid_keys)}"
+            )
+
+
+@dataclass(frozen=True)
+class CommonSettings:
+    """How an adapter reaches its node. Durations are in seconds."""
+
+    socket: str
+    token: str = field(repr=False)  # empty: the client's default
+    salt: bytes = field(repr=False)
+    stall_timeout: float
+    fetch_timeout: float
+    staging_bytes: int
+    prefill_rate: float  # tokens per second; 0 if unknown
+    cluster_tls: grpc.ChannelCredentials | None  # for other nodes
+
+    @classmethod
+    def parse(cls, options: Options) -> CommonSettings:
+        """Read the common keys. Raises InvalidError for an invalid value."""
+        return cls(
+            socket=parse_endpoint(options.text("endpoint")),
+            token=options.text("token"),
+            salt=options.text("salt").encode(),
+            stall_timeout=options.number("stall_timeout", 0.25),
+            fetch_timeout=options.number("fetch_timeout", 2.0),
+            staging_bytes=int(options.number("staging_bytes", 0)),
+            prefill_rate=options.number("prefill_rate", 0),
+            cluster_tls=cluster_tls({key: options.text(key) for key in ("tls_ca", "tls_cert", "tls_key")}),
+        )
+
+    def connect(self, engine: str, **overrides: Any) -> Client:
+        """Create a client, and warn if no node answers. `overrides` are further arguments of Client."""
+        arguments: dict[str, Any] = {
+            "token": self.token,
+            "stall_timeout": self.stall_timeout,
+            "dial_timeout": max(self.stall_timeout, 2.0),
+            "call_timeout": max(self.stall_timeout, 5.0),
+            "staging_bytes": self.staging_bytes,
+            "prefill_rate": self.prefill_rate,
+            "cluster_tls": self.cluster_tls,
+        }
+        client = Client(self.socket, engine=engine, **arguments | overrides)
+        warn_if_detached(client)
+        return client
