@@ -3,6 +3,7 @@ package atomicfile
 
 import (
 	"errors"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"strings"
@@ -26,8 +27,7 @@ func Write(path string, replace bool, fill func(*os.File) error) error {
 	if replace {
 		err = f.CloseAtomicallyReplace()
 	} else if err = f.Sync(); err == nil {
-		// Unlike a rename, a link fails if another process has created the file meanwhile.
-		err = os.Link(f.Name(), path)
+		err = publishNew(f.Name(), path)
 	}
 	if err != nil {
 		return err
@@ -35,6 +35,22 @@ func Write(path string, replace bool, fill func(*os.File) error) error {
 
 	// The new name survives a crash only once the directory is synced.
 	return Sync(dir)
+}
+
+// publishNew gives the file temp the name path, unless another process has created path meanwhile.
+func publishNew(temp, path string) error {
+	err := os.Link(temp, path)
+	if err == nil || errors.Is(err, fs.ErrExist) {
+		return err
+	}
+
+	// Some file systems, such as exFAT and FUSE mounts, have no hard links. Claim the name with an
+	// empty file instead, and replace that.
+	placeholder, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+	if err != nil {
+		return err
+	}
+	return errors.Join(placeholder.Close(), os.Rename(temp, path))
 }
 
 // Sync makes a file's contents or a directory's entries durable.

@@ -2,7 +2,9 @@ package admincmd
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"io/fs"
 	"os"
 	"strings"
 	"time"
@@ -197,12 +199,14 @@ and writes no file. To recover from a lost quorum, use "kvtier cluster recover".
 
 // createFile atomically creates a new file and returns the size reported by write.
 func createFile(path string, write func(*os.File) (int64, error)) (n int64, err error) {
+	// Fail before a long download. Write checks again, atomically.
+	errExists := cli.Usagef("%s already exists", path)
 	if _, err := os.Lstat(path); err == nil {
-		return 0, cli.Usagef("%s already exists", path)
+		return 0, errExists
 	}
 
 	opened := false
-	err = atomicfile.Write(path, true /* replace */, func(f *os.File) (err error) {
+	err = atomicfile.Write(path, false /* replace */, func(f *os.File) (err error) {
 		opened = true
 		n, err = write(f)
 		return err
@@ -211,6 +215,9 @@ func createFile(path string, write func(*os.File) (int64, error)) (n int64, err 
 	// If the file could not even be opened, the path is at fault.
 	if !opened {
 		return 0, cli.Usagef("cannot create %s: %w", path, err)
+	}
+	if errors.Is(err, fs.ErrExist) {
+		return 0, errExists
 	}
 	return n, err
 }
