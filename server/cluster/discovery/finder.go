@@ -145,13 +145,13 @@ func (s Survey) Size() int {
 // Seed returns a member of the cluster to join. If the survey found no member, the error tells the
 // operator why. If it found several clusters, the error is paging.ErrIncompatible.
 func (s Survey) Seed() (Node, error) {
-	if len(s.Members) == 0 {
-		reason := fmt.Sprintf("no join address belongs to a cluster (%s waiting); if this is a new one, "+
+	switch {
+	case len(s.Members) == 0 && len(s.errs) > 0:
+		// A cluster may exist at a silent address, so do not advise creating one.
+		return Node{}, errors.New(s.describeErrors())
+	case len(s.Members) == 0:
+		return Node{}, fmt.Errorf("no join address belongs to a cluster (%s waiting); if this is a new one, "+
 			"run kvtier cluster init", units.Count(s.Size(), "node"))
-		if len(s.errs) > 0 {
-			reason += "; " + s.describeErrors()
-		}
-		return Node{}, errors.New(reason)
 	}
 
 	first := s.Members[0]

@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"net/netip"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -125,6 +126,19 @@ func TestReservationOfAVanishedFounderNeedsForce(t *testing.T) {
 		}
 		if err := nodes[0].joinOrCreate(t.Context(), true /* mayCreate */, true /* force */); err != nil {
 			t.Error(err)
+		}
+	})
+}
+
+func TestInitIsSuggestedOnlyIfAllAddressesRespond(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := newNodes([]int{0, 1, 2}, nil, nil)
+		for _, down := range []bool{true, false} {
+			nodes[2].down.Store(down)
+			_, err := nodes[0].Survey(t.Context()).Seed()
+			if err == nil || strings.Contains(err.Error(), "cluster init") == down {
+				t.Errorf("Seed with a silent address (%v): got %v", down, err)
+			}
 		}
 	})
 }
