@@ -3086,8 +3086,10 @@ type PlanRecord struct {
 	RemainingBytes uint64 `protobuf:"varint,14,opt,name=remaining_bytes,json=remainingBytes,proto3" json:"remaining_bytes,omitempty"`
 	// Sessions that were left when it ended.
 	RemainingSessions uint64 `protobuf:"varint,15,opt,name=remaining_sessions,json=remainingSessions,proto3" json:"remaining_sessions,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// The part of copied_bytes that belongs to non-session blocks.
+	EvacuatedBytes uint64 `protobuf:"varint,16,opt,name=evacuated_bytes,json=evacuatedBytes,proto3" json:"evacuated_bytes,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *PlanRecord) Reset() {
@@ -3221,6 +3223,13 @@ func (x *PlanRecord) GetRemainingBytes() uint64 {
 func (x *PlanRecord) GetRemainingSessions() uint64 {
 	if x != nil {
 		return x.RemainingSessions
+	}
+	return 0
+}
+
+func (x *PlanRecord) GetEvacuatedBytes() uint64 {
+	if x != nil {
+		return x.EvacuatedBytes
 	}
 	return 0
 }
@@ -3418,10 +3427,10 @@ type StartPlanRound struct {
 	Round uint32 `protobuf:"varint,2,opt,name=round,proto3" json:"round,omitempty"`
 	// Its steps.
 	Steps []*PlanStep `protobuf:"bytes,3,rep,name=steps,proto3" json:"steps,omitempty"`
-	// Bytes of non-session blocks copied in the previous round.
-	CopiedBytes   uint64 `protobuf:"varint,4,opt,name=copied_bytes,json=copiedBytes,proto3" json:"copied_bytes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// Bytes of non-session blocks copied since the plan began.
+	EvacuatedBytes uint64 `protobuf:"varint,4,opt,name=evacuated_bytes,json=evacuatedBytes,proto3" json:"evacuated_bytes,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *StartPlanRound) Reset() {
@@ -3475,9 +3484,9 @@ func (x *StartPlanRound) GetSteps() []*PlanStep {
 	return nil
 }
 
-func (x *StartPlanRound) GetCopiedBytes() uint64 {
+func (x *StartPlanRound) GetEvacuatedBytes() uint64 {
 	if x != nil {
-		return x.CopiedBytes
+		return x.EvacuatedBytes
 	}
 	return 0
 }
@@ -3497,10 +3506,10 @@ type SetPlanState struct {
 	RemainingBytes uint64 `protobuf:"varint,5,opt,name=remaining_bytes,json=remainingBytes,proto3" json:"remaining_bytes,omitempty"`
 	// Sessions that are left.
 	RemainingSessions uint64 `protobuf:"varint,6,opt,name=remaining_sessions,json=remainingSessions,proto3" json:"remaining_sessions,omitempty"`
-	// Bytes of non-session blocks copied in the last round.
-	CopiedBytes   uint64 `protobuf:"varint,7,opt,name=copied_bytes,json=copiedBytes,proto3" json:"copied_bytes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// Bytes of non-session blocks copied since the plan began. 0: unchanged.
+	EvacuatedBytes uint64 `protobuf:"varint,7,opt,name=evacuated_bytes,json=evacuatedBytes,proto3" json:"evacuated_bytes,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *SetPlanState) Reset() {
@@ -3575,9 +3584,9 @@ func (x *SetPlanState) GetRemainingSessions() uint64 {
 	return 0
 }
 
-func (x *SetPlanState) GetCopiedBytes() uint64 {
+func (x *SetPlanState) GetEvacuatedBytes() uint64 {
 	if x != nil {
-		return x.CopiedBytes
+		return x.EvacuatedBytes
 	}
 	return 0
 }
@@ -4929,7 +4938,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x06reason\x18\n" +
 	" \x01(\tR\x06reason\x12\x1d\n" +
 	"\n" +
-	"done_bytes\x18\v \x01(\x04R\tdoneBytes\"\xa6\x04\n" +
+	"done_bytes\x18\v \x01(\x04R\tdoneBytes\"\xcf\x04\n" +
 	"\n" +
 	"PlanRecord\x12\x12\n" +
 	"\x04plan\x18\x01 \x01(\fR\x04plan\x12'\n" +
@@ -4947,7 +4956,8 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x11migrated_sessions\x18\f \x01(\x04R\x10migratedSessions\x12!\n" +
 	"\fcopied_bytes\x18\r \x01(\x04R\vcopiedBytes\x12'\n" +
 	"\x0fremaining_bytes\x18\x0e \x01(\x04R\x0eremainingBytes\x12-\n" +
-	"\x12remaining_sessions\x18\x0f \x01(\x04R\x11remainingSessions\"6\n" +
+	"\x12remaining_sessions\x18\x0f \x01(\x04R\x11remainingSessions\x12'\n" +
+	"\x0fevacuated_bytes\x18\x10 \x01(\x04R\x0eevacuatedBytes\"6\n" +
 	"\tStartPlan\x12)\n" +
 	"\x04plan\x18\x01 \x01(\v2\x15.kvtier.v1.PlanRecordR\x04plan\"l\n" +
 	"\x0fUpdatePlanSteps\x12\x12\n" +
@@ -4960,20 +4970,20 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x05state\x18\x02 \x01(\x0e2\x14.kvtier.v1.StepStateR\x05state\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x1d\n" +
 	"\n" +
-	"done_bytes\x18\x04 \x01(\x04R\tdoneBytes\"\x88\x01\n" +
+	"done_bytes\x18\x04 \x01(\x04R\tdoneBytes\"\x8e\x01\n" +
 	"\x0eStartPlanRound\x12\x12\n" +
 	"\x04plan\x18\x01 \x01(\fR\x04plan\x12\x14\n" +
 	"\x05round\x18\x02 \x01(\rR\x05round\x12)\n" +
-	"\x05steps\x18\x03 \x03(\v2\x13.kvtier.v1.PlanStepR\x05steps\x12!\n" +
-	"\fcopied_bytes\x18\x04 \x01(\x04R\vcopiedBytes\"\xff\x01\n" +
+	"\x05steps\x18\x03 \x03(\v2\x13.kvtier.v1.PlanStepR\x05steps\x12'\n" +
+	"\x0fevacuated_bytes\x18\x04 \x01(\x04R\x0eevacuatedBytes\"\x85\x02\n" +
 	"\fSetPlanState\x12\x12\n" +
 	"\x04plan\x18\x01 \x01(\fR\x04plan\x12*\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x14.kvtier.v1.PlanStateR\x05state\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x1c\n" +
 	"\trequester\x18\x04 \x01(\tR\trequester\x12'\n" +
 	"\x0fremaining_bytes\x18\x05 \x01(\x04R\x0eremainingBytes\x12-\n" +
-	"\x12remaining_sessions\x18\x06 \x01(\x04R\x11remainingSessions\x12!\n" +
-	"\fcopied_bytes\x18\a \x01(\x04R\vcopiedBytes\"t\n" +
+	"\x12remaining_sessions\x18\x06 \x01(\x04R\x11remainingSessions\x12'\n" +
+	"\x0fevacuated_bytes\x18\a \x01(\x04R\x0eevacuatedBytes\"t\n" +
 	"\x0eSetPlanOptions\x12\x12\n" +
 	"\x04plan\x18\x01 \x01(\fR\x04plan\x120\n" +
 	"\aoptions\x18\x02 \x01(\v2\x16.kvtier.v1.PlanOptionsR\aoptions\x12\x1c\n" +

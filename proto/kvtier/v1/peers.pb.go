@@ -1553,9 +1553,11 @@ type EvacuateRequest struct {
 	// Drop cold blocks instead of copying them.
 	DropCold bool `protobuf:"varint,5,opt,name=drop_cold,json=dropCold,proto3" json:"drop_cold,omitempty"`
 	// A block is hot for this many milliseconds after its last use.
-	HotWindowMs   uint64 `protobuf:"varint,6,opt,name=hot_window_ms,json=hotWindowMs,proto3" json:"hot_window_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	HotWindowMs uint64 `protobuf:"varint,6,opt,name=hot_window_ms,json=hotWindowMs,proto3" json:"hot_window_ms,omitempty"`
+	// Bytes that the leader knows all attempts to have copied. A restarted node counts on from there.
+	EvacuatedBytes uint64 `protobuf:"varint,7,opt,name=evacuated_bytes,json=evacuatedBytes,proto3" json:"evacuated_bytes,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *EvacuateRequest) Reset() {
@@ -1630,6 +1632,13 @@ func (x *EvacuateRequest) GetHotWindowMs() uint64 {
 	return 0
 }
 
+func (x *EvacuateRequest) GetEvacuatedBytes() uint64 {
+	if x != nil {
+		return x.EvacuatedBytes
+	}
+	return 0
+}
+
 // EvacuateResponse is the response of PeerService.Evacuate.
 type EvacuateResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1650,7 +1659,9 @@ type EvacuateResponse struct {
 	// One-line explanation of why blocks remain.
 	Reason string `protobuf:"bytes,8,opt,name=reason,proto3" json:"reason,omitempty"`
 	// The attempt being reported: the requested one or a later one.
-	Attempt       uint32 `protobuf:"varint,9,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	Attempt uint32 `protobuf:"varint,9,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	// Bytes that the plan's earlier attempts copied.
+	EarlierBytes  uint64 `protobuf:"varint,10,opt,name=earlier_bytes,json=earlierBytes,proto3" json:"earlier_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1744,6 +1755,13 @@ func (x *EvacuateResponse) GetReason() string {
 func (x *EvacuateResponse) GetAttempt() uint32 {
 	if x != nil {
 		return x.Attempt
+	}
+	return 0
+}
+
+func (x *EvacuateResponse) GetEarlierBytes() uint64 {
+	if x != nil {
+		return x.EarlierBytes
 	}
 	return 0
 }
@@ -2511,14 +2529,15 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x16unreplicated_hot_bytes\x18\x02 \x01(\x04R\x14unreplicatedHotBytes\x126\n" +
 	"\x17unreplicated_cold_bytes\x18\x03 \x01(\x04R\x15unreplicatedColdBytes\x12/\n" +
 	"\x14hit_bytes_per_second\x18\x04 \x01(\x04R\x11hitBytesPerSecond\x12,\n" +
-	"\x06shared\x18\x05 \x03(\v2\x14.kvtier.v1.SharedRunR\x06shared\"\xdf\x01\n" +
+	"\x06shared\x18\x05 \x03(\v2\x14.kvtier.v1.SharedRunR\x06shared\"\x88\x02\n" +
 	"\x0fEvacuateRequest\x12\x12\n" +
 	"\x04plan\x18\x01 \x01(\fR\x04plan\x12\x18\n" +
 	"\aattempt\x18\x02 \x01(\rR\aattempt\x123\n" +
 	"\atargets\x18\x03 \x03(\v2\x19.kvtier.v1.EvacuateTargetR\atargets\x12(\n" +
 	"\x10bytes_per_second\x18\x04 \x01(\x04R\x0ebytesPerSecond\x12\x1b\n" +
 	"\tdrop_cold\x18\x05 \x01(\bR\bdropCold\x12\"\n" +
-	"\rhot_window_ms\x18\x06 \x01(\x04R\vhotWindowMs\"\xd2\x02\n" +
+	"\rhot_window_ms\x18\x06 \x01(\x04R\vhotWindowMs\x12'\n" +
+	"\x0fevacuated_bytes\x18\a \x01(\x04R\x0eevacuatedBytes\"\xf7\x02\n" +
 	"\x10EvacuateResponse\x12\x14\n" +
 	"\x05ended\x18\x01 \x01(\bR\x05ended\x123\n" +
 	"\atargets\x18\x02 \x03(\v2\x19.kvtier.v1.EvacuateTargetR\atargets\x12!\n" +
@@ -2528,7 +2547,9 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x0edropped_blocks\x18\x06 \x01(\x04R\rdroppedBlocks\x12#\n" +
 	"\rdropped_bytes\x18\a \x01(\x04R\fdroppedBytes\x12\x16\n" +
 	"\x06reason\x18\b \x01(\tR\x06reason\x12\x18\n" +
-	"\aattempt\x18\t \x01(\rR\aattempt\",\n" +
+	"\aattempt\x18\t \x01(\rR\aattempt\x12#\n" +
+	"\rearlier_bytes\x18\n" +
+	" \x01(\x04R\fearlierBytes\",\n" +
 	"\x16GetPlanProgressRequest\x12\x12\n" +
 	"\x04plan\x18\x01 \x01(\fR\x04plan\"\x16\n" +
 	"\x14GetNodeStatusRequest\"D\n" +

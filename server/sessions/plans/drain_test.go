@@ -422,6 +422,36 @@ func TestDropCold(t *testing.T) {
 	})
 }
 
+// Each copied byte counts once, also if the drain is planned again while the node is copying, and
+// if its limits change.
+func TestReplannedDrainCountsBytesOnce(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		drained := tc.Follower()
+		other := tc.Running(drained)[0]
+		drained.put(3, 500)
+		id := other.startDrain(drained, &kvtierv1.PlanOptions{TotalBytesPerSecond: 100 << 10})
+		tc.Eventually(time.Minute, "the first bytes to be copied", func() bool {
+			status, _ := other.runner.Status(t.Context(), id)
+			return status.GetLive().GetDoneBytes() > 0
+		})
+
+		// A second driver stands for a leader that replans and is then replaced.
+		d := &driver{r: other.runner, plan: id, attempt: 1}
+		for range 2 {
+			d.evacuate(t.Context(), other.runner.plan(id))
+			d.nextRound(t.Context(), other.runner.plan(id))
+		}
+		other.startDrain(drained, &kvtierv1.PlanOptions{TotalBytesPerSecond: 200 << 10})
+
+		// The batch that the new limit interrupts may arrive without being counted.
+		p := other.waitForPlanState(id, planDone)
+		if pages := p.GetCopiedBytes() / pageBytes; pages > 500 || pages < 480 || p.GetRound() < 2 {
+			t.Errorf("got %d pages copied in plan %v, want 500 in several rounds", pages, p)
+		}
+	})
+}
+
 // The rate limit holds to within 5%.
 func TestBandwidth(t *testing.T) {
 	t.Parallel()

@@ -51,7 +51,7 @@ type driver struct {
 	lastFailure        string                     // the last migration failure of an earlier round
 	migratedSessions   int64                      // sessions migrated when the round began
 	minRemainingBlocks uint64                     // fewest blocks that any attempt left
-	copiedBytes        int64                      // bytes copied by this round's earlier attempts
+	evacuatedBytes     uint64                     // bytes copied by all attempts of all rounds
 	retireStart        time.Time                  // when the transfer of the node's Raft vote was first requested
 	evacuationStatus   *kvtierv1.EvacuateResponse // latest report of the current attempt, or nil
 	lastReport         time.Time                  // when an attempt was last started or polled; zero if its age is unknown
@@ -143,6 +143,7 @@ func (d *driver) abortMigration(step *kvtierv1.PlanStep) error {
 // to start.
 func (d *driver) iterate(p *dirstate.Plan) (migrating bool) {
 	ctx := d.r.ctx
+	d.evacuatedBytes = max(d.evacuatedBytes, p.GetEvacuatedBytes()) // an earlier leader may have recorded more
 	obs := d.observe(ctx, p)
 	dec := decide(p, obs)
 
@@ -211,7 +212,7 @@ func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decisio
 	}
 
 	if dec.newState == planDone || dec.newState == planFailed {
-		change.CopiedBytes = uint64(d.copiedBytes) + d.evacuationStatus.GetCopiedBytes()
+		change.EvacuatedBytes = d.evacuatedBytes
 	}
 
 	// Tell the operator what would be lost by stopping the node now.
@@ -558,10 +559,10 @@ func (d *driver) nextRound(ctx context.Context, p *dirstate.Plan) {
 	d.nextAttempt()
 	_, err = d.r.propose(ctx, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_StartPlanRound{
 		StartPlanRound: &kvtierv1.StartPlanRound{
-			Plan:        d.plan,
-			Round:       p.GetRound() + 1,
-			Steps:       proposalSteps(toProposal(plan)),
-			CopiedBytes: uint64(d.copiedBytes),
+			Plan:           d.plan,
+			Round:          p.GetRound() + 1,
+			Steps:          proposalSteps(toProposal(plan)),
+			EvacuatedBytes: d.evacuatedBytes,
 		},
 	}})
 	if err != nil {
@@ -569,15 +570,13 @@ func (d *driver) nextRound(ctx context.Context, p *dirstate.Plan) {
 		return
 	}
 
-	// The record now includes the copied bytes, and the new round's routes start without failures.
-	d.copiedBytes = 0
+	// The new round's routes start without failures.
 	clear(d.failingSince)
 }
 
-// nextAttempt adds the current attempt's bytes to copiedBytes and discards its report. If that
-// attempt has ended, the next call of evacuate starts a new one.
+// nextAttempt discards the current attempt's report. If that attempt has ended, the next call of
+// evacuate starts a new one.
 func (d *driver) nextAttempt() {
-	d.copiedBytes += int64(d.evacuationStatus.GetCopiedBytes())
 	if d.evacuationStatus.GetEnded() {
 		d.attempt++
 		d.lastReport = time.Now()
@@ -598,6 +597,7 @@ func (d *driver) evacuate(ctx context.Context, p *dirstate.Plan) {
 		BytesPerSecond: opts.GetNodeBytesPerSecond(),
 		DropCold:       opts.GetDropCold(),
 		HotWindowMs:    opts.GetHotWindowMs(),
+		EvacuatedBytes: d.evacuatedBytes,
 	}
 
 	// The draining node is the only sender, so the stricter of the two limits applies to it.
@@ -615,10 +615,10 @@ func (d *driver) evacuate(ctx context.Context, p *dirstate.Plan) {
 	// After a failed call, the next iteration asks again.
 	if resp, err := d.r.requestEvacuation(ctx, toNodeID(p.GetNode()), req); err == nil {
 		if resp.GetAttempt() > d.attempt { // started by a previous leader, or restarted with new options
-			d.copiedBytes += int64(d.evacuationStatus.GetCopiedBytes())
 			d.attempt = resp.GetAttempt()
 		}
 		d.evacuationStatus = resp
+		d.evacuatedBytes = max(d.evacuatedBytes, evacuatedBytes(resp))
 		if !d.lastReport.IsZero() || !resp.GetEnded() { // an attempt first seen as ended may be arbitrarily old
 			d.lastReport = time.Now()
 		}
@@ -627,21 +627,22 @@ func (d *driver) evacuate(ctx context.Context, p *dirstate.Plan) {
 
 // publishProgress updates the progress that Status reports.
 func (d *driver) publishProgress(p *dirstate.Plan, obs *observation, dec *decision) {
-	// DoneBytes includes earlier rounds and attempts, whereas Bytes covers only the current ones.
-	live := &kvtierv1.PlanProgress{DoneBytes: p.GetCopiedBytes() + uint64(d.copiedBytes), Activity: dec.status}
+	var migratedBytes uint64 // in this round
+	live := &kvtierv1.PlanProgress{Activity: dec.status}
 	for i, step := range p.GetSteps() {
 		if step.GetKind() != migrationKind {
 			continue
 		}
 		live.Bytes += step.GetBytes()
 		if dirstate.StepEnded(step) {
-			live.DoneBytes += step.GetDoneBytes()
+			migratedBytes += step.GetDoneBytes()
 		} else {
-			live.DoneBytes += obs.migrations[i].GetSentBytes()
+			migratedBytes += obs.migrations[i].GetSentBytes()
 		}
 	}
 
-	live.DoneBytes += d.evacuationStatus.GetCopiedBytes()
+	// DoneBytes includes earlier rounds and attempts, whereas Bytes covers only the current ones.
+	live.DoneBytes = p.GetCopiedBytes() - p.GetEvacuatedBytes() + d.evacuatedBytes + migratedBytes
 
 	// Until the evacuation reports its real size, use the planned size of the copy steps.
 	if d.evacuationStatus != nil {
@@ -667,7 +668,7 @@ func (d *driver) publishProgress(p *dirstate.Plan, obs *observation, dec *decisi
 
 	// Subtract only what the current round and attempt have copied, because Bytes excludes the
 	// earlier ones.
-	remaining := int64(live.GetBytes()) - int64(live.GetDoneBytes()-p.GetCopiedBytes()-uint64(d.copiedBytes))
+	remaining := int64(live.GetBytes()) - int64(migratedBytes+d.evacuationStatus.GetCopiedBytes())
 	if remaining > 0 && live.GetBytesPerSecond() > 0 {
 		live.TimeRemaining = durationpb.New(
 			time.Duration(float64(remaining) / float64(live.GetBytesPerSecond()) * float64(time.Second)))

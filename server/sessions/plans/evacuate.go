@@ -94,6 +94,7 @@ func (r *Runner) ensureEvacuation(ctx context.Context, req *kvtierv1.EvacuateReq
 	r.mu.Unlock()
 
 	attempt := req.GetAttempt()
+	earlierBytes := req.GetEvacuatedBytes()
 	unreadable := map[paging.BlockID]int64{}
 	if job != nil {
 		// The driver polls with the same request, so usually the running attempt is the answer. A
@@ -116,6 +117,7 @@ func (r *Runner) ensureEvacuation(ctx context.Context, req *kvtierv1.EvacuateReq
 
 		if bytes.Equal(job.plan, req.GetPlan()) {
 			unreadable = job.unreadable
+			earlierBytes = max(earlierBytes, evacuatedBytes(job.snapshot()))
 		}
 	}
 
@@ -136,7 +138,7 @@ func (r *Runner) ensureEvacuation(ctx context.Context, req *kvtierv1.EvacuateReq
 		request:      req,
 		limiter:      cluster.NewRateLimiter(int64(req.GetBytesPerSecond())),
 		ended:        make(chan struct{}),
-		progress:     &kvtierv1.EvacuateResponse{Attempt: attempt},
+		progress:     &kvtierv1.EvacuateResponse{Attempt: attempt, EarlierBytes: earlierBytes},
 		sent:         map[ids.NodeID]int64{},
 		failingDisks: map[ids.NodeID]bool{},
 		unreadable:   unreadable,
@@ -151,6 +153,11 @@ func (r *Runner) ensureEvacuation(ctx context.Context, req *kvtierv1.EvacuateReq
 		job.run(jobCtx)
 	})
 	return job, nil
+}
+
+// evacuatedBytes returns the bytes that an attempt and all earlier ones have copied.
+func evacuatedBytes(status *kvtierv1.EvacuateResponse) uint64 {
+	return status.GetEarlierBytes() + status.GetCopiedBytes()
 }
 
 // hasOptions reports whether the attempt runs with the options in req.

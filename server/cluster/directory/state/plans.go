@@ -240,6 +240,7 @@ func copyPlan(p *Plan) *Plan {
 		EndedUnixMs:       p.EndedUnixMs,
 		MigratedSessions:  p.MigratedSessions,
 		CopiedBytes:       p.CopiedBytes,
+		EvacuatedBytes:    p.EvacuatedBytes,
 		RemainingBytes:    p.RemainingBytes,
 		RemainingSessions: p.RemainingSessions,
 	}
@@ -300,11 +301,20 @@ func (s *State) startRound(c *kvtierv1.StartPlanRound) Result {
 
 	next := copyPlan(p)
 	next.MigratedSessions, next.CopiedBytes = PlanTotals(p)
-	next.CopiedBytes += c.GetCopiedBytes()
+	recordEvacuated(next, c.GetEvacuatedBytes())
 	next.Round = c.GetRound()
 	next.Steps = cloneAsPending(c.GetSteps())
 	s.plans[id] = next
 	return OK
+}
+
+// recordEvacuated raises the bytes of non-session blocks that a plan has copied to total. Commands
+// carry a total and not an increment, so that no leader can report the same bytes twice.
+func recordEvacuated(p *Plan, total uint64) {
+	if total > p.GetEvacuatedBytes() {
+		p.CopiedBytes += total - p.GetEvacuatedBytes()
+		p.EvacuatedBytes = total
+	}
 }
 
 // PlanTotals returns the sessions migrated and the bytes copied so far. Blocks copied outside
@@ -339,7 +349,7 @@ func (s *State) setPlanState(c *kvtierv1.SetPlanState) Result {
 	next.Reason = truncate(c.GetReason(), maxPlanTextBytes)
 	next.RemainingBytes = c.GetRemainingBytes()
 	next.RemainingSessions = c.GetRemainingSessions()
-	next.CopiedBytes += c.GetCopiedBytes()
+	recordEvacuated(next, c.GetEvacuatedBytes())
 	requester := c.GetRequester()
 	if requester == "" {
 		requester = clusterRequester

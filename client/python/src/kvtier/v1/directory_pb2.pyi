@@ -504,7 +504,7 @@ class PlanStep(_message.Message):
     def __init__(self, kind: _Optional[_Union[StepKind, str]] = ..., session: _Optional[str] = ..., epoch: _Optional[int] = ..., to: _Optional[bytes] = ..., bytes: _Optional[int] = ..., hot: bool = ..., rationale: _Optional[str] = ..., state: _Optional[_Union[StepState, str]] = ..., reason: _Optional[str] = ..., done_bytes: _Optional[int] = ..., **kwargs) -> None: ...
 
 class PlanRecord(_message.Message):
-    __slots__ = ("plan", "kind", "node", "options", "requester", "steps", "state", "reason", "round", "started_unix_ms", "ended_unix_ms", "migrated_sessions", "copied_bytes", "remaining_bytes", "remaining_sessions")
+    __slots__ = ("plan", "kind", "node", "options", "requester", "steps", "state", "reason", "round", "started_unix_ms", "ended_unix_ms", "migrated_sessions", "copied_bytes", "remaining_bytes", "remaining_sessions", "evacuated_bytes")
     PLAN_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
@@ -520,6 +520,7 @@ class PlanRecord(_message.Message):
     COPIED_BYTES_FIELD_NUMBER: _ClassVar[int]
     REMAINING_BYTES_FIELD_NUMBER: _ClassVar[int]
     REMAINING_SESSIONS_FIELD_NUMBER: _ClassVar[int]
+    EVACUATED_BYTES_FIELD_NUMBER: _ClassVar[int]
     plan: bytes
     kind: PlanKind
     node: bytes
@@ -535,7 +536,8 @@ class PlanRecord(_message.Message):
     copied_bytes: int
     remaining_bytes: int
     remaining_sessions: int
-    def __init__(self, plan: _Optional[bytes] = ..., kind: _Optional[_Union[PlanKind, str]] = ..., node: _Optional[bytes] = ..., options: _Optional[_Union[PlanOptions, _Mapping]] = ..., requester: _Optional[str] = ..., steps: _Optional[_Iterable[_Union[PlanStep, _Mapping]]] = ..., state: _Optional[_Union[PlanState, str]] = ..., reason: _Optional[str] = ..., round: _Optional[int] = ..., started_unix_ms: _Optional[int] = ..., ended_unix_ms: _Optional[int] = ..., migrated_sessions: _Optional[int] = ..., copied_bytes: _Optional[int] = ..., remaining_bytes: _Optional[int] = ..., remaining_sessions: _Optional[int] = ...) -> None: ...
+    evacuated_bytes: int
+    def __init__(self, plan: _Optional[bytes] = ..., kind: _Optional[_Union[PlanKind, str]] = ..., node: _Optional[bytes] = ..., options: _Optional[_Union[PlanOptions, _Mapping]] = ..., requester: _Optional[str] = ..., steps: _Optional[_Iterable[_Union[PlanStep, _Mapping]]] = ..., state: _Optional[_Union[PlanState, str]] = ..., reason: _Optional[str] = ..., round: _Optional[int] = ..., started_unix_ms: _Optional[int] = ..., ended_unix_ms: _Optional[int] = ..., migrated_sessions: _Optional[int] = ..., copied_bytes: _Optional[int] = ..., remaining_bytes: _Optional[int] = ..., remaining_sessions: _Optional[int] = ..., evacuated_bytes: _Optional[int] = ...) -> None: ...
 
 class StartPlan(_message.Message):
     __slots__ = ("plan",)
@@ -566,34 +568,34 @@ class StepResult(_message.Message):
     def __init__(self, step: _Optional[int] = ..., state: _Optional[_Union[StepState, str]] = ..., reason: _Optional[str] = ..., done_bytes: _Optional[int] = ...) -> None: ...
 
 class StartPlanRound(_message.Message):
-    __slots__ = ("plan", "round", "steps", "copied_bytes")
+    __slots__ = ("plan", "round", "steps", "evacuated_bytes")
     PLAN_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
-    COPIED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    EVACUATED_BYTES_FIELD_NUMBER: _ClassVar[int]
     plan: bytes
     round: int
     steps: _containers.RepeatedCompositeFieldContainer[PlanStep]
-    copied_bytes: int
-    def __init__(self, plan: _Optional[bytes] = ..., round: _Optional[int] = ..., steps: _Optional[_Iterable[_Union[PlanStep, _Mapping]]] = ..., copied_bytes: _Optional[int] = ...) -> None: ...
+    evacuated_bytes: int
+    def __init__(self, plan: _Optional[bytes] = ..., round: _Optional[int] = ..., steps: _Optional[_Iterable[_Union[PlanStep, _Mapping]]] = ..., evacuated_bytes: _Optional[int] = ...) -> None: ...
 
 class SetPlanState(_message.Message):
-    __slots__ = ("plan", "state", "reason", "requester", "remaining_bytes", "remaining_sessions", "copied_bytes")
+    __slots__ = ("plan", "state", "reason", "requester", "remaining_bytes", "remaining_sessions", "evacuated_bytes")
     PLAN_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     REQUESTER_FIELD_NUMBER: _ClassVar[int]
     REMAINING_BYTES_FIELD_NUMBER: _ClassVar[int]
     REMAINING_SESSIONS_FIELD_NUMBER: _ClassVar[int]
-    COPIED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    EVACUATED_BYTES_FIELD_NUMBER: _ClassVar[int]
     plan: bytes
     state: PlanState
     reason: str
     requester: str
     remaining_bytes: int
     remaining_sessions: int
-    copied_bytes: int
-    def __init__(self, plan: _Optional[bytes] = ..., state: _Optional[_Union[PlanState, str]] = ..., reason: _Optional[str] = ..., requester: _Optional[str] = ..., remaining_bytes: _Optional[int] = ..., remaining_sessions: _Optional[int] = ..., copied_bytes: _Optional[int] = ...) -> None: ...
+    evacuated_bytes: int
+    def __init__(self, plan: _Optional[bytes] = ..., state: _Optional[_Union[PlanState, str]] = ..., reason: _Optional[str] = ..., requester: _Optional[str] = ..., remaining_bytes: _Optional[int] = ..., remaining_sessions: _Optional[int] = ..., evacuated_bytes: _Optional[int] = ...) -> None: ...
 
 class SetPlanOptions(_message.Message):
     __slots__ = ("plan", "options", "requester")
